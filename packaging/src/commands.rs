@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::help::{Part, Words, parts, words};
+use crate::help::{CompletionWords, HelpElement, parts, words};
 use crate::output;
 
 /// The program's commands and their help texts.
@@ -29,7 +29,7 @@ impl Commands {
         let own = help(program, &[])?;
         let mut abouts = Vec::new();
         for part in parts(&own) {
-            if let Part::Entry(name, about) = part {
+            if let HelpElement::Entry(name, about) = part {
                 abouts.push((name, about.join(" ")));
             }
         }
@@ -60,7 +60,7 @@ impl Commands {
     }
 
     /// The completions of each command.
-    pub fn words(&self) -> BTreeMap<String, Words> {
+    pub fn words(&self) -> BTreeMap<String, CompletionWords> {
         let words = |(name, text): (&String, &String)| {
             let typed = name.rsplit(' ').next().unwrap_or(name);
             (name.clone(), words(typed, text))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::help::Words;
+use crate::help::CompletionWords;
 
 const FUNCTION: &str = r#"
 _plinth() {
@@ -21,7 +21,7 @@ _plinth() {
 
 /// Generates the completion script. `commands` maps each command to its completions, and `tools` lists the names to register it
 /// for.
-pub fn bash(commands: &BTreeMap<String, Words>, tools: &[String]) -> String {
+pub fn bash(commands: &BTreeMap<String, CompletionWords>, tools: &[String]) -> String {
     let mut out = String::from("# Completions for plinth and its tools, made from their help.\n\n");
     out.push_str("declare -gA _plinth_words=(\n");
     for (command, words) in commands {

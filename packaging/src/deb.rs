@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::output;
-use crate::package::{EVENTS, Package, Tree, VERSION};
+use crate::package::{Package, SCRIPT_FUNCTIONS, StagingDir, VERSION};
 
 const SCRIPTS: &[(&str, &str)] = &[
     ("postinst", include_str!("../debian/postinst")),
@@ -20,7 +20,7 @@ const SCRIPTS: &[(&str, &str)] = &[
 pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
     let architecture = architecture.trim();
-    let build = |name: &str, tree: &Tree| -> Result<PathBuf> {
+    let build = |name: &str, tree: &StagingDir| -> Result<PathBuf> {
         let file = out.join(format!("{name}_{VERSION}-{}_{architecture}.deb", package.revision));
         let compression = if package.is_plain { "-Znone" } else { "-Zgzip" };
         let mut command = Command::new("dpkg-deb");
@@ -57,7 +57,7 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
     tree.write("DEBIAN/conffiles", 0o644, settings.collect::<String>())?;
     tree.write("DEBIAN/triggers", 0o644, triggers.collect::<String>())?;
     for (name, script) in SCRIPTS {
-        tree.write(&format!("DEBIAN/{name}"), 0o755, format!("#!/bin/sh\n{EVENTS}{script}"))?;
+        tree.write(&format!("DEBIAN/{name}"), 0o755, format!("#!/bin/sh\n{SCRIPT_FUNCTIONS}{script}"))?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A part of a help text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum HelpElement {
     /// A heading, such as `Options:`.
     Heading(String),
     /// An option, argument or subcommand, and the paragraphs of its description.
@@ -18,7 +18,7 @@ pub enum Part {
 
 /// The words that can follow a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Words {
+pub struct CompletionWords {
     /// The command's options.
     pub options: BTreeSet<String>,
     /// The command's subcommands.
@@ -28,7 +28,7 @@ pub struct Words {
 }
 
 /// From this column on, a dash starts a list item rather than an option.
-const EXPLANATIONS: usize = 10;
+const DESCRIPTION_COLUMN: usize = 10;
 
 /// The indentation in columns, with tab stops at multiples of eight.
 fn indent(line: &str) -> usize {
@@ -53,8 +53,8 @@ fn split(line: &str, of_words: bool) -> (&str, &str) {
 }
 
 /// Splits `text` into parts.
-pub fn parts(text: &str) -> Vec<Part> {
-    let mut parts: Vec<Part> = Vec::new();
+pub fn parts(text: &str) -> Vec<HelpElement> {
+    let mut parts: Vec<HelpElement> = Vec::new();
     let mut of_words = false;
     // The indentation of the current entry's term.
     let mut entry = None;
@@ -66,29 +66,29 @@ pub fn parts(text: &str) -> Vec<Part> {
             continue;
         }
         let inside = entry.is_some_and(|e| at > e);
-        let is_term = at < EXPLANATIONS && (said.starts_with('-') || (of_words && at > 0 && !inside));
+        let is_term = at < DESCRIPTION_COLUMN && (said.starts_with('-') || (of_words && at > 0 && !inside));
         if is_term {
             let (term, about) = split(line, of_words);
             let about = Some(about.to_owned()).filter(|a| !a.is_empty());
-            parts.push(Part::Entry(term.to_owned(), about.into_iter().collect()));
+            parts.push(HelpElement::Entry(term.to_owned(), about.into_iter().collect()));
             entry = Some(at);
         } else if at == 0 && said.ends_with(':') && !said.contains(['<', '[', ',']) {
             let heading = said.trim_end_matches(':');
             of_words = ["Commands", "Arguments", "Actions"].contains(&heading);
-            parts.push(Part::Heading(heading.to_owned()));
+            parts.push(HelpElement::Heading(heading.to_owned()));
             entry = None;
         } else {
             match parts.last_mut() {
-                Some(Part::Entry(_, about)) if inside => match about.last_mut() {
+                Some(HelpElement::Entry(_, about)) if inside => match about.last_mut() {
                     Some(last) if !after_gap && !said.starts_with("- ") => {
                         last.push(' ');
                         last.push_str(said);
                     }
                     _ => about.push(said.to_owned()),
                 },
-                Some(Part::Text(lines)) if !after_gap => lines.push(said.to_owned()),
+                Some(HelpElement::Text(lines)) if !after_gap => lines.push(said.to_owned()),
                 _ => {
-                    parts.push(Part::Text(vec![said.to_owned()]));
+                    parts.push(HelpElement::Text(vec![said.to_owned()]));
                     entry = None;
                 }
             }
@@ -99,10 +99,10 @@ pub fn parts(text: &str) -> Vec<Part> {
 }
 
 /// Extracts the completions for `command` from its help text.
-pub fn words(command: &str, text: &str) -> Words {
-    let mut words = Words::default();
+pub fn words(command: &str, text: &str) -> CompletionWords {
+    let mut words = CompletionWords::default();
     for part in parts(text) {
-        if let Part::Entry(term, _) = part {
+        if let HelpElement::Entry(term, _) = part {
             words.commands.extend(first_word(&term).map(str::to_owned));
         }
     }
@@ -147,8 +147,8 @@ fn option(token: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn entry(term: &str, about: &[&str]) -> Part {
-        Part::Entry(term.into(), about.iter().map(ToString::to_string).collect())
+    fn entry(term: &str, about: &[&str]) -> HelpElement {
+        HelpElement::Entry(term.into(), about.iter().map(ToString::to_string).collect())
     }
 
     fn set(words: &[&str]) -> BTreeSet<String> {
@@ -178,11 +178,11 @@ Options:
     #[test]
     fn long_help_has_explanations_below_their_terms() {
         let expected = [
-            Part::Text(vec!["Makes a device".into()]),
-            Part::Text(vec!["Usage: attach [OPTIONS] <NAME>".into()]),
-            Part::Heading("Arguments".into()),
+            HelpElement::Text(vec!["Makes a device".into()]),
+            HelpElement::Text(vec!["Usage: attach [OPTIONS] <NAME>".into()]),
+            HelpElement::Heading("Arguments".into()),
             entry("<NAME>", &["a device, or a file"]),
-            Part::Heading("Options".into()),
+            HelpElement::Heading("Options".into()),
             entry(
                 "-b, --backend <BACKEND>",
                 &["how the kernel gets it", "Possible values:", "- nbd:  /dev/nbdN"],
@@ -200,7 +200,7 @@ Options:
         let text = "Commands:\n  help                Print this.\n  addfence <fencedev> Add a device\n  \
                     fence_ack_manual says so\n";
         let expected = [
-            Part::Heading("Commands".into()),
+            HelpElement::Heading("Commands".into()),
             entry("help", &["Print this."]),
             entry("addfence <fencedev>", &["Add a device"]),
             entry("fence_ack_manual", &["says so"]),

@@ -1,10 +1,10 @@
 //! Generates manual pages (groff_man(7)) from help texts.
 
-use crate::help::{Part, parts};
+use crate::help::{HelpElement, parts};
 
 /// The command that a manual page describes.
 #[derive(Clone, Copy, Debug)]
-pub struct Subject<'a> {
+pub struct ManPageSubject<'a> {
     /// The page's name.
     pub page: &'a str,
     /// The command as the user types it.
@@ -14,7 +14,7 @@ pub struct Subject<'a> {
 }
 
 /// Generates the page for `subject`. `texts` pairs the command and each of its subcommands with its help text.
-pub fn page(subject: Subject<'_>, version: &str, texts: &[(String, String)]) -> String {
+pub fn page(subject: ManPageSubject<'_>, version: &str, texts: &[(String, String)]) -> String {
     let mut out = format!(
         ".TH {} 8 \"\" \"Plinth {version}\" \"Plinth\"\n.SH NAME\n{} \\- {}\n",
         quoted(&subject.page.to_uppercase()),
@@ -33,10 +33,10 @@ pub fn page(subject: Subject<'_>, version: &str, texts: &[(String, String)]) -> 
     out
 }
 
-fn add(out: &mut String, part: &Part, command: &str) {
+fn add(out: &mut String, part: &HelpElement, command: &str) {
     match part {
-        Part::Heading(title) => out.push_str(&format!(".SS {}\n", quoted(title))),
-        Part::Entry(term, about) => {
+        HelpElement::Heading(title) => out.push_str(&format!(".SS {}\n", quoted(title))),
+        HelpElement::Entry(term, about) => {
             out.push_str(&format!(".TP\n\\fB{}\\fR\n", escaped(term)));
             for (at, paragraph) in about.iter().enumerate() {
                 // Keep further paragraphs indented under the term.
@@ -44,7 +44,7 @@ fn add(out: &mut String, part: &Part, command: &str) {
                 out.push_str(&line(paragraph));
             }
         }
-        Part::Text(lines) => {
+        HelpElement::Text(lines) => {
             out.push_str(".PP\n");
             for (at, text) in lines.iter().enumerate() {
                 // Each usage form gets its own line, whereas prose is reflowed.
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn a_page_has_its_help_and_no_requests_out_of_it() {
-        let subject = Subject { page: "plinth-x", command: "x", about: "does it" };
+        let subject = ManPageSubject { page: "plinth-x", command: "x", about: "does it" };
         let help = "x -a\nx -b\n\n.de is no request\n\nOptions:\n  -a, --all <N>  \\ all\n";
         let sub = ("x sub".to_owned(), "Says \"so\"\n".to_owned());
         let page = page(subject, "1.0", &[("x".to_owned(), help.to_owned()), sub]);

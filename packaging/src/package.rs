@@ -8,12 +8,12 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::commands::Commands;
-use crate::manual::{self, Subject};
+use crate::manual::{self, ManPageSubject};
 use crate::{completions, licenses, output};
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The shell functions that each format's maintainer scripts call.
-pub const EVENTS: &str = include_str!("../scripts/events.sh");
+pub const SCRIPT_FUNCTIONS: &str = include_str!("../scripts/events.sh");
 /// A summary line, followed by paragraphs.
 const DESCRIPTION: &str = include_str!("../description");
 const NAMES: &str = "plinth-names";
@@ -48,9 +48,9 @@ const FILES: &[(&str, &str)] = &[
 
 /// The input for building a package in any format.
 pub struct Package {
-    pub tree: Tree,
+    pub tree: StagingDir,
     /// The files of the separate package with the symbols.
-    pub symbols: Tree,
+    pub symbols: StagingDir,
     /// The tool names that other packages may also provide.
     pub tools: Vec<String>,
     pub revision: u32,
@@ -88,9 +88,9 @@ impl Package {
 }
 
 /// The package's staging directory.
-pub struct Tree(pub PathBuf);
+pub struct StagingDir(pub PathBuf);
 
-impl Tree {
+impl StagingDir {
     pub fn write(&self, path: &str, mode: u32, content: impl AsRef<[u8]>) -> Result<PathBuf> {
         let to = self.0.join(path);
         fs::create_dir_all(to.parent().context("a file without a folder")?)?;
@@ -128,8 +128,8 @@ impl Tree {
 }
 
 /// Stages the files in the empty directory `dir`. Returns the tree and the tool names.
-pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Tree, Vec<String>)> {
-    let tree = Tree(dir.join("tree"));
+pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(StagingDir, Vec<String>)> {
+    let tree = StagingDir(dir.join("tree"));
     let commands = Commands::ask(program, &dir.join("links"))?;
     let tools: Vec<String> = commands.tools.iter().filter(|t| *t != "plinthd").cloned().collect();
     tree.copy(program, "usr/bin/plinth")?;
@@ -151,7 +151,7 @@ pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Tree, V
     Ok((tree, tools))
 }
 
-fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
+fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     let main = ("plinth", "a storage-area network in user space");
     let subjects = commands.abouts.iter().map(|(name, about)| (name.as_str(), about.as_str()));
     for (name, about) in std::iter::once(main).chain(subjects) {
@@ -159,13 +159,16 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
         let command = if is_tool || name == "plinth" { name.to_owned() } else { format!("plinth {name}") };
         // Prefix the tools' pages too, because the stock packages may be installed with pages of the same name.
         let page = if name.starts_with("plinth") { name.to_owned() } else { format!("plinth-{name}") };
-        let subject = Subject { page: &page, command: &command, about };
+        let subject = ManPageSubject { page: &page, command: &command, about };
         let text = manual::page(subject, VERSION, &commands.helps_of(&command));
         tree.write_gz(&format!("usr/share/man/man8/{page}.8"), &text)?;
     }
     let help = output(Command::new("sh").arg(tree.0.join("usr/sbin").join(NAMES)).arg("--help"))?;
-    let subject =
-        Subject { page: NAMES, command: NAMES, about: "whose tool a name is, Plinth's or another package's" };
+    let subject = ManPageSubject {
+        page: NAMES,
+        command: NAMES,
+        about: "whose tool a name is, Plinth's or another package's",
+    };
     let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
     tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
     let mut names = vec!["plinth".to_owned()];

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::output;
-use crate::package::{EVENTS, Package, Tree, VERSION};
+use crate::package::{Package, SCRIPT_FUNCTIONS, StagingDir, VERSION};
 
 /// Builds `plinth` and `plinth-debuginfo` in `out`, and returns the path of the first. `work` is rpmbuild's directory.
 pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
@@ -19,10 +19,10 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     let entries: Vec<String> = folders.map(|path| format!("%dir \"{path}\"")).chain(files).collect();
     let spec = package
         .fill(include_str!("../rpm/plinth.spec"), str::to_owned)
-        .replace("@EVENTS@", &EVENTS.replace('%', "%%"))
+        .replace("@EVENTS@", &SCRIPT_FUNCTIONS.replace('%', "%%"))
         .replace("@NAMES@", &package.contested().collect::<Vec<_>>().join(" "))
         .replace("@FILES@", &entries.join("\n"));
-    let build = |name: &str, spec: &str, tree: &Tree| -> Result<PathBuf> {
+    let build = |name: &str, spec: &str, tree: &StagingDir| -> Result<PathBuf> {
         let spec_file = work.join(format!("{name}.spec"));
         fs::write(&spec_file, spec)?;
         let file = format!("{name}-{VERSION}-{}.{}.rpm", package.revision, architecture.trim());

@@ -8,13 +8,13 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::output;
-use crate::package::Tree;
+use crate::package::StagingDir;
 
 /// Strips `program` in place. Returns the files of the symbols package, laid out in the new directory `dir`.
-pub fn split(program: &Path, dir: &Path) -> Result<Tree> {
+pub fn split(program: &Path, dir: &Path) -> Result<StagingDir> {
     let notes = output(Command::new("readelf").arg("--notes").arg(program).env("LC_ALL", "C"))?;
     let path = debug_file(&notes).context("the program has no build ID; link it with --build-id")?;
-    let tree = Tree(dir.to_owned());
+    let tree = StagingDir(dir.to_owned());
     let symbols = tree.write(&path, 0o644, "")?;
     output(Command::new("objcopy").arg("--only-keep-debug").arg(program).arg(&symbols))?;
     output(Command::new("objcopy").arg("--strip-all").arg(program))?;

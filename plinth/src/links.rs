@@ -12,7 +12,7 @@ Makes a link for each of plinth's tools in DIR, which is made if it is missing. 
 itself as well, and none that would hide a tool of an installed Pacemaker.";
 
 /// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and they must be able to reach it.
-const PACEMAKERS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
+const PACEMAKER_TOOLS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
 
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
@@ -90,7 +90,7 @@ fn leads_to_lvm2(path: &Path, program: &Path) -> bool {
 /// Finds Pacemaker's own tool of this name in `path`. It is a regular file, whereas Plinth's tools are links.
 fn pacemakers(name: &str, path: &OsStr) -> Option<PathBuf> {
     let mut all =
-        std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKERS.contains(&name));
+        std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKER_TOOLS.contains(&name));
     all.find(|file| file.symlink_metadata().is_ok_and(|meta| meta.is_file()))
 }
 

@@ -10,14 +10,14 @@ use base::Root;
 use clap::Parser;
 use clvm_engine::api;
 use control::CallError;
-use service::{End, Ending, How, PidFile};
+use service::{PidFile, ShutdownReason, ShutdownReceiver, StartOptions};
 
 /// The poll interval.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for one poll. The daemon delays its reply if the node is about to be admitted.
-const ANSWER: Duration = Duration::from_secs(25);
+const POLL_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum wait for quorum. Together with the last poll, it stays below a daemon's start timeout.
-const START_MAX: Duration = Duration::from_secs(30);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs while the volumes of plinthd are part of the cluster, for programs that look for clvmd. It locks nothing itself.
 #[derive(Debug, Parser)]
@@ -70,13 +70,13 @@ pub fn clvmd(arguments: &[OsString]) -> i32 {
         Ok(given) => given,
         Err(code) => return code,
     };
-    let how = How {
+    let how = StartOptions {
         name: "clvmd",
         arguments: &arguments[1..],
         foreground: given.foreground,
         debug: given.debug > 0,
     };
-    run(how, &tool::root().join("/run/clvmd.pid"), Duration::from_secs(given.timeout).min(START_MAX))
+    run(how, &tool::root().join("/run/clvmd.pid"), Duration::from_secs(given.timeout).min(QUORUM_TIMEOUT))
 }
 
 /// Runs `lvmlockd` and returns its exit code.
@@ -86,20 +86,20 @@ pub fn lvmlockd(arguments: &[OsString]) -> i32 {
         Err(code) => return code,
     };
     let (foreground, debug) = (given.foreground || given.daemon_debug, given.daemon_debug);
-    let how = How { name: "lvmlockd", arguments: &arguments[1..], foreground, debug };
-    run(how, &given.pid_file.unwrap_or_else(|| tool::root().join("/run/lvmlockd.pid")), START_MAX)
+    let how = StartOptions { name: "lvmlockd", arguments: &arguments[1..], foreground, debug };
+    run(how, &given.pid_file.unwrap_or_else(|| tool::root().join("/run/lvmlockd.pid")), QUORUM_TIMEOUT)
 }
 
-fn run(how: How<'_>, pid_file: &Path, patience: Duration) -> i32 {
+fn run(how: StartOptions<'_>, pid_file: &Path, patience: Duration) -> i32 {
     let ended = service::run(how, |service| {
-        let (root, ending) = (tool::root(), Ending::default());
+        let (root, ending) = (tool::root(), ShutdownReceiver::default());
         wait(&root, patience)?;
         let _pid_file = PidFile::take(pid_file)?;
         ending.serve_signals(|| {})?;
         let teller = ending.teller();
         std::thread::Builder::new()
             .name("watch".into())
-            .spawn(move || teller.end(End::Failed(watch(&root))))?;
+            .spawn(move || teller.end(ShutdownReason::Failed(watch(&root))))?;
         service.ready();
         ending.wait()
     });
@@ -111,7 +111,7 @@ fn run(how: How<'_>, pid_file: &Path, patience: Duration) -> i32 {
 const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
 
 fn is_together(root: &Root) -> Result<bool, CallError> {
-    tool::ask(root, api::MEET, &(), ANSWER)
+    tool::ask(root, api::AWAIT_CLUSTER, &(), POLL_TIMEOUT)
 }
 
 /// Waits until the volumes are part of the cluster.
@@ -121,7 +121,7 @@ fn wait(root: &Root, patience: Duration) -> Result<()> {
         match is_together(root) {
             Ok(true) => return Ok(()),
             Ok(false) => bail!(NO_CLUSTER),
-            Err(CallError::Refused(_)) if began.elapsed() < patience => std::thread::sleep(LOOK),
+            Err(CallError::Refused(_)) if began.elapsed() < patience => std::thread::sleep(POLL_INTERVAL),
             Err(e) => bail!("{e}"),
         }
     }
@@ -130,7 +130,7 @@ fn wait(root: &Root, patience: Duration) -> Result<()> {
 /// Blocks until the volumes are no longer part of the cluster, and returns the reason. Losing quorum alone does not count.
 fn watch(root: &Root) -> String {
     loop {
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
         match is_together(root) {
             // A slow daemon still holds its locks.
             Ok(true) | Err(CallError::TimedOut { .. }) => {}

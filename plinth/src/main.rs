@@ -14,15 +14,15 @@ macro_rules! eprintln {
 }
 
 mod arguments;
-mod ask;
+mod commands;
 mod ha;
 mod iscsi;
 mod links;
 mod lock_daemons;
 mod node;
-mod rings;
 mod tgtd;
 mod unit;
+mod uring_diagnosis;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -56,15 +56,15 @@ const BALANCER: &str = "balancer";
 /// All commands.
 static COMMANDS: &[Command] = &[
     tool("plinthd", "the node daemon: target, initiator, attached devices", node::main),
-    own("status", "what the node does, and what is not as it should be", ask::status),
-    own("devices", "the node's devices", ask::devices),
-    own("attach", "makes a block device of this machine out of one of them", ask::attach),
-    own("detach", "takes it away again", ask::detach),
-    own("remote", "NBD exports and images of Ceph as devices of the node", ask::remote),
-    own("multipath", "disks of the initiator with their paths", ask::multipath),
-    own("explain", "what stands behind a device, and why its requests wait", ask::explain),
-    own("provide", "waits until a device can be mounted, while the machine starts", ask::provide),
-    own("restart", "restarts the node daemon, unless somebody would lose anything", ask::restart),
+    own("status", "what the node does, and what is not as it should be", commands::status),
+    own("devices", "the node's devices", commands::devices),
+    own("attach", "makes a block device of this machine out of one of them", commands::attach),
+    own("detach", "takes it away again", commands::detach),
+    own("remote", "NBD exports and images of Ceph as devices of the node", commands::remote),
+    own("multipath", "disks of the initiator with their paths", commands::multipath),
+    own("explain", "what stands behind a device, and why its requests wait", commands::explain),
+    own("provide", "waits until a device can be mounted, while the machine starts", commands::provide),
+    own("restart", "restarts the node daemon, unless somebody would lose anything", commands::restart),
     tool("iscsiadm", "administers iSCSI sessions and their records", initiator_adm::iscsiadm),
     tool("iscsi-iname", "makes an initiator's name", initiator_adm::iscsi_iname),
     own("iscsi", "reads, writes, copies, verifies and measures units of a target", iscsi::main),
@@ -172,8 +172,8 @@ static COMMANDS: &[Command] = &[
         "the resource agent for file systems (ocf:plinth:Filesystem)",
         gfs2_ctl::agent::main,
     ),
-    own("backup", "copies a volume out as it is at one moment, while it is in use", ask::backup),
-    own("restore", "writes such a copy back", ask::restore),
+    own("backup", "copies a volume out as it is at one moment, while it is in use", commands::backup),
+    own("restore", "writes such a copy back", commands::restore),
     own("keygen", "makes the cluster's key", ha_ctl::keygen),
     own("cluster", "makes a cluster, shows it, and says why it is as it is", ha_ctl::cluster),
     own("ha", "makes a target that survives the death of a machine", ha::main),
@@ -195,7 +195,7 @@ static COMMANDS: &[Command] = &[
     own(attach::helper::COMMAND, "", attach::helper::main),
     own(demo::init::COMMAND, "", demo::init::main),
     own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
-    own(gfs2_fs::forgetter::COMMAND, "", gfs2_fs::forgetter::main),
+    own(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
 ];
 
 fn main() -> ExitCode {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::Root;
 use clap::Parser;
-use target_daemon::tgtd::Options;
+use target_daemon::tgtd::TgtdOptions;
 
 /// The iSCSI target daemon.
 #[derive(Debug, Parser)]
@@ -76,7 +76,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         println!("{}", env!("CARGO_PKG_VERSION"));
         return 0;
     }
-    let options = Options {
+    let options = TgtdOptions {
         foreground: parsed.foreground,
         control_port: parsed.control_port,
         threads: parsed.threads,
@@ -95,7 +95,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     match target_daemon::tgtd::run(options, arguments.get(1..).unwrap_or_default()) {
         Ok(()) => 0,
         Err(e) => {
-            service::logging::complain(&format!("tgtd: {:#}", crate::rings::explain(e)));
+            service::logging::complain(&format!("tgtd: {:#}", crate::uring_diagnosis::explain(e)));
             1
         }
     }

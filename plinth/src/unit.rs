@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 use clap::{Parser, Subcommand};
 use serde_json::{Value, json};
-use target_cluster::Report;
-use tool::{SLOW, Stop, Table, Terminal, arguments, ask};
+use target_cluster::LedgerReport;
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, arguments, ask};
 
-/// The operation that returns a [`Report`].
+/// The operation that returns a [`LedgerReport`].
 pub const LIST: &str = "unit.list";
 /// The operation for `plinth unit accept`.
 pub const ACCEPT: &str = "unit.accept";
@@ -49,13 +49,13 @@ pub fn main(args: &[OsString]) -> i32 {
     })
 }
 
-fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (op, body) = match command {
         None | Some(Command::List) => (LIST, json!({})),
         Some(Command::Accept) => (ACCEPT, json!({})),
         Some(Command::Forget { name }) => (FORGET, json!(name)),
     };
-    let answer: Value = ask(&t.root, op, &body, SLOW)?;
+    let answer: Value = ask(&t.root, op, &body, LONG_REQUEST_TIMEOUT)?;
     if json {
         t.json(&answer)?;
     } else if op == LIST {
@@ -64,7 +64,7 @@ fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(
     Ok(())
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &LedgerReport) -> String {
     let mut table = Table::new(["UNIT", "NODES", "GENERATION", "RESERVATION", "KEYS"]);
     let list = |words: Vec<String>| if words.is_empty() { "-".into() } else { words.join(", ") };
     let mut notes = String::new();

@@ -13,36 +13,36 @@
 use std::fmt;
 use std::str::FromStr;
 
-use clvm_engine::copy::Mounted;
+use clvm_engine::backup_restore::MountScope;
 use serde::{Deserialize, Serialize};
 
-/// Backs up a volume. The request body is an [`Out`].
+/// Backs up a volume. The request body is an [`BackupRequest`].
 pub const BACKUP: &str = "volumes.backup";
-/// Restores a volume. The request body is an [`In`].
+/// Restores a volume. The request body is an [`RestoreRequest`].
 pub const RESTORE: &str = "volumes.restore";
 
-pub(crate) const GO: u8 = b'.';
+pub(crate) const PROCEED_BYTE: u8 = b'.';
 /// The size of each read and write.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
 /// The name of a logical volume and of its VG.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Name {
+pub struct VolumeName {
     pub(crate) group: String,
     pub(crate) volume: String,
 }
 
-impl Name {
+impl VolumeName {
     pub(crate) fn pair(&self) -> (&str, &str) {
         (&self.group, &self.volume)
     }
 }
 
-impl FromStr for Name {
+impl FromStr for VolumeName {
     type Err = String;
 
     /// Parses `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
-    fn from_str(text: &str) -> Result<Name, String> {
+    fn from_str(text: &str) -> Result<VolumeName, String> {
         let plain = match text.strip_prefix("/dev/mapper/") {
             Some(mapped) => {
                 mapped.split("--").map(|part| part.replace('-', "/")).collect::<Vec<_>>().join("-")
@@ -57,11 +57,11 @@ impl FromStr for Name {
         let (group, volume) = parts.ok_or_else(|| {
             format!("{} is no logical volume; VG/LV would be right", base::text::shown(text))
         })?;
-        Ok(Name { group: group.to_owned(), volume: volume.to_owned() })
+        Ok(VolumeName { group: group.to_owned(), volume: volume.to_owned() })
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for VolumeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.group, self.volume)
     }
@@ -69,15 +69,15 @@ impl fmt::Display for Name {
 
 /// A request to back up a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Out {
-    pub(crate) name: Name,
+pub struct BackupRequest {
+    pub(crate) name: VolumeName,
     pub(crate) room_bytes: Option<u64>,
-    pub(crate) mounted: Mounted,
+    pub(crate) mounted: MountScope,
 }
 
 /// The daemon's message that it is ready to take the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Prepared {
+pub(crate) struct BackupPrepared {
     pub uuid: String,
     pub bytes: u64,
     pub has_room: bool,
@@ -85,8 +85,8 @@ pub(crate) struct Prepared {
 
 /// A request to restore a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct In {
-    pub(crate) name: Name,
+pub struct RestoreRequest {
+    pub(crate) name: VolumeName,
     pub(crate) bytes: u64,
     /// Create the volume first.
     pub(crate) create: bool,
@@ -99,9 +99,9 @@ pub struct In {
 #[test]
 fn a_volume_has_three_names() {
     for text in ["my-vg/a-b", "/dev/my-vg/a-b", "/dev/mapper/my--vg-a--b"] {
-        assert_eq!(text.parse::<Name>().map(|name| name.to_string()).as_deref(), Ok("my-vg/a-b"));
+        assert_eq!(text.parse::<VolumeName>().map(|name| name.to_string()).as_deref(), Ok("my-vg/a-b"));
     }
     for text in ["", "vg", "/home", "vg/", "a/b/c", "./lv", "vg/-f", "vg/a b", "/dev/sda"] {
-        assert!(text.parse::<Name>().is_err(), "{text}");
+        assert!(text.parse::<VolumeName>().is_err(), "{text}");
     }
 }

@@ -10,24 +10,24 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use base::Root;
-use clvm_engine::copy::{Mounted, is_zero};
+use clvm_engine::backup_restore::{MountScope, is_zero};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tool::Progress;
 use tool::size::Size;
 
-use crate::api::{BACKUP, Name, Out, PIECE_BYTES, Prepared};
-use crate::description::{Description, VERSION, beside, hex, sum_line};
-use crate::freeze::Frozen;
-use crate::image::{self, Image, folder};
-use crate::names::Names;
-use crate::source::{self, FileSystem, GFS2};
-use crate::talk::{Line, converse};
+use crate::api::{BACKUP, BackupPrepared, BackupRequest, PIECE_BYTES, VolumeName};
+use crate::data_socket::{DataConnection, converse};
+use crate::description::{ImageDescription, VERSION, beside, hex, sum_line};
+use crate::freeze::FreezeGuard;
+use crate::image::{self, SparseImage, folder};
+use crate::output_paths::OutputPaths;
+use crate::source::{self, GFS2, SourceFileSystem};
 
 /// What the command line says.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
-pub struct Backup {
+pub struct BackupArgs {
     /// VG/LV, or where its file system is mounted
     #[arg(value_name = "VOLUME")]
     from: String,
@@ -54,10 +54,10 @@ pub struct Backup {
 
 /// The result of a completed backup.
 #[derive(Debug, Serialize)]
-pub struct Made {
+pub struct BackupSummary {
     /// The description of the image.
     #[serde(flatten)]
-    pub description: Description,
+    pub description: ImageDescription,
     /// The path of the image.
     pub file: String,
     /// The total size of the pieces that contained only zeroes.
@@ -72,7 +72,7 @@ pub struct Made {
     pub remarks: Vec<String>,
 }
 
-impl Backup {
+impl BackupArgs {
     /// Whether the image goes to standard output.
     pub fn is_streamed(&self) -> bool {
         self.to.as_os_str() == "-"
@@ -82,15 +82,15 @@ impl Backup {
     ///
     /// # Errors
     /// The backup failed, and no new image exists.
-    pub fn run(&self, root: &Root, quiet: bool) -> Result<Made> {
+    pub fn run(&self, root: &Root, quiet: bool) -> Result<BackupSummary> {
         let began = Instant::now();
         let (name, system) = source::find(root, &self.from)?;
         self.check_places(system.as_ref())?;
         let system = system.filter(|_| !self.no_freeze);
         let mounted = match &system {
-            None if !self.no_freeze => Mounted::Nowhere,
-            Some(system) if system.kind != GFS2 => Mounted::Here,
-            _ => Mounted::Anywhere,
+            None if !self.no_freeze => MountScope::Nowhere,
+            Some(system) if system.kind != GFS2 => MountScope::Here,
+            _ => MountScope::Anywhere,
         };
         let writing = || {
             format!(
@@ -99,7 +99,7 @@ impl Backup {
             )
         };
         let mut image =
-            (!self.is_streamed()).then(|| Image::begin(&self.to)).transpose().with_context(writing)?;
+            (!self.is_streamed()).then(|| SparseImage::begin(&self.to)).transpose().with_context(writing)?;
         // Bypass the line buffering of `Stdout`.
         let mut out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         let mut write = |piece: &[u8]| {
@@ -108,7 +108,7 @@ impl Backup {
                 .map_or_else(|| out.write_all(piece), |image| image.append(piece))
                 .with_context(writing)
         };
-        let wish = Out { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
+        let wish = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
         let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
         let (made, remarks) = converse(root, BACKUP, &wish, work)?;
         if let Some(image) = image {
@@ -122,16 +122,16 @@ impl Backup {
                 written.with_context(|| path.display().to_string())?;
             }
         }
-        Ok(Made { seconds: began.elapsed().as_secs_f64(), remarks, ..made })
+        Ok(BackupSummary { seconds: began.elapsed().as_secs_f64(), remarks, ..made })
     }
 
-    fn names(&self) -> Names<'_> {
+    fn names(&self) -> OutputPaths<'_> {
         let image = (!self.is_streamed()).then_some(self.to.as_path());
-        Names { image, description: self.description.as_deref(), force: self.force }
+        OutputPaths { image, description: self.description.as_deref(), force: self.force }
     }
 
     /// Checks the output paths up front, so that the backup does not fail hours later.
-    fn check_places(&self, system: Option<&FileSystem>) -> Result<()> {
+    fn check_places(&self, system: Option<&SourceFileSystem>) -> Result<()> {
         self.names().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
             let shown = path.display();
@@ -148,22 +148,23 @@ impl Backup {
 
     fn receive(
         &self,
-        mut line: Line,
-        (root, name, system): (&Root, &Name, Option<&FileSystem>),
+        mut line: DataConnection,
+        (root, name, system): (&Root, &VolumeName, Option<&SourceFileSystem>),
         quiet: bool,
         write: &mut dyn FnMut(&[u8]) -> Result<()>,
-    ) -> Result<Made> {
-        let Prepared { uuid, bytes, has_room } = line.said()?;
+    ) -> Result<BackupSummary> {
+        let BackupPrepared { uuid, bytes, has_room } = line.said()?;
         if !has_room && self.room.is_none() {
             let words =
                 "has no free extents for a snapshot: the backup fails if the volume is written to meanwhile";
             tool::output::complain(format_args!("plinth backup: {} {words}\n", name.group));
         }
         let began = Instant::now();
-        let frozen = system.map(|system| Frozen::new(root, system)).transpose()?;
+        let frozen = system.map(|system| FreezeGuard::new(root, system)).transpose()?;
         line.go()?;
         line.await_go()?;
-        let frozen_seconds = frozen.map(Frozen::thaw).transpose()?.map(|()| began.elapsed().as_secs_f64());
+        let frozen_seconds =
+            frozen.map(FreezeGuard::thaw).transpose()?.map(|()| began.elapsed().as_secs_f64());
         let (taken, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
         let (mut hash, mut piece, mut zero_bytes) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
         for at in (0..bytes).step_by(PIECE_BYTES) {
@@ -176,8 +177,8 @@ impl Backup {
         }
         progress.done();
         let (sha256, file_system) = (hex(&hash.finalize()), system.map(|system| system.kind.clone()));
-        Ok(Made {
-            description: Description {
+        Ok(BackupSummary {
+            description: ImageDescription {
                 version: VERSION,
                 volume: name.to_string(),
                 uuid,
@@ -196,14 +197,14 @@ impl Backup {
     }
 
     /// Syncs the image, the checksum and the description before any of them gets its final name. The image is renamed last.
-    fn keep(&self, mut image: Image, about: &Description, quiet: bool) -> Result<()> {
+    fn keep(&self, mut image: SparseImage, about: &ImageDescription, quiet: bool) -> Result<()> {
         image.sync()?;
         if self.verify {
             let found = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
             ensure!(found == about.sha256, "it reads back with SHA-256 {found}, not {}", about.sha256);
         }
         let small = |path: &Path, text: &[u8]| {
-            let mut file = Image::begin(path)?;
+            let mut file = SparseImage::begin(path)?;
             file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 /// The description's format version. Fields may be added within a version. A different version means a different kind of image.
 pub const VERSION: u32 = 1;
-const BYTES_MAX: u64 = 64 << 10;
+const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The description of an image, stored as `FILE.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Description {
+pub struct ImageDescription {
     /// The format version of this description.
     pub version: u32,
     /// The name of the source volume, as `VG/LV`.
@@ -29,8 +29,8 @@ pub struct Description {
     pub file_system: Option<String>,
 }
 
-impl Description {
-    pub(crate) fn parse(text: &[u8]) -> Result<Description> {
+impl ImageDescription {
+    pub(crate) fn parse(text: &[u8]) -> Result<ImageDescription> {
         let value: serde_json::Value = serde_json::from_slice(text).context("it is no JSON")?;
         let version =
             value.get("version").and_then(serde_json::Value::as_u64).context("it names no version")?;
@@ -38,24 +38,24 @@ impl Description {
             version == u64::from(VERSION),
             "it has version {version}, and this release reads version {VERSION}"
         );
-        let description: Description = serde_json::from_value(value)?;
-        Ok(Description { sha256: checksum(&description.sha256).map_err(|e| anyhow!(e))?, ..description })
+        let description: ImageDescription = serde_json::from_value(value)?;
+        Ok(ImageDescription { sha256: checksum(&description.sha256).map_err(|e| anyhow!(e))?, ..description })
     }
 
     pub(crate) fn text(&self) -> Result<String> {
         Ok(serde_json::to_string_pretty(self)? + "\n")
     }
 
-    pub(crate) fn read(path: &Path) -> Result<Description> {
+    pub(crate) fn read(path: &Path) -> Result<ImageDescription> {
         small(path)
-            .and_then(|text| Description::parse(&text))
+            .and_then(|text| ImageDescription::parse(&text))
             .with_context(|| format!("the description {}", path.display()))
     }
 }
 
 fn small(path: &Path) -> Result<Vec<u8>> {
     let mut text = Vec::new();
-    std::fs::File::open(path)?.take(BYTES_MAX).read_to_end(&mut text)?;
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
     Ok(text)
 }
 
@@ -105,8 +105,8 @@ pub fn read_sum(path: &Path) -> Result<String> {
 /// Fuzzes the parsers of the description file and the checksum file.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
-    if let Ok(description) = Description::parse(bytes) {
-        let again = description.text().and_then(|text| Description::parse(text.as_bytes()));
+    if let Ok(description) = ImageDescription::parse(bytes) {
+        let again = description.text().and_then(|text| ImageDescription::parse(text.as_bytes()));
         assert_eq!(again.ok(), Some(description));
     }
     if let Ok(sum) = parse_sum(bytes) {
@@ -121,7 +121,7 @@ fn a_description_of_another_kind_is_refused_and_one_with_more_fields_is_not() {
             r#"{{"version":{version},"volume":"a/b","uuid":"u","bytes":512,"sha256":"{sum}","taken":1,"more":2}}"#
         )
     };
-    let parse = |text: String| Description::parse(text.as_bytes()).map_err(|e| e.to_string());
+    let parse = |text: String| ImageDescription::parse(text.as_bytes()).map_err(|e| e.to_string());
     assert_eq!(parse(text(1, &"A".repeat(64))).map(|it| it.sha256), Ok("a".repeat(64)));
     assert!(parse(text(2, &"a".repeat(64))).is_err_and(|e| e.contains("version 2")));
     assert!(parse(text(1, "abc")).is_err_and(|e| e.contains("64")));

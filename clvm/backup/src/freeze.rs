@@ -1,7 +1,7 @@
 //! Freezes a file system from a helper process, so that the freeze ends however the requesting command exits.
 //!
 //! The helper prints a line once the file system is frozen. It thaws the file system when its standard input closes or after
-//! [`FROZEN_MAX`], and succeeds only if the input closed first.
+//! [`FREEZE_TIMEOUT`], and succeeds only if the input closed first.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -16,29 +16,29 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
-use gfs2_fs::api::{Number, ORDER, Order, Ordered};
+use gfs2_fs::api::{ADMINISTER, AdminCommand, AdminRequest, DeviceNumber};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::source::{FileSystem, GFS2, number};
+use crate::source::{GFS2, SourceFileSystem, number};
 use crate::sys;
 
 /// The command name under which the binary runs [`main`].
 pub const COMMAND: &str = "freeze-helper";
 /// The longest freeze. The node daemon thaws a GFS2 file system after the same time, in case the helper is killed too.
-const FROZEN_MAX: Duration = Duration::from_secs(10);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file system that is frozen until this is dropped.
-pub(crate) struct Frozen(Child);
+pub(crate) struct FreezeGuard(Child);
 
-impl Frozen {
-    pub fn new(root: &Root, system: &FileSystem) -> Result<Frozen> {
+impl FreezeGuard {
+    pub fn new(root: &Root, system: &SourceFileSystem) -> Result<FreezeGuard> {
         let mut command = Command::new("/proc/self/exe");
         command
             .args([COMMAND, &system.kind, &system.number.0.to_string(), &system.number.1.to_string()])
             .arg(&system.at);
         command.env(base::root::ROOT_VARIABLE, root.dir()).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut frozen = Frozen(command.spawn().context("no process for the freeze")?);
+        let mut frozen = FreezeGuard(command.spawn().context("no process for the freeze")?);
         let said = frozen.0.stdout.as_mut().map(|out| BufReader::new(out).read_line(&mut String::new()));
         if !matches!(said, Some(Ok(1..))) {
             frozen.thaw()?;
@@ -62,7 +62,7 @@ impl Frozen {
     }
 }
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
         // `wait` closes the helper's standard input first.
         let _ = self.0.wait();
@@ -70,14 +70,18 @@ impl Drop for Frozen {
 }
 
 /// Freezes or thaws a file system. A thaw returns whether it was still frozen.
-type Switch = Box<dyn Fn(bool) -> Result<bool>>;
+type FreezeFn = Box<dyn Fn(bool) -> Result<bool>>;
 
-fn switch(kind: &str, own: Number, at: &Path) -> Result<Switch> {
+fn switch(kind: &str, own: DeviceNumber, at: &Path) -> Result<FreezeFn> {
     if kind == GFS2 {
         return Ok(Box::new(move |freezes| {
-            let order = if freezes { Order::Freeze } else { Order::Thaw };
-            let was: Option<bool> =
-                tool::ask(&tool::root(), ORDER, &Ordered { number: own, order }, tool::SLOW)?;
+            let order = if freezes { AdminCommand::Freeze } else { AdminCommand::Thaw };
+            let was: Option<bool> = tool::ask(
+                &tool::root(),
+                ADMINISTER,
+                &AdminRequest { number: own, order },
+                tool::LONG_REQUEST_TIMEOUT,
+            )?;
             Ok(was.unwrap_or_default())
         }));
     }
@@ -107,13 +111,13 @@ fn hold(arguments: &[OsString]) -> Result<()> {
     let switch = switch(&kind.to_string_lossy(), own, at).with_context(refused)?;
     switch(true).with_context(refused)?;
     tool::output::print(format_args!("frozen\n"));
-    let is_in_time = ended.recv_timeout(FROZEN_MAX).is_ok();
+    let is_in_time = ended.recv_timeout(FREEZE_TIMEOUT).is_ok();
     let was_frozen = switch(false).with_context(|| format!("{} cannot be thawed", at.display()))?;
     ensure!(
         is_in_time,
         "{} was thawed: the snapshot took longer than {} s",
         at.display(),
-        FROZEN_MAX.as_secs()
+        FREEZE_TIMEOUT.as_secs()
     );
     ensure!(was_frozen, "{} was thawed before the snapshot was taken", at.display());
     Ok(())

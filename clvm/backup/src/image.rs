@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use clvm_engine::copy::is_zero;
+use clvm_engine::backup_restore::is_zero;
 use rustix::fs::{Advice, AtFlags, CWD};
 use sha2::{Digest, Sha256};
 use tool::Progress;
@@ -25,7 +25,7 @@ pub fn folder(path: &Path) -> &Path {
 }
 
 /// A sparse file that is being written and does not have its final name yet.
-pub struct Image {
+pub struct SparseImage {
     pub file: File,
     /// The file's temporary name. It has one from the start if the file system does not support `O_TMPFILE`.
     partial: Option<PathBuf>,
@@ -33,9 +33,9 @@ pub struct Image {
     unsynced: u64,
 }
 
-impl Image {
+impl SparseImage {
     /// Creates an empty file that will be named `path`. Like the volume, it is readable only by its owner.
-    pub fn begin(path: &Path) -> io::Result<Image> {
+    pub fn begin(path: &Path) -> io::Result<SparseImage> {
         let mut options = File::options();
         options.read(true).write(true).mode(0o600);
         let (file, partial) = match options.clone().custom_flags(libc::O_TMPFILE).open(folder(path)) {
@@ -53,7 +53,7 @@ impl Image {
             }
             opened => (opened?, None),
         };
-        Ok(Image { file, partial, bytes: 0, unsynced: 0 })
+        Ok(SparseImage { file, partial, bytes: 0, unsynced: 0 })
     }
 
     /// Appends bytes, leaving holes for zeroes.
@@ -101,7 +101,7 @@ impl Image {
     }
 }
 
-impl Drop for Image {
+impl Drop for SparseImage {
     fn drop(&mut self) {
         // If this fails, the next run reuses the file.
         let _ = self.partial.as_ref().map(fs::remove_file);
@@ -134,8 +134,8 @@ fn an_image_has_holes_and_a_name_only_at_its_end() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let (path, mut bytes) = (dir.path().join("image"), vec![0; 3 << 20]);
     bytes[5000..9000].fill(7);
-    Image::begin(&path)?.append(&bytes)?;
-    let mut image = Image::begin(&path)?;
+    SparseImage::begin(&path)?.append(&bytes)?;
+    let mut image = SparseImage::begin(&path)?;
     bytes.chunks(PIECE_BYTES - 512).try_for_each(|piece| image.append(piece))?;
     image.sync()?;
     assert!(!path.exists());

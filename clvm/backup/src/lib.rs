@@ -12,19 +12,19 @@
 
 pub mod api;
 mod backup;
+mod data_socket;
 mod description;
 pub mod freeze;
 mod image;
-mod names;
+mod output_paths;
 mod restore;
 pub mod serve;
 mod source;
 mod sys;
-mod talk;
 
-pub use backup::{Backup, Made};
+pub use backup::{BackupArgs, BackupSummary};
 #[cfg(feature = "fuzzing")]
 pub use description::fuzz;
-pub use description::{Description, hex};
-pub use names::Names;
-pub use restore::{Restore, Restored};
+pub use description::{ImageDescription, hex};
+pub use output_paths::OutputPaths;
+pub use restore::{RestoreArgs, RestoreSummary};

@@ -10,24 +10,24 @@ use base::Root;
 use serde::Serialize;
 use tool::Progress;
 
-use crate::api::{In, Name, PIECE_BYTES, RESTORE};
-use crate::description::{Description, beside, checksum, read_sum};
-use crate::image::{self, Image};
-use crate::talk::converse;
+use crate::api::{PIECE_BYTES, RESTORE, RestoreRequest, VolumeName};
+use crate::data_socket::converse;
+use crate::description::{ImageDescription, beside, checksum, read_sum};
+use crate::image::{self, SparseImage};
 
 /// The timeout of the trial request. The daemon may have to wait for a failed node.
-const TRIAL: Duration = Duration::from_secs(240);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// What the command line says.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
-pub struct Restore {
+pub struct RestoreArgs {
     /// the image; - is standard input
     #[arg(value_name = "FILE")]
     from: PathBuf,
     /// VG/LV
     #[arg(value_name = "VOLUME")]
-    to: Name,
+    to: VolumeName,
     /// make the volume, as large as the image
     #[arg(long)]
     create: bool,
@@ -50,7 +50,7 @@ pub struct Restore {
 
 /// The result of a completed restore.
 #[derive(Debug, Serialize)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The name of the restored volume, as `VG/LV`.
     pub volume: String,
     /// The image's length.
@@ -65,7 +65,7 @@ pub struct Restored {
     pub remarks: Vec<String>,
 }
 
-impl Restore {
+impl RestoreArgs {
     fn is_streamed(&self) -> bool {
         self.from.as_os_str() == "-"
     }
@@ -74,7 +74,7 @@ impl Restore {
     ///
     /// # Errors
     /// The restore failed. The volume is unchanged unless the message says otherwise.
-    pub fn run(&self, root: &Root, quiet: bool) -> Result<Restored> {
+    pub fn run(&self, root: &Root, quiet: bool) -> Result<RestoreSummary> {
         let (began, shown) = (Instant::now(), self.from.display());
         let file = (!self.is_streamed())
             .then(|| File::open(&self.from))
@@ -85,10 +85,15 @@ impl Restore {
             file.seek(SeekFrom::End(0)).with_context(|| format!("{shown} (- reads a pipe)"))
         };
         let said = about.as_ref().map(|about| about.bytes);
-        let mut wish =
-            In { name: self.to.clone(), bytes: 512, create: self.create, verify: None, is_trial: true };
+        let mut wish = RestoreRequest {
+            name: self.to.clone(),
+            bytes: 512,
+            create: self.create,
+            verify: None,
+            is_trial: true,
+        };
         wish.bytes = said.or(file.as_ref().map(length).transpose()?).unwrap_or(wish.bytes);
-        tool::ask::<Vec<String>>(root, RESTORE, &wish, TRIAL)?;
+        tool::ask::<Vec<String>>(root, RESTORE, &wish, TRIAL_TIMEOUT)?;
         self.confirm(about.as_ref())?;
         let spooled = file.is_none().then(|| self.spool(said, quiet)).transpose();
         let spooled =
@@ -105,7 +110,8 @@ impl Restore {
             found == sha256,
             "{shown} is damaged: it has SHA-256 {found}, not {sha256}; nothing was written"
         );
-        let wish = In { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..wish };
+        let wish =
+            RestoreRequest { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..wish };
         let ((), remarks) = converse(root, RESTORE, &wish, |mut line| {
             line.await_go()?;
             let partly =
@@ -115,17 +121,17 @@ impl Restore {
             line.go()
         })?;
         let (volume, seconds) = (self.to.to_string(), began.elapsed().as_secs_f64());
-        Ok(Restored { volume, bytes, sha256, seconds, verified: self.verify, remarks })
+        Ok(RestoreSummary { volume, bytes, sha256, seconds, verified: self.verify, remarks })
     }
 
     /// Returns the image's expected checksum, and its description if it has one.
-    fn expected(&self) -> Result<(String, Option<Description>)> {
+    fn expected(&self) -> Result<(String, Option<ImageDescription>)> {
         if let Some(sha256) = &self.sha256 {
             return Ok((sha256.clone(), None));
         }
         let there = |end| Some(beside(&self.from, end)).filter(|path| !self.is_streamed() && path.exists());
         match (self.description.clone().or_else(|| there(".json")), there(".sha256")) {
-            (Some(path), _) => Description::read(&path).map(|about| (about.sha256.clone(), Some(about))),
+            (Some(path), _) => ImageDescription::read(&path).map(|about| (about.sha256.clone(), Some(about))),
             (None, Some(path)) => Ok((read_sum(&path)?, None)),
             (None, None) => bail!(
                 "the checksum of {} is not known: name it by --description or --sha256",
@@ -134,7 +140,7 @@ impl Restore {
         }
     }
 
-    fn confirm(&self, about: Option<&Description>) -> Result<()> {
+    fn confirm(&self, about: Option<&ImageDescription>) -> Result<()> {
         if self.yes || self.create {
             return Ok(());
         }
@@ -152,8 +158,8 @@ impl Restore {
     }
 
     /// Copies standard input to a file. Reads at most one byte more than `said`, which is enough to detect excess input.
-    fn spool(&self, said: Option<u64>, quiet: bool) -> Result<Image> {
-        let mut image = Image::begin(&self.spool.join("plinth-restore"))?;
+    fn spool(&self, said: Option<u64>, quiet: bool) -> Result<SparseImage> {
+        let mut image = SparseImage::begin(&self.spool.join("plinth-restore"))?;
         let mut input = std::io::stdin().lock().take(said.map_or(u64::MAX, |said| said.saturating_add(1)));
         let (mut piece, progress) = (Vec::new(), Progress::bytes(said, quiet));
         while input.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece)? > 0 {

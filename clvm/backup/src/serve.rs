@@ -9,58 +9,59 @@ use std::time::{Duration, Instant};
 
 use base::Root;
 use block::{BlockDevice, IoError, IoErrorKind, Op};
-use clvm_engine::copy::{Backup, Restore, is_zero};
-use clvm_engine::{Refused, Volumes};
-use reactor::Blocking;
+use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator, is_zero};
+use clvm_engine::{VolumeEngine, VolumeError};
+use reactor::BlockingDevice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use service::program::Program;
 use sha2::{Digest, Sha256};
 
-use crate::api::{GO, In, Out, PIECE_BYTES, Prepared};
+use crate::api::{BackupPrepared, BackupRequest, PIECE_BYTES, PROCEED_BYTE, RestoreRequest};
 use crate::hex;
 
 /// How long the daemon waits for the command to connect to its data socket.
-const CONNECT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
+const CONNECT_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// The interval at which all nodes are asked whether the snapshot is still valid.
-const CHECK: Duration = Duration::from_secs(1);
+const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of an lvm2 command, which may wait for a failed node to be fenced.
-const LVM: Duration = Duration::from_secs(180);
-const SAID_BYTES_MAX: usize = 1000;
+const LVM_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+const LVM_OUTPUT_BYTES_MAX: usize = 1000;
 
-fn cut(e: impl std::fmt::Display) -> Refused {
-    Refused::new(format!("the command has gone: {e}"))
+fn cut(e: impl std::fmt::Display) -> VolumeError {
+    VolumeError::new(format!("the command has gone: {e}"))
 }
 
-fn lvm(root: &Root, words: &[&str]) -> Result<(), Refused> {
+fn lvm(root: &Root, words: &[&str]) -> Result<(), VolumeError> {
     let program = Program {
         path: Path::new("/proc/self/exe"),
         arguments: words,
         variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
         input: "",
-        limit: LVM,
+        limit: LVM_COMMAND_TIMEOUT,
         output_bytes_max: 1 << 20,
     };
-    let ended = program.run().map_err(|e| Refused::new(format!("{}: {e}", words[0])))?;
+    let ended = program.run().map_err(|e| VolumeError::new(format!("{}: {e}", words[0])))?;
     if ended.status.success() {
         return Ok(());
     }
-    let said = ended.last(SAID_BYTES_MAX);
-    Err(Refused::new(format!("{}: {}", words[0], said.split_whitespace().collect::<Vec<_>>().join(" "))))
+    let said = ended.last(LVM_OUTPUT_BYTES_MAX);
+    Err(VolumeError::new(format!("{}: {}", words[0], said.split_whitespace().collect::<Vec<_>>().join(" "))))
 }
 
 /// Reports the path of a new socket to the command, and waits for the command to connect.
-fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, Refused> {
+fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, VolumeError> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let path =
         std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
-    let path = path.map_err(|e| Refused::new(e.to_string()))?;
+    let path = path.map_err(|e| VolumeError::new(e.to_string()))?;
     let mut accept = || -> io::Result<UnixStream> {
         // Remove a socket left by a daemon that was killed.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
         tell(&path);
-        if rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT)))?
-            == 0
+        if rustix::io::retry_on_intr(|| {
+            poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT_TIMEOUT))
+        })? == 0
         {
             return Err(ErrorKind::TimedOut.into());
         }
@@ -71,11 +72,15 @@ fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, Refused>
     };
     let met = accept();
     let _ = std::fs::remove_file(&path);
-    met.map_err(|e| Refused::new(format!("{}: {e}", path.display())))
+    met.map_err(|e| VolumeError::new(format!("{}: {e}", path.display())))
 }
 
 /// Logs the outcome and builds the reply to the command.
-fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Result<Vec<String>, Refused> {
+fn outcome(
+    what: &str,
+    done: Result<(), VolumeError>,
+    remarks: Vec<String>,
+) -> Result<Vec<String>, VolumeError> {
     remarks.iter().for_each(|remark| tracing::warn!("{what}: {remark}"));
     let Err(e) = done else {
         tracing::info!("{what} is done");
@@ -83,7 +88,7 @@ fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Resul
     };
     tracing::warn!("{what} has failed: {e}");
     let words = [vec![format!("{what} has failed: {e}")], remarks].concat().join("; ");
-    Err(Refused { words, ..e })
+    Err(VolumeError { words, ..e })
 }
 
 /// Handles [`crate::api::BACKUP`].
@@ -91,25 +96,33 @@ fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Resul
 /// # Errors
 /// The command did not receive a complete image.
 pub fn backup(
-    volumes: &Volumes,
+    volumes: &VolumeEngine,
     root: &Root,
-    wish: &Out,
+    wish: &BackupRequest,
     tell: &mut dyn FnMut(&Path),
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<String>, VolumeError> {
     let lvm = |words: &[&str]| lvm(root, words);
-    let mut backup = Backup::of(volumes, wish.name.pair(), &lvm)?;
+    let mut backup = BackupCoordinator::of(volumes, wish.name.pair(), &lvm)?;
     let done = meet(root, tell).and_then(|stream| send(&mut backup, wish, stream));
     outcome(&format!("the backup of {}", wish.name), done, backup.end())
 }
 
-fn send(backup: &mut Backup<'_>, wish: &Out, mut stream: UnixStream) -> Result<(), Refused> {
+fn send(
+    backup: &mut BackupCoordinator<'_>,
+    wish: &BackupRequest,
+    mut stream: UnixStream,
+) -> Result<(), VolumeError> {
     let layout = backup.prepare(wish.room_bytes, wish.mounted)?;
     let size = layout.size_bytes;
-    let prepared = Prepared { uuid: backup.uuid().to_string(), bytes: size, has_room: layout.slots() > 0 };
+    let prepared =
+        BackupPrepared { uuid: backup.uuid().to_string(), bytes: size, has_room: layout.slots() > 0 };
     writeln!(stream, "{}", serde_json::json!(prepared)).map_err(cut)?;
     stream.read_exact(&mut [0]).map_err(cut)?;
     backup.take()?;
-    stream.write_all(&[GO]).and_then(|()| stream.set_write_timeout(Some(CHECK))).map_err(cut)?;
+    stream
+        .write_all(&[PROCEED_BYTE])
+        .and_then(|()| stream.set_write_timeout(Some(SNAPSHOT_CHECK_INTERVAL)))
+        .map_err(cut)?;
     let (mut done, mut checked) = (0, Instant::now());
     while done < size {
         let piece = backup.read(done, (size - done).min(PIECE_BYTES as u64) as usize)?;
@@ -124,7 +137,7 @@ fn send(backup: &mut Backup<'_>, wish: &Out, mut stream: UnixStream) -> Result<(
                 Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
                 Err(e) => return Err(cut(e)),
             }
-            if done < size && checked.elapsed() >= CHECK {
+            if done < size && checked.elapsed() >= SNAPSHOT_CHECK_INTERVAL {
                 backup.check(done)?;
                 checked = Instant::now();
             }
@@ -138,17 +151,21 @@ fn send(backup: &mut Backup<'_>, wish: &Out, mut stream: UnixStream) -> Result<(
 /// # Errors
 /// The volume was not restored from the image.
 pub fn restore(
-    volumes: &Volumes,
+    volumes: &VolumeEngine,
     root: &Root,
-    wish: &In,
+    wish: &RestoreRequest,
     tell: &mut dyn FnMut(&Path),
-) -> Result<Vec<String>, Refused> {
+) -> Result<Vec<String>, VolumeError> {
     let (lvm, name) = (|words: &[&str]| lvm(root, words), &wish.name);
-    match (Restore::is_there(volumes, name.pair())?, wish.create) {
+    match (RestoreCoordinator::is_there(volumes, name.pair())?, wish.create) {
         (true, true) => {
-            return Err(Refused::new(format!("{name} is there already; without --create it is overwritten")));
+            return Err(VolumeError::new(format!(
+                "{name} is there already; without --create it is overwritten"
+            )));
         }
-        (false, false) => return Err(Refused::new(format!("there is no volume {name}; --create makes it"))),
+        (false, false) => {
+            return Err(VolumeError::new(format!("there is no volume {name}; --create makes it")));
+        }
         (false, true) => {
             let size = format!("{}b", wish.bytes);
             let words = ["lvcreate", "-Zn", "-Wn", "-L", &size, "-n", &name.volume, &name.group, "--test"];
@@ -159,7 +176,7 @@ pub fn restore(
         }
         (true, false) => {}
     }
-    let mut restore = Restore::of(volumes, name.pair(), wish.bytes)?;
+    let mut restore = RestoreCoordinator::of(volumes, name.pair(), wish.bytes)?;
     if wish.is_trial {
         return Ok(Vec::new());
     }
@@ -169,26 +186,31 @@ pub fn restore(
 
 /// Writes the image to the volume. The first piece is zeroed until all the rest is on stable storage, so that a partial restore
 /// does not look like a file system.
-fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> Result<(), Refused> {
+fn receive(
+    device: Arc<dyn BlockDevice>,
+    wish: &RestoreRequest,
+    mut stream: UnixStream,
+) -> Result<(), VolumeError> {
     let block = device.geometry().logical_block_bytes;
     if !wish.bytes.is_multiple_of(block.into()) {
-        return Err(Refused::new(format!(
+        return Err(VolumeError::new(format!(
             "the image's {} bytes are no whole number of the volume's blocks of {block}",
             wish.bytes
         )));
     }
     if device.features().read_only {
-        return Err(Refused::new(format!("it can only be read; see `lvchange -prw {}`", wish.name)));
+        return Err(VolumeError::new(format!("it can only be read; see `lvchange -prw {}`", wish.name)));
     }
-    let volume = Blocking::open(device).map_err(|e| Refused::new(format!("it cannot be opened: {e}")))?;
+    let volume =
+        BlockingDevice::open(device).map_err(|e| VolumeError::new(format!("it cannot be opened: {e}")))?;
     let pieces = || {
         (0..wish.bytes)
             .step_by(PIECE_BYTES)
             .map(|at| (at, (wish.bytes - at).min(PIECE_BYTES as u64) as usize))
     };
     let mut first = vec![0; pieces().next().map_or(0, |(_, len)| len)];
-    stream.write_all(&[GO]).and_then(|()| stream.read_exact(&mut first)).map_err(cut)?;
-    let failed = |e: IoError| Refused::new(e.to_string());
+    stream.write_all(&[PROCEED_BYTE]).and_then(|()| stream.read_exact(&mut first)).map_err(cut)?;
+    let failed = |e: IoError| VolumeError::new(e.to_string());
     let mut write = || {
         let mut piece = vec![0; PIECE_BYTES];
         volume.write(0, &piece[..first.len()], true).map_err(failed)?;
@@ -200,7 +222,9 @@ fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> R
         volume.flush().and_then(|()| volume.write(0, &first, true)).map_err(failed)
     };
     write().map_err(|e| {
-        Refused::new(format!("{e}; the volume is written in part, and of no use until it is restored again"))
+        VolumeError::new(format!(
+            "{e}; the volume is written in part, and of no use until it is restored again"
+        ))
     })?;
     let Some(right) = &wish.verify else { return Ok(()) };
     let mut hash = Sha256::new();
@@ -211,12 +235,12 @@ fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> R
     if found == *right {
         Ok(())
     } else {
-        Err(Refused::new(format!("it reads back with SHA-256 {found}, not {right}")))
+        Err(VolumeError::new(format!("it reads back with SHA-256 {found}, not {right}")))
     }
 }
 
 /// Writes a piece. Zeroes are unmapped, so that they take no space in a thin volume.
-fn put(volume: &Blocking, at: u64, piece: &[u8]) -> Result<(), IoError> {
+fn put(volume: &BlockingDevice, at: u64, piece: &[u8]) -> Result<(), IoError> {
     if is_zero(piece) {
         match volume.apply(Op::WriteZeroes { unmap: true }, at, piece.len() as u64) {
             Err(e) if e.kind == IoErrorKind::Unsupported => {}

@@ -6,33 +6,33 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow};
 use attach::Attachment;
 use base::Root;
-use gfs2_fs::api::{Mount, Number};
-use tool::QUICK;
+use gfs2_fs::api::{DeviceNumber, MountStatus};
+use tool::SHORT_REQUEST_TIMEOUT;
 
-use crate::api::Name;
+use crate::api::VolumeName;
 
 pub const GFS2: &str = "gfs2";
 
 /// A file system on one of the node's devices.
 #[derive(Clone, Debug)]
-pub struct FileSystem {
+pub struct SourceFileSystem {
     device: String,
     /// The device number that its files report.
-    pub number: Number,
+    pub number: DeviceNumber,
     pub at: PathBuf,
     pub kind: String,
 }
 
-pub fn number(device: u64) -> Number {
+pub fn number(device: u64) -> DeviceNumber {
     (rustix::fs::major(device), rustix::fs::minor(device))
 }
 
-fn file_systems(root: &Root) -> Result<Vec<FileSystem>> {
-    let mounts: Vec<Mount> = tool::ask(root, gfs2_fs::api::LIST, &(), QUICK)?;
-    let attached: Vec<Attachment> = tool::ask(root, "attachments", &(), QUICK)?;
+fn file_systems(root: &Root) -> Result<Vec<SourceFileSystem>> {
+    let mounts: Vec<MountStatus> = tool::ask(root, gfs2_fs::api::LIST, &(), SHORT_REQUEST_TIMEOUT)?;
+    let attached: Vec<Attachment> = tool::ask(root, "attachments", &(), SHORT_REQUEST_TIMEOUT)?;
     let places = service::mounts::all().context("what is mounted cannot be read")?;
-    let gfs2 = |Mount { number, options, .. }| {
-        Some(FileSystem {
+    let gfs2 = |MountStatus { number, options, .. }| {
+        Some(SourceFileSystem {
             device: options.device,
             number: number?,
             at: options.path.into(),
@@ -42,7 +42,7 @@ fn file_systems(root: &Root) -> Result<Vec<FileSystem>> {
     let of_kernel = |Attachment { name, path, .. }| {
         let own = number(path.metadata().ok()?.rdev());
         let place = places.iter().find(|place| place.number == own || place.source == path)?;
-        Some(FileSystem {
+        Some(SourceFileSystem {
             device: name,
             number: place.number,
             at: place.at.clone(),
@@ -53,14 +53,14 @@ fn file_systems(root: &Root) -> Result<Vec<FileSystem>> {
 }
 
 /// Resolves `text`, which is a volume name or a mount point.
-pub fn find(root: &Root, text: &str) -> Result<(Name, Option<FileSystem>)> {
+pub fn find(root: &Root, text: &str) -> Result<(VolumeName, Option<SourceFileSystem>)> {
     let all = file_systems(root)?;
     let real = Path::new(text).canonicalize().ok();
     let places = service::mounts::all()?;
     let Some(place) = places.iter().rfind(|place| Some(&place.at) == real.as_ref()) else {
         let unknown =
             |_| anyhow!("{} is neither a logical volume (VG/LV) nor a mount point", base::text::shown(text));
-        let name: Name = text.parse().map_err(unknown)?;
+        let name: VolumeName = text.parse().map_err(unknown)?;
         let mounted = all.into_iter().find(|one| one.device == format!("/dev/{name}"));
         return Ok((name, mounted));
     };
@@ -68,5 +68,5 @@ pub fn find(root: &Root, text: &str) -> Result<(Name, Option<FileSystem>)> {
     let name = mounted.as_ref().and_then(|one| one.device.strip_prefix("/dev/")?.parse().ok());
     let elsewhere =
         || format!("{text} is on {}, which is no logical volume of this node", place.source.display());
-    Ok((name.with_context(elsewhere)?, mounted.map(|one| FileSystem { at: place.at.clone(), ..one })))
+    Ok((name.with_context(elsewhere)?, mounted.map(|one| SourceFileSystem { at: place.at.clone(), ..one })))
 }

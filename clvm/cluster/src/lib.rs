@@ -18,13 +18,13 @@
 //! This crate does not prevent two nodes from changing a VG concurrently, or a node from activating a volume during a change. The
 //! VG lock does both.
 
-mod everywhere;
-mod task;
+mod broadcast;
+mod message;
 #[cfg(test)]
 mod tests;
 
-pub use everywhere::{Act, Asker, Everywhere, QUESTIONS_MAX, Refused};
-pub use task::{Step, Task, VERSION};
+pub use broadcast::{BroadcastAction, BroadcastError, BroadcastId, Broadcaster, PENDING_REQUESTS_MAX};
+pub use message::{BackupStep, VERSION, VolumeTask};
 
 /// The name of the process group that all nodes with volumes join.
-pub const GROUP: &str = "volumes";
+pub const PROCESS_GROUP: &str = "volumes";

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use base::random::{Entropy, SeededRandom};
-use base::{Epoch, Incarnation, Life, NodeId};
-use ha_node::group::{Members, News};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
+use ha_node::group::{GroupEvent, GroupMembers};
 use world::{caught, each_seed};
 
 use super::*;
@@ -14,7 +14,7 @@ const NODES: u32 = 4;
 
 /// A bug that is injected into the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wrong {
+enum Mutation {
     Nothing,
     /// A failed node is reported as fenced immediately.
     Unfenced,
@@ -26,27 +26,27 @@ enum Wrong {
 
 /// The current phase of a node's change to the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
+enum ChangePhase {
     Suspends(u64),
     Writes,
     Reloads(u64),
 }
 
-struct Node {
-    machine: Everywhere,
-    inbox: VecDeque<News>,
+struct SimNode {
+    machine: Broadcaster,
+    inbox: VecDeque<GroupEvent>,
     /// The metadata seqno of the node's tables, if its volumes are active. `waits` is set while I/O is suspended.
     table: Option<u32>,
     waits: bool,
-    change: Option<Change>,
+    change: Option<ChangePhase>,
     /// The node no longer receives events, and does not know it.
     is_lost: bool,
 }
 
-struct World {
+struct Simulation {
     random: SeededRandom,
-    wrong: Wrong,
-    nodes: BTreeMap<NodeId, Node>,
+    wrong: Mutation,
+    nodes: BTreeMap<NodeId, SimNode>,
     lives: BTreeMap<NodeId, u64>,
     place: u64,
     /// The seqno of the metadata on disk.
@@ -57,9 +57,9 @@ struct World {
     requests: u32,
 }
 
-impl World {
-    fn life(&self, node: NodeId) -> Life {
-        Life {
+impl Simulation {
+    fn life(&self, node: NodeId) -> NodeIncarnation {
+        NodeIncarnation {
             cluster: "c".into(),
             node,
             incarnation: Incarnation(self.lives[&node]),
@@ -67,42 +67,52 @@ impl World {
         }
     }
 
-    fn tell(&mut self, news: &News) {
+    fn tell(&mut self, news: &GroupEvent) {
         self.nodes.values_mut().filter(|n| !n.is_lost).for_each(|node| node.inbox.push_back(news.clone()));
     }
 
-    fn members(&mut self, joined: Vec<Life>, left: Vec<NodeId>) {
+    fn members(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.place += 1;
         let all = self.nodes.iter().filter(|(_, n)| !n.is_lost).map(|(id, _)| *id).collect();
         let lost = self.nodes.iter().filter(|(_, n)| n.is_lost).map(|(id, _)| *id).collect::<Vec<_>>();
         let feared = lost.into_iter().map(|id| self.life(id)).collect();
-        self.tell(&News::Members(Members { place: self.place, all, joined, left, feared }));
+        self.tell(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
     }
 
     fn start(&mut self, id: NodeId) {
         *self.lives.entry(id).or_default() += 1;
-        let machine = Everywhere::new(id, self.lives[&id]);
-        let node =
-            Node { machine, inbox: VecDeque::new(), table: None, waits: false, change: None, is_lost: false };
+        let machine = Broadcaster::new(id, self.lives[&id]);
+        let node = SimNode {
+            machine,
+            inbox: VecDeque::new(),
+            table: None,
+            waits: false,
+            change: None,
+            is_lost: false,
+        };
         self.nodes.insert(id, node);
         let life = self.life(id);
         self.members(vec![life.clone()], Vec::new());
-        self.nodes.get_mut(&id).unwrap().inbox.push_back(News::Active { life, epoch: Epoch(self.place) });
+        self.nodes
+            .get_mut(&id)
+            .unwrap()
+            .inbox
+            .push_back(GroupEvent::Active { life, epoch: Epoch(self.place) });
     }
 
     fn lose(&mut self, id: NodeId) {
         self.nodes.get_mut(&id).unwrap().is_lost = true;
         self.members(Vec::new(), vec![id]);
-        if self.wrong == Wrong::Unfenced {
-            self.tell(&News::Harmless(self.life(id)));
+        if self.wrong == Mutation::Unfenced {
+            self.tell(&GroupEvent::Harmless(self.life(id)));
         }
     }
 
     fn fence(&mut self, id: NodeId) {
         let life = self.life(id);
         self.nodes.remove(&id);
-        if self.wrong != Wrong::Unfenced {
-            self.tell(&News::Harmless(life));
+        if self.wrong != Mutation::Unfenced {
+            self.tell(&GroupEvent::Harmless(life));
         }
         if self.lock == Some(id) {
             self.lock = None;
@@ -118,20 +128,20 @@ impl World {
         }
     }
 
-    fn ask(&mut self, id: NodeId, task: &Task) -> Option<u64> {
+    fn ask(&mut self, id: NodeId, task: &VolumeTask) -> Option<u64> {
         let (number, act) = self.nodes.get_mut(&id).unwrap().machine.ask(task).ok()?;
         self.act(id, act);
         Some(number)
     }
 
-    fn act(&mut self, id: NodeId, act: Act) {
+    fn act(&mut self, id: NodeId, act: BroadcastAction) {
         let node = self.nodes.get_mut(&id).unwrap();
         match act {
-            Act::Send(_) if node.is_lost => {}
-            Act::Send(bytes) => self.tell(&News::Message { from: id, bytes: bytes.into() }),
-            Act::Do(asker, task) => {
+            BroadcastAction::Send(_) if node.is_lost => {}
+            BroadcastAction::Send(bytes) => self.tell(&GroupEvent::Message { from: id, bytes: bytes.into() }),
+            BroadcastAction::Do(asker, task) => {
                 match task {
-                    Task::Suspend { .. } => node.waits = true,
+                    VolumeTask::Suspend { .. } => node.waits = true,
                     _ => {
                         (node.table, node.waits) = (node.table.map(|_| self.seqno), false);
                     }
@@ -141,13 +151,13 @@ impl World {
                     self.act(id, answer);
                 }
             }
-            Act::Answered(number, troubles) => {
+            BroadcastAction::Answered(number, troubles) => {
                 let is_ok = troubles.is_empty();
                 match node.change {
-                    Some(Change::Suspends(asked)) if asked == number => {
-                        node.change = is_ok.then_some(Change::Writes);
+                    Some(ChangePhase::Suspends(asked)) if asked == number => {
+                        node.change = is_ok.then_some(ChangePhase::Writes);
                     }
-                    Some(Change::Reloads(asked)) if asked == number => {
+                    Some(ChangePhase::Reloads(asked)) if asked == number => {
                         node.change = None;
                         if is_ok {
                             self.changes += 1;
@@ -157,7 +167,7 @@ impl World {
                     change => panic!("an answer to {number} in {change:?}"),
                 }
             }
-            Act::GiveUp(_) => (node.table, node.waits) = (None, false),
+            BroadcastAction::GiveUp(_) => (node.table, node.waits) = (None, false),
         }
     }
 
@@ -184,19 +194,19 @@ impl World {
                     return;
                 }
                 let change = match self.wrong {
-                    Wrong::Unasked => Some(Change::Writes),
+                    Mutation::Unasked => Some(ChangePhase::Writes),
                     _ => self
-                        .ask(id, &Task::Suspend { group: group(), volumes: Vec::new() })
-                        .map(Change::Suspends),
+                        .ask(id, &VolumeTask::Suspend { group: group(), volumes: Vec::new() })
+                        .map(ChangePhase::Suspends),
                 };
                 self.lock = change.map(|_| id);
                 self.nodes.get_mut(&id).unwrap().change = change;
             }
-            Some(Change::Writes) => {
+            Some(ChangePhase::Writes) => {
                 self.seqno += 1;
-                let change = self.ask(id, &Task::Reload { group: group() }).map(Change::Reloads);
+                let change = self.ask(id, &VolumeTask::Reload { group: group() }).map(ChangePhase::Reloads);
                 self.nodes.get_mut(&id).unwrap().change = change;
-                if self.wrong == Wrong::Early {
+                if self.wrong == Mutation::Early {
                     self.changed(id);
                 }
             }
@@ -211,8 +221,8 @@ impl World {
     }
 }
 
-fn run(seed: u64, wrong: Wrong) -> World {
-    let mut world = World {
+fn run(seed: u64, wrong: Mutation) -> Simulation {
+    let mut world = Simulation {
         random: SeededRandom::new(seed),
         wrong,
         nodes: BTreeMap::new(),
@@ -240,10 +250,11 @@ fn run(seed: u64, wrong: Wrong) -> World {
     // Run all pending work to completion.
     let lost: Vec<NodeId> = world.nodes.iter().filter(|(_, n)| n.is_lost).map(|(id, _)| *id).collect();
     lost.into_iter().for_each(|id| world.fence(id));
-    while world.nodes.values().any(|node| !node.inbox.is_empty() || node.change == Some(Change::Writes)) {
+    while world.nodes.values().any(|node| !node.inbox.is_empty() || node.change == Some(ChangePhase::Writes))
+    {
         for id in (1..=NODES).map(NodeId).filter(|id| world.nodes.contains_key(id)).collect::<Vec<_>>() {
             world.hear(id);
-            if world.nodes[&id].change == Some(Change::Writes) {
+            if world.nodes[&id].change == Some(ChangePhase::Writes) {
                 world.change(id);
             }
         }
@@ -258,7 +269,7 @@ fn run(seed: u64, wrong: Wrong) -> World {
 fn a_change_reaches_all_nodes_before_anybody_goes_on() {
     let (mut changes, mut requests) = (0, 0);
     each_seed(300, |seed| {
-        let world = run(seed, Wrong::Nothing);
+        let world = run(seed, Mutation::Nothing);
         (changes, requests) = (changes + world.changes, requests + world.requests);
     });
     assert!(changes > 0 && requests > 0);
@@ -266,31 +277,45 @@ fn a_change_reaches_all_nodes_before_anybody_goes_on() {
 
 #[test]
 fn each_shortcut_is_found() {
-    for wrong in [Wrong::Unfenced, Wrong::Unasked, Wrong::Early] {
+    for wrong in [Mutation::Unfenced, Mutation::Unasked, Mutation::Early] {
         assert!((0..300).any(|seed| caught(|| run(seed, wrong)).is_err()), "{wrong:?}");
     }
 }
 
 #[test]
 fn who_is_out_is_told_so_and_gives_its_volumes_up() {
-    let mut machine = Everywhere::new(NodeId(1), 7);
-    let reload = || Task::Reload { group: "g".into() };
-    assert_eq!(machine.ask(&reload()), Err(Refused::Inactive));
-    let life = Life { cluster: "c".into(), node: NodeId(1), incarnation: Incarnation(1), epoch: Epoch(1) };
-    machine.hear(&News::Active { life, epoch: Epoch(1) });
-    let long = Task::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
-    assert_eq!(machine.ask(&long), Err(Refused::TooLong));
+    let mut machine = Broadcaster::new(NodeId(1), 7);
+    let reload = || VolumeTask::Reload { group: "g".into() };
+    assert_eq!(machine.ask(&reload()), Err(BroadcastError::Inactive));
+    let life = NodeIncarnation {
+        cluster: "c".into(),
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+        epoch: Epoch(1),
+    };
+    machine.hear(&GroupEvent::Active { life, epoch: Epoch(1) });
+    let long = VolumeTask::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
+    assert_eq!(machine.ask(&long), Err(BroadcastError::TooLong));
     let (number, _) = machine.ask(&reload()).unwrap();
-    let acts = machine.hear(&News::Evicted { why: "it was fenced".into() });
-    let answer = Act::Answered(number, vec![(NodeId(1), "it was fenced".into())]);
-    assert_eq!(acts, [answer, Act::GiveUp("it was fenced".into())]);
-    assert_eq!(machine.ask(&reload()), Err(Refused::Inactive));
+    let acts = machine.hear(&GroupEvent::Evicted { why: "it was fenced".into() });
+    let answer = BroadcastAction::Answered(number, vec![(NodeId(1), "it was fenced".into())]);
+    assert_eq!(acts, [answer, BroadcastAction::GiveUp("it was fenced".into())]);
+    assert_eq!(machine.ask(&reload()), Err(BroadcastError::Inactive));
     // A later release sends an unknown request.
-    let life = Life { cluster: "c".into(), node: NodeId(1), incarnation: Incarnation(2), epoch: Epoch(2) };
-    let members = Members { all: vec![NodeId(1), NodeId(2)], joined: vec![life], ..Members::default() };
-    machine.hear(&News::Members(members));
-    let new = task::Message::Ask { start: 1, number: 1, task: vec![99] }.encode().unwrap();
-    let acts = machine.hear(&News::Message { from: NodeId(2), bytes: new.into() });
-    assert!(matches!(&acts[..], [Act::Send(_)]), "{acts:?}");
-    assert_eq!(machine.hear(&News::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }), []);
+    let life = NodeIncarnation {
+        cluster: "c".into(),
+        node: NodeId(1),
+        incarnation: Incarnation(2),
+        epoch: Epoch(2),
+    };
+    let members =
+        GroupMembers { all: vec![NodeId(1), NodeId(2)], joined: vec![life], ..GroupMembers::default() };
+    machine.hear(&GroupEvent::Members(members));
+    let new = message::BroadcastMessage::Ask { start: 1, number: 1, task: vec![99] }.encode().unwrap();
+    let acts = machine.hear(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
+    assert!(matches!(&acts[..], [BroadcastAction::Send(_)]), "{acts:?}");
+    assert_eq!(
+        machine.hear(&GroupEvent::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }),
+        []
+    );
 }

@@ -1,19 +1,19 @@
 //! Activation and deactivation of LVs. The node daemon creates and removes their devices.
 
-use clvm_engine::api::{self, Activate, Deactivate, Share};
+use clvm_engine::api::{self, ActivateRequest, ClusterActivation, DeactivateRequest};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::devices_file::DevicesFile;
-use clvm_store::lists::{self, List};
+use clvm_store::volume_lists::{self, VolumeList};
 use clvm_volume::snapshot;
 
-use crate::daemon::Daemon;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::daemon::DaemonState;
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// The value of `-a`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum ActivateArg {
     /// `y`, `ey`, `sy`, `ly`
     Active,
     /// `ay`: only the LVs that are configured for activation at boot.
@@ -22,19 +22,19 @@ pub enum Wanted {
     Inactive,
 }
 
-impl Wanted {
+impl ActivateArg {
     /// Reads `-a` from the command's options.
-    pub fn of(session: &Session<'_, '_>) -> Option<Wanted> {
+    pub fn of(session: &CommandSession<'_, '_>) -> Option<ActivateArg> {
         Some(match session.given.value("activate")? {
-            "n" | "en" | "sn" | "ln" | "0" => Wanted::Inactive,
-            "ay" => Wanted::Automatic,
-            _ => Wanted::Active,
+            "n" | "en" | "sn" | "ln" | "0" => ActivateArg::Inactive,
+            "ay" => ActivateArg::Automatic,
+            _ => ActivateArg::Active,
         })
     }
 }
 
 /// Whether lvm.conf disables the activation that udev rules request when a PV appears.
-pub fn ignores_events(session: &Session<'_, '_>) -> bool {
+pub fn ignores_events(session: &CommandSession<'_, '_>) -> bool {
     !session.conf.is_on("global/event_activation")
 }
 
@@ -43,32 +43,33 @@ pub fn ignores_events(session: &Session<'_, '_>) -> bool {
 /// # Errors
 /// The daemon refuses or is not running.
 pub fn change(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-    wanted: Wanted,
-) -> Done {
-    if wanted == Wanted::Inactive {
+    wanted: ActivateArg,
+) -> CommandResult {
+    if wanted == ActivateArg::Inactive {
         confirm_origins(session, group, lvs)?;
         let lvs = with_snapshots(group, lvs);
         // Include inactive LVs: they may be active on another node, or the daemon may be waiting to reactivate them.
         deactivate(session, world, group, &lvs)?;
         let mapped =
             lvs.iter().filter(|name| group.lv(name).is_some_and(|lv| world.states.is_in_kernel(group, lv)));
-        let lines: Vec<String> = mapped.map(|lv| clvm_store::mapper::refusal(&group.name, lv)).collect();
-        return if lines.is_empty() { Ok(()) } else { Err(Fail { code: 5, lines }) };
+        let lines: Vec<String> =
+            mapped.map(|lv| clvm_store::device_mapper::refusal(&group.name, lv)).collect();
+        return if lines.is_empty() { Ok(()) } else { Err(CommandError { code: 5, lines }) };
     }
-    if wanted == Wanted::Automatic {
+    if wanted == ActivateArg::Automatic {
         warn_of_unused_devices_file(session);
     }
     let is_meant = |name: &&String| group.lv(name).is_some_and(|lv| is_meant(session, group, lv, wanted));
     let meant: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
-    let is_automatic = wanted == Wanted::Automatic;
-    let lists = [lists::VOLUMES, lists::AUTOMATIC];
+    let is_automatic = wanted == ActivateArg::Automatic;
+    let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST];
     let mut listed = meant;
     for list in lists.into_iter().take(1 + usize::from(is_automatic)) {
-        let entries = List::of(&session.conf, list);
+        let entries = VolumeList::of(&session.conf, list);
         let is_listed = |name: &String| group.lv(name).is_some_and(|lv| entries.admits(group, lv));
         let (stay, left): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_listed);
         listed = stay;
@@ -101,7 +102,11 @@ fn with_snapshots(group: &VolumeGroup, lvs: &[String]) -> Vec<String> {
 }
 
 /// Like lvm2, asks for confirmation if deactivating a snapshot also deactivates an origin that the user did not name.
-fn confirm_origins(session: &mut Session<'_, '_>, group: &VolumeGroup, lvs: &[String]) -> Done {
+fn confirm_origins(
+    session: &mut CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
     for snapshot in snapshot::all(group).filter(|snapshot| lvs.contains(&snapshot.store)) {
         let is_visible = group.lv(&snapshot.origin).is_some_and(|lv| lv.flags.has(&Flags::VISIBLE));
         if !is_visible || lvs.contains(&snapshot.origin) {
@@ -116,14 +121,14 @@ fn confirm_origins(session: &mut Session<'_, '_>, group: &VolumeGroup, lvs: &[St
             "Change of snapshot {vg}/{store} will also change its origin {vg}/{origin}{others}. Proceed? [y/n]: "
         );
         if !session.is_sure(&question) {
-            return Err(Fail::failed(format!("Logical volume {vg}/{store} not changed.")));
+            return Err(CommandError::failed(format!("Logical volume {vg}/{store} not changed.")));
         }
     }
     Ok(())
 }
 
 /// Some builds of lvm2 use the devices file although lvm.conf does not say so.
-fn warn_of_unused_devices_file(session: &mut Session<'_, '_>) {
+fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
     let path = DevicesFile::path(&session.conf, &session.conf.text("devices/devicesfile"));
     let is_decided = session.conf.set().iter().any(|(name, _)| name == "devices/use_devicesfile");
     if !is_decided && !session.given.has_any(&["devicesfile", "devices"]) && path.exists() {
@@ -135,33 +140,38 @@ fn warn_of_unused_devices_file(session: &mut Session<'_, '_>) {
 }
 
 /// The error for a deactivation while the daemon is unresponsive.
-pub fn not_deactivated(why: &str) -> Fail {
-    Fail::failed(format!(
+pub fn not_deactivated(why: &str) -> CommandError {
+    CommandError::failed(format!(
         "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
     ))
 }
 
 /// Whether `-a` applies to this LV.
-fn is_meant(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume, wanted: Wanted) -> bool {
+fn is_meant(
+    session: &CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    lv: &LogicalVolume,
+    wanted: ActivateArg,
+) -> bool {
     let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.given.has("ignoreactivationskip");
     let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::NOAUTOACTIVATE);
     // The COW store of a merging snapshot is part of its origin.
     let is_merging =
         clvm_volume::snapshot::of_store(group, &lv.name).is_some_and(|snapshot| snapshot.is_merging);
-    !is_skipped && !is_merging && (wanted != Wanted::Automatic || is_automatic)
+    !is_skipped && !is_merging && (wanted != ActivateArg::Automatic || is_automatic)
 }
 
 /// Checks that volumes can be activated. Call this before changing anything.
 ///
 /// # Errors
 /// The daemon is not running or does not respond.
-pub fn check(world: &World, what: &str) -> Done {
+pub fn check(world: &Inventory, what: &str) -> CommandResult {
     match &world.states.daemon {
-        Daemon::Absent => Err(Fail::failed(format!(
+        DaemonState::Absent => Err(CommandError::failed(format!(
             "Cannot activate {what}: no node daemon with volumes runs here. `plinthd` starts one; -an goes without."
         ))),
-        Daemon::Silent(why) => Err(Fail::failed(format!("Cannot activate {what}: {why}."))),
-        Daemon::Unasked | Daemon::Runs(_) => Ok(()),
+        DaemonState::Silent(why) => Err(CommandError::failed(format!("Cannot activate {what}: {why}."))),
+        DaemonState::Unasked | DaemonState::Runs(_) => Ok(()),
     }
 }
 
@@ -169,20 +179,28 @@ pub fn check(world: &World, what: &str) -> Done {
 ///
 /// # Errors
 /// The daemon refuses or is not running.
-pub fn activate(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+pub fn activate(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
     let share = match (session.given.value("activate"), is_by_node(group)) {
-        (Some("ey"), _) => Share::Exclusive,
+        (Some("ey"), _) => ClusterActivation::Exclusive,
         (Some("sy"), true) => {
             if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
                 let why = "only linear and striped volumes without snapshots can be";
-                return Err(Fail::failed(format!("LV {}/{name} cannot be shared: {why}.", group.name)));
+                return Err(CommandError::failed(format!(
+                    "LV {}/{name} cannot be shared: {why}.",
+                    group.name
+                )));
             }
-            Share::Local
+            ClusterActivation::Local
         }
-        (_, true) => Share::Exclusive,
-        (Some("sy"), _) => Share::Shared,
-        (Some("ly"), _) => Share::Local,
-        _ => Share::Usual,
+        (_, true) => ClusterActivation::Exclusive,
+        (Some("sy"), _) => ClusterActivation::Shared,
+        (Some("ly"), _) => ClusterActivation::Local,
+        _ => ClusterActivation::Usual,
     };
     activate_as(session, world, group, lvs, share)
 }
@@ -196,13 +214,18 @@ pub fn is_by_node(group: &VolumeGroup) -> bool {
 ///
 /// # Errors
 /// The daemon refuses.
-pub fn refresh(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
-    if let Daemon::Silent(why) = &world.states.daemon {
-        return Err(Fail::failed(format!("Cannot refresh volumes: {why}.")));
+pub fn refresh(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
+    if let DaemonState::Silent(why) = &world.states.daemon {
+        return Err(CommandError::failed(format!("Cannot refresh volumes: {why}.")));
     }
     let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_some());
     let active: Vec<String> = lvs.iter().filter(is_active).cloned().collect();
-    activate_as(session, world, group, &active, Share::Same)
+    activate_as(session, world, group, &active, ClusterActivation::Same)
 }
 
 /// Asks the daemon to activate LVs on the nodes that `share` selects.
@@ -210,20 +233,25 @@ pub fn refresh(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup
 /// # Errors
 /// The daemon refuses or is not running.
 pub fn activate_as(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-    share: Share,
-) -> Done {
-    if lvs.is_empty() || session.is_test() || matches!(world.states.daemon, Daemon::Unasked) {
+    share: ClusterActivation,
+) -> CommandResult {
+    if lvs.is_empty() || session.is_test() || matches!(world.states.daemon, DaemonState::Unasked) {
         return Ok(());
     }
     check(world, &format!("{}/{}", group.name, lvs.join(", ")))?;
     session.check_duplicates(&world.looked, group, "activate LVs in", true)?;
     let body = request(session, world, group, lvs, share);
-    let ask = |body: &Activate| {
-        world.states.daemon.ask::<serde_json::Value>(api::ACTIVATE, body).map(drop).map_err(Fail::from)
+    let ask = |body: &ActivateRequest| {
+        world
+            .states
+            .daemon
+            .ask::<serde_json::Value>(api::ACTIVATE, body)
+            .map(drop)
+            .map_err(CommandError::from)
     };
     let Err(refused) = ask(&body) else { return Ok(()) };
     if lvs.len() == 1 {
@@ -232,7 +260,7 @@ pub fn activate_as(
     // Retry one by one, so that an unusable LV does not block the others.
     let mut done = Ok(());
     for lv in lvs {
-        if let Err(fail) = ask(&Activate { volumes: vec![lv.clone()], ..body.clone() }) {
+        if let Err(fail) = ask(&ActivateRequest { volumes: vec![lv.clone()], ..body.clone() }) {
             done = Err(session.say_fail(fail));
         }
     }
@@ -241,22 +269,22 @@ pub fn activate_as(
 
 /// The request that activates `lvs` with the command's options and settings.
 pub fn request(
-    session: &Session<'_, '_>,
-    world: &World,
+    session: &CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-    share: Share,
-) -> Activate {
-    let list = List::read_only(&session.conf);
+    share: ClusterActivation,
+) -> ActivateRequest {
+    let list = VolumeList::read_only(&session.conf);
     let is_read_only = |name: &&String| group.lv(name).is_some_and(|lv| list.admits(group, lv));
     let mode = session
         .given
         .value("activationmode")
         .map_or_else(|| session.conf.text("activation/activation_mode"), str::to_owned);
-    Activate {
+    ActivateRequest {
         group: group.name.clone(),
         volumes: lvs.to_vec(),
-        devices: crate::change::devices(&world.looked, std::iter::once(group)),
+        devices: crate::vg_commit::devices(&world.looked, std::iter::once(group)),
         partial: mode == "partial" || session.given.has("partial"),
         degraded: mode != "complete",
         share,
@@ -268,27 +296,33 @@ pub fn request(
 ///
 /// # Errors
 /// One of the LVs is open.
-pub fn deactivate(session: &Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+pub fn deactivate(
+    session: &CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
     let mut named = group.lvs.iter().filter_map(|lv| Some((lv, world.states.left(group, lv)?)));
     if let Some((lv, left)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
-        return Err(crate::change::is_left(group, &lv.name, &left.path));
+        return Err(crate::vg_commit::is_left(group, &lv.name, &left.path));
     }
     if lvs.is_empty() || session.is_test() {
         return Ok(());
     }
     match &world.states.daemon {
-        Daemon::Runs(_) => {}
-        Daemon::Unasked => return Ok(()),
-        Daemon::Silent(why) => return Err(not_deactivated(why)),
-        Daemon::Absent => {
+        DaemonState::Runs(_) => {}
+        DaemonState::Unasked => return Ok(()),
+        DaemonState::Silent(why) => return Err(not_deactivated(why)),
+        DaemonState::Absent => {
             let forgotten = clvm_engine::forget_saved(&session.t.root, group, lvs);
             return forgotten.map_err(|e| {
-                Fail::failed(format!("The next node daemon would activate the volumes again: {e}"))
+                CommandError::failed(format!("The next node daemon would activate the volumes again: {e}"))
             });
         }
     }
     let is_local = session.given.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
-    let body = Deactivate { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
+    let body =
+        DeactivateRequest { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
     let _: serde_json::Value = world.states.daemon.ask(api::DEACTIVATE, &body)?;
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! The table of all commands.
 
-use crate::session::{Done, Session};
+use crate::session::{CommandResult, CommandSession};
 use crate::{lv, misc, pv, report, vg};
 
 /// An lvm2 command.
-pub struct Command {
+pub struct LvmCommand {
     /// The command's name, such as `pvs`.
     pub name: &'static str,
     /// A one-line description.
@@ -13,14 +13,14 @@ pub struct Command {
     pub operands: &'static str,
     /// The minimum number of operands.
     pub least: usize,
-    /// The keys of the command's options, in addition to [`COMMON`].
+    /// The keys of the command's options, in addition to [`COMMON_OPTIONS`].
     pub options: &'static str,
     /// Checks the options against the command's modes, then runs it.
-    pub run: fn(&mut Session<'_, '_>) -> Done,
+    pub run: fn(&mut CommandSession<'_, '_>) -> CommandResult,
 }
 
 /// Options that all commands have.
-pub const COMMON: &str = "commandprofile config debug devices devicesfile driverloaded help journal lockopt longhelp nohints nolocking \
+pub const COMMON_OPTIONS: &str = "commandprofile config debug devices devicesfile driverloaded help journal lockopt longhelp nohints nolocking \
                           profile quiet select test units verbose version yes";
 
 macro_rules! reported {
@@ -52,13 +52,13 @@ macro_rules! labelled {
     };
 }
 
-const RESIZE: &str = "size extents fs fsmode resizefs stripes stripesize poolmetadatasize usepolicies autobackup force mirrors nofsck alloc nosync \
+const RESIZE_OPTIONS: &str = "size extents fs fsmode resizefs stripes stripesize poolmetadatasize usepolicies autobackup force mirrors nofsck alloc nosync \
                       noudevsync reportformat type";
 
 macro_rules! commands {
     ($($name:literal, $about:literal, $operands:literal $least:literal, $options:expr, $run:path;)*) => {
         /// All commands, sorted by name.
-        pub const COMMANDS: &[Command] = &[$(Command {
+        pub const COMMANDS: &[LvmCommand] = &[$(LvmCommand {
             name: $name,
             about: $about,
             operands: $operands,
@@ -92,9 +92,9 @@ commands! {
          minor monitor nosync noudevsync reportformat",
         lv::create::run;
     "lvdisplay", "shows LVs in full", "[VG/LV/Tag ...]" 0, displayed!("all history maps segments"), lv::display::run;
-    "lvextend", "adds room to an LV", "-L [+]Size LV [PV...]" 0, RESIZE, lv::resize::extend;
+    "lvextend", "adds room to an LV", "-L [+]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::extend;
     "lvmconf", "sets the type of locking in lvm.conf", "--enable-cluster|--disable-cluster" 0,
-        "enable-cluster disable-cluster enable-halvm disable-halvm file lockinglib lockinglibdir services mirrorservice startstopservices", misc::locking::run;
+        "enable-cluster disable-cluster enable-halvm disable-halvm file lockinglib lockinglibdir services mirrorservice startstopservices", misc::lvmconf::run;
     "lvmconfig", "shows settings", "[section/name ...]" 0,
         "file list atversion typeconfig type ignoreadvanced ignoreunsupported ignorelocal mergedconfig metadataprofile sinceversion \
          showdeprecated showunsupported validate withsummary withcomments withgeneralpreamble withlocalpreamble withspaces unconfigured \
@@ -102,10 +102,10 @@ commands! {
         misc::config::run;
     "lvmdevices", "shows the devices that are looked at", "" 0, "check update adddev deviceidtype deldev addpvid delpvid",
         misc::devices;
-    "lvreduce", "takes room from an LV", "-L/--size [-]Size[m/UNIT] LV" 1, RESIZE, lv::resize::reduce;
+    "lvreduce", "takes room from an LV", "-L/--size [-]Size[m/UNIT] LV" 1, RESIZE_OPTIONS, lv::resize::reduce;
     "lvremove", "removes LVs", "VG/LV/Tag/Select ..." 1, "autobackup force nohistory noudevsync reportformat", lv::remove::run;
     "lvrename", "gives an LV another name", "VG LV LV_new|LV LV_new" 2, "autobackup noudevsync reportformat", lv::rename;
-    "lvresize", "gives an LV another size", "-L [+/-]Size LV [PV...]" 0, RESIZE, lv::resize::resize;
+    "lvresize", "gives an LV another size", "-L [+/-]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::resize;
     "lvs", "reports LVs", "[VG/LV/Tag ...]" 0, reported!("history segments"), report::lvs;
     "lvscan", "lists LVs", "" 0, "all blockdevice ignorelockingfailure partial readonly reportformat", lv::scan;
     "pvchange", "changes what PVs are said to be", "PV/Tag ..." 0,
@@ -116,7 +116,7 @@ commands! {
         labelled!("uuid bootloaderareasize metadataignore norestorefile setphysicalvolumesize restorefile"), pv::create::run;
     "pvdisplay", "shows PVs in full", "[PV/Tag ...]" 0, displayed!("all maps short"), pv::display::run;
     "pvmove", "moves extents to other PVs, while they are in use", "PV[:Extents] [PV...]|--abort" 0,
-        "autobackup name alloc atomic noudevsync reportformat background interval abort", pv::relocate::run;
+        "autobackup name alloc atomic noudevsync reportformat background interval abort", pv::pvmove::run;
     "pvremove", "takes the labels from devices", "PV ..." 1, "force reportformat", pv::create::remove;
     "pvresize", "brings PVs to the size of their devices", "PV ..." 1, "setphysicalvolumesize reportformat", pv::resize;
     "pvs", "reports PVs", "[PV/Tag ...]" 0, reported!("segments"), report::pvs;
@@ -153,7 +153,7 @@ commands! {
     "vgscan", "lists groups", "" 0, "cache- ignorelockingfailure mknodes notifydbus partial reportformat", vg::scan;
 }
 
-impl Command {
+impl LvmCommand {
     /// Whether the command has a single form, which is then shown after a syntax error.
     pub fn has_one_way(&self) -> bool {
         !self.operands.contains('|') && !self.operands.starts_with('[') && self.least > 0
@@ -161,6 +161,6 @@ impl Command {
 }
 
 /// Looks up a command by name.
-pub fn find(name: &str) -> Option<&'static Command> {
+pub fn find(name: &str) -> Option<&'static LvmCommand> {
     COMMANDS.iter().find(|command| command.name == name)
 }

@@ -4,21 +4,21 @@ use std::io;
 use std::time::Duration;
 
 use base::Root;
-use clvm_engine::api::{self, Active, PIECE_BYTES_MAX, Piece};
-use clvm_engine::digits;
+use clvm_engine::api::{self, ActiveVolume, DeviceRange, PIECE_BYTES_MAX};
+use clvm_engine::hex_encoding;
 use clvm_store::Device;
-use clvm_store::places::Below;
-use control::{CallError, Client, Failure};
-use replicator_engine::Kept;
+use clvm_store::discovery::UnderlyingDevices;
+use control::{CallError, ControlClient, Failure};
+use replicator_engine::PersistedConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The timeout for status queries, so that reports do not wait for a hung daemon.
-const ANSWER: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for reading or writing one piece of a device through the daemon.
-const PIECE: Duration = Duration::from_secs(20);
+const DEVICE_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a change, which is written to all devices.
-pub const CHANGE: Duration = Duration::from_secs(120);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Replaces /dev/disk aliases in the operands with the imported disk's primary name, which is the only name of its PV. Extent
 /// ranges are preserved.
@@ -50,7 +50,7 @@ pub fn name_disks(root: &Root, operands: &mut [String]) {
 
 /// The state of the node daemon.
 #[derive(Clone, Debug)]
-pub enum Daemon {
+pub enum DaemonState {
     /// `--driverloaded n`: the daemon was not queried.
     Unasked,
     /// No daemon is running, or it has no volume engine. None of Plinth's volumes is active.
@@ -61,34 +61,36 @@ pub enum Daemon {
     Silent(String),
 }
 
-impl Daemon {
+impl DaemonState {
     /// Queries the daemon. Returns its state, its active volumes and its devices.
     ///
     /// # Errors
     /// This user is not allowed to query the daemon.
-    pub fn find(root: &Root) -> Result<(Daemon, Vec<Active>, Vec<api::Device>), CallError> {
+    pub fn find(
+        root: &Root,
+    ) -> Result<(DaemonState, Vec<ActiveVolume>, Vec<api::CandidateDevice>), CallError> {
         let ask = || -> Result<_, CallError> {
-            let mut client = Client::connect_to_view(root)?;
-            let active = client.call(api::LIST, &(), ANSWER)?;
-            Ok((active, client.call(api::DEVICES, &(), ANSWER)?))
+            let mut client = ControlClient::connect_to_view(root)?;
+            let active = client.call(api::LIST, &(), STATUS_TIMEOUT)?;
+            Ok((active, client.call(api::DEVICES, &(), STATUS_TIMEOUT)?))
         };
         match ask() {
-            Ok((active, devices)) => Ok((Daemon::Runs(root.clone()), active, devices)),
+            Ok((active, devices)) => Ok((DaemonState::Runs(root.clone()), active, devices)),
             // The daemon's listen backlog is full.
             Err(CallError::NoDaemon { source, .. })
                 if matches!(source.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) =>
             {
                 let why = format!("the node daemon accepts no connection: {source}");
-                Ok((Daemon::Silent(why), Vec::new(), Vec::new()))
+                Ok((DaemonState::Silent(why), Vec::new(), Vec::new()))
             }
             Err(CallError::NoDaemon { source, .. }) if source.kind() != io::ErrorKind::PermissionDenied => {
-                Ok((Daemon::Absent, Vec::new(), Vec::new()))
+                Ok((DaemonState::Absent, Vec::new(), Vec::new()))
             }
             Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => {
-                Ok((Daemon::Absent, Vec::new(), Vec::new()))
+                Ok((DaemonState::Absent, Vec::new(), Vec::new()))
             }
             Err(silent @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
-                Ok((Daemon::Silent(silent.to_string()), Vec::new(), Vec::new()))
+                Ok((DaemonState::Silent(silent.to_string()), Vec::new(), Vec::new()))
             }
             Err(other) => Err(other),
         }
@@ -96,7 +98,7 @@ impl Daemon {
 
     /// Whether volumes can be activated.
     pub fn runs(&self) -> bool {
-        matches!(self, Daemon::Runs(_))
+        matches!(self, DaemonState::Runs(_))
     }
 
     /// Sends the daemon a request that changes volumes.
@@ -105,36 +107,38 @@ impl Daemon {
     /// The daemon refuses or does not respond.
     pub fn ask<T: DeserializeOwned>(&self, op: &str, body: &impl Serialize) -> Result<T, CallError> {
         let root = match self {
-            Daemon::Runs(root) => root.clone(),
+            DaemonState::Runs(root) => root.clone(),
             _ => Root::default(),
         };
-        tool::ask(&root, op, body, CHANGE)
+        tool::ask(&root, op, body, CHANGE_TIMEOUT)
     }
 }
 
 /// Returns the devices that underlie other devices, according to the running daemon or else to the last daemon's saved state. The
 /// next daemon restores the replicated devices, and a write that bypassed them would make them differ from their peers.
-pub fn below(daemon: &Daemon, registered: &[api::Device], root: &Root) -> Below {
+pub fn below(daemon: &DaemonState, registered: &[api::CandidateDevice], root: &Root) -> UnderlyingDevices {
     if daemon.runs() {
-        return Below::new(registered.iter().filter(|d| d.is_below).map(|d| d.name.clone()).collect());
+        return UnderlyingDevices::new(
+            registered.iter().filter(|d| d.is_below).map(|d| d.name.clone()).collect(),
+        );
     }
     // A user who cannot read this state cannot read a disk either.
-    let kept = Kept::load(root).ok().flatten().unwrap_or_default();
-    Below::new(kept.minors().flat_map(|minor| kept.below(minor)).collect())
+    let kept = PersistedConfig::load(root).ok().flatten().unwrap_or_default();
+    UnderlyingDevices::new(kept.minors().flat_map(|minor| kept.below(minor)).collect())
 }
 
 /// A device of the daemon's registry, read and written through its control socket.
 #[derive(Debug)]
-pub struct Registered {
+pub struct DaemonDevice {
     /// The daemon's description of the device.
-    pub device: api::Device,
+    pub device: api::CandidateDevice,
     /// The root directory of the daemon.
     pub root: Root,
 }
 
-impl Registered {
-    fn piece(&self, offset: u64, bytes: u64, data: String) -> Piece {
-        Piece { device: self.device.name.clone(), offset, bytes, data }
+impl DaemonDevice {
+    fn piece(&self, offset: u64, bytes: u64, data: String) -> DeviceRange {
+        DeviceRange { device: self.device.name.clone(), offset, bytes, data }
     }
 }
 
@@ -145,7 +149,7 @@ fn io_error(error: CallError) -> io::Error {
     }
 }
 
-impl Device for Registered {
+impl Device for DaemonDevice {
     fn name(&self) -> &str {
         &self.device.name
     }
@@ -159,12 +163,12 @@ impl Device for Registered {
     }
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        let mut client = Client::connect_to_view(&self.root).map_err(io_error)?;
+        let mut client = ControlClient::connect_to_view(&self.root).map_err(io_error)?;
         let mut at = offset;
         for part in bytes.chunks_mut(PIECE_BYTES_MAX as usize) {
             let wanted = self.piece(at, part.len() as u64, String::new());
-            let piece: Piece = client.call(api::READ, &wanted, PIECE).map_err(io_error)?;
-            if digits::decode(&piece.data, part).is_none() {
+            let piece: DeviceRange = client.call(api::READ, &wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
+            if hex_encoding::decode(&piece.data, part).is_none() {
                 let words = format!("the node daemon gave {} bytes of {}", piece.data.len() / 2, part.len());
                 return Err(io::Error::new(io::ErrorKind::InvalidData, words));
             }
@@ -174,11 +178,11 @@ impl Device for Registered {
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut client = Client::connect(&self.root).map_err(io_error)?;
+        let mut client = ControlClient::connect(&self.root).map_err(io_error)?;
         let mut at = offset;
         for part in bytes.chunks(PIECE_BYTES_MAX as usize) {
-            let piece = self.piece(at, part.len() as u64, digits::encode(part));
-            client.call::<serde_json::Value>(api::WRITE, &piece, PIECE).map_err(io_error)?;
+            let piece = self.piece(at, part.len() as u64, hex_encoding::encode(part));
+            client.call::<serde_json::Value>(api::WRITE, &piece, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             at += part.len() as u64;
         }
         Ok(())

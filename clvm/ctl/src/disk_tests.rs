@@ -4,27 +4,27 @@ use std::sync::{Arc, Mutex};
 
 use base::lock;
 use clvm_engine::api;
-use control::{Failure, Handler, Peer, Server};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use serde_json::{Value, json};
 use tool::Terminal;
-use world::Folder;
+use world::TestDir;
 
 const DISK_BYTES: u64 = 16 << 20;
 const MD_MAGIC: &[u8] = b"\xfc\x4e\x2b\xa9";
 
 /// A host with the disks `@/a`, `@/b` and `@/c`.
-struct Machine(Folder);
+struct TestHost(TestDir);
 
-impl Machine {
-    fn new() -> Machine {
-        let folder = Folder::new();
+impl TestHost {
+    fn new() -> TestHost {
+        let folder = TestDir::new();
         for name in ["a", "b", "c"] {
             let disk = std::fs::File::options().write(true).open(folder.put(&format!("disks/{name}"), ""));
             disk.unwrap().set_len(DISK_BYTES).unwrap();
         }
         folder
             .put("/etc/lvm/lvm.conf", format!("devices {{ scan = \"{}\" }}", folder.path("disks").display()));
-        Machine(folder)
+        TestHost(folder)
     }
 
     fn path(&self, disk: &str) -> std::path::PathBuf {
@@ -61,10 +61,16 @@ impl Machine {
 
 /// A mock daemon that records requests, and has no active volumes.
 #[derive(Default)]
-struct Recorder(Mutex<Vec<(String, Value)>>);
+struct RecordingDaemon(Mutex<Vec<(String, Value)>>);
 
-impl Handler for Recorder {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for RecordingDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         lock(&self.0).push((op.to_owned(), body));
         if op.starts_with("volumes.") { Ok(json!([])) } else { Err(Failure::new(Failure::UNKNOWN_OP, op)) }
     }
@@ -72,7 +78,7 @@ impl Handler for Recorder {
 
 #[test]
 fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     machine.ok("vgcreate vg @/b");
     machine.ok("lvcreate -an -l1 -n home vg");
     std::fs::copy(machine.path("b"), machine.path("a")).unwrap();
@@ -82,7 +88,9 @@ fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
         machine.refuses(&format!("pvcreate {disk}"), "without -ff");
         machine.refuses(&format!("vgcreate other {disk}"), "with duplicates");
     }
-    let server = Server::bind(&machine.0.root().join(control::SOCKET), Arc::<Recorder>::default()).unwrap();
+    let server =
+        ControlServer::bind(&machine.0.root().join(control::SOCKET), Arc::<RecordingDaemon>::default())
+            .unwrap();
     machine.refuses("vgchange -ay vg", "Cannot activate LVs in VG vg while PVs appear on duplicate devices");
     machine.ok("vgchange -an vg");
     machine.ok("vgchange -ay --devices @/b vg");
@@ -94,7 +102,7 @@ fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
 #[test]
 fn member_of_an_md_array_is_no_pv() {
     for superblock in [DISK_BYTES - 8192, DISK_BYTES - 65536] {
-        let machine = Machine::new();
+        let machine = TestHost::new();
         machine.ok("pvcreate -y --setphysicalvolumesize 15m @/a");
         machine.ok("vgcreate vg @/a @/b");
         machine.write("a", superblock, MD_MAGIC);
@@ -112,7 +120,7 @@ fn member_of_an_md_array_is_no_pv() {
 
 #[test]
 fn pv_of_an_invisible_group_is_not_free() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     machine.ok("pvcreate --metadatacopies 0 @/b");
     machine.ok("vgcreate vg @/a @/b");
     machine.ok("vgcreate other @/c");
@@ -126,7 +134,7 @@ fn pv_of_an_invisible_group_is_not_free() {
 
 #[test]
 fn every_name_of_a_disk_names_it() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     std::os::unix::fs::symlink("a", machine.path("wwn-1")).unwrap();
     std::os::unix::fs::symlink("b", machine.path("pci-0000:00:1f.2")).unwrap();
     machine.ok("vgcreate vg @/wwn-1 @/a");
@@ -140,7 +148,7 @@ fn every_name_of_a_disk_names_it() {
 
 #[test]
 fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     machine.ok("vgcreate own @/a");
     machine.ok("vgcreate guest @/b");
     let uuid = machine.ok("pvs --noheadings -o pv_uuid @/a").replace('-', "");
@@ -158,7 +166,7 @@ fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
 
 #[test]
 fn refused_command_writes_no_label() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     machine.ok("vgcreate -p 1 vg @/a");
     machine.write("b", 1080, b"\x53\xef");
     machine.refuses("vgextend -y missing @/b", "not found");
@@ -169,12 +177,12 @@ fn refused_command_writes_no_label() {
 
 #[test]
 fn origin_and_snapshots_are_activated_and_deactivated_together() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     machine.ok("vgcreate vg @/a");
     machine.ok("lvcreate -an -l1 -n home vg");
     machine.ok("lvcreate -an -s -l1 -n before vg/home");
-    let daemon = Arc::<Recorder>::default();
-    let _server = Server::bind(&machine.0.root().join(control::SOCKET), daemon.clone()).unwrap();
+    let daemon = Arc::<RecordingDaemon>::default();
+    let _server = ControlServer::bind(&machine.0.root().join(control::SOCKET), daemon.clone()).unwrap();
     machine.refuses("lvchange -an vg/before", "will also change its origin vg/home");
     for (line, op) in [
         ("lvchange -ay vg/home", api::ACTIVATE),
@@ -193,7 +201,7 @@ fn origin_and_snapshots_are_activated_and_deactivated_together() {
 
 #[test]
 fn deactivation_fails_if_the_daemon_does_not_answer() {
-    let machine = Machine::new();
+    let machine = TestHost::new();
     machine.ok("vgcreate vg @/a");
     machine.ok("lvcreate -an -l1 -n home vg");
     let socket = machine.0.root().join(control::SOCKET);

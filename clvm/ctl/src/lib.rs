@@ -20,26 +20,26 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod activate;
-mod change;
-mod chosen;
 mod commands;
 mod daemon;
+mod device_selection;
 #[cfg(test)]
 mod disk_tests;
+mod inaccessible_vgs;
+mod inventory;
 mod locks;
-mod lost;
 mod lv;
 mod misc;
+mod operands;
 mod options;
 mod pv;
 mod report;
-mod scan;
 mod session;
 #[cfg(test)]
 mod tests;
 mod units;
 mod vg;
-mod world;
+mod vg_commit;
 
 use std::ffi::OsString;
 use std::io;
@@ -47,7 +47,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clvm_store::Device;
-use session::{Fail, Session};
+use session::{CommandError, CommandSession};
 use tool::Terminal;
 
 macro_rules! commands {
@@ -83,7 +83,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// A function that opens a host's files and kernel block devices.
-pub type Open = dyn Fn(&Path) -> io::Result<Arc<dyn Device>>;
+pub type OpenDeviceFn = dyn Fn(&Path) -> io::Result<Arc<dyn Device>>;
 
 /// Runs the command that the first argument names.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -91,7 +91,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Runs a command like `run`, but opens devices with `open`.
-pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
+pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(command) = commands::find(&args[0]) else {
         t.complain("  No such command.  Try 'lvm help'.\n");
         return 2;
@@ -106,7 +106,7 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let few = given.operands.len() < command.least && !given.has("select");
-    let done = Session::new(command, given, args, t, open).and_then(|mut session| {
+    let done = CommandSession::new(command, given, args, t, open).and_then(|mut session| {
         let done = if few {
             Err(session.syntax())
         } else {
@@ -119,7 +119,7 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
     });
     match done {
         Ok(()) => 0,
-        Err(Fail { code, lines }) => {
+        Err(CommandError { code, lines }) => {
             // Errors from reading the settings have not been printed yet.
             lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
             code
@@ -128,16 +128,16 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Implements `lvm systemid` and `lvm tags`, which print one line derived from the host's settings.
-fn of_machine(args: &[String], t: &mut Terminal<'_>, line: fn(&Session<'_, '_>) -> String) -> i32 {
+fn of_machine(args: &[String], t: &mut Terminal<'_>, line: fn(&CommandSession<'_, '_>) -> String) -> i32 {
     let Some(command) = commands::find("vgs") else { return 5 };
     let Some(given) = options::read(command, args, t) else { return 3 };
-    let said = Session::new(command, given, args, t, &clvm_store::open).map(|mut session| {
+    let said = CommandSession::new(command, given, args, t, &clvm_store::open).map(|mut session| {
         let line = line(&session);
         if !line.is_empty() {
             session.say(&line);
         }
     });
-    let Err(Fail { code, lines }) = said else { return 0 };
+    let Err(CommandError { code, lines }) = said else { return 0 };
     lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
     code
 }

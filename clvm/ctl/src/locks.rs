@@ -5,51 +5,54 @@
 use std::time::{Duration, Instant};
 
 use clvm_engine::api;
-use clvm_metadata::survey::Group;
+use clvm_metadata::assemble::AssembledGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::lock;
 use control::{CallError, Failure};
 use ha_dlm::Mode;
-use ha_locks::api::{About, Asks, GivesUp, Party, Wanted, Why};
-use ha_locks::waiter::{Round, Sign, Waiter};
+use ha_locks::api::{
+    HeldLockRef, LockParty, LockQuery, PolledLockRequest, ResourceContention, TakeLockRequest,
+};
+use ha_locks::waiter::{LivenessPipes, PollResult, Waiter};
 use serde::Deserialize;
 
 use crate::activate::is_by_node;
-use crate::lost;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inaccessible_vgs;
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// A node that is suspended for longer than this has lost quorum.
-const SUSPENDED_MAX: Duration = Duration::from_secs(5);
+const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a lock before reporting its holder.
-const SILENT: Duration = Duration::from_secs(3);
+const LOCK_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The timeout for joining a lockspace.
-const JOIN: Duration = Duration::from_secs(60);
+const LOCKSPACE_JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The locks that this command holds. They are released on drop.
 #[derive(Default)]
-pub struct Locks {
+pub struct CommandLocks {
     /// The lock files, in the order in which they were taken.
-    _local: Vec<lock::Lock>,
-    cluster: Vec<(base::Root, GivesUp, Sign)>,
+    _local: Vec<lock::VgLock>,
+    cluster: Vec<(base::Root, HeldLockRef, LivenessPipes)>,
 }
 
-impl Drop for Locks {
+impl Drop for CommandLocks {
     fn drop(&mut self) {
         for (root, gives, _) in &self.cluster {
             // If this fails, the daemon releases the lock when the process exits.
-            let _: Result<serde_json::Value, _> = tool::ask(root, ha_locks::api::UNLOCK, gives, tool::QUICK);
+            let _: Result<serde_json::Value, _> =
+                tool::ask(root, ha_locks::api::UNLOCK, gives, tool::SHORT_REQUEST_TIMEOUT);
         }
     }
 }
 
 /// How long to wait for an active thin pool to process the previous command's messages, and the poll interval.
-const TOLD: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_millis(25);
+const POOL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
+const POOL_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Whether an active thin pool has pending messages, which the daemon is about to remove from the metadata.
-fn is_told(world: &World, group: &VolumeGroup) -> bool {
+fn is_told(world: &Inventory, group: &VolumeGroup) -> bool {
     let is_waiting = |lv: &LogicalVolume| {
         lv.segments
             .iter()
@@ -68,12 +71,12 @@ fn is_told(world: &World, group: &VolumeGroup) -> bool {
 
 /// The part of the node's cluster status that locking needs.
 #[derive(Deserialize)]
-struct Cluster {
-    quorum: Quorum,
+struct ClusterStatus {
+    quorum: QuorumStatus,
 }
 
 #[derive(Deserialize)]
-struct Quorum {
+struct QuorumStatus {
     quorate: bool,
     why: String,
 }
@@ -82,7 +85,7 @@ struct Quorum {
 struct ClusterLock {
     /// For messages: `VG data`.
     subject: String,
-    at: About,
+    at: LockQuery,
     /// The mode that a change requires.
     mode: Mode,
 }
@@ -90,7 +93,7 @@ struct ClusterLock {
 /// Returns the VG's cluster lock, named as clvmd or lvmlockd would name it.
 fn cluster_lock(group: &VolumeGroup) -> Option<ClusterLock> {
     let lock = |lockspace: String, name: String, mode| {
-        Some(ClusterLock { subject: format!("VG {}", group.name), at: About { lockspace, name }, mode })
+        Some(ClusterLock { subject: format!("VG {}", group.name), at: LockQuery { lockspace, name }, mode })
     };
     if group.flags.has(&Flags::CLUSTERED) {
         return lock("clvmd".to_owned(), format!("V_{}", group.name), Mode::Pw);
@@ -103,7 +106,7 @@ pub fn lockspace(group: &VolumeGroup) -> Option<String> {
     (group.lock_type.as_deref() == Some("dlm")).then(|| format!("lvm_{}", group.name))
 }
 
-impl Session<'_, '_> {
+impl CommandSession<'_, '_> {
     /// How long to wait for a lock; `None` if this command takes no locks.
     fn lock_timeout(&self) -> Option<Duration> {
         let is_locking = !self.given.has("nolocking") && self.conf.text("global/locking_type") != "0";
@@ -114,33 +117,33 @@ impl Session<'_, '_> {
     /// rely on them. Without quorum or a cluster, that option still lets an operator recover a shared VG.
     fn cluster_lock_timeout(&self) -> Option<Duration> {
         let is_quorate = || {
-            let cluster = self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK);
+            let cluster = self.t.ask::<ClusterStatus>("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT);
             cluster.is_ok_and(|cluster| cluster.quorum.quorate)
         };
         self.lock_timeout().or_else(|| is_quorate().then(|| self.configured_timeout()))
     }
 
     fn configured_timeout(&self) -> Duration {
-        if self.conf.is_on("global/wait_for_locks") { lock::LIMIT } else { Duration::ZERO }
+        if self.conf.is_on("global/wait_for_locks") { lock::LOCK_TIMEOUT } else { Duration::ZERO }
     }
 
     /// Takes the global lock. On a cluster member, also takes lvmlockd's `GLLK`.
     ///
     /// # Errors
     /// Another command holds the lock, lvm.conf allows no changes, or the command needs the cluster and there is no quorum.
-    pub fn lock_global(&mut self) -> Done<Locks> {
+    pub fn lock_global(&mut self) -> CommandResult<CommandLocks> {
         if let Some(why) = self.read_only_setting().filter(|_| !self.is_test()) {
-            return Err(Fail::failed(format!("Cannot change PVs or volume groups: {why}.")));
+            return Err(CommandError::failed(format!("Cannot change PVs or volume groups: {why}.")));
         }
-        let mut locks = Locks::default();
+        let mut locks = CommandLocks::default();
         if let Some(limit) = self.lock_timeout() {
-            locks._local.push(lock::take(&lock::global_path(&self.conf), lock::Mode::Write, limit)?);
+            locks._local.push(lock::take(&lock::global_path(&self.conf), lock::VgLockMode::Write, limit)?);
         }
         let Some(limit) = self.cluster_lock_timeout().filter(|_| !self.is_test()) else { return Ok(locks) };
-        let quorum = match self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK) {
+        let quorum = match self.t.ask::<ClusterStatus>("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT) {
             Ok(cluster) => cluster.quorum,
             Err(e @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
-                return Err(Fail::failed(format!("Cannot take the global lock: {e}")));
+                return Err(CommandError::failed(format!("Cannot take the global lock: {e}")));
             }
             // No daemon is running, or the node is not in a cluster.
             Err(_) => return Ok(locks),
@@ -149,7 +152,7 @@ impl Session<'_, '_> {
             self.warn("WARNING: Skipping the cluster's global lock, because there is no quorum.");
             return Ok(locks);
         }
-        let at = About { lockspace: "lvm_global".to_owned(), name: "GLLK".to_owned() };
+        let at = LockQuery { lockspace: "lvm_global".to_owned(), name: "GLLK".to_owned() };
         let global = ClusterLock { subject: "LVM's global lock".to_owned(), at, mode: Mode::Ex };
         let (gives, sign) = self.lock_in_cluster(&global, limit)?;
         locks.cluster.push((self.t.root.clone(), gives, sign));
@@ -160,7 +163,7 @@ impl Session<'_, '_> {
     fn needs_cluster(&self) -> bool {
         let given = &self.given;
         let has_imported_disk = || {
-            let devices: Result<Vec<api::Device>, _> = tool::view(&self.t.root, api::DEVICES);
+            let devices: Result<Vec<api::CandidateDevice>, _> = tool::view(&self.t.root, api::DEVICES);
             let is_imported = |name: &String| {
                 name.starts_with("/dev/disk/by-id/")
                     && devices
@@ -183,13 +186,15 @@ impl Session<'_, '_> {
     /// Leaves the lockspaces of VGs that no longer exist under that name.
     pub fn leave_stale_lockspaces(&mut self) {
         for lockspace in std::mem::take(&mut self.stale_lockspaces) {
-            let joined: Result<Vec<ha_locks::api::Lockspace>, _> =
-                self.t.ask(ha_locks::api::LIST, &(), tool::QUICK);
+            let joined: Result<Vec<ha_locks::api::LockspaceStatus>, _> =
+                self.t.ask(ha_locks::api::LIST, &(), tool::SHORT_REQUEST_TIMEOUT);
             if !joined.is_ok_and(|joined| joined.iter().any(|space| space.name == lockspace)) {
                 continue;
             }
-            let about = About { lockspace: lockspace.clone(), name: String::new() };
-            if let Err(e) = self.t.ask::<serde_json::Value>(ha_locks::api::LEAVE, &about, tool::SLOW) {
+            let about = LockQuery { lockspace: lockspace.clone(), name: String::new() };
+            if let Err(e) =
+                self.t.ask::<serde_json::Value>(ha_locks::api::LEAVE, &about, tool::LONG_REQUEST_TIMEOUT)
+            {
                 self.warn(&format!(
                     "WARNING: Cannot leave the lockspace: {e}. Run `dlm_tool leave {lockspace}`."
                 ));
@@ -212,7 +217,7 @@ impl Session<'_, '_> {
     ///
     /// # Errors
     /// Another command holds one of the locks.
-    pub fn begin(&mut self, groups: &[&str]) -> Done<(Locks, World)> {
+    pub fn begin(&mut self, groups: &[&str]) -> CommandResult<(CommandLocks, Inventory)> {
         self.end_talk();
         let (is_locked, limit) = self.lock_timeout().map_or((false, Duration::ZERO), |limit| (true, limit));
         let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
@@ -222,11 +227,11 @@ impl Session<'_, '_> {
         // Only these commands must wait for a pool's pending messages: an origin must remain until its snapshots have been
         // created.
         let has_to_wait = ["lvremove", "lvconvert"].contains(&self.command.name);
-        let until = Instant::now() + TOLD;
+        let until = Instant::now() + POOL_MESSAGE_TIMEOUT;
         let (mut locks, mut world) = loop {
-            let mut locks = Locks::default();
+            let mut locks = CommandLocks::default();
             for path in paths.iter().filter(|_| is_locked) {
-                locks._local.push(lock::take(path, lock::Mode::Write, limit)?);
+                locks._local.push(lock::take(path, lock::VgLockMode::Write, limit)?);
             }
             let world = self.look()?;
             let is_busy = groups
@@ -238,7 +243,7 @@ impl Session<'_, '_> {
             }
             // The daemon needs the lock to remove the messages.
             drop(locks);
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POOL_POLL_INTERVAL);
         };
         let shared: Vec<_> = groups
             .iter()
@@ -246,9 +251,10 @@ impl Session<'_, '_> {
             .filter_map(|found| cluster_lock(&found.group))
             .collect();
         // A local deactivation affects no other node, and a node must be able to stop without quorum.
-        let is_local = |found: &Group| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
-        let is_leaving =
-            lost::is_leaving(self) && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
+        let is_local =
+            |found: &AssembledGroup| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
+        let is_leaving = inaccessible_vgs::is_leaving(self)
+            && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
         if !shared.is_empty()
             && !is_leaving
             && let Some(limit) = self.cluster_lock_timeout()
@@ -267,26 +273,32 @@ impl Session<'_, '_> {
     }
 
     /// Takes a cluster lock. Waits out the brief suspension that each membership change causes.
-    fn lock_in_cluster(&mut self, lock: &ClusterLock, limit: Duration) -> Done<(GivesUp, Sign)> {
+    fn lock_in_cluster(
+        &mut self,
+        lock: &ClusterLock,
+        limit: Duration,
+    ) -> CommandResult<(HeldLockRef, LivenessPipes)> {
         let ClusterLock { subject, at, mode } = lock;
-        let failed = |why: &dyn std::fmt::Display| Fail::failed(format!("Cannot lock {subject}: {why}"));
+        let failed =
+            |why: &dyn std::fmt::Display| CommandError::failed(format!("Cannot lock {subject}: {why}"));
         if let Some(why) = self.lost_quorum() {
             return Err(failed(&why));
         }
-        let sign = Sign::new().map_err(|e| failed(&e))?;
+        let sign = LivenessPipes::new().map_err(|e| failed(&e))?;
         let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
         loop {
-            let About { lockspace, name } = at.clone();
+            let LockQuery { lockspace, name } = at.clone();
             let patience_ms = limit.saturating_sub(began.elapsed()).as_millis() as u64;
-            let wanted = Wanted { lockspace, name, mode: *mode, patience_ms, pid: std::process::id() };
-            let asks = Asks { wanted, pipes: sign.pipes(), within: None, writes: false };
+            let wanted =
+                TakeLockRequest { lockspace, name, mode: *mode, patience_ms, pid: std::process::id() };
+            let asks = PolledLockRequest { wanted, pipes: sign.pipes(), within: None, writes: false };
             let (why, most) = match waiter.ask(&self.t.root, &asks) {
-                Ok(Round::Held(held)) => {
-                    let gives = GivesUp { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
+                Ok(PollResult::Held(held)) => {
+                    let gives = HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
                     return Ok((gives, sign));
                 }
-                Ok(Round::Waits) => {
-                    if !is_told && began.elapsed() >= SILENT {
+                Ok(PollResult::Waits) => {
+                    if !is_told && began.elapsed() >= LOCK_REPORT_DELAY {
                         is_told = true;
                         let holder = self.in_use(at, Duration::ZERO);
                         self.warn(&format!("{subject} is {holder}: waiting for it."));
@@ -294,11 +306,11 @@ impl Session<'_, '_> {
                     continue;
                 }
                 // The other nodes cannot report their locks until there is quorum.
-                Ok(Round::Joins(why)) => match self.lacks_quorum() {
-                    Some(why) => (why, SUSPENDED_MAX),
-                    None => (why, JOIN),
+                Ok(PollResult::Joins(why)) => match self.lacks_quorum() {
+                    Some(why) => (why, SUSPENSION_TIMEOUT),
+                    None => (why, LOCKSPACE_JOIN_TIMEOUT),
                 },
-                Ok(Round::Suspended(why)) => (why, SUSPENDED_MAX),
+                Ok(PollResult::Suspended(why)) => (why, SUSPENSION_TIMEOUT),
                 Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
                     return Err(failed(&self.in_use(at, limit)));
                 }
@@ -313,19 +325,25 @@ impl Session<'_, '_> {
     /// Returns why there is no quorum, if the node has been suspended for longer than a membership change takes. Commands do not
     /// wait in that case.
     pub fn lost_quorum(&self) -> Option<String> {
-        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::QUICK).ok()?;
-        suspended.filter(|ms| Duration::from_millis(*ms) >= SUSPENDED_MAX).and_then(|_| self.lacks_quorum())
+        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
+        suspended
+            .filter(|ms| Duration::from_millis(*ms) >= SUSPENSION_TIMEOUT)
+            .and_then(|_| self.lacks_quorum())
     }
 
     /// Checks that `global/locking_type` allows the VG to be changed.
-    pub fn check_locking(&mut self, group: &VolumeGroup) -> Done {
-        let refused = |why: &str| Err(Fail::failed(format!("Cannot change VG {}: {why}.", group.name)));
+    pub fn check_locking(&mut self, group: &VolumeGroup) -> CommandResult {
+        let refused =
+            |why: &str| Err(CommandError::failed(format!("Cannot change VG {}: {why}.", group.name)));
         if let Some(why) = self.read_only_setting() {
             return refused(&why);
         }
         match self.conf.text("global/locking_type").as_str() {
             "3" if !group.is_shared()
-                && self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK).is_err() =>
+                && self
+                    .t
+                    .ask::<ClusterStatus>("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT)
+                    .is_err() =>
             {
                 if !self.conf.is_on("global/fallback_to_local_locking") {
                     return refused(
@@ -343,15 +361,16 @@ impl Session<'_, '_> {
 
     /// Returns why this partition has no quorum, or `None` if it has quorum.
     fn lacks_quorum(&self) -> Option<String> {
-        let cluster: Cluster = self.t.ask("cluster.status", &(), tool::QUICK).ok()?;
+        let cluster: ClusterStatus = self.t.ask("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
         (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.why))
     }
 
     /// Describes the holder of a lock that could not be acquired.
-    fn in_use(&self, at: &About, limit: Duration) -> String {
-        let why: Result<Why, CallError> = self.t.ask(ha_locks::api::WHY, at, tool::QUICK);
+    fn in_use(&self, at: &LockQuery, limit: Duration) -> String {
+        let why: Result<ResourceContention, CallError> =
+            self.t.ask(ha_locks::api::WHY, at, tool::SHORT_REQUEST_TIMEOUT);
         let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
         // The holder may have released the lock in the meantime.
-        format!("in use on {}{waited}", Party::first_of(&why.map(|why| why.holders).unwrap_or_default()))
+        format!("in use on {}{waited}", LockParty::first_of(&why.map(|why| why.holders).unwrap_or_default()))
     }
 }

@@ -6,30 +6,30 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clvm_metadata::text::LocalTime;
-use clvm_metadata::vg::{Allocation, Flags, Made, PhysicalVolume};
+use clvm_metadata::vg::{Allocation, CreationInfo, Flags, PhysicalVolume};
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_store::identity::Attached;
-use clvm_store::look::Rules;
-use clvm_store::{Conf, Device, Looked, look};
-use clvm_volume::choice::Choice;
-use clvm_volume::{Occasion, Refusal};
+use clvm_store::identity::AttachedDevices;
+use clvm_store::scanner::ScanRules;
+use clvm_store::{Device, LvmConf, ScanResult, scanner};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
 
-use crate::Open;
-use crate::commands::Command;
-use crate::options::Given;
+use crate::OpenDeviceFn;
+use crate::commands::LvmCommand;
+use crate::options::ParsedArgs;
 use crate::units::Units;
 
 /// The lvm2 version that is emulated. Programs check it to detect features.
-pub const VERSION: &str = "2.03.17(2) (2022-11-10)";
+pub const LVM2_VERSION: &str = "2.03.17(2) (2022-11-10)";
 /// The device name of a missing PV.
-const UNKNOWN: &str = "[unknown]";
+const UNKNOWN_DEVICE: &str = "[unknown]";
 /// The maximum length of an answer to a prompt.
 const ANSWER_BYTES_MAX: u64 = 256;
 
 /// A command failure: lvm2's exit code, and lines for standard error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fail {
+pub struct CommandError {
     /// 3 for invalid arguments, 5 for any other failure.
     pub code: i32,
     /// The lines that have not been printed yet.
@@ -37,56 +37,60 @@ pub struct Fail {
 }
 
 /// The result of a step of a command.
-pub type Done<T = ()> = Result<T, Fail>;
+pub type CommandResult<T = ()> = Result<T, CommandError>;
 
-impl Fail {
+impl CommandError {
     /// Creates a general failure (exit code 5) with this message.
-    pub fn failed(words: impl Into<String>) -> Fail {
-        Fail { code: 5, lines: vec![words.into()] }
+    pub fn failed(words: impl Into<String>) -> CommandError {
+        CommandError { code: 5, lines: vec![words.into()] }
     }
 
     /// Creates a failure whose messages have already been printed.
-    pub fn said(code: i32) -> Fail {
-        Fail { code, lines: Vec::new() }
+    pub fn said(code: i32) -> CommandError {
+        CommandError { code, lines: Vec::new() }
     }
 }
 
-impl From<Refusal> for Fail {
-    fn from(refusal: Refusal) -> Fail {
+impl From<VgChangeError> for CommandError {
+    fn from(refusal: VgChangeError) -> CommandError {
         let words = refusal.to_string();
         // When resizing, lvm2 ends this message with a period.
-        Fail::failed(if matches!(refusal, Refusal::SameSize(..)) { format!("{words}.") } else { words })
+        CommandError::failed(if matches!(refusal, VgChangeError::SameSize(..)) {
+            format!("{words}.")
+        } else {
+            words
+        })
     }
 }
 
-impl From<clvm_store::conf::ConfError> for Fail {
-    fn from(error: clvm_store::conf::ConfError) -> Fail {
-        Fail::failed(error.to_string())
+impl From<clvm_store::conf::ConfError> for CommandError {
+    fn from(error: clvm_store::conf::ConfError) -> CommandError {
+        CommandError::failed(error.to_string())
     }
 }
 
-impl From<clvm_store::lock::LockError> for Fail {
-    fn from(error: clvm_store::lock::LockError) -> Fail {
-        Fail::failed(error.to_string())
+impl From<clvm_store::lock::LockError> for CommandError {
+    fn from(error: clvm_store::lock::LockError) -> CommandError {
+        CommandError::failed(error.to_string())
     }
 }
 
-impl From<control::CallError> for Fail {
-    fn from(error: control::CallError) -> Fail {
-        Fail::failed(error.to_string())
+impl From<control::CallError> for CommandError {
+    fn from(error: control::CallError) -> CommandError {
+        CommandError::failed(error.to_string())
     }
 }
 
 /// The context of a running command.
-pub struct Session<'s, 't> {
+pub struct CommandSession<'s, 't> {
     /// Streams and environment.
     pub t: &'s mut Terminal<'t>,
     /// The command that is running.
-    pub command: &'static Command,
+    pub command: &'static LvmCommand,
     /// Options and operands.
-    pub given: Given,
+    pub given: ParsedArgs,
     /// The settings from lvm.conf.
-    pub conf: Conf,
+    pub conf: LvmConf,
     /// The units for sizes.
     pub units: Units,
     /// The host's time zone.
@@ -100,9 +104,9 @@ pub struct Session<'s, 't> {
     /// The UUID of the VG to change, in case several VGs have the same name.
     pub meant: Option<Uuid>,
     /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
-    pub selected: Option<crate::chosen::Selected>,
+    pub selected: Option<crate::operands::SelectedObjects>,
     /// The names of foreign VGs, each with the error to report if the user names it.
-    pub foreign: Vec<(String, Fail)>,
+    pub foreign: Vec<(String, CommandError)>,
     /// Warnings to print after the current VG has been processed.
     outro: Vec<String>,
     /// The UUIDs of the VGs whose missing PVs have been reported.
@@ -110,44 +114,47 @@ pub struct Session<'s, 't> {
     /// The last known device names of missing PVs.
     last_seen: HashMap<Uuid, String>,
     /// The function that opens files and kernel devices.
-    pub open: &'s Open,
+    pub open: &'s OpenDeviceFn,
     /// The rules that decided which devices counted as PVs in the last scan.
-    pub rules: Rules,
+    pub rules: ScanRules,
     /// The attachments at the time of the last scan.
-    pub attached: Attached,
+    pub attached: AttachedDevices,
     /// The lockspaces of shared VGs that this command removed or renamed. The node leaves them after the command has released its
     /// locks.
     pub stale_lockspaces: Vec<String>,
 }
 
-impl<'s, 't> Session<'s, 't> {
+impl<'s, 't> CommandSession<'s, 't> {
     /// Creates the context of a command, and reads the settings.
     ///
     /// # Errors
     /// The settings are invalid.
     pub fn new(
-        command: &'static Command,
-        given: Given,
+        command: &'static LvmCommand,
+        given: ParsedArgs,
         args: &[String],
         t: &'s mut Terminal<'t>,
-        open: &'s Open,
-    ) -> Done<Session<'s, 't>> {
+        open: &'s OpenDeviceFn,
+    ) -> CommandResult<CommandSession<'s, 't>> {
         let dir = t.variable("LVM_SYSTEM_DIR").filter(|dir| !dir.is_empty()).map(str::to_owned);
         let over = given.values("config");
-        let conf = Conf::read(&t.root, dir.as_deref().map(Path::new), &over).map_err(|error| {
+        let conf = LvmConf::read(&t.root, dir.as_deref().map(Path::new), &over).map_err(|error| {
             let usage = format!("Run `{} --help' for more information.", command.name);
             let what = if over.is_empty() {
                 "Failed to load config."
             } else {
                 "Failed to set overridden configuration entries."
             };
-            Fail { code: 3, lines: vec![error.to_string(), what.to_owned(), usage] }
+            CommandError { code: 3, lines: vec![error.to_string(), what.to_owned(), usage] }
         })?;
         let set = conf.text("global/units");
         let units = Units::parse(given.value("units").unwrap_or(&set));
         let Some(mut units) = units else {
             let usage = format!("Run `{} --help' for more information.", command.name);
-            return Err(Fail { code: 3, lines: vec!["Invalid units specification".to_owned(), usage] });
+            return Err(CommandError {
+                code: 3,
+                lines: vec!["Invalid units specification".to_owned(), usage],
+            });
         };
         units.has_suffix = conf.is_on("global/suffix") && !given.has("nosuffix");
         let now = tool::time::now();
@@ -159,7 +166,7 @@ impl<'s, 't> Session<'s, 't> {
         if given.is_yes("driverloaded") == Some(false) && !given.has("readonly") {
             intro.push("WARNING: Activation disabled. No device-mapper interaction will be attempted.");
         }
-        Ok(Session {
+        Ok(CommandSession {
             t,
             command,
             given,
@@ -176,8 +183,8 @@ impl<'s, 't> Session<'s, 't> {
             told: Vec::new(),
             last_seen: HashMap::new(),
             open,
-            rules: Rules::default(),
-            attached: Attached::default(),
+            rules: ScanRules::default(),
+            attached: AttachedDevices::default(),
             stale_lockspaces: Vec::new(),
         })
     }
@@ -219,30 +226,30 @@ impl<'s, 't> Session<'s, 't> {
     }
 
     /// Prints a failure's messages, and returns the failure without them.
-    pub fn say_fail(&mut self, fail: Fail) -> Fail {
-        let Fail { code, lines } = fail;
+    pub fn say_fail(&mut self, fail: CommandError) -> CommandError {
+        let CommandError { code, lines } = fail;
         lines.into_iter().for_each(|line| self.warn(&line));
-        Fail::said(code)
+        CommandError::said(code)
     }
 
     /// Creates a usage error.
-    pub fn usage(&self, words: impl Into<String>) -> Fail {
+    pub fn usage(&self, words: impl Into<String>) -> CommandError {
         let usage = format!("Run `{} --help' for more information.", self.command.name);
-        Fail { code: 3, lines: vec![words.into(), usage] }
+        CommandError { code: 3, lines: vec![words.into(), usage] }
     }
 
     /// Creates the error for an invalid option argument.
-    pub fn bad_argument(&mut self, option: &str, text: &str, why: Option<&str>) -> Fail {
+    pub fn bad_argument(&mut self, option: &str, text: &str, why: Option<&str>) -> CommandError {
         self.intro.clear();
         let lines = [
             format!("Invalid argument for --{option}: {text}"),
             "Error during parsing of command line.".to_owned(),
         ];
-        Fail { code: 3, lines: why.map(str::to_owned).into_iter().chain(lines).collect() }
+        CommandError { code: 3, lines: why.map(str::to_owned).into_iter().chain(lines).collect() }
     }
 
     /// Reports that the arguments match no form of the command.
-    pub fn syntax(&mut self) -> Fail {
+    pub fn syntax(&mut self) -> CommandError {
         self.intro.clear();
         let name = self.command.name;
         self.warn(&format!(
@@ -253,7 +260,7 @@ impl<'s, 't> Session<'s, 't> {
             let operands = self.command.operands.replace('/', "|");
             self.t.print(&format!("{}{name} {operands}\n\n", self.prefix));
         }
-        Fail::said(3)
+        CommandError::said(3)
     }
 
     /// Prompts for `y` or `n`. `--yes` answers yes, and `-qq` answers no.
@@ -283,8 +290,8 @@ impl<'s, 't> Session<'s, 't> {
     ///
     /// # Errors
     /// An operand names no PV of the VG.
-    pub fn choice(&self, group: &VolumeGroup, pvs: &[&str]) -> Done<Choice> {
-        Ok(Choice::parse(group, pvs)?.with_sites(&self.conf.list("allocation/cling_tag_list")))
+    pub fn choice(&self, group: &VolumeGroup, pvs: &[&str]) -> CommandResult<PvSelection> {
+        Ok(PvSelection::parse(group, pvs)?.with_sites(&self.conf.list("allocation/cling_tag_list")))
     }
 
     /// Whether the command runs in test mode, in which nothing is changed.
@@ -294,8 +301,8 @@ impl<'s, 't> Session<'s, 't> {
 
     /// Reads the labels and metadata on `devices`. A missing PV gets no device name, because another disk may have its old name
     /// now.
-    pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> Looked {
-        let mut looked = look::look_with(devices, look::LIMIT, &self.rules);
+    pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> ScanResult {
+        let mut looked = scanner::look_with(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
         self.close_attached(&looked);
         let there: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
         for found in &mut looked.survey.groups {
@@ -303,7 +310,7 @@ impl<'s, 't> Session<'s, 't> {
             let group = &mut found.group;
             let is_back = |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && there.contains(&pv.uuid);
             if group.pvs.iter().any(is_back) {
-                let space = clvm_volume::space::Space::of(group);
+                let space = clvm_volume::extent_map::ExtentMap::of(group);
                 let unused = group
                     .pvs
                     .iter_mut()
@@ -314,7 +321,7 @@ impl<'s, 't> Session<'s, 't> {
         }
         let pvs = looked.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
         for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !there.contains(&pv.uuid)) {
-            self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN.to_owned()));
+            self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN_DEVICE.to_owned()));
         }
         looked
     }
@@ -322,7 +329,8 @@ impl<'s, 't> Session<'s, 't> {
     /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.
     pub fn note_last_seen(&self, group: &mut VolumeGroup) {
         for at in 0..group.pvs.len() {
-            let name = self.last_seen.get(&group.pvs[at].uuid).filter(|_| group.pvs[at].device == UNKNOWN);
+            let name =
+                self.last_seen.get(&group.pvs[at].uuid).filter(|_| group.pvs[at].device == UNKNOWN_DEVICE);
             if let Some(name) = name.filter(|name| group.pvs.iter().all(|other| other.device != **name)) {
                 group.pvs[at].device.clone_from(name);
             }
@@ -330,7 +338,7 @@ impl<'s, 't> Session<'s, 't> {
     }
 
     /// Warns about devices that are smaller than their PVs.
-    pub fn tell_smaller(&mut self, looked: &Looked) {
+    pub fn tell_smaller(&mut self, looked: &ScanResult) {
         for pv in looked.survey.groups.iter().flat_map(|found| &found.group.pvs) {
             let Some(device) = looked.place(pv.uuid).and_then(|at| looked.devices.get(at)) else { continue };
             let sectors = device.size_bytes() / SECTOR_BYTES;
@@ -351,7 +359,7 @@ impl<'s, 't> Session<'s, 't> {
         }
         self.told.push(group.uuid.to_string());
         let flagged = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING));
-        let (missing, back): (Vec<_>, Vec<_>) = flagged.partition(|pv| pv.device == UNKNOWN);
+        let (missing, back): (Vec<_>, Vec<_>) = flagged.partition(|pv| pv.device == UNKNOWN_DEVICE);
         for pv in back {
             let (name, device) = (&group.name, &pv.device);
             self.warn(&format!("WARNING: VG {name} was changed while PV {device} was missing. If its data is intact, run: vgextend --restoremissing {name} {device}"));
@@ -367,17 +375,17 @@ impl<'s, 't> Session<'s, 't> {
     }
 
     /// Returns the creator information for metadata that is written now.
-    pub fn made(&self) -> Made {
+    pub fn made(&self) -> CreationInfo {
         let system = rustix::system::uname();
         let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
         let parts =
             [system.sysname(), system.nodename(), system.release(), system.version(), system.machine()];
-        let made = Made {
+        let made = CreationInfo {
             by: format!("Plinth {}", env!("CARGO_PKG_VERSION")),
             description: format!("Write from {}.", self.line),
             host: text(system.nodename()),
             system: parts.map(text).join(" "),
-            ..Made::default()
+            ..CreationInfo::default()
         };
         made.at(tool::time::now(), self.local)
     }
@@ -386,9 +394,12 @@ impl<'s, 't> Session<'s, 't> {
     ///
     /// # Errors
     /// The change is refused.
-    pub fn plan<T>(&mut self, change: impl FnOnce(&mut Occasion<'_>) -> Result<T, Refusal>) -> Done<T> {
+    pub fn plan<T>(
+        &mut self,
+        change: impl FnOnce(&mut ChangeContext<'_>) -> Result<T, VgChangeError>,
+    ) -> CommandResult<T> {
         let (mut random, host) = (reactor::SystemEntropy, self.made().host);
-        let mut occasion = Occasion::new(&mut random, tool::time::now(), &host);
+        let mut occasion = ChangeContext::new(&mut random, tool::time::now(), &host);
         let next = change(&mut occasion);
         let notices = std::mem::take(&mut occasion.notices);
         notices.iter().for_each(|notice| self.say(notice));

@@ -5,37 +5,37 @@ mod refusals;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use clvm_engine::api::{self, Activate, Active, Deactivate, Piece};
-use clvm_metadata::commit::{Commit, Phase, text_for};
-use clvm_metadata::survey::targets;
-use clvm_metadata::vg::Made;
-use clvm_store::commit::{Change, commit};
-use clvm_store::{look, open};
-use control::{Failure, Handler, Peer, Server};
+use clvm_engine::api::{self, ActivateRequest, ActiveVolume, DeactivateRequest, DeviceRange};
+use clvm_metadata::assemble::targets;
+use clvm_metadata::commit::{CommitPhase, MetadataCommit, text_for};
+use clvm_metadata::vg::CreationInfo;
+use clvm_store::commit::{MetadataChange, commit};
+use clvm_store::{look, open, scanner};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::DiskOptions;
-use replicator_conf::request::Request;
-use replicator_engine::Kept;
+use replicator_conf::request::ReplicatorRequest;
+use replicator_engine::PersistedConfig;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tool::Terminal;
-use world::Folder;
+use world::TestDir;
 
 /// A host with disks of 64 MiB.
-struct Machine {
-    folder: Folder,
+struct TestHost {
+    folder: TestDir,
 }
 
-impl Machine {
-    fn new(disks: usize) -> Machine {
-        let folder = Folder::new();
+impl TestHost {
+    fn new(disks: usize) -> TestHost {
+        let folder = TestDir::new();
         for number in 0..disks {
             let path = folder.put(&format!("disks/{number}"), "");
             std::fs::File::options().write(true).open(path).unwrap().set_len(64 << 20).unwrap();
         }
         let dir = folder.path("disks");
         folder.put("/etc/lvm/lvm.conf", format!("devices {{ scan = [ \"{}\" ] }}\n", dir.display()));
-        Machine { folder }
+        TestHost { folder }
     }
 
     fn disk(&self, number: usize) -> String {
@@ -72,7 +72,7 @@ impl Machine {
 
 #[test]
 fn groups_without_a_daemon() {
-    let machine = Machine::new(3);
+    let machine = TestHost::new(3);
     assert_eq!(
         machine.does("pvcreate %0 %1"),
         "  Physical volume \"/disks/0\" successfully created.\n  Physical volume \"/disks/1\" successfully created.\n"
@@ -116,25 +116,27 @@ fn groups_without_a_daemon() {
 
 #[test]
 fn what_a_replicated_device_lies_on_is_no_pv() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate vg %0");
-    let volume = Request::NewMinor { resource: "r0".to_owned(), minor: 0, volume: 0 };
+    let volume = ReplicatorRequest::NewMinor { resource: "r0".to_owned(), minor: 0, volume: 0 };
     let (disk, options) = (machine.disk(0), DiskOptions::default());
-    let disk = Request::Attach { minor: 0, disk, meta_disk: MetaDisk::Internal, options };
+    let disk = ReplicatorRequest::Attach { minor: 0, disk, meta_disk: MetaDisk::Internal, options };
     // The daemon has exited, and the next daemon will recreate the replicated device.
-    Kept { requests: vec![volume, disk], ..Kept::default() }.save(machine.folder.root()).unwrap();
+    PersistedConfig { requests: vec![volume, disk], ..PersistedConfig::default() }
+        .save(machine.folder.root())
+        .unwrap();
     assert_eq!(machine.does("pvs -a --noheadings -o pv_name"), "  /disks/1\n");
     let (code, _, err) = machine.says("lvcreate -an -l1 -n bad vg", "");
     assert_eq!((code, err.contains("Volume group \"vg\" not found")), (5, true), "{err}");
     let (code, _, err) = machine.says("pvremove -ff -y %0", "");
     assert_eq!((code, err.is_empty()), (5, false));
-    Kept::default().save(machine.folder.root()).unwrap();
+    PersistedConfig::default().save(machine.folder.root()).unwrap();
     assert_eq!(machine.does("vgs --noheadings -o vg_name,vg_seqno"), "  vg   1\n");
 }
 
 #[test]
 fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     let id =
         |id: &str| format!("--config global{{system_id_source=\"lvmlocal\"}}local{{system_id=\"{id}\"}}");
     let (web1, web2) = (id("web1"), id("web2"));
@@ -166,7 +168,7 @@ fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
 
 #[test]
 fn who_waits_for_the_next_daemon_keeps_the_volume() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     machine.says("lvcreate -an -L 8m -n data vg", "");
     let record = r#"{"id":"a","name":"/dev/vg/data","backend":"fuse","read_only":false,"block":512,"path":"/dev/loop7","resends":true}"#;
@@ -199,13 +201,13 @@ fn who_waits_for_the_next_daemon_keeps_the_volume() {
 
 #[test]
 fn what_is_wrong_with_disks_and_copies_is_said() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     std::fs::File::options().write(true).open(machine.disk(0)).unwrap().set_len(48 << 20).unwrap();
     let words = "has size of 98304 sectors which is smaller than corresponding PV size of 131072 sectors. Was device resized?";
     assert!(machine.says("vgs", "").2.contains(&format!("/disks/0 {words}")));
     // The archive directory cannot be created, and an editor has added a byte order mark to lvm.conf.
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     let conf = machine.folder.text("/etc/lvm/lvm.conf");
     machine.folder.put("/etc/lvm/lvm.conf", format!("\u{feff}{conf}"));
     machine.folder.put("/etc/lvm/archive", "a file");
@@ -216,7 +218,7 @@ fn what_is_wrong_with_disks_and_copies_is_said() {
 
 #[test]
 fn extents_are_moved_where_nobody_uses_them() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate -s 1m vg %0 %1");
     machine.says("lvcreate -an -L 4m -n data vg %0", "");
     // The first extent is at 1 MiB.
@@ -230,14 +232,14 @@ fn extents_are_moved_where_nobody_uses_them() {
 
 #[test]
 fn a_change_that_was_cut_off_is_told_and_is_no_fault() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     machine.does("vgcreate vg %0");
-    let looked = look(vec![open(machine.disk(0).as_ref()).unwrap()], look::LIMIT);
+    let looked = look(vec![open(machine.disk(0).as_ref()).unwrap()], scanner::DEVICE_SCAN_TIMEOUT);
     let mut next = looked.named("vg").next().unwrap().group.clone();
     next.seqno += 1;
     let areas = targets(&next, &looked.found);
-    let mut change = Commit::new(&text_for(&next, &Made::default(), &areas), areas).unwrap();
-    while change.phase() < Phase::Commit {
+    let mut change = MetadataCommit::new(&text_for(&next, &CreationInfo::default(), &areas), areas).unwrap();
+    while change.phase() < CommitPhase::Commit {
         change
             .next_step()
             .iter()
@@ -253,7 +255,7 @@ fn a_change_that_was_cut_off_is_told_and_is_no_fault() {
 
 #[test]
 fn groups_of_one_name_are_told_apart_by_their_uuid() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.says("vgcreate same %0 --devices %0", "");
     machine.says("vgcreate same %1 --devices %1", "");
     let (code, _, err) = machine.says("lvcreate -an -l1 -n data same", "");
@@ -267,7 +269,7 @@ fn groups_of_one_name_are_told_apart_by_their_uuid() {
 
 #[test]
 fn a_group_that_was_made_anew_gets_its_backup_and_another_one_is_left_alone() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     let file = machine.folder.path("text").to_string_lossy().into_owned();
     machine.does("vgcreate vg %0");
     machine.says("lvcreate -an -L 4m -n data vg", "");
@@ -291,7 +293,7 @@ fn a_group_that_was_made_anew_gets_its_backup_and_another_one_is_left_alone() {
 
 #[test]
 fn what_was_in_new_metadata_is_not_taken_for_notes() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     machine.says("lvcreate -an -L 4m -n data vg", "");
     for line in [
@@ -320,7 +322,7 @@ fn what_was_in_new_metadata_is_not_taken_for_notes() {
 
 #[test]
 fn a_file_system_is_not_overwritten_without_a_question() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     open(machine.disk(0).as_ref()).unwrap().write(1080, b"\x53\xef").unwrap();
     let (code, _, err) = machine.says("pvcreate %0", "n\n");
     assert_eq!(code, 5);
@@ -334,7 +336,7 @@ fn a_file_system_is_not_overwritten_without_a_question() {
 
 #[test]
 fn a_store_that_has_room_for_all_is_large_enough() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     machine.does("vgcreate -s 1m vg %0");
     machine.says("lvcreate -an -l 2 -n data vg", "");
     machine.does("lvcreate -an -s -l 3 -n snap vg/data");
@@ -348,7 +350,7 @@ fn a_store_that_has_room_for_all_is_large_enough() {
 
 #[test]
 fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     machine.says("lvcreate -an -l 2 --type raid1 -n two vg", "");
     open(machine.disk(1).as_ref()).unwrap().write(0, &[0; 8192]).unwrap();
@@ -379,7 +381,7 @@ fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
 
 #[test]
 fn a_machine_with_tags_activates_what_has_one_of_them() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     machine.does("vgcreate --addtag web1 vg %0");
     machine.says("lvcreate -an -l1 -n data vg", "");
     let is_left_out = |settings: &str| {
@@ -395,7 +397,7 @@ fn a_machine_with_tags_activates_what_has_one_of_them() {
 
 #[test]
 fn remarks_in_any_encoding_are_read_and_kept() {
-    let machine = Machine::new(0);
+    let machine = TestHost::new(0);
     let path = machine.folder.put("/etc/lvm/lvm.conf", b"# M\xfcller\n");
     machine.does("lvmconf --enable-cluster");
     assert!(std::fs::read(path).unwrap().starts_with(b"# M\xfcller\nglobal {"));
@@ -405,7 +407,7 @@ fn remarks_in_any_encoding_are_read_and_kept() {
 #[test]
 fn lvmconf_keeps_another_users_ownership_needs_root() {
     use std::os::unix::fs::MetadataExt;
-    let machine = Machine::new(0);
+    let machine = TestHost::new(0);
     let path = machine.folder.path("/etc/lvm/lvm.conf");
     std::os::unix::fs::chown(&path, Some(12), Some(34)).unwrap();
     machine.does("lvmconf --enable-cluster");
@@ -416,7 +418,7 @@ fn lvmconf_keeps_another_users_ownership_needs_root() {
 #[test]
 fn lvmconf_keeps_the_owner_and_changes_nothing_in_vain() {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
-    let machine = Machine::new(0);
+    let machine = TestHost::new(0);
     let path = machine.folder.path("/etc/lvm/lvm.conf");
 
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o660)).unwrap();
@@ -437,7 +439,7 @@ fn lvmconf_keeps_the_owner_and_changes_nothing_in_vain() {
 
 #[test]
 fn a_pv_with_two_metadata_areas_follows_its_disk() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     machine.does("pvcreate --metadatacopies 2 %0");
     machine.does("vgcreate -s 1m vg %0");
     for (mib, said) in [(80, "  78;2\n"), (40, "  39;1\n")] {
@@ -450,7 +452,7 @@ fn a_pv_with_two_metadata_areas_follows_its_disk() {
 
 #[test]
 fn the_type_of_locking_is_set_and_heeded() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     machine.does("vgcreate vg %0");
     machine.does("lvmconf --enable-cluster");
     assert_eq!(machine.does("lvmconfig global/locking_type"), "locking_type=3\n");
@@ -471,7 +473,7 @@ fn the_type_of_locking_is_set_and_heeded() {
 
 #[test]
 fn settings_without_an_effect_are_named_and_no_others() {
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     let set = "--config 'activation/thin_pool_autoextend_threshold=70 allocation/thin_pool_chunk_size=256 log/verbose=1'";
     assert!(
         machine
@@ -485,7 +487,7 @@ fn settings_without_an_effect_are_named_and_no_others() {
 
 #[test]
 fn a_share_is_that_of_all_images_of_a_raid() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     machine.does("vgcreate -s 1m vg %0 %1");
     machine.says("lvcreate -an -l 6 --type raid1 -n two vg", "");
     assert!(
@@ -498,13 +500,13 @@ fn a_share_is_that_of_all_images_of_a_raid() {
 }
 
 /// A minimal mock of the node daemon. It tracks active volumes by name, and stores each volume's data in a file.
-struct Node {
+struct MockDaemon {
     root: base::Root,
-    active: Mutex<Vec<Active>>,
+    active: Mutex<Vec<ActiveVolume>>,
     asked: Mutex<Vec<String>>,
 }
 
-impl Node {
+impl MockDaemon {
     fn path(&self, device: &str) -> std::path::PathBuf {
         // A name that is not an existing file refers to a volume.
         if std::path::Path::new(device).exists() {
@@ -523,15 +525,15 @@ impl Node {
             api::LIST => json!(*active),
             api::DEVICES => json!([]),
             api::READ => {
-                let piece: Piece = read(body)?;
+                let piece: DeviceRange = read(body)?;
                 let mut bytes = vec![0; piece.bytes as usize];
                 open(&self.path(&piece.device))
                     .and_then(|d| d.read(piece.offset, &mut bytes))
                     .map_err(|e| e.to_string())?;
-                json!(Piece { data: bytes.iter().map(|byte| format!("{byte:02x}")).collect(), ..piece })
+                json!(DeviceRange { data: bytes.iter().map(|byte| format!("{byte:02x}")).collect(), ..piece })
             }
             api::WRITE => {
-                let piece: Piece = read(body)?;
+                let piece: DeviceRange = read(body)?;
                 let digits = |at: usize| u8::from_str_radix(&piece.data[2 * at..2 * at + 2], 16).unwrap();
                 let bytes: Vec<u8> = (0..piece.bytes as usize).map(digits).collect();
                 open(&self.path(&piece.device))
@@ -543,28 +545,32 @@ impl Node {
                 let wish =
                     if op == api::COMMIT { read(body)? } else { read::<api::ZeroingCommit>(body)?.commit };
                 let devices = wish.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
-                let change = Change { uuid: wish.group.parse().unwrap(), from: wish.from, text: &wish.text };
-                json!(commit(&look(devices, look::LIMIT), &change).map_err(|e| e.to_string())?)
+                let change =
+                    MetadataChange { uuid: wish.group.parse().unwrap(), from: wish.from, text: &wish.text };
+                json!(
+                    commit(&look(devices, scanner::DEVICE_SCAN_TIMEOUT), &change)
+                        .map_err(|e| e.to_string())?
+                )
             }
             api::ACTIVATE => {
-                let wish: Activate = read(body)?;
+                let wish: ActivateRequest = read(body)?;
                 let devices = wish.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
-                let looked = look(devices, look::LIMIT);
+                let looked = look(devices, scanner::DEVICE_SCAN_TIMEOUT);
                 let group = &looked.named(&wish.group).next().ok_or("no such group")?.group;
                 for name in wish.volumes {
                     let lv = group.lv(&name).ok_or("no such volume")?;
-                    active.push(Active {
+                    active.push(ActiveVolume {
                         group: group.name.clone(),
                         uuid: lv.uuid.to_string(),
                         name,
-                        ..Active::default()
+                        ..ActiveVolume::default()
                     });
                 }
                 Value::Null
             }
             api::DEACTIVATE => {
-                let wish: Deactivate = read(body)?;
-                let is_meant = |one: &Active| {
+                let wish: DeactivateRequest = read(body)?;
+                let is_meant = |one: &ActiveVolume| {
                     one.group == wish.group && (wish.volumes.is_empty() || wish.volumes.contains(&one.name))
                 };
                 let (left, stay): (Vec<_>, Vec<_>) =
@@ -577,8 +583,14 @@ impl Node {
     }
 }
 
-impl Handler for Node {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for MockDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(op.to_owned());
         self.answer(op, body).map_err(|words| Failure::new("volumes", words))
     }
@@ -586,10 +598,10 @@ impl Handler for Node {
 
 #[test]
 fn new_volumes_are_activated_and_wiped_by_the_daemon() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     let root = machine.folder.root().clone();
-    let node = Arc::new(Node { root: root.clone(), active: Mutex::default(), asked: Mutex::default() });
-    let _server = Server::bind(&root.join(control::SOCKET), node.clone()).unwrap();
+    let node = Arc::new(MockDaemon { root: root.clone(), active: Mutex::default(), asked: Mutex::default() });
+    let _server = ControlServer::bind(&root.join(control::SOCKET), node.clone()).unwrap();
     machine.does("vgcreate vg %0 %1");
     let mut old = vec![7; 8 << 20];
     old[1080..1082].copy_from_slice(b"\x53\xef");
@@ -615,11 +627,11 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     assert_eq!(machine.does("vgchange -an vg"), "  0 logical volume(s) in volume group \"vg\" now active\n");
     assert_eq!(machine.does("lvremove vg/data"), "  Logical volume \"data\" successfully removed.\n");
     // Active volumes whose metadata is no longer on any disk.
-    let lost = |name: &str| Active {
+    let lost = |name: &str| ActiveVolume {
         group: "lost".into(),
         uuid: name.into(),
         name: name.into(),
-        ..Active::default()
+        ..ActiveVolume::default()
     };
     *node.active.lock().unwrap() = ["one", "two", "three"].map(lost).into();
     assert_eq!(machine.does("lvchange -an lost/one"), "");

@@ -15,7 +15,7 @@ pub struct Units {
     pub has_suffix: bool,
 }
 
-const LETTERS: &str = "kmgtpe";
+const UNIT_LETTERS: &str = "kmgtpe";
 
 impl Units {
     /// Returns the default units.
@@ -38,7 +38,7 @@ impl Units {
         let (factor, letter) = match small {
             'b' => (1.0, 'B'),
             's' => (512.0, 'S'),
-            _ => (base.powi(LETTERS.find(small)? as i32 + 1), letter),
+            _ => (base.powi(UNIT_LETTERS.find(small)? as i32 + 1), letter),
         };
         if number.is_empty() {
             return Some(Units { factor: Some(factor), letter, ..units });
@@ -83,7 +83,7 @@ impl Units {
         if power == 0 {
             return format!("{bytes:.0}{}", own('B'));
         }
-        let letter = LETTERS.chars().nth(power as usize - 1).unwrap_or('k');
+        let letter = UNIT_LETTERS.chars().nth(power as usize - 1).unwrap_or('k');
         let letter = if self.is_decimal { letter.to_ascii_uppercase() } else { letter };
         let number = bytes / base.powi(power);
         let shown = format!("{number:.2}");

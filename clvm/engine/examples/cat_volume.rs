@@ -9,15 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::Registry;
-use clvm_store::look::{LIMIT, look};
-use plinth_clvm_engine::api::Activate;
-use plinth_clvm_engine::{Around, Stacked, Volumes};
-use reactor::Blocking;
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, look};
+use plinth_clvm_engine::api::ActivateRequest;
+use plinth_clvm_engine::{ReplicatedDevice, VolumeEngine, VolumeHost};
+use reactor::BlockingDevice;
 
-struct Nobody;
+struct NoDaemon;
 
-impl Around for Nobody {
-    fn stacked(&self) -> Vec<Stacked> {
+impl VolumeHost for NoDaemon {
+    fn stacked(&self) -> Vec<ReplicatedDevice> {
         Vec::new()
     }
     fn promised(&self) -> Result<Vec<String>, String> {
@@ -45,27 +45,27 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [group, volume, pvs @ ..] = &arguments[..] else { return Err("GROUP VOLUME PV...".into()) };
     let opened = pvs.iter().map(|path| clvm_store::open(Path::new(path))).collect::<Result<_, _>>()?;
-    let looked = look(opened, LIMIT);
+    let looked = look(opened, DEVICE_SCAN_TIMEOUT);
     let devices = looked.devices.iter().zip(&looked.found);
     let devices: BTreeMap<String, String> = devices
         .filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))
         .collect();
     let folder = std::env::temp_dir().join(format!("cat_volume.{}", std::process::id()));
     let registry = Arc::<Registry>::default();
-    let volumes = Volumes::new(base::Root::new(&folder), Arc::clone(&registry), Arc::new(Nobody));
-    let wish = Activate {
+    let volumes = VolumeEngine::new(base::Root::new(&folder), Arc::clone(&registry), Arc::new(NoDaemon));
+    let wish = ActivateRequest {
         group: group.clone(),
         volumes: vec![volume.clone()],
         devices,
         partial: false,
         degraded: true,
-        ..Activate::default()
+        ..ActivateRequest::default()
     };
     volumes.activate(&wish)?;
     let told = volumes.list().into_iter().find(|active| active.name == *volume);
     eprintln!("{:?}", told.map(|active| (active.sync, active.data, active.trouble)));
     let device = registry.get(&format!("/dev/{group}/{volume}")).ok_or("it is not there")?;
-    let user = Blocking::open(device)?;
+    let user = BlockingDevice::open(device)?;
     let (mut at, size) = (0, user.geometry().size_bytes);
     while at < size {
         let piece = (size - at).min(1 << 20);

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Lists the devices in the registry. The reply is a list of [`Device`].
+/// Lists the devices in the registry. The reply is a list of [`CandidateDevice`].
 pub const DEVICES: &str = "volumes.devices";
-/// Reads from a device. The request is a [`Piece`] without data, and the reply contains the data.
+/// Reads from a device. The request is a [`DeviceRange`] without data, and the reply contains the data.
 pub const READ: &str = "volumes.read";
-/// Writes a [`Piece`] to a device durably.
+/// Writes a [`DeviceRange`] to a device durably.
 pub const WRITE: &str = "volumes.write";
-/// Writes a changed VG to its devices and applies it to its active volumes. The request is a [`Commit`], and the reply is a list
+/// Writes a changed VG to its devices and applies it to its active volumes. The request is a [`CommitRequest`], and the reply is a list
 /// of warnings.
 pub const COMMIT: &str = "volumes.commit";
 /// Like [`COMMIT`], and zeroes the start of new metadata volumes once the change is certain: [`ZeroingCommit`]. It is a separate
@@ -22,29 +22,29 @@ pub const COMMIT: &str = "volumes.commit";
 pub const COMMIT_ZEROING: &str = "volumes.commit-zeroing";
 /// Returns the names of the devices that active volumes use, by PV UUID.
 pub const OPEN_PVS: &str = "volumes.open-pvs";
-/// Activates volumes. The request is an [`Activate`].
+/// Activates volumes. The request is an [`ActivateRequest`].
 pub const ACTIVATE: &str = "volumes.activate";
-/// Deactivates volumes. The request is a [`Deactivate`]. The reply lists the devices that are no longer active or awaiting
+/// Deactivates volumes. The request is a [`DeactivateRequest`]. The reply lists the devices that are no longer active or awaiting
 /// activation.
 pub const DEACTIVATE: &str = "volumes.deactivate";
-/// Lists the active volumes and their underlying LVs. The reply is a list of [`Active`].
+/// Lists the active volumes and their underlying LVs. The reply is a list of [`ActiveVolume`].
 pub const LIST: &str = "volumes.list";
 /// Returns for how many milliseconds this node has been suspended in its cluster, or null if it is not suspended or not in a
 /// cluster.
 pub const SUSPENDED: &str = "volumes.suspended";
 /// Returns whether the volume engine has joined a cluster, or false if the node is not in one. Waits if the node is about to
 /// join, and fails if the cluster has no quorum.
-pub const MEET: &str = "volumes.meet";
+pub const AWAIT_CLUSTER: &str = "volumes.meet";
 /// Returns the names of the devices that underlie a volume, or null if the volume is not active. The request holds the VG and LV
 /// names.
-pub const BELOW: &str = "volumes.below";
+pub const UNDERLYING_DEVICES: &str = "volumes.below";
 
 /// The maximum size of one [`READ`] or [`WRITE`].
 pub const PIECE_BYTES_MAX: u64 = 1 << 20;
 
 /// A device that may be a PV.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Device {
+pub struct CandidateDevice {
     /// The device's name in the registry.
     pub name: String,
     /// The device's size.
@@ -61,7 +61,7 @@ pub struct Device {
 
 /// A byte range of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct DeviceRange {
     /// The device's name.
     pub device: String,
     /// The offset in bytes.
@@ -77,14 +77,14 @@ pub struct Piece {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZeroingCommit {
     /// The change.
-    pub commit: Commit,
+    pub commit: CommitRequest,
     /// The names of the new volumes whose start must be zeroed.
     pub zero: Vec<String>,
 }
 
 /// A request to write new metadata for a VG.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Commit {
+pub struct CommitRequest {
     /// The VG's UUID.
     pub group: String,
     /// The seqno that the change is based on, or 0 for a new VG. If the VG's seqno differs, another change came first and nothing
@@ -98,12 +98,12 @@ pub struct Commit {
 
 /// A request to activate volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Activate {
+pub struct ActivateRequest {
     /// The VG's name.
     pub group: String,
     /// The names of the volumes.
     pub volumes: Vec<String>,
-    /// The device of each PV, as in [`Commit`].
+    /// The device of each PV, as in [`CommitRequest`].
     pub devices: BTreeMap<String, String>,
     /// Activate even if PVs are missing. Reads of the missing parts fail.
     pub partial: bool,
@@ -111,7 +111,7 @@ pub struct Activate {
     pub degraded: bool,
     /// The nodes on which to activate the volumes, if the VG is clustered.
     #[serde(default)]
-    pub share: Share,
+    pub share: ClusterActivation,
     /// The volumes to activate read-only. `None`: those of `activation/read_only_volume_list` in the daemon's lvm.conf.
     #[serde(default)]
     pub read_only: Option<Vec<String>>,
@@ -120,7 +120,7 @@ pub struct Activate {
 /// The activation mode of a volume in a clustered VG.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Share {
+pub enum ClusterActivation {
     /// `-ay`: on all nodes, or exclusively on this node if the volume's type cannot be shared.
     #[default]
     Usual,
@@ -136,7 +136,7 @@ pub enum Share {
 
 /// A request to deactivate volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deactivate {
+pub struct DeactivateRequest {
     /// The VG's name.
     pub group: String,
     /// The names of the volumes. Empty means all volumes.
@@ -152,7 +152,7 @@ pub struct Deactivate {
 
 /// The status of an active volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Active {
+pub struct ActiveVolume {
     /// The VG's name.
     pub group: String,
     /// The VG's UUID.

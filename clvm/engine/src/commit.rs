@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 
 use base::lock;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::Looked;
-use clvm_store::commit::{Change, CommitError, check, commit_group};
+use clvm_store::ScanResult;
+use clvm_store::commit::{CommitError, MetadataChange, check, commit_group};
 use clvm_store::zeroing::zero_starts;
 use clvm_volume::mapping;
 
-use crate::api::Commit;
-use crate::devices::{Pv, named};
-use crate::exchange::Wish;
-use crate::group::{Group, Mode};
-use crate::refused::Refused;
-use crate::together::{Asked, check_devices, gone_back};
-use crate::volumes::Volumes;
+use crate::api::CommitRequest;
+use crate::clustered::{ClusterChange, check_devices, gone_back};
+use crate::devices::{OpenPv, named};
+use crate::error::VolumeError;
+use crate::group::{ActivationMode, ActiveGroup};
+use crate::table_swap::DesiredGroup;
+use crate::volumes::VolumeEngine;
 
-impl Volumes {
+impl VolumeEngine {
     /// Returns the device names of a VG's PVs: from the request, or else those already in use.
     pub(crate) fn names(
         &self,
         uuid: Option<Uuid>,
         given: &BTreeMap<String, String>,
-    ) -> Result<BTreeMap<Uuid, String>, Refused> {
+    ) -> Result<BTreeMap<Uuid, String>, VolumeError> {
         let mut names: BTreeMap<Uuid, String> = BTreeMap::new();
         for group in lock(&self.groups).iter().filter(|group| Some(group.text.uuid) == uuid) {
             names.extend(group.pvs.iter().map(|(uuid, pv)| (*uuid, pv.name.clone())));
@@ -33,12 +33,16 @@ impl Volumes {
     }
 
     /// Refuses if `looked` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
-    pub(crate) fn check_same_disks(&self, group: &Group, looked: &Looked) -> Result<(), Refused> {
+    pub(crate) fn check_same_disks(
+        &self,
+        group: &ActiveGroup,
+        looked: &ScanResult,
+    ) -> Result<(), VolumeError> {
         for (uuid, pv) in &group.pvs {
             let Some(found) = looked.place(*uuid).map(|at| &*looked.devices[at]) else { continue };
             if !self.devices.is_same_disk(pv, found) {
                 let name = &group.text.name;
-                return Err(Refused::new(format!(
+                return Err(VolumeError::new(format!(
                     "VG {name}: active volumes use PV {uuid} on the disk that was opened as {}, but {} is another disk with that UUID. \
                      If it is a copy, disconnect it. If it is the same disk after a reconnect, run `vgchange --refresh {name}`.",
                     pv.name,
@@ -52,10 +56,10 @@ impl Volumes {
     /// Opens the PVs that these LVs need, if they are present. PVs that are already open stay on their disks.
     pub(crate) fn open(
         &self,
-        (text, old): (&VolumeGroup, Option<&Group>),
-        looked: &Looked,
-        wanted: &BTreeMap<Uuid, Mode>,
-    ) -> Result<BTreeMap<Uuid, Pv>, Refused> {
+        (text, old): (&VolumeGroup, Option<&ActiveGroup>),
+        looked: &ScanResult,
+        wanted: &BTreeMap<Uuid, ActivationMode>,
+    ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
         old.map_or(Ok(()), |old| self.check_same_disks(old, looked))?;
         self.reopen((text, old), looked, wanted)
     }
@@ -63,10 +67,10 @@ impl Volumes {
     /// Like `open`, but switches a PV to the disk on which `looked` found it.
     pub(crate) fn reopen(
         &self,
-        (text, old): (&VolumeGroup, Option<&Group>),
-        looked: &Looked,
-        wanted: &BTreeMap<Uuid, Mode>,
-    ) -> Result<BTreeMap<Uuid, Pv>, Refused> {
+        (text, old): (&VolumeGroup, Option<&ActiveGroup>),
+        looked: &ScanResult,
+        wanted: &BTreeMap<Uuid, ActivationMode>,
+    ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
         let mut needed: Vec<Uuid> = Vec::new();
         for lv in text.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)) {
             needed.extend(needs(text, &lv.name));
@@ -88,7 +92,7 @@ impl Volumes {
                     Some(now) if !clvm_map::is_same(&now, &known.device) => self.devices.open(&known.name)?,
                     _ => known.clone(),
                 },
-                (None, Some(_)) if is_duplicate => return Err(Refused::duplicates(text, looked)),
+                (None, Some(_)) if is_duplicate => return Err(VolumeError::duplicates(text, looked)),
                 (None, Some(found)) => self.devices.open(found.name())?,
                 (None, None) => continue,
             };
@@ -101,7 +105,7 @@ impl Volumes {
     ///
     /// # Errors
     /// Nothing was changed.
-    pub fn commit(&self, wish: &Commit) -> Result<Vec<String>, Refused> {
+    pub fn commit(&self, wish: &CommitRequest) -> Result<Vec<String>, VolumeError> {
         self.commit_zeroing(wish, &[])
     }
 
@@ -109,11 +113,12 @@ impl Volumes {
     ///
     /// # Errors
     /// The VG was not changed.
-    pub fn commit_zeroing(&self, wish: &Commit, zero: &[String]) -> Result<Vec<String>, Refused> {
-        let uuid: Uuid = wish.group.parse().map_err(|e| Refused::new(format!("{}: {e}", wish.group)))?;
+    pub fn commit_zeroing(&self, wish: &CommitRequest, zero: &[String]) -> Result<Vec<String>, VolumeError> {
+        let uuid: Uuid = wish.group.parse().map_err(|e| VolumeError::new(format!("{}: {e}", wish.group)))?;
         let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
-        let next =
-            next.map_err(|e| Refused::new(format!("the text cannot be used: {e}")))?.map(|(next, _)| next);
+        let next = next
+            .map_err(|e| VolumeError::new(format!("the text cannot be used: {e}")))?
+            .map(|(next, _)| next);
         if let Some(next) = &next {
             check_devices(next, &self.names(Some(uuid), &wish.devices)?)?;
         }
@@ -123,11 +128,11 @@ impl Volumes {
     fn commit_together(
         &self,
         uuid: Uuid,
-        (wish, zero): (&Commit, &[String]),
+        (wish, zero): (&CommitRequest, &[String]),
         next: Option<&VolumeGroup>,
-    ) -> Result<Vec<String>, Refused> {
+    ) -> Result<Vec<String>, VolumeError> {
         let _agreed = self.change_alone(uuid, wish, next)?;
-        let mut asked = Asked::default();
+        let mut asked = ClusterChange::default();
         let committed = {
             let _alone = self.changes.lock();
             self.commit_alone(uuid, (wish, zero), next, &mut asked)
@@ -142,9 +147,9 @@ impl Volumes {
     fn change_alone(
         &self,
         uuid: Uuid,
-        wish: &Commit,
+        wish: &CommitRequest,
         next: Option<&VolumeGroup>,
-    ) -> Result<Option<Box<dyn Send>>, Refused> {
+    ) -> Result<Option<Box<dyn Send>>, VolumeError> {
         let alone =
             |group: &VolumeGroup| self.others_of(group)?.map(|others| others.alone(group)).transpose();
         if let Some(next) = next {
@@ -159,10 +164,10 @@ impl Volumes {
     fn commit_alone(
         &self,
         uuid: Uuid,
-        (wish, zero): (&Commit, &[String]),
+        (wish, zero): (&CommitRequest, &[String]),
         next: Option<&VolumeGroup>,
-        asked: &mut Asked,
-    ) -> Result<Vec<String>, Refused> {
+        asked: &mut ClusterChange,
+    ) -> Result<Vec<String>, VolumeError> {
         let names = self.names(Some(uuid), &wish.devices)?;
         let mut looked = self.devices.look(names.values());
         let written = self.reserve_text(&looked, uuid)?;
@@ -170,7 +175,7 @@ impl Volumes {
             // Rescan, because another node may have written before the reservation was granted.
             looked = self.devices.look(names.values());
         }
-        let change = Change { uuid, from: wish.from, text: &wish.text };
+        let change = MetadataChange { uuid, from: wish.from, text: &wish.text };
         let before = looked.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next) {
             asked.others = self.others_of(group)?;
@@ -186,14 +191,14 @@ impl Volumes {
         known.iter().try_for_each(|known| self.check_same_disks(known, &looked))?;
         let refused = |e: CommitError| {
             let name = before.or(next).map_or(&*wish.group, |group| &group.name);
-            Refused::new(format!("VG {name}: {e}"))
+            VolumeError::new(format!("VG {name}: {e}"))
         };
         if let Some(next) = next.filter(|_| !zero.is_empty()) {
             check(&looked, &change, Some(next)).map_err(refused)?;
-            zero_starts(&looked, next, zero).map_err(|e| Refused::new(e.to_string()))?;
+            zero_starts(&looked, next, zero).map_err(|e| VolumeError::new(e.to_string()))?;
         }
         let suspend = || match (&others, before) {
-            (Some(others), Some(before)) => Volumes::suspend_there(&**others, before, next),
+            (Some(others), Some(before)) => VolumeEngine::suspend_there(&**others, before, next),
             _ => Ok(()),
         };
         let write = || match suspend().map(|()| commit_group(&looked, &change, next))? {
@@ -201,7 +206,7 @@ impl Volumes {
             Err(CommitError::Unsure { device, source }) => {
                 let now = self.devices.look(names.values());
                 let is_there = now.group(uuid).is_some_and(|now| now.group.seqno > wish.from);
-                if is_there { Ok(Vec::new()) } else { Err(Refused::new(format!("{device}: {source}"))) }
+                if is_there { Ok(Vec::new()) } else { Err(VolumeError::new(format!("{device}: {source}"))) }
             }
             written => written.map_err(refused),
         };
@@ -212,10 +217,11 @@ impl Volumes {
                 "the group has seqno {}, and the change was made from {}",
                 group.text.seqno, wish.from
             );
-            return Err(Refused::new(format!("{words}: read it again")));
+            return Err(VolumeError::new(format!("{words}: read it again")));
         }
         let Some(text) = next.cloned() else {
-            let nothing = Wish { text: group.text.clone(), pvs: group.pvs.clone(), wanted: BTreeMap::new() };
+            let nothing =
+                DesiredGroup { text: group.text.clone(), pvs: group.pvs.clone(), wanted: BTreeMap::new() };
             return self.turn(Some(group), nothing, write);
         };
         // A merge changes the contents of these volumes, so they must not be mounted.
@@ -227,7 +233,7 @@ impl Volumes {
             text.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
         });
         let pvs = self.open((&text, Some(&group)), &looked, &wanted)?;
-        self.turn(Some(group), Wish { text, pvs, wanted }, write)
+        self.turn(Some(group), DesiredGroup { text, pvs, wanted }, write)
     }
 }
 

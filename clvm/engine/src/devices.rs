@@ -10,22 +10,22 @@ use std::time::{Duration, Instant};
 use base::lock;
 use block::{BlockDevice, IoError, Registry};
 use clvm_metadata::Uuid;
-use clvm_store::Identity;
-use clvm_store::look::{LIMIT, Looked, Rules, look_with};
-use clvm_store::places::Below;
-use reactor::{Blocking, FileDevice, FileError, FileOptions};
+use clvm_store::DiskIdentity;
+use clvm_store::discovery::UnderlyingDevices;
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, look_with};
+use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 
-use crate::api::{Device, PIECE_BYTES_MAX, Piece};
-use crate::digits;
-use crate::refused::Refused;
-use crate::volumes::{Around, Stacked};
+use crate::api::{CandidateDevice, DeviceRange, PIECE_BYTES_MAX};
+use crate::error::VolumeError;
+use crate::hex_encoding;
+use crate::volumes::{ReplicatedDevice, VolumeHost};
 
 /// The timeout for flushing a file after its last use.
-const PUT_AWAY: Duration = Duration::from_secs(10);
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A registry device, adapted for reading and writing metadata.
 #[derive(Debug)]
-struct Registered {
+struct RegistryDevice {
     name: String,
     device: Arc<dyn BlockDevice>,
 }
@@ -41,7 +41,7 @@ fn whole_blocks(device: &dyn BlockDevice, offset: u64, bytes: u64) -> (u64, usiz
     (start, (offset - start) as usize, ((offset + bytes).next_multiple_of(block) - start) as usize)
 }
 
-impl clvm_store::Device for Registered {
+impl clvm_store::Device for RegistryDevice {
     fn name(&self) -> &str {
         &self.name
     }
@@ -56,7 +56,7 @@ impl clvm_store::Device for Registered {
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         let (start, skip, len) = whole_blocks(&*self.device, offset, bytes.len() as u64);
-        let read = Blocking::open(Arc::clone(&self.device))?.read(start, len).map_err(io_error)?;
+        let read = BlockingDevice::open(Arc::clone(&self.device))?.read(start, len).map_err(io_error)?;
         bytes.copy_from_slice(&read[skip..skip + bytes.len()]);
         Ok(())
     }
@@ -64,7 +64,7 @@ impl clvm_store::Device for Registered {
     /// The write is durable when this returns.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let (start, skip, len) = whole_blocks(&*self.device, offset, bytes.len() as u64);
-        let blocking = Blocking::open(Arc::clone(&self.device))?;
+        let blocking = BlockingDevice::open(Arc::clone(&self.device))?;
         if (skip, len) == (0, bytes.len()) {
             return blocking.write(offset, bytes, true).map_err(io_error);
         }
@@ -74,18 +74,18 @@ impl clvm_store::Device for Registered {
     }
 
     fn flush(&self) -> io::Result<()> {
-        Blocking::open(Arc::clone(&self.device))?.flush().map_err(io_error)
+        BlockingDevice::open(Arc::clone(&self.device))?.flush().map_err(io_error)
     }
 }
 
 /// A device that records everything that is read from it.
 #[derive(Debug)]
-struct Seen {
-    device: Registered,
+struct RecordingDevice {
+    device: RegistryDevice,
     all: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
-impl clvm_store::Device for Seen {
+impl clvm_store::Device for RecordingDevice {
     fn name(&self) -> &str {
         self.device.name()
     }
@@ -109,26 +109,28 @@ impl clvm_store::Device for Seen {
     }
 }
 
-fn with_data(piece: &Piece, bytes: &[u8]) -> Piece {
-    Piece { data: digits::encode(bytes), ..piece.clone() }
+fn with_data(piece: &DeviceRange, bytes: &[u8]) -> DeviceRange {
+    DeviceRange { data: hex_encoding::encode(bytes), ..piece.clone() }
 }
 
 /// The device of a PV with active volumes. A file or kernel device is locked against other processes while it is open.
 #[derive(Clone, Debug)]
-pub(crate) struct Pv {
+pub(crate) struct OpenPv {
     pub name: String,
     pub device: Arc<dyn BlockDevice>,
     /// The file or kernel device that was opened, or `None` for a registry device.
-    pub identity: Option<Identity>,
+    pub identity: Option<DiskIdentity>,
 }
 
-impl Pv {
+impl OpenPv {
     /// Returns a handle for reading the PV's label. A file or kernel device is reopened by name, so it may be a different disk by
     /// now.
     pub fn reader(&self) -> io::Result<Arc<dyn clvm_store::Device>> {
         match self.identity {
             Some(_) => clvm_store::open(Path::new(&self.name)),
-            None => Ok(Arc::new(Registered { name: self.name.clone(), device: Arc::clone(&self.device) })),
+            None => {
+                Ok(Arc::new(RegistryDevice { name: self.name.clone(), device: Arc::clone(&self.device) }))
+            }
         }
     }
 }
@@ -139,21 +141,21 @@ pub(crate) fn address(device: &Arc<dyn BlockDevice>) -> usize {
 }
 
 /// Scans and opens the devices that may hold PVs.
-pub(crate) struct Devices {
+pub(crate) struct PvDevices {
     registry: Arc<Registry>,
-    around: Arc<dyn Around>,
+    around: Arc<dyn VolumeHost>,
     started: Instant,
     /// Set while volumes are restored at startup. All of them then share one deadline for busy files, counted from the daemon's
     /// start.
     pub is_starting: AtomicBool,
     /// The files and kernel devices that have been opened. A user's thread holds its last table until its next loop iteration.
     /// That table can keep a disk open and locked after the volume has left it.
-    opened: Mutex<BTreeMap<Identity, Weak<dyn BlockDevice>>>,
+    opened: Mutex<BTreeMap<DiskIdentity, Weak<dyn BlockDevice>>>,
 }
 
-impl Devices {
-    pub fn new(registry: Arc<Registry>, around: Arc<dyn Around>) -> Devices {
-        Devices {
+impl PvDevices {
+    pub fn new(registry: Arc<Registry>, around: Arc<dyn VolumeHost>) -> PvDevices {
+        PvDevices {
             registry,
             around,
             started: Instant::now(),
@@ -167,38 +169,38 @@ impl Devices {
     }
 
     /// Returns the devices that are never PVs, because other devices are stacked on them.
-    pub fn below(&self) -> Below {
-        Below::new(self.around.stacked().into_iter().flat_map(|stacked| stacked.below).collect())
+    pub fn below(&self) -> UnderlyingDevices {
+        UnderlyingDevices::new(self.around.stacked().into_iter().flat_map(|stacked| stacked.below).collect())
     }
 
     /// Scans these devices. Skips those that do not exist or that underlie other devices, because a VG's metadata may hold device
     /// names from other hosts.
-    pub fn look<'n>(&self, names: impl Iterator<Item = &'n String>) -> Looked {
-        self.look_with(names, &Rules::default())
+    pub fn look<'n>(&self, names: impl Iterator<Item = &'n String>) -> ScanResult {
+        self.look_with(names, &ScanRules::default())
     }
 
     /// Scans devices that no command has selected, applying `rules`.
-    pub fn look_with<'n>(&self, names: impl Iterator<Item = &'n String>, rules: &Rules) -> Looked {
+    pub fn look_with<'n>(&self, names: impl Iterator<Item = &'n String>, rules: &ScanRules) -> ScanResult {
         let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
         let (below, mut seen) = (self.below(), HashSet::new());
         for name in names.filter(|name| !below.has(name)) {
             match self.registry.get(name) {
                 Some(device) if !seen.insert(address(&device)) => {}
-                Some(device) => devices.push(Arc::new(Registered { name: name.clone(), device })),
+                Some(device) => devices.push(Arc::new(RegistryDevice { name: name.clone(), device })),
                 None => match clvm_store::open(Path::new(name)) {
                     Ok(device) => devices.push(device),
                     Err(e) => tracing::debug!("{name}: {e}"),
                 },
             }
         }
-        look_with(devices, LIMIT, rules)
+        look_with(devices, DEVICE_SCAN_TIMEOUT, rules)
     }
 
     /// Whether `found` is the disk that `pv` has open. A name in the registry stays with its disk when the device is replaced.
-    pub fn is_same_disk(&self, pv: &Pv, found: &dyn clvm_store::Device) -> bool {
+    pub fn is_same_disk(&self, pv: &OpenPv, found: &dyn clvm_store::Device) -> bool {
         if let Some(open) = pv.identity {
             // A file may have entered the registry under its path since it was opened.
-            let now = found.identity().or_else(|| Identity::of(found.name()));
+            let now = found.identity().or_else(|| DiskIdentity::of(found.name()));
             return now.is_some_and(|now| now.is_path_to(open));
         }
         let is_alias = |device: Arc<dyn BlockDevice>| clvm_map::is_same(&device, &pv.device);
@@ -215,18 +217,18 @@ impl Devices {
     }
 
     /// Opens a device for volumes.
-    pub fn open(&self, name: &str) -> Result<Pv, Refused> {
+    pub fn open(&self, name: &str) -> Result<OpenPv, VolumeError> {
         if let Some(device) = self.registry.get(name) {
-            return Ok(Pv { name: name.to_owned(), device, identity: None });
+            return Ok(OpenPv { name: name.to_owned(), device, identity: None });
         }
-        let identity = Identity::of(name);
-        let pv = |device| Pv { name: name.to_owned(), device, identity };
+        let identity = DiskIdentity::of(name);
+        let pv = |device| OpenPv { name: name.to_owned(), device, identity };
         if let Some(device) = identity.and_then(|identity| lock(&self.opened).get(&identity)?.upgrade()) {
             return Ok(pv(device));
         }
         let since = if self.is_starting.load(Ordering::Relaxed) { self.started } else { Instant::now() };
         // Other nodes may write to a block device, and this node's page cache would hide that.
-        let direct = matches!(identity, Some(Identity::Block(_)));
+        let direct = matches!(identity, Some(DiskIdentity::Block(_)));
         let open = |block_bytes| {
             let options = FileOptions { direct, block_bytes, ..FileOptions::default() };
             // After a file was released or its daemon exited, the old io_uring may still hold it for a moment.
@@ -237,8 +239,8 @@ impl Devices {
             opened => opened,
         };
         let device = device.map_err(|e| match e {
-            FileError::InUse { .. } => Refused::busy(format!("PV {e}")),
-            _ => Refused::new(format!("PV {e}")),
+            FileError::InUse { .. } => VolumeError::busy(format!("PV {e}")),
+            _ => VolumeError::new(format!("PV {e}")),
         })?;
         let device: Arc<dyn BlockDevice> = Arc::new(device);
         let mut opened = lock(&self.opened);
@@ -248,25 +250,25 @@ impl Devices {
     }
 
     /// Flushes and releases PVs that are no longer used.
-    pub fn put_away(&self, pvs: impl Iterator<Item = Pv>) {
+    pub fn put_away(&self, pvs: impl Iterator<Item = OpenPv>) {
         for pv in pvs.filter(|pv| self.registry.get(&pv.name).is_none()) {
-            pv.device.put_away(PUT_AWAY);
+            pv.device.put_away(CLOSE_FLUSH_TIMEOUT);
         }
     }
 
     /// Lists the registry devices that may be PVs. The engine's own volumes are excluded.
-    pub fn list(&self, volumes: impl Iterator<Item = Arc<dyn BlockDevice>>) -> Vec<Device> {
+    pub fn list(&self, volumes: impl Iterator<Item = Arc<dyn BlockDevice>>) -> Vec<CandidateDevice> {
         let mut seen: HashSet<usize> = volumes.map(|volume| address(&volume)).collect();
         let stacked = self.around.stacked();
         let on = |name: &str| stacked.iter().find(|one| one.below.iter().any(|below| below == name));
-        let taken = |on: &Stacked| Some(format!("{} lies on it", on.name));
+        let taken = |on: &ReplicatedDevice| Some(format!("{} lies on it", on.name));
         let paths = stacked.iter().flat_map(|on| on.below.iter().map(move |below| (below, on)));
         let paths = paths.filter(|(name, _)| self.registry.get(name).is_none());
         let path = |(name, on): (&String, _)| {
             let (name, passed_over) = (name.clone(), taken(on));
-            Device { name, size_bytes: 0, block_bytes: 512, passed_over, is_below: true }
+            CandidateDevice { name, size_bytes: 0, block_bytes: 512, passed_over, is_below: true }
         };
-        let mut all: Vec<Device> = paths.map(path).collect();
+        let mut all: Vec<CandidateDevice> = paths.map(path).collect();
         for name in self.registry.names() {
             let Some(device) = self.registry.get(&name) else { continue };
             if !seen.insert(address(&device)) {
@@ -286,25 +288,25 @@ impl Devices {
             };
             let (size_bytes, block_bytes) = (geometry.size_bytes, geometry.logical_block_bytes);
             let is_below = on(&name).is_some();
-            all.push(Device { name, size_bytes, block_bytes, passed_over, is_below });
+            all.push(CandidateDevice { name, size_bytes, block_bytes, passed_over, is_below });
         }
         all
     }
 
     /// Reads a piece of a registry device.
-    pub fn read(&self, piece: &Piece) -> Result<Piece, Refused> {
+    pub fn read(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         let device = self.piece_of(piece, piece.bytes)?;
         let mut bytes = vec![0; piece.bytes as usize];
         let read = clvm_store::Device::read(&device, piece.offset, &mut bytes);
-        read.map_err(|e| Refused::new(format!("{}: {e}", piece.device)))?;
+        read.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))?;
         Ok(with_data(piece, &bytes))
     }
 
     /// Reads a piece for a client that may see only PV metadata. A device that is not a PV reads as zeroes.
-    pub fn read_metadata(&self, piece: &Piece) -> Result<Piece, Refused> {
-        let device = Seen { device: self.piece_of(piece, piece.bytes)?, all: Mutex::default() };
-        let found = clvm_store::look::scan(&device);
-        let found = found.map_err(|e| Refused::new(format!("{}: {e}", piece.device)))?;
+    pub fn read_metadata(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
+        let device = RecordingDevice { device: self.piece_of(piece, piece.bytes)?, all: Mutex::default() };
+        let found = clvm_store::scanner::scan(&device);
+        let found = found.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))?;
         let all = device.all.into_inner().unwrap_or_else(PoisonError::into_inner);
         // A client's scan requests the same ranges as the scan above, or parts of them.
         let seen = all.iter().find_map(|(start, bytes)| {
@@ -317,47 +319,48 @@ impl Devices {
             (None, _) => {
                 let words =
                     format!("{}: only metadata of PVs can be read by those who look on", piece.device);
-                Err(Refused::new(words))
+                Err(VolumeError::new(words))
             }
         }
     }
 
     /// Writes a piece, durably.
-    pub fn write(&self, piece: &Piece) -> Result<(), Refused> {
+    pub fn write(&self, piece: &DeviceRange) -> Result<(), VolumeError> {
         let mut bytes = vec![0; piece.data.len() / 2];
-        let bytes = digits::decode(&piece.data, &mut bytes).map(|()| bytes);
+        let bytes = hex_encoding::decode(&piece.data, &mut bytes).map(|()| bytes);
         let bytes = bytes.filter(|bytes| piece.bytes == 0 || bytes.len() as u64 == piece.bytes);
         let bytes = bytes.ok_or_else(|| {
-            Refused::new(format!(
+            VolumeError::new(format!(
                 "{}: the data are not {} bytes in hexadecimal digits",
                 piece.device, piece.bytes
             ))
         })?;
         let device = self.piece_of(piece, bytes.len() as u64)?;
         let written = clvm_store::Device::write(&device, piece.offset, &bytes);
-        written.map_err(|e| Refused::new(format!("{}: {e}", piece.device)))
+        written.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))
     }
 
-    fn piece_of(&self, piece: &Piece, bytes: u64) -> Result<Registered, Refused> {
+    fn piece_of(&self, piece: &DeviceRange, bytes: u64) -> Result<RegistryDevice, VolumeError> {
         let name = &piece.device;
         let device = self.registry.get(name);
-        let device = device.ok_or_else(|| Refused::new(format!("{name}: this node has no such device")))?;
+        let device =
+            device.ok_or_else(|| VolumeError::new(format!("{name}: this node has no such device")))?;
         let size = device.geometry().size_bytes;
         if bytes > PIECE_BYTES_MAX || piece.offset.checked_add(bytes).is_none_or(|end| end > size) {
             let words = format!(
                 "{name}: {bytes} bytes at {} are too many at a time, or beyond its {size} bytes",
                 piece.offset
             );
-            return Err(Refused::new(words));
+            return Err(VolumeError::new(words));
         }
-        Ok(Registered { name: name.clone(), device })
+        Ok(RegistryDevice { name: name.clone(), device })
     }
 }
 
 /// Parses a request's map from PV UUIDs to device names.
-pub(crate) fn named(devices: &BTreeMap<String, String>) -> Result<BTreeMap<Uuid, String>, Refused> {
+pub(crate) fn named(devices: &BTreeMap<String, String>) -> Result<BTreeMap<Uuid, String>, VolumeError> {
     let parsed = devices.iter().map(|(uuid, name)| {
-        let uuid = uuid.parse().map_err(|e| Refused::new(format!("{uuid} is no UUID of a PV: {e}")))?;
+        let uuid = uuid.parse().map_err(|e| VolumeError::new(format!("{uuid} is no UUID of a PV: {e}")))?;
         Ok((uuid, name.clone()))
     });
     parsed.collect()

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use block::BlockDevice;
-use clvm_map::Volume;
-use clvm_map::copies::Standing;
+use clvm_map::MappedVolume;
+use clvm_map::mirror::ImageState;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_snapshot::{Health, Store};
+use clvm_snapshot::{CowStore, StoreValidity};
 
-use crate::api::Active;
-use crate::devices::Pv;
-use crate::made::{Images, Seen};
-use crate::pools::{InUse, of_text};
-use crate::spec::{Spec, Spot, View, What};
+use crate::api::ActiveVolume;
+use crate::devices::OpenPv;
+use crate::runtime_objects::{ImageSet, SnapshotLayer};
+use crate::spec::{AreaLocation, LvSpec, SegmentSpec, SnapshotRole};
+use crate::thin_pools::{ActivePool, of_text};
 
 /// The mode in which an LV was activated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Mode {
+pub(crate) struct ActivationMode {
     /// PVs may be missing. Reads of the missing parts fail.
     pub partial: bool,
     /// Raid images may be missing.
@@ -32,63 +32,63 @@ pub(crate) struct Mode {
 
 /// An LV that is active, either directly or because other LVs are stacked on it.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
-    pub spec: Spec,
+pub(crate) struct ActiveLv {
+    pub spec: LvSpec,
     /// The volume that maps the LV's segments. Other LVs are stacked on it.
-    pub base: Arc<Volume>,
+    pub base: Arc<MappedVolume>,
     /// The volume that users open. For a plain LV, it is the same as `base`.
-    pub outer: Arc<Volume>,
+    pub outer: Arc<MappedVolume>,
 }
 
-impl Node {
+impl ActiveLv {
     pub fn is_plain(&self) -> bool {
-        self.spec.view == View::Plain
+        self.spec.view == SnapshotRole::Plain
     }
 }
 
 /// The devices and runtime objects that implement a VG's active LVs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Parts {
+pub(crate) struct GroupObjects {
     /// In dependency order: each LV follows those that it is stacked on.
-    pub nodes: Vec<Node>,
-    pub images: Vec<Arc<Images>>,
+    pub nodes: Vec<ActiveLv>,
+    pub images: Vec<Arc<ImageSet>>,
     /// The snapshot stores, with the UUIDs of their LVs.
-    pub stores: Vec<(Uuid, Arc<Store>)>,
-    pub seen: Vec<Seen>,
-    pub pools: Vec<Arc<InUse>>,
+    pub stores: Vec<(Uuid, Arc<CowStore>)>,
+    pub seen: Vec<SnapshotLayer>,
+    pub pools: Vec<Arc<ActivePool>>,
     pub thins: Vec<ThinDevice>,
 }
 
 /// A thin volume.
 #[derive(Clone, Debug)]
 pub(crate) struct ThinDevice {
-    pub pool: Arc<InUse>,
+    pub pool: Arc<ActivePool>,
     pub number: u32,
     pub bytes: u64,
     pub device: Arc<dyn BlockDevice>,
 }
 
-impl Parts {
-    pub fn node(&self, lv: Uuid) -> Option<&Node> {
+impl GroupObjects {
+    pub fn node(&self, lv: Uuid) -> Option<&ActiveLv> {
         self.nodes.iter().find(|node| node.spec.uuid == lv)
     }
 }
 
 /// A VG with active LVs.
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
+pub(crate) struct ActiveGroup {
     /// The current metadata.
     pub text: VolumeGroup,
     /// The open PVs, by UUID.
-    pub pvs: BTreeMap<Uuid, Pv>,
+    pub pvs: BTreeMap<Uuid, OpenPv>,
     /// The LVs that were explicitly activated.
-    pub wanted: BTreeMap<Uuid, Mode>,
-    pub parts: Parts,
+    pub wanted: BTreeMap<Uuid, ActivationMode>,
+    pub parts: GroupObjects,
 }
 
-impl Group {
-    pub fn new(text: VolumeGroup) -> Group {
-        Group { text, pvs: BTreeMap::new(), wanted: BTreeMap::new(), parts: Parts::default() }
+impl ActiveGroup {
+    pub fn new(text: VolumeGroup) -> ActiveGroup {
+        ActiveGroup { text, pvs: BTreeMap::new(), wanted: BTreeMap::new(), parts: GroupObjects::default() }
     }
 
     /// The name of an LV's device.
@@ -100,7 +100,7 @@ impl Group {
 
 /// The status fields of an LV.
 #[derive(Default)]
-struct Told {
+struct LvStatus {
     sync: Option<u32>,
     data: Option<u32>,
     held_bytes: Option<u64>,
@@ -110,20 +110,20 @@ struct Told {
 
 /// An index of a VG's runtime objects by LV, so that listing all volumes takes linear time.
 #[derive(Default)]
-struct Index<'g> {
+struct ObjectIndex<'g> {
     /// The names of the LVs that are stacked on each LV.
     above: HashMap<Uuid, Vec<&'g str>>,
-    images: HashMap<Uuid, Vec<&'g Arc<Images>>>,
-    stores: HashMap<Uuid, &'g Arc<Store>>,
-    pools: HashMap<Uuid, &'g Arc<InUse>>,
+    images: HashMap<Uuid, Vec<&'g Arc<ImageSet>>>,
+    stores: HashMap<Uuid, &'g Arc<CowStore>>,
+    pools: HashMap<Uuid, &'g Arc<ActivePool>>,
     /// The mapped chunks of each thin volume, by its pool and its number.
     mapped: HashMap<(Uuid, u32), u64>,
 }
 
-impl<'g> Index<'g> {
-    fn of(parts: &'g Parts) -> Index<'g> {
-        let mut index = Index::default();
-        for Node { spec, .. } in &parts.nodes {
+impl<'g> ObjectIndex<'g> {
+    fn of(parts: &'g GroupObjects) -> ObjectIndex<'g> {
+        let mut index = ObjectIndex::default();
+        for ActiveLv { spec, .. } in &parts.nodes {
             let mut lower: Vec<Uuid> = spec.parts.iter().flat_map(|(_, what)| below(what)).collect();
             lower.sort_unstable();
             lower.dedup();
@@ -143,18 +143,18 @@ impl<'g> Index<'g> {
     /// The positions of the images of a raid that are neither missing, failed nor rebuilding.
     fn current_images(&self, lv: Uuid) -> Option<Vec<usize>> {
         let standings = self.images.get(&lv)?.first()?.copies.progress().images;
-        Some((0..standings.len()).filter(|at| standings[*at] == Standing::Counts).collect())
+        Some((0..standings.len()).filter(|at| standings[*at] == ImageState::Counts).collect())
     }
 }
 
-impl Group {
+impl ActiveGroup {
     /// Lists the active volumes and their underlying LVs. `users` returns the users of a device.
-    pub fn list(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<Active> {
-        let (index, group_uuid) = (Index::of(&self.parts), self.text.uuid.to_string());
-        let active = |node: &Node| {
-            let Spec { uuid, name, .. } = &node.spec;
+    pub fn list(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<ActiveVolume> {
+        let (index, group_uuid) = (ObjectIndex::of(&self.parts), self.text.uuid.to_string());
+        let active = |node: &ActiveLv| {
+            let LvSpec { uuid, name, .. } = &node.spec;
             // A pool has no device of its own.
-            let is_pool = matches!(node.spec.parts.first(), Some((_, What::Pool(_))));
+            let is_pool = matches!(node.spec.parts.first(), Some((_, SegmentSpec::Pool(_))));
             let users = match self.wanted.contains_key(uuid) && !is_pool {
                 true => users(&format!("/dev/{}/{name}", self.text.name)),
                 false => {
@@ -162,8 +162,8 @@ impl Group {
                     above.map(|name| format!("logical volume {name}")).collect()
                 }
             };
-            let Told { sync, data, held_bytes, metadata, trouble } = self.told(&index, node);
-            Active {
+            let LvStatus { sync, data, held_bytes, metadata, trouble } = self.told(&index, node);
+            ActiveVolume {
                 group: self.text.name.clone(),
                 group_uuid: group_uuid.clone(),
                 name: name.clone(),
@@ -183,8 +183,8 @@ impl Group {
         self.parts.nodes.iter().map(active).collect()
     }
 
-    fn told(&self, index: &Index<'_>, node: &Node) -> Told {
-        let mut told = Told::default();
+    fn told(&self, index: &ObjectIndex<'_>, node: &ActiveLv) -> LvStatus {
+        let mut told = LvStatus::default();
         let images = index.images.get(&node.spec.uuid).map_or(&[][..], Vec::as_slice);
         if !images.is_empty() {
             // Segments that are not mirrored count as in sync.
@@ -197,21 +197,21 @@ impl Group {
             told.sync = Some(share as u32);
             told.trouble = images.iter().find_map(|images| trouble(images));
         }
-        let is_missing = |(_, what): &(u64, What)| match what {
-            What::Linear(spot) => *spot == Spot::Missing,
-            What::Striped(_, spots) => spots.contains(&Spot::Missing),
+        let is_missing = |(_, what): &(u64, SegmentSpec)| match what {
+            SegmentSpec::Linear(spot) => *spot == AreaLocation::Missing,
+            SegmentSpec::Striped(_, spots) => spots.contains(&AreaLocation::Missing),
             _ => false,
         };
         if told.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
             told.trouble = Some("partial: a PV is missing".to_owned());
         }
         self.tell_thin(index, node, &mut told);
-        if let View::Snapshot(_, of) = &node.spec.view
+        if let SnapshotRole::Snapshot(_, of) = &node.spec.view
             && let Some(store) = index.stores.get(&of.lv)
         {
             let figures = store.figures();
             told.data = Some(figures.fill());
-            if figures.health == Health::Valid {
+            if figures.health == StoreValidity::Valid {
                 told.held_bytes = Some(figures.used_bytes);
             } else {
                 told.trouble = Some("snapshot is invalid".to_owned());
@@ -221,12 +221,12 @@ impl Group {
     }
 }
 
-impl Group {
+impl ActiveGroup {
     /// Fills in how full a pool is, or how much of a thin volume is allocated.
-    fn tell_thin(&self, index: &Index<'_>, node: &Node, told: &mut Told) {
+    fn tell_thin(&self, index: &ObjectIndex<'_>, node: &ActiveLv, told: &mut LvStatus) {
         let share = |(used, all): (u64, u64)| (all > 0).then(|| base::share(used, all));
         match node.spec.parts.first() {
-            Some((_, What::Pool(_))) => {
+            Some((_, SegmentSpec::Pool(_))) => {
                 let Some(pool) = index.pools.get(&node.spec.uuid) else {
                     return;
                 };
@@ -235,7 +235,7 @@ impl Group {
                 let full = figures.is_full.then(|| format!("it is full: {}", pool.when_full()));
                 told.trouble = figures.read_only.map(|cause| cause.to_string()).or(full);
             }
-            Some((bytes, What::Thin(of, number))) => {
+            Some((bytes, SegmentSpec::Thin(of, number))) => {
                 let Some(pool) = index.pools.get(of) else { return };
                 if pool.pool.figures().is_full {
                     let name = of_text(&self.text, *of).map_or("", |(lv, _)| &lv.name);
@@ -251,30 +251,32 @@ impl Group {
 }
 
 /// Returns the LVs that a segment is stacked on.
-fn below(what: &What) -> Vec<Uuid> {
-    let of = |spot: &Spot| if let Spot::Lv(uuid, _) = spot { Some(*uuid) } else { None };
+fn below(what: &SegmentSpec) -> Vec<Uuid> {
+    let of = |spot: &AreaLocation| if let AreaLocation::Lv(uuid, _) = spot { Some(*uuid) } else { None };
     match what {
-        What::Linear(spot) => of(spot).into_iter().collect(),
-        What::Striped(_, spots) => spots.iter().filter_map(of).collect(),
-        What::Moving(_, spots) => spots.iter().filter_map(of).collect(),
-        What::Raid(raid) => raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]).collect(),
-        What::Pool(pool) => vec![pool.metadata, pool.data],
-        What::Thin(pool, _) => vec![*pool],
-        What::Error | What::Zero => Vec::new(),
+        SegmentSpec::Linear(spot) => of(spot).into_iter().collect(),
+        SegmentSpec::Striped(_, spots) => spots.iter().filter_map(of).collect(),
+        SegmentSpec::Moving(_, spots) => spots.iter().filter_map(of).collect(),
+        SegmentSpec::Raid(raid) => {
+            raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]).collect()
+        }
+        SegmentSpec::Pool(pool) => vec![pool.metadata, pool.data],
+        SegmentSpec::Thin(pool, _) => vec![*pool],
+        SegmentSpec::Error | SegmentSpec::Zero => Vec::new(),
     }
 }
 
 /// Describes the health problem of an image set, if it has one.
-fn trouble(images: &Images) -> Option<String> {
+fn trouble(images: &ImageSet) -> Option<String> {
     let progress = images.copies.progress();
     if progress.is_broken {
         return Some("the log of its images cannot be written: writes fail".to_owned());
     }
     let bad = progress.images.iter().enumerate().find_map(|(number, standing)| match standing {
-        Standing::Missing => Some(format!("image {number} is missing")),
-        Standing::Failed if images.is_moving() => Some("the new place of its extents failed".to_owned()),
-        Standing::Failed => Some(format!("image {number} failed")),
-        Standing::Counts | Standing::Recovering => None,
+        ImageState::Missing => Some(format!("image {number} is missing")),
+        ImageState::Failed if images.is_moving() => Some("the new place of its extents failed".to_owned()),
+        ImageState::Failed => Some(format!("image {number} failed")),
+        ImageState::Counts | ImageState::Recovering => None,
     });
     let unreadable = (progress.unreadable > 0)
         .then(|| format!("{} regions cannot be read from any image that has them", progress.unreadable));

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use clvm_metadata::label::{LABEL_SECTORS_MAX, Label};
 use clvm_metadata::{SECTOR_BYTES, Uuid};
-use health::{InFlight, Probe, Scope, Subject};
+use health::{FailureScope, InFlight, Probe, ProbeSubject};
 
-use crate::devices::{Pv, address};
-use crate::group::Group;
+use crate::devices::{OpenPv, address};
+use crate::group::ActiveGroup;
 
 /// The stall timeout of a change. It is longer than a change waits for another node to be fenced.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -20,7 +20,7 @@ const PV_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 fn change_probe(name: &str, remedy: &str) -> Probe {
     let (name, remedy) = (name.to_owned(), remedy.to_owned());
-    Probe::new(Subject { name, scope: Scope::Report, stall_timeout: CHANGE_TIMEOUT, remedy })
+    Probe::new(ProbeSubject { name, scope: FailureScope::Report, stall_timeout: CHANGE_TIMEOUT, remedy })
 }
 
 /// Creates the probe of the thread that commits pools, extends volumes and finishes moves.
@@ -65,10 +65,10 @@ impl ChangeLock {
 #[derive(Default)]
 pub(crate) struct PvWatch {
     /// The watched PVs, by UUID and by the address of the open device.
-    watched: BTreeMap<(Uuid, usize), Watched>,
+    watched: BTreeMap<(Uuid, usize), WatchedPv>,
 }
 
-struct Watched {
+struct WatchedPv {
     probe: Probe,
     checked: Instant,
     is_checking: Arc<AtomicBool>,
@@ -76,13 +76,13 @@ struct Watched {
 
 impl PvWatch {
     /// Tracks the PVs of these VGs, and starts the checks that are due.
-    pub fn update(&mut self, groups: &[Group], now: Instant) {
+    pub fn update(&mut self, groups: &[ActiveGroup], now: Instant) {
         let mut before = std::mem::take(&mut self.watched);
         for group in groups {
             for (uuid, pv) in &group.pvs {
                 let key = (*uuid, address(&pv.device));
                 let mut watched =
-                    before.remove(&key).unwrap_or_else(|| Watched::new(&group.text.name, pv, now));
+                    before.remove(&key).unwrap_or_else(|| WatchedPv::new(&group.text.name, pv, now));
                 if now.saturating_duration_since(watched.checked) >= PV_CHECK_INTERVAL {
                     watched.checked = now;
                     watched.start_check(&group.text.name, *uuid, pv);
@@ -93,21 +93,21 @@ impl PvWatch {
     }
 }
 
-impl Watched {
-    fn new(group: &str, pv: &Pv, now: Instant) -> Watched {
-        let probe = Probe::new(Subject {
+impl WatchedPv {
+    fn new(group: &str, pv: &OpenPv, now: Instant) -> WatchedPv {
+        let probe = Probe::new(ProbeSubject {
             name: format!("PV {} of VG {group}", pv.name),
             // A mirror keeps serving without one of its PVs.
-            scope: Scope::Report,
+            scope: FailureScope::Report,
             stall_timeout: PV_TIMEOUT,
             remedy: format!(
                 "check the disk and the path to it; `lvs -o +devices {group}` shows the volumes on it"
             ),
         });
-        Watched { probe, checked: now, is_checking: Arc::default() }
+        WatchedPv { probe, checked: now, is_checking: Arc::default() }
     }
 
-    fn start_check(&self, group: &str, uuid: Uuid, pv: &Pv) {
+    fn start_check(&self, group: &str, uuid: Uuid, pv: &OpenPv) {
         if self.is_checking.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -137,7 +137,7 @@ enum PvFault {
     Relabeled(Uuid),
 }
 
-fn check(uuid: Uuid, pv: &Pv) -> Result<(), PvFault> {
+fn check(uuid: Uuid, pv: &OpenPv) -> Result<(), PvFault> {
     let device = pv.reader()?;
     if device.identity() != pv.identity {
         return Err(PvFault::Replaced);
@@ -154,19 +154,19 @@ fn check(uuid: Uuid, pv: &Pv) -> Result<(), PvFault> {
 #[cfg(test)]
 mod tests {
     use base::random::SeededRandom;
-    use clvm_store::Identity;
+    use clvm_store::DiskIdentity;
 
     use super::*;
 
     #[test]
     fn pv_that_is_replaced_or_overwritten_fails_its_check() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let path = folder.put("disk", vec![0; 4 << 20]);
         let uuid = Uuid::random(&mut SeededRandom::new(1));
         let disk = clvm_store::open(&path).unwrap();
-        clvm_store::pv::create(&*disk, uuid, None, &clvm_metadata::label::Plan::default()).unwrap();
+        clvm_store::pv::create(&*disk, uuid, None, &clvm_metadata::label::PvLayout::default()).unwrap();
         let device = Arc::new(reactor::FileDevice::open(&path, reactor::FileOptions::default()).unwrap());
-        let pv = Pv { name: disk.name().to_owned(), device, identity: Identity::of(&path) };
+        let pv = OpenPv { name: disk.name().to_owned(), device, identity: DiskIdentity::of(&path) };
         check(uuid, &pv).unwrap();
         let copy = folder.put("copy", std::fs::read(&path).unwrap());
         clvm_store::pv::remove(&*disk).unwrap();

@@ -2,15 +2,15 @@
 
 use clvm_metadata::vg::{Flags, Raid, Snapshot};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_volume::Refusal;
-use clvm_volume::mapping::{self, On, Target};
+use clvm_volume::VgChangeError;
+use clvm_volume::mapping::{self, AreaStart, MappingTarget};
 
-use crate::pools::PoolOf;
-use crate::refused::Refused;
+use crate::error::VolumeError;
+use crate::thin_pools::PoolSpec;
 
 /// The start of an area: a PV or LV, and a byte offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Spot {
+pub(crate) enum AreaLocation {
     Pv(Uuid, u64),
     Lv(Uuid, u64),
     /// The area is on a missing PV.
@@ -19,14 +19,14 @@ pub(crate) enum Spot {
 
 /// The mapping of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum What {
-    Linear(Spot),
-    Striped(u64, Vec<Spot>),
+pub(crate) enum SegmentSpec {
+    Linear(AreaLocation),
+    Striped(u64, Vec<AreaLocation>),
     /// Extents that are moving from the first location to the second.
-    Moving(u64, [Spot; 2]),
-    Raid(RaidOf),
+    Moving(u64, [AreaLocation; 2]),
+    Raid(RaidSpec),
     /// A thin pool. It cannot be read itself, but thin volumes are stacked on it.
-    Pool(PoolOf),
+    Pool(PoolSpec),
     /// A thin volume: its pool, and its device ID in the pool.
     Thin(Uuid, u32),
     Error,
@@ -35,15 +35,15 @@ pub(crate) enum What {
 
 /// A raid1.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RaidOf {
+pub(crate) struct RaidSpec {
     pub region_bytes: u64,
     pub is_synced: bool,
     /// The images. `None` is a missing image.
-    pub legs: Vec<Option<Leg>>,
+    pub legs: Vec<Option<LegSpec>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Leg {
+pub(crate) struct LegSpec {
     pub data: Uuid,
     pub metadata: Uuid,
     /// The image must be rebuilt.
@@ -52,33 +52,33 @@ pub(crate) struct Leg {
 
 /// A snapshot's COW store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StoreOf {
+pub(crate) struct CowStoreSpec {
     pub lv: Uuid,
     pub chunk_sectors: u32,
 }
 
 /// How an LV's segments are presented to users.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum View {
+pub(crate) enum SnapshotRole {
     Plain,
     /// An origin, with the stores of its snapshots and the store of a merging snapshot.
-    Origin(Vec<StoreOf>, Option<StoreOf>),
+    Origin(Vec<CowStoreSpec>, Option<CowStoreSpec>),
     /// A snapshot of that LV. The segments hold its store.
-    Snapshot(Uuid, StoreOf),
+    Snapshot(Uuid, CowStoreSpec),
 }
 
 /// The specification of an LV that must be active.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Spec {
+pub(crate) struct LvSpec {
     pub uuid: Uuid,
     pub name: String,
     /// The segments, each with its length in bytes.
-    pub parts: Vec<(u64, What)>,
-    pub view: View,
+    pub parts: Vec<(u64, SegmentSpec)>,
+    pub view: SnapshotRole,
     pub read_only: bool,
 }
 
-impl Spec {
+impl LvSpec {
     pub fn bytes(&self) -> u64 {
         self.parts.iter().fold(0, |sum, (bytes, _)| sum.saturating_add(*bytes))
     }
@@ -91,17 +91,21 @@ pub(crate) fn bytes_of(sectors: u64) -> u64 {
 }
 
 /// Tells whether a PV is present.
-pub(crate) type There<'a> = dyn Fn(Uuid) -> bool + 'a;
+pub(crate) type IsPvPresentFn<'a> = dyn Fn(Uuid) -> bool + 'a;
 
 /// Returns the specifications of the `wanted` LVs and all their dependencies, in dependency order, lowest first.
 ///
 /// # Errors
 /// One of the LVs cannot be activated here.
-pub(crate) fn specs(group: &VolumeGroup, wanted: &[Uuid], there: &There<'_>) -> Result<Vec<Spec>, Refused> {
+pub(crate) fn specs(
+    group: &VolumeGroup,
+    wanted: &[Uuid],
+    there: &IsPvPresentFn<'_>,
+) -> Result<Vec<LvSpec>, VolumeError> {
     let mut all = Vec::new();
     for uuid in wanted {
         let lv = group.lvs.iter().find(|lv| lv.uuid == *uuid);
-        let lv = lv.ok_or_else(|| Refusal::NoLv(uuid.to_string(), group.name.clone()))?;
+        let lv = lv.ok_or_else(|| VgChangeError::NoLv(uuid.to_string(), group.name.clone()))?;
         add(group, lv, there, &mut all)?;
     }
     Ok(all)
@@ -110,92 +114,105 @@ pub(crate) fn specs(group: &VolumeGroup, wanted: &[Uuid], there: &There<'_>) -> 
 fn add(
     group: &VolumeGroup,
     lv: &LogicalVolume,
-    there: &There<'_>,
-    all: &mut Vec<Spec>,
-) -> Result<(), Refused> {
+    there: &IsPvPresentFn<'_>,
+    all: &mut Vec<LvSpec>,
+) -> Result<(), VolumeError> {
     if all.iter().any(|spec| spec.uuid == lv.uuid) {
         return Ok(());
     }
     let volume = mapping::volume(group, &lv.name)?;
     let named = |name: &str| {
-        group.lv(name).ok_or_else(|| Refused::from(Refusal::NoLv(name.to_owned(), group.name.clone())))
+        group
+            .lv(name)
+            .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
     let mut parts = Vec::with_capacity(volume.table.len());
     let mut below: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
-        let mut spot = |on: &On| match on {
-            On::Pv { uuid, sector } if there(*uuid) => Ok(Spot::Pv(*uuid, bytes_of(*sector))),
-            On::Pv { .. } => Ok(Spot::Missing),
-            On::Lv { name, sector } => {
+        let mut spot = |on: &AreaStart| match on {
+            AreaStart::Pv { uuid, sector } if there(*uuid) => Ok(AreaLocation::Pv(*uuid, bytes_of(*sector))),
+            AreaStart::Pv { .. } => Ok(AreaLocation::Missing),
+            AreaStart::Lv { name, sector } => {
                 let lv = named(name)?;
                 below.push(lv);
-                Ok::<Spot, Refused>(Spot::Lv(lv.uuid, bytes_of(*sector)))
+                Ok::<AreaLocation, VolumeError>(AreaLocation::Lv(lv.uuid, bytes_of(*sector)))
             }
         };
         let what = match &part.target {
-            Target::Linear(on) => What::Linear(spot(on)?),
-            Target::Striped(sectors, stripes) => {
+            MappingTarget::Linear(on) => SegmentSpec::Linear(spot(on)?),
+            MappingTarget::Striped(sectors, stripes) => {
                 let stripes = stripes.iter().map(&mut spot).collect::<Result<_, _>>()?;
-                What::Striped(bytes_of(u64::from(*sectors)), stripes)
+                SegmentSpec::Striped(bytes_of(u64::from(*sectors)), stripes)
             }
-            Target::Mirror { region_size, log: None, images } if images.len() == 2 => {
-                What::Moving(bytes_of(u64::from(*region_size)), [spot(&images[0])?, spot(&images[1])?])
+            MappingTarget::Mirror { region_size, log: None, images } if images.len() == 2 => {
+                SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [spot(&images[0])?, spot(&images[1])?])
             }
-            Target::Mirror { .. } => return Err(Refused::kind(group, lv, "mirror")),
-            Target::Raid(raid) => {
+            MappingTarget::Mirror { .. } => return Err(VolumeError::kind(group, lv, "mirror")),
+            MappingTarget::Raid(raid) => {
                 let raid = raid_of(group, lv, raid, there)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
                 below.extend(legs.filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid)));
-                What::Raid(raid)
+                SegmentSpec::Raid(raid)
             }
-            Target::ThinPool(pool) => {
+            MappingTarget::ThinPool(pool) => {
                 let (metadata, data) = (named(&pool.metadata)?, named(&pool.data)?);
                 below.extend([metadata, data]);
                 let refuses = lv.flags.has(&Flags::ERROR_WHEN_FULL);
-                What::Pool(PoolOf::new(pool, [metadata.uuid, data.uuid], refuses))
+                SegmentSpec::Pool(PoolSpec::new(pool, [metadata.uuid, data.uuid], refuses))
             }
-            Target::Thin(thin) if thin.external_origin.is_some() => {
-                return Err(Refused::kind(group, lv, "thin with an external origin"));
+            MappingTarget::Thin(thin) if thin.external_origin.is_some() => {
+                return Err(VolumeError::kind(group, lv, "thin with an external origin"));
             }
-            Target::Thin(thin) => {
+            MappingTarget::Thin(thin) => {
                 let pool = named(&thin.pool)?;
                 below.push(pool);
-                What::Thin(pool.uuid, thin.device_id)
+                SegmentSpec::Thin(pool.uuid, thin.device_id)
             }
-            Target::Error => What::Error,
-            Target::Zero => What::Zero,
+            MappingTarget::Error => SegmentSpec::Error,
+            MappingTarget::Zero => SegmentSpec::Zero,
         };
         parts.push((bytes_of(part.sectors), what));
     }
     below.iter().try_for_each(|lv| add(group, lv, there, all))?;
     let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
     let (view, others) = view(group, &volume.role)?;
-    all.push(Spec { uuid: lv.uuid, name: lv.name.clone(), parts, view, read_only });
+    all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), parts, view, read_only });
     // An origin and its snapshots need each other.
     others.iter().try_for_each(|lv| add(group, lv, there, all))
 }
 
 /// Returns how an LV is presented to users, and the other LVs that this requires.
-fn view<'g>(group: &'g VolumeGroup, role: &mapping::Role) -> Result<(View, Vec<&'g LogicalVolume>), Refused> {
+fn view<'g>(
+    group: &'g VolumeGroup,
+    role: &mapping::LvSnapshotRole,
+) -> Result<(SnapshotRole, Vec<&'g LogicalVolume>), VolumeError> {
     let named = |name: &str| {
-        group.lv(name).ok_or_else(|| Refused::from(Refusal::NoLv(name.to_owned(), group.name.clone())))
+        group
+            .lv(name)
+            .ok_or_else(|| VolumeError::from(VgChangeError::NoLv(name.to_owned(), group.name.clone())))
     };
     let store = |snapshot: &Snapshot| {
         let lv = named(&snapshot.store)?;
-        Ok::<_, Refused>((StoreOf { lv: lv.uuid, chunk_sectors: snapshot.chunk_size }, lv))
+        Ok::<_, VolumeError>((CowStoreSpec { lv: lv.uuid, chunk_sectors: snapshot.chunk_size }, lv))
     };
     Ok(match role {
-        mapping::Role::Plain => (View::Plain, Vec::new()),
-        mapping::Role::Store(snapshot) => {
+        mapping::LvSnapshotRole::Plain => (SnapshotRole::Plain, Vec::new()),
+        mapping::LvSnapshotRole::Store(snapshot) => {
             let origin = named(&snapshot.origin)?;
-            (View::Snapshot(origin.uuid, store(snapshot)?.0), vec![origin])
+            (SnapshotRole::Snapshot(origin.uuid, store(snapshot)?.0), vec![origin])
         }
-        mapping::Role::Origin(snapshots) => {
+        mapping::LvSnapshotRole::Origin(snapshots) => {
             let stays = snapshots.iter().filter(|snapshot| !snapshot.is_merging).map(store);
             let stays: Vec<_> = stays.collect::<Result<_, _>>()?;
             let goes = snapshots.iter().find(|snapshot| snapshot.is_merging).map(store).transpose()?;
             let lvs = stays.iter().chain(&goes).map(|(_, lv)| *lv).collect();
-            (View::Origin(stays.iter().map(|(store, _)| *store).collect(), goes.map(|(store, _)| store)), lvs)
+            (
+                SnapshotRole::Origin(
+                    stays.iter().map(|(store, _)| *store).collect(),
+                    goes.map(|(store, _)| store),
+                ),
+                lvs,
+            )
         }
     })
 }
@@ -204,30 +221,31 @@ fn raid_of(
     group: &VolumeGroup,
     lv: &LogicalVolume,
     raid: &Raid,
-    there: &There<'_>,
-) -> Result<RaidOf, Refused> {
+    there: &IsPvPresentFn<'_>,
+) -> Result<RaidSpec, VolumeError> {
     if raid.level != "raid1" {
-        return Err(Refused::kind(group, lv, &raid.level));
+        return Err(VolumeError::kind(group, lv, &raid.level));
     }
     let leg = |leg: &clvm_metadata::vg::RaidLeg| {
         let metadata = leg.metadata.as_ref().and_then(|name| group.lv(name));
-        let metadata = metadata.ok_or_else(|| Refused::kind(group, lv, "raid1 without metadata volumes"))?;
+        let metadata =
+            metadata.ok_or_else(|| VolumeError::kind(group, lv, "raid1 without metadata volumes"))?;
         let data = group.lv(&leg.image);
-        let data = data.ok_or_else(|| Refusal::NoLv(leg.image.clone(), group.name.clone()))?;
+        let data = data.ok_or_else(|| VgChangeError::NoLv(leg.image.clone(), group.name.clone()))?;
         let is_there = [data, metadata].iter().all(|lv| missing(group, &lv.name, there).is_none());
         let is_new = data.flags.has(&Flags::REBUILD);
-        Ok(is_there.then_some(Leg { data: data.uuid, metadata: metadata.uuid, is_new }))
+        Ok(is_there.then_some(LegSpec { data: data.uuid, metadata: metadata.uuid, is_new }))
     };
-    Ok(RaidOf {
+    Ok(RaidSpec {
         // The default region size is lvm2's.
         region_bytes: bytes_of(u64::from(raid.region_size.unwrap_or(4096))),
         is_synced: lv.flags.has(&Flags::NOTSYNCED),
-        legs: raid.legs.iter().map(leg).collect::<Result<_, Refused>>()?,
+        legs: raid.legs.iter().map(leg).collect::<Result<_, VolumeError>>()?,
     })
 }
 
 /// Returns a missing PV that an LV needs, if there is one.
-fn missing(group: &VolumeGroup, name: &str, there: &There<'_>) -> Option<Uuid> {
+fn missing(group: &VolumeGroup, name: &str, there: &IsPvPresentFn<'_>) -> Option<Uuid> {
     mapping::pvs(group, name).into_iter().find(|uuid| !there(*uuid))
 }
 
@@ -239,13 +257,13 @@ fn missing(group: &VolumeGroup, name: &str, there: &There<'_>) -> Option<Uuid> {
 pub(crate) fn check(
     group: &VolumeGroup,
     name: &str,
-    there: &There<'_>,
+    there: &IsPvPresentFn<'_>,
     (partial, degraded): (bool, bool),
-) -> Result<(), Refused> {
+) -> Result<(), VolumeError> {
     if partial || missing(group, name, there).is_none() {
         return Ok(());
     }
-    let refused = || Refused::partial(group, name);
+    let refused = || VolumeError::partial(group, name);
     let snapshots = clvm_volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
     for store in snapshots.map(|snapshot| &snapshot.store) {
         check(group, store, there, (false, degraded))?;
@@ -262,7 +280,7 @@ pub(crate) fn check(
             continue;
         }
         let mut is_missing = false;
-        let is_away = |part: &clvm_metadata::vg::Part| matches!(part, clvm_metadata::vg::Part::Pv { pv, .. } if !there(group.pvs[*pv].uuid));
+        let is_away = |part: &clvm_metadata::vg::SegmentArea| matches!(part, clvm_metadata::vg::SegmentArea::Pv { pv, .. } if !there(group.pvs[*pv].uuid));
         is_missing |= segment.parts().iter().any(is_away);
         if is_missing {
             return Err(refused());

@@ -9,40 +9,40 @@ use std::time::{Duration, Instant};
 use base::{Root, lock};
 use block::{BlockDevice, Registry};
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::lists::List;
-use clvm_store::mapper::{self, Mapped};
-use clvm_store::{Conf, Looked};
+use clvm_store::device_mapper::{self, DeviceMapperLvs};
+use clvm_store::volume_lists::VolumeList;
+use clvm_store::{LvmConf, ScanResult};
 use clvm_volume::mapping;
 
-use crate::api::{self, Activate, Active, Deactivate, Piece, Share};
-use crate::copy::Copies;
-use crate::devices::{Devices, Pv};
-use crate::exchange::{Wish, exchange};
-use crate::group::{Group, Mode, Node};
-use crate::growth::Policies;
-use crate::keepers::Keepers;
-use crate::kept::{self, KeptGroup};
+use crate::api::{self, ActivateRequest, ActiveVolume, ClusterActivation, DeactivateRequest, DeviceRange};
+use crate::autoextend::AutoextendPolicies;
+use crate::backup_restore::BackupTable;
+use crate::boot_activation::BootActivatedGroups;
+use crate::clustered::{PeerNodes, RemoteSuspension};
+use crate::devices::{OpenPv, PvDevices};
+use crate::error::VolumeError;
+use crate::group::{ActivationMode, ActiveGroup, ActiveLv};
+use crate::persisted::{self, PersistedGroup};
 use crate::probes::{self, ChangeLock};
-use crate::refused::Refused;
-use crate::spec::{What, check, specs};
-use crate::start::Started;
-use crate::together::{Held, Others};
+use crate::resync_thread::ResyncThread;
+use crate::spec::{SegmentSpec, check, specs};
+use crate::table_swap::{DesiredGroup, exchange};
 
 /// How long to wait for a volume's users to close it.
-const CLOSED: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The poll interval.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The engine's interface to the rest of the node daemon: queries and notifications.
-pub trait Around: Send + Sync {
+pub trait VolumeHost: Send + Sync {
     /// Returns the stacked devices whose backing disks carry no sign of that use which a scan could detect.
-    fn stacked(&self) -> Vec<Stacked>;
+    fn stacked(&self) -> Vec<ReplicatedDevice>;
     /// Returns the disks that are configured to back such devices, even if those devices do not exist yet. May read files.
     ///
     /// # Errors
     /// The disks cannot be determined. The message says why.
     fn promised(&self) -> Result<Vec<String>, String>;
-    /// Waits until the engine has joined the other nodes ([`Volumes::set_others`]), if that can be expected within `patience`.
+    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_others`]), if that can be expected within `patience`.
     /// Returns false if this node is not in a cluster.
     ///
     /// # Errors
@@ -81,7 +81,7 @@ pub trait Around: Send + Sync {
 
 /// A replicated device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stacked {
+pub struct ReplicatedDevice {
     /// The device's name.
     pub name: String,
     /// Its backing files and devices. A write to one of them would bypass replication.
@@ -91,45 +91,45 @@ pub struct Stacked {
 }
 
 /// The volume engine of a node.
-pub struct Volumes {
+pub struct VolumeEngine {
     pub(crate) root: Root,
-    pub(crate) devices: Devices,
-    pub(crate) keepers: Keepers,
-    pub(crate) around: Arc<dyn Around>,
+    pub(crate) devices: PvDevices,
+    pub(crate) keepers: ResyncThread,
+    pub(crate) around: Arc<dyn VolumeHost>,
     /// Serializes changes. Queries are answered while it is held.
     pub(crate) changes: ChangeLock,
-    pub(crate) groups: Mutex<Vec<Group>>,
+    pub(crate) groups: Mutex<Vec<ActiveGroup>>,
     /// The VGs with volumes that are waiting to be reactivated.
-    pub(crate) awaited: Mutex<Vec<KeptGroup>>,
+    pub(crate) awaited: Mutex<Vec<PersistedGroup>>,
     /// The other nodes, while this node is a cluster member.
-    pub(crate) others: Mutex<Option<Arc<dyn Others>>>,
-    pub(crate) held: Mutex<Held>,
+    pub(crate) others: Mutex<Option<Arc<dyn PeerNodes>>>,
+    pub(crate) held: Mutex<RemoteSuspension>,
     pub(crate) held_probe: health::Probe,
     /// The reservations that another node holds for volumes that are active here: the volume, and a message that names the
     /// holder.
     pub(crate) contested: Mutex<BTreeMap<String, (String, String)>>,
     /// The autoextend policies from the last read of lvm.conf.
-    pub(crate) policies: Mutex<Policies>,
-    pub(crate) started: Mutex<Started>,
-    pub(crate) copies: Copies,
+    pub(crate) policies: Mutex<AutoextendPolicies>,
+    pub(crate) started: Mutex<BootActivatedGroups>,
+    pub(crate) copies: BackupTable,
     /// Serializes writes of the state file of active volumes.
     saves: Mutex<()>,
 }
 
-impl fmt::Debug for Volumes {
+impl fmt::Debug for VolumeEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Volumes({} groups)", lock(&self.groups).len())
     }
 }
 
-impl Volumes {
-    /// Creates the engine for a node's devices. No volume is active until [`Volumes::restore`] is called.
-    pub fn new(root: Root, registry: Arc<Registry>, around: Arc<dyn Around>) -> Volumes {
-        Volumes {
-            started: Mutex::new(Started::load(&root)),
+impl VolumeEngine {
+    /// Creates the engine for a node's devices. No volume is active until [`VolumeEngine::restore`] is called.
+    pub fn new(root: Root, registry: Arc<Registry>, around: Arc<dyn VolumeHost>) -> VolumeEngine {
+        VolumeEngine {
+            started: Mutex::new(BootActivatedGroups::load(&root)),
             root,
-            devices: Devices::new(registry, Arc::clone(&around)),
-            keepers: Keepers::default(),
+            devices: PvDevices::new(registry, Arc::clone(&around)),
+            keepers: ResyncThread::default(),
             around,
             changes: ChangeLock::new(),
             groups: Mutex::default(),
@@ -139,13 +139,13 @@ impl Volumes {
             held_probe: probes::held(),
             contested: Mutex::default(),
             policies: Mutex::default(),
-            copies: Copies::default(),
+            copies: BackupTable::default(),
             saves: Mutex::default(),
         }
     }
 
     /// Handles [`api::DEVICES`].
-    pub fn devices(&self) -> Vec<api::Device> {
+    pub fn devices(&self) -> Vec<api::CandidateDevice> {
         let groups = lock(&self.groups).clone();
         let ours = groups.iter().flat_map(|group| &group.parts.nodes).map(|node| Arc::clone(&node.outer));
         self.devices.list(ours.map(|volume| volume as Arc<dyn BlockDevice>))
@@ -170,7 +170,7 @@ impl Volumes {
     ///
     /// # Errors
     /// The device does not exist, or the read fails.
-    pub fn read(&self, piece: &Piece) -> Result<Piece, Refused> {
+    pub fn read(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         self.devices.read(piece)
     }
 
@@ -178,7 +178,7 @@ impl Volumes {
     ///
     /// # Errors
     /// The device does not exist, the read fails, or the range holds user data.
-    pub fn read_metadata(&self, piece: &Piece) -> Result<Piece, Refused> {
+    pub fn read_metadata(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         self.devices.read_metadata(piece)
     }
 
@@ -186,7 +186,7 @@ impl Volumes {
     ///
     /// # Errors
     /// The device does not exist, or the write fails.
-    pub fn write(&self, piece: &Piece) -> Result<(), Refused> {
+    pub fn write(&self, piece: &DeviceRange) -> Result<(), VolumeError> {
         self.devices.write(piece)
     }
 
@@ -194,31 +194,32 @@ impl Volumes {
     ///
     /// # Errors
     /// An LV cannot be activated. In that case no additional LV is activated.
-    pub fn activate(&self, wish: &Activate) -> Result<(), Refused> {
+    pub fn activate(&self, wish: &ActivateRequest) -> Result<(), VolumeError> {
         let _alone = self.changes.lock();
         let known = lock(&self.groups).iter().find(|group| group.text.name == wish.group).cloned();
         let names = self.names(known.as_ref().map(|group| group.text.uuid), &wish.devices)?;
         let looked = self.devices.look(names.values());
         let text = self.text_of(&looked, &wish.group, known.as_ref())?;
-        crate::together::check_devices(&text, &names)?;
-        if let Some(known) = known.as_ref().filter(|_| wish.share == Share::Same) {
+        crate::clustered::check_devices(&text, &names)?;
+        if let Some(known) = known.as_ref().filter(|_| wish.share == ClusterActivation::Same) {
             self.check_refresh(known, &text, &looked)?;
         }
-        let exclusive = wish.share == Share::Exclusive;
-        let mode = Mode { partial: wish.partial, degraded: wish.degraded, exclusive, read_only: false };
+        let exclusive = wish.share == ClusterActivation::Exclusive;
+        let mode =
+            ActivationMode { partial: wish.partial, degraded: wish.degraded, exclusive, read_only: false };
         let (read_only, visible) = (self.read_only(wish, &text)?, text.visible());
         let mut new = Vec::new();
         let there = |uuid: Uuid| looked.place(uuid).is_some();
         let mut wanted = known.as_ref().map(|group| group.wanted.clone()).unwrap_or_default();
         for name in &wish.volumes {
             let at = text.lvs.iter().position(|lv| lv.name == *name);
-            let at = at.ok_or_else(|| clvm_volume::Refusal::NoLv(name.clone(), text.name.clone()))?;
+            let at = at.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), text.name.clone()))?;
             if visible.get(at) != Some(&true) {
                 let words = format!("{}/{name} is a part of another volume; activate that one", text.name);
-                return Err(Refused::new(words));
+                return Err(VolumeError::new(words));
             }
             let (uuid, is_listed) = (text.lvs[at].uuid, read_only.contains(name));
-            if wish.share == Share::Same {
+            if wish.share == ClusterActivation::Same {
                 wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
@@ -227,9 +228,9 @@ impl Volumes {
             let mode = match wanted.get(&uuid) {
                 Some(before) => {
                     let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&text, name);
-                    Mode { read_only: before.read_only, exclusive, ..mode }
+                    ActivationMode { read_only: before.read_only, exclusive, ..mode }
                 }
-                None => Mode { read_only: is_listed, ..mode },
+                None => ActivationMode { read_only: is_listed, ..mode },
             };
             check(&text, name, &there, (mode.partial, mode.degraded))?;
             if wanted.insert(text.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive)
@@ -242,11 +243,11 @@ impl Volumes {
         let pool_of = |name: &String| Some(mapping::volume(&text, name).ok()?.table);
         let tables: Vec<_> = wish.volumes.iter().filter_map(pool_of).flatten().collect();
         let pvs = match wish.share {
-            Share::Same => self.reopen((&text, known.as_ref()), &looked, &wanted),
+            ClusterActivation::Same => self.reopen((&text, known.as_ref()), &looked, &wanted),
             _ => self.open((&text, known.as_ref()), &looked, &wanted),
         };
         let turned =
-            pvs.and_then(|pvs| self.turn(known, Wish { text: text.clone(), pvs, wanted }, || Ok(())));
+            pvs.and_then(|pvs| self.turn(known, DesiredGroup { text: text.clone(), pvs, wanted }, || Ok(())));
         if turned.is_err() {
             self.give_back(&text, &rights);
         }
@@ -256,46 +257,52 @@ impl Volumes {
     }
 
     /// A refresh may move a PV to another device only if the open one no longer has it, and the metadata is not older.
-    fn check_refresh(&self, known: &Group, text: &VolumeGroup, looked: &Looked) -> Result<(), Refused> {
+    fn check_refresh(
+        &self,
+        known: &ActiveGroup,
+        text: &VolumeGroup,
+        looked: &ScanResult,
+    ) -> Result<(), VolumeError> {
         let Err(refused) = self.check_same_disks(known, looked) else { return Ok(()) };
         let open = self.devices.look(known.pvs.values().map(|pv| &pv.name));
-        let is_on = |looked: &Looked, uuid: Uuid, pv: &Pv| {
+        let is_on = |looked: &ScanResult, uuid: Uuid, pv: &OpenPv| {
             looked.place(uuid).map(|at| self.devices.is_same_disk(pv, &*looked.devices[at]))
         };
-        let leaves_working_disk = |(uuid, pv): (&Uuid, &Pv)| {
+        let leaves_working_disk = |(uuid, pv): (&Uuid, &OpenPv)| {
             is_on(looked, *uuid, pv) == Some(false) && is_on(&open, *uuid, pv) == Some(true)
         };
         if text.seqno >= known.text.seqno && !known.pvs.iter().any(leaves_working_disk) {
             return Ok(());
         }
         tracing::warn!("{refused}");
-        Err(Refused::new(format!(
+        Err(VolumeError::new(format!(
             "VG {0} is not refreshed from a copy of its PVs. To switch to the copy, run `vgchange -an {0}` first.",
             text.name
         )))
     }
 
     /// The names of the requested volumes that are to be read-only on this node.
-    fn read_only(&self, wish: &Activate, text: &VolumeGroup) -> Result<Vec<String>, Refused> {
+    fn read_only(&self, wish: &ActivateRequest, text: &VolumeGroup) -> Result<Vec<String>, VolumeError> {
         let mut names = match &wish.read_only {
             Some(names) => names.clone(),
             None => {
-                let conf = Conf::read(&self.root, None, &[]).map_err(|e| Refused::new(e.to_string()))?;
-                let list = List::read_only(&conf);
+                let conf =
+                    LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
+                let list = VolumeList::read_only(&conf);
                 text.lvs.iter().filter(|lv| list.admits(text, lv)).map(|lv| lv.name.clone()).collect()
             }
         };
         // The daemon itself must be able to write to a backup's snapshot store.
-        names.retain(|name| text.lv(name).is_some_and(|lv| crate::copy::room_of(lv).is_none()));
+        names.retain(|name| text.lv(name).is_some_and(|lv| crate::backup_restore::room_of(lv).is_none()));
         Ok(names)
     }
 
     /// Ensures that the pools of these thin volumes have created them.
-    fn check_told(&self, group: &str, tables: &[mapping::Mapped]) -> Result<(), Refused> {
+    fn check_told(&self, group: &str, tables: &[mapping::MappedSegment]) -> Result<(), VolumeError> {
         let groups = lock(&self.groups).clone();
         let Some(group) = groups.iter().find(|known| known.text.name == group) else { return Ok(()) };
         for table in tables {
-            let mapping::Target::Thin(thin) = &table.target else { continue };
+            let mapping::MappingTarget::Thin(thin) = &table.target else { continue };
             let pool = group.text.lv(&thin.pool).map(|lv| lv.uuid);
             if let Some(pool) = group.parts.pools.iter().find(|known| Some(known.lv) == pool) {
                 pool.tell(&group.text)?;
@@ -307,26 +314,26 @@ impl Volumes {
     /// Returns the current metadata of a VG from the scanned devices.
     pub(crate) fn text_of(
         &self,
-        looked: &Looked,
+        looked: &ScanResult,
         name: &str,
-        known: Option<&Group>,
-    ) -> Result<VolumeGroup, Refused> {
+        known: Option<&ActiveGroup>,
+    ) -> Result<VolumeGroup, VolumeError> {
         let found: Vec<_> = looked.named(name).collect();
         let found = match (&found[..], known) {
             ([one], _) => *one,
             ([], _) => {
                 let words = format!("Volume group \"{name}\" not found on the devices that were named");
-                return Err(Refused::new(words));
+                return Err(VolumeError::new(words));
             }
             (all, Some(known)) if all.iter().any(|one| one.group.uuid == known.text.uuid) => {
                 looked.group(known.text.uuid).unwrap_or(all[0])
             }
-            _ => return Err(Refused::new(format!("Multiple VGs found with the same name: {name}"))),
+            _ => return Err(VolumeError::new(format!("Multiple VGs found with the same name: {name}"))),
         };
         if let Some(known) = known.filter(|known| known.text.uuid != found.group.uuid) {
             let words =
                 format!("volumes of another group called {name} are in use: its UUID is {}", known.text.uuid);
-            return Err(Refused::busy(words));
+            return Err(VolumeError::busy(words));
         }
         Ok(found.group.clone())
     }
@@ -335,7 +342,7 @@ impl Volumes {
     ///
     /// # Errors
     /// One of the volumes is in use. All of them stay active.
-    pub fn deactivate(&self, wish: &Deactivate) -> Result<Vec<String>, Refused> {
+    pub fn deactivate(&self, wish: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
         let _alone = self.changes.lock();
         let mut left = Vec::new();
         // Cancel the pending reactivation of these volumes.
@@ -369,17 +376,17 @@ impl Volumes {
         let gone = before.keys().filter(|uuid| !wanted.contains_key(*uuid));
         left.extend(gone.filter_map(|uuid| group.device_name(*uuid)));
         let (text, pvs) = (group.text.clone(), group.pvs.clone());
-        self.turn(Some(group), Wish { text, pvs, wanted }, || Ok(left))
+        self.turn(Some(group), DesiredGroup { text, pvs, wanted }, || Ok(left))
     }
 
     /// Switches a VG to the desired state, and updates its devices in the registry. The caller must serialize changes.
     pub(crate) fn turn<T>(
         &self,
-        known: Option<Group>,
-        wish: Wish,
-        write: impl FnOnce() -> Result<T, Refused>,
-    ) -> Result<T, Refused> {
-        let mut group = known.unwrap_or_else(|| Group::new(wish.text.clone()));
+        known: Option<ActiveGroup>,
+        wish: DesiredGroup,
+        write: impl FnOnce() -> Result<T, VolumeError>,
+    ) -> Result<T, VolumeError> {
+        let mut group = known.unwrap_or_else(|| ActiveGroup::new(wish.text.clone()));
         let before = devices_of(&group);
         let left: Vec<Uuid> =
             group.wanted.keys().copied().filter(|uuid| !wish.wanted.contains_key(uuid)).collect();
@@ -409,7 +416,7 @@ impl Volumes {
     }
 
     /// Removes a VG whose volumes have been fenced.
-    pub(crate) fn forget(&self, group: &Group) {
+    pub(crate) fn forget(&self, group: &ActiveGroup) {
         lock(&self.groups).retain(|other| other.text.uuid != group.text.uuid);
         for images in &group.parts.images {
             if let Some(kept) = images.kept() {
@@ -454,8 +461,8 @@ impl Volumes {
     }
 
     /// Refuses to remove volumes that are in use. Waits briefly, so that short-lived readers can close them.
-    pub(crate) fn check_unused(&self, group: &Group, left: &[Uuid]) -> Result<(), Refused> {
-        let end = Instant::now() + CLOSED;
+    pub(crate) fn check_unused(&self, group: &ActiveGroup, left: &[Uuid]) -> Result<(), VolumeError> {
+        let end = Instant::now() + CLOSE_TIMEOUT;
         loop {
             let used = left.iter().find_map(|uuid| {
                 let (name, node) = (group.device_name(*uuid)?, group.parts.node(*uuid)?);
@@ -468,9 +475,9 @@ impl Volumes {
             });
             let Some((name, user)) = used else { return Ok(()) };
             if Instant::now() >= end {
-                return Err(Refused::busy(format!("Logical volume {name} is used by {user}.")));
+                return Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -493,7 +500,7 @@ impl Volumes {
     }
 
     /// Handles [`api::LIST`].
-    pub fn list(&self) -> Vec<Active> {
+    pub fn list(&self) -> Vec<ActiveVolume> {
         let groups = lock(&self.groups).clone();
         let policy = lock(&self.policies).pools;
         let grows = match policy.is_on() {
@@ -504,7 +511,7 @@ impl Volumes {
         let users = [groups_by_pv(&groups), self.around.users_of_all(&names)];
         let users =
             |name: &str| users.iter().filter_map(|users| users.get(name)).flatten().cloned().collect();
-        let mut all: Vec<Active> = groups.iter().flat_map(|group| group.list(users)).collect();
+        let mut all: Vec<ActiveVolume> = groups.iter().flat_map(|group| group.list(users)).collect();
         let contested: HashMap<String, String> = lock(&self.contested).values().cloned().collect();
         for one in &mut all {
             if let Some(words) = contested.get(&format!("{}/{}", one.group, one.name)) {
@@ -518,7 +525,7 @@ impl Volumes {
         all
     }
 
-    /// Handles [`api::BELOW`].
+    /// Handles [`api::UNDERLYING_DEVICES`].
     pub fn below(&self, group: &str, volume: &str) -> Option<Vec<String>> {
         let groups = lock(&self.groups);
         let group = groups.iter().find(|known| known.text.name == group)?;
@@ -551,9 +558,9 @@ impl Volumes {
     pub(crate) fn save(&self) {
         // Read the state under this lock, so that an older state never overwrites a newer one.
         let _alone = lock(&self.saves);
-        let groups: Vec<KeptGroup> = lock(&self.groups).iter().map(KeptGroup::of).collect();
+        let groups: Vec<PersistedGroup> = lock(&self.groups).iter().map(PersistedGroup::of).collect();
         let awaited = lock(&self.awaited).clone();
-        if let Err(e) = kept::save(&self.root, groups, &awaited) {
+        if let Err(e) = persisted::save(&self.root, groups, &awaited) {
             tracing::error!(
                 "{e}: a daemon that follows this one will not know of the volumes that are in use"
             );
@@ -578,7 +585,7 @@ impl Volumes {
             }
             devices_of(group).keys().for_each(|name| drop(self.devices.registry().remove(name)));
         }
-        let pvs: Vec<Pv> = groups.iter().flat_map(|group| group.pvs.values().cloned()).collect();
+        let pvs: Vec<OpenPv> = groups.iter().flat_map(|group| group.pvs.values().cloned()).collect();
         drop(groups);
         self.keepers.stop();
         self.devices.put_away(pvs.into_iter());
@@ -586,12 +593,12 @@ impl Volumes {
 }
 
 /// Returns a VG's user-visible devices, by name.
-fn devices_of(group: &Group) -> BTreeMap<String, Arc<dyn BlockDevice>> {
-    let has_device = |node: &&Node| {
+fn devices_of(group: &ActiveGroup) -> BTreeMap<String, Arc<dyn BlockDevice>> {
+    let has_device = |node: &&ActiveLv| {
         group.wanted.contains_key(&node.spec.uuid)
-            && !matches!(node.spec.parts.first(), Some((_, What::Pool(_))))
+            && !matches!(node.spec.parts.first(), Some((_, SegmentSpec::Pool(_))))
     };
-    let device = |node: &Node| {
+    let device = |node: &ActiveLv| {
         (
             format!("/dev/{}/{}", group.text.name, node.spec.name),
             Arc::clone(&node.outer) as Arc<dyn BlockDevice>,
@@ -601,7 +608,7 @@ fn devices_of(group: &Group) -> BTreeMap<String, Arc<dyn BlockDevice>> {
 }
 
 /// Returns the VGs as users of their PVs, by device name.
-fn groups_by_pv(groups: &[Group]) -> HashMap<String, Vec<String>> {
+fn groups_by_pv(groups: &[ActiveGroup]) -> HashMap<String, Vec<String>> {
     let mut users: HashMap<String, Vec<String>> = HashMap::new();
     for group in groups {
         for pv in group.pvs.values() {
@@ -612,13 +619,17 @@ fn groups_by_pv(groups: &[Group]) -> HashMap<String, Vec<String>> {
 }
 
 /// Refuses volumes that are active in device-mapper, or whose pool, origin or snapshots are.
-fn check_not_mapped(text: &VolumeGroup, lvs: &[Uuid], there: &dyn Fn(Uuid) -> bool) -> Result<(), Refused> {
-    let mapped = Mapped::read();
+fn check_not_mapped(
+    text: &VolumeGroup,
+    lvs: &[Uuid],
+    there: &dyn Fn(Uuid) -> bool,
+) -> Result<(), VolumeError> {
+    let mapped = DeviceMapperLvs::read();
     if !text.lvs.iter().any(|lv| mapped.has(text.uuid, lv.uuid)) {
         return Ok(());
     }
     match specs(text, lvs, there)?.iter().find(|spec| mapped.has(text.uuid, spec.uuid)) {
-        Some(spec) => Err(Refused::busy(mapper::refusal(&text.name, &spec.name))),
+        Some(spec) => Err(VolumeError::busy(device_mapper::refusal(&text.name, &spec.name))),
         None => Ok(()),
     }
 }

@@ -13,11 +13,11 @@ type Sector = Arc<[u8]>;
 
 /// The contents of a disk. Unwritten sectors are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Image {
+pub struct DiskImage {
     sectors: BTreeMap<u64, Sector>,
 }
 
-impl Image {
+impl DiskImage {
     /// Returns the written sectors with their numbers.
     pub fn written(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.sectors.iter().map(|(number, bytes)| (*number, &**bytes))
@@ -47,7 +47,7 @@ impl Image {
 
 /// An operation on one of a simulated host's disks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum DiskEvent {
     /// A write: the index of the disk, and the sectors.
     Write(usize, Vec<(u64, Sector)>),
     /// A flush: all earlier writes to that disk are on stable storage.
@@ -56,21 +56,21 @@ pub enum Event {
 
 /// All disks of a simulated host, and the log of their operations.
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
-    pub images: Vec<Image>,
-    pub events: Vec<Event>,
+pub(crate) struct DiskSet {
+    pub images: Vec<DiskImage>,
+    pub events: Vec<DiskEvent>,
 }
 
 /// A disk that records its writes.
-pub struct Disk {
-    pub(crate) shelf: Arc<Mutex<Shelf>>,
+pub struct RecordingDisk {
+    pub(crate) shelf: Arc<Mutex<DiskSet>>,
     pub(crate) place: usize,
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
 }
 
-impl Disk {
-    fn shelf(&self) -> MutexGuard<'_, Shelf> {
+impl RecordingDisk {
+    fn shelf(&self) -> MutexGuard<'_, DiskSet> {
         self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,7 +80,7 @@ impl Disk {
     }
 }
 
-impl Device for Disk {
+impl Device for RecordingDisk {
     fn name(&self) -> &str {
         &self.name
     }
@@ -108,12 +108,12 @@ impl Device for Disk {
         let sectors: Vec<(u64, Sector)> =
             (first..last).zip(whole.chunks(SECTOR as usize).map(Sector::from)).collect();
         sectors.iter().for_each(|(number, bytes)| image.put(*number, bytes));
-        shelf.events.push(Event::Write(self.place, sectors));
+        shelf.events.push(DiskEvent::Write(self.place, sectors));
         Ok(())
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.shelf().events.push(Event::Flush(self.place));
+        self.shelf().events.push(DiskEvent::Flush(self.place));
         Ok(())
     }
 }

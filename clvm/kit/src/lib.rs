@@ -6,12 +6,12 @@
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod command_cases;
 mod disks;
-mod lines;
-mod machine;
-mod power;
+mod host;
+mod power_failure;
 
-pub use disks::{Disk, Event, Image, SECTOR};
-pub use lines::{Case, FIRST, LINES, READERS};
-pub use machine::{Machine, Ran, groups};
-pub use power::{Left, power_cuts};
+pub use command_cases::{COMMAND_CASES, COMMON_SETUP, CommandCase, READ_ONLY_COMMANDS};
+pub use disks::{DiskEvent, DiskImage, RecordingDisk, SECTOR};
+pub use host::{CommandOutcome, SimHost, groups};
+pub use power_failure::{SurvivingWrites, power_cuts};

@@ -3,23 +3,26 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
+use clvm_metadata::assemble::{AreaFault, AssembledGroup};
 use clvm_metadata::scan::FoundPv;
-use clvm_metadata::survey::{Fault, Group};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::Looked;
-use plinth_clvm_kit::{Case, FIRST, Image, LINES, Left, Machine, READERS, groups, power_cuts};
+use clvm_store::ScanResult;
+use plinth_clvm_kit::{
+    COMMAND_CASES, COMMON_SETUP, CommandCase, DiskImage, READ_ONLY_COMMANDS, SimHost, SurvivingWrites,
+    groups, power_cuts,
+};
 
 const DISKS: usize = 5;
 const DISK_BYTES: u64 = 24 << 20;
 
 /// The UUID of the PV on each device, if any.
-fn pvs(looked: &Looked) -> Vec<Option<Uuid>> {
+fn pvs(looked: &ScanResult) -> Vec<Option<Uuid>> {
     looked.found.iter().map(|found| found.as_ref().map(|pv| pv.label.uuid)).collect()
 }
 
 /// Runs the commands that an administrator would run next, on the disks as a power cut left them.
-fn go_on(machine: &Machine, disks: &[Image], found: &[VolumeGroup], line: &str, is_old: bool) {
+fn go_on(machine: &SimHost, disks: &[DiskImage], found: &[VolumeGroup], line: &str, is_old: bool) {
     let mut next = disks.to_vec();
     for group in found {
         if group.flags.has(&Flags::EXPORTED) {
@@ -30,7 +33,8 @@ fn go_on(machine: &Machine, disks: &[Image], found: &[VolumeGroup], line: &str, 
         }
         next = machine.after(next, &[&format!("vgchange --addtag next {}", group.name)]);
         // PVs that were being removed become free once `vgck --updatemetadata` confirms their removal.
-        let has_outcast = |found: &Group| found.findings.iter().any(|finding| finding.what == Fault::Outcast);
+        let has_outcast =
+            |found: &AssembledGroup| found.findings.iter().any(|finding| finding.what == AreaFault::Outcast);
         if machine.look(&next).survey.groups.iter().any(has_outcast) {
             next = machine.after(next, &[&format!("vgck --updatemetadata {}", group.name)]);
         }
@@ -49,7 +53,7 @@ fn go_on(machine: &Machine, disks: &[Image], found: &[VolumeGroup], line: &str, 
     }
 }
 
-fn cut(machine: &Machine, first: &[Image], case: &Case, random: &mut SeededRandom) -> usize {
+fn cut(machine: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut SeededRandom) -> usize {
     let line = case.line;
     let disks = case.disks(machine, first);
     let ran = machine.run(&disks, line);
@@ -70,7 +74,7 @@ fn cut(machine: &Machine, first: &[Image], case: &Case, random: &mut SeededRando
             );
         }
         // States without the last write were already checked after the previous write.
-        if matches!(left, Left::Everything | Left::Last) {
+        if matches!(left, SurvivingWrites::Everything | SurvivingWrites::Last) {
             let is_old = found == old && pvs(&looked) == pvs(&before);
             go_on(machine, disks, &found, line, is_old);
         }
@@ -82,12 +86,12 @@ fn cut(machine: &Machine, first: &[Image], case: &Case, random: &mut SeededRando
 
 #[test]
 fn a_cut_of_any_command_leaves_old_or_new() {
-    let machine = Machine::new(DISKS, DISK_BYTES);
-    let first = machine.after(machine.blank(), FIRST);
+    let machine = SimHost::new(DISKS, DISK_BYTES);
+    let first = machine.after(machine.blank(), COMMON_SETUP);
     let mut random = SeededRandom::new(1);
     let wanted = std::env::var("LINE").unwrap_or_default();
     let mut failed = Vec::new();
-    for case in LINES.iter().filter(|case| case.line.contains(&wanted)) {
+    for case in COMMAND_CASES.iter().filter(|case| case.line.contains(&wanted)) {
         if let Err(words) = world::caught(|| cut(&machine, &first, case, &mut random)) {
             failed.push(format!("after {:?}: {words}", case.before));
         }
@@ -98,9 +102,9 @@ fn a_cut_of_any_command_leaves_old_or_new() {
 #[test]
 fn every_command_that_writes_is_cut() {
     for name in clvm_ctl::names() {
-        let is_cut = LINES.iter().any(|case| case.line.split(' ').next() == Some(name));
+        let is_cut = COMMAND_CASES.iter().any(|case| case.line.split(' ').next() == Some(name));
         assert!(
-            is_cut != READERS.contains(&name),
+            is_cut != READ_ONLY_COMMANDS.contains(&name),
             "{name} writes to disks, or is named among those that do not"
         );
     }

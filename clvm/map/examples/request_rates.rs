@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use block::{BlockDevice, Bufs, ChannelContext, Complete, NullDevice, Request};
-use plinth_clvm_map::{At, Kind, Part, Table, Volume};
+use block::{BlockDevice, Bufs, ChannelContext, CompletionHandler, NullDevice, Request};
+use plinth_clvm_map::{DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableSegment};
 
 const ROUNDS: u64 = 2_000_000;
 const SIZE: u64 = 1 << 40;
@@ -14,7 +14,7 @@ const SIZE: u64 = 1 << 40;
 #[derive(Default)]
 struct Sink(RefCell<Option<Request>>);
 
-impl Complete for Sink {
+impl CompletionHandler for Sink {
     fn complete(&self, _: u64, request: Request) {
         *self.0.borrow_mut() = Some(request);
     }
@@ -34,7 +34,7 @@ fn measure(what: &str, device: &dyn BlockDevice) {
     let began = spent();
     for round in 0..ROUNDS {
         let mut request = Request::read(round * 4096 % SIZE, bufs);
-        request.push_frame(Rc::clone(&sink) as Rc<dyn Complete>, 0);
+        request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);
         channel.submit(request);
         context.completions.run();
         bufs = sink.0.take().expect("it is done").bufs;
@@ -44,15 +44,20 @@ fn measure(what: &str, device: &dyn BlockDevice) {
 
 fn main() {
     let disk: Arc<dyn BlockDevice> = Arc::new(NullDevice::new(SIZE, 512));
-    let at = |offset| At { device: Arc::clone(&disk), offset };
-    let volume = |parts: &[Part]| Volume::new(Table::new(parts, false).expect("a table"));
+    let at = |offset| DeviceOffset { device: Arc::clone(&disk), offset };
+    let volume =
+        |parts: &[TableSegment]| MappedVolume::new(MappingTable::new(parts, false).expect("a table"));
     measure("the device itself", &*disk);
-    measure("linear", &*volume(&[Part { bytes: SIZE, kind: Kind::Linear(at(0)) }]));
-    let part = |n: u64| Part { bytes: SIZE / 1024, kind: Kind::Linear(at(n * (SIZE / 1024))) };
+    measure("linear", &*volume(&[TableSegment { bytes: SIZE, kind: SegmentTarget::Linear(at(0)) }]));
+    let part =
+        |n: u64| TableSegment { bytes: SIZE / 1024, kind: SegmentTarget::Linear(at(n * (SIZE / 1024))) };
     measure("of 1024 parts", &*volume(&(0..1024).map(part).collect::<Vec<_>>()));
     let stripes = vec![at(0), at(SIZE / 2)];
     measure(
         "striped",
-        &*volume(&[Part { bytes: SIZE, kind: Kind::Striped { chunk_bytes: 65536, stripes } }]),
+        &*volume(&[TableSegment {
+            bytes: SIZE,
+            kind: SegmentTarget::Striped { chunk_bytes: 65536, stripes },
+        }]),
     );
 }

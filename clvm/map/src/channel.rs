@@ -7,39 +7,43 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use block::{
-    Called, Channel, ChannelContext, Complete, Extent, ExtentState, Features, IoError, IoErrorKind, Op,
-    Request, check,
+    Channel, ChannelContext, CompletionHandler, Extent, ExtentState, Features, IoError, IoErrorKind,
+    Notifiable, Op, Request, check,
 };
 
-use crate::guard::Guard;
-use crate::join::Join;
-use crate::marks::Marks;
-use crate::pieces::{To, changes};
-use crate::table::Table;
+use crate::flush_tracker::FlushTracker;
+use crate::range_mapping::{RangeTarget, changes};
+use crate::split_request::SplitRequest;
+use crate::table::MappingTable;
+use crate::write_guard::WriteGuard;
 
 /// The current table. Its number changes along with it, so channels only need to check the number.
 #[derive(Debug)]
-pub(crate) struct Current {
+pub(crate) struct CurrentTable {
     number: AtomicU64,
-    table: Mutex<Arc<Table>>,
-    guard: Mutex<Option<Arc<dyn Guard>>>,
+    table: Mutex<Arc<MappingTable>>,
+    guard: Mutex<Option<Arc<dyn WriteGuard>>>,
 }
 
-impl Current {
-    pub fn new(table: Table) -> Current {
-        Current { number: AtomicU64::new(0), table: Mutex::new(Arc::new(table)), guard: Mutex::default() }
+impl CurrentTable {
+    pub fn new(table: MappingTable) -> CurrentTable {
+        CurrentTable {
+            number: AtomicU64::new(0),
+            table: Mutex::new(Arc::new(table)),
+            guard: Mutex::default(),
+        }
     }
 
-    pub fn table(&self) -> Arc<Table> {
+    pub fn table(&self) -> Arc<MappingTable> {
         Arc::clone(&self.table.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub fn replace(&self, table: Table) {
+    pub fn replace(&self, table: MappingTable) {
         *self.table.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
         self.number.fetch_add(1, Ordering::Release);
     }
 
-    pub fn set_guard(&self, guard: Option<Arc<dyn Guard>>) {
+    pub fn set_guard(&self, guard: Option<Arc<dyn WriteGuard>>) {
         *self.guard.lock().unwrap_or_else(PoisonError::into_inner) = guard;
         self.number.fetch_add(1, Ordering::Release);
     }
@@ -50,15 +54,15 @@ impl Current {
 }
 
 /// One thread's channel to one underlying device.
-pub(crate) struct Lane {
+pub(crate) struct TargetChannel {
     channel: Rc<dyn Channel>,
-    marks: Arc<Marks>,
+    marks: Arc<FlushTracker>,
 }
 
-impl Lane {
+impl TargetChannel {
     /// Submits a request to the device at byte offset `below`. The original offset is restored on completion.
     pub fn submit(self: &Rc<Self>, mut request: Request, below: u64) {
-        request.push_frame(Rc::clone(self) as Rc<dyn Complete>, request.offset);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, request.offset);
         request.offset = below;
         self.channel.submit(request);
     }
@@ -66,13 +70,13 @@ impl Lane {
     /// Submits a flush if the device has unflushed writes. Otherwise returns the request.
     pub fn flush(self: &Rc<Self>, mut request: Request) -> Option<Request> {
         let Some(began) = self.marks.begin() else { return Some(request) };
-        request.push_frame(Rc::clone(self) as Rc<dyn Complete>, began);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, began);
         self.channel.submit(request);
         None
     }
 }
 
-impl Complete for Lane {
+impl CompletionHandler for TargetChannel {
     fn complete(&self, token: u64, mut request: Request) {
         let mut result = request.result;
         if request.op == Op::Flush {
@@ -106,46 +110,46 @@ impl Complete for Lane {
 }
 
 /// A table, with this thread's channels to its devices.
-pub(crate) struct View {
+pub(crate) struct TableView {
     number: u64,
-    pub table: Arc<Table>,
-    lanes: Box<[OnceCell<Rc<Lane>>]>,
-    guard: Option<Arc<dyn Guard>>,
+    pub table: Arc<MappingTable>,
+    lanes: Box<[OnceCell<Rc<TargetChannel>>]>,
+    guard: Option<Arc<dyn WriteGuard>>,
 }
 
-impl View {
-    fn new(current: &Current) -> View {
+impl TableView {
+    fn new(current: &CurrentTable) -> TableView {
         // Read the number first. A newer table under an older number only causes another reload.
         let number = current.number();
         let table = current.table();
         let lanes = table.below.iter().map(|_| OnceCell::new()).collect();
         let guard = current.guard.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        View { number, table, lanes, guard }
+        TableView { number, table, lanes, guard }
     }
 
     /// Returns the channel to a device, and opens it on first use.
-    pub fn lane(&self, lane: usize, context: &ChannelContext) -> Result<&Rc<Lane>, IoError> {
+    pub fn lane(&self, lane: usize, context: &ChannelContext) -> Result<&Rc<TargetChannel>, IoError> {
         let (known, below) = (&self.lanes[lane], &self.table.below[lane]);
         if let Some(lane) = known.get() {
             return Ok(lane);
         }
         let channel = below.device.open(context)?;
-        Ok(known.get_or_init(|| Rc::new(Lane { channel, marks: Arc::clone(&below.marks) })))
+        Ok(known.get_or_init(|| Rc::new(TargetChannel { channel, marks: Arc::clone(&below.marks) })))
     }
 }
 
 /// One thread's channel to a volume. It maps requests through the current table.
 pub(crate) struct TableChannel {
-    current: Arc<Current>,
+    current: Arc<CurrentTable>,
     context: ChannelContext,
-    view: RefCell<Rc<View>>,
+    view: RefCell<Rc<TableView>>,
     /// Writes that the guard has not admitted yet, each with the byte range that remains to be admitted.
     waiting: RefCell<Vec<(Request, Range<u64>)>>,
 }
 
 impl TableChannel {
-    pub fn open(current: &Arc<Current>, context: &ChannelContext) -> Result<Rc<TableChannel>, IoError> {
-        let view = View::new(current);
+    pub fn open(current: &Arc<CurrentTable>, context: &ChannelContext) -> Result<Rc<TableChannel>, IoError> {
+        let view = TableView::new(current);
         (0..view.lanes.len()).try_for_each(|lane| view.lane(lane, context).map(drop))?;
         let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
         let channel =
@@ -157,7 +161,7 @@ impl TableChannel {
 
     #[cold]
     fn look(&self) {
-        let view = Rc::new(View::new(&self.current));
+        let view = Rc::new(TableView::new(&self.current));
         // Drop the old view outside the borrow, because closing its channels may have further effects.
         let old = self.view.replace(view);
         drop(old);
@@ -165,7 +169,7 @@ impl TableChannel {
 
     /// Passes a write on if the guard admits it. Otherwise queues it until the guard calls back.
     #[cold]
-    fn ask_guard(&self, view: &Rc<View>, request: Request, mut bytes: Range<u64>) {
+    fn ask_guard(&self, view: &Rc<TableView>, request: Request, mut bytes: Range<u64>) {
         if view.guard.as_ref().is_none_or(|guard| guard.admits(&mut bytes, &self.context.calls.caller())) {
             return self.pass(view, request);
         }
@@ -173,15 +177,15 @@ impl TableChannel {
     }
 
     /// Submits a request to the one target that covers all of it, or else splits it.
-    fn pass(&self, view: &Rc<View>, mut request: Request) {
+    fn pass(&self, view: &Rc<TableView>, mut request: Request) {
         let result = match view.table.one_place(request.offset, request.len) {
-            Some((To::Lane(lane), below)) => match view.lane(lane, &self.context) {
+            Some((RangeTarget::Lane(lane), below)) => match view.lane(lane, &self.context) {
                 Ok(lane) => return lane.submit(request, below),
                 Err(e) => Err(e),
             },
             Some((to, _)) => of_nothing(to, &mut request),
             None if request.len == 0 => Ok(()),
-            None => return Join::split(view, &self.context, request),
+            None => return SplitRequest::split(view, &self.context, request),
         };
         self.context.completions.push(request, result);
     }
@@ -189,7 +193,7 @@ impl TableChannel {
 
 /// The volume's gate calls this when it reopens. An idle channel then releases the old table, and the disks that the volume no
 /// longer uses.
-impl Called for TableChannel {
+impl Notifiable for TableChannel {
     fn called(self: Rc<Self>) {
         if self.current.number() != self.view.borrow().number {
             self.look();
@@ -215,7 +219,7 @@ impl Channel for TableChannel {
         }
         let view = self.view.borrow();
         if request.op == Op::Flush {
-            return Join::flush(&view, &self.context, request);
+            return SplitRequest::flush(&view, &self.context, request);
         }
         let features = Features { read_only: view.table.read_only, ..Features::default() };
         match check(&request, &view.table.geometry, features) {
@@ -230,14 +234,14 @@ impl Channel for TableChannel {
 }
 
 /// Serves a request to a zero or error segment.
-pub(crate) fn of_nothing(to: To, request: &mut Request) -> Result<(), IoError> {
+pub(crate) fn of_nothing(to: RangeTarget, request: &mut Request) -> Result<(), IoError> {
     let Request { op, offset, len, .. } = *request;
     match op {
         Op::Map => {
-            let state = if to == To::Zero { ExtentState::Hole } else { ExtentState::Mapped };
+            let state = if to == RangeTarget::Zero { ExtentState::Hole } else { ExtentState::Mapped };
             request.extents = vec![Extent { offset, len, state }];
         }
-        _ if to == To::Error => return Err(IoError::at(IoErrorKind::Medium, offset)),
+        _ if to == RangeTarget::Error => return Err(IoError::at(IoErrorKind::Medium, offset)),
         Op::Read => request.bufs.iter_mut().for_each(|buf| buf.fill(0)),
         _ => {}
     }

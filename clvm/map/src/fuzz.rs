@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use block::{BlockDevice, MemoryDevice};
 
-use crate::copies::{About, Copies, Image, Standing};
+use crate::mirror::{ImageState, MirrorDevice, MirrorImage, RaidParameters};
 
 const SIZE: u64 = 1 << 20;
 
@@ -33,12 +33,12 @@ pub fn fuzz(input: &[u8]) {
         said[usize::from(change[0] & 1)][at] = change[3];
     }
     let device = |bytes| Arc::new(MemoryDevice::new(bytes, 512)) as Arc<dyn BlockDevice>;
-    let image = || Some(Image { data: device(SIZE), metadata: device(1 << 20), is_new: false });
-    let about = About { size_bytes: SIZE, region_bytes: 4096, is_synced: false };
-    let Ok(copies) = Copies::raid1(vec![image(), image()], &said.map(Some), about) else { return };
+    let image = || Some(MirrorImage { data: device(SIZE), metadata: device(1 << 20), is_new: false });
+    let about = RaidParameters { size_bytes: SIZE, region_bytes: 4096, is_synced: false };
+    let Ok(copies) = MirrorDevice::raid1(vec![image(), image()], &said.map(Some), about) else { return };
     let progress = copies.progress();
     assert!(
-        progress.images.contains(&Standing::Counts) && progress.stale <= progress.regions,
+        progress.images.contains(&ImageState::Counts) && progress.stale <= progress.regions,
         "{progress:?}"
     );
     assert!(progress.share() <= 10_000, "{progress:?}");
@@ -63,10 +63,10 @@ mod tests {
     #[test]
     fn what_is_changed_was_right() {
         let device = |bytes| Arc::new(MemoryDevice::new(bytes, 512)) as Arc<dyn BlockDevice>;
-        let image = || Some(Image { data: device(SIZE), metadata: device(1 << 20), is_new: false });
-        let about = About { size_bytes: SIZE, region_bytes: 65536, is_synced: false };
+        let image = || Some(MirrorImage { data: device(SIZE), metadata: device(1 << 20), is_new: false });
+        let about = RaidParameters { size_bytes: SIZE, region_bytes: 65536, is_synced: false };
         let said = [clean(0), clean(1)].map(Some);
-        let progress = Copies::raid1(vec![image(), image()], &said, about).unwrap().progress();
+        let progress = MirrorDevice::raid1(vec![image(), image()], &said, about).unwrap().progress();
         assert!(progress.is_done() && progress.regions == 256, "{progress:?}");
     }
 }

@@ -8,8 +8,8 @@
 //!
 //! | type | purpose |
 //! |---|---|
-//! | [`Table`] | a volume's segments, and where their bytes are stored |
-//! | [`Volume`] | the device, whose table can be swapped atomically |
+//! | [`MappingTable`] | a volume's segments, and where their bytes are stored |
+//! | [`MappedVolume`] | the device, whose table can be swapped atomically |
 //!
 //! A request within one segment is passed on as it is. Other requests are split, and complete when all their pieces have
 //! finished.
@@ -18,24 +18,27 @@
 //! - A request sees exactly one table, and no request on the old table is in flight when the new one takes effect.
 //! - A flush reaches every device that this volume has written to since that device's last flush.
 
-mod anchored;
 mod channel;
-pub mod copies;
+mod durable_thin;
+mod flush_tracker;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
-mod guard;
-mod join;
-mod marks;
-mod pieces;
+pub mod mirror;
+mod range_mapping;
+mod split_request;
 mod table;
 #[cfg(test)]
 mod tests;
 mod volume;
+mod write_guard;
 
-pub use anchored::Anchored;
-pub use copies::{Copies, Keeper};
+pub use durable_thin::DurableThin;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use guard::Guard;
-pub use table::{At, Kind, PARTS_MAX, Part, STRIPES_MAX, Sizes, Table, TableError, is_same};
-pub use volume::{Misfit, Volume};
+pub use mirror::{MirrorDevice, ResyncWorker};
+pub use table::{
+    DeviceOffset, DeviceSizeFn, MappingTable, SEGMENTS_MAX, STRIPES_MAX, SegmentTarget, TableError,
+    TableSegment, is_same,
+};
+pub use volume::{MappedVolume, TableMismatch};
+pub use write_guard::WriteGuard;

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use block::{BlockDevice, Features, Geometry};
 use thiserror::Error;
 
-use crate::marks::Marks;
+use crate::flush_tracker::FlushTracker;
 
 /// The maximum number of segments in a table.
-pub const PARTS_MAX: usize = 1 << 16;
+pub const SEGMENTS_MAX: usize = 1 << 16;
 /// The maximum number of stripes in a segment.
 pub const STRIPES_MAX: usize = 128;
 
 /// A position on a device.
 #[derive(Clone, Debug)]
-pub struct At {
+pub struct DeviceOffset {
     /// The device.
     pub device: Arc<dyn BlockDevice>,
     /// The byte offset on the device.
@@ -23,15 +23,15 @@ pub struct At {
 
 /// How a segment is mapped.
 #[derive(Clone, Debug)]
-pub enum Kind {
+pub enum SegmentTarget {
     /// Contiguously on one device.
-    Linear(At),
+    Linear(DeviceOffset),
     /// Striped over several devices.
     Striped {
         /// The stripe size.
         chunk_bytes: u64,
         /// The start of each stripe, in order.
-        stripes: Vec<At>,
+        stripes: Vec<DeviceOffset>,
     },
     /// Reads and writes fail.
     Error,
@@ -41,17 +41,17 @@ pub enum Kind {
 
 /// A segment: a range of a volume with one mapping.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct TableSegment {
     /// The length.
     pub bytes: u64,
     /// The mapping.
-    pub kind: Kind,
+    pub kind: SegmentTarget,
 }
 
 /// Why a table is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TableError {
-    /// There are more than [`PARTS_MAX`] segments or [`STRIPES_MAX`] stripes, or the size overflows.
+    /// There are more than [`SEGMENTS_MAX`] segments or [`STRIPES_MAX`] stripes, or the size overflows.
     #[error("the table is larger than any volume can be")]
     TooLarge,
     /// A segment extends beyond the end of its device.
@@ -76,7 +76,7 @@ pub enum TableError {
 
 /// A segment's mapping, with devices identified by their index in the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum IndexedTarget {
     Linear { lane: usize, offset: u64 },
     Striped { chunk: u64, stripes: Box<[(usize, u64)]> },
     Error,
@@ -84,59 +84,64 @@ pub(crate) enum Place {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Placed {
+pub(crate) struct IndexedSegment {
     pub start: u64,
     pub bytes: u64,
-    pub place: Place,
+    pub place: IndexedTarget,
 }
 
 /// A device of a table.
 #[derive(Clone, Debug)]
-pub(crate) struct Below {
+pub(crate) struct TargetDevice {
     pub device: Arc<dyn BlockDevice>,
     /// Tracks the device's unflushed writes.
-    pub marks: Arc<Marks>,
+    pub marks: Arc<FlushTracker>,
 }
 
 /// A volume's mapping table. Its segments follow each other without gaps.
 #[derive(Clone, Debug)]
-pub struct Table {
-    pub(crate) parts: Vec<Placed>,
-    pub(crate) below: Vec<Below>,
+pub struct MappingTable {
+    pub(crate) parts: Vec<IndexedSegment>,
+    pub(crate) below: Vec<TargetDevice>,
     pub(crate) geometry: Geometry,
     pub(crate) read_only: bool,
 }
 
 /// Returns the current or pending size of a device.
-pub type Sizes<'a> = dyn Fn(&Arc<dyn BlockDevice>) -> u64 + 'a;
+pub type DeviceSizeFn<'a> = dyn Fn(&Arc<dyn BlockDevice>) -> u64 + 'a;
 
 /// Whether two references point to the same device.
 pub fn is_same(one: &Arc<dyn BlockDevice>, other: &Arc<dyn BlockDevice>) -> bool {
     std::ptr::addr_eq(Arc::as_ptr(one), Arc::as_ptr(other))
 }
 
-impl Table {
+impl MappingTable {
     /// Creates a table of `parts`, in order. `read_only` refuses writes even if the underlying devices are writable.
     ///
     /// # Errors
     /// A segment does not fit its devices.
-    pub fn new(parts: &[Part], read_only: bool) -> Result<Table, TableError> {
-        Table::with_sizes(parts, read_only, &|device| device.geometry().size_bytes)
+    pub fn new(parts: &[TableSegment], read_only: bool) -> Result<MappingTable, TableError> {
+        MappingTable::with_sizes(parts, read_only, &|device| device.geometry().size_bytes)
     }
 
     /// Creates a table for devices whose sizes are about to change.
     ///
     /// # Errors
-    /// As in [`Table::new`].
-    pub fn with_sizes(parts: &[Part], read_only: bool, sizes: &Sizes<'_>) -> Result<Table, TableError> {
-        if parts.len() > PARTS_MAX {
+    /// As in [`MappingTable::new`].
+    pub fn with_sizes(
+        parts: &[TableSegment],
+        read_only: bool,
+        sizes: &DeviceSizeFn<'_>,
+    ) -> Result<MappingTable, TableError> {
+        if parts.len() > SEGMENTS_MAX {
             return Err(TableError::TooLarge);
         }
-        let mut table = Table { parts: Vec::new(), below: Vec::new(), geometry: NOTHING, read_only };
+        let mut table =
+            MappingTable { parts: Vec::new(), below: Vec::new(), geometry: EMPTY_GEOMETRY, read_only };
         let mut start = 0u64;
         for part in parts {
             let place = table.place(start, part, sizes)?;
-            table.parts.push(Placed { start, bytes: part.bytes, place });
+            table.parts.push(IndexedSegment { start, bytes: part.bytes, place });
             start = start.checked_add(part.bytes).ok_or(TableError::TooLarge)?;
         }
         table.geometry = table.geometry_of(start);
@@ -147,16 +152,23 @@ impl Table {
         }
     }
 
-    fn place(&mut self, start: u64, part: &Part, sizes: &Sizes<'_>) -> Result<Place, TableError> {
+    fn place(
+        &mut self,
+        start: u64,
+        part: &TableSegment,
+        sizes: &DeviceSizeFn<'_>,
+    ) -> Result<IndexedTarget, TableError> {
         let uneven = TableError::Uneven { start, bytes: part.bytes };
         if part.bytes == 0 {
             return Err(uneven);
         }
         Ok(match &part.kind {
-            Kind::Error => Place::Error,
-            Kind::Zero => Place::Zero,
-            Kind::Linear(at) => Place::Linear { lane: self.lane(at, part.bytes, sizes)?, offset: at.offset },
-            Kind::Striped { chunk_bytes, stripes } => {
+            SegmentTarget::Error => IndexedTarget::Error,
+            SegmentTarget::Zero => IndexedTarget::Zero,
+            SegmentTarget::Linear(at) => {
+                IndexedTarget::Linear { lane: self.lane(at, part.bytes, sizes)?, offset: at.offset }
+            }
+            SegmentTarget::Striped { chunk_bytes, stripes } => {
                 if stripes.len() > STRIPES_MAX {
                     return Err(TableError::TooLarge);
                 }
@@ -166,13 +178,13 @@ impl Table {
                 }
                 let each = part.bytes / stripes.len() as u64;
                 let placed = stripes.iter().map(|at| Ok((self.lane(at, each, sizes)?, at.offset)));
-                Place::Striped { chunk: *chunk_bytes, stripes: placed.collect::<Result<_, _>>()? }
+                IndexedTarget::Striped { chunk: *chunk_bytes, stripes: placed.collect::<Result<_, _>>()? }
             }
         })
     }
 
     /// Returns the index of a device, and checks that it has `bytes` from the offset in `at`.
-    fn lane(&mut self, at: &At, bytes: u64, sizes: &Sizes<'_>) -> Result<usize, TableError> {
+    fn lane(&mut self, at: &DeviceOffset, bytes: u64, sizes: &DeviceSizeFn<'_>) -> Result<usize, TableError> {
         let needed = at.offset.checked_add(bytes).ok_or(TableError::TooLarge)?;
         let there = sizes(&at.device);
         if needed > there {
@@ -181,7 +193,7 @@ impl Table {
         if let Some(lane) = self.below.iter().position(|below| is_same(&below.device, &at.device)) {
             return Ok(lane);
         }
-        self.below.push(Below { device: Arc::clone(&at.device), marks: Arc::default() });
+        self.below.push(TargetDevice { device: Arc::clone(&at.device), marks: Arc::default() });
         Ok(self.below.len() - 1)
     }
 
@@ -212,8 +224,8 @@ impl Table {
     }
 
     /// Whether both tables map all requests identically.
-    pub fn is_same(&self, other: &Table) -> bool {
-        let devices = |table: &Table| table.below.len();
+    pub fn is_same(&self, other: &MappingTable) -> bool {
+        let devices = |table: &MappingTable| table.below.len();
         let mut pairs = self.below.iter().zip(&other.below);
         self.parts == other.parts
             && (self.read_only, self.geometry, devices(self))
@@ -233,7 +245,7 @@ impl Table {
 }
 
 const BLOCK_BYTES: u32 = 512;
-const NOTHING: Geometry = Geometry {
+const EMPTY_GEOMETRY: Geometry = Geometry {
     size_bytes: 0,
     logical_block_bytes: BLOCK_BYTES,
     physical_block_bytes: BLOCK_BYTES,
@@ -241,14 +253,14 @@ const NOTHING: Geometry = Geometry {
     discard_granularity_bytes: 0,
 };
 
-impl Placed {
+impl IndexedSegment {
     fn is_on_blocks(&self, block: u64) -> bool {
         match &self.place {
-            Place::Linear { offset, .. } => offset.is_multiple_of(block),
-            Place::Striped { chunk, stripes } => {
+            IndexedTarget::Linear { offset, .. } => offset.is_multiple_of(block),
+            IndexedTarget::Striped { chunk, stripes } => {
                 chunk.is_multiple_of(block) && stripes.iter().all(|(_, offset)| offset.is_multiple_of(block))
             }
-            Place::Error | Place::Zero => true,
+            IndexedTarget::Error | IndexedTarget::Zero => true,
         }
     }
 }

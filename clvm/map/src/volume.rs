@@ -5,18 +5,18 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use block::{
-    BlockDevice, Channel, ChannelContext, Features, FencedReads, Gate, GateState, Gated, Geometry, IoError,
-    ResizeWatcher, Watchers,
+    BlockDevice, Channel, ChannelContext, Features, FencedReads, Gate, GateState, GatedDevice, Geometry,
+    IoError, ResizeWatcher, ResizeWatchers,
 };
 use thiserror::Error;
 
-use crate::channel::{Current, TableChannel};
-use crate::guard::Guard;
-use crate::table::{Table, is_same};
+use crate::channel::{CurrentTable, TableChannel};
+use crate::table::{MappingTable, is_same};
+use crate::write_guard::WriteGuard;
 
 /// Why a volume that is in use cannot switch to a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Misfit {
+pub enum TableMismatch {
     /// The new devices have a larger logical block size than the volume's users rely on.
     #[error("its users write blocks of {now} bytes, and the new devices take {next} at least")]
     Blocks {
@@ -29,29 +29,32 @@ pub enum Misfit {
 
 /// A block device whose table can be swapped while it is in use.
 ///
-/// A swap has four steps: [`Volume::suspend`], a flush of the devices that [`Volume::leaving`] returns, [`Volume::exchange`] and
-/// [`Volume::resume`]. Stacked volumes are suspended from the top down.
-pub struct Volume {
+/// A swap has four steps: [`MappedVolume::suspend`], a flush of the devices that [`MappedVolume::leaving`] returns, [`MappedVolume::exchange`] and
+/// [`MappedVolume::resume`]. Stacked volumes are suspended from the top down.
+pub struct MappedVolume {
     gate: Arc<Gate>,
-    gated: Gated,
-    parts: Arc<Parts>,
+    gated: GatedDevice,
+    parts: Arc<UngatedVolume>,
     /// The gate's epoch, which is incremented on each state change.
     turns: Mutex<u64>,
 }
 
-impl fmt::Debug for Volume {
+impl fmt::Debug for MappedVolume {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Volume({} bytes)", self.geometry().size_bytes)
     }
 }
 
-impl Volume {
+impl MappedVolume {
     /// Creates a volume with this table.
-    pub fn new(table: Table) -> Arc<Volume> {
-        let parts = Arc::new(Parts { current: Arc::new(Current::new(table)), watchers: Watchers::default() });
+    pub fn new(table: MappingTable) -> Arc<MappedVolume> {
+        let parts = Arc::new(UngatedVolume {
+            current: Arc::new(CurrentTable::new(table)),
+            watchers: ResizeWatchers::default(),
+        });
         let gate = Arc::new(Gate::new(FencedReads::Refused));
-        let gated = Gated::new(Arc::clone(&parts) as Arc<dyn BlockDevice>, Arc::clone(&gate));
-        Arc::new(Volume { gate, gated, parts, turns: Mutex::default() })
+        let gated = GatedDevice::new(Arc::clone(&parts) as Arc<dyn BlockDevice>, Arc::clone(&gate));
+        Arc::new(MappedVolume { gate, gated, parts, turns: Mutex::default() })
     }
 
     /// Queues all new requests. `settled` is called, on any thread, once the earlier requests have drained.
@@ -83,22 +86,22 @@ impl Volume {
     ///
     /// # Errors
     /// The table needs a larger block size.
-    pub fn check(&self, table: &Table) -> Result<(), Misfit> {
+    pub fn check(&self, table: &MappingTable) -> Result<(), TableMismatch> {
         let (now, next) = (self.geometry().logical_block_bytes, table.geometry.logical_block_bytes);
-        if next > now { Err(Misfit::Blocks { now, next }) } else { Ok(()) }
+        if next > now { Err(TableMismatch::Blocks { now, next }) } else { Ok(()) }
     }
 
     /// Returns the devices that `table` no longer uses and that still have unflushed writes from this volume.
-    pub fn leaving(&self, table: &Table) -> Vec<Arc<dyn BlockDevice>> {
+    pub fn leaving(&self, table: &MappingTable) -> Vec<Arc<dyn BlockDevice>> {
         let now = self.parts.current.table();
-        let leaves = |below: &&crate::table::Below| {
+        let leaves = |below: &&crate::table::TargetDevice| {
             below.marks.is_due() && !table.below.iter().any(|next| is_same(&next.device, &below.device))
         };
         now.below.iter().filter(leaves).map(|below| Arc::clone(&below.device)).collect()
     }
 
     /// Swaps the table of a suspended volume. Watchers are notified of a size change.
-    pub fn exchange(&self, mut table: Table) {
+    pub fn exchange(&self, mut table: MappingTable) {
         let now = self.parts.current.table();
         for below in &mut table.below {
             if let Some(known) = now.below.iter().find(|known| is_same(&known.device, &below.device)) {
@@ -114,7 +117,7 @@ impl Volume {
 
     /// Sets a guard that is consulted before each write, whichever table is in use. It is certain to see all writes only if the
     /// volume is suspended during this call. A guard that is removed must wake its waiters.
-    pub fn set_guard(&self, guard: Option<Arc<dyn Guard>>) {
+    pub fn set_guard(&self, guard: Option<Arc<dyn WriteGuard>>) {
         self.parts.current.set_guard(guard);
     }
 
@@ -130,12 +133,12 @@ impl Volume {
     }
 
     /// Returns the current table.
-    pub fn table(&self) -> Arc<Table> {
+    pub fn table(&self) -> Arc<MappingTable> {
         self.parts.current.table()
     }
 }
 
-impl BlockDevice for Volume {
+impl BlockDevice for MappedVolume {
     fn geometry(&self) -> Geometry {
         self.gated.geometry()
     }
@@ -163,12 +166,12 @@ impl BlockDevice for Volume {
 
 /// The device behind the gate.
 #[derive(Debug)]
-struct Parts {
-    current: Arc<Current>,
-    watchers: Watchers,
+struct UngatedVolume {
+    current: Arc<CurrentTable>,
+    watchers: ResizeWatchers,
 }
 
-impl BlockDevice for Parts {
+impl BlockDevice for UngatedVolume {
     fn geometry(&self) -> Geometry {
         self.current.table().geometry
     }

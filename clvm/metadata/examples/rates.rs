@@ -2,10 +2,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
-use plinth_clvm_metadata::commit::{Commit, Target, text_for};
+use plinth_clvm_metadata::commit::{CommitTarget, MetadataCommit, text_for};
 use plinth_clvm_metadata::label::Area;
-use plinth_clvm_metadata::text::{Form, LocalTime};
-use plinth_clvm_metadata::vg::{Flags, Made, Part, Segment, SegmentKind, Striped};
+use plinth_clvm_metadata::text::{LocalTime, TextFormat};
+use plinth_clvm_metadata::vg::{CreationInfo, Flags, Segment, SegmentArea, SegmentKind, Striped};
 use plinth_clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 const LVS: u32 = 10_000;
@@ -23,7 +23,7 @@ fn group() -> VolumeGroup {
         let mut lv = LogicalVolume::new(format!("volume-{number:05}"), Uuid::random(&mut random));
         lv.created = Some((1_797_863_835, "node1.example.com".to_owned()));
         lv.flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
-        let stripes = vec![Part::Pv { pv: 0, extent: number * 50 }];
+        let stripes = vec![SegmentArea::Pv { pv: 0, extent: number * 50 }];
         lv.segments = vec![Segment::new(0, 50, SegmentKind::Striped(Striped { stripe_size: 0, stripes }))];
         lv
     };
@@ -50,8 +50,8 @@ fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
 }
 
 fn main() {
-    let (group, made) = (group(), Made::default());
-    let target = Target { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
+    let (group, made) = (group(), CreationInfo::default());
+    let target = CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
     let text = text_for(&group, &made, &[target]);
     println!("{LVS} LVs, {} bytes", text.len());
     measure("read: text to types, checked", || VolumeGroup::parse(&text).expect("a group"));
@@ -61,9 +61,12 @@ fn main() {
         next.lvs.swap_remove(5);
         next
     });
-    measure("backup: types to text with remarks", || group.print(&made, Form::Backup(LocalTime::default())));
+    measure("backup: types to text with remarks", || {
+        group.print(&made, TextFormat::Backup(LocalTime::default()))
+    });
     measure("commit: types to text, checksum, writes", || {
-        let mut commit = Commit::new(&text_for(&group, &made, &[target]), vec![target]).expect("room");
+        let mut commit =
+            MetadataCommit::new(&text_for(&group, &made, &[target]), vec![target]).expect("room");
         [commit.next_step(), commit.next_step(), commit.next_step()]
     });
 }

@@ -23,13 +23,13 @@ const VERSION: u32 = 1;
 const SLOTS_AT: usize = 40;
 const SLOT_BYTES: usize = 24;
 /// A flag in the committed text's slot: this area is ignored (`--metadataignore`).
-const IGNORED: u32 = 1;
+const FLAG_IGNORED: u32 = 1;
 /// The maximum size of a text, even in a larger area. It is enough for about 200,000 LVs.
 pub const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// The location and checksum of a text, including its trailing NUL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct TextLocation {
     /// The offset from the start of the area.
     pub offset: u64,
     /// The length.
@@ -42,9 +42,9 @@ pub struct Place {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AreaHeader {
     /// The current text.
-    pub committed: Option<Place>,
+    pub committed: Option<TextLocation>,
     /// The text of a commit in progress.
-    pub precommitted: Option<Place>,
+    pub precommitted: Option<TextLocation>,
     /// The area is ignored.
     pub is_ignored: bool,
 }
@@ -66,7 +66,7 @@ pub enum AreaError {
     #[error("a text of {} bytes at {} is not within the ring of {ring} bytes at {SECTOR_BYTES}", place.bytes, place.offset)]
     Outside {
         /// The location from the header.
-        place: Place,
+        place: TextLocation,
         /// The size of the ring buffer.
         ring: u64,
     },
@@ -74,7 +74,7 @@ pub enum AreaError {
     #[error("the text at {} has checksum {found:#x}, expected {:#x}", place.offset, place.checksum)]
     Text {
         /// The location and checksum from the header.
-        place: Place,
+        place: TextLocation,
         /// The checksum of the data on disk.
         found: u32,
     },
@@ -101,7 +101,7 @@ impl AreaHeader {
                 return Err(AreaError::Header { what, found, expected });
             }
         }
-        let is_ignored = u32_at(bytes, SLOTS_AT + 20) & IGNORED != 0;
+        let is_ignored = u32_at(bytes, SLOTS_AT + 20) & FLAG_IGNORED != 0;
         Ok(AreaHeader { committed: slot(bytes, 0), precommitted: slot(bytes, 1), is_ignored })
     }
 
@@ -119,21 +119,24 @@ impl AreaHeader {
                 put(&mut bytes, at, &place.checksum.to_le_bytes());
             }
         }
-        put(&mut bytes, SLOTS_AT + 20, &(if self.is_ignored { IGNORED } else { 0 }).to_le_bytes());
+        put(&mut bytes, SLOTS_AT + 20, &(if self.is_ignored { FLAG_IGNORED } else { 0 }).to_le_bytes());
         let sum = checksum(&bytes[4..]);
         put(&mut bytes, 0, &sum.to_le_bytes());
         bytes
     }
 }
 
-fn slot(bytes: &Sector, number: usize) -> Option<Place> {
+fn slot(bytes: &Sector, number: usize) -> Option<TextLocation> {
     let at = SLOTS_AT + number * SLOT_BYTES;
-    let place =
-        Place { offset: u64_at(bytes, at), bytes: u64_at(bytes, at + 8), checksum: u32_at(bytes, at + 16) };
+    let place = TextLocation {
+        offset: u64_at(bytes, at),
+        bytes: u64_at(bytes, at + 8),
+        checksum: u32_at(bytes, at + 16),
+    };
     (place.offset != 0 && place.bytes != 0).then_some(place)
 }
 
-impl Place {
+impl TextLocation {
     /// Returns the text's byte ranges on the device. The second range is empty unless the text wraps around to the start of the
     /// ring.
     pub fn parts(&self, area: &Area) -> Result<[Range<u64>; 2], AreaError> {
@@ -157,19 +160,23 @@ impl Place {
     }
 
     /// Places a new text in `area` after the text at `before`, so that the old text stays intact.
-    pub(crate) fn after(before: Option<Place>, area: &Area, (bytes, checksum): (u64, u32)) -> Place {
+    pub(crate) fn after(
+        before: Option<TextLocation>,
+        area: &Area,
+        (bytes, checksum): (u64, u32),
+    ) -> TextLocation {
         let offset = before.map_or(SECTOR_BYTES, |before| {
             let end = before.offset + before.bytes;
             let end = if end > area.bytes { end - area.bytes + SECTOR_BYTES } else { end };
             let next = end.next_multiple_of(SECTOR_BYTES);
             if next >= area.bytes { SECTOR_BYTES } else { next }
         });
-        Place { offset, bytes, checksum }
+        TextLocation { offset, bytes, checksum }
     }
 
     /// Whether two texts share a sector.
-    pub(crate) fn meets(&self, other: &Place, area: &Area) -> bool {
-        let sectors = |place: &Place| {
+    pub(crate) fn meets(&self, other: &TextLocation, area: &Area) -> bool {
+        let sectors = |place: &TextLocation| {
             let parts = place.parts(area).unwrap_or([0..u64::MAX, 0..0]);
             parts.map(|part| part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES))
         };
@@ -187,7 +194,7 @@ mod tests {
 
     #[test]
     fn one_of_lvm2_has_this_checksum() {
-        let place = Place { offset: 8704, bytes: 2187, checksum: 0xaa03_05f6 };
+        let place = TextLocation { offset: 8704, bytes: 2187, checksum: 0xaa03_05f6 };
         let header = AreaHeader { committed: Some(place), ..AreaHeader::default() };
         let bytes = header.encode(&AREA);
         assert_eq!(u32_at(&bytes, 0), 0x568f_19d4, "as pvck says of the same fields");
@@ -205,12 +212,12 @@ mod tests {
         assert_eq!(most, 15 * 512 / 2 - 512);
         let (mut before, mut wraps) = (None, 0);
         for len in (0..500).map(|i| 1 + i * 37 % most) {
-            let place = Place::after(before, &area, (len, 0));
+            let place = TextLocation::after(before, &area, (len, 0));
             let parts = place.parts(&area).unwrap();
             assert_eq!(parts.iter().map(|p| p.end - p.start).sum::<u64>(), len);
             assert!(parts.iter().all(|p| p.start >= 4608 && p.end <= 4096 + 16 * 512));
             wraps += u32::from(!parts[1].is_empty());
-            assert!(!before.is_some_and(|b: Place| b.meets(&place, &area)), "{before:?} {place:?}");
+            assert!(!before.is_some_and(|b: TextLocation| b.meets(&place, &area)), "{before:?} {place:?}");
             before = Some(place);
         }
         assert!(wraps > 20, "{wraps} texts went on at the start");
@@ -219,11 +226,11 @@ mod tests {
     #[test]
     fn places_beyond_the_ring_are_refused() {
         for (offset, bytes) in [(511, 10), (1_044_480, 1), (512, 1_043_969), (u64::MAX, 5), (512, u64::MAX)] {
-            let place = Place { offset, bytes, checksum: 0 };
+            let place = TextLocation { offset, bytes, checksum: 0 };
             assert!(matches!(place.parts(&AREA), Err(AreaError::Outside { .. })), "{offset} {bytes}");
         }
         let text = b"abc\0";
-        let place = Place::after(None, &AREA, (4, checksum(text)));
+        let place = TextLocation::after(None, &AREA, (4, checksum(text)));
         assert_eq!(place.check(text), Ok(&b"abc"[..]));
         assert!(place.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum"));
     }

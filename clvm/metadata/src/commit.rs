@@ -6,7 +6,7 @@
 //!
 //! A header is one sector. Until its last write, it points to the old text, which is never overwritten. Each area therefore holds
 //! a complete old or new text, whichever of the unflushed writes reached stable storage. The change takes effect as soon as one
-//! area has the new text ([`crate::survey`]). The label is never written: nothing in it changes, and a PV without its label is
+//! area has the new text ([`crate::assemble`]). The label is never written: nothing in it changes, and a PV without its label is
 //! lost.
 //!
 //! **A removal always fits.** lvm2 refuses a text that is larger than half of the area even if it has shrunk, so a full VG cannot
@@ -19,10 +19,10 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use crate::area::{AreaHeader, Place, text_bytes_max};
+use crate::area::{AreaHeader, TextLocation, text_bytes_max};
 use crate::label::Area;
-use crate::text::Form;
-use crate::vg::Made;
+use crate::text::TextFormat;
+use crate::vg::CreationInfo;
 use crate::{SECTOR_BYTES, VolumeGroup, checksum};
 
 /// The percentage of an area's text capacity at which the user is warned.
@@ -32,18 +32,18 @@ pub const TARGETS_MAX: usize = 4096;
 
 /// A metadata area to write to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct CommitTarget {
     /// The caller's index of the device.
     pub device: usize,
     /// The area's location on the device.
     pub area: Area,
     /// The old text, which must stay intact until the new one is committed.
-    pub kept: Option<Place>,
+    pub kept: Option<TextLocation>,
 }
 
 /// Why a text cannot be committed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Refused {
+pub enum CommitPlanError {
     /// The text is too large.
     #[error("the metadata need {bytes} bytes, and a metadata area of {area_bytes} bytes has room for {most}")]
     TooLarge {
@@ -66,7 +66,7 @@ pub enum Refused {
 
 /// A write for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
+pub struct MetadataWrite {
     /// The index of the device.
     pub device: usize,
     /// The offset on the device, a multiple of 512.
@@ -77,7 +77,7 @@ pub struct Write {
 
 /// The phases of a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Phase {
+pub enum CommitPhase {
     /// Write the new texts.
     Texts,
     /// Write headers that point to both texts.
@@ -91,50 +91,51 @@ pub enum Phase {
 /// The state machine of a commit. The caller performs the writes of a step in any order or concurrently, flushes each device that
 /// it wrote to, and then requests the next step.
 #[derive(Clone, Debug)]
-pub struct Commit {
+pub struct MetadataCommit {
     /// The new text, with its NUL and padded with NULs to a sector boundary.
     text: Arc<[u8]>,
-    targets: Vec<(Target, Place)>,
-    phase: Phase,
+    targets: Vec<(CommitTarget, TextLocation)>,
+    phase: CommitPhase,
 }
 
 /// Returns how full a text of `bytes` would make the smallest area, as a percentage of its capacity.
-pub fn fill_percent(bytes: u64, targets: &[Target]) -> u64 {
-    let percent =
-        |target: &Target| (bytes * 100).checked_div(text_bytes_max(target.area.bytes)).unwrap_or(u64::MAX);
+pub fn fill_percent(bytes: u64, targets: &[CommitTarget]) -> u64 {
+    let percent = |target: &CommitTarget| {
+        (bytes * 100).checked_div(text_bytes_max(target.area.bytes)).unwrap_or(u64::MAX)
+    };
     targets.iter().map(percent).max().unwrap_or(0)
 }
 
 /// Formats a VG's metadata for these areas. The remarks are omitted if it would not fit otherwise.
-pub fn text_for(group: &VolumeGroup, made: &Made, targets: &[Target]) -> String {
-    let text = group.print(made, Form::Disk);
+pub fn text_for(group: &VolumeGroup, made: &CreationInfo, targets: &[CommitTarget]) -> String {
+    let text = group.print(made, TextFormat::Disk);
     // Add one for the trailing NUL.
     if fill_percent(text.len() as u64 + 1, targets) < 100 {
         text
     } else {
-        group.print(&made.brief(), Form::Disk)
+        group.print(&made.brief(), TextFormat::Disk)
     }
 }
 
-impl Commit {
+impl MetadataCommit {
     /// Plans the commit of `text` to all `targets`.
     ///
     /// # Errors
     /// The text does not fit in one of the areas, or there are no areas.
-    pub fn new(text: &str, targets: Vec<Target>) -> Result<Commit, Refused> {
+    pub fn new(text: &str, targets: Vec<CommitTarget>) -> Result<MetadataCommit, CommitPlanError> {
         if targets.is_empty() {
-            return Err(Refused::NoArea);
+            return Err(CommitPlanError::NoArea);
         }
         if targets.len() > TARGETS_MAX {
-            return Err(Refused::Areas(targets.len()));
+            return Err(CommitPlanError::Areas(targets.len()));
         }
         let bytes = text.len() + 1;
         let mut sectors: Arc<[u8]> =
             std::iter::repeat_n(0, bytes.next_multiple_of(SECTOR_BYTES as usize)).collect();
         Arc::make_mut(&mut sectors)[..text.len()].copy_from_slice(text.as_bytes());
         let sum = checksum(&sectors[..bytes]);
-        let placed = |target: Target| {
-            let place = Place::after(target.kept, &target.area, (bytes as u64, sum));
+        let placed = |target: CommitTarget| {
+            let place = TextLocation::after(target.kept, &target.area, (bytes as u64, sum));
             let most = text_bytes_max(target.area.bytes);
             let is_smaller = target.kept.is_some_and(|kept| place.bytes < kept.bytes);
             let has_room = place.parts(&target.area).is_ok()
@@ -142,30 +143,30 @@ impl Commit {
             if (place.bytes <= most || is_smaller) && has_room {
                 return Ok((target, place));
             }
-            Err(Refused::TooLarge { bytes: place.bytes, area_bytes: target.area.bytes, most })
+            Err(CommitPlanError::TooLarge { bytes: place.bytes, area_bytes: target.area.bytes, most })
         };
         let targets = targets.into_iter().map(placed).collect::<Result<_, _>>()?;
-        Ok(Commit { text: sectors, targets, phase: Phase::Texts })
+        Ok(MetadataCommit { text: sectors, targets, phase: CommitPhase::Texts })
     }
 
     /// Returns the phase that the next step will start.
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> CommitPhase {
         self.phase
     }
 
     /// Returns the next writes, or none if the commit is complete. All earlier writes must be on stable storage.
-    pub fn next_step(&mut self) -> Vec<Write> {
+    pub fn next_step(&mut self) -> Vec<MetadataWrite> {
         let phase = self.phase;
         self.phase = match phase {
-            Phase::Texts => Phase::Precommit,
-            Phase::Precommit => Phase::Commit,
-            Phase::Commit | Phase::Done => Phase::Done,
+            CommitPhase::Texts => CommitPhase::Precommit,
+            CommitPhase::Precommit => CommitPhase::Commit,
+            CommitPhase::Commit | CommitPhase::Done => CommitPhase::Done,
         };
         match phase {
-            Phase::Texts => self.texts(),
-            Phase::Precommit => self.headers(|kept, new| (kept, Some(new))),
-            Phase::Commit => self.headers(|_, new| (Some(new), None)),
-            Phase::Done => Vec::new(),
+            CommitPhase::Texts => self.texts(),
+            CommitPhase::Precommit => self.headers(|kept, new| (kept, Some(new))),
+            CommitPhase::Commit => self.headers(|_, new| (Some(new), None)),
+            CommitPhase::Done => Vec::new(),
         }
     }
 
@@ -173,23 +174,23 @@ impl Commit {
     ///
     /// # Errors
     /// No other area remains.
-    pub fn lose(&mut self, device: usize) -> Result<(), Refused> {
+    pub fn lose(&mut self, device: usize) -> Result<(), CommitPlanError> {
         self.targets.retain(|(target, _)| target.device != device);
-        if self.targets.is_empty() { Err(Refused::NoArea) } else { Ok(()) }
+        if self.targets.is_empty() { Err(CommitPlanError::NoArea) } else { Ok(()) }
     }
 
     /// Aborts the commit. Returns the writes after which no header points to the new text, or `None` if it is too late because an
     /// area may have committed it.
-    pub fn revert(mut self) -> Option<Vec<Write>> {
-        let phase = std::mem::replace(&mut self.phase, Phase::Done);
+    pub fn revert(mut self) -> Option<Vec<MetadataWrite>> {
+        let phase = std::mem::replace(&mut self.phase, CommitPhase::Done);
         match phase {
-            Phase::Texts | Phase::Precommit => Some(Vec::new()),
-            Phase::Commit => Some(self.headers(|kept, _| (kept, None))),
-            Phase::Done => None,
+            CommitPhase::Texts | CommitPhase::Precommit => Some(Vec::new()),
+            CommitPhase::Commit => Some(self.headers(|kept, _| (kept, None))),
+            CommitPhase::Done => None,
         }
     }
 
-    fn texts(&self) -> Vec<Write> {
+    fn texts(&self) -> Vec<MetadataWrite> {
         // Most areas have the text at the same offset, so their writes share one buffer.
         let mut shared: Vec<(usize, [Arc<[u8]>; 2])> = Vec::new();
         let mut writes = Vec::new();
@@ -206,15 +207,18 @@ impl Commit {
             let offsets = [target.area.offset + place.offset, target.area.offset + SECTOR_BYTES];
             for (offset, bytes) in offsets.into_iter().zip(&shared[at].1) {
                 if !bytes.is_empty() {
-                    writes.push(Write { device: target.device, offset, bytes: bytes.clone() });
+                    writes.push(MetadataWrite { device: target.device, offset, bytes: bytes.clone() });
                 }
             }
         }
         writes
     }
 
-    fn headers(&self, name: impl Fn(Option<Place>, Place) -> (Option<Place>, Option<Place>)) -> Vec<Write> {
-        let write = |&(target, place): &(Target, Place)| {
+    fn headers(
+        &self,
+        name: impl Fn(Option<TextLocation>, TextLocation) -> (Option<TextLocation>, Option<TextLocation>),
+    ) -> Vec<MetadataWrite> {
+        let write = |&(target, place): &(CommitTarget, TextLocation)| {
             let (committed, precommitted) = name(target.kept, place);
             header(&target, AreaHeader { committed, precommitted, is_ignored: false })
         };
@@ -222,15 +226,15 @@ impl Commit {
     }
 }
 
-fn header(target: &Target, header: AreaHeader) -> Write {
+fn header(target: &CommitTarget, header: AreaHeader) -> MetadataWrite {
     let bytes = Arc::new(header.encode(&target.area));
-    Write { device: target.device, offset: target.area.offset, bytes }
+    MetadataWrite { device: target.device, offset: target.area.offset, bytes }
 }
 
 /// Returns the writes that empty metadata areas: those of a PV that is new or has left its VG, or those of all PVs of a removed
 /// VG.
 ///
 /// The VG exists until the last of its areas is empty.
-pub fn wipe(targets: &[Target]) -> Vec<Write> {
+pub fn wipe(targets: &[CommitTarget]) -> Vec<MetadataWrite> {
     targets.iter().map(|target| header(target, AreaHeader::default())).collect()
 }

@@ -1,11 +1,11 @@
 //! LVM2's checksum: CRC-32 with a custom initial value and without the final inversion.
 
-const START: u32 = 0xf597_a6cf;
+const INITIAL_CRC: u32 = 0xf597_a6cf;
 
 /// The checksum of `bytes`.
 pub fn checksum(bytes: &[u8]) -> u32 {
     // The library inverts both the initial value and the result.
-    let mut sum = crc32fast::Hasher::new_with_initial(!START);
+    let mut sum = crc32fast::Hasher::new_with_initial(!INITIAL_CRC);
     sum.update(bytes);
     !sum.finalize()
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::area::{AreaHeader, Place};
-use crate::commit::{Commit, Write, text_for};
+use crate::area::{AreaHeader, TextLocation};
+use crate::assemble::{AssembledGroups, targets};
+use crate::commit::{MetadataCommit, MetadataWrite, text_for};
 use crate::label::{Area, Label};
-use crate::scan::{FoundPv, Scan};
-use crate::survey::{Survey, targets};
-use crate::text::{Form, Section, agrees};
+use crate::scan::{DeviceScan, FoundPv};
+use crate::text::{Section, TextFormat, agrees};
 use crate::{SECTOR_BYTES, Uuid, VolumeGroup, checksum};
 
 /// The number of lines on which the fast parser is compared with the grammar.
@@ -28,33 +28,35 @@ pub fn fuzz(input: &[u8]) {
         assert_eq!(Section::parse(&printed).map(|again| again.print()), Ok(printed), "a tree changed");
     }
     if let Ok((group, made)) = VolumeGroup::parse(&text) {
-        let printed = group.print(&made, Form::Disk);
-        let again = VolumeGroup::parse(&printed).map(|(group, made)| group.print(&made, Form::Disk));
+        let printed = group.print(&made, TextFormat::Disk);
+        let again = VolumeGroup::parse(&printed).map(|(group, made)| group.print(&made, TextFormat::Disk));
         assert_eq!(again, Ok(printed), "a group changed");
     }
     scan(input);
     let mut disk = sealed(input);
     let found = vec![scan(&disk)];
-    let survey = Survey::of(&found);
+    let survey = AssembledGroups::of(&found);
     let Some(first) = survey.groups.first() else { return };
     let mut next = first.group.clone();
     next.seqno = next.seqno.wrapping_add(1);
     // Normalize the order with a round trip, because hidden LVs are written last.
-    let Ok((next, _)) = VolumeGroup::parse(&next.print(&first.made, Form::Disk)) else { return };
+    let Ok((next, _)) = VolumeGroup::parse(&next.print(&first.made, TextFormat::Disk)) else { return };
     let targets = targets(&next, &found);
-    let Ok(mut commit) = Commit::new(&text_for(&next, &first.made, &targets), targets) else { return };
+    let Ok(mut commit) = MetadataCommit::new(&text_for(&next, &first.made, &targets), targets) else {
+        return;
+    };
     for _ in 0..3 {
-        for Write { offset, bytes, .. } in commit.next_step() {
+        for MetadataWrite { offset, bytes, .. } in commit.next_step() {
             let at = offset as usize;
             disk[at..at + bytes.len()].copy_from_slice(&bytes);
         }
     }
-    let again = Survey::of(&[scan(&disk)]);
+    let again = AssembledGroups::of(&[scan(&disk)]);
     assert_eq!(again.groups.first().map(|group| &group.group), Some(&next), "a commit was not made");
 }
 
 fn scan(disk: &[u8]) -> Option<FoundPv> {
-    let mut scan = Scan::default();
+    let mut scan = DeviceScan::default();
     while let Some(wanted) = scan.wanted() {
         scan.read(disk.get(wanted.start as usize..wanted.end as usize));
     }
@@ -67,7 +69,8 @@ fn sealed(input: &[u8]) -> Vec<u8> {
     let (sector, text) =
         input.split_first().map_or((1, input), |(first, text)| (1 + u64::from(first % 63), text));
     let text: Arc<[u8]> = text.iter().copied().take(16_000).chain([0]).collect();
-    let place = Place { offset: sector * SECTOR_BYTES, bytes: text.len() as u64, checksum: checksum(&text) };
+    let place =
+        TextLocation { offset: sector * SECTOR_BYTES, bytes: text.len() as u64, checksum: checksum(&text) };
     let Ok(parts) = place.parts(&AREA) else { return disk };
     let mut rest = &text[..];
     for part in parts {

@@ -24,9 +24,9 @@ pub const METADATA_BYTES_MIN: u64 = 32 << 10;
 /// The offset of the first metadata area.
 const AREAS_AT: u64 = 4096;
 /// An extension flag: the PV belongs to a VG.
-const USED: u32 = 1;
-const ID: &[u8; 8] = b"LABELONE";
-const TYPE: &[u8; 8] = b"LVM2 001";
+const FLAG_PV_USED: u32 = 1;
+const LABEL_ID: &[u8; 8] = b"LABELONE";
+const LABEL_TYPE: &[u8; 8] = b"LVM2 001";
 const CHECKSUM_AT: usize = 16;
 const HEADER_BYTES: usize = 32;
 const EXTENSION_VERSION: u32 = 2;
@@ -61,12 +61,12 @@ pub struct Label {
     /// The metadata areas.
     pub metadata: Vec<Area>,
     /// The header extension. Labels written before lvm2 2.02.99 have none.
-    pub extension: Option<Extension>,
+    pub extension: Option<LabelExtension>,
 }
 
 /// The fields that later versions of lvm2 added to the label.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Extension {
+pub struct LabelExtension {
     /// The extension's version, 1 or 2.
     pub version: u32,
     /// The flags; see [`Label::is_used`]. Unknown flags are preserved.
@@ -77,7 +77,7 @@ pub struct Extension {
 
 /// The layout of a new PV, from the options of `pvcreate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct PvLayout {
     /// `--metadatasize`: the minimum size of each metadata area.
     pub metadata_bytes: u64,
     /// `--metadatacopies`: the number of metadata areas. The first is at the start of the device, and the second at the end.
@@ -90,11 +90,11 @@ pub struct Plan {
     pub bootloader_bytes: u64,
 }
 
-impl Default for Plan {
+impl Default for PvLayout {
     /// Extents start at 1 MiB, and the space before them is used for metadata.
-    fn default() -> Plan {
+    fn default() -> PvLayout {
         let (alignment, bootloader_bytes) = (1 << 20, 0);
-        Plan {
+        PvLayout {
             metadata_bytes: alignment - AREAS_AT,
             copies: 1,
             alignment,
@@ -106,7 +106,7 @@ impl Default for Plan {
 
 /// Why a PV cannot be laid out.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum PlanError {
+pub enum PvLayoutError {
     /// The device has no space left for data.
     #[error("a device of {found} bytes is too small: {least} are needed before there is room for data")]
     DeviceSize {
@@ -180,22 +180,22 @@ impl Label {
     ///
     /// # Errors
     /// The device is too small, or the plan is invalid.
-    pub fn plan(uuid: Uuid, device_bytes: u64, plan: &Plan) -> Result<Label, PlanError> {
-        let Plan { metadata_bytes, copies, alignment, alignment_offset, bootloader_bytes } = *plan;
+    pub fn plan(uuid: Uuid, device_bytes: u64, plan: &PvLayout) -> Result<Label, PvLayoutError> {
+        let PvLayout { metadata_bytes, copies, alignment, alignment_offset, bootloader_bytes } = *plan;
         if alignment == 0
             || !alignment.is_multiple_of(SECTOR_BYTES)
             || !alignment_offset.is_multiple_of(SECTOR_BYTES)
         {
-            return Err(PlanError::Alignment(alignment));
+            return Err(PvLayoutError::Alignment(alignment));
         }
         if copies > METADATA_AREAS_MAX {
-            return Err(PlanError::Copies(copies));
+            return Err(PvLayoutError::Copies(copies));
         }
         if copies > 0 && metadata_bytes < METADATA_BYTES_MIN {
-            return Err(PlanError::MetadataSize(metadata_bytes));
+            return Err(PvLayoutError::MetadataSize(metadata_bytes));
         }
         let device_bytes = device_bytes - device_bytes % SECTOR_BYTES;
-        let too_small = |least: u64| PlanError::DeviceSize { found: device_bytes, least };
+        let too_small = |least: u64| PvLayoutError::DeviceSize { found: device_bytes, least };
         let first = if copies > 0 { metadata_bytes } else { 0 };
         let aligned = |bytes: u64| bytes.checked_next_multiple_of(alignment).ok_or(too_small(bytes));
         let metadata_end = aligned(AREAS_AT.saturating_add(first))?.saturating_add(alignment_offset);
@@ -215,7 +215,7 @@ impl Label {
         }
         let bootloader = Area { offset: metadata_end, bytes: start - metadata_end };
         let bootloader = if bootloader.bytes > 0 { vec![bootloader] } else { Vec::new() };
-        let extension = Some(Extension { version: EXTENSION_VERSION, flags: 0, bootloader });
+        let extension = Some(LabelExtension { version: EXTENSION_VERSION, flags: 0, bootloader });
         let data = vec![Area { offset: start, bytes: 0 }];
         Ok(Label { sector: 1, uuid, device_bytes, data, metadata, extension })
     }
@@ -224,14 +224,14 @@ impl Label {
     ///
     /// # Errors
     /// No space would be left for data.
-    pub fn resized(&self, device_bytes: u64) -> Result<Label, PlanError> {
+    pub fn resized(&self, device_bytes: u64) -> Result<Label, PvLayoutError> {
         let (mut label, start) = (Label { device_bytes, ..self.clone() }, self.data_area().offset);
         let last = label.metadata.iter_mut().find(|area| area.offset > start);
         if let Some(area) = last.filter(|area| area.end() != device_bytes) {
             let offset = device_bytes.saturating_sub(area.bytes);
-            let offset = offset - offset % Plan::default().alignment;
+            let offset = offset - offset % PvLayout::default().alignment;
             if offset <= start {
-                return Err(PlanError::DeviceSize {
+                return Err(PvLayoutError::DeviceSize {
                     found: device_bytes,
                     least: start.saturating_add(area.bytes),
                 });
@@ -267,7 +267,7 @@ impl Label {
 
     /// Decodes the label in sector `number`.
     pub fn decode(bytes: &Sector, number: u64) -> Result<Label, LabelError> {
-        if array_at(bytes, 0) != *ID || array_at(bytes, 24) != *TYPE {
+        if array_at(bytes, 0) != *LABEL_ID || array_at(bytes, 24) != *LABEL_TYPE {
             return Err(LabelError::None);
         }
         let fields = [
@@ -286,7 +286,7 @@ impl Label {
         }
         let uuid =
             Uuid::from_bytes(array_at(bytes, at)).map_err(|why| LabelError::Uuid { sector: number, why })?;
-        let mut lists = Lists { bytes, sector: number, at: at + 40 };
+        let mut lists = AreaListReader { bytes, sector: number, at: at + 40 };
         let data = lists.next("data", DATA_AREAS_MAX)?;
         let metadata = lists.next("metadata", METADATA_AREAS_MAX)?;
         if let Some(&area) = metadata.iter().find(|area| !can_be_metadata(area)) {
@@ -297,7 +297,7 @@ impl Label {
             version => {
                 let flags = u32_at(bytes, lists.at + 4);
                 lists.at += 8;
-                Some(Extension { version, flags, bootloader: lists.next("bootloader", DATA_AREAS_MAX)? })
+                Some(LabelExtension { version, flags, bootloader: lists.next("bootloader", DATA_AREAS_MAX)? })
             }
         };
         let device_bytes = u64_at(bytes, at + 32);
@@ -307,10 +307,10 @@ impl Label {
     /// Encodes the label. Areas beyond the limits are omitted.
     pub fn encode(&self) -> Sector {
         let mut bytes = [0; SECTOR_BYTES as usize];
-        put(&mut bytes, 0, ID);
+        put(&mut bytes, 0, LABEL_ID);
         put(&mut bytes, 8, &self.sector.to_le_bytes());
         put(&mut bytes, 20, &(HEADER_BYTES as u32).to_le_bytes());
-        put(&mut bytes, 24, TYPE);
+        put(&mut bytes, 24, LABEL_TYPE);
         let at = put(&mut bytes, HEADER_BYTES, self.uuid.as_bytes());
         let at = put(&mut bytes, at, &self.device_bytes.to_le_bytes());
         let at = put_areas(&mut bytes, at, &self.data, DATA_AREAS_MAX);
@@ -328,16 +328,20 @@ impl Label {
     /// Whether the PV belongs to a VG, even if its metadata cannot be found. Returns `None` if the label is too old to record
     /// that.
     pub fn is_used(&self) -> Option<bool> {
-        self.extension.as_ref().filter(|e| e.version >= EXTENSION_VERSION).map(|e| e.flags & USED != 0)
+        self.extension
+            .as_ref()
+            .filter(|e| e.version >= EXTENSION_VERSION)
+            .map(|e| e.flags & FLAG_PV_USED != 0)
     }
 
     /// Returns this label with its in-use flag set to `is_used`.
     #[must_use]
     pub fn used(mut self, is_used: bool) -> Label {
         let extension =
-            self.extension.get_or_insert(Extension { version: 0, flags: 0, bootloader: Vec::new() });
+            self.extension.get_or_insert(LabelExtension { version: 0, flags: 0, bootloader: Vec::new() });
         extension.version = EXTENSION_VERSION;
-        extension.flags = if is_used { extension.flags | USED } else { extension.flags & !USED };
+        extension.flags =
+            if is_used { extension.flags | FLAG_PV_USED } else { extension.flags & !FLAG_PV_USED };
         self
     }
 }
@@ -349,13 +353,13 @@ fn can_be_metadata(area: &Area) -> bool {
     is_aligned && is_after && area.bytes >= 3 * SECTOR_BYTES && area.offset.checked_add(area.bytes).is_some()
 }
 
-struct Lists<'b> {
+struct AreaListReader<'b> {
     bytes: &'b Sector,
     sector: u64,
     at: usize,
 }
 
-impl Lists<'_> {
+impl AreaListReader<'_> {
     /// Reads a zero-terminated list of areas.
     fn next(&mut self, what: &'static str, most: usize) -> Result<Vec<Area>, LabelError> {
         let mut areas = Vec::new();
@@ -398,7 +402,7 @@ mod tests {
             device_bytes: 16 << 20,
             data: vec![Area { offset: 1 << 20, bytes: 0 }],
             metadata: vec![Area { offset: 4096, bytes: 1_044_480 }],
-            extension: Some(Extension { version: 2, flags: 1, bootloader: Vec::new() }),
+            extension: Some(LabelExtension { version: 2, flags: 1, bootloader: Vec::new() }),
         }
     }
 

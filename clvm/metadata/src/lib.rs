@@ -14,14 +14,15 @@
 //! | [`text`] | the text format, parsed without loss |
 //! | [`vg`] | the contents of a text, as types |
 //! | [`scan`] | reads all of these from a device |
-//! | [`survey`] | assembles VGs from several devices: which copy is current, and which are stale or corrupt |
+//! | [`assemble`] | assembles VGs from several devices: which copy is current, and which are stale or corrupt |
 //! | [`commit`] | the writes that bring a new text to all areas of a VG |
 //!
-//! This crate does no I/O. The caller asks [`scan::Scan`] what to read and [`commit::Commit`] what to write. Every PV holds the
+//! This crate does no I/O. The caller asks [`scan::DeviceScan`] what to read and [`commit::MetadataCommit`] what to write. Every PV holds the
 //! same text, so one surviving PV describes the whole VG. The format is compatible with lvm2 in both directions, so the two can
 //! take turns changing a VG.
 
 pub mod area;
+pub mod assemble;
 mod bytes;
 pub mod commit;
 mod crc;
@@ -29,7 +30,6 @@ mod crc;
 mod fuzz;
 pub mod label;
 pub mod scan;
-pub mod survey;
 #[cfg(test)]
 mod tests;
 pub mod text;

@@ -1,12 +1,12 @@
 //! Reads a device's label and every copy of a text in its metadata areas.
 //!
-//! [`Scan`] requests byte ranges until it has seen everything: the first sectors, then each area's header, then the texts that
+//! [`DeviceScan`] requests byte ranges until it has seen everything: the first sectors, then each area's header, then the texts that
 //! the header points to. Unreadable or corrupt parts are recorded, and do not stop the scan.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::area::{AreaError, AreaHeader, Place};
+use crate::area::{AreaError, AreaHeader, TextLocation};
 use crate::label::{Area, LABEL_SECTORS_MAX, Label, LabelError};
 use crate::{SECTOR_BYTES, Sector};
 
@@ -25,25 +25,25 @@ pub struct FoundArea {
     /// The area's location.
     pub area: Area,
     /// The area's header.
-    pub header: Result<AreaHeader, Damage>,
+    pub header: Result<AreaHeader, AreaCorruption>,
     /// The committed text.
-    pub committed: Option<Result<Copy, Damage>>,
+    pub committed: Option<Result<TextCopy, AreaCorruption>>,
     /// The text of a commit that is in progress or was interrupted.
-    pub precommitted: Option<Result<Copy, Damage>>,
+    pub precommitted: Option<Result<TextCopy, AreaCorruption>>,
 }
 
 /// An intact copy of a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copy {
+pub struct TextCopy {
     /// The text's location.
-    pub place: Place,
+    pub place: TextLocation,
     /// The text, without its NUL.
     pub text: Arc<str>,
 }
 
 /// Why a header or text cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum AreaCorruption {
     /// The read failed.
     #[error("cannot be read")]
     Unreadable,
@@ -55,8 +55,9 @@ pub enum Damage {
 impl FoundArea {
     /// Returns the text that must stay intact until a new one is committed. That is the committed text or, if it is corrupt, an
     /// intact precommitted one.
-    pub fn kept(&self) -> Option<&Copy> {
-        let whole = |copy: &'_ Option<Result<Copy, Damage>>| copy.as_ref().is_some_and(Result::is_ok);
+    pub fn kept(&self) -> Option<&TextCopy> {
+        let whole =
+            |copy: &'_ Option<Result<TextCopy, AreaCorruption>>| copy.as_ref().is_some_and(Result::is_ok);
         let copy = match &self.committed {
             Some(Ok(copy)) => return Some(copy),
             Some(Err(_)) if whole(&self.precommitted) => &self.precommitted,
@@ -74,67 +75,67 @@ fn letters(text: &[u8]) -> Arc<str> {
 
 /// What is read next.
 #[derive(Clone, Debug)]
-enum Want {
+enum NextRead {
     Label,
     Header(usize),
     /// A text: the area's index, whether the text is the committed one, its location, and the bytes read so far.
-    Text(usize, bool, Place, Vec<u8>),
+    Text(usize, bool, TextLocation, Vec<u8>),
     Nothing,
 }
 
 /// The state machine that scans one device.
 #[derive(Clone, Debug)]
-pub struct Scan {
-    want: Want,
+pub struct DeviceScan {
+    want: NextRead,
     found: Result<FoundPv, LabelError>,
 }
 
-impl Default for Scan {
-    fn default() -> Scan {
-        Scan { want: Want::Label, found: Err(LabelError::None) }
+impl Default for DeviceScan {
+    fn default() -> DeviceScan {
+        DeviceScan { want: NextRead::Label, found: Err(LabelError::None) }
     }
 }
 
-impl Scan {
+impl DeviceScan {
     /// Returns the next byte range to read, or `None` when the scan is complete.
     pub fn wanted(&self) -> Option<Range<u64>> {
         let areas = self.found.as_ref().map_or(&[][..], |found| &found.areas);
         match &self.want {
-            Want::Label => Some(0..LABEL_SECTORS_MAX * SECTOR_BYTES),
-            Want::Header(at) => {
+            NextRead::Label => Some(0..LABEL_SECTORS_MAX * SECTOR_BYTES),
+            NextRead::Header(at) => {
                 areas.get(*at).map(|found| found.area.offset..found.area.offset + SECTOR_BYTES)
             }
-            Want::Text(at, _, place, read) => {
+            NextRead::Text(at, _, place, read) => {
                 let [first, second] = place.parts(&areas.get(*at)?.area).ok()?;
                 Some(if read.is_empty() { first } else { second })
             }
-            Want::Nothing => None,
+            NextRead::Nothing => None,
         }
     }
 
     /// Supplies the requested bytes, or `None` if the read failed.
     pub fn read(&mut self, bytes: Option<&[u8]>) {
-        match (std::mem::replace(&mut self.want, Want::Nothing), &mut self.found) {
-            (Want::Label, _) => {
+        match (std::mem::replace(&mut self.want, NextRead::Nothing), &mut self.found) {
+            (NextRead::Label, _) => {
                 self.found = Label::find(bytes.unwrap_or_default()).map(|label| {
                     let area = |&area| FoundArea {
                         area,
-                        header: Err(Damage::Unreadable),
+                        header: Err(AreaCorruption::Unreadable),
                         committed: None,
                         precommitted: None,
                     };
                     FoundPv { areas: label.metadata.iter().map(area).collect(), label }
                 });
-                self.want = Want::Header(0);
+                self.want = NextRead::Header(0);
             }
-            (Want::Header(at), Ok(found)) => {
+            (NextRead::Header(at), Ok(found)) => {
                 let Some(area) = found.areas.get_mut(at) else { return };
                 let sector =
-                    bytes.and_then(|bytes| <&Sector>::try_from(bytes).ok()).ok_or(Damage::Unreadable);
+                    bytes.and_then(|bytes| <&Sector>::try_from(bytes).ok()).ok_or(AreaCorruption::Unreadable);
                 area.header = sector.and_then(|sector| Ok(AreaHeader::decode(sector, &area.area)?));
                 self.want_text(at, true);
             }
-            (Want::Text(at, is_committed, place, mut before), Ok(found)) => {
+            (NextRead::Text(at, is_committed, place, mut before), Ok(found)) => {
                 let Some(area) = found.areas.get_mut(at) else { return };
                 let mut text = bytes.unwrap_or_default();
                 if !before.is_empty() || (text.len() as u64) < place.bytes {
@@ -143,17 +144,20 @@ impl Scan {
                 }
                 let is_whole = text.len() as u64 == place.bytes;
                 if bytes.is_some_and(|bytes| !bytes.is_empty()) && !is_whole {
-                    self.want = Want::Text(at, is_committed, place, before);
+                    self.want = NextRead::Text(at, is_committed, place, before);
                     return;
                 }
-                let checked =
-                    if is_whole { place.check(text).map_err(Damage::from) } else { Err(Damage::Unreadable) };
-                let copy = checked.map(|text| Copy { place, text: letters(text) });
+                let checked = if is_whole {
+                    place.check(text).map_err(AreaCorruption::from)
+                } else {
+                    Err(AreaCorruption::Unreadable)
+                };
+                let copy = checked.map(|text| TextCopy { place, text: letters(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
                 self.want_next(at, is_committed);
             }
-            (_, Err(_)) | (Want::Nothing, _) => {}
+            (_, Err(_)) | (NextRead::Nothing, _) => {}
         }
     }
 
@@ -165,7 +169,7 @@ impl Scan {
         let place = if is_committed { header.committed } else { header.precommitted };
         let Some(place) = place else { return self.want_next(at, is_committed) };
         match place.parts(&area.area) {
-            Ok(_) => self.want = Want::Text(at, is_committed, place, Vec::new()),
+            Ok(_) => self.want = NextRead::Text(at, is_committed, place, Vec::new()),
             Err(error) => {
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(Err(error.into()));
@@ -175,7 +179,7 @@ impl Scan {
     }
 
     fn want_next(&mut self, at: usize, was_committed: bool) {
-        if was_committed { self.want_text(at, false) } else { self.want = Want::Header(at + 1) }
+        if was_committed { self.want_text(at, false) } else { self.want = NextRead::Header(at + 1) }
     }
 
     /// Returns the result of the scan.

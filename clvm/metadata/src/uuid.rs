@@ -11,10 +11,10 @@ use thiserror::Error;
 pub const UUID_BYTES: usize = 32;
 
 /// The valid characters. Random UUIDs do not use the last two.
-const LETTERS: &[u8; 64] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ!#";
+const ALPHABET: &[u8; 64] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ!#";
 /// The lengths of the dash-separated groups in the text form.
-const GROUPS: [usize; 7] = [6, 4, 4, 4, 4, 4, 6];
-const SHOWN_BYTES: usize = UUID_BYTES + GROUPS.len() - 1;
+const GROUP_LENGTHS: [usize; 7] = [6, 4, 4, 4, 4, 4, 6];
+const FORMATTED_BYTES: usize = UUID_BYTES + GROUP_LENGTHS.len() - 1;
 
 /// An LVM2 UUID: 32 characters from an alphabet of 64.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,8 +37,8 @@ impl Uuid {
 
     /// Generates a random UUID.
     pub fn random(entropy: &mut (impl Entropy + ?Sized)) -> Uuid {
-        let letters = LETTERS.len() as u64 - 2;
-        Uuid(std::array::from_fn(|_| LETTERS[entropy.below(letters) as usize]))
+        let letters = ALPHABET.len() as u64 - 2;
+        Uuid(std::array::from_fn(|_| ALPHABET[entropy.below(letters) as usize]))
     }
 
     /// Validates the bytes from an on-disk header.
@@ -57,7 +57,7 @@ impl Uuid {
 
     /// Appends the 38-character text form with dashes.
     pub(crate) fn push_to(&self, out: &mut String) {
-        let mut shown = [b'-'; SHOWN_BYTES];
+        let mut shown = [b'-'; FORMATTED_BYTES];
         groups().for_each(|(own, theirs)| shown[theirs].copy_from_slice(&self.0[own]));
         out.push_str(str::from_utf8(&shown).unwrap_or_default());
     }
@@ -66,9 +66,9 @@ impl Uuid {
 /// Returns the range of each group, without and with dashes.
 #[inline(always)]
 fn groups() -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
-    (0..GROUPS.len()).map(|dashes| {
-        let start: usize = GROUPS[..dashes].iter().sum();
-        let end = start + GROUPS[dashes];
+    (0..GROUP_LENGTHS.len()).map(|dashes| {
+        let start: usize = GROUP_LENGTHS[..dashes].iter().sum();
+        let end = start + GROUP_LENGTHS[dashes];
         (start..end, start + dashes..end + dashes)
     })
 }
@@ -83,7 +83,7 @@ impl FromStr for Uuid {
     /// As in lvm2, dashes may appear anywhere.
     fn from_str(text: &str) -> Result<Uuid, UuidError> {
         let (mut bytes, mut count) = ([0; UUID_BYTES], 0);
-        if let Ok(shown) = <&[u8; SHOWN_BYTES]>::try_from(text.as_bytes()) {
+        if let Ok(shown) = <&[u8; FORMATTED_BYTES]>::try_from(text.as_bytes()) {
             groups().for_each(|(own, theirs)| bytes[own].copy_from_slice(&shown[theirs]));
             let has_dashes = groups().skip(1).all(|(_, theirs)| shown[theirs.start - 1] == b'-');
             if let (true, Ok(uuid)) = (has_dashes, Uuid::from_bytes(bytes)) {
@@ -105,7 +105,7 @@ impl FromStr for Uuid {
 
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = String::with_capacity(SHOWN_BYTES);
+        let mut text = String::with_capacity(FORMATTED_BYTES);
         self.push_to(&mut text);
         f.pad(&text)
     }
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(text.replace('n', "_").parse::<Uuid>(), Err(UuidError::Letter('_')));
         assert_eq!(text.replace("O-k", "-Ok").parse(), Ok(uuid));
         assert_eq!(text.replace("O-k", "Oxk").parse::<Uuid>(), Err(UuidError::Length(33)));
-        assert!((0..=255).all(|byte| is_letter(byte) == LETTERS.contains(&byte)));
+        assert!((0..=255).all(|byte| is_letter(byte) == ALPHABET.contains(&byte)));
         assert_eq!(Uuid::from_bytes([0; 32]), Err(UuidError::Letter('\0')));
     }
 

@@ -10,18 +10,20 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use block::{Buf, Bufs, Caller, Channel, Complete, IoError, IoErrorKind, Op, Pool, Request};
+use block::{
+    Buf, Bufs, Channel, ChannelNotifier, CompletionHandler, IoError, IoErrorKind, Op, Pool, Request,
+};
 
-use crate::store::{Begin, Store};
-use crate::table::Plan;
+use crate::exception_table::ExceptionPlan;
+use crate::store::{CopyAdmission, CowStore};
 
 /// The maximum size of one request.
 const PART_BYTES: u64 = 1 << 20;
 /// The completion token of requests that do not carry chunk data.
-const WHOLE: u64 = u64::MAX;
+const NON_DATA_TOKEN: u64 = u64::MAX;
 
 /// The owner of the requests that wait for copies.
-pub(crate) trait Waits {
+pub(crate) trait CopyListener {
     /// A copy has finished, so some requests may proceed.
     fn copied(&self);
     /// A chunk could not be copied. The snapshot is still valid.
@@ -30,7 +32,7 @@ pub(crate) trait Waits {
 
 /// The reason for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum CopyCause {
     /// A write to the origin. It must proceed, even if that invalidates the snapshot.
     Origin,
     /// A write to the snapshot itself.
@@ -39,7 +41,7 @@ pub(crate) enum Cause {
 
 /// The outcome of starting a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Started {
+pub(crate) enum CopyStart {
     /// A copy is in progress, and the owner will be notified.
     Waits,
     /// Another thread has already copied the chunks.
@@ -51,18 +53,18 @@ pub(crate) enum Started {
 /// The state machine that copies origin chunks into one store, on one thread.
 pub(crate) struct Copier {
     me: Weak<Copier>,
-    pub store: Arc<Store>,
-    cause: Cause,
+    pub store: Arc<CowStore>,
+    cause: CopyCause,
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
     pool: Pool,
-    caller: Caller,
-    owner: Weak<dyn Waits>,
-    work: RefCell<Option<Work>>,
+    caller: ChannelNotifier,
+    owner: Weak<dyn CopyListener>,
+    work: RefCell<Option<CopyJob>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum CopyStep {
     Copy,
     Flush,
     Commit,
@@ -70,16 +72,16 @@ enum Step {
 }
 
 /// A run of chunks that is contiguous both on the origin and in the store.
-struct Part {
+struct CopyRun {
     old: u64,
     new: u64,
     chunks: u64,
 }
 
-struct Work {
-    plan: Option<Plan>,
-    parts: Vec<Part>,
-    step: Step,
+struct CopyJob {
+    plan: Option<ExceptionPlan>,
+    parts: Vec<CopyRun>,
+    step: CopyStep,
     open: usize,
     /// The chunk that could not be read from the origin, and the error.
     unread: Option<(u64, IoError)>,
@@ -88,23 +90,28 @@ struct Work {
 }
 
 /// What follows the end of a step.
-enum Next {
+enum StepOutcome {
     Send(Vec<(u64, Request)>),
     Settled,
     Failed(u64, IoError),
 }
 
 /// The per-thread resources that a copier needs.
-pub(crate) struct Ways {
+pub(crate) struct CopierResources {
     pub origin: Rc<dyn Channel>,
     pub device: Rc<dyn Channel>,
     pub pool: Pool,
-    pub caller: Caller,
+    pub caller: ChannelNotifier,
 }
 
 impl Copier {
-    pub fn new(store: Arc<Store>, cause: Cause, ways: Ways, owner: Weak<dyn Waits>) -> Rc<Copier> {
-        let Ways { origin, device, pool, caller } = ways;
+    pub fn new(
+        store: Arc<CowStore>,
+        cause: CopyCause,
+        ways: CopierResources,
+        owner: Weak<dyn CopyListener>,
+    ) -> Rc<Copier> {
+        let CopierResources { origin, device, pool, caller } = ways;
         let work = RefCell::default();
         Rc::new_cyclic(|me| Copier {
             me: Weak::clone(me),
@@ -120,40 +127,40 @@ impl Copier {
     }
 
     /// Starts copying some of these chunks, unless a copy is already in progress.
-    pub fn start(&self, wanted: impl Iterator<Item = Range<u64>> + Clone) -> Started {
+    pub fn start(&self, wanted: impl Iterator<Item = Range<u64>> + Clone) -> CopyStart {
         if self.work.borrow().is_some() {
-            return Started::Waits;
+            return CopyStart::Waits;
         }
         match self.store.begin(wanted.clone(), &self.caller) {
-            Begin::Wait => Started::Waits,
-            Begin::Settled => Started::Settled,
-            Begin::Copy(plan) => {
+            CopyAdmission::Wait => CopyStart::Waits,
+            CopyAdmission::Settled => CopyStart::Settled,
+            CopyAdmission::Copy(plan) => {
                 let (work, sends) = self.copy(plan);
                 *self.work.borrow_mut() = Some(work);
                 self.send(sends);
-                Started::Waits
+                CopyStart::Waits
             }
-            Begin::Full if self.cause == Cause::Snapshot => {
+            CopyAdmission::Full if self.cause == CopyCause::Snapshot => {
                 self.store.end(None);
                 let first = wanted.into_iter().find_map(|range| self.store.missing(range.start, range.end));
                 self.fail(first.unwrap_or(0), IoErrorKind::NoSpace.into());
-                Started::Failed
+                CopyStart::Failed
             }
-            Begin::Full => {
+            CopyAdmission::Full => {
                 let (plan, parts, unread, broken) = (None, Vec::new(), None, None);
-                let mut work = Work { plan, parts, step: Step::Copy, open: 0, unread, broken };
+                let mut work = CopyJob { plan, parts, step: CopyStep::Copy, open: 0, unread, broken };
                 let sends = self.invalidate(&mut work, IoErrorKind::NoSpace.into());
                 *self.work.borrow_mut() = Some(work);
                 self.send(sends);
-                Started::Waits
+                CopyStart::Waits
             }
         }
     }
 
-    fn copy(&self, mut plan: Plan) -> (Work, Vec<(u64, Request)>) {
+    fn copy(&self, mut plan: ExceptionPlan) -> (CopyJob, Vec<(u64, Request)>) {
         let chunk = self.store.chunk_bytes;
         let most = (PART_BYTES / chunk).max(1);
-        let mut parts: Vec<Part> = Vec::new();
+        let mut parts: Vec<CopyRun> = Vec::new();
         for &(old, new) in &plan.pairs {
             match parts.last_mut() {
                 Some(last)
@@ -162,11 +169,11 @@ impl Copier {
                 {
                     last.chunks += 1;
                 }
-                _ => parts.push(Part { old, new, chunks: 1 }),
+                _ => parts.push(CopyRun { old, new, chunks: 1 }),
             }
         }
         let later = std::mem::take(&mut plan.later);
-        let areas = later.iter().map(|(at, bytes)| (WHOLE, write(*at, bytes, false)));
+        let areas = later.iter().map(|(at, bytes)| (NON_DATA_TOKEN, write(*at, bytes, false)));
         let reads = parts.iter().enumerate().map(|(index, part)| {
             let start = part.old * chunk;
             let len = (part.chunks * chunk).min(self.store.size_bytes - start);
@@ -175,7 +182,7 @@ impl Copier {
         let sends: Vec<_> = areas.chain(reads).collect();
         plan.later = later;
         let (open, unread, broken) = (sends.len(), None, None);
-        (Work { plan: Some(plan), parts, step: Step::Copy, open, unread, broken }, sends)
+        (CopyJob { plan: Some(plan), parts, step: CopyStep::Copy, open, unread, broken }, sends)
     }
 
     fn send(&self, sends: Vec<(u64, Request)>) {
@@ -193,39 +200,39 @@ impl Copier {
         }
     }
 
-    fn invalidate(&self, work: &mut Work, why: IoError) -> Vec<(u64, Request)> {
-        (work.step, work.open) = (Step::Invalidate(why), 1);
-        vec![(WHOLE, write(0, &self.store.invalid_header(), true))]
+    fn invalidate(&self, work: &mut CopyJob, why: IoError) -> Vec<(u64, Request)> {
+        (work.step, work.open) = (CopyStep::Invalidate(why), 1);
+        vec![(NON_DATA_TOKEN, write(0, &self.store.invalid_header(), true))]
     }
 
-    fn next(&self, work: &mut Work, result: Result<(), IoError>) -> Next {
-        if let Step::Invalidate(why) = work.step {
+    fn next(&self, work: &mut CopyJob, result: Result<(), IoError>) -> StepOutcome {
+        if let CopyStep::Invalidate(why) = work.step {
             self.store.invalidate(why, result.is_ok());
-            return Next::Settled;
+            return StepOutcome::Settled;
         }
         match (work.broken, work.unread) {
-            (Some(why), _) => return Next::Send(self.invalidate(work, why)),
-            (None, Some((chunk, why))) if self.cause == Cause::Snapshot => {
+            (Some(why), _) => return StepOutcome::Send(self.invalidate(work, why)),
+            (None, Some((chunk, why))) if self.cause == CopyCause::Snapshot => {
                 self.store.end(None);
-                return Next::Failed(chunk, why);
+                return StepOutcome::Failed(chunk, why);
             }
-            (None, Some((_, why))) => return Next::Send(self.invalidate(work, why)),
+            (None, Some((_, why))) => return StepOutcome::Send(self.invalidate(work, why)),
             (None, None) => {}
         }
-        let Some(plan) = &work.plan else { return Next::Settled };
+        let Some(plan) = &work.plan else { return StepOutcome::Settled };
         work.open = 1;
         match work.step {
-            Step::Copy => {
-                work.step = Step::Flush;
-                Next::Send(vec![(WHOLE, Request::flush())])
+            CopyStep::Copy => {
+                work.step = CopyStep::Flush;
+                StepOutcome::Send(vec![(NON_DATA_TOKEN, Request::flush())])
             }
-            Step::Flush => {
-                work.step = Step::Commit;
-                Next::Send(vec![(WHOLE, write(plan.now.0, &plan.now.1, true))])
+            CopyStep::Flush => {
+                work.step = CopyStep::Commit;
+                StepOutcome::Send(vec![(NON_DATA_TOKEN, write(plan.now.0, &plan.now.1, true))])
             }
-            Step::Commit | Step::Invalidate(_) => {
+            CopyStep::Commit | CopyStep::Invalidate(_) => {
                 self.store.end(work.plan.take());
-                Next::Settled
+                StepOutcome::Settled
             }
         }
     }
@@ -235,7 +242,7 @@ fn write(offset: u64, bytes: &[u8], fua: bool) -> Request {
     Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), fua)
 }
 
-impl Complete for Copier {
+impl CompletionHandler for Copier {
     fn complete(&self, token: u64, request: Request) {
         let mut at_work = self.work.borrow_mut();
         let Some(work) = &mut *at_work else { return };
@@ -255,12 +262,12 @@ impl Complete for Copier {
             return;
         }
         match self.next(work, result) {
-            Next::Send(sends) => {
+            StepOutcome::Send(sends) => {
                 drop(at_work);
                 return self.send(sends);
             }
-            Next::Settled => *at_work = None,
-            Next::Failed(chunk, why) => {
+            StepOutcome::Settled => *at_work = None,
+            StepOutcome::Failed(chunk, why) => {
                 *at_work = None;
                 drop(at_work);
                 return self.fail(chunk, why);

@@ -5,30 +5,30 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use block::{
-    BlockDevice, Channel, ChannelContext, Common, CompletionQueue, Features, Geometry, IoError, IoErrorKind,
-    Op, Request, ResizeWatcher, check,
+    BlockDevice, Channel, ChannelContext, CompletionQueue, Features, Geometry, IoError, IoErrorKind, Op,
+    Request, ResizeWatcher, SharedDiskInfo, check,
 };
 
-use crate::copier::Cause;
-use crate::door::Door;
-use crate::pieces::Pieces;
-use crate::store::Store;
+use crate::copier::CopyCause;
+use crate::cow_gate::CowGate;
+use crate::remap::RemapChannel;
+use crate::store::CowStore;
 
 /// A volume with snapshots. Data is copied to their stores before it is overwritten.
 #[derive(Debug)]
-pub struct Origin {
+pub struct OriginDevice {
     below: Arc<dyn BlockDevice>,
-    stores: Vec<Arc<Store>>,
+    stores: Vec<Arc<CowStore>>,
 }
 
-impl Origin {
+impl OriginDevice {
     /// Creates an origin on `below`, with the stores of all its snapshots.
-    pub fn new(below: Arc<dyn BlockDevice>, stores: Vec<Arc<Store>>) -> Origin {
-        Origin { below, stores }
+    pub fn new(below: Arc<dyn BlockDevice>, stores: Vec<Arc<CowStore>>) -> OriginDevice {
+        OriginDevice { below, stores }
     }
 }
 
-impl BlockDevice for Origin {
+impl BlockDevice for OriginDevice {
     fn geometry(&self) -> Geometry {
         self.below.geometry()
     }
@@ -40,7 +40,7 @@ impl BlockDevice for Origin {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let below = self.below.open(context)?;
-        let door = Door::new(&self.stores, Cause::Origin, (&below, Rc::clone(&below)), context)?;
+        let door = CowGate::new(&self.stores, CopyCause::Origin, (&below, Rc::clone(&below)), context)?;
         Ok(Rc::new(OriginChannel { below, door, completions: context.completions.clone() }))
     }
 
@@ -48,7 +48,7 @@ impl BlockDevice for Origin {
         self.below.refresh()
     }
 
-    fn common(&self) -> Option<Common> {
+    fn common(&self) -> Option<SharedDiskInfo> {
         self.below.common()
     }
 
@@ -71,7 +71,7 @@ impl BlockDevice for Origin {
 
 struct OriginChannel {
     below: Rc<dyn Channel>,
-    door: Rc<Door>,
+    door: Rc<CowGate>,
     completions: CompletionQueue,
 }
 
@@ -88,19 +88,19 @@ impl Channel for OriginChannel {
 
 /// A writable snapshot: the volume's contents when the store was created, plus later writes to the snapshot.
 #[derive(Debug)]
-pub struct Snapshot {
+pub struct SnapshotDevice {
     origin: Arc<dyn BlockDevice>,
-    store: Arc<Store>,
+    store: Arc<CowStore>,
 }
 
-impl Snapshot {
-    /// Creates the snapshot in `store`. `origin` is the device below the [`Origin`], not the `Origin` itself.
-    pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<Store>) -> Snapshot {
-        Snapshot { origin, store }
+impl SnapshotDevice {
+    /// Creates the snapshot in `store`. `origin` is the device below the [`OriginDevice`], not the `OriginDevice` itself.
+    pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<CowStore>) -> SnapshotDevice {
+        SnapshotDevice { origin, store }
     }
 }
 
-impl BlockDevice for Snapshot {
+impl BlockDevice for SnapshotDevice {
     fn geometry(&self) -> Geometry {
         let (below, store) = (self.origin.geometry(), self.store.device.geometry());
         Geometry {
@@ -126,11 +126,11 @@ impl BlockDevice for Snapshot {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let (origin, device) = (self.origin.open(context)?, self.store.device.open(context)?);
-        let pieces = Pieces::new(&self.store, (Rc::clone(&origin), Rc::clone(&device)), context, true);
+        let pieces = RemapChannel::new(&self.store, (Rc::clone(&origin), Rc::clone(&device)), context, true);
         let stores = std::slice::from_ref(&self.store);
-        let below: Rc<Pieces> = Rc::clone(&pieces);
+        let below: Rc<RemapChannel> = Rc::clone(&pieces);
         Ok(Rc::new(SnapshotChannel {
-            door: Door::new(stores, Cause::Snapshot, (&origin, below), context)?,
+            door: CowGate::new(stores, CopyCause::Snapshot, (&origin, below), context)?,
             device,
             pieces,
             geometry: self.geometry(),
@@ -144,9 +144,9 @@ impl BlockDevice for Snapshot {
 }
 
 struct SnapshotChannel {
-    door: Rc<Door>,
+    door: Rc<CowGate>,
     device: Rc<dyn Channel>,
-    pieces: Rc<Pieces>,
+    pieces: Rc<RemapChannel>,
     geometry: Geometry,
     features: Features,
     completions: CompletionQueue,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use block::{Buf, IoError, IoErrorKind, MemoryDevice};
 
-use crate::{Ask, Health, SECTOR_BYTES, Store};
+use crate::{CowStore, SECTOR_BYTES, StoreRequest, StoreValidity};
 
 /// The size of both the store's device and the volume.
 const SIZE: u64 = 4 << 20;
@@ -15,22 +15,22 @@ const SIZE: u64 = 4 << 20;
 /// The mapping is inconsistent.
 pub fn fuzz(input: &[u8]) {
     // The disk is the input followed by zeroes, because most of a store is empty.
-    let mut io = |ask: Ask<'_>| match ask {
-        Ask::Read(at, _) if at >= SIZE => Err(IoError::at(IoErrorKind::OutOfRange, at)),
-        Ask::Read(at, len) => {
+    let mut io = |ask: StoreRequest<'_>| match ask {
+        StoreRequest::Read(at, _) if at >= SIZE => Err(IoError::at(IoErrorKind::OutOfRange, at)),
+        StoreRequest::Read(at, len) => {
             let mut bytes = Buf::zeroed(len);
             let there = input.get((at as usize).min(input.len())..).unwrap_or_default();
             bytes.iter_mut().zip(there).for_each(|(out, byte)| *out = *byte);
             Ok(bytes)
         }
-        Ask::Write(..) => Ok(Buf::zeroed(0)),
+        StoreRequest::Write(..) => Ok(Buf::zeroed(0)),
     };
     let device = Arc::new(MemoryDevice::new(SIZE, SECTOR_BYTES as u32));
-    let Ok(store) = Store::open(device, SIZE, 8, &mut io) else { return };
+    let Ok(store) = CowStore::open(device, SIZE, 8, &mut io) else { return };
     let figures = store.figures();
     assert!(figures.metadata_bytes <= figures.used_bytes, "{figures:?}");
     let pieces = store.pieces(0, SIZE);
-    assert_eq!(pieces.is_ok(), figures.health == Health::Valid, "{figures:?}");
+    assert_eq!(pieces.is_ok(), figures.health == StoreValidity::Valid, "{figures:?}");
     let mut next = 0;
     for piece in pieces.unwrap_or_default() {
         assert!(piece.at == next && piece.len > 0, "{piece:?} after {next}");

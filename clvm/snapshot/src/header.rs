@@ -10,7 +10,7 @@ const VERSION: u32 = 1;
 
 /// The fields of a store's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct CowHeader {
     /// The store holds everything that was overwritten.
     pub is_valid: bool,
     /// The chunk size, which is the unit of copying.
@@ -19,7 +19,7 @@ pub struct Header {
 
 /// Why a store cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum CowStoreError {
     /// The magic number is wrong.
     #[error("it begins with {0:#010x}, which is no snapshot store; a new one begins with zeroes")]
     Foreign(u32),
@@ -51,7 +51,7 @@ pub enum Unusable {
     Io(#[from] block::IoError),
 }
 
-impl Header {
+impl CowHeader {
     /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
@@ -66,25 +66,25 @@ impl Header {
     ///
     /// # Errors
     /// The bytes are not a valid header.
-    pub fn decode(bytes: &[u8]) -> Result<Option<Header>, Unusable> {
+    pub fn decode(bytes: &[u8]) -> Result<Option<CowHeader>, CowStoreError> {
         let word = |at: usize| {
             bytes.get(at..at + 4).and_then(|word| word.try_into().ok()).map_or(0, u32::from_le_bytes)
         };
         match (word(0), word(8)) {
             (0, _) => return Ok(None),
             (MAGIC, VERSION) => {}
-            (MAGIC, version) => return Err(Unusable::Version(version)),
-            (magic, _) => return Err(Unusable::Foreign(magic)),
+            (MAGIC, version) => return Err(CowStoreError::Version(version)),
+            (magic, _) => return Err(CowStoreError::Foreign(magic)),
         }
-        let header = Header { is_valid: word(4) != 0, chunk_sectors: word(12) };
+        let header = CowHeader { is_valid: word(4) != 0, chunk_sectors: word(12) };
         header.check().map(Some)
     }
 
-    pub(crate) fn check(self) -> Result<Header, Unusable> {
+    pub(crate) fn check(self) -> Result<CowHeader, CowStoreError> {
         let fits = (CHUNK_SECTORS_MIN..=CHUNK_SECTORS_MAX).contains(&self.chunk_sectors);
         if fits && self.chunk_sectors.is_power_of_two() {
             return Ok(self);
         }
-        Err(Unusable::Chunk(self.chunk_sectors))
+        Err(CowStoreError::Chunk(self.chunk_sectors))
     }
 }

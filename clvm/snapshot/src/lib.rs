@@ -9,18 +9,18 @@
 //! ```
 //!
 //! # How an engine uses this
-//! 1. Open a [`Store`] for each snapshot with [`Store::open`]: it reads the volume that holds the exceptions, or initializes it
+//! 1. Open a [`CowStore`] for each snapshot with [`CowStore::open`]: it reads the volume that holds the exceptions, or initializes it
 //!    if it starts with zeroes. All threads share the one object. It does blocking I/O through a function such as
 //!    `|ask| match ask { Ask::Read(at, len) => blocking.read(at, len), Ask::Write(at, bytes) => blocking.write(at, bytes,
 //!    true).map(|()| Buf::zeroed(0)) }`.
-//! 2. Call [`Origin::new`] with the underlying volume and all stores. Call [`Snapshot::new`] with the underlying volume (not the
+//! 2. Call [`OriginDevice::new`] with the underlying volume and all stores. Call [`SnapshotDevice::new`] with the underlying volume (not the
 //!    origin) and the snapshot's own store.
-//! 3. A new snapshot needs a new [`Origin`], and no write may be in flight in the old one. Freeze its gate, wait until it has
+//! 3. A new snapshot needs a new [`OriginDevice`], and no write may be in flight in the old one. Freeze its gate, wait until it has
 //!    drained, open the store, swap the devices, and resume.
-//! 4. To merge, replace the origin with [`Merging::new`] on top of an [`Origin`] for the other snapshots, and call
-//!    [`Merging::start`]. Once it reports success, put the origin back and remove the store. A merge must run on a reactor thread
+//! 4. To merge, replace the origin with [`MergingOrigin::new`] on top of an [`OriginDevice`] for the other snapshots, and call
+//!    [`MergingOrigin::start`]. Once it reports success, put the origin back and remove the store. A merge must run on a reactor thread
 //!    that stays alive.
-//! 5. [`Store::figures`] reports how full a store is and whether it is still valid. Stores and origins may grow at any time.
+//! 5. [`CowStore::figures`] reports how full a store is and whether it is still valid. Stores and origins may grow at any time.
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:
 //! 1. A chunk is overwritten only after its old contents, and then its exception, are on stable storage in the store. In a torn
@@ -30,29 +30,29 @@
 //! 3. Only one thread copies into a store at a time, and notifies the others when it has finished. A request that needs no copy
 //!    takes one shared lock per store.
 
+pub mod clustered;
 mod copier;
+mod cow_gate;
 mod devices;
-mod door;
+mod exception_table;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod header;
-mod holds;
+mod merge_lock;
 mod merger;
-mod merging;
-mod pieces;
-pub mod shared;
+mod merging_origin;
+mod remap;
 mod store;
-mod table;
 #[cfg(test)]
 mod tests;
 
-pub use devices::{Origin, Snapshot};
+pub use devices::{OriginDevice, SnapshotDevice};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use header::{HEADER_BYTES, Header, Unusable};
+pub use header::{CowHeader, CowStoreError, HEADER_BYTES};
 pub use merger::Merger;
-pub use merging::Merging;
-pub use store::{Figures, Health, Store};
+pub use merging_origin::MergingOrigin;
+pub use store::{CowStore, CowUsage, StoreValidity};
 
 /// The size of a sector, the unit of volume sizes.
 pub const SECTOR_BYTES: u64 = 512;
@@ -63,7 +63,7 @@ pub const CHUNK_SECTORS_MAX: u32 = 1024;
 
 /// A blocking I/O request to a store's device.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask<'a> {
+pub enum StoreRequest<'a> {
     /// Read at this offset, with this length.
     Read(u64, usize),
     /// Write these bytes durably at this offset.
@@ -71,4 +71,4 @@ pub enum Ask<'a> {
 }
 
 /// Performs a request and waits for it. A write returns an empty buffer.
-pub type Io<'a> = dyn FnMut(Ask<'_>) -> Result<block::Buf, block::IoError> + 'a;
+pub type StoreIoFn<'a> = dyn FnMut(StoreRequest<'_>) -> Result<block::Buf, block::IoError> + 'a;

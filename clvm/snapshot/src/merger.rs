@@ -14,12 +14,13 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use block::{
-    Buf, Bufs, Called, Caller, Channel, ChannelContext, Complete, IoError, IoErrorKind, Pool, Request,
+    Buf, Bufs, Channel, ChannelContext, ChannelNotifier, CompletionHandler, IoError, IoErrorKind, Notifiable,
+    Pool, Request,
 };
 
-use crate::holds::Holds;
-use crate::merging::Merging;
-use crate::store::Store;
+use crate::merge_lock::MergeRangeLock;
+use crate::merging_origin::MergingOrigin;
+use crate::store::CowStore;
 
 /// The amount merged in one step, unless a chunk is larger.
 const STEP_BYTES: u64 = 1 << 20;
@@ -27,32 +28,32 @@ const STEP_BYTES: u64 = 1 << 20;
 /// A running merge. Dropping it stops the merge.
 pub struct Merger(Rc<Inner>);
 
-type Tell = Box<dyn Fn(Result<(), IoError>)>;
+type MergeCallback = Box<dyn Fn(Result<(), IoError>)>;
 
 struct Inner {
     me: Weak<Inner>,
-    store: Arc<Store>,
-    holds: Arc<Holds>,
+    store: Arc<CowStore>,
+    holds: Arc<MergeRangeLock>,
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
     pool: Pool,
-    caller: Caller,
-    run: Cell<Option<Run>>,
-    step: Cell<Step>,
+    caller: ChannelNotifier,
+    run: Cell<Option<ExceptionRun>>,
+    step: Cell<MergeStep>,
     is_stopped: Cell<bool>,
-    tell: RefCell<Option<Tell>>,
+    tell: RefCell<Option<MergeCallback>>,
 }
 
 /// A run of exceptions that is contiguous both on the origin and in the store.
 #[derive(Clone, Copy)]
-struct Run {
+struct ExceptionRun {
     old: u64,
     new: u64,
     chunks: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum MergeStep {
     /// Reading the area that holds the last exceptions.
     Look,
     /// Waiting for in-flight writes to the range of the next exceptions.
@@ -64,7 +65,11 @@ enum Step {
 }
 
 impl Merger {
-    pub(crate) fn start(merging: &Merging, context: &ChannelContext, tell: Tell) -> Result<Merger, IoError> {
+    pub(crate) fn start(
+        merging: &MergingOrigin,
+        context: &ChannelContext,
+        tell: MergeCallback,
+    ) -> Result<Merger, IoError> {
         let (origin, device) = (merging.origin.open(context)?, merging.store.device.open(context)?);
         let inner = Rc::new_cyclic(|me| Inner {
             me: Weak::clone(me),
@@ -75,7 +80,7 @@ impl Merger {
             pool: context.pool.clone(),
             caller: context.calls.caller(),
             run: Cell::default(),
-            step: Cell::new(Step::Look),
+            step: Cell::new(MergeStep::Look),
             is_stopped: Cell::new(false),
             tell: RefCell::new(Some(tell)),
         });
@@ -94,7 +99,7 @@ impl Drop for Merger {
 }
 
 impl Inner {
-    fn send(&self, step: Step, to: &Rc<dyn Channel>, mut request: Request) {
+    fn send(&self, step: MergeStep, to: &Rc<dyn Channel>, mut request: Request) {
         self.step.set(step);
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, 0);
@@ -113,11 +118,11 @@ impl Inner {
         let size = self.store.chunk_bytes;
         if let Some(at) = self.store.with_table(|table| table.last_area()) {
             let area = Bufs::from_iter([self.pool.get(size as usize)]);
-            return self.send(Step::Look, &self.device, Request::read(at, area));
+            return self.send(MergeStep::Look, &self.device, Request::read(at, area));
         }
         let most = (STEP_BYTES / size).max(1);
         let run = self.store.with_table(|table| table.last_run(most));
-        let run = run.map(|(old, new, chunks)| Run { old, new, chunks });
+        let run = run.map(|(old, new, chunks)| ExceptionRun { old, new, chunks });
         self.run.set(run);
         match run {
             Some(run) => self.hold(run),
@@ -128,13 +133,13 @@ impl Inner {
         }
     }
 
-    fn bytes(&self, run: Run) -> Range<u64> {
+    fn bytes(&self, run: ExceptionRun) -> Range<u64> {
         let (size, all) = (self.store.chunk_bytes, self.store.size_bytes);
         (run.old.saturating_mul(size)).min(all)..(run.old + run.chunks).saturating_mul(size).min(all)
     }
 
-    fn hold(&self, run: Run) {
-        self.step.set(Step::Hold);
+    fn hold(&self, run: ExceptionRun) {
+        self.step.set(MergeStep::Hold);
         let bytes = self.bytes(run);
         if !self.holds.hold(&bytes, &self.caller) {
             return;
@@ -145,25 +150,25 @@ impl Inner {
             return self.commit(run);
         }
         let content = Bufs::from_iter([self.pool.get(len as usize)]);
-        self.send(Step::Read, &self.device, Request::read(run.new * self.store.chunk_bytes, content));
+        self.send(MergeStep::Read, &self.device, Request::read(run.new * self.store.chunk_bytes, content));
     }
 
-    fn commit(&self, run: Run) {
+    fn commit(&self, run: ExceptionRun) {
         let (at, area) = self.store.with_table(|table| table.without(run.chunks));
         let area = Bufs::from_iter([Buf::copy_of(&area)]);
-        self.send(Step::Commit, &self.device, Request::write(at, area, true));
+        self.send(MergeStep::Commit, &self.device, Request::write(at, area, true));
     }
 }
 
-impl Complete for Inner {
+impl CompletionHandler for Inner {
     fn complete(&self, _: u64, request: Request) {
         if let Err(why) = request.result {
             return self.end(Err(why));
         }
-        if self.is_stopped.get() && self.step.get() != Step::Commit {
+        if self.is_stopped.get() && self.step.get() != MergeStep::Commit {
             return;
         }
-        let Some(run) = self.run.get().filter(|_| self.step.get() != Step::Look) else {
+        let Some(run) = self.run.get().filter(|_| self.step.get() != MergeStep::Look) else {
             let area = request.bufs.first().map_or(&[][..], |buf| buf);
             if !self.store.with_table(|table| table.go_back(area)) {
                 return self.end(Err(IoErrorKind::Medium.into()));
@@ -171,27 +176,28 @@ impl Complete for Inner {
             return self.choose();
         };
         match self.step.get() {
-            Step::Read => {
+            MergeStep::Read => {
                 let write = Request::write(self.bytes(run).start, request.bufs, false);
-                self.send(Step::Write, &self.origin, write);
+                self.send(MergeStep::Write, &self.origin, write);
             }
-            Step::Write => self.send(Step::Flush, &self.origin, Request::flush()),
-            Step::Flush => self.commit(run),
-            Step::Commit => {
+            MergeStep::Write => self.send(MergeStep::Flush, &self.origin, Request::flush()),
+            MergeStep::Flush => self.commit(run),
+            MergeStep::Commit => {
                 self.store.with_table(|table| table.take_back(run.chunks));
                 self.holds.let_go();
                 if !self.is_stopped.get() {
                     self.choose();
                 }
             }
-            Step::Look | Step::Hold => self.end(Err(IoErrorKind::Other.into())),
+            MergeStep::Look | MergeStep::Hold => self.end(Err(IoErrorKind::Other.into())),
         }
     }
 }
 
-impl Called for Inner {
+impl Notifiable for Inner {
     fn called(self: Rc<Self>) {
-        if let (Step::Hold, Some(run), false) = (self.step.get(), self.run.get(), self.is_stopped.get()) {
+        if let (MergeStep::Hold, Some(run), false) = (self.step.get(), self.run.get(), self.is_stopped.get())
+        {
             self.hold(run);
         }
     }

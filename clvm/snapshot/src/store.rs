@@ -5,30 +5,30 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use block::{BlockDevice, Caller, IoError, IoErrorKind};
+use block::{BlockDevice, ChannelNotifier, IoError, IoErrorKind};
 use smallvec::SmallVec;
 
-use crate::header::{HEADER_BYTES, Header, Unusable};
-use crate::table::{Plan, Table};
-use crate::{Ask, Io, SECTOR_BYTES};
+use crate::exception_table::{ExceptionPlan, ExceptionTable};
+use crate::header::{CowHeader, CowStoreError, HEADER_BYTES};
+use crate::{SECTOR_BYTES, StoreIoFn, StoreRequest};
 
 /// The amount copied in one batch, unless a chunk is larger.
 const BATCH_BYTES: u64 = 4 << 20;
 
 /// The COW store of one snapshot.
-pub struct Store {
+pub struct CowStore {
     pub(crate) device: Arc<dyn BlockDevice>,
     pub(crate) chunk_bytes: u64,
     /// The size of the snapshotted volume.
     pub(crate) size_bytes: u64,
-    state: RwLock<State>,
+    state: RwLock<CowStoreState>,
     /// Threads with requests that wait for another thread's copies.
-    waiting: Mutex<Vec<Caller>>,
+    waiting: Mutex<Vec<ChannelNotifier>>,
 }
 
-struct State {
-    table: Table,
-    health: Health,
+struct CowStoreState {
+    table: ExceptionTable,
+    health: StoreValidity,
     /// A thread is copying into the store.
     is_at_work: bool,
     /// A thread exited in the middle of a copy, so the on-disk state is unknown.
@@ -37,7 +37,7 @@ struct State {
 
 /// Whether a store holds everything that was overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Health {
+pub enum StoreValidity {
     /// The snapshot is intact.
     Valid,
     /// The snapshot has lost data, and reads fail.
@@ -52,9 +52,9 @@ pub enum Health {
 
 /// A store's usage, counted as the kernel does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Figures {
+pub struct CowUsage {
     /// Whether the store is valid.
-    pub health: Health,
+    pub health: StoreValidity,
     /// The bytes in use, including metadata.
     pub used_bytes: u64,
     /// The bytes used for metadata. If they equal `used_bytes`, the store is empty and a merge is complete.
@@ -63,10 +63,10 @@ pub struct Figures {
     pub total_bytes: u64,
 }
 
-impl Figures {
+impl CowUsage {
     /// Returns the usage in hundredths of a percent, as `lvs` shows it.
     pub fn fill(&self) -> u32 {
-        if self.health != Health::Valid {
+        if self.health != StoreValidity::Valid {
             return 10_000;
         }
         if self.used_bytes == self.metadata_bytes || self.total_bytes == 0 {
@@ -78,7 +78,7 @@ impl Figures {
 
 /// A range of the volume that maps to one contiguous location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct MappedRange {
     pub at: u64,
     pub len: u64,
     /// The offset in the store, or `None` if the range is on the origin.
@@ -86,8 +86,8 @@ pub(crate) struct Piece {
 }
 
 /// The outcome of a request to copy.
-pub(crate) enum Begin {
-    Copy(Plan),
+pub(crate) enum CopyAdmission {
+    Copy(ExceptionPlan),
     /// Another thread is copying, and will notify the caller when it has finished.
     Wait,
     /// No chunk needs copying any more.
@@ -96,13 +96,13 @@ pub(crate) enum Begin {
     Full,
 }
 
-impl fmt::Debug for Store {
+impl fmt::Debug for CowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Store({:?}, {:?})", self.device, self.figures())
     }
 }
 
-impl Store {
+impl CowStore {
     /// Reads the store on `device`, or initializes one if the device starts with zeroes. `size_bytes` is the size of the
     /// snapshotted volume, and `chunk_sectors` the chunk size of a new store.
     ///
@@ -112,51 +112,54 @@ impl Store {
         device: Arc<dyn BlockDevice>,
         size_bytes: u64,
         chunk_sectors: u32,
-        io: &mut Io<'_>,
-    ) -> Result<Arc<Store>, Unusable> {
+        io: &mut StoreIoFn<'_>,
+    ) -> Result<Arc<CowStore>, CowStoreError> {
         let total = device.geometry().size_bytes;
         if total < 4 * SECTOR_BYTES * u64::from(crate::CHUNK_SECTORS_MIN) {
-            return Err(Unusable::Small(total));
+            return Err(CowStoreError::Small(total));
         }
-        let found = Header::decode(&io(Ask::Read(0, HEADER_BYTES))?)?;
-        let header = found.unwrap_or(Header { is_valid: true, chunk_sectors }).check()?;
+        let found = CowHeader::decode(&io(StoreRequest::Read(0, HEADER_BYTES))?)?;
+        let header = found.unwrap_or(CowHeader { is_valid: true, chunk_sectors }).check()?;
         let chunk_bytes = u64::from(header.chunk_sectors) * SECTOR_BYTES;
         let chunks = total / chunk_bytes;
         if chunks < 4 {
-            return Err(Unusable::Small(total));
+            return Err(CowStoreError::Small(total));
         }
-        let mut table = Table::new(chunk_bytes);
+        let mut table = ExceptionTable::new(chunk_bytes);
         if found.is_none() {
             // Zero the first area before writing the header, so that old data is never taken for exceptions after a power
             // failure.
-            io(Ask::Write(chunk_bytes, &vec![0; chunk_bytes as usize]))?;
-            io(Ask::Write(0, &header.encode()))?;
+            io(StoreRequest::Write(chunk_bytes, &vec![0; chunk_bytes as usize]))?;
+            io(StoreRequest::Write(0, &header.encode()))?;
         } else if header.is_valid {
-            while table.load(&io(Ask::Read(table.next_area(), chunk_bytes as usize))?, chunks)? {}
+            while table.load(&io(StoreRequest::Read(table.next_area(), chunk_bytes as usize))?, chunks)? {}
         }
-        let health =
-            if header.is_valid { Health::Valid } else { Health::Invalid { why: None, is_noted: true } };
-        let state = RwLock::new(State { table, health, is_at_work: false, is_in_doubt: false });
-        Ok(Arc::new(Store { device, chunk_bytes, size_bytes, state, waiting: Mutex::default() }))
+        let health = if header.is_valid {
+            StoreValidity::Valid
+        } else {
+            StoreValidity::Invalid { why: None, is_noted: true }
+        };
+        let state = RwLock::new(CowStoreState { table, health, is_at_work: false, is_in_doubt: false });
+        Ok(Arc::new(CowStore { device, chunk_bytes, size_bytes, state, waiting: Mutex::default() }))
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
+    fn read(&self) -> RwLockReadGuard<'_, CowStoreState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
+    fn write(&self) -> RwLockWriteGuard<'_, CowStoreState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the store's usage.
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> CowUsage {
         let total_bytes = self.device.geometry().size_bytes;
         let state = self.read();
         let (used_bytes, metadata_bytes) = state.table.used();
-        Figures { health: state.health, used_bytes, metadata_bytes, total_bytes }
+        CowUsage { health: state.health, used_bytes, metadata_bytes, total_bytes }
     }
 
-    pub(crate) fn health(&self) -> Health {
+    pub(crate) fn health(&self) -> StoreValidity {
         self.read().health
     }
 
@@ -164,7 +167,7 @@ impl Store {
     pub(crate) fn missing(&self, next: u64, end: u64) -> Option<u64> {
         let end = end.min(self.size_bytes.div_ceil(self.chunk_bytes));
         let state = self.read();
-        if next >= end || state.health != Health::Valid {
+        if next >= end || state.health != StoreValidity::Valid {
             return None;
         }
         let mut at = next;
@@ -178,9 +181,9 @@ impl Store {
     }
 
     /// Maps a range of the volume to the store and the origin.
-    pub(crate) fn pieces(&self, offset: u64, len: u64) -> Result<SmallVec<[Piece; 2]>, IoError> {
+    pub(crate) fn pieces(&self, offset: u64, len: u64) -> Result<SmallVec<[MappedRange; 2]>, IoError> {
         let state = self.read();
-        if state.health != Health::Valid {
+        if state.health != StoreValidity::Valid {
             return Err(IoError::at(IoErrorKind::Medium, offset));
         }
         let end = offset.checked_add(len).ok_or(IoError::at(IoErrorKind::OutOfRange, offset))?;
@@ -190,24 +193,28 @@ impl Store {
             let (place, until) = state.table.find(chunk);
             let to = until.saturating_mul(self.chunk_bytes).min(end);
             let place = place.map(|place| place * self.chunk_bytes + at % self.chunk_bytes);
-            pieces.push(Piece { at, len: to - at, place });
+            pieces.push(MappedRange { at, len: to - at, place });
             at = to;
         }
         Ok(pieces)
     }
 
-    /// Plans the copy of one batch of the `wanted` chunks. After a plan or a full store, the caller must call [`Store::end`] or
-    /// [`Store::invalidate`]. If another thread is copying, `caller` is called when it has finished.
-    pub(crate) fn begin(&self, wanted: impl Iterator<Item = Range<u64>>, caller: &Caller) -> Begin {
+    /// Plans the copy of one batch of the `wanted` chunks. After a plan or a full store, the caller must call [`CowStore::end`] or
+    /// [`CowStore::invalidate`]. If another thread is copying, `caller` is called when it has finished.
+    pub(crate) fn begin(
+        &self,
+        wanted: impl Iterator<Item = Range<u64>>,
+        caller: &ChannelNotifier,
+    ) -> CopyAdmission {
         let total = self.device.geometry().size_bytes / self.chunk_bytes;
         let most = (BATCH_BYTES / self.chunk_bytes).max(1) as usize;
         let mut state = self.write();
-        if state.health != Health::Valid {
-            return Begin::Settled;
+        if state.health != StoreValidity::Valid {
+            return CopyAdmission::Settled;
         }
         if state.is_at_work {
             self.waiting().push(caller.clone());
-            return Begin::Wait;
+            return CopyAdmission::Wait;
         }
         let mut missing = BTreeSet::new();
         let all = self.size_bytes.div_ceil(self.chunk_bytes);
@@ -222,17 +229,17 @@ impl Store {
             }
         }
         if missing.is_empty() {
-            return Begin::Settled;
+            return CopyAdmission::Settled;
         }
         state.is_at_work = true;
         match state.table.plan(missing.into_iter(), total) {
-            Some(plan) if !state.is_in_doubt => Begin::Copy(plan),
-            _ => Begin::Full,
+            Some(plan) if !state.is_in_doubt => CopyAdmission::Copy(plan),
+            _ => CopyAdmission::Full,
         }
     }
 
     /// Ends a copy that has completed, or that was abandoned without changing the on-disk state.
-    pub(crate) fn end(&self, done: Option<Plan>) {
+    pub(crate) fn end(&self, done: Option<ExceptionPlan>) {
         let mut state = self.write();
         if let Some(plan) = done {
             state.table.adopt(plan);
@@ -245,8 +252,8 @@ impl Store {
     /// Marks the store as invalid.
     pub(crate) fn invalidate(&self, why: IoError, is_noted: bool) {
         let mut state = self.write();
-        if state.health == Health::Valid {
-            state.health = Health::Invalid { why: Some(why), is_noted };
+        if state.health == StoreValidity::Valid {
+            state.health = StoreValidity::Invalid { why: Some(why), is_noted };
         }
         state.is_at_work = false;
         drop(state);
@@ -259,23 +266,23 @@ impl Store {
         self.end(None);
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Vec<Caller>> {
+    fn waiting(&self) -> MutexGuard<'_, Vec<ChannelNotifier>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn call_all(&self) {
         let waiting = std::mem::take(&mut *self.waiting());
-        waiting.iter().for_each(Caller::call);
+        waiting.iter().for_each(ChannelNotifier::call);
     }
 
     /// Gives a merge access to the exception table.
-    pub(crate) fn with_table<T>(&self, look: impl FnOnce(&mut Table) -> T) -> T {
+    pub(crate) fn with_table<T>(&self, look: impl FnOnce(&mut ExceptionTable) -> T) -> T {
         look(&mut self.write().table)
     }
 
     /// Returns the header that marks this store as invalid.
     pub(crate) fn invalid_header(&self) -> [u8; HEADER_BYTES] {
         // The cast is safe, because a chunk has at most 1024 sectors.
-        Header { is_valid: false, chunk_sectors: (self.chunk_bytes / SECTOR_BYTES) as u32 }.encode()
+        CowHeader { is_valid: false, chunk_sectors: (self.chunk_bytes / SECTOR_BYTES) as u32 }.encode()
     }
 }

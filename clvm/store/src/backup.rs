@@ -14,19 +14,19 @@ use std::path::{Path, PathBuf};
 use base::Entropy;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::area::TEXT_BYTES_MAX;
-use clvm_metadata::text::{Form, LocalTime};
-use clvm_metadata::vg::Made;
+use clvm_metadata::text::{LocalTime, TextFormat};
+use clvm_metadata::vg::CreationInfo;
 
-use crate::conf::{Conf, ConfError};
+use crate::conf::{ConfError, LvmConf};
 
 /// The maximum number of old archives that one change removes.
-const REMOVED_MAX: u64 = 16;
+const PRUNED_ARCHIVES_MAX: u64 = 16;
 const DAY_SECONDS: u64 = 86400;
 const RECORD_BYTES: u64 = 8;
 
 /// The backup and archive settings, and the operations that use them.
 #[derive(Clone, Debug)]
-pub struct Backups {
+pub struct MetadataBackups {
     backup: Option<PathBuf>,
     archive: Option<PathBuf>,
     retain_min: u64,
@@ -35,7 +35,7 @@ pub struct Backups {
 
 /// An archive or backup file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Archived {
+pub struct ArchiveFile {
     /// The file's path.
     pub path: PathBuf,
     /// The VG's name.
@@ -48,24 +48,24 @@ pub struct Archived {
 
 /// The creator information of a backup.
 #[derive(Clone, Copy, Debug)]
-pub struct Stamp<'a> {
+pub struct BackupCreator<'a> {
     /// The creator information for the text. Its description is replaced.
-    pub made: &'a Made,
+    pub made: &'a CreationInfo,
     /// The host's time zone.
     pub local: LocalTime,
     /// The command line.
     pub command: &'a str,
 }
 
-impl Backups {
+impl MetadataBackups {
     /// Reads the settings from lvm.conf.
     ///
     /// # Errors
     /// A numeric setting is not a number.
-    pub fn of(conf: &Conf) -> Result<Backups, ConfError> {
+    pub fn of(conf: &LvmConf) -> Result<MetadataBackups, ConfError> {
         let dir = |switch, name| conf.is_on(switch).then(|| conf.path(name));
         let number = |name| conf.number(name).map(|number| u64::try_from(number).unwrap_or(0));
-        Ok(Backups {
+        Ok(MetadataBackups {
             backup: dir("backup/backup", "backup/backup_dir"),
             archive: dir("backup/archive", "backup/archive_dir"),
             retain_min: number("backup/retain_min")?,
@@ -77,12 +77,17 @@ impl Backups {
     ///
     /// # Errors
     /// The file could not be written.
-    pub fn before(&self, group: &VolumeGroup, stamp: &Stamp<'_>, random: &mut dyn Entropy) -> io::Result<()> {
+    pub fn before(
+        &self,
+        group: &VolumeGroup,
+        stamp: &BackupCreator<'_>,
+        random: &mut dyn Entropy,
+    ) -> io::Result<()> {
         let Some(dir) = &self.archive else { return Ok(()) };
         let text = text(group, stamp, "before");
-        let queues = Queues::open(dir)?;
+        let queues = ArchiveQueues::open(dir)?;
         let number = queues.next(&group.name)?;
-        let name = Entry { number, random: random.next_u64() as u32 >> 1 };
+        let name = ArchiveId { number, random: random.next_u64() as u32 >> 1 };
         state::write_durably(&dir.join(name.file(&group.name)), text.as_bytes(), 0o600)?;
         queues.push(&group.name, name)?;
         let oldest = stamp.made.time.saturating_sub(self.retain_days * DAY_SECONDS);
@@ -94,7 +99,7 @@ impl Backups {
     ///
     /// # Errors
     /// The file could not be written.
-    pub fn after(&self, group: &VolumeGroup, stamp: &Stamp<'_>) -> io::Result<()> {
+    pub fn after(&self, group: &VolumeGroup, stamp: &BackupCreator<'_>) -> io::Result<()> {
         let Some(dir) = &self.backup else { return Ok(()) };
         make_dir(dir)?;
         let text = text(group, stamp, "after");
@@ -119,14 +124,14 @@ impl Backups {
 
     /// Returns these settings with backups enabled.
     #[must_use]
-    pub fn always(self, conf: &Conf) -> Backups {
-        Backups { backup: Some(conf.path("backup/backup_dir")), ..self }
+    pub fn always(self, conf: &LvmConf) -> MetadataBackups {
+        MetadataBackups { backup: Some(conf.path("backup/backup_dir")), ..self }
     }
 }
 
-fn text(group: &VolumeGroup, stamp: &Stamp<'_>, when: &str) -> String {
+fn text(group: &VolumeGroup, stamp: &BackupCreator<'_>, when: &str) -> String {
     let description = format!("Created *{when}* executing '{}'", stamp.command);
-    group.print(&Made { description, ..stamp.made.clone() }, Form::Backup(stamp.local))
+    group.print(&CreationInfo { description, ..stamp.made.clone() }, TextFormat::Backup(stamp.local))
 }
 
 fn make_dir(dir: &Path) -> io::Result<()> {
@@ -142,7 +147,7 @@ fn make_dir(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The file does not exist, or does not hold VG metadata.
-pub fn read(path: &Path) -> io::Result<(VolumeGroup, Made)> {
+pub fn read(path: &Path) -> io::Result<(VolumeGroup, CreationInfo)> {
     let mut text = String::new();
     File::open(path)?.take(2 * TEXT_BYTES_MAX).read_to_string(&mut text)?;
     VolumeGroup::parse(&text).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -152,7 +157,7 @@ pub fn read(path: &Path) -> io::Result<(VolumeGroup, Made)> {
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn list(conf: &Conf, group: Option<&str>) -> io::Result<Vec<Archived>> {
+pub fn list(conf: &LvmConf, group: Option<&str>) -> io::Result<Vec<ArchiveFile>> {
     let mut found = Vec::new();
     let dir = conf.path("backup/archive_dir");
     let mut entries = entries(&dir)?;
@@ -163,7 +168,7 @@ pub fn list(conf: &Conf, group: Option<&str>) -> io::Result<Vec<Archived>> {
     for (path, group) in paths.chain(backup.filter(|(path, _)| path.exists())) {
         // Skip corrupt files, because they cannot be restored.
         if let Ok((_, made)) = read(&path) {
-            found.push(Archived { path, group, description: made.description, time: made.time });
+            found.push(ArchiveFile { path, group, description: made.description, time: made.time });
         }
     }
     Ok(found)
@@ -171,20 +176,20 @@ pub fn list(conf: &Conf, group: Option<&str>) -> io::Result<Vec<Archived>> {
 
 /// The numbers in an archive's file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
+struct ArchiveId {
     number: u32,
     random: u32,
 }
 
-impl Entry {
+impl ArchiveId {
     fn file(self, group: &str) -> String {
         format!("{group}_{:05}-{}.vg", self.number, self.random)
     }
 
-    fn parse(file: &str) -> Option<(String, Entry)> {
+    fn parse(file: &str) -> Option<(String, ArchiveId)> {
         let (group, rest) = file.strip_suffix(".vg")?.rsplit_once('_')?;
         let (number, random) = rest.split_once('-')?;
-        let entry = Entry { number: number.parse().ok()?, random: random.parse().ok()? };
+        let entry = ArchiveId { number: number.parse().ok()?, random: random.parse().ok()? };
         // Accept only names that can be reconstructed from their numbers.
         (entry.file(group) == file).then(|| (group.to_owned(), entry))
     }
@@ -193,17 +198,17 @@ impl Entry {
         (u64::from(self.number) << 32 | u64::from(self.random)).to_le_bytes()
     }
 
-    fn of(bytes: [u8; RECORD_BYTES as usize]) -> Entry {
+    fn of(bytes: [u8; RECORD_BYTES as usize]) -> ArchiveId {
         let both = u64::from_le_bytes(bytes);
-        Entry { number: (both >> 32) as u32, random: both as u32 }
+        ArchiveId { number: (both >> 32) as u32, random: both as u32 }
     }
 }
 
-fn entries(dir: &Path) -> io::Result<Vec<(String, Entry)>> {
+fn entries(dir: &Path) -> io::Result<Vec<(String, ArchiveId)>> {
     match fs::read_dir(dir) {
         Ok(files) => {
             let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
-            Ok(names.filter_map(|name| Entry::parse(&name)).collect())
+            Ok(names.filter_map(|name| ArchiveId::parse(&name)).collect())
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(e) => Err(e),
@@ -211,7 +216,7 @@ fn entries(dir: &Path) -> io::Result<Vec<(String, Entry)>> {
 }
 
 /// The archive queues of all VGs. Only one process has them open at a time.
-struct Queues<'d> {
+struct ArchiveQueues<'d> {
     archive: &'d Path,
     dir: PathBuf,
     /// The lock file. It holds the mtime of the archive directory for which the queues are valid.
@@ -219,14 +224,14 @@ struct Queues<'d> {
 }
 
 /// One queue file: the offset of the first live record, followed by the records.
-struct Row {
+struct QueueFile {
     file: File,
     first: u64,
     end: u64,
 }
 
-impl<'d> Queues<'d> {
-    fn open(archive: &'d Path) -> io::Result<Queues<'d>> {
+impl<'d> ArchiveQueues<'d> {
+    fn open(archive: &'d Path) -> io::Result<ArchiveQueues<'d>> {
         make_dir(archive)?;
         let dir = archive.join(".queue");
         make_dir(&dir)?;
@@ -236,7 +241,7 @@ impl<'d> Queues<'d> {
         rustix::fs::flock(&stamp, rustix::fs::FlockOperation::LockExclusive)?;
         let mut noted = String::new();
         (&mut stamp).take(64).read_to_string(&mut noted)?;
-        let queues = Queues { archive, dir, stamp };
+        let queues = ArchiveQueues { archive, dir, stamp };
         if noted != queues.time()? {
             queues.make_anew()?;
         }
@@ -254,7 +259,7 @@ impl<'d> Queues<'d> {
         for row in fs::read_dir(&self.dir)?.flatten().filter(|row| row.file_name() != ".time") {
             fs::remove_file(row.path())?;
         }
-        let mut rows: HashMap<String, Vec<Entry>> = HashMap::new();
+        let mut rows: HashMap<String, Vec<ArchiveId>> = HashMap::new();
         entries(self.archive)?
             .into_iter()
             .for_each(|(group, entry)| rows.entry(group).or_default().push(entry));
@@ -267,20 +272,20 @@ impl<'d> Queues<'d> {
         Ok(())
     }
 
-    fn row(&self, group: &str) -> io::Result<Row> {
+    fn row(&self, group: &str) -> io::Result<QueueFile> {
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(self.dir.join(group))?;
         let len = file.metadata()?.len();
         if len < RECORD_BYTES {
             file.write_all_at(&RECORD_BYTES.to_le_bytes(), 0)?;
-            return Ok(Row { file, first: RECORD_BYTES, end: RECORD_BYTES });
+            return Ok(QueueFile { file, first: RECORD_BYTES, end: RECORD_BYTES });
         }
         let end = len - len % RECORD_BYTES;
         let mut first = [0; RECORD_BYTES as usize];
         file.read_exact_at(&mut first, 0)?;
         let first = u64::from_le_bytes(first).clamp(RECORD_BYTES, end);
-        Ok(Row { file, first: first - first % RECORD_BYTES, end })
+        Ok(QueueFile { file, first: first - first % RECORD_BYTES, end })
     }
 
     fn next(&self, group: &str) -> io::Result<u32> {
@@ -291,7 +296,7 @@ impl<'d> Queues<'d> {
         Ok(row.entry(row.end - RECORD_BYTES)?.number.saturating_add(1))
     }
 
-    fn push(&self, group: &str, entry: Entry) -> io::Result<()> {
+    fn push(&self, group: &str, entry: ArchiveId) -> io::Result<()> {
         let row = self.row(group)?;
         row.file.write_all_at(&entry.bytes(), row.end)
     }
@@ -299,7 +304,7 @@ impl<'d> Queues<'d> {
     /// Removes the oldest archives that are from before `oldest`, keeping at least `least`.
     fn expire(&self, group: &str, least: u64, oldest: u64) -> io::Result<()> {
         let mut row = self.row(group)?;
-        for _ in 0..REMOVED_MAX {
+        for _ in 0..PRUNED_ARCHIVES_MAX {
             if (row.end - row.first) / RECORD_BYTES <= least.max(1) {
                 break;
             }
@@ -319,11 +324,11 @@ impl<'d> Queues<'d> {
     }
 }
 
-impl Row {
-    fn entry(&self, at: u64) -> io::Result<Entry> {
+impl QueueFile {
+    fn entry(&self, at: u64) -> io::Result<ArchiveId> {
         let mut bytes = [0; RECORD_BYTES as usize];
         self.file.read_exact_at(&mut bytes, at)?;
-        Ok(Entry::of(bytes))
+        Ok(ArchiveId::of(bytes))
     }
 }
 
@@ -336,7 +341,7 @@ mod tests {
     use super::*;
     use crate::tests::{Disks, made};
 
-    fn archived(conf: &Conf) -> Vec<u32> {
+    fn archived(conf: &LvmConf) -> Vec<u32> {
         let mut all: Vec<u32> = entries(&conf.path("backup/archive_dir"))
             .unwrap()
             .into_iter()
@@ -351,11 +356,11 @@ mod tests {
         let disks = Disks::new(&[16]);
         let group = disks.group("vg_x");
         let conf =
-            Conf::read(disks.folder.root(), None, &["backup/retain_min=3 backup/retain_days=2"]).unwrap();
-        let backups = Backups::of(&conf).unwrap();
+            LvmConf::read(disks.folder.root(), None, &["backup/retain_min=3 backup/retain_days=2"]).unwrap();
+        let backups = MetadataBackups::of(&conf).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        let made = Made { time: now, ..made() };
-        let stamp = Stamp { made: &made, local: LocalTime::default(), command: "lvcreate -l1 vg_x" };
+        let made = CreationInfo { time: now, ..made() };
+        let stamp = BackupCreator { made: &made, local: LocalTime::default(), command: "lvcreate -l1 vg_x" };
         let mut random = SeededRandom::new(1);
         for _ in 0..6 {
             backups.before(&group, &stamp, &mut random).unwrap();
@@ -383,12 +388,12 @@ mod tests {
 
     #[test]
     fn names_are_those_of_lvm2() {
-        let entry = Entry { number: 12, random: 1_804_289_383 };
+        let entry = ArchiveId { number: 12, random: 1_804_289_383 };
         assert_eq!(entry.file("a_b"), "a_b_00012-1804289383.vg");
-        assert_eq!(Entry::parse("a_b_00012-1804289383.vg"), Some(("a_b".to_owned(), entry)));
-        assert_eq!(Entry::of(entry.bytes()), entry);
+        assert_eq!(ArchiveId::parse("a_b_00012-1804289383.vg"), Some(("a_b".to_owned(), entry)));
+        assert_eq!(ArchiveId::of(entry.bytes()), entry);
         for other in ["a", "a_1-2.vg", "a_00001.vg", ".queue", "a_00001-2.vg.new"] {
-            assert_eq!(Entry::parse(other), None, "{other}");
+            assert_eq!(ArchiveId::parse(other), None, "{other}");
         }
     }
 }

@@ -7,21 +7,23 @@ use std::collections::BTreeMap;
 use std::io;
 
 use clvm_metadata::area::AreaHeader;
-use clvm_metadata::commit::{Commit, FILL_WARNING_PERCENT, Refused, Target, Write, fill_percent, wipe};
+use clvm_metadata::assemble::targets;
+use clvm_metadata::commit::{
+    CommitPlanError, CommitTarget, FILL_WARNING_PERCENT, MetadataCommit, MetadataWrite, fill_percent, wipe,
+};
 use clvm_metadata::scan::FoundPv;
-use clvm_metadata::survey::targets;
 use clvm_metadata::text::TextError;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
 
-use crate::{Device, Looked};
+use crate::{Device, ScanResult};
 
 /// The number of devices that are written concurrently.
-const AT_A_TIME: usize = 64;
+const CONCURRENT_WRITES_MAX: usize = 64;
 
 /// A change to write.
 #[derive(Clone, Copy, Debug)]
-pub struct Change<'a> {
+pub struct MetadataChange<'a> {
     /// The VG's UUID.
     pub uuid: Uuid,
     /// The seqno that the change is based on, or 0 for a new VG.
@@ -64,7 +66,7 @@ pub enum CommitError {
     Gone(String),
     /// The text does not fit, or there is no metadata area to write to.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] CommitPlanError),
     /// The writes failed on all devices.
     #[error("{device}: {source}")]
     Io {
@@ -84,13 +86,13 @@ pub enum CommitError {
 }
 
 /// The warnings from a successful commit.
-pub type Remarks = Vec<String>;
+pub type CommitWarnings = Vec<String>;
 
 /// Writes a change. `looked` must be a fresh scan of the VG's devices, including those of PVs that join or leave.
 ///
 /// # Errors
 /// See [`CommitError`].
-pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitError> {
+pub fn commit(looked: &ScanResult, change: &MetadataChange<'_>) -> Result<CommitWarnings, CommitError> {
     let next = (!change.text.is_empty()).then(|| VolumeGroup::parse(change.text)).transpose()?;
     commit_group(looked, change, next.as_ref().map(|(next, _)| next))
 }
@@ -101,11 +103,11 @@ pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitErr
 /// # Errors
 /// See [`CommitError`].
 pub fn commit_group(
-    looked: &Looked,
-    change: &Change<'_>,
+    looked: &ScanResult,
+    change: &MetadataChange<'_>,
     next: Option<&VolumeGroup>,
-) -> Result<Remarks, CommitError> {
-    let &Change { uuid, text, .. } = change;
+) -> Result<CommitWarnings, CommitError> {
+    let &MetadataChange { uuid, text, .. } = change;
     debug_assert_eq!(VolumeGroup::parse(text).ok().map(|(read, _)| read.seqno), next.map(|next| next.seqno));
     check(looked, change, next)?;
     let current = looked.group(uuid);
@@ -116,7 +118,7 @@ pub fn commit_group(
     };
     let Some(next) = next else { return free(looked, &left(None)) };
     let targets = targets(next, &looked.found);
-    let mut remarks = Remarks::new();
+    let mut remarks = CommitWarnings::new();
     let percent = fill_percent(text.len() as u64 + 1, &targets);
     if percent >= FILL_WARNING_PERCENT {
         remarks.push(format!(
@@ -142,8 +144,12 @@ pub fn commit_group(
 ///
 /// # Errors
 /// See [`CommitError`].
-pub fn check(looked: &Looked, change: &Change<'_>, next: Option<&VolumeGroup>) -> Result<(), CommitError> {
-    let &Change { uuid, from, text } = change;
+pub fn check(
+    looked: &ScanResult,
+    change: &MetadataChange<'_>,
+    next: Option<&VolumeGroup>,
+) -> Result<(), CommitError> {
+    let &MetadataChange { uuid, from, text } = change;
     let current = looked.group(uuid).map(|current| &current.group);
     let found = current.map_or(0, |current| current.seqno);
     if found != from {
@@ -162,20 +168,20 @@ pub fn check(looked: &Looked, change: &Change<'_>, next: Option<&VolumeGroup>) -
             return Err(CommitError::Gone(pv.device.clone()));
         }
     }
-    Commit::new(text, targets(next, &looked.found))?;
+    MetadataCommit::new(text, targets(next, &looked.found))?;
     Ok(())
 }
 
 /// Writes the text and its headers, step by step.
 fn bring(
-    looked: &Looked,
+    looked: &ScanResult,
     text: &str,
-    targets: Vec<Target>,
-    remarks: &mut Remarks,
+    targets: Vec<CommitTarget>,
+    remarks: &mut CommitWarnings,
 ) -> Result<(), CommitError> {
-    let mut commit = Commit::new(text, targets)?;
+    let mut commit = MetadataCommit::new(text, targets)?;
     loop {
-        let is_last = commit.phase() == clvm_metadata::commit::Phase::Commit;
+        let is_last = commit.phase() == clvm_metadata::commit::CommitPhase::Commit;
         let writes = commit.next_step();
         if writes.is_empty() {
             return Ok(());
@@ -196,20 +202,20 @@ fn bring(
 }
 
 /// Performs the writes in order for each device, and flushes it. Returns the devices that failed.
-fn write_all(looked: &Looked, writes: &[Write]) -> Vec<(usize, io::Error)> {
-    let mut of_devices: BTreeMap<usize, Vec<&Write>> = BTreeMap::new();
+fn write_all(looked: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::Error)> {
+    let mut of_devices: BTreeMap<usize, Vec<&MetadataWrite>> = BTreeMap::new();
     writes.iter().for_each(|write| of_devices.entry(write.device).or_default().push(write));
-    let one = |(at, writes): (usize, &[&Write])| {
+    let one = |(at, writes): (usize, &[&MetadataWrite])| {
         let device: &dyn Device = &*looked.devices[at];
         let written = writes.iter().try_for_each(|write| device.write(write.offset, &write.bytes));
         written.and_then(|()| device.flush()).err().map(|error| (at, error))
     };
-    let all: Vec<(usize, Vec<&Write>)> = of_devices.into_iter().collect();
+    let all: Vec<(usize, Vec<&MetadataWrite>)> = of_devices.into_iter().collect();
     if let [(at, writes)] = &all[..] {
         return one((*at, writes)).into_iter().collect();
     }
     let mut failed = Vec::new();
-    for some in all.chunks(AT_A_TIME) {
+    for some in all.chunks(CONCURRENT_WRITES_MAX) {
         std::thread::scope(|scope| {
             let threads: Vec<_> =
                 some.iter().map(|(at, writes)| (*at, scope.spawn(move || one((*at, writes))))).collect();
@@ -223,15 +229,15 @@ fn write_all(looked: &Looked, writes: &[Write]) -> Vec<(usize, io::Error)> {
 }
 
 /// Turns PVs that have left their VG into orphans: clears the in-use flag in their labels, and empties their metadata areas.
-fn free(looked: &Looked, gone: &[usize]) -> Result<Remarks, CommitError> {
-    let mut remarks = Remarks::new();
+fn free(looked: &ScanResult, gone: &[usize]) -> Result<CommitWarnings, CommitError> {
+    let mut remarks = CommitWarnings::new();
     // Update the labels first: a PV that is marked as in use but has no metadata cannot be reused.
     gone.iter().for_each(|at| mark(looked, *at, false, &mut remarks));
     let areas = |at: &usize| {
         let found = looked.found[*at].iter().flat_map(|found| &found.areas);
-        found.map(|found| Target { device: *at, area: found.area, kept: None }).collect::<Vec<_>>()
+        found.map(|found| CommitTarget { device: *at, area: found.area, kept: None }).collect::<Vec<_>>()
     };
-    let targets: Vec<Target> = gone.iter().flat_map(areas).collect();
+    let targets: Vec<CommitTarget> = gone.iter().flat_map(areas).collect();
     let mut failed = write_all(looked, &wipe(&targets));
     if !failed.is_empty() && failed.len() == gone.len() {
         let (device, source) = failed.remove(0);
@@ -247,7 +253,7 @@ fn free(looked: &Looked, gone: &[usize]) -> Result<Remarks, CommitError> {
 }
 
 /// Updates the in-use flag in a PV's label. A failure is only a warning: the VG is valid without it, and the next change retries.
-fn mark(looked: &Looked, at: usize, is_used: bool, remarks: &mut Remarks) {
+fn mark(looked: &ScanResult, at: usize, is_used: bool, remarks: &mut CommitWarnings) {
     let Some(FoundPv { label, .. }) = &looked.found[at] else { return };
     if label.is_used() == Some(is_used) {
         return;
@@ -268,7 +274,7 @@ fn mark(looked: &Looked, at: usize, is_used: bool, remarks: &mut Remarks) {
 ///
 /// # Errors
 /// The writes failed on all devices.
-pub fn repair(looked: &Looked, uuid: Uuid) -> Result<Vec<String>, CommitError> {
+pub fn repair(looked: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError> {
     let Some(found) = looked.group(uuid) else { return Ok(Vec::new()) };
     let mut written = Vec::new();
     if let Some(mut commit) = found.repair(&looked.found)? {
@@ -298,7 +304,7 @@ pub fn repair(looked: &Looked, uuid: Uuid) -> Result<Vec<String>, CommitError> {
 ///
 /// # Errors
 /// A write failed.
-pub fn ignore(looked: &Looked, at: usize, is_ignored: bool) -> io::Result<()> {
+pub fn ignore(looked: &ScanResult, at: usize, is_ignored: bool) -> io::Result<()> {
     let device = &looked.devices[at];
     for found in looked.found[at].iter().flat_map(|pv| &pv.areas) {
         if let Ok(header) = &found.header {
@@ -316,7 +322,7 @@ pub fn is_whole(group: &VolumeGroup) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use clvm_metadata::vg::Made;
+    use clvm_metadata::vg::CreationInfo;
     use clvm_volume::group::{extend_group, reduce_group};
 
     use super::*;
@@ -351,7 +357,8 @@ mod tests {
         let mut looked = disks.look();
         looked.devices[0] = std::sync::Arc::new(Failed);
         let warnings =
-            commit(&looked, &Change { uuid: group.uuid, from: group.seqno, text: &text(&next) }).unwrap();
+            commit(&looked, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text(&next) })
+                .unwrap();
         assert!(warnings.iter().any(|warning| warning.contains("pvremove")), "{warnings:?}");
         assert_eq!(disks.look().group(group.uuid).unwrap().group.seqno, next.seqno);
     }
@@ -361,7 +368,7 @@ mod tests {
         let disks = Disks::new(&[16, 16, 16]);
         let pvs = disks.pvs();
         let group = disks.group_of("vgx", &pvs[..2]);
-        let used = |looked: &Looked| -> Vec<bool> {
+        let used = |looked: &ScanResult| -> Vec<bool> {
             looked.found.iter().flatten().map(|pv| pv.label.is_used() == Some(true)).collect()
         };
         assert_eq!(used(&disks.look()), [true, true, false]);
@@ -376,9 +383,9 @@ mod tests {
         assert_eq!(used(&looked), [false, true, true]);
         assert!(looked.survey.groups[0].findings.is_empty(), "{:?}", looked.survey.groups[0].findings);
         let taken = disks.new_group("vgy", &pvs[1..2]);
-        let change = Change { uuid: taken.uuid, from: 0, text: &text(&taken) };
+        let change = MetadataChange { uuid: taken.uuid, from: 0, text: &text(&taken) };
         assert!(matches!(commit(&disks.look(), &change), Err(CommitError::Taken(..))));
-        commit(&disks.look(), &Change { uuid: less.uuid, from: less.seqno, text: "" }).unwrap();
+        commit(&disks.look(), &MetadataChange { uuid: less.uuid, from: less.seqno, text: "" }).unwrap();
         let looked = disks.look();
         assert_eq!((used(&looked), looked.survey.groups.len()), (vec![false; 3], 0));
     }
@@ -389,11 +396,14 @@ mod tests {
         let group = disks.group("vgx");
         let looked = disks.look();
         let same = text(&group);
-        let change = Change { uuid: group.uuid, from: 1, text: &same };
+        let change = MetadataChange { uuid: group.uuid, from: 1, text: &same };
         assert!(matches!(commit(&looked, &change), Err(CommitError::Other { .. })));
-        assert!(matches!(commit(&looked, &Change { text: "x", ..change }), Err(CommitError::Text(_))));
+        assert!(matches!(
+            commit(&looked, &MetadataChange { text: "x", ..change }),
+            Err(CommitError::Text(_))
+        ));
         assert_eq!(disks.look().survey.groups[0].group, group);
-        assert_eq!(disks.look().survey.groups[0].made, Made { ..crate::tests::made() });
+        assert_eq!(disks.look().survey.groups[0].made, CreationInfo { ..crate::tests::made() });
         assert!(repair(&looked, group.uuid).unwrap().is_empty());
     }
 

@@ -14,12 +14,12 @@ use base::lock;
 use rustix::fs::{Advice, FlockOperation, Mode, OFlags, fadvise};
 use rustix::io::Errno;
 
-use crate::Identity;
+use crate::DiskIdentity;
 
 /// The page size, which is the granularity of the kernel's cache of a disk.
 const PAGE_BYTES: u64 = 4096;
 /// How long a helper keeps a hung device open, so that this process can exit.
-const KEPT_SECONDS: &str = "30";
+const HUNG_DEVICE_HOLD_SECS: &str = "30";
 
 /// A device with blocking reads and writes.
 pub trait Device: Send + Sync {
@@ -28,7 +28,7 @@ pub trait Device: Send + Sync {
     /// Returns the device's size.
     fn size_bytes(&self) -> u64;
     /// Identifies the file or kernel device. Returns `None` for a device of the node daemon.
-    fn identity(&self) -> Option<Identity> {
+    fn identity(&self) -> Option<DiskIdentity> {
         None
     }
     /// Whether another user, such as an iSCSI target, has the device open exclusively.
@@ -71,7 +71,7 @@ impl fmt::Debug for dyn Device {
 #[derive(Debug)]
 pub struct FileDevice {
     name: String,
-    identity: Identity,
+    identity: DiskIdentity,
     handles: Mutex<Handles>,
     size_bytes: u64,
 }
@@ -83,10 +83,10 @@ struct Handles {
 }
 
 /// Opens a file or a block device for reading. Opening anything else could block.
-fn open_disk(path: &Path) -> io::Result<(File, Identity)> {
+fn open_disk(path: &Path) -> io::Result<(File, DiskIdentity)> {
     let identify = |metadata| {
         let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "neither a file nor a block device");
-        Identity::from_metadata(&metadata).ok_or_else(invalid)
+        DiskIdentity::from_metadata(&metadata).ok_or_else(invalid)
     };
     identify(std::fs::metadata(path)?)?;
     let file = File::open(path)?;
@@ -107,7 +107,7 @@ impl FileDevice {
     }
 
     fn is_block(&self) -> bool {
-        matches!(self.identity, Identity::Block(_))
+        matches!(self.identity, DiskIdentity::Block(_))
     }
 
     fn reader(&self) -> io::Result<Arc<File>> {
@@ -172,7 +172,7 @@ impl Device for FileDevice {
         writer.map_or_else(|| self.reader(), Ok)?.sync_data()
     }
 
-    fn identity(&self) -> Option<Identity> {
+    fn identity(&self) -> Option<DiskIdentity> {
         Some(self.identity)
     }
 
@@ -196,7 +196,7 @@ impl Device for FileDevice {
         let Some(Ok(file)) = reader.map(|file| file.try_clone()) else { return };
         if self.is_block() {
             let mut keeper = Command::new("sleep");
-            keeper.arg(KEPT_SECONDS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
+            keeper.arg(HUNG_DEVICE_HOLD_SECS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
             // If this fails, the exit blocks for as long as the device hangs.
             drop(keeper.current_dir("/").process_group(0).spawn());
         }
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_file_is_a_device_that_does_not_grow() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let path = folder.put("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
         assert_eq!((device.size_bytes(), device.name()), (8192, path.to_str().unwrap()));
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn closed_device_is_reopened_only_if_its_name_leads_to_it() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let path = folder.put("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
         device.close();
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn who_only_reads_has_nothing_open_for_writing() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let path = folder.put("disk", vec![7; 8192]);
         let is_writer = |entry: &std::fs::DirEntry| {
             let info = format!("/proc/self/fdinfo/{}", entry.file_name().display());

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clvm_metadata::Uuid;
 
 use crate::conf::ConfError;
-use crate::{Conf, Device, Identity};
+use crate::{Device, DiskIdentity, LvmConf};
 
 /// The largest file that is read.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -19,11 +19,11 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 pub struct DevicesFile {
     /// The path of the file.
     pub path: PathBuf,
-    entries: Vec<Entry>,
+    entries: Vec<DevicesFileEntry>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Entry {
+struct DevicesFileEntry {
     id_type: String,
     id: String,
     pv: Option<Uuid>,
@@ -52,9 +52,9 @@ fn normalized(id: &str) -> String {
     id.replace("\\0", "").chars().filter(|c| c.is_ascii_graphic() && !matches!(c, '_' | '"')).collect()
 }
 
-impl Entry {
-    fn parse(line: &str) -> Option<Entry> {
-        let mut entry = Entry::default();
+impl DevicesFileEntry {
+    fn parse(line: &str) -> Option<DevicesFileEntry> {
+        let mut entry = DevicesFileEntry::default();
         let fields = line.split_whitespace().filter_map(|field| field.split_once('='));
         for (key, value) in fields.filter(|(_, value)| *value != ".") {
             match key {
@@ -85,7 +85,7 @@ impl Entry {
 
     /// The indexes of the devices that this entry admits.
     fn select(&self, devices: &[(&dyn Device, Option<Uuid>)]) -> Vec<usize> {
-        let identity = (self.id_type == "devname").then(|| Identity::of(&self.id)).flatten();
+        let identity = (self.id_type == "devname").then(|| DiskIdentity::of(&self.id)).flatten();
         let (mut by_id, mut by_pv) = (Vec::new(), Vec::new());
         for (index, (device, pv)) in devices.iter().enumerate() {
             let has_pv = self.pv.is_some() && self.pv == *pv;
@@ -107,7 +107,7 @@ impl Entry {
 
 impl DevicesFile {
     /// The path of the devices file called `name`.
-    pub fn path(conf: &Conf, name: &str) -> PathBuf {
+    pub fn path(conf: &LvmConf, name: &str) -> PathBuf {
         conf.dir().join("devices").join(name)
     }
 
@@ -115,7 +115,7 @@ impl DevicesFile {
     ///
     /// # Errors
     /// The file cannot be read. As in lvm2, a missing system file means that there is no restriction.
-    pub fn read(conf: &Conf, option: Option<&str>) -> Result<Option<DevicesFile>, ConfError> {
+    pub fn read(conf: &LvmConf, option: Option<&str>) -> Result<Option<DevicesFile>, ConfError> {
         let configured = conf.is_on("devices/use_devicesfile").then(|| conf.text("devices/devicesfile"));
         let Some(name) = option.or(configured.as_deref()).filter(|name| !name.is_empty()) else {
             return Ok(None);
@@ -129,7 +129,7 @@ impl DevicesFile {
         }
         let text = String::from_utf8_lossy(&bytes);
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-        Ok(Some(DevicesFile { entries: lines.filter_map(Entry::parse).collect(), path }))
+        Ok(Some(DevicesFile { entries: lines.filter_map(DevicesFileEntry::parse).collect(), path }))
     }
 
     /// Whether a device has to be read to find out if it is listed.

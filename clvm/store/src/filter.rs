@@ -2,21 +2,21 @@
 
 use regex_lite::Regex;
 
-use crate::conf::{Conf, ConfError};
+use crate::conf::{ConfError, LvmConf};
 
 /// The maximum length of a pattern.
 const PATTERN_BYTES_MAX: usize = 4096;
 
 /// An ordered list of patterns. The first one that matches a name decides.
 #[derive(Clone, Debug, Default)]
-pub struct Filter(Vec<(bool, Regex)>);
+pub struct DeviceFilter(Vec<(bool, Regex)>);
 
-impl Filter {
+impl DeviceFilter {
     /// Parses patterns such as `a|^/dev/sd|` and `r/.*/`.
     ///
     /// # Errors
     /// A pattern is invalid.
-    pub fn new(name: &str, patterns: &[String]) -> Result<Filter, ConfError> {
+    pub fn new(name: &str, patterns: &[String]) -> Result<DeviceFilter, ConfError> {
         let read = |pattern: &String| {
             let wrong = |right: &str| ConfError::Value {
                 name: name.to_owned(),
@@ -42,15 +42,15 @@ impl Filter {
             let regex = Regex::new(inside).map_err(|e| wrong(&e.to_string()))?;
             Ok((is_accepted, regex))
         };
-        patterns.iter().map(read).collect::<Result<_, _>>().map(Filter)
+        patterns.iter().map(read).collect::<Result<_, _>>().map(DeviceFilter)
     }
 
     /// Reads both filters from lvm.conf.
     ///
     /// # Errors
     /// A pattern is invalid.
-    pub fn of(conf: &Conf) -> Result<[Filter; 2], ConfError> {
-        let read = |name| Filter::new(name, &conf.list(name));
+    pub fn of(conf: &LvmConf) -> Result<[DeviceFilter; 2], ConfError> {
+        let read = |name| DeviceFilter::new(name, &conf.list(name));
         Ok([read("devices/global_filter")?, read("devices/filter")?])
     }
 
@@ -77,9 +77,9 @@ impl Filter {
 mod tests {
     use super::*;
 
-    fn filter(patterns: &[&str]) -> Result<Filter, ConfError> {
+    fn filter(patterns: &[&str]) -> Result<DeviceFilter, ConfError> {
         let patterns: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
-        Filter::new("devices/filter", &patterns)
+        DeviceFilter::new("devices/filter", &patterns)
     }
 
     #[test]
@@ -90,7 +90,7 @@ mod tests {
         assert!(some.accepts(&["/dev/disk/by-id/x", "/dev/loop5"]), "one name is enough");
         let others = filter(&["r/cdrom/"]).unwrap();
         assert!(others.accepts(&["/dev/sda"]) && !others.accepts(&["/dev/cdrom1"]));
-        assert!(Filter::default().accepts(&["/dev/sda"]));
+        assert!(DeviceFilter::default().accepts(&["/dev/sda"]));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Identifies the disk behind a path. Disk names change and one disk has many, so disks are compared by [`Identity`].
+//! Identifies the disk behind a path. Disk names change and one disk has many, so disks are compared by [`DiskIdentity`].
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
@@ -7,30 +7,30 @@ use std::path::{Path, PathBuf};
 
 /// A block device or a file, independent of its names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Identity {
+pub enum DiskIdentity {
     /// The device number.
     Block(u64),
     /// The file system and the inode.
     File(u64, u64),
 }
 
-impl Identity {
+impl DiskIdentity {
     /// Returns the identity of what `path` refers to now.
-    pub fn of(path: impl AsRef<Path>) -> Option<Identity> {
-        Identity::from_metadata(&fs::metadata(path).ok()?)
+    pub fn of(path: impl AsRef<Path>) -> Option<DiskIdentity> {
+        DiskIdentity::from_metadata(&fs::metadata(path).ok()?)
     }
 
     /// Returns `None` for anything but a block device or a regular file.
-    pub fn from_metadata(metadata: &Metadata) -> Option<Identity> {
+    pub fn from_metadata(metadata: &Metadata) -> Option<DiskIdentity> {
         if metadata.file_type().is_block_device() {
-            return Some(Identity::Block(metadata.rdev()));
+            return Some(DiskIdentity::Block(metadata.rdev()));
         }
-        metadata.is_file().then(|| Identity::File(metadata.dev(), metadata.ino()))
+        metadata.is_file().then(|| DiskIdentity::File(metadata.dev(), metadata.ino()))
     }
 
     /// The sysfs directory of a block device.
     pub fn sysfs(self) -> Option<PathBuf> {
-        let Identity::Block(number) = self else { return None };
+        let DiskIdentity::Block(number) = self else { return None };
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
         Some(PathBuf::from(format!("/sys/dev/block/{major}:{minor}")))
     }
@@ -42,11 +42,11 @@ impl Identity {
     }
 
     /// The disk that a partition belongs to, and the partition's number.
-    pub fn partition_of(self) -> Option<(Identity, u32)> {
+    pub fn partition_of(self) -> Option<(DiskIdentity, u32)> {
         let partition = self.attribute("partition")?.parse().ok()?;
         let number = self.attribute("../dev")?;
         let (major, minor) = number.split_once(':')?;
-        Some((Identity::Block(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?)), partition))
+        Some((DiskIdentity::Block(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?)), partition))
     }
 
     /// The WWID of the disk, as the kernel reports it for SCSI and NVMe.
@@ -56,8 +56,8 @@ impl Identity {
 
     /// Whether both are paths to the same disk or partition. Only NAA and EUI identifiers count, because unrelated disks often
     /// share a vendor identifier.
-    pub fn is_path_to(self, other: Identity) -> bool {
-        let global = |identity: Identity| {
+    pub fn is_path_to(self, other: DiskIdentity) -> bool {
+        let global = |identity: DiskIdentity| {
             let (disk, partition) = identity.partition_of().unwrap_or((identity, 0));
             let wwid = disk.wwid().filter(|wwid| wwid.starts_with("naa.") || wwid.starts_with("eui."))?;
             Some((wwid, partition))
@@ -68,30 +68,30 @@ impl Identity {
 
 /// The kernel block devices that present devices of the node daemon (`plinth attach`).
 #[derive(Clone, Debug, Default)]
-pub struct Attached(HashMap<Identity, String>);
+pub struct AttachedDevices(HashMap<DiskIdentity, String>);
 
 /// How a kernel block device relates to the named device of the node daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presents<'a> {
+pub enum AttachedAs<'a> {
     /// It is that device.
     Whole(&'a str),
     /// It is a partition of that device.
     Partition(&'a str),
 }
 
-impl Attached {
+impl AttachedDevices {
     /// Builds the map from each attachment's name in the daemon and its block device.
-    pub fn new(attachments: impl IntoIterator<Item = (String, PathBuf)>) -> Attached {
-        let entry = |(name, path): (String, PathBuf)| Some((Identity::of(path)?, name));
-        Attached(attachments.into_iter().filter_map(entry).collect())
+    pub fn new(attachments: impl IntoIterator<Item = (String, PathBuf)>) -> AttachedDevices {
+        let entry = |(name, path): (String, PathBuf)| Some((DiskIdentity::of(path)?, name));
+        AttachedDevices(attachments.into_iter().filter_map(entry).collect())
     }
 
     /// Returns the daemon's device that `identity` presents, if it belongs to an attachment.
-    pub fn presents(&self, identity: Identity) -> Option<Presents<'_>> {
+    pub fn presents(&self, identity: DiskIdentity) -> Option<AttachedAs<'_>> {
         if self.0.is_empty() {
             return None;
         }
-        let partition = || Some(Presents::Partition(self.0.get(&identity.partition_of()?.0)?));
-        self.0.get(&identity).map(|name| Presents::Whole(name)).or_else(partition)
+        let partition = || Some(AttachedAs::Partition(self.0.get(&identity.partition_of()?.0)?));
+        self.0.get(&identity).map(|name| AttachedAs::Whole(name)).or_else(partition)
     }
 }

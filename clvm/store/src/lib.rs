@@ -10,12 +10,12 @@
 //! | part | purpose |
 //! |---|---|
 //! | [`Device`] | I/O to a file, a kernel device, or a device that the caller supplies |
-//! | [`conf`], [`filter`], [`places`] | lvm.conf, and the devices that it selects for scanning |
+//! | [`conf`], [`filter`], [`discovery`] | lvm.conf, and the devices that it selects for scanning |
 //! | [`identity`], [`devices_file`] | which disk a path refers to, and whether it may be used |
-//! | [`mapper`] | volumes that are active in the kernel's device-mapper |
+//! | [`device_mapper`] | volumes that are active in the kernel's device-mapper |
 //! | [`zeroing`] | zeroes the start of new metadata volumes |
 //! | [`mod@look`] | scans devices, each with a timeout |
-//! | [`owner`] | which host owns a VG |
+//! | [`system_id`] | which host owns a VG |
 //! | [`lock`] | host-local VG locks |
 //! | [`commit`] | writes a change, for commands and for the node daemon |
 //! | [`backup`] | metadata backups and archives |
@@ -26,22 +26,22 @@ pub mod backup;
 pub mod commit;
 pub mod conf;
 mod device;
+pub mod device_mapper;
 pub mod devices_file;
+pub mod discovery;
 pub mod filter;
 pub mod identity;
-pub mod lists;
 pub mod lock;
-pub mod look;
-pub mod mapper;
-pub mod owner;
-pub mod places;
 pub mod pv;
+pub mod scanner;
 pub mod signatures;
+pub mod system_id;
 #[cfg(test)]
 mod tests;
+pub mod volume_lists;
 pub mod zeroing;
 
-pub use conf::Conf;
+pub use conf::LvmConf;
 pub use device::{Device, FileDevice, is_used, open};
-pub use identity::Identity;
-pub use look::{Looked, look};
+pub use identity::DiskIdentity;
+pub use scanner::{ScanResult, look};

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::conf::Conf;
+use crate::conf::LvmConf;
 
 /// How long a command waits for a VG lock.
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum VgLockMode {
     /// Shared, for reading.
     Read,
     /// Exclusive, for changes.
@@ -35,7 +35,7 @@ pub enum LockError {
         /// The lock file.
         path: PathBuf,
         /// The processes that hold it, as far as they are visible.
-        holders: Vec<Holder>,
+        holders: Vec<LockHolder>,
         /// How long this process waited.
         limit: Duration,
     },
@@ -51,7 +51,7 @@ pub enum LockError {
 
 /// A process that holds a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct LockHolder {
     /// The process ID.
     pub pid: u32,
     /// The command line.
@@ -60,8 +60,8 @@ pub struct Holder {
     pub age: Option<u64>,
 }
 
-fn named(holders: &[Holder]) -> String {
-    let one = |Holder { pid, command, age }: &Holder| {
+fn named(holders: &[LockHolder]) -> String {
+    let one = |LockHolder { pid, command, age }: &LockHolder| {
         let age = age.map_or_else(String::new, |age| format!(", which runs for {age} s"));
         format!("process {pid} ({command}){age}")
     };
@@ -78,12 +78,12 @@ fn waited(limit: Duration) -> String {
 
 /// A held lock. Dropping it releases it.
 #[derive(Debug)]
-pub struct Lock {
+pub struct VgLock {
     file: File,
     path: PathBuf,
 }
 
-impl Drop for Lock {
+impl Drop for VgLock {
     fn drop(&mut self) {
         // Remove the file, or those of removed VGs would stay forever. Only the sole holder may do so, and only if the path still
         // refers to this file.
@@ -102,12 +102,12 @@ fn is_at(file: &File, path: &Path) -> bool {
 }
 
 /// Returns the path of a VG's lock file.
-pub fn path(conf: &Conf, group: &str) -> PathBuf {
+pub fn path(conf: &LvmConf, group: &str) -> PathBuf {
     conf.path("global/locking_dir").join(format!("V_{group}"))
 }
 
 /// Returns the path of the global lock file, which covers all orphan PVs.
-pub fn global_path(conf: &Conf) -> PathBuf {
+pub fn global_path(conf: &LvmConf) -> PathBuf {
     conf.path("global/locking_dir").join("P_global")
 }
 
@@ -115,7 +115,7 @@ pub fn global_path(conf: &Conf) -> PathBuf {
 ///
 /// # Errors
 /// The wait timed out, or the file cannot be created.
-pub fn take(path: &Path, mode: Mode, limit: Duration) -> Result<Lock, LockError> {
+pub fn take(path: &Path, mode: VgLockMode, limit: Duration) -> Result<VgLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     path.parent().map_or(Ok(()), state::make_dir).map_err(failed)?;
     let until = Instant::now() + limit;
@@ -125,8 +125,8 @@ pub fn take(path: &Path, mode: Mode, limit: Duration) -> Result<Lock, LockError>
         // Report the holders of the lock itself, because the first in the queue is only waiting for it.
         .map_err(|error| with_holders_of(error, path))?;
     let wanted = match mode {
-        Mode::Write => FlockOperation::LockExclusive,
-        Mode::Read => {
+        VgLockMode::Write => FlockOperation::LockExclusive,
+        VgLockMode::Read => {
             drop(line);
             return wait(path, FlockOperation::LockShared, until, limit);
         }
@@ -145,7 +145,7 @@ fn with_holders_of(error: LockError, path: &Path) -> LockError {
     }
 }
 
-fn wait(path: &Path, wanted: FlockOperation, until: Instant, limit: Duration) -> Result<Lock, LockError> {
+fn wait(path: &Path, wanted: FlockOperation, until: Instant, limit: Duration) -> Result<VgLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     loop {
         let mut options = OpenOptions::new();
@@ -157,7 +157,7 @@ fn wait(path: &Path, wanted: FlockOperation, until: Instant, limit: Duration) ->
         })?;
         // The previous holder may have removed the file.
         if is_at(&file, path) {
-            return Ok(Lock { file, path: path.to_owned() });
+            return Ok(VgLock { file, path: path.to_owned() });
         }
     }
 }
@@ -203,7 +203,7 @@ fn age(pid: u32) -> Option<u64> {
 
 /// Returns the processes that have locked a file. A line of /proc/locks looks like `3: FLOCK  ADVISORY  WRITE 4711 00:1b:815 0
 /// EOF`, and a waiter's line has `->` before `FLOCK`.
-fn holders(file: &File) -> Vec<Holder> {
+fn holders(file: &File) -> Vec<LockHolder> {
     let Ok(inode) = file.metadata().map(|known| known.ino().to_string()) else { return Vec::new() };
     let find = || -> Vec<u32> {
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
@@ -224,7 +224,7 @@ fn holders(file: &File) -> Vec<Holder> {
             .take(8)
             .map(|word| String::from_utf8_lossy(word).into_owned())
             .collect();
-        Holder { pid, command: words.join(" "), age: age(pid) }
+        LockHolder { pid, command: words.join(" "), age: age(pid) }
     };
     pids.into_iter().map(command).collect()
 }
@@ -235,28 +235,29 @@ mod tests {
 
     #[test]
     fn one_writes_or_many_read() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let path = folder.path("run/lock/lvm/V_vgx");
         let now = Duration::ZERO;
-        let readers = [take(&path, Mode::Read, now).unwrap(), take(&path, Mode::Read, now).unwrap()];
-        let said = take(&path, Mode::Write, now).unwrap_err().to_string();
+        let readers =
+            [take(&path, VgLockMode::Read, now).unwrap(), take(&path, VgLockMode::Read, now).unwrap()];
+        let said = take(&path, VgLockMode::Write, now).unwrap_err().to_string();
         let pid = format!("V_vgx is locked by process {} (", std::process::id());
         assert!(said.contains(&pid) && said.contains("), which runs for "), "{said}");
         drop(readers);
-        let writer = take(&path, Mode::Write, now).unwrap();
-        assert!(matches!(take(&path, Mode::Read, now), Err(LockError::Taken { .. })));
+        let writer = take(&path, VgLockMode::Write, now).unwrap();
+        assert!(matches!(take(&path, VgLockMode::Read, now), Err(LockError::Taken { .. })));
         drop(writer);
         assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 0, "nothing is left");
     }
 
     #[test]
     fn who_waits_gets_it() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let path = folder.path("V_vgx");
-        let first = take(&path, Mode::Write, Duration::ZERO).unwrap();
+        let first = take(&path, VgLockMode::Write, Duration::ZERO).unwrap();
         let waits = {
             let path = path.clone();
-            std::thread::spawn(move || take(&path, Mode::Write, LIMIT).is_ok())
+            std::thread::spawn(move || take(&path, VgLockMode::Write, LOCK_TIMEOUT).is_ok())
         };
         drop(first);
         assert!(waits.join().unwrap());

@@ -3,8 +3,8 @@
 use std::io;
 
 use clvm_metadata::area::AreaHeader;
-use clvm_metadata::commit::{Commit, Phase, Target};
-use clvm_metadata::label::{LABEL_SECTORS_MAX, Label, Plan, PlanError};
+use clvm_metadata::commit::{CommitPhase, CommitTarget, MetadataCommit};
+use clvm_metadata::label::{LABEL_SECTORS_MAX, Label, PvLayout, PvLayoutError};
 use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_metadata::{SECTOR_BYTES, Uuid};
 
@@ -15,7 +15,7 @@ use crate::Device;
 pub enum PvError {
     /// The device is too small, or the plan is invalid.
     #[error(transparent)]
-    Plan(#[from] PlanError),
+    Plan(#[from] PvLayoutError),
     /// A write failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -26,7 +26,12 @@ pub enum PvError {
 ///
 /// # Errors
 /// See [`PvError`].
-pub fn create(device: &dyn Device, uuid: Uuid, bytes: Option<u64>, plan: &Plan) -> Result<Label, PvError> {
+pub fn create(
+    device: &dyn Device,
+    uuid: Uuid,
+    bytes: Option<u64>,
+    plan: &PvLayout,
+) -> Result<Label, PvError> {
     let label = Label::plan(uuid, bytes.unwrap_or(device.size_bytes()), plan)?;
     write(device, &label)?;
     Ok(label)
@@ -78,9 +83,9 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
         device.flush()?;
         // Fill the area before the label points to it, because lvm2 cannot fill an empty second area.
         if let Some(Ok(copy)) = &old.committed {
-            let target = Target { device: 0, area: *new, kept: None };
-            let mut commit = Commit::new(&copy.text, vec![target]).map_err(io::Error::other)?;
-            while commit.phase() != Phase::Done {
+            let target = CommitTarget { device: 0, area: *new, kept: None };
+            let mut commit = MetadataCommit::new(&copy.text, vec![target]).map_err(io::Error::other)?;
+            while commit.phase() != CommitPhase::Done {
                 commit.next_step().iter().try_for_each(|write| device.write(write.offset, &write.bytes))?;
             }
             device.flush()?;

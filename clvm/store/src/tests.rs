@@ -4,43 +4,43 @@ use std::fs::File;
 use std::sync::Arc;
 
 use base::random::SeededRandom;
-use clvm_metadata::label::Plan;
-use clvm_metadata::text::{Form, LocalTime};
-use clvm_metadata::vg::Made;
+use clvm_metadata::label::PvLayout;
+use clvm_metadata::text::{LocalTime, TextFormat};
+use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::Occasion;
+use clvm_volume::ChangeContext;
 use clvm_volume::group::{CreateGroup, NewPv, create_group};
-use world::Folder;
+use world::TestDir;
 
-use crate::commit::{Change, CommitError, commit};
-use crate::look::{LIMIT, Looked, look};
+use crate::commit::{CommitError, MetadataChange, commit};
+use crate::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, look};
 use crate::{Device, open};
 
 pub const MIB: u64 = 1 << 20;
 
 pub struct Disks {
-    pub folder: Folder,
+    pub folder: TestDir,
     count: usize,
 }
 
-pub fn made() -> Made {
-    Made { by: "Plinth".into(), host: "node1".into(), ..Made::default() }
+pub fn made() -> CreationInfo {
+    CreationInfo { by: "Plinth".into(), host: "node1".into(), ..CreationInfo::default() }
         .at(1_800_000_000, LocalTime::default())
 }
 
 pub fn text(group: &VolumeGroup) -> String {
-    group.print(&made(), Form::Disk)
+    group.print(&made(), TextFormat::Disk)
 }
 
 impl Disks {
     /// Creates PVs of the given sizes in MiB.
     pub fn new(sizes: &[u64]) -> Disks {
-        let disks = Disks { folder: Folder::new(), count: sizes.len() };
+        let disks = Disks { folder: TestDir::new(), count: sizes.len() };
         let mut random = SeededRandom::new(5);
         for (number, mib) in sizes.iter().enumerate() {
             let path = disks.folder.put(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
-            crate::pv::create(&*open(&path).unwrap(), Uuid::random(&mut random), None, &Plan::default())
+            crate::pv::create(&*open(&path).unwrap(), Uuid::random(&mut random), None, &PvLayout::default())
                 .unwrap();
         }
         disks
@@ -50,8 +50,8 @@ impl Disks {
         (0..self.count).map(|n| open(&self.folder.path(&format!("disk{n}"))).unwrap()).collect()
     }
 
-    pub fn look(&self) -> Looked {
-        look(self.devices(), LIMIT)
+    pub fn look(&self) -> ScanResult {
+        look(self.devices(), DEVICE_SCAN_TIMEOUT)
     }
 
     pub fn pvs(&self) -> Vec<NewPv> {
@@ -62,13 +62,13 @@ impl Disks {
 
     pub fn new_group(&self, name: &str, pvs: &[NewPv]) -> VolumeGroup {
         let mut random = SeededRandom::new(name.bytes().map(u64::from).sum());
-        let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
+        let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
         create_group(&CreateGroup::new(name), pvs, &mut occasion).unwrap()
     }
 
     pub fn group_of(&self, name: &str, pvs: &[NewPv]) -> VolumeGroup {
         let group = self.new_group(name, pvs);
-        commit(&self.look(), &Change { uuid: group.uuid, from: 0, text: &text(&group) }).unwrap();
+        commit(&self.look(), &MetadataChange { uuid: group.uuid, from: 0, text: &text(&group) }).unwrap();
         group
     }
 
@@ -77,6 +77,6 @@ impl Disks {
     }
 
     pub fn commit(&self, old: &VolumeGroup, next: &VolumeGroup) -> Result<Vec<String>, CommitError> {
-        commit(&self.look(), &Change { uuid: old.uuid, from: old.seqno, text: &text(next) })
+        commit(&self.look(), &MetadataChange { uuid: old.uuid, from: old.seqno, text: &text(next) })
     }
 }

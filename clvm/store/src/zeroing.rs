@@ -6,10 +6,10 @@
 use std::collections::HashSet;
 use std::io;
 
-use clvm_metadata::vg::{Part, SegmentKind};
+use clvm_metadata::vg::{SegmentArea, SegmentKind};
 use clvm_metadata::{SECTOR_BYTES, VolumeGroup};
 
-use crate::Looked;
+use crate::ScanResult;
 
 /// Covers the headers of all three formats.
 const ZEROED_BYTES: u64 = 64 << 10;
@@ -44,14 +44,14 @@ pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String
 ///
 /// # Errors
 /// A PV is missing, or a write failed.
-pub fn zero_starts(looked: &Looked, next: &VolumeGroup, names: &[String]) -> Result<(), ZeroError> {
+pub fn zero_starts(looked: &ScanResult, next: &VolumeGroup, names: &[String]) -> Result<(), ZeroError> {
     let extent_bytes = u64::from(next.extent_size) * SECTOR_BYTES;
     for segment in names.iter().filter_map(|name| next.lv(name)?.segments.first()) {
         let SegmentKind::Striped(striped) = &segment.kind else { continue };
         let stripe_bytes = u64::from(segment.extent_count) * extent_bytes / striped.stripes.len() as u64;
         let zeroes = vec![0; ZEROED_BYTES.min(stripe_bytes) as usize];
         for part in &striped.stripes {
-            let Part::Pv { pv, extent } = part else { continue };
+            let SegmentArea::Pv { pv, extent } = part else { continue };
             let pv = &next.pvs[*pv];
             let offset = pv.pe_start * SECTOR_BYTES + u64::from(*extent) * extent_bytes;
             let written = match looked.place(pv.uuid).map(|at| &looked.devices[at]) {

@@ -5,19 +5,19 @@ use std::sync::{Arc, Weak};
 use base::Mono;
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
 
-use crate::blocks::{Blocks, Stop};
-use crate::commit::{load_counts, new_blocks};
-use crate::layout::{BLOCK_BYTES, Bytes, Superblock, Unusable};
-use crate::mapping::{Details, Refused, next_volume};
-use crate::pool::{Options, Pool, metadata_blocks};
-use crate::state::{Cause, Commit, Now, Starved, State, Wait};
+use crate::block_manager::{BlockManager, MetadataError};
+use crate::layout::{BLOCK_BYTES, BlockBytes, PoolOpenError, Superblock};
+use crate::mapping::{DeviceDetails, MessageRefusal, next_volume};
+use crate::metadata_space_map::{load_counts, new_blocks};
+use crate::pool::{Pool, PoolOptions, metadata_blocks};
+use crate::state::{CommitWrites, NoSpaceTimer, PoolState, ReadOnlyCause, StepResult, WaitReason};
 
 /// The minimum number of metadata blocks.
 const BLOCKS_MIN: u64 = 64;
 
 /// One of a pool's two devices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum PoolDevice {
     /// The metadata device.
     Metadata,
     /// The data device.
@@ -26,13 +26,13 @@ pub enum Part {
 
 /// A blocking operation that a pool asks its caller to perform.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask<'a> {
+pub enum PoolIoRequest<'a> {
     /// Read from the metadata device at this offset, with this length.
     Read(u64, usize),
     /// Write these bytes to the metadata device at this offset.
     Write(u64, &'a [u8]),
     /// Flush this device to stable storage.
-    Flush(Part),
+    Flush(PoolDevice),
     /// Discard this offset and length on the data device.
     Discard(u64, u64),
     /// Sleep briefly, because another thread is working on the pool.
@@ -40,11 +40,11 @@ pub enum Ask<'a> {
 }
 
 /// Performs an operation and waits for it. Only a read returns data.
-pub type Io<'a> = dyn FnMut(Ask<'_>) -> Result<Buf, IoError> + 'a;
+pub type PoolIoFn<'a> = dyn FnMut(PoolIoRequest<'_>) -> Result<Buf, IoError> + 'a;
 
 /// A message to a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Message {
+pub enum PoolMessage {
     /// Create an empty thin volume.
     CreateThin(u32),
     /// Create a snapshot of a thin volume.
@@ -67,44 +67,44 @@ pub enum Message {
 
 /// Why a message failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum PoolMessageError {
     /// The message is not valid for this pool.
     #[error("{0}")]
-    Refused(#[from] Refused),
+    Refused(#[from] MessageRefusal),
     /// The origin has requests in flight.
     #[error("volume {0} has requests under way: a snapshot needs it frozen")]
     Busy(u32),
     /// The metadata is read-only.
     #[error("{0}")]
-    ReadOnly(Cause),
+    ReadOnly(ReadOnlyCause),
     /// A device failed.
     #[error("{0}")]
     Io(#[from] IoError),
 }
-fn read(io: &mut Io<'_>, at: u64) -> Result<Arc<Bytes>, IoError> {
-    let buf = io(Ask::Read(at * BLOCK_BYTES as u64, BLOCK_BYTES))?;
-    let bytes: &Bytes = buf.first_chunk().ok_or(IoError::new(IoErrorKind::Misaligned))?;
+fn read(io: &mut PoolIoFn<'_>, at: u64) -> Result<Arc<BlockBytes>, IoError> {
+    let buf = io(PoolIoRequest::Read(at * BLOCK_BYTES as u64, BLOCK_BYTES))?;
+    let bytes: &BlockBytes = buf.first_chunk().ok_or(IoError::new(IoErrorKind::Misaligned))?;
     Ok(Arc::new(*bytes))
 }
 
 /// Loads an existing pool's metadata, reading the blocks that it needs one at a time.
-fn load(top: &Superblock, io: &mut Io<'_>) -> Result<Blocks, Unusable> {
+fn load(top: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, PoolOpenError> {
     let total = top.metadata.blocks;
-    let mut blocks = Blocks::new(top.clone(), vec![1; total as usize], Vec::new());
+    let mut blocks = BlockManager::new(top.clone(), vec![1; total as usize], Vec::new());
     loop {
         match load_counts(&blocks, top) {
             Ok((counts, bitmaps)) => {
                 blocks.count(counts, bitmaps);
                 return Ok(blocks);
             }
-            Err(Stop::Missing(missing)) => {
+            Err(MetadataError::Missing(missing)) => {
                 for (at, kind) in missing {
                     let bytes = read(io, at)?;
                     blocks.load(at, kind, bytes)?;
                 }
             }
-            Err(Stop::Damaged(damage)) => return Err(damage.into()),
-            Err(Stop::Full) => return Err(IoError::new(IoErrorKind::NoSpace).into()),
+            Err(MetadataError::Damaged(damage)) => return Err(damage.into()),
+            Err(MetadataError::Full) => return Err(IoError::new(IoErrorKind::NoSpace).into()),
         }
     }
 }
@@ -116,11 +116,11 @@ impl Pool {
     pub fn open(
         metadata: Arc<dyn BlockDevice>,
         data: Arc<dyn BlockDevice>,
-        options: Options,
-        io: &mut Io<'_>,
-    ) -> Result<Arc<Pool>, Unusable> {
+        options: PoolOptions,
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<Arc<Pool>, PoolOpenError> {
         let total = metadata_blocks(&*metadata);
-        let small = |what, found, wanted| Err(Unusable::Small { what, found, wanted });
+        let small = |what, found, wanted| Err(PoolOpenError::Small { what, found, wanted });
         if total < BLOCKS_MIN {
             return small("metadata", total * BLOCK_BYTES as u64, BLOCKS_MIN * BLOCK_BYTES as u64);
         }
@@ -143,13 +143,13 @@ impl Pool {
         if found / chunk_bytes < blocks.top.data.blocks {
             return small("data", found, blocks.top.data.blocks.saturating_mul(chunk_bytes));
         }
-        let pool = Arc::new(Pool::new((metadata, data), options, State::new(blocks)));
+        let pool = Arc::new(Pool::new((metadata, data), options, PoolState::new(blocks)));
         let watcher: Weak<Pool> = Arc::downgrade(&pool);
         pool.data.watch(watcher.clone());
         pool.metadata.watch(watcher);
         if pool.read().read_only.is_none() {
             pool.grow(io).and_then(|()| pool.commit(io)).map_err(|failure| match failure {
-                Failure::Io(error) => error,
+                PoolMessageError::Io(error) => error,
                 _ => IoErrorKind::ReadOnly.into(),
             })?;
         }
@@ -160,7 +160,7 @@ impl Pool {
     ///
     /// # Errors
     /// A device failed, or the metadata is read-only.
-    pub fn grow(&self, io: &mut Io<'_>) -> Result<(), Failure> {
+    pub fn grow(&self, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
         self.until_done(io, Pool::take_sizes)?;
         self.call_all();
         Ok(())
@@ -169,24 +169,24 @@ impl Pool {
     /// Runs a step, retrying as often as it has to wait or load blocks.
     pub(crate) fn until_done<T>(
         &self,
-        io: &mut Io<'_>,
-        step: impl Fn(&Pool) -> Now<T>,
-    ) -> Result<T, Failure> {
+        io: &mut PoolIoFn<'_>,
+        step: impl Fn(&Pool) -> StepResult<T>,
+    ) -> Result<T, PoolMessageError> {
         loop {
             let generation = self.read().generation;
             match step(self) {
                 Ok(done) => return Ok(done),
-                Err(Wait::Missing(missing)) => {
+                Err(WaitReason::Missing(missing)) => {
                     for (at, kind) in missing {
                         let bytes = read(io, at)?;
                         self.load(at, kind, bytes, generation)?;
                     }
                 }
-                Err(Wait::Called) => drop(io(Ask::Pause)?),
-                Err(Wait::Commit) => self.commit(io)?,
-                Err(Wait::Failed(kind)) => {
+                Err(WaitReason::Called) => drop(io(PoolIoRequest::Pause)?),
+                Err(WaitReason::Commit) => self.commit(io)?,
+                Err(WaitReason::Failed(kind)) => {
                     let cause = self.read().read_only.clone();
-                    return Err(cause.map_or(Failure::Io(kind.into()), Failure::ReadOnly));
+                    return Err(cause.map_or(PoolMessageError::Io(kind.into()), PoolMessageError::ReadOnly));
                 }
             }
         }
@@ -196,33 +196,36 @@ impl Pool {
     ///
     /// # Errors
     /// A device failed, or the metadata has become read-only.
-    pub fn commit(&self, io: &mut Io<'_>) -> Result<(), Failure> {
+    pub fn commit(&self, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
         let Some(commit) = self.until_done(io, |pool| pool.write().begin_commit())? else { return Ok(()) };
         let result = self.carry_out(&commit, io);
         if result.is_err() {
             let first = self.read().blocks.doubtful_first();
             // If this fails too, the next open finds the last commit.
-            drop(io(Ask::Write(0, &first[..])).and_then(|_| io(Ask::Flush(Part::Metadata))));
+            drop(
+                io(PoolIoRequest::Write(0, &first[..]))
+                    .and_then(|_| io(PoolIoRequest::Flush(PoolDevice::Metadata))),
+            );
         }
         self.write().end_commit(result);
         self.call_all();
         Ok(result?)
     }
 
-    fn carry_out(&self, commit: &Commit, io: &mut Io<'_>) -> Result<(), IoError> {
-        io(Ask::Flush(Part::Data))?;
+    fn carry_out(&self, commit: &CommitWrites, io: &mut PoolIoFn<'_>) -> Result<(), IoError> {
+        io(PoolIoRequest::Flush(PoolDevice::Data))?;
         for (at, bytes) in &commit.blocks {
-            io(Ask::Write(at * BLOCK_BYTES as u64, &bytes[..]))?;
+            io(PoolIoRequest::Write(at * BLOCK_BYTES as u64, &bytes[..]))?;
         }
-        io(Ask::Flush(Part::Metadata))?;
-        io(Ask::Write(0, &commit.first[..]))?;
-        io(Ask::Flush(Part::Metadata))?;
+        io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
+        io(PoolIoRequest::Write(0, &commit.first[..]))?;
+        io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
         while !commit.freed.is_empty() && !self.is_over(commit.old_phase) {
-            io(Ask::Pause)?;
+            io(PoolIoRequest::Pause)?;
         }
         for (at, len) in self.discards(commit) {
             // A failed discard is harmless, and leaves the data as it is.
-            drop(io(Ask::Discard(at, len)));
+            drop(io(PoolIoRequest::Discard(at, len)));
         }
         Ok(())
     }
@@ -230,26 +233,26 @@ impl Pool {
     /// Executes a message, and commits the result.
     ///
     /// # Errors
-    /// See [`Failure`]. Nothing was changed.
-    pub fn tell(&self, message: Message, io: &mut Io<'_>) -> Result<(), Failure> {
+    /// See [`PoolMessageError`]. Nothing was changed.
+    pub fn tell(&self, message: PoolMessage, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
         // Commit the state that the message starts from, so that it can be replayed after a crash.
         self.commit(io)?;
         // Deleting a volume needs its whole mapping tree in memory.
         self.write().blocks.is_gathering = true;
         let done = self.until_done(io, |pool| {
             let mut state = pool.write();
-            if let Message::CreateSnap { origin, .. } = message
+            if let PoolMessage::CreateSnap { origin, .. } = message
                 && pool.is_busy(origin)
             {
-                return Ok(Err(Failure::Busy(origin)));
+                return Ok(Err(PoolMessageError::Busy(origin)));
             }
             let done = state.change(|change| match message {
-                Message::CreateThin(volume) => change.create_thin(volume),
-                Message::CreateSnap { volume, origin } => change.create_snap(volume, origin),
-                Message::Delete(volume) => change.delete(volume),
-                Message::SetTransactionId { old, new } => Ok(change.set_transaction_id(old, new)),
+                PoolMessage::CreateThin(volume) => change.create_thin(volume),
+                PoolMessage::CreateSnap { volume, origin } => change.create_snap(volume, origin),
+                PoolMessage::Delete(volume) => change.delete(volume),
+                PoolMessage::SetTransactionId { old, new } => Ok(change.set_transaction_id(old, new)),
             })?;
-            Ok(done.map_err(Failure::Refused))
+            Ok(done.map_err(PoolMessageError::Refused))
         });
         self.write().blocks.is_gathering = false;
         done??;
@@ -260,8 +263,8 @@ impl Pool {
     ///
     /// # Errors
     /// The metadata cannot be read.
-    pub fn volumes(&self, io: &mut Io<'_>) -> Result<Vec<(u32, Details)>, Failure> {
-        let mut all: Vec<(u32, Details)> = Vec::new();
+    pub fn volumes(&self, io: &mut PoolIoFn<'_>) -> Result<Vec<(u32, DeviceDetails)>, PoolMessageError> {
+        let mut all: Vec<(u32, DeviceDetails)> = Vec::new();
         loop {
             let from = all.last().map_or(0, |(volume, _)| volume + 1);
             let next = self.until_done(io, |pool| {
@@ -280,9 +283,9 @@ impl Pool {
     pub fn tick(&self, now: Mono) {
         let mut state = self.write();
         state.starved = match state.starved {
-            Some(Starved::New) => Some(Starved::Since(now)),
-            Some(Starved::Since(since)) if now.since(since) >= self.options.no_space_after => {
-                Some(Starved::GivenUp)
+            Some(NoSpaceTimer::New) => Some(NoSpaceTimer::Since(now)),
+            Some(NoSpaceTimer::Since(since)) if now.since(since) >= self.options.no_space_after => {
+                Some(NoSpaceTimer::GivenUp)
             }
             other => other,
         };

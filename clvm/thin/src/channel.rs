@@ -6,7 +6,7 @@
 //!                                         └── unmapped or shared ─▶ fill a free block ─▶ map it ─▶ done
 //! ```
 //!
-//! The metadata is accessed in steps that never block. A step that cannot run yet is queued as a [`Job`]. It is retried once
+//! The metadata is accessed in steps that never block. A step that cannot run yet is queued as a [`MetadataJob`]. It is retried once
 //! metadata blocks have been read, another thread has finished, or space is available.
 
 use std::cell::{Cell, RefCell};
@@ -14,18 +14,20 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use block::{Bufs, Caller, Channel, ChannelContext, CompletionQueue, IoError, Op, Pool as Buffers, Request};
+use block::{
+    Bufs, Channel, ChannelContext, ChannelNotifier, CompletionQueue, IoError, Op, Pool as Buffers, Request,
+};
 use slab::Slab;
 
 use crate::committer::Committer;
-use crate::layout::{BLOCK_BYTES, Kind};
-use crate::pool::{Flights, Pool};
-use crate::state::{Place, Wait};
+use crate::layout::{BLOCK_BYTES, BlockKind};
+use crate::pool::{InFlightCounts, Pool};
+use crate::state::{PendingMapping, WaitReason};
 
 /// The completion token of a fast-path request holds its original offset. The bits below the smallest block size hold these
 /// flags.
-pub(crate) const WHOLE: u64 = 2;
-pub(crate) const PHASE: u64 = 1;
+pub(crate) const FAST_PATH_FLAG: u64 = 2;
+pub(crate) const PHASE_FLAG: u64 = 1;
 pub(crate) const LOW_BITS: u32 = 9;
 
 /// The state of one thread's channel to a thin volume.
@@ -33,17 +35,17 @@ pub(crate) struct Inner {
     me: Weak<Inner>,
     pub pool: Arc<Pool>,
     pub volume: u32,
-    pub flights: Arc<Flights>,
+    pub flights: Arc<InFlightCounts>,
     pub data: Rc<dyn Channel>,
     pub metadata: Rc<dyn Channel>,
     pub buffers: Buffers,
-    pub caller: Caller,
+    pub caller: ChannelNotifier,
     pub completions: CompletionQueue,
-    pub splits: RefCell<Slab<Split>>,
-    pub asked: RefCell<Slab<Asked>>,
-    pub jobs: RefCell<VecDeque<Job>>,
+    pub splits: RefCell<Slab<SplitRequest>>,
+    pub asked: RefCell<Slab<IoPurpose>>,
+    pub jobs: RefCell<VecDeque<MetadataJob>>,
     /// Jobs that continue in the thread's next loop iteration.
-    pub rested: RefCell<Vec<Job>>,
+    pub rested: RefCell<Vec<MetadataJob>>,
     pub committer: Committer,
     /// The number of metadata block reads in flight.
     pub reading: Cell<usize>,
@@ -52,7 +54,7 @@ pub(crate) struct Inner {
 }
 
 /// A user's request with parts in flight.
-pub(crate) struct Split {
+pub(crate) struct SplitRequest {
     pub request: Request,
     open: usize,
     result: Result<(), IoError>,
@@ -62,7 +64,7 @@ pub(crate) struct Split {
 
 /// The part of a request that falls within one block.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
+pub(crate) struct RequestPart {
     pub split: usize,
     pub at: u64,
     pub len: u64,
@@ -70,9 +72,9 @@ pub(crate) struct Part {
 
 /// The filling of a newly allocated data block.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Fill {
-    pub part: Part,
-    pub place: Place,
+pub(crate) struct BlockFill {
+    pub part: RequestPart,
+    pub place: PendingMapping,
     pub phase: usize,
     /// The number of bytes of the block that have been filled.
     pub done: u64,
@@ -80,30 +82,32 @@ pub(crate) struct Fill {
 
 /// Work that needs the metadata, and may have to wait for it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Job {
-    Part(Part),
-    Map(Fill),
+pub(crate) enum MetadataJob {
+    Part(RequestPart),
+    Map(BlockFill),
     Unmap { split: usize, next: u64, end: u64 },
     Extents { split: usize, next: u64 },
     Commit { split: usize },
 }
 
-impl Job {
+impl MetadataJob {
     fn split(&self) -> usize {
         match *self {
-            Job::Part(part) => part.split,
-            Job::Map(fill) => fill.part.split,
-            Job::Unmap { split, .. } | Job::Extents { split, .. } | Job::Commit { split } => split,
+            MetadataJob::Part(part) => part.split,
+            MetadataJob::Map(fill) => fill.part.split,
+            MetadataJob::Unmap { split, .. }
+            | MetadataJob::Extents { split, .. }
+            | MetadataJob::Commit { split } => split,
         }
     }
 }
 
 /// The purpose of an internal request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Asked {
-    Part(Part, usize),
-    Fill(Fill),
-    Block { at: u64, kind: Kind, generation: u64 },
+pub(crate) enum IoPurpose {
+    Part(RequestPart, usize),
+    Fill(BlockFill),
+    Block { at: u64, kind: BlockKind, generation: u64 },
     Flush { split: usize },
     Commit,
 }
@@ -142,7 +146,7 @@ impl Inner {
         let range = request.offset..request.offset + request.len;
         match (self.pool.route(self.volume, range, (writes, is_forced), &self.flights), self.me.upgrade()) {
             (Some((at, phase)), Some(me)) => {
-                request.push_frame(me, request.offset | WHOLE | phase as u64);
+                request.push_frame(me, request.offset | FAST_PATH_FLAG | phase as u64);
                 request.offset = at;
                 self.data.submit(request);
             }
@@ -156,18 +160,19 @@ impl Inner {
         let chunk = self.pool.chunk_bytes;
         let is_forced = op == Op::Write { fua: true };
         // Count one extra part, so that the request cannot complete while parts are still being created.
-        let split = self.splits.borrow_mut().insert(Split { request, open: 1, result: Ok(()), is_forced });
+        let split =
+            self.splits.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()), is_forced });
         let parts = |from: u64, to: u64| {
             let mut at = from;
             while at < to {
                 let len = (chunk - at % chunk).min(to - at);
-                self.begin(split, Job::Part(Part { split, at, len }));
+                self.begin(split, MetadataJob::Part(RequestPart { split, at, len }));
                 at += len;
             }
         };
         // The blocks that the request covers completely.
         let (first, last) = (start.next_multiple_of(chunk), end / chunk * chunk);
-        let unmap = Job::Unmap { split, next: first / chunk, end: last / chunk };
+        let unmap = MetadataJob::Unmap { split, next: first / chunk, end: last / chunk };
         match op {
             Op::Read | Op::Write { .. } => parts(start, end),
             Op::WriteZeroes { .. } if first < last => {
@@ -178,14 +183,14 @@ impl Inner {
             Op::WriteZeroes { .. } => parts(start, end),
             Op::Discard if first < last => self.begin(split, unmap),
             Op::Discard => {}
-            Op::Map => self.begin(split, Job::Extents { split, next: start }),
-            Op::Flush => self.begin(split, Job::Commit { split }),
+            Op::Map => self.begin(split, MetadataJob::Extents { split, next: start }),
+            Op::Flush => self.begin(split, MetadataJob::Commit { split }),
         }
         self.part_done(split, Ok(()));
         self.advance();
     }
 
-    fn begin(&self, split: usize, job: Job) {
+    fn begin(&self, split: usize, job: MetadataJob) {
         self.more(split);
         self.jobs.borrow_mut().push_back(job);
     }
@@ -207,7 +212,7 @@ impl Inner {
         }
         if split.is_forced && split.result.is_ok() {
             (split.is_forced, split.open) = (false, 1);
-            return self.jobs.borrow_mut().push_back(Job::Commit { split: key });
+            return self.jobs.borrow_mut().push_back(MetadataJob::Commit { split: key });
         }
         let split = splits.remove(key);
         drop(splits);
@@ -220,16 +225,16 @@ impl Inner {
         loop {
             let Some(job) = self.jobs.borrow_mut().pop_front() else { break };
             let mut step = self.step(job);
-            if step == Err(Wait::Called) {
+            if step == Err(WaitReason::Called) {
                 // Register for a wakeup and then retry, so that an event in between is not missed.
                 self.listen();
                 step = self.step(job);
             }
             match step {
                 Ok(()) => {}
-                Err(Wait::Failed(kind)) => self.fail(job, kind.into()),
-                Err(Wait::Missing(blocks)) => self.lacks(job, blocks, &mut later),
-                Err(Wait::Commit) => {
+                Err(WaitReason::Failed(kind)) => self.fail(job, kind.into()),
+                Err(WaitReason::Missing(blocks)) => self.lacks(job, blocks, &mut later),
+                Err(WaitReason::Commit) => {
                     self.listen();
                     // The request completes only after the commit that it triggered, so that its thread cannot go idle before
                     // then.
@@ -239,8 +244,8 @@ impl Inner {
                         self.part_done(job.split(), Ok(()));
                     }
                     match started {
-                        Err(Wait::Failed(kind)) => self.fail(job, kind.into()),
-                        Err(Wait::Missing(blocks)) => self.lacks(job, blocks, &mut later),
+                        Err(WaitReason::Failed(kind)) => self.fail(job, kind.into()),
+                        Err(WaitReason::Missing(blocks)) => self.lacks(job, blocks, &mut later),
                         Ok(false) => {
                             // Another thread has already committed.
                             self.caller.call();
@@ -249,7 +254,7 @@ impl Inner {
                         _ => later.push_back(job),
                     }
                 }
-                Err(Wait::Called) => later.push_back(job),
+                Err(WaitReason::Called) => later.push_back(job),
             }
         }
         self.unread.set(None);
@@ -257,7 +262,7 @@ impl Inner {
     }
 
     /// Makes a job wait for metadata blocks, or fails it if they could not be read.
-    fn lacks(&self, job: Job, blocks: Vec<(u64, Kind)>, later: &mut VecDeque<Job>) {
+    fn lacks(&self, job: MetadataJob, blocks: Vec<(u64, BlockKind)>, later: &mut VecDeque<MetadataJob>) {
         if let Some(why) = self.unread.get() {
             return self.fail(job, why);
         }
@@ -272,8 +277,8 @@ impl Inner {
         }
     }
 
-    pub fn fail(&self, job: Job, why: IoError) {
-        if let Job::Map(fill) = job {
+    pub fn fail(&self, job: MetadataJob, why: IoError) {
+        if let MetadataJob::Map(fill) = job {
             self.pool.write().give_back(&fill.place);
             self.pool.call_all();
         }
@@ -281,9 +286,8 @@ impl Inner {
     }
 
     /// Starts reading a metadata block.
-    fn fetch(&self, at: u64, kind: Kind) {
-        let is_asked =
-            |(_, asked): (usize, &Asked)| matches!(asked, Asked::Block { at: other, .. } if *other == at);
+    fn fetch(&self, at: u64, kind: BlockKind) {
+        let is_asked = |(_, asked): (usize, &IoPurpose)| matches!(asked, IoPurpose::Block { at: other, .. } if *other == at);
         if self.asked.borrow().iter().any(is_asked) {
             return;
         }
@@ -291,10 +295,10 @@ impl Inner {
         let generation = self.pool.read().generation;
         let buf = Bufs::from_iter([self.buffers.get(BLOCK_BYTES)]);
         let read = Request::read(at * BLOCK_BYTES as u64, buf);
-        self.send(&self.metadata, Asked::Block { at, kind, generation }, read);
+        self.send(&self.metadata, IoPurpose::Block { at, kind, generation }, read);
     }
 
-    pub fn send(&self, to: &Rc<dyn Channel>, asked: Asked, mut request: Request) {
+    pub fn send(&self, to: &Rc<dyn Channel>, asked: IoPurpose, mut request: Request) {
         let token = self.asked.borrow_mut().insert(asked);
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, (token as u64) << LOW_BITS);
@@ -304,34 +308,34 @@ impl Inner {
 
     /// Submits a request that is part of a commit.
     pub fn send_commit(&self, to: &Rc<dyn Channel>, request: Request) {
-        self.send(to, Asked::Commit, request);
+        self.send(to, IoPurpose::Commit, request);
     }
 
-    fn step(&self, job: Job) -> Result<(), Wait> {
+    fn step(&self, job: MetadataJob) -> Result<(), WaitReason> {
         match job {
-            Job::Part(part) => self.step_part(part),
-            Job::Map(fill) => {
+            MetadataJob::Part(part) => self.step_part(part),
+            MetadataJob::Map(fill) => {
                 self.pool.write().map(&fill.place)?;
                 self.pool.call_all();
                 self.part_done(fill.part.split, Ok(()));
                 Ok(())
             }
-            Job::Unmap { split, next, end } => {
+            MetadataJob::Unmap { split, next, end } => {
                 let rest = self.pool.write().unmap(self.volume, next..end)?;
                 if let Some(next) = rest {
                     // Yield, because the thread has other users to serve.
-                    self.rested.borrow_mut().push(Job::Unmap { split, next, end });
+                    self.rested.borrow_mut().push(MetadataJob::Unmap { split, next, end });
                     self.caller.call();
                     return Ok(());
                 }
                 self.part_done(split, Ok(()));
                 Ok(())
             }
-            Job::Extents { split, next } => self.step_extents(split, next),
-            Job::Commit { split } => {
+            MetadataJob::Extents { split, next } => self.step_extents(split, next),
+            MetadataJob::Commit { split } => {
                 let is_clean = self.pool.read().is_clean(self.volume);
                 if is_clean || !self.committer.start(self, split)? {
-                    self.send(&self.data, Asked::Flush { split }, Request::flush());
+                    self.send(&self.data, IoPurpose::Flush { split }, Request::flush());
                 }
                 Ok(())
             }

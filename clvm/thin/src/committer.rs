@@ -12,20 +12,20 @@ use block::{Buf, Bufs, IoError, IoErrorKind, Op, Request};
 use crate::channel::Inner;
 use crate::layout::BLOCK_BYTES;
 use crate::pool::Pool;
-use crate::state::{Commit, Wait};
+use crate::state::{CommitWrites, WaitReason};
 
 /// The maximum number of blocks in one request.
 const RUN_MAX: usize = 256;
 /// The maximum number of requests in flight.
-const UNDER_WAY_MAX: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 
 /// The state machine of one thread's commit.
 #[derive(Default)]
-pub(crate) struct Committer(RefCell<Option<Work>>);
+pub(crate) struct Committer(RefCell<Option<CommitJob>>);
 
-struct Work {
-    commit: Commit,
-    step: Step,
+struct CommitJob {
+    commit: CommitWrites,
+    step: CommitStep,
     /// The requests of this step that have not been submitted yet.
     queue: VecDeque<Request>,
     open: usize,
@@ -35,7 +35,7 @@ struct Work {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum CommitStep {
     Data,
     Blocks,
     Metadata,
@@ -49,10 +49,16 @@ enum Step {
 
 impl Committer {
     /// Starts a commit, or returns false if there is nothing to commit. The request `split` completes with the commit.
-    pub fn start(&self, inner: &Inner, split: usize) -> Result<bool, Wait> {
+    pub fn start(&self, inner: &Inner, split: usize) -> Result<bool, WaitReason> {
         let Some(commit) = inner.pool.write().begin_commit()? else { return Ok(false) };
-        *self.0.borrow_mut() =
-            Some(Work { commit, step: Step::Data, queue: VecDeque::new(), open: 1, result: Ok(()), split });
+        *self.0.borrow_mut() = Some(CommitJob {
+            commit,
+            step: CommitStep::Data,
+            queue: VecDeque::new(),
+            open: 1,
+            result: Ok(()),
+            split,
+        });
         inner.send_commit(&inner.data, Request::flush());
         Ok(true)
     }
@@ -63,7 +69,7 @@ impl Committer {
         let Some(work) = &mut *now else { return };
         work.open -= 1;
         // Ignore failures of discards, which leave the data as it is, and of the `needs_check` write.
-        if work.step != Step::Discards && work.step != Step::Doubt {
+        if work.step != CommitStep::Discards && work.step != CommitStep::Doubt {
             work.result = work.result.and(result);
         }
         let is_over = work.open == 0;
@@ -75,7 +81,7 @@ impl Committer {
 
     /// Rechecks whether the requests that the commit is draining have finished.
     pub fn look(&self, inner: &Inner) {
-        if self.0.borrow().as_ref().is_some_and(|work| work.step == Step::Drain) {
+        if self.0.borrow().as_ref().is_some_and(|work| work.step == CommitStep::Drain) {
             self.next(inner);
         }
     }
@@ -84,7 +90,7 @@ impl Committer {
         loop {
             let mut now = self.0.borrow_mut();
             let Some(work) = &mut *now else { return };
-            if work.step == Step::Drain && !work.commit.freed.is_empty() {
+            if work.step == CommitStep::Drain && !work.commit.freed.is_empty() {
                 // Register first, so that a request that finishes after the check causes a wakeup.
                 inner.listen();
                 if !inner.pool.is_over(work.commit.old_phase) {
@@ -95,14 +101,14 @@ impl Committer {
                 work.step = work.after();
                 work.queue = work.requests(&inner.pool).into();
             }
-            let requests: Vec<Request> = work.queue.drain(..work.queue.len().min(UNDER_WAY_MAX)).collect();
+            let requests: Vec<Request> = work.queue.drain(..work.queue.len().min(IN_FLIGHT_MAX)).collect();
             let (step, open) = (work.step, requests.len());
             work.open = open;
             drop(now);
-            if step == Step::Over {
+            if step == CommitStep::Over {
                 break;
             }
-            let to = if step == Step::Discards { &inner.data } else { &inner.metadata };
+            let to = if step == CommitStep::Discards { &inner.data } else { &inner.metadata };
             requests.into_iter().for_each(|request| inner.send_commit(to, request));
             if open > 0 {
                 return;
@@ -122,28 +128,28 @@ impl Committer {
     }
 }
 
-impl Work {
-    fn after(&self) -> Step {
+impl CommitJob {
+    fn after(&self) -> CommitStep {
         match self.step {
-            Step::Discards | Step::Doubt | Step::Over => Step::Over,
-            _ if self.result.is_err() => Step::Doubt,
-            Step::Data => Step::Blocks,
-            Step::Blocks => Step::Metadata,
-            Step::Metadata => Step::First,
-            Step::First => Step::Drain,
-            Step::Drain => Step::Discards,
+            CommitStep::Discards | CommitStep::Doubt | CommitStep::Over => CommitStep::Over,
+            _ if self.result.is_err() => CommitStep::Doubt,
+            CommitStep::Data => CommitStep::Blocks,
+            CommitStep::Blocks => CommitStep::Metadata,
+            CommitStep::Metadata => CommitStep::First,
+            CommitStep::First => CommitStep::Drain,
+            CommitStep::Drain => CommitStep::Discards,
         }
     }
 
     fn requests(&self, pool: &Pool) -> Vec<Request> {
         let first = |bytes: &[u8]| vec![Request::write(0, Bufs::from_iter([Buf::copy_of(bytes)]), true)];
         match self.step {
-            Step::Data | Step::Drain | Step::Over => Vec::new(),
-            Step::Blocks => self.writes(),
-            Step::Metadata => vec![Request::flush()],
-            Step::First => first(&self.commit.first[..]),
-            Step::Doubt => first(&pool.read().blocks.doubtful_first()[..]),
-            Step::Discards => pool
+            CommitStep::Data | CommitStep::Drain | CommitStep::Over => Vec::new(),
+            CommitStep::Blocks => self.writes(),
+            CommitStep::Metadata => vec![Request::flush()],
+            CommitStep::First => first(&self.commit.first[..]),
+            CommitStep::Doubt => first(&pool.read().blocks.doubtful_first()[..]),
+            CommitStep::Discards => pool
                 .discards(&self.commit)
                 .into_iter()
                 .map(|(at, len)| Request::new(Op::Discard, at, len))
@@ -155,7 +161,7 @@ impl Work {
     fn writes(&self) -> Vec<Request> {
         let blocks = &self.commit.blocks;
         let runs = blocks.chunk_by(|(at, _), (next, _)| at + 1 == *next).flat_map(|run| run.chunks(RUN_MAX));
-        let write = |run: &[(u64, std::sync::Arc<crate::layout::Bytes>)]| {
+        let write = |run: &[(u64, std::sync::Arc<crate::layout::BlockBytes>)]| {
             let mut buf = Buf::zeroed(run.len() * BLOCK_BYTES);
             for (out, (_, bytes)) in buf.chunks_exact_mut(BLOCK_BYTES).zip(run) {
                 out.copy_from_slice(&bytes[..]);

@@ -5,24 +5,24 @@ use std::sync::{Arc, OnceLock};
 
 use block::{Buf, IoError, IoErrorKind, MemoryDevice};
 
-use crate::layout::{BLOCK_BYTES, Bytes, Kind};
-use crate::{Ask, Io, Message, Options, Pool};
+use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind};
+use crate::{Pool, PoolIoFn, PoolIoRequest, PoolMessage, PoolOptions};
 
 const BLOCKS: usize = 128;
 const DATA_BYTES: u64 = 512 << 16;
 
 /// Performs a pool's I/O on this buffer.
-fn io(metadata: &RefCell<Vec<u8>>) -> Box<Io<'_>> {
+fn io(metadata: &RefCell<Vec<u8>>) -> Box<PoolIoFn<'_>> {
     Box::new(|ask| {
         let mut bytes = metadata.borrow_mut();
         match ask {
-            Ask::Read(at, len) => {
+            PoolIoRequest::Read(at, len) => {
                 let found = bytes.get(at as usize..at as usize + len);
                 return found.map(Buf::copy_of).ok_or(IoError::at(IoErrorKind::OutOfRange, at));
             }
-            Ask::Write(at, new) => bytes[at as usize..at as usize + new.len()].copy_from_slice(new),
-            Ask::Flush(_) | Ask::Discard(..) => {}
-            Ask::Pause => return Err(IoErrorKind::TimedOut.into()),
+            PoolIoRequest::Write(at, new) => bytes[at as usize..at as usize + new.len()].copy_from_slice(new),
+            PoolIoRequest::Flush(_) | PoolIoRequest::Discard(..) => {}
+            PoolIoRequest::Pause => return Err(IoErrorKind::TimedOut.into()),
         }
         Ok(Buf::zeroed(0))
     })
@@ -31,11 +31,11 @@ fn io(metadata: &RefCell<Vec<u8>>) -> Box<Io<'_>> {
 fn open(metadata: &RefCell<Vec<u8>>) -> Option<Arc<Pool>> {
     let device = Arc::new(MemoryDevice::new((BLOCKS * BLOCK_BYTES) as u64, 512));
     let data = Arc::new(MemoryDevice::new(DATA_BYTES, 512));
-    Pool::open(device, data, Options::default(), &mut io(metadata)).ok()
+    Pool::open(device, data, PoolOptions::default(), &mut io(metadata)).ok()
 }
 
 /// Exercises the volumes by mapping some blocks and unmapping others.
-fn exercise(pool: &Pool, io: &mut Io<'_>) {
+fn exercise(pool: &Pool, io: &mut PoolIoFn<'_>) {
     for volume in 1..4 {
         for block in [0, 7, 150, 151, 9000] {
             let Ok(Some(place)) = pool.until_done(io, |pool| pool.write().reserve(volume, block)) else {
@@ -54,7 +54,7 @@ fn sound() -> Vec<u8> {
     let metadata = RefCell::new(vec![0; BLOCKS * BLOCK_BYTES]);
     if let Some(pool) = open(&metadata) {
         let mut io = io(&metadata);
-        for message in [Message::CreateThin(1), Message::CreateThin(2)] {
+        for message in [PoolMessage::CreateThin(1), PoolMessage::CreateThin(2)] {
             drop(pool.tell(message, &mut io));
         }
         for block in 0..300 {
@@ -63,7 +63,7 @@ fn sound() -> Vec<u8> {
             }
         }
         for volume in 3..7 {
-            drop(pool.tell(Message::CreateSnap { volume, origin: 1 }, &mut io));
+            drop(pool.tell(PoolMessage::CreateSnap { volume, origin: 1 }, &mut io));
             exercise(&pool, &mut io);
         }
         drop(pool.commit(&mut io));
@@ -72,15 +72,15 @@ fn sound() -> Vec<u8> {
 }
 
 /// Determines a block's kind from its checksum.
-fn kind(at: u64, bytes: &Bytes) -> Option<Kind> {
+fn kind(at: u64, bytes: &BlockBytes) -> Option<BlockKind> {
     let kinds = [
-        Kind::Superblock,
-        Kind::Node(8),
-        Kind::Node(24),
-        Kind::Node(16),
-        Kind::Node(4),
-        Kind::Bitmap,
-        Kind::Index,
+        BlockKind::Superblock,
+        BlockKind::Node(8),
+        BlockKind::Node(24),
+        BlockKind::Node(16),
+        BlockKind::Node(4),
+        BlockKind::Bitmap,
+        BlockKind::Index,
     ];
     kinds.into_iter().find(|kind| kind.check(at, bytes).is_ok())
 }
@@ -106,7 +106,9 @@ pub fn fuzz(input: &[u8]) {
     let mut io = io(&metadata);
     drop(pool.volumes(&mut io));
     exercise(&pool, &mut io);
-    for message in [Message::CreateSnap { volume: 9, origin: 3 }, Message::Delete(4), Message::Delete(1)] {
+    for message in
+        [PoolMessage::CreateSnap { volume: 9, origin: 3 }, PoolMessage::Delete(4), PoolMessage::Delete(1)]
+    {
         drop(pool.tell(message, &mut io));
     }
     exercise(&pool, &mut io);

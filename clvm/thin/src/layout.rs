@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use crate::btree_node;
 use crate::mapping::TIME_MAX;
-use crate::node;
 
 /// The size of a metadata block.
 pub const BLOCK_BYTES: usize = 4096;
@@ -12,11 +12,11 @@ pub(crate) const BLOCKS_MAX: u64 = 255 * BITMAP_ENTRIES;
 /// The number of counts in a bitmap.
 pub(crate) const BITMAP_ENTRIES: u64 = (BLOCK_BYTES as u64 - 16) * 4;
 
-pub(crate) type Bytes = [u8; BLOCK_BYTES];
+pub(crate) type BlockBytes = [u8; BLOCK_BYTES];
 
 /// The type of a metadata block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Kind {
+pub(crate) enum BlockKind {
     Superblock,
     /// A node of a B-tree whose values have this size in bytes.
     Node(u8),
@@ -31,45 +31,45 @@ pub(crate) enum Kind {
 #[error(
     "metadata block {block}: {what}; thin_check says more, thin_repair makes new metadata of what is there"
 )]
-pub struct Damage {
+pub struct PoolCorruption {
     /// The block in which the corruption was found.
     pub block: u64,
     /// What is wrong.
     pub what: &'static str,
 }
 
-impl Kind {
+impl BlockKind {
     fn salt(self) -> u32 {
         match self {
-            Kind::Superblock => 160_774,
-            Kind::Node(_) => 121_107,
-            Kind::Bitmap => 240_779,
-            Kind::Index => 160_478,
+            BlockKind::Superblock => 160_774,
+            BlockKind::Node(_) => 121_107,
+            BlockKind::Bitmap => 240_779,
+            BlockKind::Index => 160_478,
         }
     }
 
-    fn sum(self, bytes: &Bytes) -> u32 {
+    fn sum(self, bytes: &BlockBytes) -> u32 {
         !crc32c::crc32c(&bytes[4..]) ^ self.salt()
     }
 
     /// Sets a block's number and checksum before it is written.
-    pub fn seal(self, block: u64, bytes: &mut Bytes) {
+    pub fn seal(self, block: u64, bytes: &mut BlockBytes) {
         bytes[8..16].copy_from_slice(&block.to_le_bytes());
         let sum = self.sum(bytes);
         bytes[..4].copy_from_slice(&sum.to_le_bytes());
     }
 
     /// Verifies a block's checksum, number and structure for this kind.
-    pub fn check(self, block: u64, bytes: &Bytes) -> Result<(), Damage> {
+    pub fn check(self, block: u64, bytes: &BlockBytes) -> Result<(), PoolCorruption> {
         if u32_at(bytes, 0) != self.sum(bytes) {
-            return Err(Damage { block, what: "its checksum is wrong" });
+            return Err(PoolCorruption { block, what: "its checksum is wrong" });
         }
         if u64_at(bytes, 8) != block {
-            return Err(Damage { block, what: "it belongs somewhere else" });
+            return Err(PoolCorruption { block, what: "it belongs somewhere else" });
         }
         match self {
-            Kind::Node(value_bytes) => {
-                node::check(bytes, value_bytes.into()).map_err(|what| Damage { block, what })
+            BlockKind::Node(value_bytes) => {
+                btree_node::check(bytes, value_bytes.into()).map_err(|what| PoolCorruption { block, what })
             }
             _ => Ok(()),
         }
@@ -114,7 +114,7 @@ const MAGIC: u64 = 27_022_010;
 const VERSION: u32 = 2;
 const NEEDS_CHECK: u32 = 1;
 /// The valid data block sizes, in sectors.
-const CHUNKS: std::ops::RangeInclusive<u32> = 128..=2 << 20;
+const CHUNK_SECTORS_RANGE: std::ops::RangeInclusive<u32> = 128..=2 << 20;
 
 /// The superblock (block 0), from which everything else is reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,10 +141,10 @@ pub(crate) struct Superblock {
 
 /// Why a pool's metadata cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum PoolOpenError {
     /// The metadata is corrupt.
     #[error("{0}")]
-    Damaged(#[from] Damage),
+    Damaged(#[from] PoolCorruption),
     /// The device holds another format, or an unsupported version.
     #[error("{what} is {found}; {right} would be right")]
     Foreign {
@@ -172,15 +172,15 @@ pub enum Unusable {
 
 impl Superblock {
     /// Decodes the superblock. Returns `None` if the metadata is new.
-    pub fn decode(bytes: &Bytes) -> Result<Option<Superblock>, Unusable> {
+    pub fn decode(bytes: &BlockBytes) -> Result<Option<Superblock>, PoolOpenError> {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let foreign = |what, found, right| Err(Unusable::Foreign { what, found, right });
+        let foreign = |what, found, right| Err(PoolOpenError::Foreign { what, found, right });
         if u64_at(bytes, 32) != MAGIC {
             return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata,");
         }
-        Kind::Superblock.check(0, bytes)?;
+        BlockKind::Superblock.check(0, bytes)?;
         if u32_at(bytes, 40) != VERSION {
             return foreign("the version", u32_at(bytes, 40).into(), "2");
         }
@@ -188,7 +188,7 @@ impl Superblock {
             return foreign("the set of incompatible features", u32_at(bytes, 360).into(), "0");
         }
         let chunk = u32_at(bytes, 336);
-        if !CHUNKS.contains(&chunk) || !chunk.is_multiple_of(128) {
+        if !CHUNK_SECTORS_RANGE.contains(&chunk) || !chunk.is_multiple_of(128) {
             return foreign("the data block in sectors", chunk.into(), "a multiple of 128 up to 2097152");
         }
         if u32_at(bytes, 44) > TIME_MAX {
@@ -213,7 +213,7 @@ impl Superblock {
         }))
     }
 
-    pub fn encode(&self) -> Box<Bytes> {
+    pub fn encode(&self) -> Box<BlockBytes> {
         let mut bytes = Box::new([0; BLOCK_BYTES]);
         let mut put = |at: usize, word: &[u8]| bytes[at..at + word.len()].copy_from_slice(word);
         put(4, &if self.needs_check { NEEDS_CHECK } else { 0 }.to_le_bytes());
@@ -232,7 +232,7 @@ impl Superblock {
         put(356, &self.read_compatible.to_le_bytes());
         self.data.encode(&mut bytes[64..96]);
         self.metadata.encode(&mut bytes[192..224]);
-        Kind::Superblock.seal(0, &mut bytes);
+        BlockKind::Superblock.seal(0, &mut bytes);
         bytes
     }
 }

@@ -8,11 +8,11 @@
 //!
 //! # How an engine uses this
 //! 1. Call [`Pool::open`] with the metadata and data devices. Metadata that starts with a block of zeroes becomes a new pool. The
-//!    pool does blocking I/O through a function that performs an [`Ask`]: a metadata read or write, a flush, a data discard, or a
+//!    pool does blocking I/O through a function that performs an [`PoolIoRequest`]: a metadata read or write, a flush, a data discard, or a
 //!    one-millisecond pause while another thread is working.
-//! 2. Call [`Thin::new`] for each volume, with its device ID in the pool and its size from the VG.
+//! 2. Call [`ThinVolume::new`] for each volume, with its device ID in the pool and its size from the VG.
 //! 3. Call [`Pool::tell`] for each message in the VG metadata. A message is either on stable storage when the call returns, or
-//!    has had no effect. Before [`Message::CreateSnap`], freeze the origin's gate and let it drain, because the message is
+//!    has had no effect. Before [`PoolMessage::CreateSnap`], freeze the origin's gate and let it drain, because the message is
 //!    refused while requests are in flight.
 //! 4. Call [`Pool::tick`] every second, which times out writes that are waiting for space. Call [`Pool::commit`] periodically, so
 //!    that a crash loses only the last few seconds of unflushed writes, and once more before releasing the devices.
@@ -29,30 +29,30 @@
 //!    block takes one shared lock and allocates nothing.
 
 mod admin;
-mod blocks;
+mod block_manager;
+mod btree;
+mod btree_node;
 mod channel;
-mod commit;
 mod committer;
-mod data;
+mod data_space_map;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod layout;
 mod mapping;
-mod node;
+mod metadata_space_map;
 mod pool;
-mod runs;
+mod range_set;
+mod slow_path;
 mod state;
-mod steps;
 #[cfg(test)]
 mod tests;
-mod tree;
 mod volume;
 
-pub use admin::{Ask, Failure, Io, Message, Part};
+pub use admin::{PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use layout::{BLOCK_BYTES, Damage, Unusable};
-pub use mapping::{Details, Refused};
-pub use pool::{Options, Pool};
-pub use state::{Cause, Figures};
-pub use volume::Thin;
+pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};
+pub use mapping::{DeviceDetails, MessageRefusal};
+pub use pool::{Pool, PoolOptions};
+pub use state::{PoolStatus, ReadOnlyCause};
+pub use volume::ThinVolume;

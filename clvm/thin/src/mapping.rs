@@ -5,10 +5,10 @@
 
 use std::ops::Range;
 
-use crate::blocks::{Blocks, Change, Step, View, damaged};
-use crate::data;
+use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, damaged};
+use crate::btree::{DETAILS_TREE, MAPPING_TREE, VOLUMES_TREE};
+use crate::data_space_map;
 use crate::layout::{u32_at, u64_at};
-use crate::tree::{DETAILS, MAPPING, VOLUMES};
 
 /// The largest device ID and timestamp. Both have 24 bits.
 pub(crate) const TIME_MAX: u32 = (1 << 24) - 1;
@@ -17,7 +17,7 @@ const REMOVED_MAX: usize = 256;
 
 /// A volume's record in the details tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Details {
+pub struct DeviceDetails {
     /// The number of mapped blocks.
     pub mapped: u64,
     /// The pool's transaction ID when the volume was created.
@@ -30,7 +30,7 @@ pub struct Details {
 
 /// The mapping of one block of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mapped {
+pub(crate) struct BlockMapping {
     pub data: u64,
     /// Another volume may map the same data block.
     pub is_shared: bool,
@@ -38,7 +38,7 @@ pub(crate) struct Mapped {
 
 /// Why a message was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum MessageRefusal {
     /// The device ID is already in use.
     #[error("the pool has a volume {0} already")]
     Exists(u32),
@@ -70,9 +70,9 @@ fn pack(data: u64, time: u32) -> [u8; 8] {
     (data << 24 | u64::from(time)).to_le_bytes()
 }
 
-impl Details {
-    fn decode(bytes: &[u8]) -> Details {
-        Details {
+impl DeviceDetails {
+    fn decode(bytes: &[u8]) -> DeviceDetails {
+        DeviceDetails {
             mapped: u64_at(bytes, 0),
             transaction_id: u64_at(bytes, 8),
             created: u32_at(bytes, 16),
@@ -91,18 +91,22 @@ impl Details {
 }
 
 /// Looks up a volume's details.
-pub(crate) fn details(view: &impl View, root: u64, volume: u32) -> Step<Option<Details>> {
-    Ok(DETAILS.find(view, root, volume.into())?.map(Details::decode))
+pub(crate) fn details(
+    view: &impl BlockSource,
+    root: u64,
+    volume: u32,
+) -> MetadataResult<Option<DeviceDetails>> {
+    Ok(DETAILS_TREE.find(view, root, volume.into())?.map(DeviceDetails::decode))
 }
 
 /// Returns the first volume whose device ID is at least `from`.
-pub(crate) fn next_volume(blocks: &Blocks, from: u32) -> Step<Option<(u32, Details)>> {
-    let found = DETAILS.next(blocks, blocks.top.details, from.into()..u64::from(TIME_MAX) + 1)?;
-    Ok(found.map(|(volume, details)| (volume as u32, Details::decode(details))))
+pub(crate) fn next_volume(blocks: &BlockManager, from: u32) -> MetadataResult<Option<(u32, DeviceDetails)>> {
+    let found = DETAILS_TREE.next(blocks, blocks.top.details, from.into()..u64::from(TIME_MAX) + 1)?;
+    Ok(found.map(|(volume, details)| (volume as u32, DeviceDetails::decode(details))))
 }
 
-fn root(view: &impl View, volumes: u64, volume: u32) -> Step<u64> {
-    match VOLUMES.find(view, volumes, volume.into())? {
+fn root(view: &impl BlockSource, volumes: u64, volume: u32) -> MetadataResult<u64> {
+    match VOLUMES_TREE.find(view, volumes, volume.into())? {
         Some(root) => Ok(u64_at(root, 0)),
         None => damaged(volumes, "a volume has no mappings"),
     }
@@ -110,19 +114,19 @@ fn root(view: &impl View, volumes: u64, volume: u32) -> Step<u64> {
 
 /// A read-only view of one volume's mappings.
 #[derive(Clone, Copy)]
-pub(crate) struct Look<'a> {
-    blocks: &'a Blocks,
+pub(crate) struct MappingView<'a> {
+    blocks: &'a BlockManager,
     root: u64,
     snapshotted: u32,
 }
 
-impl<'a> Look<'a> {
+impl<'a> MappingView<'a> {
     /// Returns `None` if the volume does not exist.
-    pub fn new(blocks: &'a Blocks, volume: u32) -> Step<Option<Look<'a>>> {
-        let Some(Details { snapshotted, .. }) = details(blocks, blocks.top.details, volume)? else {
+    pub fn new(blocks: &'a BlockManager, volume: u32) -> MetadataResult<Option<MappingView<'a>>> {
+        let Some(DeviceDetails { snapshotted, .. }) = details(blocks, blocks.top.details, volume)? else {
             return Ok(None);
         };
-        Ok(Some(Look { blocks, root: root(blocks, blocks.top.mappings, volume)?, snapshotted }))
+        Ok(Some(MappingView { blocks, root: root(blocks, blocks.top.mappings, volume)?, snapshotted }))
     }
 
     /// Returns the root of the volume's mapping tree.
@@ -131,55 +135,61 @@ impl<'a> Look<'a> {
         self.root
     }
 
-    fn mapped(&self, value: &[u8]) -> Step<Mapped> {
+    fn mapped(&self, value: &[u8]) -> MetadataResult<BlockMapping> {
         let (data, time) = unpack(u64_at(value, 0));
         if data >= self.blocks.top.data.blocks {
             return damaged(self.root, "a data block is mapped that does not exist");
         }
-        Ok(Mapped { data, is_shared: self.snapshotted > time })
+        Ok(BlockMapping { data, is_shared: self.snapshotted > time })
     }
 
     /// Looks up a block's mapping.
-    pub fn find(&self, block: u64) -> Step<Option<Mapped>> {
-        MAPPING.find(self.blocks, self.root, block)?.map(|value| self.mapped(value)).transpose()
+    pub fn find(&self, block: u64) -> MetadataResult<Option<BlockMapping>> {
+        MAPPING_TREE.find(self.blocks, self.root, block)?.map(|value| self.mapped(value)).transpose()
     }
 
     /// Returns the first mapped block in the range.
-    pub fn next(&self, range: Range<u64>) -> Step<Option<(u64, Mapped)>> {
-        let found = MAPPING.next(self.blocks, self.root, range)?;
+    pub fn next(&self, range: Range<u64>) -> MetadataResult<Option<(u64, BlockMapping)>> {
+        let found = MAPPING_TREE.next(self.blocks, self.root, range)?;
         found.map(|(block, value)| Ok((block, self.mapped(value)?))).transpose()
     }
 }
 
-impl Change<'_> {
-    fn set_details(&mut self, volume: u32, details: &Details) -> Step<()> {
-        self.top.details = DETAILS.insert(self, self.top.details, volume.into(), &details.encode())?;
+impl MetadataUpdate<'_> {
+    fn set_details(&mut self, volume: u32, details: &DeviceDetails) -> MetadataResult<()> {
+        self.top.details = DETAILS_TREE.insert(self, self.top.details, volume.into(), &details.encode())?;
         Ok(())
     }
 
     /// Applies `change` to a volume's mapping tree, after unsharing the path to its root.
-    fn with_root(&mut self, volume: u32, change: impl FnOnce(&mut Self, u64) -> Step<u64>) -> Step<()> {
+    fn with_root(
+        &mut self,
+        volume: u32,
+        change: impl FnOnce(&mut Self, u64) -> MetadataResult<u64>,
+    ) -> MetadataResult<()> {
         // The path may be shared with a held metadata snapshot. Copying it first counts that reference to the mappings before
         // they change.
         let old = root(self, self.top.mappings, volume)?;
-        self.top.mappings = VOLUMES.insert(self, self.top.mappings, volume.into(), &old.to_le_bytes())?;
+        self.top.mappings =
+            VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &old.to_le_bytes())?;
         let new = change(self, old)?;
-        self.top.mappings = VOLUMES.insert(self, self.top.mappings, volume.into(), &new.to_le_bytes())?;
+        self.top.mappings =
+            VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &new.to_le_bytes())?;
         Ok(())
     }
 
     /// Maps a block to a free data block, replacing any old mapping. Returns false if the volume no longer exists.
-    pub fn map(&mut self, volume: u32, block: u64, data: u64) -> Step<bool> {
+    pub fn map(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
         let Some(mut details) = details(self, self.top.details, volume)? else { return Ok(false) };
         let time = self.top.time;
-        data::take(self, data)?;
+        data_space_map::take(self, data)?;
         let mut old = None;
         self.with_root(volume, |change, root| {
-            old = MAPPING.find(change, root, block)?.map(|value| unpack(u64_at(value, 0)).0);
-            MAPPING.insert(change, root, block, &pack(data, time))
+            old = MAPPING_TREE.find(change, root, block)?.map(|value| unpack(u64_at(value, 0)).0);
+            MAPPING_TREE.insert(change, root, block, &pack(data, time))
         })?;
         match old {
-            Some(old) => data::release(self, old)?,
+            Some(old) => data_space_map::release(self, old)?,
             None => {
                 details.mapped = details.mapped.saturating_add(1);
                 self.set_details(volume, &details)?;
@@ -189,23 +199,23 @@ impl Change<'_> {
     }
 
     /// Removes a batch of mappings in a range. Returns where to continue, or `None` if the range is done.
-    pub fn unmap(&mut self, volume: u32, range: Range<u64>) -> Step<Option<u64>> {
+    pub fn unmap(&mut self, volume: u32, range: Range<u64>) -> MetadataResult<Option<u64>> {
         let Some(mut details) = details(self, self.top.details, volume)? else { return Ok(None) };
         let (mut next, mut removed) = (range.start, 0);
         let first = root(self, self.top.mappings, volume)?;
-        if MAPPING.next(self, first, range.clone())?.is_none() {
+        if MAPPING_TREE.next(self, first, range.clone())?.is_none() {
             return Ok(None);
         }
         self.with_root(volume, |change, mut root| {
             while removed < REMOVED_MAX {
-                let found = MAPPING.next(change, root, next..range.end)?;
+                let found = MAPPING_TREE.next(change, root, next..range.end)?;
                 let Some((block, data)) = found.map(|(block, value)| (block, unpack(u64_at(value, 0)).0))
                 else {
                     next = range.end;
                     break;
                 };
-                root = MAPPING.remove(change, root, block)?;
-                data::release(change, data)?;
+                root = MAPPING_TREE.remove(change, root, block)?;
+                data_space_map::release(change, data)?;
                 (next, removed) = (block + 1, removed + 1);
             }
             Ok(root)
@@ -215,45 +225,47 @@ impl Change<'_> {
         Ok((next < range.end).then_some(next))
     }
 
-    fn may_make(&mut self, volume: u32) -> Step<Result<(), Refused>> {
+    fn may_make(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if volume > TIME_MAX {
-            return Ok(Err(Refused::Number(volume)));
+            return Ok(Err(MessageRefusal::Number(volume)));
         }
         let is_there = details(self, self.top.details, volume)?.is_some();
-        Ok(if is_there { Err(Refused::Exists(volume)) } else { Ok(()) })
+        Ok(if is_there { Err(MessageRefusal::Exists(volume)) } else { Ok(()) })
     }
 
-    fn make_volume(&mut self, volume: u32, root: u64, mapped: u64) -> Step<()> {
-        self.top.mappings = VOLUMES.insert(self, self.top.mappings, volume.into(), &root.to_le_bytes())?;
+    fn make_volume(&mut self, volume: u32, root: u64, mapped: u64) -> MetadataResult<()> {
+        self.top.mappings =
+            VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &root.to_le_bytes())?;
         let (transaction_id, created) = (self.top.transaction_id, self.top.time);
-        self.set_details(volume, &Details { mapped, transaction_id, created, snapshotted: created })
+        self.set_details(volume, &DeviceDetails { mapped, transaction_id, created, snapshotted: created })
     }
 
     /// Creates an empty volume.
-    pub fn create_thin(&mut self, volume: u32) -> Step<Result<(), Refused>> {
+    pub fn create_thin(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if let Err(refused) = self.may_make(volume)? {
             return Ok(Err(refused));
         }
-        let root = MAPPING.make(self)?;
+        let root = MAPPING_TREE.make(self)?;
         self.make_volume(volume, root, 0).map(Ok)
     }
 
     /// Creates a snapshot of `origin`.
-    pub fn create_snap(&mut self, volume: u32, origin: u32) -> Step<Result<(), Refused>> {
+    pub fn create_snap(&mut self, volume: u32, origin: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if let Err(refused) = self.may_make(volume)? {
             return Ok(Err(refused));
         }
         let Some(mut details) = details(self, self.top.details, origin)? else {
-            return Ok(Err(Refused::Unknown(origin)));
+            return Ok(Err(MessageRefusal::Unknown(origin)));
         };
         if self.top.time == TIME_MAX {
-            return Ok(Err(Refused::Time));
+            return Ok(Err(MessageRefusal::Time));
         }
         self.top.time += 1;
         let root = root(self, self.top.mappings, origin)?;
         // Copy a shared path to the volume first, which adds its own reference to the root. Only then add the snapshot's
         // reference.
-        self.top.mappings = VOLUMES.insert(self, self.top.mappings, origin.into(), &root.to_le_bytes())?;
+        self.top.mappings =
+            VOLUMES_TREE.insert(self, self.top.mappings, origin.into(), &root.to_le_bytes())?;
         self.add(root)?;
         details.snapshotted = self.top.time;
         self.set_details(origin, &details)?;
@@ -261,21 +273,21 @@ impl Change<'_> {
     }
 
     /// Deletes a volume.
-    pub fn delete(&mut self, volume: u32) -> Step<Result<(), Refused>> {
+    pub fn delete(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if details(self, self.top.details, volume)?.is_none() {
-            return Ok(Err(Refused::Unknown(volume)));
+            return Ok(Err(MessageRefusal::Unknown(volume)));
         }
         let root = root(self, self.top.mappings, volume)?;
-        self.top.details = DETAILS.remove(self, self.top.details, volume.into())?;
-        self.top.mappings = VOLUMES.remove(self, self.top.mappings, volume.into())?;
-        MAPPING.release(self, root).map(Ok)
+        self.top.details = DETAILS_TREE.remove(self, self.top.details, volume.into())?;
+        self.top.mappings = VOLUMES_TREE.remove(self, self.top.mappings, volume.into())?;
+        MAPPING_TREE.release(self, root).map(Ok)
     }
 
     /// Advances the transaction ID, from which the VG can tell which messages the pool has processed.
-    pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), Refused> {
+    pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), MessageRefusal> {
         let found = self.top.transaction_id;
         if found != expected {
-            return Err(Refused::Transaction { found, expected });
+            return Err(MessageRefusal::Transaction { found, expected });
         }
         self.top.transaction_id = new;
         Ok(())

@@ -7,15 +7,17 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::time::Duration;
 
 use base::lock;
-use block::{BlockDevice, Caller, Geometry, IoError, IoErrorKind, ResizeWatcher};
+use block::{BlockDevice, ChannelNotifier, Geometry, IoError, IoErrorKind, ResizeWatcher};
 
-use crate::layout::{BLOCK_BYTES, BLOCKS_MAX, Bytes, Kind};
-use crate::mapping::Look;
-use crate::state::{Cause, Commit, Figures, Now, Place, State, Wait};
+use crate::layout::{BLOCK_BYTES, BLOCKS_MAX, BlockBytes, BlockKind};
+use crate::mapping::MappingView;
+use crate::state::{
+    CommitWrites, PendingMapping, PoolState, PoolStatus, ReadOnlyCause, StepResult, WaitReason,
+};
 
 /// The options of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct PoolOptions {
     /// The data block size in sectors, for a new pool.
     pub chunk_sectors: u32,
     /// Zero a new block if the first write covers only part of it.
@@ -28,9 +30,9 @@ pub struct Options {
     pub no_space_after: Duration,
 }
 
-impl Default for Options {
+impl Default for PoolOptions {
     fn default() -> Self {
-        Options {
+        PoolOptions {
             chunk_sectors: 128,
             zero_new_blocks: true,
             discard: true,
@@ -42,9 +44,9 @@ impl Default for Options {
 
 /// The counts of a volume's requests in flight on the data device, by the phase in which they started.
 #[derive(Debug, Default)]
-pub(crate) struct Flights([AtomicUsize; 2]);
+pub(crate) struct InFlightCounts([AtomicUsize; 2]);
 
-impl Flights {
+impl InFlightCounts {
     /// Counts a new request. The pool's state must be locked.
     pub fn begin(&self, phase: usize) {
         self.0[phase & 1].fetch_add(1, Ordering::Relaxed);
@@ -62,7 +64,7 @@ impl Flights {
 
 /// The result of looking up a block for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Located {
+pub(crate) enum BlockLookup {
     /// The block is at this offset on the data device, and the request is counted in this phase.
     At(u64, usize),
     /// The block is unmapped, and reads as zeroes.
@@ -75,14 +77,14 @@ pub(crate) enum Located {
 pub struct Pool {
     pub(crate) metadata: Arc<dyn BlockDevice>,
     pub(crate) data: Arc<dyn BlockDevice>,
-    pub(crate) options: Options,
+    pub(crate) options: PoolOptions,
     pub(crate) chunk_bytes: u64,
-    state: RwLock<State>,
+    state: RwLock<PoolState>,
     /// Threads with requests that wait for another thread, or for space.
-    waiting: Mutex<Vec<Caller>>,
+    waiting: Mutex<Vec<ChannelNotifier>>,
     /// A commit is waiting for requests to drain.
     is_awaited: AtomicBool,
-    flights: Mutex<Vec<(u32, Weak<Flights>)>>,
+    flights: Mutex<Vec<(u32, Weak<InFlightCounts>)>>,
 }
 
 impl fmt::Debug for Pool {
@@ -98,8 +100,8 @@ pub(crate) fn metadata_blocks(device: &dyn BlockDevice) -> u64 {
 impl Pool {
     pub(crate) fn new(
         (metadata, data): (Arc<dyn BlockDevice>, Arc<dyn BlockDevice>),
-        options: Options,
-        mut state: State,
+        options: PoolOptions,
+        mut state: PoolState,
     ) -> Pool {
         state.is_strict = options.no_space_after.is_zero();
         Pool {
@@ -114,33 +116,33 @@ impl Pool {
         }
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, PoolState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, State> {
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, PoolState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the pool's usage and status.
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> PoolStatus {
         self.read().figures()
     }
 
     /// Registers `caller` for a wakeup at the next change.
-    pub(crate) fn wait(&self, caller: &Caller) {
+    pub(crate) fn wait(&self, caller: &ChannelNotifier) {
         lock(&self.waiting).push(caller.clone());
     }
 
     /// Wakes all waiting threads.
     pub(crate) fn call_all(&self) {
         let waiting = std::mem::take(&mut *lock(&self.waiting));
-        waiting.iter().for_each(Caller::call);
+        waiting.iter().for_each(ChannelNotifier::call);
     }
 
     /// Creates and registers the in-flight counters of a channel to `volume`.
-    pub(crate) fn join(&self, volume: u32) -> Arc<Flights> {
-        let flights: Arc<Flights> = Arc::default();
+    pub(crate) fn join(&self, volume: u32) -> Arc<InFlightCounts> {
+        let flights: Arc<InFlightCounts> = Arc::default();
         let mut all = lock(&self.flights);
         all.retain(|(_, flights)| flights.strong_count() > 0);
         all.push((volume, Arc::downgrade(&flights)));
@@ -156,7 +158,7 @@ impl Pool {
     }
 
     /// Records that a request of this phase has finished.
-    pub(crate) fn landed(&self, flights: &Flights, phase: usize) {
+    pub(crate) fn landed(&self, flights: &InFlightCounts, phase: usize) {
         if flights.end(phase) && self.is_awaited.load(Ordering::SeqCst) {
             self.call_all();
         }
@@ -174,7 +176,7 @@ impl Pool {
     }
 
     /// Grows the pool to the current sizes of its devices. Returns whether they have grown.
-    pub(crate) fn take_sizes(&self) -> Now<bool> {
+    pub(crate) fn take_sizes(&self) -> StepResult<bool> {
         let data = self.data.geometry().size_bytes / self.chunk_bytes;
         self.write().grow(data, metadata_blocks(&*self.metadata))
     }
@@ -186,10 +188,10 @@ impl Pool {
         volume: u32,
         bytes: Range<u64>,
         (writes, is_forced): (bool, bool),
-        flights: &Flights,
+        flights: &InFlightCounts,
     ) -> Option<(u64, usize)> {
         let state = self.read();
-        let look = Look::new(&state.blocks, volume).ok()??;
+        let look = MappingView::new(&state.blocks, volume).ok()??;
         let first = bytes.start / self.chunk_bytes;
         let mut place = None;
         for block in first..bytes.end.div_ceil(self.chunk_bytes) {
@@ -208,26 +210,37 @@ impl Pool {
     }
 
     /// Looks up one block. If it can be read or written in place, starts a request and returns its phase.
-    pub(crate) fn locate(&self, volume: u32, block: u64, writes: bool, flights: &Flights) -> Now<Located> {
+    pub(crate) fn locate(
+        &self,
+        volume: u32,
+        block: u64,
+        writes: bool,
+        flights: &InFlightCounts,
+    ) -> StepResult<BlockLookup> {
         let state = self.read();
         Ok(match state.find(volume, block)? {
             Some(mapped) if !(writes && mapped.is_shared) => {
                 flights.begin(state.phase);
-                Located::At(mapped.data * self.chunk_bytes, state.phase)
+                BlockLookup::At(mapped.data * self.chunk_bytes, state.phase)
             }
-            Some(_) => Located::Elsewhere,
-            None => Located::Nowhere,
+            Some(_) => BlockLookup::Elsewhere,
+            None => BlockLookup::Nowhere,
         })
     }
 
     /// Reserves a new data block for a block, unless it already has an unshared one. Also returns the phase of the request that
     /// copies the old contents.
-    pub(crate) fn reserve(&self, volume: u32, block: u64, flights: &Flights) -> Now<Option<(Place, usize)>> {
+    pub(crate) fn reserve(
+        &self,
+        volume: u32,
+        block: u64,
+        flights: &InFlightCounts,
+    ) -> StepResult<Option<(PendingMapping, usize)>> {
         let mut is_again = false;
         loop {
             let mut state = self.write();
             match state.reserve(volume, block) {
-                Err(Wait::Called | Wait::Failed(IoErrorKind::NoSpace)) if !is_again => {}
+                Err(WaitReason::Called | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_again => {}
                 place => {
                     return Ok(place?.map(|place| {
                         flights.begin(state.phase);
@@ -245,8 +258,8 @@ impl Pool {
     pub(crate) fn load(
         &self,
         at: u64,
-        kind: Kind,
-        bytes: Arc<Bytes>,
+        kind: BlockKind,
+        bytes: Arc<BlockBytes>,
         generation: u64,
     ) -> Result<(), IoError> {
         let mut state = self.write();
@@ -255,13 +268,13 @@ impl Pool {
             return Ok(());
         }
         state.blocks.load(at, kind, bytes).map_err(|damage| {
-            state.read_only = Some(Cause::Damaged(damage));
+            state.read_only = Some(ReadOnlyCause::Damaged(damage));
             IoErrorKind::Medium.into()
         })
     }
 
     /// Returns the byte ranges to discard on the data device after a commit.
-    pub(crate) fn discards(&self, commit: &Commit) -> Vec<(u64, u64)> {
+    pub(crate) fn discards(&self, commit: &CommitWrites) -> Vec<(u64, u64)> {
         let is_wanted = self.options.discard_passdown && self.data.features().discard;
         let runs = commit.freed.iter().filter(|_| is_wanted);
         runs.map(|run| (run.start * self.chunk_bytes, (run.end - run.start) * self.chunk_bytes)).collect()

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use base::Mono;
 use block::{IoError, IoErrorKind};
 
-use crate::blocks::{Blocks, Change, Step, Stop};
-use crate::data;
-use crate::layout::{Bytes, Damage, Kind};
-use crate::mapping::{Look, Mapped};
-use crate::runs::Runs;
+use crate::block_manager::{BlockManager, MetadataError, MetadataResult, MetadataUpdate};
+use crate::data_space_map;
+use crate::layout::{BlockBytes, BlockKind, PoolCorruption};
+use crate::mapping::{BlockMapping, MappingView};
+use crate::range_set::BlockRangeSet;
 
 /// The number of ranges of freed blocks above which a commit must come before further changes.
 const FREED_MAX: usize = 64 << 10;
 
 /// Why a pool's metadata has become read-only. Mapped blocks can still be read, and written unless a snapshot shares them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Cause {
+pub enum ReadOnlyCause {
     /// The metadata is full. It becomes writable again once its device has grown.
     #[error("its metadata are full: extend their volume")]
     Full,
@@ -27,7 +27,7 @@ pub enum Cause {
     NeedsCheck,
     /// The metadata is corrupt.
     #[error("{0}")]
-    Damaged(Damage),
+    Damaged(PoolCorruption),
     /// A write or flush of the metadata or of the data failed.
     #[error("its metadata could not be written: {0}")]
     Io(IoError),
@@ -38,7 +38,7 @@ pub enum Cause {
 
 /// A pool's usage and status.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Figures {
+pub struct PoolStatus {
     /// The transaction ID, from which the VG can tell which messages the pool has processed.
     pub transaction_id: u64,
     /// The used and total data blocks.
@@ -46,20 +46,20 @@ pub struct Figures {
     /// The used and total metadata blocks of 4 KiB. As in the kernel, the reserve for commits counts as used.
     pub metadata: (u64, u64),
     /// Why the metadata is read-only, if it is.
-    pub read_only: Option<Cause>,
+    pub read_only: Option<ReadOnlyCause>,
     /// Writes are waiting for space, or failing for lack of it.
     pub is_full: bool,
 }
 
-pub(crate) struct State {
-    pub blocks: Blocks,
+pub(crate) struct PoolState {
+    pub blocks: BlockManager,
     /// The data blocks that are being filled and will then be mapped.
     reserved: HashSet<u64>,
     /// The volume blocks that are getting a new data block.
     moving: HashSet<(u32, u64)>,
     /// The data blocks freed since the last commit. They may still have requests in flight, and the last commit may still use
     /// them.
-    pub freed: Runs,
+    pub freed: BlockRangeSet,
     /// The volumes with uncommitted mappings.
     changed: HashSet<u32>,
     /// The block at which the search for a free block starts.
@@ -70,15 +70,15 @@ pub(crate) struct State {
     pub phase: usize,
     /// Incremented by each commit.
     pub generation: u64,
-    pub read_only: Option<Cause>,
+    pub read_only: Option<ReadOnlyCause>,
     /// Writes fail immediately instead of waiting for space.
     pub is_strict: bool,
     /// The state of the out-of-space timer, if a write is waiting for space or has timed out.
-    pub starved: Option<Starved>,
+    pub starved: Option<NoSpaceTimer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Starved {
+pub(crate) enum NoSpaceTimer {
     /// The timer will start at the next tick.
     New,
     Since(Mono),
@@ -87,9 +87,9 @@ pub(crate) enum Starved {
 
 /// Why a step has to wait or has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wait {
+pub(crate) enum WaitReason {
     /// These blocks must be read first.
-    Missing(Vec<(u64, Kind)>),
+    Missing(Vec<(u64, BlockKind)>),
     /// Another thread is working, or there is no space. The caller must wait for a wakeup.
     Called,
     /// A commit is needed first, to free space.
@@ -98,11 +98,11 @@ pub(crate) enum Wait {
     Failed(IoErrorKind),
 }
 
-pub(crate) type Now<T> = Result<T, Wait>;
+pub(crate) type StepResult<T> = Result<T, WaitReason>;
 
 /// A volume block that is getting a new data block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct PendingMapping {
     pub volume: u32,
     pub block: u64,
     /// The new data block.
@@ -112,28 +112,28 @@ pub(crate) struct Place {
 }
 
 /// The writes of a commit. The data is flushed first, then `blocks` are written, and the superblock last.
-pub(crate) struct Commit {
-    pub blocks: Vec<(u64, Arc<Bytes>)>,
-    pub first: Box<Bytes>,
+pub(crate) struct CommitWrites {
+    pub blocks: Vec<(u64, Arc<BlockBytes>)>,
+    pub first: Box<BlockBytes>,
     /// The phase of the requests that started before this commit.
     pub old_phase: usize,
     /// The data blocks that this commit frees.
-    pub freed: Runs,
+    pub freed: BlockRangeSet,
 }
 
-impl State {
-    pub fn new(blocks: Blocks) -> State {
+impl PoolState {
+    pub fn new(blocks: BlockManager) -> PoolState {
         let top = &blocks.top;
         let read_only = match top.read_compatible {
-            _ if top.needs_check => Some(Cause::NeedsCheck),
+            _ if top.needs_check => Some(ReadOnlyCause::NeedsCheck),
             0 => None,
-            features => Some(Cause::Features(features)),
+            features => Some(ReadOnlyCause::Features(features)),
         };
-        State {
+        PoolState {
             blocks,
             reserved: HashSet::new(),
             moving: HashSet::new(),
-            freed: Runs::default(),
+            freed: BlockRangeSet::default(),
             changed: HashSet::new(),
             cursor: 0,
             is_at_work: false,
@@ -145,9 +145,9 @@ impl State {
         }
     }
 
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> PoolStatus {
         let top = &self.blocks.top;
-        Figures {
+        PoolStatus {
             transaction_id: top.transaction_id,
             data: (top.data.used, top.data.blocks),
             metadata: (self.blocks.used() + self.blocks.reserve(), self.blocks.total()),
@@ -157,29 +157,32 @@ impl State {
     }
 
     /// Converts the result of a read-only step.
-    pub fn looked<T>(&self, step: Step<T>) -> Now<T> {
+    pub fn looked<T>(&self, step: MetadataResult<T>) -> StepResult<T> {
         step.map_err(|stop| match stop {
-            Stop::Missing(blocks) => Wait::Missing(blocks),
-            Stop::Full | Stop::Damaged(_) => Wait::Failed(IoErrorKind::Medium),
+            MetadataError::Missing(blocks) => WaitReason::Missing(blocks),
+            MetadataError::Full | MetadataError::Damaged(_) => WaitReason::Failed(IoErrorKind::Medium),
         })
     }
 
-    pub fn find(&self, volume: u32, block: u64) -> Now<Option<Mapped>> {
-        let step =
-            Look::new(&self.blocks, volume).and_then(|look| look.map(|look| look.find(block)).transpose());
-        self.looked(step)?.ok_or(Wait::Failed(IoErrorKind::Gone))
+    pub fn find(&self, volume: u32, block: u64) -> StepResult<Option<BlockMapping>> {
+        let step = MappingView::new(&self.blocks, volume)
+            .and_then(|look| look.map(|look| look.find(block)).transpose());
+        self.looked(step)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))
     }
 
     /// Changes the metadata in one step.
-    pub fn change<T>(&mut self, step: impl FnOnce(&mut Change<'_>) -> Step<T>) -> Now<T> {
-        if self.read_only.as_ref().is_some_and(|cause| *cause != Cause::Full) {
-            return Err(Wait::Failed(IoErrorKind::ReadOnly));
+    pub fn change<T>(
+        &mut self,
+        step: impl FnOnce(&mut MetadataUpdate<'_>) -> MetadataResult<T>,
+    ) -> StepResult<T> {
+        if self.read_only.as_ref().is_some_and(|cause| *cause != ReadOnlyCause::Full) {
+            return Err(WaitReason::Failed(IoErrorKind::ReadOnly));
         }
         if self.is_at_work {
-            return Err(Wait::Called);
+            return Err(WaitReason::Called);
         }
         if self.freed.len() > FREED_MAX {
-            return Err(Wait::Commit);
+            return Err(WaitReason::Commit);
         }
         let mut change = self.blocks.change();
         match step(&mut change) {
@@ -189,75 +192,79 @@ impl State {
                 }
                 Ok(done)
             }
-            Err(Stop::Missing(blocks)) => Err(Wait::Missing(blocks)),
-            Err(Stop::Full) if self.blocks.soon_free() > 0 => Err(Wait::Commit),
-            Err(Stop::Full) => {
-                self.read_only = Some(Cause::Full);
-                Err(Wait::Failed(IoErrorKind::NoSpace))
+            Err(MetadataError::Missing(blocks)) => Err(WaitReason::Missing(blocks)),
+            Err(MetadataError::Full) if self.blocks.soon_free() > 0 => Err(WaitReason::Commit),
+            Err(MetadataError::Full) => {
+                self.read_only = Some(ReadOnlyCause::Full);
+                Err(WaitReason::Failed(IoErrorKind::NoSpace))
             }
-            Err(Stop::Damaged(damage)) => {
-                self.read_only = Some(Cause::Damaged(damage));
-                Err(Wait::Failed(IoErrorKind::Medium))
+            Err(MetadataError::Damaged(damage)) => {
+                self.read_only = Some(ReadOnlyCause::Damaged(damage));
+                Err(WaitReason::Failed(IoErrorKind::Medium))
             }
         }
     }
 
     /// Reserves a new data block for a volume block. Returns `None` if it already has an unshared one.
-    pub fn reserve(&mut self, volume: u32, block: u64) -> Now<Option<Place>> {
+    pub fn reserve(&mut self, volume: u32, block: u64) -> StepResult<Option<PendingMapping>> {
         let old = match self.find(volume, block)? {
-            Some(Mapped { is_shared: false, .. }) => return Ok(None),
+            Some(BlockMapping { is_shared: false, .. }) => return Ok(None),
             mapped => mapped.map(|mapped| mapped.data),
         };
         if self.read_only.is_some() {
-            let is_full = self.read_only == Some(Cause::Full);
-            return Err(Wait::Failed(if is_full { IoErrorKind::NoSpace } else { IoErrorKind::ReadOnly }));
+            let is_full = self.read_only == Some(ReadOnlyCause::Full);
+            return Err(WaitReason::Failed(if is_full {
+                IoErrorKind::NoSpace
+            } else {
+                IoErrorKind::ReadOnly
+            }));
         }
         if self.moving.contains(&(volume, block)) {
-            return Err(Wait::Called);
+            return Err(WaitReason::Called);
         }
         let is_taken = |at: u64| self.reserved.contains(&at) || self.freed.contains(at);
         let map = &self.blocks.top.data;
-        let mut found = self.looked(data::find_free(&self.blocks, map, self.cursor, is_taken))?;
+        let mut found = self.looked(data_space_map::find_free(&self.blocks, map, self.cursor, is_taken))?;
         if found.is_none() {
-            found = self.looked(data::find_free(&self.blocks, map, 0, is_taken))?;
+            found = self.looked(data_space_map::find_free(&self.blocks, map, 0, is_taken))?;
         }
         let Some(data) = found else {
             if !self.freed.is_empty() {
-                return Err(Wait::Commit);
+                return Err(WaitReason::Commit);
             }
             if self.is_strict {
-                self.starved = Some(Starved::GivenUp);
+                self.starved = Some(NoSpaceTimer::GivenUp);
             }
-            if self.starved == Some(Starved::GivenUp) {
-                return Err(Wait::Failed(IoErrorKind::NoSpace));
+            if self.starved == Some(NoSpaceTimer::GivenUp) {
+                return Err(WaitReason::Failed(IoErrorKind::NoSpace));
             }
-            self.starved.get_or_insert(Starved::New);
-            return Err(Wait::Called);
+            self.starved.get_or_insert(NoSpaceTimer::New);
+            return Err(WaitReason::Called);
         };
         self.cursor = data + 1;
         self.starved = None;
         self.reserved.insert(data);
         self.moving.insert((volume, block));
-        Ok(Some(Place { volume, block, data, old }))
+        Ok(Some(PendingMapping { volume, block, data, old }))
     }
 
     /// Maps a filled data block into its volume.
-    pub fn map(&mut self, place: &Place) -> Now<()> {
+    pub fn map(&mut self, place: &PendingMapping) -> StepResult<()> {
         let done = self.change(|change| change.map(place.volume, place.block, place.data));
         if done.is_ok() {
             self.changed.insert(place.volume);
         }
-        if !matches!(done, Err(Wait::Missing(_) | Wait::Called | Wait::Commit)) {
+        if !matches!(done, Err(WaitReason::Missing(_) | WaitReason::Called | WaitReason::Commit)) {
             self.give_back(place);
         }
-        if done? { Ok(()) } else { Err(Wait::Failed(IoErrorKind::Gone)) }
+        if done? { Ok(()) } else { Err(WaitReason::Failed(IoErrorKind::Gone)) }
     }
 
     /// Removes a batch of a volume's mappings. Returns where to continue, or `None` if the range is done.
-    pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> Now<Option<u64>> {
+    pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> StepResult<Option<u64>> {
         if self.moving.iter().any(|(of, block)| *of == volume && blocks.contains(block)) {
             // Wait for the block that is being filled, or it would be mapped again with its old contents.
-            return Err(Wait::Called);
+            return Err(WaitReason::Called);
         }
         let next = self.change(|change| change.unmap(volume, blocks))?;
         self.changed.insert(volume);
@@ -265,13 +272,13 @@ impl State {
     }
 
     /// Releases the reservation of a block that was not mapped.
-    pub fn give_back(&mut self, place: &Place) {
+    pub fn give_back(&mut self, place: &PendingMapping) {
         self.reserved.remove(&place.data);
         self.moving.remove(&(place.volume, place.block));
     }
 
     /// Abandons a block whose filling may still be in flight. It stays reserved, so that it is never reused.
-    pub fn forget(&mut self, place: &Place) {
+    pub fn forget(&mut self, place: &PendingMapping) {
         self.moving.remove(&(place.volume, place.block));
     }
 
@@ -281,27 +288,27 @@ impl State {
     }
 
     /// Starts a commit. Returns `None` if there is nothing to commit.
-    pub fn begin_commit(&mut self) -> Now<Option<Commit>> {
+    pub fn begin_commit(&mut self) -> StepResult<Option<CommitWrites>> {
         if self.is_at_work {
-            return Err(Wait::Called);
+            return Err(WaitReason::Called);
         }
         match &self.read_only {
             // Everything is already on stable storage, or never will be.
             _ if !self.blocks.is_changed() => return Ok(None),
-            None | Some(Cause::Full) => {}
-            Some(_) => return Err(Wait::Failed(IoErrorKind::ReadOnly)),
+            None | Some(ReadOnlyCause::Full) => {}
+            Some(_) => return Err(WaitReason::Failed(IoErrorKind::ReadOnly)),
         }
         let mut change = self.blocks.change();
         match change.settle() {
             Ok(()) => drop(change.finish()),
-            Err(Stop::Missing(blocks)) => return Err(Wait::Missing(blocks)),
-            Err(Stop::Full) => {
-                self.read_only = Some(Cause::Io(IoErrorKind::NoSpace.into()));
-                return Err(Wait::Failed(IoErrorKind::NoSpace));
+            Err(MetadataError::Missing(blocks)) => return Err(WaitReason::Missing(blocks)),
+            Err(MetadataError::Full) => {
+                self.read_only = Some(ReadOnlyCause::Io(IoErrorKind::NoSpace.into()));
+                return Err(WaitReason::Failed(IoErrorKind::NoSpace));
             }
-            Err(Stop::Damaged(damage)) => {
-                self.read_only = Some(Cause::Damaged(damage));
-                return Err(Wait::Failed(IoErrorKind::Medium));
+            Err(MetadataError::Damaged(damage)) => {
+                self.read_only = Some(ReadOnlyCause::Damaged(damage));
+                return Err(WaitReason::Failed(IoErrorKind::Medium));
             }
         }
         self.is_at_work = true;
@@ -313,7 +320,7 @@ impl State {
             self.phase ^= 1;
         }
         let (blocks, first) = (self.blocks.unwritten(), self.blocks.top.encode());
-        Ok(Some(Commit { blocks, first, old_phase, freed }))
+        Ok(Some(CommitWrites { blocks, first, old_phase, freed }))
     }
 
     /// Ends a commit. On success, it must be on stable storage, and the blocks that it freed must have no requests in flight.
@@ -322,28 +329,28 @@ impl State {
         match result {
             Ok(()) => {
                 self.blocks.committed();
-                self.freed = Runs::default();
+                self.freed = BlockRangeSet::default();
                 self.changed.clear();
                 self.generation += 1;
             }
-            Err(why) => self.read_only = Some(Cause::Io(why)),
+            Err(why) => self.read_only = Some(ReadOnlyCause::Io(why)),
         }
     }
 
     /// Grows the pool to these device sizes, in blocks. Returns whether new space may be available.
-    pub fn grow(&mut self, data: u64, metadata: u64) -> Now<bool> {
+    pub fn grow(&mut self, data: u64, metadata: u64) -> StepResult<bool> {
         let grows_metadata = metadata > self.blocks.total();
         if data <= self.blocks.top.data.blocks && !grows_metadata {
             return Ok(false);
         }
         if grows_metadata && !self.is_at_work {
             self.blocks.grow(metadata);
-            if self.read_only == Some(Cause::Full) {
+            if self.read_only == Some(ReadOnlyCause::Full) {
                 self.read_only = None;
             }
         }
         if data > self.blocks.top.data.blocks {
-            self.change(|change| data::grow(change, data))?;
+            self.change(|change| data_space_map::grow(change, data))?;
         }
         self.starved = None;
         Ok(true)

@@ -13,20 +13,20 @@ use crate::pool::Pool;
 
 /// The block device of one thin volume in a pool.
 #[derive(Debug)]
-pub struct Thin {
+pub struct ThinVolume {
     pool: Arc<Pool>,
     volume: u32,
     size_bytes: u64,
 }
 
-impl Thin {
+impl ThinVolume {
     /// Creates the device of the volume with this ID. The caller supplies the size, because the pool does not record it.
-    pub fn new(pool: Arc<Pool>, volume: u32, size_bytes: u64) -> Thin {
-        Thin { pool, volume, size_bytes }
+    pub fn new(pool: Arc<Pool>, volume: u32, size_bytes: u64) -> ThinVolume {
+        ThinVolume { pool, volume, size_bytes }
     }
 }
 
-impl BlockDevice for Thin {
+impl BlockDevice for ThinVolume {
     fn geometry(&self) -> Geometry {
         let below = self.pool.data.geometry();
         // The cast is safe, because a block is at most 1 GiB.

@@ -2,15 +2,15 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
-use clvm_metadata::commit::{Commit, Target, text_for};
-use clvm_metadata::label::{Area, Label, Plan};
-use clvm_metadata::vg::Made;
+use clvm_metadata::commit::{CommitTarget, MetadataCommit, text_for};
+use clvm_metadata::label::{Area, Label, PvLayout};
+use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{Uuid, VolumeGroup};
-use plinth_clvm_volume::create::{Create, create};
+use plinth_clvm_volume::create::{CreateLv, create};
 use plinth_clvm_volume::group::{CreateGroup, NewPv, create_group};
 use plinth_clvm_volume::remove::remove;
-use plinth_clvm_volume::resize::{Extend, extend};
-use plinth_clvm_volume::{Amount, Change, Occasion, choice::Choice};
+use plinth_clvm_volume::resize::{ExtendLv, extend};
+use plinth_clvm_volume::{ChangeContext, ChangeResult, SizeSpec, pv_selection::PvSelection};
 
 const LVS: usize = 10_000;
 const ROUNDS: u32 = 100;
@@ -33,15 +33,15 @@ fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
     println!("{what:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
 }
 
-fn full(occasion: &mut Occasion<'_>) -> Change {
-    let label = Label::plan(Uuid::random(occasion.entropy), 1 << 40, &Plan::default()).expect("room");
+fn full(occasion: &mut ChangeContext<'_>) -> ChangeResult {
+    let label = Label::plan(Uuid::random(occasion.entropy), 1 << 40, &PvLayout::default()).expect("room");
     let mut group = create_group(&CreateGroup::new("vg"), &[NewPv::of(&label, "/dev/sda")], occasion)?;
-    let one = create(&group, &Create::linear(&group, Amount::Extents(10)), occasion)?.lvs.remove(0);
+    let one = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(10)), occasion)?.lvs.remove(0);
     for number in 0..LVS {
         let mut lv = one.clone();
         (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(occasion.entropy));
         for part in lv.segments[0].parts_mut() {
-            if let clvm_metadata::vg::Part::Pv { extent, .. } = part {
+            if let clvm_metadata::vg::SegmentArea::Pv { extent, .. } = part {
                 *extent = number as u32 * 20;
             }
         }
@@ -53,23 +53,25 @@ fn full(occasion: &mut Occasion<'_>) -> Change {
 
 fn main() {
     let mut random = SeededRandom::new(1);
-    let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
     let group: VolumeGroup = full(&mut occasion).expect("a group");
     measure("lvcreate: the next group", || {
-        create(&group, &Create::linear(&group, Amount::Extents(5)), &mut occasion).expect("room")
+        create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut occasion).expect("room")
     });
     measure("lvextend: the next group", || {
-        let (size, choice) = (Amount::Extents(5), Choice::all(&group));
+        let (size, choice) = (SizeSpec::Extents(5), PvSelection::all(&group));
         let wish =
-            Extend { name: "volume-05000", size, is_added: true, stripes: None, choice, allocation: None };
+            ExtendLv { name: "volume-05000", size, is_added: true, stripes: None, choice, allocation: None };
         extend(&group, &wish, &mut occasion).expect("room")
     });
     measure("lvremove: the next group", || remove(&group, "volume-05000").expect("it goes"));
-    let target = Target { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
+    let target = CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
     measure("lvcreate, and its commit", || {
-        let next = create(&group, &Create::linear(&group, Amount::Extents(5)), &mut occasion).expect("room");
+        let next =
+            create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut occasion).expect("room");
         let mut commit =
-            Commit::new(&text_for(&next, &Made::default(), &[target]), vec![target]).expect("room");
+            MetadataCommit::new(&text_for(&next, &CreationInfo::default(), &[target]), vec![target])
+                .expect("room");
         [commit.next_step(), commit.next_step(), commit.next_step()]
     });
 }

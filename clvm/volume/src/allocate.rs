@@ -6,7 +6,7 @@
 //! |---|---|
 //! | contiguous | directly after the existing extents; for a new LV, in the best-fitting free area |
 //! | cling | on the PVs on which the LV starts, or which this allocation has just used |
-//! | cling_by_tags | on PVs of the same sites ([`Choice::with_sites`]); the legs of a new LV go to different sites if each fits in one area |
+//! | cling_by_tags | on PVs of the same sites ([`PvSelection::with_sites`]); the legs of a new LV go to different sites if each fits in one area |
 //! | normal | in one area on each PV, largest first; never two legs on one PV |
 //! | anywhere | in any area, even with two legs on one PV |
 //!
@@ -17,15 +17,15 @@
 use std::ops::Range;
 
 use clvm_metadata::VolumeGroup;
-use clvm_metadata::vg::{Allocation, LogicalVolume, Part, SegmentKind};
+use clvm_metadata::vg::{Allocation, LogicalVolume, SegmentArea, SegmentKind};
 
-use crate::Refusal;
-use crate::choice::Choice;
-use crate::space::Space;
+use crate::VgChangeError;
+use crate::extent_map::ExtentMap;
+use crate::pv_selection::PvSelection;
 
 /// An allocation request.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted<'g> {
+pub(crate) struct AllocationRequest<'g> {
     /// The LV's name, for messages.
     pub name: &'g str,
     /// The number of parallel areas: stripes or images.
@@ -37,14 +37,14 @@ pub(crate) struct Wanted<'g> {
     /// The allocation policy. It must not be [`Allocation::Inherit`].
     pub policy: Allocation,
     /// The existing legs of an LV that is being extended, if it has the same number of legs.
-    pub before: Option<Vec<Trail>>,
+    pub before: Option<Vec<LegLocation>>,
     /// Allocating fewer extents is acceptable.
     pub is_at_most: bool,
 }
 
 /// The location of an existing leg.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Trail {
+pub(crate) struct LegLocation {
     /// The PV of its first extent.
     pub first: usize,
     /// The PV of its last extent, and the extent that follows it.
@@ -53,7 +53,7 @@ pub(crate) struct Trail {
 
 /// One allocated area for each leg.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct AllocatedAreas {
     /// The number of extents per leg.
     pub count: u32,
     /// The PV and the first extent, for each leg.
@@ -62,7 +62,7 @@ pub(crate) struct Given {
 
 /// A free area.
 #[derive(Clone, Copy, Debug)]
-struct Free {
+struct FreeArea {
     id: usize,
     start: u32,
     count: u32,
@@ -72,19 +72,19 @@ struct Free {
 
 /// A candidate area, and how many extents would be taken from it.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct CandidateArea {
     pv: usize,
     id: usize,
     count: u32,
 }
 
 struct Allocator<'w> {
-    wanted: &'w Wanted<'w>,
+    wanted: &'w AllocationRequest<'w>,
     /// Tells whether two PVs are at the same site. `None` if no sites are configured.
     is_same_site: Option<&'w dyn Fn(usize, usize) -> bool>,
     /// The free areas of each PV, largest first.
-    pvs: Vec<(usize, Vec<Free>)>,
-    given: Vec<Given>,
+    pvs: Vec<(usize, Vec<FreeArea>)>,
+    given: Vec<AllocatedAreas>,
     /// The number of LV extents that remain to be allocated.
     missing: u32,
 }
@@ -92,18 +92,18 @@ struct Allocator<'w> {
 /// Allocates extents for a request.
 pub(crate) fn allocate(
     group: &VolumeGroup,
-    choice: &Choice,
-    wanted: &Wanted<'_>,
-) -> Result<Vec<Given>, Refusal> {
-    let space = Space::of(group);
+    choice: &PvSelection,
+    wanted: &AllocationRequest<'_>,
+) -> Result<Vec<AllocatedAreas>, VgChangeError> {
+    let space = ExtentMap::of(group);
     let mut ids = 0..;
     let mut places = |pv: usize, ranges: &[Range<u32>]| {
         let free = ranges.iter().flat_map(|range| space.free(pv, range.clone()));
-        let mut places: Vec<Free> = free
+        let mut places: Vec<FreeArea> = free
             .zip(&mut ids)
             .map(|(free, id)| {
                 let count = free.end - free.start;
-                Free { id, start: free.start, count, left: count }
+                FreeArea { id, start: free.start, count, left: count }
             })
             .collect();
         places.sort_by_key(|place| std::cmp::Reverse(place.count));
@@ -118,14 +118,14 @@ pub(crate) fn allocate(
 }
 
 /// Inserts an area before the first one that is smaller than `size`, and returns its index.
-fn insert(places: &mut Vec<Free>, place: Free, size: u32) -> usize {
+fn insert(places: &mut Vec<FreeArea>, place: FreeArea, size: u32) -> usize {
     let at = places.iter().position(|other| size > other.count).unwrap_or(places.len());
     places.insert(at, place);
     at
 }
 
 impl Allocator<'_> {
-    fn run(&mut self) -> Result<(), Refusal> {
+    fn run(&mut self) -> Result<(), VgChangeError> {
         let policy = self.wanted.policy;
         for turn in Allocation::ALL {
             if turn > policy || self.missing == 0 {
@@ -134,7 +134,7 @@ impl Allocator<'_> {
             let free: u64 = self.pvs.iter().flat_map(|(_, places)| places).map(|p| u64::from(p.count)).sum();
             let needed = u64::from(self.missing) * self.wanted.legs as u64 / u64::from(self.wanted.multiple);
             if needed > free && !self.wanted.is_at_most {
-                return Err(Refusal::NotEnough(needed, free));
+                return Err(VgChangeError::NotEnough(needed, free));
             }
             match turn {
                 Allocation::Contiguous => drop(self.contiguous()),
@@ -149,10 +149,10 @@ impl Allocator<'_> {
         match self.missing {
             0 => Ok(()),
             _ if self.wanted.is_at_most && !self.given.is_empty() => Ok(()),
-            _ if self.wanted.is_at_most => Err(Refusal::NoneSuitable(kind, name)),
+            _ if self.wanted.is_at_most => Err(VgChangeError::NoneSuitable(kind, name)),
             missing => {
                 let more = u64::from(missing) * self.wanted.legs as u64 / u64::from(self.wanted.multiple);
-                Err(Refusal::Unsuitable(kind, name, more))
+                Err(VgChangeError::Unsuitable(kind, name, more))
             }
         }
     }
@@ -225,10 +225,10 @@ impl Allocator<'_> {
 
     /// Selects, for each leg, the area directly after its end, or else the largest area on a PV that `is_near` accepts. Each PV
     /// serves one leg. Returns areas for all legs, or none.
-    fn positional(&mut self, is_near: Option<&dyn Fn(usize, usize) -> bool>) -> Vec<Seen> {
+    fn positional(&mut self, is_near: Option<&dyn Fn(usize, usize) -> bool>) -> Vec<CandidateArea> {
         self.forget_looks();
         let before = self.wanted.before.as_deref().unwrap_or_default();
-        let mut legs: Vec<Option<Seen>> = vec![None; self.wanted.legs];
+        let mut legs: Vec<Option<CandidateArea>> = vec![None; self.wanted.legs];
         for (pv, places) in &self.pvs {
             let most = if is_near.is_some() { 1 } else { places.len() };
             let found = places.iter().take(most).find_map(|place| {
@@ -239,7 +239,7 @@ impl Allocator<'_> {
                 Some((leg?, place))
             });
             if let Some((leg, place)) = found {
-                legs[leg] = Some(Seen { pv: *pv, id: place.id, count: place.count });
+                legs[leg] = Some(CandidateArea { pv: *pv, id: place.id, count: place.count });
             }
         }
         legs.into_iter().collect::<Option<_>>().unwrap_or_default()
@@ -253,7 +253,7 @@ impl Allocator<'_> {
         near: Option<&[usize]>,
         is_whole: bool,
         is_same_site: Option<&dyn Fn(usize, usize) -> bool>,
-    ) -> Vec<Seen> {
+    ) -> Vec<CandidateArea> {
         self.forget_looks();
         let (needed, missing, multiple) = (self.needed(), self.missing, self.wanted.multiple);
         let before = self.wanted.before.as_deref().unwrap_or_default();
@@ -275,7 +275,7 @@ impl Allocator<'_> {
                 if !is_suitable {
                     break;
                 }
-                best = Some(Seen { pv: *pv, id: place.id, count: place.left.min(needed) });
+                best = Some(CandidateArea { pv: *pv, id: place.id, count: place.left.min(needed) });
                 at = look(places, at, needed);
             }
             seen.extend(best);
@@ -311,7 +311,7 @@ impl Allocator<'_> {
                     }
                     // Areas beyond the number of legs are examined, but not reserved.
                     let wanted = if seen.len() < legs { needed } else { 0 };
-                    seen.push(Seen { pv: *pv, id: place.id, count: place.left.min(wanted) });
+                    seen.push(CandidateArea { pv: *pv, id: place.id, count: place.left.min(wanted) });
                     at = look(places, at, wanted);
                 }
                 if seen.len() >= legs {
@@ -340,41 +340,41 @@ impl Allocator<'_> {
                     continue;
                 }
                 places.remove(at);
-                at = 1 + insert(places, Free { left: place.count, ..place }, place.count);
+                at = 1 + insert(places, FreeArea { left: place.count, ..place }, place.count);
             }
         }
     }
 
     /// Allocates to each leg as much as the smallest selected area has. Returns whether anything was allocated.
-    fn take(&mut self, seen: Vec<Seen>) -> bool {
+    fn take(&mut self, seen: Vec<CandidateArea>) -> bool {
         let count = seen.iter().map(|seen| seen.count).min().unwrap_or(0).min(self.needed());
         if count == 0 {
             return false;
         }
         let mut at = Vec::with_capacity(seen.len());
-        for Seen { pv, id, .. } in seen {
+        for CandidateArea { pv, id, .. } in seen {
             let Some((_, places)) = self.pvs.iter_mut().find(|(of, _)| *of == pv) else { continue };
             let Some(index) = places.iter().position(|place| place.id == id) else { continue };
             let place = places.remove(index);
             at.push((pv, place.start));
             let left = place.count.saturating_sub(count);
             if left > 0 {
-                insert(places, Free { start: place.start + count, count: left, left, ..place }, left);
+                insert(places, FreeArea { start: place.start + count, count: left, left, ..place }, left);
             }
         }
         self.missing -= count * self.wanted.multiple;
-        self.given.push(Given { count, at });
+        self.given.push(AllocatedAreas { count, at });
         true
     }
 }
 
 /// Returns the PVs on which an LV's legs start.
-fn first_pvs(wanted: &Wanted<'_>) -> Vec<usize> {
+fn first_pvs(wanted: &AllocationRequest<'_>) -> Vec<usize> {
     wanted.before.iter().flatten().map(|trail| trail.first).collect()
 }
 
 /// Tentatively reserves `needed` extents of an area, and returns the index of the next area to examine.
-fn look(places: &mut Vec<Free>, at: usize, needed: u32) -> usize {
+fn look(places: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
     let place = &mut places[at];
     place.left -= place.left.min(needed);
     if place.left == 0 {
@@ -385,21 +385,23 @@ fn look(places: &mut Vec<Free>, at: usize, needed: u32) -> usize {
 }
 
 /// Returns the locations of an LV's legs.
-pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<Trail>> {
+pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegLocation>> {
     let (first, last) = (lv.segments.first()?, lv.segments.last()?);
     if let SegmentKind::Raid(raid) = &last.kind {
         let of_image = |name: &str| trails(group, group.lv(name)?)?.first().copied();
         return raid.legs.iter().map(|leg| of_image(&leg.image)).collect();
     }
-    let pv = |part: &Part| if let Part::Pv { pv, extent } = part { Some((*pv, *extent)) } else { None };
+    let pv = |part: &SegmentArea| {
+        if let SegmentArea::Pv { pv, extent } = part { Some((*pv, *extent)) } else { None }
+    };
     let count = last.part_extents();
     let (first, last) = (first.parts(), last.parts());
-    let trail = |(leg, part): (usize, &Part)| {
+    let trail = |(leg, part): (usize, &SegmentArea)| {
         let (pv_of_end, extent) = pv(part)?;
         // If the LV started with fewer legs, the other legs have no PV to cling to.
         let first = first.get(leg).map_or(Some(usize::MAX), |part| pv(part).map(|(pv, _)| pv))?;
-        Some(Trail { first, end: (pv_of_end, extent + count) })
+        Some(LegLocation { first, end: (pv_of_end, extent + count) })
     };
-    let trails: Vec<Trail> = last.iter().enumerate().map(trail).collect::<Option<_>>()?;
+    let trails: Vec<LegLocation> = last.iter().enumerate().map(trail).collect::<Option<_>>()?;
     if trails.is_empty() { None } else { Some(trails) }
 }

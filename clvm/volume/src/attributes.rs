@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use clvm_metadata::text::{Entry, Item, Value};
-use clvm_metadata::vg::{Allocation, Flags, Part, PhysicalVolume, SegmentKind};
+use clvm_metadata::vg::{Allocation, Flags, PhysicalVolume, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 /// The runtime state of an LV, which is not in the VG metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct State {
+pub struct LvRuntimeState {
     /// `a` active, `s` suspended, `I` an invalid snapshot, `-` inactive, `X` unknown.
     pub state: char,
     /// `o` open, `-` not open, `X` unknown.
@@ -19,21 +19,23 @@ pub struct State {
     pub health: char,
 }
 
-impl State {
+impl LvRuntimeState {
     /// The state cannot be determined.
-    pub const UNKNOWN: State = State { state: 'X', open: 'X', is_in_sync: false, health: 'X' };
+    pub const UNKNOWN: LvRuntimeState =
+        LvRuntimeState { state: 'X', open: 'X', is_in_sync: false, health: 'X' };
     /// The LV is inactive.
-    pub const INACTIVE: State = State { state: '-', open: '-', is_in_sync: false, health: '-' };
+    pub const INACTIVE: LvRuntimeState =
+        LvRuntimeState { state: '-', open: '-', is_in_sync: false, health: '-' };
 
     /// Returns the state of an active LV.
-    pub fn active(is_open: bool) -> State {
-        State { state: 'a', open: if is_open { 'o' } else { '-' }, is_in_sync: true, health: '-' }
+    pub fn active(is_open: bool) -> LvRuntimeState {
+        LvRuntimeState { state: 'a', open: if is_open { 'o' } else { '-' }, is_in_sync: true, health: '-' }
     }
 }
 
 /// A role that an LV has for other LVs. Earlier variants take precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Use {
+enum LvUse {
     Origin { is_merging: bool },
     ExternalOrigin,
     Metadata { is_raid: bool },
@@ -50,54 +52,54 @@ enum Use {
 
 /// Computes the attribute strings of a VG's LVs.
 #[derive(Clone, Debug)]
-pub struct Attributes<'g> {
+pub struct LvAttributes<'g> {
     group: &'g VolumeGroup,
-    uses: HashMap<&'g str, Vec<Use>>,
+    uses: HashMap<&'g str, Vec<LvUse>>,
     partial: Vec<&'g str>,
 }
 
-impl<'g> Attributes<'g> {
+impl<'g> LvAttributes<'g> {
     /// Indexes the roles of all LVs in a VG.
-    pub fn of(group: &'g VolumeGroup) -> Attributes<'g> {
-        let mut uses: HashMap<&str, Vec<Use>> = HashMap::new();
-        let mut note = |name: &'g str, what: Use| uses.entry(name).or_default().push(what);
+    pub fn of(group: &'g VolumeGroup) -> LvAttributes<'g> {
+        let mut uses: HashMap<&str, Vec<LvUse>> = HashMap::new();
+        let mut note = |name: &'g str, what: LvUse| uses.entry(name).or_default().push(what);
         for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
             match &segment.kind {
                 SegmentKind::Snapshot(snapshot) => {
-                    note(&snapshot.origin, Use::Origin { is_merging: snapshot.is_merging });
-                    note(&snapshot.store, Use::Store { is_merging: snapshot.is_merging });
+                    note(&snapshot.origin, LvUse::Origin { is_merging: snapshot.is_merging });
+                    note(&snapshot.store, LvUse::Store { is_merging: snapshot.is_merging });
                 }
                 SegmentKind::Mirror(mirror) => {
-                    mirror.log.iter().for_each(|log| note(log, Use::MirrorLog));
+                    mirror.log.iter().for_each(|log| note(log, LvUse::MirrorLog));
                     for image in &mirror.images {
-                        if let Part::Lv { name, .. } = image {
-                            note(name, Use::MirrorImage);
+                        if let SegmentArea::Lv { name, .. } = image {
+                            note(name, LvUse::MirrorImage);
                         }
                     }
                 }
                 SegmentKind::Raid(raid) => {
                     for leg in &raid.legs {
-                        note(&leg.image, Use::RaidImage);
-                        leg.metadata.iter().for_each(|name| note(name, Use::Metadata { is_raid: true }));
+                        note(&leg.image, LvUse::RaidImage);
+                        leg.metadata.iter().for_each(|name| note(name, LvUse::Metadata { is_raid: true }));
                     }
                 }
                 SegmentKind::ThinPool(pool) => {
-                    note(&pool.metadata, Use::Metadata { is_raid: false });
-                    note(&pool.data, Use::PoolData);
+                    note(&pool.metadata, LvUse::Metadata { is_raid: false });
+                    note(&pool.data, LvUse::PoolData);
                 }
                 SegmentKind::Thin(thin) => {
-                    thin.external_origin.iter().for_each(|name| note(name, Use::ExternalOrigin));
-                    thin.merge.iter().for_each(|name| note(name, Use::ThinOrigin));
+                    thin.external_origin.iter().for_each(|name| note(name, LvUse::ExternalOrigin));
+                    thin.merge.iter().for_each(|name| note(name, LvUse::ThinOrigin));
                 }
                 SegmentKind::Striped(_) => {}
                 SegmentKind::Other(kind) => {
                     for (key, name) in segment.unknown.iter().flat_map(|unknown| texts(&unknown.entry)) {
                         match (kind.as_str(), key) {
-                            ("cache", "origin") => note(name, Use::CacheOrigin),
-                            ("cache", "cache_pool") => note(name, Use::CachePool),
-                            ("cache-pool", "data") => note(name, Use::CacheData),
-                            ("cache-pool", "metadata") => note(name, Use::Metadata { is_raid: false }),
-                            ("raid0", "raid0_lvs") => note(name, Use::RaidImage),
+                            ("cache", "origin") => note(name, LvUse::CacheOrigin),
+                            ("cache", "cache_pool") => note(name, LvUse::CachePool),
+                            ("cache-pool", "data") => note(name, LvUse::CacheData),
+                            ("cache-pool", "metadata") => note(name, LvUse::Metadata { is_raid: false }),
+                            ("raid0", "raid0_lvs") => note(name, LvUse::RaidImage),
                             _ => {}
                         }
                     }
@@ -106,15 +108,15 @@ impl<'g> Attributes<'g> {
         }
         uses.values_mut().for_each(|uses| uses.sort_unstable());
         let partial = crate::group::partial(group).iter().map(|lv| lv.name.as_str()).collect();
-        Attributes { group, uses, partial }
+        LvAttributes { group, uses, partial }
     }
 
-    fn uses(&self, lv: &LogicalVolume) -> &[Use] {
+    fn uses(&self, lv: &LogicalVolume) -> &[LvUse] {
         self.uses.get(lv.name.as_str()).map_or(&[], Vec::as_slice)
     }
 
     /// `lv_attr`: ten letters.
-    pub fn lv(&self, lv: &LogicalVolume, state: State) -> String {
+    pub fn lv(&self, lv: &LogicalVolume, state: LvRuntimeState) -> String {
         let kind = lv.segments.first().map(|segment| (segment.type_name(), &segment.kind));
         let name = kind.map_or("", |(name, _)| name);
         let uses = self.uses(lv);
@@ -136,16 +138,16 @@ impl<'g> Attributes<'g> {
             _ => None,
         };
         let is_raid = name.starts_with("raid")
-            || uses.iter().any(|u| matches!(u, Use::RaidImage | Use::Metadata { is_raid: true }));
+            || uses.iter().any(|u| matches!(u, LvUse::RaidImage | LvUse::Metadata { is_raid: true }));
         let is_mirror =
-            name == "mirror" || uses.iter().any(|u| matches!(u, Use::MirrorImage | Use::MirrorLog));
-        let is_cache = name.starts_with("cache") || uses.contains(&Use::CacheOrigin);
+            name == "mirror" || uses.iter().any(|u| matches!(u, LvUse::MirrorImage | LvUse::MirrorLog));
+        let is_cache = name.starts_with("cache") || uses.contains(&LvUse::CacheOrigin);
         let target = match name {
             "thin" | "thin-pool" => 't',
             _ if is_cache => 'C',
             _ if is_raid => 'r',
             _ if is_mirror || is_pvmove => 'm',
-            _ if uses.iter().any(|u| matches!(u, Use::Origin { .. } | Use::Store { .. })) => 's',
+            _ if uses.iter().any(|u| matches!(u, LvUse::Origin { .. } | LvUse::Store { .. })) => 's',
             "error" | "zero" => 'v',
             "striped" | "snapshot" | "" => '-',
             _ => 'u',
@@ -172,18 +174,18 @@ impl<'g> Attributes<'g> {
     }
 
     /// Returns the first letter, the volume type.
-    fn kind(&self, lv: &LogicalVolume, name: &str, state: State) -> char {
+    fn kind(&self, lv: &LogicalVolume, name: &str, state: LvRuntimeState) -> char {
         let uses = self.uses(lv);
         let is_synced = !lv.flags.has(&Flags::NOTSYNCED);
         if lv.flags.has(&Flags::PVMOVE) {
             return 'p';
         }
         match uses.first() {
-            Some(Use::Origin { .. }) if uses.contains(&Use::Origin { is_merging: true }) => return 'O',
-            Some(Use::Origin { .. } | Use::ExternalOrigin) => return 'o',
-            Some(Use::Metadata { .. }) => return 'e',
-            _ if lv.name == crate::remove::SPARE => return 'e',
-            Some(Use::CacheData | Use::CachePool) => return 'C',
+            Some(LvUse::Origin { .. }) if uses.contains(&LvUse::Origin { is_merging: true }) => return 'O',
+            Some(LvUse::Origin { .. } | LvUse::ExternalOrigin) => return 'o',
+            Some(LvUse::Metadata { .. }) => return 'e',
+            _ if lv.name == crate::remove::SPARE_LV_NAME => return 'e',
+            Some(LvUse::CacheData | LvUse::CachePool) => return 'C',
             _ => {}
         }
         let merges = |lv: &LogicalVolume| {
@@ -198,7 +200,7 @@ impl<'g> Attributes<'g> {
                     'M'
                 }
             }
-            "thin" if uses.contains(&Use::ThinOrigin) => 'O',
+            "thin" if uses.contains(&LvUse::ThinOrigin) => 'O',
             "thin" if merges(lv) => 'S',
             "thin" => 'V',
             "thin-pool" => 't',
@@ -211,23 +213,23 @@ impl<'g> Attributes<'g> {
                 }
             }
             _ => match uses.first() {
-                Some(Use::PoolData) => 'T',
-                Some(Use::MirrorImage | Use::RaidImage) => {
+                Some(LvUse::PoolData) => 'T',
+                Some(LvUse::MirrorImage | LvUse::RaidImage) => {
                     if state.is_in_sync {
                         'i'
                     } else {
                         'I'
                     }
                 }
-                Some(Use::MirrorLog) => 'l',
-                Some(Use::Store { is_merging }) => {
+                Some(LvUse::MirrorLog) => 'l',
+                Some(LvUse::Store { is_merging }) => {
                     if *is_merging {
                         'S'
                     } else {
                         's'
                     }
                 }
-                Some(Use::CacheOrigin) => 'o',
+                Some(LvUse::CacheOrigin) => 'o',
                 _ => '-',
             },
         }

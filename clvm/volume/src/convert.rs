@@ -3,26 +3,31 @@
 use clvm_metadata::vg::{Flags, Raid, RaidLeg, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::choice::Choice;
-use crate::create::{Grow, IMAGES_MAX, append, metadata_extents, region_size_for};
-use crate::occasion::{done, next, next_of_partial};
-use crate::space::for_each_pv;
-use crate::{Change, Occasion, Refusal};
+use crate::change_context::{done, next, next_of_partial};
+use crate::create::{GrowRequest, IMAGES_MAX, append, metadata_extents, region_size_for};
+use crate::extent_map::for_each_pv;
+use crate::pv_selection::PvSelection;
+use crate::{ChangeContext, ChangeResult, VgChangeError};
 
 /// `lvconvert -m1`: adds an image to a linear LV or a raid1, on PVs that hold no image yet. The new image is marked for rebuild.
 ///
 /// # Errors
 /// No other PV has enough free space, or the LV has another type.
-pub fn add_image(group: &VolumeGroup, name: &str, choice: &Choice, occasion: &mut Occasion<'_>) -> Change {
+pub fn add_image(
+    group: &VolumeGroup,
+    name: &str,
+    choice: &PvSelection,
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
     add(next(group)?, group, (name, choice), occasion)
 }
 
 fn add(
     mut next: VolumeGroup,
     group: &VolumeGroup,
-    (name, choice): (&str, &Choice),
-    occasion: &mut Occasion<'_>,
-) -> Change {
+    (name, choice): (&str, &PvSelection),
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
     let lv = find(group, name)?;
     let choice = choice.clone().without(&pvs(group, name));
     let extents = lv.extents();
@@ -35,7 +40,7 @@ fn add(
             // The existing extents become the first image.
             let mut image = occasion.new_lv(format!("{name}_rimage_0"), Flags::READ.with(&Flags::WRITE));
             image.segments.clone_from(&lv.segments);
-            let near = Choice::all(group).only(&pvs(group, name));
+            let near = PvSelection::all(group).only(&pvs(group, name));
             let metadata = match metadata(&next, name, 0, extents, region_size, &near, occasion) {
                 Ok(metadata) => metadata,
                 // The image's own PV is full, so put its metadata elsewhere.
@@ -52,7 +57,7 @@ fn add(
         _ => return Err(kind(lv)),
     };
     if raid.legs.len() >= IMAGES_MAX {
-        return Err(Refusal::Images(name.to_owned(), raid.legs.len() + 1));
+        return Err(VgChangeError::Images(name.to_owned(), raid.legs.len() + 1));
     }
     let number = |leg: &RaidLeg| leg.image.rsplit('_').next().and_then(|number| number.parse::<u32>().ok());
     let number = raid.legs.iter().filter_map(number).max().map_or(0, |highest| highest + 1);
@@ -61,7 +66,7 @@ fn add(
     next.lvs.push(metadata.clone());
     let mut image = occasion.new_lv(format!("{name}_rimage_{number}"), Flags::READ.with(&Flags::WRITE));
     image.flags.set(&Flags::REBUILD, true);
-    let grow = Grow { lv: &image, extents, legs: 1, is_striped: true, is_at_most: false };
+    let grow = GrowRequest { lv: &image, extents, legs: 1, is_striped: true, is_at_most: false };
     let given = grow.allocate(&next, &choice)?;
     append(&mut image, given, 0);
     let mut raid = raid;
@@ -71,19 +76,19 @@ fn add(
     done(next)
 }
 
-fn find<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, Refusal> {
-    let lv = group.lv(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
+fn find<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
+    let lv = group.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     crate::unsupported::check(group, name, "convert")?;
-    if crate::relocate::is_moving(group, name) {
-        Err(Refusal::Locked("convert", name.to_owned()))
+    if crate::pvmove::is_moving(group, name) {
+        Err(VgChangeError::Locked("convert", name.to_owned()))
     } else {
         Ok(lv)
     }
 }
 
-fn kind(lv: &LogicalVolume) -> Refusal {
+fn kind(lv: &LogicalVolume) -> VgChangeError {
     let kind = lv.segments.first().map_or("", Segment::type_name);
-    Refusal::Kind(lv.name.clone(), kind.to_owned())
+    VgChangeError::Kind(lv.name.clone(), kind.to_owned())
 }
 
 /// Returns the PVs of an LV and its sub-LVs.
@@ -104,12 +109,12 @@ fn metadata(
     number: u32,
     extents: u32,
     region_size: u32,
-    choice: &Choice,
-    occasion: &mut Occasion<'_>,
-) -> Result<LogicalVolume, Refusal> {
+    choice: &PvSelection,
+    occasion: &mut ChangeContext<'_>,
+) -> Result<LogicalVolume, VgChangeError> {
     let mut lv = occasion.new_lv(format!("{name}_rmeta_{number}"), Flags::READ.with(&Flags::WRITE));
     let extents = metadata_extents(group, extents, region_size);
-    let grow = Grow { lv: &lv, extents, legs: 1, is_striped: true, is_at_most: false };
+    let grow = GrowRequest { lv: &lv, extents, legs: 1, is_striped: true, is_at_most: false };
     let given = grow.allocate(group, choice)?;
     append(&mut lv, given, 0);
     Ok(lv)
@@ -150,9 +155,9 @@ pub fn broken_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
 pub fn repair(
     group: &VolumeGroup,
     name: &str,
-    choice: &Choice,
-    occasion: &mut Occasion<'_>,
-) -> Result<(VolumeGroup, usize), Refusal> {
+    choice: &PvSelection,
+    occasion: &mut ChangeContext<'_>,
+) -> Result<(VolumeGroup, usize), VgChangeError> {
     let lv = find(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return Err(kind(lv));
@@ -171,7 +176,7 @@ pub fn repair(
 ///
 /// # Errors
 /// The LV is not a raid1 or has no image on `pv`, or no image with all data would remain.
-pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> Change {
+pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> ChangeResult {
     remove_image_on(group, name, pv.as_slice())
 }
 
@@ -179,7 +184,7 @@ pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> Chang
 ///
 /// # Errors
 /// See [`remove_image`].
-pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> Change {
+pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     // A missing disk is a common reason for this change.
     take(next_of_partial(group)?, group, name, on)
 }
@@ -211,7 +216,7 @@ pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -
     next
 }
 
-fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> Change {
+fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     let lv = find(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return Err(kind(lv));
@@ -223,11 +228,12 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
     let there = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_there(leg));
     let lacks = there().find(|(_, leg)| is_lost(group, &leg.image));
     let lacks = lacks.or_else(|| there().find(|(_, leg)| !is_whole(group, &leg.image)));
-    let (gone, _) = lacks.or_else(|| there().next()).ok_or_else(|| Refusal::NoImageOnPvs(name.to_owned()))?;
+    let (gone, _) =
+        lacks.or_else(|| there().next()).ok_or_else(|| VgChangeError::NoImageOnPvs(name.to_owned()))?;
     let mut raid = raid.clone();
     let gone = raid.legs.remove(gone);
     if !raid.legs.iter().any(|leg| is_whole(group, &leg.image)) {
-        return Err(Refusal::LastImage(name.to_owned()));
+        return Err(VgChangeError::LastImage(name.to_owned()));
     }
     let names = |leg: RaidLeg| leg.metadata.into_iter().chain([leg.image]);
     let gone: Vec<String> = names(gone).collect();
@@ -250,9 +256,9 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
 ///
 /// # Errors
 /// The LV does not exist.
-pub fn image_filled(group: &VolumeGroup, image: &str) -> Change {
+pub fn image_filled(group: &VolumeGroup, image: &str) -> ChangeResult {
     let mut next = next(group)?;
-    let no_lv = || Refusal::NoLv(image.to_owned(), group.name.clone());
+    let no_lv = || VgChangeError::NoLv(image.to_owned(), group.name.clone());
     next.lv_mut(image).ok_or_else(no_lv)?.flags.set(&Flags::REBUILD, false);
     Ok(next)
 }
@@ -262,12 +268,12 @@ pub fn image_filled(group: &VolumeGroup, image: &str) -> Change {
 ///
 /// # Errors
 /// The LV is not a snapshot, or another snapshot of the origin is being merged.
-pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> Change {
+pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
     let lv = find(group, name)?;
     let Some(snapshot) = crate::snapshot::of_store(group, name) else { return Err(kind(lv)) };
     if crate::snapshot::all(group).any(|other| other.origin == snapshot.origin && other.is_merging) {
-        return Err(Refusal::Merging(snapshot.origin.clone()));
+        return Err(VgChangeError::Merging(snapshot.origin.clone()));
     }
     for lv in &mut next.lvs {
         let flags = &mut lv.flags;
@@ -287,11 +293,11 @@ pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> Change {
 ///
 /// # Errors
 /// The LV is not a merging snapshot.
-pub fn snapshot_merged(group: &VolumeGroup, name: &str) -> Change {
+pub fn snapshot_merged(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
     match crate::snapshot::of_store(group, name) {
         Some(snapshot) if snapshot.is_merging => crate::remove::remove_one(&mut next, name)?,
-        _ => return Err(Refusal::NoLv(name.to_owned(), group.name.clone())),
+        _ => return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone())),
     }
     done(next)
 }

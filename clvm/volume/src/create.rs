@@ -1,13 +1,13 @@
 //! Creates LVs that have their own extents: linear, striped and raid1.
 
-use clvm_metadata::vg::{Allocation, Flags, Part, Raid, RaidLeg, Segment, SegmentKind, Striped};
+use clvm_metadata::vg::{Allocation, Flags, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Striped};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::allocate::{Given, Wanted, allocate, trails};
-use crate::choice::Choice;
+use crate::allocate::{AllocatedAreas, AllocationRequest, allocate, trails};
+use crate::change_context::{done, next};
 use crate::names::{check_tag, name_for};
-use crate::occasion::{done, next};
-use crate::{Amount, Change, Occasion, Refusal, display_size};
+use crate::pv_selection::PvSelection;
+use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
 /// The maximum number of stripes of an LV.
 pub const STRIPES_MAX: usize = 128;
@@ -21,13 +21,13 @@ pub(crate) const REGION_SIZE: u32 = 4096;
 const REGIONS_MAX: u64 = 1 << 21;
 
 /// The segment type without storage whose reads return zeroes.
-pub const ZERO: &str = "zero";
+pub const ZERO_SEGMENT_TYPE: &str = "zero";
 /// The segment type without storage whose reads fail.
-pub const ERROR: &str = "error";
+pub const ERROR_SEGMENT_TYPE: &str = "error";
 
 /// The layout of a new LV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
+pub enum LvLayout {
     /// Striped over several areas of equal size.
     Striped {
         /// The number of stripes. 1 means linear.
@@ -44,26 +44,26 @@ pub enum Layout {
         /// Skip the initial sync, because the images are already identical or their contents do not matter.
         is_synced: bool,
     },
-    /// Without any PV: [`ZERO`] or [`ERROR`].
+    /// Without any PV: [`ZERO_SEGMENT_TYPE`] or [`ERROR_SEGMENT_TYPE`].
     Virtual(&'static str),
 }
 
-impl Layout {
+impl LvLayout {
     /// The linear layout.
-    pub const LINEAR: Layout = Layout::Striped { stripes: 1, stripe_size: 0 };
+    pub const LINEAR: LvLayout = LvLayout::Striped { stripes: 1, stripe_size: 0 };
 }
 
 /// An `lvcreate` request.
 #[derive(Clone, Debug)]
-pub struct Create<'a> {
+pub struct CreateLv<'a> {
     /// The name. If `None`, it is `lvol` followed by a number.
     pub name: Option<&'a str>,
     /// The size.
-    pub size: Amount,
+    pub size: SizeSpec,
     /// The layout.
-    pub layout: Layout,
+    pub layout: LvLayout,
     /// The PVs and extents to allocate from.
-    pub choice: Choice,
+    pub choice: PvSelection,
     /// The allocation policy, or `None` to use the VG's.
     pub allocation: Option<Allocation>,
     /// The tags, in order.
@@ -72,11 +72,11 @@ pub struct Create<'a> {
     pub is_read_only: bool,
 }
 
-impl Create<'_> {
+impl CreateLv<'_> {
     /// Returns a request for a linear LV of this size, anywhere in `group`.
-    pub fn linear(group: &VolumeGroup, size: Amount) -> Create<'static> {
-        let (layout, choice) = (Layout::LINEAR, Choice::all(group));
-        Create { name: None, size, layout, choice, allocation: None, tags: Vec::new(), is_read_only: false }
+    pub fn linear(group: &VolumeGroup, size: SizeSpec) -> CreateLv<'static> {
+        let (layout, choice) = (LvLayout::LINEAR, PvSelection::all(group));
+        CreateLv { name: None, size, layout, choice, allocation: None, tags: Vec::new(), is_read_only: false }
     }
 }
 
@@ -84,7 +84,7 @@ impl Create<'_> {
 ///
 /// # Errors
 /// There is not enough free space, or the request is invalid.
-pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_>) -> Change {
+pub fn create(group: &VolumeGroup, wish: &CreateLv<'_>, occasion: &mut ChangeContext<'_>) -> ChangeResult {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
     wish.tags.iter().try_for_each(|tag| check_tag(tag))?;
@@ -95,18 +95,18 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
     lv.allocation = wish.allocation.filter(|policy| *policy != Allocation::Inherit);
     lv.tags.clone_from(&wish.tags);
     match wish.layout {
-        Layout::Virtual(kind) => {
+        LvLayout::Virtual(kind) => {
             // Like lvm2, limit a percentage to the free extents, although the LV uses none.
-            let free =
-                u32::try_from(Choice::all(group).free(&crate::space::Space::of(group))).unwrap_or(u32::MAX);
+            let free = u32::try_from(PvSelection::all(group).free(&crate::extent_map::ExtentMap::of(group)))
+                .unwrap_or(u32::MAX);
             let extents = if wish.size.is_at_most() && free > 0 { extents.min(free) } else { extents };
             lv.segments = vec![Segment::new(0, extents, SegmentKind::Other(kind.to_owned()))];
             next.lvs.push(lv);
         }
-        Layout::Striped { stripes, stripe_size } => {
+        LvLayout::Striped { stripes, stripe_size } => {
             let stripe_size = check_stripes(group, &wish.choice, lv.allocation, stripes, stripe_size)?;
             let extents = round(group, extents, stripes, occasion)?;
-            let grow = Grow {
+            let grow = GrowRequest {
                 lv: &lv,
                 extents,
                 legs: stripes,
@@ -117,9 +117,9 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
             append(&mut lv, given, stripe_size);
             next.lvs.push(lv);
         }
-        Layout::Raid1 { images, region_size, is_synced } => {
+        LvLayout::Raid1 { images, region_size, is_synced } => {
             if !(2..=IMAGES_MAX).contains(&images) {
-                return Err(Refusal::Images(lv.name, images));
+                return Err(VgChangeError::Images(lv.name, images));
             }
             lv.flags.set(&Flags::NOTSYNCED, is_synced);
             let region_size = region_size_for(group, extents, region_size.unwrap_or(REGION_SIZE));
@@ -133,11 +133,11 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
 }
 
 /// Returns the name for a new LV, and checks that the VG allows another LV.
-pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, Refusal> {
+pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, VgChangeError> {
     let name = name_for(group, wanted)?;
     let visible = group.visible().into_iter().filter(|is_visible| *is_visible).count();
     if group.max_lv > 0 && visible >= group.max_lv as usize {
-        return Err(Refusal::MaxLv(group.max_lv, group.name.clone()));
+        return Err(VgChangeError::MaxLv(group.max_lv, group.name.clone()));
     }
     Ok(name)
 }
@@ -145,20 +145,20 @@ pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<Stri
 /// Validates the stripe options, and returns the stripe size, limited to one extent.
 pub(crate) fn check_stripes(
     group: &VolumeGroup,
-    choice: &Choice,
+    choice: &PvSelection,
     policy: Option<Allocation>,
     stripes: usize,
     stripe_size: u32,
-) -> Result<u32, Refusal> {
+) -> Result<u32, VgChangeError> {
     let is_anywhere = policy == Some(Allocation::Anywhere);
     if !(1..=STRIPES_MAX).contains(&stripes) || (stripes > choice.pvs.len() && !is_anywhere) {
-        return Err(Refusal::Stripes(stripes, choice.pvs.len()));
+        return Err(VgChangeError::Stripes(stripes, choice.pvs.len()));
     }
     if stripes == 1 {
         return Ok(0);
     }
     if stripe_size < STRIPE_SIZE_MIN || !stripe_size.is_power_of_two() {
-        return Err(Refusal::StripeSize(display_size(stripe_size.into())));
+        return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
     }
     Ok(stripe_size.min(group.extent_size))
 }
@@ -168,15 +168,15 @@ pub(crate) fn round(
     group: &VolumeGroup,
     extents: u32,
     stripes: usize,
-    occasion: &mut Occasion<'_>,
-) -> Result<u32, Refusal> {
+    occasion: &mut ChangeContext<'_>,
+) -> Result<u32, VgChangeError> {
     let stripes = u32::try_from(stripes).unwrap_or(1).max(1);
     if extents.is_multiple_of(stripes) {
         return Ok(extents);
     }
     let shown = |extents: u32| display_size(u64::from(extents) * u64::from(group.extent_size));
     let rounded = extents.checked_next_multiple_of(stripes).ok_or_else(|| {
-        Refusal::TooLarge(shown(extents), display_size(group.extent_size.into()), shown(u32::MAX))
+        VgChangeError::TooLarge(shown(extents), display_size(group.extent_size.into()), shown(u32::MAX))
     })?;
     occasion.say(format!(
         "Rounding size {} ({extents} extents) up to stripe boundary size {} ({rounded} extents).",
@@ -187,7 +187,7 @@ pub(crate) fn round(
 }
 
 /// A request to allocate extents for an LV.
-pub(crate) struct Grow<'l> {
+pub(crate) struct GrowRequest<'l> {
     pub lv: &'l LogicalVolume,
     /// The number of LV extents to add.
     pub extents: u32,
@@ -197,14 +197,18 @@ pub(crate) struct Grow<'l> {
     pub is_at_most: bool,
 }
 
-impl Grow<'_> {
-    pub fn allocate(&self, group: &VolumeGroup, choice: &Choice) -> Result<Vec<Given>, Refusal> {
-        let free: u64 = Choice::all(group).free(&crate::space::Space::of(group));
+impl GrowRequest<'_> {
+    pub fn allocate(
+        &self,
+        group: &VolumeGroup,
+        choice: &PvSelection,
+    ) -> Result<Vec<AllocatedAreas>, VgChangeError> {
+        let free: u64 = PvSelection::all(group).free(&crate::extent_map::ExtentMap::of(group));
         if self.lv.segments.is_empty() && free < self.extents.into() && !self.is_at_most {
-            return Err(Refusal::GroupFull(group.name.clone(), free, self.extents.into()));
+            return Err(VgChangeError::GroupFull(group.name.clone(), free, self.extents.into()));
         }
         let policy = self.lv.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
-        let wanted = Wanted {
+        let wanted = AllocationRequest {
             name: &self.lv.name,
             legs: self.legs,
             multiple: if self.is_striped { u32::try_from(self.legs).unwrap_or(1) } else { 1 },
@@ -218,10 +222,11 @@ impl Grow<'_> {
 }
 
 /// Appends striped segments to an LV, and merges those that are contiguous on disk.
-pub(crate) fn append(lv: &mut LogicalVolume, given: Vec<Given>, stripe_size: u32) {
-    for Given { count, at } in given {
+pub(crate) fn append(lv: &mut LogicalVolume, given: Vec<AllocatedAreas>, stripe_size: u32) {
+    for AllocatedAreas { count, at } in given {
         let extents = count * u32::try_from(at.len()).unwrap_or(1);
-        let stripes: Vec<Part> = at.into_iter().map(|(pv, extent)| Part::Pv { pv, extent }).collect();
+        let stripes: Vec<SegmentArea> =
+            at.into_iter().map(|(pv, extent)| SegmentArea::Pv { pv, extent }).collect();
         let stripe_size = if stripes.len() > 1 { stripe_size } else { 0 };
         let kind = SegmentKind::Striped(Striped { stripe_size, stripes });
         lv.segments.push(Segment::new(lv.extents(), extents, kind));
@@ -246,8 +251,10 @@ fn goes_on(first: &Segment, second: &Segment) -> bool {
         return false;
     };
     let count = first.part_extents();
-    let is_next = |(one, other): (&Part, &Part)| match (one, other) {
-        (Part::Pv { pv, extent }, Part::Pv { pv: next, extent: at }) => pv == next && extent + count == *at,
+    let is_next = |(one, other): (&SegmentArea, &SegmentArea)| match (one, other) {
+        (SegmentArea::Pv { pv, extent }, SegmentArea::Pv { pv: next, extent: at }) => {
+            pv == next && extent + count == *at
+        }
         _ => false,
     };
     (one.stripes.len(), one.stripe_size, &first.tags)
@@ -285,13 +292,13 @@ fn raid1(
     extents: u32,
     images: usize,
     region_size: u32,
-    choice: &Choice,
+    choice: &PvSelection,
     is_at_most: bool,
-    occasion: &mut Occasion<'_>,
-) -> Result<(), Refusal> {
+    occasion: &mut ChangeContext<'_>,
+) -> Result<(), VgChangeError> {
     let metadata = metadata_extents(group, extents, region_size);
     let extents = if is_at_most { extents } else { extents.saturating_add(metadata) };
-    let grow = Grow { lv: &lv, extents, legs: images, is_striped: false, is_at_most };
+    let grow = GrowRequest { lv: &lv, extents, legs: images, is_striped: false, is_at_most };
     let given = grow.allocate(group, choice)?;
     let mut legs = Vec::with_capacity(images);
     let mut parts = Vec::with_capacity(2 * images);
@@ -304,7 +311,7 @@ fn raid1(
             let (pv, extent) = part.at[leg];
             let first = before.min(part.count);
             before -= first;
-            let place = |count, extent| vec![Given { count, at: vec![(pv, extent)] }];
+            let place = |count, extent| vec![AllocatedAreas { count, at: vec![(pv, extent)] }];
             if first > 0 {
                 append(&mut state, place(first, extent), 0);
             }
@@ -313,7 +320,7 @@ fn raid1(
             }
         }
         if image.segments.is_empty() {
-            return Err(Refusal::Unsuitable("", lv.name, 1));
+            return Err(VgChangeError::Unsuitable("", lv.name, 1));
         }
         legs.push(RaidLeg { metadata: Some(state.name.clone()), image: image.name.clone() });
         parts.extend([image, state]);

@@ -1,14 +1,14 @@
 //! Operations on VGs and their PVs.
 
 use clvm_metadata::label::Label;
-use clvm_metadata::vg::{Allocation, Flags, Part, PhysicalVolume, Segment, SegmentKind};
+use clvm_metadata::vg::{Allocation, Flags, PhysicalVolume, Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 
+use crate::change_context::{done, next, next_of_partial};
+use crate::extent_map::{ExtentMap, for_each_pv};
 use crate::names::check_tag;
-use crate::occasion::{done, next, next_of_partial};
 use crate::remove::{dependents, remove_one};
-use crate::space::{Space, for_each_pv};
-use crate::{Change, Occasion, Refusal, display_size};
+use crate::{ChangeContext, ChangeResult, VgChangeError, display_size};
 
 /// The maximum number of PVs in a VG.
 pub const PVS_MAX: usize = 4096;
@@ -80,18 +80,18 @@ impl<'a> CreateGroup<'a> {
 ///
 /// # Errors
 /// The name is invalid, or a PV cannot be added.
-pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut Occasion<'_>) -> Change {
-    clvm_metadata::vg::check_name(wish.name).map_err(|_| Refusal::GroupName(wish.name.to_owned()))?;
+pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut ChangeContext<'_>) -> ChangeResult {
+    clvm_metadata::vg::check_name(wish.name).map_err(|_| VgChangeError::GroupName(wish.name.to_owned()))?;
     wish.tags.iter().try_for_each(|tag| check_tag(tag))?;
     match wish.extent_size {
-        0 => return Err(Refusal::ExtentSizeZero),
+        0 => return Err(VgChangeError::ExtentSizeZero),
         size if !size.is_power_of_two() && !size.is_multiple_of(EXTENT_SIZE_STEP) => {
-            return Err(Refusal::ExtentSize);
+            return Err(VgChangeError::ExtentSize);
         }
         _ => {}
     }
     if wish.allocation == Some(Allocation::Inherit) {
-        return Err(Refusal::Inherit);
+        return Err(VgChangeError::Inherit);
     }
     let mut flags = Flags::RESIZEABLE.with(&Flags::READ).with(&Flags::WRITE);
     flags.set(&Flags::CLUSTERED, wish.is_clustered);
@@ -123,32 +123,36 @@ pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut Occasi
 ///
 /// # Errors
 /// A PV is already in the VG, or is too small for one extent.
-pub fn extend_group(group: &VolumeGroup, pvs: &[NewPv]) -> Change {
+pub fn extend_group(group: &VolumeGroup, pvs: &[NewPv]) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     check_resizeable(group)?;
     pvs.iter().try_for_each(|pv| add(&mut next, pv))?;
     done(next)
 }
 
-fn check_resizeable(group: &VolumeGroup) -> Result<(), Refusal> {
-    if group.flags.has(&Flags::RESIZEABLE) { Ok(()) } else { Err(Refusal::NotResizeable(group.name.clone())) }
+fn check_resizeable(group: &VolumeGroup) -> Result<(), VgChangeError> {
+    if group.flags.has(&Flags::RESIZEABLE) {
+        Ok(())
+    } else {
+        Err(VgChangeError::NotResizeable(group.name.clone()))
+    }
 }
 
 fn extents_between(group: &VolumeGroup, start: u64, end: u64) -> u32 {
     u32::try_from(end.saturating_sub(start) / u64::from(group.extent_size)).unwrap_or(u32::MAX)
 }
 
-fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), Refusal> {
+fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), VgChangeError> {
     if group.pvs.iter().any(|other| other.uuid == pv.uuid || other.device == pv.device) {
-        return Err(Refusal::PvThere(pv.device.clone(), pv.uuid));
+        return Err(VgChangeError::PvThere(pv.device.clone(), pv.uuid));
     }
     let most = if group.max_pv == 0 { PVS_MAX as u32 } else { group.max_pv };
     if group.pvs.len() >= most as usize {
-        return Err(Refusal::MaxPv(pv.device.clone(), group.name.clone(), most));
+        return Err(VgChangeError::MaxPv(pv.device.clone(), group.name.clone(), most));
     }
     let pe_count = extents_between(group, pv.start, pv.end.min(pv.dev_size));
     if pe_count == 0 || pe_count == u32::MAX {
-        return Err(Refusal::PvSize(pv.device.clone(), display_size(group.extent_size.into())));
+        return Err(VgChangeError::PvSize(pv.device.clone(), display_size(group.extent_size.into())));
     }
     group.pvs.push(PhysicalVolume {
         uuid: pv.uuid,
@@ -165,16 +169,16 @@ fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), Refusal> {
 }
 
 /// Returns the index of a PV, given its path or its UUID.
-fn find(group: &VolumeGroup, pv: &str) -> Result<usize, Refusal> {
+fn find(group: &VolumeGroup, pv: &str) -> Result<usize, VgChangeError> {
     let found = group.pvs.iter().position(|other| other.device == pv || other.uuid.to_string() == pv);
-    found.ok_or_else(|| Refusal::NoPv(pv.to_owned(), group.name.clone()))
+    found.ok_or_else(|| VgChangeError::NoPv(pv.to_owned(), group.name.clone()))
 }
 
 /// Removes PVs without allocated extents from a VG, and renumbers the references to the others.
 fn take_out(group: &mut VolumeGroup, gone: &[usize]) {
     let moved = |pv: usize| pv - gone.iter().filter(|gone| **gone < pv).count();
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
-        if let Part::Pv { pv, .. } = part {
+        if let SegmentArea::Pv { pv, .. } = part {
             *pv = moved(*pv);
         }
     }
@@ -186,16 +190,16 @@ fn take_out(group: &mut VolumeGroup, gone: &[usize]) {
 ///
 /// # Errors
 /// The PV has allocated extents, or is the last one.
-pub fn reduce_group(group: &VolumeGroup, pv: &str) -> Change {
+pub fn reduce_group(group: &VolumeGroup, pv: &str) -> ChangeResult {
     let mut next = next(group)?;
     check_resizeable(group)?;
     let at = find(group, pv)?;
     let device = group.pvs[at].device.clone();
-    if Space::of(group).used_count(at) > 0 {
-        return Err(Refusal::PvUsed(device));
+    if ExtentMap::of(group).used_count(at) > 0 {
+        return Err(VgChangeError::PvUsed(device));
     }
     if group.pvs.len() == 1 {
-        return Err(Refusal::LastPv(device, group.name.clone()));
+        return Err(VgChangeError::LastPv(device, group.name.clone()));
     }
     check_sure(group)?;
     take_out(&mut next, &[at]);
@@ -203,14 +207,14 @@ pub fn reduce_group(group: &VolumeGroup, pv: &str) -> Change {
 }
 
 /// Checks that the PVs can be renumbered. A segment of an unrecognized type may refer to them by index.
-fn check_sure(group: &VolumeGroup) -> Result<(), Refusal> {
+fn check_sure(group: &VolumeGroup) -> Result<(), VgChangeError> {
     let has_pvs = |segment: &Segment| {
         let mut has_any = false;
         for_each_pv(segment, |_, _, _| has_any = true);
         has_any && matches!(segment.kind, SegmentKind::Other(_))
     };
     let is_sure = !group.lvs.iter().flat_map(|lv| &lv.segments).any(has_pvs);
-    if is_sure { Ok(()) } else { Err(Refusal::Unknown(group.name.clone())) }
+    if is_sure { Ok(()) } else { Err(VgChangeError::Unknown(group.name.clone())) }
 }
 
 /// Returns the LVs that depend on missing PVs. Each LV follows the ones that it is stacked on.
@@ -239,12 +243,12 @@ pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
 ///
 /// # Errors
 /// LVs have data on the missing PVs, or no PV would be left.
-pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> Change {
+pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     let missing: Vec<usize> =
         (0..group.pvs.len()).filter(|&pv| group.pvs[pv].flags.has(&Flags::MISSING)).collect();
     if missing.len() == group.pvs.len() {
-        return Err(Refusal::LastPv(group.pvs[0].device.clone(), group.name.clone()));
+        return Err(VgChangeError::LastPv(group.pvs[0].device.clone(), group.name.clone()));
     }
     let in_pieces = partial(group);
     if !in_pieces.is_empty() && !is_forced {
@@ -252,7 +256,7 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> Change {
         let is_visible =
             |lv: &&&LogicalVolume| group.lvs.iter().zip(&visible).any(|(o, v)| *v && o.name == lv.name);
         let names: Vec<&str> = in_pieces.iter().filter(is_visible).map(|lv| lv.name.as_str()).collect();
-        return Err(Refusal::Partial(group.name.clone(), names.join(" ")));
+        return Err(VgChangeError::Partial(group.name.clone(), names.join(" ")));
     }
     check_sure(group)?;
     let unsupported = crate::unsupported::affected(group);
@@ -325,16 +329,16 @@ fn lose(group: &mut VolumeGroup, name: &str) {
 ///
 /// # Errors
 /// A PV is missing.
-pub fn check_whole(group: &VolumeGroup) -> Result<(), Refusal> {
+pub fn check_whole(group: &VolumeGroup) -> Result<(), VgChangeError> {
     let missing = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING));
-    missing.map_or(Ok(()), |pv| Err(Refusal::Missing(group.name.clone(), pv.uuid)))
+    missing.map_or(Ok(()), |pv| Err(VgChangeError::Missing(group.name.clone(), pv.uuid)))
 }
 
 /// `vgchange --addtag` and `--deltag`: changes a VG's tags.
 ///
 /// # Errors
 /// A tag is invalid.
-pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> Change {
+pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     change_tags(&mut next.tags, add, remove)?;
     Ok(next)
@@ -344,9 +348,9 @@ pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> Change {
 ///
 /// # Errors
 /// A tag is invalid, or the LV does not exist.
-pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) -> Change {
+pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) -> ChangeResult {
     let mut next = next_of_partial(group)?;
-    let lv = next.lv_mut(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
+    let lv = next.lv_mut(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     change_tags(&mut lv.tags, add, remove)?;
     Ok(next)
 }
@@ -355,14 +359,14 @@ pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) ->
 ///
 /// # Errors
 /// A tag is invalid, or the PV does not exist.
-pub fn tag_pv(group: &VolumeGroup, pv: &str, add: &[&str], remove: &[&str]) -> Change {
+pub fn tag_pv(group: &VolumeGroup, pv: &str, add: &[&str], remove: &[&str]) -> ChangeResult {
     let mut next = next(group)?;
     let at = find(group, pv)?;
     change_tags(&mut next.pvs[at].tags, add, remove)?;
     Ok(next)
 }
 
-fn change_tags(tags: &mut Vec<String>, add: &[&str], remove: &[&str]) -> Result<(), Refusal> {
+fn change_tags(tags: &mut Vec<String>, add: &[&str], remove: &[&str]) -> Result<(), VgChangeError> {
     for tag in add {
         check_tag(tag)?;
         if !tags.iter().any(|has| has == tag) {
@@ -377,7 +381,7 @@ fn change_tags(tags: &mut Vec<String>, add: &[&str], remove: &[&str]) -> Result<
 ///
 /// # Errors
 /// The PV does not exist.
-pub fn restore(group: &VolumeGroup, pv: &str) -> Change {
+pub fn restore(group: &VolumeGroup, pv: &str) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     let at = find(group, pv)?;
     next.pvs[at].flags.set(&Flags::MISSING, false);
@@ -388,10 +392,10 @@ pub fn restore(group: &VolumeGroup, pv: &str) -> Change {
 ///
 /// # Errors
 /// The VG cannot be changed, or is shared.
-pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> Change {
+pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     if system_id.is_some() && group.is_shared() {
-        return Err(Refusal::Shared(group.name.clone()));
+        return Err(VgChangeError::Shared(group.name.clone()));
     }
     next.system_id = system_id.map(str::to_owned);
     Ok(next)
@@ -402,7 +406,7 @@ pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> Change {
 ///
 /// # Errors
 /// The VG cannot be changed.
-pub fn set_lock(group: &VolumeGroup, lock: Option<(&str, &str)>) -> Change {
+pub fn set_lock(group: &VolumeGroup, lock: Option<(&str, &str)>) -> ChangeResult {
     let mut next = next(group)?;
     (next.lock_type, next.lock_args) = lock.map(|(kind, args)| (kind.to_owned(), args.to_owned())).unzip();
     Ok(without_owner(next))
@@ -419,7 +423,7 @@ fn without_owner(mut next: VolumeGroup) -> VolumeGroup {
 ///
 /// # Errors
 /// The VG cannot be changed.
-pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> Change {
+pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> ChangeResult {
     let mut next = next(group)?;
     next.flags.set(&Flags::CLUSTERED, is_clustered);
     Ok(without_owner(next))
@@ -429,13 +433,13 @@ pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> Change {
 ///
 /// # Errors
 /// The policy is `inherit`, which is invalid for a VG, or is already set.
-pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> Change {
+pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> ChangeResult {
     let mut next = next(group)?;
     if policy == Allocation::Inherit {
-        return Err(Refusal::Inherit);
+        return Err(VgChangeError::Inherit);
     }
     if group.allocation.unwrap_or(Allocation::Normal) == policy {
-        return Err(Refusal::SamePolicy(policy.name()));
+        return Err(VgChangeError::SamePolicy(policy.name()));
     }
     next.allocation = Some(policy).filter(|policy| *policy != Allocation::Normal);
     Ok(next)
@@ -445,7 +449,7 @@ pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> Change {
 ///
 /// # Errors
 /// The PV does not exist.
-pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> Change {
+pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> ChangeResult {
     let mut next = next(group)?;
     let at = find(group, pv)?;
     next.pvs[at].flags.set(&Flags::ALLOCATABLE, is_allocatable);
@@ -456,20 +460,20 @@ pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> Change {
 ///
 /// # Errors
 /// Extents beyond the new end are in use.
-pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> Change {
+pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> ChangeResult {
     let mut next = next(group)?;
     let at = find(group, pv)?;
-    let space = Space::of(group);
+    let space = ExtentMap::of(group);
     let count = extents_between(group, group.pvs[at].pe_start, end.min(dev_size));
     let (device, used) = (group.pvs[at].device.clone(), space.used_count(at));
     if count == 0 || count == u32::MAX {
-        return Err(Refusal::PvSize(device, display_size(group.extent_size.into())));
+        return Err(VgChangeError::PvSize(device, display_size(group.extent_size.into())));
     }
     if count < used {
-        return Err(Refusal::PvAllocated(device, count, used));
+        return Err(VgChangeError::PvAllocated(device, count, used));
     }
     if space.used(at).iter().any(|used| used.start + used.count > count) {
-        return Err(Refusal::PvLaterAllocated(device, count));
+        return Err(VgChangeError::PvLaterAllocated(device, count));
     }
     (next.pvs[at].dev_size, next.pvs[at].pe_count) = (dev_size, count);
     done(next)
@@ -479,10 +483,10 @@ pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> Chan
 ///
 /// # Errors
 /// The VG has visible LVs.
-pub fn check_removable(group: &VolumeGroup) -> Result<(), Refusal> {
+pub fn check_removable(group: &VolumeGroup) -> Result<(), VgChangeError> {
     next(group)?;
     match group.visible().into_iter().filter(|is_visible| *is_visible).count() {
         0 => Ok(()),
-        visible => Err(Refusal::NotEmpty(group.name.clone(), visible)),
+        visible => Err(VgChangeError::NotEmpty(group.name.clone(), visible)),
     }
 }

@@ -1,25 +1,25 @@
 //! The mapping of an active LV.
 //!
 //! As in device-mapper, each LV is a table of consecutive segments. A segment maps to PVs or to other LVs, which have their own
-//! tables. Snapshots are handled outside the table: see [`Volume::role`].
+//! tables. Snapshots are handled outside the table: see [`LvMapping::role`].
 
-use clvm_metadata::vg::{Part, Raid, SegmentKind, Snapshot, Thin, ThinPool};
+use clvm_metadata::vg::{Raid, SegmentArea, SegmentKind, Snapshot, Thin, ThinPool};
 use clvm_metadata::{Uuid, VolumeGroup};
 
-use crate::Refusal;
+use crate::VgChangeError;
 
 /// The description from which an LV is activated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Volume {
+pub struct LvMapping {
     /// The segments, in order and without gaps.
-    pub table: Vec<Mapped>,
+    pub table: Vec<MappedSegment>,
     /// The snapshot layer that I/O passes through in addition to the table.
-    pub role: Role,
+    pub role: LvSnapshotRole,
 }
 
-/// The role of a [`Volume`] in snapshots.
+/// The role of a [`LvMapping`] in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum LvSnapshotRole {
     /// The volume is neither a snapshot nor an origin.
     Plain,
     /// An origin. Before a block is overwritten, its old contents are copied to each of these snapshots' stores.
@@ -30,18 +30,18 @@ pub enum Role {
 
 /// A range of an LV's sectors with one mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mapped {
+pub struct MappedSegment {
     /// The first sector.
     pub start: u64,
     /// The number of sectors.
     pub sectors: u64,
     /// The mapping.
-    pub target: Target,
+    pub target: MappingTarget,
 }
 
 /// The start of an area on a PV or LV.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum On {
+pub enum AreaStart {
     /// On a PV.
     Pv {
         /// The PV's UUID.
@@ -58,13 +58,13 @@ pub enum On {
     },
 }
 
-/// The mapping of a [`Mapped`] range.
+/// The mapping of a [`MappedSegment`] range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum MappingTarget {
     /// Contiguous on one area.
-    Linear(On),
+    Linear(AreaStart),
     /// Striped over several areas, with this stripe size in sectors.
-    Striped(u32, Vec<On>),
+    Striped(u32, Vec<AreaStart>),
     /// Mirrored on all images. Without a log, each activation restarts the copy from the first image.
     Mirror {
         /// The region size in sectors.
@@ -72,7 +72,7 @@ pub enum Target {
         /// The name of the LV that holds the log.
         log: Option<String>,
         /// The start of each image.
-        images: Vec<On>,
+        images: Vec<AreaStart>,
     },
     /// A raid of sub-LVs, which keep their own state on disk.
     Raid(Raid),
@@ -90,42 +90,42 @@ pub enum Target {
 ///
 /// # Errors
 /// The LV does not exist, is never active, or has an unrecognized type.
-pub fn volume(group: &VolumeGroup, name: &str) -> Result<Volume, Refusal> {
-    let lv = group.lv(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
+pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeError> {
+    let lv = group.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     let sectors = |extents: u32| u64::from(extents) * u64::from(group.extent_size);
-    let on = |part: &Part| match part {
-        Part::Pv { pv, extent } => {
+    let on = |part: &SegmentArea| match part {
+        SegmentArea::Pv { pv, extent } => {
             let pv = &group.pvs[*pv];
-            On::Pv { uuid: pv.uuid, sector: pv.pe_start + sectors(*extent) }
+            AreaStart::Pv { uuid: pv.uuid, sector: pv.pe_start + sectors(*extent) }
         }
-        Part::Lv { name, extent } => On::Lv { name: name.clone(), sector: sectors(*extent) },
+        SegmentArea::Lv { name, extent } => AreaStart::Lv { name: name.clone(), sector: sectors(*extent) },
     };
     let mut table = Vec::with_capacity(lv.segments.len());
     for segment in &lv.segments {
         let target = match &segment.kind {
             SegmentKind::Striped(striped) => match &striped.stripes[..] {
-                [one] => Target::Linear(on(one)),
-                all => Target::Striped(striped.stripe_size, all.iter().map(on).collect()),
+                [one] => MappingTarget::Linear(on(one)),
+                all => MappingTarget::Striped(striped.stripe_size, all.iter().map(on).collect()),
             },
-            SegmentKind::Mirror(mirror) if crate::relocate::is_moved(segment) && mirror.images.len() == 2 => {
-                Target::Linear(on(&mirror.images[1]))
+            SegmentKind::Mirror(mirror) if crate::pvmove::is_moved(segment) && mirror.images.len() == 2 => {
+                MappingTarget::Linear(on(&mirror.images[1]))
             }
-            SegmentKind::Mirror(mirror) => Target::Mirror {
+            SegmentKind::Mirror(mirror) => MappingTarget::Mirror {
                 region_size: mirror.region_size.unwrap_or(1),
                 log: mirror.log.clone(),
                 images: mirror.images.iter().map(on).collect(),
             },
-            SegmentKind::Raid(raid) => Target::Raid(raid.clone()),
-            SegmentKind::ThinPool(pool) => Target::ThinPool(pool.clone()),
-            SegmentKind::Thin(thin) => Target::Thin(thin.clone()),
-            SegmentKind::Other(kind) if kind == "error" => Target::Error,
-            SegmentKind::Other(kind) if kind == "zero" => Target::Zero,
-            SegmentKind::Snapshot(_) => return Err(Refusal::Hidden(name.to_owned())),
+            SegmentKind::Raid(raid) => MappingTarget::Raid(raid.clone()),
+            SegmentKind::ThinPool(pool) => MappingTarget::ThinPool(pool.clone()),
+            SegmentKind::Thin(thin) => MappingTarget::Thin(thin.clone()),
+            SegmentKind::Other(kind) if kind == "error" => MappingTarget::Error,
+            SegmentKind::Other(kind) if kind == "zero" => MappingTarget::Zero,
+            SegmentKind::Snapshot(_) => return Err(VgChangeError::Hidden(name.to_owned())),
             SegmentKind::Other(_) => {
-                return Err(Refusal::Kind(name.to_owned(), segment.type_name().to_owned()));
+                return Err(VgChangeError::Kind(name.to_owned(), segment.type_name().to_owned()));
             }
         };
-        table.push(Mapped {
+        table.push(MappedSegment {
             start: sectors(segment.start_extent),
             sectors: sectors(segment.extent_count),
             target,
@@ -134,11 +134,11 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<Volume, Refusal> {
     let snapshots: Vec<Snapshot> =
         crate::snapshot::all(group).filter(|s| s.origin == name).cloned().collect();
     let role = match crate::snapshot::of_store(group, name) {
-        Some(snapshot) => Role::Store(snapshot.clone()),
-        None if snapshots.is_empty() => Role::Plain,
-        None => Role::Origin(snapshots),
+        Some(snapshot) => LvSnapshotRole::Store(snapshot.clone()),
+        None if snapshots.is_empty() => LvSnapshotRole::Plain,
+        None => LvSnapshotRole::Origin(snapshots),
     };
-    Ok(Volume { table, role })
+    Ok(LvMapping { table, role })
 }
 
 /// Returns the PVs that an LV needs, directly or through its underlying LVs. A missing PV affects only the LVs that need it.
@@ -150,7 +150,9 @@ pub fn pvs(group: &VolumeGroup, name: &str) -> Vec<Uuid> {
         }
         seen.push(&lv.name);
         for segment in &lv.segments {
-            crate::space::for_each_pv(segment, |pv, _, _| pvs.extend(group.pvs.get(pv).map(|pv| pv.uuid)));
+            crate::extent_map::for_each_pv(segment, |pv, _, _| {
+                pvs.extend(group.pvs.get(pv).map(|pv| pv.uuid))
+            });
             segment.for_each_below(|below| rest.push(below));
         }
     }

@@ -3,44 +3,45 @@
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{NAME_BYTES_MAX, check_name};
 
-use crate::Refusal;
+use crate::VgChangeError;
 
 /// The maximum length of a tag.
 pub const TAG_BYTES_MAX: usize = 1024;
-const PREFIXES: [&str; 2] = ["pvmove", "snapshot"];
-const PARTS: [&str; 17] = [
+const RESERVED_PREFIXES: [&str; 2] = ["pvmove", "snapshot"];
+const RESERVED_SUBSTRINGS: [&str; 17] = [
     "_cdata", "_cmeta", "_corig", "_cpool", "_cvol", "_wcorig", "_mimage", "_mlog", "_rimage", "_rmeta",
     "_tdata", "_tmeta", "_vdata", "_imeta", "_iorig", "_pmspare", "_vorigin",
 ];
 
 /// Whether a name is reserved for internal LVs.
 pub fn is_reserved(name: &str) -> bool {
-    PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || PARTS.iter().any(|part| name.contains(part))
+    RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || RESERVED_SUBSTRINGS.iter().any(|part| name.contains(part))
 }
 
 /// Checks that a user may give an LV this name.
 ///
 /// # Errors
 /// The name is invalid or reserved.
-pub fn check_lv_name(name: &str) -> Result<(), Refusal> {
+pub fn check_lv_name(name: &str) -> Result<(), VgChangeError> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(Refusal::NameLength(name.to_owned()));
+        return Err(VgChangeError::NameLength(name.to_owned()));
     }
-    check_name(name).map_err(|_| Refusal::Name(name.to_owned()))?;
-    if let Some(prefix) = PREFIXES.into_iter().find(|prefix| name.starts_with(prefix)) {
-        return Err(Refusal::ReservedPrefix(prefix));
+    check_name(name).map_err(|_| VgChangeError::Name(name.to_owned()))?;
+    if let Some(prefix) = RESERVED_PREFIXES.into_iter().find(|prefix| name.starts_with(prefix)) {
+        return Err(VgChangeError::ReservedPrefix(prefix));
     }
-    match PARTS.into_iter().find(|part| name.contains(part)) {
-        Some(part) => Err(Refusal::ReservedPart(part)),
+    match RESERVED_SUBSTRINGS.into_iter().find(|part| name.contains(part)) {
+        Some(part) => Err(VgChangeError::ReservedPart(part)),
         None => Ok(()),
     }
 }
 
 /// Checks that a tag is valid.
-pub(crate) fn check_tag(tag: &str) -> Result<(), Refusal> {
+pub(crate) fn check_tag(tag: &str) -> Result<(), VgChangeError> {
     let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
     let is_good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_letter);
-    if is_good { Ok(()) } else { Err(Refusal::Tag(tag.to_owned())) }
+    if is_good { Ok(()) } else { Err(VgChangeError::Tag(tag.to_owned())) }
 }
 
 /// Returns `prefix` followed by the number after the highest one that the VG's LVs use with it.
@@ -60,11 +61,11 @@ pub(crate) fn numbered(group: &VolumeGroup, prefix: &str) -> String {
 }
 
 /// Validates the requested name of a new LV, or generates one.
-pub(crate) fn name_for(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, Refusal> {
+pub(crate) fn name_for(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, VgChangeError> {
     let Some(name) = wanted else { return Ok(numbered(group, "lvol")) };
     check_lv_name(name)?;
     if group.lv(name).is_some() {
-        return Err(Refusal::Exists(name.to_owned(), group.name.clone()));
+        return Err(VgChangeError::Exists(name.to_owned(), group.name.clone()));
     }
     Ok(name.to_owned())
 }

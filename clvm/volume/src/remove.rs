@@ -3,11 +3,11 @@
 use clvm_metadata::vg::{Flags, SegmentKind, ThinMessage};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::occasion::{done, next_of_partial};
-use crate::{Change, Refusal};
+use crate::change_context::{done, next_of_partial};
+use crate::{ChangeResult, VgChangeError};
 
 /// The name of the spare LV for repairs of pool metadata.
-pub(crate) const SPARE: &str = "lvol0_pmspare";
+pub(crate) const SPARE_LV_NAME: &str = "lvol0_pmspare";
 
 /// `lvremove`: removes an LV and everything that depends on it, such as an origin's snapshots or a pool's thin volumes.
 /// [`dependents`] lists those.
@@ -16,22 +16,22 @@ pub(crate) const SPARE: &str = "lvol0_pmspare";
 ///
 /// # Errors
 /// The LV does not exist, is a sub-LV, or has extents that are being moved.
-pub fn remove(group: &VolumeGroup, name: &str) -> Change {
+pub fn remove(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     let at = group.lvs.iter().position(|lv| lv.name == name);
-    let at = at.ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
-    if !group.visible()[at] && name != SPARE {
-        return Err(Refusal::Hidden(name.to_owned()));
+    let at = at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
+    if !group.visible()[at] && name != SPARE_LV_NAME {
+        return Err(VgChangeError::Hidden(name.to_owned()));
     }
-    if crate::relocate::is_moving(group, name) {
-        return Err(Refusal::Locked("remove", name.to_owned()));
+    if crate::pvmove::is_moving(group, name) {
+        return Err(VgChangeError::Locked("remove", name.to_owned()));
     }
     for gone in dependents(group, name).iter().map(String::as_str).chain([name]) {
         remove_one(&mut next, gone)?;
     }
     let has_pool = next.lvs.iter().any(is_pool);
-    if !has_pool && name != SPARE {
-        next.lvs.retain(|lv| lv.name != SPARE);
+    if !has_pool && name != SPARE_LV_NAME {
+        next.lvs.retain(|lv| lv.name != SPARE_LV_NAME);
     }
     done(next)
 }
@@ -75,14 +75,14 @@ pub(crate) fn is_known(lv: &LogicalVolume) -> bool {
 }
 
 /// Removes an LV and its sub-LVs.
-pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), Refusal> {
+pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), VgChangeError> {
     let Some(at) = group.lvs.iter().position(|lv| lv.name == name) else { return Ok(()) };
     let lv = &group.lvs[at];
     if lv.flags.has(&Flags::LOCKED) {
-        return Err(Refusal::Locked("remove", name.to_owned()));
+        return Err(VgChangeError::Locked("remove", name.to_owned()));
     }
     if !is_known(lv) || crate::unsupported::is_referenced(group, name) {
-        return Err(Refusal::Unknown(group.name.clone()));
+        return Err(VgChangeError::Unknown(group.name.clone()));
     }
     let lv = group.lvs.remove(at);
     let mut parts = Vec::new();
@@ -106,10 +106,10 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), Refu
 }
 
 /// Queues the deletion of a thin device in its pool. Snapshots of the volume remain, without an origin.
-fn forget_thin(group: &mut VolumeGroup, name: &str, pool: &str, device: u32) -> Result<(), Refusal> {
+fn forget_thin(group: &mut VolumeGroup, name: &str, pool: &str, device: u32) -> Result<(), VgChangeError> {
     // A snapshot that the pool has not created yet would end up empty.
     if crate::thin::awaited(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
-        return Err(Refusal::Untold(pool.to_owned(), name.to_owned()));
+        return Err(VgChangeError::Untold(pool.to_owned(), name.to_owned()));
     }
     for segment in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments) {
         if let SegmentKind::Thin(thin) = &mut segment.kind {

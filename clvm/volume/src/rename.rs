@@ -4,20 +4,20 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Entry, Item, Value};
 use clvm_metadata::vg::{Flags, SegmentKind, check_name};
 
+use crate::change_context::{done, next_of_exported, next_of_partial};
 use crate::names::check_lv_name;
-use crate::occasion::{done, next_of_exported, next_of_partial};
 use crate::remove::is_known;
-use crate::{Change, Refusal};
+use crate::{ChangeResult, VgChangeError};
 
 /// `vgrename`: renames a VG.
 ///
 /// # Errors
 /// The name is invalid.
-pub fn rename_group(group: &VolumeGroup, name: &str) -> Change {
+pub fn rename_group(group: &VolumeGroup, name: &str) -> ChangeResult {
     if name == group.name {
-        return Err(Refusal::SameGroupName);
+        return Err(VgChangeError::SameGroupName);
     }
-    check_name(name).map_err(|_| Refusal::GroupName(name.to_owned()))?;
+    check_name(name).map_err(|_| VgChangeError::GroupName(name.to_owned()))?;
     let mut next = next_of_exported(group)?;
     name.clone_into(&mut next.name);
     Ok(next)
@@ -27,22 +27,22 @@ pub fn rename_group(group: &VolumeGroup, name: &str) -> Change {
 ///
 /// # Errors
 /// The LV does not exist, or the name is taken or reserved.
-pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> Change {
+pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
     check_lv_name(new)?;
     if old == new {
-        return Err(Refusal::SameName);
+        return Err(VgChangeError::SameName);
     }
     let mut next = next_of_partial(group)?;
     let at = group.lvs.iter().position(|lv| lv.name == old);
-    let at = at.ok_or_else(|| Refusal::NoLv(old.to_owned(), group.name.clone()))?;
+    let at = at.ok_or_else(|| VgChangeError::NoLv(old.to_owned(), group.name.clone()))?;
     if !group.visible()[at] {
-        return Err(Refusal::Hidden(old.to_owned()));
+        return Err(VgChangeError::Hidden(old.to_owned()));
     }
     if group.lv(new).is_some() {
-        return Err(Refusal::Exists(new.to_owned(), group.name.clone()));
+        return Err(VgChangeError::Exists(new.to_owned(), group.name.clone()));
     }
     if group.lvs[at].flags.has(&Flags::LOCKED) {
-        return Err(Refusal::Locked("rename", old.to_owned()));
+        return Err(VgChangeError::Locked("rename", old.to_owned()));
     }
     let mut names = vec![(old.to_owned(), new.to_owned())];
     names.extend(parts(group, old).into_iter().map(|part| {
@@ -65,7 +65,7 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> Change {
     }
     is_sure &= next.unknown.iter_mut().all(|unknown| rename_in(&mut unknown.entry, &renamed));
     if !is_sure || !is_known(&group.lvs[at]) {
-        return Err(Refusal::Unknown(group.name.clone()));
+        return Err(VgChangeError::Unknown(group.name.clone()));
     }
     done(next)
 }
@@ -90,7 +90,7 @@ fn parts(group: &VolumeGroup, name: &str) -> Vec<String> {
 }
 
 /// The fields of unrecognized segment types that are known to hold LV names.
-const NAMES: [&str; 9] = [
+const LV_NAME_FIELDS: [&str; 9] = [
     "data",
     "metadata",
     "cache_pool",
@@ -104,7 +104,7 @@ const NAMES: [&str; 9] = [
 
 /// Renames LVs within an unrecognized entry. Returns whether every replaced string is known to be an LV name.
 fn rename_in(entry: &mut Entry<'static>, renamed: &impl Fn(&str) -> Option<String>) -> bool {
-    let is_name = NAMES.contains(&&*entry.key);
+    let is_name = LV_NAME_FIELDS.contains(&&*entry.key);
     let value = |value: &mut Value<'static>| {
         let Value::Text(text) = value else { return true };
         let Some(new) = renamed(text) else { return true };

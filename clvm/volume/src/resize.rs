@@ -3,41 +3,41 @@
 use clvm_metadata::vg::{Allocation, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::choice::Choice;
-use crate::create::{ERROR, Grow, ZERO, append, metadata_extents, round};
-use crate::occasion::{done, next};
-use crate::relocate::is_moving;
-use crate::{Amount, Change, Occasion, Refusal, display_size};
+use crate::change_context::{done, next};
+use crate::create::{ERROR_SEGMENT_TYPE, GrowRequest, ZERO_SEGMENT_TYPE, append, metadata_extents, round};
+use crate::pv_selection::PvSelection;
+use crate::pvmove::is_moving;
+use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
 /// An `lvextend` request.
 #[derive(Clone, Debug)]
-pub struct Extend<'a> {
+pub struct ExtendLv<'a> {
     /// The name of the LV.
     pub name: &'a str,
     /// The new size, or the amount to add.
-    pub size: Amount,
+    pub size: SizeSpec,
     /// Whether `size` is an amount to add (`+`).
     pub is_added: bool,
     /// The stripe count and the stripe size in sectors (`-i` and `-I`). `None` continues the last segment's layout.
     pub stripes: Option<(usize, u32)>,
     /// The PVs and extents to allocate from.
-    pub choice: Choice,
+    pub choice: PvSelection,
     /// The allocation policy, or `None` to use the LV's.
     pub allocation: Option<Allocation>,
 }
 
 /// Returns the LV that holds the extents: a thin pool's data volume, or else the LV itself.
-fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, Refusal> {
-    let no_lv = || Refusal::NoLv(name.to_owned(), group.name.clone());
+fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
+    let no_lv = || VgChangeError::NoLv(name.to_owned(), group.name.clone());
     let at = group.lvs.iter().position(|lv| lv.name == name).ok_or_else(no_lv)?;
     let lv = &group.lvs[at];
     if is_moving(group, name) {
-        return Err(Refusal::Locked("resize", name.to_owned()));
+        return Err(VgChangeError::Locked("resize", name.to_owned()));
     }
     crate::unsupported::check(group, name, "resize")?;
     match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).ok_or_else(no_lv),
-        _ if !group.visible()[at] && !name.ends_with("_tmeta") => Err(Refusal::Hidden(name.to_owned())),
+        _ if !group.visible()[at] && !name.ends_with("_tmeta") => Err(VgChangeError::Hidden(name.to_owned())),
         _ => Ok(lv),
     }
 }
@@ -46,7 +46,7 @@ fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
 fn is_virtual(kind: &SegmentKind) -> bool {
     match kind {
         SegmentKind::Thin(_) => true,
-        SegmentKind::Other(name) => [ZERO, ERROR].contains(&name.as_str()),
+        SegmentKind::Other(name) => [ZERO_SEGMENT_TYPE, ERROR_SEGMENT_TYPE].contains(&name.as_str()),
         _ => false,
     }
 }
@@ -65,7 +65,7 @@ fn taken(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 ///
 /// # Errors
 /// There is not enough free space, or the new size is not larger.
-pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_>) -> Change {
+pub fn extend(group: &VolumeGroup, wish: &ExtendLv<'_>, occasion: &mut ChangeContext<'_>) -> ChangeResult {
     let mut next = next(group)?;
     let lv = with_extents(group, wish.name)?;
     let (old, asked) = (lv.extents(), wish.size.new_extents(group, &wish.choice, occasion)?);
@@ -83,13 +83,17 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
             _ => whole_stripes(lv, asked),
         };
         return Err(if asked == old {
-            Refusal::SameSize(asked, old)
+            VgChangeError::SameSize(asked, old)
         } else {
-            Refusal::NotLarger(asked, old)
+            VgChangeError::NotLarger(asked, old)
         });
     }
     if old.checked_add(more).is_none_or(|new| new == u32::MAX) {
-        return Err(Refusal::TooLarge(format!("{more} more extents"), old.to_string(), u32::MAX.to_string()));
+        return Err(VgChangeError::TooLarge(
+            format!("{more} more extents"),
+            old.to_string(),
+            u32::MAX.to_string(),
+        ));
     }
     let more = limit_store(group, lv, more, occasion)?;
     let name = lv.name.clone();
@@ -98,7 +102,7 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
     let is_striped = matches!(lv.segments.last().map(|segment| &segment.kind), Some(SegmentKind::Striped(_)));
     if !is_striped && wish.stripes.is_some_and(|(stripes, _)| stripes > 1) {
         let kind = lv.segments.last().map_or("", |segment| segment.type_name());
-        return Err(Refusal::Kind(name, format!("{kind} with --stripes")));
+        return Err(VgChangeError::Kind(name, format!("{kind} with --stripes")));
     }
     match lv.segments.last().map(|segment| segment.kind.clone()) {
         Some(kind) if is_virtual(&kind) => {
@@ -110,18 +114,20 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
             let region_size = raid.region_size.unwrap_or(1);
             let needed = |extents| metadata_extents(group, extents, region_size);
             if needed(old + more) > needed(old) {
-                return Err(Refusal::Kind(name, "raid1 whose metadata would have to grow".to_owned()));
+                return Err(VgChangeError::Kind(name, "raid1 whose metadata would have to grow".to_owned()));
             }
             let is_at_most = wish.size.is_at_most();
             // A percentage of the free extents covers all images together.
             let more = if is_at_most { more / raid.legs.len() as u32 } else { more };
-            let grow = Grow { lv: &lv, extents: more, legs: raid.legs.len(), is_striped: false, is_at_most };
+            let grow =
+                GrowRequest { lv: &lv, extents: more, legs: raid.legs.len(), is_striped: false, is_at_most };
             let given = grow.allocate(&next, &wish.choice)?;
             for (leg, raid_leg) in raid.legs.iter().enumerate() {
                 let Some(image) = next.lv_mut(&raid_leg.image) else { continue };
-                let of_leg = given
-                    .iter()
-                    .map(|part| crate::allocate::Given { count: part.count, at: vec![part.at[leg]] });
+                let of_leg = given.iter().map(|part| crate::allocate::AllocatedAreas {
+                    count: part.count,
+                    at: vec![part.at[leg]],
+                });
                 append(image, of_leg.collect(), 0);
             }
             if let Some(last) = lv.segments.last_mut() {
@@ -131,11 +137,12 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
         Some(SegmentKind::Striped(striped)) => {
             let (stripes, stripe_size) = wish.stripes.unwrap_or((striped.stripes.len(), striped.stripe_size));
             if stripes > 1 && (stripe_size == 0 || !stripe_size.is_power_of_two()) {
-                return Err(Refusal::StripeSize(display_size(stripe_size.into())));
+                return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
             }
             let more = round(group, more, stripes, occasion)?;
             let is_at_most = wish.size.is_at_most();
-            let grow = Grow { lv: &lv, extents: more, legs: stripes.max(1), is_striped: true, is_at_most };
+            let grow =
+                GrowRequest { lv: &lv, extents: more, legs: stripes.max(1), is_striped: true, is_at_most };
             let given = grow.allocate(&next, &wish.choice)?;
             append(&mut lv, given, stripe_size);
         }
@@ -143,7 +150,7 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
             let kind = other.map_or_else(String::new, |kind| {
                 format!("{kind:?}").split('(').next().unwrap_or("").to_owned()
             });
-            return Err(Refusal::Kind(name, kind));
+            return Err(VgChangeError::Kind(name, kind));
         }
     }
     let old_policy = group.lv(&name).and_then(|lv| lv.allocation);
@@ -155,8 +162,8 @@ fn limit_store(
     group: &VolumeGroup,
     lv: &LogicalVolume,
     more: u32,
-    occasion: &mut Occasion<'_>,
-) -> Result<u32, Refusal> {
+    occasion: &mut ChangeContext<'_>,
+) -> Result<u32, VgChangeError> {
     let Some(snapshot) = crate::snapshot::of_store(group, &lv.name) else { return Ok(more) };
     let origin = group.lv(&snapshot.origin).map_or(0, LogicalVolume::extents);
     let most = crate::snapshot::store_extents_max(group, origin, snapshot.chunk_size);
@@ -166,7 +173,7 @@ fn limit_store(
     }
     let size = display_size(u64::from(most) * u64::from(group.extent_size));
     occasion.say(format!("Reached maximum COW size {size} ({most} extents)."));
-    if most > old { Ok(most - old) } else { Err(Refusal::LargestStore(old)) }
+    if most > old { Ok(most - old) } else { Err(VgChangeError::LargestStore(old)) }
 }
 
 /// `lvreduce`: reduces an LV to `extents`. The data beyond them is lost, and this function cannot tell whether it is in use. For
@@ -174,29 +181,29 @@ fn limit_store(
 ///
 /// # Errors
 /// The new size is not smaller, or the LV cannot be reduced.
-pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<u64>) -> Change {
+pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<u64>) -> ChangeResult {
     let mut next = next(group)?;
     let lv = with_extents(group, name)?;
     let old = lv.extents();
     if lv.name != name {
-        return Err(Refusal::ReducePool(name.to_owned()));
+        return Err(VgChangeError::ReducePool(name.to_owned()));
     }
     if name.ends_with("_tmeta") {
-        return Err(Refusal::ReduceMetadata(format!("{}/{name}", group.name)));
+        return Err(VgChangeError::ReduceMetadata(format!("{}/{name}", group.name)));
     }
     match extents {
-        0 => return Err(Refusal::SizeZero),
-        _ if extents == old => return Err(Refusal::SameSize(extents, old)),
+        0 => return Err(VgChangeError::SizeZero),
+        _ if extents == old => return Err(VgChangeError::SameSize(extents, old)),
         _ if extents > old => {
             let stripes =
                 lv.segments.last().map_or(1, |segment| segment.extent_count / segment.part_extents().max(1));
             let more = (extents - old).checked_next_multiple_of(stripes.max(1)).unwrap_or(0);
-            return Err(Refusal::NotSmaller(old.saturating_add(more), old));
+            return Err(VgChangeError::NotSmaller(old.saturating_add(more), old));
         }
         _ => {}
     }
     if crate::snapshot::has_snapshots(group, name) {
-        return Err(Refusal::ReduceOrigin);
+        return Err(VgChangeError::ReduceOrigin);
     }
     let size = |extents: u32| u64::from(extents) * u64::from(group.extent_size);
     if crate::snapshot::of_store(group, name).is_some() {
@@ -204,7 +211,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         let used = store_used.unwrap_or(size(old));
         if used > size(extents) {
             let least = used.div_ceil(group.extent_size.into()) * u64::from(group.extent_size);
-            return Err(Refusal::ReduceStore(name.to_owned(), display_size(used), display_size(least)));
+            return Err(VgChangeError::ReduceStore(name.to_owned(), display_size(used), display_size(least)));
         }
     }
     let mut lv = lv.clone();
@@ -214,7 +221,9 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         }
         Some(SegmentKind::Striped(_)) => Vec::new(),
         Some(kind) if is_virtual(kind) => Vec::new(),
-        other => return Err(Refusal::Kind(name.to_owned(), other.map_or("", |_| "of that kind").to_owned())),
+        other => {
+            return Err(VgChangeError::Kind(name.to_owned(), other.map_or("", |_| "of that kind").to_owned()));
+        }
     };
     for image in images {
         if let Some(image) = next.lv_mut(&image) {
@@ -223,7 +232,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
     }
     cut(&mut lv, extents);
     if lv.extents() == old {
-        return Err(Refusal::SameSize(old, old));
+        return Err(VgChangeError::SameSize(old, old));
     }
     replace(next, &lv)
 }
@@ -250,7 +259,7 @@ fn whole_stripes(lv: &LogicalVolume, extents: u32) -> u32 {
 }
 
 /// Replaces an LV in the VG, and resizes the pool whose data volume it is.
-fn replace(mut group: VolumeGroup, lv: &LogicalVolume) -> Change {
+fn replace(mut group: VolumeGroup, lv: &LogicalVolume) -> ChangeResult {
     let extents = lv.extents();
     for other in &mut group.lvs {
         for segment in &mut other.segments {

@@ -2,13 +2,13 @@
 
 use clvm_metadata::VolumeGroup;
 
-use crate::choice::Choice;
-use crate::space::Space;
-use crate::{Occasion, Refusal};
+use crate::extent_map::ExtentMap;
+use crate::pv_selection::PvSelection;
+use crate::{ChangeContext, VgChangeError};
 
 /// A requested size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Amount {
+pub enum SizeSpec {
     /// A size in sectors (`-L`).
     Sectors(u64),
     /// A number of extents (`-l`).
@@ -21,19 +21,19 @@ pub enum Amount {
     PercentGroup(u32),
 }
 
-impl Amount {
+impl SizeSpec {
     /// Whether allocating fewer extents is acceptable.
     pub(crate) fn is_at_most(self) -> bool {
-        matches!(self, Amount::PercentFree(_) | Amount::PercentPvs(_) | Amount::PercentGroup(_))
+        matches!(self, SizeSpec::PercentFree(_) | SizeSpec::PercentPvs(_) | SizeSpec::PercentGroup(_))
     }
 
     /// Converts the amount to extents of `group`. A size is rounded up, and a percentage down.
     pub(crate) fn extents(
         self,
         group: &VolumeGroup,
-        choice: &Choice,
-        occasion: &mut Occasion<'_>,
-    ) -> Result<u32, Refusal> {
+        choice: &PvSelection,
+        occasion: &mut ChangeContext<'_>,
+    ) -> Result<u32, VgChangeError> {
         self.count(group, choice, occasion, |hundredths| hundredths / 100)
     }
 
@@ -44,24 +44,24 @@ impl Amount {
     pub fn new_extents(
         self,
         group: &VolumeGroup,
-        choice: &Choice,
-        occasion: &mut Occasion<'_>,
-    ) -> Result<u32, Refusal> {
+        choice: &PvSelection,
+        occasion: &mut ChangeContext<'_>,
+    ) -> Result<u32, VgChangeError> {
         self.count(group, choice, occasion, |hundredths| hundredths.div_ceil(100))
     }
 
     fn count(
         self,
         group: &VolumeGroup,
-        choice: &Choice,
-        occasion: &mut Occasion<'_>,
+        choice: &PvSelection,
+        occasion: &mut ChangeContext<'_>,
         round: fn(u64) -> u64,
-    ) -> Result<u32, Refusal> {
+    ) -> Result<u32, VgChangeError> {
         let size: u64 = group.extent_size.into();
         let percent = |percent: u32, of: u64| round(of * u64::from(percent));
         let extents = match self {
-            Amount::Extents(extents) => extents.into(),
-            Amount::Sectors(sectors) => {
+            SizeSpec::Extents(extents) => extents.into(),
+            SizeSpec::Sectors(sectors) => {
                 let extents = sectors.div_ceil(size);
                 if !sectors.is_multiple_of(size) {
                     let rounded = display_size(extents.saturating_mul(size));
@@ -69,19 +69,23 @@ impl Amount {
                 }
                 extents
             }
-            Amount::PercentPvs(p) => percent(p, choice.free(&Space::of(group))),
-            Amount::PercentFree(p) => {
-                let space = Space::of(group);
+            SizeSpec::PercentPvs(p) => percent(p, choice.free(&ExtentMap::of(group))),
+            SizeSpec::PercentFree(p) => {
+                let space = ExtentMap::of(group);
                 percent(p, (0..group.pvs.len()).map(|pv| u64::from(space.free_count(pv))).sum())
             }
-            Amount::PercentGroup(p) => percent(p, group.pvs.iter().map(|pv| u64::from(pv.pe_count)).sum()),
+            SizeSpec::PercentGroup(p) => percent(p, group.pvs.iter().map(|pv| u64::from(pv.pe_count)).sum()),
         };
         match u32::try_from(extents) {
-            Ok(0) => Err(Refusal::NothingAsked),
+            Ok(0) => Err(VgChangeError::NothingAsked),
             Ok(extents) if extents < u32::MAX => Ok(extents),
             _ => {
                 let most = display_size(u64::from(u32::MAX) * size);
-                Err(Refusal::TooLarge(display_size(extents.saturating_mul(size)), display_size(size), most))
+                Err(VgChangeError::TooLarge(
+                    display_size(extents.saturating_mul(size)),
+                    display_size(size),
+                    most,
+                ))
             }
         }
     }

@@ -3,11 +3,11 @@
 use clvm_metadata::vg::{Flags, Segment, SegmentKind, Snapshot};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::choice::Choice;
-use crate::create::{Grow, append, new_name};
+use crate::change_context::{done, next};
+use crate::create::{GrowRequest, append, new_name};
 use crate::names::numbered;
-use crate::occasion::{done, next};
-use crate::{Amount, Change, Occasion, Refusal, display_size};
+use crate::pv_selection::PvSelection;
+use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
 /// The default chunk size of a COW store, in sectors.
 pub const CHUNK_SIZE: u32 = 8;
@@ -24,11 +24,11 @@ pub struct CreateSnapshot<'a> {
     /// The name of the origin.
     pub origin: &'a str,
     /// The size of the COW store.
-    pub size: Amount,
+    pub size: SizeSpec,
     /// The chunk size in sectors.
     pub chunk_size: u32,
     /// The PVs and extents to allocate from.
-    pub choice: Choice,
+    pub choice: PvSelection,
     /// Create the snapshot read-only (`-pr`).
     pub is_read_only: bool,
 }
@@ -69,14 +69,14 @@ pub fn store_extents_max(group: &VolumeGroup, origin_extents: u32, chunk_size: u
 pub fn create_snapshot(
     group: &VolumeGroup,
     wish: &CreateSnapshot<'_>,
-    occasion: &mut Occasion<'_>,
-) -> Change {
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
     let origin = check_origin(group, wish.origin)?;
     let chunk = wish.chunk_size;
     if !chunk.is_power_of_two() || !(CHUNK_SIZE..=CHUNK_SIZE_MAX).contains(&chunk) {
-        return Err(Refusal::ChunkSize(display_size(chunk.into())));
+        return Err(VgChangeError::ChunkSize(display_size(chunk.into())));
     }
     let most = store_extents_max(group, origin.extents(), chunk);
     let mut extents = wish.size.extents(group, &wish.choice, occasion)?;
@@ -88,13 +88,13 @@ pub fn create_snapshot(
     let least = (CHUNKS_MIN * u64::from(chunk)).div_ceil(group.extent_size.into());
     if u64::from(extents) < least {
         let size = display_size(CHUNKS_MIN * u64::from(chunk));
-        return Err(Refusal::StoreSize(CHUNKS_MIN, least, size));
+        return Err(VgChangeError::StoreSize(CHUNKS_MIN, least, size));
     }
     let mut flags = Flags::READ.with(&Flags::WRITE);
     flags.set(&Flags::WRITE, !wish.is_read_only);
     let mut store = occasion.new_lv(name, flags);
     let is_at_most = wish.size.is_at_most();
-    let grow = Grow { lv: &store, extents, legs: 1, is_striped: true, is_at_most };
+    let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, is_at_most };
     let given = grow.allocate(&next, &wish.choice)?;
     append(&mut store, given, 0);
     let flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
@@ -111,14 +111,14 @@ pub fn create_snapshot(
 }
 
 /// Looks up an origin, and checks that it may have snapshots.
-fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, Refusal> {
+fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
     let at = group.lvs.iter().position(|lv| lv.name == name);
-    let at = at.ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
+    let at = at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     let lv = &group.lvs[at];
     let first = lv.segments.first().map(|segment| &segment.kind);
     let what = if of_store(group, name).is_some() {
         "snapshots"
-    } else if crate::relocate::is_moving(group, name) {
+    } else if crate::pvmove::is_moving(group, name) {
         "locked volumes"
     } else if !group.visible()[at] {
         "hidden volumes"
@@ -129,5 +129,5 @@ fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     } else {
         return Ok(lv);
     };
-    Err(Refusal::Origin(what))
+    Err(VgChangeError::Origin(what))
 }

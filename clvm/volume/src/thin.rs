@@ -9,12 +9,12 @@ use std::ops::Range;
 use clvm_metadata::vg::{Discards, Flags, Segment, SegmentKind, Thin, ThinMessage, ThinPool};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::choice::Choice;
-use crate::create::{Grow, append, check_stripes, new_name, round};
-use crate::occasion::{done, next};
-use crate::remove::SPARE;
-use crate::space::{Space, for_each_pv};
-use crate::{Amount, Change, Occasion, Refusal, display_size};
+use crate::change_context::{done, next};
+use crate::create::{GrowRequest, append, check_stripes, new_name, round};
+use crate::extent_map::{ExtentMap, for_each_pv};
+use crate::pv_selection::PvSelection;
+use crate::remove::SPARE_LV_NAME;
+use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
 /// The default chunk size of a pool, in sectors.
 pub const CHUNK_SIZE: u32 = 128;
@@ -31,9 +31,9 @@ pub struct CreatePool<'a> {
     /// The name. If `None`, it is `lvol` followed by a number.
     pub name: Option<&'a str>,
     /// The size of the data volume.
-    pub size: Amount,
+    pub size: SizeSpec,
     /// The size of the metadata volume. `None` derives it from the data size.
-    pub metadata_size: Option<Amount>,
+    pub metadata_size: Option<SizeSpec>,
     /// The chunk size in sectors.
     pub chunk_size: u32,
     /// How the pool handles [`Discards`].
@@ -41,7 +41,7 @@ pub struct CreatePool<'a> {
     /// Zero new chunks before use.
     pub zero_new_blocks: bool,
     /// The PVs and extents to allocate from.
-    pub choice: Choice,
+    pub choice: PvSelection,
 }
 
 /// How the components of a new pool are laid out.
@@ -59,7 +59,11 @@ pub struct PoolLayout {
 ///
 /// # Errors
 /// There is not enough free space.
-pub fn create_pool(group: &VolumeGroup, wish: &CreatePool<'_>, occasion: &mut Occasion<'_>) -> Change {
+pub fn create_pool(
+    group: &VolumeGroup,
+    wish: &CreatePool<'_>,
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
     create_pool_with(group, wish, PoolLayout { stripes: 1, stripe_size: 0, has_spare: true }, occasion)
 }
 
@@ -71,8 +75,8 @@ pub fn create_pool_with(
     group: &VolumeGroup,
     wish: &CreatePool<'_>,
     layout: PoolLayout,
-    occasion: &mut Occasion<'_>,
-) -> Change {
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
     let stripe_size =
@@ -81,13 +85,13 @@ pub fn create_pool_with(
     if !(u64::from(CHUNK_SIZE)..=u64::from(CHUNK_SIZE_MAX)).contains(&chunk)
         || !chunk.is_multiple_of(CHUNK_SIZE.into())
     {
-        return Err(Refusal::ChunkSize(display_size(chunk)));
+        return Err(VgChangeError::ChunkSize(display_size(chunk)));
     }
     let extent = u64::from(group.extent_size);
     let data_extents = wish.size.extents(group, &wish.choice, occasion)?;
     let data_extents = round(group, data_extents, layout.stripes, occasion)?;
     if u64::from(data_extents) * extent < chunk {
-        return Err(Refusal::PoolSize("thin-pool"));
+        return Err(VgChangeError::PoolSize("thin-pool"));
     }
     let metadata_extents = match wish.metadata_size {
         Some(size) => size.extents(group, &wish.choice, occasion)?,
@@ -99,17 +103,18 @@ pub fn create_pool_with(
         }
     };
     let hidden = Flags::READ.with(&Flags::WRITE);
-    let mut part = |group: &mut VolumeGroup, name: String, (extents, legs), choice: &Choice, is_at_most| {
-        let mut lv = occasion.new_lv(name, hidden.clone());
-        let grow = Grow { lv: &lv, extents, legs, is_striped: true, is_at_most };
-        let given = grow.allocate(group, choice)?;
-        append(&mut lv, given, stripe_size);
-        group.lvs.push(lv.clone());
-        Ok::<LogicalVolume, Refusal>(lv)
-    };
-    let spare = group.lv(SPARE).map_or(0, LogicalVolume::extents);
+    let mut part =
+        |group: &mut VolumeGroup, name: String, (extents, legs), choice: &PvSelection, is_at_most| {
+            let mut lv = occasion.new_lv(name, hidden.clone());
+            let grow = GrowRequest { lv: &lv, extents, legs, is_striped: true, is_at_most };
+            let given = grow.allocate(group, choice)?;
+            append(&mut lv, given, stripe_size);
+            group.lvs.push(lv.clone());
+            Ok::<LogicalVolume, VgChangeError>(lv)
+        };
+    let spare = group.lv(SPARE_LV_NAME).map_or(0, LogicalVolume::extents);
     if spare == 0 && layout.has_spare {
-        part(&mut next, SPARE.to_owned(), (metadata_extents, 1), &wish.choice, false)?;
+        part(&mut next, SPARE_LV_NAME.to_owned(), (metadata_extents, 1), &wish.choice, false)?;
     }
     // If the data may take all remaining space, allocate the metadata first.
     let is_at_most = wish.size.is_at_most();
@@ -140,8 +145,8 @@ pub fn create_pool_with(
 
 /// Selects where a pool's metadata goes. It prefers a PV without the pool's data that has a large enough free area, and among
 /// those the one with the least space for data.
-fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u32) -> Choice {
-    let space = Space::of(group);
+fn beside(group: &VolumeGroup, choice: &PvSelection, data: &LogicalVolume, extents: u32) -> PvSelection {
+    let space = ExtentMap::of(group);
     let mut taken = Vec::new();
     data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| taken.push(pv)));
     let wanted = data.extents() as usize;
@@ -154,7 +159,7 @@ fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u
     });
     // On a tie, take the last one.
     match best.rev().min_by_key(|(_, place)| place.len().min(wanted)) {
-        Some((pv, place)) => Choice {
+        Some((pv, place)) => PvSelection {
             pvs: vec![(pv, std::iter::once(place.start..place.start + extents).collect())],
             sites: Vec::new(),
         },
@@ -170,24 +175,24 @@ pub struct CreateThin<'a> {
     /// The name of the pool.
     pub pool: &'a str,
     /// The initial contents.
-    pub content: Content<'a>,
+    pub content: ThinSource<'a>,
 }
 
 /// The initial contents of the volume in a [`CreateThin`].
 #[derive(Clone, Copy, Debug)]
-pub enum Content<'a> {
+pub enum ThinSource<'a> {
     /// An empty volume of this size.
-    New(Amount),
+    New(SizeSpec),
     /// A snapshot of a thin volume in the same pool. It gets the activation skip flag.
     Snapshot(&'a str),
 }
 
-fn pool_mut<'g>(group: &'g mut VolumeGroup, name: &str) -> Result<&'g mut ThinPool, Refusal> {
-    let no_lv = Refusal::NoLv(name.to_owned(), group.name.clone());
+fn pool_mut<'g>(group: &'g mut VolumeGroup, name: &str) -> Result<&'g mut ThinPool, VgChangeError> {
+    let no_lv = VgChangeError::NoLv(name.to_owned(), group.name.clone());
     let lv = group.lv_mut(name).ok_or(no_lv)?;
     match lv.segments.first_mut().map(|segment| &mut segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => Ok(pool),
-        _ => Err(Refusal::NoPool(name.to_owned())),
+        _ => Err(VgChangeError::NoPool(name.to_owned())),
     }
 }
 
@@ -195,7 +200,11 @@ fn pool_mut<'g>(group: &'g mut VolumeGroup, name: &str) -> Result<&'g mut ThinPo
 ///
 /// # Errors
 /// The LV named as the pool is not one, or has no free device ID.
-pub fn create_thin(group: &VolumeGroup, wish: &CreateThin<'_>, occasion: &mut Occasion<'_>) -> Change {
+pub fn create_thin(
+    group: &VolumeGroup,
+    wish: &CreateThin<'_>,
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
     let thins = group.lvs.iter().flat_map(|lv| &lv.segments).filter_map(|segment| match &segment.kind {
@@ -209,19 +218,19 @@ pub fn create_thin(group: &VolumeGroup, wish: &CreateThin<'_>, occasion: &mut Oc
     });
     let device_id = thins.chain(deleted).max().unwrap_or(0) + 1;
     if device_id > DEVICE_ID_MAX {
-        return Err(Refusal::NoDeviceId);
+        return Err(VgChangeError::NoDeviceId);
     }
     let mut flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
     let (extents, origin, external_origin) = match wish.content {
-        Content::New(size) => (size.extents(group, &Choice::all(group), occasion)?, None, None),
-        Content::Snapshot(origin) => {
-            let no_lv = || Refusal::NoLv(origin.to_owned(), group.name.clone());
+        ThinSource::New(size) => (size.extents(group, &PvSelection::all(group), occasion)?, None, None),
+        ThinSource::Snapshot(origin) => {
+            let no_lv = || VgChangeError::NoLv(origin.to_owned(), group.name.clone());
             let lv = group.lv(origin).ok_or_else(no_lv)?;
             let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
-                return Err(Refusal::Origin("volumes outside of the pool"));
+                return Err(VgChangeError::Origin("volumes outside of the pool"));
             };
             if thin.pool != wish.pool || lv.flags.has(&Flags::LOCKED) {
-                return Err(Refusal::Origin("volumes of another pool, or locked ones"));
+                return Err(VgChangeError::Origin("volumes of another pool, or locked ones"));
             }
             flags.set(&Flags::ACTIVATION_SKIP, true);
             (lv.extents(), Some(origin.to_owned()), thin.external_origin.clone())
@@ -262,9 +271,9 @@ fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {
 ///
 /// # Errors
 /// The LV is not a thin snapshot, or its origin no longer exists.
-pub fn replace_origin(group: &VolumeGroup, name: &str) -> Change {
+pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
-    let no_origin = || Refusal::NoOrigin(format!("{}/{name}", group.name));
+    let no_origin = || VgChangeError::NoOrigin(format!("{}/{name}", group.name));
     let origin = thin(group, name).and_then(|thin| thin.origin.as_deref()).ok_or_else(no_origin)?;
     let place = group.lvs.iter().position(|lv| lv.name == origin).ok_or_else(no_origin)?;
     crate::remove::remove_one(&mut next, origin)?;
@@ -286,7 +295,7 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> Change {
 ///
 /// # Errors
 /// The pool does not exist.
-pub fn told(group: &VolumeGroup, pool: &str) -> Change {
+pub fn told(group: &VolumeGroup, pool: &str) -> ChangeResult {
     let mut next = next(group)?;
     pool_mut(&mut next, pool)?.messages.clear();
     Ok(next)

@@ -9,13 +9,13 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Item, Value};
 use clvm_metadata::vg::{Flags, LogicalVolume, Segment, SegmentKind};
 
-use crate::Refusal;
-use crate::create::{ERROR, ZERO};
+use crate::VgChangeError;
+use crate::create::{ERROR_SEGMENT_TYPE, ZERO_SEGMENT_TYPE};
 
 /// The first segment type of `lv` that is not supported.
 fn unsupported_type(lv: &LogicalVolume) -> Option<&str> {
     let is_unsupported = |segment: &&Segment| match &segment.kind {
-        SegmentKind::Other(name) => ![ZERO, ERROR].contains(&name.as_str()),
+        SegmentKind::Other(name) => ![ZERO_SEGMENT_TYPE, ERROR_SEGMENT_TYPE].contains(&name.as_str()),
         SegmentKind::Raid(raid) => raid.level != "raid1",
         SegmentKind::Mirror(_) => !lv.flags.has(&Flags::PVMOVE),
         SegmentKind::Striped(_)
@@ -90,10 +90,14 @@ fn reachable<'g>(
 ///
 /// # Errors
 /// The volume is affected.
-pub fn check(group: &VolumeGroup, name: &str, operation: &'static str) -> Result<(), Refusal> {
+pub fn check(group: &VolumeGroup, name: &str, operation: &'static str) -> Result<(), VgChangeError> {
     affected(group).get(name).map_or(Ok(()), |kind| Err(refusal(group, name, kind, operation)))
 }
 
-pub(crate) fn refusal(group: &VolumeGroup, name: &str, kind: &str, operation: &'static str) -> Refusal {
-    Refusal::Unsupported { operation, lv: format!("{}/{name}", group.name), segment_type: kind.to_owned() }
+pub(crate) fn refusal(group: &VolumeGroup, name: &str, kind: &str, operation: &'static str) -> VgChangeError {
+    VgChangeError::Unsupported {
+        operation,
+        lv: format!("{}/{name}", group.name),
+        segment_type: kind.to_owned(),
+    }
 }

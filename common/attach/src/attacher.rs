@@ -12,42 +12,42 @@ use std::time::{Duration, Instant};
 
 use base::Root;
 use block::BlockDevice;
-use reactor::{Home, ResidentRef};
+use reactor::{HandlerRef, ReactorThread};
 
-use crate::helper::keeper::Keeper;
-use crate::record::Record;
-use crate::resize::Resizes;
-use crate::usage::Usage;
-use crate::{AttachError, Attachment, Backend, Options, fuse, nbd, usage};
+use crate::helper::holder_client::HolderClient;
+use crate::record::AttachmentRecord;
+use crate::resize::ResizeThread;
+use crate::usage::DeviceUsage;
+use crate::{AttachError, AttachOptions, Attachment, Backend, fuse, nbd, usage};
 
 /// The directory with the attachment records and the helper's socket.
 pub const DIR: &str = "/run/plinth/attach";
 /// The maximum number of attachments.
 const ATTACHMENTS_MAX: usize = 256;
 /// The timeout for a job on the reactor.
-pub const HOME: Duration = Duration::from_secs(10);
+pub const REACTOR_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a caller waits for another caller that is working on the same attachment.
-const TURN: Duration = Duration::from_secs(60);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a device may stay open before it counts as in use. udev probes every new device.
-const LOOKS: Duration = Duration::from_secs(2);
+const UDEV_PROBE_GRACE: Duration = Duration::from_secs(2);
 
 /// The timeout for a device's final flush.
-const FLUSH: Duration = Duration::from_secs(60);
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The resources that all backends share.
 #[derive(Clone, Debug)]
-pub struct Tools {
+pub struct BackendResources {
     pub dir: PathBuf,
-    pub keeper: Keeper,
-    pub resizes: Resizes,
-    pub fuse: ResidentRef<fuse::Server>,
-    pub nbd: ResidentRef<nbd::Server>,
+    pub keeper: HolderClient,
+    pub resizes: ResizeThread,
+    pub fuse: HandlerRef<fuse::FuseServer>,
+    pub nbd: HandlerRef<nbd::NbdServer>,
 }
 
 /// An attached device of any backend.
 pub trait AttachedDevice: fmt::Debug + Send {
     /// The attachment's record.
-    fn record(&self) -> &Record;
+    fn record(&self) -> &AttachmentRecord;
     /// Renames the device and persists the name for the next daemon.
     fn rename(&mut self, name: &str) -> io::Result<()>;
     /// Whether the attachment is waiting for its device.
@@ -64,21 +64,21 @@ pub trait AttachedDevice: fmt::Debug + Send {
 }
 
 #[derive(Debug)]
-pub struct Shared {
-    home: Home,
-    tools: Tools,
-    table: Mutex<Table>,
+pub struct AttacherShared {
+    home: ReactorThread,
+    tools: BackendResources,
+    table: Mutex<AttachmentTable>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    entries: BTreeMap<String, Entry>,
+struct AttachmentTable {
+    entries: BTreeMap<String, AttachmentEntry>,
     stopping: bool,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct AttachmentEntry {
     /// `None` while a caller is working on the attachment.
     live: Option<Box<dyn AttachedDevice>>,
     /// The state that the list shows. `None` while the attachment is being created.
@@ -86,32 +86,32 @@ struct Entry {
 }
 
 /// An attachment that a caller has taken out of the table. Dropping the claim puts it back, if it still exists.
-struct Claim<'a> {
-    shared: &'a Shared,
+struct AttachmentClaim<'a> {
+    shared: &'a AttacherShared,
     name: &'a str,
     live: Option<Box<dyn AttachedDevice>>,
 }
 
-impl Shared {
-    pub fn start(home: &Home, root: &Root) -> io::Result<Shared> {
+impl AttacherShared {
+    pub fn start(home: &ReactorThread, root: &Root) -> io::Result<AttacherShared> {
         let dir = root.join(DIR);
         state::make_dir(&dir)?;
         crate::namespace::pin()?;
         // Memory reclaim may have to write to one of our devices, so the thread that serves them must not wait for reclaim.
-        let flusher = home.ask(HOME, |_| rustix::process::configure_io_flusher_behavior(true));
+        let flusher = home.ask(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
         if let Err(e) = flusher.map_err(io::Error::other)? {
             tracing::info!("attached devices may stall when memory is short: {e}");
         }
-        let tools = Tools {
-            keeper: Keeper::new(&dir),
+        let tools = BackendResources {
+            keeper: HolderClient::new(&dir),
             dir,
-            resizes: Resizes::start()?,
+            resizes: ResizeThread::start()?,
             fuse: fuse::start(home)?,
             nbd: nbd::start(home)?,
         };
         let mut inherited = tools.keeper.inherited()?;
-        let mut table = Table::default();
-        for record in Record::load_all(&tools.dir)? {
+        let mut table = AttachmentTable::default();
+        for record in AttachmentRecord::load_all(&tools.dir)? {
             let fds = inherited.remove(&record.id);
             let live: Option<Box<dyn AttachedDevice>> = match record.backend {
                 Backend::Fuse => fuse::LoopDevice::inherit(&tools, record, fds).map(|d| Box::new(d) as _),
@@ -120,19 +120,19 @@ impl Shared {
             };
             if let Some(live) = live {
                 let view = Some(view(&*live));
-                table.entries.insert(live.record().name.clone(), Entry { live: Some(live), view });
+                table.entries.insert(live.record().name.clone(), AttachmentEntry { live: Some(live), view });
             }
         }
         // Descriptors without a record belong to an attach that was abandoned early, so nothing depends on them.
         inherited.keys().for_each(|key| tools.keeper.forget(key));
-        Ok(Shared { home: home.clone(), tools, table: Mutex::new(table), changed: Condvar::new() })
+        Ok(AttacherShared { home: home.clone(), tools, table: Mutex::new(table), changed: Condvar::new() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, AttachmentTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn claim<'a>(&'a self, name: &'a str, limit: Duration) -> Result<Claim<'a>, AttachError> {
+    fn claim<'a>(&'a self, name: &'a str, limit: Duration) -> Result<AttachmentClaim<'a>, AttachError> {
         let until = Instant::now() + limit;
         let mut table = self.lock();
         loop {
@@ -146,11 +146,11 @@ impl Shared {
                     return Err(AttachError::Unsupported(text));
                 }
                 None => {
-                    table.entries.insert(name.to_owned(), Entry { live: None, view: None });
-                    return Ok(Claim { shared: self, name, live: None });
+                    table.entries.insert(name.to_owned(), AttachmentEntry { live: None, view: None });
+                    return Ok(AttachmentClaim { shared: self, name, live: None });
                 }
                 Some(entry) if entry.live.is_some() => {
-                    return Ok(Claim { shared: self, name, live: entry.live.take() });
+                    return Ok(AttachmentClaim { shared: self, name, live: entry.live.take() });
                 }
                 Some(_) => {}
             }
@@ -167,17 +167,17 @@ impl Shared {
         &self,
         name: &str,
         device: &Arc<dyn BlockDevice>,
-        options: Options,
+        options: AttachOptions,
     ) -> Result<Attachment, AttachError> {
         debug_assert!(
             !self.home.is_here(),
             "the kernel's questions about the device are answered on this thread"
         );
-        let mut claim = self.claim(name, TURN)?;
+        let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
         let block = device.geometry().logical_block_bytes;
         if let Some(live) = claim.live.as_mut().filter(|live| live.is_gone()) {
             tracing::warn!("{name}: somebody has taken its block device down; it gets another one");
-            live.detach(true, FLUSH)?;
+            live.detach(true, FINAL_FLUSH_TIMEOUT)?;
             claim.live = None;
         }
         if let Some(live) = &mut claim.live {
@@ -193,7 +193,7 @@ impl Shared {
             }
             return Ok(view(&**live));
         }
-        let record = Record {
+        let record = AttachmentRecord {
             id: new_id()?,
             name: name.to_owned(),
             backend: options.backend.unwrap_or_else(best),
@@ -215,18 +215,18 @@ impl Shared {
     }
 
     pub fn detach(&self, name: &str, force: bool) -> Result<(), AttachError> {
-        let mut claim = self.claim(name, TURN)?;
+        let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
         let Some(live) = &mut claim.live else { return Err(AttachError::NotAttached(name.to_owned())) };
         if !force {
-            unused(&**live, LOOKS)?;
+            unused(&**live, UDEV_PROBE_GRACE)?;
         }
-        live.detach(force, FLUSH).map_err(|e| e.about(name))?;
+        live.detach(force, FINAL_FLUSH_TIMEOUT).map_err(|e| e.about(name))?;
         claim.live = None;
         Ok(())
     }
 
     pub fn rename(&self, old: &str, new: &str) -> Result<(), AttachError> {
-        let (mut from, mut to) = (self.claim(old, TURN)?, self.claim(new, TURN)?);
+        let (mut from, mut to) = (self.claim(old, CLAIM_TIMEOUT)?, self.claim(new, CLAIM_TIMEOUT)?);
         let Some(live) = &mut from.live else { return Err(AttachError::NotAttached(old.to_owned())) };
         if to.live.is_some() {
             return Err(AttachError::Unsupported(format!("another device is attached as {new}")));
@@ -268,13 +268,13 @@ impl Shared {
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for AttachmentClaim<'_> {
     fn drop(&mut self) {
         let mut table = self.shared.lock();
         match self.live.take() {
             Some(live) => {
                 let view = Some(view(&*live));
-                table.entries.insert(self.name.to_owned(), Entry { live: Some(live), view });
+                table.entries.insert(self.name.to_owned(), AttachmentEntry { live: Some(live), view });
             }
             None => drop(table.entries.remove(self.name)),
         }
@@ -308,7 +308,7 @@ fn unused(live: &dyn AttachedDevice, patience: Duration) -> Result<(), AttachErr
     let until = Instant::now() + patience;
     let Some(path) = live.record().path.as_deref() else { return Ok(()) };
     while let Some(by) = usage::of(path) {
-        if Instant::now() >= until || !matches!(by, Usage::Open { .. }) {
+        if Instant::now() >= until || !matches!(by, DeviceUsage::Open { .. }) {
             let (name, by) = (live.record().name.clone(), by.to_string());
             return Err(AttachError::Busy { name, path: path.to_owned(), by });
         }

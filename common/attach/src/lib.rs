@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use base::Root;
 use block::BlockDevice;
-use reactor::Home;
+use reactor::ReactorThread;
 use serde::{Deserialize, Serialize};
 
-pub use links::Links;
+pub use links::DiskLinks;
 #[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
 pub use probe::shell_word;
@@ -44,7 +44,7 @@ pub enum Backend {
 
 /// Options for attaching a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Options {
+pub struct AttachOptions {
     /// The backend to use. `None` selects the best one for this kernel.
     pub backend: Option<Backend>,
     /// Whether to reject writes.
@@ -68,8 +68,8 @@ pub struct Attachment {
 
 /// Lists the attachments from the records kept for the next daemon. While no daemon is running, their I/O waits.
 pub fn left(root: &Root) -> Vec<Attachment> {
-    let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();
-    let one = |record: record::Record| {
+    let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
+    let one = |record: record::AttachmentRecord| {
         let (name, backend, read_only) = (record.name, record.backend, record.read_only);
         Some(Attachment { name, path: record.path?, backend, read_only, waiting: true })
     };
@@ -79,7 +79,7 @@ pub fn left(root: &Root) -> Vec<Attachment> {
 /// Removes the loop devices that a daemon left behind. Use this only if the daemon and its helpers are dead, and no daemon will
 /// follow.
 pub fn abandon(root: &Root) -> Result<(), AttachError> {
-    let records = match record::Record::load_all(&root.join(attacher::DIR)) {
+    let records = match record::AttachmentRecord::load_all(&root.join(attacher::DIR)) {
         // No daemon has run.
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
         records => records.map_err(|e| AttachError::system("read the records of attachments", e))?,
@@ -90,8 +90,8 @@ pub fn abandon(root: &Root) -> Result<(), AttachError> {
 
 /// Lists the block devices whose I/O fails while no daemon is running: those on FUSE before Linux 6.9.
 pub fn fragile(root: &Root) -> Vec<PathBuf> {
-    let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();
-    let is_fragile = |record: &record::Record| record.backend == Backend::Fuse && !record.resends;
+    let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
+    let is_fragile = |record: &record::AttachmentRecord| record.backend == Backend::Fuse && !record.resends;
     records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect()
 }
 
@@ -143,13 +143,13 @@ impl AttachError {
 /// Do not call its methods on that reactor's thread: the kernel sends requests to a device while it is being attached, and the
 /// reactor must serve them.
 #[derive(Clone, Debug)]
-pub struct Attacher(Arc<attacher::Shared>);
+pub struct Attacher(Arc<attacher::AttacherShared>);
 
 impl Attacher {
     /// Starts on the reactor `home`, with state below `root`, and takes over an earlier daemon's attachments. Each is listed as
     /// waiting until its device is attached again under the same name.
-    pub fn start(home: &Home, root: &Root) -> io::Result<Attacher> {
-        attacher::Shared::start(home, root).map(|shared| Attacher(Arc::new(shared)))
+    pub fn start(home: &ReactorThread, root: &Root) -> io::Result<Attacher> {
+        attacher::AttacherShared::start(home, root).map(|shared| Attacher(Arc::new(shared)))
     }
 
     /// Attaches `device` as `name`. An existing attachment is returned unchanged, and a waiting attachment resumes.
@@ -164,7 +164,7 @@ impl Attacher {
         &self,
         name: &str,
         device: Arc<dyn BlockDevice>,
-        options: Options,
+        options: AttachOptions,
     ) -> Result<Attachment, AttachError> {
         self.0.attach(name, &device, options)
     }
@@ -194,7 +194,7 @@ impl Attacher {
 
     /// Flushes the kernel's caches of the block device at `path` and of its file systems, which remain in use.
     pub fn sync(path: &std::path::Path, limit: Duration) -> Result<(), AttachError> {
-        let done = helper::job::run(&["sync", &path.to_string_lossy()], None, limit);
+        let done = helper::job_runner::run(&["sync", &path.to_string_lossy()], None, limit);
         done.map(drop).map_err(|e| AttachError::system(&format!("sync {}", path.display()), e))
     }
 

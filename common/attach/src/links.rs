@@ -21,42 +21,46 @@ use state::Stored;
 use crate::attacher::DIR;
 
 /// The directory of the links.
-const DISK: &str = "/dev/disk";
+const DISK_LINKS_DIR: &str = "/dev/disk";
 /// The file that records the created links, next to the attachment records.
-const FILE: &str = "links";
+const LINKS_FILE: &str = "links";
 /// The maximum size of a kernel uevent.
 const EVENT_BYTES_MAX: usize = 8192;
 
 /// The state that is persisted for the next daemon.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Table {
+struct LinkTable {
     /// The names below /dev/disk of each block device.
     names: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
     /// The created links and their targets.
     made: BTreeMap<PathBuf, PathBuf>,
 }
 
-impl Stored for Table {
+impl Stored for LinkTable {
     const VERSION: u32 = 1;
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DiskLinksShared {
     file: PathBuf,
     /// `disk` is /dev/disk and `sys` is /sys/class/block, except in tests.
     disk: PathBuf,
     sys: PathBuf,
-    table: Mutex<Table>,
+    table: Mutex<LinkTable>,
 }
 
 /// A handle that manages the links of all attached disks.
 #[derive(Clone, Debug)]
-pub struct Links(Arc<Shared>);
+pub struct DiskLinks(Arc<DiskLinksShared>);
 
-impl Links {
-    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`Links::keep_only`] removes them.
-    pub fn start(root: &Root) -> io::Result<Links> {
-        let links = Links::at(&root.join(DIR).join(FILE), Path::new(DISK), Path::new("/sys/class/block"));
+impl DiskLinks {
+    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`DiskLinks::keep_only`] removes them.
+    pub fn start(root: &Root) -> io::Result<DiskLinks> {
+        let links = DiskLinks::at(
+            &root.join(DIR).join(LINKS_FILE),
+            Path::new(DISK_LINKS_DIR),
+            Path::new("/sys/class/block"),
+        );
         let follower = links.clone();
         // Partitions can appear and disappear while their disk is attached.
         let socket = socket_with(
@@ -81,16 +85,21 @@ impl Links {
         Ok(links)
     }
 
-    fn at(file: &Path, disk: &Path, sys: &Path) -> Links {
+    fn at(file: &Path, disk: &Path, sys: &Path) -> DiskLinks {
         let left = state::read(file).unwrap_or_else(|e| {
             tracing::error!("what an earlier daemon left below {} is not known: {e}", disk.display());
             None
         });
         let table = Mutex::new(left.unwrap_or_default());
-        Links(Arc::new(Shared { file: file.to_owned(), disk: disk.to_owned(), sys: sys.to_owned(), table }))
+        DiskLinks(Arc::new(DiskLinksShared {
+            file: file.to_owned(),
+            disk: disk.to_owned(),
+            sys: sys.to_owned(),
+            table,
+        }))
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, LinkTable> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,7 +148,7 @@ impl Links {
     }
 
     /// Creates missing links and removes obsolete ones.
-    fn bring_about(&self, table: &mut Table) {
+    fn bring_about(&self, table: &mut LinkTable) {
         let mut wanted = BTreeMap::new();
         for (device, names) in &table.names {
             let parts = self.partitions(device);
@@ -283,9 +292,9 @@ mod tests {
     struct Rig(tempfile::TempDir);
 
     impl Rig {
-        fn start(&self) -> Links {
+        fn start(&self) -> DiskLinks {
             let at = |name: &str| self.0.path().join(name);
-            Links::at(&at("links"), &at("dev/disk"), &at("sys"))
+            DiskLinks::at(&at("links"), &at("dev/disk"), &at("sys"))
         }
 
         fn there(&self) -> Vec<String> {

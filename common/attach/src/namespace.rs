@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use crate::record::Record;
+use crate::record::AttachmentRecord;
 use crate::usage;
 
 /// Makes this process close its FUSE connections before it can end its mount namespace.
@@ -58,6 +58,6 @@ pub fn orphaned(dir: &Path) -> Vec<String> {
         };
         !numbers.is_empty() && !others.iter().any(has_it)
     };
-    let records = Record::load_all(dir).unwrap_or_default().into_iter();
+    let records = AttachmentRecord::load_all(dir).unwrap_or_default().into_iter();
     records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()
 }

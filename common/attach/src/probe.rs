@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::text::shown;
 use block::{BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
-use health::{Probe, ProbedChannel, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject, ProbedChannel};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,9 +31,9 @@ pub fn watch(device: &Arc<dyn BlockDevice>, name: &str) -> Arc<dyn BlockDevice> 
 impl BlockDevice for ProbedDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let name = shown(&self.name);
-        let subject = Subject {
+        let subject = ProbeSubject {
             name: format!("the attached device {name}"),
-            scope: Scope::Device(self.name.clone()),
+            scope: FailureScope::Device(self.name.clone()),
             stall_timeout: STALL_TIMEOUT,
             remedy: format!(
                 "repair the storage below it, or fail its users' requests with `plinth detach --force {}`",
@@ -66,7 +66,8 @@ fn request_of_the_kernel_is_unanswered_until_it_completes() -> Result<(), IoErro
     let context = ChannelContext::hostless();
     let channel = watch(&device, "probed").open(&context)?;
     let is_waiting = || {
-        let is_ours = |reading: &&health::Reading| reading.subject.scope == Scope::Device("probed".into());
+        let is_ours =
+            |reading: &&health::ProbeReading| reading.subject.scope == FailureScope::Device("probed".into());
         health::verdict().readings.iter().find(is_ours).map(|reading| reading.oldest_request.is_some())
     };
     channel.submit(block::Request::flush());

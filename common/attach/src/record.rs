@@ -11,7 +11,7 @@ use crate::Backend;
 
 /// The persisted state of one attachment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct AttachmentRecord {
     /// The ID that identifies the attachment in file names and in the kernel.
     pub id: String,
     /// The device's name in the registry.
@@ -28,7 +28,7 @@ pub struct Record {
     pub resends: bool,
 }
 
-impl Stored for Record {
+impl Stored for AttachmentRecord {
     const VERSION: u32 = 1;
 
     /// The first release wrote the same fields, without a version.
@@ -37,7 +37,7 @@ impl Stored for Record {
     }
 }
 
-impl Record {
+impl AttachmentRecord {
     fn file(&self, dir: &Path) -> PathBuf {
         dir.join(format!("{}.json", self.id))
     }
@@ -58,7 +58,7 @@ impl Record {
     }
 
     /// Loads all records in `dir`. Unreadable files are logged and left in place.
-    pub fn load_all(dir: &Path) -> io::Result<Vec<Record>> {
+    pub fn load_all(dir: &Path) -> io::Result<Vec<AttachmentRecord>> {
         let mut records = Vec::new();
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();
@@ -74,8 +74,8 @@ impl Record {
         Ok(records)
     }
 
-    fn load(path: &Path) -> io::Result<Record> {
-        let record: Record = state::read(path)?.ok_or(io::ErrorKind::NotFound)?;
+    fn load(path: &Path) -> io::Result<AttachmentRecord> {
+        let record: AttachmentRecord = state::read(path)?.ok_or(io::ErrorKind::NotFound)?;
         if path.file_stem().is_none_or(|stem| stem != record.id.as_str()) {
             return Err(io::Error::other("its id is not its name"));
         }
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn records_are_replaced_whole_and_strangers_are_left_out() {
         let dir = tempfile::tempdir().unwrap();
-        let mut record = Record {
+        let mut record = AttachmentRecord {
             id: "a1".into(),
             name: "/dev/disk/by-id/x".into(),
             backend: Backend::Fuse,
@@ -104,9 +104,9 @@ mod tests {
         record.save(dir.path()).unwrap();
         std::fs::write(dir.path().join("b.json"), "{").unwrap();
         std::fs::copy(dir.path().join("a1.json"), dir.path().join("c.json")).unwrap();
-        assert_eq!(Record::load_all(dir.path()).unwrap(), [record.clone()]);
+        assert_eq!(AttachmentRecord::load_all(dir.path()).unwrap(), [record.clone()]);
         record.remove(dir.path());
-        assert_eq!(Record::load_all(dir.path()).unwrap(), []);
+        assert_eq!(AttachmentRecord::load_all(dir.path()).unwrap(), []);
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
   "resends": false
 }"#;
         std::fs::write(dir.path().join("5f3a.json"), text).unwrap();
-        let all = Record::load_all(dir.path()).unwrap();
+        let all = AttachmentRecord::load_all(dir.path()).unwrap();
         assert_eq!((all[0].backend, all[0].read_only, all[0].block), (Backend::Nbd, true, 4096));
         assert_eq!(all[0].path.as_deref(), Some(Path::new("/dev/nbd0")));
     }

@@ -11,28 +11,28 @@ use block::{Geometry, ResizeWatcher};
 
 /// A handle to the resize thread, which exits after the last watcher is dropped.
 #[derive(Clone, Debug)]
-pub struct Resizes(Sender<Arc<Watcher>>);
+pub struct ResizeThread(Sender<Arc<SizeWatcher>>);
 
 /// Watches one device until it is dropped.
-pub struct Watcher {
+pub struct SizeWatcher {
     /// Whether the watcher is queued. It is queued at most once, so the number of devices bounds the queue.
     queued: AtomicBool,
-    queue: Sender<Arc<Watcher>>,
+    queue: Sender<Arc<SizeWatcher>>,
     apply: Box<dyn Fn(Geometry) + Send + Sync>,
-    myself: std::sync::Weak<Watcher>,
+    myself: std::sync::Weak<SizeWatcher>,
     device: std::sync::Weak<dyn block::BlockDevice>,
 }
 
-impl fmt::Debug for Watcher {
+impl fmt::Debug for SizeWatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Watcher")
     }
 }
 
-impl Resizes {
+impl ResizeThread {
     /// Starts the thread.
-    pub fn start() -> io::Result<Resizes> {
-        let (queue, waiting) = channel::<Arc<Watcher>>();
+    pub fn start() -> io::Result<ResizeThread> {
+        let (queue, waiting) = channel::<Arc<SizeWatcher>>();
         let body = move || {
             for watcher in waiting {
                 watcher.queued.store(false, Ordering::Release);
@@ -42,7 +42,7 @@ impl Resizes {
             }
         };
         std::thread::Builder::new().name("attach-resize".into()).spawn(body)?;
-        Ok(Resizes(queue))
+        Ok(ResizeThread(queue))
     }
 
     /// Calls `apply` after each size change of `device`, until the watcher is dropped.
@@ -50,21 +50,21 @@ impl Resizes {
         &self,
         device: &Arc<dyn block::BlockDevice>,
         apply: impl Fn(Geometry) + Send + Sync + 'static,
-    ) -> Arc<Watcher> {
-        let watcher = Arc::new_cyclic(|myself| Watcher {
+    ) -> Arc<SizeWatcher> {
+        let watcher = Arc::new_cyclic(|myself| SizeWatcher {
             queued: AtomicBool::new(false),
             queue: self.0.clone(),
             apply: Box::new(apply),
             myself: myself.clone(),
             device: Arc::downgrade(device),
         });
-        let weak: std::sync::Weak<Watcher> = Arc::downgrade(&watcher);
+        let weak: std::sync::Weak<SizeWatcher> = Arc::downgrade(&watcher);
         device.watch(weak);
         watcher
     }
 }
 
-impl Watcher {
+impl SizeWatcher {
     /// Applies the current size asynchronously.
     pub fn look(&self) {
         let Some(myself) = self.myself.upgrade() else { return };
@@ -75,7 +75,7 @@ impl Watcher {
     }
 }
 
-impl ResizeWatcher for Watcher {
+impl ResizeWatcher for SizeWatcher {
     fn resized(&self, _: Geometry) {
         self.look();
     }

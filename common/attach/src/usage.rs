@@ -9,7 +9,7 @@ use users::Process;
 
 /// How a device is used. It displays as the end of a sentence: "is mounted at /mnt".
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Usage {
+pub enum DeviceUsage {
     /// The device is mounted at this path.
     Mounted(String),
     /// Another block device is stacked on the device.
@@ -25,41 +25,41 @@ pub enum Usage {
     },
 }
 
-impl fmt::Display for Usage {
+impl fmt::Display for DeviceUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Usage::Mounted(at) => write!(f, "is mounted at {at}"),
-            Usage::Held(by) => write!(f, "is part of {}", by.display()),
-            Usage::Swap => f.write_str("is swap space"),
-            Usage::Open { pid, name } => write!(f, "is open by process {pid} ({name})"),
+            DeviceUsage::Mounted(at) => write!(f, "is mounted at {at}"),
+            DeviceUsage::Held(by) => write!(f, "is part of {}", by.display()),
+            DeviceUsage::Swap => f.write_str("is swap space"),
+            DeviceUsage::Open { pid, name } => write!(f, "is open by process {pid} ({name})"),
         }
     }
 }
 
 /// Returns how `device` (such as `/dev/loop3`) or one of its partitions is used.
-pub fn of(device: &Path) -> Option<Usage> {
-    let parts = Parts::of(device);
+pub fn of(device: &Path) -> Option<DeviceUsage> {
+    let parts = PartitionPaths::of(device);
     mounted(&parts).or_else(|| held(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
 }
 
 /// Returns the usage of many devices, reading the mount table and all processes' open files only once.
-pub fn of_all(devices: &[PathBuf]) -> Vec<Option<Usage>> {
+pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
     if devices.is_empty() {
         return Vec::new();
     }
-    let all: Vec<Parts> = devices.iter().map(|device| Parts::of(device)).collect();
+    let all: Vec<PartitionPaths> = devices.iter().map(|device| PartitionPaths::of(device)).collect();
     let (mut by_number, mut by_path) = (HashMap::new(), HashMap::new());
     for (index, parts) in all.iter().enumerate() {
         by_number.extend(parts.0.keys().map(|number| (number.as_str(), index)));
         by_path.extend(parts.0.values().map(|path| (path.as_path(), index)));
     }
-    let mut usages: Vec<Option<Usage>> = vec![None; devices.len()];
+    let mut usages: Vec<Option<DeviceUsage>> = vec![None; devices.len()];
     for mount in service::mounts::all().unwrap_or_default() {
         let number = format!("{}:{}", mount.number.0, mount.number.1);
         if let Some(index) = by_number.get(number.as_str()).or_else(|| by_path.get(Path::new(&mount.source)))
         {
             let at = base::text::shown(&mount.at.to_string_lossy()).to_string();
-            usages[*index].get_or_insert(Usage::Mounted(at));
+            usages[*index].get_or_insert(DeviceUsage::Mounted(at));
         }
     }
     for (usage, parts) in usages.iter_mut().zip(&all).filter(|(usage, _)| usage.is_none()) {
@@ -69,8 +69,10 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<Usage>> {
         for process in Process::all() {
             let files = process.files().filter_map(|link| fs::read_link(link).ok());
             for index in files.filter_map(|path| by_path.get(path.as_path()).copied()) {
-                usages[index]
-                    .get_or_insert_with(|| Usage::Open { pid: process.0.to_string(), name: process.name() });
+                usages[index].get_or_insert_with(|| DeviceUsage::Open {
+                    pid: process.0.to_string(),
+                    name: process.name(),
+                });
             }
         }
     }
@@ -79,14 +81,14 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<Usage>> {
 
 /// Returns the mount points of `device` and its partitions.
 pub fn places(device: &Path) -> Vec<PathBuf> {
-    mounts(&Parts::of(device)).collect()
+    mounts(&PartitionPaths::of(device)).collect()
 }
 
 /// The paths of a device and its partitions, by `major:minor`.
-struct Parts(BTreeMap<String, PathBuf>);
+struct PartitionPaths(BTreeMap<String, PathBuf>);
 
-impl Parts {
-    fn of(device: &Path) -> Parts {
+impl PartitionPaths {
+    fn of(device: &Path) -> PartitionPaths {
         let name = device.file_name().unwrap_or_default();
         let dir = Path::new("/sys/class/block").join(name);
         let below = fs::read_dir(&dir).into_iter().flatten().flatten().map(|e| e.path());
@@ -94,7 +96,7 @@ impl Parts {
             let number = fs::read_to_string(dir.join("dev")).ok()?.trim().to_owned();
             Some((number, Path::new("/dev").join(dir.file_name()?)))
         };
-        Parts(below.chain([dir]).filter(|d| d.join("dev").is_file()).filter_map(number).collect())
+        PartitionPaths(below.chain([dir]).filter(|d| d.join("dev").is_file()).filter_map(number).collect())
     }
 
     fn has(&self, path: &str) -> bool {
@@ -102,7 +104,7 @@ impl Parts {
     }
 }
 
-fn mounts(parts: &Parts) -> impl Iterator<Item = PathBuf> {
+fn mounts(parts: &PartitionPaths) -> impl Iterator<Item = PathBuf> {
     service::mounts::all().unwrap_or_default().into_iter().filter_map(|place| {
         let (major, minor) = place.number;
         let ours = parts.0.contains_key(&format!("{major}:{minor}"))
@@ -111,27 +113,27 @@ fn mounts(parts: &Parts) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-fn mounted(parts: &Parts) -> Option<Usage> {
-    mounts(parts).next().map(|at| Usage::Mounted(base::text::shown(&at.to_string_lossy()).to_string()))
+fn mounted(parts: &PartitionPaths) -> Option<DeviceUsage> {
+    mounts(parts).next().map(|at| DeviceUsage::Mounted(base::text::shown(&at.to_string_lossy()).to_string()))
 }
 
-fn held(parts: &Parts) -> Option<Usage> {
+fn held(parts: &PartitionPaths) -> Option<DeviceUsage> {
     parts.0.values().find_map(|part| {
         let dir = Path::new("/sys/class/block").join(part.file_name()?).join("holders");
         let holder = fs::read_dir(dir).ok()?.flatten().next()?.file_name();
-        Some(Usage::Held(Path::new("/dev").join(holder)))
+        Some(DeviceUsage::Held(Path::new("/dev").join(holder)))
     })
 }
 
-fn swapped(parts: &Parts) -> Option<Usage> {
+fn swapped(parts: &PartitionPaths) -> Option<DeviceUsage> {
     let table = fs::read_to_string("/proc/swaps").ok()?;
     let ours = table.lines().filter_map(|l| l.split_whitespace().next()).any(|path| parts.has(path));
-    ours.then_some(Usage::Swap)
+    ours.then_some(DeviceUsage::Swap)
 }
 
-fn open(parts: &Parts) -> Option<Usage> {
+fn open(parts: &PartitionPaths) -> Option<DeviceUsage> {
     let is_part = |to: PathBuf| to.to_str().is_some_and(|path| parts.has(path));
     let user = Process::all()
         .find(|process| process.files().filter_map(|link| fs::read_link(link).ok()).any(is_part))?;
-    Some(Usage::Open { pid: user.0.to_string(), name: user.name() })
+    Some(DeviceUsage::Open { pid: user.0.to_string(), name: user.name() })
 }

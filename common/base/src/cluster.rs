@@ -51,7 +51,7 @@ impl fmt::Display for ViewId {
 
 /// The state in which a member enters a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum MemberStanding {
     /// The member was in the last quorate view, and has delivered all of that view's messages.
     Continuing,
     /// The member has no state, because it has just started or has discarded its state.
@@ -69,7 +69,7 @@ pub struct Member {
     /// The member's incarnation.
     pub incarnation: Incarnation,
     /// The state in which the member entered the view.
-    pub standing: Standing,
+    pub standing: MemberStanding,
 }
 
 /// A membership view. It is identical on all nodes that install it.
@@ -95,7 +95,7 @@ impl View {
 
     /// Returns the participating members: all that are not stale.
     pub fn active_members(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|m| m.standing != Standing::Stale)
+        self.members.iter().filter(|m| m.standing != MemberStanding::Stale)
     }
 
     /// Returns the node IDs of the participating members.
@@ -106,7 +106,7 @@ impl View {
 
 /// The input for deciding whether a view is quorate.
 #[derive(Clone, Copy, Debug)]
-pub struct Case<'a> {
+pub struct QuorumInput<'a> {
     /// The view's members, except those that must first discard stale state.
     pub members: &'a [NodeId],
     /// The nodes that announced their departure.

@@ -2,28 +2,28 @@
 //! spelling suggestions, untrusted text, the format of persisted values, a checksum, percentages, locks and the latency
 //! histogram. Nothing here reads a clock, a file or the environment.
 
+mod boolean;
 pub mod cluster;
 pub mod crc32;
 pub mod histogram;
-mod life;
+mod incarnation;
 pub mod limits;
 mod lock;
-mod nearest;
+pub mod percent;
 pub mod random;
 pub mod root;
-pub mod share;
+mod spelling;
 pub mod stored;
-mod switch;
 pub mod text;
 pub mod time;
 
+pub use boolean::switch;
 pub use cluster::{Epoch, Incarnation, NODES_MAX, NodeId, ViewId};
 pub use histogram::Histogram;
-pub use life::{LIFE_FENCED, LIFE_KEY, Life, NoLife};
+pub use incarnation::{INCARNATION_FENCED, INCARNATION_KEY, NodeIncarnation, ParseIncarnationError};
 pub use lock::lock;
-pub use nearest::nearest;
+pub use percent::share;
 pub use random::Entropy;
 pub use root::Root;
-pub use share::share;
-pub use switch::switch;
+pub use spelling::nearest;
 pub use time::Mono;

@@ -46,7 +46,7 @@ pub const UNIT_ATTENTIONS_MAX: usize = 8;
 /// The maximum number of cluster nodes that a target records as fenced.
 pub const FENCED_NODES_MAX: usize = 1024;
 /// The maximum number of incarnations recorded for a fenced node. Further entries are merged, which rejects more incarnations.
-pub const FENCED_LIVES_MAX: usize = 8;
+pub const FENCED_INCARNATIONS_MAX: usize = 8;
 /// The maximum number of third-party initiators recorded for a fenced node.
 pub const FENCED_INITIATORS_MAX: usize = 64;
 /// The maximum payload of a management request in bytes (the stock tool's limit).
@@ -56,7 +56,7 @@ pub const MANAGEMENT_BATCH_MAX: usize = 32 * 1024 * 1024;
 /// The maximum number of threads per process for system calls that block on disks.
 pub const FILE_THREADS_MAX: usize = 512;
 /// The maximum number of those threads that one file or block device may occupy.
-pub const FILE_THREADS_OF_ONE_MAX: usize = 16;
+pub const THREADS_PER_FILE_MAX: usize = 16;
 /// The maximum number of requests per channel that wait at a frozen gate.
 pub const GATE_WAITING_MAX: usize = 16 * 1024;
 /// The maximum number of queued messages in a reactor's mailbox.

@@ -24,7 +24,7 @@ pub trait Stored: Serialize + DeserializeOwned {
 
 /// The reason why persisted bytes cannot be loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum DecodeError {
     /// The checksum does not match.
     Checksum,
     /// A newer release wrote the file.
@@ -38,22 +38,22 @@ pub enum Damage {
     Content(String),
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Damage::Checksum => write!(
+            DecodeError::Checksum => write!(
                 f,
                 "its checksum is wrong, it is damaged (whoever changed it by hand takes the last line away)"
             ),
-            Damage::Newer { version, known } => {
+            DecodeError::Newer { version, known } => {
                 write!(f, "a later release wrote it (version {version}; this one knows {known})")
             }
-            Damage::Content(why) => write!(f, "it is damaged: {why}"),
+            DecodeError::Content(why) => write!(f, "it is damaged: {why}"),
         }
     }
 }
 
-impl std::error::Error for Damage {}
+impl std::error::Error for DecodeError {}
 
 /// Returns the checksum line that follows `text` in a file.
 pub fn checksum(text: &[u8]) -> String {
@@ -75,8 +75,8 @@ pub fn to_bytes<T: Stored>(value: &T) -> serde_json::Result<Vec<u8>> {
 }
 
 /// Parses what [`to_bytes`] wrote, in this release or an earlier one.
-pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, Damage> {
-    let content = |e: &dyn fmt::Display| Damage::Content(e.to_string());
+pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let content = |e: &dyn fmt::Display| DecodeError::Content(e.to_string());
     let text = proven(bytes)?;
     let mut fields: Map<String, Value> = serde_json::from_slice(text).map_err(|e| content(&e))?;
     let version = match fields.remove(VERSION) {
@@ -85,7 +85,7 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, Damage> {
     };
     let known = T::VERSION;
     let version =
-        u32::try_from(version).ok().filter(|v| *v <= known).ok_or(Damage::Newer { version, known })?;
+        u32::try_from(version).ok().filter(|v| *v <= known).ok_or(DecodeError::Newer { version, known })?;
     for version in version..known {
         fields = T::next(version, fields).map_err(|e| content(&e))?;
     }
@@ -93,14 +93,14 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, Damage> {
 }
 
 /// Verifies the checksum and returns the text above it. If there is no checksum line, returns all of the text.
-fn proven(bytes: &[u8]) -> Result<&[u8], Damage> {
+fn proven(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let whole = bytes.trim_ascii_end();
     let Some(at) = whole.iter().rposition(|b| *b == b'\n') else { return Ok(whole) };
     let (text, line) = whole.split_at(at);
     match line.trim_ascii_start() {
         line if !line.starts_with(CHECKSUM.as_bytes()) => Ok(whole),
         line if line == checksum(text).as_bytes() => Ok(text),
-        _ => Err(Damage::Checksum),
+        _ => Err(DecodeError::Checksum),
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
         }
     }
 
-    fn disk(text: &str) -> Result<Disk, Damage> {
+    fn disk(text: &str) -> Result<Disk, DecodeError> {
         from_bytes(text.as_bytes())
     }
 
@@ -150,7 +150,7 @@ mod tests {
         let now = Disk { size: 2048, name: "disk".into() };
         assert_eq!(disk(r#"{"size_kib":2}"#), Ok(now));
         assert_eq!(disk(r#"{"version":1,"size":3}"#).unwrap().size, 3);
-        assert_eq!(disk(r#"{"size":2}"#), Err(Damage::Content("no size_kib".into())));
+        assert_eq!(disk(r#"{"size":2}"#), Err(DecodeError::Content("no size_kib".into())));
     }
 
     #[test]
@@ -164,9 +164,9 @@ mod tests {
             bytes[at] ^= 0x20;
             assert!(from_bytes::<Disk>(&bytes).is_err(), "changed at {at}");
         }
-        assert_eq!(disk(r#"{"version":9}"#), Err(Damage::Newer { version: 9, known: 2 }));
+        assert_eq!(disk(r#"{"version":9}"#), Err(DecodeError::Newer { version: 9, known: 2 }));
         for text in ["", "[]", r#"{"version":"1"}"#, r#"{"version":2,"size":1,"name":"a","more":1}"#] {
-            assert!(matches!(disk(text), Err(Damage::Content(_))), "{text}");
+            assert!(matches!(disk(text), Err(DecodeError::Content(_))), "{text}");
         }
     }
 }

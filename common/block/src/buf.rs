@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use zerocopy::IntoBytes;
 
-use crate::pages::{PAGE_BYTES, Pages, Reserve, SHELVES};
+use crate::pages::{PAGE_BYTES, PageReserve, Pages, SIZE_CLASSES};
 
 /// An owned, page-aligned buffer. Dropping it returns its memory to its pool.
 ///
@@ -82,22 +82,22 @@ impl Buf {
     }
 
     /// Detaches the buffer from its pool, so that it can move to another thread. No data is copied.
-    pub fn loosen(mut self) -> LooseBuf {
+    pub fn loosen(mut self) -> DetachedBuf {
         if let Some(home) = self.home.take() {
             home.used.set(home.used.get().saturating_sub(self.pages.len() * PAGE_BYTES));
         }
-        LooseBuf { pages: std::mem::take(&mut self.pages), start: self.start, len: self.len }
+        DetachedBuf { pages: std::mem::take(&mut self.pages), start: self.start, len: self.len }
     }
 }
 
 /// A buffer that belongs to no pool, because it is moving between threads or in use on another thread.
-pub struct LooseBuf {
+pub struct DetachedBuf {
     pages: Pages,
     start: usize,
     len: usize,
 }
 
-impl LooseBuf {
+impl DetachedBuf {
     /// Assigns the buffer to `pool`, preserving its view.
     pub fn settle(self, pool: &Pool) -> Buf {
         pool.0.used.set(pool.0.used.get() + self.pages.len() * PAGE_BYTES);
@@ -105,7 +105,7 @@ impl LooseBuf {
     }
 }
 
-impl Deref for LooseBuf {
+impl Deref for DetachedBuf {
     type Target = [u8];
     #[inline]
     fn deref(&self) -> &[u8] {
@@ -113,14 +113,14 @@ impl Deref for LooseBuf {
     }
 }
 
-impl DerefMut for LooseBuf {
+impl DerefMut for DetachedBuf {
     #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         &mut self.pages.as_mut_bytes()[self.start..self.start + self.len]
     }
 }
 
-impl fmt::Debug for LooseBuf {
+impl fmt::Debug for DetachedBuf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "LooseBuf({} bytes)", self.len)
     }
@@ -159,14 +159,14 @@ impl Drop for Buf {
 /// Smaller buffers gain nothing from a reserve.
 const RESERVED_PAGES_MIN: usize = 16;
 /// The maximum free memory that one size class retains. Any excess is returned to the allocator.
-const SHELF_BYTES_MAX: usize = 8 * 1024 * 1024;
+const SIZE_CLASS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 #[derive(Default)]
 struct FreePages {
-    free: RefCell<[Vec<Pages>; SHELVES]>,
+    free: RefCell<[Vec<Pages>; SIZE_CLASSES]>,
     /// The total capacity of the buffers in use.
     used: Cell<usize>,
-    reserve: Cell<Option<&'static Reserve>>,
+    reserve: Cell<Option<&'static PageReserve>>,
 }
 
 impl FreePages {
@@ -177,11 +177,11 @@ impl FreePages {
             return;
         }
         let shelf = n.trailing_zeros() as usize;
-        if shelf >= SHELVES {
+        if shelf >= SIZE_CLASSES {
             return;
         }
         let free = &mut self.free.borrow_mut()[shelf];
-        if (free.len() + 1) * n * PAGE_BYTES <= SHELF_BYTES_MAX {
+        if (free.len() + 1) * n * PAGE_BYTES <= SIZE_CLASS_BYTES_MAX {
             free.push(pages);
         }
     }
@@ -198,7 +198,7 @@ impl Pool {
         let pages = len.div_ceil(PAGE_BYTES).max(1).next_power_of_two();
         let shelf = pages.trailing_zeros() as usize;
         self.0.used.set(self.0.used.get() + pages * PAGE_BYTES);
-        let memory = if shelf < SHELVES { self.0.free.borrow_mut()[shelf].pop() } else { None };
+        let memory = if shelf < SIZE_CLASSES { self.0.free.borrow_mut()[shelf].pop() } else { None };
         let pages = memory.unwrap_or_else(|| self.more(pages));
         Buf { pages, start: 0, len, home: Some(Rc::clone(&self.0)) }
     }
@@ -211,7 +211,7 @@ impl Pool {
     }
 
     /// Makes the pool take large buffers from `reserve`, as long as the reserve has any.
-    pub fn draw_on(&self, reserve: &'static Reserve) {
+    pub fn draw_on(&self, reserve: &'static PageReserve) {
         if self.0.reserve.replace(Some(reserve)).is_none() {
             self.trim();
         }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use crate::{Calls, CompletionQueue, Found, IoError, IoErrorKind, Pool, Request};
+use crate::{CompletionQueue, FastRead, IoError, IoErrorKind, NotifyReceiver, Pool, Request};
 
 /// A device's size and block sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Features {
 
 /// Describes a disk that several nodes have a copy of, and serve as one disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Common {
+pub struct SharedDiskInfo {
     /// The disk's unique name, which is the same on all of these nodes.
     pub name: String,
     /// This node's index among those nodes, starting at 0.
@@ -73,7 +73,7 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
         Ok(self.geometry())
     }
     /// Describes how the disk is shared with other nodes. Returns `None` if only this node has it.
-    fn common(&self) -> Option<Common> {
+    fn common(&self) -> Option<SharedDiskInfo> {
         None
     }
     /// If data was lost, returns the error with which flushes fail until the data is rewritten or the loss is accepted.
@@ -101,8 +101,8 @@ pub trait Channel {
         let _ = token;
     }
     /// The fast path: reads synchronously if that needs no waiting. After `None`, the caller must submit a request, which also
-    /// reports any error. If `lend` is set, the result may be a [`crate::Loan`].
-    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<Found> {
+    /// reports any error. If `lend` is set, the result may be a [`crate::PageLoan`].
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
         let _ = (offset, len, lend);
         None
     }
@@ -121,7 +121,7 @@ pub struct ChannelContext {
     /// The pool from which layers allocate their own buffers.
     pub pool: Pool,
     /// Lets other threads notify the channels. The thread handles notifications when it wakes.
-    pub calls: Calls,
+    pub calls: NotifyReceiver,
     /// The thread's ring or simulator, for devices that need one.
     pub host: Option<Rc<dyn Any>>,
 }
@@ -132,7 +132,7 @@ impl ChannelContext {
         ChannelContext {
             completions: CompletionQueue::default(),
             pool: Pool::default(),
-            calls: Calls::default(),
+            calls: NotifyReceiver::default(),
             host: None,
         }
     }
@@ -151,9 +151,9 @@ pub trait ResizeWatcher: Send + Sync {
 
 /// The watchers of a device.
 #[derive(Default)]
-pub struct Watchers(Mutex<Vec<Weak<dyn ResizeWatcher>>>);
+pub struct ResizeWatchers(Mutex<Vec<Weak<dyn ResizeWatcher>>>);
 
-impl Watchers {
+impl ResizeWatchers {
     /// Registers a watcher.
     pub fn add(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.lock().push(watcher);
@@ -176,7 +176,7 @@ impl Watchers {
     }
 }
 
-impl fmt::Debug for Watchers {
+impl fmt::Debug for ResizeWatchers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Watchers({})", self.lock().len())
     }

@@ -19,36 +19,37 @@
 //! - A completed read contains all of its data.
 //! - After a flush completes, every write that completed before the flush was submitted is on stable storage. So is a completed
 //!   FUA write.
-//! - This also holds after failures: [`Losses`] guards the channels of a device that would otherwise forget them.
+//! - This also holds after failures: [`WriteLossTracker`] guards the channels of a device that would otherwise forget them.
 
-mod at_once;
+mod abortable;
 mod buf;
-mod calls;
 mod device;
 mod error;
+mod fast_path;
 mod gate;
-mod losses;
 mod memory;
+mod notify;
 mod null;
 mod pages;
 mod registry;
 mod request;
 mod stream;
-mod tether;
+mod write_loss;
 
-pub use at_once::{Found, Loan};
-pub use buf::{Buf, LooseBuf, Pool};
-pub use calls::{Called, Caller, Calls};
+pub use abortable::AbortableChannel;
+pub use buf::{Buf, DetachedBuf, Pool};
 pub use device::{
-    BlockDevice, Channel, ChannelContext, Common, Features, Geometry, ResizeWatcher, Watchers, check,
+    BlockDevice, Channel, ChannelContext, Features, Geometry, ResizeWatcher, ResizeWatchers, SharedDiskInfo,
+    check,
 };
 pub use error::{IoError, IoErrorKind};
-pub use gate::{FencedReads, Gate, GateState, Gated};
-pub use losses::{Losses, News};
+pub use fast_path::{FastRead, PageLoan};
+pub use gate::{FencedReads, Gate, GateState, GatedDevice};
 pub use memory::{MemoryDevice, SparseBytes};
+pub use notify::{ChannelNotifier, Notifiable, NotifyReceiver};
 pub use null::NullDevice;
-pub use pages::{PAGE_BYTES, Reserve};
+pub use pages::{PAGE_BYTES, PageReserve};
 pub use registry::Registry;
-pub use request::{Bufs, Complete, CompletionQueue, Extent, ExtentState, Op, Request};
+pub use request::{Bufs, CompletionHandler, CompletionQueue, Extent, ExtentState, Op, Request};
 pub use stream::{RxBatch, Segment, TxBatch};
-pub use tether::Tether;
+pub use write_loss::{WriteLossTracker, WritebackErrorCheck};

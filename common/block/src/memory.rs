@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use crate::{
     BlockDevice, Channel, ChannelContext, CompletionQueue, Extent, ExtentState, Features, Geometry, IoError,
-    Op, PAGE_BYTES, Request, ResizeWatcher, Watchers, check,
+    Op, PAGE_BYTES, Request, ResizeWatcher, ResizeWatchers, check,
 };
 
 /// A device's content, stored by page. A missing page is a hole.
@@ -77,32 +77,32 @@ impl SparseBytes {
 }
 
 #[derive(Debug)]
-struct State {
+struct MemoryState {
     geometry: Geometry,
     bytes: SparseBytes,
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
-    watchers: Watchers,
+struct MemoryShared {
+    state: Mutex<MemoryState>,
+    watchers: ResizeWatchers,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl MemoryShared {
+    fn lock(&self) -> MutexGuard<'_, MemoryState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A sparse block device in memory. Clones share the same content.
 #[derive(Clone, Debug)]
-pub struct MemoryDevice(Arc<Shared>);
+pub struct MemoryDevice(Arc<MemoryShared>);
 
 impl MemoryDevice {
     /// Creates a zeroed device. Memory is allocated on write.
     pub fn new(size_bytes: u64, block_bytes: u32) -> Self {
-        MemoryDevice(Arc::new(Shared {
-            state: Mutex::new(State {
+        MemoryDevice(Arc::new(MemoryShared {
+            state: Mutex::new(MemoryState {
                 geometry: Geometry {
                     size_bytes,
                     logical_block_bytes: block_bytes,
@@ -112,7 +112,7 @@ impl MemoryDevice {
                 },
                 bytes: SparseBytes::default(),
             }),
-            watchers: Watchers::default(),
+            watchers: ResizeWatchers::default(),
         }))
     }
 
@@ -154,7 +154,7 @@ impl BlockDevice for MemoryDevice {
 }
 
 struct MemoryChannel {
-    shared: Arc<Shared>,
+    shared: Arc<MemoryShared>,
     features: Features,
     completions: CompletionQueue,
 }
@@ -198,11 +198,11 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-    use crate::{Buf, Complete, IoErrorKind};
+    use crate::{Buf, CompletionHandler, IoErrorKind};
 
     #[derive(Default)]
     struct Sink(RefCell<Vec<(u64, Request)>>);
-    impl Complete for Sink {
+    impl CompletionHandler for Sink {
         fn complete(&self, token: u64, request: Request) {
             self.0.borrow_mut().push((token, request));
         }
@@ -212,7 +212,7 @@ mod tests {
         let context = ChannelContext::hostless();
         let channel = device.open(&context).unwrap();
         let sink = Rc::new(Sink::default());
-        request.push_frame(Rc::clone(&sink) as Rc<dyn Complete>, 7);
+        request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 7);
         channel.submit(request);
         assert!(sink.0.borrow().is_empty(), "completed inside submit");
         assert_eq!(context.completions.run(), 1);

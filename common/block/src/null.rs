@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Weak;
 
 use crate::{
-    BlockDevice, Channel, ChannelContext, CompletionQueue, Extent, ExtentState, Features, Found, Geometry,
+    BlockDevice, Channel, ChannelContext, CompletionQueue, Extent, ExtentState, FastRead, Features, Geometry,
     IoError, Op, Request, ResizeWatcher, check,
 };
 
@@ -67,8 +67,8 @@ impl Channel for NullChannel {
         self.completions.push(request, result);
     }
 
-    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<Found> {
-        self.geometry.has(offset, len.into()).then_some(Found::Zeroes)
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
+        self.geometry.has(offset, len.into()).then_some(FastRead::Zeroes)
     }
 
     fn write_now(&self, offset: u64, data: &[u8]) -> bool {

@@ -1,4 +1,4 @@
-//! The memory behind buffers, which comes from the allocator or from a [`Reserve`].
+//! The memory behind buffers, which comes from the allocator or from a [`PageReserve`].
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 pub const PAGE_BYTES: usize = 4096;
 
 /// The number of size classes that are kept for reuse: 1, 2, 4 ... 256 pages.
-pub(crate) const SHELVES: usize = 9;
+pub(crate) const SIZE_CLASSES: usize = 9;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(4096))]
@@ -18,7 +18,7 @@ pub(crate) struct Page([u8; PAGE_BYTES]);
 /// Contiguous pages from the heap or from a reserve.
 pub(crate) enum Pages {
     Heap(Box<[Page]>),
-    Reserved(Piece),
+    Reserved(ReservedPages),
 }
 
 impl Pages {
@@ -59,20 +59,20 @@ impl DerefMut for Pages {
     }
 }
 
-type Free = [Vec<&'static mut [Page]>; SHELVES];
+type FreeLists = [Vec<&'static mut [Page]>; SIZE_CLASSES];
 
 /// Special memory, such as huge pages, that the allocator does not provide. The pools of all threads share it. A reserve never
 /// frees its memory.
-pub struct Reserve {
+pub struct PageReserve {
     grow: fn() -> Option<&'static mut [u8]>,
-    free: Mutex<Free>,
+    free: Mutex<FreeLists>,
 }
 
-impl Reserve {
+impl PageReserve {
     /// Creates a reserve that obtains memory from `grow`, which must return at least 256 whole pages, or `None` if it has no
     /// more.
-    pub const fn new(grow: fn() -> Option<&'static mut [u8]>) -> Reserve {
-        Reserve { grow, free: Mutex::new([const { Vec::new() }; SHELVES]) }
+    pub const fn new(grow: fn() -> Option<&'static mut [u8]>) -> PageReserve {
+        PageReserve { grow, free: Mutex::new([const { Vec::new() }; SIZE_CLASSES]) }
     }
 
     /// Takes memory of the size class `shelf`.
@@ -85,21 +85,21 @@ impl Reserve {
             self.lock()[shelf].extend(pieces);
             first
         })?;
-        Some(Pages::Reserved(Piece { pages, home: self }))
+        Some(Pages::Reserved(ReservedPages { pages, home: self }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Free> {
+    fn lock(&self) -> MutexGuard<'_, FreeLists> {
         self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Pages that return to their reserve when dropped, on any thread.
-pub(crate) struct Piece {
+pub(crate) struct ReservedPages {
     pages: &'static mut [Page],
-    home: &'static Reserve,
+    home: &'static PageReserve,
 }
 
-impl Drop for Piece {
+impl Drop for ReservedPages {
     fn drop(&mut self) {
         let pages = std::mem::take(&mut self.pages);
         self.home.lock()[pages.len().trailing_zeros() as usize].push(pages);
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn large_buffers_come_from_the_reserve_while_it_has_any_and_go_back_from_anywhere() {
         static IS_SPENT: AtomicBool = AtomicBool::new(false);
-        static RESERVE: Reserve = Reserve::new(|| {
+        static RESERVE: PageReserve = PageReserve::new(|| {
             let pages = Page::new_vec_zeroed(256).ok().filter(|_| !IS_SPENT.swap(true, Ordering::Relaxed))?;
             let bytes = pages.leak().as_mut_bytes();
             bytes.fill(7);

@@ -56,13 +56,13 @@ pub struct Extent {
 }
 
 /// A completion handler for requests.
-pub trait Complete {
+pub trait CompletionHandler {
     /// Receives the completed request. `token` is the value that was pushed with the frame, and `request.result` is the outcome.
     fn complete(&self, token: u64, request: Request);
 }
 
-struct Frame {
-    to: Rc<dyn Complete>,
+struct CompletionFrame {
+    to: Rc<dyn CompletionHandler>,
     token: u64,
 }
 
@@ -80,14 +80,14 @@ pub struct Request {
     pub result: Result<(), IoError>,
     /// The result of [`Op::Map`].
     pub extents: Vec<Extent>,
-    frames: Frames,
+    frames: CompletionStack,
 }
 
 /// The stack of a request's completion handlers. The last one pushed runs first.
 #[derive(Default)]
-struct Frames(SmallVec<[Frame; 2]>);
+struct CompletionStack(SmallVec<[CompletionFrame; 2]>);
 
-impl Drop for Frames {
+impl Drop for CompletionStack {
     fn drop(&mut self) {
         debug_assert!(
             self.0.is_empty() || std::thread::panicking(),
@@ -106,7 +106,7 @@ impl Request {
             bufs: Bufs::new(),
             result: Ok(()),
             extents: Vec::new(),
-            frames: Frames::default(),
+            frames: CompletionStack::default(),
         }
     }
 
@@ -128,8 +128,8 @@ impl Request {
     }
 
     /// Pushes a completion handler, which runs before the existing ones.
-    pub fn push_frame(&mut self, to: Rc<dyn Complete>, token: u64) {
-        self.frames.0.push(Frame { to, token });
+    pub fn push_frame(&mut self, to: Rc<dyn CompletionHandler>, token: u64) {
+        self.frames.0.push(CompletionFrame { to, token });
     }
 
     /// The token of the last frame.
@@ -149,7 +149,7 @@ impl Request {
     }
 
     fn run(mut self) {
-        if let Some(Frame { to, token }) = self.frames.0.pop() {
+        if let Some(CompletionFrame { to, token }) = self.frames.0.pop() {
             to.complete(token, self);
         }
     }

@@ -1,9 +1,9 @@
 //! The receive and send buffers that a state machine exchanges with a stream socket.
 
-use crate::{Buf, Loan};
+use crate::{Buf, PageLoan};
 
 /// The header capacity that a batch retains between sends.
-const ARENA_KEEP: usize = 64 * 1024;
+const HEADER_BYTES_RETAINED: usize = 64 * 1024;
 
 static ZEROES: [u8; 32 * 1024] = [0; 32 * 1024];
 
@@ -60,7 +60,7 @@ pub struct TxBatch {
     /// Large payloads.
     pub bufs: Vec<Buf>,
     /// Zero-copy payloads, whose data is not in this process's memory.
-    pub loans: Vec<Loan>,
+    pub loans: Vec<PageLoan>,
     /// The total length of all segments.
     pub total: usize,
 }
@@ -154,7 +154,7 @@ impl TxBatch {
         self.loans.clear();
         self.segments.clear();
         self.headers.clear();
-        self.headers.shrink_to(ARENA_KEEP);
+        self.headers.shrink_to(HEADER_BYTES_RETAINED);
         self.total = 0;
     }
 }

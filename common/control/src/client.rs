@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::wire::{Answer, Failure, Question, read_line, write_line};
+use crate::wire::{Failure, WireReply, WireRequest, read_line, write_line};
 use crate::{SOCKET, VERSION, VIEW_SOCKET};
 
 /// The reason why a control request failed.
@@ -58,31 +58,31 @@ fn no_daemon(path: &Path, source: &io::Error) -> String {
 
 /// A connection to the node daemon.
 #[derive(Debug)]
-pub struct Client {
+pub struct ControlClient {
     stream: BufReader<UnixStream>,
 }
 
-impl Client {
+impl ControlClient {
     /// Connects to the daemon of `root`.
-    pub fn connect(root: &Root) -> Result<Client, CallError> {
-        Client::connect_to(&root.join(SOCKET))
+    pub fn connect(root: &Root) -> Result<ControlClient, CallError> {
+        ControlClient::connect_to(&root.join(SOCKET))
     }
 
     /// Connects for read-only requests. Falls back to the view socket if the user may not use the control socket.
-    pub fn connect_to_view(root: &Root) -> Result<Client, CallError> {
-        Client::connect(root).or_else(|refused| match &refused {
+    pub fn connect_to_view(root: &Root) -> Result<ControlClient, CallError> {
+        ControlClient::connect(root).or_else(|refused| match &refused {
             CallError::NoDaemon { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-                Client::connect_to(&root.join(VIEW_SOCKET)).map_err(|_| refused)
+                ControlClient::connect_to(&root.join(VIEW_SOCKET)).map_err(|_| refused)
             }
             _ => Err(refused),
         })
     }
 
     /// Connects to the socket at `path`.
-    pub fn connect_to(path: &Path) -> Result<Client, CallError> {
+    pub fn connect_to(path: &Path) -> Result<ControlClient, CallError> {
         let stream = UnixStream::connect(path)
             .map_err(|source| CallError::NoDaemon { path: path.to_owned(), source })?;
-        Ok(Client { stream: BufReader::new(stream) })
+        Ok(ControlClient { stream: BufReader::new(stream) })
     }
 
     /// Sends the request `op` with `body`. `limit` is the timeout for each line of the reply.
@@ -113,14 +113,14 @@ impl Client {
         let socket = self.stream.get_mut();
         let wait = Some(limit.max(Duration::from_millis(1)));
         socket.set_read_timeout(wait).and_then(|()| socket.set_write_timeout(wait)).map_err(failed)?;
-        write_line(socket, &Question { version: VERSION, op: op.to_owned(), body }).map_err(failed)?;
+        write_line(socket, &WireRequest { version: VERSION, op: op.to_owned(), body }).map_err(failed)?;
         loop {
             match read_line(&mut self.stream).map_err(failed)? {
-                Some(Answer::Progress(value)) => progress(value),
-                Some(Answer::Ok(value)) => {
+                Some(WireReply::Progress(value)) => progress(value),
+                Some(WireReply::Ok(value)) => {
                     return serde_json::from_value(value).map_err(|e| failed(e.into()));
                 }
-                Some(Answer::Error(failure)) => return Err(CallError::Refused(failure)),
+                Some(WireReply::Error(failure)) => return Err(CallError::Refused(failure)),
                 None => return Err(failed(io::ErrorKind::UnexpectedEof.into())),
             }
         }

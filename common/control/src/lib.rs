@@ -21,8 +21,8 @@ mod server;
 #[doc(hidden)]
 pub mod wire;
 
-pub use client::{CallError, Client};
-pub use server::{Handler, Peer, Server};
+pub use client::{CallError, ControlClient};
+pub use server::{ControlHandler, ControlServer, PeerCredentials};
 pub use wire::{Failure, LINE_BYTES_MAX, VERSION};
 
 /// The path of the control socket, below the configuration root.

@@ -13,18 +13,18 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
 use crate::VERSION;
-use crate::wire::{Answer, Failure, Question, read_line, write_line};
+use crate::wire::{Failure, WireReply, WireRequest, read_line, write_line};
 
 /// The maximum number of concurrent connections. Further clients wait to be accepted.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a connection may be idle between two requests.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The listen backlog.
 const BACKLOG: i32 = 128;
 
 /// The users who may use a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Audience {
+enum SocketAccess {
     /// The daemon's own user, and root.
     Owner,
     /// The members of this group as well.
@@ -33,7 +33,7 @@ enum Audience {
 
 /// The credentials of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerCredentials {
     /// Process id.
     pub pid: i32,
     /// User id.
@@ -41,11 +41,11 @@ pub struct Peer {
 }
 
 /// Handles control requests. Each connection calls it from its own thread.
-pub trait Handler: Send + Sync + 'static {
+pub trait ControlHandler: Send + Sync + 'static {
     /// Handles the request `op`. `progress` sends a progress report to the client, and is cheap to call often.
     fn handle(
         &self,
-        peer: Peer,
+        peer: PeerCredentials,
         op: &str,
         body: Value,
         progress: &mut dyn FnMut(Value),
@@ -54,24 +54,32 @@ pub trait Handler: Send + Sync + 'static {
 
 /// A listening control socket. Dropping it removes the file, unless a supervisor passed in the socket.
 #[derive(Debug)]
-pub struct Server {
+pub struct ControlServer {
     path: Option<PathBuf>,
     stopping: Arc<AtomicBool>,
     connect: PathBuf,
 }
 
-impl Server {
+impl ControlServer {
     /// Listens at `path`, creating its parent directories. Replaces a stale socket, but fails if a daemon is listening on it.
-    pub fn bind(path: &Path, handler: Arc<dyn Handler>) -> io::Result<Server> {
-        Server::bind_for(path, Audience::Owner, handler)
+    pub fn bind(path: &Path, handler: Arc<dyn ControlHandler>) -> io::Result<ControlServer> {
+        ControlServer::bind_for(path, SocketAccess::Owner, handler)
     }
 
     /// Like `bind`, but also admits the members of the group with ID `group`.
-    pub fn bind_for_group(path: &Path, group: u32, handler: Arc<dyn Handler>) -> io::Result<Server> {
-        Server::bind_for(path, Audience::Group(group), handler)
+    pub fn bind_for_group(
+        path: &Path,
+        group: u32,
+        handler: Arc<dyn ControlHandler>,
+    ) -> io::Result<ControlServer> {
+        ControlServer::bind_for(path, SocketAccess::Group(group), handler)
     }
 
-    fn bind_for(path: &Path, audience: Audience, handler: Arc<dyn Handler>) -> io::Result<Server> {
+    fn bind_for(
+        path: &Path,
+        audience: SocketAccess,
+        handler: Arc<dyn ControlHandler>,
+    ) -> io::Result<ControlServer> {
         if let Some(dir) = path.parent() {
             state::make_dir(dir)?;
         }
@@ -84,22 +92,22 @@ impl Server {
             _ => {}
         }
         let listener = listen(path, audience)?;
-        Server::serve(listener, Some(path.to_owned()), path, (audience, handler))
+        ControlServer::serve(listener, Some(path.to_owned()), path, (audience, handler))
     }
 
     /// Serves a socket that a supervisor created (sd_listen_fds(3)). Its file is never removed.
-    pub fn adopt(listener: UnixListener, handler: Arc<dyn Handler>) -> io::Result<Server> {
+    pub fn adopt(listener: UnixListener, handler: Arc<dyn ControlHandler>) -> io::Result<ControlServer> {
         let address = listener.local_addr()?;
         let path = address.as_pathname().map(Path::to_owned).unwrap_or_default();
-        Server::serve(listener, None, &path, (Audience::Owner, handler))
+        ControlServer::serve(listener, None, &path, (SocketAccess::Owner, handler))
     }
 
     fn serve(
         listener: UnixListener,
         owned: Option<PathBuf>,
         connect: &Path,
-        (audience, handler): (Audience, Arc<dyn Handler>),
-    ) -> io::Result<Server> {
+        (audience, handler): (SocketAccess, Arc<dyn ControlHandler>),
+    ) -> io::Result<ControlServer> {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&stopping);
         let open = Arc::new(AtomicUsize::new(0));
@@ -119,11 +127,11 @@ impl Server {
             }
         };
         std::thread::Builder::new().name("control".into()).spawn(body)?;
-        Ok(Server { path: owned, stopping, connect: connect.to_owned() })
+        Ok(ControlServer { path: owned, stopping, connect: connect.to_owned() })
     }
 }
 
-impl Drop for Server {
+impl Drop for ControlServer {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Release);
         // Wake the accepting thread. If this fails, nothing is listening any more.
@@ -138,13 +146,13 @@ impl Drop for Server {
 }
 
 /// Sets the file's owner and mode before listening, so that no client can connect earlier, whatever the umask is.
-fn listen(path: &Path, audience: Audience) -> io::Result<UnixListener> {
+fn listen(path: &Path, audience: SocketAccess) -> io::Result<UnixListener> {
     let socket =
         rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
     let mode = match audience {
-        Audience::Owner => 0o600,
-        Audience::Group(group) => {
+        SocketAccess::Owner => 0o600,
+        SocketAccess::Group(group) => {
             chown(path, None, Some(group))?;
             0o660
         }
@@ -154,7 +162,12 @@ fn listen(path: &Path, audience: Audience) -> io::Result<UnixListener> {
     Ok(socket.into())
 }
 
-fn start(stream: UnixStream, audience: Audience, handler: &Arc<dyn Handler>, open: &Arc<AtomicUsize>) {
+fn start(
+    stream: UnixStream,
+    audience: SocketAccess,
+    handler: &Arc<dyn ControlHandler>,
+    open: &Arc<AtomicUsize>,
+) {
     let (handler, count) = (Arc::clone(handler), Arc::clone(open));
     count.fetch_add(1, Ordering::AcqRel);
     let body = move || {
@@ -169,38 +182,38 @@ fn start(stream: UnixStream, audience: Audience, handler: &Arc<dyn Handler>, ope
     }
 }
 
-fn converse(stream: &UnixStream, audience: Audience, handler: &dyn Handler) -> io::Result<()> {
-    stream.set_read_timeout(Some(IDLE))?;
-    stream.set_write_timeout(Some(IDLE))?;
+fn converse(stream: &UnixStream, audience: SocketAccess, handler: &dyn ControlHandler) -> io::Result<()> {
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let credentials = rustix::net::sockopt::socket_peercred(stream.as_fd())?;
-    let peer = Peer { pid: credentials.pid.as_raw_nonzero().get(), uid: credentials.uid.as_raw() };
+    let peer = PeerCredentials { pid: credentials.pid.as_raw_nonzero().get(), uid: credentials.uid.as_raw() };
     let (mut input, mut output) = (BufReader::new(stream), stream);
     let own = rustix::process::geteuid().as_raw();
     // For a group's socket, the kernel has already checked the membership on connect.
-    if audience == Audience::Owner && peer.uid != 0 && peer.uid != own {
+    if audience == SocketAccess::Owner && peer.uid != 0 && peer.uid != own {
         let text = format!("user {} may not ask this daemon; user {own} and root may", peer.uid);
-        return write_line(&mut output, &Answer::Error(Failure::new(Failure::ACCESS, text)));
+        return write_line(&mut output, &WireReply::Error(Failure::new(Failure::ACCESS, text)));
     }
-    while let Some(question) = read_line::<Question>(&mut input)? {
+    while let Some(question) = read_line::<WireRequest>(&mut input)? {
         if question.version != VERSION {
             let text = format!(
                 "the command speaks version {} of the control protocol, the daemon version {VERSION}: \
                  restart the daemon after an update",
                 question.version
             );
-            return write_line(&mut output, &Answer::Error(Failure::new(Failure::VERSION, text)));
+            return write_line(&mut output, &WireReply::Error(Failure::new(Failure::VERSION, text)));
         }
         let mut broken = None;
         let mut tell = |value| {
             if broken.is_none() {
-                broken = write_line(&mut output, &Answer::Progress(value)).err();
+                broken = write_line(&mut output, &WireReply::Progress(value)).err();
             }
         };
         let result = handler.handle(peer, &question.op, question.body, &mut tell);
         if let Some(e) = broken {
             return Err(e);
         }
-        write_line(&mut output, &result.map_or_else(Answer::Error, Answer::Ok))?;
+        write_line(&mut output, &result.map_or_else(WireReply::Error, WireReply::Ok))?;
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ impl Failure {
 
 /// A request from a command.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Question {
+pub struct WireRequest {
     /// The client's [`VERSION`].
     pub version: u32,
     /// The operation.
@@ -50,7 +50,7 @@ pub struct Question {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub(crate) enum WireReply {
     Progress(Value),
     Ok(Value),
     Error(Failure),

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_control::{CallError, Client, Failure, Handler, Peer, Server};
+use plinth_control::{CallError, ControlClient, ControlHandler, ControlServer, Failure, PeerCredentials};
 use serde_json::{Value, json};
 
 /// The operation `sleep` does not reply while the test holds this lock.
@@ -14,10 +14,10 @@ static STALL: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
 struct Echo;
 
-impl Handler for Echo {
+impl ControlHandler for Echo {
     fn handle(
         &self,
-        _: Peer,
+        _: PeerCredentials,
         op: &str,
         body: Value,
         progress: &mut dyn FnMut(Value),
@@ -41,10 +41,10 @@ impl Handler for Echo {
 fn questions_answers_progress_refusals_and_limits() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/control");
-    let server = Server::bind(&path, Arc::new(Echo)).unwrap();
-    assert!(Server::bind(&path, Arc::new(Echo)).is_err(), "two daemons on one socket");
+    let server = ControlServer::bind(&path, Arc::new(Echo)).unwrap();
+    assert!(ControlServer::bind(&path, Arc::new(Echo)).is_err(), "two daemons on one socket");
     let limit = Duration::from_secs(20);
-    let mut client = Client::connect_to(&path).unwrap();
+    let mut client = ControlClient::connect_to(&path).unwrap();
     let mut steps = Vec::new();
     let said: Value = client.call_with("echo", &json!({"a": [1]}), limit, |p| steps.push(p)).unwrap();
     assert_eq!((said, steps), (json!({"a": [1]}), vec![json!(1), json!(2)]));
@@ -61,7 +61,7 @@ fn questions_answers_progress_refusals_and_limits() {
     assert!(answer.contains("version 99"), "{answer}");
     drop(server);
     assert!(!path.exists());
-    assert!(matches!(Client::connect_to(&path), Err(CallError::NoDaemon { .. })));
+    assert!(matches!(ControlClient::connect_to(&path), Err(CallError::NoDaemon { .. })));
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn a_group_has_a_socket_of_its_own() {
     let path = dir.path().join("run/view");
     // A user may assign a file only to a group that the user is in, so take the group of the temporary directory.
     let group = std::fs::metadata(dir.path()).unwrap().gid();
-    let _server = Server::bind_for_group(&path, group, Arc::new(Echo)).unwrap();
+    let _server = ControlServer::bind_for_group(&path, group, Arc::new(Echo)).unwrap();
     let file = std::fs::metadata(&path).unwrap();
     assert_eq!((file.mode() & 0o777, file.gid()), (0o660, group));
     let said: Value =
-        Client::connect_to(&path).unwrap().call("echo", &json!(7), Duration::from_secs(20)).unwrap();
+        ControlClient::connect_to(&path).unwrap().call("echo", &json!(7), Duration::from_secs(20)).unwrap();
     assert_eq!(said, json!(7));
 }

@@ -11,29 +11,36 @@ use rustix::io::Errno;
 use zerocopy::{Immutable, IntoBytes};
 
 use crate::wire::{
-    AttrOut, Attributes, CreateOut, Entry, EntryOut, Folder, Lock, LockOut, Opened, OutHeader, SizeOut, Space,
+    AttrOut, Attributes, CreateOut, DirentBuffer, Entry, EntryOut, Lock, LockOut, OpenOut, OutHeader,
+    SizeOut, StatfsOut,
 };
 
 /// The connections that have requests to read.
-pub(crate) type Ready = Rc<RefCell<Vec<usize>>>;
+pub(crate) type ReadyConnections = Rc<RefCell<Vec<usize>>>;
 
 /// A file system's connection to the kernel. Clones share the connection, whose file stays open until the last one is dropped.
 #[derive(Clone)]
-pub struct Connection(Rc<Shared>);
+pub struct Connection(Rc<ConnectionShared>);
 
-struct Shared {
+struct ConnectionShared {
     fuse: Arc<OwnedFd>,
     /// The number of unanswered requests.
     in_flight: Cell<u32>,
     /// Whether reading is paused until a request is answered.
     full: Cell<bool>,
     key: usize,
-    ready: Ready,
+    ready: ReadyConnections,
 }
 
 impl Connection {
-    pub(crate) fn new(fuse: Arc<OwnedFd>, key: usize, ready: Ready) -> Connection {
-        Connection(Rc::new(Shared { fuse, in_flight: Cell::new(0), full: Cell::new(false), key, ready }))
+    pub(crate) fn new(fuse: Arc<OwnedFd>, key: usize, ready: ReadyConnections) -> Connection {
+        Connection(Rc::new(ConnectionShared {
+            fuse,
+            in_flight: Cell::new(0),
+            full: Cell::new(false),
+            key,
+            ready,
+        }))
     }
 
     pub(crate) fn fuse(&self) -> &Arc<OwnedFd> {
@@ -152,17 +159,17 @@ impl Reply {
     }
 
     /// Replies that the file or directory is open.
-    pub fn opened(self, opened: &Opened) {
+    pub fn opened(self, opened: &OpenOut) {
         self.value(opened);
     }
 
     /// Replies that the file was created and opened.
-    pub fn created(self, entry: &Entry, opened: &Opened) {
+    pub fn created(self, entry: &Entry, opened: &OpenOut) {
         self.value(&CreateOut { entry: EntryOut::from(entry), opened: *opened });
     }
 
     /// Replies with directory entries.
-    pub fn folder(self, folder: &Folder) {
+    pub fn folder(self, folder: &DirentBuffer) {
         self.bytes(folder.bytes());
     }
 
@@ -177,7 +184,7 @@ impl Reply {
     }
 
     /// Replies with the file system's statistics.
-    pub fn space(self, space: &Space) {
+    pub fn space(self, space: &StatfsOut) {
         self.value(space);
     }
 }

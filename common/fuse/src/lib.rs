@@ -1,4 +1,4 @@
-//! File systems in user space: the kernel's FUSE protocol, and a server loop that runs on a reactor ([`reactor::Home`]).
+//! File systems in user space: the kernel's FUSE protocol, and a server loop that runs on a reactor ([`reactor::ReactorThread`]).
 //!
 //! ```text
 //!   a file on the mount ── kernel ── /dev/fuse ──▶ Server ── wire::parse ──▶ FileSystem::call(request, reply)
@@ -19,5 +19,5 @@ mod sys;
 pub mod wire;
 
 pub use connection::{Connection, Reply};
-pub use mount::{MountError, Mounted, abort, mount, mount_as, open};
-pub use server::{FileSystem, Server};
+pub use mount::{DetachedMount, MountError, abort, mount, mount_as, open};
+pub use server::{FileSystem, FuseServer};

@@ -14,7 +14,7 @@ use rustix::mount::{
 
 /// The two ends of the file system.
 #[derive(Clone, Debug)]
-pub struct Mounted {
+pub struct DetachedMount {
     /// The `/dev/fuse` descriptor that the server reads.
     pub fuse: Arc<OwnedFd>,
     /// An O_PATH descriptor of the root.
@@ -34,7 +34,7 @@ pub struct MountError {
 /// Creates a file system named `source`. The kernel's first request then waits on the server's descriptor. `root_mode` is the
 /// root's permissions and type (`libc::S_IFDIR`, or `S_IFREG` for a single-file file system). `options` are flags such as
 /// `default_permissions`, or `NAME=VALUE` pairs.
-pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<Mounted, MountError> {
+pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<DetachedMount, MountError> {
     let attributes = MountAttrFlags::MOUNT_ATTR_NODEV
         | MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NOEXEC;
@@ -48,7 +48,7 @@ pub fn mount_as(
     root_mode: u32,
     options: &[&str],
     attributes: MountAttrFlags,
-) -> Result<Mounted, MountError> {
+) -> Result<DetachedMount, MountError> {
     let failed = |what| move |source| MountError { what, source };
     let fuse = open().map_err(failed("open /dev/fuse (is the fuse module there?)"))?;
     let mounted = || -> io::Result<OwnedFd> {
@@ -67,7 +67,7 @@ pub fn mount_as(
         Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
     };
     let root = mounted().map_err(failed("mount a FUSE file system (this takes root)"))?;
-    Ok(Mounted { fuse: Arc::new(fuse), root: Arc::new(root) })
+    Ok(DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) })
 }
 
 /// Opens `/dev/fuse` in non-blocking mode.
@@ -76,7 +76,7 @@ pub fn open() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open("/dev/fuse", flags, Mode::empty())?)
 }
 
-impl Mounted {
+impl DetachedMount {
     /// Aborts the file system immediately. All of its requests fail, including those that await a reply. Success means that the
     /// connection has ended.
     pub fn abort(&self) -> io::Result<()> {
@@ -107,7 +107,7 @@ impl Mounted {
     }
 }
 
-/// Aborts the file system with the given [`Mounted::device`] number.
+/// Aborts the file system with the given [`DetachedMount::device`] number.
 pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;

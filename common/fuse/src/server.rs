@@ -15,30 +15,30 @@ use std::sync::Arc;
 
 use base::Mono;
 use block::{Buf, Bufs, Pool};
-use reactor::{Event, Handle, HomeContext, Resident, Ring};
+use reactor::{Event, Handle, Handler, ReactorContext, Ring};
 use rustix::io::Errno;
 use slab::Slab;
 use zerocopy::IntoBytes;
 
-use crate::connection::{Connection, Ready, Reply};
+use crate::connection::{Connection, ReadyConnections, Reply};
 use crate::wire::{
-    HEAD_BYTES, Offer, Operation, OutHeader, Range, Request, TRANSFER_BYTES_MAX, is_write, parse,
+    HEAD_BYTES, KernelOffer, Operation, OutHeader, Range, Request, TRANSFER_BYTES_MAX, is_write, parse,
 };
 
 /// The maximum number of requests in flight per file system. A loop device has a queue depth of 128.
 const IN_FLIGHT_MAX: u32 = 256;
 /// The maximum number of requests read from one connection before the other connections are served.
-const TURN_MAX: u32 = 64;
+const REQUEST_BATCH_MAX: u32 = 64;
 /// The largest connection number. It shares a token with the connection's slot index.
-const NUMBER_MAX: u32 = (1 << 24) - 1;
+const CONNECTION_NUMBER_MAX: u32 = (1 << 24) - 1;
 /// The sizes of the receive buffers, in order. A write of 4 KiB times a power of two ends exactly at a buffer boundary.
-const LANDING: [usize; 9] =
+const RECEIVE_BUFFER_SIZES: [usize; 9] =
     [4 << 10, 4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10, 128 << 10, 256 << 10, 512 << 10];
 
 const _: () = {
     let (mut sum, mut i) = (0, 0);
-    while i < LANDING.len() {
-        sum += LANDING[i];
+    while i < RECEIVE_BUFFER_SIZES.len() {
+        sum += RECEIVE_BUFFER_SIZES[i];
         i += 1;
     }
     assert!(sum == TRANSFER_BYTES_MAX);
@@ -57,7 +57,7 @@ pub trait FileSystem {
     }
 
     /// Called after FUSE_INIT, with the capabilities that the kernel offered.
-    fn begun(&self, _: &Offer) {}
+    fn begun(&self, _: &KernelOffer) {}
 
     /// Handles a request and replies, now or later. Unimplemented operations must get ENOSYS.
     fn call(&self, request: &Request<'_>, reply: Reply);
@@ -75,18 +75,18 @@ pub trait FileSystem {
 }
 
 /// The handler that owns all FUSE connections of a reactor.
-pub struct Server {
-    context: Rc<HomeContext>,
+pub struct FuseServer {
+    context: Rc<ReactorContext>,
     lane: u8,
-    served: Slab<Rc<Served>>,
-    ready: Ready,
-    landing: Landing,
+    served: Slab<Rc<ServedFileSystem>>,
+    ready: ReadyConnections,
+    landing: ReceiveBuffers,
     /// The number of connections so far.
     count: u32,
 }
 
 /// A file system and its connection.
-struct Served {
+struct ServedFileSystem {
     file_system: Rc<dyn FileSystem>,
     connection: Connection,
     handle: Rc<Handle>,
@@ -95,7 +95,7 @@ struct Served {
 
 /// The state of a connection after a round of reading.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum ReadOutcome {
     /// More requests may be waiting.
     More,
     /// No request is waiting. The ring reports the next one.
@@ -106,15 +106,15 @@ enum Outcome {
     Ended,
 }
 
-impl Server {
+impl FuseServer {
     /// Creates a server without connections.
-    pub fn new(context: &Rc<HomeContext>, lane: u8) -> Server {
-        Server {
+    pub fn new(context: &Rc<ReactorContext>, lane: u8) -> FuseServer {
+        FuseServer {
             context: Rc::clone(context),
             lane,
             served: Slab::new(),
-            ready: Ready::default(),
-            landing: Landing::new(context.ring().pool()),
+            ready: ReadyConnections::default(),
+            landing: ReceiveBuffers::new(context.ring().pool()),
             count: 0,
         }
     }
@@ -132,7 +132,7 @@ impl Server {
         let key = entry.key();
         let connection = Connection::new(Arc::clone(&fuse), key, Rc::clone(&self.ready));
         let file_system = make(ring, &connection)?;
-        self.count = self.count.wrapping_add(1) & NUMBER_MAX;
+        self.count = self.count.wrapping_add(1) & CONNECTION_NUMBER_MAX;
         if resend {
             // This fails if the kernel has nothing to resend or cannot resend. Other requests still arrive.
             let asked = rustix::io::write(&*fuse, OutHeader::resend().as_bytes());
@@ -141,7 +141,7 @@ impl Server {
             }
         }
         let handle = Handle::new(ring, fuse);
-        entry.insert(Rc::new(Served { file_system, connection, handle, number: self.count }));
+        entry.insert(Rc::new(ServedFileSystem { file_system, connection, handle, number: self.count }));
         self.ready.borrow_mut().push(key);
         Ok(())
     }
@@ -152,21 +152,21 @@ impl Server {
         self.served.retain(|_, s| !Arc::ptr_eq(s.connection.fuse(), fuse));
     }
 
-    fn serve(&mut self, served: &Served) -> Outcome {
+    fn serve(&mut self, served: &ServedFileSystem) -> ReadOutcome {
         let connection = &served.connection;
-        for _ in 0..TURN_MAX {
+        for _ in 0..REQUEST_BATCH_MAX {
             if connection.in_flight() >= served.file_system.in_flight_max() {
-                return Outcome::Full;
+                return ReadOutcome::Full;
             }
             let total = match self.landing.receive(connection.fuse()) {
                 Ok(total) => total,
-                Err(Errno::AGAIN) => return Outcome::Empty,
+                Err(Errno::AGAIN) => return ReadOutcome::Empty,
                 // The read was interrupted, or the request was withdrawn during the read.
                 Err(Errno::INTR | Errno::NOENT) => continue,
-                Err(Errno::NODEV) => return Outcome::Ended,
+                Err(Errno::NODEV) => return ReadOutcome::Ended,
                 Err(e) => {
                     tracing::error!("/dev/fuse cannot be read: {e}");
-                    return Outcome::Ended;
+                    return ReadOutcome::Ended;
                 }
             };
             if is_write(&self.landing.head) {
@@ -186,11 +186,11 @@ impl Server {
                 Err(e) => tracing::error!("{e}"),
             }
         }
-        Outcome::More
+        ReadOutcome::More
     }
 }
 
-fn call(served: &Served, request: &Request<'_>) {
+fn call(served: &ServedFileSystem, request: &Request<'_>) {
     let file_system = &served.file_system;
     match request.operation {
         Operation::Forget { lookups } => file_system.forget(request.node, lookups),
@@ -214,7 +214,7 @@ fn call(served: &Served, request: &Request<'_>) {
     }
 }
 
-impl Resident for Server {
+impl Handler for FuseServer {
     fn event(&mut self, _: Mono, event: Event) {
         let Event::Ready { token } = event else { return };
         let (key, number) = (token as u32 as usize, (token >> 32) as u32);
@@ -232,14 +232,14 @@ impl Resident for Server {
         for key in ready {
             let Some(served) = self.served.get(key).cloned() else { continue };
             match self.serve(&served) {
-                Outcome::More => self.ready.borrow_mut().push(key),
-                Outcome::Empty => {
+                ReadOutcome::More => self.ready.borrow_mut().push(key),
+                ReadOutcome::Empty => {
                     let token = u64::from(served.number) << 32 | key as u64;
-                    let token = HomeContext::token(self.lane, token);
+                    let token = ReactorContext::token(self.lane, token);
                     self.context.ring().ready(&served.handle, token);
                 }
-                Outcome::Full => served.connection.wait_for_an_answer(),
-                Outcome::Ended => drop(self.served.try_remove(key)),
+                ReadOutcome::Full => served.connection.wait_for_an_answer(),
+                ReadOutcome::Ended => drop(self.served.try_remove(key)),
             }
         }
         true
@@ -251,14 +251,14 @@ impl Resident for Server {
 }
 
 /// The buffers that receive the next request.
-struct Landing {
+struct ReceiveBuffers {
     head: [u8; HEAD_BYTES],
-    bufs: [Buf; LANDING.len()],
+    bufs: [Buf; RECEIVE_BUFFER_SIZES.len()],
 }
 
-impl Landing {
+impl ReceiveBuffers {
     fn new(pool: &Pool) -> Self {
-        Landing { head: [0; HEAD_BYTES], bufs: LANDING.map(|len| pool.get(len)) }
+        ReceiveBuffers { head: [0; HEAD_BYTES], bufs: RECEIVE_BUFFER_SIZES.map(|len| pool.get(len)) }
     }
 
     /// Reads one request and returns its length.
@@ -285,7 +285,7 @@ impl Landing {
     /// Takes the buffers that hold the first `len` bytes of data, and replaces them with new ones.
     fn take(&mut self, mut len: usize, pool: &Pool) -> Bufs {
         let mut taken = Bufs::new();
-        for (buf, size) in self.bufs.iter_mut().zip(LANDING) {
+        for (buf, size) in self.bufs.iter_mut().zip(RECEIVE_BUFFER_SIZES) {
             if len == 0 {
                 break;
             }

@@ -15,16 +15,16 @@ use std::time::{Duration, SystemTime};
 
 use block::Bufs;
 use plinth_fuse::wire::{
-    Attributes, Changes, Entry, Folder, Lock, Opened, Operation, ROOT, Range, Request, Space, Time, When,
-    feature,
+    AttributeChanges, Attributes, DirentBuffer, Entry, Lock, OpenOut, Operation, ROOT, Range, Request,
+    StatfsOut, Time, TimeOrNow, feature,
 };
-use plinth_fuse::{Connection, FileSystem, Reply, Server, mount};
-use reactor::Home;
+use plinth_fuse::{Connection, FileSystem, FuseServer, Reply, mount};
+use reactor::ReactorThread;
 use rustix::fs::{FlockOperation, XattrFlags, flock, getxattr, setxattr, statvfs};
 
-type Done = Result<Answer, i32>;
+type OpResult = Result<OpReply, i32>;
 
-enum Answer {
+enum OpReply {
     Nothing,
     Entry(u64),
     Bytes(Vec<u8>),
@@ -42,7 +42,7 @@ struct Node {
 }
 
 #[derive(Default)]
-struct State {
+struct TreeState {
     nodes: BTreeMap<u64, Node>,
     last: u64,
     /// The owner of the single lock. `waiting` lists the requests that wait for it.
@@ -51,12 +51,12 @@ struct State {
 }
 
 struct Tree {
-    state: RefCell<State>,
+    state: RefCell<TreeState>,
     connection: Connection,
     forgotten: Cell<u64>,
 }
 
-impl State {
+impl TreeState {
     fn attributes(&self, node: u64) -> Attributes {
         let Some(n) = self.nodes.get(&node) else { return Attributes::default() };
         let (size, mtime) = (n.bytes.len() as u64, n.mtime);
@@ -83,7 +83,7 @@ impl State {
         Ok(made)
     }
 
-    fn change(&mut self, node: u64, changes: &Changes) -> Result<(), i32> {
+    fn change(&mut self, node: u64, changes: &AttributeChanges) -> Result<(), i32> {
         let node = self.node(node)?;
         if let Some(size) = changes.size {
             node.bytes.resize(size as usize, 0);
@@ -91,24 +91,24 @@ impl State {
         if let Some(mode) = changes.mode {
             node.mode = mode;
         }
-        if let Some(When::At(Time { seconds, .. })) = changes.mtime {
+        if let Some(TimeOrNow::At(Time { seconds, .. })) = changes.mtime {
             node.mtime = seconds;
         }
         Ok(())
     }
 
-    fn change_names(&mut self, node: u64, operation: &Operation<'_>) -> Done {
+    fn change_names(&mut self, node: u64, operation: &Operation<'_>) -> OpResult {
         match *operation {
-            Operation::Lookup { name } => return self.find(node, name).map(Answer::Entry),
+            Operation::Lookup { name } => return self.find(node, name).map(OpReply::Entry),
             Operation::Mkdir { name, mode, .. } => {
-                return self.make(node, name, libc::S_IFDIR | mode, &[]).map(Answer::Entry);
+                return self.make(node, name, libc::S_IFDIR | mode, &[]).map(OpReply::Entry);
             }
             Operation::Symlink { name, target } => {
-                return self.make(node, name, libc::S_IFLNK | 0o777, target).map(Answer::Entry);
+                return self.make(node, name, libc::S_IFLNK | 0o777, target).map(OpReply::Entry);
             }
             Operation::Link { of, name } => {
                 self.node(node)?.entries.insert(name.to_vec(), of);
-                return Ok(Answer::Entry(of));
+                return Ok(OpReply::Entry(of));
             }
             Operation::Unlink { name } | Operation::Rmdir { name } => {
                 self.find(node, name)?;
@@ -119,18 +119,18 @@ impl State {
                 self.node(node)?.entries.remove(name);
                 self.node(to)?.entries.insert(new_name.to_vec(), moved);
             }
-            Operation::Readlink => return Ok(Answer::Bytes(self.node(node)?.bytes.clone())),
+            Operation::Readlink => return Ok(OpReply::Bytes(self.node(node)?.bytes.clone())),
             Operation::Setxattr { name, value, .. } => {
                 self.node(node)?.notes.insert(name.to_vec(), value.to_vec());
             }
             Operation::Getxattr { name, .. } => {
                 let note = self.node(node)?.notes.get(name).cloned();
-                return note.map(Answer::Bytes).ok_or(libc::ENODATA);
+                return note.map(OpReply::Bytes).ok_or(libc::ENODATA);
             }
             Operation::Flush { .. } | Operation::Releasedir { .. } | Operation::Fsync { .. } => {}
             _ => return Err(libc::ENOSYS),
         }
-        Ok(Answer::Nothing)
+        Ok(OpReply::Nothing)
     }
 }
 
@@ -164,8 +164,8 @@ impl Tree {
         }
     }
 
-    fn entries(&self, node: u64, range: Range, plus: bool) -> Folder {
-        let (state, mut folder) = (self.state.borrow(), Folder::new(range.len, plus));
+    fn entries(&self, node: u64, range: Range, plus: bool) -> DirentBuffer {
+        let (state, mut folder) = (self.state.borrow(), DirentBuffer::new(range.len, plus));
         let entries = state.nodes.get(&node).map(|n| &n.entries);
         for (at, (name, node)) in (1u64..).zip(entries.into_iter().flatten()).skip(range.offset as usize) {
             if !folder.push(name, at, &state.entry(*node)) {
@@ -195,11 +195,11 @@ impl FileSystem for Tree {
             Operation::Create { name, mode, .. } => {
                 let mut state = self.state.borrow_mut();
                 match state.make(node, name, libc::S_IFREG | mode, &[]) {
-                    Ok(made) => reply.created(&state.entry(made), &Opened::default()),
+                    Ok(made) => reply.created(&state.entry(made), &OpenOut::default()),
                     Err(errno) => reply.error(errno),
                 }
             }
-            Operation::Open { .. } | Operation::Opendir { .. } => reply.opened(&Opened::default()),
+            Operation::Open { .. } | Operation::Opendir { .. } => reply.opened(&OpenOut::default()),
             Operation::Read(range) => {
                 let state = self.state.borrow();
                 let bytes = state.nodes.get(&node).map_or(&[][..], |n| &n.bytes);
@@ -215,14 +215,14 @@ impl FileSystem for Tree {
                 reply.done();
             }
             Operation::Statfs => {
-                reply.space(&Space { blocks: 7, bsize: 4096, frsize: 4096, ..Space::default() });
+                reply.space(&StatfsOut { blocks: 7, bsize: 4096, frsize: 4096, ..StatfsOut::default() });
             }
             operation => {
                 let mut state = self.state.borrow_mut();
                 match state.change_names(node, &operation) {
-                    Ok(Answer::Nothing) => reply.done(),
-                    Ok(Answer::Entry(found)) => reply.entry(&state.entry(found)),
-                    Ok(Answer::Bytes(bytes)) => match operation {
+                    Ok(OpReply::Nothing) => reply.done(),
+                    Ok(OpReply::Entry(found)) => reply.entry(&state.entry(found)),
+                    Ok(OpReply::Bytes(bytes)) => match operation {
                         Operation::Getxattr { size: 0, .. } => reply.size(bytes.len() as u32),
                         _ => reply.bytes(&bytes),
                     },
@@ -251,15 +251,16 @@ impl FileSystem for Tree {
 
 #[test]
 fn files_folders_links_and_locks_needs_root() {
-    let home = Home::start("tree").unwrap();
+    let home = ReactorThread::start("tree").unwrap();
     let server =
-        home.install(Duration::from_secs(9), |context, lane| Ok(Server::new(context, lane))).unwrap();
+        home.install(Duration::from_secs(9), |context, lane| Ok(FuseServer::new(context, lane))).unwrap();
     let mounted = mount("tree", libc::S_IFDIR | 0o755, &["default_permissions"]).unwrap();
     let fuse = Arc::clone(&mounted.fuse);
     let added = server.ask(Duration::from_secs(9), move |server| {
         server.add(fuse, false, |_, connection| {
             let root = Node { mode: libc::S_IFDIR | 0o755, ..Node::default() };
-            let state = State { nodes: BTreeMap::from([(ROOT, root)]), last: ROOT, ..State::default() };
+            let state =
+                TreeState { nodes: BTreeMap::from([(ROOT, root)]), last: ROOT, ..TreeState::default() };
             let state = RefCell::new(state);
             let tree = Tree { state, connection: connection.clone(), forgotten: Cell::new(0) };
             Ok::<_, ()>(Rc::new(tree) as Rc<dyn FileSystem>)

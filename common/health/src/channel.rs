@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use block::{Channel, Complete, Request};
+use block::{Channel, CompletionHandler, Request};
 
 use crate::{InFlight, Probe};
 
@@ -13,7 +13,7 @@ struct Pending {
     _in_flight: InFlight,
 }
 
-impl Complete for Pending {
+impl CompletionHandler for Pending {
     fn complete(&self, _: u64, request: Request) {
         let result = request.result;
         request.complete(result);

@@ -16,11 +16,11 @@ use base::lock;
 
 pub use channel::ProbedChannel;
 
-static PROBES: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
+static PROBES: Mutex<Vec<Weak<ProbeInner>>> = Mutex::new(Vec::new());
 
 /// What a failure affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum FailureScope {
     /// The whole node: it stops renewing its witness vote and feeding its watchdog.
     Node,
     /// One device, named as in the registry, or one mount point: the monitors of its resources fail.
@@ -31,11 +31,11 @@ pub enum Scope {
 
 /// What a probe watches.
 #[derive(Clone, Debug)]
-pub struct Subject {
+pub struct ProbeSubject {
     /// A noun phrase for messages, such as `the disk /dev/sdb of replica r0`. Also the label of its metrics.
     pub name: String,
     /// What a failure affects.
-    pub scope: Scope,
+    pub scope: FailureScope,
     /// A request that has waited longer than this is a stall.
     pub stall_timeout: Duration,
     /// What the operator should do about a stall, with the command to type.
@@ -43,7 +43,7 @@ pub struct Subject {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ProbeState {
     /// Set by [`Probe::set_oldest`].
     oldest: Option<Instant>,
     /// The start of each [`InFlight`], by its number.
@@ -53,21 +53,21 @@ struct State {
 }
 
 #[derive(Debug)]
-struct Inner {
-    subject: Subject,
-    state: Mutex<State>,
+struct ProbeInner {
+    subject: ProbeSubject,
+    state: Mutex<ProbeState>,
 }
 
-/// The progress of one [`Subject`]. It is part of the verdict until its last clone is dropped.
+/// The progress of one [`ProbeSubject`]. It is part of the verdict until its last clone is dropped.
 ///
 /// Each call takes a mutex. On a data path, call [`Probe::set_oldest`] from a timer, not for each request.
 #[derive(Clone, Debug)]
-pub struct Probe(Arc<Inner>);
+pub struct Probe(Arc<ProbeInner>);
 
 impl Probe {
     /// Adds an idle, healthy subject to the verdict.
-    pub fn new(subject: Subject) -> Probe {
-        let inner = Arc::new(Inner { subject, state: Mutex::default() });
+    pub fn new(subject: ProbeSubject) -> Probe {
+        let inner = Arc::new(ProbeInner { subject, state: Mutex::default() });
         let mut probes = lock(&PROBES);
         // Pruning only when the list would grow keeps the cost per probe constant.
         if probes.len() == probes.capacity() {
@@ -99,10 +99,10 @@ impl Probe {
     }
 
     /// The subject's state at `now`.
-    pub fn read(&self, now: Instant) -> Reading {
+    pub fn read(&self, now: Instant) -> ProbeReading {
         let state = lock(&self.0.state);
         let oldest = state.oldest.into_iter().chain(state.in_flight.values().next().copied()).min();
-        Reading {
+        ProbeReading {
             subject: self.0.subject.clone(),
             oldest_request: oldest.map(|submitted| now.saturating_duration_since(submitted)),
             failure: state.failure.clone(),
@@ -126,25 +126,25 @@ impl Drop for InFlight {
 
 /// The state of one subject at one moment.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct ProbeReading {
     /// The subject that was read.
-    pub subject: Subject,
+    pub subject: ProbeSubject,
     /// How long its oldest unanswered request has waited.
     pub oldest_request: Option<Duration>,
     /// See [`Probe::set_failure`].
     pub failure: Option<String>,
 }
 
-impl Reading {
+impl ProbeReading {
     /// Whether the subject has neither failed nor stalled.
     pub fn is_healthy(&self) -> bool {
         self.failure.is_none() && self.oldest_request.is_none_or(|age| age <= self.subject.stall_timeout)
     }
 }
 
-impl fmt::Display for Reading {
+impl fmt::Display for ProbeReading {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Subject { name, remedy, .. } = &self.subject;
+        let ProbeSubject { name, remedy, .. } = &self.subject;
         match (&self.failure, self.oldest_request) {
             (Some(failure), _) => write!(f, "{name}: {failure}"),
             (None, Some(age)) if !self.is_healthy() => {
@@ -159,24 +159,24 @@ impl fmt::Display for Reading {
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
     /// In the order in which the probes were created.
-    pub readings: Vec<Reading>,
+    pub readings: Vec<ProbeReading>,
 }
 
 impl Verdict {
     /// Every subject that has failed or stalled.
-    pub fn problems(&self) -> impl Iterator<Item = &Reading> {
+    pub fn problems(&self) -> impl Iterator<Item = &ProbeReading> {
         self.readings.iter().filter(|reading| !reading.is_healthy())
     }
 
     /// Why the node must not keep its witness vote or feed its watchdog, if it must not.
-    pub fn node_problem(&self) -> Option<&Reading> {
-        self.problems().find(|reading| reading.subject.scope == Scope::Node)
+    pub fn node_problem(&self) -> Option<&ProbeReading> {
+        self.problems().find(|reading| reading.subject.scope == FailureScope::Node)
     }
 
     /// Why the monitor of a resource that uses `device` must fail, if it must.
-    pub fn device_problem(&self, device: &str) -> Option<&Reading> {
+    pub fn device_problem(&self, device: &str) -> Option<&ProbeReading> {
         self.problems()
-            .find(|reading| matches!(&reading.subject.scope, Scope::Device(name) if name == device))
+            .find(|reading| matches!(&reading.subject.scope, FailureScope::Device(name) if name == device))
     }
 }
 
@@ -197,8 +197,8 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(3600);
 
     fn probe(device: &str) -> Probe {
-        let (name, scope) = (format!("the disk {device}"), Scope::Device(device.into()));
-        Probe::new(Subject { name, scope, stall_timeout: TIMEOUT, remedy: "replace it".into() })
+        let (name, scope) = (format!("the disk {device}"), FailureScope::Device(device.into()));
+        Probe::new(ProbeSubject { name, scope, stall_timeout: TIMEOUT, remedy: "replace it".into() })
     }
 
     #[test]
@@ -208,7 +208,7 @@ mod tests {
         assert!(verdict().device_problem("a").is_none());
         let later = Instant::now() + 2 * TIMEOUT;
         drop(second);
-        let problem = verdict_at(later).device_problem("a").map(Reading::to_string);
+        let problem = verdict_at(later).device_problem("a").map(ProbeReading::to_string);
         assert!(problem.is_some_and(|text| text.starts_with("the disk a has not answered for 72")));
         assert!(verdict_at(later).device_problem("b").is_none());
         assert!(verdict_at(later).node_problem().is_none());
@@ -220,7 +220,7 @@ mod tests {
     fn failure_is_reported_until_the_probe_is_dropped() {
         let failed = probe("c");
         failed.set_failure(Some("it was replaced".into()));
-        let problem = verdict().device_problem("c").map(Reading::to_string);
+        let problem = verdict().device_problem("c").map(ProbeReading::to_string);
         assert_eq!(problem.as_deref(), Some("the disk c: it was replaced"));
         drop(failed);
         assert!(verdict().device_problem("c").is_none());

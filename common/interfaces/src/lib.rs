@@ -3,10 +3,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod announcer;
-mod kernel;
 mod route;
+mod rtnetlink;
 mod sys;
 
 pub use announcer::Announcer;
-pub use kernel::{Address, FOREVER, Kernel, Link, bits, ip_of, octets, u32_at};
 pub use route::{Neighbour, Route};
+pub use rtnetlink::{Address, INFINITE_LIFETIME, Link, RtnetlinkSocket, bits, ip_of, octets, u32_at};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use netlink::{Attributes, Message, flag};
 
-use crate::kernel::{ip_of, u32_at};
-use crate::{Kernel, bits, octets};
+use crate::rtnetlink::{ip_of, u32_at};
+use crate::{RtnetlinkSocket, bits, octets};
 
 /// The size of both `struct rtmsg` and `struct ndmsg`.
 const HEADER_BYTES: usize = 12;
@@ -20,8 +20,8 @@ const RTAX_MTU: u16 = 2;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 const NTF_USE: u8 = 1;
-const NUD_SURE: u16 = libc::NUD_REACHABLE | libc::NUD_PERMANENT | libc::NUD_NOARP;
-const NUD_VALID: u16 = NUD_SURE | libc::NUD_STALE | libc::NUD_DELAY | libc::NUD_PROBE;
+const NUD_CONFIRMED: u16 = libc::NUD_REACHABLE | libc::NUD_PERMANENT | libc::NUD_NOARP;
+const NUD_VALID: u16 = NUD_CONFIRMED | libc::NUD_STALE | libc::NUD_DELAY | libc::NUD_PROBE;
 
 /// The route to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Neighbour {
             link: u32_at(&message.body, 4)?,
             ip: ip_of(fields.get(NDA_DST)?)?,
             mac: mac.and_then(|mac| mac.try_into().ok()),
-            is_confirmed: state & NUD_SURE != 0,
+            is_confirmed: state & NUD_CONFIRMED != 0,
         })
     }
 }
@@ -78,7 +78,7 @@ fn about_neighbour(link: u32, ip: IpAddr, flags: u8) -> Vec<u8> {
     question(header, NDA_DST, ip)
 }
 
-impl Kernel {
+impl RtnetlinkSocket {
     /// Returns the route that this host's own packet to `ip` would take. Fails if there is none, or if `ip` is not a unicast
     /// address.
     pub fn route(&self, ip: IpAddr) -> io::Result<Route> {

@@ -8,13 +8,13 @@ use std::time::Duration;
 const PORT: u16 = 10809;
 /// The maximum length of an export name (proto.md, "Conventions").
 const EXPORT_BYTES_MAX: usize = 4096;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_S_MAX: u64 = 86_400;
-const RIGHT: &str = "nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH is right";
+const SYNTAX_HINT: &str = "nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH is right";
 
 /// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Server {
+pub enum ServerAddress {
     /// A host's name or address, and a port.
     Tcp(String, u16),
     /// The path of a Unix socket.
@@ -23,33 +23,33 @@ pub enum Server {
 
 /// The address of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct ExportAddress {
     /// The server that provides the export.
-    pub server: Server,
+    pub server: ServerAddress,
     /// The export's name, or empty for the server's default export.
     pub export: String,
     /// How long requests wait for an unreachable server (`x-timeout`).
     pub timeout: Duration,
 }
 
-impl fmt::Display for Server {
+impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Server::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
-            Server::Tcp(host, port) => write!(f, "{host}:{port}"),
-            Server::Unix(path) => path.display().fmt(f),
+            ServerAddress::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
+            ServerAddress::Tcp(host, port) => write!(f, "{host}:{port}"),
+            ServerAddress::Unix(path) => path.display().fmt(f),
         }
     }
 }
 
-impl FromStr for Address {
+impl FromStr for ExportAddress {
     type Err = String;
 
-    fn from_str(uri: &str) -> Result<Address, String> {
-        let (scheme, rest) = uri.split_once("://").ok_or(RIGHT)?;
+    fn from_str(uri: &str) -> Result<ExportAddress, String> {
+        let (scheme, rest) = uri.split_once("://").ok_or(SYNTAX_HINT)?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, export) = rest.split_once('/').unwrap_or((rest, ""));
-        let (mut socket, mut timeout) = (None, TIMEOUT);
+        let (mut socket, mut timeout) = (None, DEFAULT_TIMEOUT);
         for word in query.split('&').filter(|word| !word.is_empty()) {
             match word.split_once('=') {
                 Some(("socket", path)) => socket = Some(decoded(path)?),
@@ -64,34 +64,36 @@ impl FromStr for Address {
         let server = match (scheme, socket) {
             ("nbd", None) => tcp(authority)?,
             ("nbd+unix", Some(path)) if authority.is_empty() && path.starts_with('/') => {
-                Server::Unix(path.into())
+                ServerAddress::Unix(path.into())
             }
             ("nbd+unix", _) => return Err("nbd+unix:///EXPORT?socket=PATH with a whole path is right".into()),
-            ("nbds" | "nbds+unix", _) => return Err(format!("NBD over TLS does not exist here; {RIGHT}")),
-            _ => return Err(RIGHT.into()),
+            ("nbds" | "nbds+unix", _) => {
+                return Err(format!("NBD over TLS does not exist here; {SYNTAX_HINT}"));
+            }
+            _ => return Err(SYNTAX_HINT.into()),
         };
         let export = decoded(export)?;
         if export.len() > EXPORT_BYTES_MAX {
             return Err(format!("an export's name has {EXPORT_BYTES_MAX} bytes at most"));
         }
-        Ok(Address { server, export, timeout })
+        Ok(ExportAddress { server, export, timeout })
     }
 }
 
-fn tcp(authority: &str) -> Result<Server, String> {
+fn tcp(authority: &str) -> Result<ServerAddress, String> {
     let (host, port) = match authority.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or("an IPv6 address stands between [ and ]")?,
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
     };
     if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c)) {
-        return Err(format!("`{host}` is no host; {RIGHT}"));
+        return Err(format!("`{host}` is no host; {SYNTAX_HINT}"));
     }
     let number = match port {
         "" => Some(PORT),
         given => given.strip_prefix(':').and_then(|number| number.parse().ok()).filter(|number| *number > 0),
     };
     let number = number.ok_or_else(|| format!("`{port}` is no port; :1 to :65535 is right"))?;
-    Ok(Server::Tcp(host.to_ascii_lowercase(), number))
+    Ok(ServerAddress::Tcp(host.to_ascii_lowercase(), number))
 }
 
 /// Decodes percent-encoding (RFC 3986 2.1).

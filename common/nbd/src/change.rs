@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 /// The new content of a range.
 #[derive(Clone, Debug)]
-pub(crate) enum Content {
+pub(crate) enum ChangeContent {
     /// Data whose first byte belongs at offset `base` of the export.
     Data {
         bytes: Rc<[u8]>,
@@ -18,24 +18,26 @@ pub(crate) enum Content {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Change {
+pub(crate) struct DataChange {
     pub start: u64,
     pub end: u64,
-    pub content: Content,
+    pub content: ChangeContent,
 }
 
-impl Content {
+impl ChangeContent {
     /// Returns the data for a subrange, or `None` if this content has no data.
     pub fn data(&self, start: u64, end: u64) -> Option<&[u8]> {
         match self {
-            Content::Data { bytes, base } => Some(&bytes[(start - base) as usize..(end - base) as usize]),
-            Content::Zeroes { .. } | Content::Trim => None,
+            ChangeContent::Data { bytes, base } => {
+                Some(&bytes[(start - base) as usize..(end - base) as usize])
+            }
+            ChangeContent::Zeroes { .. } | ChangeContent::Trim => None,
         }
     }
 
     /// Returns the memory that retaining this content uses, including overhead.
     pub fn cost(&self) -> u64 {
         const BESIDE: u64 = 512;
-        BESIDE + if let Content::Data { bytes, .. } = self { bytes.len() as u64 } else { 0 }
+        BESIDE + if let ChangeContent::Data { bytes, .. } = self { bytes.len() as u64 } else { 0 }
     }
 }

@@ -6,22 +6,23 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use block::{
-    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Losses, ResizeWatcher,
+    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, ResizeWatcher,
+    WriteLossTracker,
 };
-use reactor::{Home, ResidentRef, ServedDevice};
+use reactor::{HandlerRef, ReactorThread, ServedDevice};
 
-use crate::link::{Link, Shared};
-use crate::{Address, handshake};
+use crate::connection::{ConnectionDriver, ConnectionShared};
+use crate::{ExportAddress, handshake};
 
 /// The timeout for a job on a newly started reactor.
-const START_WAIT: Duration = Duration::from_secs(30);
+const REACTOR_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open NBD export. Dropping it closes the export, even if channels are still open.
 #[derive(Debug)]
 pub struct Device {
     served: Arc<ServedDevice>,
-    shared: Arc<Shared>,
-    link: ResidentRef<Link>,
+    shared: Arc<ConnectionShared>,
+    link: HandlerRef<ConnectionDriver>,
 }
 
 impl Device {
@@ -29,17 +30,22 @@ impl Device {
     /// once the export is closed.
     pub fn connect(
         name: &str,
-        address: Address,
-        losses: Arc<Losses>,
+        address: ExportAddress,
+        losses: Arc<WriteLossTracker>,
         life: Box<dyn Send>,
     ) -> io::Result<Device> {
         let (socket, export) = handshake::connect(&address)?;
-        let home = Home::start("nbd")?;
+        let home = ReactorThread::start("nbd")?;
         let served = ServedDevice::new(name, &home, export.geometry(), export.features());
-        let shared = Arc::new(Shared { name: name.to_owned(), address, losses, condition: Mutex::default() });
+        let shared = Arc::new(ConnectionShared {
+            name: name.to_owned(),
+            address,
+            losses,
+            condition: Mutex::default(),
+        });
         let (its_shared, its_served) = (Arc::clone(&shared), Arc::clone(&served));
-        let link = home.install(START_WAIT, move |context, lane| {
-            Ok(Link::new((context, lane), (its_shared, &its_served), (socket, export), life))
+        let link = home.install(REACTOR_START_TIMEOUT, move |context, lane| {
+            Ok(ConnectionDriver::new((context, lane), (its_shared, &its_served), (socket, export), life))
         });
         Ok(Device { served, shared, link: link.inspect_err(|_| home.stop())? })
     }
@@ -65,7 +71,7 @@ impl Device {
     /// Flushes and disconnects asynchronously. Later requests fail.
     pub fn close(&self) {
         // If the message cannot be delivered, the link has already ended.
-        let _ = self.link.tell(Link::close);
+        let _ = self.link.tell(ConnectionDriver::close);
     }
 }
 
@@ -102,7 +108,7 @@ impl BlockDevice for Device {
     fn accept_loss(&self) {
         self.shared.losses.accept();
         // If the link has ended, it has no state to clear.
-        let _ = self.link.ask(START_WAIT, Link::accept_overtaken);
+        let _ = self.link.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_overtaken);
     }
 
     /// An export's size never changes while it is open.

@@ -6,18 +6,18 @@ use std::time::Duration;
 use base::Mono;
 use block::{Buf, CompletionQueue, Op, Request, TxBatch};
 
-use crate::{Client, Export, handshake};
+use crate::{Export, NbdClient, handshake};
 
 /// A server that sends these bytes, whatever it receives.
-struct Deaf<'a>(&'a [u8]);
+struct ScriptedServer<'a>(&'a [u8]);
 
-impl Read for Deaf<'_> {
+impl Read for ScriptedServer<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         self.0.read(bytes)
     }
 }
 
-impl Write for Deaf<'_> {
+impl Write for ScriptedServer<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Ok(bytes.len())
     }
@@ -30,13 +30,13 @@ impl Write for Deaf<'_> {
 /// Treats `input` as a server's entire output: an optional handshake, followed by replies. Each request must complete exactly
 /// once.
 pub fn fuzz_server(input: &[u8]) {
-    let mut server = Deaf(input);
+    let mut server = ScriptedServer(input);
     let (export, replies) = match handshake(&mut server, "") {
         Ok(export) => (export, server.0),
         Err(_) => (Export::new(1 << 20, Export::FLUSH | Export::TRIM), input),
     };
     let (completions, mut now) = (CompletionQueue::default(), Mono::ZERO);
-    let mut client = Client::new(export, Duration::from_secs(100), completions.clone());
+    let mut client = NbdClient::new(export, Duration::from_secs(100), completions.clone());
     let block = export.block as usize;
     let data = || std::iter::once(Buf::zeroed(block)).collect();
     let requests = [

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use block::{Features, Geometry};
 use rustix::net::sockopt::{self, Timeout};
 
-use crate::{Address, Server};
+use crate::{ExportAddress, ServerAddress};
 
 /// The timeout for connecting to each of a host's addresses, and for the negotiation.
-const WAIT: Duration = Duration::from_secs(4);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum size and number of replies to an option.
 const REPLY_BYTES_MAX: u32 = 8192;
 const REPLIES_MAX: usize = 64;
@@ -213,9 +213,9 @@ fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
 }
 
 /// A socket with an absolute deadline, which a slow trickle of bytes does not extend.
-struct Timed(OwnedFd, Instant);
+struct DeadlineSocket(OwnedFd, Instant);
 
-impl Timed {
+impl DeadlineSocket {
     fn within(&self, way: Timeout, call: impl FnOnce() -> rustix::io::Result<usize>) -> io::Result<usize> {
         let left = self.1.saturating_duration_since(Instant::now());
         let silent = || {
@@ -230,7 +230,7 @@ impl Timed {
     }
 }
 
-impl Read for Timed {
+impl Read for DeadlineSocket {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self.within(Timeout::Recv, || rustix::io::read(&self.0, bytes))? {
             0 => Err(wrong("the server ended the connection during the handshake")),
@@ -239,7 +239,7 @@ impl Read for Timed {
     }
 }
 
-impl Write for Timed {
+impl Write for DeadlineSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.within(Timeout::Send, || rustix::net::send(&self.0, bytes, rustix::net::SendFlags::NOSIGNAL))
     }
@@ -250,12 +250,14 @@ impl Write for Timed {
 }
 
 /// Opens a connection in its transmission phase. This blocks, including for name resolution.
-pub(crate) fn connect(address: &Address) -> io::Result<(OwnedFd, Export)> {
+pub(crate) fn connect(address: &ExportAddress) -> io::Result<(OwnedFd, Export)> {
     let socket: OwnedFd = match &address.server {
-        Server::Unix(path) => UnixStream::connect(path)?.into(),
-        Server::Tcp(host, port) => {
+        ServerAddress::Unix(path) => UnixStream::connect(path)?.into(),
+        ServerAddress::Tcp(host, port) => {
             let none = Err(io::Error::other("the host has no address"));
-            let call = |before: io::Result<_>, at| before.or_else(|_| TcpStream::connect_timeout(&at, WAIT));
+            let call = |before: io::Result<_>, at| {
+                before.or_else(|_| TcpStream::connect_timeout(&at, HANDSHAKE_TIMEOUT))
+            };
             let stream = (host.as_str(), *port).to_socket_addrs()?.fold(none, call)?;
             reactor::net::tune(&stream)?;
             // Without this, the kernel would keep sending a dead process's data, which could overwrite the next process's writes.
@@ -263,7 +265,7 @@ pub(crate) fn connect(address: &Address) -> io::Result<(OwnedFd, Export)> {
             stream.into()
         }
     };
-    let mut timed = Timed(socket, Instant::now() + WAIT);
+    let mut timed = DeadlineSocket(socket, Instant::now() + HANDSHAKE_TIMEOUT);
     let export = handshake(&mut timed, &address.export)?;
     for way in [Timeout::Recv, Timeout::Send] {
         sockopt::set_socket_timeout(&timed.0, way, None)?;

@@ -7,24 +7,24 @@
 //! ```
 //!
 //! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. If that cannot be
-//! achieved, the loss is recorded in [`block::Losses`]. No request waits much longer than the address's timeout.
+//! achieved, the loss is recorded in [`block::WriteLossTracker`]. No request waits much longer than the address's timeout.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod address;
 mod change;
 mod client;
+mod connection;
 mod device;
-mod doubts;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod handshake;
-mod link;
+mod in_doubt;
 mod unflushed;
 pub mod wire;
 
-pub use address::{Address, Server};
-pub use client::Client;
+pub use address::{ExportAddress, ServerAddress};
+pub use client::NbdClient;
 pub use device::Device;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_server;

@@ -4,33 +4,33 @@
 
 use std::collections::BTreeMap;
 
-use crate::change::Change;
+use crate::change::DataChange;
 
 /// The memory use at which a flush is sent.
-const FLUSH_AT: u64 = 16 << 20;
+const FLUSH_THRESHOLD_BYTES: u64 = 16 << 20;
 /// The memory use at which new writes wait for that flush.
-const COST_MAX: u64 = 48 << 20;
+const UNFLUSHED_BYTES_MAX: u64 = 48 << 20;
 
 #[derive(Default)]
-pub(crate) struct Unflushed {
+pub(crate) struct UnflushedWrites {
     /// The retained writes by start offset, each with the minimum mark of a flush that covers it.
-    pieces: BTreeMap<u64, (Change, u64)>,
+    pieces: BTreeMap<u64, (DataChange, u64)>,
     /// The total cost of all writes ever recorded, which also serves as the mark.
     noted: u64,
     flushed: u64,
 }
 
-impl Unflushed {
+impl UnflushedWrites {
     /// Records that the server has acknowledged `change`. Unless it is `durable`, the server may still lose it.
-    pub fn note(&mut self, change: Change, durable: bool) {
+    pub fn note(&mut self, change: DataChange, durable: bool) {
         let (start, end) = (change.start, change.end);
         while let Some(at) = self.last_within(start, end) {
             let Some((old, mark)) = self.pieces.remove(&at) else { break };
             if old.end > end {
-                self.pieces.insert(end, (Change { start: end, ..old.clone() }, mark));
+                self.pieces.insert(end, (DataChange { start: end, ..old.clone() }, mark));
             }
             if old.start < start {
-                self.pieces.insert(old.start, (Change { end: start, ..old }, mark));
+                self.pieces.insert(old.start, (DataChange { end: start, ..old }, mark));
             }
         }
         if !durable {
@@ -56,7 +56,7 @@ impl Unflushed {
         }
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &Change> {
+    pub fn all(&self) -> impl Iterator<Item = &DataChange> {
         self.pieces.values().map(|(change, _)| change)
     }
 
@@ -65,10 +65,10 @@ impl Unflushed {
     }
 
     pub fn is_much(&self) -> bool {
-        self.noted - self.flushed >= FLUSH_AT
+        self.noted - self.flushed >= FLUSH_THRESHOLD_BYTES
     }
 
     pub fn is_full(&self) -> bool {
-        self.noted - self.flushed >= COST_MAX
+        self.noted - self.flushed >= UNFLUSHED_BYTES_MAX
     }
 }

@@ -30,7 +30,7 @@ const _: () = assert!(size_of::<RequestBytes>() == REQUEST_BYTES);
 
 /// The command of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum NbdCommand {
     /// Reads data.
     Read,
     /// Writes the data that follows the header.
@@ -55,11 +55,11 @@ pub enum Kind {
 
 /// A request header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct RequestHeader {
     /// The request's ID, which the reply repeats.
     pub cookie: u64,
     /// The command.
-    pub kind: Kind,
+    pub kind: NbdCommand,
     /// The offset of the first byte.
     pub offset: u64,
     /// The length in bytes.
@@ -69,40 +69,40 @@ pub struct Asked {
 /// The error for an invalid request or reply, after which the connection is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the other end sent what is not NBD")]
-pub struct Malformed;
+pub struct MalformedMessage;
 
 /// Parses a request header.
-pub fn parse(bytes: &[u8; REQUEST_BYTES]) -> Result<Asked, Malformed> {
-    let r = RequestBytes::read_from_bytes(bytes).map_err(|_| Malformed)?;
+pub fn parse(bytes: &[u8; REQUEST_BYTES]) -> Result<RequestHeader, MalformedMessage> {
+    let r = RequestBytes::read_from_bytes(bytes).map_err(|_| MalformedMessage)?;
     if r.magic.get() != REQUEST_MAGIC {
-        return Err(Malformed);
+        return Err(MalformedMessage);
     }
     let flags = r.flags.get();
     let kind = match r.kind.get() {
-        0 => Kind::Read,
-        1 => Kind::Write { fua: flags & FLAG_FUA != 0 },
-        2 => Kind::Disconnect,
-        3 => Kind::Flush,
-        4 => Kind::Trim,
-        6 => Kind::WriteZeroes { unmap: flags & FLAG_NO_HOLE == 0 },
-        other => Kind::Other(other),
+        0 => NbdCommand::Read,
+        1 => NbdCommand::Write { fua: flags & FLAG_FUA != 0 },
+        2 => NbdCommand::Disconnect,
+        3 => NbdCommand::Flush,
+        4 => NbdCommand::Trim,
+        6 => NbdCommand::WriteZeroes { unmap: flags & FLAG_NO_HOLE == 0 },
+        other => NbdCommand::Other(other),
     };
-    if matches!(kind, Kind::Read | Kind::Write { .. }) && r.len.get() > TRANSFER_BYTES_MAX {
-        return Err(Malformed);
+    if matches!(kind, NbdCommand::Read | NbdCommand::Write { .. }) && r.len.get() > TRANSFER_BYTES_MAX {
+        return Err(MalformedMessage);
     }
-    Ok(Asked { cookie: r.cookie.get(), kind, offset: r.offset.get(), len: r.len.get() })
+    Ok(RequestHeader { cookie: r.cookie.get(), kind, offset: r.offset.get(), len: r.len.get() })
 }
 
 /// Encodes a request header.
-pub fn request(asked: Asked) -> [u8; REQUEST_BYTES] {
+pub fn request(asked: RequestHeader) -> [u8; REQUEST_BYTES] {
     let (kind, flags) = match asked.kind {
-        Kind::Read => (0, 0),
-        Kind::Write { fua } => (1, if fua { FLAG_FUA } else { 0 }),
-        Kind::Disconnect => (2, 0),
-        Kind::Flush => (3, 0),
-        Kind::Trim => (4, 0),
-        Kind::WriteZeroes { unmap } => (6, if unmap { 0 } else { FLAG_NO_HOLE }),
-        Kind::Other(other) => (other, 0),
+        NbdCommand::Read => (0, 0),
+        NbdCommand::Write { fua } => (1, if fua { FLAG_FUA } else { 0 }),
+        NbdCommand::Disconnect => (2, 0),
+        NbdCommand::Flush => (3, 0),
+        NbdCommand::Trim => (4, 0),
+        NbdCommand::WriteZeroes { unmap } => (6, if unmap { 0 } else { FLAG_NO_HOLE }),
+        NbdCommand::Other(other) => (other, 0),
     };
     zerocopy::transmute!(RequestBytes {
         magic: REQUEST_MAGIC.into(),
@@ -115,12 +115,12 @@ pub fn request(asked: Asked) -> [u8; REQUEST_BYTES] {
 }
 
 /// Parses a reply header into its cookie and its error number, which is 0 on success.
-pub fn parse_reply(bytes: &[u8; REPLY_BYTES]) -> Result<(u64, u32), Malformed> {
+pub fn parse_reply(bytes: &[u8; REPLY_BYTES]) -> Result<(u64, u32), MalformedMessage> {
     let whole = u128::from_be_bytes(*bytes);
     if (whole >> 96) as u32 == REPLY_MAGIC {
         Ok((whole as u64, (whole >> 64) as u32))
     } else {
-        Err(Malformed)
+        Err(MalformedMessage)
     }
 }
 
@@ -154,10 +154,13 @@ mod tests {
     #[test]
     fn requests_are_read_and_replies_repeat_their_cookie() {
         let write = parse(&bytes(REQUEST_MAGIC, 1, 1, 512)).unwrap();
-        assert_eq!(write, Asked { cookie: 7, kind: Kind::Write { fua: true }, offset: 4096, len: 512 });
+        assert_eq!(
+            write,
+            RequestHeader { cookie: 7, kind: NbdCommand::Write { fua: true }, offset: 4096, len: 512 }
+        );
         assert!(parse(&bytes(REQUEST_MAGIC, 0, 0, TRANSFER_BYTES_MAX + 1)).is_err());
         assert!(parse(&bytes(1, 0, 0, 512)).is_err());
-        assert_eq!(parse(&bytes(REQUEST_MAGIC, 0, 9, 0)).unwrap().kind, Kind::Other(9));
+        assert_eq!(parse(&bytes(REQUEST_MAGIC, 0, 9, 0)).unwrap().kind, NbdCommand::Other(9));
         assert_eq!(reply(7, 5), [0x67, 0x44, 0x66, 0x98, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 7]);
         assert_eq!(parse_reply(&reply(7, 5)), Ok((7, 5)));
         assert_eq!(request(write), bytes(REQUEST_MAGIC, 1, 1, 512));
@@ -169,7 +172,7 @@ mod tests {
             if real {
                 raw[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
             }
-            if let Ok(Asked { kind: Kind::Read | Kind::Write { .. }, len, .. }) = parse(&raw) {
+            if let Ok(RequestHeader { kind: NbdCommand::Read | NbdCommand::Write { .. }, len, .. }) = parse(&raw) {
                 prop_assert!(len <= TRANSFER_BYTES_MAX);
             }
         }

@@ -5,7 +5,7 @@ const HEADER_BYTES: usize = 4;
 /// The flag for a payload that contains nested attributes.
 const NESTED: u16 = 1 << 15;
 /// The mask that removes the flags from a type.
-const KIND: u16 = 0x3fff;
+const TYPE_MASK: u16 = 0x3fff;
 
 /// Attributes to be sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,12 +67,12 @@ impl Attributes {
 
 /// Attributes that were received, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fields<'a>(&'a [u8]);
+pub struct ReceivedAttributes<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> ReceivedAttributes<'a> {
     /// Parses the attributes in `bytes`, stopping at the first invalid one.
-    pub fn new(bytes: &'a [u8]) -> Fields<'a> {
-        Fields(bytes)
+    pub fn new(bytes: &'a [u8]) -> ReceivedAttributes<'a> {
+        ReceivedAttributes(bytes)
     }
 
     /// Returns the payload of the first attribute of type `kind`.
@@ -102,17 +102,17 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the attributes nested in the first attribute of type `kind`.
-    pub fn nested(self, kind: u16) -> Option<Fields<'a>> {
-        self.get(kind).map(Fields)
+    pub fn nested(self, kind: u16) -> Option<ReceivedAttributes<'a>> {
+        self.get(kind).map(ReceivedAttributes)
     }
 }
 
-impl<'a> Iterator for Fields<'a> {
+impl<'a> Iterator for ReceivedAttributes<'a> {
     type Item = (u16, &'a [u8]);
 
     fn next(&mut self) -> Option<(u16, &'a [u8])> {
         let len = usize::from(u16::from_ne_bytes(*self.0.first_chunk()?));
-        let kind = u16::from_ne_bytes(*self.0.get(2..)?.first_chunk()?) & KIND;
+        let kind = u16::from_ne_bytes(*self.0.get(2..)?.first_chunk()?) & TYPE_MASK;
         let payload = self.0.get(HEADER_BYTES..len)?;
         self.0 = self.0.get(len.next_multiple_of(4)..).unwrap_or_default();
         Some((kind, payload))
@@ -130,7 +130,7 @@ mod tests {
         let inner = Attributes::new().u16(1, 7).text(2, "lo");
         let all = Attributes::new().bytes(1, b"abc").bytes(2, b"").u64(3, 9).nested(5, &inner).u32(6, 8);
         assert_eq!(all.as_bytes().len() % 4, 0);
-        let fields = Fields::new(all.as_bytes());
+        let fields = ReceivedAttributes::new(all.as_bytes());
         assert_eq!((fields.get(1), fields.get(2), fields.get(4)), (Some(&b"abc"[..]), Some(&b""[..]), None));
         assert_eq!((fields.u64(3), fields.u32(6), fields.u64(6)), (Some(9), Some(8), None));
         let inner = fields.nested(5).unwrap();
@@ -141,7 +141,7 @@ mod tests {
     proptest! {
         #[test]
         fn hostile_attributes_end(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            prop_assert!(Fields::new(&bytes).count() <= bytes.len() / HEADER_BYTES);
+            prop_assert!(ReceivedAttributes::new(&bytes).count() <= bytes.len() / HEADER_BYTES);
         }
     }
 }

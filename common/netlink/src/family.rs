@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{Attributes, Fields, Message, Protocol, Socket};
+use crate::{Attributes, Message, Protocol, ReceivedAttributes, Socket};
 
 /// The controller's own family.
 const CONTROLLER: u16 = 16;
@@ -47,7 +47,7 @@ impl Family {
     }
 
     /// Returns the attributes of a reply.
-    pub fn fields(answer: &Message) -> Fields<'_> {
+    pub fn fields(answer: &Message) -> ReceivedAttributes<'_> {
         answer.attributes(HEADER_BYTES)
     }
 }

@@ -31,7 +31,7 @@ mod family;
 mod message;
 mod socket;
 
-pub use attributes::{Attributes, Fields};
+pub use attributes::{Attributes, ReceivedAttributes};
 pub use family::Family;
 pub use message::Message;
 pub use socket::{Protocol, Socket, flag};

@@ -1,6 +1,6 @@
 //! Encodes and parses netlink messages.
 
-use crate::Fields;
+use crate::ReceivedAttributes;
 
 /// The message header: length, type, flags, sequence number and port.
 pub(crate) const HEADER_BYTES: usize = 16;
@@ -20,8 +20,8 @@ pub struct Message {
 
 impl Message {
     /// Returns the attributes that follow the protocol's own header of `header_bytes` bytes.
-    pub fn attributes(&self, header_bytes: usize) -> Fields<'_> {
-        Fields::new(self.body.get(header_bytes.next_multiple_of(4)..).unwrap_or_default())
+    pub fn attributes(&self, header_bytes: usize) -> ReceivedAttributes<'_> {
+        ReceivedAttributes::new(self.body.get(header_bytes.next_multiple_of(4)..).unwrap_or_default())
     }
 
     /// Parses the first message in `bytes`, and advances `bytes` past it.

@@ -14,11 +14,11 @@ use rustix::net::{
 use crate::Message;
 
 /// The timeout for the kernel's reply.
-const ANSWER: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The kernel returns up to this much per receive, if the buffer is large enough.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// How often a dump is attempted if concurrent changes keep interrupting it.
-const DUMPS_MAX: u32 = 10;
+const DUMP_ATTEMPTS_MAX: u32 = 10;
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -72,7 +72,7 @@ impl Socket {
             Protocol::Generic => Some(netlink::GENERIC),
         };
         let fd = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-        set_socket_timeout(&fd, Timeout::Recv, Some(ANSWER))?;
+        set_socket_timeout(&fd, Timeout::Recv, Some(REPLY_TIMEOUT))?;
         Ok(Socket { fd, sequence: AtomicU32::new(0) })
     }
 
@@ -117,7 +117,7 @@ impl Socket {
 
     /// Returns a consistent snapshot of all objects of `kind` that `body` selects.
     pub fn dump(&self, kind: u16, body: &[u8]) -> io::Result<Vec<Message>> {
-        for _ in 0..DUMPS_MAX {
+        for _ in 0..DUMP_ATTEMPTS_MAX {
             let all = self.ask(kind, flag::DUMP, body)?;
             if all.iter().all(|message| message.flags & flag::DUMP_INTR == 0) {
                 return Ok(all);

@@ -3,13 +3,13 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_S_MAX: u64 = 86_400;
-const RIGHT: &str = "[POOL/[NAMESPACE/]]IMAGE[@SNAPSHOT] is right";
+const SYNTAX_HINT: &str = "[POOL/[NAMESPACE/]]IMAGE[@SNAPSHOT] is right";
 
 /// An image, and the client identity with which it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct ImageAddress {
     /// The image's pool.
     pub pool: String,
     /// The namespace within the pool, or empty for none.
@@ -28,23 +28,23 @@ pub struct Address {
     pub timeout: Duration,
 }
 
-impl FromStr for Address {
+impl FromStr for ImageAddress {
     type Err = String;
 
-    fn from_str(name: &str) -> Result<Address, String> {
+    fn from_str(name: &str) -> Result<ImageAddress, String> {
         let mut words =
-            name.strip_prefix("rbd:").filter(|rest| !rest.contains('\0')).ok_or(RIGHT)?.split(':');
+            name.strip_prefix("rbd:").filter(|rest| !rest.contains('\0')).ok_or(SYNTAX_HINT)?.split(':');
         let path = words.next().unwrap_or_default();
         let (path, snapshot) = path.split_once('@').map_or((path, None), |(path, snap)| (path, Some(snap)));
         let parts: Vec<&str> = path.split('/').collect();
         let (pool, namespace, image) = match parts[..] {
-            _ if parts.contains(&"") || snapshot == Some("") => return Err(RIGHT.into()),
+            _ if parts.contains(&"") || snapshot == Some("") => return Err(SYNTAX_HINT.into()),
             [image] => ("rbd", "", image),
             [pool, image] => (pool, "", image),
             [pool, namespace, image] => (pool, namespace, image),
-            _ => return Err(RIGHT.into()),
+            _ => return Err(SYNTAX_HINT.into()),
         };
-        let mut address = Address {
+        let mut address = ImageAddress {
             pool: pool.into(),
             namespace: namespace.into(),
             image: image.into(),
@@ -52,7 +52,7 @@ impl FromStr for Address {
             conf: None,
             id: "admin".into(),
             cluster: "ceph".into(),
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
         };
         for word in words {
             match word.split_once('=').unwrap_or((word, "")) {

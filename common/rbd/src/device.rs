@@ -8,22 +8,22 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use block::{BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, ResizeWatcher};
-use reactor::{Home, ServedDevice};
+use reactor::{ReactorThread, ServedDevice};
 
-use crate::Address;
-use crate::driver::{Condition, Driver};
+use crate::ImageAddress;
+use crate::driver::{ImageHealth, RbdDriver};
 use crate::sys::Image;
 
 /// The timeout for a job on a newly started reactor.
-const START_WAIT: Duration = Duration::from_secs(30);
+const REACTOR_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open Ceph image. Dropping it closes the image, even if channels are still open.
 #[derive(Debug)]
 pub struct Device {
     served: Arc<ServedDevice>,
-    home: Home,
+    home: ReactorThread,
     timeout: Duration,
-    condition: Arc<Mutex<Condition>>,
+    condition: Arc<Mutex<ImageHealth>>,
     is_closed: Arc<AtomicBool>,
     /// Wakes the control thread. Wakeups are coalesced while one is pending.
     keeper: SyncSender<()>,
@@ -42,20 +42,21 @@ fn geometry(bytes: u64) -> Geometry {
 
 impl Device {
     /// Opens an image synchronously, which blocks forever if no OSDs are up. `life` is dropped once the image is closed.
-    pub fn connect(name: &str, address: &Address, life: Box<dyn Send>) -> io::Result<Device> {
+    pub fn connect(name: &str, address: &ImageAddress, life: Box<dyn Send>) -> io::Result<Device> {
         let (keeper, calls) = sync_channel(1);
         let call = keeper.clone();
         let image = Arc::new(Image::open(address, Box::new(move || _ = call.try_send(())))?);
         let read_only = address.snapshot.is_some();
         let features = Features { read_only, discard: !read_only, ..Features::default() };
-        let (geometry, home, timeout) = (geometry(image.size()?), Home::start("rbd")?, address.timeout);
+        let (geometry, home, timeout) =
+            (geometry(image.size()?), ReactorThread::start("rbd")?, address.timeout);
         let served = ServedDevice::new(name, &home, geometry, features);
         let device =
             Device { served, home, timeout, condition: Arc::default(), is_closed: Arc::default(), keeper };
         let (both, told) = ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
-        device
-            .home
-            .install(START_WAIT, move |context, _| Ok(Driver::new(context.ring(), both, timeout, told)))?;
+        device.home.install(REACTOR_START_TIMEOUT, move |context, _| {
+            Ok(RbdDriver::new(context.ring(), both, timeout, told))
+        })?;
         let (served, home, is_closed) =
             (Arc::clone(&device.served), device.home.clone(), Arc::clone(&device.is_closed));
         std::thread::Builder::new().name("rbd-keeper".into()).spawn(move || {
@@ -67,7 +68,7 @@ impl Device {
         Ok(device)
     }
 
-    fn condition(&self) -> Condition {
+    fn condition(&self) -> ImageHealth {
         *self.condition.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -79,7 +80,7 @@ impl Device {
     /// Whether the cluster permanently rejects this client. The client does not reconnect automatically, because Ceph uses the
     /// blocklist for fencing.
     pub fn is_blocklisted(&self) -> bool {
-        self.condition() == Condition::Blocklisted
+        self.condition() == ImageHealth::Blocklisted
     }
 
     /// Closes the image and releases its lock, asynchronously. Requests fail.

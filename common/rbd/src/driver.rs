@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use base::Mono;
-use block::{BlockDevice, Buf, Extent, ExtentState, IoError, IoErrorKind, LooseBuf, Op, Request};
-use reactor::{Event, Inbox, Mailbox, Port, Resident, Ring, ServedDevice};
+use block::{BlockDevice, Buf, DetachedBuf, Extent, ExtentState, IoError, IoErrorKind, Op, Request};
+use reactor::{DeviceInbox, Event, Handler, LocalChannel, Mailbox, Ring, ServedDevice};
 
-use crate::sys::{Call, Image};
+use crate::sys::{Image, ImageOp};
 
 /// The maximum number of requests in flight in librbd (`CALLS_MAX`), and queued for it (`WAITING_MAX`).
 const CALLS_MAX: usize = 256;
@@ -18,14 +18,14 @@ const WAITING_MAX: usize = 65536;
 /// concurrently.
 const RANGE_BYTES_MAX: u64 = 256 << 20;
 /// The delay after which the cluster is reported as unresponsive.
-const SLOW: Duration = Duration::from_secs(5);
-const TICK: Duration = Duration::from_millis(250);
+const SLOW_REPLY_THRESHOLD: Duration = Duration::from_secs(5);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The error that OSDs return to a blocklisted client.
 const EBLOCKLISTED: i32 = libc::ESHUTDOWN;
 
 /// The health of an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Condition {
+pub(crate) enum ImageHealth {
     #[default]
     Well,
     /// A request has been waiting unusually long.
@@ -36,32 +36,32 @@ pub(crate) enum Condition {
     Blocklisted,
 }
 
-struct Job {
+struct PendingRequest {
     request: Request,
     since: Mono,
     /// The lengths of the request's buffers, which librbd holds.
     lengths: Vec<usize>,
-    written: Option<Arc<Vec<LooseBuf>>>,
+    written: Option<Arc<Vec<DetachedBuf>>>,
     /// The completed bytes of a discard or write-zeroes range.
     done: u64,
 }
 
-pub(crate) struct Driver {
+pub(crate) struct RbdDriver {
     image: Arc<Image>,
     served: Arc<ServedDevice>,
     timeout: Duration,
     ring: Rc<Ring>,
-    inbox: Rc<Inbox>,
-    port: Rc<Port>,
-    back: Mailbox<(u64, Call, isize)>,
+    inbox: Rc<DeviceInbox>,
+    port: Rc<LocalChannel>,
+    back: Mailbox<(u64, ImageOp, isize)>,
     waiting: VecDeque<(Request, Mono)>,
     /// The jobs by sequence number, and therefore oldest first.
-    jobs: BTreeMap<u64, Job>,
+    jobs: BTreeMap<u64, PendingRequest>,
     number: u64,
     /// The number of calls in flight in librbd whose requests have already failed.
     abandoned: usize,
-    condition: Condition,
-    told: Arc<Mutex<Condition>>,
+    condition: ImageHealth,
+    told: Arc<Mutex<ImageHealth>>,
     tick_at: Mono,
 }
 
@@ -77,17 +77,17 @@ fn error(errno: i32, offset: u64) -> IoError {
     IoError { errno: Some(errno), ..IoError::at(kind, offset) }
 }
 
-impl Driver {
+impl RbdDriver {
     pub fn new(
         ring: &Rc<Ring>,
         (image, served): (Arc<Image>, Arc<ServedDevice>),
         timeout: Duration,
-        told: Arc<Mutex<Condition>>,
-    ) -> Driver {
-        let inbox = Rc::<Inbox>::default();
+        told: Arc<Mutex<ImageHealth>>,
+    ) -> RbdDriver {
+        let inbox = Rc::<DeviceInbox>::default();
         ring.set_spins(false);
-        Driver {
-            port: Port::open(&served, 0, &inbox, ring),
+        RbdDriver {
+            port: LocalChannel::open(&served, 0, &inbox, ring),
             back: Mailbox::new(ring, CALLS_MAX),
             ring: Rc::clone(ring),
             image,
@@ -98,14 +98,14 @@ impl Driver {
             jobs: BTreeMap::new(),
             number: 0,
             abandoned: 0,
-            condition: Condition::Well,
+            condition: ImageHealth::Well,
             told,
             tick_at: Mono::ZERO,
         }
     }
 
-    fn set(&mut self, condition: Condition) {
-        if condition == self.condition || self.condition == Condition::Blocklisted {
+    fn set(&mut self, condition: ImageHealth) {
+        if condition == self.condition || self.condition == ImageHealth::Blocklisted {
             return;
         }
         self.condition = condition;
@@ -118,8 +118,8 @@ impl Driver {
 
     fn take(&mut self, now: Mono, mut request: Request) {
         let result = match self.condition {
-            Condition::Blocklisted => Err(IoErrorKind::Fenced.into()),
-            Condition::Stalled => Err(IoErrorKind::TimedOut.into()),
+            ImageHealth::Blocklisted => Err(IoErrorKind::Fenced.into()),
+            ImageHealth::Stalled => Err(IoErrorKind::TimedOut.into()),
             _ if self.waiting.len() >= WAITING_MAX => Err(IoErrorKind::TimedOut.into()),
             _ => block::check(&request, &self.served.geometry(), self.served.features()),
         };
@@ -132,17 +132,17 @@ impl Driver {
         self.ring.completions().push(request, result);
     }
 
-    fn start(&mut self, number: u64, mut job: Job) {
-        let bufs: Vec<LooseBuf> = job.request.bufs.drain(..).map(Buf::loosen).collect();
+    fn start(&mut self, number: u64, mut job: PendingRequest) {
+        let bufs: Vec<DetachedBuf> = job.request.bufs.drain(..).map(Buf::loosen).collect();
         job.lengths = bufs.iter().map(|buf| buf.len()).collect();
         let len = (job.request.len - job.done).min(RANGE_BYTES_MAX);
         let call = match job.request.op {
-            Op::Read => Call::Read(bufs),
+            Op::Read => ImageOp::Read(bufs),
             // Without a cache, every write has FUA semantics.
-            Op::Write { .. } => Call::Write(Arc::clone(job.written.insert(Arc::new(bufs)))),
-            Op::Discard => Call::Discard(len),
-            Op::WriteZeroes { unmap } => Call::Zeroes { len, unmap },
-            Op::Flush | Op::Map => Call::Flush,
+            Op::Write { .. } => ImageOp::Write(Arc::clone(job.written.insert(Arc::new(bufs)))),
+            Op::Discard => ImageOp::Discard(len),
+            Op::WriteZeroes { unmap } => ImageOp::Zeroes { len, unmap },
+            Op::Flush | Op::Map => ImageOp::Flush,
         };
         let (post, offset) = (self.back.post(), job.request.offset + job.done);
         self.jobs.insert(number, job);
@@ -150,9 +150,9 @@ impl Driver {
         self.image.start(offset, call, Box::new(move |call, result| drop(post.send((number, call, result)))));
     }
 
-    fn ended(&mut self, number: u64, call: Call, code: isize) {
+    fn ended(&mut self, number: u64, call: ImageOp, code: isize) {
         if code == -(EBLOCKLISTED as isize) {
-            self.set(Condition::Blocklisted);
+            self.set(ImageHealth::Blocklisted);
         }
         let Some(mut job) = self.jobs.remove(&number) else {
             self.abandoned -= 1;
@@ -166,14 +166,14 @@ impl Driver {
             _ => Ok(()),
         };
         let read = match call {
-            Call::Discard(part) | Call::Zeroes { len: part, .. }
+            ImageOp::Discard(part) | ImageOp::Zeroes { len: part, .. }
                 if result.is_ok() && job.done + part < len =>
             {
                 job.done += part;
                 return self.start(number, job);
             }
-            Call::Read(bufs) => Some(bufs),
-            Call::Write(bufs) => {
+            ImageOp::Read(bufs) => Some(bufs),
+            ImageOp::Write(bufs) => {
                 drop(bufs);
                 None
             }
@@ -183,8 +183,8 @@ impl Driver {
     }
 
     /// Completes a request with its buffers, or with replacements if librbd still holds them.
-    fn finish(&self, job: Job, read: Option<Vec<LooseBuf>>, result: Result<(), IoError>) {
-        let (Job { mut request, lengths, written, .. }, pool) = (job, self.ring.pool());
+    fn finish(&self, job: PendingRequest, read: Option<Vec<DetachedBuf>>, result: Result<(), IoError>) {
+        let (PendingRequest { mut request, lengths, written, .. }, pool) = (job, self.ring.pool());
         request.bufs = match (read, written.map(Arc::try_unwrap)) {
             (Some(bufs), _) | (_, Some(Ok(bufs))) => bufs.into_iter().map(|buf| buf.settle(pool)).collect(),
             (_, Some(Err(bufs))) => bufs.iter().map(|buf| Buf::copy_of(buf)).collect(),
@@ -202,23 +202,23 @@ impl Driver {
     }
 }
 
-impl Condition {
+impl ImageHealth {
     pub fn trouble(self, timeout: Duration) -> Option<String> {
         Some(match self {
-            Condition::Well => return None,
-            Condition::Slow => format!(
+            ImageHealth::Well => return None,
+            ImageHealth::Slow => format!(
                 "the cluster does not answer, or another client keeps the image's lock; requests wait, for {} s at most",
                 timeout.as_secs()
             ),
-            Condition::Stalled => "the cluster does not answer; requests fail until it does".into(),
-            Condition::Blocklisted => {
+            ImageHealth::Stalled => "the cluster does not answer; requests fail until it does".into(),
+            ImageHealth::Blocklisted => {
                 "the cluster has put this client on its blocklist; requests fail until the image is opened anew".into()
             }
         })
     }
 }
 
-impl Resident for Driver {
+impl Handler for RbdDriver {
     fn event(&mut self, _: Mono, _: Event) {}
 
     fn turn(&mut self, now: Mono) -> bool {
@@ -226,15 +226,15 @@ impl Resident for Driver {
             self.ended(number, call, code);
         }
         let waited = self.jobs.first_key_value().map_or(Duration::ZERO, |(_, job)| now.since(job.since));
-        if self.condition == Condition::Blocklisted {
+        if self.condition == ImageHealth::Blocklisted {
             self.fail_all(IoErrorKind::Fenced);
         } else if waited >= self.timeout {
             self.fail_all(IoErrorKind::TimedOut);
         }
-        self.set(match (self.abandoned, waited >= SLOW) {
-            (0, false) => Condition::Well,
-            (0, true) => Condition::Slow,
-            _ => Condition::Stalled,
+        self.set(match (self.abandoned, waited >= SLOW_REPLY_THRESHOLD) {
+            (0, false) => ImageHealth::Well,
+            (0, true) => ImageHealth::Slow,
+            _ => ImageHealth::Stalled,
         });
         for (_, request) in self.inbox.requests.take() {
             self.take(now, request);
@@ -243,9 +243,12 @@ impl Resident for Driver {
             && let Some((request, since)) = self.waiting.pop_front()
         {
             self.number += 1;
-            self.start(self.number, Job { request, since, lengths: Vec::new(), written: None, done: 0 });
+            self.start(
+                self.number,
+                PendingRequest { request, since, lengths: Vec::new(), written: None, done: 0 },
+            );
         }
-        self.tick_at = if self.jobs.is_empty() { Mono::NEVER } else { now + TICK };
+        self.tick_at = if self.jobs.is_empty() { Mono::NEVER } else { now + TICK_INTERVAL };
         !self.ring.completions().is_empty()
     }
 
@@ -254,7 +257,7 @@ impl Resident for Driver {
     }
 }
 
-impl Drop for Driver {
+impl Drop for RbdDriver {
     fn drop(&mut self) {
         self.port.close();
         self.waiting.extend(self.inbox.requests.take().into_iter().map(|(_, request)| (request, Mono::ZERO)));

@@ -16,5 +16,5 @@ mod device;
 mod driver;
 mod sys;
 
-pub use address::Address;
+pub use address::ImageAddress;
 pub use device::Device;

@@ -7,13 +7,13 @@ use std::io;
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, OnceLock};
 
-use block::LooseBuf;
+use block::DetachedBuf;
 use libloading::Library;
 
-use crate::Address;
+use crate::ImageAddress;
 
 type Handle = *mut c_void;
-type Text = *const c_char;
+type CStrPtr = *const c_char;
 
 /// The timeout for connecting to the monitors, in seconds.
 const MOUNT_TIMEOUT: &CStr = c"8";
@@ -45,16 +45,16 @@ macro_rules! functions {
 }
 
 functions! {
-    rados_create2(*mut Handle, Text, Text, u64) -> c_int;
-    rados_conf_parse_env(Handle, Text) -> c_int;
-    rados_conf_read_file(Handle, Text) -> c_int;
-    rados_conf_set(Handle, Text, Text) -> c_int;
+    rados_create2(*mut Handle, CStrPtr, CStrPtr, u64) -> c_int;
+    rados_conf_parse_env(Handle, CStrPtr) -> c_int;
+    rados_conf_read_file(Handle, CStrPtr) -> c_int;
+    rados_conf_set(Handle, CStrPtr, CStrPtr) -> c_int;
     rados_connect(Handle) -> c_int;
     rados_shutdown(Handle);
-    rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
-    rados_ioctx_set_namespace(Handle, Text);
+    rados_ioctx_create(Handle, CStrPtr, *mut Handle) -> c_int;
+    rados_ioctx_set_namespace(Handle, CStrPtr);
     rados_ioctx_destroy(Handle);
-    rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_open(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     rbd_close(Handle) -> c_int;
     rbd_get_size(Handle, *mut u64) -> c_int;
     rbd_config_image_list(Handle, *mut ConfigOption, *mut c_int) -> c_int;
@@ -94,7 +94,7 @@ fn check(code: c_int, what: impl FnOnce() -> String) -> io::Result<()> {
     Err(io::Error::new(error.kind(), format!("{}: {error}", what())))
 }
 
-type Watcher = Box<dyn Fn() + Send + Sync>;
+type UpdateCallback = Box<dyn Fn() + Send + Sync>;
 
 /// An open image with its own client. Opening it, [`Image::size`] and dropping it block on the cluster.
 pub(crate) struct Image {
@@ -102,7 +102,7 @@ pub(crate) struct Image {
     cluster: Handle,
     pool: Handle,
     image: Handle,
-    watch: Option<(u64, Box<Watcher>)>,
+    watch: Option<(u64, Box<UpdateCallback>)>,
 }
 
 // SAFETY: the libraries' handles are not tied to a thread.
@@ -111,28 +111,28 @@ unsafe impl Send for Image {}
 unsafe impl Sync for Image {}
 
 /// An I/O operation on an image.
-pub(crate) enum Call {
-    Read(Vec<LooseBuf>),
-    Write(Arc<Vec<LooseBuf>>),
+pub(crate) enum ImageOp {
+    Read(Vec<DetachedBuf>),
+    Write(Arc<Vec<DetachedBuf>>),
     Discard(u64),
     Zeroes { len: u64, unmap: bool },
     Flush,
 }
 
 /// A callback that receives the call and librbd's result, on any thread.
-pub(crate) type Done = Box<dyn FnOnce(Call, isize) + Send>;
+pub(crate) type CompletionCallback = Box<dyn FnOnce(ImageOp, isize) + Send>;
 
 /// Everything that librbd may access until the call completes.
-struct Underway {
+struct InFlightOp {
     f: &'static Functions,
-    call: Call,
+    call: ImageOp,
     vectors: Vec<libc::iovec>,
-    done: Done,
+    done: CompletionCallback,
 }
 
 extern "C" fn completed(completion: Handle, underway: *mut c_void) {
     // SAFETY: this is the box that `start` leaked, and librbd invokes the callback only once.
-    let Underway { f, call, done, .. } = *unsafe { Box::from_raw(underway.cast::<Underway>()) };
+    let InFlightOp { f, call, done, .. } = *unsafe { Box::from_raw(underway.cast::<InFlightOp>()) };
     // SAFETY: the completion is valid until it is released, which its callback is allowed to do.
     let result = unsafe {
         let result = (f.rbd_aio_get_return_value)(completion);
@@ -144,16 +144,16 @@ extern "C" fn completed(completion: Handle, underway: *mut c_void) {
 
 extern "C" fn updated(watcher: *mut c_void) {
     // SAFETY: the image keeps the watcher until the watch has ended.
-    (unsafe { &*watcher.cast::<Watcher>() })();
+    (unsafe { &*watcher.cast::<UpdateCallback>() })();
 }
 
 impl Image {
     /// Opens the image. `watcher` is called when its size may have changed.
-    pub fn open(address: &Address, watcher: Watcher) -> io::Result<Image> {
+    pub fn open(address: &ImageAddress, watcher: UpdateCallback) -> io::Result<Image> {
         let f = functions().map_err(io::Error::other)?;
         let mut it = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
         it.connect(address)?;
-        let Address { pool, namespace, image, snapshot, .. } = address;
+        let ImageAddress { pool, namespace, image, snapshot, .. } = address;
         let names = [CString::new(&**pool)?, CString::new(&**namespace)?, CString::new(&**image)?];
         let snap = snapshot.as_deref().map(CString::new).transpose()?;
         let snap_name = snap.as_deref().map_or(null(), CStr::as_ptr);
@@ -178,7 +178,7 @@ impl Image {
         Ok(it)
     }
 
-    fn connect(&mut self, Address { conf, id, cluster, .. }: &Address) -> io::Result<()> {
+    fn connect(&mut self, ImageAddress { conf, id, cluster, .. }: &ImageAddress) -> io::Result<()> {
         let (f, name, client) = (self.f, CString::new(&**cluster)?, CString::new(format!("client.{id}"))?);
         let file = conf.as_deref().map(CString::new).transpose()?;
         let settings = [
@@ -244,15 +244,17 @@ impl Image {
     }
 
     /// Starts `call` at `offset` asynchronously.
-    pub fn start(&self, offset: u64, mut call: Call, done: Done) {
+    pub fn start(&self, offset: u64, mut call: ImageOp, done: CompletionCallback) {
         let vector = |base: *mut u8, iov_len| libc::iovec { iov_base: base.cast(), iov_len };
         let vectors: Vec<libc::iovec> = match &mut call {
-            Call::Read(bufs) => bufs.iter_mut().map(|buf| vector(buf.as_mut_ptr(), buf.len())).collect(),
-            Call::Write(bufs) => bufs.iter().map(|buf| vector(buf.as_ptr().cast_mut(), buf.len())).collect(),
+            ImageOp::Read(bufs) => bufs.iter_mut().map(|buf| vector(buf.as_mut_ptr(), buf.len())).collect(),
+            ImageOp::Write(bufs) => {
+                bufs.iter().map(|buf| vector(buf.as_ptr().cast_mut(), buf.len())).collect()
+            }
             _ => Vec::new(),
         };
         let (f, image, mut completion) = (self.f, self.image, null_mut());
-        let underway = Box::into_raw(Box::new(Underway { f, call, vectors, done }));
+        let underway = Box::into_raw(Box::new(InFlightOp { f, call, vectors, done }));
         // SAFETY: the box owns the iovecs and their buffers until `completed` takes it, and is not accessed here once a call has
         // started. librbd only reads the buffers of a write. A rejected call has no callback, so this function still owns the
         // box.
@@ -261,21 +263,21 @@ impl Image {
             if code >= 0 {
                 let (all, count) = ((*underway).vectors.as_ptr(), (*underway).vectors.len() as c_int);
                 code = match (*underway).call {
-                    Call::Read(_) => (f.rbd_aio_readv)(image, all, count, offset, completion),
-                    Call::Write(_) => (f.rbd_aio_writev)(image, all, count, offset, completion),
-                    Call::Discard(len) => (f.rbd_aio_discard)(image, offset, len, completion),
-                    Call::Zeroes { len, unmap } => {
+                    ImageOp::Read(_) => (f.rbd_aio_readv)(image, all, count, offset, completion),
+                    ImageOp::Write(_) => (f.rbd_aio_writev)(image, all, count, offset, completion),
+                    ImageOp::Discard(len) => (f.rbd_aio_discard)(image, offset, len, completion),
+                    ImageOp::Zeroes { len, unmap } => {
                         let flags = if unmap { 0 } else { THICK_PROVISION };
                         (f.rbd_aio_write_zeroes)(image, offset, len as usize, completion, flags, 0)
                     }
-                    Call::Flush => (f.rbd_aio_flush)(image, completion),
+                    ImageOp::Flush => (f.rbd_aio_flush)(image, completion),
                 };
                 if code < 0 {
                     (f.rbd_aio_release)(completion);
                 }
             }
             if code < 0 {
-                let Underway { call, done, .. } = *Box::from_raw(underway);
+                let InFlightOp { call, done, .. } = *Box::from_raw(underway);
                 done(call, code as isize);
             }
         }

@@ -5,35 +5,37 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use block::{BlockDevice, Buf, Channel, Complete, Extent, Geometry, IoError, IoErrorKind, Op, Request};
+use block::{
+    BlockDevice, Buf, Channel, CompletionHandler, Extent, Geometry, IoError, IoErrorKind, Op, Request,
+};
 
 use crate::{Ring, clock};
 
 /// One thread's blocking handle to a device, with its own ring.
-pub struct Blocking {
+pub struct BlockingDevice {
     ring: Rc<Ring>,
     device: Arc<dyn BlockDevice>,
     channel: Rc<dyn Channel>,
-    sink: Rc<Sink>,
+    sink: Rc<CompletionSink>,
 }
 
 #[derive(Default)]
-struct Sink(RefCell<Option<Request>>);
+struct CompletionSink(RefCell<Option<Request>>);
 
-impl Complete for Sink {
+impl CompletionHandler for CompletionSink {
     fn complete(&self, _: u64, request: Request) {
         *self.0.borrow_mut() = Some(request);
     }
 }
 
-impl Blocking {
+impl BlockingDevice {
     /// Opens `device` for the calling thread.
     pub fn open(device: Arc<dyn BlockDevice>) -> io::Result<Self> {
         let ring = Ring::new()?;
         ring.set_spins(false);
         let channel = device.open(&ring.channel_context()).map_err(io::Error::other)?;
         ring.rest();
-        Ok(Blocking { ring, device, channel, sink: Rc::default() })
+        Ok(BlockingDevice { ring, device, channel, sink: Rc::default() })
     }
 
     /// Returns the device's size and block sizes.
@@ -70,7 +72,7 @@ impl Blocking {
     }
 
     fn wait_for(&self, mut request: Request) -> Result<Request, IoError> {
-        request.push_frame(Rc::clone(&self.sink) as Rc<dyn Complete>, 0);
+        request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, 0);
         self.channel.submit(request);
         loop {
             self.ring.complete();
@@ -90,15 +92,16 @@ impl Blocking {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use block::{Gate, GateState, Gated, MemoryDevice};
+    use block::{Gate, GateState, GatedDevice, MemoryDevice};
 
     use super::*;
 
     #[test]
     fn a_fence_does_not_wait_for_a_device_that_nobody_uses_at_present() {
         let gate = Arc::new(Gate::default());
-        let device = Arc::new(Gated::new(Arc::new(MemoryDevice::new(1 << 20, 512)), Arc::clone(&gate)));
-        let (used, unused) = (Blocking::open(device.clone()).unwrap(), Blocking::open(device).unwrap());
+        let device = Arc::new(GatedDevice::new(Arc::new(MemoryDevice::new(1 << 20, 512)), Arc::clone(&gate)));
+        let (used, unused) =
+            (BlockingDevice::open(device.clone()).unwrap(), BlockingDevice::open(device).unwrap());
         used.write(0, &[1; 512], true).unwrap();
         let is_settled = || {
             let settled: Arc<AtomicBool> = Arc::default();

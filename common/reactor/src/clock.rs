@@ -11,7 +11,7 @@ pub fn now() -> Mono {
 
 /// A date and time in the host's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Local {
+pub struct LocalTime {
     /// The full year.
     pub year: i64,
     /// The month, starting at 1.
@@ -29,13 +29,13 @@ pub struct Local {
 }
 
 /// Converts Unix time to local time. If the year overflows, the result is day 0 of the year 1900.
-pub fn local(unix: u64) -> Local {
+pub fn local(unix: u64) -> LocalTime {
     let time = libc::time_t::try_from(unix).unwrap_or(libc::time_t::MAX);
     // SAFETY: `tm` contains only integers and a pointer, for which zero is valid.
     let mut t: libc::tm = unsafe { std::mem::zeroed() };
     // SAFETY: both pointers refer to values of the right type that outlive the call. If the year overflows, the fields stay zero.
     unsafe { libc::localtime_r(&raw const time, &raw mut t) };
-    Local {
+    LocalTime {
         year: i64::from(t.tm_year) + 1900,
         month: t.tm_mon + 1,
         day: t.tm_mday,

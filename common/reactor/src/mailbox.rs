@@ -10,15 +10,15 @@ use crate::Ring;
 
 /// A ring's eventfd, which all of its mailboxes share.
 #[derive(Debug)]
-pub(crate) struct Wake {
+pub(crate) struct WakeFd {
     pub fd: OwnedFd,
     pending: AtomicBool,
 }
 
-impl Wake {
+impl WakeFd {
     pub fn new() -> std::io::Result<Self> {
         let flags = rustix::event::EventfdFlags::CLOEXEC;
-        Ok(Wake { fd: rustix::event::eventfd(0, flags)?, pending: AtomicBool::new(false) })
+        Ok(WakeFd { fd: rustix::event::eventfd(0, flags)?, pending: AtomicBool::new(false) })
     }
 
     /// Wakes the ring, with at most one system call until the ring next checks its mailboxes.
@@ -39,14 +39,14 @@ impl Wake {
 }
 
 #[derive(Debug)]
-struct Shared<T> {
+struct MailboxShared<T> {
     /// `None` once the receiver has been dropped.
     queue: Mutex<Option<VecDeque<T>>>,
     capacity: usize,
-    wake: Arc<Wake>,
+    wake: Arc<WakeFd>,
 }
 
-impl<T> Shared<T> {
+impl<T> MailboxShared<T> {
     fn lock(&self) -> std::sync::MutexGuard<'_, Option<VecDeque<T>>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -54,15 +54,15 @@ impl<T> Shared<T> {
 
 /// The receiving end; belongs to a ring's thread.
 #[derive(Debug)]
-pub struct Mailbox<T>(Arc<Shared<T>>);
+pub struct Mailbox<T>(Arc<MailboxShared<T>>);
 
 /// The sending end; any thread may hold it.
 #[derive(Debug)]
-pub struct Post<T>(Arc<Shared<T>>);
+pub struct MailboxSender<T>(Arc<MailboxShared<T>>);
 
-impl<T> Clone for Post<T> {
+impl<T> Clone for MailboxSender<T> {
     fn clone(&self) -> Self {
-        Post(Arc::clone(&self.0))
+        MailboxSender(Arc::clone(&self.0))
     }
 }
 
@@ -86,7 +86,7 @@ impl<T> fmt::Debug for MailboxFull<T> {
 impl<T> Mailbox<T> {
     /// Creates a mailbox for at most `capacity` messages on `ring`. [`crate::Event::Woken`] signals that messages may be waiting.
     pub fn new(ring: &Ring, capacity: usize) -> Self {
-        Mailbox(Arc::new(Shared {
+        Mailbox(Arc::new(MailboxShared {
             queue: Mutex::new(Some(VecDeque::new())),
             capacity,
             wake: Arc::clone(ring.wake()),
@@ -94,8 +94,8 @@ impl<T> Mailbox<T> {
     }
 
     /// Returns a sender for this mailbox.
-    pub fn post(&self) -> Post<T> {
-        Post(Arc::clone(&self.0))
+    pub fn post(&self) -> MailboxSender<T> {
+        MailboxSender(Arc::clone(&self.0))
     }
 
     /// Whether no message is waiting.
@@ -109,7 +109,7 @@ impl<T> Mailbox<T> {
     }
 }
 
-impl<T> Post<T> {
+impl<T> MailboxSender<T> {
     /// Whether the receiver still exists.
     pub fn is_open(&self) -> bool {
         self.0.lock().is_some()

@@ -1,4 +1,4 @@
-//! Relay channels, through which other threads use a device that one reactor ([`Home`]) serves.
+//! Relay channels, through which other threads use a device that one reactor ([`ReactorThread`]) serves.
 //!
 //! ```text
 //!   user's thread                                               reactor's thread
@@ -15,64 +15,66 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use block::{BlockDevice, Channel, ChannelContext, Complete, Extent, IoError, IoErrorKind, Op, Request};
+use block::{
+    BlockDevice, Channel, ChannelContext, CompletionHandler, Extent, IoError, IoErrorKind, Op, Request,
+};
 
-use crate::home::{Home, HomeContext};
-use crate::ring::{LooseBufs, Offloaded};
-use crate::{Post, Ring};
+use crate::reactor_thread::{ReactorContext, ReactorThread};
+use crate::ring::{DetachedBufs, OffloadResult};
+use crate::{MailboxSender, Ring};
 
 /// A relay message to a reactor.
-pub(crate) enum Carried {
+pub(crate) enum RelayMessage {
     /// Opens a channel for another thread.
     Open { door: u64, device: Arc<dyn BlockDevice> },
     /// Submits a request on the relayed channel `door`.
-    Request { door: u64, op: Op, offset: u64, len: u64, bufs: LooseBufs, back: Back },
+    Request { door: u64, op: Op, offset: u64, len: u64, bufs: DetachedBufs, back: ReturnPath },
     /// Closes a relayed channel.
     Close { door: u64 },
 }
 
 /// The return path for a request's result. If it is dropped unused, the request fails with `Gone`.
-pub(crate) struct Back {
+pub(crate) struct ReturnPath {
     key: u64,
-    post: Option<Post<Offloaded>>,
+    post: Option<MailboxSender<OffloadResult>>,
 }
 
-impl Back {
+impl ReturnPath {
     fn send(mut self, mut request: Request) {
         let bufs = std::mem::take(&mut request.bufs).into_iter().map(block::Buf::loosen).collect();
         let extents = std::mem::take(&mut request.extents);
         self.tell(bufs, extents, request.result);
     }
 
-    fn tell(&mut self, bufs: LooseBufs, extents: Vec<Extent>, result: Result<(), IoError>) {
+    fn tell(&mut self, bufs: DetachedBufs, extents: Vec<Extent>, result: Result<(), IoError>) {
         if let Some(post) = self.post.take() {
             // Sending fails only if the other thread is gone, and then no completion handler is left to run.
-            let _ = post.send(Offloaded { key: self.key, bufs, extents, result });
+            let _ = post.send(OffloadResult { key: self.key, bufs, extents, result });
         }
     }
 }
 
-impl Drop for Back {
+impl Drop for ReturnPath {
     fn drop(&mut self) {
-        self.tell(LooseBufs::new(), Vec::new(), Err(IoErrorKind::Gone.into()));
+        self.tell(DetachedBufs::new(), Vec::new(), Err(IoErrorKind::Gone.into()));
     }
 }
 
 /// A relayed channel, or the error from opening it.
-type Door = Result<Rc<dyn Channel>, IoError>;
+type RelayedChannel = Result<Rc<dyn Channel>, IoError>;
 
 /// The channels that a reactor holds for other threads.
 #[derive(Default)]
-pub(crate) struct Doors {
-    open: RefCell<HashMap<u64, Door>>,
-    out: Rc<Out>,
+pub(crate) struct RelayTable {
+    open: RefCell<HashMap<u64, RelayedChannel>>,
+    out: Rc<RelayedRequests>,
 }
 
 /// Other threads' requests that are in flight on the device.
 #[derive(Default)]
-struct Out(RefCell<slab::Slab<Back>>);
+struct RelayedRequests(RefCell<slab::Slab<ReturnPath>>);
 
-impl Complete for Out {
+impl CompletionHandler for RelayedRequests {
     fn complete(&self, token: u64, request: Request) {
         if let Some(back) = self.0.borrow_mut().try_remove(token as usize) {
             back.send(request);
@@ -80,17 +82,17 @@ impl Complete for Out {
     }
 }
 
-impl Doors {
-    pub fn carry(&self, context: &Rc<HomeContext>, mail: Carried) {
+impl RelayTable {
+    pub fn carry(&self, context: &Rc<ReactorContext>, mail: RelayMessage) {
         match mail {
-            Carried::Open { door, device } => {
+            RelayMessage::Open { door, device } => {
                 let channel = device.open(&context.ring().channel_context());
                 self.open.borrow_mut().insert(door, channel);
             }
-            Carried::Close { door } => {
+            RelayMessage::Close { door } => {
                 self.open.borrow_mut().remove(&door);
             }
-            Carried::Request { door, op, offset, len, bufs, back } => {
+            RelayMessage::Request { door, op, offset, len, bufs, back } => {
                 let mut request = Request::new(op, offset, len);
                 let pool = context.ring().pool();
                 request.bufs.extend(bufs.into_iter().map(|b| b.settle(pool)));
@@ -98,7 +100,7 @@ impl Doors {
                 match channel.unwrap_or(Err(IoErrorKind::Gone.into())) {
                     Ok(channel) => {
                         let key = self.out.0.borrow_mut().insert(back) as u64;
-                        request.push_frame(Rc::clone(&self.out) as Rc<dyn Complete>, key);
+                        request.push_frame(Rc::clone(&self.out) as Rc<dyn CompletionHandler>, key);
                         channel.submit(request);
                     }
                     Err(e) => {
@@ -117,21 +119,21 @@ impl Doors {
 
 struct RelayChannel {
     door: u64,
-    home: Home,
+    home: ReactorThread,
     ring: Weak<Ring>,
 }
 
 /// Opens a channel on the calling thread to `device`, which can itself open channels only on `home`. Such a device's
-/// [`BlockDevice::open`] calls this if [`Home::is_here`] is false. The context's host must be a [`Ring`].
+/// [`BlockDevice::open`] calls this if [`ReactorThread::is_here`] is false. The context's host must be a [`Ring`].
 pub fn relay(
     device: Arc<dyn BlockDevice>,
-    home: &Home,
+    home: &ReactorThread,
     context: &ChannelContext,
 ) -> Result<Rc<dyn Channel>, IoError> {
     static DOORS: AtomicU64 = AtomicU64::new(1);
     let ring = context.host::<Ring>().ok_or(IoErrorKind::Unsupported)?;
     let door = DOORS.fetch_add(1, Ordering::Relaxed);
-    home.carried().send(Carried::Open { door, device }).map_err(|_| IoErrorKind::Gone)?;
+    home.carried().send(RelayMessage::Open { door, device }).map_err(|_| IoErrorKind::Gone)?;
     Ok(Rc::new(RelayChannel { door, home: home.clone(), ring: Rc::downgrade(&ring) }))
 }
 
@@ -143,10 +145,11 @@ impl Channel for RelayChannel {
             return;
         };
         let (op, offset, len) = (request.op, request.offset, request.len);
-        let bufs: LooseBufs = request.bufs.drain(..).map(block::Buf::loosen).collect();
+        let bufs: DetachedBufs = request.bufs.drain(..).map(block::Buf::loosen).collect();
         let (key, post) = (ring.park(request), ring.offloaded());
-        let mail = Carried::Request { door: self.door, op, offset, len, bufs, back: Back { key, post } };
-        // An undelivered message is dropped, and dropping its `Back` fails the request.
+        let mail =
+            RelayMessage::Request { door: self.door, op, offset, len, bufs, back: ReturnPath { key, post } };
+        // An undelivered message is dropped, and dropping its `ReturnPath` fails the request.
         let _ = self.home.carried().send(mail);
     }
 }
@@ -154,6 +157,6 @@ impl Channel for RelayChannel {
 impl Drop for RelayChannel {
     fn drop(&mut self) {
         // A reactor that accepts no messages will soon drop its channels anyway.
-        let _ = self.home.carried().send(Carried::Close { door: self.door });
+        let _ = self.home.carried().send(RelayMessage::Close { door: self.door });
     }
 }

@@ -9,33 +9,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use block::{Calls, ChannelContext, CompletionQueue, LooseBuf, Pool, RxBatch, TxBatch};
+use block::{ChannelContext, CompletionQueue, DetachedBuf, NotifyReceiver, Pool, RxBatch, TxBatch};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 
 use crate::clock;
 use crate::file::job::FileJob;
-use crate::file::writer::Writer;
+use crate::file::writer::WriterThread;
 use crate::file::{channel, workers};
 use crate::handle::Handle;
-use crate::loan::Pipes;
-use crate::mailbox::{Mailbox, Wake};
+use crate::mailbox::{Mailbox, WakeFd};
 use crate::slot::{FileOp, Message, Slot, SocketAddress, vector};
+use crate::zero_copy::PipePool;
 
 /// The longest time that a thread spins for work before it sleeps, in nanoseconds.
 pub const SPIN_NS_MAX: u64 = 50_000;
 
-const SUBMISSIONS: u32 = 1024;
-const COMPLETIONS: u32 = 8192;
+const SQ_ENTRIES: u32 = 1024;
+const CQ_ENTRIES: u32 = 8192;
 /// Message headers kept for reuse.
 const SPARE_MESSAGES_MAX: usize = 1024;
 /// A writer thread that is blocked for this long is abandoned and replaced.
-const WRITER_MAX: Duration = Duration::from_millis(100);
+const WRITER_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of completion queue polls per clock read while spinning.
-const SPIN_LOOKS: u32 = 32;
+const POLLS_PER_CLOCK_READ: u32 = 32;
 /// An idle period that ends in sleep includes the wakeup latency. If idle periods appear slightly too long for spinning, one in
 /// this many waits therefore spins anyway.
-const TRY_EVERY: u32 = 16;
+const SPIN_RETRY_PERIOD: u32 = 16;
 
 /// A completed socket operation, or a wakeup for messages.
 #[derive(Debug)]
@@ -121,12 +121,12 @@ impl Event {
 }
 
 /// Buffers that move between threads. The usual single buffer needs no allocation.
-pub(crate) type LooseBufs = smallvec::SmallVec<[LooseBuf; 1]>;
+pub(crate) type DetachedBufs = smallvec::SmallVec<[DetachedBuf; 1]>;
 
 /// Another thread's result for a parked request, with the request's buffers and the extents that [`block::Op::Map`] found.
-pub(crate) struct Offloaded {
+pub(crate) struct OffloadResult {
     pub key: u64,
-    pub bufs: LooseBufs,
+    pub bufs: DetachedBufs,
     pub extents: Vec<block::Extent>,
     pub result: Result<(), block::IoError>,
 }
@@ -139,24 +139,24 @@ pub struct Ring {
     events: RefCell<VecDeque<Event>>,
     context: ChannelContext,
     files: Rc<FileTable>,
-    wake: Arc<Wake>,
+    wake: Arc<WakeFd>,
     // Boxed, because the kernel keeps a header's address while its slot may move in the table.
     #[allow(clippy::vec_box)]
     spare: RefCell<Vec<Box<Message>>>,
     gap_ns: Cell<u64>,
     waits: Cell<u32>,
     spins: Cell<bool>,
-    offloaded: RefCell<Option<Mailbox<Offloaded>>>,
+    offloaded: RefCell<Option<Mailbox<OffloadResult>>>,
     parked: RefCell<Slab<block::Request>>,
     /// The plain writes of this loop iteration.
     queued: RefCell<VecDeque<FileJob>>,
     /// Whether a send is queued but not yet submitted to the kernel.
     sends: Cell<bool>,
-    writer: RefCell<Option<Writer>>,
+    writer: RefCell<Option<WriterThread>>,
     /// The time at which the writer thread was first found blocked.
     missed: Cell<Option<Mono>>,
-    returned: RefCell<Vec<Offloaded>>,
-    pub(crate) pipes: Rc<Pipes>,
+    returned: RefCell<Vec<OffloadResult>>,
+    pub(crate) pipes: Rc<PipePool>,
     /// The total idle time in nanoseconds.
     waited_ns: Cell<u64>,
 }
@@ -171,12 +171,12 @@ impl Ring {
             Err(_) => Vec::new(),
         };
         let files = Rc::new(FileTable { ring: Rc::clone(&ring), free: RefCell::new(free) });
-        let wake = Arc::new(Wake::new()?);
+        let wake = Arc::new(WakeFd::new()?);
         let called = Arc::clone(&wake);
         let context = ChannelContext {
             completions: CompletionQueue::default(),
             pool: Pool::default(),
-            calls: Calls::new(move || called.notify()),
+            calls: NotifyReceiver::new(move || called.notify()),
             host: None,
         };
         let this = Rc::new(Ring {
@@ -252,7 +252,7 @@ impl Ring {
         &self.files
     }
 
-    pub(crate) fn wake(&self) -> &Arc<Wake> {
+    pub(crate) fn wake(&self) -> &Arc<WakeFd> {
         &self.wake
     }
 
@@ -347,7 +347,7 @@ impl Ring {
     }
 
     /// Returns `len` zeroes for a zero-copy send, or `None` if that is not worthwhile.
-    pub fn lend_zeroes(&self, len: usize) -> Option<block::Loan> {
+    pub fn lend_zeroes(&self, len: usize) -> Option<block::PageLoan> {
         self.pipes.lend_zeroes(len)
     }
 
@@ -356,18 +356,18 @@ impl Ring {
         self.push(entry, Slot::File(op));
     }
 
-    /// Parks a request that another thread executes. An [`Offloaded`] with the returned key completes it.
+    /// Parks a request that another thread executes. An [`OffloadResult`] with the returned key completes it.
     pub(crate) fn park(&self, request: block::Request) -> u64 {
         self.parked.borrow_mut().insert(request) as u64
     }
 
-    /// Returns the sender for [`Offloaded`] results.
-    pub(crate) fn offloaded(&self) -> Option<crate::Post<Offloaded>> {
+    /// Returns the sender for [`OffloadResult`] results.
+    pub(crate) fn offloaded(&self) -> Option<crate::MailboxSender<OffloadResult>> {
         self.offloaded.borrow().as_ref().map(Mailbox::post)
     }
 
     /// Completes a parked request.
-    pub(crate) fn take_back(&self, done: Offloaded) {
+    pub(crate) fn take_back(&self, done: OffloadResult) {
         let parked = self.parked.borrow_mut().try_remove(done.key as usize);
         let Some(mut request) = parked else { return };
         request.extents = done.extents;
@@ -407,19 +407,19 @@ impl Ring {
 
     /// Whether a writer thread is idle. Starts a new one if necessary.
     fn has_writer(&self) -> bool {
-        let free = self.writer.borrow().as_ref().map(Writer::is_free);
+        let free = self.writer.borrow().as_ref().map(WriterThread::is_free);
         if free == Some(true) {
             self.missed.set(None);
             return true;
         }
         let now = clock::now();
-        if free.is_some() && now.since(self.missed.get().unwrap_or(now)) < WRITER_MAX {
+        if free.is_some() && now.since(self.missed.get().unwrap_or(now)) < WRITER_STALL_TIMEOUT {
             self.missed.set(self.missed.get().or(Some(now)));
             return false;
         }
         self.missed.set(None);
         // If the thread cannot be started, there is no writer.
-        let writer = Writer::start(self.offloaded()).ok();
+        let writer = WriterThread::start(self.offloaded()).ok();
         let started = writer.is_some();
         self.writer.replace(writer);
         started
@@ -458,7 +458,7 @@ impl Ring {
     fn wait(&self, until: Mono) -> io::Result<()> {
         let began = clock::now();
         self.waits.set(self.waits.get().wrapping_add(1));
-        let tries = self.gap_ns.get() < SPIN_NS_MAX * 3 && self.waits.get().is_multiple_of(TRY_EVERY);
+        let tries = self.gap_ns.get() < SPIN_NS_MAX * 3 && self.waits.get().is_multiple_of(SPIN_RETRY_PERIOD);
         if self.spins.get() && (self.gap_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
             self.gap_ns.set(self.gap_ns.get().min(SPIN_NS_MAX - 1));
             self.note_gap(clock::now().since(began));
@@ -483,7 +483,7 @@ impl Ring {
 
     fn spin(&self, began: Mono) -> io::Result<bool> {
         loop {
-            for _ in 0..SPIN_LOOKS {
+            for _ in 0..POLLS_PER_CLOCK_READ {
                 let mut ring = self.ring.borrow_mut();
                 if !ring.completion().is_empty() || ring.submission().taskrun() {
                     drop(ring);
@@ -700,20 +700,20 @@ pub(crate) fn target(handle: &Handle) -> (types::Fd, squeue::Flags) {
 
 fn build() -> io::Result<IoUring> {
     let best = IoUring::builder()
-        .setup_cqsize(COMPLETIONS)
+        .setup_cqsize(CQ_ENTRIES)
         .setup_single_issuer()
         .setup_defer_taskrun()
         .setup_taskrun_flag()
-        .build(SUBMISSIONS);
+        .build(SQ_ENTRIES);
     // Kernels before 6.1 support neither a single issuer nor deferred task work.
     best.or_else(|_| {
         IoUring::builder()
-            .setup_cqsize(COMPLETIONS)
+            .setup_cqsize(CQ_ENTRIES)
             .setup_coop_taskrun()
             .setup_taskrun_flag()
-            .build(SUBMISSIONS)
+            .build(SQ_ENTRIES)
     })
-    .or_else(|_| IoUring::builder().setup_cqsize(COMPLETIONS).build(SUBMISSIONS))
+    .or_else(|_| IoUring::builder().setup_cqsize(CQ_ENTRIES).build(SQ_ENTRIES))
 }
 
 /// Returns half of the process's descriptor limit, clamped to a reasonable range.

@@ -7,8 +7,8 @@ use block::{Segment, TxBatch};
 use rustix::io::Errno;
 
 use crate::Handle;
-use crate::loan::Lent;
 use crate::slot::{Message, vector};
+use crate::zero_copy::LoanedPipe;
 
 /// Sends as much as fits in the socket's buffer, and returns the number of bytes sent.
 pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io::Result<usize> {
@@ -43,7 +43,7 @@ fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Er
     usize::try_from(sent).map_err(failed)
 }
 
-fn lent(socket: &Handle, loan: Option<&Lent>, len: usize, more: bool) -> Result<usize, Errno> {
+fn lent(socket: &Handle, loan: Option<&LoanedPipe>, len: usize, more: bool) -> Result<usize, Errno> {
     if !socket.never_waits.replace(true) {
         // A splice has no flag that makes the socket non-blocking. The ring's operations still wait as before.
         rustix::io::ioctl_fionbio(socket, true)?;

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use base::lock;
 use block::{
-    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Losses, Request,
-    ResizeWatcher,
+    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Request, ResizeWatcher,
+    WriteLossTracker,
 };
-use reactor::Blocking;
+use reactor::BlockingDevice;
 use serde::{Deserialize, Serialize};
 
-use crate::name::Address;
+use crate::name::RemoteAddress;
 
 /// The maximum number of names remembered for one disk.
 const NAMES_MAX: usize = 16;
@@ -27,8 +27,8 @@ enum Backend {
 
 /// An open NBD export or Ceph image, as a block device.
 #[derive(Debug)]
-pub struct Disk {
-    me: Weak<Disk>,
+pub struct RemoteDisk {
+    me: Weak<RemoteDisk>,
     backend: Backend,
     about: String,
     names: Mutex<Vec<String>>,
@@ -36,7 +36,7 @@ pub struct Disk {
 
 /// The status of a remote disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
+pub struct RemoteDiskStatus {
     /// The names by which the disk was opened, oldest first.
     pub names: Vec<String>,
     /// A description for people.
@@ -48,30 +48,32 @@ pub struct View {
 }
 
 /// A channel that keeps its disk open, as a file's channel does.
-struct Keeping {
+struct OwningChannel {
     channel: Rc<dyn Channel>,
-    _disk: Arc<Disk>,
+    _disk: Arc<RemoteDisk>,
 }
 
-impl Channel for Keeping {
+impl Channel for OwningChannel {
     fn submit(&self, request: Request) {
         self.channel.submit(request);
     }
 }
 
-impl Disk {
+impl RemoteDisk {
     pub(crate) fn connect(
         name: &str,
-        address: &Address,
-        losses: Arc<Losses>,
+        address: &RemoteAddress,
+        losses: Arc<WriteLossTracker>,
         life: Box<dyn Send>,
-    ) -> io::Result<Arc<Disk>> {
+    ) -> io::Result<Arc<RemoteDisk>> {
         let backend = match address {
-            Address::Nbd(address) => Backend::Nbd(nbd::Device::connect(name, address.clone(), losses, life)?),
-            Address::Rbd(address) => Backend::Rbd(rbd::Device::connect(name, address, life)?),
+            RemoteAddress::Nbd(address) => {
+                Backend::Nbd(nbd::Device::connect(name, address.clone(), losses, life)?)
+            }
+            RemoteAddress::Rbd(address) => Backend::Rbd(rbd::Device::connect(name, address, life)?),
         };
         let names = Mutex::new(vec![name.to_owned()]);
-        Ok(Arc::new_cyclic(|me| Disk { me: Weak::clone(me), backend, about: address.about(), names }))
+        Ok(Arc::new_cyclic(|me| RemoteDisk { me: Weak::clone(me), backend, about: address.about(), names }))
     }
 
     fn device(&self) -> &dyn BlockDevice {
@@ -99,13 +101,13 @@ impl Disk {
     }
 
     /// Returns the disk's status.
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> RemoteDiskStatus {
         let trouble = match &self.backend {
             Backend::Nbd(device) => device.trouble(),
             Backend::Rbd(device) => device.trouble(),
         };
         let names = lock(&self.names).clone();
-        View { names, about: self.about.clone(), size_bytes: self.geometry().size_bytes, trouble }
+        RemoteDiskStatus { names, about: self.about.clone(), size_bytes: self.geometry().size_bytes, trouble }
     }
 
     pub(crate) fn close(&self) {
@@ -116,7 +118,7 @@ impl Disk {
     }
 }
 
-impl BlockDevice for Disk {
+impl BlockDevice for RemoteDisk {
     fn geometry(&self) -> Geometry {
         self.device().geometry()
     }
@@ -127,7 +129,7 @@ impl BlockDevice for Disk {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let disk = self.me.upgrade().ok_or(IoErrorKind::Gone)?;
-        Ok(Rc::new(Keeping { channel: self.device().open(context)?, _disk: disk }))
+        Ok(Rc::new(OwningChannel { channel: self.device().open(context)?, _disk: disk }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -151,7 +153,7 @@ impl BlockDevice for Disk {
         let (ends, ended) = sync_channel::<()>(0);
         let body = move || {
             // A failure here is recorded as a loss.
-            drop(Blocking::open(disk).map(|disk| disk.flush()));
+            drop(BlockingDevice::open(disk).map(|disk| disk.flush()));
             drop(ends);
         };
         if std::thread::Builder::new().name("flush".into()).spawn(body).is_ok() {

@@ -15,11 +15,11 @@ mod disk;
 mod name;
 mod table;
 
-pub use disk::{Disk, View};
+pub use disk::{RemoteDisk, RemoteDiskStatus};
 #[cfg(feature = "fuzzing")]
 pub use name::fuzz_name;
 pub use name::{check, check_shared, common_name, is_name, is_same};
-pub use table::{CLOSE_WAIT, OPEN_WAIT, all, close_all, find, hurry, open, wait_closed};
+pub use table::{CLOSE_TIMEOUT, OPEN_TIMEOUT, all, close_all, find, hurry, open, wait_closed};
 
 /// The control socket operation that adds a remote disk to the node daemon's devices. Its argument is the disk's name.
 pub const ADD: &str = "remote.add";

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Address {
-    Nbd(nbd::Address),
-    Rbd(rbd::Address),
+pub(crate) enum RemoteAddress {
+    Nbd(nbd::ExportAddress),
+    Rbd(rbd::ImageAddress),
 }
 
 /// Whether `name` is meant as a remote disk and not as a path. It may still be invalid.
@@ -16,8 +16,8 @@ pub fn is_name(name: &str) -> bool {
 
 /// Fails if several nodes must not write to this disk concurrently.
 pub fn check_shared(name: &str) -> Result<(), String> {
-    match Address::of(name) {
-        Ok(Address::Nbd(_)) => Err(format!(
+    match RemoteAddress::of(name) {
+        Ok(RemoteAddress::Nbd(_)) => Err(format!(
             "{name} is an NBD export, which is for one node at a time: after a break, a node would write again what another one has overwritten"
         )),
         _ => Ok(()),
@@ -27,9 +27,9 @@ pub fn check_shared(name: &str) -> Result<(), String> {
 /// Returns a name for the disk that is the same on all nodes, whichever address and client identity they use. Disks on different
 /// servers may have the same name.
 pub fn common_name(name: &str) -> Option<String> {
-    Some(match Address::of(name).ok()? {
-        Address::Nbd(nbd::Address { export, .. }) => format!("nbd:{export}"),
-        Address::Rbd(rbd::Address { pool, namespace, image, .. }) => {
+    Some(match RemoteAddress::of(name).ok()? {
+        RemoteAddress::Nbd(nbd::ExportAddress { export, .. }) => format!("nbd:{export}"),
+        RemoteAddress::Rbd(rbd::ImageAddress { pool, namespace, image, .. }) => {
             format!("rbd:{pool}/{namespace}/{image}")
         }
     })
@@ -37,12 +37,13 @@ pub fn common_name(name: &str) -> Option<String> {
 
 /// Validates the syntax of a name, without contacting a server.
 pub fn check(name: &str) -> Result<(), String> {
-    Address::of(name).map(drop)
+    RemoteAddress::of(name).map(drop)
 }
 
 /// Whether both names refer to the same remote disk.
 pub fn is_same(one: &str, other: &str) -> bool {
-    Address::of(one).is_ok_and(|one| Address::of(other).is_ok_and(|other| one.disk() == other.disk()))
+    RemoteAddress::of(one)
+        .is_ok_and(|one| RemoteAddress::of(other).is_ok_and(|other| one.disk() == other.disk()))
 }
 
 /// The fuzz entry point for tests/fuzz.
@@ -53,32 +54,32 @@ pub fn fuzz_name(input: &[u8]) {
     assert!(is_name(&name) || check(&name).is_err());
 }
 
-impl Address {
-    pub fn of(name: &str) -> Result<Address, String> {
+impl RemoteAddress {
+    pub fn of(name: &str) -> Result<RemoteAddress, String> {
         match name.strip_prefix("rbd:") {
             // Omit the options from the message, because a user may have put a secret key there.
             Some(rest) => {
                 let image = rest.split(':').next().unwrap_or_default();
-                name.parse().map(Address::Rbd).map_err(|why| format!("rbd:{image}: {why}"))
+                name.parse().map(RemoteAddress::Rbd).map_err(|why| format!("rbd:{image}: {why}"))
             }
-            None => name.parse().map(Address::Nbd).map_err(|why| format!("{name}: {why}")),
+            None => name.parse().map(RemoteAddress::Nbd).map_err(|why| format!("{name}: {why}")),
         }
     }
 
     /// Returns the normalized address, which is the same for all names of a disk.
-    pub fn disk(&self) -> Address {
+    pub fn disk(&self) -> RemoteAddress {
         let timeout = Duration::ZERO;
         match self.clone() {
-            Address::Nbd(address) => Address::Nbd(nbd::Address { timeout, ..address }),
-            Address::Rbd(address) => Address::Rbd(rbd::Address { timeout, ..address }),
+            RemoteAddress::Nbd(address) => RemoteAddress::Nbd(nbd::ExportAddress { timeout, ..address }),
+            RemoteAddress::Rbd(address) => RemoteAddress::Rbd(rbd::ImageAddress { timeout, ..address }),
         }
     }
 
     /// Whether both disks are on the same server or cluster.
-    pub fn is_beside(&self, other: &Address) -> bool {
+    pub fn is_beside(&self, other: &RemoteAddress) -> bool {
         match (self, other) {
-            (Address::Nbd(one), Address::Nbd(other)) => one.server == other.server,
-            (Address::Rbd(one), Address::Rbd(other)) => {
+            (RemoteAddress::Nbd(one), RemoteAddress::Nbd(other)) => one.server == other.server,
+            (RemoteAddress::Rbd(one), RemoteAddress::Rbd(other)) => {
                 (&one.conf, &one.cluster) == (&other.conf, &other.cluster)
             }
             _ => false,
@@ -88,8 +89,8 @@ impl Address {
     /// Describes the disk for people.
     pub fn about(&self) -> String {
         match self {
-            Address::Nbd(address) => format!("an export of the NBD server at {}", address.server),
-            Address::Rbd(rbd::Address { snapshot, pool, cluster, id, .. }) => {
+            RemoteAddress::Nbd(address) => format!("an export of the NBD server at {}", address.server),
+            RemoteAddress::Rbd(rbd::ImageAddress { snapshot, pool, cluster, id, .. }) => {
                 let what = if snapshot.is_some() { "a snapshot" } else { "an image" };
                 format!("{what} in the pool {pool} of the Ceph cluster {cluster}, as client.{id}")
             }

@@ -8,46 +8,46 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use base::lock;
-use block::Losses;
+use block::WriteLossTracker;
 
-use crate::Disk;
-use crate::name::Address;
+use crate::RemoteDisk;
+use crate::name::RemoteAddress;
 
 /// The timeout of [`open`].
-pub const OPEN_WAIT: Duration = Duration::from_secs(10);
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The recommended timeout for [`close_all`].
-pub const CLOSE_WAIT: Duration = Duration::from_secs(5);
+pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long opens fail immediately after a server has timed out. A daemon with many disks on that server thus waits only once at
 /// startup.
-const SILENCE: Duration = Duration::from_secs(3);
+const FAIL_FAST_WINDOW: Duration = Duration::from_secs(3);
 /// The grace period after [`hurry`], in which sessions are closed and a server may still return.
-const GRACE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// The maximum number of remote disks, each of which has its own threads.
 const DISKS_MAX: usize = 256;
 
 /// A value that is set once, and that threads can wait for.
-struct Once<T>(Mutex<Option<T>>, Condvar);
+struct WaitCell<T>(Mutex<Option<T>>, Condvar);
 
-type Outcome = Once<Result<Arc<Disk>, (io::ErrorKind, String)>>;
+type OpenOutcome = WaitCell<Result<Arc<RemoteDisk>, (io::ErrorKind, String)>>;
 
 /// Owned by a disk's threads. Dropping it signals that they have finished.
-struct Life(Arc<Once<()>>);
+struct ThreadExitGuard(Arc<WaitCell<()>>);
 
-struct Entry {
-    disk: Address,
-    open: Weak<Disk>,
+struct DiskEntry {
+    disk: RemoteAddress,
+    open: Weak<RemoteDisk>,
     /// Kept alive by the waiters and the opening thread. A disk that opens after all waiters have timed out is closed again.
-    attempt: Weak<Outcome>,
-    end: Arc<Once<()>>,
-    losses: Arc<Losses>,
+    attempt: Weak<OpenOutcome>,
+    end: Arc<WaitCell<()>>,
+    losses: Arc<WriteLossTracker>,
     silent_at: Option<Instant>,
 }
 
-static TABLE: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
+static TABLE: Mutex<Vec<DiskEntry>> = Mutex::new(Vec::new());
 
-impl<T: Clone> Once<T> {
-    fn new(value: Option<T>) -> Arc<Once<T>> {
-        Arc::new(Once(Mutex::new(value), Condvar::new()))
+impl<T: Clone> WaitCell<T> {
+    fn new(value: Option<T>) -> Arc<WaitCell<T>> {
+        Arc::new(WaitCell(Mutex::new(value), Condvar::new()))
     }
 
     fn set(&self, value: T) {
@@ -65,15 +65,15 @@ impl<T: Clone> Once<T> {
     }
 }
 
-impl Drop for Life {
+impl Drop for ThreadExitGuard {
     fn drop(&mut self) {
         self.0.set(());
     }
 }
 
-impl Entry {
+impl DiskEntry {
     fn is_silent(&self) -> bool {
-        self.silent_at.is_some_and(|at| at.elapsed() < SILENCE)
+        self.silent_at.is_some_and(|at| at.elapsed() < FAIL_FAST_WINDOW)
     }
 
     fn matters(&self) -> bool {
@@ -83,15 +83,15 @@ impl Entry {
             || self.is_silent()
     }
 
-    fn begin(&mut self, name: &str, address: Address) -> io::Result<Arc<Outcome>> {
-        let (outcome, end) = (Once::new(None), Once::new(None));
+    fn begin(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
+        let (outcome, end) = (WaitCell::new(None), WaitCell::new(None));
         // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
         let before = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
         let (name, losses, told) = (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
-        let life = Box::new(Life(Arc::clone(&end)));
+        let life = Box::new(ThreadExitGuard(Arc::clone(&end)));
         std::thread::Builder::new().name("remote-open".into()).spawn(move || {
-            while before.as_ref().is_some_and(|before| before.wait(OPEN_WAIT).is_none()) {}
-            let opened = Disk::connect(&name, &address, losses, life);
+            while before.as_ref().is_some_and(|before| before.wait(OPEN_TIMEOUT).is_none()) {}
+            let opened = RemoteDisk::connect(&name, &address, losses, life);
             if let Ok(disk) = &opened {
                 tracing::info!("{name} is open");
                 let key = address.disk();
@@ -105,11 +105,11 @@ impl Entry {
 }
 
 /// Returns the disk called `name`, opening it if necessary. An error message starts with the name.
-pub fn open(name: &str) -> Result<Arc<Disk>, String> {
-    let address = Address::of(name)?;
+pub fn open(name: &str) -> Result<Arc<RemoteDisk>, String> {
+    let address = RemoteAddress::of(name)?;
     let (key, failed) = (address.disk(), |why: &dyn std::fmt::Display| format!("{name}: {why}"));
     let mut table = lock(&TABLE);
-    table.retain(Entry::matters);
+    table.retain(DiskEntry::matters);
     let known = table.iter().position(|entry| entry.disk == key);
     if let Some(disk) = known.and_then(|at| table[at].open.upgrade()).filter(|disk| !disk.is_over()) {
         disk.call(name);
@@ -123,16 +123,23 @@ pub fn open(name: &str) -> Result<Arc<Disk>, String> {
     }
     let at = known.unwrap_or(table.len());
     if known.is_none() {
-        let (open, attempt, end) = (Weak::new(), Weak::new(), Once::new(Some(())));
-        table.push(Entry { disk: key.clone(), open, attempt, end, losses: Arc::default(), silent_at: None });
+        let (open, attempt, end) = (Weak::new(), Weak::new(), WaitCell::new(Some(())));
+        table.push(DiskEntry {
+            disk: key.clone(),
+            open,
+            attempt,
+            end,
+            losses: Arc::default(),
+            silent_at: None,
+        });
     }
     let outcome = match table[at].attempt.upgrade().filter(|outcome| !outcome.is_set()) {
         Some(outcome) => outcome,
         None => table[at].begin(name, address).map_err(|e| failed(&e))?,
     };
     drop(table);
-    let late = || Err((io::ErrorKind::TimedOut, format!("no answer within {} s", OPEN_WAIT.as_secs())));
-    let (kind, why) = match outcome.wait(OPEN_WAIT).unwrap_or_else(late) {
+    let late = || Err((io::ErrorKind::TimedOut, format!("no answer within {} s", OPEN_TIMEOUT.as_secs())));
+    let (kind, why) = match outcome.wait(OPEN_TIMEOUT).unwrap_or_else(late) {
         Ok(disk) => {
             disk.call(name);
             return Ok(disk);
@@ -146,13 +153,13 @@ pub fn open(name: &str) -> Result<Arc<Disk>, String> {
 }
 
 /// Returns the disk called `name`, if it is open.
-pub fn find(name: &str) -> Option<Arc<Disk>> {
-    let key = Address::of(name).ok()?.disk();
+pub fn find(name: &str) -> Option<Arc<RemoteDisk>> {
+    let key = RemoteAddress::of(name).ok()?.disk();
     lock(&TABLE).iter().find(|entry| entry.disk == key)?.open.upgrade()
 }
 
 /// Returns all open remote disks.
-pub fn all() -> Vec<Arc<Disk>> {
+pub fn all() -> Vec<Arc<RemoteDisk>> {
     lock(&TABLE).iter().filter_map(|entry| entry.open.upgrade()).collect()
 }
 
@@ -160,10 +167,10 @@ pub fn all() -> Vec<Arc<Disk>> {
 /// can no longer see errors.
 pub fn hurry() {
     let body = || {
-        std::thread::sleep(GRACE);
+        std::thread::sleep(SHUTDOWN_GRACE);
         while lock(&TABLE).iter().any(|entry| !entry.end.is_set()) {
             all().iter().filter(|disk| disk.view().trouble.is_some()).for_each(|disk| disk.close());
-            std::thread::sleep(GRACE / 8);
+            std::thread::sleep(SHUTDOWN_GRACE / 8);
         }
     };
     if !all().is_empty()
@@ -185,10 +192,11 @@ pub fn wait_closed(limit: Duration) {
     wait_for(limit, |entry| entry.open.strong_count() == 0);
 }
 
-fn wait_for(limit: Duration, is_closing: fn(&Entry) -> bool) {
+fn wait_for(limit: Duration, is_closing: fn(&DiskEntry) -> bool) {
     let until = Instant::now() + limit;
-    let is_meant =
-        |entry: &&Entry| is_closing(entry) && entry.attempt.upgrade().is_none_or(|outcome| outcome.is_set());
+    let is_meant = |entry: &&DiskEntry| {
+        is_closing(entry) && entry.attempt.upgrade().is_none_or(|outcome| outcome.is_set())
+    };
     let ends: Vec<_> = lock(&TABLE).iter().filter(is_meant).map(|entry| Arc::clone(&entry.end)).collect();
     if ends.iter().any(|end| end.wait(until.saturating_duration_since(Instant::now())).is_none()) {
         tracing::warn!("a remote disk was not closed within {} s", limit.as_secs());

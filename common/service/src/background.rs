@@ -20,11 +20,11 @@ const BACKGROUND_VARIABLE: &str = "PLINTH_BACKGROUND";
 /// What the background daemon writes on its standard output when it is ready.
 const READY: &[u8] = b"ready\n";
 /// How long the foreground process waits for the daemon to become ready.
-const READY_WAIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options for starting a daemon.
 #[derive(Clone, Copy, Debug)]
-pub struct How<'a> {
+pub struct StartOptions<'a> {
     /// The command name, which is the program's first argument.
     pub name: &'a str,
     /// The remaining arguments, which are passed to the background daemon.
@@ -37,11 +37,11 @@ pub struct How<'a> {
 
 /// A daemon that is starting.
 #[derive(Debug)]
-pub struct Service {
+pub struct StartingDaemon {
     in_background: bool,
 }
 
-impl Service {
+impl StartingDaemon {
     /// Tells the daemon's parent and supervisor that it is ready.
     pub fn ready(&self) {
         if self.in_background {
@@ -59,7 +59,7 @@ impl Service {
 
 /// Runs `body` as a daemon, or starts a daemon in the background. Returns when the daemon has exited, or when the background
 /// daemon is ready.
-pub fn run(how: How<'_>, body: impl FnOnce(&Service) -> Result<()>) -> Result<()> {
+pub fn run(how: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Result<()>) -> Result<()> {
     let in_background = std::env::var_os(BACKGROUND_VARIABLE).is_some_and(|name| name == how.name);
     if !how.foreground && !in_background {
         return to_background(how);
@@ -80,7 +80,7 @@ pub fn run(how: How<'_>, body: impl FnOnce(&Service) -> Result<()>) -> Result<()
     }
     close_to_others();
     raise_file_limit();
-    let ended = body(&Service { in_background });
+    let ended = body(&StartingDaemon { in_background });
     if in_background && let Err(e) = &ended {
         logging::ended_by(e);
     }
@@ -111,7 +111,7 @@ fn keep_descriptors() {
 }
 
 /// Starts the same program in a new session, and waits until it is ready or has failed.
-fn to_background(how: How<'_>) -> Result<()> {
+fn to_background(how: StartOptions<'_>) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the program's own file")?;
     keep_descriptors();
     // Pass the daemon's name as the first argument, because a copy of or link to the executable may have another command's name.
@@ -129,13 +129,13 @@ fn to_background(how: How<'_>) -> Result<()> {
         let mut said = [0; READY.len()];
         let _ = tell.send(io::Read::read_exact(&mut out, &mut said).map(|()| said));
     });
-    match told.recv_timeout(READY_WAIT) {
+    match told.recv_timeout(READY_TIMEOUT) {
         Ok(Ok(said)) if said == *READY => Ok(()),
         Ok(_) => {
             let status = child.wait().context("cannot wait for the daemon")?;
             bail!("the daemon ended at its start ({status})")
         }
-        Err(_) => bail!("the daemon was not ready within {} s", READY_WAIT.as_secs()),
+        Err(_) => bail!("the daemon was not ready within {} s", READY_TIMEOUT.as_secs()),
     }
 }
 

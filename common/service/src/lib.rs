@@ -9,10 +9,8 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod background;
-mod ending;
-mod lines;
-pub mod listeners;
 pub mod lock;
+mod log_queue;
 pub mod logging;
 pub mod metrics;
 pub mod mounts;
@@ -20,9 +18,11 @@ pub mod notify;
 pub mod panics;
 mod pid_file;
 pub mod program;
+mod shutdown;
+pub mod socket_activation;
 mod syslog;
 pub mod watchdog;
 
-pub use background::{How, Service, run};
-pub use ending::{End, Ending, Teller};
+pub use background::{StartOptions, StartingDaemon, run};
 pub use pid_file::{PidFile, PidFileError};
+pub use shutdown::{ShutdownReason, ShutdownReceiver, ShutdownSender};

@@ -15,26 +15,26 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::lines::{Lines, Out};
+use crate::log_queue::{LogQueue, LogSink};
 use crate::syslog::Syslog;
 
-type Level = reload::Handle<LevelFilter, tracing_subscriber::Registry>;
+type LevelHandle = reload::Handle<LevelFilter, tracing_subscriber::Registry>;
 
-static LEVEL: OnceLock<Level> = OnceLock::new();
-static LINES: OnceLock<Lines> = OnceLock::new();
+static LEVEL: OnceLock<LevelHandle> = OnceLock::new();
+static LOG_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 /// Whether the lines go to standard error.
 static IN_FOREGROUND: AtomicBool = AtomicBool::new(false);
 /// Whether a background daemon still logs to its caller's standard error, because syslog is unavailable.
 static CALLER_READS: AtomicBool = AtomicBool::new(false);
 
 /// How long an exiting process waits for its last lines to be written.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts logging to syslog for the background daemon `name`. If syslog is unavailable, lines go to the caller until the daemon
 /// is ready, and later lines wait for syslog.
 pub(crate) fn start_in_background(name: &str, debug: bool) {
     CALLER_READS.store(!Syslog::is_there(), Ordering::Release);
-    start_lines(level(debug), Background(Syslog::new(name)), None);
+    start_lines(level(debug), BackgroundSink(Syslog::new(name)), None);
 }
 
 /// Starts logging for a daemon in the foreground. A second call has no effect.
@@ -55,37 +55,37 @@ pub fn start_quietly() {
 
 /// For standard error, `terminal` says whether it is a terminal, and each line gets a timestamp. `None` means a log that adds its
 /// own timestamps.
-fn start_lines(level: LevelFilter, out: impl Out, terminal: Option<bool>) {
+fn start_lines(level: LevelFilter, out: impl LogSink, terminal: Option<bool>) {
     if LEVEL.get().is_some() {
         return;
     }
-    let lines = match Lines::start(out) {
+    let lines = match LogQueue::start(out) {
         Ok(lines) => lines,
         Err(e) => return complain(&format!("there is no log: its thread cannot be started: {e}")),
     };
     let (filter, handle) = reload::Layer::new(level);
     let layer = tracing_subscriber::fmt::layer()
-        .with_writer(Writer(lines.clone()))
-        .with_timer(Clock(terminal.is_some()))
+        .with_writer(QueueWriter(lines.clone()))
+        .with_timer(LogTimestamp(terminal.is_some()))
         .with_target(false)
         .with_ansi(terminal.unwrap_or(false));
     if tracing_subscriber::registry().with(filter).with(layer).try_init().is_err() {
         return;
     }
-    let _ = (LEVEL.set(handle), LINES.set(lines));
+    let _ = (LEVEL.set(handle), LOG_QUEUE.set(lines));
     IN_FOREGROUND.store(terminal.is_some(), Ordering::Release);
 }
 
 /// Waits briefly for queued lines to be written. Call it before the process exits.
 pub fn flush() {
-    if let Some(lines) = LINES.get() {
-        lines.flush(LAST_WORDS);
+    if let Some(lines) = LOG_QUEUE.get() {
+        lines.flush(EXIT_FLUSH_TIMEOUT);
     }
 }
 
 /// Prints `text` on standard error, after any lines logged there. It waits no longer for the reader than flushing the log does.
 pub fn complain(text: &str) {
-    match LINES.get() {
+    match LOG_QUEUE.get() {
         Some(lines) if IN_FOREGROUND.load(Ordering::Acquire) => lines.push(format!("{text}\n").into_bytes()),
         // If the message cannot be written, the exit code is enough.
         _ => drop(writeln!(io::stderr(), "{text}")),
@@ -125,7 +125,7 @@ fn level(debug: bool) -> LevelFilter {
 /// Writes to standard error directly, because a stalled reader would make `std`'s lock block all other threads.
 struct StandardError;
 
-impl Out for StandardError {
+impl LogSink for StandardError {
     fn write(&mut self, mut line: &[u8]) {
         let error = rustix::stdio::stderr();
         while !line.is_empty() {
@@ -143,17 +143,17 @@ impl Out for StandardError {
 }
 
 /// Prints the timestamp, or leaves that to the log's receiver.
-struct Clock(bool);
+struct LogTimestamp(bool);
 
-impl FormatTime for Clock {
+impl FormatTime for LogTimestamp {
     fn format_time(&self, w: &mut Format<'_>) -> std::fmt::Result {
         if self.0 { SystemTime.format_time(w) } else { Ok(()) }
     }
 }
 
-struct Background(Syslog);
+struct BackgroundSink(Syslog);
 
-impl Out for Background {
+impl LogSink for BackgroundSink {
     fn write(&mut self, line: &[u8]) {
         // Remove the space that follows the empty timestamp.
         let line = line.trim_ascii_start();
@@ -165,20 +165,20 @@ impl Out for Background {
     }
 }
 
-struct Writer(Lines);
+struct QueueWriter(LogQueue);
 
 /// One event's text.
-struct Event<'a>(&'a Lines, Vec<u8>);
+struct EventBuffer<'a>(&'a LogQueue, Vec<u8>);
 
-impl<'a> MakeWriter<'a> for Writer {
-    type Writer = Event<'a>;
+impl<'a> MakeWriter<'a> for QueueWriter {
+    type Writer = EventBuffer<'a>;
 
-    fn make_writer(&'a self) -> Event<'a> {
-        Event(&self.0, Vec::new())
+    fn make_writer(&'a self) -> EventBuffer<'a> {
+        EventBuffer(&self.0, Vec::new())
     }
 }
 
-impl Write for Event<'_> {
+impl Write for EventBuffer<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.1.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -189,7 +189,7 @@ impl Write for Event<'_> {
     }
 }
 
-impl Drop for Event<'_> {
+impl Drop for EventBuffer<'_> {
     fn drop(&mut self) {
         self.0.push(indented(&self.1));
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// A line of proc_pid_mountinfo(5).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct MountEntry {
     /// The mount ID, which is unique on the host.
     pub id: u64,
     /// The major and minor device number of the file system.
@@ -34,12 +34,12 @@ fn unescaped(word: &[u8]) -> PathBuf {
 }
 
 /// Parses a mountinfo table. Paths may contain arbitrary bytes.
-pub fn places(mountinfo: &[u8]) -> Vec<Place> {
+pub fn places(mountinfo: &[u8]) -> Vec<MountEntry> {
     let place = |line: &[u8]| {
         let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let (major, minor) = std::str::from_utf8(words.get(2)?).ok()?.split_once(':')?;
         let more = &words[words.iter().position(|word| word == b"-")?..];
-        Some(Place {
+        Some(MountEntry {
             id: std::str::from_utf8(words.first()?).ok()?.parse().ok()?,
             number: (major.parse().ok()?, minor.parse().ok()?),
             root: unescaped(words.get(3)?),
@@ -52,12 +52,12 @@ pub fn places(mountinfo: &[u8]) -> Vec<Place> {
 }
 
 /// Returns the mounts that this process sees.
-pub fn all() -> std::io::Result<Vec<Place>> {
+pub fn all() -> std::io::Result<Vec<MountEntry>> {
     of_process(Path::new("/proc/self"))
 }
 
 /// Returns the mounts of the process whose /proc directory is `process`.
-pub fn of_process(process: &Path) -> std::io::Result<Vec<Place>> {
+pub fn of_process(process: &Path) -> std::io::Result<Vec<MountEntry>> {
     std::fs::read(process.join("mountinfo")).map(|table| places(&table))
 }
 

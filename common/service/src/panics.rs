@@ -9,7 +9,7 @@ use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 
 thread_local! {
     static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
@@ -36,9 +36,9 @@ fn on_panic(panic: &PanicHookInfo<'_>) {
         crate::logging::flush();
         std::process::abort();
     }
-    let subject = || Subject {
+    let subject = || ProbeSubject {
         name: "the daemon".into(),
-        scope: Scope::Report,
+        scope: FailureScope::Report,
         stall_timeout: Duration::MAX,
         remedy: String::new(),
     };

@@ -16,12 +16,12 @@ use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpid};
 
 /// The bounds of the interval for polling a program's exit. The interval starts short and grows.
-const LOOK_MAX: Duration = Duration::from_millis(20);
-const LOOK_MIN: Duration = Duration::from_micros(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
 /// The pipe size, which buffers a program's output between polls.
 const PIPE_BYTES: usize = 1 << 20;
 /// How long to wait for a killed program to exit. A program that is stuck in the kernel is abandoned.
-const FAREWELL: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A program to run, with its input and limits.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ pub enum ProgramError {
 
 /// The exit status and output of a program.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProgramOutput {
     /// The exit code, or the signal that terminated the program.
     pub status: ExitStatus,
     said: Vec<u8>,
@@ -79,7 +79,7 @@ pub struct Ended {
 
 impl Program<'_> {
     /// Runs the program in its own process group, with `/` as its working directory.
-    pub fn run(&self) -> Result<Ended, ProgramError> {
+    pub fn run(&self) -> Result<ProgramOutput, ProgramError> {
         let program = || self.path.to_owned();
         let failed = |source| ProgramError::System { program: program(), source };
         let (mut command, pipe) = self.command().map_err(failed)?;
@@ -97,7 +97,7 @@ impl Program<'_> {
             _ if too_much => {
                 Err(ProgramError::TooMuch { program: program(), bytes_max: self.output_bytes_max })
             }
-            Some(status) => Ok(Ended { status, said: said.into_inner() }),
+            Some(status) => Ok(ProgramOutput { status, said: said.into_inner() }),
             None => Err(ProgramError::TimedOut { program: program(), limit: self.limit }),
         }
     }
@@ -116,7 +116,7 @@ impl Program<'_> {
     }
 }
 
-impl Ended {
+impl ProgramOutput {
     /// Returns the start of the combined standard output and standard error.
     pub fn first(&self, bytes_max: usize) -> String {
         text(&self.said[..bytes_max.min(self.said.len())])
@@ -161,7 +161,7 @@ pub fn wait_while(
     until: Instant,
     may: impl Fn() -> bool,
 ) -> io::Result<Option<ExitStatus>> {
-    let mut pause = LOOK_MIN;
+    let mut pause = POLL_INTERVAL_MIN;
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
@@ -170,7 +170,7 @@ pub fn wait_while(
             return Ok(None);
         }
         std::thread::sleep(pause);
-        pause = (pause * 2).min(LOOK_MAX);
+        pause = (pause * 2).min(POLL_INTERVAL_MAX);
     }
 }
 
@@ -180,7 +180,7 @@ fn kill(mut child: Child) -> io::Result<()> {
         let _ = kill_process_group(group, Signal::KILL);
     }
     child.kill()?;
-    wait_while(&mut child, Instant::now() + FAREWELL, || true)?;
+    wait_while(&mut child, Instant::now() + KILL_TIMEOUT, || true)?;
     leave(child);
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::lines::Out;
+use crate::log_queue::LogSink;
 
 const SOCKET: &str = "/dev/log";
 /// Facility daemon, severity info (RFC 5424 6.2.1): the level is in the text.
@@ -13,7 +13,7 @@ const PRIORITY: &str = "<30>";
 /// The message size that every syslog daemon accepts (RFC 5424 6.1 recommends 2048).
 const MESSAGE_BYTES_MAX: usize = 8192;
 /// The retry delay while syslog is unavailable.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A sender of syslog messages.
 pub(crate) struct Syslog {
@@ -39,7 +39,7 @@ impl Syslog {
     }
 }
 
-impl Out for Syslog {
+impl LogSink for Syslog {
     /// Blocks while syslog is restarting. Later lines wait in the queue.
     fn write(&mut self, line: &[u8]) {
         let text = String::from_utf8_lossy(line);
@@ -48,7 +48,7 @@ impl Out for Syslog {
         while let Some(socket) = &self.socket
             && socket.send_to(&message, &self.path).is_err()
         {
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 }
@@ -58,13 +58,13 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
-    use crate::lines::Lines;
+    use crate::log_queue::LogQueue;
 
     #[test]
     fn lines_arrive_at_the_log_that_is_there_and_wait_for_one_that_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let lines = Lines::start(Syslog::at(&path, "x")).unwrap();
+        let lines = LogQueue::start(Syslog::at(&path, "x")).unwrap();
         for round in ["first", "second"] {
             lines.push(format!("{round}, early\n").into_bytes());
             let daemon = UnixDatagram::bind(&path).unwrap();

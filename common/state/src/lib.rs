@@ -10,15 +10,15 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod durable;
-mod reserve;
+mod spare_files;
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-pub use base::stored::{Damage, Stored, checksum, from_bytes, to_bytes};
+pub use base::stored::{DecodeError, Stored, checksum, from_bytes, to_bytes};
 pub use durable::{make_dir, write_durably};
-pub use reserve::write_with_reserve;
+pub use spare_files::write_with_reserve;
 
 /// The maximum size of a state file.
 const BYTES_MAX: u64 = 256 << 20;
@@ -42,7 +42,7 @@ pub enum StateError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        damage: Damage,
+        damage: DecodeError,
     },
 }
 

@@ -3,7 +3,7 @@
 
 /// Whether an option takes an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum HasArg {
     /// The option takes no argument.
     Nothing,
     /// The option requires an argument.
@@ -14,24 +14,24 @@ pub enum Takes {
 
 /// A long option and the character it stands for.
 #[derive(Clone, Copy, Debug)]
-pub struct Long {
+pub struct LongOption {
     /// The name, without the leading dashes.
     pub name: &'static str,
     /// Whether the option takes an argument.
-    pub takes: Takes,
+    pub takes: HasArg,
     /// The character that identifies the option in the result.
     pub code: char,
 }
 
-impl Long {
+impl LongOption {
     /// Creates an option without an argument.
-    pub const fn flag(name: &'static str, code: char) -> Long {
-        Long { name, takes: Takes::Nothing, code }
+    pub const fn flag(name: &'static str, code: char) -> LongOption {
+        LongOption { name, takes: HasArg::Nothing, code }
     }
 
     /// Creates an option that requires an argument.
-    pub const fn value(name: &'static str, code: char) -> Long {
-        Long { name, takes: Takes::Argument, code }
+    pub const fn value(name: &'static str, code: char) -> LongOption {
+        LongOption { name, takes: HasArg::Argument, code }
     }
 }
 
@@ -40,27 +40,27 @@ pub const JSON: char = '\u{1}';
 
 /// The options that a command accepts.
 #[derive(Clone, Copy, Debug)]
-pub struct Grammar {
+pub struct OptionSpec {
     /// The short options. One colon after a letter marks a required argument, and two mark an optional, joined argument.
     pub short: &'static str,
     /// Long options.
-    pub long: &'static [Long],
+    pub long: &'static [LongOption],
     /// Long options that cannot be abbreviated. These are the options that the stock tool lacks, so that its abbreviations keep
     /// their meaning.
-    pub whole: &'static [Long],
+    pub whole: &'static [LongOption],
 }
 
-impl Grammar {
+impl OptionSpec {
     /// Creates a grammar with short options and `--json`, which the stock tools lack.
-    pub const fn short(short: &'static str) -> Grammar {
-        const WHOLE: &[Long] = &[Long::flag("json", JSON)];
-        Grammar { short, long: &[], whole: WHOLE }
+    pub const fn short(short: &'static str) -> OptionSpec {
+        const WHOLE: &[LongOption] = &[LongOption::flag("json", JSON)];
+        OptionSpec { short, long: &[], whole: WHOLE }
     }
 }
 
 /// A parsed option or an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Item {
+pub enum ParsedOption {
     /// An option, with its argument if it takes one.
     Option(char, Option<String>),
     /// An invalid option, with the message that the C library prints.
@@ -69,17 +69,17 @@ pub enum Item {
 
 /// Options in their order, then operands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Parsed {
+pub struct GetoptResult {
     /// The options, in order.
-    pub items: Vec<Item>,
+    pub items: Vec<ParsedOption>,
     /// The arguments that are not options.
     pub operands: Vec<String>,
 }
 
 /// Parses `args`. The first is the program's name, which prefixes the error messages.
-pub fn parse(args: &[String], grammar: &Grammar) -> Parsed {
+pub fn parse(args: &[String], grammar: &OptionSpec) -> GetoptResult {
     let program = args.first().map_or("", String::as_str);
-    let mut parsed = Parsed::default();
+    let mut parsed = GetoptResult::default();
     let mut rest = args.iter().skip(1);
     while let Some(arg) = rest.next() {
         if arg == "--" {
@@ -99,8 +99,8 @@ fn long_option(
     program: &str,
     text: &str,
     next: &mut dyn FnMut() -> Option<String>,
-    grammar: &Grammar,
-) -> Item {
+    grammar: &OptionSpec,
+) -> ParsedOption {
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (text, None),
@@ -110,24 +110,24 @@ fn long_option(
         Some(exact) => exact,
         None => match candidates.as_slice() {
             [one] => one,
-            [] => return Item::Bad(format!("{program}: unrecognized option '--{text}'")),
+            [] => return ParsedOption::Bad(format!("{program}: unrecognized option '--{text}'")),
             several => {
                 let names: String = several.iter().map(|l| format!(" '--{}'", l.name)).collect();
-                return Item::Bad(format!(
+                return ParsedOption::Bad(format!(
                     "{program}: option '--{text}' is ambiguous; possibilities:{names}"
                 ));
             }
         },
     };
     match (found.takes, value) {
-        (Takes::Nothing | Takes::Optional, None) => Item::Option(found.code, None),
-        (Takes::Nothing, Some(_)) => {
-            Item::Bad(format!("{program}: option '--{}' doesn't allow an argument", found.name))
+        (HasArg::Nothing | HasArg::Optional, None) => ParsedOption::Option(found.code, None),
+        (HasArg::Nothing, Some(_)) => {
+            ParsedOption::Bad(format!("{program}: option '--{}' doesn't allow an argument", found.name))
         }
-        (Takes::Argument | Takes::Optional, Some(value)) => Item::Option(found.code, Some(value)),
-        (Takes::Argument, None) => match next() {
-            Some(value) => Item::Option(found.code, Some(value)),
-            None => Item::Bad(format!("{program}: option '--{}' requires an argument", found.name)),
+        (HasArg::Argument | HasArg::Optional, Some(value)) => ParsedOption::Option(found.code, Some(value)),
+        (HasArg::Argument, None) => match next() {
+            Some(value) => ParsedOption::Option(found.code, Some(value)),
+            None => ParsedOption::Bad(format!("{program}: option '--{}' requires an argument", found.name)),
         },
     }
 }
@@ -136,29 +136,29 @@ fn cluster_options(
     program: &str,
     cluster: &str,
     next: &mut dyn FnMut() -> Option<String>,
-    grammar: &Grammar,
-    items: &mut Vec<Item>,
+    grammar: &OptionSpec,
+    items: &mut Vec<ParsedOption>,
 ) {
     let mut chars = cluster.chars();
     while let Some(c) = chars.next() {
         let Some(at) = grammar.short.find(c).filter(|_| c != ':') else {
-            items.push(Item::Bad(format!("{program}: invalid option -- '{c}'")));
+            items.push(ParsedOption::Bad(format!("{program}: invalid option -- '{c}'")));
             continue;
         };
         let after = grammar.short.get(at + c.len_utf8()..).unwrap_or_default();
         if !after.starts_with(':') {
-            items.push(Item::Option(c, None));
+            items.push(ParsedOption::Option(c, None));
             continue;
         }
         let joined = Some(chars.as_str()).filter(|j| !j.is_empty()).map(str::to_owned);
         if after.starts_with("::") {
-            items.push(Item::Option(c, joined));
+            items.push(ParsedOption::Option(c, joined));
             return;
         }
         let value = joined.or_else(next);
         items.push(match value {
-            Some(value) => Item::Option(c, Some(value)),
-            None => Item::Bad(format!("{program}: option requires an argument -- '{c}'")),
+            Some(value) => ParsedOption::Option(c, Some(value)),
+            None => ParsedOption::Bad(format!("{program}: option requires an argument -- '{c}'")),
         });
         return;
     }
@@ -168,25 +168,25 @@ fn cluster_options(
 mod tests {
     use super::*;
 
-    const GRAMMAR: Grammar = Grammar {
+    const GRAMMAR: OptionSpec = OptionSpec {
         short: "dt:F:o::",
         long: &[
-            Long { name: "debug", takes: Takes::Nothing, code: 'd' },
-            Long { name: "device-type", takes: Takes::Argument, code: 'Y' },
-            Long { name: "tid", takes: Takes::Argument, code: 't' },
-            Long { name: "params", takes: Takes::Argument, code: 'P' },
-            Long { name: "maybe", takes: Takes::Optional, code: 'M' },
+            LongOption { name: "debug", takes: HasArg::Nothing, code: 'd' },
+            LongOption { name: "device-type", takes: HasArg::Argument, code: 'Y' },
+            LongOption { name: "tid", takes: HasArg::Argument, code: 't' },
+            LongOption { name: "params", takes: HasArg::Argument, code: 'P' },
+            LongOption { name: "maybe", takes: HasArg::Optional, code: 'M' },
         ],
-        whole: &[Long { name: "parade", takes: Takes::Nothing, code: 'X' }],
+        whole: &[LongOption { name: "parade", takes: HasArg::Nothing, code: 'X' }],
     };
 
-    fn read(line: &str) -> Parsed {
+    fn read(line: &str) -> GetoptResult {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         parse(&args, &GRAMMAR)
     }
 
-    fn option(c: char, value: &str) -> Item {
-        Item::Option(c, (!value.is_empty()).then(|| value.to_owned()))
+    fn option(c: char, value: &str) -> ParsedOption {
+        ParsedOption::Option(c, (!value.is_empty()).then(|| value.to_owned()))
     }
 
     #[test]
@@ -219,7 +219,7 @@ mod tests {
             ("p -:", "p: invalid option -- ':'"),
             ("p -F", "p: option requires an argument -- 'F'"),
         ] {
-            assert_eq!(read(line).items, [Item::Bad(message.to_owned())], "{line}");
+            assert_eq!(read(line).items, [ParsedOption::Bad(message.to_owned())], "{line}");
         }
     }
 }

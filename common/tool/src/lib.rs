@@ -5,8 +5,8 @@
 //! [`Terminal::run`], and tests run it with [`Terminal::capture`]:
 //!
 //! ```
-//! use plinth_tool::getopt::{Grammar, JSON, Long};
-//! use plinth_tool::{Given, QUICK, Stop, Table, Terminal, size};
+//! use plinth_tool::getopt::{OptionSpec, JSON, LongOption};
+//! use plinth_tool::{ParsedArgs, SHORT_REQUEST_TIMEOUT, ExitError, Table, Terminal, size};
 //!
 //! #[derive(serde::Serialize, serde::Deserialize)]
 //! struct Volume {
@@ -14,17 +14,17 @@
 //!     size_bytes: u64,
 //! }
 //!
-//! const GRAMMAR: Grammar = Grammar { long: &[Long::flag("noheadings", 'n')], ..Grammar::short("h") };
+//! const GRAMMAR: OptionSpec = OptionSpec { long: &[LongOption::flag("noheadings", 'n')], ..OptionSpec::short("h") };
 //!
 //! fn volumes(args: &[String], t: &mut Terminal<'_>) -> i32 {
-//!     let Some(given) = Given::read(args, &GRAMMAR, t) else { return 2 };
+//!     let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else { return 2 };
 //!     let done = show(&given, t);
 //!     t.end("volumes", done.map(|()| 0))
 //! }
 //!
-//! fn show(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+//! fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 //!     // Where no daemon answers, `?` ends the command with the exit code for that.
-//!     let all: Vec<Volume> = t.ask("volumes", &(), QUICK)?;
+//!     let all: Vec<Volume> = t.ask("volumes", &(), SHORT_REQUEST_TIMEOUT)?;
 //!     if given.has(JSON) {
 //!         return Ok(t.json(&all)?);
 //!     }
@@ -42,22 +42,22 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod ask;
+mod exit;
 pub mod getopt;
 pub mod ocf;
 mod options;
 pub mod output;
 mod progress;
+mod request;
 pub mod secret;
 pub mod size;
-mod stop;
 mod table;
 mod terminal;
 pub mod time;
 
-pub use ask::{PAUSE, QUICK, SLOW, ask, view};
-pub use options::{Given, arguments};
+pub use exit::ExitError;
+pub use options::{ParsedArgs, arguments};
 pub use progress::Progress;
-pub use stop::Stop;
+pub use request::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT, ask, view};
 pub use table::Table;
 pub use terminal::{Terminal, root};

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use crate::Terminal;
 
-/// The action timeout if Pacemaker gives none (`LIMIT_MS`), and the part of it that is reserved for finishing (`RESERVE_MS`).
-const LIMIT_MS: u64 = 90_000;
+/// The action timeout if Pacemaker gives none (`DEFAULT_TIMEOUT_MS`), and the part of it that is reserved for finishing (`RESERVE_MS`).
+const DEFAULT_TIMEOUT_MS: u64 = 90_000;
 const RESERVE_MS: u64 = 2_000;
 
 /// An OCF return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the standard's names")]
-pub enum Code {
+pub enum OcfCode {
     Success = 0,
     Generic = 1,
     Arguments = 2,
@@ -25,16 +25,16 @@ pub enum Code {
 
 /// A failed action: its return code for Pacemaker, and a message for people.
 #[derive(Debug)]
-pub struct Failed(pub Code, pub String);
+pub struct OcfError(pub OcfCode, pub String);
 
 /// A failure after which the same node may try again.
-pub fn generic(why: impl Into<String>) -> Failed {
-    Failed(Code::Generic, why.into())
+pub fn generic(why: impl Into<String>) -> OcfError {
+    OcfError(OcfCode::Generic, why.into())
 }
 
 /// A parameter of an agent.
 #[derive(Debug)]
-pub struct Parameter {
+pub struct AgentParameter {
     name: &'static str,
     kind: &'static str,
     /// The default value, or `None` if the parameter is required.
@@ -43,36 +43,39 @@ pub struct Parameter {
     about: &'static str,
 }
 
-impl Parameter {
+impl AgentParameter {
     /// Creates a string parameter.
-    pub const fn text(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
-        Parameter { name, kind: "string", default: Some(default), is_unique: false, about }
+    pub const fn text(name: &'static str, default: &'static str, about: &'static str) -> AgentParameter {
+        AgentParameter { name, kind: "string", default: Some(default), is_unique: false, about }
     }
 
     /// Creates a required string parameter.
-    pub const fn required(name: &'static str, about: &'static str) -> Parameter {
-        Parameter { default: None, ..Parameter::text(name, "", about) }
+    pub const fn required(name: &'static str, about: &'static str) -> AgentParameter {
+        AgentParameter { default: None, ..AgentParameter::text(name, "", about) }
     }
 
     /// Creates a boolean parameter.
-    pub const fn flag(name: &'static str, default: bool, about: &'static str) -> Parameter {
-        Parameter { kind: "boolean", ..Parameter::text(name, if default { "true" } else { "false" }, about) }
+    pub const fn flag(name: &'static str, default: bool, about: &'static str) -> AgentParameter {
+        AgentParameter {
+            kind: "boolean",
+            ..AgentParameter::text(name, if default { "true" } else { "false" }, about)
+        }
     }
 
     /// Creates an integer parameter.
-    pub const fn number(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
-        Parameter { kind: "integer", ..Parameter::text(name, default, about) }
+    pub const fn number(name: &'static str, default: &'static str, about: &'static str) -> AgentParameter {
+        AgentParameter { kind: "integer", ..AgentParameter::text(name, default, about) }
     }
 
     /// Marks the parameter as unique: no two resources may have the same value.
-    pub const fn unique(self) -> Parameter {
-        Parameter { is_unique: true, ..self }
+    pub const fn unique(self) -> AgentParameter {
+        AgentParameter { is_unique: true, ..self }
     }
 }
 
 /// An agent's metadata and help, for people, Pacemaker and its shells.
 #[derive(Debug)]
-pub struct Description {
+pub struct AgentMetadata {
     /// The agent's file name.
     pub name: &'static str,
     /// A one-line description.
@@ -82,7 +85,7 @@ pub struct Description {
     /// The help text.
     pub usage: &'static str,
     /// All parameters that the agent reads.
-    pub parameters: &'static [Parameter],
+    pub parameters: &'static [AgentParameter],
     /// The XML attributes of each action.
     pub actions: &'static [&'static str],
 }
@@ -100,7 +103,7 @@ pub fn meta<'t>(t: &'t Terminal<'_>, names: &[&str]) -> Option<&'t str> {
 
 /// Returns the action's time limit, chosen so that it finishes before Pacemaker kills it.
 pub fn limit(t: &Terminal<'_>) -> Duration {
-    let limit = meta(t, &["timeout"]).and_then(|ms| ms.parse().ok()).unwrap_or(LIMIT_MS);
+    let limit = meta(t, &["timeout"]).and_then(|ms| ms.parse().ok()).unwrap_or(DEFAULT_TIMEOUT_MS);
     Duration::from_millis(limit.saturating_sub(RESERVE_MS).max(limit / 2))
 }
 
@@ -108,7 +111,7 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-impl Description {
+impl AgentMetadata {
     /// The value of a parameter, or its default.
     pub fn given(&self, t: &Terminal<'_>, name: &str) -> String {
         let default = self.parameters.iter().find(|parameter| parameter.name == name).and_then(|p| p.default);
@@ -120,25 +123,25 @@ impl Description {
         &self,
         args: &[String],
         t: &mut Terminal<'_>,
-        act: impl FnOnce(&str, &mut Terminal<'_>) -> Result<Code, Failed>,
+        act: impl FnOnce(&str, &mut Terminal<'_>) -> Result<OcfCode, OcfError>,
     ) -> i32 {
         let asks = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h"));
         let done = match if asks { "usage" } else { args.get(1).map_or("", String::as_str) } {
             "meta-data" => {
                 t.print(&self.meta_data());
-                Ok(Code::Success)
+                Ok(OcfCode::Success)
             }
             "usage" | "help" => {
                 t.print(self.usage);
-                Ok(Code::Success)
+                Ok(OcfCode::Success)
             }
             "" => {
                 t.complain(self.usage);
-                Ok(Code::Arguments)
+                Ok(OcfCode::Arguments)
             }
             action => act(action, t),
         };
-        done.unwrap_or_else(|Failed(code, why)| {
+        done.unwrap_or_else(|OcfError(code, why)| {
             // Pacemaker shows the text after this prefix with the failed action.
             let prefix = t.variable("OCF_EXIT_REASON_PREFIX").unwrap_or("ocf-exit-reason:").to_owned();
             if !why.is_empty() {
@@ -156,7 +159,7 @@ impl Description {
             escaped(self.long),
             escaped(self.short)
         );
-        for Parameter { name, kind, default, is_unique, about } in self.parameters {
+        for AgentParameter { name, kind, default, is_unique, about } in self.parameters {
             let unique = if *is_unique { " unique=\"1\"" } else { "" };
             let must = if default.is_none() { " required=\"1\"" } else { "" };
             let about = escaped(about);

@@ -1,27 +1,29 @@
 //! Parsed command lines.
 
 use crate::Terminal;
-use crate::getopt::{Grammar, Item, parse};
+use crate::getopt::{OptionSpec, ParsedOption, parse};
 
 /// Options and operands.
 #[derive(Clone, Debug, Default)]
-pub struct Given {
+pub struct ParsedArgs {
     /// Options with their arguments, in order.
     pub options: Vec<(char, String)>,
     /// The arguments that are not options.
     pub operands: Vec<String>,
 }
 
-impl Given {
+impl ParsedArgs {
     /// Parses `args`, the first of which is the command's name. At the first invalid option, prints the C library's message and
     /// returns `None`.
-    pub fn read(args: &[String], grammar: &Grammar, t: &mut Terminal<'_>) -> Option<Given> {
+    pub fn read(args: &[String], grammar: &OptionSpec, t: &mut Terminal<'_>) -> Option<ParsedArgs> {
         let parsed = parse(args, grammar);
-        let mut given = Given { operands: parsed.operands, ..Given::default() };
+        let mut given = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
         for item in parsed.items {
             match item {
-                Item::Option(letter, value) => given.options.push((letter, value.unwrap_or_default())),
-                Item::Bad(message) => {
+                ParsedOption::Option(letter, value) => {
+                    given.options.push((letter, value.unwrap_or_default()))
+                }
+                ParsedOption::Bad(message) => {
                     t.complain(&format!("{message}\n"));
                     return None;
                 }

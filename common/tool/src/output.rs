@@ -6,13 +6,13 @@ use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
 /// The first error of standard output.
-static LOST: Mutex<Option<io::Error>> = Mutex::new(None);
+static STDOUT_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
 /// Standard output, which records its first error.
 #[derive(Debug, Default)]
-pub struct Output;
+pub struct CheckedStdout;
 
-impl Write for Output {
+impl Write for CheckedStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         kept(io::stdout().write(bytes))
     }
@@ -28,14 +28,14 @@ pub fn kept<T>(printed: io::Result<T>) -> io::Result<T> {
         let (kind, code) = (e.kind(), e.raw_os_error());
         if kind != io::ErrorKind::Interrupted {
             let same = code.map_or_else(|| kind.into(), io::Error::from_raw_os_error);
-            LOST.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(same);
+            STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(same);
         }
     })
 }
 
 /// Prints to standard output.
 pub fn print(text: fmt::Arguments<'_>) {
-    let _ = Output.write_fmt(text);
+    let _ = CheckedStdout.write_fmt(text);
 }
 
 /// Prints to standard error. Write errors are ignored, because they cannot be reported anywhere.
@@ -54,14 +54,14 @@ pub fn for_shell(word: &str) -> String {
 
 /// Whether the reader of standard output has closed the pipe.
 pub fn is_unread() -> bool {
-    let lost = LOST.lock().unwrap_or_else(PoisonError::into_inner);
+    let lost = STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner);
     lost.as_ref().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
 }
 
 /// Flushes the output and returns the final exit code of a command that ended with `code`.
 pub fn finish(code: i32) -> i32 {
-    let _ = Output.flush();
-    match LOST.lock().unwrap_or_else(PoisonError::into_inner).take() {
+    let _ = CheckedStdout.flush();
+    match STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take() {
         Some(e) if e.kind() != io::ErrorKind::BrokenPipe => {
             complain(format_args!("the output could not be written: {e}\n"));
             if code == 0 { 1 } else { code }

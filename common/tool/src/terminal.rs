@@ -11,8 +11,8 @@ use control::CallError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::Stop;
-use crate::output::Output;
+use crate::ExitError;
+use crate::output::CheckedStdout;
 
 /// The maximum length of an answer to a prompt.
 const ANSWER_BYTES_MAX: u64 = 256;
@@ -45,7 +45,7 @@ impl Terminal<'_> {
     pub fn run(name: &str, args: &[OsString], command: fn(&[String], &mut Terminal<'_>) -> i32) -> i32 {
         let rest = args.iter().skip(1).map(|a| a.to_string_lossy().into_owned());
         let args: Vec<String> = std::iter::once(name.to_owned()).chain(rest).collect();
-        let (mut input, mut out) = (std::io::stdin().lock(), Output);
+        let (mut input, mut out) = (std::io::stdin().lock(), CheckedStdout);
         let mut err = std::io::stderr().lock();
         let text =
             |(name, value): (OsString, OsString)| name.into_string().ok().zip(value.into_string().ok());
@@ -102,7 +102,7 @@ impl Terminal<'_> {
     }
 
     /// Returns the exit code of the command `name`, after printing its error message, if any.
-    pub fn end(&mut self, name: &str, done: Result<i32, Stop>) -> i32 {
+    pub fn end(&mut self, name: &str, done: Result<i32, ExitError>) -> i32 {
         done.unwrap_or_else(|stop| {
             if !stop.message.is_empty() {
                 self.complain(&format!("{name}: {}\n", stop.message));
@@ -146,10 +146,10 @@ mod tests {
         let said = Terminal::capture(&Root::new("/r"), " yes \n", |t| {
             assert_eq!(t.answer("Sure? ").as_deref(), Some("yes"));
             t.json(&[1]).unwrap();
-            t.end("tool", Err(Stop::new(3, "no")))
+            t.end("tool", Err(ExitError::new(3, "no")))
         });
         assert_eq!(said, (3, "Sure? [\n  1\n]\n".into(), "tool: no\n".into()));
-        let silent = Terminal::capture(&Root::new("/r"), "", |t| t.end("tool", Err(Stop::said(2))));
+        let silent = Terminal::capture(&Root::new("/r"), "", |t| t.end("tool", Err(ExitError::said(2))));
         assert_eq!(silent, (2, String::new(), String::new()));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use reactor::clock::{Local, local};
+use reactor::clock::{LocalTime, local};
 
 const DAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
 const MONTHS: [&str; 12] =
@@ -23,7 +23,7 @@ pub fn iso(unix: u64) -> String {
     as_iso(&local(unix))
 }
 
-fn as_ctime(t: &Local) -> String {
+fn as_ctime(t: &LocalTime) -> String {
     let word = |all: &[&'static str], n: i32| {
         usize::try_from(n).ok().and_then(|n| all.get(n).copied()).unwrap_or("???")
     };
@@ -31,7 +31,7 @@ fn as_ctime(t: &Local) -> String {
     format!("{day} {month} {:>2} {:02}:{:02}:{:02} {}", t.day, t.hour, t.minute, t.second, t.year)
 }
 
-fn as_iso(t: &Local) -> String {
+fn as_iso(t: &LocalTime) -> String {
     format!("{}-{:02}-{:02} {:02}:{:02}:{:02}", t.year, t.month, t.day, t.hour, t.minute, t.second)
 }
 
@@ -41,10 +41,10 @@ mod tests {
 
     #[test]
     fn as_the_c_library_writes_them() {
-        let t = Local { year: 2009, month: 2, day: 13, hour: 23, minute: 31, second: 30, weekday: 5 };
+        let t = LocalTime { year: 2009, month: 2, day: 13, hour: 23, minute: 31, second: 30, weekday: 5 };
         assert_eq!(as_ctime(&t), "Fri Feb 13 23:31:30 2009");
         assert_eq!(as_iso(&t), "2009-02-13 23:31:30");
-        assert_eq!(as_ctime(&Local { day: 3, weekday: 2, ..t }), "Tue Feb  3 23:31:30 2009");
+        assert_eq!(as_ctime(&LocalTime { day: 3, weekday: 2, ..t }), "Tue Feb  3 23:31:30 2009");
         // Any timestamp read from a disk must be printable.
         assert!(iso(u64::MAX).contains(':') && ctime(u64::MAX).contains(':'));
     }

@@ -16,7 +16,7 @@ use crate::Process;
 
 /// Identifies a file or device, however it was opened.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Identity {
+enum FileIdentity {
     /// The file system's device number from the mount table, and the inode number.
     File(String, u64),
     /// The device's number.
@@ -31,7 +31,7 @@ type Mounts = HashMap<u64, (String, String)>;
 pub struct OpenFiles {
     except: Vec<u32>,
     /// The ID of a process that has each file open.
-    open: HashMap<Identity, u32>,
+    open: HashMap<FileIdentity, u32>,
 }
 
 impl OpenFiles {
@@ -73,17 +73,17 @@ impl OpenFiles {
     }
 }
 
-fn of_path(path: &str) -> Option<Identity> {
+fn of_path(path: &str) -> Option<FileIdentity> {
     let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let own = |folder: &str| PathBuf::from(format!("/proc/self/{folder}/{}", file.as_raw_fd()));
     let device = fs::metadata(path).ok().filter(|m| m.file_type().is_block_device());
     match device {
-        Some(device) => Some(Identity::Device(device.rdev())),
+        Some(device) => Some(FileIdentity::Device(device.rdev())),
         None => identity(&own("fd"), &own("fdinfo"), &mounts(Path::new("/proc/self"))),
     }
 }
 
-fn identity(file: &Path, info: &Path, mounts: &Mounts) -> Option<Identity> {
+fn identity(file: &Path, info: &Path, mounts: &Mounts) -> Option<FileIdentity> {
     let info = fs::read_to_string(info).ok()?;
     let number = |key: &str| info.lines().find_map(|l| l.strip_prefix(key)?.trim().parse::<u64>().ok());
     let (device, kind) = mounts.get(&number("mnt_id:")?)?;
@@ -91,10 +91,10 @@ fn identity(file: &Path, info: &Path, mounts: &Mounts) -> Option<Identity> {
     if matches!(kind.as_str(), "devtmpfs" | "tmpfs" | "ramfs") {
         let found = fs::metadata(file).ok()?;
         if found.file_type().is_block_device() {
-            return Some(Identity::Device(found.rdev()));
+            return Some(FileIdentity::Device(found.rdev()));
         }
     }
-    Some(Identity::File(device.clone(), number("ino:")?))
+    Some(FileIdentity::File(device.clone(), number("ino:")?))
 }
 
 fn mounts(process: &Path) -> Mounts {

@@ -5,13 +5,13 @@ use std::fs;
 use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
-use service::mounts::Place;
+use service::mounts::MountEntry;
 
 use crate::Process;
 
 /// Returns the users of the file system with device number `whole`, through any mount in any namespace. Also returns the users of
 /// the specific mounts `parts`, which may expose part of a file system that the whole host uses.
-pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
+pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<Process> {
     let leads_there = |link: &Path| {
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {
             whole == Some((file.stx_dev_major, file.stx_dev_minor))

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use netlink::{Message, Protocol, Socket};
 
-const BY_FAMILY: u16 = 20;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const AF_UNIX: u8 = 1;
 const UDIAG_SHOW_VFS: u32 = 2;
 const UNIX_DIAG_VFS: u16 = 1;
@@ -21,7 +21,7 @@ pub fn bound_in((major, minor): (u32, u32)) -> BTreeSet<PathBuf> {
     // struct unix_diag_req: all states, any inode, no cookie.
     let request =
         [&[AF_UNIX, 0, 0, 0][..], &[0xff; 4], &[0; 4], &UDIAG_SHOW_VFS.to_ne_bytes(), &[0; 8]].concat();
-    let all = Socket::open(Protocol::Sockets).and_then(|socket| socket.dump(BY_FAMILY, &request));
+    let all = Socket::open(Protocol::Sockets).and_then(|socket| socket.dump(SOCK_DIAG_BY_FAMILY, &request));
     let second = |bytes: &[u8]| Some(u32::from_ne_bytes(bytes.get(4..8)?.try_into().ok()?));
     let link = |socket: &Message| {
         let (inode, device) =

@@ -4,21 +4,21 @@ use base::Mono;
 
 /// Converts between simulation time and one host's skewed local time.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub struct SkewedClock {
     /// The clock's value at the start of the simulation, in nanoseconds.
     pub origin: u64,
     /// How many nanoseconds the clock advances per 1000 ns of simulation time.
     pub rate: u64,
 }
 
-impl Default for Clock {
+impl Default for SkewedClock {
     /// Returns an exact clock.
     fn default() -> Self {
-        Clock { origin: 0, rate: 1000 }
+        SkewedClock { origin: 0, rate: 1000 }
     }
 }
 
-impl Clock {
+impl SkewedClock {
     /// Converts simulation time to local time.
     pub fn local(self, now: Mono) -> Mono {
         let now = now.as_nanos();
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn a_deadline_is_reached_at_the_first_moment_that_shows_it() {
         for rate in [990, 995, 1000, 1005] {
-            let clock = Clock { origin: 1 << 45, rate };
+            let clock = SkewedClock { origin: 1 << 45, rate };
             for local in (1 << 45..).step_by(777_777).take(2000).map(Mono::from_nanos) {
                 let at = clock.global(local);
                 assert!(clock.local(at) >= local, "{rate}");

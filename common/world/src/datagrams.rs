@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use base::{Entropy, Mono, NodeId};
 
-use crate::Dice;
+use crate::RandomExt;
 
 /// The network's latency and fault rates.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// The minimum latency of a datagram.
     pub least: Duration,
     /// The maximum normal latency.
@@ -26,9 +26,9 @@ pub struct Weather {
     pub twice: u64,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// A network without loss, delay or duplication.
-    pub const CALM: Weather = Weather {
+    pub const CALM: NetworkConditions = NetworkConditions {
         least: Duration::from_micros(50),
         most: Duration::from_micros(250),
         lateness: Duration::ZERO,
@@ -38,17 +38,23 @@ impl Weather {
     };
 
     /// A network that loses `lost` datagrams per thousand, delays as many, and duplicates a third as many.
-    pub const fn noisy(lost: u64) -> Weather {
-        Weather { lost, late: lost, twice: lost / 3, lateness: Duration::from_millis(20), ..Weather::CALM }
+    pub const fn noisy(lost: u64) -> NetworkConditions {
+        NetworkConditions {
+            lost,
+            late: lost,
+            twice: lost / 3,
+            lateness: Duration::from_millis(20),
+            ..NetworkConditions::CALM
+        }
     }
 }
 
 /// The network model. It only decides when a datagram arrives, and the simulation's [`crate::Timeline`] holds the datagram until
 /// then.
 #[derive(Clone, Debug)]
-pub struct Datagrams {
+pub struct DatagramNetwork {
     /// The current conditions, which may be changed at any time.
-    pub weather: Weather,
+    pub weather: NetworkConditions,
     paths: usize,
     /// The time at which each link was cut, by sender, receiver and path.
     cuts: BTreeMap<(NodeId, NodeId, usize), Mono>,
@@ -56,10 +62,10 @@ pub struct Datagrams {
     flaps: BTreeMap<(NodeId, NodeId), (Mono, Duration)>,
 }
 
-impl Datagrams {
+impl DatagramNetwork {
     /// Creates a network with `paths` paths between any two nodes.
-    pub fn new(paths: usize, weather: Weather) -> Self {
-        Datagrams { weather, paths, cuts: BTreeMap::new(), flaps: BTreeMap::new() }
+    pub fn new(paths: usize, weather: NetworkConditions) -> Self {
+        DatagramNetwork { weather, paths, cuts: BTreeMap::new(), flaps: BTreeMap::new() }
     }
 
     /// A node's address on a path.
@@ -69,7 +75,7 @@ impl Datagrams {
 
     /// A node's addresses, one for each path.
     pub fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
-        (0..self.paths).map(|path| Datagrams::address(node, path)).collect()
+        (0..self.paths).map(|path| DatagramNetwork::address(node, path)).collect()
     }
 
     /// Returns the node that owns `address`.
@@ -89,7 +95,7 @@ impl Datagrams {
         path: usize,
         random: &mut impl Entropy,
     ) -> Vec<Duration> {
-        let Weather { least, most, lateness, lost, late, twice } = self.weather;
+        let NetworkConditions { least, most, lateness, lost, late, twice } = self.weather;
         let flap = self.flaps.get(&(from.min(to), from.max(to)));
         let away = |&(since, every): &(Mono, Duration)| {
             (now.since(since).as_nanos() / every.as_nanos()).is_multiple_of(2)
@@ -155,18 +161,19 @@ mod tests {
 
     #[test]
     fn so_many_are_lost_late_and_doubled() {
-        let (net, mut random) = (Datagrams::new(1, Weather::noisy(150)), SeededRandom::new(1));
+        let (net, mut random) =
+            (DatagramNetwork::new(1, NetworkConditions::noisy(150)), SeededRandom::new(1));
         let all: Vec<_> = (0..10_000).map(|_| net.carry(at(0), A, B, 0, &mut random)).collect();
         let count = |is: &dyn Fn(&[Duration]) -> bool| all.iter().filter(|a| is(a)).count();
         assert!((1400..1600).contains(&count(&|a| a.is_empty())));
-        assert!((1350..1600).contains(&count(&|a| a.len() == 1 && a[0] > Weather::CALM.most)));
+        assert!((1350..1600).contains(&count(&|a| a.len() == 1 && a[0] > NetworkConditions::CALM.most)));
         assert!((400..600).contains(&count(&|a| a.len() == 2)));
     }
 
     #[test]
     fn what_is_cut_is_cut_in_one_direction_and_on_one_path() {
-        let (mut net, mut random) = (Datagrams::new(2, Weather::CALM), SeededRandom::new(1));
-        let passes = |net: &Datagrams, random: &mut SeededRandom| {
+        let (mut net, mut random) = (DatagramNetwork::new(2, NetworkConditions::CALM), SeededRandom::new(1));
+        let passes = |net: &DatagramNetwork, random: &mut SeededRandom| {
             [(A, B, 0), (A, B, 1), (B, A, 0)]
                 .map(|(from, to, path)| !net.carry(at(9), from, to, path, random).is_empty())
         };
@@ -185,8 +192,8 @@ mod tests {
 
     #[test]
     fn an_address_belongs_to_its_node() {
-        let net = Datagrams::new(3, Weather::CALM);
+        let net = DatagramNetwork::new(3, NetworkConditions::CALM);
         assert_eq!(net.addresses(B).len(), 3);
-        assert!(net.addresses(B).into_iter().all(|address| Datagrams::owner(address) == Some(B)));
+        assert!(net.addresses(B).into_iter().all(|address| DatagramNetwork::owner(address) == Some(B)));
     }
 }

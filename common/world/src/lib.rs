@@ -5,15 +5,15 @@
 //! |---|---|
 //! | [`timeline`] | the simulation clock and event queue |
 //! | [`clock`] | a host's own clock, with skew |
-//! | [`dice`] | random choices |
+//! | [`random`] | random choices |
 //! | [`datagrams`] | datagrams that are lost, delayed or duplicated, over paths that can be cut |
 //! | [`streams`] | connections that delay and fragment bytes, stall, flip bits and break |
 //! | [`disk`] | disks that lose cached writes, tear writes, stall and fail, and an oracle for their legal content |
-//! | [`register`] | a linearizability check for a block with several users |
+//! | [`linearizability`] | a linearizability check for a block with several users |
 //! | [`schedule`] | fault schedules that can be printed, parsed and shrunk |
 //! | [`trace`] | the event history, as a hash for comparison and as text |
 //! | [`mod@seeds`] | runs a test with many seeds, and names the one that fails |
-//! | [`folder`] | a temporary directory for one test |
+//! | [`test_dir`] | a temporary directory for one test |
 //!
 //! None of these modules knows a protocol or makes callbacks. A simulation owns its state machines, asks the [`Timeline`] what
 //! happens next, and delivers their messages.
@@ -23,7 +23,7 @@
 //!
 //! use base::{Mono, NodeId};
 //! use base::random::SeededRandom;
-//! use plinth_world::{Datagrams, Timeline, Turn, Weather, each_seed};
+//! use plinth_world::{DatagramNetwork, Timeline, TimelineStep, NetworkConditions, each_seed};
 //!
 //! /// A machine that asks its peer each 10 ms until it has an answer.
 //! struct Asker { again: Mono, answered: bool }
@@ -31,23 +31,23 @@
 //! each_seed(20, |seed| {
 //!     let (one, two) = (NodeId(1), NodeId(2));
 //!     let (mut random, mut time) = (SeededRandom::new(seed), Timeline::default());
-//!     let mut net = Datagrams::new(1, Weather::noisy(300));
+//!     let mut net = DatagramNetwork::new(1, NetworkConditions::noisy(300));
 //!     let mut asker = Asker { again: Mono::ZERO, answered: false };
 //!     while !asker.answered {
 //!         match time.next(asker.again, Mono::ZERO + Duration::from_secs(1)) {
-//!             Turn::Deadline => {
+//!             TimelineStep::Deadline => {
 //!                 asker.again = time.now() + Duration::from_millis(10);
 //!                 for delay in net.carry(time.now(), one, two, 0, &mut random) {
 //!                     time.after(delay, two);
 //!                 }
 //!             }
-//!             Turn::Event(to) if to == two => {
+//!             TimelineStep::Event(to) if to == two => {
 //!                 for delay in net.carry(time.now(), two, one, 0, &mut random) {
 //!                     time.after(delay, one);
 //!                 }
 //!             }
-//!             Turn::Event(_) => asker.answered = true,
-//!             Turn::Over => panic!("no answer in a second"),
+//!             TimelineStep::Event(_) => asker.answered = true,
+//!             TimelineStep::Over => panic!("no answer in a second"),
 //!         }
 //!     }
 //! });
@@ -56,24 +56,24 @@
 
 pub mod clock;
 pub mod datagrams;
-pub mod dice;
 pub mod disk;
-pub mod folder;
-pub mod register;
+pub mod linearizability;
+pub mod random;
 pub mod schedule;
 pub mod seeds;
 pub mod streams;
+pub mod test_dir;
 pub mod timeline;
 pub mod trace;
 
-pub use clock::Clock;
-pub use datagrams::{Datagrams, Weather};
-pub use dice::Dice;
+pub use clock::SkewedClock;
+pub use datagrams::{DatagramNetwork, NetworkConditions};
 pub use disk::{FaultConfig, FaultDevice};
-pub use folder::Folder;
-pub use register::Register;
+pub use linearizability::BlockRegister;
+pub use random::RandomExt;
 pub use schedule::Schedule;
 pub use seeds::{caught, each_seed, each_seed_and, seeds};
-pub use streams::Streams;
-pub use timeline::{Timeline, Timer, Turn};
+pub use streams::StreamNetwork;
+pub use test_dir::TestDir;
+pub use timeline::{Timeline, TimelineStep, Timer};
 pub use trace::Trace;

@@ -26,17 +26,17 @@ impl<A: FromStr> FromStr for Schedule<A> {
 }
 
 /// Accesses a numeric field of a fault, such as a duration, that shrinking may reduce.
-pub type Number<A> = fn(&mut A) -> &mut u32;
+pub type ShrinkableField<A> = fn(&mut A) -> &mut u32;
 
 /// A search for the smallest schedule that still fails.
-struct Search<A, F, R> {
+struct Shrinker<A, F, R> {
     best: Vec<A>,
     failure: F,
     tries: u32,
     run: R,
 }
 
-impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Search<A, F, R> {
+impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Shrinker<A, F, R> {
     /// Whether these faults also cause the failure. If so, they become the best schedule so far.
     fn attempt(&mut self, accidents: Vec<A>) -> bool {
         if self.tries == 0 {
@@ -66,7 +66,7 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Search<A, F, R> {
     }
 
     /// Halves a number of each fault for as long as the failure persists.
-    fn halve(&mut self, number: Number<A>) {
+    fn halve(&mut self, number: ShrinkableField<A>) {
         for n in 0..self.best.len() {
             loop {
                 let mut smaller = self.best.clone();
@@ -90,11 +90,11 @@ impl<A: Clone> Schedule<A> {
     pub fn shrink<F>(
         self,
         failure: F,
-        numbers: &[Number<A>],
+        numbers: &[ShrinkableField<A>],
         tries: u32,
         run: impl FnMut(&Schedule<A>) -> Option<F>,
     ) -> (Self, F) {
-        let mut search = Search { best: self.0, failure, tries, run };
+        let mut search = Shrinker { best: self.0, failure, tries, run };
         loop {
             let left = search.best.len();
             search.leave_out();
@@ -128,7 +128,7 @@ mod tests {
             s.0[first + 1..].iter().any(|&ms| ms >= 20).then_some(s.0.len())
         };
         let schedule = Schedule((0..40).map(|n| n * 37 % 101).collect::<Vec<u32>>());
-        let number: Number<u32> = |ms| ms;
+        let number: ShrinkableField<u32> = |ms| ms;
         let (small, left) = schedule.clone().shrink(40, &[number], 500, fails);
         assert!(left == 2 && (50..100).contains(&small.0[0]) && (20..40).contains(&small.0[1]), "{small}");
         let (same, _) = schedule.clone().shrink(40, &[number], 0, fails);

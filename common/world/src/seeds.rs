@@ -16,9 +16,9 @@ pub fn seeds(usual: u64) -> Range<u64> {
 }
 
 /// Prints the seed if the test panics.
-struct Named(u64);
+struct SeedGuard(u64);
 
-impl Drop for Named {
+impl Drop for SeedGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("failed with SEED={}", self.0);
@@ -36,7 +36,7 @@ pub fn each_seed_and(usual: u64, more: &[u64], mut run: impl FnMut(u64)) {
     let asked = seeds(usual);
     let more = if asked == (0..usual) { more } else { &[] };
     for seed in asked.chain(more.iter().copied()) {
-        let _named = Named(seed);
+        let _named = SeedGuard(seed);
         run(seed);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 
-use crate::Dice;
+use crate::RandomExt;
 
 /// A link between two sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -15,20 +15,20 @@ pub struct LinkId(pub u64);
 
 /// One of the two ends of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
+pub enum LinkSide {
     /// The side that initiated the connection.
     Caller,
     /// The side that accepted the connection.
     Callee,
 }
 
-impl Side {
+impl LinkSide {
     fn index(self) -> usize {
         self as usize
     }
 
-    fn other(self) -> Side {
-        if self == Side::Caller { Side::Callee } else { Side::Caller }
+    fn other(self) -> LinkSide {
+        if self == LinkSide::Caller { LinkSide::Callee } else { LinkSide::Caller }
     }
 }
 
@@ -92,7 +92,7 @@ struct Link {
 
 /// All links.
 #[derive(Debug)]
-pub struct Streams {
+pub struct StreamNetwork {
     /// The link properties, which may be changed at any time.
     pub config: StreamConfig,
     random: SeededRandom,
@@ -102,10 +102,10 @@ pub struct Streams {
     next: u64,
 }
 
-impl Streams {
+impl StreamNetwork {
     /// Creates a network without links.
     pub fn new(config: StreamConfig, seed: u64) -> Self {
-        Streams {
+        StreamNetwork {
             config,
             random: SeededRandom::new(seed ^ 0x6e65_7400),
             links: BTreeMap::new(),
@@ -123,7 +123,7 @@ impl Streams {
     }
 
     /// Returns the number of bytes that `from` may send now.
-    pub fn room(&self, link: LinkId, from: Side) -> usize {
+    pub fn room(&self, link: LinkId, from: LinkSide) -> usize {
         self.links.get(&link).map_or(0, |l| {
             let pipe = &l.to[from.other().index()];
             if pipe.shut { 0 } else { self.config.window.saturating_sub(pipe.bytes) }
@@ -131,7 +131,7 @@ impl Streams {
     }
 
     /// Sends as much of `bytes` as fits in the window, and returns the number of bytes sent.
-    pub fn send(&mut self, now: Mono, link: LinkId, from: Side, bytes: &[u8]) -> usize {
+    pub fn send(&mut self, now: Mono, link: LinkId, from: LinkSide, bytes: &[u8]) -> usize {
         let n = bytes.len().min(self.room(link, from));
         let (config, random) = (self.config, &mut self.random);
         let Some(l) = self.links.get_mut(&link) else { return 0 };
@@ -141,7 +141,7 @@ impl Streams {
             let len = (1 + random.below(config.piece_max)).min(rest.len() as u64) as usize;
             let mut piece = rest[..len].to_vec();
             rest = &rest[len..];
-            if from == Side::Caller && l.flip_one_in > 0 && random.below(l.flip_one_in) == 0 {
+            if from == LinkSide::Caller && l.flip_one_in > 0 && random.below(l.flip_one_in) == 0 {
                 let bit = random.below(len as u64 * 8) as usize;
                 piece[bit / 8] ^= 1 << (bit % 8);
                 self.flipped.insert(link);
@@ -171,8 +171,8 @@ impl Streams {
         self.flipped.contains(&link)
     }
 
-    /// Stalls delivery to `towards` until [`Streams::go`]. Neither side is notified.
-    pub fn stop(&mut self, link: LinkId, towards: Side) {
+    /// Stalls delivery to `towards` until [`StreamNetwork::go`]. Neither side is notified.
+    pub fn stop(&mut self, link: LinkId, towards: LinkSide) {
         if let Some(l) = self.links.get_mut(&link) {
             l.to[towards.index()].stopped = true;
         }
@@ -187,7 +187,7 @@ impl Streams {
 
     /// Closes the link from `side`, which receives nothing more. The other side sees the close after the bytes in flight. Stalled
     /// bytes are never delivered, as after a socket reset.
-    pub fn close(&mut self, now: Mono, link: LinkId, side: Side) {
+    pub fn close(&mut self, now: Mono, link: LinkId, side: LinkSide) {
         let at = now + delay(&self.config, &mut self.random);
         let Some(l) = self.links.get_mut(&link) else { return };
         let pipe = &mut l.to[side.other().index()];
@@ -235,11 +235,11 @@ impl Streams {
     }
 
     /// Takes everything that has arrived by `now`, in link order.
-    pub fn arrivals(&mut self, now: Mono) -> Vec<(LinkId, Side, Arrival)> {
+    pub fn arrivals(&mut self, now: Mono) -> Vec<(LinkId, LinkSide, Arrival)> {
         let mut out = Vec::new();
         let mut over = Vec::new();
         for (&id, link) in &mut self.links {
-            for (pipe, side) in link.to.iter_mut().zip([Side::Caller, Side::Callee]) {
+            for (pipe, side) in link.to.iter_mut().zip([LinkSide::Caller, LinkSide::Callee]) {
                 while !pipe.stopped && pipe.pieces.front().is_some_and(|p| p.0 <= now) {
                     let Some((_, arrival)) = pipe.pieces.pop_front() else { break };
                     if let Arrival::Bytes(b) = &arrival {
@@ -273,14 +273,14 @@ mod tests {
 
     #[test]
     fn bytes_come_in_order_whatever_the_pieces() {
-        let mut net = Streams::new(StreamConfig { piece_max: 7, ..StreamConfig::default() }, 5);
+        let mut net = StreamNetwork::new(StreamConfig { piece_max: 7, ..StreamConfig::default() }, 5);
         let link = net.connect();
         let sent: Vec<u8> = (0..1000).map(|i| i as u8).collect();
-        assert_eq!(net.send(Mono::ZERO, link, Side::Caller, &sent), 1000);
+        assert_eq!(net.send(Mono::ZERO, link, LinkSide::Caller, &sent), 1000);
         let mut got = Vec::new();
         while net.next_due() < Mono::NEVER {
             for (_, side, arrival) in net.arrivals(net.next_due()) {
-                assert_eq!(side, Side::Callee);
+                assert_eq!(side, LinkSide::Callee);
                 if let Arrival::Bytes(b) = arrival {
                     assert!(b.len() <= 7);
                     got.extend(b);
@@ -293,49 +293,49 @@ mod tests {
     #[test]
     fn a_closed_link_delivers_what_is_on_the_way_and_a_cut_one_does_not() {
         for cut in [false, true] {
-            let mut net = Streams::new(StreamConfig::default(), 5);
+            let mut net = StreamNetwork::new(StreamConfig::default(), 5);
             let link = net.connect();
-            net.send(Mono::ZERO, link, Side::Caller, &[1, 2, 3]);
+            net.send(Mono::ZERO, link, LinkSide::Caller, &[1, 2, 3]);
             if cut {
                 net.cut(link, Mono::from_nanos(5), Mono::from_nanos(9));
             } else {
-                net.close(Mono::ZERO, link, Side::Caller);
+                net.close(Mono::ZERO, link, LinkSide::Caller);
             }
             let all = net.arrivals(Mono::from_nanos(u64::MAX - 1));
             let bytes = all.iter().any(|a| matches!(a.2, Arrival::Bytes(_)));
             assert_eq!(bytes, !cut);
-            assert!(all.contains(&(link, Side::Callee, Arrival::End)));
-            assert_eq!(net.room(link, Side::Caller), 0);
+            assert!(all.contains(&(link, LinkSide::Callee, Arrival::End)));
+            assert_eq!(net.room(link, LinkSide::Caller), 0);
         }
     }
 
     #[test]
     fn a_stopped_direction_keeps_its_bytes_until_it_goes_on_or_is_reset() {
         for reset in [false, true] {
-            let mut net = Streams::new(StreamConfig::default(), 5);
+            let mut net = StreamNetwork::new(StreamConfig::default(), 5);
             let link = net.connect();
-            net.stop(link, Side::Callee);
-            net.send(Mono::ZERO, link, Side::Caller, &[1, 2, 3]);
-            net.send(Mono::ZERO, link, Side::Callee, &[4]);
+            net.stop(link, LinkSide::Callee);
+            net.send(Mono::ZERO, link, LinkSide::Caller, &[1, 2, 3]);
+            net.send(Mono::ZERO, link, LinkSide::Callee, &[4]);
             let late = Mono::from_nanos(u64::MAX - 1);
-            assert_eq!(net.arrivals(late), [(link, Side::Caller, Arrival::Bytes(vec![4]))]);
+            assert_eq!(net.arrivals(late), [(link, LinkSide::Caller, Arrival::Bytes(vec![4]))]);
             assert_eq!(net.next_due(), Mono::NEVER);
             if reset {
-                net.close(Mono::ZERO, link, Side::Caller);
+                net.close(Mono::ZERO, link, LinkSide::Caller);
             }
             net.go(link);
             let came = if reset { Arrival::End } else { Arrival::Bytes(vec![1, 2, 3]) };
-            assert_eq!(net.arrivals(late), [(link, Side::Callee, came)]);
+            assert_eq!(net.arrivals(late), [(link, LinkSide::Callee, came)]);
         }
     }
 
     #[test]
     fn a_full_link_takes_no_more() {
-        let mut net = Streams::new(StreamConfig { window: 10, ..StreamConfig::default() }, 5);
+        let mut net = StreamNetwork::new(StreamConfig { window: 10, ..StreamConfig::default() }, 5);
         let link = net.connect();
-        assert_eq!(net.send(Mono::ZERO, link, Side::Callee, &[0; 64]), 10);
-        assert_eq!(net.room(link, Side::Callee), 0);
+        assert_eq!(net.send(Mono::ZERO, link, LinkSide::Callee, &[0; 64]), 10);
+        assert_eq!(net.room(link, LinkSide::Callee), 0);
         net.arrivals(Mono::from_nanos(u64::MAX - 1));
-        assert_eq!(net.room(link, Side::Callee), 10);
+        assert_eq!(net.room(link, LinkSide::Callee), 10);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::Mono;
 
 /// The number of steps without time advancing after which the simulation counts as stuck.
-const TURNS_MAX: u32 = 100_000;
+const STEPS_PER_INSTANT_MAX: u32 = 100_000;
 
 /// Identifies a scheduled event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +17,7 @@ pub struct Timer {
 
 /// The next step of a simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn<E> {
+pub enum TimelineStep<E> {
     /// This event happens now.
     Event(E),
     /// The given deadline has been reached, so a state machine's timer is due.
@@ -92,17 +92,17 @@ impl<E> Timeline<E> {
     ///
     /// # Panics
     /// If time stops advancing, because a state machine's deadline is always due.
-    pub fn next(&mut self, deadline: Mono, until: Mono) -> Turn<E> {
+    pub fn next(&mut self, deadline: Mono, until: Mono) -> TimelineStep<E> {
         let event = self.next_due();
         let next = event.min(deadline);
         if next > until || next == Mono::NEVER {
             self.go(until);
-            return Turn::Over;
+            return TimelineStep::Over;
         }
         self.go(next);
         match self.planned.first_entry() {
-            Some(first) if event <= deadline => Turn::Event(first.remove()),
-            _ => Turn::Deadline,
+            Some(first) if event <= deadline => TimelineStep::Event(first.remove()),
+            _ => TimelineStep::Deadline,
         }
     }
 
@@ -110,7 +110,7 @@ impl<E> Timeline<E> {
     /// the due events.
     pub fn go(&mut self, to: Mono) {
         self.turns = if to > self.now { 0 } else { self.turns + 1 };
-        assert!(self.turns < TURNS_MAX, "time stands still at {:?}", self.now);
+        assert!(self.turns < STEPS_PER_INSTANT_MAX, "time stands still at {:?}", self.now);
         self.now = self.now.max(to);
     }
 
@@ -141,12 +141,12 @@ mod tests {
         time.at(at(10), "b");
         let late = time.at(at(15), "cancelled");
         assert_eq!((time.cancel(late), time.cancel(late)), (Some("cancelled"), None));
-        assert_eq!((time.next(at(10), at(30)), time.now()), (Turn::Event("a"), at(10)));
-        assert_eq!(time.next(at(10), at(30)), Turn::Event("b"));
-        assert_eq!((time.next(at(12), at(30)), time.now()), (Turn::Deadline, at(12)));
-        assert_eq!((time.next(Mono::NEVER, at(19)), time.now()), (Turn::Over, at(19)));
-        assert_eq!(time.next(Mono::NEVER, at(20)), Turn::Event("c"));
-        assert_eq!((time.next(Mono::NEVER, at(30)), time.now()), (Turn::Over, at(30)));
+        assert_eq!((time.next(at(10), at(30)), time.now()), (TimelineStep::Event("a"), at(10)));
+        assert_eq!(time.next(at(10), at(30)), TimelineStep::Event("b"));
+        assert_eq!((time.next(at(12), at(30)), time.now()), (TimelineStep::Deadline, at(12)));
+        assert_eq!((time.next(Mono::NEVER, at(19)), time.now()), (TimelineStep::Over, at(19)));
+        assert_eq!(time.next(Mono::NEVER, at(20)), TimelineStep::Event("c"));
+        assert_eq!((time.next(Mono::NEVER, at(30)), time.now()), (TimelineStep::Over, at(30)));
         // An event that was scheduled for the past happens now.
         time.at(at(1), "late");
         assert_eq!((time.take_due(), time.take_due(), time.now()), (Some("late"), None, at(30)));
@@ -166,6 +166,6 @@ mod tests {
     #[should_panic = "time stands still"]
     fn a_deadline_that_never_moves_is_noticed() {
         let mut time = Timeline::<()>::default();
-        while time.next(at(3), at(9)) == Turn::Deadline {}
+        while time.next(at(3), at(9)) == TimelineStep::Deadline {}
     }
 }

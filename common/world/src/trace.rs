@@ -6,7 +6,7 @@ use base::Mono;
 
 /// What happens to the trace's text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Words {
+pub enum TraceMode {
     /// No text is generated.
     #[default]
     None,
@@ -16,10 +16,10 @@ pub enum Words {
     Keep,
 }
 
-impl From<bool> for Words {
+impl From<bool> for TraceMode {
     /// Prints the text if `print` is true, and otherwise generates none.
     fn from(print: bool) -> Self {
-        if print { Words::Print } else { Words::None }
+        if print { TraceMode::Print } else { TraceMode::None }
     }
 }
 
@@ -28,13 +28,13 @@ impl From<bool> for Words {
 pub struct Trace {
     hash: u64,
     events: u64,
-    words: Words,
+    words: TraceMode,
     lines: Vec<String>,
 }
 
 impl Trace {
     /// Creates an empty trace.
-    pub fn new(words: Words) -> Self {
+    pub fn new(words: TraceMode) -> Self {
         Trace { words, ..Trace::default() }
     }
 
@@ -56,9 +56,9 @@ impl Trace {
     pub fn say(&mut self, now: Mono, text: fmt::Arguments<'_>) {
         let line = || format!("{:>12.6} {text}", now.as_nanos() as f64 / 1e9);
         match self.words {
-            Words::None => {}
-            Words::Print => println!("{}", line()),
-            Words::Keep => self.lines.push(line()),
+            TraceMode::None => {}
+            TraceMode::Print => println!("{}", line()),
+            TraceMode::Keep => self.lines.push(line()),
         }
     }
 
@@ -95,9 +95,9 @@ mod tests {
             trace.say(Mono::from_nanos(2_000_000_000), format_args!("node {n} is gone"));
             (trace.hash(), trace.events(), trace.last(5).to_vec())
         };
-        let (hash, events, lines) = run(Words::Keep, 1);
+        let (hash, events, lines) = run(TraceMode::Keep, 1);
         assert_eq!(lines, ["    1.500000 crash [1, 7]", "    2.000000 node 1 is gone"]);
-        assert_eq!(run(Words::None, 1), (hash, events, vec![]));
-        assert_ne!(run(Words::None, 2).0, hash);
+        assert_eq!(run(TraceMode::None, 1), (hash, events, vec![]));
+        assert_ne!(run(TraceMode::None, 2).0, hash);
     }
 }

@@ -2,16 +2,16 @@
 
 use std::collections::HashSet;
 
-use gfs2_journal::Trouble;
-use gfs2_ondisk::dirents::{self, Entry};
-use gfs2_ondisk::group::State;
-use gfs2_ondisk::{Dinode, Flags, Kind, Leaf, Type};
+use gfs2_journal::FsReadError;
+use gfs2_ondisk::dirents::{self, ParsedDirent};
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Leaf, MetaType};
 
 use crate::inode::pointers;
-use crate::walk::Walk;
+use crate::walk::Checker;
 
 /// A block of directory entries, and the hash prefix that its entries must share.
-struct Place {
+struct DirentBlock {
     at: u64,
     /// The leading bits of the hashes, and the number of those bits.
     prefix: (u32, u16),
@@ -19,14 +19,14 @@ struct Place {
 
 /// The entries found in a directory.
 #[derive(Default)]
-struct Found {
+struct FoundEntries {
     names: HashSet<Vec<u8>>,
     entries: u32,
 }
 
-impl Walk<'_> {
+impl Checker<'_> {
     /// Lists the leaves in a hashed directory's table, each with its first slot and its number of slots.
-    fn table(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, Trouble> {
+    fn table(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, FsReadError> {
         let table = self.files.content(at);
         let table = self.heed(table)?.unwrap_or_default();
         let mut leaves: Vec<(u64, u32, u32)> = Vec::new();
@@ -40,22 +40,22 @@ impl Walk<'_> {
     }
 
     /// Claims the leaves of a hashed directory, and returns their number.
-    pub fn leaves(&mut self, at: u64, dinode: &Dinode) -> Result<u64, Trouble> {
-        if !dinode.has(Flags::EXHASH) {
+    pub fn leaves(&mut self, at: u64, dinode: &Dinode) -> Result<u64, FsReadError> {
+        if !dinode.has(DinodeFlags::EXHASH) {
             return Ok(0);
         }
         let mut count = 0;
         for (leaf, place, pointers) in self.table(at)? {
             let mut next = leaf;
             while next != 0 || next == leaf {
-                if !self.claim(at, "a pointer to a leaf", next, State::Used) {
+                if !self.claim(at, "a pointer to a leaf", next, BlockState::Used) {
                     break;
                 }
                 count += 1;
                 let block = self.files.block(next)?;
                 let head = Leaf::read(&block);
                 self.report.add(head.check(next, &block, dinode.depth, self.blocks).list());
-                if !Kind::Leaf.is(&block) {
+                if !MetaType::Leaf.is(&block) {
                     break;
                 }
                 let wanted = 1u32 << dinode.depth.saturating_sub(head.depth).min(17);
@@ -70,15 +70,22 @@ impl Walk<'_> {
     }
 
     /// Checks the entries of all queued directories. Subdirectories join the queue as they are found.
-    pub fn directories(&mut self) -> Result<(), Trouble> {
+    pub fn directories(&mut self) -> Result<(), FsReadError> {
         while let Some((at, parent)) = self.directories.pop() {
             let block = self.files.block(at)?;
             let dinode = Dinode::read(&block);
-            let mut found = Found::default();
-            if dinode.has(Flags::EXHASH) {
+            let mut found = FoundEntries::default();
+            if dinode.has(DinodeFlags::EXHASH) {
                 self.hashed(at, parent, &dinode, &mut found)?;
             } else {
-                self.names(at, parent, &Place { at, prefix: (0, 0) }, &block, Dinode::BYTES, &mut found)?;
+                self.names(
+                    at,
+                    parent,
+                    &DirentBlock { at, prefix: (0, 0) },
+                    &block,
+                    Dinode::BYTES,
+                    &mut found,
+                )?;
             }
             if found.entries != dinode.entries {
                 self.fault(at, "di_entries", dinode.entries.into(), format!("has to be {}", found.entries));
@@ -93,20 +100,26 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn hashed(&mut self, at: u64, parent: u64, dinode: &Dinode, found: &mut Found) -> Result<(), Trouble> {
+    fn hashed(
+        &mut self,
+        at: u64,
+        parent: u64,
+        dinode: &Dinode,
+        found: &mut FoundEntries,
+    ) -> Result<(), FsReadError> {
         let mut done = HashSet::new();
         for (leaf, place, _) in self.table(at)? {
             let mut next = leaf;
             while next != 0 && next < self.blocks && done.insert(next) {
                 let block = self.files.block(next)?;
-                if !Kind::Leaf.is(&block) {
+                if !MetaType::Leaf.is(&block) {
                     break;
                 }
                 let head = Leaf::read(&block);
                 let depth = head.depth.min(dinode.depth);
                 let prefix = (place >> (dinode.depth - depth), depth);
                 let before = found.entries;
-                self.names(at, parent, &Place { at: next, prefix }, &block, Leaf::BYTES, found)?;
+                self.names(at, parent, &DirentBlock { at: next, prefix }, &block, Leaf::BYTES, found)?;
                 let here = found.entries - before;
                 if here != u32::from(head.entries) {
                     self.fault(next, "lf_entries", head.entries.into(), format!("has to be {here}"));
@@ -121,11 +134,11 @@ impl Walk<'_> {
         &mut self,
         directory: u64,
         parent: u64,
-        place: &Place,
+        place: &DirentBlock,
         block: &[u8],
         start: usize,
-        found: &mut Found,
-    ) -> Result<(), Trouble> {
+        found: &mut FoundEntries,
+    ) -> Result<(), FsReadError> {
         for entry in dirents::entries(place.at, block, start) {
             match entry {
                 Ok(entry) if entry.is_used() => {
@@ -147,7 +160,13 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn name(&mut self, directory: u64, parent: u64, place: &Place, entry: &Entry<'_>) -> Result<(), Trouble> {
+    fn name(
+        &mut self,
+        directory: u64,
+        parent: u64,
+        place: &DirentBlock,
+        entry: &ParsedDirent<'_>,
+    ) -> Result<(), FsReadError> {
         let dirent = entry.dirent;
         let (hash, (prefix, bits)) = (dirents::hash(entry.name), place.prefix);
         if dirent.hash != hash {
@@ -170,7 +189,7 @@ impl Walk<'_> {
         if entry.name.contains(&b'/') || entry.name.contains(&0) {
             self.fault(place.at, "a name", hash.into(), "can have no / and no byte 0");
         }
-        let kind = Type::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
+        let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
         self.reach(place.at, dirent.inum, kind, directory)?;
         if own.is_none() && self.is_second_name(directory, dirent.inum.addr, kind) {
             let right = "can be the second name of a file, and not of a directory";
@@ -183,8 +202,8 @@ impl Walk<'_> {
     }
 
     /// Whether `at` is a directory that was first found under a parent other than `directory`.
-    fn is_second_name(&self, directory: u64, at: u64, kind: Option<Type>) -> bool {
+    fn is_second_name(&self, directory: u64, at: u64, kind: Option<InodeType>) -> bool {
         let waits = self.directories.iter().any(|(found, parent)| *found == at && *parent == directory);
-        kind == Some(Type::Directory) && !waits
+        kind == Some(InodeType::Directory) && !waits
     }
 }

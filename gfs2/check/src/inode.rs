@@ -1,33 +1,39 @@
 //! Checks an inode and all blocks that belong to it.
 
-use gfs2_journal::Trouble;
-use gfs2_ondisk::group::State;
-use gfs2_ondisk::{Dinode, Flags, HEADER_BYTES, Inum, Kind, Owner, Type};
+use gfs2_journal::FsReadError;
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, InodeType, Inum, MetaType, Owner};
 
-use crate::map::Marked;
-use crate::walk::{Seen, Walk};
+use crate::bitmaps::MarkResult;
+use crate::walk::{Checker, VisitedInode};
 
 pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
     bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
 }
 
-impl Walk<'_> {
+impl Checker<'_> {
     /// Records that block `from` references block `at`. Returns true if `at` lies in a resource group and has no other owner.
-    pub fn claim(&mut self, from: u64, field: &'static str, at: u64, state: State) -> bool {
+    pub fn claim(&mut self, from: u64, field: &'static str, at: u64, state: BlockState) -> bool {
         let marked = self.map.mark(at, state);
         match marked {
-            Marked::New => {}
-            Marked::Again => self.fault(from, field, at, "has to name a block that nobody else has"),
-            Marked::Outside => self.fault(from, field, at, "has to name a block of a resource group"),
+            MarkResult::New => {}
+            MarkResult::Again => self.fault(from, field, at, "has to name a block that nobody else has"),
+            MarkResult::Outside => self.fault(from, field, at, "has to name a block of a resource group"),
         }
-        marked == Marked::New
+        marked == MarkResult::New
     }
 
     /// Follows a directory entry in block `from`, and checks its inode on the first visit. `parent` is the directory that holds
     /// the entry.
-    pub fn reach(&mut self, from: u64, inum: Inum, kind: Option<Type>, parent: u64) -> Result<(), Trouble> {
+    pub fn reach(
+        &mut self,
+        from: u64,
+        inum: Inum,
+        kind: Option<InodeType>,
+        parent: u64,
+    ) -> Result<(), FsReadError> {
         if !self.inodes.contains_key(&inum.addr) {
-            self.inode(inum.addr, inum, State::Dinode, parent)?;
+            self.inode(inum.addr, inum, BlockState::Dinode, parent)?;
         }
         let Some(seen) = self.inodes.get(&inum.addr).copied() else { return Ok(()) };
         if seen.formal != inum.formal {
@@ -42,7 +48,7 @@ impl Walk<'_> {
     }
 
     /// Checks an inode that has not been visited yet.
-    pub fn inode(&mut self, at: u64, inum: Inum, state: State, parent: u64) -> Result<(), Trouble> {
+    pub fn inode(&mut self, at: u64, inum: Inum, state: BlockState, parent: u64) -> Result<(), FsReadError> {
         if at == 0 || at >= self.blocks {
             self.fault(parent, "de_inum.no_addr", at, "has to name a block of the file system");
             return Ok(());
@@ -52,10 +58,10 @@ impl Walk<'_> {
         let faults = dinode.check(at, &block, self.files.geometry, self.blocks);
         let is_usable = dinode.check_shape(at, &block, self.files.geometry).first().is_ok();
         self.report.add(faults.list());
-        if !self.claim(parent, "de_inum.no_addr", at, state) || !Kind::Dinode.is(&block) {
+        if !self.claim(parent, "de_inum.no_addr", at, state) || !MetaType::Dinode.is(&block) {
             return Ok(());
         }
-        let seen = Seen {
+        let seen = VisitedInode {
             formal: dinode.inum.formal,
             kind: dinode.kind(),
             generation: dinode.generation,
@@ -75,7 +81,7 @@ impl Walk<'_> {
         if dinode.blocks != blocks {
             self.fault(at, "di_blocks", dinode.blocks, format!("has to be {blocks}"));
         }
-        if !dinode.has(Flags::SYSTEM) {
+        if !dinode.has(DinodeFlags::SYSTEM) {
             *self.report.usage.entry(Owner::User(dinode.uid)).or_default() += blocks;
             *self.report.usage.entry(Owner::Group(dinode.gid)).or_default() += blocks;
         }
@@ -112,7 +118,7 @@ impl Walk<'_> {
     }
 
     /// Claims an inode's data blocks and indirect blocks, and returns their number.
-    fn content(&mut self, at: u64, dinode: &Dinode, block: &[u8]) -> Result<u64, Trouble> {
+    fn content(&mut self, at: u64, dinode: &Dinode, block: &[u8]) -> Result<u64, FsReadError> {
         if dinode.is_stuffed() {
             return Ok(0);
         }
@@ -123,14 +129,14 @@ impl Walk<'_> {
         for height in (0..dinode.height).rev() {
             let mut below = Vec::new();
             for (from, to) in level {
-                if !self.claim(from, "a pointer", to, State::Used) {
+                if !self.claim(from, "a pointer", to, BlockState::Used) {
                     continue;
                 }
                 count += 1;
                 let kind = match height {
-                    0 if is_table => Kind::Table,
+                    0 if is_table => MetaType::Table,
                     0 => continue,
-                    _ => Kind::Indirect,
+                    _ => MetaType::Indirect,
                 };
                 let block = self.files.block(to)?;
                 let faults = kind.check(to, &block);

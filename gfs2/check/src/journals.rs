@@ -1,16 +1,16 @@
 //! Checks that journals are intact, clean and in sequence.
 
-use gfs2_journal::{Journal, Trouble};
+use gfs2_journal::{FsReadError, JournalLocation};
 use gfs2_ondisk::log::{self, LogHeader};
-use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
+use gfs2_ondisk::{Disk, FieldFault, Geometry, MetaType};
 
-use crate::walk::Walk;
+use crate::walk::Checker;
 
 /// The unit that a power failure cannot tear.
 const SECTOR: usize = 512;
 
-impl Walk<'_> {
-    pub fn journals(&mut self) -> Result<(), Trouble> {
+impl Checker<'_> {
+    pub fn journals(&mut self) -> Result<(), FsReadError> {
         let Some(jindex) = self.own.jindex else { return Ok(()) };
         let names = self.files.names(jindex.addr);
         for (name, inum) in self.heed(names)?.unwrap_or_default() {
@@ -24,8 +24,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn journal(&mut self, jid: usize, addr: u64) -> Result<(), Trouble> {
-        let journal = Journal::open(self.files.disk, self.files.geometry, addr);
+    fn journal(&mut self, jid: usize, addr: u64) -> Result<(), FsReadError> {
+        let journal = JournalLocation::open(self.files.disk, self.files.geometry, addr);
         let Some(journal) = self.heed(journal)? else { return Ok(()) };
         let judged = judge_journal(self.files.disk, self.files.geometry, &journal, jid);
         let Some((head, faults)) = self.heed(judged)? else { return Ok(()) };
@@ -41,15 +41,15 @@ impl Walk<'_> {
 pub fn judge_journal(
     disk: &mut dyn Disk,
     geometry: Geometry,
-    journal: &Journal,
+    journal: &JournalLocation,
     jid: usize,
-) -> Result<(LogHeader, Vec<Fault>), Trouble> {
+) -> Result<(LogHeader, Vec<FieldFault>), FsReadError> {
     let mut head: Option<LogHeader> = None;
     let mut headers = Vec::new();
     let mut wrong = Vec::new();
     journal.scan(disk, geometry, |blkno, block| {
         // Other blocks are obsolete and may be partly overwritten.
-        if Kind::of(block) != Some(Kind::LogHeader) {
+        if MetaType::of(block) != Some(MetaType::LogHeader) {
             return;
         }
         let (header, at) = (LogHeader::read(block), journal.blocks[blkno as usize]);
@@ -68,13 +68,13 @@ pub fn judge_journal(
             false => wrong.extend(faults),
         }
     })?;
-    // If no header is valid, let `Journal::head` report the error.
+    // If no header is valid, let `JournalLocation::head` report the error.
     let head = head.map_or_else(|| journal.head(disk, geometry), Ok)?;
     // Sort from the oldest header to the newest, starting after the head and wrapping around.
     headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
     for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {
         let right = format!("has to be above {}, that of the header before it", pair[0].1);
-        wrong.push(Fault {
+        wrong.push(FieldFault {
             block: journal.blocks[pair[1].0 as usize],
             field: "lh_sequence",
             found: pair[1].1,
@@ -85,7 +85,7 @@ pub fn judge_journal(
         let at = journal.blocks[head.blkno as usize];
         let right =
             format!("has to have 1: journal {jid} has transactions that are not in their places; replay it");
-        wrong.push(Fault { block: at, field: "lh_flags", found: head.flags.into(), right });
+        wrong.push(FieldFault { block: at, field: "lh_flags", found: head.flags.into(), right });
     }
     Ok((head, wrong))
 }

@@ -11,20 +11,20 @@
 //! A stock kernel can mount and use a file system that has no faults. Unlinked inodes that a crashed kernel left allocated are
 //! reported, but are not faults.
 
-mod attributes;
+mod bitmaps;
 mod directory;
 mod inode;
 mod journals;
-mod map;
 #[cfg(test)]
 mod tests;
 mod totals;
 mod walk;
+mod xattr;
 
 use std::collections::BTreeMap;
 
-use gfs2_journal::Trouble;
-use gfs2_ondisk::{Disk, Fault, Owner};
+use gfs2_journal::FsReadError;
+use gfs2_ondisk::{Disk, FieldFault, Owner};
 
 pub use journals::judge_journal;
 
@@ -33,9 +33,9 @@ pub const FAULTS_MAX: usize = 1000;
 
 /// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct CheckReport {
     /// The faults found, up to [`FAULTS_MAX`].
-    pub faults: Vec<Fault>,
+    pub faults: Vec<FieldFault>,
     /// The number of faults beyond that limit.
     pub more: u64,
     /// The number of inodes.
@@ -48,13 +48,13 @@ pub struct Report {
     pub usage: BTreeMap<Owner, u64>,
 }
 
-impl Report {
+impl CheckReport {
     /// Whether no fault was found.
     pub fn is_clean(&self) -> bool {
         self.faults.is_empty()
     }
 
-    fn add(&mut self, faults: impl IntoIterator<Item = Fault>) {
+    fn add(&mut self, faults: impl IntoIterator<Item = FieldFault>) {
         for fault in faults {
             match self.faults.len() < FAULTS_MAX {
                 true => self.faults.push(fault),
@@ -65,6 +65,6 @@ impl Report {
 }
 
 /// Checks the file system on `disk`. Fails if the disk cannot be read or does not contain GFS2.
-pub fn check(disk: &mut dyn Disk) -> Result<Report, Trouble> {
-    walk::Walk::new(disk)?.run()
+pub fn check(disk: &mut dyn Disk) -> Result<CheckReport, FsReadError> {
+    walk::Checker::new(disk)?.run()
 }

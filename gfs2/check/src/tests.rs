@@ -1,9 +1,9 @@
 use block::SparseBytes;
-use gfs2_journal::{Journal, System};
-use gfs2_make::{Options, Plan};
+use gfs2_journal::{JournalLocation, SystemFiles};
+use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::dirents::Dirent;
-use gfs2_ondisk::group::{Group, Index};
 use gfs2_ondisk::log::LogHeader;
+use gfs2_ondisk::resource_group::{Group, Index};
 use gfs2_ondisk::{Dinode, Disk, Field, Inum, Overlay, StatfsChange, Superblock};
 
 use crate::check;
@@ -12,7 +12,8 @@ use crate::check;
 fn new_file_systems_are_right() {
     for (block_bytes, journals) in [(512, 3), (1024, 2), (4096, 1), (4096, 30)] {
         let mut disk = (400 << 20, SparseBytes::default());
-        let plan = Plan::new(disk.0, Options { block_bytes, journals, ..Options::default() }).unwrap();
+        let plan =
+            MkfsPlan::new(disk.0, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() }).unwrap();
         plan.write(&mut disk, &mut |_| ()).unwrap();
         let report = check(&mut disk).unwrap();
         assert_eq!(report.faults, [], "blocks of {block_bytes}, {journals} journals");
@@ -22,7 +23,7 @@ fn new_file_systems_are_right() {
 }
 
 /// The fields of an on-disk structure to corrupt. `free` lists those for which any value is valid.
-struct Target {
+struct CorruptionTarget {
     at: u64,
     fields: &'static [Field],
     free: &'static [&'static str],
@@ -33,11 +34,11 @@ struct Target {
 #[test]
 fn each_changed_field_is_found() {
     let options =
-        Options { lock_protocol: "lock_dlm".into(), lock_table: "c:f".into(), ..Options::default() };
+        MkfsOptions { lock_protocol: "lock_dlm".into(), lock_table: "c:f".into(), ..MkfsOptions::default() };
     let mut disk = (20 << 20, SparseBytes::default());
-    let plan = Plan::new(disk.0, options).unwrap();
+    let plan = MkfsPlan::new(disk.0, options).unwrap();
     plan.write(&mut disk, &mut |_| ()).unwrap();
-    let system = System::find(&mut disk).unwrap();
+    let system = SystemFiles::find(&mut disk).unwrap();
     let wishes = &[
         "di_mode",
         "di_uid",
@@ -49,15 +50,18 @@ fn each_changed_field_is_found() {
         "di_mtime_nsec",
         "di_ctime_nsec",
     ];
-    let journal = Journal::open(&mut disk, system.geometry, system.journals[0].addr).unwrap();
+    let journal = JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr).unwrap();
     let group = system.groups[1].addr * 4096;
-    let inode = |inum: Inum| Target { at: inum.addr * 4096, fields: Dinode::FIELDS, free: wishes };
-    let inside =
-        |inum: Inum, fields| Target { at: inum.addr * 4096 + Dinode::BYTES as u64, fields, free: &[] };
+    let inode = |inum: Inum| CorruptionTarget { at: inum.addr * 4096, fields: Dinode::FIELDS, free: wishes };
+    let inside = |inum: Inum, fields| CorruptionTarget {
+        at: inum.addr * 4096 + Dinode::BYTES as u64,
+        fields,
+        free: &[],
+    };
     let targets = [
-        Target { at: 65536, fields: Superblock::FIELDS, free: &["sb_uuid", "sb_locktable"] },
-        Target { at: group, fields: Group::FIELDS, free: &[] },
-        Target { at: journal.blocks[7] * 4096, fields: LogHeader::FIELDS, free: &[] },
+        CorruptionTarget { at: 65536, fields: Superblock::FIELDS, free: &["sb_uuid", "sb_locktable"] },
+        CorruptionTarget { at: group, fields: Group::FIELDS, free: &[] },
+        CorruptionTarget { at: journal.blocks[7] * 4096, fields: LogHeader::FIELDS, free: &[] },
         inode(system.superblock.root),
         inode(system.superblock.master),
         inode(system.journals[0]),
@@ -68,7 +72,7 @@ fn each_changed_field_is_found() {
         inside(system.superblock.root, &Dirent::FIELDS[..5]),
     ];
     let mut missed = Vec::new();
-    for Target { at, fields, free } in targets {
+    for CorruptionTarget { at, fields, free } in targets {
         for field in fields.iter().filter(|field| !free.contains(&field.name)) {
             let mut changed = Overlay::new(&mut disk);
             let place = at + field.at as u64 + field.bytes as u64 - 1;

@@ -1,13 +1,13 @@
 //! Checks the global accounting: statfs totals, inode numbers and quota files.
 
-use gfs2_journal::Trouble;
-use gfs2_ondisk::{Inum, InumRange, Kind, Quota, StatfsChange};
+use gfs2_journal::FsReadError;
+use gfs2_ondisk::{Inum, InumRange, MetaType, Quota, StatfsChange};
 
-use crate::walk::Walk;
+use crate::walk::Checker;
 
-impl Walk<'_> {
+impl Checker<'_> {
     /// Reads a file that must be exactly `size` bytes long.
-    fn fixed(&mut self, inum: Option<Inum>, size: usize) -> Result<Option<Vec<u8>>, Trouble> {
+    fn fixed(&mut self, inum: Option<Inum>, size: usize) -> Result<Option<Vec<u8>>, FsReadError> {
         let Some(inum) = inum else { return Ok(None) };
         let content = self.files.content(inum.addr);
         let Some(content) = self.heed(content)? else { return Ok(None) };
@@ -18,7 +18,7 @@ impl Walk<'_> {
         Ok(Some(content))
     }
 
-    fn per_node(&mut self) -> Result<Vec<(String, Inum)>, Trouble> {
+    fn per_node(&mut self) -> Result<Vec<(String, Inum)>, FsReadError> {
         let Some(per_node) = self.own.per_node else { return Ok(Vec::new()) };
         let names = self.files.names(per_node.addr);
         let names = self.heed(names)?.unwrap_or_default();
@@ -28,7 +28,7 @@ impl Walk<'_> {
             .collect())
     }
 
-    pub fn totals(&mut self) -> Result<(), Trouble> {
+    pub fn totals(&mut self) -> Result<(), FsReadError> {
         let mut sums = match self.fixed(self.own.statfs, StatfsChange::BYTES)? {
             Some(content) => StatfsChange::read(&content),
             None => return Ok(()),
@@ -75,7 +75,7 @@ impl Walk<'_> {
     }
 
     /// Checks that the inode numbers still to be assigned are not in use.
-    fn numbers(&mut self, ranges: &[(u64, InumRange)]) -> Result<(), Trouble> {
+    fn numbers(&mut self, ranges: &[(u64, InumRange)]) -> Result<(), FsReadError> {
         let next = match self.fixed(self.own.inum, 8)? {
             Some(content) => content.first_chunk().map_or(0, |next| u64::from_be_bytes(*next)),
             None => return Ok(()),
@@ -112,7 +112,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn quota_changes(&mut self, inum: Inum) -> Result<(), Trouble> {
+    fn quota_changes(&mut self, inum: Inum) -> Result<(), FsReadError> {
         let geometry = self.files.geometry;
         let found = self.files.dinode(inum.addr);
         let Some((dinode, block)) = self.heed(found)? else { return Ok(()) };
@@ -128,7 +128,7 @@ impl Walk<'_> {
                 return Ok(());
             }
             let block = self.files.block(at)?;
-            self.report.add(Kind::QuotaChange.check(at, &block).list());
+            self.report.add(MetaType::QuotaChange.check(at, &block).list());
         }
         Ok(())
     }

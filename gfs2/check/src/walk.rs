@@ -2,18 +2,18 @@
 
 use std::collections::HashMap;
 
-use gfs2_journal::{Files, Trouble};
-use gfs2_ondisk::group::{Index, State};
-use gfs2_ondisk::{Disk, Fault, Faults, Inum, SUPERBLOCK_AT, Superblock, Type};
+use gfs2_journal::{FileReader, FsReadError};
+use gfs2_ondisk::resource_group::{BlockState, Index};
+use gfs2_ondisk::{BlockFaults, Disk, FieldFault, InodeType, Inum, SUPERBLOCK_AT, Superblock};
 
-use crate::Report;
-use crate::map::Map;
+use crate::CheckReport;
+use crate::bitmaps::AllocationMap;
 
 /// What the walk has recorded about an inode.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen {
+pub struct VisitedInode {
     pub formal: u64,
-    pub kind: Option<Type>,
+    pub kind: Option<InodeType>,
     /// Kernels since 2.6.34 also use this as `formal`. Older kernels and mkfs take `formal` from the `inum` file.
     pub generation: u64,
     /// The link count in the dinode.
@@ -22,7 +22,7 @@ pub struct Seen {
     pub names: u32,
 }
 
-impl Seen {
+impl VisitedInode {
     /// Whether the formal number came from the `inum` file, and must therefore be unique.
     pub fn is_numbered(&self) -> bool {
         self.formal != self.generation
@@ -31,7 +31,7 @@ impl Seen {
 
 /// The system files, if they exist.
 #[derive(Clone, Debug, Default)]
-pub struct Own {
+pub struct SystemInodes {
     pub jindex: Option<Inum>,
     pub per_node: Option<Inum>,
     pub inum: Option<Inum>,
@@ -40,39 +40,39 @@ pub struct Own {
     pub quota: Option<Inum>,
 }
 
-pub struct Walk<'a> {
-    pub files: Files<'a>,
+pub struct Checker<'a> {
+    pub files: FileReader<'a>,
     pub superblock: Superblock,
     /// The size of the device in blocks.
     pub blocks: u64,
-    pub own: Own,
-    pub map: Map,
-    pub inodes: HashMap<u64, Seen>,
+    pub own: SystemInodes,
+    pub map: AllocationMap,
+    pub inodes: HashMap<u64, VisitedInode>,
     /// Directories whose entries have yet to be checked, each with its parent.
     pub directories: Vec<(u64, u64)>,
-    pub report: Report,
+    pub report: CheckReport,
 }
 
-impl<'a> Walk<'a> {
-    pub fn new(disk: &'a mut dyn Disk) -> Result<Self, Trouble> {
+impl<'a> Checker<'a> {
+    pub fn new(disk: &'a mut dyn Disk) -> Result<Self, FsReadError> {
         let mut bytes = [0; 512];
         disk.read(SUPERBLOCK_AT, &mut bytes)?;
         let superblock = Superblock::read(&bytes);
         let blocks = disk.size_bytes() / u64::from(superblock.block_bytes.max(1));
         let faults = superblock.check(&bytes, blocks);
-        let Some(geometry) = superblock.geometry().filter(|_| gfs2_ondisk::Kind::Superblock.is(&bytes))
+        let Some(geometry) = superblock.geometry().filter(|_| gfs2_ondisk::MetaType::Superblock.is(&bytes))
         else {
             faults.first()?;
-            return Err(gfs2_journal::Trouble::Missing { name: "superblock".into(), directory: 0 });
+            return Err(gfs2_journal::FsReadError::Missing { name: "superblock".into(), directory: 0 });
         };
-        let mut report = Report::default();
+        let mut report = CheckReport::default();
         report.add(faults.list());
-        Ok(Walk {
-            files: Files { disk, geometry },
+        Ok(Checker {
+            files: FileReader { disk, geometry },
             superblock,
             blocks,
-            own: Own::default(),
-            map: Map::default(),
+            own: SystemInodes::default(),
+            map: AllocationMap::default(),
             inodes: HashMap::new(),
             directories: Vec::new(),
             report,
@@ -80,18 +80,18 @@ impl<'a> Walk<'a> {
     }
 
     pub fn fault(&mut self, block: u64, field: &'static str, found: u64, right: impl Into<String>) {
-        self.report.add([Fault { block, field, found, right: right.into() }]);
+        self.report.add([FieldFault { block, field, found, right: right.into() }]);
     }
 
     /// Records corruption or a missing file as a fault. Passes I/O errors on.
-    pub fn heed<T>(&mut self, result: Result<T, Trouble>) -> Result<Option<T>, Trouble> {
+    pub fn heed<T>(&mut self, result: Result<T, FsReadError>) -> Result<Option<T>, FsReadError> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(Trouble::Damaged(fault)) => {
+            Err(FsReadError::Damaged(fault)) => {
                 self.report.add([fault]);
                 Ok(None)
             }
-            Err(Trouble::Missing { name, directory }) => {
+            Err(FsReadError::Missing { name, directory }) => {
                 self.fault(directory, "a name", 0, format!("has to be there: {name}"));
                 Ok(None)
             }
@@ -99,17 +99,17 @@ impl<'a> Walk<'a> {
         }
     }
 
-    pub fn run(mut self) -> Result<Report, Trouble> {
+    pub fn run(mut self) -> Result<CheckReport, FsReadError> {
         self.find_own()?;
         self.groups()?;
         let (master, root) = (self.superblock.master, self.superblock.root);
         for inum in [master, root] {
-            self.reach(self.superblock.block(), inum, Some(Type::Directory), inum.addr)?;
+            self.reach(self.superblock.block(), inum, Some(InodeType::Directory), inum.addr)?;
         }
         self.directories()?;
         self.nameless()?;
         self.links();
-        let differences: Vec<Fault> = self.map.differences().take(crate::FAULTS_MAX).collect();
+        let differences: Vec<FieldFault> = self.map.differences().take(crate::FAULTS_MAX).collect();
         self.report.add(differences);
         self.totals()?;
         self.journals()?;
@@ -117,12 +117,12 @@ impl<'a> Walk<'a> {
         Ok(self.report)
     }
 
-    fn find_own(&mut self) -> Result<(), Trouble> {
+    fn find_own(&mut self) -> Result<(), FsReadError> {
         let names = self.files.names(self.superblock.master.addr);
         let names = self.heed(names)?.unwrap_or_default();
         let find =
             |name: &str| names.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, inum)| *inum);
-        self.own = Own {
+        self.own = SystemInodes {
             jindex: find("jindex"),
             per_node: find("per_node"),
             inum: find("inum"),
@@ -139,7 +139,7 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    fn groups(&mut self) -> Result<(), Trouble> {
+    fn groups(&mut self) -> Result<(), FsReadError> {
         let Some(rindex) = self.own.rindex else { return Ok(()) };
         let content = self.files.content(rindex.addr);
         let content = self.heed(content)?.unwrap_or_default();
@@ -170,21 +170,26 @@ impl<'a> Walk<'a> {
     }
 
     /// Checks inodes without a directory entry. These were either unlinked while open, or lost.
-    fn nameless(&mut self) -> Result<(), Trouble> {
+    fn nameless(&mut self) -> Result<(), FsReadError> {
         for at in self.map.unreached() {
             // An earlier iteration may have reached this inode.
             if self.inodes.contains_key(&at) {
                 continue;
             }
-            let is_unlinked = self.map.state(at) == Some(State::Unlinked);
+            let is_unlinked = self.map.state(at) == Some(BlockState::Unlinked);
             let block = self.files.block(at)?;
             let dinode = gfs2_ondisk::Dinode::read(&block);
-            if !gfs2_ondisk::Kind::Dinode.is(&block) {
-                let faults = gfs2_ondisk::Kind::Dinode.check(at, &block);
+            if !gfs2_ondisk::MetaType::Dinode.is(&block) {
+                let faults = gfs2_ondisk::MetaType::Dinode.check(at, &block);
                 self.report.add(faults.list());
                 continue;
             }
-            self.inode(at, dinode.inum, if is_unlinked { State::Unlinked } else { State::Dinode }, at)?;
+            self.inode(
+                at,
+                dinode.inum,
+                if is_unlinked { BlockState::Unlinked } else { BlockState::Dinode },
+                at,
+            )?;
             match is_unlinked {
                 true => self.report.unlinked.push(at),
                 false => self.fault(at, "names of the inode", 0, "has to have one"),
@@ -197,10 +202,10 @@ impl<'a> Walk<'a> {
     }
 
     fn links(&mut self) {
-        let mut wrong: Vec<Fault> = Vec::new();
+        let mut wrong: Vec<FieldFault> = Vec::new();
         let mut formal: Vec<(u64, u64)> = Vec::with_capacity(self.inodes.len());
         for (at, seen) in &self.inodes {
-            let mut faults = Faults::of(*at);
+            let mut faults = BlockFaults::of(*at);
             faults.equal("di_nlink", seen.links, seen.names);
             wrong.extend(faults.list());
             if seen.is_numbered() {
@@ -209,7 +214,7 @@ impl<'a> Walk<'a> {
         }
         formal.sort_unstable();
         for pair in formal.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
-            wrong.push(Fault {
+            wrong.push(FieldFault {
                 block: pair[1].1,
                 field: "di_num.no_formal_ino",
                 found: pair[1].0,

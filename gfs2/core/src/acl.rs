@@ -1,38 +1,38 @@
 //! POSIX ACLs: extended attributes that stay in step with an inode's mode, and that new inodes inherit from their directory.
 
-use gfs2_ondisk::{Dinode, Type};
+use gfs2_ondisk::{Dinode, InodeType};
 
-use crate::attributes::{self, Expect};
-use crate::change::Change;
-use crate::names::{self, New};
-use crate::stop::{Refused, Step, Stop};
-use crate::view::View;
+use crate::change::FsChange;
+use crate::error::{OpError, OpResult, UserError};
+use crate::namespace::{self, NewInode};
+use crate::view::BlockView;
+use crate::xattr::{self, XattrPrecondition};
 
 /// The ACL that controls access to the inode.
-pub const ACCESS: &[u8] = b"system.posix_acl_access";
+pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// The ACL that new inodes in a directory inherit.
-pub const DEFAULT: &[u8] = b"system.posix_acl_default";
+pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 const VERSION: [u8; 4] = 2u32.to_le_bytes();
-const OWNER: u16 = 1;
-const OWN_GROUP: u16 = 4;
-const MASK: u16 = 0x10;
-const OTHERS: u16 = 0x20;
+const ACL_USER_OBJ: u16 = 1;
+const ACL_GROUP_OBJ: u16 = 4;
+const ACL_MASK: u16 = 0x10;
+const ACL_OTHER: u16 = 0x20;
 
 /// The value of an ACL attribute: a version, then eight bytes per entry.
 #[derive(Clone)]
 struct Acl(Vec<u8>);
 
 impl Acl {
-    fn new(value: &[u8]) -> Step<Acl> {
+    fn new(value: &[u8]) -> OpResult<Acl> {
         let acl = Acl(value.to_vec());
         let is_whole = value.starts_with(&VERSION) && value.len() % 8 == 4 && acl.places().is_some();
-        if is_whole { Ok(acl) } else { Err(Refused::Invalid.into()) }
+        if is_whole { Ok(acl) } else { Err(UserError::Invalid.into()) }
     }
 
-    fn of(view: &dyn View, at: u64, name: &[u8]) -> Step<Option<Acl>> {
-        match attributes::get(view, at, name) {
-            Err(Stop::Refused(Refused::NoAttribute)) => Ok(None),
+    fn of(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Option<Acl>> {
+        match xattr::get(view, at, name) {
+            Err(OpError::Refused(UserError::NoAttribute)) => Ok(None),
             value => Acl::new(&value?).map(Some),
         }
     }
@@ -43,7 +43,7 @@ impl Acl {
             let place = self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
             Some(4 + place * 8 + 2)
         };
-        Some([find(OWNER)?, find(MASK).or(find(OWN_GROUP))?, find(OTHERS)?])
+        Some([find(ACL_USER_OBJ)?, find(ACL_MASK).or(find(ACL_GROUP_OBJ))?, find(ACL_OTHER)?])
     }
 
     fn permissions(&self) -> u32 {
@@ -62,39 +62,49 @@ impl Acl {
     }
 }
 
-/// Creates an inode like [`names::create`], and applies the directory's default ACL. If there is none, applies `umask` instead.
-pub fn create(change: &mut Change<'_>, at: u64, name: &[u8], new: &New, umask: u32) -> Step<Dinode> {
-    let kind = Type::of(new.mode);
-    let default = if kind == Some(Type::Link) { None } else { Acl::of(change, at, DEFAULT)? };
+/// Creates an inode like [`namespace::create`], and applies the directory's default ACL. If there is none, applies `umask` instead.
+pub fn create(
+    change: &mut FsChange<'_>,
+    at: u64,
+    name: &[u8],
+    new: &NewInode,
+    umask: u32,
+) -> OpResult<Dinode> {
+    let kind = InodeType::of(new.mode);
+    let default = if kind == Some(InodeType::Link) { None } else { Acl::of(change, at, DEFAULT_ACL)? };
     let denied = default.as_ref().map_or(umask, |acl| !acl.permissions()) & 0o777;
-    let inode = names::create(change, at, name, &New { mode: new.mode & !denied, ..new.clone() })?;
+    let inode = namespace::create(change, at, name, &NewInode { mode: new.mode & !denied, ..new.clone() })?;
     let Some(mut acl) = default else { return Ok(inode) };
-    if kind == Some(Type::Directory) {
-        attributes::set(change, inode.inum.addr, DEFAULT, &acl.0, Expect::Any)?;
+    if kind == Some(InodeType::Directory) {
+        xattr::set(change, inode.inum.addr, DEFAULT_ACL, &acl.0, XattrPrecondition::Any)?;
     }
     acl.permit(inode.mode);
     if !acl.is_plain() {
-        attributes::set(change, inode.inum.addr, ACCESS, &acl.0, Expect::Any)?;
+        xattr::set(change, inode.inum.addr, ACCESS_ACL, &acl.0, XattrPrecondition::Any)?;
     }
     change.inode(inode.inum.addr)
 }
 
-/// Sets an inode's [`ACCESS`] ACL and updates the mode to match. Clears the mode bits in `loses`.
-pub fn set_access(change: &mut Change<'_>, at: u64, value: &[u8], loses: u32) -> Step<()> {
+/// Sets an inode's [`ACCESS_ACL`] ACL and updates the mode to match. Clears the mode bits in `loses`.
+pub fn set_access(change: &mut FsChange<'_>, at: u64, value: &[u8], loses: u32) -> OpResult<()> {
     let acl = Acl::new(value)?;
     if !acl.is_plain() {
-        attributes::set(change, at, ACCESS, value, Expect::Any)?;
-    } else if Acl::of(change, at, ACCESS)?.is_some() {
-        attributes::remove(change, at, ACCESS)?;
+        xattr::set(change, at, ACCESS_ACL, value, XattrPrecondition::Any)?;
+    } else if Acl::of(change, at, ACCESS_ACL)?.is_some() {
+        xattr::remove(change, at, ACCESS_ACL)?;
     }
     let mode = change.inode(at)?.mode & !0o777 & !loses | acl.permissions();
-    crate::files::set(change, at, &crate::files::Settings { mode: Some(mode), ..Default::default() })
-        .map(drop)
+    crate::file_data::set(
+        change,
+        at,
+        &crate::file_data::InodeAttributes { mode: Some(mode), ..Default::default() },
+    )
+    .map(drop)
 }
 
-/// Updates an inode's [`ACCESS`] ACL to match its mode.
-pub fn follow_mode(change: &mut Change<'_>, at: u64) -> Step<()> {
-    let Some(mut acl) = Acl::of(change, at, ACCESS)? else { return Ok(()) };
+/// Updates an inode's [`ACCESS_ACL`] ACL to match its mode.
+pub fn follow_mode(change: &mut FsChange<'_>, at: u64) -> OpResult<()> {
+    let Some(mut acl) = Acl::of(change, at, ACCESS_ACL)? else { return Ok(()) };
     acl.permit(change.inode(at)?.mode);
-    attributes::set(change, at, ACCESS, &acl.0, Expect::Any)
+    xattr::set(change, at, ACCESS_ACL, &acl.0, XattrPrecondition::Any)
 }

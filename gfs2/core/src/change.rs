@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use gfs2_ondisk::{Dinode, Flags, HEADER_BYTES, Kind, Owner, StatfsChange};
+use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, MetaType, Owner, StatfsChange};
 
-use crate::accounts::Quotas;
-use crate::glock::{Glock, Map, Mode};
+use crate::accounting::QuotaMode;
+use crate::block_cache::BlockClass;
+use crate::error::{OpError, OpResult, UserError};
+use crate::glock::{Glock, GlockMode, IntMap};
 use crate::mount::FileSystem;
-use crate::stop::{Refused, Step, Stop};
-use crate::store::Class;
-use crate::view::{Reading, Time, View, owner};
+use crate::view::{BlockView, SharedModeView, Timestamp, owner};
 
 /// How much an owner with a quota limit can allocate on one node before the node must update the shared quota file.
-const UNTOLD_BYTES_MAX: u64 = 16 << 20;
+const UNMERGED_QUOTA_BYTES_MAX: u64 = 16 << 20;
 /// The maximum number of files for which the zeroed range past the end of file is remembered.
 const ZEROED_MAX: usize = 4096;
 
 /// The source of data that is written to the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum WriteSource {
     /// This range of the caller's buffer.
     Given(Range<usize>),
     /// This many zero bytes.
@@ -34,57 +34,57 @@ pub enum Source {
 
 /// A write of file data to the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Put {
+pub struct DataWrite {
     /// The byte offset on the disk.
     pub at: u64,
     /// The data to write.
-    pub source: Source,
+    pub source: WriteSource,
 }
 
 /// The blocks, counts and data writes of one operation, kept private until the operation succeeds.
 #[derive(Debug)]
-pub struct Change<'a> {
+pub struct FsChange<'a> {
     pub(crate) fs: &'a mut FileSystem,
     /// The time of the operation.
-    pub now: Time,
+    pub now: Timestamp,
     /// The caller is exempt from quota limits.
     pub is_privileged: bool,
-    made: Map<u64, (Arc<[u8]>, Class, Glock)>,
+    made: IntMap<u64, (Arc<[u8]>, BlockClass, Glock)>,
     /// The glocks that protect the modified blocks.
     owners: Vec<Glock>,
     pub(crate) freed: BTreeSet<u64>,
     pub(crate) totals: StatfsChange,
     pub(crate) quotas: BTreeMap<Owner, i64>,
-    puts: Vec<Put>,
+    puts: Vec<DataWrite>,
     /// A new entry for [`FileSystem::zeroed`].
     pub(crate) zeroed: Option<(u64, u64)>,
 }
 
-impl View for Change<'_> {
+impl BlockView for FsChange<'_> {
     fn file_system(&self) -> &FileSystem {
         self.fs
     }
 
-    fn owned(&self, owner: Glock, at: u64, wanted: Mode) -> Step<&Arc<[u8]>> {
-        self.fs.require(owner, Mode::Shared, wanted)?;
+    fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>> {
+        self.fs.require(owner, GlockMode::Shared, wanted)?;
         match self.made.get(&at) {
             Some((block, ..)) => Ok(block),
             None => self.fs.store.block(owner, at),
         }
     }
 
-    fn wants(&self) -> Mode {
-        Mode::Exclusive
+    fn wants(&self) -> GlockMode {
+        GlockMode::Exclusive
     }
 }
 
-impl<'a> Change<'a> {
-    pub(crate) fn new(fs: &'a mut FileSystem, now: Time) -> Self {
-        Change {
+impl<'a> FsChange<'a> {
+    pub(crate) fn new(fs: &'a mut FileSystem, now: Timestamp) -> Self {
+        FsChange {
             fs,
             now,
             is_privileged: false,
-            made: Map::default(),
+            made: IntMap::default(),
             owners: Vec::new(),
             freed: BTreeSet::new(),
             totals: StatfsChange::default(),
@@ -95,21 +95,21 @@ impl<'a> Change<'a> {
     }
 
     /// Applies the change if the journal has space for it. Returns the data writes to perform.
-    pub(crate) fn finish(self) -> Step<Vec<Put>> {
-        let Change { fs, made, owners, freed, totals, quotas, puts, zeroed, .. } = self;
+    pub(crate) fn finish(self) -> OpResult<Vec<DataWrite>> {
+        let FsChange { fs, made, owners, freed, totals, quotas, puts, zeroed, .. } = self;
         let (mut metadata, mut content) = fs.pending_blocks();
         for (at, (_, class, _)) in &made {
             if !fs.store.pending.contains_key(at) {
-                *(if *class == Class::Metadata { &mut metadata } else { &mut content }) += 1;
+                *(if *class == BlockClass::Metadata { &mut metadata } else { &mut content }) += 1;
             }
         }
         let revokes = fs.store.revokes.len() + freed.len();
         // In the worst case, each changed quota is in a separate block.
         if !fs.accounts.have_room(&quotas) {
-            return Err(Stop::Quotas);
+            return Err(OpError::Quotas);
         }
         if !fs.has_room(metadata + quotas.len(), content, revokes) {
-            return Err(Stop::Commit);
+            return Err(OpError::Commit);
         }
         fs.accounts.count(totals, quotas);
         if zeroed.is_some() && fs.zeroed.len() >= ZEROED_MAX {
@@ -149,15 +149,15 @@ impl<'a> Change<'a> {
     }
 
     /// Declares that something protected by glock `owner` is about to change, which requires the glock in exclusive mode.
-    pub fn own(&mut self, owner: Glock) -> Step<()> {
+    pub fn own(&mut self, owner: Glock) -> OpResult<()> {
         if self.fs.options.is_shared && !self.owners.contains(&owner) {
-            self.fs.require(owner, Mode::Exclusive, Mode::Exclusive)?;
+            self.fs.require(owner, GlockMode::Exclusive, GlockMode::Exclusive)?;
             self.owners.push(owner);
         }
         Ok(())
     }
 
-    fn edit_owned(&mut self, owner: Glock, at: u64, class: Class) -> Step<&mut [u8]> {
+    fn edit_owned(&mut self, owner: Glock, at: u64, class: BlockClass) -> OpResult<&mut [u8]> {
         self.own(owner)?;
         let made = match self.made.entry(at) {
             Entry::Occupied(made) => made.into_mut(),
@@ -167,51 +167,57 @@ impl<'a> Change<'a> {
     }
 
     /// Returns a block of an inode for modification.
-    pub(crate) fn edit(&mut self, inode: u64, at: u64, class: Class) -> Step<&mut [u8]> {
+    pub(crate) fn edit(&mut self, inode: u64, at: u64, class: BlockClass) -> OpResult<&mut [u8]> {
         self.edit_owned(Glock::Inode(inode), at, class)
     }
 
     /// Returns a metadata block for modification.
-    pub(crate) fn edit_metadata(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
+    pub(crate) fn edit_metadata(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
         self.metadata(of, at, kind)?;
-        self.edit_owned(owner(of, kind), at, Class::Metadata)
+        self.edit_owned(owner(of, kind), at, BlockClass::Metadata)
     }
 
     /// Initializes a metadata block at a newly allocated address.
-    pub(crate) fn make(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
+    pub(crate) fn make(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
         let block = std::iter::repeat_n(0, self.geometry().block_bytes).collect();
-        self.made.insert(at, (block, Class::Metadata, owner(of, kind)));
-        let block = self.edit_owned(owner(of, kind), at, Class::Metadata)?;
+        self.made.insert(at, (block, BlockClass::Metadata, owner(of, kind)));
+        let block = self.edit_owned(owner(of, kind), at, BlockClass::Metadata)?;
         kind.begin(block);
         Ok(block)
     }
 
     /// Adds a new block of an inode with the given content.
-    pub(crate) fn make_with(&mut self, inode: u64, at: u64, block: Vec<u8>, class: Class) -> Step<()> {
+    pub(crate) fn make_with(
+        &mut self,
+        inode: u64,
+        at: u64,
+        block: Vec<u8>,
+        class: BlockClass,
+    ) -> OpResult<()> {
         self.made.insert(at, (block.into(), class, Glock::Inode(inode)));
         self.own(Glock::Inode(inode))
     }
 
     /// Writes an inode's fields into its block.
-    pub(crate) fn put_inode(&mut self, inode: &Dinode) -> Step<()> {
-        inode.write(self.edit(inode.inum.addr, inode.inum.addr, Class::Metadata)?);
+    pub(crate) fn put_inode(&mut self, inode: &Dinode) -> OpResult<()> {
+        inode.write(self.edit(inode.inum.addr, inode.inum.addr, BlockClass::Metadata)?);
         Ok(())
     }
 
     /// Queues a data write.
-    pub(crate) fn put(&mut self, at: u64, source: Source) {
+    pub(crate) fn put(&mut self, at: u64, source: WriteSource) {
         let is_empty = match &source {
-            Source::Given(range) => range.is_empty(),
-            Source::Zeroes(len) | Source::Nothing(len) => *len == 0,
-            Source::Bytes(bytes) => bytes.is_empty(),
+            WriteSource::Given(range) => range.is_empty(),
+            WriteSource::Zeroes(len) | WriteSource::Nothing(len) => *len == 0,
+            WriteSource::Bytes(bytes) => bytes.is_empty(),
         };
         if !is_empty {
-            self.puts.push(Put { at, source });
+            self.puts.push(DataWrite { at, source });
         }
     }
 
     /// Frees a block of an inode.
-    pub(crate) fn give_back(&mut self, inode: &mut Dinode, at: u64) -> Step<()> {
+    pub(crate) fn give_back(&mut self, inode: &mut Dinode, at: u64) -> OpResult<()> {
         self.own(Glock::Inode(inode.inum.addr))?;
         self.free(at)?;
         self.made.remove(&at);
@@ -220,9 +226,9 @@ impl<'a> Change<'a> {
     }
 
     /// Charges blocks to the quotas of the inode's user and group. A negative number refunds them.
-    pub(crate) fn charge(&mut self, inode: &Dinode, blocks: i64) -> Step<()> {
+    pub(crate) fn charge(&mut self, inode: &Dinode, blocks: i64) -> OpResult<()> {
         let quotas = self.fs.options.quotas;
-        if inode.has(Flags::SYSTEM) || quotas == Quotas::Off {
+        if inode.has(DinodeFlags::SYSTEM) || quotas == QuotaMode::Off {
             return Ok(());
         }
         for owner in [Owner::User(inode.uid), Owner::Group(inode.gid)] {
@@ -231,11 +237,11 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    pub(crate) fn charge_owner(&mut self, owner: Owner, blocks: i64) -> Step<()> {
+    pub(crate) fn charge_owner(&mut self, owner: Owner, blocks: i64) -> OpResult<()> {
         let is_exempt = self.is_privileged
             || self.fs.accounts.is_quota_file_overdue && self.fs.accounts.unlimited.contains(&owner);
-        if blocks > 0 && self.fs.options.quotas == Quotas::On && !is_exempt {
-            let quota = crate::quota::of(&Reading(self), owner)?;
+        if blocks > 0 && self.fs.options.quotas == QuotaMode::On && !is_exempt {
+            let quota = crate::quota::of(&SharedModeView(self), owner)?;
             self.fs.accounts.note_limit(owner, quota.limit);
             let here = self.quotas.get(&owner).copied().unwrap_or(0);
             let value = quota.value.saturating_add(here).saturating_add(blocks);
@@ -244,15 +250,15 @@ impl<'a> Change<'a> {
                 self.fs.beyond = Some((owner, is_beyond(quota.limit)));
             }
             if is_beyond(quota.limit) {
-                return Err(Refused::Quota.into());
+                return Err(UserError::Quota.into());
             }
             // Other nodes must see the usage in time, so the unmerged amount shrinks as the limit gets closer.
             let untold = self.fs.accounts.quota(owner);
             if quota.limit > 0 && self.fs.options.is_shared && untold > 0 {
                 let left = quota.limit.saturating_sub(value.max(0) as u64);
                 let share = left / (2 * self.fs.system.journals.len() as u64);
-                if untold as u64 > share.min(UNTOLD_BYTES_MAX / self.geometry().bytes()) {
-                    return Err(Stop::Quotas);
+                if untold as u64 > share.min(UNMERGED_QUOTA_BYTES_MAX / self.geometry().bytes()) {
+                    return Err(OpError::Quotas);
                 }
             }
         }
@@ -262,7 +268,7 @@ impl<'a> Change<'a> {
     }
 
     /// Returns the part of a block after its header for modification.
-    pub(crate) fn edit_headed(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
+    pub(crate) fn edit_headed(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
         Ok(&mut self.edit_metadata(of, at, kind)?[HEADER_BYTES..])
     }
 }

@@ -1,44 +1,44 @@
 //! Directory entries.
 
-use gfs2_ondisk::dirents::{self, Entry};
-use gfs2_ondisk::{Dinode, Flags, Inum, Kind, Leaf, Type};
+use gfs2_ondisk::dirents::{self, ParsedDirent};
+use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, Leaf, MetaType};
 
-use crate::change::Change;
-use crate::files::read_bytes;
-use crate::stop::{Refused, Step};
-use crate::store::Class;
-use crate::view::{View, damaged};
+use crate::block_cache::BlockClass;
+use crate::change::FsChange;
+use crate::error::{OpResult, UserError};
+use crate::file_data::read_bytes;
+use crate::view::{BlockView, damaged};
 
 /// The maximum length of a leaf chain. Leaves are chained only when the hash table cannot grow.
 const CHAIN_MAX: usize = 4096;
 
 /// A directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct DirEntry {
     /// The file name.
     pub name: Vec<u8>,
     /// The inode that the entry refers to.
     pub inum: Inum,
     /// The file type.
-    pub kind: Type,
+    pub kind: InodeType,
     /// The position at which reading resumes after this entry. It stays valid while entries are added and removed.
     pub cookie: u64,
 }
 
 /// The location of an entry: its block, the offset of the block's first record, and the offset of its own record.
 #[derive(Clone, Copy, Debug)]
-struct Spot {
+struct DirentLocation {
     block: u64,
     start: usize,
     at: usize,
     inum: Inum,
-    kind: Type,
+    kind: InodeType,
 }
 
 /// Reads an inode that must be a directory.
-pub(crate) fn directory(view: &dyn View, at: u64) -> Step<Dinode> {
+pub(crate) fn directory(view: &dyn BlockView, at: u64) -> OpResult<Dinode> {
     let inode = view.inode(at)?;
-    if inode.is_directory() { Ok(inode) } else { Err(Refused::NotDirectory.into()) }
+    if inode.is_directory() { Ok(inode) } else { Err(UserError::NotDirectory.into()) }
 }
 
 /// The slot of a hash in a directory's hash table.
@@ -47,38 +47,38 @@ pub(crate) fn index(inode: &Dinode, hash: u32) -> u64 {
 }
 
 /// The leaf that a slot of the hash table points to.
-pub(crate) fn leaf(view: &dyn View, inode: &Dinode, index: u64) -> Step<u64> {
+pub(crate) fn leaf(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<u64> {
     let pointer = read_bytes(view, inode, index * 8, 8)?;
     Ok(pointer.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
 }
 
 /// A leaf and the leaves chained to it.
-pub(crate) fn chain(view: &dyn View, inode: u64, first: u64) -> Step<Vec<u64>> {
+pub(crate) fn chain(view: &dyn BlockView, inode: u64, first: u64) -> OpResult<Vec<u64>> {
     let (mut all, mut next) = (Vec::new(), first);
     while next != 0 || all.is_empty() {
         if all.len() >= CHAIN_MAX {
             return Err(damaged(next, "lf_next", next, "has to end: the leaves go on for ever"));
         }
         all.push(next);
-        next = Leaf::read(view.metadata(inode, next, Kind::Leaf)?).next;
+        next = Leaf::read(view.metadata(inode, next, MetaType::Leaf)?).next;
     }
     Ok(all)
 }
 
-fn kind(entry: &Entry<'_>, block: u64) -> Step<Type> {
-    let found = Type::ALL.into_iter().find(|kind| *kind as u16 == entry.dirent.kind);
+fn kind(entry: &ParsedDirent<'_>, block: u64) -> OpResult<InodeType> {
+    let found = InodeType::ALL.into_iter().find(|kind| *kind as u16 == entry.dirent.kind);
     found.ok_or_else(|| damaged(block, "de_type", entry.dirent.kind.into(), "has to name a kind of file"))
 }
 
 /// The blocks that may hold an entry with this hash, and the offset of the first record in each.
-fn blocks(view: &dyn View, inode: &Dinode, hash: u32) -> Step<(Vec<u64>, usize)> {
-    if !inode.has(Flags::EXHASH) {
+fn blocks(view: &dyn BlockView, inode: &Dinode, hash: u32) -> OpResult<(Vec<u64>, usize)> {
+    if !inode.has(DinodeFlags::EXHASH) {
         return Ok((vec![inode.inum.addr], Dinode::BYTES));
     }
     Ok((chain(view, inode.inum.addr, leaf(view, inode, index(inode, hash))?)?, Leaf::BYTES))
 }
 
-fn spot(view: &dyn View, inode: &Dinode, name: &[u8]) -> Step<Option<Spot>> {
+fn spot(view: &dyn BlockView, inode: &Dinode, name: &[u8]) -> OpResult<Option<DirentLocation>> {
     let hash = dirents::hash(name);
     let (blocks, start) = blocks(view, inode, hash)?;
     for block in blocks {
@@ -86,7 +86,7 @@ fn spot(view: &dyn View, inode: &Dinode, name: &[u8]) -> Step<Option<Spot>> {
             let entry = entry?;
             if entry.dirent.hash == hash && entry.name == name && entry.is_used() {
                 let (inum, kind) = (entry.dirent.inum, kind(&entry, block)?);
-                return Ok(Some(Spot { block, start, at: entry.at, inum, kind }));
+                return Ok(Some(DirentLocation { block, start, at: entry.at, inum, kind }));
             }
         }
     }
@@ -94,19 +94,19 @@ fn spot(view: &dyn View, inode: &Dinode, name: &[u8]) -> Step<Option<Spot>> {
 }
 
 /// Looks up a name in a directory.
-pub fn lookup(view: &dyn View, at: u64, name: &[u8]) -> Step<Option<(Inum, Type)>> {
+pub fn lookup(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Option<(Inum, InodeType)>> {
     if name.len() > dirents::NAME_BYTES_MAX {
-        return Err(Refused::NameTooLong.into());
+        return Err(UserError::NameTooLong.into());
     }
     Ok(spot(view, &directory(view, at)?, name)?.map(|spot| (spot.inum, spot.kind)))
 }
 
 /// Reads the entries after `cookie`, which is 0 for the first call. Returns `wanted` entries or a few more, and fewer at the end
 /// of the directory.
-pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Named>> {
+pub fn read(view: &dyn BlockView, at: u64, cookie: u64, wanted: usize) -> OpResult<Vec<DirEntry>> {
     let inode = directory(view, at)?;
     let mut names = Vec::new();
-    if !inode.has(Flags::EXHASH) {
+    if !inode.has(DinodeFlags::EXHASH) {
         collect(view, at, &[at], Dinode::BYTES, cookie, &mut names)?;
         return Ok(names);
     }
@@ -124,13 +124,13 @@ pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Na
 
 /// Appends the entries of `blocks` in hash order.
 fn collect(
-    view: &dyn View,
+    view: &dyn BlockView,
     at: u64,
     blocks: &[u64],
     start: usize,
     cookie: u64,
-    names: &mut Vec<Named>,
-) -> Step<()> {
+    names: &mut Vec<DirEntry>,
+) -> OpResult<()> {
     let mut here = Vec::new();
     for block in blocks {
         for entry in dirents::entries(*block, view.block(at, *block)?, start) {
@@ -138,7 +138,7 @@ fn collect(
             if entry.is_used() {
                 let kind = kind(&entry, *block)?;
                 let hash = u64::from(entry.dirent.hash);
-                here.push(Named {
+                here.push(DirEntry {
                     name: entry.name.to_vec(),
                     inum: entry.dirent.inum,
                     kind,
@@ -160,16 +160,16 @@ fn collect(
 
 /// Adds an entry. The name must not exist yet.
 pub(crate) fn add(
-    change: &mut Change<'_>,
+    change: &mut FsChange<'_>,
     inode: &mut Dinode,
     name: &[u8],
     inum: Inum,
-    kind: Type,
-) -> Step<()> {
+    kind: InodeType,
+) -> OpResult<()> {
     let (hash, addr) = (dirents::hash(name), inode.inum.addr);
-    while !inode.has(Flags::EXHASH) {
+    while !inode.has(DinodeFlags::EXHASH) {
         if dirents::has_room(change.block(addr, addr)?, Dinode::BYTES, name.len()) {
-            dirents::insert(change.edit(addr, addr, Class::Metadata)?, Dinode::BYTES, inum, kind, name);
+            dirents::insert(change.edit(addr, addr, BlockClass::Metadata)?, Dinode::BYTES, inum, kind, name);
             inode.entries = inode.entries.saturating_add(1);
             return Ok(());
         }
@@ -177,7 +177,7 @@ pub(crate) fn add(
     }
     let block = change.leaf_with_room(inode, hash, name.len())?;
     let now = change.now;
-    let leaf = change.edit_metadata(addr, block, Kind::Leaf)?;
+    let leaf = change.edit_metadata(addr, block, MetaType::Leaf)?;
     dirents::insert(leaf, Leaf::BYTES, inum, kind, name);
     let mut head = Leaf::read(leaf);
     head.entries = head.entries.saturating_add(1);
@@ -188,10 +188,10 @@ pub(crate) fn add(
 }
 
 /// Removes an entry.
-pub(crate) fn remove(change: &mut Change<'_>, inode: &mut Dinode, name: &[u8]) -> Step<()> {
-    let spot = spot(change, inode, name)?.ok_or(Refused::NotFound)?;
+pub(crate) fn remove(change: &mut FsChange<'_>, inode: &mut Dinode, name: &[u8]) -> OpResult<()> {
+    let spot = spot(change, inode, name)?.ok_or(UserError::NotFound)?;
     let now = change.now;
-    let block = change.edit(inode.inum.addr, spot.block, Class::Metadata)?;
+    let block = change.edit(inode.inum.addr, spot.block, BlockClass::Metadata)?;
     dirents::remove(block, spot.start, spot.at);
     if spot.start == Leaf::BYTES {
         let mut head = Leaf::read(block);
@@ -205,13 +205,13 @@ pub(crate) fn remove(change: &mut Change<'_>, inode: &mut Dinode, name: &[u8]) -
 
 /// Points an existing entry at another inode.
 pub(crate) fn replace(
-    change: &mut Change<'_>,
+    change: &mut FsChange<'_>,
     inode: &Dinode,
     name: &[u8],
     inum: Inum,
-    kind: Type,
-) -> Step<()> {
-    let spot = spot(change, inode, name)?.ok_or(Refused::NotFound)?;
-    dirents::replace(change.edit(inode.inum.addr, spot.block, Class::Metadata)?, spot.at, inum, kind);
+    kind: InodeType,
+) -> OpResult<()> {
+    let spot = spot(change, inode, name)?.ok_or(UserError::NotFound)?;
+    dirents::replace(change.edit(inode.inum.addr, spot.block, BlockClass::Metadata)?, spot.at, inum, kind);
     Ok(())
 }

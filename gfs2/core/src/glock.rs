@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
 
+use crate::error::{OpError, OpResult};
 use crate::mount::FileSystem;
-use crate::stop::{Step, Stop};
 
 /// A cluster-wide lock. A caller that needs several waits for them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,7 +67,7 @@ impl fmt::Display for Glock {
 
 /// The mode in which a glock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mode {
+pub enum GlockMode {
     /// SH: allows reading, alongside other nodes.
     Shared,
     /// EX: allows changes.
@@ -76,9 +76,9 @@ pub enum Mode {
 
 /// What operations may do under a glock.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Right {
+pub(crate) struct GlockGrant {
     /// `None` while the glock is being released.
-    mode: Option<Mode>,
+    mode: Option<GlockMode>,
     era: u64,
     /// The last commit that contains changes made under the glock.
     dirtied: u64,
@@ -87,9 +87,9 @@ pub(crate) struct Right {
 
 /// A fast hasher for integers that gives the same result in every run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Mix(u64);
+pub struct IntHasher(u64);
 
-impl Hasher for Mix {
+impl Hasher for IntHasher {
     fn finish(&self) -> u64 {
         self.0.rotate_left(26)
     }
@@ -108,13 +108,13 @@ impl Hasher for Mix {
 }
 
 /// A hash map with integer keys.
-pub type Map<K, V> = HashMap<K, V, BuildHasherDefault<Mix>>;
+pub type IntMap<K, V> = HashMap<K, V, BuildHasherDefault<IntHasher>>;
 
 impl FileSystem {
     /// The mode in which operations may use a glock. Always exclusive if the file system is not shared.
-    pub fn right(&self, glock: Glock) -> Option<Mode> {
+    pub fn right(&self, glock: Glock) -> Option<GlockMode> {
         if !self.options.is_shared {
-            return Some(Mode::Exclusive);
+            return Some(GlockMode::Exclusive);
         }
         let right = self.rights.get(&glock)?;
         right.uses.set(right.uses.get().wrapping_add(1));
@@ -132,12 +132,12 @@ impl FileSystem {
     }
 
     /// If the glock is not held in mode `needed`, stops the operation and requests mode `wanted`.
-    pub(crate) fn require(&self, glock: Glock, needed: Mode, wanted: Mode) -> Step<()> {
-        if self.right(glock) >= Some(needed) { Ok(()) } else { Err(Stop::Lock(glock, wanted)) }
+    pub(crate) fn require(&self, glock: Glock, needed: GlockMode, wanted: GlockMode) -> OpResult<()> {
+        if self.right(glock) >= Some(needed) { Ok(()) } else { Err(OpError::Lock(glock, wanted)) }
     }
 
     /// Lets operations use a glock. `era` must change if the glock's inode may have been freed since the previous grant.
-    pub fn grant(&mut self, glock: Glock, mode: Mode, era: u64) {
+    pub fn grant(&mut self, glock: Glock, mode: GlockMode, era: u64) {
         let right = self.rights.entry(glock).or_default();
         (right.mode, right.era) = (Some(mode), era);
         if let Glock::Group(at) = glock {
@@ -152,7 +152,7 @@ impl FileSystem {
 
     /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::settled`] has reached
     /// [`FileSystem::dirtied`]: a block must be live in at most one journal.
-    pub fn restrict(&mut self, glock: Glock, mode: Option<Mode>) {
+    pub fn restrict(&mut self, glock: Glock, mode: Option<GlockMode>) {
         self.rights.entry(glock).and_modify(|right| right.mode = mode);
         if let Glock::Group(at) = glock {
             self.groups.lost(at);

@@ -1,23 +1,23 @@
 //! Adds space and journals to a mounted file system.
 
-use gfs2_journal::System;
-use gfs2_ondisk::group::{Group, Index};
+use gfs2_journal::SystemFiles;
 use gfs2_ondisk::log::{self, LogHeader};
-use gfs2_ondisk::{Dinode, Flags, InumRange, Kind, QuotaChange, StatfsChange};
+use gfs2_ondisk::resource_group::{Group, Index};
+use gfs2_ondisk::{Dinode, DinodeFlags, InumRange, MetaType, QuotaChange, StatfsChange};
 
-use crate::change::{Change, Source};
-use crate::files::write_bytes;
+use crate::block_cache::BlockClass;
+use crate::change::{FsChange, WriteSource};
+use crate::error::{OpResult, UserError};
+use crate::file_data::write_bytes;
 use crate::mount::FileSystem;
-use crate::names::{self, New, Taken};
-use crate::stop::{Refused, Step};
-use crate::store::Class;
-use crate::view::{Time, View};
-use crate::{directory, files, orphans};
+use crate::namespace::{self, NewInode, RenameMode};
+use crate::view::{BlockView, Timestamp};
+use crate::{directory, file_data, orphans};
 
 /// The smallest group that is worth a header.
 const GROUP_BLOCKS_MIN: u64 = 256;
 /// The name of a journal while it is being created. Stock gfs2_jadd uses the same name.
-const UNFINISHED: &[u8] = b"new_inode";
+const NEW_JOURNAL_NAME: &[u8] = b"new_inode";
 /// The maximum number of journal blocks that one change allocates.
 const BLOCKS_MAX: u32 = 1024;
 const QUOTA_CHANGE_BYTES: u64 = 1 << 20;
@@ -25,7 +25,7 @@ const SYSTEM_FILE: u32 = 0o100_600;
 
 impl FileSystem {
     /// Appends one resource group on a device that now has `blocks` blocks. Returns true if there is no space for another group.
-    pub fn grow(&mut self, now: Time, blocks: u64) -> Step<bool> {
+    pub fn grow(&mut self, now: Timestamp, blocks: u64) -> OpResult<bool> {
         let (geometry, groups) = (self.system.geometry, &self.system.groups);
         let Some(last) = groups.last().copied() else { return Ok(true) };
         let largest = groups.iter().map(|index| index.end() - index.addr).max().unwrap_or(0);
@@ -42,7 +42,7 @@ impl FileSystem {
     }
 
     /// Adopts the groups and journals in `system` that are not yet known.
-    pub fn adopt(&mut self, system: &System) {
+    pub fn adopt(&mut self, system: &SystemFiles) {
         self.store.grow(system.blocks);
         self.system.blocks = self.system.blocks.max(system.blocks);
         for index in system.groups.iter().skip(self.system.groups.len()) {
@@ -56,9 +56,9 @@ impl FileSystem {
     }
 }
 
-fn add_group(change: &mut Change<'_>, last: &Index, index: &Index) -> Step<()> {
+fn add_group(change: &mut FsChange<'_>, last: &Index, index: &Index) -> OpResult<()> {
     for part in 1..index.length {
-        change.make(index.addr, index.addr + u64::from(part), Kind::Bitmap)?;
+        change.make(index.addr, index.addr + u64::from(part), MetaType::Bitmap)?;
     }
     let header = Group {
         free: index.data,
@@ -67,8 +67,8 @@ fn add_group(change: &mut Change<'_>, last: &Index, index: &Index) -> Step<()> {
         bitmap_bytes: index.bitmap_bytes,
         ..Group::default()
     };
-    header.seal(change.make(index.addr, index.addr, Kind::Group)?);
-    let before = change.edit_metadata(last.addr, last.addr, Kind::Group)?;
+    header.seal(change.make(index.addr, index.addr, MetaType::Group)?);
+    let before = change.edit_metadata(last.addr, last.addr, MetaType::Group)?;
     let skip = (index.addr - last.addr) as u32;
     Group { skip, ..Group::read(before) }.seal(before);
     let mut rindex = change.inode(change.file_system().system.rindex.addr)?;
@@ -83,44 +83,44 @@ fn add_group(change: &mut Change<'_>, last: &Index, index: &Index) -> Step<()> {
 }
 
 /// The `jindex` and `per_node` directories.
-fn directories(view: &dyn View) -> Step<(u64, u64)> {
+fn directories(view: &dyn BlockView) -> OpResult<(u64, u64)> {
     let master = view.file_system().system.superblock.master.addr;
     let find = |name: &[u8]| {
-        Ok::<_, crate::Stop>(directory::lookup(view, master, name)?.ok_or(Refused::NotFound)?.0.addr)
+        Ok::<_, crate::OpError>(directory::lookup(view, master, name)?.ok_or(UserError::NotFound)?.0.addr)
     };
     Ok((find(b"jindex")?, find(b"per_node")?))
 }
 
 /// Frees a partly created journal. Returns true when finished.
-pub fn clear_away(change: &mut Change<'_>) -> Step<bool> {
+pub fn clear_away(change: &mut FsChange<'_>) -> OpResult<bool> {
     let (jindex, _) = directories(change)?;
-    match directory::lookup(change, jindex, UNFINISHED)? {
+    match directory::lookup(change, jindex, NEW_JOURNAL_NAME)? {
         None => Ok(true),
         Some((inum, _)) => {
             // Remove the name last, because the inode could not be found again without it.
             let mut inode = change.inode(inum.addr)?;
-            let is_empty = files::empty(change, &mut inode)?;
+            let is_empty = file_data::empty(change, &mut inode)?;
             change.put_inode(&inode)?;
             if !is_empty {
                 return Ok(false);
             }
-            names::remove(change, jindex, UNFINISHED, false)?;
+            namespace::remove(change, jindex, NEW_JOURNAL_NAME, false)?;
             orphans::reap(change, inum.addr)
         }
     }
 }
 
 /// Starts a new journal under a temporary name, so that no node treats it as a journal yet.
-pub fn begin_journal(change: &mut Change<'_>) -> Step<()> {
+pub fn begin_journal(change: &mut FsChange<'_>) -> OpResult<()> {
     let (jindex, _) = directories(change)?;
-    let new = New { mode: SYSTEM_FILE, ..New::default() };
-    names::create_with(change, jindex, UNFINISHED, &new, Flags::SYSTEM).map(drop)
+    let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
+    namespace::create_with(change, jindex, NEW_JOURNAL_NAME, &new, DinodeFlags::SYSTEM).map(drop)
 }
 
 /// Extends the new journal with blocks that hold clean log headers. Returns true once the journal has reached its size.
-pub fn fill_journal(change: &mut Change<'_>, bytes: u64) -> Step<bool> {
+pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
     let (jindex, _) = directories(change)?;
-    let (inum, _) = directory::lookup(change, jindex, UNFINISHED)?.ok_or(Refused::NotFound)?;
+    let (inum, _) = directory::lookup(change, jindex, NEW_JOURNAL_NAME)?.ok_or(UserError::NotFound)?;
     let mut inode = change.inode(inum.addr)?;
     if inode.is_stuffed() {
         change.unstuff(&mut inode)?;
@@ -145,21 +145,21 @@ pub fn fill_journal(change: &mut Change<'_>, bytes: u64) -> Step<bool> {
         header.seal(&mut block);
         content.extend(block);
     }
-    change.put(place.block * geometry.bytes(), Source::Bytes(content));
+    change.put(place.block * geometry.bytes(), WriteSource::Bytes(content));
     inode.size = (first + place.count) * geometry.bytes();
     change.put_inode(&inode)?;
     Ok(inode.size >= bytes)
 }
 
-fn small_file(change: &mut Change<'_>, directory: u64, name: &str, size: usize) -> Step<()> {
-    let new = New { mode: SYSTEM_FILE, ..New::default() };
-    let flags = Flags::SYSTEM | Flags::JDATA;
-    let inode = names::create_with(change, directory, name.as_bytes(), &new, flags)?;
+fn small_file(change: &mut FsChange<'_>, directory: u64, name: &str, size: usize) -> OpResult<()> {
+    let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
+    let flags = DinodeFlags::SYSTEM | DinodeFlags::JDATA;
+    let inode = namespace::create_with(change, directory, name.as_bytes(), &new, flags)?;
     change.put_inode(&Dinode { size: size as u64, ..inode })
 }
 
 /// Creates the per-node files for the new journal and gives the journal its final name. Returns its ID.
-pub fn finish_journal(change: &mut Change<'_>) -> Step<usize> {
+pub fn finish_journal(change: &mut FsChange<'_>) -> OpResult<usize> {
     let (jindex, per_node) = directories(change)?;
     let mut jid = 0;
     while directory::lookup(change, jindex, format!("journal{jid}").as_bytes())?.is_some() {
@@ -167,9 +167,9 @@ pub fn finish_journal(change: &mut Change<'_>) -> Step<usize> {
     }
     small_file(change, per_node, &format!("inum_range{jid}"), InumRange::BYTES)?;
     small_file(change, per_node, &format!("statfs_change{jid}"), StatfsChange::BYTES)?;
-    let new = New { mode: SYSTEM_FILE, ..New::default() };
+    let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
     let name = format!("quota_change{jid}");
-    let mut quota = names::create_with(change, per_node, name.as_bytes(), &new, Flags::SYSTEM)?;
+    let mut quota = namespace::create_with(change, per_node, name.as_bytes(), &new, DinodeFlags::SYSTEM)?;
     change.unstuff(&mut quota)?;
     let (geometry, mut next) = (change.geometry(), 0);
     while next < QUOTA_CHANGE_BYTES / geometry.bytes() {
@@ -177,15 +177,15 @@ pub fn finish_journal(change: &mut Change<'_>) -> Step<usize> {
         let place = change.ensure(&mut quota, next, left as u32)?;
         for at in place.block..place.block + place.count {
             let mut block = vec![0; geometry.block_bytes];
-            Kind::QuotaChange.begin(&mut block);
+            MetaType::QuotaChange.begin(&mut block);
             QuotaChange::default().write(&mut block[gfs2_ondisk::HEADER_BYTES..]);
-            change.make_with(quota.inum.addr, at, block, Class::Metadata)?;
+            change.make_with(quota.inum.addr, at, block, BlockClass::Metadata)?;
         }
         next += place.count;
     }
     quota.size = QUOTA_CHANGE_BYTES;
     change.put_inode(&quota)?;
     let name = format!("journal{jid}").into_bytes();
-    names::rename(change, (jindex, UNFINISHED), (jindex, &name), Taken::Refuse)?;
+    namespace::rename(change, (jindex, NEW_JOURNAL_NAME), (jindex, &name), RenameMode::Refuse)?;
     Ok(jid)
 }

@@ -9,11 +9,11 @@
 //! ```
 //!
 //! # How an engine uses this
-//! 1. [`Mount::open`] finds the file system, replays its journals and takes one of them. [`Mount`] performs the steps below
+//! 1. [`BlockingMount::open`] finds the file system, replays its journals and takes one of them. [`BlockingMount`] performs the steps below
 //!    synchronously on one [`Disk`]. gfs2/node performs the same steps with a [`FileSystem`].
-//! 2. [`FileSystem::look`] and [`FileSystem::change`] run an operation: a function from [`files`], [`names`], [`directory`] or
-//!    [`attributes`]. If the operation cannot finish, [`Stop`] says what must happen before it is retried.
-//! 3. A change returns its data writes ([`Put`]). They must complete before the next commit starts, and before those blocks are
+//! 2. [`FileSystem::look`] and [`FileSystem::change`] run an operation: a function from [`file_data`], [`namespace`], [`directory`] or
+//!    [`xattr`]. If the operation cannot finish, [`OpError`] says what must happen before it is retried.
+//! 3. A change returns its data writes ([`DataWrite`]). They must complete before the next commit starts, and before those blocks are
 //!    read.
 //! 4. [`FileSystem::commit`] returns the journal writes: the blocks, a flush, the header and another flush. All pending fsync
 //!    calls wait for the same commit, the next one.
@@ -27,34 +27,34 @@
 //!
 //! [`Disk`]: gfs2_ondisk::Disk
 
-mod accounts;
+mod accounting;
 pub mod acl;
-pub mod attributes;
+mod allocator;
+mod block_cache;
+mod block_map;
+mod blocking;
 mod change;
 pub mod directory;
-pub mod files;
+mod directory_growth;
+mod error;
+pub mod file_data;
 mod glock;
-mod groups;
 pub mod grow;
-mod leaves;
 mod log;
-mod map;
 mod mount;
-pub mod names;
+pub mod namespace;
 pub mod orphans;
-mod perform;
 pub mod quota;
-mod stop;
-mod store;
 #[cfg(test)]
 mod tests;
 mod view;
+pub mod xattr;
 
-pub use accounts::Quotas;
-pub use change::{Change, Put, Source};
-pub use glock::{Glock, Map, Mode};
-pub use log::{Commit, Why, Write};
-pub use mount::{FileSystem, Options, Replays, Unmountable};
-pub use perform::{Failure, Mount};
-pub use stop::{Refused, Step, Stop};
-pub use view::{Look, Reading, Time, View};
+pub use accounting::QuotaMode;
+pub use blocking::{BlockingMount, BlockingOpError};
+pub use change::{DataWrite, FsChange, WriteSource};
+pub use error::{OpError, OpResult, UserError};
+pub use glock::{Glock, GlockMode, IntMap};
+pub use log::{BlockWrite, CommitReason, JournalCommit};
+pub use mount::{FileSystem, FsOptions, MountError, Replays};
+pub use view::{BlockView, ReadOnlyView, SharedModeView, Timestamp};

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use gfs2_journal::{Journal, Transaction, needed};
+use gfs2_journal::{JournalLocation, Transaction, needed};
 use gfs2_ondisk::log::{self, LogHeader};
 
+use crate::block_cache::{BlockClass, CommittedBlock};
 use crate::glock::Glock;
 use crate::mount::FileSystem;
-use crate::store::{Class, Live};
-use crate::view::Time;
+use crate::view::Timestamp;
 
 /// The number of journal blocks that stay free, so that a header can always be written.
-const RESERVE: usize = 8;
+const RESERVED_BLOCKS: usize = 8;
 
 /// A write of one block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
+pub struct BlockWrite {
     /// The block number in the file system.
     pub block: u64,
     /// The new content.
@@ -26,11 +26,11 @@ pub struct Write {
 
 /// The writes of a commit: the blocks, a flush, the header and another flush. Call [`FileSystem::committed`] afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Commit {
+pub struct JournalCommit {
     /// The transaction's blocks, which may be written in any order.
-    pub blocks: Vec<Write>,
+    pub blocks: Vec<BlockWrite>,
     /// The log header that makes the transaction valid.
-    pub header: Write,
+    pub header: BlockWrite,
     /// The blocks that the commit frees. Between the header write and [`FileSystem::committed`], they are neither in use nor
     /// allocatable.
     pub freed: Vec<Range<u64>>,
@@ -38,7 +38,7 @@ pub struct Commit {
 
 /// The reason for a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum CommitReason {
     /// Changes are pending.
     Changes,
     /// Journal space must be freed, even if nothing has changed.
@@ -49,7 +49,7 @@ pub enum Why {
 
 /// A commit in flight.
 #[derive(Clone, Debug)]
-struct UnderWay {
+struct InFlightCommit {
     number: u64,
     first: u32,
     tail: u32,
@@ -60,8 +60,8 @@ struct UnderWay {
 
 /// This node's journal.
 #[derive(Debug)]
-pub struct Log {
-    journal: Journal,
+pub struct JournalLog {
+    journal: JournalLocation,
     /// The newest header.
     last: LogHeader,
     /// The position of the next block to write.
@@ -74,18 +74,18 @@ pub struct Log {
     done: u64,
     /// The last commit that has been written in place and that no replay would include.
     settled: u64,
-    under_way: Option<UnderWay>,
+    under_way: Option<InFlightCommit>,
     /// For each commit that is not fully checkpointed: its first journal block, and the number of blocks still to write in place.
     commits: BTreeMap<u64, (u32, usize)>,
     /// The blocks of the checkpoint in flight, each with its commit.
     checkpoint: Vec<(u64, u64)>,
 }
 
-impl Log {
+impl JournalLog {
     /// Continues a journal after its clean header `last`.
-    pub fn new(journal: Journal, last: LogHeader) -> Self {
+    pub fn new(journal: JournalLocation, last: LogHeader) -> Self {
         let head = journal.after(last.blkno);
-        Log {
+        JournalLog {
             journal,
             last,
             head,
@@ -134,7 +134,7 @@ impl FileSystem {
     /// Whether the journal has space for a commit of this size.
     pub(crate) fn has_room(&self, metadata: usize, content: usize, revokes: usize) -> bool {
         let needed = needed(self.system.geometry, metadata + 1, content, revokes);
-        self.log.used() + needed + RESERVE <= self.log.journal.len() as usize
+        self.log.used() + needed + RESERVED_BLOCKS <= self.log.journal.len() as usize
     }
 
     /// Whether enough has changed to start a commit without a request.
@@ -178,18 +178,18 @@ impl FileSystem {
     }
 
     /// Starts a commit of all changes and returns its writes. Returns `None` if there is nothing to do or a commit is in flight.
-    pub fn commit(&mut self, now: Time, why: Why) -> Option<Commit> {
+    pub fn commit(&mut self, now: Timestamp, why: CommitReason) -> Option<JournalCommit> {
         let is_needed = match why {
-            Why::Changes => self.is_changed(),
-            Why::Room => self.is_changed() || self.log.used() > 1,
-            Why::End => true,
+            CommitReason::Changes => self.is_changed(),
+            CommitReason::Room => self.is_changed() || self.log.used() > 1,
+            CommitReason::End => true,
         };
         if !is_needed || self.log.under_way.is_some() {
             return None;
         }
         let geometry = self.system.geometry;
         for (at, bytes) in self.accounts.blocks(geometry) {
-            self.store.put(Glock::Journal(self.options.jid as u32), at, bytes, Class::Metadata);
+            self.store.put(Glock::Journal(self.options.jid as u32), at, bytes, BlockClass::Metadata);
         }
         let mut transaction = Transaction::default();
         self.store.pending_content = 0;
@@ -197,8 +197,8 @@ impl FileSystem {
             let Some(bytes) = self.store.changed(at) else { continue };
             self.store.committing.insert(at, Arc::clone(&bytes));
             match class {
-                Class::Metadata => transaction.metadata.push((at, bytes)),
-                Class::Content => transaction.content.push((at, bytes)),
+                BlockClass::Metadata => transaction.metadata.push((at, bytes)),
+                BlockClass::Content => transaction.content.push((at, bytes)),
             }
         }
         transaction.revokes = std::mem::take(&mut self.store.revokes).into_iter().collect();
@@ -207,7 +207,7 @@ impl FileSystem {
         let blocks = transaction.encode(geometry).into_iter().map(|bytes| {
             let block = log.journal.blocks[log.head as usize];
             log.head = log.journal.after(log.head);
-            Write { block, bytes }
+            BlockWrite { block, bytes }
         });
         let blocks = blocks.collect();
         let tail = log.commits.values().next().map_or(first, |(first, _)| *first);
@@ -216,9 +216,13 @@ impl FileSystem {
         let settled =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         // A clean header would prevent the replay of blocks that are still live.
-        let why = if why == Why::End && !(is_empty && log.commits.is_empty()) { Why::Room } else { why };
+        let why = if why == CommitReason::End && !(is_empty && log.commits.is_empty()) {
+            CommitReason::Room
+        } else {
+            why
+        };
         let revokes = transaction.revokes;
-        log.under_way = Some(UnderWay { number: log.number, first, tail, settled, revokes });
+        log.under_way = Some(InFlightCommit { number: log.number, first, tail, settled, revokes });
         let mut freed: Vec<Range<u64>> = Vec::new();
         for (at, _) in self.store.held.iter().filter(|(_, number)| **number == log.number) {
             match freed.last_mut().filter(|run| run.end == *at) {
@@ -226,17 +230,17 @@ impl FileSystem {
                 None => freed.push(*at..at + 1),
             }
         }
-        Some(Commit { blocks, header: self.header(now, why, tail), freed })
+        Some(JournalCommit { blocks, header: self.header(now, why, tail), freed })
     }
 
-    fn header(&mut self, now: Time, why: Why, tail: u32) -> Write {
+    fn header(&mut self, now: Timestamp, why: CommitReason, tail: u32) -> BlockWrite {
         let local = self.accounts.local();
         let log = &mut self.log;
         let (node, block) = (self.system.nodes[self.options.jid], log.journal.blocks[log.head as usize]);
         let reason = match why {
-            Why::Changes => log::NORMAL | log::SYNC,
-            Why::Room => log::NORMAL,
-            Why::End => log::CLEAN | log::SHUTDOWN,
+            CommitReason::Changes => log::NORMAL | log::SYNC,
+            CommitReason::Room => log::NORMAL,
+            CommitReason::End => log::CLEAN | log::SHUTDOWN,
         };
         log.last = LogHeader {
             sequence: log.last.sequence.wrapping_add(1),
@@ -257,12 +261,12 @@ impl FileSystem {
         log.head = log.journal.after(log.head);
         let mut bytes = vec![0; self.system.geometry.block_bytes];
         log.last.seal(&mut bytes);
-        Write { block, bytes: bytes.into() }
+        BlockWrite { block, bytes: bytes.into() }
     }
 
     /// Records that the commit in flight has reached stable storage.
     pub fn committed(&mut self) {
-        let Some(UnderWay { number, first, tail, settled, revokes }) = self.log.under_way.take() else {
+        let Some(InFlightCommit { number, first, tail, settled, revokes }) = self.log.under_way.take() else {
             return;
         };
         let committing = std::mem::take(&mut self.store.committing);
@@ -270,7 +274,7 @@ impl FileSystem {
             self.log.commits.insert(number, (first, committing.len()));
         }
         for (at, bytes) in committing {
-            if let Some(old) = self.store.live.insert(at, Live { bytes, commit: number }) {
+            if let Some(old) = self.store.live.insert(at, CommittedBlock { bytes, commit: number }) {
                 self.log.settle(old.commit);
             }
         }
@@ -285,13 +289,13 @@ impl FileSystem {
 
     /// Starts a checkpoint of all committed blocks and returns the in-place writes. Flush after them, then call
     /// [`FileSystem::checkpointed`].
-    pub fn checkpoint(&mut self) -> Vec<Write> {
+    pub fn checkpoint(&mut self) -> Vec<BlockWrite> {
         if !self.log.checkpoint.is_empty() {
             return Vec::new();
         }
         let live = &self.store.live;
         self.log.checkpoint = live.iter().map(|(at, live)| (*at, live.commit)).collect();
-        live.iter().map(|(at, live)| Write { block: *at, bytes: Arc::clone(&live.bytes) }).collect()
+        live.iter().map(|(at, live)| BlockWrite { block: *at, bytes: Arc::clone(&live.bytes) }).collect()
     }
 
     /// Records that the checkpoint's writes have reached stable storage.

@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
-use gfs2_journal::{Files, Journal, Replayed, System, Trouble, bring_in};
+use gfs2_journal::{FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, bring_in};
 use gfs2_ondisk::log::{self, LogHeader};
 use gfs2_ondisk::{Disk, Owner, StatfsChange, text};
 
-use crate::accounts::{Accounts, Quotas};
-use crate::change::{Change, Put};
-use crate::glock::{Glock, Map, Mode, Right};
-use crate::groups::Groups;
-use crate::log::Log;
-use crate::stop::{Refused, Step};
-use crate::store::Store;
-use crate::view::{Look, Time, View};
+use crate::accounting::{LocalAccounting, QuotaMode};
+use crate::allocator::ResourceGroups;
+use crate::block_cache::BlockCache;
+use crate::change::{DataWrite, FsChange};
+use crate::error::{OpResult, UserError};
+use crate::glock::{Glock, GlockGrant, GlockMode, IntMap};
+use crate::log::JournalLog;
+use crate::view::{BlockView, ReadOnlyView, Timestamp};
 
 /// The minimum size of the cache in blocks.
 const CACHED_MIN: usize = 64;
 
 /// Mount options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct FsOptions {
     /// The ID of this node's journal.
     pub jid: usize,
     /// No other node has the file system mounted, so all journals are replayed.
@@ -30,15 +30,15 @@ pub struct Options {
     /// All changes are refused.
     pub is_read_only: bool,
     /// The quota mode.
-    pub quotas: Quotas,
+    pub quotas: QuotaMode,
     /// The size of the metadata cache in bytes, excluding blocks that the journal still needs.
     pub cached_bytes: usize,
 }
 
-impl Default for Options {
+impl Default for FsOptions {
     fn default() -> Self {
-        let quotas = Quotas::default();
-        Options {
+        let quotas = QuotaMode::default();
+        FsOptions {
             jid: 0,
             is_first: true,
             is_shared: false,
@@ -51,10 +51,10 @@ impl Default for Options {
 
 /// The reason why a mount failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unmountable {
+pub enum MountError {
     /// An I/O error, or a problem with the on-disk structures.
     #[error(transparent)]
-    Trouble(#[from] Trouble),
+    Trouble(#[from] FsReadError),
     /// The requested journal does not exist.
     #[error(
         "there is no journal {jid}: the file system has {journals}, one for each node; gfs2_jadd adds more"
@@ -71,20 +71,20 @@ pub enum Unmountable {
 }
 
 /// The IDs of the replayed journals, each with the result of its replay.
-pub type Replays = Vec<(usize, Replayed)>;
+pub type Replays = Vec<(usize, ReplayStats)>;
 
 /// A mounted file system: its block cache, allocator, journal, quota changes and glocks.
 #[derive(Debug)]
 pub struct FileSystem {
-    pub(crate) system: System,
-    pub(crate) options: Options,
-    pub(crate) store: Store,
-    pub(crate) groups: Groups,
-    pub(crate) log: Log,
-    pub(crate) accounts: Accounts,
-    pub(crate) rights: Map<Glock, Right>,
+    pub(crate) system: SystemFiles,
+    pub(crate) options: FsOptions,
+    pub(crate) store: BlockCache,
+    pub(crate) groups: ResourceGroups,
+    pub(crate) log: JournalLog,
+    pub(crate) accounts: LocalAccounting,
+    pub(crate) rights: IntMap<Glock, GlockGrant>,
     /// For each file, by dinode block: the offset up to which its blocks past the end of file are known to be zeroed.
-    pub(crate) zeroed: Map<u64, u64>,
+    pub(crate) zeroed: IntMap<u64, u64>,
     /// An owner that has exceeded its warning level, and whether it would also have exceeded its limit.
     pub(crate) beyond: Option<(Owner, bool)>,
     is_withdrawn: bool,
@@ -95,18 +95,18 @@ impl FileSystem {
     /// Finds the file system on `disk` and takes a journal.
     pub fn open(
         disk: &mut dyn Disk,
-        options: Options,
-        now: Time,
-    ) -> Result<(FileSystem, Replays), Unmountable> {
+        options: FsOptions,
+        now: Timestamp,
+    ) -> Result<(FileSystem, Replays), MountError> {
         let before = FileSystem::find(disk)?;
         let journals = before.journals.len();
         if options.jid >= journals {
-            return Err(Unmountable::NoJournal { jid: options.jid, journals });
+            return Err(MountError::NoJournal { jid: options.jid, journals });
         }
         let mut replayed = Vec::new();
         for (jid, inum) in before.journals.iter().enumerate() {
             if options.is_first || jid == options.jid {
-                let journal = Journal::open(disk, before.geometry, inum.addr)?;
+                let journal = JournalLocation::open(disk, before.geometry, inum.addr)?;
                 let done = bring_in(disk, &before, &journal, (now.0, now.1))?;
                 replayed.extend(done.map(|done| (jid, done)));
             }
@@ -115,35 +115,35 @@ impl FileSystem {
     }
 
     /// Finds the file system and checks that it may be mounted, as far as that is possible before journal replay.
-    pub fn find(disk: &mut dyn Disk) -> Result<System, Unmountable> {
-        let (superblock, _, _) = System::superblock(disk)?;
+    pub fn find(disk: &mut dyn Disk) -> Result<SystemFiles, MountError> {
+        let (superblock, _, _) = SystemFiles::superblock(disk)?;
         let protocol = text(&superblock.lock_protocol);
         if protocol.starts_with("fsck_") {
-            return Err(Unmountable::Checked(protocol));
+            return Err(MountError::Checked(protocol));
         }
-        Ok(System::find_for_replay(disk)?)
+        Ok(SystemFiles::find_for_replay(disk)?)
     }
 
     /// Takes over a journal that needs no replay.
-    pub fn take(disk: &mut dyn Disk, options: Options) -> Result<FileSystem, Unmountable> {
-        let system = System::find(disk)?;
+    pub fn take(disk: &mut dyn Disk, options: FsOptions) -> Result<FileSystem, MountError> {
+        let system = SystemFiles::find(disk)?;
         if options.jid >= system.journals.len() {
-            return Err(Unmountable::NoJournal { jid: options.jid, journals: system.journals.len() });
+            return Err(MountError::NoJournal { jid: options.jid, journals: system.journals.len() });
         }
         let geometry = system.geometry;
-        let journal = Journal::open(disk, geometry, system.journals[options.jid].addr)?;
+        let journal = JournalLocation::open(disk, geometry, system.journals[options.jid].addr)?;
         let last = journal.head(disk, geometry)?;
         let node = system.nodes[options.jid];
-        let mut files = Files { disk, geometry };
+        let mut files = FileReader { disk, geometry };
         let (_, statfs) = files.dinode(node.statfs_change.addr)?;
         let (dinode, block) = files.dinode(node.quota_change.addr)?;
         let mut changes = Vec::new();
         for at in files.blocks(&dinode, &block, geometry.bytes())? {
-            changes.push((at, files.block(at).map_err(Trouble::from)?));
+            changes.push((at, files.block(at).map_err(FsReadError::from)?));
         }
-        let accounts = Accounts::new(geometry, (node.statfs_change.addr, Arc::from(statfs)), &changes);
+        let accounts = LocalAccounting::new(geometry, (node.statfs_change.addr, Arc::from(statfs)), &changes);
         Ok(FileSystem {
-            log: Log::new(journal, last),
+            log: JournalLog::new(journal, last),
             accounts,
             options,
             ..FileSystem::watch(system, options)
@@ -151,19 +151,19 @@ impl FileSystem {
     }
 
     /// Opens the file system read-only and without a journal, as a spectator.
-    pub fn watch(system: System, options: Options) -> FileSystem {
+    pub fn watch(system: SystemFiles, options: FsOptions) -> FileSystem {
         let geometry = system.geometry;
         let last = LogHeader { flags: log::CLEAN, ..LogHeader::default() };
         let cached = (options.cached_bytes / geometry.block_bytes).max(CACHED_MIN);
         FileSystem {
-            store: Store::new(system.blocks, cached, options.is_shared),
-            groups: Groups::new(&system.groups, options.jid, system.journals.len()),
-            log: Log::new(Journal { addr: 0, blocks: Vec::new() }, last),
-            accounts: Accounts::new(geometry, (0, vec![0; geometry.block_bytes].into()), &[]),
-            options: Options { is_read_only: true, ..options },
+            store: BlockCache::new(system.blocks, cached, options.is_shared),
+            groups: ResourceGroups::new(&system.groups, options.jid, system.journals.len()),
+            log: JournalLog::new(JournalLocation { addr: 0, blocks: Vec::new() }, last),
+            accounts: LocalAccounting::new(geometry, (0, vec![0; geometry.block_bytes].into()), &[]),
+            options: FsOptions { is_read_only: true, ..options },
             system,
-            rights: Map::default(),
-            zeroed: Map::default(),
+            rights: IntMap::default(),
+            zeroed: IntMap::default(),
             beyond: None,
             is_withdrawn: false,
             is_frozen: false,
@@ -171,7 +171,7 @@ impl FileSystem {
     }
 
     /// Changes the quota mode.
-    pub fn set_quotas(&mut self, quotas: Quotas) {
+    pub fn set_quotas(&mut self, quotas: QuotaMode) {
         self.options.quotas = quotas;
     }
 
@@ -196,45 +196,45 @@ impl FileSystem {
     }
 
     /// The superblock, geometry, resource groups and system files.
-    pub fn system(&self) -> &System {
+    pub fn system(&self) -> &SystemFiles {
         &self.system
     }
 
     /// The mount options.
-    pub fn options(&self) -> &Options {
+    pub fn options(&self) -> &FsOptions {
         &self.options
     }
 
     /// Runs a read-only operation.
-    pub fn look<T>(&self, operation: impl FnOnce(&dyn View) -> Step<T>) -> Step<T> {
+    pub fn look<T>(&self, operation: impl FnOnce(&dyn BlockView) -> OpResult<T>) -> OpResult<T> {
         if self.is_withdrawn {
-            return Err(Refused::Withdrawn.into());
+            return Err(UserError::Withdrawn.into());
         }
-        operation(&Look(self))
+        operation(&ReadOnlyView(self))
     }
 
     /// Runs a modifying operation atomically. Also returns the data writes that the caller must now perform.
     pub fn change<T>(
         &mut self,
-        now: Time,
-        operation: impl FnOnce(&mut Change<'_>) -> Step<T>,
-    ) -> Step<(T, Vec<Put>)> {
+        now: Timestamp,
+        operation: impl FnOnce(&mut FsChange<'_>) -> OpResult<T>,
+    ) -> OpResult<(T, Vec<DataWrite>)> {
         if self.is_withdrawn {
-            return Err(Refused::Withdrawn.into());
+            return Err(UserError::Withdrawn.into());
         }
         if self.options.is_read_only {
-            return Err(Refused::ReadOnly.into());
+            return Err(UserError::ReadOnly.into());
         }
         if self.is_frozen {
-            return Err(Refused::Frozen.into());
+            return Err(UserError::Frozen.into());
         }
-        self.require(Glock::Freeze, Mode::Shared, Mode::Shared)?;
-        let mut change = Change::new(self, now);
+        self.require(Glock::Freeze, GlockMode::Shared, GlockMode::Shared)?;
+        let mut change = FsChange::new(self, now);
         let value = operation(&mut change)?;
         Ok((value, change.finish()?))
     }
 
-    /// Shrinks the cache to [`Options::cached_bytes`]. Call it only between operations, because a retried operation needs all of
+    /// Shrinks the cache to [`FsOptions::cached_bytes`]. Call it only between operations, because a retried operation needs all of
     /// its missing blocks at once.
     pub fn tidy(&mut self) {
         self.store.tidy();

@@ -1,27 +1,27 @@
 //! Unlinked inodes, which are freed once no node has them open.
 
-use gfs2_ondisk::group::{self, State};
-use gfs2_ondisk::{Flags, Kind};
+use gfs2_ondisk::resource_group::{self, BlockState};
+use gfs2_ondisk::{DinodeFlags, MetaType};
 
-use crate::change::Change;
-use crate::names::is_unlinked;
-use crate::stop::{Refused, Step};
-use crate::view::{View, damaged};
-use crate::{attributes, files};
+use crate::change::FsChange;
+use crate::error::{OpResult, UserError};
+use crate::namespace::is_unlinked;
+use crate::view::{BlockView, damaged};
+use crate::{file_data, xattr};
 
 /// Frees all or part of an unlinked inode, and returns true when nothing is left. The caller must know that no node has the inode
 /// open.
-pub fn reap(change: &mut Change<'_>, at: u64) -> Step<bool> {
+pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
     if !is_unlinked(change, at)? {
-        return Err(Refused::Invalid.into());
+        return Err(UserError::Invalid.into());
     }
     let mut inode = change.inode(at)?;
-    let mut is_done = inode.attributes == 0 || attributes::free_some(change, &mut inode)?;
-    if is_done && inode.has(Flags::EXHASH) {
+    let mut is_done = inode.attributes == 0 || xattr::free_some(change, &mut inode)?;
+    if is_done && inode.has(DinodeFlags::EXHASH) {
         is_done = change.free_leaves(&mut inode)?;
     }
     if is_done && inode.height > 0 {
-        is_done = files::empty(change, &mut inode)?;
+        is_done = file_data::empty(change, &mut inode)?;
     }
     match is_done {
         true if inode.blocks != 1 => {
@@ -34,11 +34,11 @@ pub fn reap(change: &mut Change<'_>, at: u64) -> Step<bool> {
 }
 
 /// The unlinked inodes of a resource group. Right after a mount, these are leftovers from a crash.
-pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
+pub fn unlinked(view: &dyn BlockView, number: usize) -> OpResult<Vec<u64>> {
     let Some(index) = view.file_system().groups.index(number) else { return Ok(Vec::new()) };
     let mut found = Vec::new();
     for part in 0..index.length {
-        let kind = if part == 0 { Kind::Group } else { Kind::Bitmap };
+        let kind = if part == 0 { MetaType::Group } else { MetaType::Bitmap };
         let block = view.metadata(index.addr, index.addr + u64::from(part), kind)?;
         found.extend(index.unlinked(view.geometry(), part, block));
     }
@@ -47,10 +47,14 @@ pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
 
 /// Whether the bitmap marks the block as an inode. The block itself proves nothing: a freed dinode looks unchanged, and file data
 /// can look like a dinode.
-pub fn is_inode(view: &dyn View, at: u64) -> Step<bool> {
+pub fn is_inode(view: &dyn BlockView, at: u64) -> OpResult<bool> {
     let Some(index) = view.file_system().groups.around(at) else { return Ok(false) };
     let Some((block, place)) = index.place(view.geometry(), at) else { return Ok(false) };
     let is_first = block == index.addr;
-    let bytes = view.metadata(index.addr, block, if is_first { Kind::Group } else { Kind::Bitmap })?;
-    Ok(matches!(group::state(group::bitmap(bytes, is_first), place), State::Dinode | State::Unlinked))
+    let bytes =
+        view.metadata(index.addr, block, if is_first { MetaType::Group } else { MetaType::Bitmap })?;
+    Ok(matches!(
+        resource_group::state(resource_group::bitmap(bytes, is_first), place),
+        BlockState::Dinode | BlockState::Unlinked
+    ))
 }

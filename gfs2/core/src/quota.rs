@@ -1,25 +1,25 @@
 //! Block usage and limits of users and groups, and the statfs totals.
 
-use gfs2_ondisk::{Dinode, Kind, Owner, Quota, QuotaChange, StatfsChange};
+use gfs2_ondisk::{Dinode, MetaType, Owner, Quota, QuotaChange, StatfsChange};
 
-pub use crate::accounts::noted_changes;
-use crate::change::Change;
-use crate::files::{read_bytes, write_bytes};
-use crate::map;
-use crate::stop::{Refused, Step};
-use crate::view::{View, gather};
+pub use crate::accounting::noted_changes;
+use crate::block_map;
+use crate::change::FsChange;
+use crate::error::{OpResult, UserError};
+use crate::file_data::{read_bytes, write_bytes};
+use crate::view::{BlockView, gather};
 
 /// The maximum number of owners that one change merges into the quota file.
 const OWNERS_MAX: usize = 64;
 /// The largest `quota_change` file that mkfs.gfs2 creates.
 const CHANGES_BYTES_MAX: u64 = 64 << 20;
 /// The number of `quota_change` blocks that are read together.
-const GATHERED: usize = 4096;
+const QUOTA_READ_BATCH: usize = 4096;
 
 /// Owners with their usage and limits.
-pub type Records = Vec<(Owner, Quota)>;
+pub type QuotaRecords = Vec<(Owner, Quota)>;
 
-fn record(view: &dyn View, owner: Owner) -> Step<Quota> {
+fn record(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
     let file = view.inode(view.file_system().system.quota.addr)?;
     let end = owner.place() + Quota::BYTES as u64;
     if end > file.size {
@@ -28,7 +28,7 @@ fn record(view: &dyn View, owner: Owner) -> Step<Quota> {
     Ok(Quota::read(&read_bytes(view, &file, owner.place(), Quota::BYTES)?))
 }
 
-fn write(change: &mut Change<'_>, owner: Owner, quota: &Quota) -> Step<()> {
+fn write(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpResult<()> {
     let mut file = change.inode(change.file_system().system.quota.addr)?;
     let mut bytes = [0; Quota::BYTES];
     quota.write(&mut bytes);
@@ -37,19 +37,19 @@ fn write(change: &mut Change<'_>, owner: Owner, quota: &Quota) -> Step<()> {
 }
 
 /// An owner's limits and usage, including this node's unmerged changes.
-pub fn of(view: &dyn View, owner: Owner) -> Step<Quota> {
+pub fn of(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
     let quota = record(view, owner)?;
     Ok(Quota { value: quota.value.saturating_add(view.file_system().accounts.quota(owner)), ..quota })
 }
 
 /// Sets an owner's limits, in blocks. 0 means no limit.
-pub fn set(change: &mut Change<'_>, owner: Owner, limit: u64, warn: u64) -> Step<()> {
+pub fn set(change: &mut FsChange<'_>, owner: Owner, limit: u64, warn: u64) -> OpResult<()> {
     let quota = record(change, owner)?;
     write(change, owner, &Quota { limit, warn, ..quota })
 }
 
 /// Corrects an owner's usage in the quota file.
-pub fn set_value(change: &mut Change<'_>, owner: Owner, value: i64) -> Step<()> {
+pub fn set_value(change: &mut FsChange<'_>, owner: Owner, value: i64) -> OpResult<()> {
     let quota = record(change, owner)?;
     let value = value.saturating_sub(change.fs.accounts.quota(owner));
     write(change, owner, &Quota { value, ..quota })
@@ -57,9 +57,9 @@ pub fn set_value(change: &mut Change<'_>, owner: Owner, value: i64) -> Step<()> 
 
 /// Lists the owners with usage or limits in the quota file's next block from byte `from` on. Also returns the offset at which to
 /// continue.
-pub fn list(view: &dyn View, from: u64) -> Step<(Records, Option<u64>)> {
+pub fn list(view: &dyn BlockView, from: u64) -> OpResult<(QuotaRecords, Option<u64>)> {
     let at = view.file_system().system.quota.addr;
-    let Some(data) = crate::files::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
+    let Some(data) = crate::file_data::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
     let each = Quota::BYTES as u64;
     let (first, end) = (data / each, (data + view.geometry().bytes()).div_ceil(each));
     let mut found = Vec::new();
@@ -72,7 +72,7 @@ pub fn list(view: &dyn View, from: u64) -> Step<(Records, Option<u64>)> {
 }
 
 /// Merges this node's quota changes into the shared quota file. Returns true when finished.
-pub fn fold(change: &mut Change<'_>) -> Step<bool> {
+pub fn fold(change: &mut FsChange<'_>) -> OpResult<bool> {
     let changes = change.fs.accounts.quotas();
     for (owner, blocks) in changes.iter().take(OWNERS_MAX) {
         let quota = record(change, *owner)?;
@@ -83,22 +83,22 @@ pub fn fold(change: &mut Change<'_>) -> Step<bool> {
     Ok(changes.len() <= OWNERS_MAX)
 }
 
-fn totals(view: &dyn View) -> Step<StatfsChange> {
+fn totals(view: &dyn BlockView) -> OpResult<StatfsChange> {
     let at = view.file_system().system.statfs.addr;
-    Ok(StatfsChange::read(&view.metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]))
+    Ok(StatfsChange::read(&view.metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]))
 }
 
 /// The numbers of data blocks, free blocks and inodes, as far as this node knows.
-pub fn statfs(view: &dyn View) -> Step<StatfsChange> {
+pub fn statfs(view: &dyn BlockView) -> OpResult<StatfsChange> {
     Ok(totals(view)?.plus(view.file_system().accounts.local()))
 }
 
 /// Merges this node's statfs changes into the shared statfs file.
-pub fn fold_totals(change: &mut Change<'_>) -> Step<()> {
+pub fn fold_totals(change: &mut FsChange<'_>) -> OpResult<()> {
     let local = change.file_system().accounts.local();
     let all = totals(change)?.plus(local);
     let at = change.file_system().system.statfs.addr;
-    all.write(&mut change.edit_metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]);
+    all.write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     let [total, free, dinodes] = [local.total, local.free, local.dinodes].map(i64::wrapping_neg);
     change.totals = change.totals.plus(StatfsChange { total, free, dinodes });
     Ok(())
@@ -106,22 +106,22 @@ pub fn fold_totals(change: &mut Change<'_>) -> Step<()> {
 
 /// Merges the quota and statfs changes of a departed node, whose journal must be unowned and replayed. Returns true when
 /// finished.
-pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
+pub fn fold_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
     let system = &change.fs.system;
-    let (node, master) = (*system.nodes.get(jid).ok_or(Refused::NotFound)?, system.statfs.addr);
+    let (node, master) = (*system.nodes.get(jid).ok_or(UserError::NotFound)?, system.statfs.addr);
     let (file, at) = (change.inode(node.quota_change.addr)?, node.statfs_change.addr);
     let mut blocks = Vec::new();
     for index in
         0..if file.is_stuffed() { 0 } else { file.size.min(CHANGES_BYTES_MAX) / change.geometry().bytes() }
     {
-        blocks.extend(map::find(change, &file, index)?.block);
+        blocks.extend(block_map::find(change, &file, index)?.block);
     }
     let mut left = OWNERS_MAX;
-    for some in blocks.chunks(GATHERED) {
+    for some in blocks.chunks(QUOTA_READ_BATCH) {
         gather(change, file.inum.addr, some)?;
     }
     for block in blocks {
-        let records = noted_changes(change.metadata(file.inum.addr, block, Kind::QuotaChange)?);
+        let records = noted_changes(change.metadata(file.inum.addr, block, MetaType::QuotaChange)?);
         for (place, noted) in records.collect::<Vec<_>>() {
             if left == 0 {
                 return Ok(false);
@@ -133,15 +133,15 @@ pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
                 noted.owner(),
                 &Quota { value: quota.value.saturating_add(noted.change), ..quota },
             )?;
-            let records = change.edit_headed(file.inum.addr, block, Kind::QuotaChange)?;
+            let records = change.edit_headed(file.inum.addr, block, MetaType::QuotaChange)?;
             QuotaChange::default().write(&mut records[place * QuotaChange::BYTES..]);
         }
     }
-    let local = StatfsChange::read(&change.metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]);
+    let local = StatfsChange::read(&change.metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     if local != StatfsChange::default() {
         let all = totals(change)?.plus(local);
-        all.write(&mut change.edit_metadata(master, master, Kind::Dinode)?[Dinode::BYTES..]);
-        StatfsChange::default().write(&mut change.edit_metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]);
+        all.write(&mut change.edit_metadata(master, master, MetaType::Dinode)?[Dinode::BYTES..]);
+        StatfsChange::default().write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     }
     Ok(true)
 }

@@ -2,31 +2,31 @@
 
 use std::sync::Arc;
 
-use gfs2_ondisk::{Dinode, Fault, Geometry, Kind};
+use gfs2_ondisk::{Dinode, FieldFault, Geometry, MetaType};
 
-use crate::glock::{Glock, Mode};
+use crate::error::{OpError, OpResult};
+use crate::glock::{Glock, GlockMode};
 use crate::mount::FileSystem;
-use crate::stop::{Step, Stop};
 
 /// Seconds and nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Time(pub i64, pub u32);
+pub struct Timestamp(pub i64, pub u32);
 
 /// Read access to the blocks of a file system.
-pub trait View {
+pub trait BlockView {
     /// The file system that the blocks belong to.
     fn file_system(&self) -> &FileSystem;
 
     /// Returns a cached block that glock `owner` protects. If this node lacks the glock, requests it in mode `wanted`.
-    fn owned(&self, owner: Glock, at: u64, wanted: Mode) -> Step<&Arc<[u8]>>;
+    fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>>;
 
     /// The mode in which missing glocks are requested.
-    fn wants(&self) -> Mode {
-        Mode::Shared
+    fn wants(&self) -> GlockMode {
+        GlockMode::Shared
     }
 
     /// Returns a block of the inode at `inode`.
-    fn block(&self, inode: u64, at: u64) -> Step<&Arc<[u8]>> {
+    fn block(&self, inode: u64, at: u64) -> OpResult<&Arc<[u8]>> {
         self.owned(Glock::Inode(inode), at, self.wants())
     }
 
@@ -36,13 +36,13 @@ pub trait View {
     }
 
     /// Returns a block of the inode or resource group at `of`, and checks that it is of this kind.
-    fn metadata(&self, of: u64, at: u64, kind: Kind) -> Step<&[u8]> {
+    fn metadata(&self, of: u64, at: u64, kind: MetaType) -> OpResult<&[u8]> {
         let block = self.owned(owner(of, kind), at, self.wants())?;
         if kind.is(block) { Ok(block) } else { Err(wrong_kind(at, kind, block)) }
     }
 
     /// Reads and validates a dinode.
-    fn inode(&self, at: u64) -> Step<Dinode> {
+    fn inode(&self, at: u64) -> OpResult<Dinode> {
         let block = self.block(at, at)?;
         let dinode = Dinode::read(block);
         dinode.check_shape(at, block, self.geometry()).first()?;
@@ -50,58 +50,58 @@ pub trait View {
     }
 }
 
-pub(crate) fn owner(of: u64, kind: Kind) -> Glock {
-    if matches!(kind, Kind::Group | Kind::Bitmap) { Glock::Group(of) } else { Glock::Inode(of) }
+pub(crate) fn owner(of: u64, kind: MetaType) -> Glock {
+    if matches!(kind, MetaType::Group | MetaType::Bitmap) { Glock::Group(of) } else { Glock::Inode(of) }
 }
 
-fn wrong_kind(at: u64, kind: Kind, block: &[u8]) -> Stop {
+fn wrong_kind(at: u64, kind: MetaType, block: &[u8]) -> OpError {
     match kind.check(at, block).first() {
         Err(fault) => fault.into(),
         Ok(()) => damaged(at, "mh_type", 0, "has to be of another kind"),
     }
 }
 
-pub(crate) fn damaged(block: u64, field: &'static str, found: u64, right: &str) -> Stop {
-    Stop::Damaged(Fault { block, field, found, right: right.into() })
+pub(crate) fn damaged(block: u64, field: &'static str, found: u64, right: &str) -> OpError {
+    OpError::Damaged(FieldFault { block, field, found, right: right.into() })
 }
 
 /// Requests all missing blocks of `blocks` at once. Otherwise the operation would be retried once per block.
-pub(crate) fn gather(view: &dyn View, inode: u64, blocks: &[u64]) -> Step<()> {
+pub(crate) fn gather(view: &dyn BlockView, inode: u64, blocks: &[u64]) -> OpResult<()> {
     let mut missing = Vec::new();
     for at in blocks {
         match view.block(inode, *at) {
-            Err(Stop::Missing(more)) => missing.extend(more),
+            Err(OpError::Missing(more)) => missing.extend(more),
             found => drop(found?),
         }
     }
-    if missing.is_empty() { Ok(()) } else { Err(Stop::Missing(missing)) }
+    if missing.is_empty() { Ok(()) } else { Err(OpError::Missing(missing)) }
 }
 
 /// A read-only view of the file system's current state.
 #[derive(Clone, Copy, Debug)]
-pub struct Look<'a>(pub(crate) &'a FileSystem);
+pub struct ReadOnlyView<'a>(pub(crate) &'a FileSystem);
 
-impl View for Look<'_> {
+impl BlockView for ReadOnlyView<'_> {
     fn file_system(&self) -> &FileSystem {
         self.0
     }
 
-    fn owned(&self, owner: Glock, at: u64, wanted: Mode) -> Step<&Arc<[u8]>> {
-        self.0.require(owner, Mode::Shared, wanted)?;
+    fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>> {
+        self.0.require(owner, GlockMode::Shared, wanted)?;
         self.0.store.block(owner, at)
     }
 }
 
 /// Wraps a view to request glocks in shared mode, so that other nodes can keep reading blocks that an operation does not modify.
 #[derive(Clone, Copy)]
-pub struct Reading<'a>(pub &'a dyn View);
+pub struct SharedModeView<'a>(pub &'a dyn BlockView);
 
-impl View for Reading<'_> {
+impl BlockView for SharedModeView<'_> {
     fn file_system(&self) -> &FileSystem {
         self.0.file_system()
     }
 
-    fn owned(&self, owner: Glock, at: u64, wanted: Mode) -> Step<&Arc<[u8]>> {
+    fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>> {
         self.0.owned(owner, at, wanted)
     }
 }

@@ -1,8 +1,8 @@
 //! Asks the node daemon to keep all other nodes off a device while a tool writes to it.
 
 use base::Root;
-use control::{CallError, Client, Failure};
-use gfs2_fs::api::{self, ClaimRequest, Step, ToolClaim};
+use control::{CallError, ControlClient, Failure};
+use gfs2_fs::api::{self, ClaimRequest, MountProgress, ToolClaim};
 use gfs2_ondisk::{Superblock, text};
 
 const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
@@ -11,12 +11,12 @@ const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
 pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> Result<Option<ToolClaim>, String> {
     let (request, mut claim) = (ClaimRequest { device }, None);
     let progress = |step| {
-        if let Ok(Step::Claimed(socket)) = serde_json::from_value(step) {
+        if let Ok(MountProgress::Claimed(socket)) = serde_json::from_value(step) {
             claim = Some(ToolClaim::connect(&socket));
         }
     };
-    let was_checked = match Client::connect(root)
-        .and_then(|mut c| c.call_with(api::CLAIM, &request, tool::SLOW, progress))
+    let was_checked = match ControlClient::connect(root)
+        .and_then(|mut c| c.call_with(api::CLAIM, &request, tool::LONG_REQUEST_TIMEOUT, progress))
     {
         Ok(was_checked) => was_checked,
         Err(CallError::NoDaemon { .. }) => false,

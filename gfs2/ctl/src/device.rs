@@ -11,22 +11,22 @@ use std::time::Duration;
 
 use base::Root;
 use block::{IoError, IoErrorKind};
-use clvm_engine::api::{self, PIECE_BYTES_MAX, Piece};
-use clvm_engine::digits;
-use control::{CallError, Client};
+use clvm_engine::api::{self, DeviceRange, PIECE_BYTES_MAX};
+use clvm_engine::hex_encoding;
+use control::{CallError, ControlClient};
 use gfs2_fs::api::ToolClaim;
-use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock};
+use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT, Superblock};
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 /// The timeout for one read or write request to the daemon.
-const PIECE: Duration = Duration::from_secs(60);
+const DAEMON_IO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The alignment of buffers for direct I/O.
 const PAGE_BYTES: usize = 4096;
 
 /// The access that a command needs to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum DeviceAccess {
     /// Read-only, even if the device is in use.
     Look,
     /// Read-only, while nothing else on this node uses the device.
@@ -37,16 +37,16 @@ pub enum Access {
 
 /// The reason why a device cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unopened {
+pub struct DeviceOpenError {
     /// The device is in use.
     pub is_busy: bool,
     /// The message, without the device's name.
     pub why: String,
 }
 
-impl Unopened {
-    fn busy(who: &str) -> Unopened {
-        Unopened {
+impl DeviceOpenError {
+    fn busy(who: &str) -> DeviceOpenError {
+        DeviceOpenError {
             is_busy: true,
             why: format!(
                 "Device or resource busy: {who}; unmount it on all nodes, and end what else uses it"
@@ -54,21 +54,21 @@ impl Unopened {
         }
     }
 
-    fn other(why: impl Into<String>) -> Unopened {
-        Unopened { is_busy: false, why: why.into() }
+    fn other(why: impl Into<String>) -> DeviceOpenError {
+        DeviceOpenError { is_busy: false, why: why.into() }
     }
 }
 
-impl From<io::Error> for Unopened {
-    fn from(error: io::Error) -> Unopened {
+impl From<io::Error> for DeviceOpenError {
+    fn from(error: io::Error) -> DeviceOpenError {
         let text = error.to_string();
-        Unopened::other(text.split(" (os error").next().unwrap_or(&text))
+        DeviceOpenError::other(text.split(" (os error").next().unwrap_or(&text))
     }
 }
 
 /// A device as the node daemon lists it.
 #[derive(Debug, serde::Deserialize)]
-struct Known {
+struct ListedDevice {
     name: String,
     aliases: Vec<String>,
     size_bytes: u64,
@@ -80,7 +80,7 @@ struct Known {
     users: Vec<String>,
 }
 
-impl Known {
+impl ListedDevice {
     fn is_named(&self, name: &str) -> bool {
         let real = fs::canonicalize(name).ok();
         self.name == name
@@ -90,16 +90,16 @@ impl Known {
     }
 }
 
-enum Way {
+enum DeviceBackend {
     File(File),
     /// A block device, with its `queue` directory in sysfs.
     Direct(File, PathBuf),
-    Daemon(Client, String),
+    Daemon(ControlClient, String),
 }
 
 /// An open device, with the locks and the cluster claim that its access mode requires.
-pub struct Device {
-    way: Way,
+pub struct ToolDevice {
+    way: DeviceBackend,
     size_bytes: u64,
     sector_bytes: u32,
     /// The daemon's error message for the last failed request.
@@ -108,58 +108,63 @@ pub struct Device {
     claim: Option<ToolClaim>,
 }
 
-impl Device {
+impl ToolDevice {
     /// Opens the device `name`. Asks the daemon of `root` first, if one is running.
-    pub fn open(root: &Root, name: &str, access: Access) -> Result<Device, Unopened> {
-        let mut device = Device::open_here(root, name, access)?;
+    pub fn open(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
+        let mut device = ToolDevice::open_here(root, name, access)?;
         let mut bytes = [0; 512];
-        if access != Access::Change || device.size_bytes < SUPERBLOCK_AT + 512 {
+        if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_AT + 512 {
             return Ok(device);
         }
         // No node can have mounted a device without a readable superblock, and fsck.gfs2 may have to rebuild it.
-        if device.read(SUPERBLOCK_AT, &mut bytes).is_ok() && Kind::Superblock.is(&bytes) {
+        if device.read(SUPERBLOCK_AT, &mut bytes).is_ok() && MetaType::Superblock.is(&bytes) {
             let name = match &device.way {
-                Way::Daemon(_, name) => name.clone(),
+                DeviceBackend::Daemon(_, name) => name.clone(),
                 _ => {
                     fs::canonicalize(name).map_or_else(|_| name.to_owned(), |path| path.display().to_string())
                 }
             };
             let claim = crate::claim::acquire(root, name, &Superblock::read(&bytes));
-            device.claim = claim
-                .map_err(|why| Unopened { is_busy: true, why: format!("Device or resource busy: {why}") })?;
+            device.claim = claim.map_err(|why| DeviceOpenError {
+                is_busy: true,
+                why: format!("Device or resource busy: {why}"),
+            })?;
         }
         Ok(device)
     }
 
     /// Checks only the users on this node.
-    fn open_here(root: &Root, name: &str, access: Access) -> Result<Device, Unopened> {
-        let known = match tool::view::<Vec<Known>>(root, "devices") {
+    fn open_here(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
+        let known = match tool::view::<Vec<ListedDevice>>(root, "devices") {
             Ok(all) => all.into_iter().find(|known| known.is_named(name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
             Err(silent) => {
-                return Err(Unopened::other(format!("the node daemon does not say who uses it: {silent}")));
+                return Err(DeviceOpenError::other(format!(
+                    "the node daemon does not say who uses it: {silent}"
+                )));
             }
         };
-        if access != Access::Look
+        if access != DeviceAccess::Look
             && let Some(place) = crate::mounts::of_device(name)
         {
-            return Err(Unopened::busy(&format!("it is mounted at {}", place.display())));
+            return Err(DeviceOpenError::busy(&format!("it is mounted at {}", place.display())));
         }
-        let Some(known) = known else { return Device::of_path(Path::new(name), access) };
-        if access != Access::Look && !known.users.is_empty() {
-            return Err(Unopened::busy(&format!("it is used by {}", known.users.join(", "))));
+        let Some(known) = known else { return ToolDevice::of_path(Path::new(name), access) };
+        if access != DeviceAccess::Look && !known.users.is_empty() {
+            return Err(DeviceOpenError::busy(&format!("it is used by {}", known.users.join(", "))));
         }
-        if access == Access::Change && known.read_only {
-            return Err(Unopened::other(
+        if access == DeviceAccess::Change && known.read_only {
+            return Err(DeviceOpenError::other(
                 "it is read-only on this node, as a replica in the secondary role is",
             ));
         }
         if let Some(path) = &known.attached {
-            return Device::of_path(path, access);
+            return ToolDevice::of_path(path, access);
         }
-        let client = Client::connect(root).map_err(|error| Unopened::other(error.to_string()))?;
-        let way = Way::Daemon(client, known.name);
-        Ok(Device {
+        let client =
+            ControlClient::connect(root).map_err(|error| DeviceOpenError::other(error.to_string()))?;
+        let way = DeviceBackend::Daemon(client, known.name);
+        Ok(ToolDevice {
             way,
             size_bytes: known.size_bytes,
             sector_bytes: known.block_bytes,
@@ -168,23 +173,23 @@ impl Device {
         })
     }
 
-    fn of_path(path: &Path, access: Access) -> Result<Device, Unopened> {
+    fn of_path(path: &Path, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
         let known = fs::metadata(path)?;
         let is_block = known.file_type().is_block_device();
         if known.is_dir() {
             return Err(io::Error::from(Errno::ISDIR).into());
         }
         if !is_block && !known.is_file() {
-            return Err(Unopened::other("it is neither a block device nor a file"));
+            return Err(DeviceOpenError::other("it is neither a block device nor a file"));
         }
-        let is_alone = access != Access::Look;
+        let is_alone = access != DeviceAccess::Look;
         let mut flags =
-            OFlags::CLOEXEC | if access == Access::Change { OFlags::RDWR } else { OFlags::RDONLY };
+            OFlags::CLOEXEC | if access == DeviceAccess::Change { OFlags::RDWR } else { OFlags::RDONLY };
         flags.set(OFlags::DIRECT, is_block);
         flags.set(OFlags::EXCL, is_block && is_alone);
         let mut file =
             File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| match errno {
-                Errno::BUSY => Unopened::busy("it is mounted, or another device lies on it"),
+                Errno::BUSY => DeviceOpenError::busy("it is mounted, or another device lies on it"),
                 other => io::Error::from(other).into(),
             })?);
         if is_alone {
@@ -193,7 +198,7 @@ impl Device {
                     // udev holds a shared lock while it probes a disk. For block devices, O_EXCL provides the exclusion.
                     Errno::WOULDBLOCK if is_block && is_looked_at(&file) => Ok(()),
                     Errno::WOULDBLOCK => {
-                        Err(Unopened::busy("it is mounted, or another program has locked it"))
+                        Err(DeviceOpenError::busy("it is mounted, or another program has locked it"))
                     }
                     other => Err(io::Error::from(other).into()),
                 },
@@ -203,17 +208,29 @@ impl Device {
             && !is_block
             && let Some(device) = used_loop(&known)
         {
-            return Err(Unopened::busy(&format!("{} lies on it, and is in use", device.display())));
+            return Err(DeviceOpenError::busy(&format!("{} lies on it, and is in use", device.display())));
         }
         let size_bytes = file.seek(SeekFrom::End(0))?;
         if !is_block {
-            return Ok(Device { way: Way::File(file), size_bytes, sector_bytes: 1, said: None, claim: None });
+            return Ok(ToolDevice {
+                way: DeviceBackend::File(file),
+                size_bytes,
+                sector_bytes: 1,
+                said: None,
+                claim: None,
+            });
         }
         let sector_bytes = rustix::fs::ioctl_blksszget(&file).map_err(io::Error::from)?;
         let (major, minor) = (rustix::fs::major(known.rdev()), rustix::fs::minor(known.rdev()));
         let own = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
         let queue = own.join(if own.join("partition").exists() { "../queue" } else { "queue" });
-        Ok(Device { way: Way::Direct(file, queue), size_bytes, sector_bytes, said: None, claim: None })
+        Ok(ToolDevice {
+            way: DeviceBackend::Direct(file, queue),
+            size_bytes,
+            sector_bytes,
+            said: None,
+            claim: None,
+        })
     }
 
     /// The smallest unit that the device can write. 1 for a file.
@@ -222,7 +239,7 @@ impl Device {
     }
 
     fn queue(&self, name: &str) -> Option<u64> {
-        let Way::Direct(_, queue) = &self.way else { return None };
+        let DeviceBackend::Direct(_, queue) = &self.way else { return None };
         fs::read_to_string(queue.join(name)).ok()?.trim().parse().ok()
     }
 
@@ -232,14 +249,14 @@ impl Device {
         (unit > self.queue("physical_block_size")? && width >= unit).then_some((unit, width))
     }
 
-    /// Whether the device supports [`Device::discard`].
+    /// Whether the device supports [`ToolDevice::discard`].
     pub fn discards(&self) -> bool {
         self.queue("discard_max_bytes").is_some_and(|most| most > 0)
     }
 
     /// Discards the first `bytes` bytes.
     pub fn discard(&mut self, bytes: u64) -> io::Result<()> {
-        let Way::Direct(file, _) = &self.way else { return Err(io::ErrorKind::Unsupported.into()) };
+        let DeviceBackend::Direct(file, _) = &self.way else { return Err(io::ErrorKind::Unsupported.into()) };
         let bytes = bytes - bytes % u64::from(self.sector_bytes);
         Ok(rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
     }
@@ -248,7 +265,7 @@ impl Device {
     pub fn signatures(&mut self) -> Result<Vec<&'static str>, String> {
         let mut start = vec![0; self.size_bytes.min(128 << 10) as usize];
         self.read(0, &mut start).map_err(|error| self.explain(&error))?;
-        let found = clvm_store::signatures::find(&Start(start)).map_err(|error| error.to_string())?;
+        let found = clvm_store::signatures::find(&DeviceHead(start)).map_err(|error| error.to_string())?;
         Ok(found.into_iter().map(|signature| signature.name).collect())
     }
 
@@ -269,9 +286,9 @@ impl Device {
 }
 
 /// The first bytes of a device, for the signature scan.
-struct Start(Vec<u8>);
+struct DeviceHead(Vec<u8>);
 
-impl clvm_store::Device for Start {
+impl clvm_store::Device for DeviceHead {
     fn name(&self) -> &str {
         "the start of the device"
     }
@@ -340,7 +357,7 @@ fn in_sectors(
     work(at - skip as u64, &mut room[first..first + whole], skip)
 }
 
-impl Disk for Device {
+impl Disk for ToolDevice {
     fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
@@ -348,8 +365,8 @@ impl Disk for Device {
     fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
         self.within(at, bytes.len())?;
         let said = match &mut self.way {
-            Way::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
-            Way::Direct(file, _) => {
+            DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
+            DeviceBackend::Direct(file, _) => {
                 let read = in_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
                     file.read_exact_at(sectors, start)?;
                     bytes.copy_from_slice(&sectors[skip..skip + bytes.len()]);
@@ -357,14 +374,22 @@ impl Disk for Device {
                 });
                 return read.map_err(failed(at));
             }
-            Way::Daemon(client, name) => bytes.chunks_mut(PIECE_BYTES_MAX as usize).try_for_each(|part| {
-                let wanted =
-                    Piece { device: name.clone(), offset: at, bytes: part.len() as u64, data: String::new() };
-                let piece: Piece = client.call(api::READ, &wanted, PIECE).map_err(|e| e.to_string())?;
-                digits::decode(&piece.data, part).ok_or("the node daemon's answer has not these bytes")?;
-                at += wanted.bytes;
-                Ok(())
-            }),
+            DeviceBackend::Daemon(client, name) => {
+                bytes.chunks_mut(PIECE_BYTES_MAX as usize).try_for_each(|part| {
+                    let wanted = DeviceRange {
+                        device: name.clone(),
+                        offset: at,
+                        bytes: part.len() as u64,
+                        data: String::new(),
+                    };
+                    let piece: DeviceRange =
+                        client.call(api::READ, &wanted, DAEMON_IO_TIMEOUT).map_err(|e| e.to_string())?;
+                    hex_encoding::decode(&piece.data, part)
+                        .ok_or("the node daemon's answer has not these bytes")?;
+                    at += wanted.bytes;
+                    Ok(())
+                })
+            }
         };
         said.map_err(|said| self.refused(at, said))
     }
@@ -377,8 +402,8 @@ impl Disk for Device {
             return Err(self.refused(at, why.into()));
         }
         let said = match &mut self.way {
-            Way::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
-            Way::Direct(file, _) => {
+            DeviceBackend::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
+            DeviceBackend::Direct(file, _) => {
                 let written = in_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
                     if sectors.len() != bytes.len() {
                         file.read_exact_at(sectors, start)?;
@@ -388,26 +413,30 @@ impl Disk for Device {
                 });
                 return written.map_err(failed(at));
             }
-            Way::Daemon(client, name) => bytes.chunks(PIECE_BYTES_MAX as usize).try_for_each(|part| {
-                let piece = Piece {
-                    device: name.clone(),
-                    offset: at,
-                    bytes: part.len() as u64,
-                    data: digits::encode(part),
-                };
-                client.call::<serde_json::Value>(api::WRITE, &piece, PIECE).map_err(|e| e.to_string())?;
-                at += piece.bytes;
-                Ok(())
-            }),
+            DeviceBackend::Daemon(client, name) => {
+                bytes.chunks(PIECE_BYTES_MAX as usize).try_for_each(|part| {
+                    let piece = DeviceRange {
+                        device: name.clone(),
+                        offset: at,
+                        bytes: part.len() as u64,
+                        data: hex_encoding::encode(part),
+                    };
+                    client
+                        .call::<serde_json::Value>(api::WRITE, &piece, DAEMON_IO_TIMEOUT)
+                        .map_err(|e| e.to_string())?;
+                    at += piece.bytes;
+                    Ok(())
+                })
+            }
         };
         said.map_err(|said| self.refused(at, said))
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
         match &self.way {
-            Way::File(file) | Way::Direct(file, _) => file.sync_data().map_err(failed(0)),
+            DeviceBackend::File(file) | DeviceBackend::Direct(file, _) => file.sync_data().map_err(failed(0)),
             // The daemon's writes are already durable.
-            Way::Daemon(..) => Ok(()),
+            DeviceBackend::Daemon(..) => Ok(()),
         }
     }
 }

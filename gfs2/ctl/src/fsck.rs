@@ -1,18 +1,20 @@
 //! `fsck.gfs2`: checks and repairs an unmounted file system.
 
 use base::Entropy;
-use gfs2_journal::{Journal, System, Trouble};
+use gfs2_journal::{FsReadError, JournalLocation, SystemFiles};
 use gfs2_ondisk::{log, text};
-use gfs2_repair::{Answer, Failure, Finding, Judge, Options, Outcome, Pass};
+use gfs2_repair::{
+    Finding, RepairDecision, RepairError, RepairOptions, RepairOutcome, RepairPass, RepairPrompter,
+};
 use reactor::SystemEntropy;
 use serde_json::{Value, json};
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Progress, Stop, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, ParsedArgs, Progress, Terminal};
 
-use crate::device::{Access, Device};
-use crate::words;
+use crate::cli_common;
+use crate::device::{DeviceAccess, ToolDevice};
 
-const GRAMMAR: Grammar = Grammar::short("afhnpqvVy");
+const GRAMMAR: OptionSpec = OptionSpec::short("afhnpqvVy");
 /// Exit codes of fsck(8).
 const CORRECTED: i32 = 1;
 const UNCORRECTED: i32 = 4;
@@ -20,7 +22,7 @@ const ERROR: i32 = 8;
 const USAGE: i32 = 16;
 const CANCELLED: i32 = 32;
 /// The maximum number of findings in JSON output. Further findings are only counted.
-const LISTED_MAX: usize = 10_000;
+const JSON_FINDINGS_MAX: usize = 10_000;
 
 const HELP: &str = " [-afhnpqvVy] [--json] <device>
 
@@ -43,7 +45,7 @@ Exit codes:
 ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manner {
+enum RepairMode {
     Ask,
     Yes,
     No,
@@ -51,32 +53,32 @@ enum Manner {
 }
 
 /// Reports findings to the user, and asks before each repair if the mode requires it.
-struct User<'a, 't> {
+struct TerminalPrompter<'a, 't> {
     t: &'a mut Terminal<'t>,
-    manner: Manner,
+    manner: RepairMode,
     is_quiet: bool,
     is_verbose: bool,
     listed: Vec<Value>,
     /// The current pass and its number of items.
-    pass: Option<(Pass, u64)>,
+    pass: Option<(RepairPass, u64)>,
     bar: Option<Progress>,
     has_declined: bool,
 }
 
-fn name_of(pass: Pass) -> (&'static str, &'static str) {
+fn name_of(pass: RepairPass) -> (&'static str, &'static str) {
     match pass {
-        Pass::Replay => ("Looking at the journals", "journals"),
-        Pass::Groups => ("Validating resource group index", "resource groups"),
-        Pass::Survey => ("Gathering all references", "inodes"),
-        Pass::Inodes => ("Checking inodes and their blocks", "inodes"),
-        Pass::Directories => ("Checking directories", "directories"),
-        Pass::System => ("Checking system files, lost inodes and link counts", "steps"),
-        Pass::Bitmaps => ("Reconciling bitmaps", "resource groups"),
-        Pass::Verify => ("Verifying the result", "steps"),
+        RepairPass::Replay => ("Looking at the journals", "journals"),
+        RepairPass::Groups => ("Validating resource group index", "resource groups"),
+        RepairPass::Survey => ("Gathering all references", "inodes"),
+        RepairPass::Inodes => ("Checking inodes and their blocks", "inodes"),
+        RepairPass::Directories => ("Checking directories", "directories"),
+        RepairPass::System => ("Checking system files, lost inodes and link counts", "steps"),
+        RepairPass::Bitmaps => ("Reconciling bitmaps", "resource groups"),
+        RepairPass::Verify => ("Verifying the result", "steps"),
     }
 }
 
-impl User<'_, '_> {
+impl TerminalPrompter<'_, '_> {
     fn say(&mut self, text: &str) {
         self.bar.take().map(Progress::done);
         if !self.is_quiet {
@@ -86,7 +88,7 @@ impl User<'_, '_> {
 
     fn note(&mut self, finding: &Finding, is_repaired: bool) {
         let Finding { fault, remedy, is_risky } = finding;
-        if self.listed.len() < LISTED_MAX {
+        if self.listed.len() < JSON_FINDINGS_MAX {
             self.listed.push(json!({
                 "block": fault.block, "field": fault.field, "found": fault.found, "right": fault.right,
                 "remedy": remedy, "risky": is_risky, "repaired": is_repaired,
@@ -104,30 +106,30 @@ impl User<'_, '_> {
     }
 }
 
-impl Judge for User<'_, '_> {
-    fn ask(&mut self, finding: &Finding) -> Answer {
+impl RepairPrompter for TerminalPrompter<'_, '_> {
+    fn ask(&mut self, finding: &Finding) -> RepairDecision {
         let Finding { fault, remedy, is_risky } = finding;
         let answer = match self.manner {
-            Manner::Ask => {
+            RepairMode::Ask => {
                 self.bar.take().map(Progress::done);
-                match words::is_sure(self.t, &format!("{fault}.\n  {remedy}? (y/n) ")) {
-                    Some(true) => Answer::Yes,
-                    Some(false) => Answer::No,
-                    None => Answer::Stop,
+                match cli_common::is_sure(self.t, &format!("{fault}.\n  {remedy}? (y/n) ")) {
+                    Some(true) => RepairDecision::Yes,
+                    Some(false) => RepairDecision::No,
+                    None => RepairDecision::Stop,
                 }
             }
-            Manner::Preen if *is_risky => {
+            RepairMode::Preen if *is_risky => {
                 self.bar.take().map(Progress::done);
                 self.t.complain(&format!("{fault}.\n  {remedy}: not without being asked.\n"));
-                Answer::Stop
+                RepairDecision::Stop
             }
             _ => {
                 self.say(&format!("{fault}.\n  {remedy}: yes\n"));
-                Answer::Yes
+                RepairDecision::Yes
             }
         };
-        self.has_declined |= answer == Answer::No;
-        self.note(finding, answer == Answer::Yes);
+        self.has_declined |= answer == RepairDecision::No;
+        self.note(finding, answer == RepairDecision::Yes);
         answer
     }
 
@@ -139,7 +141,7 @@ impl Judge for User<'_, '_> {
         self.note(finding, false);
     }
 
-    fn progress(&mut self, pass: Pass, done: u64, all: u64) {
+    fn progress(&mut self, pass: RepairPass, done: u64, all: u64) {
         let (title, things) = name_of(pass);
         if self.pass.is_none_or(|(before, _)| before != pass) {
             self.end_pass();
@@ -155,44 +157,44 @@ impl Judge for User<'_, '_> {
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match Given::read(&words::with_letters(args), &GRAMMAR, t) {
+    let done = match ParsedArgs::read(&cli_common::with_letters(args), &GRAMMAR, t) {
         Some(given) => check(&args[0], &given, t),
-        None => Err(Stop::new(USAGE, "Please use '-h' for help.")),
+        None => Err(ExitError::new(USAGE, "Please use '-h' for help.")),
     };
-    words::end(t, done)
+    cli_common::end(t, done)
 }
 
-fn manner(given: &Given) -> Result<Manner, Stop> {
+fn manner(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
     match (given.has('p') || given.has('a'), given.has('y'), given.has('n')) {
         (false, false, false) if given.has(JSON) => {
-            Err(Stop::new(USAGE, "--json asks no questions; give -n, -p or -y with it"))
+            Err(ExitError::new(USAGE, "--json asks no questions; give -n, -p or -y with it"))
         }
-        (false, false, false) => Ok(Manner::Ask),
-        (true, false, false) => Ok(Manner::Preen),
-        (false, true, false) => Ok(Manner::Yes),
-        (false, false, true) => Ok(Manner::No),
-        _ => Err(Stop::new(USAGE, "Options -p/-a, -y and -n may not be used together")),
+        (false, false, false) => Ok(RepairMode::Ask),
+        (true, false, false) => Ok(RepairMode::Preen),
+        (false, true, false) => Ok(RepairMode::Yes),
+        (false, false, true) => Ok(RepairMode::No),
+        _ => Err(ExitError::new(USAGE, "Options -p/-a, -y and -n may not be used together")),
     }
 }
 
 /// The lock protocol, and whether all journals are clean.
-fn glance(device: &mut Device) -> Result<(String, bool), Trouble> {
-    let system = System::find(device)?;
+fn glance(device: &mut ToolDevice) -> Result<(String, bool), FsReadError> {
+    let system = SystemFiles::find(device)?;
     let mut is_clean = true;
     for inum in &system.journals {
-        let journal = Journal::open(device, system.geometry, inum.addr)?;
+        let journal = JournalLocation::open(device, system.geometry, inum.addr)?;
         is_clean &= journal.head(device, system.geometry)?.flags & log::CLEAN != 0;
     }
     Ok((text(&system.superblock.lock_protocol), is_clean))
 }
 
 /// Whether `-p` has nothing to do. `-p` runs at boot, when other nodes may have the file system mounted.
-fn is_done_at_a_glance(device: &mut Device, name: &str) -> Result<bool, Stop> {
+fn is_done_at_a_glance(device: &mut ToolDevice, name: &str) -> Result<bool, ExitError> {
     let glanced = glance(device);
     if glanced.as_ref().is_ok_and(|(protocol, is_clean)| *is_clean && protocol.starts_with("lock_")) {
         return Ok(true);
     }
-    let protocol = System::superblock(device).map(|(superblock, ..)| text(&superblock.lock_protocol));
+    let protocol = SystemFiles::superblock(device).map(|(superblock, ..)| text(&superblock.lock_protocol));
     if protocol.is_ok_and(|protocol| protocol.ends_with("_nolock")) {
         return Ok(false);
     }
@@ -201,39 +203,43 @@ fn is_done_at_a_glance(device: &mut Device, name: &str) -> Result<bool, Stop> {
         |_| "a journal is in use, or a check was cut off".into(),
     );
     let way = "unmount it on all nodes, and run fsck.gfs2 without -a and -p, or with -f";
-    Err(Stop::new(ERROR, format!("{name}: {why}. Other nodes may have it mounted: {way}.")))
+    Err(ExitError::new(ERROR, format!("{name}: {why}. Other nodes may have it mounted: {way}.")))
 }
 
 /// Opens a device unless it holds something other than GFS2.
-fn open(root: &base::Root, name: &str, access: Access) -> Result<Device, Stop> {
-    let mut device = Device::open(root, name, access).map_err(|unopened| {
-        Stop::new(
+fn open(root: &base::Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, ExitError> {
+    let mut device = ToolDevice::open(root, name, access).map_err(|unopened| {
+        ExitError::new(
             if unopened.is_busy { ERROR } else { USAGE },
             format!("Unable to open device: {name}\n{}", unopened.why),
         )
     })?;
-    let signatures = device.signatures().map_err(|why| Stop::new(ERROR, format!("{name}: {why}")))?;
+    let signatures = device.signatures().map_err(|why| ExitError::new(ERROR, format!("{name}: {why}")))?;
     if let Some(other) = signatures.first().filter(|_| !signatures.contains(&"gfs2")) {
         let words =
             format!("{name} has no superblock of GFS2, and looks like {other}: a repair would destroy that");
-        return Err(Stop::new(ERROR, words));
+        return Err(ExitError::new(ERROR, words));
     }
     Ok(device)
 }
 
-fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { format!("Usage: {command}{HELP}") } else { words::version(command) });
+        t.print(&if given.has('h') {
+            format!("Usage: {command}{HELP}")
+        } else {
+            cli_common::version(command)
+        });
         return Ok(0);
     }
     let manner = manner(given)?;
     let name = match given.operands.as_slice() {
         [name] => name,
-        [] => return Err(Stop::new(USAGE, "No device specified (Please use '-h' for help)")),
-        _ => return Err(Stop::new(USAGE, "More than one device specified (Please use '-h' for help)")),
+        [] => return Err(ExitError::new(USAGE, "No device specified (Please use '-h' for help)")),
+        _ => return Err(ExitError::new(USAGE, "More than one device specified (Please use '-h' for help)")),
     };
     let (is_quiet, is_verbose) = (given.has('q') || given.has(JSON), given.has('v'));
-    let mut user = User {
+    let mut user = TerminalPrompter {
         t,
         manner,
         is_quiet,
@@ -245,34 +251,35 @@ fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop
     };
     user.say("Initializing fsck\n");
     let root = user.t.root.clone();
-    if manner == Manner::Preen
+    if manner == RepairMode::Preen
         && !given.has('f')
-        && is_done_at_a_glance(&mut open(&root, name, Access::Check)?, name)?
+        && is_done_at_a_glance(&mut open(&root, name, DeviceAccess::Check)?, name)?
     {
         if given.has(JSON) {
             user.t.json(&json!({ "device": name, "exit_code": 0, "checked": false, "findings": [] }))?;
         }
-        return Err(Stop::new(0, if is_quiet { String::new() } else { format!("{name}: clean.") }));
+        return Err(ExitError::new(0, if is_quiet { String::new() } else { format!("{name}: clean.") }));
     }
-    let mut device = open(&root, name, if manner == Manner::No { Access::Check } else { Access::Change })?;
+    let mut device =
+        open(&root, name, if manner == RepairMode::No { DeviceAccess::Check } else { DeviceAccess::Change })?;
     let mut options =
-        Options { is_dry: manner == Manner::No, now: (tool::time::now() as i64, 0), uuid: [0; 16] };
+        RepairOptions { is_dry: manner == RepairMode::No, now: (tool::time::now() as i64, 0), uuid: [0; 16] };
     SystemEntropy.fill(&mut options.uuid);
     let done = gfs2_repair::repair(&mut device, options, &mut user);
     user.end_pass();
-    let protocol = System::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
-    if manner != Manner::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
+    let protocol = SystemFiles::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
+    if manner != RepairMode::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
         user.t.complain(&format!(
             "{name} is half repaired, and cannot be mounted until fsck.gfs2 has made all of its repairs.\n"
         ));
     }
     let ended = match &done {
         Ok(outcome) => Ok(conclude(&mut user, name, outcome)),
-        Err(Failure::Stopped) if manner == Manner::Preen => {
-            Err(Stop::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a and -p")))
+        Err(RepairError::Stopped) if manner == RepairMode::Preen => {
+            Err(ExitError::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a and -p")))
         }
-        Err(failure @ Failure::Stopped) => Err(Stop::new(CANCELLED, format!("{name}: {failure}"))),
-        Err(failure) => Err(Stop::new(ERROR, format!("{name}: {}", device.explain(failure)))),
+        Err(failure @ RepairError::Stopped) => Err(ExitError::new(CANCELLED, format!("{name}: {failure}"))),
+        Err(failure) => Err(ExitError::new(ERROR, format!("{name}: {}", device.explain(failure)))),
     };
     if given.has(JSON) {
         let outcome = done.ok();
@@ -286,8 +293,8 @@ fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop
     ended
 }
 
-fn conclude(user: &mut User<'_, '_>, name: &str, outcome: &Outcome) -> i32 {
-    let Outcome { repaired, left, totals, .. } = *outcome;
+fn conclude(user: &mut TerminalPrompter<'_, '_>, name: &str, outcome: &RepairOutcome) -> i32 {
+    let RepairOutcome { repaired, left, totals, .. } = *outcome;
     let (inodes, used, total) = (totals.dinodes, totals.total - totals.free, totals.total);
     user.say(&format!(
         "{name}: {inodes} inodes, {used} of {total} blocks in use; {repaired} repaired, {left} left\n"

@@ -7,17 +7,17 @@
 
 pub mod agent;
 mod claim;
+mod cli_common;
 pub mod device;
 mod edit;
 mod fsck;
 mod mkfs;
 mod mounts;
 pub mod online;
-pub mod sb;
+pub mod superblock;
 #[cfg(test)]
 mod tests;
 mod tune;
-mod words;
 
 use std::ffi::OsString;
 

@@ -1,17 +1,17 @@
 //! `mkfs.gfs2`: creates a file system.
 
 use base::Entropy;
-use gfs2_make::{Options, Plan, Step};
+use gfs2_make::{MkfsOptions, MkfsPlan, MkfsProgress};
 use gfs2_ondisk::{Disk, FORMAT_OLD, FORMAT_XATTR, Geometry};
 use reactor::SystemEntropy;
-use tool::getopt::{Grammar, JSON};
+use tool::getopt::{JSON, OptionSpec};
 use tool::size::Size;
-use tool::{Given, Progress, Stop, Terminal};
+use tool::{ExitError, ParsedArgs, Progress, Terminal};
 
-use crate::device::{Access, Device};
-use crate::words;
+use crate::cli_common;
+use crate::device::{DeviceAccess, ToolDevice};
 
-const GRAMMAR: Grammar = Grammar::short("b:c:DhJ:j:KOo:p:qr:t:U:u:V");
+const GRAMMAR: OptionSpec = OptionSpec::short("b:c:DhJ:j:KOo:p:qr:t:U:u:V");
 const FAILED: i32 = 255;
 /// The minimum number of file system blocks per journal.
 const BLOCKS_MIN: u64 = 8192;
@@ -40,7 +40,7 @@ Options:
   --json              prints the summary as JSON
 ";
 
-const EXTENDED: &str = "Extended options:
+const EXTENDED_HELP: &str = "Extended options:
   help         prints this
   sunit=N      bytes of a stripe unit, instead of what the device says
   swidth=N     bytes of a whole stripe
@@ -48,35 +48,35 @@ const EXTENDED: &str = "Extended options:
   format=N     1801, or 1802 with trusted.* attributes (1802)
 ";
 
-fn refuse<T>(message: impl Into<String>) -> Result<T, Stop> {
-    Err(Stop::new(FAILED, message))
+fn refuse<T>(message: impl Into<String>) -> Result<T, ExitError> {
+    Err(ExitError::new(FAILED, message))
 }
 
 /// The options from the command line.
-struct Wishes {
-    options: Options,
+struct MkfsArgs {
+    options: MkfsOptions,
     stripe_bytes: Option<(u64, u64)>,
     is_aligned: bool,
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match Given::read(&words::with_letters(args), &GRAMMAR, t) {
+    let done = match ParsedArgs::read(&cli_common::with_letters(args), &GRAMMAR, t) {
         Some(given) => make(&given, t),
         None => refuse("Please use '-h' for help."),
     };
-    words::end(t, done)
+    cli_common::end(t, done)
 }
 
-fn number(given: &Given, letter: char, range: (u64, u64), bad: &str) -> Result<Option<u64>, Stop> {
+fn number(given: &ParsedArgs, letter: char, range: (u64, u64), bad: &str) -> Result<Option<u64>, ExitError> {
     let Some(text) = given.option(letter) else { return Ok(None) };
-    let number = if letter == 'j' { text.parse().ok() } else { words::megabytes(text) };
+    let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
     match number.filter(|number| (range.0..=range.1).contains(number)) {
         None => refuse(format!("{bad}\n-{letter} takes {} to {}, not {text}.", range.0, range.1)),
         number => Ok(number),
     }
 }
 
-fn extended(given: &Given, wishes: &mut Wishes) -> Result<(), Stop> {
+fn extended(given: &ParsedArgs, wishes: &mut MkfsArgs) -> Result<(), ExitError> {
     let (mut unit, mut width) = (None, None);
     let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
     for option in lists.flat_map(|(_, list)| list.split(',')) {
@@ -85,7 +85,7 @@ fn extended(given: &Given, wishes: &mut Wishes) -> Result<(), Stop> {
             let sectors = value.strip_suffix('s').and_then(|n| n.parse::<u64>().ok()?.checked_mul(512));
             sectors
                 .map_or_else(|| value.parse().map(|Size(bytes)| bytes), Ok)
-                .map_err(|why| Stop::new(FAILED, format!("Value of '{key}' is invalid\n{why}")))
+                .map_err(|why| ExitError::new(FAILED, format!("Value of '{key}' is invalid\n{why}")))
         };
         match (key, value) {
             ("sunit" | "swidth" | "align" | "format", "") => {
@@ -114,9 +114,9 @@ fn extended(given: &Given, wishes: &mut Wishes) -> Result<(), Stop> {
     Ok(())
 }
 
-fn wishes(given: &Given) -> Result<Wishes, Stop> {
-    let failed = |message| Stop::new(FAILED, message);
-    let mut wishes = Wishes { options: Options::default(), stripe_bytes: None, is_aligned: true };
+fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
+    let failed = |message| ExitError::new(FAILED, message);
+    let mut wishes = MkfsArgs { options: MkfsOptions::default(), stripe_bytes: None, is_aligned: true };
     extended(given, &mut wishes)?;
     let options = &mut wishes.options;
     let blocks = given.operands.get(1).map(|blocks| blocks.parse());
@@ -128,7 +128,7 @@ fn wishes(given: &Given) -> Result<Wishes, Stop> {
     }
     options.blocks = blocks.and_then(Result::ok);
     options.lock_protocol = given.option('p').unwrap_or("lock_dlm").into();
-    words::check_protocol(&options.lock_protocol).map_err(failed)?;
+    cli_common::check_protocol(&options.lock_protocol).map_err(failed)?;
     options.lock_table = given.option('t').unwrap_or_default().into();
     match (options.lock_table.as_str(), options.lock_protocol.as_str()) {
         ("", "lock_dlm") => {
@@ -137,7 +137,7 @@ fn wishes(given: &Given) -> Result<Wishes, Stop> {
             );
         }
         ("", _) => {}
-        (table, _) => words::check_table(table).map_err(failed)?,
+        (table, _) => cli_common::check_table(table).map_err(failed)?,
     }
     options.group_mib = number(given, 'r', (32, 2048), "Bad resource group size")?;
     let journals = number(given, 'j', (1, gfs2_make::JOURNALS_MAX.into()), "No journals specified")?;
@@ -149,8 +149,8 @@ fn wishes(given: &Given) -> Result<Wishes, Stop> {
 }
 
 /// Resolves the options that depend on the device, and plans the layout.
-fn plan(given: &Given, wishes: Wishes, device: &Device) -> Result<Plan, Stop> {
-    let Wishes { mut options, stripe_bytes, is_aligned } = wishes;
+fn plan(given: &ParsedArgs, wishes: MkfsArgs, device: &ToolDevice) -> Result<MkfsPlan, ExitError> {
+    let MkfsArgs { mut options, stripe_bytes, is_aligned } = wishes;
     let page = rustix::param::page_size() as u32;
     let block = given.option('b').map_or(Some(4096), |bytes| bytes.parse().ok());
     let Some(geometry) = block.filter(|bytes| *bytes <= page).and_then(Geometry::new) else {
@@ -165,7 +165,7 @@ fn plan(given: &Given, wishes: Wishes, device: &Device) -> Result<Plan, Stop> {
     options.block_bytes = block as u32;
     options.uuid = match given.option('U') {
         Some(text) => {
-            words::uuid(text).or_else(|why| refuse(format!("Failed to parse UUID option.\n{why}")))?
+            cli_common::uuid(text).or_else(|why| refuse(format!("Failed to parse UUID option.\n{why}")))?
         }
         None => {
             let mut uuid = [0; 16];
@@ -219,7 +219,7 @@ fn plan(given: &Given, wishes: Wishes, device: &Device) -> Result<Plan, Stop> {
     options.stripe = stripe.map(|(unit, width)| (unit / block, width / block));
     options.now = tool::time::now() as i64;
     options.sequence = SystemEntropy.below(1 << 32) + 1;
-    Plan::new(device.size_bytes(), options)
+    MkfsPlan::new(device.size_bytes(), options)
         .or_else(|why| refuse(format!("gfs2 will not fit on this device.\n{why}")))
 }
 
@@ -228,7 +228,7 @@ fn size(blocks: u64, block_bytes: u64) -> String {
 }
 
 /// A line that describes what the device appears to contain. Empty if no signature is recognized.
-fn content(device: &mut Device) -> Result<String, String> {
+fn content(device: &mut ToolDevice) -> Result<String, String> {
     Ok(match device.signatures()?.last().copied() {
         Some(name @ ("dos" | "gpt")) => format!("It appears to contain a partition table ({name}).\n"),
         Some(name) => format!("It appears to contain an existing filesystem ({name})\n"),
@@ -236,17 +236,17 @@ fn content(device: &mut Device) -> Result<String, String> {
     })
 }
 
-fn make(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
-    let asked = [(given.has('h'), HELP.into()), (given.has('V'), words::version("mkfs.gfs2"))];
-    let mut asked = asked.into_iter().chain([(given.option('o') == Some("help"), EXTENDED.into())]);
+fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    let asked = [(given.has('h'), HELP.into()), (given.has('V'), cli_common::version("mkfs.gfs2"))];
+    let mut asked = asked.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
     if let Some((_, text)) = asked.find(|(is_asked, _)| *is_asked) {
         t.print(&text);
         return Ok(0);
     }
     let wishes = wishes(given)?;
     let name = &given.operands[0];
-    let opened = Device::open(&t.root, name, Access::Change);
-    let mut device = opened.map_err(|unopened| Stop::new(1, format!("{name}: {}", unopened.why)))?;
+    let opened = ToolDevice::open(&t.root, name, DeviceAccess::Change);
+    let mut device = opened.map_err(|unopened| ExitError::new(1, format!("{name}: {}", unopened.why)))?;
     // With `--json`, standard output carries only the summary.
     let warn =
         |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.complain(text) } else { t.print(text) };
@@ -261,8 +261,8 @@ fn make(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         warn(t, &format!("{name} is a symbolic link to {real}\n"));
     }
     warn(t, &format!("This will destroy any data on {}\n", real.as_ref().unwrap_or(name)));
-    if !given.has('O') && words::is_sure(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
-        return Err(Stop::said(FAILED));
+    if !given.has('O') && cli_common::is_sure(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
+        return Err(ExitError::said(FAILED));
     }
     let is_quiet = given.has('q') || given.has(JSON);
     let say = |t: &mut Terminal<'_>, text: &str| t.print(if is_quiet { "" } else { text });
@@ -273,7 +273,7 @@ fn make(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     }
     let bar = Progress::steps("pieces written", is_quiet);
     let written = plan.write(&mut device, &mut |step| {
-        let (Step::Files(done, all) | Step::Groups(done, all)) = step;
+        let (MkfsProgress::Files(done, all) | MkfsProgress::Groups(done, all)) = step;
         bar.of(all as u64);
         bar.at(done as u64);
     });
@@ -293,8 +293,8 @@ fn make(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     Ok(0)
 }
 
-fn planned(plan: &Plan) -> String {
-    let Options { block_bytes, quota_change_mib, journals, lock_protocol, lock_table, format, .. } =
+fn planned(plan: &MkfsPlan) -> String {
+    let MkfsOptions { block_bytes, quota_change_mib, journals, lock_protocol, lock_table, format, .. } =
         &plan.options;
     let align =
         plan.options.stripe.map_or("(disabled)".into(), |(unit, width)| format!("{width}+{unit} blocks"));
@@ -312,9 +312,9 @@ fn planned(plan: &Plan) -> String {
     text
 }
 
-fn summary(t: &mut Terminal<'_>, given: &Given, plan: &Plan, there: u64) -> Result<(), Stop> {
+fn summary(t: &mut Terminal<'_>, given: &ParsedArgs, plan: &MkfsPlan, there: u64) -> Result<(), ExitError> {
     let (options, name, block) = (&plan.options, &given.operands[0], plan.geometry.bytes());
-    let uuid = words::uuid_text(&options.uuid);
+    let uuid = cli_common::uuid_text(&options.uuid);
     if given.has(JSON) {
         return Ok(t.json(&serde_json::json!({
             "device": name, "block_bytes": block, "device_blocks": there, "blocks": plan.blocks,

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-pub use service::mounts::{Place, all};
+pub use service::mounts::{MountEntry, all};
 
 /// The file system type of Plinth's mounts in the kernel's mount table.
 pub const TYPE: &str = gfs2_fs::api::MOUNT_TYPE;

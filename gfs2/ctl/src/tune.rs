@@ -1,14 +1,14 @@
 //! `tunegfs2`: shows and changes the superblock.
 
 use gfs2_ondisk::{FORMAT_OLD, FORMAT_XATTR, MAGIC, Superblock, text};
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Stop, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-use crate::device::Access;
-use crate::sb::Opened;
-use crate::words;
+use crate::cli_common;
+use crate::device::DeviceAccess;
+use crate::superblock::OpenSuperblock;
 
-const GRAMMAR: Grammar = Grammar::short("hL:U:lo:Vr:");
+const GRAMMAR: OptionSpec = OptionSpec::short("hL:U:lo:Vr:");
 /// Exit codes of sysexits.h.
 const USAGE: i32 = 64;
 const DATA: i32 = 65;
@@ -31,23 +31,23 @@ Options:
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match Given::read(&words::with_letters(args), &GRAMMAR, t) {
+    let done = match ParsedArgs::read(&cli_common::with_letters(args), &GRAMMAR, t) {
         Some(given) => tune(&given, t),
-        None => Err(Stop::said(USAGE)),
+        None => Err(ExitError::said(USAGE)),
     };
     if done.as_ref().is_err_and(|stop| stop.code == USAGE) {
         t.print(SYNOPSIS);
     }
-    words::end(t, done)
+    cli_common::end(t, done)
 }
 
-fn tune(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { format!("{SYNOPSIS}{HELP}") } else { words::version("tunegfs2") });
+        t.print(&if given.has('h') { format!("{SYNOPSIS}{HELP}") } else { cli_common::version("tunegfs2") });
         return Ok(0);
     }
     let [name] = given.operands.as_slice() else {
-        return Err(Stop::new(USAGE, "Incorrect number of arguments"));
+        return Err(ExitError::new(USAGE, "Incorrect number of arguments"));
     };
     let (mut protocol, mut table) = (None, given.option('L'));
     let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
@@ -55,11 +55,14 @@ fn tune(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         match option.split_once('=') {
             Some(("lockproto", value)) => protocol = Some(value),
             Some(("locktable", _)) if given.has('L') => {
-                return Err(Stop::new(USAGE, "The -L argument cannot be used with the 'locktable' option"));
+                return Err(ExitError::new(
+                    USAGE,
+                    "The -L argument cannot be used with the 'locktable' option",
+                ));
             }
             Some(("locktable", value)) => table = Some(value),
             _ => {
-                return Err(Stop::new(
+                return Err(ExitError::new(
                     USAGE,
                     format!("-o takes lockproto=NAME and locktable=CLUSTER:NAME, not {option}"),
                 ));
@@ -67,30 +70,30 @@ fn tune(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         }
     }
     let is_change = protocol.is_some() || table.is_some() || given.has('U') || given.has('r');
-    let access = if is_change { Access::Change } else { Access::Look };
-    let mut opened = Opened::open(t, name, access).map_err(|why| Stop::new(IO, why))?;
+    let access = if is_change { DeviceAccess::Change } else { DeviceAccess::Look };
+    let mut opened = OpenSuperblock::open(t, name, access).map_err(|why| ExitError::new(IO, why))?;
     let superblock = &mut opened.superblock;
     if let Some(uuid) = given.option('U') {
-        superblock.uuid = words::uuid(uuid).map_err(|why| Stop::new(255, why))?;
+        superblock.uuid = cli_common::uuid(uuid).map_err(|why| ExitError::new(255, why))?;
     }
     if let Some(protocol) = protocol {
-        words::check_protocol(protocol).map_err(|why| Stop::new(DATA, why))?;
-        superblock.lock_protocol = words::field(protocol);
+        cli_common::check_protocol(protocol).map_err(|why| ExitError::new(DATA, why))?;
+        superblock.lock_protocol = cli_common::field(protocol);
     }
     if let Some(table) = table {
         if !table.is_empty() || text(&superblock.lock_protocol) != "lock_nolock" {
-            words::check_table(table).map_err(|why| Stop::new(DATA, why))?;
+            cli_common::check_table(table).map_err(|why| ExitError::new(DATA, why))?;
         }
-        superblock.lock_table = words::field(table);
+        superblock.lock_table = cli_common::field(table);
     }
     if let Some(wished) = given.option('r') {
         superblock.format = match wished.parse() {
             Ok(FORMAT_OLD) if superblock.format == FORMAT_XATTR => {
-                return Err(Stop::new(DATA, "Regressing the filesystem format is not supported"));
+                return Err(ExitError::new(DATA, "Regressing the filesystem format is not supported"));
             }
             Ok(format @ (FORMAT_OLD | FORMAT_XATTR)) => format,
             _ => {
-                return Err(Stop::new(
+                return Err(ExitError::new(
                     DATA,
                     format!("Invalid format option '{wished}'\nThere are 1801 and 1802."),
                 ));
@@ -98,7 +101,7 @@ fn tune(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         };
     }
     if is_change {
-        opened.write().map_err(|why| Stop::new(IO, why))?;
+        opened.write().map_err(|why| ExitError::new(IO, why))?;
     }
     if given.has('l') || given.has(JSON) {
         list(t, &opened.superblock, given.has(JSON))?;
@@ -106,10 +109,10 @@ fn tune(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     Ok(0)
 }
 
-fn list(t: &mut Terminal<'_>, superblock: &Superblock, is_json: bool) -> Result<(), Stop> {
+fn list(t: &mut Terminal<'_>, superblock: &Superblock, is_json: bool) -> Result<(), ExitError> {
     let Superblock { format, block_bytes, block_shift, master, root, .. } = superblock;
     let (protocol, table) = (text(&superblock.lock_protocol), text(&superblock.lock_table));
-    let uuid = words::uuid_text(&superblock.uuid);
+    let uuid = cli_common::uuid_text(&superblock.uuid);
     if is_json {
         return Ok(t.json(&serde_json::json!({
             "uuid": uuid, "format": format, "block_bytes": block_bytes, "root": root.addr, "master": master.addr,

@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::mounts::ClusterState;
 pub use crate::mounts::claim::tools::ToolClaim;
-pub use crate::mounts::watch::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};
+pub use crate::mounts::probes::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};
 
-/// Mounts a file system. Takes a [`Wish`], and reports [`Step`]s as progress.
+/// Mounts a file system. Takes a [`MountRequest`], and reports [`MountProgress`]s as progress.
 pub const MOUNT: &str = "gfs2.mount";
-/// Returns all [`Mount`]s.
+/// Returns all [`MountStatus`]s.
 pub const LIST: &str = "gfs2.list";
-/// Runs an [`Ordered`] request. Long operations report their progress in bytes.
-pub const ORDER: &str = "gfs2.order";
-/// A [`ClaimRequest`]; [`Step`]s are reported meanwhile. Returns false if the node is in no cluster that could be asked.
+/// Runs an [`AdminRequest`] request. Long operations report their progress in bytes.
+pub const ADMINISTER: &str = "gfs2.order";
+/// A [`ClaimRequest`]; [`MountProgress`]s are reported meanwhile. Returns false if the node is in no cluster that could be asked.
 pub const CLAIM: &str = "gfs2.claim";
 
 /// A tool is about to write to a device, which no other node may use meanwhile.
@@ -26,12 +26,12 @@ pub struct ClaimRequest {
 }
 
 /// The major and minor device numbers of a mount's files.
-pub type Number = (u32, u32);
+pub type DeviceNumber = (u32, u32);
 
 /// The quota mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Quotas {
+pub enum QuotaOption {
     /// Usage is not tracked.
     #[default]
     Off,
@@ -45,7 +45,7 @@ pub enum Quotas {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
-pub struct Wish {
+pub struct MountRequest {
     pub device: String,
     pub path: String,
     pub lockproto: Option<String>,
@@ -63,7 +63,7 @@ pub struct Wish {
     pub noatime: bool,
     pub strictatime: bool,
     pub nodiratime: bool,
-    pub quota: Quotas,
+    pub quota: QuotaOption,
     pub commit: Option<u32>,
     pub statfs_quantum: Option<u32>,
     pub quota_quantum: Option<u32>,
@@ -79,7 +79,7 @@ pub fn pid_namespace() -> Option<u64> {
     std::fs::metadata("/proc/self/ns/pid").ok().map(|link| std::os::unix::fs::MetadataExt::ino(&link))
 }
 
-/// The options of a [`Wish`] that say when access times are updated.
+/// The options of a [`MountRequest`] that say when access times are updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
 pub struct AccessTimes {
@@ -91,7 +91,7 @@ pub struct AccessTimes {
 /// A progress report for a mount or a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Step {
+pub enum MountProgress {
     /// The request is waiting, with the reason if one is known.
     Waits(Option<String>),
     /// The file system is ready for the FUSE connection.
@@ -102,7 +102,7 @@ pub enum Step {
         device: String,
     },
     /// The device is mounted already, with this device number. The request fails, and the caller may bind that mount.
-    AlreadyMounted(Number),
+    AlreadyMounted(DeviceNumber),
     /// The device is claimed for as long as the caller stays connected to this socket.
     Claimed(PathBuf),
 }
@@ -110,11 +110,11 @@ pub enum Step {
 /// The status of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Mount {
+pub struct MountStatus {
     /// The mount options, with the effective lock protocol and lock table.
-    pub options: Wish,
+    pub options: MountRequest,
     /// The device number. `None` until the kernel has mounted the file system.
-    pub number: Option<Number>,
+    pub number: Option<DeviceNumber>,
     /// `mounting`, `mounted`, `frozen`, `withdrawn` or `unmounting`.
     pub state: String,
     /// The reason for a withdraw.
@@ -122,7 +122,7 @@ pub struct Mount {
     /// What blocks new glock grants, if anything.
     pub waits_for: Option<String>,
     /// The values in the superblock.
-    pub superblock: Superblock,
+    pub superblock: SuperblockInfo,
     /// The ID of this node's journal.
     pub jid: Option<usize>,
     /// The number of journals.
@@ -146,13 +146,13 @@ pub struct Mount {
     /// The number of open files.
     pub open_files: u64,
     /// Statistics since the file system was mounted.
-    pub counts: Counts,
+    pub counts: MountStatistics,
 }
 
 /// The main fields of a superblock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields of `gfs2_tool sb`")]
-pub struct Superblock {
+pub struct SuperblockInfo {
     pub lockproto: String,
     pub locktable: String,
     pub format: u32,
@@ -162,7 +162,7 @@ pub struct Superblock {
 /// The statistics of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Counts {
+pub struct MountStatistics {
     /// The number of FUSE requests.
     pub requests: u64,
     /// The median and 99th percentile of request latency, in microseconds.
@@ -189,7 +189,7 @@ pub struct Counts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the names say it")]
-pub enum Owner {
+pub enum QuotaOwner {
     User(u32),
     Group(u32),
 }
@@ -197,8 +197,8 @@ pub enum Owner {
 /// An owner's limits and usage, in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the columns of gfs2_quota")]
-pub struct Quota {
-    pub owner: Owner,
+pub struct QuotaInfo {
+    pub owner: QuotaOwner,
     pub limit: u64,
     pub warn: u64,
     pub value: i64,
@@ -206,7 +206,7 @@ pub struct Quota {
 
 /// A glock, as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Glock {
+pub struct GlockInfo {
     /// The type and number, such as `2/8117`.
     pub name: String,
     /// `UN`, `SH` or `EX`.
@@ -225,22 +225,22 @@ pub struct Glock {
 
 /// The holders and waiters of a path's glock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Why {
+pub struct PathLockInfo {
     /// The part of the path, from the mount's root, that could be resolved without waiting.
     pub path: String,
     /// The glock of that path.
-    pub glock: Glock,
+    pub glock: GlockInfo,
     /// The lock manager's view. `None` if the mount does not use one.
-    pub cluster: Option<ha_locks::api::Why>,
-    /// What blocks new glock grants, as in [`Mount::waits_for`].
+    pub cluster: Option<ha_locks::api::ResourceContention>,
+    /// What blocks new glock grants, as in [`MountStatus::waits_for`].
     pub waits_for: Option<String>,
 }
 
 /// An administrative request for a mount. Replies are empty unless the variant says what it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Order {
-    /// Freezes the file system, and replies when all nodes have stopped. They thaw automatically unless [`Order::StayFrozen`]
+pub enum AdminCommand {
+    /// Freezes the file system, and replies when all nodes have stopped. They thaw automatically unless [`AdminCommand::StayFrozen`]
     /// follows, because the caller may have gone.
     Freeze,
     /// Confirms a freeze, so that it lasts until a thaw.
@@ -263,16 +263,16 @@ pub enum Order {
     AddJournal(u64),
     /// Returns the size of each journal in bytes.
     Journals,
-    /// Returns all non-empty [`Quota`]s.
+    /// Returns all non-empty [`QuotaInfo`]s.
     Quotas,
-    /// Returns one owner's [`Quota`].
-    Quota(Owner),
+    /// Returns one owner's [`QuotaInfo`].
+    Quota(QuotaOwner),
     /// Sets an owner's limit, warning level and usage. `None` leaves a value unchanged.
-    SetQuota(Owner, [Option<u64>; 3]),
+    SetQuota(QuotaOwner, [Option<u64>; 3]),
     /// Returns each owner with the number of blocks that its files use.
     Usage,
     /// Changes the quota mode.
-    SetQuotas(Quotas),
+    SetQuotas(QuotaOption),
     /// Changes when access times are updated.
     SetAccessTimes {
         /// The new options.
@@ -280,17 +280,17 @@ pub enum Order {
         /// No access time is updated until the next request of this kind.
         is_read_only: bool,
     },
-    /// Returns the [`Glock`]s, starting with those that have waiters.
+    /// Returns the [`GlockInfo`]s, starting with those that have waiters.
     Glocks,
-    /// Returns the [`Why`] of the path with these components, starting at the root.
+    /// Returns the [`PathLockInfo`] of the path with these components, starting at the root.
     Why(Vec<String>),
 }
 
 /// An administrative request, addressed to one mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ordered {
+pub struct AdminRequest {
     /// The mount's device number.
-    pub number: Number,
+    pub number: DeviceNumber,
     /// The request.
-    pub order: Order,
+    pub order: AdminCommand,
 }

@@ -4,15 +4,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fuse::Reply;
-use fuse::wire::{Operation, Request, When};
-use gfs2_core::attributes::Expect;
-use gfs2_core::files::Settings;
-use gfs2_node::{Changes, Error, FileId, Host as _};
+use fuse::wire::{Operation, Request, TimeOrNow};
+use gfs2_core::file_data::InodeAttributes;
+use gfs2_core::xattr::XattrPrecondition;
+use gfs2_node::{FileId, NodeError, NodeHost as _, SetattrRequest};
 use gfs2_ondisk::Dinode;
 
-use crate::calls::{Calls, done, end};
-use crate::convert::{self, LONG};
-use crate::process::Process;
+use crate::caller::CallingProcess;
+use crate::convert::{self, LONG_CACHE_TIMEOUT};
+use crate::dispatch::{Dispatcher, done, end};
 
 /// Replies to getxattr or listxattr. A `size` of 0 asks only for the length.
 fn sized(reply: Reply, size: u32, bytes: &[u8]) {
@@ -23,19 +23,24 @@ fn sized(reply: Reply, size: u32, bytes: &[u8]) {
     }
 }
 
-impl Calls {
-    async fn set(&self, file: FileId, given: &fuse::wire::Changes, who: Process) -> Result<Dinode, Error> {
+impl Dispatcher {
+    async fn set(
+        &self,
+        file: FileId,
+        given: &fuse::wire::AttributeChanges,
+        who: CallingProcess,
+    ) -> Result<Dinode, NodeError> {
         let (times, now) = ([given.atime, given.mtime], self.host.time());
-        let names_times = times.iter().any(|when| matches!(when, Some(When::At(_))));
+        let names_times = times.iter().any(|when| matches!(when, Some(TimeOrNow::At(_))));
         let [atime, mtime] = times.map(|when| convert::time(when, now));
-        let settings = Settings { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
+        let settings = InodeAttributes { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
         let (size, takes_privileges) = (given.size, given.takes_privileges);
-        self.node.set(file, &Changes { settings, size, names_times, takes_privileges }, &who).await
+        self.node.set(file, &SetattrRequest { settings, size, names_times, takes_privileges }, &who).await
     }
 
     pub fn of_attributes(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.numbers.file(request.node), request.uid);
-        let (numbers, who) = (self.numbers, Process::of(request));
+        let (numbers, who) = (self.numbers, CallingProcess::of(request));
         match request.operation {
             Operation::Getattr => self.task(async move |c| {
                 end(reply, c.getattr(file, who.pid).await, |reply, (inode, may_cache)| {
@@ -45,7 +50,7 @@ impl Calls {
             }),
             Operation::Setattr(given) => self.task(async move |c| {
                 // The kernel applies this reply even if an invalidation overtakes it.
-                let valid = if c.is_shared() { Duration::ZERO } else { LONG };
+                let valid = if c.is_shared() { Duration::ZERO } else { LONG_CACHE_TIMEOUT };
                 end(reply, c.set(file, &given, who).await, |r, inode| {
                     r.attributes(&numbers.attributes(&inode), valid);
                 });
@@ -72,9 +77,9 @@ impl Calls {
             }),
             Operation::Setxattr { name, value, flags } => {
                 let expect = match flags as i32 {
-                    libc::XATTR_CREATE => Expect::None,
-                    libc::XATTR_REPLACE => Expect::Some,
-                    _ => Expect::Any,
+                    libc::XATTR_CREATE => XattrPrecondition::None,
+                    libc::XATTR_REPLACE => XattrPrecondition::Some,
+                    _ => XattrPrecondition::Any,
                 };
                 let (name, value) = (name.to_vec(), value.to_vec());
                 self.task(async move |c| {
@@ -107,7 +112,7 @@ impl Calls {
         file: FileId,
         command: u32,
         (input, size): (&[u8], u32),
-        who: Process,
+        who: CallingProcess,
         reply: Reply,
     ) {
         const GET_FLAGS: u32 = 0x6601;

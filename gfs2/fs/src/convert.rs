@@ -3,33 +3,33 @@
 use std::time::Duration;
 
 use block::IoErrorKind;
-use fuse::wire::{self, Attributes, Entry, ROOT, When};
-use gfs2_node::{Error, FileId, Found, Refused, Time};
-use gfs2_ondisk::{Dinode, Flags};
+use fuse::wire::{self, Attributes, Entry, ROOT, TimeOrNow};
+use gfs2_node::{FileId, LookupResult, NodeError, Timestamp, UserError};
+use gfs2_ondisk::{Dinode, DinodeFlags};
 
 /// The cache timeout for data that is invalidated explicitly before it becomes stale.
-pub const LONG: Duration = Duration::from_secs(24 * 60 * 60);
+pub const LONG_CACHE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Each dinode flag with its equivalents for FS_IOC_GETFLAGS and FS_IOC_FSGETXATTR.
 const FLAGS: [(u32, u32, u32); 5] = [
-    (Flags::SYNC, 0x8, 0x20),
-    (Flags::IMMUTABLE, 0x10, 0x8),
-    (Flags::APPEND_ONLY, 0x20, 0x10),
-    (Flags::NO_ATIME, 0x80, 0x40),
-    (Flags::TOP_DIRECTORY, 0x2_0000, 0),
+    (DinodeFlags::SYNC, 0x8, 0x20),
+    (DinodeFlags::IMMUTABLE, 0x10, 0x8),
+    (DinodeFlags::APPEND_ONLY, 0x20, 0x10),
+    (DinodeFlags::NO_ATIME, 0x80, 0x40),
+    (DinodeFlags::TOP_DIRECTORY, 0x2_0000, 0),
 ];
-const JOURNAL_DATA: u32 = 0x4000;
+const FS_JOURNAL_DATA_FL: u32 = 0x4000;
 /// Marks a hashed directory. Users cannot set this flag.
-const INDEX: u32 = 0x1000;
+const FS_INDEX_FL: u32 = 0x1000;
 
 /// The per-mount constants that the conversions need.
 #[derive(Clone, Copy, Debug)]
-pub struct Numbers {
+pub struct AttrConverter {
     pub root: FileId,
     pub block_bytes: u32,
 }
 
-impl Numbers {
+impl AttrConverter {
     pub fn node(&self, file: FileId) -> u64 {
         if file == self.root { ROOT } else { file.0 }
     }
@@ -60,7 +60,7 @@ impl Numbers {
         }
     }
 
-    pub fn entry(&self, Found { inode, lease }: &Found, valid: Duration) -> Entry {
+    pub fn entry(&self, LookupResult { inode, lease }: &LookupResult, valid: Duration) -> Entry {
         let (node, attributes) = (self.node(FileId::of(inode.inum)), self.attributes(inode));
         Entry { node, generation: inode.inum.formal, attributes, valid, name_valid: *lease }
     }
@@ -71,30 +71,31 @@ pub fn device(rdev: u32) -> (u32, u32) {
     (rdev >> 8 & 0xfff, rdev & 0xff | rdev >> 12 & 0xf_ff00)
 }
 
-pub fn time(when: Option<When>, now: Time) -> Option<Time> {
+pub fn time(when: Option<TimeOrNow>, now: Timestamp) -> Option<Timestamp> {
     when.map(|when| match when {
-        When::Now => now,
-        When::At(wire::Time { seconds, nanos }) => Time(seconds as i64, nanos),
+        TimeOrNow::Now => now,
+        TimeOrNow::At(wire::Time { seconds, nanos }) => Timestamp(seconds as i64, nanos),
     })
 }
 
 fn journals_data(inode: &Dinode) -> u32 {
-    if inode.is_directory() { Flags::INHERIT_JDATA } else { Flags::JDATA }
+    if inode.is_directory() { DinodeFlags::INHERIT_JDATA } else { DinodeFlags::JDATA }
 }
 
 /// An inode's flags as FS_IOC_GETFLAGS (lsattr(1)) and FS_IOC_FSGETXATTR report them.
 pub fn flags(inode: &Dinode) -> (u32, u32) {
-    let more = [(journals_data(inode), JOURNAL_DATA, 0), (Flags::EXHASH, INDEX, 0)];
+    let more = [(journals_data(inode), FS_JOURNAL_DATA_FL, 0), (DinodeFlags::EXHASH, FS_INDEX_FL, 0)];
     let set = FLAGS.into_iter().chain(more).filter(|(own, ..)| inode.has(*own));
     set.fold((0, 0), |all, (_, flag, other)| (all.0 | flag, all.1 | other))
 }
 
 /// Converts FS_IOC_SETFLAGS flags to dinode flags. Returns `None` if a flag is unknown.
 pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
-    let all = || FLAGS.into_iter().chain([(journals_data(inode), JOURNAL_DATA, 0), (0, INDEX, 0)]);
+    let all =
+        || FLAGS.into_iter().chain([(journals_data(inode), FS_JOURNAL_DATA_FL, 0), (0, FS_INDEX_FL, 0)]);
     let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);
     // A directory's own content is always journaled.
-    let kept = if inode.is_directory() { inode.flags & Flags::JDATA } else { 0 };
+    let kept = if inode.is_directory() { inode.flags & DinodeFlags::JDATA } else { 0 };
     (unknown == 0)
         .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(kept, |own, (flag, ..)| own | flag))
 }
@@ -109,34 +110,34 @@ pub fn own_flags_from_xflags(inode: &Dinode, xflags: u32) -> Option<u32> {
     own_flags(inode, expressed().fold(flags(inode).0, apply)).filter(|_| unknown == 0)
 }
 
-pub fn errno(error: &Error) -> i32 {
+pub fn errno(error: &NodeError) -> i32 {
     let refused = match error {
-        Error::Refused(refused) => refused,
-        Error::Io(e) if e.kind == IoErrorKind::NoSpace => return libc::ENOSPC,
-        Error::Busy => return libc::EAGAIN,
-        Error::Interrupted => return libc::EINTR,
-        Error::TooManyLocks => return libc::ENOLCK,
+        NodeError::Refused(refused) => refused,
+        NodeError::Io(e) if e.kind == IoErrorKind::NoSpace => return libc::ENOSPC,
+        NodeError::Busy => return libc::EAGAIN,
+        NodeError::Interrupted => return libc::EINTR,
+        NodeError::TooManyLocks => return libc::ENOLCK,
         _ => return libc::EIO,
     };
     match refused {
-        Refused::NotFound => libc::ENOENT,
-        Refused::Exists => libc::EEXIST,
-        Refused::NotEmpty => libc::ENOTEMPTY,
-        Refused::NotDirectory => libc::ENOTDIR,
-        Refused::IsDirectory => libc::EISDIR,
-        Refused::Invalid => libc::EINVAL,
-        Refused::NoSpace => libc::ENOSPC,
-        Refused::Quota => libc::EDQUOT,
-        Refused::NameTooLong => libc::ENAMETOOLONG,
-        Refused::TooLarge => libc::EFBIG,
-        Refused::TooManyLinks => libc::EMLINK,
-        Refused::NoAttribute => libc::ENODATA,
-        Refused::ValueTooLarge => libc::E2BIG,
-        Refused::Immutable | Refused::NotOwner => libc::EPERM,
-        Refused::AccessDenied => libc::EACCES,
-        Refused::Unsupported => libc::EOPNOTSUPP,
-        Refused::Stale => libc::ESTALE,
-        Refused::ReadOnly => libc::EROFS,
-        Refused::Frozen | Refused::Withdrawn => libc::EIO,
+        UserError::NotFound => libc::ENOENT,
+        UserError::Exists => libc::EEXIST,
+        UserError::NotEmpty => libc::ENOTEMPTY,
+        UserError::NotDirectory => libc::ENOTDIR,
+        UserError::IsDirectory => libc::EISDIR,
+        UserError::Invalid => libc::EINVAL,
+        UserError::NoSpace => libc::ENOSPC,
+        UserError::Quota => libc::EDQUOT,
+        UserError::NameTooLong => libc::ENAMETOOLONG,
+        UserError::TooLarge => libc::EFBIG,
+        UserError::TooManyLinks => libc::EMLINK,
+        UserError::NoAttribute => libc::ENODATA,
+        UserError::ValueTooLarge => libc::E2BIG,
+        UserError::Immutable | UserError::NotOwner => libc::EPERM,
+        UserError::AccessDenied => libc::EACCES,
+        UserError::Unsupported => libc::EOPNOTSUPP,
+        UserError::Stale => libc::ESTALE,
+        UserError::ReadOnly => libc::EROFS,
+        UserError::Frozen | UserError::Withdrawn => libc::EIO,
     }
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use block::{BlockDevice, IoError, IoErrorKind};
 use gfs2_ondisk::Disk;
-use reactor::{Blocking, FileDevice, FileOptions};
+use reactor::{BlockingDevice, FileDevice, FileOptions};
 use rustix::fs::FlockOperation;
 
 /// How often a suspended job checks whether it may write again.
-const SUSPENDED: Duration = Duration::from_millis(20);
+const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum size of one read request of a job.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Who else may use a device path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Others {
+pub enum DeviceSharing {
     /// Anyone. The caller only inspects the device.
     Unknown,
     /// Nobody.
@@ -62,7 +62,7 @@ pub fn is_protected(path: &str) -> bool {
 /// Opens a file or a kernel block device. The returned `File` holds a lock that keeps out mkfs.gfs2 and fsck.gfs2.
 pub fn open(
     path: &str,
-    others: Others,
+    others: DeviceSharing,
     is_read_only: bool,
 ) -> Result<(Arc<dyn BlockDevice>, Option<File>), String> {
     let failed = |e: &dyn std::fmt::Display| format!("{path}: {e}");
@@ -76,13 +76,13 @@ pub fn open(
     let sector = if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(&e))? } else { 512 };
     // Other users of a loop device's backing file lock that file.
     let below = file_of(Path::new(path))
-        .filter(|_| others != Others::Unknown)
+        .filter(|_| others != DeviceSharing::Unknown)
         .map(File::open)
         .transpose()
         .map_err(|e| failed(&e))?;
-    let locked = below.or(Some(file).filter(|_| others == Others::Nodes));
+    let locked = below.or(Some(file).filter(|_| others == DeviceSharing::Nodes));
     let how = match others {
-        Others::None if !is_read_only => FlockOperation::NonBlockingLockExclusive,
+        DeviceSharing::None if !is_read_only => FlockOperation::NonBlockingLockExclusive,
         _ => FlockOperation::NonBlockingLockShared,
     };
     if locked.as_ref().is_some_and(|file| rustix::fs::flock(file, how).is_err()) {
@@ -90,10 +90,10 @@ pub fn open(
     }
     let options = FileOptions {
         // Writes by other nodes do not update this host's page cache.
-        direct: is_block && others != Others::None,
+        direct: is_block && others != DeviceSharing::None,
         read_only: is_read_only,
         block_bytes: sector,
-        exclusive: others == Others::None,
+        exclusive: others == DeviceSharing::None,
         ..FileOptions::default()
     };
     let device = FileDevice::open(Path::new(path), options).map_err(|e| e.to_string())?;
@@ -102,14 +102,14 @@ pub fn open(
 
 /// A blocking disk for jobs. `may_write` says whether a write is allowed now, or returns `None` if writes will never be allowed
 /// again.
-pub struct Waiting<F> {
-    device: Blocking,
+pub struct BlockingDisk<F> {
+    device: BlockingDevice,
     may_write: F,
 }
 
-impl<F: Fn() -> Option<bool>> Waiting<F> {
+impl<F: Fn() -> Option<bool>> BlockingDisk<F> {
     pub fn open(device: Arc<dyn BlockDevice>, may_write: F) -> std::io::Result<Self> {
-        Ok(Waiting { device: Blocking::open(device)?, may_write })
+        Ok(BlockingDisk { device: BlockingDevice::open(device)?, may_write })
     }
 
     fn sector(&self) -> u64 {
@@ -117,7 +117,7 @@ impl<F: Fn() -> Option<bool>> Waiting<F> {
     }
 }
 
-impl<F: Fn() -> Option<bool>> Disk for Waiting<F> {
+impl<F: Fn() -> Option<bool>> Disk for BlockingDisk<F> {
     fn size_bytes(&self) -> u64 {
         self.device.geometry().size_bytes
     }
@@ -136,7 +136,7 @@ impl<F: Fn() -> Option<bool>> Disk for Waiting<F> {
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
         while !(self.may_write)().ok_or(IoError::at(IoErrorKind::Fenced, at))? {
-            std::thread::sleep(SUSPENDED);
+            std::thread::sleep(SUSPEND_POLL_INTERVAL);
         }
         self.device.write(at, bytes, false)
     }

@@ -13,12 +13,12 @@ use rustix::net::{
     SendFlags, recvmsg, sendmsg,
 };
 
-use crate::api::Number;
+use crate::api::DeviceNumber;
 
 const VERSION: u32 = 1;
 
 /// Sends a mount's FUSE connection and device number to the receiver at `socket`.
-pub fn send(socket: &Path, fuse: impl AsFd, (major, minor): Number) -> io::Result<()> {
+pub fn send(socket: &Path, fuse: impl AsFd, (major, minor): DeviceNumber) -> io::Result<()> {
     let to = UnixDatagram::unbound()?;
     to.connect(socket)?;
     let (mut space, fds) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [fuse.as_fd()]);
@@ -30,21 +30,21 @@ pub fn send(socket: &Path, fuse: impl AsFd, (major, minor): Number) -> io::Resul
 }
 
 /// A socket that receives one FUSE connection. Only root can access its directory.
-pub(crate) struct Receiver {
+pub(crate) struct HandoverReceiver {
     socket: UnixDatagram,
     pub path: PathBuf,
 }
 
-impl Receiver {
-    pub fn bind(folder: &Path, name: u64) -> io::Result<Receiver> {
+impl HandoverReceiver {
+    pub fn bind(folder: &Path, name: u64) -> io::Result<HandoverReceiver> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         let path = folder.join(name.to_string());
         // A killed daemon may have left the socket behind.
         let _ = std::fs::remove_file(&path);
-        Ok(Receiver { socket: UnixDatagram::bind(&path)?, path })
+        Ok(HandoverReceiver { socket: UnixDatagram::bind(&path)?, path })
     }
 
-    pub fn receive(&self, limit: Duration) -> io::Result<(OwnedFd, Number)> {
+    pub fn receive(&self, limit: Duration) -> io::Result<(OwnedFd, DeviceNumber)> {
         self.socket.set_read_timeout(Some(limit))?;
         let (mut bytes, mut space) = ([0; 12], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
         let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -61,7 +61,7 @@ impl Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for HandoverReceiver {
     fn drop(&mut self) {
         // If this fails, the next receiver with the same name removes the file.
         let _ = std::fs::remove_file(&self.path);

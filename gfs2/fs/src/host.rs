@@ -12,26 +12,26 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base::Mono;
 use block::BlockDevice;
-use gfs2_node::{Error, FileId, Job, Level, Node, Time, Told, Wish, WriteCall};
-use ha_locks::session::{Heard, Session};
-use reactor::{Event, Home, Resident, clock};
+use gfs2_node::{DiskJob, FileId, GlockRequest, LogLevel, Node, NodeError, NodeEvent, Timestamp, WriteCall};
+use ha_locks::session::{LockSessionEvent, Session};
+use reactor::{Event, Handler, ReactorThread, clock};
 
-use crate::convert::{LONG, Numbers};
-use crate::device::Waiting;
-use crate::forgetter::{FAILED, Forgetter, GROW, OF_NAME, RELOAD};
+use crate::convert::{AttrConverter, LONG_CACHE_TIMEOUT};
+use crate::dentries::DentryTracker;
+use crate::device::BlockingDisk;
+use crate::dlm_locks::DlmGlocks;
 use crate::in_flight::InFlight;
-use crate::inspect;
-use crate::locks::Locks;
-use crate::places::Places;
-use crate::writeback::{self, Writeback};
+use crate::invalidator::{FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, Invalidator, RELOAD_BIT};
+use crate::syscall_inspect;
+use crate::writeback::{self, WritebackMonitor};
 
 /// Write calls that are checked concurrently.
 const CALL_CHECKS_MAX: usize = 64;
 
 /// A message from another thread to the node.
-pub enum Mail {
-    Heard(Heard),
-    Told(Told),
+pub enum NodeMessage {
+    Heard(LockSessionEvent),
+    Told(NodeEvent),
     /// The mount must withdraw, for this reason.
     Broken(String),
 }
@@ -39,18 +39,18 @@ pub enum Mail {
 /// The node's message queue. It holds at most one reply per request of the node, and one message from each other node.
 #[derive(Clone)]
 pub struct Inbox {
-    mail: Arc<Mutex<Vec<Mail>>>,
-    home: Home,
+    mail: Arc<Mutex<Vec<NodeMessage>>>,
+    home: ReactorThread,
     /// The node has lost its glocks.
     is_lost: Arc<AtomicBool>,
 }
 
 impl Inbox {
-    pub fn new(home: Home) -> Inbox {
+    pub fn new(home: ReactorThread) -> Inbox {
         Inbox { mail: Arc::default(), home, is_lost: Arc::default() }
     }
 
-    pub fn put(&self, more: impl IntoIterator<Item = Mail>) {
+    pub fn put(&self, more: impl IntoIterator<Item = NodeMessage>) {
         let mut mail = self.mail.lock().unwrap_or_else(PoisonError::into_inner);
         let was_empty = mail.is_empty();
         mail.extend(more);
@@ -59,39 +59,45 @@ impl Inbox {
         let _ = was_empty && self.home.run(|_| ());
     }
 
-    pub fn hear(&self, heard: &[Heard]) {
-        self.is_lost.fetch_or(heard.contains(&Heard::Lost), Ordering::AcqRel);
-        self.put(heard.iter().filter(|one| !matches!(one, Heard::Waits { .. })).cloned().map(Mail::Heard));
+    pub fn hear(&self, heard: &[LockSessionEvent]) {
+        self.is_lost.fetch_or(heard.contains(&LockSessionEvent::Lost), Ordering::AcqRel);
+        self.put(
+            heard
+                .iter()
+                .filter(|one| !matches!(one, LockSessionEvent::Waits { .. }))
+                .cloned()
+                .map(NodeMessage::Heard),
+        );
     }
 
-    fn take(&self) -> Vec<Mail> {
+    fn take(&self) -> Vec<NodeMessage> {
         std::mem::take(&mut *self.mail.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// The kernel's side of a mount.
-pub struct Kernel {
+pub struct KernelHandles {
     pub fuse: Arc<OwnedFd>,
-    pub forgetter: Forgetter,
+    pub forgetter: Invalidator,
 }
 
-pub struct Host {
+pub struct ReactorHost {
     /// The prefix of log lines.
     pub name: String,
     device: Arc<dyn BlockDevice>,
-    numbers: Numbers,
+    numbers: AttrConverter,
     pub inbox: Inbox,
     session: RefCell<Option<Arc<Session>>>,
-    locks: RefCell<Locks>,
+    locks: RefCell<DlmGlocks>,
     /// Events for the node that originate on this thread.
-    told: RefCell<VecDeque<Told>>,
-    pub kernel: RefCell<Option<Kernel>>,
-    pub places: RefCell<Places>,
+    told: RefCell<VecDeque<NodeEvent>>,
+    pub kernel: RefCell<Option<KernelHandles>>,
+    pub places: RefCell<DentryTracker>,
     /// Numbers the requests to invalidate a directory entry.
     names: Cell<u64>,
     /// The kernel can map files that bypass its page cache.
     pub can_map_uncached: Cell<bool>,
-    pub writeback: RefCell<Writeback>,
+    pub writeback: RefCell<WritebackMonitor>,
     pub requests: InFlight,
     pub read_inspections: InFlight,
     /// Checks in flight whether a write call has returned.
@@ -100,17 +106,17 @@ pub struct Host {
     lease_end: Cell<Option<Mono>>,
 }
 
-impl Host {
+impl ReactorHost {
     pub fn new(
         name: String,
         device: Arc<dyn BlockDevice>,
-        numbers: Numbers,
+        numbers: AttrConverter,
         inbox: Inbox,
         session: Option<Session>,
-    ) -> Host {
+    ) -> ReactorHost {
         let (session, locks, told, kernel) =
             (RefCell::new(session.map(Arc::new)), RefCell::default(), RefCell::default(), RefCell::default());
-        Host {
+        ReactorHost {
             name,
             device,
             numbers,
@@ -132,10 +138,9 @@ impl Host {
 
     /// For how long the kernel may cache attributes. A node can be fenced once its lease has expired, even while its daemon is frozen.
     pub fn attribute_timeout(&self) -> Duration {
-        self.session
-            .borrow()
-            .as_ref()
-            .map_or(LONG, |session| session.acts_until().since(clock::now()).min(LONG))
+        self.session.borrow().as_ref().map_or(LONG_CACHE_TIMEOUT, |session| {
+            session.acts_until().since(clock::now()).min(LONG_CACHE_TIMEOUT)
+        })
     }
 
     /// Whether the lease has expired since the last call.
@@ -144,19 +149,20 @@ impl Host {
         self.lease_end.replace(end).is_some() && end.is_none()
     }
 
-    pub fn report_lost_writeback(&self, file: FileId, error: &Error) {
+    pub fn report_lost_writeback(&self, file: FileId, error: &NodeError) {
         self.writeback.borrow_mut().fail(&self.name, file, error, clock::now());
     }
 
-    fn resize(&self, number: u64, send: impl FnOnce(&Forgetter) -> std::io::Result<()>) {
+    fn resize(&self, number: u64, send: impl FnOnce(&Invalidator) -> std::io::Result<()>) {
         if self.kernel.borrow().as_ref().is_none_or(|kernel| send(&kernel.forgetter).is_err()) {
-            self.told.borrow_mut().push_back(Told::Resized(number, false));
+            self.told.borrow_mut().push_back(NodeEvent::Resized(number, false));
         }
     }
 
     /// Invalidates the kernel's cached entry for a directory.
     pub fn forget_place(&self, file: FileId) {
-        let (number, kernel) = (self.names.replace(self.names.get() + 1) | OF_NAME, self.kernel.borrow());
+        let (number, kernel) =
+            (self.names.replace(self.names.get() + 1) | INVALIDATE_ENTRY_BIT, self.kernel.borrow());
         if let Some(forgetter) = kernel.as_ref().map(|kernel| &kernel.forgetter)
             && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
         {
@@ -165,9 +171,9 @@ impl Host {
         }
     }
 
-    fn with_session(&self, call: impl FnOnce(&Session) -> Result<(), ha_locks::Trouble>) {
+    fn with_session(&self, call: impl FnOnce(&Session) -> Result<(), ha_locks::LockManagerError>) {
         if self.session.borrow().as_deref().is_none_or(|session| call(session).is_err()) {
-            self.told.borrow_mut().push_back(Told::Lost);
+            self.told.borrow_mut().push_back(NodeEvent::Lost);
         }
     }
 
@@ -180,14 +186,14 @@ impl Host {
     }
 }
 
-impl gfs2_node::Host for Host {
+impl gfs2_node::NodeHost for ReactorHost {
     fn now(&self) -> Mono {
         clock::now()
     }
 
-    fn time(&self) -> Time {
+    fn time(&self) -> Timestamp {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Time(since.as_secs() as i64, since.subsec_nanos())
+        Timestamp(since.as_secs() as i64, since.subsec_nanos())
     }
 
     fn may_act(&self) -> bool {
@@ -195,7 +201,7 @@ impl gfs2_node::Host for Host {
         !self.inbox.is_lost.load(Ordering::Acquire) && self.session.borrow().as_ref().is_some_and(is_in)
     }
 
-    fn ask(&self, wish: Wish) {
+    fn ask(&self, wish: GlockRequest) {
         self.told.borrow_mut().extend(self.locks.borrow_mut().wish(wish));
     }
 
@@ -212,7 +218,7 @@ impl gfs2_node::Host for Host {
         self.locks.take();
     }
 
-    fn start(&self, number: u64, job: Job) {
+    fn start(&self, number: u64, job: DiskJob) {
         let (device, inbox, session) =
             (Arc::clone(&self.device), self.inbox.clone(), self.session.borrow().clone());
         let name = self.name.clone();
@@ -225,22 +231,23 @@ impl gfs2_node::Host for Host {
             let opened = device
                 .refresh()
                 .map_err(std::io::Error::other)
-                .and_then(|_| Waiting::open(device, may_write));
+                .and_then(|_| BlockingDisk::open(device, may_write));
             match opened {
                 Ok(mut disk) => job(&mut disk),
                 Err(e) => tracing::error!("{name}: {e}"),
             }
             drop(session);
-            inbox.put([Mail::Told(Told::Done(number))]);
+            inbox.put([NodeMessage::Told(NodeEvent::Done(number))]);
         };
         if let Err(e) = std::thread::Builder::new().name("gfs2-job".into()).spawn(body) {
             tracing::error!("{}: {e}", self.name);
-            self.told.borrow_mut().push_back(Told::Done(number));
+            self.told.borrow_mut().push_back(NodeEvent::Done(number));
         }
     }
 
     fn forget_attributes(&self, file: FileId) -> bool {
-        let forget = |kernel: &Kernel| fuse::notify::forget_attributes(&kernel.fuse, self.numbers.node(file));
+        let forget =
+            |kernel: &KernelHandles| fuse::notify::forget_attributes(&kernel.fuse, self.numbers.node(file));
         // A connection that has ended has nothing to invalidate.
         self.kernel.borrow().as_ref().is_none_or(|kernel| forget(kernel).unwrap_or(true))
     }
@@ -251,7 +258,7 @@ impl gfs2_node::Host for Host {
         match kernel.as_ref().map(|kernel| &kernel.forgetter) {
             // If the helper has died, its reader thread reports that.
             Some(forgetter) => _ = forgetter.forget(number, self.numbers.node(file), &ranges),
-            None => self.told.borrow_mut().push_back(Told::Forgotten(number)),
+            None => self.told.borrow_mut().push_back(NodeEvent::Forgotten(number)),
         }
     }
 
@@ -267,7 +274,7 @@ impl gfs2_node::Host for Host {
         let checks = &mut *self.call_checks.borrow_mut();
         let Some(index) = checks.iter().position(|(checked, _)| *checked == call) else {
             checks.truncate(CALL_CHECKS_MAX - 1);
-            checks.push_front((call, inspect::start(move || inspect::has_returned(call))));
+            checks.push_front((call, syscall_inspect::start(move || syscall_inspect::has_returned(call))));
             return false;
         };
         let result = checks[index].1.try_recv();
@@ -277,23 +284,23 @@ impl gfs2_node::Host for Host {
         result == Ok(true)
     }
 
-    fn log(&self, level: Level, line: &str) {
+    fn log(&self, level: LogLevel, line: &str) {
         match level {
-            Level::Info => tracing::info!("{}: {line}", self.name),
-            Level::Warning => tracing::warn!("{}: {line}", self.name),
-            Level::Error => tracing::error!("{}: {line}", self.name),
+            LogLevel::Info => tracing::info!("{}: {line}", self.name),
+            LogLevel::Warning => tracing::warn!("{}: {line}", self.name),
+            LogLevel::Error => tracing::error!("{}: {line}", self.name),
         }
     }
 }
 
 /// Runs a node on its reactor.
-pub struct Runner {
+pub struct NodeRunner {
     pub node: Rc<Node>,
-    pub host: Rc<Host>,
-    pub calls: Rc<crate::calls::Calls>,
+    pub host: Rc<ReactorHost>,
+    pub calls: Rc<crate::dispatch::Dispatcher>,
 }
 
-impl Resident for Runner {
+impl Handler for NodeRunner {
     fn event(&mut self, _: Mono, _: Event) {}
 
     fn turn(&mut self, now: Mono) -> bool {
@@ -301,16 +308,19 @@ impl Resident for Runner {
         let mut any = !mail.is_empty();
         for mail in mail {
             let told = match mail {
-                Mail::Heard(heard) => self.host.locks.borrow_mut().hear(now, heard),
-                Mail::Told(Told::Forgotten(number)) if number & OF_NAME != 0 => {
+                NodeMessage::Heard(heard) => self.host.locks.borrow_mut().hear(now, heard),
+                NodeMessage::Told(NodeEvent::Forgotten(number)) if number & INVALIDATE_ENTRY_BIT != 0 => {
                     self.host.places.borrow_mut().left(number);
                     None
                 }
-                Mail::Told(Told::Forgotten(number)) if number & (GROW | RELOAD) != 0 => {
-                    Some(Told::Resized(number & !(GROW | RELOAD | FAILED), number & FAILED == 0))
+                NodeMessage::Told(NodeEvent::Forgotten(number)) if number & (GROW_BIT | RELOAD_BIT) != 0 => {
+                    Some(NodeEvent::Resized(
+                        number & !(GROW_BIT | RELOAD_BIT | FAILED_BIT),
+                        number & FAILED_BIT == 0,
+                    ))
                 }
-                Mail::Told(told) => Some(told),
-                Mail::Broken(why) => {
+                NodeMessage::Told(told) => Some(told),
+                NodeMessage::Broken(why) => {
                     self.node.withdraw(&why);
                     None
                 }
@@ -336,7 +346,7 @@ impl Resident for Runner {
     }
 }
 
-impl Drop for Runner {
+impl Drop for NodeRunner {
     fn drop(&mut self) {
         self.node.abandon();
         self.host.kernel.take();

@@ -6,20 +6,20 @@ use std::cell::Cell;
 pub struct InFlight(Cell<usize>);
 
 /// Counts one operation until it is dropped.
-pub struct Counted<'a>(&'a InFlight);
+pub struct InFlightGuard<'a>(&'a InFlight);
 
 impl InFlight {
     pub fn count(&self) -> usize {
         self.0.get()
     }
 
-    pub fn enter(&self) -> Counted<'_> {
+    pub fn enter(&self) -> InFlightGuard<'_> {
         self.0.set(self.count() + 1);
-        Counted(self)
+        InFlightGuard(self)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.0.set(self.0.count() - 1);
     }

@@ -10,27 +10,27 @@
 //! closed when the kernel ends that connection.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod admin;
 pub mod api;
 mod attributes;
-mod calls;
-mod content;
+mod caller;
 mod convert;
+mod dentries;
 mod device;
-mod files;
-pub mod forgetter;
+mod dispatch;
+mod dlm_locks;
 pub mod handover;
 mod host;
 mod in_flight;
-mod inspect;
-mod locks;
-mod mounted;
+pub mod invalidator;
+mod lifecycle;
 mod mounts;
-mod orders;
-mod places;
-mod process;
+mod open_files;
 mod read_buffer;
+mod read_write;
 mod resize;
+mod syscall_inspect;
 mod writeback;
 
 pub use device::lent_file;
-pub use mounts::{Mounts, Surroundings};
+pub use mounts::{MountHost, MountManager};

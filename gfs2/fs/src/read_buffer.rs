@@ -5,15 +5,15 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use crate::api::Number;
-use crate::inspect::{self, SYNCHRONOUS, Syscall};
+use crate::api::DeviceNumber;
+use crate::syscall_inspect::{self, SYNC_BLOCK_TIMEOUT, Syscall};
 
 /// The kernel's limit for the buffers of one call.
 const IOVECS_MAX: u64 = 1024;
 const IOVEC_SIZE: usize = 16;
 
 /// One READ request.
-pub struct Read {
+pub struct UncachedRead {
     pub thread: u32,
     pub inode: u64,
     /// The bytes of the file that it returns.
@@ -23,7 +23,7 @@ pub struct Read {
 }
 
 /// Where the data of a read go.
-pub enum Destination {
+pub enum ReadDestination {
     /// Not into a mapping that may have lost pages.
     Safe,
     /// Partly or entirely into shared mappings.
@@ -36,12 +36,12 @@ pub enum Destination {
 pub struct MappedBuffer {
     /// Opened before the inspection, so it cannot belong to a program that the caller has executed since.
     memory: File,
-    pieces: Vec<Piece>,
+    pieces: Vec<BufferSegment>,
 }
 
 /// A part of a read's data, and its address.
 #[derive(Debug, PartialEq, Eq)]
-struct Piece {
+struct BufferSegment {
     data: Range<usize>,
     address: u64,
 }
@@ -50,7 +50,7 @@ struct Piece {
 #[derive(Debug, PartialEq, Eq)]
 struct Mapping {
     addresses: Range<u64>,
-    device: Number,
+    device: DeviceNumber,
     inode: u64,
 }
 
@@ -103,14 +103,14 @@ fn position(call: &Syscall, fdinfo: &str) -> Option<u64> {
     match (call.number, call.arguments[3]) {
         // The kernel updates the descriptor's position when the call returns.
         (libc::SYS_read | libc::SYS_readv, _) | (libc::SYS_preadv2, u64::MAX) => {
-            inspect::field(fdinfo, "pos:")?.parse().ok()
+            syscall_inspect::field(fdinfo, "pos:")?.parse().ok()
         }
         (_, offset) => Some(offset),
     }
 }
 
 /// The parts of `buffers` that lie in `mappings` and receive the bytes `wanted` of the call.
-fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping]) -> Vec<Piece> {
+fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping]) -> Vec<BufferSegment> {
     let (mut pieces, mut filled) = (Vec::new(), 0u64);
     for buffer in buffers {
         let len = buffer.end - buffer.start;
@@ -120,7 +120,7 @@ fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping
             let end = address(wanted.end).min(mapping.addresses.end);
             if start < end {
                 let first = (filled + (start - buffer.start) - wanted.start) as usize;
-                pieces.push(Piece { data: first..first + (end - start) as usize, address: start });
+                pieces.push(BufferSegment { data: first..first + (end - start) as usize, address: start });
             }
         }
         filled = filled.saturating_add(len);
@@ -130,40 +130,40 @@ fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping
 
 /// Inspects the caller of `read`. `devices` are those of all mounts.
 /// Returns `None` if the caller cannot be inspected, as with a kernel thread.
-pub fn destination(read: &Read, devices: &[Number]) -> Option<Destination> {
+pub fn destination(read: &UncachedRead, devices: &[DeviceNumber]) -> Option<ReadDestination> {
     let thread = read.thread;
     let memory = File::options().read(true).write(true).open(format!("/proc/{thread}/mem")).ok()?;
-    let maps = inspect::read(thread, "maps")?;
+    let maps = syscall_inspect::read(thread, "maps")?;
     let mappings: Vec<_> =
         maps.lines().filter_map(Mapping::parse).filter(|mapping| devices.contains(&mapping.device)).collect();
     if mappings.is_empty() {
-        return Some(Destination::Safe);
+        return Some(ReadDestination::Safe);
     }
-    let is_worker = inspect::is_io_uring_thread(thread);
+    let is_worker = syscall_inspect::is_io_uring_thread(thread);
     let may_be_asynchronous = is_worker || maps.contains("[aio]") || maps.contains("[io_uring]");
     // A thread continues after it has submitted an O_DIRECT read, so its present call may be another one.
     let is_detached = is_worker || may_be_asynchronous && read.is_direct;
-    let call = if is_detached { None } else { Syscall::of(thread, SYNCHRONOUS) };
+    let call = if is_detached { None } else { Syscall::of(thread, SYNC_BLOCK_TIMEOUT) };
     let synchronous = call.and_then(|call| {
-        let fdinfo = inspect::read(thread, &format!("fdinfo/{}", call.source()?))?;
-        let inode = inspect::field(&fdinfo, "ino:");
+        let fdinfo = syscall_inspect::read(thread, &format!("fdinfo/{}", call.source()?))?;
+        let inode = syscall_inspect::field(&fdinfo, "ino:");
         inode.is_none_or(|number| number.parse() == Ok(read.inode)).then_some((call, fdinfo))
     });
     let Some((call, fdinfo)) = synchronous else {
         let mapped_inodes = mappings.iter().map(|mapping| mapping.inode).collect();
         return Some(if may_be_asynchronous {
-            Destination::Unknown { mapped_inodes }
+            ReadDestination::Unknown { mapped_inodes }
         } else {
-            Destination::Safe
+            ReadDestination::Safe
         });
     };
     let start = position(&call, &fdinfo)?;
     let wanted = read.bytes.start.checked_sub(start)?..read.bytes.end - start;
     let pieces = mapped_pieces(&buffers(&call, &memory)?, wanted, &mappings);
     Some(if pieces.is_empty() {
-        Destination::Safe
+        ReadDestination::Safe
     } else {
-        Destination::Mapped(MappedBuffer { memory, pieces })
+        ReadDestination::Mapped(MappedBuffer { memory, pieces })
     })
 }
 
@@ -183,7 +183,7 @@ mod tests {
     fn a_request_is_scattered_over_the_mapped_parts_of_the_buffers() {
         let mappings = [Mapping { addresses: 1000..2000, device: (0, 1), inode: 1 }];
         let buffers = [1000..1010, 5000..5010, 995..1005, 1990..2100];
-        let piece = |data, address| Piece { data, address };
+        let piece = |data, address| BufferSegment { data, address };
         assert_eq!(
             mapped_pieces(&buffers, 4..100, &mappings),
             [piece(0..6, 1004), piece(21..26, 1000), piece(26..36, 1990)]

@@ -1,4 +1,4 @@
-//! Sets the kernel's size of a file. These calls run in the helper process; see [`crate::forgetter`].
+//! Sets the kernel's size of a file. These calls run in the helper process; see [`crate::invalidator`].
 
 use std::io::stdout;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use crate::api::Number;
-use crate::inspect::{self, MAYBE_ASYNCHRONOUS, Syscall};
+use crate::api::DeviceNumber;
+use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, Syscall};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 /// Descriptors of a thread that are searched for the file.
@@ -36,7 +36,7 @@ pub fn grow(node: u64, size: u64, done: impl FnOnce(bool)) {
                 Err(RecvTimeoutError::Timeout) => {}
                 result => break result == Ok(true),
             }
-            let is_blocked = inspect::state(thread) == Some('D');
+            let is_blocked = syscall_inspect::state(thread) == Some('D');
             if std::mem::replace(&mut was_blocked, is_blocked) && is_blocked {
                 break true;
             }
@@ -45,7 +45,7 @@ pub fn grow(node: u64, size: u64, done: impl FnOnce(bool)) {
 }
 
 /// Makes the kernel apply a fresh GETATTR reply for the inode, through a descriptor of `thread`. Returns whether it did.
-pub fn reload(device: Number, inode: u64, thread: u32) -> bool {
+pub fn reload(device: DeviceNumber, inode: u64, thread: u32) -> bool {
     // The helper's own GETATTR requests lead here too.
     if Path::new(&format!("/proc/self/task/{thread}")).exists() {
         return false;
@@ -61,7 +61,8 @@ pub fn reload(device: Number, inode: u64, thread: u32) -> bool {
         let entries = std::fs::read_dir(&directory).ok()?.take(DESCRIPTORS_MAX);
         entries.filter_map(|entry| Some(entry.ok()?.path())).find(is_the_file)
     };
-    let argument = || Some(directory.join(Syscall::of(thread, MAYBE_ASYNCHRONOUS)?.arguments[0].to_string()));
+    let argument =
+        || Some(directory.join(Syscall::of(thread, ASYNC_BLOCK_TIMEOUT)?.arguments[0].to_string()));
     let Some(path) = search().or_else(|| argument().filter(is_the_file)) else { return false };
     for _ in 0..RELOADS_MAX {
         let Some(replied) = size(&path, AtFlags::STATX_FORCE_SYNC) else { return false };

@@ -12,10 +12,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use base::{Mono, lock};
-use gfs2_node::{Error, FileId};
-use health::{Probe, Scope, Subject};
+use gfs2_node::{FileId, NodeError};
+use health::{FailureScope, Probe, ProbeSubject};
 
-use crate::api::Number;
+use crate::api::DeviceNumber;
 
 /// How long a thread may take from pinning its buffer to sending the request.
 const PIN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const STALL_MIN: Duration = Duration::from_millis(500);
 /// That only happens if the kernel's queue of 256 requests is full. The mount may not have read all of them yet.
 const QUEUE_FULL: usize = 128;
 /// How long writebacks and evictions are remembered for reads that waited behind a stall.
-const HISTORY: Duration = Duration::from_secs(600);
+const HISTORY_RETENTION: Duration = Duration::from_secs(600);
 /// Threads whose last read is remembered.
 const READERS_MAX: usize = 4096;
 /// How long a failed writeback stays in the health verdict, and the shortest time between two log lines.
@@ -38,16 +38,16 @@ static MAPPINGS: Mutex<Mappings> =
     Mutex::new(Mappings { devices: Vec::new(), last_writeback: None, pages: RecentPages::new() });
 
 struct Mappings {
-    devices: Vec<Number>,
+    devices: Vec<DeviceNumber>,
     last_writeback: Option<Mono>,
     pages: RecentPages,
 }
 
 /// Lists a mount in [`devices`] until it is dropped.
-pub struct Registration(Number);
+pub struct Registration(DeviceNumber);
 
 impl Registration {
-    pub fn new(device: Number) -> Registration {
+    pub fn new(device: DeviceNumber) -> Registration {
         lock(&MAPPINGS).devices.push(device);
         Registration(device)
     }
@@ -63,7 +63,7 @@ impl Drop for Registration {
 }
 
 /// The device numbers of all mounts.
-pub fn devices() -> Vec<Number> {
+pub fn devices() -> Vec<DeviceNumber> {
     lock(&MAPPINGS).devices.clone()
 }
 
@@ -108,7 +108,7 @@ impl RecentPages {
     fn note_writeback(&mut self, inode: u64, now: Mono) {
         if now.since(self.pruned) >= PIN_TIME_MAX {
             for times in [&mut self.writebacks, &mut self.evictions] {
-                times.retain(|_, at| *at + HISTORY >= now);
+                times.retain(|_, at| *at + HISTORY_RETENTION >= now);
             }
             self.pruned = now;
         }
@@ -133,7 +133,7 @@ impl RecentPages {
 
 /// The state of one mount.
 #[derive(Default)]
-pub struct Writeback {
+pub struct WritebackMonitor {
     /// When the previous read of each thread was answered.
     readers: HashMap<u32, Mono>,
     /// The probe that reports a failure, and when that was last logged.
@@ -146,7 +146,7 @@ pub struct Writeback {
     stall: Option<Range<Mono>>,
 }
 
-impl Writeback {
+impl WritebackMonitor {
     /// Records how long a READ or WRITE has taken, and how many requests are `in_flight` as it completes.
     pub fn note_request(&mut self, arrival: Mono, now: Mono, in_flight: usize) {
         if in_flight >= QUEUE_FULL {
@@ -185,7 +185,7 @@ impl Writeback {
     }
 
     /// Reports that pages of a mapping could not be written.
-    pub fn fail(&mut self, mount: &str, file: FileId, error: &Error, now: Mono) {
+    pub fn fail(&mut self, mount: &str, file: FileId, error: &NodeError, now: Mono) {
         if self.failure.as_ref().is_some_and(|(_, logged)| now.since(*logged) < LOG_INTERVAL) {
             return;
         }
@@ -195,9 +195,9 @@ impl Writeback {
              `find MOUNTPOINT -xdev -inum {inode}`, check `df` and `gfs2_quota list`, and write it again"
         );
         tracing::error!("{mount}: {text}");
-        let subject = Subject {
+        let subject = ProbeSubject {
             name: mount.into(),
-            scope: Scope::Report,
+            scope: FailureScope::Report,
             stall_timeout: Duration::MAX,
             remedy: String::new(),
         };
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn read_that_follows_a_stall_may_have_been_queued_since_its_start() {
         let at = |millis| Mono::ZERO + Duration::from_millis(millis);
-        let mut mount = Writeback::default();
+        let mut mount = WritebackMonitor::default();
         mount.note_request(at(0), at(1000), 1);
         mount.note_request(at(1000), at(1100), 256);
         assert_eq!(mount.queued_since(at(1200)), at(1200));

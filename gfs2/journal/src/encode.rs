@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gfs2_ondisk::log::{CONTENT, Descriptor, METADATA, REVOKES};
-use gfs2_ondisk::{Geometry, HEADER_BYTES, Kind, MAGIC};
+use gfs2_ondisk::{Geometry, HEADER_BYTES, MAGIC, MetaType};
 
 /// Blocks that change atomically.
 #[derive(Clone, Debug, Default)]
@@ -48,13 +48,13 @@ impl Transaction {
         let more = more.chunks(Descriptor::more_revokes(geometry));
         let length = 1 + more.len() as u32;
         let mut block = vec![0; geometry.block_bytes];
-        Kind::LogDescriptor.begin(&mut block);
+        MetaType::LogDescriptor.begin(&mut block);
         Descriptor { kind: REVOKES, length, count: self.revokes.len() as u32 }.write(&mut block);
         list(&mut block[Descriptor::BYTES..], now);
         out.push(block.into());
         for revokes in more {
             let mut block = vec![0; geometry.block_bytes];
-            Kind::LogBlock.begin(&mut block);
+            MetaType::LogBlock.begin(&mut block);
             list(&mut block[HEADER_BYTES..], revokes);
             out.push(block.into());
         }
@@ -69,7 +69,7 @@ fn list(place: &mut [u8], numbers: &[u64]) {
 
 fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mut Vec<Arc<[u8]>>) {
     let mut block = vec![0; geometry.block_bytes];
-    Kind::LogDescriptor.begin(&mut block);
+    MetaType::LogDescriptor.begin(&mut block);
     let count = copies.len() as u32;
     Descriptor { kind, length: count + 1, count }.write(&mut block);
     let place = out.len();

@@ -3,44 +3,44 @@
 use std::collections::BinaryHeap;
 
 use gfs2_ondisk::log::{self, LogHeader};
-use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
+use gfs2_ondisk::{Disk, FieldFault, Geometry, MetaType};
 
-use crate::files::{Files, Trouble};
+use crate::file_reader::{FileReader, FsReadError};
 
 /// The maximum number of contiguous bytes per disk request.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
 /// The location of a journal on the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Journal {
+pub struct JournalLocation {
     /// The block of the journal's inode.
     pub addr: u64,
     /// The addresses of the journal's blocks, in order.
     pub blocks: Vec<u64>,
 }
 
-impl Journal {
+impl JournalLocation {
     /// Maps the journal whose inode is in block `addr`. A journal must have no holes, and must be at least 8 MiB.
-    pub fn open(disk: &mut dyn Disk, geometry: Geometry, addr: u64) -> Result<Journal, Trouble> {
-        let mut files = Files { disk, geometry };
+    pub fn open(disk: &mut dyn Disk, geometry: Geometry, addr: u64) -> Result<JournalLocation, FsReadError> {
+        let mut files = FileReader { disk, geometry };
         let (dinode, block) = files.dinode(addr)?;
         let right = || "has to be 8 MiB to 1 GiB, in whole blocks".to_owned();
         if dinode.size < 8 << 20 || !dinode.size.is_multiple_of(geometry.bytes()) || dinode.is_stuffed() {
-            let fault = Fault { block: addr, field: "di_size", found: dinode.size, right: right() };
+            let fault = FieldFault { block: addr, field: "di_size", found: dinode.size, right: right() };
             return Err(fault.into());
         }
         let blocks = files.blocks(&dinode, &block, geometry.bytes())?;
         if let Some(hole) = blocks.iter().position(|block| *block == 0) {
             let right =
                 format!("has to be a block: a journal has no holes, and here is one at its block {hole}");
-            return Err(Fault { block: addr, field: "a pointer", found: 0, right }.into());
+            return Err(FieldFault { block: addr, field: "a pointer", found: 0, right }.into());
         }
         let end = disk.size_bytes() / geometry.bytes();
         if let Some(found) = blocks.iter().copied().find(|block| *block >= end) {
             let right = format!("has to name a block of the file system, which ends at {end}");
-            return Err(Fault { block: addr, field: "a pointer", found, right }.into());
+            return Err(FieldFault { block: addr, field: "a pointer", found, right }.into());
         }
-        Ok(Journal { addr, blocks })
+        Ok(JournalLocation { addr, blocks })
     }
 
     /// The number of blocks.
@@ -59,9 +59,9 @@ impl Journal {
     }
 
     /// Reads the block at position `blkno`.
-    pub fn read(&self, disk: &mut dyn Disk, geometry: Geometry, blkno: u32) -> Result<Vec<u8>, Trouble> {
+    pub fn read(&self, disk: &mut dyn Disk, geometry: Geometry, blkno: u32) -> Result<Vec<u8>, FsReadError> {
         let at = self.blocks.get(blkno as usize).copied().unwrap_or(u64::MAX);
-        Ok(Files { disk, geometry }.block(at)?)
+        Ok(FileReader { disk, geometry }.block(at)?)
     }
 
     /// Calls `each` with the position and content of every block.
@@ -70,7 +70,7 @@ impl Journal {
         disk: &mut dyn Disk,
         geometry: Geometry,
         mut each: impl FnMut(u32, &[u8]),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), FsReadError> {
         let most = PIECE_BYTES / geometry.block_bytes;
         let mut bytes = vec![0; PIECE_BYTES];
         let mut from = 0;
@@ -88,10 +88,10 @@ impl Journal {
     }
 
     /// The newest valid log header.
-    pub fn head(&self, disk: &mut dyn Disk, geometry: Geometry) -> Result<LogHeader, Trouble> {
+    pub fn head(&self, disk: &mut dyn Disk, geometry: Geometry) -> Result<LogHeader, FsReadError> {
         let mut claims = BinaryHeap::new();
         self.scan(disk, geometry, |blkno, block| {
-            claims.extend(Kind::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
+            claims.extend(MetaType::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
         })?;
         // Verify from the newest down, because checksums are slow and the newest header is valid unless a crash tore it.
         while let Some((_, blkno)) = claims.pop() {
@@ -102,7 +102,7 @@ impl Journal {
             }
         }
         let right = "has to be followed by a journal with a whole header; fsck.gfs2 makes a new one".into();
-        Err(Fault { block: self.addr, field: "di_num.no_addr", found: self.addr, right }.into())
+        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, right }.into())
     }
 }
 
@@ -112,9 +112,9 @@ impl Journal {
 pub(crate) fn write_header(
     disk: &mut dyn Disk,
     geometry: Geometry,
-    journal: &Journal,
+    journal: &JournalLocation,
     header: LogHeader,
-) -> Result<LogHeader, Trouble> {
+) -> Result<LogHeader, FsReadError> {
     let addr = journal.blocks[header.blkno as usize];
     let header =
         LogHeader { sequence: header.sequence.wrapping_add(1), addr, journal: journal.addr, ..header };
@@ -130,11 +130,11 @@ pub(crate) fn write_header(
 pub fn write_clean(
     disk: &mut dyn Disk,
     geometry: Geometry,
-    journal: &Journal,
+    journal: &JournalLocation,
     head: &LogHeader,
     why: u32,
     now: (i64, u32),
-) -> Result<LogHeader, Trouble> {
+) -> Result<LogHeader, FsReadError> {
     let blkno = journal.after(head.blkno);
     let (seconds, nanoseconds) = now;
     let flags = log::CLEAN | log::USERSPACE | why;

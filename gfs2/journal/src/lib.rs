@@ -10,13 +10,13 @@
 //! Replay is idempotent.
 
 mod encode;
-mod files;
+mod file_reader;
 mod head;
 mod replay;
-mod system;
+mod system_files;
 
 pub use encode::{Transaction, needed};
-pub use files::{Files, SYSTEM_BYTES_MAX, Trouble};
-pub use head::{Journal, write_clean};
-pub use replay::{Replayed, bring_in, replay};
-pub use system::{Node, System};
+pub use file_reader::{FileReader, FsReadError, SYSTEM_BYTES_MAX};
+pub use head::{JournalLocation, write_clean};
+pub use replay::{ReplayStats, bring_in, replay};
+pub use system_files::{PerNodeFiles, SystemFiles};

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 
 use gfs2_ondisk::log::{self, Descriptor, LogHeader};
-use gfs2_ondisk::{Dinode, Disk, Fault, Kind, MAGIC, StatfsChange};
+use gfs2_ondisk::{Dinode, Disk, FieldFault, MAGIC, MetaType, StatfsChange};
 
 use crate::encode::Transaction;
-use crate::files::{Files, Trouble};
-use crate::head::{Journal, PIECE_BYTES, write_clean, write_header};
-use crate::system::System;
+use crate::file_reader::{FileReader, FsReadError};
+use crate::head::{JournalLocation, PIECE_BYTES, write_clean, write_header};
+use crate::system_files::SystemFiles;
 
 /// Replay statistics, counted as the kernel does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayStats {
     /// The number of logged blocks that were not revoked.
     pub blocks: u32,
     /// The number of logged blocks.
@@ -23,42 +23,42 @@ pub struct Replayed {
 
 /// The content of the journal between its tail and its head.
 #[derive(Default)]
-struct Live {
+struct ActiveRegion {
     /// For each logged block: its distance from the tail, its target address, and whether its first word is escaped.
     copies: Vec<(u32, u64, bool)>,
     /// The distance from the tail of each block's last revoke.
     revoked: HashMap<u64, u32>,
 }
 
-struct Walk<'a> {
+struct JournalScan<'a> {
     disk: &'a mut dyn Disk,
-    system: &'a System,
-    journal: &'a Journal,
+    system: &'a SystemFiles,
+    journal: &'a JournalLocation,
     tail: u32,
 }
 
-impl Walk<'_> {
-    fn read(&mut self, distance: u32) -> Result<Vec<u8>, Trouble> {
+impl JournalScan<'_> {
+    fn read(&mut self, distance: u32) -> Result<Vec<u8>, FsReadError> {
         let blkno = (self.tail + distance) % self.journal.len();
         self.journal.read(self.disk, self.system.geometry, blkno)
     }
 
-    fn fault(&self, distance: u32, field: &'static str, found: u64, right: &str) -> Trouble {
+    fn fault(&self, distance: u32, field: &'static str, found: u64, right: &str) -> FsReadError {
         let block = self.journal.blocks[((self.tail + distance) % self.journal.len()) as usize];
-        Fault { block, field, found, right: right.into() }.into()
+        FieldFault { block, field, found, right: right.into() }.into()
     }
 
-    fn live(&mut self, end: u32) -> Result<Live, Trouble> {
-        let mut live = Live::default();
+    fn live(&mut self, end: u32) -> Result<ActiveRegion, FsReadError> {
+        let mut live = ActiveRegion::default();
         let mut at = 0;
         while at < end {
             let block = self.read(at)?;
-            if Kind::LogHeader.is(&block) {
+            if MetaType::LogHeader.is(&block) {
                 at += 1;
                 continue;
             }
             let descriptor = Descriptor::read(&block);
-            if !Kind::LogDescriptor.is(&block) {
+            if !MetaType::LogDescriptor.is(&block) {
                 let right = "has to be 8 or 9, for a header or a descriptor, in the live part of a journal";
                 return Err(self.fault(at, "mh_type", descriptor_type(&block), right));
             }
@@ -99,8 +99,8 @@ impl Walk<'_> {
         at: u32,
         descriptor: &Descriptor,
         block: &[u8],
-        live: &mut Live,
-    ) -> Result<(), Trouble> {
+        live: &mut ActiveRegion,
+    ) -> Result<(), FsReadError> {
         let geometry = self.system.geometry;
         let mut left = descriptor.count as usize;
         let first = Descriptor::entries_max(log::REVOKES, geometry);
@@ -124,7 +124,7 @@ impl Walk<'_> {
 }
 
 fn descriptor_type(block: &[u8]) -> u64 {
-    Kind::of(block).map_or(0, |kind| kind as u64)
+    MetaType::of(block).map_or(0, |kind| kind as u64)
 }
 
 /// Replays a dirty journal and marks it clean. `now` is the time in seconds and nanoseconds.
@@ -133,11 +133,11 @@ fn descriptor_type(block: &[u8]) -> u64 {
 /// read earlier must be read again. An interrupted replay can be repeated.
 pub fn replay(
     disk: &mut dyn Disk,
-    system: &System,
-    journal: &Journal,
+    system: &SystemFiles,
+    journal: &JournalLocation,
     jid: usize,
     now: (i64, u32),
-) -> Result<Option<Replayed>, Trouble> {
+) -> Result<Option<ReplayStats>, FsReadError> {
     let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
     let head =
         fold_statfs(disk, system, journal, jid, LogHeader { seconds: now.0, nanoseconds: now.1, ..head })?;
@@ -149,10 +149,10 @@ pub fn replay(
 /// another journal.
 pub fn bring_in(
     disk: &mut dyn Disk,
-    system: &System,
-    journal: &Journal,
+    system: &SystemFiles,
+    journal: &JournalLocation,
     now: (i64, u32),
-) -> Result<Option<Replayed>, Trouble> {
+) -> Result<Option<ReplayStats>, FsReadError> {
     let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
     write_clean(disk, system.geometry, journal, &head, log::RECOVERY, now)?;
     Ok(Some(replayed))
@@ -161,18 +161,18 @@ pub fn bring_in(
 /// Writes the live blocks in place and returns the head. Returns `None` if the journal is clean.
 fn copy(
     disk: &mut dyn Disk,
-    system: &System,
-    journal: &Journal,
-) -> Result<Option<(LogHeader, Replayed)>, Trouble> {
+    system: &SystemFiles,
+    journal: &JournalLocation,
+) -> Result<Option<(LogHeader, ReplayStats)>, FsReadError> {
     let geometry = system.geometry;
     let head = journal.head(disk, geometry)?;
     if head.flags & log::CLEAN != 0 {
         return Ok(None);
     }
     let end = (head.blkno + journal.len() - head.tail) % journal.len();
-    let mut walk = Walk { disk, system, journal, tail: head.tail };
+    let mut walk = JournalScan { disk, system, journal, tail: head.tail };
     let live = walk.live(end)?;
-    let mut replayed = Replayed { revokes: live.revoked.len() as u32, ..Replayed::default() };
+    let mut replayed = ReplayStats { revokes: live.revoked.len() as u32, ..ReplayStats::default() };
     let mut last = BTreeMap::new();
     for (distance, target, is_escaped) in live.copies {
         replayed.found += 1;
@@ -207,22 +207,22 @@ fn copy(
 /// Unlike copying, adding is not idempotent. The sums therefore go through the journal as a separate transaction.
 fn fold_statfs(
     disk: &mut dyn Disk,
-    system: &System,
-    journal: &Journal,
+    system: &SystemFiles,
+    journal: &JournalLocation,
     jid: usize,
     head: LogHeader,
-) -> Result<LogHeader, Trouble> {
+) -> Result<LogHeader, FsReadError> {
     let geometry = system.geometry;
     let local = StatfsChange { total: head.local_total, free: head.local_free, dinodes: head.local_dinodes };
     let Some(node) = system.nodes.get(jid).filter(|_| local != StatfsChange::default()) else {
         return Ok(head);
     };
-    let mut files = Files { disk, geometry };
+    let mut files = FileReader { disk, geometry };
     let mut changed = |at: u64, change: &dyn Fn(StatfsChange) -> StatfsChange| {
         let (_, mut block) = files.dinode(at)?;
         let content = &mut block[Dinode::BYTES..];
         change(StatfsChange::read(content)).write(content);
-        Ok::<_, Trouble>((at, block.into()))
+        Ok::<_, FsReadError>((at, block.into()))
     };
     let metadata = vec![
         changed(system.statfs.addr, &|all| all.plus(local))?,

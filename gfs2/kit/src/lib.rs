@@ -1,20 +1,20 @@
 //! Shared support for GFS2 tests: file-backed disks, tree listings, a tree that uses every feature, and corruption.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests have files")]
 
-mod damage;
+mod corruption;
 mod disk;
-mod fill;
-mod hostile;
+mod fixture;
+mod fuzz;
+mod listing;
+mod populate;
 #[cfg(test)]
-mod repairs;
-mod specimen;
+mod repair_tests;
 #[cfg(test)]
 mod tests;
-mod tree;
 
-pub use damage::Damage;
+pub use corruption::CorruptedImage;
 pub use disk::FileDisk;
-pub use fill::fill;
-pub use hostile::fuzz;
-pub use specimen::{Specimen, mend};
-pub use tree::{Line, tree};
+pub use fixture::{FsFixture, mend};
+pub use fuzz::fuzz;
+pub use listing::{ListingLine, tree};
+pub use populate::fill;

@@ -1,20 +1,20 @@
 use block::SparseBytes;
 use gfs2_check::check;
-use gfs2_core::{Mount, Options, Time};
-use gfs2_journal::{Journal, System};
-use gfs2_make::{Options as Wishes, Plan};
-use gfs2_ondisk::attributes::Attribute;
+use gfs2_core::{BlockingMount, FsOptions, Timestamp};
+use gfs2_journal::{JournalLocation, SystemFiles};
+use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
 use gfs2_ondisk::dirents::Dirent;
-use gfs2_ondisk::group::Group;
 use gfs2_ondisk::log::LogHeader;
-use gfs2_ondisk::{Dinode, Disk, Field, HEADER_BYTES, Kind, Leaf, Overlay};
+use gfs2_ondisk::resource_group::Group;
+use gfs2_ondisk::xattr::Attribute;
+use gfs2_ondisk::{Dinode, Disk, Field, HEADER_BYTES, Leaf, MetaType, Overlay};
 
 use crate::fill;
 
 const BLOCK: u64 = 1024;
 
 /// Fields that the user is free to choose, and fields that are only search hints.
-const FREE: [&str; 26] = [
+const UNCHECKED_FIELDS: [&str; 26] = [
     "di_mode",
     "di_size",
     "di_uid",
@@ -48,23 +48,23 @@ const FREE: [&str; 26] = [
 fn each_changed_field_is_found() {
     let mut disk = (24 << 20, SparseBytes::default());
     let wishes = Wishes { block_bytes: BLOCK as u32, ..Wishes::default() };
-    Plan::new(disk.0, wishes).unwrap().write(&mut disk, &mut |_| ()).unwrap();
-    let (mut mount, _) = Mount::open(disk, Options::default(), Time(9, 9)).unwrap();
+    MkfsPlan::new(disk.0, wishes).unwrap().write(&mut disk, &mut |_| ()).unwrap();
+    let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(9, 9)).unwrap();
     fill(&mut mount, b"all", 2000).unwrap();
     let system = mount.file_system().system().clone();
     let mut disk = mount.close().unwrap();
     assert_eq!(check(&mut disk).unwrap().faults, []);
 
-    let parts: [(Kind, usize, &[Field]); 9] = [
-        (Kind::Group, 0, Group::FIELDS),
-        (Kind::Bitmap, 0, &[]),
-        (Kind::Dinode, 0, Dinode::FIELDS),
-        (Kind::Indirect, 0, &[]),
-        (Kind::Leaf, 0, Leaf::FIELDS),
-        (Kind::Leaf, Leaf::BYTES, Dirent::FIELDS),
-        (Kind::Table, 0, &[]),
-        (Kind::Attributes, HEADER_BYTES, Attribute::FIELDS),
-        (Kind::AttributeData, 0, &[]),
+    let parts: [(MetaType, usize, &[Field]); 9] = [
+        (MetaType::Group, 0, Group::FIELDS),
+        (MetaType::Bitmap, 0, &[]),
+        (MetaType::Dinode, 0, Dinode::FIELDS),
+        (MetaType::Indirect, 0, &[]),
+        (MetaType::Leaf, 0, Leaf::FIELDS),
+        (MetaType::Leaf, Leaf::BYTES, Dirent::FIELDS),
+        (MetaType::Table, 0, &[]),
+        (MetaType::Attributes, HEADER_BYTES, Attribute::FIELDS),
+        (MetaType::AttributeData, 0, &[]),
     ];
     let header = [("mh_magic", 0), ("mh_type", 4), ("mh_format", 16)];
     let header = header.map(|(name, at)| Field { name, at, bytes: 4 });
@@ -76,13 +76,13 @@ fn each_changed_field_is_found() {
             let mut block = [0; BLOCK as usize];
             disk.read(at * BLOCK, &mut block).unwrap();
             // Require a non-empty record.
-            Kind::of(&block) == Some(kind)
+            MetaType::of(&block) == Some(kind)
                 && (start == 0 || block[start..].iter().take(16).any(|byte| *byte != 0))
         };
         let blocks: Vec<u64> = (from..system.blocks).filter(|at| is_it(&mut disk, *at)).collect();
         assert!(!blocks.is_empty(), "{kind:?}");
         for (number, field) in header.iter().filter(|_| start == 0).chain(fields).enumerate() {
-            if FREE.contains(&field.name) {
+            if UNCHECKED_FIELDS.contains(&field.name) {
                 continue;
             }
             // Freed blocks keep their old contents, so try several blocks until one is in use.
@@ -109,12 +109,12 @@ fn each_changed_field_is_found() {
 #[test]
 fn what_fsck_gfs2_does_not_see() {
     let mut disk = (24 << 20, SparseBytes::default());
-    Plan::new(disk.0, Wishes::default()).unwrap().write(&mut disk, &mut |_| ()).unwrap();
-    let (mut mount, _) = Mount::open(disk, Options::default(), Time(9, 9)).unwrap();
+    MkfsPlan::new(disk.0, Wishes::default()).unwrap().write(&mut disk, &mut |_| ()).unwrap();
+    let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(9, 9)).unwrap();
     fill(&mut mount, b"all", 300).unwrap();
     let mut disk = mount.close().unwrap();
-    let system = System::find(&mut disk).unwrap();
-    let journal = Journal::open(&mut disk, system.geometry, system.journals[0].addr).unwrap();
+    let system = SystemFiles::find(&mut disk).unwrap();
+    let journal = JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr).unwrap();
     let head = journal.head(&mut disk, system.geometry).unwrap();
     let mut found = |at: u64, bytes: &[u8]| {
         let mut changed = Overlay::new(&mut disk);

@@ -1,19 +1,19 @@
 //! Builds complete directories: linear if the entries fit in the dinode, and hashed otherwise.
 
-use gfs2_ondisk::{Dinode, Geometry, Inum, Kind, Leaf, Type, dirents};
+use gfs2_ondisk::{Dinode, Geometry, InodeType, Inum, Leaf, MetaType, dirents};
 
 /// The entries of a directory.
-pub type Names = Vec<(String, Inum, Type)>;
+pub type DirEntries = Vec<(String, Inum, InodeType)>;
 
 /// A hashed directory. Its table holds indexes into `leaves`.
-pub struct Hashed {
+pub struct HashedDirectory {
     pub depth: u16,
     pub table: Vec<usize>,
     pub leaves: Vec<Vec<u8>>,
 }
 
 /// Writes the entries after the dinode in `block`. Returns false if they do not fit.
-pub fn linear(block: &mut [u8], names: &Names) -> bool {
+pub fn linear(block: &mut [u8], names: &DirEntries) -> bool {
     dirents::clear(block, Dinode::BYTES);
     names
         .iter()
@@ -21,7 +21,7 @@ pub fn linear(block: &mut [u8], names: &Names) -> bool {
 }
 
 /// Distributes the entries over leaves.
-pub fn hashed(geometry: Geometry, directory: Inum, names: &Names) -> Hashed {
+pub fn hashed(geometry: Geometry, directory: Inum, names: &DirEntries) -> HashedDirectory {
     let depth = geometry.table_pointers().trailing_zeros() as u16;
     let mut leaves: Vec<(u16, Vec<u8>)> = Vec::new();
     let mut left = vec![(0u32, 0u16)];
@@ -29,7 +29,7 @@ pub fn hashed(geometry: Geometry, directory: Inum, names: &Names) -> Hashed {
         let is_here =
             |name: &str| bits == 0 || dirents::hash(name.as_bytes()) >> (32 - u32::from(bits)) == prefix;
         let mut leaf = vec![0; geometry.block_bytes];
-        Kind::Leaf.begin(&mut leaf);
+        MetaType::Leaf.begin(&mut leaf);
         dirents::clear(&mut leaf, Leaf::BYTES);
         let mut here = names.iter().filter(|(name, ..)| is_here(name));
         let fits = here
@@ -47,5 +47,5 @@ pub fn hashed(geometry: Geometry, directory: Inum, names: &Names) -> Hashed {
     let depth = leaves.iter().map(|(bits, _)| *bits).max().unwrap_or(0).max(depth);
     let pointers = leaves.iter().enumerate().flat_map(|(index, (bits, _))| vec![index; 1 << (depth - bits)]);
     let table = pointers.collect();
-    Hashed { depth, table, leaves: leaves.into_iter().map(|(_, leaf)| leaf).collect() }
+    HashedDirectory { depth, table, leaves: leaves.into_iter().map(|(_, leaf)| leaf).collect() }
 }

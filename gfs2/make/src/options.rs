@@ -11,7 +11,7 @@ const MIB: u64 = 1 << 20;
 
 /// The parameters of a new file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct MkfsOptions {
     /// The block size in bytes.
     pub block_bytes: u32,
     /// The size in blocks, or `None` to use the whole device.
@@ -41,9 +41,9 @@ pub struct Options {
     pub sequence: u64,
 }
 
-impl Default for Options {
+impl Default for MkfsOptions {
     fn default() -> Self {
-        Options {
+        MkfsOptions {
             block_bytes: 4096,
             blocks: None,
             journals: 1,
@@ -63,7 +63,7 @@ impl Default for Options {
 
 /// The reason why a file system cannot be created with these options.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum MkfsError {
     /// A number is out of its range.
     #[error("{what} cannot be {found}; it can be {right}")]
     Range {
@@ -100,15 +100,19 @@ pub enum Refused {
     },
 }
 
-fn within(what: &'static str, found: u64, least: u64, most: u64) -> Result<(), Refused> {
+fn within(what: &'static str, found: u64, least: u64, most: u64) -> Result<(), MkfsError> {
     let right = || format!("{least} to {most}");
-    if (least..=most).contains(&found) { Ok(()) } else { Err(Refused::Range { what, found, right: right() }) }
+    if (least..=most).contains(&found) {
+        Ok(())
+    } else {
+        Err(MkfsError::Range { what, found, right: right() })
+    }
 }
 
-impl Options {
+impl MkfsOptions {
     /// Validates the options, and returns the resulting geometry.
-    pub(crate) fn check(&self) -> Result<Geometry, Refused> {
-        let geometry = Geometry::new(self.block_bytes).ok_or_else(|| Refused::Range {
+    pub(crate) fn check(&self) -> Result<Geometry, MkfsError> {
+        let geometry = Geometry::new(self.block_bytes).ok_or_else(|| MkfsError::Range {
             what: "the size of a block",
             found: self.block_bytes.into(),
             right: "a power of two from 512 to 65536; most kernels take up to 4096".into(),
@@ -123,7 +127,7 @@ impl Options {
             within("the stripe width in blocks", width, unit, STRIPE_BYTES_MAX / geometry.bytes())?;
         }
         if !LOCK_PROTOCOLS.contains(&self.lock_protocol.as_str()) {
-            return Err(Refused::Protocol(self.lock_protocol.clone()));
+            return Err(MkfsError::Protocol(self.lock_protocol.clone()));
         }
         let is_word = |word: &str, most| {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
@@ -133,7 +137,7 @@ impl Options {
             is_word(cluster, CLUSTER_BYTES_MAX) && is_word(name, NAME_BYTES_MAX)
         });
         let needs_none = self.lock_protocol != "lock_dlm" && self.lock_table.is_empty();
-        if is_table || needs_none { Ok(geometry) } else { Err(Refused::Table(self.lock_table.clone())) }
+        if is_table || needs_none { Ok(geometry) } else { Err(MkfsError::Table(self.lock_table.clone())) }
     }
 
     /// The default journal size in MiB. It grows with the file system's size per node.

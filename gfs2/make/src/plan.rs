@@ -1,14 +1,14 @@
 //! Computes the layout of a new file system.
 
-use gfs2_ondisk::group::{Index, State};
+use gfs2_ondisk::resource_group::{BlockState, Index};
 use gfs2_ondisk::{
-    Dinode, Flags, Geometry, HEADER_BYTES, Inum, InumRange, Kind, Quota, SUPERBLOCK_AT, StatfsChange,
-    Superblock, Type,
+    Dinode, DinodeFlags, Geometry, HEADER_BYTES, InodeType, Inum, InumRange, MetaType, Quota, SUPERBLOCK_AT,
+    StatfsChange, Superblock,
 };
 
-use crate::directory::{self, Names};
-use crate::options::{Options, Refused};
-use crate::tree::Tree;
+use crate::directory::{self, DirEntries};
+use crate::options::{MkfsError, MkfsOptions};
+use crate::pointer_tree::PointerTree;
 
 const MIB: u64 = 1 << 20;
 const GROUP_MIB: u64 = 256;
@@ -18,11 +18,11 @@ const GROUPS_MANY: u64 = 10_000;
 
 /// A run of blocks to write.
 #[derive(Clone, Debug)]
-pub(crate) enum Piece {
+pub(crate) enum PlannedWrite {
     /// One block with this content.
     Block(u64, Vec<u8>),
     /// A first block and a count of blocks that contain only a header.
-    Headers(u64, u64, Kind),
+    Headers(u64, u64, MetaType),
     /// The blocks of a journal, with the addresses of its inode and of its node's statfs and quota files.
     Journal { first: u64, blocks: u64, inode: u64, statfs: u64, quota: u64 },
 }
@@ -30,16 +30,16 @@ pub(crate) enum Piece {
 /// A resource group and its allocated runs. Each run has the bitmap state of its first block, and the other blocks are marked as
 /// used.
 #[derive(Clone, Debug)]
-pub(crate) struct Planned {
+pub(crate) struct PlannedGroup {
     pub index: Index,
-    pub runs: Vec<(u64, u64, State)>,
+    pub runs: Vec<(u64, u64, BlockState)>,
 }
 
 /// The layout of a new file system, ready to be written.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct MkfsPlan {
     /// The options that the plan is based on.
-    pub options: Options,
+    pub options: MkfsOptions,
     /// The superblock.
     pub superblock: Superblock,
     /// The block size and the sizes derived from it.
@@ -48,36 +48,36 @@ pub struct Plan {
     pub blocks: u64,
     /// The size of each journal in MiB.
     pub journal_mib: u64,
-    pub(crate) groups: Vec<Planned>,
-    pub(crate) pieces: Vec<Piece>,
+    pub(crate) groups: Vec<PlannedGroup>,
+    pub(crate) pieces: Vec<PlannedWrite>,
     /// The group that the next blocks come from.
     group: usize,
     formal: u64,
 }
 
 /// The attributes of a new inode.
-struct Inode {
+struct InodeTemplate {
     mode: u32,
     links: u32,
     flags: u32,
     payload: u32,
 }
 
-const SYSTEM_FILE: Inode =
-    Inode { mode: 0o100_600, links: 1, flags: Flags::SYSTEM | Flags::JDATA, payload: 0 };
+const SYSTEM_FILE: InodeTemplate =
+    InodeTemplate { mode: 0o100_600, links: 1, flags: DinodeFlags::SYSTEM | DinodeFlags::JDATA, payload: 0 };
 
-impl Plan {
+impl MkfsPlan {
     /// Plans a file system for a device of `device_bytes` bytes.
-    pub fn new(device_bytes: u64, options: Options) -> Result<Plan, Refused> {
+    pub fn new(device_bytes: u64, options: MkfsOptions) -> Result<MkfsPlan, MkfsError> {
         let geometry = options.check()?;
         let there = device_bytes / geometry.bytes();
         let blocks = options.blocks.unwrap_or(there);
         if blocks > there {
             let right = format!("up to {there}, which the device has");
-            return Err(Refused::Range { what: "the number of blocks", found: blocks, right });
+            return Err(MkfsError::Range { what: "the number of blocks", found: blocks, right });
         }
         let journal_mib = options.journal_mib.unwrap_or_else(|| options.journal_mib_for(blocks));
-        let mut plan = Plan {
+        let mut plan = MkfsPlan {
             superblock: Superblock::default(),
             geometry,
             blocks,
@@ -98,10 +98,10 @@ impl Plan {
         self.groups.iter().map(|group| group.index)
     }
 
-    fn small(&self) -> Refused {
+    fn small(&self) -> MkfsError {
         let (journals, block_bytes) = (self.options.journals, self.options.block_bytes);
         let mib = u64::from(journals) * (self.journal_mib + self.options.quota_change_mib) + 2;
-        Refused::Small {
+        MkfsError::Small {
             found: self.blocks,
             block_bytes,
             journals,
@@ -114,13 +114,14 @@ impl Plan {
         self.journal_mib * MIB / self.geometry.bytes()
     }
 
-    fn place_groups(&mut self) -> Result<(), Refused> {
+    fn place_groups(&mut self) -> Result<(), MkfsError> {
         let geometry = self.geometry;
         let stripe = self.options.stripe;
         let aligned = |size: u64| stripe.map_or(size, |(unit, width)| size.next_multiple_of(width) + unit);
         let mut at =
             (SUPERBLOCK_AT / geometry.bytes() + 1).next_multiple_of(stripe.map_or(1, |(unit, _)| unit));
-        let journal = Tree::new(geometry, 0, self.journal_blocks()).blocks().next_multiple_of(4) as u32;
+        let journal =
+            PointerTree::new(geometry, 0, self.journal_blocks()).blocks().next_multiple_of(4) as u32;
         for _ in 0..self.options.journals {
             // Make the group just large enough for the journal.
             let others = geometry.bitmap_blocks(false);
@@ -129,7 +130,7 @@ impl Plan {
             let index = Index::plan(geometry, at, size as u32).filter(|index| index.data >= journal);
             let index = index.filter(|index| index.end() <= self.blocks).ok_or_else(|| self.small())?;
             at += size;
-            self.groups.push(Planned { index, runs: Vec::new() });
+            self.groups.push(PlannedGroup { index, runs: Vec::new() });
         }
         let rest = self.blocks.saturating_sub(at);
         let mut mib = self.options.group_mib.unwrap_or(GROUP_MIB);
@@ -151,7 +152,7 @@ impl Plan {
                 Some((unit, width)) => size.saturating_sub(unit) / width * width + unit,
             };
             let index = u32::try_from(size).ok().and_then(|size| Index::plan(geometry, at, size));
-            self.groups.push(Planned { index: index.ok_or_else(|| self.small())?, runs: Vec::new() });
+            self.groups.push(PlannedGroup { index: index.ok_or_else(|| self.small())?, runs: Vec::new() });
             at += size;
         }
         self.blocks = self.groups.last().map_or(0, |last| last.index.end());
@@ -159,8 +160,8 @@ impl Plan {
     }
 
     /// Allocates a run of blocks whose first block gets `state`.
-    fn take(&mut self, blocks: u64, state: State) -> Result<u64, Refused> {
-        while let Some(Planned { index, runs }) = self.groups.get_mut(self.group) {
+    fn take(&mut self, blocks: u64, state: BlockState) -> Result<u64, MkfsError> {
+        while let Some(PlannedGroup { index, runs }) = self.groups.get_mut(self.group) {
             let next = runs.last().map_or(index.data0, |(first, count, _)| first + count);
             if next + blocks <= index.end() {
                 runs.push((next, blocks, state));
@@ -176,7 +177,7 @@ impl Plan {
         Inum { formal: self.formal, addr }
     }
 
-    fn dinode(&self, inum: Inum, inode: &Inode, size: u64, blocks: u64) -> Dinode {
+    fn dinode(&self, inum: Inum, inode: &InodeTemplate, size: u64, blocks: u64) -> Dinode {
         let now = self.options.now;
         Dinode {
             inum,
@@ -197,18 +198,23 @@ impl Plan {
 
     fn put_dinode(&mut self, dinode: &Dinode, fill: impl FnOnce(&mut [u8])) {
         let mut block = vec![0; self.geometry.block_bytes];
-        Kind::Dinode.begin(&mut block);
+        MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
         fill(&mut block);
-        self.pieces.push(Piece::Block(dinode.inum.addr, block));
+        self.pieces.push(PlannedWrite::Block(dinode.inum.addr, block));
     }
 
     /// Allocates a file and its pointer tree. The caller adds the data blocks, which the returned tree locates.
-    fn tree(&mut self, inode: &Inode, size: u64, content: u64) -> Result<(Inum, Tree), Refused> {
-        let blocks = Tree::new(self.geometry, 0, content).blocks();
-        let addr = self.take(blocks, State::Dinode)?;
+    fn tree(
+        &mut self,
+        inode: &InodeTemplate,
+        size: u64,
+        content: u64,
+    ) -> Result<(Inum, PointerTree), MkfsError> {
+        let blocks = PointerTree::new(self.geometry, 0, content).blocks();
+        let addr = self.take(blocks, BlockState::Dinode)?;
         let inum = self.inum(addr);
-        let tree = Tree::new(self.geometry, addr, content);
+        let tree = PointerTree::new(self.geometry, addr, content);
         let dinode = Dinode {
             height: tree.height(),
             goal_meta: tree.last_pointers(),
@@ -217,23 +223,23 @@ impl Plan {
         };
         self.put_dinode(&dinode, |block| tree.point(block));
         for (at, block) in (addr + 1..).zip(tree.pointers(self.geometry)) {
-            self.pieces.push(Piece::Block(at, block));
+            self.pieces.push(PlannedWrite::Block(at, block));
         }
         Ok((inum, tree))
     }
 
-    fn file(&mut self, inode: &Inode, content: &[u8]) -> Result<Inum, Refused> {
+    fn file(&mut self, inode: &InodeTemplate, content: &[u8]) -> Result<Inum, MkfsError> {
         let (size, each) = (content.len() as u64, self.geometry.block_bytes);
         if size > self.geometry.stuffed_bytes() {
             let (inum, tree) = self.tree(inode, size, size.div_ceil(each as u64))?;
             for (at, part) in (tree.content()..).zip(content.chunks(each)) {
                 let mut block = part.to_vec();
                 block.resize(each, 0);
-                self.pieces.push(Piece::Block(at, block));
+                self.pieces.push(PlannedWrite::Block(at, block));
             }
             return Ok(inum);
         }
-        let addr = self.take(1, State::Dinode)?;
+        let addr = self.take(1, BlockState::Dinode)?;
         let inum = self.inum(addr);
         let dinode = self.dinode(inum, inode, size, 1);
         self.put_dinode(&dinode, |block| {
@@ -249,50 +255,56 @@ impl Plan {
         parent: Inum,
         mode: u32,
         system: u32,
-        names: Names,
-    ) -> Result<(), Refused> {
-        let below = names.iter().filter(|(_, _, kind)| *kind == Type::Directory).count() as u32;
-        let inode =
-            Inode { mode: mode | 0o40_000, links: 2 + below, flags: Flags::JDATA | system, payload: 1200 };
-        let mut all =
-            vec![(".".to_owned(), inum, Type::Directory), ("..".to_owned(), parent, Type::Directory)];
+        names: DirEntries,
+    ) -> Result<(), MkfsError> {
+        let below = names.iter().filter(|(_, _, kind)| *kind == InodeType::Directory).count() as u32;
+        let inode = InodeTemplate {
+            mode: mode | 0o40_000,
+            links: 2 + below,
+            flags: DinodeFlags::JDATA | system,
+            payload: 1200,
+        };
+        let mut all = vec![
+            (".".to_owned(), inum, InodeType::Directory),
+            ("..".to_owned(), parent, InodeType::Directory),
+        ];
         all.extend(names);
         let dinode = Dinode {
             entries: all.len() as u32,
             ..self.dinode(inum, &inode, self.geometry.stuffed_bytes(), 1)
         };
         let mut block = vec![0; self.geometry.block_bytes];
-        Kind::Dinode.begin(&mut block);
+        MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
         if directory::linear(&mut block, &all) {
-            self.pieces.push(Piece::Block(inum.addr, block));
+            self.pieces.push(PlannedWrite::Block(inum.addr, block));
             return Ok(());
         }
         let hashed = directory::hashed(self.geometry, inum, &all);
-        let first = self.take(hashed.leaves.len() as u64, State::Used)?;
+        let first = self.take(hashed.leaves.len() as u64, BlockState::Used)?;
         let table: Vec<u8> =
             hashed.table.iter().flat_map(|leaf| (first + *leaf as u64).to_be_bytes()).collect();
         let mut dinode = Dinode {
-            flags: dinode.flags | Flags::EXHASH,
+            flags: dinode.flags | DinodeFlags::EXHASH,
             payload_format: 0,
             depth: hashed.depth,
             size: table.len() as u64,
             blocks: 1 + hashed.leaves.len() as u64,
             ..dinode
         };
-        self.pieces.extend((first..).zip(hashed.leaves).map(|(at, leaf)| Piece::Block(at, leaf)));
+        self.pieces.extend((first..).zip(hashed.leaves).map(|(at, leaf)| PlannedWrite::Block(at, leaf)));
         let mut content = table.clone();
         if dinode.size > self.geometry.stuffed_bytes() {
             // The blocks of a hash table have headers.
             let parts = table.chunks(self.geometry.headed_bytes() as usize);
-            let at = self.take(parts.len() as u64, State::Used)?;
+            let at = self.take(parts.len() as u64, BlockState::Used)?;
             (dinode.height, dinode.blocks) = (1, dinode.blocks + parts.len() as u64);
             content = (at..at + parts.len() as u64).flat_map(u64::to_be_bytes).collect();
             for (at, part) in (at..).zip(parts) {
                 let mut block = vec![0; self.geometry.block_bytes];
-                Kind::Table.begin(&mut block);
+                MetaType::Table.begin(&mut block);
                 block[HEADER_BYTES..HEADER_BYTES + part.len()].copy_from_slice(part);
-                self.pieces.push(Piece::Block(at, block));
+                self.pieces.push(PlannedWrite::Block(at, block));
             }
         }
         self.put_dinode(&dinode, |block| {
@@ -302,28 +314,28 @@ impl Plan {
     }
 
     /// Plans all files of a new file system, in the order of their inode numbers.
-    fn fill(&mut self) -> Result<(), Refused> {
+    fn fill(&mut self) -> Result<(), MkfsError> {
         let journals = self.options.journals as usize;
-        let is_journal = Inode { flags: Flags::SYSTEM, ..SYSTEM_FILE };
+        let is_journal = InodeTemplate { flags: DinodeFlags::SYSTEM, ..SYSTEM_FILE };
         let mut trees = Vec::new();
         for _ in 0..journals {
             trees.push(self.tree(&is_journal, self.journal_mib * MIB, self.journal_blocks())?);
         }
         self.group = journals;
-        let place = |plan: &mut Plan| {
-            let addr = plan.take(1, State::Dinode)?;
-            Ok::<_, Refused>(plan.inum(addr))
+        let place = |plan: &mut MkfsPlan| {
+            let addr = plan.take(1, BlockState::Dinode)?;
+            Ok::<_, MkfsError>(plan.inum(addr))
         };
         let (master, jindex, per_node) = (place(self)?, place(self)?, place(self)?);
-        let mut nodes: Names = Vec::new();
+        let mut nodes: DirEntries = Vec::new();
         for (jid, (journal, tree)) in trees.iter().enumerate() {
             let range = self.file(&SYSTEM_FILE, &[0; InumRange::BYTES])?;
             let statfs = self.file(&SYSTEM_FILE, &[0; StatfsChange::BYTES])?;
             let (size, content) = (self.options.quota_change_mib * MIB, self.options.quota_change_mib * MIB);
             let content = content / self.geometry.bytes();
             let (quota, changes) = self.tree(&is_journal, size, content)?;
-            self.pieces.push(Piece::Headers(changes.content(), content, Kind::QuotaChange));
-            self.pieces.push(Piece::Journal {
+            self.pieces.push(PlannedWrite::Headers(changes.content(), content, MetaType::QuotaChange));
+            self.pieces.push(PlannedWrite::Journal {
                 first: tree.content(),
                 blocks: self.journal_blocks(),
                 inode: journal.addr,
@@ -331,35 +343,37 @@ impl Plan {
                 quota: quota.addr,
             });
             for (name, inum) in [("inum_range", range), ("statfs_change", statfs), ("quota_change", quota)] {
-                nodes.push((format!("{name}{jid}"), inum, Type::File));
+                nodes.push((format!("{name}{jid}"), inum, InodeType::File));
             }
         }
-        let journals =
-            trees.iter().enumerate().map(|(jid, (inum, _))| (format!("journal{jid}"), *inum, Type::File));
-        self.directory(jindex, master, 0o700, Flags::SYSTEM, journals.collect())?;
-        self.directory(per_node, master, 0o700, Flags::SYSTEM, nodes)?;
+        let journals = trees
+            .iter()
+            .enumerate()
+            .map(|(jid, (inum, _))| (format!("journal{jid}"), *inum, InodeType::File));
+        self.directory(jindex, master, 0o700, DinodeFlags::SYSTEM, journals.collect())?;
+        self.directory(per_node, master, 0o700, DinodeFlags::SYSTEM, nodes)?;
         // These two files count everything else, so their content is added last.
         let (inum, statfs) = (place(self)?, place(self)?);
         let index = self.index();
-        let rindex = self.file(&Inode { payload: 1100, ..SYSTEM_FILE }, &index)?;
+        let rindex = self.file(&InodeTemplate { payload: 1100, ..SYSTEM_FILE }, &index)?;
         let mut quota = [0; 2 * Quota::BYTES];
         for record in quota.chunks_exact_mut(Quota::BYTES) {
             // One block, for the root directory, which root owns.
             Quota { value: 1, ..Quota::default() }.write(record);
         }
-        let quota = self.file(&Inode { payload: 1500, ..SYSTEM_FILE }, &quota)?;
+        let quota = self.file(&InodeTemplate { payload: 1500, ..SYSTEM_FILE }, &quota)?;
         let root = place(self)?;
         self.directory(root, root, 0o755, 0, Vec::new())?;
         let named = [
-            ("jindex", jindex, Type::Directory),
-            ("per_node", per_node, Type::Directory),
-            ("inum", inum, Type::File),
-            ("statfs", statfs, Type::File),
-            ("rindex", rindex, Type::File),
-            ("quota", quota, Type::File),
+            ("jindex", jindex, InodeType::Directory),
+            ("per_node", per_node, InodeType::Directory),
+            ("inum", inum, InodeType::File),
+            ("statfs", statfs, InodeType::File),
+            ("rindex", rindex, InodeType::File),
+            ("quota", quota, InodeType::File),
         ];
         let named = named.map(|(name, inum, kind)| (name.to_owned(), inum, kind)).to_vec();
-        self.directory(master, master, 0o755, Flags::SYSTEM, named)?;
+        self.directory(master, master, 0o755, DinodeFlags::SYSTEM, named)?;
         self.stuffed(inum, &(self.formal + 1).to_be_bytes());
         let mut totals = [0; StatfsChange::BYTES];
         self.totals().write(&mut totals);
@@ -385,11 +399,11 @@ impl Plan {
 
     fn totals(&self) -> StatfsChange {
         let mut all = StatfsChange::default();
-        for Planned { index, runs } in &self.groups {
+        for PlannedGroup { index, runs } in &self.groups {
             let used: u64 = runs.iter().map(|(_, count, _)| count).sum();
             all.total += i64::from(index.data);
             all.free += i64::from(index.data) - used as i64;
-            all.dinodes += runs.iter().filter(|(.., state)| *state == State::Dinode).count() as i64;
+            all.dinodes += runs.iter().filter(|(.., state)| *state == BlockState::Dinode).count() as i64;
         }
         all
     }

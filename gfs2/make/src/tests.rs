@@ -1,31 +1,31 @@
 use block::SparseBytes;
-use gfs2_journal::{Journal, System};
+use gfs2_journal::{JournalLocation, SystemFiles};
 use gfs2_ondisk::log::CLEAN;
 
-use crate::{Options, Plan, Refused, Step};
+use crate::{MkfsError, MkfsOptions, MkfsPlan, MkfsProgress};
 
 const MIB: u64 = 1 << 20;
 
-fn made(mib: u64, options: Options) -> ((u64, SparseBytes), Plan) {
+fn made(mib: u64, options: MkfsOptions) -> ((u64, SparseBytes), MkfsPlan) {
     let mut disk = (mib * MIB, SparseBytes::default());
-    let plan = Plan::new(disk.0, options).unwrap();
+    let plan = MkfsPlan::new(disk.0, options).unwrap();
     let mut last = None;
     plan.write(&mut disk, &mut |step| last = Some(step)).unwrap();
     let groups = plan.groups().len();
-    assert_eq!(last, Some(Step::Groups(groups - 1, groups)));
+    assert_eq!(last, Some(MkfsProgress::Groups(groups - 1, groups)));
     (disk, plan)
 }
 
 #[test]
 fn what_was_made_is_found() {
     for (block_bytes, journals) in [(512, 3), (1024, 2), (4096, 1), (4096, 30), (65536, 2)] {
-        let (mut disk, plan) = made(400, Options { block_bytes, journals, ..Options::default() });
-        let system = System::find(&mut disk).unwrap();
+        let (mut disk, plan) = made(400, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() });
+        let system = SystemFiles::find(&mut disk).unwrap();
         assert!(system.groups.iter().copied().eq(plan.groups()));
         assert_eq!(system.superblock, plan.superblock);
         assert_eq!(system.journals.len(), journals as usize);
         for journal in &system.journals {
-            let journal = Journal::open(&mut disk, system.geometry, journal.addr).unwrap();
+            let journal = JournalLocation::open(&mut disk, system.geometry, journal.addr).unwrap();
             let head = journal.head(&mut disk, system.geometry).unwrap();
             assert_eq!((head.blkno, head.flags & CLEAN), (journal.len() - 1, CLEAN));
             assert_eq!(u64::from(journal.len()) * u64::from(block_bytes), plan.journal_mib * MIB);
@@ -35,11 +35,12 @@ fn what_was_made_is_found() {
 
 #[test]
 fn groups_begin_on_one_disk_of_a_stripe_after_the_other() {
-    let options = Options { journals: 2, group_mib: Some(32), stripe: Some((16, 64)), ..Options::default() };
+    let options =
+        MkfsOptions { journals: 2, group_mib: Some(32), stripe: Some((16, 64)), ..MkfsOptions::default() };
     let (mut disk, plan) = made(200, options);
     let starts: Vec<u64> = plan.groups().map(|group| group.addr % 64).collect();
     assert_eq!(starts, [32, 48, 0, 16, 32, 48, 0, 16]);
-    assert!(System::find(&mut disk).unwrap().groups.into_iter().eq(plan.groups()));
+    assert!(SystemFiles::find(&mut disk).unwrap().groups.into_iter().eq(plan.groups()));
 }
 
 /// The sizes that mkfs.gfs2 of gfs2-utils 3.5.0 chooses.
@@ -55,17 +56,18 @@ fn sizes_of_journals() {
         (2048, 9, 1, 64),
         (512, 3, 1, 16),
     ] {
-        let plan = Plan::new(gib << 30, Options { block_bytes, journals, ..Options::default() }).unwrap();
+        let plan = MkfsPlan::new(gib << 30, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() })
+            .unwrap();
         assert_eq!(plan.journal_mib, mib, "{gib} GiB, blocks of {block_bytes}");
     }
 }
 
 #[test]
 fn what_cannot_be_is_refused_with_what_can() {
-    let refused = |mib: u64, change: &dyn Fn(&mut Options)| {
-        let mut options = Options::default();
+    let refused = |mib: u64, change: &dyn Fn(&mut MkfsOptions)| {
+        let mut options = MkfsOptions::default();
         change(&mut options);
-        Plan::new(mib * MIB, options).unwrap_err().to_string()
+        MkfsPlan::new(mib * MIB, options).unwrap_err().to_string()
     };
     assert!(refused(9, &|_| ()).contains("at least"));
     assert!(refused(99, &|o| o.block_bytes = 1000).contains("power of two"));
@@ -74,8 +76,11 @@ fn what_cannot_be_is_refused_with_what_can() {
     assert!(refused(99, &|o| o.blocks = Some(1 << 40)).contains("which the device has"));
     assert!(refused(99, &|o| o.lock_protocol = "lock_gulm".into()).contains("lock_dlm"));
     for table in ["", "x", "a:b:c", "a b:c", ":x"] {
-        let options =
-            Options { lock_protocol: "lock_dlm".into(), lock_table: table.into(), ..Options::default() };
-        assert_eq!(Plan::new(99 * MIB, options).unwrap_err(), Refused::Table(table.into()));
+        let options = MkfsOptions {
+            lock_protocol: "lock_dlm".into(),
+            lock_table: table.into(),
+            ..MkfsOptions::default()
+        };
+        assert_eq!(MkfsPlan::new(99 * MIB, options).unwrap_err(), MkfsError::Table(table.into()));
     }
 }

@@ -1,18 +1,18 @@
 //! Writes a planned file system to the disk.
 
 use block::IoError;
-use gfs2_ondisk::group::{self, Group, State};
 use gfs2_ondisk::log::{self, LogHeader};
-use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT};
+use gfs2_ondisk::resource_group::{self, BlockState, Group};
+use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT};
 
-use crate::plan::{Piece, Plan, Planned};
+use crate::plan::{MkfsPlan, PlannedGroup, PlannedWrite};
 
 /// The maximum number of bytes per write.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// The current phase, with the numbers of finished and total items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MkfsProgress {
     /// Journals and system files.
     Files(usize, usize),
     /// Resource groups.
@@ -20,13 +20,13 @@ pub enum Step {
 }
 
 /// Coalesces writes to contiguous blocks.
-struct Writer<'a> {
+struct CoalescingWriter<'a> {
     disk: &'a mut dyn Disk,
     at: u64,
     bytes: Vec<u8>,
 }
 
-impl Writer<'_> {
+impl CoalescingWriter<'_> {
     fn put(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
         if at != self.at + self.bytes.len() as u64 || self.bytes.len() >= PIECE_BYTES {
             self.finish()?;
@@ -45,41 +45,41 @@ impl Writer<'_> {
     }
 }
 
-impl Plan {
+impl MkfsPlan {
     /// Writes the file system, and reports progress to `tell`. Everything is on stable storage when this returns.
-    pub fn write(&self, disk: &mut dyn Disk, tell: &mut dyn FnMut(Step)) -> Result<(), IoError> {
+    pub fn write(&self, disk: &mut dyn Disk, tell: &mut dyn FnMut(MkfsProgress)) -> Result<(), IoError> {
         // Erase the old signatures and superblock first, so that they are gone even if the rest is interrupted.
         disk.write(0, &vec![0; SUPERBLOCK_AT as usize])?;
         disk.write(SUPERBLOCK_AT, &vec![0; self.geometry.block_bytes])?;
         disk.flush()?;
-        let mut writer = Writer { disk, at: 0, bytes: Vec::new() };
+        let mut writer = CoalescingWriter { disk, at: 0, bytes: Vec::new() };
         for (number, piece) in self.pieces.iter().enumerate() {
-            tell(Step::Files(number, self.pieces.len()));
+            tell(MkfsProgress::Files(number, self.pieces.len()));
             self.write_piece(&mut writer, piece)?;
         }
         for number in 0..self.groups.len() {
-            tell(Step::Groups(number, self.groups.len()));
+            tell(MkfsProgress::Groups(number, self.groups.len()));
             self.write_group(&mut writer, number)?;
         }
         writer.finish()?;
         disk.flush()?;
         let mut block = vec![0; self.geometry.block_bytes];
-        Kind::Superblock.begin(&mut block);
+        MetaType::Superblock.begin(&mut block);
         self.superblock.write(&mut block);
         disk.write(SUPERBLOCK_AT, &block)?;
         disk.flush()
     }
 
-    fn write_piece(&self, writer: &mut Writer<'_>, piece: &Piece) -> Result<(), IoError> {
+    fn write_piece(&self, writer: &mut CoalescingWriter<'_>, piece: &PlannedWrite) -> Result<(), IoError> {
         let bytes = self.geometry.bytes();
         match piece {
-            Piece::Block(at, block) => writer.put(at * bytes, block)?,
-            Piece::Headers(first, count, kind) => {
+            PlannedWrite::Block(at, block) => writer.put(at * bytes, block)?,
+            PlannedWrite::Headers(first, count, kind) => {
                 let mut block = vec![0; self.geometry.block_bytes];
                 kind.begin(&mut block);
                 (*first..first + count).try_for_each(|at| writer.put(at * bytes, &block))?;
             }
-            Piece::Journal { first, blocks, inode, statfs, quota } => {
+            PlannedWrite::Journal { first, blocks, inode, statfs, quota } => {
                 let mut block = vec![0; self.geometry.block_bytes];
                 for blkno in 0..*blocks {
                     let header = LogHeader {
@@ -102,13 +102,13 @@ impl Plan {
         Ok(())
     }
 
-    fn write_group(&self, writer: &mut Writer<'_>, number: usize) -> Result<(), IoError> {
-        let Planned { index, runs } = &self.groups[number];
+    fn write_group(&self, writer: &mut CoalescingWriter<'_>, number: usize) -> Result<(), IoError> {
+        let PlannedGroup { index, runs } = &self.groups[number];
         let next = self.groups.get(number + 1).map_or(0, |next| next.index.addr - index.addr);
         let used: u64 = runs.iter().map(|(_, count, _)| count).sum();
         let header = Group {
             free: index.data - used as u32,
-            dinodes: runs.iter().filter(|(.., state)| *state == State::Dinode).count() as u32,
+            dinodes: runs.iter().filter(|(.., state)| *state == BlockState::Dinode).count() as u32,
             skip: next as u32,
             data0: index.data0,
             data: index.data,
@@ -117,13 +117,13 @@ impl Plan {
         };
         for part in 0..index.length {
             let mut block = vec![0; self.geometry.block_bytes];
-            if part == 0 { Kind::Group } else { Kind::Bitmap }.begin(&mut block);
+            if part == 0 { MetaType::Group } else { MetaType::Bitmap }.begin(&mut block);
             let (first, count) = index.part(self.geometry, part);
-            let bitmap = group::bitmap_mut(&mut block, part == 0);
+            let bitmap = resource_group::bitmap_mut(&mut block, part == 0);
             for (start, blocks, state) in runs {
                 for at in (*start).max(first)..(start + blocks).min(first + u64::from(count)) {
-                    let state = if at == *start { *state } else { State::Used };
-                    group::set_state(bitmap, (at - first) as u32, state);
+                    let state = if at == *start { *state } else { BlockState::Used };
+                    resource_group::set_state(bitmap, (at - first) as u32, state);
                 }
             }
             if part == 0 {

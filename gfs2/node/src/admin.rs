@@ -3,44 +3,44 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use gfs2_core::{Change, Glock, Mode, Quotas, Refused, View, directory, grow, quota};
-use gfs2_ondisk::{Owner, Quota, Type};
+use gfs2_core::{BlockView, FsChange, Glock, GlockMode, QuotaMode, UserError, directory, grow, quota};
+use gfs2_ondisk::{InodeType, Owner, Quota};
 
-use crate::attempt::Doer;
-use crate::glocks::Pins;
-use crate::known::FileId;
-use crate::node::{Error, Node};
-use crate::tasks::{Fate, Topic};
+use crate::executor::{CancelState, WaitTopic};
+use crate::glocks::PinnedGlocks;
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
 
 /// The number of directory entries read at a time while counting usage.
-const COUNTED: usize = 256;
+const USAGE_SCAN_BATCH: usize = 256;
 
 impl Node {
     /// Freezes the file system. Returns when the disk is in the same state as after an unmount on all nodes. Changes block until
     /// [`Node::thaw`].
-    pub async fn freeze(&self) -> Result<(), Error> {
+    pub async fn freeze(&self) -> Result<(), NodeError> {
         self.writable()?;
         if !self.is_frozen.get() {
             self.fold_sums().await?;
         }
         // Merge what users changed in the meantime. No other task can run between this and the freeze.
         if !self.is_frozen.get() && self.fs.borrow().has_sums().0 {
-            self.begin(Doer::OWN, quota::fold_totals).await?;
+            self.begin(OpContext::OWN, quota::fold_totals).await?;
         }
         if self.is_frozen.replace(true) {
-            return Err(Error::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
+            return Err(NodeError::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
         }
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
         let bars = || self.recovery.borrow().bars();
         while self.is_shared() {
-            self.acquire(&mut Pins::new(self), Glock::Freeze, Mode::Exclusive, None).await?;
+            self.acquire(&mut PinnedGlocks::new(self), Glock::Freeze, GlockMode::Exclusive, None).await?;
             // A node that shared the glock may have failed, and its journal may still need replay.
             if !bars() {
                 self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
                 break;
             }
-            self.until(Topic::State, || !bars()).await?;
+            self.until(WaitTopic::State, || !bars()).await?;
         }
         Ok(())
     }
@@ -51,29 +51,29 @@ impl Node {
         if self.is_shared() {
             self.entry(Glock::Freeze, |entry| entry.is_kept = false);
         }
-        self.tasks.wake(Topic::Glock(Glock::Freeze));
-        self.tasks.wake(Topic::State);
+        self.tasks.wake(WaitTopic::Glock(Glock::Freeze));
+        self.tasks.wake(WaitTopic::State);
         self.is_frozen.replace(false)
     }
 
-    fn writable(&self) -> Result<(), Error> {
-        if self.settings.is_read_only { Err(Refused::ReadOnly.into()) } else { self.alive() }
+    fn writable(&self) -> Result<(), NodeError> {
+        if self.settings.is_read_only { Err(UserError::ReadOnly.into()) } else { self.alive() }
     }
 
     /// Runs `work`, which adds groups or journals. Other nodes reread the file system's layout before they can use anything new.
-    async fn rebuilding<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    async fn rebuilding<T>(&self, work: impl Future<Output = Result<T, NodeError>>) -> Result<T, NodeError> {
         self.writable()?;
         let whole = async {
             self.roll_call().await?;
-            self.until(Topic::State, || !self.recovery.borrow().bars() && !self.recovery.borrow().grows)
+            self.until(WaitTopic::State, || !self.recovery.borrow().bars() && !self.recovery.borrow().grows)
                 .await?;
             self.recovery.borrow_mut().grows = true;
             let done = work.await;
             let settled = self.settle_all().await;
             self.recovery.borrow_mut().grows = false;
-            self.tasks.wake(Topic::State);
+            self.tasks.wake(WaitTopic::State);
             settled?;
-            let system = self.job(gfs2_journal::System::find).await??;
+            let system = self.job(gfs2_journal::SystemFiles::find).await??;
             self.fs.borrow_mut().adopt(&system);
             done
         };
@@ -82,11 +82,11 @@ impl Node {
 
     /// Grows the file system to the first `blocks` blocks of its device. Returns the old and new end blocks, and reports the
     /// current end to `tell`.
-    pub async fn grow(&self, blocks: u64, mut tell: impl FnMut(u64)) -> Result<(u64, u64), Error> {
+    pub async fn grow(&self, blocks: u64, mut tell: impl FnMut(u64)) -> Result<(u64, u64), NodeError> {
         let end = || self.fs.borrow().system().groups.last().map_or(0, |last| last.end());
         let work = async {
             let before = end();
-            while !self.attempt(Doer::OWN, |fs| fs.grow(self.host.time(), blocks)).await? {
+            while !self.attempt(OpContext::OWN, |fs| fs.grow(self.host.time(), blocks)).await? {
                 self.changed();
                 tell(end());
             }
@@ -97,17 +97,17 @@ impl Node {
     }
 
     /// Adds a journal of `bytes` bytes, and returns its ID.
-    pub async fn add_journal(&self, bytes: u64) -> Result<usize, Error> {
+    pub async fn add_journal(&self, bytes: u64) -> Result<usize, NodeError> {
         let work = async {
-            self.until_done(Doer::OWN, grow::clear_away).await?;
-            self.change(Doer::OWN, grow::begin_journal).await?;
-            self.until_done(Doer::OWN, |change| grow::fill_journal(change, bytes)).await?;
-            self.change(Doer::OWN, grow::finish_journal).await
+            self.until_done(OpContext::OWN, grow::clear_away).await?;
+            self.change(OpContext::OWN, grow::begin_journal).await?;
+            self.until_done(OpContext::OWN, |change| grow::fill_journal(change, bytes)).await?;
+            self.change(OpContext::OWN, grow::finish_journal).await
         };
         let added = async {
             let added = work.await;
             if added.is_err() {
-                self.until_done(Doer::OWN, grow::clear_away).await?;
+                self.until_done(OpContext::OWN, grow::clear_away).await?;
             }
             added
         };
@@ -115,24 +115,24 @@ impl Node {
     }
 
     /// Discards free runs of at least `least` bytes within the range `bytes`. Returns the number of bytes discarded.
-    pub async fn trim(&self, bytes: Range<u64>, least: u64) -> Result<u64, Error> {
+    pub async fn trim(&self, bytes: Range<u64>, least: u64) -> Result<u64, NodeError> {
         let each = self.system(|system| system.geometry.bytes());
         if bytes.start / each >= self.system(|system| system.blocks) || bytes.end - bytes.start < each {
-            return Err(Refused::Invalid.into());
+            return Err(UserError::Invalid.into());
         }
         let (mut next, mut blocks) = (Some(bytes.start.div_ceil(each)), 0);
         while let Some(from) = next {
-            let trim = |change: &mut Change<'_>| change.trim(from, bytes.end / each, least.div_ceil(each));
-            let ((count, more), puts, _) = self.begin(Doer::default(), trim).await?;
+            let trim = |change: &mut FsChange<'_>| change.trim(from, bytes.end / each, least.div_ceil(each));
+            let ((count, more), puts, _) = self.begin(OpContext::default(), trim).await?;
             self.put(puts, &mut block::Bufs::new(), false).await?;
-            self.tasks.fate.set(Fate::Open);
+            self.tasks.fate.set(CancelState::Open);
             (next, blocks) = (more, blocks + count);
         }
         Ok(blocks * each)
     }
 
     /// The size of each journal in bytes.
-    pub async fn journals(&self) -> Result<Vec<u64>, Error> {
+    pub async fn journals(&self) -> Result<Vec<u64>, NodeError> {
         self.look(|view| {
             view.file_system().system().journals.iter().map(|j| Ok(view.inode(j.addr)?.size)).collect()
         })
@@ -140,12 +140,12 @@ impl Node {
     }
 
     /// An owner's usage and limits, in blocks.
-    pub async fn quota(&self, owner: Owner) -> Result<Quota, Error> {
+    pub async fn quota(&self, owner: Owner) -> Result<Quota, NodeError> {
         self.look(|view| quota::of(view, owner)).await
     }
 
     /// The usage and limits of all owners that have either.
-    pub async fn quotas(&self) -> Result<BTreeMap<Owner, Quota>, Error> {
+    pub async fn quotas(&self) -> Result<BTreeMap<Owner, Quota>, NodeError> {
         self.fold_sums().await?;
         let (mut all, mut next) = (BTreeMap::new(), Some(0));
         while let Some(from) = next {
@@ -157,24 +157,28 @@ impl Node {
     }
 
     /// Changes an owner's limit, warning level or recorded usage.
-    pub async fn set_quota(&self, owner: Owner, [limit, warn, value]: [Option<u64>; 3]) -> Result<(), Error> {
+    pub async fn set_quota(
+        &self,
+        owner: Owner,
+        [limit, warn, value]: [Option<u64>; 3],
+    ) -> Result<(), NodeError> {
         self.writable()?;
-        let set = |change: &mut Change<'_>| {
+        let set = |change: &mut FsChange<'_>| {
             let old = quota::of(change, owner)?;
             quota::set(change, owner, limit.unwrap_or(old.limit), warn.unwrap_or(old.warn))?;
             value.map_or(Ok(()), |value| quota::set_value(change, owner, value as i64))
         };
-        self.change(Doer::OWN, set).await?;
+        self.change(OpContext::OWN, set).await?;
         self.commit().await
     }
 
     /// Changes the quota mode on this node.
-    pub fn set_quotas(&self, quotas: Quotas) {
+    pub fn set_quotas(&self, quotas: QuotaMode) {
         self.fs.borrow_mut().set_quotas(quotas);
     }
 
     /// Counts the blocks of all linked files by owner. The result is exact only if nothing changes in the meantime.
-    pub async fn usage(&self) -> Result<BTreeMap<Owner, u64>, Error> {
+    pub async fn usage(&self) -> Result<BTreeMap<Owner, u64>, NodeError> {
         let (mut usage, mut seen) = (BTreeMap::new(), BTreeSet::new());
         let mut count = |inode: &gfs2_ondisk::Dinode| {
             let is_new = inode.links < 2 || seen.insert(inode.inum.addr);
@@ -186,21 +190,21 @@ impl Node {
         count(&self.stat(self.root()).await?);
         let mut directories = vec![(self.root(), 0)];
         while let Some((at, cookie)) = directories.pop() {
-            let names = match self.list(at, cookie, COUNTED, true).await {
-                Err(Error::Refused(Refused::Stale)) => continue,
+            let names = match self.list(at, cookie, USAGE_SCAN_BATCH, true).await {
+                Err(NodeError::Refused(UserError::Stale)) => continue,
                 names => names?,
             };
             directories.extend(names.last().map(|(last, _)| (at, last.cookie)));
             for (named, inode) in names.iter().filter(|(named, _)| named.name != b"." && named.name != b"..")
             {
-                let find = |view: &dyn View| {
+                let find = |view: &dyn BlockView| {
                     self.inode(view, at)?;
                     directory::lookup(view, at.block(), &named.name)?
                         .map(|(inum, _)| view.inode(inum.addr))
                         .transpose()
                 };
                 let inode = if inode.is_some() { *inode } else { self.look(find).await? };
-                if inode.as_ref().is_some_and(&mut count) && named.kind == Type::Directory {
+                if inode.as_ref().is_some_and(&mut count) && named.kind == InodeType::Directory {
                     directories.push((FileId::of(named.inum), 0));
                 }
             }

@@ -7,13 +7,13 @@
 use std::time::Duration;
 
 use base::Mono;
-use gfs2_core::{Glock, Refused};
+use gfs2_core::{Glock, UserError};
 
-use crate::known::FileId;
-use crate::node::{Error, Node};
-use crate::rules::{Rule, holds};
-use crate::tasks::Topic;
-use crate::write::Writing;
+use crate::executor::WaitTopic;
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
+use crate::write::WriteOptions;
 
 /// A direct write of fewer bytes than this cannot fill a request, so it ends its system call.
 const FULL_REQUEST_MIN: u64 = 256;
@@ -57,11 +57,11 @@ pub(crate) struct GlockHold<'a>(&'a Node, FileId);
 impl Drop for GlockHold<'_> {
     fn drop(&mut self) {
         self.0.known(self.1, |known| known.holds = known.holds.saturating_sub(1));
-        self.0.tasks.wake(Topic::Glock(self.1.glock()));
+        self.0.tasks.wake(WaitTopic::Glock(self.1.glock()));
     }
 }
 
-fn may_continue(len: u64, how: &Writing) -> bool {
+fn may_continue(len: u64, how: &WriteOptions) -> bool {
     len >= FULL_REQUEST_MIN || how.is_cached
 }
 
@@ -71,8 +71,8 @@ impl Node {
         GlockHold(self, file)
     }
 
-    /// Whether [`Writing::call`] matters for this request: it may begin or continue an append of several requests.
-    pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), how: &Writing) -> bool {
+    /// Whether [`WriteOptions::call`] matters for this request: it may begin or continue an append of several requests.
+    pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), how: &WriteOptions) -> bool {
         let matters = self.known(file, |known| {
             let extends = how.appends || offset.saturating_add(len) > known.size.low;
             known.open_call.is_some()
@@ -82,8 +82,9 @@ impl Node {
     }
 
     /// Lets the next request of an open call pass. A new call waits if the glock is about to go to another node.
-    pub(crate) async fn admit_write(&self, file: FileId, call: Option<WriteCall>) -> Result<(), Error> {
-        let (topic, is_due) = (Topic::Glock(file.glock()), || self.peek(file.glock(), |entry| entry.is_due));
+    pub(crate) async fn admit_write(&self, file: FileId, call: Option<WriteCall>) -> Result<(), NodeError> {
+        let (topic, is_due) =
+            (WaitTopic::Glock(file.glock()), || self.peek(file.glock(), |entry| entry.is_due));
         let is_late = is_due();
         let continues = self.known(file, |known| {
             known
@@ -99,8 +100,8 @@ impl Node {
     }
 
     /// Records that a request of `len` bytes was written, and that its call may send another one.
-    pub(crate) fn note_write_call(&self, file: FileId, len: u64, how: &Writing) {
-        let call = how.call.filter(|_| may_continue(len, how) && holds(Rule::HoldAppend));
+    pub(crate) fn note_write_call(&self, file: FileId, len: u64, how: &WriteOptions) {
+        let call = how.call.filter(|_| may_continue(len, how) && holds(SafetyRule::HoldAppend));
         self.known(file, |known| {
             let late_requests = known.open_call.map_or(0, |open| open.late_requests);
             known.open_call = call.map(|call| OpenCall { call, late_requests });
@@ -121,7 +122,7 @@ impl Node {
     }
 
     /// Waits until no request and no open call needs the glock; returns false after a timeout.
-    pub(crate) async fn await_glock_holds(&self, glock: Glock) -> Result<bool, Error> {
+    pub(crate) async fn await_glock_holds(&self, glock: Glock) -> Result<bool, NodeError> {
         let Glock::Inode(at) = glock else { return Ok(true) };
         let (mut deadline, mut progress) = (Mono::ZERO, None);
         while self.is_glock_held(glock) {
@@ -142,7 +143,7 @@ impl Node {
                 files.into_iter().for_each(|file| _ = self.known(file, |known| known.open_call = None));
                 return Ok(false);
             }
-            self.before(Topic::Glock(glock), now + POLL_INTERVAL, || !self.is_glock_held(glock)).await?;
+            self.before(WaitTopic::Glock(glock), now + POLL_INTERVAL, || !self.is_glock_held(glock)).await?;
         }
         Ok(true)
     }
@@ -154,12 +155,12 @@ impl Node {
         file: FileId,
         offset: u64,
         len: u64,
-    ) -> Result<(), Error> {
+    ) -> Result<(), NodeError> {
         let chunks = self.read(file, offset, len, false).await?;
         if chunks.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)) {
             return Ok(());
         }
         self.catch_up_size(file).await?;
-        Err(Refused::Stale.into())
+        Err(UserError::Stale.into())
     }
 }

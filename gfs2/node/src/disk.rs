@@ -5,43 +5,43 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use block::{Buf, Complete, Op, Request};
-use gfs2_core::{Glock, Map, Write};
+use block::{Buf, CompletionHandler, Op, Request};
+use gfs2_core::{BlockWrite, Glock, IntMap};
 use gfs2_ondisk::Disk;
 
-use crate::host::Level;
-use crate::node::{Error, Node};
-use crate::tasks::{Tasks, Topic};
+use crate::executor::{Executor, WaitTopic};
+use crate::host::LogLevel;
+use crate::node::{Node, NodeError};
 
 /// The maximum number of contiguous bytes in one request.
 const RUN_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of metadata requests that one task has in flight.
-const DEPTH: usize = 64;
+const QUEUE_DEPTH: usize = 64;
 
 /// Completed requests and jobs.
-pub(crate) struct Returns {
-    tasks: Rc<Tasks>,
-    ended: RefCell<Map<u64, Option<Request>>>,
+pub(crate) struct DiskCompletions {
+    tasks: Rc<Executor>,
+    ended: RefCell<IntMap<u64, Option<Request>>>,
     /// The number of requests and jobs in flight.
     pub out: Cell<usize>,
 }
 
-impl Returns {
-    pub fn new(tasks: Rc<Tasks>) -> Returns {
-        Returns { tasks, ended: RefCell::default(), out: Cell::new(0) }
+impl DiskCompletions {
+    pub fn new(tasks: Rc<Executor>) -> DiskCompletions {
+        DiskCompletions { tasks, ended: RefCell::default(), out: Cell::new(0) }
     }
 
     pub fn end(&self, number: u64, request: Option<Request>) {
         self.ended.borrow_mut().insert(number, request);
         self.out.set(self.out.get() - 1);
-        self.tasks.wake(Topic::Number(number));
+        self.tasks.wake(WaitTopic::Number(number));
         if self.out.get() == 0 {
-            self.tasks.wake(Topic::Number(0));
+            self.tasks.wake(WaitTopic::Number(0));
         }
     }
 }
 
-impl Complete for Returns {
+impl CompletionHandler for DiskCompletions {
     fn complete(&self, token: u64, request: Request) {
         self.end(token, Some(request));
     }
@@ -54,16 +54,16 @@ impl Node {
     }
 
     async fn end_of(&self, number: u64) -> Option<Request> {
-        self.wait(Topic::Number(number), || self.returns.ended.borrow().contains_key(&number)).await;
+        self.wait(WaitTopic::Number(number), || self.returns.ended.borrow().contains_key(&number)).await;
         self.returns.ended.borrow_mut().remove(&number).flatten()
     }
 
     /// Submits the requests concurrently, and returns when all of them have completed.
-    pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, Error> {
+    pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, NodeError> {
         self.acting().await?;
         let submit = |mut request: Request| {
             let number = self.begin_one();
-            request.push_frame(Rc::clone(&self.returns) as Rc<dyn Complete>, number);
+            request.push_frame(Rc::clone(&self.returns) as Rc<dyn CompletionHandler>, number);
             self.channel.submit(request);
             number
         };
@@ -76,20 +76,20 @@ impl Node {
         self.alive().map(|()| done)
     }
 
-    pub(crate) async fn flush(&self) -> Result<(), Error> {
+    pub(crate) async fn flush(&self) -> Result<(), NodeError> {
         self.perform(vec![Request::flush()]).await.map(drop)
     }
 
     /// Discards freed blocks. If the disk refuses, logs a warning and continues.
-    pub(crate) async fn discard(&self, runs: &[Range<u64>]) -> Result<(), Error> {
+    pub(crate) async fn discard(&self, runs: &[Range<u64>]) -> Result<(), NodeError> {
         let bytes = self.block_bytes() as u64;
         let request =
             |run: &Range<u64>| Request::new(Op::Discard, run.start * bytes, (run.end - run.start) * bytes);
-        for some in runs.chunks(DEPTH) {
+        for some in runs.chunks(QUEUE_DEPTH) {
             match self.perform(some.iter().map(request).collect()).await {
-                Err(Error::Io(e)) => {
+                Err(NodeError::Io(e)) => {
                     if !self.keeps_blocks.replace(true) {
-                        self.log(Level::Warning, format!("blocks that were freed are not discarded: {e}"));
+                        self.log(LogLevel::Warning, format!("blocks that were freed are not discarded: {e}"));
                     }
                     break;
                 }
@@ -108,7 +108,7 @@ impl Node {
     }
 
     /// Reads blocks into the cache, or waits for the task that is already reading them.
-    pub(crate) async fn load(&self, blocks: &[(Glock, u64)]) -> Result<(), Error> {
+    pub(crate) async fn load(&self, blocks: &[(Glock, u64)]) -> Result<(), NodeError> {
         let bytes = self.block_bytes();
         let is_new = |(owner, at): &&(Glock, u64)| self.fs.borrow_mut().expect(*owner, *at);
         let mut own: Vec<u64> = blocks.iter().filter(is_new).map(|(_, at)| *at).collect();
@@ -116,7 +116,7 @@ impl Node {
         self.counts.borrow_mut().blocks_read += own.len() as u64;
         let runs = own.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
         let mut result = Ok(());
-        for runs in runs.collect::<Vec<_>>().chunks(DEPTH) {
+        for runs in runs.collect::<Vec<_>>().chunks(QUEUE_DEPTH) {
             let requests = runs.iter().map(|run| self.read_request(run[0] * bytes as u64, run.len() * bytes));
             let read = self.perform(requests.collect()).await.unwrap_or_else(|e| {
                 result = Err(e);
@@ -126,24 +126,24 @@ impl Node {
                 let all = read.get(number).and_then(|request| request.bufs.first());
                 for (place, at) in run.iter().enumerate() {
                     self.fs.borrow_mut().load(*at, all.map(|all| all[place * bytes..][..bytes].into()));
-                    self.tasks.wake(Topic::Block(*at));
+                    self.tasks.wake(WaitTopic::Block(*at));
                 }
             }
         }
         result?;
         for (_, at) in blocks {
-            self.until(Topic::Block(*at), || !self.fs.borrow().is_expected(*at)).await?;
+            self.until(WaitTopic::Block(*at), || !self.fs.borrow().is_expected(*at)).await?;
         }
         Ok(())
     }
 
     /// Writes blocks. With `fua`, they are on stable storage when this returns.
-    pub(crate) async fn write_blocks(&self, writes: &[Write], fua: bool) -> Result<(), Error> {
+    pub(crate) async fn write_blocks(&self, writes: &[BlockWrite], fua: bool) -> Result<(), NodeError> {
         let bytes = self.block_bytes();
         let runs =
             writes.chunk_by(|a, b| a.block + 1 == b.block).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
-        for runs in runs.collect::<Vec<_>>().chunks(DEPTH) {
-            let request = |run: &&[Write]| {
+        for runs in runs.collect::<Vec<_>>().chunks(QUEUE_DEPTH) {
+            let request = |run: &&[BlockWrite]| {
                 let mut buf: Buf = self.pool.get(run.len() * bytes);
                 buf.chunks_exact_mut(bytes)
                     .zip(*run)
@@ -159,7 +159,7 @@ impl Node {
     pub(crate) async fn job<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,
-    ) -> Result<T, Error> {
+    ) -> Result<T, NodeError> {
         self.acting().await?;
         let (number, result) = (self.begin_one(), Arc::new(Mutex::new(None)));
         let theirs = Arc::clone(&result);
@@ -171,6 +171,7 @@ impl Node {
         self.end_of(number).await;
         self.alive()?;
         let value = result.lock().unwrap_or_else(PoisonError::into_inner).take();
-        value.ok_or_else(|| Error::Other("the device cannot be opened once more; the log says why".into()))
+        value
+            .ok_or_else(|| NodeError::Other("the device cannot be opened once more; the log says why".into()))
     }
 }

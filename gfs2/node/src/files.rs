@@ -2,26 +2,29 @@
 
 use std::cell::Cell;
 
-use gfs2_core::{Change, Glock, Mode, Refused, Step, Stop, Time, View, acl, attributes, files, names, quota};
-use gfs2_ondisk::{Dinode, Flags, StatfsChange};
+use gfs2_core::{
+    BlockView, FsChange, Glock, GlockMode, OpError, OpResult, Timestamp, UserError, acl, file_data,
+    namespace, quota, xattr,
+};
+use gfs2_ondisk::{Dinode, DinodeFlags, StatfsChange};
 
-use crate::attempt::Doer;
-use crate::content::Chunk;
-use crate::known::FileId;
-use crate::node::{Atime, Error, Node};
-use crate::rights::{Caller, SET_GROUP};
+use crate::data_io::ReadChunk;
+use crate::inode_table::FileId;
+use crate::node::{Atime, Node, NodeError};
+use crate::permissions::{Caller, SETGID};
+use crate::retry::OpContext;
 
-const SET_USER: u32 = 0o4000;
-const GROUP_RUNS: u32 = 0o010;
+const SETUID: u32 = 0o4000;
+const GROUP_EXECUTE: u32 = 0o010;
 /// The attribute that holds the capabilities of an executable.
-const CAPABILITIES: &[u8] = b"security.capability";
-const DAY: i64 = 24 * 60 * 60;
+const CAPABILITY_XATTR: &[u8] = b"security.capability";
+const DAY_SECONDS: i64 = 24 * 60 * 60;
 
 /// What `setattr` changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct SetattrRequest {
     /// All attributes except the size.
-    pub settings: files::Settings,
+    pub settings: file_data::InodeAttributes,
     /// The new size.
     pub size: Option<u64>,
     /// A timestamp is set to an explicit value, rather than to the current time.
@@ -31,36 +34,40 @@ pub struct Changes {
 }
 
 /// Removes the capabilities of a modified file and, with `with_bits`, its set-ID bits. Returns whether the mode changed.
-pub(crate) fn take_privileges(change: &mut Change<'_>, inode: &Dinode, with_bits: bool) -> Step<bool> {
+pub(crate) fn take_privileges(change: &mut FsChange<'_>, inode: &Dinode, with_bits: bool) -> OpResult<bool> {
     let at = inode.inum.addr;
     if inode.attributes != 0 && !inode.is_directory() {
-        match attributes::remove(change, at, CAPABILITIES) {
-            Err(Stop::Refused(_)) => {}
+        match xattr::remove(change, at, CAPABILITY_XATTR) {
+            Err(OpError::Refused(_)) => {}
             removed => removed?,
         }
     }
-    let bits = if inode.mode & GROUP_RUNS != 0 { SET_USER | SET_GROUP } else { SET_USER };
+    let bits = if inode.mode & GROUP_EXECUTE != 0 { SETUID | SETGID } else { SETUID };
     let loses = with_bits && inode.mode & bits != 0 && !inode.is_directory();
     if loses {
-        files::set(change, at, &files::Settings { mode: Some(inode.mode & !bits), ..Default::default() })?;
+        file_data::set(
+            change,
+            at,
+            &file_data::InodeAttributes { mode: Some(inode.mode & !bits), ..Default::default() },
+        )?;
     }
     Ok(loses)
 }
 
 impl Node {
     /// Reads a file's inode.
-    pub async fn stat(&self, file: FileId) -> Result<Dinode, Error> {
+    pub async fn stat(&self, file: FileId) -> Result<Dinode, NodeError> {
         self.look(|view| self.inode(view, file)).await
     }
 
     /// The block and inode totals, including the changes that other nodes have merged so far.
-    pub async fn statfs(&self) -> Result<StatfsChange, Error> {
+    pub async fn statfs(&self) -> Result<StatfsChange, NodeError> {
         self.look(quota::statfs).await
     }
 
     /// The target of a symbolic link.
-    pub async fn read_link(&self, file: FileId) -> Result<Vec<u8>, Error> {
-        self.look(|view| self.inode(view, file).and_then(|_| files::read_link(view, file.block()))).await
+    pub async fn read_link(&self, file: FileId) -> Result<Vec<u8>, NodeError> {
+        self.look(|view| self.inode(view, file).and_then(|_| file_data::read_link(view, file.block()))).await
     }
 
     /// Updates atime, but only if that takes no glock from another node and needs no waiting.
@@ -73,40 +80,40 @@ impl Node {
         if inode.is_directory() && of_directories == Atime::Never {
             return;
         }
-        let last = Time(inode.atime, inode.atime_ns);
-        let newest = Time(inode.mtime, inode.mtime_ns).max(Time(inode.ctime, inode.ctime_ns));
-        let is_old = atime == Atime::Always || last <= newest || now.0.saturating_sub(last.0) >= DAY;
-        let note = |change: &mut Change<'_>| names::accessed(change, file.block());
-        if is_old && !inode.has(Flags::NO_ATIME) && self.fs.borrow_mut().change(now, note).is_ok() {
+        let last = Timestamp(inode.atime, inode.atime_ns);
+        let newest = Timestamp(inode.mtime, inode.mtime_ns).max(Timestamp(inode.ctime, inode.ctime_ns));
+        let is_old = atime == Atime::Always || last <= newest || now.0.saturating_sub(last.0) >= DAY_SECONDS;
+        let note = |change: &mut FsChange<'_>| namespace::accessed(change, file.block());
+        if is_old && !inode.has(DinodeFlags::NO_ATIME) && self.fs.borrow_mut().change(now, note).is_ok() {
             self.changed();
         }
     }
 
     /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
-    pub(crate) fn mapped(&self, view: &dyn View, file: FileId) -> Step<()> {
-        let lacks = view.file_system().right(file.glock()) != Some(Mode::Exclusive);
+    pub(crate) fn mapped(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
+        let lacks = view.file_system().right(file.glock()) != Some(GlockMode::Exclusive);
         if lacks && self.known(file, |known| known.mappers > 0) == Some(true) {
-            return Err(Stop::Lock(file.glock(), Mode::Exclusive));
+            return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
         }
         Ok(())
     }
 
     /// Opens a file. `maps` allows writable mappings. The file is not freed until [`Node::release`], even if it is unlinked.
-    pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, Error> {
+    pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, NodeError> {
         let opened = self.look(|view| {
             let has_pages = self.known(file, |known| known.has_pages || !known.held.is_empty()) == Some(true);
-            if maps && has_pages && view.file_system().right(file.glock()) != Some(Mode::Exclusive) {
-                return Err(Stop::Lock(file.glock(), Mode::Exclusive));
+            if maps && has_pages && view.file_system().right(file.glock()) != Some(GlockMode::Exclusive) {
+                return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
             }
             let inode = self.inode(view, file)?;
             // The kernel used a cached entry that another node has since removed. ESTALE makes it repeat the lookup.
             let is_late = inode.links == 0
                 && self.known(file, |known| known.may_reopen || known.opens > 0) != Some(true);
-            if is_late { Err(Refused::Stale.into()) } else { Ok(inode) }
+            if is_late { Err(UserError::Stale.into()) } else { Ok(inode) }
         });
         let inode = opened.await?;
         if self.may_be_misnamed(file) {
-            return Err(Refused::Stale.into());
+            return Err(UserError::Stale.into());
         }
         self.opened(file, maps);
         self.kernel_size(file, |size| size.observe(inode.size));
@@ -143,15 +150,15 @@ impl Node {
         offset: u64,
         len: u64,
         is_cached: bool,
-    ) -> Result<Vec<Chunk>, Error> {
+    ) -> Result<Vec<ReadChunk>, NodeError> {
         let work = async {
-            let find = |view: &dyn View| {
+            let find = |view: &dyn BlockView| {
                 if is_cached {
                     self.mapped(view, file)?;
                 }
                 let inode = self.inode(view, file)?;
                 self.kernel_size(file, |size| size.observe(inode.size));
-                Ok((inode, files::read(view, file.block(), offset, len)?))
+                Ok((inode, file_data::read(view, file.block(), offset, len)?))
             };
             let (inode, pieces) =
                 if is_cached { self.with_kernel_size(find).await? } else { self.look(find).await? };
@@ -169,21 +176,29 @@ impl Node {
     }
 
     /// Changes a file's attributes and size.
-    pub async fn set(&self, file: FileId, changes: &Changes, caller: &dyn Caller) -> Result<Dinode, Error> {
-        let (at, doer) = (file.block(), Doer { is_privileged: caller.uid() == 0, ..Doer::default() });
+    pub async fn set(
+        &self,
+        file: FileId,
+        changes: &SetattrRequest,
+        caller: &dyn Caller,
+    ) -> Result<Dinode, NodeError> {
+        let (at, doer) =
+            (file.block(), OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() });
         let has_new_owner = Cell::new(false);
         let is_done = self.change(doer, |change| {
             let inode = self.inode(change, file)?;
             let settings = &self.judge(caller, &inode, changes)?;
             let is_given = settings.uid.is_some() || settings.gid.is_some();
-            if inode.has(Flags::APPEND_ONLY) && (is_given || settings.mode.is_some() || changes.names_times) {
-                return Err(Refused::Immutable.into());
+            if inode.has(DinodeFlags::APPEND_ONLY)
+                && (is_given || settings.mode.is_some() || changes.names_times)
+            {
+                return Err(UserError::Immutable.into());
             }
             if is_given || changes.size.is_some() || changes.takes_privileges {
                 take_privileges(change, &inode, changes.takes_privileges)?;
             }
-            let is_done = changes.size.map_or(Ok(true), |size| files::truncate(change, at, size))?;
-            let set = files::set(change, at, settings)?;
+            let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
+            let set = file_data::set(change, at, settings)?;
             has_new_owner.set((set.uid, set.gid) != (inode.uid, inode.gid) && !inode.is_directory());
             if settings.mode.is_some() && self.settings.has_acls {
                 acl::follow_mode(change, at)?;
@@ -215,13 +230,14 @@ impl Node {
         (offset, len): (u64, u64),
         keeps_size: bool,
         uid: u32,
-    ) -> Result<(), Error> {
-        let (doer, end) = (Doer { is_privileged: uid == 0, ..Doer::default() }, offset.saturating_add(len));
+    ) -> Result<(), NodeError> {
+        let (doer, end) =
+            (OpContext { is_privileged: uid == 0, ..OpContext::default() }, offset.saturating_add(len));
         let mut next = Some(offset);
         while let Some(from) = next {
             let step = self.change(doer, |change| {
                 self.inode(change, file)?;
-                files::allocate(change, file.block(), from, end - from, keeps_size)
+                file_data::allocate(change, file.block(), from, end - from, keeps_size)
             });
             next = step.await?;
         }
@@ -229,24 +245,24 @@ impl Node {
     }
 
     /// Punches a hole in a file.
-    pub async fn punch(&self, file: FileId, offset: u64, len: u64) -> Result<(), Error> {
-        let punch = |change: &mut Change<'_>| {
+    pub async fn punch(&self, file: FileId, offset: u64, len: u64) -> Result<(), NodeError> {
+        let punch = |change: &mut FsChange<'_>| {
             self.inode(change, file)?;
-            files::punch(change, file.block(), offset, len)
+            file_data::punch(change, file.block(), offset, len)
         };
-        self.until_done(Doer::default(), punch).await
+        self.until_done(OpContext::default(), punch).await
     }
 
     /// Finds the next data or the next hole.
-    pub async fn seek(&self, file: FileId, offset: u64, is_data: bool) -> Result<Option<u64>, Error> {
+    pub async fn seek(&self, file: FileId, offset: u64, is_data: bool) -> Result<Option<u64>, NodeError> {
         self.look(|view| {
-            self.inode(view, file).and_then(|_| files::seek(view, file.block(), offset, is_data))
+            self.inode(view, file).and_then(|_| file_data::seek(view, file.block(), offset, is_data))
         })
         .await
     }
 
     /// Sets the flags that chattr(1) controls.
-    pub async fn set_flags(&self, file: FileId, flags: u32, caller: &dyn Caller) -> Result<(), Error> {
+    pub async fn set_flags(&self, file: FileId, flags: u32, caller: &dyn Caller) -> Result<(), NodeError> {
         self.update_flags(file, |_| Some(flags), caller).await
     }
 
@@ -256,18 +272,18 @@ impl Node {
         file: FileId,
         flags: impl Fn(&Dinode) -> Option<u32>,
         caller: &dyn Caller,
-    ) -> Result<(), Error> {
-        let set = |change: &mut Change<'_>| {
+    ) -> Result<(), NodeError> {
+        let set = |change: &mut FsChange<'_>| {
             let inode = self.inode(change, file)?;
-            let flags = flags(&inode).ok_or(Refused::Unsupported)?;
+            let flags = flags(&inode).ok_or(UserError::Unsupported)?;
             self.judge_flags(caller, &inode, flags)?;
-            files::set_flags(change, file.block(), flags)
+            file_data::set_flags(change, file.block(), flags)
         };
-        self.change(Doer::default(), set).await
+        self.change(OpContext::default(), set).await
     }
 
     /// Returns when a file is on stable storage. Other nodes' changes already are, because those nodes have released the glock.
-    pub async fn sync(&self, file: FileId, is_content: bool) -> Result<(), Error> {
+    pub async fn sync(&self, file: FileId, is_content: bool) -> Result<(), NodeError> {
         let (dirtied, done) = {
             let fs = self.fs.borrow();
             (fs.dirtied(Glock::Inode(file.block())), fs.done())

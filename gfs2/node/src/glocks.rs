@@ -5,28 +5,28 @@
 use std::time::Duration;
 
 use base::Mono;
-use gfs2_core::{FileSystem, Glock, Map, Mode, Step};
+use gfs2_core::{FileSystem, Glock, GlockMode, IntMap, OpResult};
 
-use crate::host::{Level, Value, Wish};
-use crate::node::{Error, Node};
-use crate::rules::{Rule, holds};
-use crate::tasks::Topic;
+use crate::executor::WaitTopic;
+use crate::host::{GlockRequest, GlockValue, LogLevel};
+use crate::node::{Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
 
 /// A wait longer than this is logged.
-const LONG: Duration = Duration::from_secs(10);
+const SLOW_WAIT_THRESHOLD: Duration = Duration::from_secs(10);
 /// For this long after a glock has moved to another node, it is not used for optimizations such as prefetching.
-const CONTENDED: Duration = Duration::from_secs(5);
+const CONTENTION_WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Entry {
+pub(crate) struct GlockEntry {
     /// The mode granted by the lock manager.
-    pub held: Option<Mode>,
+    pub held: Option<GlockMode>,
     /// Operations may use the glock, because no journal has any of its blocks to replay.
     pub is_usable: bool,
     /// The pending request's mode, and when it was sent.
-    pub asked: Option<(Mode, Mono)>,
+    pub asked: Option<(GlockMode, Mono)>,
     /// The mode that another node is waiting for.
-    pub wanted: Option<Mode>,
+    pub wanted: Option<GlockMode>,
     /// A task is handling the demotion.
     pub has_task: bool,
     /// The hold time has expired. Operations that have not started must wait for the next grant.
@@ -51,14 +51,14 @@ pub(crate) struct Entry {
     pub moves: (u32, Mono),
     /// Until when the kernel may use cached entries of this directory.
     pub leased: Mono,
-    pub value: Option<Value>,
+    pub value: Option<GlockValue>,
     /// Changes whenever the glock's inode may have been freed.
     pub era: u64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Glocks {
-    pub all: Map<Glock, Entry>,
+pub(crate) struct GlockTable {
+    pub all: IntMap<Glock, GlockEntry>,
     /// A task is dropping glocks because there are too many.
     pub shrinks: bool,
 }
@@ -69,14 +69,14 @@ pub(crate) fn is_cached(glock: Glock) -> bool {
 }
 
 /// The glocks that one operation keeps while it waits for more. They are released anyway if the wait takes too long.
-pub(crate) struct Pins<'a> {
+pub(crate) struct PinnedGlocks<'a> {
     node: &'a Node,
     all: Vec<Glock>,
 }
 
-impl<'a> Pins<'a> {
+impl<'a> PinnedGlocks<'a> {
     pub fn new(node: &'a Node) -> Self {
-        Pins { node, all: Vec::new() }
+        PinnedGlocks { node, all: Vec::new() }
     }
 
     pub fn add(&mut self, glock: Glock) {
@@ -92,7 +92,7 @@ impl<'a> Pins<'a> {
         for glock in self.all.extract_if(.., |glock| *glock >= first) {
             self.node.entry(glock, |entry| entry.pins -= 1);
             if self.node.peek(glock, |entry| entry.has_task) {
-                self.node.tasks.wake(Topic::Glock(glock));
+                self.node.tasks.wake(WaitTopic::Glock(glock));
             }
         }
     }
@@ -102,7 +102,7 @@ impl<'a> Pins<'a> {
     }
 }
 
-impl Drop for Pins<'_> {
+impl Drop for PinnedGlocks<'_> {
     fn drop(&mut self) {
         self.clear();
     }
@@ -110,30 +110,30 @@ impl Drop for Pins<'_> {
 
 impl Node {
     /// Modifies a glock's entry, creating it if necessary.
-    pub(crate) fn entry<T>(&self, glock: Glock, change: impl FnOnce(&mut Entry) -> T) -> T {
+    pub(crate) fn entry<T>(&self, glock: Glock, change: impl FnOnce(&mut GlockEntry) -> T) -> T {
         change(self.glocks.borrow_mut().all.entry(glock).or_default())
     }
 
     /// Reads a glock's entry, or a default entry if there is none.
-    pub(crate) fn peek<T>(&self, glock: Glock, look: impl FnOnce(&Entry) -> T) -> T {
+    pub(crate) fn peek<T>(&self, glock: Glock, look: impl FnOnce(&GlockEntry) -> T) -> T {
         match self.glocks.borrow().all.get(&glock) {
             Some(entry) => look(entry),
-            None => look(&Entry::default()),
+            None => look(&GlockEntry::default()),
         }
     }
 
-    fn ask(&self, glock: Glock, mode: Mode, wish: fn(Glock, Mode) -> Wish) {
+    fn ask(&self, glock: Glock, mode: GlockMode, wish: fn(Glock, GlockMode) -> GlockRequest) {
         self.entry(glock, |entry| entry.asked = Some((mode, self.host.now())));
         self.counts.borrow_mut().requests += 1;
         self.host.ask(wish(glock, mode));
     }
 
     /// Requests a glock, unless a request is in flight or the glock is being demoted. Returns whether operations can use it now.
-    pub(crate) fn request(&self, glock: Glock, mode: Mode) -> bool {
-        let Entry { held, asked, is_usable, is_due, .. } = self.peek(glock, Entry::clone);
+    pub(crate) fn request(&self, glock: Glock, mode: GlockMode) -> bool {
+        let GlockEntry { held, asked, is_usable, is_due, .. } = self.peek(glock, GlockEntry::clone);
         if held < Some(mode) && asked.is_none() && !is_due {
             // Upgrade with a try request, because two nodes that both waited while holding the glock shared would deadlock.
-            self.ask(glock, mode, if held.is_some() { Wish::Try } else { Wish::Get });
+            self.ask(glock, mode, if held.is_some() { GlockRequest::Try } else { GlockRequest::Get });
         }
         held >= Some(mode) && is_usable && !is_due
     }
@@ -142,7 +142,7 @@ impl Node {
     pub(crate) fn ask_for_spares(&self) {
         let spares = self.fs.borrow_mut().take_ahead();
         for glock in spares.iter().filter(|glock| self.peek(**glock, |entry| entry.held.is_none())) {
-            self.request(*glock, Mode::Exclusive);
+            self.request(*glock, GlockMode::Exclusive);
         }
         if !spares.is_empty() {
             self.shrink();
@@ -152,18 +152,18 @@ impl Node {
     /// Whether another node wants the glock, or wanted it recently.
     pub(crate) fn is_contended(&self, glock: Glock, now: Mono) -> bool {
         self.peek(glock, |entry| {
-            entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED
+            entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENTION_WINDOW
         })
     }
 
     /// Waits for a glock, unless the task is killed.
     pub(crate) async fn acquire(
         &self,
-        pins: &mut Pins<'_>,
+        pins: &mut PinnedGlocks<'_>,
         glock: Glock,
-        mode: Mode,
+        mode: GlockMode,
         launders: Option<Glock>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), NodeError> {
         pins.keep_before(glock);
         let began = self.host.now();
         self.entry(glock, |entry| entry.waiters += 1);
@@ -172,14 +172,14 @@ impl Node {
                 || self.is_killed()
                 || launders == Some(glock) && self.peek(glock, |e| e.launders)
         };
-        let mut waited = self.before(Topic::Glock(glock), began + LONG, is_there).await;
+        let mut waited = self.before(WaitTopic::Glock(glock), began + SLOW_WAIT_THRESHOLD, is_there).await;
         if waited == Ok(false) {
             let why = self.waits_for().unwrap_or_else(|| "`gfs2_tool glock why` tells who has it".into());
             self.log(
-                Level::Warning,
-                format!("glock {glock} has been waited for {} s: {why}", LONG.as_secs()),
+                LogLevel::Warning,
+                format!("glock {glock} has been waited for {} s: {why}", SLOW_WAIT_THRESHOLD.as_secs()),
             );
-            waited = self.before(Topic::Glock(glock), Mono::NEVER, is_there).await;
+            waited = self.before(WaitTopic::Glock(glock), Mono::NEVER, is_there).await;
         }
         self.entry(glock, |entry| entry.waiters -= 1);
         self.counts.borrow_mut().waits.record(self.host.now().since(began));
@@ -192,20 +192,20 @@ impl Node {
     pub(crate) fn laundering<T>(
         &self,
         glock: Option<Glock>,
-        once: impl FnOnce(&mut FileSystem) -> Step<T>,
-    ) -> Step<T> {
+        once: impl FnOnce(&mut FileSystem) -> OpResult<T>,
+    ) -> OpResult<T> {
         let fs = &mut *self.fs.borrow_mut();
         let Some(glock) = glock.filter(|glock| self.peek(*glock, |entry| entry.launders)) else {
             return once(fs);
         };
         let before = fs.right(glock);
-        fs.grant(glock, Mode::Exclusive, fs.era(glock));
+        fs.grant(glock, GlockMode::Exclusive, fs.era(glock));
         let done = once(fs);
         fs.restrict(glock, before);
         done
     }
 
-    pub(crate) fn granted(&self, glock: Glock, mode: Mode, value: Option<Value>) {
+    pub(crate) fn granted(&self, glock: Glock, mode: GlockMode, value: Option<GlockValue>) {
         let (now, era) = (self.host.now(), self.number());
         let has_it = self.entry(glock, |entry| {
             if entry.held.is_none() {
@@ -221,21 +221,21 @@ impl Node {
         if has_it
             || !self.recovery.borrow().bars()
             || matches!(glock, Glock::Ranges(_))
-            || !holds(Rule::Barrier)
+            || !holds(SafetyRule::Barrier)
         {
             self.admit(glock);
         }
-        self.tasks.wake(Topic::Glock(glock));
+        self.tasks.wake(WaitTopic::Glock(glock));
     }
 
     /// Lets operations use a glock that has been granted.
     pub(crate) fn admit(&self, glock: Glock) {
-        let Entry { held: Some(mode), era, .. } = self.peek(glock, Entry::clone) else { return };
+        let GlockEntry { held: Some(mode), era, .. } = self.peek(glock, GlockEntry::clone) else { return };
         if is_cached(glock) {
             self.entry(glock, |entry| (entry.is_usable, entry.since) = (true, self.host.now()));
             self.fs.borrow_mut().grant(glock, mode, era);
         }
-        self.tasks.wake(Topic::Glock(glock));
+        self.tasks.wake(WaitTopic::Glock(glock));
     }
 
     pub(crate) fn refused(&self, glock: Glock) {
@@ -245,9 +245,9 @@ impl Node {
         });
         if is_shared && is_cached(glock) {
             self.entry(glock, |entry| entry.is_due = true);
-            self.wanted(glock, Mode::Exclusive);
+            self.wanted(glock, GlockMode::Exclusive);
         }
-        self.tasks.wake(Topic::Glock(glock));
+        self.tasks.wake(WaitTopic::Glock(glock));
     }
 
     pub(crate) fn gone(&self, glock: Glock) {
@@ -258,20 +258,20 @@ impl Node {
         if is_idle && entry.held.is_none() && entry.asked.is_none() {
             glocks.all.remove(&glock);
         }
-        self.tasks.wake(Topic::Glock(glock));
+        self.tasks.wake(WaitTopic::Glock(glock));
     }
 
     /// Acquires an uncached glock, by waiting or by a try request as `wish` says. Returns whether it is held.
     pub(crate) async fn take(
         &self,
         glock: Glock,
-        mode: Mode,
-        wish: fn(Glock, Mode) -> Wish,
-    ) -> Result<bool, Error> {
-        self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
+        mode: GlockMode,
+        wish: fn(Glock, GlockMode) -> GlockRequest,
+    ) -> Result<bool, NodeError> {
+        self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
         if self.peek(glock, |entry| entry.held < Some(mode)) {
             self.ask(glock, mode, wish);
-            self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
+            self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
         }
         let has_it = self.peek(glock, |entry| entry.held >= Some(mode));
         if !has_it {
@@ -281,20 +281,22 @@ impl Node {
     }
 
     /// Requests an uncached glock, even if the mount is withdrawn.
-    pub(crate) fn ask_for(&self, glock: Glock, mode: Mode) {
-        self.ask(glock, mode, Wish::Get);
+    pub(crate) fn ask_for(&self, glock: Glock, mode: GlockMode) {
+        self.ask(glock, mode, GlockRequest::Get);
     }
 
     /// Demotes a glock at the lock manager.
-    pub(crate) fn give(&self, glock: Glock, to: Option<Mode>) {
+    pub(crate) fn give(&self, glock: Glock, to: Option<GlockMode>) {
         let value = self.entry(glock, |entry| {
-            let was_alone = entry.held == Some(Mode::Exclusive);
+            let was_alone = entry.held == Some(GlockMode::Exclusive);
             entry.held = to;
-            entry.wanted.take_if(|wanted| to.is_none() || *wanted == Mode::Shared || !holds(Rule::KeepWish));
+            entry.wanted.take_if(|wanted| {
+                to.is_none() || *wanted == GlockMode::Shared || !holds(SafetyRule::KeepWish)
+            });
             entry.is_usable &= to.is_some();
             entry.value.filter(|_| was_alone)
         });
-        self.host.ask(Wish::Lower(glock, to, value));
+        self.host.ask(GlockRequest::Lower(glock, to, value));
     }
 
     /// Unlocks a glock completely, without keeping an NL lock for its value.
@@ -303,18 +305,18 @@ impl Node {
             (entry.held, entry.wanted, entry.value, entry.is_usable) = (None, None, None, false);
             entry.drops += 1;
         });
-        self.host.ask(Wish::Drop(glock));
+        self.host.ask(GlockRequest::Drop(glock));
     }
 
     /// Like `drop_glock`, but returns only when other nodes can acquire the glock.
-    pub(crate) async fn give_back(&self, glock: Glock) -> Result<(), Error> {
+    pub(crate) async fn give_back(&self, glock: Glock) -> Result<(), NodeError> {
         self.drop_glock(glock);
-        self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
+        self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
     }
 
     /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
     pub(crate) fn say_freed(&self, glock: Glock) {
-        if self.is_shared() && holds(Rule::SayFreed) {
+        if self.is_shared() && holds(SafetyRule::SayFreed) {
             let (value, era) = (self.new_value(), self.number());
             self.entry(glock, |entry| (entry.value, entry.era) = (Some(value), era));
             self.admit(glock);
@@ -322,7 +324,7 @@ impl Node {
     }
 
     /// A unique glock value, made of a version, the time, a counter and the node ID.
-    pub(crate) fn new_value(&self) -> Value {
+    pub(crate) fn new_value(&self) -> GlockValue {
         let (mut value, time) = ([0; 32], self.host.time());
         value[0] = 1;
         value[24..28].copy_from_slice(&self.settings.node.map_or(0, |node| node.0).to_be_bytes());

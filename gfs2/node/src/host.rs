@@ -3,44 +3,44 @@
 use std::ops::Range;
 
 use base::{Mono, NodeId};
-use gfs2_core::{Glock, Mode, Time};
+use gfs2_core::{Glock, GlockMode, Timestamp};
 use gfs2_ondisk::Disk;
 
 use crate::append::WriteCall;
-use crate::known::FileId;
+use crate::inode_table::FileId;
 
 /// A glock's value block.
-pub type Value = [u8; 32];
+pub type GlockValue = [u8; 32];
 
 /// Work that does blocking disk I/O, such as a journal replay.
-pub type Job = Box<dyn FnOnce(&mut dyn Disk) + Send>;
+pub type DiskJob = Box<dyn FnOnce(&mut dyn Disk) + Send>;
 
-/// A request to the lock manager. Each glock has at most one [`Wish::Get`] or [`Wish::Try`] in flight.
+/// A request to the lock manager. Each glock has at most one [`GlockRequest::Get`] or [`GlockRequest::Try`] in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
-    /// Waits for a glock that this node does not hold. The reply is [`Told::Granted`].
-    Get(Glock, Mode),
-    /// Acquires or upgrades a glock if no other node blocks it. The reply is [`Told::Granted`] or [`Told::Busy`]. For an upgrade,
+pub enum GlockRequest {
+    /// Waits for a glock that this node does not hold. The reply is [`NodeEvent::Granted`].
+    Get(Glock, GlockMode),
+    /// Acquires or upgrades a glock if no other node blocks it. The reply is [`NodeEvent::Granted`] or [`NodeEvent::Busy`]. For an upgrade,
     /// the host may wait as long as no other node wants the glock exclusively.
-    Try(Glock, Mode),
+    Try(Glock, GlockMode),
     /// Demotes a glock. An exclusive holder also passes the new value. Even after a demotion to `None`, the node keeps the value
     /// from being lost.
-    Lower(Glock, Option<Mode>, Option<Value>),
-    /// Unlocks a glock completely. The reply is [`Told::Gone`].
+    Lower(Glock, Option<GlockMode>, Option<GlockValue>),
+    /// Unlocks a glock completely. The reply is [`NodeEvent::Gone`].
     Drop(Glock),
 }
 
 /// An event for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum NodeEvent {
     /// A glock was granted. The value is `None` if it is unknown.
-    Granted(Glock, Mode, Option<Value>),
+    Granted(Glock, GlockMode, Option<GlockValue>),
     /// A try request was refused.
     Busy(Glock),
     /// A glock was dropped, and other nodes can acquire it.
     Gone(Glock),
     /// Another node is waiting for a glock in this mode.
-    Wanted(Glock, Mode),
+    Wanted(Glock, GlockMode),
     /// These nodes have failed and are not fenced yet. Reported before any reply that depends on their failure.
     Feared(Vec<NodeId>),
     /// A node has left or was fenced. Reported before any of its glocks is granted.
@@ -53,35 +53,35 @@ pub enum Told {
     Done(u64),
     /// The page invalidation with this number has finished.
     Forgotten(u64),
-    /// The [`Host::grow_size`] or [`Host::reload_size`] of that number has finished, and whether it took effect.
+    /// The [`NodeHost::grow_size`] or [`NodeHost::reload_size`] of that number has finished, and whether it took effect.
     Resized(u64, bool),
 }
 
 /// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "those of every log")]
-pub enum Level {
+pub enum LogLevel {
     Info,
     Warning,
     Error,
 }
 
 /// The node's environment. No method blocks or calls back into the node.
-pub trait Host {
+pub trait NodeHost {
     /// The monotonic clock.
     fn now(&self) -> Mono;
     /// The time of day.
-    fn time(&self) -> Time;
+    fn time(&self) -> Timestamp;
     /// Whether this node holds a valid lease, so that no other node can have its glocks.
     fn may_act(&self) -> bool;
     /// Sends a request to the lock manager.
-    fn ask(&self, wish: Wish);
+    fn ask(&self, wish: GlockRequest);
     /// Broadcasts a message to all nodes, including this one.
     fn say(&self, bytes: Vec<u8>);
     /// Releases all glocks, because this node has finished with the file system.
     fn leave(&self);
     /// Runs a job on a disk that accepts writes only while this node holds a valid lease.
-    fn start(&self, number: u64, job: Job);
+    fn start(&self, number: u64, job: DiskJob);
     /// Invalidates the kernel's cached attributes of a file. Returns false if the kernel does not know the file, or does not know
     /// it yet.
     fn forget_attributes(&self, file: FileId) -> bool;
@@ -96,5 +96,5 @@ pub trait Host {
     /// Whether a system call is known to have returned. The node asks again until it has.
     fn has_returned(&self, call: WriteCall) -> bool;
     /// Writes a line to the log.
-    fn log(&self, level: Level, line: &str);
+    fn log(&self, level: LogLevel, line: &str);
 }

@@ -2,14 +2,14 @@
 
 use std::cell::Cell;
 
-use gfs2_core::{Commit, Why};
+use gfs2_core::{CommitReason, JournalCommit};
 
-use crate::node::{Error, Node};
-use crate::rules::{Rule, holds};
-use crate::tasks::Topic;
+use crate::executor::WaitTopic;
+use crate::node::{Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
 
 #[derive(Debug, Default)]
-pub(crate) struct Journal {
+pub(crate) struct JournalState {
     commits: Cell<bool>,
     checkpoints: Cell<bool>,
     /// The last commit that contains more than the timestamps of overwritten data.
@@ -23,7 +23,7 @@ impl Node {
     pub(crate) fn changed(&self) {
         let fs = self.fs.borrow();
         if !self.journal.is_timed.replace(true) || fs.wants_commit() || fs.wants_checkpoint() {
-            self.tasks.wake(Topic::Chores);
+            self.tasks.wake(WaitTopic::Chores);
         }
     }
 
@@ -37,30 +37,30 @@ impl Node {
     async fn alone(
         &self,
         flag: &Cell<bool>,
-        work: impl Future<Output = Result<(), Error>>,
-    ) -> Result<(), Error> {
+        work: impl Future<Output = Result<(), NodeError>>,
+    ) -> Result<(), NodeError> {
         flag.set(true);
         let done = work.await;
         flag.set(false);
-        self.tasks.wake(Topic::Journal);
+        self.tasks.wake(WaitTopic::Journal);
         done.inspect_err(|e| self.withdraw(&format!("fatal: I/O error: {e}")))
     }
 
     /// Performs one commit, unless another commit satisfies `is_over` first.
-    async fn commit_for(&self, why: Why, is_over: impl Fn() -> bool) -> Result<(), Error> {
-        self.until(Topic::Journal, || is_over() || !self.journal.commits.get()).await?;
+    async fn commit_for(&self, why: CommitReason, is_over: impl Fn() -> bool) -> Result<(), NodeError> {
+        self.until(WaitTopic::Journal, || is_over() || !self.journal.commits.get()).await?;
         if is_over() {
             return Ok(());
         }
         let work = async {
             let begun = self.fs.borrow_mut().commit(self.host.time(), why);
-            let Some(Commit { blocks, header, freed }) = begun else { return Ok(()) };
+            let Some(JournalCommit { blocks, header, freed }) = begun else { return Ok(()) };
             if !blocks.is_empty() {
                 self.write_blocks(&blocks, false).await?;
-                if holds(Rule::ContentFirst) {
+                if holds(SafetyRule::ContentFirst) {
                     self.content_done().await?;
                 }
-                if holds(Rule::FlushFirst) {
+                if holds(SafetyRule::FlushFirst) {
                     self.flush().await?;
                 }
             }
@@ -75,18 +75,18 @@ impl Node {
         self.alone(&self.journal.commits, work).await
     }
 
-    async fn commit_to(&self, number: u64) -> Result<(), Error> {
-        self.commit_for(Why::Changes, || self.fs.borrow().done() >= number).await
+    async fn commit_to(&self, number: u64) -> Result<(), NodeError> {
+        self.commit_for(CommitReason::Changes, || self.fs.borrow().done() >= number).await
     }
 
     /// Returns when all changes so far are on stable storage.
-    pub async fn commit(&self) -> Result<(), Error> {
+    pub async fn commit(&self) -> Result<(), NodeError> {
         let newest = self.fs.borrow().newest();
         self.commit_to(newest).await
     }
 
     /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.
-    pub async fn commit_content(&self) -> Result<(), Error> {
+    pub async fn commit_content(&self) -> Result<(), NodeError> {
         let (shape, done) = (self.journal.shape.get(), self.fs.borrow().done());
         if done < shape {
             return self.commit().await;
@@ -95,11 +95,11 @@ impl Node {
     }
 
     /// Returns when commit `number` has been written in place and no replay would include it.
-    pub(crate) async fn settle(&self, number: u64) -> Result<(), Error> {
+    pub(crate) async fn settle(&self, number: u64) -> Result<(), NodeError> {
         let is_over = || self.fs.borrow().settled() >= number;
         while !is_over() {
             self.commit_to(number).await?;
-            self.until(Topic::Journal, || is_over() || !self.journal.checkpoints.get()).await?;
+            self.until(WaitTopic::Journal, || is_over() || !self.journal.checkpoints.get()).await?;
             if is_over() {
                 break;
             }
@@ -114,37 +114,37 @@ impl Node {
                 Ok(())
             };
             self.alone(&self.journal.checkpoints, work).await?;
-            if !holds(Rule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
+            if !holds(SafetyRule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
                 break;
             }
-            self.commit_for(Why::Room, is_over).await?;
+            self.commit_for(CommitReason::Room, is_over).await?;
         }
         self.alive()
     }
 
-    pub(crate) async fn settle_all(&self) -> Result<(), Error> {
+    pub(crate) async fn settle_all(&self) -> Result<(), NodeError> {
         let newest = self.fs.borrow().newest();
         self.settle(newest).await
     }
 
     /// Marks the journal as clean. Nothing may change in the meantime.
-    pub(crate) async fn clean_journal(&self) -> Result<(), Error> {
+    pub(crate) async fn clean_journal(&self) -> Result<(), NodeError> {
         let is_clean = || self.fs.borrow().is_clean();
         while !is_clean() {
             self.settle_all().await?;
-            self.commit_for(Why::End, is_clean).await?;
+            self.commit_for(CommitReason::End, is_clean).await?;
         }
         self.alive()
     }
 
     /// The journal's background task. It commits periodically, and checkpoints when the file system is idle so that glocks can be
     /// released without delay.
-    pub(crate) async fn keep_journal(&self) -> Result<(), Error> {
+    pub(crate) async fn keep_journal(&self) -> Result<(), NodeError> {
         let is_due = || self.fs.borrow().wants_commit() || self.fs.borrow().wants_checkpoint();
         loop {
-            self.until(Topic::Chores, || self.journal.is_timed.get()).await?;
+            self.until(WaitTopic::Chores, || self.journal.is_timed.get()).await?;
             let before = self.fs.borrow().done();
-            self.before(Topic::Chores, self.host.now() + self.settings.commit, is_due).await?;
+            self.before(WaitTopic::Chores, self.host.now() + self.settings.commit, is_due).await?;
             let is_idle = self.fs.borrow().newest() == before;
             if is_idle {
                 self.journal.is_timed.set(false);

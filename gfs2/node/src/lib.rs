@@ -10,7 +10,7 @@
 //! An operation of gfs2/core runs without interruption once everything that it needs is available. No operation therefore holds a
 //! glock while it waits for another, and nodes cannot deadlock.
 //!
-//! Each invariant has a [`rules::Rule`] that the simulations break on purpose:
+//! Each invariant has a [`safety_rules::SafetyRule`] that the simulations break on purpose:
 //! 1. A block is live in at most one journal. A glock is released only when no replay of this node's journal would touch its
 //!    blocks.
 //! 2. Nothing is cached without its glock, in the node or in the kernel.
@@ -22,50 +22,50 @@
 //! 8. No request acts on a size or a mode that the kernel kept because it discarded a reply.
 //! 9. No other node writes between two requests of one append.
 
-mod access;
+mod access_recheck;
+mod accounting;
 mod admin;
 mod append;
-mod attempt;
-mod attributes;
-mod content;
+mod data_io;
+mod demote;
 mod disk;
+mod executor;
+mod file_locks;
 mod files;
 mod glocks;
 mod host;
+mod inode_table;
+mod invalidate;
 mod journal;
-mod kernel;
-mod known;
-mod lower;
-mod mappings;
+mod kernel_size;
+mod mmap;
 mod mount;
-mod names;
+mod namespace;
 mod node;
 mod orphans;
-mod ranges;
+mod permissions;
 mod recovery;
-mod rights;
-mod rules;
-mod size;
+mod retry;
+mod safety_rules;
 mod status;
-mod sums;
-mod tasks;
 #[cfg(test)]
 mod tests;
 mod write;
+mod xattr;
 
-pub use access::Access;
+pub use access_recheck::AccessMask;
 pub use append::{Placement, WriteCall};
-pub use content::Chunk;
-pub use files::Changes;
-pub use gfs2_core::{Glock, Mode, Quotas, Refused, Time};
-pub use host::{Host, Job, Level, Told, Value, Wish};
-pub use known::{FileId, Found};
-pub use mappings::PageFault;
-pub use names::{Listed, Making};
-pub use node::{Atime, Error, Node, Settings};
+pub use data_io::ReadChunk;
 #[cfg(feature = "fuzzing")]
-pub use ranges::fuzz;
-pub use ranges::{Holder, Range};
-pub use rights::{Caller, Capability, Root};
-pub use status::{Counts, GlockView, Status};
-pub use write::Writing;
+pub use file_locks::fuzz;
+pub use file_locks::{FileLockHolder, RangeLock};
+pub use files::SetattrRequest;
+pub use gfs2_core::{Glock, GlockMode, QuotaMode, Timestamp, UserError};
+pub use host::{DiskJob, GlockRequest, GlockValue, LogLevel, NodeEvent, NodeHost};
+pub use inode_table::{FileId, LookupResult};
+pub use mmap::PageFault;
+pub use namespace::{CreateRequest, ReaddirEntry};
+pub use node::{Atime, Node, NodeError, NodeOptions};
+pub use permissions::{Caller, Capability, Root};
+pub use status::{GlockView, NodeStatistics, NodeStatus};
+pub use write::WriteOptions;

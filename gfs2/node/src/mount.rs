@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use gfs2_core::{FileSystem, Glock, Mode, Unmountable};
+use gfs2_core::{FileSystem, Glock, GlockMode, MountError};
 
-use crate::host::{Level, Wish};
-use crate::known::Known;
-use crate::node::{Error, Node, State};
-use crate::rules::{Rule, holds};
-use crate::tasks::Topic;
+use crate::executor::WaitTopic;
+use crate::host::{GlockRequest, LogLevel};
+use crate::inode_table::ReferencedInode;
+use crate::node::{MountState, Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
 
 /// How often to try if all journals are taken. Another node may briefly hold the journal of a failed node.
 const JOURNAL_TRIES: u32 = 4;
-const JOURNAL_PAUSE: Duration = Duration::from_millis(250);
+const JOURNAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Files whose pages are written back concurrently.
 const WRITE_BACKS_MAX: usize = 32;
 
@@ -24,17 +24,20 @@ impl Node {
     }
 
     /// Takes a journal, and replays all unowned journals. On failure, the node has left when this returns.
-    pub async fn mount(&self) -> Result<(), Error> {
+    pub async fn mount(&self) -> Result<(), NodeError> {
         let mounted = self.begin_mount().await;
         if let Err(e) = &mounted {
-            self.end(State::Withdrawn(e.to_string()));
+            self.end(MountState::Withdrawn(e.to_string()));
             self.left().await;
         }
         mounted
     }
 
-    async fn begin_mount(&self) -> Result<(), Error> {
-        self.files.borrow_mut().known.insert(self.root(), Known { lookups: 1, ..Known::default() });
+    async fn begin_mount(&self) -> Result<(), NodeError> {
+        self.files
+            .borrow_mut()
+            .known
+            .insert(self.root(), ReferencedInode { lookups: 1, ..ReferencedInode::default() });
         if self.is_shared() {
             self.join_its_likes().await?;
         }
@@ -43,7 +46,7 @@ impl Node {
             let work = async || {
                 let Some(more) = self.round(true).await? else {
                     let words = "a journal has to be replayed, which a spectator does not: mount it for writing first";
-                    return Err(Error::Other(words.into()));
+                    return Err(NodeError::Other(words.into()));
                 };
                 kept.extend(more);
                 if self.recovery.borrow().jid.is_none() && !self.settings.is_spectator {
@@ -59,14 +62,14 @@ impl Node {
             if tries == JOURNAL_TRIES || !self.is_shared() {
                 return Err(self.no_journal());
             }
-            self.sleep(JOURNAL_PAUSE).await?;
+            self.sleep(JOURNAL_RETRY_DELAY).await?;
         }
         let jid = self.recovery.borrow().jid;
         if let Some(jid) = jid {
             let options = self.settings.options(jid);
             let taken = self.controlling(self.job(move |disk| FileSystem::take(disk, options))).await?;
-            *self.fs.borrow_mut() = taken.map_err(|e: Unmountable| Error::Other(e.to_string()))?;
-            self.log(Level::Info, format!("jid={jid}, already locked for use"));
+            *self.fs.borrow_mut() = taken.map_err(|e: MountError| NodeError::Other(e.to_string()))?;
+            self.log(LogLevel::Info, format!("jid={jid}, already locked for use"));
             self.start(async |node| node.or_withdraw(node.keep_journal().await));
             self.start(async |node| node.or_withdraw(node.keep_sums().await));
         }
@@ -74,7 +77,7 @@ impl Node {
             self.start(async |node| node.or_withdraw(node.keep_telling().await));
             self.controlling(self.roll_call()).await?;
             self.start(async |node| node.or_withdraw(node.keep_watch().await));
-            self.until(Topic::State, || !self.recovery.borrow().bars()).await?;
+            self.until(WaitTopic::State, || !self.recovery.borrow().bars()).await?;
         }
         if !self.settings.is_spectator {
             self.begin_chores(kept);
@@ -84,7 +87,7 @@ impl Node {
 
     /// Fails if other nodes have mounted a different file system in this lockspace, because each would mistake the other's
     /// journal locks for its own.
-    async fn join_its_likes(&self) -> Result<(), Error> {
+    async fn join_its_likes(&self) -> Result<(), NodeError> {
         let glocks = [Glock::Mounted(0), Node::mounted_glock(self.system(|system| system.superblock.uuid))];
         let is_in = || self.peek(glocks[1], |entry| entry.held.is_some());
         // Retry, because a leaving node releases the two glocks one after the other.
@@ -93,11 +96,11 @@ impl Node {
                 let mut is_free = [false; 2];
                 for (glock, is_free) in glocks.into_iter().zip(&mut is_free) {
                     self.give_back(glock).await?;
-                    *is_free = self.take(glock, Mode::Exclusive, Wish::Try).await?;
+                    *is_free = self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?;
                     self.give_back(glock).await?;
                 }
                 for glock in glocks.into_iter().filter(|_| is_free != [false, true]) {
-                    self.take(glock, Mode::Shared, Wish::Get).await?;
+                    self.take(glock, GlockMode::Shared, GlockRequest::Get).await?;
                 }
                 Ok(true)
             };
@@ -105,16 +108,16 @@ impl Node {
             if is_in() {
                 return Ok(());
             }
-            self.sleep(JOURNAL_PAUSE).await?;
+            self.sleep(JOURNAL_RETRY_DELAY).await?;
         }
-        Err(Error::Other(
+        Err(NodeError::Other(
             "another node has a file system with the same lock table and another UUID mounted; `tunegfs2 -o locktable=` gives this one its own"
                 .into(),
         ))
     }
 
     /// Takes a journal that this node has just replayed, or any unowned one.
-    async fn choose_journal(&self, kept: &mut Vec<usize>) -> Result<(), Error> {
+    async fn choose_journal(&self, kept: &mut Vec<usize>) -> Result<(), NodeError> {
         let journals = self.fs.borrow().system().journals.len();
         for jid in (0..journals).filter(|jid| self.settings.jid.is_none_or(|wanted| wanted == *jid)) {
             let was_kept = kept.contains(&jid);
@@ -132,10 +135,10 @@ impl Node {
         Ok(())
     }
 
-    fn no_journal(&self) -> Error {
+    fn no_journal(&self) -> NodeError {
         let journals = self.fs.borrow().system().journals.len();
-        Error::Other(match self.settings.jid {
-            Some(jid) if jid >= journals => Unmountable::NoJournal { jid, journals }.to_string(),
+        NodeError::Other(match self.settings.jid {
+            Some(jid) if jid >= journals => MountError::NoJournal { jid, journals }.to_string(),
             Some(jid) => format!("another node has journal {jid}; without hostdata=jid= a free one is taken"),
             None => format!(
                 "all {journals} journals are in use, and each node needs one: run `gfs2_jadd -j1 MOUNTPOINT` on a node that has it mounted"
@@ -144,7 +147,7 @@ impl Node {
     }
 
     /// Withdraws the mount if one of the node's background tasks has failed.
-    pub(crate) fn or_withdraw(&self, done: Result<(), Error>) {
+    pub(crate) fn or_withdraw(&self, done: Result<(), NodeError>) {
         if let Err(e) = done {
             self.withdraw(&e.to_string());
         }
@@ -154,9 +157,12 @@ impl Node {
     /// again.
     pub fn withdraw(&self, why: &str) {
         if self.alive().is_ok() {
-            self.log(Level::Error, why);
-            self.log(Level::Error, "about to withdraw this file system; unmount it here, and mount it again");
-            self.end(State::Withdrawn(why.to_owned()));
+            self.log(LogLevel::Error, why);
+            self.log(
+                LogLevel::Error,
+                "about to withdraw this file system; unmount it here, and mount it again",
+            );
+            self.end(MountState::Withdrawn(why.to_owned()));
         }
     }
 
@@ -166,11 +172,11 @@ impl Node {
         self.tasks.wake_all();
     }
 
-    fn end(&self, state: State) {
+    fn end(&self, state: MountState) {
         if self.alive().is_err() {
             return;
         }
-        let is_clean = state == State::Closed;
+        let is_clean = state == MountState::Closed;
         *self.state.borrow_mut() = state;
         self.fs.borrow_mut().withdraw();
         self.tasks.wake_all();
@@ -182,8 +188,8 @@ impl Node {
             }
         }
         self.start(async move |node| {
-            node.wait(Topic::Number(0), || node.returns.out.get() == 0).await;
-            if node.is_shared() && !is_clean && holds(Rule::RollCall) {
+            node.wait(WaitTopic::Number(0), || node.returns.out.get() == 0).await;
+            if node.is_shared() && !is_clean && holds(SafetyRule::RollCall) {
                 node.hand_over().await;
             } else if node.is_shared() && node.recovery.borrow().leaves_chores {
                 node.drop_journals().await;
@@ -194,13 +200,13 @@ impl Node {
             }
             node.host.leave();
             node.recovery.borrow_mut().has_left = true;
-            node.tasks.wake(Topic::State);
+            node.tasks.wake(WaitTopic::State);
         });
     }
 
     async fn answered(&self, glock: Glock) {
         let is_idle = || self.peek(glock, |entry| entry.asked.is_none() && entry.drops == 0);
-        self.wait(Topic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
+        self.wait(WaitTopic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
     }
 
     async fn drop_for_good(&self, glock: Glock) {
@@ -225,18 +231,18 @@ impl Node {
         let had_any = self.drop_journals().await;
         self.drop_for_good(Glock::Live).await;
         if had_any {
-            self.ask_for(Glock::Live, Mode::Exclusive);
+            self.ask_for(Glock::Live, GlockMode::Exclusive);
             self.answered(Glock::Live).await;
         }
     }
 
     /// Returns when the node has finished with the disk and the lock manager.
     pub async fn left(&self) {
-        self.wait(Topic::State, || self.recovery.borrow().has_left).await;
+        self.wait(WaitTopic::State, || self.recovery.borrow().has_left).await;
     }
 
     /// Makes the kernel write back the dirty pages of all open files. `sync` does not reach them, and [`Node::close`] would lose them.
-    pub async fn write_back_mappings(&self) -> Result<(), Error> {
+    pub async fn write_back_mappings(&self) -> Result<(), NodeError> {
         let open: Vec<_> = self
             .files
             .borrow()
@@ -248,25 +254,27 @@ impl Node {
         for files in open.chunks(WRITE_BACKS_MAX) {
             let passes: Vec<_> = files.iter().map(|file| (*file, self.pass_all(*file))).collect();
             for (file, pass) in passes {
-                self.until(Topic::Glock(file.glock()), || !self.files.borrow().passes.contains_key(&pass))
-                    .await?;
+                self.until(WaitTopic::Glock(file.glock()), || {
+                    !self.files.borrow().passes.contains_key(&pass)
+                })
+                .await?;
             }
         }
         Ok(())
     }
 
     /// Unmounts after the last user has gone, and leaves the journal clean. The node has left afterwards, whatever the result.
-    pub async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), NodeError> {
         let closed = self.settle_for_good().await;
         match &closed {
-            Ok(()) => self.end(State::Closed),
+            Ok(()) => self.end(MountState::Closed),
             Err(e) => self.withdraw(&e.to_string()),
         }
         self.left().await;
         closed
     }
 
-    async fn settle_for_good(&self) -> Result<(), Error> {
+    async fn settle_for_good(&self) -> Result<(), NodeError> {
         self.thaw();
         let known = std::mem::take(&mut self.files.borrow_mut().known);
         for (file, known) in known {
@@ -283,10 +291,10 @@ impl Node {
             !self.recovery.borrow().feared.is_empty() || is_frozen && self.fs.borrow().is_clean()
         };
         if !may_wait() {
-            self.until(Topic::Orphans, || self.orphans.freeing.get() == 0).await?;
+            self.until(WaitTopic::Orphans, || self.orphans.freeing.get() == 0).await?;
             match self.fold_sums().await {
-                Err(Error::Refused(e)) => {
-                    self.log(Level::Warning, format!("this node's sums stay in its files: {e}"));
+                Err(NodeError::Refused(e)) => {
+                    self.log(LogLevel::Warning, format!("this node's sums stay in its files: {e}"));
                 }
                 folded => folded?,
             }
@@ -300,7 +308,7 @@ impl Node {
             let has_sums = self.fs.borrow().has_sums() != (false, false);
             !has_sums && self.orphans.are_freed() && !self.recovery.borrow().has_chores()
         };
-        if is_free && is_done() && self.take(Glock::Control, Mode::Exclusive, Wish::Try).await? {
+        if is_free && is_done() && self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Try).await? {
             // Record that the journal is clean, so that other nodes need not read it.
             let note = async {
                 self.note_journal(jid, !is_done());

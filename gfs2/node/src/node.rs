@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 use block::{Channel, IoError, Pool};
-use gfs2_core::{FileSystem, Glock, Mode, Options, Quotas, Refused};
-use gfs2_journal::System;
-use gfs2_ondisk::{Fault, Owner};
+use gfs2_core::{FileSystem, FsOptions, Glock, GlockMode, QuotaMode, UserError};
+use gfs2_journal::SystemFiles;
+use gfs2_ondisk::{FieldFault, Owner};
 
-use crate::content::Spans;
-use crate::disk::Returns;
-use crate::glocks::Glocks;
-use crate::host::{Host, Level, Told};
-use crate::journal::Journal;
-use crate::known::Files;
-use crate::names::Streak;
+use crate::data_io::InFlightRanges;
+use crate::disk::DiskCompletions;
+use crate::executor::{CancelState, Executor, WaitTopic};
+use crate::file_locks::FileLockTable;
+use crate::glocks::GlockTable;
+use crate::host::{LogLevel, NodeEvent, NodeHost};
+use crate::inode_table::InodeTable;
+use crate::journal::JournalState;
+use crate::namespace::RemovalStreak;
 use crate::orphans::Orphans;
-use crate::ranges::Ranges;
 use crate::recovery::Recovery;
-use crate::rules::{Rule, holds};
-use crate::status::Counts;
-use crate::tasks::{Fate, Tasks, Topic};
+use crate::safety_rules::{SafetyRule, holds};
+use crate::status::NodeStatistics;
 
 /// How often a suspended node checks whether its lease is valid again.
-pub(crate) const SUSPENDED: Duration = Duration::from_millis(20);
+pub(crate) const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// When a file's access time is updated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum Atime {
 
 /// Mount options.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct NodeOptions {
     /// This node's ID on a cluster mount, and `None` otherwise.
     pub node: Option<NodeId>,
     /// The journal to take, or `None` for any free one.
@@ -60,7 +60,7 @@ pub struct Settings {
     /// Freed blocks are discarded.
     pub discards: bool,
     /// The quota mode.
-    pub quotas: Quotas,
+    pub quotas: QuotaMode,
     /// When access times are updated.
     pub atime: Atime,
     /// Listing a directory never updates its access time (`nodiratime`).
@@ -79,9 +79,9 @@ pub struct Settings {
     pub glocks: usize,
 }
 
-impl Default for Settings {
+impl Default for NodeOptions {
     fn default() -> Self {
-        Settings {
+        NodeOptions {
             node: None,
             jid: None,
             is_read_only: false,
@@ -90,7 +90,7 @@ impl Default for Settings {
             is_suiddir: false,
             is_dirsync: false,
             discards: false,
-            quotas: Quotas::Off,
+            quotas: QuotaMode::Off,
             atime: Atime::Relative,
             skips_directory_atime: false,
             uses_page_cache: false,
@@ -105,16 +105,16 @@ impl Default for Settings {
 
 /// The reason why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
+pub enum NodeError {
     /// The file system refused the operation.
     #[error("{0}")]
-    Refused(#[from] Refused),
+    Refused(#[from] UserError),
     /// An I/O error.
     #[error("{0}")]
     Io(#[from] IoError),
     /// The file system is corrupt.
     #[error("{0}; run fsck.gfs2")]
-    Damaged(#[from] Fault),
+    Damaged(#[from] FieldFault),
     /// EAGAIN
     #[error("somebody else has that lock")]
     Busy,
@@ -131,7 +131,7 @@ pub enum Error {
 
 /// The state of the mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum MountState {
     Up,
     Withdrawn(String),
     Closed,
@@ -140,30 +140,30 @@ pub(crate) enum State {
 /// One node's mount of a file system, with its caches, glocks and tasks.
 pub struct Node {
     pub(crate) me: Weak<Node>,
-    pub(crate) host: Rc<dyn Host>,
+    pub(crate) host: Rc<dyn NodeHost>,
     pub(crate) channel: Rc<dyn Channel>,
     pub(crate) pool: Pool,
     /// The disk's sector size in bytes.
     pub(crate) sector: u64,
-    pub(crate) settings: Settings,
-    pub(crate) tasks: Rc<Tasks>,
+    pub(crate) settings: NodeOptions,
+    pub(crate) tasks: Rc<Executor>,
     pub(crate) fs: RefCell<FileSystem>,
-    pub(crate) state: RefCell<State>,
-    pub(crate) returns: Rc<Returns>,
-    pub(crate) spans: RefCell<Spans>,
-    pub(crate) journal: Journal,
-    pub(crate) glocks: RefCell<Glocks>,
-    pub(crate) files: RefCell<Files>,
+    pub(crate) state: RefCell<MountState>,
+    pub(crate) returns: Rc<DiskCompletions>,
+    pub(crate) spans: RefCell<InFlightRanges>,
+    pub(crate) journal: JournalState,
+    pub(crate) glocks: RefCell<GlockTable>,
+    pub(crate) files: RefCell<InodeTable>,
     pub(crate) orphans: Orphans,
-    pub(crate) ranges: RefCell<Ranges>,
+    pub(crate) ranges: RefCell<FileLockTable>,
     pub(crate) recovery: RefCell<Recovery>,
-    pub(crate) counts: RefCell<Counts>,
+    pub(crate) counts: RefCell<NodeStatistics>,
     pub(crate) is_frozen: Cell<bool>,
     /// When access times are updated for files, and for directories. See [`Node::set_atime`].
     pub(crate) atime: Cell<(Atime, Atime)>,
     /// The disk refused the last discard, and that has been logged.
     pub(crate) keeps_blocks: Cell<bool>,
-    pub(crate) streak: Cell<Streak>,
+    pub(crate) streak: Cell<RemovalStreak>,
     /// When a quota message was last logged, by owner and by whether it concerned the limit or the warning level.
     pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
     numbers: Cell<u64>,
@@ -172,12 +172,12 @@ pub struct Node {
 impl Node {
     /// Creates a node for the file system that `system` describes. Call [`Node::mount`] next.
     pub fn new(
-        host: Rc<dyn Host>,
+        host: Rc<dyn NodeHost>,
         (channel, pool, sector): (Rc<dyn Channel>, Pool, u32),
-        system: System,
-        settings: Settings,
+        system: SystemFiles,
+        settings: NodeOptions,
     ) -> Rc<Node> {
-        let tasks = Rc::<Tasks>::default();
+        let tasks = Rc::<Executor>::default();
         let (atime, skips_directories) = (settings.atime, settings.skips_directory_atime);
         let node = Rc::new_cyclic(|me| Node {
             me: me.clone(),
@@ -187,11 +187,11 @@ impl Node {
             sector: sector.into(),
             fs: RefCell::new(FileSystem::watch(system, settings.options(0))),
             settings,
-            returns: Rc::new(Returns::new(Rc::clone(&tasks))),
+            returns: Rc::new(DiskCompletions::new(Rc::clone(&tasks))),
             tasks,
-            state: RefCell::new(State::Up),
+            state: RefCell::new(MountState::Up),
             spans: RefCell::default(),
-            journal: Journal::default(),
+            journal: JournalState::default(),
             glocks: RefCell::default(),
             files: RefCell::default(),
             orphans: Orphans::default(),
@@ -226,13 +226,13 @@ impl Node {
     }
 
     /// Stops a task from waiting for a glock, a thaw or quorum, unless it has already changed something. Its operation fails with
-    /// [`Error::Interrupted`].
+    /// [`NodeError::Interrupted`].
     pub fn kill(&self, task: u64) {
         self.tasks.kill(task);
     }
 
     pub(crate) fn is_killed(&self) -> bool {
-        self.tasks.fate.get() == Fate::Killed
+        self.tasks.fate.get() == CancelState::Killed
     }
 
     pub(crate) fn start(&self, task: impl AsyncFnOnce(&Node) + 'static) {
@@ -257,27 +257,27 @@ impl Node {
     }
 
     /// The mount options.
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &NodeOptions {
         &self.settings
     }
 
     /// Handles an event from the host.
-    pub fn hear(&self, told: Told) {
+    pub fn hear(&self, told: NodeEvent) {
         match told {
-            Told::Granted(glock, mode, value) => self.granted(glock, mode, value),
-            Told::Busy(glock) => self.refused(glock),
-            Told::Gone(glock) => self.gone(glock),
-            Told::Wanted(glock, mode) => self.wanted(glock, mode),
-            Told::Feared(nodes) => self.feared(nodes),
-            Told::Harmless(node) => {
+            NodeEvent::Granted(glock, mode, value) => self.granted(glock, mode, value),
+            NodeEvent::Busy(glock) => self.refused(glock),
+            NodeEvent::Gone(glock) => self.gone(glock),
+            NodeEvent::Wanted(glock, mode) => self.wanted(glock, mode),
+            NodeEvent::Feared(nodes) => self.feared(nodes),
+            NodeEvent::Harmless(node) => {
                 self.forget_ranges_of(node);
                 self.doubt();
             }
-            Told::Said(node, bytes) => self.heard(node, &bytes),
-            Told::Lost => self.lost(),
-            Told::Done(number) => self.returns.end(number, None),
-            Told::Forgotten(number) => self.forgotten(number),
-            Told::Resized(number, is_done) => self.resized(number, is_done),
+            NodeEvent::Said(node, bytes) => self.heard(node, &bytes),
+            NodeEvent::Lost => self.lost(),
+            NodeEvent::Done(number) => self.returns.end(number, None),
+            NodeEvent::Forgotten(number) => self.forgotten(number),
+            NodeEvent::Resized(number, is_done) => self.resized(number, is_done),
         }
     }
 
@@ -290,62 +290,62 @@ impl Node {
         self.settings.node.is_some()
     }
 
-    pub(crate) fn log(&self, level: Level, line: impl AsRef<str>) {
+    pub(crate) fn log(&self, level: LogLevel, line: impl AsRef<str>) {
         self.host.log(level, line.as_ref());
     }
 
-    pub(crate) fn alive(&self) -> Result<(), Error> {
-        if *self.state.borrow() == State::Up { Ok(()) } else { Err(Refused::Withdrawn.into()) }
+    pub(crate) fn alive(&self) -> Result<(), NodeError> {
+        if *self.state.borrow() == MountState::Up { Ok(()) } else { Err(UserError::Withdrawn.into()) }
     }
 
     /// Waits for a condition, even after the mount has ended.
-    pub(crate) async fn wait(&self, topic: Topic, holds: impl FnMut() -> bool) {
+    pub(crate) async fn wait(&self, topic: WaitTopic, holds: impl FnMut() -> bool) {
         self.tasks.until(topic, (Mono::NEVER, || Mono::ZERO), holds).await;
     }
 
     /// Waits for a condition until `limit`, and returns whether it holds. Fails if the mount ends.
     pub(crate) async fn before(
         &self,
-        topic: Topic,
+        topic: WaitTopic,
         limit: Mono,
         mut holds: impl FnMut() -> bool,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool, NodeError> {
         let ends = || self.alive().is_err() || holds();
         let holds = self.tasks.until(topic, (limit, || self.host.now()), ends).await;
         self.alive().map(|()| holds)
     }
 
-    pub(crate) async fn until(&self, topic: Topic, holds: impl FnMut() -> bool) -> Result<(), Error> {
+    pub(crate) async fn until(&self, topic: WaitTopic, holds: impl FnMut() -> bool) -> Result<(), NodeError> {
         self.before(topic, Mono::NEVER, holds).await.map(drop)
     }
 
     /// Sleeps for `time`. Fails if the mount ends.
-    pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
-        self.before(Topic::Time, self.host.now() + time, || false).await.map(drop)
+    pub async fn sleep(&self, time: Duration) -> Result<(), NodeError> {
+        self.before(WaitTopic::Time, self.host.now() + time, || false).await.map(drop)
     }
 
     /// Returns at a moment when the node's lease is valid, so that no other node can have its glocks.
-    pub(crate) async fn acting(&self) -> Result<(), Error> {
+    pub(crate) async fn acting(&self) -> Result<(), NodeError> {
         while self.is_suspended() {
-            self.sleep(SUSPENDED).await?;
+            self.sleep(LEASE_POLL_INTERVAL).await?;
         }
         self.alive()
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        self.is_shared() && !self.host.may_act() && holds(Rule::Lease)
+        self.is_shared() && !self.host.may_act() && holds(SafetyRule::Lease)
     }
 
     /// Whether operations currently have the glock in exclusive mode.
     pub(crate) fn has_alone(&self, glock: Glock) -> bool {
-        self.fs.borrow().right(glock) == Some(Mode::Exclusive)
+        self.fs.borrow().right(glock) == Some(GlockMode::Exclusive)
     }
 }
 
-impl Settings {
-    pub(crate) fn options(&self, jid: usize) -> Options {
-        let Settings { quotas, cached_bytes, .. } = *self;
-        Options {
+impl NodeOptions {
+    pub(crate) fn options(&self, jid: usize) -> FsOptions {
+        let NodeOptions { quotas, cached_bytes, .. } = *self;
+        FsOptions {
             jid,
             is_first: false,
             is_shared: self.node.is_some(),

@@ -8,23 +8,23 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gfs2_core::{Change, Glock, Mode, Refused, View, orphans};
-use gfs2_ondisk::group::Index;
+use gfs2_core::{BlockView, FsChange, Glock, GlockMode, UserError, orphans};
+use gfs2_ondisk::resource_group::Index;
 use gfs2_ondisk::{Disk, Geometry};
 
-use crate::attempt::Doer;
-use crate::host::{Level, Wish};
-use crate::known::FileId;
-use crate::node::{Error, Node};
-use crate::rules::{Rule, holds};
-use crate::tasks::Topic;
+use crate::executor::WaitTopic;
+use crate::host::{GlockRequest, LogLevel};
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+use crate::safety_rules::{SafetyRule, holds};
 
 /// The maximum number of inodes that are being freed. Further removals wait.
 const FREEING_MAX: usize = 1024;
 /// The lock requests for all files that are unlinked within this interval are sent as one batch.
-const TOGETHER: Duration = Duration::from_millis(4);
+const UNLINK_BATCH_WINDOW: Duration = Duration::from_millis(4);
 /// The number of resource groups whose bitmaps one job reads.
-const SWEPT: usize = 256;
+const GROUPS_PER_SWEEP: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct Orphans {
@@ -56,68 +56,68 @@ fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result
 impl Node {
     fn count_freeing(&self, more: isize) {
         self.orphans.freeing.set(self.orphans.freeing.get().saturating_add_signed(more));
-        self.tasks.wake(Topic::Orphans);
+        self.tasks.wake(WaitTopic::Orphans);
     }
 
-    pub(crate) async fn room_for_orphans(&self) -> Result<(), Error> {
-        self.until(Topic::Orphans, || self.orphans.freeing.get() < FREEING_MAX).await
+    pub(crate) async fn room_for_orphans(&self) -> Result<(), NodeError> {
+        self.until(WaitTopic::Orphans, || self.orphans.freeing.get() < FREEING_MAX).await
     }
 
     /// Returns when no inode is being freed. The number of wakeups is limited, so that new orphans cannot prolong the wait
     /// forever.
-    pub(crate) async fn reaped(&self) -> Result<(), Error> {
+    pub(crate) async fn reaped(&self) -> Result<(), NodeError> {
         let mut left = 2 * FREEING_MAX;
         let is_over = || {
             left = left.saturating_sub(1);
             left == 0 || self.orphans.freeing.get() == 0
         };
-        self.until(Topic::Orphans, is_over).await
+        self.until(WaitTopic::Orphans, is_over).await
     }
 
     /// Frees a file that this node's kernel no longer references, if it is unlinked, once no node has it open.
     pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
-        self.orphan_by(Doer::OWN, file, is_private);
+        self.orphan_by(OpContext::OWN, file, is_private);
     }
 
-    fn orphan_by(&self, doer: Doer, file: FileId, is_private: bool) {
+    fn orphan_by(&self, doer: OpContext, file: FileId, is_private: bool) {
         if self.settings.is_read_only || !self.orphans.taken.borrow_mut().insert(file) {
             return;
         }
         self.count_freeing(1);
         self.start(async move |node| {
             match node.free(doer, file, is_private).await {
-                Ok(()) | Err(Error::Refused(Refused::Stale | Refused::Withdrawn)) => {}
-                Err(e) => node.log(Level::Error, format!("inode {} is not freed: {e}", file.block())),
+                Ok(()) | Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)) => {}
+                Err(e) => node.log(LogLevel::Error, format!("inode {} is not freed: {e}", file.block())),
             }
             node.orphans.taken.borrow_mut().remove(&file);
             node.count_freeing(-1);
         });
     }
 
-    async fn free(&self, doer: Doer, file: FileId, is_private: bool) -> Result<(), Error> {
+    async fn free(&self, doer: OpContext, file: FileId, is_private: bool) -> Result<(), NodeError> {
         let open = Glock::Open(file.0);
         if self.is_shared() && !is_private {
-            let turn = TOGETHER.as_nanos() as u64;
+            let turn = UNLINK_BATCH_WINDOW.as_nanos() as u64;
             self.sleep(Duration::from_nanos(turn - self.host.now().as_nanos() % turn)).await?;
             // Take the inode's glock first. A node that has the file open takes `Open` as it releases that glock, and no node can
             // open the file afterwards.
-            let is_wanted = |change: &mut Change<'_>| {
+            let is_wanted = |change: &mut FsChange<'_>| {
                 change.own(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)
             };
             if self.change(doer, is_wanted).await? {
                 return Ok(());
             }
-            if !self.take(open, Mode::Exclusive, Wish::Try).await? {
+            if !self.take(open, GlockMode::Exclusive, GlockRequest::Try).await? {
                 self.count_freeing(-1);
-                let taken = self.take(open, Mode::Exclusive, Wish::Get).await;
+                let taken = self.take(open, GlockMode::Exclusive, GlockRequest::Get).await;
                 self.count_freeing(1);
                 taken?;
             }
             self.drop_glock(open);
         }
         loop {
-            let step = |change: &mut Change<'_>| {
+            let step = |change: &mut FsChange<'_>| {
                 let is_known = self.known(file, |known| known.is_orphan = true).is_some();
                 let is_wanted = is_known || self.inode(change, file)?.links > 0;
                 if is_wanted { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
@@ -132,12 +132,12 @@ impl Node {
     }
 
     /// Takes `Open` for the open files at block `at`, before the inode's glock is released.
-    pub(crate) async fn say_open(&self, at: u64) -> Result<(), Error> {
+    pub(crate) async fn say_open(&self, at: u64) -> Result<(), NodeError> {
         let files = self.files.borrow().at(at);
         files.iter().for_each(|file| _ = self.known(*file, |known| known.may_reopen = false));
         let is_open = |file| self.known(file, |known| known.opens > 0 && !known.is_gone) == Some(true);
-        for file in files.into_iter().filter(|file| is_open(*file) && holds(Rule::SayOpen)) {
-            self.take(Glock::Open(file.0), Mode::Shared, Wish::Get).await?;
+        for file in files.into_iter().filter(|file| is_open(*file) && holds(SafetyRule::SayOpen)) {
+            self.take(Glock::Open(file.0), GlockMode::Shared, GlockRequest::Get).await?;
             if !is_open(file) {
                 self.closed(file);
             }
@@ -149,7 +149,7 @@ impl Node {
     pub(crate) fn closed(&self, file: FileId) {
         let open = Glock::Open(file.0);
         let (held, wanted) = self.peek(open, |entry| (entry.held, entry.wanted));
-        if held != Some(Mode::Shared) {
+        if held != Some(GlockMode::Shared) {
             return;
         }
         self.drop_glock(open);
@@ -160,26 +160,32 @@ impl Node {
     }
 
     /// Frees the unlinked inodes that departed nodes have left behind.
-    pub(crate) async fn sweep(&self) -> Result<(), Error> {
+    pub(crate) async fn sweep(&self) -> Result<(), NodeError> {
         let (geometry, groups) = {
             let fs = self.fs.borrow();
             (fs.system().geometry, fs.system().groups.clone())
         };
-        for some in groups.chunks(SWEPT).map(<[Index]>::to_vec) {
+        for some in groups.chunks(GROUPS_PER_SWEEP).map(<[Index]>::to_vec) {
             for at in self.job(move |disk| unlinked(disk, geometry, &some)).await?? {
                 self.room_for_orphans().await?;
-                let look =
-                    |view: &dyn View| match view.block(at, at).and_then(|_| orphans::is_inode(view, at))? {
-                        true => view.inode(at).map(Some),
-                        false => Ok(None),
-                    };
+                let look = |view: &dyn BlockView| match view
+                    .block(at, at)
+                    .and_then(|_| orphans::is_inode(view, at))?
+                {
+                    true => view.inode(at).map(Some),
+                    false => Ok(None),
+                };
                 let inode = match self.look(look).await {
-                    Err(Error::Damaged(_)) => None,
+                    Err(NodeError::Damaged(_)) => None,
                     inode => inode?,
                 };
                 let Some(inode) = inode.filter(|inode| inode.links == 0) else { continue };
                 if self.known(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
-                    self.orphan_by(Doer { is_heir: true, ..Doer::OWN }, FileId::of(inode.inum), false);
+                    self.orphan_by(
+                        OpContext { is_heir: true, ..OpContext::OWN },
+                        FileId::of(inode.inum),
+                        false,
+                    );
                 }
             }
         }

@@ -10,15 +10,15 @@
 //! using new grants in the same way.
 
 use base::{Mono, NodeId};
-use gfs2_core::{Glock, Mode, quota};
-use gfs2_journal::{Files, Journal, Replayed, System, Trouble, bring_in};
+use gfs2_core::{Glock, GlockMode, quota};
+use gfs2_journal::{FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, bring_in};
 use gfs2_ondisk::{Dinode, Disk, StatfsChange, log};
 
-use crate::attempt::Doer;
-use crate::host::{Level, Value, Wish};
-use crate::node::{Error, Node};
-use crate::rules::{Rule, holds};
-use crate::tasks::Topic;
+use crate::executor::WaitTopic;
+use crate::host::{GlockRequest, GlockValue, LogLevel};
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+use crate::safety_rules::{SafetyRule, holds};
 
 /// The first byte of Control's value. One bit follows for each journal, as far as they fit.
 const VERSION: u8 = 1;
@@ -67,33 +67,38 @@ impl Recovery {
 }
 
 /// The result of examining a journal: the replay statistics, and whether its node left unmerged statfs or quota changes.
-type Looked = (Option<Replayed>, bool);
+type JournalOutcome = (Option<ReplayStats>, bool);
 
-fn look_at(disk: &mut dyn Disk, system: &System, jid: usize, now: (i64, u32)) -> Result<Looked, Trouble> {
-    let journal = Journal::open(disk, system.geometry, system.journals[jid].addr)?;
+fn look_at(
+    disk: &mut dyn Disk,
+    system: &SystemFiles,
+    jid: usize,
+    now: (i64, u32),
+) -> Result<JournalOutcome, FsReadError> {
+    let journal = JournalLocation::open(disk, system.geometry, system.journals[jid].addr)?;
     let replayed = bring_in(disk, system, &journal, now)?;
     // Flush even if the journal is clean, because data that its node overwrote in place is about to become visible.
     disk.flush()?;
     // The per-node files may be unknown until all journals are replayed.
     let Some(node) = system.nodes.get(jid) else { return Ok((replayed, true)) };
-    let mut files = Files { disk, geometry: system.geometry };
+    let mut files = FileReader { disk, geometry: system.geometry };
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
     let changes = files.content(node.quota_change.addr)?;
     let mut records = changes.chunks_exact(system.geometry.block_bytes).flat_map(quota::noted_changes);
     Ok((replayed, totals != StatfsChange::default() || records.next().is_some()))
 }
 
-fn is_clean(disk: &mut dyn Disk, system: &System, jid: usize) -> Result<bool, Trouble> {
-    let journal = Journal::open(disk, system.geometry, system.journals[jid].addr)?;
+fn is_clean(disk: &mut dyn Disk, system: &SystemFiles, jid: usize) -> Result<bool, FsReadError> {
+    let journal = JournalLocation::open(disk, system.geometry, system.journals[jid].addr)?;
     Ok(journal.head(disk, system.geometry)?.flags & log::CLEAN != 0)
 }
 
-impl From<Trouble> for Error {
-    fn from(trouble: Trouble) -> Error {
+impl From<FsReadError> for NodeError {
+    fn from(trouble: FsReadError) -> NodeError {
         match trouble {
-            Trouble::Io(e) => e.into(),
-            Trouble::Damaged(fault) => fault.into(),
-            missing @ Trouble::Missing { .. } => Error::Other(missing.to_string()),
+            FsReadError::Io(e) => e.into(),
+            FsReadError::Damaged(fault) => fault.into(),
+            missing @ FsReadError::Missing { .. } => NodeError::Other(missing.to_string()),
         }
     }
 }
@@ -109,7 +114,7 @@ impl Node {
             |node| recovery.feared.iter().find(|(old, _)| *old == node).map_or(self.host.now(), |old| old.1);
         recovery.feared = nodes.into_iter().map(|node| (node, since(node))).collect();
         recovery.fears += u64::from(!recovery.feared.is_empty());
-        self.tasks.wake(Topic::State);
+        self.tasks.wake(WaitTopic::State);
     }
 
     /// Blocks new grants and schedules a round, because a journal may have lost its node.
@@ -120,19 +125,19 @@ impl Node {
         }
         recovery.doubts += 1;
         self.fs.borrow_mut().doubt_zeroes();
-        self.tasks.wake(Topic::State);
+        self.tasks.wake(WaitTopic::State);
     }
 
     /// Runs `work` while this node holds Control exclusively.
     pub(crate) async fn controlling<T>(
         &self,
-        work: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
+        work: impl Future<Output = Result<T, NodeError>>,
+    ) -> Result<T, NodeError> {
         if !self.is_shared() {
             return work.await;
         }
         self.recovery.borrow_mut().controllers += 1;
-        self.take(Glock::Control, Mode::Exclusive, Wish::Get).await?;
+        self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Get).await?;
         let value = work.await;
         self.recovery.borrow_mut().controllers -= 1;
         if self.recovery.borrow().controllers == 0 && self.alive().is_ok() {
@@ -149,7 +154,7 @@ impl Node {
 
     /// Records in Control's value whether a journal must be examined once it is unowned.
     pub(crate) fn note_journal(&self, jid: usize, needs_a_look: bool) {
-        let mut all: Value = [u8::MAX; 32];
+        let mut all: GlockValue = [u8::MAX; 32];
         all[0] = VERSION;
         let (byte, bit) = place(jid);
         self.entry(Glock::Control, |entry| {
@@ -161,25 +166,25 @@ impl Node {
         });
     }
 
-    pub(crate) async fn try_journal(&self, jid: usize) -> Result<bool, Error> {
+    pub(crate) async fn try_journal(&self, jid: usize) -> Result<bool, NodeError> {
         let glock = Glock::Journal(jid as u32);
         let is_mine = self.peek(glock, |entry| entry.held.is_some());
-        Ok(!self.is_shared() || !is_mine && self.take(glock, Mode::Exclusive, Wish::Try).await?)
+        Ok(!self.is_shared() || !is_mine && self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
     }
 
     /// Picks up groups and journals that other nodes have added.
-    async fn find_system(&self) -> Result<(), Error> {
+    async fn find_system(&self) -> Result<(), NodeError> {
         if !self.recovery.borrow().grows {
-            let system = self.job(System::find).await??;
+            let system = self.job(SystemFiles::find).await??;
             self.fs.borrow_mut().adopt(&system);
         }
         Ok(())
     }
 
     /// Replays a journal whose glock this node holds. Returns whether its node left any cleanup work.
-    pub(crate) async fn recover(&self, jid: usize) -> Result<bool, Error> {
+    pub(crate) async fn recover(&self, jid: usize) -> Result<bool, NodeError> {
         let (mut system, now, began) = (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
-        self.log(Level::Info, format!("jid={jid}: Looking at journal..."));
+        self.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
         self.recovery.borrow_mut().looks_at = Some(jid);
         let is_spectator = self.settings.is_spectator;
         let looked = self.job(move |disk| {
@@ -193,31 +198,31 @@ impl Node {
         let looked = looked.await;
         self.recovery.borrow_mut().looks_at = None;
         let (replayed, has_sums) =
-            looked?.inspect_err(|e| self.log(Level::Error, format!("jid={jid}: Failed: {e}")))?;
-        if let Some(Replayed { blocks, found, revokes }) = replayed {
+            looked?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
+        if let Some(ReplayStats { blocks, found, revokes }) = replayed {
             let ms = self.host.now().since(began).as_millis();
-            self.log(Level::Info, format!("jid={jid}: Replayed {blocks} of {found} blocks"));
-            self.log(Level::Info, format!("jid={jid}: Found {revokes} revoke tags"));
-            self.log(Level::Info, format!("jid={jid}: Journal replayed in {ms}ms"));
+            self.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {found} blocks"));
+            self.log(LogLevel::Info, format!("jid={jid}: Found {revokes} revoke tags"));
+            self.log(LogLevel::Info, format!("jid={jid}: Journal replayed in {ms}ms"));
             self.counts.borrow_mut().replays += 1;
         }
-        self.log(Level::Info, format!("jid={jid}: Done"));
+        self.log(LogLevel::Info, format!("jid={jid}: Done"));
         Ok(replayed.is_some() || has_sums)
     }
 
     /// Runs a round over all journals, or over those that Control's value marks. Returns the journals that this node keeps locked
     /// to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other nodes can
     /// do.
-    pub(crate) async fn round(&self, of_all: bool) -> Result<Option<Vec<usize>>, Error> {
+    pub(crate) async fn round(&self, of_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
         // This can fail if a node crashed while adding groups and left the rindex partly written. That node's journal is among
         // the known ones.
         let found = self.find_system().await;
         let (mut kept, mut is_whole) = (Vec::new(), true);
         let (journals, own) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
         for jid in (0..journals).filter(|jid| Some(*jid) != own && (of_all || self.may_need_a_look(*jid))) {
-            self.log(Level::Info, format!("jid={jid}: Trying to acquire journal lock..."));
+            self.log(LogLevel::Info, format!("jid={jid}: Trying to acquire journal lock..."));
             if !self.try_journal(jid).await? {
-                self.log(Level::Info, format!("jid={jid}: Busy"));
+                self.log(LogLevel::Info, format!("jid={jid}: Busy"));
                 continue;
             }
             let has_left_something = self.recover(jid).await?;
@@ -240,7 +245,7 @@ impl Node {
         Ok(is_whole.then_some(kept))
     }
 
-    pub(crate) async fn release_journal(&self, jid: usize) -> Result<(), Error> {
+    pub(crate) async fn release_journal(&self, jid: usize) -> Result<(), NodeError> {
         if self.is_shared() { self.give_back(Glock::Journal(jid as u32)).await } else { self.alive() }
     }
 
@@ -256,19 +261,19 @@ impl Node {
     /// instead of making grants wait for them.
     pub(crate) fn inherit_chores(&self) {
         self.start(async |node| {
-            if node.until(Topic::State, || node.recovery.borrow().feared.is_empty()).await.is_ok() {
+            if node.until(WaitTopic::State, || node.recovery.borrow().feared.is_empty()).await.is_ok() {
                 node.doubt();
             }
         });
     }
 
     /// Merges the statfs and quota changes of departed nodes, and frees the unlinked files that they had open.
-    async fn see_to(&self, journals: Vec<usize>) -> Result<(), Error> {
+    async fn see_to(&self, journals: Vec<usize>) -> Result<(), NodeError> {
         for jid in journals {
-            if holds(Rule::FoldSums) {
-                match self.until_done(Doer::OWN, |change| quota::fold_node(change, jid)).await {
-                    Err(Error::Refused(e)) => {
-                        self.log(Level::Warning, format!("jid={jid}: its sums stay there: {e}"));
+            if holds(SafetyRule::FoldSums) {
+                match self.until_done(OpContext::OWN, |change| quota::fold_node(change, jid)).await {
+                    Err(NodeError::Refused(e)) => {
+                        self.log(LogLevel::Warning, format!("jid={jid}: its sums stay there: {e}"));
                     }
                     done => done?,
                 }
@@ -287,33 +292,34 @@ impl Node {
     /// node awaits fencing, a glock may be refused only because that node might have held it.
     pub(crate) async fn undisturbed(
         &self,
-        mut work: impl AsyncFnMut() -> Result<bool, Error>,
-    ) -> Result<(), Error> {
+        mut work: impl AsyncFnMut() -> Result<bool, NodeError>,
+    ) -> Result<(), NodeError> {
         loop {
-            let is_calm = |r: &Recovery| !r.has_round && (r.feared.is_empty() || !holds(Rule::AwaitFence));
-            self.until(Topic::State, || is_calm(&self.recovery.borrow())).await?;
+            let is_calm =
+                |r: &Recovery| !r.has_round && (r.feared.is_empty() || !holds(SafetyRule::AwaitFence));
+            self.until(WaitTopic::State, || is_calm(&self.recovery.borrow())).await?;
             self.recovery.borrow_mut().has_round = true;
             let fears = self.recovery.borrow().fears;
             let is_done = self.controlling(work()).await;
             self.recovery.borrow_mut().has_round = false;
-            self.tasks.wake(Topic::State);
+            self.tasks.wake(WaitTopic::State);
             if !is_done? {
                 self.sleep(std::time::Duration::from_secs(1)).await?;
-            } else if self.recovery.borrow().fears == fears || !holds(Rule::AwaitFence) {
+            } else if self.recovery.borrow().fears == fears || !holds(SafetyRule::AwaitFence) {
                 return Ok(());
             }
         }
     }
 
     /// The background task that runs a round whenever one is due.
-    pub(crate) async fn keep_watch(&self) -> Result<(), Error> {
+    pub(crate) async fn keep_watch(&self) -> Result<(), NodeError> {
         loop {
-            self.until(Topic::State, || self.recovery.borrow().bars()).await?;
+            self.until(WaitTopic::State, || self.recovery.borrow().bars()).await?;
             let doubts = self.recovery.borrow().doubts;
             // Wait until Live is shared again. The caller of a roll call has released its journal by then, and holding Live
             // ensures that this node sees the next roll call.
             let shares = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
-            self.until(Topic::Glock(Glock::Live), shares).await?;
+            self.until(WaitTopic::Glock(Glock::Live), shares).await?;
             let round = async || {
                 let Some(kept) = self.round(false).await? else { return Ok(false) };
                 if std::mem::take(&mut self.recovery.borrow_mut().has_looked) {
@@ -333,35 +339,35 @@ impl Node {
                     .map(|(g, _)| *g)
                     .collect::<Vec<_>>();
                 glocks.into_iter().for_each(|glock| self.admit(glock));
-                self.tasks.wake(Topic::State);
+                self.tasks.wake(WaitTopic::State);
             }
         }
     }
 
     /// Returns when every other node has stopped using new grants until its next round, and has published its byte-range locks.
     /// The caller must hold Control.
-    pub(crate) async fn roll_call(&self) -> Result<(), Error> {
+    pub(crate) async fn roll_call(&self) -> Result<(), NodeError> {
         if !self.is_shared() {
             return Ok(());
         }
         let is_idle = || self.peek(Glock::Live, |entry| !entry.has_task && entry.asked.is_none());
-        self.until(Topic::Glock(Glock::Live), is_idle).await?;
+        self.until(WaitTopic::Glock(Glock::Live), is_idle).await?;
         // Another node's roll call may be served before this one.
         self.doubt();
         self.drop_glock(Glock::Live);
-        self.take(Glock::Live, Mode::Exclusive, Wish::Get).await?;
-        if self.peek(Glock::Live, |entry| entry.held == Some(Mode::Exclusive)) {
-            self.give(Glock::Live, Some(Mode::Shared));
+        self.take(Glock::Live, GlockMode::Exclusive, GlockRequest::Get).await?;
+        if self.peek(Glock::Live, |entry| entry.held == Some(GlockMode::Exclusive)) {
+            self.give(Glock::Live, Some(GlockMode::Shared));
         }
         Ok(())
     }
 
-    pub(crate) async fn answer_roll_call(&self) -> Result<(), Error> {
+    pub(crate) async fn answer_roll_call(&self) -> Result<(), NodeError> {
         while self.peek(Glock::Live, |entry| entry.wanted.is_some()) {
             self.doubt();
             self.publish_again().await?;
             self.drop_glock(Glock::Live);
-            self.take(Glock::Live, Mode::Shared, Wish::Get).await?;
+            self.take(Glock::Live, GlockMode::Shared, GlockRequest::Get).await?;
         }
         Ok(())
     }

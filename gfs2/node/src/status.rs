@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use base::Histogram;
-use gfs2_core::{Glock, Mode, Quotas};
-use gfs2_journal::System;
+use gfs2_core::{Glock, GlockMode, QuotaMode};
+use gfs2_journal::SystemFiles;
 
-use crate::glocks::Entry;
-use crate::node::{Node, State};
+use crate::glocks::GlockEntry;
+use crate::node::{MountState, Node};
 
 /// Statistics since the file system was mounted.
 #[derive(Clone, Debug, Default)]
-pub struct Counts {
+pub struct NodeStatistics {
     /// The number of metadata blocks read because of cache misses.
     pub blocks_read: u64,
     /// The number of committed transactions.
@@ -34,11 +34,11 @@ pub struct GlockView {
     /// The glock.
     pub glock: Glock,
     /// The mode that the node holds, and for how long it has held it.
-    pub held: Option<(Mode, Duration)>,
+    pub held: Option<(GlockMode, Duration)>,
     /// The mode that the node is waiting for, and for how long it has waited.
-    pub asked: Option<(Mode, Duration)>,
+    pub asked: Option<(GlockMode, Duration)>,
     /// The mode that another node is waiting for.
-    pub wanted: Option<Mode>,
+    pub wanted: Option<GlockMode>,
     /// The number of operations that are waiting for the glock.
     pub waiters: u32,
     /// How often the node has released the glock.
@@ -47,7 +47,7 @@ pub struct GlockView {
 
 /// The status of a mount.
 #[derive(Clone, Debug)]
-pub struct Status {
+pub struct NodeStatus {
     /// The ID of the node's journal.
     pub jid: Option<usize>,
     /// The used and total numbers of blocks in that journal.
@@ -59,7 +59,7 @@ pub struct Status {
     /// What blocks new glock grants, if anything.
     pub waits_for: Option<String>,
     /// The quota mode.
-    pub quotas: Quotas,
+    pub quotas: QuotaMode,
     /// The number of glocks that the node tracks.
     pub glocks: usize,
     /// The number of cached metadata blocks.
@@ -67,12 +67,12 @@ pub struct Status {
     /// The number of files that the kernel references, and the number of opens.
     pub files: (usize, u64),
     /// Statistics since the file system was mounted.
-    pub counts: Counts,
+    pub counts: NodeStatistics,
 }
 
 impl Node {
     /// Calls `look` with the superblock, geometry, resource groups and system files.
-    pub fn system<T>(&self, look: impl FnOnce(&System) -> T) -> T {
+    pub fn system<T>(&self, look: impl FnOnce(&SystemFiles) -> T) -> T {
         look(self.fs.borrow().system())
     }
 
@@ -104,7 +104,7 @@ impl Node {
     /// Why the mount was withdrawn, if it was.
     pub fn withdrawn(&self) -> Option<String> {
         match &*self.state.borrow() {
-            State::Withdrawn(why) => Some(why.clone()),
+            MountState::Withdrawn(why) => Some(why.clone()),
             _ => None,
         }
     }
@@ -118,9 +118,9 @@ impl Node {
     }
 
     /// The mount's current status.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> NodeStatus {
         let (fs, files) = (self.fs.borrow(), self.files.borrow());
-        Status {
+        NodeStatus {
             jid: self.recovery.borrow().jid,
             journal: fs.journal_use(),
             withdrawn: self.withdrawn(),
@@ -137,7 +137,7 @@ impl Node {
     /// The glocks that `chooses` accepts, sorted.
     pub fn glocks(&self, chooses: impl Fn(&GlockView) -> bool) -> Vec<GlockView> {
         let now = self.host.now();
-        let view = |(glock, entry): (&Glock, &Entry)| GlockView {
+        let view = |(glock, entry): (&Glock, &GlockEntry)| GlockView {
             glock: *glock,
             held: entry.held.map(|mode| (mode, now.since(entry.since))),
             asked: entry.asked.map(|(mode, since)| (mode, now.since(since))),

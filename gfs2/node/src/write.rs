@@ -3,20 +3,20 @@
 use std::ops::Range;
 
 use block::Bufs;
-use gfs2_core::{Change, Mode, Refused, Step, View, files};
-use gfs2_ondisk::{Dinode, Flags};
+use gfs2_core::{BlockView, FsChange, GlockMode, OpResult, UserError, file_data};
+use gfs2_ondisk::{Dinode, DinodeFlags};
 
 use crate::append::{Placement, WriteCall};
-use crate::attempt::Doer;
-use crate::content::copy_out;
+use crate::data_io::copy_out;
 use crate::files::take_privileges;
-use crate::known::FileId;
-use crate::node::{Error, Node};
-use crate::rules::{Rule, holds};
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+use crate::safety_rules::{SafetyRule, holds};
 
 /// The options of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Writing {
+pub struct WriteOptions {
     /// Write at the actual end of the file, whatever size the kernel assumes.
     pub appends: bool,
     /// The write goes through the page cache.
@@ -32,7 +32,7 @@ pub struct Writing {
 }
 
 /// The part of a request that is still to be written.
-struct Remainder {
+struct RemainingWrite {
     file: FileId,
     /// Identifies the request in `Known::bypassed`.
     number: u64,
@@ -42,21 +42,21 @@ struct Remainder {
     len: usize,
     /// The largest transaction to try. It shrinks when space runs out.
     step_max: usize,
-    how: Writing,
+    how: WriteOptions,
     /// The caller has confirmed `how.appends`.
     is_placed: bool,
 }
 
 /// The result of one transaction.
-enum Outcome {
-    Written(Written),
+enum WriteOutcome {
+    Written(WrittenRange),
     /// Nothing was written, because the offset does not tell where the caller wants its data.
     Ambiguous,
     /// This many bytes of mapped pages are outdated and must not be written.
     Skipped(usize),
 }
 
-struct Written {
+struct WrittenRange {
     at: u64,
     len: usize,
     grows: bool,
@@ -67,14 +67,14 @@ struct Written {
 
 /// What the transactions of one request have done together.
 #[derive(Default)]
-struct Summary {
+struct WriteSummary {
     len: usize,
     needs_commit: bool,
     /// The kernel's pages do not show what the file contains.
     has_wrong_pages: bool,
 }
 
-impl Remainder {
+impl RemainingWrite {
     fn advance(&mut self, mut bytes: usize) {
         (self.offset, self.len) = (self.offset.saturating_add(bytes as u64), self.len - bytes);
         self.data.retain(|buf| {
@@ -88,7 +88,13 @@ impl Remainder {
 
 impl Node {
     /// Writes, and returns the number of bytes. That is less than requested if space runs out.
-    pub async fn write(&self, file: FileId, offset: u64, data: Bufs, how: Writing) -> Result<usize, Error> {
+    pub async fn write(
+        &self,
+        file: FileId,
+        offset: u64,
+        data: Bufs,
+        how: WriteOptions,
+    ) -> Result<usize, NodeError> {
         let placement = if how.appends { Placement::End } else { Placement::Offset };
         self.write_asking(file, offset, data, how, async || placement).await
     }
@@ -100,13 +106,13 @@ impl Node {
         file: FileId,
         offset: u64,
         data: Bufs,
-        how: Writing,
+        how: WriteOptions,
         placement: impl AsyncFn() -> Placement,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize, NodeError> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let is_placed = how.is_mapped || !self.is_shared() || !holds(Rule::AskPlacement);
+        let is_placed = how.is_mapped || !self.is_shared() || !holds(SafetyRule::AskPlacement);
         let number = self.number();
-        let remainder = Remainder { file, number, offset, data, len, step_max: len, how, is_placed };
+        let remainder = RemainingWrite { file, number, offset, data, len, step_max: len, how, is_placed };
         let work = async {
             let summary = self.write_all(remainder, placement).await;
             self.drop_bypassed_pages(file, number).await?;
@@ -114,18 +120,22 @@ impl Node {
             if summary.has_wrong_pages {
                 self.drop_pages(file).await?;
             }
-            Ok::<_, Error>(summary)
+            Ok::<_, NodeError>(summary)
         };
         let end = offset.saturating_add(len as u64);
-        let is_exclusive = !self.is_shared() || self.peek(file.glock(), |e| e.held == Some(Mode::Exclusive));
+        let is_exclusive =
+            !self.is_shared() || self.peek(file.glock(), |e| e.held == Some(GlockMode::Exclusive));
         let summary = match how {
             // A glock waits for the writeback of its pages. Any other cached write keeps its last page locked.
-            Writing { is_mapped: true, .. } if is_exclusive => work.await,
-            Writing { is_mapped: true, .. } => self.with_pages(file, offset..end, work).await,
-            Writing { is_cached: true, .. } => self.with_pages(file, end.saturating_sub(1)..end, work).await,
+            WriteOptions { is_mapped: true, .. } if is_exclusive => work.await,
+            WriteOptions { is_mapped: true, .. } => self.with_pages(file, offset..end, work).await,
+            WriteOptions { is_cached: true, .. } => {
+                self.with_pages(file, end.saturating_sub(1)..end, work).await
+            }
             _ => work.await,
         };
-        if how.is_mapped && matches!(summary, Err(Error::Refused(Refused::NoSpace | Refused::Quota))) {
+        if how.is_mapped && matches!(summary, Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)))
+        {
             // Reads must not return data that the disk does not have.
             self.pass(file, std::iter::once(offset..end).collect());
         }
@@ -139,9 +149,9 @@ impl Node {
 
     async fn write_all(
         &self,
-        mut rest: Remainder,
+        mut rest: RemainingWrite,
         placement: impl AsyncFn() -> Placement,
-    ) -> Result<Summary, Error> {
+    ) -> Result<WriteSummary, NodeError> {
         let (file, how, len) = (rest.file, rest.how, rest.len);
         let (first_offset, arrival) = (rest.offset, self.host.now());
         let was_end = self.kernel_size(file, |size| size.may_have_been(first_offset, arrival)) == Some(true);
@@ -149,34 +159,34 @@ impl Node {
             self.admit_write(file, how.call).await?;
         }
         let launders = how.is_mapped.then(|| file.glock());
-        let doer = Doer { is_privileged: how.is_privileged, launders, ..Doer::default() };
+        let doer = OpContext { is_privileged: how.is_privileged, launders, ..OpContext::default() };
         // The next request of an open call may wait for blocks before its first transaction.
         let continues =
             how.call.is_some() && self.known(file, |known| known.open_call.is_some()) == Some(true);
         let (mut summary, mut hold, mut last) =
-            (Summary::default(), continues.then(|| self.hold_glock(file)), None);
+            (WriteSummary::default(), continues.then(|| self.hold_glock(file)), None);
         while rest.len > 0 {
             let (written, puts, moves) = match self.begin(doer, |change| self.write_step(change, &rest)).await
             {
-                Ok((Outcome::Written(written), puts, moves)) => (written, puts, moves),
-                Ok((Outcome::Ambiguous, ..)) => {
+                Ok((WriteOutcome::Written(written), puts, moves)) => (written, puts, moves),
+                Ok((WriteOutcome::Ambiguous, ..)) => {
                     let is_at_assumed_end = was_end && rest.offset == first_offset;
                     self.place(&mut rest, placement().await, is_at_assumed_end).await?;
                     continue;
                 }
-                Ok((Outcome::Skipped(bytes), ..)) => {
+                Ok((WriteOutcome::Skipped(bytes), ..)) => {
                     rest.advance(bytes);
                     summary.len += bytes;
                     continue;
                 }
-                Err(Error::Refused(Refused::NoSpace | Refused::Quota))
+                Err(NodeError::Refused(UserError::NoSpace | UserError::Quota))
                     if rest.step_max > self.sector as usize =>
                 {
                     rest.step_max = (rest.step_max / 2).next_multiple_of(self.sector as usize);
                     continue;
                 }
                 // Only a plain write may be short, because the kernel treats a short writeback as complete.
-                Err(Error::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
+                Err(NodeError::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
                 Err(e) => return Err(e),
             };
             if self.is_shared() && (rest.how.appends || how.call.is_some()) {
@@ -202,10 +212,10 @@ impl Node {
 
     async fn place(
         &self,
-        rest: &mut Remainder,
+        rest: &mut RemainingWrite,
         placement: Placement,
         is_at_assumed_end: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), NodeError> {
         rest.is_placed = true;
         match placement {
             Placement::Offset => rest.how.appends = false,
@@ -218,7 +228,7 @@ impl Node {
         Ok(())
     }
 
-    fn write_step(&self, change: &mut Change<'_>, rest: &Remainder) -> Step<Outcome> {
+    fn write_step(&self, change: &mut FsChange<'_>, rest: &RemainingWrite) -> OpResult<WriteOutcome> {
         let (inode, how) = (self.inode(change, rest.file)?, &rest.how);
         let may_be_stale_end = self.kernel_size(rest.file, |size| {
             size.observe(inode.size);
@@ -226,13 +236,13 @@ impl Node {
         });
         // An offset other than the end means RWF_APPEND or a plain write if the kernel's size was outdated, and RWF_NOAPPEND if not.
         if !rest.is_placed && rest.offset != inode.size && may_be_stale_end == Some(!how.appends) {
-            return Ok(Outcome::Ambiguous);
+            return Ok(WriteOutcome::Ambiguous);
         }
         let at = if how.appends { inode.size } else { rest.offset };
         let mut len = rest.step_max.min(rest.len);
         if how.is_mapped && self.is_shared() {
             match self.writable_part(&inode, at..at.saturating_add(len as u64)) {
-                part if part.start > at => return Ok(Outcome::Skipped((part.start - at) as usize)),
+                part if part.start > at => return Ok(WriteOutcome::Skipped((part.start - at) as usize)),
                 part => len = (part.end - at) as usize,
             }
         }
@@ -242,9 +252,9 @@ impl Node {
             copy_out(&rest.data, 0, &mut bytes);
             bytes
         };
-        let len = files::write_from(change, rest.file.block(), at, len, first)?;
+        let len = file_data::write_from(change, rest.file.block(), at, len, first)?;
         let (grows, inode) = (at + len as u64 > inode.size, change.inode(rest.file.block())?);
-        Ok(Outcome::Written(Written { at, len, grows, has_lost_privileges, inode }))
+        Ok(WriteOutcome::Written(WrittenRange { at, len, grows, has_lost_privileges, inode }))
     }
 
     /// The first part of a writeback that may be written. It is not empty unless it starts later than `bytes`.
@@ -255,7 +265,7 @@ impl Node {
         }
         let mut part = bytes.start..bytes.end.min(inode.size);
         self.known(FileId::of(inode.inum), |known| {
-            for (_, newer) in known.bypassed.iter().filter(|_| holds(Rule::MaskWriteback)) {
+            for (_, newer) in known.bypassed.iter().filter(|_| holds(SafetyRule::MaskWriteback)) {
                 if newer.contains(&bytes.start) {
                     part.start = newer.end.min(bytes.end);
                 } else if newer.start > bytes.start {
@@ -267,7 +277,7 @@ impl Node {
     }
 
     /// Drops the pages that an uncached write has outdated. The kernel does that before the write, but a fault can load them again.
-    async fn drop_bypassed_pages(&self, file: FileId, number: u64) -> Result<(), Error> {
+    async fn drop_bypassed_pages(&self, file: FileId, number: u64) -> Result<(), NodeError> {
         let bypassed = self.known(file, |known| {
             let own = known.bypassed.iter().filter(|(of, _)| *of == number).map(|(_, bytes)| bytes.clone());
             let all = own.reduce(|all, bytes| all.start.min(bytes.start)..all.end.max(bytes.end));
@@ -283,7 +293,7 @@ impl Node {
         dropped
     }
 
-    fn note_written(&self, rest: &Remainder, written: &Written, summary: &mut Summary) {
+    fn note_written(&self, rest: &RemainingWrite, written: &WrittenRange, summary: &mut WriteSummary) {
         let (how, is_elsewhere) = (&rest.how, written.at != rest.offset);
         let end = rest.offset.saturating_add(written.len as u64);
         self.known(rest.file, |known| {
@@ -300,7 +310,7 @@ impl Node {
         // Between two transactions, another node may have overwritten the first one.
         let may_be_overwritten = how.is_cached && !how.is_mapped && summary.len > 0 && self.is_shared();
         summary.has_wrong_pages |= how.is_cached && is_elsewhere || may_be_overwritten;
-        summary.needs_commit |= written.inode.has(Flags::SYNC);
+        summary.needs_commit |= written.inode.has(DinodeFlags::SYNC);
         summary.len += written.len;
     }
 }

@@ -1,8 +1,8 @@
 //! Inodes, and the leaves of hashed directories.
 
-use crate::fault::Faults;
+use crate::fault::BlockFaults;
 use crate::geometry::{Geometry, HEIGHT_MAX};
-use crate::header::Kind;
+use crate::header::MetaType;
 use crate::record::{Inum, record};
 
 record! {
@@ -38,7 +38,7 @@ record! {
         goal_data: u64 = 112 "di_goal_data";
         /// Distinguishes successive inodes in the same block. The resource group assigns it.
         generation: u64 = 120 "di_generation";
-        /// A set of [`Flags`].
+        /// A set of [`DinodeFlags`].
         flags: u32 = 128 "di_flags";
         /// The format of the inode's content.
         payload_format: u32 = 132 "di_payload_format";
@@ -61,9 +61,9 @@ record! {
 
 /// Bits of `di_flags`.
 #[derive(Clone, Copy, Debug)]
-pub struct Flags;
+pub struct DinodeFlags;
 
-impl Flags {
+impl DinodeFlags {
     /// The inode's data goes through the journal.
     pub const JDATA: u32 = 1;
     /// The directory has a hash table and leaves.
@@ -88,7 +88,7 @@ impl Flags {
     pub const TRUNCATING: u32 = 0x2000_0000;
     /// Only GFS1 sets this flag.
     pub const INHERIT_DIRECTIO: u32 = 0x4000_0000;
-    /// New files in the directory get [`Flags::JDATA`].
+    /// New files in the directory get [`DinodeFlags::JDATA`].
     pub const INHERIT_JDATA: u32 = 0x8000_0000;
     /// All known flags.
     pub const KNOWN: u32 = 0xe000_07fb;
@@ -96,7 +96,7 @@ impl Flags {
 
 /// The file type of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Type {
+pub enum InodeType {
     /// A named pipe.
     Fifo = 1,
     /// A character device.
@@ -113,26 +113,33 @@ pub enum Type {
     Socket = 12,
 }
 
-impl Type {
+impl InodeType {
     /// All file types.
-    pub const ALL: [Type; 7] =
-        [Type::Fifo, Type::Character, Type::Directory, Type::Block, Type::File, Type::Link, Type::Socket];
+    pub const ALL: [InodeType; 7] = [
+        InodeType::Fifo,
+        InodeType::Character,
+        InodeType::Directory,
+        InodeType::Block,
+        InodeType::File,
+        InodeType::Link,
+        InodeType::Socket,
+    ];
 
     /// The file type in `mode`.
-    pub fn of(mode: u32) -> Option<Type> {
-        Type::ALL.into_iter().find(|kind| *kind as u32 == mode >> 12)
+    pub fn of(mode: u32) -> Option<InodeType> {
+        InodeType::ALL.into_iter().find(|kind| *kind as u32 == mode >> 12)
     }
 }
 
 impl Dinode {
     /// The inode's file type.
-    pub fn kind(&self) -> Option<Type> {
-        Type::of(self.mode)
+    pub fn kind(&self) -> Option<InodeType> {
+        InodeType::of(self.mode)
     }
 
     /// Whether the inode is a directory.
     pub fn is_directory(&self) -> bool {
-        self.kind() == Some(Type::Directory)
+        self.kind() == Some(InodeType::Directory)
     }
 
     /// Whether any of these flags is set.
@@ -146,10 +153,10 @@ impl Dinode {
     }
 
     /// Checks for faults that make the inode unusable. `block` is the content of block `at`.
-    pub fn check_shape(&self, at: u64, block: &[u8], geometry: Geometry) -> Faults {
-        let mut faults = Faults::of(at);
-        if !Kind::Dinode.is(block) {
-            return Kind::Dinode.check(at, block);
+    pub fn check_shape(&self, at: u64, block: &[u8], geometry: Geometry) -> BlockFaults {
+        let mut faults = BlockFaults::of(at);
+        if !MetaType::Dinode.is(block) {
+            return MetaType::Dinode.check(at, block);
         }
         faults.equal("di_num.no_addr", self.inum.addr, at);
         faults.rule("di_mode", self.mode, self.kind().is_some(), || {
@@ -157,19 +164,19 @@ impl Dinode {
         });
         faults.within("di_height", self.height, 0..=HEIGHT_MAX.into());
         faults.within("di_size", self.size, 0..=i64::MAX as u64);
-        if self.is_directory() && self.has(Flags::EXHASH) {
+        if self.is_directory() && self.has(DinodeFlags::EXHASH) {
             faults.within("di_depth", self.depth, 1..=17);
             faults.equal("di_size", self.size, 8u64 << self.depth.min(17));
         }
-        if self.height == 0 && (self.kind() != Some(Type::File) || !self.has(Flags::TRUNCATING)) {
+        if self.height == 0 && (self.kind() != Some(InodeType::File) || !self.has(DinodeFlags::TRUNCATING)) {
             faults.within("di_size", self.size, 0..=geometry.stuffed_bytes());
         }
         faults
     }
 
     /// Performs all checks that need no other block. `blocks` is the size of the device in blocks.
-    pub fn check(&self, at: u64, block: &[u8], geometry: Geometry, blocks: u64) -> Faults {
-        let mut faults = Kind::Dinode.check(at, block);
+    pub fn check(&self, at: u64, block: &[u8], geometry: Geometry, blocks: u64) -> BlockFaults {
+        let mut faults = MetaType::Dinode.check(at, block);
         if faults.clone().first().is_err() {
             return faults;
         }
@@ -177,8 +184,8 @@ impl Dinode {
         faults.rule("di_num.no_formal_ino", self.inum.formal, self.inum.formal > 0, || {
             "has to be above 0".into()
         });
-        faults.rule("di_flags", self.flags, self.flags & !Flags::KNOWN == 0, || {
-            format!("can have no bit outside of {:#x}", Flags::KNOWN)
+        faults.rule("di_flags", self.flags, self.flags & !DinodeFlags::KNOWN == 0, || {
+            format!("can have no bit outside of {:#x}", DinodeFlags::KNOWN)
         });
         for (field, nanoseconds) in [
             ("di_atime_nsec", self.atime_ns),
@@ -189,13 +196,13 @@ impl Dinode {
         }
         faults.within("di_blocks", self.blocks, 1..=blocks);
         faults.within("di_eattr", self.attributes, 0..=blocks.saturating_sub(1));
-        let is_device = matches!(self.kind(), Some(Type::Character | Type::Block));
+        let is_device = matches!(self.kind(), Some(InodeType::Character | InodeType::Block));
         if !is_device {
             faults.equal("di_major", self.major, 0u32);
             faults.equal("di_minor", self.minor, 0u32);
         }
         if self.is_directory() {
-            if !self.has(Flags::EXHASH) {
+            if !self.has(DinodeFlags::EXHASH) {
                 faults.equal("di_payload_format", self.payload_format, 1200u32);
                 faults.equal("di_size", self.size, geometry.stuffed_bytes());
                 faults.equal("di_depth", self.depth, 0u32);
@@ -204,7 +211,7 @@ impl Dinode {
         } else {
             faults.equal("di_entries", self.entries, 0u32);
             faults.equal("di_depth", self.depth, 0u32);
-            faults.rule("di_flags", self.flags, !self.has(Flags::EXHASH), || {
+            faults.rule("di_flags", self.flags, !self.has(DinodeFlags::EXHASH), || {
                 "can have the bit of hashed directories (2) in directories alone".into()
             });
         }
@@ -245,8 +252,8 @@ record! {
 
 impl Leaf {
     /// Checks a leaf of a directory whose table uses `depth` bits. `blocks` is the size of the device in blocks.
-    pub fn check(&self, at: u64, block: &[u8], depth: u16, blocks: u64) -> Faults {
-        let mut faults = Kind::Leaf.check(at, block);
+    pub fn check(&self, at: u64, block: &[u8], depth: u16, blocks: u64) -> BlockFaults {
+        let mut faults = MetaType::Leaf.check(at, block);
         faults.within("lf_depth", self.depth, 0..=depth.into());
         faults.equal("lf_dirent_format", self.dirent_format, 1200u32);
         faults.within("lf_next", self.next, 0..=blocks.saturating_sub(1));

@@ -4,9 +4,9 @@
 
 use base::crc32::crc32;
 
-use crate::dinode::Type;
-use crate::fault::Fault;
-use crate::record::{Inum, Value, record};
+use crate::dinode::InodeType;
+use crate::fault::FieldFault;
+use crate::record::{FieldCodec, Inum, record};
 
 /// The maximum length of a name in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
@@ -22,7 +22,7 @@ record! {
         record_len: u16 = 20 "de_rec_len";
         /// The length of the name in bytes.
         name_len: u16 = 22 "de_name_len";
-        /// The inode's [`Type`].
+        /// The inode's [`InodeType`].
         kind: u16 = 24 "de_type";
         /// A hint for how many blocks after the inode to read ahead.
         ahead: u16 = 26 "de_rahead";
@@ -41,7 +41,7 @@ pub fn needed(name_len: usize) -> usize {
 
 /// A parsed directory record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
+pub struct ParsedDirent<'a> {
     /// The record's offset in the block.
     pub at: usize,
     /// The record's header.
@@ -50,7 +50,7 @@ pub struct Entry<'a> {
     pub name: &'a [u8],
 }
 
-impl Entry<'_> {
+impl ParsedDirent<'_> {
     /// Whether the record refers to an inode.
     pub fn is_used(&self) -> bool {
         self.dirent.inum.addr != 0 && self.dirent.inum.formal != 0
@@ -64,7 +64,7 @@ impl Entry<'_> {
 
 /// Iterates over the records of a block, and stops at the first invalid one.
 #[derive(Clone, Debug)]
-pub struct Entries<'a> {
+pub struct DirentIter<'a> {
     number: u64,
     block: &'a [u8],
     start: usize,
@@ -72,12 +72,12 @@ pub struct Entries<'a> {
 }
 
 /// The records of block `number`, from byte `start` on: [`crate::Dinode::BYTES`] or [`crate::Leaf::BYTES`].
-pub fn entries(number: u64, block: &[u8], start: usize) -> Entries<'_> {
-    Entries { number, block, start, next: start }
+pub fn entries(number: u64, block: &[u8], start: usize) -> DirentIter<'_> {
+    DirentIter { number, block, start, next: start }
 }
 
-impl<'a> Iterator for Entries<'a> {
-    type Item = Result<Entry<'a>, Fault>;
+impl<'a> Iterator for DirentIter<'a> {
+    type Item = Result<ParsedDirent<'a>, FieldFault>;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
@@ -86,13 +86,13 @@ impl<'a> Iterator for Entries<'a> {
         let dirent = Dirent::read(rest);
         let (length, name_len) = (usize::from(dirent.record_len), usize::from(dirent.name_len));
         let name = rest.get(Dirent::BYTES..Dirent::BYTES + name_len);
-        let entry = Entry { at, dirent, name: name.unwrap_or_default() };
+        let entry = ParsedDirent { at, dirent, name: name.unwrap_or_default() };
         let flaw = if length < Dirent::BYTES || !length.is_multiple_of(8) || length > rest.len() {
-            Flaw::Length
+            DirentError::Length
         } else if at > self.start && !entry.is_used() {
-            Flaw::Unused
+            DirentError::Unused
         } else if entry.is_used() && (name.is_none() || entry.used_bytes() > length || name_len == 0) {
-            Flaw::Name
+            DirentError::Name
         } else {
             self.next = at + length;
             return Some(Ok(entry));
@@ -103,31 +103,33 @@ impl<'a> Iterator for Entries<'a> {
 
 /// What is wrong with a record.
 #[derive(Clone, Copy)]
-enum Flaw {
+enum DirentError {
     Length,
     Unused,
     Name,
 }
 
-impl Entries<'_> {
+impl DirentIter<'_> {
     #[cold]
-    fn end(&mut self, flaw: Flaw) -> Fault {
+    fn end(&mut self, flaw: DirentError) -> FieldFault {
         let at = std::mem::replace(&mut self.next, self.block.len());
         let Dirent { record_len, name_len, inum, .. } = Dirent::read(&self.block[at..]);
         let (field, found, right) = match flaw {
-            Flaw::Length => (
+            DirentError::Length => (
                 "de_rec_len",
                 record_len.into(),
                 format!("has to be a multiple of 8 from 40 to {}", self.block.len() - at),
             ),
-            Flaw::Unused => ("de_inum.no_addr", inum.addr, "can be 0 in a block's first record alone".into()),
-            Flaw::Name => (
+            DirentError::Unused => {
+                ("de_inum.no_addr", inum.addr, "can be 0 in a block's first record alone".into())
+            }
+            DirentError::Name => (
                 "de_name_len",
                 name_len.into(),
                 format!("can be 1 to {}", usize::from(record_len) - Dirent::BYTES),
             ),
         };
-        Fault { block: self.number, field, found, right: format!("{right} (record at byte {at})") }
+        FieldFault { block: self.number, field, found, right: format!("{right} (record at byte {at})") }
     }
 }
 
@@ -147,11 +149,11 @@ pub fn has_room(block: &[u8], start: usize, name_len: usize) -> bool {
 }
 
 /// Inserts an entry into a block of valid records. Returns false if there is no space.
-pub fn insert(block: &mut [u8], start: usize, inum: Inum, kind: Type, name: &[u8]) -> bool {
+pub fn insert(block: &mut [u8], start: usize, inum: Inum, kind: InodeType, name: &[u8]) -> bool {
     let length = needed(name.len());
     let mut room = entries(0, block, start).flatten();
     let found = room.find(|entry| usize::from(entry.dirent.record_len) >= entry.used_bytes() + length);
-    let Some(Entry { at, dirent, .. }) = found else { return false };
+    let Some(ParsedDirent { at, dirent, .. }) = found else { return false };
     let keep = found.map_or(0, |entry| entry.used_bytes());
     if keep > 0 {
         (keep as u16).write(block, at + 20);
@@ -173,7 +175,7 @@ pub fn insert(block: &mut [u8], start: usize, inum: Inum, kind: Type, name: &[u8
 
 /// Removes the record at byte `at` from a block of valid records.
 pub fn remove(block: &mut [u8], start: usize, at: usize) {
-    let length: u16 = Value::read(block, at + 20);
+    let length: u16 = FieldCodec::read(block, at + 20);
     let before = entries(0, block, start).flatten().take_while(|entry| entry.at < at).last();
     match before {
         Some(before) => (before.dirent.record_len + length).write(block, before.at + 20),
@@ -182,7 +184,7 @@ pub fn remove(block: &mut [u8], start: usize, at: usize) {
 }
 
 /// Points the record at byte `at` at another inode.
-pub fn replace(block: &mut [u8], at: usize, inum: Inum, kind: Type) {
+pub fn replace(block: &mut [u8], at: usize, inum: Inum, kind: InodeType) {
     inum.write(block, at);
     (kind as u16).write(block, at + 24);
 }

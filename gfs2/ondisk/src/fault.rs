@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 /// An invalid field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct FieldFault {
     /// The block that contains the field.
     pub block: u64,
     /// The field, as the kernel's headers name it.
@@ -16,25 +16,25 @@ pub struct Fault {
     pub right: String,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for FieldFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "block {}: {} is {}; it {}", self.block, self.field, self.found, self.right)
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for FieldFault {}
 
 /// The faults of one block, in the order in which they were found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Faults {
+pub struct BlockFaults {
     block: u64,
-    list: Vec<Fault>,
+    list: Vec<FieldFault>,
 }
 
-impl Faults {
+impl BlockFaults {
     /// Creates an empty list for a block.
     pub fn of(block: u64) -> Self {
-        Faults { block, list: Vec::new() }
+        BlockFaults { block, list: Vec::new() }
     }
 
     /// Adds a fault unless the field equals `right`.
@@ -60,22 +60,22 @@ impl Faults {
         right: impl FnOnce() -> String,
     ) {
         if !holds {
-            self.list.push(Fault { block: self.block, field, found: found.into(), right: right() });
+            self.list.push(FieldFault { block: self.block, field, found: found.into(), right: right() });
         }
     }
 
     /// Appends the faults of another check.
-    pub fn join(&mut self, other: Faults) {
+    pub fn join(&mut self, other: BlockFaults) {
         self.list.extend(other.list);
     }
 
     /// Returns all faults.
-    pub fn list(self) -> Vec<Fault> {
+    pub fn list(self) -> Vec<FieldFault> {
         self.list
     }
 
     /// Returns the first fault as an error, if there is one.
-    pub fn first(self) -> Result<(), Fault> {
+    pub fn first(self) -> Result<(), FieldFault> {
         self.list.into_iter().next().map_or(Ok(()), Err)
     }
 }

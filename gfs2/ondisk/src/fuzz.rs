@@ -1,14 +1,14 @@
 //! A target for tests/fuzz that parses untrusted blocks.
 
-use crate::attributes::{self, Content, Space};
-use crate::dinode::{Dinode, Leaf, Type};
+use crate::dinode::{Dinode, InodeType, Leaf};
 use crate::dirents;
 use crate::geometry::Geometry;
-use crate::group::{self, Group, Index, State};
-use crate::header::{HEADER_BYTES, Kind};
+use crate::header::{HEADER_BYTES, MetaType};
 use crate::log::{Descriptor, LogHeader};
 use crate::record::Inum;
+use crate::resource_group::{self, BlockState, Group, Index};
 use crate::superblock::{FORMAT_XATTR, Superblock};
+use crate::xattr::{self, XattrNamespace, XattrStorage};
 
 const BLOCK: usize = 512;
 const BLOCKS: u64 = 1000;
@@ -24,7 +24,7 @@ fn names(block: &mut [u8], start: usize) {
     };
     let Some(before) = right(block) else { return };
     let inum = Inum { formal: 5, addr: 9 };
-    if dirents::insert(block, start, inum, Type::File, b"new") {
+    if dirents::insert(block, start, inum, InodeType::File, b"new") {
         let names = right(block).expect("a name was added to names that were right");
         assert_eq!(names.len(), before.len() + 1);
         let place = dirents::entries(1, block, start)
@@ -38,7 +38,7 @@ fn names(block: &mut [u8], start: usize) {
 
 fn values(block: &mut [u8]) {
     let right = |block: &[u8]| {
-        let list: Result<Vec<_>, _> = attributes::entries(1, block, FORMAT_XATTR)
+        let list: Result<Vec<_>, _> = xattr::entries(1, block, FORMAT_XATTR)
             .map(|entry| {
                 entry.map(|entry| (entry.at, entry.space, entry.name.to_vec(), entry.blocks().count()))
             })
@@ -46,13 +46,13 @@ fn values(block: &mut [u8]) {
         list.ok().map(|list| list.into_iter().filter(|entry| entry.1.is_some()).collect::<Vec<_>>())
     };
     let Some(before) = right(block) else { return };
-    for content in [Content::Stuffed(b"value"), Content::Blocks(900, &[3, 4])] {
-        if attributes::insert(block, FORMAT_XATTR, Space::User, b"a name", content) {
+    for content in [XattrStorage::Stuffed(b"value"), XattrStorage::Blocks(900, &[3, 4])] {
+        if xattr::insert(block, FORMAT_XATTR, XattrNamespace::User, b"a name", content) {
             let after = right(block).expect("an attribute was added to attributes that were right");
             assert_eq!(after.len(), before.len() + 1);
             let new =
                 after.iter().find(|entry| !before.iter().any(|old| old.0 == entry.0)).unwrap_or(&after[0]);
-            attributes::remove(block, FORMAT_XATTR, new.0);
+            xattr::remove(block, FORMAT_XATTR, new.0);
             assert_eq!(right(block).map(|list| list.len()), Some(before.len()));
         }
     }
@@ -84,17 +84,19 @@ pub fn fuzz(input: &[u8]) {
         }
     }
     drop(Group::read(&block).check(&block, &index, None));
-    let states = group::bitmap_mut(&mut block, false);
-    if let Some(free) = group::find_free(states, 3, 1900) {
-        group::set_state(states, free, State::Unlinked);
-        assert_eq!(group::find_unlinked(states, free, 1900), Some(free));
-        group::set_state(states, free, State::Free);
+    let states = resource_group::bitmap_mut(&mut block, false);
+    if let Some(free) = resource_group::find_free(states, 3, 1900) {
+        resource_group::set_state(states, free, BlockState::Unlinked);
+        assert_eq!(resource_group::find_unlinked(states, free, 1900), Some(free));
+        resource_group::set_state(states, free, BlockState::Free);
     }
-    for (kind, start) in
-        [(Kind::Dinode, Dinode::BYTES), (Kind::Leaf, Leaf::BYTES), (Kind::Attributes, HEADER_BYTES)]
-    {
+    for (kind, start) in [
+        (MetaType::Dinode, Dinode::BYTES),
+        (MetaType::Leaf, Leaf::BYTES),
+        (MetaType::Attributes, HEADER_BYTES),
+    ] {
         let mut block = block;
         kind.begin(&mut block);
-        if kind == Kind::Attributes { values(&mut block) } else { names(&mut block, start) }
+        if kind == MetaType::Attributes { values(&mut block) } else { names(&mut block, start) }
     }
 }

@@ -67,7 +67,7 @@ impl Geometry {
 
     /// The number of blocks that one bitmap block describes. A group's first block describes fewer than the others.
     pub fn bitmap_blocks(self, is_first: bool) -> u32 {
-        let header = if is_first { crate::group::Group::BYTES } else { HEADER_BYTES };
+        let header = if is_first { crate::resource_group::Group::BYTES } else { HEADER_BYTES };
         ((self.block_bytes - header) * 4) as u32
     }
 }

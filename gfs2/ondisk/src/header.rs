@@ -1,7 +1,7 @@
 //! The header at the start of every metadata block.
 
-use crate::fault::Faults;
-use crate::record::Value;
+use crate::fault::BlockFaults;
+use crate::record::FieldCodec;
 
 /// `GFS2_MAGIC`.
 pub const MAGIC: u32 = 0x0116_1970;
@@ -10,7 +10,7 @@ pub const HEADER_BYTES: usize = 24;
 
 /// The type of a metadata block (`GFS2_METATYPE_*`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Kind {
+pub enum MetaType {
     /// The superblock.
     Superblock = 1,
     /// The first block of a resource group.
@@ -39,40 +39,40 @@ pub enum Kind {
     QuotaChange = 14,
 }
 
-impl Kind {
+impl MetaType {
     /// All block types.
-    pub const ALL: [Kind; 13] = [
-        Kind::Superblock,
-        Kind::Group,
-        Kind::Bitmap,
-        Kind::Dinode,
-        Kind::Indirect,
-        Kind::Leaf,
-        Kind::Table,
-        Kind::LogHeader,
-        Kind::LogDescriptor,
-        Kind::Attributes,
-        Kind::AttributeData,
-        Kind::LogBlock,
-        Kind::QuotaChange,
+    pub const ALL: [MetaType; 13] = [
+        MetaType::Superblock,
+        MetaType::Group,
+        MetaType::Bitmap,
+        MetaType::Dinode,
+        MetaType::Indirect,
+        MetaType::Leaf,
+        MetaType::Table,
+        MetaType::LogHeader,
+        MetaType::LogDescriptor,
+        MetaType::Attributes,
+        MetaType::AttributeData,
+        MetaType::LogBlock,
+        MetaType::QuotaChange,
     ];
 
     /// The value of `mh_format` (`GFS2_FORMAT_*`).
     pub fn format(self) -> u32 {
         match self {
-            Kind::Attributes => 1600,
-            Kind::AttributeData => 1700,
-            Kind::LogBlock => 1000,
-            Kind::QuotaChange => 1400,
+            MetaType::Attributes => 1600,
+            MetaType::AttributeData => 1700,
+            MetaType::LogBlock => 1000,
+            MetaType::QuotaChange => 1400,
             other => other as u32 * 100,
         }
     }
 
     /// The type in the header of `block`, or `None` if it has no valid header.
-    pub fn of(block: &[u8]) -> Option<Kind> {
-        let kind: u32 = Value::read(block, 4);
+    pub fn of(block: &[u8]) -> Option<MetaType> {
+        let kind: u32 = FieldCodec::read(block, 4);
         let is_metadata = u32::read(block, 0) == MAGIC;
-        Kind::ALL.into_iter().find(|known| is_metadata && *known as u32 == kind)
+        MetaType::ALL.into_iter().find(|known| is_metadata && *known as u32 == kind)
     }
 
     /// Writes a header of this type, and leaves the rest of the block unchanged.
@@ -85,8 +85,8 @@ impl Kind {
     }
 
     /// Checks that `block`, the content of block `at`, has a header of this type.
-    pub fn check(self, at: u64, block: &[u8]) -> Faults {
-        let mut faults = Faults::of(at);
+    pub fn check(self, at: u64, block: &[u8]) -> BlockFaults {
+        let mut faults = BlockFaults::of(at);
         faults.equal("mh_magic", u32::read(block, 0), MAGIC);
         faults.equal("mh_type", u32::read(block, 4), self as u32);
         faults.equal("mh_format", u32::read(block, 16), self.format());
@@ -95,6 +95,6 @@ impl Kind {
 
     /// Whether `block` has this type, which is all that a mount checks. As with the kernel, only a checker verifies `mh_format`.
     pub fn is(self, block: &[u8]) -> bool {
-        Kind::of(block) == Some(self)
+        MetaType::of(block) == Some(self)
     }
 }

@@ -9,17 +9,16 @@
 //! | item | purpose |
 //! |---|---|
 //! | [`Geometry`] | the sizes that derive from the block size |
-//! | [`Kind`] | the header at the start of every metadata block |
+//! | [`MetaType`] | the header at the start of every metadata block |
 //! | [`Superblock`], [`Dinode`], [`Leaf`], ... | fixed-layout structures; [`Field`] gives each field's name and offset |
-//! | [`group`] | resource groups and their bitmaps |
-//! | [`dirents`], [`attributes`] | chains of variable-length records in a block |
+//! | [`resource_group`] | resource groups and their bitmaps |
+//! | [`dirents`], [`xattr`] | chains of variable-length records in a block |
 //! | [`log`] | the structures of a journal |
 //! | [`Disk`] | synchronous access to a disk |
 //!
 //! Writing a structure preserves the bytes that none of its fields covers, so data that a later version stores there survives.
 //! Reading accepts any bytes. `check` reports the invalid fields and their expected values.
 
-pub mod attributes;
 mod dinode;
 pub mod dirents;
 mod disk;
@@ -27,22 +26,23 @@ mod fault;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod geometry;
-pub mod group;
 mod header;
 pub mod log;
 mod record;
+pub mod resource_group;
 mod superblock;
 mod system;
 #[cfg(test)]
 mod tests;
+pub mod xattr;
 
-pub use dinode::{Dinode, Flags, Leaf, Type, height_for};
+pub use dinode::{Dinode, DinodeFlags, InodeType, Leaf, height_for};
 pub use disk::{Disk, Overlay};
-pub use fault::{Fault, Faults};
+pub use fault::{BlockFaults, FieldFault};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use geometry::{BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, Geometry, HEIGHT_MAX};
-pub use header::{HEADER_BYTES, Kind, MAGIC};
+pub use header::{HEADER_BYTES, MAGIC, MetaType};
 pub use record::{Field, Inum};
 pub use superblock::{
     FORMAT_OLD, FORMAT_XATTR, LOCK_PROTOCOLS, MULTIHOST_FORMAT, SUPERBLOCK_AT, Superblock, text,

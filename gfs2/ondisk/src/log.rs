@@ -6,10 +6,10 @@
 
 use base::crc32::crc32;
 
-use crate::fault::Faults;
+use crate::fault::BlockFaults;
 use crate::geometry::Geometry;
-use crate::header::{HEADER_BYTES, Kind};
-use crate::record::{Value, record};
+use crate::header::{HEADER_BYTES, MetaType};
+use crate::record::{FieldCodec, record};
 
 record! {
     /// The header that commits a transaction. Everything before it has been written.
@@ -62,7 +62,7 @@ pub const USERSPACE: u32 = 0x8000_0000;
 
 impl LogHeader {
     fn sums(block: &[u8]) -> (u32, u32) {
-        let mut first: [u8; 48] = Value::read(block, 0);
+        let mut first: [u8; 48] = FieldCodec::read(block, 0);
         0u32.write(&mut first, 44);
         (crc32(&first), !crc32c::crc32c(block.get(52..).unwrap_or_default()))
     }
@@ -70,7 +70,7 @@ impl LogHeader {
     /// Overwrites all of `block` with this header and its checksums.
     pub fn seal(&self, block: &mut [u8]) {
         block.fill(0);
-        Kind::LogHeader.begin(block);
+        MetaType::LogHeader.begin(block);
         self.write(block);
         let (hash, crc) = LogHeader::sums(block);
         hash.write(block, 44);
@@ -78,8 +78,8 @@ impl LogHeader {
     }
 
     /// Checks the header in `block`, which is block `at` of the file system and position `blkno` in a journal of `blocks` blocks.
-    pub fn check(&self, at: u64, block: &[u8], blkno: u32, blocks: u32) -> Faults {
-        let mut faults = Kind::LogHeader.check(at, block);
+    pub fn check(&self, at: u64, block: &[u8], blkno: u32, blocks: u32) -> BlockFaults {
+        let mut faults = MetaType::LogHeader.check(at, block);
         let (hash, crc) = LogHeader::sums(block);
         faults.equal("lh_blkno", self.blkno, blkno);
         faults.equal("lh_hash", self.hash, hash);
@@ -124,7 +124,7 @@ impl Descriptor {
 
     /// Entry `index` in the descriptor's block.
     pub fn entry(&self, block: &[u8], index: usize) -> u64 {
-        Value::read(block, Descriptor::BYTES + index * if self.kind == CONTENT { 16 } else { 8 })
+        FieldCodec::read(block, Descriptor::BYTES + index * if self.kind == CONTENT { 16 } else { 8 })
     }
 
     /// Whether the first word of copy `index` was the magic number.

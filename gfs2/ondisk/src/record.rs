@@ -12,13 +12,13 @@ pub struct Field {
 }
 
 /// The type of a field. A field that lies outside the buffer reads as 0, and is not written.
-pub(crate) trait Value: Copy {
+pub(crate) trait FieldCodec: Copy {
     const BYTES: usize;
     fn read(bytes: &[u8], at: usize) -> Self;
     fn write(self, bytes: &mut [u8], at: usize);
 }
 
-impl<const N: usize> Value for [u8; N] {
+impl<const N: usize> FieldCodec for [u8; N] {
     const BYTES: usize = N;
 
     #[inline]
@@ -35,12 +35,12 @@ impl<const N: usize> Value for [u8; N] {
 
 macro_rules! numbers {
     ($($number:ty),*) => {$(
-        impl Value for $number {
+        impl FieldCodec for $number {
             const BYTES: usize = size_of::<$number>();
 
             #[inline]
             fn read(bytes: &[u8], at: usize) -> Self {
-                <$number>::from_be_bytes(Value::read(bytes, at))
+                <$number>::from_be_bytes(FieldCodec::read(bytes, at))
             }
 
             fn write(self, bytes: &mut [u8], at: usize) {
@@ -61,12 +61,12 @@ pub struct Inum {
     pub addr: u64,
 }
 
-impl Value for Inum {
+impl FieldCodec for Inum {
     const BYTES: usize = 16;
 
     #[inline]
     fn read(bytes: &[u8], at: usize) -> Self {
-        Inum { formal: Value::read(bytes, at), addr: Value::read(bytes, at + 8) }
+        Inum { formal: FieldCodec::read(bytes, at), addr: FieldCodec::read(bytes, at + 8) }
     }
 
     fn write(self, bytes: &mut [u8], at: usize) {
@@ -94,18 +94,18 @@ macro_rules! record {
             pub const FIELDS: &'static [$crate::Field] = &[$($crate::Field {
                 name: $label,
                 at: $at,
-                bytes: <$kind as $crate::record::Value>::BYTES,
+                bytes: <$kind as $crate::record::FieldCodec>::BYTES,
             }),*];
 
             /// Reads the structure from the start of `bytes`. Missing fields read as 0.
             #[inline]
             pub fn read(bytes: &[u8]) -> Self {
-                Self { $($field: $crate::record::Value::read(bytes, $at)),* }
+                Self { $($field: $crate::record::FieldCodec::read(bytes, $at)),* }
             }
 
             /// Writes the structure to the start of `bytes`, and preserves the bytes that no field covers.
             pub fn write(&self, bytes: &mut [u8]) {
-                $($crate::record::Value::write(self.$field, bytes, $at);)*
+                $($crate::record::FieldCodec::write(self.$field, bytes, $at);)*
             }
         }
 

@@ -1,8 +1,8 @@
 //! The superblock.
 
-use crate::fault::Faults;
+use crate::fault::BlockFaults;
 use crate::geometry::Geometry;
-use crate::header::Kind;
+use crate::header::MetaType;
 use crate::record::{Inum, record};
 
 /// The superblock's byte offset, for any block size.
@@ -65,9 +65,9 @@ impl Superblock {
     }
 
     /// Checks the superblock that was read from `bytes`. `blocks` is the size of the device in blocks.
-    pub fn check(&self, bytes: &[u8], blocks: u64) -> Faults {
+    pub fn check(&self, bytes: &[u8], blocks: u64) -> BlockFaults {
         let at = self.block();
-        let mut faults = Kind::Superblock.check(at, bytes);
+        let mut faults = MetaType::Superblock.check(at, bytes);
         faults.within("sb_fs_format", self.format, FORMAT_OLD.into()..=FORMAT_XATTR.into());
         faults.equal("sb_multihost_format", self.multihost_format, MULTIHOST_FORMAT);
         faults.rule("sb_bsize", self.block_bytes, self.geometry().is_some(), || {

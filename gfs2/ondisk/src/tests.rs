@@ -1,9 +1,9 @@
 use proptest::prelude::*;
 
-use crate::attributes::{self, Content, Space};
 use crate::dirents::{self, Dirent};
-use crate::group::{self, Group, Index, State};
 use crate::log::{Descriptor, LogHeader};
+use crate::resource_group::{self, BlockState, Group, Index};
+use crate::xattr::{self, XattrNamespace, XattrStorage};
 use crate::*;
 
 const GEOMETRY: Geometry = Geometry { block_bytes: 4096 };
@@ -35,7 +35,7 @@ fn fields() -> Vec<(&'static str, usize, &'static [Field])> {
         ("dinode", Dinode::BYTES, Dinode::FIELDS),
         ("leaf", Leaf::BYTES, Leaf::FIELDS),
         ("dirent", Dirent::BYTES, Dirent::FIELDS),
-        ("attribute", attributes::Attribute::BYTES, attributes::Attribute::FIELDS),
+        ("attribute", xattr::Attribute::BYTES, xattr::Attribute::FIELDS),
         ("index", Index::BYTES, Index::FIELDS),
         ("group", Group::BYTES, Group::FIELDS),
         ("log header", LogHeader::BYTES, LogHeader::FIELDS),
@@ -91,7 +91,7 @@ proptest! {
             if insert && !model.contains(&name) {
                 let inum = Inum { formal: length.into(), addr: 7 };
                 let used: usize = model.iter().map(|name| dirents::needed(name.len())).sum();
-                let inserted = dirents::insert(&mut block, start, inum, Type::File, &name);
+                let inserted = dirents::insert(&mut block, start, inum, InodeType::File, &name);
                 prop_assert!(inserted || used + dirents::needed(name.len()) + 60 * model.len() > 1024 - start - 100);
                 if inserted { model.push(name) }
             } else if !insert && !model.is_empty() {
@@ -113,35 +113,35 @@ proptest! {
     #[test]
     fn attributes_as_in_a_map(steps in prop::collection::vec((any::<bool>(), 1usize..40, 0usize..200), 1..80)) {
         let mut block = vec![0xaa; 1024];
-        attributes::clear(&mut block);
+        xattr::clear(&mut block);
         let mut model = std::collections::BTreeMap::new();
         for (insert, key, length) in steps {
             let (name, value) = (vec![b'a'; key], vec![key as u8; length]);
-            let found = attributes::entries(1, &block, 1801).flatten().find(|entry| entry.space.is_some() && entry.name == name);
+            let found = xattr::entries(1, &block, 1801).flatten().find(|entry| entry.space.is_some() && entry.name == name);
             prop_assert_eq!(found.is_some(), model.contains_key(&name));
             match found.map(|entry| entry.at) {
                 Some(at) => {
-                    attributes::remove(&mut block, 1801, at);
+                    xattr::remove(&mut block, 1801, at);
                     model.remove(&name);
                 }
                 None if insert => {
-                    if attributes::insert(&mut block, 1801, Space::System, &name, Content::Stuffed(&value)) {
+                    if xattr::insert(&mut block, 1801, XattrNamespace::System, &name, XattrStorage::Stuffed(&value)) {
                         model.insert(name, value);
                     }
                 }
                 None => {
                     let pointers: Vec<u64> = (0..length as u64 % 9 + 1).collect();
-                    if attributes::insert(&mut block, 1801, Space::User, &name, Content::Blocks(9, &pointers)) {
+                    if xattr::insert(&mut block, 1801, XattrNamespace::User, &name, XattrStorage::Blocks(9, &pointers)) {
                         let bytes = pointers.iter().flat_map(|pointer| pointer.to_be_bytes()).collect();
                         model.insert(name, bytes);
                     }
                 }
             }
-            for entry in attributes::entries(1, &block, 1801) {
+            for entry in xattr::entries(1, &block, 1801) {
                 let entry = entry.unwrap();
                 let Some(space) = entry.space else { continue };
                 let blocks: Vec<u8> = entry.blocks().flat_map(u64::to_be_bytes).collect();
-                let value = if space == Space::User { &blocks } else { entry.value().unwrap() };
+                let value = if space == XattrNamespace::User { &blocks } else { entry.value().unwrap() };
                 prop_assert_eq!(value, &model[entry.name]);
             }
         }
@@ -149,18 +149,18 @@ proptest! {
 
     #[test]
     fn states_of_blocks(states in prop::collection::vec(0u8..4, 1..300), from in 0u32..300) {
-        let of = |bits: u8| [State::Free, State::Used, State::Unlinked, State::Dinode][usize::from(bits)];
+        let of = |bits: u8| [BlockState::Free, BlockState::Used, BlockState::Unlinked, BlockState::Dinode][usize::from(bits)];
         let mut bitmap = vec![0x55; 80];
         for (index, bits) in states.iter().enumerate() {
-            group::set_state(&mut bitmap, index as u32, of(*bits));
+            resource_group::set_state(&mut bitmap, index as u32, of(*bits));
         }
         let end = states.len() as u32;
         let first = |wanted| (from..end).find(|at| of(states[*at as usize]) == wanted);
-        prop_assert_eq!(group::find_free(&bitmap, from, end), first(State::Free));
-        prop_assert_eq!(group::find_unlinked(&bitmap, from, end), first(State::Unlinked));
+        prop_assert_eq!(resource_group::find_free(&bitmap, from, end), first(BlockState::Free));
+        prop_assert_eq!(resource_group::find_unlinked(&bitmap, from, end), first(BlockState::Unlinked));
         let mut counts = [0; 4];
         states.iter().for_each(|bits| counts[usize::from(*bits)] += 1);
-        prop_assert_eq!(group::count(&bitmap, end), counts);
+        prop_assert_eq!(resource_group::count(&bitmap, end), counts);
     }
 
     /// Each block of a planned resource group has its own bitmap position, and the group stays within its allotted size.

@@ -2,27 +2,29 @@
 
 use std::collections::HashMap;
 
-use gfs2_ondisk::{Dinode, InumRange, StatfsChange, Type};
+use gfs2_ondisk::{Dinode, InodeType, InumRange, StatfsChange};
 
 use crate::inode::NUMBER_MAX;
-use crate::run::{Done, Run, differences, fault, pointers};
-use crate::system::Own;
+use crate::run::{RepairResult, RepairRun, differences, fault, pointers};
+use crate::system_files::SystemInodes;
 
-impl Run<'_> {
-    fn small(&mut self, at: u64) -> Done<Vec<u8>> {
+impl RepairRun<'_> {
+    fn small(&mut self, at: u64) -> RepairResult<Vec<u8>> {
         Ok(self.store.block(at)?.split_off(Dinode::BYTES))
     }
 
-    pub fn mend_links(&mut self) -> Done {
+    pub fn mend_links(&mut self) -> RepairResult {
         let mut below: HashMap<u64, u32> = HashMap::new();
-        for known in self.inodes.values().filter(|known| known.kind == Type::Directory && known.names > 0) {
+        for known in
+            self.inodes.values().filter(|known| known.kind == InodeType::Directory && known.names > 0)
+        {
             *below.entry(known.parent.0).or_default() += 1;
         }
         let mut after = 0;
         while let Some((at, known)) = self.next_inode(after) {
             after = at;
             // An inode that is still lost keeps one link, or the next run would free it.
-            let links = if known.kind == Type::Directory {
+            let links = if known.kind == InodeType::Directory {
                 2 + below.get(&at).unwrap_or(&0)
             } else {
                 known.names.max(1)
@@ -37,7 +39,7 @@ impl Run<'_> {
     }
 
     /// Ensures that the inode numbers still to be assigned are unused, and that no two nodes' ranges overlap.
-    pub fn mend_numbers(&mut self, own: &Own) -> Done {
+    pub fn mend_numbers(&mut self, own: &SystemInodes) -> RepairResult {
         let Some(inum) = own.inum else { return Ok(()) };
         let numbered = self.inodes.values().filter(|known| known.formal != known.generation);
         let mut used: Vec<u64> = numbered.map(|known| known.formal).collect();
@@ -81,7 +83,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    pub fn mend_totals(&mut self, own: &Own) -> Done {
+    pub fn mend_totals(&mut self, own: &SystemInodes) -> RepairResult {
         let Some(statfs) = own.statfs else { return Ok(()) };
         let mut sums = StatfsChange::default();
         for at in own.statfs_changes.iter().chain([&statfs]) {

@@ -1,11 +1,13 @@
 //! Recognizes inodes, determines the correct values of their fields, and repairs them.
 
-use gfs2_ondisk::group::State;
-use gfs2_ondisk::{Dinode, Flags, HEIGHT_MAX, Inum, Kind, Leaf, Owner, Type, dirents, height_for};
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{
+    Dinode, DinodeFlags, HEIGHT_MAX, InodeType, Inum, Leaf, MetaType, Owner, dirents, height_for,
+};
 
-use crate::Pass;
-use crate::run::{Done, Run, differences, fault, resembles};
-use crate::tree::{Mode, Walk};
+use crate::RepairPass;
+use crate::pointer_tree::{TreeWalk, WalkMode};
+use crate::run::{RepairResult, RepairRun, differences, fault, resembles};
 
 /// The limit for plausible inode numbers and generations. It leaves space for further ones.
 pub const NUMBER_MAX: u64 = 1 << 62;
@@ -15,10 +17,10 @@ pub const QUOTA_FORMAT: u32 = 1500;
 
 /// What is known about an inode. All values except `links` are already corrected.
 #[derive(Clone, Copy, Debug)]
-pub struct Known {
+pub struct InodeSummary {
     pub formal: u64,
     pub generation: u64,
-    pub kind: Type,
+    pub kind: InodeType,
     pub height: u16,
     pub is_system: bool,
     pub owner: (u32, u32),
@@ -38,8 +40,8 @@ pub struct Known {
 }
 
 /// An inode that was read.
-pub struct Inode {
-    pub known: Known,
+pub struct LoadedInode {
+    pub known: InodeSummary,
     /// The dinode with corrected fields.
     pub dinode: Dinode,
     /// The block as it is on disk.
@@ -52,38 +54,38 @@ fn names_itself(at: u64, block: &[u8]) -> bool {
 }
 
 /// The file type: a directory if most of the evidence says so, and otherwise the type in the mode or in the directory entry.
-fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<Type>) -> Type {
+fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<InodeType>) -> InodeType {
     let (by_mode, by_count) = (raw.is_directory(), raw.entries != 0);
     let is_directory =
-        if by_mode == by_count { by_mode } else { raw.has(Flags::EXHASH) || names_itself(at, block) };
-    let plain = |kind: &Type| *kind != Type::Directory;
+        if by_mode == by_count { by_mode } else { raw.has(DinodeFlags::EXHASH) || names_itself(at, block) };
+    let plain = |kind: &InodeType| *kind != InodeType::Directory;
     if is_directory {
-        Type::Directory
+        InodeType::Directory
     } else {
-        raw.kind().filter(plain).or(named.filter(plain)).unwrap_or(Type::File)
+        raw.kind().filter(plain).or(named.filter(plain)).unwrap_or(InodeType::File)
     }
 }
 
-impl Run<'_> {
+impl RepairRun<'_> {
     /// Whether the block lies in a group's data area or, before the groups are known, on the device.
     pub fn is_inside(&mut self, at: u64) -> bool {
         if self.map.parts.is_empty() { at > self.first() && at < self.blocks } else { self.map.holds(at) }
     }
 
     /// The live inode at `at`, if there is one. `named` is the formal number and type from a directory entry.
-    pub fn inode_at(&mut self, at: u64, named: Option<(u64, u16)>) -> Done<Option<Inode>> {
+    pub fn inode_at(&mut self, at: u64, named: Option<(u64, u16)>) -> RepairResult<Option<LoadedInode>> {
         if !self.is_inside(at) {
             return Ok(None);
         }
         let block = self.store.block(at)?;
         let raw = Dinode::read(&block);
         let is_marked =
-            self.map.found(at).is_none_or(|state| matches!(state, State::Dinode | State::Unlinked));
+            self.map.found(at).is_none_or(|state| matches!(state, BlockState::Dinode | BlockState::Unlinked));
         let is_named = named.is_some_and(|(formal, _)| formal == raw.inum.formal);
-        let signs = [Kind::Dinode.is(&block), raw.inum.addr == at];
+        let signs = [MetaType::Dinode.is(&block), raw.inum.addr == at];
         let is_alive = match (is_marked, named) {
             (true, _) => {
-                resembles(Kind::Dinode, &block) && signs.contains(&true) && (raw.links > 0 || is_named)
+                resembles(MetaType::Dinode, &block) && signs.contains(&true) && (raw.links > 0 || is_named)
             }
             (false, _) => signs == [true; 2] && raw.links > 0 && (is_named || named.is_none()),
         };
@@ -91,14 +93,14 @@ impl Run<'_> {
             return Ok(None);
         }
         let named_kind =
-            named.and_then(|(_, kind)| Type::ALL.into_iter().find(|known| *known as u16 == kind));
+            named.and_then(|(_, kind)| InodeType::ALL.into_iter().find(|known| *known as u16 == kind));
         let (formal, generation) = self.numbers(at, &raw, named.map_or(0, |(formal, _)| formal));
-        let mut known = Known {
+        let mut known = InodeSummary {
             formal,
             generation,
             kind: kind_of(at, &raw, &block, named_kind),
             height: raw.height,
-            is_system: raw.has(Flags::SYSTEM),
+            is_system: raw.has(DinodeFlags::SYSTEM),
             owner: (raw.uid, raw.gid),
             blocks: raw.blocks,
             attribute_blocks: 0,
@@ -108,10 +110,10 @@ impl Run<'_> {
             parent: (0, 0),
             dots: 0,
         };
-        if known.kind != Type::Directory {
+        if known.kind != InodeType::Directory {
             known.height = self.height(at, &raw, &block)?;
         }
-        Ok(Some(Inode { dinode: self.normal(at, &raw, &block, &known), known, block }))
+        Ok(Some(LoadedInode { dinode: self.normal(at, &raw, &block, &known), known, block }))
     }
 
     /// The inode's correct formal number and generation.
@@ -128,15 +130,15 @@ impl Run<'_> {
     }
 
     /// The inode's height. If the recorded height does not fit the block count, finds one that does.
-    fn height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> Done<u16> {
+    fn height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> RepairResult<u16> {
         let least = height_for(self.geometry, raw.size, self.geometry.bytes());
-        if raw.height == least || raw.height <= HEIGHT_MAX && raw.has(Flags::TRUNCATING) {
+        if raw.height == least || raw.height <= HEIGHT_MAX && raw.has(DinodeFlags::TRUNCATING) {
             return Ok(raw.height);
         }
         for height in
             [raw.height, least].into_iter().chain(0..=HEIGHT_MAX).filter(|height| *height <= HEIGHT_MAX)
         {
-            let mut walk = Walk::new(Mode::Count);
+            let mut walk = TreeWalk::new(WalkMode::Count);
             self.content(&mut walk, at, height, &mut block.to_vec())?;
             self.attributes(&mut walk, at, &mut { *raw })?;
             if walk.blocks + 1 == raw.blocks && !walk.is_flawed {
@@ -147,18 +149,20 @@ impl Run<'_> {
     }
 
     /// Corrects all fields that do not depend on another block.
-    fn normal(&self, at: u64, raw: &Dinode, block: &[u8], known: &Known) -> Dinode {
+    fn normal(&self, at: u64, raw: &Dinode, block: &[u8], known: &InodeSummary) -> Dinode {
         let stuffed = self.geometry.stuffed_bytes();
         let end = self.map.parts.last().map_or(self.blocks, |last| last.index.end());
         let goal =
             |goal: u64| if goal > self.first() && goal <= end && goal < self.blocks { goal } else { at };
         let nanoseconds = |found: u32| if found < 1_000_000_000 { found } else { 0 };
-        let is_device = matches!(known.kind, Type::Character | Type::Block);
+        let is_device = matches!(known.kind, InodeType::Character | InodeType::Block);
         let mut dinode = Dinode {
             inum: Inum { formal: known.formal, addr: at },
             generation: known.generation,
             mode: raw.mode & 0o7777 | (known.kind as u32) << 12,
-            flags: raw.flags & Flags::KNOWN & !if known.kind == Type::File { 0 } else { Flags::TRUNCATING },
+            flags: raw.flags
+                & DinodeFlags::KNOWN
+                & !if known.kind == InodeType::File { 0 } else { DinodeFlags::TRUNCATING },
             major: if is_device { raw.major } else { 0 },
             minor: if is_device { raw.minor } else { 0 },
             goal_meta: goal(raw.goal_meta),
@@ -169,10 +173,10 @@ impl Run<'_> {
             height: known.height,
             ..*raw
         };
-        if known.kind == Type::Directory {
-            let signs = [raw.has(Flags::EXHASH), raw.depth > 0, raw.size != stuffed];
+        if known.kind == InodeType::Directory {
+            let signs = [raw.has(DinodeFlags::EXHASH), raw.depth > 0, raw.size != stuffed];
             if signs.iter().filter(|sign| **sign).count() < 2 || names_itself(at, block) {
-                let flags = dinode.flags & !Flags::EXHASH;
+                let flags = dinode.flags & !DinodeFlags::EXHASH;
                 return Dinode {
                     flags,
                     size: stuffed,
@@ -183,7 +187,7 @@ impl Run<'_> {
                 };
             }
             let payload_format = if raw.payload_format == DIRENT_FORMAT { DIRENT_FORMAT } else { 0 };
-            return Dinode { flags: dinode.flags | Flags::EXHASH, payload_format, ..dinode };
+            return Dinode { flags: dinode.flags | DinodeFlags::EXHASH, payload_format, ..dinode };
         }
         if !known.is_system || ![RINDEX_FORMAT, QUOTA_FORMAT].contains(&raw.payload_format) {
             dinode.payload_format = 0;
@@ -192,81 +196,81 @@ impl Run<'_> {
             dinode.size =
                 block[Dinode::BYTES..].iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
         }
-        Dinode { flags: dinode.flags & !Flags::EXHASH, entries: 0, depth: 0, ..dinode }
+        Dinode { flags: dinode.flags & !DinodeFlags::EXHASH, entries: 0, depth: 0, ..dinode }
     }
 
     /// Rereads an inode that the survey found.
-    pub fn inode(&mut self, at: u64, known: Known) -> Done<Inode> {
+    pub fn inode(&mut self, at: u64, known: InodeSummary) -> RepairResult<LoadedInode> {
         let block = self.store.block(at)?;
-        Ok(Inode { dinode: self.normal(at, &Dinode::read(&block), &block, &known), known, block })
+        Ok(LoadedInode { dinode: self.normal(at, &Dinode::read(&block), &block, &known), known, block })
     }
 
     /// Whether a leaf claims to belong to another hashed directory.
-    pub fn is_foreign(&mut self, leaf: &Leaf, directory: u64) -> Done<bool> {
+    pub fn is_foreign(&mut self, leaf: &Leaf, directory: u64) -> RepairResult<bool> {
         if leaf.inode == directory || leaf.inode == 0 || leaf.inode >= self.blocks {
             return Ok(false);
         }
         let block = self.store.block(leaf.inode)?;
         let other = Dinode::read(&block);
-        Ok(Kind::Dinode.is(&block) && other.inum.addr == leaf.inode && other.has(Flags::EXHASH))
+        Ok(MetaType::Dinode.is(&block) && other.inum.addr == leaf.inode && other.has(DinodeFlags::EXHASH))
     }
 
     /// The first inode after block `after`.
-    pub fn next_inode(&self, after: u64) -> Option<(u64, Known)> {
+    pub fn next_inode(&self, after: u64) -> Option<(u64, InodeSummary)> {
         self.inodes.range(after + 1..).next().map(|(at, known)| (*at, *known))
     }
 
-    pub fn change_known(&mut self, at: u64, change: impl FnOnce(&mut Known)) {
+    pub fn change_known(&mut self, at: u64, change: impl FnOnce(&mut InodeSummary)) {
         self.inodes.get_mut(&at).map(change);
     }
 
     /// Changes fields of an inode that has already been repaired.
-    pub fn change_dinode(&mut self, at: u64, change: impl FnOnce(&mut Dinode, &mut [u8])) -> Done {
+    pub fn change_dinode(&mut self, at: u64, change: impl FnOnce(&mut Dinode, &mut [u8])) -> RepairResult {
         let mut block = self.store.block(at)?;
         let mut dinode = Dinode::read(&block);
         change(&mut dinode, &mut block[Dinode::BYTES..]);
         self.put_inode(&dinode, block)
     }
 
-    pub fn put_inode(&mut self, dinode: &Dinode, mut block: Vec<u8>) -> Done {
+    pub fn put_inode(&mut self, dinode: &Dinode, mut block: Vec<u8>) -> RepairResult {
         let at = dinode.inum.addr;
         if Dinode::read(&block).blocks != dinode.blocks {
             self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
         }
         self.change_known(at, |known| {
             (known.blocks, known.height, known.links) = (dinode.blocks, dinode.height, dinode.links);
-            known.is_system = dinode.has(Flags::SYSTEM);
+            known.is_system = dinode.has(DinodeFlags::SYSTEM);
         });
-        Kind::Dinode.begin(&mut block);
+        MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
         Ok(self.store.put(at, &block)?)
     }
 
-    pub fn mend_inodes(&mut self) -> Done {
+    pub fn mend_inodes(&mut self) -> RepairResult {
         let (mut after, mut done) = (0, 0);
         while let Some((at, known)) = self.next_inode(after) {
-            self.progress(Pass::Inodes, done, self.inodes.len());
+            self.progress(RepairPass::Inodes, done, self.inodes.len());
             self.mend_inode(at, known)?;
             (after, done) = (at, done + 1);
         }
         Ok(())
     }
 
-    fn mend_inode(&mut self, at: u64, known: Known) -> Done {
-        let Inode { mut dinode, mut block, .. } = self.inode(at, known)?;
-        self.map.keep(at, State::Dinode);
+    fn mend_inode(&mut self, at: u64, known: InodeSummary) -> RepairResult {
+        let LoadedInode { mut dinode, mut block, .. } = self.inode(at, known)?;
+        self.map.keep(at, BlockState::Dinode);
         let before = self.outcome;
-        let mut faults = Kind::Dinode.check(at, &block).list();
+        let mut faults = MetaType::Dinode.check(at, &block).list();
         let mut right = block.clone();
         dinode.write(&mut right);
         faults.extend(differences(at, Dinode::FIELDS, &block, &right));
         self.settle_all(faults)?;
-        let mut walk = Walk::new(Mode::Mend);
+        let mut walk = TreeWalk::new(WalkMode::Mend);
         self.attributes(&mut walk, at, &mut dinode)?;
         let attribute_blocks = walk.blocks as u32;
         self.change_known(at, |known| known.attribute_blocks = attribute_blocks);
-        if known.kind != Type::Directory {
-            let is_cut = dinode.has(Flags::TRUNCATING);
+        if known.kind != InodeType::Directory {
+            let is_cut = dinode.has(DinodeFlags::TRUNCATING);
             if is_cut {
                 self.settle(
                     fault(at, "di_flags", dinode.flags, "says that a truncate was cut off"),
@@ -275,7 +279,7 @@ impl Run<'_> {
                 walk.end = Some(dinode.size.div_ceil(self.geometry.bytes()));
             }
             self.content(&mut walk, at, dinode.height, &mut block)?;
-            dinode.flags &= !Flags::TRUNCATING;
+            dinode.flags &= !DinodeFlags::TRUNCATING;
             if is_cut && dinode.size == 0 {
                 dinode.height = 0;
             }

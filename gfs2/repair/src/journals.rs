@@ -1,37 +1,37 @@
 //! Replays the journals before anything is checked, and rewrites corrupt journals at the end.
 
-use gfs2_journal::{Journal, Node, SYSTEM_BYTES_MAX, System, Trouble};
+use gfs2_journal::{FsReadError, JournalLocation, PerNodeFiles, SYSTEM_BYTES_MAX, SystemFiles};
 use gfs2_ondisk::log::{self, LogHeader};
-use gfs2_ondisk::{Dinode, Fault, Inum, StatfsChange, Type};
+use gfs2_ondisk::{Dinode, FieldFault, InodeType, Inum, StatfsChange};
 
-use crate::Pass;
-use crate::directory::Directory;
+use crate::RepairPass;
 use crate::inode::NUMBER_MAX;
-use crate::run::{Done, Run, fault};
-use crate::system::JOURNALS_MAX;
-use crate::tree::Walk;
+use crate::pointer_tree::TreeWalk;
+use crate::read_directory::RecoveredDirectory;
+use crate::run::{RepairResult, RepairRun, fault};
+use crate::system_files::JOURNALS_MAX;
 
 const MIB: u64 = 1 << 20;
 const BYTES_MIN: u64 = 8 * MIB;
 
 /// Returns corruption as a value, so that only I/O errors end the run.
-fn heed<T>(at: u64, done: Result<T, Trouble>) -> Done<Result<T, Fault>> {
+fn heed<T>(at: u64, done: Result<T, FsReadError>) -> RepairResult<Result<T, FieldFault>> {
     match done {
         Ok(value) => Ok(Ok(value)),
-        Err(Trouble::Io(error)) => Err(error.into()),
-        Err(Trouble::Damaged(wrong)) => Ok(Err(wrong)),
+        Err(FsReadError::Io(error)) => Err(error.into()),
+        Err(FsReadError::Damaged(wrong)) => Ok(Err(wrong)),
         Err(other) => Ok(Err(fault(at, "a name", 0u64, other.to_string()))),
     }
 }
 
-impl Run<'_> {
-    fn peek_below_master(&mut self, name: &[u8]) -> Done<Option<Directory>> {
+impl RepairRun<'_> {
+    fn peek_below_master(&mut self, name: &[u8]) -> RepairResult<Option<RecoveredDirectory>> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         master.and_then(|master| master.find(name)).map_or(Ok(None), |inum| self.peek_directory(inum.addr))
     }
 
     /// The journals in `jindex`, each with its ID and its inode's block.
-    pub fn peek_journals(&mut self) -> Done<Vec<(usize, u64)>> {
+    pub fn peek_journals(&mut self) -> RepairResult<Vec<(usize, u64)>> {
         let names = self.peek_below_master(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.names);
         let number = |name: &[u8]| {
             str::from_utf8(name).ok()?.strip_prefix("journal")?.parse().ok().filter(|jid| *jid < JOURNALS_MAX)
@@ -43,16 +43,16 @@ impl Run<'_> {
     }
 
     /// The journal with these blocks, if they can form a valid one.
-    fn journal(&self, addr: u64, walk: &Walk) -> Option<Journal> {
+    fn journal(&self, addr: u64, walk: &TreeWalk) -> Option<JournalLocation> {
         let bytes = walk.content.len() as u64 * self.geometry.bytes();
         let is_whole =
             walk.unbroken() == walk.content.len() && (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&bytes);
-        is_whole.then(|| Journal { addr, blocks: walk.content.iter().map(|(_, at)| *at).collect() })
+        is_whole.then(|| JournalLocation { addr, blocks: walk.content.iter().map(|(_, at)| *at).collect() })
     }
 
     /// The system information that a replay needs. If a statfs file is corrupt, the replay skips the totals, which are recomputed
     /// later.
-    fn for_replay(&mut self, jid: usize) -> Done<System> {
+    fn for_replay(&mut self, jid: usize) -> RepairResult<SystemFiles> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         let statfs = master.and_then(|master| master.find(b"statfs")).unwrap_or_default();
         let per_node = self.peek_below_master(b"per_node")?;
@@ -69,12 +69,12 @@ impl Run<'_> {
             count = if is_right { count } else { 0 };
         }
         let none = Inum::default();
-        Ok(System {
+        Ok(SystemFiles {
             superblock: self.superblock,
             geometry: self.geometry,
             blocks: self.blocks,
             journals: Vec::new(),
-            nodes: vec![Node { inum_range: none, statfs_change: changes, quota_change: none }; count],
+            nodes: vec![PerNodeFiles { inum_range: none, statfs_change: changes, quota_change: none }; count],
             inum: none,
             statfs,
             rindex: none,
@@ -83,11 +83,12 @@ impl Run<'_> {
         })
     }
 
-    pub fn replay(&mut self) -> Done {
+    pub fn replay(&mut self) -> RepairResult {
         let all = self.peek_journals()?;
         for (number, (jid, at)) in all.iter().copied().enumerate() {
-            self.progress(Pass::Replay, number, all.len());
-            let Some(inode) = self.inode_at(at, None)?.filter(|inode| inode.known.kind == Type::File) else {
+            self.progress(RepairPass::Replay, number, all.len());
+            let Some(inode) = self.inode_at(at, None)?.filter(|inode| inode.known.kind == InodeType::File)
+            else {
                 continue;
             };
             let walk = self.list(&inode.dinode, &inode.block)?;
@@ -112,7 +113,7 @@ impl Run<'_> {
     }
 
     /// Repairs a journal and returns its size. `usual` is the size of another journal.
-    pub fn mend_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> Done<u64> {
+    pub fn mend_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> RepairResult<u64> {
         let block = self.store.block(at)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
         let walk = self.list(&dinode, &block)?;
@@ -153,7 +154,7 @@ impl Run<'_> {
         let mut newest = 0;
         for (_, part) in walk.content.iter().filter(|_| head.is_none()) {
             let old = self.store.block(*part)?;
-            let sequence = gfs2_ondisk::Kind::LogHeader.is(&old).then(|| LogHeader::read(&old).sequence);
+            let sequence = gfs2_ondisk::MetaType::LogHeader.is(&old).then(|| LogHeader::read(&old).sequence);
             newest = sequence
                 .filter(|sequence| *sequence < NUMBER_MAX)
                 .map_or(newest, |sequence| sequence.max(newest));

@@ -14,39 +14,39 @@
 //! 4. Each step depends on the earlier ones. A declined repair is therefore made in memory, and so are all later repairs. Only
 //!    counts that nothing else depends on can be declined individually. A dry run works in memory from the start.
 //!
-//! Memory use: six bits per block, about 150 bytes per inode, the entries of one directory, up to [`SHARED_MAX`] multiply claimed
-//! blocks, and up to [`HELD_BYTES_MAX`] of unwritten repairs.
+//! Memory use: six bits per block, about 150 bytes per inode, the entries of one directory, up to [`DUPLICATE_CLAIMS_MAX`] multiply claimed
+//! blocks, and up to [`OVERLAY_BYTES_MAX`] of unwritten repairs.
 
-mod attributes;
-mod bitmaps;
+mod allocation_map;
 mod counts;
-mod directory;
-mod groups;
+mod disk_writer;
+mod fix_directory;
 mod inode;
 mod journals;
-mod lost;
-mod map;
-mod names;
+mod lost_found;
+mod pointer_tree;
 mod quota;
+mod read_directory;
 mod rebuild;
+mod resource_groups;
 mod run;
-mod store;
 mod superblock;
 mod survey;
-mod system;
-mod tree;
+mod system_files;
+mod write_bitmaps;
+mod xattr;
 
 use block::IoError;
-use gfs2_ondisk::{Disk, Fault, StatfsChange};
+use gfs2_ondisk::{Disk, FieldFault, StatfsChange};
 
 /// The maximum number of claims on blocks that already have an owner.
-pub const SHARED_MAX: usize = 1 << 22;
+pub const DUPLICATE_CLAIMS_MAX: usize = 1 << 22;
 /// The maximum size of the replayed and repaired blocks that a run keeps in memory instead of writing them.
-pub const HELD_BYTES_MAX: u64 = 2 << 30;
+pub const OVERLAY_BYTES_MAX: u64 = 2 << 30;
 
 /// The options of a repair run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Options {
+pub struct RepairOptions {
     /// Write nothing and ask no questions.
     pub is_dry: bool,
     /// The current time, in seconds since 1970 and nanoseconds.
@@ -59,7 +59,7 @@ pub struct Options {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The fault, with its location and the expected value.
-    pub fault: Fault,
+    pub fault: FieldFault,
     /// The repair, in the imperative and without a full stop.
     pub remedy: &'static str,
     /// The repair discards directory entries or data, or is a guess.
@@ -68,7 +68,7 @@ pub struct Finding {
 
 /// The decision about a [`Finding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum RepairDecision {
     /// Repair it.
     Yes,
     /// Leave it.
@@ -79,7 +79,7 @@ pub enum Answer {
 
 /// The passes of a run, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pass {
+pub enum RepairPass {
     /// Replays the journals.
     Replay,
     /// Locates and reads the resource groups.
@@ -99,18 +99,18 @@ pub enum Pass {
 }
 
 /// Decides on each repair, and receives progress reports.
-pub trait Judge {
+pub trait RepairPrompter {
     /// Decides whether to repair a finding.
-    fn ask(&mut self, finding: &Finding) -> Answer;
+    fn ask(&mut self, finding: &Finding) -> RepairDecision;
     /// Reports a finding that will not be repaired.
     fn tell(&mut self, finding: &Finding);
     /// Reports that `done` of about `all` items of a pass are finished.
-    fn progress(&mut self, pass: Pass, done: u64, all: u64);
+    fn progress(&mut self, pass: RepairPass, done: u64, all: u64);
 }
 
 /// The result of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct RepairOutcome {
     /// The number of findings that were repaired.
     pub repaired: u64,
     /// The number of findings that were not repaired.
@@ -123,7 +123,7 @@ pub struct Outcome {
 
 /// Why a run ended early.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum RepairError {
     /// An I/O error.
     #[error("{0}")]
     Io(#[from] IoError),
@@ -134,13 +134,13 @@ pub enum Failure {
     NoFileSystem,
     /// Any repair would cause more damage.
     #[error("{0}")]
-    Hopeless(Fault),
+    Hopeless(FieldFault),
     /// A repair needs more free blocks than there are.
     #[error("a repair needs {0} free blocks, and the file system has fewer")]
     Full(u64),
-    /// The unwritten repairs exceed [`HELD_BYTES_MAX`].
+    /// The unwritten repairs exceed [`OVERLAY_BYTES_MAX`].
     #[error(
-        "what would be replayed and repaired is more than {HELD_BYTES_MAX} bytes, too much to look at without writing it"
+        "what would be replayed and repaired is more than {OVERLAY_BYTES_MAX} bytes, too much to look at without writing it"
     )]
     TooMuch,
     /// The process cannot allocate this many bytes.
@@ -152,6 +152,10 @@ pub enum Failure {
 }
 
 /// Finds the faults in the file system on `disk`, and makes the repairs that `judge` accepts.
-pub fn repair(disk: &mut dyn Disk, options: Options, judge: &mut dyn Judge) -> Result<Outcome, Failure> {
-    run::Run::new(disk, options, judge)?.finish()
+pub fn repair(
+    disk: &mut dyn Disk,
+    options: RepairOptions,
+    judge: &mut dyn RepairPrompter,
+) -> Result<RepairOutcome, RepairError> {
+    run::RepairRun::new(disk, options, judge)?.finish()
 }

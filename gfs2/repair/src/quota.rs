@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, Owner, Quota, QuotaChange};
 
-use crate::run::{Done, Run, fault};
-use crate::system::Own;
+use crate::run::{RepairResult, RepairRun, fault};
+use crate::system_files::SystemInodes;
 
 const RECORD: u64 = Quota::BYTES as u64;
 /// The offset of `qu_value` in a record, after the two limits. The field never spans two blocks.
 const VALUE_AT: u64 = 16;
 
 /// The nodes' unmerged changes: for each owner, their sum and the disk offsets of their records.
-type Pending = BTreeMap<Owner, (i64, Vec<u64>)>;
+type UnmergedChanges = BTreeMap<Owner, (i64, Vec<u64>)>;
 
-impl Run<'_> {
-    fn pending(&mut self, own: &Own) -> Done<Pending> {
-        let mut pending = Pending::new();
+impl RepairRun<'_> {
+    fn pending(&mut self, own: &SystemInodes) -> RepairResult<UnmergedChanges> {
+        let mut pending = UnmergedChanges::new();
         for file in &own.quota_changes {
             let block = self.store.block(*file)?;
             for (_, at) in self.list(&Dinode::read(&block), &block)?.content {
@@ -39,7 +39,7 @@ impl Run<'_> {
         Ok(pending)
     }
 
-    pub fn mend_quotas(&mut self, own: &Own) -> Done {
+    pub fn mend_quotas(&mut self, own: &SystemInodes) -> RepairResult {
         let Some(file) = own.quota else { return Ok(()) };
         let block = self.store.block(file)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());

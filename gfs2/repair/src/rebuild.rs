@@ -2,28 +2,34 @@
 
 use std::collections::BTreeMap;
 
-use gfs2_ondisk::group::State;
-use gfs2_ondisk::{Dinode, Flags, HEADER_BYTES, Inum, Kind, Leaf, Type, dirents};
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, InodeType, Inum, Leaf, MetaType, dirents};
 
-use crate::directory::{DEPTH_MAX, Directory, Name, prefix};
-use crate::inode::{DIRENT_FORMAT, Known};
-use crate::run::{Done, PIECE_BYTES, Run};
+use crate::inode::{DIRENT_FORMAT, InodeSummary};
+use crate::read_directory::{DEPTH_MAX, RecoveredDirectory, RecoveredEntry, prefix};
+use crate::run::{PIECE_BYTES, RepairResult, RepairRun};
 
 /// Writes the entries from byte `start` on. Returns false if they do not fit.
-fn fill(block: &mut [u8], start: usize, names: &[&Name]) -> bool {
+fn fill(block: &mut [u8], start: usize, names: &[&RecoveredEntry]) -> bool {
     dirents::clear(block, start);
     names.iter().all(|name| {
-        let kind = Type::ALL.into_iter().find(|kind| *kind as u16 == name.kind).unwrap_or(Type::File);
+        let kind =
+            InodeType::ALL.into_iter().find(|kind| *kind as u16 == name.kind).unwrap_or(InodeType::File);
         dirents::insert(block, start, name.inum, kind, &name.name)
     })
 }
 
-fn bytes_of(names: &[&Name]) -> usize {
+fn bytes_of(names: &[&RecoveredEntry]) -> usize {
     names.iter().map(|name| dirents::needed(name.name.len())).sum()
 }
 
 /// Splits entries, sorted by hash and sharing `bits` leading bits, into leaves. Adds one chain of leaves per hash prefix.
-fn split<'n>(names: &'n [&'n Name], bits: u16, room: usize, chains: &mut Vec<(u16, Vec<&'n [&'n Name]>)>) {
+fn split<'n>(
+    names: &'n [&'n RecoveredEntry],
+    bits: u16,
+    room: usize,
+    chains: &mut Vec<(u16, Vec<&'n [&'n RecoveredEntry]>)>,
+) {
     if bytes_of(names) > room && bits < DEPTH_MAX {
         let (low, high) = names
             .split_at(names.partition_point(|name| prefix(dirents::hash(&name.name), bits + 1) & 1 == 0));
@@ -44,7 +50,7 @@ fn list(place: &mut [u8], pointers: &[u64]) {
     place.as_chunks_mut::<8>().0.iter_mut().zip(pointers).for_each(|(place, to)| *place = to.to_be_bytes());
 }
 
-impl Run<'_> {
+impl RepairRun<'_> {
     /// The number of indirect blocks that `count` data blocks need.
     fn indirect_for(&self, mut count: usize) -> usize {
         let mut all = 0;
@@ -56,13 +62,13 @@ impl Run<'_> {
     }
 
     /// Builds a pointer tree over `level` from `spare` blocks, with its top level in the inode's `block`. Returns the height.
-    fn point(&mut self, mut level: Vec<u64>, spare: &mut Vec<u64>, block: &mut [u8]) -> Done<u16> {
+    fn point(&mut self, mut level: Vec<u64>, spare: &mut Vec<u64>, block: &mut [u8]) -> RepairResult<u16> {
         let mut height = 1;
         while level.len() > self.geometry.dinode_pointers() {
             let above = spare.split_off(spare.len() - level.len().div_ceil(self.geometry.pointers()));
             for (at, part) in above.iter().zip(level.chunks(self.geometry.pointers())) {
                 let mut new = self.store.empty();
-                Kind::Indirect.begin(&mut new);
+                MetaType::Indirect.begin(&mut new);
                 list(&mut new[HEADER_BYTES..], part);
                 self.store.put_new(*at, &new)?;
             }
@@ -82,20 +88,23 @@ impl Run<'_> {
         !self.shared.0.contains(&block) || self.held.get(&block) == Some(&directory)
     }
 
-    pub fn write_directory(&mut self, mut directory: Directory) -> Done {
+    pub fn write_directory(&mut self, mut directory: RecoveredDirectory) -> RepairResult {
         let at = directory.at();
         directory.names.sort_by_key(|name| (name.name != b".", name.name != b".."));
         directory.dinode.entries = directory.names.len() as u32;
-        if !directory.is_broken && directory.dinode.has(Flags::EXHASH) && self.write_leaves(&mut directory)? {
+        if !directory.is_broken
+            && directory.dinode.has(DinodeFlags::EXHASH)
+            && self.write_leaves(&mut directory)?
+        {
             let blocks = self.overhead(at) + directory.blocks.len() as u64;
             return self.put_inode(&Dinode { blocks, ..directory.dinode }, directory.block);
         }
-        let Directory { mut dinode, mut block, names, blocks: old, .. } = directory;
-        let mut names: Vec<&Name> = names.iter().collect();
+        let RecoveredDirectory { mut dinode, mut block, names, blocks: old, .. } = directory;
+        let mut names: Vec<&RecoveredEntry> = names.iter().collect();
         let mut blocks = self.overhead(at);
         if bytes_of(&names) as u64 <= self.geometry.stuffed_bytes() && fill(&mut block, Dinode::BYTES, &names)
         {
-            let (flags, size) = (dinode.flags & !Flags::EXHASH, self.geometry.stuffed_bytes());
+            let (flags, size) = (dinode.flags & !DinodeFlags::EXHASH, self.geometry.stuffed_bytes());
             dinode = Dinode { flags, size, depth: 0, height: 0, payload_format: DIRENT_FORMAT, ..dinode };
         } else {
             names.sort_by_cached_key(|name| dirents::hash(&name.name));
@@ -103,7 +112,7 @@ impl Run<'_> {
         }
         for gone in old {
             if self.is_own(at, gone) {
-                self.map.keep(gone, State::Free);
+                self.map.keep(gone, BlockState::Free);
             }
         }
         self.strays.remove(&at);
@@ -111,7 +120,7 @@ impl Run<'_> {
     }
 
     /// Rewrites the changed leaves. Returns false if the new entries do not fit in them.
-    fn write_leaves(&mut self, directory: &mut Directory) -> Done<bool> {
+    fn write_leaves(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<bool> {
         for name in directory.names.iter_mut().filter(|name| name.home == 0) {
             let hash = dirents::hash(&name.name);
             let place = directory.leaves.partition_point(|(_, first, bits)| *first < prefix(hash, *bits));
@@ -120,7 +129,7 @@ impl Run<'_> {
             directory.dirty.insert(*leaf);
         }
         let at = directory.at();
-        let mut homes: BTreeMap<u64, Vec<&Name>> = directory
+        let mut homes: BTreeMap<u64, Vec<&RecoveredEntry>> = directory
             .dirty
             .iter()
             .filter(|home| ![0, at].contains(home))
@@ -135,7 +144,7 @@ impl Run<'_> {
         for (home, names) in homes {
             let mut block = self.store.block(home)?;
             let old = Leaf::read(&block);
-            Kind::Leaf.begin(&mut block);
+            MetaType::Leaf.begin(&mut block);
             let changed_ns = old.changed_ns % 1_000_000_000;
             Leaf { entries: names.len() as u16, dirent_format: DIRENT_FORMAT, changed_ns, ..old }
                 .write(&mut block);
@@ -146,7 +155,12 @@ impl Run<'_> {
     }
 
     /// Writes new leaves and a new hash table. Returns the number of blocks used.
-    fn write_hashed(&mut self, names: &[&Name], dinode: &mut Dinode, block: &mut [u8]) -> Done<u64> {
+    fn write_hashed(
+        &mut self,
+        names: &[&RecoveredEntry],
+        dinode: &mut Dinode,
+        block: &mut [u8],
+    ) -> RepairResult<u64> {
         let mut chains = Vec::new();
         split(names, 0, self.geometry.block_bytes - Leaf::BYTES, &mut chains);
         let least = self.geometry.table_pointers().trailing_zeros() as u16;
@@ -161,7 +175,7 @@ impl Run<'_> {
             table.resize(table.len() + (1 << (depth - bits)), places[0]);
             for (number, names) in chain.into_iter().enumerate() {
                 let mut leaf = self.store.empty();
-                Kind::Leaf.begin(&mut leaf);
+                MetaType::Leaf.begin(&mut leaf);
                 let head = Leaf {
                     depth: bits,
                     entries: names.len() as u16,
@@ -178,7 +192,7 @@ impl Run<'_> {
             }
         }
         *dinode = Dinode {
-            flags: dinode.flags | Flags::EXHASH,
+            flags: dinode.flags | DinodeFlags::EXHASH,
             size: 8 << depth,
             depth,
             height: 0,
@@ -192,7 +206,7 @@ impl Run<'_> {
         let places = spare.split_off(spare.len() - parts);
         for (at, part) in places.iter().zip(table.chunks(self.geometry.pointers())) {
             let mut new = self.store.empty();
-            Kind::Table.begin(&mut new);
+            MetaType::Table.begin(&mut new);
             list(&mut new[HEADER_BYTES..], part);
             self.store.put_new(*at, &new)?;
         }
@@ -202,7 +216,7 @@ impl Run<'_> {
 
     /// Rewrites a system file with this size and without holes. `content` fills each block, given its position in the file and
     /// its address. A dry run omits large content, which no later step reads.
-    pub fn remake(&mut self, at: u64, size: u64, content: &dyn Fn(u64, u64, &mut [u8])) -> Done {
+    pub fn remake(&mut self, at: u64, size: u64, content: &dyn Fn(u64, u64, &mut [u8])) -> RepairResult {
         let mut block = self.store.block(at)?;
         let mut dinode = Dinode::read(&block);
         let old = self.list(&dinode, &block)?;
@@ -241,7 +255,7 @@ impl Run<'_> {
             go.iter()
                 .map(|(_, to)| to)
                 .chain(&old.indirect)
-                .for_each(|gone| self.map.keep(*gone, State::Free));
+                .for_each(|gone| self.map.keep(*gone, BlockState::Free));
         }
         let blocks = self.overhead(at) + (count + indirect) as u64;
         self.put_inode(&Dinode { size, blocks, ..dinode }, block)
@@ -249,9 +263,9 @@ impl Run<'_> {
 
     /// Creates an inode without a directory entry: an empty file, or a directory in `parent`. A `parent` of 0 makes the directory
     /// its own parent.
-    pub fn create(&mut self, mode: u32, flags: u32, parent: u64) -> Done<Inum> {
+    pub fn create(&mut self, mode: u32, flags: u32, parent: u64) -> RepairResult<Inum> {
         let at = self.map.allocate(1)?[0];
-        self.map.keep(at, State::Dinode);
+        self.map.keep(at, BlockState::Dinode);
         let index =
             self.map.part(at).map(|part| (part.generation.unwrap_or(0), part.index.data0..part.index.end()));
         let (given, range) = index.unwrap_or((0, 0..0));
@@ -260,8 +274,9 @@ impl Run<'_> {
             .range(range)
             .map(|(_, known)| known.generation + 1)
             .fold(given.clamp(1, 1 << 61), u64::max);
-        let (inum, kind) = (Inum { formal: generation, addr: at }, Type::of(mode).unwrap_or(Type::File));
-        let (now, links) = (self.options.now.0, 1 + u32::from(kind == Type::Directory));
+        let (inum, kind) =
+            (Inum { formal: generation, addr: at }, InodeType::of(mode).unwrap_or(InodeType::File));
+        let (now, links) = (self.options.now.0, 1 + u32::from(kind == InodeType::Directory));
         let mut dinode = Dinode {
             inum,
             mode,
@@ -275,7 +290,7 @@ impl Run<'_> {
         };
         (dinode.atime, dinode.mtime, dinode.ctime) = (now, now, now);
         let mut block = self.store.empty();
-        if kind == Type::Directory {
+        if kind == InodeType::Directory {
             dinode = Dinode {
                 size: self.geometry.stuffed_bytes(),
                 entries: 2,
@@ -292,15 +307,15 @@ impl Run<'_> {
                 b"..",
             );
         }
-        Kind::Dinode.begin(&mut block);
+        MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
         self.store.put_new(at, &block)?;
-        let known = Known {
+        let known = InodeSummary {
             formal: generation,
             generation,
             kind,
             height: 0,
-            is_system: dinode.has(Flags::SYSTEM),
+            is_system: dinode.has(DinodeFlags::SYSTEM),
             owner: (0, 0),
             blocks: 1,
             attribute_blocks: 0,

@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use gfs2_journal::Trouble;
-use gfs2_ondisk::{Disk, Fault, Field, Geometry, Kind, MAGIC, Owner, Superblock};
+use gfs2_journal::FsReadError;
+use gfs2_ondisk::{Disk, Field, FieldFault, Geometry, MAGIC, MetaType, Owner, Superblock};
 
-use crate::inode::Known;
-use crate::map::Map;
-use crate::store::{FSCK, LOCK, Store};
-use crate::{Answer, Failure, Finding, Judge, Options, Outcome, Pass, superblock};
+use crate::allocation_map::AllocationMap;
+use crate::disk_writer::{FSCK_PREFIX, LOCK_PREFIX, RepairDisk};
+use crate::inode::InodeSummary;
+use crate::{
+    Finding, RepairDecision, RepairError, RepairOptions, RepairOutcome, RepairPass, RepairPrompter,
+    superblock,
+};
 
-pub type Done<T = ()> = Result<T, Failure>;
+pub type RepairResult<T = ()> = Result<T, RepairError>;
 
 /// The maximum number of contiguous bytes per disk request.
 pub const PIECE_BYTES: usize = 1 << 20;
@@ -18,18 +21,18 @@ pub const PIECE_BYTES: usize = 1 << 20;
 /// Memory for buffers and small tables.
 const SPARE_BYTES: u64 = 8 << 20;
 
-pub struct Run<'a> {
-    pub store: Store<'a>,
+pub struct RepairRun<'a> {
+    pub store: RepairDisk<'a>,
     pub geometry: Geometry,
-    pub options: Options,
-    judge: &'a mut dyn Judge,
+    pub options: RepairOptions,
+    judge: &'a mut dyn RepairPrompter,
     pub superblock: Superblock,
     /// An earlier run was interrupted.
     pub was_marked: bool,
     /// The size of the device in whole blocks.
     pub blocks: u64,
-    pub map: Map,
-    pub inodes: BTreeMap<u64, Known>,
+    pub map: AllocationMap,
+    pub inodes: BTreeMap<u64, InodeSummary>,
     /// The blocks that were claimed more than once, and the number of extra claims.
     pub shared: (HashSet<u64>, usize),
     /// The multiply claimed blocks that a directory keeps, each with that directory.
@@ -38,11 +41,11 @@ pub struct Run<'a> {
     pub strays: HashMap<u64, Vec<u64>>,
     /// The owners whose block usage a repair has changed.
     pub touched: BTreeSet<Owner>,
-    pub outcome: Outcome,
+    pub outcome: RepairOutcome,
 }
 
-pub fn fault(block: u64, field: &'static str, found: impl Into<u64>, right: impl Into<String>) -> Fault {
-    Fault { block, field, found: found.into(), right: right.into() }
+pub fn fault(block: u64, field: &'static str, found: impl Into<u64>, right: impl Into<String>) -> FieldFault {
+    FieldFault { block, field, found: found.into(), right: right.into() }
 }
 
 pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
@@ -50,13 +53,13 @@ pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
 }
 
 /// Whether at least two of the three fields in a block's header match this kind.
-pub fn resembles(kind: Kind, block: &[u8]) -> bool {
+pub fn resembles(kind: MetaType, block: &[u8]) -> bool {
     let says = |at: usize, word: u32| u8::from(block[at..].starts_with(&word.to_be_bytes()));
     says(0, MAGIC) + says(4, kind as u32) + says(16, kind.format()) >= 2
 }
 
 /// A fault for each field of a structure in block `at` that differs from its correct value.
-pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec<Fault> {
+pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec<FieldFault> {
     let number = |bytes: &[u8]| bytes.iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
     let mut faults = Vec::new();
     for field in fields {
@@ -70,46 +73,50 @@ pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec
 }
 
 /// Fails unless `more` bytes can be allocated in addition to the `used` ones. A failed allocation later would abort the process.
-pub fn require_memory(used: u64, more: u64) -> Done {
+pub fn require_memory(used: u64, more: u64) -> RepairResult {
     let mut trial = Vec::<u8>::new();
     let reserved = trial.try_reserve_exact(usize::try_from(more + SPARE_BYTES).unwrap_or(usize::MAX));
     std::hint::black_box(&trial);
-    reserved.map_err(|_| Failure::OutOfMemory(used + more + SPARE_BYTES))
+    reserved.map_err(|_| RepairError::OutOfMemory(used + more + SPARE_BYTES))
 }
 
-impl<'a> Run<'a> {
-    pub fn new(disk: &'a mut dyn Disk, options: Options, judge: &'a mut dyn Judge) -> Done<Self> {
+impl<'a> RepairRun<'a> {
+    pub fn new(
+        disk: &'a mut dyn Disk,
+        options: RepairOptions,
+        judge: &'a mut dyn RepairPrompter,
+    ) -> RepairResult<Self> {
         let (superblock, geometry) = superblock::find(disk)?;
-        Ok(Run {
+        Ok(RepairRun {
             blocks: disk.size_bytes() / geometry.bytes(),
-            store: Store::new(disk, geometry, options.is_dry),
+            store: RepairDisk::new(disk, geometry, options.is_dry),
             geometry,
             options,
             judge,
-            was_marked: superblock.lock_protocol.starts_with(FSCK),
+            was_marked: superblock.lock_protocol.starts_with(FSCK_PREFIX),
             superblock,
-            map: Map::default(),
+            map: AllocationMap::default(),
             inodes: BTreeMap::new(),
             shared: Default::default(),
             held: HashMap::new(),
             strays: HashMap::new(),
             touched: BTreeSet::new(),
-            outcome: Outcome::default(),
+            outcome: RepairOutcome::default(),
         })
     }
 
-    pub fn finish(mut self) -> Done<Outcome> {
+    pub fn finish(mut self) -> RepairResult<RepairOutcome> {
         let done = self.steps();
         match done {
-            Err(Failure::Io(_)) if self.store.is_overfull() => return Err(Failure::TooMuch),
-            Err(Failure::Io(error)) => return Err(error.into()),
+            Err(RepairError::Io(_)) if self.store.is_overfull() => return Err(RepairError::TooMuch),
+            Err(RepairError::Io(error)) => return Err(error.into()),
             _ => {}
         }
         self.store.flush()?;
         self.outcome.is_marked =
             self.store.is_half_done || self.was_marked && (done.is_err() || self.store.is_dry);
         if self.outcome.repaired > 0 && !self.outcome.is_marked {
-            self.store.mark(FSCK, LOCK)?;
+            self.store.mark(FSCK_PREFIX, LOCK_PREFIX)?;
         }
         done?;
         if self.outcome.left == 0 {
@@ -118,7 +125,7 @@ impl<'a> Run<'a> {
         Ok(self.outcome)
     }
 
-    fn steps(&mut self) -> Done {
+    fn steps(&mut self) -> RepairResult {
         self.find_master()?;
         self.replay()?;
         self.load_groups()?;
@@ -131,7 +138,7 @@ impl<'a> Run<'a> {
         // Flush, so that the owners point to their copies before any original changes.
         self.store.flush()?;
         self.mend_directories()?;
-        self.progress(Pass::System, 0, 1);
+        self.progress(RepairPass::System, 0, 1);
         self.make_tops()?;
         let own = self.mend_system()?;
         self.adopt_lost()?;
@@ -142,75 +149,75 @@ impl<'a> Run<'a> {
         self.mend_totals(&own)
     }
 
-    fn verify(&mut self) -> Done {
-        self.progress(Pass::Verify, 0, 1);
+    fn verify(&mut self) -> RepairResult {
+        self.progress(RepairPass::Verify, 0, 1);
         // The checker builds its own tables.
         (self.map, self.inodes) = Default::default();
         let faults = match gfs2_check::check(&mut self.store) {
             Ok(report) => report.faults,
-            Err(Trouble::Io(error)) => return Err(error.into()),
-            Err(Trouble::Damaged(fault)) => vec![fault],
+            Err(FsReadError::Io(error)) => return Err(error.into()),
+            Err(FsReadError::Damaged(fault)) => vec![fault],
             Err(missing) => vec![fault(self.superblock.block(), "a name", 0u64, missing.to_string())],
         };
         faults.into_iter().for_each(|fault| self.give_up(fault, "Run fsck.gfs2 again"));
         Ok(())
     }
 
-    pub fn progress(&mut self, pass: Pass, done: usize, all: usize) {
+    pub fn progress(&mut self, pass: RepairPass, done: usize, all: usize) {
         self.judge.progress(pass, done as u64, all as u64);
     }
 
     /// Asks the judge, and returns whether the repair is to be written to the disk.
-    fn ask(&mut self, finding: &Finding) -> Done<bool> {
+    fn ask(&mut self, finding: &Finding) -> RepairResult<bool> {
         let answer = if self.store.is_dry {
             self.judge.tell(finding);
-            Answer::No
+            RepairDecision::No
         } else {
             self.judge.ask(finding)
         };
         match answer {
-            Answer::Stop => return Err(Failure::Stopped),
-            Answer::No => self.outcome.left += 1,
-            Answer::Yes => {
+            RepairDecision::Stop => return Err(RepairError::Stopped),
+            RepairDecision::No => self.outcome.left += 1,
+            RepairDecision::Yes => {
                 if self.outcome.repaired == 0 {
-                    self.store.mark(LOCK, FSCK)?;
+                    self.store.mark(LOCK_PREFIX, FSCK_PREFIX)?;
                 }
                 self.outcome.repaired += 1;
             }
         }
-        Ok(answer == Answer::Yes)
+        Ok(answer == RepairDecision::Yes)
     }
 
     /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
-    pub fn settle(&mut self, fault: Fault, remedy: &'static str) -> Done {
+    pub fn settle(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
         self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
         Ok(())
     }
 
     /// Like `settle`, for a repair that discards something.
-    pub fn risk(&mut self, fault: Fault, remedy: &'static str) -> Done {
+    pub fn risk(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
         self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
 
     /// Like `settle`, for fields that are set to their expected values.
-    pub fn settle_all(&mut self, faults: Vec<Fault>) -> Done {
+    pub fn settle_all(&mut self, faults: Vec<FieldFault>) -> RepairResult {
         faults.into_iter().try_for_each(|fault| self.settle(fault, "Set it"))
     }
 
     /// Asks about a count that nothing depends on. Returns whether to correct it.
-    pub fn offer(&mut self, fault: Fault) -> Done<bool> {
+    pub fn offer(&mut self, fault: FieldFault) -> RepairResult<bool> {
         self.ask(&Finding { fault, remedy: "Set it", is_risky: false })
     }
 
-    pub fn give_up(&mut self, fault: Fault, remedy: &'static str) {
+    pub fn give_up(&mut self, fault: FieldFault, remedy: &'static str) {
         self.outcome.left += 1;
         self.judge.tell(&Finding { fault, remedy, is_risky: false });
     }
 
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
-    pub fn unless_full<T>(&mut self, at: u64, done: Done<T>) -> Done<Option<T>> {
-        let Err(Failure::Full(needed)) = done else { return done.map(Some) };
+    pub fn unless_full<T>(&mut self, at: u64, done: RepairResult<T>) -> RepairResult<Option<T>> {
+        let Err(RepairError::Full(needed)) = done else { return done.map(Some) };
         let wrong = fault(at, "the need of its repair for blocks", needed, "can be no more than are free");
         self.give_up(wrong, "Remove files or grow the file system, and run fsck.gfs2 again");
         Ok(None)
@@ -222,7 +229,7 @@ impl<'a> Run<'a> {
         from: u64,
         end: u64,
         mut each: impl FnMut(u64, &[u8]) -> Option<T>,
-    ) -> Done<Option<T>> {
+    ) -> RepairResult<Option<T>> {
         let bytes = self.geometry.block_bytes;
         let mut piece = vec![0; PIECE_BYTES.min(end.saturating_sub(from).min(1 << 20) as usize * bytes)];
         for first in (from..end).step_by(PIECE_BYTES / bytes) {

@@ -1,30 +1,30 @@
 //! Repairs the superblock: the block size, the master and root directories, and the other fields.
 
-use gfs2_ondisk::group::State;
+use gfs2_ondisk::resource_group::BlockState;
 use gfs2_ondisk::{
-    Dinode, Disk, FORMAT_OLD, FORMAT_XATTR, Flags, Geometry, Inum, Kind, LOCK_PROTOCOLS, MULTIHOST_FORMAT,
-    SUPERBLOCK_AT, Superblock, text,
+    Dinode, DinodeFlags, Disk, FORMAT_OLD, FORMAT_XATTR, Geometry, Inum, LOCK_PROTOCOLS, MULTIHOST_FORMAT,
+    MetaType, SUPERBLOCK_AT, Superblock, text,
 };
 
-use crate::Failure;
-use crate::run::{Done, PIECE_BYTES, Run, differences, fault, resembles};
-use crate::store::FSCK;
+use crate::RepairError;
+use crate::disk_writer::FSCK_PREFIX;
+use crate::run::{PIECE_BYTES, RepairResult, RepairRun, differences, fault, resembles};
 
 /// How far to search for an inode that reveals the block size. The first journal's inode is near the start.
 const SEARCHED_BYTES_MAX: u64 = 64 << 20;
 
 /// The block size, if the bytes at offset `place` start a dinode whose own address matches that offset.
 fn told_by(place: u64, bytes: &[u8]) -> Option<Geometry> {
-    let addr = Kind::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
+    let addr = MetaType::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
     let size = place.checked_div(addr).filter(|size| size * addr == place)?;
     Geometry::new(size.try_into().ok()?)
 }
 
 /// Reads the superblock, and derives the block size from the inodes on the disk.
-pub fn find(disk: &mut dyn Disk) -> Done<(Superblock, Geometry)> {
+pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
     let size = disk.size_bytes() / 512 * 512;
     if size < 4 * SUPERBLOCK_AT {
-        return Err(Failure::NoFileSystem);
+        return Err(RepairError::NoFileSystem);
     }
     let mut sector = [0; 512];
     disk.read(SUPERBLOCK_AT, &mut sector)?;
@@ -47,7 +47,7 @@ pub fn find(disk: &mut dyn Disk) -> Done<(Superblock, Geometry)> {
             return Ok((superblock, geometry));
         }
     }
-    Err(Failure::NoFileSystem)
+    Err(RepairError::NoFileSystem)
 }
 
 fn field(text: &[u8]) -> [u8; 64] {
@@ -57,17 +57,17 @@ fn field(text: &[u8]) -> [u8; 64] {
     field
 }
 
-impl Run<'_> {
+impl RepairRun<'_> {
     /// The block of the superblock.
     pub fn first(&self) -> u64 {
         SUPERBLOCK_AT / self.geometry.bytes()
     }
 
     /// If there is a directory at `at`, returns whether it is its own parent and whether it is a system directory.
-    fn top(&mut self, at: u64) -> Done<Option<(bool, bool)>> {
+    fn top(&mut self, at: u64) -> RepairResult<Option<(bool, bool)>> {
         let Some(directory) = self.peek_directory(at)? else { return Ok(None) };
         let marks = [
-            directory.dinode.has(Flags::SYSTEM),
+            directory.dinode.has(DinodeFlags::SYSTEM),
             directory.find(b"jindex").is_some(),
             directory.find(b"per_node").is_some(),
         ];
@@ -78,7 +78,7 @@ impl Run<'_> {
 
     /// Finds the master or root directory: the one in the superblock, or a better candidate from the bitmaps. Returns 0 if there
     /// is none.
-    fn find_top(&mut self, named: u64, is_master: bool) -> Done<u64> {
+    fn find_top(&mut self, named: u64, is_master: bool) -> RepairResult<u64> {
         let said = self.top(named)?;
         if said == Some((true, is_master)) {
             return Ok(named);
@@ -87,7 +87,7 @@ impl Run<'_> {
             self.read_groups(&[], None)?;
         }
         for number in 0..self.map.parts.len() {
-            for at in self.map.unseen(number, &[State::Dinode]) {
+            for at in self.map.unseen(number, &[BlockState::Dinode]) {
                 if self.top(at)? == Some((true, is_master)) {
                     return Ok(at);
                 }
@@ -96,19 +96,19 @@ impl Run<'_> {
         Ok(if said.is_some_and(|(_, is_system)| is_system == is_master) { named } else { 0 })
     }
 
-    pub fn find_master(&mut self) -> Done {
+    pub fn find_master(&mut self) -> RepairResult {
         self.superblock.master.addr = self.find_top(self.superblock.master.addr, true)?;
         self.map.parts.clear();
         Ok(())
     }
 
-    pub fn find_root(&mut self) -> Done {
+    pub fn find_root(&mut self) -> RepairResult {
         let root = self.find_top(self.superblock.root.addr, false)?;
         self.superblock.root.addr = if root == self.superblock.master.addr { 0 } else { root };
         Ok(())
     }
 
-    pub fn mend_superblock(&mut self) -> Done {
+    pub fn mend_superblock(&mut self) -> RepairResult {
         let at = self.first();
         let found = self.store.block(at)?;
         let old = Superblock::read(&found);
@@ -125,7 +125,7 @@ impl Run<'_> {
                     || !table.contains(&b':') && self.peek_journals()?.len() < 2
             }
         };
-        let is_lost = !resembles(Kind::Superblock, &found);
+        let is_lost = !resembles(MetaType::Superblock, &found);
         self.superblock = Superblock {
             format: if old.format == FORMAT_OLD { FORMAT_OLD } else { FORMAT_XATTR },
             multihost_format: MULTIHOST_FORMAT,
@@ -153,7 +153,7 @@ impl Run<'_> {
         let named = |new: Inum, old| if new.addr == 0 { old } else { new };
         Superblock { master: named(master, old.master), root: named(root, old.root), ..self.superblock }
             .write(&mut right);
-        let mut faults = Kind::Superblock.check(at, &found).list();
+        let mut faults = MetaType::Superblock.check(at, &found).list();
         faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &right));
         self.settle_all(faults)?;
         // By now, this run may have set the `fsck_` prefix itself.
@@ -176,14 +176,14 @@ impl Run<'_> {
         if self.outcome != before { self.put_superblock() } else { Ok(()) }
     }
 
-    pub fn put_superblock(&mut self) -> Done {
+    pub fn put_superblock(&mut self) -> RepairResult {
         let mut block = self.store.block(self.first())?;
-        if !resembles(Kind::Superblock, &block) {
+        if !resembles(MetaType::Superblock, &block) {
             block.fill(0);
         }
         let mut marked = self.superblock;
-        marked.lock_protocol[..FSCK.len()].copy_from_slice(FSCK);
-        Kind::Superblock.begin(&mut block);
+        marked.lock_protocol[..FSCK_PREFIX.len()].copy_from_slice(FSCK_PREFIX);
+        MetaType::Superblock.begin(&mut block);
         marked.write(&mut block);
         self.store.put(self.first(), &block)?;
         Ok(self.store.flush()?)

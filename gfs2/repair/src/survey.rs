@@ -2,22 +2,22 @@
 
 use std::collections::HashMap;
 
-use gfs2_ondisk::group::State;
-use gfs2_ondisk::{Dinode, Kind, Leaf, Type, dirents};
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{Dinode, InodeType, Leaf, MetaType, dirents};
 
-use crate::directory::Name;
-use crate::inode::Inode;
-use crate::run::{Done, Run, fault};
-use crate::tree::{Mode, Walk};
-use crate::{Failure, Pass};
+use crate::inode::LoadedInode;
+use crate::pointer_tree::{TreeWalk, WalkMode};
+use crate::read_directory::RecoveredEntry;
+use crate::run::{RepairResult, RepairRun, fault};
+use crate::{RepairError, RepairPass};
 
 /// The maximum number of extra entries for directories that are compared with their first entries. Further ones are simply
 /// removed.
-const RIVALS_MAX: usize = 1 << 20;
+const DUPLICATE_LINKS_MAX: usize = 1 << 20;
 
 /// An entry that refers to a directory.
 #[derive(Clone, Copy)]
-struct Claim {
+struct DirectoryLink {
     of: u64,
     /// The directory that holds the entry, and the hash of its name.
     parent: (u64, u32),
@@ -32,15 +32,16 @@ struct Survey {
     broken: Vec<u64>,
     /// Some directory entries may be lost.
     is_lacking: bool,
-    rivals: Vec<Claim>,
+    rivals: Vec<DirectoryLink>,
     /// The number of inodes according to the bitmaps.
     expected: usize,
 }
 
-impl Run<'_> {
-    pub fn survey(&mut self) -> Done {
-        let inodes =
-            |part: &crate::map::Part| gfs2_ondisk::group::count(&part.found, part.index.data)[3] as usize;
+impl RepairRun<'_> {
+    pub fn survey(&mut self) -> RepairResult {
+        let inodes = |part: &crate::allocation_map::GroupBitmaps| {
+            gfs2_ondisk::resource_group::count(&part.found, part.index.data)[3] as usize
+        };
         let mut survey = Survey { expected: self.map.parts.iter().map(inodes).sum(), ..Survey::default() };
         for top in [self.superblock.master, self.superblock.root] {
             let formal = if self.is_inside(top.addr) {
@@ -48,18 +49,18 @@ impl Run<'_> {
             } else {
                 0
             };
-            let inode = self.inode_at(top.addr, Some((formal, Type::Directory as u16)))?;
+            let inode = self.inode_at(top.addr, Some((formal, InodeType::Directory as u16)))?;
             survey.is_lacking |= inode.is_none();
             self.enter(&mut survey, inode)?;
         }
         for top in [&mut self.superblock.master, &mut self.superblock.root] {
-            if self.inodes.get(&top.addr).is_none_or(|known| known.kind != Type::Directory) {
+            if self.inodes.get(&top.addr).is_none_or(|known| known.kind != InodeType::Directory) {
                 top.addr = 0;
             }
         }
         self.drain(&mut survey)?;
         for number in 0..self.map.parts.len() {
-            for at in self.map.unseen(number, &[State::Dinode, State::Unlinked]) {
+            for at in self.map.unseen(number, &[BlockState::Dinode, BlockState::Unlinked]) {
                 self.nameless(&mut survey, at)?;
             }
         }
@@ -68,14 +69,14 @@ impl Run<'_> {
         }
         if let Some(at) = self.map.misplaced {
             let right = "has to be 0: the index and the header of a resource group are gone, and where its neighbours say that it begins is in use";
-            return Err(Failure::Hopeless(fault(at, "the number of its users", 1u64, right)));
+            return Err(RepairError::Hopeless(fault(at, "the number of its users", 1u64, right)));
         }
         survey.rivals.into_iter().for_each(|claim| self.weigh(claim));
         self.part_numbers();
         Ok(())
     }
 
-    fn nameless(&mut self, survey: &mut Survey, at: u64) -> Done {
+    fn nameless(&mut self, survey: &mut Survey, at: u64) -> RepairResult {
         if !self.inodes.contains_key(&at) {
             let inode = self.inode_at(at, None)?;
             self.enter(survey, inode)?;
@@ -83,22 +84,22 @@ impl Run<'_> {
         self.drain(survey)
     }
 
-    fn enter(&mut self, survey: &mut Survey, inode: Option<Inode>) -> Done {
-        let Some(Inode { known, mut dinode, mut block }) = inode else { return Ok(()) };
+    fn enter(&mut self, survey: &mut Survey, inode: Option<LoadedInode>) -> RepairResult {
+        let Some(LoadedInode { known, mut dinode, mut block }) = inode else { return Ok(()) };
         let at = dinode.inum.addr;
-        self.progress(Pass::Survey, self.inodes.len(), survey.expected);
+        self.progress(RepairPass::Survey, self.inodes.len(), survey.expected);
         self.inodes.insert(at, known);
         self.see(at)?;
-        let mut walk = Walk::new(Mode::Survey);
+        let mut walk = TreeWalk::new(WalkMode::Survey);
         self.attributes(&mut walk, at, &mut dinode)?;
         match known.kind {
-            Type::Directory => survey.todo.push(at),
+            InodeType::Directory => survey.todo.push(at),
             _ => self.content(&mut walk, at, dinode.height, &mut block)?,
         }
         Ok(())
     }
 
-    fn drain(&mut self, survey: &mut Survey) -> Done {
+    fn drain(&mut self, survey: &mut Survey) -> RepairResult {
         while let Some(at) = survey.todo.pop() {
             let directory = self.directory(at)?;
             directory.blocks.iter().try_for_each(|block| self.see(*block))?;
@@ -109,7 +110,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn reach(&mut self, survey: &mut Survey, directory: u64, name: &Name) -> Done {
+    fn reach(&mut self, survey: &mut Survey, directory: u64, name: &RecoveredEntry) -> RepairResult {
         let at = name.inum.addr;
         match &name.name[..] {
             b"." => return Ok(()),
@@ -129,7 +130,7 @@ impl Run<'_> {
             return Ok(());
         };
         let is_same = known.formal == name.inum.formal;
-        let claim = Claim {
+        let claim = DirectoryLink {
             of: at,
             parent: (directory, dirents::hash(&name.name)),
             is_sure: is_same && !name.is_salvaged,
@@ -137,21 +138,27 @@ impl Run<'_> {
         survey.is_lacking |= !is_same;
         match known.kind {
             _ if name.is_salvaged && !is_same => {}
-            Type::Directory if is_new => (known.parent, known.sure) = (claim.parent, claim.is_sure.into()),
-            Type::Directory => survey.rivals.extend((survey.rivals.len() < RIVALS_MAX).then_some(claim)),
+            InodeType::Directory if is_new => {
+                (known.parent, known.sure) = (claim.parent, claim.is_sure.into())
+            }
+            InodeType::Directory => {
+                survey.rivals.extend((survey.rivals.len() < DUPLICATE_LINKS_MAX).then_some(claim))
+            }
             _ => known.sure = known.sure.saturating_add(claim.is_sure.into()),
         }
         Ok(())
     }
 
     /// Examines unclaimed blocks for leaves that name their directory, and for inodes whose bitmap is lost.
-    fn gather_strays(&mut self, survey: &mut Survey) -> Done {
+    fn gather_strays(&mut self, survey: &mut Survey) -> RepairResult {
         let mut leaves: HashMap<u64, Vec<u64>> = HashMap::new();
         for number in 0..self.map.parts.len() {
             let mut others = Vec::new();
             for range in self.map.parts[number].unknown.clone() {
                 self.scan(range.start, range.end, |at, block| {
-                    others.extend(matches!(Kind::of(block), Some(Kind::Dinode | Kind::Leaf)).then_some(at));
+                    others.extend(
+                        matches!(MetaType::of(block), Some(MetaType::Dinode | MetaType::Leaf)).then_some(at),
+                    );
                     None::<()>
                 })?;
             }
@@ -159,11 +166,11 @@ impl Run<'_> {
                 self.nameless(survey, at)?;
             }
             if !survey.broken.is_empty() {
-                others.extend(self.map.unseen(number, &[State::Used]));
+                others.extend(self.map.unseen(number, &[BlockState::Used]));
             }
             for at in others {
                 let block = self.store.block(at)?;
-                if Kind::Leaf.is(&block) {
+                if MetaType::Leaf.is(&block) {
                     leaves.entry(Leaf::read(&block).inode).or_default().push(at);
                 }
             }
@@ -182,7 +189,7 @@ impl Run<'_> {
     }
 
     /// Places a directory under the parent with the most credible entry, unless that parent is one of its descendants.
-    fn weigh(&mut self, claim: Claim) {
+    fn weigh(&mut self, claim: DirectoryLink) {
         let Some(known) = self.inodes.get(&claim.of) else { return };
         let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == known.dots);
         let is_better = weight(claim.parent.0, claim.is_sure) > weight(known.parent.0, known.sure > 0);

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use base::Root;
 
-use crate::kind::{Dialect, INIT, Kind, OCF_ROOT, is_name};
-use crate::metadata::{Action, Metadata};
-use crate::process::{self, Work};
-use crate::surroundings::Surroundings;
+use crate::environment::AgentEnvironment;
+use crate::kind::{AgentKind, CallingConvention, INIT_SCRIPT_DIR, OCF_ROOT, is_name};
+use crate::metadata::{OcfAction, OcfMetadata};
+use crate::process::{self, ProcessEffect};
 use crate::{filesystem, scripts, systemd};
 
 const PROVIDER: &str = "plinth";
@@ -24,7 +24,7 @@ const BUILT_IN: &[(&str, &str)] = &[
     ("iSCSILogicalUnit", include_str!("../metadata/iSCSILogicalUnit.xml")),
     ("iSCSITarget", include_str!("../metadata/iSCSITarget.xml")),
 ];
-const LIMIT: Duration = Duration::from_secs(30);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much of an init script is searched for its header.
 const HEADER_BYTES: u64 = 16 << 10;
 
@@ -66,10 +66,10 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
         }
     }
     if matches!(standard, "lsb" | "service") {
-        all.extend(entries(&root.join(INIT), is_program));
+        all.extend(entries(&root.join(INIT_SCRIPT_DIR), is_program));
     }
     if matches!(standard, "systemd" | "service") {
-        let units = systemd::FOLDERS.iter().flat_map(|folder| entries(&root.join(folder), Path::is_file));
+        let units = systemd::UNIT_DIRS.iter().flat_map(|folder| entries(&root.join(folder), Path::is_file));
         all.extend(units.filter_map(|unit| match unit.rsplit_once('.')? {
             (name, "service") => Some(name.to_owned()),
             (_, "socket" | "mount" | "timer" | "path") => Some(unit),
@@ -80,12 +80,12 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
 }
 
 /// Returns the metadata of `agent`, which is named as in a `primitive`.
-pub fn describe(root: &Root, agent: &str) -> Result<Metadata, String> {
-    let parse = |xml: &str| Metadata::parse(xml).map_err(|why| format!("the meta-data of {agent}: {why}"));
+pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, String> {
+    let parse = |xml: &str| OcfMetadata::parse(xml).map_err(|why| format!("the meta-data of {agent}: {why}"));
     if let Some((_, xml)) = BUILT_IN.iter().find(|(name, _)| agent == format!("ocf:{PROVIDER}:{name}")) {
         return parse(xml);
     }
-    let around = Surroundings::new(root);
+    let around = AgentEnvironment::new(root);
     match agent {
         "ocf:pacemaker:controld" => return parse(include_str!("../metadata/controld.xml")),
         "ocf:linbit:drbd" | "ocf:plinth:drbd" => {
@@ -93,20 +93,21 @@ pub fn describe(root: &Root, agent: &str) -> Result<Metadata, String> {
         }
         _ => {}
     }
-    match Kind::of(&around.root, agent)? {
-        Kind::Program(_, path) if !path.exists() => Err(scripts::not_there(agent, &path)),
-        Kind::Program(Dialect::Lsb, path) => of_script(agent, &path),
-        Kind::Program(_, path) => {
+    match AgentKind::of(&around.root, agent)? {
+        AgentKind::Program(_, path) if !path.exists() => Err(scripts::not_there(agent, &path)),
+        AgentKind::Program(CallingConvention::Lsb, path) => of_script(agent, &path),
+        AgentKind::Program(_, path) => {
             let mut command = around.command(path);
             around.tell_of_ocf(&mut command, agent);
             parse(&printed(command.arg("meta-data"), agent)?)
         }
-        Kind::Filesystem if agent.contains(':') => {
+        AgentKind::Filesystem if agent.contains(':') => {
             parse(&printed(around.own(filesystem::COMMAND).arg("meta-data"), agent)?)
         }
-        Kind::Unit(unit) => {
+        AgentKind::Unit(unit) => {
             let mut command = around.command(systemd::systemctl(&around.root)?);
-            let state = systemd::State(printed(command.args(systemd::SHOW).args(["--", &unit]), agent)?);
+            let state =
+                systemd::UnitState(printed(command.args(systemd::SHOW_ARGS).args(["--", &unit]), agent)?);
             match state.get("LoadState") {
                 "loaded" => {
                     Ok(plain(agent, &format!("systemd unit {unit}"), state.get("Description"), "100s"))
@@ -119,18 +120,18 @@ pub fn describe(root: &Root, agent: &str) -> Result<Metadata, String> {
 }
 
 fn printed(command: &mut Command, agent: &str) -> Result<String, String> {
-    let ended = process::run(command, Instant::now() + LIMIT, Work::Look);
+    let ended = process::run(command, Instant::now() + METADATA_TIMEOUT, ProcessEffect::Look);
     let ended = ended.map_err(|e| format!("{}: {e}", command.get_program().display()))?;
     let said = base::text::shown(ended.err.trim_end().lines().last().unwrap_or_default());
     match ended.status {
         Some(status) if status.success() => Ok(ended.out),
         Some(status) => Err(format!("{agent} does not describe itself ({status}): {said}")),
-        None => Err(format!("{agent} does not describe itself within {} s", LIMIT.as_secs())),
+        None => Err(format!("{agent} does not describe itself within {} s", METADATA_TIMEOUT.as_secs())),
     }
 }
 
 /// Builds metadata from an init script's header comment (LSB Core 5.0, 22.3).
-fn of_script(agent: &str, path: &Path) -> Result<Metadata, String> {
+fn of_script(agent: &str, path: &Path) -> Result<OcfMetadata, String> {
     let mut header = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
     read.map_err(|e| format!("{}: {e}", path.display()))?;
@@ -146,14 +147,14 @@ fn of_script(agent: &str, path: &Path) -> Result<Metadata, String> {
 }
 
 /// Builds metadata for an agent without parameters.
-fn plain(agent: &str, short: &str, long: &str, timeout: &str) -> Metadata {
-    let action = |name: &str| Action {
+fn plain(agent: &str, short: &str, long: &str, timeout: &str) -> OcfMetadata {
+    let action = |name: &str| OcfAction {
         name: name.to_owned(),
         timeout: Some(timeout.to_owned()),
         interval: (name == "monitor").then(|| "60s".to_owned()),
-        ..Action::default()
+        ..OcfAction::default()
     };
-    Metadata {
+    OcfMetadata {
         name: agent.split_once(':').map_or(agent, |(_, name)| name).to_owned(),
         short: short.to_owned(),
         long: long.to_owned(),

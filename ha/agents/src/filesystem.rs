@@ -3,20 +3,20 @@
 use std::time::Instant;
 
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code};
+use ha_manager::agent::{AgentCall, OcfCode};
 
-use crate::parameters::{Done, given};
+use crate::environment::{AgentEnvironment, exit_of};
+use crate::parameters::{StepResult, given};
 use crate::scripts::{remembering, service};
-use crate::started::Started;
-use crate::surroundings::{Surroundings, exit_of};
+use crate::start_marker::StartMarker;
 
 pub const COMMAND: &str = "ocf-filesystem";
 
-fn is_on(call: &Call, name: &str) -> Option<bool> {
+fn is_on(call: &AgentCall, name: &str) -> Option<bool> {
     given(call, name).and_then(base::switch)
 }
 
-fn translated(call: &Call) -> Vec<(String, String)> {
+fn translated(call: &AgentCall) -> Vec<(String, String)> {
     let text = |name| given(call, name).unwrap_or_default().to_owned();
     let kind = given(call, "fstype").unwrap_or(if call.agent == "netfs" { "nfs" } else { "auto" });
     let (host, export) = (text("host"), text("export"));
@@ -38,7 +38,7 @@ fn translated(call: &Call) -> Vec<(String, String)> {
     all.map(|(name, value)| (name.to_owned(), value)).into()
 }
 
-pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
+pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
     let mut told = call.clone();
     if !call.agent.contains(':') {
         told.parameters = translated(call);
@@ -51,14 +51,15 @@ pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
     }
     let mut command = around.own(COMMAND);
     around.tell(command.arg(call.operation.word()), &told);
-    let mut work = || exit_of(&mut command, call, until).map(|exit| exit.outcome(call, Code::of(exit.code)));
+    let mut work =
+        || exit_of(&mut command, call, until).map(|exit| exit.outcome(call, OcfCode::of(exit.code)));
     if !is_everywhere && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {
         return work();
     }
     // The file system stays mounted, so the mount does not show where the service runs.
     match call.operation {
         Operation::Stop => service(around, call),
-        Operation::Monitor if !Started::of(&around.root, call).is() => service(around, call),
+        Operation::Monitor if !StartMarker::of(&around.root, call).is() => service(around, call),
         _ => remembering(around, call, work),
     }
 }

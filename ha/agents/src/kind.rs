@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use base::Root;
 
 pub const OCF_ROOT: &str = "/usr/lib/ocf";
-pub const INIT: &str = "/etc/init.d";
-const RGMANAGER: &str = "/usr/share/cluster";
+pub const INIT_SCRIPT_DIR: &str = "/etc/init.d";
+const RGMANAGER_AGENT_DIR: &str = "/usr/share/cluster";
 
 /// The calling convention of an agent program: its actions and exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dialect {
+pub enum CallingConvention {
     Ocf,
     Lsb,
     /// Like OCF, but with `status` instead of `monitor`.
@@ -18,7 +18,7 @@ pub enum Dialect {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum AgentKind {
     Address,
     Filesystem,
     Volumes,
@@ -26,7 +26,7 @@ pub enum Kind {
     Service,
     /// rgmanager's `script`.
     Script,
-    Program(Dialect, PathBuf),
+    Program(CallingConvention, PathBuf),
     Unit(String),
 }
 
@@ -35,30 +35,31 @@ pub fn is_name(word: &str) -> bool {
     !word.is_empty() && !word.starts_with(['.', '-']) && !word.contains(['/', '\0'])
 }
 
-impl Kind {
-    pub fn of(root: &Root, agent: &str) -> Result<Kind, String> {
-        let lsb = |name| Kind::Program(Dialect::Lsb, root.join(INIT).join(name));
+impl AgentKind {
+    pub fn of(root: &Root, agent: &str) -> Result<AgentKind, String> {
+        let lsb = |name| AgentKind::Program(CallingConvention::Lsb, root.join(INIT_SCRIPT_DIR).join(name));
         let ocf = |name: &str| {
             let (provider, name) = name.split_once(':').filter(|(a, b)| is_name(a) && is_name(b))?;
-            Some(Kind::Program(
-                Dialect::Ocf,
+            Some(AgentKind::Program(
+                CallingConvention::Ocf,
                 root.join(OCF_ROOT).join("resource.d").join(provider).join(name),
             ))
         };
         let found = match agent.split_once(':').unwrap_or(("", agent)) {
             (_, name) if !is_name(name) => None,
-            ("", "ip") | ("ocf", "plinth:IPaddr2") => Some(Kind::Address),
-            ("", "fs" | "clusterfs" | "netfs") | ("ocf", "plinth:Filesystem") => Some(Kind::Filesystem),
-            ("", "lvm") | ("ocf", "plinth:LVM-activate") => Some(Kind::Volumes),
-            ("", "service") | ("ocf", "pacemaker:controld") => Some(Kind::Service),
-            ("", "script") => Some(Kind::Script),
-            ("", name) => {
-                Some(Kind::Program(Dialect::Rgmanager, root.join(RGMANAGER).join(format!("{name}.sh"))))
-            }
+            ("", "ip") | ("ocf", "plinth:IPaddr2") => Some(AgentKind::Address),
+            ("", "fs" | "clusterfs" | "netfs") | ("ocf", "plinth:Filesystem") => Some(AgentKind::Filesystem),
+            ("", "lvm") | ("ocf", "plinth:LVM-activate") => Some(AgentKind::Volumes),
+            ("", "service") | ("ocf", "pacemaker:controld") => Some(AgentKind::Service),
+            ("", "script") => Some(AgentKind::Script),
+            ("", name) => Some(AgentKind::Program(
+                CallingConvention::Rgmanager,
+                root.join(RGMANAGER_AGENT_DIR).join(format!("{name}.sh")),
+            )),
             ("ocf", name) => ocf(name),
             ("lsb", name) => Some(lsb(name)),
-            ("service", name) if root.join(INIT).join(name).exists() => Some(lsb(name)),
-            ("systemd" | "service", name) => Some(Kind::Unit(unit(name))),
+            ("service", name) if root.join(INIT_SCRIPT_DIR).join(name).exists() => Some(lsb(name)),
+            ("systemd" | "service", name) => Some(AgentKind::Unit(unit(name))),
             _ => None,
         };
         found.ok_or_else(|| {

@@ -15,73 +15,77 @@
 
 mod address;
 mod catalog;
+mod environment;
 mod filesystem;
+mod instance_lock;
 mod kind;
 mod metadata;
 mod parameters;
 mod process;
 mod scripts;
-mod started;
-mod surroundings;
+mod start_marker;
 mod sys;
 mod systemd;
-mod turns;
 mod volumes;
 
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
-pub use address::own::Whereabouts;
+pub use address::locality::AddressLocality;
 use base::Root;
 pub use catalog::{describe, list, providers, standards};
 use ha_conf::rm::Operation;
-pub use ha_manager::agent::{Call, Code, Outcome};
-pub use metadata::{Action, Metadata, Parameter};
-pub use started::Started;
+pub use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+pub use metadata::{OcfAction, OcfMetadata, OcfParameter};
+pub use start_marker::StartMarker;
 
-use crate::address::Addresses;
-use crate::kind::Kind;
-use crate::surroundings::Surroundings;
-use crate::turns::Turns;
+use crate::address::AddressAgent;
+use crate::environment::AgentEnvironment;
+use crate::instance_lock::InstanceLocks;
+use crate::kind::AgentKind;
 
 /// A call returns at most this long after its timeout.
-const GRACE: Duration = Duration::from_millis(1500);
+const TIMEOUT_GRACE: Duration = Duration::from_millis(1500);
 /// Longer timeouts are clamped to this value.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The poll interval while a start waits for a prerequisite.
-const GLANCE: Duration = Duration::from_millis(50);
+const PREREQUISITE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An agent that is built into the daemon.
-pub trait BuiltIn: Send + Sync {
-    /// Whether this agent implements [`Call::agent`].
+pub trait BuiltInAgent: Send + Sync {
+    /// Whether this agent implements [`AgentCall::agent`].
     fn serves(&self, agent: &str) -> bool;
     /// Runs `call` on a dedicated thread. Calls for the same instance never run concurrently.
-    fn run(&self, call: &Call) -> Outcome;
+    fn run(&self, call: &AgentCall) -> AgentOutcome;
 }
 
 /// All agents of a node.
 pub struct Agents {
-    all: Arc<All>,
-    turns: Arc<Turns>,
-    is_early: Box<dyn Fn(&Call) -> bool + Send + Sync>,
-    review: Review,
+    all: Arc<AgentBackends>,
+    turns: Arc<InstanceLocks>,
+    is_early: Box<dyn Fn(&AgentCall) -> bool + Send + Sync>,
+    review: OutcomeHook,
 }
 
-type Review = Box<dyn Fn(&Call, Outcome) -> Outcome + Send + Sync>;
+type OutcomeHook = Box<dyn Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send + Sync>;
 
-struct All {
-    built_in: Vec<Arc<dyn BuiltIn>>,
-    addresses: Addresses,
-    surroundings: Surroundings,
+struct AgentBackends {
+    built_in: Vec<Arc<dyn BuiltInAgent>>,
+    addresses: AddressAgent,
+    surroundings: AgentEnvironment,
 }
 
 impl Agents {
     /// Creates the agents. Those in `built_in` take precedence over all others.
-    pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltIn>>) -> Agents {
+    pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltInAgent>>) -> Agents {
         sys::keep_descriptors();
-        let all = All { built_in, addresses: Addresses::default(), surroundings: Surroundings::new(root) };
+        let all = AgentBackends {
+            built_in,
+            addresses: AddressAgent::default(),
+            surroundings: AgentEnvironment::new(root),
+        };
         Agents {
             all: Arc::new(all),
             turns: Arc::default(),
@@ -92,33 +96,36 @@ impl Agents {
 
     /// Delays a start while `is_early` reports that a prerequisite is still pending, for at most half of the start's timeout.
     #[must_use]
-    pub fn waiting_while(self, is_early: impl Fn(&Call) -> bool + Send + Sync + 'static) -> Agents {
+    pub fn waiting_while(self, is_early: impl Fn(&AgentCall) -> bool + Send + Sync + 'static) -> Agents {
         Agents { is_early: Box::new(is_early), ..self }
     }
 
     /// Passes every outcome through `review`, which knows more about the resource's devices than its agent does.
     #[must_use]
-    pub fn reviewed_by(self, review: impl Fn(&Call, Outcome) -> Outcome + Send + Sync + 'static) -> Agents {
+    pub fn reviewed_by(
+        self,
+        review: impl Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send + Sync + 'static,
+    ) -> Agents {
         Agents { review: Box::new(review), ..self }
     }
 
     /// Runs the agent and waits for it, for at most the call's timeout plus a short grace period.
-    pub fn run(&self, call: &Call) -> Outcome {
+    pub fn run(&self, call: &AgentCall) -> AgentOutcome {
         (self.review)(call, self.run_agent(call))
     }
 
-    fn run_agent(&self, call: &Call) -> Outcome {
+    fn run_agent(&self, call: &AgentCall) -> AgentOutcome {
         let timeout = Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX);
         let began = Instant::now();
         let Some(turn) = self.turns.take(parameters::instance(call), timeout) else {
-            return Outcome::because(Code::Late, "an earlier call of its agent has not ended");
+            return AgentOutcome::because(OcfCode::Late, "an earlier call of its agent has not ended");
         };
         while call.operation == Operation::Start && began.elapsed() < timeout / 2 && (self.is_early)(call) {
-            std::thread::sleep(GLANCE);
+            std::thread::sleep(PREREQUISITE_POLL_INTERVAL);
         }
         // Round down, so that a brief wait does not change the timeout that agents see.
         let waited_ms = began.elapsed().as_millis() as u64 / 100 * 100;
-        let call = Call { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };
+        let call = AgentCall { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };
         let (all, until, (tell, told)) = (self.all.clone(), began + timeout, sync_channel(1));
         let work = move || {
             let outcome = all.run(&call, until);
@@ -127,12 +134,16 @@ impl Agents {
             let _ = tell.send(outcome);
         };
         if let Err(e) = std::thread::Builder::new().name("agent".into()).spawn(work) {
-            return Outcome::because(Code::Error, &format!("no thread for its agent: {e}"));
+            return AgentOutcome::because(OcfCode::Error, &format!("no thread for its agent: {e}"));
         }
-        match told.recv_timeout((timeout + GRACE).saturating_sub(began.elapsed())) {
+        match told.recv_timeout((timeout + TIMEOUT_GRACE).saturating_sub(began.elapsed())) {
             Ok(outcome) => outcome,
-            Err(RecvTimeoutError::Timeout) => Outcome::because(Code::Late, "its agent is still at work"),
-            Err(RecvTimeoutError::Disconnected) => Outcome::because(Code::Error, "its agent has panicked"),
+            Err(RecvTimeoutError::Timeout) => {
+                AgentOutcome::because(OcfCode::Late, "its agent is still at work")
+            }
+            Err(RecvTimeoutError::Disconnected) => {
+                AgentOutcome::because(OcfCode::Error, "its agent has panicked")
+            }
         }
     }
 
@@ -148,21 +159,21 @@ impl Agents {
     }
 }
 
-impl All {
-    fn run(&self, call: &Call, until: Instant) -> Outcome {
+impl AgentBackends {
+    fn run(&self, call: &AgentCall, until: Instant) -> AgentOutcome {
         if let Some(agent) = self.built_in.iter().find(|agent| agent.serves(&call.agent)) {
             return agent.run(call);
         }
         let around = &self.surroundings;
-        let done = match Kind::of(&around.root, &call.agent) {
+        let done = match AgentKind::of(&around.root, &call.agent) {
             Err(why) => scripts::missing(around, call, &why),
-            Ok(Kind::Address) => self.addresses.run(call),
-            Ok(Kind::Filesystem) => filesystem::run(around, call, until),
-            Ok(Kind::Volumes) => volumes::run(around, call, until),
-            Ok(Kind::Service) => scripts::service(around, call),
-            Ok(Kind::Script) => scripts::script(around, call, until),
-            Ok(Kind::Program(dialect, path)) => scripts::run(around, dialect, &path, call, until),
-            Ok(Kind::Unit(unit)) => systemd::run(around, &unit, call, until),
+            Ok(AgentKind::Address) => self.addresses.run(call),
+            Ok(AgentKind::Filesystem) => filesystem::run(around, call, until),
+            Ok(AgentKind::Volumes) => volumes::run(around, call, until),
+            Ok(AgentKind::Service) => scripts::service(around, call),
+            Ok(AgentKind::Script) => scripts::script(around, call, until),
+            Ok(AgentKind::Program(dialect, path)) => scripts::run(around, dialect, &path, call, until),
+            Ok(AgentKind::Unit(unit)) => systemd::run(around, &unit, call, until),
         };
         done.unwrap_or_else(|early| early)
     }

@@ -9,7 +9,7 @@ const NODES_MAX: u32 = 100_000;
 
 /// An agent's description of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Metadata {
+pub struct OcfMetadata {
     /// The agent's name, without the standard and provider.
     pub name: String,
     /// A one-line description.
@@ -17,14 +17,14 @@ pub struct Metadata {
     /// The full description.
     pub long: String,
     /// The parameters, in the agent's order.
-    pub parameters: Vec<Parameter>,
+    pub parameters: Vec<OcfParameter>,
     /// The supported actions, with the agent's recommended settings.
-    pub actions: Vec<Action>,
+    pub actions: Vec<OcfAction>,
 }
 
 /// A parameter that an agent accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Parameter {
+pub struct OcfParameter {
     /// The name, without the `OCF_RESKEY_` prefix.
     pub name: String,
     /// A one-line description.
@@ -46,7 +46,7 @@ pub struct Parameter {
 /// An action that an agent supports. The attributes are not parsed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
-pub struct Action {
+pub struct OcfAction {
     pub name: String,
     pub timeout: Option<String>,
     pub interval: Option<String>,
@@ -54,9 +54,9 @@ pub struct Action {
     pub depth: Option<String>,
 }
 
-impl Metadata {
+impl OcfMetadata {
     /// Parses the output of the `meta-data` action.
-    pub fn parse(xml: &str) -> Result<Metadata, String> {
+    pub fn parse(xml: &str) -> Result<OcfMetadata, String> {
         if xml.contains("<!ENTITY") || depth(xml) > DEPTH_MAX {
             return Err(format!("it has entities, or more than {DEPTH_MAX} elements in each other"));
         }
@@ -67,7 +67,7 @@ impl Metadata {
             return Err(format!("it is a <{}>; <resource-agent> is right", agent.tag_name().name()));
         }
         let listed = |list, item| children(agent, list).flat_map(move |list| children(list, item));
-        Ok(Metadata {
+        Ok(OcfMetadata {
             name: name(agent)?,
             short: description(agent, "shortdesc"),
             long: description(agent, "longdesc"),
@@ -126,10 +126,10 @@ fn description(of: Node<'_, '_>, element: &'static str) -> String {
     pieces.collect::<String>().trim().to_owned()
 }
 
-fn parameter(of: Node<'_, '_>) -> Result<Parameter, String> {
+fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, String> {
     let is = |name| of.attribute(name).and_then(base::switch) == Some(true);
     let content = |name| children(of, "content").find_map(|content| attribute(content, name));
-    Ok(Parameter {
+    Ok(OcfParameter {
         name: name(of)?,
         short: description(of, "shortdesc"),
         long: description(of, "longdesc"),
@@ -141,8 +141,8 @@ fn parameter(of: Node<'_, '_>) -> Result<Parameter, String> {
     })
 }
 
-fn action(of: Node<'_, '_>) -> Result<Action, String> {
+fn action(of: Node<'_, '_>) -> Result<OcfAction, String> {
     let [timeout, interval, role, depth] =
         ["timeout", "interval", "role", "depth"].map(|name| attribute(of, name));
-    Ok(Action { name: name(of)?, timeout, interval, role, depth })
+    Ok(OcfAction { name: name(of)?, timeout, interval, role, depth })
 }

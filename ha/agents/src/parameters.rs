@@ -4,25 +4,25 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code, Outcome};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 /// The result of a step. `Err` holds an outcome that ends the call early.
-pub type Done<T = Outcome> = Result<T, Outcome>;
+pub type StepResult<T = AgentOutcome> = Result<T, AgentOutcome>;
 
-pub fn error(why: impl Display) -> Outcome {
-    Outcome::because(Code::Error, &why.to_string())
+pub fn error(why: impl Display) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Error, &why.to_string())
 }
 
 /// A configuration error, which applies to all nodes.
-pub fn wrong(why: impl Display) -> Outcome {
-    Outcome::because(Code::NotConfigured, &why.to_string())
+pub fn wrong(why: impl Display) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::NotConfigured, &why.to_string())
 }
 
-pub fn no_roles(call: &Call) -> Outcome {
-    Outcome::because(Code::Unimplemented, &format!("{} cannot be promoted or demoted", call.agent))
+pub fn no_roles(call: &AgentCall) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Unimplemented, &format!("{} cannot be promoted or demoted", call.agent))
 }
 
-pub fn is_probe(call: &Call) -> bool {
+pub fn is_probe(call: &AgentCall) -> bool {
     call.operation == Operation::Monitor && call.interval_ms == 0
 }
 
@@ -31,31 +31,31 @@ fn value<'c>(all: &'c [(String, String)], name: &str) -> Option<&'c str> {
 }
 
 /// Looks up a parameter. An empty value counts as unset.
-pub fn given<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
+pub fn given<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     value(&call.parameters, name)
 }
 
-pub fn meta<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
+pub fn meta<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     value(&call.meta, name)
 }
 
-pub fn required<'c>(call: &'c Call, name: &str) -> Done<&'c str> {
+pub fn required<'c>(call: &'c AgentCall, name: &str) -> StepResult<&'c str> {
     given(call, name).ok_or_else(|| wrong(format!("{name} is not given")))
 }
 
-pub fn flag(call: &Call, name: &str, default: bool) -> Done<bool> {
+pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
     let read =
         |word| base::switch(word).ok_or_else(|| wrong(format!("{name} is '{word}'; true or false is right")));
     given(call, name).map_or(Ok(default), read)
 }
 
-pub fn number<T: FromStr>(call: &Call, name: &str, default: T) -> Done<T> {
+pub fn number<T: FromStr>(call: &AgentCall, name: &str, default: T) -> StepResult<T> {
     let read = |word: &str| word.parse().map_err(|_| wrong(format!("{name} is '{word}'; a number is right")));
     given(call, name).map_or(Ok(default), read)
 }
 
 /// The resource's name, plus the instance number if several instances of a clone may run on one node.
-pub fn instance(call: &Call) -> String {
+pub fn instance(call: &AgentCall) -> String {
     let is_unique = meta(call, "globally_unique").and_then(base::switch) == Some(true);
     match meta(call, "clone").filter(|_| is_unique) {
         Some(number) => format!("{}:{number}", call.resource),

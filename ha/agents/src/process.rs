@@ -16,13 +16,13 @@ use rustix::process::{
 };
 
 /// How many trailing bytes of each output stream are retained. This is also a pipe's maximum capacity.
-const KEPT_BYTES: usize = 1 << 20;
+const OUTPUT_TAIL_BYTES: usize = 1 << 20;
 /// The delay between SIGTERM and SIGKILL.
-const FAREWELL: Duration = Duration::from_secs(1);
+const SIGKILL_DELAY: Duration = Duration::from_secs(1);
 /// The soft limit on open files that programs expect, because of select(2).
-const FILES: u64 = 1024;
+const OPEN_FILES_LIMIT: u64 = 1024;
 
-pub struct Ended {
+pub struct ProcessResult {
     /// `None` if the process timed out.
     pub status: Option<ExitStatus>,
     pub out: String,
@@ -31,7 +31,7 @@ pub struct Ended {
 
 /// Whether a process only inspects a resource or changes it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum ProcessEffect {
     Look,
     /// The change must not take effect after its deadline. The process is killed if the daemon exits, and waited for if it hangs
     /// in the kernel.
@@ -39,10 +39,10 @@ pub enum Work {
 }
 
 /// A process in the agent's process group that kills the whole group when the daemon's end of a pipe closes.
-struct Guard(Child);
+struct ProcessGroupGuard(Child);
 
-impl Guard {
-    fn of(group: Pid) -> io::Result<Guard> {
+impl ProcessGroupGuard {
+    fn of(group: Pid) -> io::Result<ProcessGroupGuard> {
         let mut sh = Command::new("/bin/sh");
         sh.args(["-c", "trap '' TERM; read never; kill -KILL 0"]).process_group(group.as_raw_nonzero().get());
         sh.current_dir("/")
@@ -50,38 +50,42 @@ impl Guard {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .map(Guard)
+            .map(ProcessGroupGuard)
     }
 }
 
-impl Drop for Guard {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         // Kill the guard before its pipe closes.
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
-struct Output {
+struct OutputCapture {
     /// `None` once all writers have closed the pipe.
     pipe: Option<File>,
     said: Vec<u8>,
 }
 
-impl Output {
-    fn of(pipe: Option<impl Into<OwnedFd>>) -> io::Result<Output> {
+impl OutputCapture {
+    fn of(pipe: Option<impl Into<OwnedFd>>) -> io::Result<OutputCapture> {
         let pipe = pipe.map(|pipe| File::from(pipe.into()));
         pipe.iter().try_for_each(|pipe| fcntl_setfl(pipe, OFlags::NONBLOCK))?;
-        Ok(Output { pipe, said: Vec::new() })
+        Ok(OutputCapture { pipe, said: Vec::new() })
     }
 
     fn read(&mut self) {
         let Some(pipe) = &self.pipe else { return };
         // While a writer remains, an empty pipe returns `WouldBlock`.
-        if pipe.take(KEPT_BYTES as u64).read_to_end(&mut self.said).is_ok_and(|bytes| bytes < KEPT_BYTES) {
+        if pipe
+            .take(OUTPUT_TAIL_BYTES as u64)
+            .read_to_end(&mut self.said)
+            .is_ok_and(|bytes| bytes < OUTPUT_TAIL_BYTES)
+        {
             self.pipe = None;
         }
-        if self.said.len() > 2 * KEPT_BYTES {
-            self.said.drain(..self.said.len() - KEPT_BYTES);
+        if self.said.len() > 2 * OUTPUT_TAIL_BYTES {
+            self.said.drain(..self.said.len() - OUTPUT_TAIL_BYTES);
         }
     }
 
@@ -105,11 +109,11 @@ impl Output {
 }
 
 /// Runs `command` in its own process group. Kills the group if its leader is still running at `until`.
-pub fn run(command: &mut Command, until: Instant, work: Work) -> io::Result<Ended> {
+pub fn run(command: &mut Command, until: Instant, work: ProcessEffect) -> io::Result<ProcessResult> {
     command.process_group(0).current_dir("/");
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let pid = Pid::from_child(&child);
-    let guard = (work == Work::Change).then(|| Guard::of(pid)).transpose();
+    let guard = (work == ProcessEffect::Change).then(|| ProcessGroupGuard::of(pid)).transpose();
     make_ordinary(pid);
     let watched = guard.and_then(|_guard| watch(&mut child, until));
     let status = if matches!(watched, Ok((true, _))) {
@@ -117,14 +121,14 @@ pub fn run(command: &mut Command, until: Instant, work: Work) -> io::Result<Ende
     } else {
         // The leader has not been reaped yet, so its PID still identifies the group.
         let _ = kill_process_group(pid, Signal::KILL);
-        if work == Work::Change {
+        if work == ProcessEffect::Change {
             child.wait()?;
         }
         None
     };
     service::program::leave(child);
-    let [out, err] = watched?.1.map(Output::end);
-    Ok(Ended { status, out, err })
+    let [out, err] = watched?.1.map(OutputCapture::end);
+    Ok(ProcessResult { status, out, err })
 }
 
 /// Keeps services from inheriting the daemon's OOM protection and high file limit. The parent does this, because running code
@@ -133,23 +137,27 @@ fn make_ordinary(pid: Pid) {
     // The process may have exited already.
     let _ = std::fs::write(format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero()), "0");
     let files = getrlimit(Resource::Nofile);
-    let _ = prlimit(Some(pid), Resource::Nofile, Rlimit { current: files.current.min(Some(FILES)), ..files });
+    let _ = prlimit(
+        Some(pid),
+        Resource::Nofile,
+        Rlimit { current: files.current.min(Some(OPEN_FILES_LIMIT)), ..files },
+    );
 }
 
 /// Returns whether the child exited in time, and its output streams.
-fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [Output; 2])> {
+fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [OutputCapture; 2])> {
     let pid = Pid::from_child(child);
     let end = pidfd_open(pid, PidfdFlags::empty())?;
-    let mut outputs = [Output::of(child.stdout.take())?, Output::of(child.stderr.take())?];
+    let mut outputs = [OutputCapture::of(child.stdout.take())?, OutputCapture::of(child.stderr.take())?];
     let in_time = ends(&end, &mut outputs, until)?;
     if !in_time {
         let _ = kill_process_group(pid, Signal::TERM);
-        ends(&end, &mut outputs, Instant::now() + FAREWELL)?;
+        ends(&end, &mut outputs, Instant::now() + SIGKILL_DELAY)?;
     }
     Ok((in_time, outputs))
 }
 
-fn ends(end: &OwnedFd, outputs: &mut [Output; 2], until: Instant) -> io::Result<bool> {
+fn ends(end: &OwnedFd, outputs: &mut [OutputCapture; 2], until: Instant) -> io::Result<bool> {
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let pipes = outputs.iter().filter_map(|output| output.pipe.as_ref());
@@ -163,6 +171,6 @@ fn ends(end: &OwnedFd, outputs: &mut [Output; 2], until: Instant) -> io::Result<
         if has_ended || left.is_zero() {
             return Ok(has_ended);
         }
-        outputs.iter_mut().for_each(Output::read);
+        outputs.iter_mut().for_each(OutputCapture::read);
     }
 }

@@ -4,19 +4,19 @@ use std::path::Path;
 use std::time::Instant;
 
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code, Outcome};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
-use crate::kind::Dialect;
-use crate::parameters::{Done, given, is_probe, no_roles};
-use crate::started::Started;
-use crate::surroundings::{Surroundings, exit_of};
+use crate::environment::{AgentEnvironment, exit_of};
+use crate::kind::CallingConvention;
+use crate::parameters::{StepResult, given, is_probe, no_roles};
+use crate::start_marker::StartMarker;
 
 /// Handles a missing agent. Stopping a resource that never ran here succeeds, because a typo must not get the node fenced.
-pub fn missing(around: &Surroundings, call: &Call, why: &str) -> Done {
-    if call.operation == Operation::Stop && !Started::of(&around.root, call).is() {
-        return Ok(Outcome::of(Code::Ok));
+pub fn missing(around: &AgentEnvironment, call: &AgentCall, why: &str) -> StepResult {
+    if call.operation == Operation::Stop && !StartMarker::of(&around.root, call).is() {
+        return Ok(AgentOutcome::of(OcfCode::Ok));
     }
-    Ok(Outcome::because(Code::NotInstalled, why))
+    Ok(AgentOutcome::because(OcfCode::NotInstalled, why))
 }
 
 pub fn not_there(agent: &str, path: &Path) -> String {
@@ -32,17 +32,22 @@ pub fn not_there(agent: &str, path: &Path) -> String {
 }
 
 /// Runs `work`, and records whether the instance may be running afterwards.
-pub fn remembering(around: &Surroundings, call: &Call, work: impl FnOnce() -> Done) -> Done {
-    let started = Started::of(&around.root, call);
+pub fn remembering(
+    around: &AgentEnvironment,
+    call: &AgentCall,
+    work: impl FnOnce() -> StepResult,
+) -> StepResult {
+    let started = StartMarker::of(&around.root, call);
     if call.operation == Operation::Start {
         started.set(true)?;
     }
     let outcome = work()?;
     let noted = match (call.operation, outcome.code) {
-        (Operation::Stop, Code::Ok) => started.set(false),
-        (Operation::Monitor, Code::Ok | Code::Promoted | Code::Degraded | Code::PromotedDegraded) => {
-            started.set(true)
-        }
+        (Operation::Stop, OcfCode::Ok) => started.set(false),
+        (
+            Operation::Monitor,
+            OcfCode::Ok | OcfCode::Promoted | OcfCode::Degraded | OcfCode::PromotedDegraded,
+        ) => started.set(true),
         _ => Ok(()),
     };
     if let Err(failed) = noted {
@@ -52,33 +57,41 @@ pub fn remembering(around: &Surroundings, call: &Call, work: impl FnOnce() -> Do
 }
 
 /// The agent for the root of a tree. It does nothing, and counts as running between a start and a stop.
-pub fn service(around: &Surroundings, call: &Call) -> Done {
-    let started = Started::of(&around.root, call);
+pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
+    let started = StartMarker::of(&around.root, call);
     match call.operation {
         Operation::Start => started.set(true)?,
         Operation::Stop => started.set(false)?,
         Operation::Monitor if started.is() => {}
-        Operation::Monitor => return Ok(Outcome::of(Code::NotRunning)),
+        Operation::Monitor => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
         Operation::Promote | Operation::Demote => return Ok(no_roles(call)),
     }
-    Ok(Outcome::of(Code::Ok))
+    Ok(AgentOutcome::of(OcfCode::Ok))
 }
 
-pub fn script(around: &Surroundings, call: &Call, until: Instant) -> Done {
+pub fn script(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
     let file = Path::new(given(call, "file").unwrap_or_default());
     if !file.is_absolute() {
         return missing(around, call, &format!("file is '{}'; a whole path is right", file.display()));
     }
     // The script may be on a file system that its own service mounts.
-    if is_probe(call) && !file.exists() && !Started::of(&around.root, call).is() {
-        return Ok(Outcome::of(Code::NotRunning));
+    if is_probe(call) && !file.exists() && !StartMarker::of(&around.root, call).is() {
+        return Ok(AgentOutcome::of(OcfCode::NotRunning));
     }
-    run(around, Dialect::Lsb, file, call, until)
+    run(around, CallingConvention::Lsb, file, call, until)
 }
 
-pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, until: Instant) -> Done {
+pub fn run(
+    around: &AgentEnvironment,
+    dialect: CallingConvention,
+    path: &Path,
+    call: &AgentCall,
+    until: Instant,
+) -> StepResult {
     let action = match (call.operation, dialect) {
-        (operation, Dialect::Ocf) | (operation @ (Operation::Start | Operation::Stop), _) => operation.word(),
+        (operation, CallingConvention::Ocf) | (operation @ (Operation::Start | Operation::Stop), _) => {
+            operation.word()
+        }
         (Operation::Monitor, _) => "status",
         (Operation::Promote | Operation::Demote, _) => return Ok(no_roles(call)),
     };
@@ -87,28 +100,30 @@ pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, un
         return missing(around, call, &if path.exists() { unusable() } else { not_there(&call.agent, path) });
     }
     around.prepare()?;
-    if call.operation == Operation::Start && dialect == Dialect::Ocf {
+    if call.operation == Operation::Start && dialect == CallingConvention::Ocf {
         attach(around, call, until)?;
     }
     let mut command = around.command(path);
     around.tell(command.arg(action), call);
     remembering(around, call, || {
         let exit = exit_of(&mut command, call, until)?;
-        let code = match (dialect, Code::of(exit.code)) {
-            (Dialect::Lsb, _) => of_lsb(call.operation, exit.code),
+        let code = match (dialect, OcfCode::of(exit.code)) {
+            (CallingConvention::Lsb, _) => of_lsb(call.operation, exit.code),
             // rgmanager has no probes, and its agents use the same exit code for "not running" and "failed".
-            (Dialect::Rgmanager, Code::Error) if is_probe(call) && !Started::of(&around.root, call).is() => {
-                Code::NotRunning
+            (CallingConvention::Rgmanager, OcfCode::Error)
+                if is_probe(call) && !StartMarker::of(&around.root, call).is() =>
+            {
+                OcfCode::NotRunning
             }
             (_, code) => code,
         };
-        let is_stopped = call.operation == Operation::Stop && code == Code::NotRunning;
-        Ok(exit.outcome(call, if is_stopped { Code::Ok } else { code }))
+        let is_stopped = call.operation == Operation::Stop && code == OcfCode::NotRunning;
+        Ok(exit.outcome(call, if is_stopped { OcfCode::Ok } else { code }))
     })
 }
 
 /// Attaches the resource's volumes, because agents expect them in /dev. If that fails, the agent reports the missing device.
-fn attach(around: &Surroundings, call: &Call, until: Instant) -> Done<()> {
+fn attach(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult<()> {
     let devices = ["device", "path"].into_iter().filter_map(|name| given(call, name));
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
         let exit = exit_of(around.own("attach").arg(device), call, until)?;
@@ -120,12 +135,12 @@ fn attach(around: &Surroundings, call: &Call, until: Instant) -> Done<()> {
 }
 
 /// Maps an LSB exit code (LSB Core 5.0, 22.2). `status` has its own codes, to which Pacemaker adds 150 and 151.
-fn of_lsb(operation: Operation, exit: i32) -> Code {
+fn of_lsb(operation: Operation, exit: i32) -> OcfCode {
     match (operation, exit) {
-        (Operation::Monitor, 1..=3) => Code::NotRunning,
-        (Operation::Monitor, 150) => Code::NotInstalled,
-        (Operation::Monitor, 151) => Code::NoPermission,
-        (Operation::Monitor, 4..) | (_, 8..) => Code::Error,
-        _ => Code::of(exit),
+        (Operation::Monitor, 1..=3) => OcfCode::NotRunning,
+        (Operation::Monitor, 150) => OcfCode::NotInstalled,
+        (Operation::Monitor, 151) => OcfCode::NoPermission,
+        (Operation::Monitor, 4..) | (_, 8..) => OcfCode::Error,
+        _ => OcfCode::of(exit),
     }
 }

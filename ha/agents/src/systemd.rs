@@ -5,30 +5,30 @@ use std::time::{Duration, Instant};
 
 use base::Root;
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code, Outcome};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
-use crate::parameters::{Done, error, is_probe, no_roles};
+use crate::environment::{AgentEnvironment, ProgramExit, exit_of};
+use crate::parameters::{StepResult, error, is_probe, no_roles};
 use crate::scripts::{missing, remembering};
-use crate::surroundings::{Exit, Surroundings, exit_of};
 
 /// Exists if systemd is running; see sd_booted(3).
-const BOOTED: &str = "/run/systemd/system";
-const PAUSE: Duration = Duration::from_millis(100);
-pub const FOLDERS: &[&str] =
-    &["/etc/systemd/system", BOOTED, "/usr/lib/systemd/system", "/lib/systemd/system"];
-pub const SHOW: [&str; 2] =
+const SYSTEMD_BOOTED_PATH: &str = "/run/systemd/system";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub const UNIT_DIRS: &[&str] =
+    &["/etc/systemd/system", SYSTEMD_BOOTED_PATH, "/usr/lib/systemd/system", "/lib/systemd/system"];
+pub const SHOW_ARGS: [&str; 2] =
     ["show", "--property=LoadState,ActiveState,SubState,UnitFileState,Result,Description"];
 
 pub fn systemctl(root: &Root) -> Result<PathBuf, String> {
     let program = ["/usr/bin/systemctl", "/bin/systemctl"].map(|path| root.join(path));
-    let found = program.into_iter().find(|path| path.exists() && root.join(BOOTED).is_dir());
+    let found = program.into_iter().find(|path| path.exists() && root.join(SYSTEMD_BOOTED_PATH).is_dir());
     found.ok_or_else(|| "systemd does not run on this node".to_owned())
 }
 
 /// The output of `systemctl show`.
-pub struct State(pub String);
+pub struct UnitState(pub String);
 
-impl State {
+impl UnitState {
     pub fn get(&self, name: &str) -> &str {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
@@ -47,39 +47,39 @@ impl State {
     }
 }
 
-struct Unit<'a> {
-    around: &'a Surroundings,
+struct SystemdUnit<'a> {
+    around: &'a AgentEnvironment,
     systemctl: &'a Path,
     name: &'a str,
-    call: &'a Call,
+    call: &'a AgentCall,
     until: Instant,
 }
 
-pub fn run(around: &Surroundings, name: &str, call: &Call, until: Instant) -> Done {
+pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Instant) -> StepResult {
     let systemctl = match systemctl(&around.root) {
         Ok(program) => program,
         Err(why) => return missing(around, call, &why),
     };
-    let unit = Unit { around, systemctl: &systemctl, name, call, until };
+    let unit = SystemdUnit { around, systemctl: &systemctl, name, call, until };
     remembering(around, call, || match call.operation {
-        Operation::Start => unit.change(State::runs),
-        Operation::Stop => unit.change(State::is_down),
+        Operation::Start => unit.change(UnitState::runs),
+        Operation::Stop => unit.change(UnitState::is_down),
         Operation::Monitor => unit.monitor(),
         Operation::Promote | Operation::Demote => Ok(no_roles(call)),
     })
 }
 
-impl Unit<'_> {
-    fn ask(&self, words: &[&str]) -> Done<Exit> {
+impl SystemdUnit<'_> {
+    fn ask(&self, words: &[&str]) -> StepResult<ProgramExit> {
         let mut command = self.around.command(self.systemctl);
         exit_of(command.args(words).args(["--", self.name]), self.call, self.until)
     }
 
     /// Waits until the unit is not in a transition, and returns its state.
-    fn settled(&self) -> Done<State> {
+    fn settled(&self) -> StepResult<UnitState> {
         loop {
-            let exit = self.ask(&SHOW)?;
-            let state = State(exit.out.clone());
+            let exit = self.ask(&SHOW_ARGS)?;
+            let state = UnitState(exit.out.clone());
             if exit.code != 0 || state.get("ActiveState").is_empty() {
                 return Err(error(format!("systemctl show {}: {}", self.name, exit.last_words())));
             }
@@ -87,29 +87,33 @@ impl Unit<'_> {
             if state.runs() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
                 return Ok(state);
             }
-            if Instant::now() + 2 * PAUSE > self.until {
-                return Err(Outcome::because(Code::Late, &format!("{} is {}", self.name, state.words())));
+            if Instant::now() + 2 * POLL_INTERVAL > self.until {
+                return Err(AgentOutcome::because(
+                    OcfCode::Late,
+                    &format!("{} is {}", self.name, state.words()),
+                ));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn unusable(&self, state: &State) -> Option<Outcome> {
+    fn unusable(&self, state: &UnitState) -> Option<AgentOutcome> {
         let load = state.get("LoadState");
-        (load != "loaded").then(|| Outcome::because(Code::NotInstalled, &format!("{} is {load}", self.name)))
+        (load != "loaded")
+            .then(|| AgentOutcome::because(OcfCode::NotInstalled, &format!("{} is {load}", self.name)))
     }
 
-    fn change(&self, is_done: fn(&State) -> bool) -> Done {
+    fn change(&self, is_done: fn(&UnitState) -> bool) -> StepResult {
         let exit = self.ask(&[self.call.operation.word()])?;
         let state = self.settled()?;
         if is_done(&state) {
-            return Ok(Outcome::of(Code::Ok));
+            return Ok(AgentOutcome::of(OcfCode::Ok));
         }
         let failed = || error(format!("{} is {}. {}", self.name, state.words(), exit.last_words()));
         Ok(self.unusable(&state).unwrap_or_else(failed))
     }
 
-    fn monitor(&self) -> Done {
+    fn monitor(&self) -> StepResult {
         let state = self.settled()?;
         if state.runs() {
             let is_enabled = is_probe(self.call) && state.get("UnitFileState").starts_with("enabled");
@@ -117,12 +121,12 @@ impl Unit<'_> {
                 "{0} is also enabled in systemd, which starts it at boot: systemctl disable {0}",
                 self.name
             );
-            return Ok(Outcome::because(Code::Ok, if is_enabled { &why } else { "" }));
+            return Ok(AgentOutcome::because(OcfCode::Ok, if is_enabled { &why } else { "" }));
         }
         let why = format!("{} is {}", self.name, state.words());
         Ok(match state.get("ActiveState") {
-            "inactive" => self.unusable(&state).unwrap_or(Outcome::of(Code::NotRunning)),
-            "failed" => Outcome::because(Code::NotRunning, &why),
+            "inactive" => self.unusable(&state).unwrap_or(AgentOutcome::of(OcfCode::NotRunning)),
+            "failed" => AgentOutcome::because(OcfCode::NotRunning, &why),
             _ => error(why),
         })
     }

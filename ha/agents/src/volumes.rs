@@ -5,30 +5,30 @@
 use std::time::Instant;
 
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code, Outcome};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
-use crate::parameters::{Done, error, flag, given, is_probe, meta, no_roles, required, wrong};
-use crate::surroundings::{Exit, Surroundings, exit_of};
+use crate::environment::{AgentEnvironment, ProgramExit, exit_of};
+use crate::parameters::{StepResult, error, flag, given, is_probe, meta, no_roles, required, wrong};
 
 /// The mechanism that keeps other nodes from using a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
+enum VgAccessMode {
     Lvmlockd,
     Clvmd,
     SystemId,
     Tagging,
 }
 
-const ACCESS: [(&str, Access); 4] = [
-    ("lvmlockd", Access::Lvmlockd),
-    ("clvmd", Access::Clvmd),
-    ("system_id", Access::SystemId),
-    ("tagging", Access::Tagging),
+const ACCESS_MODES: [(&str, VgAccessMode); 4] = [
+    ("lvmlockd", VgAccessMode::Lvmlockd),
+    ("clvmd", VgAccessMode::Clvmd),
+    ("system_id", VgAccessMode::SystemId),
+    ("tagging", VgAccessMode::Tagging),
 ];
 
 /// A group's on-disk properties.
-struct Group {
-    access: Access,
+struct VgProperties {
+    access: VgAccessMode,
     owner: String,
     tags: Vec<String>,
     is_partial: bool,
@@ -36,9 +36,9 @@ struct Group {
     warnings: String,
 }
 
-struct Volumes<'a> {
-    around: &'a Surroundings,
-    call: &'a Call,
+struct LvmAgent<'a> {
+    around: &'a AgentEnvironment,
+    call: &'a AgentCall,
     until: Instant,
     group: &'a str,
     volume: Option<&'a str>,
@@ -46,7 +46,7 @@ struct Volumes<'a> {
 }
 
 /// Validates an LVM name or tag, so that it cannot be mistaken for an option or close a quoted string.
-fn name<'n>(what: &str, name: &'n str) -> Done<&'n str> {
+fn name<'n>(what: &str, name: &'n str) -> StepResult<&'n str> {
     if name.starts_with('-') || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"+_.-".contains(&b)) {
         return Err(wrong(format!("{what} is '{name}'; letters, digits and +_.- are right")));
     }
@@ -57,12 +57,12 @@ fn words(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
-pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
+pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
     let is_rgmanagers = call.agent == "lvm";
     let (group, volume) = if is_rgmanagers { ("vg_name", "lv_name") } else { ("vgname", "lvname") };
     let read = || {
         let volume = given(call, volume).map(|word| name(volume, word)).transpose()?;
-        Ok(Volumes {
+        Ok(LvmAgent {
             around,
             call,
             until,
@@ -79,20 +79,23 @@ pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
         (Operation::Start, Ok(volumes)) => volumes.start()?,
         (Operation::Stop, Ok(volumes)) => volumes.stop()?,
         (Operation::Monitor, Ok(volumes)) if volumes.is_active()? => {}
-        (Operation::Monitor, Ok(_)) if is_probe(call) => return Ok(Outcome::of(Code::NotRunning)),
+        (Operation::Monitor, Ok(_)) if is_probe(call) => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
         (Operation::Monitor, Ok(volumes)) => {
-            return Ok(Outcome::because(Code::NotRunning, &format!("{} is not active", volumes.path())));
+            return Ok(AgentOutcome::because(
+                OcfCode::NotRunning,
+                &format!("{} is not active", volumes.path()),
+            ));
         }
     }
-    Ok(Outcome::of(Code::Ok))
+    Ok(AgentOutcome::of(OcfCode::Ok))
 }
 
-impl Volumes<'_> {
+impl LvmAgent<'_> {
     fn path(&self) -> String {
         self.volume.map_or_else(|| self.group.to_owned(), |volume| format!("{}/{volume}", self.group))
     }
 
-    fn lvm(&self, command: &str, words: &[&str]) -> Done<Exit> {
+    fn lvm(&self, command: &str, words: &[&str]) -> StepResult<ProgramExit> {
         let exit = exit_of(self.around.own(command).args(words), self.call, self.until)?;
         if exit.code == 0 {
             return Ok(exit);
@@ -102,7 +105,7 @@ impl Volumes<'_> {
     }
 
     /// Reads no disk, because the disks of a group that is active elsewhere may not respond.
-    fn is_active(&self) -> Done<bool> {
+    fn is_active(&self) -> StepResult<bool> {
         let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
         let select = format!("vg_name={}{volume}", self.group);
         let exit = exit_of(
@@ -117,7 +120,7 @@ impl Volumes<'_> {
         Ok(exit.code == 0 && exit.out.contains(":LVM-"))
     }
 
-    fn look(&self) -> Done<Group> {
+    fn look(&self) -> StepResult<VgProperties> {
         let fields = "vg_attr,vg_lock_type,vg_systemid,vg_tags";
         let exit =
             self.lvm("vgs", &["--foreign", "--noheadings", "--separator", "|", "-o", fields, self.group])?;
@@ -125,14 +128,14 @@ impl Volumes<'_> {
             return Err(error(format!("vgs says of {}: {}", self.group, exit.out)));
         };
         let access = match (attributes.ends_with('c'), locks, owner) {
-            (true, ..) => Access::Clvmd,
-            (_, "dlm" | "sanlock", _) => Access::Lvmlockd,
-            (.., "") => Access::Tagging,
-            _ => Access::SystemId,
+            (true, ..) => VgAccessMode::Clvmd,
+            (_, "dlm" | "sanlock", _) => VgAccessMode::Lvmlockd,
+            (.., "") => VgAccessMode::Tagging,
+            _ => VgAccessMode::SystemId,
         };
         let missing =
             exit.err.lines().filter_map(|line| line.split_once("is missing PV ")).map(|(_, disk)| disk);
-        Ok(Group {
+        Ok(VgProperties {
             access,
             owner: owner.to_owned(),
             tags: words(tags),
@@ -142,12 +145,13 @@ impl Volumes<'_> {
     }
 
     /// Checks that `vg_access_mode` matches the group. rgmanager's agent takes the mode from the group instead.
-    fn check_access(&self, group: &Group) -> Done<()> {
+    fn check_access(&self, group: &VgProperties) -> StepResult<()> {
         if self.is_rgmanagers {
             return Ok(());
         }
         let word = required(self.call, "vg_access_mode")?;
-        let fitting = ACCESS.iter().find(|(_, access)| *access == group.access).map_or("", |(word, _)| word);
+        let fitting =
+            ACCESS_MODES.iter().find(|(_, access)| *access == group.access).map_or("", |(word, _)| word);
         if word != fitting {
             return Err(wrong(format!(
                 "vg_access_mode is '{word}'; for {} as it is, {fitting} is right",
@@ -158,7 +162,7 @@ impl Volumes<'_> {
     }
 
     /// The ownership tag. rgmanager uses the node's name.
-    fn tag(&self) -> Done<&str> {
+    fn tag(&self) -> StepResult<&str> {
         match self.is_rgmanagers {
             true => name(
                 "the node",
@@ -170,7 +174,7 @@ impl Volumes<'_> {
 
     /// Returns the tagging command, the object to tag, and its current tags. For a single volume, rgmanager tags the volume
     /// instead of the group.
-    fn tagged(&self, group: &Group) -> Done<(&'static str, String, Vec<String>)> {
+    fn tagged(&self, group: &VgProperties) -> StepResult<(&'static str, String, Vec<String>)> {
         if self.is_rgmanagers && self.volume.is_some() {
             let tags = self.lvm("lvs", &["--noheadings", "-o", "lv_tags", &self.path()])?.out;
             return Ok(("lvchange", self.path(), words(&tags)));
@@ -178,7 +182,7 @@ impl Volumes<'_> {
         Ok(("vgchange", self.group.to_owned(), group.tags.clone()))
     }
 
-    fn take_tag(&self, group: &Group) -> Done<()> {
+    fn take_tag(&self, group: &VgProperties) -> StepResult<()> {
         let (own, (command, what, tags)) = (self.tag()?, self.tagged(group)?);
         let mut change: Vec<&str> =
             tags.iter().filter(|tag| *tag != own).flat_map(|tag| ["--deltag", tag]).collect();
@@ -192,12 +196,12 @@ impl Volumes<'_> {
         }
     }
 
-    fn take_system_id(&self, group: &Group) -> Done<()> {
+    fn take_system_id(&self, group: &VgProperties) -> StepResult<()> {
         let said = self.lvm("lvm", &["systemid"])?.out;
         let own = said.split_once(':').map_or("", |(_, id)| id.trim());
         if own.is_empty() {
             let why = "this node has no system ID; global/system_id_source of lvm.conf gives it one";
-            return Err(Outcome::because(Code::InvalidParameter, why));
+            return Err(AgentOutcome::because(OcfCode::InvalidParameter, why));
         }
         if own == group.owner {
             return Ok(());
@@ -208,7 +212,7 @@ impl Volumes<'_> {
             .map(drop)
     }
 
-    fn start(&self) -> Done<()> {
+    fn start(&self) -> StepResult<()> {
         let is_shared = match given(self.call, "activation_mode") {
             None | Some("exclusive") => false,
             Some("shared") => true,
@@ -224,7 +228,7 @@ impl Volumes<'_> {
                 self.group, group.warnings
             )));
         }
-        let has_locks = matches!(group.access, Access::Lvmlockd | Access::Clvmd);
+        let has_locks = matches!(group.access, VgAccessMode::Lvmlockd | VgAccessMode::Clvmd);
         let is_clone = meta(self.call, "clone_max").is_some_and(|most| !["0", "1"].contains(&most));
         if !has_locks && (is_shared || is_clone) {
             return Err(wrong(format!("{} has no locks, and cannot be active on several nodes", self.group)));
@@ -232,16 +236,16 @@ impl Volumes<'_> {
         let (path, list) = (self.path(), format!("activation{{volume_list=[\"@{}\"]}}", self.tag()?));
         let mut change = match (group.access, is_shared) {
             // -asy would activate it on all nodes, including those that do not run the clone.
-            (Access::Clvmd, true) => vec!["-aly"],
-            (Access::Lvmlockd, true) => vec!["-asy"],
-            (Access::Clvmd | Access::Lvmlockd, false) => vec!["-aey"],
-            (Access::SystemId, _) => self.take_system_id(&group).map(|()| vec!["-ay"])?,
-            (Access::Tagging, _) => {
+            (VgAccessMode::Clvmd, true) => vec!["-aly"],
+            (VgAccessMode::Lvmlockd, true) => vec!["-asy"],
+            (VgAccessMode::Clvmd | VgAccessMode::Lvmlockd, false) => vec!["-aey"],
+            (VgAccessMode::SystemId, _) => self.take_system_id(&group).map(|()| vec!["-ay"])?,
+            (VgAccessMode::Tagging, _) => {
                 self.take_tag(&group)?;
                 vec!["-ay", "--config", &list]
             }
         };
-        if group.access == Access::Lvmlockd {
+        if group.access == VgAccessMode::Lvmlockd {
             self.lvm("vgchange", &["--lockstart", self.group])?;
         }
         change.extend(group.is_partial.then_some("--partial").into_iter().chain([path.as_str()]));
@@ -253,7 +257,7 @@ impl Volumes<'_> {
         }
     }
 
-    fn stop(&self) -> Done<()> {
+    fn stop(&self) -> StepResult<()> {
         if !self.is_active()? {
             return Ok(());
         }
@@ -269,13 +273,13 @@ impl Volumes<'_> {
         Ok(())
     }
 
-    fn give_tag_up(&self) -> Done<()> {
+    fn give_tag_up(&self) -> StepResult<()> {
         let group = self.look()?;
-        if group.access != Access::Tagging {
+        if group.access != VgAccessMode::Tagging {
             return Ok(());
         }
         let (own, (command, what, tags)) = (self.tag()?, self.tagged(&group)?);
-        let is_needed = command == "vgchange" && Volumes { volume: None, ..*self }.is_active()?;
+        let is_needed = command == "vgchange" && LvmAgent { volume: None, ..*self }.is_active()?;
         if tags.iter().any(|tag| tag == own) && !is_needed {
             self.lvm(command, &["--deltag", own, &what])?;
         }

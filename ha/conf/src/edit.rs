@@ -7,13 +7,13 @@ use std::ops::Range;
 use roxmltree::{Document, Node};
 
 use crate::xml::{elements, escape, is_name, is_text, named, open};
-use crate::{Parameters, Problem};
+use crate::{Diagnostic, Parameters};
 
 /// Why an edit was rejected. The messages follow ccs_tool's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EditError {
     /// The file is not well-formed XML.
-    Malformed(Problem),
+    Malformed(Diagnostic),
     /// There is no such section.
     NoSection(&'static str),
     /// `config_version` is missing, is not a number, or cannot be incremented.
@@ -140,7 +140,7 @@ impl Default for NewNode {
 }
 
 impl NewNode {
-    fn lines(&self) -> Lines {
+    fn lines(&self) -> IndentedLines {
         let open = format!(
             "<clusternode name=\"{}\" votes=\"{}\" nodeid=\"{}\"",
             escape(&self.name),
@@ -148,7 +148,7 @@ impl NewNode {
             self.id
         );
         if self.alternative.is_none() && self.fence.is_none() {
-            return Lines(vec![(0, open + "/>")]);
+            return IndentedLines(vec![(0, open + "/>")]);
         }
         let mut lines = vec![(0, open + ">")];
         lines.extend(self.alternative.iter().map(|a| (1, format!("<altname name=\"{}\"/>", escape(a)))));
@@ -160,7 +160,7 @@ impl NewNode {
             lines.push((1, "</fence>".into()));
         }
         lines.push((0, "</clusternode>".into()));
-        Lines(lines)
+        IndentedLines(lines)
     }
 }
 
@@ -242,7 +242,7 @@ pub fn add_fence(text: &str, name: &str, agent: &str, parameters: &Parameters) -
         escape(agent),
         attributes(&options)
     );
-    let edits = vec![next_version(&document)?, insertion(text, devices, &Lines(vec![(0, line)]))];
+    let edits = vec![next_version(&document)?, insertion(text, devices, &IndentedLines(vec![(0, line)]))];
     Ok(apply(text, edits))
 }
 
@@ -287,9 +287,9 @@ pub(crate) fn attributes(parameters: &Parameters) -> String {
 }
 
 /// Lines of XML to write, each with its nesting depth.
-struct Lines(Vec<(usize, String)>);
+struct IndentedLines(Vec<(usize, String)>);
 
-impl Lines {
+impl IndentedLines {
     fn text(&self, indent: &str, step: &str, end: &str) -> String {
         let line = |(depth, line): &(usize, String)| format!("{indent}{}{line}", step.repeat(*depth));
         self.0.iter().map(line).collect::<Vec<_>>().join(end)
@@ -297,21 +297,21 @@ impl Lines {
 }
 
 /// A range of the text and its replacement.
-type Edit = (Range<usize>, String);
+type TextEdit = (Range<usize>, String);
 
-fn apply(text: &str, mut edits: Vec<Edit>) -> String {
+fn apply(text: &str, mut edits: Vec<TextEdit>) -> String {
     edits.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
     let mut text = text.to_owned();
     edits.into_iter().for_each(|(range, new)| text.replace_range(range, &new));
     text
 }
 
-fn next_version(document: &Document) -> Result<Edit, EditError> {
+fn next_version(document: &Document) -> Result<TextEdit, EditError> {
     version_after(document, 0)
 }
 
 /// Returns the edit that raises `config_version` above both its current value and `taken`.
-fn version_after(document: &Document, taken: u64) -> Result<Edit, EditError> {
+fn version_after(document: &Document, taken: u64) -> Result<TextEdit, EditError> {
     let version = document.root_element().attribute_node("config_version").ok_or(EditError::NoVersion)?;
     let taken = i32::try_from(taken).unwrap_or(i32::MAX);
     let present = version.value().trim().parse::<i32>().ok().filter(|v| *v >= 0);
@@ -326,7 +326,7 @@ fn indent(text: &str, at: usize) -> Option<&str> {
 }
 
 /// Returns the edit that appends `lines` to `parent`, indented like its other children.
-fn insertion(text: &str, parent: Node, lines: &Lines) -> Edit {
+fn insertion(text: &str, parent: Node, lines: &IndentedLines) -> TextEdit {
     let range = parent.range();
     let whole = text.get(range.clone()).unwrap_or_default();
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
@@ -357,7 +357,7 @@ fn parent_tag(whole: &str) -> &str {
 }
 
 /// Returns the edit that removes an element, and also its line if nothing else is on that line.
-fn removal(text: &str, node: Node) -> Edit {
+fn removal(text: &str, node: Node) -> TextEdit {
     let range = node.range();
     let after = text.get(range.end..).unwrap_or_default();
     let alone = after.trim_start_matches([' ', '\t', '\r']).starts_with('\n');

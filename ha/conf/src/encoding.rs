@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::Problem;
+use crate::Diagnostic;
 
 /// The XML declaration must end within this many bytes.
 const DECLARATION_BYTES_MAX: usize = 256;
 /// The Windows-1252 characters for 0x80 to 0x9f.
-const WINDOWS: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
+const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
 /// The characters in which ISO-8859-15 differs from ISO-8859-1.
 const LATIN_9: [(u8, char); 8] =
     [(0xa4, '€'), (0xa6, 'Š'), (0xa8, 'š'), (0xb4, 'Ž'), (0xb8, 'ž'), (0xbc, 'Œ'), (0xbd, 'œ'), (0xbe, 'Ÿ')];
@@ -38,7 +38,7 @@ impl Encoding {
         let own = match self {
             Encoding::Latin9 => LATIN_9.iter().find(|(b, _)| *b == byte).map(|(_, c)| *c),
             Encoding::Windows if (0x80..0xa0).contains(&byte) => {
-                WINDOWS.chars().nth(usize::from(byte) - 0x80)
+                WINDOWS_1252.chars().nth(usize::from(byte) - 0x80)
             }
             _ => None,
         };
@@ -48,7 +48,7 @@ impl Encoding {
 
 /// Decodes a file. If it declares another encoding, the declaration is changed to UTF-8, because this node and all others handle
 /// the file as UTF-8 from here on.
-pub fn text(bytes: &[u8]) -> Result<String, Problem> {
+pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
     let utf16 = |big| sixteen(&bytes[2..], big).map(|text| retold(&text));
     match bytes {
         [0xfe, 0xff, ..] => return utf16(true),
@@ -67,12 +67,12 @@ pub fn text(bytes: &[u8]) -> Result<String, Problem> {
                 "the encoding {:?} is not known here: save it as UTF-8",
                 declared.unwrap_or_default()
             );
-            Err(Problem { line: 1, column: 1, message })
+            Err(Diagnostic { line: 1, column: 1, message })
         }
     }
 }
 
-fn utf8(bytes: &[u8], declared: bool) -> Result<String, Problem> {
+fn utf8(bytes: &[u8], declared: bool) -> Result<String, Diagnostic> {
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|e| {
         let (before, rest) = bytes.split_at(e.valid_up_to());
         let before = String::from_utf8_lossy(before);
@@ -83,11 +83,11 @@ fn utf8(bytes: &[u8], declared: bool) -> Result<String, Problem> {
              encoding=\"ISO-8859-1\"?>",
             char::from(byte)
         );
-        Problem::at(&before, before.len(), message)
+        Diagnostic::at(&before, before.len(), message)
     })
 }
 
-fn sixteen(bytes: &[u8], big: bool) -> Result<String, Problem> {
+fn sixteen(bytes: &[u8], big: bool) -> Result<String, Diagnostic> {
     let unit = |pair: &[u8]| {
         let pair = [pair.first().copied().unwrap_or_default(), pair.get(1).copied().unwrap_or_default()];
         if big { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
@@ -95,7 +95,11 @@ fn sixteen(bytes: &[u8], big: bool) -> Result<String, Problem> {
     let mut text = String::new();
     for letter in char::decode_utf16(bytes.chunks(2).map(unit)) {
         let Ok(letter) = letter else {
-            return Err(Problem::at(&text, text.len(), "this is no UTF-16: save the file as UTF-8".into()));
+            return Err(Diagnostic::at(
+                &text,
+                text.len(),
+                "this is no UTF-16: save the file as UTF-8".into(),
+            ));
         };
         text.push(letter);
     }

@@ -5,42 +5,44 @@
 //!   verbatim.
 //! - The services in the `rm` section ([`rm`]).
 //! - Text edits that follow ccs_tool's rules ([`add_node`], [`update`]), and edits of services and fencing ([`draft`]).
-//! - The quorum disk ([`qdisk`]), and the cluster state that is stored on it ([`memory`]).
-//! - The fence agent API ([`agent`]).
+//! - The quorum disk ([`qdisk`]), and the cluster state that is stored on it ([`qdisk_record`]).
+//! - The fence agent API ([`fence_agent`]).
 
-pub mod agent;
-mod devices;
+mod diagnostics;
 pub mod draft;
 mod edit;
 mod encoding;
-mod findings;
+pub mod fence_agent;
+mod fence_devices;
+mod fence_request;
 mod list;
-pub mod memory;
 mod model;
 mod parse;
 pub mod qdisk;
-mod request;
+pub mod qdisk_record;
 mod reservations;
 pub mod rm;
-mod rules;
 mod schema;
-mod server;
+mod server_address;
+mod validate;
 mod write;
 mod xml;
 
-pub use devices::{Known, check_agents};
+pub use diagnostics::{Diagnostic, PROBLEMS_MAX};
 pub use edit::{
     EditError, NewNode, Skeleton, add_fence, add_node, add_node_ids, create, delete_fence, delete_node,
     fence_users, options, set_votes,
 };
 pub use encoding::text;
-pub use findings::{PROBLEMS_MAX, Problem};
-pub use list::{Update, UpdateError, list_fences, list_nodes, update};
+pub use fence_devices::{AgentProbe, check_agents};
+pub use fence_request::{
+    AGENT_DIRS, FenceDeviceRequest, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off,
+};
+pub use list::{ConfUpdate, UpdateError, list_fences, list_nodes, update};
 pub use model::*;
-pub use parse::{Reading, parse, read};
-pub use request::{AGENT_FOLDERS, PERSON, RESERVATIONS, Request, STORAGE, agent_name, cuts_off};
+pub use parse::{ParsedConf, parse, read};
 pub use reservations::ReservationKeys;
-pub use rules::NAME_BYTES_MAX;
-pub use server::server;
+pub use server_address::server;
+pub use validate::NAME_BYTES_MAX;
 pub use write::write;
 pub use xml::BYTES_MAX;

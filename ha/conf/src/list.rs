@@ -6,7 +6,7 @@ use roxmltree::Node;
 
 use crate::edit::{EditError, section};
 use crate::xml::{named, open};
-use crate::{ClusterConf, Problem, parse};
+use crate::{ClusterConf, Diagnostic, parse};
 
 /// Formats the output of `ccs_tool lsnode`. `verbose` corresponds to `-v`.
 pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
@@ -69,14 +69,14 @@ fn properties(node: Node, prefix: &str, told: &[&str]) -> String {
 
 /// A configuration that is a valid replacement for the current one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Update {
+pub struct ConfUpdate {
     /// The previous version.
     pub from: u64,
     /// The new configuration.
     pub conf: ClusterConf,
 }
 
-impl std::fmt::Display for Update {
+impl std::fmt::Display for ConfUpdate {
     /// Prints ccs_tool's message for an update that has reached all nodes.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         writeln!(f, "Config file updated from version {} to {}\n", self.from, self.conf.version)?;
@@ -111,15 +111,15 @@ pub enum UpdateError {
     },
     /// The file is invalid.
     #[error("{}\n\nFailed to update config file.", lines(.0))]
-    Problems(Vec<Problem>),
+    Problems(Vec<Diagnostic>),
 }
 
-fn lines(problems: &[Problem]) -> String {
-    problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n")
+fn lines(problems: &[Diagnostic]) -> String {
+    problems.iter().map(Diagnostic::to_string).collect::<Vec<_>>().join("\n")
 }
 
 /// Checks whether `proposed` may replace `current` (`ccs_tool update`).
-pub fn update(current: &ClusterConf, proposed: &str) -> Result<Update, UpdateError> {
+pub fn update(current: &ClusterConf, proposed: &str) -> Result<ConfUpdate, UpdateError> {
     let conf = parse(proposed).map_err(UpdateError::Problems)?;
     if conf.name != current.name {
         return Err(UpdateError::OtherCluster { current: current.name.clone(), proposed: conf.name });
@@ -127,5 +127,5 @@ pub fn update(current: &ClusterConf, proposed: &str) -> Result<Update, UpdateErr
     if conf.version <= current.version {
         return Err(UpdateError::NotNewer { current: current.version, proposed: conf.version });
     }
-    Ok(Update { from: current.version, conf })
+    Ok(ConfUpdate { from: current.version, conf })
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use roxmltree::Node as Xml;
 
-use crate::findings::{Findings, place, shown, start};
+use crate::diagnostics::{Diagnostics, place, shown, start};
 use crate::model::{INTERVALS_MAX, TOKEN_DEFAULT_MS};
-use crate::schema::{CLUSTER, Element, Rule};
+use crate::schema::{CLUSTER, ElementRule, ElementSchema};
 use crate::xml::{elements, named, open, part};
 use crate::{
-    ClusterConf, ClusterNode, Cman, FenceDaemon, Heuristic, Method, MethodDevice, Parameters, Problem,
-    Quorumd, Timers, rules,
+    ClusterConf, ClusterNode, Cman, Diagnostic, FenceDaemon, Heuristic, Method, MethodDevice, Parameters,
+    Quorumd, Timers, validate,
 };
 
 /// The largest number that the RHCS tools can represent.
@@ -21,39 +21,39 @@ const VOTES_MAX: u32 = 255;
 
 /// The result of parsing a valid cluster.conf.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct ParsedConf {
     /// The parsed configuration.
     pub conf: ClusterConf,
     /// Accepted settings that have no effect or a different effect in Plinth, each with the reason.
-    pub notes: Vec<Problem>,
+    pub notes: Vec<Diagnostic>,
     /// Nodes that cannot be fenced, and fence devices that can never succeed.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<Diagnostic>,
 }
 
 /// Parses `text`. If it is invalid, returns all its problems.
-pub fn parse(text: &str) -> Result<ClusterConf, Vec<Problem>> {
+pub fn parse(text: &str) -> Result<ClusterConf, Vec<Diagnostic>> {
     read(text).map(|r| r.conf)
 }
 
 /// Parses `text`, and also reports settings that have no effect and devices that can never fence.
-pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
+pub fn read(text: &str) -> Result<ParsedConf, Vec<Diagnostic>> {
     let document = open(text).map_err(|p| vec![p])?;
     let root = document.root_element();
-    let mut found = Findings::default();
+    let mut found = Diagnostics::default();
     if root.tag_name().name() != CLUSTER.name {
         let message = format!("the outermost element is {}; cluster is right", shown(root.tag_name().name()));
-        return Err(vec![Problem::at(text, start(root), message)]);
+        return Err(vec![Diagnostic::at(text, start(root), message)]);
     }
     check(&mut found, root, &CLUSTER);
     let conf = cluster(&mut found, root, text);
-    rules::check(&mut found, root, &conf);
-    found.finish(text).map(|(notes, warnings)| Reading { conf, notes, warnings })
+    validate::check(&mut found, root, &conf);
+    found.finish(text).map(|(notes, warnings)| ParsedConf { conf, notes, warnings })
 }
 
 /// Checks all element and attribute names in `node` against the schema. Recurses no deeper than the schema.
-fn check(found: &mut Findings, node: Xml, schema: &Element) {
+fn check(found: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     let here = schema.name;
-    if matches!(schema.rule, Rule::Foreign | Rule::Unused(_)) {
+    if matches!(schema.rule, ElementRule::Foreign | ElementRule::Unused(_)) {
         return;
     }
     if let Some(namespace) = node.namespaces().next() {
@@ -66,7 +66,7 @@ fn check(found: &mut Findings, node: Xml, schema: &Element) {
             found.problem(at, format!("{} has a prefix, and none is known here", shown(a.name())));
             continue;
         }
-        if schema.read.contains(&a.name()) || schema.rule == Rule::Agent {
+        if schema.read.contains(&a.name()) || schema.rule == ElementRule::Agent {
             continue;
         }
         if let Some((why, _)) = schema.unused.iter().find(|(_, names)| names.contains(&a.name())) {
@@ -100,23 +100,23 @@ fn check(found: &mut Findings, node: Xml, schema: &Element) {
             continue;
         };
         match inner.rule {
-            Rule::Once | Rule::Foreign if !seen.insert((inner.name, "")) => {
+            ElementRule::Once | ElementRule::Foreign if !seen.insert((inner.name, "")) => {
                 found.problem(start(child), format!("a second {name}: everything belongs into the first"));
             }
-            Rule::Parts => {
+            ElementRule::Parts => {
                 for a in child.attributes().filter(|a| !seen.insert((inner.name, a.name()))) {
                     let message = format!("a second {}: another {name} says it already", a.name());
                     found.problem(a.range().start, message);
                 }
             }
-            Rule::Unused(why) => found.note(start(child), format!("{name} has no effect: {why}")),
+            ElementRule::Unused(why) => found.note(start(child), format!("{name} has no effect: {why}")),
             _ => {}
         }
         check(found, child, inner);
     }
 }
 
-fn cluster(found: &mut Findings, root: Xml, text: &str) -> ClusterConf {
+fn cluster(found: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf {
     let section = |name| named(root, name).next();
     let mut conf = ClusterConf {
         name: found.required(root, "name").unwrap_or_default().to_owned(),
@@ -149,7 +149,7 @@ fn cluster(found: &mut Findings, root: Xml, text: &str) -> ClusterConf {
     conf
 }
 
-fn cman(found: &mut Findings, root: Xml) -> Cman {
+fn cman(found: &mut Diagnostics, root: Xml) -> Cman {
     let of = |name| part(root, "cman", name);
     if let Some((cman, which)) =
         of("auto_tie_breaker_node").map(|c| (c, c.attribute("auto_tie_breaker_node").unwrap_or_default()))
@@ -176,7 +176,7 @@ fn cman(found: &mut Findings, root: Xml) -> Cman {
     }
 }
 
-fn timers(found: &mut Findings, root: Xml) -> Timers {
+fn timers(found: &mut Diagnostics, root: Xml) -> Timers {
     let mut ms = |name| part(root, "totem", name).and_then(|t| found.number(t, name, 1..=NUMBER_MAX));
     let (token, consensus, join) = (ms("token"), ms("consensus"), ms("join"));
     let heartbeat = named(root, "heartbeat").next();
@@ -192,7 +192,7 @@ fn timers(found: &mut Findings, root: Xml) -> Timers {
     }
 }
 
-fn fence_daemon(found: &mut Findings, root: Xml) -> FenceDaemon {
+fn fence_daemon(found: &mut Diagnostics, root: Xml) -> FenceDaemon {
     let default = FenceDaemon::default();
     let of = |name| part(root, "fence_daemon", name);
     let mut seconds = |name| of(name).and_then(|d| found.number(d, name, 0..=NUMBER_MAX));
@@ -210,7 +210,7 @@ fn fence_daemon(found: &mut Findings, root: Xml) -> FenceDaemon {
     }
 }
 
-fn cluster_node(found: &mut Findings, node: Xml) -> ClusterNode {
+fn cluster_node(found: &mut Diagnostics, node: Xml) -> ClusterNode {
     if node.attribute("nodeid").is_none() {
         found.problem(
             start(node),
@@ -236,7 +236,7 @@ fn cluster_node(found: &mut Findings, node: Xml) -> ClusterNode {
 }
 
 /// Parses a `fencedevice` or `device`. Values must not contain newlines, because the agent reads its parameters line by line.
-fn fence_device(found: &mut Findings, device: Xml) -> MethodDevice {
+fn fence_device(found: &mut Diagnostics, device: Xml) -> MethodDevice {
     let name = found.required(device, "name").unwrap_or_default().to_owned();
     let mut parameters = Parameters::new();
     for a in device.attributes().filter(|a| a.name() != "name") {
@@ -249,7 +249,7 @@ fn fence_device(found: &mut Findings, device: Xml) -> MethodDevice {
     MethodDevice { name, parameters }
 }
 
-fn quorumd(found: &mut Findings, disk: Xml, token_ms: u32, nodes: usize) -> Quorumd {
+fn quorumd(found: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize) -> Quorumd {
     let interval = found.number(disk, "interval", 1..=3600).unwrap_or(1);
     let tko = found.number(disk, "tko", 1..=INTERVALS_MAX);
     let follows = Quorumd::timed(interval, tko.unwrap_or_else(|| Quorumd::default_tko(interval, token_ms)));
@@ -296,7 +296,7 @@ fn quorumd(found: &mut Findings, disk: Xml, token_ms: u32, nodes: usize) -> Quor
 }
 
 /// Parses a heuristic. `patience` is the number of seconds for which the quorum disk tolerates a node that does not write.
-fn heuristic(found: &mut Findings, node: Xml, patience: u32) -> Heuristic {
+fn heuristic(found: &mut Diagnostics, node: Xml, patience: u32) -> Heuristic {
     let (interval, tko) = Heuristic::timed(patience);
     Heuristic {
         program: found.required(node, "program").unwrap_or_default().to_owned(),

@@ -75,7 +75,7 @@ impl Layout {
 
 /// Why a block is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum BlockError {
     /// The block is shorter than a shared header.
     #[error("it is too short")]
     Short,
@@ -115,60 +115,60 @@ fn seal(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies a block's checksums, and returns its view field and its data.
-fn unseal(block: &[u8]) -> Result<(u64, Fields<'_>), Damage> {
-    let (shared, data) = block.split_first_chunk::<SHARED_BYTES>().ok_or(Damage::Short)?;
+fn unseal(block: &[u8]) -> Result<(u64, FieldReader<'_>), BlockError> {
+    let (shared, data) = block.split_first_chunk::<SHARED_BYTES>().ok_or(BlockError::Short)?;
     if shared.iter().all(|b| *b == 0) {
-        return Err(Damage::Blank);
+        return Err(BlockError::Blank);
     }
-    let mut fields = Fields(shared);
+    let mut fields = FieldReader(shared);
     let (magic, sum) = (fields.le32()?, fields.le32()?);
     let (data_sum, length) = (fields.le32()?, fields.le32()?);
     let view = u64::from_le_bytes(fields.take()?);
     let (head, tail) = shared.split_at(8);
     if crc32(&[&head[..4], &[0; 4], tail].concat()) != sum || magic != SHARED_MAGIC {
-        return Err(Damage::Header);
+        return Err(BlockError::Header);
     }
-    let data = usize::try_from(length).ok().and_then(|length| data.get(..length)).ok_or(Damage::Data)?;
+    let data = usize::try_from(length).ok().and_then(|length| data.get(..length)).ok_or(BlockError::Data)?;
     if crc32(data) != data_sum {
-        return Err(Damage::Data);
+        return Err(BlockError::Data);
     }
-    Ok((view, Fields(data)))
+    Ok((view, FieldReader(data)))
 }
 
 /// Reads consecutive fields from a byte slice.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
-        let (field, rest) = self.0.split_first_chunk::<N>().ok_or(Damage::Foreign)?;
+impl FieldReader<'_> {
+    fn take<const N: usize>(&mut self) -> Result<[u8; N], BlockError> {
+        let (field, rest) = self.0.split_first_chunk::<N>().ok_or(BlockError::Foreign)?;
         self.0 = rest;
         Ok(*field)
     }
 
-    fn le32(&mut self) -> Result<u32, Damage> {
+    fn le32(&mut self) -> Result<u32, BlockError> {
         self.take().map(u32::from_le_bytes)
     }
 
-    fn be16(&mut self) -> Result<u16, Damage> {
+    fn be16(&mut self) -> Result<u16, BlockError> {
         self.take().map(u16::from_be_bytes)
     }
 
-    fn be32(&mut self) -> Result<u32, Damage> {
+    fn be32(&mut self) -> Result<u32, BlockError> {
         self.take().map(u32::from_be_bytes)
     }
 
-    fn be64(&mut self) -> Result<u64, Damage> {
+    fn be64(&mut self) -> Result<u64, BlockError> {
         self.take().map(u64::from_be_bytes)
     }
 
-    fn text<const N: usize>(&mut self) -> Result<String, Damage> {
+    fn text<const N: usize>(&mut self) -> Result<String, BlockError> {
         let field: [u8; N] = self.take()?;
         let end = field.iter().position(|b| *b == 0).unwrap_or(N);
         let letters = String::from_utf8_lossy(&field[..end]);
         Ok(letters.chars().map(|c| if c.is_control() { '?' } else { c }).collect())
     }
 
-    fn duration(&mut self) -> Result<Duration, Damage> {
+    fn duration(&mut self) -> Result<Duration, BlockError> {
         let time = Duration::from_secs(self.be32()?.into()) + Duration::from_micros(self.be32()?.into());
         Ok(time.min(DURATION_MAX))
     }
@@ -217,10 +217,10 @@ impl Header {
     }
 
     /// Reads the block at [`Layout::header`].
-    pub fn decode(block: &[u8]) -> Result<Header, Damage> {
+    pub fn decode(block: &[u8]) -> Result<Header, BlockError> {
         let (_, mut data) = unseal(block)?;
         if data.be32()? != HEADER_MAGIC {
-            return Err(Damage::Foreign);
+            return Err(BlockError::Foreign);
         }
         let version = data.be32()?;
         let created_s = data.be64()?;
@@ -253,7 +253,7 @@ impl Header {
 
 /// The state that a node reports. The variants are in the order of qdiskd's numeric codes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum SlotState {
     /// Not running.
     #[default]
     None,
@@ -267,21 +267,21 @@ pub enum State {
     Master,
 }
 
-impl State {
-    const ALL: [(u8, State, &'static str); 5] = [
-        (0, State::None, "None"),
-        (1, State::Evicted, "Evicted"),
-        (2, State::Initializing, "Initializing"),
-        (5, State::Running, "Running"),
-        (6, State::Master, "Master"),
+impl SlotState {
+    const ALL: [(u8, SlotState, &'static str); 5] = [
+        (0, SlotState::None, "None"),
+        (1, SlotState::Evicted, "Evicted"),
+        (2, SlotState::Initializing, "Initializing"),
+        (5, SlotState::Running, "Running"),
+        (6, SlotState::Master, "Master"),
     ];
 
-    fn entry(self) -> (u8, State, &'static str) {
+    fn entry(self) -> (u8, SlotState, &'static str) {
         Self::ALL.into_iter().find(|(_, s, _)| *s == self).unwrap_or_default()
     }
 }
 
-impl std::fmt::Display for State {
+impl std::fmt::Display for SlotState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.entry().2)
     }
@@ -289,7 +289,7 @@ impl std::fmt::Display for State {
 
 /// A node's message to the others in the master election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Message {
+pub enum ElectionMessage {
     /// No message.
     #[default]
     None,
@@ -303,15 +303,21 @@ pub enum Message {
     Mask,
 }
 
-impl Message {
-    const ALL: [Message; 5] = [Message::None, Message::Bid, Message::Ack, Message::Nack, Message::Mask];
+impl ElectionMessage {
+    const ALL: [ElectionMessage; 5] = [
+        ElectionMessage::None,
+        ElectionMessage::Bid,
+        ElectionMessage::Ack,
+        ElectionMessage::Nack,
+        ElectionMessage::Mask,
+    ];
 }
 
 /// A set of nodes as a bitmask.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Nodes(u64);
+pub struct NodeMask(u64);
 
-impl Nodes {
+impl NodeMask {
     /// Whether the set contains `node`.
     pub fn contains(self, node: NodeId) -> bool {
         self.iter().any(|n| n == node)
@@ -323,15 +329,15 @@ impl Nodes {
     }
 }
 
-impl FromIterator<NodeId> for Nodes {
+impl FromIterator<NodeId> for NodeMask {
     /// Skips nodes that have no slot.
     fn from_iter<I: IntoIterator<Item = NodeId>>(nodes: I) -> Self {
         let bit = |n: NodeId| (1..=SLOTS as u32).contains(&n.0).then(|| 1u64 << (n.0 - 1));
-        Nodes(nodes.into_iter().filter_map(bit).fold(0, |mask, bit| mask | bit))
+        NodeMask(nodes.into_iter().filter_map(bit).fold(0, |mask, bit| mask | bit))
     }
 }
 
-impl std::fmt::Debug for Nodes {
+impl std::fmt::Debug for NodeMask {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_set().entries(self.iter().map(|n| n.0)).finish()
     }
@@ -339,7 +345,7 @@ impl std::fmt::Debug for Nodes {
 
 /// A node's slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct StatusBlock {
     /// The node that owns the slot.
     pub node: NodeId,
     /// The last writer: the node itself, or the master that evicted it. 0 means mkqdisk.
@@ -349,7 +355,7 @@ pub struct Status {
     /// The number of writes by this incarnation, starting at 1. qdiskd leaves it at 0.
     pub writes: u64,
     /// The node's state.
-    pub state: State,
+    pub state: SlotState,
     /// Flags: 1 for a message, 2 for a bid, 4 for a vote.
     pub flags: u16,
     /// The node's heuristic score.
@@ -363,37 +369,37 @@ pub struct Status {
     /// Changes each time the node starts.
     pub incarnation: u64,
     /// The election message to the other nodes.
-    pub message: Message,
+    pub message: ElectionMessage,
     /// The message's sequence number.
     pub sequence: u16,
     /// The message's argument, a node ID.
     pub argument: u32,
     /// The nodes that this node sees online.
-    pub online: Nodes,
+    pub online: NodeMask,
     /// In the master's slot: the members of its partition.
-    pub members: Nodes,
+    pub members: NodeMask,
 }
 
-impl Status {
+impl StatusBlock {
     /// Returns the initial status that mkqdisk writes to each slot.
-    pub fn unused(node: NodeId, written_s: u64) -> Status {
-        Status {
+    pub fn unused(node: NodeId, written_s: u64) -> StatusBlock {
+        StatusBlock {
             node,
             updated_by: NodeId(0),
             written_s,
             writes: 0,
-            state: State::None,
+            state: SlotState::None,
             flags: 0,
             score: 0,
             score_max: 0,
             cycle_average: Duration::ZERO,
             cycle_last: Duration::ZERO,
             incarnation: 0,
-            message: Message::None,
+            message: ElectionMessage::None,
             sequence: 0,
             argument: 0,
-            online: Nodes::default(),
-            members: Nodes::default(),
+            online: NodeMask::default(),
+            members: NodeMask::default(),
         }
     }
 
@@ -421,27 +427,28 @@ impl Status {
     }
 
     /// Reads the block at [`Layout::slot`] of `node`.
-    pub fn decode(node: NodeId, block: &[u8]) -> Result<Status, Damage> {
+    pub fn decode(node: NodeId, block: &[u8]) -> Result<StatusBlock, BlockError> {
         let (writes, mut data) = unseal(block)?;
         if data.be32()? != STATUS_MAGIC {
-            return Err(Damage::Foreign);
+            return Err(BlockError::Foreign);
         }
         let updated_by = NodeId(data.be32()?);
         let written_s = data.be64()?;
         let of = NodeId(data.be32()?);
         data.be32()?;
         let [state, _] = data.take()?;
-        let state = State::ALL.into_iter().find(|(code, ..)| *code == state).ok_or(Damage::Foreign)?.1;
+        let state =
+            SlotState::ALL.into_iter().find(|(code, ..)| *code == state).ok_or(BlockError::Foreign)?.1;
         let (flags, score, score_max) = (data.be16()?, data.be16()?, data.be16()?);
         let (cycle_average, cycle_last) = (data.duration()?, data.duration()?);
         let incarnation = u64::from_le_bytes(data.take()?);
-        let message = *Message::ALL.get(usize::from(data.be16()?)).ok_or(Damage::Foreign)?;
+        let message = *ElectionMessage::ALL.get(usize::from(data.be16()?)).ok_or(BlockError::Foreign)?;
         let (sequence, argument) = (data.be16()?, data.be32()?);
         let (online, members) = (u64::from_le_bytes(data.take()?), u64::from_le_bytes(data.take()?));
         if of != node {
-            return Err(Damage::OtherNode(of));
+            return Err(BlockError::OtherNode(of));
         }
-        Ok(Status {
+        Ok(StatusBlock {
             node,
             updated_by,
             written_s,
@@ -456,14 +463,14 @@ impl Status {
             message,
             sequence,
             argument,
-            online: Nodes(online),
-            members: Nodes(members),
+            online: NodeMask(online),
+            members: NodeMask(members),
         })
     }
 
     /// Formats the slot as `mkqdisk -L -d` prints it. Returns an empty string for an unused slot.
     pub fn listing(&self, date: impl Fn(u64) -> String) -> String {
-        if self.state == State::None {
+        if self.state == SlotState::None {
             return String::new();
         }
         let cycle = |t: Duration| format!("{}.{:06} seconds", t.as_secs(), t.subsec_micros());
@@ -486,7 +493,7 @@ impl Status {
 
 /// What a slot reveals about its node, compared with the previous read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beat {
+pub enum SlotLiveness {
     /// The node has written the slot since the previous read.
     Alive,
     /// No heartbeat: the slot is torn, unchanged or stale.
@@ -496,18 +503,20 @@ pub enum Beat {
 }
 
 /// Compares a slot with its last intact content.
-pub fn beat(before: Option<&Status>, now: &Result<Status, Damage>) -> Beat {
-    let Ok(now) = now else { return Beat::Silent };
+pub fn beat(before: Option<&StatusBlock>, now: &Result<StatusBlock, BlockError>) -> SlotLiveness {
+    let Ok(now) = now else { return SlotLiveness::Silent };
     match before {
-        None => Beat::New,
+        None => SlotLiveness::New,
         // A stale slot from an earlier incarnation has reappeared.
         Some(before) if before.incarnation > now.incarnation && before.written_s >= now.written_s => {
-            Beat::Silent
+            SlotLiveness::Silent
         }
-        Some(before) if before.incarnation != now.incarnation => Beat::New,
+        Some(before) if before.incarnation != now.incarnation => SlotLiveness::New,
         // A node that evicts another also writes the victim's slot.
-        Some(_) if now.updated_by != now.node => Beat::Silent,
-        Some(before) if (now.writes, now.written_s) > (before.writes, before.written_s) => Beat::Alive,
-        Some(_) => Beat::Silent,
+        Some(_) if now.updated_by != now.node => SlotLiveness::Silent,
+        Some(before) if (now.writes, now.written_s) > (before.writes, before.written_s) => {
+            SlotLiveness::Alive
+        }
+        Some(_) => SlotLiveness::Silent,
     }
 }

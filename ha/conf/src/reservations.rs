@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use base::NodeId;
 
-use crate::request::{RESERVATIONS, Request, agent_name};
+use crate::fence_request::{FenceDeviceRequest, SCSI_AGENT, agent_name};
 use crate::{ClusterConf, ClusterNode, MethodDevice};
 
 /// The keys that one node registers, by device name.
 #[derive(Debug)]
-pub struct ReservationKeys(BTreeMap<String, Key>);
+pub struct ReservationKeys(BTreeMap<String, ReservationKey>);
 
 impl ReservationKeys {
     /// Whether `next` would fence `node` with a different key from those that it has registered.
@@ -39,8 +39,8 @@ impl ClusterConf {
         let keys_of = |node: &ClusterNode| {
             let id = node.id;
             self.keys(node.unfence.iter()).into_values().map(move |key| match key {
-                Key::Default { .. } => (id, None),
-                Key::Given(digits) => (id, Some(digits)),
+                ReservationKey::Default { .. } => (id, None),
+                ReservationKey::Given(digits) => (id, Some(digits)),
             })
         };
         self.nodes.iter().filter(|node| node.id != victim).flat_map(keys_of).collect()
@@ -56,7 +56,7 @@ impl ClusterConf {
             && self.nodes.iter().zip(&other.nodes).all(is_same)
     }
 
-    fn keys<'a>(&self, devices: impl Iterator<Item = &'a MethodDevice>) -> BTreeMap<String, Key> {
+    fn keys<'a>(&self, devices: impl Iterator<Item = &'a MethodDevice>) -> BTreeMap<String, ReservationKey> {
         devices.filter_map(|device| Some((device.name.clone(), self.key(device)?))).collect()
     }
 
@@ -64,7 +64,11 @@ impl ClusterConf {
     ///
     /// # Errors
     /// The device can never fence that node.
-    pub fn fence_request(&self, node: &ClusterNode, device: &MethodDevice) -> Result<Request, String> {
+    pub fn fence_request(
+        &self,
+        node: &ClusterNode,
+        device: &MethodDevice,
+    ) -> Result<FenceDeviceRequest, String> {
         self.check_key(node, device)?;
         self.request(device)
     }
@@ -82,7 +86,7 @@ impl ClusterConf {
         let shares_it = |other: &&ClusterNode| {
             let mut own = other.unfence.iter().filter(|own| own.name == *name);
             other.id != node.id
-                && matches!(key, Key::Given(_))
+                && matches!(key, ReservationKey::Given(_))
                 && own.any(|own| self.key(own).as_ref() == Some(&key))
         };
         match self.nodes.iter().find(shares_it) {
@@ -96,27 +100,25 @@ impl ClusterConf {
 
     /// Returns the keys that `node` registers through the device `name`. If it does not unfence with that device, returns its
     /// keys for all others.
-    fn registered_keys(&self, node: &ClusterNode, name: &str) -> Vec<Key> {
+    fn registered_keys(&self, node: &ClusterNode, name: &str) -> Vec<ReservationKey> {
         let uses_it = node.unfence.iter().any(|device| device.name == name);
         let devices = node.unfence.iter().filter(|device| !uses_it || device.name == name);
         devices.filter_map(|device| self.key(device)).collect()
     }
 
     /// Returns the device's key, or `None` unless the agent is `fence_scsi`.
-    fn key(&self, device: &MethodDevice) -> Option<Key> {
-        let parameters = self.parameters(device).ok().filter(|all| agent_name(all) == RESERVATIONS)?;
+    fn key(&self, device: &MethodDevice) -> Option<ReservationKey> {
+        let parameters = self.parameters(device).ok().filter(|all| agent_name(all) == SCSI_AGENT)?;
         let digits =
             |key: &String| key.trim().trim_start_matches("0x").trim_start_matches('0').to_lowercase();
-        Some(
-            parameters
-                .get("key")
-                .map_or(Key::Default { cluster_id: self.cluster_id() }, |key| Key::Given(digits(key))),
-        )
+        Some(parameters.get("key").map_or(ReservationKey::Default { cluster_id: self.cluster_id() }, |key| {
+            ReservationKey::Given(digits(key))
+        }))
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Key {
+enum ReservationKey {
     /// Derived from the node ID and, for kernel disks, the cluster ID.
     Default {
         cluster_id: u16,

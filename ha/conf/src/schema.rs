@@ -2,7 +2,7 @@
 //! Lists those that Plinth reads, and those that occur in real files but have no effect, with the reason.
 
 /// The schema of one kind of element.
-pub(crate) struct Element {
+pub(crate) struct ElementSchema {
     pub name: &'static str,
     /// The attributes that Plinth reads.
     pub read: &'static [&'static str],
@@ -11,14 +11,14 @@ pub(crate) struct Element {
     /// If set, all other attributes are accepted, and have no effect for this reason.
     pub others: Option<&'static str>,
     /// The permitted child elements.
-    pub children: &'static [&'static Element],
+    pub children: &'static [&'static ElementSchema],
     /// How often the element may occur, and how it is checked.
-    pub rule: Rule,
+    pub rule: ElementRule,
 }
 
 /// How often an element may occur, and how it is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub(crate) enum ElementRule {
     /// At most once.
     Once,
     /// Several times, with different attributes. The occurrences are merged, as in RHCS.
@@ -33,39 +33,39 @@ pub(crate) enum Rule {
     Foreign,
 }
 
-const fn element(name: &'static str, read: &'static [&'static str], rule: Rule) -> Element {
-    Element { name, read, unused: &[], others: None, children: &[], rule }
+const fn element(name: &'static str, read: &'static [&'static str], rule: ElementRule) -> ElementSchema {
+    ElementSchema { name, read, unused: &[], others: None, children: &[], rule }
 }
 
-const fn once(name: &'static str, read: &'static [&'static str]) -> Element {
-    element(name, read, Rule::Once)
+const fn once(name: &'static str, read: &'static [&'static str]) -> ElementSchema {
+    element(name, read, ElementRule::Once)
 }
 
-const fn unused(name: &'static str, why: &'static str) -> Element {
-    element(name, &[], Rule::Unused(why))
+const fn unused(name: &'static str, why: &'static str) -> ElementSchema {
+    element(name, &[], ElementRule::Unused(why))
 }
 
-const PROCESS: &str = "it was about a process that is not here";
-const UNICAST: &str = "messages go to each node by itself";
-const KEY: &str = "all messages are encrypted with the cluster's key (plinth keygen)";
-const TOTEM: &str = "there is no ring that it could tune";
-const LINKS: &str = "all addresses of a node are used, and one that fails is left by itself";
-const WATCHED: &str = "a node that does not write in time is put out by the others";
-const PLOCKS: &str = "locks are part of the node daemon";
-const LOG: &str = "the node daemon has one log for everything";
-const PORT: &str = "all messages use the port of cman";
+const PROCESS_NOTE: &str = "it was about a process that is not here";
+const UNICAST_NOTE: &str = "messages go to each node by itself";
+const KEY_NOTE: &str = "all messages are encrypted with the cluster's key (plinth keygen)";
+const TOTEM_NOTE: &str = "there is no ring that it could tune";
+const LINKS_NOTE: &str = "all addresses of a node are used, and one that fails is left by itself";
+const IO_TIMEOUT_NOTE: &str = "a node that does not write in time is put out by the others";
+const PLOCKS_NOTE: &str = "locks are part of the node daemon";
+const LOG_NOTE: &str = "the node daemon has one log for everything";
+const PORT_NOTE: &str = "all messages use the port of cman";
 
-static DLM: Element = unused("dlm", PLOCKS);
-static GFS_CONTROLD: Element = unused("gfs_controld", PLOCKS);
-static LOGGING: Element = unused("logging", LOG);
-static GROUP: Element = unused("group", PROCESS);
-static CLVMD: Element = unused("clvmd", PROCESS);
-static FENCE_XVMD: Element = unused("fence_xvmd", PROCESS);
-static UIDGID: Element = unused("uidgid", PROCESS);
-static AISEXEC: Element = unused("aisexec", PROCESS);
-static EVENT: Element = unused("event", PROCESS);
+static DLM: ElementSchema = unused("dlm", PLOCKS_NOTE);
+static GFS_CONTROLD: ElementSchema = unused("gfs_controld", PLOCKS_NOTE);
+static LOGGING: ElementSchema = unused("logging", LOG_NOTE);
+static GROUP: ElementSchema = unused("group", PROCESS_NOTE);
+static CLVMD: ElementSchema = unused("clvmd", PROCESS_NOTE);
+static FENCE_XVMD: ElementSchema = unused("fence_xvmd", PROCESS_NOTE);
+static UIDGID: ElementSchema = unused("uidgid", PROCESS_NOTE);
+static AISEXEC: ElementSchema = unused("aisexec", PROCESS_NOTE);
+static EVENT: ElementSchema = unused("event", PROCESS_NOTE);
 
-pub(crate) static CLUSTER: Element = Element {
+pub(crate) static CLUSTER: ElementSchema = ElementSchema {
     unused: &[("only the name counts", &["alias"])],
     children: &[
         &CMAN,
@@ -89,7 +89,7 @@ pub(crate) static CLUSTER: Element = Element {
     ..once("cluster", &["name", "config_version"])
 };
 
-static CMAN: Element = Element {
+static CMAN: ElementSchema = ElementSchema {
     read: &[
         "two_node",
         "expected_votes",
@@ -103,47 +103,50 @@ static CMAN: Element = Element {
         "cluster_id",
     ],
     unused: &[
-        (PROCESS, &["ccsd_poll", "debug_mask", "disable_openais", "disallowed", "nodename"]),
-        (PROCESS, &["shutdown_timeout", "upgrading"]),
+        (PROCESS_NOTE, &["ccsd_poll", "debug_mask", "disable_openais", "disallowed", "nodename"]),
+        (PROCESS_NOTE, &["shutdown_timeout", "upgrading"]),
         ("the quorum disk has its own interval and tko", &["quorum_dev_poll"]),
-        (UNICAST, &["broadcast", "transport"]),
-        (KEY, &["keyfile"]),
+        (UNICAST_NOTE, &["broadcast", "transport"]),
+        (KEY_NOTE, &["keyfile"]),
         ("the id follows from the name as it always did; cluster_id sets another", &["hash_cluster_id"]),
         ("expected votes are agreed and kept by all nodes", &["expected_votes_tracking"]),
         ("totem's token says when a node is dead", &["deadnode_timeout", "hello_timer"]),
     ],
     children: &[&MULTICAST, &ALTMULTICAST],
-    ..element("cman", &[], Rule::Parts)
+    ..element("cman", &[], ElementRule::Parts)
 };
 
-static MULTICAST: Element = Element {
-    unused: &[(UNICAST, &["interface", "ttl"]), (PORT, &["port"])],
+static MULTICAST: ElementSchema = ElementSchema {
+    unused: &[(UNICAST_NOTE, &["interface", "ttl"]), (PORT_NOTE, &["port"])],
     ..once("multicast", &["addr"])
 };
 
-static ALTMULTICAST: Element = unused("altmulticast", UNICAST);
+static ALTMULTICAST: ElementSchema = unused("altmulticast", UNICAST_NOTE);
 
-static TOTEM_SECTION: Element = Element {
+static TOTEM_SECTION: ElementSchema = ElementSchema {
     unused: &[
-        (LINKS, &["rrp_mode", "rrp_autorecovery_check_timeout", "rrp_problem_count_mcast_threshold"]),
-        (LINKS, &["rrp_problem_count_threshold", "rrp_problem_count_timeout", "rrp_token_expired_timeout"]),
-        (KEY, &["crypto_accept", "crypto_cipher", "crypto_hash", "crypto_type", "keyfile", "secauth"]),
-        (UNICAST, &["transport"]),
-        (TOTEM, &["downcheck", "fail_recv_const", "heartbeat_failures_allowed", "hold", "max_messages"]),
-        (TOTEM, &["max_network_delay", "merge", "miss_count_const", "netmtu", "nodeid", "send_join"]),
-        (TOTEM, &["seqno_unchanged_const", "threads", "token_retransmit", "version", "vsftype"]),
-        (TOTEM, &["token_retransmits_before_loss_const", "window_size"]),
+        (LINKS_NOTE, &["rrp_mode", "rrp_autorecovery_check_timeout", "rrp_problem_count_mcast_threshold"]),
+        (
+            LINKS_NOTE,
+            &["rrp_problem_count_threshold", "rrp_problem_count_timeout", "rrp_token_expired_timeout"],
+        ),
+        (KEY_NOTE, &["crypto_accept", "crypto_cipher", "crypto_hash", "crypto_type", "keyfile", "secauth"]),
+        (UNICAST_NOTE, &["transport"]),
+        (TOTEM_NOTE, &["downcheck", "fail_recv_const", "heartbeat_failures_allowed", "hold", "max_messages"]),
+        (TOTEM_NOTE, &["max_network_delay", "merge", "miss_count_const", "netmtu", "nodeid", "send_join"]),
+        (TOTEM_NOTE, &["seqno_unchanged_const", "threads", "token_retransmit", "version", "vsftype"]),
+        (TOTEM_NOTE, &["token_retransmits_before_loss_const", "window_size"]),
     ],
-    others: Some(TOTEM),
+    others: Some(TOTEM_NOTE),
     children: &[&INTERFACE],
-    ..element("totem", &["token", "consensus", "join"], Rule::Parts)
+    ..element("totem", &["token", "consensus", "join"], ElementRule::Parts)
 };
 
-static INTERFACE: Element = unused("interface", "the addresses are those of clusternode and altname");
+static INTERFACE: ElementSchema = unused("interface", "the addresses are those of clusternode and altname");
 
-static HEARTBEAT: Element = once("heartbeat", &["keepalive", "warntime", "deadtime", "initdead"]);
+static HEARTBEAT: ElementSchema = once("heartbeat", &["keepalive", "warntime", "deadtime", "initdead"]);
 
-pub(crate) static QUORUMD: Element = Element {
+pub(crate) static QUORUMD: ElementSchema = ElementSchema {
     read: &[
         "interval",
         "tko",
@@ -160,47 +163,49 @@ pub(crate) static QUORUMD: Element = Element {
         "reboot",
     ],
     unused: &[
-        (LOG, &["log_level", "log_facility", "status_file"]),
-        (PROCESS, &["scheduler", "priority", "use_uptime", "cman_label", "stop_cman"]),
-        (WATCHED, &["io_timeout", "max_error_cycles", "paranoid"]),
+        (LOG_NOTE, &["log_level", "log_facility", "status_file"]),
+        (PROCESS_NOTE, &["scheduler", "priority", "use_uptime", "cman_label", "stop_cman"]),
+        (IO_TIMEOUT_NOTE, &["io_timeout", "max_error_cycles", "paranoid"]),
     ],
     children: &[&HEURISTIC],
     ..once("quorumd", &[])
 };
 
-static HEURISTIC: Element = element("heuristic", &["program", "score", "interval", "tko"], Rule::Many);
+static HEURISTIC: ElementSchema =
+    element("heuristic", &["program", "score", "interval", "tko"], ElementRule::Many);
 
-static FENCE_DAEMON: Element = Element {
+static FENCE_DAEMON: ElementSchema = ElementSchema {
     read: &["post_join_delay", "post_fail_delay", "override_time", "clean_start", "skip_undefined"],
     unused: &[("fence_ack_manual asks the node daemon", &["override_path"])],
-    ..element("fence_daemon", &[], Rule::Parts)
+    ..element("fence_daemon", &[], ElementRule::Parts)
 };
 
-static CLUSTERNODES: Element = Element { children: &[&CLUSTERNODE], ..once("clusternodes", &[]) };
+static CLUSTERNODES: ElementSchema = ElementSchema { children: &[&CLUSTERNODE], ..once("clusternodes", &[]) };
 
-static CLUSTERNODE: Element = Element {
+static CLUSTERNODE: ElementSchema = ElementSchema {
     unused: &[("locks are spread over the nodes evenly", &["weight"])],
     children: &[&ALTNAME, &NODE_MULTICAST, &FENCE, &UNFENCE],
-    ..element("clusternode", &["name", "nodeid", "votes"], Rule::Many)
+    ..element("clusternode", &["name", "nodeid", "votes"], ElementRule::Many)
 };
 
-static ALTNAME: Element = Element {
-    unused: &[(UNICAST, &["mcast", "ttl"]), (PORT, &["port"])],
-    ..element("altname", &["name"], Rule::Many)
+static ALTNAME: ElementSchema = ElementSchema {
+    unused: &[(UNICAST_NOTE, &["mcast", "ttl"]), (PORT_NOTE, &["port"])],
+    ..element("altname", &["name"], ElementRule::Many)
 };
 
-static NODE_MULTICAST: Element = unused("multicast", UNICAST);
+static NODE_MULTICAST: ElementSchema = unused("multicast", UNICAST_NOTE);
 
-static FENCE: Element = Element { children: &[&METHOD], ..once("fence", &[]) };
+static FENCE: ElementSchema = ElementSchema { children: &[&METHOD], ..once("fence", &[]) };
 
-static METHOD: Element = Element { children: &[&DEVICE], ..element("method", &["name"], Rule::Many) };
+static METHOD: ElementSchema =
+    ElementSchema { children: &[&DEVICE], ..element("method", &["name"], ElementRule::Many) };
 
-static UNFENCE: Element = Element { children: &[&DEVICE], ..once("unfence", &[]) };
+static UNFENCE: ElementSchema = ElementSchema { children: &[&DEVICE], ..once("unfence", &[]) };
 
-static DEVICE: Element = element("device", &["name"], Rule::Agent);
+static DEVICE: ElementSchema = element("device", &["name"], ElementRule::Agent);
 
-static FENCEDEVICES: Element = Element { children: &[&FENCEDEVICE], ..once("fencedevices", &[]) };
+static FENCEDEVICES: ElementSchema = ElementSchema { children: &[&FENCEDEVICE], ..once("fencedevices", &[]) };
 
-static FENCEDEVICE: Element = element("fencedevice", &["name", "agent"], Rule::Agent);
+static FENCEDEVICE: ElementSchema = element("fencedevice", &["name", "agent"], ElementRule::Agent);
 
-static RM: Element = element("rm", &[], Rule::Foreign);
+static RM: ElementSchema = element("rm", &[], ElementRule::Foreign);

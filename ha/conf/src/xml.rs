@@ -3,7 +3,7 @@
 
 use roxmltree::{Document, Error, Node, ParsingOptions};
 
-use crate::Problem;
+use crate::Diagnostic;
 
 /// The maximum size of a document.
 pub const BYTES_MAX: usize = 1024 * 1024;
@@ -15,44 +15,48 @@ const ATTRIBUTES_MAX: usize = 2048;
 const NAMESPACES_MAX: usize = 16;
 
 /// Checks `text` against the limits and parses it.
-pub(crate) fn open(text: &str) -> Result<Document<'_>, Problem> {
+pub(crate) fn open(text: &str) -> Result<Document<'_>, Diagnostic> {
     if text.len() > BYTES_MAX {
         let message = format!("{} bytes are too many; {BYTES_MAX} is the most", text.len());
-        return Err(Problem { line: 1, column: 1, message });
+        return Err(Diagnostic { line: 1, column: 1, message });
     }
     // An attribute cannot contain `<`, so the text between two `<` holds the attributes of at most one element.
     let mut start: usize = 0;
     for part in text.split('<') {
         if part.matches('=').take(ATTRIBUTES_MAX + 1).count() > ATTRIBUTES_MAX {
             let message = format!("more than {ATTRIBUTES_MAX} attributes in one element");
-            return Err(Problem::at(text, start.saturating_sub(1), message));
+            return Err(Diagnostic::at(text, start.saturating_sub(1), message));
         }
         start += part.len() + 1;
     }
     if let Some((at, _)) = text.match_indices("xmlns").nth(NAMESPACES_MAX) {
-        return Err(Problem::at(text, at, format!("more than {NAMESPACES_MAX} namespaces")));
+        return Err(Diagnostic::at(text, at, format!("more than {NAMESPACES_MAX} namespaces")));
     }
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..ParsingOptions::default() };
     Document::parse_with_options(text, options).map_err(|e| explain(text, &e))
 }
 
 /// Converts a parser error to a problem, separating the position from the message.
-fn explain(text: &str, error: &Error) -> Problem {
+fn explain(text: &str, error: &Error) -> Diagnostic {
     let end = text.trim_end().len();
     match error {
         Error::DtdDetected => {
             let at = text.find("<!DOCTYPE").unwrap_or(0);
-            Problem::at(text, at, "a document type has no place here: take it out".to_owned())
+            Diagnostic::at(text, at, "a document type has no place here: take it out".to_owned())
         }
-        Error::NodesLimitReached => Problem::at(text, 0, format!("more than {NODES_MAX} elements and texts")),
-        Error::UnclosedRootNode => Problem::at(text, end, "the end comes before the last </...>".to_owned()),
-        Error::NoRootNode => Problem::at(text, end, "there is no element".to_owned()),
-        Error::UnexpectedEndOfStream => Problem::at(text, end, "the end comes too early".to_owned()),
+        Error::NodesLimitReached => {
+            Diagnostic::at(text, 0, format!("more than {NODES_MAX} elements and texts"))
+        }
+        Error::UnclosedRootNode => {
+            Diagnostic::at(text, end, "the end comes before the last </...>".to_owned())
+        }
+        Error::NoRootNode => Diagnostic::at(text, end, "there is no element".to_owned()),
+        Error::UnexpectedEndOfStream => Diagnostic::at(text, end, "the end comes too early".to_owned()),
         other => {
             let pos = other.pos();
             let said = other.to_string();
             let said = said.strip_suffix(&format!(" at {pos}")).unwrap_or(&said);
-            Problem { line: pos.row, column: pos.col, message: said.to_owned() }
+            Diagnostic { line: pos.row, column: pos.col, message: said.to_owned() }
         }
     }
 }

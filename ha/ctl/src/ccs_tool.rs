@@ -10,21 +10,21 @@ use std::path::{Path, PathBuf};
 
 use control::CallError;
 use ha_conf::{EditError, NewNode, Parameters, Skeleton, UpdateError};
-use ha_node::api::{Configured, Proposal};
+use ha_node::api::{ConfigureReply, ConfigureRequest};
 use rustix::fs::{FlockOperation, flock};
-use tool::getopt::{Grammar, Item, JSON, Long, parse};
-use tool::{SLOW, Terminal};
+use tool::getopt::{JSON, LongOption, OptionSpec, ParsedOption, parse};
+use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
-use crate::ask::{cluster, is_absent};
-use crate::check::examine;
+use crate::config_validate::examine;
+use crate::daemon_client::{cluster, is_absent};
 
 /// The path of the cluster configuration, relative to the configuration root.
-pub const CONFIG: &str = "/etc/cluster/cluster.conf";
+pub const CONFIG_PATH: &str = "/etc/cluster/cluster.conf";
 /// Not world-readable, because the file contains fence device passwords.
-const MODE: u32 = 0o640;
+const CONFIG_FILE_MODE: u32 = 0o640;
 
 /// Why a command failed.
-enum Stop {
+enum CcsToolError {
     /// Print the subcommand's usage.
     Usage,
     /// Print an error message, prefixed with the tool's name.
@@ -33,46 +33,46 @@ enum Stop {
     Say(String),
 }
 
-impl From<EditError> for Stop {
+impl From<EditError> for CcsToolError {
     fn from(e: EditError) -> Self {
-        Stop::Die(e.to_string())
+        CcsToolError::Die(e.to_string())
     }
 }
 
 /// A subcommand's parsed arguments.
-struct Given {
-    line: tool::Given,
+struct SubcommandArgs {
+    line: tool::ParsedArgs,
     config: PathBuf,
     output: Option<String>,
 }
 
-impl Given {
-    fn number(&self, letter: char) -> Result<Option<u32>, Stop> {
-        let bad = |text: &str| Stop::Die(format!("argument to {letter} ({text}) is not an integer"));
+impl SubcommandArgs {
+    fn number(&self, letter: char) -> Result<Option<u32>, CcsToolError> {
+        let bad = |text: &str| CcsToolError::Die(format!("argument to {letter} ({text}) is not an integer"));
         self.line.option(letter).map(|text| text.parse().map_err(|_| bad(text))).transpose()
     }
 
-    fn word(&self, at: usize) -> Result<&str, Stop> {
-        self.line.operands.get(at).map(String::as_str).ok_or(Stop::Usage)
+    fn word(&self, at: usize) -> Result<&str, CcsToolError> {
+        self.line.operands.get(at).map(String::as_str).ok_or(CcsToolError::Usage)
     }
 
     /// Parses the operands from index `from` on as `option=value` pairs.
-    fn parameters(&self, from: usize) -> Result<Parameters, Stop> {
+    fn parameters(&self, from: usize) -> Result<Parameters, CcsToolError> {
         Ok(ha_conf::options(self.line.operands.iter().skip(from).map(String::as_str))?)
     }
 }
 
-type Run = fn(&Given, &mut Terminal<'_>) -> Result<(), Stop>;
+type SubcommandFn = fn(&SubcommandArgs, &mut Terminal<'_>) -> Result<(), CcsToolError>;
 
-struct Command {
+struct CcsSubcommand {
     name: &'static str,
     short: &'static str,
     usage: &'static str,
-    run: Run,
+    run: SubcommandFn,
 }
 
-const COMMANDS: &[Command] = &[
-    Command {
+const COMMANDS: &[CcsSubcommand] = &[
+    CcsSubcommand {
         name: "create",
         short: "c:2hn:f:",
         usage: "[-2] <clustername>
@@ -89,7 +89,7 @@ eg:
 ",
         run: create,
     },
-    Command {
+    CcsSubcommand {
         name: "addnode",
         short: "v:n:a:f:o:c:CFh",
         usage: "[options] <nodename> [<fencearg>=<value>]...
@@ -102,7 +102,7 @@ eg:
 ",
         run: add_node,
     },
-    Command {
+    CcsSubcommand {
         name: "addnodeids",
         short: "n:o:c:CFvh",
         usage: "[options]
@@ -115,7 +115,7 @@ Nodes that have one keep it.
 ",
         run: add_node_ids,
     },
-    Command {
+    CcsSubcommand {
         name: "delnode",
         short: "o:c:CFh",
         usage: "[options] <name>
@@ -124,7 +124,7 @@ Nodes that have one keep it.
 ",
         run: delete_node,
     },
-    Command {
+    CcsSubcommand {
         name: "addfence",
         short: "c:o:CFh",
         usage: "[options] <name> <agent> [param=value]
@@ -133,7 +133,7 @@ Nodes that have one keep it.
 ",
         run: add_fence,
     },
-    Command {
+    CcsSubcommand {
         name: "delfence",
         short: "c:o:CFhv",
         usage: "[options] <name>
@@ -144,7 +144,7 @@ A fence device that nodes still name is removed, too: `update` refuses the file 
 ",
         run: delete_fence,
     },
-    Command {
+    CcsSubcommand {
         name: "lsnode",
         short: "c:vh",
         usage: "[options]
@@ -154,7 +154,7 @@ A fence device that nodes still name is removed, too: `update` refuses the file 
 ",
         run: |given, t| list(given, t, ha_conf::list_nodes),
     },
-    Command {
+    CcsSubcommand {
         name: "lsfence",
         short: "c:hv",
         usage: "[options]
@@ -164,7 +164,7 @@ A fence device that nodes still name is removed, too: `update` refuses the file 
 ",
         run: |given, t| list(given, t, ha_conf::list_fences),
     },
-    Command {
+    CcsSubcommand {
         name: "update",
         short: "h",
         usage: "[<file>]
@@ -176,15 +176,15 @@ Where no cluster runs on this node, the file is checked, and takes the place of 
     },
 ];
 
-const LONG: &[Long] = &[
-    Long::value("configfile", 'c'),
-    Long::value("outputfile", 'o'),
-    Long::value("nodeid", 'n'),
-    Long::value("votes", 'v'),
-    Long::value("altname", 'a'),
-    Long::value("fence_type", 'f'),
-    Long::flag("verbose", 'v'),
-    Long::flag("help", 'h'),
+const LONG_OPTIONS: &[LongOption] = &[
+    LongOption::value("configfile", 'c'),
+    LongOption::value("outputfile", 'o'),
+    LongOption::value("nodeid", 'n'),
+    LongOption::value("votes", 'v'),
+    LongOption::value("altname", 'a'),
+    LongOption::value("fence_type", 'f'),
+    LongOption::flag("verbose", 'v'),
+    LongOption::flag("help", 'h'),
 ];
 
 const USAGE: &str = "Usage:
@@ -230,43 +230,47 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let args: Vec<String> = rest.into_iter().cloned().collect();
     match given(&args, command, t).and_then(|given| (command.run)(&given, t)) {
         Ok(()) => 0,
-        Err(Stop::Usage) => {
+        Err(CcsToolError::Usage) => {
             t.complain(&format!("Usage: ccs_tool {} {}", command.name, command.usage));
             i32::from(!args.iter().any(|a| a == "-h" || a == "--help"))
         }
-        Err(Stop::Die(why)) => {
+        Err(CcsToolError::Die(why)) => {
             t.complain(&format!("ccs_tool: {why}\n"));
             1
         }
-        Err(Stop::Say(why)) => {
+        Err(CcsToolError::Say(why)) => {
             t.complain(&format!("{why}\n"));
             1
         }
     }
 }
 
-fn given(args: &[String], command: &Command, t: &mut Terminal<'_>) -> Result<Given, Stop> {
-    let parsed = parse(args, &Grammar { long: LONG, ..Grammar::short(command.short) });
-    let mut line = tool::Given { operands: parsed.operands, ..tool::Given::default() };
+fn given(
+    args: &[String],
+    command: &CcsSubcommand,
+    t: &mut Terminal<'_>,
+) -> Result<SubcommandArgs, CcsToolError> {
+    let parsed = parse(args, &OptionSpec { long: LONG_OPTIONS, ..OptionSpec::short(command.short) });
+    let mut line = tool::ParsedArgs { operands: parsed.operands, ..tool::ParsedArgs::default() };
     for item in parsed.items {
         match item {
             // A subcommand accepts a long option only if it accepts the matching short option.
-            Item::Option(letter, value) if letter == JSON || command.short.contains(letter) => {
+            ParsedOption::Option(letter, value) if letter == JSON || command.short.contains(letter) => {
                 line.options.push((letter, value.unwrap_or_default()));
             }
-            Item::Option(..) => return Err(Stop::Usage),
-            Item::Bad(message) => {
+            ParsedOption::Option(..) => return Err(CcsToolError::Usage),
+            ParsedOption::Bad(message) => {
                 t.complain(&format!("{message}\n"));
-                return Err(Stop::Usage);
+                return Err(CcsToolError::Usage);
             }
         }
     }
     if line.has('h') {
-        return Err(Stop::Usage);
+        return Err(CcsToolError::Usage);
     }
-    let config = line.option('c').map_or_else(|| t.root.join(CONFIG), PathBuf::from);
+    let config = line.option('c').map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
     let output = line.option('o').map(str::to_owned);
-    Ok(Given { line, config, output })
+    Ok(SubcommandArgs { line, config, output })
 }
 
 /// Reads the text of a configuration file.
@@ -279,22 +283,23 @@ pub fn read(path: &Path) -> Result<String, String> {
 }
 
 fn list(
-    given: &Given,
+    given: &SubcommandArgs,
     t: &mut Terminal<'_>,
     text: fn(&str, bool) -> Result<String, EditError>,
-) -> Result<(), Stop> {
-    let conf = read(&given.config).map_err(Stop::Die)?;
+) -> Result<(), CcsToolError> {
+    let conf = read(&given.config).map_err(CcsToolError::Die)?;
     if given.line.has(JSON) {
-        let conf = ha_conf::parse(&conf).map_err(|p| Stop::Die(UpdateError::Problems(p).to_string()))?;
-        return t.json(&conf).map_err(|e| Stop::Die(e.to_string()));
+        let conf =
+            ha_conf::parse(&conf).map_err(|p| CcsToolError::Die(UpdateError::Problems(p).to_string()))?;
+        return t.json(&conf).map_err(|e| CcsToolError::Die(e.to_string()));
     }
     let shown = text(&conf, given.line.has('v')).map_err(|e| said(given, &e))?;
     t.print(&shown);
     Ok(())
 }
 
-fn said(given: &Given, e: &EditError) -> Stop {
-    Stop::Die(e.said(&given.config.display().to_string()))
+fn said(given: &SubcommandArgs, e: &EditError) -> CcsToolError {
+    CcsToolError::Die(e.said(&given.config.display().to_string()))
 }
 
 /// Locks the directory of `path`, so that no other configuration command changes files in it until the result is dropped.
@@ -305,8 +310,8 @@ pub fn lock(path: &Path) -> Result<File, String> {
     locked.map_err(|e| format!("{}: {e}", dir.display()))
 }
 
-fn replace(path: &Path, text: &str) -> Result<(), Stop> {
-    supersede(path, text).map_err(Stop::Die)
+fn replace(path: &Path, text: &str) -> Result<(), CcsToolError> {
+    supersede(path, text).map_err(CcsToolError::Die)
 }
 
 /// Replaces the file at `path` with `text`, and saves the previous version as `<path>.old`.
@@ -314,22 +319,22 @@ pub fn supersede(path: &Path, text: &str) -> Result<(), String> {
     let mut old = path.as_os_str().to_owned();
     old.push(".old");
     let kept = match std::fs::read(path) {
-        Ok(before) => state::write_durably(Path::new(&old), &before, MODE),
+        Ok(before) => state::write_durably(Path::new(&old), &before, CONFIG_FILE_MODE),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         Err(e) => Err(e),
     };
-    kept.and_then(|()| state::write_durably(path, text.as_bytes(), MODE))
+    kept.and_then(|()| state::write_durably(path, text.as_bytes(), CONFIG_FILE_MODE))
         .map_err(|e| format!("Error writing new config file {}: {e}", path.display()))
 }
 
 /// Reads the file, applies `change`, and writes the result to the requested output.
 fn edit(
-    given: &Given,
+    given: &SubcommandArgs,
     t: &mut Terminal<'_>,
     change: impl FnOnce(&str) -> Result<String, EditError>,
-) -> Result<(), Stop> {
-    let _lock = lock(&given.config).map_err(Stop::Die)?;
-    let text = read(&given.config).map_err(Stop::Die)?;
+) -> Result<(), CcsToolError> {
+    let _lock = lock(&given.config).map_err(CcsToolError::Die)?;
+    let text = read(&given.config).map_err(CcsToolError::Die)?;
     let text = change(&text).map_err(|e| said(given, &e))?;
     match given.output.as_deref() {
         Some("-") => t.print(&text),
@@ -343,8 +348,8 @@ fn edit(
 }
 
 /// Reminds the user to run `update`, because a running cluster does not reread the file.
-fn remind(given: &Given, t: &mut Terminal<'_>) {
-    if given.config == t.root.join(CONFIG)
+fn remind(given: &SubcommandArgs, t: &mut Terminal<'_>) {
+    if given.config == t.root.join(CONFIG_PATH)
         && let Ok(cluster) = cluster(&t.root)
     {
         t.complain(&format!(
@@ -354,14 +359,14 @@ fn remind(given: &Given, t: &mut Terminal<'_>) {
     }
 }
 
-fn create(given: &Given, _: &mut Terminal<'_>) -> Result<(), Stop> {
+fn create(given: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let skeleton = Skeleton {
         name: given.word(0)?.to_owned(),
         two_node: given.line.has('2'),
         nodes: given.number('n')?.unwrap_or(0),
         agent: given.line.option('f').map(str::to_owned),
     };
-    install(&given.config, &ha_conf::create(&skeleton)?).map_err(Stop::Die)
+    install(&given.config, &ha_conf::create(&skeleton)?).map_err(CcsToolError::Die)
 }
 
 /// Creates the parent directory of `path`.
@@ -379,19 +384,19 @@ pub fn install(path: &Path, text: &str) -> Result<(), String> {
     if std::fs::symlink_metadata(path).is_ok() {
         return Err(format!("{} already exists", path.display()));
     }
-    state::write_durably(path, text.as_bytes(), MODE).map_err(say)
+    state::write_durably(path, text.as_bytes(), CONFIG_FILE_MODE).map_err(say)
 }
 
-fn add_node(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let name = given.word(0)?.to_owned();
     let parameters = given.parameters(1)?;
     let device = given.line.option('f').map(str::to_owned);
     if device.is_none() && !parameters.is_empty() {
-        return Err(Stop::Die("options of a fence device need -f, which says which one".into()));
+        return Err(CcsToolError::Die("options of a fence device need -f, which says which one".into()));
     }
     let node = NewNode {
         name,
-        id: given.number('n')?.ok_or_else(|| Stop::Die("nodeid not specified\n".into()))?,
+        id: given.number('n')?.ok_or_else(|| CcsToolError::Die("nodeid not specified\n".into()))?,
         votes: given.number('v')?.unwrap_or(1),
         alternative: given.line.option('a').map(str::to_owned),
         fence: device.map(|d| (d, parameters)),
@@ -399,7 +404,7 @@ fn add_node(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
     edit(given, t, |text| ha_conf::add_node(text, &node))
 }
 
-fn add_node_ids(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn add_node_ids(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let first = given.number('n')?.unwrap_or(1);
     let mut ids = Vec::new();
     edit(given, t, |text| {
@@ -412,18 +417,18 @@ fn add_node_ids(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn delete_node(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn delete_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let name = given.word(0)?;
     edit(given, t, |text| ha_conf::delete_node(text, name))
 }
 
-fn add_fence(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn add_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let (name, agent) = (given.word(0)?, given.word(1)?);
     let parameters = given.parameters(2)?;
     edit(given, t, |text| ha_conf::add_fence(text, name, agent, &parameters))
 }
 
-fn delete_fence(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let name = given.word(0)?;
     let mut users = Vec::new();
     edit(given, t, |text| {
@@ -440,14 +445,18 @@ fn delete_fence(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn update(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let installed = t.root.join(CONFIG);
+fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+    let installed = t.root.join(CONFIG_PATH);
     let path = given.line.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
-    let failed = |why: String| Stop::Say(format!("{why}\n\nFailed to update config file."));
+    let failed = |why: String| CcsToolError::Say(format!("{why}\n\nFailed to update config file."));
     let text = read(&path).map_err(failed)?;
-    let examined = examine(&text).map_err(|p| Stop::Say(UpdateError::Problems(p).to_string()))?;
+    let examined = examine(&text).map_err(|p| CcsToolError::Say(UpdateError::Problems(p).to_string()))?;
     examined.tell(&path, t);
-    match t.ask::<Configured>("cluster.configure", &Proposal { text: text.clone() }, SLOW) {
+    match t.ask::<ConfigureReply>(
+        "cluster.configure",
+        &ConfigureRequest { text: text.clone() },
+        LONG_REQUEST_TIMEOUT,
+    ) {
         Ok(done) => {
             tell(&done, t);
             Ok(())
@@ -455,24 +464,24 @@ fn update(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
         Err(e) if is_absent(&e) => update_alone(&installed, &path, &text, t),
         // These messages already describe the file's problem in ccs_tool's wording.
         Err(CallError::Refused(f)) if matches!(&*f.kind, "not_newer" | "other_cluster" | "invalid") => {
-            Err(Stop::Say(f.message))
+            Err(CcsToolError::Say(f.message))
         }
         Err(e) => Err(failed(e.to_string())),
     }
 }
 
 /// Reports that every member has the new configuration.
-pub fn tell(done: &Configured, t: &mut Terminal<'_>) {
-    let Configured { from, to, later } = done;
+pub fn tell(done: &ConfigureReply, t: &mut Terminal<'_>) {
+    let ConfigureReply { from, to, later } = done;
     t.print(&format!("Config file updated from version {from} to {to}\n\nUpdate complete.\n"));
     later.iter().for_each(|line| t.complain(&format!("Note: {line}\n")));
 }
 
 /// Handles `update` when no cluster runs on this node: checks the file as the cluster would, and installs it locally.
-fn update_alone(installed: &Path, path: &Path, text: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn update_alone(installed: &Path, path: &Path, text: &str, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
-    make_folder(installed).map_err(Stop::Die)?;
-    let _lock = lock(installed).map_err(Stop::Die)?;
+    make_folder(installed).map_err(CcsToolError::Die)?;
+    let _lock = lock(installed).map_err(CcsToolError::Die)?;
     let same = |a: &Path, b: &Path| {
         std::fs::canonicalize(a).ok().is_some_and(|a| std::fs::canonicalize(b).ok() == Some(a))
     };
@@ -481,15 +490,15 @@ fn update_alone(installed: &Path, path: &Path, text: &str, t: &mut Terminal<'_>)
         return Ok(());
     }
     if !installed.exists() {
-        state::write_durably(installed, text.as_bytes(), MODE)
-            .map_err(|e| Stop::Say(format!("{}: {e}", installed.display())))?;
+        state::write_durably(installed, text.as_bytes(), CONFIG_FILE_MODE)
+            .map_err(|e| CcsToolError::Say(format!("{}: {e}", installed.display())))?;
         t.complain(&format!("{}: it is there now; {alone}\n", installed.display()));
         return Ok(());
     }
-    let current = read(installed).map_err(Stop::Say)?;
+    let current = read(installed).map_err(CcsToolError::Say)?;
     let current = ha_conf::parse(&current)
-        .map_err(|p| Stop::Say(format!("{}: {}", installed.display(), UpdateError::Problems(p))))?;
-    let update = ha_conf::update(&current, text).map_err(|e| Stop::Say(e.to_string()))?;
+        .map_err(|p| CcsToolError::Say(format!("{}: {}", installed.display(), UpdateError::Problems(p))))?;
+    let update = ha_conf::update(&current, text).map_err(|e| CcsToolError::Say(e.to_string()))?;
     replace(installed, text)?;
     t.print(&format!("{update}\n"));
     t.complain(&format!("{}: {alone}\n", installed.display()));

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use base::text::shown;
 use ha_manager::api::{NodeState, ServiceStatus};
-use ha_node::api::{Cluster, NodeStatus, QuorumDisk, Standing, Way};
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Terminal, time};
+use ha_node::api::{ClusterStatus, MembershipState, NodeStanding, NodeStatus, QuorumDeviceStatus};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ParsedArgs, Terminal, time};
 
-use crate::ask;
-use crate::element::escape;
-use crate::groups::{self, Group};
-use crate::mon::Seen;
+use crate::clustat_services::{self, ClustatServiceRow};
+use crate::daemon_client;
+use crate::mon::ServiceSnapshot;
+use crate::xml_builder::escape;
 
 /// How many characters of a member's name are shown: half of an 80-column terminal.
 const NAME_WIDTH: usize = 40;
 /// The exit code for an unknown member or service.
-const UNKNOWN: i32 = 255;
+const EXIT_UNKNOWN_NAME: i32 = 255;
 
 const USAGE: &str = "usage: clustat <options>
     -i <interval>      Refresh every <interval> seconds.  May not be used
@@ -35,7 +35,7 @@ const USAGE: &str = "usage: clustat <options>
 ";
 
 #[derive(Default)]
-struct Options {
+struct ClustatOptions {
     every: Option<u64>,
     member: Option<String>,
     service: Option<String>,
@@ -52,10 +52,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code,
     };
     loop {
-        let cluster = match ask::cluster(&t.root) {
+        let cluster = match daemon_client::cluster(&t.root) {
             Ok(cluster) => cluster,
             Err(e) => {
-                t.complain(&format!("Could not connect to CMAN: {}\n", ask::system_text(&e)));
+                t.complain(&format!("Could not connect to CMAN: {}\n", daemon_client::system_text(&e)));
                 return 1;
             }
         };
@@ -80,16 +80,16 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, i32> {
+fn read(args: &[String], t: &mut Terminal<'_>) -> Result<ClustatOptions, i32> {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
         return Err(0);
     }
-    let Some(given) = Given::read(args, &Grammar::short("fIls:m:i:xvQh?"), t) else {
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("fIls:m:i:xvQh?"), t) else {
         t.print(USAGE);
         return Err(1);
     };
-    let mut options = Options::default();
+    let mut options = ClustatOptions::default();
     for (letter, value) in given.options {
         match letter {
             'i' => options.every = Some(value.parse().unwrap_or(1).max(1)),
@@ -118,7 +118,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, i32> {
 }
 
 /// One line of the member list.
-struct Row<'a> {
+struct MemberRow<'a> {
     name: &'a str,
     id: u32,
     up: bool,
@@ -130,11 +130,11 @@ struct Row<'a> {
     manager: bool,
 }
 
-fn node<'a>(c: &Cluster, seen: &Seen, n: &'a NodeStatus) -> Row<'a> {
+fn node<'a>(c: &ClusterStatus, seen: &ServiceSnapshot, n: &'a NodeStatus) -> MemberRow<'a> {
     let takes_part =
         seen.node(&n.name).is_some_and(|n| matches!(n.state, NodeState::Online | NodeState::Leaving));
-    let up = n.standing == Standing::Member;
-    Row {
+    let up = n.standing == NodeStanding::Member;
+    MemberRow {
         name: &n.name,
         id: n.id.0,
         up,
@@ -145,27 +145,35 @@ fn node<'a>(c: &Cluster, seen: &Seen, n: &'a NodeStatus) -> Row<'a> {
     }
 }
 
-fn disk(d: &QuorumDisk) -> Row<'_> {
-    Row { name: &d.device, id: 0, up: d.online, local: false, estranged: false, disk: true, manager: false }
+fn disk(d: &QuorumDeviceStatus) -> MemberRow<'_> {
+    MemberRow {
+        name: &d.device,
+        id: 0,
+        up: d.online,
+        local: false,
+        estranged: false,
+        disk: true,
+        manager: false,
+    }
 }
 
-fn rows<'a>(c: &'a Cluster, seen: &Seen) -> Vec<Row<'a>> {
+fn rows<'a>(c: &'a ClusterStatus, seen: &ServiceSnapshot) -> Vec<MemberRow<'a>> {
     let all = c.nodes.iter().map(|n| node(c, seen, n)).chain(c.disk.iter().map(disk));
     // Omit nodes that are both offline and absent from cluster.conf.
     all.filter(|row| row.up || !row.estranged).collect()
 }
 
 /// Fetches the service status. The result is empty if the daemon runs no services or the request fails.
-fn services(t: &mut Terminal<'_>) -> Seen {
-    Seen::call(&t.root).unwrap_or_else(|e| {
-        if !ask::is_absent(&e) {
+fn services(t: &mut Terminal<'_>) -> ServiceSnapshot {
+    ServiceSnapshot::call(&t.root).unwrap_or_else(|e| {
+        if !daemon_client::is_absent(&e) {
             t.complain(&format!("Service information unavailable: {}\n", shown(&e.to_string())));
         }
-        Seen::default()
+        ServiceSnapshot::default()
     })
 }
 
-fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
+fn show(options: &ClustatOptions, cluster: &ClusterStatus, t: &mut Terminal<'_>) -> i32 {
     let (member, service, seen) = (options.member.as_deref(), options.service.as_deref(), services(t));
     let whole = member.is_none() && service.is_none();
     let mut rows = rows(cluster, &seen);
@@ -178,15 +186,15 @@ fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
     // Without a coordinator, a node knows only about the services that it runs itself.
     let is_known = |told: &&ServiceStatus| seen.status.coordinator.is_some() || !told.owners.is_empty();
     let told: Vec<&ServiceStatus> = told.into_iter().filter(is_known).collect();
-    let groups: Vec<Group> = told.iter().map(|told| Group::of(&seen, told)).collect();
+    let groups: Vec<ClustatServiceRow> = told.iter().map(|told| ClustatServiceRow::of(&seen, told)).collect();
     if let Some(name) = service.filter(|_| groups.is_empty()) {
         t.complain(&match seen.service(name) {
             Some(_) => format!("Service states unavailable: {}\n", seen.notices().join("; ")),
             None => format!("clustat: there is no service {name:?}\n"),
         });
     }
-    let of_member = member.map(|_| rows.first().map_or(UNKNOWN, |row| i32::from(!row.up)));
-    let of_service = service.map(|_| groups.first().map_or(UNKNOWN, Group::exit_code));
+    let of_member = member.map(|_| rows.first().map_or(EXIT_UNKNOWN_NAME, |row| i32::from(!row.up)));
+    let of_service = service.map(|_| groups.first().map_or(EXIT_UNKNOWN_NAME, ClustatServiceRow::exit_code));
     let code = of_member.filter(|code| *code != 0).or(of_service).unwrap_or(0);
     if options.json {
         if seen.status.services.is_empty() {
@@ -212,12 +220,16 @@ fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
         t.print(&list(&rows));
     }
     if !groups.is_empty() {
-        t.print(&if options.long { groups::long(&groups) } else { groups::list(&groups) });
+        t.print(&if options.long {
+            clustat_services::long(&groups)
+        } else {
+            clustat_services::list(&groups)
+        });
     }
     code
 }
 
-fn list(rows: &[Row]) -> String {
+fn list(rows: &[MemberRow]) -> String {
     let w = NAME_WIDTH;
     let mut text =
         format!(" {:w$.w$}{:4} Status\n {:w$.w$}{:4} ------\n", "Member Name", "ID", "------ ----", "----");
@@ -236,11 +248,11 @@ fn list(rows: &[Row]) -> String {
     text
 }
 
-fn xml(c: &Cluster, rows: Option<&[Row]>, groups: &[Group], whole: bool) -> String {
+fn xml(c: &ClusterStatus, rows: Option<&[MemberRow]>, groups: &[ClustatServiceRow], whole: bool) -> String {
     let mut text = String::from("<?xml version=\"1.0\"?>\n<clustat version=\"4.1.1\">\n");
     if whole {
         let name = escape(&c.name);
-        let quorate = u8::from(c.quorum.quorate && c.way == Way::Member);
+        let quorate = u8::from(c.quorum.quorate && c.way == MembershipState::Member);
         let member = quorate & u8::from(rows.into_iter().flatten().any(|row| row.local && row.manager));
         let _ = write!(
             text,
@@ -250,12 +262,12 @@ fn xml(c: &Cluster, rows: Option<&[Row]>, groups: &[Group], whole: bool) -> Stri
     }
     text.extend(rows.map(nodes_xml));
     if !groups.is_empty() {
-        text.push_str(&groups::xml(groups));
+        text.push_str(&clustat_services::xml(groups));
     }
     text + "</clustat>\n"
 }
 
-fn nodes_xml(rows: &[Row]) -> String {
+fn nodes_xml(rows: &[MemberRow]) -> String {
     let mut text = String::from("  <nodes>\n");
     for row in rows {
         let _ = writeln!(

@@ -6,33 +6,33 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 use control::CallError;
 use ha_conf::{NewNode, Quorumd, Skeleton};
-use ha_node::api::{About, Cluster, FenceDomain, Standing, Way};
-use tool::{QUICK, Stop, Terminal, arguments, time};
+use ha_node::api::{ClusterQuery, ClusterStatus, FenceDomain, MembershipState, NodeStanding};
+use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
 
-use crate::ask::{cluster, fencing, is_absent};
-use crate::ccs_tool::{self, CONFIG};
-use crate::{check, keygen};
+use crate::ccs_tool::{self, CONFIG_PATH};
+use crate::daemon_client::{cluster, fencing, is_absent};
+use crate::{config_validate, keygen};
 
 /// The exit code if the cluster responds but has a problem.
-pub const DEGRADED: i32 = 3;
+pub const EXIT_DEGRADED: i32 = 3;
 /// The exit code if no cluster responds.
-const ABSENT: i32 = 20;
+const EXIT_NO_CLUSTER: i32 = 20;
 /// The token timeout of a new cluster, after which a silent node is declared dead. RHCS files without `token` use 10 s.
-const TOKEN_MS: u32 = 500;
+const INITIAL_TOKEN_MS: u32 = 500;
 
 /// Makes a cluster, shows it, and says why it is as it is.
 #[derive(Debug, Parser)]
 #[command(name = "plinth cluster", version)]
-struct Arguments {
+struct ClusterArgs {
     /// print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
-    command: Command,
+    command: ClusterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ClusterCommand {
     /// writes a first /etc/cluster/cluster.conf and the key, where there is none
     Init {
         /// the cluster's name, at most 15 letters
@@ -60,27 +60,29 @@ enum Command {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let arguments: Arguments = match arguments(args, t) {
+    let arguments: ClusterArgs = match arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
     let result = match arguments.command {
-        Command::Init { name, nodes, witness } => init(name, &nodes, witness, arguments.json, t).map(|()| 0),
-        Command::Check { file } => check::run(file, arguments.json, t),
-        Command::Status => status(arguments.json, t),
-        Command::Explain { node } => explain(node, arguments.json, t).map(|()| 0),
+        ClusterCommand::Init { name, nodes, witness } => {
+            init(name, &nodes, witness, arguments.json, t).map(|()| 0)
+        }
+        ClusterCommand::Check { file } => config_validate::run(file, arguments.json, t),
+        ClusterCommand::Status => status(arguments.json, t),
+        ClusterCommand::Explain { node } => explain(node, arguments.json, t).map(|()| 0),
     };
     t.end("plinth cluster", result)
 }
 
 /// Converts a failed request into the command's exit code and message.
-pub fn failed(e: &CallError) -> Stop {
+pub fn failed(e: &CallError) -> ExitError {
     match e {
         CallError::Refused(_) if is_absent(e) => {
-            Stop::new(ABSENT, "this node is in no cluster; `cman_tool join` starts it")
+            ExitError::new(EXIT_NO_CLUSTER, "this node is in no cluster; `cman_tool join` starts it")
         }
-        CallError::NoDaemon { .. } => Stop::new(ABSENT, e.to_string()),
-        other => Stop::new(1, other.to_string()),
+        CallError::NoDaemon { .. } => ExitError::new(EXIT_NO_CLUSTER, e.to_string()),
+        other => ExitError::new(1, other.to_string()),
     }
 }
 
@@ -93,14 +95,14 @@ fn first(name: String, nodes: &[String], witness: Option<String>) -> Result<Stri
         text = ha_conf::add_node(&text, &node).map_err(|e| e.to_string())?;
     }
     let read = |text: &str| {
-        let message = |problems: Vec<ha_conf::Problem>| {
+        let message = |problems: Vec<ha_conf::Diagnostic>| {
             problems.into_iter().map(|p| p.message).collect::<Vec<_>>().join("\n")
         };
         ha_conf::parse(text).map_err(message)
     };
     let mut conf = read(&text)?;
     conf.version = 1;
-    conf.timers.token = Some(TOKEN_MS);
+    conf.timers.token = Some(INITIAL_TOKEN_MS);
     conf.cman.two_node = nodes.len() == 2 && witness.is_none();
     conf.cman.expected_votes = conf.cman.two_node.then_some(1);
     conf.quorumd = witness.map(|witness| Quorumd { witness: Some(witness), ..Quorumd::default() });
@@ -114,7 +116,7 @@ fn init(
     witness: Option<String>,
     as_json: bool,
     t: &mut Terminal<'_>,
-) -> Result<(), Stop> {
+) -> Result<(), ExitError> {
     let advice = witness.as_ref().map(|witness| {
         format!(
             "\nCopy the key to {witness}, too, as /etc/cluster/keys/{name}, and run plinthd there: without it, the cluster has a \
@@ -122,12 +124,12 @@ fn init(
         )
     });
     let text = first(name, nodes, witness)?;
-    let path = t.root.join(CONFIG);
+    let path = t.root.join(CONFIG_PATH);
     ccs_tool::install(&path, &text)?;
     let key = match keygen::make(&t.root, false) {
         Ok(key) => Some(key),
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => None,
-        Err(e) => return Err(format!("{}: {e}", t.root.join(keygen::KEY).display()).into()),
+        Err(e) => return Err(format!("{}: {e}", t.root.join(keygen::KEY_PATH).display()).into()),
     };
     if as_json {
         return Ok(t.json(&serde_json::json!({ "configuration": path, "key": key }))?);
@@ -143,7 +145,7 @@ fn init(
     Ok(())
 }
 
-fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let now = cluster(&t.root).map_err(|e| failed(&e))?;
     let domain = fencing(&t.root).map_err(|e| failed(&e))?;
     if as_json {
@@ -156,15 +158,15 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         && domain.victims.is_empty()
         && now.problems.is_empty()
         && now.disk.as_ref().is_none_or(|d| d.online)
-        && now.nodes.iter().all(|n| n.standing == Standing::Member && n.paths.iter().all(|p| p.works));
-    Ok(if whole { 0 } else { DEGRADED })
+        && now.nodes.iter().all(|n| n.standing == NodeStanding::Member && n.paths.iter().all(|p| p.works));
+    Ok(if whole { 0 } else { EXIT_DEGRADED })
 }
 
-fn status_text(c: &Cluster, domain: &FenceDomain) -> String {
+fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
     let way = match c.way {
-        Way::Joining => ", this node is joining",
-        Way::Member => "",
-        Way::Leaving => ", this node is leaving",
+        MembershipState::Joining => ", this node is joining",
+        MembershipState::Member => "",
+        MembershipState::Leaving => ", this node is leaving",
     };
     let quorate = if c.quorum.quorate { "quorate" } else { "NOT quorate" };
     let b = c.budget;
@@ -181,16 +183,16 @@ fn status_text(c: &Cluster, domain: &FenceDomain) -> String {
     let width = c.nodes.iter().map(|n| n.name.chars().count()).max().unwrap_or(0);
     for n in &c.nodes {
         let state = match n.standing {
-            Standing::Member if !n.usable => "member, not let in yet".into(),
-            Standing::Member => {
+            NodeStanding::Member if !n.usable => "member, not let in yet".into(),
+            NodeStanding::Member => {
                 n.joined_unix.map_or_else(|| "member".into(), |s| format!("member since {}", time::iso(s)))
             }
-            Standing::Stale => "has old state to give up".into(),
-            Standing::Away => "away".to_owned(),
+            NodeStanding::Stale => "has old state to give up".into(),
+            NodeStanding::Away => "away".to_owned(),
         };
         let here = if n.id == c.me { ", this node" } else { "" };
         let _ = writeln!(text, "  {:>2} {:width$}  votes {}, {state}{here}", n.id, n.name, n.votes);
-        let lost = n.paths.iter().filter(|p| !p.works && n.standing != Standing::Away);
+        let lost = n.paths.iter().filter(|p| !p.works && n.standing != NodeStanding::Away);
         lost.for_each(|p| text.push_str(&format!("       no way to {}\n", p.address)));
     }
     if let Some(disk) = &c.disk {
@@ -209,8 +211,9 @@ fn status_text(c: &Cluster, domain: &FenceDomain) -> String {
     text
 }
 
-fn explain(node: Option<String>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let said: Vec<String> = t.ask("cluster.explain", &About { node }, QUICK).map_err(|e| failed(&e))?;
+fn explain(node: Option<String>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let said: Vec<String> =
+        t.ask("cluster.explain", &ClusterQuery { node }, SHORT_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
     if as_json {
         return Ok(t.json(&said)?);
     }

@@ -5,17 +5,17 @@ use std::time::Duration;
 use base::text::{same_name, shown};
 use control::CallError;
 use ha_conf::rm::Role;
-use ha_manager::api::{Refusal, ServiceState, ServiceStatus, Status, Wish, op};
+use ha_manager::api::{AdminRefusal, AdminRequest, ManagerStatus, ServiceState, ServiceStatus, op};
 use serde_json::json;
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ParsedArgs, Terminal};
 
-use crate::ask;
+use crate::daemon_client;
 
-use crate::mon::{self, Seen};
+use crate::mon::{self, ServiceSnapshot};
 
 /// The timeout between two messages from the daemon. It is long because agents may take as long as cluster.conf allows.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 const USAGE: &str = "usage: clusvcadm [command]
 
@@ -44,26 +44,26 @@ Options:
 
 /// A result, as rgmanager's exit code and message.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct End(i32, &'static str);
+struct RgmanagerResult(i32, &'static str);
 
-const SUCCESS: End = End(0, "Success");
-const RUNNING: End = End(0, "Service is already running");
-const FAILURE: End = End(255, "Failure");
-const ABORTED: End = End(254, "Aborted; service failed");
-const NO_SERVICE: End = End(252, "Service does not exist");
-const INVALID: End = End(248, "Invalid operation for resource");
-const NO_NODE: End = End(244, "Target node dead / nonexistent");
-const NOT_RUNNABLE: End = End(241, "Service not runnable");
-const STAYED: End = End(239, "Failed; service running on original owner");
+const SUCCESS: RgmanagerResult = RgmanagerResult(0, "Success");
+const ALREADY_RUNNING: RgmanagerResult = RgmanagerResult(0, "Service is already running");
+const FAILURE: RgmanagerResult = RgmanagerResult(255, "Failure");
+const ABORTED: RgmanagerResult = RgmanagerResult(254, "Aborted; service failed");
+const NO_SERVICE: RgmanagerResult = RgmanagerResult(252, "Service does not exist");
+const INVALID_OPERATION: RgmanagerResult = RgmanagerResult(248, "Invalid operation for resource");
+const NO_NODE: RgmanagerResult = RgmanagerResult(244, "Target node dead / nonexistent");
+const NOT_RUNNABLE: RgmanagerResult = RgmanagerResult(241, "Service not runnable");
+const RELOCATE_FAILED: RgmanagerResult = RgmanagerResult(239, "Failed; service running on original owner");
 
-const REFUSALS: [(Refusal, End); 7] = [
-    (Refusal::NoQuorum, End(247, "Operation requires quorum")),
-    (Refusal::UnknownService, NO_SERVICE),
-    (Refusal::UnknownNode, NO_NODE),
-    (Refusal::Running, RUNNING),
-    (Refusal::Frozen, End(245, "Failure: Service is frozen")),
-    (Refusal::Impossible, NOT_RUNNABLE),
-    (Refusal::Pending, End(243, "Fencing operation pending; try again later")),
+const REFUSALS: [(AdminRefusal, RgmanagerResult); 7] = [
+    (AdminRefusal::NoQuorum, RgmanagerResult(247, "Operation requires quorum")),
+    (AdminRefusal::UnknownService, NO_SERVICE),
+    (AdminRefusal::UnknownNode, NO_NODE),
+    (AdminRefusal::Running, ALREADY_RUNNING),
+    (AdminRefusal::Frozen, RgmanagerResult(245, "Failure: Service is frozen")),
+    (AdminRefusal::Impossible, NOT_RUNNABLE),
+    (AdminRefusal::Pending, RgmanagerResult(243, "Fencing operation pending; try again later")),
 ];
 
 /// The options that take a service name, each with its progress message.
@@ -80,8 +80,8 @@ const ACTIONS: [(char, &str); 9] = [
 ];
 
 /// One invocation of the command.
-struct Call<'a, 't> {
-    given: Given,
+struct ClusvcadmInvocation<'a, 't> {
+    given: ParsedArgs,
     t: &'a mut Terminal<'t>,
 }
 
@@ -91,7 +91,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = Given::read(args, &Grammar::short("lSue:M:d:r:n:c:m:FvR:s:Z:U:qh?"), t) else {
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("lSue:M:d:r:n:c:m:FvR:s:Z:U:qh?"), t) else {
         t.print(USAGE);
         return 1;
     };
@@ -118,8 +118,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 1;
     };
-    let mut call = Call { given, t };
-    let seen = match Seen::call(&call.t.root) {
+    let mut call = ClusvcadmInvocation { given, t };
+    let seen = match ServiceSnapshot::call(&call.t.root) {
         Ok(seen) => seen,
         Err(e) => return call.gives_up("Could not connect to cluster service", &e.to_string()),
     };
@@ -129,7 +129,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-impl Call<'_, '_> {
+impl ClusvcadmInvocation<'_, '_> {
     fn say(&mut self, text: &str) {
         if !self.given.has('q') && !self.given.has(JSON) {
             self.t.print(text);
@@ -138,7 +138,12 @@ impl Call<'_, '_> {
     }
 
     /// Prints `reasons`, or with `--json` adds them to `all` and prints that. Returns the exit code.
-    fn finish(&mut self, End(code, result): End, reasons: &[String], mut all: serde_json::Value) -> i32 {
+    fn finish(
+        &mut self,
+        RgmanagerResult(code, result): RgmanagerResult,
+        reasons: &[String],
+        mut all: serde_json::Value,
+    ) -> i32 {
         if self.given.has(JSON) {
             (all["code"], all["result"], all["reasons"]) = (code.into(), result.into(), reasons.into());
             return self.t.json(&all).map_or(1, |()| code);
@@ -149,21 +154,21 @@ impl Call<'_, '_> {
 
     fn gives_up(&mut self, words: &'static str, reason: &str) -> i32 {
         self.say(&format!("{words}\n"));
-        self.finish(End(1, words), &[reason.to_owned()], json!({}))
+        self.finish(RgmanagerResult(1, words), &[reason.to_owned()], json!({}))
     }
 
-    fn wish(&self, wish: &Wish) -> Result<Status, CallError> {
-        self.t.ask(op::WISH, wish, PATIENCE)
+    fn wish(&self, wish: &AdminRequest) -> Result<ManagerStatus, CallError> {
+        self.t.ask(op::WISH, wish, PROGRESS_TIMEOUT)
     }
 
-    fn lock(&mut self, before: Status, letter: char) -> i32 {
+    fn lock(&mut self, before: ManagerStatus, letter: char) -> i32 {
         let (after, failed) = match letter {
-            'l' => (self.wish(&Wish::Lock), "Lock operation failed"),
-            'u' => (self.wish(&Wish::Unlock), "Unlock operation failed"),
+            'l' => (self.wish(&AdminRequest::Lock), "Lock operation failed"),
+            'u' => (self.wish(&AdminRequest::Unlock), "Unlock operation failed"),
             _ => (Ok(before), "Query operation failed"),
         };
         match after {
-            Ok(Status { locked, .. }) if letter == 'S' || locked == (letter == 'l') => {
+            Ok(ManagerStatus { locked, .. }) if letter == 'S' || locked == (letter == 'l') => {
                 self.say(if locked { "Resource groups locked\n" } else { "Resource groups unlocked\n" });
                 self.finish(SUCCESS, &[], json!({ "locked": locked }))
             }
@@ -173,7 +178,7 @@ impl Call<'_, '_> {
     }
 
     /// Resolves `-m` to a node. It accepts the full name, a prefix, or the name with a domain that cluster.conf omits.
-    fn member(&mut self, seen: &Seen) -> Result<Option<String>, i32> {
+    fn member(&mut self, seen: &ServiceSnapshot) -> Result<Option<String>, i32> {
         let Some(name) = self.given.option('m').or(self.given.option('n')).map(str::to_owned) else {
             return Ok(None);
         };
@@ -194,10 +199,14 @@ impl Call<'_, '_> {
             _ => "More than one possible match",
         };
         self.say(&format!("{words} for '{}' found\n", shown(&name)));
-        Err(self.finish(End(1, NO_NODE.1), &[format!("the nodes are {}", all.join(", "))], json!({})))
+        Err(self.finish(
+            RgmanagerResult(1, NO_NODE.1),
+            &[format!("the nodes are {}", all.join(", "))],
+            json!({}),
+        ))
     }
 
-    fn service(&mut self, mut seen: Seen, (letter, doing): (char, &str), given: &str) -> i32 {
+    fn service(&mut self, mut seen: ServiceSnapshot, (letter, doing): (char, &str), given: &str) -> i32 {
         let node = match self.member(&seen) {
             Ok(node) => node,
             Err(code) => return code,
@@ -239,25 +248,25 @@ impl Call<'_, '_> {
 
     fn carry_out(
         &self,
-        seen: &Seen,
+        seen: &ServiceSnapshot,
         letter: char,
         name: &str,
         node: Option<String>,
-    ) -> Result<Status, (End, Vec<String>)> {
+    ) -> Result<ManagerStatus, (RgmanagerResult, Vec<String>)> {
         let service = name.to_owned();
         let answer = match letter {
             'e' if node.is_none() && !self.given.has('F') => self.enable_here(seen, service),
-            'e' => self.wish(&Wish::Enable { service, node }),
-            'd' => self.wish(&Wish::Disable { service }),
-            's' => self.wish(&Wish::Stop { service }),
-            'r' => self.wish(&Wish::Move { service, node }),
-            'R' => self.wish(&Wish::Restart { resource: service }),
-            'Z' => self.wish(&Wish::Freeze { service }),
-            'U' => self.wish(&Wish::Unfreeze { service }),
-            'c' => self.wish(&Wish::Cleanup { resource: Some(service), node }),
+            'e' => self.wish(&AdminRequest::Enable { service, node }),
+            'd' => self.wish(&AdminRequest::Disable { service }),
+            's' => self.wish(&AdminRequest::Stop { service }),
+            'r' => self.wish(&AdminRequest::Move { service, node }),
+            'R' => self.wish(&AdminRequest::Restart { resource: service }),
+            'Z' => self.wish(&AdminRequest::Freeze { service }),
+            'U' => self.wish(&AdminRequest::Unfreeze { service }),
+            'c' => self.wish(&AdminRequest::Cleanup { resource: Some(service), node }),
             _ => {
                 return Err((
-                    INVALID,
+                    INVALID_OPERATION,
                     vec!["nothing is moved while it runs; -r stops it, and starts it there".into()],
                 ));
             }
@@ -265,40 +274,40 @@ impl Call<'_, '_> {
         match answer {
             Ok(status) => Ok(status),
             Err(CallError::Refused(failure))
-                if letter == 's' && failure.kind == Refusal::NotRunning.kind() =>
+                if letter == 's' && failure.kind == AdminRefusal::NotRunning.kind() =>
             {
                 Ok(seen.status.clone())
             }
             Err(e) => {
                 let end = end_of(&e);
-                Err((end, if end == RUNNING { Vec::new() } else { vec![e.to_string()] }))
+                Err((end, if end == ALREADY_RUNNING { Vec::new() } else { vec![e.to_string()] }))
             }
         }
     }
 
     /// Enables a service. An rgmanager service starts on the local node if it can run there.
-    fn enable_here(&self, seen: &Seen, service: String) -> Result<Status, CallError> {
+    fn enable_here(&self, seen: &ServiceSnapshot, service: String) -> Result<ManagerStatus, CallError> {
         if seen.rm.named(&service).is_some_and(|all| seen.rm.service_of(all.start).tree.is_some())
             && seen.service(&service).is_some_and(|told| told.owners.is_empty())
         {
-            let me = ask::cluster(&self.t.root)?.me;
+            let me = daemon_client::cluster(&self.t.root)?.me;
             let node = seen.status.nodes.iter().find(|node| node.id == me).map(|node| node.name.clone());
-            match self.wish(&Wish::Enable { service: service.clone(), node }) {
+            match self.wish(&AdminRequest::Enable { service: service.clone(), node }) {
                 Err(e) if matches!(end_of(&e), NOT_RUNNABLE | NO_NODE) => {}
                 answer => return answer,
             }
         }
-        self.wish(&Wish::Enable { service, node: None })
+        self.wish(&AdminRequest::Enable { service, node: None })
     }
 }
 
-fn end_of(e: &CallError) -> End {
+fn end_of(e: &CallError) -> RgmanagerResult {
     let CallError::Refused(failure) = e else { return FAILURE };
     REFUSALS.iter().find(|(refusal, _)| refusal.kind() == failure.kind).map_or(FAILURE, |(_, end)| *end)
 }
 
 /// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.
-fn places(seen: &Seen, name: &str) -> Vec<String> {
+fn places(seen: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = seen.service(name) else { return Vec::new() };
     let first = seen.rm.named(&service.name).map(|all| &seen.rm.resources[all.start].name);
     let promoted = seen
@@ -311,11 +320,11 @@ fn places(seen: &Seen, name: &str) -> Vec<String> {
 }
 
 /// Derives the result from whether the service has reached the requested state.
-fn judge(seen: &Seen, letter: char, name: &str, before: &[String]) -> End {
+fn judge(seen: &ServiceSnapshot, letter: char, name: &str, before: &[String]) -> RgmanagerResult {
     let Some(service @ ServiceStatus { state, frozen, .. }) = seen.service(name) else { return NO_SERVICE };
     let (is_up, is_down) = (*state == ServiceState::Started, service.owners.is_empty());
     let is_so = match letter {
-        'r' if is_up && places(seen, name) == before => return STAYED,
+        'r' if is_up && places(seen, name) == before => return RELOCATE_FAILED,
         'Z' => *frozen,
         'U' => !frozen,
         'd' => is_down && *state == ServiceState::Disabled,
@@ -331,7 +340,7 @@ fn judge(seen: &Seen, letter: char, name: &str, before: &[String]) -> End {
 }
 
 /// Collects the known reasons why the service is not in the requested state.
-fn reasons(seen: &Seen, name: &str) -> Vec<String> {
+fn reasons(seen: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = seen.service(name) else { return Vec::new() };
     let own = seen.rm.named(&service.name).map_or(&[][..], |all| &seen.rm.resources[all]);
     let failures = seen.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));

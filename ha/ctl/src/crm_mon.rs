@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use tool::getopt::{Grammar, JSON, Long};
-use tool::{Given, Stop, Terminal};
+use tool::getopt::{JSON, LongOption, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-use crate::mon::{self, Seen, Show};
+use crate::mon::{self, MonitorLayout, ServiceSnapshot};
 
 /// Pacemaker's exit code for a usage error.
-const WRONG: i32 = 64;
+const EXIT_USAGE: i32 = 64;
 /// The internal option letter of `--output-as`.
-const FORMAT: char = '\u{2}';
+const OPT_OUTPUT_AS: char = '\u{2}';
 /// The internal option letter of Pacemaker's long options that are not supported.
-const LACKING: char = '\u{3}';
+const OPT_UNSUPPORTED: char = '\u{3}';
 
 const USAGE: &str = "Usage: crm_mon [OPTION...]
 
@@ -32,31 +32,31 @@ Options:
   -?, --help                  Show this
 ";
 
-const GRAMMAR: Grammar = Grammar {
+const GRAMMAR: OptionSpec = OptionSpec {
     long: &[
-        Long::flag("one-shot", '1'),
-        Long::value("interval", 'i'),
-        Long::flag("inactive", 'r'),
-        Long::flag("failcounts", 'f'),
-        Long::flag("group-by-node", 'n'),
-        Long::value("output-as", FORMAT),
-        Long::flag("as-xml", 'X'),
-        Long::flag("show-node-attributes", 'A'),
-        Long::flag("tickets", 'c'),
-        Long::flag("disable-ncurses", 'N'),
-        Long::flag("quiet", 'Q'),
-        Long::flag("verbose", 'V'),
-        Long::flag("version", '$'),
-        Long::flag("help", '?'),
-        Long::flag("help-all", '?'),
-        Long::flag("daemonize", LACKING),
-        Long::value("external-agent", LACKING),
+        LongOption::flag("one-shot", '1'),
+        LongOption::value("interval", 'i'),
+        LongOption::flag("inactive", 'r'),
+        LongOption::flag("failcounts", 'f'),
+        LongOption::flag("group-by-node", 'n'),
+        LongOption::value("output-as", OPT_OUTPUT_AS),
+        LongOption::flag("as-xml", 'X'),
+        LongOption::flag("show-node-attributes", 'A'),
+        LongOption::flag("tickets", 'c'),
+        LongOption::flag("disable-ncurses", 'N'),
+        LongOption::flag("quiet", 'Q'),
+        LongOption::flag("verbose", 'V'),
+        LongOption::flag("version", '$'),
+        LongOption::flag("help", '?'),
+        LongOption::flag("help-all", '?'),
+        LongOption::flag("daemonize", OPT_UNSUPPORTED),
+        LongOption::value("external-agent", OPT_UNSUPPORTED),
     ],
-    ..Grammar::short("1i:rfnXAcNQV$?")
+    ..OptionSpec::short("1i:rfnXAcNQV$?")
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Format {
+enum CrmMonFormat {
     Console,
     Text,
     Xml,
@@ -66,15 +66,15 @@ enum Format {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(args, &GRAMMAR, t) else {
+    let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
         t.complain("crm_mon --help lists the options that there are\n");
-        return WRONG;
+        return EXIT_USAGE;
     };
     let done = monitor(&given, &args.join(" "), t);
     t.end("crm_mon", done.map(|()| 0))
 }
 
-fn monitor(given: &Given, request: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn monitor(given: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if given.has('?') {
         t.print(USAGE);
         return Ok(());
@@ -83,38 +83,45 @@ fn monitor(given: &Given, request: &str, t: &mut Terminal<'_>) -> Result<(), Sto
         t.print(&format!("crm_mon (plinth {})\n", env!("CARGO_PKG_VERSION")));
         return Ok(());
     }
-    if given.has(LACKING) {
-        return Err(Stop::new(WRONG, "it does not run in the background; plinthd has metrics and a log"));
+    if given.has(OPT_UNSUPPORTED) {
+        return Err(ExitError::new(
+            EXIT_USAGE,
+            "it does not run in the background; plinthd has metrics and a log",
+        ));
     }
     if let Some(operand) = given.operands.first() {
-        return Err(Stop::new(WRONG, format!("{operand:?} is no option; crm_mon --help lists them")));
+        return Err(ExitError::new(
+            EXIT_USAGE,
+            format!("{operand:?} is no option; crm_mon --help lists them"),
+        ));
     }
-    let show = Show { inactive: given.has('r'), failcounts: given.has('f'), by_node: given.has('n') };
+    let show =
+        MonitorLayout { inactive: given.has('r'), failcounts: given.has('f'), by_node: given.has('n') };
     let (format, pause) = (format(given)?, interval(given.option('i').unwrap_or("1"))?);
-    if format == Format::Console && !given.has('1') {
+    if format == CrmMonFormat::Console && !given.has('1') {
         watch(show, pause, t);
         return Ok(());
     }
-    let seen = match Seen::ask(&t.root) {
-        Err(stop) if format == Format::Xml => {
+    let seen = match ServiceSnapshot::ask(&t.root) {
+        Err(stop) if format == CrmMonFormat::Xml => {
             t.print(&mon::failed_xml(&stop, request));
-            return Err(Stop::said(stop.code));
+            return Err(ExitError::said(stop.code));
         }
         seen => seen?,
     };
     match format {
-        Format::Console | Format::Text => t.print(&mon::text(&seen, show)),
-        Format::Xml => t.print(&mon::result_xml(&seen, show, request)),
-        Format::LegacyXml => t.print(&mon::legacy_xml(&seen, show)),
-        Format::Json => t.json(&mon::json(&seen))?,
+        CrmMonFormat::Console | CrmMonFormat::Text => t.print(&mon::text(&seen, show)),
+        CrmMonFormat::Xml => t.print(&mon::result_xml(&seen, show, request)),
+        CrmMonFormat::LegacyXml => t.print(&mon::legacy_xml(&seen, show)),
+        CrmMonFormat::Json => t.json(&mon::json(&seen))?,
     }
     Ok(())
 }
 
 /// Refreshes the display until the output is closed. It keeps running if the daemon stops.
-fn watch(show: Show, pause: Duration, t: &mut Terminal<'_>) {
+fn watch(show: MonitorLayout, pause: Duration, t: &mut Terminal<'_>) {
     loop {
-        let text = match Seen::ask(&t.root) {
+        let text = match ServiceSnapshot::ask(&t.root) {
             Ok(seen) => mon::text(&seen, show),
             Err(stop) => format!("{stop}\nWaiting until the cluster is available on this node ...\n"),
         };
@@ -126,26 +133,26 @@ fn watch(show: Show, pause: Duration, t: &mut Terminal<'_>) {
     }
 }
 
-fn format(given: &Given) -> Result<Format, Stop> {
-    let named = match given.option(FORMAT) {
-        None | Some("console") => Format::Console,
-        Some("text") => Format::Text,
-        Some("xml") => Format::Xml,
+fn format(given: &ParsedArgs) -> Result<CrmMonFormat, ExitError> {
+    let named = match given.option(OPT_OUTPUT_AS) {
+        None | Some("console") => CrmMonFormat::Console,
+        Some("text") => CrmMonFormat::Text,
+        Some("xml") => CrmMonFormat::Xml,
         Some(other) => {
-            return Err(Stop::new(
-                WRONG,
+            return Err(ExitError::new(
+                EXIT_USAGE,
                 format!("there is no format {other:?}; there are console, text and xml"),
             ));
         }
     };
     Ok(match (given.has(JSON), given.has('X')) {
-        (true, _) => Format::Json,
-        (_, true) => Format::LegacyXml,
+        (true, _) => CrmMonFormat::Json,
+        (_, true) => CrmMonFormat::LegacyXml,
         _ => named,
     })
 }
 
-fn interval(text: &str) -> Result<Duration, Stop> {
+fn interval(text: &str) -> Result<Duration, ExitError> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let each = match unit {
         "ms" | "msec" => Some(1),
@@ -156,8 +163,8 @@ fn interval(text: &str) -> Result<Duration, Stop> {
     };
     let ms = number.parse::<u64>().ok().zip(each).and_then(|(number, each)| number.checked_mul(each));
     ms.filter(|ms| *ms > 0).map(Duration::from_millis).ok_or_else(|| {
-        Stop::new(
-            WRONG,
+        ExitError::new(
+            EXIT_USAGE,
             format!("the interval is {text:?}; seconds above 0, or a number with ms, s, min or h is right"),
         )
     })

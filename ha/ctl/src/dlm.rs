@@ -3,27 +3,27 @@
 use std::fmt::Write;
 
 use clap::{Parser, Subcommand};
-use ha_locks::api::{self, About, Explained, Lockspace, Party, Why};
-use tool::{SLOW, Stop, Terminal, arguments};
+use ha_locks::api::{self, LockParty, LockQuery, LockspaceStatus, LockspaceWaits, ResourceContention};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal, arguments};
 
 use crate::cluster::failed;
 
 const NO_LOCKSPACE: &str = "This node is in no lockspace. The first lock makes one: `plinth lock --help`.\n";
-const NOWHERE: &str = "No node that answers is in a lockspace: nobody waits for anything.\n";
+const NO_LOCKSPACE_ON_ANY_NODE: &str = "No node that answers is in a lockspace: nobody waits for anything.\n";
 
 /// Who has a lock of the cluster, and who waits for it.
 #[derive(Debug, Parser)]
 #[command(name = "plinth dlm", version)]
-struct Arguments {
+struct DlmArgs {
     /// print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
-    command: Command,
+    command: DlmCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum DlmCommand {
     /// lockspaces of this node, and how many locks they have
     Status,
     /// who has a resource, who waits for it, and what nothing is granted for
@@ -45,20 +45,21 @@ enum Command {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let arguments: Arguments = match arguments(args, t) {
+    let arguments: DlmArgs = match arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
     let result = match arguments.command {
-        Command::Status => status(arguments.json, t),
-        Command::Why { name, lockspace } => why(&lockspace, &name, arguments.json, t),
-        Command::Explain { lockspace } => explain(lockspace.as_deref(), arguments.json, t),
+        DlmCommand::Status => status(arguments.json, t),
+        DlmCommand::Why { name, lockspace } => why(&lockspace, &name, arguments.json, t),
+        DlmCommand::Explain { lockspace } => explain(lockspace.as_deref(), arguments.json, t),
     };
     t.end("plinth dlm", result.map(|()| 0))
 }
 
-fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let all: Vec<Lockspace> = t.ask(api::LIST, &serde_json::json!({}), SLOW).map_err(|e| failed(&e))?;
+fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let all: Vec<LockspaceStatus> =
+        t.ask(api::LIST, &serde_json::json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
     if as_json {
         return Ok(t.json(&all)?);
     }
@@ -87,9 +88,9 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let about = About { lockspace: lockspace.to_owned(), name: name.to_owned() };
-    let why: Why = t.ask(api::WHY, &about, SLOW).map_err(|e| failed(&e))?;
+fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let about = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
+    let why: ResourceContention = t.ask(api::WHY, &about, LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
     if as_json {
         return Ok(t.json(&why)?);
     }
@@ -97,9 +98,9 @@ fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Resu
     Ok(())
 }
 
-fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let mut all: Vec<Explained> =
-        t.ask(api::EXPLAIN, &serde_json::json!({}), SLOW).map_err(|e| failed(&e))?;
+fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let mut all: Vec<LockspaceWaits> =
+        t.ask(api::EXPLAIN, &serde_json::json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
     if let Some(name) = lockspace {
         all.retain(|space| space.lockspace == name);
         if all.is_empty() {
@@ -110,13 +111,13 @@ fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Resu
         return Ok(t.json(&all)?);
     }
     if all.is_empty() {
-        t.print(NOWHERE);
+        t.print(NO_LOCKSPACE_ON_ANY_NODE);
     }
     all.iter().for_each(|space| t.print(&explained(space, tool::time::now())));
     Ok(())
 }
 
-fn explained(space: &Explained, now: u64) -> String {
+fn explained(space: &LockspaceWaits, now: u64) -> String {
     let mut lines: Vec<String> =
         space.waits_for.iter().map(|what| format!("Recovery waits for {what}.")).collect();
     lines.extend(
@@ -147,7 +148,7 @@ fn plain(name: &str) -> String {
     name.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-fn who(party: &Party) -> String {
+fn who(party: &LockParty) -> String {
     let command = if party.command.is_empty() { String::new() } else { format!(" ({})", party.command) };
     let lost = if party.is_lost { ", which is lost and not fenced yet" } else { "" };
     let orphan = if party.is_orphan { "; that process is gone, and left it behind" } else { "" };
@@ -164,10 +165,10 @@ fn age(seconds: f64) -> String {
 }
 
 /// Describes a resource's holders and waiters in sentences.
-fn text(name: &str, why: &Why) -> String {
+fn text(name: &str, why: &ResourceContention) -> String {
     let mut text = String::new();
     let name = plain(name);
-    let age = |party: &Party| age(party.seconds);
+    let age = |party: &LockParty| age(party.seconds);
     for party in &why.holders {
         let mode = party.mode.map_or("", |mode| mode.name());
         let _ = writeln!(text, "{name} is held as {mode} by {}, for {}.", who(party), age(party));
@@ -205,7 +206,7 @@ mod tests {
 
     #[test]
     fn who_has_it_and_what_is_in_the_way() {
-        let party = |node, mode, wanted| Party {
+        let party = |node, mode, wanted| LockParty {
             node,
             pid: 7,
             command: "backup".into(),
@@ -216,7 +217,7 @@ mod tests {
             is_lost: node == 2,
             is_orphan: false,
         };
-        let mut why = Why {
+        let mut why = ResourceContention {
             master: 1,
             holders: vec![party(2, Some(Mode::Ex), None)],
             waiters: vec![party(3, None, Some(Mode::Pr))],
@@ -233,12 +234,12 @@ mod tests {
         ] {
             assert!(said.contains(part), "{said}");
         }
-        let mut space = Explained { lockspace: "clvmd".into(), ..Explained::default() };
+        let mut space = LockspaceWaits { lockspace: "clvmd".into(), ..LockspaceWaits::default() };
         assert_eq!(explained(&space, 100), "Lockspace clvmd:\n  Nobody waits for anything.\n");
         space.waits_for.clone_from(&why.waits_for);
         (space.contended, space.silent) = (vec![("vg0".into(), why.clone())], vec![4]);
         space.deadlocks =
-            vec![api::Line { unix: 97, lockspace: "clvmd".into(), text: "deadlock: a\nb".into() }];
+            vec![api::EventLogEntry { unix: 97, lockspace: "clvmd".into(), text: "deadlock: a\nb".into() }];
         let said = explained(&space, 100);
         for part in [
             "\n  Recovery waits for the fencing of node 2.\n  Node 4 does not answer",
@@ -249,9 +250,9 @@ mod tests {
         }
         why.holders.clear();
         assert!(text("vg0", &why).starts_with("vg0 is waited for as PR by process 7"));
-        why = Why { waiters: Vec::new(), waits_for: Vec::new(), ..why };
+        why = ResourceContention { waiters: Vec::new(), waits_for: Vec::new(), ..why };
         assert!(text("vg0", &why).starts_with("Nobody has vg0"));
-        let unsure = text("vg0", &Why { is_partial: true, ..why });
+        let unsure = text("vg0", &ResourceContention { is_partial: true, ..why });
         assert!(unsure.starts_with("Node 1 decides on it, and does not answer"), "{unsure}");
     }
 }

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
-use ha_locks::api::{self, About, Known, Line, Lockspace};
+use ha_locks::api::{self, DumpedLock, EventLogEntry, LockQuery, LockspaceStatus};
 use serde_json::json;
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, SLOW, Stop, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, ParsedArgs, Terminal};
 
-use crate::ask;
+use crate::daemon_client;
 
 const USAGE: &str = "Usage:
 
@@ -45,7 +45,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = Given::read(args, &Grammar::short("MhVnm:e:f:vwsp:"), t) else {
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("MhVnm:e:f:vwsp:"), t) else {
         t.complain("Please use '-h' for usage.\n");
         return 1;
     };
@@ -56,7 +56,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
     let mut words = given.operands.iter().map(String::as_str);
     let (command, name) = (words.next(), words.next());
-    let named = || name.ok_or_else(|| Stop::from(NO_NAME));
+    let named = || name.ok_or_else(|| ExitError::from(NO_NAME));
     let result = match command {
         None => {
             t.print(USAGE);
@@ -79,14 +79,19 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Prints a command's data as JSON, in the form in which the daemon returns it.
-fn as_json(command: &str, name: Option<&str>, with_others: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn as_json(
+    command: &str,
+    name: Option<&str>,
+    with_others: bool,
+    t: &mut Terminal<'_>,
+) -> Result<(), ExitError> {
     let shown = match command {
         "ls" => json!(spaces(name, t)?),
         "status" => {
-            let cluster = ask::cluster(&t.root).map_err(|e| e.to_string())?;
-            json!({ "cluster": cluster, "fencing": ask::fencing(&t.root).map_err(|e| e.to_string())? })
+            let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
+            json!({ "cluster": cluster, "fencing": daemon_client::fencing(&t.root).map_err(|e| e.to_string())? })
         }
-        "dump" => t.ask(api::DIARY, &json!({}), SLOW).map_err(|e| e.to_string())?,
+        "dump" => t.ask(api::EVENT_LOG, &json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?,
         _ => {
             let (mut all, me) = (known(name.ok_or(NO_NAME)?, t)?, me(t)?);
             all.retain(|lock| command == "lockdebug" || with_others || lock.party.node == me);
@@ -97,8 +102,9 @@ fn as_json(command: &str, name: Option<&str>, with_others: bool, t: &mut Termina
 }
 
 /// Returns all lockspaces of this node, or only the named one.
-fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<Lockspace>, Stop> {
-    let mut all: Vec<Lockspace> = t.ask(api::LIST, &json!({}), SLOW).map_err(|e| e.to_string())?;
+fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<LockspaceStatus>, ExitError> {
+    let mut all: Vec<LockspaceStatus> =
+        t.ask(api::LIST, &json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
     if let Some(name) = name {
         all.retain(|space| space.name == name);
         if all.is_empty() {
@@ -108,7 +114,7 @@ fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<Lockspace>, Stop> 
     Ok(all)
 }
 
-fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let all = spaces(name, t)?;
     if !all.is_empty() {
         t.print("dlm lockspaces\n");
@@ -121,7 +127,7 @@ fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<()
 }
 
 /// Formats a lockspace like `dlm_tool ls`.
-fn text(s: &Lockspace) -> String {
+fn text(s: &LockspaceStatus) -> String {
     let members: String = s.members.iter().map(|id| format!("{id} ")).collect();
     let is_stopped = !s.is_quorate || !s.is_joined || s.changes.0 != s.changes.1;
     let flags = if is_stopped { "0x00000004 kern_stop" } else { "0x00000000 " };
@@ -151,7 +157,7 @@ fn text(s: &Lockspace) -> String {
 }
 
 /// The node list for `-n`. The sequence numbers are 0, because Plinth does not record in which change a node joined.
-fn nodes(s: &Lockspace) -> String {
+fn nodes(s: &LockspaceStatus) -> String {
     let mut all: Vec<(u32, bool)> = s.members.iter().map(|id| (*id, true)).collect();
     all.extend(s.fencing.iter().filter(|id| !s.members.contains(id)).map(|id| (*id, false)));
     all.sort_unstable();
@@ -172,9 +178,9 @@ fn shown(name: &str) -> String {
 }
 
 /// Times are Unix timestamps, and 0 means never.
-fn status(t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let cluster = ask::cluster(&t.root).map_err(|e| e.to_string())?;
-    let fencing = ask::fencing(&t.root).map_err(|e| e.to_string())?;
+fn status(t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
+    let fencing = daemon_client::fencing(&t.root).map_err(|e| e.to_string())?;
     let (quorate, ring) = (u8::from(fencing.quorate), cluster.generation);
     let mut text = format!("cluster nodeid {} quorate {quorate} ring seq {ring} {ring}\n", cluster.me);
     let _ = writeln!(text, "daemon now {} fence_pid 0", tool::time::now());
@@ -195,34 +201,35 @@ fn status(t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn diary(t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let all: Vec<Line> = t.ask(api::DIARY, &json!({}), SLOW).map_err(|e| e.to_string())?;
+fn diary(t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let all: Vec<EventLogEntry> =
+        t.ask(api::EVENT_LOG, &json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
     t.print(&all.iter().map(noted).collect::<String>());
     Ok(())
 }
 
 /// Formats a log entry: the Unix timestamp, the lockspace if there is one, and the message.
-fn noted(line: &Line) -> String {
+fn noted(line: &EventLogEntry) -> String {
     let blank = if line.lockspace.is_empty() { "" } else { " " };
     format!("{} {}{blank}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
 }
 
-fn known(name: &str, t: &Terminal<'_>) -> Result<Vec<Known>, Stop> {
-    let about = About { lockspace: name.to_owned(), name: String::new() };
-    t.ask(api::DUMP, &about, SLOW).map_err(|e| e.to_string().into())
+fn known(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitError> {
+    let about = LockQuery { lockspace: name.to_owned(), name: String::new() };
+    t.ask(api::DUMP, &about, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
 }
 
-fn me(t: &Terminal<'_>) -> Result<u32, Stop> {
-    Ok(ask::cluster(&t.root).map_err(|e| e.to_string())?.me.0)
+fn me(t: &Terminal<'_>) -> Result<u32, ExitError> {
+    Ok(daemon_client::cluster(&t.root).map_err(|e| e.to_string())?.me.0)
 }
 
 /// An ID that distinguishes current locks, truncated to the eight hex digits that parsers expect.
-fn number(lock: &Known) -> u32 {
+fn number(lock: &DumpedLock) -> u32 {
     lock.party.lock as u32
 }
 
 /// Formats a lock as `id 00000001 gr EX rq IV pid 7 master 2 "name"`. As in the kernel, master 0 means this node.
-fn line(lock: &Known, me: u32) -> String {
+fn line(lock: &DumpedLock, me: u32) -> String {
     let mode = |mode: Option<ha_dlm::Mode>| mode.map_or("IV", |mode| mode.name());
     let party = &lock.party;
     let place = match (party.node == me, lock.master == me) {
@@ -240,7 +247,7 @@ fn line(lock: &Known, me: u32) -> String {
     )
 }
 
-fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (all, me) = (known(name, t)?, me(t)?);
     let shown = all.iter().filter(|lock| with_others || lock.party.node == me);
     t.print(&shown.map(|lock| line(lock, me)).collect::<String>());
@@ -248,7 +255,7 @@ fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), Stop>
 }
 
 /// Formats a lock for the list under its resource: `00000001 EX` or `00000002 -- (PR) Remote:   2 00000007`.
-fn entry(lock: &Known, me: u32, with_process: bool) -> String {
+fn entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
     let party = &lock.party;
     let held = party.mode.map_or("--", |mode| mode.name());
     let wanted = party.wanted.map_or("    ".to_owned(), |mode| format!("({})", mode.name()));
@@ -261,7 +268,7 @@ fn entry(lock: &Known, me: u32, with_process: bool) -> String {
     format!("{:08x} {held} {wanted} {place}{process}\n", number(lock))
 }
 
-fn by_resources(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn by_resources(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (mut all, me) = (known(name, t)?, me(t)?);
     all.sort_by(|a, b| a.name.cmp(&b.name));
     let mut text = String::new();
@@ -269,7 +276,7 @@ fn by_resources(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Resul
         let (name, master) = (&locks[0].name, locks[0].master);
         let master = if master == me { "Master".to_owned() } else { format!("Master:{master}") };
         let _ = write!(text, "\nResource len {:2}  \"{}\"\n{master:16} \n", name.len(), shown(name));
-        let mut queue = |title: &str, is_in: fn(&Known) -> bool| {
+        let mut queue = |title: &str, is_in: fn(&DumpedLock) -> bool| {
             let lines: String =
                 locks.iter().filter(|lock| is_in(lock)).map(|lock| entry(lock, me, with_processes)).collect();
             if !lines.is_empty() {
@@ -284,17 +291,17 @@ fn by_resources(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Resul
     Ok(())
 }
 
-fn order(op: &str, name: &str, t: &Terminal<'_>) -> Result<(), Stop> {
-    let about = About { lockspace: name.to_owned(), name: String::new() };
+fn order(op: &str, name: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
+    let about = LockQuery { lockspace: name.to_owned(), name: String::new() };
     // Allow time for the other nodes to report their locks.
-    let limit = SLOW + std::time::Duration::from_secs(60);
+    let limit = LONG_REQUEST_TIMEOUT + std::time::Duration::from_secs(60);
     t.ask::<serde_json::Value>(op, &about, limit).map(drop).map_err(|e| e.to_string().into())
 }
 
-fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
     // Ignore errors here, because the join request reports them next.
-    if let Some(cluster) = ask::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
+    if let Some(cluster) = daemon_client::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
         t.complain(&format!(
             "dlm_tool: no quorum: {}; it is waited for, a minute at most\n",
             cluster.quorum.why
@@ -305,7 +312,7 @@ fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn go(name: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn go(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Leaving lockspace \"{name}\"\n"));
     order(api::LEAVE, name, t)?;
     t.print("done\n");
@@ -315,14 +322,14 @@ fn go(name: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
 #[cfg(test)]
 mod tests {
     use ha_dlm::Mode;
-    use ha_locks::api::Party;
+    use ha_locks::api::LockParty;
 
     use super::*;
 
-    fn lock(name: &str, node: u32, master: u32, wanted: Option<Mode>) -> Known {
+    fn lock(name: &str, node: u32, master: u32, wanted: Option<Mode>) -> DumpedLock {
         let (mode, command) = (wanted.is_none().then_some(Mode::Ex), String::new());
         let (is_lost, is_orphan) = (false, false);
-        let party = Party {
+        let party = LockParty {
             node,
             pid: 7,
             command,
@@ -333,7 +340,7 @@ mod tests {
             is_lost,
             is_orphan,
         };
-        Known { name: name.into(), master, party }
+        DumpedLock { name: name.into(), master, party }
     }
 
     #[test]
@@ -348,8 +355,9 @@ mod tests {
             entry(&lock("a", 2, 1, Some(Mode::Pr)), 1, true),
             "00000002 -- (PR) Remote:   2 00000002 pid 7\n"
         );
-        let said =
-            |lockspace: &str| noted(&Line { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() });
+        let said = |lockspace: &str| {
+            noted(&EventLogEntry { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() })
+        };
         assert_eq!([said("clvmd"), said("")], ["5 clvmd a\\nb\n", "5 a\\nb\n"]);
         let forged = line(&lock("a\"\nid 1\u{1b}[31m", 1, 1, None), 1);
         assert!(forged.lines().count() == 1 && forged.ends_with("\"a\\\"\\nid 1\\u{1b}[31m\"\n"), "{forged}");
@@ -357,7 +365,7 @@ mod tests {
 
     #[test]
     fn a_lockspace_says_what_it_waits_for() {
-        let mut space = Lockspace {
+        let mut space = LockspaceStatus {
             name: "lvm_global".into(),
             id: 0x12aa_bd2d,
             is_joined: true,

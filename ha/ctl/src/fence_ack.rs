@@ -1,9 +1,9 @@
 //! `fence_ack_manual`: lets an administrator confirm that a node is powered off.
 
-use ha_node::api::Whom;
+use ha_node::api::NodeRequest;
 use tool::Terminal;
 
-use crate::ask::{is_absent, order};
+use crate::daemon_client::{is_absent, order};
 
 const USAGE: &str = "usage:
  	fence_ack_manual <nodename>
@@ -36,7 +36,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print("Aborted.\n");
         return 1;
     }
-    match order(&t.root, "fence.acknowledge", &Whom { node }) {
+    match order(&t.root, "fence.acknowledge", &NodeRequest { node }) {
         Ok(()) => {
             t.print("Done\n");
             0

@@ -4,16 +4,16 @@ use std::time::{Duration, Instant};
 
 use base::NodeId;
 use control::CallError;
-use ha_node::api::{Cluster, FenceDomain, NodeStatus, Record, Whom};
-use tool::getopt::Grammar;
-use tool::{Given, PAUSE, Terminal};
+use ha_node::api::{ClusterStatus, FenceDomain, FenceRecord, NodeRequest, NodeStatus};
+use tool::getopt::OptionSpec;
+use tool::{POLL_INTERVAL, ParsedArgs, Terminal};
 
-use crate::ask::{cluster, fencing, is_absent, order};
+use crate::daemon_client::{cluster, fencing, is_absent, order};
 
 /// How long to wait for the first fencing attempt, or for unfencing.
-const PATIENCE: Duration = Duration::from_secs(600);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The exit code if cluster.conf defines no method.
-const UNDEFINED: i32 = 2;
+const EXIT_NO_METHOD: i32 = 2;
 
 const USAGE: &str = "Usage:
 
@@ -34,7 +34,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = Given::read(args, &Grammar::short("UvhV"), t) else {
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("UvhV"), t) else {
         t.complain("Please use '-h' for usage.\n");
         return 1;
     };
@@ -56,7 +56,7 @@ fn unreachable(e: &CallError) -> String {
 }
 
 /// Finds the named node, or the local node if no name is given.
-fn find<'a>(c: &'a Cluster, name: Option<&str>) -> Result<&'a NodeStatus, String> {
+fn find<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus, String> {
     let found = c.nodes.iter().find(|n| name.map_or(n.id == c.me, |name| n.name == name));
     found.ok_or_else(|| format!("{} is not in cluster.conf", name.unwrap_or("this node")))
 }
@@ -68,7 +68,7 @@ fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) 
         if unfence { ("unfence", node.unfence) } else { ("fence", !node.methods.is_empty()) };
     if !defined {
         t.complain(&format!("{action} {} undefined\n", node.name));
-        return Ok(UNDEFINED);
+        return Ok(EXIT_NO_METHOD);
     }
     let success = if unfence { let_in(node, t)? } else { fence(node, verbose, t)? };
     t.complain(&format!("{action} {} {}\n", node.name, if success { "success" } else { "failed" }));
@@ -83,14 +83,14 @@ fn let_in(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool, String> {
         if find(&now, Some(&node.name))?.usable {
             return Ok(true);
         }
-        if begin.elapsed() >= PATIENCE {
+        if begin.elapsed() >= FENCE_TIMEOUT {
             return Ok(false);
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn last(domain: &FenceDomain, node: NodeId) -> Option<Record> {
+fn last(domain: &FenceDomain, node: NodeId) -> Option<FenceRecord> {
     domain.history.iter().rfind(|r| r.node == node).cloned()
 }
 
@@ -98,7 +98,7 @@ fn last(domain: &FenceDomain, node: NodeId) -> Option<Record> {
 /// fenced.
 fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool, String> {
     let before = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
-    order(&t.root, "fence.node", &Whom { node: node.name.clone() }).map_err(|e| unreachable(&e))?;
+    order(&t.root, "fence.node", &NodeRequest { node: node.name.clone() }).map_err(|e| unreachable(&e))?;
     let begin = Instant::now();
     loop {
         let after = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
@@ -109,9 +109,9 @@ fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool,
             }
             return Ok(record.success);
         }
-        if begin.elapsed() >= PATIENCE {
+        if begin.elapsed() >= FENCE_TIMEOUT {
             return Ok(false);
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

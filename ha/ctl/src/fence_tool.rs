@@ -3,12 +3,12 @@
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use ha_node::api::{Cluster, FenceDomain, Proof};
+use ha_node::api::{ClusterStatus, FenceDomain, FenceProof};
 use serde_json::json;
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, PAUSE, QUICK, Stop, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, POLL_INTERVAL, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
 
-use crate::ask;
+use crate::daemon_client;
 
 const USAGE: &str = "Usage:
 
@@ -36,7 +36,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = Given::read(args, &Grammar::short("nt:q:m:wVh"), t) else {
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("nt:q:m:wVh"), t) else {
         t.complain("Please use '-h' for usage.\n");
         return 1;
     };
@@ -61,17 +61,17 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Whether this node is in the fence domain. Fails if it is not in a cluster.
-fn member(word: &str, t: &Terminal<'_>) -> Result<bool, Stop> {
-    let failed = |e| match ask::is_absent(&e) {
+fn member(word: &str, t: &Terminal<'_>) -> Result<bool, ExitError> {
+    let failed = |e| match daemon_client::is_absent(&e) {
         true => format!("{word}: can't communicate with fenced; cman_tool join comes first"),
         false => e.to_string(),
     };
-    let me = ask::cluster(&t.root).map_err(failed)?.me;
-    Ok(ask::fencing(&t.root).map_err(failed)?.members.contains(&me))
+    let me = daemon_client::cluster(&t.root).map_err(failed)?.me;
+    Ok(daemon_client::fencing(&t.root).map_err(failed)?.members.contains(&me))
 }
 
 /// Exists for RHCS 2 init scripts, and only waits if `-w` is given. `cman_tool join` is what adds a node to the fence domain.
-fn join(waits: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), Stop> {
+fn join(waits: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), ExitError> {
     let limit = seconds.map(|s| s.parse().map(Duration::from_secs)).transpose();
     let limit = limit.map_err(|_| "join: -t takes seconds")?;
     let begun = Instant::now();
@@ -79,14 +79,15 @@ fn join(waits: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), Stop
         if limit.is_some_and(|limit| begun.elapsed() >= limit) {
             return Err("join: this node is not in the fence domain yet".into());
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-fn dump(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let lines: Vec<String> =
-        t.ask("fence.log", &json!({}), QUICK).map_err(|_| "dump: can't communicate with fenced")?;
+fn dump(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let lines: Vec<String> = t
+        .ask("fence.log", &json!({}), SHORT_REQUEST_TIMEOUT)
+        .map_err(|_| "dump: can't communicate with fenced")?;
     if as_json {
         return Ok(t.json(&lines)?);
     }
@@ -94,14 +95,19 @@ fn dump(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let failed =
-        |e| if ask::is_absent(&e) { "ls: can't communicate with fenced".to_owned() } else { e.to_string() };
-    let domain = ask::fencing(&t.root).map_err(failed)?;
+fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let failed = |e| {
+        if daemon_client::is_absent(&e) {
+            "ls: can't communicate with fenced".to_owned()
+        } else {
+            e.to_string()
+        }
+    };
+    let domain = daemon_client::fencing(&t.root).map_err(failed)?;
     if as_json {
         return Ok(t.json(&domain)?);
     }
-    let cluster = all.then(|| ask::cluster(&t.root)).transpose().map_err(failed)?;
+    let cluster = all.then(|| daemon_client::cluster(&t.root)).transpose().map_err(failed)?;
     t.print(&domain_text(&domain));
     t.print(&cluster.map(|c| format!("all nodes\n{}", all_text(&domain, &c))).unwrap_or_default());
     t.print("\n");
@@ -127,15 +133,15 @@ pub fn domain_text(d: &FenceDomain) -> String {
     )
 }
 
-fn all_text(d: &FenceDomain, c: &Cluster) -> String {
+fn all_text(d: &FenceDomain, c: &ClusterStatus) -> String {
     let mut text = String::new();
     for node in &c.nodes {
         let last = d.history.iter().rfind(|r| r.node == node.id && r.success);
         let how = match last.map(|r| r.proof) {
             None => "none",
-            Some(Proof::Devices) => "agent",
-            Some(Proof::Acknowledged) => "override",
-            Some(Proof::Returned) => "member",
+            Some(FenceProof::Devices) => "agent",
+            Some(FenceProof::Acknowledged) => "override",
+            Some(FenceProof::Returned) => "member",
         };
         let _ = writeln!(
             text,

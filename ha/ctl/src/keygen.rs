@@ -6,11 +6,11 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use base::Root;
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ParsedArgs, Terminal};
 
 /// The path of the key, relative to the configuration root.
-pub const KEY: &str = "/etc/cluster/key";
+pub const KEY_PATH: &str = "/etc/cluster/key";
 const KEY_BYTES: usize = 32;
 
 const USAGE: &str = "Usage: plinth keygen [--force] [--json]
@@ -28,7 +28,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = Given::read(&args, &Grammar::short("fh"), t) else { return 2 };
+    let Some(given) = ParsedArgs::read(&args, &OptionSpec::short("fh"), t) else { return 2 };
     if given.has('h') {
         t.print(USAGE);
         return 0;
@@ -41,7 +41,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Ok(path) if given.has(JSON) => t.json(&serde_json::json!({ "key": path })).map_or(1, |()| 0),
         Ok(path) => {
             t.print(&format!("{}\n", path.display()));
-            if given.has('f') && crate::ask::cluster(&t.root).is_ok() {
+            if given.has('f') && crate::daemon_client::cluster(&t.root).is_ok() {
                 t.complain(
                     "plinth keygen: this node's cluster goes on with the key that was there. Stop plinthd on all nodes before one of them \
                      starts with the new one: they would not hear each other, and one side would fence the other.\n",
@@ -50,7 +50,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-            let path = t.root.join(KEY);
+            let path = t.root.join(KEY_PATH);
             t.complain(&format!(
                 "plinth keygen: {} is there already; --force replaces it, and the other nodes then need the new one\n",
                 path.display()
@@ -58,7 +58,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             1
         }
         Err(e) => {
-            t.complain(&format!("plinth keygen: {}: {e}\n", t.root.join(KEY).display()));
+            t.complain(&format!("plinth keygen: {}: {e}\n", t.root.join(KEY_PATH).display()));
             1
         }
     }
@@ -66,7 +66,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 /// Generates a key. Fails if one exists, unless `replace` is set.
 pub fn make(root: &Root, replace: bool) -> io::Result<PathBuf> {
-    let path = root.join(KEY);
+    let path = root.join(KEY_PATH);
     let mut key = [0; KEY_BYTES];
     getrandom::fill(&mut key).map_err(io::Error::other)?;
     let dir = path.parent().unwrap_or(Path::new("/"));

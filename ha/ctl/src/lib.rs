@@ -11,23 +11,22 @@
 //! returns the exit code.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod ask;
+mod agent_commands;
 mod ccs_tool;
-mod check;
 mod clustat;
+mod clustat_services;
 mod cluster;
 mod clusvcadm;
 mod cman_tool;
+mod config_validate;
 mod crm_mon;
+mod daemon_client;
 mod dlm;
 mod dlm_tool;
-mod element;
-mod fence;
 mod fence_ack;
+mod fence_drill;
 mod fence_node;
 mod fence_tool;
-mod for_agents;
-mod groups;
 mod keygen;
 mod lock;
 mod mkqdisk;
@@ -36,6 +35,7 @@ mod rg_test;
 mod service;
 #[cfg(test)]
 mod tests;
+mod xml_builder;
 
 use std::ffi::OsString;
 
@@ -48,13 +48,13 @@ pub fn ccs_tool(args: &[OsString]) -> i32 {
 
 /// Access to this host's cluster.conf, for other commands that edit it.
 pub mod conf_file {
-    pub use crate::ask::is_absent;
-    pub use crate::ccs_tool::{CONFIG, lock, read, supersede};
+    pub use crate::ccs_tool::{CONFIG_PATH, lock, read, supersede};
+    pub use crate::daemon_client::is_absent;
 }
 
 /// Runs `ccs_config_validate`, which validates a cluster.conf.
 pub fn ccs_config_validate(args: &[OsString]) -> i32 {
-    Terminal::run("ccs_config_validate", args, check::validate)
+    Terminal::run("ccs_config_validate", args, config_validate::validate)
 }
 
 /// Runs `clustat`, which shows members and services.
@@ -129,7 +129,7 @@ pub fn cluster(args: &[OsString]) -> i32 {
 
 /// Runs `plinth fence`, which tests fence devices.
 pub fn fence(args: &[OsString]) -> i32 {
-    Terminal::run("plinth fence", args, fence::run)
+    Terminal::run("plinth fence", args, fence_drill::run)
 }
 
 /// Runs `plinth keygen`, which generates the cluster key.
@@ -139,15 +139,15 @@ pub fn keygen(args: &[OsString]) -> i32 {
 
 /// Runs `crm_attribute`, which reads and sets promotion scores.
 pub fn crm_attribute(args: &[OsString]) -> i32 {
-    Terminal::run("crm_attribute", args, for_agents::crm_attribute)
+    Terminal::run("crm_attribute", args, agent_commands::crm_attribute)
 }
 
 /// Runs `crm_master`, which is `crm_attribute --promotion`.
 pub fn crm_master(args: &[OsString]) -> i32 {
-    Terminal::run("crm_master", args, for_agents::crm_master)
+    Terminal::run("crm_master", args, agent_commands::crm_master)
 }
 
 /// Runs `crm_node`, which shows node names, IDs and quorum.
 pub fn crm_node(args: &[OsString]) -> i32 {
-    Terminal::run("crm_node", args, for_agents::crm_node)
+    Terminal::run("crm_node", args, agent_commands::crm_node)
 }

@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::NodeId;
-use ha_conf::qdisk::{Beat, Header, LABEL_BYTES_MAX, SLOTS, State, Status, beat};
+use ha_conf::qdisk::{Header, LABEL_BYTES_MAX, SLOTS, SlotLiveness, SlotState, StatusBlock, beat};
 use ha_engine::{QuorumDevice, block_devices};
 use serde::Serialize;
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, PAUSE, Terminal, time};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{POLL_INTERVAL, ParsedArgs, Terminal, time};
 
 /// The exit code if no matching disk exists, or the disk cannot be created.
-const FAILED: i32 = 255;
+const EXIT_FAILED: i32 = 255;
 /// If a slot marks its node as running and is at most this old, a running cluster is using the disk.
-const FRESH: Duration = Duration::from_secs(60);
+const IN_USE_SLOT_AGE_MAX: Duration = Duration::from_secs(60);
 /// How long to watch an older slot for updates, in case the clocks differ.
-const WATCH: Duration = Duration::from_secs(3);
+const SLOT_WATCH_TIME: Duration = Duration::from_secs(3);
 
 const USAGE: &str =
     "usage: mkqdisk -L [-d] [device...] | -f <label> [-d] [device...] | -c <device> -l <label>
@@ -36,7 +36,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let Some(given) = Given::read(args, &Grammar::short("Ldf:c:l:h"), t) else {
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("Ldf:c:l:h"), t) else {
         t.complain(USAGE);
         return 1;
     };
@@ -59,7 +59,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         (Some(device), Some(label)) => make(Path::new(device), label, t).unwrap_or_else(|why| {
             t.complain(&format!("mkqdisk: {why}\n"));
-            FAILED
+            EXIT_FAILED
         }),
         _ => {
             t.print("Both a device and a label are required\n");
@@ -69,29 +69,31 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// An open device that is, or will become, a quorum disk.
-struct Disk(QuorumDevice);
+struct OpenQuorumDisk(QuorumDevice);
 
-impl Disk {
-    fn open(path: &Path, write: bool) -> Result<Disk, String> {
-        QuorumDevice::open(path, write, write).map(Disk)
+impl OpenQuorumDisk {
+    fn open(path: &Path, write: bool) -> Result<OpenQuorumDisk, String> {
+        QuorumDevice::open(path, write, write).map(OpenQuorumDisk)
     }
 
     /// Reads each node's status block. An unreadable slot yields `None`.
-    fn slots(&self) -> Vec<Option<Status>> {
+    fn slots(&self) -> Vec<Option<StatusBlock>> {
         let slot = |node| {
             let (offset, bytes) = (self.0.layout.slot(node)?, self.0.layout.sector());
             let block = self.0.read(offset, bytes).ok()?;
-            Status::decode(node, &block).ok()
+            StatusBlock::decode(node, &block).ok()
         };
         nodes().map(slot).collect()
     }
 
     /// Returns a node that is currently using the disk, if there is one.
     fn user(&self) -> Option<NodeId> {
-        let runs = |s: &Status| matches!(s.state, State::Initializing | State::Running | State::Master);
+        let runs = |s: &StatusBlock| {
+            matches!(s.state, SlotState::Initializing | SlotState::Running | SlotState::Master)
+        };
         let before = self.slots();
         let now = time::now();
-        let fresh = |s: &&Status| runs(s) && now.abs_diff(s.written_s) <= FRESH.as_secs();
+        let fresh = |s: &&StatusBlock| runs(s) && now.abs_diff(s.written_s) <= IN_USE_SLOT_AGE_MAX.as_secs();
         if let Some(status) = before.iter().flatten().find(fresh) {
             return Some(status.node);
         }
@@ -99,11 +101,11 @@ impl Disk {
             return None;
         }
         let begin = Instant::now();
-        while begin.elapsed() < WATCH {
-            std::thread::sleep(PAUSE);
+        while begin.elapsed() < SLOT_WATCH_TIME {
+            std::thread::sleep(POLL_INTERVAL);
             for (old, new) in before.iter().zip(self.slots()) {
                 if let (Some(old), Some(new)) = (old, new)
-                    && beat(Some(old), &Ok(new.clone())) != Beat::Silent
+                    && beat(Some(old), &Ok(new.clone())) != SlotLiveness::Silent
                 {
                     return Some(new.node);
                 }
@@ -122,7 +124,7 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32, String> {
     if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.chars().any(char::is_control) {
         return Err(format!("a label has 1 to {LABEL_BYTES_MAX} bytes, and no control characters"));
     }
-    let disk = Disk::open(path, true)?;
+    let disk = OpenQuorumDisk::open(path, true)?;
     let size = disk.0.blocks.geometry().size_bytes;
     if size < disk.0.layout.bytes() {
         return Err(format!("{shown} has {size} bytes; a quorum disk needs {}", disk.0.layout.bytes()));
@@ -149,7 +151,7 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32, String> {
     for node in nodes() {
         t.print(&format!("Initializing status block for node {node}...\n"));
         let offset = disk.0.layout.slot(node).ok_or_else(|| format!("node {node} has no place"))?;
-        disk.0.write(offset, &Status::unused(node, created_s).encode(disk.0.layout))?;
+        disk.0.write(offset, &StatusBlock::unused(node, created_s).encode(disk.0.layout))?;
     }
     let header = Header { label: label.to_owned(), host, created_s, sector: Some(disk.0.sector) };
     disk.0.write(disk.0.layout.header(), &header.encode(disk.0.layout))?;
@@ -158,18 +160,18 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32, String> {
 
 /// A quorum disk in the JSON output.
 #[derive(Serialize)]
-struct Found {
+struct QuorumDiskListing {
     device: PathBuf,
     label: String,
     host: String,
     created_unix: u64,
     sector_bytes: u32,
-    nodes: Vec<Writer>,
+    nodes: Vec<QuorumDiskUser>,
 }
 
 /// A node that uses or has used the disk.
 #[derive(Serialize)]
-struct Writer {
+struct QuorumDiskUser {
     node: NodeId,
     state: String,
     written_unix: u64,
@@ -182,7 +184,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
     let paths = if asked.is_empty() { block_devices(&t.root) } else { asked };
     let (mut found, looked_at) = (Vec::new(), paths.len());
     for path in paths {
-        let disk = match Disk::open(&path, false) {
+        let disk = match OpenQuorumDisk::open(&path, false) {
             Ok(disk) => disk,
             Err(why) => {
                 // When scanning all devices, stay quiet: every host has some that cannot be opened.
@@ -198,7 +200,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
         else {
             continue;
         };
-        let slots: Vec<Status> = disk.slots().into_iter().flatten().collect();
+        let slots: Vec<StatusBlock> = disk.slots().into_iter().flatten().collect();
         if !as_json {
             t.print(&header.listing(&path.display().to_string(), disk.0.sector, time::ctime));
             if nodes {
@@ -207,7 +209,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
         }
         found.push(entry(path, header, disk.0.sector, &slots));
     }
-    let code = if found.is_empty() { FAILED } else { 0 };
+    let code = if found.is_empty() { EXIT_FAILED } else { 0 };
     if found.is_empty() {
         let label = label.map_or(String::new(), |label| format!(" with the label '{label}'"));
         t.complain(&format!("mkqdisk: there is no quorum disk{label} (devices looked at: {looked_at})\n"));
@@ -215,20 +217,20 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
     if as_json { t.json(&found).map_or(1, |()| code) } else { code }
 }
 
-fn entry(device: PathBuf, header: Header, sector_bytes: u32, slots: &[Status]) -> Found {
-    let writer = |s: &Status| Writer {
+fn entry(device: PathBuf, header: Header, sector_bytes: u32, slots: &[StatusBlock]) -> QuorumDiskListing {
+    let writer = |s: &StatusBlock| QuorumDiskUser {
         node: s.node,
         state: s.state.to_string(),
         written_unix: s.written_s,
         score: s.score,
         score_max: s.score_max,
     };
-    Found {
+    QuorumDiskListing {
         device,
         label: header.label,
         host: header.host,
         created_unix: header.created_s,
         sector_bytes,
-        nodes: slots.iter().filter(|s| s.state != State::None).map(writer).collect(),
+        nodes: slots.iter().filter(|s| s.state != SlotState::None).map(writer).collect(),
     }
 }

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use ha_conf::rm::{Definition, Domain, Resource, Rm, Service};
+use ha_conf::rm::{FailoverDomain, Resource, ResourceDefinition, Rm, Service};
 use serde_json::{Map, Value, json};
-use tool::{Stop, Terminal, arguments};
+use tool::{ExitError, Terminal, arguments};
 
 use crate::service::{find, services};
 
@@ -18,29 +18,29 @@ use crate::service::{find, services};
     version,
     after_help = "Exit code 1: the file has problems, or lacks the service."
 )]
-struct Arguments {
+struct RgTestArgs {
     #[command(subcommand)]
-    mode: Mode,
+    mode: RgTestMode,
     /// print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Mode {
+enum RgTestMode {
     /// show resources, trees and failover domains as they are read
-    Test(Wanted),
+    Test(RgTestOperands),
     /// show what a start or a stop would do, step by step
-    Noop(Wanted),
+    Noop(RgTestOperands),
 }
 
 #[derive(Debug, Args)]
-struct Wanted {
+struct RgTestOperands {
     /// a cluster.conf
     file: PathBuf,
     /// what to pretend, with noop
     #[arg(requires_all = ["kind", "name"])]
-    operation: Option<Operation>,
+    operation: Option<NoopOperation>,
     /// service or vm; pacemaker's groups, clones and primitives are services
     #[arg(value_parser = ["service", "vm"], hide_possible_values = true)]
     kind: Option<String>,
@@ -49,24 +49,26 @@ struct Wanted {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Operation {
+enum NoopOperation {
     Start,
     Stop,
 }
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match arguments::<Arguments>(args, t) {
-        Ok(Arguments { mode: Mode::Test(Wanted { operation: Some(_), .. }), .. }) => {
+    let done = match arguments::<RgTestArgs>(args, t) {
+        Ok(RgTestArgs { mode: RgTestMode::Test(RgTestOperands { operation: Some(_), .. }), .. }) => {
             Err("agents are not run; `rg_test noop` shows what they would be asked".into())
         }
-        Ok(Arguments { mode: Mode::Test(wanted) | Mode::Noop(wanted), json }) => show(&wanted, json, t),
+        Ok(RgTestArgs { mode: RgTestMode::Test(wanted) | RgTestMode::Noop(wanted), json }) => {
+            show(&wanted, json, t)
+        }
         Err(code) => return code,
     };
     t.end("rg_test", done.map(|()| 0))
 }
 
-fn show(wanted: &Wanted, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn show(wanted: &RgTestOperands, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if !as_json {
         t.complain("Running in test mode.\n");
     }
@@ -83,8 +85,8 @@ fn show(wanted: &Wanted, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop
     let whole = format!("{kind}:{name}");
     let service = &rm.services[find(&rm, if rm.names.contains_key(&whole) { &whole } else { name })?];
     let (word, doing, noun, sequence) = match operation {
-        Operation::Start => ("start", "Starting", "Start", &service.start),
-        Operation::Stop => ("stop", "Stopping", "Stop", &service.stop),
+        NoopOperation::Start => ("start", "Starting", "Start", &service.start),
+        NoopOperation::Stop => ("stop", "Stopping", "Stop", &service.stop),
     };
     let steps: Vec<String> =
         sequence.flat().into_iter().map(|index| label(&rm, &rm.resources[index])).collect();
@@ -118,8 +120,8 @@ fn listing(rm: &Rm) -> String {
         .collect()
 }
 
-fn definition(definition: &Definition) -> String {
-    let Definition { element, kind, attributes, uses, .. } = definition;
+fn definition(definition: &ResourceDefinition) -> String {
+    let ResourceDefinition { element, kind, attributes, uses, .. } = definition;
     let mut text = format!("Resource type: {element}{}\n", if definition.inline { " [INLINE]" } else { "" });
     if kind.once {
         text += &format!("Instances: {uses}/1\n");
@@ -189,7 +191,7 @@ fn branch(rm: &Rm, resources: Range<usize>) -> String {
     block(&format!("{}{flags}", top.agent), &top.parameters, &inner)
 }
 
-fn domain(rm: &Rm, domain: &Domain) -> String {
+fn domain(rm: &Rm, domain: &FailoverDomain) -> String {
     let flags = [
         ("Ordered ", domain.ordered),
         ("Restricted ", domain.restricted),
@@ -219,7 +221,7 @@ fn service_json(rm: &Rm, service: &Service) -> Value {
     json!({ "name": service.name, "resources": resources })
 }
 
-fn domain_json(rm: &Rm, domain: &Domain) -> Value {
+fn domain_json(rm: &Rm, domain: &FailoverDomain) -> Value {
     let member = |(host, priority): &(usize, Option<u32>)| json!({ "node": rm.hosts[*host].name, "priority": priority });
     let mut all = json!(domain);
     all["members"] = domain.members.iter().map(member).collect();

@@ -3,28 +3,31 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand};
-use ha_conf::Problem;
-use ha_conf::rm::{Reading, Rm};
-use ha_manager::api::{About, Budget, Detach, Explained, Preview, Status, Wish, no_node, no_service, op};
-use ha_services::{State, explain, plan};
+use ha_conf::Diagnostic;
+use ha_conf::rm::{ParsedRm, Rm};
+use ha_manager::api::{
+    AdminRequest, DetachRequest, ExplainReply, ExplainRequest, FailoverPhases, ManagerStatus, PreviewRequest,
+    no_node, no_service, op,
+};
+use ha_services::{PlannerState, explain, plan};
 use serde_json::{Value, json};
-use tool::{QUICK, SLOW, Stop, Terminal, arguments};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
 
 use crate::ccs_tool::read;
 
 /// Services of the cluster. `clusvcadm`, `pcs` and `crm` change them; `clustat` and `crm_mon` show them.
 #[derive(Debug, Parser)]
 #[command(name = "plinth service", version)]
-struct Arguments {
+struct ServiceArgs {
     #[command(subcommand)]
-    command: Command,
+    command: ServiceCommand,
     /// print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ServiceCommand {
     /// where a service runs, why there, why not elsewhere, and where it would go if its node died
     Explain {
         /// a service, group, clone or primitive
@@ -61,36 +64,41 @@ enum Command {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Arguments { command, json } = match arguments(args, t) {
+    let ServiceArgs { command, json } = match arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
     let done = match command {
-        Command::Explain { name, config: Some(path), without } => tell(&path, &name, &without, json, t),
-        Command::Explain { name, config: None, without } => ask(&About { service: name, without }, json, t),
-        Command::Plan { config } => preview(config.as_deref(), json, t),
-        Command::Detach { cancel } => detach(!cancel, json, t),
-        Command::Halt => halt(json, t),
-        Command::Resume => wish(&Wish::Resume, "Services may run.\n", json, t).map(drop),
-        Command::Release { node } => {
+        ServiceCommand::Explain { name, config: Some(path), without } => {
+            tell(&path, &name, &without, json, t)
+        }
+        ServiceCommand::Explain { name, config: None, without } => {
+            ask(&ExplainRequest { service: name, without }, json, t)
+        }
+        ServiceCommand::Plan { config } => preview(config.as_deref(), json, t),
+        ServiceCommand::Detach { cancel } => detach(!cancel, json, t),
+        ServiceCommand::Halt => halt(json, t),
+        ServiceCommand::Resume => wish(&AdminRequest::Resume, "Services may run.\n", json, t).map(drop),
+        ServiceCommand::Release { node } => {
             let line = format!("Nothing runs on {node} any more, by your word.\n");
-            wish(&Wish::Release { node }, &line, json, t).map(drop)
+            wish(&AdminRequest::Release { node }, &line, json, t).map(drop)
         }
     };
     t.end("plinth service", done.map(|()| 0))
 }
 
-fn ask(about: &About, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let explained = t.ask(op::EXPLAIN, about, QUICK).map_err(|e| {
-        let hint = if crate::ask::is_absent(&e) { "; `--config FILE` needs no cluster" } else { "" };
+fn ask(about: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let explained = t.ask(op::EXPLAIN, about, SHORT_REQUEST_TIMEOUT).map_err(|e| {
+        let hint =
+            if crate::daemon_client::is_absent(&e) { "; `--config FILE` needs no cluster" } else { "" };
         format!("{e}{hint}")
     })?;
     show(&explained, json!({}), as_json, t)
 }
 
-fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let preview = Preview { text: path.map(read).transpose()?, wish: None };
-    let steps: Vec<Vec<String>> = t.ask(op::PREVIEW, &preview, QUICK)?;
+fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let preview = PreviewRequest { text: path.map(read).transpose()?, wish: None };
+    let steps: Vec<Vec<String>> = t.ask(op::PREVIEW, &preview, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
         return Ok(t.json(&json!({ "steps": steps }))?);
     }
@@ -101,10 +109,10 @@ fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(
     Ok(())
 }
 
-fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    t.ask::<Value>(op::DETACH, &Detach { wanted }, QUICK)?;
+fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    t.ask::<Value>(op::DETACH, &DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
-        return Ok(t.json(&Detach { wanted })?);
+        return Ok(t.json(&DetachRequest { wanted })?);
     }
     let fate = if wanted {
         "go on running; nobody watches them until the next one starts"
@@ -115,8 +123,13 @@ fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop>
     Ok(())
 }
 
-fn wish(wish: &Wish, line: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<Status, Stop> {
-    let status: Status = t.ask(op::WISH, wish, SLOW)?;
+fn wish(
+    wish: &AdminRequest,
+    line: &str,
+    as_json: bool,
+    t: &mut Terminal<'_>,
+) -> Result<ManagerStatus, ExitError> {
+    let status: ManagerStatus = t.ask(op::WISH, wish, LONG_REQUEST_TIMEOUT)?;
     if as_json {
         t.json(&status)?;
     } else {
@@ -125,8 +138,8 @@ fn wish(wish: &Wish, line: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<
     Ok(status)
 }
 
-fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let status = wish(&Wish::Halt, "No service starts until `plinth service resume`.\n", as_json, t)?;
+fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let status = wish(&AdminRequest::Halt, "No service starts until `plinth service resume`.\n", as_json, t)?;
     let left = status.services.iter().filter(|service| !service.owners.is_empty());
     let left: Vec<&str> = left.map(|service| service.name.as_str()).collect();
     if left.is_empty() {
@@ -141,10 +154,10 @@ fn tell(
     without: &[String],
     as_json: bool,
     t: &mut Terminal<'_>,
-) -> Result<(), Stop> {
+) -> Result<(), ExitError> {
     let (rm, all) = services(path, as_json, t)?;
     let service = find(&rm, name)?;
-    let mut state = State { stays_put: true, ..State::empty(&rm) };
+    let mut state = PlannerState { stays_put: true, ..PlannerState::empty(&rm) };
     if !without.is_empty() {
         state = after_death(&rm, &state, without)?;
     }
@@ -158,11 +171,16 @@ fn tell(
             explain(&rm, &after_death(&rm, &state, std::slice::from_ref(node))?, service),
         ));
     }
-    show(&Explained { explanation, deaths, budget: None }, all, as_json, t)
+    show(&ExplainReply { explanation, deaths, budget: None }, all, as_json, t)
 }
 
-fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let Explained { explanation, deaths, budget } = explained;
+fn show(
+    explained: &ExplainReply,
+    mut all: Value,
+    as_json: bool,
+    t: &mut Terminal<'_>,
+) -> Result<(), ExitError> {
+    let ExplainReply { explanation, deaths, budget } = explained;
     if as_json {
         all["explanation"] = json!(explanation);
         all["budget"] = json!(budget);
@@ -177,7 +195,7 @@ fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'
     deaths
         .iter()
         .for_each(|(node, then)| t.print(&format!("  without {node} it would run {}\n", then.whereabouts())));
-    if let Some(Budget { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
+    if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
         let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];
         let sum = steps.into_iter().fold(0, u64::saturating_add);
         let delay = if delay_ms == 0 { String::new() } else { format!(", post_fail_delay {delay_ms}") };
@@ -193,7 +211,7 @@ fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'
 }
 
 /// Simulates carrying out the plan for `state`, followed by the failure of `nodes`.
-fn after_death(rm: &Rm, state: &State, nodes: &[String]) -> Result<State, Stop> {
+fn after_death(rm: &Rm, state: &PlannerState, nodes: &[String]) -> Result<PlannerState, ExitError> {
     let mut after = state.clone();
     after.carry_out(&plan(rm, state));
     for name in nodes {
@@ -205,24 +223,24 @@ fn after_death(rm: &Rm, state: &State, nodes: &[String]) -> Result<State, Stop> 
 
 /// Parses the services in the file at `path`, and returns them with the diagnostics as JSON. Unless `as_json` is set, it also
 /// prints the diagnostics.
-pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm, Value), Stop> {
+pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm, Value), ExitError> {
     let (rm, problems, notes, warnings) = match ha_conf::rm::read(&read(path)?) {
-        Ok(Reading { rm, notes, warnings }) => (Some(rm), Vec::new(), notes, warnings),
+        Ok(ParsedRm { rm, notes, warnings }) => (Some(rm), Vec::new(), notes, warnings),
         Err(problems) => (None, problems, Vec::new(), Vec::new()),
     };
     let found = json!({ "problems": problems, "notes": notes, "warnings": warnings });
     if !as_json {
-        let mut all: Vec<&Problem> = problems.iter().chain(&notes).chain(&warnings).collect();
+        let mut all: Vec<&Diagnostic> = problems.iter().chain(&notes).chain(&warnings).collect();
         all.sort();
         all.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
     } else if rm.is_none() {
         t.json(&found)?;
     }
-    Ok((rm.ok_or(Stop::said(1))?, found))
+    Ok((rm.ok_or(ExitError::said(1))?, found))
 }
 
 /// The index of the service that is named `name` or contains a resource of that name.
-pub fn find(rm: &Rm, name: &str) -> Result<usize, Stop> {
+pub fn find(rm: &Rm, name: &str) -> Result<usize, ExitError> {
     let service = rm.named(name).map(|resources| rm.resources[resources.start].service);
     service.ok_or_else(|| no_service(rm, name).into())
 }

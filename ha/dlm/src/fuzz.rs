@@ -2,28 +2,28 @@
 
 use std::time::Duration;
 
-use base::{Epoch, Incarnation, Life, Mono, NodeId};
-use ha_node::group::{Members, News};
+use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
+use ha_node::group::{GroupEvent, GroupMembers};
 
-use crate::wire::{self, Word};
-use crate::{Config, Event, Flags, LockId, Lockspace, Mode, Reply, Request};
+use crate::wire::{self, LockspaceBroadcast};
+use crate::{Flags, LockEvent, LockId, LockReply, LockRequest, Lockspace, LockspaceConfig, Mode};
 
 const NOW: Mono = Mono::from_nanos(1_000_000_000);
-const HONEST: [NodeId; 2] = [NodeId(1), NodeId(2)];
+const CORRECT_NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 /// The misbehaving member.
-const LIAR: NodeId = NodeId(3);
+const FAULTY_NODE: NodeId = NodeId(3);
 /// The maximum number of frames and group messages that one input may cause. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 100_000;
 
-fn life(node: NodeId) -> Life {
-    Life { cluster: "fuzz".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
+fn life(node: NodeId) -> NodeIncarnation {
+    NodeIncarnation { cluster: "fuzz".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
 /// Two honest members, and the events that their users receive.
 struct World {
     machines: Vec<Lockspace>,
     place: u64,
-    events: Vec<Event>,
+    events: Vec<LockEvent>,
 }
 
 impl World {
@@ -31,27 +31,27 @@ impl World {
     fn new() -> (World, Vec<LockId>) {
         let mut world = World { machines: Vec::new(), place: 0, events: Vec::new() };
         let mut all = Vec::new();
-        for node in HONEST.into_iter().chain([LIAR]) {
-            if node != LIAR {
-                world.machines.push(Lockspace::new(Config { me: node, id: 1, tail: 0 }));
+        for node in CORRECT_NODES.into_iter().chain([FAULTY_NODE]) {
+            if node != FAULTY_NODE {
+                world.machines.push(Lockspace::new(LockspaceConfig { me: node, id: 1, tail: 0 }));
             }
             all.push(node);
             world.members(&all, vec![life(node)], Vec::new());
-            if node != LIAR {
+            if node != FAULTY_NODE {
                 let machine = &mut world.machines[all.len() - 1];
-                machine.handle_news(NOW, &News::Active { life: life(node), epoch: Epoch(1) });
+                machine.handle_news(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
                 machine.handle_lease(NOW, Mono::NEVER);
             }
             world.carry();
         }
         // The liar requests the state as an honest member would, so that its messages are accepted.
-        world.hear(LIAR, Word::Ask { number: 1 }.encode());
+        world.hear(FAULTY_NODE, LockspaceBroadcast::Ask { number: 1 }.encode());
         let mut held = Vec::new();
         for (n, name) in [b"one", b"two"].into_iter().enumerate() {
-            let request = Request { name, mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 7 };
+            let request = LockRequest { name, mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 7 };
             match world.machines[n].lock(NOW, &request) {
-                Ok(Reply::Done(done)) => held.push(done.lock),
-                Ok(Reply::Waits(lock)) => held.push(lock),
+                Ok(LockReply::Done(done)) => held.push(done.lock),
+                Ok(LockReply::Waits(lock)) => held.push(lock),
                 Err(refusal) => panic!("it may: {refusal}"),
             }
         }
@@ -59,15 +59,15 @@ impl World {
         (world, held)
     }
 
-    fn members(&mut self, all: &[NodeId], joined: Vec<Life>, left: Vec<NodeId>) {
+    fn members(&mut self, all: &[NodeId], joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.place += 1;
         let (all, feared) = (all.to_vec(), left.iter().map(|id| life(*id)).collect());
-        let news = News::Members(Members { place: self.place, all, joined, left, feared });
+        let news = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
         self.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &news));
     }
 
     fn hear(&mut self, from: NodeId, bytes: Vec<u8>) {
-        let news = News::Message { from, bytes: bytes.into() };
+        let news = GroupEvent::Message { from, bytes: bytes.into() };
         self.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &news));
         self.carry();
     }
@@ -87,7 +87,7 @@ impl World {
                 }
                 while let Some(word) = self.machines[n].poll_word() {
                     (moved, outputs) = (true, outputs + 1);
-                    let news = News::Message { from: me, bytes: word.into() };
+                    let news = GroupEvent::Message { from: me, bytes: word.into() };
                     self.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &news));
                 }
                 self.events.extend(std::iter::from_fn(|| self.machines[n].poll_event()));
@@ -107,14 +107,14 @@ pub fn fuzz(input: &[u8]) {
         let (said, next) = after.split_at(usize::from(*len).min(after.len()));
         rest = next;
         match to % 4 {
-            3 => world.hear(LIAR, [&[wire::VERSION], said].concat()),
-            2 => world.machines.iter_mut().for_each(|machine| machine.handle_end(NOW, LIAR)),
+            3 => world.hear(FAULTY_NODE, [&[wire::VERSION], said].concat()),
+            2 => world.machines.iter_mut().for_each(|machine| machine.handle_end(NOW, FAULTY_NODE)),
             n => {
                 let machine = &mut world.machines[usize::from(n)];
                 let mut frame = wire::head(1, machine.epoch());
                 frame.extend(said);
-                if machine.handle_frame(NOW, LIAR, &frame).is_err() {
-                    machine.handle_end(NOW, LIAR);
+                if machine.handle_frame(NOW, FAULTY_NODE, &frame).is_err() {
+                    machine.handle_end(NOW, FAULTY_NODE);
                 }
             }
         }
@@ -125,19 +125,19 @@ pub fn fuzz(input: &[u8]) {
         let holds = own.any(|lock| lock.node == machine.me() && lock.lock == id.0 && lock.mode.is_some());
         assert!(holds, "{} lost its lock", machine.me());
     }
-    world.members(&HONEST, Vec::new(), vec![LIAR]);
-    let harmless = News::Harmless(life(LIAR));
+    world.members(&CORRECT_NODES, Vec::new(), vec![FAULTY_NODE]);
+    let harmless = GroupEvent::Harmless(life(FAULTY_NODE));
     world.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &harmless));
     world.carry();
     let late = NOW + Duration::from_secs(1);
     world.machines.iter_mut().for_each(|machine| machine.tick(late));
     world.carry();
     world.events.clear();
-    let request = Request { name: b"free", mode: Mode::Nl, flags: Flags::EXPEDITE, pid: 1, token: 99 };
+    let request = LockRequest { name: b"free", mode: Mode::Nl, flags: Flags::EXPEDITE, pid: 1, token: 99 };
     let reply = world.machines[0].lock(late, &request);
     world.carry();
-    let answered = |event: &Event| matches!(event, Event::Done(done) if done.token == 99);
-    let done = matches!(reply, Ok(Reply::Done(_))) || world.events.iter().any(answered);
+    let answered = |event: &LockEvent| matches!(event, LockEvent::Done(done) if done.token == 99);
+    let done = matches!(reply, Ok(LockReply::Done(_))) || world.events.iter().any(answered);
     assert!(done, "nobody answers any more: {reply:?}");
 }
 
@@ -172,16 +172,16 @@ mod tests {
         let flags = Flags(1 << random.below(18) | 1 << random.below(18));
         let bytes = [5; crate::VALUE_BYTES];
         let value =
-            Some(crate::Value { number: u64::MAX, valid: true, bytes }).filter(|_| random.below(2) == 0);
+            Some(crate::ValueBlock { number: u64::MAX, valid: true, bytes }).filter(|_| random.below(2) == 0);
         let process = wire::Process { node: NodeId(1 + random.below(3) as u32), pid: 1 };
-        let claim = wire::Claim { process, id, op, mode: Mode::Ex };
-        let wait = wire::Wait { waits: claim, holds: claim, name: name.to_vec(), age_ms: id };
+        let claim = wire::LockVersion { process, id, op, mode: Mode::Ex };
+        let wait = wire::WaitEdge { waits: claim, holds: claim, name: name.to_vec(), age_ms: id };
         let number = random.below(5);
         let message = match random.below(14) {
             0..3 => Message::Lock { name, id, op, mode, wanted, flags, pid: 0, age_us: u64::MAX, value },
             3 => Message::Unlock { family, id, op, value },
             4 => {
-                let status = crate::Status::Granted;
+                let status = crate::LockStatus::Granted;
                 Message::Done { family, id, op, status, mode, marks: 255, value }
             }
             5 => Message::Told { epoch: random.below(1 << 22) },
@@ -204,13 +204,13 @@ mod tests {
         let node = NodeId(1 + random.below(4) as u32);
         let number = random.below(3);
         let word = match random.below(5) {
-            0 => Word::Ask { number },
-            1 => Word::Move { to: node, families: vec![random.below(9000) as u16; 2] },
-            2 => Word::Broken { peer: node, since: random.below(1 << 21) },
-            3 => Word::Leave,
+            0 => LockspaceBroadcast::Ask { number },
+            1 => LockspaceBroadcast::Move { to: node, families: vec![random.below(9000) as u16; 2] },
+            2 => LockspaceBroadcast::Broken { peer: node, since: random.below(1 << 21) },
+            3 => LockspaceBroadcast::Leave,
             _ => {
                 let (members, masters) = (Vec::new(), vec![(node, u16::MAX)]);
-                Word::State { to: node, number, epoch: u64::MAX, tail: 9, members, masters }
+                LockspaceBroadcast::State { to: node, number, epoch: u64::MAX, tail: 9, members, masters }
             }
         };
         word.encode().split_off(1)

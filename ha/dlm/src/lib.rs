@@ -15,7 +15,7 @@
 //!
 //! # Masters
 //!
-//! A hash of its name assigns each resource to one of [`FAMILIES`] shards, which the code calls *families*. Each shard has one
+//! A hash of its name assigns each resource to one of [`SHARDS`] shards, which the code calls *families*. Each shard has one
 //! master, which queues and grants all of its locks. *Every member knows the master of every shard*, because masters change only
 //! through group events, which all members receive in the same order.
 //!
@@ -24,7 +24,7 @@
 //! is the master of every name that the shard will ever contain, so no other node can have granted a lock on it.
 //!
 //! A master hands a shard over to a node that uses it much more than all others. File system nodes use neighbouring block
-//! numbers, so a lockspace can exclude the last bytes of each name from the hash ([`Config::tail`]). Names that differ only in
+//! numbers, so a lockspace can exclude the last bytes of each name from the hash ([`LockspaceConfig::tail`]). Names that differ only in
 //! those bytes share a shard, and a node that creates files there locks them without a message. With 0, which volumes use, each
 //! name is hashed in full.
 //!
@@ -38,7 +38,7 @@
 //! # Recovery
 //!
 //! When a master fails, the same event determines its successor on all members, and each member reports its granted and waiting
-//! locks to the successor (`space::recovery`). Only the shards of failed masters are rebuilt. Other shards keep granting, and a
+//! locks to the successor (`lockspace::recovery`). Only the shards of failed masters are rebuilt. Other shards keep granting, and a
 //! failed node's locks in them remain until it is fenced. A rebuilt shard also waits for the fencing, because no other node knows
 //! what the previous master had granted to itself.
 //!
@@ -59,12 +59,12 @@
 //! # Guarantees
 //!
 //! While a node holds a valid lease ([`Lockspace::handle_lease`]), no other node holds a lock that conflicts with one of its own.
-//! Without quorum, nothing is granted, and requests are refused with that reason ([`Refusal::NoQuorum`]).
+//! Without quorum, nothing is granted, and requests are refused with that reason ([`LockRefusal::NoQuorum`]).
 //!
-//! NOQUEUE never waits for another holder or for fencing, but it does wait for a master without a valid lease. [`Status::Again`]
+//! NOQUEUE never waits for another holder or for fencing, but it does wait for a master without a valid lease. [`LockStatus::Again`]
 //! therefore means that another holder has the lock or wants it, or that a failed node may have it.
 //!
-//! Each accepted request completes exactly once, with a [`Reply::Done`] or an [`Event::Done`].
+//! Each accepted request completes exactly once, with a [`LockReply::Done`] or an [`LockEvent::Done`].
 //!
 //! # Driving the state machine
 //!
@@ -76,20 +76,20 @@
 mod core;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod lockspace;
 mod members;
 mod mode;
 mod name;
 mod node;
-mod space;
 mod types;
 pub mod wire;
 
-pub use core::{IDLE_MAX, VALUE_BYTES, Value};
+pub use core::{IDLE_RESOURCES_MAX, VALUE_BYTES, ValueBlock};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use lockspace::{LOCAL_LOCKS_MAX, LOCKS_MAX, Lockspace, LockspaceConfig};
 pub use members::AHEAD_BYTES_MAX;
-pub use mode::{Flags, Mode, ValueUse};
-pub use name::{FAMILIES, NAME_BYTES_MAX, Name};
+pub use mode::{Flags, Mode, ValueBlockEffect};
+pub use name::{NAME_BYTES_MAX, ResourceName, SHARDS};
 pub use node::*;
-pub use space::{Config, LOCKS_MAX, Lockspace, OWN_LOCKS_MAX};
 pub use types::*;

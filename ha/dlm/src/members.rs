@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use base::{Life, NODES_MAX, NodeId};
+use base::{NODES_MAX, NodeId, NodeIncarnation};
 
-use crate::wire::{self, BadFrame, Message};
+use crate::wire::{self, FrameError, Message};
 
 /// The maximum number of incarnations that may hold locks: current members, and former members that are not fenced yet.
-pub(crate) const LIVES_MAX: usize = 64;
-const _: () = assert!(LIVES_MAX > 2 * NODES_MAX && LIVES_MAX <= u64::BITS as usize);
+pub(crate) const INCARNATIONS_MAX: usize = 64;
+const _: () = assert!(INCARNATIONS_MAX > 2 * NODES_MAX && INCARNATIONS_MAX <= u64::BITS as usize);
 /// The maximum number of bytes buffered from a node that is in a later epoch than this one.
 pub const AHEAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -17,7 +17,7 @@ pub const AHEAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(crate) struct Member {
     pub node: NodeId,
     /// The incarnation, if it has failed.
-    pub life: Option<Life>,
+    pub life: Option<NodeIncarnation>,
     pub is_lost: bool,
     /// The member knows the master of each shard. Until then, no other member involves it.
     pub knows: bool,
@@ -35,7 +35,7 @@ impl Member {
 
 /// The ordered channel to and from one node.
 #[derive(Debug, Default)]
-pub(crate) struct Link {
+pub(crate) struct PeerChannel {
     /// The epoch in which the link was opened. Frames from earlier epochs are ignored.
     pub since: Option<u64>,
     /// Frames may have been lost since the link was opened.
@@ -48,7 +48,7 @@ pub(crate) struct Link {
     ahead_bytes: usize,
 }
 
-impl Link {
+impl PeerChannel {
     /// Opens or reopens the link.
     pub fn open(&mut self, epoch: u64) {
         (self.since, self.is_broken) = (Some(epoch), false);
@@ -101,9 +101,9 @@ impl Link {
     }
 
     /// Buffers a frame from a later epoch.
-    pub fn keep(&mut self, frame: &[u8]) -> Result<(), BadFrame> {
+    pub fn keep(&mut self, frame: &[u8]) -> Result<(), FrameError> {
         if self.ahead_bytes + frame.len() > AHEAD_BYTES_MAX {
-            return Err(BadFrame::Ahead(self.ahead_bytes));
+            return Err(FrameError::Ahead(self.ahead_bytes));
         }
         self.ahead_bytes += frame.len();
         self.ahead.push_back((!self.is_broken, frame.to_vec()));
@@ -129,14 +129,14 @@ impl Link {
 
 /// All members. The first is this node.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct MemberTable {
     pub all: Vec<Option<Member>>,
-    pub links: BTreeMap<NodeId, Link>,
+    pub links: BTreeMap<NodeId, PeerChannel>,
 }
 
-impl Members {
-    pub fn new(me: NodeId) -> Members {
-        Members { all: vec![Some(Member::new(me))], links: BTreeMap::new() }
+impl MemberTable {
+    pub fn new(me: NodeId) -> MemberTable {
+        MemberTable { all: vec![Some(Member::new(me))], links: BTreeMap::new() }
     }
 
     pub fn get(&self, who: u8) -> Option<&Member> {
@@ -160,7 +160,7 @@ impl Members {
     /// Adds an incarnation. Returns `None` if there are too many, which the cluster's own limit prevents.
     pub fn add(&mut self, member: Member) -> Option<u8> {
         let free = self.all.iter().position(Option::is_none).unwrap_or(self.all.len());
-        if free >= LIVES_MAX {
+        if free >= INCARNATIONS_MAX {
             return None;
         }
         if free == self.all.len() {
@@ -193,7 +193,7 @@ impl Members {
         self.iter().filter(|(_, m)| which(m)).fold(0, |bits, (who, _)| bits | 1 << who)
     }
 
-    pub fn link(&mut self, node: NodeId) -> &mut Link {
+    pub fn link(&mut self, node: NodeId) -> &mut PeerChannel {
         self.links.entry(node).or_default()
     }
 }

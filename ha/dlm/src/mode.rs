@@ -24,7 +24,7 @@ use Mode::*;
 
 /// What happens to the value block when a lock changes its mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueUse {
+pub enum ValueBlockEffect {
     /// The holder receives the resource's value.
     Read,
     /// The holder's value is written to the resource.
@@ -68,13 +68,13 @@ impl Mode {
     }
 
     /// The effect on the value block of a change from `held` to `wanted`. `held` is `None` for a new lock.
-    pub const fn value_use(held: Option<Mode>, wanted: Mode) -> ValueUse {
+    pub const fn value_use(held: Option<Mode>, wanted: Mode) -> ValueBlockEffect {
         match held {
-            Some(Ex) => ValueUse::Write,
-            Some(Pw) if !matches!(wanted, Ex) => ValueUse::Write,
-            Some(Pr) if matches!(wanted, Cw) => ValueUse::Read,
-            Some(held) if (wanted as u8) < held as u8 => ValueUse::Nothing,
-            _ => ValueUse::Read,
+            Some(Ex) => ValueBlockEffect::Write,
+            Some(Pw) if !matches!(wanted, Ex) => ValueBlockEffect::Write,
+            Some(Pr) if matches!(wanted, Cw) => ValueBlockEffect::Read,
+            Some(held) if (wanted as u8) < held as u8 => ValueBlockEffect::Nothing,
+            _ => ValueBlockEffect::Read,
         }
     }
 
@@ -111,7 +111,7 @@ macro_rules! flags {
 }
 
 flags! {
-    /// If the lock cannot be granted immediately, refuse it with [`crate::Status::Again`].
+    /// If the lock cannot be granted immediately, refuse it with [`crate::LockStatus::Again`].
     NOQUEUE = 0x1;
     /// Read or write the value block.
     VALBLK = 0x8;
@@ -119,7 +119,7 @@ flags! {
     QUECVT = 0x10;
     /// Invalidate the value block when releasing PW or EX.
     IVVALBLK = 0x20;
-    /// Resolve a conversion deadlock by dropping this lock's old mode, instead of failing with [`crate::Status::Deadlock`].
+    /// Resolve a conversion deadlock by dropping this lock's old mode, instead of failing with [`crate::LockStatus::Deadlock`].
     CONVDEADLK = 0x40;
     /// The lock outlives its process, as an orphan.
     PERSISTENT = 0x80;
@@ -214,9 +214,9 @@ mod tests {
     fn the_value_block_goes_as_the_table_of_vms_says() {
         let row = |held: Option<Mode>| {
             let letter = |wanted| match Mode::value_use(held, wanted) {
-                ValueUse::Read => 'r',
-                ValueUse::Write => 'w',
-                ValueUse::Nothing => '-',
+                ValueBlockEffect::Read => 'r',
+                ValueBlockEffect::Write => 'w',
+                ValueBlockEffect::Nothing => '-',
             };
             Mode::ALL.map(letter).iter().collect::<String>()
         };

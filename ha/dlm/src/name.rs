@@ -5,24 +5,24 @@ use std::fmt;
 /// The maximum length of a resource's name in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// The number of shards. All resources of a shard have the same master.
-pub const FAMILIES: usize = 8192;
+pub const SHARDS: usize = 8192;
 
 /// The name of a resource: 1 to [`NAME_BYTES_MAX`] arbitrary bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Name {
+pub struct ResourceName {
     bytes: [u8; NAME_BYTES_MAX],
     len: u8,
 }
 
-impl Name {
+impl ResourceName {
     /// Returns `None` if the name is empty or too long.
-    pub fn new(name: &[u8]) -> Option<Name> {
+    pub fn new(name: &[u8]) -> Option<ResourceName> {
         let mut bytes = [0; NAME_BYTES_MAX];
         if name.is_empty() {
             return None;
         }
         bytes.get_mut(..name.len())?.copy_from_slice(name);
-        Some(Name { bytes, len: name.len() as u8 })
+        Some(ResourceName { bytes, len: name.len() as u8 })
     }
 
     /// The name's bytes.
@@ -31,13 +31,13 @@ impl Name {
     }
 }
 
-impl fmt::Debug for Name {
+impl fmt::Debug for ResourceName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", String::from_utf8_lossy(self.as_bytes()))
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for ResourceName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&String::from_utf8_lossy(self.as_bytes()))
     }
@@ -66,7 +66,7 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 /// The shard of a name. Names that differ only in their last `tail` bytes share a shard.
 pub(crate) fn family(name: &[u8], tail: u8) -> u16 {
     let kept = name.len().saturating_sub(usize::from(tail)).max(1).min(name.len());
-    (hash(&name[..kept]) % FAMILIES as u64) as u16
+    (hash(&name[..kept]) % SHARDS as u64) as u16
 }
 
 #[cfg(test)]
@@ -77,8 +77,8 @@ mod tests {
 
     #[test]
     fn names_have_limits() {
-        assert!(Name::new(b"").is_none() && Name::new(&[1; 65]).is_none());
-        assert_eq!(Name::new(&[7; 64]).unwrap().as_bytes(), [7; 64]);
+        assert!(ResourceName::new(b"").is_none() && ResourceName::new(&[1; 65]).is_none());
+        assert_eq!(ResourceName::new(&[7; 64]).unwrap().as_bytes(), [7; 64]);
     }
 
     #[test]

@@ -3,32 +3,32 @@
 use std::collections::BTreeMap;
 
 use base::{Mono, NodeId};
-use ha_node::group::News;
+use ha_node::group::GroupEvent;
 
-use crate::space::{Config, Lockspace};
-use crate::types::{Change, Event};
-use crate::wire::{self, BadFrame};
+use crate::lockspace::{Lockspace, LockspaceConfig};
+use crate::types::{LockEvent, MembershipChange};
+use crate::wire::{self, FrameError};
 
 /// The maximum number of lockspaces per node.
 pub const LOCKSPACES_MAX: usize = ha_node::group::GROUPS_MAX;
 /// The maximum length of a lockspace's name in bytes.
 pub const LOCKSPACE_BYTES_MAX: usize = 64;
 
-const GROUP: &str = "dlm:ls:";
+const GROUP_PREFIX: &str = "dlm:ls:";
 
 /// The name of a lockspace's group.
 pub fn group_name(lockspace: &str) -> String {
-    [GROUP, lockspace].concat()
+    [GROUP_PREFIX, lockspace].concat()
 }
 
 /// The ID of a lockspace as `dlm_tool ls` shows it: the CRC-32 of its group's name, including the terminating NUL.
 pub fn lockspace_id(lockspace: &str) -> u32 {
-    ![GROUP, lockspace, "\0"].iter().fold(!0, |sum, part| base::crc32::extend(sum, part.as_bytes()))
+    ![GROUP_PREFIX, lockspace, "\0"].iter().fold(!0, |sum, part| base::crc32::extend(sum, part.as_bytes()))
 }
 
 /// The reason why a node cannot join a lockspace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JoinError {
+pub enum LockspaceJoinError {
     /// The name is empty or too long.
     #[error("{0:?} cannot be the name of a lockspace: it has 1 to {LOCKSPACE_BYTES_MAX} bytes")]
     Name(String),
@@ -53,20 +53,20 @@ impl Dlm {
         Dlm { me, all: BTreeMap::new() }
     }
 
-    /// Adds a lockspace. It is usable after [`Event::Joined`], which follows from the events of its group. For `tail`, see
-    /// [`Config::tail`].
-    pub fn join(&mut self, name: &str, tail: u8) -> Result<(), JoinError> {
+    /// Adds a lockspace. It is usable after [`LockEvent::Joined`], which follows from the events of its group. For `tail`, see
+    /// [`LockspaceConfig::tail`].
+    pub fn join(&mut self, name: &str, tail: u8) -> Result<(), LockspaceJoinError> {
         if name.is_empty() || name.len() > LOCKSPACE_BYTES_MAX {
-            return Err(JoinError::Name(name.to_owned()));
+            return Err(LockspaceJoinError::Name(name.to_owned()));
         }
         let id = lockspace_id(name);
         if let Some((known, _)) = self.all.get(&id) {
-            return Err(JoinError::Joined(known.clone()));
+            return Err(LockspaceJoinError::Joined(known.clone()));
         }
         if self.all.len() >= LOCKSPACES_MAX {
-            return Err(JoinError::TooMany);
+            return Err(LockspaceJoinError::TooMany);
         }
-        let machine = Lockspace::new(Config { me: self.me, id, tail });
+        let machine = Lockspace::new(LockspaceConfig { me: self.me, id, tail });
         self.all.insert(id, (name.to_owned(), machine));
         Ok(())
     }
@@ -82,14 +82,14 @@ impl Dlm {
     }
 
     /// Each lockspace's name, ID and last membership change, for `dlm_tool ls`.
-    pub fn list(&self) -> Vec<(&str, u32, Change)> {
+    pub fn list(&self) -> Vec<(&str, u32, MembershipChange)> {
         self.all.iter().map(|(id, (name, machine))| (name.as_str(), *id, machine.change())).collect()
     }
 
     /// Handles an event of a lockspace's group.
-    pub fn handle_news(&mut self, now: Mono, group: &str, news: &News) {
+    pub fn handle_news(&mut self, now: Mono, group: &str, news: &GroupEvent) {
         let mut all = self.all.values_mut();
-        if let Some((_, machine)) = all.find(|(name, _)| group.strip_prefix(GROUP) == Some(name)) {
+        if let Some((_, machine)) = all.find(|(name, _)| group.strip_prefix(GROUP_PREFIX) == Some(name)) {
             machine.handle_news(now, news);
         }
     }
@@ -100,7 +100,7 @@ impl Dlm {
     }
 
     /// Handles the next frame from a member. After an error, the caller must close the connection to that member.
-    pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), BadFrame> {
+    pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), FrameError> {
         let (id, _) = wire::read_head(frame)?;
         // A frame for a lockspace that this node has left needs no reply.
         self.all.get_mut(&id).map_or(Ok(()), |(_, machine)| machine.handle_frame(now, from, frame))
@@ -137,18 +137,18 @@ impl Dlm {
     }
 
     /// The next event for users, with its lockspace.
-    pub fn poll_event(&mut self) -> Option<(&str, Event)> {
+    pub fn poll_event(&mut self) -> Option<(&str, LockEvent)> {
         self.all.values_mut().find_map(|(name, machine)| Some((name.as_str(), machine.poll_event()?)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use base::{Epoch, Incarnation, Life};
-    use ha_node::group::Members;
+    use base::{Epoch, Incarnation, NodeIncarnation};
+    use ha_node::group::GroupMembers;
 
     use super::*;
-    use crate::{Flags, Mode, Reply, Request, Status};
+    use crate::{Flags, LockReply, LockRequest, LockStatus, Mode};
 
     const NOW: Mono = Mono::from_nanos(5);
 
@@ -160,26 +160,33 @@ mod tests {
     #[test]
     fn lockspaces_know_nothing_of_each_other() {
         let mut dlm = Dlm::new(NodeId(1));
-        let life =
-            Life { cluster: "c".into(), node: NodeId(1), incarnation: Incarnation(1), epoch: Epoch(1) };
+        let life = NodeIncarnation {
+            cluster: "c".into(),
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            epoch: Epoch(1),
+        };
         for name in ["a", "b"] {
             dlm.join(name, 0).unwrap();
-            assert_eq!(dlm.join(name, 0), Err(JoinError::Joined(name.into())));
+            assert_eq!(dlm.join(name, 0), Err(LockspaceJoinError::Joined(name.into())));
             let (place, all, joined) = (1, vec![NodeId(1)], vec![life.clone()]);
-            let members = Members { place, all, joined, ..Members::default() };
-            dlm.handle_news(NOW, &group_name(name), &News::Members(members));
-            assert_eq!(dlm.poll_event(), Some((name, Event::Joined)));
+            let members = GroupMembers { place, all, joined, ..GroupMembers::default() };
+            dlm.handle_news(NOW, &group_name(name), &GroupEvent::Members(members));
+            assert_eq!(dlm.poll_event(), Some((name, LockEvent::Joined)));
         }
-        let active = News::Active { life, epoch: Epoch(1) };
+        let active = GroupEvent::Active { life, epoch: Epoch(1) };
         dlm.handle_news(NOW, &group_name("a"), &active);
         dlm.handle_news(NOW, &group_name("b"), &active);
         dlm.handle_lease(NOW, Mono::NEVER);
-        let request = Request { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
+        let request = LockRequest { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
         let mut ask = |name| match dlm.lockspace(name).map(|space| space.lock(NOW, &request)) {
-            Some(Ok(Reply::Done(done))) => done.status,
+            Some(Ok(LockReply::Done(done))) => done.status,
             other => panic!("{other:?}"),
         };
-        assert_eq!([ask("a"), ask("b"), ask("a")], [Status::Granted, Status::Granted, Status::Again]);
+        assert_eq!(
+            [ask("a"), ask("b"), ask("a")],
+            [LockStatus::Granted, LockStatus::Granted, LockStatus::Again]
+        );
         assert_eq!(dlm.list().len(), 2);
         dlm.part("a");
         assert!(dlm.lockspace("a").is_none() && dlm.lockspace("b").is_some());

@@ -6,7 +6,7 @@ use base::NodeId;
 
 use crate::core::VALUE_BYTES;
 use crate::mode::{Flags, Mode};
-use crate::wire::Wait;
+use crate::wire::WaitEdge;
 
 /// Identifies one of this node's locks until it is released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,7 +14,7 @@ pub struct LockId(pub u64);
 
 /// A request for a new lock.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub struct LockRequest<'a> {
     /// The resource's name, of 1 to 64 bytes.
     pub name: &'a [u8],
     /// The requested mode.
@@ -29,7 +29,7 @@ pub struct Request<'a> {
 
 /// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Status {
+pub enum LockStatus {
     /// The request was granted: 0.
     Granted,
     /// A NOQUEUE request would have had to wait: EAGAIN.
@@ -54,7 +54,7 @@ pub struct Completion {
     /// The token of the completed request.
     pub token: u64,
     /// The result.
-    pub status: Status,
+    pub status: LockStatus,
     /// The mode that the lock now holds, or `None` if the lock is gone.
     pub mode: Option<Mode>,
     /// DEMOTED: the lock lost its old mode while it waited, and others may have held a conflicting mode.
@@ -69,7 +69,7 @@ pub struct Completion {
 
 /// An asynchronous notification for a lockspace's users.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum LockEvent {
     /// A request that had to wait has completed.
     Done(Completion),
     /// This lock blocks another request. It corresponds to a blocking callback (bast).
@@ -81,13 +81,13 @@ pub enum Event {
         /// The mode that the other request wants.
         mode: Mode,
     },
-    /// A deadlock was found. The first wait is the victim, and completes with [`Status::Deadlock`]. Only one member reports this
+    /// A deadlock was found. The first wait is the victim, and completes with [`LockStatus::Deadlock`]. Only one member reports this
     /// event.
-    Deadlock(Vec<Wait>),
+    Deadlock(Vec<WaitEdge>),
     /// The lockspace is ready for requests.
     Joined,
     /// This node has lost all of its locks, and others may get them. Holders must stop using them. All pending requests have
-    /// already completed with [`Status::Lost`]. This event follows every eviction, even if the node had no locks yet, so that the
+    /// already completed with [`LockStatus::Lost`]. This event follows every eviction, even if the node had no locks yet, so that the
     /// driver can confirm the release.
     Lost {
         /// The reason, as a message.
@@ -99,17 +99,17 @@ pub enum Event {
 
 /// The immediate result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// The request has completed, and no [`Event::Done`] follows.
+pub enum LockReply {
+    /// The request has completed, and no [`LockEvent::Done`] follows.
     Done(Completion),
-    /// The request is pending, and exactly one [`Event::Done`] follows.
+    /// The request is pending, and exactly one [`LockEvent::Done`] follows.
     Waits(LockId),
 }
 
 /// The reason why a request was not accepted. No event follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The request came before [`Event::Joined`], or after this node's membership ended.
+pub enum LockRefusal {
+    /// The request came before [`LockEvent::Joined`], or after this node's membership ended.
     #[error("this node is not in the lockspace")]
     NoMember,
     /// Nothing can be granted, for an unknown time.
@@ -124,7 +124,7 @@ pub enum Refusal {
     /// The lock already has a request in flight.
     #[error("the lock is busy: what was asked of it last is not over")]
     Busy,
-    /// This node already has [`crate::OWN_LOCKS_MAX`] locks.
+    /// This node already has [`crate::LOCAL_LOCKS_MAX`] locks.
     #[error("this node has as many locks as it can")]
     Full,
     /// No orphan has that name.
@@ -161,7 +161,7 @@ pub struct Holder {
 
 /// The reasons why a resource is unavailable, for `plinth dlm why NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Why {
+pub struct ContentionReport {
     /// The resource's master. Only that node knows all holders and waiters.
     pub master: NodeId,
     /// The granted locks.
@@ -169,12 +169,12 @@ pub struct Why {
     /// The waiting locks in order, conversions first.
     pub waiters: Vec<Holder>,
     /// What blocks all grants on the resource.
-    pub waits_for: Vec<Obstacle>,
+    pub waits_for: Vec<GrantBlocker>,
 }
 
 /// A condition that blocks grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub enum GrantBlocker {
     /// This node has no valid lease.
     Quorum,
     /// The given node has not reported its locks yet.
@@ -185,7 +185,7 @@ pub enum Obstacle {
 
 /// The last membership change of a lockspace, as `dlm_tool ls` shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Change {
+pub struct MembershipChange {
     /// Members after the last change.
     pub members: Vec<NodeId>,
     /// The number of members that joined in this change.

@@ -6,14 +6,14 @@
 use base::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::Status;
-use crate::core::Value;
+use crate::LockStatus;
+use crate::core::ValueBlock;
 use crate::mode::{Flags, Mode};
 
 /// The format version of frames and group messages.
 pub const VERSION: u8 = 1;
 /// The size of a frame's header in bytes.
-pub const HEAD_BYTES: usize = 13;
+pub const HEADER_BYTES: usize = 13;
 /// The frame size at which a new frame is started.
 pub const FRAME_BYTES: usize = 64 * 1024;
 /// The maximum size of a frame.
@@ -44,7 +44,7 @@ pub enum Message<'a> {
         /// How long the lock has held its mode or has waited, in microseconds.
         age_us: u64,
         /// The holder's copy of the value block.
-        value: Option<Value>,
+        value: Option<ValueBlock>,
     },
     /// To the master: a conversion.
     Convert {
@@ -59,7 +59,7 @@ pub enum Message<'a> {
         /// The request's flags.
         flags: Flags,
         /// The value block, if the conversion wrote it.
-        value: Option<Value>,
+        value: Option<ValueBlock>,
     },
     /// To the master: an unlock.
     Unlock {
@@ -70,7 +70,7 @@ pub enum Message<'a> {
         /// The request's sequence number.
         op: u32,
         /// The value block, if the unlock wrote it.
-        value: Option<Value>,
+        value: Option<ValueBlock>,
     },
     /// To a new master: an unlock that was first sent to the previous master.
     Gone {
@@ -82,7 +82,7 @@ pub enum Message<'a> {
         /// The request's sequence number.
         op: u32,
         /// The value block, if the unlock wrote it.
-        value: Option<Value>,
+        value: Option<ValueBlock>,
     },
     /// To the master: cancel a pending request.
     Cancel {
@@ -102,13 +102,13 @@ pub enum Message<'a> {
         /// The request's sequence number.
         op: u32,
         /// The result.
-        status: Status,
+        status: LockStatus,
         /// The mode that the lock now holds.
         mode: Option<Mode>,
         /// The lock's marks, which say whether the master demoted it or granted its alternate mode.
         marks: u8,
         /// The value block.
-        value: Option<Value>,
+        value: Option<ValueBlock>,
     },
     /// From the master: this lock blocks another request.
     Blocks {
@@ -132,7 +132,7 @@ pub enum Message<'a> {
         #[serde(borrow)]
         name: &'a [u8],
         /// The value block.
-        value: Value,
+        value: ValueBlock,
     },
     /// From the previous master to the new one: the values of idle resources may have been lost.
     Doubtful {
@@ -163,7 +163,7 @@ pub enum Message<'a> {
         /// This is the last part of the reply.
         is_last: bool,
         /// The wait-for edges.
-        waits: Vec<Wait>,
+        waits: Vec<WaitEdge>,
         /// Locks that the sender has released, although their masters may not know yet.
         gone: Vec<u64>,
     },
@@ -173,7 +173,7 @@ pub enum Message<'a> {
         #[serde(borrow)]
         name: &'a [u8],
         /// The waiting request.
-        waits: Claim,
+        waits: LockVersion,
     },
     /// The reply to `Victim`.
     Judged,
@@ -190,7 +190,7 @@ pub struct Process {
 
 /// A lock as of one particular request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Claim {
+pub struct LockVersion {
     /// The process that owns the lock.
     pub process: Process,
     /// The lock's ID on its node.
@@ -203,11 +203,11 @@ pub struct Claim {
 
 /// An edge of the wait-for graph: one process waits for another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Wait {
+pub struct WaitEdge {
     /// The waiting lock.
-    pub waits: Claim,
+    pub waits: LockVersion,
     /// The blocking lock.
-    pub holds: Claim,
+    pub holds: LockVersion,
     /// The resource's name.
     pub name: Vec<u8>,
     /// The duration of the wait in milliseconds.
@@ -216,7 +216,7 @@ pub struct Wait {
 
 /// A member's entry in the shared state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Present {
+pub struct MemberEntry {
     /// The member's node.
     pub node: NodeId,
     /// The member knows the master of each shard.
@@ -229,7 +229,7 @@ pub struct Present {
 
 /// A broadcast to all members, which is delivered at one position in the group's order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Word {
+pub enum LockspaceBroadcast {
     /// A joining member requests the shared state.
     Ask {
         /// The request's number.
@@ -246,7 +246,7 @@ pub enum Word {
         /// The number of bytes at the end of a name that are ignored when its shard is chosen.
         tail: u8,
         /// The current members.
-        members: Vec<Present>,
+        members: Vec<MemberEntry>,
         /// The masters of all shards, run-length encoded.
         masters: Vec<(NodeId, u16)>,
     },
@@ -268,7 +268,7 @@ pub enum Word {
     },
 }
 
-impl Word {
+impl LockspaceBroadcast {
     /// Encodes the message for the group.
     pub fn encode(&self) -> Vec<u8> {
         // Serializing into a vector cannot fail.
@@ -276,7 +276,7 @@ impl Word {
     }
 
     /// Returns `None` if the message has another version or is malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Word> {
+    pub fn decode(bytes: &[u8]) -> Option<LockspaceBroadcast> {
         let (&VERSION, rest) = bytes.split_first()? else { return None };
         postcard::from_bytes(rest).ok()
     }
@@ -284,7 +284,7 @@ impl Word {
 
 /// The reason why a peer's frame was rejected. The connection to that peer must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadFrame {
+pub enum FrameError {
     /// The frame is shorter than its header, or too long.
     #[error("a frame of {0} bytes is shorter than its head, or longer than {FRAME_BYTES_MAX}")]
     Length(usize),
@@ -314,14 +314,14 @@ pub fn append(frame: &mut Vec<u8>, message: &Message<'_>) {
 }
 
 /// The lockspace ID and the epoch of a frame.
-pub fn read_head(frame: &[u8]) -> Result<(u32, u64), BadFrame> {
-    let length = BadFrame::Length(frame.len());
+pub fn read_head(frame: &[u8]) -> Result<(u32, u64), FrameError> {
+    let length = FrameError::Length(frame.len());
     if frame.len() > FRAME_BYTES_MAX {
         return Err(length);
     }
     let (&version, rest) = frame.split_first().ok_or(length)?;
     if version != VERSION {
-        return Err(BadFrame::Version(version));
+        return Err(FrameError::Version(version));
     }
     let (lockspace, rest) = rest.split_first_chunk().ok_or(length)?;
     let epoch = rest.first_chunk().ok_or(length)?;
@@ -329,13 +329,13 @@ pub fn read_head(frame: &[u8]) -> Result<(u32, u64), BadFrame> {
 }
 
 /// The epoch of a frame.
-pub fn epoch(frame: &[u8]) -> Result<u64, BadFrame> {
+pub fn epoch(frame: &[u8]) -> Result<u64, FrameError> {
     read_head(frame).map(|(_, epoch)| epoch)
 }
 
 /// The messages of a frame, in order.
-pub fn messages(frame: &[u8]) -> impl Iterator<Item = Result<Message<'_>, BadFrame>> {
-    let mut rest = frame.get(HEAD_BYTES..).unwrap_or_default();
+pub fn messages(frame: &[u8]) -> impl Iterator<Item = Result<Message<'_>, FrameError>> {
+    let mut rest = frame.get(HEADER_BYTES..).unwrap_or_default();
     let mut count = 0;
     std::iter::from_fn(move || {
         if rest.is_empty() {
@@ -349,7 +349,7 @@ pub fn messages(frame: &[u8]) -> impl Iterator<Item = Result<Message<'_>, BadFra
             }
             Err(_) => {
                 rest = &[];
-                Some(Err(BadFrame::Message(count)))
+                Some(Err(FrameError::Message(count)))
             }
         }
     })
@@ -360,11 +360,11 @@ mod tests {
     use super::*;
 
     fn some() -> Vec<Message<'static>> {
-        let value = Some(Value { number: 300, valid: true, bytes: [7; 32] });
+        let value = Some(ValueBlock { number: 300, valid: true, bytes: [7; 32] });
         let (id, op, family) = (1 << 40, 3, 77);
         let process = Process { node: NodeId(2), pid: 9 };
-        let claim = Claim { process, id, op, mode: Mode::Pr };
-        let wait = Wait { waits: claim, holds: claim, name: b"r".into(), age_ms: 5 };
+        let claim = LockVersion { process, id, op, mode: Mode::Pr };
+        let wait = WaitEdge { waits: claim, holds: claim, name: b"r".into(), age_ms: 5 };
         vec![
             Message::Lock {
                 name: b"V_vg0",
@@ -397,20 +397,27 @@ mod tests {
         some().iter().for_each(|message| append(&mut frame, message));
         for len in 0..frame.len() {
             let part = &frame[..len];
-            assert_eq!(epoch(part).is_ok(), len >= HEAD_BYTES);
+            assert_eq!(epoch(part).is_ok(), len >= HEADER_BYTES);
             assert!(messages(part).count() <= 4);
         }
-        assert_eq!(epoch(&[2; 20]), Err(BadFrame::Version(2)));
-        assert_eq!(epoch(&vec![1; FRAME_BYTES_MAX + 1]), Err(BadFrame::Length(FRAME_BYTES_MAX + 1)));
+        assert_eq!(epoch(&[2; 20]), Err(FrameError::Version(2)));
+        assert_eq!(epoch(&vec![1; FRAME_BYTES_MAX + 1]), Err(FrameError::Length(FRAME_BYTES_MAX + 1)));
         let mut bad = head(9, 7);
         bad.extend([255; 9]);
-        assert_eq!(messages(&bad).collect::<Vec<_>>(), [Err(BadFrame::Message(1))]);
+        assert_eq!(messages(&bad).collect::<Vec<_>>(), [Err(FrameError::Message(1))]);
     }
 
     #[test]
     fn words_go_and_come() {
-        let word = Word::Move { to: NodeId(3), families: vec![1, 8191] };
-        assert_eq!(Word::decode(&word.encode()), Some(word));
-        assert_eq!((Word::decode(&[]), Word::decode(&[VERSION, 99]), Word::decode(&[9])), (None, None, None));
+        let word = LockspaceBroadcast::Move { to: NodeId(3), families: vec![1, 8191] };
+        assert_eq!(LockspaceBroadcast::decode(&word.encode()), Some(word));
+        assert_eq!(
+            (
+                LockspaceBroadcast::decode(&[]),
+                LockspaceBroadcast::decode(&[VERSION, 99]),
+                LockspaceBroadcast::decode(&[9])
+            ),
+            (None, None, None)
+        );
     }
 }

@@ -7,38 +7,39 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{io, mem};
 
-use base::Life;
+use base::NodeIncarnation;
 use ha_conf::Quorumd;
 use ha_node::{
-    Change, Check, ConfigurationJob, Cx, Event, Node, NodeConfig, Objection, Output, Report, Run, Timing,
+    ConfChange, ConfRejection, ConfigurationJob, Cx, DrillCheck, FenceRun, Node, NodeConfig, NodeEvent,
+    NodeOutput, StatusReporter, Timing,
 };
-use ha_quorum::disk::Side;
+use ha_quorum::disk::LocalPartition;
 use reactor::SystemEntropy;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
-use super::detail::{self, Detail};
-use super::device::{self, QuorumDevice};
+use super::debug_log::{self, DebugLog};
 use super::fence_monitor::FenceMonitor;
-use super::group::Mails;
+use super::group::GroupMemberships;
 use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
-use super::places::{Places, Problem};
+use super::node_addresses::{AddressProblem, NodeAddresses};
+use super::quorum_device::{self, QuorumDevice};
 use super::setup::{Setup, SetupError};
-use super::sockets::{Heard, Sockets};
-use super::store::Writer;
-use super::{BuiltIn, NotFenced, Surroundings, Watcher, agents, back};
+use super::sockets::{SocketInput, Sockets};
+use super::store::StoreWriter;
+use super::{BuiltInFencer, DaemonServices, EventWatcher, FenceAgentError, fence_agents, rejoin};
 
 /// The retry interval for host names that do not resolve.
-const NAMES: Duration = Duration::from_secs(5);
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a normal-priority thread, which may be waiting for a CPU, to release the inbox lock.
-const MOMENT: Duration = Duration::from_millis(1);
+const INBOX_LOCK_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// A closure to run on the cluster thread.
-type Work = Box<dyn FnOnce(&mut Driver, &mut Cx<'_>) + Send>;
+type DriverTask = Box<dyn FnOnce(&mut Driver, &mut Cx<'_>) + Send>;
 
 /// The queue of work from other threads.
 pub(super) struct Inbox {
     /// `None` once the inbox is closed.
-    work: Mutex<Option<Vec<Work>>>,
+    work: Mutex<Option<Vec<DriverTask>>>,
     wake: OwnedFd,
 }
 
@@ -48,12 +49,12 @@ impl Inbox {
         Ok(Inbox { work: Mutex::new(Some(Vec::new())), wake })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<Work>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<Vec<DriverTask>>> {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues work. If the inbox is closed, the work is dropped, together with any reply channel that it holds.
-    pub fn put(&self, work: Work) {
+    pub fn put(&self, work: DriverTask) {
         if let Some(all) = &mut *self.lock() {
             all.push(work);
             // The write fails only if the counter is full, in which case the thread wakes anyway.
@@ -66,12 +67,12 @@ impl Inbox {
     }
 
     /// Takes the queued work without blocking on the lock. Any work that is left wakes the thread again.
-    fn take(&self) -> Vec<Work> {
+    fn take(&self) -> Vec<DriverTask> {
         let mut work = match self.work.try_lock() {
             Ok(work) => work,
             Err(TryLockError::Poisoned(work)) => work.into_inner(),
             Err(TryLockError::WouldBlock) => {
-                std::thread::sleep(MOMENT);
+                std::thread::sleep(INBOX_LOCK_TIMEOUT);
                 return Vec::new();
             }
         };
@@ -82,9 +83,9 @@ impl Inbox {
 }
 
 /// Closes the inbox when dropped, even if the thread panics.
-pub(super) struct Closer(pub Arc<Inbox>);
+pub(super) struct InboxCloser(pub Arc<Inbox>);
 
-impl Drop for Closer {
+impl Drop for InboxCloser {
     fn drop(&mut self) {
         // Drop the pending work outside the lock.
         let late = self.0.lock().take();
@@ -95,37 +96,37 @@ impl Drop for Closer {
 /// Connects the node's state machine to sockets, stable storage, fence agents and the quorum device.
 pub(super) struct Driver {
     pub node: Node,
-    pub report: Report,
+    pub report: StatusReporter,
     /// The callers that wait for a fence drill to finish.
-    pub drills: Vec<SyncSender<Result<Vec<Check>, String>>>,
+    pub drills: Vec<SyncSender<Result<Vec<DrillCheck>, String>>>,
     /// The callers that wait for all nodes to adopt a new cluster.conf, by ticket.
-    pub askers: BTreeMap<u64, SyncSender<Result<Change, Objection>>>,
+    pub askers: BTreeMap<u64, SyncSender<Result<ConfChange, ConfRejection>>>,
     /// The event queues of this node's groups.
-    pub groups: Mails,
+    pub groups: GroupMemberships,
     /// The callers that wait for this node to leave the cluster.
     pub leavers: Vec<SyncSender<()>>,
     pub fence_monitor: FenceMonitor,
     sockets: Sockets,
-    store: Writer,
+    store: StoreWriter,
     files: SyncSender<ConfigurationJob>,
     inbox: Arc<Inbox>,
-    watcher: Watcher,
-    agent: BuiltIn,
+    watcher: EventWatcher,
+    agent: BuiltInFencer,
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The incarnation that is being announced to the storage servers.
-    back: back::Told,
-    around: device::Around,
+    back: rejoin::AnnouncedEpoch,
+    around: quorum_device::QuorumDeviceContext,
     /// The quorum device, and the settings that it was started with.
     device: Option<Box<dyn QuorumDevice>>,
     settings: Option<Quorumd>,
     /// Whether the previous quorum device is still stopping.
     stopping: bool,
     /// The names that did not resolve, and whether a lookup is in progress.
-    lost: Vec<Problem>,
+    lost: Vec<AddressProblem>,
     seeking: bool,
     /// The partition and incarnation that were last reported to the device.
-    told: Option<(Side, Life)>,
-    detail: Detail,
+    told: Option<(LocalPartition, NodeIncarnation)>,
+    detail: DebugLog,
     left: bool,
 }
 
@@ -135,7 +136,7 @@ fn with_cx<T>(f: impl FnOnce(&mut Cx<'_>) -> T) -> T {
 }
 
 impl Driver {
-    pub fn new(setup: Setup, inbox: Arc<Inbox>, around: Surroundings) -> Result<Driver, SetupError> {
+    pub fn new(setup: Setup, inbox: Arc<Inbox>, around: DaemonServices) -> Result<Driver, SetupError> {
         let Setup { root, config, sockets, store, files, problems } = setup;
         let done = Arc::clone(&inbox);
         let persisted = move |number| {
@@ -150,9 +151,9 @@ impl Driver {
         };
         let files = files.start(configured).map_err(SetupError::Thread)?;
         let NodeConfig { me, incarnation, key, .. } = &config;
-        let Surroundings { watcher, agent, registry, attached_as, node_problem, uses_iscsi } = around;
+        let DaemonServices { watcher, agent, registry, attached_as, node_problem, uses_iscsi } = around;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
-        let around = device::Around {
+        let around = quorum_device::QuorumDeviceContext {
             root,
             key: key.clone(),
             registry,
@@ -164,13 +165,13 @@ impl Driver {
         let node = with_cx(|cx| Node::new(cx, config));
         let (drills, leavers, askers) = (Vec::new(), Vec::new(), BTreeMap::new());
         let sockets = Sockets::new(sockets);
-        let report = Report::default();
+        let report = StatusReporter::default();
         Ok(Driver {
             node,
             report,
             drills,
             askers,
-            groups: Mails::default(),
+            groups: GroupMemberships::default(),
             leavers,
             fence_monitor: FenceMonitor::default(),
             sockets,
@@ -180,7 +181,7 @@ impl Driver {
             watcher,
             agent,
             uses_iscsi,
-            back: back::Told::default(),
+            back: rejoin::AnnouncedEpoch::default(),
             around,
             device: None,
             settings: None,
@@ -188,7 +189,7 @@ impl Driver {
             lost: problems,
             seeking: false,
             told: None,
-            detail: Detail::default(),
+            detail: DebugLog::default(),
             left: false,
         })
     }
@@ -209,7 +210,7 @@ impl Driver {
             with_cx(|cx| self.wake(cx));
         }
         self.around.liveness.finish();
-        back::forget(&self.back);
+        rejoin::forget(&self.back);
         if let Some(device) = self.device.take() {
             device.stop();
         }
@@ -234,8 +235,8 @@ impl Driver {
     fn wake(&mut self, cx: &mut Cx<'_>) {
         let node = &mut self.node;
         self.sockets.receive(|path, from, heard| match heard {
-            Heard::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
-            Heard::Refusal => node.unheard(cx, path, from),
+            SocketInput::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
+            SocketInput::Refusal => node.unheard(cx, path, from),
         });
         for work in self.inbox.take() {
             work(self, cx);
@@ -251,25 +252,25 @@ impl Driver {
     fn obey(&mut self, cx: &mut Cx<'_>) {
         while let Some(output) = self.node.poll_output() {
             self.report.follow(self.node.me(), cx.unix, &output);
-            detail::output(&output);
+            debug_log::output(&output);
             match output {
-                Output::Persist { number, stored } => self.store.put(number, stored),
-                Output::Mark(mark) => self.store.mark(mark),
-                Output::Remember { number, memory } => {
+                NodeOutput::Persist { number, stored } => self.store.put(number, stored),
+                NodeOutput::Mark(mark) => self.store.mark(mark),
+                NodeOutput::Remember { number, memory } => {
                     if let Some(device) = &self.device {
                         device.remember(number, memory);
                     }
                 }
-                Output::Run(run) => self.fence(run),
-                Output::Configure(job) => {
+                NodeOutput::Run(run) => self.fence(run),
+                NodeOutput::Configure(job) => {
                     let number = job.number;
                     if self.files.try_send(job).is_err() {
                         self.node.configured(cx, number, Err("too much waits to be written".into()));
                     }
                 }
-                Output::Answer { ticket, result } => self.answer(ticket, result),
-                Output::Event(event) => self.happened(cx, event),
-                Output::Log(line) => tracing::info!("{line}"),
+                NodeOutput::Answer { ticket, result } => self.answer(ticket, result),
+                NodeOutput::Event(event) => self.happened(cx, event),
+                NodeOutput::Log(line) => tracing::info!("{line}"),
             }
         }
         while let Some(datagram) = self.node.poll_datagram(cx) {
@@ -297,7 +298,7 @@ impl Driver {
                 return;
             }
             self.settings = self.node.conf().quorumd.clone();
-            (self.device, self.told) = (device::start(&self.node, &self.around), None);
+            (self.device, self.told) = (quorum_device::start(&self.node, &self.around), None);
         }
         let Some(device) = &self.device else { return };
         let now = (self.node.side(), self.node.life());
@@ -329,8 +330,8 @@ impl Driver {
         }
         let (conf, me, inbox) = (self.node.conf().clone(), self.node.me(), Arc::clone(&self.inbox));
         let body = move || {
-            std::thread::sleep(NAMES);
-            let found = Places::find(&conf, Some(me));
+            std::thread::sleep(RESOLVE_RETRY_INTERVAL);
+            let found = NodeAddresses::find(&conf, Some(me));
             inbox.put(Box::new(move |driver, cx| {
                 driver.seeking = false;
                 if driver.node.conf().version == conf.version {
@@ -360,49 +361,49 @@ impl Driver {
         self.report.problems = problems;
     }
 
-    fn answer(&mut self, ticket: u64, result: Result<Change, Objection>) {
+    fn answer(&mut self, ticket: u64, result: Result<ConfChange, ConfRejection>) {
         if let Some(asker) = self.askers.remove(&ticket) {
             // The caller may have timed out.
             let _ = asker.send(result);
         }
     }
 
-    fn happened(&mut self, cx: &mut Cx<'_>, event: Event) {
+    fn happened(&mut self, cx: &mut Cx<'_>, event: NodeEvent) {
         (self.watcher)(&mut self.node, cx, &event);
         match event {
-            Event::Fenced { node, incarnation, .. } => {
+            NodeEvent::Fenced { node, incarnation, .. } => {
                 if let Some(device) = self.device.as_ref().filter(|_| self.node.is_over(node, incarnation)) {
                     device.fenced(node, incarnation);
                 }
             }
-            Event::Drilled(checks) => {
+            NodeEvent::Drilled(checks) => {
                 for drill in self.drills.drain(..) {
                     // The caller may have timed out.
                     let _ = drill.send(Ok(checks.clone()));
                 }
             }
-            Event::Unfenced { node, .. } if node == self.node.me() => {
-                back::tell(&self.node, &self.agent, &self.back);
+            NodeEvent::Unfenced { node, .. } if node == self.node.me() => {
+                rejoin::tell(&self.node, &self.agent, &self.back);
             }
-            Event::Left => self.left = true,
-            Event::News { group, news } => self.groups.put(&group, news),
+            NodeEvent::Left => self.left = true,
+            NodeEvent::News { group, news } => self.groups.put(&group, news),
             _ => {}
         }
     }
 
     /// Runs a fence agent on its own thread.
-    fn fence(&mut self, run: Run) {
+    fn fence(&mut self, run: FenceRun) {
         let conf = self.node.conf();
         let name = conf.node(run.node).map_or_else(|| run.node.to_string(), |n| n.name.clone());
         let unfences = conf.node(run.node).is_some_and(|n| n.unfence.iter().any(|d| d.name == run.device));
         let cluster_id = conf.cluster_id();
         let (id, by, inbox) = (run.id, run.by.clone(), Arc::clone(&self.inbox));
         let uses_iscsi = Arc::clone(&self.uses_iscsi);
-        let tell = move |result: Result<(), NotFenced>| {
-            let is_unused = matches!(result, Err(NotFenced::Unreachable(_))) && !uses_iscsi();
+        let tell = move |result: Result<(), FenceAgentError>| {
+            let is_unused = matches!(result, Err(FenceAgentError::Unreachable(_))) && !uses_iscsi();
             inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 tracing::debug!("fenced: request {id} {}", if result.is_ok() { "done" } else { "failed" });
-                let refused = matches!(result, Err(NotFenced::Refused(_)));
+                let refused = matches!(result, Err(FenceAgentError::Refused(_)));
                 match result.map_err(|why| why.to_string()) {
                     Err(why) if is_unused => driver.node.unused_storage_unreachable(cx, id, why),
                     result => driver.node.device_done(cx, id, result),
@@ -417,7 +418,8 @@ impl Driver {
         let thread = std::thread::Builder::new().name("fence-agent".into());
         let built_in = Arc::clone(&self.agent);
         let body = move || {
-            let program = || agents::run(&run, &name, unfences, cluster_id).map_err(NotFenced::Failed);
+            let program =
+                || fence_agents::run(&run, &name, unfences, cluster_id).map_err(FenceAgentError::Failed);
             tell(built_in(&run, &name).unwrap_or_else(program));
         };
         if let Err(e) = thread.spawn(body) {

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 use ha_conf::Parameters;
-use ha_node::{Cx, Node, Run, Verb};
+use ha_node::{Cx, DeviceAction, FenceRun, Node};
 
 use super::driver::{Driver, Inbox};
-use super::{BuiltIn, agents};
+use super::{BuiltInFencer, fence_agents};
 
 /// The interval between checks while all devices work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ fn peers(node: &Node) -> Vec<NodeId> {
 }
 
 /// One status request for each device that fences one of `peers`, and the problems of devices that can never do so.
-fn requests(node: &Node, peers: &[NodeId]) -> (Vec<Run>, Vec<String>) {
+fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
     let (conf, by) = (node.conf(), node.life());
     let mut devices: BTreeMap<&str, (NodeId, Parameters)> = BTreeMap::new();
     let mut problems = Vec::new();
@@ -58,16 +58,16 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<Run>, Vec<String>) {
                 Ok(request) => drop(devices.entry(&device.name).or_insert((peer.id, request.parameters))),
                 Err(why) => problems.push(format!(
                     "the fence device {} cannot fence {}: {}; correct cluster.conf, and apply it with `ccs_tool update FILE`",
-                    device.name, peer.name, ha_conf::agent::plain(&why)
+                    device.name, peer.name, ha_conf::fence_agent::plain(&why)
                 )),
             }
         }
     }
-    let request = |(device, (node, parameters)): (&str, _)| Run {
+    let request = |(device, (node, parameters)): (&str, _)| FenceRun {
         id: 0,
         device: device.to_owned(),
         parameters,
-        verb: Verb::Status,
+        verb: DeviceAction::Status,
         node,
         epoch: by.epoch,
         incarnation: None,
@@ -79,12 +79,12 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<Run>, Vec<String>) {
     (devices.into_iter().map(request).collect(), problems)
 }
 
-fn check(run: &Run, agent: &BuiltIn) -> Option<String> {
+fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
     let why = match agent(run, "") {
         Some(result) => result.err()?.to_string(),
-        None => agents::program(run.parameters.get("agent")?).err()?,
+        None => fence_agents::program(run.parameters.get("agent")?).err()?,
     };
-    let (device, why) = (&run.device, ha_conf::agent::plain(&why));
+    let (device, why) = (&run.device, ha_conf::fence_agent::plain(&why));
     Some(format!("the fence device {device} cannot fence: {why}; repair it, then run `plinth fence --drill`"))
 }
 
@@ -95,7 +95,7 @@ impl FenceMonitor {
     }
 
     /// Starts a check on its own thread, if one is due.
-    pub fn poll(&mut self, now: Mono, node: &Node, agent: &BuiltIn, inbox: &Arc<Inbox>) {
+    pub fn poll(&mut self, now: Mono, node: &Node, agent: &BuiltInFencer, inbox: &Arc<Inbox>) {
         if now < self.next_poll {
             return;
         }

@@ -6,8 +6,13 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Incarnation, Mono, NodeId};
 use ha_conf::ClusterConf;
-use ha_node::api::{About, Leave, NodeVotes, Proposal, Votes, Whom};
-use ha_node::{ClusterKey, Cx, File, Mark, Node, NodeConfig, Output, Report, Stored, explain};
+use ha_node::api::{
+    ClusterQuery, ConfigureRequest, ExpectedVotesRequest, LeaveRequest, NodeRequest, NodeVotesRequest,
+};
+use ha_node::{
+    ClusterKey, Cx, Node, NodeConfig, NodeOutput, PersistedMembership, StartupRecord, StatusReporter,
+    StoredConf, explain,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -23,11 +28,11 @@ struct World {
     now: Mono,
     random: SeededRandom,
     node: Node,
-    report: Report,
+    report: StatusReporter,
 }
 
 impl World {
-    fn cx(&mut self) -> (&mut Node, &Report, Cx<'_>) {
+    fn cx(&mut self) -> (&mut Node, &StatusReporter, Cx<'_>) {
         let cx = Cx { now: self.now, unix: NOW, entropy: &mut self.random };
         (&mut self.node, &self.report, cx)
     }
@@ -38,8 +43,8 @@ impl World {
             while node.poll_datagram(&mut cx).is_some() {}
             let Some(output) = node.poll_output() else { return };
             match &output {
-                Output::Persist { number, .. } => node.persisted(&mut cx, *number),
-                Output::Run(run) => node.device_done(&mut cx, run.id, Err("there is none".into())),
+                NodeOutput::Persist { number, .. } => node.persisted(&mut cx, *number),
+                NodeOutput::Run(run) => node.device_done(&mut cx, run.id, Err("there is none".into())),
                 _ => {}
             }
             self.report.follow(NodeId(1), NOW, &output);
@@ -66,7 +71,7 @@ impl World {
 
 impl World {
     /// Starts the first of `nodes` nodes. The others are absent.
-    fn alone(nodes: u32, incarnation: u64, stored: Stored, mark: Mark) -> World {
+    fn alone(nodes: u32, incarnation: u64, stored: PersistedMembership, mark: StartupRecord) -> World {
         let (mut random, now) = (SeededRandom::new(1), Mono::from_nanos(1_000_000_000));
         let conf = ClusterConf {
             name: "fuzz".into(),
@@ -82,12 +87,12 @@ impl World {
             incarnation: Incarnation(incarnation),
             key: ClusterKey([1; 32]),
             addresses: (1..=nodes).map(|id| (NodeId(id), address(id))).collect(),
-            file: File::of(&conf),
+            file: StoredConf::of(&conf),
             conf,
             stored,
         };
         let node = Node::new(&mut Cx { now, unix: NOW, entropy: &mut random }, config);
-        let mut world = World { now, random, node, report: Report::default() };
+        let mut world = World { now, random, node, report: StatusReporter::default() };
         world.pass(Duration::from_secs(60));
         world
     }
@@ -121,25 +126,30 @@ pub fn fuzz_questions(input: &[u8]) {
     if questions.is_empty() {
         return;
     }
-    let mut world = World::alone(1 + u32::from(input.len() % 2 == 1), 1, Stored::default(), Mark::default());
+    let mut world = World::alone(
+        1 + u32::from(input.len() % 2 == 1),
+        1,
+        PersistedMembership::default(),
+        StartupRecord::default(),
+    );
     for body in questions.iter().take(16) {
         let (node, _, mut cx) = world.cx();
         let find = |node: &Node, name: &str| node.conf().node_named(name).map(|n| n.id);
-        if let Some(Votes { votes }) = read(body) {
+        if let Some(ExpectedVotesRequest { votes }) = read(body) {
             let all = node.conf().all_votes();
             assert_eq!(node.set_expected(&mut cx, votes).is_ok(), (1..=all).contains(&votes));
         }
-        if let Some(About { node: Some(name) }) = read(body) {
+        if let Some(ClusterQuery { node: Some(name) }) = read(body) {
             explain(&cx, node, find(node, &name));
         }
-        if let Some(id) = read::<Whom>(body).and_then(|whom| find(node, &whom.node)) {
+        if let Some(id) = read::<NodeRequest>(body).and_then(|whom| find(node, &whom.node)) {
             // With no other member present, the request can succeed only for a node that is already due to be fenced.
             let wanted = node.victims(&cx).iter().any(|victim| victim.node == id);
             assert_eq!(node.fence(&mut cx, id).is_ok(), wanted);
             let _ = node.acknowledge(&mut cx, id);
         }
-        let _ = (read::<Leave>(body), read::<NodeVotes>(body));
-        if let Some(Proposal { text }) = read(body) {
+        let _ = (read::<LeaveRequest>(body), read::<NodeVotesRequest>(body));
+        if let Some(ConfigureRequest { text }) = read(body) {
             let _ = ha_conf::update(node.conf(), &text);
         }
         world.pass(Duration::from_secs(1));

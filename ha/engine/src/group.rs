@@ -2,19 +2,19 @@
 //!
 //! ```no_run
 //! # use std::time::Duration;
-//! # use ha_node::group::News;
+//! # use ha_node::group::GroupEvent;
 //! # fn example(engine: &plinth_ha_engine::Engine) -> Result<(), Box<dyn std::error::Error>> {
 //! let group = engine.join("counter", Duration::from_secs(1))??;
 //! group.send(b"+1", Duration::from_secs(1))?;
 //! let mut count = 0;
 //! while let Some(news) = group.next(Duration::MAX) {
 //!     match news {
-//!         News::Message { .. } => count += 1,
-//!         News::Evicted { .. } => {
+//!         GroupEvent::Message { .. } => count += 1,
+//!         GroupEvent::Evicted { .. } => {
 //!             count = 0;
 //!             group.released();
 //!         }
-//!         News::Ended { .. } => break,
+//!         GroupEvent::Ended { .. } => break,
 //!         _ => {}
 //!     }
 //!     if group.may_act() {
@@ -34,63 +34,63 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use base::Mono;
-use ha_node::group::{JoinError, News, SendError};
+use ha_node::group::{GroupEvent, GroupJoinError, GroupSendError};
 
 use super::driver::Inbox;
-use super::{Engine, Gone};
+use super::{Engine, NodeUnavailable};
 
 /// The limits on the number and total size of unread events. A reader that falls further behind loses its membership, because the
 /// others do not wait for it.
-const NEWS_MAX: usize = 16 * 1024;
-const NEWS_BYTES_MAX: usize = 32 << 20;
+const UNREAD_EVENTS_MAX: usize = 16 * 1024;
+const UNREAD_BYTES_MAX: usize = 32 << 20;
 /// The retry delay when too many messages are in flight.
-const MOMENT: Duration = Duration::from_millis(1);
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
-struct Post {
-    news: VecDeque<News>,
+struct EventQueueState {
+    news: VecDeque<GroupEvent>,
     bytes: usize,
     ended: bool,
 }
 
 /// The queue in which the cluster thread puts a group's events.
 #[derive(Default)]
-pub(super) struct Mail {
-    post: Mutex<Post>,
+pub(super) struct GroupEventQueue {
+    post: Mutex<EventQueueState>,
     more: Condvar,
     /// The expiry of the node's lease in nanoseconds, or 0 if it has none.
     until: AtomicU64,
 }
 
-fn bytes(news: &News) -> usize {
-    if let News::Message { bytes, .. } = news { bytes.len() } else { 0 }
+fn bytes(news: &GroupEvent) -> usize {
+    if let GroupEvent::Message { bytes, .. } = news { bytes.len() } else { 0 }
 }
 
-impl Mail {
-    fn post(&self) -> MutexGuard<'_, Post> {
+impl GroupEventQueue {
+    fn post(&self) -> MutexGuard<'_, EventQueueState> {
         self.post.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues an event without waiting for the reader. Returns false if the reader is too slow or the group has already ended.
-    fn put(&self, news: News) -> bool {
+    fn put(&self, news: GroupEvent) -> bool {
         let mut post = self.post();
         if post.ended {
             return false;
         }
         post.bytes += bytes(&news);
         post.news.push_back(news);
-        let keeps_up = post.news.len() <= NEWS_MAX && post.bytes <= NEWS_BYTES_MAX;
+        let keeps_up = post.news.len() <= UNREAD_EVENTS_MAX && post.bytes <= UNREAD_BYTES_MAX;
         if !keeps_up {
             let why = "too much waits for this member to read it";
-            (post.news, post.bytes) = ([News::Ended { why: why.into() }].into(), 0);
+            (post.news, post.bytes) = ([GroupEvent::Ended { why: why.into() }].into(), 0);
         }
-        post.ended = matches!(post.news.back(), Some(News::Ended { .. }));
+        post.ended = matches!(post.news.back(), Some(GroupEvent::Ended { .. }));
         self.more.notify_all();
         keeps_up
     }
 
-    fn next(&self, patience: Duration) -> Option<News> {
-        let waits = |post: &mut Post| post.news.is_empty() && !post.ended;
+    fn next(&self, patience: Duration) -> Option<GroupEvent> {
+        let waits = |post: &mut EventQueueState| post.news.is_empty() && !post.ended;
         let post = self.more.wait_timeout_while(self.post(), patience, waits);
         let mut post = post.unwrap_or_else(PoisonError::into_inner).0;
         let news = post.news.pop_front()?;
@@ -100,8 +100,8 @@ impl Mail {
 }
 
 #[derive(Default)]
-struct Member {
-    mail: Arc<Mail>,
+struct MembershipEntry {
+    mail: Arc<GroupEventQueue>,
     active: bool,
     /// Whether the member has been active and has not been evicted since.
     holds: bool,
@@ -109,18 +109,18 @@ struct Member {
 
 /// The node's group memberships, owned by the cluster thread.
 #[derive(Default)]
-pub(super) struct Mails(BTreeMap<String, Member>);
+pub(super) struct GroupMemberships(BTreeMap<String, MembershipEntry>);
 
-impl Mails {
+impl GroupMemberships {
     /// Delivers an event to a group's queue.
-    pub fn put(&mut self, group: &str, news: News) {
-        let Some(Member { mail, active, holds }) = self.0.get_mut(group) else { return };
+    pub fn put(&mut self, group: &str, news: GroupEvent) {
+        let Some(MembershipEntry { mail, active, holds }) = self.0.get_mut(group) else { return };
         match news {
-            News::Active { .. } => (*active, *holds) = (true, true),
-            News::Suspended => *active = false,
-            News::Evicted { .. } => (*active, *holds) = (false, false),
+            GroupEvent::Active { .. } => (*active, *holds) = (true, true),
+            GroupEvent::Suspended => *active = false,
+            GroupEvent::Evicted { .. } => (*active, *holds) = (false, false),
             // No further `Active` events will arrive, so keep the lease running while the member releases what it holds.
-            News::Ended { .. } => *active = *holds,
+            GroupEvent::Ended { .. } => *active = *holds,
             _ => {}
         }
         *active &= mail.put(news);
@@ -131,17 +131,17 @@ impl Mails {
 
     /// Publishes the node's lease to the active members. Called after each loop iteration.
     pub fn renew(&self, until: Option<Mono>) {
-        for Member { mail, .. } in self.0.values().filter(|member| member.active) {
+        for MembershipEntry { mail, .. } in self.0.values().filter(|member| member.active) {
             mail.until.store(until.map_or(0, Mono::as_nanos), Ordering::Release);
         }
     }
 }
 
-impl Drop for Mails {
+impl Drop for GroupMemberships {
     /// Notifies all readers that the cluster thread has ended, whatever the reason.
     fn drop(&mut self) {
-        for Member { mail, .. } in self.0.values() {
-            mail.put(News::Ended { why: "the cluster's thread has ended".into() });
+        for MembershipEntry { mail, .. } in self.0.values() {
+            mail.put(GroupEvent::Ended { why: "the cluster's thread has ended".into() });
             mail.until.store(0, Ordering::Release);
         }
     }
@@ -150,22 +150,26 @@ impl Drop for Mails {
 /// This node's membership in a group. Dropping it declares that its user has stopped all activity.
 pub struct Group {
     name: String,
-    mail: Arc<Mail>,
+    mail: Arc<GroupEventQueue>,
     inbox: Arc<Inbox>,
 }
 
 impl Engine {
     /// Joins a group. The outer error means that the node is unavailable, and the inner one that the join was refused.
-    pub fn join(&self, group: &str, limit: Duration) -> Result<Result<Group, JoinError>, Gone> {
+    pub fn join(
+        &self,
+        group: &str,
+        limit: Duration,
+    ) -> Result<Result<Group, GroupJoinError>, NodeUnavailable> {
         self.start.look()?;
-        let (name, mail) = (group.to_owned(), Arc::new(Mail::default()));
+        let (name, mail) = (group.to_owned(), Arc::new(GroupEventQueue::default()));
         // Create the handle now, so that dropping it leaves the group again if the request times out.
         let member = Group { name: name.clone(), mail: Arc::clone(&mail), inbox: Arc::clone(&self.inbox) };
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
             let result = driver.node.join(cx, &name);
             if result.is_ok() {
-                driver.groups.0.insert(name, Member { mail, ..Member::default() });
+                driver.groups.0.insert(name, MembershipEntry { mail, ..MembershipEntry::default() });
             }
             // The caller may have timed out.
             let _ = tell.send(result);
@@ -179,7 +183,7 @@ impl Engine {
 
 impl Group {
     /// Waits for the group's next event. Returns `None` on timeout, or if the group has ended.
-    pub fn next(&self, patience: Duration) -> Option<News> {
+    pub fn next(&self, patience: Duration) -> Option<GroupEvent> {
         self.mail.next(patience)
     }
 
@@ -195,7 +199,7 @@ impl Group {
     }
 
     /// Sends a message to all members, including this one. Waits for buffer space, but not for delivery.
-    pub fn send(&self, message: &[u8], limit: Duration) -> Result<(), SendError> {
+    pub fn send(&self, message: &[u8], limit: Duration) -> Result<(), GroupSendError> {
         let until = Instant::now() + limit;
         loop {
             let (name, bytes) = (self.name.clone(), message.to_vec());
@@ -204,22 +208,22 @@ impl Group {
                 // A caller that has already timed out needs no reply.
                 let _ = tell.send(driver.node.send(cx, &name, &bytes));
             }));
-            let left = until.saturating_duration_since(Instant::now()).max(MOMENT);
+            let left = until.saturating_duration_since(Instant::now()).max(SEND_RETRY_DELAY);
             let answer = match told.recv_timeout(left) {
                 Ok(answer) => answer,
                 // The cluster thread is busy, so the message may still be sent.
-                Err(RecvTimeoutError::Timeout) => Err(SendError::Late),
+                Err(RecvTimeoutError::Timeout) => Err(GroupSendError::Late),
                 // The node has stopped, and so has the group.
-                Err(RecvTimeoutError::Disconnected) => Err(SendError::NoMember),
+                Err(RecvTimeoutError::Disconnected) => Err(GroupSendError::NoMember),
             };
             match answer {
-                Err(SendError::Full) if Instant::now() < until => std::thread::sleep(MOMENT),
+                Err(GroupSendError::Full) if Instant::now() < until => std::thread::sleep(SEND_RETRY_DELAY),
                 result => return result,
             }
         }
     }
 
-    /// The response to [`News::Evicted`]: confirms that this member has released all its state. It then rejoins without that
+    /// The response to [`GroupEvent::Evicted`]: confirms that this member has released all its state. It then rejoins without that
     /// state.
     pub fn released(&self) {
         let name = self.name.clone();
@@ -227,7 +231,10 @@ impl Group {
     }
 
     /// Starts a thread that calls `hear` for each event until the group ends.
-    pub fn listen(self, mut hear: impl FnMut(&Group, News) + Send + 'static) -> io::Result<JoinHandle<()>> {
+    pub fn listen(
+        self,
+        mut hear: impl FnMut(&Group, GroupEvent) + Send + 'static,
+    ) -> io::Result<JoinHandle<()>> {
         let body = move || {
             while let Some(news) = self.next(Duration::MAX) {
                 hear(&self, news);
@@ -256,18 +263,21 @@ mod tests {
 
     #[test]
     fn who_does_not_read_is_no_member_any_more() {
-        let (mail, mut mails) = (Arc::new(Mail::default()), Mails::default());
-        mails.0.insert("g".into(), Member { mail: Arc::clone(&mail), active: true, holds: true });
+        let (mail, mut mails) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
+        mails.0.insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
         mails.renew(Some(Mono::NEVER));
-        let news = || News::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
-        for _ in 0..NEWS_BYTES_MAX >> 20 {
+        let news = || GroupEvent::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
+        for _ in 0..UNREAD_BYTES_MAX >> 20 {
             mails.put("g", news());
         }
-        assert_eq!((mail.next(MOMENT), mail.until.load(Ordering::Acquire)), (Some(news()), u64::MAX));
+        assert_eq!(
+            (mail.next(SEND_RETRY_DELAY), mail.until.load(Ordering::Acquire)),
+            (Some(news()), u64::MAX)
+        );
         mails.put("g", news());
         mails.put("g", news());
         assert_eq!(mail.until.load(Ordering::Acquire), 0);
-        assert!(matches!(mail.next(MOMENT), Some(News::Ended { .. })));
+        assert!(matches!(mail.next(SEND_RETRY_DELAY), Some(GroupEvent::Ended { .. })));
         assert_eq!(mail.next(Duration::MAX), None);
         mails.renew(Some(Mono::NEVER));
         assert_eq!(mail.until.load(Ordering::Acquire), 0);
@@ -276,11 +286,13 @@ mod tests {
     #[test]
     fn who_is_suspended_at_the_end_may_act_once_its_node_may() {
         for evicted in [false, true] {
-            let (mail, mut mails) = (Arc::new(Mail::default()), Mails::default());
-            mails.0.insert("g".into(), Member { mail: Arc::clone(&mail), active: true, holds: true });
+            let (mail, mut mails) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
+            mails
+                .0
+                .insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
             let why = String::new();
-            mails.put("g", if evicted { News::Evicted { why } } else { News::Suspended });
-            mails.put("g", News::Ended { why: String::new() });
+            mails.put("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
+            mails.put("g", GroupEvent::Ended { why: String::new() });
             mails.renew(None);
             assert_eq!(mail.until.load(Ordering::Acquire), 0);
             mails.renew(Some(Mono::NEVER));

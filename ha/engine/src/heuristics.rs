@@ -10,21 +10,24 @@ use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use service::program::wait_while;
 
 /// The poll interval while waiting for killed processes to exit.
-const LOOK: Duration = Duration::from_millis(20);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long killed processes take to exit, unless they are stuck in the kernel.
-const DEATH: Duration = Duration::from_millis(500);
+const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Dropping this stops the threads. Each stops once its current program has exited or been killed.
-pub(super) struct Programs(#[allow(dead_code)] Vec<SyncSender<()>>);
+pub(super) struct HeuristicThreads(#[allow(dead_code)] Vec<SyncSender<()>>);
 
 /// Starts the heuristics. `tell` receives a heuristic's index and the number of consecutive attempts that failed, which is 0 on
 /// success.
-pub(super) fn start(all: &[Heuristic], tell: impl Fn(usize, u32) + Clone + Send + 'static) -> Programs {
+pub(super) fn start(
+    all: &[Heuristic],
+    tell: impl Fn(usize, u32) + Clone + Send + 'static,
+) -> HeuristicThreads {
     let one = |(place, heuristic): (usize, &Heuristic)| {
         // Nothing is ever sent: closing the channel is the stop signal.
         let (stop, stopped) = sync_channel(0);
         let tell = tell.clone();
-        let mut program = Shell { text: heuristic.program.clone(), last: None };
+        let mut program = ShellCommand { text: heuristic.program.clone(), last: None };
         let interval = Duration::from_secs(heuristic.interval.max(1).into());
         let times = (interval, heuristic.tko.max(1));
         let thread = std::thread::Builder::new().name("heuristic".into());
@@ -34,11 +37,11 @@ pub(super) fn start(all: &[Heuristic], tell: impl Fn(usize, u32) + Clone + Send 
         }
         stop
     };
-    Programs(all.iter().enumerate().map(one).collect())
+    HeuristicThreads(all.iter().enumerate().map(one).collect())
 }
 
 /// A heuristic's program.
-trait Program {
+trait HeuristicProgram {
     /// Runs the program and returns whether it succeeded. If it is still running at `until`, kills it and its descendants and
     /// returns `None`.
     fn run(&mut self, until: Instant) -> Option<bool>;
@@ -48,7 +51,7 @@ trait Program {
 
 fn poll(
     (interval, tko): (Duration, u32),
-    program: &mut impl Program,
+    program: &mut impl HeuristicProgram,
     stopped: &Receiver<()>,
     tell: impl Fn(u32),
 ) {
@@ -72,13 +75,13 @@ fn poll(
 }
 
 /// A shell command line.
-struct Shell {
+struct ShellCommand {
     text: String,
     /// The last process that was killed, which may still exist.
     last: Option<Child>,
 }
 
-impl Shell {
+impl ShellCommand {
     fn spawn(&self) -> std::io::Result<Child> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &self.text]).current_dir("/").process_group(0);
@@ -91,7 +94,7 @@ fn group(child: &Child) -> Option<Pid> {
     i32::try_from(child.id()).ok().and_then(Pid::from_raw)
 }
 
-impl Program for Shell {
+impl HeuristicProgram for ShellCommand {
     fn run(&mut self, until: Instant) -> Option<bool> {
         let failed = |e: std::io::Error| {
             tracing::error!("qdiskd: Heuristic: '{}': {e}", self.text);
@@ -109,9 +112,9 @@ impl Program for Shell {
         // The process may have exited just now.
         let _ = group(&child).map(|all| kill_process_group(all, Signal::KILL));
         self.last = Some(child);
-        let dead = Instant::now() + DEATH;
+        let dead = Instant::now() + KILL_TIMEOUT;
         while Instant::now() < dead && self.hangs() {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         None
     }
@@ -135,13 +138,13 @@ mod tests {
     #[test]
     fn programs_succeed_fail_and_are_killed() {
         let long = Instant::now() + Duration::from_secs(600);
-        let shell = |text: &str| Shell { text: text.into(), last: None };
+        let shell = |text: &str| ShellCommand { text: text.into(), last: None };
         assert_eq!(shell("exit 0").run(long), Some(true));
         assert_eq!(shell("exit 3").run(long), Some(false));
         let mut sleeps = shell("sleep 600 & sleep 600");
         assert_eq!(sleeps.run(Instant::now() + Duration::from_millis(50)), None);
         while sleeps.hangs() {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
     }
 
@@ -151,7 +154,7 @@ mod tests {
         looks: u32,
     }
 
-    impl Program for Stuck {
+    impl HeuristicProgram for Stuck {
         fn run(&mut self, _: Instant) -> Option<bool> {
             self.begun = true;
             (self.looks == 0).then_some(true)
@@ -174,7 +177,7 @@ mod tests {
                 stop.send(()).unwrap();
             }
         };
-        poll((LOOK, 5), &mut Stuck { begun: false, looks: 2 }, &stopped, tell);
+        poll((EXIT_POLL_INTERVAL, 5), &mut Stuck { begun: false, looks: 2 }, &stopped, tell);
         assert_eq!(said.into_inner(), [5, 1, 1, 0]);
     }
 }

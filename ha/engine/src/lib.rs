@@ -12,28 +12,28 @@
 //! node's prerequisites.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod agents;
-mod back;
-mod detail;
-mod device;
-mod document;
+mod conf_files;
+mod debug_log;
 mod driver;
+mod fence_agents;
 mod fence_monitor;
-mod files;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod group;
 mod heuristics;
 mod liveness;
-mod names;
-mod places;
+mod node_addresses;
 mod qdisk;
+mod qdisk_device;
 mod qdisk_io;
-mod quorum_disk;
+mod quorum_device;
+mod rejoin;
+mod resolver;
 mod setup;
 mod sockets;
 mod start;
 mod store;
+mod versioned_file;
 pub mod witness;
 
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -41,40 +41,42 @@ use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use base::{Life, Root};
+use base::{NodeIncarnation, Root};
 use block::Registry;
 
-pub use agents::{check_agents, check_power_switch, describe_agent};
+pub use fence_agents::{check_agents, check_power_switch, describe_agent};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_questions, fuzz_state};
 pub use group::Group;
 pub use liveness::NodeProblem;
-pub use names::find as addresses_of;
-pub use places::Problem;
-pub use quorum_disk::{AttachedAs, HeaderError, QuorumDevice, block_devices};
-pub use setup::{CONFIGURATION, KEY, NAME, SetupError, configured, is_configured, read_key, warn_of_readers};
+pub use node_addresses::AddressProblem;
+pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, block_devices};
+pub use resolver::find as addresses_of;
+pub use setup::{
+    CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_of_readers,
+};
 
 use driver::Inbox;
 use ha_node::api::DrillProgress;
-use ha_node::{Change, Check, Cx, Event, Node, Objection, Report, Run};
-use start::Start;
+use ha_node::{ConfChange, ConfRejection, Cx, DrillCheck, FenceRun, Node, NodeEvent, StatusReporter};
+use start::StartProgress;
 
 /// The interval between progress reports during a fence drill.
-const DRILL_LOOK: Duration = Duration::from_millis(200);
+const DRILL_PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for querying the node's problems.
-const GLANCE: Duration = Duration::from_secs(1);
+const PROBLEM_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Receives every cluster event. It runs on the cluster thread and must not block. After [`Event::Evicted`], it must ensure that
+/// Receives every cluster event. It runs on the cluster thread and must not block. After [`NodeEvent::Evicted`], it must ensure that
 /// [`Node::gave_up`] is called, either directly or later through [`Engine::ask`].
-pub type Watcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &Event) + Send>;
+pub type EventWatcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &NodeEvent) + Send>;
 
 /// Runs a fence agent that is built into the daemon, given the request and the victim's name. It runs on its own thread and may
-/// take up to [`Run::limit`]. If it returns `None`, the agent is not built in, and an external program is used.
-pub type BuiltIn = Arc<dyn Fn(&Run, &str) -> Option<Result<(), NotFenced>> + Send + Sync>;
+/// take up to [`FenceRun::limit`]. If it returns `None`, the agent is not built in, and an external program is used.
+pub type BuiltInFencer = Arc<dyn Fn(&FenceRun, &str) -> Option<Result<(), FenceAgentError>> + Send + Sync>;
 
 /// Why a fence agent failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotFenced {
+pub enum FenceAgentError {
     /// A message that states the problem and the remedy.
     #[error("{0}")]
     Failed(String),
@@ -86,18 +88,18 @@ pub enum NotFenced {
     Unreachable(String),
 }
 
-impl From<String> for NotFenced {
+impl From<String> for FenceAgentError {
     fn from(why: String) -> Self {
-        NotFenced::Failed(why)
+        FenceAgentError::Failed(why)
     }
 }
 
 /// The services that the daemon provides to the cluster node.
-pub struct Surroundings {
+pub struct DaemonServices {
     /// Receives every cluster event.
-    pub watcher: Watcher,
+    pub watcher: EventWatcher,
     /// The daemon's built-in fence agents.
-    pub agent: BuiltIn,
+    pub agent: BuiltInFencer,
     /// The device registry, in which the quorum disk is looked up.
     pub registry: Arc<Registry>,
     /// Maps a kernel block device to its registry device, so that the quorum disk does not depend on the attachment.
@@ -108,10 +110,10 @@ pub struct Surroundings {
     pub uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
-impl Default for Surroundings {
+impl Default for DaemonServices {
     /// No watcher, only external fence agents, and only the host's own devices.
     fn default() -> Self {
-        Surroundings {
+        DaemonServices {
             watcher: Box::new(|_, _, _| {}),
             agent: Arc::new(|_, _| None),
             registry: Arc::new(Registry::default()),
@@ -124,7 +126,7 @@ impl Default for Surroundings {
 
 /// The node has not started yet, has stopped, or does not respond.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Gone {
+pub enum NodeUnavailable {
     /// The node is waiting for a prerequisite before it can start.
     #[error("this node is not in its cluster yet: {0}")]
     Waits(String),
@@ -136,11 +138,11 @@ pub enum Gone {
     Silent,
 }
 
-impl From<RecvTimeoutError> for Gone {
+impl From<RecvTimeoutError> for NodeUnavailable {
     fn from(e: RecvTimeoutError) -> Self {
         match e {
-            RecvTimeoutError::Disconnected => Gone::Left,
-            RecvTimeoutError::Timeout => Gone::Silent,
+            RecvTimeoutError::Disconnected => NodeUnavailable::Left,
+            RecvTimeoutError::Timeout => NodeUnavailable::Silent,
         }
     }
 }
@@ -150,13 +152,13 @@ pub(crate) fn hurry() {
     static MEMORY: Once = Once::new();
     static PRIORITY: Once = Once::new();
     MEMORY.call_once(|| {
-        if let Err(e) = reactor::urgent::lock_memory() {
+        if let Err(e) = reactor::realtime::lock_memory() {
             tracing::warn!(
                 "[TOTEM] memory is not locked: {e}; while this machine swaps, others may take it for dead"
             );
         }
     });
-    if let Err(e) = reactor::urgent::hurry() {
+    if let Err(e) = reactor::realtime::hurry() {
         let why = "while this machine is busy, others may take it for dead";
         PRIORITY.call_once(|| tracing::warn!("[TOTEM] no real-time priority: {e}; {why}"));
     }
@@ -165,30 +167,30 @@ pub(crate) fn hurry() {
 /// A cluster node that is running or waiting for its prerequisites.
 pub struct Engine {
     inbox: Arc<Inbox>,
-    start: Arc<Start>,
+    start: Arc<StartProgress>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Engine {
     /// Starts the node that the files below `root` describe. If a prerequisite such as a host name or the network is only
     /// temporarily missing, the node starts once it is available (see [`Engine::problems`]).
-    pub fn start(root: &Root, around: Surroundings) -> Result<Engine, SetupError> {
+    pub fn start(root: &Root, around: DaemonServices) -> Result<Engine, SetupError> {
         let inbox = Arc::new(Inbox::new().map_err(SetupError::Thread)?);
         let (start, thread) = start::begin(root, &inbox, around)?;
         Ok(Engine { inbox, start, thread: Mutex::new(Some(thread)) })
     }
 
     /// Returns the incarnation that this node presents to storage before it has joined the cluster, if that is known yet.
-    pub fn life(&self) -> Option<Life> {
+    pub fn life(&self) -> Option<NodeIncarnation> {
         self.start.life()
     }
 
     /// Returns the problems that keep this or other nodes out of the cluster and that the nodes cannot fix themselves, one
     /// sentence each.
     pub fn problems(&self) -> Vec<String> {
-        match self.ask(GLANCE, |_, report, _| report.problems.clone()) {
+        match self.ask(PROBLEM_QUERY_TIMEOUT, |_, report, _| report.problems.clone()) {
             Ok(problems) => problems,
-            Err(Gone::Left) => Vec::new(),
+            Err(NodeUnavailable::Left) => Vec::new(),
             Err(why) => vec![why.to_string()],
         }
     }
@@ -197,8 +199,8 @@ impl Engine {
     pub fn ask<T: Send + 'static>(
         &self,
         limit: Duration,
-        f: impl FnOnce(&mut Node, &Report, &mut Cx<'_>) -> T + Send + 'static,
-    ) -> Result<T, Gone> {
+        f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
+    ) -> Result<T, NodeUnavailable> {
         self.start.look()?;
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
@@ -215,7 +217,7 @@ impl Engine {
         &self,
         limit: Duration,
         mut progress: impl FnMut(DrillProgress),
-    ) -> Result<Result<Vec<Check>, String>, Gone> {
+    ) -> Result<Result<Vec<DrillCheck>, String>, NodeUnavailable> {
         self.start.look()?;
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match driver.node.drill(cx) {
@@ -226,7 +228,7 @@ impl Engine {
         }));
         let until = Instant::now() + limit;
         loop {
-            match told.recv_timeout(DRILL_LOOK) {
+            match told.recv_timeout(DRILL_PROGRESS_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
                     if let Some(now) = self.ask(limit, |node, _, _| node.drilling())? {
                         progress(now);
@@ -242,8 +244,8 @@ impl Engine {
     pub fn configure(
         &self,
         limit: Duration,
-        change: impl FnOnce(&Node) -> Result<String, Objection> + Send + 'static,
-    ) -> Result<Result<Change, Objection>, Gone> {
+        change: impl FnOnce(&Node) -> Result<String, ConfRejection> + Send + 'static,
+    ) -> Result<Result<ConfChange, ConfRejection>, NodeUnavailable> {
         self.start.look()?;
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match change(&driver.node) {
@@ -276,16 +278,16 @@ impl Engine {
     }
 
     /// Leaves the cluster and waits until that has finished. All users of the cluster must have stopped.
-    pub fn leave(&self, limit: Duration) -> Result<(), Gone> {
+    pub fn leave(&self, limit: Duration) -> Result<(), NodeUnavailable> {
         self.go(limit, Node::leave)
     }
 
     /// Leaves the cluster permanently, so that the other nodes no longer expect this node's votes.
-    pub fn resign(&self, limit: Duration) -> Result<(), Gone> {
+    pub fn resign(&self, limit: Duration) -> Result<(), NodeUnavailable> {
         self.go(limit, Node::resign)
     }
 
-    fn go(&self, limit: Duration, how: fn(&mut Node, &mut Cx<'_>)) -> Result<(), Gone> {
+    fn go(&self, limit: Duration, how: fn(&mut Node, &mut Cx<'_>)) -> Result<(), NodeUnavailable> {
         if self.start.give_up() {
             return Ok(());
         }
@@ -295,7 +297,7 @@ impl Engine {
             how(&mut driver.node, cx);
         }));
         match told.recv_timeout(limit) {
-            Err(RecvTimeoutError::Timeout) => return Err(Gone::Silent),
+            Err(RecvTimeoutError::Timeout) => return Err(NodeUnavailable::Silent),
             Ok(()) | Err(RecvTimeoutError::Disconnected) => {}
         }
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();

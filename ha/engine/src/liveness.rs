@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::lock;
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 
 /// The cluster thread reports progress at least this often.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,9 +21,9 @@ const VERDICT_LIFETIME: Duration = Duration::from_secs(1);
 pub type NodeProblem = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// A probe for a thread that never recovers from a stall without a restart.
-pub(crate) fn thread_probe(name: &str, scope: Scope, stall_timeout: Duration) -> Probe {
+pub(crate) fn thread_probe(name: &str, scope: FailureScope, stall_timeout: Duration) -> Probe {
     let remedy = "run `systemctl restart plinthd` on this node".into();
-    Probe::new(Subject { name: name.into(), scope, stall_timeout, remedy })
+    Probe::new(ProbeSubject { name: name.into(), scope, stall_timeout, remedy })
 }
 
 /// Combines the cluster thread's progress with the daemon's health verdict.
@@ -37,7 +37,7 @@ impl Liveness {
     /// Creates the monitor for a node that its peers declare dead after `deadtime` of silence.
     pub fn new(deadtime: Duration, node_problem: NodeProblem) -> Liveness {
         let timeout = deadtime.max(STALL_TIMEOUT_MIN) + HEARTBEAT_INTERVAL;
-        let cluster_thread = thread_probe("the cluster thread", Scope::Node, timeout);
+        let cluster_thread = thread_probe("the cluster thread", FailureScope::Node, timeout);
         Liveness { cluster_thread, node_problem, healthy_at: Mutex::default() }
     }
 

@@ -13,40 +13,40 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use base::{Incarnation, Life, Mono, NodeId};
+use base::{Incarnation, Mono, NodeId, NodeIncarnation};
 use ha_conf::Quorumd;
-use ha_node::api::QuorumDisk;
+use ha_node::api::QuorumDeviceStatus;
 use ha_node::{Cx, Node};
-use ha_quorum::disk::{Cx as DiskCx, Disk, DiskConfig, Heuristics, Output, Side};
+use ha_quorum::disk::{Cx as DiskCx, DiskConfig, Heuristics, LocalPartition, Qdisk, QdiskOutput};
 use reactor::clock;
 
-use super::device::{Around, QuorumDevice};
 use super::driver::{Driver, Inbox};
-use super::heuristics::{self, Programs};
+use super::heuristics::{self, HeuristicThreads};
 use super::hurry;
 use super::liveness::{Liveness, thread_probe};
-use super::qdisk_io::{self, Done, Order};
+use super::qdisk_io::{self, QdiskIoRequest, QdiskIoResult};
+use super::quorum_device::{QuorumDevice, QuorumDeviceContext};
 
 /// The capacity of the thread's message queue. The thread itself never blocks on other work.
-const MAIL_MAX: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// The delay before searching again for a missing disk.
-const AGAIN: Duration = Duration::from_secs(2);
+const SEARCH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A disk that fails for this long is searched for again, because its name may have changed.
-const LOST: Duration = Duration::from_secs(20);
+const DISK_LOST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for recording on the disk that this node has stopped.
-const FAREWELL: Duration = Duration::from_secs(1);
+const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest sleep, which keeps the status current.
-const LOOK: Duration = Duration::from_secs(1);
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// The thread never waits for the disk, so it is stuck if an iteration takes this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-enum Mail {
-    Side(Side),
+enum QdiskMessage {
+    Side(LocalPartition),
     Remember(u64, Vec<u8>),
     Fenced(NodeId, Option<Incarnation>),
     /// A heuristic has finished: its index, and the number of failed attempts.
     Heuristic(usize, u32),
-    Done(Done),
+    Done(QdiskIoResult),
     /// The node no longer relies on the disk's votes.
     LetGo,
     GiveWay(SyncSender<()>),
@@ -55,17 +55,18 @@ enum Mail {
 
 /// The cluster thread's handle to the quorum disk thread.
 pub(super) struct QuorumDiskThread {
-    mail: SyncSender<Mail>,
-    status: Arc<Mutex<QuorumDisk>>,
+    mail: SyncSender<QdiskMessage>,
+    status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
 }
 
 impl QuorumDiskThread {
-    pub fn start(settings: &Quorumd, node: &Node, around: &Around) -> QuorumDiskThread {
+    pub fn start(settings: &Quorumd, node: &Node, around: &QuorumDeviceContext) -> QuorumDiskThread {
         let device = settings.label.clone().or_else(|| settings.device.clone()).unwrap_or_default();
         let state = "it is looked for".to_owned();
-        let status = Arc::new(Mutex::new(QuorumDisk { device, state, ..QuorumDisk::default() }));
-        let (mail, post) = sync_channel(MAIL_MAX);
+        let status =
+            Arc::new(Mutex::new(QuorumDeviceStatus { device, state, ..QuorumDeviceStatus::default() }));
+        let (mail, post) = sync_channel(QUEUE_CAPACITY);
         let this =
             QuorumDiskThread { mail: mail.clone(), status: Arc::clone(&status), absent: Arc::default() };
         if let Err(e) = run(settings, node, around, (mail, post), status, Arc::clone(&this.absent)) {
@@ -76,7 +77,7 @@ impl QuorumDiskThread {
         this
     }
 
-    fn post(&self, mail: Mail) {
+    fn post(&self, mail: QdiskMessage) {
         // The thread drains its queue promptly unless it has exited.
         if self.mail.try_send(mail).is_err() {
             tracing::error!("qdiskd: the quorum disk's thread takes no more");
@@ -85,19 +86,19 @@ impl QuorumDiskThread {
 }
 
 impl QuorumDevice for QuorumDiskThread {
-    fn side(&self, side: Side, _: Life) {
-        self.post(Mail::Side(side));
+    fn side(&self, side: LocalPartition, _: NodeIncarnation) {
+        self.post(QdiskMessage::Side(side));
     }
 
     fn remember(&self, number: u64, memory: Vec<u8>) {
-        self.post(Mail::Remember(number, memory));
+        self.post(QdiskMessage::Remember(number, memory));
     }
 
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>) {
-        self.post(Mail::Fenced(node, incarnation));
+        self.post(QdiskMessage::Fenced(node, incarnation));
     }
 
-    fn status(&self) -> QuorumDisk {
+    fn status(&self) -> QuorumDeviceStatus {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -106,37 +107,37 @@ impl QuorumDevice for QuorumDiskThread {
     }
 
     fn give_way(&self, done: SyncSender<()>) {
-        self.post(Mail::GiveWay(done));
+        self.post(QdiskMessage::GiveWay(done));
     }
 
     fn stop(self: Box<Self>) {
         let (tell, told) = sync_channel(1);
-        self.post(Mail::Stop(tell));
+        self.post(QdiskMessage::Stop(tell));
         // If the disk hangs, nothing is written, and the lease expires instead.
-        let _ = told.recv_timeout(FAREWELL);
+        let _ = told.recv_timeout(SHUTDOWN_WRITE_TIMEOUT);
     }
 }
 
 fn run(
     settings: &Quorumd,
     node: &Node,
-    around: &Around,
-    (mail, post): (SyncSender<Mail>, Receiver<Mail>),
-    status: Arc<Mutex<QuorumDisk>>,
+    around: &QuorumDeviceContext,
+    (mail, post): (SyncSender<QdiskMessage>, Receiver<QdiskMessage>),
+    status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
 ) -> std::io::Result<()> {
     let to = mail.clone();
     let tell = move |done| {
         // The receiver is gone during shutdown.
-        let _ = to.send(Mail::Done(done));
+        let _ = to.send(QdiskMessage::Done(done));
     };
     let io = qdisk_io::start(around, settings, tell)?;
     let to = mail.clone();
     let programs = heuristics::start(&settings.heuristics, move |place, missed| {
-        let _ = to.send(Mail::Heuristic(place, missed));
+        let _ = to.send(QdiskMessage::Heuristic(place, missed));
     });
     let life = node.life();
-    let mut this = Thread {
+    let mut this = QdiskWorker {
         settings: settings.clone(),
         me: life.node,
         incarnation: life.incarnation,
@@ -146,7 +147,7 @@ fn run(
         missing: None,
         failing: None,
         heuristics: Heuristics::new(&settings.heuristics),
-        side: Side::default(),
+        side: LocalPartition::default(),
         holds: false,
         gives_way: false,
         successor: None,
@@ -163,7 +164,7 @@ fn run(
     let thread = std::thread::Builder::new().name("qdisk".into());
     let body = move || {
         hurry();
-        let probe = thread_probe("the quorum disk's thread", health::Scope::Node, STALL_TIMEOUT);
+        let probe = thread_probe("the quorum disk's thread", health::FailureScope::Node, STALL_TIMEOUT);
         while this.turn(&post) {
             probe.set_oldest(Some(Instant::now()));
         }
@@ -172,13 +173,13 @@ fn run(
 }
 
 /// The state of the quorum disk thread.
-struct Thread {
+struct QdiskWorker {
     settings: Quorumd,
     me: NodeId,
     incarnation: Incarnation,
     handover: Duration,
     /// `None` until the disk has been found.
-    disk: Option<Disk>,
+    disk: Option<Qdisk>,
     /// When to search for the disk next. `None` while a search is in progress.
     search: Option<Mono>,
     /// The last logged reason why the disk was not found.
@@ -186,7 +187,7 @@ struct Thread {
     /// The time since which all I/O has failed.
     failing: Option<Mono>,
     heuristics: Heuristics,
-    side: Side,
+    side: LocalPartition,
     /// Whether the node has been told that it holds the disk.
     holds: bool,
     /// Whether the node is about to leave, in which case it reports a score of 0.
@@ -194,15 +195,15 @@ struct Thread {
     /// The channel of the caller that waits for the next master.
     successor: Option<SyncSender<()>>,
     stopping: Option<SyncSender<()>>,
-    io: SyncSender<Order>,
-    mail: SyncSender<Mail>,
+    io: SyncSender<QdiskIoRequest>,
+    mail: SyncSender<QdiskMessage>,
     inbox: Arc<Inbox>,
-    status: Arc<Mutex<QuorumDisk>>,
+    status: Arc<Mutex<QuorumDeviceStatus>>,
     /// The members that have not written for too long. `absent_since` records since when each member has been missing.
     absent: Arc<Mutex<Vec<NodeId>>>,
     absent_since: BTreeMap<NodeId, Mono>,
     liveness: Arc<Liveness>,
-    _programs: Programs,
+    _programs: HeuristicThreads,
 }
 
 fn cx() -> DiskCx {
@@ -210,13 +211,13 @@ fn cx() -> DiskCx {
     DiskCx { now: clock::now(), unix }
 }
 
-impl Thread {
+impl QdiskWorker {
     /// Handles one message or timeout. Returns false when the thread should exit.
-    fn turn(&mut self, post: &Receiver<Mail>) -> bool {
+    fn turn(&mut self, post: &Receiver<QdiskMessage>) -> bool {
         let now = clock::now();
-        let due = self.disk.as_ref().map_or(Mono::NEVER, Disk::next_deadline);
+        let due = self.disk.as_ref().map_or(Mono::NEVER, Qdisk::next_deadline);
         let due = due.min(self.search.filter(|_| self.disk.is_none()).unwrap_or(Mono::NEVER));
-        match post.recv_timeout(due.since(now).min(LOOK)) {
+        match post.recv_timeout(due.since(now).min(SLEEP_MAX)) {
             Ok(mail) => self.take(mail),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return false,
@@ -224,7 +225,7 @@ impl Thread {
         let now = clock::now();
         if self.disk.is_none() && self.search.is_some_and(|at| at <= now) {
             self.search = None;
-            self.order(Order::Find);
+            self.order(QdiskIoRequest::Find);
         }
         self.with(|disk, cx| {
             if disk.next_deadline() <= cx.now {
@@ -233,7 +234,7 @@ impl Thread {
         });
         self.tell();
         self.find_absent_members();
-        let is_coming = |disk: &Disk| disk.has_candidate() && disk.status(cx()).master.is_none();
+        let is_coming = |disk: &Qdisk| disk.has_candidate() && disk.status(cx()).master.is_none();
         self.successor.take_if(|_| !self.disk.as_ref().is_some_and(is_coming));
         !self.is_over()
     }
@@ -253,42 +254,42 @@ impl Thread {
         over
     }
 
-    fn take(&mut self, mail: Mail) {
+    fn take(&mut self, mail: QdiskMessage) {
         match mail {
-            Mail::Side(side) => {
+            QdiskMessage::Side(side) => {
                 self.side = side.clone();
                 self.with(|disk, cx| disk.side(cx, side));
             }
-            Mail::Remember(number, memory) => self.with(|disk, cx| disk.remember(cx, number, memory)),
-            Mail::Fenced(node, life) => self.with(|disk, cx| disk.fenced(cx, node, life)),
-            Mail::Heuristic(place, missed) => {
+            QdiskMessage::Remember(number, memory) => self.with(|disk, cx| disk.remember(cx, number, memory)),
+            QdiskMessage::Fenced(node, life) => self.with(|disk, cx| disk.fenced(cx, node, life)),
+            QdiskMessage::Heuristic(place, missed) => {
                 let results = std::iter::repeat_n(missed == 0, missed.max(1) as usize);
                 for line in results.filter_map(|ok| self.heuristics.ended(place, ok)) {
                     tracing::info!("qdiskd: {line}");
                 }
                 self.score();
             }
-            Mail::Done(done) => self.done(done),
-            Mail::LetGo => self.with(Disk::let_go),
+            QdiskMessage::Done(done) => self.done(done),
+            QdiskMessage::LetGo => self.with(Qdisk::let_go),
             // The last node keeps the votes, because it needs them to leave.
-            Mail::GiveWay(done) if self.disk.as_ref().is_some_and(Disk::has_candidate) => {
-                if self.disk.as_ref().is_some_and(Disk::claims) {
+            QdiskMessage::GiveWay(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
+                if self.disk.as_ref().is_some_and(Qdisk::claims) {
                     tracing::info!("qdiskd: this node is about to leave, and gives way to another master");
                 }
                 (self.gives_way, self.successor) = (true, Some(done));
                 self.score();
             }
-            Mail::GiveWay(_) => {}
-            Mail::Stop(tell) => {
+            QdiskMessage::GiveWay(_) => {}
+            QdiskMessage::Stop(tell) => {
                 self.stopping = Some(tell);
-                self.with(Disk::shut_down);
+                self.with(Qdisk::shut_down);
             }
         }
     }
 
-    fn done(&mut self, done: Done) {
+    fn done(&mut self, done: QdiskIoResult) {
         match done {
-            Done::Found { name, layout, made_s } => {
+            QdiskIoResult::Found { name, layout, made_s } => {
                 tracing::info!("qdiskd: the quorum disk is {name}");
                 (self.missing, self.failing) = (None, None);
                 self.status.lock().unwrap_or_else(PoisonError::into_inner).device = name;
@@ -300,22 +301,22 @@ impl Thread {
                     settings: self.settings.clone(),
                     handover: self.handover,
                 };
-                self.disk = Some(Disk::new(cx(), config));
+                self.disk = Some(Qdisk::new(cx(), config));
                 self.score();
                 let side = self.side.clone();
                 self.with(|disk, cx| disk.side(cx, side));
             }
-            Done::Missing(why) => {
+            QdiskIoResult::Missing(why) => {
                 if self.missing.as_ref() != Some(&why) {
                     tracing::warn!("qdiskd: {why}; it is looked for again");
                 }
-                (self.missing, self.search) = (Some(why), Some(clock::now() + AGAIN));
+                (self.missing, self.search) = (Some(why), Some(clock::now() + SEARCH_RETRY_DELAY));
             }
-            Done::Read(result) => {
+            QdiskIoResult::Read(result) => {
                 self.count(result.is_ok());
                 self.with(|disk, cx| disk.read_done(cx, result));
             }
-            Done::Written(result) => {
+            QdiskIoResult::Written(result) => {
                 self.count(result.is_ok());
                 self.with(|disk, cx| disk.write_done(cx, result));
             }
@@ -328,12 +329,12 @@ impl Thread {
         let since = *self.failing.get_or_insert(now);
         if works {
             self.failing = None;
-        } else if now >= since + LOST && self.disk.as_ref().is_some_and(|d| !d.claims()) {
+        } else if now >= since + DISK_LOST_TIMEOUT && self.disk.as_ref().is_some_and(|d| !d.claims()) {
             (self.disk, self.search, self.failing) = (None, Some(now), None);
         }
     }
 
-    fn order(&mut self, order: Order) {
+    fn order(&mut self, order: QdiskIoRequest) {
         // Only one request is in flight at a time, so the queue is never full.
         if self.io.try_send(order).is_err() {
             tracing::error!("qdiskd: the thread that reads and writes the quorum disk is gone");
@@ -341,11 +342,11 @@ impl Thread {
     }
 
     /// Calls `f` on the state machine, then executes its outputs.
-    fn with(&mut self, f: impl FnOnce(&mut Disk, DiskCx)) {
+    fn with(&mut self, f: impl FnOnce(&mut Qdisk, DiskCx)) {
         if let Some(disk) = &mut self.disk {
             f(disk, cx());
         }
-        while let Some(output) = self.disk.as_mut().and_then(Disk::poll_output) {
+        while let Some(output) = self.disk.as_mut().and_then(Qdisk::poll_output) {
             self.obey(output);
         }
     }
@@ -355,18 +356,18 @@ impl Thread {
         self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| work(&mut driver.node, cx)));
     }
 
-    fn obey(&mut self, output: Output) {
+    fn obey(&mut self, output: QdiskOutput) {
         match output {
             // To the other nodes, an unhealthy node looks like one that has lost the disk.
-            Output::Read { offset, bytes } => match self.suspension() {
+            QdiskOutput::Read { offset, bytes } => match self.suspension() {
                 Some(why) => self.with(|disk, cx| disk.read_done(cx, Err(why))),
-                None => self.order(Order::Read { offset, bytes }),
+                None => self.order(QdiskIoRequest::Read { offset, bytes }),
             },
-            Output::Write { offset, data } => match self.suspension() {
+            QdiskOutput::Write { offset, data } => match self.suspension() {
                 Some(why) => self.with(|disk, cx| disk.write_done(cx, Err(why))),
-                None => self.order(Order::Write { offset, data }),
+                None => self.order(QdiskIoRequest::Write { offset, data }),
             },
-            Output::Holds { until, memory } => {
+            QdiskOutput::Holds { until, memory } => {
                 let memory = (!std::mem::replace(&mut self.holds, true)).then_some(memory);
                 self.put(move |node, cx| {
                     if let Some(memory) = memory {
@@ -375,29 +376,29 @@ impl Thread {
                     node.set_device(cx, Some(until));
                 });
             }
-            Output::LetGo { why } => {
+            QdiskOutput::LetGo { why } => {
                 self.holds = false;
                 tracing::warn!("qdiskd: this node lets the quorum disk go: {why}");
                 if self.stopping.is_some() {
                     // The caller that stops this thread has already withdrawn the votes.
-                    self.with(Disk::let_go);
+                    self.with(Qdisk::let_go);
                     return;
                 }
                 let mail = self.mail.clone();
                 self.put(move |node, cx| {
                     node.set_device(cx, None);
                     // If the queue is full, the lease expires instead.
-                    let _ = mail.try_send(Mail::LetGo);
+                    let _ = mail.try_send(QdiskMessage::LetGo);
                 });
             }
-            Output::Remembered(number) => self.put(move |node, cx| node.remembered(cx, number)),
-            Output::Kill(victim) => self.put(move |node, cx| {
+            QdiskOutput::Remembered(number) => self.put(move |node, cx| node.remembered(cx, number)),
+            QdiskOutput::Kill(victim) => self.put(move |node, cx| {
                 if let Err(why) = node.fence(cx, victim) {
                     tracing::warn!("qdiskd: node {victim} is not killed: {why}");
                 }
             }),
-            Output::Log(text) => tracing::info!("qdiskd: {text}"),
-            Output::Ended => self.disk = None,
+            QdiskOutput::Log(text) => tracing::info!("qdiskd: {text}"),
+            QdiskOutput::Ended => self.disk = None,
         }
     }
 

@@ -10,26 +10,26 @@ use base::Root;
 use block::Registry;
 use ha_conf::Quorumd;
 use ha_conf::qdisk::{Header, Layout};
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 
-use super::device::Around;
 use super::hurry;
-use super::quorum_disk::{AttachedAs, DiskExtent, QuorumDevice, block_devices};
+use super::qdisk_device::{AttachedAs, DiskExtent, QuorumDevice, block_devices};
+use super::quorum_device::QuorumDeviceContext;
 
 /// The number of requests between header checks, which detect a disk that was wiped or reused.
 const HEADER_CHECK_INTERVAL: u32 = 16;
 /// The timeout for probing a device. A hung device is probed again only after it has responded.
-const PROBE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request to the I/O thread.
-pub(super) enum Order {
+pub(super) enum QdiskIoRequest {
     Find,
     Read { offset: u64, bytes: usize },
     Write { offset: u64, data: Vec<u8> },
 }
 
 /// The result of a request.
-pub(super) enum Done {
+pub(super) enum QdiskIoResult {
     Found { name: String, layout: Layout, made_s: u64 },
     Missing(String),
     Read(Result<Vec<u8>, String>),
@@ -38,30 +38,30 @@ pub(super) enum Done {
 
 /// The location of a disk: a registry name or a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum DiskLocation {
     Registered(String),
     Path(PathBuf),
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for DiskLocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Place::Registered(name) => f.write_str(name),
-            Place::Path(path) => path.display().fmt(f),
+            DiskLocation::Registered(name) => f.write_str(name),
+            DiskLocation::Path(path) => path.display().fmt(f),
         }
     }
 }
 
 /// The state of the I/O thread.
-pub(super) struct Finder {
+pub(super) struct QdiskIoWorker {
     root: Root,
     registry: Arc<Registry>,
     attached_as: AttachedAs,
     device: Option<String>,
     label: Option<String>,
     /// The devices whose probe has not finished yet.
-    hanging: BTreeMap<Place, Receiver<Option<Header>>>,
-    found: Option<(Place, Header)>,
+    hanging: BTreeMap<DiskLocation, Receiver<Option<Header>>>,
+    found: Option<(DiskLocation, Header)>,
     open: Option<QuorumDevice>,
     /// Requests since the header was last checked.
     unchecked: u32,
@@ -69,17 +69,17 @@ pub(super) struct Finder {
 
 /// Starts the thread, which exits when all senders have been dropped.
 pub(super) fn start(
-    around: &Around,
+    around: &QuorumDeviceContext,
     settings: &Quorumd,
-    tell: impl Fn(Done) + Send + 'static,
-) -> std::io::Result<SyncSender<Order>> {
-    let (send, orders) = sync_channel::<Order>(1);
+    tell: impl Fn(QdiskIoResult) + Send + 'static,
+) -> std::io::Result<SyncSender<QdiskIoRequest>> {
+    let (send, orders) = sync_channel::<QdiskIoRequest>(1);
     let (root, registry) = (around.root.clone(), Arc::clone(&around.registry));
     let attached_as = Arc::clone(&around.attached_as);
     // After this timeout the node loses the disk's votes, but it may continue without them.
-    let probe = Probe::new(Subject {
+    let probe = Probe::new(ProbeSubject {
         name: "the quorum disk".into(),
-        scope: Scope::Report,
+        scope: FailureScope::Report,
         stall_timeout: Duration::from_secs(
             u64::from(settings.interval.max(1)) * u64::from(settings.tko.max(1)),
         ),
@@ -89,7 +89,7 @@ pub(super) fn start(
     let body = move || {
         hurry();
         let hanging = BTreeMap::new();
-        let mut finder = Finder {
+        let mut finder = QdiskIoWorker {
             root,
             registry,
             attached_as,
@@ -102,7 +102,7 @@ pub(super) fn start(
         };
         while let Ok(order) = orders.recv() {
             // Do not time a search, because it waits for each of the host's devices in turn.
-            let _in_flight = (!matches!(order, Order::Find)).then(|| probe.begin());
+            let _in_flight = (!matches!(order, QdiskIoRequest::Find)).then(|| probe.begin());
             tell(finder.obey(order));
         }
     };
@@ -110,12 +110,16 @@ pub(super) fn start(
     Ok(send)
 }
 
-impl Finder {
-    fn obey(&mut self, order: Order) -> Done {
+impl QdiskIoWorker {
+    fn obey(&mut self, order: QdiskIoRequest) -> QdiskIoResult {
         match order {
-            Order::Find => self.find().unwrap_or_else(Done::Missing),
-            Order::Read { offset, bytes } => Done::Read(self.with(|disk| disk.read(offset, bytes))),
-            Order::Write { offset, data } => Done::Written(self.with(|disk| disk.write(offset, &data))),
+            QdiskIoRequest::Find => self.find().unwrap_or_else(QdiskIoResult::Missing),
+            QdiskIoRequest::Read { offset, bytes } => {
+                QdiskIoResult::Read(self.with(|disk| disk.read(offset, bytes)))
+            }
+            QdiskIoRequest::Write { offset, data } => {
+                QdiskIoResult::Written(self.with(|disk| disk.write(offset, &data)))
+            }
         }
     }
 
@@ -149,11 +153,11 @@ impl Finder {
         }
     }
 
-    fn open(&self, place: &Place) -> Result<QuorumDevice, String> {
+    fn open(&self, place: &DiskLocation) -> Result<QuorumDevice, String> {
         open(&self.registry, &self.attached_as, place, true)
     }
 
-    fn find(&mut self) -> Result<Done, String> {
+    fn find(&mut self) -> Result<QdiskIoResult, String> {
         self.open = None;
         let place = match (&self.device, &self.label) {
             (Some(device), None) => self.place(device),
@@ -179,31 +183,36 @@ impl Finder {
         if size < disk.layout.bytes() {
             return Err(format!("{place} has {size} bytes; a quorum disk needs {}", disk.layout.bytes()));
         }
-        let found = Done::Found { name: place.to_string(), layout: disk.layout, made_s: header.created_s };
+        let found =
+            QdiskIoResult::Found { name: place.to_string(), layout: disk.layout, made_s: header.created_s };
         (self.found, self.open) = (Some((place, header)), Some(disk));
         Ok(found)
     }
 
     /// Interprets `device` as a registry name, or else as a path.
-    fn place(&self, device: &str) -> Place {
+    fn place(&self, device: &str) -> DiskLocation {
         match self.registry.get(device) {
-            Some(_) => Place::Registered(device.to_owned()),
-            None => Place::Path(device.into()),
+            Some(_) => DiskLocation::Registered(device.to_owned()),
+            None => DiskLocation::Path(device.into()),
         }
     }
 
     /// Searches all devices for the label, as `mkqdisk -L` does.
-    fn labelled(&mut self, label: &str) -> Option<Place> {
+    fn labelled(&mut self, label: &str) -> Option<DiskLocation> {
         let names = self.registry.names();
         let paths = block_devices(&self.root).into_iter();
         let paths = paths.filter(|p| !names.iter().any(|name| *name == p.display().to_string()));
-        let all: Vec<Place> =
-            names.iter().cloned().map(Place::Registered).chain(paths.map(Place::Path)).collect();
+        let all: Vec<DiskLocation> = names
+            .iter()
+            .cloned()
+            .map(DiskLocation::Registered)
+            .chain(paths.map(DiskLocation::Path))
+            .collect();
         all.into_iter().find(|place| self.probe(place).is_some_and(|header| header.label == label))
     }
 
     /// Reads a device's header on a separate thread, because the device may hang.
-    fn probe(&mut self, place: &Place) -> Option<Header> {
+    fn probe(&mut self, place: &DiskLocation) -> Option<Header> {
         let answer = match self.hanging.remove(place) {
             Some(answer) => answer,
             None => {
@@ -217,7 +226,7 @@ impl Finder {
                     let _ = tell.send(header);
                 };
                 std::thread::Builder::new().name("qdisk-probe".into()).spawn(look).ok()?;
-                match told.recv_timeout(PROBE) {
+                match told.recv_timeout(PROBE_TIMEOUT) {
                     Ok(header) => return header,
                     Err(_) => told,
                 }
@@ -239,7 +248,7 @@ impl Finder {
 fn open(
     registry: &Registry,
     attached_as: &AttachedAs,
-    place: &Place,
+    place: &DiskLocation,
     write: bool,
 ) -> Result<QuorumDevice, String> {
     let registered = |name: &str| {
@@ -247,8 +256,8 @@ fn open(
         QuorumDevice::registered(name, device)
     };
     match place {
-        Place::Registered(name) => registered(name),
-        Place::Path(path) => {
+        DiskLocation::Registered(name) => registered(name),
+        DiskLocation::Path(path) => {
             match DiskExtent::of(path).and_then(|extent| Some((attached_as(extent.disk)?, extent))) {
                 Some((name, extent)) => Ok(registered(&name)?.within(extent)),
                 None => QuorumDevice::open(path, write, false),

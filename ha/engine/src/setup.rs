@@ -5,24 +5,24 @@ use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use base::{Epoch, Life, NodeId, Root};
+use base::{Epoch, NodeId, NodeIncarnation, Root};
 use ha_conf::ClusterConf;
 use ha_link::ClusterKey;
-use ha_node::{File, NodeConfig};
+use ha_node::{NodeConfig, StoredConf};
 
-use super::files::{Files, RECORD};
-use super::places::{Places, Problem};
+use super::conf_files::{ConfFiles, RECORD_PATH};
+use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::store::{self, Store};
 
 /// The path of cluster.conf below the root.
-pub const CONFIGURATION: &str = "/etc/cluster/cluster.conf";
+pub const CONF_PATH: &str = "/etc/cluster/cluster.conf";
 /// The path of the 32-byte cluster key.
-pub const KEY: &str = "/etc/cluster/key";
+pub const KEY_PATH: &str = "/etc/cluster/key";
 /// The file that holds this node's name in cluster.conf. It is needed if neither the host name nor the addresses identify the
 /// node.
-pub const NAME: &str = "/etc/cluster/nodename";
+pub const NODE_NAME_PATH: &str = "/etc/cluster/nodename";
 /// The file that holds the host name (uname(2)).
-const HOST_NAME: &str = "/proc/sys/kernel/hostname";
+const HOST_NAME_PATH: &str = "/proc/sys/kernel/hostname";
 
 /// Why the node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +47,9 @@ pub enum SetupError {
     Key(PathBuf),
     /// This node has no address that the others could reach.
     #[error(transparent)]
-    Address(#[from] Problem),
+    Address(#[from] AddressProblem),
     /// The local node cannot be identified in cluster.conf.
-    #[error("{CONFIGURATION} does not tell which node this is: write its name there into {NAME}")]
+    #[error("{CONF_PATH} does not tell which node this is: write its name there into {NODE_NAME_PATH}")]
     WhoAmI,
     /// An address cannot be bound.
     #[error("UDP {0}: {1}")]
@@ -77,15 +77,15 @@ pub(super) struct Setup {
     pub config: NodeConfig,
     pub sockets: Vec<UdpSocket>,
     pub store: Store,
-    pub files: Files,
-    pub problems: Vec<Problem>,
+    pub files: ConfFiles,
+    pub problems: Vec<AddressProblem>,
 }
 
 /// The settings that are read from the node's files.
-pub(super) struct Settings {
+pub(super) struct NodeSettings {
     root: Root,
     conf: ClusterConf,
-    file: File,
+    file: StoredConf,
     key: ClusterKey,
     /// The local node, or `None` if only its addresses can identify it.
     me: Option<NodeId>,
@@ -95,7 +95,7 @@ pub(super) struct Settings {
 
 /// Whether the files below `root` configure a cluster node.
 pub fn is_configured(root: &Root) -> bool {
-    root.join(CONFIGURATION).exists() && root.join(KEY).exists()
+    root.join(CONF_PATH).exists() && root.join(KEY_PATH).exists()
 }
 
 /// Reads cluster.conf, whether or not the node is running.
@@ -103,16 +103,16 @@ pub fn configured(root: &Root) -> Result<ClusterConf, SetupError> {
     read_configuration(root).map(|(_, conf)| conf)
 }
 
-impl Settings {
-    pub fn read(root: &Root) -> Result<Settings, SetupError> {
+impl NodeSettings {
+    pub fn read(root: &Root) -> Result<NodeSettings, SetupError> {
         let (text, conf) = read_configuration(root)?;
-        let record = root.join(RECORD);
-        let record = Files::read_record(&record).map_err(SetupError::State)?;
+        let record = root.join(RECORD_PATH);
+        let record = ConfFiles::read_record(&record).map_err(SetupError::State)?;
         let key = read_key(root)?;
-        warn_of_readers(&root.join(KEY));
+        warn_of_readers(&root.join(KEY_PATH));
         let me = who_am_i(root, &conf)?;
-        let file = File { text, record };
-        Ok(Settings { root: root.clone(), conf, file, key, me, store: None })
+        let file = StoredConf { text, record };
+        Ok(NodeSettings { root: root.clone(), conf, file, key, me, store: None })
     }
 
     /// Rereads cluster.conf and identifies the local node again.
@@ -125,16 +125,16 @@ impl Settings {
     /// Begins a new incarnation of the node. Repeated calls have no effect.
     pub fn begin(&mut self) -> Result<(), SetupError> {
         if self.store.is_none() {
-            let store = Store::open(self.root.join(store::STATE)).map_err(SetupError::State)?;
+            let store = Store::open(self.root.join(store::STATE_PATH)).map_err(SetupError::State)?;
             self.store = Some(store);
         }
         Ok(())
     }
 
     /// Returns the incarnation that this node presents to storage before it has joined the cluster, if that is known yet.
-    pub fn life(&self) -> Option<Life> {
+    pub fn life(&self) -> Option<NodeIncarnation> {
         let (node, incarnation) = (self.me?, self.store.as_ref()?.incarnation());
-        Some(Life { cluster: self.conf.name.clone(), node, incarnation, epoch: Epoch(0) })
+        Some(NodeIncarnation { cluster: self.conf.name.clone(), node, incarnation, epoch: Epoch(0) })
     }
 
     /// Finishes the setup, including the steps that may need the resolver. It can be retried after an error.
@@ -142,13 +142,13 @@ impl Settings {
         let me = match self.me {
             Some(me) => me,
             None => {
-                let places = Places::find(&self.conf, None);
+                let places = NodeAddresses::find(&self.conf, None);
                 let unknown =
                     || places.problems.first().cloned().map_or(SetupError::WhoAmI, SetupError::from);
                 places.only_here().ok_or_else(unknown)?
             }
         };
-        let places = Places::find(&self.conf, Some(me));
+        let places = NodeAddresses::find(&self.conf, Some(me));
         if let Some(problem) = places.own_problem(me) {
             return Err(problem.clone().into());
         }
@@ -160,8 +160,8 @@ impl Settings {
         let sockets = own.iter().map(bind).collect::<Result<_, _>>()?;
         self.begin()?;
         let Some(store) = self.store.take() else { return Err(SetupError::WhoAmI) };
-        super::agents::look_over(&self.file.text);
-        let files = Files { conf: self.root.join(CONFIGURATION), record: self.root.join(RECORD), me };
+        super::fence_agents::look_over(&self.file.text);
+        let files = ConfFiles { conf: self.root.join(CONF_PATH), record: self.root.join(RECORD_PATH), me };
         let config = NodeConfig {
             me,
             incarnation: store.incarnation(),
@@ -177,7 +177,7 @@ impl Settings {
 }
 
 fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupError> {
-    let path = root.join(CONFIGURATION);
+    let path = root.join(CONF_PATH);
     let bytes = std::fs::read(&path).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => SetupError::NoConfiguration(path.clone()),
         _ => SetupError::File(path.clone(), e),
@@ -193,7 +193,7 @@ fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupError> 
 
 /// Reads the cluster key.
 pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
-    let path = root.join(KEY);
+    let path = root.join(KEY_PATH);
     let bytes = std::fs::read(&path).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => SetupError::NoKey(path.clone()),
         _ => SetupError::File(path.clone(), e),
@@ -212,17 +212,17 @@ pub fn warn_of_readers(key: &Path) {
 /// Identifies the local node by the node name file, or else by host name as cman does. After `None`, the addresses may still
 /// identify it.
 fn who_am_i(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>, SetupError> {
-    let path = root.join(NAME);
+    let path = root.join(NODE_NAME_PATH);
     match std::fs::read_to_string(&path) {
         Ok(name) => {
             let node = conf.node_named(name.trim());
-            let unknown = || io::Error::other(format!("{CONFIGURATION} has no node {:?}", name.trim()));
+            let unknown = || io::Error::other(format!("{CONF_PATH} has no node {:?}", name.trim()));
             return node.map(|n| Some(n.id)).ok_or_else(|| SetupError::File(path, unknown()));
         }
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(SetupError::File(path, e)),
         Err(_) => {}
     }
-    let host = std::fs::read_to_string(HOST_NAME).unwrap_or_default().trim().to_owned();
+    let host = std::fs::read_to_string(HOST_NAME_PATH).unwrap_or_default().trim().to_owned();
     let short = |name: &str| name.split('.').next().unwrap_or(name).to_owned();
     // cman uses the first name that matches without the domain.
     let same = |n: &&ha_conf::ClusterNode| short(&n.name) == short(&host);

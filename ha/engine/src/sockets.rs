@@ -21,7 +21,7 @@ const DATAGRAM_BYTES: usize = 2048;
 
 /// An input from a remote address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard<'a> {
+pub(super) enum SocketInput<'a> {
     Datagram(&'a [u8]),
     /// The remote host reports that nothing listens at the address.
     Refusal,
@@ -89,14 +89,14 @@ impl Sockets {
     }
 
     /// Reads a batch of datagrams from each socket, starting with the peers' sockets.
-    pub fn receive(&self, mut take: impl FnMut(usize, SocketAddr, Heard<'_>)) {
+    pub fn receive(&self, mut take: impl FnMut(usize, SocketAddr, SocketInput<'_>)) {
         let mut buffer = [0; DATAGRAM_BYTES];
         for (path, peer, socket) in self.all() {
             for _ in 0..BATCH {
                 match (socket.recv_from(&mut buffer), peer) {
-                    (Ok((n, from)), _) => take(path, from, Heard::Datagram(&buffer[..n])),
+                    (Ok((n, from)), _) => take(path, from, SocketInput::Datagram(&buffer[..n])),
                     (Err(e), Some(peer)) if e.kind() == io::ErrorKind::ConnectionRefused => {
-                        take(path, peer, Heard::Refusal);
+                        take(path, peer, SocketInput::Refusal);
                     }
                     (Err(e), _) if e.kind() == io::ErrorKind::WouldBlock => break,
                     // The error concerns an earlier datagram, and the peer's silence is signal enough.
@@ -134,8 +134,8 @@ mod tests {
         peer.send_to(b"alive", here).unwrap();
         let mut heard = Vec::new();
         sockets.receive(|path, from, what| match what {
-            Heard::Datagram(bytes) => heard.push((path, from, bytes.to_vec())),
-            Heard::Refusal => panic!("{from} listens"),
+            SocketInput::Datagram(bytes) => heard.push((path, from, bytes.to_vec())),
+            SocketInput::Refusal => panic!("{from} listens"),
         });
         assert_eq!(heard[0], (0, there, b"alive".to_vec()));
         assert_eq!(heard.len(), 1 + BATCH, "strangers wait for their turn");
@@ -148,8 +148,9 @@ mod tests {
         sockets.send(0, there, b"are you there?");
         let mut refused = Vec::new();
         while refused.is_empty() {
-            sockets
-                .receive(|path, from, what| refused.extend((what == Heard::Refusal).then_some((path, from))));
+            sockets.receive(|path, from, what| {
+                refused.extend((what == SocketInput::Refusal).then_some((path, from)))
+            });
         }
         assert_eq!(refused, [(0, there)]);
     }

@@ -4,19 +4,19 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::{Life, Root};
+use base::{NodeIncarnation, Root};
 
-use super::driver::{Closer, Driver, Inbox};
-use super::setup::{Settings, Setup, SetupError};
-use super::{Gone, Surroundings, hurry};
+use super::driver::{Driver, Inbox, InboxCloser};
+use super::setup::{NodeSettings, Setup, SetupError};
+use super::{DaemonServices, NodeUnavailable, hurry};
 
 /// How long the caller waits for the node to start, which is usually enough.
-const USUAL: Duration = Duration::from_secs(1);
+const START_TIMEOUT: Duration = Duration::from_secs(1);
 /// The retry delay.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-enum Phase {
+enum StartPhase {
     /// The first attempt is in progress.
     #[default]
     Begins,
@@ -31,49 +31,49 @@ enum Phase {
 
 /// The startup progress, shared between the cluster thread and its callers.
 #[derive(Debug, Default)]
-pub(super) struct Start {
-    state: Mutex<(Phase, Option<Life>)>,
+pub(super) struct StartProgress {
+    state: Mutex<(StartPhase, Option<NodeIncarnation>)>,
     changed: Condvar,
 }
 
-impl Start {
-    fn state(&self) -> MutexGuard<'_, (Phase, Option<Life>)> {
+impl StartProgress {
+    fn state(&self) -> MutexGuard<'_, (StartPhase, Option<NodeIncarnation>)> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks that the node can accept requests.
-    pub fn look(&self) -> Result<(), Gone> {
+    pub fn look(&self) -> Result<(), NodeUnavailable> {
         match &self.state().0 {
-            Phase::Begins => Err(Gone::Waits("it is about to begin".into())),
-            Phase::Waits(why) => Err(Gone::Waits(format!("{why}. It is tried again"))),
-            Phase::Runs => Ok(()),
-            Phase::Failed(why) => Err(Gone::Waits(why.to_string())),
-            Phase::Over => Err(Gone::Left),
+            StartPhase::Begins => Err(NodeUnavailable::Waits("it is about to begin".into())),
+            StartPhase::Waits(why) => Err(NodeUnavailable::Waits(format!("{why}. It is tried again"))),
+            StartPhase::Runs => Ok(()),
+            StartPhase::Failed(why) => Err(NodeUnavailable::Waits(why.to_string())),
+            StartPhase::Over => Err(NodeUnavailable::Left),
         }
     }
 
-    pub fn life(&self) -> Option<Life> {
+    pub fn life(&self) -> Option<NodeIncarnation> {
         self.state().1.clone()
     }
 
     /// Cancels an unfinished start. Returns false if there is no start in progress.
     pub fn give_up(&self) -> bool {
         let mut state = self.state();
-        let waits = matches!(state.0, Phase::Begins | Phase::Waits(_));
+        let waits = matches!(state.0, StartPhase::Begins | StartPhase::Waits(_));
         if waits {
-            state.0 = Phase::Over;
+            state.0 = StartPhase::Over;
             self.changed.notify_all();
         }
         waits
     }
 
     /// Marks the node as running. Returns false if the start was cancelled.
-    fn runs(&self, life: Life) -> bool {
+    fn runs(&self, life: NodeIncarnation) -> bool {
         let mut state = self.state();
-        if matches!(state.0, Phase::Over) {
+        if matches!(state.0, StartPhase::Over) {
             return false;
         }
-        *state = (Phase::Runs, Some(life));
+        *state = (StartPhase::Runs, Some(life));
         self.changed.notify_all();
         true
     }
@@ -82,35 +82,35 @@ impl Start {
     fn goes_on(&self, why: SetupError) -> bool {
         let mut state = self.state();
         match state.0 {
-            Phase::Over => return false,
+            StartPhase::Over => return false,
             // Only on the first attempt is the caller still waiting to receive a permanent error.
-            Phase::Begins if !why.passes() => {
-                state.0 = Phase::Failed(why);
+            StartPhase::Begins if !why.passes() => {
+                state.0 = StartPhase::Failed(why);
                 self.changed.notify_all();
                 return false;
             }
             _ => {}
         }
         let why = why.to_string();
-        if !matches!(&state.0, Phase::Waits(before) if *before == why) {
+        if !matches!(&state.0, StartPhase::Waits(before) if *before == why) {
             tracing::error!("this node is not in its cluster yet: {why}; it is tried again");
         }
-        state.0 = Phase::Waits(why);
+        state.0 = StartPhase::Waits(why);
         self.changed.notify_all();
-        let over = |(phase, _): &mut (Phase, _)| !matches!(phase, Phase::Over);
-        let waited = self.changed.wait_timeout_while(state, PAUSE, over);
-        !matches!(waited.unwrap_or_else(PoisonError::into_inner).0.0, Phase::Over)
+        let over = |(phase, _): &mut (StartPhase, _)| !matches!(phase, StartPhase::Over);
+        let waited = self.changed.wait_timeout_while(state, RETRY_DELAY, over);
+        !matches!(waited.unwrap_or_else(PoisonError::into_inner).0.0, StartPhase::Over)
     }
 }
 
-impl Start {
-    fn end(&self, phase: Phase) {
+impl StartProgress {
+    fn end(&self, phase: StartPhase) {
         self.state().0 = phase;
         self.changed.notify_all();
     }
 
     /// Retries until the setup is complete. Returns `None` if the start was cancelled or has failed permanently.
-    fn complete(&self, mut settings: Settings) -> Option<Setup> {
+    fn complete(&self, mut settings: NodeSettings) -> Option<Setup> {
         loop {
             // Sessions that are created before the setup finishes use this incarnation.
             let begun = settings.begin();
@@ -134,13 +134,13 @@ impl Start {
 pub(super) fn begin(
     root: &Root,
     inbox: &Arc<Inbox>,
-    around: Surroundings,
-) -> Result<(Arc<Start>, JoinHandle<()>), SetupError> {
-    let settings = Settings::read(root)?;
-    let start = Arc::new(Start::default());
+    around: DaemonServices,
+) -> Result<(Arc<StartProgress>, JoinHandle<()>), SetupError> {
+    let settings = NodeSettings::read(root)?;
+    let start = Arc::new(StartProgress::default());
     let (inbox, teller) = (Arc::clone(inbox), Arc::clone(&start));
     let body = move || {
-        let _closer = Closer(Arc::clone(&inbox));
+        let _closer = InboxCloser(Arc::clone(&inbox));
         let Some(setup) = teller.complete(settings) else { return };
         match Driver::new(setup, inbox, around) {
             Ok(driver) if teller.runs(driver.node.life()) => {
@@ -150,17 +150,17 @@ pub(super) fn begin(
             Ok(_) => {}
             Err(why) => {
                 tracing::error!("{why}");
-                teller.end(Phase::Failed(why));
+                teller.end(StartPhase::Failed(why));
             }
         }
     };
     let thread = std::thread::Builder::new().name("cluster".into());
     let thread = thread.spawn(body).map_err(SetupError::Thread)?;
-    let begins = |(phase, _): &mut (Phase, _)| matches!(phase, Phase::Begins);
-    let state = start.changed.wait_timeout_while(start.state(), USUAL, begins);
+    let begins = |(phase, _): &mut (StartPhase, _)| matches!(phase, StartPhase::Begins);
+    let state = start.changed.wait_timeout_while(start.state(), START_TIMEOUT, begins);
     let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
-    if let Phase::Failed(_) = &state.0
-        && let Phase::Failed(why) = std::mem::replace(&mut state.0, Phase::Over)
+    if let StartPhase::Failed(_) = &state.0
+        && let StartPhase::Failed(why) = std::mem::replace(&mut state.0, StartPhase::Over)
     {
         return Err(why);
     }

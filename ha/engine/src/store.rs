@@ -7,8 +7,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::{Epoch, Incarnation};
-use ha_node::{KNOWLEDGE_FORMAT, Last, Mark, Stored, is_knowledge};
-use health::{Probe, Scope, Subject};
+use ha_node::{ARBITER_STATE_FORMAT, LastPeerState, PersistedMembership, StartupRecord, is_knowledge};
+use health::{FailureScope, Probe, ProbeSubject};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -16,14 +16,14 @@ use serde_json::{Map, Value, json};
 use super::hurry;
 
 /// The path of the state file below the root.
-pub(super) const STATE: &str = "/var/lib/plinth/cluster/state";
+pub(super) const STATE_PATH: &str = "/var/lib/plinth/cluster/state";
 
 /// A sanity limit that no real number of restarts reaches.
 const INCARNATION_MAX: u64 = 1 << 48;
 /// The initial and the maximum retry delay after a failed write.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// How long to wait for the previous node instance to finish its last write.
-const HANDOVER: Duration = Duration::from_millis(500);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A write that takes longer means that the disk hangs.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,42 +32,43 @@ const CLOCK_STEP_MIN: u64 = 60;
 
 /// The content of the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct State {
+struct PersistedNodeState {
     /// The node's current incarnation.
     #[serde(rename = "life")]
     incarnation: u64,
     /// The highest epoch that the node has promised.
     epoch: u64,
     /// The encoded state of the quorum logic.
-    knowledge: Inner,
+    knowledge: VersionedBytes,
     /// The encoded quorate views that the node has seen.
-    views: Inner,
+    views: VersionedBytes,
     /// Information for the next start.
-    mark: Mark,
+    mark: StartupRecord,
 }
 
 /// Encoded data that nodes also exchange, with its format version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Inner {
+struct VersionedBytes {
     format: u32,
     bytes: Vec<u8>,
 }
 
-impl Inner {
-    fn open(self, known: u32) -> Result<Vec<u8>, state::Damage> {
-        let later = state::Damage::Newer { version: self.format.into(), known };
+impl VersionedBytes {
+    fn open(self, known: u32) -> Result<Vec<u8>, state::DecodeError> {
+        let later = state::DecodeError::Newer { version: self.format.into(), known };
         if self.format == known { Ok(self.bytes) } else { Err(later) }
     }
 }
 
-impl state::Stored for State {
+impl state::Stored for PersistedNodeState {
     const VERSION: u32 = 1;
 
     /// Upgrades version 0, which had bare bytes in format 1 and no mark. The mark is inferred from whether the node was ever in a
     /// cluster.
     fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
-        let last = if fields.get("epoch") == Some(&json!(0)) { Last::Nothing } else { Last::Both };
-        fields.insert("mark".into(), json!(Mark { last, ..Mark::default() }));
+        let last =
+            if fields.get("epoch") == Some(&json!(0)) { LastPeerState::Nothing } else { LastPeerState::Both };
+        fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
         for name in ["knowledge", "views"] {
             let bytes = fields.remove(name).ok_or_else(|| format!("it has no {name}"))?;
             fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
@@ -78,18 +79,18 @@ impl state::Stored for State {
 
 /// Parses the state file. Returns the next incarnation and what the previous one stored. Content that no node would write is an
 /// error.
-pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, Stored, Mark)> {
+pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, PersistedMembership, StartupRecord)> {
     let read = || {
-        let State { incarnation, epoch, knowledge, views, mark } = state::from_bytes(bytes)?;
+        let PersistedNodeState { incarnation, epoch, knowledge, views, mark } = state::from_bytes(bytes)?;
         let (knowledge, views) =
-            (knowledge.open(KNOWLEDGE_FORMAT)?, views.open(ha_membership::VIEWS_FORMAT)?);
-        let stored = Stored { epoch: Epoch(epoch), knowledge, views };
+            (knowledge.open(ARBITER_STATE_FORMAT)?, views.open(ha_membership::VIEWS_FORMAT)?);
+        let stored = PersistedMembership { epoch: Epoch(epoch), knowledge, views };
         let whole = incarnation < INCARNATION_MAX && stored.is_whole() && is_knowledge(&stored.knowledge);
         whole
             .then_some((incarnation + 1, stored, mark))
-            .ok_or_else(|| state::Damage::Content("no node writes that".into()))
+            .ok_or_else(|| state::DecodeError::Content("no node writes that".into()))
     };
-    read().map_err(|damage: state::Damage| {
+    read().map_err(|damage: state::DecodeError| {
         let hint =
             "Once the other nodes have quorum without this one, take the file away: the node comes in anew";
         io::Error::new(io::ErrorKind::InvalidData, format!("{damage}. {hint}"))
@@ -102,8 +103,8 @@ pub(super) struct Store {
     path: PathBuf,
     incarnation: u64,
     /// The latest state to be written.
-    stored: Stored,
-    mark: Mark,
+    stored: PersistedMembership,
+    mark: StartupRecord,
     /// The directory, locked to exclude other writers.
     _dir: File,
 }
@@ -115,7 +116,7 @@ fn unix_time() -> u64 {
 /// Returns the incarnation for a node whose file would give it `next`. A reinstalled node took its first incarnation from a clock
 /// that may have been behind, so it catches up until it has been a member. Any other node must not, because the peers recognize
 /// an old copy of the state by its incarnation.
-fn catch_up(next: u64, stored: &Stored, mark: &Mark, unix_time: u64) -> u64 {
+fn catch_up(next: u64, stored: &PersistedMembership, mark: &StartupRecord, unix_time: u64) -> u64 {
     if !stored.is_new() {
         return next;
     }
@@ -126,14 +127,14 @@ fn catch_up(next: u64, stored: &Stored, mark: &Mark, unix_time: u64) -> u64 {
 
 /// Locks the directory, waiting for the previous node instance, which may still be writing.
 fn lock(dir: &Path) -> io::Result<File> {
-    let (file, until) = (File::open(dir)?, Instant::now() + HANDOVER);
+    let (file, until) = (File::open(dir)?, Instant::now() + HANDOVER_TIMEOUT);
     while let Err(e) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
         if Instant::now() >= until {
             let busy = "another node of a cluster has it, or its last write hangs";
             let busy = io::Error::new(io::ErrorKind::ResourceBusy, busy);
             return Err(if e == rustix::io::Errno::WOULDBLOCK { busy } else { e.into() });
         }
-        std::thread::sleep(PAUSES.0);
+        std::thread::sleep(RETRY_DELAY_RANGE.0);
     }
     Ok(file)
 }
@@ -149,12 +150,12 @@ impl Store {
             Ok(bytes) => read(&bytes).map_err(named)?,
             // A reinstalled node must have a higher incarnation than all its earlier ones, which the peers may remember.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                (unix_time() + 1, Stored::default(), Mark::default())
+                (unix_time() + 1, PersistedMembership::default(), StartupRecord::default())
             }
             Err(e) => return Err(named(e)),
         };
         let incarnation = catch_up(incarnation, &stored, &mark, unix_time());
-        let mark = Mark { used_incarnation: None, ..mark };
+        let mark = StartupRecord { used_incarnation: None, ..mark };
         let store = Store { path, incarnation, stored, mark, _dir: dir };
         store.write()?;
         Ok(store)
@@ -166,29 +167,34 @@ impl Store {
     }
 
     /// Returns the latest state, which is initially the one that the previous incarnation stored.
-    pub fn stored(&self) -> Stored {
+    pub fn stored(&self) -> PersistedMembership {
         self.stored.clone()
     }
 
     /// Returns the latest mark.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> StartupRecord {
         self.mark.clone()
     }
 
     fn write(&self) -> Result<(), state::StateError> {
-        let Stored { epoch, knowledge, views } = self.stored.clone();
-        let knowledge = Inner { format: KNOWLEDGE_FORMAT, bytes: knowledge };
-        let views = Inner { format: ha_membership::VIEWS_FORMAT, bytes: views };
-        let state =
-            State { incarnation: self.incarnation, epoch: epoch.0, knowledge, views, mark: self.mark() };
+        let PersistedMembership { epoch, knowledge, views } = self.stored.clone();
+        let knowledge = VersionedBytes { format: ARBITER_STATE_FORMAT, bytes: knowledge };
+        let views = VersionedBytes { format: ha_membership::VIEWS_FORMAT, bytes: views };
+        let state = PersistedNodeState {
+            incarnation: self.incarnation,
+            epoch: epoch.0,
+            knowledge,
+            views,
+            mark: self.mark(),
+        };
         state::write_reserved(&self.path, &state, 0o600)
     }
 
     /// Starts the writer thread. It calls `done` once a write is durable, which also covers all earlier writes. A failed write is
     /// retried until it succeeds or is superseded.
-    pub fn start(mut self, done: impl Fn(u64) + Send + 'static) -> io::Result<Writer> {
-        let queue = Arc::new(Queue::default());
-        let writer = Writer(Arc::clone(&queue));
+    pub fn start(mut self, done: impl Fn(u64) + Send + 'static) -> io::Result<StoreWriter> {
+        let queue = Arc::new(WriteQueue::default());
+        let writer = StoreWriter(Arc::clone(&queue));
         let body = move || {
             hurry();
             self.work(&queue, done);
@@ -197,11 +203,11 @@ impl Store {
         Ok(writer)
     }
 
-    fn work(&mut self, queue: &Queue, done: impl Fn(u64)) {
-        let (mut pause, mut last) = (PAUSES.0, None);
-        let probe = Probe::new(Subject {
+    fn work(&mut self, queue: &WriteQueue, done: impl Fn(u64)) {
+        let (mut pause, mut last) = (RETRY_DELAY_RANGE.0, None);
+        let probe = Probe::new(ProbeSubject {
             name: format!("the disk that holds {}", self.path.display()),
-            scope: Scope::Node,
+            scope: FailureScope::Node,
             stall_timeout: WRITE_STALL_TIMEOUT,
             remedy: "look for its errors with `dmesg`".into(),
         });
@@ -216,10 +222,10 @@ impl Store {
             let failed = result.is_err();
             queue.tell(result.err().map(|e| e.to_string()));
             if !failed {
-                pause = PAUSES.0;
+                pause = RETRY_DELAY_RANGE.0;
                 last.take().into_iter().for_each(&done);
             } else if queue.rest(pause) {
-                pause = (pause * 2).min(PAUSES.1);
+                pause = (pause * 2).min(RETRY_DELAY_RANGE.1);
             } else {
                 return;
             }
@@ -229,14 +235,14 @@ impl Store {
 
 /// The updates to write. Only the latest of each kind matters.
 #[derive(Debug, Default)]
-struct News {
-    state: Option<(u64, Stored)>,
-    mark: Option<Mark>,
+struct StateUpdate {
+    state: Option<(u64, PersistedMembership)>,
+    mark: Option<StartupRecord>,
 }
 
 #[derive(Debug, Default)]
-struct Pending {
-    news: News,
+struct PendingWrites {
+    news: StateUpdate,
     /// Why the last write failed. While this is set, the write is retried.
     trouble: Option<String>,
     /// Whether no further updates will arrive.
@@ -244,19 +250,19 @@ struct Pending {
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    pending: Mutex<Pending>,
+struct WriteQueue {
+    pending: Mutex<PendingWrites>,
     more: Condvar,
 }
 
-impl Queue {
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+impl WriteQueue {
+    fn pending(&self) -> MutexGuard<'_, PendingWrites> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for work. Returns `None` once everything is written and the writer has been dropped.
-    fn next(&self) -> Option<News> {
-        let is_idle = |pending: &Pending| {
+    fn next(&self) -> Option<StateUpdate> {
+        let is_idle = |pending: &PendingWrites| {
             pending.news.state.is_none() && pending.news.mark.is_none() && pending.trouble.is_none()
         };
         let pending = self.more.wait_while(self.pending(), |pending| is_idle(pending) && !pending.ends);
@@ -284,17 +290,17 @@ impl Queue {
 
 /// The handle that passes updates to the writer thread. When it is dropped, the thread finishes its pending work and exits.
 #[derive(Debug)]
-pub(super) struct Writer(Arc<Queue>);
+pub(super) struct StoreWriter(Arc<WriteQueue>);
 
-impl Writer {
+impl StoreWriter {
     /// Queues a state that supersedes all earlier ones.
-    pub fn put(&self, number: u64, stored: Stored) {
+    pub fn put(&self, number: u64, stored: PersistedMembership) {
         self.0.pending().news.state = Some((number, stored));
         self.0.more.notify_one();
     }
 
     /// Queues a mark to be written with the state.
-    pub fn mark(&self, mark: Mark) {
+    pub fn mark(&self, mark: StartupRecord) {
         self.0.pending().news.mark = Some(mark);
         self.0.more.notify_one();
     }
@@ -305,7 +311,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for StoreWriter {
     fn drop(&mut self) {
         self.0.pending().ends = true;
         self.0.more.notify_one();
@@ -318,8 +324,8 @@ mod tests {
 
     use super::*;
 
-    fn number(epoch: u64) -> Stored {
-        Stored { epoch: Epoch(epoch), ..Stored::default() }
+    fn number(epoch: u64) -> PersistedMembership {
+        PersistedMembership { epoch: Epoch(epoch), ..PersistedMembership::default() }
     }
 
     #[test]
@@ -331,8 +337,13 @@ mod tests {
         let first = store.incarnation();
         assert_eq!(Store::open(path.clone()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
         let knowledge = read(VERSION_0.as_bytes()).unwrap().1.knowledge;
-        let written = Stored { epoch: Epoch(7), knowledge, views: vec![0] };
-        let mark = Mark { last: Last::Alone, falls: 3, parted: [base::NodeId(2)].into(), ..Mark::default() };
+        let written = PersistedMembership { epoch: Epoch(7), knowledge, views: vec![0] };
+        let mark = StartupRecord {
+            last: LastPeerState::Alone,
+            falls: 3,
+            parted: [base::NodeId(2)].into(),
+            ..StartupRecord::default()
+        };
         let write = store.start(|_| {}).unwrap();
         write.put(1, written.clone());
         write.mark(mark.clone());
@@ -350,9 +361,9 @@ mod tests {
     #[test]
     fn a_file_without_a_version_is_read_as_it_was_meant() {
         let (incarnation, stored, mark) = read(VERSION_0.as_bytes()).unwrap();
-        assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), Last::Both));
+        assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), LastPeerState::Both));
         assert_eq!((&stored.knowledge[..3], stored.views.len()), (&[24, 3, 3][..], 35));
-        assert_eq!(serde_json::to_value(Last::Race).unwrap(), "feud", "as releases wrote it");
+        assert_eq!(serde_json::to_value(LastPeerState::Race).unwrap(), "feud", "as releases wrote it");
         let later = VERSION_0.replace("{\"life", "{\"version\":2,\"life");
         assert!(read(later.as_bytes()).unwrap_err().to_string().contains("a later release wrote it"));
     }
@@ -360,9 +371,12 @@ mod tests {
     #[test]
     fn only_a_new_node_catches_up_with_the_clock() {
         let (_, member, mark) = read(VERSION_0.as_bytes()).unwrap();
-        assert_eq!(catch_up(1000, &Stored::default(), &mark, 5000), 5001);
-        assert_eq!(catch_up(1000, &Stored::default(), &mark, 7), 1000);
-        assert_eq!(catch_up(1000, &member, &Mark { used_incarnation: Some(9000), ..mark }, 5000), 1000);
+        assert_eq!(catch_up(1000, &PersistedMembership::default(), &mark, 5000), 5001);
+        assert_eq!(catch_up(1000, &PersistedMembership::default(), &mark, 7), 1000);
+        assert_eq!(
+            catch_up(1000, &member, &StartupRecord { used_incarnation: Some(9000), ..mark }, 5000),
+            1000
+        );
     }
 
     #[test]
@@ -409,7 +423,7 @@ mod tests {
         std::fs::write(&folder, "no folder").unwrap();
         write.put(1, number(7));
         while write.trouble().is_none() {
-            std::thread::sleep(PAUSES.0);
+            std::thread::sleep(RETRY_DELAY_RANGE.0);
         }
         assert!(told.try_recv().is_err(), "{:?}", write.trouble());
         std::fs::remove_file(&folder).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use base::cluster::{Member, Standing, View};
+pub use base::cluster::{Member, MemberStanding, View};
 use base::{Epoch, Incarnation, Mono, NodeId};
 use ha_conf::Parameters;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub struct Cx {
 
 /// The policy for a node of a two-node cluster that starts alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Alone {
+pub struct LoneStartPolicy {
     /// How long the node waits, in addition to `post_join_delay`, before it powers off its peer. With `None`, it waits until the
     /// peer joins or an operator confirms that it is off.
     pub patience: Option<Duration>,
@@ -26,23 +26,23 @@ pub struct Alone {
 
 /// Why a node that is missing at cluster startup may merely be slow to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Slower {
+pub enum SlowStartReason {
     /// Its host responds on the network.
     Boots,
     /// Either that node or this one was shut down gracefully.
     Stopped,
 }
 
-impl Slower {
+impl SlowStartReason {
     /// How long to wait for the node in addition to `post_join_delay`.
     pub(crate) fn patience(self) -> Duration {
-        Duration::from_secs(if self == Slower::Boots { 20 } else { 60 })
+        Duration::from_secs(if self == SlowStartReason::Boots { 20 } else { 60 })
     }
 
     pub(crate) fn why(self) -> &'static str {
         match self {
-            Slower::Boots => "its machine answers",
-            Slower::Stopped => "it was not lost before this start",
+            SlowStartReason::Boots => "its machine answers",
+            SlowStartReason::Stopped => "it was not lost before this start",
         }
     }
 }
@@ -50,7 +50,7 @@ impl Slower {
 /// The action requested from a fence device, as in the fence agent API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verb {
+pub enum DeviceAction {
     /// Fence the node.
     Off,
     /// Unfence the node.
@@ -63,7 +63,7 @@ pub enum Verb {
 
 /// An action for the node to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum FenceOutput {
     /// Run a fence device. The node must eventually call `device_done` with the same ID, however late.
     Run {
         /// The request ID, which increases with each request.
@@ -74,11 +74,11 @@ pub enum Output {
         /// for Plinth storage, `fence_scsi` for persistent reservations, or else an external program.
         parameters: Parameters,
         /// The action to perform.
-        verb: Verb,
+        verb: DeviceAction,
         /// The target node.
         node: NodeId,
         /// For storage fencing: the storage permanently refuses every incarnation of the node that joined at or before this epoch
-        /// (see [`Output::Unfenced`]), so a delayed request cannot harm a later one. The storage rejects requests from a node
+        /// (see [`FenceOutput::Unfenced`]), so a delayed request cannot harm a later one. The storage rejects requests from a node
         /// that it has fenced. That node thereby learns that it was fenced, and discards its state.
         epoch: Epoch,
         /// For storage fencing: later incarnations of the node are unaffected, whatever epoch they claim. If the victim's
@@ -99,7 +99,7 @@ pub enum Output {
         node: NodeId,
         /// The fenced incarnation, or `None` if the node has not been seen since the cluster started.
         incarnation: Option<Incarnation>,
-        /// The epoch at which it joined, as reported by [`Output::Unfenced`]. A node that discards its state rejoins with the
+        /// The epoch at which it joined, as reported by [`FenceOutput::Unfenced`]. A node that discards its state rejoins with the
         /// same incarnation number but a later epoch.
         epoch: Epoch,
     },
@@ -117,14 +117,14 @@ pub enum Output {
     /// The reply to [`crate::Fence::leave`]: this node can now leave without being fenced.
     Released,
     /// The results of a finished fence drill.
-    Drilled(Vec<Check>),
+    Drilled(Vec<DrillCheck>),
     /// A log line in fenced's wording, without the `fenced: ` prefix.
     Log(String),
 }
 
 /// A victim as `fence_tool` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Victim {
+pub struct VictimStatus {
     /// The node to be fenced.
     pub node: NodeId,
     /// A description of what is being done or waited for.
@@ -136,7 +136,7 @@ pub struct Victim {
 /// How a victim was proven to be fenced, or how that was attempted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Proof {
+pub enum FenceProof {
     /// By the devices of a fence method.
     Devices,
     /// By an operator who confirmed that the node is off.
@@ -147,7 +147,7 @@ pub enum Proof {
 
 /// An entry in the fence history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct FenceRecord {
     /// The victim.
     pub node: NodeId,
     /// The node that fenced the victim or received the acknowledgement.
@@ -155,7 +155,7 @@ pub struct Record {
     /// The time in seconds since 1970, by the master's clock.
     pub unix: u64,
     /// The kind of proof.
-    pub proof: Proof,
+    pub proof: FenceProof,
     /// The node, method and devices that were used, or who acknowledged the fence.
     pub by: String,
     /// Whether the attempt succeeded.
@@ -168,7 +168,7 @@ pub struct Record {
 
 /// A drill's result for one fence device of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Check {
+pub struct DrillCheck {
     /// The node that the device would fence.
     pub node: NodeId,
     /// The method that contains the device.
@@ -183,7 +183,7 @@ pub struct Check {
 
 /// Why a manual request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum FenceRefusal {
     /// This node does not have the cluster's fencing state yet.
     #[error("this node is not in a quorate view yet: fencing runs only there")]
     NotThere,

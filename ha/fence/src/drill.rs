@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 
-use crate::plan::{self, Question};
-use crate::{Check, Cx, Fence, Output, Refusal, Verb};
+use crate::plan::{self, PlannedCheck};
+use crate::{Cx, DeviceAction, DrillCheck, Fence, FenceOutput, FenceRefusal};
 
 /// The maximum number of concurrent agents. Each is a process, and the host has other work.
-const ASKED_MAX: usize = 4;
+const CONCURRENT_CHECKS_MAX: usize = 4;
 
 #[derive(Debug)]
-struct Asked {
+struct PendingCheck {
     node: NodeId,
     method: String,
     device: String,
@@ -23,16 +23,16 @@ struct Asked {
 
 #[derive(Debug)]
 pub(crate) struct Drill {
-    waiting: Vec<Question>,
-    asked: BTreeMap<u64, Asked>,
-    found: Vec<Check>,
+    waiting: Vec<PlannedCheck>,
+    asked: BTreeMap<u64, PendingCheck>,
+    found: Vec<DrillCheck>,
 }
 
 impl Fence {
-    /// Starts a drill, which ends with [`Output::Drilled`].
-    pub fn drill(&mut self, cx: Cx) -> Result<(), Refusal> {
+    /// Starts a drill, which ends with [`FenceOutput::Drilled`].
+    pub fn drill(&mut self, cx: Cx) -> Result<(), FenceRefusal> {
         if self.drill.is_some() {
-            return Err(Refusal::Drilling);
+            return Err(FenceRefusal::Drilling);
         }
         let waiting = plan::drill(&self.conf);
         self.drill = Some(Drill { waiting, asked: BTreeMap::new(), found: Vec::new() });
@@ -56,34 +56,35 @@ impl Fence {
         for (node, method, device, step) in std::mem::take(&mut drill.waiting) {
             match step {
                 Err(problem) => {
-                    drill.found.push(Check { node, method, device, problem: Some(problem), took_ms: 0 });
+                    drill.found.push(DrillCheck { node, method, device, problem: Some(problem), took_ms: 0 });
                 }
                 Ok(step)
-                    if drill.asked.len() >= ASKED_MAX || drill.asked.values().any(|a| a.device == device) =>
+                    if drill.asked.len() >= CONCURRENT_CHECKS_MAX
+                        || drill.asked.values().any(|a| a.device == device) =>
                 {
                     drill.waiting.push((node, method, device, Ok(step)));
                 }
                 Ok(step) => {
                     self.last_id += 1;
                     let (id, parameters, limit) = (self.last_id, step.parameters, step.limit);
-                    self.outputs.push_back(Output::Run {
+                    self.outputs.push_back(FenceOutput::Run {
                         id,
                         device: device.clone(),
                         parameters,
-                        verb: Verb::Status,
+                        verb: DeviceAction::Status,
                         node,
                         epoch,
                         incarnation: None,
                         power: false,
                         limit,
                     });
-                    drill.asked.insert(id, Asked { node, method, device, since: cx.now, limit });
+                    drill.asked.insert(id, PendingCheck { node, method, device, since: cx.now, limit });
                 }
             }
         }
         if drill.asked.is_empty() {
             drill.found.sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
-            self.outputs.push_back(Output::Drilled(drill.found));
+            self.outputs.push_back(FenceOutput::Drilled(drill.found));
         } else {
             self.drill = Some(drill);
         }
@@ -103,9 +104,9 @@ impl Fence {
 
 impl Drill {
     fn end(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
-        let Some(Asked { node, method, device, since, .. }) = self.asked.remove(&id) else { return };
+        let Some(PendingCheck { node, method, device, since, .. }) = self.asked.remove(&id) else { return };
         let took_ms = u64::try_from(cx.now.since(since).as_millis()).unwrap_or(u64::MAX);
-        self.found.push(Check { node, method, device, problem: result.err(), took_ms });
+        self.found.push(DrillCheck { node, method, device, problem: result.err(), took_ms });
     }
 }
 
@@ -133,15 +134,15 @@ mod tests {
         loop {
             while let Some(output) = fence.poll_output() {
                 match output {
-                    Output::Run { id, limit, .. } => {
+                    FenceOutput::Run { id, limit, .. } => {
                         assert_eq!(limit, Duration::from_secs(30));
                         open.push(id);
                     }
-                    Output::Drilled(checks) => return assert_eq!((checks.len(), asked), (9, 9)),
+                    FenceOutput::Drilled(checks) => return assert_eq!((checks.len(), asked), (9, 9)),
                     _ => {}
                 }
             }
-            assert!((1..=ASKED_MAX).contains(&open.len()), "{open:?}");
+            assert!((1..=CONCURRENT_CHECKS_MAX).contains(&open.len()), "{open:?}");
             now.now = now.now + Duration::from_secs(1);
             fence.device_done(now, open.remove(0), Ok(()));
             asked += 1;

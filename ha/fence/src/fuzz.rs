@@ -6,10 +6,10 @@ use std::time::Duration;
 use base::{Epoch, Incarnation, Mono, NODES_MAX, NodeId, ViewId};
 use ha_conf::{ClusterConf, ClusterNode, Method, MethodDevice, Parameters};
 
-use crate::state::{HISTORY_MAX, Word};
-use crate::{Cx, Fence, Member, Output, Standing, View};
+use crate::state::{FenceBroadcast, HISTORY_MAX};
+use crate::{Cx, Fence, FenceOutput, Member, MemberStanding, View};
 
-const LIAR: NodeId = NodeId(3);
+const FAULTY_NODE: NodeId = NodeId(3);
 /// The maximum number of outputs from one input. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 
@@ -54,8 +54,8 @@ impl World {
         let honest = [1, 2].map(|id| Fence::new(cx, NodeId(id), &conf()));
         let mut world = World { cx, honest, said: VecDeque::new(), works: true, taught: false };
         let standing = |id: u32, epoch| match (late, id, epoch) {
-            (false, ..) | (true, _, 1) | (true, 2, _) => Standing::Fresh,
-            _ => Standing::Continuing,
+            (false, ..) | (true, _, 1) | (true, 2, _) => MemberStanding::Fresh,
+            _ => MemberStanding::Continuing,
         };
         for epoch in 1..=1 + u64::from(late) {
             let ids = (1..=3).filter(|&id| !late || epoch == 2 || id != 2);
@@ -71,8 +71,9 @@ impl World {
                 fence.group(cx, &all);
             }
             if epoch == 1 {
-                let hello = Word::Hello { epoch: Epoch(1), incarnation: Incarnation(1), gone: Vec::new() };
-                world.said.push_back((LIAR, hello.encode()));
+                let hello =
+                    FenceBroadcast::Hello { epoch: Epoch(1), incarnation: Incarnation(1), gone: Vec::new() };
+                world.said.push_back((FAULTY_NODE, hello.encode()));
             }
             // The state that a joining node receives comes from the fuzz input.
             if !late || epoch == 1 {
@@ -92,8 +93,8 @@ impl World {
                     count += 1;
                     assert!(count < OUTPUTS_MAX, "this never ends: {output:?}");
                     match output {
-                        Output::Broadcast(bytes) => self.said.push_back((self.honest[n].me, bytes)),
-                        Output::Run { id, .. } => {
+                        FenceOutput::Broadcast(bytes) => self.said.push_back((self.honest[n].me, bytes)),
+                        FenceOutput::Run { id, .. } => {
                             let result = if self.works { Ok(()) } else { Err("it says no".to_owned()) };
                             self.honest[n].device_done(self.cx, id, result);
                         }
@@ -105,8 +106,8 @@ impl World {
                 for fence in self.honest.iter_mut().filter(|f| f.view.is_some()) {
                     let ignorant = fence.shared.is_none();
                     fence.delivered(self.cx, from, &bytes);
-                    let state = matches!(Word::decode(&bytes), Some(Word::State { .. }));
-                    self.taught |= from == LIAR && state && ignorant && fence.shared.is_some();
+                    let state = matches!(FenceBroadcast::decode(&bytes), Some(FenceBroadcast::State { .. }));
+                    self.taught |= from == FAULTY_NODE && state && ignorant && fence.shared.is_some();
                 }
             }
             if count == before {
@@ -151,16 +152,20 @@ pub fn fuzz(input: &[u8]) {
             0 | 1 => {
                 let (bytes, after) = after.split_at(len.min(after.len()));
                 rest = after;
-                let word = Word::decode(bytes);
+                let word = FenceBroadcast::decode(bytes);
                 if let Some(word) = &word {
-                    assert_eq!(Word::decode(&word.encode()).as_ref(), Some(word), "written and read again");
+                    assert_eq!(
+                        FenceBroadcast::decode(&word.encode()).as_ref(),
+                        Some(word),
+                        "written and read again"
+                    );
                 }
                 if word.is_none() {
                     // First let the work finish that would happen anyway.
                     world.settle();
                 }
                 let before = [0, 1].map(|n: usize| world.honest[n].shared.clone());
-                world.said.push_back((LIAR, bytes.to_vec()));
+                world.said.push_back((FAULTY_NODE, bytes.to_vec()));
                 world.settle();
                 let after = [0, 1].map(|n: usize| world.honest[n].shared.clone());
                 assert!(word.is_some() || before == after, "noise moved something");
@@ -182,44 +187,49 @@ mod tests {
     use base::{Entropy, random::SeededRandom};
 
     use super::*;
-    use crate::state::{Life, Shared};
-    use crate::{Proof, Record};
+    use crate::state::{AgreedFenceState, MemberIncarnation};
+    use crate::{FenceProof, FenceRecord};
 
-    fn words() -> Vec<Word> {
-        let life = |n| Life { incarnation: Incarnation(n), since: Epoch(1) };
+    fn words() -> Vec<FenceBroadcast> {
+        let life = |n| MemberIncarnation { incarnation: Incarnation(n), since: Epoch(1) };
         let (node, epoch) = (NodeId(2), Epoch(1));
-        let record = Record {
+        let record = FenceRecord {
             node,
-            master: LIAR,
+            master: FAULTY_NODE,
             unix: 9,
-            proof: Proof::Devices,
+            proof: FenceProof::Devices,
             by: "web3, storage (san)".into(),
             success: true,
             why: None,
             took_ms: 7,
         };
-        let greeting = Word::Hello { epoch: Epoch(2), incarnation: Incarnation(1), gone: Vec::new() };
+        let greeting =
+            FenceBroadcast::Hello { epoch: Epoch(2), incarnation: Incarnation(1), gone: Vec::new() };
         vec![
             greeting,
-            Word::State { epoch: Epoch(2), to: node, shared: Box::new(Shared::default()) },
-            Word::Lost { epoch, lives: vec![(node, life(1), false)], race: true },
-            Word::Unseen(vec![NodeId(7)]),
-            Word::Begin { node, life: Some(life(1)) },
-            Word::Failed { life: Some(life(1)), record: record.clone() },
-            Word::Done { life: Some(life(1)), record, wake: Some("power".into()) },
-            Word::Wake(node),
-            Word::Awake(node),
-            Word::Request { node, life: life(1) },
-            Word::Usable(life(1)),
-            Word::Leave(life(1)),
-            Word::Off { node, method: "power".into() },
+            FenceBroadcast::State {
+                epoch: Epoch(2),
+                to: node,
+                shared: Box::new(AgreedFenceState::default()),
+            },
+            FenceBroadcast::Lost { epoch, lives: vec![(node, life(1), false)], race: true },
+            FenceBroadcast::Unseen(vec![NodeId(7)]),
+            FenceBroadcast::Begin { node, life: Some(life(1)) },
+            FenceBroadcast::Failed { life: Some(life(1)), record: record.clone() },
+            FenceBroadcast::Done { life: Some(life(1)), record, wake: Some("power".into()) },
+            FenceBroadcast::Wake(node),
+            FenceBroadcast::Awake(node),
+            FenceBroadcast::Request { node, life: life(1) },
+            FenceBroadcast::Usable(life(1)),
+            FenceBroadcast::Leave(life(1)),
+            FenceBroadcast::Off { node, method: "power".into() },
         ]
     }
 
     #[test]
     fn a_member_that_lies_and_babbles() {
         let mut random = SeededRandom::new(7);
-        let words: Vec<Vec<u8>> = words().iter().map(Word::encode).collect();
+        let words: Vec<Vec<u8>> = words().iter().map(FenceBroadcast::encode).collect();
         for round in 0..1000_u64 {
             let mut input = vec![round as u8];
             for _ in 0..12 {

@@ -15,15 +15,15 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 
-use crate::plan::{Step, Way};
-use crate::state::Life;
+use crate::plan::{DeviceStep, MethodPlan};
+use crate::state::MemberIncarnation;
 
 /// The delay between rounds through all methods, which doubles from the minimum to the maximum.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pause {
+pub(crate) enum DelayReason {
     /// The node may still rejoin (`post_fail_delay`).
     PostFail,
     /// Other nodes have just joined, and the victim may be about to (`post_join_delay`).
@@ -43,8 +43,8 @@ pub(crate) enum Pause {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
-    Pause(Mono, Pause),
+pub(crate) enum JobStage {
+    Pause(Mono, DelayReason),
     /// The current step is ready to run.
     Ready,
     Asked {
@@ -59,13 +59,13 @@ pub(crate) struct FenceJob {
     /// Whether the job unfences this node instead of fencing another.
     pub unfences: bool,
     /// The incarnation that a success applies to: the victim's at the time when the method began.
-    pub life: Option<Life>,
+    pub life: Option<MemberIncarnation>,
     /// Whether the methods were chosen for a victim that has rejoined as a new incarnation.
     pub back: bool,
-    pub ways: Vec<Way>,
+    pub ways: Vec<MethodPlan>,
     pub way: usize,
     pub step: usize,
-    pub stage: Stage,
+    pub stage: JobStage,
     pub rounds: u32,
     /// When the current method began.
     pub begun: Mono,
@@ -77,7 +77,7 @@ pub(crate) struct FenceJob {
 
 /// An outstanding request to power off a node.
 #[derive(Clone, Debug)]
-pub(crate) struct Call {
+pub(crate) struct PowerOffRequest {
     pub node: NodeId,
     /// The device acts by this time or not at all.
     pub until: Mono,
@@ -87,16 +87,22 @@ pub(crate) struct Call {
 
 /// An abandoned request that may still succeed.
 #[derive(Clone, Debug)]
-pub(crate) struct Late {
+pub(crate) struct AbandonedRequest {
     pub node: NodeId,
-    pub life: Option<Life>,
+    pub life: Option<MemberIncarnation>,
     pub by: String,
     pub begun: Mono,
     pub wake: Option<String>,
 }
 
 impl FenceJob {
-    pub fn new(life: Option<Life>, back: bool, ways: Vec<Way>, rounds: u32, stage: Stage) -> Self {
+    pub fn new(
+        life: Option<MemberIncarnation>,
+        back: bool,
+        ways: Vec<MethodPlan>,
+        rounds: u32,
+        stage: JobStage,
+    ) -> Self {
         FenceJob {
             unfences: false,
             life,
@@ -112,17 +118,17 @@ impl FenceJob {
         }
     }
 
-    pub fn current(&self) -> Option<&Way> {
+    pub fn current(&self) -> Option<&MethodPlan> {
         self.ways.get(self.way)
     }
 
-    pub fn next_step(&self) -> Option<&Step> {
+    pub fn next_step(&self) -> Option<&DeviceStep> {
         self.current().and_then(|w| w.steps.get(self.step))
     }
 
     /// Whether a device has been run and its method is unfinished. Such a method continues regardless of other events.
     pub fn is_touching(&self) -> bool {
-        self.step > 0 || matches!(self.stage, Stage::Asked { .. })
+        self.step > 0 || matches!(self.stage, JobStage::Asked { .. })
     }
 
     /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
@@ -134,15 +140,17 @@ impl FenceJob {
 
     /// Whether the job is waiting for the result of request `id`.
     pub fn waits_for(&self, id: u64) -> bool {
-        matches!(self.stage, Stage::Asked { id: asked, .. } if asked == id)
+        matches!(self.stage, JobStage::Asked { id: asked, .. } if asked == id)
     }
 
     /// Enters the current step, starting with its delay.
     pub fn arrive(&mut self, now: Mono) {
         self.stage = match self.next_step() {
-            None => Stage::Over,
-            Some(step) if step.delay > Duration::ZERO => Stage::Pause(now + step.delay, Pause::Delay),
-            Some(_) => Stage::Ready,
+            None => JobStage::Over,
+            Some(step) if step.delay > Duration::ZERO => {
+                JobStage::Pause(now + step.delay, DelayReason::Delay)
+            }
+            Some(_) => JobStage::Ready,
         };
     }
 
@@ -163,7 +171,7 @@ impl FenceJob {
             return false;
         }
         (self.proven, self.undone) = (true, true);
-        if !matches!(self.stage, Stage::Asked { .. }) {
+        if !matches!(self.stage, JobStage::Asked { .. }) {
             self.step = self.current().map_or(0, |w| w.proof);
             self.arrive(now);
         }
@@ -179,14 +187,14 @@ impl FenceJob {
         } else {
             let pause = RETRY_MIN * (1 << self.rounds.min(6));
             self.rounds += 1;
-            self.stage = Stage::Pause(now + pause.min(RETRY_MAX), Pause::Retry);
+            self.stage = JobStage::Pause(now + pause.min(RETRY_MAX), DelayReason::Retry);
         }
     }
 
     /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
-    pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, Late)> {
-        let Stage::Asked { id, .. } = self.stage else { return None };
+    pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
+        let JobStage::Asked { id, .. } = self.stage else { return None };
         let way = self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
-        Some((id, Late { node, life: self.life, by, begun: self.begun, wake: way.wakes() }))
+        Some((id, AbandonedRequest { node, life: self.life, by, begun: self.begun, wake: way.wakes() }))
     }
 }

@@ -16,7 +16,7 @@
 //! member to report a lost node, which is the lowest member, fences it.
 //!
 //! Invariants:
-//! * [`Output::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is
+//! * [`FenceOutput::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is
 //!   emitted on every member, in the same order, once per incarnation. A timeout is a failure.
 //! * A device is told to turn something off only in a quorate view, and only by the member that all have agreed on.
 //! * A success applies to the incarnation that was the victim when the method began, not to a later one.
@@ -26,9 +26,9 @@
 //! * In a fence race, nothing waits for a broadcast that was sent to the lost node ([`race`]).
 
 mod api;
-mod carry;
 mod drill;
-mod fence;
+mod execute;
+mod explain;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod job;
@@ -36,11 +36,11 @@ mod offline;
 mod plan;
 mod race;
 mod state;
+mod state_machine;
 mod unfence;
-mod words;
 
 pub use api::*;
-pub use fence::Fence;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use plan::STANDSTILL;
+pub use plan::STALL_THRESHOLD;
+pub use state_machine::Fence;

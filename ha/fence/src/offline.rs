@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use base::{Epoch, Mono, NodeId};
 
-use crate::job::{FenceJob, Pause, Stage};
-use crate::plan::{self, Way};
-use crate::{Cx, Fence, Output, Proof, Record, Refusal};
+use crate::job::{DelayReason, FenceJob, JobStage};
+use crate::plan::{self, MethodPlan};
+use crate::{Cx, Fence, FenceOutput, FenceProof, FenceRecord, FenceRefusal};
 
 /// The requests in progress, and their results.
 #[derive(Debug, Default)]
@@ -17,14 +17,14 @@ pub(crate) struct OfflineFencing {
     /// The jobs, each with the epoch of its request, because the storage must not refuse a node that joins later.
     jobs: BTreeMap<NodeId, (FenceJob, Epoch)>,
     /// The last result for each node, until the members record a newer one.
-    pub results: BTreeMap<NodeId, Record>,
+    pub results: BTreeMap<NodeId, FenceRecord>,
 }
 
 impl OfflineFencing {
     pub fn next_deadline(&self) -> Mono {
         let deadline = |(job, _): &(FenceJob, Epoch)| match job.stage {
-            Stage::Pause(until, _) | Stage::Asked { until, .. } => until,
-            Stage::Ready | Stage::Over => Mono::NEVER,
+            JobStage::Pause(until, _) | JobStage::Asked { until, .. } => until,
+            JobStage::Ready | JobStage::Over => Mono::NEVER,
         };
         self.jobs.values().map(deadline).min().unwrap_or(Mono::NEVER)
     }
@@ -32,21 +32,21 @@ impl OfflineFencing {
 
 impl Fence {
     /// Like [`Fence::request`], but also runs the devices of a node that has left or was already fenced.
-    pub fn request_by_operator(&mut self, cx: Cx, node: NodeId) -> Result<(), Refusal> {
+    pub fn request_by_operator(&mut self, cx: Cx, node: NodeId) -> Result<(), FenceRefusal> {
         match self.request(cx, node) {
-            Err(Refusal::NoMember(_)) => {}
+            Err(FenceRefusal::NoMember(_)) => {}
             result => return result,
         }
-        let view = self.view.as_ref().filter(|_| !self.is_in_race()).ok_or(Refusal::NotThere)?;
+        let view = self.view.as_ref().filter(|_| !self.is_in_race()).ok_or(FenceRefusal::NotThere)?;
         if view.member(node).is_some() {
-            return Err(Refusal::Joining(self.name(node)));
+            return Err(FenceRefusal::Joining(self.name(node)));
         }
         let (mut ways, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
         self.reject_doubtful_keys(&mut ways);
         if ways.is_empty() {
-            return Err(Refusal::NoMember(self.name(node)));
+            return Err(FenceRefusal::NoMember(self.name(node)));
         }
-        let mut job = FenceJob::new(None, false, ways, 0, Stage::Ready);
+        let mut job = FenceJob::new(None, false, ways, 0, JobStage::Ready);
         job.begun = cx.now;
         job.arrive(cx.now);
         self.log(format!("fencing node {:?}, which is not a member, by request", self.name(node)));
@@ -60,9 +60,9 @@ impl Fence {
         for node in self.offline.jobs.keys().copied().collect::<Vec<_>>() {
             while let Some((job, _)) = self.offline.jobs.get(&node) {
                 match job.stage {
-                    Stage::Pause(until, _) | Stage::Asked { until, .. } if cx.now < until => break,
-                    Stage::Asked { .. } => self.offline_step_ended(cx, node, Err("it timed out".into())),
-                    Stage::Pause(..) | Stage::Ready | Stage::Over => self.run_offline_step(cx, node),
+                    JobStage::Pause(until, _) | JobStage::Asked { until, .. } if cx.now < until => break,
+                    JobStage::Asked { .. } => self.offline_step_ended(cx, node, Err("it timed out".into())),
+                    JobStage::Pause(..) | JobStage::Ready | JobStage::Over => self.run_offline_step(cx, node),
                 }
             }
         }
@@ -79,8 +79,8 @@ impl Fence {
         };
         self.last_id += 1;
         let (id, limit) = (self.last_id, step.limit);
-        job.stage = Stage::Asked { id, until: cx.now + limit };
-        self.outputs.push_back(Output::Run {
+        job.stage = JobStage::Asked { id, until: cx.now + limit };
+        self.outputs.push_back(FenceOutput::Run {
             id,
             device: step.device,
             parameters: step.parameters,
@@ -108,25 +108,33 @@ impl Fence {
         // The members power a node on again once it is listed in `off`.
         let (has_ended, wake) = if result.is_ok() {
             let is_fenced = job.succeed(cx.now);
-            (is_fenced, job.current().and_then(Way::wakes).filter(|_| is_fenced))
+            (is_fenced, job.current().and_then(MethodPlan::wakes).filter(|_| is_fenced))
         } else {
             let wake = job.leaves_off();
             job.fail(cx.now);
-            (matches!(job.stage, Stage::Pause(_, Pause::Retry)), wake)
+            (matches!(job.stage, JobStage::Pause(_, DelayReason::Retry)), wake)
         };
         self.off.extend(wake.map(|method| (node, method)));
         if !has_ended {
             return;
         }
         self.offline.jobs.remove(&node);
-        let why = result.err().map(|why| ha_conf::agent::plain(&why));
+        let why = result.err().map(|why| ha_conf::fence_agent::plain(&why));
         self.log(match &why {
             None => format!("fence {name:?} success"),
             Some(why) => format!("fence {name:?} failed: {why}"),
         });
         let (by, success) = (by.unwrap_or_default(), why.is_none());
-        let record =
-            Record { node, master: self.me, unix: cx.unix, proof: Proof::Devices, by, success, why, took_ms };
+        let record = FenceRecord {
+            node,
+            master: self.me,
+            unix: cx.unix,
+            proof: FenceProof::Devices,
+            by,
+            success,
+            why,
+            took_ms,
+        };
         self.offline.results.insert(node, record);
     }
 }

@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use base::NodeId;
-use ha_conf::agent::Action;
-use ha_conf::{ClusterConf, ClusterNode, MethodDevice, Parameters, STORAGE, agent_name, cuts_off};
+use ha_conf::fence_agent::FenceAction;
+use ha_conf::{ClusterConf, ClusterNode, MethodDevice, Parameters, STORAGE_AGENT, agent_name, cuts_off};
 
-use crate::Verb;
+use crate::DeviceAction;
 
 /// The default timeout for a status request.
-const STATUS_LIMIT: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The head start of the lower-numbered of two nodes if no `delay` is configured.
-pub(crate) const RACE: Duration = Duration::from_secs(5);
+pub(crate) const RACE_HEAD_START: Duration = Duration::from_secs(5);
 /// A node that has stalled for this long may resume just as its peer is powering it off.
-pub const STANDSTILL: Duration = Duration::from_millis(2500);
+pub const STALL_THRESHOLD: Duration = Duration::from_millis(2500);
 
 /// One request to one device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Step {
+pub(crate) struct DeviceStep {
     pub device: String,
     pub parameters: Parameters,
-    pub verb: Verb,
+    pub verb: DeviceAction,
     /// The delay before the request.
     pub delay: Duration,
     pub limit: Duration,
@@ -28,29 +28,30 @@ pub(crate) struct Step {
 
 /// A fence method as a sequence of steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Way {
+pub(crate) struct MethodPlan {
     pub name: String,
-    pub steps: Vec<Step>,
+    pub steps: Vec<DeviceStep>,
     /// The number of steps that must succeed to prove the fence. The later steps power the fenced node on again.
     pub proof: usize,
     /// Why the method cannot work.
     pub fault: Option<String>,
 }
 
-impl Step {
+impl DeviceStep {
     /// Whether the step hits whichever incarnation is running at the time. Plinth storage, in contrast, refuses a specific
     /// incarnation.
     pub fn is_blunt(&self) -> bool {
-        matches!(self.verb, Verb::Off | Verb::Reboot) && agent_name(&self.parameters) != STORAGE
+        matches!(self.verb, DeviceAction::Off | DeviceAction::Reboot)
+            && agent_name(&self.parameters) != STORAGE_AGENT
     }
 }
 
-impl Way {
+impl MethodPlan {
     /// Whether a success leaves nothing running on the node, instead of only cutting it off from storage. A device that is also
     /// among the node's `unfence` devices counts as only cutting it off. For other agents of unknown type, the metadata is
-    /// checked when they run ([`crate::Output::Run`]).
+    /// checked when they run ([`crate::FenceOutput::Run`]).
     pub fn turns_off(&self, unfence: &[MethodDevice]) -> bool {
-        let lets_in = |s: &Step| unfence.iter().any(|d| d.name == s.device);
+        let lets_in = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
         self.steps.iter().take(self.proof).all(|s| !cuts_off(agent_name(&s.parameters)) && !lets_in(s))
     }
 
@@ -80,61 +81,63 @@ fn step(
     conf: &ClusterConf,
     name: &str,
     device: &MethodDevice,
-    verb: Option<Verb>,
-) -> Result<(Step, bool), String> {
+    verb: Option<DeviceAction>,
+) -> Result<(DeviceStep, bool), String> {
     let mut request = conf.request(device)?;
     let given = request.action.filter(|_| verb.is_none()).map(|action| match action {
-        Action::On => Verb::On,
-        Action::Reboot => Verb::Reboot,
-        _ => Verb::Off,
+        FenceAction::On => DeviceAction::On,
+        FenceAction::Reboot => DeviceAction::Reboot,
+        _ => DeviceAction::Off,
     });
     request.parameters.entry("nodename".into()).or_insert_with(|| name.to_owned());
-    let usual = if cuts_off(agent_name(&request.parameters)) { Verb::Off } else { Verb::Reboot };
+    let usual =
+        if cuts_off(agent_name(&request.parameters)) { DeviceAction::Off } else { DeviceAction::Reboot };
     let verb = verb.or(given).unwrap_or(usual);
-    let delay = if verb == Verb::On { Duration::ZERO } else { request.delay };
-    let limit = if verb == Verb::Status { STATUS_LIMIT + request.more } else { request.limit };
-    let step = Step { device: device.name.clone(), parameters: request.parameters, verb, delay, limit };
+    let delay = if verb == DeviceAction::On { Duration::ZERO } else { request.delay };
+    let limit = if verb == DeviceAction::Status { STATUS_TIMEOUT + request.more } else { request.limit };
+    let step = DeviceStep { device: device.name.clone(), parameters: request.parameters, verb, delay, limit };
     Ok((step, given.is_some()))
 }
 
 /// Builds a method's steps. A reboot that was not configured explicitly becomes off for all devices, then on for all. The node
 /// counts as fenced once the last supply is off, without waiting for the remaining steps.
-fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<Way, String> {
+fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<MethodPlan, String> {
     let (mut steps, mut wake) = (Vec::new(), Vec::new());
     for device in &method.devices {
         conf.fence_request(node, device)?;
         let (mut step, given) = step(conf, &node.name, device, None)?;
-        if step.verb == Verb::Reboot && (!given || method.devices.len() > 1) {
-            step.verb = Verb::Off;
-            wake.push(Step { verb: Verb::On, delay: Duration::ZERO, ..step.clone() });
+        if step.verb == DeviceAction::Reboot && (!given || method.devices.len() > 1) {
+            step.verb = DeviceAction::Off;
+            wake.push(DeviceStep { verb: DeviceAction::On, delay: Duration::ZERO, ..step.clone() });
         }
         steps.push(step);
     }
     steps.append(&mut wake);
-    let proof = steps.iter().rposition(|s| s.verb != Verb::On).map(|n| n + 1);
+    let proof = steps.iter().rposition(|s| s.verb != DeviceAction::On).map(|n| n + 1);
     let proof = proof.ok_or("no device of it turns anything off")?;
-    Ok(Way { name: method.name.clone(), steps, proof, fault: None })
+    Ok(MethodPlan { name: method.name.clone(), steps, proof, fault: None })
 }
 
 /// Returns a node's methods in order, excluding manual ones. If the node is `back` as a new incarnation, returns only the methods
 /// that cannot harm that incarnation.
-pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Way> {
+pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<MethodPlan> {
     let Some(node) = conf.node(node) else { return Vec::new() };
     let one_life = |m: &&ha_conf::Method| {
-        let storage = |d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE);
+        let storage = |d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT);
         conf.is_automatic(m) && (!back || m.devices.iter().all(storage))
     };
     let methods = node.methods.iter().filter(one_life);
-    let faulty = |name: &str, fault| Way { name: name.to_owned(), fault: Some(fault), ..Way::default() };
+    let faulty =
+        |name: &str, fault| MethodPlan { name: name.to_owned(), fault: Some(fault), ..MethodPlan::default() };
     methods.map(|m| way(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault))).collect()
 }
 
 /// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
-pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[Way]) -> bool {
+pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool {
     let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
     let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
-    let asks_witness = |step: &Step| {
-        agent_name(&step.parameters) == STORAGE
+    let asks_witness = |step: &DeviceStep| {
+        agent_name(&step.parameters) == STORAGE_AGENT
             && !step.parameters.contains_key("initiator")
             && step.parameters.get("ipaddr").and_then(host) == witness
     };
@@ -142,13 +145,13 @@ pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[Way]) -> bool {
 }
 
 /// Builds the steps for a node's `unfence` devices. Plinth storage needs none, because it refuses incarnations instead of nodes.
-pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> Way {
-    let Some(node) = conf.node(node) else { return Way::default() };
-    let mut way = Way { name: "unfence".into(), ..Way::default() };
+pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> MethodPlan {
+    let Some(node) = conf.node(node) else { return MethodPlan::default() };
+    let mut way = MethodPlan { name: "unfence".into(), ..MethodPlan::default() };
     for device in &node.unfence {
-        match step(conf, &node.name, device, Some(Verb::On)) {
+        match step(conf, &node.name, device, Some(DeviceAction::On)) {
             Ok((step, _)) => way.steps.push(step),
-            Err(fault) => return Way { fault: Some(fault), ..Way::default() },
+            Err(fault) => return MethodPlan { fault: Some(fault), ..MethodPlan::default() },
         }
     }
     way.proof = way.steps.len();
@@ -164,18 +167,18 @@ pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> Way {
 pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, stood_still: bool) -> Duration {
     let devices = || conf.nodes.iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
     let decided = devices().any(|d| conf.parameters(d).is_ok_and(|p| p.contains_key("delay")));
-    let storage = devices().all(|d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE));
+    let storage = devices().all(|d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT));
     if !conf.cman.two_node || decided || storage {
         return Duration::ZERO;
     }
-    RACE * (u32::from(me > victim) + u32::from(stood_still))
+    RACE_HEAD_START * (u32::from(me > victim) + u32::from(stood_still))
 }
 
 /// One check of a drill: the node, the method, the device, and its step or configuration error.
-pub(crate) type Question = (NodeId, String, String, Result<Step, String>);
+pub(crate) type PlannedCheck = (NodeId, String, String, Result<DeviceStep, String>);
 
 /// Builds a status request for every device of every node.
-pub(crate) fn drill(conf: &ClusterConf) -> Vec<Question> {
+pub(crate) fn drill(conf: &ClusterConf) -> Vec<PlannedCheck> {
     let mut all = Vec::new();
     for node in &conf.nodes {
         if node.methods.is_empty() {
@@ -199,7 +202,7 @@ pub(crate) fn drill(conf: &ClusterConf) -> Vec<Question> {
                 asked.push(device);
                 let step = match &fault {
                     Some(fault) => Err(fault.clone()),
-                    None => step(conf, &node.name, device, Some(Verb::Status)).map(|s| s.0),
+                    None => step(conf, &node.name, device, Some(DeviceAction::Status)).map(|s| s.0),
                 };
                 all.push((node.id, method.name.clone(), device.name.clone(), step));
             }
@@ -222,7 +225,7 @@ mod tests {
     use super::*;
 
     /// Plans the fencing of a node that has one method with one device.
-    fn ways(device: &str, node: &str) -> Vec<Way> {
+    fn ways(device: &str, node: &str) -> Vec<MethodPlan> {
         let text = format!(
             "<cluster name=\"c\" config_version=\"1\"><clusternodes><clusternode name=\"a\" nodeid=\"1\"><fence><method name=\"m\">\
              <device name=\"d\" {node}/></method></fence></clusternode></clusternodes><fencedevices><fencedevice name=\"d\" {device}/>\
@@ -233,17 +236,20 @@ mod tests {
 
     #[test]
     fn devices_are_asked_as_files_of_rhcs_say() {
-        let steps = |device, node| -> Vec<(Verb, u64)> {
+        let steps = |device, node| -> Vec<(DeviceAction, u64)> {
             ways(device, node)[0].steps.iter().map(|s| (s.verb, s.limit.as_secs())).collect()
         };
-        assert_eq!(steps("agent=\"fence_apc\"", ""), [(Verb::Off, 60), (Verb::On, 60)]);
-        assert_eq!(steps("agent=\"fence_apc\"", "action=\"Reboot\""), [(Verb::Reboot, 60)]);
-        assert_eq!(steps("agent=\"fence_kdump\" timeout=\"120\"", "option=\"OFF\""), [(Verb::Off, 180)]);
+        assert_eq!(steps("agent=\"fence_apc\"", ""), [(DeviceAction::Off, 60), (DeviceAction::On, 60)]);
+        assert_eq!(steps("agent=\"fence_apc\"", "action=\"Reboot\""), [(DeviceAction::Reboot, 60)]);
+        assert_eq!(
+            steps("agent=\"fence_kdump\" timeout=\"120\"", "option=\"OFF\""),
+            [(DeviceAction::Off, 180)]
+        );
         assert_eq!(
             steps("agent=\"fence_apc\" power_wait=\"5s\" login_timeout=\"x\"", "action=\"off\""),
-            [(Verb::Off, 65)]
+            [(DeviceAction::Off, 65)]
         );
-        assert_eq!(steps("agent=\"/opt/fence_brocade\"", ""), [(Verb::Off, 60)]);
+        assert_eq!(steps("agent=\"/opt/fence_brocade\"", ""), [(DeviceAction::Off, 60)]);
         let agent = |device| ways(device, "")[0].steps[0].parameters["agent"].clone();
         assert_eq!(agent("agent=\"/usr/local/sbin/fence_of_us\""), "/usr/local/sbin/fence_of_us");
         assert_eq!(agent("agent=\"/sbin/fence_scsi\""), "fence_scsi", "part of the daemon");

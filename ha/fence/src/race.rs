@@ -4,24 +4,26 @@
 //! success is never acknowledged, and the survivor cannot regain quorum without it. The survivor therefore handles such
 //! broadcasts itself. The originals stay queued and are delivered in the next quorate view, in which a duplicate fences nobody.
 
-use crate::state::Word;
-use crate::{Fence, Output, Proof};
+use crate::state::FenceBroadcast;
+use crate::{Fence, FenceOutput, FenceProof};
 
 impl Fence {
     /// Stops waiting for undelivered broadcasts, so that the race derives them again. Returns the proofs that remain valid.
     ///
     /// A node that was only cut off from storage may have rejoined since, in a view that was never installed here. It is fenced again.
-    pub(crate) fn abandon_broadcasts(&mut self) -> Vec<Word> {
+    pub(crate) fn abandon_broadcasts(&mut self) -> Vec<FenceBroadcast> {
         let mut proofs = Vec::new();
         for word in std::mem::take(&mut self.flight) {
             match &word {
-                Word::Lost { .. } | Word::Unseen(_) | Word::Begin { .. } => continue,
-                Word::Done { record, .. } => {
+                FenceBroadcast::Lost { .. } | FenceBroadcast::Unseen(_) | FenceBroadcast::Begin { .. } => {
+                    continue;
+                }
+                FenceBroadcast::Done { record, .. } => {
                     let unfence =
                         self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
                     let job = self.jobs.get(&record.node).filter(|job| job.proven && !job.undone);
                     let is_off = job.and_then(|job| job.current()).map(|way| way.turns_off(unfence));
-                    if record.proof == Proof::Acknowledged || is_off == Some(true) {
+                    if record.proof == FenceProof::Acknowledged || is_off == Some(true) {
                         proofs.push(word.clone());
                     } else {
                         if is_off == Some(false) {
@@ -38,7 +40,7 @@ impl Fence {
     }
 
     /// Resends `proofs`. This must follow the report of the lost nodes, so that a proof cannot count for a later incarnation.
-    pub(crate) fn repeat_proofs(&mut self, proofs: &[Word]) {
-        self.outputs.extend(proofs.iter().map(|proof| Output::Broadcast(proof.encode())));
+    pub(crate) fn repeat_proofs(&mut self, proofs: &[FenceBroadcast]) {
+        self.outputs.extend(proofs.iter().map(|proof| FenceOutput::Broadcast(proof.encode())));
     }
 }

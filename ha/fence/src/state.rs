@@ -6,22 +6,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use base::{Epoch, Incarnation, NODES_MAX, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::{Record, Standing, View};
+use crate::{FenceRecord, MemberStanding, View};
 
 /// The maximum number of records in the fence history.
 pub(crate) const HISTORY_MAX: usize = 128;
 
 /// One period of a node's membership. A node that discards its state begins a new one without restarting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Life {
+pub(crate) struct MemberIncarnation {
     pub incarnation: Incarnation,
     /// The epoch of the view in which the node joined.
     pub since: Epoch,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
-    pub life: Life,
+pub(crate) struct FenceMember {
+    pub life: MemberIncarnation,
     /// Whether the member has received the shared state.
     pub synced: bool,
     /// Whether the member has been unfenced, and so could cause damage from now on.
@@ -30,7 +30,7 @@ pub(crate) struct Known {
 
 /// Why a node must be fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Cause {
+pub(crate) enum FenceCause {
     /// The node left uncleanly, and has been missing since the view with this epoch.
     Lost(Epoch),
     /// The node has not been seen since the cluster started.
@@ -40,10 +40,10 @@ pub(crate) enum Cause {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Target {
+pub(crate) struct FenceVictim {
     /// The incarnation to fence, together with all earlier ones. `None` if the node was never seen.
-    pub life: Option<Life>,
-    pub cause: Cause,
+    pub life: Option<MemberIncarnation>,
+    pub cause: FenceCause,
     /// The member that fences the victim.
     pub carrier: Option<NodeId>,
     /// The number of failed attempts.
@@ -56,70 +56,70 @@ pub(crate) struct Target {
 
 /// A node that was powered off and must be powered on again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Asleep {
+pub(crate) struct PoweredOffNode {
     pub carrier: NodeId,
     pub method: String,
 }
 
 /// A joining incarnation, and the nodes that it has seen leave uncleanly.
-pub(crate) type Hello = (Life, Vec<(NodeId, Incarnation)>);
+pub(crate) type Hello = (MemberIncarnation, Vec<(NodeId, Incarnation)>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Shared {
-    pub members: BTreeMap<NodeId, Known>,
-    pub victims: BTreeMap<NodeId, Target>,
-    pub asleep: BTreeMap<NodeId, Asleep>,
+pub(crate) struct AgreedFenceState {
+    pub members: BTreeMap<NodeId, FenceMember>,
+    pub victims: BTreeMap<NodeId, FenceVictim>,
+    pub asleep: BTreeMap<NodeId, PoweredOffNode>,
     /// The nodes that have been members since the cluster started.
     pub seen: BTreeSet<NodeId>,
     /// Whether startup fencing has decided about the nodes that were never seen.
     pub screened: bool,
-    pub history: VecDeque<Record>,
+    pub history: VecDeque<FenceRecord>,
 }
 
 /// A broadcast in the group `fence`. A message that carries an epoch is valid only in that view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Word {
+pub(crate) enum FenceBroadcast {
     /// The sender has joined without state. `gone` lists the nodes that it has seen leave uncleanly since it joined.
     Hello { epoch: Epoch, incarnation: Incarnation, gone: Vec<(NodeId, Incarnation)> },
     /// The shared state as of the hello from `to`.
-    State { epoch: Epoch, to: NodeId, shared: Box<Shared> },
+    State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
     /// These incarnations are gone. Each one's flag is true if it announced a clean leave. In a fence race, a node that was never
     /// unfenced becomes a victim too, because it could also fence its peer and continue.
-    Lost { epoch: Epoch, lives: Vec<(NodeId, Life, bool)>, race: bool },
+    Lost { epoch: Epoch, lives: Vec<(NodeId, MemberIncarnation, bool)>, race: bool },
     /// These nodes have not joined since the cluster started.
     Unseen(Vec<NodeId>),
     /// The sender takes on fencing this victim.
-    Begin { node: NodeId, life: Option<Life> },
+    Begin { node: NodeId, life: Option<MemberIncarnation> },
     /// A method failed.
-    Failed { life: Option<Life>, record: Record },
+    Failed { life: Option<MemberIncarnation>, record: FenceRecord },
     /// The node is proven fenced. `wake` names the method that was used, if it also powers the node on again.
-    Done { life: Option<Life>, record: Record, wake: Option<String> },
+    Done { life: Option<MemberIncarnation>, record: FenceRecord, wake: Option<String> },
     /// The sender takes over powering the node on from the member that was responsible.
     Wake(NodeId),
     /// The node has been powered on, or cannot be.
     Awake(NodeId),
     /// A request to fence the node, whatever its state.
-    Request { node: NodeId, life: Life },
+    Request { node: NodeId, life: MemberIncarnation },
     /// The sender has been unfenced.
-    Usable(Life),
+    Usable(MemberIncarnation),
     /// The sender has released everything and is leaving.
-    Leave(Life),
+    Leave(MemberIncarnation),
     /// A switch powered off the node at the sender's request, and nobody is restoring power with that method. The sender will do
     /// so.
     Off { node: NodeId, method: String },
-    /// The sender has run the `unfence` devices of this configuration. It does not change [`Shared`], because earlier releases log
+    /// The sender has run the `unfence` devices of this configuration. It does not change [`AgreedFenceState`], because earlier releases log
     /// and ignore it.
-    Unfenced { life: Life, config_version: u64 },
+    Unfenced { life: MemberIncarnation, config_version: u64 },
 }
 
-impl Word {
+impl FenceBroadcast {
     pub fn encode(&self) -> Vec<u8> {
         // Serializing owned data into a vector cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Word> {
-        match postcard::take_from_bytes::<Word>(bytes) {
+    pub fn decode(bytes: &[u8]) -> Option<FenceBroadcast> {
+        match postcard::take_from_bytes::<FenceBroadcast>(bytes) {
             Ok((word, [])) => Some(word.readable()),
             _ => None,
         }
@@ -128,28 +128,32 @@ impl Word {
 
 /// An effect of applying a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(crate) enum FenceEffect {
     Victim(NodeId),
     Begun(NodeId, NodeId),
-    Failed(Record),
-    Fenced(Option<Life>, Record),
-    Unfenced(NodeId, Life),
+    Failed(FenceRecord),
+    Fenced(Option<MemberIncarnation>, FenceRecord),
+    Unfenced(NodeId, MemberIncarnation),
     Released(NodeId),
 }
 
-impl Shared {
+impl AgreedFenceState {
     /// Creates the initial state, when all members have just joined.
     pub fn genesis(hellos: &BTreeMap<NodeId, Hello>, epoch: Epoch) -> Self {
-        let mut shared = Shared::default();
+        let mut shared = AgreedFenceState::default();
         for (&id, (life, _)) in hellos {
-            shared.members.insert(id, Known { life: *life, synced: true, usable: false });
+            shared.members.insert(id, FenceMember { life: *life, synced: true, usable: false });
             shared.seen.insert(id);
         }
         for &(node, incarnation) in hellos.values().flat_map(|h| &h.1) {
             let here = shared.members.get(&node);
             if here.is_none() && shared.victims.len() < NODES_MAX {
                 shared.seen.insert(node);
-                shared.lose(node, Some(Life { incarnation, since: Epoch(0) }), Cause::Lost(epoch));
+                shared.lose(
+                    node,
+                    Some(MemberIncarnation { incarnation, since: Epoch(0) }),
+                    FenceCause::Lost(epoch),
+                );
             }
         }
         shared
@@ -159,8 +163,8 @@ impl Shared {
     /// sends its hello, even if it had one before.
     pub fn is_here(&self, view: &View, id: NodeId) -> bool {
         let (Some(known), Some(m)) = (self.members.get(&id), view.member(id)) else { return false };
-        let current = m.standing == Standing::Continuing || known.life.since == view.id.epoch;
-        m.standing != Standing::Stale && m.incarnation == known.life.incarnation && current
+        let current = m.standing == MemberStanding::Continuing || known.life.since == view.id.epoch;
+        m.standing != MemberStanding::Stale && m.incarnation == known.life.incarnation && current
     }
 
     /// Returns the members that can execute fencing in this view, sorted by ID. Members that are victims themselves are included
@@ -178,7 +182,7 @@ impl Shared {
         self.victims.get(&id).is_some_and(|v| v.life.is_some() && v.life >= life)
     }
 
-    fn lose(&mut self, node: NodeId, life: Option<Life>, cause: Cause) -> Vec<Event> {
+    fn lose(&mut self, node: NodeId, life: Option<MemberIncarnation>, cause: FenceCause) -> Vec<FenceEffect> {
         if let Some(victim) = self.victims.get_mut(&node) {
             if life > victim.life {
                 (victim.life, victim.cause) = (life, cause);
@@ -187,9 +191,9 @@ impl Shared {
             return Vec::new();
         }
         self.asleep.remove(&node);
-        let target = Target { life, cause, carrier: None, failed: 0, last: None, back: false };
+        let target = FenceVictim { life, cause, carrier: None, failed: 0, last: None, back: false };
         self.victims.insert(node, target);
-        vec![Event::Victim(node)]
+        vec![FenceEffect::Victim(node)]
     }
 
     /// Removes `node` as the carrier of all victims.
@@ -199,7 +203,7 @@ impl Shared {
         }
     }
 
-    fn remember(&mut self, record: Record) {
+    fn remember(&mut self, record: FenceRecord) {
         self.history.push_back(record);
         while self.history.len() > HISTORY_MAX {
             self.history.pop_front();
@@ -207,43 +211,43 @@ impl Shared {
     }
 
     /// Applies a message. The result is the same on every member.
-    pub fn apply(&mut self, view: &View, from: NodeId, word: Word) -> Vec<Event> {
+    pub fn apply(&mut self, view: &View, from: NodeId, word: FenceBroadcast) -> Vec<FenceEffect> {
         match word {
-            Word::Hello { epoch, incarnation, .. } => {
-                self.hello(view, from, Life { incarnation, since: epoch })
+            FenceBroadcast::Hello { epoch, incarnation, .. } => {
+                self.hello(view, from, MemberIncarnation { incarnation, since: epoch })
             }
-            Word::State { epoch, to, .. } => {
+            FenceBroadcast::State { epoch, to, .. } => {
                 let known = self.members.get_mut(&to).filter(|k| k.life.since == epoch);
                 if let Some(known) = known.filter(|_| epoch == view.id.epoch) {
                     known.synced = true;
                 }
                 Vec::new()
             }
-            Word::Lost { epoch, lives, race } => {
+            FenceBroadcast::Lost { epoch, lives, race } => {
                 let events = self.lost(epoch, lives, race);
                 self.carry(view, from, events)
             }
-            Word::Unseen(nodes) if !self.screened => {
+            FenceBroadcast::Unseen(nodes) if !self.screened => {
                 self.screened = true;
                 let missing: Vec<NodeId> =
                     nodes.into_iter().take(NODES_MAX).filter(|n| !self.seen.contains(n)).collect();
-                let lose = |n| self.lose(n, None, Cause::Unseen);
+                let lose = |n| self.lose(n, None, FenceCause::Unseen);
                 let events = missing.into_iter().flat_map(lose).collect();
                 self.carry(view, from, events)
             }
-            Word::Unseen(_) | Word::Unfenced { .. } => Vec::new(),
-            Word::Begin { node, life } => self.begin(view, from, node, life),
-            Word::Failed { life, record } => {
+            FenceBroadcast::Unseen(_) | FenceBroadcast::Unfenced { .. } => Vec::new(),
+            FenceBroadcast::Begin { node, life } => self.begin(view, from, node, life),
+            FenceBroadcast::Failed { life, record } => {
                 let Some(victim) = self.victims.get_mut(&record.node).filter(|v| v.life == life) else {
                     return Vec::new();
                 };
                 victim.failed = victim.failed.saturating_add(1);
                 victim.last = record.why.clone();
                 self.remember(record.clone());
-                vec![Event::Failed(record)]
+                vec![FenceEffect::Failed(record)]
             }
-            Word::Done { life, record, wake } => self.done(from, life, record, wake),
-            Word::Wake(node) => {
+            FenceBroadcast::Done { life, record, wake } => self.done(from, life, record, wake),
+            FenceBroadcast::Wake(node) => {
                 let able = self.able(view);
                 let asleep = self.asleep.get_mut(&node).filter(|a| !able.contains(&a.carrier));
                 if let Some(asleep) = asleep.filter(|_| able.contains(&from)) {
@@ -251,51 +255,56 @@ impl Shared {
                 }
                 Vec::new()
             }
-            Word::Awake(node) => {
+            FenceBroadcast::Awake(node) => {
                 self.asleep.remove(&node);
                 Vec::new()
             }
-            Word::Off { node, method } => {
+            FenceBroadcast::Off { node, method } => {
                 if !self.victims.contains_key(&node) {
-                    self.asleep.entry(node).or_insert(Asleep { carrier: from, method });
+                    self.asleep.entry(node).or_insert(PoweredOffNode { carrier: from, method });
                 }
                 Vec::new()
             }
-            Word::Request { node, life } => self.request(view, from, node, life),
-            Word::Usable(life) => {
+            FenceBroadcast::Request { node, life } => self.request(view, from, node, life),
+            FenceBroadcast::Usable(life) => {
                 let known = self.members.get_mut(&from).filter(|k| k.life == life && !k.usable);
                 let let_in = known.map(|k| k.usable = true).is_some();
-                if let_in { vec![Event::Unfenced(from, life)] } else { Vec::new() }
+                if let_in { vec![FenceEffect::Unfenced(from, life)] } else { Vec::new() }
             }
-            Word::Leave(life) => {
+            FenceBroadcast::Leave(life) => {
                 if self.members.get(&from).is_some_and(|k| k.life == life) {
                     self.members.remove(&from);
                     self.lay_down(from);
                 }
-                vec![Event::Released(from)]
+                vec![FenceEffect::Released(from)]
             }
         }
     }
 
-    fn hello(&mut self, view: &View, from: NodeId, life: Life) -> Vec<Event> {
+    fn hello(&mut self, view: &View, from: NodeId, life: MemberIncarnation) -> Vec<FenceEffect> {
         let here = view.active_members().any(|m| m.id == from && m.incarnation == life.incarnation);
         let known = self.members.get(&from).copied();
         if life.since != view.id.epoch || !here || known.is_some_and(|k| k.life == life) {
             return Vec::new();
         }
-        self.members.insert(from, Known { life, synced: false, usable: false });
+        self.members.insert(from, FenceMember { life, synced: false, usable: false });
         self.seen.insert(from);
         self.lay_down(from);
         let old = known.filter(|k| k.usable);
         let events =
-            old.map(|k| self.lose(from, Some(k.life), Cause::Lost(view.id.epoch))).unwrap_or_default();
+            old.map(|k| self.lose(from, Some(k.life), FenceCause::Lost(view.id.epoch))).unwrap_or_default();
         if let Some(victim) = self.victims.get_mut(&from) {
             victim.back = true;
         }
         events
     }
 
-    fn lost(&mut self, epoch: Epoch, lives: Vec<(NodeId, Life, bool)>, race: bool) -> Vec<Event> {
+    fn lost(
+        &mut self,
+        epoch: Epoch,
+        lives: Vec<(NodeId, MemberIncarnation, bool)>,
+        race: bool,
+    ) -> Vec<FenceEffect> {
         let mut events = Vec::new();
         for (node, life, clean) in lives {
             let known = self.members.get(&node).copied().filter(|k| k.life == life);
@@ -309,16 +318,16 @@ impl Shared {
             }
             // A node that was never unfenced cannot cause any damage.
             if !clean && (race || known.is_some_and(|k| k.usable)) {
-                events.extend(self.lose(node, Some(life), Cause::Lost(epoch)));
+                events.extend(self.lose(node, Some(life), FenceCause::Lost(epoch)));
             }
         }
         events
     }
 
     /// Makes the first member that reports a lost node its carrier.
-    fn carry(&mut self, view: &View, from: NodeId, mut events: Vec<Event>) -> Vec<Event> {
+    fn carry(&mut self, view: &View, from: NodeId, mut events: Vec<FenceEffect>) -> Vec<FenceEffect> {
         for event in events.clone() {
-            if let Event::Victim(node) = event {
+            if let FenceEffect::Victim(node) = event {
                 let life = self.victims.get(&node).and_then(|v| v.life);
                 events.extend(self.begin(view, from, node, life));
             }
@@ -326,7 +335,13 @@ impl Shared {
         events
     }
 
-    fn begin(&mut self, view: &View, from: NodeId, node: NodeId, life: Option<Life>) -> Vec<Event> {
+    fn begin(
+        &mut self,
+        view: &View,
+        from: NodeId,
+        node: NodeId,
+        life: Option<MemberIncarnation>,
+    ) -> Vec<FenceEffect> {
         let able = self.able(view);
         let Some(victim) = self.victims.get_mut(&node).filter(|v| v.life == life) else { return Vec::new() };
         // A node never fences itself, only the remains of its earlier incarnation.
@@ -335,14 +350,20 @@ impl Shared {
             return Vec::new();
         }
         victim.carrier = Some(from);
-        vec![Event::Begun(node, from)]
+        vec![FenceEffect::Begun(node, from)]
     }
 
-    fn done(&mut self, from: NodeId, life: Option<Life>, record: Record, wake: Option<String>) -> Vec<Event> {
+    fn done(
+        &mut self,
+        from: NodeId,
+        life: Option<MemberIncarnation>,
+        record: FenceRecord,
+        wake: Option<String>,
+    ) -> Vec<FenceEffect> {
         let node = record.node;
         let later = self.victims.get(&node).is_some_and(|v| v.life > life);
         if let Some(method) = wake.filter(|_| !later) {
-            self.asleep.insert(node, Asleep { carrier: from, method });
+            self.asleep.insert(node, PoweredOffNode { carrier: from, method });
         }
         // Fencing an earlier incarnation does not end a later one, and no incarnation is fenced twice.
         if later || !self.victims.contains_key(&node) {
@@ -354,14 +375,20 @@ impl Shared {
             self.lay_down(node);
         }
         self.remember(record.clone());
-        vec![Event::Fenced(life, record)]
+        vec![FenceEffect::Fenced(life, record)]
     }
 
-    fn request(&mut self, view: &View, from: NodeId, node: NodeId, life: Life) -> Vec<Event> {
+    fn request(
+        &mut self,
+        view: &View,
+        from: NodeId,
+        node: NodeId,
+        life: MemberIncarnation,
+    ) -> Vec<FenceEffect> {
         let somebody = self.able(view).iter().any(|&id| id != node && !self.is_wanted(id));
         if !somebody || self.members.get(&node).is_none_or(|k| k.life != life) {
             return Vec::new();
         }
-        self.lose(node, Some(life), Cause::Requested(from))
+        self.lose(node, Some(life), FenceCause::Requested(from))
     }
 }

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_conf::{ClusterConf, RESERVATIONS, ReservationKeys, agent_name};
+use ha_conf::{ClusterConf, ReservationKeys, SCSI_AGENT, agent_name};
 
-use crate::job::{FenceJob, Pause, Stage};
-use crate::plan::{self, Way};
-use crate::state::{Known, Life, Word};
+use crate::job::{DelayReason, FenceJob, JobStage};
+use crate::plan::{self, MethodPlan};
+use crate::state::{FenceBroadcast, FenceMember, MemberIncarnation};
 use crate::{Cx, Fence};
 
 /// Tracks changes to members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its
@@ -24,9 +24,9 @@ use crate::{Cx, Fence};
 #[derive(Debug, Default)]
 pub(crate) struct Unfencing {
     /// The `config_version` that last changed a member's devices.
-    required: BTreeMap<NodeId, (Life, u64)>,
+    required: BTreeMap<NodeId, (MemberIncarnation, u64)>,
     /// The `config_version` whose devices a member has run.
-    reported: BTreeMap<NodeId, (Life, u64)>,
+    reported: BTreeMap<NodeId, (MemberIncarnation, u64)>,
     /// Each node's keys in the last earlier configuration that gave it any. Removing a device does not remove its registration.
     earlier_keys: BTreeMap<NodeId, ReservationKeys>,
     /// Whether this node's configuration may differ from the cluster's.
@@ -38,19 +38,19 @@ pub(crate) struct Unfencing {
 }
 
 impl Unfencing {
-    pub fn report(&mut self, node: NodeId, life: Life, config_version: u64) {
+    pub fn report(&mut self, node: NodeId, life: MemberIncarnation, config_version: u64) {
         self.reported.insert(node, (life, config_version));
     }
 
     /// Whether the member's devices have changed since it last ran them.
-    pub fn is_pending(&self, node: NodeId, life: Life) -> bool {
+    pub fn is_pending(&self, node: NodeId, life: MemberIncarnation) -> bool {
         let required = self.required.get(&node).filter(|(of, _)| *of == life);
         required.is_some_and(|required| self.reported.get(&node) < Some(required))
     }
 }
 
-fn uses_reservations(way: &Way) -> bool {
-    way.steps.iter().any(|step| agent_name(&step.parameters) == RESERVATIONS)
+fn uses_reservations(way: &MethodPlan) -> bool {
+    way.steps.iter().any(|step| agent_name(&step.parameters) == SCSI_AGENT)
 }
 
 impl Fence {
@@ -83,11 +83,11 @@ impl Fence {
     }
 
     /// Marks the methods that could remove an outdated key as faulty.
-    pub(crate) fn reject_doubtful_keys(&self, ways: &mut [Way]) {
+    pub(crate) fn reject_doubtful_keys(&self, ways: &mut [MethodPlan]) {
         for way in ways.iter_mut().filter(|way| self.unfencing.is_conf_in_doubt && uses_reservations(way)) {
             let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
                          persists, stop plinthd on this node so that another member fences";
-            *way = Way { name: way.name.clone(), fault: Some(fault.into()), ..Way::default() };
+            *way = MethodPlan { name: way.name.clone(), fault: Some(fault.into()), ..MethodPlan::default() };
         }
     }
 
@@ -120,14 +120,13 @@ impl Fence {
     }
 
     /// Whether this node, described by `known`, has to run its devices.
-    pub(crate) fn needs_unfencing(&self, known: &Known) -> bool {
+    pub(crate) fn needs_unfencing(&self, known: &FenceMember) -> bool {
         !known.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, known.life)
     }
 
     /// Starts this node's unfencing, unless it is running or its result is being broadcast.
-    pub(crate) fn unfence(&mut self, cx: Cx, life: Life) {
-        let is_result =
-            |word: &Word| matches!(word, Word::Usable(of) | Word::Unfenced { life: of, .. } if *of == life);
+    pub(crate) fn unfence(&mut self, cx: Cx, life: MemberIncarnation) {
+        let is_result = |word: &FenceBroadcast| matches!(word, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { life: of, .. } if *of == life);
         if self.flight.iter().any(is_result) || self.jobs.contains_key(&self.me) {
             return;
         }
@@ -136,28 +135,34 @@ impl Fence {
         if way.steps.is_empty() && way.fault.is_none() {
             self.report_unfenced(life);
         } else if !(self.unfencing.is_conf_in_doubt && uses_reservations(&way)) {
-            let job = FenceJob::new(Some(life), false, vec![way], 0, Stage::Pause(cx.now, Pause::PostFail));
+            let job = FenceJob::new(
+                Some(life),
+                false,
+                vec![way],
+                0,
+                JobStage::Pause(cx.now, DelayReason::PostFail),
+            );
             self.jobs.insert(self.me, FenceJob { unfences: true, ..job });
         }
     }
 
     /// Tells the members that this node's devices have succeeded.
-    pub(crate) fn report_unfenced(&mut self, life: Life) {
+    pub(crate) fn report_unfenced(&mut self, life: MemberIncarnation) {
         self.unfencing.error = None;
         self.jobs.remove(&self.me);
         if self.unfencing.is_pending(self.me, life) {
-            self.say(Word::Unfenced { life, config_version: self.unfencing.attempt });
+            self.say(FenceBroadcast::Unfenced { life, config_version: self.unfencing.attempt });
         }
-        self.say(Word::Usable(life));
+        self.say(FenceBroadcast::Usable(life));
     }
 
     /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost`.
     pub(crate) fn outwait_unfencing(
         &self,
         cx: Cx,
-        (node, life): (NodeId, Life),
+        (node, life): (NodeId, MemberIncarnation),
         lost: Mono,
-        ways: &mut [Way],
+        ways: &mut [MethodPlan],
     ) {
         if !self.unfencing.is_pending(node, life) {
             return;

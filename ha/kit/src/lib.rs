@@ -12,64 +12,67 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::{Epoch, Incarnation, Life, Mono, NodeId, lock};
+use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation, lock};
 use ha_link::ClusterKey;
-use ha_locks::{Cluster, Locks, Member};
-use ha_node::group::{Members, News};
-use ha_stream::{Card, Cipher, Terms};
+use ha_locks::{Cluster, GroupMember, LockManager};
+use ha_node::group::{GroupEvent, GroupMembers};
+use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
 
 /// Counts the addresses that this process has used. They are not reused, because a lock manager listens until the process exits.
-static USED: AtomicU32 = AtomicU32::new(1);
+static ADDRESSES_USED: AtomicU32 = AtomicU32::new(1);
 
-fn life(node: NodeId) -> Life {
-    Life { cluster: "kit".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
+fn life(node: NodeId) -> NodeIncarnation {
+    NodeIncarnation { cluster: "kit".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
 /// The total order that all groups share.
 #[derive(Default)]
-struct Order {
+struct TotalOrder {
     place: u64,
-    groups: BTreeMap<String, BTreeMap<NodeId, Sender<News>>>,
+    groups: BTreeMap<String, BTreeMap<NodeId, Sender<GroupEvent>>>,
     /// The nodes that are lost but have not been told.
-    lost: Vec<(NodeId, Sender<News>)>,
+    lost: Vec<(NodeId, Sender<GroupEvent>)>,
     feared: BTreeSet<NodeId>,
 }
 
-impl Order {
-    fn publish(&self, group: &str, news: &News) {
+impl TotalOrder {
+    fn publish(&self, group: &str, news: &GroupEvent) {
         for member in self.groups.get(group).into_iter().flat_map(BTreeMap::values) {
             // A member that has left receives nothing.
             drop(member.send(news.clone()));
         }
     }
 
-    fn regroup(&mut self, group: &str, joined: Vec<Life>, left: Vec<NodeId>) {
+    fn regroup(&mut self, group: &str, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.place += 1;
         let all = self.groups[group].keys().copied().collect();
         let feared = self.feared.iter().copied().map(life).collect();
-        self.publish(group, &News::Members(Members { place: self.place, all, joined, left, feared }));
+        self.publish(
+            group,
+            &GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }),
+        );
     }
 }
 
 struct Node {
     me: NodeId,
     first_address: u32,
-    order: Arc<Mutex<Order>>,
+    order: Arc<Mutex<TotalOrder>>,
     has_released: Arc<AtomicBool>,
 }
 
-struct Joined {
+struct MockGroupMember {
     me: NodeId,
     group: String,
-    news: Mutex<Receiver<News>>,
-    order: Arc<Mutex<Order>>,
+    news: Mutex<Receiver<GroupEvent>>,
+    order: Arc<Mutex<TotalOrder>>,
     has_released: Arc<AtomicBool>,
 }
 
-impl Member for Joined {
-    fn next(&self, patience: Duration) -> Option<News> {
+impl GroupMember for MockGroupMember {
+    fn next(&self, patience: Duration) -> Option<GroupEvent> {
         let news = lock(&self.news).recv_timeout(patience).ok();
-        if matches!(news, Some(News::Active { .. })) {
+        if matches!(news, Some(GroupEvent::Active { .. })) {
             // On a loaded machine, activation can arrive well after the join. Every test gets that gap.
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -79,7 +82,7 @@ impl Member for Joined {
     fn send(&self, bytes: &[u8]) -> Result<(), String> {
         let order = lock(&self.order);
         if order.groups[&self.group].contains_key(&self.me) {
-            order.publish(&self.group, &News::Message { from: self.me, bytes: bytes.to_vec().into() });
+            order.publish(&self.group, &GroupEvent::Message { from: self.me, bytes: bytes.to_vec().into() });
         }
         Ok(())
     }
@@ -98,19 +101,25 @@ impl Cluster for Node {
         Ok(self.me)
     }
 
-    fn join(&self, group: &str) -> Result<Arc<dyn Member>, String> {
+    fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, String> {
         let (me, (tell, news), mut order) = (self.me, channel(), lock(&self.order));
         order.groups.entry(group.to_owned()).or_default().insert(me, tell.clone());
         order.regroup(group, vec![life(me)], Vec::new());
-        tell.send(News::Active { life: life(me), epoch: Epoch(1) }).map_err(|e| e.to_string())?;
+        tell.send(GroupEvent::Active { life: life(me), epoch: Epoch(1) }).map_err(|e| e.to_string())?;
         let (order, has_released) = (Arc::clone(&self.order), Arc::clone(&self.has_released));
-        Ok(Arc::new(Joined { me, group: group.to_owned(), news: Mutex::new(news), order, has_released }))
+        Ok(Arc::new(MockGroupMember {
+            me,
+            group: group.to_owned(),
+            news: Mutex::new(news),
+            order,
+            has_released,
+        }))
     }
 
-    fn terms(&self, peer: NodeId) -> Result<Terms, String> {
-        Ok(Terms {
+    fn terms(&self, peer: NodeId) -> Result<HandshakeParams, String> {
+        Ok(HandshakeParams {
             key: ClusterKey([1; 32]),
-            own: Card { life: life(self.me), name: format!("node{}", self.me) },
+            own: NodeIdentity { life: life(self.me), name: format!("node{}", self.me) },
             peer: (peer, format!("node{peer}")),
             ended: None,
             ciphers: Cipher::of_this_machine().to_vec(),
@@ -126,14 +135,14 @@ impl Cluster for Node {
 
 /// A set of in-process lock managers. Nodes are numbered from 1.
 pub struct Nodes {
-    all: Vec<(Locks, Arc<AtomicBool>)>,
-    order: Arc<Mutex<Order>>,
+    all: Vec<(LockManager, Arc<AtomicBool>)>,
+    order: Arc<Mutex<TotalOrder>>,
 }
 
 impl Nodes {
     /// Starts `count` nodes that have not joined any lockspace.
     pub fn start(count: u32) -> Result<Nodes, String> {
-        let (first_address, order) = (USED.fetch_add(count, Ordering::Relaxed), Arc::default());
+        let (first_address, order) = (ADDRESSES_USED.fetch_add(count, Ordering::Relaxed), Arc::default());
         if first_address + count >= u32::from(u8::MAX) {
             return Err("this process has used all of its addresses".into());
         }
@@ -141,13 +150,13 @@ impl Nodes {
             let has_released = Arc::<AtomicBool>::default();
             let (me, order) = (NodeId(node), Arc::clone(&order));
             let node = Node { me, first_address, order, has_released: Arc::clone(&has_released) };
-            Ok((Locks::start(Arc::new(node))?, has_released))
+            Ok((LockManager::start(Arc::new(node))?, has_released))
         };
         Ok(Nodes { all: (1..=count).map(start).collect::<Result<_, String>>()?, order })
     }
 
     /// Returns a node's lock manager.
-    pub fn node(&self, node: u32) -> &Locks {
+    pub fn node(&self, node: u32) -> &LockManager {
         &self.all[node as usize - 1].0
     }
 
@@ -166,7 +175,7 @@ impl Nodes {
     /// Notifies a lost node of its eviction.
     pub fn evict(&self, node: u32) {
         for (_, member) in lock(&self.order).lost.iter().filter(|(lost, _)| lost.0 == node) {
-            drop(member.send(News::Evicted { why: "the others went on without it".into() }));
+            drop(member.send(GroupEvent::Evicted { why: "the others went on without it".into() }));
         }
     }
 
@@ -179,6 +188,6 @@ impl Nodes {
     pub fn fence(&self, node: u32) {
         let mut order = lock(&self.order);
         order.feared.remove(&NodeId(node));
-        order.groups.keys().for_each(|group| order.publish(group, &News::Harmless(life(NodeId(node)))));
+        order.groups.keys().for_each(|group| order.publish(group, &GroupEvent::Harmless(life(NodeId(node)))));
     }
 }

@@ -13,7 +13,7 @@ pub fn cluster(nodes: usize, rm: &str) -> String {
 
 /// What a generated configuration may contain.
 #[derive(Clone, Copy, Debug)]
-pub struct Mix {
+pub struct ServiceMix {
     /// The number of nodes.
     pub nodes: usize,
     /// The number of services. There are about as many constraints.
@@ -25,25 +25,30 @@ pub struct Mix {
 }
 
 /// A generated service.
-struct Made {
+struct GeneratedService {
     /// The service's name, followed by the names of the members that constraints may refer to.
     names: Vec<String>,
     is_promotable: bool,
 }
 
-struct Writer {
+struct ConfGenerator {
     random: SeededRandom,
-    mix: Mix,
+    mix: ServiceMix,
     text: String,
-    made: Vec<Made>,
+    made: Vec<GeneratedService>,
     /// A counter for unique names.
     serial: usize,
 }
 
 /// Generates the configuration for `seed`.
-pub fn random(seed: u64, mix: Mix) -> String {
-    let mut w =
-        Writer { random: SeededRandom::new(seed), mix, text: String::new(), made: Vec::new(), serial: 0 };
+pub fn random(seed: u64, mix: ServiceMix) -> String {
+    let mut w = ConfGenerator {
+        random: SeededRandom::new(seed),
+        mix,
+        text: String::new(),
+        made: Vec::new(),
+        serial: 0,
+    };
     let is_opt_in = w.one_in(8);
     let policies = ["stop", "demote", "ignore", "suicide", "freeze"];
     let policy = [
@@ -65,7 +70,7 @@ pub fn random(seed: u64, mix: Mix) -> String {
     cluster(mix.nodes, &(w.text + "</rm>"))
 }
 
-impl Writer {
+impl ConfGenerator {
     fn below(&mut self, bound: usize) -> usize {
         self.random.below(bound as u64) as usize
     }
@@ -117,7 +122,7 @@ impl Writer {
         self.line(format!("</failoverdomain></failoverdomains>\n<service name=\"s{index}\"{attributes}>"));
         self.branches(2);
         self.line("</service>".into());
-        self.made.push(Made { names: vec![format!("service:s{index}")], is_promotable: false });
+        self.made.push(GeneratedService { names: vec![format!("service:s{index}")], is_promotable: false });
     }
 
     fn branches(&mut self, depth: usize) {
@@ -173,7 +178,7 @@ impl Writer {
             if is_clone { "</clone>" } else { "" }
         ));
         names.truncate(if is_clone { 1 } else { names.len() });
-        self.made.push(Made { names, is_promotable });
+        self.made.push(GeneratedService { names, is_promotable });
     }
 
     fn primitive(&mut self, id: &str, is_promotable: bool) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Incarnation, Mono, NodeId};
-use plinth_ha_link::{ClusterKey, Cx, Event, LinkConfig, Links, Peer, Timers};
+use plinth_ha_link::{ClusterKey, Cx, LinkConfig, LinkEvent, Links, PeerConfig, Timers};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns this thread's CPU time in microseconds, which excludes other load on the host.
@@ -33,7 +33,7 @@ impl Pair {
                 me: NodeId(me),
                 incarnation: Incarnation(1),
                 key: ClusterKey([1; 32]),
-                peers: vec![Peer { id: NodeId(3 - me), addresses: vec![address(3 - me)] }],
+                peers: vec![PeerConfig { id: NodeId(3 - me), addresses: vec![address(3 - me)] }],
                 timers: Timers::default(),
             };
             Links::new(&mut Cx { now, entropy: &mut random }, config)
@@ -58,7 +58,7 @@ impl Pair {
                     self.links[1 - n].handle_datagram(&mut cx, 0, datagram.to, &datagram.bytes);
                 }
                 while let Some(event) = self.links[1 - n].poll_event() {
-                    self.messages += u64::from(matches!(event, Event::Message { .. }));
+                    self.messages += u64::from(matches!(event, LinkEvent::Message { .. }));
                 }
             }
         }

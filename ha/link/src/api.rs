@@ -7,7 +7,7 @@ use base::{Entropy, Incarnation, Mono, NodeId};
 
 /// The maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of bytes queued for one peer. Beyond it, sending fails with [`SendError::Full`].
+/// The maximum number of bytes queued for one peer. Beyond it, sending fails with [`LinkSendError::Full`].
 pub const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// The context that every call receives.
@@ -30,7 +30,7 @@ impl std::fmt::Debug for ClusterKey {
 
 /// A node that this node may communicate with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerConfig {
     /// The peer's node ID.
     pub id: NodeId,
     /// The peer's addresses. Path n connects this node's nth address to the peer's nth address.
@@ -79,7 +79,7 @@ pub struct LinkConfig {
     /// The cluster's key.
     pub key: ClusterKey,
     /// The other nodes.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerConfig>,
     /// The heartbeat timers.
     pub timers: Timers,
 }
@@ -97,7 +97,7 @@ pub struct Datagram {
 
 /// An event from the links.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum LinkEvent {
     /// An association with this incarnation of the peer has been established.
     Up {
         /// The peer's node ID.
@@ -143,7 +143,7 @@ pub enum Event {
         /// How long the peer has been silent.
         silent: Duration,
     },
-    /// A path has come up or gone down, while the association continues. After [`Event::Up`], each path is reported once it
+    /// A path has come up or gone down, while the association continues. After [`LinkEvent::Up`], each path is reported once it
     /// works.
     Path {
         /// The peer's node ID.
@@ -188,7 +188,7 @@ pub struct PeerStatus {
 
 /// Why a message was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SendError {
+pub enum LinkSendError {
     /// There is no association with the peer.
     #[error("node {0} is not connected")]
     Down(NodeId),

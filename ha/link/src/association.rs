@@ -14,31 +14,31 @@ use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId};
 
-use crate::incoming::{Breach, Incoming};
-use crate::noise::{Begun, Hello, Keys, Purpose};
-use crate::outgoing::{Kind, Outgoing};
+use crate::incoming::{Incoming, ProtocolViolation};
+use crate::noise::{HandshakeContext, Hello, PendingHandshake, SessionKeys};
+use crate::outgoing::{Outgoing, RecordKind};
 use crate::path::{ACK_DELAY, Path};
-use crate::replay::Replay;
-use crate::shared::Shared;
-use crate::wire::{Acknowledged, BODY_BYTES_MAX, Body, DATAGRAM_BYTES_MAX, Farewell};
-use crate::{Cx, Event, PathStatus, Timers};
+use crate::replay::ReplayWindow;
+use crate::shared::LinkShared;
+use crate::wire::{BODY_BYTES_MAX, CloseReason, DATAGRAM_BYTES_MAX, DatagramBody, SelectiveAck};
+use crate::{Cx, LinkEvent, PathStatus, Timers};
 
 /// The rekey interval.
-const KEYS_SECONDS_MAX: u64 = 600;
+const REKEY_INTERVAL_S: u64 = 600;
 
 /// Why an association has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Over {
+pub(crate) enum CloseCause {
     Silent(Duration),
     /// The peer's host is up, but the peer no longer listens.
     Closed,
-    Said(Farewell),
+    Said(CloseReason),
     Breach,
 }
 
-impl From<Breach> for Over {
-    fn from(_: Breach) -> Self {
-        Over::Breach
+impl From<ProtocolViolation> for CloseCause {
+    fn from(_: ProtocolViolation) -> Self {
+        CloseCause::Breach
     }
 }
 
@@ -50,16 +50,16 @@ pub(crate) struct Association {
     peer: NodeId,
     /// Whether this end is the initiator, which also starts each rekey.
     calls: bool,
-    keys: Keys,
+    keys: SessionKeys,
     /// The previous keys, which datagrams in flight may still use.
-    past: Option<(Keys, Mono)>,
+    past: Option<(SessionKeys, Mono)>,
     /// The next keys. The peer uses them first, once it has received the handshake reply.
-    future: Option<Keys>,
-    begun: Option<Begun>,
+    future: Option<SessionKeys>,
+    begun: Option<PendingHandshake>,
     generation: u64,
     keyed_at: Mono,
     number: u64,
-    replay: Replay,
+    replay: ReplayWindow,
     paths: Vec<Path>,
     /// The index of the path that carries messages.
     active: usize,
@@ -83,7 +83,7 @@ impl Association {
         now: Mono,
         id: u64,
         peer: NodeId,
-        keys: Keys,
+        keys: SessionKeys,
         theirs: Hello,
         path: usize,
         paths: usize,
@@ -100,7 +100,7 @@ impl Association {
             generation: 0,
             keyed_at: now,
             number: 0,
-            replay: Replay::default(),
+            replay: ReplayWindow::default(),
             paths: (0..paths).map(|_| Path::new(now)).collect(),
             active: path,
             outgoing: Outgoing::new(),
@@ -121,7 +121,7 @@ impl Association {
         self
     }
 
-    fn keys_of(&self, index: u32) -> Option<&Keys> {
+    fn keys_of(&self, index: u32) -> Option<&SessionKeys> {
         let past = self.past.as_ref().map(|(keys, _)| keys);
         [Some(&self.keys), past, self.future.as_ref()].into_iter().flatten().find(|k| k.own == index)
     }
@@ -150,7 +150,7 @@ impl Association {
         Some(body)
     }
 
-    fn turn(&mut self, now: Mono, keys: Keys) {
+    fn turn(&mut self, now: Mono, keys: SessionKeys) {
         self.past = Some((std::mem::replace(&mut self.keys, keys), now + self.timers.deadtime));
         self.generation += 1;
         self.keyed_at = now;
@@ -160,13 +160,13 @@ impl Association {
     pub fn handle(
         &mut self,
         cx: &mut Cx<'_>,
-        shared: &mut Shared,
+        shared: &mut LinkShared,
         path: usize,
         body: &[u8],
-    ) -> Result<(), Over> {
-        let body = Body::parse(body).ok_or(Breach)?;
+    ) -> Result<(), CloseCause> {
+        let body = DatagramBody::parse(body).ok_or(ProtocolViolation)?;
         if let Some(why) = body.farewell {
-            return Err(Over::Said(why));
+            return Err(CloseCause::Said(why));
         }
         self.late = false;
         self.paths.iter_mut().for_each(Path::revive);
@@ -177,13 +177,13 @@ impl Association {
             // The peer does not know yet that its datagrams arrive on this path.
             at.owed |= body.echo == 0 || (at.works && !worked);
             if at.works != worked {
-                shared.event(Event::Path { peer: self.peer, path, works: at.works });
+                shared.event(LinkEvent::Path { peer: self.peer, path, works: at.works });
             }
             self.choose(false);
         }
         let timeout = self.timeout();
         if !self.outgoing.acknowledged(cx.now, timeout, &body.there) {
-            return Err(Over::Breach);
+            return Err(CloseCause::Breach);
         }
         match body.segment {
             Some((sequence, bytes)) if shared.has_room() => self.segment(cx, shared, path, sequence, bytes),
@@ -194,15 +194,15 @@ impl Association {
     fn segment(
         &mut self,
         cx: &mut Cx<'_>,
-        shared: &mut Shared,
+        shared: &mut LinkShared,
         path: usize,
         sequence: u64,
         bytes: &[u8],
-    ) -> Result<(), Over> {
+    ) -> Result<(), CloseCause> {
         let (peer, mut rekeying) = (self.peer, None);
         let in_order = self.incoming.take(sequence, bytes, &mut |kind, bytes| match kind {
-            Kind::Message => shared.event(Event::Message { peer, bytes }),
-            Kind::Begin | Kind::Accept => rekeying = Some((kind, bytes)),
+            RecordKind::Message => shared.event(LinkEvent::Message { peer, bytes }),
+            RecordKind::Begin | RecordKind::Accept => rekeying = Some((kind, bytes)),
         })?;
         self.unacknowledged += 1;
         self.ack_path = path;
@@ -214,30 +214,32 @@ impl Association {
         }
     }
 
-    fn purpose(&self, shared: &Shared) -> Purpose {
+    fn purpose(&self, shared: &LinkShared) -> HandshakeContext {
         let (from, to) = if self.calls { (shared.me, self.peer) } else { (self.peer, shared.me) };
-        Purpose { from, to, association: self.id, generation: self.generation + 1 }
+        HandshakeContext { from, to, association: self.id, generation: self.generation + 1 }
     }
 
     fn rekey(
         &mut self,
         cx: &mut Cx<'_>,
-        shared: &mut Shared,
-        kind: Kind,
+        shared: &mut LinkShared,
+        kind: RecordKind,
         message: &[u8],
-    ) -> Result<(), Over> {
-        let message = message.try_into().map_err(|_| Breach)?;
-        if kind == Kind::Begin && !self.calls && self.future.is_none() {
+    ) -> Result<(), CloseCause> {
+        let message = message.try_into().map_err(|_| ProtocolViolation)?;
+        if kind == RecordKind::Begin && !self.calls && self.future.is_none() {
             let own = shared.hello();
             let purpose = self.purpose(shared);
-            let (keys, _, answer) = shared.secret.accept(cx.entropy, purpose, own, message).ok_or(Breach)?;
+            let (keys, _, answer) =
+                shared.secret.accept(cx.entropy, purpose, own, message).ok_or(ProtocolViolation)?;
             self.future = Some(keys);
-            self.outgoing.push(Kind::Accept, &answer);
-        } else if kind == Kind::Accept {
-            let (keys, _) = self.begun.take().and_then(|begun| begun.finish(message)).ok_or(Breach)?;
+            self.outgoing.push(RecordKind::Accept, &answer);
+        } else if kind == RecordKind::Accept {
+            let (keys, _) =
+                self.begun.take().and_then(|begun| begun.finish(message)).ok_or(ProtocolViolation)?;
             self.turn(cx.now, keys);
         } else {
-            return Err(Over::Breach);
+            return Err(CloseCause::Breach);
         }
         Ok(())
     }
@@ -277,12 +279,12 @@ impl Association {
 
     /// Records that the peer's host refuses datagrams on this path. If it has refused them on all paths for a while, and nothing
     /// has arrived meanwhile, the peer has exited. A peer that is merely stalled causes no refusals.
-    pub fn refused(&mut self, now: Mono, path: usize) -> Result<(), Over> {
+    pub fn refused(&mut self, now: Mono, path: usize) -> Result<(), CloseCause> {
         if let Some(path) = self.paths.get_mut(path) {
             path.refused(now);
         }
         let closed = !self.paths.is_empty() && self.paths.iter().all(|path| path.is_closed(&self.timers));
-        if closed { Err(Over::Closed) } else { Ok(()) }
+        if closed { Err(CloseCause::Closed) } else { Ok(()) }
     }
 
     fn heard(&self) -> Mono {
@@ -300,20 +302,20 @@ impl Association {
     }
 
     /// Handles expired timers.
-    pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut Shared) -> Result<(), Over> {
+    pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) -> Result<(), CloseCause> {
         let (now, timers, peer) = (cx.now, self.timers, self.peer);
         let silent = now.since(self.heard());
         if now >= self.dead_at() {
-            return Err(Over::Silent(silent));
+            return Err(CloseCause::Silent(silent));
         }
         if silent >= timers.warntime && !self.late {
             self.late = true;
-            shared.event(Event::Late { peer, silent });
+            shared.event(LinkEvent::Late { peer, silent });
         }
         for (n, path) in self.paths.iter_mut().enumerate() {
             if now >= path.silent_at(&timers) {
                 path.fall_silent(now);
-                shared.event(Event::Path { peer, path: n, works: false });
+                shared.event(LinkEvent::Path { peer, path: n, works: false });
             }
             if now >= path.keepalive_at {
                 path.owed = true;
@@ -333,16 +335,16 @@ impl Association {
         if now >= self.rekey_at() {
             let own = shared.hello();
             let purpose = self.purpose(shared);
-            let (begun, message) = shared.secret.begin(cx.entropy, purpose, own).ok_or(Breach)?;
+            let (begun, message) = shared.secret.begin(cx.entropy, purpose, own).ok_or(ProtocolViolation)?;
             self.begun = Some(begun);
-            self.outgoing.push(Kind::Begin, &message);
+            self.outgoing.push(RecordKind::Begin, &message);
         }
         Ok(())
     }
 
     fn rekey_at(&self) -> Mono {
         if self.calls && self.begun.is_none() {
-            self.keyed_at + Duration::from_secs(KEYS_SECONDS_MAX)
+            self.keyed_at + Duration::from_secs(REKEY_INTERVAL_S)
         } else {
             Mono::NEVER
         }
@@ -359,7 +361,7 @@ impl Association {
     }
 
     /// Returns the next datagram to send, and its path.
-    pub fn poll(&mut self, now: Mono, scratch: &mut Scratch) -> Option<(usize, Vec<u8>)> {
+    pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {
         let ready = self.active < self.paths.len() && self.outgoing.is_ready();
         // A segment also serves as a heartbeat.
         let owed =
@@ -376,7 +378,8 @@ impl Association {
         };
         let segment = segment.map(|sequence| (sequence, scratch.segment.as_slice()));
         let (stamp, echo, held_us) = self.paths.get_mut(path)?.leave(now, &self.timers);
-        let body = Body { stamp, echo, held_us, farewell: None, there: self.incoming.there(), segment };
+        let body =
+            DatagramBody { stamp, echo, held_us, farewell: None, there: self.incoming.there(), segment };
         // The acknowledgement counts only on its own path, because another path may be broken without this end knowing it yet.
         if body.write(&mut scratch.body) && path == self.ack_path {
             (self.unacknowledged, self.ack_now, self.ack_at) = (0, false, Mono::NEVER);
@@ -391,10 +394,16 @@ impl Association {
     }
 
     /// Builds the datagram that tells the peer that the association has ended.
-    pub fn farewell(&mut self, now: Mono, why: Farewell) -> Option<Vec<u8>> {
-        let there = Acknowledged { next: 0, ..Acknowledged::default() };
-        let body =
-            Body { stamp: now.as_nanos(), echo: 0, held_us: 0, farewell: Some(why), there, segment: None };
+    pub fn farewell(&mut self, now: Mono, why: CloseReason) -> Option<Vec<u8>> {
+        let there = SelectiveAck { next: 0, ..SelectiveAck::default() };
+        let body = DatagramBody {
+            stamp: now.as_nanos(),
+            echo: 0,
+            held_us: 0,
+            farewell: Some(why),
+            there,
+            segment: None,
+        };
         let mut bytes = Vec::new();
         body.write(&mut bytes);
         self.seal(&bytes)
@@ -429,13 +438,16 @@ impl Association {
 
 /// Buffers that are reused between datagrams.
 #[derive(Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct ScratchBuffers {
     body: Vec<u8>,
     segment: Vec<u8>,
 }
 
-impl Scratch {
+impl ScratchBuffers {
     pub fn new() -> Self {
-        Scratch { body: Vec::with_capacity(BODY_BYTES_MAX), segment: Vec::with_capacity(BODY_BYTES_MAX) }
+        ScratchBuffers {
+            body: Vec::with_capacity(BODY_BYTES_MAX),
+            segment: Vec::with_capacity(BODY_BYTES_MAX),
+        }
     }
 }

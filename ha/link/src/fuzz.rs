@@ -6,10 +6,10 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Incarnation, Mono, NodeId};
 
-use crate::{ClusterKey, Cx, Event, LinkConfig, Links, Peer, Timers};
+use crate::{ClusterKey, Cx, LinkConfig, LinkEvent, Links, PeerConfig, Timers};
 
 /// The maximum number of datagrams sent in reply to one. More indicates an endless loop.
-const ANSWERS_MAX: usize = 4096;
+const REPLIES_MAX: usize = 4096;
 
 fn address(id: u32) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, id as u8], 5405))
@@ -28,7 +28,7 @@ impl World {
         let mut random = SeededRandom::new(1);
         let now = Mono::from_nanos(1_000_000_000);
         let links = [1, 2].map(|me| {
-            let peers = vec![Peer { id: NodeId(3 - me), addresses: vec![address(3 - me)] }];
+            let peers = vec![PeerConfig { id: NodeId(3 - me), addresses: vec![address(3 - me)] }];
             let (key, timers) = (ClusterKey([3; 32]), Timers::default());
             let (me, incarnation) = (NodeId(me), Incarnation(1));
             let config = LinkConfig { cluster: "fuzz".into(), me, incarnation, key, peers, timers };
@@ -36,7 +36,7 @@ impl World {
         });
         let mut world = World { now, random, links, recorded: Vec::new() };
         world.carry();
-        let up = world.links.iter_mut().all(|l| matches!(l.poll_event(), Some(Event::Up { .. })));
+        let up = world.links.iter_mut().all(|l| matches!(l.poll_event(), Some(LinkEvent::Up { .. })));
         assert!(up, "a handshake without loss");
         world.links.iter_mut().for_each(|l| while l.poll_event().is_some() {});
         world
@@ -54,14 +54,14 @@ impl World {
     }
 
     /// Passes a datagram to the first node. Returns the number of datagrams that it sends in reply, and its events.
-    fn hit(&mut self, bytes: &[u8]) -> (usize, Vec<Event>) {
+    fn hit(&mut self, bytes: &[u8]) -> (usize, Vec<LinkEvent>) {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let [target, _] = &mut self.links;
         target.handle_datagram(&mut cx, 0, address(2), bytes);
         let mut answers = 0;
         while target.poll_datagram(&mut cx).is_some() {
             answers += 1;
-            assert!(answers < ANSWERS_MAX, "it never ends to answer");
+            assert!(answers < REPLIES_MAX, "it never ends to answer");
         }
         (answers, std::iter::from_fn(|| target.poll_event()).collect())
     }
@@ -71,7 +71,7 @@ impl World {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let sent = self.links[1].send(&mut cx, NodeId(1), b"still here");
         self.carry();
-        let message = Event::Message { peer: NodeId(2), bytes: b"still here".to_vec() };
+        let message = LinkEvent::Message { peer: NodeId(2), bytes: b"still here".to_vec() };
         sent.is_ok() && std::iter::from_fn(|| self.links[0].poll_event()).any(|e| e == message)
     }
 }

@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use crate::MESSAGE_BYTES_MAX;
-use crate::outgoing::Kind;
-use crate::wire::{Acknowledged, WINDOW_MAX};
+use crate::outgoing::RecordKind;
+use crate::wire::{SelectiveAck, WINDOW_MAX};
 
 /// The peer has violated the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Breach;
+pub(crate) struct ProtocolViolation;
 
 #[derive(Debug, Default)]
 pub(crate) struct Incoming {
@@ -19,7 +19,7 @@ pub(crate) struct Incoming {
     head: [u8; 4],
     head_len: usize,
     /// The partly received message: its kind, its total length, and the bytes so far.
-    piece: Option<(Kind, usize, Vec<u8>)>,
+    piece: Option<(RecordKind, usize, Vec<u8>)>,
 }
 
 impl Incoming {
@@ -28,11 +28,11 @@ impl Incoming {
         &mut self,
         sequence: u64,
         bytes: &[u8],
-        out: &mut impl FnMut(Kind, Vec<u8>),
-    ) -> Result<bool, Breach> {
+        out: &mut impl FnMut(RecordKind, Vec<u8>),
+    ) -> Result<bool, ProtocolViolation> {
         let Some(distance) = sequence.checked_sub(self.next) else { return Ok(false) };
         if distance >= WINDOW_MAX as u64 {
-            return Err(Breach);
+            return Err(ProtocolViolation);
         }
         if distance > 0 {
             let distance = distance as usize;
@@ -53,7 +53,11 @@ impl Incoming {
         Ok(true)
     }
 
-    fn feed(&mut self, mut bytes: &[u8], out: &mut impl FnMut(Kind, Vec<u8>)) -> Result<(), Breach> {
+    fn feed(
+        &mut self,
+        mut bytes: &[u8],
+        out: &mut impl FnMut(RecordKind, Vec<u8>),
+    ) -> Result<(), ProtocolViolation> {
         loop {
             if self.piece.is_none() {
                 let n = bytes.len().min(4 - self.head_len);
@@ -66,14 +70,14 @@ impl Incoming {
                 self.head_len = 0;
                 let head = u32::from_le_bytes(self.head);
                 let kind = match head >> 24 {
-                    0 => Kind::Message,
-                    1 => Kind::Begin,
-                    2 => Kind::Accept,
-                    _ => return Err(Breach),
+                    0 => RecordKind::Message,
+                    1 => RecordKind::Begin,
+                    2 => RecordKind::Accept,
+                    _ => return Err(ProtocolViolation),
                 };
                 let len = (head & 0x00ff_ffff) as usize;
                 if len > MESSAGE_BYTES_MAX {
-                    return Err(Breach);
+                    return Err(ProtocolViolation);
                 }
                 self.piece = Some((kind, len, Vec::with_capacity(len)));
             }
@@ -98,8 +102,8 @@ impl Incoming {
     }
 
     /// Returns the acknowledgement for the segments received so far.
-    pub fn there(&self) -> Acknowledged {
-        let mut there = Acknowledged { next: self.next, ..Acknowledged::default() };
+    pub fn there(&self) -> SelectiveAck {
+        let mut there = SelectiveAck { next: self.next, ..SelectiveAck::default() };
         for (n, _) in self.ahead.iter().enumerate().filter(|(_, s)| s.is_some()) {
             there.words[n / 64] |= 1 << (n % 64);
             there.len = n / 64 + 1;

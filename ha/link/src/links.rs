@@ -5,32 +5,33 @@ use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId};
 
-use crate::association::Scratch;
-use crate::noise::Secret;
-use crate::outgoing::Kind;
+use crate::association::ScratchBuffers;
+use crate::noise::ClusterSecret;
+use crate::outgoing::RecordKind;
 use crate::peer::Peer;
-use crate::shared::Shared;
-use crate::wire::{self, Farewell, Packet};
-use crate::{Cx, Datagram, Event, LinkConfig, MESSAGE_BYTES_MAX, PeerStatus, SendError};
+use crate::shared::LinkShared;
+use crate::wire::{self, CloseReason, Packet};
+use crate::{Cx, Datagram, LinkConfig, LinkEvent, LinkSendError, MESSAGE_BYTES_MAX, PeerStatus};
 
 /// One node's links to all its peers. The crate documentation describes how to drive it.
 #[derive(Debug)]
 pub struct Links {
-    shared: Shared,
+    shared: LinkShared,
     peers: Vec<Peer>,
     /// The round-robin position among the peers for sending.
     turn: usize,
-    scratch: Scratch,
+    scratch: ScratchBuffers,
     foreign: u64,
 }
 
 impl Links {
     /// Creates the links to every peer in `config`. They start connecting immediately.
     pub fn new(cx: &mut Cx<'_>, config: LinkConfig) -> Self {
-        let secret = Secret::new(config.key, config.cluster);
+        let secret = ClusterSecret::new(config.key, config.cluster);
         let index = cx.entropy.next_u64() as u32;
-        let shared = Shared::new(config.me, config.incarnation, config.timers, secret, index);
-        let mut links = Links { shared, peers: Vec::new(), turn: 0, scratch: Scratch::new(), foreign: 0 };
+        let shared = LinkShared::new(config.me, config.incarnation, config.timers, secret, index);
+        let mut links =
+            Links { shared, peers: Vec::new(), turn: 0, scratch: ScratchBuffers::new(), foreign: 0 };
         links.set_peers(cx, config.peers);
         links
     }
@@ -71,17 +72,17 @@ impl Links {
     }
 
     /// Queues a message for `peer`.
-    pub fn send(&mut self, cx: &mut Cx<'_>, peer: NodeId, bytes: &[u8]) -> Result<(), SendError> {
+    pub fn send(&mut self, cx: &mut Cx<'_>, peer: NodeId, bytes: &[u8]) -> Result<(), LinkSendError> {
         if bytes.len() > MESSAGE_BYTES_MAX {
-            return Err(SendError::TooLong(bytes.len()));
+            return Err(LinkSendError::TooLong(bytes.len()));
         }
         self.expire(cx);
         let to = self.peers.iter_mut().find(|p| p.id == peer);
-        let association = to.and_then(|p| p.association.as_mut()).ok_or(SendError::Down(peer))?;
+        let association = to.and_then(|p| p.association.as_mut()).ok_or(LinkSendError::Down(peer))?;
         if !association.outgoing.has_room(bytes.len()) {
-            return Err(SendError::Full(peer));
+            return Err(LinkSendError::Full(peer));
         }
-        association.outgoing.push(Kind::Message, bytes);
+        association.outgoing.push(RecordKind::Message, bytes);
         Ok(())
     }
 
@@ -126,21 +127,21 @@ impl Links {
     }
 
     /// Returns the next event, in order.
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<LinkEvent> {
         self.shared.next_event()
     }
 
     /// Replaces the set of peers. Associations with the remaining peers continue, even if their addresses change.
-    pub fn set_peers(&mut self, cx: &mut Cx<'_>, peers: Vec<crate::Peer>) {
+    pub fn set_peers(&mut self, cx: &mut Cx<'_>, peers: Vec<crate::PeerConfig>) {
         let (stay, gone) = std::mem::take(&mut self.peers)
             .into_iter()
             .partition(|old| peers.iter().any(|new| new.id == old.id));
         self.peers = stay;
         for mut peer in gone {
-            peer.part(cx.now, &mut self.shared, Farewell::Removed);
+            peer.part(cx.now, &mut self.shared, CloseReason::Removed);
             if peer.association.is_some() {
                 let why = "the configuration does not name it any more".into();
-                self.shared.event(Event::Down { peer: peer.id, why });
+                self.shared.event(LinkEvent::Down { peer: peer.id, why });
             }
         }
         for new in peers {
@@ -160,7 +161,7 @@ impl Links {
     /// caller should still send the remaining datagrams, which are repeated for `deadtime` if the links are still driven.
     pub fn close(&mut self, cx: &mut Cx<'_>) {
         for mut peer in std::mem::take(&mut self.peers) {
-            peer.part(cx.now, &mut self.shared, Farewell::Closing);
+            peer.part(cx.now, &mut self.shared, CloseReason::Closing);
         }
     }
 

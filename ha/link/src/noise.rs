@@ -14,7 +14,9 @@ use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, HandshakeState, StatelessTransportState};
 use subtle::ConstantTimeEq;
 
-use crate::wire::{self, CODE, DATAGRAM_BYTES_MAX, HELLO, NOISE, SEALED_HEAD};
+use crate::wire::{
+    self, DATAGRAM_BYTES_MAX, HELLO_BYTES, NOISE_MESSAGE_BYTES, SEALED_HEADER_BYTES, TAG_BYTES,
+};
 use crate::{ClusterKey, Timers};
 
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
@@ -22,9 +24,9 @@ const LABEL: &[u8] = b"plinth link 1";
 
 /// The random bytes for one ephemeral key.
 #[derive(Clone)]
-struct Drawn(Option<[u8; 32]>);
+struct EphemeralSeed(Option<[u8; 32]>);
 
-impl Random for Drawn {
+impl Random for EphemeralSeed {
     fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), snow::Error> {
         let drawn = self.0.take().ok_or(snow::Error::Rng)?;
         out.copy_from_slice(drawn.get(..out.len()).ok_or(snow::Error::Rng)?);
@@ -32,7 +34,7 @@ impl Random for Drawn {
     }
 }
 
-impl CryptoResolver for Drawn {
+impl CryptoResolver for EphemeralSeed {
     fn resolve_rng(&self) -> Option<Box<dyn Random>> {
         Some(Box::new(self.clone()))
     }
@@ -58,7 +60,7 @@ pub fn handshake(
     let mut drawn = [0; 32];
     entropy.fill(&mut drawn);
     let params: NoiseParams = PATTERN.parse().ok()?;
-    let builder = Builder::with_resolver(params, Box::new(Drawn(Some(drawn))));
+    let builder = Builder::with_resolver(params, Box::new(EphemeralSeed(Some(drawn))));
     let builder = builder.prologue(prologue).and_then(|b| b.psk(0, &key.0)).ok()?;
     if begins { builder.build_initiator() } else { builder.build_responder() }.ok()
 }
@@ -75,10 +77,10 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    fn bytes(self) -> [u8; HELLO] {
+    fn bytes(self) -> [u8; HELLO_BYTES] {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX).to_le_bytes();
         let Timers { keepalive, warntime, deadtime } = self.timers;
-        let mut b = [0; HELLO];
+        let mut b = [0; HELLO_BYTES];
         b[..4].copy_from_slice(&self.index.to_le_bytes());
         b[4..12].copy_from_slice(&self.incarnation.0.to_le_bytes());
         for (to, time) in b[12..].chunks_exact_mut(4).zip([keepalive, warntime, deadtime]) {
@@ -87,7 +89,7 @@ impl Hello {
         b
     }
 
-    fn parse(b: &[u8; HELLO]) -> Self {
+    fn parse(b: &[u8; HELLO_BYTES]) -> Self {
         let number =
             |at: usize, len: usize| b[at..at + len].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b));
         let ms = |at| Duration::from_millis(number(at, 4));
@@ -101,7 +103,7 @@ impl Hello {
 
 /// The context that a handshake is bound to. It must be identical at both ends.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Purpose {
+pub(crate) struct HandshakeContext {
     /// The initiator.
     pub from: NodeId,
     /// The responder.
@@ -113,41 +115,46 @@ pub(crate) struct Purpose {
 }
 
 /// The cluster key and the key derived from it.
-pub(crate) struct Secret {
+pub(crate) struct ClusterSecret {
     key: ClusterKey,
     cluster: String,
     code_key: [u8; 32],
     hash: Box<dyn Hash>,
 }
 
-impl std::fmt::Debug for Secret {
+impl std::fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Secret(***)")
     }
 }
 
-impl Secret {
+impl ClusterSecret {
     pub fn new(key: ClusterKey, cluster: String) -> Self {
         let mut hash =
             DefaultResolver.resolve_hash(&HashChoice::Blake2s).expect("snow is built with BLAKE2s");
         let mut code_key = [0; 32];
         hash.hmac(&key.0, &[LABEL, b" code ", cluster.as_bytes()].concat(), &mut code_key);
-        Secret { key, cluster, code_key, hash }
+        ClusterSecret { key, cluster, code_key, hash }
     }
 
     /// Computes the authentication code of a handshake datagram.
-    pub fn code(&mut self, covered: &[u8]) -> [u8; CODE] {
+    pub fn code(&mut self, covered: &[u8]) -> [u8; TAG_BYTES] {
         let mut out = [0; 32];
         self.hash.hmac(&self.code_key, covered, &mut out);
         std::array::from_fn(|i| out[i])
     }
 
     /// Whether `code` proves that the sender of `covered` has the key.
-    pub fn is_code(&mut self, covered: &[u8], code: &[u8; CODE]) -> bool {
+    pub fn is_code(&mut self, covered: &[u8], code: &[u8; TAG_BYTES]) -> bool {
         self.code(covered).ct_eq(code).into()
     }
 
-    fn build(&self, entropy: &mut dyn Entropy, purpose: Purpose, begins: bool) -> Option<HandshakeState> {
+    fn build(
+        &self,
+        entropy: &mut dyn Entropy,
+        purpose: HandshakeContext,
+        begins: bool,
+    ) -> Option<HandshakeState> {
         let mut prologue = LABEL.to_vec();
         prologue.extend(purpose.from.0.to_le_bytes());
         prologue.extend(purpose.to.0.to_le_bytes());
@@ -161,80 +168,80 @@ impl Secret {
     pub fn begin(
         &self,
         entropy: &mut dyn Entropy,
-        purpose: Purpose,
+        purpose: HandshakeContext,
         own: Hello,
-    ) -> Option<(Begun, [u8; NOISE])> {
+    ) -> Option<(PendingHandshake, [u8; NOISE_MESSAGE_BYTES])> {
         let mut noise = self.build(entropy, purpose, true)?;
-        let mut message = [0; NOISE];
+        let mut message = [0; NOISE_MESSAGE_BYTES];
         let n = noise.write_message(&own.bytes(), &mut message).ok()?;
-        (n == NOISE).then_some((Begun { noise, own: own.index }, message))
+        (n == NOISE_MESSAGE_BYTES).then_some((PendingHandshake { noise, own: own.index }, message))
     }
 
     /// Processes the first handshake message and builds the second.
     pub fn accept(
         &self,
         entropy: &mut dyn Entropy,
-        purpose: Purpose,
+        purpose: HandshakeContext,
         own: Hello,
-        first: &[u8; NOISE],
-    ) -> Option<(Keys, Hello, [u8; NOISE])> {
+        first: &[u8; NOISE_MESSAGE_BYTES],
+    ) -> Option<(SessionKeys, Hello, [u8; NOISE_MESSAGE_BYTES])> {
         let mut noise = self.build(entropy, purpose, false)?;
-        let mut theirs = [0; HELLO];
-        noise.read_message(first, &mut theirs).ok().filter(|n| *n == HELLO)?;
+        let mut theirs = [0; HELLO_BYTES];
+        noise.read_message(first, &mut theirs).ok().filter(|n| *n == HELLO_BYTES)?;
         let theirs = Hello::parse(&theirs);
-        let mut message = [0; NOISE];
-        noise.write_message(&own.bytes(), &mut message).ok().filter(|n| *n == NOISE)?;
+        let mut message = [0; NOISE_MESSAGE_BYTES];
+        noise.write_message(&own.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;
         let noise = noise.into_stateless_transport_mode().ok()?;
-        Some((Keys { noise, own: own.index, theirs: theirs.index }, theirs, message))
+        Some((SessionKeys { noise, own: own.index, theirs: theirs.index }, theirs, message))
     }
 }
 
 /// A handshake that waits for its second message.
-pub(crate) struct Begun {
+pub(crate) struct PendingHandshake {
     noise: HandshakeState,
     /// The key index that this end offered.
     pub own: u32,
 }
 
-impl std::fmt::Debug for Begun {
+impl std::fmt::Debug for PendingHandshake {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Begun(***)")
     }
 }
 
-impl Begun {
+impl PendingHandshake {
     /// Completes the handshake with the second message.
-    pub fn finish(mut self, second: &[u8; NOISE]) -> Option<(Keys, Hello)> {
-        let mut theirs = [0; HELLO];
-        self.noise.read_message(second, &mut theirs).ok().filter(|n| *n == HELLO)?;
+    pub fn finish(mut self, second: &[u8; NOISE_MESSAGE_BYTES]) -> Option<(SessionKeys, Hello)> {
+        let mut theirs = [0; HELLO_BYTES];
+        self.noise.read_message(second, &mut theirs).ok().filter(|n| *n == HELLO_BYTES)?;
         let theirs = Hello::parse(&theirs);
         let noise = self.noise.into_stateless_transport_mode().ok()?;
-        Some((Keys { noise, own: self.own, theirs: theirs.index }, theirs))
+        Some((SessionKeys { noise, own: self.own, theirs: theirs.index }, theirs))
     }
 }
 
 /// The session keys for both directions.
-pub(crate) struct Keys {
+pub(crate) struct SessionKeys {
     noise: StatelessTransportState,
     /// The key index that the peer's datagrams carry.
     pub own: u32,
     theirs: u32,
 }
 
-impl std::fmt::Debug for Keys {
+impl std::fmt::Debug for SessionKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Keys(***)")
     }
 }
 
-impl Keys {
+impl SessionKeys {
     /// Encrypts `body` into a datagram. `number` must never repeat for the same keys.
     pub fn seal(&self, number: u64, body: &[u8]) -> Option<Vec<u8>> {
         let head = wire::sealed_head(self.theirs, number);
-        let mut datagram = vec![0; SEALED_HEAD + body.len() + CODE];
-        datagram[..SEALED_HEAD].copy_from_slice(&head);
+        let mut datagram = vec![0; SEALED_HEADER_BYTES + body.len() + TAG_BYTES];
+        datagram[..SEALED_HEADER_BYTES].copy_from_slice(&head);
         self.noise
-            .write_message_with_additional_data(number, &head, body, &mut datagram[SEALED_HEAD..])
+            .write_message_with_additional_data(number, &head, body, &mut datagram[SEALED_HEADER_BYTES..])
             .ok()?;
         Some(datagram)
     }

@@ -16,20 +16,20 @@ use std::time::Duration;
 use base::Mono;
 
 use crate::QUEUE_BYTES_MAX;
-use crate::wire::{Acknowledged, SEGMENT_BYTES_MAX, WINDOW_MAX};
+use crate::wire::{SEGMENT_BYTES_MAX, SelectiveAck, WINDOW_MAX};
 
-const WINDOW_FIRST: usize = 32;
+const INITIAL_WINDOW: usize = 32;
 const WINDOW_MIN: usize = 4;
 /// The number of later segments that must overtake a segment before it counts as lost.
-const OVERTAKEN: u64 = 3;
+const REORDER_THRESHOLD: u64 = 3;
 /// The maximum number of times that the retransmission timeout is doubled.
 const BACKOFF_MAX: u32 = 4;
 /// An empty queue frees its buffer if that is larger than this.
-const KEPT_BYTES: usize = 64 * 1024;
+const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The type of a record in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RecordKind {
     Message = 0,
     /// The first message of a rekey handshake.
     Begin = 1,
@@ -38,7 +38,7 @@ pub(crate) enum Kind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum SegmentState {
     Flying,
     Lost,
     Arrived,
@@ -49,7 +49,7 @@ struct Segment {
     /// The stream offset of the segment's first byte.
     start: u64,
     len: usize,
-    state: State,
+    state: SegmentState,
     /// The segment's position in transmission order, counting retransmissions.
     order: u64,
 }
@@ -90,7 +90,7 @@ impl Outgoing {
             flying: 0,
             lost: 0,
             order: 0,
-            window: WINDOW_FIRST,
+            window: INITIAL_WINDOW,
             threshold: WINDOW_MAX,
             credit: 0,
             recovery: 0,
@@ -112,7 +112,7 @@ impl Outgoing {
     }
 
     /// Appends a record to the stream.
-    pub fn push(&mut self, kind: Kind, bytes: &[u8]) {
+    pub fn push(&mut self, kind: RecordKind, bytes: &[u8]) {
         let head = (kind as u32) << 24 | bytes.len() as u32;
         self.bytes.extend(head.to_le_bytes());
         self.bytes.extend(bytes);
@@ -136,19 +136,19 @@ impl Outgoing {
         let index = if self.lost > 0 {
             self.lost -= 1;
             self.repetitions += 1;
-            let index = self.segments.iter().position(|s| s.state == State::Lost)?;
+            let index = self.segments.iter().position(|s| s.state == SegmentState::Lost)?;
             self.repeated = self.first + self.segments.len() as u64;
             index
         } else {
             let start = self.cut_until();
             let len = (self.base + self.bytes.len() as u64 - start).min(SEGMENT_BYTES_MAX as u64) as usize;
-            self.segments.push_back(Segment { start, len, state: State::Flying, order: 0 });
+            self.segments.push_back(Segment { start, len, state: SegmentState::Flying, order: 0 });
             self.segments.len() - 1
         };
         self.order += 1;
         self.flying += 1;
         let segment = self.segments.get_mut(index)?;
-        (segment.state, segment.order) = (State::Flying, self.order);
+        (segment.state, segment.order) = (SegmentState::Flying, self.order);
         let from = (segment.start - self.base) as usize;
         let (a, b) = self.bytes.as_slices();
         out.clear();
@@ -164,7 +164,7 @@ impl Outgoing {
     }
 
     /// Processes an acknowledgement. Returns false if it covers segments that were never sent.
-    pub fn acknowledged(&mut self, now: Mono, timeout: Duration, there: &Acknowledged) -> bool {
+    pub fn acknowledged(&mut self, now: Mono, timeout: Duration, there: &SelectiveAck) -> bool {
         let end = self.first + self.segments.len() as u64;
         if there.next > end {
             return false;
@@ -178,14 +178,14 @@ impl Outgoing {
         }
         self.bytes.drain(..bytes.min(self.bytes.len()));
         self.base += bytes as u64;
-        if self.bytes.is_empty() && self.bytes.capacity() > KEPT_BYTES {
+        if self.bytes.is_empty() && self.bytes.capacity() > RETAINED_BUFFER_BYTES {
             self.bytes = VecDeque::new();
         }
         if there.next == self.first {
             for n in (0..64 * there.len).filter(|n| there.words[n / 64] >> (n % 64) & 1 == 1) {
                 let Some(segment) = self.segments.get_mut(n) else { return false };
                 let (state, order) = (segment.state, segment.order);
-                segment.state = State::Arrived;
+                segment.state = SegmentState::Arrived;
                 newest = newest.max(self.arrived(state, order, &mut newly));
             }
         }
@@ -202,11 +202,11 @@ impl Outgoing {
     }
 
     /// Accounts for an acknowledged segment. Returns its transmission order, or 0 if it was already acknowledged.
-    fn arrived(&mut self, state: State, order: u64, newly: &mut usize) -> u64 {
+    fn arrived(&mut self, state: SegmentState, order: u64, newly: &mut usize) -> u64 {
         match state {
-            State::Flying => self.flying -= 1,
-            State::Lost => self.lost -= 1,
-            State::Arrived => return 0,
+            SegmentState::Flying => self.flying -= 1,
+            SegmentState::Lost => self.lost -= 1,
+            SegmentState::Arrived => return 0,
         }
         *newly += 1;
         order
@@ -232,8 +232,8 @@ impl Outgoing {
     fn overtaken(&mut self, newest: u64) {
         let mut answered = true;
         for segment in &mut self.segments {
-            if segment.state == State::Flying && segment.order + OVERTAKEN <= newest {
-                segment.state = State::Lost;
+            if segment.state == SegmentState::Flying && segment.order + REORDER_THRESHOLD <= newest {
+                segment.state = SegmentState::Lost;
                 self.flying -= 1;
                 self.lost += 1;
                 answered &= segment.order <= self.recovery;
@@ -265,13 +265,13 @@ impl Outgoing {
     /// Retransmits everything in flight, because the path has changed.
     pub fn moved(&mut self) {
         self.threshold = WINDOW_MAX;
-        self.again(WINDOW_FIRST);
+        self.again(INITIAL_WINDOW);
         self.backoff = 0;
     }
 
     fn again(&mut self, window: usize) {
-        for segment in self.segments.iter_mut().filter(|s| s.state == State::Flying) {
-            segment.state = State::Lost;
+        for segment in self.segments.iter_mut().filter(|s| s.state == SegmentState::Flying) {
+            segment.state = SegmentState::Lost;
         }
         self.lost += std::mem::take(&mut self.flying);
         (self.window, self.credit, self.recovery) = (window, 0, self.order);

@@ -8,17 +8,17 @@ use std::time::Duration;
 use base::Mono;
 
 use crate::Timers;
-use crate::wire::Body;
+use crate::wire::DatagramBody;
 
 /// How long an acknowledgement waits to be piggybacked. This is added to the retransmission timeout.
 pub(crate) const ACK_DELAY: Duration = Duration::from_millis(5);
-const TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const RTO_MIN: Duration = Duration::from_millis(10);
 /// The cap on the retransmission timeout. Datagrams that queued in a stalled peer's socket look like a slow network, which must
 /// not inflate the timeout further.
-const TIMEOUT_MAX: Duration = Duration::from_millis(250);
+const RTO_MAX: Duration = Duration::from_millis(250);
 
 /// If a host refuses datagrams for this long, and for at least two heartbeat intervals, its node has exited.
-const REFUSAL: Duration = Duration::from_millis(300);
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the silence after which a path is abandoned: a few heartbeats, and well before the peer is declared dead.
 pub(crate) fn patience(timers: &Timers) -> Duration {
@@ -70,7 +70,7 @@ impl Path {
     }
 
     /// Records a datagram that arrived on this path.
-    pub fn heard(&mut self, now: Mono, timers: &Timers, body: &Body<'_>) {
+    pub fn heard(&mut self, now: Mono, timers: &Timers, body: &DatagramBody<'_>) {
         self.heard = now;
         if body.stamp > self.stamp {
             (self.stamp, self.stamp_at) = (body.stamp, now);
@@ -113,7 +113,7 @@ impl Path {
     /// Returns the retransmission timeout.
     pub fn timeout(&self, timers: &Timers) -> Duration {
         let known = self.rtt.map_or(timers.keepalive, |(rtt, deviation)| rtt + deviation * 4);
-        known.min(timers.deadtime / 2).min(TIMEOUT_MAX).max(TIMEOUT_MIN) + ACK_DELAY
+        known.min(timers.deadtime / 2).min(RTO_MAX).max(RTO_MIN) + ACK_DELAY
     }
 
     /// Whether the path is fit to carry messages.
@@ -146,7 +146,8 @@ impl Path {
 
     /// Whether the host has refused datagrams on this path for long enough.
     pub fn is_closed(&self, timers: &Timers) -> bool {
-        self.refused.is_some_and(|(first, last)| last.since(first) >= REFUSAL.max(timers.keepalive * 2))
+        self.refused
+            .is_some_and(|(first, last)| last.since(first) >= REFUSAL_TIMEOUT.max(timers.keepalive * 2))
     }
 
     /// Marks the path as down after too long a silence.

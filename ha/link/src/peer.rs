@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId};
 
-use crate::association::{Association, Over, Scratch};
-use crate::noise::{Begun, Hello, Purpose};
-use crate::shared::Shared;
-use crate::wire::{DATAGRAM_BYTES_MAX, Farewell, Plain};
-use crate::{Cx, Event, PeerStatus};
+use crate::association::{Association, CloseCause, ScratchBuffers};
+use crate::noise::{HandshakeContext, Hello, PendingHandshake};
+use crate::shared::LinkShared;
+use crate::wire::{CloseReason, DATAGRAM_BYTES_MAX, HandshakePacket};
+use crate::{Cx, LinkEvent, PeerStatus};
 
 /// The interval between calls backs off up to this many heartbeat intervals.
 const CALL_KEEPALIVES_MAX: u32 = 4;
@@ -43,7 +43,7 @@ pub(crate) struct Peer {
     refused: Option<Incarnation>,
     /// The nonce that a fresh reply must carry. It changes after each use.
     challenge: u64,
-    begun: Option<(Begun, u64)>,
+    begun: Option<(PendingHandshake, u64)>,
     called_at: Mono,
     call_at: Mono,
     interval: Duration,
@@ -53,7 +53,7 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub fn new(cx: &mut Cx<'_>, shared: &mut Shared, id: NodeId, addresses: Vec<SocketAddr>) -> Self {
+    pub fn new(cx: &mut Cx<'_>, shared: &mut LinkShared, id: NodeId, addresses: Vec<SocketAddr>) -> Self {
         let mut peer = Peer {
             id,
             addresses,
@@ -74,16 +74,20 @@ impl Peer {
         peer
     }
 
-    fn calls(&self, shared: &Shared) -> bool {
+    fn calls(&self, shared: &LinkShared) -> bool {
         shared.me < self.id
     }
 
     /// Requests an association on every path, if a call is due.
-    fn call(&mut self, now: Mono, shared: &mut Shared) {
+    fn call(&mut self, now: Mono, shared: &mut LinkShared) {
         if now < self.call_at {
             return;
         }
-        let said = if self.calls(shared) { Plain::Call { nonce: self.challenge } } else { Plain::Knock };
+        let said = if self.calls(shared) {
+            HandshakePacket::Call { nonce: self.challenge }
+        } else {
+            HandshakePacket::Knock
+        };
         for (path, to) in self.addresses.iter().enumerate() {
             shared.say(self.id, path, *to, &said);
         }
@@ -91,25 +95,32 @@ impl Peer {
         self.wait(now, shared);
     }
 
-    fn wait(&mut self, now: Mono, shared: &Shared) {
+    fn wait(&mut self, now: Mono, shared: &LinkShared) {
         self.call_at = now + self.interval;
         self.interval = (self.interval * 2).min(shared.timers.keepalive * CALL_KEEPALIVES_MAX);
     }
 
     /// Handles a handshake datagram whose authentication code has been verified.
-    pub fn handle_plain(&mut self, cx: &mut Cx<'_>, shared: &mut Shared, path: usize, said: &Plain) {
+    pub fn handle_plain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        shared: &mut LinkShared,
+        path: usize,
+        said: &HandshakePacket,
+    ) {
         let Some(&to) = self.addresses.get(path) else { return };
         match (said, self.calls(shared)) {
-            (Plain::Knock, true) => {
+            (HandshakePacket::Knock, true) => {
                 self.call_at = self.call_at.min(self.called_at + shared.timers.keepalive);
                 self.call(cx.now, shared);
             }
-            (Plain::Call { nonce }, false) => {
+            (HandshakePacket::Call { nonce }, false) => {
                 let held = self.candidate.as_ref().or(self.association.as_ref()).map_or(0, |a| a.id);
-                let ready = Plain::Ready { nonce: *nonce, token: self.challenge, association: held };
+                let ready =
+                    HandshakePacket::Ready { nonce: *nonce, token: self.challenge, association: held };
                 shared.say(self.id, path, to, &ready);
             }
-            (Plain::Ready { nonce, token, association }, true) if *nonce == self.challenge => {
+            (HandshakePacket::Ready { nonce, token, association }, true) if *nonce == self.challenge => {
                 self.challenge = cx.entropy.next_u64();
                 if self.association.as_ref().is_some_and(|a| a.id == *association) {
                     (self.call_at, self.interval) = (Mono::NEVER, shared.timers.keepalive);
@@ -117,17 +128,19 @@ impl Peer {
                 }
                 let own = shared.hello();
                 shared.handshakes += 1;
-                let purpose = Purpose { from: shared.me, to: self.id, association: *token, generation: 0 };
+                let purpose =
+                    HandshakeContext { from: shared.me, to: self.id, association: *token, generation: 0 };
                 if let Some((begun, noise)) = shared.secret.begin(cx.entropy, purpose, own) {
                     self.begun = Some((begun, *token));
-                    shared.say(self.id, path, to, &Plain::Begin { token: *token, noise });
+                    shared.say(self.id, path, to, &HandshakePacket::Begin { token: *token, noise });
                     self.wait(cx.now, shared);
                 }
             }
-            (Plain::Begin { token, noise }, false) if *token == self.challenge => {
+            (HandshakePacket::Begin { token, noise }, false) if *token == self.challenge => {
                 let own = shared.hello();
                 shared.handshakes += 1;
-                let purpose = Purpose { from: self.id, to: shared.me, association: *token, generation: 0 };
+                let purpose =
+                    HandshakeContext { from: self.id, to: shared.me, association: *token, generation: 0 };
                 let accepted = shared.secret.accept(cx.entropy, purpose, own, noise);
                 let Some((keys, theirs, noise)) = accepted else { return };
                 self.challenge = cx.entropy.next_u64();
@@ -136,10 +149,10 @@ impl Peer {
                     let theirs = Hello { timers: theirs.timers.slower(shared.timers), ..theirs };
                     let new = Association::new(cx.now, *token, self.id, keys, theirs, path, paths);
                     self.candidate = Some(Box::new(new));
-                    shared.say(self.id, path, to, &Plain::Accept { token: *token, noise });
+                    shared.say(self.id, path, to, &HandshakePacket::Accept { token: *token, noise });
                 }
             }
-            (Plain::Accept { token, noise }, true) => {
+            (HandshakePacket::Accept { token, noise }, true) => {
                 let Some((begun, _)) = self.begun.take_if(|(_, asked)| asked == token) else { return };
                 let Some((keys, theirs)) = begun.finish(noise) else { return };
                 if self.is_current(shared, (path, to), theirs.incarnation) {
@@ -150,8 +163,8 @@ impl Peer {
                 }
             }
             // A replay either names an incarnation that this node has passed by now, or repeats what is still true.
-            (Plain::Outdated { latest }, _) if Incarnation(*latest) > shared.incarnation => {
-                shared.event(Event::Outdated { peer: self.id, latest: Incarnation(*latest) });
+            (HandshakePacket::Outdated { latest }, _) if Incarnation(*latest) > shared.incarnation => {
+                shared.event(LinkEvent::Outdated { peer: self.id, latest: Incarnation(*latest) });
             }
             _ => {}
         }
@@ -160,33 +173,33 @@ impl Peer {
     /// Checks the peer's incarnation. Incarnations only increase, so an older one is a leftover or another node with the same ID.
     fn is_current(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut LinkShared,
         (path, to): (usize, SocketAddr),
         incarnation: Incarnation,
     ) -> bool {
         let current = incarnation >= self.highest;
         let refused = (!current).then_some(incarnation);
         if std::mem::replace(&mut self.refused, refused) != refused && !current {
-            shared.event(Event::Refused { peer: self.id, incarnation, latest: self.highest });
+            shared.event(LinkEvent::Refused { peer: self.id, incarnation, latest: self.highest });
         }
         // While the later incarnation is connected, the caller is a second host with the same ID, and must not overtake it.
         if !current && self.association.is_none() {
-            shared.say(self.id, path, to, &Plain::Outdated { latest: self.highest.0 });
+            shared.say(self.id, path, to, &HandshakePacket::Outdated { latest: self.highest.0 });
         }
         current
     }
 
-    fn establish(&mut self, shared: &mut Shared, new: Box<Association>) {
+    fn establish(&mut self, shared: &mut LinkShared, new: Box<Association>) {
         if let Some(old) = self.association.take() {
             let why = if old.incarnation == new.incarnation {
                 "it had lost the connection and began a new one"
             } else {
                 "it was started again"
             };
-            shared.event(Event::Down { peer: self.id, why: why.into() });
+            shared.event(LinkEvent::Down { peer: self.id, why: why.into() });
         }
         self.highest = new.incarnation;
-        shared.event(Event::Up { peer: self.id, incarnation: new.incarnation });
+        shared.event(LinkEvent::Up { peer: self.id, incarnation: new.incarnation });
         self.association = Some(new);
         self.call_at = Mono::NEVER;
         self.interval = shared.timers.keepalive;
@@ -201,7 +214,7 @@ impl Peer {
     pub fn handle_sealed(
         &mut self,
         cx: &mut Cx<'_>,
-        shared: &mut Shared,
+        shared: &mut LinkShared,
         path: usize,
         (index, number): (u32, u64),
         (head, sealed): (&[u8], &[u8]),
@@ -222,7 +235,7 @@ impl Peer {
     }
 
     /// Reports that nothing listens at the peer's address on `path`, according to its host.
-    pub fn refused(&mut self, cx: &mut Cx<'_>, shared: &mut Shared, path: usize) {
+    pub fn refused(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, path: usize) {
         if let Some(association) = &mut self.association
             && let Err(over) = association.refused(cx.now, path)
         {
@@ -230,17 +243,21 @@ impl Peer {
         }
     }
 
-    fn over(&mut self, cx: &mut Cx<'_>, shared: &mut Shared, over: Over) {
+    fn over(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, over: CloseCause) {
         let (why, farewell) = match over {
-            Over::Silent(silent) => {
-                (format!("it was not heard for {} ms", silent.as_millis()), Some(Farewell::Unheard))
+            CloseCause::Silent(silent) => {
+                (format!("it was not heard for {} ms", silent.as_millis()), Some(CloseReason::Unheard))
             }
-            Over::Closed => ("its machine answers, and it has ended there".into(), Some(Farewell::Unheard)),
-            Over::Breach => ("it broke the protocol of the link".into(), Some(Farewell::Breach)),
-            Over::Said(Farewell::Closing) => ("it said good-bye".into(), None),
-            Over::Said(Farewell::Unheard) => ("it does not hear this node".into(), None),
-            Over::Said(Farewell::Removed) => ("its configuration does not name this node".into(), None),
-            Over::Said(Farewell::Breach) => {
+            CloseCause::Closed => {
+                ("its machine answers, and it has ended there".into(), Some(CloseReason::Unheard))
+            }
+            CloseCause::Breach => ("it broke the protocol of the link".into(), Some(CloseReason::Breach)),
+            CloseCause::Said(CloseReason::Closing) => ("it said good-bye".into(), None),
+            CloseCause::Said(CloseReason::Unheard) => ("it does not hear this node".into(), None),
+            CloseCause::Said(CloseReason::Removed) => {
+                ("its configuration does not name this node".into(), None)
+            }
+            CloseCause::Said(CloseReason::Breach) => {
                 ("it says that this node broke the protocol of the link".into(), None)
             }
         };
@@ -248,7 +265,7 @@ impl Peer {
             self.part(cx.now, shared, farewell);
         }
         if self.association.take().is_some() {
-            shared.event(Event::Down { peer: self.id, why });
+            shared.event(LinkEvent::Down { peer: self.id, why });
         }
         self.interval = shared.timers.keepalive;
         self.call_at = self.called_at + self.interval;
@@ -256,7 +273,7 @@ impl Peer {
     }
 
     /// Tells the peer that its association and any candidate have ended.
-    pub fn part(&mut self, now: Mono, shared: &mut Shared, why: Farewell) {
+    pub fn part(&mut self, now: Mono, shared: &mut LinkShared, why: CloseReason) {
         for association in [&mut self.association, &mut self.candidate].into_iter().flatten() {
             if let Some(bytes) = association.farewell(now, why) {
                 shared.part(now, self.id, &self.addresses, &bytes);
@@ -278,7 +295,7 @@ impl Peer {
         self.due = association.min(self.dead).min(self.call_at);
     }
 
-    pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut Shared) {
+    pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) {
         self.candidate.take_if(|a| a.dead_at() <= cx.now);
         if let Some(association) = &mut self.association
             && let Err(over) = association.tick(cx, shared)
@@ -293,7 +310,7 @@ impl Peer {
         self.due
     }
 
-    pub fn poll(&mut self, now: Mono, scratch: &mut Scratch) -> Option<(usize, Vec<u8>)> {
+    pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {
         let said = self.association.as_mut()?.poll(now, scratch)?;
         self.changed();
         Some(said)

@@ -2,17 +2,17 @@
 
 const WORDS: usize = 32;
 /// The size of the reordering window. Older datagrams count as already seen.
-const SPAN: u64 = 64 * WORDS as u64;
+const WINDOW_SIZE: u64 = 64 * WORDS as u64;
 
 /// A sliding window over datagram numbers, as in RFC 4303 3.4.3.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Replay {
+pub(crate) struct ReplayWindow {
     /// One more than the highest number seen.
     end: u64,
     seen: [u64; WORDS],
 }
 
-impl Replay {
+impl ReplayWindow {
     fn place(number: u64) -> (usize, u64) {
         ((number / 64) as usize % WORDS, 1 << (number % 64))
     }
@@ -20,7 +20,7 @@ impl Replay {
     /// Whether `number` is known not to have been received yet.
     pub fn is_new(&self, number: u64) -> bool {
         let (word, bit) = Self::place(number);
-        number >= self.end || (self.end - number <= SPAN - 64 && self.seen[word] & bit == 0)
+        number >= self.end || (self.end - number <= WINDOW_SIZE - 64 && self.seen[word] & bit == 0)
     }
 
     /// Records the number of an authentic datagram.
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn each_number_counts_once_and_old_ones_never() {
         let mut random = SeededRandom::new(1);
-        let (mut replay, mut seen, mut top) = (Replay::default(), BTreeSet::new(), 0_u64);
+        let (mut replay, mut seen, mut top) = (ReplayWindow::default(), BTreeSet::new(), 0_u64);
         let mut taken = 0;
         for _ in 0..200_000 {
             let number = match random.below(1000) {
@@ -59,7 +59,10 @@ mod tests {
             };
             let new = replay.is_new(number);
             assert!(!new || !seen.contains(&number), "{number} twice, the top is {top}");
-            assert!(new || seen.contains(&number) || top - number >= SPAN - 64, "{number} refused at {top}");
+            assert!(
+                new || seen.contains(&number) || top - number >= WINDOW_SIZE - 64,
+                "{number} refused at {top}"
+            );
             if new {
                 replay.mark(number);
                 seen.insert(number);
@@ -72,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_greatest_number_does_no_harm() {
-        let mut replay = Replay::default();
+        let mut replay = ReplayWindow::default();
         replay.mark(u64::MAX - 1);
         assert!(!replay.is_new(u64::MAX - 1) && !replay.is_new(3) && replay.is_new(u64::MAX));
     }

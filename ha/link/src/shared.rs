@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId};
 
-use crate::noise::{Hello, Secret};
-use crate::wire::{self, Plain};
-use crate::{Datagram, Event, MESSAGE_BYTES_MAX, Timers};
+use crate::noise::{ClusterSecret, Hello};
+use crate::wire::{self, HandshakePacket};
+use crate::{Datagram, LinkEvent, MESSAGE_BYTES_MAX, Timers};
 
 /// The maximum number of queued handshake and close datagrams. Further ones are dropped, as a network might do.
 const DATAGRAMS_MAX: usize = 256;
@@ -19,7 +19,7 @@ const EVENT_BYTES_MAX: usize = 16 * MESSAGE_BYTES_MAX;
 
 /// A close notification. It is repeated because it is never acknowledged.
 #[derive(Debug)]
-struct Parting {
+struct CloseNotification {
     peer: NodeId,
     datagrams: Vec<Datagram>,
     again: Mono,
@@ -27,26 +27,32 @@ struct Parting {
 }
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct LinkShared {
     pub me: NodeId,
     pub incarnation: Incarnation,
     pub timers: Timers,
-    pub secret: Secret,
+    pub secret: ClusterSecret,
     /// The number of handshakes computed, including partial ones. They are the expensive operation for a node.
     pub handshakes: u64,
     /// The most recently assigned key index.
     index: u32,
     datagrams: VecDeque<Datagram>,
-    partings: Vec<Parting>,
-    events: VecDeque<Event>,
+    partings: Vec<CloseNotification>,
+    events: VecDeque<LinkEvent>,
     event_bytes: usize,
 }
 
-impl Shared {
-    pub fn new(me: NodeId, incarnation: Incarnation, mut timers: Timers, secret: Secret, index: u32) -> Self {
+impl LinkShared {
+    pub fn new(
+        me: NodeId,
+        incarnation: Incarnation,
+        mut timers: Timers,
+        secret: ClusterSecret,
+        index: u32,
+    ) -> Self {
         // With a zero heartbeat interval, deadlines would never advance.
         timers.keepalive = timers.keepalive.max(KEEPALIVE_MIN);
-        Shared {
+        LinkShared {
             me,
             incarnation,
             timers,
@@ -72,7 +78,7 @@ impl Shared {
     }
 
     /// Queues a handshake datagram.
-    pub fn say(&mut self, peer: NodeId, path: usize, to: SocketAddr, said: &Plain) {
+    pub fn say(&mut self, peer: NodeId, path: usize, to: SocketAddr, said: &HandshakePacket) {
         let mut bytes = wire::plain(self.me, peer, said);
         let code = self.secret.code(&bytes);
         bytes.extend(code);
@@ -101,7 +107,7 @@ impl Shared {
         }
         self.partings.retain(|p| p.peer != peer);
         let (again, until) = (now + self.timers.keepalive, now + self.timers.deadtime);
-        self.partings.push(Parting { peer, datagrams, again, until });
+        self.partings.push(CloseNotification { peer, datagrams, again, until });
     }
 
     pub fn tick(&mut self, now: Mono) {
@@ -120,17 +126,17 @@ impl Shared {
         self.partings.iter().map(|p| p.again.min(p.until)).min().unwrap_or(Mono::NEVER)
     }
 
-    pub fn event(&mut self, event: Event) {
-        if let Event::Message { bytes, .. } = &event {
-            self.event_bytes += bytes.len() + size_of::<Event>();
+    pub fn event(&mut self, event: LinkEvent) {
+        if let LinkEvent::Message { bytes, .. } = &event {
+            self.event_bytes += bytes.len() + size_of::<LinkEvent>();
         }
         self.events.push_back(event);
     }
 
-    pub fn next_event(&mut self) -> Option<Event> {
+    pub fn next_event(&mut self) -> Option<LinkEvent> {
         let event = self.events.pop_front()?;
-        if let Event::Message { bytes, .. } = &event {
-            self.event_bytes -= bytes.len() + size_of::<Event>();
+        if let LinkEvent::Message { bytes, .. } = &event {
+            self.event_bytes -= bytes.len() + size_of::<LinkEvent>();
         }
         Some(event)
     }

@@ -21,27 +21,27 @@ use base::NodeId;
 /// The maximum datagram size, which fits any Ethernet, even inside a tunnel.
 pub(crate) const DATAGRAM_BYTES_MAX: usize = 1400;
 /// The size of an authentication code or tag.
-pub(crate) const CODE: usize = 16;
+pub(crate) const TAG_BYTES: usize = 16;
 /// The size of a Noise handshake message's payload.
-pub(crate) const HELLO: usize = 24;
+pub(crate) const HELLO_BYTES: usize = 24;
 /// The size of a Noise handshake message: an ephemeral key, a payload and a tag.
-pub(crate) const NOISE: usize = 32 + HELLO + CODE;
+pub(crate) const NOISE_MESSAGE_BYTES: usize = 32 + HELLO_BYTES + TAG_BYTES;
 /// The size of the header before an encrypted body. The header is authenticated with the body.
-pub(crate) const SEALED_HEAD: usize = 13;
+pub(crate) const SEALED_HEADER_BYTES: usize = 13;
 /// The size of a body without optional parts.
 const BODY_MIN: usize = 29;
 /// The maximum size of a body.
-pub(crate) const BODY_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - SEALED_HEAD - CODE;
-/// The maximum size of a segment, which leaves space for [`WORDS_BESIDE_MAX`] acknowledgement words.
-pub(crate) const SEGMENT_BYTES_MAX: usize = BODY_BYTES_MAX - BODY_MIN - 8 - 8 * WORDS_BESIDE_MAX;
+pub(crate) const BODY_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - SEALED_HEADER_BYTES - TAG_BYTES;
+/// The maximum size of a segment, which leaves space for [`PIGGYBACK_WORDS_MAX`] acknowledgement words.
+pub(crate) const SEGMENT_BYTES_MAX: usize = BODY_BYTES_MAX - BODY_MIN - 8 - 8 * PIGGYBACK_WORDS_MAX;
 /// The number of acknowledgement words that fit alongside a full segment.
-const WORDS_BESIDE_MAX: usize = 4;
+const PIGGYBACK_WORDS_MAX: usize = 4;
 /// The maximum number of words in an acknowledgement.
-pub(crate) const WORDS_MAX: usize = 16;
+pub(crate) const ACK_WORDS_MAX: usize = 16;
 /// The maximum number of segments in flight, which is as many as an acknowledgement can cover.
-pub(crate) const WINDOW_MAX: usize = 64 * WORDS_MAX;
+pub(crate) const WINDOW_MAX: usize = 64 * ACK_WORDS_MAX;
 
-const _: () = assert!(BODY_MIN + 8 * WORDS_MAX + 8 <= BODY_BYTES_MAX);
+const _: () = assert!(BODY_MIN + 8 * ACK_WORDS_MAX + 8 <= BODY_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX >= 1024);
 
 const KNOCK: u8 = 0x51;
@@ -54,12 +54,12 @@ const OUTDATED: u8 = 0x57;
 
 const SEGMENT: u8 = 0x80;
 const BYE: u8 = 0x40;
-const WORDS: u8 = 0x1f;
+const ACK_WORDS_MASK: u8 = 0x1f;
 
 /// Reads consecutive fields from a byte slice.
-struct Reader<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -81,19 +81,19 @@ impl<'a> Reader<'a> {
 
 /// The content of a handshake datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plain {
+pub(crate) enum HandshakePacket {
     Knock,
     Call { nonce: u64 },
     Ready { nonce: u64, token: u64, association: u64 },
-    Begin { token: u64, noise: [u8; NOISE] },
-    Accept { token: u64, noise: [u8; NOISE] },
+    Begin { token: u64, noise: [u8; NOISE_MESSAGE_BYTES] },
+    Accept { token: u64, noise: [u8; NOISE_MESSAGE_BYTES] },
     Outdated { latest: u64 },
 }
 
 /// The parts of a datagram that can be read without a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Packet<'a> {
-    Plain { from: NodeId, to: NodeId, said: Plain, covered: &'a [u8], code: [u8; CODE] },
+    Plain { from: NodeId, to: NodeId, said: HandshakePacket, covered: &'a [u8], code: [u8; TAG_BYTES] },
     Sealed { index: u32, number: u64, head: &'a [u8], sealed: &'a [u8] },
 }
 
@@ -102,51 +102,53 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return None;
     }
-    let mut r = Reader(bytes);
+    let mut r = FieldReader(bytes);
     let kind = r.u8()?;
     if kind == SEALED {
         let (index, number) = (r.u32()?, r.u64()?);
-        if r.0.len() < BODY_MIN + CODE {
+        if r.0.len() < BODY_MIN + TAG_BYTES {
             return None;
         }
-        return Some(Packet::Sealed { index, number, head: &bytes[..SEALED_HEAD], sealed: r.0 });
+        return Some(Packet::Sealed { index, number, head: &bytes[..SEALED_HEADER_BYTES], sealed: r.0 });
     }
     let (from, to) = (NodeId(r.u32()?), NodeId(r.u32()?));
     let said = match kind {
-        KNOCK => Plain::Knock,
-        CALL => Plain::Call { nonce: r.u64()? },
-        READY => Plain::Ready { nonce: r.u64()?, token: r.u64()?, association: r.u64()? },
-        BEGIN => Plain::Begin { token: r.u64()?, noise: r.take()? },
-        ACCEPT => Plain::Accept { token: r.u64()?, noise: r.take()? },
-        OUTDATED => Plain::Outdated { latest: r.u64()? },
+        KNOCK => HandshakePacket::Knock,
+        CALL => HandshakePacket::Call { nonce: r.u64()? },
+        READY => HandshakePacket::Ready { nonce: r.u64()?, token: r.u64()?, association: r.u64()? },
+        BEGIN => HandshakePacket::Begin { token: r.u64()?, noise: r.take()? },
+        ACCEPT => HandshakePacket::Accept { token: r.u64()?, noise: r.take()? },
+        OUTDATED => HandshakePacket::Outdated { latest: r.u64()? },
         _ => return None,
     };
     let code = r.take()?;
     r.0.is_empty().then_some(())?;
-    Some(Packet::Plain { from, to, said, covered: &bytes[..bytes.len() - CODE], code })
+    Some(Packet::Plain { from, to, said, covered: &bytes[..bytes.len() - TAG_BYTES], code })
 }
 
 /// Encodes a handshake datagram without its authentication code, which the caller appends.
-pub(crate) fn plain(from: NodeId, to: NodeId, said: &Plain) -> Vec<u8> {
-    let mut b = Vec::with_capacity(9 + 8 + NOISE + CODE);
+pub(crate) fn plain(from: NodeId, to: NodeId, said: &HandshakePacket) -> Vec<u8> {
+    let mut b = Vec::with_capacity(9 + 8 + NOISE_MESSAGE_BYTES + TAG_BYTES);
     let kind = match said {
-        Plain::Knock => KNOCK,
-        Plain::Call { .. } => CALL,
-        Plain::Ready { .. } => READY,
-        Plain::Begin { .. } => BEGIN,
-        Plain::Accept { .. } => ACCEPT,
-        Plain::Outdated { .. } => OUTDATED,
+        HandshakePacket::Knock => KNOCK,
+        HandshakePacket::Call { .. } => CALL,
+        HandshakePacket::Ready { .. } => READY,
+        HandshakePacket::Begin { .. } => BEGIN,
+        HandshakePacket::Accept { .. } => ACCEPT,
+        HandshakePacket::Outdated { .. } => OUTDATED,
     };
     b.push(kind);
     b.extend(from.0.to_le_bytes());
     b.extend(to.0.to_le_bytes());
     match said {
-        Plain::Knock => {}
-        Plain::Call { nonce: number } | Plain::Outdated { latest: number } => b.extend(number.to_le_bytes()),
-        Plain::Ready { nonce, token, association } => {
+        HandshakePacket::Knock => {}
+        HandshakePacket::Call { nonce: number } | HandshakePacket::Outdated { latest: number } => {
+            b.extend(number.to_le_bytes())
+        }
+        HandshakePacket::Ready { nonce, token, association } => {
             [nonce, token, association].into_iter().for_each(|n| b.extend(n.to_le_bytes()));
         }
-        Plain::Begin { token, noise } | Plain::Accept { token, noise } => {
+        HandshakePacket::Begin { token, noise } | HandshakePacket::Accept { token, noise } => {
             b.extend(token.to_le_bytes());
             b.extend(noise);
         }
@@ -155,8 +157,8 @@ pub(crate) fn plain(from: NodeId, to: NodeId, said: &Plain) -> Vec<u8> {
 }
 
 /// Encodes the header that precedes an encrypted body.
-pub(crate) fn sealed_head(index: u32, number: u64) -> [u8; SEALED_HEAD] {
-    let mut head = [0; SEALED_HEAD];
+pub(crate) fn sealed_head(index: u32, number: u64) -> [u8; SEALED_HEADER_BYTES] {
+    let mut head = [0; SEALED_HEADER_BYTES];
     head[0] = SEALED;
     head[1..5].copy_from_slice(&index.to_le_bytes());
     head[5..].copy_from_slice(&number.to_le_bytes());
@@ -165,7 +167,7 @@ pub(crate) fn sealed_head(index: u32, number: u64) -> [u8; SEALED_HEAD] {
 
 /// The reason that a peer gives for closing an association.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Farewell {
+pub(crate) enum CloseReason {
     /// The peer is stopping.
     Closing = 1,
     /// The peer has not heard from us for `deadtime`.
@@ -178,44 +180,44 @@ pub(crate) enum Farewell {
 
 /// A selective acknowledgement of segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Acknowledged {
+pub(crate) struct SelectiveAck {
     /// All segments before this one have arrived.
     pub next: u64,
     /// A bitmap in which bit n means that segment `next + n` has arrived.
-    pub words: [u64; WORDS_MAX],
+    pub words: [u64; ACK_WORDS_MAX],
     /// The number of words in use.
     pub len: usize,
 }
 
 /// The decrypted content of a datagram.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Body<'a> {
+pub(crate) struct DatagramBody<'a> {
     pub stamp: u64,
     pub echo: u64,
     pub held_us: u32,
-    pub farewell: Option<Farewell>,
-    pub there: Acknowledged,
+    pub farewell: Option<CloseReason>,
+    pub there: SelectiveAck,
     pub segment: Option<(u64, &'a [u8])>,
 }
 
-impl<'a> Body<'a> {
+impl<'a> DatagramBody<'a> {
     /// Parses an authenticated body. Returns `None` if the peer speaks a different protocol.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let mut r = Reader(bytes);
+        let mut r = FieldReader(bytes);
         let (stamp, echo, held_us, next) = (r.u64()?, r.u64()?, r.u32()?, r.u64()?);
         let flags = r.u8()?;
         let farewell = match flags & BYE {
             0 => None,
             _ => Some(match r.u8()? {
-                1 => Farewell::Closing,
-                2 => Farewell::Unheard,
-                3 => Farewell::Removed,
-                4 => Farewell::Breach,
+                1 => CloseReason::Closing,
+                2 => CloseReason::Unheard,
+                3 => CloseReason::Removed,
+                4 => CloseReason::Breach,
                 _ => return None,
             }),
         };
-        let len = usize::from(flags & WORDS);
-        let mut there = Acknowledged { next, words: [0; WORDS_MAX], len };
+        let len = usize::from(flags & ACK_WORDS_MASK);
+        let mut there = SelectiveAck { next, words: [0; ACK_WORDS_MAX], len };
         for word in there.words.get_mut(..len)? {
             *word = r.u64()?;
         }
@@ -227,7 +229,7 @@ impl<'a> Body<'a> {
         if flags & SEGMENT != 0 && segment.is_none() {
             return None;
         }
-        Some(Body { stamp, echo, held_us, farewell, there, segment })
+        Some(DatagramBody { stamp, echo, held_us, farewell, there, segment })
     }
 
     /// Writes the body to `out`. Returns whether all acknowledgement words fitted alongside the segment.

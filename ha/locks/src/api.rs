@@ -5,37 +5,37 @@ use std::fmt;
 use ha_dlm::Mode;
 use serde::{Deserialize, Serialize};
 
-/// Takes a lock for the calling process. The request is [`Wanted`], and the reply is [`Held`].
+/// Takes a lock for the calling process. The request is [`TakeLockRequest`], and the reply is [`GrantedLock`].
 pub const LOCK: &str = "lock.take";
 /// Requests a lock for a command that polls for the result, so that it needs no connection while it waits. The request is
-/// [`Asks`], and the reply is [`Asked`].
-pub const ASK: &str = "lock.ask";
-/// Polls for the result of such a request. The request is [`Ticket`], and the reply is [`Asked`].
-pub const HEAR: &str = "lock.hear";
-/// Releases a lock. The request is [`GivesUp`].
+/// [`PolledLockRequest`], and the reply is [`PolledLockState`].
+pub const REQUEST_LOCK: &str = "lock.ask";
+/// Polls for the result of such a request. The request is [`LockPoll`], and the reply is [`PolledLockState`].
+pub const POLL_LOCK: &str = "lock.hear";
+/// Releases a lock. The request is [`HeldLockRef`].
 pub const UNLOCK: &str = "lock.give";
-/// Waits until a lock is lost. The request is [`GivesUp`], and the reply says whether the lock is lost.
+/// Waits until a lock is lost. The request is [`HeldLockRef`], and the reply says whether the lock is lost.
 pub const WATCH: &str = "lock.watch";
-/// Lists this node's lockspaces, each as a [`Lockspace`].
+/// Lists this node's lockspaces, each as a [`LockspaceStatus`].
 pub const LIST: &str = "lock.spaces";
-/// Lists the holders and waiters of a resource. The request is [`About`], and the reply is [`Why`].
+/// Lists the holders and waiters of a resource. The request is [`LockQuery`], and the reply is [`ResourceContention`].
 pub const WHY: &str = "lock.why";
-/// Lists all locks that this node knows of in a lockspace, each as a [`Known`]. The request is [`About`] without a name.
+/// Lists all locks that this node knows of in a lockspace, each as a [`DumpedLock`]. The request is [`LockQuery`] without a name.
 pub const DUMP: &str = "lock.dump";
-/// Explains the waits in the lockspaces of all nodes, with one [`Explained`] per lockspace.
+/// Explains the waits in the lockspaces of all nodes, with one [`LockspaceWaits`] per lockspace.
 pub const EXPLAIN: &str = "lock.explain";
-/// Returns the lock manager's recent events as [`Line`]s.
-pub const DIARY: &str = "lock.diary";
-/// Joins a lockspace. The request is [`About`] without a name.
+/// Returns the lock manager's recent events as [`EventLogEntry`]s.
+pub const EVENT_LOG: &str = "lock.diary";
+/// Joins a lockspace. The request is [`LockQuery`] without a name.
 pub const JOIN: &str = "lock.join";
-/// Leaves a lockspace. The request is [`About`] without a name.
+/// Leaves a lockspace. The request is [`LockQuery`] without a name.
 pub const LEAVE: &str = "lock.leave";
 
 /// The longest time for which one request blocks. If many are blocked, a request returns immediately, and the client repeats it
-/// after [`PAUSE_MS`].
-pub const WATCH_MS: u64 = 5_000;
-/// The minimum interval between two polls. See [`WATCH_MS`].
-pub const PAUSE_MS: u64 = 250;
+/// after [`POLL_INTERVAL_MS`].
+pub const LONG_POLL_MS: u64 = 5_000;
+/// The minimum interval between two polls. See [`LONG_POLL_MS`].
+pub const POLL_INTERVAL_MS: u64 = 250;
 
 /// The failure kind of a request that was chosen as a deadlock victim.
 pub const DEADLOCK: &str = "deadlock";
@@ -44,7 +44,7 @@ pub const SUSPENDED: &str = "suspended";
 
 /// A process's lock request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct TakeLockRequest {
     /// The lockspace's name.
     pub lockspace: String,
     /// The resource's name, of 1 to 64 bytes.
@@ -59,9 +59,9 @@ pub struct Wanted {
 
 /// A command's lock request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Asks {
+pub struct PolledLockRequest {
     /// The request. Its process is the caller, according to the socket's peer credentials.
-    pub wanted: Wanted,
+    pub wanted: TakeLockRequest,
     /// The caller's descriptors for the read ends of two pipes. The lock is released when the write ends of both are closed
     /// everywhere.
     pub pipes: [i32; 2],
@@ -73,10 +73,10 @@ pub struct Asks {
 
 /// The state of a command's lock request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Asked {
+pub enum PolledLockState {
     /// The lock was granted.
-    Held(Held),
-    /// Others hold the lock. Poll with this number in a [`Ticket`].
+    Held(GrantedLock),
+    /// Others hold the lock. Poll with this number in a [`LockPoll`].
     Waits(u64),
     /// The lockspace is not usable yet, for this reason. Repeat the request later.
     Later(String),
@@ -84,8 +84,8 @@ pub enum Asked {
 
 /// A poll for the result of a lock request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Ticket {
-    /// The number from [`Asked::Waits`].
+pub struct LockPoll {
+    /// The number from [`PolledLockState::Waits`].
     pub ticket: u64,
     /// How much longer to wait for other holders.
     pub patience_ms: u64,
@@ -93,7 +93,7 @@ pub struct Ticket {
 
 /// A granted lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct GrantedLock {
     /// The lock's ID on this node.
     pub lock: u64,
     /// The value block, or `None` if none has been written.
@@ -104,7 +104,7 @@ pub struct Held {
 
 /// Identifies a lock to release or to watch.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct GivesUp {
+pub struct HeldLockRef {
     /// The lockspace's name.
     pub lockspace: String,
     /// The lock's ID.
@@ -116,7 +116,7 @@ pub struct GivesUp {
 
 /// Identifies a lockspace, or a resource in it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct About {
+pub struct LockQuery {
     /// The lockspace's name.
     pub lockspace: String,
     /// The resource's name.
@@ -126,7 +126,7 @@ pub struct About {
 
 /// The status of one of this node's lockspaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lockspace {
+pub struct LockspaceStatus {
     /// The lockspace's name.
     pub name: String,
     /// The lockspace's ID, as `dlm_tool ls` shows it.
@@ -158,7 +158,7 @@ pub struct Lockspace {
 
 /// A holder of, or a waiter for, a resource.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Party {
+pub struct LockParty {
     /// The holder's node.
     pub node: u32,
     /// The process ID on that node.
@@ -180,31 +180,31 @@ pub struct Party {
     pub is_orphan: bool,
 }
 
-impl fmt::Display for Party {
+impl fmt::Display for LockParty {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Party { node, pid, command, seconds, .. } = self;
+        let LockParty { node, pid, command, seconds, .. } = self;
         let lost = if self.is_lost { ", which is lost and not fenced yet" } else { "" };
         let command = if command.is_empty() { "process" } else { command };
         write!(f, "node {node}{lost} ({command} {pid}, for {seconds:.0} s)")
     }
 }
 
-impl Party {
+impl LockParty {
     /// Describes the first holder, for messages.
-    pub fn first_of(holders: &[Party]) -> String {
-        holders.first().map_or_else(|| "another node".to_owned(), Party::to_string)
+    pub fn first_of(holders: &[LockParty]) -> String {
+        holders.first().map_or_else(|| "another node".to_owned(), LockParty::to_string)
     }
 }
 
 /// The reasons why a resource is unavailable.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Why {
+pub struct ResourceContention {
     /// The resource's master.
     pub master: u32,
     /// The granted locks.
-    pub holders: Vec<Party>,
+    pub holders: Vec<LockParty>,
     /// The waiting locks, in order.
-    pub waiters: Vec<Party>,
+    pub waiters: Vec<LockParty>,
     /// Descriptions of what blocks all grants on the resource.
     pub waits_for: Vec<String>,
     /// The master did not reply, so only the locks of the queried node are listed.
@@ -217,7 +217,7 @@ pub struct Why {
 
 /// An entry in the lock manager's event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
+pub struct EventLogEntry {
     /// The time in seconds since 1970.
     pub unix: u64,
     /// The lockspace, or empty if the event concerns all of them.
@@ -228,28 +228,28 @@ pub struct Line {
 
 /// The waits in one lockspace.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Explained {
+pub struct LockspaceWaits {
     /// The lockspace's name.
     pub lockspace: String,
     /// Descriptions of what recovery is waiting for.
     pub waits_for: Vec<String>,
     /// The resources that have waiters, by name, longest wait first.
-    pub contended: Vec<(String, Why)>,
+    pub contended: Vec<(String, ResourceContention)>,
     /// The number of such resources that were omitted.
     pub more: usize,
     /// The last deadlocks, newest first.
-    pub deadlocks: Vec<Line>,
+    pub deadlocks: Vec<EventLogEntry>,
     /// The members that did not reply. The resources that they master are missing.
     pub silent: Vec<u32>,
 }
 
 /// A lock with its resource, as listed in a dump.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Known {
+pub struct DumpedLock {
     /// The resource's name. Bytes that are not valid UTF-8 are replaced.
     pub name: String,
     /// The resource's master.
     pub master: u32,
     /// The lock's holder or waiter.
-    pub party: Party,
+    pub party: LockParty,
 }

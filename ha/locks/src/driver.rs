@@ -7,42 +7,42 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use base::{Mono, NodeId};
-use ha_dlm::{Completion, Dlm, Event, group_name};
-use ha_node::group::News;
+use ha_dlm::{Completion, Dlm, LockEvent, group_name};
+use ha_node::group::GroupEvent;
 use reactor::clock;
 
-use crate::claims::Claims;
 use crate::cluster::Cluster;
-use crate::diary::{self, Diary};
-use crate::links::{self, Kind, Link, Made};
+use crate::command_locks::CommandLocks;
+use crate::event_log::{self, LockEventLog};
+use crate::links::{self, EstablishedLink, Link, MessageKind};
+use crate::lockspaces::{LockspaceEntry, LossWatcher};
 use crate::processes;
 use crate::progress::Progress;
 use crate::session::Sessions;
-use crate::spaces::{Space, Watcher};
 
 /// How often the node's lease is reread.
-const LEASE_LOOK: Duration = Duration::from_millis(50);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before reconnecting to an unreachable member.
-const AGAIN: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// The number of inputs that are processed before their outputs are sent as one batch.
 const BATCH: usize = 256;
 /// The maximum number of bytes queued for a disconnected member. Beyond that they are dropped, and the locks are reported again
 /// later.
-const UNSENT_MAX: usize = 16 << 20;
+const UNSENT_BYTES_MAX: usize = 16 << 20;
 
-pub(crate) type Call = Box<dyn FnOnce(&mut Driver, Mono) + Send>;
+pub(crate) type DriverCall = Box<dyn FnOnce(&mut Driver, Mono) + Send>;
 
-pub(crate) enum Input {
-    Call(Call),
-    News(String, News),
+pub(crate) enum DriverInput {
+    Call(DriverCall),
+    News(String, GroupEvent),
     /// A group no longer accepts messages, or has ended.
     Parted(String, String),
-    Made(Made),
+    Made(EstablishedLink),
     NotMade(NodeId, String),
     Heard {
         peer: NodeId,
         number: u64,
-        kind: Kind,
+        kind: MessageKind,
         body: Vec<u8>,
     },
     Ended {
@@ -58,8 +58,8 @@ pub(crate) enum Input {
 pub(crate) struct Driver {
     pub me: NodeId,
     pub dlm: Dlm,
-    pub spaces: BTreeMap<String, Space>,
-    pub inbox: SyncSender<Input>,
+    pub spaces: BTreeMap<String, LockspaceEntry>,
+    pub inbox: SyncSender<DriverInput>,
     cluster: Arc<dyn Cluster>,
     links: BTreeMap<NodeId, Link>,
     pub unsent: BTreeMap<NodeId, (VecDeque<Vec<u8>>, usize)>,
@@ -68,20 +68,20 @@ pub(crate) struct Driver {
     /// The callers that wait for a completion, by the token of their request.
     pub waiting: HashMap<u64, SyncSender<Completion>>,
     /// The callers that wait for the loss of a lock.
-    pub watchers: Vec<Watcher>,
+    pub watchers: Vec<LossWatcher>,
     pub processes: BTreeSet<u32>,
     /// The commands' claims, by ticket.
-    pub claims: Claims,
+    pub claims: CommandLocks,
     /// References that stay alive for as long as a part of this daemon relies on locks.
     pub relying: Vec<Weak<AtomicBool>>,
     pub answers: HashMap<u64, SyncSender<Vec<u8>>>,
     pub sessions: Sessions,
-    pub diary: Diary,
+    pub diary: LockEventLog,
     progress: Progress,
 }
 
 impl Driver {
-    pub fn new(me: NodeId, cluster: Arc<dyn Cluster>, inbox: SyncSender<Input>) -> Driver {
+    pub fn new(me: NodeId, cluster: Arc<dyn Cluster>, inbox: SyncSender<DriverInput>) -> Driver {
         Driver {
             me,
             dlm: Dlm::new(me),
@@ -95,19 +95,19 @@ impl Driver {
             waiting: HashMap::new(),
             watchers: Vec::new(),
             processes: BTreeSet::new(),
-            claims: Claims::new(),
+            claims: CommandLocks::new(),
             relying: Vec::new(),
             answers: HashMap::new(),
             sessions: Sessions::default(),
-            diary: Diary::default(),
+            diary: LockEventLog::default(),
             progress: Progress::new(),
         }
     }
 
-    pub fn run(mut self, inputs: &Receiver<Input>) {
+    pub fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
             let now = clock::now();
-            let look = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_LOOK };
+            let look = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_POLL_INTERVAL };
             let look = if self.sessions.have_asked() { now } else { look };
             self.progress.thread.set_oldest(None);
             let received = inputs.recv_timeout(self.dlm.next_deadline().min(look).since(now));
@@ -149,18 +149,18 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn take(&mut self, input: DriverInput) {
         let now = clock::now();
         match input {
-            Input::Call(call) => call(self, now),
-            Input::News(name, news) => {
+            DriverInput::Call(call) => call(self, now),
+            DriverInput::News(name, news) => {
                 match news {
-                    News::Active { .. } => {
+                    GroupEvent::Active { .. } => {
                         // A request in the same batch needs the new lease.
                         self.renew(now);
                         self.act(&name, None);
                     }
-                    News::Suspended => self.act(&name, Some(now)),
+                    GroupEvent::Suspended => self.act(&name, Some(now)),
                     _ => {}
                 }
                 self.note_news(now, &name, &news);
@@ -168,32 +168,32 @@ impl Driver {
                 self.dlm.handle_news(now, &group_name(&name), &news);
                 self.call_members();
             }
-            Input::Parted(name, why) => {
+            DriverInput::Parted(name, why) => {
                 if self.spaces.contains_key(&name) {
                     tracing::error!("lockspace {name}: {why}: its locks on this node are gone");
                     self.part(&name);
                 }
             }
-            Input::Made(made) => self.meet(now, made),
-            Input::NotMade(peer, why) => {
+            DriverInput::Made(made) => self.meet(now, made),
+            DriverInput::NotMade(peer, why) => {
                 let known = self.calling.remove(&peer);
                 if known.is_some_and(|known| known != why) {
                     tracing::warn!("the lock manager of node {peer} cannot be reached: {why}");
                 }
                 self.call_again(peer, why);
             }
-            Input::Heard { peer, number, kind, body } => {
+            DriverInput::Heard { peer, number, kind, body } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
                     self.hear(now, peer, kind, &body);
                 }
             }
-            Input::Ended { peer, number, why } => {
+            DriverInput::Ended { peer, number, why } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
                     self.end(now, peer, &why);
                 }
             }
-            Input::Left(ticket) => self.let_go(now, ticket),
-            Input::Exit(pid) => {
+            DriverInput::Left(ticket) => self.let_go(now, ticket),
+            DriverInput::Exit(pid) => {
                 self.processes.remove(&pid);
                 for name in self.spaces.keys() {
                     if let Some(space) = self.dlm.lockspace(name) {
@@ -213,7 +213,7 @@ impl Driver {
             let space = self.spaces.iter().find(|(name, _)| group_name(name) == group);
             let name = space.map(|(name, _)| name.clone()).unwrap_or_default();
             if space.is_some_and(|(_, space)| space.words.try_send(word).is_err()) {
-                self.take(Input::Parted(name, "its members do not hear this node".into()));
+                self.take(DriverInput::Parted(name, "its members do not hear this node".into()));
             }
         }
         self.take_events();
@@ -230,9 +230,9 @@ impl Driver {
         }
     }
 
-    pub fn event(&mut self, name: &str, event: Event) {
+    pub fn event(&mut self, name: &str, event: LockEvent) {
         match event {
-            Event::Done(done) => {
+            LockEvent::Done(done) => {
                 if let Some(waits) = self.waiting.remove(&done.token) {
                     // If the caller has timed out, the lock is released when its process exits.
                     let _ = waits.try_send(done);
@@ -241,25 +241,25 @@ impl Driver {
                 }
             }
             // Processes keep their locks until they are done with them.
-            Event::Blocks { .. } => {}
-            Event::Deadlock(circle) => {
-                let text = diary::deadlock(&circle);
+            LockEvent::Blocks { .. } => {}
+            LockEvent::Deadlock(circle) => {
+                let text = event_log::deadlock(&circle);
                 tracing::warn!("lockspace {name}: {text}");
                 self.diary.note(name, text);
             }
-            Event::Joined => {
+            LockEvent::Joined => {
                 self.diary.note(name, "joined".into());
                 if let Some(space) = self.spaces.get_mut(name) {
                     space.is_joined = true;
                     space.complete_joins();
                 }
             }
-            Event::Lost { why } => {
+            LockEvent::Lost { why } => {
                 tracing::error!("lockspace {name}: all locks of this node are lost: {why}");
                 self.diary.note(name, format!("all locks of this node are lost: {why}"));
                 self.lose(name);
             }
-            Event::Retired => self.retire(name),
+            LockEvent::Retired => self.retire(name),
         }
     }
 
@@ -267,7 +267,7 @@ impl Driver {
     pub fn watch(&mut self, pid: u32) -> std::io::Result<()> {
         if !self.processes.contains(&pid) {
             let inbox = self.inbox.clone();
-            processes::watch(pid, move || drop(inbox.send(Input::Exit(pid))))?;
+            processes::watch(pid, move || drop(inbox.send(DriverInput::Exit(pid))))?;
             self.processes.insert(pid);
         }
         Ok(())
@@ -289,7 +289,7 @@ impl Driver {
     fn call_again(&mut self, peer: NodeId, why: String) {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
         if is_member && !self.links.contains_key(&peer) {
-            self.call(peer, why, AGAIN);
+            self.call(peer, why, RECONNECT_DELAY);
         }
     }
 
@@ -299,14 +299,14 @@ impl Driver {
         let body = move || {
             std::thread::sleep(pause);
             let made = links::call(&*cluster, peer);
-            let _ = inbox.send(made.map_or_else(|why| Input::NotMade(peer, why), Input::Made));
+            let _ = inbox.send(made.map_or_else(|why| DriverInput::NotMade(peer, why), DriverInput::Made));
         };
         if std::thread::Builder::new().name("lock-call".into()).spawn(body).is_ok() {
             self.calling.insert(peer, why);
         }
     }
 
-    fn meet(&mut self, now: Mono, made: Made) {
+    fn meet(&mut self, now: Mono, made: EstablishedLink) {
         let peer = made.peer;
         self.calling.remove(&peer);
         if self.links.contains_key(&peer) {
@@ -314,8 +314,8 @@ impl Driver {
         }
         let number = self.number();
         let (heard, ended) = (self.inbox.clone(), self.inbox.clone());
-        let hear = move |kind, body| heard.send(Input::Heard { peer, number, kind, body }).is_ok();
-        let end = move |why| drop(ended.send(Input::Ended { peer, number, why }));
+        let hear = move |kind, body| heard.send(DriverInput::Heard { peer, number, kind, body }).is_ok();
+        let end = move |why| drop(ended.send(DriverInput::Ended { peer, number, why }));
         match made.start(number, hear, end) {
             Ok(link) => {
                 tracing::info!("the lock manager of node {peer} is connected");
@@ -328,26 +328,26 @@ impl Driver {
         }
     }
 
-    fn hear(&mut self, now: Mono, peer: NodeId, kind: Kind, body: &[u8]) {
+    fn hear(&mut self, now: Mono, peer: NodeId, kind: MessageKind, body: &[u8]) {
         match kind {
-            Kind::Hello => {}
-            Kind::Frame => {
+            MessageKind::Hello => {}
+            MessageKind::Frame => {
                 // A peer that learned of a view first is briefly ahead of this node. Its frames are buffered, up to a limit.
                 if let Err(why) = self.dlm.handle_frame(now, peer, body) {
                     self.end(now, peer, &why.to_string());
                 }
             }
-            Kind::Question => {
+            MessageKind::Question => {
                 let Some((number, question)) = body.split_first_chunk::<8>() else { return };
                 // Ignore queries that only a later version knows.
                 let Ok(question) = serde_json::from_slice(question) else { return };
                 let answer = serde_json::to_vec(&self.answer(now, question));
                 let answer = [&number[..], &answer.unwrap_or_default()].concat();
                 if answer.len() < ha_dlm::wire::FRAME_BYTES_MAX {
-                    self.say(now, peer, Kind::Answer, &answer);
+                    self.say(now, peer, MessageKind::Answer, &answer);
                 }
             }
-            Kind::Answer => {
+            MessageKind::Answer => {
                 let Some((number, answer)) = body.split_first_chunk::<8>() else { return };
                 if let Some(waits) = self.answers.remove(&u64::from_be_bytes(*number)) {
                     let _ = waits.try_send(answer.to_vec());
@@ -357,7 +357,7 @@ impl Driver {
     }
 
     /// Sends a message to a node. Returns false if there is no connection to it.
-    pub fn say(&mut self, now: Mono, to: NodeId, kind: Kind, body: &[u8]) -> bool {
+    pub fn say(&mut self, now: Mono, to: NodeId, kind: MessageKind, body: &[u8]) -> bool {
         let Some(link) = self.links.get(&to) else { return false };
         if !link.send(kind, body) {
             self.end(now, to, "it takes nothing any more");
@@ -368,13 +368,13 @@ impl Driver {
 
     fn send(&mut self, now: Mono, to: NodeId, frame: Vec<u8>) {
         if self.links.contains_key(&to) {
-            self.say(now, to, Kind::Frame, &frame);
+            self.say(now, to, MessageKind::Frame, &frame);
             return;
         }
         let (frames, bytes) = self.unsent.entry(to).or_default();
         *bytes += frame.len();
         frames.push_back(frame);
-        if *bytes > UNSENT_MAX {
+        if *bytes > UNSENT_BYTES_MAX {
             self.unsent.remove(&to);
             self.dlm.handle_end(now, to);
         }

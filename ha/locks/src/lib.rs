@@ -10,29 +10,29 @@
 //! ([`ha_stream`]). If it breaks, the state machine reports its locks to the peer again. A node also opens a connection to query
 //! a lockspace that it has not joined.
 //!
-//! Locks belong to a process ([`Locks::lock`]), or to a command and everything that it has started ([`Locks::claim`]). They are
+//! Locks belong to a process ([`LockManager::lock`]), or to a command and everything that it has started ([`LockManager::claim`]). They are
 //! released when their owner exits, however it exits. If this node loses a lockspace, it loses all of its locks there, and their
-//! holders are notified ([`Locks::wait_for_loss`]). Other nodes can get those locks once their users on this node have exited. A
+//! holders are notified ([`LockManager::wait_for_loss`]). Other nodes can get those locks once their users on this node have exited. A
 //! part of the daemon that has many locks and must not block on any opens a [`session`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;
-mod claims;
 mod cluster;
-mod diary;
+mod command_locks;
 mod driver;
-pub mod family;
+mod event_log;
 mod links;
-mod locks;
+mod lockspaces;
+mod manager;
+mod peer_queries;
+pub mod process_tree;
 mod processes;
 mod progress;
-mod questions;
 mod reports;
 pub mod session;
-mod spaces;
 pub mod waiter;
 
-pub use cluster::{Cluster, Member};
-pub use ha_dlm::Refusal;
+pub use cluster::{Cluster, GroupMember};
+pub use ha_dlm::LockRefusal;
 pub use links::PORT;
-pub use locks::{Locks, Relies, Trouble};
+pub use manager::{HandoverGuard, LockManager, LockManagerError};

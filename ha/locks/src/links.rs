@@ -12,7 +12,10 @@ use std::time::Duration;
 
 use base::NodeId;
 use block::TxBatch;
-use ha_stream::{LooseOpener, LooseSealer, Meeting, Met, Sealer, Step, Terms};
+use ha_stream::{
+    EstablishedStream, HandshakeParams, HandshakeStep, Sealer, SendableOpener, SendableSealer,
+    StreamHandshake,
+};
 use reactor::SystemEntropy;
 use rustix::net::sockopt;
 
@@ -27,10 +30,10 @@ const VERSION: u8 = 1;
 const MESSAGE_MAX: usize = ha_dlm::wire::FRAME_BYTES_MAX + 1;
 /// The maximum number of bytes queued for a writer. Recovery reports all of a node's locks and values at once, in less than 200
 /// bytes each. With a lower limit, the connection would end, and the next one would fail in the same way. A peer that accepts no
-/// data times out much earlier, after [`PATIENCE`].
-const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::OWN_LOCKS_MAX + ha_dlm::IDLE_MAX);
+/// data times out much earlier, after [`IO_TIMEOUT`].
+const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::LOCAL_LOCKS_MAX + ha_dlm::IDLE_RESOURCES_MAX);
 /// The timeout for each step of the handshake, and for the peer to accept data.
-const PATIENCE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection ends after the peer has acknowledged nothing for this long, also an idle one. The failed reconnects that follow
 /// show a firewall, which would otherwise stall locks unnoticed.
@@ -39,7 +42,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The type of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MessageKind {
     /// Shows that the connecting node is really present.
     Hello = 0,
     /// A frame of the state machine.
@@ -49,11 +52,11 @@ pub(crate) enum Kind {
 }
 
 /// A connection whose handshake has completed.
-pub(crate) struct Made {
+pub(crate) struct EstablishedLink {
     pub peer: NodeId,
     pub socket: TcpStream,
-    sealer: LooseSealer,
-    opener: LooseOpener,
+    sealer: SendableSealer,
+    opener: SendableOpener,
 }
 
 /// The driver's handle to a connection.
@@ -71,26 +74,26 @@ impl Drop for Link {
     }
 }
 
-fn message(kind: Kind, body: &[u8]) -> Vec<u8> {
+fn message(kind: MessageKind, body: &[u8]) -> Vec<u8> {
     let len = (body.len() as u32 + 1).to_be_bytes();
     [&len[..], &[kind as u8], body].concat()
 }
 
-fn terms(cluster: &dyn Cluster, peer: NodeId) -> Result<Terms, String> {
+fn terms(cluster: &dyn Cluster, peer: NodeId) -> Result<HandshakeParams, String> {
     let terms = cluster.terms(peer)?;
     if terms.own.life.node == peer { Err(format!("node {peer} is this one")) } else { Ok(terms) }
 }
 
 /// Connects to a member.
-pub(crate) fn call(cluster: &dyn Cluster, peer: NodeId) -> Result<Made, String> {
+pub(crate) fn call(cluster: &dyn Cluster, peer: NodeId) -> Result<EstablishedLink, String> {
     let terms = terms(cluster, peer)?;
     let mut why = format!("no address of {} is known", terms.peer.1);
     for ip in cluster.addresses(peer) {
         let at = SocketAddr::new(ip, PORT);
-        match TcpStream::connect_timeout(&at, PATIENCE).map_err(|e| e.to_string()).and_then(|socket| {
+        match TcpStream::connect_timeout(&at, IO_TIMEOUT).map_err(|e| e.to_string()).and_then(|socket| {
             let preface = [&MAGIC[..], &[VERSION], &terms.own.life.node.0.to_be_bytes()].concat();
             let (meeting, first) =
-                Meeting::call(&terms, &mut SystemEntropy).ok_or("there is no randomness")?;
+                StreamHandshake::call(&terms, &mut SystemEntropy).ok_or("there is no randomness")?;
             meet(socket, &[preface, first].concat(), meeting, &terms)
         }) {
             Ok(made) => return Ok(made),
@@ -101,23 +104,28 @@ pub(crate) fn call(cluster: &dyn Cluster, peer: NodeId) -> Result<Made, String> 
 }
 
 /// Performs the handshake on an incoming connection.
-pub(crate) fn welcome(cluster: &dyn Cluster, mut socket: TcpStream) -> Result<Made, String> {
+pub(crate) fn welcome(cluster: &dyn Cluster, mut socket: TcpStream) -> Result<EstablishedLink, String> {
     let mut preface = [0; 9];
-    socket.set_read_timeout(Some(PATIENCE)).map_err(|e| e.to_string())?;
+    socket.set_read_timeout(Some(IO_TIMEOUT)).map_err(|e| e.to_string())?;
     socket.read_exact(&mut preface).map_err(|e| e.to_string())?;
     let (magic, rest) = preface.split_at(5);
     if magic != [&MAGIC[..], &[VERSION]].concat() {
         return Err("it is no lock manager of this version".into());
     }
     let peer = NodeId(u32::from_be_bytes(rest.try_into().unwrap_or_default()));
-    meet(socket, &[], Meeting::listen(), &terms(cluster, peer)?)
+    meet(socket, &[], StreamHandshake::listen(), &terms(cluster, peer)?)
 }
 
-fn meet(mut socket: TcpStream, first: &[u8], mut meeting: Meeting, terms: &Terms) -> Result<Made, String> {
+fn meet(
+    mut socket: TcpStream,
+    first: &[u8],
+    mut meeting: StreamHandshake,
+    terms: &HandshakeParams,
+) -> Result<EstablishedLink, String> {
     let failed = |e: std::io::Error| e.to_string();
     socket.set_nodelay(true).map_err(failed)?;
-    socket.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
-    socket.set_write_timeout(Some(PATIENCE)).map_err(failed)?;
+    socket.set_read_timeout(Some(IO_TIMEOUT)).map_err(failed)?;
+    socket.set_write_timeout(Some(IO_TIMEOUT)).map_err(failed)?;
     socket.write_all(first).map_err(failed)?;
     let mut bytes = [0; 4096];
     loop {
@@ -127,17 +135,17 @@ fn meet(mut socket: TcpStream, first: &[u8], mut meeting: Meeting, terms: &Terms
             return Err("the connection ended".into());
         }
         match meeting.received(terms, &mut SystemEntropy, &bytes[..count]) {
-            Step::More => {}
-            Step::Send(answer) => socket.write_all(&answer).map_err(failed)?,
-            Step::Met(met) => {
-                let Met { mut sealer, opener, .. } = *met;
+            HandshakeStep::More => {}
+            HandshakeStep::Send(answer) => socket.write_all(&answer).map_err(failed)?,
+            HandshakeStep::Met(met) => {
+                let EstablishedStream { mut sealer, opener, .. } = *met;
                 if !first.is_empty() {
-                    write(&mut socket, &mut sealer, &[message(Kind::Hello, &[])])?;
+                    write(&mut socket, &mut sealer, &[message(MessageKind::Hello, &[])])?;
                 }
                 let (sealer, opener) = (sealer.loosen(), opener.loosen());
-                return Ok(Made { peer: terms.peer.0, socket, sealer, opener });
+                return Ok(EstablishedLink { peer: terms.peer.0, socket, sealer, opener });
             }
-            Step::Failed(fault, last) => {
+            HandshakeStep::Failed(fault, last) => {
                 let _ = socket.write_all(&last);
                 return Err(fault.to_string());
             }
@@ -153,16 +161,16 @@ fn write(socket: &mut TcpStream, sealer: &mut Sealer, messages: &[Vec<u8>]) -> R
     socket.write_all(&parts.concat()).map_err(|e| e.to_string())
 }
 
-impl Made {
+impl EstablishedLink {
     /// Starts the reader and writer threads. The reader passes each message to `heard` in order, until that returns false or the
     /// connection ends, and then calls `ended`.
     pub fn start(
         self,
         number: u64,
-        heard: impl Fn(Kind, Vec<u8>) -> bool + Send + 'static,
+        heard: impl Fn(MessageKind, Vec<u8>) -> bool + Send + 'static,
         ended: impl FnOnce(String) + Send + 'static,
     ) -> std::io::Result<Link> {
-        let Made { socket, sealer, opener, .. } = self;
+        let EstablishedLink { socket, sealer, opener, .. } = self;
         socket.set_read_timeout(None)?;
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
@@ -183,14 +191,14 @@ impl Made {
 
 impl Link {
     /// Queues a message. Returns false if the peer is too slow or has gone.
-    pub fn send(&self, kind: Kind, body: &[u8]) -> bool {
+    pub fn send(&self, kind: MessageKind, body: &[u8]) -> bool {
         let message = message(kind, body);
         self.waiting_bytes.fetch_add(message.len(), Ordering::Relaxed) < WAITING_BYTES_MAX
             && self.out.send(message).is_ok()
     }
 }
 
-fn send(mut socket: TcpStream, sealer: LooseSealer, waiting: &Receiver<Vec<u8>>, bytes: &AtomicUsize) {
+fn send(mut socket: TcpStream, sealer: SendableSealer, waiting: &Receiver<Vec<u8>>, bytes: &AtomicUsize) {
     let mut sealer = sealer.settle();
     while let Ok(first) = waiting.recv() {
         // Send all queued messages in one batch.
@@ -206,8 +214,8 @@ fn send(mut socket: TcpStream, sealer: LooseSealer, waiting: &Receiver<Vec<u8>>,
 
 fn receive(
     mut socket: TcpStream,
-    opener: LooseOpener,
-    heard: impl Fn(Kind, Vec<u8>) -> bool,
+    opener: SendableOpener,
+    heard: impl Fn(MessageKind, Vec<u8>) -> bool,
 ) -> Result<(), String> {
     let (mut there, mut bytes, mut opener) = (Vec::new(), vec![0; 64 * 1024], opener.settle());
     loop {
@@ -230,11 +238,11 @@ fn receive(
             }
             let Some((message, more)) = more.split_at_checked(len) else { break };
             let kind = match message[0] {
-                1 => Kind::Frame,
-                2 => Kind::Question,
-                3 => Kind::Answer,
+                1 => MessageKind::Frame,
+                2 => MessageKind::Question,
+                3 => MessageKind::Answer,
                 // Ignore message types that only a later version knows.
-                _ => Kind::Hello,
+                _ => MessageKind::Hello,
             };
             if !heard(kind, message[1..].to_vec()) {
                 return Ok(());
@@ -249,7 +257,7 @@ fn receive(
 /// Accepts connections on this node's addresses, and passes them to `made`. The listening sockets are bound before this returns.
 pub(crate) fn listen(
     cluster: &Arc<dyn Cluster>,
-    made: impl Fn(Made) -> bool + Clone + Send + 'static,
+    made: impl Fn(EstablishedLink) -> bool + Clone + Send + 'static,
 ) -> Result<Vec<SocketAddr>, String> {
     let me = cluster.me()?;
     let mut bound = Vec::new();
@@ -275,7 +283,7 @@ pub(crate) fn listen(
 fn accept(
     listener: &std::net::TcpListener,
     cluster: &Arc<dyn Cluster>,
-    made: &(impl Fn(Made) -> bool + Clone + Send + 'static),
+    made: &(impl Fn(EstablishedLink) -> bool + Clone + Send + 'static),
 ) {
     let callers = Arc::new(());
     for socket in listener.incoming() {

@@ -8,9 +8,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, Mode, OFlags, fstat, open};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use crate::family::Family;
+use crate::process_tree::ProcessTree;
 
-const MOMENT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
+const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// The name of a process on this host, or empty if it has exited. For `plinth`, returns the subcommand, and for `plinth lock`,
 /// the program that it runs.
@@ -55,7 +55,7 @@ pub(crate) fn watch_pipes(
         wait(&own, PollFlags::empty());
         while !has_ended(&heirs) {
             if is_lost.load(Ordering::Acquire) {
-                let left = Family::of(&heirs, None).map(|family| family.end());
+                let left = ProcessTree::of(&heirs, None).map(|family| family.end());
                 tracing::warn!("a command without its lock was ended; what does not end of it: {left:?}");
             }
         }
@@ -67,7 +67,7 @@ pub(crate) fn watch_pipes(
 
 /// Whether a pipe has no writer left. Waits briefly for that.
 fn has_ended(pipe: &OwnedFd) -> bool {
-    poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&MOMENT)).is_ok_and(|ended| ended > 0)
+    poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&PIPE_POLL_TIMEOUT)).is_ok_and(|ended| ended > 0)
 }
 
 /// Calls `ended` on a separate thread once a process has exited.
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn the_end_of_a_process_is_heard() {
-        let _alone = crate::family::alone();
+        let _alone = crate::process_tree::alone();
         let (piped, mut echo) = (std::process::Stdio::piped, [0]);
         let mut child = std::process::Command::new("cat").stdin(piped()).stdout(piped()).spawn().unwrap();
         // The child gets its name only when it executes its program, shortly after it is spawned.
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn pipes_end_with_the_last_process_that_has_one() {
-        let _alone = crate::family::alone();
+        let _alone = crate::process_tree::alone();
         let (own, others) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let open = |end: &std::io::PipeReader| pipe(std::process::id(), end.as_raw_fd());
         let (tell, told) = channel();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use base::{Mono, NodeId};
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 
 use crate::links::PORT;
 
@@ -23,9 +23,9 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub fn new() -> Progress {
-        let thread = Probe::new(Subject {
+        let thread = Probe::new(ProbeSubject {
             name: "the lock manager's thread".into(),
-            scope: Scope::Node,
+            scope: FailureScope::Node,
             stall_timeout: THREAD_STALL_TIMEOUT,
             remedy: "restart the daemon with `systemctl restart plinthd`".into(),
         });
@@ -43,9 +43,9 @@ impl Progress {
         self.disconnected.retain(|node, _| members.contains(node));
         for &node in members {
             self.disconnected.entry(node).or_insert_with(|| {
-                let probe = Probe::new(Subject {
+                let probe = Probe::new(ProbeSubject {
                     name: format!("the lock manager of node {node}"),
-                    scope: Scope::Report,
+                    scope: FailureScope::Report,
                     stall_timeout: DISCONNECTED_TIMEOUT,
                     remedy: format!(
                         "locks wait for it; open TCP port {PORT} between the nodes, or remove that node with `fence_node NAME`"

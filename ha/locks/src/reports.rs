@@ -7,28 +7,28 @@ use std::time::{Duration, Instant};
 
 use base::NodeId;
 
-use crate::api::{Explained, Known, Line, Lockspace, Party, Why};
-use crate::driver::Input;
-use crate::links::{self, Kind};
-use crate::locks::{Locks, Trouble};
-use crate::questions::{Answer, Question, party};
+use crate::api::{DumpedLock, EventLogEntry, LockParty, LockspaceStatus, LockspaceWaits, ResourceContention};
+use crate::driver::DriverInput;
+use crate::links::{self, MessageKind};
+use crate::manager::{LockManager, LockManagerError};
+use crate::peer_queries::{PeerQuery, PeerReply, party};
 
 /// The timeout for replies from other nodes.
-const ANSWER: Duration = Duration::from_secs(4);
+const PEER_REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
-impl Locks {
+impl LockManager {
     /// The lockspaces of this node.
-    pub fn lockspaces(&self) -> Result<Vec<Lockspace>, Trouble> {
+    pub fn lockspaces(&self) -> Result<Vec<LockspaceStatus>, LockManagerError> {
         self.ask(|driver, _| driver.lockspaces())
     }
 
     /// This node's lockspaces, followed by those that only other `nodes` have joined. This node does not join them.
-    fn lockspaces_of(&self, nodes: &[NodeId]) -> Result<Vec<Lockspace>, Trouble> {
+    fn lockspaces_of(&self, nodes: &[NodeId]) -> Result<Vec<LockspaceStatus>, LockManagerError> {
         self.reach(nodes)?;
         let mut all = self.lockspaces()?;
         let others = nodes.iter().filter(|node| **node != self.me());
-        for answer in self.questions(others.map(|node| (node.0, Question::Spaces)).collect())? {
-            let Some(Answer::Spaces(mut spaces)) = answer else { continue };
+        for answer in self.questions(others.map(|node| (node.0, PeerQuery::Spaces)).collect())? {
+            let Some(PeerReply::Spaces(mut spaces)) = answer else { continue };
             spaces.retain(|space| all.iter().all(|known| known.name != space.name));
             all.extend(spaces);
         }
@@ -36,7 +36,7 @@ impl Locks {
     }
 
     /// Connects to the nodes that share no lockspace with this one. A node that has never had a lockspace does not listen.
-    fn reach(&self, nodes: &[NodeId]) -> Result<(), Trouble> {
+    fn reach(&self, nodes: &[NodeId]) -> Result<(), LockManagerError> {
         let mut strangers = nodes.to_vec();
         let strangers = self.ask(move |driver, _| {
             strangers.retain(|node| driver.is_stranger(*node));
@@ -47,64 +47,77 @@ impl Locks {
             let (cluster, tell) = (Arc::clone(&self.cluster), tell.clone());
             let body = move || drop(tell.try_send(links::call(&*cluster, peer)));
             let thread = std::thread::Builder::new().name("lock-call".into());
-            thread.spawn(body).map_err(|e| Trouble::Failed(format!("node {peer} cannot be asked: {e}")))?;
+            thread
+                .spawn(body)
+                .map_err(|e| LockManagerError::Failed(format!("node {peer} cannot be asked: {e}")))?;
         }
         drop(tell);
-        let until = Instant::now() + ANSWER;
+        let until = Instant::now() + PEER_REPLY_TIMEOUT;
         while let Ok(made) = told.recv_timeout(until.saturating_duration_since(Instant::now())) {
             let Ok(made) = made else { continue };
-            self.inbox.send(Input::Made(made)).map_err(|_| Trouble::silent())?;
+            self.inbox.send(DriverInput::Made(made)).map_err(|_| LockManagerError::silent())?;
         }
         Ok(())
     }
 
     /// All locks of a lockspace that this node knows of.
-    pub fn dump(&self, lockspace: &str) -> Result<Vec<Known>, Trouble> {
+    pub fn dump(&self, lockspace: &str) -> Result<Vec<DumpedLock>, LockManagerError> {
         let name = lockspace.to_owned();
         let missing = format!("this node is not in lockspace {lockspace}");
         self.ask(move |driver, now| {
             let space = driver.dlm.lockspace(&name)?;
-            let one = |(name, holder): (ha_dlm::Name, ha_dlm::Holder)| Known {
+            let one = |(name, holder): (ha_dlm::ResourceName, ha_dlm::Holder)| DumpedLock {
                 master: space.master(name.as_bytes()).0,
                 name: name.to_string(),
                 party: party(&holder),
             };
             Some(space.dump(now).map(one).collect())
         })?
-        .ok_or(Trouble::Failed(missing))
+        .ok_or(LockManagerError::Failed(missing))
     }
 
     /// The holders and waiters of a resource according to its master, with the names of all processes.
-    pub fn why(&self, lockspace: &str, name: &str) -> Result<Why, Trouble> {
+    pub fn why(&self, lockspace: &str, name: &str) -> Result<ResourceContention, LockManagerError> {
         let (space, resource) = (lockspace.to_owned(), name.to_owned());
-        let missing = || Trouble::Failed(format!("this node is not in lockspace {lockspace}"));
+        let missing = || LockManagerError::Failed(format!("this node is not in lockspace {lockspace}"));
         let found = self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
         self.complete((self.me().0, found), lockspace, name)
     }
 
     /// Like `why`, for a lockspace that possibly only other `nodes` have joined.
-    pub fn why_among(&self, nodes: &[NodeId], lockspace: &str, name: &str) -> Result<Why, Trouble> {
-        let is_it = |space: &Lockspace| space.name == lockspace;
+    pub fn why_among(
+        &self,
+        nodes: &[NodeId],
+        lockspace: &str,
+        name: &str,
+    ) -> Result<ResourceContention, LockManagerError> {
+        let is_it = |space: &LockspaceStatus| space.name == lockspace;
         if self.lockspaces()?.iter().any(is_it) {
             return self.why(lockspace, name);
         }
         let members = self.lockspaces_of(nodes)?.into_iter().find(is_it).map(|space| space.members);
         for member in members.unwrap_or_default() {
-            let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            if let Some(Answer::Why(Some(found))) = self.questions(vec![(member, question)])?.pop().flatten()
+            let question = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            if let Some(PeerReply::Why(Some(found))) =
+                self.questions(vec![(member, question)])?.pop().flatten()
             {
                 return self.complete((member, found), lockspace, name);
             }
         }
-        Err(Trouble::Failed(format!("no node that answers is in lockspace {lockspace}")))
+        Err(LockManagerError::Failed(format!("no node that answers is in lockspace {lockspace}")))
     }
 
     /// Completes one node's report on a resource with what only the master knows, and with the process names from each node.
-    fn complete(&self, (by, mut found): (u32, Why), lockspace: &str, name: &str) -> Result<Why, Trouble> {
+    fn complete(
+        &self,
+        (by, mut found): (u32, ResourceContention),
+        lockspace: &str,
+        name: &str,
+    ) -> Result<ResourceContention, LockManagerError> {
         if found.master != by {
-            let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            let question = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
             match self.questions(vec![(found.master, question)])?.pop().flatten() {
-                Some(Answer::Why(Some(why))) => found = why,
+                Some(PeerReply::Why(Some(why))) => found = why,
                 _ => found.is_partial = true,
             }
         }
@@ -113,21 +126,22 @@ impl Locks {
     }
 
     /// The waits in each lockspace of this node and of `nodes`, as reported by all of its members.
-    pub fn explain(&self, nodes: &[NodeId]) -> Result<Vec<Explained>, Trouble> {
+    pub fn explain(&self, nodes: &[NodeId]) -> Result<Vec<LockspaceWaits>, LockManagerError> {
         let spaces = self.lockspaces_of(nodes)?;
-        let question =
-            |space: &Lockspace, node: &u32| (*node, Question::Explain { lockspace: space.name.clone() });
+        let question = |space: &LockspaceStatus, node: &u32| {
+            (*node, PeerQuery::Explain { lockspace: space.name.clone() })
+        };
         let questions =
             spaces.iter().flat_map(|space| space.members.iter().map(|node| question(space, node)));
         let mut answers = self.questions(questions.collect())?.into_iter();
         let mut all = Vec::new();
         for space in spaces {
-            let mut whole = Explained { lockspace: space.name, ..Explained::default() };
+            let mut whole = LockspaceWaits { lockspace: space.name, ..LockspaceWaits::default() };
             if !space.is_joined {
                 whole.waits_for.push("its members, which have not said yet what they have".into());
             }
             for node in space.members {
-                let Some(Answer::Explain(Some(part))) = answers.next().flatten() else {
+                let Some(PeerReply::Explain(Some(part))) = answers.next().flatten() else {
                     whole.silent.push(node);
                     continue;
                 };
@@ -138,7 +152,8 @@ impl Locks {
             }
             whole.waits_for.sort_unstable();
             whole.waits_for.dedup();
-            let longest = |why: &Why| why.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max);
+            let longest =
+                |why: &ResourceContention| why.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max);
             whole.contended.sort_by(|(_, one), (_, other)| longest(other).total_cmp(&longest(one)));
             whole.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
             all.push(whole);
@@ -151,21 +166,21 @@ impl Locks {
     }
 
     /// The lock manager's recent events, oldest first.
-    pub fn diary(&self) -> Result<Vec<Line>, Trouble> {
+    pub fn diary(&self) -> Result<Vec<EventLogEntry>, LockManagerError> {
         self.ask(|driver, _| driver.diary.lines())
     }
 
     /// Asks each node for the names of its processes.
-    fn name_processes(&self, mut parties: Vec<&mut Party>) -> Result<(), Trouble> {
+    fn name_processes(&self, mut parties: Vec<&mut LockParty>) -> Result<(), LockManagerError> {
         parties.retain(|party| !party.is_lost);
         parties.sort_by_key(|party| party.node);
-        let is_beside = |one: &&mut Party, other: &&mut Party| one.node == other.node;
-        let question = |its: &[&mut Party]| {
-            (its[0].node, Question::Commands(its.iter().map(|party| party.pid).collect()))
+        let is_beside = |one: &&mut LockParty, other: &&mut LockParty| one.node == other.node;
+        let question = |its: &[&mut LockParty]| {
+            (its[0].node, PeerQuery::Commands(its.iter().map(|party| party.pid).collect()))
         };
         let answers = self.questions(parties.chunk_by(is_beside).map(question).collect())?;
         for (its, answer) in parties.chunk_by_mut(is_beside).zip(answers) {
-            if let Some(Answer::Commands(commands)) = answer {
+            if let Some(PeerReply::Commands(commands)) = answer {
                 its.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
             }
         }
@@ -173,9 +188,9 @@ impl Locks {
     }
 
     /// Queries nodes concurrently, which may include this one. A node that does not reply yields `None`.
-    fn questions(&self, all: Vec<(u32, Question)>) -> Result<Vec<Option<Answer>>, Trouble> {
+    fn questions(&self, all: Vec<(u32, PeerQuery)>) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
         let asked: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
-            let one = |(node, question): (u32, Question)| {
+            let one = |(node, question): (u32, PeerQuery)| {
                 let (number, (tell, told)) = (driver.number(), sync_channel(1));
                 if NodeId(node) == driver.me {
                     drop(
@@ -185,19 +200,19 @@ impl Locks {
                 }
                 let body =
                     [&number.to_be_bytes()[..], &serde_json::to_vec(&question).unwrap_or_default()].concat();
-                if driver.say(now, NodeId(node), Kind::Question, &body) {
+                if driver.say(now, NodeId(node), MessageKind::Question, &body) {
                     driver.answers.insert(number, tell);
                 }
                 (number, told)
             };
             all.into_iter().map(one).collect()
         })?;
-        let until = Instant::now() + ANSWER;
+        let until = Instant::now() + PEER_REPLY_TIMEOUT;
         let hear = |(_, told): &(u64, Receiver<Vec<u8>>)| {
             serde_json::from_slice(&told.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?)
                 .ok()
         };
-        let answers: Vec<Option<Answer>> = asked.iter().map(hear).collect();
+        let answers: Vec<Option<PeerReply>> = asked.iter().map(hear).collect();
         if answers.iter().any(Option::is_none) {
             let numbers: Vec<u64> = asked.into_iter().map(|(number, _)| number).collect();
             self.ask(move |driver, _| driver.answers.retain(|number, _| !numbers.contains(number)))?;

@@ -8,15 +8,16 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 
-use base::{Life, Mono, NodeId};
+use base::{Mono, NodeId, NodeIncarnation};
 use ha_dlm::{
-    Completion, Event, Flags, LockId, Lockspace, Mode, Name, Refusal, Reply, Request, Status, VALUE_BYTES,
+    Completion, Flags, LockEvent, LockId, LockRefusal, LockReply, LockRequest, LockStatus, Lockspace, Mode,
+    ResourceName, VALUE_BYTES,
 };
-use ha_node::group::News;
+use ha_node::group::GroupEvent;
 
-use crate::cluster::Member;
-use crate::driver::{Driver, Input};
-use crate::locks::{Locks, QUICK, Trouble, call};
+use crate::cluster::GroupMember;
+use crate::driver::{Driver, DriverInput};
+use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, LockManagerError, call};
 
 /// The number of token bits that belong to the caller. The higher bits identify the session, and are 0 in the driver's own
 /// tokens.
@@ -24,19 +25,19 @@ const TOKEN_BITS: u32 = 48;
 /// The greatest token.
 pub const TOKEN_MAX: u64 = (1 << TOKEN_BITS) - 1;
 /// The first byte of a session's group messages. The lock manager's own messages never start with it.
-const SAID: u8 = 0xff;
+const SESSION_MESSAGE_TAG: u8 = 0xff;
 /// The maximum number of sessions per node.
 const SESSIONS_MAX: usize = 1024;
 /// Exempts session locks from deadlock detection. The daemon does many things concurrently, so waiting for one lock while holding
 /// another is not a deadlock.
-const BUSY: Flags = Flags::NODLCKWT.with(Flags::NODLCKBLK);
+const NO_DEADLOCK_DETECTION: Flags = Flags::NODLCKWT.with(Flags::NODLCKBLK);
 
 /// A session's request. The token is returned with the result, and must not exceed [`TOKEN_MAX`].
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the fields are those of `ha_dlm::Lockspace`")]
-pub enum Ask {
+pub enum LockSessionRequest {
     /// Requests a new lock.
-    Lock { name: Name, mode: Mode, flags: Flags, token: u64 },
+    Lock { name: ResourceName, mode: Mode, flags: Flags, token: u64 },
     /// Converts a lock to another mode.
     Convert { lock: LockId, mode: Mode, flags: Flags, token: u64, value: Option<[u8; VALUE_BYTES]> },
     /// Releases a lock.
@@ -46,16 +47,16 @@ pub enum Ask {
     Cancel { lock: LockId },
 }
 
-/// An event for a session. Each [`Ask`] with a token completes exactly once, as [`Heard::Done`] or [`Heard::Refused`].
+/// An event for a session. Each [`LockSessionRequest`] with a token completes exactly once, as [`LockSessionEvent::Done`] or [`LockSessionEvent::Refused`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are those of `ha_dlm::Event`")]
-pub enum Heard {
+pub enum LockSessionEvent {
     /// A new lock must wait. Its ID can be used to cancel the request.
     Waits { lock: LockId, token: u64 },
     /// A request has completed.
     Done(Completion),
     /// A request was not accepted.
-    Refused { token: u64, why: Refusal },
+    Refused { token: u64, why: LockRefusal },
     /// This lock blocks another request for `mode`.
     Blocks { lock: LockId, token: u64, mode: Mode },
     /// These nodes have failed and are not fenced yet. This is a session's first event if there are any, and precedes any reply
@@ -71,60 +72,66 @@ pub enum Heard {
 }
 
 /// Receives a batch of events, and appends any requests that follow from them.
-type Callback = Box<dyn FnMut(&[Heard], &mut Vec<Ask>) + Send>;
+type Callback = Box<dyn FnMut(&[LockSessionEvent], &mut Vec<LockSessionRequest>) + Send>;
 
 /// A set of locks in one lockspace. Dropping the session releases them, except for PERSISTENT locks, which become orphans.
 #[derive(Debug)]
 pub struct Session {
-    inbox: SyncSender<Input>,
+    inbox: SyncSender<DriverInput>,
     number: u16,
-    member: Weak<dyn Member>,
+    member: Weak<dyn GroupMember>,
     _relies: Arc<AtomicBool>,
 }
 
 /// The driver's state for a session.
-struct Open {
+struct OpenSession {
     lockspace: String,
     is_lost: bool,
     relies: Weak<AtomicBool>,
     callback: Callback,
-    heard: Vec<Heard>,
+    heard: Vec<LockSessionEvent>,
     /// The requests that the callback has made.
-    next: Vec<Ask>,
+    next: Vec<LockSessionRequest>,
     /// The callers that wait for the result of `try_lock`, by token.
-    tries: HashMap<u64, SyncSender<Result<Completion, Refusal>>>,
+    tries: HashMap<u64, SyncSender<Result<Completion, LockRefusal>>>,
 }
 
 #[derive(Default)]
 pub(crate) struct Sessions {
-    all: BTreeMap<u16, Open>,
+    all: BTreeMap<u16, OpenSession>,
     last: u16,
 }
 
-impl Open {
-    fn end(&mut self, token: u64, end: Result<Completion, Refusal>) {
+impl OpenSession {
+    fn end(&mut self, token: u64, end: Result<Completion, LockRefusal>) {
         let end = end.map(|done| Completion { token, ..done });
         let is_tried = !self.tries.is_empty()
             && self.tries.remove(&token).is_some_and(|tell| tell.try_send(end).is_ok());
         if !is_tried {
-            self.heard.push(end.map_or_else(|why| Heard::Refused { token, why }, Heard::Done));
+            self.heard.push(
+                end.map_or_else(|why| LockSessionEvent::Refused { token, why }, LockSessionEvent::Done),
+            );
         }
     }
 }
 
 impl Sessions {
     /// Routes an event to its session. Returns the event if it belongs to no session.
-    pub fn take(&mut self, event: Event) -> Option<Event> {
+    pub fn take(&mut self, event: LockEvent) -> Option<LockEvent> {
         let token = match &event {
-            Event::Done(Completion { token, .. }) | Event::Blocks { token, .. } if *token > TOKEN_MAX => {
+            LockEvent::Done(Completion { token, .. }) | LockEvent::Blocks { token, .. }
+                if *token > TOKEN_MAX =>
+            {
                 *token
             }
             _ => return Some(event),
         };
         let (open, token) = (self.all.get_mut(&((token >> TOKEN_BITS) as u16))?, token & TOKEN_MAX);
         match event {
-            Event::Done(done) => open.end(token, Ok(done)),
-            Event::Blocks { lock, mode, .. } => open.heard.push(Heard::Blocks { lock, token, mode }),
+            LockEvent::Done(done) => open.end(token, Ok(done)),
+            LockEvent::Blocks { lock, mode, .. } => {
+                open.heard.push(LockSessionEvent::Blocks { lock, token, mode })
+            }
             _ => {}
         }
         None
@@ -148,16 +155,18 @@ impl Sessions {
         let its = self.all.values_mut().filter(|open| open.lockspace == lockspace);
         its.map(|open| {
             if !std::mem::replace(&mut open.is_lost, true) {
-                open.heard.push(Heard::Lost);
+                open.heard.push(LockSessionEvent::Lost);
             }
             open.relies.clone()
         })
         .collect()
     }
 
-    fn add(&mut self, open: Open) -> Result<u16, Trouble> {
+    fn add(&mut self, open: OpenSession) -> Result<u16, LockManagerError> {
         if self.all.len() >= SESSIONS_MAX {
-            return Err(Trouble::Failed(format!("this node has {SESSIONS_MAX} sessions of locks already")));
+            return Err(LockManagerError::Failed(format!(
+                "this node has {SESSIONS_MAX} sessions of locks already"
+            )));
         }
         // Avoid reusing the number of a session that has just ended, because replies to it may still be in flight.
         loop {
@@ -170,11 +179,13 @@ impl Sessions {
     }
 }
 
-impl Ask {
+impl LockSessionRequest {
     fn token(&self) -> Option<u64> {
         match *self {
-            Ask::Lock { token, .. } | Ask::Convert { token, .. } | Ask::Unlock { token, .. } => Some(token),
-            Ask::Cancel { .. } => None,
+            LockSessionRequest::Lock { token, .. }
+            | LockSessionRequest::Convert { token, .. }
+            | LockSessionRequest::Unlock { token, .. } => Some(token),
+            LockSessionRequest::Cancel { .. } => None,
         }
     }
 
@@ -184,22 +195,29 @@ impl Ask {
         space: &mut Lockspace,
         now: Mono,
         (pid, number): (u32, u16),
-    ) -> Option<Result<Reply, Refusal>> {
+    ) -> Option<Result<LockReply, LockRefusal>> {
         if self.token().is_some_and(|token| token > TOKEN_MAX) {
-            return Some(Err(Refusal::Invalid("a token has 48 bits")));
+            return Some(Err(LockRefusal::Invalid("a token has 48 bits")));
         }
         let token = u64::from(number) << TOKEN_BITS | self.token().unwrap_or_default();
         Some(match *self {
-            Ask::Lock { ref name, mode, flags, .. } => {
-                space.lock(now, &Request { name: name.as_bytes(), mode, flags: flags | BUSY, pid, token })
+            LockSessionRequest::Lock { ref name, mode, flags, .. } => space.lock(
+                now,
+                &LockRequest {
+                    name: name.as_bytes(),
+                    mode,
+                    flags: flags | NO_DEADLOCK_DETECTION,
+                    pid,
+                    token,
+                },
+            ),
+            LockSessionRequest::Convert { lock, mode, flags, ref value, .. } => {
+                space.convert(now, lock, (mode, flags | NO_DEADLOCK_DETECTION), token, value.as_ref())
             }
-            Ask::Convert { lock, mode, flags, ref value, .. } => {
-                space.convert(now, lock, (mode, flags | BUSY), token, value.as_ref())
-            }
-            Ask::Unlock { lock, flags, ref value, .. } => {
+            LockSessionRequest::Unlock { lock, flags, ref value, .. } => {
                 space.unlock(now, lock, flags, token, value.as_ref())
             }
-            Ask::Cancel { lock } => {
+            LockSessionRequest::Cancel { lock } => {
                 // A request that has already completed has nothing to cancel.
                 let _ = space.cancel(now, lock);
                 return None;
@@ -208,25 +226,25 @@ impl Ask {
     }
 }
 
-fn feared(lives: &[Life]) -> Heard {
-    Heard::Feared(lives.iter().map(|life| life.node).collect())
+fn feared(lives: &[NodeIncarnation]) -> LockSessionEvent {
+    LockSessionEvent::Feared(lives.iter().map(|life| life.node).collect())
 }
 
 impl Driver {
     /// Passes a group event to the sessions, before any of its consequences.
-    pub fn tell_sessions(&mut self, lockspace: &str, news: &News) {
+    pub fn tell_sessions(&mut self, lockspace: &str, news: &GroupEvent) {
         let Some(space) = self.spaces.get_mut(lockspace) else { return };
         let heard = match news {
-            News::Members(group) => {
+            GroupEvent::Members(group) => {
                 space.feared.clone_from(&group.feared);
                 vec![feared(&space.feared)]
             }
-            News::Harmless(life) => {
+            GroupEvent::Harmless(life) => {
                 space.feared.retain(|feared| !feared.is_within(life));
-                vec![Heard::Harmless(life.node), feared(&space.feared)]
+                vec![LockSessionEvent::Harmless(life.node), feared(&space.feared)]
             }
-            News::Message { from, bytes } if bytes.first() == Some(&SAID) => {
-                vec![Heard::Said(*from, bytes[1..].to_vec())]
+            GroupEvent::Message { from, bytes } if bytes.first() == Some(&SESSION_MESSAGE_TAG) => {
+                vec![LockSessionEvent::Said(*from, bytes[1..].to_vec())]
             }
             _ => return,
         };
@@ -241,7 +259,7 @@ impl Driver {
         if self
             .spaces
             .get(&name)
-            .is_some_and(|space| space.words.try_send([&[SAID], bytes].concat()).is_err())
+            .is_some_and(|space| space.words.try_send([&[SESSION_MESSAGE_TAG], bytes].concat()).is_err())
         {
             tracing::error!(
                 "lockspace {name}: its members do not hear this node: its locks on this node are gone"
@@ -250,12 +268,14 @@ impl Driver {
         }
     }
 
-    fn begin_all(&mut self, now: Mono, number: u16, asks: &[Ask]) {
+    fn begin_all(&mut self, now: Mono, number: u16, asks: &[LockSessionRequest]) {
         // Deliver earlier events first.
         self.take_events();
         let Some(open) = self.sessions.all.get_mut(&number) else { return };
         let Some(space) = self.dlm.lockspace(&open.lockspace).filter(|_| !open.is_lost) else {
-            asks.iter().filter_map(Ask::token).for_each(|token| open.end(token, Err(Refusal::NoMember)));
+            asks.iter()
+                .filter_map(LockSessionRequest::token)
+                .for_each(|token| open.end(token, Err(LockRefusal::NoMember)));
             return;
         };
         let (name, pid, mut others) = (open.lockspace.clone(), std::process::id(), Vec::new());
@@ -267,20 +287,20 @@ impl Driver {
         for ask in asks {
             let reply = ask.begin(space, now, (pid, number));
             // Keep the order: a cancelled request completes before its unlock, and a blocking notification follows the grant.
-            if matches!(ask, Ask::Unlock { .. }) {
+            if matches!(ask, LockSessionRequest::Unlock { .. }) {
                 take_events(space, &mut self.sessions);
             }
             if let (Some(reply), Some(token), Some(open)) =
                 (reply, ask.token(), self.sessions.all.get_mut(&number))
             {
                 match reply {
-                    Ok(Reply::Done(done)) => open.end(token, Ok(done)),
+                    Ok(LockReply::Done(done)) => open.end(token, Ok(done)),
                     Err(why) => open.end(token, Err(why)),
-                    Ok(Reply::Waits(lock)) if matches!(ask, Ask::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
+                    Ok(LockReply::Waits(lock)) if matches!(ask, LockSessionRequest::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
                     {
-                        open.heard.push(Heard::Waits { lock, token });
+                        open.heard.push(LockSessionEvent::Waits { lock, token });
                     }
-                    Ok(Reply::Waits(_)) => {}
+                    Ok(LockReply::Waits(_)) => {}
                 }
             }
             take_events(space, &mut self.sessions);
@@ -303,8 +323,8 @@ impl Driver {
     }
 }
 
-impl Locks {
-    /// Opens a session. Joins the lockspace, and waits until it is usable. For `tail`, see [`ha_dlm::Config::tail`].
+impl LockManager {
+    /// Opens a session. Joins the lockspace, and waits until it is usable. For `tail`, see [`ha_dlm::LockspaceConfig::tail`].
     ///
     /// `callback` runs on the lock manager's thread, so it must not block or use the session. To make a request, such as a
     /// down-conversion of a blocking lock, it appends to its second argument.
@@ -312,11 +332,11 @@ impl Locks {
         &self,
         lockspace: &str,
         tail: u8,
-        callback: impl FnMut(&[Heard], &mut Vec<Ask>) + Send + 'static,
-    ) -> Result<Session, Trouble> {
+        callback: impl FnMut(&[LockSessionEvent], &mut Vec<LockSessionRequest>) + Send + 'static,
+    ) -> Result<Session, LockManagerError> {
         self.join_with(lockspace, tail)?;
         let relies = Arc::default();
-        let mut open = Open {
+        let mut open = OpenSession {
             lockspace: lockspace.to_owned(),
             is_lost: false,
             relies: Arc::downgrade(&relies),
@@ -327,10 +347,10 @@ impl Locks {
         };
         let (number, member) = self.ask(move |driver, _| {
             let space = driver.spaces.get(&open.lockspace).filter(|space| space.is_joined);
-            let space = space.ok_or(Refusal::NoMember)?;
+            let space = space.ok_or(LockRefusal::NoMember)?;
             let member = Arc::downgrade(&space.member);
             open.heard.extend((!space.feared.is_empty()).then(|| feared(&space.feared)));
-            Ok::<_, Trouble>((driver.sessions.add(open)?, member))
+            Ok::<_, LockManagerError>((driver.sessions.add(open)?, member))
         })??;
         Ok(Session { inbox: self.inbox.clone(), number, member, _relies: relies })
     }
@@ -338,18 +358,18 @@ impl Locks {
 
 impl Session {
     /// Submits the requests in order, without waiting for any of them.
-    pub fn submit(&self, asks: Vec<Ask>) -> Result<(), Trouble> {
+    pub fn submit(&self, asks: Vec<LockSessionRequest>) -> Result<(), LockManagerError> {
         let number = self.number;
-        let begin = Input::Call(Box::new(move |driver, now| driver.begin_all(now, number, &asks)));
-        self.inbox.send(begin).map_err(|_| Trouble::silent())
+        let begin = DriverInput::Call(Box::new(move |driver, now| driver.begin_all(now, number, &asks)));
+        self.inbox.send(begin).map_err(|_| LockManagerError::silent())
     }
 
     /// Broadcasts a message to the sessions of all members, including this one, in one total order. A caller with more to send
     /// should wait until it has received its last message.
-    pub fn say(&self, bytes: Vec<u8>) -> Result<(), Trouble> {
+    pub fn say(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
-        let say = Input::Call(Box::new(move |driver, _| driver.say_for(number, &bytes)));
-        self.inbox.send(say).map_err(|_| Trouble::silent())
+        let say = DriverInput::Call(Box::new(move |driver, _| driver.say_for(number, &bytes)));
+        self.inbox.send(say).map_err(|_| LockManagerError::silent())
     }
 
     /// Takes a lock if it is available immediately, and returns `None` if others block it. Waits for the master's reply, but not
@@ -357,28 +377,29 @@ impl Session {
     /// may use the same token.
     pub fn try_lock(
         &self,
-        name: Name,
+        name: ResourceName,
         mode: Mode,
         flags: Flags,
         token: u64,
-    ) -> Result<Option<Completion>, Trouble> {
+    ) -> Result<Option<Completion>, LockManagerError> {
         let (number, (tell, told)) = (self.number, sync_channel(1));
-        let ask = Ask::Lock { name, mode, flags: flags | Flags::NOQUEUE, token };
+        let ask = LockSessionRequest::Lock { name, mode, flags: flags | Flags::NOQUEUE, token };
         let begin = move |driver: &mut Driver, now| {
             driver.take_events();
             driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, tell));
             driver.begin_all(now, number, &[ask]);
         };
-        self.inbox.send(Input::Call(Box::new(begin))).map_err(|_| Trouble::silent())?;
-        let end = told.recv_timeout(QUICK).or_else(|_| {
+        self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockManagerError::silent())?;
+        let end = told.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
             call(&self.inbox, move |driver, _| {
                 driver.sessions.all.get_mut(&number).and_then(|open| open.tries.remove(&token)).is_some()
             })?;
-            told.try_recv().map_err(|_| Trouble::Failed(format!("{name}: its master does not answer")))
+            told.try_recv()
+                .map_err(|_| LockManagerError::Failed(format!("{name}: its master does not answer")))
         })??;
         match end.status {
-            Status::Again => Ok(None),
-            _ => crate::locks::held(&name.to_string(), &end).map(|_| Some(end)),
+            LockStatus::Again => Ok(None),
+            _ => crate::manager::held(&name.to_string(), &end).map(|_| Some(end)),
         }
     }
 
@@ -392,6 +413,6 @@ impl Drop for Session {
     fn drop(&mut self) {
         let number = self.number;
         // If the thread has gone, there are no locks to release.
-        let _ = self.inbox.send(Input::Call(Box::new(move |driver, now| driver.close(now, number))));
+        let _ = self.inbox.send(DriverInput::Call(Box::new(move |driver, now| driver.close(now, number))));
     }
 }

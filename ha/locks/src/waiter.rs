@@ -6,14 +6,17 @@ use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use base::Root;
-use control::{CallError, Client};
+use control::{CallError, ControlClient};
 
-use crate::api::{ASK, Asked, Asks, HEAR, Held, PAUSE_MS, SUSPENDED, Ticket, WATCH_MS};
+use crate::api::{
+    GrantedLock, LONG_POLL_MS, LockPoll, POLL_INTERVAL_MS, POLL_LOCK, PolledLockRequest, PolledLockState,
+    REQUEST_LOCK, SUSPENDED,
+};
 
 /// The timeout for a reply from the daemon.
-const ANSWER: Duration = Duration::from_millis(WATCH_MS + 30_000);
+const DAEMON_REPLY_TIMEOUT: Duration = Duration::from_millis(LONG_POLL_MS + 30_000);
 /// The delay between two requests while the lockspace is not usable.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// One command's pending lock request.
 #[derive(Debug, Default)]
@@ -23,9 +26,9 @@ pub struct Waiter {
 
 /// The state of a lock request after one poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Round {
+pub enum PollResult {
     /// The lock was granted.
-    Held(Held),
+    Held(GrantedLock),
     /// Others hold the lock.
     Waits,
     /// This node is still joining the lockspace, for this reason.
@@ -40,50 +43,52 @@ impl Waiter {
     ///
     /// # Errors
     /// If the lock cannot be granted, or the daemon does not reply.
-    pub fn ask(&mut self, root: &Root, asks: &Asks) -> Result<Round, CallError> {
+    pub fn ask(&mut self, root: &Root, asks: &PolledLockRequest) -> Result<PollResult, CallError> {
         let asked = Instant::now();
-        let mut client = Client::connect(root)?;
+        let mut client = ControlClient::connect(root)?;
         let answer = match self.ticket {
-            Some(ticket) => {
-                client.call(HEAR, &Ticket { ticket, patience_ms: asks.wanted.patience_ms }, ANSWER)
-            }
-            None => client.call(ASK, asks, ANSWER),
+            Some(ticket) => client.call(
+                POLL_LOCK,
+                &LockPoll { ticket, patience_ms: asks.wanted.patience_ms },
+                DAEMON_REPLY_TIMEOUT,
+            ),
+            None => client.call(REQUEST_LOCK, asks, DAEMON_REPLY_TIMEOUT),
         };
         drop(client);
         let round = match answer {
-            Ok(Asked::Held(held)) => return Ok(Round::Held(held)),
-            Ok(Asked::Waits(ticket)) => {
+            Ok(PolledLockState::Held(held)) => return Ok(PollResult::Held(held)),
+            Ok(PolledLockState::Waits(ticket)) => {
                 self.ticket = Some(ticket);
                 // Pause unless the daemon has already blocked, which it does not do if many callers are waiting.
-                std::thread::sleep(Duration::from_millis(PAUSE_MS).saturating_sub(asked.elapsed()));
-                return Ok(Round::Waits);
+                std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS).saturating_sub(asked.elapsed()));
+                return Ok(PollResult::Waits);
             }
-            Ok(Asked::Later(why)) => Round::Joins(why),
+            Ok(PolledLockState::Later(why)) => PollResult::Joins(why),
             Err(CallError::Refused(failure)) if failure.kind == SUSPENDED => {
-                Round::Suspended(failure.message)
+                PollResult::Suspended(failure.message)
             }
             Err(e) => return Err(e),
         };
         self.ticket = None;
-        std::thread::sleep(AGAIN);
+        std::thread::sleep(RETRY_DELAY);
         Ok(round)
     }
 }
 
-/// Pipes that show that a process is alive, for a lock that must end with it. See [`Asks::pipes`].
+/// Pipes that show that a process is alive, for a lock that must end with it. See [`PolledLockRequest::pipes`].
 #[derive(Debug)]
-pub struct Sign([(PipeReader, PipeWriter); 2]);
+pub struct LivenessPipes([(PipeReader, PipeWriter); 2]);
 
-impl Sign {
+impl LivenessPipes {
     /// Creates pipes that only this process holds.
     ///
     /// # Errors
     /// If the process has too many open files.
-    pub fn new() -> std::io::Result<Sign> {
-        Ok(Sign([pipe()?, pipe()?]))
+    pub fn new() -> std::io::Result<LivenessPipes> {
+        Ok(LivenessPipes([pipe()?, pipe()?]))
     }
 
-    /// The descriptors to pass in [`Asks`].
+    /// The descriptors to pass in [`PolledLockRequest`].
     pub fn pipes(&self) -> [i32; 2] {
         [self.0[0].0.as_raw_fd(), self.0[1].0.as_raw_fd()]
     }

@@ -4,19 +4,19 @@
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use ha_dlm::{Completion, Flags, Mode, Name, Refusal, Status};
+use ha_dlm::{Completion, Flags, LockRefusal, LockStatus, Mode, ResourceName};
 use ha_kit::Nodes;
-use plinth_ha_locks::api::{GivesUp, Wanted};
-use plinth_ha_locks::session::{Ask, Heard, Session, TOKEN_MAX};
-use plinth_ha_locks::{Locks, Trouble};
+use plinth_ha_locks::api::{HeldLockRef, TakeLockRequest};
+use plinth_ha_locks::session::{LockSessionEvent, LockSessionRequest, Session, TOKEN_MAX};
+use plinth_ha_locks::{LockManager, LockManagerError};
 use testkit::wait::wait_for_value;
 
 /// The timeout for each wait in a test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn lock(locks: &Locks, mode: Mode) -> Result<u64, Trouble> {
+fn lock(locks: &LockManager, mode: Mode) -> Result<u64, LockManagerError> {
     let (lockspace, name, pid) = ("clvmd".to_owned(), "volume".to_owned(), std::process::id());
-    locks.lock(&Wanted { lockspace, name, mode, patience_ms: 0, pid }).map(|held| held.lock)
+    locks.lock(&TakeLockRequest { lockspace, name, mode, patience_ms: 0, pid }).map(|held| held.lock)
 }
 
 #[test]
@@ -33,31 +33,34 @@ fn a_right_beside_others_becomes_one_alone_without_a_gap() {
     };
     let (one, other) = (lock(locks, Mode::Cr).unwrap(), lock(locks, Mode::Cr).unwrap());
     for patience in [Duration::ZERO, Duration::from_millis(20)] {
-        assert!(matches!(convert(one, Mode::Ex, patience), Err(Trouble::Busy(_))));
+        assert!(matches!(convert(one, Mode::Ex, patience), Err(LockManagerError::Busy(_))));
         assert_eq!(modes(), [Some(Mode::Cr); 2], "it stays what it was");
     }
-    let gives = |lock| GivesUp { lockspace: "clvmd".into(), lock, value: None };
+    let gives = |lock| HeldLockRef { lockspace: "clvmd".into(), lock, value: None };
     locks.unlock(&gives(other)).unwrap();
     convert(one, Mode::Ex, Duration::ZERO).unwrap();
-    assert!(matches!(lock(locks, Mode::Cr), Err(Trouble::Busy(_))));
+    assert!(matches!(lock(locks, Mode::Cr), Err(LockManagerError::Busy(_))));
     convert(one, Mode::Cr, Duration::ZERO).unwrap();
     lock(locks, Mode::Cr).unwrap();
     locks.unlock(&gives(one)).unwrap();
-    assert!(matches!(convert(one, Mode::Ex, Duration::ZERO), Err(Trouble::Refused(_))), "it is gone");
+    assert!(
+        matches!(convert(one, Mode::Ex, Duration::ZERO), Err(LockManagerError::Refused(_))),
+        "it is gone"
+    );
 }
 
-/// A session that converts a lock to NL, and writes a value, if the lock blocks a request and has the token `GIVES_WAY`.
-struct User(Session, Receiver<Heard>);
+/// A session that converts a lock to NL, and writes a value, if the lock blocks a request and has the token `YIELDING_TOKEN`.
+struct User(Session, Receiver<LockSessionEvent>);
 
-const GIVES_WAY: u64 = TOKEN_MAX;
+const YIELDING_TOKEN: u64 = TOKEN_MAX;
 
 impl User {
-    fn new(locks: &Locks) -> User {
+    fn new(locks: &LockManager) -> User {
         let (tell, told) = channel();
-        let hear = move |all: &[Heard], asks: &mut Vec<Ask>| {
+        let hear = move |all: &[LockSessionEvent], asks: &mut Vec<LockSessionRequest>| {
             for heard in all {
-                if let Heard::Blocks { lock, token: GIVES_WAY, .. } = *heard {
-                    asks.push(Ask::Convert {
+                if let LockSessionEvent::Blocks { lock, token: YIELDING_TOKEN, .. } = *heard {
+                    asks.push(LockSessionRequest::Convert {
                         lock,
                         mode: Mode::Nl,
                         flags: Flags::VALBLK,
@@ -65,7 +68,7 @@ impl User {
                         value: Some([7; 32]),
                     });
                 }
-                if !matches!(heard, Heard::Feared(_) | Heard::Harmless(_)) {
+                if !matches!(heard, LockSessionEvent::Feared(_) | LockSessionEvent::Harmless(_)) {
                     drop(tell.send(heard.clone()));
                 }
             }
@@ -73,15 +76,15 @@ impl User {
         User(locks.open("fs", 0, hear).unwrap(), told)
     }
 
-    fn next(&self) -> Heard {
-        self.1.recv_timeout(PATIENCE).unwrap()
+    fn next(&self) -> LockSessionEvent {
+        self.1.recv_timeout(TEST_TIMEOUT).unwrap()
     }
 
     fn done(&self) -> Completion {
         loop {
             match self.next() {
-                Heard::Done(done) => return done,
-                Heard::Waits { .. } | Heard::Blocks { .. } => {}
+                LockSessionEvent::Done(done) => return done,
+                LockSessionEvent::Waits { .. } | LockSessionEvent::Blocks { .. } => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -96,12 +99,12 @@ impl User {
     }
 }
 
-fn name(number: u64) -> Name {
-    Name::new(format!("inode{number}").as_bytes()).unwrap()
+fn name(number: u64) -> ResourceName {
+    ResourceName::new(format!("inode{number}").as_bytes()).unwrap()
 }
 
-fn exclusive(number: u64, token: u64) -> Ask {
-    Ask::Lock { name: name(number), mode: Mode::Ex, flags: Flags::VALBLK, token }
+fn exclusive(number: u64, token: u64) -> LockSessionRequest {
+    LockSessionRequest::Lock { name: name(number), mode: Mode::Ex, flags: Flags::VALBLK, token }
 }
 
 #[test]
@@ -110,8 +113,11 @@ fn batches_are_answered_and_holders_called_back() {
     let [one, other] = [1, 2].map(|node| User::new(nodes.node(node)));
     // Test with the holder both on the master and on another node.
     for (holder, waiter, first) in [(&one, &other, 0), (&other, &one, 100)] {
-        holder.0.submit((first..first + 100).map(|number| exclusive(number, GIVES_WAY)).collect()).unwrap();
-        assert!((0..100).all(|_| holder.done().status == Status::Granted));
+        holder
+            .0
+            .submit((first..first + 100).map(|number| exclusive(number, YIELDING_TOKEN)).collect())
+            .unwrap();
+        assert!((0..100).all(|_| holder.done().status == LockStatus::Granted));
         assert_eq!(waiter.tries(first, Flags::NONE), None);
         waiter.0.submit((first..first + 100).map(|number| exclusive(number, number)).collect()).unwrap();
         let mut all: Vec<_> = (0..100).map(|_| waiter.done()).map(|done| (done.token, done.value)).collect();
@@ -120,12 +126,12 @@ fn batches_are_answered_and_holders_called_back() {
         assert!((0..100).all(|_| holder.done().mode == Some(Mode::Nl)));
     }
     one.wants(0, 5);
-    let Heard::Waits { lock, token: 5 } = one.next() else { panic!("the other one has it") };
-    let unlock = Ask::Unlock { lock, flags: Flags::NONE, token: 6, value: None };
-    one.0.submit(vec![unlock, exclusive(1, TOKEN_MAX + 1), Ask::Cancel { lock }]).unwrap();
-    assert_eq!(one.next(), Heard::Refused { token: 6, why: Refusal::Busy });
-    assert!(matches!(one.next(), Heard::Refused { why: Refusal::Invalid(_), .. }));
-    assert!(matches!(one.done(), Completion { token: 5, status: Status::Cancelled, .. }));
+    let LockSessionEvent::Waits { lock, token: 5 } = one.next() else { panic!("the other one has it") };
+    let unlock = LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 6, value: None };
+    one.0.submit(vec![unlock, exclusive(1, TOKEN_MAX + 1), LockSessionRequest::Cancel { lock }]).unwrap();
+    assert_eq!(one.next(), LockSessionEvent::Refused { token: 6, why: LockRefusal::Busy });
+    assert!(matches!(one.next(), LockSessionEvent::Refused { why: LockRefusal::Invalid(_), .. }));
+    assert!(matches!(one.done(), Completion { token: 5, status: LockStatus::Cancelled, .. }));
 }
 
 #[test]
@@ -163,7 +169,7 @@ fn a_node_that_is_in_no_lockspace_asks_the_others_and_joins_none() {
     // The connections opened for the queries also work for locking.
     let late = User::new(nodes.node(4));
     late.wants(2, 3);
-    assert_eq!(late.done().status, Status::Granted);
+    assert_eq!(late.done().status, LockStatus::Granted);
 }
 
 #[test]
@@ -182,16 +188,16 @@ fn all_nodes_explain_what_a_lost_one_holds_up() {
         explained().waits_for.into_iter().find(|what| what.starts_with("the fencing of node 3"))
     });
     nodes.evict(3);
-    wait_for_value("the loss of the lock", || (lost.next() == Heard::Lost).then_some(()));
-    assert_eq!(lost.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(Refusal::NoMember.into()));
+    wait_for_value("the loss of the lock", || (lost.next() == LockSessionEvent::Lost).then_some(()));
+    assert_eq!(lost.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(LockRefusal::NoMember.into()));
     assert!(!nodes.has_released(3), "its session may still use what it had");
     drop(lost);
     wait_for_value("the release by node 3", || nodes.has_released(3).then_some(()));
-    assert!(waiter.1.try_iter().all(|heard| matches!(heard, Heard::Waits { .. })));
+    assert!(waiter.1.try_iter().all(|heard| matches!(heard, LockSessionEvent::Waits { .. })));
     nodes.fence(3);
     assert!(matches!(
         waiter.done(),
-        Completion { token: 2, status: Status::Granted, is_value_lost: true, .. }
+        Completion { token: 2, status: LockStatus::Granted, is_value_lost: true, .. }
     ));
     wait_for_value("the end of contention", || {
         Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty())

@@ -3,12 +3,12 @@
 use ha_conf::rm::{Operation, Score};
 use serde::{Deserialize, Serialize};
 
-/// The maximum length of [`Outcome::reason`] in bytes.
+/// The maximum length of [`AgentOutcome::reason`] in bytes.
 pub const REASON_BYTES_MAX: usize = 256;
 
 /// One run of an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Call {
+pub struct AgentCall {
     /// The operation. A monitor without an interval is a probe, and the resource may never have run on this node.
     pub operation: Operation,
     /// [`ha_conf::rm::Resource::name`].
@@ -20,7 +20,7 @@ pub struct Call {
     /// The values that Pacemaker passes to agents as `OCF_RESKEY_CRM_meta_NAME`, by NAME, such as `on_node`, `clone`, `clone_max`
     /// and `promoted_max`.
     pub meta: Vec<(String, String)>,
-    /// The timeout, after which the agent is killed and the result is [`Code::Late`].
+    /// The timeout, after which the agent is killed and the result is [`OcfCode::Late`].
     pub timeout_ms: u64,
     /// The interval of a recurring monitor, or else 0.
     pub interval_ms: u64,
@@ -28,26 +28,26 @@ pub struct Call {
 
 /// The result of an agent run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct AgentOutcome {
     /// The result code.
-    pub code: Code,
+    pub code: OcfCode,
     /// The agent's one-line explanation (`ocf-exit-reason`), which may be empty.
     pub reason: String,
     /// The instance's promotion score, if a built-in agent reports one. [`Score::NEVER`]: the instance must not be promoted.
     pub promotion: Option<Score>,
 }
 
-impl Outcome {
+impl AgentOutcome {
     /// Creates a result without a reason or score.
-    pub fn of(code: Code) -> Outcome {
-        Outcome { code, reason: String::new(), promotion: None }
+    pub fn of(code: OcfCode) -> AgentOutcome {
+        AgentOutcome { code, reason: String::new(), promotion: None }
     }
 
     /// Creates a result with a reason, which is truncated and joined into one line.
-    pub fn because(code: Code, reason: &str) -> Outcome {
+    pub fn because(code: OcfCode, reason: &str) -> AgentOutcome {
         let short = reason.trim().char_indices().take_while(|(at, c)| at + c.len_utf8() <= REASON_BYTES_MAX);
         let reason = short.map(|(_, c)| if c.is_control() { ' ' } else { c }).collect();
-        Outcome { code, reason, promotion: None }
+        AgentOutcome { code, reason, promotion: None }
     }
 }
 
@@ -55,7 +55,7 @@ impl Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]
-pub enum Code {
+pub enum OcfCode {
     Ok,
     Error,
     InvalidParameter,
@@ -74,27 +74,27 @@ pub enum Code {
     Killed,
 }
 
-const CODES: [(Code, i32, &str); 14] = [
-    (Code::Ok, 0, "ok"),
-    (Code::Error, 1, "error"),
-    (Code::InvalidParameter, 2, "invalid parameter"),
-    (Code::Unimplemented, 3, "unimplemented feature"),
-    (Code::NoPermission, 4, "insufficient privileges"),
-    (Code::NotInstalled, 5, "not installed"),
-    (Code::NotConfigured, 6, "not configured"),
-    (Code::NotRunning, 7, "not running"),
-    (Code::Promoted, 8, "promoted"),
-    (Code::PromotedFailed, 9, "promoted (failed)"),
-    (Code::Degraded, 190, "OCF_DEGRADED"),
-    (Code::PromotedDegraded, 191, "promoted (degraded)"),
-    (Code::Late, 1, "timed out"),
-    (Code::Killed, 1, "killed"),
+const CODES: [(OcfCode, i32, &str); 14] = [
+    (OcfCode::Ok, 0, "ok"),
+    (OcfCode::Error, 1, "error"),
+    (OcfCode::InvalidParameter, 2, "invalid parameter"),
+    (OcfCode::Unimplemented, 3, "unimplemented feature"),
+    (OcfCode::NoPermission, 4, "insufficient privileges"),
+    (OcfCode::NotInstalled, 5, "not installed"),
+    (OcfCode::NotConfigured, 6, "not configured"),
+    (OcfCode::NotRunning, 7, "not running"),
+    (OcfCode::Promoted, 8, "promoted"),
+    (OcfCode::PromotedFailed, 9, "promoted (failed)"),
+    (OcfCode::Degraded, 190, "OCF_DEGRADED"),
+    (OcfCode::PromotedDegraded, 191, "promoted (degraded)"),
+    (OcfCode::Late, 1, "timed out"),
+    (OcfCode::Killed, 1, "killed"),
 ];
 
-impl Code {
+impl OcfCode {
     /// Converts an exit code. Codes that OCF does not define are errors.
-    pub fn of(exit: i32) -> Code {
-        CODES.iter().find(|(_, number, _)| *number == exit).map_or(Code::Error, |(code, ..)| *code)
+    pub fn of(exit: i32) -> OcfCode {
+        CODES.iter().find(|(_, number, _)| *number == exit).map_or(OcfCode::Error, |(code, ..)| *code)
     }
 
     /// Returns the exit code.

@@ -2,24 +2,24 @@
 //!
 //! | operation | request | reply |
 //! |---|---|---|
-//! | `services.status` | `{}` | [`Status`] |
+//! | `services.status` | `{}` | [`ManagerStatus`] |
 //! | `services.configuration` | `{}` | `String`: the text of the cluster.conf that the node uses |
 //! | `services.outline` | `{}` | `String`: the same text without possible secrets ([`ha_conf::draft::Draft::outline`]) |
-//! | `services.wish` | [`Wish`] | [`Status`], once all resulting actions have finished or failed; until then, [`Status`] as progress |
-//! | `services.wait` | [`Wait`] | [`Status`], once the cluster has settled or the timeout expires; the same progress |
-//! | `services.explain` | [`About`] | [`Explained`] |
-//! | `services.preview` | [`Preview`] | `[[String]]`: the steps that would follow; those in one inner list run concurrently |
-//! | `services.score` | [`Fitness`] | [`Fitness`]: the current value |
-//! | `services.detach` | [`Detach`] | `{}` |
+//! | `services.wish` | [`AdminRequest`] | [`ManagerStatus`], once all resulting actions have finished or failed; until then, [`ManagerStatus`] as progress |
+//! | `services.wait` | [`WaitRequest`] | [`ManagerStatus`], once the cluster has settled or the timeout expires; the same progress |
+//! | `services.explain` | [`ExplainRequest`] | [`ExplainReply`] |
+//! | `services.preview` | [`PreviewRequest`] | `[[String]]`: the steps that would follow; those in one inner list run concurrently |
+//! | `services.score` | [`PromotionScore`] | [`PromotionScore`]: the current value |
+//! | `services.detach` | [`DetachRequest`] | `{}` |
 //!
-//! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`Status`] that lists
-//! none. Refusals have the kinds of [`Refusal`], or `not_joined`.
+//! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`ManagerStatus`] that lists
+//! none. Refusals have the kinds of [`AdminRefusal`], or `not_joined`.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role, Score};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::Code;
+use crate::agent::OcfCode;
 
 #[allow(missing_docs)]
 pub mod op {
@@ -39,7 +39,7 @@ pub mod op {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]
-pub enum Wish {
+pub enum AdminRequest {
     /// Run the service regardless of `autostart` and past failures, on `node` if possible.
     Enable {
         service: String,
@@ -92,7 +92,7 @@ pub enum Wish {
 /// Why an administrative request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
-pub enum Refusal {
+pub enum AdminRefusal {
     NoQuorum,
     UnknownService,
     /// The node is not in cluster.conf, or is not a member.
@@ -108,19 +108,19 @@ pub enum Refusal {
     Pending,
 }
 
-impl Refusal {
+impl AdminRefusal {
     /// Returns the error kind for the control socket.
     pub fn kind(self) -> &'static str {
         match self {
-            Refusal::NoQuorum => "no_quorum",
-            Refusal::UnknownService => "unknown_service",
-            Refusal::UnknownNode => "unknown_node",
-            Refusal::Running => "running",
-            Refusal::NotRunning => "not_running",
-            Refusal::Frozen => "frozen",
-            Refusal::Locked => "locked",
-            Refusal::Impossible => "impossible",
-            Refusal::Pending => "pending",
+            AdminRefusal::NoQuorum => "no_quorum",
+            AdminRefusal::UnknownService => "unknown_service",
+            AdminRefusal::UnknownNode => "unknown_node",
+            AdminRefusal::Running => "running",
+            AdminRefusal::NotRunning => "not_running",
+            AdminRefusal::Frozen => "frozen",
+            AdminRefusal::Locked => "locked",
+            AdminRefusal::Impossible => "impossible",
+            AdminRefusal::Pending => "pending",
         }
     }
 }
@@ -141,7 +141,7 @@ pub fn no_node(rm: &Rm, name: &str) -> String {
 /// The request for `services.wait`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Wait {
+pub struct WaitRequest {
     /// The minimum version: having settled under an earlier cluster.conf does not count.
     pub config_version: u64,
     /// The timeout in milliseconds.
@@ -151,7 +151,7 @@ pub struct Wait {
 /// The request for `services.explain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct About {
+pub struct ExplainRequest {
     /// A service, or one of its resources.
     pub service: String,
     /// Explain the placement as if these nodes had just failed.
@@ -160,18 +160,18 @@ pub struct About {
 
 /// The explanation of a service's placement in the running cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Explained {
+pub struct ExplainReply {
     /// The placement decision.
     pub explanation: ha_services::Explanation,
     /// For each node that the service is planned to run on, the decision if that node fails.
     pub deaths: Vec<(String, ha_services::Explanation)>,
     /// The estimated duration of the slowest of these failovers, or `None` if nothing would be taken over.
-    pub budget: Option<Budget>,
+    pub budget: Option<FailoverPhases>,
 }
 
 /// The phases of a failover, in milliseconds. The time that the service's clients need to reconnect is not included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Budget {
+pub struct FailoverPhases {
     /// The maximum time until the node is declared dead.
     pub detect_ms: u64,
     /// The maximum time until the other nodes agree on that.
@@ -187,17 +187,17 @@ pub struct Budget {
 /// The request for `services.preview`, which changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Preview {
+pub struct PreviewRequest {
     /// The complete text of a cluster.conf to preview.
     pub text: Option<String>,
     /// An administrative request to preview.
-    pub wish: Option<Wish>,
+    pub wish: Option<AdminRequest>,
 }
 
 /// The request and reply for `services.score`: the promotion score that an agent sets for this node's instance of a promotable
 /// clone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fitness {
+pub struct PromotionScore {
     /// The clone, or its primitive.
     pub resource: String,
     /// The score. [`Score::NEVER`] clears it. In a request, `None` only queries it. In a reply, `None` means that it is not set.
@@ -206,7 +206,7 @@ pub struct Fitness {
 
 /// The request for `services.detach`, which keeps the services running the next time that this daemon stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Detach {
+pub struct DetachRequest {
     /// False cancels an earlier request.
     pub wanted: bool,
 }
@@ -214,7 +214,7 @@ pub struct Detach {
 /// The state of the services as this node sees it. Their configuration is not repeated here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct ManagerStatus {
     /// The version of the cluster.conf that this node uses.
     pub config_version: u64,
     /// When that version arrived, in seconds since 1970.
@@ -225,7 +225,7 @@ pub struct Status {
     pub coordinator: Option<String>,
     /// Whether no action is in flight or pending.
     pub settled: bool,
-    /// Whether [`Wish::Lock`] is in effect.
+    /// Whether [`AdminRequest::Lock`] is in effect.
     pub locked: bool,
     /// All nodes in cluster.conf, sorted by ID.
     pub nodes: Vec<NodeStatus>,
@@ -283,7 +283,7 @@ pub struct ServiceStatus {
     pub owners: Vec<String>,
     /// The node on which the service ran before.
     pub last_owner: Option<String>,
-    /// Whether [`Wish::Freeze`] is in effect.
+    /// Whether [`AdminRequest::Freeze`] is in effect.
     pub frozen: bool,
     /// The number of failures on the current node.
     pub restarts: usize,
@@ -354,7 +354,7 @@ pub struct FailureStatus {
     /// The interval, if the operation was a monitor.
     pub interval_ms: u64,
     /// The agent's result code.
-    pub code: Code,
+    pub code: OcfCode,
     /// The agent's explanation.
     pub reason: String,
     /// The time of the failure, in seconds since 1970.

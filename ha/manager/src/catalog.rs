@@ -9,11 +9,11 @@ use ha_conf::ClusterConf;
 use ha_conf::rm::{Operation, Resource, Rm, Role, Service};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::Call;
-use crate::wire::Key;
+use crate::agent::AgentCall;
+use crate::wire::InstanceKey;
 
 /// The minimum grace period. Quorum is briefly absent while a view is replaced, and while a witness or quorum disk changes sides.
-const GRACE: Duration = Duration::from_secs(3);
+const QUORUM_GRACE_MIN: Duration = Duration::from_secs(3);
 /// With `two_node`, the survivor has no quorum until it has waited its turn and a power switch has fenced its peer.
 const TWO_NODE_GRACE: Duration = Duration::from_secs(30);
 /// Pacemaker's default operation timeout.
@@ -43,7 +43,7 @@ pub struct Catalog {
 
 /// Everything that is needed to run a resource's agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct AgentSpec {
     pub service: String,
     agent: String,
     parameters: Vec<(String, String)>,
@@ -60,13 +60,13 @@ pub(crate) struct Job {
     pub root: String,
 }
 
-impl Job {
+impl AgentSpec {
     pub fn interval_ms(&self, role: Role) -> Option<u64> {
         self.intervals_ms[role as usize]
     }
 
-    pub fn call(&self, key: &Key, operation: Operation, interval_ms: u64) -> Call {
-        Call {
+    pub fn call(&self, key: &InstanceKey, operation: Operation, interval_ms: u64) -> AgentCall {
+        AgentCall {
             operation,
             resource: key.resource.clone(),
             agent: self.agent.clone(),
@@ -79,7 +79,7 @@ impl Job {
 
     /// Keeps the parameters that the resource was started with, but takes the timeouts and intervals from `newer`. A slow stop
     /// can thus be given more time.
-    pub fn take_times(&mut self, newer: &Job) {
+    pub fn take_times(&mut self, newer: &AgentSpec) {
         (self.timeouts_ms, self.intervals_ms) = (newer.timeouts_ms, newer.intervals_ms);
     }
 }
@@ -87,8 +87,9 @@ impl Job {
 impl Catalog {
     /// Builds the catalog from the text of the cluster's current cluster.conf.
     pub fn read(text: &str) -> Result<Catalog, String> {
-        let first =
-            |problems: Vec<ha_conf::Problem>| problems.first().map(ToString::to_string).unwrap_or_default();
+        let first = |problems: Vec<ha_conf::Diagnostic>| {
+            problems.first().map(ToString::to_string).unwrap_or_default()
+        };
         let conf = ha_conf::parse(text).map_err(first)?;
         let (rm, mistake) = match ha_conf::rm::read(text) {
             Ok(reading) => (reading.rm, None),
@@ -155,16 +156,16 @@ impl Catalog {
     }
 
     /// Returns every instance that could run on a node.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = Key> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = InstanceKey> {
         self.rm.resources.iter().flat_map(|resource| {
             let clone = self.rm.services[resource.service].clone.filter(|clone| clone.unique);
             (0..clone.map_or(1, |clone| clone.max))
-                .map(|number| Key { resource: resource.name.clone(), number })
+                .map(|number| InstanceKey { resource: resource.name.clone(), number })
         })
     }
 
     /// Whether `key` is one of [`Catalog::keys`].
-    pub(crate) fn has(&self, key: &Key) -> bool {
+    pub(crate) fn has(&self, key: &InstanceKey) -> bool {
         let clone = |at| self.rm.service_of(at).clone.filter(|clone| clone.unique);
         self.resource(&key.resource).is_some_and(|at| key.number < clone(at).map_or(1, |clone| clone.max))
     }
@@ -183,7 +184,7 @@ impl Catalog {
         Some(digest(&self.rm.resources[self.resource(resource)?]))
     }
 
-    pub(crate) fn job(&self, key: &Key, me: NodeId) -> Option<Job> {
+    pub(crate) fn job(&self, key: &InstanceKey, me: NodeId) -> Option<AgentSpec> {
         let resource = &self.rm.resources[self.resource(&key.resource).filter(|_| self.has(key))?];
         let service = &self.rm.services[resource.service];
         let ops = |operation| resource.ops.iter().filter(move |op| op.operation == operation);
@@ -204,7 +205,7 @@ impl Catalog {
             given.min_by_key(|&ms| (ms == 0, ms)).or_else(|| usual_interval_ms(resource)).filter(|&ms| ms > 0)
         };
         let definition = resource.definition.map(|at| &self.rm.definitions[at]);
-        Some(Job {
+        Some(AgentSpec {
             service: service.name.clone(),
             agent: resource.agent.clone(),
             parameters: resource.parameters.clone(),
@@ -224,7 +225,7 @@ impl Catalog {
         })
     }
 
-    fn meta(&self, service: &Service, key: &Key, me: NodeId) -> Vec<(String, String)> {
+    fn meta(&self, service: &Service, key: &InstanceKey, me: NodeId) -> Vec<(String, String)> {
         let mut meta = vec![("on_node", self.node_name(me)), ("on_node_uuid", me.to_string())];
         if let Some(clone) = service.clone {
             meta.extend([
@@ -306,8 +307,10 @@ fn families(rm: &Rm) -> Vec<usize> {
 fn grace(conf: &ClusterConf) -> Duration {
     let views = Duration::from_millis(conf.timers.dead_after().into()) * 4;
     let disk = conf.quorumd.iter().filter(|quorumd| quorumd.witness.is_none());
-    let master = disk.map(|quorumd| Duration::from_millis(quorumd.recovery_ms()) + GRACE);
-    master.chain(conf.cman.two_node.then_some(TWO_NODE_GRACE)).fold(GRACE.max(views), Duration::max)
+    let master = disk.map(|quorumd| Duration::from_millis(quorumd.recovery_ms()) + QUORUM_GRACE_MIN);
+    master
+        .chain(conf.cman.two_node.then_some(TWO_NODE_GRACE))
+        .fold(QUORUM_GRACE_MIN.max(views), Duration::max)
 }
 
 #[cfg(test)]

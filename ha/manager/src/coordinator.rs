@@ -7,25 +7,25 @@ use base::{Mono, NodeId};
 use ha_conf::rm::Operation;
 use ha_services::{Action, Instance};
 
-use crate::acts::{Act, Out};
-use crate::agreed::Agreed;
+use crate::actions::{ManagerAction, ManagerOutbox};
 use crate::catalog::Catalog;
-use crate::course::Course;
-use crate::event::{Event, Level};
-use crate::view::{Moment, Outlook, Signs};
-use crate::wire::{BATCH_BYTES_MAX, Message};
+use crate::event::{Level, ManagerEvent};
+use crate::plan_progress::PlanProgress;
+use crate::planner_input::{ClockReadings, NodeConditions, PlanSnapshot};
+use crate::replicated_state::ReplicatedState;
+use crate::wire::{BATCH_BYTES_MAX, ManagerMessage};
 
 /// The delay before a fence that has not happened is requested again.
-const FENCE_AGAIN: Duration = Duration::from_secs(10);
+const FENCE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The size of an order, excluding its resource's name.
 const ORDER_BYTES: usize = 24;
 /// The maximum number of a plan's steps that are logged.
-const LOGGED_MAX: usize = 64;
+const LOGGED_STEPS_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Coordinator {
     /// The plan being executed, the state generation that it was made from, and its expiry.
-    course: Option<(Course, u64, Mono)>,
+    course: Option<(PlanProgress, u64, Mono)>,
     /// Whether the coordinator's last message is still undelivered, so that the state does not reflect it yet.
     awaits: bool,
     /// When each fence was requested.
@@ -56,7 +56,14 @@ impl Coordinator {
         self.course.take_if(|(course, ..)| !course.ended(instance, true) || course.is_over());
     }
 
-    pub fn turn(&mut self, agreed: &Agreed, catalog: &Catalog, signs: &Signs, at: Moment, out: &mut Out) {
+    pub fn turn(
+        &mut self,
+        agreed: &ReplicatedState,
+        catalog: &Catalog,
+        signs: &NodeConditions,
+        at: ClockReadings,
+        out: &mut ManagerOutbox,
+    ) {
         if self.awaits {
             return;
         }
@@ -67,7 +74,7 @@ impl Coordinator {
         message.into_iter().for_each(|message| out.say(message));
     }
 
-    fn orders(&mut self, turn: u64, version: u64) -> Option<Message> {
+    fn orders(&mut self, turn: u64, version: u64) -> Option<ManagerMessage> {
         let (course, ..) = self.course.as_mut()?;
         let (mut orders, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES_MAX
@@ -76,22 +83,22 @@ impl Coordinator {
             bytes += order.1.resource.len() + ORDER_BYTES;
             orders.push(order);
         }
-        (!orders.is_empty()).then_some(Message::Orders { turn, version, orders })
+        (!orders.is_empty()).then_some(ManagerMessage::Orders { turn, version, orders })
     }
 
     /// Computes a new plan, or returns a message that must be delivered first.
     fn plan(
         &mut self,
-        agreed: &Agreed,
+        agreed: &ReplicatedState,
         catalog: &Catalog,
-        signs: &Signs,
-        at: Moment,
-        out: &mut Out,
-    ) -> Option<Message> {
-        let outlook = Outlook::of(agreed, catalog, signs, at);
+        signs: &NodeConditions,
+        at: ClockReadings,
+        out: &mut ManagerOutbox,
+    ) -> Option<ManagerMessage> {
+        let outlook = PlanSnapshot::of(agreed, catalog, signs, at);
         let turn = agreed.turn;
         if let Some(&node) = outlook.vacant.first() {
-            return Some(Message::Vacant { turn, node });
+            return Some(ManagerMessage::Vacant { turn, node });
         }
         if let Some(message) =
             arrival(agreed, catalog, &outlook).or_else(|| leavings(agreed, catalog, &outlook))
@@ -100,7 +107,7 @@ impl Coordinator {
         }
         let mut until = outlook.until;
         let is_there = |node| agreed.member(node).is_some_and(|member| member.has_reported);
-        self.fences.retain(|node, asked| is_there(*node) && at.mono < *asked + FENCE_AGAIN);
+        self.fences.retain(|node, asked| is_there(*node) && at.mono < *asked + FENCE_RETRY_DELAY);
         for step in &outlook.plan.steps {
             // The cluster fences lost nodes on its own. A node with a different configuration may not need the fence.
             let is_current =
@@ -113,20 +120,26 @@ impl Coordinator {
                         "Cluster node {} will be fenced: a resource has failed there",
                         catalog.node_name(node)
                     );
-                    out.tell(Event::Line(Level::Warning, line));
-                    out.acts.push(Act::Fence(node));
+                    out.tell(ManagerEvent::Line(Level::Warning, line));
+                    out.acts.push(ManagerAction::Fence(node));
                     at.mono
                 });
-                until = until.min(asked + FENCE_AGAIN);
+                until = until.min(asked + FENCE_RETRY_DELAY);
             }
         }
         self.log(agreed, catalog, &outlook, out);
-        let course = Course::new(&outlook.plan, |_, instance| outlook.may_begin(catalog, instance));
+        let course = PlanProgress::new(&outlook.plan, |_, instance| outlook.may_begin(catalog, instance));
         self.course = Some((course, turn, until));
         None
     }
 
-    fn log(&mut self, agreed: &Agreed, catalog: &Catalog, outlook: &Outlook, out: &mut Out) {
+    fn log(
+        &mut self,
+        agreed: &ReplicatedState,
+        catalog: &Catalog,
+        outlook: &PlanSnapshot,
+        out: &mut ManagerOutbox,
+    ) {
         let actions = outlook
             .plan
             .steps
@@ -140,15 +153,17 @@ impl Coordinator {
         }
         if actions.iter().any(|action| !self.logged.contains(action)) {
             let mut texts: Vec<String> =
-                actions.iter().take(LOGGED_MAX).map(|action| action.text(&catalog.rm)).collect();
-            texts
-                .extend((actions.len() > LOGGED_MAX).then(|| format!("{} more", actions.len() - LOGGED_MAX)));
-            out.tell(Event::Line(Level::Info, format!("Actions: {}", texts.join(", "))));
+                actions.iter().take(LOGGED_STEPS_MAX).map(|action| action.text(&catalog.rm)).collect();
+            texts.extend(
+                (actions.len() > LOGGED_STEPS_MAX)
+                    .then(|| format!("{} more", actions.len() - LOGGED_STEPS_MAX)),
+            );
+            out.tell(ManagerEvent::Line(Level::Info, format!("Actions: {}", texts.join(", "))));
         }
         for action in actions.iter().filter(|action| !self.logged.contains(action)) {
             relocation(agreed, catalog, action)
                 .into_iter()
-                .for_each(|line| out.tell(Event::Line(Level::Info, line)));
+                .for_each(|line| out.tell(ManagerEvent::Line(Level::Info, line)));
         }
         self.logged = actions.into_iter().cloned().collect();
     }
@@ -156,7 +171,7 @@ impl Coordinator {
 
 /// Returns a log line if `action` relocates a healthy rgmanager service from a node that is staying, without an administrator's
 /// request.
-fn relocation(agreed: &Agreed, catalog: &Catalog, action: &Action) -> Option<String> {
+fn relocation(agreed: &ReplicatedState, catalog: &Catalog, action: &Action) -> Option<String> {
     let Action::Agent(Operation::Start, instance) = action else { return None };
     let resource = catalog.resource(&instance.resource)?;
     let service = catalog.rm.service_of(resource);
@@ -174,7 +189,10 @@ fn relocation(agreed: &Agreed, catalog: &Catalog, action: &Action) -> Option<Str
 }
 
 /// Returns the services that have an unfinished move.
-pub(crate) fn travellers<'a>(agreed: &'a Agreed, catalog: &'a Catalog) -> impl Iterator<Item = usize> {
+pub(crate) fn travellers<'a>(
+    agreed: &'a ReplicatedState,
+    catalog: &'a Catalog,
+) -> impl Iterator<Item = usize> {
     agreed.state.moves.iter().filter_map(|(name, wish)| {
         let service = catalog.service(name)?;
         (catalog.rm.services[service].tree.is_none() || !wish.from.is_empty()).then_some(service)
@@ -182,19 +200,19 @@ pub(crate) fn travellers<'a>(agreed: &'a Agreed, catalog: &'a Catalog) -> impl I
 }
 
 /// Ends a move once nothing more can be done for it, whatever the outcome.
-fn arrival(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
+fn arrival(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) -> Option<ManagerMessage> {
     let service =
         travellers(agreed, catalog).find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
     let service = &catalog.rm.services[service];
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
     let stays = owner.filter(|_| service.tree.is_some()).map(|instance| instance.node);
-    Some(Message::Arrived { turn: agreed.turn, service: service.name.clone(), stays })
+    Some(ManagerMessage::Arrived { turn: agreed.turn, service: service.name.clone(), stays })
 }
 
 /// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same
 /// name.
-fn leavings(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
+fn leavings(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) -> Option<ManagerMessage> {
     if catalog.mistake.is_some() || !outlook.is_settled(None) {
         return None;
     }
@@ -206,5 +224,5 @@ fn leavings(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Mes
         bytes < BATCH_BYTES_MAX
     };
     let names: Vec<String> = gone.into_iter().take_while(fits).cloned().collect();
-    (!names.is_empty()).then_some(Message::Forget { turn: agreed.turn, names })
+    (!names.is_empty()).then_some(ManagerMessage::Forget { turn: agreed.turn, names })
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use base::NodeId;
 use ha_conf::rm::Operation;
 
-use crate::agent::Code;
+use crate::agent::OcfCode;
 
 /// The severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,16 +19,16 @@ pub enum Level {
 /// An event for the log and for alerts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Event {
+pub enum ManagerEvent {
     /// An agent on this node has finished. Monitors are reported only if their result is new information.
     Result {
         resource: String,
         node: String,
         operation: Operation,
         interval_ms: u64,
-        code: Code,
+        code: OcfCode,
         /// The expected result code.
-        expected: Code,
+        expected: OcfCode,
         reason: String,
         took_ms: u64,
     },
@@ -38,21 +38,23 @@ pub enum Event {
     Line(Level, String),
 }
 
-impl Event {
+impl ManagerEvent {
     /// Returns the event's severity.
     pub fn level(&self) -> Level {
         match self {
-            Event::Result { code, expected, .. } if code != expected => Level::Error,
-            Event::Line(level, _) => *level,
+            ManagerEvent::Result { code, expected, .. } if code != expected => Level::Error,
+            ManagerEvent::Line(level, _) => *level,
             _ => Level::Info,
         }
     }
 }
 
-impl fmt::Display for Event {
+impl fmt::Display for ManagerEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Event::Result { resource, node, operation, interval_ms, code, reason, took_ms, .. } => {
+            ManagerEvent::Result {
+                resource, node, operation, interval_ms, code, reason, took_ms, ..
+            } => {
                 let is_probe = *operation == Operation::Monitor && *interval_ms == 0;
                 let what = if is_probe { "probe" } else { operation.word() };
                 write!(f, "Result of {what} operation for {resource} on {node}: {}", code.words())?;
@@ -61,10 +63,10 @@ impl fmt::Display for Event {
                 }
                 write!(f, " | {took_ms} ms")
             }
-            Event::Node { name, is_member, .. } => {
+            ManagerEvent::Node { name, is_member, .. } => {
                 write!(f, "State change: {name} {}", if *is_member { "UP" } else { "DOWN" })
             }
-            Event::Line(_, line) => f.write_str(line),
+            ManagerEvent::Line(_, line) => f.write_str(line),
         }
     }
 }

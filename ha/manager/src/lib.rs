@@ -20,31 +20,31 @@
 //! - A resource is recorded in the node's ledger before its agent starts it, so that the next daemon can stop it even if the
 //!   configuration has changed.
 
-mod acts;
+mod actions;
+mod admin_requests;
 pub mod agent;
-mod agreed;
 pub mod api;
 mod catalog;
 mod coordinator;
-mod course;
 mod event;
-mod machine;
-mod newcomer;
+mod local_stop;
+mod persisted;
+mod plan_progress;
+mod planner_input;
 mod problems;
-mod retreat;
+mod replicated_state;
+mod state_machine;
+mod state_transfer;
 mod status;
-mod stored;
-mod view;
 mod wire;
-mod wishes;
 mod worker;
 
-pub use acts::{Act, Refused, Ticket};
+pub use actions::{ManagerAction, RefusedRequest, Ticket};
 pub use catalog::Catalog;
-pub use event::{Event, Level};
-pub use machine::{Manager, Now, Setup};
-pub use stored::{Kept, Ledger};
-pub use view::{PATIENCE, Sign};
+pub use event::{Level, ManagerEvent};
+pub use persisted::{AdminSettings, Ledger};
+pub use planner_input::{GROUP_JOIN_TIMEOUT, NodeCondition};
+pub use state_machine::{Manager, ManagerSetup, TimeAndLease};
 
 /// The name of the group.
 pub const GROUP: &str = "services";

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
 use ha_conf::rm::{OnFail, Operation, Role, Service};
-use ha_services::{Ban, Instance, Run, State};
+use ha_services::{Ban, Instance, PlannerState, RunningInstance};
 
 use crate::api::{ServiceState, ServiceStatus};
-use crate::status::Teller;
+use crate::status::StatusBuilder;
 
-impl Teller<'_> {
-    /// Computes [`crate::api::Status::problems`]. `services` is in configuration order.
+impl StatusBuilder<'_> {
+    /// Computes [`crate::api::ManagerStatus::problems`]. `services` is in configuration order.
     pub fn problems(&self, services: &[ServiceStatus]) -> Vec<String> {
         let rm = &self.catalog.rm;
-        let state = State {
+        let state = PlannerState {
             now_ms: self.at.agreed_ms,
             failures: self.agreed.state.failures.clone(),
-            ..State::default()
+            ..PlannerState::default()
         };
         let mut bans: BTreeMap<usize, Vec<Ban>> = BTreeMap::new();
         for ban in ha_services::bans(rm, &state) {
@@ -47,7 +47,7 @@ impl Teller<'_> {
             && service.clone.is_none_or(|clone| clone.max > 0)
     }
 
-    fn instances_of(&self, resource: &str) -> impl Iterator<Item = (&Instance, &Run)> {
+    fn instances_of(&self, resource: &str) -> impl Iterator<Item = (&Instance, &RunningInstance)> {
         let bound = |number, node| Instance { resource: resource.to_owned(), number, node: NodeId(node) };
         self.agreed.state.running.range(bound(0, 0)..=bound(usize::MAX, u32::MAX))
     }

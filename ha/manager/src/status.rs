@@ -4,23 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Service};
-use ha_services::{Action, Instance, Presence, switched_off};
+use ha_services::{Action, Instance, NodePresence, switched_off};
 
-use crate::agreed::{Absence, Agreed};
-use crate::api::{FailureStatus, InstanceStatus, NodeState, NodeStatus, ServiceState, ServiceStatus, Status};
+use crate::api::{
+    FailureStatus, InstanceStatus, ManagerStatus, NodeState, NodeStatus, ServiceState, ServiceStatus,
+};
 use crate::catalog::Catalog;
-use crate::view::{Moment, Outlook};
+use crate::planner_input::{ClockReadings, PlanSnapshot};
+use crate::replicated_state::{Absence, ReplicatedState};
 
-pub(crate) struct Teller<'a> {
-    pub agreed: &'a Agreed,
+pub(crate) struct StatusBuilder<'a> {
+    pub agreed: &'a ReplicatedState,
     pub catalog: &'a Catalog,
-    pub outlook: &'a Outlook,
-    pub at: Moment,
+    pub outlook: &'a PlanSnapshot,
+    pub at: ClockReadings,
 }
 
 /// The current activity of one service.
 #[derive(Default)]
-struct Doings {
+struct ServiceActivity {
     owners: BTreeSet<NodeId>,
     failed: BTreeSet<Operation>,
     /// The operations in flight, followed by the planned ones.
@@ -28,8 +30,8 @@ struct Doings {
     planned: BTreeSet<Operation>,
 }
 
-impl Teller<'_> {
-    pub fn status(&self) -> Status {
+impl StatusBuilder<'_> {
+    pub fn status(&self) -> ManagerStatus {
         let (agreed, catalog) = (self.agreed, self.catalog);
         let node = |host: &ha_conf::rm::Host| NodeStatus {
             id: host.id,
@@ -38,7 +40,7 @@ impl Teller<'_> {
         };
         let mut nodes: Vec<NodeStatus> = catalog.rm.hosts.iter().map(node).collect();
         nodes.sort_by_key(|node| node.id);
-        let status = Status {
+        let status = ManagerStatus {
             config_version: catalog.version,
             coordinator: agreed.coordinator().map(|node| catalog.node_name(node)),
             locked: agreed.kept.locked,
@@ -47,9 +49,9 @@ impl Teller<'_> {
             failures: self.failures(),
             notices: self.notices(&nodes),
             nodes,
-            ..Status::default()
+            ..ManagerStatus::default()
         };
-        Status { problems: self.problems(&status.services), ..status }
+        ManagerStatus { problems: self.problems(&status.services), ..status }
     }
 
     fn unix(&self, ms: u64) -> u64 {
@@ -62,19 +64,21 @@ impl Teller<'_> {
                 NodeState::Detached
             }
             // A node that is probing for a new configuration has been online all along.
-            Some(Presence::Joining) if self.agreed.member(node).is_some_and(|member| member.has_reported) => {
+            Some(NodePresence::Joining)
+                if self.agreed.member(node).is_some_and(|member| member.has_reported) =>
+            {
                 NodeState::Online
             }
-            Some(Presence::Joining) => NodeState::Pending,
-            Some(Presence::Online) => NodeState::Online,
-            Some(Presence::Leaving) => NodeState::Leaving,
-            Some(Presence::Lost) => NodeState::Unclean,
+            Some(NodePresence::Joining) => NodeState::Pending,
+            Some(NodePresence::Online) => NodeState::Online,
+            Some(NodePresence::Leaving) => NodeState::Leaving,
+            Some(NodePresence::Lost) => NodeState::Unclean,
             None => NodeState::Offline,
         }
     }
 
-    fn doings(&self) -> BTreeMap<usize, Doings> {
-        let mut all: BTreeMap<usize, Doings> = BTreeMap::new();
+    fn doings(&self) -> BTreeMap<usize, ServiceActivity> {
+        let mut all: BTreeMap<usize, ServiceActivity> = BTreeMap::new();
         let of = |instance: &Instance| {
             self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
         };
@@ -121,9 +125,9 @@ impl Teller<'_> {
         rm.services.iter().enumerate().map(one).collect()
     }
 
-    fn state(&self, service: &Service, doings: &Doings, is_switched_off: bool) -> ServiceState {
+    fn state(&self, service: &Service, doings: &ServiceActivity, is_switched_off: bool) -> ServiceState {
         let resources = &self.catalog.rm.resources[service.resources.clone()];
-        let is_lost = |node: &NodeId| self.outlook.nodes.get(node) == Some(&Presence::Lost);
+        let is_lost = |node: &NodeId| self.outlook.nodes.get(node) == Some(&NodePresence::Lost);
         let runs = !doings.owners.is_empty();
         let is_changing = !doings.begun.is_empty() || runs && !doings.planned.is_empty();
         let enabled = self.agreed.kept.enabled.get(&service.name).copied();

@@ -1,12 +1,12 @@
-//! The wire format between a cluster's managers: a version, the sender's time, and a [`Message`].
+//! The wire format between a cluster's managers: a version, the sender's time, and a [`ManagerMessage`].
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Role, Score};
-use ha_services::{Instance, Move};
+use ha_services::{Instance, MoveTarget};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::Code;
-use crate::stored::Kept;
+use crate::agent::OcfCode;
+use crate::persisted::AdminSettings;
 
 /// The first byte of each message.
 const VERSION: u8 = 1;
@@ -15,16 +15,16 @@ pub(crate) const BATCH_BYTES_MAX: usize = ha_node::group::MESSAGE_BYTES_MAX / 2;
 
 /// Identifies a resource instance on the sending node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Key {
+pub struct InstanceKey {
     /// [`ha_conf::rm::Resource::name`].
     pub resource: String,
     /// [`Instance::number`].
     pub number: usize,
 }
 
-impl Key {
-    pub(crate) fn of(instance: &Instance) -> Key {
-        Key { resource: instance.resource.clone(), number: instance.number }
+impl InstanceKey {
+    pub(crate) fn of(instance: &Instance) -> InstanceKey {
+        InstanceKey { resource: instance.resource.clone(), number: instance.number }
     }
 
     pub(crate) fn on(&self, node: NodeId) -> Instance {
@@ -34,7 +34,7 @@ impl Key {
 
 /// What a probe has found.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Sight {
+pub(crate) struct ProbeResult {
     pub role: Role,
     pub digest: u32,
     /// Whether a manager started the instance.
@@ -45,9 +45,9 @@ pub(crate) struct Sight {
 
 /// The details of an agent's failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Trouble {
+pub(crate) struct AgentFailure {
     pub operation: Operation,
-    pub code: Code,
+    pub code: OcfCode,
     pub reason: String,
     pub interval_ms: u64,
     pub took_ms: u64,
@@ -55,11 +55,11 @@ pub(crate) struct Trouble {
 
 /// An administrative request, resolved so that applying it needs no configuration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum AdminChange {
     Enable { service: String, resources: Vec<String>, to: Option<NodeId> },
     Disable { service: String },
     Stop { service: String },
-    Move { service: String, wish: Move },
+    Move { service: String, wish: MoveTarget },
     Restart { service: String, resource: String, stays: Option<NodeId> },
     Freeze { service: String, is_frozen: bool },
     Cleanup { resources: Option<Vec<String>>, node: Option<NodeId> },
@@ -71,7 +71,7 @@ pub(crate) enum Change {
 /// A message between managers. `place` identifies the group's membership, and `turn` is the state generation that the coordinator
 /// planned from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum ManagerMessage {
     /// The sender has no state.
     Nothing {
         place: u64,
@@ -83,12 +83,12 @@ pub(crate) enum Message {
         is_last: bool,
     },
     /// The administrative settings that the sender has persisted.
-    Hello(Kept),
+    Hello(AdminSettings),
     /// The sender's running resources are unknown until it sends `Probed`.
     Probing,
     Found {
-        key: Key,
-        sight: Option<Sight>,
+        key: InstanceKey,
+        sight: Option<ProbeResult>,
     },
     Probed {
         version: u64,
@@ -100,27 +100,27 @@ pub(crate) enum Message {
         orders: Vec<(Operation, Instance)>,
     },
     Done {
-        key: Key,
+        key: InstanceKey,
         operation: Operation,
         digest: u32,
         took_ms: u64,
     },
     Failed {
-        key: Key,
+        key: InstanceKey,
         digest: u32,
-        trouble: Trouble,
+        trouble: AgentFailure,
     },
     /// The sender will not execute an order.
-    Declined(Key),
+    Declined(InstanceKey),
     /// A failed instance passes its monitor again.
-    Well(Key),
+    Well(InstanceKey),
     Score {
         service: String,
         score: Option<Score>,
     },
     Wish {
         ticket: u64,
-        change: Change,
+        change: AdminChange,
     },
     /// A move has finished.
     Arrived {
@@ -148,12 +148,12 @@ pub(crate) enum Message {
     Doubt(Vec<NodeId>),
 }
 
-pub(crate) fn encode(at_ms: u64, message: &Message) -> Vec<u8> {
+pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
     // postcard can serialize every field.
     postcard::to_extend(&(at_ms, message), vec![VERSION]).unwrap_or_default()
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<(u64, Message), String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<(u64, ManagerMessage), String> {
     match bytes.split_first() {
         Some((&VERSION, rest)) => postcard::from_bytes(rest).map_err(|e| e.to_string()),
         Some((other, _)) => Err(format!("it is of version {other}, and this node knows {VERSION}")),

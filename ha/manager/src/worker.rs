@@ -1,34 +1,34 @@
 //! Manages the resources on this node: executes orders, probes and monitors. Each instance runs at most one agent at a time.
 
-mod answers;
+mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
 use ha_conf::rm::{Operation, Role, Score};
-use ha_services::Run;
+use ha_services::RunningInstance;
 
-use crate::acts::{Act, Out, Ticket};
-use crate::agent::{Code, Outcome};
-use crate::catalog::{Catalog, Job};
-use crate::stored::{Entry, Ledger};
-use crate::wire::{Key, Message, Sight, Trouble};
+use crate::actions::{ManagerAction, ManagerOutbox, Ticket};
+use crate::agent::{AgentOutcome, OcfCode};
+use crate::catalog::{AgentSpec, Catalog};
+use crate::persisted::{Ledger, LedgerEntry};
+use crate::wire::{AgentFailure, InstanceKey, ManagerMessage, ProbeResult};
 
 /// The maximum number of concurrent agents that change a resource's state.
-const CHANGES_MAX: usize = 64;
+const CONCURRENT_CHANGES_MAX: usize = 64;
 /// The maximum number of concurrent probes and monitors. The limit is separate, so that hung ones cannot keep a service from
 /// starting.
-const LOOKS_MAX: usize = 32;
+const CONCURRENT_MONITORS_MAX: usize = 32;
 /// The delay before checking again whether the node holds a valid lease.
-const MOMENT: Duration = Duration::from_millis(10);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-struct Slot {
+struct InstanceSlot {
     /// Set if the instance is or may be running.
-    entry: Option<Entry>,
-    order: Option<Order>,
-    run: Option<Running>,
+    entry: Option<LedgerEntry>,
+    order: Option<PendingOrder>,
+    run: Option<RunningAgent>,
     /// The digest with which the instance's state was last known, and whether it was unmanaged then. `None` means that it must be
     /// probed.
     known: Option<(u32, bool)>,
@@ -37,21 +37,21 @@ struct Slot {
     /// Since when monitors have been timing out, and how many have.
     late: Option<(Mono, u32)>,
     /// The failure that was last reported to the other nodes, until the instance recovers.
-    trouble: Option<Trouble>,
+    trouble: Option<AgentFailure>,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Order {
+pub(crate) struct PendingOrder {
     pub operation: Operation,
     /// The `config_version` that the order was planned with, or `None` if this node issued the order itself.
     pub version: Option<u64>,
 }
 
-struct Running {
-    job: Job,
+struct RunningAgent {
+    job: AgentSpec,
     since: Mono,
     /// The order being executed, or `None` for a probe or monitor.
-    order: Option<Order>,
+    order: Option<PendingOrder>,
     /// The monitor interval, which is 0 for a probe.
     interval_ms: u64,
     /// Whether a new probe has been requested since this run began.
@@ -59,7 +59,7 @@ struct Running {
 }
 
 /// The context for one iteration of the worker.
-pub(crate) struct Around<'a> {
+pub(crate) struct WorkerContext<'a> {
     pub now: Mono,
     pub may_act: bool,
     /// The frozen services, which are not monitored.
@@ -69,19 +69,19 @@ pub(crate) struct Around<'a> {
 
 pub(crate) struct Worker {
     me: NodeId,
-    slots: BTreeMap<Key, Slot>,
+    slots: BTreeMap<InstanceKey, InstanceSlot>,
     scores: BTreeMap<String, Score>,
-    tickets: BTreeMap<Ticket, Key>,
+    tickets: BTreeMap<Ticket, InstanceKey>,
     next_ticket: u64,
     /// Whether the ledger has changed since it was last written.
     is_changed: bool,
     /// The orders that have started, followed by those that have finished, each with whether it succeeded.
-    pub begun: Vec<(Key, Operation)>,
-    pub ended: Vec<(Key, Order, bool)>,
+    pub begun: Vec<(InstanceKey, Operation)>,
+    pub ended: Vec<(InstanceKey, PendingOrder, bool)>,
     pub deadline: Mono,
 }
 
-impl Slot {
+impl InstanceSlot {
     fn is_idle(&self) -> bool {
         self.order.is_none() && self.run.as_ref().is_none_or(|run| run.order.is_none())
     }
@@ -94,17 +94,17 @@ impl Slot {
 
 impl Worker {
     pub fn new(me: NodeId, ledger: Ledger) -> Worker {
-        let slot = |entry: Entry| {
+        let slot = |entry: LedgerEntry| {
             let reason = "the daemon has ended before its agent succeeded".into();
-            let trouble = Trouble {
+            let trouble = AgentFailure {
                 operation: Operation::Monitor,
-                code: Code::Killed,
+                code: OcfCode::Killed,
                 reason,
                 interval_ms: 0,
                 took_ms: 0,
             };
             let (known, trouble) = entry.is_torn.then_some(((entry.job.digest, false), trouble)).unzip();
-            Slot { known, trouble, entry: Some(entry), ..Slot::default() }
+            InstanceSlot { known, trouble, entry: Some(entry), ..InstanceSlot::default() }
         };
         Worker {
             me,
@@ -119,34 +119,35 @@ impl Worker {
         }
     }
 
-    pub fn entries(&self) -> impl Iterator<Item = (&Key, &Entry)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&InstanceKey, &LedgerEntry)> {
         self.slots.iter().filter_map(|(key, slot)| Some((key, slot.entry.as_ref()?)))
     }
 
     /// Whether the instance is running and its last change succeeded.
-    pub fn is_up(&self, key: &Key) -> bool {
+    pub fn is_up(&self, key: &InstanceKey) -> bool {
         self.slots.get(key).and_then(|slot| slot.entry.as_ref()).is_some_and(|entry| !entry.is_torn)
     }
 
     /// Returns the running instances for a node-local plan, in which a failed stop is retried.
-    pub fn runs(&self) -> impl Iterator<Item = (&Key, Run)> {
+    pub fn runs(&self) -> impl Iterator<Item = (&InstanceKey, RunningInstance)> {
         self.slots.iter().filter_map(|(key, slot)| {
             let entry = slot.entry.as_ref()?;
             let is_stuck =
-                |trouble: &&Trouble| matches!(trouble.operation, Operation::Demote | Operation::Stop);
+                |trouble: &&AgentFailure| matches!(trouble.operation, Operation::Demote | Operation::Stop);
             let failed = slot.trouble.as_ref().filter(is_stuck).map(|_| (Operation::Demote, entry.role));
-            Some((key, Run { role: entry.role, failed, serial: entry.serial, flaw: None }))
+            Some((key, RunningInstance { role: entry.role, failed, serial: entry.serial, flaw: None }))
         })
     }
 
     /// Whether no order is queued or running.
     pub fn is_idle(&self) -> bool {
-        self.slots.values().all(Slot::is_idle)
+        self.slots.values().all(InstanceSlot::is_idle)
     }
 
     /// Whether an order that this node issued itself is queued or running.
     pub fn is_on_its_own(&self) -> bool {
-        let orders = |slot: &Slot| slot.order.into_iter().chain(slot.run.as_ref().and_then(|run| run.order));
+        let orders =
+            |slot: &InstanceSlot| slot.order.into_iter().chain(slot.run.as_ref().and_then(|run| run.order));
         self.slots.values().flat_map(orders).any(|order| order.version.is_none())
     }
 
@@ -191,33 +192,33 @@ impl Worker {
     }
 
     /// Reports the complete local state to a group that knows nothing about this node.
-    pub fn report(&self, out: &mut Out) {
+    pub fn report(&self, out: &mut ManagerOutbox) {
         for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.known.is_some()) {
             let Some(entry) = &slot.entry else { continue };
             out.say(found(key, Some(entry)));
             if let Some(trouble) = &slot.trouble {
                 // A failed stop has already caused its fence, so report it as a failed monitor.
-                let trouble = Trouble { operation: Operation::Monitor, ..trouble.clone() };
-                out.say(Message::Failed { key: key.clone(), digest: entry.job.digest, trouble });
+                let trouble = AgentFailure { operation: Operation::Monitor, ..trouble.clone() };
+                out.say(ManagerMessage::Failed { key: key.clone(), digest: entry.job.digest, trouble });
             }
         }
         for (service, score) in &self.scores {
-            out.say(Message::Score { service: service.clone(), score: Some(*score) });
+            out.say(ManagerMessage::Score { service: service.clone(), score: Some(*score) });
         }
     }
 
-    pub fn order(&mut self, key: Key, order: Order, out: &mut Out) {
+    pub fn order(&mut self, key: InstanceKey, order: PendingOrder, out: &mut ManagerOutbox) {
         let slot = self.slots.entry(key.clone()).or_default();
         if slot.order.replace(order).is_some_and(|earlier| earlier.version.is_some()) {
-            out.say(Message::Declined(key));
+            out.say(ManagerMessage::Declined(key));
         }
     }
 
     /// Declines the coordinator's orders that have not started.
-    pub fn decline(&mut self, out: &mut Out) {
+    pub fn decline(&mut self, out: &mut ManagerOutbox) {
         for (key, slot) in &mut self.slots {
             if slot.order.take_if(|order| order.version.is_some()).is_some() {
-                out.say(Message::Declined(key.clone()));
+                out.say(ManagerMessage::Declined(key.clone()));
             }
         }
     }
@@ -226,7 +227,7 @@ impl Worker {
         self.scores.get(service).copied()
     }
 
-    pub fn set_score(&mut self, service: &str, score: Score, out: &mut Out) {
+    pub fn set_score(&mut self, service: &str, score: Score, out: &mut ManagerOutbox) {
         let score = (score != Score::NEVER).then_some(score);
         if self.score(service) != score {
             match score {
@@ -234,12 +235,12 @@ impl Worker {
                 None => self.scores.remove(service),
             };
             self.is_changed = true;
-            out.say(Message::Score { service: service.to_owned(), score });
+            out.say(ManagerMessage::Score { service: service.to_owned(), score });
         }
     }
 
     /// Starts all agents that are ready to run.
-    pub fn turn(&mut self, around: &Around, out: &mut Out) {
+    pub fn turn(&mut self, around: &WorkerContext, out: &mut ManagerOutbox) {
         let catalog = around.catalog;
         self.slots.retain(|key, slot| {
             slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.has(key)
@@ -249,14 +250,17 @@ impl Worker {
             .values()
             .filter(|slot| slot.run.as_ref().is_some_and(|run| run.order.is_some()))
             .count();
-        let mut room =
-            [CHANGES_MAX.saturating_sub(changes), LOOKS_MAX.saturating_sub(self.tickets.len() - changes)];
-        let wants = |slot: &Slot| slot.order.is_some() || slot.known.is_none() || slot.entry.is_some();
+        let mut room = [
+            CONCURRENT_CHANGES_MAX.saturating_sub(changes),
+            CONCURRENT_MONITORS_MAX.saturating_sub(self.tickets.len() - changes),
+        ];
+        let wants =
+            |slot: &InstanceSlot| slot.order.is_some() || slot.known.is_none() || slot.entry.is_some();
         let mut free: Vec<_> =
             self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
         // Probes come first because everything waits for them. Monitors that are always due must not starve the others.
         free.sort_by_key(|(_, slot)| (slot.known.is_some(), slot.due));
-        let free: Vec<Key> = free.into_iter().map(|(key, _)| key.clone()).collect();
+        let free: Vec<InstanceKey> = free.into_iter().map(|(key, _)| key.clone()).collect();
         let mut calls = Vec::new();
         self.deadline = Mono::NEVER;
         for key in free {
@@ -268,8 +272,10 @@ impl Worker {
             if let Some((run, slot)) = run.zip(self.slots.get_mut(&key)) {
                 let operation = run.order.map_or(Operation::Monitor, |order| order.operation);
                 self.next_ticket += 1;
-                calls
-                    .push(Act::Run(Ticket(self.next_ticket), run.job.call(&key, operation, run.interval_ms)));
+                calls.push(ManagerAction::Run(
+                    Ticket(self.next_ticket),
+                    run.job.call(&key, operation, run.interval_ms),
+                ));
                 slot.run = Some(run);
                 self.tickets.insert(Ticket(self.next_ticket), key);
                 room[usize::from(is_look)] -= 1;
@@ -277,15 +283,20 @@ impl Worker {
         }
         if std::mem::take(&mut self.is_changed) {
             let entries = self.entries().map(|(key, entry)| (key.clone(), entry.clone())).collect();
-            out.acts.push(Act::Note(Ledger { entries, scores: self.scores.clone() }));
+            out.acts.push(ManagerAction::Note(Ledger { entries, scores: self.scores.clone() }));
         }
         out.acts.extend(calls);
     }
 
-    fn look(&mut self, key: &Key, around: &Around) -> Option<Running> {
+    fn look(&mut self, key: &InstanceKey, around: &WorkerContext) -> Option<RunningAgent> {
         let slot = &self.slots[key];
-        let running =
-            |job, interval_ms| Running { job, since: around.now, order: None, interval_ms, is_void: false };
+        let running = |job, interval_ms| RunningAgent {
+            job,
+            since: around.now,
+            order: None,
+            interval_ms,
+            is_void: false,
+        };
         if slot.known.is_none() {
             let job = slot.entry.as_ref().map(|entry| entry.job.clone());
             return Some(running(job.or_else(|| around.catalog.job(key, self.me))?, 0));
@@ -301,17 +312,23 @@ impl Worker {
         Some(running(entry.job.clone(), interval_ms))
     }
 
-    fn change(&mut self, key: &Key, around: &Around, out: &mut Out) -> Option<Running> {
+    fn change(
+        &mut self,
+        key: &InstanceKey,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) -> Option<RunningAgent> {
         let (catalog, slot) = (around.catalog, &self.slots[key]);
         let order = slot.order?;
         let rises = matches!(order.operation, Operation::Start | Operation::Promote);
         if rises && !around.may_act {
-            self.deadline = self.deadline.min(around.now + MOMENT);
+            self.deadline = self.deadline.min(around.now + LEASE_POLL_INTERVAL);
             return None;
         }
         let job = slot.entry.as_ref().map(|entry| entry.job.clone());
         let job = job.or_else(|| catalog.job(key, self.me).filter(|_| order.operation == Operation::Start));
-        let sharers: Vec<&Slot> = job.as_ref().map_or(Vec::new(), |job| self.sharers(key, job).collect());
+        let sharers: Vec<&InstanceSlot> =
+            job.as_ref().map_or(Vec::new(), |job| self.sharers(key, job).collect());
         if sharers.iter().any(|other| other.run.as_ref().is_some_and(|run| run.order.is_some())) {
             return None;
         }
@@ -322,13 +339,13 @@ impl Worker {
         slot.order = None;
         let Some(job) = job.filter(|_| order.version.is_none_or(|version| version == catalog.version)) else {
             if order.version.is_some() {
-                out.say(Message::Declined(key.clone()));
+                out.say(ManagerMessage::Declined(key.clone()));
             }
             self.ended.push((key.clone(), order, order.version.is_none()));
             self.deadline = around.now;
             return None;
         };
-        let new = Entry { job: job.clone(), role: Role::Started, is_ours: true, is_torn: true, serial };
+        let new = LedgerEntry { job: job.clone(), role: Role::Started, is_ours: true, is_torn: true, serial };
         let entry = slot.entry.get_or_insert(new);
         entry.is_torn = true;
         if order.operation == Operation::Promote {
@@ -336,9 +353,15 @@ impl Worker {
         }
         self.is_changed = true;
         self.begun.push((key.clone(), order.operation));
-        let run = Running { job, since: around.now, order: Some(order), interval_ms: 0, is_void: false };
+        let run = RunningAgent { job, since: around.now, order: Some(order), interval_ms: 0, is_void: false };
         if is_needed {
-            self.changed(key, &run, &Outcome::because(Code::Ok, "another service still has it"), around, out);
+            self.changed(
+                key,
+                &run,
+                &AgentOutcome::because(OcfCode::Ok, "another service still has it"),
+                around,
+                out,
+            );
             self.deadline = around.now;
             return None;
         }
@@ -346,7 +369,11 @@ impl Worker {
     }
 
     /// Returns the other services' instances of the same shared rgmanager resource.
-    fn sharers<'a>(&'a self, key: &'a Key, job: &'a Job) -> impl Iterator<Item = &'a Slot> {
+    fn sharers<'a>(
+        &'a self,
+        key: &'a InstanceKey,
+        job: &'a AgentSpec,
+    ) -> impl Iterator<Item = &'a InstanceSlot> {
         let others = job.shared.iter().flat_map(|_| &self.slots).filter(move |(other, _)| *other != key);
         others
             .map(|(_, slot)| slot)
@@ -355,15 +382,16 @@ impl Worker {
 
     /// Assigns shared resources after probing. A probe finds such a resource once for each service, but it belongs only to the
     /// services that are running.
-    pub fn attribute(&mut self, out: &mut Out) {
-        let has_root = |entry: &Entry| self.is_up(&Key { resource: entry.job.root.clone(), number: 0 });
-        let is_anothers = |(key, entry): &(&Key, &Entry)| {
+    pub fn attribute(&mut self, out: &mut ManagerOutbox) {
+        let has_root =
+            |entry: &LedgerEntry| self.is_up(&InstanceKey { resource: entry.job.root.clone(), number: 0 });
+        let is_anothers = |(key, entry): &(&InstanceKey, &LedgerEntry)| {
             !entry.is_ours
                 && !has_root(entry)
                 && self.slots[*key].is_idle()
                 && self.sharers(key, &entry.job).filter_map(|slot| slot.entry.as_ref()).any(has_root)
         };
-        let keys: Vec<Key> = self.entries().filter(is_anothers).map(|(key, _)| key.clone()).collect();
+        let keys: Vec<InstanceKey> = self.entries().filter(is_anothers).map(|(key, _)| key.clone()).collect();
         for key in keys {
             self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.trouble) = (None, None));
             self.is_changed = true;
@@ -372,12 +400,12 @@ impl Worker {
     }
 }
 
-fn found(key: &Key, entry: Option<&Entry>) -> Message {
-    let sight = |entry: &Entry| Sight {
+fn found(key: &InstanceKey, entry: Option<&LedgerEntry>) -> ManagerMessage {
+    let sight = |entry: &LedgerEntry| ProbeResult {
         role: entry.role,
         digest: entry.job.digest,
         is_ours: entry.is_ours,
         serial: entry.serial,
     };
-    Message::Found { key: key.clone(), sight: entry.map(sight) }
+    ManagerMessage::Found { key: key.clone(), sight: entry.map(sight) }
 }

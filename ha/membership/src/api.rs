@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-pub use base::cluster::{Case, Member, Standing, View};
+pub use base::cluster::{Member, MemberStanding, QuorumInput, View};
 use base::{Epoch, Incarnation, Mono, NodeId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::change::EPOCH_MAX;
+use crate::view_change::EPOCH_MAX;
 use crate::wire::{decode_views, encode_views};
 
 /// The maximum size of a broadcast.
@@ -19,12 +19,12 @@ pub const GROUP_BYTES_MAX: usize = 128;
 
 /// Decides which partition may continue (see ha/quorum). Its state, which is opaque to this crate, is exchanged in every view
 /// change.
-pub trait Judge {
+pub trait QuorumJudge {
     /// Returns this node's encoded quorum state, which initially comes from stable storage.
     fn knowledge(&self) -> Vec<u8>;
 
     /// Decides on the proposer whether a view would be quorate.
-    fn judge(&mut self, case: &Case<'_>) -> Verdict;
+    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict;
 
     /// Adopts `knowledge`, because the view may be installed. It is persisted before any node acts on it.
     fn learn(&mut self, knowledge: &[u8]);
@@ -39,9 +39,9 @@ pub trait Judge {
     }
 }
 
-/// The decision of a [`Judge`].
+/// The decision of a [`QuorumJudge`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verdict {
+pub struct QuorumVerdict {
     /// Whether the view has quorum.
     pub quorate: bool,
     /// The quorum state that all members of the view adopt.
@@ -53,7 +53,7 @@ pub struct Cx<'a> {
     /// The current monotonic time.
     pub now: Mono,
     /// The quorum logic.
-    pub judge: &'a mut dyn Judge,
+    pub judge: &'a mut dyn QuorumJudge,
 }
 
 /// The configuration of the membership state machine.
@@ -66,7 +66,7 @@ pub struct MembershipConfig {
     /// The local node's votes. If connectivity is only partial, the set of nodes with more votes stays together.
     pub weight: u32,
     /// The state read from stable storage.
-    pub stored: Stored,
+    pub stored: PersistedMembership,
     /// The timeout for a round of agreement, after which it restarts without the nodes that did not reply (Totem's `consensus`).
     pub consensus: Duration,
     /// How long a round waits for a member's stable storage. A member that takes longer is excluded until it replies.
@@ -85,7 +85,7 @@ pub struct MembershipConfig {
 
 /// The state that is persisted on stable storage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stored {
+pub struct PersistedMembership {
     /// The highest epoch that the node has promised.
     pub epoch: Epoch,
     /// The judge's encoded state.
@@ -95,7 +95,7 @@ pub struct Stored {
     pub views: Vec<u8>,
 }
 
-impl Stored {
+impl PersistedMembership {
     /// Whether this is a valid state that a node could have written.
     #[must_use]
     pub fn is_whole(&self) -> bool {
@@ -121,7 +121,7 @@ impl Stored {
 
 /// An action for the node to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum MembershipOutput {
     /// Send a message over the peer's link. If the link is down, the message is lost, and the state machine is told about the
     /// link.
     Send {
@@ -135,7 +135,7 @@ pub enum Output {
         /// The number to pass to `persisted`.
         number: u64,
         /// The state to write.
-        stored: Stored,
+        stored: PersistedMembership,
     },
     /// The current view is about to be replaced. Nothing is delivered until the next view, and nothing that needs quorum may
     /// start.

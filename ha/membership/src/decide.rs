@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::{NodeId, ViewId};
 
-use crate::Standing;
-use crate::wire::{Attempt, Life, Promise};
+use crate::MemberStanding;
+use crate::wire::{AcceptedView, MemberIncarnation, Promise};
 
 /// Each participant's standing in the next view, and the position at which the log is cut.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Decision {
-    pub standing: BTreeMap<NodeId, Standing>,
+pub(crate) struct ViewDecision {
+    pub standing: BTreeMap<NodeId, MemberStanding>,
     pub cut: u64,
     /// The members of the base view, and the nodes whose loss in that view was never announced.
-    pub before: Vec<Life>,
+    pub before: Vec<MemberIncarnation>,
 }
 
 /// The base view: the quorate view that the next one builds on.
-struct Ground {
+struct BaseView {
     view: ViewId,
     /// The view's members and, if no participant was told about them, the nodes that were lost with it.
-    members: Vec<Life>,
+    members: Vec<MemberIncarnation>,
     /// The view's log cut, if no participant has installed the view.
     cut: Option<u64>,
 }
@@ -29,13 +29,13 @@ struct Ground {
 /// participant has accepted that view, other nodes continued without all of them, and every participant that holds state must
 /// discard it.
 pub(crate) fn decide(
-    participants: &[Life],
+    participants: &[MemberIncarnation],
     promises: &BTreeMap<NodeId, Promise>,
     told: Option<ViewId>,
-) -> Decision {
+) -> ViewDecision {
     let Some(ground) = ground(participants, promises) else {
-        let standing = participants.iter().map(|p| (p.0, Standing::Fresh)).collect();
-        return Decision { standing, ..Decision::default() };
+        let standing = participants.iter().map(|p| (p.0, MemberStanding::Fresh)).collect();
+        return ViewDecision { standing, ..ViewDecision::default() };
     };
     let missed = told.is_some_and(|told| told > ground.view);
     let mut standing = BTreeMap::new();
@@ -46,11 +46,11 @@ pub(crate) fn decide(
         // A node that accepted the view but did not install it has none of its log.
         let accepted = promise.attempts.iter().find(|a| a.view == ground.view).map(|a| a.cut);
         let stands = match (&promise.held, installed.or(accepted)) {
-            (None, _) => Standing::Fresh,
-            (Some(_), None) => Standing::Stale,
+            (None, _) => MemberStanding::Fresh,
+            (Some(_), None) => MemberStanding::Stale,
             (Some(_), Some(have)) => {
                 shortest = shortest.min(have);
-                if missed { Standing::Stale } else { Standing::Continuing }
+                if missed { MemberStanding::Stale } else { MemberStanding::Continuing }
             }
         };
         standing.insert(id, stands);
@@ -59,33 +59,33 @@ pub(crate) fn decide(
     // If no participant has state, the missing nodes do not count as lost from this partition.
     let somebody = promises.values().any(|p| p.held.is_some());
     let before = if somebody { ground.members } else { Vec::new() };
-    Decision { standing, cut, before }
+    ViewDecision { standing, cut, before }
 }
 
 /// Returns the views that a participant has accepted in any incarnation.
-fn seen(promise: &Promise) -> impl Iterator<Item = &Attempt> {
+fn seen(promise: &Promise) -> impl Iterator<Item = &AcceptedView> {
     promise.past.iter().chain(&promise.attempts)
 }
 
 /// Returns the latest quorate view that some node has installed or may have installed.
-fn ground(participants: &[Life], promises: &BTreeMap<NodeId, Promise>) -> Option<Ground> {
+fn ground(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Promise>) -> Option<BaseView> {
     let installed = promises.values().filter_map(|p| p.held.as_ref()).max_by_key(|h| h.view);
     let latest = installed.map(|h| h.view).unwrap_or_default();
     let mut attempts: BTreeMap<ViewId, _> = BTreeMap::new();
     for attempt in promises.values().flat_map(seen).filter(|a| a.view > latest) {
         attempts.insert(attempt.view, attempt);
     }
-    let here: BTreeSet<Life> = participants.iter().copied().collect();
+    let here: BTreeSet<MemberIncarnation> = participants.iter().copied().collect();
     for (view, attempt) in attempts.into_iter().rev() {
         let accepted = |id: NodeId| promises.get(&id).is_some_and(|p| seen(p).any(|a| a.view == view));
         // If a member of the view is present and has not accepted it, no node can have installed it.
         let void = attempt.members.iter().any(|m| here.contains(m) && !accepted(m.0));
         if !void {
             let members = attempt.members.iter().chain(&attempt.lost).copied().collect();
-            return Some(Ground { view, members, cut: Some(attempt.cut) });
+            return Some(BaseView { view, members, cut: Some(attempt.cut) });
         }
     }
-    installed.map(|h| Ground { view: h.view, members: h.members.clone(), cut: None })
+    installed.map(|h| BaseView { view: h.view, members: h.members.clone(), cut: None })
 }
 
 #[cfg(test)]
@@ -93,7 +93,7 @@ mod tests {
     use base::{Epoch, Incarnation};
 
     use super::*;
-    use crate::wire::Held;
+    use crate::wire::InstalledView;
 
     fn view(epoch: u64) -> ViewId {
         ViewId { epoch: Epoch(epoch), proposer: 1 }
@@ -102,11 +102,11 @@ mod tests {
     #[test]
     fn a_loss_is_told_though_the_view_that_had_it_was_installed_nowhere() {
         let life = |id| (NodeId(id), Incarnation(1));
-        let all: Vec<Life> = (1..=3).map(life).collect();
+        let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
         let two = all[..2].to_vec();
-        let attempt = Attempt { view: view(2), members: two.clone(), lost: vec![life(3)], cut: 5 };
+        let attempt = AcceptedView { view: view(2), members: two.clone(), lost: vec![life(3)], cut: 5 };
         let promise = Promise {
-            held: Some(Held { view: view(1), members: all, have: 5 }),
+            held: Some(InstalledView { view: view(1), members: all, have: 5 }),
             attempts: vec![attempt],
             past: Vec::new(),
             knowledge: Vec::new(),
@@ -117,9 +117,12 @@ mod tests {
         let decision = decide(&two, &promises, Some(view(2)));
         assert!(decision.before.contains(&life(3)), "{decision:?}");
         assert_eq!((decision.cut, decision.standing.len()), (5, 2));
-        assert!(decision.standing.values().all(|s| *s == Standing::Continuing));
+        assert!(decision.standing.values().all(|s| *s == MemberStanding::Continuing));
 
         let decision = decide(&two, &promises, Some(view(3)));
-        assert!(decision.standing.values().all(|s| *s == Standing::Stale), "others went on without them");
+        assert!(
+            decision.standing.values().all(|s| *s == MemberStanding::Stale),
+            "others went on without them"
+        );
     }
 }

@@ -5,25 +5,28 @@ use std::time::Duration;
 
 use base::{Epoch, Incarnation, Mono, NODES_MAX, NodeId};
 
-use crate::wire::{Wire, decode_views, encode_views};
-use crate::{Case, Cx, Judge, Membership, MembershipConfig, Output, Standing, Stored, Verdict, View};
+use crate::wire::{MembershipMessage, decode_views, encode_views};
+use crate::{
+    Cx, MemberStanding, Membership, MembershipConfig, MembershipOutput, PersistedMembership, QuorumInput,
+    QuorumJudge, QuorumVerdict, View,
+};
 
 const GROUP: &str = "fuzz";
 /// The faulty member, which is not the sequencer.
-const LIAR: NodeId = NodeId(3);
+const FAULTY_NODE: NodeId = NodeId(3);
 /// The maximum number of outputs from one input. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 
 /// A judge that grants quorum to two of three nodes.
 struct Majority;
 
-impl Judge for Majority {
+impl QuorumJudge for Majority {
     fn knowledge(&self) -> Vec<u8> {
         Vec::new()
     }
 
-    fn judge(&mut self, case: &Case<'_>) -> Verdict {
-        Verdict { quorate: case.members.len() >= 2, knowledge: Vec::new() }
+    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict { quorate: case.members.len() >= 2, knowledge: Vec::new() }
     }
 
     fn learn(&mut self, _: &[u8]) {}
@@ -32,7 +35,7 @@ impl Judge for Majority {
 }
 
 /// A correct node, and what it has delivered to its user.
-struct Honest {
+struct CorrectNode {
     id: NodeId,
     machine: Membership,
     delivered: Vec<(NodeId, Vec<u8>)>,
@@ -42,7 +45,7 @@ struct Honest {
 
 struct World {
     now: Mono,
-    honest: [Honest; 2],
+    honest: [CorrectNode; 2],
     /// The third node, until it turns faulty.
     third: Option<Membership>,
     /// The messages in flight, in order.
@@ -56,7 +59,7 @@ fn config(me: NodeId) -> MembershipConfig {
         me,
         incarnation: Incarnation(1),
         weight: 1,
-        stored: Stored::default(),
+        stored: PersistedMembership::default(),
         consensus: ms(200),
         storing: ms(1000),
         settle: ms(10),
@@ -76,15 +79,15 @@ impl World {
             machine.join(&mut cx, GROUP);
             machine
         };
-        let honest = [1, 2].map(|id| Honest {
+        let honest = [1, 2].map(|id| CorrectNode {
             id: NodeId(id),
             machine: start(NodeId(id)),
             delivered: Vec::new(),
             epoch: Epoch(0),
             views: 0,
         });
-        let mut world = World { now, honest, third: Some(start(LIAR)), wire: VecDeque::new() };
-        let ids = [NodeId(1), NodeId(2), LIAR];
+        let mut world = World { now, honest, third: Some(start(FAULTY_NODE)), wire: VecDeque::new() };
+        let ids = [NodeId(1), NodeId(2), FAULTY_NODE];
         for (a, b) in ids.iter().flat_map(|&a| ids.map(|b| (a, b))).filter(|(a, b)| a != b) {
             world.call(a, |m, cx| m.peer_up(cx, b, Incarnation(1)));
         }
@@ -105,7 +108,7 @@ impl World {
         let mut count = 0;
         loop {
             let before = count;
-            for id in [NodeId(1), NodeId(2), LIAR] {
+            for id in [NodeId(1), NodeId(2), FAULTY_NODE] {
                 loop {
                     let mut output = None;
                     self.call(id, |m, _| output = m.poll_output());
@@ -124,13 +127,13 @@ impl World {
         }
     }
 
-    fn obey(&mut self, id: NodeId, output: Output) {
+    fn obey(&mut self, id: NodeId, output: MembershipOutput) {
         match output {
             // Drop the messages to the faulty member.
-            Output::Send { to, bytes } if to != LIAR || self.third.is_some() => {
+            MembershipOutput::Send { to, bytes } if to != FAULTY_NODE || self.third.is_some() => {
                 self.wire.push_back((id, to, bytes.into()));
             }
-            Output::Persist { number, stored } => {
+            MembershipOutput::Persist { number, stored } => {
                 assert_eq!(
                     encode_views(&decode_views(&stored.views)),
                     stored.views,
@@ -138,8 +141,8 @@ impl World {
                 );
                 self.call(id, |m, cx| m.persisted(cx, number));
             }
-            Output::View { view, .. } => self.viewed(id, &view),
-            Output::Deliver { from, bytes, .. } => {
+            MembershipOutput::View { view, .. } => self.viewed(id, &view),
+            MembershipOutput::Deliver { from, bytes, .. } => {
                 if let Some(honest) = self.honest.iter_mut().find(|h| h.id == id) {
                     honest.delivered.push((from, bytes));
                 }
@@ -154,7 +157,7 @@ impl World {
         assert!(view.members.len() <= NODES_MAX, "{view:?}");
         (honest.epoch, honest.views) = (view.id.epoch, honest.views + 1);
         // Like a real node, discard the state when it is stale.
-        if view.member(id).is_none_or(|m| m.standing == Standing::Stale) {
+        if view.member(id).is_none_or(|m| m.standing == MemberStanding::Stale) {
             self.call(id, |m, cx| m.reset(cx));
         }
     }
@@ -171,7 +174,7 @@ impl World {
                 return;
             }
             self.now = self.now.max(next);
-            for id in [NodeId(1), NodeId(2), LIAR] {
+            for id in [NodeId(1), NodeId(2), FAULTY_NODE] {
                 self.call(id, |m, cx| m.tick(cx));
             }
             self.settle();
@@ -195,12 +198,12 @@ impl World {
     /// Checks that the two correct nodes continue together without the faulty one.
     fn heal(&mut self) {
         for id in [1, 2].map(NodeId) {
-            self.call(id, |m, cx| m.peer_down(cx, LIAR));
+            self.call(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
         }
         self.pass(Duration::from_secs(10));
         self.broadcast(NodeId(2), b"last");
         let [one, two] = &self.honest;
-        let members = |h: &Honest| h.machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
+        let members = |h: &CorrectNode| h.machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
         assert_eq!(members(one), Some(BTreeSet::from([1, 2].map(NodeId))), "{:?}", one.machine.view());
         assert_eq!(one.machine.view(), two.machine.view());
         assert_eq!(one.delivered, two.delivered, "one order");
@@ -209,8 +212,11 @@ impl World {
 }
 
 /// Whether a correct member could send this message, so that it may lead the others to a new view or introduce other nodes.
-fn leads(wire: &Wire) -> bool {
-    matches!(wire, Wire::Rows(_) | Wire::Propose { .. } | Wire::Install(_))
+fn leads(wire: &MembershipMessage) -> bool {
+    matches!(
+        wire,
+        MembershipMessage::Rows(_) | MembershipMessage::Propose { .. } | MembershipMessage::Install(_)
+    )
 }
 
 /// Interprets `input` as events, each with a type byte and a two-byte length. Nothing may panic or grow without bound. An invalid
@@ -237,13 +243,17 @@ pub fn fuzz(input: &[u8]) {
             to @ (0 | 1) => {
                 let (bytes, after) = after.split_at(len.min(after.len()));
                 rest = after;
-                let wire = Wire::decode(bytes);
+                let wire = MembershipMessage::decode(bytes);
                 if let Some(wire) = &wire {
-                    assert_eq!(Wire::decode(&wire.encode()).as_ref(), Some(wire), "written and read again");
+                    assert_eq!(
+                        MembershipMessage::decode(&wire.encode()).as_ref(),
+                        Some(wire),
+                        "written and read again"
+                    );
                     led |= leads(wire);
                 }
                 let before = world.sight();
-                world.call(NodeId(u32::from(to) + 1), |m, cx| m.handle_message(cx, LIAR, bytes));
+                world.call(NodeId(u32::from(to) + 1), |m, cx| m.handle_message(cx, FAULTY_NODE, bytes));
                 let followed = world.settle();
                 if wire.is_none() {
                     assert!(followed == 0 && world.sight() == before, "noise moved something");
@@ -253,8 +263,8 @@ pub fn fuzz(input: &[u8]) {
             3 => [1, 2].into_iter().for_each(|id| world.broadcast(NodeId(id), &[*low, *high])),
             _ => {
                 for id in [1, 2].map(NodeId) {
-                    world.call(id, |m, cx| m.peer_down(cx, LIAR));
-                    world.call(id, |m, cx| m.peer_up(cx, LIAR, Incarnation(1)));
+                    world.call(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
+                    world.call(id, |m, cx| m.peer_up(cx, FAULTY_NODE, Incarnation(1)));
                 }
                 world.settle();
             }
@@ -271,28 +281,30 @@ mod tests {
 
     use super::*;
     use crate::Member;
-    use crate::wire::{Attempt, Body, Entry, Held, Install, Promise, Row};
+    use crate::wire::{AcceptedView, EntryBody, Install, InstalledView, LogEntry, Promise, StatusRow};
 
     /// Returns one message of every kind, as the third member could send it during and after the first view.
-    fn words() -> Vec<Wire> {
+    fn words() -> Vec<MembershipMessage> {
         let at = |epoch, proposer| ViewId { epoch: Epoch(epoch), proposer };
         let lives: Vec<_> = (1..=3).map(|id| (NodeId(id), Incarnation(1))).collect();
         let (first, ballot) = (at(1, 1), at(2, 3));
-        let attempt = Attempt { view: first, members: lives.clone(), lost: Vec::new(), cut: 0 };
+        let attempt = AcceptedView { view: first, members: lives.clone(), lost: Vec::new(), cut: 0 };
         let promise = Promise {
-            held: Some(Held { view: first, members: lives.clone(), have: 3 }),
+            held: Some(InstalledView { view: first, members: lives.clone(), have: 3 }),
             attempts: vec![attempt.clone()],
             past: vec![attempt],
             knowledge: vec![1, 2],
             wish: 0,
             informed: true,
         };
-        let member = |&(id, incarnation): &_| Member { id, incarnation, standing: Standing::Continuing };
+        let member =
+            |&(id, incarnation): &_| Member { id, incarnation, standing: MemberStanding::Continuing };
         let members = lives.iter().map(member).collect();
         let view = View { id: ballot, quorate: true, members, left: Vec::new(), left_cleanly: Vec::new() };
-        let install = Install { view, cut: 3, knowledge: vec![3], wishes: vec![(LIAR, 1)], teacher: None };
-        let row = Row {
-            node: LIAR,
+        let install =
+            Install { view, cut: 3, knowledge: vec![3], wishes: vec![(FAULTY_NODE, 1)], teacher: None };
+        let row = StatusRow {
+            node: FAULTY_NODE,
             incarnation: Incarnation(1),
             version: 90,
             reaches: lives[..2].to_vec(),
@@ -304,22 +316,22 @@ mod tests {
             forfeits: None,
             weight: 1,
         };
-        let entry = |body| Entry { from: LIAR, local: 2, body };
-        let message = entry(Body::Message { group: GROUP.into(), bytes: vec![7; 9] });
-        let join = entry(Body::Join("other".into()));
+        let entry = |body| LogEntry { from: FAULTY_NODE, local: 2, body };
+        let message = entry(EntryBody::Message { group: GROUP.into(), bytes: vec![7; 9] });
+        let join = entry(EntryBody::Join("other".into()));
         vec![
-            Wire::Rows(vec![row]),
-            Wire::Propose { ballot, members: lives },
-            Wire::Refuse { ballot: at(2, 1), promised: Epoch(5) },
-            Wire::Promise { ballot: at(2, 1), promise },
-            Wire::Install(install),
-            Wire::Accepted { ballot: first },
-            Wire::Commit { ballot },
-            Wire::Data { view: first, entry: message.clone() },
-            Wire::Data { view: first, entry: join },
-            Wire::Ordered { view: first, index: 4, entry: message, stable: 4 },
-            Wire::Have { view: first, have: 900 },
-            Wire::Stable { view: first, stable: 900 },
+            MembershipMessage::Rows(vec![row]),
+            MembershipMessage::Propose { ballot, members: lives },
+            MembershipMessage::Refuse { ballot: at(2, 1), promised: Epoch(5) },
+            MembershipMessage::Promise { ballot: at(2, 1), promise },
+            MembershipMessage::Install(install),
+            MembershipMessage::Accepted { ballot: first },
+            MembershipMessage::Commit { ballot },
+            MembershipMessage::Data { view: first, entry: message.clone() },
+            MembershipMessage::Data { view: first, entry: join },
+            MembershipMessage::Ordered { view: first, index: 4, entry: message, stable: 4 },
+            MembershipMessage::Have { view: first, have: 900 },
+            MembershipMessage::Stable { view: first, stable: 900 },
         ]
     }
 
@@ -332,7 +344,7 @@ mod tests {
     #[test]
     fn a_member_that_lies_and_babbles() {
         let mut random = SeededRandom::new(5);
-        let words: Vec<Vec<u8>> = words().iter().map(Wire::encode).collect();
+        let words: Vec<Vec<u8>> = words().iter().map(MembershipMessage::encode).collect();
         for round in 0..400_u64 {
             let mut input = Vec::new();
             for _ in 0..12 {

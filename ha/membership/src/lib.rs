@@ -9,7 +9,7 @@
 //! ```
 //!
 //! *Membership* follows from connectivity. Each node publishes the peers that it has links to, and all nodes compute the same
-//! partitions, each of which is fully connected ([`parts`]). A node that cannot hear one peer therefore does not cause a third
+//! partitions, each of which is fully connected ([`partitions`]). A node that cannot hear one peer therefore does not cause a third
 //! node to be excluded.
 //!
 //! *Messages* are entries in one log, which only quorate views extend. The lowest continuing member, the sequencer, numbers them.
@@ -21,20 +21,20 @@
 //! * A view is installed only after all its members have accepted it. If a member of a view takes part in the next round and has
 //!   not accepted that view, no node has installed it. Any other view may have been installed, so the next view builds on it.
 //! * Two nodes that continue from one quorate view to the next have delivered the same entries in between.
-//! * A node that holds state while others have continued without it is [`Standing::Stale`] until it discards that state.
+//! * A node that holds state while others have continued without it is [`MemberStanding::Stale`] until it discards that state.
 
 mod api;
-mod change;
 mod decide;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod log;
-mod membership;
-pub mod parts;
+pub mod partitions;
+mod state_machine;
+mod view_change;
 mod wire;
 
 pub use api::*;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use membership::Membership;
+pub use state_machine::Membership;
 pub use wire::VIEWS_FORMAT;

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, VecDeque};
 
 use base::{NodeId, ViewId};
 
-use crate::wire::{Attempt, Entry, Held, Life};
+use crate::wire::{AcceptedView, InstalledView, LogEntry, MemberIncarnation};
 
 /// The most recently installed quorate view, and its log.
 #[derive(Clone, Debug)]
-pub(crate) struct Primary {
+pub(crate) struct PrimaryView {
     pub view: ViewId,
     /// The view's active members.
-    pub members: Vec<Life>,
+    pub members: Vec<MemberIncarnation>,
     pub sequencer: NodeId,
     /// The log position at which this view begins.
     pub begin: u64,
     /// Entries after `delivered`.
-    pub log: VecDeque<Entry>,
+    pub log: VecDeque<LogEntry>,
     pub delivered: u64,
     /// All members have all entries up to this position.
     pub stable: u64,
@@ -25,14 +25,14 @@ pub(crate) struct Primary {
     /// Whether an update is pending: `stable` from the sequencer to the members, or `have` from a member to the sequencer.
     pub owes: bool,
     /// On the sequencer: the entries that are held back until the groups have been sent.
-    pub early: Option<Vec<Entry>>,
+    pub early: Option<Vec<LogEntry>>,
 }
 
-impl Primary {
-    pub fn new(view: ViewId, members: Vec<Life>, sequencer: NodeId, cut: u64) -> Self {
+impl PrimaryView {
+    pub fn new(view: ViewId, members: Vec<MemberIncarnation>, sequencer: NodeId, cut: u64) -> Self {
         let acks = members.iter().map(|m| (m.0, cut)).collect();
         let log = VecDeque::new();
-        Primary {
+        PrimaryView {
             view,
             members,
             sequencer,
@@ -51,17 +51,17 @@ impl Primary {
         self.delivered + self.log.len() as u64
     }
 
-    pub fn held(&self) -> Held {
-        Held { view: self.view, members: self.members.clone(), have: self.have() }
+    pub fn held(&self) -> InstalledView {
+        InstalledView { view: self.view, members: self.members.clone(), have: self.have() }
     }
 
     /// Describes the view as it is known to a node that has none of its log.
-    pub fn seen(&self) -> Attempt {
-        Attempt { view: self.view, members: self.members.clone(), lost: Vec::new(), cut: self.begin }
+    pub fn seen(&self) -> AcceptedView {
+        AcceptedView { view: self.view, members: self.members.clone(), lost: Vec::new(), cut: self.begin }
     }
 
     /// Appends the next entry. An entry that is out of sequence cannot be the sequencer's, and is rejected.
-    pub fn push(&mut self, index: u64, entry: Entry) -> bool {
+    pub fn push(&mut self, index: u64, entry: LogEntry) -> bool {
         let next = index == self.have() + 1;
         if next {
             self.log.push_back(entry);
@@ -83,7 +83,7 @@ impl Primary {
     }
 
     /// Returns the next entry that may be delivered.
-    pub fn deliver(&mut self) -> Option<Entry> {
+    pub fn deliver(&mut self) -> Option<LogEntry> {
         if self.delivered >= self.stable {
             return None;
         }

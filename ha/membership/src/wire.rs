@@ -8,19 +8,19 @@ use serde::{Deserialize, Serialize};
 use crate::View;
 
 /// One incarnation of a node.
-pub(crate) type Life = (NodeId, Incarnation);
+pub(crate) type MemberIncarnation = (NodeId, Incarnation);
 /// The members of each group.
 pub(crate) type Groups = BTreeMap<String, BTreeSet<NodeId>>;
 
 /// The status that a node publishes about itself. All nodes forward newer rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Row {
+pub(crate) struct StatusRow {
     pub node: NodeId,
     pub incarnation: Incarnation,
     /// Increases with each change within an incarnation.
     pub version: u64,
     /// The peers that the node has a link to.
-    pub reaches: Vec<Life>,
+    pub reaches: Vec<MemberIncarnation>,
     /// The quorate view whose state the node holds.
     pub holds: Option<ViewId>,
     /// Whether this incarnation has had a view.
@@ -39,21 +39,21 @@ pub(crate) struct Row {
 
 /// A quorate view that was accepted, and that some node may have installed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Attempt {
+pub(crate) struct AcceptedView {
     pub view: ViewId,
     /// The view's active members.
-    pub members: Vec<Life>,
+    pub members: Vec<MemberIncarnation>,
     /// The nodes that were lost in the change to this view. If no node installed it, their loss was never announced.
-    pub lost: Vec<Life>,
+    pub lost: Vec<MemberIncarnation>,
     /// The position at which the view cuts the log.
     pub cut: u64,
 }
 
 /// The quorate view that a node installed last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Held {
+pub(crate) struct InstalledView {
     pub view: ViewId,
-    pub members: Vec<Life>,
+    pub members: Vec<MemberIncarnation>,
     /// The end of the node's contiguous log.
     pub have: u64,
 }
@@ -61,11 +61,11 @@ pub(crate) struct Held {
 /// A participant's reply to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    pub held: Option<Held>,
+    pub held: Option<InstalledView>,
     /// The views accepted after `held`, oldest first.
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<AcceptedView>,
     /// The views seen in earlier incarnations, before a reset, or without taking part.
-    pub past: Vec<Attempt>,
+    pub past: Vec<AcceptedView>,
     pub knowledge: Vec<u8>,
     pub wish: u64,
     /// Whether the participant knows the groups.
@@ -87,15 +87,15 @@ pub(crate) struct Install {
 
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub(crate) struct LogEntry {
     pub from: NodeId,
     /// The sender's own sequence number.
     pub local: u64,
-    pub body: Body,
+    pub body: EntryBody,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Body {
+pub(crate) enum EntryBody {
     Message {
         group: String,
         bytes: Vec<u8>,
@@ -107,11 +107,11 @@ pub(crate) enum Body {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Wire {
-    Rows(Vec<Row>),
+pub(crate) enum MembershipMessage {
+    Rows(Vec<StatusRow>),
     Propose {
         ballot: ViewId,
-        members: Vec<Life>,
+        members: Vec<MemberIncarnation>,
     },
     Refuse {
         ballot: ViewId,
@@ -131,13 +131,13 @@ pub(crate) enum Wire {
     /// An entry submitted to the sequencer.
     Data {
         view: ViewId,
-        entry: Entry,
+        entry: LogEntry,
     },
     /// A numbered entry from the sequencer. All members have all entries up to `stable`.
     Ordered {
         view: ViewId,
         index: u64,
-        entry: Entry,
+        entry: LogEntry,
         stable: u64,
     },
     Have {
@@ -150,29 +150,29 @@ pub(crate) enum Wire {
     },
 }
 
-/// The format version of [`crate::Stored::views`]. A quorum device stores the same bytes for the next node that holds it.
+/// The format version of [`crate::PersistedMembership::views`]. A quorum device stores the same bytes for the next node that holds it.
 pub const VIEWS_FORMAT: u32 = 1;
 
 /// Encodes views for stable storage.
-pub(crate) fn encode_views(views: &[Attempt]) -> Vec<u8> {
+pub(crate) fn encode_views(views: &[AcceptedView]) -> Vec<u8> {
     // Serializing owned data into a vector cannot fail.
     postcard::to_stdvec(views).unwrap_or_default()
 }
 
-pub(crate) fn decode_views(bytes: &[u8]) -> Vec<Attempt> {
+pub(crate) fn decode_views(bytes: &[u8]) -> Vec<AcceptedView> {
     match postcard::take_from_bytes(bytes) {
         Ok((views, [])) => views,
         _ => Vec::new(),
     }
 }
 
-impl Wire {
+impl MembershipMessage {
     pub fn encode(&self) -> Vec<u8> {
         // Serializing owned data into a vector cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Wire> {
+    pub fn decode(bytes: &[u8]) -> Option<MembershipMessage> {
         match postcard::take_from_bytes(bytes) {
             Ok((wire, [])) => Some(wire),
             _ => None,

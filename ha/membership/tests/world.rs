@@ -8,29 +8,30 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Epoch, Incarnation, Mono, NodeId, ViewId};
 use plinth_ha_membership::{
-    Case, Cx, Judge, Membership, MembershipConfig, Output, Standing, Stored, Verdict, View,
+    Cx, MemberStanding, Membership, MembershipConfig, MembershipOutput, PersistedMembership, QuorumInput,
+    QuorumJudge, QuorumVerdict, View,
 };
-use world::{Dice, Timeline, Turn, each_seed};
+use world::{RandomExt, Timeline, TimelineStep, each_seed};
 
 const MS: Duration = Duration::from_millis(1);
 
 /// Grants quorum to more than half of all nodes.
 struct Majority(usize);
 
-impl Judge for Majority {
+impl QuorumJudge for Majority {
     fn knowledge(&self) -> Vec<u8> {
         Vec::new()
     }
-    fn judge(&mut self, case: &Case<'_>) -> Verdict {
-        Verdict { quorate: case.members.len() * 2 > self.0, knowledge: Vec::new() }
+    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict { quorate: case.members.len() * 2 > self.0, knowledge: Vec::new() }
     }
     fn learn(&mut self, _: &[u8]) {}
     fn installed(&mut self, _: &View) {}
 }
 
-enum What {
+enum SimEvent {
     Message { from: NodeId, to: NodeId, link: u64, bytes: Vec<u8> },
-    Persisted { node: NodeId, life: u64, number: u64, stored: Stored },
+    Persisted { node: NodeId, life: u64, number: u64, stored: PersistedMembership },
     Up { node: NodeId, peer: NodeId, link: u64 },
     Down { node: NodeId, peer: NodeId },
 }
@@ -38,7 +39,7 @@ enum What {
 struct Node {
     machine: Option<Membership>,
     life: u64,
-    stored: Stored,
+    stored: PersistedMembership,
     /// When the node's latest write will complete.
     written: Mono,
     /// The link number for each peer, as known to this node.
@@ -56,7 +57,7 @@ struct Node {
 }
 
 struct World {
-    time: Timeline<What>,
+    time: Timeline<SimEvent>,
     random: SeededRandom,
     nodes: BTreeMap<NodeId, Node>,
     /// Writes may take longer than a round's timeout.
@@ -80,7 +81,7 @@ impl World {
             let node = Node {
                 machine: None,
                 life: 0,
-                stored: Stored::default(),
+                stored: PersistedMembership::default(),
                 written: Mono::ZERO,
                 links: BTreeMap::new(),
                 view: None,
@@ -172,7 +173,7 @@ impl World {
             self.nodes.get_mut(&node).unwrap().links.insert(peer, link);
             let at = self.time.now() + self.random.time(Duration::ZERO, 3 * MS);
             self.last.insert((link, node), Some(at));
-            self.time.at(at, What::Up { node, peer, link });
+            self.time.at(at, SimEvent::Up { node, peer, link });
         }
     }
 
@@ -182,7 +183,7 @@ impl World {
             if let Some(link) = self.nodes.get_mut(&node).unwrap().links.remove(&peer) {
                 self.last.insert((link, node), None);
                 self.closing.insert((node, peer));
-                self.time.after(self.random.time(Duration::ZERO, 30 * MS), What::Down { node, peer });
+                self.time.after(self.random.time(Duration::ZERO, 30 * MS), SimEvent::Down { node, peer });
             }
         }
     }
@@ -203,24 +204,25 @@ impl World {
             self.nodes.get_mut(&id).unwrap().machine.as_mut().and_then(|m| m.poll_output())
         {
             match output {
-                Output::Send { to, bytes } => {
+                MembershipOutput::Send { to, bytes } => {
                     let Some(&link) = self.nodes[&id].links.get(&to) else { continue };
                     let last = self.last.get(&(link, to)).copied().unwrap_or(Some(Mono::ZERO));
                     let Some(last) = last else { continue };
                     let slow = if self.random.one_in(50) { 20 * MS } else { MS };
                     let at = last.max(self.time.now() + self.random.time(Duration::ZERO, slow));
                     self.last.insert((link, to), Some(at));
-                    self.time.at(at, What::Message { from: id, to, link, bytes: bytes.into() });
+                    self.time.at(at, SimEvent::Message { from: id, to, link, bytes: bytes.into() });
                 }
-                Output::Persist { number, stored } => {
+                MembershipOutput::Persist { number, stored } => {
                     let slow = if self.disks_hang && self.random.one_in(100) { 500 * MS } else { 4 * MS };
                     let done = self.time.now() + self.random.time(Duration::ZERO, slow);
                     let node = self.nodes.get_mut(&id).unwrap();
                     node.written = node.written.max(done);
-                    self.time.at(node.written, What::Persisted { node: id, life: node.life, number, stored });
+                    self.time
+                        .at(node.written, SimEvent::Persisted { node: id, life: node.life, number, stored });
                 }
-                Output::View { view, .. } => self.viewed(id, &view),
-                Output::Deliver { from, bytes, .. } => {
+                MembershipOutput::View { view, .. } => self.viewed(id, &view),
+                MembershipOutput::Deliver { from, bytes, .. } => {
                     let message = u64::from_le_bytes(bytes.try_into().unwrap());
                     assert_eq!(message >> 32, u64::from(from.0));
                     let node = self.nodes.get_mut(&id).unwrap();
@@ -228,14 +230,14 @@ impl World {
                     assert!(node.seen.insert(message), "{id}: message {message:x} twice");
                     node.delivered.push(message);
                 }
-                Output::Group { members, .. } => {
+                MembershipOutput::Group { members, .. } => {
                     let view = self.nodes[&id].primary.as_ref().unwrap();
                     assert!(
                         members.iter().all(|m| view.member(*m).is_some()),
                         "{id}: a group beyond the view"
                     );
                 }
-                Output::Interrupted | Output::Log(_) => {}
+                MembershipOutput::Interrupted | MembershipOutput::Log(_) => {}
             }
         }
     }
@@ -246,14 +248,15 @@ impl World {
         node.highest = view.id.epoch;
         let own = view.member(id).unwrap().standing;
         node.view = Some(view.clone());
-        if view.quorate && own != Standing::Stale {
+        if view.quorate && own != MemberStanding::Stale {
             let delivered = std::mem::take(&mut node.delivered);
             let before = node.primary.replace(view.clone());
             let whole = std::mem::replace(
                 &mut node.whole,
-                own == Standing::Continuing && node.machine.as_ref().unwrap().group("all").contains(&id),
+                own == MemberStanding::Continuing
+                    && node.machine.as_ref().unwrap().group("all").contains(&id),
             );
-            if let Some(before) = before.filter(|_| own == Standing::Continuing) {
+            if let Some(before) = before.filter(|_| own == MemberStanding::Continuing) {
                 let step = (before.id, view.id);
                 let same = match self.between.get(&step) {
                     Some(same) if whole => *same == delivered,
@@ -268,7 +271,7 @@ impl World {
             let same = self.quorate.entry(view.id.epoch).or_insert_with(|| view.clone());
             assert_eq!(same, view, "two quorate views of one epoch");
         }
-        if own == Standing::Stale {
+        if own == MemberStanding::Stale {
             self.with(id, |m, cx| m.reset(cx));
         }
     }
@@ -278,40 +281,40 @@ impl World {
         loop {
             let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Membership::next_deadline);
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
-                Turn::Event(what) => self.happen(what),
-                Turn::Deadline => self.ids().into_iter().for_each(|id| {
+                TimelineStep::Event(what) => self.happen(what),
+                TimelineStep::Deadline => self.ids().into_iter().for_each(|id| {
                     self.with(id, |m, cx| {
                         if m.next_deadline() <= cx.now {
                             m.tick(cx);
                         }
                     });
                 }),
-                Turn::Over => return,
+                TimelineStep::Over => return,
             }
         }
     }
 
-    fn happen(&mut self, what: What) {
+    fn happen(&mut self, what: SimEvent) {
         match what {
-            What::Message { from, to, link, bytes } => {
+            SimEvent::Message { from, to, link, bytes } => {
                 if self.nodes[&to].links.get(&from) == Some(&link) {
                     self.with(to, |m, cx| m.handle_message(cx, from, &bytes));
                 }
             }
-            What::Persisted { node, life, number, stored } => {
+            SimEvent::Persisted { node, life, number, stored } => {
                 let n = self.nodes.get_mut(&node).unwrap();
                 if n.life == life && n.machine.is_some() {
                     n.stored = stored;
                     self.with(node, |m, cx| m.persisted(cx, number));
                 }
             }
-            What::Up { node, peer, link } => {
+            SimEvent::Up { node, peer, link } => {
                 if self.nodes[&node].links.get(&peer) == Some(&link) {
                     let life = self.nodes[&peer].life;
                     self.with(node, |m, cx| m.peer_up(cx, peer, Incarnation(life)));
                 }
             }
-            What::Down { node, peer } => {
+            SimEvent::Down { node, peer } => {
                 self.closing.remove(&(node, peer));
                 self.with(node, |m, cx| m.peer_down(cx, peer));
             }

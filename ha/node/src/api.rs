@@ -3,16 +3,16 @@
 //! | operation | request | reply |
 //! |---|---|---|
 //! | `cluster.join` | `{}` | `{}`: this node starts to look for the others |
-//! | `cluster.leave` | [`Leave`] | `{}`, once the node has left |
-//! | `cluster.status` | `{}` | [`Cluster`] |
-//! | `cluster.expected` | [`Votes`] | `{}` |
-//! | `cluster.votes` | [`NodeVotes`] | [`Configured`], once every member has the changed cluster.conf |
-//! | `cluster.kill` | [`Whom`] | `{}`: the other members now fence the node |
-//! | `cluster.configure` | [`Proposal`] | [`Configured`], once every member has the file |
-//! | `cluster.explain` | [`About`] | `[String]`: one sentence each |
+//! | `cluster.leave` | [`LeaveRequest`] | `{}`, once the node has left |
+//! | `cluster.status` | `{}` | [`ClusterStatus`] |
+//! | `cluster.expected` | [`ExpectedVotesRequest`] | `{}` |
+//! | `cluster.votes` | [`NodeVotesRequest`] | [`ConfigureReply`], once every member has the changed cluster.conf |
+//! | `cluster.kill` | [`NodeRequest`] | `{}`: the other members now fence the node |
+//! | `cluster.configure` | [`ConfigureRequest`] | [`ConfigureReply`], once every member has the file |
+//! | `cluster.explain` | [`ClusterQuery`] | `[String]`: one sentence each |
 //! | `fence.status` | `{}` | [`FenceDomain`] |
-//! | `fence.node` | [`Whom`] | `{}`: fencing has begun, and `fence.status` shows its progress |
-//! | `fence.acknowledge` | [`Whom`] | `{}` |
+//! | `fence.node` | [`NodeRequest`] | `{}`: fencing has begun, and `fence.status` shows its progress |
+//! | `fence.acknowledge` | [`NodeRequest`] | `{}` |
 //! | `fence.drill` | `{}` | `[Check]` at the end; until then, [`DrillProgress`] as progress |
 //! | `fence.log` | `{}` | `[String]`: the latest fencing log lines, oldest first, each with its time in seconds since 1970 |
 //!
@@ -27,8 +27,8 @@
 use std::net::IpAddr;
 
 use base::NodeId;
-pub use ha_fence::{Check, Proof, Record, Victim};
-pub use ha_quorum::Status as Quorum;
+pub use ha_fence::{DrillCheck, FenceProof, FenceRecord, VictimStatus};
+pub use ha_quorum::QuorumStatus as Quorum;
 use serde::{Deserialize, Serialize};
 
 /// The refusal kind for a node that is not in a cluster.
@@ -37,7 +37,7 @@ pub const NOT_JOINED: &str = "not_joined";
 /// The request for `cluster.leave`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Leave {
+pub struct LeaveRequest {
     /// Stop expecting this node's votes, regardless of the quorum policy.
     pub remove: bool,
     /// Leave even if something still uses the cluster.
@@ -46,7 +46,7 @@ pub struct Leave {
 
 /// A request that names a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Whom {
+pub struct NodeRequest {
     /// The node's name in cluster.conf.
     pub node: String,
 }
@@ -54,21 +54,21 @@ pub struct Whom {
 /// A request about one node or the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct About {
+pub struct ClusterQuery {
     /// The node's name in cluster.conf, or `None` for the whole cluster.
     pub node: Option<String>,
 }
 
 /// The request for `cluster.expected`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Votes {
+pub struct ExpectedVotesRequest {
     /// The new expected votes, including those of the quorum device.
     pub votes: u32,
 }
 
 /// The request for `cluster.votes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeVotes {
+pub struct NodeVotesRequest {
     /// The node to change. The default is the local node.
     #[serde(default)]
     pub node: Option<String>,
@@ -78,14 +78,14 @@ pub struct NodeVotes {
 
 /// The request for `cluster.configure`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal {
+pub struct ConfigureRequest {
     /// The complete text of a cluster.conf.
     pub text: String,
 }
 
 /// The reply once every member uses the new configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Configured {
+pub struct ConfigureReply {
     /// The previous `config_version`.
     pub from: u64,
     /// The new `config_version`.
@@ -95,17 +95,17 @@ pub struct Configured {
     pub later: Vec<String>,
 }
 
-impl From<crate::Change> for Configured {
-    fn from(change: crate::Change) -> Self {
-        let crate::Change { from, to, later } = change;
-        Configured { from, to, later }
+impl From<crate::ConfChange> for ConfigureReply {
+    fn from(change: crate::ConfChange) -> Self {
+        let crate::ConfChange { from, to, later } = change;
+        ConfigureReply { from, to, later }
     }
 }
 
 /// This node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Way {
+pub enum MembershipState {
     /// The node is not in a view yet.
     Joining,
     /// The node is in a view.
@@ -116,7 +116,7 @@ pub enum Way {
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cluster {
+pub struct ClusterStatus {
     /// The cluster's name.
     pub name: String,
     /// cman's cluster ID.
@@ -128,7 +128,7 @@ pub struct Cluster {
     /// The local node.
     pub me: NodeId,
     /// The local node's membership state.
-    pub way: Way,
+    pub way: MembershipState,
     /// The epoch of the current view, or 0 before the first.
     pub generation: u64,
     /// The votes and quorum.
@@ -140,7 +140,7 @@ pub struct Cluster {
     /// The names of the groups that use the cluster on this node.
     pub subsystems: Vec<String>,
     /// The quorum disk, if one is configured.
-    pub disk: Option<QuorumDisk>,
+    pub disk: Option<QuorumDeviceStatus>,
     /// All configured nodes by ID, and any members that are not configured.
     pub nodes: Vec<NodeStatus>,
     /// How long a failover takes.
@@ -152,7 +152,7 @@ pub struct Cluster {
 
 /// The status of the quorum disk or witness.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QuorumDisk {
+pub struct QuorumDeviceStatus {
     /// The device that was found, or that is being searched for.
     pub device: String,
     /// Whether the device can be read and written.
@@ -167,7 +167,7 @@ pub struct QuorumDisk {
 /// A node's standing in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Standing {
+pub enum NodeStanding {
     /// The node is an active member.
     Member,
     /// The node is present with stale state, and becomes active once it has discarded that.
@@ -188,7 +188,7 @@ pub struct NodeStatus {
     /// Whether the node is in cluster.conf.
     pub configured: bool,
     /// The node's standing in the cluster.
-    pub standing: Standing,
+    pub standing: NodeStanding,
     /// When the node joined, in seconds since 1970.
     pub joined_unix: Option<u64>,
     /// The epoch at which the node joined, or 0 if it is absent.
@@ -200,12 +200,12 @@ pub struct NodeStatus {
     /// Whether the node has `unfence` devices that must admit it before it is used.
     pub unfence: bool,
     /// The node's addresses, and whether this node reaches it at each.
-    pub paths: Vec<Path>,
+    pub paths: Vec<NodePathStatus>,
 }
 
 /// One address of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Path {
+pub struct NodePathStatus {
     /// The IP address.
     pub address: IpAddr,
     /// Whether datagrams pass in both directions. Always true for the local node.
@@ -214,7 +214,7 @@ pub struct Path {
     pub round_trip_us: Option<u64>,
 }
 
-/// How long the survivors need after a node has died. See [`crate::Budget`].
+/// How long the survivors need after a node has died. See [`crate::TimingBudget`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverBudget {
     /// The time until the silent node is declared dead.
@@ -225,8 +225,8 @@ pub struct FailoverBudget {
     pub post_fail_delay_ms: u64,
 }
 
-impl From<crate::Budget> for FailoverBudget {
-    fn from(budget: crate::Budget) -> Self {
+impl From<crate::TimingBudget> for FailoverBudget {
+    fn from(budget: crate::TimingBudget) -> Self {
         let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         FailoverBudget {
             detection_ms: ms(budget.detection),
@@ -253,7 +253,7 @@ pub struct FenceDomain {
     /// Whether the view is quorate, so that this partition may fence.
     pub quorate: bool,
     /// The nodes that still have to be fenced.
-    pub victims: Vec<Victim>,
+    pub victims: Vec<VictimStatus>,
     /// The bounded fence history, oldest first.
-    pub history: Vec<Record>,
+    pub history: Vec<FenceRecord>,
 }

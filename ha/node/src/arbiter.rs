@@ -6,7 +6,7 @@
 //! state: the one that is proven fenced, or else the only one against which fencing was started, or else the one with the higher
 //! ID.
 //!
-//! A node that *starts* alone also enters a fence race ([`crate::start`]), because its peer may be running and quorate.
+//! A node that *starts* alone also enters a fence race ([`crate::startup`]), because its peer may be running and quorate.
 //!
 //! *The quorum device* votes in the view that its holder takes part in. Each participant reports whether it holds the device at
 //! the moment when it promises. At most one node holds the device at a time, through a lease ([`crate::Node::set_device`]). A
@@ -22,26 +22,26 @@
 //!    device (`ha_quorum::disk`).
 //!
 //! The device is a voter like the nodes. Whatever the holder stores for a view that needs the device, the device must persist
-//! before the holder replies ([`crate::Output::Remember`]), and each new holder starts from that state ([`crate::Node::recall`]).
+//! before the holder replies ([`crate::NodeOutput::Remember`]), and each new holder starts from that state ([`crate::Node::recall`]).
 //! The next partition therefore knows the last epoch, whose votes count, and that its own state is stale.
 //!
-//! *The versions of cluster.conf* that have been issued are propagated in the same way ([`Taken`]). A partition that never
+//! *The versions of cluster.conf* that have been issued are propagated in the same way ([`HighestVersion`]). A partition that never
 //! received the latest text may continue, and must not reuse its version number.
 
 use base::NodeId;
-use ha_membership::{Case, Judge, Standing, Verdict, View};
-use ha_quorum::{Quorum, Rules};
+use ha_membership::{MemberStanding, QuorumInput, QuorumJudge, QuorumVerdict, View};
+use ha_quorum::{Quorum, QuorumRules};
 use serde::{Deserialize, Serialize};
 
-use crate::configuration::{Configuration, Taken};
+use crate::configuration::{Configuration, HighestVersion};
 
 /// The format version of a judge's encoded state. Nodes exchange that state, so all of them must agree before a new format is
 /// used.
-pub const KNOWLEDGE_FORMAT: u32 = 1;
+pub const ARBITER_STATE_FORMAT: u32 = 1;
 
 /// A fence race: one of two nodes has continued alone to fence the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Race {
+struct FenceRace {
     by: NodeId,
     /// Whether a fence device has been run.
     begun: bool,
@@ -51,31 +51,31 @@ struct Race {
 
 /// The state of a judge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Knowledge {
+struct ArbiterState {
     quorum: Vec<u8>,
-    races: Vec<Race>,
+    races: Vec<FenceRace>,
     /// The holder of the quorum device. A participant reports only itself, and a view's state has the result from all
     /// participants.
     device: Option<NodeId>,
     /// Whether the view would not be quorate without the device.
     needed: bool,
-    taken: Taken,
+    taken: HighestVersion,
 }
 
-fn decode(bytes: &[u8]) -> Knowledge {
+fn decode(bytes: &[u8]) -> ArbiterState {
     match postcard::take_from_bytes(bytes) {
         Ok((knowledge, [])) => knowledge,
-        _ => Knowledge::default(),
+        _ => ArbiterState::default(),
     }
 }
 
 /// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_knowledge(stored: &[u8]) -> bool {
-    let whole = |k: &Knowledge| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
+    let whole = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
     stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if whole(&knowledge))
 }
 
-fn encode(knowledge: &Knowledge) -> Vec<u8> {
+fn encode(knowledge: &ArbiterState) -> Vec<u8> {
     // Serializing owned data into a vector cannot fail.
     postcard::to_stdvec(knowledge).unwrap_or_default()
 }
@@ -84,7 +84,7 @@ fn encode(knowledge: &Knowledge) -> Vec<u8> {
 pub(crate) fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
     let knowledge = decode(knowledge);
     let quorum = ha_quorum::shorter(&knowledge.quorum)?;
-    Some(encode(&Knowledge { quorum, ..knowledge }))
+    Some(encode(&ArbiterState { quorum, ..knowledge }))
 }
 
 /// The judge that combines quorum, fence races and the quorum device.
@@ -93,7 +93,7 @@ pub(crate) struct Arbiter {
     me: NodeId,
     pub quorum: Quorum,
     /// This node's own fence race. It ends with the next quorate view in which no member has to discard its state because of it.
-    race: Option<Race>,
+    race: Option<FenceRace>,
     /// Whether the current view has no other member.
     alone: bool,
     /// Whether the last judged view may fence but do nothing else.
@@ -103,7 +103,7 @@ pub(crate) struct Arbiter {
     /// Whether the last verdict relies on all other nodes being fenced.
     outlives: bool,
     /// The fence races of all participants in the pending view.
-    offered: Vec<Race>,
+    offered: Vec<FenceRace>,
     /// The member that must discard its state in the current view.
     loser: Option<NodeId>,
     /// Whether this node holds the quorum device.
@@ -113,14 +113,14 @@ pub(crate) struct Arbiter {
     /// Whether the pending view needs the device.
     needed: bool,
     /// The highest cluster.conf version among those that the views' judges reported and the one that this node uses.
-    pub taken: Taken,
+    pub taken: HighestVersion,
     /// The highest cluster.conf version that this node may vote for, or has voted for without knowing the outcome.
-    open: Taken,
+    open: HighestVersion,
 }
 
 impl Arbiter {
-    pub fn new(me: NodeId, rules: Rules, stored: &[u8]) -> Self {
-        let Knowledge { quorum, taken, .. } = decode(stored);
+    pub fn new(me: NodeId, rules: QuorumRules, stored: &[u8]) -> Self {
+        let ArbiterState { quorum, taken, .. } = decode(stored);
         let quorum = Quorum::new(rules, &quorum);
         Arbiter {
             me,
@@ -136,7 +136,7 @@ impl Arbiter {
             device: (None, None),
             needed: false,
             taken,
-            open: Taken::default(),
+            open: HighestVersion::default(),
         }
     }
 
@@ -148,7 +148,7 @@ impl Arbiter {
 
     /// Adopts the state that the quorum device has stored.
     pub fn recall(&mut self, knowledge: &[u8]) {
-        let Knowledge { quorum, taken, .. } = decode(knowledge);
+        let ArbiterState { quorum, taken, .. } = decode(knowledge);
         self.quorum.recall(&quorum);
         self.taken = self.taken.and(taken);
     }
@@ -198,34 +198,35 @@ impl Arbiter {
     fn decide(&self, view: &View) -> Option<NodeId> {
         let begun = self.offered.iter().filter(|f| f.begun || f.won);
         let winner = begun.max_by_key(|f| (f.won, std::cmp::Reverse(f.by)))?;
-        let continuing = |id: NodeId| view.member(id).is_some_and(|m| m.standing == Standing::Continuing);
+        let continuing =
+            |id: NodeId| view.member(id).is_some_and(|m| m.standing == MemberStanding::Continuing);
         let loser = view.members.iter().map(|m| m.id).find(|&id| id != winner.by && continuing(id));
         loser.filter(|_| view.quorate && continuing(winner.by))
     }
 }
 
-impl Judge for Arbiter {
+impl QuorumJudge for Arbiter {
     fn knowledge(&self) -> Vec<u8> {
         let device = self.holds.then_some(self.me);
         let (quorum, races) = (self.quorum.knowledge(), self.race.into_iter().collect());
-        encode(&Knowledge { quorum, races, device, needed: false, taken: self.taken.and(self.open) })
+        encode(&ArbiterState { quorum, races, device, needed: false, taken: self.taken.and(self.open) })
     }
 
-    fn judge(&mut self, case: &Case<'_>) -> Verdict {
-        let all: Vec<(NodeId, Knowledge)> = case.known.iter().map(|(id, b)| (*id, decode(b))).collect();
+    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
+        let all: Vec<(NodeId, ArbiterState)> = case.known.iter().map(|(id, b)| (*id, decode(b))).collect();
         let known: Vec<(NodeId, Vec<u8>)> = all.iter().map(|(id, k)| (*id, k.quorum.clone())).collect();
         let device = all.iter().find(|(id, k)| k.device == Some(*id)).map(|(id, _)| *id);
-        let judged = |device| self.quorum.judge(&Case { known: &known, ..*case }, device);
+        let judged = |device| self.quorum.judge(&QuorumInput { known: &known, ..*case }, device);
         let ruling = judged(device.is_some());
         let needed = ruling.quorate && device.is_some() && !judged(false).quorate;
         (self.may_fence, self.begins) = (ruling.may_fence && !ruling.quorate, !case.continues);
         self.outlives = ruling.outlives;
         // Count only each participant's report of its own race, so a restarted node's race does not count.
-        let own = |(id, k): &(NodeId, Knowledge)| k.races.iter().copied().find(|f| f.by == *id);
+        let own = |(id, k): &(NodeId, ArbiterState)| k.races.iter().copied().find(|f| f.by == *id);
         let races = all.iter().filter_map(own).collect();
-        let taken = all.iter().fold(Taken::default(), |taken, (_, k)| taken.and(k.taken));
-        let knowledge = encode(&Knowledge { quorum: ruling.knowledge, races, device, needed, taken });
-        Verdict { quorate: ruling.quorate, knowledge }
+        let taken = all.iter().fold(HighestVersion::default(), |taken, (_, k)| taken.and(k.taken));
+        let knowledge = encode(&ArbiterState { quorum: ruling.knowledge, races, device, needed, taken });
+        QuorumVerdict { quorate: ruling.quorate, knowledge }
     }
 
     fn learn(&mut self, knowledge: &[u8]) {
@@ -246,7 +247,7 @@ impl Judge for Arbiter {
             // The loser may never have installed this view, so it remains the loser until it has rejoined without state.
             self.race = self.race.filter(|_| self.loser.is_some_and(|loser| loser != self.me));
         } else if self.alone && self.may_fence && self.race.is_none() {
-            self.race = Some(Race { by: self.me, begun: false, won: false });
+            self.race = Some(FenceRace { by: self.me, begun: false, won: false });
         }
     }
 
@@ -261,30 +262,34 @@ mod tests {
     use ha_membership::Member;
 
     use super::*;
-    use crate::File;
-    use crate::configuration::Version;
+    use crate::StoredConf;
+    use crate::configuration::ConfVersion;
 
     fn arbiter(id: u32, version: u64) -> Arbiter {
         let conf = ha_conf::ClusterConf { version, ..Default::default() };
-        let mut arbiter = Arbiter::new(NodeId(id), Rules::default(), &[]);
-        arbiter.note(&Configuration::new(NodeId(id), &conf, File::of(&conf)));
+        let mut arbiter = Arbiter::new(NodeId(id), QuorumRules::default(), &[]);
+        arbiter.note(&Configuration::new(NodeId(id), &conf, StoredConf::of(&conf)));
         arbiter
     }
 
     #[test]
     fn a_view_tells_its_members_which_versions_are_taken() {
         let (newer, mut older) = (arbiter(1, 3), arbiter(2, 1));
-        let other = Version::of(3, "another text");
+        let other = ConfVersion::of(3, "another text");
         assert!(older.taken.allows(other));
         let known = [(NodeId(1), newer.knowledge()), (NodeId(2), older.knowledge())];
         let members = [NodeId(1), NodeId(2)];
-        let verdict =
-            older.judge(&Case { members: &members, left_cleanly: &[], known: &known, continues: true });
+        let verdict = older.judge(&QuorumInput {
+            members: &members,
+            left_cleanly: &[],
+            known: &known,
+            continues: true,
+        });
         older.learn(&verdict.knowledge);
         assert!(!older.taken.allows(other) && older.taken == newer.taken);
         // The version is stored before the node replies, so it survives a restart. The quorum device stores it too.
         let stored = older.knowledge();
-        assert_eq!(Arbiter::new(NodeId(2), Rules::default(), &stored).taken, newer.taken);
+        assert_eq!(Arbiter::new(NodeId(2), QuorumRules::default(), &stored).taken, newer.taken);
         let mut next = arbiter(3, 1);
         next.recall(&stored);
         assert_eq!(next.taken, newer.taken);
@@ -299,7 +304,7 @@ mod tests {
     #[test]
     fn what_a_release_stored_is_understood() {
         assert!(is_knowledge(STORED) && !is_knowledge(&STORED[1..]));
-        let mut quorum = Arbiter::new(NodeId(1), Rules::default(), STORED).quorum;
+        let mut quorum = Arbiter::new(NodeId(1), QuorumRules::default(), STORED).quorum;
         quorum.installed(&[NodeId(1), NodeId(2)], true, false);
         assert_eq!((quorum.status().expected, quorum.away().len()), (4, 0));
     }
@@ -307,19 +312,19 @@ mod tests {
     #[test]
     fn who_lost_a_race_gives_up_though_it_missed_the_first_view() {
         let mut one = arbiter(1, 1);
-        one.race = Some(Race { by: NodeId(1), begun: true, won: false });
+        one.race = Some(FenceRace { by: NodeId(1), begun: true, won: false });
         let mut meet = |epoch, standing| {
             let member = |(id, standing)| Member { id: NodeId(id), incarnation: Incarnation(1), standing };
-            let members = [(1, Standing::Continuing), (2, standing)].map(member).to_vec();
+            let members = [(1, MemberStanding::Continuing), (2, standing)].map(member).to_vec();
             let id = ViewId { epoch: Epoch(epoch), proposer: 1 };
             let view = View { id, quorate: true, members, left: Vec::new(), left_cleanly: Vec::new() };
             one.learn(&one.knowledge());
             one.installed(&view);
             one.loser()
         };
-        assert_eq!(meet(5, Standing::Continuing), Some(NodeId(2)));
-        assert_eq!(meet(6, Standing::Continuing), Some(NodeId(2)));
-        assert_eq!(meet(7, Standing::Fresh), None);
-        assert_eq!(meet(8, Standing::Continuing), None);
+        assert_eq!(meet(5, MemberStanding::Continuing), Some(NodeId(2)));
+        assert_eq!(meet(6, MemberStanding::Continuing), Some(NodeId(2)));
+        assert_eq!(meet(7, MemberStanding::Fresh), None);
+        assert_eq!(meet(8, MemberStanding::Continuing), None);
     }
 }

@@ -3,7 +3,7 @@
 
 use base::NodeId;
 
-use crate::{Cx, Node, Standing};
+use crate::{Cx, MemberStanding, Node};
 
 fn name(node: &Node, id: NodeId) -> String {
     node.conf().node(id).map_or_else(|| format!("node {id}"), |n| n.name.clone())
@@ -35,7 +35,7 @@ pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
 fn why_not_here(node: &Node, id: NodeId) -> Option<String> {
     let member = node.view().and_then(|v| v.member(id));
     let who = name(node, id);
-    if member.is_some_and(|m| m.standing == Standing::Stale) {
+    if member.is_some_and(|m| m.standing == MemberStanding::Stale) {
         return Some(format!("{who} is here with old state, and takes part once it has given that up."));
     }
     if member.is_some() || id == node.me() {

@@ -7,27 +7,27 @@
 //!                     └── a member departs ──▶ Members ─ ─ ─ ─ ─▶ Harmless: its resources may be taken over
 //! ```
 //!
-//! From the time they join, all members receive the same [`News::Members`], [`News::Harmless`] and [`News::Message`] events in
+//! From the time they join, all members receive the same [`GroupEvent::Members`], [`GroupEvent::Harmless`] and [`GroupEvent::Message`] events in
 //! the same order. A state that changes only through these events is therefore the same everywhere, and needs no leader. A member
 //! that joins later gets that state in a message from the existing members. `tests/group.rs` builds a three-node lock in this
 //! way, which survives the failure of its holder.
 //!
-//! *The lease.* A node may act (write to shared storage, grant a lock, reply to a client) from [`News::Active`] to
-//! [`News::Suspended`], and at any moment only until [`crate::Node::acts_until`]. This lease runs from the last heartbeat that
+//! *The lease.* A node may act (write to shared storage, grant a lock, reply to a client) from [`GroupEvent::Active`] to
+//! [`GroupEvent::Suspended`], and at any moment only until [`crate::Node::acts_until`]. This lease runs from the last heartbeat that
 //! every other member is known to have received, and expires before any of them can declare the node dead. It therefore also
 //! covers a node that was paused, and one that receives but cannot send. A node that is heard but is still left out of a view
 //! stops when it learns of that view. No device fences it before its silence would have timed out.
 //!
-//! *Takeover.* Another node's resources may be taken over at [`News::Harmless`], never earlier, because a departed node may still
+//! *Takeover.* Another node's resources may be taken over at [`GroupEvent::Harmless`], never earlier, because a departed node may still
 //! write. The event follows immediately if the member left voluntarily, and after fencing if it was lost. It names an
 //! incarnation, and all members receive it for the same incarnations, whether or not those were in the group, because the agreed
-//! fencing state determines them. [`Members::feared`] lists the incarnations for which it is still pending.
+//! fencing state determines them. [`GroupMembers::feared`] lists the incarnations for which it is still pending.
 //!
 //! *Admission.* A node becomes a member once it has been unfenced and its earlier incarnations are fenced. Until then,
 //! [`crate::Node::join`] and the node's messages wait. At cluster startup, every missing node must be fenced first, because it
 //! may still be running from before.
 //!
-//! *Leaving.* A node that leaves the cluster emits [`News::Ended`], and waits until the users of its groups have released their
+//! *Leaving.* A node that leaves the cluster emits [`GroupEvent::Ended`], and waits until the users of its groups have released their
 //! resources and left. Only then do the other nodes learn that they may take over. Until then, the users may still act and send,
 //! so that they can flush and hand over.
 //!
@@ -38,7 +38,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use base::{Epoch, Life, NODES_MAX, NodeId};
+use base::{Epoch, NODES_MAX, NodeId, NodeIncarnation};
 use bytes::Bytes;
 
 /// The message format version. A message consists of this byte followed by the sender's payload.
@@ -48,17 +48,17 @@ pub const GROUPS_MAX: usize = 64;
 /// The maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// The maximum total size of a node's undelivered messages, across all its groups.
-pub const FLIGHT_BYTES_MAX: usize = 512 * 1024;
+pub const IN_FLIGHT_BYTES_MAX: usize = 512 * 1024;
 /// The maximum number of those messages, which leaves capacity for fencing and cluster.conf.
-pub const FLIGHT_MAX: usize = ha_membership::PENDING_MAX / 2;
+pub const IN_FLIGHT_MAX: usize = ha_membership::PENDING_MAX / 2;
 // All nodes may send to all others at the same moment, and the link queues must hold that.
-const _: () = assert!(FLIGHT_BYTES_MAX * NODES_MAX * 2 <= ha_link::QUEUE_BYTES_MAX);
+const _: () = assert!(IN_FLIGHT_BYTES_MAX * NODES_MAX * 2 <= ha_link::QUEUE_BYTES_MAX);
 
 /// An event that a group member receives. Events arrive in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum GroupEvent {
     /// The group's membership has changed.
-    Members(Members),
+    Members(GroupMembers),
     /// A member, which may be this node, has sent a message to the group.
     Message {
         /// The sender.
@@ -67,15 +67,15 @@ pub enum News {
         bytes: Bytes,
     },
     /// This incarnation of a node and all earlier ones can no longer use their resources, which may now be taken over.
-    Harmless(Life),
+    Harmless(NodeIncarnation),
     /// This node may act. The event is repeated for each quorate view.
     Active {
         /// The incarnation that this node presents to storage.
-        life: Life,
+        life: NodeIncarnation,
         /// The epoch of the view.
         epoch: Epoch,
     },
-    /// This node must not act until the next [`News::Active`]. It keeps the resources that it holds.
+    /// This node must not act until the next [`GroupEvent::Active`]. It keeps the resources that it holds.
     Suspended,
     /// Other nodes may take over this node's resources. The member must stop using them immediately, release them, and confirm
     /// that ([`crate::Node::released`]). It then rejoins without them.
@@ -94,24 +94,24 @@ pub enum News {
 
 /// A group's membership after a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
+pub struct GroupMembers {
     /// The position in the total order, which is the same on all members. Each join has its own position. A reply to a joining
     /// node names it, so that a reply to an earlier join of the same node is not mistaken for the current one.
     pub place: u64,
     /// All members, sorted by ID.
     pub all: Vec<NodeId>,
     /// The incarnations that joined, without any earlier state.
-    pub joined: Vec<Life>,
-    /// The nodes that left and may still act. [`News::Harmless`] follows for each.
+    pub joined: Vec<NodeIncarnation>,
+    /// The nodes that left and may still act. [`GroupEvent::Harmless`] follows for each.
     pub left: Vec<NodeId>,
     /// For each node that was lost or is being fenced, whether or not it was a member, the last incarnation that may still act.
-    /// [`News::Harmless`] follows for each.
-    pub feared: Vec<Life>,
+    /// [`GroupEvent::Harmless`] follows for each.
+    pub feared: Vec<NodeIncarnation>,
 }
 
 /// Why a node cannot join a group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JoinError {
+pub enum GroupJoinError {
     /// The name is empty, too long, or reserved by the node itself.
     #[error("{0:?} cannot be the name of a group: 1 to {max} bytes, and not one of the node's own", max = ha_membership::GROUP_BYTES_MAX)]
     Name(String),
@@ -128,7 +128,7 @@ pub enum JoinError {
 
 /// Why a message was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SendError {
+pub enum GroupSendError {
     /// Too many messages are in flight. Retry after one has been delivered.
     #[error("too many messages of this node are not delivered yet")]
     Full,
@@ -146,33 +146,33 @@ pub enum SendError {
 /// The agreed fencing state, which is the same on all members at the same position in the total order.
 pub(crate) trait Fencing {
     /// Returns a member's current incarnation, if it is known and has not ended.
-    fn alive(&self, node: NodeId) -> Option<Life>;
+    fn alive(&self, node: NodeId) -> Option<NodeIncarnation>;
     /// Returns the nodes that may still cause damage, each with the last such incarnation.
-    fn feared(&self) -> BTreeMap<NodeId, Life>;
+    fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation>;
 }
 
 impl Fencing for ha_fence::Fence {
-    fn alive(&self, node: NodeId) -> Option<Life> {
+    fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
         ha_fence::Fence::alive(self, node)
     }
 
-    fn feared(&self) -> BTreeMap<NodeId, Life> {
+    fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
         ha_fence::Fence::feared(self)
     }
 }
 
 /// A pending group operation for the membership layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum PendingGroupOp {
     Join,
     Send(Vec<u8>),
     Leave,
 }
 
 #[derive(Debug, Default)]
-struct Group {
+struct JoinedGroup {
     /// The members and their incarnations.
-    members: BTreeMap<NodeId, Life>,
+    members: BTreeMap<NodeId, NodeIncarnation>,
     /// Set once the user has been told that it may act: the epoch at which this incarnation joined, and the view's epoch.
     active: Option<(Epoch, Epoch)>,
     /// Whether the user was evicted and has not released its resources yet.
@@ -187,14 +187,14 @@ struct Group {
 #[derive(Debug)]
 pub(crate) struct Groups {
     me: NodeId,
-    all: BTreeMap<String, Group>,
+    all: BTreeMap<String, JoinedGroup>,
     /// The pending operations, in request order.
-    wishes: VecDeque<(String, Wish)>,
+    wishes: VecDeque<(String, PendingGroupOp)>,
     /// The incarnations that may still cause damage, as all members have agreed.
-    feared: BTreeMap<NodeId, Life>,
+    feared: BTreeMap<NodeId, NodeIncarnation>,
     /// The number and total size of this node's undelivered messages.
     flight: (usize, usize),
-    news: Vec<(String, News)>,
+    news: Vec<(String, GroupEvent)>,
 }
 
 impl Groups {
@@ -205,18 +205,18 @@ impl Groups {
     }
 
     /// Joins a group. Its events follow.
-    pub fn join(&mut self, group: &str) -> Result<(), JoinError> {
+    pub fn join(&mut self, group: &str) -> Result<(), GroupJoinError> {
         if group.is_empty() || group.len() > ha_membership::GROUP_BYTES_MAX {
-            return Err(JoinError::Name(group.to_owned()));
+            return Err(GroupJoinError::Name(group.to_owned()));
         }
         if self.all.contains_key(group) {
-            return Err(JoinError::Joined(group.to_owned()));
+            return Err(GroupJoinError::Joined(group.to_owned()));
         }
         if self.all.len() >= GROUPS_MAX {
-            return Err(JoinError::TooMany);
+            return Err(GroupJoinError::TooMany);
         }
-        self.all.insert(group.to_owned(), Group::default());
-        self.wishes.push_back((group.to_owned(), Wish::Join));
+        self.all.insert(group.to_owned(), JoinedGroup::default());
+        self.wishes.push_back((group.to_owned(), PendingGroupOp::Join));
         Ok(())
     }
 
@@ -234,20 +234,20 @@ impl Groups {
     pub fn part(&mut self, group: &str) {
         let Some(known) = self.all.get_mut(group).filter(|g| !g.parts) else { return };
         (known.parts, known.holds) = (true, false);
-        let waits = |(name, wish): &(String, Wish)| name == group && *wish == Wish::Join;
+        let waits = |(name, wish): &(String, PendingGroupOp)| name == group && *wish == PendingGroupOp::Join;
         if self.wishes.iter().any(waits) {
             // The join was never announced.
             self.forget_wishes(group);
             self.all.remove(group);
         } else {
-            self.wishes.push_back((group.to_owned(), Wish::Leave));
+            self.wishes.push_back((group.to_owned(), PendingGroupOp::Leave));
         }
     }
 
     fn forget_wishes(&mut self, group: &str) {
         let flight = &mut self.flight;
         self.wishes.retain(|(name, wish)| {
-            if let Wish::Send(bytes) = wish
+            if let PendingGroupOp::Send(bytes) = wish
                 && name == group
             {
                 *flight = (flight.0.saturating_sub(1), flight.1.saturating_sub(bytes.len()));
@@ -257,13 +257,13 @@ impl Groups {
     }
 
     /// Returns the next operation for the membership layer. A node that is not `admitted` yet joins no group.
-    pub fn wish(&mut self, admitted: bool) -> Option<(String, Wish)> {
-        let waits = self.wishes.front().is_none_or(|(_, wish)| !admitted && *wish == Wish::Join);
+    pub fn wish(&mut self, admitted: bool) -> Option<(String, PendingGroupOp)> {
+        let waits = self.wishes.front().is_none_or(|(_, wish)| !admitted && *wish == PendingGroupOp::Join);
         if waits { None } else { self.wishes.pop_front() }
     }
 
     /// Requeues an operation that the membership layer has no capacity for yet.
-    pub fn wait(&mut self, wish: (String, Wish)) {
+    pub fn wait(&mut self, wish: (String, PendingGroupOp)) {
         self.wishes.push_front(wish);
     }
 
@@ -273,19 +273,19 @@ impl Groups {
     }
 
     /// Queues a message in its wire format.
-    pub fn send(&mut self, group: &str, message: &[u8]) -> Result<(), SendError> {
+    pub fn send(&mut self, group: &str, message: &[u8]) -> Result<(), GroupSendError> {
         if self.all.get(group).is_none_or(|g| g.parts || g.holds) {
-            return Err(SendError::NoMember);
+            return Err(GroupSendError::NoMember);
         }
         if message.len() > MESSAGE_BYTES_MAX {
-            return Err(SendError::TooLong(message.len()));
+            return Err(GroupSendError::TooLong(message.len()));
         }
         let (count, bytes) = (self.flight.0 + 1, self.flight.1 + message.len() + 1);
-        if count > FLIGHT_MAX || bytes > FLIGHT_BYTES_MAX {
-            return Err(SendError::Full);
+        if count > IN_FLIGHT_MAX || bytes > IN_FLIGHT_BYTES_MAX {
+            return Err(GroupSendError::Full);
         }
         self.flight = (count, bytes);
-        self.wishes.push_back((group.to_owned(), Wish::Send([&[VERSION], message].concat())));
+        self.wishes.push_back((group.to_owned(), PendingGroupOp::Send([&[VERSION], message].concat())));
         Ok(())
     }
 
@@ -296,10 +296,10 @@ impl Groups {
             self.flight = (count.saturating_sub(1), waiting.saturating_sub(bytes.len()));
         }
         let known = bytes.first() == Some(&VERSION);
-        let hears = |g: &&Group| g.hears(self.me) && g.members.contains_key(&from);
+        let hears = |g: &&JoinedGroup| g.hears(self.me) && g.members.contains_key(&from);
         if known && self.all.get(group).filter(hears).is_some() {
             let bytes = Bytes::from(bytes).slice(1..);
-            self.news.push((group.to_owned(), News::Message { from, bytes }));
+            self.news.push((group.to_owned(), GroupEvent::Message { from, bytes }));
         }
         known
     }
@@ -318,7 +318,7 @@ impl Groups {
             self.all.remove(group);
             return;
         }
-        let left: Vec<Life> = gone.iter().filter_map(|id| known.members.remove(id)).collect();
+        let left: Vec<NodeIncarnation> = gone.iter().filter_map(|id| known.members.remove(id)).collect();
         // A joining node learns of all existing members.
         let new = if joined.contains(&self.me) { all } else { joined };
         known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.alive(id)?))));
@@ -329,11 +329,13 @@ impl Groups {
     /// Handles a possible change in the fencing state.
     pub fn fenced(&mut self, fencing: &impl Fencing, place: u64) {
         let before = std::mem::replace(&mut self.feared, fencing.feared());
-        let over: Vec<Life> = before.into_values().filter(|l| !self.feared.contains_key(&l.node)).collect();
+        let over: Vec<NodeIncarnation> =
+            before.into_values().filter(|l| !self.feared.contains_key(&l.node)).collect();
         for (name, group) in &mut self.all {
             // A fenced member's node may still be in the view. It is discarding its state, and storage refuses it.
-            let stays = |life: &Life| fencing.alive(life.node).as_ref() == Some(life);
-            let left: Vec<Life> = group.members.values().filter(|life| !stays(life)).cloned().collect();
+            let stays = |life: &NodeIncarnation| fencing.alive(life.node).as_ref() == Some(life);
+            let left: Vec<NodeIncarnation> =
+                group.members.values().filter(|life| !stays(life)).cloned().collect();
             group.members.retain(|_, life| !left.contains(life));
             group.tell((self.me, name, place), (Vec::new(), left), (&over, &self.feared), &mut self.news);
         }
@@ -341,14 +343,15 @@ impl Groups {
 
     /// Tells the groups whether the node may act. If it may, `now` holds the epoch at which its incarnation joined and the view's
     /// epoch.
-    pub fn act(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> Life) {
+    pub fn act(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> NodeIncarnation) {
         for (name, group) in &mut self.all {
             let now = now.filter(|_| group.hears(self.me) && !group.holds);
             if group.active == now {
                 continue;
             }
             group.active = now;
-            let news = now.map_or(News::Suspended, |(_, epoch)| News::Active { life: life(), epoch });
+            let news =
+                now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active { life: life(), epoch });
             if !(group.parts || group.ended) {
                 self.news.push((name.clone(), news));
             }
@@ -360,7 +363,7 @@ impl Groups {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !g.parts) {
             (group.holds, group.active) = (true, None);
             if !group.ended {
-                self.news.push((name.clone(), News::Evicted { why: why.to_owned() }));
+                self.news.push((name.clone(), GroupEvent::Evicted { why: why.to_owned() }));
             }
         }
     }
@@ -381,26 +384,26 @@ impl Groups {
         self.feared.clear();
         self.all.retain(|_, group| !group.parts);
         for group in self.all.values_mut() {
-            *group = Group { ended: group.ended, ..Group::default() };
+            *group = JoinedGroup { ended: group.ended, ..JoinedGroup::default() };
         }
-        self.wishes = self.all.keys().map(|name| (name.clone(), Wish::Join)).collect();
+        self.wishes = self.all.keys().map(|name| (name.clone(), PendingGroupOp::Join)).collect();
     }
 
     /// Tells the users to release their resources and leave, because the node is about to leave the cluster.
     pub fn end(&mut self, why: &str) {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !(g.parts || g.ended)) {
             (group.ended, group.active) = (true, None);
-            self.news.push((name.clone(), News::Ended { why: why.to_owned() }));
+            self.news.push((name.clone(), GroupEvent::Ended { why: why.to_owned() }));
         }
     }
 
     /// Takes the pending events, in order.
-    pub fn take_news(&mut self) -> Vec<(String, News)> {
+    pub fn take_news(&mut self) -> Vec<(String, GroupEvent)> {
         std::mem::take(&mut self.news)
     }
 }
 
-impl Group {
+impl JoinedGroup {
     /// Whether the user still wants events, and this node is a member.
     fn hears(&self, me: NodeId) -> bool {
         !(self.parts || self.ended) && self.members.contains_key(&me)
@@ -411,9 +414,9 @@ impl Group {
     fn tell(
         &self,
         (me, name, place): (NodeId, &str, u64),
-        (joined, left): (Vec<Life>, Vec<Life>),
-        (over, feared): (&[Life], &BTreeMap<NodeId, Life>),
-        news: &mut Vec<(String, News)>,
+        (joined, left): (Vec<NodeIncarnation>, Vec<NodeIncarnation>),
+        (over, feared): (&[NodeIncarnation], &BTreeMap<NodeId, NodeIncarnation>),
+        news: &mut Vec<(String, GroupEvent)>,
     ) {
         if !self.hears(me) {
             return;
@@ -421,11 +424,13 @@ impl Group {
         if !(joined.is_empty() && left.is_empty()) {
             let (all, feared) = (self.members.keys().copied().collect(), feared.values().cloned().collect());
             let left = left.iter().map(|l| l.node).collect();
-            let members = Members { place, all, joined, left, feared };
-            news.push((name.to_owned(), News::Members(members)));
+            let members = GroupMembers { place, all, joined, left, feared };
+            news.push((name.to_owned(), GroupEvent::Members(members)));
         }
         let left = left.iter().filter(|l| !feared.contains_key(&l.node) && !over.contains(l));
-        news.extend(over.iter().chain(left).map(|life| (name.to_owned(), News::Harmless(life.clone()))));
+        news.extend(
+            over.iter().chain(left).map(|life| (name.to_owned(), GroupEvent::Harmless(life.clone()))),
+        );
     }
 }
 
@@ -442,21 +447,21 @@ mod tests {
 
     #[derive(Clone, Default)]
     struct Known {
-        alive: BTreeMap<NodeId, Life>,
-        feared: BTreeMap<NodeId, Life>,
+        alive: BTreeMap<NodeId, NodeIncarnation>,
+        feared: BTreeMap<NodeId, NodeIncarnation>,
     }
 
     impl Fencing for Known {
-        fn alive(&self, node: NodeId) -> Option<Life> {
+        fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
             self.alive.get(&node).cloned()
         }
-        fn feared(&self) -> BTreeMap<NodeId, Life> {
+        fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
             self.feared.clone()
         }
     }
 
-    fn life(node: NodeId, epoch: u64) -> Life {
-        Life { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(epoch) }
+    fn life(node: NodeId, epoch: u64) -> NodeIncarnation {
+        NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(epoch) }
     }
 
     impl Known {
@@ -471,13 +476,13 @@ mod tests {
         }
     }
 
-    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[Life]) -> News {
+    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeIncarnation]) -> GroupEvent {
         let joined = joined.iter().map(|&id| life(id, 1)).collect();
         let [all, left] = [all, left].map(<[NodeId]>::to_vec);
-        News::Members(Members { place: PLACE, all, joined, left, feared: feared.to_vec() })
+        GroupEvent::Members(GroupMembers { place: PLACE, all, joined, left, feared: feared.to_vec() })
     }
 
-    fn news(groups: &mut Groups) -> Vec<News> {
+    fn news(groups: &mut Groups) -> Vec<GroupEvent> {
         groups.take_news().into_iter().map(|(_, news)| news).collect()
     }
 
@@ -486,9 +491,9 @@ mod tests {
         let mut groups = Groups::new(me);
         groups.fenced(known, PLACE);
         groups.join("g").unwrap();
-        assert_eq!((groups.wish(false), groups.wish(true)), (None, Some(("g".into(), Wish::Join))));
+        assert_eq!((groups.wish(false), groups.wish(true)), (None, Some(("g".into(), PendingGroupOp::Join))));
         groups.changed(known, PLACE, "g", all, (&[me], &[]));
-        let feared: Vec<Life> = known.feared.values().cloned().collect();
+        let feared: Vec<NodeIncarnation> = known.feared.values().cloned().collect();
         assert_eq!(news(&mut groups), [members(all, &[me], &[], &feared)]);
         groups
     }
@@ -507,7 +512,7 @@ mod tests {
         known.feared.clear();
         for groups in [&mut old, &mut new] {
             groups.fenced(&known, PLACE);
-            assert_eq!(news(groups), [News::Harmless(life(OTHER, 1))]);
+            assert_eq!(news(groups), [GroupEvent::Harmless(life(OTHER, 1))]);
             groups.fenced(&known, PLACE);
             assert_eq!(news(groups), [], "once");
         }
@@ -524,7 +529,10 @@ mod tests {
         known = Known { feared: BTreeMap::new(), ..known };
         known.alive.remove(&OTHER);
         old.fenced(&known, PLACE);
-        assert_eq!(news(&mut old), [members(&[ME], &[], &[OTHER], &[]), News::Harmless(life(OTHER, 1))]);
+        assert_eq!(
+            news(&mut old),
+            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(life(OTHER, 1))]
+        );
         old.delivered("g", OTHER, vec![VERSION, 7]);
         assert_eq!(news(&mut old), [], "what it said too late counts for nobody");
         // The membership layer lists the node in the group until it has rejoined.
@@ -541,18 +549,23 @@ mod tests {
         let known = Known::all();
         let mut groups = comes(&known, ME, &[ME, OTHER]);
         groups.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
-        assert_eq!(news(&mut groups), [members(&[ME], &[], &[OTHER], &[]), News::Harmless(life(OTHER, 1))]);
+        assert_eq!(
+            news(&mut groups),
+            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(life(OTHER, 1))]
+        );
     }
 
     #[test]
     fn queues_and_versions_have_limits() {
         let mut groups = comes(&Known::all(), ME, &[ME, OTHER]);
-        assert_eq!(groups.send("h", b"1"), Err(SendError::NoMember));
+        assert_eq!(groups.send("h", b"1"), Err(GroupSendError::NoMember));
         let long = vec![0; MESSAGE_BYTES_MAX + 1];
-        assert_eq!(groups.send("g", &long), Err(SendError::TooLong(long.len())));
+        assert_eq!(groups.send("g", &long), Err(GroupSendError::TooLong(long.len())));
         let taken = std::iter::from_fn(|| groups.send("g", &long[1..]).ok()).count();
-        assert_eq!((taken, groups.send("g", &long[1..])), (3, Err(SendError::Full)));
-        let Some((_, Wish::Send(bytes))) = groups.wish(false) else { panic!("it goes to the others") };
+        assert_eq!((taken, groups.send("g", &long[1..])), (3, Err(GroupSendError::Full)));
+        let Some((_, PendingGroupOp::Send(bytes))) = groups.wish(false) else {
+            panic!("it goes to the others")
+        };
         assert!(groups.delivered("g", ME, bytes));
         assert_eq!(news(&mut groups).len(), 1);
         assert!(groups.send("g", &long[1..]).is_ok());
@@ -570,13 +583,16 @@ mod tests {
         assert!(groups.is_empty() && groups.is_told() && groups.flight == (0, 0), "nobody heard of it");
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
-        assert_eq!(groups.wish(true), Some(("g".into(), Wish::Join)));
+        assert_eq!(groups.wish(true), Some(("g".into(), PendingGroupOp::Join)));
         groups.part("g");
-        assert_eq!(groups.join("g"), Err(JoinError::Joined("g".into())));
+        assert_eq!(groups.join("g"), Err(GroupJoinError::Joined("g".into())));
         let wishes = [groups.wish(false), groups.wish(false), groups.wish(false)];
         assert_eq!(
             wishes[..2],
-            [Some(("g".into(), Wish::Send(vec![VERSION, b'1']))), Some(("g".into(), Wish::Leave))]
+            [
+                Some(("g".into(), PendingGroupOp::Send(vec![VERSION, b'1']))),
+                Some(("g".into(), PendingGroupOp::Leave))
+            ]
         );
         assert_eq!(wishes[2], None);
     }
@@ -591,13 +607,13 @@ mod tests {
         groups.act(now, own);
         groups.evict("it was fenced");
         groups.act(None, own);
-        let evicted = News::Evicted { why: "it was fenced".into() };
-        assert_eq!(news(&mut groups), [News::Active { life: own(), epoch: Epoch(3) }, evicted]);
-        assert!(groups.hold() && groups.send("g", b"1") == Err(SendError::NoMember));
+        let evicted = GroupEvent::Evicted { why: "it was fenced".into() };
+        assert_eq!(news(&mut groups), [GroupEvent::Active { life: own(), epoch: Epoch(3) }, evicted]);
+        assert!(groups.hold() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
         groups.release("g");
         assert!(!groups.hold());
         groups.reset();
-        assert_eq!(groups.wish(true), Some(("g".into(), Wish::Join)), "it comes as if it were new");
+        assert_eq!(groups.wish(true), Some(("g".into(), PendingGroupOp::Join)), "it comes as if it were new");
         groups.changed(&known, PLACE, "g", &[ME], (&[ME], &[]));
         groups.act(now, own);
         assert_eq!(news(&mut groups).len(), 2);

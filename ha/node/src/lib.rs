@@ -15,28 +15,28 @@
 pub mod api;
 mod arbiter;
 mod configuration;
+mod counters;
+mod device_lease;
 mod explain;
 pub mod group;
-mod hold;
+mod log_lines;
 mod node;
 mod report;
-mod start;
-mod tally;
+mod startup;
 mod timing;
 mod types;
-mod words;
 
-pub use arbiter::{KNOWLEDGE_FORMAT, is_knowledge};
+pub use arbiter::{ARBITER_STATE_FORMAT, is_knowledge};
 #[cfg(feature = "fuzzing")]
 pub use configuration::fuzz_configuration;
 pub use configuration::{
-    Addresses, Ballot, Change, ConfigurationJob, File, Objection, Prepared, Record as ConfigurationRecord,
-    Version, Work,
+    Addresses, Ballot, ConfChange, ConfJobKind, ConfRecord as ConfigurationRecord, ConfRejection,
+    ConfVersion, ConfigurationJob, PreparedConf, StoredConf,
 };
+pub use counters::NodeCounters;
 pub use explain::explain;
 pub use node::Node;
-pub use report::Report;
-pub use start::{Last, Mark};
-pub use tally::Counts;
-pub use timing::{Budget, Timing};
+pub use report::StatusReporter;
+pub use startup::{LastPeerState, StartupRecord};
+pub use timing::{Timing, TimingBudget};
 pub use types::*;

@@ -1,10 +1,10 @@
 //! The node's state machine: its inputs, and the routing of events between its components.
 
 mod configure;
-mod device;
-mod heard;
-mod member;
-mod seen;
+mod dispatch;
+mod groups;
+mod queries;
+mod quorum_device;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -12,30 +12,30 @@ use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId, ViewId};
 use ha_conf::ClusterConf;
-use ha_fence::{Fence, Refusal, Slower};
-use ha_link::{LinkConfig, Links, Peer};
+use ha_fence::{Fence, FenceRefusal, SlowStartReason};
+use ha_link::{LinkConfig, Links, PeerConfig};
 use ha_membership::{BroadcastError, Membership, MembershipConfig};
-use ha_quorum::{LastMan, Rules};
+use ha_quorum::{LastManStanding, QuorumRules};
 
 use crate::arbiter::Arbiter;
 use crate::configuration::Configuration;
+use crate::counters::CounterTracker;
+use crate::device_lease::QuorumDeviceLease;
 use crate::group::Groups;
-use crate::hold::Hold;
-use crate::start::Start;
-use crate::tally::Tally;
-use crate::{Cx, Datagram, Event, NodeConfig, Output, Timing, words};
-use member::Lease;
+use crate::startup::StartupState;
+use crate::{Cx, Datagram, NodeConfig, NodeEvent, NodeOutput, Timing, log_lines};
+use groups::GroupLease;
 
 /// The group for agreement on fencing.
-const FENCE: &str = "fence";
+const FENCE_GROUP: &str = "fence";
 /// The group for agreement on cluster.conf.
-const CONFIGURATION: &str = "configuration";
+const CONFIGURATION_GROUP: &str = "configuration";
 /// How long a leaving node waits for the others to agree, and then again for its messages to arrive.
-const LEAVE_LIMIT: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The stages of leaving the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum LeaveStage {
     /// The node is not leaving.
     In,
     /// The node waits for the users of its groups to release their resources and leave.
@@ -60,9 +60,9 @@ pub struct Node {
     links: Links,
     membership: Membership,
     arbiter: Arbiter,
-    hold: Hold,
-    last_man: LastMan,
-    start: Start,
+    hold: QuorumDeviceLease,
+    last_man: LastManStanding,
+    start: StartupState,
     fence: Fence,
     configuration: Configuration,
     /// The write that must complete before this node may vote for the offered cluster.conf.
@@ -78,16 +78,16 @@ pub struct Node {
     /// Whether the driver has yet to confirm that the state was discarded.
     holds: bool,
     groups: Groups,
-    lease: Option<Lease>,
+    lease: Option<GroupLease>,
     /// The view in which this node was paused beyond its lease.
     lapsed: Option<ViewId>,
-    way: Way,
+    way: LeaveStage,
     /// Whether the node had never seen a quorate view before this start.
     is_new: bool,
     /// Peers that refuse this incarnation, because they have seen a later one.
     refused_by: BTreeSet<NodeId>,
-    tally: Tally,
-    outputs: VecDeque<Output>,
+    tally: CounterTracker,
+    outputs: VecDeque<NodeOutput>,
 }
 
 fn link_cx<'a>(cx: &'a mut Cx<'_>) -> ha_link::Cx<'a> {
@@ -100,13 +100,13 @@ fn fence_cx(cx: &Cx<'_>) -> ha_fence::Cx {
 
 /// Whether `group` is one of the node's internal groups.
 fn is_own(group: &str) -> bool {
-    group == FENCE || group == CONFIGURATION
+    group == FENCE_GROUP || group == CONFIGURATION_GROUP
 }
 
 /// Extracts the quorum rules from cluster.conf.
-fn rules(conf: &ClusterConf) -> Rules {
+fn rules(conf: &ClusterConf) -> QuorumRules {
     let cman = conf.cman;
-    Rules {
+    QuorumRules {
         votes: conf.nodes.iter().map(|n| (n.id, n.votes)).collect(),
         device: conf.device_votes().unwrap_or(0),
         // Expecting fewer votes than exist could make two partitions quorate. `two_node` configurations set it to 1.
@@ -119,14 +119,16 @@ fn rules(conf: &ClusterConf) -> Rules {
 }
 
 /// Configures `last_man_standing`. Its default window is 10 s (votequorum(5)).
-fn last_man(conf: &ClusterConf) -> LastMan {
+fn last_man(conf: &ClusterConf) -> LastManStanding {
     let ms = conf.cman.last_man_standing_window.unwrap_or(10_000);
-    LastMan::new(conf.cman.last_man_standing.then(|| Duration::from_millis(ms.into())))
+    LastManStanding::new(conf.cman.last_man_standing.then(|| Duration::from_millis(ms.into())))
 }
 
-fn peers(me: NodeId, conf: &ClusterConf, addresses: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Vec<Peer> {
+fn peers(me: NodeId, conf: &ClusterConf, addresses: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Vec<PeerConfig> {
     let others = conf.nodes.iter().filter(|n| n.id != me);
-    others.map(|n| Peer { id: n.id, addresses: addresses.get(&n.id).cloned().unwrap_or_default() }).collect()
+    others
+        .map(|n| PeerConfig { id: n.id, addresses: addresses.get(&n.id).cloned().unwrap_or_default() })
+        .collect()
 }
 
 impl Node {
@@ -160,10 +162,10 @@ impl Node {
         arbiter.note(&configuration);
         let mut at = ha_membership::Cx { now: cx.now, judge: &mut arbiter };
         let mut membership = Membership::new(&mut at, member);
-        membership.join(&mut at, FENCE);
-        membership.join(&mut at, CONFIGURATION);
+        membership.join(&mut at, FENCE_GROUP);
+        membership.join(&mut at, CONFIGURATION_GROUP);
         let mut fence = Fence::new(fence_cx(cx), me, &conf);
-        mark.parted.iter().for_each(|node| fence.expect(*node, Slower::Stopped));
+        mark.parted.iter().for_each(|node| fence.expect(*node, SlowStartReason::Stopped));
         let mut node = Node {
             me,
             incarnation,
@@ -171,9 +173,9 @@ impl Node {
             links: Links::new(&mut link_cx(cx), link),
             membership,
             arbiter,
-            hold: Hold::default(),
+            hold: QuorumDeviceLease::default(),
             last_man: last_man(&conf),
-            start: Start::new(mark),
+            start: StartupState::new(mark),
             fence,
             configuration,
             keeping: None,
@@ -187,10 +189,10 @@ impl Node {
             groups: Groups::new(me),
             lease: None,
             lapsed: None,
-            way: Way::In,
+            way: LeaveStage::In,
             is_new: stored.is_new(),
             refused_by: BTreeSet::new(),
-            tally: Tally::default(),
+            tally: CounterTracker::default(),
             outputs: VecDeque::new(),
         };
         node.log(timing.budget().to_string());
@@ -213,12 +215,12 @@ impl Node {
         self.look(cx);
         self.links.refused(&mut link_cx(cx), path, to);
         if let Some((node, _)) = self.addresses.iter().find(|(_, its)| its.get(path) == Some(&to)) {
-            self.fence.expect(*node, Slower::Boots);
+            self.fence.expect(*node, SlowStartReason::Boots);
         }
         self.go_on(cx);
     }
 
-    /// Reports that an [`Output::Persist`] is durable.
+    /// Reports that an [`NodeOutput::Persist`] is durable.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.look(cx);
         let number = self.hold.stored(number);
@@ -235,7 +237,7 @@ impl Node {
         }
     }
 
-    /// Reports the result of an [`Output::Run`]. Pass `Ok` only if the device reported success.
+    /// Reports the result of an [`NodeOutput::Run`]. Pass `Ok` only if the device reported success.
     pub fn device_done(&mut self, cx: &mut Cx<'_>, id: u64, result: Result<(), String>) {
         self.tally.answered(id, result.is_ok());
         self.look(cx);
@@ -243,7 +245,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Reports that an [`Output::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
+    /// Reports that an [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
     pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, why: String) {
         self.tally.answered(id, false);
         self.look(cx);
@@ -277,10 +279,10 @@ impl Node {
     /// Returns the latest time at which [`Node::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let way = match self.way {
-            Way::Resigns(until) | Way::Asked(until) | Way::Going(until) => until,
-            Way::In | Way::Parting | Way::Gone => Mono::NEVER,
+            LeaveStage::Resigns(until) | LeaveStage::Asked(until) | LeaveStage::Going(until) => until,
+            LeaveStage::In | LeaveStage::Parting | LeaveStage::Gone => Mono::NEVER,
         };
-        if self.way == Way::Gone {
+        if self.way == LeaveStage::Gone {
             return self.links.next_deadline();
         }
         let parts = self.membership.next_deadline().min(self.fence.next_deadline());
@@ -296,7 +298,7 @@ impl Node {
     }
 
     /// Returns the next action to perform. After any other call, call this until it returns `None`.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<NodeOutput> {
         self.outputs.pop_front()
     }
 
@@ -307,7 +309,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Confirms that all state from before [`Event::Evicted`] has been discarded. The node rejoins without it once the users of
+    /// Confirms that all state from before [`NodeEvent::Evicted`] has been discarded. The node rejoins without it once the users of
     /// its groups have confirmed the same.
     pub fn gave_up(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
@@ -318,14 +320,14 @@ impl Node {
     }
 
     /// Leaves the cluster. All users of the cluster must have stopped, except for group members, which receive
-    /// [`crate::group::News::Ended`]. Once those have left their groups and hold nothing, the other nodes learn that this node
-    /// need not be fenced. [`Event::Left`] follows.
+    /// [`crate::group::GroupEvent::Ended`]. Once those have left their groups and hold nothing, the other nodes learn that this node
+    /// need not be fenced. [`NodeEvent::Left`] follows.
     pub fn leave(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
-        if !matches!(self.way, Way::In | Way::Resigns(_)) {
+        if !matches!(self.way, LeaveStage::In | LeaveStage::Resigns(_)) {
             return;
         }
-        self.way = Way::Parting;
+        self.way = LeaveStage::Parting;
         self.groups.end("this node leaves the cluster");
         let waits: Vec<&str> = self.groups.used().collect();
         if !waits.is_empty() {
@@ -337,7 +339,7 @@ impl Node {
     /// Requests a clean leave, now that this node holds no resources.
     fn ask_to_go(&mut self, cx: &mut Cx<'_>) {
         let is_heard = self.membership.is_operational() && !self.evicted;
-        self.way = Way::Asked(cx.now + LEAVE_LIMIT);
+        self.way = LeaveStage::Asked(cx.now + LEAVE_TIMEOUT);
         if is_heard {
             self.fence.leave(fence_cx(cx));
         } else {
@@ -350,7 +352,7 @@ impl Node {
     pub fn resign(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
         if self.is_active() && self.arbiter.quorum.resign(self.me) {
-            self.way = Way::Resigns(cx.now + LEAVE_LIMIT);
+            self.way = LeaveStage::Resigns(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.insist(cx));
             self.go_on(cx);
         } else {
@@ -370,9 +372,9 @@ impl Node {
 
     /// Announces the departure, so that no node waits for this one any more.
     fn depart(&mut self, cx: &mut Cx<'_>) {
-        if matches!(self.way, Way::Asked(_)) {
+        if matches!(self.way, LeaveStage::Asked(_)) {
             self.log(format!("[CMAN] {} leaves the cluster", self.name(self.me)));
-            self.way = Way::Going(cx.now + LEAVE_LIMIT);
+            self.way = LeaveStage::Going(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.shut_down(cx));
         }
     }
@@ -387,7 +389,7 @@ impl Node {
     }
 
     /// Implements `fence_node`. Like [`Node::fence`], but also runs the devices of a node that is not a member.
-    pub fn fence_by_operator(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
+    pub fn fence_by_operator(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
         self.look(cx);
         let result = self.fence.request_by_operator(fence_cx(cx), node);
         self.go_on(cx);
@@ -395,7 +397,7 @@ impl Node {
     }
 
     /// Fences a member now, whatever its state.
-    pub fn fence(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
+    pub fn fence(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
         self.look(cx);
         let result = self.fence.request(fence_cx(cx), node);
         self.go_on(cx);
@@ -403,7 +405,7 @@ impl Node {
     }
 
     /// Implements `fence_ack_manual`: an operator confirms that the node is off.
-    pub fn acknowledge(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
+    pub fn acknowledge(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
         self.look(cx);
         let result = self.fence.acknowledge(fence_cx(cx), node);
         self.go_on(cx);
@@ -424,16 +426,16 @@ impl Node {
     }
 
     fn log(&mut self, text: String) {
-        self.outputs.push_back(Output::Log(text));
+        self.outputs.push_back(NodeOutput::Log(text));
     }
 
-    fn tell(&mut self, event: Event) {
-        self.outputs.push_back(Output::Event(event));
+    fn tell(&mut self, event: NodeEvent) {
+        self.outputs.push_back(NodeOutput::Event(event));
     }
 
     /// Routes outputs between the components until none has any left.
     fn go_on(&mut self, cx: &mut Cx<'_>) {
-        while self.way != Way::Gone {
+        while self.way != LeaveStage::Gone {
             if let Some(event) = self.links.poll_event() {
                 self.linked(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
@@ -450,7 +452,7 @@ impl Node {
             }
         }
         if self.membership.is_stuck() {
-            self.tell_quorum(false, words::STUCK.into());
+            self.tell_quorum(false, log_lines::STORAGE_HUNG_REASON.into());
         }
         self.tell_groups(cx.now);
     }
@@ -458,8 +460,8 @@ impl Node {
     fn tell_quorum(&mut self, quorate: bool, why: String) {
         let before = self.quorate.replace((quorate, why.clone())).map(|told| told.0);
         if before != Some(quorate) {
-            self.log(words::quorum(quorate, &why));
-            self.tell(Event::Quorum { quorate, why });
+            self.log(log_lines::quorum(quorate, &why));
+            self.tell(NodeEvent::Quorum { quorate, why });
         }
     }
 
@@ -467,11 +469,11 @@ impl Node {
     fn step_out(&mut self, cx: &mut Cx<'_>) -> bool {
         let is_told = self.groups.is_told() || self.evicted || !self.membership.is_operational();
         match self.way {
-            Way::Parting if self.groups.used().next().is_none() && is_told => {
+            LeaveStage::Parting if self.groups.used().next().is_none() && is_told => {
                 self.ask_to_go(cx);
                 true
             }
-            Way::Resigns(until) if until <= cx.now => {
+            LeaveStage::Resigns(until) if until <= cx.now => {
                 self.log(
                     "[CMAN] the others do not agree in time: they may go on expecting this node's votes"
                         .into(),
@@ -479,17 +481,17 @@ impl Node {
                 self.leave(cx);
                 true
             }
-            Way::Asked(until) if until <= cx.now => {
+            LeaveStage::Asked(until) if until <= cx.now => {
                 self.log("[CMAN] nobody answers: leaves without the others' word".into());
                 self.depart(cx);
                 true
             }
-            Way::Going(until) if until <= cx.now || self.links.is_flushed() => {
+            LeaveStage::Going(until) if until <= cx.now || self.links.is_flushed() => {
                 self.links.close(&mut link_cx(cx));
-                self.way = Way::Gone;
+                self.way = LeaveStage::Gone;
                 let others = self.before.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
-                self.outputs.extend(self.start.left(others).map(Output::Mark));
-                self.tell(Event::Left);
+                self.outputs.extend(self.start.left(others).map(NodeOutput::Mark));
+                self.tell(NodeEvent::Left);
                 true
             }
             _ => false,
@@ -499,7 +501,7 @@ impl Node {
     /// Passes the next queued broadcast to its group. In a fence race, fencing messages go only to this node.
     fn say(&mut self, cx: &mut Cx<'_>) -> bool {
         let Some((group, bytes)) = self.said.pop_front() else { return false };
-        if group == FENCE && self.arbiter.is_in_race() {
+        if group == FENCE_GROUP && self.arbiter.is_in_race() {
             self.fence.said_alone(fence_cx(cx), &bytes);
             return true;
         }
@@ -516,8 +518,8 @@ impl Node {
         }
     }
 
-    /// Checks that every fence device works. [`Event::Drilled`] follows.
-    pub fn drill(&mut self, cx: &mut Cx<'_>) -> Result<(), Refusal> {
+    /// Checks that every fence device works. [`NodeEvent::Drilled`] follows.
+    pub fn drill(&mut self, cx: &mut Cx<'_>) -> Result<(), FenceRefusal> {
         self.look(cx);
         let result = self.fence.drill(fence_cx(cx));
         self.go_on(cx);

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{Incarnation, NodeId};
 
-use crate::api::{self, Cluster, FenceDomain, Path, QuorumDisk, Way};
-use crate::{Cx, Event, Node, Output, Standing, View};
+use crate::api::{self, ClusterStatus, FenceDomain, MembershipState, NodePathStatus, QuorumDeviceStatus};
+use crate::{Cx, MemberStanding, Node, NodeEvent, NodeOutput, View};
 
 /// The maximum number of retained log lines.
 const LINES_MAX: usize = 1000;
 /// The prefix of fencing log lines.
-const FENCING: &str = "fenced: ";
+const FENCE_LOG_PREFIX: &str = "fenced: ";
 
 /// When a member joined.
 #[derive(Clone, Copy, Debug)]
-struct Since {
+struct JoinTime {
     incarnation: Incarnation,
     epoch: u64,
     unix: u64,
@@ -23,28 +23,28 @@ struct Since {
 
 /// The information that status replies need in addition to the node's own state.
 #[derive(Debug, Default)]
-pub struct Report {
-    since: BTreeMap<NodeId, Since>,
+pub struct StatusReporter {
+    since: BTreeMap<NodeId, JoinTime>,
     has_state: bool,
     lines: VecDeque<String>,
     /// The current status of the quorum device.
-    pub device: Option<QuorumDisk>,
+    pub device: Option<QuorumDeviceStatus>,
     /// This host's current problems, one sentence each.
     pub problems: Vec<String>,
 }
 
-impl Report {
+impl StatusReporter {
     /// Records an output of the node `me`. Call this with every output, in order.
-    pub fn follow(&mut self, me: NodeId, unix: u64, output: &Output) {
+    pub fn follow(&mut self, me: NodeId, unix: u64, output: &NodeOutput) {
         match output {
-            Output::Log(line) => {
-                if let Some(line) = line.strip_prefix(FENCING) {
+            NodeOutput::Log(line) => {
+                if let Some(line) = line.strip_prefix(FENCE_LOG_PREFIX) {
                     self.lines.push_back(format!("{unix} {line}"));
                     let surplus = self.lines.len().saturating_sub(LINES_MAX);
                     self.lines.drain(..surplus);
                 }
             }
-            Output::Event(Event::View(view)) => self.view(me, unix, view),
+            NodeOutput::Event(NodeEvent::View(view)) => self.view(me, unix, view),
             _ => {}
         }
     }
@@ -52,32 +52,32 @@ impl Report {
     fn view(&mut self, me: NodeId, unix: u64, view: &View) {
         self.since.retain(|id, since| view.member(*id).is_some_and(|m| m.incarnation == since.incarnation));
         for m in &view.members {
-            let now = Since { incarnation: m.incarnation, epoch: view.id.epoch.0, unix };
+            let now = JoinTime { incarnation: m.incarnation, epoch: view.id.epoch.0, unix };
             // A member that is fresh or stale takes part only from now on.
-            if m.standing == Standing::Continuing {
+            if m.standing == MemberStanding::Continuing {
                 self.since.entry(m.id).or_insert(now);
             } else {
                 self.since.insert(m.id, now);
             }
         }
         let standing = view.member(me).map(|m| m.standing);
-        let kept = self.has_state && standing != Some(Standing::Fresh);
-        self.has_state = kept || view.quorate && standing != Some(Standing::Stale);
+        let kept = self.has_state && standing != Some(MemberStanding::Fresh);
+        self.has_state = kept || view.quorate && standing != Some(MemberStanding::Stale);
     }
 
     /// Builds the reply to `cluster.status`.
-    pub fn cluster(&self, node: &Node) -> Cluster {
+    pub fn cluster(&self, node: &Node) -> ClusterStatus {
         let conf = node.conf();
         let configured = conf.nodes.iter().map(|n| n.id);
         let present = node.view().into_iter().flat_map(|v| v.members.iter().map(|m| m.id));
         let all: BTreeSet<NodeId> = configured.chain(present).collect();
         let way = match node.view() {
-            _ if node.is_leaving() => Way::Leaving,
-            Some(view) if view.member(node.me()).is_some() => Way::Member,
-            _ => Way::Joining,
+            _ if node.is_leaving() => MembershipState::Leaving,
+            Some(view) if view.member(node.me()).is_some() => MembershipState::Member,
+            _ => MembershipState::Joining,
         };
-        let fence = (way == Way::Member).then(|| "fence".to_owned());
-        Cluster {
+        let fence = (way == MembershipState::Member).then(|| "fence".to_owned());
+        ClusterStatus {
             name: conf.name.clone(),
             id: conf.cluster_id(),
             config_version: conf.version,
@@ -99,9 +99,9 @@ impl Report {
     fn node(&self, node: &Node, id: NodeId) -> api::NodeStatus {
         let known = node.conf().node(id);
         let standing = match node.view().and_then(|v| v.member(id)).map(|m| m.standing) {
-            None => api::Standing::Away,
-            Some(Standing::Stale) => api::Standing::Stale,
-            Some(Standing::Continuing | Standing::Fresh) => api::Standing::Member,
+            None => api::NodeStanding::Away,
+            Some(MemberStanding::Stale) => api::NodeStanding::Stale,
+            Some(MemberStanding::Continuing | MemberStanding::Fresh) => api::NodeStanding::Member,
         };
         let since = self.since.get(&id);
         api::NodeStatus {
@@ -142,14 +142,14 @@ impl Report {
 }
 
 /// Returns a node's addresses, and whether this node reaches each.
-fn paths(node: &Node, id: NodeId) -> Vec<Path> {
+fn paths(node: &Node, id: NodeId) -> Vec<NodePathStatus> {
     let links = node.links();
     let link = links.iter().find(|l| l.id == id);
     let addresses = node.addresses().get(&id).into_iter().flatten().enumerate();
     let path = |(n, address): (usize, &std::net::SocketAddr)| {
         let status = link.and_then(|l| l.paths.get(n));
         let round_trip = status.and_then(|s| s.round_trip);
-        Path {
+        NodePathStatus {
             address: address.ip(),
             works: id == node.me() || status.is_some_and(|s| s.works),
             round_trip_us: round_trip.map(|t| u64::try_from(t.as_micros()).unwrap_or(u64::MAX)),
@@ -167,25 +167,25 @@ mod tests {
     use ha_conf::ClusterConf;
 
     use super::*;
-    use crate::{ClusterKey, File, Mark, NodeConfig, Stored};
+    use crate::{ClusterKey, NodeConfig, PersistedMembership, StartupRecord, StoredConf};
 
     const NOW: u64 = 1_234_567_890;
 
     /// Runs the first node alone for a minute.
-    fn alone(conf: ClusterConf) -> (Node, Report) {
+    fn alone(conf: ClusterConf) -> (Node, StatusReporter) {
         let mut entropy = SeededRandom::new(1);
         let (mut now, me) = (Mono::default() + Duration::from_secs(1), NodeId(1));
-        let mut report = Report::default();
+        let mut report = StatusReporter::default();
         let address = |id: u32| format!("192.168.12.{id}:5405").parse().unwrap();
         let config = NodeConfig {
-            mark: Mark::default(),
+            mark: StartupRecord::default(),
             me,
             incarnation: Incarnation(7),
             key: ClusterKey([1; 32]),
             addresses: conf.nodes.iter().map(|n| (n.id, vec![address(n.id.0)])).collect(),
-            file: File::of(&conf),
+            file: StoredConf::of(&conf),
             conf,
-            stored: Stored::default(),
+            stored: PersistedMembership::default(),
         };
         let mut node = Node::new(&mut Cx { now, unix: NOW, entropy: &mut entropy }, config);
         for _ in 0..600 {
@@ -193,7 +193,7 @@ mod tests {
             while node.poll_datagram(&mut cx).is_some() {}
             while let Some(output) = node.poll_output() {
                 report.follow(me, NOW, &output);
-                if let Output::Persist { number, .. } = output {
+                if let NodeOutput::Persist { number, .. } = output {
                     node.persisted(&mut cx, number);
                 }
             }
@@ -212,11 +212,17 @@ mod tests {
     fn a_cluster_of_one() {
         let (node, report) = alone(conf(1));
         let c = report.cluster(&node);
-        assert_eq!((c.name.as_str(), c.id, c.config_version, c.way), ("mycluster", 56756, 3, Way::Member));
+        assert_eq!(
+            (c.name.as_str(), c.id, c.config_version, c.way),
+            ("mycluster", 56756, 3, MembershipState::Member)
+        );
         assert!(c.quorum.quorate && c.has_state && c.generation > 0, "{c:?}");
         assert_eq!(c.subsystems, ["fence"]);
         let web1 = &c.nodes[0];
-        assert_eq!((web1.standing, web1.joined_unix, web1.usable), (api::Standing::Member, Some(NOW), true));
+        assert_eq!(
+            (web1.standing, web1.joined_unix, web1.usable),
+            (api::NodeStanding::Member, Some(NOW), true)
+        );
         assert!(web1.joined_at > 0 && web1.paths[0].works, "{web1:?}");
         let mut entropy = SeededRandom::new(1);
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };
@@ -236,7 +242,7 @@ mod tests {
         let web2 = &c.nodes[1];
         assert_eq!(
             (web2.standing, web2.joined_unix, web2.paths[0].works),
-            (api::Standing::Away, None, false)
+            (api::NodeStanding::Away, None, false)
         );
         let mut entropy = SeededRandom::new(1);
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };

@@ -7,17 +7,17 @@ use ha_conf::ClusterConf;
 use ha_link::Timers;
 
 /// How long connectivity may settle before a view change.
-const SETTLE: Duration = Duration::from_millis(10);
+const SETTLE_DELAY: Duration = Duration::from_millis(10);
 /// The timeout for a round of agreement, which includes two writes to stable storage on each member.
-const CONSENSUS: Duration = Duration::from_millis(200);
+const CONSENSUS_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long such a write may take before the others continue without the member. A busy disk is no reason to be fenced.
-const STORING: Duration = Duration::from_secs(2);
+const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum default heartbeat interval, whatever the token is, because a failed path is abandoned only after a few missed
 /// heartbeats.
 const KEEPALIVE_MAX: Duration = Duration::from_millis(250);
 /// The maximum default time for which a newly started node waits for others.
-const JOIN_MAX: Duration = Duration::from_secs(2);
+const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// All timers of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,14 +48,14 @@ impl Timing {
         let keepalive = ms(given.keepalive.map(|keepalive| keepalive.min(given.keepalive_max())));
         let keepalive = keepalive.unwrap_or((deadtime / 10).min(KEEPALIVE_MAX));
         let warntime = ms(given.warntime).unwrap_or(deadtime / 2);
-        let consensus = ms(given.consensus).unwrap_or(CONSENSUS);
+        let consensus = ms(given.consensus).unwrap_or(CONSENSUS_TIMEOUT);
         let post_fail_delay = Duration::from_secs(u64::from(conf.fence_daemon.post_fail_delay));
         Timing {
             timers: Timers { keepalive, warntime, deadtime },
             consensus,
-            storing: consensus.max(STORING),
-            settle: SETTLE,
-            join: ms(given.initdead).unwrap_or((deadtime * 2).min(JOIN_MAX)),
+            storing: consensus.max(PERSIST_TIMEOUT),
+            settle: SETTLE_DELAY,
+            join: ms(given.initdead).unwrap_or((deadtime * 2).min(JOIN_WAIT_MAX)),
             post_fail_delay,
         }
     }
@@ -68,8 +68,8 @@ impl Timing {
     }
 
     /// Returns the upper bound on a failover's duration.
-    pub fn budget(&self) -> Budget {
-        Budget {
+    pub fn budget(&self) -> TimingBudget {
+        TimingBudget {
             detection: self.timers.deadtime + self.timers.keepalive,
             agreement: self.settle + self.consensus,
             post_fail_delay: self.post_fail_delay,
@@ -80,7 +80,7 @@ impl Timing {
 /// How long the survivors need after one node has died, assuming that links and disks work. The total is the sum of the fields
 /// plus the time that the fence device takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget {
+pub struct TimingBudget {
     /// The time until the silent node is declared dead.
     pub detection: Duration,
     /// The time until there is a view without the node.
@@ -89,14 +89,14 @@ pub struct Budget {
     pub post_fail_delay: Duration,
 }
 
-impl Budget {
+impl TimingBudget {
     /// Returns the total time until there is a view without the dead node.
     pub fn view(&self) -> Duration {
         self.detection + self.agreement
     }
 }
 
-impl fmt::Display for Budget {
+impl fmt::Display for TimingBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |d: Duration| d.as_millis();
         write!(

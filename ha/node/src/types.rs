@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use base::cluster::{Member, Standing, View};
-use base::{Entropy, Epoch, Incarnation, Life, Mono, NodeId};
+pub use base::cluster::{Member, MemberStanding, View};
+use base::{Entropy, Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
 use ha_conf::{ClusterConf, Parameters};
-pub use ha_fence::{Check, Verb};
+pub use ha_fence::{DeviceAction, DrillCheck};
 pub use ha_link::{ClusterKey, Datagram};
-pub use ha_membership::Stored;
+pub use ha_membership::PersistedMembership;
 
-use crate::Mark;
-use crate::configuration::{Change, ConfigurationJob, File, Objection};
-use crate::group::News;
+use crate::StartupRecord;
+use crate::configuration::{ConfChange, ConfRejection, ConfigurationJob, StoredConf};
+use crate::group::GroupEvent;
 
 /// The context that every call receives.
 pub struct Cx<'a> {
@@ -39,27 +39,27 @@ pub struct NodeConfig {
     /// The addresses of every configured node, including this one, in the order of its names.
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// The state read from stable storage.
-    pub stored: Stored,
+    pub stored: PersistedMembership,
     /// The mark that the previous incarnation persisted for this start.
-    pub mark: Mark,
+    pub mark: StartupRecord,
     /// The text of cluster.conf and its accompanying record.
-    pub file: File,
+    pub file: StoredConf,
 }
 
 /// An action for the driver to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum NodeOutput {
     /// Replace the state on stable storage, then call `persisted` with the number.
     Persist {
         /// The number to pass to `persisted`.
         number: u64,
         /// The state to write.
-        stored: Stored,
+        stored: PersistedMembership,
     },
     /// Persist the mark alongside the state, for the next start. Nothing waits for this write.
-    Mark(Mark),
+    Mark(StartupRecord),
     /// Replace the record on the quorum device, which this node holds, then call `remembered` with the number. The record has at
-    /// most [`ha_quorum::disk::MEMORY_BYTES_MAX`] bytes.
+    /// most [`ha_quorum::disk::RECORD_PAYLOAD_MAX`] bytes.
     Remember {
         /// The number to pass to `remembered`.
         number: u64,
@@ -67,7 +67,7 @@ pub enum Output {
         memory: Vec<u8>,
     },
     /// Run a fence device. The driver must eventually call `device_done` with the same ID, however late.
-    Run(Run),
+    Run(FenceRun),
     /// Resolve names or write cluster.conf, then call `configured` with the same number.
     Configure(ConfigurationJob),
     /// The outcome of a proposed cluster.conf ([`crate::Node::propose`]).
@@ -75,17 +75,17 @@ pub enum Output {
         /// The proposal's ticket.
         ticket: u64,
         /// What changed, or why the proposal was not adopted.
-        result: Result<Change, Objection>,
+        result: Result<ConfChange, ConfRejection>,
     },
     /// An event for the users of the cluster.
-    Event(Event),
+    Event(NodeEvent),
     /// A log line.
     Log(String),
 }
 
 /// A request to a fence device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct FenceRun {
     /// The ID to pass to `device_done`.
     pub id: u64,
     /// The device's name.
@@ -93,7 +93,7 @@ pub struct Run {
     /// The device's parameters. `agent` selects what runs.
     pub parameters: Parameters,
     /// The action to perform.
-    pub verb: Verb,
+    pub verb: DeviceAction,
     /// The target node.
     pub node: NodeId,
     /// For storage fencing: the storage refuses every incarnation of the node that joined at or before this epoch. It rejects
@@ -105,17 +105,17 @@ pub struct Run {
     /// anything.
     pub power: bool,
     /// The incarnation that this node presents to storage. A node that the storage refuses may not fence others.
-    pub by: Life,
+    pub by: NodeIncarnation,
     /// The timeout, after which the request counts as failed.
     pub limit: Duration,
     /// For `fence_scsi`: the keys of the other nodes. `None` stands for a node's default key.
     pub other_keys: Vec<(NodeId, Option<String>)>,
 }
 
-impl Run {
+impl FenceRun {
     /// Returns the latest incarnation to fence, in the form that storage uses.
-    pub fn last(&self) -> Life {
-        Life {
+    pub fn last(&self) -> NodeIncarnation {
+        NodeIncarnation {
             cluster: self.by.cluster.clone(),
             node: self.node,
             incarnation: self.incarnation.unwrap_or(Incarnation(u64::MAX)),
@@ -126,8 +126,8 @@ impl Run {
 
 /// A cluster event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The view is being replaced. Nothing that needs quorum may start until the next quorate [`Event::View`].
+pub enum NodeEvent {
+    /// The view is being replaced. Nothing that needs quorum may start until the next quorate [`NodeEvent::View`].
     Interrupted,
     /// A new view is installed.
     View(View),
@@ -167,10 +167,10 @@ pub enum Event {
         /// The group's name.
         group: String,
         /// The event.
-        news: News,
+        news: GroupEvent,
     },
     /// The results of a finished fence drill.
-    Drilled(Vec<Check>),
+    Drilled(Vec<DrillCheck>),
     /// The node has left the cluster, and all reachable nodes know. This incarnation cannot rejoin.
     Left,
 }

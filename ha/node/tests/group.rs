@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Incarnation, Mono, NodeId};
-use plinth_ha_node::group::{JoinError, News};
+use plinth_ha_node::group::{GroupEvent, GroupJoinError};
 use plinth_ha_node::{
-    Addresses, ClusterKey, Cx, Event, File, Mark, Node, NodeConfig, Output, Run, Stored, Work,
+    Addresses, ClusterKey, ConfJobKind, Cx, FenceRun, Node, NodeConfig, NodeEvent, NodeOutput,
+    PersistedMembership, StartupRecord, StoredConf,
 };
 
 const GROUP: &str = "lock";
@@ -30,7 +31,7 @@ struct Lock {
     /// While this node has just joined and lacks the queue: the nodes that know the queue or may still act on it.
     asks: BTreeSet<NodeId>,
     /// The events buffered since this node joined.
-    later: Vec<News>,
+    later: Vec<GroupEvent>,
 }
 
 /// Returns the prefix of a message that sends the queue to the node that joined at position `place`.
@@ -40,24 +41,24 @@ fn state(place: u64) -> Vec<u8> {
 
 impl Lock {
     /// Handles a group event, and returns the messages to send to the group.
-    fn hear(&mut self, me: NodeId, news: News) -> Vec<Vec<u8>> {
+    fn hear(&mut self, me: NodeId, news: GroupEvent) -> Vec<Vec<u8>> {
         match &news {
-            News::Active { .. } => self.active = true,
-            News::Suspended => self.active = false,
+            GroupEvent::Active { .. } => self.active = true,
+            GroupEvent::Suspended => self.active = false,
             // The other nodes have taken over or are about to, so the local state is obsolete.
-            News::Evicted { .. } | News::Ended { .. } => *self = Lock::default(),
-            News::Members(members) if members.joined.iter().any(|life| life.node == me) => {
+            GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => *self = Lock::default(),
+            GroupEvent::Members(members) if members.joined.iter().any(|life| life.node == me) => {
                 self.came = members.place;
                 let before = members.all.iter().filter(|&&id| id != me);
                 self.asks = before.copied().chain(members.feared.iter().map(|life| life.node)).collect();
                 self.members.clone_from(&members.all);
             }
             _ if self.asks.is_empty() => return self.change(news).into_iter().collect(),
-            News::Message { bytes, .. } if bytes.starts_with(&state(self.came)) => {
+            GroupEvent::Message { bytes, .. } if bytes.starts_with(&state(self.came)) => {
                 self.queue = bytes[state(self.came).len()..].iter().map(|&id| NodeId(id.into())).collect();
                 return self.catch_up();
             }
-            News::Harmless(life) if self.asks.remove(&life.node) && self.asks.is_empty() => {
+            GroupEvent::Harmless(life) if self.asks.remove(&life.node) && self.asks.is_empty() => {
                 // All nodes that knew the queue are gone and fenced, so start with an empty queue.
                 return self.catch_up();
             }
@@ -72,13 +73,13 @@ impl Lock {
         std::mem::take(&mut self.later).into_iter().filter_map(|news| self.change(news)).collect()
     }
 
-    fn change(&mut self, news: News) -> Option<Vec<u8>> {
+    fn change(&mut self, news: GroupEvent) -> Option<Vec<u8>> {
         match news {
-            News::Message { from, bytes } if *bytes == *b"want" => self.queue.push_back(from),
-            News::Message { from, bytes } if *bytes == *b"done" => self.queue.retain(|id| *id != from),
-            News::Harmless(life) => self.queue.retain(|id| *id != life.node),
+            GroupEvent::Message { from, bytes } if *bytes == *b"want" => self.queue.push_back(from),
+            GroupEvent::Message { from, bytes } if *bytes == *b"done" => self.queue.retain(|id| *id != from),
+            GroupEvent::Harmless(life) => self.queue.retain(|id| *id != life.node),
             // A node that left keeps its position until it is fenced, because it may still write.
-            News::Members(members) => {
+            GroupEvent::Members(members) => {
                 self.members = members.all;
                 let queue = self.queue.iter().map(|id| id.0 as u8).collect::<Vec<_>>();
                 return members.joined.first().map(|_| [state(members.place), queue].concat());
@@ -93,7 +94,7 @@ impl Lock {
     }
 }
 
-struct Machine {
+struct SimHost {
     node: Node,
     lock: Lock,
     /// The node is paused until this time.
@@ -105,14 +106,14 @@ struct Machine {
 struct World {
     now: Mono,
     random: SeededRandom,
-    machines: BTreeMap<NodeId, Machine>,
+    machines: BTreeMap<NodeId, SimHost>,
     flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
     /// Pending requests to the power switch, each with the requesting node.
-    runs: Vec<(NodeId, Run)>,
+    runs: Vec<(NodeId, FenceRun)>,
     /// The power switch is currently not responding.
     stuck: bool,
     /// What each node has on stable storage.
-    stored: BTreeMap<NodeId, Stored>,
+    stored: BTreeMap<NodeId, PersistedMembership>,
     /// A node whose outgoing datagrams are dropped.
     mute: Option<NodeId>,
 }
@@ -125,7 +126,7 @@ fn addresses() -> Addresses {
     NODES.iter().map(|&id| (id, vec![address(id)])).collect()
 }
 
-fn config(me: NodeId, start: u64, stored: Stored) -> NodeConfig {
+fn config(me: NodeId, start: u64, stored: PersistedMembership) -> NodeConfig {
     let node = |id: &NodeId| {
         format!(
             "<clusternode name=\"n{id}\" nodeid=\"{id}\"><fence><method name=\"power\"><device name=\"pdu\" port=\"{id}\"/>\
@@ -144,8 +145,8 @@ fn config(me: NodeId, start: u64, stored: Stored) -> NodeConfig {
         key: ClusterKey([1; 32]),
         addresses: addresses(),
         stored,
-        mark: Mark::default(),
-        file: File::of(&conf),
+        mark: StartupRecord::default(),
+        file: StoredConf::of(&conf),
         conf,
     }
 }
@@ -167,7 +168,7 @@ impl World {
         for &id in members {
             world.join(id);
         }
-        let whole = |m: &Machine| m.lock.active && m.lock.members == members && m.lock.asks.is_empty();
+        let whole = |m: &SimHost| m.lock.active && m.lock.members == members && m.lock.asks.is_empty();
         world.until(|w| members.iter().all(|id| whole(&w.machines[id])));
         world
     }
@@ -176,7 +177,7 @@ impl World {
         let stored = self.stored.get(&id).cloned().unwrap_or_default();
         let mut cx = Cx { now: self.now, unix: 0, entropy: &mut self.random };
         let node = Node::new(&mut cx, config(id, start, stored));
-        self.machines.insert(id, Machine { node, lock: Lock::default(), paused: Mono::ZERO, left: false });
+        self.machines.insert(id, SimHost { node, lock: Lock::default(), paused: Mono::ZERO, left: false });
     }
 
     fn join(&mut self, id: NodeId) {
@@ -190,18 +191,18 @@ impl World {
         let mut words = Vec::new();
         while let Some(output) = machine.node.poll_output() {
             match output {
-                Output::Persist { number, stored } => {
+                NodeOutput::Persist { number, stored } => {
                     self.stored.insert(id, stored);
                     machine.node.persisted(&mut cx, number);
                 }
-                Output::Configure(job) => {
-                    let prepares = matches!(job.work, Work::Prepare { .. });
+                NodeOutput::Configure(job) => {
+                    let prepares = matches!(job.work, ConfJobKind::Prepare { .. });
                     let found = if prepares { addresses() } else { Addresses::new() };
                     machine.node.configured(&mut cx, job.number, Ok(found));
                 }
-                Output::Run(run) => self.runs.push((id, run)),
-                Output::Event(Event::News { news, .. }) => words.extend(machine.lock.hear(id, news)),
-                Output::Event(Event::Left) => machine.left = true,
+                NodeOutput::Run(run) => self.runs.push((id, run)),
+                NodeOutput::Event(NodeEvent::News { news, .. }) => words.extend(machine.lock.hear(id, news)),
+                NodeOutput::Event(NodeEvent::Left) => machine.left = true,
                 _ => {}
             }
         }
@@ -234,7 +235,7 @@ impl World {
         self.now = self.now + MS;
         self.turn_off();
         for id in self.machines.keys().copied().collect::<Vec<_>>() {
-            let due = |m: &Machine| m.paused <= self.now && m.node.next_deadline() <= self.now;
+            let due = |m: &SimHost| m.paused <= self.now && m.node.next_deadline() <= self.now;
             if self.machines.get(&id).is_some_and(due) {
                 self.call(id, |node, cx| node.tick(cx));
             }
@@ -251,7 +252,7 @@ impl World {
 
     /// Checks that no node considers a peer dead while that peer holds a valid lease.
     fn look(&self) {
-        let acts = |m: &&Machine| m.node.acts_until().is_some_and(|until| until > self.now);
+        let acts = |m: &&SimHost| m.node.acts_until().is_some_and(|until| until > self.now);
         for node in self.machines.values().filter(acts).map(|m| &m.node) {
             let knows =
                 |other: &Node| other.links().iter().any(|l| l.id == node.me() && l.incarnation.is_some());
@@ -398,7 +399,7 @@ fn who_leaves_gives_up_the_lock_before_another_one_has_it() {
     let [first, second, _] = world.all_want_it()[..] else { panic!("three nodes") };
     world.call(first, |node, cx| node.leave(cx));
     assert_eq!(world.machines[&first].lock.members, [], "it hears the end at once");
-    assert_eq!(world.call(first, |node, cx| node.join(cx, "other")), Err(JoinError::Leaving));
+    assert_eq!(world.call(first, |node, cx| node.join(cx, "other")), Err(GroupJoinError::Leaving));
     let end = world.now + Duration::from_secs(10);
     world.until(|w| w.now > end);
     assert_eq!(world.machines[&second].lock.holder(), Some(first), "its user is not done yet");

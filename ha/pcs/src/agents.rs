@@ -1,17 +1,17 @@
 //! Applies an agent's metadata to a primitive: validates its parameters and derives its default operations.
 
-use ha_agents::Metadata;
+use ha_agents::OcfMetadata;
 use ha_conf::draft::{Draft, Element, within};
 use ha_conf::rm::duration_ms;
 
-use crate::words::{Pairs, parameters, role, value_of};
+use crate::arguments::{NameValuePairs, parameters, role, value_of};
 
 /// Parameters that the OCF shell functions read, but that no agent's metadata lists.
-const TRACING: [&str; 2] = ["trace_ra", "trace_file"];
+const TRACE_PARAMETERS: [&str; 2] = ["trace_ra", "trace_file"];
 
 /// What is wrong with the parameters of a primitive.
 #[derive(Debug, Default)]
-pub struct Objections {
+pub struct ParameterProblems {
     pub unknown: Vec<String>,
     pub missing: Vec<String>,
     /// Each entry is a parameter's name, its value, and the other resources with the same value.
@@ -20,15 +20,16 @@ pub struct Objections {
 
 /// Validates the parameters of `id` in `conf`. Unknown and duplicate values are reported only for the parameters that were just
 /// `given`.
-pub fn objections(conf: &Draft, id: &str, agent: &Metadata, given: &Pairs) -> Objections {
-    let Some(primitive) = conf.resource(id) else { return Objections::default() };
-    let (own, mut found) = (parameters(primitive), Objections::default());
+pub fn objections(conf: &Draft, id: &str, agent: &OcfMetadata, given: &NameValuePairs) -> ParameterProblems {
+    let Some(primitive) = conf.resource(id) else { return ParameterProblems::default() };
+    let (own, mut found) = (parameters(primitive), ParameterProblems::default());
     let same_kind = within(conf.rm())
         .into_iter()
         .filter(|other| other.id() != id && other.get("agent") == primitive.get("agent"));
-    let others: Vec<(&str, Pairs)> = same_kind.map(|other| (other.id(), parameters(other))).collect();
+    let others: Vec<(&str, NameValuePairs)> =
+        same_kind.map(|other| (other.id(), parameters(other))).collect();
     for (name, value) in
-        given.iter().filter(|(name, value)| !value.is_empty() && !TRACING.contains(&name.as_str()))
+        given.iter().filter(|(name, value)| !value.is_empty() && !TRACE_PARAMETERS.contains(&name.as_str()))
     {
         match agent.parameters.iter().find(|parameter| parameter.name == *name) {
             None => found.unknown.push(name.clone()),
@@ -49,7 +50,7 @@ pub fn objections(conf: &Draft, id: &str, agent: &Metadata, given: &Pairs) -> Ob
 }
 
 /// The `op`s that an agent recommends, limited to the actions that are ever invoked. A monitor is always included.
-pub fn advised_ops(agent: &Metadata) -> Vec<Element> {
+pub fn advised_ops(agent: &OcfMetadata) -> Vec<Element> {
     let mut ops: Vec<Element> = Vec::new();
     for action in
         agent.actions.iter().filter(|action| action.depth.as_deref().is_none_or(|depth| depth == "0"))

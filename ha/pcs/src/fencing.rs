@@ -2,23 +2,23 @@
 
 use std::time::Instant;
 
-use ha_conf::Known;
-use ha_conf::agent::Metadata;
+use ha_conf::AgentProbe;
 use ha_conf::draft::{Draft, Element};
-use ha_node::api::{FenceDomain, Whom};
+use ha_conf::fence_agent::FenceAgentMetadata;
+use ha_node::api::{FenceDomain, NodeRequest};
 use serde_json::{Value, json};
-use tool::{PAUSE, QUICK, SLOW};
+use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
+use crate::arguments::{NameValuePairs, assign, attributes, take, value_of};
+use crate::attempt::CommandAttempt;
 use crate::error::{NOT_RUNNING, Result, plural, quoted, refuse, refuse_all};
-use crate::running::LONG;
+use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::session::Session;
-use crate::words::{Pairs, assign, attributes, take, value_of};
-use crate::work::Work;
 
 /// The device parameters that the daemon itself uses, regardless of the agent.
-const OWN: [&str; 3] = ["action", "delay", "timeout"];
+const DAEMON_PARAMETERS: [&str; 3] = ["action", "delay", "timeout"];
 /// Pacemaker's name for `delay`. It may have a value for each node.
-const DELAY: &str = "pcmk_delay_base";
+const PCMK_DELAY_BASE: &str = "pcmk_delay_base";
 
 /// The distinct ports in a node's uses of a device.
 fn ports(uses: &[&Element]) -> Vec<String> {
@@ -32,7 +32,7 @@ fn ports(uses: &[&Element]) -> Vec<String> {
 }
 
 /// The nodes that a device fences, each with its ports. The ports are empty if they equal the node's name.
-fn present_hosts(conf: &Draft, name: &str) -> Pairs {
+fn present_hosts(conf: &Draft, name: &str) -> NameValuePairs {
     let host = |(node, uses): (&str, Vec<&Element>)| {
         (node.to_owned(), Some(ports(&uses).join(",")).filter(|ports| ports != node).unwrap_or_default())
     };
@@ -40,7 +40,7 @@ fn present_hosts(conf: &Draft, name: &str) -> Pairs {
 }
 
 /// The parameters of a device, as Pacemaker would express them.
-pub fn parameters(conf: &Draft, name: &str) -> Pairs {
+pub fn parameters(conf: &Draft, name: &str) -> NameValuePairs {
     let mut all = conf.device(name).map(|device| attributes(device, &["name", "agent"])).unwrap_or_default();
     let hosts = present_hosts(conf, name);
     let delay = |(node, uses): (&str, Vec<&Element>)| {
@@ -50,7 +50,7 @@ pub fn parameters(conf: &Draft, name: &str) -> Pairs {
     let mapped = hosts.iter().filter(|(_, port)| !port.is_empty());
     let map: Vec<String> = mapped.map(|(node, port)| format!("{node}:{port}")).collect();
     if !delays.is_empty() {
-        all.push((DELAY.into(), delays.join(";")));
+        all.push((PCMK_DELAY_BASE.into(), delays.join(";")));
     }
     if map.len() < hosts.len() {
         all.push((
@@ -69,18 +69,18 @@ fn seconds(time: &str) -> Result<String> {
     match ha_conf::rm::duration_ms(time) {
         _ if time.is_empty() => Ok(String::new()),
         Some(ms) => Ok(ms.div_ceil(1000).to_string()),
-        None => refuse(format!("'{time}' in {DELAY} is no time; 5s, or NODE:5s;NODE:0 is right")),
+        None => refuse(format!("'{time}' in {PCMK_DELAY_BASE} is no time; 5s, or NODE:5s;NODE:0 is right")),
     }
 }
 
-impl Work<'_> {
+impl CommandAttempt<'_> {
     /// Creates a device with `agent`, or changes the existing device.
     pub fn set_stonith(
         &mut self,
         name: &str,
         agent: &str,
-        given: Pairs,
-        mut meta: Pairs,
+        given: NameValuePairs,
+        mut meta: NameValuePairs,
         has_ops: bool,
     ) -> Result {
         let unfences = match take(&mut meta, "provides").as_deref() {
@@ -102,7 +102,7 @@ impl Work<'_> {
     }
 
     /// `unfences` means that the device is also used for unfencing.
-    fn set_device(&mut self, name: &str, agent: &str, mut given: Pairs, unfences: bool) -> Result {
+    fn set_device(&mut self, name: &str, agent: &str, mut given: NameValuePairs, unfences: bool) -> Result {
         let (hosts, delays) = (self.hosts(name, &mut given)?, self.delays(name, &mut given)?);
         let action = take(&mut given, "pcmk_reboot_action");
         given.extend(action.map(|action| ("action".into(), action)));
@@ -116,9 +116,9 @@ impl Work<'_> {
         assign(device, &given, &["name", "agent"])?;
         let mut errors = Vec::new();
         let told = match self.around.fence_agent(agent) {
-            Known::Told(metadata) => Some(metadata),
-            Known::Silent => None,
-            Known::Missing(why) => {
+            AgentProbe::Told(metadata) => Some(metadata),
+            AgentProbe::Silent => None,
+            AgentProbe::Missing(why) => {
                 self.doubt(
                     format!(
                         "Agent 'stonith:{agent}' is not installed or does not provide valid metadata: {why}"
@@ -150,7 +150,7 @@ impl Work<'_> {
     }
 
     /// Sets the nodes that a device fences. A node's settings for the device stay unchanged, unless its port changes.
-    fn give_hosts(&mut self, name: &str, hosts: &Pairs, wants_port: bool, unfences: bool) -> Result {
+    fn give_hosts(&mut self, name: &str, hosts: &NameValuePairs, wants_port: bool, unfences: bool) -> Result {
         let begins_unfencing = unfences && !self.conf.unfences(name);
         for node in self.node_names() {
             let Some(wanted) = value_of(hosts, &node) else {
@@ -180,9 +180,9 @@ impl Work<'_> {
     }
 
     /// If `pcmk_delay_base` has changed, returns its per-node delays. A delay for all nodes stays in `given`.
-    fn delays(&self, name: &str, given: &mut Pairs) -> Result<Option<Pairs>> {
-        let Some(time) = take(given, DELAY) else { return Ok(None) };
-        if value_of(&parameters(&self.conf, name), DELAY) == Some(&time) {
+    fn delays(&self, name: &str, given: &mut NameValuePairs) -> Result<Option<NameValuePairs>> {
+        let Some(time) = take(given, PCMK_DELAY_BASE) else { return Ok(None) };
+        if value_of(&parameters(&self.conf, name), PCMK_DELAY_BASE) == Some(&time) {
             return Ok(None);
         }
         let is_map = time.contains(':');
@@ -201,10 +201,10 @@ impl Work<'_> {
             .map(Some)
     }
 
-    fn give_delays(&mut self, name: &str, delays: &Pairs) -> Result {
+    fn give_delays(&mut self, name: &str, delays: &NameValuePairs) -> Result {
         let hosts = present_hosts(&self.conf, name);
         if let Some((node, _)) = delays.iter().find(|(node, _)| value_of(&hosts, node).is_none()) {
-            return refuse(format!("{DELAY} names {node}, which '{name}' does not fence"));
+            return refuse(format!("{PCMK_DELAY_BASE} names {node}, which '{name}' does not fence"));
         }
         for (node, _) in &hosts {
             self.conf.fence_by(node, name, &[("delay", value_of(delays, node).unwrap_or_default())], false);
@@ -218,15 +218,15 @@ impl Work<'_> {
 
     /// Returns the nodes that the device should fence, each with its port, if any. If `pcmk_host_list` or `pcmk_host_map` is not
     /// given, it keeps its value.
-    fn hosts(&self, name: &str, given: &mut Pairs) -> Result<Pairs> {
+    fn hosts(&self, name: &str, given: &mut NameValuePairs) -> Result<NameValuePairs> {
         let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take(given, name));
         take(given, "pcmk_host_check");
-        let all: Pairs = self.node_names().into_iter().map(|node| (node, String::new())).collect();
+        let all: NameValuePairs = self.node_names().into_iter().map(|node| (node, String::new())).collect();
         let now = present_hosts(&self.conf, name);
         if list.is_none() && map.is_none() {
             return Ok(if self.conf.device(name).is_some() { now } else { all });
         }
-        let mut hosts: Pairs =
+        let mut hosts: NameValuePairs =
             now.iter().filter(|(_, port)| map.is_none() && !port.is_empty()).cloned().collect();
         for entry in map.unwrap_or_default().split([';', ' ', '\t']).filter(|entry| !entry.is_empty()) {
             let Some((node, port)) = entry.split_once([':', '=']) else {
@@ -258,9 +258,15 @@ impl Work<'_> {
         Ok(())
     }
 
-    fn check_device(&mut self, name: &str, agent: &Metadata, given: &Pairs, errors: &mut Vec<String>) {
+    fn check_device(
+        &mut self,
+        name: &str,
+        agent: &FenceAgentMetadata,
+        given: &NameValuePairs,
+        errors: &mut Vec<String>,
+    ) {
         let knows = |name: &str| {
-            OWN.contains(&name)
+            DAEMON_PARAMETERS.contains(&name)
                 || agent.parameters.iter().any(|p| p.name.replace('-', "_") == name.replace('-', "_"))
         };
         let unknown: Vec<&str> = given
@@ -300,12 +306,12 @@ impl Session<'_, '_> {
             return refuse(format!("unable to fence '{name}': no device fences it"));
         }
         let last = |session: &Self| -> Result<_> {
-            let domain: FenceDomain = session.t.ask("fence.status", &json!({}), QUICK)?;
+            let domain: FenceDomain = session.t.ask("fence.status", &json!({}), SHORT_REQUEST_TIMEOUT)?;
             Ok(domain.history.into_iter().rfind(|record| record.node == node.id))
         };
         let (before, begin) = (last(self)?, Instant::now());
-        self.t.ask::<Value>("fence.node", &Whom { node: node.name.clone() }, SLOW)?;
-        while begin.elapsed() < LONG {
+        self.t.ask::<Value>("fence.node", &NodeRequest { node: node.name.clone() }, LONG_REQUEST_TIMEOUT)?;
+        while begin.elapsed() < DEFAULT_WAIT_TIMEOUT {
             match last(self)?.filter(|record| Some(record) != before.as_ref()) {
                 Some(record) if record.success => {
                     self.report.say(format!("Node: {name} fenced"));
@@ -314,7 +320,7 @@ impl Session<'_, '_> {
                 Some(record) => {
                     return refuse(format!("unable to fence '{name}': {}", record.why.unwrap_or(record.by)));
                 }
-                None => std::thread::sleep(PAUSE),
+                None => std::thread::sleep(POLL_INTERVAL),
             }
         }
         refuse(format!(
@@ -338,7 +344,7 @@ impl Session<'_, '_> {
         self.consent(&format!(
             "Where {name} still runs and reaches its disks, this destroys data. Is it off?"
         ))?;
-        self.t.ask::<Value>("fence.acknowledge", &Whom { node: name.into() }, SLOW)?;
+        self.t.ask::<Value>("fence.acknowledge", &NodeRequest { node: name.into() }, LONG_REQUEST_TIMEOUT)?;
         self.report.say(format!("Node: {name} confirmed fenced"));
         Ok(())
     }

@@ -5,28 +5,28 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agents;
+mod arguments;
+mod attempt;
 mod crm;
 mod error;
 mod fencing;
+mod host_info;
+mod live_cluster;
 mod membership;
 mod moves;
-mod others;
 mod pcs;
 mod policy;
-mod running;
 mod session;
-mod surroundings;
+mod ssh;
 #[cfg(test)]
 mod tests;
-mod words;
-mod work;
 
 use std::ffi::OsString;
 
 use tool::Terminal;
 
-use crate::surroundings::Agents;
-use crate::work::{Remark, Work};
+use crate::attempt::{CommandAttempt, MessageLevel};
+use crate::host_info::FenceAgentsOnly;
 
 /// The entry point of `pcs`.
 pub fn pcs(args: &[OsString]) -> i32 {
@@ -44,13 +44,14 @@ pub fn crm(args: &[OsString]) -> i32 {
 /// Every agent is assumed to exist, and every file that the line names contains `file`.
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
-    let words = words::script(line).ok()?.into_iter().next()?.1;
-    let tried =
-        Work::attempt(text, 0, &surroundings::Nowhere { file }, true, &|work| run_words(work, &words));
+    let words = arguments::script(line).ok()?.into_iter().next()?.1;
+    let tried = CommandAttempt::attempt(text, 0, &host_info::MockHost { file }, true, &|work| {
+        run_words(work, &words)
+    });
     Some((tried.next.ok()?.map_or_else(|| text.to_owned(), |(next, _)| next), tried.report.out))
 }
 
-fn run_words(work: &mut Work, words: &[String]) -> error::Result {
+fn run_words(work: &mut CommandAttempt, words: &[String]) -> error::Result {
     match words.split_first() {
         Some((tool, rest)) if tool == "pcs" => pcs::rehearse(work, rest),
         Some((tool, rest)) if tool == "crm" => crm::rehearse(work, rest),
@@ -65,17 +66,18 @@ fn run_words(work: &mut Work, words: &[String]) -> error::Result {
 pub fn apply(
     words: &[String],
     text: &str,
-    fence_agent: &dyn Fn(&str) -> ha_conf::Known,
+    fence_agent: &dyn Fn(&str) -> ha_conf::AgentProbe,
 ) -> Result<(String, Vec<String>), String> {
-    let tried = Work::attempt(text, 0, &Agents(fence_agent), true, &|work| run_words(work, words));
+    let tried =
+        CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|work| run_words(work, words));
     let next = tried.next.map_err(sentence)?.map_or_else(|| text.to_owned(), |(next, _)| next);
-    let warning = |remark| if let Remark::Warning(text) = remark { Some(text) } else { None };
+    let warning = |remark| if let MessageLevel::Warning(text) = remark { Some(text) } else { None };
     Ok((next, tried.report.remarks.into_iter().filter_map(warning).collect()))
 }
 
 /// Splits a script into commands, each with its line number.
 pub fn commands(script: &str) -> Result<Vec<(usize, Vec<String>)>, String> {
-    words::script(script).map_err(sentence)
+    arguments::script(script).map_err(sentence)
 }
 
 fn sentence(error: error::Error) -> String {

@@ -4,21 +4,26 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use control::CallError;
-use ha_manager::api::{Status, Wish, op};
-use ha_node::api::{Cluster, Leave, Standing, Way};
+use ha_manager::api::{AdminRequest, ManagerStatus, op};
+use ha_node::api::{ClusterStatus, LeaveRequest, MembershipState, NodeStanding};
 use serde_json::{Value, json};
-use tool::{PAUSE, QUICK, SLOW};
+use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
+use crate::arguments::strs;
 use crate::error::{Error, NOT_RUNNING, Result, quoted, refuse, refuse_all};
-use crate::running::LONG;
+use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::session::Session;
-use crate::words::strs;
 
-const HOST_NAME: &str = "/proc/sys/kernel/hostname";
-const START: [&str; 3] = ["pcs", "cluster", "start"];
+const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";
+const START_COMMAND: [&str; 3] = ["pcs", "cluster", "start"];
 
 /// Returns the selected nodes other than this node: the members if `are_members` is set, otherwise the non-members.
-fn others<'a>(cluster: &'a Cluster, named: &[String], all: bool, are_members: bool) -> Result<Vec<&'a str>> {
+fn others<'a>(
+    cluster: &'a ClusterStatus,
+    named: &[String],
+    all: bool,
+    are_members: bool,
+) -> Result<Vec<&'a str>> {
     let is = |name: &String, node: &ha_node::api::NodeStatus| base::text::same_name(name, &node.name);
     if let Some(name) = named.iter().find(|name| !cluster.nodes.iter().any(|node| is(name, node))) {
         return refuse(format!("node '{name}' does not exist"));
@@ -28,7 +33,7 @@ fn others<'a>(cluster: &'a Cluster, named: &[String], all: bool, are_members: bo
         .iter()
         .filter(|node| node.id != cluster.me && (all || named.iter().any(|name| is(name, node))));
     Ok(meant
-        .filter(|node| (node.standing == Standing::Member) == are_members)
+        .filter(|node| (node.standing == NodeStanding::Member) == are_members)
         .map(|node| node.name.as_str())
         .collect())
 }
@@ -39,10 +44,10 @@ impl Session<'_, '_> {
         self.in_earnest()?;
         if !all && !named.is_empty() && self.cluster()?.is_none() && self.are_others(named)? {
             let wait = self.mode.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
-            let words: Vec<&str> = START.into_iter().chain(wait.as_deref()).collect();
+            let words: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
             return refuse_all(self.on_others(&strs(named), &words));
         }
-        match self.t.ask::<Value>("cluster.join", &json!({}), SLOW) {
+        match self.t.ask::<Value>("cluster.join", &json!({}), LONG_REQUEST_TIMEOUT) {
             Err(CallError::Refused(failure)) if failure.kind == "joined" => {}
             Err(e) => return refuse(format!("Unable to start the cluster: {e}")),
             Ok(_) => self.report.say("Starting Cluster..."),
@@ -50,7 +55,7 @@ impl Session<'_, '_> {
         let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
-        for failed in self.on_others(&others(&cluster, named, all, false)?, &START) {
+        for failed in self.on_others(&others(&cluster, named, all, false)?, &START_COMMAND) {
             self.report
                 .warn(format!("{failed}; that node starts by itself, or by `pcs cluster start` on it"));
         }
@@ -62,8 +67,8 @@ impl Session<'_, '_> {
             let lacking = others(&cluster, named, all, false)?;
             let advice = format!("{} not in the cluster", quoted(lacking.clone()));
             // The service manager starts after the node has joined.
-            let is_there =
-                cluster.way == Way::Member && self.t.ask::<Value>(op::STATUS, &json!({}), QUICK).is_ok();
+            let is_there = cluster.way == MembershipState::Member
+                && self.t.ask::<Value>(op::STATUS, &json!({}), SHORT_REQUEST_TIMEOUT).is_ok();
             if is_there && lacking.is_empty() {
                 if cluster.quorum.quorate {
                     self.settle(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
@@ -78,14 +83,15 @@ impl Session<'_, '_> {
                 ));
             }
             self.flush();
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Whether none of `named` is this node, as far as that can be determined outside the cluster.
     fn are_others(&self, named: &[String]) -> Result<bool> {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
-        let own = read(&self.t.root.join(ha_engine::NAME)).or_else(|| read(Path::new(HOST_NAME)));
+        let own =
+            read(&self.t.root.join(ha_engine::NODE_NAME_PATH)).or_else(|| read(Path::new(HOSTNAME_PATH)));
         let Ok(conf) = ha_conf::parse(&self.text()?) else { return Ok(false) };
         if let Some(name) = named.iter().find(|name| conf.node_named(name).is_none()) {
             return refuse(format!("node '{name}' does not exist"));
@@ -108,7 +114,7 @@ impl Session<'_, '_> {
             return refuse(NOT_RUNNING);
         };
         let goes = all || named.is_empty() || named.iter().any(|name| base::text::same_name(name, &own.name));
-        let members = cluster.nodes.iter().filter(|node| node.standing == Standing::Member);
+        let members = cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
         let (going, staying): (Vec<_>, Vec<_>) = members
             .partition(|node| if node.id == own.id { goes } else { others.contains(&node.name.as_str()) });
         let (quorum, votes) = (&cluster.quorum, going.iter().map(|node| node.votes).sum());
@@ -128,7 +134,7 @@ impl Session<'_, '_> {
         }
         self.report.say("Stopping Cluster...");
         self.flush();
-        let limit = self.mode.wait.unwrap_or(LONG);
+        let limit = self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
         // Halt the services first. Otherwise each would move to the last node, only to be stopped there.
         let halts = staying.is_empty() && !others.is_empty() && quorum.quorate;
         if halts {
@@ -142,13 +148,13 @@ impl Session<'_, '_> {
                 .map_err(|error| error.and(&format!("this node stays a member{advice}")));
         }
         if goes {
-            self.t.ask::<Value>("cluster.leave", &Leave::default(), limit)?;
+            self.t.ask::<Value>("cluster.leave", &LeaveRequest::default(), limit)?;
         }
         Ok(())
     }
 
     fn halt(&mut self, limit: Duration) -> Result {
-        let status: Status = self.t.ask(op::WISH, &Wish::Halt, limit).map_err(|e| {
+        let status: ManagerStatus = self.t.ask(op::WISH, &AdminRequest::Halt, limit).map_err(|e| {
             Error::from(e).and("no node has left; `plinth service resume` starts what was stopped")
         })?;
         let left = status.services.iter().filter(|service| !service.owners.is_empty());

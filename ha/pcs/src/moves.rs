@@ -3,15 +3,15 @@
 use ha_conf::draft::{Element, is_clone, within};
 use serde_json::json;
 
+use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Result, refuse};
-use crate::work::{Expected, Work};
 
-const PREFER: &str = "cli-prefer-";
-const BAN: &str = "cli-ban-";
+const PREFER_ID_PREFIX: &str = "cli-prefer-";
+const BAN_ID_PREFIX: &str = "cli-ban-";
 
 /// A request to move or ban a resource.
 #[derive(Clone, Copy)]
-pub struct Order<'a> {
+pub struct MoveRequest<'a> {
     pub id: &'a str,
     pub node: Option<&'a str>,
     /// Applies only to the promoted role.
@@ -29,10 +29,10 @@ pub fn expiry(constraint: &Element) -> Option<u64> {
     constraint.get("expires")?.trim().parse().ok()
 }
 
-impl Work<'_> {
+impl CommandAttempt<'_> {
     /// Checks that `order` names a resource that can be placed.
-    pub fn check_order(&self, order: Order) -> Result {
-        let Order { id, promoted, .. } = order;
+    pub fn check_order(&self, order: MoveRequest) -> Result {
+        let MoveRequest { id, promoted, .. } = order;
         if self.conf.resource(id).is_none() && !self.conf.has_tree(id) {
             return refuse(format!("bundle/clone/group/resource '{id}' does not exist"));
         }
@@ -48,13 +48,13 @@ impl Work<'_> {
     }
 
     /// Returns the node that `order` names, or else the node on which the resource runs.
-    fn node_of(&self, order: Order) -> Result<String> {
+    fn node_of(&self, order: MoveRequest) -> Result<String> {
         if let Some(node) = order.node {
             return self.node(node);
         }
         let status = self.around.status().unwrap_or_default();
         let rm = ha_conf::rm::read(&self.conf.text()?).map(|reading| reading.rm).unwrap_or_default();
-        let all = crate::running::instances(&rm, &status, order.id);
+        let all = crate::live_cluster::instances(&rm, &status, order.id);
         let meant = all
             .iter()
             .filter(|instance| !order.promoted || instance.role == Some(ha_conf::rm::Role::Promoted));
@@ -67,7 +67,7 @@ impl Work<'_> {
         }
     }
 
-    fn locate(&mut self, id: &str, order: Order, node: &str, score: &str) {
+    fn locate(&mut self, id: &str, order: MoveRequest, node: &str, score: &str) {
         let mut location = Element::new("location").with("id", id).with("rsc", order.id);
         location.set("role", if order.promoted { "Promoted" } else { "Started" });
         location = location.with("node", node).with("score", score);
@@ -80,20 +80,20 @@ impl Work<'_> {
     }
 
     /// Bans a resource from a node. Returns the constraint's ID and the node.
-    pub fn ban(&mut self, order: Order) -> Result<(String, String)> {
+    pub fn ban(&mut self, order: MoveRequest) -> Result<(String, String)> {
         self.check_order(order)?;
         let node = self.node_of(order)?;
-        let id = format!("{BAN}{}-on-{node}", order.id);
+        let id = format!("{BAN_ID_PREFIX}{}-on-{node}", order.id);
         self.locate(&id, order, &node, "-INFINITY");
         self.expect(
             order.id,
-            if order.promoted { Expected::Anything } else { Expected::NotOn(node.clone()) },
+            if order.promoted { ExpectedState::Anything } else { ExpectedState::NotOn(node.clone()) },
         );
         Ok((id, node))
     }
 
     /// Pins a resource to the node that `order` names.
-    pub fn prefer(&mut self, order: Order) -> Result {
+    pub fn prefer(&mut self, order: MoveRequest) -> Result {
         self.check_order(order)?;
         if let Some(clone) = self.conf.clone_of(order.id).filter(|_| !order.promoted) {
             let advice = format!(
@@ -103,24 +103,27 @@ impl Work<'_> {
             return refuse(if is_promotable(clone) { &advice } else { "cannot move cloned resources" });
         }
         let node = self.node_of(order)?;
-        let ban = format!("{BAN}{}-on-{node}", order.id);
+        let ban = format!("{BAN_ID_PREFIX}{}-on-{node}", order.id);
         self.conf.remove_constraints(|id, _| id == ban);
-        self.locate(&format!("{PREFER}{}", order.id), order, &node, "INFINITY");
-        self.expect(order.id, if order.promoted { Expected::Promoted(node) } else { Expected::On(node) });
+        self.locate(&format!("{PREFER_ID_PREFIX}{}", order.id), order, &node, "INFINITY");
+        self.expect(
+            order.id,
+            if order.promoted { ExpectedState::Promoted(node) } else { ExpectedState::On(node) },
+        );
         Ok(())
     }
 
     /// Removes the constraints that moves and bans have left, and returns their IDs.
-    pub fn clear(&mut self, order: Order, only_expired: bool) -> Result<Vec<String>> {
+    pub fn clear(&mut self, order: MoveRequest, only_expired: bool) -> Result<Vec<String>> {
         self.check_order(order)?;
         let (node, now) = (order.node.map(|node| self.node(node)).transpose()?, self.around.now());
         let short = |name: &'_ str| name.rsplit(':').next().unwrap_or_default().to_owned();
-        self.expect(order.id, Expected::Anything);
+        self.expect(order.id, ExpectedState::Anything);
         Ok(self.conf.remove_constraints(|id, location| {
-            (id.starts_with(PREFER) || id.starts_with(BAN))
+            (id.starts_with(PREFER_ID_PREFIX) || id.starts_with(BAN_ID_PREFIX))
                 && short(location.text("rsc")) == short(order.id)
                 && node.as_ref().is_none_or(|node| base::text::same_name(node, location.text("node")))
-                && (!order.promoted || crate::words::role(location.text("role")) == Some("Promoted"))
+                && (!order.promoted || crate::arguments::role(location.text("role")) == Some("Promoted"))
                 && (!only_expired || expiry(location).is_some_and(|end| end <= now))
         }))
     }

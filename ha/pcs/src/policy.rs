@@ -2,27 +2,30 @@
 
 use ha_conf::rm::{is_default, is_property, properties};
 
+use crate::arguments::{NameValuePairs, assign, attributes};
+use crate::attempt::CommandAttempt;
 use crate::error::{Result, quoted, refuse};
-use crate::words::{Pairs, assign, attributes};
-use crate::work::Work;
 
 /// Properties that the cluster reports itself. Files written for Pacemaker contain them.
-pub const TOLD: [&str; 3] = ["cluster-infrastructure", "cluster-name", "dc-version"];
+pub const REPORTED_PROPERTIES: [&str; 3] = ["cluster-infrastructure", "cluster-name", "dc-version"];
 
-impl Work<'_> {
+impl CommandAttempt<'_> {
     /// The attributes of `rm` whose names match `is_of_kind`.
-    pub fn settings(&self, is_of_kind: fn(&str) -> bool) -> Pairs {
+    pub fn settings(&self, is_of_kind: fn(&str) -> bool) -> NameValuePairs {
         attributes(self.conf.rm(), &[]).into_iter().filter(|(name, _)| is_of_kind(name)).collect()
     }
 
-    pub fn op_defaults(&self) -> Pairs {
+    pub fn op_defaults(&self) -> NameValuePairs {
         self.conf.rm().named("op-defaults").flat_map(|defaults| attributes(defaults, &[])).collect()
     }
 
     /// The default values of the properties.
-    pub fn usual_properties(&self) -> Pairs {
-        let told =
-            TOLD.into_iter().zip(["plinth", self.conf.cluster().text("name"), env!("CARGO_PKG_VERSION")]);
+    pub fn usual_properties(&self) -> NameValuePairs {
+        let told = REPORTED_PROPERTIES.into_iter().zip([
+            "plinth",
+            self.conf.cluster().text("name"),
+            env!("CARGO_PKG_VERSION"),
+        ]);
         let usual = [
             ("maintenance-mode", "false"),
             ("no-quorum-policy", "stop"),
@@ -34,10 +37,10 @@ impl Work<'_> {
         told.chain(usual).map(|(name, value)| (name.into(), value.into())).collect()
     }
 
-    pub fn set_properties(&mut self, given: &Pairs) -> Result {
+    pub fn set_properties(&mut self, given: &NameValuePairs) -> Result {
         for (name, value) in given {
             match name.as_str() {
-                _ if TOLD.contains(&name.as_str()) => {
+                _ if REPORTED_PROPERTIES.contains(&name.as_str()) => {
                     self.report.warn(format!("{name} is left out: the cluster says that itself"));
                 }
                 "default-resource-stickiness" => {
@@ -58,7 +61,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    pub fn set_defaults(&mut self, given: &Pairs) -> Result {
+    pub fn set_defaults(&mut self, given: &NameValuePairs) -> Result {
         match given.iter().find(|(name, _)| !is_default(name)) {
             Some((name, _)) => refuse(format!(
                 "'{name}' has no default; resource-stickiness, migration-threshold and failure-timeout have"

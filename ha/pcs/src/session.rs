@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use control::{CallError, Failure};
-use ha_ctl::conf_file::{CONFIG, is_absent, lock, read, supersede};
-use ha_manager::api::{Preview, op};
-use ha_node::api::{Cluster, Configured, Proposal};
+use ha_ctl::conf_file::{CONFIG_PATH, is_absent, lock, read, supersede};
+use ha_manager::api::{PreviewRequest, op};
+use ha_node::api::{ClusterStatus, ConfigureReply, ConfigureRequest};
 use serde_json::{Value, json};
-use tool::{QUICK, SLOW, Terminal};
+use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 
+use crate::attempt::{AttemptResult, CommandAttempt, CommandReport, MessageLevel};
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
-use crate::surroundings::Machine;
-use crate::work::{Remark, Report, Tried, Work};
+use crate::host_info::LocalHost;
 
 /// How long a change is retried while other changes are committed first.
-const PATIENCE: Duration = Duration::from_secs(120);
+const COMMIT_RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum pause between two attempts.
-const PAUSE_MS: u32 = 100;
+const RETRY_DELAY_MAX_MS: u32 = 100;
 
 /// The prefixes that each of the two tools gives its messages.
 #[derive(Clone, Copy)]
-pub struct Voice {
+pub struct MessagePrefixes {
     pub error: &'static str,
     pub warning: &'static str,
     pub plain: &'static str,
@@ -31,7 +31,7 @@ pub struct Voice {
 
 /// The options common to all commands.
 #[derive(Clone, Debug, Default)]
-pub struct Mode {
+pub struct CommonOptions {
     /// A file to work on instead of the cluster.
     pub file: Option<PathBuf>,
     pub json: bool,
@@ -43,16 +43,16 @@ pub struct Mode {
 
 pub struct Session<'a, 't> {
     pub t: &'a mut Terminal<'t>,
-    pub mode: Mode,
-    pub report: Report,
-    voice: Voice,
+    pub mode: CommonOptions,
+    pub report: CommandReport,
+    voice: MessagePrefixes,
     /// Number of remarks that have already been printed.
     told: usize,
 }
 
 impl<'a, 't> Session<'a, 't> {
-    pub fn new(t: &'a mut Terminal<'t>, mode: Mode, voice: Voice) -> Self {
-        Session { t, mode, report: Report::default(), voice, told: 0 }
+    pub fn new(t: &'a mut Terminal<'t>, mode: CommonOptions, voice: MessagePrefixes) -> Self {
+        Session { t, mode, report: CommandReport::default(), voice, told: 0 }
     }
 
     /// Prints the output so far, unless the output format is JSON.
@@ -62,8 +62,8 @@ impl<'a, 't> Session<'a, 't> {
         }
         for remark in &self.report.remarks[self.told..] {
             self.t.complain(&harmless(&match remark {
-                Remark::Plain(text) => format!("{}{text}\n", self.voice.plain),
-                Remark::Warning(text) => format!("{}{text}\n", self.voice.warning),
+                MessageLevel::Plain(text) => format!("{}{text}\n", self.voice.plain),
+                MessageLevel::Warning(text) => format!("{}{text}\n", self.voice.warning),
             }));
         }
         self.told = self.report.remarks.len();
@@ -83,12 +83,12 @@ impl<'a, 't> Session<'a, 't> {
         let begin = if *done == Err(Error::Usage) { "" } else { self.voice.error };
         errors.iter().for_each(|error| self.t.complain(&harmless(&format!("{begin}{error}\n"))));
         if self.mode.json {
-            let Report { remarks, mut json, .. } = self.report;
+            let CommandReport { remarks, mut json, .. } = self.report;
             let (mut messages, mut warnings) = (Vec::new(), Vec::new());
             for remark in remarks {
                 match remark {
-                    Remark::Plain(text) => messages.push(text),
-                    Remark::Warning(text) => warnings.push(text),
+                    MessageLevel::Plain(text) => messages.push(text),
+                    MessageLevel::Warning(text) => warnings.push(text),
                 }
             }
             let lists = [("messages", &messages[..]), ("warnings", &warnings), ("errors", errors)];
@@ -112,7 +112,7 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// The cluster that this node is in, if any.
-    pub fn cluster(&self) -> Result<Option<Cluster>> {
+    pub fn cluster(&self) -> Result<Option<ClusterStatus>> {
         match tool::view(&self.t.root, "cluster.status") {
             Err(e) if is_absent(&e) => Ok(None),
             other => Ok(Some(other?)),
@@ -127,7 +127,7 @@ impl<'a, 't> Session<'a, 't> {
             // The service manager learns of a change shortly after the node does.
             let is_fresh =
                 |text: &str| ha_conf::parse(text).is_ok_and(|c| c.version >= cluster.config_version);
-            let why = match self.t.ask::<String>(op::CONFIGURATION, &json!({}), QUICK) {
+            let why = match self.t.ask::<String>(op::CONFIGURATION, &json!({}), SHORT_REQUEST_TIMEOUT) {
                 Ok(text) if is_fresh(&text) => return Ok(Some(text)),
                 Ok(_) => format!("it does not go by version {} yet", cluster.config_version),
                 Err(CallError::Refused(failure)) if failure.kind == ha_node::api::NOT_JOINED => {
@@ -135,7 +135,7 @@ impl<'a, 't> Session<'a, 't> {
                 }
                 Err(e) => return refuse(format!("the node daemon does not tell its configuration: {e}")),
             };
-            if begin.elapsed() > QUICK {
+            if begin.elapsed() > SHORT_REQUEST_TIMEOUT {
                 return refuse(format!("the node daemon does not tell its configuration: {why}"));
             }
             pause();
@@ -152,7 +152,7 @@ impl<'a, 't> Session<'a, 't> {
 
     /// The file to use if no cluster is running.
     fn own_file(&self) -> Result<PathBuf> {
-        let own = self.t.root.join(CONFIG);
+        let own = self.t.root.join(CONFIG_PATH);
         if own.exists() {
             Ok(own)
         } else {
@@ -161,7 +161,7 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// Runs `command` on the configuration, and commits its change.
-    pub fn work(&mut self, command: &dyn Fn(&mut Work) -> Result) -> Result {
+    pub fn work(&mut self, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
         if let Some(path) = self.mode.file.clone() {
             if self.mode.wait.is_some() {
                 return refuse("Cannot use '-f' together with '--wait'");
@@ -181,16 +181,22 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// Runs `command` and returns its report, without changing anything.
-    pub fn try_out(&self, command: &dyn Fn(&mut Work) -> Result) -> Result<Report> {
-        let machine = Machine::new(&self.t.root, self.mode.file.is_none());
-        let tried = Work::attempt(&self.text()?, 0, &machine, self.mode.force, command);
+    pub fn try_out(&self, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result<CommandReport> {
+        let machine = LocalHost::new(&self.t.root, self.mode.file.is_none());
+        let tried = CommandAttempt::attempt(&self.text()?, 0, &machine, self.mode.force, command);
         tried.next.map(|_| tried.report)
     }
 
-    fn work_on_file(&mut self, path: &Path, command: &dyn Fn(&mut Work) -> Result) -> Result {
+    fn work_on_file(&mut self, path: &Path, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
         let _lock = lock(path)?;
         let before = read(path)?;
-        let tried = Work::attempt(&before, 0, &Machine::new(&self.t.root, false), self.mode.force, command);
+        let tried = CommandAttempt::attempt(
+            &before,
+            0,
+            &LocalHost::new(&self.t.root, false),
+            self.mode.force,
+            command,
+        );
         let Ok(Some((text, version))) = tried.next else {
             self.report.append(tried.report);
             return tried.next.map(drop);
@@ -215,12 +221,16 @@ impl<'a, 't> Session<'a, 't> {
         Ok(())
     }
 
-    fn work_on_cluster(&mut self, mut before: String, command: &dyn Fn(&mut Work) -> Result) -> Result {
-        let (machine, begin, mut taken) = (Machine::new(&self.t.root, true), Instant::now(), 0);
+    fn work_on_cluster(
+        &mut self,
+        mut before: String,
+        command: &dyn Fn(&mut CommandAttempt) -> Result,
+    ) -> Result {
+        let (machine, begin, mut taken) = (LocalHost::new(&self.t.root, true), Instant::now(), 0);
         let mut last = None;
         loop {
-            let Tried { report, expected, next } =
-                Work::attempt(&before, taken, &machine, self.mode.force, command);
+            let AttemptResult { report, expected, next } =
+                CommandAttempt::attempt(&before, taken, &machine, self.mode.force, command);
             let (text, version) = match next {
                 Ok(Some(next)) => next,
                 other => {
@@ -231,16 +241,22 @@ impl<'a, 't> Session<'a, 't> {
             if self.mode.dry_run {
                 self.report.append(report);
                 self.show_change(&before, &text);
-                return self.show_steps(&Preview { text: Some(text), wish: None });
+                return self.show_steps(&PreviewRequest { text: Some(text), wish: None });
             }
-            match self.t.ask::<Configured>("cluster.configure", &Proposal { text: text.clone() }, SLOW) {
+            match self.t.ask::<ConfigureReply>(
+                "cluster.configure",
+                &ConfigureRequest { text: text.clone() },
+                LONG_REQUEST_TIMEOUT,
+            ) {
                 Ok(done) => {
                     self.report.append(report);
                     done.later.into_iter().for_each(|note| self.report.warn(note));
                     self.report.tell("config_version", json!(version));
                     return self.await_expected(&text, &expected);
                 }
-                Err(CallError::Refused(failure)) if came_second(&failure) && begin.elapsed() < PATIENCE => {
+                Err(CallError::Refused(failure))
+                    if came_second(&failure) && begin.elapsed() < COMMIT_RETRY_TIMEOUT =>
+                {
                     // Raising the version of an outdated text would undo the changes made in between. If the same version is
                     // refused twice, while no change is in flight and none has been committed, a failed change has used it up.
                     let refused = Some((version, version_in_use(&failure)));
@@ -267,8 +283,8 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// Prints the steps that the cluster would take.
-    pub fn show_steps(&mut self, preview: &Preview) -> Result {
-        let steps: Vec<Vec<String>> = self.t.ask(op::PREVIEW, preview, SLOW)?;
+    pub fn show_steps(&mut self, preview: &PreviewRequest) -> Result {
+        let steps: Vec<Vec<String>> = self.t.ask(op::PREVIEW, preview, LONG_REQUEST_TIMEOUT)?;
         self.report.line(if steps.is_empty() { "Nothing would be started or stopped." } else { "Steps:" });
         for (number, at_once) in steps.iter().enumerate() {
             at_once.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
@@ -310,7 +326,7 @@ fn version_in_use(failure: &Failure) -> u64 {
 /// Sleeps for a varying time, so that commands that started together do not retry in lockstep.
 fn pause() {
     let nanos = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
-    std::thread::sleep(Duration::from_millis((1 + nanos / 1000 % PAUSE_MS).into()));
+    std::thread::sleep(Duration::from_millis((1 + nanos / 1000 % RETRY_DELAY_MAX_MS).into()));
 }
 
 /// The lines of `one` that `other` lacks, ignoring indentation.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
-pub use base::cluster::Case;
+pub use base::cluster::QuorumInput;
 use serde::{Deserialize, Serialize};
 
 /// The set of voters, as agreed by a quorate view.
@@ -30,7 +30,7 @@ impl Voters {
 
 /// A manual override from `cman_tool expected -e`, after which only the present nodes are expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ByHand {
+pub struct ExpectedOverride {
     /// The expected votes, which are at least those that were present.
     pub expected: u32,
     /// Whether the override was set without quorum, so that it decides whether there is quorum. Otherwise it only determines the
@@ -40,13 +40,13 @@ pub struct ByHand {
 
 /// A node's persisted knowledge of the voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Known {
+pub struct VoterHistory {
     /// The voters of the last quorate view that is known to have been installed.
     pub settled: Voters,
     /// The voters of later views that were accepted and may have been installed.
     pub attempts: Vec<Voters>,
     /// The manual override of the expected votes, which lasts until the next quorate view.
-    pub by_hand: Option<ByHand>,
+    pub by_hand: Option<ExpectedOverride>,
     /// The nodes that have no stored state although others do. They are new or have lost their storage, so until there is quorum
     /// again they cannot report which views they took part in.
     pub forgot: BTreeSet<NodeId>,
@@ -54,7 +54,7 @@ pub struct Known {
 
 /// The configured rules for counting votes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct QuorumRules {
     /// The votes of all configured nodes.
     pub votes: BTreeMap<NodeId, u32>,
     /// The quorum device's votes, or 0 if there is no device.
@@ -74,7 +74,7 @@ pub struct Rules {
 
 /// The quorum decision for a view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ruling {
+pub struct QuorumDecision {
     /// Whether the view has quorum.
     pub quorate: bool,
     /// Whether the view may fence the missing nodes, even if it has no quorum yet.
@@ -88,7 +88,7 @@ pub struct Ruling {
 
 /// The quorum status, as cman_tool shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct QuorumStatus {
     /// Whether this partition has quorum.
     pub quorate: bool,
     /// The expected votes, including the device's.

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use base::{NODES_MAX, NodeId};
 
-use crate::quorum::{decode, encode};
-use crate::{Case, Known, Quorum, Rules};
+use crate::votes::{decode, encode};
+use crate::{Quorum, QuorumInput, QuorumRules, VoterHistory};
 
-fn rules(two_node: bool) -> Rules {
+fn rules(two_node: bool) -> QuorumRules {
     let nodes = if two_node { 2 } else { 4 };
-    Rules {
+    QuorumRules {
         votes: (1..=nodes).map(|id| (NodeId(id), 1)).collect(),
         device: if two_node { 0 } else { 2 },
         two_node,
         lower: true,
-        ..Rules::default()
+        ..QuorumRules::default()
     }
 }
 
@@ -49,7 +49,7 @@ pub fn fuzz(input: &[u8]) {
             members.iter().map(|&id| (id, piece().unwrap_or_default().to_vec())).collect();
         let (continues, device) = (set & 0x80 != 0, set & 0x20 != 0);
         let judge = |known: Vec<(NodeId, Vec<u8>)>| {
-            let case = Case { members: &members, left_cleanly: &[], known: &known, continues };
+            let case = QuorumInput { members: &members, left_cleanly: &[], known: &known, continues };
             quorum.judge(&case, device)
         };
         let ruling = judge(known.clone().into_iter().collect());
@@ -69,7 +69,10 @@ pub fn fuzz(input: &[u8]) {
         }
         if ruling.quorate {
             let known = decode(&quorum.knowledge()).unwrap_or_default();
-            assert!(known.attempts.is_empty() && known.settled != Known::default().settled, "{known:?}");
+            assert!(
+                known.attempts.is_empty() && known.settled != VoterHistory::default().settled,
+                "{known:?}"
+            );
         }
     }
 }
@@ -92,9 +95,9 @@ mod tests {
             out: [NodeId(4)].into(),
         };
         let forgot = [NodeId(3)].into();
-        let by_hand = Some(crate::ByHand { expected: 5, decides: true });
-        let known = Known { settled: voters(3), attempts: vec![voters(4)], by_hand, forgot };
-        let known = [encode(&known), encode(&Known { settled: voters(4), ..Known::default() })];
+        let by_hand = Some(crate::ExpectedOverride { expected: 5, decides: true });
+        let known = VoterHistory { settled: voters(3), attempts: vec![voters(4)], by_hand, forgot };
+        let known = [encode(&known), encode(&VoterHistory { settled: voters(4), ..VoterHistory::default() })];
         for round in 0..2000_u64 {
             let mut input = vec![round as u8];
             for n in 0..20 {

@@ -7,13 +7,13 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use base::Root;
-use ha_manager::Event;
+use ha_manager::ManagerEvent;
 use service::program::Program;
 
-const FOLDER: &str = "/etc/plinth/alerts.d";
+const ALERTS_DIR: &str = "/etc/plinth/alerts.d";
 /// The maximum number of events that can queue behind slow programs.
-const WAITING_MAX: usize = 1024;
-const LIMIT: Duration = Duration::from_secs(30);
+const QUEUED_EVENTS_MAX: usize = 1024;
+const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;
 
 type Variables = Vec<(&'static str, String)>;
@@ -25,7 +25,8 @@ pub(crate) struct Alerts {
 
 impl Alerts {
     pub fn start(root: &Root) -> Result<Alerts, String> {
-        let ((queue, waiting), folder) = (sync_channel::<Variables>(WAITING_MAX), root.join(FOLDER));
+        let ((queue, waiting), folder) =
+            (sync_channel::<Variables>(QUEUED_EVENTS_MAX), root.join(ALERTS_DIR));
         crate::spawn("services-alert", move || {
             for variables in waiting {
                 programs(&folder).iter().for_each(|path| run(path, &variables));
@@ -34,9 +35,11 @@ impl Alerts {
         Ok(Alerts { queue, is_full: false })
     }
 
-    pub fn tell(&mut self, event: &Event) {
+    pub fn tell(&mut self, event: &ManagerEvent) {
         let mut variables = match event {
-            Event::Result { resource, node, operation, interval_ms, code, expected, took_ms, .. } => vec![
+            ManagerEvent::Result {
+                resource, node, operation, interval_ms, code, expected, took_ms, ..
+            } => vec![
                 ("CRM_alert_kind", "resource".into()),
                 ("CRM_alert_node", node.clone()),
                 ("CRM_alert_rsc", resource.clone()),
@@ -47,18 +50,18 @@ impl Alerts {
                 ("CRM_alert_desc", code.words().into()),
                 ("CRM_alert_exec_time", took_ms.to_string()),
             ],
-            Event::Node { id, name, is_member } => vec![
+            ManagerEvent::Node { id, name, is_member } => vec![
                 ("CRM_alert_kind", "node".into()),
                 ("CRM_alert_node", name.clone()),
                 ("CRM_alert_nodeid", id.to_string()),
                 ("CRM_alert_desc", if *is_member { "member" } else { "lost" }.into()),
             ],
-            Event::Line(..) => return,
+            ManagerEvent::Line(..) => return,
         };
         variables.push(("CRM_alert_timestamp_epoch", (crate::unix_ms() / 1000).to_string()));
         let is_full = matches!(self.queue.try_send(variables), Err(TrySendError::Full(_)));
         if !std::mem::replace(&mut self.is_full, is_full) && is_full {
-            tracing::warn!("the programs in {FOLDER} are too slow: they miss events");
+            tracing::warn!("the programs in {ALERTS_DIR} are too slow: they miss events");
         }
     }
 }
@@ -85,7 +88,7 @@ fn run(path: &Path, variables: &Variables) {
         arguments: &[],
         variables: &variables,
         input: "",
-        limit: LIMIT,
+        limit: ALERT_TIMEOUT,
         output_bytes_max: OUTPUT_BYTES_MAX,
     };
     match program.run() {

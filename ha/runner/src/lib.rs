@@ -13,10 +13,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod alerts;
-mod questions;
+mod cluster_snapshot;
+mod power_switches;
+mod requests;
 mod session;
-mod sight;
-mod switches;
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -26,28 +26,28 @@ use ha_agents::Agents;
 use ha_engine::Engine;
 use ha_manager::{Catalog, Ledger};
 
-use crate::session::{LEDGER, Session, Shared, UNHEARD};
-use crate::sight::Sight;
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::session::{LEDGER_PATH, REJOIN_BLOCKED_REASON, RunnerSessionShared, Session};
 
 /// The poll interval while the cluster is unavailable or has no services.
-const IDLE: Duration = Duration::from_millis(250);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The retry delay after the manager has failed to start.
-const AGAIN: Duration = Duration::from_secs(5);
+const START_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a stopping daemon keeps trying after a stop has failed. By then, the other nodes have fenced this one if they can.
-const HOPE: Duration = Duration::from_secs(30);
+const FAILED_STOP_GRACE: Duration = Duration::from_secs(30);
 
 /// Returns the cluster engine while this node is in a cluster.
-pub type Cluster = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
+pub type EngineSource = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
 /// The built-in agents' validation of a change from one cluster.conf to another.
-pub type Check = fn(&str, &str) -> Result<(), String>;
+pub type ConfChangeCheck = fn(&str, &str) -> Result<(), String>;
 
 /// The cell in which a daemon keeps its runner.
-pub type Slot = std::sync::OnceLock<Arc<Runner>>;
+pub type RunnerCell = std::sync::OnceLock<Arc<Runner>>;
 
 #[derive(Default)]
-struct Standing {
-    session: Option<Arc<Shared>>,
+struct RunnerState {
+    session: Option<Arc<RunnerSessionShared>>,
     /// Why there is no session although there should be one.
     problem: Option<String>,
     /// The last seen version of cluster.conf, and when it was written.
@@ -63,10 +63,10 @@ struct Standing {
 /// Runs the service manager whenever this node is in a cluster that has services.
 pub struct Runner {
     root: Root,
-    cluster: Cluster,
+    cluster: EngineSource,
     agents: Arc<Agents>,
-    check: Check,
-    standing: Mutex<Standing>,
+    check: ConfChangeCheck,
+    standing: Mutex<RunnerState>,
     changed: Condvar,
 }
 
@@ -83,7 +83,12 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<std::thread
 
 impl Runner {
     /// Starts the thread that waits for a cluster with services.
-    pub fn start(root: &Root, cluster: Cluster, agents: Agents, check: Check) -> Result<Arc<Runner>, String> {
+    pub fn start(
+        root: &Root,
+        cluster: EngineSource,
+        agents: Agents,
+        check: ConfChangeCheck,
+    ) -> Result<Arc<Runner>, String> {
         let (standing, changed) = Default::default();
         let runner = Arc::new(Runner {
             root: root.clone(),
@@ -103,8 +108,8 @@ impl Runner {
         while !lock(&self.standing).is_ending {
             let is_wanted = lock(&self.standing).leavers == 0;
             let engine = (self.cluster)().filter(|_| is_wanted);
-            let sight = engine.as_ref().and_then(|engine| Sight::of(engine, seen));
-            let mut pause = IDLE;
+            let sight = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen));
+            let mut pause = IDLE_POLL_INTERVAL;
             if let Some((engine, sight)) = engine.zip(sight).filter(|(_, sight)| sight.text.is_some()) {
                 let version = sight.version;
                 let result = self.serve(engine, &sight);
@@ -114,19 +119,23 @@ impl Runner {
                 {
                     tracing::error!("services are not run: {why}");
                 }
-                pause = if result.as_ref().is_err_and(|why| why != UNHEARD) { AGAIN } else { IDLE };
+                pause = if result.as_ref().is_err_and(|why| why != REJOIN_BLOCKED_REASON) {
+                    START_RETRY_DELAY
+                } else {
+                    IDLE_POLL_INTERVAL
+                };
                 (standing.session, standing.problem) = (None, result.err());
                 drop(standing);
                 self.note_configuration(version);
             }
             let waits =
-                |standing: &mut Standing| !standing.is_ending && !std::mem::take(&mut standing.is_asked);
+                |standing: &mut RunnerState| !standing.is_ending && !std::mem::take(&mut standing.is_asked);
             drop(self.changed.wait_timeout_while(lock(&self.standing), pause, waits));
         }
     }
 
     /// Runs the manager until the node leaves the group. Returns false if it has no reason to join.
-    fn serve(&self, engine: Arc<Engine>, sight: &Sight) -> Result<bool, String> {
+    fn serve(&self, engine: Arc<Engine>, sight: &ClusterSnapshot) -> Result<bool, String> {
         let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default())?;
         let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
         let mut standing = lock(&self.standing);
@@ -159,7 +168,7 @@ impl Runner {
         if let Err(why) = self.step_down(waits) {
             let standing = lock(&self.standing);
             standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.manager.abandon()));
-            drop(self.changed.wait_timeout_while(standing, HOPE, |now| now.session.is_some()));
+            drop(self.changed.wait_timeout_while(standing, FAILED_STOP_GRACE, |now| now.session.is_some()));
             tracing::error!("the daemon ends though {why}; no other node takes them over");
         }
     }
@@ -186,7 +195,7 @@ impl Runner {
                 return Ok(());
             }
             let (services, is_stuck) = shared.what_is_left();
-            if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > HOPE {
+            if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > FAILED_STOP_GRACE {
                 return Err(format!("these services could not be stopped: {}", services.join(", ")));
             }
             waits(&services);
@@ -197,5 +206,6 @@ impl Runner {
 
 /// Whether resources that a daemon has started since the last boot may still be running.
 pub fn may_have_running_resources(root: &Root) -> bool {
-    state::read::<Ledger>(&root.join(LEDGER)).map_or(true, |ledger| ledger.is_some_and(|l| !l.is_empty()))
+    state::read::<Ledger>(&root.join(LEDGER_PATH))
+        .map_or(true, |ledger| ledger.is_some_and(|l| !l.is_empty()))
 }

@@ -9,42 +9,46 @@ use std::time::{Duration, Instant};
 use base::NodeId;
 use ha_conf::rm::Operation;
 use ha_engine::{Engine, Group};
-use ha_manager::agent::{Call, Code, Outcome};
-use ha_manager::{Act, Catalog, Event, GROUP, Kept, Ledger, Level, Manager, Now, Setup, Ticket};
-use ha_node::group::{JoinError, News, SendError};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use ha_manager::{
+    AdminSettings, Catalog, GROUP, Ledger, Level, Manager, ManagerAction, ManagerEvent, ManagerSetup, Ticket,
+    TimeAndLease,
+};
+use ha_node::group::{GroupEvent, GroupJoinError, GroupSendError};
 use reactor::clock;
 
 use crate::alerts::Alerts;
-use crate::sight::{ANSWER, Sight, is_strained};
-use crate::switches::Switches;
+use crate::cluster_snapshot::{CLUSTER_QUERY_TIMEOUT, ClusterSnapshot, is_strained};
+use crate::power_switches::PowerSwitchCache;
 use crate::{Runner, lock, spawn, unix_ms};
 
-pub(crate) const LEDGER: &str = "/run/plinth/services/running";
-const KEPT: &str = "/var/lib/plinth/services/wishes";
+pub(crate) const LEDGER_PATH: &str = "/run/plinth/services/running";
+const SETTINGS_PATH: &str = "/var/lib/plinth/services/wishes";
 /// The interval at which the cluster is polled and the agents' leases are renewed.
-const BEAT: Duration = Duration::from_millis(200);
-/// One loop iteration may query the cluster thread several times, for up to [`ANSWER`] each.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// One loop iteration may query the cluster thread several times, for up to [`CLUSTER_QUERY_TIMEOUT`] each.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of messages that wait for the group to accept them.
-const UNSAID_MAX: usize = 64 * 1024;
+const UNSENT_MESSAGES_MAX: usize = 64 * 1024;
 /// The send timeout. No message may be lost, so a message waits for as long as quorum may be absent.
-const SAY: Duration = Duration::from_secs(24 * 3600);
+const SEND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The timeout for sending the last messages and persisting the last settings.
-const FAREWELL: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for new notices, and the interval at which old ones are logged again.
-const NOTICE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
 /// Why a node cannot rejoin the group yet after a refused leave.
-pub(crate) const UNHEARD: &str = "it has given them up, and takes them again once a quorum has heard that";
+pub(crate) const REJOIN_BLOCKED_REASON: &str =
+    "it has given them up, and takes them again once a quorum has heard that";
 
-pub(crate) struct Inner {
+pub(crate) struct RunnerSessionState {
     pub manager: Manager,
     /// Whether anything has happened since the manager was last polled.
     pub is_due: bool,
     /// Whether the cluster's state must be read before the next poll.
     pub must_look: bool,
     /// The settings waiting to be written, whether a write is in progress, and the error from the last write.
-    pub keeping: (Option<Kept>, bool, Option<String>),
+    pub keeping: (Option<AdminSettings>, bool, Option<String>),
     /// Counts the loop iterations that did work.
     pub turns: u64,
     pub is_over: bool,
@@ -52,23 +56,23 @@ pub(crate) struct Inner {
     is_stuck: bool,
 }
 
-pub(crate) struct Shared {
-    inner: Mutex<Inner>,
+pub(crate) struct RunnerSessionShared {
+    inner: Mutex<RunnerSessionState>,
     pub changed: Condvar,
     group: Group,
 }
 
-impl Shared {
-    pub fn inner(&self) -> MutexGuard<'_, Inner> {
+impl RunnerSessionShared {
+    pub fn inner(&self) -> MutexGuard<'_, RunnerSessionState> {
         lock(&self.inner)
     }
 
-    pub fn now(&self) -> Now {
-        Now { mono: clock::now(), unix_ms: unix_ms(), may_act: self.group.may_act() }
+    pub fn now(&self) -> TimeAndLease {
+        TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: self.group.may_act() }
     }
 
     /// Runs `with` on the manager, and schedules a poll.
-    pub fn feed<T>(&self, with: impl FnOnce(&mut Inner, Now) -> T) -> T {
+    pub fn feed<T>(&self, with: impl FnOnce(&mut RunnerSessionState, TimeAndLease) -> T) -> T {
         let mut inner = self.inner();
         let result = with(&mut inner, self.now());
         inner.is_due = true;
@@ -78,10 +82,10 @@ impl Shared {
 
     pub fn wait<'a>(
         &self,
-        inner: MutexGuard<'a, Inner>,
+        inner: MutexGuard<'a, RunnerSessionState>,
         limit: Duration,
-        waits: impl FnMut(&mut Inner) -> bool,
-    ) -> MutexGuard<'a, Inner> {
+        waits: impl FnMut(&mut RunnerSessionState) -> bool,
+    ) -> MutexGuard<'a, RunnerSessionState> {
         self.changed.wait_timeout_while(inner, limit, waits).unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -101,19 +105,19 @@ impl Shared {
     /// Ends the session, because the other nodes would no longer know what this one does.
     fn give_up(&self, why: String) {
         tracing::error!("this node stops its services, and joins the others anew: {why}");
-        self.feed(|inner, now| inner.manager.hear(now, &News::Ended { why }));
+        self.feed(|inner, now| inner.manager.hear(now, &GroupEvent::Ended { why }));
     }
 
     fn listen(&self) {
         while !self.inner().is_over {
-            let Some(first) = self.group.next(BEAT / 4) else { continue };
+            let Some(first) = self.group.next(POLL_INTERVAL / 4) else { continue };
             let is_last = self.feed(|inner, now| {
                 let mut is_last = false;
                 for news in
                     std::iter::once(first).chain(std::iter::from_fn(|| self.group.next(Duration::ZERO)))
                 {
-                    inner.must_look |= !matches!(news, News::Message { .. });
-                    is_last = matches!(news, News::Ended { .. });
+                    inner.must_look |= !matches!(news, GroupEvent::Message { .. });
+                    is_last = matches!(news, GroupEvent::Ended { .. });
                     inner.manager.hear(now, &news);
                 }
                 is_last
@@ -127,10 +131,10 @@ impl Shared {
     /// Sends the queued messages. A `None` entry confirms that the node has released its resources.
     fn say(&self, queue: Receiver<Option<Vec<u8>>>) {
         for message in queue {
-            match message.map(|bytes| self.group.send(&bytes, SAY)) {
+            match message.map(|bytes| self.group.send(&bytes, SEND_TIMEOUT)) {
                 None => self.group.released(),
                 // After `NoMember`, the node has been evicted, and receives that event separately.
-                Some(Ok(()) | Err(SendError::NoMember)) => {}
+                Some(Ok(()) | Err(GroupSendError::NoMember)) => {}
                 Some(Err(why)) => self.give_up(why.to_string()),
             }
         }
@@ -138,7 +142,8 @@ impl Shared {
 
     fn keep(&self, path: &std::path::Path) {
         loop {
-            let mut inner = self.wait(self.inner(), SAY, |inner| inner.keeping.0.is_none() && !inner.is_over);
+            let mut inner =
+                self.wait(self.inner(), SEND_TIMEOUT, |inner| inner.keeping.0.is_none() && !inner.is_over);
             let Some(kept) = inner.keeping.0.take() else {
                 if inner.is_over {
                     return;
@@ -175,7 +180,7 @@ struct Notices {
 }
 
 pub(crate) struct Session<'a> {
-    pub shared: Arc<Shared>,
+    pub shared: Arc<RunnerSessionShared>,
     runner: &'a Runner,
     engine: Arc<Engine>,
     ledger: PathBuf,
@@ -184,7 +189,7 @@ pub(crate) struct Session<'a> {
     /// The threads that must finish before the group is left.
     threads: Vec<JoinHandle<()>>,
     notices: Notices,
-    switches: Switches,
+    switches: PowerSwitchCache,
 }
 
 impl<'a> Session<'a> {
@@ -195,7 +200,7 @@ impl<'a> Session<'a> {
         me: NodeId,
         catalog: Catalog,
     ) -> Result<Option<Session<'a>>, String> {
-        let (ledger_path, kept_path) = (runner.root.join(LEDGER), runner.root.join(KEPT));
+        let (ledger_path, kept_path) = (runner.root.join(LEDGER_PATH), runner.root.join(SETTINGS_PATH));
         let ledger: Ledger = state::read(&ledger_path).map_err(|e| e.to_string())?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
             catalog.mistake().into_iter().for_each(|mistake| {
@@ -205,13 +210,14 @@ impl<'a> Session<'a> {
         }
         let kept = state::read(&kept_path)
             .map_err(|e| format!("{e}; take it away, and this node learns it from the others"))?;
-        let group = engine.join(GROUP, ANSWER).map_err(|e| e.to_string())?.map_err(|e| match e {
-            JoinError::Joined(_) => UNHEARD.to_owned(),
-            e => e.to_string(),
-        })?;
-        let now = Now { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
-        let manager = Manager::new(now, Setup { me, catalog, kept: kept.unwrap_or_default(), ledger });
-        let inner = Inner {
+        let group =
+            engine.join(GROUP, CLUSTER_QUERY_TIMEOUT).map_err(|e| e.to_string())?.map_err(|e| match e {
+                GroupJoinError::Joined(_) => REJOIN_BLOCKED_REASON.to_owned(),
+                e => e.to_string(),
+            })?;
+        let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
+        let manager = Manager::new(now, ManagerSetup { me, catalog, kept: kept.unwrap_or_default(), ledger });
+        let inner = RunnerSessionState {
             manager,
             is_due: true,
             must_look: true,
@@ -220,8 +226,9 @@ impl<'a> Session<'a> {
             is_over: false,
             is_stuck: false,
         };
-        let shared = Arc::new(Shared { inner: Mutex::new(inner), changed: Condvar::new(), group });
-        let (unsaid, queue) = sync_channel(UNSAID_MAX);
+        let shared =
+            Arc::new(RunnerSessionShared { inner: Mutex::new(inner), changed: Condvar::new(), group });
+        let (unsaid, queue) = sync_channel(UNSENT_MESSAGES_MAX);
         let alerts = Alerts::start(&runner.root)?;
         let notices = Notices { told: Vec::new(), repeated: Instant::now(), looked: Instant::now(), turn: 0 };
         let mut session = Session {
@@ -233,14 +240,14 @@ impl<'a> Session<'a> {
             alerts,
             threads: Vec::new(),
             notices,
-            switches: Switches::default(),
+            switches: PowerSwitchCache::default(),
         };
         let agents = Arc::clone(&runner.agents);
-        session.beside("services-news", Shared::listen)?;
+        session.beside("services-news", RunnerSessionShared::listen)?;
         session.beside("services-say", move |shared| shared.say(queue))?;
         session.beside("services-keep", move |shared| shared.keep(&kept_path))?;
         session.beside("services-lease", move |shared| {
-            while !shared.wait(shared.inner(), BEAT, |inner| !inner.is_over).is_over {
+            while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_over).is_over {
                 if shared.group.may_act() {
                     agents.renew();
                 }
@@ -249,7 +256,11 @@ impl<'a> Session<'a> {
         Ok(Some(session))
     }
 
-    fn beside(&mut self, name: &str, body: impl FnOnce(&Shared) + Send + 'static) -> Result<(), String> {
+    fn beside(
+        &mut self,
+        name: &str,
+        body: impl FnOnce(&RunnerSessionShared) + Send + 'static,
+    ) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         self.threads.push(spawn(name, move || body(&shared))?);
         Ok(())
@@ -259,9 +270,9 @@ impl<'a> Session<'a> {
     pub fn run(mut self) {
         let (shared, mut looked) = (Arc::clone(&self.shared), Instant::now());
         // Without this thread the node neither monitors its services nor takes part in a failover.
-        let probe = health::Probe::new(health::Subject {
+        let probe = health::Probe::new(health::ProbeSubject {
             name: "the service manager's thread".into(),
-            scope: health::Scope::Node,
+            scope: health::FailureScope::Node,
             stall_timeout: STALL_TIMEOUT,
             remedy: "restart the daemon with `systemctl kill -s KILL plinthd; systemctl start plinthd`"
                 .into(),
@@ -269,10 +280,13 @@ impl<'a> Session<'a> {
         loop {
             probe.set_oldest(Some(Instant::now()));
             let inner = shared.inner();
-            let limit =
-                inner.manager.deadline().since(clock::now()).min(BEAT.saturating_sub(looked.elapsed()));
+            let limit = inner
+                .manager
+                .deadline()
+                .since(clock::now())
+                .min(POLL_INTERVAL.saturating_sub(looked.elapsed()));
             let mut inner = shared.wait(inner, limit, |inner| !inner.is_due);
-            if std::mem::take(&mut inner.must_look) || looked.elapsed() >= BEAT {
+            if std::mem::take(&mut inner.must_look) || looked.elapsed() >= POLL_INTERVAL {
                 let version = inner.manager.config_version();
                 drop(inner);
                 self.look(version);
@@ -284,8 +298,8 @@ impl<'a> Session<'a> {
             }
             let mut acts = inner.manager.poll(shared.now());
             // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
-            for act in acts.extract_if(.., |act| matches!(act, Act::Keep(_))) {
-                inner.keeping.0 = if let Act::Keep(kept) = act { Some(kept) } else { None };
+            for act in acts.extract_if(.., |act| matches!(act, ManagerAction::Keep(_))) {
+                inner.keeping.0 = if let ManagerAction::Keep(kept) = act { Some(kept) } else { None };
             }
             inner.turns += 1;
             shared.changed.notify_all();
@@ -297,17 +311,17 @@ impl<'a> Session<'a> {
     }
 
     fn look(&mut self, version: u64) {
-        let Some(mut sight) = Sight::of(&self.engine, version) else {
+        let Some(mut sight) = ClusterSnapshot::of(&self.engine, version) else {
             // Do not plan from outdated information. Either the node learns that it has left, or it is queried again.
             if self.engine.is_running() {
                 self.shared.inner().must_look = true;
-                std::thread::sleep(BEAT / 4);
+                std::thread::sleep(POLL_INTERVAL / 4);
             }
             return;
         };
         for (node, agents) in &sight.fenced_at_startup {
             if agents.iter().all(|agent| self.switches.is_confirmed(agent)) {
-                sight.signs.entry(*node).or_insert(ha_manager::Sign::PoweredOff);
+                sight.signs.entry(*node).or_insert(ha_manager::NodeCondition::PoweredOff);
             }
         }
         let catalog = sight.text.as_deref().map(Catalog::read).transpose();
@@ -327,9 +341,9 @@ impl<'a> Session<'a> {
     /// Logs the notices from the top of the status, and repeats them for as long as they apply.
     fn remind(&mut self) {
         let (inner, notices) = (self.shared.inner(), &mut self.notices);
-        if notices.repeated.elapsed() >= NOTICE.1 {
+        if notices.repeated.elapsed() >= NOTICE_INTERVALS.1 {
             (notices.told, notices.repeated) = (Vec::new(), Instant::now());
-        } else if notices.looked.elapsed() < NOTICE.0 || inner.turns == notices.turn {
+        } else if notices.looked.elapsed() < NOTICE_INTERVALS.0 || inner.turns == notices.turn {
             return;
         }
         let all = inner.manager.status(self.shared.now()).notices;
@@ -342,44 +356,45 @@ impl<'a> Session<'a> {
     }
 
     /// Performs an action. Returns false when the session ends.
-    fn carry_out(&mut self, act: Act) -> bool {
+    fn carry_out(&mut self, act: ManagerAction) -> bool {
         match act {
-            Act::Say(bytes) => self.queue(Some(bytes)),
-            Act::Release => self.queue(None),
-            Act::Run(ticket, call) => self.run_agent(ticket, call),
-            Act::Note(ledger) => {
+            ManagerAction::Say(bytes) => self.queue(Some(bytes)),
+            ManagerAction::Release => self.queue(None),
+            ManagerAction::Run(ticket, call) => self.run_agent(ticket, call),
+            ManagerAction::Note(ledger) => {
                 if let Err(why) = write(&self.ledger, &ledger) {
                     tracing::error!(
                         "the next daemon will find only those services that are still configured: {why}"
                     );
                 }
             }
-            Act::Fence(node) => {
-                let asked =
-                    self.engine.ask(ANSWER, move |own, _, cx| own.fence(cx, node).map_err(|e| e.to_string()));
+            ManagerAction::Fence(node) => {
+                let asked = self.engine.ask(CLUSTER_QUERY_TIMEOUT, move |own, _, cx| {
+                    own.fence(cx, node).map_err(|e| e.to_string())
+                });
                 if let Err(why) = asked.map_err(|e| e.to_string()).and_then(|result| result) {
                     tracing::error!("node {node} is not fenced: {why}");
                 }
             }
-            Act::Announce => self.runner.agents.announce(),
-            Act::Tell(event) => self.tell(&event),
-            Act::Keep(_) => {}
-            Act::Part => return false,
+            ManagerAction::Announce => self.runner.agents.announce(),
+            ManagerAction::Tell(event) => self.tell(&event),
+            ManagerAction::Keep(_) => {}
+            ManagerAction::Part => return false,
         }
         true
     }
 
     fn queue(&self, message: Option<Vec<u8>>) {
         if self.unsaid.try_send(message).is_err() {
-            self.shared.give_up(format!("more than {UNSAID_MAX} messages wait for the group"));
+            self.shared.give_up(format!("more than {UNSENT_MESSAGES_MAX} messages wait for the group"));
         }
     }
 
-    fn run_agent(&self, ticket: Ticket, call: Call) {
+    fn run_agent(&self, ticket: Ticket, call: AgentCall) {
         // Use a weak reference, so that a hung agent does not keep this node in the group.
         let (shared, agents) = (Arc::downgrade(&self.shared), Arc::clone(&self.runner.agents));
-        let answer = move |outcome: &Outcome| {
-            let is_strained = outcome.code == Code::Late && is_strained();
+        let answer = move |outcome: &AgentOutcome| {
+            let is_strained = outcome.code == OcfCode::Late && is_strained();
             shared.upgrade().inspect(|shared| {
                 shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained));
             });
@@ -387,23 +402,23 @@ impl<'a> Session<'a> {
         let (other, is_look) = (answer.clone(), call.operation == Operation::Monitor);
         if let Err(why) = spawn("agent", move || answer(&agents.run(&call))) {
             // This failure says nothing about the resource.
-            other(&Outcome::because(if is_look { Code::Late } else { Code::Error }, &why));
-            std::thread::sleep(BEAT);
+            other(&AgentOutcome::because(if is_look { OcfCode::Late } else { OcfCode::Error }, &why));
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn tell(&mut self, event: &Event) {
+    fn tell(&mut self, event: &ManagerEvent) {
         match event.level() {
             Level::Info => tracing::info!("{event}"),
             Level::Warning => tracing::warn!("{event}"),
             Level::Error => tracing::error!("{event}"),
         }
         match event {
-            Event::Result { operation: Operation::Stop, code, expected, .. } if code != expected => {
+            ManagerEvent::Result { operation: Operation::Stop, code, expected, .. } if code != expected => {
                 self.shared.inner().is_stuck = true;
             }
             // A notice that was logged long ago may have just become relevant.
-            Event::Node { is_member: false, .. } => self.notices.told.clear(),
+            ManagerEvent::Node { is_member: false, .. } => self.notices.told.clear(),
             _ => {}
         }
         self.alerts.tell(event);
@@ -414,7 +429,7 @@ impl Drop for Session<'_> {
     fn drop(&mut self) {
         self.shared.feed(|inner, _| inner.is_over = true);
         self.unsaid = sync_channel(0).0;
-        let until = Instant::now() + FAREWELL;
+        let until = Instant::now() + SHUTDOWN_TIMEOUT;
         while !self.threads.iter().all(JoinHandle::is_finished) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));
         }

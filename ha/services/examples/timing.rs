@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use base::NodeId;
-use ha_kit::services::{Mix, random};
-use plinth_ha_services::{State, plan};
+use ha_kit::services::{ServiceMix, random};
+use plinth_ha_services::{PlannerState, plan};
 
 const CONFIGURATIONS: u64 = 20;
 /// The number of runs of which the fastest counts, because the host has other load.
@@ -15,11 +15,11 @@ fn main() {
     let mut cases = ["all start", "nothing to do", "a node is lost"].map(|name| (name, Vec::new()));
     let (mut resources, mut constraints) = (0, 0);
     for seed in 0..CONFIGURATIONS {
-        let text = random(seed, Mix { nodes: 16, services: 500, trees: true, holds: false });
+        let text = random(seed, ServiceMix { nodes: 16, services: 500, trees: true, holds: false });
         let rm = ha_conf::rm::read(&text).expect("a random configuration is in order").rm;
         resources += rm.resources.len() as u64;
         constraints += (rm.locations.len() + rm.colocations.len() + rm.orders.len()) as u64;
-        let mut state = State::empty(&rm);
+        let mut state = PlannerState::empty(&rm);
         for (case, (_, times)) in cases.iter_mut().enumerate() {
             if case == 2 {
                 state.lost(NodeId(1));

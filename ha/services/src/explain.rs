@@ -5,12 +5,12 @@ use std::fmt;
 use ha_conf::rm::{Rm, Role, Score, Service};
 use serde::{Deserialize, Serialize};
 
-use crate::decide::{Decision, decide};
-use crate::facts::Facts;
+use crate::converge::{PlacementDecision, decide};
+use crate::facts::PlacementFacts;
 use crate::graph::graph;
-use crate::seats::{Fault, Seat, beside, has, nodes};
-use crate::why::Why;
-use crate::{Action, Plan, State};
+use crate::placement::{InstanceFault, PlacedInstance, beside, has, nodes};
+use crate::reasons::PlacementReason;
+use crate::{Action, Plan, PlannerState};
 
 /// One service's part in a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,9 +18,9 @@ pub struct Explanation {
     /// The service's name.
     pub service: String,
     /// Where the service runs now.
-    pub now: Vec<Spot>,
+    pub now: Vec<InstanceLocation>,
     /// Where the service will run.
-    pub planned: Vec<Spot>,
+    pub planned: Vec<InstanceLocation>,
     /// The service's position in the placement order, starting at 1.
     pub turn: usize,
     /// Each node's evaluation for running the service.
@@ -35,7 +35,7 @@ pub struct Explanation {
 
 /// An instance of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spot {
+pub struct InstanceLocation {
     /// The node's name.
     pub node: String,
     /// Whether the instance is promoted.
@@ -54,12 +54,12 @@ pub struct Candidate {
     /// Why the node was or was not chosen.
     pub verdict: String,
     /// The parts of the score, in the order in which they were added.
-    pub terms: Vec<Term>,
+    pub terms: Vec<ScoreTerm>,
 }
 
 /// A part of a score.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Term {
+pub struct ScoreTerm {
     /// The amount.
     pub score: Score,
     /// The reason.
@@ -69,13 +69,16 @@ pub struct Term {
 }
 
 /// Explains what the plan for `state` does with `service`, which is an index into `rm.services`.
-pub fn explain(rm: &Rm, state: &State, service: usize) -> Explanation {
-    let facts = Facts::of(rm, state);
+pub fn explain(rm: &Rm, state: &PlannerState, service: usize) -> Explanation {
+    let facts = PlacementFacts::of(rm, state);
     let decision = decide(&facts, Some(service));
-    let view = View { facts: &facts, decision: &decision, index: service, service: &rm.services[service] };
+    let view =
+        ExplainContext { facts: &facts, decision: &decision, index: service, service: &rm.services[service] };
     let leader = view.service.resources.start;
-    let spot =
-        |seat: &Seat| Spot { node: rm.hosts[seat.node].name.clone(), promoted: seat.role == Role::Promoted };
+    let spot = |seat: &PlacedInstance| InstanceLocation {
+        node: rm.hosts[seat.node].name.clone(),
+        promoted: seat.role == Role::Promoted,
+    };
     let running = nodes(&decision.next[leader], Role::Started, |_| true);
     let promotable = (0..rm.hosts.len()).filter(|&node| has(running, node) && decision.trace.sums.len() > 1);
     Explanation {
@@ -90,17 +93,17 @@ pub fn explain(rm: &Rm, state: &State, service: usize) -> Explanation {
     }
 }
 
-struct View<'a> {
-    facts: &'a Facts<'a>,
-    decision: &'a Decision,
+struct ExplainContext<'a> {
+    facts: &'a PlacementFacts<'a>,
+    decision: &'a PlacementDecision,
     index: usize,
     service: &'a Service,
 }
 
-impl View<'_> {
+impl ExplainContext<'_> {
     fn candidate(&self, node: usize, role: Role) -> Candidate {
         let (rm, leader, trace) = (self.facts.rm, self.service.resources.start, &self.decision.trace);
-        let mut terms: Vec<Term> = Vec::new();
+        let mut terms: Vec<ScoreTerm> = Vec::new();
         for &(_, resource, part, counted) in
             trace.parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
         {
@@ -112,7 +115,7 @@ impl View<'_> {
                 } else {
                     format!("{}: ", rm.resources[resource].name)
                 };
-                terms.push(Term { score: part.score, why: whose + &part.why.text(rm), counted });
+                terms.push(ScoreTerm { score: part.score, why: whose + &part.why.text(rm), counted });
             }
         }
         let chosen = has(nodes(&self.decision.next[leader], role, |_| true), node);
@@ -151,7 +154,7 @@ impl View<'_> {
         let Some(winner) = winners.min_by_key(|&other| sum.0[other]) else {
             return "no instance is left for it".into();
         };
-        let was_there = has(nodes(&self.decision.now[leader], role, Seat::is_at_home), winner);
+        let was_there = has(nodes(&self.decision.now[leader], role, PlacedInstance::is_at_home), winner);
         let (load, other) = (trace.load, name(winner));
         match () {
             () if role == Role::Started && shunned(node) > shunned(winner) => {
@@ -175,13 +178,14 @@ impl View<'_> {
     }
 
     fn remarks(&self) -> Vec<String> {
-        let (rm, Decision { now, next, trace, .. }) = (self.facts.rm, self.decision);
+        let (rm, PlacementDecision { now, next, trace, .. }) = (self.facts.rm, self.decision);
         let (leader, mut remarks) = (self.service.resources.start, Vec::new());
         for resource in self.service.resources.clone() {
-            let (name, on) = (&rm.resources[resource].name, |seat: &Seat| &rm.hosts[seat.node].name);
+            let (name, on) =
+                (&rm.resources[resource].name, |seat: &PlacedInstance| &rm.hosts[seat.node].name);
             for seat in &next[resource] {
                 let verb = if seat.kept.is_some() { "is promoted anew" } else { "restarts" };
-                let own = seat.redone.filter(|why| !matches!(why, Why::RestartsWith(_)));
+                let own = seat.redone.filter(|why| !matches!(why, PlacementReason::RestartsWith(_)));
                 remarks.extend(own.map(|why| format!("{name} {verb} on {}: {}", on(seat), why.text(rm))));
                 let own = seat.held.filter(|_| {
                     resource != leader && beside(&next[leader], seat).is_none_or(|s| s.held != seat.held)
@@ -190,11 +194,10 @@ impl View<'_> {
                     own.map(|why| format!("{name} is left as it is on {}: {}", on(seat), why.text(rm))),
                 );
             }
-            for seat in now[resource]
-                .iter()
-                .filter(|seat| seat.fault == Some(Fault::Twice) && beside(&next[resource], seat).is_none())
-            {
-                remarks.push(format!("{name} stops on {}: {}", on(seat), Why::Twice.text(rm)));
+            for seat in now[resource].iter().filter(|seat| {
+                seat.fault == Some(InstanceFault::Twice) && beside(&next[resource], seat).is_none()
+            }) {
+                remarks.push(format!("{name} stops on {}: {}", on(seat), PlacementReason::Twice.text(rm)));
             }
             let offered = rm.resources[resource].needs.map_or(&[][..], |needs| &next[needs]);
             for seat in offered.iter().filter(|seat| beside(&next[resource], seat).is_none()) {
@@ -265,7 +268,7 @@ impl Explanation {
     }
 }
 
-fn whereabouts(spots: &[Spot]) -> String {
+fn whereabouts(spots: &[InstanceLocation]) -> String {
     let all: Vec<String> = spots
         .iter()
         .map(|spot| format!("{}{}", spot.node, if spot.promoted { " (promoted)" } else { "" }))
@@ -286,7 +289,7 @@ impl fmt::Display for Explanation {
             }
             for Candidate { node, score, verdict, terms, .. } in candidates {
                 writeln!(f, "  {node}, score {score}: {verdict}")?;
-                for Term { score, why, counted } in terms {
+                for ScoreTerm { score, why, counted } in terms {
                     writeln!(
                         f,
                         "    {score:>9}  {why}{}",

@@ -5,34 +5,34 @@ use std::collections::BTreeMap;
 use base::NodeId;
 use ha_conf::rm::{NoQuorum, OnFail, Operation, Rm, Role, Score};
 
-use crate::failures::{Verdicts, judge, scope};
-use crate::seats::{ALL, Fault, Nodes, Placement, Seat, nodes};
-use crate::why::Why;
-use crate::{Flaw, Instance, Presence, Run, State};
+use crate::failures::{FailureEffects, judge, scope};
+use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, Placement, nodes};
+use crate::reasons::PlacementReason;
+use crate::{Instance, NodePresence, PlannerState, RunningInstance, StopReason};
 
-pub(crate) struct Facts<'a> {
+pub(crate) struct PlacementFacts<'a> {
     pub rm: &'a Rm,
-    pub state: &'a State,
+    pub state: &'a PlannerState,
     /// Whether there is quorum, or the policy ignores it.
     pub may_start: bool,
     /// The nodes that must be fenced.
-    pub fences: BTreeMap<NodeId, Why>,
+    pub fences: BTreeMap<NodeId, PlacementReason>,
     /// For each node, the reason why it accepts no resources, if any.
-    pub closed: Vec<Option<Why>>,
+    pub closed: Vec<Option<PlacementReason>>,
     /// For each resource, the nodes on which it may not run.
-    pub bans: Vec<Vec<(Nodes, Why)>>,
+    pub bans: Vec<Vec<(NodeMask, PlacementReason)>>,
     /// For each resource, the reason why it is neither started nor stopped, if any.
-    pub untouched: Vec<Option<Why>>,
-    pub verdicts: Verdicts,
+    pub untouched: Vec<Option<PlacementReason>>,
+    pub verdicts: FailureEffects,
     /// The current placement.
     pub now: Placement,
     /// The running instances that must be stopped because they are not configured or are left over.
-    pub orphans: Vec<(&'a Instance, &'a Run)>,
-    pub links: Links,
+    pub orphans: Vec<(&'a Instance, &'a RunningInstance)>,
+    pub links: ConstraintIndex,
 }
 
 /// The constraints, indexed by what they refer to.
-pub(crate) struct Links {
+pub(crate) struct ConstraintIndex {
     /// The locations of each resource.
     pub locations: Vec<Vec<usize>>,
     /// The colocations of each dependent resource.
@@ -43,8 +43,8 @@ pub(crate) struct Links {
     pub orders: Vec<Vec<usize>>,
 }
 
-impl Links {
-    fn of(rm: &Rm) -> Links {
+impl ConstraintIndex {
+    fn of(rm: &Rm) -> ConstraintIndex {
         let by = |count: usize, keys: &mut dyn Iterator<Item = usize>| {
             let mut lists = vec![Vec::new(); count];
             keys.enumerate().for_each(|(index, key)| lists[key].push(index));
@@ -60,7 +60,7 @@ impl Links {
                 (c.score != Score::ALWAYS, std::cmp::Reverse(rm.service_of(c.resource).priority))
             });
         }
-        Links {
+        ConstraintIndex {
             locations: by(resources, &mut rm.locations.iter().map(|location| location.resource)),
             colocations: by(resources, &mut rm.colocations.iter().map(|colocation| colocation.resource)),
             dependents,
@@ -69,11 +69,11 @@ impl Links {
     }
 }
 
-impl<'a> Facts<'a> {
-    pub fn of(rm: &'a Rm, state: &'a State) -> Facts<'a> {
+impl<'a> PlacementFacts<'a> {
+    pub fn of(rm: &'a Rm, state: &'a PlannerState) -> PlacementFacts<'a> {
         let index: BTreeMap<&str, usize> =
             rm.resources.iter().enumerate().map(|(i, r)| (r.name.as_str(), i)).collect();
-        let mut facts = Facts {
+        let mut facts = PlacementFacts {
             rm,
             state,
             may_start: state.quorate || rm.policy.no_quorum == NoQuorum::Ignore,
@@ -84,18 +84,18 @@ impl<'a> Facts<'a> {
             verdicts: judge(rm, state, &index),
             now: vec![Vec::new(); rm.resources.len()],
             orphans: Vec::new(),
-            links: Links::of(rm),
+            links: ConstraintIndex::of(rm),
         };
         facts.untouched =
             (0..rm.resources.len()).map(|resource| facts.why_untouched(Some(resource))).collect();
-        let known = |(instance, run): (&'a Instance, &'a Run)| {
+        let known = |(instance, run): (&'a Instance, &'a RunningInstance)| {
             let resource = index.get(instance.resource.as_str()).copied();
             let is_touched = |&resource: &usize| {
                 !facts.is_left_alone(Some(resource), instance.node)
                     && facts.answer(Some(resource), run) != Some(OnFail::Block)
             };
             (
-                resource.filter(|resource| run.flaw != Some(Flaw::LeftOver) || !is_touched(resource)),
+                resource.filter(|resource| run.flaw != Some(StopReason::LeftOver) || !is_touched(resource)),
                 instance,
                 run,
             )
@@ -105,11 +105,14 @@ impl<'a> Facts<'a> {
         facts.closed = (0..rm.hosts.len()).map(|node| facts.why_closed(node)).collect();
         facts.find_bans();
         running.iter().for_each(|&(resource, instance, run)| facts.seat(resource, instance, run));
-        facts.now.iter_mut().for_each(|seats| seats.sort_by_key(Seat::place));
+        facts.now.iter_mut().for_each(|seats| seats.sort_by_key(PlacedInstance::place));
         facts.spread_failures();
         if state.locked {
             for (bans, seats) in facts.bans.iter_mut().zip(&facts.now) {
-                bans.push((ALL & !nodes(seats, Role::Started, Seat::is_at_home), Why::Locked));
+                bans.push((
+                    ALL_NODES & !nodes(seats, Role::Started, PlacedInstance::is_at_home),
+                    PlacementReason::Locked,
+                ));
             }
         }
         facts
@@ -119,13 +122,16 @@ impl<'a> Facts<'a> {
         self.rm.hosts.iter().position(|host| host.id == id)
     }
 
-    fn why_untouched(&self, resource: Option<usize>) -> Option<Why> {
+    fn why_untouched(&self, resource: Option<usize>) -> Option<PlacementReason> {
         let (rm, policy) = (self.rm, self.rm.policy);
         [
-            (policy.maintenance, Why::Maintenance),
-            (!self.may_start && policy.no_quorum == NoQuorum::Freeze, Why::NoQuorum),
-            (resource.is_some_and(|r| rm.resources[r].meta.unmanaged), Why::Unmanaged),
-            (resource.is_some_and(|r| self.state.frozen.contains(&rm.service_of(r).name)), Why::Frozen),
+            (policy.maintenance, PlacementReason::Maintenance),
+            (!self.may_start && policy.no_quorum == NoQuorum::Freeze, PlacementReason::NoQuorum),
+            (resource.is_some_and(|r| rm.resources[r].meta.unmanaged), PlacementReason::Unmanaged),
+            (
+                resource.is_some_and(|r| self.state.frozen.contains(&rm.service_of(r).name)),
+                PlacementReason::Frozen,
+            ),
         ]
         .into_iter()
         .find_map(|(holds, why)| holds.then_some(why))
@@ -136,20 +142,20 @@ impl<'a> Facts<'a> {
             || self.node(node).is_some_and(|node| self.rm.hosts[node].maintenance)
     }
 
-    fn answer(&self, resource: Option<usize>, run: &Run) -> Option<OnFail> {
+    fn answer(&self, resource: Option<usize>, run: &RunningInstance) -> Option<OnFail> {
         let (operation, role) = run.failed?;
         let usual = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
         Some(resource.map_or(usual, |resource| self.rm.resources[resource].on_fail(operation, role)))
     }
 
-    fn find_fences(&mut self, running: &[(Option<usize>, &Instance, &Run)]) {
+    fn find_fences(&mut self, running: &[(Option<usize>, &Instance, &RunningInstance)]) {
         let is_suicide = !self.may_start && self.rm.policy.no_quorum == NoQuorum::Suicide;
         for (&node, &presence) in &self.state.nodes {
             match presence {
                 // A partition without quorum does not fence other nodes.
-                Presence::Lost if self.may_start => drop(self.fences.insert(node, Why::Lost)),
-                Presence::Lost => {}
-                _ if is_suicide => drop(self.fences.insert(node, Why::NoQuorum)),
+                NodePresence::Lost if self.may_start => drop(self.fences.insert(node, PlacementReason::Lost)),
+                NodePresence::Lost => {}
+                _ if is_suicide => drop(self.fences.insert(node, PlacementReason::NoQuorum)),
                 _ => {}
             }
         }
@@ -158,25 +164,25 @@ impl<'a> Facts<'a> {
             if self.answer(resource, run) == Some(OnFail::Fence)
                 && !self.is_left_alone(resource, instance.node)
             {
-                self.fences.insert(instance.node, Why::FencedAfter(operation));
+                self.fences.insert(instance.node, PlacementReason::FencedAfter(operation));
             }
         }
     }
 
     fn is_here(&self, node: NodeId) -> bool {
-        self.state.nodes.get(&node).is_some_and(|presence| *presence != Presence::Lost)
+        self.state.nodes.get(&node).is_some_and(|presence| *presence != NodePresence::Lost)
     }
 
-    fn why_closed(&self, node: usize) -> Option<Why> {
+    fn why_closed(&self, node: usize) -> Option<PlacementReason> {
         let host = &self.rm.hosts[node];
         let after_failure = self.verdicts.standby.iter().find(|(there, _)| *there == node);
         self.fences.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
-            None => Some(Why::Away),
-            Some(Presence::Lost) => Some(Why::Lost),
-            _ if host.maintenance => Some(Why::NodeMaintenance),
-            Some(Presence::Leaving) => Some(Why::Leaving),
-            _ if host.standby => Some(Why::Standby),
-            _ => after_failure.map(|&(_, resource)| Why::StandbyAfter(resource)),
+            None => Some(PlacementReason::Away),
+            Some(NodePresence::Lost) => Some(PlacementReason::Lost),
+            _ if host.maintenance => Some(PlacementReason::NodeMaintenance),
+            Some(NodePresence::Leaving) => Some(PlacementReason::Leaving),
+            _ if host.standby => Some(PlacementReason::Standby),
+            _ => after_failure.map(|&(_, resource)| PlacementReason::StandbyAfter(resource)),
         })
     }
 
@@ -186,8 +192,9 @@ impl<'a> Facts<'a> {
             self.bans[resource].push((nodes, why));
         }
         for (index, resource) in rm.resources.iter().enumerate() {
-            let everywhere = self.untouched[index].or(resource.meta.stopped.then_some(Why::Stopped));
-            self.bans[index].extend(everywhere.map(|why| (ALL, why)));
+            let everywhere =
+                self.untouched[index].or(resource.meta.stopped.then_some(PlacementReason::Stopped));
+            self.bans[index].extend(everywhere.map(|why| (ALL_NODES, why)));
         }
         for service in &rm.services {
             let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
@@ -195,17 +202,19 @@ impl<'a> Facts<'a> {
                 || rm.policy.no_quorum == NoQuorum::Freeze
                 || rm.policy.no_quorum == NoQuorum::Demote && is_promotable;
             let why = match self.state.enabled.get(&service.name) {
-                _ if !goes_on => Some(Why::NoQuorum),
-                Some(false) => Some(Why::Disabled),
-                _ if self.state.stopped.contains(&service.name) => Some(Why::StoppedForNow),
-                None if service.tree.is_some_and(|tree| !tree.autostart) => Some(Why::NoAutostart),
+                _ if !goes_on => Some(PlacementReason::NoQuorum),
+                Some(false) => Some(PlacementReason::Disabled),
+                _ if self.state.stopped.contains(&service.name) => Some(PlacementReason::StoppedForNow),
+                None if service.tree.is_some_and(|tree| !tree.autostart) => {
+                    Some(PlacementReason::NoAutostart)
+                }
                 _ => None,
             };
-            self.bans[service.resources.start].extend(why.map(|why| (ALL, why)));
+            self.bans[service.resources.start].extend(why.map(|why| (ALL_NODES, why)));
         }
     }
 
-    fn seat(&mut self, resource: Option<usize>, instance: &'a Instance, run: &'a Run) {
+    fn seat(&mut self, resource: Option<usize>, instance: &'a Instance, run: &'a RunningInstance) {
         let is_fenced = self.fences.contains_key(&instance.node);
         if !is_fenced && !self.is_here(instance.node) {
             return;
@@ -217,32 +226,36 @@ impl<'a> Facts<'a> {
             return;
         };
         let fault = match self.answer(Some(resource), run) {
-            _ if is_fenced => Some(Fault::Lost),
+            _ if is_fenced => Some(InstanceFault::Lost),
             None | Some(OnFail::Ignore) => {
                 let is_touched = || !self.is_left_alone(Some(resource), instance.node);
-                (run.flaw == Some(Flaw::Outdated) && is_touched()).then_some(Fault::Outdated)
+                (run.flaw == Some(StopReason::Outdated) && is_touched()).then_some(InstanceFault::Outdated)
             }
-            Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(Fault::Role),
-            Some(OnFail::Block) => Some(Fault::Blocked),
+            Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(InstanceFault::Role),
+            Some(OnFail::Block) => Some(InstanceFault::Blocked),
             Some(_) if matches!(run.failed, Some((Operation::Demote | Operation::Stop, _))) => {
-                Some(Fault::Stuck)
+                Some(InstanceFault::Stuck)
             }
-            Some(_) => Some(Fault::Failed),
+            Some(_) => Some(InstanceFault::Failed),
         };
-        self.now[resource].push(Seat { role: run.role, fault, ..Seat::new(node, instance.number) });
+        self.now[resource].push(PlacedInstance {
+            role: run.role,
+            fault,
+            ..PlacedInstance::new(node, instance.number)
+        });
     }
 
     /// Marks the enclosing subtree or service as failed, because a tree restarts more than the resource that failed.
     fn spread_failures(&mut self) {
         let rm = self.rm;
         for resource in (0..rm.resources.len()).filter(|&resource| rm.service_of(resource).tree.is_some()) {
-            let failed = self.now[resource].iter().filter(|seat| seat.fault == Some(Fault::Failed));
+            let failed = self.now[resource].iter().filter(|seat| seat.fault == Some(InstanceFault::Failed));
             for node in failed.map(|seat| seat.node).collect::<Vec<_>>() {
                 let near = scope(rm, resource);
                 let is_escalated = self.verdicts.escalated.contains(&(near, node));
                 let restarted = if is_escalated { rm.service_of(resource).resources.start } else { near };
                 for seat in self.now[restarted].iter_mut().filter(|seat| seat.node == node) {
-                    seat.fault.get_or_insert(Fault::Failed);
+                    seat.fault.get_or_insert(InstanceFault::Failed);
                 }
             }
         }

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use ha_conf::rm::{OnFail, Operation, Recovery, Restarts, Rm};
+use ha_conf::rm::{OnFail, Operation, Recovery, RestartLimit, Rm};
 
-use crate::seats::{ALL, Nodes, only};
-use crate::why::Why;
-use crate::{Failure, Severity, State};
+use crate::placement::{ALL_NODES, NodeMask, only};
+use crate::reasons::PlacementReason;
+use crate::{Failure, PlannerState, Severity};
 
 /// The consequences of all past failures.
 #[derive(Default)]
-pub(crate) struct Verdicts {
+pub(crate) struct FailureEffects {
     /// Each banned resource, and the nodes on which it may not run.
-    pub bans: Vec<(usize, Nodes, Why)>,
+    pub bans: Vec<(usize, NodeMask, PlacementReason)>,
     /// The nodes that a failure put in standby, each with the resource that failed there.
     pub standby: Vec<(usize, usize)>,
     /// By service and node: the time of the failure since which the service prefers any other node.
@@ -33,8 +33,8 @@ pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
 }
 
 /// Evaluates all recorded failures. `index` maps resource names to indexes.
-pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Verdicts {
-    let mut verdicts = Verdicts::default();
+pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>) -> FailureEffects {
+    let mut verdicts = FailureEffects::default();
     let mut scopes: BTreeMap<(usize, usize), Vec<Failure>> = BTreeMap::new();
     for ((name, id), failures) in &state.failures {
         let node = rm.hosts.iter().position(|host| host.id == *id);
@@ -60,10 +60,10 @@ pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Ve
 }
 
 /// Returns the resources that their failures have stopped on all nodes until an administrator intervenes.
-pub fn switched_off(rm: &Rm, state: &State) -> Vec<usize> {
+pub fn switched_off(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = judge(rm, state, &index).bans.into_iter();
-    bans.filter(|(_, _, why)| *why == Why::SwitchedOff).map(|(resource, ..)| resource).collect()
+    bans.filter(|(_, _, why)| *why == PlacementReason::SwitchedOff).map(|(resource, ..)| resource).collect()
 }
 
 /// A resource that its past failures keep from running.
@@ -76,16 +76,16 @@ pub struct Ban {
 }
 
 /// Returns the bans that last until a cleanup, a `failure-timeout` or the node's next join.
-pub fn bans(rm: &Rm, state: &State) -> Vec<Ban> {
+pub fn bans(rm: &Rm, state: &PlannerState) -> Vec<Ban> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
-    let Verdicts { bans, standby, .. } = judge(rm, state, &index);
-    let host = |nodes: Nodes| (nodes != ALL).then(|| nodes.trailing_zeros() as usize);
+    let FailureEffects { bans, standby, .. } = judge(rm, state, &index);
+    let host = |nodes: NodeMask| (nodes != ALL_NODES).then(|| nodes.trailing_zeros() as usize);
     let bans = bans.into_iter().map(|(resource, nodes, _)| Ban { resource, host: host(nodes) });
     bans.chain(standby.into_iter().map(|(host, resource)| Ban { resource, host: Some(host) })).collect()
 }
 
 /// Whether the last of `failures` needs more restarts than `restarts` allows.
-fn is_one_too_many(failures: &[Failure], restarts: Restarts) -> bool {
+fn is_one_too_many(failures: &[Failure], restarts: RestartLimit) -> bool {
     let Some((last, max)) = failures.last().zip(restarts.max) else { return false };
     let counts = |failure: &&Failure| {
         failure.forgiven == last.forgiven
@@ -94,7 +94,7 @@ fn is_one_too_many(failures: &[Failure], restarts: Restarts) -> bool {
     failures.iter().rev().take_while(counts).nth(max).is_some()
 }
 
-impl Verdicts {
+impl FailureEffects {
     fn primitive(&mut self, rm: &Rm, index: usize, node: usize, mut failures: &[Failure], now_ms: u64) {
         let resource = &rm.resources[index];
         if let Some((timeout, last)) = resource.meta.failure_timeout_ms.zip(failures.last()) {
@@ -109,7 +109,7 @@ impl Verdicts {
         }
         let answer = |failure: &Failure| resource.on_fail(failure.operation, failure.role);
         if failures.iter().any(|failure| answer(failure) == OnFail::Stop) {
-            self.bans.push((index, ALL, Why::SwitchedOff));
+            self.bans.push((index, ALL_NODES, PlacementReason::SwitchedOff));
         }
         let counted =
             || failures.iter().filter(|failure| !failure.forgiven && answer(failure) != OnFail::Ignore);
@@ -117,14 +117,14 @@ impl Verdicts {
             self.standby.push((node, index));
         }
         if counted().any(|failure| failure.severity == Severity::Fatal) {
-            self.bans.push((index, ALL, Why::NotConfigured));
+            self.bans.push((index, ALL_NODES, PlacementReason::NotConfigured));
         } else if counted().any(|failure| failure.severity == Severity::Hard) {
-            self.bans.push((index, only(node), Why::Unfit));
+            self.bans.push((index, only(node), PlacementReason::Unfit));
         } else if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start)
         {
-            self.bans.push((index, only(node), Why::StartFailed));
+            self.bans.push((index, only(node), PlacementReason::StartFailed));
         } else if resource.meta.threshold.is_some_and(|threshold| counted().count() >= threshold) {
-            self.bans.push((index, only(node), Why::Threshold { failures: counted().count() }));
+            self.bans.push((index, only(node), PlacementReason::Threshold { failures: counted().count() }));
         }
     }
 
@@ -139,7 +139,7 @@ impl Verdicts {
         let bad: Vec<usize> = (0..failures.len()).filter(is_too_bad).collect();
         if !subtree.critical {
             if bad.iter().any(|&at| !failures[at].forgiven) {
-                self.bans.push((resource, only(node), Why::GivenUp));
+                self.bans.push((resource, only(node), PlacementReason::GivenUp));
             }
             return Vec::new();
         }
@@ -152,7 +152,7 @@ impl Verdicts {
     fn tree(&mut self, rm: &Rm, root: usize, node: usize, failures: &[Failure]) {
         let Some((tree, last)) = rm.service_of(root).tree.zip(failures.last()) else { return };
         if failures.iter().any(|failure| failure.operation == Operation::Start && !failure.forgiven) {
-            self.bans.push((root, only(node), Why::StartFailed));
+            self.bans.push((root, only(node), PlacementReason::StartFailed));
         }
         let used_up = is_one_too_many(failures, tree.restarts);
         let (leaves, ends) = match tree.recovery {
@@ -162,7 +162,7 @@ impl Verdicts {
             Recovery::Disable => (false, last.operation != Operation::Start),
         };
         if ends {
-            self.bans.push((root, ALL, Why::SwitchedOff));
+            self.bans.push((root, ALL_NODES, PlacementReason::SwitchedOff));
         }
         if leaves && !last.forgiven {
             self.shunned.insert((rm.resources[root].service, node), last.at_ms);

@@ -9,22 +9,22 @@ use std::ops::Range;
 use ha_conf::rm::Operation::{self, Demote, Promote, Start, Stop};
 use ha_conf::rm::{OrderKind, Rm, Role, Score, Sequence, Service};
 
-use crate::decide::{Decision, decide};
-use crate::facts::Facts;
-use crate::seats::{ALL, Fault, Nodes, Seat, beside, has, only};
-use crate::{Action, Instance, Plan, Presence, State, Step};
+use crate::converge::{PlacementDecision, decide};
+use crate::facts::PlacementFacts;
+use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, beside, has, only};
+use crate::{Action, Instance, NodePresence, Plan, PlannerState, Step};
 
-const DOWN: &[Operation] = &[Demote, Stop];
+const DOWNWARD_OPERATIONS: &[Operation] = &[Demote, Stop];
 
 /// Computes the plan for `state`.
-pub fn plan(rm: &Rm, state: &State) -> Plan {
-    let facts = Facts::of(rm, state);
+pub fn plan(rm: &Rm, state: &PlannerState) -> Plan {
+    let facts = PlacementFacts::of(rm, state);
     graph(&facts, &decide(&facts, None))
 }
 
 /// One of a resource's steps.
 #[derive(Clone, Copy)]
-struct Mark {
+struct ResourceStep {
     operation: Operation,
     /// The node and the instance number.
     place: (usize, usize),
@@ -35,10 +35,10 @@ struct Graph<'a> {
     rm: &'a Rm,
     steps: Vec<Step>,
     /// The steps of each resource.
-    marks: Vec<Vec<Mark>>,
+    marks: Vec<Vec<ResourceStep>>,
 }
 
-pub(crate) fn graph(facts: &Facts, decision: &Decision) -> Plan {
+pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Plan {
     let rm = facts.rm;
     let mut graph = Graph { rm, steps: Vec::new(), marks: vec![Vec::new(); rm.resources.len()] };
     let fences: Vec<usize> =
@@ -47,7 +47,7 @@ pub(crate) fn graph(facts: &Facts, decision: &Decision) -> Plan {
         .state
         .nodes
         .iter()
-        .filter(|(node, is)| **is == Presence::Joining && !facts.fences.contains_key(node));
+        .filter(|(node, is)| **is == NodePresence::Joining && !facts.fences.contains_key(node));
     let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
     let first = graph.orphans(facts, &probes);
     for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
@@ -65,8 +65,8 @@ pub(crate) fn graph(facts: &Facts, decision: &Decision) -> Plan {
         }
     }
     let all = 0..rm.resources.len();
-    graph.link(&first, &graph.of(all.clone(), DOWN, ALL));
-    graph.link(&[first, fences].concat(), &graph.of(all, &[Start, Promote], ALL));
+    graph.link(&first, &graph.of(all.clone(), DOWNWARD_OPERATIONS, ALL_NODES));
+    graph.link(&[first, fences].concat(), &graph.of(all, &[Start, Promote], ALL_NODES));
     rm.services.iter().for_each(|service| graph.service(service));
     graph.orders();
     graph.colocations();
@@ -93,19 +93,26 @@ impl Graph<'_> {
     }
 
     /// Adds a step. A lost instance ends with its node's `fence`, and keeps its position in all orders as a barrier.
-    fn mark(&mut self, resource: usize, operation: Operation, seat: &Seat, fence: Option<usize>) {
+    fn mark(&mut self, resource: usize, operation: Operation, seat: &PlacedInstance, fence: Option<usize>) {
         let (name, node) = (&self.rm.resources[resource].name, self.rm.hosts[seat.node].id);
         let action = match fence {
             Some(_) => Action::Barrier,
             None => Action::Agent(operation, Instance { resource: name.clone(), number: seat.number, node }),
         };
         let step = self.add(action, fence.into_iter().collect());
-        self.marks[resource].push(Mark { operation, place: seat.place(), step });
+        self.marks[resource].push(ResourceStep { operation, place: seat.place(), step });
     }
 
-    fn down(&mut self, resource: usize, seat: &Seat, wanted: Option<&Seat>, fence: Option<usize>) {
+    fn down(
+        &mut self,
+        resource: usize,
+        seat: &PlacedInstance,
+        wanted: Option<&PlacedInstance>,
+        fence: Option<usize>,
+    ) {
         let is_kept = |role| wanted.is_some_and(|wanted| wanted.is_kept(role));
-        if seat.role == Role::Promoted && !is_kept(Role::Promoted) && seat.fault != Some(Fault::Stuck) {
+        if seat.role == Role::Promoted && !is_kept(Role::Promoted) && seat.fault != Some(InstanceFault::Stuck)
+        {
             self.mark(resource, Demote, seat, fence);
         }
         if !is_kept(Role::Started) {
@@ -114,7 +121,7 @@ impl Graph<'_> {
     }
 
     /// Stops the orphans after the `probes`, one at a time on each node. Returns the steps that all others wait for.
-    fn orphans(&mut self, facts: &Facts, probes: &[usize]) -> Vec<usize> {
+    fn orphans(&mut self, facts: &PlacementFacts, probes: &[usize]) -> Vec<usize> {
         let mut orphans = facts.orphans.clone();
         orphans.sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
         let mut ends = probes.to_vec();
@@ -122,7 +129,7 @@ impl Graph<'_> {
             let mut after = probes.to_vec();
             for (instance, run) in on_node {
                 let is_promoted = run.role == Role::Promoted && !matches!(run.failed, Some((Demote, _)));
-                for &operation in if is_promoted { DOWN } else { &[Stop] } {
+                for &operation in if is_promoted { DOWNWARD_OPERATIONS } else { &[Stop] } {
                     after = vec![self.add(Action::Agent(operation, (*instance).clone()), after)];
                 }
             }
@@ -132,7 +139,7 @@ impl Graph<'_> {
     }
 
     /// Returns the steps of `resources` on `nodes` that perform one of `operations`.
-    fn of(&self, resources: Range<usize>, operations: &[Operation], nodes: Nodes) -> Vec<usize> {
+    fn of(&self, resources: Range<usize>, operations: &[Operation], nodes: NodeMask) -> Vec<usize> {
         let marks = self.marks[resources].iter().flatten();
         marks
             .filter(|mark| operations.contains(&mark.operation) && has(nodes, mark.place.0))
@@ -168,7 +175,7 @@ impl Graph<'_> {
             earlier = steps;
             places.sort_unstable_by_key(|&(node, number)| (number, node));
             places.dedup();
-            if DOWN.contains(&operation) {
+            if DOWNWARD_OPERATIONS.contains(&operation) {
                 places.reverse();
             }
             let mut before = Vec::new();
@@ -194,7 +201,7 @@ impl Graph<'_> {
                 let mark = self.marks[*resource]
                     .iter()
                     .find(|mark| (mark.operation, mark.place) == (operation, place));
-                let Some(&Mark { step, .. }) = mark else { return before };
+                let Some(&ResourceStep { step, .. }) = mark else { return before };
                 self.steps[step].after.extend(before);
                 vec![step]
             }
@@ -212,8 +219,8 @@ impl Graph<'_> {
     }
 
     /// Returns one set per node if `is_local`, or else a single set of all nodes.
-    fn scopes(&self, is_local: bool) -> Vec<Nodes> {
-        if is_local { (0..self.rm.hosts.len()).map(only).collect() } else { vec![ALL] }
+    fn scopes(&self, is_local: bool) -> Vec<NodeMask> {
+        if is_local { (0..self.rm.hosts.len()).map(only).collect() } else { vec![ALL_NODES] }
     }
 
     fn orders(&mut self) {
@@ -226,8 +233,8 @@ impl Graph<'_> {
                     self.link(&then(self, down(order.then_role)), &first(self, down(order.first_role)));
                 }
                 if order.kind == OrderKind::Serialize {
-                    self.link(&then(self, DOWN), &first(self, up(order.first_role)));
-                    self.link(&first(self, DOWN), &then(self, up(order.then_role)));
+                    self.link(&then(self, DOWNWARD_OPERATIONS), &first(self, up(order.first_role)));
+                    self.link(&first(self, DOWNWARD_OPERATIONS), &then(self, up(order.then_role)));
                 }
             }
         }
@@ -245,10 +252,13 @@ impl Graph<'_> {
             let (one, other) = (c.resource..c.resource + 1, c.with..c.with + 1);
             for nodes in self.scopes(c.score == Score::NEVER) {
                 self.link(
-                    &self.of(one.clone(), DOWN, nodes),
+                    &self.of(one.clone(), DOWNWARD_OPERATIONS, nodes),
                     &self.of(other.clone(), up(c.with_role), nodes),
                 );
-                self.link(&self.of(other.clone(), DOWN, nodes), &self.of(one.clone(), up(c.role), nodes));
+                self.link(
+                    &self.of(other.clone(), DOWNWARD_OPERATIONS, nodes),
+                    &self.of(one.clone(), up(c.role), nodes),
+                );
             }
         }
     }

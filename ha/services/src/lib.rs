@@ -1,4 +1,4 @@
-//! Decides where services run and how they get there: a function from the configuration ([`ha_conf::rm`]) and a [`State`] to a
+//! Decides where services run and how they get there: a function from the configuration ([`ha_conf::rm`]) and a [`PlannerState`] to a
 //! [`Plan`].
 //!
 //! ```text
@@ -21,23 +21,25 @@
 //! A plan assumes that no action is in flight. If one of its steps fails, or the state changes in any other way, the rest of the
 //! plan is invalid.
 
-mod decide;
+mod colocate;
+mod converge;
 mod explain;
 mod facts;
 mod failures;
-mod gather;
 mod graph;
-mod hold;
-mod place;
+mod ordering;
+mod placement;
+mod placement_pass;
 mod plan;
+mod reasons;
 mod scores;
-mod seats;
-mod settle;
 mod state;
-mod why;
+mod untouchable;
 
-pub use explain::{Candidate, Explanation, Spot, Term, explain};
+pub use explain::{Candidate, Explanation, InstanceLocation, ScoreTerm, explain};
 pub use failures::{Ban, bans, switched_off};
 pub use graph::plan;
 pub use plan::{Action, Plan, Step};
-pub use state::{Failure, Flaw, Instance, Move, Presence, Run, Severity, State};
+pub use state::{
+    Failure, Instance, MoveTarget, NodePresence, PlannerState, RunningInstance, Severity, StopReason,
+};

@@ -3,17 +3,17 @@
 use base::NODES_MAX;
 use ha_conf::rm::{Role, Score};
 
-use crate::facts::Facts;
-use crate::seats::{ALL, Nodes, Placement, Seat, has, nodes, only};
-use crate::settle::Bars;
-use crate::why::Why;
+use crate::facts::PlacementFacts;
+use crate::ordering::NodeExclusions;
+use crate::placement::{ALL_NODES, NodeMask, PlacedInstance, Placement, has, nodes, only};
+use crate::reasons::PlacementReason;
 
 /// The score for membership in a failover domain.
-const MEMBER: i64 = 1000;
+const DOMAIN_MEMBER_SCORE: i64 = 1000;
 /// The score for each step of priority from 100 to 1.
-const STEP: i64 = 10;
+const PRIORITY_STEP_SCORE: i64 = 10;
 /// The score for staying under `nofailback`, which equals the largest difference between priorities.
-const NO_FAILBACK: i64 = 100 * STEP;
+const NO_FAILBACK_SCORE: i64 = 100 * PRIORITY_STEP_SCORE;
 
 /// A score for each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,15 +21,15 @@ pub(crate) struct Scores(pub [Score; NODES_MAX]);
 
 /// A part of a score.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
-    pub nodes: Nodes,
+pub(crate) struct ScorePart {
+    pub nodes: NodeMask,
     pub score: Score,
-    pub why: Why,
+    pub why: PlacementReason,
 }
 
-impl Part {
-    pub fn never(nodes: Nodes, why: Why) -> Part {
-        Part { nodes, score: Score::NEVER, why }
+impl ScorePart {
+    pub fn never(nodes: NodeMask, why: PlacementReason) -> ScorePart {
+        ScorePart { nodes, score: Score::NEVER, why }
     }
 }
 
@@ -39,7 +39,7 @@ impl Scores {
         Scores(std::array::from_fn(|node| if node < hosts { Score::ZERO } else { Score::NEVER }))
     }
 
-    pub fn with(mut self, parts: &[Part]) -> Scores {
+    pub fn with(mut self, parts: &[ScorePart]) -> Scores {
         for part in parts {
             for node in (0..NODES_MAX).filter(|&node| has(part.nodes, node)) {
                 self.0[node] = self.0[node] + part.score;
@@ -49,7 +49,7 @@ impl Scores {
     }
 
     /// Returns the nodes whose score allows running there.
-    pub fn open(&self) -> Nodes {
+    pub fn open(&self) -> NodeMask {
         (0..NODES_MAX).filter(|&node| self.0[node] >= Score::ZERO).fold(0, |all, node| all | only(node))
     }
 
@@ -73,19 +73,28 @@ impl Scores {
 }
 
 /// Collects the score parts for running `resource`.
-pub(crate) fn to_run(facts: &Facts, now: &Placement, bars: &Bars, resource: usize, parts: &mut Vec<Part>) {
+pub(crate) fn to_run(
+    facts: &PlacementFacts,
+    now: &Placement,
+    bars: &NodeExclusions,
+    resource: usize,
+    parts: &mut Vec<ScorePart>,
+) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
-    let home = nodes(&now[resource], Role::Started, Seat::is_at_home);
+    let home = nodes(&now[resource], Role::Started, PlacedInstance::is_at_home);
     parts.extend(
-        facts.closed.iter().enumerate().filter_map(|(node, why)| Some(Part::never(only(node), (*why)?))),
+        facts.closed.iter().enumerate().filter_map(|(node, why)| Some(ScorePart::never(only(node), (*why)?))),
     );
-    parts.extend(facts.bans[resource].iter().map(|&(nodes, why)| Part::never(nodes, why)));
+    parts.extend(facts.bans[resource].iter().map(|&(nodes, why)| ScorePart::never(nodes, why)));
     constrained(facts, bars, resource, Role::Started, parts);
     if resource == service.resources.start && service.tree.is_none() && rm.policy.opt_in {
         let locations = service.resources.clone().flat_map(|member| &facts.links.locations[member]);
         let named =
             locations.map(|&index| &rm.locations[index]).filter(|location| location.role == Role::Started);
-        parts.push(Part::never(named.fold(ALL, |rest, location| rest & !only(location.host)), Why::OptIn));
+        parts.push(ScorePart::never(
+            named.fold(ALL_NODES, |rest, location| rest & !only(location.host)),
+            PlacementReason::OptIn,
+        ));
     }
     if let Some(index) =
         service.tree.and_then(|tree| tree.domain).filter(|_| resource == service.resources.start)
@@ -93,53 +102,72 @@ pub(crate) fn to_run(facts: &Facts, now: &Placement, bars: &Bars, resource: usiz
         let (domain, mut members) = (&rm.domains[index], 0);
         for &(node, priority) in &domain.members {
             let priority = priority.filter(|_| domain.ordered);
-            let score = Score::new(MEMBER + priority.map_or(0, |p| STEP * (101 - i64::from(p))));
-            parts.push(Part { nodes: only(node), score, why: Why::Member { domain: index, priority } });
+            let score = Score::new(
+                DOMAIN_MEMBER_SCORE + priority.map_or(0, |p| PRIORITY_STEP_SCORE * (101 - i64::from(p))),
+            );
+            parts.push(ScorePart {
+                nodes: only(node),
+                score,
+                why: PlacementReason::Member { domain: index, priority },
+            });
             members |= only(node);
         }
         if domain.restricted {
-            parts.push(Part::never(ALL & !members, Why::Restricted(index)));
+            parts.push(ScorePart::never(ALL_NODES & !members, PlacementReason::Restricted(index)));
         }
         if domain.ordered && domain.nofailback {
-            parts.push(Part {
+            parts.push(ScorePart {
                 nodes: home & members,
-                score: Score::new(NO_FAILBACK),
-                why: Why::NoFailback(index),
+                score: Score::new(NO_FAILBACK_SCORE),
+                why: PlacementReason::NoFailback(index),
             });
         }
     }
-    parts.push(Part { nodes: home, score: rm.resources[resource].meta.stickiness, why: Why::Stickiness });
+    parts.push(ScorePart {
+        nodes: home,
+        score: rm.resources[resource].meta.stickiness,
+        why: PlacementReason::Stickiness,
+    });
 }
 
 /// Collects the score parts for promoting the service whose first resource is `resource`.
-pub(crate) fn to_promote(facts: &Facts, bars: &Bars, resource: usize, parts: &mut Vec<Part>) {
+pub(crate) fn to_promote(
+    facts: &PlacementFacts,
+    bars: &NodeExclusions,
+    resource: usize,
+    parts: &mut Vec<ScorePart>,
+) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
     for (node, host) in rm.hosts.iter().enumerate() {
         parts.push(match facts.state.promotion.get(&(service.name.clone(), host.id)) {
-            Some(&score) => Part { nodes: only(node), score, why: Why::Fitness },
-            None => Part::never(only(node), Why::NoFitness),
+            Some(&score) => ScorePart { nodes: only(node), score, why: PlacementReason::Fitness },
+            None => ScorePart::never(only(node), PlacementReason::NoFitness),
         });
     }
     if rm.resources[resource].meta.unpromoted {
-        parts.push(Part::never(ALL, Why::Unpromoted));
+        parts.push(ScorePart::never(ALL_NODES, PlacementReason::Unpromoted));
     }
     if !facts.may_start {
-        parts.push(Part::never(ALL, Why::NoQuorum));
+        parts.push(ScorePart::never(ALL_NODES, PlacementReason::NoQuorum));
     }
     constrained(facts, bars, resource, Role::Promoted, parts);
 }
 
 /// Collects the location constraints of `resource` in `role`.
-pub(crate) fn located(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
+pub(crate) fn located(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<ScorePart>) {
     for &index in &facts.links.locations[resource] {
         let location = &facts.rm.locations[index];
         if location.role == role {
-            parts.push(Part { nodes: only(location.host), score: location.score, why: Why::Location(index) });
+            parts.push(ScorePart {
+                nodes: only(location.host),
+                score: location.score,
+                why: PlacementReason::Location(index),
+            });
         }
     }
 }
 
-fn moved(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
+fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<ScorePart>) {
     let service = facts.rm.service_of(resource);
     let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
     let counts = resource == service.resources.start && is_promotable == (role == Role::Promoted);
@@ -147,28 +175,39 @@ fn moved(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
     // If the service has failed on the destination, moving straight back is better than going through a third node.
     let goal = facts.rm.hosts.iter().position(|host| wish.to == Some(host.id));
     let mut bans = facts.bans[service.resources.clone()].iter().flatten();
-    let has_failed = |why| matches!(why, Why::StartFailed | Why::Unfit | Why::Threshold { .. });
+    let has_failed = |why| {
+        matches!(
+            why,
+            PlacementReason::StartFailed | PlacementReason::Unfit | PlacementReason::Threshold { .. }
+        )
+    };
     if goal.is_some_and(|goal| bans.any(|&(nodes, why)| has(nodes, goal) && has_failed(why))) {
         return;
     }
     for (node, host) in facts.rm.hosts.iter().enumerate() {
         if wish.from.contains(&host.id) {
-            parts.push(Part::never(only(node), Why::MovedFrom));
+            parts.push(ScorePart::never(only(node), PlacementReason::MovedFrom));
         } else if wish.to == Some(host.id) {
-            parts.push(Part { nodes: only(node), score: Score::ALWAYS, why: Why::MovedTo });
+            parts.push(ScorePart { nodes: only(node), score: Score::ALWAYS, why: PlacementReason::MovedTo });
         }
     }
 }
 
-fn constrained(facts: &Facts, bars: &Bars, resource: usize, role: Role, parts: &mut Vec<Part>) {
+fn constrained(
+    facts: &PlacementFacts,
+    bars: &NodeExclusions,
+    resource: usize,
+    role: Role,
+    parts: &mut Vec<ScorePart>,
+) {
     located(facts, resource, role, parts);
     moved(facts, resource, role, parts);
     for &index in
         facts.links.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
     {
-        parts.push(Part::never(bars.by_order[index], Why::Order(index)));
+        parts.push(ScorePart::never(bars.by_order[index], PlacementReason::Order(index)));
     }
     if role == Role::Started {
-        parts.extend(bars.unfit[resource].iter().map(|&(node, why)| Part::never(only(node), why)));
+        parts.extend(bars.unfit[resource].iter().map(|&(node, why)| ScorePart::never(only(node), why)));
     }
 }

@@ -5,25 +5,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
-use ha_conf::rm::{COUNT_MAX, Operation, Rm, Role, Score};
+use ha_conf::rm::{FAIL_COUNT_MAX, Operation, Rm, Role, Score};
 use serde::{Deserialize, Serialize};
 
 use crate::{Action, Plan};
 
 /// The number of failures that are kept per resource and node: one more than the highest configurable limit.
-const FAILURES_MAX: usize = COUNT_MAX + 1;
+const FAILURES_MAX: usize = FAIL_COUNT_MAX + 1;
 
 /// All inputs to a plan other than the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
+pub struct PlannerState {
     /// A monotonic time that all nodes agree on.
     pub now_ms: u64,
     /// Whether these nodes have quorum.
     pub quorate: bool,
     /// The state of each node. A node that is not listed is proven to run nothing.
-    pub nodes: BTreeMap<NodeId, Presence>,
+    pub nodes: BTreeMap<NodeId, NodePresence>,
     /// The instances that are or may be running.
-    pub running: BTreeMap<Instance, Run>,
+    pub running: BTreeMap<Instance, RunningInstance>,
     /// The failures by resource and node, oldest first.
     pub failures: BTreeMap<(String, NodeId), Vec<Failure>>,
     /// The agents' promotion scores by service and node. An instance without a score is not promoted.
@@ -35,7 +35,7 @@ pub struct State {
     /// The services that an administrator has stopped temporarily.
     pub stopped: BTreeSet<String>,
     /// The services that an administrator is moving.
-    pub moves: BTreeMap<String, Move>,
+    pub moves: BTreeMap<String, MoveTarget>,
     /// Whether services are locked, so that nothing starts on a node on which it is not already running.
     pub locked: bool,
     /// Whether services stay put instead of moving only to balance the load, as they do in Pacemaker. Such a move is an outage,
@@ -45,7 +45,7 @@ pub struct State {
 
 /// Where an administrator wants a service, or the promoted role of a promotable clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Move {
+pub struct MoveTarget {
     /// The node to move to, if possible.
     pub to: Option<NodeId>,
     /// The nodes to move away from.
@@ -54,7 +54,7 @@ pub struct Move {
 
 /// A node's state for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Presence {
+pub enum NodePresence {
     /// The node has not reported yet what runs on it.
     Joining,
     /// The node accepts services.
@@ -78,7 +78,7 @@ pub struct Instance {
 
 /// The state of a running instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunningInstance {
     /// The highest role that the instance may have.
     pub role: Role,
     /// The operation that failed, and the instance's role at the time.
@@ -87,12 +87,12 @@ pub struct Run {
     /// are stopped in descending order of it.
     pub serial: u64,
     /// Why the instance cannot stay as it is, although nothing has failed.
-    pub flaw: Option<Flaw>,
+    pub flaw: Option<StopReason>,
 }
 
-/// A reason to restart or stop a healthy instance. See [`Run::flaw`].
+/// A reason to restart or stop a healthy instance. See [`RunningInstance::flaw`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Flaw {
+pub enum StopReason {
     /// The instance was started with different parameters, or an administrator wants it restarted.
     Outdated,
     /// The instance's node was fenced, and the resource was started elsewhere. This instance is stopped, and the other one
@@ -127,36 +127,43 @@ pub struct Failure {
     pub forgiven: bool,
 }
 
-impl State {
+impl PlannerState {
     /// Returns the state of a cluster that has not started anything: all nodes are online, nothing runs, and all instances have
     /// the same promotion score.
-    pub fn empty(rm: &Rm) -> State {
+    pub fn empty(rm: &Rm) -> PlannerState {
         let nodes = || rm.hosts.iter().map(|host| host.id);
         let promotable =
             rm.services.iter().filter(|s| s.clone.is_some_and(|clone| clone.promoted_max.is_some()));
-        State {
+        PlannerState {
             quorate: true,
-            nodes: nodes().map(|node| (node, Presence::Online)).collect(),
+            nodes: nodes().map(|node| (node, NodePresence::Online)).collect(),
             promotion: promotable
                 .flat_map(|s| nodes().map(|node| ((s.name.clone(), node), Score::new(1))))
                 .collect(),
-            ..State::default()
+            ..PlannerState::default()
         }
     }
 
-    /// Records that `action` succeeded. A probe is assumed to have found nothing; see [`State::probed`].
+    /// Records that `action` succeeded. A probe is assumed to have found nothing; see [`PlannerState::probed`].
     pub fn done(&mut self, action: &Action) {
         match action {
             Action::Barrier => {}
             Action::Probe(node) => self.probed(*node, &[]),
             Action::Fence(node) => self.harmless(*node),
             Action::Agent(Operation::Start, instance) => {
-                let run = Run { role: Role::Started, failed: None, serial: self.next_serial(), flaw: None };
+                let run = RunningInstance {
+                    role: Role::Started,
+                    failed: None,
+                    serial: self.next_serial(),
+                    flaw: None,
+                };
                 self.running.insert(instance.clone(), run);
             }
             Action::Agent(Operation::Stop, instance) => drop(self.running.remove(instance)),
             Action::Agent(operation, instance) => match (operation, self.running.get_mut(instance)) {
-                (Operation::Promote, Some(run)) => *run = Run { role: Role::Promoted, failed: None, ..*run },
+                (Operation::Promote, Some(run)) => {
+                    *run = RunningInstance { role: Role::Promoted, failed: None, ..*run }
+                }
                 (Operation::Demote, Some(run)) => run.role = Role::Started,
                 _ => {}
             },
@@ -193,25 +200,25 @@ impl State {
 
     /// Records that `node` has joined or rejoined.
     pub fn joined(&mut self, node: NodeId) {
-        self.nodes.insert(node, Presence::Joining);
+        self.nodes.insert(node, NodePresence::Joining);
         let there = self.failures.iter_mut().filter(|((_, on), _)| *on == node);
         there.flat_map(|(_, failures)| failures).for_each(|failure| failure.forgiven = true);
     }
 
     /// Records that exactly these resources run on `node`, each with its instance number and role.
     pub fn probed(&mut self, node: NodeId, found: &[(String, usize, Role)]) {
-        let Some(presence @ Presence::Joining) = self.nodes.get_mut(&node) else { return };
-        *presence = Presence::Online;
+        let Some(presence @ NodePresence::Joining) = self.nodes.get_mut(&node) else { return };
+        *presence = NodePresence::Online;
         self.running.retain(|instance, _| instance.node != node);
         for (serial, (resource, number, role)) in (self.next_serial()..).zip(found) {
             let instance = Instance { resource: resource.clone(), number: *number, node };
-            self.running.insert(instance, Run { role: *role, failed: None, serial, flaw: None });
+            self.running.insert(instance, RunningInstance { role: *role, failed: None, serial, flaw: None });
         }
     }
 
     /// Records that `node` is lost and not fenced yet.
     pub fn lost(&mut self, node: NodeId) {
-        self.nodes.insert(node, Presence::Lost);
+        self.nodes.insert(node, NodePresence::Lost);
     }
 
     /// Records that `node` is proven to run nothing.
@@ -221,7 +228,7 @@ impl State {
         self.promotion.retain(|(_, on), _| *on != node);
     }
 
-    /// Returns the [`Run::serial`] for the next instance that starts.
+    /// Returns the [`RunningInstance::serial`] for the next instance that starts.
     pub fn next_serial(&self) -> u64 {
         self.running.values().map(|run| run.serial.saturating_add(1)).max().unwrap_or_default()
     }

@@ -2,10 +2,12 @@
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a program that reads how long it ran")]
 
 use base::random::SeededRandom;
-use base::{Epoch, Incarnation, Life, NodeId};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::{Buf, TxBatch};
 use ha_link::ClusterKey;
-use plinth_ha_stream::{Card, Cipher, Meeting, Met, Opener, Sealer, Step, Terms};
+use plinth_ha_stream::{
+    Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, Opener, Sealer, StreamHandshake,
+};
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load.
 fn spent() -> f64 {
@@ -13,23 +15,28 @@ fn spent() -> f64 {
     text.split(' ').next().unwrap().parse().unwrap()
 }
 
-fn terms(own: u32, cipher: Cipher) -> Terms {
-    let life = Life { cluster: "c".into(), node: NodeId(own), incarnation: Incarnation(1), epoch: Epoch(1) };
-    Terms {
+fn terms(own: u32, cipher: Cipher) -> HandshakeParams {
+    let life = NodeIncarnation {
+        cluster: "c".into(),
+        node: NodeId(own),
+        incarnation: Incarnation(1),
+        epoch: Epoch(1),
+    };
+    HandshakeParams {
         key: ClusterKey([1; 32]),
-        own: Card { life, name: own.to_string() },
+        own: NodeIdentity { life, name: own.to_string() },
         peer: (NodeId(3 - own), String::new()),
         ended: None,
         ciphers: vec![cipher],
     }
 }
 
-fn feed(meeting: &mut Meeting, terms: &Terms, mut bytes: &[u8]) -> Step {
+fn feed(meeting: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u8]) -> HandshakeStep {
     loop {
         let (now, rest) = bytes.split_at(meeting.room());
         bytes = rest;
         match meeting.received(terms, &mut SeededRandom::new(2), now) {
-            Step::More => {}
+            HandshakeStep::More => {}
             step => return step,
         }
     }
@@ -38,15 +45,15 @@ fn feed(meeting: &mut Meeting, terms: &Terms, mut bytes: &[u8]) -> Step {
 /// Sets up one direction of a stream.
 fn stream(cipher: Cipher) -> (Sealer, Opener) {
     let (one, other) = (terms(1, cipher), terms(2, cipher));
-    let (mut calling, call) = Meeting::call(&one, &mut SeededRandom::new(1)).unwrap();
-    let mut listening = Meeting::listen();
-    let Step::Send(answer) = feed(&mut listening, &other, &call) else { panic!() };
-    let Step::Met(met) = feed(&mut calling, &one, &answer) else { panic!() };
-    let Met { mut sealer, .. } = *met;
+    let (mut calling, call) = StreamHandshake::call(&one, &mut SeededRandom::new(1)).unwrap();
+    let mut listening = StreamHandshake::listen();
+    let HandshakeStep::Send(answer) = feed(&mut listening, &other, &call) else { panic!() };
+    let HandshakeStep::Met(met) = feed(&mut calling, &one, &answer) else { panic!() };
+    let EstablishedStream { mut sealer, .. } = *met;
     let mut first = packet(1);
     sealer.seal(&mut first).unwrap();
-    let Step::Met(met) = feed(&mut listening, &other, &wire(&first)) else { panic!() };
-    let Met { mut opener, .. } = *met;
+    let HandshakeStep::Met(met) = feed(&mut listening, &other, &wire(&first)) else { panic!() };
+    let EstablishedStream { mut opener, .. } = *met;
     while opener.read(&mut [0; 64]).unwrap() > 0 {}
     (sealer, opener)
 }

@@ -1,21 +1,24 @@
 //! A fuzz target for tests/fuzz: input from a sender without the key, and from a node that has the key but sends garbage.
 
 use base::random::SeededRandom;
-use base::{Epoch, Incarnation, Life, NodeId};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::{Buf, TxBatch};
 use ha_link::ClusterKey;
 
 use crate::records::{Opener, Sealer};
-use crate::{Card, Cipher, Meeting, Met, Step, Terms};
+use crate::{Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, StreamHandshake};
 
-fn card(node: u32) -> Card {
+fn card(node: u32) -> NodeIdentity {
     let (cluster, incarnation, epoch) = ("fuzz".to_owned(), Incarnation(7), Epoch(9));
-    Card { life: Life { cluster, node: NodeId(node), incarnation, epoch }, name: format!("node{node}") }
+    NodeIdentity {
+        life: NodeIncarnation { cluster, node: NodeId(node), incarnation, epoch },
+        name: format!("node{node}"),
+    }
 }
 
 /// Returns the handshake parameters for one of two nodes.
-pub(crate) fn terms(own: u32) -> Terms {
-    Terms {
+pub(crate) fn terms(own: u32) -> HandshakeParams {
+    HandshakeParams {
         key: ClusterKey([3; 32]),
         own: card(own),
         peer: (NodeId(3 - own), format!("node{}", 3 - own)),
@@ -26,43 +29,49 @@ pub(crate) fn terms(own: u32) -> Terms {
 
 /// Feeds `bytes` to a handshake, as much as it accepts each time. Returns the result, and leaves the unused input in `bytes`.
 pub(crate) fn feed(
-    meeting: &mut Meeting,
-    terms: &Terms,
+    meeting: &mut StreamHandshake,
+    terms: &HandshakeParams,
     random: &mut SeededRandom,
     bytes: &mut &[u8],
     piece: usize,
-) -> Step {
+) -> HandshakeStep {
     loop {
         let (now, rest) = bytes.split_at(meeting.room().min(piece.max(1)).min(bytes.len()));
         if now.is_empty() {
-            return Step::More;
+            return HandshakeStep::More;
         }
         *bytes = rest;
         match meeting.received(terms, random, now) {
-            Step::More => {}
+            HandshakeStep::More => {}
             step => return step,
         }
     }
 }
 
 /// Runs a lossless handshake, and returns both ends of the stream.
-pub(crate) fn pair(terms: &[Terms; 2], random: &mut SeededRandom, piece: usize) -> Result<[Met; 2], Step> {
+pub(crate) fn pair(
+    terms: &[HandshakeParams; 2],
+    random: &mut SeededRandom,
+    piece: usize,
+) -> Result<[EstablishedStream; 2], HandshakeStep> {
     let [caller, called] = terms;
-    let mut listening = Meeting::listen();
-    let Some((mut calling, call)) = Meeting::call(caller, random) else { return Err(Step::More) };
+    let mut listening = StreamHandshake::listen();
+    let Some((mut calling, call)) = StreamHandshake::call(caller, random) else {
+        return Err(HandshakeStep::More);
+    };
     let answer = match feed(&mut listening, called, random, &mut &call[..], piece) {
-        Step::Send(answer) => answer,
+        HandshakeStep::Send(answer) => answer,
         step => return Err(step),
     };
     let mut one = match feed(&mut calling, caller, random, &mut &answer[..], piece) {
-        Step::Met(met) => met,
+        HandshakeStep::Met(met) => met,
         step => return Err(step),
     };
     let mut first = TxBatch::default();
     first.put(b"first");
-    one.sealer.seal(&mut first).map_err(|fault| Step::Failed(fault, Vec::new()))?;
+    one.sealer.seal(&mut first).map_err(|fault| HandshakeStep::Failed(fault, Vec::new()))?;
     match feed(&mut listening, called, random, &mut &wire(&first)[..], piece) {
-        Step::Met(mut other) => {
+        HandshakeStep::Met(mut other) => {
             let mut found = [0; 9];
             assert_eq!((other.opener.read(&mut found), &found[..5]), (Ok(5), &b"first"[..]));
             Ok([*one, *other])
@@ -77,7 +86,11 @@ pub(crate) fn wire(batch: &TxBatch) -> Vec<u8> {
 }
 
 /// Reads everything from a stream, at most `piece` bytes at a time.
-pub(crate) fn drain(opener: &mut Opener, mut stream: &[u8], piece: usize) -> Result<Vec<u8>, crate::Fault> {
+pub(crate) fn drain(
+    opener: &mut Opener,
+    mut stream: &[u8],
+    piece: usize,
+) -> Result<Vec<u8>, crate::SecureStreamError> {
     let (mut all, mut to) = (Vec::new(), vec![0; piece.max(1)]);
     loop {
         let mut came = 0;
@@ -103,11 +116,11 @@ pub(crate) fn drain(opener: &mut Opener, mut stream: &[u8], piece: usize) -> Res
 /// Checks that a sender without the key never gets past the first message.
 fn stranger(bytes: &[u8], random: &mut SeededRandom) {
     let terms = terms(1);
-    let mut meetings = vec![Meeting::listen()];
-    meetings.extend(Meeting::call(&terms, random).map(|(meeting, _)| meeting));
+    let mut meetings = vec![StreamHandshake::listen()];
+    meetings.extend(StreamHandshake::call(&terms, random).map(|(meeting, _)| meeting));
     for mut meeting in meetings {
         let step = feed(&mut meeting, &terms, random, &mut &bytes[..], 7);
-        assert!(matches!(step, Step::More | Step::Failed(..)), "{step:?}");
+        assert!(matches!(step, HandshakeStep::More | HandshakeStep::Failed(..)), "{step:?}");
     }
 }
 
@@ -146,6 +159,6 @@ pub fn fuzz(input: &[u8]) {
     match kind % 3 {
         0 => stranger(bytes, &mut random),
         1 => node(bytes, &mut random),
-        _ => crate::meeting::fuzz_words(&terms(1), &terms(2), &mut random, bytes),
+        _ => crate::handshake::fuzz_words(&terms(1), &terms(2), &mut random, bytes),
     }
 }

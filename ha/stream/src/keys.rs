@@ -6,7 +6,7 @@ use aes_gcm::aead::{AeadInOut, KeyInit};
 use chacha20poly1305::ChaCha20Poly1305;
 
 /// The size of a record's authentication tag.
-pub(crate) const CODE: usize = 16;
+pub(crate) const AUTH_TAG_BYTES: usize = 16;
 /// The number of records per key. That is at most 2 GiB, whereas AES-GCM tolerates 64 GiB.
 pub(crate) const KEY_RECORDS_MAX: u64 = if cfg!(test) { 5 } else { 1 << 17 };
 
@@ -53,19 +53,19 @@ impl std::fmt::Display for Cipher {
     }
 }
 
-enum Sealing {
+enum CipherKey {
     ChaCha(Box<ChaCha20Poly1305>),
     Aes(Box<Aes256Gcm>),
 }
 
 /// The cipher state for one direction.
-pub(crate) struct Keys {
-    sealing: Sealing,
+pub(crate) struct DirectionKeys {
+    sealing: CipherKey,
     /// The sequence number of the next record.
     number: u64,
 }
 
-impl std::fmt::Debug for Keys {
+impl std::fmt::Debug for DirectionKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Keys(***, {})", self.number)
     }
@@ -77,20 +77,20 @@ fn nonce(number: u64) -> [u8; 12] {
     nonce
 }
 
-impl Keys {
-    pub fn new(cipher: Cipher, key: &[u8; 32]) -> Keys {
+impl DirectionKeys {
+    pub fn new(cipher: Cipher, key: &[u8; 32]) -> DirectionKeys {
         let sealing = match cipher {
-            Cipher::ChaCha20Poly1305 => Sealing::ChaCha(Box::new(ChaCha20Poly1305::new(key.into()))),
-            Cipher::Aes256Gcm => Sealing::Aes(Box::new(Aes256Gcm::new(key.into()))),
+            Cipher::ChaCha20Poly1305 => CipherKey::ChaCha(Box::new(ChaCha20Poly1305::new(key.into()))),
+            Cipher::Aes256Gcm => CipherKey::Aes(Box::new(Aes256Gcm::new(key.into()))),
         };
-        Keys { sealing, number: 0 }
+        DirectionKeys { sealing, number: 0 }
     }
 
-    fn seal_as(&self, number: u64, head: &[u8], bytes: &mut [u8]) -> Option<[u8; CODE]> {
+    fn seal_as(&self, number: u64, head: &[u8], bytes: &mut [u8]) -> Option<[u8; AUTH_TAG_BYTES]> {
         let nonce = nonce(number);
         let code = match &self.sealing {
-            Sealing::ChaCha(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
-            Sealing::Aes(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
+            CipherKey::ChaCha(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
+            CipherKey::Aes(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
         };
         code.ok().map(Into::into)
     }
@@ -102,10 +102,10 @@ impl Keys {
             let mut key = [0; 32];
             self.seal_as(u64::MAX, &[], &mut key)?;
             let cipher = match self.sealing {
-                Sealing::ChaCha(_) => Cipher::ChaCha20Poly1305,
-                Sealing::Aes(_) => Cipher::Aes256Gcm,
+                CipherKey::ChaCha(_) => Cipher::ChaCha20Poly1305,
+                CipherKey::Aes(_) => Cipher::Aes256Gcm,
             };
-            *self = Keys::new(cipher, &key);
+            *self = DirectionKeys::new(cipher, &key);
         }
         self.number += 1;
         Some(self.number - 1)
@@ -113,19 +113,19 @@ impl Keys {
 
     /// Encrypts the next record in place, and returns its tag. Returns `None` only for input that the cipher rejects, which no
     /// record is.
-    pub fn seal(&mut self, head: &[u8], bytes: &mut [u8]) -> Option<[u8; CODE]> {
+    pub fn seal(&mut self, head: &[u8], bytes: &mut [u8]) -> Option<[u8; AUTH_TAG_BYTES]> {
         let number = self.take_number()?;
         self.seal_as(number, head, bytes)
     }
 
     /// Decrypts the next record, in place or into another buffer. Returns false if it is not the record that the peer encrypted
     /// next.
-    pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, code: &[u8; CODE]) -> bool {
+    pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, code: &[u8; AUTH_TAG_BYTES]) -> bool {
         let Some(number) = self.take_number() else { return false };
         let nonce = nonce(number);
         let opened = match &self.sealing {
-            Sealing::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
-            Sealing::Aes(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
+            CipherKey::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
+            CipherKey::Aes(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
         };
         opened.is_ok()
     }

@@ -25,20 +25,20 @@
 //! | `keys` | ciphers, sequence numbers and rekeying |
 //! | `records` | conversion between bytes and records |
 
-mod card;
-mod fault;
+mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod handshake;
+mod identity;
 mod keys;
-mod meeting;
 mod records;
 #[cfg(test)]
 mod tests;
 
-pub use card::Card;
-pub use fault::Fault;
+pub use error::SecureStreamError;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use handshake::{EstablishedStream, HandshakeParams, HandshakeStep, StreamHandshake, is_sealed};
+pub use identity::NodeIdentity;
 pub use keys::Cipher;
-pub use meeting::{Meeting, Met, Step, Terms, is_sealed};
-pub use records::{LooseOpener, LooseSealer, Opener, RECORD_BYTES_MAX, Sealer};
+pub use records::{Opener, RECORD_BYTES_MAX, Sealer, SendableOpener, SendableSealer};

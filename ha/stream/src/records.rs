@@ -6,22 +6,22 @@
 use aes_gcm::aead::inout::InOutBuf;
 use block::{Buf, RxBatch, Segment, TxBatch};
 
-use crate::Fault;
-use crate::keys::{CODE, Keys};
+use crate::SecureStreamError;
+use crate::keys::{AUTH_TAG_BYTES, DirectionKeys};
 
 /// The maximum plaintext size of a record.
 pub const RECORD_BYTES_MAX: usize = 16 << 10;
 /// The size of a record's header.
-pub(crate) const HEAD: usize = 4;
+pub(crate) const HEADER_BYTES: usize = 4;
 /// The size of the receive buffer. When it is full, at most one record is incomplete and has to be moved.
-const ROOM: usize = 8 * (RECORD_BYTES_MAX + HEAD + CODE);
+const RECEIVE_BUFFER_BYTES: usize = 8 * (RECORD_BYTES_MAX + HEADER_BYTES + AUTH_TAG_BYTES);
 
 /// The record kind for stream data.
 const DATA: u8 = 0;
 /// The record kind that rejects the stream before it starts, and gives the reason.
 pub(crate) const REFUSAL: u8 = 1;
 
-fn head(kind: u8, len: usize) -> [u8; HEAD] {
+fn head(kind: u8, len: usize) -> [u8; HEADER_BYTES] {
     let mut head = (len as u32).to_be_bytes();
     head[0] = kind;
     head
@@ -29,25 +29,25 @@ fn head(kind: u8, len: usize) -> [u8; HEAD] {
 
 /// A [`Sealer`] in a form that can be moved to another thread.
 #[derive(Debug)]
-pub struct LooseSealer(Keys);
+pub struct SendableSealer(DirectionKeys);
 
 /// An [`Opener`] in a form that can be moved to another thread.
 #[derive(Debug)]
-pub struct LooseOpener {
-    keys: Keys,
+pub struct SendableOpener {
+    keys: DirectionKeys,
     /// The decrypted bytes that have not been read. `sealed` holds those that are still encrypted.
     open: Vec<u8>,
     sealed: Vec<u8>,
 }
 
-impl LooseSealer {
+impl SendableSealer {
     /// Converts this back to a sealer for the current thread.
     pub fn settle(self) -> Sealer {
         Sealer::new(self.0)
     }
 }
 
-impl LooseOpener {
+impl SendableOpener {
     /// Converts this back to an opener for the current thread.
     pub fn settle(self) -> Opener {
         let mut opener = Opener::new(self.keys);
@@ -61,19 +61,19 @@ impl LooseOpener {
 /// Encrypts outgoing data.
 #[derive(Debug)]
 pub struct Sealer {
-    keys: Keys,
+    keys: DirectionKeys,
     /// Reused as the next batch.
     spare: TxBatch,
 }
 
 impl Sealer {
-    pub(crate) fn new(keys: Keys) -> Sealer {
+    pub(crate) fn new(keys: DirectionKeys) -> Sealer {
         Sealer { keys, spare: TxBatch::default() }
     }
 
     /// Prepares the sealer for a move to another thread.
-    pub fn loosen(self) -> LooseSealer {
-        LooseSealer(self.keys)
+    pub fn loosen(self) -> SendableSealer {
+        SendableSealer(self.keys)
     }
 
     /// Encrypts a single standalone record.
@@ -81,19 +81,19 @@ impl Sealer {
         let bytes = &bytes[..bytes.len().min(RECORD_BYTES_MAX)];
         let head = head(kind, bytes.len());
         let mut out = [&head, bytes].concat();
-        let code = self.keys.seal(&head, &mut out[HEAD..])?;
+        let code = self.keys.seal(&head, &mut out[HEADER_BYTES..])?;
         out.extend(code);
         Some(out)
     }
 
     /// Converts a whole send batch into records. Its buffers are encrypted in place.
-    pub fn seal(&mut self, batch: &mut TxBatch) -> Result<(), Fault> {
+    pub fn seal(&mut self, batch: &mut TxBatch) -> Result<(), SecureStreamError> {
         let mut sealed = std::mem::take(&mut self.spare);
         sealed.bufs = std::mem::take(&mut batch.bufs);
         for segment in &batch.segments {
             let (Segment::Header { start, len } | Segment::Buf { start, len, .. }) = *segment else {
                 // Only an iSCSI target sends segments that cannot be encrypted in place.
-                return Err(Fault::Changed);
+                return Err(SecureStreamError::Changed);
             };
             let end = (start + len) as usize;
             for at in (start as usize..end).step_by(RECORD_BYTES_MAX) {
@@ -111,7 +111,7 @@ impl Sealer {
                         self.keys.seal(&head, &mut sealed.headers[place..])
                     }
                 };
-                sealed.put(&code.ok_or(Fault::Changed)?);
+                sealed.put(&code.ok_or(SecureStreamError::Changed)?);
             }
         }
         batch.reset();
@@ -122,7 +122,7 @@ impl Sealer {
 
 /// Decrypts incoming data.
 pub struct Opener {
-    keys: Keys,
+    keys: DirectionKeys,
     /// The receive buffer, with data at `start..end`. `None` while the kernel is writing to it.
     buffer: Option<Buf>,
     start: usize,
@@ -140,23 +140,23 @@ impl std::fmt::Debug for Opener {
 }
 
 /// A completely received record.
-struct Whole {
+struct CompleteRecord {
     kind: u8,
-    head: [u8; HEAD],
+    head: [u8; HEADER_BYTES],
     len: usize,
 }
 
 impl Opener {
-    pub(crate) fn new(keys: Keys) -> Opener {
-        Opener { keys, buffer: Some(Buf::zeroed(ROOM)), start: 0, end: 0, open: 0, tail: 0 }
+    pub(crate) fn new(keys: DirectionKeys) -> Opener {
+        Opener { keys, buffer: Some(Buf::zeroed(RECEIVE_BUFFER_BYTES)), start: 0, end: 0, open: 0, tail: 0 }
     }
 
     /// Prepares the opener for a move to another thread.
-    pub fn loosen(self) -> LooseOpener {
+    pub fn loosen(self) -> SendableOpener {
         let there = self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end));
         let (open, rest) = there.unwrap_or_default().split_at(self.open);
         let sealed = rest.get(self.tail..).unwrap_or_default();
-        LooseOpener { open: open.to_vec(), sealed: sealed.to_vec(), keys: self.keys }
+        SendableOpener { open: open.to_vec(), sealed: sealed.to_vec(), keys: self.keys }
     }
 
     /// Lends out the buffer for the next receive, until [`Opener::filled`] returns it. Returns `None` if there is data to read,
@@ -171,7 +171,7 @@ impl Opener {
             (self.start, self.end) = (0, self.end - self.start);
         }
         let mut staging = self.buffer.take()?;
-        staging.narrow(self.end..ROOM);
+        staging.narrow(self.end..RECEIVE_BUFFER_BYTES);
         Some(RxBatch { direct: None, staging })
     }
 
@@ -192,35 +192,39 @@ impl Opener {
         }
     }
 
-    fn whole(&self) -> Result<Option<Whole>, Fault> {
+    fn whole(&self) -> Result<Option<CompleteRecord>, SecureStreamError> {
         let there = self.buffer.as_ref().map_or(&[][..], |buffer| &buffer[self.start..self.end]);
-        let Some((&head, rest)) = there.split_first_chunk::<HEAD>() else { return Ok(None) };
+        let Some((&head, rest)) = there.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let len = record_bytes(head)?;
-        Ok((rest.len() >= len + CODE).then_some(Whole { kind: head[0], head, len }))
+        Ok((rest.len() >= len + AUTH_TAG_BYTES).then_some(CompleteRecord { kind: head[0], head, len }))
     }
 
     /// Decrypts a record in place, and returns its plaintext.
-    fn open_here(&mut self, whole: &Whole) -> Result<&[u8], Fault> {
-        let buffer = self.buffer.as_mut().ok_or(Fault::Changed)?;
-        let (bytes, rest) = buffer[self.start + HEAD..self.end].split_at_mut(whole.len);
-        let code = rest.first_chunk().ok_or(Fault::Changed)?;
-        if self.keys.open(&whole.head, (&mut *bytes).into(), code) { Ok(bytes) } else { Err(Fault::Changed) }
+    fn open_here(&mut self, whole: &CompleteRecord) -> Result<&[u8], SecureStreamError> {
+        let buffer = self.buffer.as_mut().ok_or(SecureStreamError::Changed)?;
+        let (bytes, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at_mut(whole.len);
+        let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
+        if self.keys.open(&whole.head, (&mut *bytes).into(), code) {
+            Ok(bytes)
+        } else {
+            Err(SecureStreamError::Changed)
+        }
     }
 
     /// Makes a record that was decrypted in place available for reading. Kinds other than data belong to a later version, and are
     /// skipped.
-    fn keep(&mut self, whole: &Whole) {
+    fn keep(&mut self, whole: &CompleteRecord) {
         if whole.kind == DATA && whole.len > 0 {
-            self.start += HEAD;
-            (self.open, self.tail) = (whole.len, CODE);
+            self.start += HEADER_BYTES;
+            (self.open, self.tail) = (whole.len, AUTH_TAG_BYTES);
         } else {
-            self.start += HEAD + whole.len + CODE;
+            self.start += HEADER_BYTES + whole.len + AUTH_TAG_BYTES;
         }
     }
 
     /// Decrypts the first record, which proves that the peer is live. Returns the reason if the record is a refusal.
-    pub(crate) fn prove(&mut self) -> Result<Option<Vec<u8>>, Fault> {
-        let whole = self.whole()?.ok_or(Fault::Changed)?;
+    pub(crate) fn prove(&mut self) -> Result<Option<Vec<u8>>, SecureStreamError> {
+        let whole = self.whole()?.ok_or(SecureStreamError::Changed)?;
         let bytes = self.open_here(&whole)?;
         if whole.kind == REFUSAL {
             return Ok(Some(bytes.to_vec()));
@@ -230,14 +234,14 @@ impl Opener {
     }
 
     /// Reads the stream's next bytes, from at most one record and as many as fit. Returns 0 if none are available.
-    pub fn read(&mut self, to: &mut [u8]) -> Result<usize, Fault> {
+    pub fn read(&mut self, to: &mut [u8]) -> Result<usize, SecureStreamError> {
         loop {
             if to.is_empty() {
                 return Ok(0);
             }
             if self.open > 0 {
                 let count = self.open.min(to.len());
-                let buffer = self.buffer.as_ref().ok_or(Fault::Changed)?;
+                let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
                 to[..count].copy_from_slice(&buffer[self.start..self.start + count]);
                 self.open -= count;
                 self.start += count;
@@ -252,21 +256,21 @@ impl Opener {
                 self.keep(&whole);
                 continue;
             }
-            let buffer = self.buffer.as_ref().ok_or(Fault::Changed)?;
-            let (sealed, rest) = buffer[self.start + HEAD..self.end].split_at(whole.len);
-            let code = rest.first_chunk().ok_or(Fault::Changed)?;
-            let way = InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| Fault::Changed)?;
+            let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
+            let (sealed, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at(whole.len);
+            let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
+            let way = InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| SecureStreamError::Changed)?;
             if !self.keys.open(&whole.head, way, code) {
-                return Err(Fault::Changed);
+                return Err(SecureStreamError::Changed);
             }
-            self.start += HEAD + whole.len + CODE;
+            self.start += HEADER_BYTES + whole.len + AUTH_TAG_BYTES;
             return Ok(whole.len);
         }
     }
 }
 
 /// Returns a record's length from its header.
-pub(crate) fn record_bytes([_, l0, l1, l2]: [u8; HEAD]) -> Result<usize, Fault> {
+pub(crate) fn record_bytes([_, l0, l1, l2]: [u8; HEADER_BYTES]) -> Result<usize, SecureStreamError> {
     let len = u32::from_be_bytes([0, l0, l1, l2]) as usize;
-    if len <= RECORD_BYTES_MAX { Ok(len) } else { Err(Fault::Changed) }
+    if len <= RECORD_BYTES_MAX { Ok(len) } else { Err(SecureStreamError::Changed) }
 }

@@ -5,13 +5,16 @@ use ha_link::ClusterKey;
 use proptest::prelude::*;
 
 use crate::fuzz::{drain, feed, pair, terms, wire};
-use crate::{Cipher, Fault, Meeting, Met, RECORD_BYTES_MAX, Step, Terms};
+use crate::{
+    Cipher, EstablishedStream, HandshakeParams, HandshakeStep, RECORD_BYTES_MAX, SecureStreamError,
+    StreamHandshake,
+};
 
 fn random() -> SeededRandom {
     SeededRandom::new(5)
 }
 
-fn both() -> [Terms; 2] {
+fn both() -> [HandshakeParams; 2] {
     [terms(1), terms(2)]
 }
 
@@ -61,7 +64,7 @@ proptest! {
             prop_assert_eq!(batch.total, stream.len());
             if n == 1 {
                 // Simulate moving both ends to other threads.
-                ends = ends.map(|end| Met {
+                ends = ends.map(|end| EstablishedStream {
                     sealer: end.sealer.loosen().settle(),
                     opener: end.opener.loosen().settle(),
                     ..end
@@ -92,31 +95,35 @@ proptest! {
         }
         // Pad the stream, because a corrupted length makes the reader wait for more data.
         let padded = [stream, vec![0; RECORD_BYTES_MAX * 2]].concat();
-        prop_assert_eq!(drain(&mut other.opener, &padded, 1 << 20), Err(Fault::Changed));
+        prop_assert_eq!(drain(&mut other.opener, &padded, 1 << 20), Err(SecureStreamError::Changed));
     }
 }
 
 /// Runs a failing handshake after `change` has altered the terms, of which the first are the caller's. Returns the caller's and
 /// the listener's errors.
-fn fault(change: impl FnOnce(&mut [Terms; 2])) -> (String, String) {
+fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
     let (mut terms, mut random) = (both(), random());
     change(&mut terms);
-    let mut listening = Meeting::listen();
-    let (mut calling, call) = Meeting::call(&terms[0], &mut random).unwrap();
+    let mut listening = StreamHandshake::listen();
+    let (mut calling, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     match feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000) {
-        Step::Failed(there, last) => match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
-            Step::Failed(here, _) => (here.to_string(), there.to_string()),
-            step => panic!("{step:?}"),
-        },
-        Step::Send(answer) => match feed(&mut calling, &terms[0], &mut random, &mut &answer[..], 1000) {
-            Step::Failed(here, last) => {
-                match feed(&mut listening, &terms[1], &mut random, &mut &last[..], 1000) {
-                    Step::Failed(there, _) => (here.to_string(), there.to_string()),
-                    step => panic!("{step:?}"),
-                }
+        HandshakeStep::Failed(there, last) => {
+            match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
+                HandshakeStep::Failed(here, _) => (here.to_string(), there.to_string()),
+                step => panic!("{step:?}"),
             }
-            step => panic!("{step:?}"),
-        },
+        }
+        HandshakeStep::Send(answer) => {
+            match feed(&mut calling, &terms[0], &mut random, &mut &answer[..], 1000) {
+                HandshakeStep::Failed(here, last) => {
+                    match feed(&mut listening, &terms[1], &mut random, &mut &last[..], 1000) {
+                        HandshakeStep::Failed(there, _) => (here.to_string(), there.to_string()),
+                        step => panic!("{step:?}"),
+                    }
+                }
+                step => panic!("{step:?}"),
+            }
+        }
         step => panic!("{step:?}"),
     }
 }
@@ -146,33 +153,35 @@ fn both_ends_say_why_they_do_not_meet() {
 #[test]
 fn who_was_recorded_is_not_taken_for_there() {
     let (terms, mut random) = (both(), random());
-    let (_, call) = Meeting::call(&terms[0], &mut random).unwrap();
-    let mut listening = Meeting::listen();
+    let (_, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
+    let mut listening = StreamHandshake::listen();
     let step = feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000);
-    assert!(matches!(step, Step::Send(_)), "the key is right: {step:?}");
+    assert!(matches!(step, HandshakeStep::Send(_)), "the key is right: {step:?}");
     let step = feed(&mut listening, &terms[1], &mut random, &mut &[0; 40][..], 1000);
-    assert!(matches!(step, Step::Failed(Fault::Changed, _)), "{step:?}");
+    assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Changed, _)), "{step:?}");
 }
 
 #[test]
 fn a_plain_drbd_is_known_by_its_first_packet() {
     let hello = [0x83, 0x74, 0x02, 0x67, 0xff, 0xf2, 0, 0];
-    let Step::Failed(fault, last) = Meeting::listen().received(&terms(1), &mut random(), &hello) else {
+    let HandshakeStep::Failed(fault, last) =
+        StreamHandshake::listen().received(&terms(1), &mut random(), &hello)
+    else {
         panic!()
     };
-    assert!(matches!(fault, Fault::Plain(_)) && crate::is_sealed(&last), "{fault}");
+    assert!(matches!(fault, SecureStreamError::Plain(_)) && crate::is_sealed(&last), "{fault}");
     assert!(!crate::is_sealed(&hello));
 }
 
 #[test]
 fn a_later_version_is_told_which_one_is_spoken_here() {
     let (mut random, terms) = (random(), both());
-    let (mut calling, mut call) = Meeting::call(&terms[0], &mut random).unwrap();
+    let (mut calling, mut call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     call[4] = 9;
-    let step = feed(&mut Meeting::listen(), &terms[1], &mut random, &mut &call[..], 1000);
-    let Step::Failed(Fault::Version(_, 9), last) = step else { panic!("{step:?}") };
+    let step = feed(&mut StreamHandshake::listen(), &terms[1], &mut random, &mut &call[..], 1000);
+    let HandshakeStep::Failed(SecureStreamError::Version(_, 9), last) = step else { panic!("{step:?}") };
     let step = feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000);
-    assert!(matches!(step, Step::Failed(Fault::Version(_, 1), _)), "{step:?}");
+    assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Version(_, 1), _)), "{step:?}");
 }
 
 #[test]

@@ -22,23 +22,23 @@ use snow::{HandshakeState, TransportState};
 const MAGIC: &[u8; 4] = b"PLW1";
 const PROLOGUE: &[u8] = b"plinth witness 1 ";
 /// The size of a Noise handshake message: an ephemeral key and a tag.
-const NOISE: usize = 48;
+const NOISE_MESSAGE_BYTES: usize = 48;
 /// The size of an encrypted frame's authentication tag.
-const CODE: usize = 16;
+const TAG_BYTES: usize = 16;
 /// The maximum length of a cluster name.
 pub const NAME_BYTES_MAX: usize = 15;
 /// The maximum size of the first frame.
-const FIRST_BYTES_MAX: usize = MAGIC.len() + NAME_BYTES_MAX + NOISE;
+const FIRST_FRAME_BYTES_MAX: usize = MAGIC.len() + NAME_BYTES_MAX + NOISE_MESSAGE_BYTES;
 /// The maximum size of a request or reply.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024;
 
 /// Cluster keys by cluster name.
-pub type Keys = BTreeMap<String, ClusterKey>;
+pub type ClusterKeys = BTreeMap<String, ClusterKey>;
 
 /// Why one end closes the connection.
 #[expect(missing_docs, reason = "each variant says it in its text")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum ChannelError {
     #[error("a frame of {0} bytes, and {1} is the most")]
     TooLong(usize, usize),
     #[error("it speaks no version of this protocol that is known here")]
@@ -55,23 +55,23 @@ pub enum Fault {
     Refused,
 }
 
-impl Fault {
+impl ChannelError {
     /// Returns the code that is sent to the peer. It is unauthenticated, so it may only be used for an error message.
     fn code(&self) -> Option<u8> {
         match self {
-            Fault::Foreign => Some(1),
-            Fault::UnknownCluster(_) => Some(2),
-            Fault::WrongKey(_) => Some(3),
+            ChannelError::Foreign => Some(1),
+            ChannelError::UnknownCluster(_) => Some(2),
+            ChannelError::WrongKey(_) => Some(3),
             _ => None,
         }
     }
 
-    fn of_code(code: u8, cluster: &str) -> Fault {
+    fn of_code(code: u8, cluster: &str) -> ChannelError {
         match code {
-            1 => Fault::Foreign,
-            2 => Fault::UnknownCluster(cluster.to_owned()),
-            3 => Fault::WrongKey(cluster.to_owned()),
-            _ => Fault::Refused,
+            1 => ChannelError::Foreign,
+            2 => ChannelError::UnknownCluster(cluster.to_owned()),
+            3 => ChannelError::WrongKey(cluster.to_owned()),
+            _ => ChannelError::Refused,
         }
     }
 
@@ -89,9 +89,9 @@ fn frame(body: &[u8]) -> Vec<u8> {
 
 /// Buffers received bytes and splits them into frames.
 #[derive(Debug, Default)]
-pub struct Frames(Vec<u8>);
+pub struct FrameBuffer(Vec<u8>);
 
-impl Frames {
+impl FrameBuffer {
     /// Appends received bytes.
     pub fn put(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
@@ -103,11 +103,11 @@ impl Frames {
     }
 
     /// Returns the next complete frame. An oversized frame is an error as soon as its length is known.
-    pub fn next(&mut self, max: usize) -> Result<Option<Vec<u8>>, Fault> {
+    pub fn next(&mut self, max: usize) -> Result<Option<Vec<u8>>, ChannelError> {
         let Some((length, rest)) = self.0.split_first_chunk::<2>() else { return Ok(None) };
         let length = usize::from(u16::from_be_bytes(*length));
         if length > max {
-            return Err(Fault::TooLong(length, max));
+            return Err(ChannelError::TooLong(length, max));
         }
         let Some(body) = rest.get(..length).map(<[u8]>::to_vec) else { return Ok(None) };
         self.0.drain(..2 + length);
@@ -116,34 +116,34 @@ impl Frames {
 }
 
 /// The session keys of one connection.
-pub struct Sealed(TransportState);
+pub struct ChannelCipher(TransportState);
 
-impl std::fmt::Debug for Sealed {
+impl std::fmt::Debug for ChannelCipher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Sealed(***)")
     }
 }
 
-impl Sealed {
-    fn new(noise: HandshakeState) -> Result<Sealed, Fault> {
-        noise.into_transport_mode().map(Sealed).map_err(|_| Fault::Unsealed)
+impl ChannelCipher {
+    fn new(noise: HandshakeState) -> Result<ChannelCipher, ChannelError> {
+        noise.into_transport_mode().map(ChannelCipher).map_err(|_| ChannelError::Unsealed)
     }
 
     /// Encrypts `message` into a frame.
-    pub fn seal(&mut self, message: &[u8]) -> Result<Vec<u8>, Fault> {
+    pub fn seal(&mut self, message: &[u8]) -> Result<Vec<u8>, ChannelError> {
         if message.len() > MESSAGE_BYTES_MAX {
-            return Err(Fault::TooLong(message.len(), MESSAGE_BYTES_MAX));
+            return Err(ChannelError::TooLong(message.len(), MESSAGE_BYTES_MAX));
         }
-        let mut sealed = vec![0; message.len() + CODE];
-        let n = self.0.write_message(message, &mut sealed).map_err(|_| Fault::Unsealed)?;
+        let mut sealed = vec![0; message.len() + TAG_BYTES];
+        let n = self.0.write_message(message, &mut sealed).map_err(|_| ChannelError::Unsealed)?;
         Ok(frame(&sealed[..n]))
     }
 
     /// Decrypts the next frame, if it is complete.
-    pub fn open(&mut self, frames: &mut Frames) -> Result<Option<Vec<u8>>, Fault> {
-        let Some(sealed) = frames.next(MESSAGE_BYTES_MAX + CODE)? else { return Ok(None) };
+    pub fn open(&mut self, frames: &mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError> {
+        let Some(sealed) = frames.next(MESSAGE_BYTES_MAX + TAG_BYTES)? else { return Ok(None) };
         let mut message = vec![0; sealed.len()];
-        let n = self.0.read_message(&sealed, &mut message).map_err(|_| Fault::Unsealed)?;
+        let n = self.0.read_message(&sealed, &mut message).map_err(|_| ChannelError::Unsealed)?;
         message.truncate(n);
         Ok(Some(message))
     }
@@ -154,61 +154,64 @@ fn prologue(cluster: &str) -> Vec<u8> {
 }
 
 /// The client's handshake state until the server has replied.
-pub struct Greeting {
+pub struct ClientHandshake {
     noise: HandshakeState,
     cluster: String,
 }
 
-impl Greeting {
+impl ClientHandshake {
     /// Starts a handshake, and returns the first frame.
     pub fn begin(
         cluster: &str,
         key: &ClusterKey,
         entropy: &mut dyn Entropy,
-    ) -> Result<(Greeting, Vec<u8>), Fault> {
+    ) -> Result<(ClientHandshake, Vec<u8>), ChannelError> {
         if cluster.len() > NAME_BYTES_MAX {
-            return Err(Fault::TooLong(cluster.len(), NAME_BYTES_MAX));
+            return Err(ChannelError::TooLong(cluster.len(), NAME_BYTES_MAX));
         }
-        let mut noise = handshake(key, entropy, &prologue(cluster), true).ok_or(Fault::Unsealed)?;
-        let mut first = [0; NOISE];
-        let n = noise.write_message(&[], &mut first).map_err(|_| Fault::Unsealed)?;
+        let mut noise = handshake(key, entropy, &prologue(cluster), true).ok_or(ChannelError::Unsealed)?;
+        let mut first = [0; NOISE_MESSAGE_BYTES];
+        let n = noise.write_message(&[], &mut first).map_err(|_| ChannelError::Unsealed)?;
         let body = [MAGIC, cluster.as_bytes(), &first[..n]].concat();
-        Ok((Greeting { noise, cluster: cluster.to_owned() }, frame(&body)))
+        Ok((ClientHandshake { noise, cluster: cluster.to_owned() }, frame(&body)))
     }
 
     /// Completes the handshake with the server's reply.
-    pub fn finish(mut self, answer: &[u8]) -> Result<Sealed, Fault> {
+    pub fn finish(mut self, answer: &[u8]) -> Result<ChannelCipher, ChannelError> {
         if let [code] = answer {
-            return Err(Fault::of_code(*code, &self.cluster));
+            return Err(ChannelError::of_code(*code, &self.cluster));
         }
-        let nothing = self.noise.read_message(answer, &mut [0; NOISE]).map_err(|_| Fault::Unsealed)?;
-        if nothing == 0 { Sealed::new(self.noise) } else { Err(Fault::Malformed) }
+        let nothing = self
+            .noise
+            .read_message(answer, &mut [0; NOISE_MESSAGE_BYTES])
+            .map_err(|_| ChannelError::Unsealed)?;
+        if nothing == 0 { ChannelCipher::new(self.noise) } else { Err(ChannelError::Malformed) }
     }
 }
 
 /// Processes an unauthenticated client's first frame on the server. Returns the cluster's name, the session keys and the reply.
 pub fn accept(
     first: &[u8],
-    keys: &Keys,
+    keys: &ClusterKeys,
     entropy: &mut dyn Entropy,
-) -> Result<(String, Sealed, Vec<u8>), Fault> {
-    let body = first.strip_prefix(MAGIC).ok_or(Fault::Foreign)?;
-    let at = body.len().checked_sub(NOISE).ok_or(Fault::Foreign)?;
+) -> Result<(String, ChannelCipher, Vec<u8>), ChannelError> {
+    let body = first.strip_prefix(MAGIC).ok_or(ChannelError::Foreign)?;
+    let at = body.len().checked_sub(NOISE_MESSAGE_BYTES).ok_or(ChannelError::Foreign)?;
     let (name, first) = body.split_at(at);
-    let name = std::str::from_utf8(name).map_err(|_| Fault::Foreign)?;
-    let key = keys.get(name).ok_or_else(|| Fault::UnknownCluster(name.to_owned()))?;
-    let mut noise = handshake(key, entropy, &prologue(name), false).ok_or(Fault::Unsealed)?;
+    let name = std::str::from_utf8(name).map_err(|_| ChannelError::Foreign)?;
+    let key = keys.get(name).ok_or_else(|| ChannelError::UnknownCluster(name.to_owned()))?;
+    let mut noise = handshake(key, entropy, &prologue(name), false).ok_or(ChannelError::Unsealed)?;
     // This verifies the key before any work with ephemeral keys.
-    let read = noise.read_message(first, &mut [0; NOISE]);
-    read.map_err(|_| Fault::WrongKey(name.to_owned()))?;
-    let mut second = [0; NOISE];
-    let n = noise.write_message(&[], &mut second).map_err(|_| Fault::Unsealed)?;
-    Ok((name.to_owned(), Sealed::new(noise)?, frame(&second[..n])))
+    let read = noise.read_message(first, &mut [0; NOISE_MESSAGE_BYTES]);
+    read.map_err(|_| ChannelError::WrongKey(name.to_owned()))?;
+    let mut second = [0; NOISE_MESSAGE_BYTES];
+    let n = noise.write_message(&[], &mut second).map_err(|_| ChannelError::Unsealed)?;
+    Ok((name.to_owned(), ChannelCipher::new(noise)?, frame(&second[..n])))
 }
 
 /// Returns a connection's first frame, if it is complete.
-pub fn first(frames: &mut Frames) -> Result<Option<Vec<u8>>, Fault> {
-    frames.next(FIRST_BYTES_MAX)
+pub fn first(frames: &mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError> {
+    frames.next(FIRST_FRAME_BYTES_MAX)
 }
 
 #[cfg(test)]
@@ -217,28 +220,32 @@ mod tests {
 
     use super::*;
 
-    fn keys() -> Keys {
+    fn keys() -> ClusterKeys {
         BTreeMap::from([("one".into(), ClusterKey([1; 32])), ("two".into(), ClusterKey([2; 32]))])
     }
 
     fn body(frame: &[u8]) -> Vec<u8> {
-        let mut frames = Frames::default();
+        let mut frames = FrameBuffer::default();
         frames.put(frame);
         frames.next(MESSAGE_BYTES_MAX).unwrap().unwrap()
     }
 
     /// Runs a handshake between a server and a client of `cluster` with `key`. Returns both ends and the first frame as it was
     /// sent.
-    fn meet(cluster: &str, key: u8, seed: u64) -> Result<(Sealed, Sealed, Vec<u8>), Fault> {
+    fn meet(
+        cluster: &str,
+        key: u8,
+        seed: u64,
+    ) -> Result<(ChannelCipher, ChannelCipher, Vec<u8>), ChannelError> {
         let mut random = SeededRandom::new(seed);
-        let (greeting, first) = Greeting::begin(cluster, &ClusterKey([key; 32]), &mut random)?;
+        let (greeting, first) = ClientHandshake::begin(cluster, &ClusterKey([key; 32]), &mut random)?;
         let (name, server, second) = accept(&body(&first), &keys(), &mut random)?;
         assert_eq!(name, cluster);
         Ok((greeting.finish(&body(&second))?, server, first))
     }
 
-    fn opened(end: &mut Sealed, frame: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
-        let mut frames = Frames::default();
+    fn opened(end: &mut ChannelCipher, frame: &[u8]) -> Result<Option<Vec<u8>>, ChannelError> {
+        let mut frames = FrameBuffer::default();
         frames.put(frame);
         end.open(&mut frames)
     }
@@ -248,7 +255,7 @@ mod tests {
         let (mut client, mut server, _) = meet("two", 2, 1).unwrap();
         let (a, b) = (client.seal(b"ask").unwrap(), client.seal(b"again").unwrap());
         assert_eq!(opened(&mut server, &a), Ok(Some(b"ask".to_vec())));
-        assert_eq!(opened(&mut server, &a), Err(Fault::Unsealed), "a frame that comes twice");
+        assert_eq!(opened(&mut server, &a), Err(ChannelError::Unsealed), "a frame that comes twice");
         assert_eq!(opened(&mut server, &b), Ok(Some(b"again".to_vec())));
         let answer = server.seal(b"answer").unwrap();
         assert_eq!(opened(&mut client, &answer), Ok(Some(b"answer".to_vec())));
@@ -257,16 +264,16 @@ mod tests {
 
     #[test]
     fn who_has_no_key_or_another_one_is_told_so() {
-        assert_eq!(meet("one", 2, 1).unwrap_err(), Fault::WrongKey("one".into()));
-        assert_eq!(meet("three", 2, 1).unwrap_err(), Fault::UnknownCluster("three".into()));
-        let told = |fault: Fault| {
+        assert_eq!(meet("one", 2, 1).unwrap_err(), ChannelError::WrongKey("one".into()));
+        assert_eq!(meet("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
+        let told = |fault: ChannelError| {
             let (greeting, _) =
-                Greeting::begin("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
+                ClientHandshake::begin("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
             greeting.finish(&body(&fault.farewell().unwrap())).unwrap_err()
         };
-        assert_eq!(told(Fault::WrongKey("one".into())), Fault::WrongKey("one".into()));
-        assert_eq!(told(Fault::Foreign), Fault::Foreign);
-        assert_eq!(Fault::Unsealed.farewell(), None);
+        assert_eq!(told(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));
+        assert_eq!(told(ChannelError::Foreign), ChannelError::Foreign);
+        assert_eq!(ChannelError::Unsealed.farewell(), None);
     }
 
     #[test]
@@ -274,12 +281,12 @@ mod tests {
         let (mut client, _, first) = meet("one", 1, 1).unwrap();
         let request = client.seal(b"fence").unwrap();
         let (_, mut server, _) = accept(&body(&first), &keys(), &mut SeededRandom::new(2)).unwrap();
-        assert_eq!(opened(&mut server, &request), Err(Fault::Unsealed));
+        assert_eq!(opened(&mut server, &request), Err(ChannelError::Unsealed));
     }
 
     #[test]
     fn frames_come_in_pieces_and_have_a_limit() {
-        let mut frames = Frames::default();
+        let mut frames = FrameBuffer::default();
         for byte in [frame(b"ab"), frame(b""), frame(b"c")].concat() {
             frames.put(&[byte]);
         }
@@ -289,17 +296,17 @@ mod tests {
             (Some(b"ab".into()), Some(vec![]), Some(b"c".into()), None)
         );
         frames.put(&[0, 3]);
-        assert_eq!(frames.next(2), Err(Fault::TooLong(3, 2)));
+        assert_eq!(frames.next(2), Err(ChannelError::TooLong(3, 2)));
     }
 
     #[test]
     fn any_first_frame_is_refused() {
         let mut random = SeededRandom::new(9);
-        for length in 0..FIRST_BYTES_MAX {
+        for length in 0..FIRST_FRAME_BYTES_MAX {
             let mut bytes = vec![0; length];
             random.fill(&mut bytes);
             assert!(accept(&bytes, &keys(), &mut random).is_err());
-            bytes.splice(.., [MAGIC.as_slice(), b"one", &[7; NOISE]].concat());
+            bytes.splice(.., [MAGIC.as_slice(), b"one", &[7; NOISE_MESSAGE_BYTES]].concat());
             assert!(accept(&bytes, &keys(), &mut random).is_err());
         }
     }

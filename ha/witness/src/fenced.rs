@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use base::{Life, NodeId};
+use base::{NodeId, NodeIncarnation};
 
 /// The incarnations that have been fenced, or are being fenced, through this witness.
 #[derive(Debug, Default)]
-pub struct Fenced {
+pub struct FencedIncarnations {
     /// The incarnations that are being fenced. If two nodes fence each other concurrently, the first request succeeds and the
     /// second is refused.
-    closing: Vec<Life>,
+    closing: Vec<NodeIncarnation>,
     /// The last fenced incarnation of each node, by cluster. The node gets no vote until it has discarded its state.
-    closed: BTreeMap<(String, NodeId), Life>,
+    closed: BTreeMap<(String, NodeId), NodeIncarnation>,
 }
 
-impl Fenced {
+impl FencedIncarnations {
     /// Returns the reason if a node is refused because it was fenced and still has its state from then. A node with epoch 0 has
     /// no state.
-    pub fn refusal(&self, by: &Life) -> Option<String> {
+    pub fn refusal(&self, by: &NodeIncarnation) -> Option<String> {
         if by.epoch.0 > 0 && self.closing.iter().any(|last| by.is_within(last)) {
             return Some("it is being fenced".into());
         }
@@ -26,12 +26,12 @@ impl Fenced {
     }
 
     /// Records that the storage is starting to fence `last` and all earlier incarnations.
-    pub fn closes(&mut self, last: &Life) {
+    pub fn closes(&mut self, last: &NodeIncarnation) {
         self.closing.push(last.clone());
     }
 
     /// Records the end of that attempt. `done` says whether it succeeded.
-    pub fn closed(&mut self, last: &Life, done: bool) {
+    pub fn closed(&mut self, last: &NodeIncarnation, done: bool) {
         let at = self.closing.iter().position(|l| l == last);
         at.map(|at| self.closing.swap_remove(at));
         if done {
@@ -46,9 +46,9 @@ mod tests {
 
     #[test]
     fn a_life_is_refused_from_the_first_attempt_on_and_its_successor_is_not() {
-        let life = |text: &str| text.parse::<Life>().unwrap();
+        let life = |text: &str| text.parse::<NodeIncarnation>().unwrap();
         let (last, later, new) = (life("c/1/3/7"), life("c/1/3/8"), life("c/1/3/0"));
-        let mut fenced = Fenced::default();
+        let mut fenced = FencedIncarnations::default();
         fenced.closes(&last);
         assert_eq!(fenced.refusal(&last).as_deref(), Some("it is being fenced"));
         fenced.closed(&last, false);

@@ -6,22 +6,22 @@ use base::random::SeededRandom;
 use base::{Epoch, Incarnation, Mono, NodeId};
 use ha_link::ClusterKey;
 
-use crate::channel::{Frames, Greeting, Keys, MESSAGE_BYTES_MAX, accept, first};
-use crate::lease::{Kept, Lease};
-use crate::{Answer, Claim, Request, Who};
+use crate::channel::{ClientHandshake, ClusterKeys, FrameBuffer, MESSAGE_BYTES_MAX, accept, first};
+use crate::lease::{PersistedLease, VoteLease};
+use crate::{IncarnationId, VoteRequest, WitnessReply, WitnessRequest};
 
 const CLUSTER: &str = "fuzz";
 /// Length values from here upwards encode a pause.
-const PAUSE: u16 = 0x2000;
+const PAUSE_LENGTH_BASE: u16 = 0x2000;
 
-fn keys() -> Keys {
-    Keys::from([(CLUSTER.to_owned(), ClusterKey([3; 32]))])
+fn keys() -> ClusterKeys {
+    ClusterKeys::from([(CLUSTER.to_owned(), ClusterKey([3; 32]))])
 }
 
 /// Feeds an unauthenticated peer's bytes, in pieces of length `piece`, to both ends of a connection.
 fn stranger(bytes: &[u8], piece: usize) {
     let mut random = SeededRandom::new(1);
-    let mut frames = Frames::default();
+    let mut frames = FrameBuffer::default();
     for piece in bytes.chunks(piece.max(1)) {
         frames.put(piece);
         match first(&mut frames) {
@@ -34,7 +34,7 @@ fn stranger(bytes: &[u8], piece: usize) {
             Err(_) => break,
         }
     }
-    if let Ok((greeting, _)) = Greeting::begin(CLUSTER, &ClusterKey([3; 32]), &mut random) {
+    if let Ok((greeting, _)) = ClientHandshake::begin(CLUSTER, &ClusterKey([3; 32]), &mut random) {
         assert!(greeting.finish(bytes).is_err(), "a witness without the key");
     }
 }
@@ -42,8 +42,8 @@ fn stranger(bytes: &[u8], piece: usize) {
 /// Nodes that request the vote, each with its own view of how long it holds it.
 struct World {
     now: Mono,
-    lease: Lease,
-    kept: Kept,
+    lease: VoteLease,
+    kept: PersistedLease,
     /// For each node: its lease's expiry and its incarnation.
     own: [(Mono, u64); 3],
     /// The sequence number of the last request.
@@ -51,7 +51,7 @@ struct World {
 }
 
 impl World {
-    fn ask(&mut self, claim: Claim) {
+    fn ask(&mut self, claim: VoteRequest) {
         let index = claim.by.node.0 as usize % self.own.len();
         let (until, life) = self.own[index];
         // Incarnations only increase, and a correct node knows whether it holds the vote.
@@ -60,19 +60,23 @@ impl World {
         if incarnation > life {
             self.own[index] = (Mono::ZERO, incarnation);
         }
-        let by =
-            Who { node: NodeId(index as u32 + 1), incarnation: Incarnation(incarnation), epoch: Epoch(1) };
+        let by = IncarnationId {
+            node: NodeId(index as u32 + 1),
+            incarnation: Incarnation(incarnation),
+            epoch: Epoch(1),
+        };
         if claim.number.is_multiple_of(4) {
             // A stale request on an abandoned connection, whose reply nobody receives.
-            let _ =
-                self.lease.claim(self.now, &Claim { by, number: claim.number % 16, holds: false, ..claim });
+            let _ = self
+                .lease
+                .claim(self.now, &VoteRequest { by, number: claim.number % 16, holds: false, ..claim });
             return;
         }
         // A node adopts a shorter lease before it requests one.
         let end = self.now + Duration::from_millis(claim.lease_ms.into());
         self.own[index].0 = self.own[index].0.min(end);
         let number = self.next();
-        if let Ok(store) = self.lease.claim(self.now, &Claim { by, number, holds, ..claim }) {
+        if let Ok(store) = self.lease.claim(self.now, &VoteRequest { by, number, holds, ..claim }) {
             if store {
                 self.kept = self.lease.kept().clone();
                 self.lease.stored(&self.kept);
@@ -88,11 +92,11 @@ impl World {
         self.number
     }
 
-    fn let_go(&mut self, by: Who) {
+    fn let_go(&mut self, by: IncarnationId) {
         let index = by.node.0 as usize % self.own.len();
         let (_, life) = self.own[index];
         self.own[index].0 = Mono::ZERO;
-        let by = Who { node: NodeId(index as u32 + 1), incarnation: Incarnation(life), ..by };
+        let by = IncarnationId { node: NodeId(index as u32 + 1), incarnation: Incarnation(life), ..by };
         let number = self.next();
         self.lease.let_go(self.now, by, number);
     }
@@ -100,7 +104,7 @@ impl World {
 
 /// Interprets `input` as a byte that selects the sender, followed by its data. An even byte selects an unauthenticated client,
 /// which may get only a refusal. An odd byte selects nodes with the key, whose requests each have a two-byte length prefix. A
-/// length of [`PAUSE`] or more is a pause of the excess in milliseconds, and a one-byte request restarts the witness. Nothing may
+/// length of [`PAUSE_LENGTH_BASE`] or more is a pause of the excess in milliseconds, and a one-byte request restarts the witness. Nothing may
 /// panic, and at most one node may hold the vote.
 pub fn fuzz_witness(input: &[u8]) {
     let Some((&who, mut rest)) = input.split_first() else { return };
@@ -108,33 +112,37 @@ pub fn fuzz_witness(input: &[u8]) {
         return stranger(rest, usize::from(who / 2));
     }
     let now = Mono::from_nanos(1_000_000_000);
-    let kept = Kept::default();
-    let lease = Lease::new(now, kept.clone());
+    let kept = PersistedLease::default();
+    let lease = VoteLease::new(now, kept.clone());
     let mut world = World { now, lease, kept, own: [(Mono::ZERO, 1); 3], number: 16 };
     while let Some(([low, high], after)) = rest.split_first_chunk::<2>() {
         let length = u16::from_le_bytes([*low, *high]);
         rest = after;
-        if length >= PAUSE {
-            world.now = world.now + Duration::from_millis((length - PAUSE).into());
+        if length >= PAUSE_LENGTH_BASE {
+            world.now = world.now + Duration::from_millis((length - PAUSE_LENGTH_BASE).into());
             continue;
         }
         let (bytes, after) = after.split_at(usize::from(length).min(after.len()));
         rest = after;
         if bytes.len() == 1 {
-            world.lease = Lease::new(world.now, world.kept.clone());
+            world.lease = VoteLease::new(world.now, world.kept.clone());
         }
-        if let Some(answer) = Answer::decode(bytes).filter(|_| bytes.len() <= MESSAGE_BYTES_MAX) {
-            assert!(Answer::decode(&answer.encode()).is_some(), "{answer:?}");
+        if let Some(answer) = WitnessReply::decode(bytes).filter(|_| bytes.len() <= MESSAGE_BYTES_MAX) {
+            assert!(WitnessReply::decode(&answer.encode()).is_some(), "{answer:?}");
         }
-        let Some(request) = Request::decode(bytes) else { continue };
-        assert_eq!(Request::decode(&request.encode()).as_ref(), Some(&request), "written and read again");
+        let Some(request) = WitnessRequest::decode(bytes) else { continue };
+        assert_eq!(
+            WitnessRequest::decode(&request.encode()).as_ref(),
+            Some(&request),
+            "written and read again"
+        );
         match request {
-            Request::Vote(claim) => world.ask(claim),
-            Request::LetGo { by, .. } => world.let_go(by),
-            Request::Remember { by, number, memory } => {
+            WitnessRequest::Vote(claim) => world.ask(claim),
+            WitnessRequest::LetGo { by, .. } => world.let_go(by),
+            WitnessRequest::Remember { by, number, memory } => {
                 let _ = world.lease.remember(world.now, by, number % 16, memory);
             }
-            Request::Fence { .. } => {}
+            WitnessRequest::Fence { .. } => {}
         }
     }
 }
@@ -151,22 +159,25 @@ mod tests {
         for round in 0..2000 {
             let mut input = vec![if round % 8 == 0 { round as u8 & !1 } else { 1 }];
             for _ in 0..20 {
-                let by = Who {
+                let by = IncarnationId {
                     node: NodeId(random.below(3) as u32),
                     incarnation: Incarnation(1 + random.below(2)),
                     epoch: Epoch(1),
                 };
                 let lease_ms = 1 + random.below(3000) as u32;
                 let (number, handover_ms) = (random.below(16), random.below(500) as u32);
-                let claim = Claim { by, number, lease_ms, handover_ms, holds: false };
+                let claim = VoteRequest { by, number, lease_ms, handover_ms, holds: false };
                 let bytes = match random.below(10) {
-                    0 => Request::LetGo { by, number }.encode(),
+                    0 => WitnessRequest::LetGo { by, number }.encode(),
                     1 => vec![7],
                     2..5 => Vec::new(),
-                    _ => Request::Vote(claim).encode(),
+                    _ => WitnessRequest::Vote(claim).encode(),
                 };
-                let length =
-                    if bytes.is_empty() { PAUSE + random.below(3000) as u16 } else { bytes.len() as u16 };
+                let length = if bytes.is_empty() {
+                    PAUSE_LENGTH_BASE + random.below(3000) as u16
+                } else {
+                    bytes.len() as u16
+                };
                 input.extend(length.to_le_bytes());
                 input.extend(bytes);
             }

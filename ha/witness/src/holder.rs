@@ -3,32 +3,32 @@
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_quorum::disk::Side;
+use ha_quorum::disk::LocalPartition;
 
-use crate::{Answer, Claim, LEASE_MS_MAX, Who};
+use crate::{IncarnationId, LEASE_MS_MAX, VoteRequest, WitnessReply};
 
 /// The lease of a node that no other node can take over from. It is long, so that a slow witness does not cost the node its
 /// quorum.
-const ALONE: Duration = Duration::from_secs(10);
+const LONE_NODE_LEASE: Duration = Duration::from_secs(10);
 /// The minimum lease.
 const LEASE_MIN: Duration = Duration::from_secs(1);
 /// The minimum lease in a two-node cluster.
-const LEASE_OF_TWO_MIN: Duration = Duration::from_millis(500);
-/// A lease is renewed after this fraction of its duration has passed (1 in `PART`).
-const PART: u32 = 4;
+const TWO_NODE_LEASE_MIN: Duration = Duration::from_millis(500);
+/// A lease is renewed after this fraction of its duration has passed (1 in `RENEWAL_DIVISOR`).
+const RENEWAL_DIVISOR: u32 = 4;
 /// The head start of each node over the next higher one when several request the vote concurrently.
 const HEAD_START: Duration = Duration::from_millis(50);
 /// The maximum number of head starts that a node waits for.
-const TURNS_MAX: u32 = 4;
+const HEAD_STARTS_MAX: u32 = 4;
 /// The retry delay after the witness has failed to reply.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A node's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum HolderAction {
     /// Do nothing until this time, unless something changes.
     Wait(Mono),
-    /// Request the vote, with [`Holder::claim`].
+    /// Request the vote, with [`VoteHolder::claim`].
     Ask,
     /// The vote is no longer useful. Release it at the witness once nothing on this node relies on it.
     LetGo,
@@ -36,7 +36,7 @@ pub enum Next {
 
 /// The meaning of the witness's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum VoteOutcome {
     /// This node holds the vote until the given time. If it did not hold the vote before, the witness's stored record is
     /// included.
     Held(Mono, Option<Vec<u8>>),
@@ -50,36 +50,36 @@ pub enum News {
 
 /// The state machine with which a node requests and renews the vote.
 #[derive(Debug)]
-pub struct Holder {
+pub struct VoteHolder {
     /// The lease duration while other nodes are present that could take over.
     lease: Duration,
     /// Whether the partition may have other members, which continue for a while without this node.
     several: bool,
     head_start: Duration,
-    side: Side,
+    side: LocalPartition,
     until: Option<Mono>,
     due: Mono,
     /// The earliest retry after a refusal. A refused node abandons its view, which changes its partition again. If it retried
     /// immediately, it would never reach the next view.
     refused_until: Mono,
     /// The outstanding request and its send time.
-    asked: Option<(Mono, Claim)>,
+    asked: Option<(Mono, VoteRequest)>,
 }
 
-impl Holder {
+impl VoteHolder {
     /// Creates the state machine for `me`, one of `nodes`. A silent node is declared dead after `deadtime`.
-    pub fn new(me: NodeId, nodes: &[NodeId], deadtime: Duration) -> Holder {
+    pub fn new(me: NodeId, nodes: &[NodeId], deadtime: Duration) -> VoteHolder {
         let before = u32::try_from(nodes.iter().filter(|n| **n < me).count()).unwrap_or(u32::MAX);
         // The lease is twice the time that others need to notice this node's death. Two nodes need the vote only when one is
         // gone, but then always, so their lease must have expired by the time the survivor asks.
         let lease =
-            if nodes.len() > 2 { (deadtime * 2).max(LEASE_MIN) } else { deadtime.max(LEASE_OF_TWO_MIN) };
-        Holder {
+            if nodes.len() > 2 { (deadtime * 2).max(LEASE_MIN) } else { deadtime.max(TWO_NODE_LEASE_MIN) };
+        VoteHolder {
             lease: lease.min(Duration::from_millis(LEASE_MS_MAX.into())),
             // With two nodes, the one that takes over is all that is left of the previous holder's partition.
             several: nodes.len() > 2,
-            head_start: HEAD_START * before.min(TURNS_MAX),
-            side: Side::default(),
+            head_start: HEAD_START * before.min(HEAD_STARTS_MAX),
+            side: LocalPartition::default(),
             until: None,
             due: Mono::ZERO,
             refused_until: Mono::ZERO,
@@ -88,7 +88,7 @@ impl Holder {
     }
 
     /// Reports a change in this node's partition.
-    pub fn side(&mut self, now: Mono, side: Side) {
+    pub fn side(&mut self, now: Mono, side: LocalPartition) {
         self.side = side;
         match self.until {
             None => self.due = self.refused_until.max(now + self.head_start),
@@ -105,22 +105,22 @@ impl Holder {
     }
 
     /// Returns the next action.
-    pub fn next(&self, now: Mono) -> Next {
+    pub fn next(&self, now: Mono) -> HolderAction {
         match self.side.enough {
-            false if self.until.is_some() => Next::LetGo,
-            false => Next::Wait(Mono::NEVER),
-            true if self.due > now => Next::Wait(self.due),
-            true => Next::Ask,
+            false if self.until.is_some() => HolderAction::LetGo,
+            false => HolderAction::Wait(Mono::NEVER),
+            true if self.due > now => HolderAction::Wait(self.due),
+            true => HolderAction::Ask,
         }
     }
 
     fn present_lease(&self) -> Duration {
-        if self.side.members.len() < 2 { self.lease.max(ALONE) } else { self.lease }
+        if self.side.members.len() < 2 { self.lease.max(LONE_NODE_LEASE) } else { self.lease }
     }
 
     /// Returns the timeout for the reply.
     pub fn patience(&self) -> Duration {
-        (self.present_lease() / PART).max(RETRY)
+        (self.present_lease() / RENEWAL_DIVISOR).max(RETRY_DELAY)
     }
 
     /// Shortens the current lease if it would outlast the next one, and returns the new expiry. The node must adopt that expiry
@@ -132,13 +132,13 @@ impl Holder {
         Some(next)
     }
 
-    /// Builds the vote request. Call this after [`Holder::shorten`], and send the request immediately over a channel that is
+    /// Builds the vote request. Call this after [`VoteHolder::shorten`], and send the request immediately over a channel that is
     /// already open.
-    pub fn claim(&mut self, now: Mono, by: Who) -> Claim {
+    pub fn claim(&mut self, now: Mono, by: IncarnationId) -> VoteRequest {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(LEASE_MS_MAX).min(LEASE_MS_MAX);
         let handover = if self.several { self.side.handover } else { Duration::ZERO };
         let (lease_ms, handover_ms) = (ms(self.present_lease()), ms(handover));
-        let claim = Claim { by, number: now.as_nanos(), lease_ms, handover_ms, holds: self.holds(now) };
+        let claim = VoteRequest { by, number: now.as_nanos(), lease_ms, handover_ms, holds: self.holds(now) };
         self.asked = Some((now, claim));
         claim
     }
@@ -146,45 +146,49 @@ impl Holder {
     /// Reports that the witness did not reply.
     pub fn failed(&mut self, now: Mono) {
         self.asked = None;
-        self.due = now + RETRY;
+        self.due = now + RETRY_DELAY;
     }
 
     /// Processes the reply to the outstanding request.
-    pub fn answered(&mut self, now: Mono, answer: Answer) -> News {
+    pub fn answered(&mut self, now: Mono, answer: WitnessReply) -> VoteOutcome {
         let Some((asked, claim)) = self.asked.take() else {
-            return News::Failed("an answer to no question".into());
+            return VoteOutcome::Failed("an answer to no question".into());
         };
         let lease = Duration::from_millis(claim.lease_ms.into());
         match answer {
-            Answer::Yours { memory } => {
+            WitnessReply::Yours { memory } => {
                 // Count from before the request, because the witness counts from a later time.
                 let until = asked + lease;
                 self.until = Some(until);
                 // Renew at this rate even for a longer lease, because the node may have dropped the vote for a moment.
-                self.due = asked + self.lease / PART;
-                News::Held(until, (!claim.holds).then_some(memory))
+                self.due = asked + self.lease / RENEWAL_DIVISOR;
+                VoteOutcome::Held(until, (!claim.holds).then_some(memory))
             }
-            Answer::Taken { by, left_ms } => {
+            WitnessReply::Taken { by, left_ms } => {
                 self.until = None;
                 let left = Duration::from_millis(left_ms.into());
                 // A member of this partition that holds the vote keeps it for all members.
                 let ours = by.is_some_and(|by| self.side.members.contains_key(&by));
-                let pause = if ours { self.lease / 2 } else { left.min(self.lease / PART) + self.head_start };
+                let pause = if ours {
+                    self.lease / 2
+                } else {
+                    left.min(self.lease / RENEWAL_DIVISOR) + self.head_start
+                };
                 self.due = now + pause.max(Duration::from_millis(1));
-                News::Taken(by)
+                VoteOutcome::Taken(by)
             }
-            Answer::Refused(why) => {
-                (self.until, self.refused_until) = (None, now + RETRY);
+            WitnessReply::Refused(why) => {
+                (self.until, self.refused_until) = (None, now + RETRY_DELAY);
                 self.due = now + self.lease;
-                News::Refused(why)
+                VoteOutcome::Refused(why)
             }
-            Answer::Failed(why) => {
-                self.due = now + RETRY;
-                News::Failed(why)
+            WitnessReply::Failed(why) => {
+                self.due = now + RETRY_DELAY;
+                VoteOutcome::Failed(why)
             }
-            Answer::Done => {
-                self.due = now + RETRY;
-                News::Failed("an answer to another question".into())
+            WitnessReply::Done => {
+                self.due = now + RETRY_DELAY;
+                VoteOutcome::Failed("an answer to another question".into())
             }
         }
     }
@@ -202,35 +206,35 @@ mod tests {
     use base::{Epoch, Incarnation};
 
     use super::*;
-    use crate::lease::{Kept, Lease};
+    use crate::lease::{PersistedLease, VoteLease};
 
     fn at(ms: u64) -> Mono {
         Mono::ZERO + Duration::from_millis(ms)
     }
 
-    fn side(members: &[u32], enough: bool) -> Side {
+    fn side(members: &[u32], enough: bool) -> LocalPartition {
         let members: BTreeMap<_, _> = members.iter().map(|&n| (NodeId(n), Incarnation(1))).collect();
-        Side { members, enough, handover: Duration::ZERO }
+        LocalPartition { members, enough, handover: Duration::ZERO }
     }
 
     /// Creates one of two nodes, with a deadtime of one second.
-    fn node(me: u32) -> Holder {
-        Holder::new(NodeId(me), &[NodeId(1), NodeId(2)], Duration::from_secs(1))
+    fn node(me: u32) -> VoteHolder {
+        VoteHolder::new(NodeId(me), &[NodeId(1), NodeId(2)], Duration::from_secs(1))
     }
 
-    fn who(node: u32) -> Who {
-        Who { node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+    fn who(node: u32) -> IncarnationId {
+        IncarnationId { node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
     /// Sends a request if the node wants to, with a latency of `way` milliseconds in each direction. Returns whether it then
     /// holds the vote.
-    fn turn(holder: &mut Holder, lease: &mut Lease, me: u32, now: u64, way: u64) -> bool {
-        if holder.next(at(now)) == Next::Ask {
+    fn turn(holder: &mut VoteHolder, lease: &mut VoteLease, me: u32, now: u64, way: u64) -> bool {
+        if holder.next(at(now)) == HolderAction::Ask {
             let claim = holder.claim(at(now), who(me));
             let answer = match lease.claim(at(now + way), &claim) {
-                Ok(_) => Answer::Yours { memory: Vec::new() },
+                Ok(_) => WitnessReply::Yours { memory: Vec::new() },
                 Err(busy) => {
-                    Answer::Taken { by: busy.by, left_ms: busy.left.as_millis().try_into().unwrap() }
+                    WitnessReply::Taken { by: busy.by, left_ms: busy.left.as_millis().try_into().unwrap() }
                 }
             };
             holder.answered(at(now + 2 * way), answer);
@@ -243,14 +247,18 @@ mod tests {
         let mut one = node(1);
         one.side(at(0), side(&[1, 2], true));
         one.claim(at(0), who(1));
-        assert_eq!(one.answered(at(1), Answer::Refused("fenced".into())), News::Refused("fenced".into()));
+        assert_eq!(
+            one.answered(at(1), WitnessReply::Refused("fenced".into())),
+            VoteOutcome::Refused("fenced".into())
+        );
         one.side(at(2), side(&[1], true));
-        assert_eq!(one.next(at(2)), Next::Wait(at(1) + RETRY));
+        assert_eq!(one.next(at(2)), HolderAction::Wait(at(1) + RETRY_DELAY));
     }
 
     #[test]
     fn two_that_lose_each_other_and_both_reach_the_witness() {
-        let (mut one, mut two, mut lease) = (node(1), node(2), Lease::new(at(0), Kept::default()));
+        let (mut one, mut two, mut lease) =
+            (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1, 2], true));
         two.side(at(0), side(&[1, 2], true));
         let mut held = [0; 2];
@@ -268,7 +276,8 @@ mod tests {
 
     #[test]
     fn the_survivor_has_it_soon_after_the_holder_died() {
-        let (mut one, mut two, mut lease) = (node(1), node(2), Lease::new(at(0), Kept::default()));
+        let (mut one, mut two, mut lease) =
+            (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1, 2], true));
         two.side(at(0), side(&[1, 2], true));
         for ms in 0..5000 {
@@ -282,8 +291,8 @@ mod tests {
     #[test]
     fn of_two_nodes_the_survivor_has_it_when_it_has_noticed_the_death() {
         let nodes = [NodeId(1), NodeId(2)];
-        let [mut one, mut two] = nodes.map(|me| Holder::new(me, &nodes, Duration::from_millis(500)));
-        let mut lease = Lease::new(at(0), Kept::default());
+        let [mut one, mut two] = nodes.map(|me| VoteHolder::new(me, &nodes, Duration::from_millis(500)));
+        let mut lease = VoteLease::new(at(0), PersistedLease::default());
         one.side(at(0), side(&[1, 2], true));
         assert!((0..=5000).all(|ms| turn(&mut one, &mut lease, 1, ms, 0)));
         two.side(at(5500), side(&[2], true));
@@ -292,11 +301,12 @@ mod tests {
 
     #[test]
     fn who_was_alone_has_a_short_lease_as_soon_as_somebody_is_there() {
-        let (mut one, mut two, mut lease) = (node(1), node(2), Lease::new(at(0), Kept::default()));
+        let (mut one, mut two, mut lease) =
+            (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1], true));
         assert!(turn(&mut one, &mut lease, 1, 0, 0));
         one.side(at(1), side(&[1, 2], true));
-        assert_eq!(one.next(at(1)), Next::Ask);
+        assert_eq!(one.next(at(1)), HolderAction::Ask);
         one.shorten(at(1));
         assert!(turn(&mut one, &mut lease, 1, 1, 0));
         // Node 1 dies immediately.
@@ -307,28 +317,28 @@ mod tests {
 
     #[test]
     fn whoever_has_no_use_for_it_gives_it_back() {
-        let (mut one, mut lease) = (node(1), Lease::new(at(0), Kept::default()));
-        assert_eq!(one.next(at(0)), Next::Wait(Mono::NEVER));
+        let (mut one, mut lease) = (node(1), VoteLease::new(at(0), PersistedLease::default()));
+        assert_eq!(one.next(at(0)), HolderAction::Wait(Mono::NEVER));
         one.side(at(0), side(&[1], true));
         assert!(turn(&mut one, &mut lease, 1, 0, 5));
         one.side(at(20), side(&[1], false));
-        assert_eq!(one.next(at(20)), Next::LetGo);
+        assert_eq!(one.next(at(20)), HolderAction::LetGo);
         one.let_go();
-        assert_eq!(one.next(at(20)), Next::Wait(Mono::NEVER));
+        assert_eq!(one.next(at(20)), HolderAction::Wait(Mono::NEVER));
     }
 
     #[test]
     fn the_lease_counts_from_before_the_question_and_a_late_answer_is_worth_nothing() {
-        let (mut two, mut lease) = (node(2), Lease::new(at(0), Kept::default()));
+        let (mut two, mut lease) = (node(2), VoteLease::new(at(0), PersistedLease::default()));
         two.side(at(0), side(&[1, 2], true));
-        assert_eq!(two.next(at(0)), Next::Wait(at(50)), "the lower one goes first");
+        assert_eq!(two.next(at(0)), HolderAction::Wait(at(50)), "the lower one goes first");
         assert!(!turn(&mut two, &mut lease, 2, 50, 500), "a second later it is over");
         assert!(!two.holds(at(1050)));
         let claim = two.claim(at(2000), who(2));
         assert!(!claim.holds);
         assert_eq!(
-            two.answered(at(2001), Answer::Yours { memory: vec![7] }),
-            News::Held(at(3000), Some(vec![7]))
+            two.answered(at(2001), WitnessReply::Yours { memory: vec![7] }),
+            VoteOutcome::Held(at(3000), Some(vec![7]))
         );
         assert!(two.claim(at(2999), who(2)).holds && !two.claim(at(3000), who(2)).holds);
     }
@@ -336,7 +346,7 @@ mod tests {
     /// A message in flight in the test below.
     #[derive(Clone, Copy)]
     enum Way {
-        Asked(Claim),
+        Asked(VoteRequest),
         Answered(Option<NodeId>),
     }
 
@@ -349,15 +359,15 @@ mod tests {
         let mut changes = 0;
         for seed in 0..200 {
             let mut random = base::random::SeededRandom::new(seed);
-            let mut all = nodes.map(|n| Holder::new(n, &nodes, Duration::from_millis(400)));
-            let mut lease = Lease::new(at(0), Kept::default());
+            let mut all = nodes.map(|n| VoteHolder::new(n, &nodes, Duration::from_millis(400)));
+            let mut lease = VoteLease::new(at(0), PersistedLease::default());
             let mut ways: [Option<(u64, Way)>; 3] = [None; 3];
             // The requests whose connections were abandoned.
-            let mut late: Vec<(u64, Claim)> = Vec::new();
+            let mut late: Vec<(u64, VoteRequest)> = Vec::new();
             let mut last = None;
             for now in 1..20_000 {
                 if random.below(4000) == 0 {
-                    lease = Lease::new(at(now), lease.kept().clone());
+                    lease = VoteLease::new(at(now), lease.kept().clone());
                     late.clear();
                     for (holder, _) in
                         all.iter_mut().zip(&mut ways).filter_map(|(h, w)| w.take().map(|w| (h, w)))
@@ -392,13 +402,13 @@ mod tests {
                             holder.answered(
                                 at(now),
                                 match by {
-                                    None => Answer::Yours { memory: Vec::new() },
-                                    Some(_) => Answer::Taken { by, left_ms: 0 },
+                                    None => WitnessReply::Yours { memory: Vec::new() },
+                                    Some(_) => WitnessReply::Taken { by, left_ms: 0 },
                                 },
                             );
                             None
                         }
-                        None if holder.next(at(now)) == Next::Ask => {
+                        None if holder.next(at(now)) == HolderAction::Ask => {
                             holder.shorten(at(now));
                             Some((arrives, Way::Asked(holder.claim(at(now), who(n as u32 + 1)))))
                         }

@@ -19,11 +19,11 @@ use std::time::Duration;
 use base::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::{Claim, Who};
+use crate::{IncarnationId, VoteRequest};
 
 /// The state that must survive a restart of the witness.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct PersistedLease {
     /// The longest duration ever granted to a node, including the handover, in milliseconds.
     pub longest_ms: u64,
     /// The record that the last holder stored.
@@ -31,8 +31,8 @@ pub struct Kept {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Taken {
-    by: Who,
+struct LeaseGrant {
+    by: IncarnationId,
     /// The sequence number of the holder's last request.
     number: u64,
     /// The time from which no node relies on the vote.
@@ -43,18 +43,18 @@ struct Taken {
 
 /// The lease on one cluster's vote.
 #[derive(Debug)]
-pub struct Lease {
-    kept: Kept,
-    /// The value of [`Kept::longest_ms`] that is on disk.
+pub struct VoteLease {
+    kept: PersistedLease,
+    /// The value of [`PersistedLease::longest_ms`] that is on disk.
     stored_ms: u64,
-    taken: Option<Taken>,
+    taken: Option<LeaseGrant>,
     /// The time until which a previous witness instance may have granted the vote.
     unknown_until: Mono,
 }
 
 /// Why a node cannot get the vote now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Busy {
+pub struct VoteUnavailable {
     /// The holder, if it is known.
     pub by: Option<NodeId>,
     /// The longest time for which the vote remains taken.
@@ -66,25 +66,25 @@ fn after(now: Mono, time: Duration) -> Mono {
     now + time + time / 50
 }
 
-impl Lease {
+impl VoteLease {
     /// Creates the lease for a witness that has just started, from its persisted state.
-    pub fn new(now: Mono, kept: Kept) -> Lease {
+    pub fn new(now: Mono, kept: PersistedLease) -> VoteLease {
         let unknown_until = after(now, Duration::from_millis(kept.longest_ms));
-        Lease { stored_ms: kept.longest_ms, kept, taken: None, unknown_until }
+        VoteLease { stored_ms: kept.longest_ms, kept, taken: None, unknown_until }
     }
 
     /// Returns the state to persist.
-    pub fn kept(&self) -> &Kept {
+    pub fn kept(&self) -> &PersistedLease {
         &self.kept
     }
 
     /// Records that `kept` is on disk.
-    pub fn stored(&mut self, kept: &Kept) {
+    pub fn stored(&mut self, kept: &PersistedLease) {
         self.stored_ms = self.stored_ms.max(kept.longest_ms);
     }
 
-    fn busy(&mut self, now: Mono, claim: &Claim) -> Option<Busy> {
-        let busy = |by, until: Mono| (until > now).then(|| Busy { by, left: until - now });
+    fn busy(&mut self, now: Mono, claim: &VoteRequest) -> Option<VoteUnavailable> {
+        let busy = |by, until: Mono| (until > now).then(|| VoteUnavailable { by, left: until - now });
         match &mut self.taken {
             Some(t) if t.by.node == claim.by.node && t.by.incarnation <= claim.by.incarnation => {
                 if t.by.incarnation == claim.by.incarnation {
@@ -105,15 +105,16 @@ impl Lease {
         }
     }
 
-    /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`Lease::kept`]
+    /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`VoteLease::kept`]
     /// is on disk.
-    pub fn claim(&mut self, now: Mono, claim: &Claim) -> Result<bool, Busy> {
+    pub fn claim(&mut self, now: Mono, claim: &VoteRequest) -> Result<bool, VoteUnavailable> {
         if let Some(busy) = self.busy(now, claim) {
             return Err(busy);
         }
         let handover = Duration::from_millis(claim.handover_ms.into());
         let time = Duration::from_millis(claim.lease_ms.into()) + handover;
-        self.taken = Some(Taken { by: claim.by, number: claim.number, until: after(now, time), handover });
+        self.taken =
+            Some(LeaseGrant { by: claim.by, number: claim.number, until: after(now, time), handover });
         let time_ms = u64::from(claim.lease_ms) + u64::from(claim.handover_ms);
         self.kept.longest_ms = self.kept.longest_ms.max(time_ms);
         Ok(time_ms > self.stored_ms)
@@ -121,7 +122,7 @@ impl Lease {
 
     /// Releases the vote, which the holder no longer relies on. The other members of its partition may still do so until the
     /// handover ends.
-    pub fn let_go(&mut self, now: Mono, by: Who, number: u64) {
+    pub fn let_go(&mut self, now: Mono, by: IncarnationId, number: u64) {
         if self.is_news(by, number)
             && let Some(taken) = &mut self.taken
         {
@@ -130,8 +131,8 @@ impl Lease {
     }
 
     /// Whether a request comes from the holder's incarnation and is newer than all its earlier requests.
-    fn is_news(&mut self, by: Who, number: u64) -> bool {
-        let holder = |t: &&mut Taken| (t.by.node, t.by.incarnation) == (by.node, by.incarnation);
+    fn is_news(&mut self, by: IncarnationId, number: u64) -> bool {
+        let holder = |t: &&mut LeaseGrant| (t.by.node, t.by.incarnation) == (by.node, by.incarnation);
         let taken = self.taken.as_mut().filter(holder);
         let Some(taken) = taken.filter(|t| t.number < number) else { return false };
         taken.number = number;
@@ -139,7 +140,7 @@ impl Lease {
     }
 
     /// Stores the holder's record. Returns false if the sender no longer holds the vote.
-    pub fn remember(&mut self, now: Mono, by: Who, number: u64, memory: Vec<u8>) -> bool {
+    pub fn remember(&mut self, now: Mono, by: IncarnationId, number: u64, memory: Vec<u8>) -> bool {
         let holds = self.is_news(by, number) && self.taken.is_some_and(|t| t.until > now);
         if holds {
             self.kept.memory = memory;
@@ -170,30 +171,30 @@ mod tests {
         LAST.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
     }
 
-    fn who(node: u32, incarnation: u64) -> Who {
-        Who { node: NodeId(node), incarnation: Incarnation(incarnation), epoch: Epoch(7) }
+    fn who(node: u32, incarnation: u64) -> IncarnationId {
+        IncarnationId { node: NodeId(node), incarnation: Incarnation(incarnation), epoch: Epoch(7) }
     }
 
     /// Builds a request with a fresh sequence number.
-    fn claim(node: u32) -> Claim {
-        Claim { by: who(node, 1), number: next(), lease_ms: LEASE, handover_ms: 0, holds: false }
+    fn claim(node: u32) -> VoteRequest {
+        VoteRequest { by: who(node, 1), number: next(), lease_ms: LEASE, handover_ms: 0, holds: false }
     }
 
-    fn renewal(node: u32) -> Claim {
-        Claim { holds: true, ..claim(node) }
+    fn renewal(node: u32) -> VoteRequest {
+        VoteRequest { holds: true, ..claim(node) }
     }
 
-    fn busy(by: u32, left_ms: u64) -> Result<bool, Busy> {
-        Err(Busy { by: Some(NodeId(by)), left: Duration::from_millis(left_ms) })
+    fn busy(by: u32, left_ms: u64) -> Result<bool, VoteUnavailable> {
+        Err(VoteUnavailable { by: Some(NodeId(by)), left: Duration::from_millis(left_ms) })
     }
 
-    fn new() -> Lease {
-        Lease::new(at(0), Kept::default())
+    fn new() -> VoteLease {
+        VoteLease::new(at(0), PersistedLease::default())
     }
 
     /// Creates a lease whose longest duration is already on disk.
-    fn settled() -> Lease {
-        Lease { stored_ms: 60_000, ..new() }
+    fn settled() -> VoteLease {
+        VoteLease { stored_ms: 60_000, ..new() }
     }
 
     #[test]
@@ -214,7 +215,7 @@ mod tests {
     #[test]
     fn old_words_of_the_holder_change_nothing() {
         let mut lease = settled();
-        let (old, long) = (renewal(1), Claim { lease_ms: 10_000, ..claim(1) });
+        let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..claim(1) });
         lease.claim(at(0), &long).unwrap();
         assert_eq!(lease.claim(at(1), &old), busy(1, 10_199), "it was on another way");
         lease.let_go(at(1), who(1, 1), old.number);
@@ -227,7 +228,7 @@ mod tests {
     #[test]
     fn the_holders_side_has_time_to_notice() {
         let mut lease = settled();
-        lease.claim(at(0), &Claim { handover_ms: 500, ..claim(1) }).unwrap();
+        lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         assert_eq!(lease.claim(at(1020), &claim(2)), busy(1, 510));
         lease.let_go(at(1000), who(2, 1), next());
         assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 530), "only the holder gives it back");
@@ -238,22 +239,22 @@ mod tests {
 
     #[test]
     fn a_witness_that_restarted_waits_but_for_who_has_it() {
-        let kept = || Kept { longest_ms: 5000, memory: Vec::new() };
-        let unknown = |left| Err(Busy { by: None, left: Duration::from_millis(left) });
-        let mut lease = Lease::new(at(0), kept());
+        let kept = || PersistedLease { longest_ms: 5000, memory: Vec::new() };
+        let unknown = |left| Err(VoteUnavailable { by: None, left: Duration::from_millis(left) });
+        let mut lease = VoteLease::new(at(0), kept());
         assert_eq!(lease.claim(at(1), &claim(2)), unknown(5099));
         assert_eq!(lease.claim(at(2), &renewal(1)), Ok(false));
         assert_eq!(lease.claim(at(3), &claim(2)), busy(1, 1019));
         assert_eq!(lease.claim(at(3), &renewal(2)), busy(1, 1019), "a word against what is known here");
-        let mut lease = Lease::new(at(0), kept());
+        let mut lease = VoteLease::new(at(0), kept());
         assert_eq!(lease.claim(at(5100), &claim(2)), Ok(false));
     }
 
     #[test]
     fn who_begins_anew_waits_for_its_former_side_alone() {
         let mut lease = settled();
-        lease.claim(at(0), &Claim { handover_ms: 500, ..claim(1) }).unwrap();
-        let anew = || Claim { by: who(1, 2), ..claim(1) };
+        lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
+        let anew = || VoteRequest { by: who(1, 2), ..claim(1) };
         assert_eq!(lease.claim(at(100), &anew()), busy(1, 510));
         assert_eq!(lease.claim(at(200), &anew()), busy(1, 410), "it waits once");
         assert_eq!(lease.claim(at(610), &anew()), Ok(false));

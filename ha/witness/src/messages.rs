@@ -1,7 +1,7 @@
 //! Requests and replies. A channel belongs to one cluster, so incarnations are sent without the cluster's name.
 
-use base::{Epoch, Incarnation, Life, NodeId};
-use ha_fence::Verb;
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
+use ha_fence::DeviceAction;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of third-party initiator names in one request.
@@ -9,7 +9,7 @@ pub const INITIATORS_MAX: usize = 16;
 /// The maximum length of an iSCSI name (RFC 7143 4.2.7.1).
 pub const INITIATOR_BYTES_MAX: usize = 223;
 /// The maximum size of the record that a witness stores for a cluster.
-pub const MEMORY_BYTES_MAX: usize = 2048;
+pub const RECORD_BYTES_MAX: usize = 2048;
 /// The maximum duration of a lease or a handover, in milliseconds.
 pub const LEASE_MS_MAX: u32 = 120_000;
 /// The maximum length of the text in a reply.
@@ -17,7 +17,7 @@ const TEXT_BYTES_MAX: usize = 1000;
 
 /// An incarnation of a node in the channel's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Who {
+pub struct IncarnationId {
     /// The node's ID.
     pub node: NodeId,
     /// The incarnation number, which identifies one start of the node.
@@ -26,25 +26,25 @@ pub struct Who {
     pub epoch: Epoch,
 }
 
-impl From<&Life> for Who {
-    fn from(life: &Life) -> Who {
-        Who { node: life.node, incarnation: life.incarnation, epoch: life.epoch }
+impl From<&NodeIncarnation> for IncarnationId {
+    fn from(life: &NodeIncarnation) -> IncarnationId {
+        IncarnationId { node: life.node, incarnation: life.incarnation, epoch: life.epoch }
     }
 }
 
-impl Who {
+impl IncarnationId {
     /// Adds the cluster's name to form a full incarnation.
-    pub fn life(self, cluster: &str) -> Life {
-        let Who { node, incarnation, epoch } = self;
-        Life { cluster: cluster.to_owned(), node, incarnation, epoch }
+    pub fn life(self, cluster: &str) -> NodeIncarnation {
+        let IncarnationId { node, incarnation, epoch } = self;
+        NodeIncarnation { cluster: cluster.to_owned(), node, incarnation, epoch }
     }
 }
 
 /// A node's request to acquire or renew the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct VoteRequest {
     /// The requesting node.
-    pub by: Who,
+    pub by: IncarnationId,
     /// A sequence number that increases with each of the incarnation's requests about the vote, across all its connections.
     pub number: u64,
     /// How long the node relies on the vote, in milliseconds from before the request.
@@ -57,34 +57,34 @@ pub struct Claim {
 
 /// A request to the witness or storage server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub enum WitnessRequest {
     /// Make the storage fence a node, unfence it, or report whether it could fence.
     Fence {
         /// The requesting node.
-        by: Who,
+        by: IncarnationId,
         /// The action to perform.
-        verb: Verb,
+        verb: DeviceAction,
         /// The latest incarnation that the action applies to.
-        last: Who,
+        last: IncarnationId,
         /// The node's initiators that do not identify their node when they log in.
         initiators: Vec<String>,
         /// The timeout in milliseconds, after which the request has failed.
         limit_ms: u32,
     },
-    /// Acquire or renew the vote. See [`Claim`].
-    Vote(Claim),
+    /// Acquire or renew the vote. See [`VoteRequest`].
+    Vote(VoteRequest),
     /// Release the vote.
     LetGo {
         /// The holder.
-        by: Who,
-        /// The sequence number, as in [`Claim`].
+        by: IncarnationId,
+        /// The sequence number, as in [`VoteRequest`].
         number: u64,
     },
     /// Store a record for the next holder.
     Remember {
         /// The holder.
-        by: Who,
-        /// The sequence number, as in [`Claim`].
+        by: IncarnationId,
+        /// The sequence number, as in [`VoteRequest`].
         number: u64,
         /// The record, which replaces any earlier one.
         memory: Vec<u8>,
@@ -93,7 +93,7 @@ pub enum Request {
 
 /// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum WitnessReply {
     /// The request succeeded.
     Done,
     /// The request failed, for this reason.
@@ -126,29 +126,29 @@ fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
     }
 }
 
-impl Request {
+impl WitnessRequest {
     /// Encodes the request.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
     /// Decodes a request. Returns `None` if it is malformed or out of range.
-    pub fn decode(bytes: &[u8]) -> Option<Request> {
+    pub fn decode(bytes: &[u8]) -> Option<WitnessRequest> {
         decode(bytes).filter(|request| match request {
-            Request::Fence { initiators, .. } => {
+            WitnessRequest::Fence { initiators, .. } => {
                 let named = |name: &String| (1..=INITIATOR_BYTES_MAX).contains(&name.len());
                 initiators.len() <= INITIATORS_MAX && initiators.iter().all(named)
             }
-            Request::Vote(claim) => {
+            WitnessRequest::Vote(claim) => {
                 (1..=LEASE_MS_MAX).contains(&claim.lease_ms) && claim.handover_ms <= LEASE_MS_MAX
             }
-            Request::LetGo { .. } => true,
-            Request::Remember { memory, .. } => memory.len() <= MEMORY_BYTES_MAX,
+            WitnessRequest::LetGo { .. } => true,
+            WitnessRequest::Remember { memory, .. } => memory.len() <= RECORD_BYTES_MAX,
         })
     }
 }
 
-impl Answer {
+impl WitnessReply {
     /// Encodes the reply, truncating a long text.
     pub fn encode(&self) -> Vec<u8> {
         let cut = |text: &str| {
@@ -156,14 +156,14 @@ impl Answer {
             fits.map(|(_, c)| c).collect::<String>()
         };
         match self {
-            Answer::Failed(why) => encode(&Answer::Failed(cut(why))),
-            Answer::Refused(why) => encode(&Answer::Refused(cut(why))),
+            WitnessReply::Failed(why) => encode(&WitnessReply::Failed(cut(why))),
+            WitnessReply::Refused(why) => encode(&WitnessReply::Refused(cut(why))),
             answer => encode(answer),
         }
     }
 
     /// Decodes a reply. Returns `None` if it is malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Answer> {
+    pub fn decode(bytes: &[u8]) -> Option<WitnessReply> {
         decode(bytes)
     }
 }
@@ -173,38 +173,41 @@ mod tests {
     use super::*;
     use crate::channel::MESSAGE_BYTES_MAX;
 
-    const WHO: Who = Who { node: NodeId(4), incarnation: Incarnation(u64::MAX), epoch: Epoch(17) };
+    const WHO: IncarnationId =
+        IncarnationId { node: NodeId(4), incarnation: Incarnation(u64::MAX), epoch: Epoch(17) };
 
-    fn fence(initiators: Vec<String>) -> Request {
-        Request::Fence { by: WHO, verb: Verb::Off, last: WHO, initiators, limit_ms: u32::MAX }
+    fn fence(initiators: Vec<String>) -> WitnessRequest {
+        WitnessRequest::Fence { by: WHO, verb: DeviceAction::Off, last: WHO, initiators, limit_ms: u32::MAX }
     }
 
     #[test]
     fn the_longest_messages_fit_and_longer_ones_are_none() {
         let longest = fence(vec!["i".repeat(INITIATOR_BYTES_MAX); INITIATORS_MAX]);
-        let claim = Claim { by: WHO, number: 1, lease_ms: 1, handover_ms: 0, holds: false };
-        let memory = Request::Remember { by: WHO, number: 1, memory: vec![1; MEMORY_BYTES_MAX] };
-        for request in [longest, memory, Request::Vote(claim), Request::LetGo { by: WHO, number: 1 }] {
+        let claim = VoteRequest { by: WHO, number: 1, lease_ms: 1, handover_ms: 0, holds: false };
+        let memory = WitnessRequest::Remember { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
+        for request in
+            [longest, memory, WitnessRequest::Vote(claim), WitnessRequest::LetGo { by: WHO, number: 1 }]
+        {
             let bytes = request.encode();
             assert!(bytes.len() <= MESSAGE_BYTES_MAX);
-            assert_eq!(Request::decode(&bytes), Some(request));
-            assert_eq!(Request::decode(&bytes[1..]), None);
-            assert_eq!(Request::decode(&[&bytes[..], &[0]].concat()), None);
+            assert_eq!(WitnessRequest::decode(&bytes), Some(request));
+            assert_eq!(WitnessRequest::decode(&bytes[1..]), None);
+            assert_eq!(WitnessRequest::decode(&[&bytes[..], &[0]].concat()), None);
         }
         let wrong = [
             fence(vec!["i".into(); INITIATORS_MAX + 1]),
             fence(vec![String::new()]),
             fence(vec!["i".repeat(INITIATOR_BYTES_MAX + 1)]),
-            Request::Remember { by: WHO, number: 1, memory: vec![1; MEMORY_BYTES_MAX + 1] },
-            Request::Vote(Claim { lease_ms: 0, ..claim }),
-            Request::Vote(Claim { handover_ms: LEASE_MS_MAX + 1, ..claim }),
+            WitnessRequest::Remember { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX + 1] },
+            WitnessRequest::Vote(VoteRequest { lease_ms: 0, ..claim }),
+            WitnessRequest::Vote(VoteRequest { handover_ms: LEASE_MS_MAX + 1, ..claim }),
         ];
-        assert!(wrong.iter().all(|request| Request::decode(&request.encode()).is_none()));
+        assert!(wrong.iter().all(|request| WitnessRequest::decode(&request.encode()).is_none()));
     }
 
     #[test]
     fn a_long_reason_is_cut_between_letters() {
-        let answer = Answer::decode(&Answer::Failed("ä".repeat(600)).encode());
-        assert_eq!(answer, Some(Answer::Failed("ä".repeat(500))));
+        let answer = WitnessReply::decode(&WitnessReply::Failed("ä".repeat(600)).encode());
+        assert_eq!(answer, Some(WitnessReply::Failed("ä".repeat(500))));
     }
 }

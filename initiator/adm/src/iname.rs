@@ -1,6 +1,6 @@
 //! `iscsi-iname`, which generates an initiator name.
 
-use tool::getopt::{Grammar, Item, Long, parse};
+use tool::getopt::{LongOption, OptionSpec, ParsedOption, parse};
 
 use crate::Terminal;
 
@@ -8,9 +8,13 @@ pub(crate) const PREFIX: &str = "iqn.2016-04.com.open-iscsi";
 /// The maximum length of a prefix. A name has at most 223 bytes, including the colon and twelve digits that follow the prefix.
 const PREFIX_BYTES_MAX: usize = 210;
 
-const GRAMMAR: Grammar = Grammar {
+const GRAMMAR: OptionSpec = OptionSpec {
     short: "p:gh",
-    long: &[Long::flag("help", 'h'), Long::value("prefix", 'p'), Long::flag("generate-iname-prefix", 'g')],
+    long: &[
+        LongOption::flag("help", 'h'),
+        LongOption::value("prefix", 'p'),
+        LongOption::flag("generate-iname-prefix", 'g'),
+    ],
     whole: &[],
 };
 
@@ -20,14 +24,14 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let (mut prefix, mut before) = (PREFIX.to_owned(), "");
     for item in parsed.items {
         match item {
-            Item::Option('p', Some(text)) if text.len() <= PREFIX_BYTES_MAX => prefix = text,
-            Item::Option('p', _) => return wrong(t, "error: prefix too long\n"),
-            Item::Option('g', _) => before = "InitiatorName=",
-            Item::Option(..) => {
+            ParsedOption::Option('p', Some(text)) if text.len() <= PREFIX_BYTES_MAX => prefix = text,
+            ParsedOption::Option('p', _) => return wrong(t, "error: prefix too long\n"),
+            ParsedOption::Option('g', _) => before = "InitiatorName=",
+            ParsedOption::Option(..) => {
                 usage(t);
                 return 0;
             }
-            Item::Bad(message) => return wrong(t, &format!("{message}\n")),
+            ParsedOption::Bad(message) => return wrong(t, &format!("{message}\n")),
         }
     }
     if !parsed.operands.is_empty() {

@@ -5,12 +5,12 @@
 //! daemon uses [`startup::wanted`] to read the records of the sessions that it creates automatically.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod code;
-pub mod connect;
-mod daemon;
+mod daemon_client;
 pub mod db;
+pub mod exit_code;
 mod iname;
 mod iscsiadm;
+pub mod session_params;
 pub mod startup;
 
 use std::ffi::OsString;

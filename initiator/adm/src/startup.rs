@@ -1,21 +1,21 @@
 //! Selects the records that the node daemon logs in to when it starts.
 
 use base::Root;
-use initiator_engine::api::Connect;
-use initiator_records::Node;
+use initiator_engine::api::ConnectParams;
+use initiator_records::NodeRecord;
 use initiator_records::value::{Scan, Startup};
 use serde::{Deserialize, Serialize};
 
-use crate::code::Fault;
-use crate::connect;
 use crate::db::Database;
+use crate::exit_code::AdmError;
+use crate::session_params;
 
 /// The body of an `iscsi.login` request: the session's parameters, and whether its disks are attached as block devices.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Login {
+pub struct LoginParams {
     /// The session's parameters.
     #[serde(flatten)]
-    pub connect: Connect,
+    pub connect: ConnectParams,
     /// `node.plinth.attach`.
     #[serde(default = "yes")]
     pub attach: bool,
@@ -24,10 +24,10 @@ pub struct Login {
     pub scan: bool,
 }
 
-impl Login {
+impl LoginParams {
     /// Creates the login request for one session of `node`.
-    pub fn of(node: &Node, connect: Connect) -> Login {
-        Login { connect, attach: node.plinth.attach.on(), scan: node.session.scan == Scan::Auto }
+    pub fn of(node: &NodeRecord, connect: ConnectParams) -> LoginParams {
+        LoginParams { connect, attach: node.plinth.attach.on(), scan: node.session.scan == Scan::Auto }
     }
 }
 
@@ -37,18 +37,18 @@ fn yes() -> bool {
 
 /// A record that the daemon should log in to at startup, with its sessions.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct StartupRecord {
     /// The record's description for messages: `iqn... at 10.0.0.1:3260 by default`, or its path.
     pub record: String,
     /// `node.leading_login`: among the records with this setting, one session per target is enough.
     pub leading: bool,
     /// The record's sessions, or the error that prevents them.
-    pub logins: Result<Vec<Login>, Fault>,
+    pub logins: Result<Vec<LoginParams>, AdmError>,
 }
 
 /// Identifies one session of one node record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct RecordSessionKey {
     /// The target.
     pub target: String,
     /// The portal's host.
@@ -61,16 +61,16 @@ pub struct Place {
     pub qualifier: u16,
 }
 
-impl Place {
+impl RecordSessionKey {
     /// Returns the identity of a session, or `None` for a discovery session.
-    pub fn of(connect: &Connect) -> Option<Place> {
-        let Connect { target, host, port, iface, qualifier, .. } = connect;
+    pub fn of(connect: &ConnectParams) -> Option<RecordSessionKey> {
+        let ConnectParams { target, host, port, iface, qualifier, .. } = connect;
         // Host names are case-insensitive.
         let (target, host) = (target.clone()?, host.to_ascii_lowercase());
-        Some(Place { target, host, port: *port, iface: iface.clone(), qualifier: *qualifier })
+        Some(RecordSessionKey { target, host, port: *port, iface: iface.clone(), qualifier: *qualifier })
     }
 
-    fn names(&self, node: &Node) -> bool {
+    fn names(&self, node: &NodeRecord) -> bool {
         let (at, iface) = (&node.conn, &node.iface.name);
         let names = [(&self.target, &*node.name), (&self.host, &*at.address), (&self.iface, &**iface)];
         names.iter().all(|(ours, theirs)| ours.eq_ignore_ascii_case(theirs))
@@ -78,7 +78,7 @@ impl Place {
     }
 
     /// Returns the session as its record currently describes it, or `None` if the record no longer has that session.
-    pub fn read(&self, root: &Root) -> Result<Option<Login>, Fault> {
+    pub fn read(&self, root: &Root) -> Result<Option<LoginParams>, AdmError> {
         let db = Database::new(root);
         let nodes = {
             let _lock = db.lock()?;
@@ -86,39 +86,41 @@ impl Place {
         };
         let names = db.initiator()?.unwrap_or_default();
         let Some(stored) = nodes.good.iter().find(|stored| self.names(&stored.node)) else { return Ok(None) };
-        let sessions = connect::sessions(&stored.node, &names)?;
-        let this = sessions.into_iter().find(|connect| Place::of(connect).as_ref() == Some(self));
-        Ok(this.map(|connect| Login::of(&stored.node, connect)))
+        let sessions = session_params::sessions(&stored.node, &names)?;
+        let this = sessions.into_iter().find(|connect| RecordSessionKey::of(connect).as_ref() == Some(self));
+        Ok(this.map(|connect| LoginParams::of(&stored.node, connect)))
     }
 }
 
 /// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `also`. Broken records
 /// are included with their errors, because they may have been meant to start. An error result concerns the whole database.
-pub fn wanted(root: &Root, also: &[Place]) -> Result<Vec<Wanted>, Fault> {
+pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecord>, AdmError> {
     let db = Database::new(root);
     let nodes = {
         let _lock = db.lock()?;
         db.nodes(None)?
     };
-    let broken = nodes.broken.into_iter().map(|b| Wanted {
+    let broken = nodes.broken.into_iter().map(|b| StartupRecord {
         record: b.path.display().to_string(),
         leading: false,
         logins: Err(b.error.into()),
     });
-    let starts = |n: &Node| n.starts(Startup::Automatic) || n.starts(Startup::OnBoot);
-    let asked = |n: &Node| starts(n) || also.iter().any(|place| place.names(n));
+    let starts = |n: &NodeRecord| n.starts(Startup::Automatic) || n.starts(Startup::OnBoot);
+    let asked = |n: &NodeRecord| starts(n) || also.iter().any(|place| place.names(n));
     let good: Vec<_> = crate::db::distinct(nodes.good).into_iter().filter(asked).collect();
     let mut wanted: Vec<_> = broken.collect();
     if good.is_empty() {
         return Ok(wanted);
     }
     let names = db.initiator()?.unwrap_or_default();
-    wanted.extend(good.iter().map(|node| Wanted {
+    wanted.extend(good.iter().map(|node| StartupRecord {
         record: format!("{} at {}:{} by {}", node.name, node.conn.address, node.conn.port, node.iface.name),
         leading: node.leading_login.on(),
-        logins: connect::sessions(node, &names).map(|mut all| {
-            all.retain(|connect| starts(node) || Place::of(connect).is_some_and(|p| also.contains(&p)));
-            all.into_iter().map(|connect| Login::of(node, connect)).collect()
+        logins: session_params::sessions(node, &names).map(|mut all| {
+            all.retain(|connect| {
+                starts(node) || RecordSessionKey::of(connect).is_some_and(|p| also.contains(&p))
+            });
+            all.into_iter().map(|connect| LoginParams::of(node, connect)).collect()
         }),
     }));
     Ok(wanted)

@@ -7,7 +7,7 @@ use block::{Features, Geometry, IoError, Pool, Request};
 use initiator_scsi::Command;
 
 /// The context that the engine passes to every call.
-pub struct Cx<'a> {
+pub struct DiskContext<'a> {
     /// The current time.
     pub now: Mono,
     /// The thread's buffer pool.
@@ -20,7 +20,7 @@ pub struct PathId(pub u32);
 
 /// Asymmetric access states of a path's target port group (SPC-4 5.15.2.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Access {
+pub enum PathAccessState {
     /// Active/optimized. This also applies if the LUN does not support ALUA.
     #[default]
     Optimized,
@@ -34,22 +34,22 @@ pub enum Access {
     Transitioning,
 }
 
-impl Access {
+impl PathAccessState {
     /// Decodes an ASYMMETRIC ACCESS STATE field (SPC-4 table 248). The LBA-dependent state counts as non-optimized, because the
     /// port accepts all blocks but serves some indirectly.
-    pub(crate) fn from_code(code: u8) -> Access {
+    pub(crate) fn from_code(code: u8) -> PathAccessState {
         match code {
-            0x0 => Access::Optimized,
-            0x1 | 0x4 => Access::NonOptimized,
-            0x2 => Access::Standby,
-            0xf => Access::Transitioning,
-            _ => Access::Unavailable,
+            0x0 => PathAccessState::Optimized,
+            0x1 | 0x4 => PathAccessState::NonOptimized,
+            0x2 => PathAccessState::Standby,
+            0xf => PathAccessState::Transitioning,
+            _ => PathAccessState::Unavailable,
         }
     }
 
     /// Whether the path accepts media access commands.
     pub fn is_active(self) -> bool {
-        matches!(self, Access::Optimized | Access::NonOptimized)
+        matches!(self, PathAccessState::Optimized | PathAccessState::NonOptimized)
     }
 }
 
@@ -91,7 +91,7 @@ pub struct UnitInfo {
     /// Whether FUA is supported (DPOFUA).
     pub fua: bool,
     /// This path's access state and target port group, or `None` if the LUN does not support ALUA.
-    pub access: Option<(Access, u16)>,
+    pub access: Option<(PathAccessState, u16)>,
 }
 
 impl UnitInfo {
@@ -112,7 +112,7 @@ impl UnitInfo {
 
 /// The path selection policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Selector {
+pub enum PathSelector {
     /// Use the paths in turn.
     RoundRobin,
     /// Use the path that is expected to finish its bytes in flight soonest.
@@ -124,7 +124,7 @@ pub enum Selector {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskConfig {
     /// The path selection policy.
-    pub selector: Selector,
+    pub selector: PathSelector,
     /// The timeout for a command on its path.
     pub command: Duration,
     /// The maximum number of commands in flight per path (`node.session.queue_depth`).
@@ -137,7 +137,7 @@ pub struct DiskConfig {
 impl Default for DiskConfig {
     fn default() -> Self {
         DiskConfig {
-            selector: Selector::default(),
+            selector: PathSelector::default(),
             command: Duration::from_secs(30),
             queue_depth: 32,
             shared: false,
@@ -147,7 +147,7 @@ impl Default for DiskConfig {
 
 /// An action for the engine to perform.
 #[derive(Debug)]
-pub enum Action {
+pub enum DiskAction {
     /// Submit the command to the path's session, and pass its result to `completed`.
     Issue {
         /// The path.
@@ -188,9 +188,9 @@ pub enum Action {
     Rescan(PathId),
 }
 
-/// The result of [`Action::Reset`].
+/// The result of [`DiskAction::Reset`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reset {
+pub enum ResetOutcome {
     /// FUNCTION COMPLETE: no command that arrived before the reset is still running.
     Done,
     /// The target rejected the reset.
@@ -207,7 +207,7 @@ pub struct PathView {
     /// Whether the session is up and the LUN responds on it.
     pub usable: bool,
     /// The path's ALUA access state.
-    pub access: Access,
+    pub access: PathAccessState,
     /// Commands in flight.
     pub commands: u32,
     /// The number of commands that have completed on this path.

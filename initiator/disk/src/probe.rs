@@ -13,24 +13,24 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Features, Geometry};
-use initiator_scsi::answers::{self, Capacity, Inquiry, Modes};
 use initiator_scsi::cdb::{self, Cdb};
+use initiator_scsi::parameter_data::{self, Capacity, Inquiry, ModeParameters};
 use initiator_scsi::vpd::{self, BlockLimits, Identification, Provisioning};
-use initiator_scsi::{Command, Completed, Data, Key, Outcome, Sense, Status};
+use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
 
-use crate::{Access, Cx, UnitInfo};
+use crate::{DiskContext, PathAccessState, UnitInfo};
 
 /// The timeout for each command of a probe.
-const COMMAND_MAX: Duration = Duration::from_secs(15);
+const PROBE_COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The retry delay if the LUN is busy or not ready.
-const PAUSE: Duration = Duration::from_millis(100);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of unit attentions, busy responses and similar retries after which a probe fails.
 const RETRIES_MAX: u32 = 100;
 /// The allocation length for a VPD page, mode parameters or target port groups.
 const PAGE_MAX: u16 = 4096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum ProbeStep {
     Inquiry,
     Ready,
     Pages,
@@ -50,7 +50,7 @@ enum Step {
 
 /// What a probe queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Scope {
+enum ProbeScope {
     All,
     /// Only the access state of a known port group.
     Groups,
@@ -58,7 +58,7 @@ enum Scope {
 
 /// The reason why a probe failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum ProbeFailure {
     /// No logical unit exists at this LUN.
     Absent,
     /// The session was lost.
@@ -69,7 +69,7 @@ pub(crate) enum Failure {
 
 /// The unit attentions that a probe received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ProbeAttentions {
     /// Power on or reset (29h).
     pub(crate) reset: bool,
     /// The target's LUN list has changed (3F/0E).
@@ -78,46 +78,46 @@ pub(crate) struct Seen {
 
 /// The state machine of one probe.
 #[derive(Debug)]
-pub(crate) struct Probe {
+pub(crate) struct LunProbe {
     lun: u64,
-    step: Step,
-    scope: Scope,
+    step: ProbeStep,
+    scope: ProbeScope,
     out: bool,
     not_before: Mono,
     retries: u32,
-    failure: Option<Failure>,
-    seen: Seen,
+    failure: Option<ProbeFailure>,
+    seen: ProbeAttentions,
     inquiry: Inquiry,
     pages: Vec<u8>,
     serial: String,
     identification: Identification,
     capacity: Option<Capacity>,
-    modes: Modes,
+    modes: ModeParameters,
     limits: BlockLimits,
     rotational: bool,
     provisioning: Provisioning,
     maps: bool,
-    access: Option<Access>,
+    access: Option<PathAccessState>,
 }
 
-impl Probe {
+impl LunProbe {
     /// Creates a full probe of `lun`.
-    pub(crate) fn new(lun: u64) -> Probe {
-        Probe {
+    pub(crate) fn new(lun: u64) -> LunProbe {
+        LunProbe {
             lun,
-            step: Step::Inquiry,
-            scope: Scope::All,
+            step: ProbeStep::Inquiry,
+            scope: ProbeScope::All,
             out: false,
             not_before: Mono::ZERO,
             retries: 0,
             failure: None,
-            seen: Seen::default(),
+            seen: ProbeAttentions::default(),
             inquiry: Inquiry::default(),
             pages: Vec::new(),
             serial: String::new(),
             identification: Identification::default(),
             capacity: None,
-            modes: Modes::default(),
+            modes: ModeParameters::default(),
             limits: BlockLimits::default(),
             rotational: false,
             provisioning: Provisioning::default(),
@@ -127,9 +127,9 @@ impl Probe {
     }
 
     /// Creates a probe that queries only the access state of port group `group`.
-    pub(crate) fn access(lun: u64, group: u16) -> Probe {
+    pub(crate) fn access(lun: u64, group: u16) -> LunProbe {
         let identification = Identification { port_group: Some(group), ..Identification::default() };
-        Probe { step: Step::Groups, scope: Scope::Groups, identification, ..Probe::new(lun) }
+        LunProbe { step: ProbeStep::Groups, scope: ProbeScope::Groups, identification, ..LunProbe::new(lun) }
     }
 
     /// The LUN field.
@@ -139,11 +139,11 @@ impl Probe {
 
     /// Whether this is a full probe.
     pub(crate) fn is_whole(&self) -> bool {
-        self.scope == Scope::All
+        self.scope == ProbeScope::All
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.failure.is_some() || (self.step == Step::Over && !self.out)
+        self.failure.is_some() || (self.step == ProbeStep::Over && !self.out)
     }
 
     /// Returns the time at which a paused probe continues.
@@ -152,95 +152,101 @@ impl Probe {
     }
 
     /// Returns the next command, or `None` if one is in flight, or if the probe is paused or finished.
-    pub(crate) fn poll(&mut self, cx: &mut Cx<'_>) -> Option<Command> {
+    pub(crate) fn poll(&mut self, cx: &mut DiskContext<'_>) -> Option<Command> {
         if self.out || self.is_over() || cx.now < self.not_before {
             return None;
         }
         let (cdb, allocation) = self.ask();
         self.out = true;
         let data = match allocation {
-            0 => Data::None,
-            n => Data::In(std::iter::once(cx.pool.get(usize::from(n))).collect()),
+            0 => CommandData::None,
+            n => CommandData::In(std::iter::once(cx.pool.get(usize::from(n))).collect()),
         };
-        Some(Command { lun: self.lun, cdb, data, timeout: COMMAND_MAX })
+        Some(Command { lun: self.lun, cdb, data, timeout: PROBE_COMMAND_TIMEOUT })
     }
 
     fn ask(&self) -> (Cdb, u16) {
         let page = |p| (cdb::inquiry(Some(p), PAGE_MAX), PAGE_MAX);
         match self.step {
             // Request only the 36 bytes that every device has, because some devices fail on more.
-            Step::Inquiry => (cdb::inquiry(None, 36), 36),
-            Step::Ready | Step::Over => (cdb::test_unit_ready(), 0),
+            ProbeStep::Inquiry => (cdb::inquiry(None, 36), 36),
+            ProbeStep::Ready | ProbeStep::Over => (cdb::test_unit_ready(), 0),
             // Some devices read only one byte of the allocation length.
-            Step::Pages => (cdb::inquiry(Some(0x00), 255), 255),
-            Step::Serial => (cdb::inquiry(Some(0x80), 255), 255),
-            Step::Identification => page(0x83),
-            Step::Capacity16 => (cdb::read_capacity16(32), 32),
-            Step::Capacity10 => (cdb::read_capacity10(), 8),
-            Step::Modes6 => (cdb::mode_sense6(0x08, 192), 192),
-            Step::Modes10 => (cdb::mode_sense10(0x08, 192), 192),
-            Step::Limits => (cdb::inquiry(Some(0xb0), 64), 64),
-            Step::Characteristics => (cdb::inquiry(Some(0xb1), 64), 64),
-            Step::Provisioning => (cdb::inquiry(Some(0xb2), 64), 64),
-            Step::Map => (cdb::get_lba_status(0, 24), 24),
-            Step::Groups => (cdb::report_target_port_groups(u32::from(PAGE_MAX)), PAGE_MAX),
+            ProbeStep::Pages => (cdb::inquiry(Some(0x00), 255), 255),
+            ProbeStep::Serial => (cdb::inquiry(Some(0x80), 255), 255),
+            ProbeStep::Identification => page(0x83),
+            ProbeStep::Capacity16 => (cdb::read_capacity16(32), 32),
+            ProbeStep::Capacity10 => (cdb::read_capacity10(), 8),
+            ProbeStep::Modes6 => (cdb::mode_sense6(0x08, 192), 192),
+            ProbeStep::Modes10 => (cdb::mode_sense10(0x08, 192), 192),
+            ProbeStep::Limits => (cdb::inquiry(Some(0xb0), 64), 64),
+            ProbeStep::Characteristics => (cdb::inquiry(Some(0xb1), 64), 64),
+            ProbeStep::Provisioning => (cdb::inquiry(Some(0xb2), 64), 64),
+            ProbeStep::Map => (cdb::get_lba_status(0, 24), 24),
+            ProbeStep::Groups => (cdb::report_target_port_groups(u32::from(PAGE_MAX)), PAGE_MAX),
         }
     }
 
     /// Handles the command's completion.
-    pub(crate) fn completed(&mut self, cx: &mut Cx<'_>, completed: &Completed) {
+    pub(crate) fn completed(&mut self, cx: &mut DiskContext<'_>, completed: &CompletedCommand) {
         if !std::mem::take(&mut self.out) {
             return;
         }
         match &completed.outcome {
-            Outcome::Lost { .. } => self.failure = Some(Failure::Lost),
-            Outcome::Aborted => self.pause(cx, PAUSE, "a reset ends its commands"),
-            Outcome::TimedOut => self.pause(cx, Duration::ZERO, "it does not answer in time"),
-            Outcome::Answered { status: Status::Good, .. } => self.good(&completed.received()),
-            Outcome::Answered { status: Status::CheckCondition, sense, .. } => {
+            CommandOutcome::Lost { .. } => self.failure = Some(ProbeFailure::Lost),
+            CommandOutcome::Aborted => self.pause(cx, BUSY_RETRY_DELAY, "a reset ends its commands"),
+            CommandOutcome::TimedOut => self.pause(cx, Duration::ZERO, "it does not answer in time"),
+            CommandOutcome::Answered { status: Status::Good, .. } => self.good(&completed.received()),
+            CommandOutcome::Answered { status: Status::CheckCondition, sense, .. } => {
                 self.refused(cx, Sense::parse(sense), &completed.received());
             }
-            Outcome::Answered { status: Status::ReservationConflict, .. } => self.skip(),
-            Outcome::Answered { status, .. } => self.pause(cx, PAUSE, &format!("it answers {status:?}")),
+            CommandOutcome::Answered { status: Status::ReservationConflict, .. } => self.skip(),
+            CommandOutcome::Answered { status, .. } => {
+                self.pause(cx, BUSY_RETRY_DELAY, &format!("it answers {status:?}"))
+            }
         }
     }
 
     /// Retries the current step after `pause`, unless the retry limit is reached.
-    fn pause(&mut self, cx: &Cx<'_>, pause: Duration, why: &str) {
+    fn pause(&mut self, cx: &DiskContext<'_>, pause: Duration, why: &str) {
         // A timeout takes so long that it counts for more than a busy response.
         self.retries += if pause.is_zero() { RETRIES_MAX / 3 } else { 1 };
         self.not_before = cx.now + pause;
         if self.retries > RETRIES_MAX {
-            self.failure = Some(Failure::Refused(format!("{:?}: {why}", self.step)));
+            self.failure = Some(ProbeFailure::Refused(format!("{:?}: {why}", self.step)));
         }
     }
 
-    fn refused(&mut self, cx: &Cx<'_>, sense: Sense, data: &[u8]) {
+    fn refused(&mut self, cx: &DiskContext<'_>, sense: Sense, data: &[u8]) {
         match sense.key {
-            Key::RecoveredError | Key::NoSense if !sense.deferred => self.good(data),
-            Key::UnitAttention => {
+            SenseKey::RecoveredError | SenseKey::NoSense if !sense.deferred => self.good(data),
+            SenseKey::UnitAttention => {
                 self.seen.reset |= sense.code() == 0x29;
                 self.seen.luns |= sense.asc == 0x3f0e;
                 self.retries += 1;
                 if self.retries > RETRIES_MAX {
                     let why = format!("unit attentions without end, the last {sense}");
-                    self.failure = Some(Failure::Refused(why));
-                } else if !matches!(self.step, Step::Inquiry | Step::Ready) && self.scope == Scope::All {
+                    self.failure = Some(ProbeFailure::Refused(why));
+                } else if !matches!(self.step, ProbeStep::Inquiry | ProbeStep::Ready)
+                    && self.scope == ProbeScope::All
+                {
                     // The data read so far may have changed.
-                    self.step = Step::Ready;
+                    self.step = ProbeStep::Ready;
                 }
             }
-            Key::NotReady => match (sense.asc, self.step) {
-                (0x040a..=0x040c, Step::Ready | Step::Capacity16 | Step::Capacity10) => self.skip(),
-                (_, Step::Ready | Step::Capacity16 | Step::Capacity10) => {
-                    self.pause(cx, PAUSE, &format!("it is not ready: {sense}"));
+            SenseKey::NotReady => match (sense.asc, self.step) {
+                (0x040a..=0x040c, ProbeStep::Ready | ProbeStep::Capacity16 | ProbeStep::Capacity10) => {
+                    self.skip()
+                }
+                (_, ProbeStep::Ready | ProbeStep::Capacity16 | ProbeStep::Capacity10) => {
+                    self.pause(cx, BUSY_RETRY_DELAY, &format!("it is not ready: {sense}"));
                 }
                 _ => self.skip(),
             },
-            Key::AbortedCommand => self.pause(cx, PAUSE, &sense.to_string()),
-            Key::IllegalRequest if sense.code() == 0x25 => self.failure = Some(Failure::Absent),
-            _ if self.step == Step::Inquiry || self.step == Step::Capacity10 => {
-                self.failure = Some(Failure::Refused(format!("{:?}: {sense}", self.step)));
+            SenseKey::AbortedCommand => self.pause(cx, BUSY_RETRY_DELAY, &sense.to_string()),
+            SenseKey::IllegalRequest if sense.code() == 0x25 => self.failure = Some(ProbeFailure::Absent),
+            _ if self.step == ProbeStep::Inquiry || self.step == ProbeStep::Capacity10 => {
+                self.failure = Some(ProbeFailure::Refused(format!("{:?}: {sense}", self.step)));
             }
             _ => self.skip(),
         }
@@ -250,96 +256,100 @@ impl Probe {
     fn skip(&mut self) {
         self.step = match self.step {
             // Fall back to READ CAPACITY(10) and MODE SENSE(10).
-            Step::Capacity16 => Step::Capacity10,
-            Step::Modes6 => Step::Modes10,
-            Step::Modes10 => self.after(Step::Modes10),
+            ProbeStep::Capacity16 => ProbeStep::Capacity10,
+            ProbeStep::Modes6 => ProbeStep::Modes10,
+            ProbeStep::Modes10 => self.after(ProbeStep::Modes10),
             step => self.after(step),
         };
     }
 
     fn good(&mut self, b: &[u8]) {
         match self.step {
-            Step::Inquiry => match answers::inquiry(b) {
+            ProbeStep::Inquiry => match parameter_data::inquiry(b) {
                 Some(i) if i.qualifier == 0 && i.device_type != 0x1f => self.inquiry = i,
-                Some(_) => self.failure = Some(Failure::Absent),
-                None => self.failure = Some(Failure::Refused("INQUIRY: an answer without content".into())),
+                Some(_) => self.failure = Some(ProbeFailure::Absent),
+                None => {
+                    self.failure = Some(ProbeFailure::Refused("INQUIRY: an answer without content".into()))
+                }
             },
-            Step::Pages => self.pages = vpd::supported_pages(b),
-            Step::Serial => self.serial = vpd::serial(b),
-            Step::Identification => {
+            ProbeStep::Pages => self.pages = vpd::supported_pages(b),
+            ProbeStep::Serial => self.serial = vpd::serial(b),
+            ProbeStep::Identification => {
                 self.identification = vpd::identification(b, &self.inquiry.vendor, &self.inquiry.product);
             }
-            Step::Capacity16 => match answers::capacity16(b) {
+            ProbeStep::Capacity16 => match parameter_data::capacity16(b) {
                 Some(c) => self.capacity = Some(c),
                 None => return self.skip(),
             },
-            Step::Capacity10 => match answers::capacity10(b) {
+            ProbeStep::Capacity10 => match parameter_data::capacity10(b) {
                 Some((Some(blocks), block_bytes)) => {
                     let (provisioned, unmapped_zeroes) = (false, false);
                     let capacity =
                         Capacity { blocks, block_bytes, physical_exponent: 0, provisioned, unmapped_zeroes };
                     self.capacity = Some(capacity);
                 }
-                _ => self.failure = Some(Failure::Refused("READ CAPACITY: no size".into())),
+                _ => self.failure = Some(ProbeFailure::Refused("READ CAPACITY: no size".into())),
             },
-            Step::Modes6 | Step::Modes10 => match answers::modes(b, self.step == Step::Modes10) {
-                Some(m) if m.write_cache.is_some() || self.step == Step::Modes10 => self.modes = m,
-                _ => return self.skip(),
-            },
-            Step::Limits => self.limits = vpd::block_limits(b),
-            Step::Characteristics => self.rotational = vpd::rotational(b),
-            Step::Provisioning => self.provisioning = vpd::provisioning(b),
-            Step::Map => self.maps = !answers::block_statuses(b).is_empty(),
-            Step::Groups => {
-                let groups = answers::port_groups(b);
-                let own = |g: &&answers::PortGroup| Some(g.id) == self.identification.port_group;
-                self.access = groups.iter().find(own).map(|g| Access::from_code(g.state));
+            ProbeStep::Modes6 | ProbeStep::Modes10 => {
+                match parameter_data::modes(b, self.step == ProbeStep::Modes10) {
+                    Some(m) if m.write_cache.is_some() || self.step == ProbeStep::Modes10 => self.modes = m,
+                    _ => return self.skip(),
+                }
             }
-            Step::Ready | Step::Over => {}
+            ProbeStep::Limits => self.limits = vpd::block_limits(b),
+            ProbeStep::Characteristics => self.rotational = vpd::rotational(b),
+            ProbeStep::Provisioning => self.provisioning = vpd::provisioning(b),
+            ProbeStep::Map => self.maps = !parameter_data::block_statuses(b).is_empty(),
+            ProbeStep::Groups => {
+                let groups = parameter_data::port_groups(b);
+                let own = |g: &&parameter_data::PortGroup| Some(g.id) == self.identification.port_group;
+                self.access = groups.iter().find(own).map(|g| PathAccessState::from_code(g.state));
+            }
+            ProbeStep::Ready | ProbeStep::Over => {}
         }
         self.step = self.after(self.step);
     }
 
     /// Returns the next step that applies to this LUN.
-    fn after(&self, step: Step) -> Step {
-        if self.scope != Scope::All {
-            return Step::Over;
+    fn after(&self, step: ProbeStep) -> ProbeStep {
+        if self.scope != ProbeScope::All {
+            return ProbeStep::Over;
         }
         let disk = self.inquiry.device_type == 0;
         let has = |page| disk && self.pages.contains(&page);
         let provisioned = self.capacity.is_some_and(|c| c.provisioned);
         let order = [
-            (Step::Inquiry, true),
-            (Step::Ready, disk),
-            (Step::Pages, true),
-            (Step::Serial, self.pages.contains(&0x80)),
-            (Step::Identification, self.pages.contains(&0x83)),
-            (Step::Capacity16, disk),
-            (Step::Capacity10, false),
-            (Step::Modes6, disk),
-            (Step::Modes10, false),
-            (Step::Limits, has(0xb0)),
-            (Step::Characteristics, has(0xb1)),
-            (Step::Provisioning, has(0xb2)),
-            (Step::Map, provisioned),
-            (Step::Groups, self.inquiry.port_groups && self.identification.port_group.is_some()),
+            (ProbeStep::Inquiry, true),
+            (ProbeStep::Ready, disk),
+            (ProbeStep::Pages, true),
+            (ProbeStep::Serial, self.pages.contains(&0x80)),
+            (ProbeStep::Identification, self.pages.contains(&0x83)),
+            (ProbeStep::Capacity16, disk),
+            (ProbeStep::Capacity10, false),
+            (ProbeStep::Modes6, disk),
+            (ProbeStep::Modes10, false),
+            (ProbeStep::Limits, has(0xb0)),
+            (ProbeStep::Characteristics, has(0xb1)),
+            (ProbeStep::Provisioning, has(0xb2)),
+            (ProbeStep::Map, provisioned),
+            (ProbeStep::Groups, self.inquiry.port_groups && self.identification.port_group.is_some()),
         ];
         let next = order.iter().skip_while(|s| s.0 != step).skip(1).find(|s| s.1);
-        next.map_or(Step::Over, |s| s.0)
+        next.map_or(ProbeStep::Over, |s| s.0)
     }
 
     /// Returns the unit attentions that the probe received.
-    pub(crate) fn seen(&self) -> Seen {
+    pub(crate) fn seen(&self) -> ProbeAttentions {
         self.seen
     }
 
     /// The access state that was found.
-    pub(crate) fn found_access(&self) -> Option<Access> {
+    pub(crate) fn found_access(&self) -> Option<PathAccessState> {
         self.access
     }
 
     /// Returns the LUN's identity and capabilities, once the probe has finished.
-    pub(crate) fn result(&self) -> Result<UnitInfo, Failure> {
+    pub(crate) fn result(&self) -> Result<UnitInfo, ProbeFailure> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
@@ -348,7 +358,7 @@ impl Probe {
         } else {
             self.identification.designator.clone()
         };
-        let geometry = self.geometry().map_err(Failure::Refused)?;
+        let geometry = self.geometry().map_err(ProbeFailure::Refused)?;
         let block = u64::from(geometry.logical_block_bytes);
         let bytes = |blocks: u64| blocks.saturating_mul(block);
         let provisioned = self.capacity.is_some_and(|c| c.provisioned);
@@ -359,7 +369,7 @@ impl Probe {
             lun: self.lun,
             device_type: self.inquiry.device_type,
             designator,
-            is_named: self.identification.is_named && !initiator_scsi::named::counts(&self.serial),
+            is_named: self.identification.is_named && !initiator_scsi::designator::counts(&self.serial),
             vendor: self.inquiry.vendor.clone(),
             product: self.inquiry.product.clone(),
             revision: self.inquiry.revision.clone(),

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use base::Mono;
 use base::limits::LUNS_PER_TARGET_MAX;
-use initiator_scsi::{Command, Completed, Data, Key, Outcome, Sense, Status, answers, cdb};
+use initiator_scsi::{
+    Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status, cdb, parameter_data,
+};
 
-use crate::probe::{Failure, Probe};
-use crate::{Cx, UnitInfo};
+use crate::probe::{LunProbe, ProbeFailure};
+use crate::{DiskContext, UnitInfo};
 
 /// What a scan found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanResult {
     /// Every LUN that responded.
     pub units: Vec<UnitInfo>,
     /// The LUN fields of the LUNs whose probe failed, with the reason.
@@ -26,35 +28,35 @@ pub struct Scanned {
 const LIST_BYTES: usize = 4096;
 const LIST_BYTES_MAX: usize = 8 + 8 * LUNS_PER_TARGET_MAX;
 /// The timeout for REPORT LUNS.
-const COMMAND_MAX: Duration = Duration::from_secs(15);
+const REPORT_LUNS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of retries of REPORT LUNS.
 const RETRIES_MAX: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(100);
+const REPORT_LUNS_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends REPORT LUNS and then probes each LUN, one command at a time.
 #[derive(Debug)]
-pub struct Scan {
+pub struct LunScan {
     list_bytes: usize,
     out: bool,
     retries: u32,
     not_before: Mono,
     luns: VecDeque<u64>,
-    probe: Option<Probe>,
+    probe: Option<LunProbe>,
     listed: bool,
-    end: Option<Result<Scanned, String>>,
-    found: Scanned,
+    end: Option<Result<ScanResult, String>>,
+    found: ScanResult,
 }
 
-impl Default for Scan {
+impl Default for LunScan {
     fn default() -> Self {
-        Scan::new()
+        LunScan::new()
     }
 }
 
-impl Scan {
+impl LunScan {
     /// Creates a scan of all LUNs.
     pub fn new() -> Self {
-        Scan {
+        LunScan {
             list_bytes: LIST_BYTES,
             out: false,
             retries: 0,
@@ -63,13 +65,13 @@ impl Scan {
             probe: None,
             listed: false,
             end: None,
-            found: Scanned::default(),
+            found: ScanResult::default(),
         }
     }
 
     /// Returns the next command, or `None` if one is in flight, or if the scan is finished or paused (see
-    /// [`Scan::next_deadline`]).
-    pub fn poll_command(&mut self, cx: &mut Cx<'_>) -> Option<Command> {
+    /// [`LunScan::next_deadline`]).
+    pub fn poll_command(&mut self, cx: &mut DiskContext<'_>) -> Option<Command> {
         if let Some(probe) = &mut self.probe {
             return probe.poll(cx);
         }
@@ -77,13 +79,18 @@ impl Scan {
             return None;
         }
         self.out = true;
-        let data = Data::In(std::iter::once(cx.pool.get(self.list_bytes)).collect());
-        Some(Command { lun: 0, cdb: cdb::report_luns(self.list_bytes as u32), data, timeout: COMMAND_MAX })
+        let data = CommandData::In(std::iter::once(cx.pool.get(self.list_bytes)).collect());
+        Some(Command {
+            lun: 0,
+            cdb: cdb::report_luns(self.list_bytes as u32),
+            data,
+            timeout: REPORT_LUNS_TIMEOUT,
+        })
     }
 
     /// Handles the command's completion.
     #[allow(clippy::needless_pass_by_value)] // consumes the buffers, like other completion handlers
-    pub fn completed(&mut self, cx: &mut Cx<'_>, completed: Completed) {
+    pub fn completed(&mut self, cx: &mut DiskContext<'_>, completed: CompletedCommand) {
         if let Some(probe) = &mut self.probe {
             probe.completed(cx, &completed);
             if probe.is_over() {
@@ -94,7 +101,7 @@ impl Scan {
         }
     }
 
-    /// Returns the time at which [`Scan::poll_command`] continues after a pause. The scan pauses before it retries a LUN that is
+    /// Returns the time at which [`LunScan::poll_command`] continues after a pause. The scan pauses before it retries a LUN that is
     /// busy or becoming ready.
     pub fn next_deadline(&self) -> Mono {
         match &self.probe {
@@ -104,15 +111,15 @@ impl Scan {
         }
     }
 
-    fn list(&mut self, cx: &Cx<'_>, completed: &Completed) {
+    fn list(&mut self, cx: &DiskContext<'_>, completed: &CompletedCommand) {
         let (status, sense) = match &completed.outcome {
-            Outcome::Lost { .. } => return self.fail("the session was lost"),
-            Outcome::Aborted => return self.again(cx, PAUSE, "it was aborted"),
-            Outcome::TimedOut => return self.fail("REPORT LUNS was not answered in time"),
-            Outcome::Answered { status, sense, .. } => (*status, Sense::parse(sense)),
+            CommandOutcome::Lost { .. } => return self.fail("the session was lost"),
+            CommandOutcome::Aborted => return self.again(cx, REPORT_LUNS_RETRY_DELAY, "it was aborted"),
+            CommandOutcome::TimedOut => return self.fail("REPORT LUNS was not answered in time"),
+            CommandOutcome::Answered { status, sense, .. } => (*status, Sense::parse(sense)),
         };
         match (status, sense.key) {
-            (Status::Good, _) => match answers::luns(&completed.received()) {
+            (Status::Good, _) => match parameter_data::luns(&completed.received()) {
                 Some((_, all)) if all > self.list_bytes && self.list_bytes < LIST_BYTES_MAX => {
                     self.list_bytes = all.min(LIST_BYTES_MAX);
                 }
@@ -120,16 +127,16 @@ impl Scan {
                 None => self.fail("REPORT LUNS: an answer without content"),
             },
             // Devices older than SPC-3 need not support the command. They have one LUN.
-            (Status::CheckCondition, Key::IllegalRequest) => self.begin(vec![0]),
-            (Status::CheckCondition, Key::UnitAttention) => {
+            (Status::CheckCondition, SenseKey::IllegalRequest) => self.begin(vec![0]),
+            (Status::CheckCondition, SenseKey::UnitAttention) => {
                 self.again(cx, Duration::ZERO, &sense.to_string());
             }
-            (Status::CheckCondition, _) => self.again(cx, PAUSE, &sense.to_string()),
-            _ => self.again(cx, PAUSE, &format!("{status:?}")),
+            (Status::CheckCondition, _) => self.again(cx, REPORT_LUNS_RETRY_DELAY, &sense.to_string()),
+            _ => self.again(cx, REPORT_LUNS_RETRY_DELAY, &format!("{status:?}")),
         }
     }
 
-    fn again(&mut self, cx: &Cx<'_>, pause: Duration, why: &str) {
+    fn again(&mut self, cx: &DiskContext<'_>, pause: Duration, why: &str) {
         self.retries += 1;
         self.not_before = cx.now + pause;
         if self.retries > RETRIES_MAX {
@@ -153,7 +160,7 @@ impl Scan {
     }
 
     fn next_unit(&mut self) {
-        self.probe = self.luns.pop_front().map(Probe::new);
+        self.probe = self.luns.pop_front().map(LunProbe::new);
         if self.probe.is_none() {
             self.end = Some(Ok(std::mem::take(&mut self.found)));
         }
@@ -167,15 +174,15 @@ impl Scan {
         }
         match probe.result() {
             Ok(info) => self.found.units.push(info),
-            Err(Failure::Absent) => {}
-            Err(Failure::Lost) => return self.fail("the session was lost"),
-            Err(Failure::Refused(why)) => self.found.failed.push((lun, why)),
+            Err(ProbeFailure::Absent) => {}
+            Err(ProbeFailure::Lost) => return self.fail("the session was lost"),
+            Err(ProbeFailure::Refused(why)) => self.found.failed.push((lun, why)),
         }
         self.next_unit();
     }
 
     /// Takes the result once the scan has finished: the LUNs found, or the reason why the target could not list them.
-    pub fn finish(&mut self) -> Option<Result<Scanned, String>> {
+    pub fn finish(&mut self) -> Option<Result<ScanResult, String>> {
         self.end.take()
     }
 }

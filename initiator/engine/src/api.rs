@@ -22,7 +22,7 @@ impl std::fmt::Debug for Account {
 
 /// The parameters of a session, from a node record or a discovery record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Connect {
+pub struct ConnectParams {
     /// The portal's host: an address or a name, IPv6 without brackets.
     pub host: String,
     /// The portal's port.
@@ -54,15 +54,15 @@ pub struct Connect {
     /// The number of connections in the session.
     pub connections: u16,
     /// Timeouts in seconds, and other limits.
-    pub limits: Limits,
+    pub limits: SessionLimits,
     /// Whether other initiators write to the same LUNs ([`initiator_disk::DiskConfig::shared`]).
     pub shared: bool,
 }
 
-impl Connect {
+impl ConnectParams {
     /// Creates parameters for a portal and `initiator`, with no target and defaults for everything else.
     pub fn new(host: impl Into<String>, port: u16, initiator: impl Into<String>) -> Self {
-        Connect {
+        ConnectParams {
             host: host.into(),
             port,
             group: -1,
@@ -78,7 +78,7 @@ impl Connect {
             keys: Vec::new(),
             qualifier: 0,
             connections: 1,
-            limits: Limits::default(),
+            limits: SessionLimits::default(),
             shared: false,
         }
     }
@@ -87,7 +87,7 @@ impl Connect {
 /// A session's timeouts (in seconds) and limits, named as in iscsid.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
-pub struct Limits {
+pub struct SessionLimits {
     pub login_timeout: u32,
     pub logout_timeout: u32,
     pub noop_out_interval: u32,
@@ -102,9 +102,9 @@ pub struct Limits {
     pub queue_depth: u32,
 }
 
-impl Default for Limits {
+impl Default for SessionLimits {
     fn default() -> Self {
-        Limits {
+        SessionLimits {
             login_timeout: 15,
             logout_timeout: 15,
             noop_out_interval: 5,
@@ -123,7 +123,7 @@ impl Default for Limits {
 /// The category of an error. The numbers are the commands' exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ErrorKind {
+pub enum InitiatorErrorKind {
     /// Any other error (1).
     Other,
     /// No such session (2).
@@ -155,16 +155,16 @@ pub enum ErrorKind {
 /// An error from the initiator engine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
-pub struct Error {
+pub struct InitiatorError {
     /// The kind.
-    pub kind: ErrorKind,
+    pub kind: InitiatorErrorKind,
     /// The message, which says what failed, where, and how to correct it.
     pub message: String,
 }
 
 /// A target that a discovery found, at one portal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct DiscoveredTarget {
     /// The target's iSCSI name.
     pub target: String,
     /// The portal's host.
@@ -205,7 +205,7 @@ pub struct SessionView {
     /// The session ID.
     pub sid: Sid,
     /// The session's parameters, without secrets.
-    pub connect: Connect,
+    pub connect: ConnectParams,
     /// The cluster node's incarnation that the session declared, as `CLUSTER/NODE/INCARNATION/EPOCH`. If `None`, the session
     /// belongs to no cluster, and storage fencing cannot cut it off.
     #[serde(default)]

@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Histogram, Mono};
-use block::{BlockDevice, Bufs, Channel, Complete, IoError, IoErrorKind, Op, Request};
-use reactor::{Home, HomeContext, clock};
+use block::{BlockDevice, Bufs, Channel, CompletionHandler, IoError, IoErrorKind, Op, Request};
+use reactor::{ReactorContext, ReactorThread, clock};
 use rustix::time::{ClockId, clock_gettime};
 
 /// The maximum queue depth.
 const DEPTH_MAX: u32 = 4096;
 /// How long the last requests may take after the load's duration has elapsed.
-const LAST_MAX: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between progress reports.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Load {
+pub struct BenchParams {
     /// Write instead of read. This overwrites existing data.
     pub write: bool,
     /// Use random offsets instead of sequential ones.
@@ -40,7 +40,7 @@ pub struct Load {
 
 /// The results of a benchmark.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Measured {
+pub struct BenchResult {
     /// The number of successful requests.
     pub ios: u64,
     /// The first error, which ends the benchmark.
@@ -53,7 +53,7 @@ pub struct Measured {
     pub latency: Histogram,
 }
 
-impl Measured {
+impl BenchResult {
     /// Returns the number of requests per second.
     pub fn iops(&self) -> f64 {
         self.ios as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
@@ -68,11 +68,11 @@ impl Measured {
 /// Runs `load` on `device`, which ideally is served by the reactor `home`. `tell` periodically receives the number of completed
 /// requests.
 pub fn run(
-    home: &Home,
+    home: &ReactorThread,
     device: Arc<dyn BlockDevice>,
-    load: Load,
+    load: BenchParams,
     mut tell: impl FnMut(u64),
-) -> Result<Measured, IoError> {
+) -> Result<BenchResult, IoError> {
     let geometry = device.geometry();
     let block = u64::from(load.block_bytes);
     let whole = block != 0 && block.is_multiple_of(geometry.logical_block_bytes.into());
@@ -87,16 +87,16 @@ pub fn run(
     let count = Arc::clone(&done);
     let (answer, answered) = sync_channel(1);
     let started = home.run(move |context| {
-        if let Err(e) = Runner::start(context, &device, load, places, count, answer.clone()) {
+        if let Err(e) = BenchRunner::start(context, &device, load, places, count, answer.clone()) {
             let _ = answer.send(Err(e));
         }
     });
     if !started {
         return Err(IoErrorKind::Gone.into());
     }
-    let end = clock::now() + load.time + LAST_MAX;
+    let end = clock::now() + load.time + DRAIN_TIMEOUT;
     loop {
-        match answered.recv_timeout(TELL_EVERY) {
+        match answered.recv_timeout(PROGRESS_INTERVAL) {
             Ok(result) => return result,
             Err(RecvTimeoutError::Disconnected) => return Err(IoErrorKind::Gone.into()),
             Err(RecvTimeoutError::Timeout) if clock::now() > end => return Err(IoErrorKind::TimedOut.into()),
@@ -106,10 +106,10 @@ pub fn run(
 }
 
 /// A running benchmark, on the reactor's thread.
-struct Runner {
-    me: std::rc::Weak<Runner>,
+struct BenchRunner {
+    me: std::rc::Weak<BenchRunner>,
     channel: Rc<dyn Channel>,
-    load: Load,
+    load: BenchParams,
     places: u64,
     until: Mono,
     began: Mono,
@@ -119,9 +119,9 @@ struct Runner {
     /// When the request of each token was submitted.
     sent: RefCell<Vec<Mono>>,
     out: Cell<u32>,
-    measured: RefCell<Measured>,
+    measured: RefCell<BenchResult>,
     count: Arc<AtomicU64>,
-    answer: SyncSender<Result<Measured, IoError>>,
+    answer: SyncSender<Result<BenchResult, IoError>>,
 }
 
 fn process_cpu() -> Duration {
@@ -129,19 +129,19 @@ fn process_cpu() -> Duration {
     Duration::new(t.tv_sec as u64, t.tv_nsec as u32)
 }
 
-impl Runner {
+impl BenchRunner {
     fn start(
-        context: &Rc<HomeContext>,
+        context: &Rc<ReactorContext>,
         device: &Arc<dyn BlockDevice>,
-        load: Load,
+        load: BenchParams,
         places: u64,
         count: Arc<AtomicU64>,
-        answer: SyncSender<Result<Measured, IoError>>,
+        answer: SyncSender<Result<BenchResult, IoError>>,
     ) -> Result<(), IoError> {
         let ring = context.ring();
         let channel = device.open(&ring.channel_context())?;
         let began = clock::now();
-        let runner = Rc::new_cyclic(|me| Runner {
+        let runner = Rc::new_cyclic(|me| BenchRunner {
             me: me.clone(),
             channel,
             load,
@@ -171,7 +171,7 @@ impl Runner {
         Ok(())
     }
 
-    fn submit(&self, me: &Rc<Runner>, token: u64, mut request: Request, now: Mono) {
+    fn submit(&self, me: &Rc<BenchRunner>, token: u64, mut request: Request, now: Mono) {
         let place = if self.load.random {
             self.random.borrow_mut().below(self.places)
         } else {
@@ -181,12 +181,12 @@ impl Runner {
         };
         request.offset = place * u64::from(self.load.block_bytes);
         self.sent.borrow_mut()[token as usize] = now;
-        request.push_frame(Rc::clone(me) as Rc<dyn Complete>, token);
+        request.push_frame(Rc::clone(me) as Rc<dyn CompletionHandler>, token);
         self.channel.submit(request);
     }
 }
 
-impl Complete for Runner {
+impl CompletionHandler for BenchRunner {
     fn complete(&self, token: u64, request: Request) {
         let now = clock::now();
         let mut measured = self.measured.borrow_mut();
@@ -222,19 +222,19 @@ mod tests {
 
     #[test]
     fn every_request_is_counted_and_nonsense_refused() {
-        let home = Home::start("bench").unwrap();
+        let home = ReactorThread::start("bench").unwrap();
         let device = Arc::new(MemoryDevice::new(1 << 20, 512));
         let time = Duration::from_millis(50);
         for (write, random) in [(false, true), (true, false)] {
-            let load = Load { write, random, block_bytes: 4096, depth: 8, time };
+            let load = BenchParams { write, random, block_bytes: 4096, depth: 8, time };
             let measured = run(&home, device.clone(), load, |_| {}).unwrap();
             assert!(measured.ios >= 8 && measured.error.is_none(), "{measured:?}");
             assert_eq!(measured.latency.count(), measured.ios);
             assert!(measured.elapsed >= time && measured.iops() > 0.0);
         }
-        let load = Load { write: false, random: true, block_bytes: 1000, depth: 1, time };
+        let load = BenchParams { write: false, random: true, block_bytes: 1000, depth: 1, time };
         assert_eq!(run(&home, device.clone(), load, |_| {}).unwrap_err().kind, IoErrorKind::Misaligned);
-        let load = Load { block_bytes: 2 << 20, ..load };
+        let load = BenchParams { block_bytes: 2 << 20, ..load };
         assert_eq!(run(&home, device, load, |_| {}).unwrap_err().kind, IoErrorKind::OutOfRange);
         home.stop();
     }

@@ -2,32 +2,32 @@
 
 use std::time::Duration;
 
-use initiator_session::{Credentials, Purpose, SessionConfig, Timeouts};
+use initiator_session::{ChapCredentials, SessionConfig, SessionPurpose, SessionTimeouts};
 use iscsi::address::{Host, TargetAddress};
 use iscsi::chap::{self, Algorithm};
 use iscsi::isid::Isid;
 use iscsi::name::IscsiName;
-use iscsi::params::{DigestKind, Settings};
+use iscsi::params::{DigestKind, NegotiationSettings};
 use sha2::{Digest, Sha256};
 
-use crate::api::{Account, Connect, Error, ErrorKind, Limits};
+use crate::api::{Account, ConnectParams, InitiatorError, InitiatorErrorKind, SessionLimits};
 
-fn invalid(message: impl Into<String>) -> Error {
-    Error { kind: ErrorKind::Invalid, message: message.into() }
+fn invalid(message: impl Into<String>) -> InitiatorError {
+    InitiatorError { kind: InitiatorErrorKind::Invalid, message: message.into() }
 }
 
 /// Returns the configuration for `connect`. Without a target, it is a discovery session.
-pub(crate) fn session_config(connect: &Connect, isid: Isid) -> Result<SessionConfig, Error> {
+pub(crate) fn session_config(connect: &ConnectParams, isid: Isid) -> Result<SessionConfig, InitiatorError> {
     let purpose = match &connect.target {
         Some(target) => {
             // A record may contain an invalid name. No target can have that name, so iscsiadm reports a fatal login error.
-            IscsiName::parse(target).map_err(|e| Error {
-                kind: ErrorKind::FatalLogin,
+            IscsiName::parse(target).map_err(|e| InitiatorError {
+                kind: InitiatorErrorKind::FatalLogin,
                 message: format!("target {target}: {e}"),
             })?;
-            Purpose::Normal { target: target.clone() }
+            SessionPurpose::Normal { target: target.clone() }
         }
-        None => Purpose::Discovery,
+        None => SessionPurpose::Discovery,
     };
     IscsiName::parse(&connect.initiator)
         .map_err(|e| invalid(format!("initiator name {}: {e}", connect.initiator)))?;
@@ -47,7 +47,7 @@ pub(crate) fn session_config(connect: &Connect, isid: Isid) -> Result<SessionCon
     })
 }
 
-fn portal(connect: &Connect) -> Result<TargetAddress, Error> {
+fn portal(connect: &ConnectParams) -> Result<TargetAddress, InitiatorError> {
     if connect.host.is_empty() || connect.host.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(invalid(format!("{:?} is no host; an address or a name would be right", connect.host)));
     }
@@ -61,7 +61,7 @@ fn portal(connect: &Connect) -> Result<TargetAddress, Error> {
     Ok(TargetAddress { host, port: connect.port, group: u16::try_from(connect.group).ok() })
 }
 
-fn credentials(connect: &Connect) -> Result<Credentials, Error> {
+fn credentials(connect: &ConnectParams) -> Result<ChapCredentials, InitiatorError> {
     let account = |a: &Account| chap::Account { user: a.user.clone(), secret: a.secret.clone().into_bytes() };
     if connect.target_account.is_some() && connect.account.is_none() {
         return Err(invalid(
@@ -72,19 +72,19 @@ fn credentials(connect: &Connect) -> Result<Credentials, Error> {
         let right = |names: String| invalid(format!("CHAP algorithm {name}: {names} would be right"));
         Algorithm::from_name(name).map_err(right)
     };
-    Ok(Credentials {
+    Ok(ChapCredentials {
         initiator: connect.account.as_ref().map(account),
         target: connect.target_account.as_ref().map(account),
         algorithms: connect.chap_algs.iter().map(algorithm).collect::<Result<_, _>>()?,
     })
 }
 
-fn settings(keys: &[(String, String)]) -> Result<Settings, Error> {
+fn settings(keys: &[(String, String)]) -> Result<NegotiationSettings, InitiatorError> {
     // open-iscsi's defaults, which a record can override.
-    let mut settings = Settings {
+    let mut settings = NegotiationSettings {
         header_digest: vec![DigestKind::None],
         data_digest: vec![DigestKind::None],
-        ..Settings::default()
+        ..NegotiationSettings::default()
     };
     settings.session.max_outstanding_r2t = 1;
     settings.session.max_connections = 1;
@@ -109,10 +109,10 @@ fn settings(keys: &[(String, String)]) -> Result<Settings, Error> {
     Ok(settings)
 }
 
-fn timeouts(limits: &Limits) -> Timeouts {
+fn timeouts(limits: &SessionLimits) -> SessionTimeouts {
     let s = |n: u32| Duration::from_secs(n.into());
     let at_least_one = |n: u32| s(n.max(1));
-    Timeouts {
+    SessionTimeouts {
         login: at_least_one(limits.login_timeout),
         logout: at_least_one(limits.logout_timeout),
         ping_interval: s(limits.noop_out_interval),
@@ -121,7 +121,7 @@ fn timeouts(limits: &Limits) -> Timeouts {
         unit_reset: at_least_one(limits.lu_reset_timeout),
         target_reset: at_least_one(limits.tgt_reset_timeout),
         replacement: u32::try_from(limits.replacement_timeout).map_or(Duration::MAX, s),
-        ..Timeouts::default()
+        ..SessionTimeouts::default()
     }
 }
 
@@ -132,7 +132,7 @@ fn timeouts(limits: &Limits) -> Timeouts {
 /// 5.13.2). It must also differ between sessions with the same portal group, or one login would terminate the other session
 /// (6.3.5). Whether two portals share a group is known only after the login, so the ISID is derived from the configured portal
 /// and not from the group.
-pub(crate) fn isid(connect: &Connect) -> Isid {
+pub(crate) fn isid(connect: &ConnectParams) -> Isid {
     let mut hash = Sha256::new();
     let port = connect.port.to_string();
     let qualifier = connect.qualifier.to_string();
@@ -150,11 +150,11 @@ pub(crate) fn isid(connect: &Connect) -> Isid {
 mod tests {
     use super::*;
 
-    fn connect() -> Connect {
-        Connect {
+    fn connect() -> ConnectParams {
+        ConnectParams {
             group: 1,
             target: Some("iqn.2001-04.com.example:disk".into()),
-            ..Connect::new("10.0.0.1", 3260, "iqn.1993-08.org.debian:01:abc")
+            ..ConnectParams::new("10.0.0.1", 3260, "iqn.1993-08.org.debian:01:abc")
         }
     }
 
@@ -162,14 +162,18 @@ mod tests {
     fn session_ids_are_stable_and_distinct() {
         let one = connect();
         assert_eq!(isid(&one).to_string(), "808abddba5ce", "this value is in targets' reservations");
-        assert_eq!(isid(&Connect { group: -1, ..one.clone() }), isid(&one), "a group that becomes known");
+        assert_eq!(
+            isid(&ConnectParams { group: -1, ..one.clone() }),
+            isid(&one),
+            "a group that becomes known"
+        );
         let others = [
-            Connect { host: "10.0.0.2".into(), ..one.clone() },
-            Connect { port: 3261, ..one.clone() },
-            Connect { qualifier: 1, ..one.clone() },
-            Connect { iface: "eth1".into(), ..one.clone() },
-            Connect { target: Some("iqn.2001-04.com.example:other".into()), ..one.clone() },
-            Connect { initiator: "iqn.1993-08.org.debian:01:abd".into(), ..one.clone() },
+            ConnectParams { host: "10.0.0.2".into(), ..one.clone() },
+            ConnectParams { port: 3261, ..one.clone() },
+            ConnectParams { qualifier: 1, ..one.clone() },
+            ConnectParams { iface: "eth1".into(), ..one.clone() },
+            ConnectParams { target: Some("iqn.2001-04.com.example:other".into()), ..one.clone() },
+            ConnectParams { initiator: "iqn.1993-08.org.debian:01:abd".into(), ..one.clone() },
         ];
         let mut ids: Vec<Isid> = others.iter().chain([&one]).map(isid).collect();
         ids.sort();
@@ -197,24 +201,24 @@ mod tests {
             ("OFMarker", "No"),
         ];
         let keys = keys.map(|(k, v)| (k.to_owned(), v.to_owned())).to_vec();
-        let config = session_config(&Connect { keys, ..connect() }, Isid::default()).unwrap();
+        let config = session_config(&ConnectParams { keys, ..connect() }, Isid::default()).unwrap();
         assert_eq!(config.settings.header_digest, [DigestKind::Crc32c, DigestKind::None]);
         assert_eq!(config.timeouts.replacement, Duration::from_secs(120));
-        let limits = Limits { replacement_timeout: -1, ..Limits::default() };
-        let config = session_config(&Connect { limits, ..connect() }, Isid::default()).unwrap();
+        let limits = SessionLimits { replacement_timeout: -1, ..SessionLimits::default() };
+        let config = session_config(&ConnectParams { limits, ..connect() }, Isid::default()).unwrap();
         assert_eq!(config.timeouts.replacement, Duration::MAX);
     }
 
     #[test]
     fn nonsense_is_refused_with_its_reason() {
-        let key = |k: &str, v: &str| Connect { keys: vec![(k.into(), v.into())], ..connect() };
+        let key = |k: &str, v: &str| ConnectParams { keys: vec![(k.into(), v.into())], ..connect() };
         for (bad, word) in [
-            (Connect { host: String::new(), ..connect() }, "host"),
-            (Connect { port: 0, ..connect() }, "port"),
-            (Connect { initiator: "me\n".into(), ..connect() }, "RFC 3722"),
-            (Connect { chap_algs: vec!["MD4".into()], ..connect() }, "MD5"),
+            (ConnectParams { host: String::new(), ..connect() }, "host"),
+            (ConnectParams { port: 0, ..connect() }, "port"),
+            (ConnectParams { initiator: "me\n".into(), ..connect() }, "RFC 3722"),
+            (ConnectParams { chap_algs: vec!["MD4".into()], ..connect() }, "MD5"),
             (
-                Connect {
+                ConnectParams {
                     target_account: Some(Account { user: "t".into(), secret: "s".into() }),
                     ..connect()
                 },
@@ -224,11 +228,14 @@ mod tests {
             (key("Nonsense", "1"), "Nonsense"),
         ] {
             let error = session_config(&bad, Isid::default()).unwrap_err();
-            assert_eq!(error.kind, ErrorKind::Invalid);
+            assert_eq!(error.kind, InitiatorErrorKind::Invalid);
             assert!(error.message.contains(word), "{error}");
         }
-        let no_name = Connect { target: Some("disk\u{1b}1".into()), ..connect() };
+        let no_name = ConnectParams { target: Some("disk\u{1b}1".into()), ..connect() };
         let error = session_config(&no_name, Isid::default()).unwrap_err();
-        assert!(error.kind == ErrorKind::FatalLogin && error.message.contains("RFC 3722"), "{error}");
+        assert!(
+            error.kind == InitiatorErrorKind::FatalLogin && error.message.contains("RFC 3722"),
+            "{error}"
+        );
     }
 }

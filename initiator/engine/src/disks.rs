@@ -6,45 +6,48 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use base::{Epoch, Life};
+use base::{Epoch, NodeIncarnation};
 use block::BlockDevice;
-use initiator_disk::{Access, Action, Cx, Disk, DiskConfig, PathId, PathView, Reset, Scanned, UnitInfo};
+use initiator_disk::{
+    Disk, DiskAction, DiskConfig, DiskContext, PathAccessState, PathId, PathView, ResetOutcome, ScanResult,
+    UnitInfo,
+};
 use iscsi::pdu::{TmfFunction, TmfResponse};
-use reactor::{Port, ServedDevice};
+use reactor::{LocalChannel, ServedDevice};
 
-use crate::Change;
-use crate::api::{Connect, DiskView, PathView as PathState, UnitView};
-use crate::engine::{Engine, Owner, with_disk, with_session};
-use crate::sessions::Unit;
+use crate::DiskChange;
+use crate::api::{ConnectParams, DiskView, PathView as PathState, UnitView};
+use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk, with_session};
+use crate::sessions::SessionLun;
 
 /// Peripheral device type of a disk (SPC-4 6.4.2).
-const DISK: u8 = 0;
+const DEVICE_TYPE_DISK: u8 = 0;
 
 /// The maximum number of remembered LUNs whose disks were removed with stale writes. Beyond it, the oldest is forgotten.
 const STALE_UNITS_MAX: usize = 4096;
 
 /// The prefixes of stock tgt's default designators, which are followed by the target and LUN numbers.
-const TGT_COUNTS: [&str; 2] = ["360000000000000000e", "1IET     0"];
+const TGT_DESIGNATOR_PREFIXES: [&str; 2] = ["360000000000000000e", "1IET     0"];
 
 /// The key by which LUNs are recognized as the same disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Identity {
+pub(crate) struct DiskIdentity {
     designator: String,
     /// The target, if the designator is unique only within it.
     within: Option<String>,
     /// The cluster node start that the disk's sessions belong to, as an incarnation with epoch 0. Other sessions get a separate
     /// disk, so that they never carry a fenced incarnation's writes.
-    start: Option<Life>,
+    start: Option<NodeIncarnation>,
 }
 
-impl Identity {
-    fn of(info: &UnitInfo, target: &str, life: Option<&Life>) -> Option<Identity> {
+impl DiskIdentity {
+    fn of(info: &UnitInfo, target: &str, life: Option<&NodeIncarnation>) -> Option<DiskIdentity> {
         if info.designator.is_empty() {
             return None;
         }
         let within = (!info.is_worldwide()).then(|| target.to_owned());
-        let start = life.map(|life| Life { epoch: Epoch(0), ..life.clone() });
-        Some(Identity { designator: info.designator.clone(), within, start })
+        let start = life.map(|life| NodeIncarnation { epoch: Epoch(0), ..life.clone() });
+        Some(DiskIdentity { designator: info.designator.clone(), within, start })
     }
 
     fn unit(&self) -> String {
@@ -55,7 +58,7 @@ impl Identity {
     /// uses.
     fn name(&self) -> String {
         let id = file_name(&self.designator);
-        let counted = TGT_COUNTS.iter().any(|prefix| self.designator.starts_with(prefix));
+        let counted = TGT_DESIGNATOR_PREFIXES.iter().any(|prefix| self.designator.starts_with(prefix));
         match self.within.as_ref().filter(|_| counted) {
             None => format!("/dev/disk/by-id/scsi-{id}"),
             Some(target) => format!("/dev/disk/by-id/scsi-{id}-{target}"),
@@ -70,7 +73,7 @@ pub(crate) struct StaleUnit {
 }
 
 /// A path to a disk: one LUN in one session.
-pub(crate) struct Path {
+pub(crate) struct PathEntry {
     pub session: u32,
     pub disk: u32,
     pub lun: u64,
@@ -92,7 +95,7 @@ pub(crate) struct DiskEntry {
     /// The target at which the disk was first found.
     target: String,
     device: Arc<ServedDevice>,
-    port: Rc<Port>,
+    port: Rc<LocalChannel>,
 }
 
 /// Converts a designator to a file name as udev does. Each run of spaces and each disallowed character becomes an underscore.
@@ -102,7 +105,7 @@ fn file_name(designator: &str) -> String {
     words.join("_").chars().map(|c| if kept(c) { c } else { '_' }).collect()
 }
 
-fn by_path(connect: &Connect, lun: u64) -> String {
+fn by_path(connect: &ConnectParams, lun: u64) -> String {
     let target = connect.target.as_deref().unwrap_or_default();
     let (host, port) = (&connect.host, connect.port);
     // Like udev, write a LUN that is not a flat number as its raw value.
@@ -110,15 +113,15 @@ fn by_path(connect: &Connect, lun: u64) -> String {
     format!("/dev/disk/by-path/ip-{host}:{port}-iscsi-{target}-lun-{lun}")
 }
 
-impl Engine {
+impl InitiatorEngine {
     /// Calls a path's disk state machine for that path.
-    pub fn with_path(&mut self, path: u32, call: impl FnOnce(&mut Disk, &mut Cx<'_>, PathId)) {
+    pub fn with_path(&mut self, path: u32, call: impl FnOnce(&mut Disk, &mut DiskContext<'_>, PathId)) {
         let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { return };
         let Some(entry) = self.disks.get_mut(disk as usize) else { return };
         if !std::mem::replace(&mut entry.called, true) {
             self.called_disks.push(disk);
         }
-        call(&mut entry.machine, &mut Cx { now: self.now, pool: self.ring.pool() }, PathId(path));
+        call(&mut entry.machine, &mut DiskContext { now: self.now, pool: self.ring.pool() }, PathId(path));
     }
 
     /// Runs the actions of a disk.
@@ -137,32 +140,32 @@ impl Engine {
         any
     }
 
-    fn disk_action(&mut self, key: u32, action: Action) {
+    fn disk_action(&mut self, key: u32, action: DiskAction) {
         match action {
-            Action::Issue { path, token, command } => {
+            DiskAction::Issue { path, token, command } => {
                 let Some(p) = self.paths.get_mut(path.0 as usize) else {
                     debug_assert!(false, "a command for a path that is gone");
                     return;
                 };
                 p.commands += 1;
                 let session = p.session;
-                self.issue(session, Owner::Disk { disk: key, path: path.0, token }, command);
+                self.issue(session, CommandOwner::Disk { disk: key, path: path.0, token }, command);
             }
-            Action::Finish { request, result } => self.ring.completions().push(request, result),
-            Action::Reset { path, lun, token } => self.reset(key, path, lun, token),
-            Action::Abort { path, lun } => {
+            DiskAction::Finish { request, result } => self.ring.completions().push(request, result),
+            DiskAction::Reset { path, lun, token } => self.reset(key, path, lun, token),
+            DiskAction::Abort { path, lun } => {
                 if let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) {
                     let nobody = self.resets.insert((u32::MAX, 0)) as u64;
                     with_session!(self, session, manage, nobody, TmfFunction::AbortTaskSet, lun);
                 }
             }
-            Action::Changed => {
+            DiskAction::Changed => {
                 if let Some(entry) = self.disks.get(key as usize) {
                     let info = entry.machine.info();
                     entry.device.update(info.geometry, info.features);
                 }
             }
-            Action::Rescan(path) => {
+            DiskAction::Rescan(path) => {
                 if let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) {
                     self.scan(session, None);
                 }
@@ -180,7 +183,7 @@ impl Engine {
     }
 
     /// Updates a session's LUNs from the result of a scan.
-    pub fn scanned(&mut self, session: u32, scanned: Scanned) {
+    pub fn scanned(&mut self, session: u32, scanned: ScanResult) {
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         let (sid, connect) = (entry.sid, entry.connect.clone());
         for (lun, why) in &scanned.failed {
@@ -193,7 +196,7 @@ impl Engine {
         let same = |old: &UnitInfo, new: &UnitInfo| {
             old.lun == new.lun && old.device_type == new.device_type && old.designator == new.designator
         };
-        let stays = |u: &Unit| mute(u.info.lun) || scanned.units.iter().any(|new| same(&u.info, new));
+        let stays = |u: &SessionLun| mute(u.info.lun) || scanned.units.iter().any(|new| same(&u.info, new));
         let (mut units, gone): (Vec<_>, Vec<_>) =
             std::mem::take(&mut entry.units).into_iter().partition(stays);
         for unit in gone {
@@ -209,9 +212,9 @@ impl Engine {
                     }
                 }
                 None => {
-                    let path =
-                        (info.device_type == DISK).then(|| self.add_path(session, sid, &connect, &info));
-                    units.push(Unit { info, path });
+                    let path = (info.device_type == DEVICE_TYPE_DISK)
+                        .then(|| self.add_path(session, sid, &connect, &info));
+                    units.push(SessionLun { info, path });
                 }
             }
         }
@@ -257,7 +260,7 @@ impl Engine {
     }
 
     /// Handles the removal of a LUN or its session. The path is removed after its last command.
-    pub fn remove_unit(&mut self, unit: &Unit) {
+    pub fn remove_unit(&mut self, unit: &SessionLun) {
         let Some(path) = unit.path else { return };
         let Some(p) = self.paths.get_mut(path as usize) else { return };
         p.leaving = true;
@@ -270,17 +273,18 @@ impl Engine {
         }
     }
 
-    fn add_path(&mut self, session: u32, sid: u32, connect: &Connect, info: &UnitInfo) -> u32 {
+    fn add_path(&mut self, session: u32, sid: u32, connect: &ConnectParams, info: &UnitInfo) -> u32 {
         let target = connect.target.as_deref().unwrap_or_default();
         let life = self.sessions.get(session as usize).and_then(|s| s.life.as_ref());
-        let identity = Identity::of(info, target, life);
+        let identity = DiskIdentity::of(info, target, life);
         let known = identity.as_ref().and_then(|id| self.identities.get(id)).copied();
         let alias = by_path(connect, info.lun);
         let disk = match known {
             Some(disk) => disk,
             None => self.add_disk(sid, connect, info, identity, &alias),
         };
-        let path = Path { session, disk, lun: info.lun, alias: alias.clone(), commands: 0, leaving: false };
+        let path =
+            PathEntry { session, disk, lun: info.lun, alias: alias.clone(), commands: 0, leaving: false };
         let path = self.paths.insert(path) as u32;
         let device = Arc::clone(&self.disks[disk as usize].device);
         if device.name() != alias {
@@ -308,12 +312,12 @@ impl Engine {
     fn add_disk(
         &mut self,
         sid: u32,
-        connect: &Connect,
+        connect: &ConnectParams,
         info: &UnitInfo,
-        identity: Option<Identity>,
+        identity: Option<DiskIdentity>,
         alias: &str,
     ) -> u32 {
-        let device = self.register(identity.as_ref().map(Identity::name).as_deref(), alias, sid, info);
+        let device = self.register(identity.as_ref().map(DiskIdentity::name).as_deref(), alias, sid, info);
         let name = device.name().to_owned();
         let config = DiskConfig {
             queue_depth: connect.limits.queue_depth.max(1),
@@ -321,14 +325,14 @@ impl Engine {
             ..DiskConfig::default()
         };
         let vacant = self.disks.vacant_key() as u32;
-        let port = Port::open(&device, vacant, &self.inbox, &self.ring);
+        let port = LocalChannel::open(&device, vacant, &self.inbox, &self.ring);
         tracing::info!(
             "session{sid}: {name}: {} {}, {} bytes",
             info.vendor,
             info.product,
             info.geometry.size_bytes
         );
-        let unit = identity.as_ref().map_or_else(|| alias.to_owned(), Identity::unit);
+        let unit = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::unit);
         if let Some(identity) = identity {
             self.identities.insert(identity, vacant);
         }
@@ -341,7 +345,7 @@ impl Engine {
             device,
             port,
         });
-        self.feed.push(Change::Came { device: name, sid });
+        self.feed.push(DiskChange::Came { device: name, sid });
         vacant
     }
 
@@ -405,7 +409,7 @@ impl Engine {
         }
         // Ignore the state machine's remaining path actions, but complete its finished requests.
         while let Some(action) = self.disks.get_mut(disk as usize).and_then(|d| d.machine.poll_action()) {
-            if let Action::Finish { request, result } = action {
+            if let DiskAction::Finish { request, result } = action {
                 self.ring.completions().push(request, result);
             }
         }
@@ -418,13 +422,13 @@ impl Engine {
         self.identities.retain(|_, known| *known != disk);
         // Ignore the response to any reset that this disk requested.
         self.resets.iter_mut().filter(|(_, r)| r.0 == disk).for_each(|(_, r)| r.0 = u32::MAX);
-        self.feed.push(Change::Went { device: name, fenced });
+        self.feed.push(DiskChange::Went { device: name, fenced });
     }
 
     /// Sends a LOGICAL UNIT RESET that a disk requested.
     fn reset(&mut self, disk: u32, path: PathId, lun: u64, token: u64) {
         let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) else {
-            with_disk!(self, disk, reset_done, token, Reset::Lost);
+            with_disk!(self, disk, reset_done, token, ResetOutcome::Lost);
             return;
         };
         let sid = self.sessions.get(session as usize).map_or(0, |s| s.sid);
@@ -439,13 +443,13 @@ impl Engine {
     pub fn managed(&mut self, key: u64, response: Option<TmfResponse>) {
         let Some((disk, token)) = self.resets.try_remove(key as usize) else { return };
         let end = match response {
-            Some(TmfResponse::Complete) => Reset::Done,
-            Some(_) => Reset::Refused,
-            None => Reset::Lost,
+            Some(TmfResponse::Complete) => ResetOutcome::Done,
+            Some(_) => ResetOutcome::Refused,
+            None => ResetOutcome::Lost,
         };
         let name = self.disks.get(disk as usize).map(|d| d.device.name());
         match (name, response) {
-            (Some(name), Some(refused)) if end == Reset::Refused => tracing::error!(
+            (Some(name), Some(refused)) if end == ResetOutcome::Refused => tracing::error!(
                 "{name}: the target refuses a reset ({refused:?}): writes of the same blocks as lost ones wait for a minute"
             ),
             (Some(name), None) => {
@@ -464,7 +468,7 @@ impl Engine {
             (false, false) => "blocked",
             (false, true) => "offline",
         };
-        let view = |unit: &Unit| {
+        let view = |unit: &SessionLun| {
             let disk = unit.path.and_then(|p| self.disks.get(self.paths.get(p as usize)?.disk as usize));
             let info = &unit.info;
             UnitView {
@@ -509,15 +513,15 @@ impl Engine {
         let entry = self.sessions.get(path.session as usize)?;
         let connect = &entry.connect;
         let access = match view.access {
-            Access::Optimized => "active/optimized",
-            Access::NonOptimized => "active/non-optimized",
-            Access::Standby => "standby",
-            Access::Unavailable => "unavailable",
-            Access::Transitioning => "transitioning",
+            PathAccessState::Optimized => "active/optimized",
+            PathAccessState::NonOptimized => "active/non-optimized",
+            PathAccessState::Standby => "standby",
+            PathAccessState::Unavailable => "unavailable",
+            PathAccessState::Transitioning => "transitioning",
         };
         let state = match view {
             PathView { usable: true, .. } => "active",
-            PathView { access: Access::Standby, .. } if entry.up => "standby",
+            PathView { access: PathAccessState::Standby, .. } if entry.up => "standby",
             _ => "failed",
         };
         let bracketed = connect.host.contains(':');

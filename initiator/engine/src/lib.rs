@@ -1,7 +1,7 @@
 //! The initiator engine: runs iSCSI sessions on a reactor, and registers their LUNs as block devices.
 //!
 //! An [`Initiator`] is a handle that any thread may use. The sessions, their sockets and the disks run on one reactor
-//! ([`reactor::Home`]), on which a request goes from its submitter to the socket without a thread switch.
+//! ([`reactor::ReactorThread`]), on which a request goes from its submitter to the socket without a thread switch.
 //!
 //! | module | content |
 //! |---|---|
@@ -18,18 +18,18 @@
 
 pub mod api;
 pub mod bench;
+mod change_feed;
 mod config;
 mod disks;
-mod engine;
-mod initiator;
-mod lives;
-mod marks;
-mod raw;
+mod event_loop;
+mod handle;
+mod incarnation;
+mod login_markers;
+mod raw_commands;
 mod resolve;
+mod session_status;
 mod sessions;
 mod sockets;
-mod views;
-mod watch;
 
-pub use initiator::{Change, Initiator};
-pub use raw::{Answered, Raw};
+pub use handle::{DiskChange, Initiator};
+pub use raw_commands::{RawCommand, RawResponse};

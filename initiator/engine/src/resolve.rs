@@ -15,7 +15,7 @@ static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
 
 /// The reason why a lookup returned no address.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LookUpError {
+pub(crate) enum LookupError {
     /// Too many lookups are in progress, so the resolver was not asked.
     #[error("{LOOKUPS_MAX} other names are being looked up")]
     Busy,
@@ -30,37 +30,37 @@ pub(crate) enum LookUpError {
     Silent { host: String, limit: Duration },
 }
 
-type Found = Result<Vec<SocketAddr>, LookUpError>;
+type LookupResult = Result<Vec<SocketAddr>, LookupError>;
 
 /// Counts as one lookup in progress until it is dropped.
-struct Ticket;
+struct LookupPermit;
 
-impl Ticket {
-    fn take() -> Option<Ticket> {
+impl LookupPermit {
+    fn take() -> Option<LookupPermit> {
         let more = |n| (n < LOOKUPS_MAX).then_some(n + 1);
-        LOOKUPS.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok().map(|_| Ticket)
+        LOOKUPS.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok().map(|_| LookupPermit)
     }
 }
 
-impl Drop for Ticket {
+impl Drop for LookupPermit {
     fn drop(&mut self) {
         LOOKUPS.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// Resolves `host`, and passes at least one address or an error to `then`.
-pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(Found) + Send + 'static) {
-    let Some(ticket) = Ticket::take() else {
-        then(Err(LookUpError::Busy));
+pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(LookupResult) + Send + 'static) {
+    let Some(ticket) = LookupPermit::take() else {
+        then(Err(LookupError::Busy));
         return;
     };
     let body = move || {
         let found = (host.as_str(), port).to_socket_addrs();
         drop(ticket);
         then(match found.map(|all| all.take(ADDRESSES_MAX).collect::<Vec<_>>()) {
-            Ok(none) if none.is_empty() => Err(LookUpError::NoAddress(host)),
+            Ok(none) if none.is_empty() => Err(LookupError::NoAddress(host)),
             Ok(all) => Ok(all),
-            Err(source) => Err(LookUpError::Resolver { host, source }),
+            Err(source) => Err(LookupError::Resolver { host, source }),
         });
     };
     // If the thread cannot start, `then` is dropped, which a waiting caller sees as a disconnected channel.
@@ -70,10 +70,10 @@ pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(Found) + Send +
 }
 
 /// Resolves `host` synchronously, waiting at most `limit`.
-pub(crate) fn look_up_within(host: &str, port: u16, limit: Duration) -> Found {
+pub(crate) fn look_up_within(host: &str, port: u16, limit: Duration) -> LookupResult {
     let (answer, answered) = sync_channel(1);
     look_up(host.to_owned(), port, move |found| drop(answer.send(found)));
-    answered.recv_timeout(limit).unwrap_or_else(|_| Err(LookUpError::Silent { host: host.to_owned(), limit }))
+    answered.recv_timeout(limit).unwrap_or_else(|_| Err(LookupError::Silent { host: host.to_owned(), limit }))
 }
 
 #[cfg(test)]
@@ -87,8 +87,8 @@ mod tests {
         assert!(found.iter().all(|a| a.ip().is_loopback() && a.port() == 3260), "{found:?}");
         let error = look_up_within("no-such-host.invalid", 3260, limit).unwrap_err();
         assert!(error.to_string().contains("no-such-host.invalid"), "{error}");
-        let all: Vec<Ticket> = std::iter::from_fn(Ticket::take).collect();
+        let all: Vec<LookupPermit> = std::iter::from_fn(LookupPermit::take).collect();
         let refused = look_up_within("localhost", 3260, limit);
-        assert!(matches!(refused, Err(LookUpError::Busy)), "{refused:?} beside {} others", all.len());
+        assert!(matches!(refused, Err(LookupError::Busy)), "{refused:?} beside {} others", all.len());
     }
 }

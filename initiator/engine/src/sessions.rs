@@ -3,45 +3,47 @@
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use base::{Epoch, Life, Mono};
-use initiator_disk::{Scan, UnitInfo};
-use initiator_session::{Action, ConnId, Cx, End, LoginFailure, Session, SessionConfig};
-use iscsi::discovery::Answer as Discovered;
+use base::{Epoch, Mono, NodeIncarnation};
+use initiator_disk::{LunScan, UnitInfo};
+use initiator_session::{
+    ConnId, LoginFailure, Session, SessionAction, SessionConfig, SessionContext, SessionEndReason,
+};
+use iscsi::discovery::SendTargetsResponse as Discovered;
 use iscsi::pdu::LoginStatus;
 use smallvec::SmallVec;
 
-use crate::api::{Connect, Error, ErrorKind, Found, Sid};
-use crate::engine::{Engine, Owner, with_disk, with_session};
+use crate::api::{ConnectParams, DiscoveredTarget, InitiatorError, InitiatorErrorKind, Sid};
+use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk, with_session};
 
 /// How long the LUNs of a new or rescanned session may take to respond.
-pub(crate) const SCAN_MAX: Duration = Duration::from_secs(60);
+pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The channel for a reply that another thread is waiting for. It always has capacity for that reply.
-pub(crate) type Answer<T> = SyncSender<Result<T, Error>>;
+pub(crate) type ReplySender<T> = SyncSender<Result<T, InitiatorError>>;
 
 /// A LUN of a session.
-pub(crate) struct Unit {
+pub(crate) struct SessionLun {
     pub info: UnitInfo,
     /// The LUN's path, if it is a disk.
     pub path: Option<u32>,
 }
 
 /// A scan in progress.
-pub(crate) struct Scanning {
+pub(crate) struct ActiveScan {
     /// Distinguishes this scan's commands from those of an earlier scan.
     pub number: u64,
-    pub scan: Scan,
+    pub scan: LunScan,
     /// The callers that are waiting for the scan.
-    pub asked: Vec<Answer<()>>,
+    pub asked: Vec<ReplySender<()>>,
 }
 
 /// A session's state machine, with its sockets, LUNs and waiters.
 pub(crate) struct SessionEntry {
     /// The session ID, or 0 for a discovery session.
     pub sid: Sid,
-    pub connect: Connect,
+    pub connect: ConnectParams,
     /// The cluster node incarnation that the session declared, or `None` outside a cluster.
-    pub life: Option<Life>,
+    pub life: Option<NodeIncarnation>,
     pub machine: Session,
     pub called: bool,
     pub sockets: SmallVec<[(ConnId, u32); 2]>,
@@ -56,17 +58,17 @@ pub(crate) struct SessionEntry {
     pub reached: bool,
     /// The number of commands that timed out and were aborted.
     pub timed_out: u64,
-    pub units: Vec<Unit>,
-    pub scan: Option<Box<Scanning>>,
+    pub units: Vec<SessionLun>,
+    pub scan: Option<Box<ActiveScan>>,
     /// If set, another scan must follow, and these callers wait for it.
-    pub scan_again: Option<Vec<Answer<()>>>,
+    pub scan_again: Option<Vec<ReplySender<()>>>,
     /// The reason why this side ended the session before it could be used.
-    pub refused: Option<Error>,
-    pub login: Option<Answer<Sid>>,
+    pub refused: Option<InitiatorError>,
+    pub login: Option<ReplySender<Sid>>,
     /// The deadline for replying to the login, even if the LUNs have not responded.
     pub login_by: Mono,
-    pub logout: Vec<Answer<()>>,
-    pub discovery: Option<(Answer<Vec<Found>>, Vec<Found>)>,
+    pub logout: Vec<ReplySender<()>>,
+    pub discovery: Option<(ReplySender<Vec<DiscoveredTarget>>, Vec<DiscoveredTarget>)>,
 }
 
 impl SessionEntry {
@@ -75,7 +77,7 @@ impl SessionEntry {
     }
 
     /// Whether `connect` would create this same session.
-    fn is_like(&self, connect: &Connect) -> bool {
+    fn is_like(&self, connect: &ConnectParams) -> bool {
         let own = &self.connect;
         self.sid != 0
             && own.target == connect.target
@@ -86,13 +88,13 @@ impl SessionEntry {
     }
 }
 
-fn error(kind: ErrorKind, message: impl Into<String>) -> Error {
-    Error { kind, message: message.into() }
+fn error(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
+    InitiatorError { kind, message: message.into() }
 }
 
-impl Engine {
-    fn add_session(&mut self, sid: Sid, connect: Connect, config: SessionConfig) -> u32 {
-        let mut cx = Cx { now: self.now, pool: self.ring.pool(), entropy: &mut self.entropy };
+impl InitiatorEngine {
+    fn add_session(&mut self, sid: Sid, connect: ConnectParams, config: SessionConfig) -> u32 {
+        let mut cx = SessionContext { now: self.now, pool: self.ring.pool(), entropy: &mut self.entropy };
         let life = config.life.clone();
         let machine = Session::new(&mut cx, config);
         let key = self.sessions.insert(SessionEntry {
@@ -124,13 +126,13 @@ impl Engine {
     /// Starts a login. `answer` receives the result after the LUNs have been scanned, or the reason why the login failed.
     pub fn login(
         &mut self,
-        connect: Connect,
+        connect: ConnectParams,
         config: SessionConfig,
-        answer: Answer<Sid>,
-    ) -> Result<Sid, Error> {
+        answer: ReplySender<Sid>,
+    ) -> Result<Sid, InitiatorError> {
         self.refuse_ended(config.life.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
-            return Err(error(ErrorKind::Other, "there are as many sessions as there may be"));
+            return Err(error(InitiatorErrorKind::Other, "there are as many sessions as there may be"));
         }
         if let Some((_, same)) = self.sessions.iter().find(|(_, s)| s.is_like(&connect)) {
             let (sid, target) = (same.sid, same.target());
@@ -138,7 +140,7 @@ impl Engine {
                 "session {sid} is there already: [iface: {}, target: {target}, portal: {},{}]",
                 connect.iface, connect.host, connect.port
             );
-            return Err(error(ErrorKind::SessionExists, message));
+            return Err(error(InitiatorErrorKind::SessionExists, message));
         }
         self.last_sid += 1;
         let sid = self.last_sid;
@@ -148,20 +150,25 @@ impl Engine {
     }
 
     /// Begins a discovery.
-    pub fn discover(&mut self, connect: Connect, config: SessionConfig, answer: Answer<Vec<Found>>) {
+    pub fn discover(
+        &mut self,
+        connect: ConnectParams,
+        config: SessionConfig,
+        answer: ReplySender<Vec<DiscoveredTarget>>,
+    ) {
         let key = self.add_session(0, connect, config);
         self.sessions[key as usize].discovery = Some((answer, Vec::new()));
     }
 
-    pub fn session_of(&self, sid: Sid) -> Result<u32, Error> {
+    pub fn session_of(&self, sid: Sid) -> Result<u32, InitiatorError> {
         let found = self.sessions.iter().find(|(_, s)| s.sid == sid && sid != 0);
         found
             .map(|(key, _)| key as u32)
-            .ok_or_else(|| error(ErrorKind::NoSession, format!("no session {sid}")))
+            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("no session {sid}")))
     }
 
     /// Begins a logout.
-    pub fn logout(&mut self, sid: Sid, answer: Answer<()>) -> Result<(), Error> {
+    pub fn logout(&mut self, sid: Sid, answer: ReplySender<()>) -> Result<(), InitiatorError> {
         let key = self.session_of(sid)?;
         self.sessions[key as usize].logout.push(answer);
         with_session!(self, key, logout);
@@ -198,28 +205,28 @@ impl Engine {
         any
     }
 
-    fn session_action(&mut self, key: u32, action: Action) {
+    fn session_action(&mut self, key: u32, action: SessionAction) {
         match action {
-            Action::Completed { token, completed } => self.completed(key, token, completed),
-            Action::Transmit(conn) => {
+            SessionAction::Completed { token, completed } => self.completed(key, token, completed),
+            SessionAction::Transmit(conn) => {
                 if let Some(place) = self.place_of(key, conn) {
                     self.transmit.push(place);
                 }
             }
-            Action::Resume(conn) => {
+            SessionAction::Resume(conn) => {
                 if let Some(place) = self.place_of(key, conn) {
                     self.rearm.push(place);
                 }
             }
-            Action::Connect { conn, to } => self.connect(key, conn, &to),
-            Action::Close(conn) => self.close(key, conn),
-            Action::Managed { token, response } => self.managed(token, response),
-            Action::Up => self.session_up(key),
-            Action::Down { why } => self.session_down(key, &why),
-            Action::ReplacementTimedOut => self.session_given_up(key),
-            Action::Discovered(answer) => self.discovered(key, answer),
-            Action::UnitEvent { lun, sense } => self.unit_event(key, lun, &sense),
-            Action::Ended(end) => self.session_ended(key, &end),
+            SessionAction::Connect { conn, to } => self.connect(key, conn, &to),
+            SessionAction::Close(conn) => self.close(key, conn),
+            SessionAction::Managed { token, response } => self.managed(token, response),
+            SessionAction::Up => self.session_up(key),
+            SessionAction::Down { why } => self.session_down(key, &why),
+            SessionAction::ReplacementTimedOut => self.session_given_up(key),
+            SessionAction::Discovered(answer) => self.discovered(key, answer),
+            SessionAction::UnitEvent { lun, sense } => self.unit_event(key, lun, &sense),
+            SessionAction::Ended(end) => self.session_ended(key, &end),
         }
     }
 
@@ -245,7 +252,7 @@ impl Engine {
         }
         (entry.up, entry.was_up, entry.given_up, entry.attempts) = (true, true, false, 0);
         if entry.login.is_some() {
-            entry.login_by = self.now + SCAN_MAX;
+            entry.login_by = self.now + SCAN_TIMEOUT;
         }
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
@@ -280,11 +287,11 @@ impl Engine {
         }
     }
 
-    fn session_ended(&mut self, key: u32, end: &End) {
+    fn session_ended(&mut self, key: u32, end: &SessionEndReason) {
         let was_up = self.sessions.get(key as usize).is_some_and(|s| s.was_up);
         // If a session was never admitted and the node has not joined its cluster yet, an earlier start was fenced. The node's
         // next incarnation may still log in.
-        if let End::Failed(LoginFailure::Fenced(life)) = end
+        if let SessionEndReason::Failed(LoginFailure::Fenced(life)) = end
             && (was_up || life.epoch != Epoch(0))
         {
             self.fenced(life);
@@ -312,7 +319,7 @@ impl Engine {
                 c.port,
                 c.iface,
                 match end {
-                    End::LoggedOut => String::new(),
+                    SessionEndReason::LoggedOut => String::new(),
                     other => format!(" ({})", in_words(other)),
                 }
             );
@@ -326,17 +333,23 @@ impl Engine {
         for odd in &answer.left_out {
             tracing::warn!("{} names what makes no sense, and it is left out: {odd}", entry.connect.host);
             let odd = Some(odd.to_string());
-            found.push(Found { target: String::new(), host: String::new(), port: 0, group: 0, odd });
+            found.push(DiscoveredTarget {
+                target: String::new(),
+                host: String::new(),
+                port: 0,
+                group: 0,
+                odd,
+            });
         }
         for record in answer.records {
             let target = record.name.to_string();
             if record.addresses.is_empty() {
                 // RFC 7143 appendix C: the target is at the address that was queried.
                 let (host, port) = (entry.connect.host.clone(), entry.connect.port);
-                found.push(Found { target, host, port, group: 1, odd: None });
+                found.push(DiscoveredTarget { target, host, port, group: 1, odd: None });
                 continue;
             }
-            found.extend(record.addresses.iter().map(|at| Found {
+            found.extend(record.addresses.iter().map(|at| DiscoveredTarget {
                 target: target.clone(),
                 host: host_text(&at.host),
                 port: at.port,
@@ -347,7 +360,7 @@ impl Engine {
     }
 
     /// Starts a scan, or schedules one if a scan is running or the session is down.
-    pub fn scan(&mut self, key: u32, asked: Option<Answer<()>>) {
+    pub fn scan(&mut self, key: u32, asked: Option<ReplySender<()>>) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if entry.scan.is_some() || !entry.up {
             entry.scan_again.get_or_insert_default().extend(asked);
@@ -356,7 +369,7 @@ impl Engine {
         let mut all = entry.scan_again.take().unwrap_or_default();
         all.extend(asked);
         self.scans += 1;
-        entry.scan = Some(Box::new(Scanning { number: self.scans, scan: Scan::new(), asked: all }));
+        entry.scan = Some(Box::new(ActiveScan { number: self.scans, scan: LunScan::new(), asked: all }));
         if !std::mem::replace(&mut entry.called, true) {
             self.called_sessions.push(key);
         }
@@ -365,10 +378,10 @@ impl Engine {
     fn drive_scan(&mut self, key: u32) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let Some(scanning) = &mut entry.scan else { return };
-        let mut cx = initiator_disk::Cx { now: self.now, pool: self.ring.pool() };
+        let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
         if let Some(command) = scanning.scan.poll_command(&mut cx) {
             let number = scanning.number;
-            self.issue(key, Owner::Scan(number), command);
+            self.issue(key, CommandOwner::Scan(number), command);
             return;
         }
         let Some(result) = scanning.scan.finish() else {
@@ -384,7 +397,7 @@ impl Engine {
             }
             Err(why) => {
                 tracing::error!("session{sid}: cannot list the units: {why}");
-                Err(error(ErrorKind::Other, format!("session {sid}: cannot list the units: {why}")))
+                Err(error(InitiatorErrorKind::Other, format!("session {sid}: cannot list the units: {why}")))
             }
         };
         for answer in asked {
@@ -398,10 +411,10 @@ impl Engine {
         }
     }
 
-    pub fn scan_answered(&mut self, key: u32, number: u64, completed: initiator_scsi::Completed) {
+    pub fn scan_answered(&mut self, key: u32, number: u64, completed: initiator_scsi::CompletedCommand) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if let Some(scanning) = entry.scan.as_mut().filter(|s| s.number == number) {
-            let mut cx = initiator_disk::Cx { now: self.now, pool: self.ring.pool() };
+            let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
             scanning.scan.completed(&mut cx, completed);
         }
     }
@@ -452,7 +465,7 @@ impl SessionEntry {
 
     /// Returns an error if the portal's group differs from the record's, which means that the record is outdated or describes
     /// another target.
-    fn wrong_group(&self) -> Option<Error> {
+    fn wrong_group(&self) -> Option<InitiatorError> {
         let info = self.machine.info();
         let want = u16::try_from(self.connect.group).ok()?;
         let got = info.portal_group.filter(|&got| got != want)?;
@@ -463,21 +476,23 @@ impl SessionEntry {
             self.connect.host, self.connect.port
         );
         // A redirection may lead into another group.
-        (here && !self.was_up).then(|| error(ErrorKind::FatalLogin, message))
+        (here && !self.was_up).then(|| error(InitiatorErrorKind::FatalLogin, message))
     }
 
     /// Reports the session's end to all waiters.
-    fn tell(self, end: &End) {
+    fn tell(self, end: &SessionEndReason) {
         let failed = match (self.refused.clone(), end) {
             (Some(refused), _) => refused,
-            (None, End::Failed(failure)) => login_error(failure, self.reached),
-            (None, other) => error(ErrorKind::Login, format!("{}: {}", self.target(), in_words(other))),
+            (None, SessionEndReason::Failed(failure)) => login_error(failure, self.reached),
+            (None, other) => {
+                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), in_words(other)))
+            }
         };
         if let Some(login) = self.login {
             let _ = login.send(Err(failed.clone()));
         }
         if let Some((answer, found)) = self.discovery {
-            let complete = matches!(end, End::LoggedOut | End::LogoutTimedOut);
+            let complete = matches!(end, SessionEndReason::LoggedOut | SessionEndReason::LogoutTimedOut);
             let _ = answer.send(if complete { Ok(found) } else { Err(failed) });
         }
         // A logout succeeds whatever the target replied, because the session has ended as requested.
@@ -486,7 +501,8 @@ impl SessionEntry {
         }
         let scans = self.scan.into_iter().flat_map(|s| s.asked).chain(self.scan_again.into_iter().flatten());
         for answer in scans {
-            let _ = answer.send(Err(error(ErrorKind::NoSession, format!("session {} is over", self.sid))));
+            let _ = answer
+                .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} is over", self.sid))));
         }
     }
 }
@@ -498,29 +514,31 @@ pub(crate) fn host_text(host: &iscsi::address::Host) -> String {
     }
 }
 
-fn in_words(end: &End) -> String {
+fn in_words(end: &SessionEndReason) -> String {
     match end {
-        End::LoggedOut => "logged out".into(),
-        End::LogoutTimedOut => "the target did not confirm the logout".into(),
-        End::Failed(failure) => failure.to_string(),
-        End::Dropped => "the target ended the session and forbade to come back".into(),
+        SessionEndReason::LoggedOut => "logged out".into(),
+        SessionEndReason::LogoutTimedOut => "the target did not confirm the logout".into(),
+        SessionEndReason::Failed(failure) => failure.to_string(),
+        SessionEndReason::Dropped => "the target ended the session and forbade to come back".into(),
     }
 }
 
 /// Maps a login failure to the exit code of open-iscsi 2.1.8. There, a refused connection counts as a timeout, and a target that
 /// fails to authenticate or violates the protocol is a fatal error.
-fn login_error(failure: &LoginFailure, reached: bool) -> Error {
+fn login_error(failure: &LoginFailure, reached: bool) -> InitiatorError {
     let kind = match failure {
-        LoginFailure::Connect { .. } => ErrorKind::TransportTimeout,
-        LoginFailure::Lost => ErrorKind::Transport,
-        LoginFailure::TimedOut if reached => ErrorKind::PduTimeout,
-        LoginFailure::TimedOut => ErrorKind::TransportTimeout,
+        LoginFailure::Connect { .. } => InitiatorErrorKind::TransportTimeout,
+        LoginFailure::Lost => InitiatorErrorKind::Transport,
+        LoginFailure::TimedOut if reached => InitiatorErrorKind::PduTimeout,
+        LoginFailure::TimedOut => InitiatorErrorKind::TransportTimeout,
         LoginFailure::Refused(LoginStatus::AuthenticationFailure | LoginStatus::AuthorizationFailure) => {
-            ErrorKind::Authentication
+            InitiatorErrorKind::Authentication
         }
-        LoginFailure::Refused(status) if status.class() == 2 => ErrorKind::FatalLogin,
-        LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => ErrorKind::FatalLogin,
-        LoginFailure::Refused(_) => ErrorKind::Login,
+        LoginFailure::Refused(status) if status.class() == 2 => InitiatorErrorKind::FatalLogin,
+        LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => {
+            InitiatorErrorKind::FatalLogin
+        }
+        LoginFailure::Refused(_) => InitiatorErrorKind::Login,
     };
     error(kind, failure.to_string())
 }
@@ -533,15 +551,23 @@ mod tests {
     fn failures_have_the_kinds_of_exit_codes() {
         let connect = LoginFailure::Connect { portal: "10.0.0.1:3260".into(), why: "refused".into() };
         for (failure, reached, kind) in [
-            (connect, false, ErrorKind::TransportTimeout),
-            (LoginFailure::Lost, true, ErrorKind::Transport),
-            (LoginFailure::TimedOut, false, ErrorKind::TransportTimeout),
-            (LoginFailure::TimedOut, true, ErrorKind::PduTimeout),
-            (LoginFailure::Refused(LoginStatus::AuthenticationFailure), true, ErrorKind::Authentication),
-            (LoginFailure::Refused(LoginStatus::AuthorizationFailure), true, ErrorKind::Authentication),
-            (LoginFailure::Refused(LoginStatus::NotFound), true, ErrorKind::FatalLogin),
-            (LoginFailure::Refused(LoginStatus::ServiceUnavailable), true, ErrorKind::Login),
-            (LoginFailure::Protocol("nonsense".into()), true, ErrorKind::FatalLogin),
+            (connect, false, InitiatorErrorKind::TransportTimeout),
+            (LoginFailure::Lost, true, InitiatorErrorKind::Transport),
+            (LoginFailure::TimedOut, false, InitiatorErrorKind::TransportTimeout),
+            (LoginFailure::TimedOut, true, InitiatorErrorKind::PduTimeout),
+            (
+                LoginFailure::Refused(LoginStatus::AuthenticationFailure),
+                true,
+                InitiatorErrorKind::Authentication,
+            ),
+            (
+                LoginFailure::Refused(LoginStatus::AuthorizationFailure),
+                true,
+                InitiatorErrorKind::Authentication,
+            ),
+            (LoginFailure::Refused(LoginStatus::NotFound), true, InitiatorErrorKind::FatalLogin),
+            (LoginFailure::Refused(LoginStatus::ServiceUnavailable), true, InitiatorErrorKind::Login),
+            (LoginFailure::Protocol("nonsense".into()), true, InitiatorErrorKind::FatalLogin),
         ] {
             let error = login_error(&failure, reached);
             assert_eq!(error.kind, kind, "{failure:?}");

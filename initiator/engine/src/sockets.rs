@@ -13,24 +13,24 @@ use std::time::Duration;
 use base::Mono;
 use initiator_session::{ConnId, RxBatch, TxBatch};
 use iscsi::address::{Host, TargetAddress};
-use reactor::{Event, Handle, HomeContext, Ring, net};
+use reactor::{Event, Handle, ReactorContext, Ring, net};
 
-use crate::engine::{Engine, with_session};
-use crate::resolve::{LookUpError, look_up};
+use crate::event_loop::{InitiatorEngine, with_session};
+use crate::resolve::{LookupError, look_up};
 
 /// The maximum number of segments per send.
 const SEGMENTS_MAX: usize = 512;
 /// The approximate maximum size of a send.
 const SEND_BYTES_MAX: usize = 1 << 20;
 /// How long a peer may leave data unacknowledged if pings are disabled.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(60);
 /// The approximate number of rapid reconnect attempts after a loss. Only a few of them are logged.
-const EAGER_ATTEMPTS: u32 = 56;
+const FAST_RECONNECT_ATTEMPTS: u32 = 56;
 /// The number of low token bits that hold the socket's slot. The serial number is above them.
-const PLACE_BITS: u32 = 24;
+const SLOT_BITS: u32 = 24;
 
 #[derive(Debug)]
-enum Stage {
+enum SocketState {
     Finding,
     /// Connecting, with the remaining addresses and the deadline of the current attempt.
     Dialing(Vec<SocketAddr>, Mono),
@@ -39,13 +39,13 @@ enum Stage {
 }
 
 /// A connection of a session.
-pub(crate) struct Socket {
+pub(crate) struct SessionSocket {
     serial: u32,
     session: u32,
     /// Whether the socket's session has ended.
     orphan: bool,
     pub id: ConnId,
-    stage: Stage,
+    stage: SocketState,
     /// The peer's address, or the address being tried.
     peer: Option<SocketAddr>,
     pub handle: Option<Rc<Handle>>,
@@ -53,28 +53,28 @@ pub(crate) struct Socket {
     sending: bool,
 }
 
-impl Socket {
+impl SessionSocket {
     /// Aborts the connection or the connection attempt, which completes the operations in flight.
     pub fn cut(&self, ring: &Ring) {
         match (&self.stage, &self.handle) {
-            (Stage::Dialing(..), Some(handle)) => ring.cancel(handle),
+            (SocketState::Dialing(..), Some(handle)) => ring.cancel(handle),
             (_, Some(handle)) => net::cut(&**handle),
             (_, None) => {}
         }
     }
 }
 
-impl Engine {
+impl InitiatorEngine {
     /// Opens a connection for a session.
     pub fn connect(&mut self, session: u32, id: ConnId, to: &TargetAddress) {
         self.socket_serial = self.socket_serial.wrapping_add(1);
         let serial = self.socket_serial;
-        let place = self.sockets.insert(Socket {
+        let place = self.sockets.insert(SessionSocket {
             serial,
             session,
             orphan: false,
             id,
-            stage: Stage::Finding,
+            stage: SocketState::Finding,
             peer: None,
             handle: None,
             receiving: false,
@@ -101,7 +101,7 @@ impl Engine {
     }
 
     /// Handles the result of a name lookup.
-    fn found(&mut self, place: u32, serial: u32, found: Result<Vec<SocketAddr>, LookUpError>) {
+    fn found(&mut self, place: u32, serial: u32, found: Result<Vec<SocketAddr>, LookupError>) {
         let Some(socket) = self.sockets.get_mut(place as usize).filter(|s| s.serial == serial) else {
             return;
         };
@@ -112,7 +112,7 @@ impl Engine {
                 let len = all.len();
                 all.reverse();
                 all.rotate_left(entry.attempts.saturating_sub(1) as usize % len.max(1));
-                socket.stage = Stage::Dialing(all, Mono::NEVER);
+                socket.stage = SocketState::Dialing(all, Mono::NEVER);
                 self.dial(place, "no address");
             }
             Err(why) => self.no_connection(place, &why.to_string()),
@@ -124,7 +124,7 @@ impl Engine {
         let mut why = why.to_owned();
         loop {
             let Some(socket) = self.sockets.get_mut(place as usize) else { return };
-            let Stage::Dialing(left, until) = &mut socket.stage else { return };
+            let SocketState::Dialing(left, until) = &mut socket.stage else { return };
             let Some(address) = left.pop() else { break };
             socket.peer = Some(address);
             let Some(entry) = self.sessions.get(socket.session as usize) else { return };
@@ -133,7 +133,8 @@ impl Engine {
                 Ok(fd) => {
                     let silence = connect.limits.noop_out_interval + connect.limits.noop_out_timeout;
                     let pinged = connect.limits.noop_out_interval > 0;
-                    let silence = if pinged { Duration::from_secs(silence.into()) } else { SILENCE_MAX };
+                    let silence =
+                        if pinged { Duration::from_secs(silence.into()) } else { UNACKED_DATA_TIMEOUT };
                     if let Err(e) = net::give_up_after(&fd, silence) {
                         tracing::debug!("{address}: TCP_USER_TIMEOUT: {e}");
                     }
@@ -166,8 +167,8 @@ impl Engine {
         let mut late = Vec::new();
         for (place, socket) in &self.sockets {
             match socket.stage {
-                Stage::Dialing(_, until) if until <= self.now => late.push(place as u32),
-                Stage::Dialing(_, until) => self.due = self.due.min(until),
+                SocketState::Dialing(_, until) if until <= self.now => late.push(place as u32),
+                SocketState::Dialing(_, until) => self.due = self.due.min(until),
                 _ => {}
             }
         }
@@ -181,15 +182,15 @@ impl Engine {
 
     fn no_connection(&mut self, place: u32, why: &str) {
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
-        socket.stage = Stage::Closed;
+        socket.stage = SocketState::Closed;
         let (session, id) = (socket.session, socket.id);
         with_session!(self, session, connect_failed, id, why);
     }
 
     pub fn socket_event(&mut self, event: Event) {
         let Some(token) = event.token() else { return };
-        let place = (token & ((1 << PLACE_BITS) - 1)) as u32;
-        let serial = (token >> PLACE_BITS) as u32;
+        let place = (token & ((1 << SLOT_BITS) - 1)) as u32;
+        let serial = (token >> SLOT_BITS) as u32;
         // An abandoned attempt may still complete.
         if self.sockets.get(place as usize).is_none_or(|s| s.serial != serial) {
             return;
@@ -205,18 +206,18 @@ impl Engine {
 
     fn connected(&mut self, place: u32, result: io::Result<()>) {
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
-        if !matches!(socket.stage, Stage::Dialing(..)) {
+        if !matches!(socket.stage, SocketState::Dialing(..)) {
             return;
         }
         if let Err(e) = result {
-            let is_told = |attempts: u32| attempts.is_power_of_two() || attempts > EAGER_ATTEMPTS;
+            let is_told = |attempts: u32| attempts.is_power_of_two() || attempts > FAST_RECONNECT_ATTEMPTS;
             if let Some(entry) = self.sessions.get(socket.session as usize).filter(|s| is_told(s.attempts)) {
                 tracing::warn!("connect to {} failed ({e})", entry.machine.info().current);
             }
             self.dial(place, &e.to_string());
             return;
         }
-        socket.stage = Stage::Open;
+        socket.stage = SocketState::Open;
         let (session, id) = (socket.session, socket.id);
         if let Some(entry) = self.sessions.get_mut(session as usize) {
             entry.reached = true;
@@ -230,13 +231,13 @@ impl Engine {
         let Some(place) = self.place_of(session, id) else { return };
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
         socket.cut(&self.ring);
-        socket.stage = Stage::Closed;
+        socket.stage = SocketState::Closed;
         self.forget(place);
     }
 
     /// Drops a closed socket, once it has no operation in flight.
     fn forget(&mut self, place: u32) {
-        let over = |s: &Socket| matches!(s.stage, Stage::Closed) && !s.receiving && !s.sending;
+        let over = |s: &SessionSocket| matches!(s.stage, SocketState::Closed) && !s.receiving && !s.sending;
         if self.sockets.get(place as usize).is_some_and(over) {
             let socket = self.sockets.remove(place as usize);
             if let Some(entry) = self.sessions.get_mut(socket.session as usize).filter(|_| !socket.orphan) {
@@ -250,9 +251,9 @@ impl Engine {
         for place in places {
             if let Some(socket) = self.sockets.get_mut(place as usize) {
                 socket.orphan = true;
-                if !matches!(socket.stage, Stage::Closed) {
+                if !matches!(socket.stage, SocketState::Closed) {
                     socket.cut(&self.ring);
-                    socket.stage = Stage::Closed;
+                    socket.stage = SocketState::Closed;
                 }
                 self.forget(place);
             }
@@ -268,7 +269,7 @@ impl Engine {
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
         socket.receiving = false;
         let (session, id, orphan) = (socket.session, socket.id, socket.orphan);
-        let open = matches!(socket.stage, Stage::Open);
+        let open = matches!(socket.stage, SocketState::Open);
         if !orphan {
             if let (Err(e), true) = (&result, open) {
                 let why = e.to_string();
@@ -286,7 +287,7 @@ impl Engine {
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
         socket.sending = false;
         let (session, id, orphan) = (socket.session, socket.id, socket.orphan);
-        let open = matches!(socket.stage, Stage::Open);
+        let open = matches!(socket.stage, SocketState::Open);
         if !orphan {
             if let (Err(e), true) = (&result, open) {
                 let why = e.to_string();
@@ -310,7 +311,7 @@ impl Engine {
     }
 
     fn open_socket(&self, place: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
-        let socket = self.sockets.get(place as usize).filter(|s| matches!(s.stage, Stage::Open))?;
+        let socket = self.sockets.get(place as usize).filter(|s| matches!(s.stage, SocketState::Open))?;
         let handle = Rc::clone(socket.handle.as_ref()?);
         Some((socket.session, socket.id, token(self.lane, place, socket.serial), handle))
     }
@@ -344,7 +345,7 @@ impl Engine {
 }
 
 fn token(lane: u8, place: u32, serial: u32) -> u64 {
-    HomeContext::token(lane, u64::from(serial) << PLACE_BITS | u64::from(place))
+    ReactorContext::token(lane, u64::from(serial) << SLOT_BITS | u64::from(place))
 }
 
 fn caller(to: SocketAddr, source: Option<IpAddr>, device: Option<&str>) -> io::Result<std::os::fd::OwnedFd> {

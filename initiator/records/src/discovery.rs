@@ -1,19 +1,19 @@
 //! Discovery records, which describe a portal to query for targets, or an iSNS server.
 
-use crate::field::{Field, Mark, fields};
-use crate::node::Auth;
-use crate::record::{Entry, Record};
-use crate::value::{Method, Startup, Switch, Text, Value};
+use crate::field::{KeyAttribute, RecordField, fields};
+use crate::node::AuthSettings;
+use crate::record::{Record, RecordEntry};
+use crate::value::{BoundedString, Method, RecordValue, Startup, Switch};
 
 /// A discovery record. Each field is named after its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Discovery {
+pub struct DiscoveryRecord {
     pub startup: Startup,
     pub method: Method,
-    pub address: Text<255>,
+    pub address: BoundedString<255>,
     pub port: i32,
-    pub auth: Auth,
+    pub auth: AuthSettings,
     pub login_timeout: i32,
     pub use_discoveryd: Switch,
     pub discoveryd_poll_inval: i32,
@@ -25,14 +25,14 @@ pub struct Discovery {
     pub unknown: Vec<(String, String)>,
 }
 
-impl Default for Discovery {
+impl Default for DiscoveryRecord {
     fn default() -> Self {
-        Discovery {
+        DiscoveryRecord {
             startup: Startup::Manual,
             method: Method::SendTargets,
-            address: Text::default(),
+            address: BoundedString::default(),
             port: 0,
-            auth: Auth::default(),
+            auth: AuthSettings::default(),
             login_timeout: 15,
             use_discoveryd: Switch::No,
             discoveryd_poll_inval: 30,
@@ -45,7 +45,7 @@ impl Default for Discovery {
     }
 }
 
-static SEND_TARGETS: &[Field<Discovery>] = fields! { Discovery;
+static SEND_TARGETS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord;
     "discovery.startup" => startup, Open;
     "discovery.type" => method, Fixed;
     "discovery.sendtargets.address" => address, Fixed;
@@ -68,7 +68,7 @@ static SEND_TARGETS: &[Field<Discovery>] = fields! { Discovery;
 };
 
 /// open-iscsi writes the address of an iSNS server under SendTargets' keys.
-static ISNS: &[Field<Discovery>] = fields! { Discovery;
+static ISNS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord;
     "discovery.startup" => startup, Open;
     "discovery.type" => method, Fixed;
     "discovery.sendtargets.address" => address, Fixed;
@@ -77,16 +77,16 @@ static ISNS: &[Field<Discovery>] = fields! { Discovery;
     "discovery.isns.discoveryd_poll_inval" => discoveryd_poll_inval, Open;
 };
 
-impl Record for Discovery {
-    fn entries(&self) -> Vec<Entry<'_>> {
+impl Record for DiscoveryRecord {
+    fn entries(&self) -> Vec<RecordEntry<'_>> {
         let fields = match self.method {
             Method::SendTargets => SEND_TARGETS,
             Method::Isns => ISNS,
         };
-        fields.iter().map(|f| Entry::of(f, self)).collect()
+        fields.iter().map(|f| RecordEntry::of(f, self)).collect()
     }
 
-    fn value_mut(&mut self, key: &str) -> Option<(Mark, &mut dyn Value)> {
+    fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {
         SEND_TARGETS.iter().chain(ISNS).find(|f| f.key == key).map(|f| (f.mark, (f.get_mut)(self)))
     }
 

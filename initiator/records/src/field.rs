@@ -1,10 +1,10 @@
 //! Maps keys to the fields of a record.
 
-use crate::value::Value;
+use crate::value::RecordValue;
 
 /// How a key is shown, and whether it can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum KeyAttribute {
     /// The key is shown and can be changed.
     Open,
     /// The key identifies the record, so it cannot be changed.
@@ -22,23 +22,23 @@ pub enum Mark {
 }
 
 /// A key of a record.
-pub struct Field<R: 'static> {
+pub struct RecordField<R: 'static> {
     /// The key as written in the file.
     pub key: &'static str,
     /// How the key is shown, and whether it can be changed.
-    pub mark: Mark,
+    pub mark: KeyAttribute,
     /// Returns the field's value.
-    pub get: fn(&R) -> &dyn Value,
+    pub get: fn(&R) -> &dyn RecordValue,
     /// Returns the field's value for modification.
-    pub get_mut: fn(&mut R) -> &mut dyn Value,
+    pub get_mut: fn(&mut R) -> &mut dyn RecordValue,
 }
 
 /// A table of fields: `"key" => path.of.field, Mark;`.
 macro_rules! fields {
     ($record:ty; $($key:literal => $($path:ident).+, $mark:ident;)*) => {
-        &[$($crate::field::Field {
+        &[$($crate::field::RecordField {
             key: $key,
-            mark: $crate::field::Mark::$mark,
+            mark: $crate::field::KeyAttribute::$mark,
             get: |r: &$record| &r.$($path).+,
             get_mut: |r: &mut $record| &mut r.$($path).+,
         }),*]

@@ -3,9 +3,9 @@
 //! Software iSCSI uses the name, the network device, the address and the initiator name. The other keys configure adapters with
 //! their own iSCSI engine. They are preserved, so that the records of such hosts stay complete.
 
-use crate::field::{Field, Mark, fields};
-use crate::record::{Entry, Record};
-use crate::value::{Text, Value};
+use crate::field::{KeyAttribute, RecordField, fields};
+use crate::record::{Record, RecordEntry};
+use crate::value::{BoundedString, RecordValue};
 
 /// The interface that always exists. It leaves all choices to the routing table.
 pub const DEFAULT: &str = "default";
@@ -15,83 +15,83 @@ pub const TRANSPORT: &str = "tcp";
 /// An interface record. Each field is named after its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Iface {
-    pub name: Text<64>,
-    pub device: Text<15>,
-    pub ipaddress: Text<255>,
+pub struct IfaceRecord {
+    pub name: BoundedString<64>,
+    pub device: BoundedString<15>,
+    pub ipaddress: BoundedString<255>,
     pub prefix_len: u8,
-    pub hwaddress: Text<17>,
-    pub transport: Text<15>,
-    pub initiator: Text<223>,
-    pub state: Text<79>,
+    pub hwaddress: BoundedString<17>,
+    pub transport: BoundedString<15>,
+    pub initiator: BoundedString<223>,
+    pub state: BoundedString<79>,
     pub vlan_id: u16,
     pub vlan_priority: u8,
-    pub vlan_state: Text<79>,
+    pub vlan_state: BoundedString<79>,
     pub iface_num: i32,
     pub mtu: u16,
     pub port: u16,
-    pub bootproto: Text<79>,
-    pub subnet_mask: Text<255>,
-    pub gateway: Text<255>,
-    pub dhcp_alt_client_id_state: Text<79>,
-    pub dhcp_alt_client_id: Text<79>,
-    pub dhcp_dns: Text<79>,
-    pub dhcp_learn_iqn: Text<79>,
-    pub dhcp_req_vendor_id_state: Text<79>,
-    pub dhcp_vendor_id_state: Text<79>,
-    pub dhcp_vendor_id: Text<79>,
-    pub dhcp_slp_da: Text<79>,
-    pub fragmentation: Text<79>,
-    pub gratuitous_arp: Text<79>,
-    pub incoming_forwarding: Text<79>,
-    pub tos_state: Text<79>,
+    pub bootproto: BoundedString<79>,
+    pub subnet_mask: BoundedString<255>,
+    pub gateway: BoundedString<255>,
+    pub dhcp_alt_client_id_state: BoundedString<79>,
+    pub dhcp_alt_client_id: BoundedString<79>,
+    pub dhcp_dns: BoundedString<79>,
+    pub dhcp_learn_iqn: BoundedString<79>,
+    pub dhcp_req_vendor_id_state: BoundedString<79>,
+    pub dhcp_vendor_id_state: BoundedString<79>,
+    pub dhcp_vendor_id: BoundedString<79>,
+    pub dhcp_slp_da: BoundedString<79>,
+    pub fragmentation: BoundedString<79>,
+    pub gratuitous_arp: BoundedString<79>,
+    pub incoming_forwarding: BoundedString<79>,
+    pub tos_state: BoundedString<79>,
     pub tos: u8,
     pub ttl: u8,
-    pub ipv6_autocfg: Text<79>,
-    pub linklocal_autocfg: Text<79>,
-    pub router_autocfg: Text<79>,
-    pub ipv6_linklocal: Text<255>,
-    pub ipv6_router: Text<255>,
+    pub ipv6_autocfg: BoundedString<79>,
+    pub linklocal_autocfg: BoundedString<79>,
+    pub router_autocfg: BoundedString<79>,
+    pub ipv6_linklocal: BoundedString<255>,
+    pub ipv6_router: BoundedString<255>,
     pub dup_addr_detect_cnt: u8,
     pub flow_label: u32,
-    pub gratuitous_neighbor_adv: Text<79>,
+    pub gratuitous_neighbor_adv: BoundedString<79>,
     pub hop_limit: u8,
-    pub mld: Text<79>,
+    pub mld: BoundedString<79>,
     pub nd_reachable_tmo: u32,
     pub nd_rexmit_time: u32,
     pub nd_stale_tmo: u32,
     pub router_adv_link_mtu: u32,
     pub traffic_class: u8,
-    pub delayed_ack: Text<79>,
-    pub tcp_nagle: Text<79>,
-    pub tcp_wsf_state: Text<79>,
+    pub delayed_ack: BoundedString<79>,
+    pub tcp_nagle: BoundedString<79>,
+    pub tcp_wsf_state: BoundedString<79>,
     pub tcp_wsf: u8,
     pub tcp_timer_scale: u8,
-    pub tcp_timestamp: Text<79>,
-    pub redirect: Text<79>,
+    pub tcp_timestamp: BoundedString<79>,
+    pub redirect: BoundedString<79>,
     pub def_task_mgmt_timeout: u16,
-    pub header_digest: Text<79>,
-    pub data_digest: Text<79>,
-    pub immediate_data: Text<79>,
-    pub initial_r2t: Text<79>,
-    pub data_seq_inorder: Text<79>,
-    pub data_pdu_inorder: Text<79>,
+    pub header_digest: BoundedString<79>,
+    pub data_digest: BoundedString<79>,
+    pub immediate_data: BoundedString<79>,
+    pub initial_r2t: BoundedString<79>,
+    pub data_seq_inorder: BoundedString<79>,
+    pub data_pdu_inorder: BoundedString<79>,
     pub erl: u8,
     pub max_receive_data_len: u32,
     pub first_burst_len: u32,
     pub max_outstanding_r2t: u16,
     pub max_burst_len: u32,
-    pub chap_auth: Text<79>,
-    pub bidi_chap: Text<79>,
-    pub strict_login_compliance: Text<79>,
-    pub discovery_auth: Text<79>,
-    pub discovery_logout: Text<79>,
+    pub chap_auth: BoundedString<79>,
+    pub bidi_chap: BoundedString<79>,
+    pub strict_login_compliance: BoundedString<79>,
+    pub discovery_auth: BoundedString<79>,
+    pub discovery_logout: BoundedString<79>,
     /// Unknown keys and their values.
     pub unknown: Vec<(String, String)>,
 }
 
 /// Every key, in the order of interface records.
-pub static FIELDS: &[Field<Iface>] = fields! { Iface;
+pub static FIELDS: &[RecordField<IfaceRecord>] = fields! { IfaceRecord;
     "iface.iscsi_ifacename" => name, Fixed;
     "iface.net_ifacename" => device, Open;
     "iface.ipaddress" => ipaddress, Open;
@@ -165,7 +165,7 @@ pub static FIELDS: &[Field<Iface>] = fields! { Iface;
 };
 
 /// The keys that come first in a node record.
-const FIRST_IN_NODES: [&str; 7] = [
+const NODE_LEADING_KEYS: [&str; 7] = [
     "iface.hwaddress",
     "iface.ipaddress",
     "iface.iscsi_ifacename",
@@ -175,15 +175,15 @@ const FIRST_IN_NODES: [&str; 7] = [
     "iface.prefix_len",
 ];
 
-impl Iface {
+impl IfaceRecord {
     /// Creates a software iSCSI interface with this name.
-    pub fn named(name: Text<64>) -> Iface {
-        Iface { name, transport: Text::literal(TRANSPORT), ..Iface::default() }
+    pub fn named(name: BoundedString<64>) -> IfaceRecord {
+        IfaceRecord { name, transport: BoundedString::literal(TRANSPORT), ..IfaceRecord::default() }
     }
 
     /// Returns the [`DEFAULT`] interface.
-    pub fn usual() -> Iface {
-        Iface::named(Text::literal(DEFAULT))
+    pub fn usual() -> IfaceRecord {
+        IfaceRecord::named(BoundedString::literal(DEFAULT))
     }
 
     /// Whether the record has the IPv6 keys instead of the IPv4 keys. open-iscsi's library decides this by the name, and rejects
@@ -192,28 +192,28 @@ impl Iface {
         self.name.contains("ipv6")
     }
 
-    fn has(&self, mark: Mark) -> bool {
+    fn has(&self, mark: KeyAttribute) -> bool {
         match mark {
-            Mark::V4 => !self.is_v6(),
-            Mark::V6 => self.is_v6(),
+            KeyAttribute::V4 => !self.is_v6(),
+            KeyAttribute::V6 => self.is_v6(),
             _ => true,
         }
     }
 
     /// Returns the entries in the order in which they appear in a node record.
-    pub(crate) fn entries_in_node(&self) -> Vec<Entry<'_>> {
-        let first = FIRST_IN_NODES.iter().filter_map(|key| FIELDS.iter().find(|f| f.key == *key));
-        let rest = FIELDS.iter().filter(|f| !FIRST_IN_NODES.contains(&f.key) && self.has(f.mark));
-        first.chain(rest).map(|f| Entry::of(f, self)).collect()
+    pub(crate) fn entries_in_node(&self) -> Vec<RecordEntry<'_>> {
+        let first = NODE_LEADING_KEYS.iter().filter_map(|key| FIELDS.iter().find(|f| f.key == *key));
+        let rest = FIELDS.iter().filter(|f| !NODE_LEADING_KEYS.contains(&f.key) && self.has(f.mark));
+        first.chain(rest).map(|f| RecordEntry::of(f, self)).collect()
     }
 }
 
-impl Record for Iface {
-    fn entries(&self) -> Vec<Entry<'_>> {
-        FIELDS.iter().filter(|f| self.has(f.mark)).map(|f| Entry::of(f, self)).collect()
+impl Record for IfaceRecord {
+    fn entries(&self) -> Vec<RecordEntry<'_>> {
+        FIELDS.iter().filter(|f| self.has(f.mark)).map(|f| RecordEntry::of(f, self)).collect()
     }
 
-    fn value_mut(&mut self, key: &str) -> Option<(Mark, &mut dyn Value)> {
+    fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {
         FIELDS.iter().find(|f| f.key == key).map(|f| (f.mark, (f.get_mut)(self)))
     }
 

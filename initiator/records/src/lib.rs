@@ -8,27 +8,27 @@
 //!   # END RECORD
 //! ```
 //!
-//! Each record is a plain struct with a table that maps every key to its field ([`field::Field`]). Parsing, writing, showing and
+//! Each record is a plain struct with a table that maps every key to its field ([`field::RecordField`]). Parsing, writing, showing and
 //! `--op update` all use that table. Unknown keys are preserved, because a newer open-iscsi may have written them. An invalid
 //! line or value is an error with its line number. This crate does no file I/O.
 
-pub mod config;
 pub mod discovery;
 pub mod field;
 pub mod iface;
-pub mod initiator;
+pub mod initiator_name;
+pub mod iscsid_conf;
+pub mod key_value;
 pub mod node;
 mod record;
-pub mod text;
 pub mod value;
 
 #[cfg(test)]
 mod tests;
 
-pub use config::Config;
-pub use discovery::Discovery;
-pub use iface::Iface;
-pub use initiator::InitiatorName;
-pub use node::Node;
-pub use record::{Entry, Record, SetError, Show, VERSION};
-pub use text::LineError;
+pub use discovery::DiscoveryRecord;
+pub use iface::IfaceRecord;
+pub use initiator_name::InitiatorName;
+pub use iscsid_conf::IscsidConf;
+pub use key_value::LineError;
+pub use node::NodeRecord;
+pub use record::{Record, RecordEntry, SetError, ShowOptions, VERSION};

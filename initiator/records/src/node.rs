@@ -1,9 +1,12 @@
 //! Node records. Each names a target, a portal and an interface, and has the settings for their sessions.
 
-use crate::field::{Field, Mark, fields};
-use crate::iface::Iface;
-use crate::record::{Entry, Record};
-use crate::value::{Algorithms, AuthMethod, Derived, Digest, Origin, Scan, Startup, Switch, Text, Value};
+use crate::field::{KeyAttribute, RecordField, fields};
+use crate::iface::IfaceRecord;
+use crate::record::{Record, RecordEntry};
+use crate::value::{
+    AuthMethod, BoundedString, ChapAlgorithms, DerivedValue, Digest, Origin, RecordValue, Scan, Startup,
+    Switch,
+};
 
 /// The value for an unknown portal group tag.
 pub const GROUP_UNKNOWN: i32 = -1;
@@ -11,18 +14,18 @@ pub const GROUP_UNKNOWN: i32 = -1;
 /// A node record. Each field is named after its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Node {
-    pub name: Text<223>,
+pub struct NodeRecord {
+    pub name: BoundedString<223>,
     pub tpgt: i32,
     pub startup: Startup,
     pub leading_login: Switch,
-    pub iface: Iface,
-    pub discovery_address: Text<255>,
+    pub iface: IfaceRecord,
+    pub discovery_address: BoundedString<255>,
     pub discovery_port: i32,
     pub discovery_type: Origin,
-    pub session: Session,
-    pub conn: Connection,
-    pub plinth: Own,
+    pub session: SessionSettings,
+    pub conn: ConnectionSettings,
+    pub plinth: PlinthSettings,
     /// Unknown keys and their values.
     pub unknown: Vec<(String, String)>,
 }
@@ -30,14 +33,14 @@ pub struct Node {
 /// `node.session`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Session {
+pub struct SessionSettings {
     pub initial_cmdsn: i32,
     pub initial_login_retry_max: i32,
     pub xmit_thread_priority: i32,
     pub cmds_max: i32,
     pub queue_depth: i32,
     pub nr_sessions: i32,
-    pub auth: Auth,
+    pub auth: AuthSettings,
     pub replacement_timeout: i32,
     pub abort_timeout: i32,
     pub lu_reset_timeout: i32,
@@ -60,17 +63,17 @@ pub struct Session {
 /// The authentication settings of a session or a discovery.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Auth {
+pub struct AuthSettings {
     pub authmethod: AuthMethod,
-    pub username: Text<255>,
-    pub password: Text<255>,
-    pub username_in: Text<255>,
-    pub password_in: Text<255>,
-    pub chap_algs: Algorithms,
-    pub derived: Derived,
+    pub username: BoundedString<255>,
+    pub password: BoundedString<255>,
+    pub username_in: BoundedString<255>,
+    pub password_in: BoundedString<255>,
+    pub chap_algs: ChapAlgorithms,
+    pub derived: DerivedValue,
 }
 
-impl std::fmt::Debug for Auth {
+impl std::fmt::Debug for AuthSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Auth({:?}, {}, {})", self.authmethod, self.username, self.username_in)
     }
@@ -79,8 +82,8 @@ impl std::fmt::Debug for Auth {
 /// `node.conn[0]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Connection {
-    pub address: Text<255>,
+pub struct ConnectionSettings {
+    pub address: BoundedString<255>,
     pub port: i32,
     pub startup: Startup,
     pub window_size: i32,
@@ -100,42 +103,42 @@ pub struct Connection {
 
 /// `node.plinth`: Plinth's extensions to open-iscsi's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct PlinthSettings {
     /// Whether the session's disks are attached as block devices at login.
     pub attach: Switch,
     /// Whether other initiators write to the same LUNs.
     pub shared: Switch,
 }
 
-impl Default for Node {
+impl Default for NodeRecord {
     fn default() -> Self {
-        Node {
-            name: Text::default(),
+        NodeRecord {
+            name: BoundedString::default(),
             tpgt: GROUP_UNKNOWN,
             startup: Startup::Manual,
             leading_login: Switch::No,
-            iface: Iface::usual(),
-            discovery_address: Text::default(),
+            iface: IfaceRecord::usual(),
+            discovery_address: BoundedString::default(),
             discovery_port: 0,
             discovery_type: Origin::Static,
-            session: Session::default(),
-            conn: Connection::default(),
-            plinth: Own { attach: Switch::Yes, shared: Switch::No },
+            session: SessionSettings::default(),
+            conn: ConnectionSettings::default(),
+            plinth: PlinthSettings { attach: Switch::Yes, shared: Switch::No },
             unknown: Vec::new(),
         }
     }
 }
 
-impl Default for Session {
+impl Default for SessionSettings {
     fn default() -> Self {
-        Session {
+        SessionSettings {
             initial_cmdsn: 0,
             initial_login_retry_max: 4,
             xmit_thread_priority: -20,
             cmds_max: 128,
             queue_depth: 32,
             nr_sessions: 1,
-            auth: Auth::default(),
+            auth: AuthSettings::default(),
             replacement_timeout: 120,
             abort_timeout: 15,
             lu_reset_timeout: 30,
@@ -157,10 +160,10 @@ impl Default for Session {
     }
 }
 
-impl Default for Connection {
+impl Default for ConnectionSettings {
     fn default() -> Self {
-        Connection {
-            address: Text::default(),
+        ConnectionSettings {
+            address: BoundedString::default(),
             port: 3260,
             startup: Startup::Manual,
             window_size: 524_288,
@@ -181,7 +184,7 @@ impl Default for Connection {
 }
 
 /// The keys that precede the interface's keys.
-static HEAD: &[Field<Node>] = fields! { Node;
+static FIELDS_BEFORE_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.name" => name, Fixed;
     "node.tpgt" => tpgt, Fixed;
     "node.startup" => startup, Open;
@@ -189,7 +192,7 @@ static HEAD: &[Field<Node>] = fields! { Node;
 };
 
 /// The keys that follow the interface's keys.
-static TAIL: &[Field<Node>] = fields! { Node;
+static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.discovery_address" => discovery_address, Fixed;
     "node.discovery_port" => discovery_port, Fixed;
     "node.discovery_type" => discovery_type, Fixed;
@@ -240,14 +243,15 @@ static TAIL: &[Field<Node>] = fields! { Node;
     "node.conn[0].iscsi.DataDigest" => conn.data_digest, Open;
     "node.conn[0].iscsi.IFMarker" => conn.ifmarker, Open;
     "node.conn[0].iscsi.OFMarker" => conn.ofmarker, Open;
-    "node.plinth.attach" => plinth.attach, Own;
-    "node.plinth.shared" => plinth.shared, Own;
+    "node.plinth.attach" => plinth.attach, PlinthSettings;
+    "node.plinth.shared" => plinth.shared, PlinthSettings;
 };
 
-impl Node {
-    fn around<'a>(&'a self, iface: Vec<Entry<'a>>) -> Vec<Entry<'a>> {
-        let own = |fields: &'static [Field<Node>]| fields.iter().map(|f| Entry::of(f, self));
-        own(HEAD).chain(iface).chain(own(TAIL)).collect()
+impl NodeRecord {
+    fn around<'a>(&'a self, iface: Vec<RecordEntry<'a>>) -> Vec<RecordEntry<'a>> {
+        let own =
+            |fields: &'static [RecordField<NodeRecord>]| fields.iter().map(|f| RecordEntry::of(f, self));
+        own(FIELDS_BEFORE_IFACE).chain(iface).chain(own(FIELDS_AFTER_IFACE)).collect()
     }
 
     /// Whether `--loginall` and `--logoutall` with the argument `when` select this record.
@@ -256,17 +260,17 @@ impl Node {
     }
 }
 
-impl Record for Node {
-    fn entries(&self) -> Vec<Entry<'_>> {
+impl Record for NodeRecord {
+    fn entries(&self) -> Vec<RecordEntry<'_>> {
         self.around(self.iface.entries_in_node())
     }
 
-    fn shown(&self) -> Vec<Entry<'_>> {
+    fn shown(&self) -> Vec<RecordEntry<'_>> {
         self.around(self.iface.entries())
     }
 
-    fn value_mut(&mut self, key: &str) -> Option<(Mark, &mut dyn Value)> {
-        match HEAD.iter().chain(TAIL).find(|f| f.key == key) {
+    fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {
+        match FIELDS_BEFORE_IFACE.iter().chain(FIELDS_AFTER_IFACE).find(|f| f.key == key) {
             Some(field) => Some((field.mark, (field.get_mut)(self))),
             None => self.iface.value_mut(key),
         }

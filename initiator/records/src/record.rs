@@ -1,28 +1,28 @@
 //! Operations that all records share: parsing, writing, showing and updating.
 
-use crate::field::{Field, Mark};
-use crate::text::{self, LineError};
-use crate::value::{Value, ValueError};
+use crate::field::{KeyAttribute, RecordField};
+use crate::key_value::{self, LineError};
+use crate::value::{RecordValue, ValueError};
 
 /// The open-iscsi version whose record format is used.
 pub const VERSION: &str = "2.1.8";
 
 /// The prefix of Plinth's own keys.
-pub const OWN: &str = "node.plinth.";
+pub const PLINTH_KEY_PREFIX: &str = "node.plinth.";
 
 /// A key with its value.
-pub struct Entry<'a> {
+pub struct RecordEntry<'a> {
     /// The key.
     pub key: &'static str,
     /// How the key is shown, and whether it can be changed.
-    pub mark: Mark,
+    pub mark: KeyAttribute,
     /// The value.
-    pub value: &'a dyn Value,
+    pub value: &'a dyn RecordValue,
 }
 
-impl<'a> Entry<'a> {
-    pub(crate) fn of<R>(field: &Field<R>, record: &'a R) -> Entry<'a> {
-        Entry { key: field.key, mark: field.mark, value: (field.get)(record) }
+impl<'a> RecordEntry<'a> {
+    pub(crate) fn of<R>(field: &RecordField<R>, record: &'a R) -> RecordEntry<'a> {
+        RecordEntry { key: field.key, mark: field.mark, value: (field.get)(record) }
     }
 }
 
@@ -49,7 +49,7 @@ pub enum SetError {
 
 /// Options for showing a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Show {
+pub struct ShowOptions {
     /// Whether to show passwords in clear text.
     pub secrets: bool,
 }
@@ -57,13 +57,13 @@ pub struct Show {
 /// A record of keys and values in open-iscsi's format.
 pub trait Record: Default {
     /// Returns all entries, in file order.
-    fn entries(&self) -> Vec<Entry<'_>>;
+    fn entries(&self) -> Vec<RecordEntry<'_>>;
     /// Returns all entries, in the order in which `iscsiadm` shows them.
-    fn shown(&self) -> Vec<Entry<'_>> {
+    fn shown(&self) -> Vec<RecordEntry<'_>> {
         self.entries()
     }
     /// Returns a key's value for modification.
-    fn value_mut(&mut self, key: &str) -> Option<(Mark, &mut dyn Value)>;
+    fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)>;
     /// Returns the unknown keys and their values.
     fn unknown(&self) -> &[(String, String)];
     /// Returns the unknown keys and their values for modification.
@@ -72,7 +72,7 @@ pub trait Record: Default {
     /// Parses the text of a file. Missing keys have their default values.
     fn parse(text: &str) -> Result<Self, LineError> {
         let mut record = Self::default();
-        for line in text::lines(text, OWN) {
+        for line in key_value::lines(text, PLINTH_KEY_PREFIX) {
             let line = line?;
             match record.value_mut(line.key) {
                 Some((_, value)) => {
@@ -92,11 +92,13 @@ pub trait Record: Default {
                 text.push_str(&format!("{before}{key} = {value}\n"));
             }
         };
-        for entry in self.entries().iter().filter(|e| !matches!(e.mark, Mark::Hidden | Mark::Own)) {
+        for entry in
+            self.entries().iter().filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Own))
+        {
             line(&mut text, "", entry.key, &entry.value.text());
         }
         for (key, value) in self.unknown() {
-            line(&mut text, if key.starts_with(OWN) { "# " } else { "" }, key, value);
+            line(&mut text, if key.starts_with(PLINTH_KEY_PREFIX) { "# " } else { "" }, key, value);
         }
         // Write these as comments, because open-iscsi rejects the whole database if it finds an unknown key.
         for (key, value) in self.own() {
@@ -109,9 +111,10 @@ pub trait Record: Default {
     fn own(&self) -> Vec<(&'static str, String)> {
         let default = Self::default();
         let default = default.entries();
-        let is_default =
-            |e: &Entry<'_>, text: &str| default.iter().any(|d| d.key == e.key && d.value.text() == text);
-        let own = self.entries().into_iter().filter(|e| e.mark == Mark::Own);
+        let is_default = |e: &RecordEntry<'_>, text: &str| {
+            default.iter().any(|d| d.key == e.key && d.value.text() == text)
+        };
+        let own = self.entries().into_iter().filter(|e| e.mark == KeyAttribute::Own);
         own.map(|e| (e.key, e.value.text(), e))
             .filter(|(_, t, e)| !is_default(e, t))
             .map(|(k, t, _)| (k, t))
@@ -119,11 +122,13 @@ pub trait Record: Default {
     }
 
     /// The keys and values that `iscsiadm` shows.
-    fn show_pairs(&self, show: Show) -> Vec<(&str, String)> {
+    fn show_pairs(&self, show: ShowOptions) -> Vec<(&str, String)> {
         let mut pairs: Vec<(&str, String)> = Vec::new();
-        for entry in self.shown().iter().filter(|e| !matches!(e.mark, Mark::Hidden | Mark::Own)) {
+        for entry in
+            self.shown().iter().filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Own))
+        {
             let value = entry.value.text();
-            let stars = entry.mark == Mark::Secret && !show.secrets && !value.is_empty();
+            let stars = entry.mark == KeyAttribute::Secret && !show.secrets && !value.is_empty();
             pairs.push((entry.key, if stars { "********".to_owned() } else { value }));
         }
         pairs.extend(self.unknown().iter().map(|(key, value)| (key.as_str(), value.clone())));
@@ -132,7 +137,7 @@ pub trait Record: Default {
     }
 
     /// Formats the record as `iscsiadm` shows it.
-    fn show(&self, show: Show) -> String {
+    fn show(&self, show: ShowOptions) -> String {
         let mut text = format!("# BEGIN RECORD {VERSION}\n");
         for (key, value) in self.show_pairs(show) {
             let value = if value.is_empty() { "<empty>" } else { &value };
@@ -146,7 +151,7 @@ pub trait Record: Default {
         let has = self.entries().iter().any(|e| e.key == key);
         match self.value_mut(key).filter(|_| has) {
             None => Err(SetError::Unknown(key.to_owned())),
-            Some((Mark::Fixed, _)) => Err(SetError::Fixed(key.to_owned())),
+            Some((KeyAttribute::Fixed, _)) => Err(SetError::Fixed(key.to_owned())),
             Some((_, place)) => place.set(value).map_err(|why| SetError::Value {
                 key: key.to_owned(),
                 value: value.to_owned(),

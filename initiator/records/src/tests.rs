@@ -2,13 +2,13 @@
 
 use proptest::prelude::*;
 
-use crate::field::Mark;
-use crate::record::{Record, SetError, Show};
-use crate::value::Value;
-use crate::{Config, Discovery, Iface, InitiatorName, Node};
+use crate::field::KeyAttribute;
+use crate::record::{Record, SetError, ShowOptions};
+use crate::value::RecordValue;
+use crate::{DiscoveryRecord, IfaceRecord, InitiatorName, IscsidConf, NodeRecord};
 
 /// Sets `value` to the first candidate derived from `seed` that it accepts.
-fn some_value(value: &mut dyn Value, seed: u32) -> bool {
+fn some_value(value: &mut dyn RecordValue, seed: u32) -> bool {
     let words = [
         seed.to_string(),
         (seed % 200).to_string(),
@@ -24,7 +24,7 @@ fn some_value(value: &mut dyn Value, seed: u32) -> bool {
 fn filled<R: Record>(seeds: &[u32]) -> R {
     let mut record = R::default();
     let keys: Vec<_> = record.entries().iter().map(|e| (e.key, e.mark)).collect();
-    for ((key, _), seed) in keys.iter().filter(|k| k.1 != Mark::Hidden).zip(seeds.iter().cycle()) {
+    for ((key, _), seed) in keys.iter().filter(|k| k.1 != KeyAttribute::Hidden).zip(seeds.iter().cycle()) {
         if *key == "discovery.type" {
             continue;
         }
@@ -41,15 +41,15 @@ fn round<R: Record + PartialEq + std::fmt::Debug>(seeds: &[u32]) {
     let read = R::parse(&text).unwrap();
     assert_eq!(read.write(), text);
     assert_eq!(read, record);
-    assert!(text.lines().all(|l| l.len() < crate::text::LINE_BYTES_MAX));
+    assert!(text.lines().all(|l| l.len() < crate::key_value::LINE_BYTES_MAX));
 }
 
 proptest! {
     #[test]
     fn records_round_trip(seeds in prop::collection::vec(any::<u32>(), 1..200)) {
-        round::<Node>(&seeds);
-        round::<Discovery>(&seeds);
-        round::<Iface>(&seeds);
+        round::<NodeRecord>(&seeds);
+        round::<DiscoveryRecord>(&seeds);
+        round::<IfaceRecord>(&seeds);
     }
 
     /// Any file is either parsed or rejected, and a parsed record survives being written and parsed again.
@@ -58,7 +58,7 @@ proptest! {
         prop_oneof![
             "[ #a-z=.0-9\\[\\]]{0,30}",
             (0usize..130, "[ -~]{0,20}").prop_map(|(at, value)| {
-                let node = Node::default();
+                let node = NodeRecord::default();
                 let entries = node.entries();
                 format!("{} = {value}", entries[at % entries.len()].key)
             }),
@@ -66,42 +66,42 @@ proptest! {
         0..12,
     )) {
         let text = lines.join("\n");
-        if let Ok(node) = Node::parse(&text) {
-            prop_assert_eq!(Node::parse(&node.write()).unwrap(), node);
+        if let Ok(node) = NodeRecord::parse(&text) {
+            prop_assert_eq!(NodeRecord::parse(&node.write()).unwrap(), node);
         }
-        let _ = Config::parse(&text);
+        let _ = IscsidConf::parse(&text);
         let _ = crate::InitiatorName::parse(&text);
     }
 }
 
 #[test]
 fn a_broken_line_is_named() {
-    let text = Node::default().write().replace("node.startup = manual", "node.startup = never");
+    let text = NodeRecord::default().write().replace("node.startup = manual", "node.startup = never");
     assert_eq!(
-        Node::parse(&text).unwrap_err().to_string(),
+        NodeRecord::parse(&text).unwrap_err().to_string(),
         "line 3: node.startup cannot be \"never\": manual, automatic or onboot is right"
     );
 }
 
 #[test]
 fn what_is_ours_is_a_comment_and_only_where_it_says_something() {
-    let mut node = Node::default();
-    assert!(!node.write().contains("plinth") && !node.show(Show::default()).contains("plinth"));
+    let mut node = NodeRecord::default();
+    assert!(!node.write().contains("plinth") && !node.show(ShowOptions::default()).contains("plinth"));
     node.change("node.plinth.attach", "No").unwrap();
     assert!(node.write().contains("\n# node.plinth.attach = No\n# END RECORD\n"));
-    assert!(node.show(Show::default()).contains("\nnode.plinth.attach = No\n"));
-    assert_eq!(Node::parse(&node.write()).unwrap(), node);
+    assert!(node.show(ShowOptions::default()).contains("\nnode.plinth.attach = No\n"));
+    assert_eq!(NodeRecord::parse(&node.write()).unwrap(), node);
 }
 
 #[test]
 fn changes() {
-    let mut node = Node::default();
+    let mut node = NodeRecord::default();
     assert!(matches!(node.change("node.name", "x"), Err(SetError::Fixed(_))));
     assert!(matches!(node.change("node.nothing", "x"), Err(SetError::Unknown(_))));
     assert!(matches!(node.change("iface.ipv6_router", "x"), Err(SetError::Unknown(_))));
     assert!(matches!(node.change("node.startup", "x"), Err(SetError::Value { .. })));
     node.change("node.session.auth.password", "secretsecret").unwrap();
-    let (hidden, plain) = (node.show(Show::default()), node.show(Show { secrets: true }));
+    let (hidden, plain) = (node.show(ShowOptions::default()), node.show(ShowOptions { secrets: true }));
     assert!(
         hidden.contains("auth.password = ********\n") && plain.contains("auth.password = secretsecret\n")
     );
@@ -109,7 +109,7 @@ fn changes() {
 
 #[test]
 fn the_configuration_begins_new_records() {
-    let config = Config::parse(
+    let config = IscsidConf::parse(
         "node.startup = automatic\nnode.session.auth.chap_algs = SHA256\n#node.leading_login = Yes\n\
          discovery.sendtargets.auth.username = bob\niscsid.safe_logout = Yes\niscsid.startup = /bin/x y\n",
     )
@@ -117,14 +117,14 @@ fn the_configuration_begins_new_records() {
     assert!(config.safe_logout == Some(true) && config.node.starts(crate::value::Startup::Automatic));
     assert_eq!(config.node.session.auth.chap_algs, config.discovery.auth.chap_algs);
     assert_eq!(&*config.discovery.auth.username, "bob");
-    assert_eq!(Config::parse("\nnode.session.auth.authmethod = CHPA\n").unwrap_err().line, 2);
+    assert_eq!(IscsidConf::parse("\nnode.session.auth.authmethod = CHPA\n").unwrap_err().line, 2);
 }
 
 #[test]
 fn settings_that_do_not_exist_are_named() {
     let text = "node.starup = automatic\nnode.session.timeo.replacment_timeout = 15\nnode.session.auth.username =\n\
                 zork.zork = 1\niscsid.startup = x\nNode.startup = manual\n";
-    let config = Config::parse(text).unwrap();
+    let config = IscsidConf::parse(text).unwrap();
     let said: Vec<String> = config.unknown.iter().map(ToString::to_string).collect();
     assert_eq!(
         said,
@@ -149,7 +149,7 @@ fn names_of_the_machine() {
 #[test]
 fn parse_errors_do_not_show_passwords() {
     for line in ["node.session.auth.password SECRET", "node.session.auth.password = SECRET\u{1}x"] {
-        let error = crate::Config::parse(line).unwrap_err().to_string();
+        let error = crate::IscsidConf::parse(line).unwrap_err().to_string();
         assert!(error.contains("node.session.auth.password") && !error.contains("SECRET"), "{error}");
     }
 }

@@ -15,7 +15,7 @@ fn wanted<T>(text: impl Into<String>) -> Result<T, ValueError> {
 }
 
 /// A value of a record.
-pub trait Value {
+pub trait RecordValue {
     /// Returns the value as written in a file. If it is empty, the line is omitted.
     fn text(&self) -> String;
     /// Parses and stores `text`. On error, the value is unchanged.
@@ -24,9 +24,9 @@ pub trait Value {
 
 /// A trimmed, single-line string of at most `MAX` bytes, which is what open-iscsi's record can hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Text<const MAX: usize>(String);
+pub struct BoundedString<const MAX: usize>(String);
 
-impl<const MAX: usize> Text<MAX> {
+impl<const MAX: usize> BoundedString<MAX> {
     /// Trims and validates `text`.
     pub fn new(text: &str) -> Result<Self, ValueError> {
         let text = text.trim();
@@ -36,13 +36,13 @@ impl<const MAX: usize> Text<MAX> {
         if text.chars().any(char::is_control) {
             return wanted("a text without control characters");
         }
-        Ok(Text(text.to_owned()))
+        Ok(BoundedString(text.to_owned()))
     }
 
     /// Creates a value from a constant that is known to be valid.
     pub(crate) fn literal(text: &'static str) -> Self {
-        debug_assert!(Text::<MAX>::new(text).is_ok_and(|t| &*t == text));
-        Text(text.to_owned())
+        debug_assert!(BoundedString::<MAX>::new(text).is_ok_and(|t| &*t == text));
+        BoundedString(text.to_owned())
     }
 
     /// Returns the text, or `None` if it is empty.
@@ -51,7 +51,7 @@ impl<const MAX: usize> Text<MAX> {
     }
 }
 
-impl<const MAX: usize> Deref for Text<MAX> {
+impl<const MAX: usize> Deref for BoundedString<MAX> {
     type Target = str;
 
     fn deref(&self) -> &str {
@@ -59,26 +59,26 @@ impl<const MAX: usize> Deref for Text<MAX> {
     }
 }
 
-impl<const MAX: usize> fmt::Display for Text<MAX> {
+impl<const MAX: usize> fmt::Display for BoundedString<MAX> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl<const MAX: usize> Value for Text<MAX> {
+impl<const MAX: usize> RecordValue for BoundedString<MAX> {
     fn text(&self) -> String {
         self.0.clone()
     }
 
     fn set(&mut self, text: &str) -> Result<(), ValueError> {
-        *self = Text::new(text)?;
+        *self = BoundedString::new(text)?;
         Ok(())
     }
 }
 
 macro_rules! numbers {
     ($($number:ty),*) => {
-        $(impl Value for $number {
+        $(impl RecordValue for $number {
             fn text(&self) -> String {
                 self.to_string()
             }
@@ -119,7 +119,7 @@ macro_rules! words {
             }
         }
 
-        impl Value for $name {
+        impl RecordValue for $name {
             fn text(&self) -> String {
                 self.word().to_owned()
             }
@@ -245,15 +245,15 @@ words! {
 
 /// CHAP hash algorithms in order of preference, without duplicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Algorithms(pub Vec<Algorithm>);
+pub struct ChapAlgorithms(pub Vec<Algorithm>);
 
-impl Default for Algorithms {
+impl Default for ChapAlgorithms {
     fn default() -> Self {
-        Algorithms(vec![Algorithm::Md5])
+        ChapAlgorithms(vec![Algorithm::Md5])
     }
 }
 
-impl Value for Algorithms {
+impl RecordValue for ChapAlgorithms {
     fn text(&self) -> String {
         self.0.iter().map(|a| a.name()).collect::<Vec<_>>().join(",")
     }
@@ -279,9 +279,9 @@ impl Value for Algorithms {
 
 /// A value that open-iscsi derives from others and never writes, such as a password's length. It is accepted and ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Derived;
+pub struct DerivedValue;
 
-impl Value for Derived {
+impl RecordValue for DerivedValue {
     fn text(&self) -> String {
         String::new()
     }
@@ -307,13 +307,13 @@ mod tests {
         number.set(" -1 ").unwrap();
         assert_eq!(number, -1);
         assert!(number.set("4294967295").is_err() && number.set("5x").is_err() && number.set("").is_err());
-        assert_eq!(Text::<5>::new(" abc ").unwrap().text(), "abc");
-        assert!(Text::<5>::new("abcdef").is_err() && Text::<5>::new("a\nb").is_err());
+        assert_eq!(BoundedString::<5>::new(" abc ").unwrap().text(), "abc");
+        assert!(BoundedString::<5>::new("abcdef").is_err() && BoundedString::<5>::new("a\nb").is_err());
     }
 
     #[test]
     fn algorithms() {
-        let mut list = Algorithms::default();
+        let mut list = ChapAlgorithms::default();
         list.set("SHA3-256, SHA256").unwrap();
         assert_eq!(list.text(), "SHA3-256,SHA256");
         for bad in ["", ",", "MD4", "MD5,MD5"] {

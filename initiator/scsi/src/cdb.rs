@@ -165,7 +165,7 @@ pub fn read_reservation(allocation: u16) -> Cdb {
 /// The service action of PERSISTENT RESERVE OUT (SPC-4 6.16.2). Reservations have type 5: write exclusive, registrants only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Reserve {
+pub enum ReserveAction {
     /// RESERVE.
     Reserve = 0x01,
     /// PREEMPT AND ABORT: removes all registrations with the given key, and aborts their commands.
@@ -180,10 +180,10 @@ pub const REGISTRANTS_ONLY: u8 = 5;
 pub const RESERVE_LIST_BYTES: usize = 24;
 
 /// PERSISTENT RESERVE OUT (SPC-4 6.16).
-pub fn persistent_reserve_out(action: Reserve) -> Cdb {
+pub fn persistent_reserve_out(action: ReserveAction) -> Cdb {
     let mut c = of(0x5f);
     c[1] = action as u8;
-    if action != Reserve::RegisterAndIgnore {
+    if action != ReserveAction::RegisterAndIgnore {
         c[2] = REGISTRANTS_ONLY;
     }
     put(&mut c, 5, &(RESERVE_LIST_BYTES as u32).to_be_bytes());
@@ -206,9 +206,9 @@ mod tests {
 
     #[test]
     fn reservations_say_their_type_and_a_registration_none() {
-        let c = persistent_reserve_out(Reserve::PreemptAndAbort);
+        let c = persistent_reserve_out(ReserveAction::PreemptAndAbort);
         assert_eq!(c[..10], [0x5f, 5, 5, 0, 0, 0, 0, 0, 24, 0]);
-        assert_eq!(persistent_reserve_out(Reserve::RegisterAndIgnore)[..3], [0x5f, 6, 0]);
+        assert_eq!(persistent_reserve_out(ReserveAction::RegisterAndIgnore)[..3], [0x5f, 6, 0]);
         assert_eq!(read_reservation(0x0102)[..9], [0x5e, 1, 0, 0, 0, 0, 0, 1, 2]);
         let l = reserve_list(1, 0x0203, true);
         assert_eq!((l[7], &l[14..21]), (1, &[2, 3, 0, 0, 0, 0, 1][..]));

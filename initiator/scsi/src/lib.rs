@@ -1,16 +1,16 @@
 //! SCSI for an initiator: the commands that it sends, and parsers for parameter data and sense data. The crate has no transport
-//! and no state. It also defines what a session carries ([`Command`], [`Completed`]), so that the disk and session state machines
+//! and no state. It also defines what a session carries ([`Command`], [`CompletedCommand`]), so that the disk and session state machines
 //! need not depend on each other.
 //!
 //! All data from a device is parsed with bounds checks, and leniently: a field that a short page lacks is absent or zero.
 
-pub mod answers;
-mod bytes;
+mod big_endian;
 pub mod cdb;
-mod exchange;
-pub mod named;
+mod command;
+pub mod designator;
+pub mod parameter_data;
 mod sense;
 pub mod vpd;
 
-pub use exchange::{Command, Completed, Data, Outcome, Status};
-pub use sense::{Key, Sense};
+pub use command::{Command, CommandData, CommandOutcome, CompletedCommand, Status};
+pub use sense::{Sense, SenseKey};

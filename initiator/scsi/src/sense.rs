@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use crate::bytes::{be16, be32, be64, u8_at};
+use crate::big_endian::{be16, be32, be64, u8_at};
 
 /// Sense keys (SPC-4 table 43).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Key {
+pub enum SenseKey {
     #[default]
     NoSense,
     RecoveredError,
@@ -27,24 +27,24 @@ pub enum Key {
     Completed,
 }
 
-impl Key {
-    const ALL: [Key; 16] = [
-        Key::NoSense,
-        Key::RecoveredError,
-        Key::NotReady,
-        Key::MediumError,
-        Key::HardwareError,
-        Key::IllegalRequest,
-        Key::UnitAttention,
-        Key::DataProtect,
-        Key::BlankCheck,
-        Key::VendorSpecific,
-        Key::CopyAborted,
-        Key::AbortedCommand,
-        Key::Reserved,
-        Key::VolumeOverflow,
-        Key::Miscompare,
-        Key::Completed,
+impl SenseKey {
+    const ALL: [SenseKey; 16] = [
+        SenseKey::NoSense,
+        SenseKey::RecoveredError,
+        SenseKey::NotReady,
+        SenseKey::MediumError,
+        SenseKey::HardwareError,
+        SenseKey::IllegalRequest,
+        SenseKey::UnitAttention,
+        SenseKey::DataProtect,
+        SenseKey::BlankCheck,
+        SenseKey::VendorSpecific,
+        SenseKey::CopyAborted,
+        SenseKey::AbortedCommand,
+        SenseKey::Reserved,
+        SenseKey::VolumeOverflow,
+        SenseKey::Miscompare,
+        SenseKey::Completed,
     ];
 }
 
@@ -52,7 +52,7 @@ impl Key {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sense {
     /// SENSE KEY.
-    pub key: Key,
+    pub key: SenseKey,
     /// ADDITIONAL SENSE CODE in the high byte, its QUALIFIER in the low one.
     pub asc: u16,
     /// INFORMATION, if valid. For a medium error, it is the logical block address.
@@ -79,8 +79,8 @@ impl Sense {
     }
 }
 
-fn key(b: &[u8], at: usize) -> Key {
-    Key::ALL[usize::from(u8_at(b, at).unwrap_or(0) & 0x0f)]
+fn key(b: &[u8], at: usize) -> SenseKey {
+    SenseKey::ALL[usize::from(u8_at(b, at).unwrap_or(0) & 0x0f)]
 }
 
 /// Parses the fixed format (SPC-4 4.5.3).
@@ -128,7 +128,8 @@ mod tests {
     #[test]
     fn both_formats() {
         let fixed = [0xf0, 0, 3, 0, 0, 0x12, 0x34, 10, 0, 0, 0, 0, 0x11, 0x00, 0, 0, 0, 0];
-        let want = Sense { key: Key::MediumError, asc: 0x1100, information: Some(0x1234), deferred: false };
+        let want =
+            Sense { key: SenseKey::MediumError, asc: 0x1100, information: Some(0x1234), deferred: false };
         assert_eq!(Sense::parse(&fixed), want);
         let described = [0x72, 3, 0x11, 0, 0, 0, 0, 12, 0, 10, 0x80, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34];
         assert_eq!(Sense::parse(&described), want);
@@ -146,7 +147,7 @@ mod tests {
         assert_eq!(Sense::parse(&[0x72, 6, 0x29, 0, 0, 0, 0, 4, 9, 0, 9, 0]).asc, 0x2900);
         assert_eq!(
             Sense::parse(&[0x70, 0, 6, 0, 0, 0, 0, 0]),
-            Sense { key: Key::UnitAttention, ..Sense::default() }
+            Sense { key: SenseKey::UnitAttention, ..Sense::default() }
         );
         assert_eq!(Sense::parse(&[]), Sense::default());
     }

@@ -1,7 +1,7 @@
 //! Parsers for vital product data pages (SPC-4 7.8, SBC-3 6.6). A field that a page is too short for is zero, because arrays that
 //! implement older standards send shorter pages.
 
-use crate::bytes::{be16, be32, be64, counted, text, u8_at};
+use crate::big_endian::{be16, be32, be64, counted, text, u8_at};
 
 /// Returns the parameter data of page `code`, or `None` if `b` is another page, which some devices return.
 fn page(b: &[u8], code: u8) -> Option<&[u8]> {
@@ -26,7 +26,7 @@ pub fn serial(b: &[u8]) -> String {
 pub struct Identification {
     /// The LUN's best designator in the format of udev's `scsi_id`, or empty if there is none.
     pub designator: String,
-    /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name ([`crate::named`]).
+    /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name ([`crate::designator`]).
     pub is_named: bool,
     /// The target port group of the port that answered.
     pub port_group: Option<u16>,
@@ -104,7 +104,7 @@ pub fn identification(b: &[u8], vendor: &str, product: &str) -> Identification {
         }
         rest = &tail[len..];
     }
-    found.is_named = crate::named::is_named(naa, t10);
+    found.is_named = crate::designator::is_named(naa, t10);
     found
 }
 

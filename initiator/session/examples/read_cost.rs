@@ -8,10 +8,10 @@ mod common;
 use std::time::Duration;
 
 use block::Buf;
-use common::{Peer, config, data_in, wire};
-use initiator_scsi::{Command, Data};
-use initiator_session::{Action, Session};
-use iscsi::pdu::{BHS_LEN, Response, Tag};
+use common::{ScriptedTarget, config, data_in, wire};
+use initiator_scsi::{Command, CommandData};
+use initiator_session::{Session, SessionAction};
+use iscsi::pdu::{BHS_LEN, ResponsePdu, Tag};
 use rustix::time::{ClockId, clock_gettime};
 
 const DEPTH: u64 = 32;
@@ -36,12 +36,12 @@ fn main() {
 }
 
 fn run(write: bool) -> Duration {
-    let mut p = Peer::up(config());
+    let mut p = ScriptedTarget::up(config());
     let payload = vec![5; if write { 0 } else { BYTES }];
     let mut idle: Vec<block::Bufs> =
         (0..DEPTH).map(|_| std::iter::once(Buf::zeroed(BYTES)).collect()).collect();
     let (mut stat_sn, mut cmd_sn) = (p.stat_sn, 1u32);
-    let mut answer = wire(&Response::DataIn(data_in(Tag(0), p.numbers(0), 0, 0, Some(0))), &payload);
+    let mut answer = wire(&ResponsePdu::DataIn(data_in(Tag(0), p.numbers(0), 0, 0, Some(0))), &payload);
     if write {
         // Turn it into a SCSI Response, whose fields are at the same offsets as in Data-In.
         answer[0] = 0x21;
@@ -55,7 +55,7 @@ fn run(write: bool) -> Duration {
         }
         for token in 0..DEPTH {
             let bufs = idle.pop().unwrap();
-            let data = if write { Data::Out(bufs) } else { Data::In(bufs) };
+            let data = if write { CommandData::Out(bufs) } else { CommandData::In(bufs) };
             let command = Command { lun: 0, cdb: [0x28; 16], data, timeout: Duration::from_secs(30) };
             near!(p, submit, token, command);
         }
@@ -100,7 +100,7 @@ fn run(write: bool) -> Duration {
 
 fn drain(s: &mut Session, idle: &mut Vec<block::Bufs>) {
     while let Some(action) = s.poll_action() {
-        if let Action::Completed { completed, .. } = action {
+        if let SessionAction::Completed { completed, .. } = action {
             idle.push(completed.bufs);
         }
     }

@@ -12,14 +12,15 @@ use std::time::{Duration, Instant};
 use base::Mono;
 use base::random::SeededRandom;
 use block::{Buf, Pool};
-use initiator_scsi::{Command, Completed, Data, Outcome, Status};
+use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Status};
 use initiator_session::{
-    Action, ConnId, Credentials, Cx, End, Purpose, RxBatch, Session, SessionConfig, Timeouts,
+    ChapCredentials, ConnId, RxBatch, Session, SessionAction, SessionConfig, SessionContext,
+    SessionEndReason, SessionPurpose, SessionTimeouts,
 };
 use iscsi::address::TargetAddress;
 use iscsi::chap::Account;
 use iscsi::isid::Isid;
-use iscsi::params::Settings;
+use iscsi::params::NegotiationSettings;
 
 struct Talk {
     session: Session,
@@ -27,24 +28,24 @@ struct Talk {
     random: SeededRandom,
     start: Instant,
     sockets: BTreeMap<ConnId, (TcpStream, Option<RxBatch>)>,
-    done: BTreeMap<u64, Completed>,
+    done: BTreeMap<u64, CompletedCommand>,
     up: bool,
-    end: Option<End>,
+    end: Option<SessionEndReason>,
 }
 
 macro_rules! call {
     ($t:expr, $method:ident $(, $arg:expr)*) => {{
         let now = Mono::from_nanos($t.start.elapsed().as_nanos() as u64 + 1);
-        let mut cx = Cx { now, pool: &$t.pool, entropy: &mut $t.random };
+        let mut cx = SessionContext { now, pool: &$t.pool, entropy: &mut $t.random };
         $t.session.$method(&mut cx $(, $arg)*)
     }};
 }
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let mut settings = Settings::default();
+    let mut settings = NegotiationSettings::default();
     let mut connections = 1;
-    let mut credentials = Credentials::default();
+    let mut credentials = ChapCredentials::default();
     let account = |text: &str| {
         let (user, secret) = text.split_once(':').expect("USER:SECRET");
         Some(Account { user: user.into(), secret: secret.as_bytes().to_vec() })
@@ -61,8 +62,8 @@ fn main() {
         }
     }
     let purpose = match args.get(1) {
-        Some(target) => Purpose::Normal { target: target.clone() },
-        None => Purpose::Discovery,
+        Some(target) => SessionPurpose::Normal { target: target.clone() },
+        None => SessionPurpose::Discovery,
     };
     let config = SessionConfig {
         initiator: "iqn.2026-11.plinth:talk".into(),
@@ -76,10 +77,11 @@ fn main() {
         connections,
         commands_max: 64,
         initial_attempts: 1,
-        timeouts: Timeouts::default(),
+        timeouts: SessionTimeouts::default(),
     };
     let (pool, mut random) = (Pool::default(), SeededRandom::new(u64::from(std::process::id())));
-    let session = Session::new(&mut Cx { now: Mono::ZERO, pool: &pool, entropy: &mut random }, config);
+    let session =
+        Session::new(&mut SessionContext { now: Mono::ZERO, pool: &pool, entropy: &mut random }, config);
     let (start, sockets, done) = (Instant::now(), BTreeMap::new(), BTreeMap::new());
     let mut t = Talk { session, pool, random, start, sockets, done, up: false, end: None };
     if let Some(lun) = args.get(2) {
@@ -108,7 +110,7 @@ impl Talk {
         call!(self, tick);
         while let Some(action) = self.session.poll_action() {
             match action {
-                Action::Connect { conn, to } => match TcpStream::connect(to.to_string()) {
+                SessionAction::Connect { conn, to } => match TcpStream::connect(to.to_string()) {
                     Ok(socket) => {
                         socket.set_nodelay(true).unwrap();
                         socket.set_nonblocking(true).unwrap();
@@ -117,15 +119,15 @@ impl Talk {
                     }
                     Err(error) => call!(self, connect_failed, conn, &error.to_string()),
                 },
-                Action::Transmit(conn) => self.send(conn),
-                Action::Close(conn) => {
+                SessionAction::Transmit(conn) => self.send(conn),
+                SessionAction::Close(conn) => {
                     if let Some((_, Some(batch))) = self.sockets.remove(&conn) {
                         call!(self, rx_done, conn, batch, 0);
                     }
                 }
-                Action::Completed { token, completed } => drop(self.done.insert(token, completed)),
-                Action::Up => self.up = true,
-                Action::Ended(end) => self.end = Some(end),
+                SessionAction::Completed { token, completed } => drop(self.done.insert(token, completed)),
+                SessionAction::Up => self.up = true,
+                SessionAction::Ended(end) => self.end = Some(end),
                 other => println!("{other:?}"),
             }
         }
@@ -187,7 +189,7 @@ impl Talk {
         true
     }
 
-    fn run(&mut self, commands: Vec<(u64, [u8; 16], Data)>, lun: u64) -> Vec<Completed> {
+    fn run(&mut self, commands: Vec<(u64, [u8; 16], CommandData)>, lun: u64) -> Vec<CompletedCommand> {
         let n = commands.len() as u64;
         for (token, cdb, data) in commands {
             let command = Command { lun, cdb, data, timeout: Duration::from_secs(30) };
@@ -198,10 +200,11 @@ impl Talk {
     }
 
     fn exercise(&mut self, lun: u64) {
-        println!("{:?}", self.run(vec![(0, [0; 16], Data::None)], lun)[0].outcome);
+        println!("{:?}", self.run(vec![(0, [0; 16], CommandData::None)], lun)[0].outcome);
         let mut inquiry = [0; 16];
         (inquiry[0], inquiry[4]) = (0x12, 96);
-        let answer = self.run(vec![(0, inquiry, Data::In(std::iter::once(Buf::zeroed(96)).collect()))], lun);
+        let answer =
+            self.run(vec![(0, inquiry, CommandData::In(std::iter::once(Buf::zeroed(96)).collect()))], lun);
         println!("{:?} {}", answer[0].outcome, String::from_utf8_lossy(&answer[0].bufs[0][8..36]));
         let rw = |opcode: u8, at: u32, blocks: u16| {
             let mut cdb = [0; 16];
@@ -217,21 +220,21 @@ impl Talk {
             let start = Instant::now();
             let writes = (0..count).map(|i| {
                 let bufs = std::iter::once(Buf::copy_of(&content(i))).collect();
-                (i, rw(0x2a, i as u32 * blocks, blocks as u16), Data::Out(bufs))
+                (i, rw(0x2a, i as u32 * blocks, blocks as u16), CommandData::Out(bufs))
             });
             for c in self.run(writes.collect(), lun) {
                 assert!(
-                    matches!(c.outcome, Outcome::Answered { status: Status::Good, .. }),
+                    matches!(c.outcome, CommandOutcome::Answered { status: Status::Good, .. }),
                     "{:?}",
                     c.outcome
                 );
             }
             let reads = (0..count).map(|i| {
                 let bufs = std::iter::once(Buf::zeroed(bytes)).collect();
-                (i, rw(0x28, i as u32 * blocks, blocks as u16), Data::In(bufs))
+                (i, rw(0x28, i as u32 * blocks, blocks as u16), CommandData::In(bufs))
             });
             for (i, c) in self.run(reads.collect(), lun).into_iter().enumerate() {
-                let Outcome::Answered { status: Status::Good, received, .. } = c.outcome else {
+                let CommandOutcome::Answered { status: Status::Good, received, .. } = c.outcome else {
                     panic!("{:?}", c.outcome)
                 };
                 assert!(received as usize == bytes && c.bufs[0][..] == content(i as u64)[..], "read {i}");

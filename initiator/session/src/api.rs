@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use base::{Entropy, Life, Mono};
+use base::{Entropy, Mono, NodeIncarnation};
 use block::Pool;
 pub use block::{RxBatch, Segment, TxBatch};
-use initiator_scsi::Completed;
+use initiator_scsi::CompletedCommand;
 use iscsi::address::TargetAddress;
 use iscsi::chap::{Account, Algorithm, AuthError};
-use iscsi::discovery::Answer;
+use iscsi::discovery::SendTargetsResponse;
 use iscsi::isid::Isid;
-use iscsi::params::{ConnectionParams, SessionParams, Settings};
+use iscsi::params::{ConnectionParams, NegotiationSettings, SessionParams};
 use iscsi::pdu::{LoginStatus, TmfResponse};
 
 /// The context that the engine passes to every call.
-pub struct Cx<'a> {
+pub struct SessionContext<'a> {
     /// The current time.
     pub now: Mono,
     /// The thread's buffer pool.
@@ -29,19 +29,19 @@ pub struct ConnId(pub u32);
 
 /// The session type.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum SessionPurpose {
     /// A normal session, which carries SCSI commands to one target.
     Normal {
         /// The target's iSCSI name.
         target: String,
     },
-    /// A discovery session, which sends SendTargets=All and logs out. [`Action::Discovered`] and [`Action::Ended`] follow.
+    /// A discovery session, which sends SendTargets=All and logs out. [`SessionAction::Discovered`] and [`SessionAction::Ended`] follow.
     Discovery,
 }
 
 /// The CHAP credentials for both directions.
 #[derive(Clone, Debug, Default)]
-pub struct Credentials {
+pub struct ChapCredentials {
     /// The account with which the initiator authenticates, or `None` for no authentication.
     pub initiator: Option<Account>,
     /// The account with which the target must authenticate, or `None` if it need not.
@@ -52,7 +52,7 @@ pub struct Credentials {
 
 /// A session's timeouts, which correspond to settings in iscsid.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timeouts {
+pub struct SessionTimeouts {
     /// `node.conn[0].timeo.login_timeout`: from the start of a connection attempt to the full feature phase.
     pub login: Duration,
     /// `node.conn[0].timeo.logout_timeout`.
@@ -67,7 +67,7 @@ pub struct Timeouts {
     pub unit_reset: Duration,
     /// `node.session.err_timeo.tgt_reset_timeout`.
     pub target_reset: Duration,
-    /// `node.session.timeo.replacement_timeout`: a session that is down this long reports [`Action::ReplacementTimedOut`], but
+    /// `node.session.timeo.replacement_timeout`: a session that is down this long reports [`SessionAction::ReplacementTimedOut`], but
     /// keeps reconnecting. Zero reports it immediately.
     pub replacement: Duration,
     /// The initial and maximum delay between reconnect attempts. The delay doubles, with jitter. A session that was healthy
@@ -75,10 +75,10 @@ pub struct Timeouts {
     pub retry: (Duration, Duration),
 }
 
-impl Default for Timeouts {
+impl Default for SessionTimeouts {
     fn default() -> Self {
         let s = Duration::from_secs;
-        Timeouts {
+        SessionTimeouts {
             login: s(15),
             logout: s(15),
             ping_interval: s(5),
@@ -100,19 +100,19 @@ pub struct SessionConfig {
     /// InitiatorAlias.
     pub alias: Option<String>,
     /// The session type.
-    pub purpose: Purpose,
+    pub purpose: SessionPurpose,
     /// The incarnation of the cluster node that the session belongs to, or `None` outside a cluster. Every login declares it, so
     /// that the target can reject the session once the node is fenced ([`LoginFailure::Fenced`]).
-    pub life: Option<Life>,
+    pub life: Option<NodeIncarnation>,
     /// The ISID. It stays the same across reconnects and initiator restarts, so that a login reinstates the lost session and
     /// reservations are kept (RFC 7143 6.3.5, 4.4.3.1).
     pub isid: Isid,
     /// The portal. A permanent redirection replaces it, and a temporary one does not.
     pub portal: TargetAddress,
     /// Authentication.
-    pub credentials: Credentials,
+    pub credentials: ChapCredentials,
     /// The operational keys to propose.
-    pub settings: Settings,
+    pub settings: NegotiationSettings,
     /// The number of connections, at least 1. The target may allow fewer.
     pub connections: u16,
     /// The maximum number of commands in flight (`node.session.cmds_max`). The target's window may be smaller.
@@ -121,12 +121,12 @@ pub struct SessionConfig {
     /// temporary login statuses (class 3 in RFC 7143 11.13.5) are retried.
     pub initial_attempts: u32,
     /// The session's timeouts.
-    pub timeouts: Timeouts,
+    pub timeouts: SessionTimeouts,
 }
 
 /// An action for the engine to perform. The engine drains them with `poll_action` in each loop iteration.
 #[derive(Debug)]
-pub enum Action {
+pub enum SessionAction {
     /// Open a connection to `to`, and then call `connected` or `connect_failed`.
     Connect {
         /// The connection.
@@ -139,7 +139,7 @@ pub enum Action {
     /// `take_rx` returns buffers again, after it had returned none.
     Resume(ConnId),
     /// The connection has ended and its ID is invalid: shut down the socket, or stop connecting. This comes exactly once for each
-    /// [`Action::Connect`]. The engine must still return every outstanding batch through `rx_done` or `tx_done` once the kernel
+    /// [`SessionAction::Connect`]. The engine must still return every outstanding batch through `rx_done` or `tx_done` once the kernel
     /// has finished with it. Batches hold commands' buffers, and those commands complete only then.
     Close(ConnId),
     /// A command has completed. This comes exactly once for each submitted command.
@@ -147,7 +147,7 @@ pub enum Action {
         /// The token that was submitted with the command.
         token: u64,
         /// The command's outcome and buffers.
-        completed: Completed,
+        completed: CompletedCommand,
     },
     /// A task management function has completed.
     Managed {
@@ -158,7 +158,7 @@ pub enum Action {
     },
     /// The session has entered the full feature phase, initially or after a recovery.
     Up,
-    /// The session has lost its last connection. Commands in flight complete as [`initiator_scsi::Outcome::Lost`], and the state
+    /// The session has lost its last connection. Commands in flight complete as [`initiator_scsi::CommandOutcome::Lost`], and the state
     /// machine tries to reconnect.
     Down {
         /// The reason, for the log.
@@ -167,7 +167,7 @@ pub enum Action {
     /// The session has been down for the replacement timeout. It keeps reconnecting, unless its configuration says otherwise.
     ReplacementTimedOut,
     /// The targets that a discovery found.
-    Discovered(Answer),
+    Discovered(SendTargetsResponse),
     /// An asynchronous message with sense data about one of the target's LUNs (RFC 7143 11.9.1 event 0).
     UnitEvent {
         /// The 8-byte LUN field.
@@ -176,12 +176,12 @@ pub enum Action {
         sense: Vec<u8>,
     },
     /// The session and its state machine have ended, after every command has completed. This comes exactly once.
-    Ended(End),
+    Ended(SessionEndReason),
 }
 
 /// How a session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum SessionEndReason {
     /// The session was logged out at this side's request.
     LoggedOut,
     /// The session was logged out, but the target did not confirm in time.
@@ -214,7 +214,7 @@ pub enum LoginFailure {
     Refused(LoginStatus),
     /// The target permanently rejected the login, because the declared incarnation of the cluster node was fenced.
     #[error("the storage refuses this node: its life {0} was fenced")]
-    Fenced(Life),
+    Fenced(NodeIncarnation),
     /// The authentication failed on this side.
     #[error("authentication: {0}")]
     Auth(AuthError),
@@ -225,7 +225,7 @@ pub enum LoginFailure {
 
 /// A session's state, in open-iscsi's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum InitiatorSessionState {
     /// The initial login is in progress.
     Free,
     /// Full feature phase.
@@ -241,7 +241,7 @@ pub enum State {
 /// Counters, as `iscsiadm -m session --stats` shows them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Stats {
+pub struct SessionStats {
     pub tx_bytes: u64,
     pub rx_bytes: u64,
     pub noop_tx_pdus: u64,
@@ -268,9 +268,9 @@ pub struct Stats {
 
 /// A session's status, for management commands.
 #[derive(Clone, Debug)]
-pub struct Info {
+pub struct SessionStatus {
     /// The session's state.
-    pub state: State,
+    pub state: InitiatorSessionState,
     /// The session's handle at the target.
     pub tsih: u16,
     /// TargetAlias.
@@ -284,7 +284,7 @@ pub struct Info {
     /// The negotiated parameters of each connection.
     pub connections: Vec<(ConnId, ConnectionParams)>,
     /// The counters, summed over all connections.
-    pub stats: Stats,
+    pub stats: SessionStats,
     /// Commands in flight.
     pub commands: u32,
     /// The reason why the session is not logged in, if it is not: the connection loss, or the last failed login.

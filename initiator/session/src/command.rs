@@ -5,16 +5,16 @@
 //! * A command completes exactly once, and only after all of its buffers have been returned.
 //! * `received` counts the bytes that actually arrived, contiguous from the start. It never relies on a residual count.
 
-use initiator_scsi::{Command, Completed, Outcome, Status};
+use initiator_scsi::{Command, CommandOutcome, CompletedCommand, Status};
 use iscsi::pdu::{DataIn, R2t, ScsiResponse, ScsiResponseCode, Tag};
 use smallvec::SmallVec;
 
-use crate::conn::Phase;
-use crate::rx::{Fault, Sink};
-use crate::session::{Stage, Waiting};
+use crate::conn::ConnectionPhase;
+use crate::rx::{DropReason, SegmentSink};
+use crate::session::{QueuedCommand, SessionPhase};
 use crate::tasks::{Direction, Task};
-use crate::tx::{Burst, Out};
-use crate::{Action, ConnId, Cx, Session};
+use crate::tx::{Burst, TxItem};
+use crate::{ConnId, Session, SessionAction, SessionContext};
 
 /// The maximum length of sense data that is kept, as limited by the additional sense length in SPC-4 4.5.
 const SENSE_BYTES_MAX: usize = 252;
@@ -22,12 +22,12 @@ const SENSE_BYTES_MAX: usize = 252;
 impl Session {
     /// Submits a command with at most 4 GiB - 1 of data. It is queued until the target's window and `commands_max` allow it. If
     /// the session is not up, it completes as lost and not sent.
-    pub fn submit(&mut self, cx: &mut Cx<'_>, token: u64, command: Command) {
+    pub fn submit(&mut self, cx: &mut SessionContext<'_>, token: u64, command: Command) {
         // During a logout that the target requested, commands are queued, because the session counts as up until it is reported
         // down.
-        let up = self.stage == Stage::Up || (self.stage == Stage::LoggingOut && !self.for_good);
+        let up = self.stage == SessionPhase::Up || (self.stage == SessionPhase::LoggingOut && !self.for_good);
         if !up {
-            self.complete(token, Outcome::Lost { sent: false }, command.data.into_bufs());
+            self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
             return;
         }
         let deadline = cx.now + command.timeout;
@@ -35,14 +35,14 @@ impl Session {
         if self.waiting.is_empty() && self.has_room() {
             self.start(token, command, deadline);
         } else {
-            self.waiting.push_back(Waiting { token, command, deadline });
+            self.waiting.push_back(QueuedCommand { token, command, deadline });
         }
     }
 
     /// Whether the target's window is open, and fewer than `commands_max` commands are in flight.
     #[inline]
     fn has_room(&self) -> bool {
-        self.stage == Stage::Up
+        self.stage == SessionPhase::Up
             && self.leave_by.is_none()
             && self.cmd_sn.precedes_or_is(self.max_cmd_sn)
             && self.tasks.len() < self.commands_max
@@ -52,15 +52,15 @@ impl Session {
     #[inline]
     pub(crate) fn fill_window(&mut self) {
         while !self.waiting.is_empty() && self.has_room() {
-            let Some(Waiting { token, command, deadline }) = self.waiting.pop_front() else { return };
+            let Some(QueuedCommand { token, command, deadline }) = self.waiting.pop_front() else { return };
             self.start(token, command, deadline);
         }
     }
 
     fn start(&mut self, token: u64, command: Command, deadline: base::Mono) {
-        let full = self.conns.iter_mut().filter(|c| c.phase == Phase::Full);
+        let full = self.conns.iter_mut().filter(|c| c.phase == ConnectionPhase::Full);
         let Some(conn) = full.min_by_key(|c| c.tasks) else {
-            self.complete(token, Outcome::Lost { sent: false }, command.data.into_bufs());
+            self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
             return;
         };
         match Task::new(token, command, conn.id, self.cmd_sn, deadline) {
@@ -68,25 +68,28 @@ impl Session {
                 let itt = self.tasks.insert(task);
                 self.cmd_sn = self.cmd_sn.next();
                 conn.tasks += 1;
-                conn.tx.push(Out::Command(itt));
+                conn.tx.push(TxItem::Command(itt));
                 if !conn.announced && conn.tx.ready() {
                     conn.announced = true;
-                    self.actions.push_back(Action::Transmit(conn.id));
+                    self.actions.push_back(SessionAction::Transmit(conn.id));
                 }
             }
             // The data is too large for the 32-bit ExpectedDataTransferLength. No caller requests that much.
-            Err(command) => self.complete(token, Outcome::Lost { sent: false }, command.data.into_bufs()),
+            Err(command) => {
+                self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs())
+            }
         }
     }
 
     #[inline]
-    fn complete(&mut self, token: u64, outcome: Outcome, bufs: block::Bufs) {
-        self.actions.push_back(Action::Completed { token, completed: Completed { outcome, bufs } });
+    fn complete(&mut self, token: u64, outcome: CommandOutcome, bufs: block::Bufs) {
+        self.actions
+            .push_back(SessionAction::Completed { token, completed: CompletedCommand { outcome, bufs } });
     }
 
     /// Records a command's outcome. It completes now, or when its last buffer is returned.
     #[inline]
-    pub(crate) fn settle(&mut self, itt: Tag, outcome: Outcome) {
+    pub(crate) fn settle(&mut self, itt: Tag, outcome: CommandOutcome) {
         let Some(task) = self.tasks.live(itt) else { return };
         let (conn, home) = (task.conn, task.lent == 0);
         task.outcome = Some(outcome);
@@ -102,7 +105,7 @@ impl Session {
     #[inline]
     pub(crate) fn finish(&mut self, itt: Tag) {
         let Some(mut task) = self.tasks.remove(itt) else { return };
-        let outcome = task.outcome.take().unwrap_or(Outcome::Lost { sent: true });
+        let outcome = task.outcome.take().unwrap_or(CommandOutcome::Lost { sent: true });
         self.complete(task.token, outcome, task.into_bufs());
         if self.tasks.is_empty() {
             self.idle();
@@ -111,7 +114,7 @@ impl Session {
 
     /// Returns the command that a target's PDU refers to. It must have been sent on this connection.
     #[inline]
-    fn task_of(&mut self, conn: ConnId, itt: Tag, what: &str) -> Result<&mut Task, Fault> {
+    fn task_of(&mut self, conn: ConnId, itt: Tag, what: &str) -> Result<&mut Task, DropReason> {
         match self.tasks.live(itt) {
             Some(task) if task.conn == conn && task.sent => Ok(task),
             _ => {
@@ -123,7 +126,7 @@ impl Session {
 
     /// Validates a Data-In header, and returns the destination for its data.
     #[inline]
-    pub(crate) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<Sink, Fault> {
+    pub(crate) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<SegmentSink, DropReason> {
         let in_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "Data-In")?;
@@ -144,12 +147,12 @@ impl Session {
             return Err(format!("Data-In at {} where {} was due", p.offset, task.upto).into());
         }
         task.data_sn = task.data_sn.next();
-        Ok(Sink::Task { itt: p.itt, at: p.offset })
+        Ok(SegmentSink::Task { itt: p.itt, at: p.offset })
     }
 
     /// Handles a Data-In PDU whose data has been received.
     #[inline]
-    pub(crate) fn data_in(&mut self, index: usize, p: &DataIn) -> Result<(), Fault> {
+    pub(crate) fn data_in(&mut self, index: usize, p: &DataIn) -> Result<(), DropReason> {
         self.stats.datain_pdus += 1;
         let Some(task) = self.tasks.live(p.itt) else { return Ok(()) };
         if p.data_len > 0 && !task.cover(p.offset, p.offset + p.data_len) {
@@ -159,29 +162,34 @@ impl Session {
         if let Some(status) = p.status {
             self.take_stat_sn(index, p.sn.stat_sn)?;
             let status = Status::from_code(status);
-            self.settle(p.itt, Outcome::Answered { status, sense: SmallVec::new(), received });
+            self.settle(p.itt, CommandOutcome::Answered { status, sense: SmallVec::new(), received });
         }
         self.take_window(p.sn)
     }
 
     /// Handles a SCSI Response.
-    pub(crate) fn scsi_response(&mut self, index: usize, p: &ScsiResponse, data: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn scsi_response(
+        &mut self,
+        index: usize,
+        p: &ScsiResponse,
+        data: &[u8],
+    ) -> Result<(), DropReason> {
         self.stats.scsi_rsp_pdus += 1;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "a SCSI Response")?;
         if p.response != ScsiResponseCode::Completed {
-            self.settle(p.itt, Outcome::Lost { sent: true });
+            self.settle(p.itt, CommandOutcome::Lost { sent: true });
             return Ok(());
         }
         let received = if task.direction == Direction::In { task.upto } else { 0 };
         let status = Status::from_code(p.status);
         let sense = SmallVec::from_slice(sense_of(data)?);
-        self.settle(p.itt, Outcome::Answered { status, sense, received });
+        self.settle(p.itt, CommandOutcome::Answered { status, sense, received });
         Ok(())
     }
 
     /// Handles a Ready To Transfer (R2T).
-    pub(crate) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), Fault> {
+    pub(crate) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), DropReason> {
         self.stats.r2t_pdus += 1;
         let (max_burst, max_r2ts) = (self.params.max_burst_len, self.params.max_outstanding_r2t);
         let in_order = self.params.data_sequence_in_order;
@@ -218,7 +226,7 @@ impl Session {
 }
 
 /// The sense data in a SCSI Response's data segment (RFC 7143 11.4.7.2).
-fn sense_of(data: &[u8]) -> Result<&[u8], Fault> {
+fn sense_of(data: &[u8]) -> Result<&[u8], DropReason> {
     let Some((len, rest)) = data.split_first_chunk::<2>() else {
         return if data.is_empty() { Ok(data) } else { Err("a SCSI Response with one byte of data".into()) };
     };

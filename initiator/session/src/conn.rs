@@ -14,13 +14,13 @@ use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
 
 use crate::ConnId;
-use crate::login::Login;
+use crate::login::LoginState;
 use crate::rx::Rx;
-use crate::tx::{Format, Tx};
+use crate::tx::{PduFormat, Tx};
 
 /// A connection's state, as in the module's diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum ConnectionPhase {
     Opening,
     Login,
     Full,
@@ -29,7 +29,7 @@ pub(crate) enum Phase {
 
 /// A NOP-Out that is waiting for its reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ping {
+pub(crate) struct PendingPing {
     pub itt: Tag,
     pub queued: Mono,
     /// The time at which the socket accepted the ping.
@@ -41,21 +41,21 @@ pub(crate) struct Conn {
     pub id: ConnId,
     /// The connection ID (CID) that the target sees.
     pub cid: u16,
-    pub phase: Phase,
+    pub phase: ConnectionPhase,
     /// Whether this is the leading connection, whose login creates the session.
     pub leading: bool,
     pub rx: Rx,
     pub tx: Tx,
-    pub login: Option<Box<Login>>,
+    pub login: Option<Box<LoginState>>,
     pub params: ConnectionParams,
-    pub format: Format,
+    pub format: PduFormat,
     /// The next expected StatSN.
     pub exp_stat_sn: Serial,
     pub login_by: Mono,
     pub last_rx: Mono,
     /// When a send last made progress.
     pub last_tx: Mono,
-    pub ping: Option<Ping>,
+    pub ping: Option<PendingPing>,
     /// Whether an `Action::Transmit` is pending.
     pub announced: bool,
     /// The number of commands in flight on this connection.
@@ -68,12 +68,12 @@ impl Conn {
         Conn {
             id,
             cid,
-            phase: Phase::Opening,
+            phase: ConnectionPhase::Opening,
             leading,
             rx: Rx::default(),
             tx: Tx::default(),
             login: None,
-            format: Format::of(&params, &Default::default()),
+            format: PduFormat::of(&params, &Default::default()),
             params,
             exp_stat_sn: Serial(0),
             login_by,
@@ -87,6 +87,6 @@ impl Conn {
 
     /// Whether the connection is dead and the engine has returned all of its batches.
     pub fn is_gone(&self) -> bool {
-        self.phase == Phase::Dead && !self.rx.out && !self.tx.out
+        self.phase == ConnectionPhase::Dead && !self.rx.out && !self.tx.out
     }
 }

@@ -8,26 +8,26 @@
 //! ```
 //!
 //! Buffers are moved out for an operation, and returned on its completion. The batches from [`Session::take_rx`] and
-//! [`Session::take_tx`] come back through [`Session::rx_done`] and [`Session::tx_done`], even after [`Action::Close`].
+//! [`Session::take_tx`] come back through [`Session::rx_done`] and [`Session::tx_done`], even after [`SessionAction::Close`].
 //!
 //! Invariants:
-//! * Every [`Action::Connect`] is followed by exactly one [`Action::Close`] of the same connection.
-//! * Every submitted command completes exactly once, after its buffers have been returned and before [`Action::Ended`].
+//! * Every [`SessionAction::Connect`] is followed by exactly one [`SessionAction::Close`] of the same connection.
+//! * Every submitted command completes exactly once, after its buffers have been returned and before [`SessionAction::Ended`].
 //! * Whatever a target sends, the state machine uses a bounded amount of memory, and reports the reason if it drops the
 //!   connection.
 
 mod api;
 mod command;
 mod conn;
-mod full;
+mod full_feature;
 mod login;
-mod manage;
-mod recover;
+mod recovery;
 mod rx;
 mod session;
 mod tasks;
 mod text;
 mod timers;
+mod tmf;
 mod tx;
 
 pub use api::*;

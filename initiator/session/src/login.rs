@@ -9,21 +9,23 @@
 //! Either side may split a text across several PDUs (C bit). The other side replies with empty PDUs until the text is complete.
 
 use base::limits::LOGIN_EXCHANGES_MAX;
-use base::{LIFE_FENCED, LIFE_KEY, Life};
+use base::{INCARNATION_FENCED, INCARNATION_KEY, NodeIncarnation};
 use iscsi::address::TargetAddress;
-use iscsi::chap::{InitiatorAuth, Progress};
+use iscsi::chap::{AuthProgress, InitiatorAuth};
 use iscsi::negotiate::{Negotiator, Role};
 use iscsi::params::{ConnectionParams, Key, RECV_LEN_DEFAULT, SessionParams, SessionType};
-use iscsi::pdu::{LoginRequest, LoginResponse, LoginStage, LoginStatus, Request, Response, Tag, VERSION};
+use iscsi::pdu::{
+    LoginRequest, LoginResponse, LoginStage, LoginStatus, RequestPdu, ResponsePdu, Tag, VERSION,
+};
 use iscsi::serial::Serial;
-use iscsi::text::{Accumulator, Outgoing, Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextLimits, TextWriter};
 
-use crate::conn::Phase;
+use crate::conn::ConnectionPhase;
 use crate::tasks::TagUse;
-use crate::{ConnId, Cx, LoginFailure, Purpose, Session, SessionConfig};
+use crate::{ConnId, LoginFailure, Session, SessionConfig, SessionContext, SessionPurpose};
 
 /// A login in progress.
-pub(crate) struct Login {
+pub(crate) struct LoginState {
     negotiator: Negotiator,
     auth: InitiatorAuth,
     authenticated: bool,
@@ -32,8 +34,8 @@ pub(crate) struct Login {
     stage: LoginStage,
     /// The stage to which the last request asked to transit.
     asked: Option<LoginStage>,
-    incoming: Accumulator,
-    outgoing: Outgoing,
+    incoming: TextAccumulator,
+    outgoing: OutgoingText,
     /// Whether the request that ends the current text asks to transit to the next stage.
     ready: bool,
     offered: bool,
@@ -41,11 +43,11 @@ pub(crate) struct Login {
     itt: Tag,
     tsih: u16,
     /// The incarnation that was declared to the target.
-    life: Option<Life>,
+    life: Option<NodeIncarnation>,
 }
 
 /// The next step after a Login Response.
-pub(crate) enum Step {
+pub(crate) enum LoginStep {
     /// Send another request.
     Send,
     /// The connection is in the full feature phase.
@@ -58,13 +60,13 @@ fn protocol(why: impl std::fmt::Display) -> LoginFailure {
     LoginFailure::Protocol(why.to_string())
 }
 
-impl Login {
+impl LoginState {
     /// Starts the login of the leading connection, or of an additional one if `join` gives the session's parameters and TSIH.
     pub fn new(
         config: &SessionConfig,
         join: Option<(&SessionParams, u16)>,
         itt: Tag,
-    ) -> Result<Login, LoginFailure> {
+    ) -> Result<LoginState, LoginFailure> {
         let credentials = &config.credentials;
         let mut auth = InitiatorAuth::new(
             credentials.initiator.clone(),
@@ -83,15 +85,15 @@ impl Login {
             out.pair(Key::InitiatorAlias.name(), alias);
         }
         let (session_type, name) = match &config.purpose {
-            Purpose::Normal { target } => {
+            SessionPurpose::Normal { target } => {
                 out.pair(Key::TargetName.name(), target);
                 (SessionType::Normal, "Normal")
             }
-            Purpose::Discovery => (SessionType::Discovery, "Discovery"),
+            SessionPurpose::Discovery => (SessionType::Discovery, "Discovery"),
         };
         let life = config.life.clone().filter(|_| session_type == SessionType::Normal);
         if let Some(life) = &life {
-            out.pair(LIFE_KEY, life);
+            out.pair(INCARNATION_KEY, life);
         }
         negotiator.set_session_type(session_type);
         // RFC 7143 13.21: only the leading connection sends this key. The kernel's target enforces that.
@@ -99,14 +101,14 @@ impl Login {
             out.pair(Key::SessionType.name(), name);
         }
         auth.start(&mut out);
-        Ok(Login {
+        Ok(LoginState {
             negotiator,
             auth,
             authenticated: false,
             sha256: false,
             stage: LoginStage::Security,
             asked: None,
-            incoming: Accumulator::new(TextLimits::NEGOTIATION),
+            incoming: TextAccumulator::new(TextLimits::NEGOTIATION),
             outgoing: out.finish(),
             // Without credentials, the first request may already ask to transit.
             ready: credentials.initiator.is_none(),
@@ -149,7 +151,12 @@ impl Login {
     }
 
     /// Handles a Login Response.
-    fn response(&mut self, cx: &mut Cx<'_>, p: &LoginResponse, data: &[u8]) -> Result<Step, LoginFailure> {
+    fn response(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        p: &LoginResponse,
+        data: &[u8],
+    ) -> Result<LoginStep, LoginFailure> {
         if p.itt != self.itt {
             return Err(protocol(format!("a Login Response for task {:#010x}", p.itt.0)));
         }
@@ -171,15 +178,15 @@ impl Login {
         if p.version_active != VERSION {
             return Err(protocol(format!("version {} in a Login Response", p.version_active)));
         }
-        let text = self.incoming.push(data, p.continues, Repeats::Refused).map_err(protocol)?;
+        let text = self.incoming.push(data, p.continues, DuplicateKeyPolicy::Refused).map_err(protocol)?;
         if !self.outgoing.is_done() {
             // The target is waiting for the rest of a long text.
             return match text {
-                Some(text) if text.is_empty() && p.transit.is_none() => Ok(Step::Send),
+                Some(text) if text.is_empty() && p.transit.is_none() => Ok(LoginStep::Send),
                 _ => Err(protocol("an answer to text that is not complete")),
             };
         }
-        let Some(text) = text else { return Ok(Step::Send) };
+        let Some(text) = text else { return Ok(LoginStep::Send) };
         let mut out = TextWriter::new();
         self.take_text(cx, &text, &mut out)?;
         if let Some(next) = p.transit {
@@ -191,7 +198,7 @@ impl Login {
             }
             if next == LoginStage::FullFeature {
                 self.tsih = p.tsih;
-                return Ok(Step::Done);
+                return Ok(LoginStep::Done);
             }
             self.stage = next;
         }
@@ -201,13 +208,13 @@ impl Login {
             self.negotiator.offer(&mut out);
         }
         self.outgoing = out.finish();
-        Ok(Step::Send)
+        Ok(LoginStep::Send)
     }
 
     /// Classifies a rejected login. It can mean fencing only if this login declared an incarnation.
     fn refused(&self, status: LoginStatus, data: &[u8]) -> LoginFailure {
-        let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, Repeats::Refused);
-        let fenced = text.is_ok_and(|text| text.get(LIFE_KEY) == Some(LIFE_FENCED));
+        let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
+        let fenced = text.is_ok_and(|text| text.get(INCARNATION_KEY) == Some(INCARNATION_FENCED));
         match &self.life {
             Some(life) if fenced && status == LoginStatus::AuthorizationFailure => {
                 LoginFailure::Fenced(life.clone())
@@ -216,7 +223,12 @@ impl Login {
         }
     }
 
-    fn take_text(&mut self, cx: &mut Cx<'_>, text: &Text, out: &mut TextWriter) -> Result<(), LoginFailure> {
+    fn take_text(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        text: &Text,
+        out: &mut TextWriter,
+    ) -> Result<(), LoginFailure> {
         let received = self.negotiator.receive(text, self.stage, out).map_err(protocol)?;
         if self.stage != LoginStage::Security || self.authenticated {
             return if received.security.is_empty() {
@@ -226,7 +238,7 @@ impl Login {
             };
         }
         let progress = self.auth.step(&received.security, cx.entropy, out).map_err(LoginFailure::Auth)?;
-        self.authenticated = progress == Progress::Done;
+        self.authenticated = progress == AuthProgress::Done;
         // With mutual CHAP, the target authenticates in its response to the stage's last request.
         self.ready = self.authenticated || text.get(Key::ChapC.name()).is_some();
         self.sha256 |= text.get(Key::ChapA.name()) == Some("7");
@@ -235,23 +247,23 @@ impl Login {
 }
 
 /// Parses a redirection (RFC 7143 11.13.5 class 1, 13.8).
-fn moved(status: LoginStatus, data: &[u8]) -> Result<Step, LoginFailure> {
-    let text =
-        Text::parse(data.to_vec(), TextLimits::NEGOTIATION, Repeats::TargetRecords).map_err(protocol)?;
+fn moved(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFailure> {
+    let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::TargetRecords)
+        .map_err(protocol)?;
     let Some(address) = text.get(Key::TargetAddress.name()) else {
         return Err(protocol("a redirection without a TargetAddress"));
     };
     let address =
         TargetAddress::parse(address).map_err(|e| protocol(format!("TargetAddress={address}: {e}")))?;
     match status {
-        LoginStatus::MovedTemporarily => Ok(Step::Moved(address, false)),
-        LoginStatus::MovedPermanently => Ok(Step::Moved(address, true)),
+        LoginStatus::MovedTemporarily => Ok(LoginStep::Moved(address, false)),
+        LoginStatus::MovedPermanently => Ok(LoginStep::Moved(address, true)),
         other => Err(LoginFailure::Refused(other)),
     }
 }
 
 /// The result of a successful login's negotiation.
-pub(crate) struct Agreed {
+pub(crate) struct LoginResult {
     pub session: SessionParams,
     pub connection: ConnectionParams,
     pub tsih: u16,
@@ -261,15 +273,16 @@ pub(crate) struct Agreed {
 
 impl Session {
     /// Starts the login on a newly established connection.
-    pub(crate) fn begin_login(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
+    pub(crate) fn begin_login(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
         let itt = TagUse::Login.tag(self.next_job());
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase == Phase::Opening) else {
+        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase == ConnectionPhase::Opening)
+        else {
             return;
         };
-        c.phase = Phase::Login;
+        c.phase = ConnectionPhase::Login;
         (c.last_rx, c.last_tx) = (cx.now, cx.now);
         let join = (!c.leading).then_some((&self.params, self.tsih));
-        match Login::new(&self.config, join, itt) {
+        match LoginState::new(&self.config, join, itt) {
             Ok(login) => {
                 c.login = Some(Box::new(login));
                 self.login_request(conn);
@@ -283,25 +296,31 @@ impl Session {
         let Some(login) = &mut c.login else { return };
         let (pdu, data) = login.request(&self.config, c.cid, self.cmd_sn);
         self.stats.login_cmd_pdus += 1;
-        self.send(conn, &Request::Login(pdu), data);
+        self.send(conn, &RequestPdu::Login(pdu), data);
     }
 
     /// Handles a PDU that arrives before the full feature phase.
-    pub(crate) fn login_pdu(&mut self, cx: &mut Cx<'_>, conn: ConnId, pdu: &Response, data: &[u8]) {
+    pub(crate) fn login_pdu(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        conn: ConnId,
+        pdu: &ResponsePdu,
+        data: &[u8],
+    ) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         let Some(login) = &mut c.login else { return };
-        let Response::Login(p) = pdu else {
+        let ResponsePdu::Login(p) = pdu else {
             self.login_failed(cx, conn, protocol(format!("{:?} during the login", pdu.opcode())));
             return;
         };
         c.exp_stat_sn = p.sn.stat_sn.next();
         match login.response(cx, p, data) {
-            Ok(Step::Send) => self.login_request(conn),
-            Ok(Step::Moved(to, permanent)) => self.redirected(cx, conn, to, permanent),
-            Ok(Step::Done) => {
+            Ok(LoginStep::Send) => self.login_request(conn),
+            Ok(LoginStep::Moved(to, permanent)) => self.redirected(cx, conn, to, permanent),
+            Ok(LoginStep::Done) => {
                 let negotiator = login.negotiator();
                 let declared = negotiator.declared();
-                let agreed = Agreed {
+                let agreed = LoginResult {
                     session: negotiator.session().clone(),
                     connection: negotiator.connection().clone(),
                     tsih: login.tsih,

@@ -12,22 +12,22 @@ use block::Buf;
 use block::RxBatch;
 use iscsi::digest::Crc32c;
 use iscsi::params::{DigestKind, RECV_LEN_DEFAULT};
-use iscsi::pdu::{BHS_LEN, DIGEST_LEN, Frame, Response, Tag};
-use iscsi::staging::Staging;
+use iscsi::pdu::{BHS_LEN, DIGEST_LEN, ResponsePdu, SegmentLengths, Tag};
+use iscsi::staging::StagingBuffer;
 
-use crate::conn::Phase;
-use crate::tasks::Room;
-use crate::{ConnId, Cx, LoginFailure, Session};
+use crate::conn::ConnectionPhase;
+use crate::tasks::LentBufferId;
+use crate::{ConnId, LoginFailure, Session, SessionContext};
 
 /// The minimum remainder of a data segment that is received directly into the command's buffer.
 const DIRECT_MIN: u32 = 16 * 1024;
 
 /// The reason for dropping a connection, for the log.
-pub(crate) type Fault = std::borrow::Cow<'static, str>;
+pub(crate) type DropReason = std::borrow::Cow<'static, str>;
 
 /// Where a data segment goes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Sink {
+pub(crate) enum SegmentSink {
     /// Into `gathered`.
     #[default]
     Gather,
@@ -36,7 +36,7 @@ pub(crate) enum Sink {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
+enum RxStage {
     #[default]
     Header,
     Data,
@@ -46,13 +46,13 @@ enum Stage {
 /// A connection's receive state.
 #[derive(Default)]
 pub(crate) struct Rx {
-    staging: Staging,
+    staging: StagingBuffer,
     pub out: bool,
     /// The command buffer that is lent to the pending receive.
-    direct: Option<(Tag, Room)>,
-    stage: Stage,
-    frame: Option<(Frame, Response)>,
-    sink: Sink,
+    direct: Option<(Tag, LentBufferId)>,
+    stage: RxStage,
+    frame: Option<(SegmentLengths, ResponsePdu)>,
+    sink: SegmentSink,
     left: u32,
     crc: Crc32c,
     gathered: Vec<u8>,
@@ -60,14 +60,14 @@ pub(crate) struct Rx {
 
 impl Session {
     /// Returns the buffers for the next receive, or `None` if a receive is pending or the connection must not be read.
-    pub fn take_rx(&mut self, cx: &mut Cx<'_>, conn: ConnId) -> Option<RxBatch> {
+    pub fn take_rx(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) -> Option<RxBatch> {
         let c = self.conns.iter_mut().find(|c| c.id == conn)?;
-        if c.rx.out || !matches!(c.phase, Phase::Login | Phase::Full) {
+        if c.rx.out || !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
             return None;
         }
         let rx = &mut c.rx;
         let mut direct = None;
-        if let (Stage::Data, Sink::Task { itt, at }) = (rx.stage, rx.sink)
+        if let (RxStage::Data, SegmentSink::Task { itt, at }) = (rx.stage, rx.sink)
             && rx.left >= DIRECT_MIN
             && let Some(task) = self.tasks.live(itt)
             && let Some((buf, room)) = task.lend_room(at, rx.left, DIRECT_MIN)
@@ -81,7 +81,7 @@ impl Session {
     }
 
     /// Returns a batch from [`Session::take_rx`] with `n` received bytes. 0 means the end of the stream.
-    pub fn rx_done(&mut self, cx: &mut Cx<'_>, conn: ConnId, batch: RxBatch, n: usize) {
+    pub fn rx_done(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, batch: RxBatch, n: usize) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if !c.rx.out {
             return;
@@ -93,7 +93,7 @@ impl Session {
             staged -= self.direct_done(conn, buf, n);
         }
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
-        if c.phase == Phase::Dead {
+        if c.phase == ConnectionPhase::Dead {
             self.reap();
             return;
         }
@@ -119,7 +119,7 @@ impl Session {
             rx.crc.update(&buf[..got]);
         }
         rx.left = rx.left.saturating_sub(got as u32);
-        if let Sink::Task { at, .. } = &mut rx.sink {
+        if let SegmentSink::Task { at, .. } = &mut rx.sink {
             *at += got as u32;
         }
         if let Some(task) = self.tasks.get_mut(itt) {
@@ -132,14 +132,14 @@ impl Session {
     }
 
     /// Processes all received bytes.
-    fn pump(&mut self, cx: &mut Cx<'_>, conn: ConnId) -> Result<(), Fault> {
+    fn pump(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) -> Result<(), DropReason> {
         loop {
             let Some(index) = self.conns.iter().position(|c| c.id == conn) else { return Ok(()) };
             let more = match (self.conns[index].phase, self.conns[index].rx.stage) {
-                (Phase::Dead, _) => return Ok(()),
-                (_, Stage::Header) => self.on_header(cx, index)?,
-                (_, Stage::Data) => self.on_data(index),
-                (_, Stage::Trailer) => self.on_trailer(cx, index)?,
+                (ConnectionPhase::Dead, _) => return Ok(()),
+                (_, RxStage::Header) => self.on_header(cx, index)?,
+                (_, RxStage::Data) => self.on_data(index),
+                (_, RxStage::Trailer) => self.on_trailer(cx, index)?,
             };
             if !more {
                 return Ok(());
@@ -148,13 +148,13 @@ impl Session {
     }
 
     #[inline]
-    fn on_header(&mut self, cx: &mut Cx<'_>, index: usize) -> Result<bool, Fault> {
+    fn on_header(&mut self, cx: &mut SessionContext<'_>, index: usize) -> Result<bool, DropReason> {
         let conn = &mut self.conns[index];
         let rx = &mut conn.rx;
         let bytes = rx.staging.bytes();
         let Some(bhs) = bytes.first_chunk::<BHS_LEN>() else { return Ok(false) };
-        let frame = Frame::of(bhs);
-        let digested = conn.params.header_digest == DigestKind::Crc32c && conn.phase == Phase::Full;
+        let frame = SegmentLengths::of(bhs);
+        let digested = conn.params.header_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full;
         let digest = if digested { DIGEST_LEN } else { 0 };
         let Some(header) = bytes.get(..BHS_LEN + digest) else { return Ok(false) };
         // No target sends additional header segments, so they are not read.
@@ -163,8 +163,8 @@ impl Session {
             self.stats.digest_errors += 1;
             return Err("header digest error".into());
         }
-        let pdu = Response::parse(bhs).map_err(|error| error.to_string())?;
-        let full = conn.phase == Phase::Full;
+        let pdu = ResponsePdu::parse(bhs).map_err(|error| error.to_string())?;
+        let full = conn.phase == ConnectionPhase::Full;
         let max = if full { conn.params.max_recv_len } else { RECV_LEN_DEFAULT };
         if frame.data_len > max {
             let len = frame.data_len;
@@ -176,16 +176,16 @@ impl Session {
         rx.left = frame.data_len;
         rx.crc = Crc32c::new();
         rx.gathered.clear();
-        rx.sink = Sink::Gather;
+        rx.sink = SegmentSink::Gather;
         rx.frame = Some((frame, pdu));
-        if conn.phase == Phase::Full
-            && let Response::DataIn(p) = &pdu
+        if conn.phase == ConnectionPhase::Full
+            && let ResponsePdu::DataIn(p) = &pdu
         {
             let sink = self.data_in_header(index, p)?;
             self.conns[index].rx.sink = sink;
         }
         if frame.data_len > 0 {
-            self.conns[index].rx.stage = Stage::Data;
+            self.conns[index].rx.stage = RxStage::Data;
             return Ok(true);
         }
         self.on_pdu(cx, index)?;
@@ -200,12 +200,12 @@ impl Session {
         let n = bytes.len().min(rx.left as usize);
         if n > 0 {
             let bytes = &bytes[..n];
-            if conn.params.data_digest == DigestKind::Crc32c && conn.phase == Phase::Full {
+            if conn.params.data_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full {
                 rx.crc.update(bytes);
             }
             match &mut rx.sink {
-                Sink::Gather => rx.gathered.extend_from_slice(bytes),
-                Sink::Task { itt, at } => {
+                SegmentSink::Gather => rx.gathered.extend_from_slice(bytes),
+                SegmentSink::Task { itt, at } => {
                     if let Some(task) = self.tasks.live(*itt) {
                         task.store(*at, bytes);
                     }
@@ -216,15 +216,15 @@ impl Session {
             rx.left -= n as u32;
         }
         if rx.left == 0 {
-            rx.stage = Stage::Trailer;
+            rx.stage = RxStage::Trailer;
         }
         rx.left == 0
     }
 
     #[inline]
-    fn on_trailer(&mut self, cx: &mut Cx<'_>, index: usize) -> Result<bool, Fault> {
+    fn on_trailer(&mut self, cx: &mut SessionContext<'_>, index: usize) -> Result<bool, DropReason> {
         let conn = &mut self.conns[index];
-        let digest = conn.params.data_digest == DigestKind::Crc32c && conn.phase == Phase::Full;
+        let digest = conn.params.data_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full;
         let rx = &mut conn.rx;
         let pad = rx.frame.as_ref().map_or(0, |(frame, _)| frame.padding());
         let len = pad + if digest { DIGEST_LEN } else { 0 };
@@ -246,18 +246,18 @@ impl Session {
 
     /// Dispatches a completely received PDU.
     #[inline]
-    fn on_pdu(&mut self, cx: &mut Cx<'_>, index: usize) -> Result<(), Fault> {
+    fn on_pdu(&mut self, cx: &mut SessionContext<'_>, index: usize) -> Result<(), DropReason> {
         let conn = &mut self.conns[index];
-        conn.rx.stage = Stage::Header;
+        conn.rx.stage = RxStage::Header;
         let Some((_, pdu)) = conn.rx.frame.take() else { return Ok(()) };
         let (id, phase) = (conn.id, conn.phase);
-        if phase == Phase::Full
-            && let Response::DataIn(p) = &pdu
+        if phase == ConnectionPhase::Full
+            && let ResponsePdu::DataIn(p) = &pdu
         {
             return self.data_in(index, p);
         }
         let data = std::mem::take(&mut conn.rx.gathered);
-        let result = if phase == Phase::Full {
+        let result = if phase == ConnectionPhase::Full {
             self.full_pdu(cx, index, &pdu, &data)
         } else {
             self.login_pdu(cx, id, &pdu, &data);

@@ -9,11 +9,14 @@ use iscsi::address::TargetAddress;
 use iscsi::params::SessionParams;
 use iscsi::serial::Serial;
 
-use crate::conn::{Conn, Phase};
-use crate::manage::{Function, SentTmf};
-use crate::tasks::{COMMANDS_MAX, Tasks};
-use crate::text::Exchange;
-use crate::{Action, ConnId, Cx, End, Info, Purpose, SessionConfig, State, Stats, TxBatch};
+use crate::conn::{Conn, ConnectionPhase};
+use crate::tasks::{COMMANDS_MAX, TaskTable};
+use crate::text::TextExchange;
+use crate::tmf::{QueuedTmf, SentTmf};
+use crate::{
+    ConnId, InitiatorSessionState, SessionAction, SessionConfig, SessionContext, SessionEndReason,
+    SessionPurpose, SessionStats, SessionStatus, TxBatch,
+};
 
 /// Batches that are kept for reuse.
 const SPARE_BATCHES: usize = 8;
@@ -25,7 +28,7 @@ const SPARE_BATCHES: usize = 8;
 ///      └───────────────┴──────────────── logout, permanently refused ────────────▶ Over
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum SessionPhase {
     /// The leading connection is connecting or logging in.
     Opening,
     /// Waiting between two attempts.
@@ -39,7 +42,7 @@ pub(crate) enum Stage {
 }
 
 /// A command that is waiting for space in the command window.
-pub(crate) struct Waiting {
+pub(crate) struct QueuedCommand {
     pub token: u64,
     pub command: Command,
     pub deadline: Mono,
@@ -48,15 +51,15 @@ pub(crate) struct Waiting {
 /// The sans-IO state machine of one iSCSI initiator session and its connections.
 pub struct Session {
     pub(crate) config: SessionConfig,
-    pub(crate) actions: VecDeque<Action>,
-    pub(crate) stage: Stage,
+    pub(crate) actions: VecDeque<SessionAction>,
+    pub(crate) stage: SessionPhase,
     pub(crate) conns: Vec<Conn>,
-    pub(crate) tasks: Tasks,
+    pub(crate) tasks: TaskTable,
     pub(crate) commands_max: usize,
-    pub(crate) waiting: VecDeque<Waiting>,
+    pub(crate) waiting: VecDeque<QueuedCommand>,
     pub(crate) cmd_sn: Serial,
     pub(crate) max_cmd_sn: Serial,
-    pub(crate) stats: Stats,
+    pub(crate) stats: SessionStats,
 
     pub(crate) params: SessionParams,
     pub(crate) tsih: u16,
@@ -69,8 +72,8 @@ pub struct Session {
     pub(crate) check_at: Mono,
     /// The task management function in flight (`tmf`), and those queued behind it (`tmfs`).
     pub(crate) tmf: Option<SentTmf>,
-    pub(crate) tmfs: VecDeque<Function>,
-    pub(crate) exchange: Option<Exchange>,
+    pub(crate) tmfs: VecDeque<QueuedTmf>,
+    pub(crate) exchange: Option<TextExchange>,
 
     /// Whether the session has ever been up.
     pub(crate) was_up: bool,
@@ -96,7 +99,7 @@ pub struct Session {
     /// Whether this side requested the logout, which then ends the session.
     pub(crate) for_good: bool,
     pub(crate) logout_by: Mono,
-    pub(crate) end: Option<End>,
+    pub(crate) end: Option<SessionEndReason>,
     /// The reason why the session is not logged in.
     pub(crate) why: Option<String>,
 
@@ -109,8 +112,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates a session and starts its login. The first [`Action::Connect`] is already queued.
-    pub fn new(cx: &mut Cx<'_>, mut config: SessionConfig) -> Self {
+    /// Creates a session and starts its login. The first [`SessionAction::Connect`] is already queued.
+    pub fn new(cx: &mut SessionContext<'_>, mut config: SessionConfig) -> Self {
         // Lost connections and PDUs are handled by session recovery, so offer no higher level.
         config.settings.session.error_recovery_level = 0;
         let mut session = Session {
@@ -120,13 +123,13 @@ impl Session {
             joins_max: config.connections.max(1),
             config,
             actions: VecDeque::new(),
-            stage: Stage::Opening,
+            stage: SessionPhase::Opening,
             conns: Vec::new(),
-            tasks: Tasks::default(),
+            tasks: TaskTable::default(),
             waiting: VecDeque::new(),
             cmd_sn: Serial(1),
             max_cmd_sn: Serial(0),
-            stats: Stats::default(),
+            stats: SessionStats::default(),
             params: SessionParams::default(),
             tsih: 0,
             target_alias: None,
@@ -161,7 +164,7 @@ impl Session {
     }
 
     /// Asks the engine for a new connection.
-    pub(crate) fn open(&mut self, cx: &Cx<'_>, leading: bool) {
+    pub(crate) fn open(&mut self, cx: &SessionContext<'_>, leading: bool) {
         let id = ConnId(self.next_conn);
         self.next_conn = self.next_conn.wrapping_add(1);
         self.next_cid = if leading { 0 } else { self.next_cid.wrapping_add(1) };
@@ -175,17 +178,17 @@ impl Session {
         let by = cx.now + brief.map_or(login, |brief| brief.min(login));
         self.is_brief = brief.is_some();
         self.conns.push(Conn::new(id, self.next_cid, leading, by));
-        self.actions.push_back(Action::Connect { conn: id, to: self.current.clone() });
+        self.actions.push_back(SessionAction::Connect { conn: id, to: self.current.clone() });
     }
 
     /// Takes the next action for the engine.
     #[inline]
-    pub fn poll_action(&mut self) -> Option<Action> {
+    pub fn poll_action(&mut self) -> Option<SessionAction> {
         self.actions.pop_front()
     }
 
-    /// Reports that the connection requested by [`Action::Connect`] is established.
-    pub fn connected(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
+    /// Reports that the connection requested by [`SessionAction::Connect`] is established.
+    pub fn connected(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
         if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && self.is_brief) {
             c.login_by = cx.now + self.config.timeouts.login;
         }
@@ -196,14 +199,14 @@ impl Session {
     /// flight or nothing is ready.
     pub fn take_tx(
         &mut self,
-        _cx: &mut Cx<'_>,
+        _cx: &mut SessionContext<'_>,
         conn: ConnId,
         max_segments: usize,
         max_bytes: usize,
     ) -> Option<TxBatch> {
         let c = self.conns.iter_mut().find(|c| c.id == conn)?;
         c.announced = false;
-        if !matches!(c.phase, Phase::Login | Phase::Full) {
+        if !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
             return None;
         }
         let spare = &mut self.spare;
@@ -216,13 +219,13 @@ impl Session {
     }
 
     /// Returns a batch from [`Session::take_tx`], of which the first `n` bytes were sent.
-    pub fn tx_done(&mut self, cx: &mut Cx<'_>, conn: ConnId, batch: TxBatch, n: usize) {
+    pub fn tx_done(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, batch: TxBatch, n: usize) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.tx.out) else { return };
         self.stats.tx_bytes += n as u64;
         if n > 0 {
             c.last_tx = cx.now;
         }
-        let dead = c.phase == Phase::Dead;
+        let dead = c.phase == ConnectionPhase::Dead;
         // A dead connection sends nothing more, so return its buffers however much was sent.
         let n = if dead { usize::MAX } else { n };
         if let Some(batch) = c.tx.done(batch, n) {
@@ -263,7 +266,7 @@ impl Session {
             && c.tx.ready()
         {
             c.announced = true;
-            self.actions.push_back(Action::Transmit(conn));
+            self.actions.push_back(SessionAction::Transmit(conn));
         }
     }
 
@@ -280,24 +283,24 @@ impl Session {
 
     /// Returns the oldest connection in the full feature phase.
     pub(crate) fn first_up(&self) -> Option<ConnId> {
-        self.conns.iter().find(|c| c.phase == Phase::Full).map(|c| c.id)
+        self.conns.iter().find(|c| c.phase == ConnectionPhase::Full).map(|c| c.id)
     }
 
     pub(crate) fn is_discovery(&self) -> bool {
-        self.config.purpose == Purpose::Discovery
+        self.config.purpose == SessionPurpose::Discovery
     }
 
     /// Returns the session's status.
-    pub fn info(&self) -> Info {
+    pub fn info(&self) -> SessionStatus {
         let state = match self.stage {
-            Stage::Up => State::LoggedIn,
-            Stage::LoggingOut if self.for_good => State::LoggingOut,
-            Stage::Over => State::Ended,
-            _ if self.was_up => State::Failed,
-            _ => State::Free,
+            SessionPhase::Up => InitiatorSessionState::LoggedIn,
+            SessionPhase::LoggingOut if self.for_good => InitiatorSessionState::LoggingOut,
+            SessionPhase::Over => InitiatorSessionState::Ended,
+            _ if self.was_up => InitiatorSessionState::Failed,
+            _ => InitiatorSessionState::Free,
         };
-        let full = self.conns.iter().filter(|c| c.phase == Phase::Full);
-        Info {
+        let full = self.conns.iter().filter(|c| c.phase == ConnectionPhase::Full);
+        SessionStatus {
             state,
             tsih: self.tsih,
             target_alias: self.target_alias.clone(),

@@ -5,7 +5,7 @@
 
 use base::Mono;
 use block::{Buf, Bufs};
-use initiator_scsi::{Command, Data, Outcome};
+use initiator_scsi::{Command, CommandData, CommandOutcome};
 use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
 use smallvec::SmallVec;
@@ -54,7 +54,7 @@ pub(crate) enum Direction {
 
 /// A command buffer's end offset within the transfer, and its current location.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct BufferSlot {
     end: u32,
     /// 0 if the command holds the buffer. Otherwise its index in a send batch, plus 1.
     lent: u32,
@@ -70,7 +70,7 @@ pub(crate) struct Task {
     /// The size of the command's data in bytes.
     pub total: u32,
     bufs: Bufs,
-    places: SmallVec<[Place; 2]>,
+    places: SmallVec<[BufferSlot; 2]>,
     /// The number of buffers that are lent to the engine.
     pub lent: u32,
     pub conn: ConnId,
@@ -88,7 +88,7 @@ pub(crate) struct Task {
     /// The number of outstanding R2Ts.
     pub r2ts: u16,
     /// Set once the command has ended and is only waiting for its buffers.
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<CommandOutcome>,
 }
 
 impl Task {
@@ -104,15 +104,15 @@ impl Task {
             return Err(command);
         }
         let (direction, bufs) = match command.data {
-            Data::None => (Direction::None, Bufs::new()),
-            Data::In(bufs) => (Direction::In, bufs),
-            Data::Out(bufs) => (Direction::Out, bufs),
+            CommandData::None => (Direction::None, Bufs::new()),
+            CommandData::In(bufs) => (Direction::In, bufs),
+            CommandData::Out(bufs) => (Direction::Out, bufs),
         };
         let mut total = 0;
         let mut places = SmallVec::new();
         for buf in &bufs {
             total += buf.len() as u32;
-            places.push(Place { end: total, lent: 0 });
+            places.push(BufferSlot { end: total, lent: 0 });
         }
         let direction = if total == 0 { Direction::None } else { direction };
         Ok(Task {
@@ -167,21 +167,21 @@ impl Task {
 
     /// Lends the memory for the `left` bytes at `at`, up to the end of one buffer, if that is at least `worth` bytes. Also
     /// returns the buffer's slot and original view.
-    pub fn lend_room(&mut self, at: u32, left: u32, worth: u32) -> Option<(Buf, Room)> {
+    pub fn lend_room(&mut self, at: u32, left: u32, worth: u32) -> Option<(Buf, LentBufferId)> {
         let (slot, offset, room) = self.locate(at)?;
         let n = room.min(left as usize);
         if n < worth as usize {
             return None;
         }
         let mut buf = std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0));
-        let room = Room { slot, view: (buf.view().start, buf.view().end) };
+        let room = LentBufferId { slot, view: (buf.view().start, buf.view().end) };
         buf.narrow(offset..offset + n);
         self.lent += 1;
         Some((buf, room))
     }
 
     /// Takes back a buffer that [`Task::lend_room`] lent.
-    pub fn return_room(&mut self, mut buf: Buf, room: Room) {
+    pub fn return_room(&mut self, mut buf: Buf, room: LentBufferId) {
         buf.widen();
         buf.narrow(room.view.0..room.view.1);
         self.bufs[room.slot] = buf;
@@ -233,25 +233,25 @@ impl Task {
 
 /// Identifies a buffer that is lent to a receive.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct LentBufferId {
     slot: usize,
     view: (usize, usize),
 }
 
 #[derive(Default)]
-struct Slot {
+struct TaskSlot {
     generation: u16,
     task: Option<Task>,
 }
 
 /// The table of commands in flight.
 #[derive(Default)]
-pub(crate) struct Tasks {
-    slots: Vec<Slot>,
+pub(crate) struct TaskTable {
+    slots: Vec<TaskSlot>,
     free: Vec<u16>,
 }
 
-impl Tasks {
+impl TaskTable {
     /// Returns the number of commands that have not completed.
     #[inline]
     pub fn len(&self) -> usize {
@@ -265,7 +265,7 @@ impl Tasks {
     /// Adds a task and returns its tag. The caller must stay below [`COMMANDS_MAX`].
     pub fn insert(&mut self, task: Task) -> Tag {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot::default());
+            self.slots.push(TaskSlot::default());
             (self.slots.len() - 1) as u16
         });
         let slot = &mut self.slots[usize::from(index)];

@@ -5,31 +5,31 @@ use base::Mono;
 use iscsi::discovery::parse_records;
 use iscsi::negotiate::{Negotiator, Role};
 use iscsi::params::Key;
-use iscsi::pdu::{LoginStage, Request, Tag, TextRequest, TextResponse};
+use iscsi::pdu::{LoginStage, RequestPdu, Tag, TextRequest, TextResponse};
 use iscsi::serial::Serial;
-use iscsi::text::{Accumulator, Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, Text, TextAccumulator, TextLimits, TextWriter};
 
-use crate::rx::Fault;
+use crate::rx::DropReason;
 use crate::tasks::TagUse;
-use crate::tx::Format;
-use crate::{Action, ConnId, Cx, Session};
+use crate::tx::PduFormat;
+use crate::{ConnId, Session, SessionAction, SessionContext};
 
 /// The maximum number of responses in one exchange: the longest accepted text, in pieces of 512 bytes.
 const RESPONSES_MAX: u32 = 32 * 1024;
 
 /// A text exchange in progress.
-pub(crate) struct Exchange {
+pub(crate) struct TextExchange {
     conn: ConnId,
     itt: Tag,
     discovery: bool,
-    incoming: Accumulator,
+    incoming: TextAccumulator,
     responses: u32,
     pub by: Mono,
 }
 
 impl Session {
     /// Sends SendTargets=All.
-    pub(crate) fn discover(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
+    pub(crate) fn discover(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
         let mut out = TextWriter::new();
         out.pair(Key::SendTargets.name(), "All");
         self.ask(cx, conn, true, &out);
@@ -37,7 +37,7 @@ impl Session {
 
     /// Handles a negotiation request (RFC 7143 11.9.1 event 4). This side has nothing to change, so it restates the current
     /// value.
-    pub(crate) fn negotiate_again(&mut self, cx: &mut Cx<'_>, index: usize) {
+    pub(crate) fn negotiate_again(&mut self, cx: &mut SessionContext<'_>, index: usize) {
         if self.exchange.is_some() {
             return;
         }
@@ -47,14 +47,14 @@ impl Session {
         self.ask(cx, conn, false, &out);
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>, conn: ConnId, discovery: bool, text: &TextWriter) {
+    fn ask(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, discovery: bool, text: &TextWriter) {
         let itt = TagUse::Text.tag(self.next_job());
         let limits = if discovery { TextLimits::DISCOVERY } else { TextLimits::NEGOTIATION };
-        self.exchange = Some(Exchange {
+        self.exchange = Some(TextExchange {
             conn,
             itt,
             discovery,
-            incoming: Accumulator::new(limits),
+            incoming: TextAccumulator::new(limits),
             responses: 0,
             by: cx.now + self.config.timeouts.login,
         });
@@ -74,17 +74,17 @@ impl Session {
             exp_stat_sn: Serial(0),
             data_len: 0,
         };
-        self.send(conn, &Request::Text(pdu), data);
+        self.send(conn, &RequestPdu::Text(pdu), data);
     }
 
     /// Handles a Text Response, which may be only a part of the reply.
     pub(crate) fn text_response(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut SessionContext<'_>,
         index: usize,
         p: &TextResponse,
         data: &[u8],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), DropReason> {
         self.stats.text_rsp_pdus += 1;
         let conn = self.conns[index].id;
         let Some(exchange) = self.exchange.as_mut().filter(|e| e.itt == p.itt && e.conn == conn) else {
@@ -95,7 +95,8 @@ impl Session {
             return Err("a text without end".into());
         }
         // Targets from the RFC 3720 era send each piece of a long reply like a complete one, without the C bit.
-        let repeats = if exchange.discovery { Repeats::TargetRecords } else { Repeats::Refused };
+        let repeats =
+            if exchange.discovery { DuplicateKeyPolicy::TargetRecords } else { DuplicateKeyPolicy::Refused };
         let text = exchange.incoming.push(data, !p.final_, repeats).map_err(|error| error.to_string())?;
         let Some(text) = text else {
             self.text_request(conn, p.itt, p.ttt, p.lun, Vec::new());
@@ -106,17 +107,17 @@ impl Session {
         if discovery { self.discovered(cx, &text) } else { self.negotiated(index, &text) }
     }
 
-    fn discovered(&mut self, cx: &mut Cx<'_>, text: &Text) -> Result<(), Fault> {
+    fn discovered(&mut self, cx: &mut SessionContext<'_>, text: &Text) -> Result<(), DropReason> {
         if let Some(answer) = text.get(Key::SendTargets.name()) {
             return Err(format!("the target answers SendTargets={answer}").into());
         }
-        self.actions.push_back(Action::Discovered(parse_records(text)));
+        self.actions.push_back(SessionAction::Discovered(parse_records(text)));
         self.for_good = true;
         self.leave(cx);
         Ok(())
     }
 
-    fn negotiated(&mut self, index: usize, text: &Text) -> Result<(), Fault> {
+    fn negotiated(&mut self, index: usize, text: &Text) -> Result<(), DropReason> {
         let mut negotiator =
             Negotiator::joining(Role::Initiator, self.config.settings.clone(), self.params.clone());
         let mut out = TextWriter::new();
@@ -124,7 +125,7 @@ impl Session {
         if text.get(Key::MaxRecvDataSegmentLength.name()).is_some() {
             let conn = &mut self.conns[index];
             conn.params.max_send_len = negotiator.connection().max_send_len;
-            conn.format = Format::of(&conn.params, &self.params);
+            conn.format = PduFormat::of(&conn.params, &self.params);
         }
         Ok(())
     }

@@ -3,35 +3,37 @@
 use base::Mono;
 use iscsi::pdu::Tag;
 
-use crate::conn::{Conn, Phase, Ping};
-use crate::session::Stage;
+use crate::conn::{Conn, ConnectionPhase, PendingPing};
+use crate::session::SessionPhase;
 use crate::tasks::TagUse;
-use crate::{Action, ConnId, Cx, End, LoginFailure, Session, Timeouts};
+use crate::{
+    ConnId, LoginFailure, Session, SessionAction, SessionContext, SessionEndReason, SessionTimeouts,
+};
 
 /// Returns a connection's next deadline.
-fn conn_due(c: &Conn, times: &Timeouts) -> Mono {
+fn conn_due(c: &Conn, times: &SessionTimeouts) -> Mono {
     match (c.phase, c.ping) {
-        (Phase::Opening | Phase::Login, _) => c.login_by,
+        (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_by,
         // Any input proves that the target is alive. Until the ping is in the socket, so does any send progress, because much
         // data may be queued before the ping.
-        (Phase::Full, Some(ping)) => {
+        (ConnectionPhase::Full, Some(ping)) => {
             ping.sent.unwrap_or(ping.queued.max(c.last_tx)).max(c.last_rx) + times.ping
         }
-        (Phase::Full, None) if times.ping_interval.is_zero() => Mono::NEVER,
-        (Phase::Full, None) => c.last_rx + times.ping_interval,
-        (Phase::Dead, _) => Mono::NEVER,
+        (ConnectionPhase::Full, None) if times.ping_interval.is_zero() => Mono::NEVER,
+        (ConnectionPhase::Full, None) => c.last_rx + times.ping_interval,
+        (ConnectionPhase::Dead, _) => Mono::NEVER,
     }
 }
 
 impl Session {
     /// Returns the latest time at which [`Session::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        if self.stage == Stage::Over {
+        if self.stage == SessionPhase::Over {
             return Mono::NEVER;
         }
         let mut due = self.check_at.min(self.retry_at).min(self.replacement_at).min(self.join_at);
         due = due.min(self.logout_by);
-        if self.stage == Stage::Up {
+        if self.stage == SessionPhase::Up {
             due = due.min(self.leave_by.unwrap_or(Mono::NEVER));
         }
         if let Some(tmf) = &self.tmf {
@@ -44,30 +46,30 @@ impl Session {
     }
 
     /// Runs the timers that are due.
-    pub fn tick(&mut self, cx: &mut Cx<'_>) {
-        if self.stage == Stage::Over || self.next_deadline() > cx.now {
+    pub fn tick(&mut self, cx: &mut SessionContext<'_>) {
+        if self.stage == SessionPhase::Over || self.next_deadline() > cx.now {
             return;
         }
         if self.logout_by <= cx.now {
             if self.for_good {
-                self.finish_all(End::LogoutTimedOut);
+                self.finish_all(SessionEndReason::LogoutTimedOut);
                 return;
             }
             self.session_lost(cx, "the logout that the target asked for was not answered in time".into());
         }
         if self.replacement_at <= cx.now {
             self.replacement_at = Mono::NEVER;
-            self.actions.push_back(Action::ReplacementTimedOut);
+            self.actions.push_back(SessionAction::ReplacementTimedOut);
         }
         if self.retry_at <= cx.now {
             self.retry_at = Mono::NEVER;
-            self.stage = Stage::Opening;
+            self.stage = SessionPhase::Opening;
             self.open(cx, true);
         }
         if self.join_at <= cx.now {
             self.join(cx);
         }
-        if self.stage == Stage::Up && self.leave_by.is_some_and(|by| by <= cx.now) {
+        if self.stage == SessionPhase::Up && self.leave_by.is_some_and(|by| by <= cx.now) {
             self.leave(cx);
         }
         if self.exchange.as_ref().is_some_and(|e| e.by <= cx.now) {
@@ -91,22 +93,24 @@ impl Session {
         }
     }
 
-    fn conn_tick(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+    fn conn_tick(&mut self, cx: &mut SessionContext<'_>, id: ConnId) {
         let Some(c) = self.conns.iter().find(|c| c.id == id) else { return };
         match (c.phase, c.ping) {
-            (Phase::Opening | Phase::Login, _) => self.login_failed(cx, id, LoginFailure::TimedOut),
-            (Phase::Full, Some(_)) => {
+            (ConnectionPhase::Opening | ConnectionPhase::Login, _) => {
+                self.login_failed(cx, id, LoginFailure::TimedOut)
+            }
+            (ConnectionPhase::Full, Some(_)) => {
                 let why = format!("no answer to a ping for {:?}", self.config.timeouts.ping);
                 self.conn_lost(cx, id, &why, LoginFailure::TimedOut);
             }
-            (Phase::Full, None) => {
+            (ConnectionPhase::Full, None) => {
                 let itt = TagUse::Ping.tag(self.next_job());
                 if let Some(c) = self.conns.iter_mut().find(|c| c.id == id) {
-                    c.ping = Some(Ping { itt, queued: cx.now, sent: None });
+                    c.ping = Some(PendingPing { itt, queued: cx.now, sent: None });
                 }
                 self.nop_out(id, itt, Tag::RESERVED, 0);
             }
-            (Phase::Dead, _) => {}
+            (ConnectionPhase::Dead, _) => {}
         }
     }
 }

@@ -20,7 +20,7 @@ use iscsi::params::{ConnectionParams, DigestKind, SessionParams};
 use iscsi::pdu::{Bhs, DataOut, Opcode, ScsiCommand, Tag, TaskAttribute, set_data_len};
 use iscsi::serial::Serial;
 
-use crate::tasks::{Direction, Task, Tasks};
+use crate::tasks::{Direction, Task, TaskTable};
 
 /// A sequence of Data-Out PDUs.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct Burst {
 }
 
 #[derive(Debug)]
-pub(crate) enum Out {
+pub(crate) enum TxItem {
     /// A SCSI command with its immediate data.
     Command(Tag),
     /// The unsolicited data that follows a command. It must be sent in command order (RFC 7143 4.2.5.2).
@@ -49,7 +49,7 @@ pub(crate) const SEGMENT_MAX: u32 = base::limits::RECV_DATA_SEGMENT_MAX;
 
 /// A connection's PDU format, and its limits for unsolicited data.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Format {
+pub(crate) struct PduFormat {
     pub header_digest: bool,
     pub data_digest: bool,
     /// The maximum length of a data segment that is sent.
@@ -59,9 +59,9 @@ pub(crate) struct Format {
     pub first_burst: u32,
 }
 
-impl Format {
-    pub fn of(conn: &ConnectionParams, session: &SessionParams) -> Format {
-        Format {
+impl PduFormat {
+    pub fn of(conn: &ConnectionParams, session: &SessionParams) -> PduFormat {
+        PduFormat {
             header_digest: conn.header_digest == DigestKind::Crc32c,
             data_digest: conn.data_digest == DigestKind::Crc32c,
             max_segment: conn.max_send_len.min(SEGMENT_MAX),
@@ -81,7 +81,7 @@ impl Format {
 
 /// A buffer that a batch holds for a command.
 #[derive(Clone, Copy, Debug)]
-struct Lent {
+struct LentBuffer {
     itt: Tag,
     slot: usize,
 }
@@ -89,12 +89,12 @@ struct Lent {
 /// A connection's send queues and its batch in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Tx {
-    queue: VecDeque<Out>,
+    queue: VecDeque<TxItem>,
     solicited: VecDeque<Burst>,
     rest: Option<TxBatch>,
     pub out: bool,
     /// The owner of each of the batch's buffers, in the same order.
-    lent: Vec<Lent>,
+    lent: Vec<LentBuffer>,
     /// The number of queued replies to pings.
     pub answers: u32,
     /// Whether the batch contains this side's own ping.
@@ -106,13 +106,13 @@ pub(crate) struct Tx {
 
 impl Tx {
     #[inline]
-    pub fn push(&mut self, out: Out) {
+    pub fn push(&mut self, out: TxItem) {
         self.queue.push_back(out);
     }
 
     /// Queues a NOP-Out at the front, because its order relative to commands does not matter.
     pub fn push_nop(&mut self, bhs: Bhs) {
-        self.queue.push_front(Out::Pdu { bhs, data: Vec::new() });
+        self.queue.push_front(TxItem::Pdu { bhs, data: Vec::new() });
     }
 
     /// Queues the data that an R2T requested.
@@ -140,10 +140,10 @@ impl Tx {
     /// Returns the next batch. A new one is built in the batch from `spare`.
     pub fn gather(
         &mut self,
-        tasks: &mut Tasks,
+        tasks: &mut TaskTable,
         spare: impl FnOnce() -> TxBatch,
         exp_stat_sn: Serial,
-        format: Format,
+        format: PduFormat,
         limits: (usize, usize),
     ) -> Option<TxBatch> {
         if self.out {
@@ -179,17 +179,17 @@ impl Tx {
     fn put(
         &mut self,
         batch: &mut TxBatch,
-        tasks: &mut Tasks,
-        next: Out,
+        tasks: &mut TaskTable,
+        next: TxItem,
         exp_stat_sn: Serial,
-        format: Format,
+        format: PduFormat,
     ) {
         let more = match next {
-            Out::Command(itt) => {
+            TxItem::Command(itt) => {
                 tasks.live(itt).and_then(|task| self.put_command(batch, itt, task, exp_stat_sn, format))
             }
-            Out::Unasked(burst) => self.put_data_out(batch, tasks, burst, exp_stat_sn, format),
-            Out::Pdu { mut bhs, data } => {
+            TxItem::Unasked(burst) => self.put_data_out(batch, tasks, burst, exp_stat_sn, format),
+            TxItem::Pdu { mut bhs, data } => {
                 if bhs[0] & 0x3f == Opcode::NopOut as u8 {
                     let answer = bhs[16..20] == [0xff; 4];
                     self.ping |= !answer;
@@ -203,7 +203,7 @@ impl Tx {
             }
         };
         if let Some(burst) = more {
-            self.queue.push_front(Out::Unasked(burst));
+            self.queue.push_front(TxItem::Unasked(burst));
         }
     }
 
@@ -215,7 +215,7 @@ impl Tx {
         itt: Tag,
         task: &mut Task,
         exp_stat_sn: Serial,
-        format: Format,
+        format: PduFormat,
     ) -> Option<Burst> {
         let write = task.direction == Direction::Out;
         let (immediate, unasked) = if write { format.unasked(task.total) } else { (0, 0) };
@@ -252,10 +252,10 @@ impl Tx {
     fn put_data_out(
         &mut self,
         batch: &mut TxBatch,
-        tasks: &mut Tasks,
+        tasks: &mut TaskTable,
         burst: Burst,
         exp_stat_sn: Serial,
-        format: Format,
+        format: PduFormat,
     ) -> Option<Burst> {
         // If the command was answered before all of its data was sent, the rest is not needed.
         let task = tasks.live(burst.itt)?;
@@ -301,7 +301,7 @@ impl Tx {
             let (bufs, lent) = (&mut batch.bufs, &mut self.lent);
             let place = task.lend_data(at, |buf, slot| {
                 bufs.push(buf);
-                lent.push(Lent { itt, slot });
+                lent.push(LentBuffer { itt, slot });
                 bufs.len() as u32 - 1
             });
             let Some((index, offset, left)) = place else { break };
@@ -328,7 +328,7 @@ impl Tx {
 
     /// Returns a batch's buffers to their commands. `idle` is called for each ended command that now has all of its buffers.
     #[inline]
-    pub fn bring_home(&mut self, tasks: &mut Tasks, batch: &mut TxBatch, mut idle: impl FnMut(Tag)) {
+    pub fn bring_home(&mut self, tasks: &mut TaskTable, batch: &mut TxBatch, mut idle: impl FnMut(Tag)) {
         for (lent, buf) in self.lent.drain(..).zip(batch.bufs.drain(..)) {
             let Some(task) = tasks.get_mut(lent.itt) else { continue };
             task.return_data(lent.slot, buf);

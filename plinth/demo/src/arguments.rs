@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand, value_parser};
 
-use crate::plan::{NODES_MAX, Shape};
+use crate::plan::{ClusterParams, NODES_MAX};
 use crate::{load, serve};
 
 /// Starts an iSCSI target with a disk, or with --cluster a whole SAN, in the foreground, and says how to reach it. The commands
@@ -18,7 +18,7 @@ pub struct Arguments {
     #[arg(long, value_name = "DIR", global = true)]
     dir: Option<PathBuf>,
     #[command(flatten)]
-    pub target: quickstart::Options,
+    pub target: quickstart::TargetOptions,
     /// a storage machine san1 and the nodes web1, web2 ...; 4 unless it is said. Needs root
     #[arg(long, value_name = "NODES", num_args = 0..=1, default_missing_value = "4")]
     #[arg(conflicts_with_all = ["size", "port"])]
@@ -41,11 +41,11 @@ pub struct Arguments {
     #[arg(long, global = true)]
     pub json: bool,
     #[command(subcommand)]
-    pub verb: Option<Verb>,
+    pub verb: Option<DemoCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum DemoCommand {
     /// Runs a command on a machine; without one, a shell
     On {
         /// san1, web1, web2 ...
@@ -75,7 +75,7 @@ pub enum Verb {
         node: String,
     },
     /// Sends requests to the web site, and says what they met. Exit code 3: some failed
-    Load(load::Options),
+    Load(load::LoadOptions),
     /// The machines, and what is not as it should be; then the exit code is 3
     Status {
         /// waits for so long until all is as it should be; 120 unless it is said
@@ -85,7 +85,7 @@ pub enum Verb {
     /// Ends the cluster and removes its disks, as Ctrl-C does
     Stop,
     /// The web server that the nodes run
-    Serve(serve::Options),
+    Serve(serve::ServeOptions),
 }
 
 impl Arguments {
@@ -104,7 +104,7 @@ impl Arguments {
         quickstart::directory(self.dir.clone())
     }
 
-    pub fn shape(&self) -> Option<Shape> {
-        self.cluster.map(|nodes| Shape { nodes, token_ms: self.token })
+    pub fn shape(&self) -> Option<ClusterParams> {
+        self.cluster.map(|nodes| ClusterParams { nodes, token_ms: self.token })
     }
 }

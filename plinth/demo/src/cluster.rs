@@ -5,61 +5,61 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use control::{Failure, Handler, Peer, Server};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use serde_json::Value;
-use service::{End, Ending, Teller};
+use service::{ShutdownReason, ShutdownReceiver, ShutdownSender};
 
 use crate::arguments::Arguments;
-use crate::folder::Folder;
-use crate::machine::{Door, init};
-use crate::overview::{self, Machine, Overview, Switching};
-use crate::plan::{self, Settings, Shape, Step, Work};
-use crate::process::QUICK;
-use crate::room::Room;
+use crate::directory::DemoDir;
+use crate::machine::{MachineHandle, init};
+use crate::plan::{self, ClusterParams, SiteSettings, Step, StepAction};
+use crate::process::COMMAND_TIMEOUT;
+use crate::protocol::{self, MachineAction, MachineInfo, Overview};
+use crate::rack::Rack;
 
 /// The timeout for one step on one machine.
-const STEP: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many lines of a machine's log are shown if a step fails on it.
 const LOG_LINES: usize = 15;
 
 struct Demo {
-    folder: Folder,
+    folder: DemoDir,
     /// `None` once shutdown has begun.
-    room: Mutex<Option<Room>>,
-    settings: Settings,
+    room: Mutex<Option<Rack>>,
+    settings: SiteSettings,
     is_bare: bool,
     is_ready: AtomicBool,
-    teller: Teller,
+    teller: ShutdownSender,
 }
 
 /// How much progress output to print.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Talk {
+enum ProgressFormat {
     Commands,
     Titles,
     Json,
 }
 
 /// Runs the demo until it is told to stop, and then removes everything that it created.
-pub fn run(folder: &Folder, shape: Shape, arguments: &Arguments) -> Result<()> {
-    crate::needs::all()?;
-    let ending = Ending::default();
+pub fn run(folder: &DemoDir, shape: ClusterParams, arguments: &Arguments) -> Result<()> {
+    crate::requirements::all()?;
+    let ending = ShutdownReceiver::default();
     let hung_up = ending.teller();
-    ending.serve_signals(move || hung_up.end(End::Request))?;
+    ending.serve_signals(move || hung_up.end(ShutdownReason::Request))?;
     let talk = match (arguments.json, arguments.quiet) {
-        (true, _) => Talk::Json,
-        (_, true) => Talk::Titles,
-        _ => Talk::Commands,
+        (true, _) => ProgressFormat::Json,
+        (_, true) => ProgressFormat::Titles,
+        _ => ProgressFormat::Commands,
     };
     let taken = folder.take()?;
-    let ran = Room::new(folder, shape).and_then(|room| {
-        let settings = Settings::of(shape, room.switch.subnet, &password()?);
+    let ran = Rack::new(folder, shape).and_then(|room| {
+        let settings = SiteSettings::of(shape, room.switch.subnet, &password()?);
         let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
         let (folder, is_bare, teller) = (folder.clone(), arguments.bare, ending.teller());
         Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(shape, talk, &ending)
     });
     ran.and(taken.remove())?;
-    if talk != Talk::Json {
+    if talk != ProgressFormat::Json {
         say!("The demo has ended, and its machines and disks are gone.");
     }
     Ok(())
@@ -70,23 +70,28 @@ fn password() -> Result<String> {
 }
 
 impl Demo {
-    fn live(self: Arc<Self>, shape: Shape, talk: Talk, ending: &Ending) -> Result<()> {
+    fn live(
+        self: Arc<Self>,
+        shape: ClusterParams,
+        talk: ProgressFormat,
+        ending: &ShutdownReceiver,
+    ) -> Result<()> {
         let (_open, socket) = self.folder.socket()?;
-        let _server = Server::bind(&socket, Arc::clone(&self) as _).context("the demo's socket")?;
+        let _server = ControlServer::bind(&socket, Arc::clone(&self) as _).context("the demo's socket")?;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 if let Err(e) = self.build(shape, talk) {
-                    self.teller.end(End::Failed(format!("{e:#}")));
+                    self.teller.end(ShutdownReason::Failed(format!("{e:#}")));
                 }
             });
             let ended = ending.wait();
             // Powering off a machine also ends any step that is running on it.
             let room = self.room.lock().unwrap_or_else(PoisonError::into_inner).take();
-            ended.and(room.map_or(Ok(()), Room::end))
+            ended.and(room.map_or(Ok(()), Rack::end))
         })
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Room) -> Result<T>) -> Result<T> {
+    fn with<T>(&self, work: impl FnOnce(&mut Rack) -> Result<T>) -> Result<T> {
         work(
             self.room
                 .lock()
@@ -96,11 +101,11 @@ impl Demo {
         )
     }
 
-    fn build(&self, shape: Shape, talk: Talk) -> Result<()> {
+    fn build(&self, shape: ClusterParams, talk: ProgressFormat) -> Result<()> {
         let began = Instant::now();
         let steps = if self.is_bare { Vec::new() } else { plan::steps(shape) };
         let title = |number: usize, title: &str| match talk {
-            Talk::Json => {}
+            ProgressFormat::Json => {}
             _ => say!("[{:>2}/{}, {:>2} s] {title}", number + 1, steps.len() + 1, began.elapsed().as_secs()),
         };
         let names: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
@@ -108,7 +113,7 @@ impl Demo {
         names.iter().try_for_each(|name| self.with(|room| room.power_on(name)).map(drop))?;
         for (number, step) in (1..).zip(&steps) {
             title(number, step.title);
-            if talk == Talk::Commands {
+            if talk == ProgressFormat::Commands {
                 say!("{}", crate::script::shown(step, &self.settings));
             }
             self.take(step).with_context(|| format!("step {} ({}) failed", number + 1, step.title))?;
@@ -116,26 +121,26 @@ impl Demo {
         self.is_ready.store(true, Ordering::Release);
         let overview = self.overview()?;
         match talk {
-            Talk::Json => say!("{}", serde_json::to_string(&overview)?),
+            ProgressFormat::Json => say!("{}", serde_json::to_string(&overview)?),
             _ => say!("{}", welcome(&overview, &self.folder.command(), began.elapsed())),
         }
         Ok(())
     }
 
-    fn door(&self, name: &str) -> Result<Door> {
+    fn door(&self, name: &str) -> Result<MachineHandle> {
         self.with(|room| room.machine(name)?.door().with_context(|| format!("{name} is off")))
     }
 
     /// Runs a step on all of its machines concurrently.
     fn take(&self, step: &Step) -> Result<()> {
         let (words, input) = match &step.work {
-            Work::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
-            Work::Copy { from, file, to } => {
-                (plan::receiver(to), self.door(from)?.run(&["cat", file], &[], QUICK)?.success()?)
+            StepAction::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
+            StepAction::Copy { from, file, to } => {
+                (plan::receiver(to), self.door(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?)
             }
         };
         let on = |name: &String| {
-            let done = self.door(name)?.run(&words, &input, STEP).and_then(|said| said.success());
+            let done = self.door(name)?.run(&words, &input, STEP_TIMEOUT).and_then(|said| said.success());
             done.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
         };
         std::thread::scope(|scope| {
@@ -158,7 +163,7 @@ impl Demo {
                 ready: self.is_ready.load(Ordering::Acquire),
                 bare: self.is_bare,
                 interface: room.switch.interface.clone(),
-                address: room.switch.subnet.address(plan::SITE),
+                address: room.switch.subnet.address(plan::SITE_OCTET),
                 user: plan::USER.into(),
                 password: self.settings.fill("@PASSWORD@"),
                 machines: room.machines(),
@@ -166,20 +171,20 @@ impl Demo {
         })
     }
 
-    fn switch(&self, what: Switching, name: &str) -> Result<Machine> {
+    fn switch(&self, what: MachineAction, name: &str) -> Result<MachineInfo> {
         ensure!(
             self.is_ready.load(Ordering::Acquire),
             "the demo is not ready yet: `status --wait` waits for it"
         );
         match what {
-            Switching::Kill => self.with(|room| room.power_off(name))?,
-            Switching::Cut => self.with(|room| room.plug(name, false))?,
-            Switching::Heal => self.with(|room| room.plug(name, true))?,
-            Switching::Start => {
+            MachineAction::Kill => self.with(|room| room.power_off(name))?,
+            MachineAction::Cut => self.with(|room| room.plug(name, false))?,
+            MachineAction::Heal => self.with(|room| room.plug(name, true))?,
+            MachineAction::Start => {
                 let door = self.with(|room| room.power_on(name))?;
-                let start = format!("[ ! -x {0} ] || {0}", plan::AT_BOOT);
-                let started = door.run(&["sh", "-c", &start], &[], STEP)?.success();
-                started.with_context(|| format!("{name} is on, but its {} failed", plan::AT_BOOT))?;
+                let start = format!("[ ! -x {0} ] || {0}", plan::RC_LOCAL);
+                let started = door.run(&["sh", "-c", &start], &[], STEP_TIMEOUT)?.success();
+                started.with_context(|| format!("{name} is on, but its {} failed", plan::RC_LOCAL))?;
             }
         }
         self.with(|room| room.machine(name))
@@ -187,13 +192,13 @@ impl Demo {
 
     fn answer(&self, op: &str, body: Value) -> Result<Value> {
         Ok(match op {
-            overview::OVERVIEW => serde_json::to_value(self.overview()?)?,
-            overview::SWITCH => {
-                let (what, name): (Switching, String) = serde_json::from_value(body)?;
+            protocol::OVERVIEW => serde_json::to_value(self.overview()?)?,
+            protocol::SWITCH => {
+                let (what, name): (MachineAction, String) = serde_json::from_value(body)?;
                 serde_json::to_value(self.switch(what, &name)?)?
             }
-            overview::STOP => {
-                self.teller.end(End::Request);
+            protocol::STOP => {
+                self.teller.end(ShutdownReason::Request);
                 Value::Null
             }
             _ => bail!("the demo that runs does not know `{op}`"),
@@ -201,8 +206,14 @@ impl Demo {
     }
 }
 
-impl Handler for Demo {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for Demo {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         self.answer(op, body).map_err(|e| Failure::new("failed", format!("{e:#}")))
     }
 }

@@ -19,28 +19,28 @@ macro_rules! say {
 
 mod arguments;
 mod cluster;
-mod folder;
+mod commands;
+mod directory;
 mod load;
 mod machine;
-mod needs;
 mod network;
-mod overview;
 mod plan;
 mod process;
-mod room;
+mod protocol;
+mod rack;
+mod requirements;
 mod script;
 mod serve;
 mod status;
-mod verbs;
 
 use std::ffi::OsString;
 
 use anyhow::Result;
-use arguments::{Arguments, Verb};
+use arguments::{Arguments, DemoCommand};
 use clap::Parser;
-use folder::Folder;
+use directory::DemoDir;
 pub use machine::init;
-use overview::Switching;
+use protocol::MachineAction;
 
 /// Runs the command and returns its exit code.
 pub fn main(words: &[OsString]) -> i32 {
@@ -53,28 +53,30 @@ pub fn main(words: &[OsString]) -> i32 {
     };
     run(&arguments, words).unwrap_or_else(|e| {
         tool::output::complain(format_args!("plinth demo: {e:#}\n"));
-        e.downcast_ref::<tool::Stop>().map_or(1, |stop| stop.code)
+        e.downcast_ref::<tool::ExitError>().map_or(1, |stop| stop.code)
     })
 }
 
 fn run(arguments: &Arguments, words: &[OsString]) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
-    let folder = Folder::of(&dir);
+    let folder = DemoDir::of(&dir);
     match (&arguments.verb, arguments.shape()) {
         (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::own_command())?,
         (None, Some(shape)) => match &arguments.print {
             Some(file) => script::print(shape, file)?,
             None => cluster::run(&folder, shape, arguments)?,
         },
-        (Some(Verb::On { node, command }), _) => match verbs::on(&folder, node, command)? {},
-        (Some(Verb::Kill { node }), _) => verbs::switch(&folder, Switching::Kill, node, json)?,
-        (Some(Verb::Start { node }), _) => verbs::switch(&folder, Switching::Start, node, json)?,
-        (Some(Verb::Cut { node }), _) => verbs::switch(&folder, Switching::Cut, node, json)?,
-        (Some(Verb::Heal { node }), _) => verbs::switch(&folder, Switching::Heal, node, json)?,
-        (Some(Verb::Load(options)), _) => return load::run(&folder, options, json),
-        (Some(Verb::Status { wait }), _) => return status::run(&folder, *wait, json),
-        (Some(Verb::Stop), _) => verbs::stop(&folder, json)?,
-        (Some(Verb::Serve(options)), _) => serve::run(options, words)?,
+        (Some(DemoCommand::On { node, command }), _) => match commands::on(&folder, node, command)? {},
+        (Some(DemoCommand::Kill { node }), _) => commands::switch(&folder, MachineAction::Kill, node, json)?,
+        (Some(DemoCommand::Start { node }), _) => {
+            commands::switch(&folder, MachineAction::Start, node, json)?
+        }
+        (Some(DemoCommand::Cut { node }), _) => commands::switch(&folder, MachineAction::Cut, node, json)?,
+        (Some(DemoCommand::Heal { node }), _) => commands::switch(&folder, MachineAction::Heal, node, json)?,
+        (Some(DemoCommand::Load(options)), _) => return load::run(&folder, options, json),
+        (Some(DemoCommand::Status { wait }), _) => return status::run(&folder, *wait, json),
+        (Some(DemoCommand::Stop), _) => commands::stop(&folder, json)?,
+        (Some(DemoCommand::Serve(options)), _) => serve::run(options, words)?,
     }
     Ok(0)
 }

@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::value_parser;
 use serde::Serialize;
-use service::{End, Ending};
+use service::{ShutdownReason, ShutdownReceiver};
 
-use crate::folder::Folder;
+use crate::directory::DemoDir;
 use crate::serve::NODE_HEADER;
 
-const FAILED: i32 = 3;
+const EXIT_FAILED: i32 = 3;
 /// The timeout for a silent connection. A request that reached a machine as it died is never answered.
-const SILENCE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of outstanding requests. Each needs a file descriptor.
-const WAITING_MAX: u64 = 900;
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const IN_FLIGHT_MAX: u64 = 900;
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 const HEADERS_MAX: usize = 32;
 /// The maximum number of distinct nodes, and of distinct error kinds, that are counted.
 const NAMES_MAX: usize = 64;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct LoadOptions {
     /// for how long; without it, until Ctrl-C
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     seconds: Option<u32>,
@@ -39,7 +39,7 @@ pub struct Options {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Tally {
+struct LoadStats {
     requests: u64,
     /// The number of requests that needed more than one connection.
     sent_again: u64,
@@ -58,14 +58,14 @@ struct Tally {
 }
 
 /// The result of one request.
-struct Visit {
+struct RequestResult {
     node: io::Result<String>,
     tries: u32,
     took: Duration,
 }
 
-impl Tally {
-    fn count(&mut self, visit: Visit, now: Duration) {
+impl LoadStats {
+    fn count(&mut self, visit: RequestResult, now: Duration) {
         self.ended += 1;
         self.sent_again += u64::from(visit.tries > 1);
         self.slowest_ms = self.slowest_ms.max(visit.took.as_millis());
@@ -131,17 +131,17 @@ fn node_of(bytes: &[u8]) -> io::Result<String> {
 }
 
 fn get(site: SocketAddr) -> io::Result<String> {
-    let mut server = TcpStream::connect_timeout(&site, SILENCE)?;
-    server.set_read_timeout(Some(SILENCE))?;
+    let mut server = TcpStream::connect_timeout(&site, RESPONSE_TIMEOUT)?;
+    server.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     server.write_all(format!("GET / HTTP/1.1\r\nHost: {site}\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut bytes = Vec::new();
-    match server.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes) {
+    match server.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes) {
         Err(e) if e.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
         read => read.and_then(|_| node_of(&bytes)),
     }
 }
 
-fn visit(site: SocketAddr, patience: Duration) -> Visit {
+fn visit(site: SocketAddr, patience: Duration) -> RequestResult {
     let (began, mut tries) = (Instant::now(), 0);
     loop {
         tries += 1;
@@ -153,28 +153,28 @@ fn visit(site: SocketAddr, patience: Duration) -> Visit {
             ErrorKind::UnexpectedEof,
         ];
         if !node.as_ref().is_err_and(|e| lost.contains(&e.kind())) || began.elapsed() >= patience {
-            return Visit { node, tries, took: began.elapsed() };
+            return RequestResult { node, tries, took: began.elapsed() };
         }
         // Pace the retries, in case the server resets every connection.
-        std::thread::sleep((SILENCE / 10 * tries).saturating_sub(began.elapsed()));
+        std::thread::sleep((RESPONSE_TIMEOUT / 10 * tries).saturating_sub(began.elapsed()));
     }
 }
 
 /// Returns a flag that Ctrl-C sets.
 fn interruption() -> Result<Arc<AtomicBool>> {
-    let (ending, is_over) = (Ending::default(), Arc::new(AtomicBool::new(false)));
+    let (ending, is_over) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
     let (hung_up, set) = (ending.teller(), Arc::clone(&is_over));
-    ending.serve_signals(move || hung_up.end(End::Request))?;
+    ending.serve_signals(move || hung_up.end(ShutdownReason::Request))?;
     std::thread::Builder::new().spawn(move || set.store(ending.wait().is_ok(), Ordering::Release))?;
     Ok(is_over)
 }
 
-pub fn run(folder: &Folder, options: &Options, json: bool) -> Result<i32> {
-    let overview = crate::verbs::overview(folder)?;
+pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
+    let overview = crate::commands::overview(folder)?;
     ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
     let site = SocketAddr::from((overview.address, 80));
     let (patience, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
-    let (is_over, tally, began) = (interruption()?, Mutex::new(Tally::default()), Instant::now());
+    let (is_over, tally, began) = (interruption()?, Mutex::new(LoadStats::default()), Instant::now());
     let locked = || tally.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = BTreeMap::new();
     std::thread::scope(|scope| {
@@ -185,12 +185,12 @@ pub fn run(folder: &Folder, options: &Options, json: bool) -> Result<i32> {
                 let visit = visit(site, patience);
                 locked().count(visit, began.elapsed());
             };
-            let sent = match now.requests - now.ended > WAITING_MAX {
-                true => Err(io::Error::other(format!("not sent, since {WAITING_MAX} others wait"))),
+            let sent = match now.requests - now.ended > IN_FLIGHT_MAX {
+                true => Err(io::Error::other(format!("not sent, since {IN_FLIGHT_MAX} others wait"))),
                 false => std::thread::Builder::new().spawn_scoped(scope, visitor),
             };
             if let Err(e) = sent {
-                now.count(Visit { node: Err(e), tries: 0, took: Duration::ZERO }, began.elapsed());
+                now.count(RequestResult { node: Err(e), tries: 0, took: Duration::ZERO }, began.elapsed());
             }
             drop(now);
             std::thread::sleep(Duration::from_millis(number * 1000 / rate).saturating_sub(began.elapsed()));
@@ -214,7 +214,7 @@ pub fn run(folder: &Folder, options: &Options, json: bool) -> Result<i32> {
     });
     let tally = locked();
     say!("{}", if json { serde_json::to_string_pretty(&*tally)? } else { format!("\n{}", tally.text()) });
-    Ok(if tally.errors == 0 { 0 } else { FAILED })
+    Ok(if tally.errors == 0 { 0 } else { EXIT_FAILED })
 }
 
 #[cfg(test)]
@@ -234,10 +234,10 @@ mod tests {
 
     #[test]
     fn a_stall_lasts_from_one_page_to_the_next() {
-        let mut tally = Tally::default();
+        let mut tally = LoadStats::default();
         for (node, tries, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
             let node = node.map(str::to_owned).ok_or_else(|| ErrorKind::ConnectionRefused.into());
-            tally.count(Visit { node, tries, took: Duration::ZERO }, Duration::from_millis(at));
+            tally.count(RequestResult { node, tries, took: Duration::ZERO }, Duration::from_millis(at));
         }
         assert_eq!((tally.longest_stall_ms, tally.errors, tally.sent_again), (2000, 1, 1));
     }

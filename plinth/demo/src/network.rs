@@ -5,15 +5,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::process::{self, Powered, QUICK};
+use crate::process::{self, COMMAND_TIMEOUT, ChildGuard};
 
 /// The first three bytes of the candidate subnets. Each private range has some, because a VPN may route an entire range.
 const RANGES: [[u8; 3]; 3] = [[10, 77, 0], [172, 29, 77], [192, 168, 177]];
-const SUBNETS_OF_A_RANGE: u8 = 32;
+const SUBNETS_PER_RANGE: u8 = 32;
 /// Routes with a shorter prefix are treated as default routes, which cover all or half of the address space.
 const PREFIX_MIN: u32 = 8;
 /// The last byte of the host's address.
-const HOST: u8 = 1;
+const HOST_OCTET: u8 = 1;
 
 /// A /24 subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,15 +41,18 @@ impl Subnet {
 
 /// The subnets that overlap none of `routes`, each with its interface name.
 fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
-    let of = |[a, b, c]: [u8; 3]| (0..SUBNETS_OF_A_RANGE).map(move |n| Subnet([a, b, c + n]));
+    let of = |[a, b, c]: [u8; 3]| (0..SUBNETS_PER_RANGE).map(move |n| Subnet([a, b, c + n]));
     let all = RANGES.into_iter().flat_map(of).enumerate();
     let free = all.filter(|(_, subnet)| !routes.iter().any(|route| subnet.meets(route)));
     free.map(|(number, subnet)| (format!("plinth-demo{number}"), subnet))
 }
 
 fn routes() -> Result<Vec<String>> {
-    let said =
-        process::run(process::plain("ip").args("-4 -json route show table all".split(' ')), &[], QUICK);
+    let said = process::run(
+        process::plain("ip").args("-4 -json route show table all".split(' ')),
+        &[],
+        COMMAND_TIMEOUT,
+    );
     let said = said?.success().context("ip route")?;
     let routes: Vec<serde_json::Value> = serde_json::from_slice(&said).context("the routes that ip shows")?;
     Ok(routes.iter().filter_map(|route| Some(route["dst"].as_str()?.to_owned())).collect())
@@ -57,14 +60,14 @@ fn routes() -> Result<Vec<String>> {
 
 /// Passes `lines` as a batch to `command`, which must run `ip`.
 pub fn ip(mut command: Command, lines: &str) -> Result<()> {
-    let said = process::run(command.args(["-batch", "-"]), lines.as_bytes(), QUICK)?;
+    let said = process::run(command.args(["-batch", "-"]), lines.as_bytes(), COMMAND_TIMEOUT)?;
     said.success().map(drop).with_context(|| format!("ip {}", lines.replace('\n', "; ")))
 }
 
 /// The bridge that connects the machines and the host.
 #[derive(Debug)]
 pub struct Switch {
-    keeper: Powered,
+    keeper: ChildGuard,
     pub subnet: Subnet,
     /// The host's end of its veth pair.
     pub interface: String,
@@ -73,7 +76,7 @@ pub struct Switch {
 impl Switch {
     pub fn start() -> Result<Switch> {
         let mut keeper =
-            Powered::start(process::plain("unshare").args(["--net", "sh", "-c", "echo; exec cat"]))?;
+            ChildGuard::start(process::plain("unshare").args(["--net", "sh", "-c", "echo; exec cat"]))?;
         ensure!(keeper.line().is_some(), "cannot make a network namespace; a container has to be privileged");
         // If several demos start concurrently, only one can create the interface that belongs to a subnet.
         for (interface, subnet) in free(&routes()?) {
@@ -82,7 +85,7 @@ impl Switch {
                 Err(e) if format!("{e:#}").contains("File exists") => continue,
                 made => made?,
             }
-            let address = format!("address add {}/24 dev {interface}", subnet.address(HOST));
+            let address = format!("address add {}/24 dev {interface}", subnet.address(HOST_OCTET));
             ip(process::plain("ip"), &format!("{address}\nlink set {interface} up"))?;
             let switch = Switch { keeper, subnet, interface };
             switch.ip("link add switch up type bridge\nlink set host master switch up")?;

@@ -1,7 +1,7 @@
 //! The steps that turn empty machines into a SAN. The demo runs them and can print them.
 //!
 //! A step may run on its machines concurrently or sequentially, so it must not wait for the same step on another machine.
-//! `@NAME@` is a placeholder for one of the [`Settings`].
+//! `@NAME@` is a placeholder for one of the [`SiteSettings`].
 
 use crate::network::Subnet;
 
@@ -9,30 +9,33 @@ use crate::network::Subnet;
 pub const NODES_MAX: u8 = 16;
 /// The last address bytes: of san1, after which the nodes are numbered; of the web site; and of the load balancer's source
 /// address.
-const STORAGE: u8 = 10;
-pub const SITE: u8 = 80;
-const SOURCE: u8 = 81;
+const STORAGE_OCTET: u8 = 10;
+pub const SITE_OCTET: u8 = 80;
+const SOURCE_OCTET: u8 = 81;
 pub const METRICS_PORT: u16 = 9260;
-pub const PAGE_PORT: u16 = 8443;
+pub const WEB_UI_PORT: u16 = 8443;
 /// The user name for the web UI.
 pub const USER: &str = "admin";
 /// The script that a machine runs at boot, with or without systemd.
-pub const AT_BOOT: &str = "/etc/rc.local";
+pub const RC_LOCAL: &str = "/etc/rc.local";
 const TARGET: &str = "iqn.2026-01.com.example:san1";
 /// The nodes that hold the replicated disk.
-const PAIR: [&str; 2] = ["web1", "web2"];
+const REPLICA_NODES: [&str; 2] = ["web1", "web2"];
 
 /// The parameters that the user can choose.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct ClusterParams {
     pub nodes: u8,
     pub token_ms: u32,
 }
 
-impl Shape {
+impl ClusterParams {
     /// Each machine's name and last address byte, starting with the storage machine.
     pub fn machines(self) -> Vec<(String, u8)> {
-        [("san1".into(), STORAGE)].into_iter().chain(self.names().into_iter().zip(STORAGE + 1..)).collect()
+        [("san1".into(), STORAGE_OCTET)]
+            .into_iter()
+            .chain(self.names().into_iter().zip(STORAGE_OCTET + 1..))
+            .collect()
     }
 
     fn names(self) -> Vec<String> {
@@ -50,20 +53,23 @@ impl Shape {
 pub fn mounts(machine: &str) -> &'static [&'static str] {
     match machine {
         "san1" => &[],
-        _ if PAIR.contains(&machine) => &["/srv/www", "/srv/mirror"],
+        _ if REPLICA_NODES.contains(&machine) => &["/srv/www", "/srv/mirror"],
         _ => &["/srv/www"],
     }
 }
 
 /// Site-specific settings, as pairs of name and value.
 #[derive(Debug)]
-pub struct Settings(pub Vec<(String, String)>);
+pub struct SiteSettings(pub Vec<(String, String)>);
 
-impl Settings {
-    pub fn of(shape: Shape, subnet: Subnet, password: &str) -> Settings {
-        let all = shape.machines().into_iter().chain([("site".into(), SITE), ("source".into(), SOURCE)]);
+impl SiteSettings {
+    pub fn of(shape: ClusterParams, subnet: Subnet, password: &str) -> SiteSettings {
+        let all = shape
+            .machines()
+            .into_iter()
+            .chain([("site".into(), SITE_OCTET), ("source".into(), SOURCE_OCTET)]);
         let all = all.map(|(name, last)| (name.to_uppercase(), subnet.address(last).to_string()));
-        Settings(all.chain([("PASSWORD".into(), password.into())]).collect())
+        SiteSettings(all.chain([("PASSWORD".into(), password.into())]).collect())
     }
 
     pub fn fill(&self, text: &str) -> String {
@@ -75,11 +81,11 @@ impl Settings {
 pub struct Step {
     pub title: &'static str,
     pub on: Vec<String>,
-    pub work: Work,
+    pub work: StepAction,
 }
 
 #[derive(Debug)]
-pub enum Work {
+pub enum StepAction {
     /// A script for `sh -e`.
     Commands(String),
     /// Copies a secret file from another machine.
@@ -95,15 +101,18 @@ fn file(path: &str, text: &str) -> String {
     format!("cat > {path} <<'EOF'\n{text}\nEOF")
 }
 
-pub fn steps(shape: Shape) -> Vec<Step> {
-    let (nodes, storage, pair) = (shape.names(), ["san1".to_owned()], PAIR.map(str::to_owned));
+pub fn steps(shape: ClusterParams) -> Vec<Step> {
+    let (nodes, storage, pair) = (shape.names(), ["san1".to_owned()], REPLICA_NODES.map(str::to_owned));
     let (first, all) = (&nodes[..1], [&storage[..], &nodes].concat());
-    let step =
-        |title, on: &[String], text: &str| Step { title, on: on.to_vec(), work: Work::Commands(text.into()) };
+    let step = |title, on: &[String], text: &str| Step {
+        title,
+        on: on.to_vec(),
+        work: StepAction::Commands(text.into()),
+    };
     let key = |title, on: &[String], to| Step {
         title,
         on: on.to_vec(),
-        work: Work::Copy { from: "web1", file: "/etc/cluster/key", to },
+        work: StepAction::Copy { from: "web1", file: "/etc/cluster/key", to },
     };
     let disk = format!("/dev/disk/by-path/ip-@SAN1@:3260-iscsi-{TARGET}-lun");
     let volume = format!(
@@ -118,18 +127,18 @@ pub fn steps(shape: Shape) -> Vec<Step> {
         step("An iSCSI target with a quorum disk and two LUNs", &storage, &target(shape)),
         step("A cluster of the nodes", &nodes, &cluster(shape)),
         step("The daemon runs with its page, now and after each boot", &all, &daemon()),
-        step("The nodes meet, and log in to the target", &nodes, LOGIN),
+        step("The nodes meet, and log in to the target", &nodes, LOGIN_SCRIPT),
         step("A clustered volume group on the LUNs, and a GFS2 in it", first, &volume),
         step("A disk that two nodes mirror, and may both write to", &pair, &replica()),
-        step("Its first copy, and a GFS2 on it", first, FIRST_COPY),
+        step("Its first copy, and a GFS2 on it", first, INITIAL_SYNC_SCRIPT),
         step("A web server, and a load balancer for all of them", &nodes, &web(shape)),
         step("The cluster runs all of this as services", first, &services(shape)),
-        step("A page, written on one node for all", first, &file("/srv/www/index.html", PAGE)),
-        step("Each machine says that all is well", &all, WELL),
+        step("A page, written on one node for all", first, &file("/srv/www/index.html", INDEX_HTML)),
+        step("Each machine says that all is well", &all, HEALTH_CHECK_SCRIPT),
     ]
 }
 
-fn target(shape: Shape) -> String {
+fn target(shape: ClusterParams) -> String {
     let admitted = shape.lines(|_, _, address| format!("    initiator-address {address}"));
     let conf = format!(
         "<target {TARGET}>
@@ -151,7 +160,7 @@ echo y | mkqdisk -c /srv/luns/0-quorum.img -l demo
 
 /// The quorum disk has one vote, so four nodes survive the first failure without the disk, and need not wait for its election.
 /// Fenced nodes no longer count towards the expected votes, so even the last node keeps running.
-fn cluster(shape: Shape) -> String {
+fn cluster(shape: ClusterParams) -> String {
     let fence = r#"<fence><method name="storage"><device name="san"/></method></fence>"#;
     let nodes = shape.lines(|id, name, _| {
         format!(r#"    <clusternode name="{name}" nodeid="{id}">{fence}</clusternode>"#)
@@ -180,17 +189,17 @@ lvmconf --enable-cluster",
 }
 
 fn daemon() -> String {
-    let daemon = format!("plinthd --web 0.0.0.0:{PAGE_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
+    let daemon = format!("plinthd --web 0.0.0.0:{WEB_UI_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
     format!(
         "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --stdin
-[ -s {AT_BOOT} ] || echo '#!/bin/sh' > {AT_BOOT}
-sed -i '1a {daemon}' {AT_BOOT}
-chmod +x {AT_BOOT}
+[ -s {RC_LOCAL} ] || echo '#!/bin/sh' > {RC_LOCAL}
+sed -i '1a {daemon}' {RC_LOCAL}
+chmod +x {RC_LOCAL}
 {daemon}"
     )
 }
 
-const LOGIN: &str = "cman_tool join -w -q -t 120
+const LOGIN_SCRIPT: &str = "cman_tool join -w -q -t 120
 iscsiadm -m discovery -t st -p @SAN1@
 iscsiadm -m node -p @SAN1@ -o update -n node.startup -v automatic
 iscsiadm -m node -p @SAN1@ -o update -n node.plinth.shared -v Yes
@@ -211,13 +220,13 @@ fn replica() -> String {
     )
 }
 
-const FIRST_COPY: &str = "drbdadm wait-connect r0
+const INITIAL_SYNC_SCRIPT: &str = "drbdadm wait-connect r0
 drbdadm primary --force r0
 drbdsetup wait-sync 0
 mkfs.gfs2 -O -t demo:mirror -j 2 -J 8 /dev/drbd0";
 
 /// Uses full NAT, because it needs no configuration on the real servers, which are the directors themselves.
-fn web(shape: Shape) -> String {
+fn web(shape: ClusterParams) -> String {
     let script = r#"#!/bin/sh
 pid=/run/www.pid
 runs() { [ -s $pid ] && kill -0 "$(cat $pid)" 2>/dev/null; }
@@ -249,8 +258,8 @@ esac"#;
     )
 }
 
-fn services(shape: Shape) -> String {
-    let others = shape.names()[PAIR.len()..].join(" ");
+fn services(shape: ClusterParams) -> String {
+    let others = shape.names()[REPLICA_NODES.len()..].join(" ");
     let avoids = |clone| format!("pcs -f new constraint location {clone} avoids {others}\n");
     let only_the_pair =
         if others.is_empty() { String::new() } else { avoids("r0-clone") + &avoids("mirror-clone") };
@@ -275,5 +284,6 @@ mountpoint /srv/www"#
     )
 }
 
-const PAGE: &str = "<h1>Hello from {node}</h1>";
-const WELL: &str = "timeout 120 sh -c 'until plinth status >/dev/null; do sleep 0.5; done' || plinth status";
+const INDEX_HTML: &str = "<h1>Hello from {node}</h1>";
+const HEALTH_CHECK_SCRIPT: &str =
+    "timeout 120 sh -c 'until plinth status >/dev/null; do sleep 0.5; done' || plinth status";

@@ -14,7 +14,7 @@ pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/sbin:/usr/sbin:/usr/bin:
 /// How many bytes of each output stream are retained.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 /// The timeout for commands that do not wait for anything else.
-pub const QUICK: Duration = Duration::from_secs(60);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Builds a command with a clean environment. It stays in the terminal's process group.
 pub fn plain(program: &str) -> Command {
@@ -25,14 +25,14 @@ pub fn plain(program: &str) -> Command {
 
 /// A program's exit code and output.
 #[derive(Debug)]
-pub struct Said {
+pub struct CommandOutput {
     /// `None` if a signal killed the program.
     pub code: Option<i32>,
     pub out: Vec<u8>,
     pub err: String,
 }
 
-impl Said {
+impl CommandOutput {
     /// Returns the standard output, or an error if the program failed.
     pub fn success(self) -> Result<Vec<u8>> {
         let how = self.code.map_or_else(|| "it was killed".into(), |code| format!("exit code {code}"));
@@ -43,7 +43,7 @@ impl Said {
 }
 
 /// Runs `command` to completion, with `input` as its standard input.
-pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<Said> {
+pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<CommandOutput> {
     let (given, out, err) = (scratch("")?, scratch("")?, scratch("")?);
     std::os::unix::fs::FileExt::write_all_at(&given, input, 0)?;
     command.process_group(0).stdin(given).stdout(out.try_clone()?).stderr(err.try_clone()?);
@@ -53,7 +53,7 @@ pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<Said>
     let Some(status) = ended else {
         bail!("no end after {} s\n{}{err}", limit.as_secs(), String::from_utf8_lossy(&out));
     };
-    Ok(Said { code: status.code(), out, err })
+    Ok(CommandOutput { code: status.code(), out, err })
 }
 
 fn content(mut file: File) -> Result<Vec<u8>> {
@@ -65,17 +65,17 @@ fn content(mut file: File) -> Result<Vec<u8>> {
 
 /// A process that exits when its standard input closes, which happens when this value is dropped or the demo process exits.
 #[derive(Debug)]
-pub struct Powered {
+pub struct ChildGuard {
     child: Child,
     says: BufReader<ChildStdout>,
 }
 
-impl Powered {
-    pub fn start(command: &mut Command) -> Result<Powered> {
+impl ChildGuard {
+    pub fn start(command: &mut Command) -> Result<ChildGuard> {
         let child = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.with_context(|| format!("cannot run {}", command.get_program().display()))?;
         let says = BufReader::new(child.stdout.take().context("it has no output")?);
-        Ok(Powered { child, says })
+        Ok(ChildGuard { child, says })
     }
 
     /// Reads the next line of output, or returns `None` if the process has exited.
@@ -99,12 +99,12 @@ impl Powered {
     /// Shuts the process down and waits for it to exit.
     pub fn end(mut self) -> Result<()> {
         self.unplug();
-        match wait_while(&mut self.child, Instant::now() + QUICK, || true)? {
+        match wait_while(&mut self.child, Instant::now() + COMMAND_TIMEOUT, || true)? {
             Some(status) => ensure!(status.success(), "it ended with {status}"),
             None => {
                 let id = self.id();
                 leave(self.child);
-                bail!("process {id} has not ended within {} s", QUICK.as_secs());
+                bail!("process {id} has not ended within {} s", COMMAND_TIMEOUT.as_secs());
             }
         }
         Ok(())

@@ -6,19 +6,21 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::network::Subnet;
-use crate::plan::{self, Settings, Shape, Step, Work};
+use crate::plan::{self, ClusterParams, SiteSettings, Step, StepAction};
 
 /// Formats a step as the commands that a user would type.
-pub fn shown(step: &Step, settings: &Settings) -> String {
+pub fn shown(step: &Step, settings: &SiteSettings) -> String {
     let text = match &step.work {
-        Work::Commands(text) => settings.fill(text),
-        Work::Copy { from, file, to } => format!("ssh {from} cat {file} | {}", plan::receiver(to).join(" ")),
+        StepAction::Commands(text) => settings.fill(text),
+        StepAction::Copy { from, file, to } => {
+            format!("ssh {from} cat {file} | {}", plan::receiver(to).join(" "))
+        }
     };
     let lines: String = text.lines().map(|line| format!("    {line}\n")).collect();
     format!("    # on {}\n{lines}", step.on.join(", "))
 }
 
-fn head(shape: Shape, settings: &Settings) -> String {
+fn head(shape: ClusterParams, settings: &SiteSettings) -> String {
     let machines: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
     let values: String =
         settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
@@ -53,22 +55,22 @@ on() {{
     )
 }
 
-fn script(shape: Shape) -> String {
-    let settings = Settings::of(shape, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
+fn script(shape: ClusterParams) -> String {
+    let settings = SiteSettings::of(shape, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
     // The password appears between single quotes in the machines' commands.
     let variable = |name: &str| format!("${{{}}}", if name == "PASSWORD" { "QUOTED_PASSWORD" } else { name });
-    let variables = Settings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
+    let variables = SiteSettings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
     let mut script = head(shape, &settings);
     for Step { title, on, work } in plan::steps(shape) {
         let on = on.join(" ");
         script += &format!("\necho {}\n", tool::output::for_shell(&format!("== {title}")));
         script += &match work {
-            Work::Commands(text) => {
+            StepAction::Commands(text) => {
                 // The local shell expands only the settings. Everything else is escaped for the remote shell.
                 let text = text.replace('\\', r"\\").replace('$', r"\$").replace('`', r"\`");
                 format!("on {on} <<END\n{}\nEND\n", variables.fill(&text))
             }
-            Work::Copy { from, file, to } => {
+            StepAction::Copy { from, file, to } => {
                 let receiver = plan::receiver(to).join(" ");
                 format!(
                     "for machine in {on}; do\n    $SSH {from} cat {file} | $SSH \"$machine\" {receiver}\ndone\n"
@@ -76,7 +78,7 @@ fn script(shape: Shape) -> String {
             }
         };
     }
-    let (port, user) = (plan::PAGE_PORT, plan::USER);
+    let (port, user) = (plan::WEB_UI_PORT, plan::USER);
     script
         + &format!(
             "\nprintf '%s\\n' \"Ready: http://$SITE/, and the page at https://$WEB1:{port}/ for {user} with $PASSWORD\""
@@ -84,7 +86,7 @@ fn script(shape: Shape) -> String {
 }
 
 /// Writes the script to `file`, or to standard output if `file` is `-`.
-pub fn print(shape: Shape, file: &Path) -> Result<()> {
+pub fn print(shape: ClusterParams, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         say!("{}", script(shape));
         return Ok(());
@@ -109,7 +111,7 @@ mod tests {
     fn password_reaches_the_machines_unchanged_and_bad_addresses_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
-        print(Shape { nodes: 2, token_ms: 2000 }, &file).unwrap();
+        print(ClusterParams { nodes: 2, token_ms: 2000 }, &file).unwrap();
         // Runs only the part of the command that prints the password.
         std::fs::write(&ssh, r#"[ "$2" != sh ] || sed -n 's/| plinth web passwd.*//p' | sh"#).unwrap();
         let run = |name: &str, value: &str| {
@@ -128,7 +130,7 @@ mod tests {
     fn the_script_gives_each_machine_what_the_demo_gives_it() {
         let dir = tempfile::tempdir().unwrap();
         for nodes in [2, plan::NODES_MAX] {
-            let shape = Shape { nodes, token_ms: 2000 };
+            let shape = ClusterParams { nodes, token_ms: 2000 };
             let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
             print(shape, &file).unwrap();
             std::fs::write(&ssh, r#"[ "$2" != sh ] || { echo "on $1"; cat; }"#).unwrap();
@@ -136,10 +138,10 @@ mod tests {
             sh.env_clear().env("PASSWORD", "secret").env("SSH", format!("/bin/sh {}", ssh.display()));
             let said = sh.arg(&file).output().unwrap();
             assert!(said.status.success(), "{said:?}");
-            let (settings, mut wanted) = (Settings::of(shape, Subnet::FIRST, "secret"), String::new());
+            let (settings, mut wanted) = (SiteSettings::of(shape, Subnet::FIRST, "secret"), String::new());
             for step in plan::steps(shape) {
                 wanted += &format!("== {}\n", step.title);
-                if let Work::Commands(text) = &step.work {
+                if let StepAction::Commands(text) = &step.work {
                     wanted.extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
                 }
             }

@@ -13,19 +13,19 @@ use axum::extract::{self, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use service::{How, PidFile};
+use service::{PidFile, StartOptions};
 
 /// The response header that names the node.
 pub const NODE_HEADER: &str = "x-node";
 /// The placeholder for the node's name in a page.
-const NODE_WORD: &str = "{node}";
+const NODE_PLACEHOLDER: &str = "{node}";
 /// The maximum file size, because files are read into memory.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of concurrent file reads. Further requests wait.
 const READERS_MAX: usize = 32;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct ServeOptions {
     /// the files; in those that end in .html, {node} becomes this machine's name
     folder: PathBuf,
     /// where it listens
@@ -59,7 +59,7 @@ impl Site {
         Ok(match path.extension().and_then(|end| end.to_str()) {
             Some("html") => (
                 "text/html; charset=utf-8",
-                String::from_utf8_lossy(&bytes).replace(NODE_WORD, &self.node).into(),
+                String::from_utf8_lossy(&bytes).replace(NODE_PLACEHOLDER, &self.node).into(),
             ),
             Some("txt") => ("text/plain; charset=utf-8", bytes),
             _ => ("application/octet-stream", bytes),
@@ -95,9 +95,13 @@ fn site(folder: &Path) -> Result<Site> {
 }
 
 /// Runs until a signal stops it.
-pub fn run(options: &Options, words: &[OsString]) -> Result<()> {
-    let how =
-        How { name: "plinth-www", arguments: words, foreground: options.pid_file.is_none(), debug: false };
+pub fn run(options: &ServeOptions, words: &[OsString]) -> Result<()> {
+    let how = StartOptions {
+        name: "plinth-www",
+        arguments: words,
+        foreground: options.pid_file.is_none(),
+        debug: false,
+    };
     service::run(how, |service| {
         let _pid_file = options.pid_file.as_deref().map(PidFile::take).transpose()?;
         let routes = Router::new().route("/", get(answer)).route("/{*name}", get(answer));

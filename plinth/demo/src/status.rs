@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::folder::Folder;
-use crate::machine::Door;
-use crate::overview::{Machine, Overview};
-use crate::{plan, verbs};
+use crate::directory::DemoDir;
+use crate::machine::MachineHandle;
+use crate::protocol::{MachineInfo, Overview};
+use crate::{commands, plan};
 
-const DEGRADED: i32 = 3;
-const ANSWER: Duration = Duration::from_secs(20);
-const AGAIN: Duration = Duration::from_millis(500);
+const EXIT_DEGRADED: i32 = 3;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize)]
-struct Status {
+struct DemoStatus {
     #[serde(flatten)]
     overview: Overview,
     /// The nodes that have the web site's address. There can be several during a partition.
@@ -24,12 +24,12 @@ struct Status {
     /// Each problem starts with its machine's name.
     problems: Vec<String>,
     #[serde(skip)]
-    seen: Vec<Seen>,
+    seen: Vec<MachineStatus>,
 }
 
 /// The status of one machine.
 #[derive(Debug, Default)]
-struct Seen {
+struct MachineStatus {
     mounted: Vec<String>,
     is_director: bool,
     problems: Vec<String>,
@@ -37,19 +37,19 @@ struct Seen {
 
 /// The relevant part of the output of `plinth status --json`.
 #[derive(Deserialize)]
-struct Node {
+struct NodeHealth {
     degraded: Vec<String>,
 }
 
-fn degraded(door: Door) -> Result<Vec<String>> {
-    let said = door.run(&["plinth", "status", "--json"], &[], ANSWER)?;
-    let node: Node =
+fn degraded(door: MachineHandle) -> Result<Vec<String>> {
+    let said = door.run(&["plinth", "status", "--json"], &[], STATUS_TIMEOUT)?;
+    let node: NodeHealth =
         serde_json::from_slice(&said.out).ok().with_context(|| said.err.trim_end().to_owned())?;
     Ok(node.degraded)
 }
 
-fn look(overview: &Overview, machine: &Machine) -> Seen {
-    let mut seen = Seen::default();
+fn look(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
+    let mut seen = MachineStatus::default();
     seen.problems.extend(machine.cut.then(|| "its cable is out".into()));
     let Some(door) = machine.door() else {
         seen.problems.push("it is off".into());
@@ -59,8 +59,11 @@ fn look(overview: &Overview, machine: &Machine) -> Seen {
     let shared = mounts.iter().filter(|mount| mount.kind == "fuse.gfs2");
     seen.mounted = shared.map(|mount| mount.at.display().to_string()).collect();
     seen.mounted.sort();
-    let addresses =
-        door.run(&["ip", "-brief", "address", "show", "to", &overview.address.to_string()], &[], ANSWER);
+    let addresses = door.run(
+        &["ip", "-brief", "address", "show", "to", &overview.address.to_string()],
+        &[],
+        STATUS_TIMEOUT,
+    );
     seen.is_director = addresses.is_ok_and(|said| !said.out.is_empty());
     if overview.ready && !overview.bare {
         let missing =
@@ -71,9 +74,9 @@ fn look(overview: &Overview, machine: &Machine) -> Seen {
     seen
 }
 
-fn gather(folder: &Folder) -> Result<Status> {
-    let overview = verbs::overview(folder)?;
-    let seen: Vec<Seen> = std::thread::scope(|scope| {
+fn gather(folder: &DemoDir) -> Result<DemoStatus> {
+    let overview = commands::overview(folder)?;
+    let seen: Vec<MachineStatus> = std::thread::scope(|scope| {
         let all: Vec<_> = overview.machines.iter().map(|one| scope.spawn(|| look(&overview, one))).collect();
         all.into_iter().map(|one| one.join().ok()).collect::<Option<_>>()
     })
@@ -88,22 +91,22 @@ fn gather(folder: &Folder) -> Result<Status> {
     } else if !overview.bare && directors.is_empty() {
         problems.push(format!("demo: no node has the address {}", overview.address));
     }
-    Ok(Status { overview, directors, problems, seen })
+    Ok(DemoStatus { overview, directors, problems, seen })
 }
 
 /// Prints the status. With `wait`, it also waits for a demo that is still starting.
-pub fn run(folder: &Folder, wait: Option<u32>, json: bool) -> Result<i32> {
+pub fn run(folder: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
     let until = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
     let status = loop {
         match gather(folder) {
             status if Instant::now() >= until => break status?,
             Ok(status) if status.problems.is_empty() => break status,
-            Err(e) if !verbs::is_no_demo(&e) => return Err(e),
-            _ => std::thread::sleep(AGAIN),
+            Err(e) if !commands::is_no_demo(&e) => return Err(e),
+            _ => std::thread::sleep(POLL_INTERVAL),
         }
     };
     say!("{}", if json { serde_json::to_string_pretty(&status)? } else { text(&status) });
-    Ok(if status.problems.is_empty() { 0 } else { DEGRADED })
+    Ok(if status.problems.is_empty() { 0 } else { EXIT_DEGRADED })
 }
 
 /// Lists the URLs to open, followed by an empty line.
@@ -120,7 +123,7 @@ pub fn places(overview: &Overview) -> String {
     format!("  web site   http://{}/\n{}\n", overview.address, page.unwrap_or_default())
 }
 
-fn text(status: &Status) -> String {
+fn text(status: &DemoStatus) -> String {
     let mut table = tool::Table::new(["MACHINE", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
     for (machine, seen) in status.overview.machines.iter().zip(&status.seen) {
         table.row([

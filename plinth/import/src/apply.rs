@@ -4,16 +4,16 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use crate::input;
-use crate::plan::File;
+use crate::plan::PlannedFile;
 
 /// Any of the files may contain passwords.
 const MODE: u32 = 0o600;
 /// The maximum number of backups of one file.
-const KEPT_MAX: usize = 100;
+const BACKUPS_MAX: usize = 100;
 
 /// Backs up all existing files before replacing any. After an interruption, each file is either old or new, and rerunning the
 /// command completes the import.
-pub fn apply(files: &mut [File]) -> Result<(), String> {
+pub fn apply(files: &mut [PlannedFile]) -> Result<(), String> {
     let mut locks = Vec::new();
     for file in files.iter() {
         let folder = file.path.parent().unwrap_or(Path::new("/"));
@@ -41,7 +41,7 @@ pub fn apply(files: &mut [File]) -> Result<(), String> {
 
 /// Saves a backup next to the file, under a name that no other version uses.
 fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
-    for number in 0..KEPT_MAX {
+    for number in 0..BACKUPS_MAX {
         let mut name = path.as_os_str().to_owned();
         name.push(if number == 0 { ".before-import".into() } else { format!(".before-import.{number}") });
         let name = PathBuf::from(name);
@@ -54,5 +54,5 @@ fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
             Err(e) => return Err(e),
         }
     }
-    Err(io::Error::other(format!("there are {KEPT_MAX} files *.before-import* of it; remove some")))
+    Err(io::Error::other(format!("there are {BACKUPS_MAX} files *.before-import* of it; remove some")))
 }

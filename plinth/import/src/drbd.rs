@@ -1,22 +1,23 @@
 //! Checks a DRBD setup. Plinth reads drbd.conf and 8.4 metadata unchanged, so the import only verifies that they are usable. It
 //! never writes to disks.
 
-use replicator_conf::options::{Section, idle};
+use replicator_conf::options::{OptionSection, idle};
 use replicator_conf::{
-    Configuration, Family, MetaDisk, Node, Reading, Resource, Volume, dump, dump_resource,
+    Configuration, LocalHost, MetaDisk, ParsedConfig, ResourceSection, TransportFamily, VolumeSection, dump,
+    dump_resource,
 };
 use replicator_ctl::{main_file, own_hosts, read_files, superblock_at};
-use replicator_ondisk::{DiskState, Flags, Place, Superblock, SuperblockError};
+use replicator_ondisk::{DiskState, MetadataLocation, Superblock, SuperblockError, SuperblockFlags};
 
-use crate::Machine;
-use crate::input::{Input, Kind};
-use crate::plan::Plan;
+use crate::HostInfo;
+use crate::input::{InputFile, InputKind};
+use crate::plan::ImportPlan;
 
 /// The magic number of DRBD 9 metadata, found in place of the 8.4 magic.
 const MAGIC_V09: u32 = 0x8374_026d;
-const NOBODY: Node<'_> = Node { name: "", has_address: &|_| false };
+const ANONYMOUS_NODE: LocalHost<'_> = LocalHost { name: "", has_address: &|_| false };
 /// Handlers that edit Pacemaker's CIB or call Heartbeat.
-const OTHER_CLUSTERS: [&str; 6] = [
+const FOREIGN_CLUSTER_HANDLERS: [&str; 6] = [
     "crm-fence-peer",
     "crm-unfence-peer",
     "drbd-peer-outdater",
@@ -25,13 +26,13 @@ const OTHER_CLUSTERS: [&str; 6] = [
     "rhcs_fence",
 ];
 
-pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
-    let given = inputs.iter().filter(|input| input.kind == Kind::Drbd);
+pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
+    let given = inputs.iter().filter(|input| input.kind == InputKind::Drbd);
     let given: Vec<String> = given.map(|input| input.path.to_string_lossy().into_owned()).collect();
     if given.is_empty() {
         return;
     }
-    let Reading { configuration, warnings } = match settle(&given, machine, plan) {
+    let ParsedConfig { configuration, warnings } = match settle(&given, machine, plan) {
         Ok(reading) => reading,
         Err(problems) => return problems.iter().for_each(|problem| plan.error(without_secret(problem))),
     };
@@ -76,7 +77,7 @@ fn without_secret(problem: &str) -> String {
 
 /// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in
 /// `given`.
-fn settle(given: &[String], machine: &Machine, plan: &mut Plan) -> Result<Reading, Vec<String>> {
+fn settle(given: &[String], machine: &HostInfo, plan: &mut ImportPlan) -> Result<ParsedConfig, Vec<String>> {
     let root = &machine.root;
     let main = main_file(root);
     let main_name: Vec<String> = main.iter().map(|path| path.to_string_lossy().into_owned()).collect();
@@ -85,13 +86,16 @@ fn settle(given: &[String], machine: &Machine, plan: &mut Plan) -> Result<Readin
         None => alone,
         Some(present) => {
             let (new, old) = (&alone.configuration, &present.configuration);
-            let is_there = |r: &Resource| {
+            let is_there = |r: &ResourceSection| {
                 old.resource(&r.name).is_some_and(|old| {
-                    plain(&dump_resource(old, &NOBODY)) == plain(&dump_resource(r, &NOBODY))
+                    plain(&dump_resource(old, &ANONYMOUS_NODE)) == plain(&dump_resource(r, &ANONYMOUS_NODE))
                 })
             };
             let common = |c: &Configuration| {
-                dump(&Configuration { file: String::new(), resources: Vec::new(), ..c.clone() }, &NOBODY)
+                dump(
+                    &Configuration { file: String::new(), resources: Vec::new(), ..c.clone() },
+                    &ANONYMOUS_NODE,
+                )
             };
             if new.resources.iter().all(is_there) && (new.common.is_none() || common(new) == common(old)) {
                 return Ok(present);
@@ -99,8 +103,8 @@ fn settle(given: &[String], machine: &Machine, plan: &mut Plan) -> Result<Readin
             if old.resources.is_empty() { alone } else { read_files(root, &[&main_name, given].concat())? }
         }
     };
-    let text = plain(&dump(&reading.configuration, &NOBODY));
-    let source = replicator_conf::Source { name: "the new drbd.conf".into(), text: text.clone() };
+    let text = plain(&dump(&reading.configuration, &ANONYMOUS_NODE));
+    let source = replicator_conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
     replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
         .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
     plan.changed(
@@ -115,12 +119,12 @@ fn plain(dumped: &str) -> String {
     dumped.lines().filter(|line| !line.starts_with('#')).flat_map(|line| [line, "\n"]).collect()
 }
 
-fn obstacle(resource: &Resource) -> Option<String> {
+fn obstacle(resource: &ResourceSection) -> Option<String> {
     let family = resource
         .hosts
         .iter()
         .map(|host| host.address.family)
-        .find(|f| matches!(f, Family::Sdp | Family::Ssocks));
+        .find(|f| matches!(f, TransportFamily::Sdp | TransportFamily::Ssocks));
     match resource.hosts.len() {
         _ if resource.is_stacked() => {
             Some("it is stacked on another one for a third node, and Plinth replicates between two".into())
@@ -131,16 +135,18 @@ fn obstacle(resource: &Resource) -> Option<String> {
     }
 }
 
-fn options(configuration: &Configuration, resource: &Resource, plan: &mut Plan) {
+fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut ImportPlan) {
     let name = &resource.name;
     let addresses: Vec<String> = resource.hosts.iter().map(|host| host.address.to_string()).collect();
     plan.carried(format!("resource {name}, between {}", addresses.join(" and ")));
-    let settings = [Section::Net, Section::Disk, Section::Options]
+    let settings = [OptionSection::Net, OptionSection::Disk, OptionSection::Options]
         .map(|section| configuration.settings(resource, section));
     let unused = settings.iter().flatten().filter(|setting| idle(setting.option).is_some());
     plan.idle(&format!("resource {name}: without effect"), unused.map(|setting| setting.option.name));
-    for handler in configuration.settings(resource, Section::Handlers) {
-        if let Some(program) = OTHER_CLUSTERS.iter().find(|program| handler.value.contains(**program)) {
+    for handler in configuration.settings(resource, OptionSection::Handlers) {
+        if let Some(program) =
+            FOREIGN_CLUSTER_HANDLERS.iter().find(|program| handler.value.contains(**program))
+        {
             plan.changed(format!(
                 "{}: {program} works with its own cluster manager only. Take the handler out when the nodes are a cluster of Plinth, which fences by itself",
                 handler.place
@@ -150,17 +156,17 @@ fn options(configuration: &Configuration, resource: &Resource, plan: &mut Plan) 
 }
 
 /// Whether `file`, in the format of /proc/drbd, lists the minor with a disk or a connection.
-fn is_listed(machine: &Machine, file: &str, minor: u32) -> bool {
+fn is_listed(machine: &HostInfo, file: &str, minor: u32) -> bool {
     let text = std::fs::read_to_string(machine.root.join(file)).unwrap_or_default();
     text.lines()
         .any(|line| line.trim_start().starts_with(&format!("{minor}: cs:")) && !line.contains("Unconfigured"))
 }
 
-fn metadata(resource: &str, volume: &Volume, machine: &Machine, plan: &mut Plan) {
+fn metadata(resource: &str, volume: &VolumeSection, machine: &HostInfo, plan: &mut ImportPlan) {
     let (disk, place) = match &volume.meta_disk {
-        MetaDisk::Internal => (&volume.disk, Place::Internal),
-        MetaDisk::Whole(disk) => (disk, Place::Flexible),
-        MetaDisk::Indexed(disk, index) => (disk, Place::Indexed(*index)),
+        MetaDisk::Internal => (&volume.disk, MetadataLocation::Internal),
+        MetaDisk::Whole(disk) => (disk, MetadataLocation::Flexible),
+        MetaDisk::Indexed(disk, index) => (disk, MetadataLocation::Indexed(*index)),
     };
     let (minor, what) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
     if is_listed(machine, "/run/plinth/proc/drbd", minor)
@@ -193,11 +199,11 @@ fn metadata(resource: &str, volume: &Volume, machine: &Machine, plan: &mut Plan)
     }
 }
 
-fn state(what: &str, superblock: &Superblock, plan: &mut Plan) {
+fn state(what: &str, superblock: &Superblock, plan: &mut ImportPlan) {
     let state = superblock.disk_state();
     plan.carried(format!("{what}: metadata v08, {state}, generation {:016X}", superblock.current));
     let has = |flag| superblock.flags.has(flag);
-    if superblock.is_attached || has(Flags::PRIMARY) || has(Flags::CRASHED_PRIMARY) {
+    if superblock.is_attached || has(SuperblockFlags::PRIMARY) || has(SuperblockFlags::CRASHED_PRIMARY) {
         plan.changed(format!(
             "{what} is unclean: it was not taken down in order. `drbdadm up` applies its activity log, and what was written last is copied again"
         ));

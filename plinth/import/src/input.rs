@@ -9,8 +9,8 @@ use regex_lite::Regex;
 use serde::Serialize;
 use tool::Terminal;
 
-use crate::Machine;
-use crate::plan::Plan;
+use crate::HostInfo;
+use crate::plan::ImportPlan;
 use crate::targets::TARGETS_CONF;
 
 const BYTES_MAX: u64 = 16 << 20;
@@ -19,11 +19,11 @@ const COROSYNC: [&str; 1] = ["/etc/corosync/corosync.conf"];
 const CIB: [&str; 2] = ["/var/lib/pacemaker/cib/cib.xml", "/var/lib/heartbeat/crm/cib.xml"];
 const HEARTBEAT: [&str; 2] = ["/etc/ha.d/ha.cf", "/etc/heartbeat/ha.cf"];
 /// If this file exists, a Plinth target has run on the host.
-const INSTANCE: &str = "/var/lib/plinth/instance-id";
+const INSTANCE_ID_FILE: &str = "/var/lib/plinth/instance-id";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum InputKind {
     Lio,
     TargetsConf,
     TgtDump,
@@ -38,47 +38,47 @@ pub enum Kind {
     Commands,
 }
 
-impl Kind {
+impl InputKind {
     pub fn about(self) -> &'static str {
         match self {
-            Kind::Lio => "LIO's configuration",
-            Kind::TargetsConf => "tgt's configuration",
-            Kind::TgtDump => "a dump of tgt-admin",
-            Kind::TgtShow => "what a tgtd has",
-            Kind::Drbd => "DRBD's configuration",
-            Kind::ClusterConf => "a cluster.conf",
-            Kind::HaCf => "heartbeat's cluster",
-            Kind::Haresources => "heartbeat's resources",
-            Kind::Authkeys => "heartbeat's keys",
-            Kind::Corosync => "corosync's cluster",
-            Kind::Cib => "pacemaker's CIB",
-            Kind::Commands => "commands of pcs",
+            InputKind::Lio => "LIO's configuration",
+            InputKind::TargetsConf => "tgt's configuration",
+            InputKind::TgtDump => "a dump of tgt-admin",
+            InputKind::TgtShow => "what a tgtd has",
+            InputKind::Drbd => "DRBD's configuration",
+            InputKind::ClusterConf => "a cluster.conf",
+            InputKind::HaCf => "heartbeat's cluster",
+            InputKind::Haresources => "heartbeat's resources",
+            InputKind::Authkeys => "heartbeat's keys",
+            InputKind::Corosync => "corosync's cluster",
+            InputKind::Cib => "pacemaker's CIB",
+            InputKind::Commands => "commands of pcs",
         }
     }
 
-    fn of(text: &str) -> Option<Kind> {
+    fn of(text: &str) -> Option<InputKind> {
         // The first matching pattern wins.
-        const MARKS: [(Kind, &str); 11] = [
-            (Kind::Lio, r#"\A\s*\{[\s\S]*"(storage_objects|fabric_modules|tpgs)""#),
-            (Kind::Cib, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?(cib|configuration)[\s>]"),
-            (Kind::ClusterConf, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?cluster[\s>]"),
-            (Kind::TgtShow, r"(?m)^Target \d+: \S"),
-            (Kind::Commands, r"(?m)^\s*pcs\s"),
-            (Kind::TargetsConf, r"(?mi)^\s*(<target\s|default-driver\s|include\s+[^;\n]*$)"),
-            (Kind::Corosync, r"(?m)^\s*(totem|nodelist)\s*\{"),
-            (Kind::Drbd, r#"(?m)^\s*((resource\s+\S+|global|common)\s*(#.*\s*)*\{|include\s+".*;)"#),
+        const MARKS: [(InputKind, &str); 11] = [
+            (InputKind::Lio, r#"\A\s*\{[\s\S]*"(storage_objects|fabric_modules|tpgs)""#),
+            (InputKind::Cib, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?(cib|configuration)[\s>]"),
+            (InputKind::ClusterConf, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?cluster[\s>]"),
+            (InputKind::TgtShow, r"(?m)^Target \d+: \S"),
+            (InputKind::Commands, r"(?m)^\s*pcs\s"),
+            (InputKind::TargetsConf, r"(?mi)^\s*(<target\s|default-driver\s|include\s+[^;\n]*$)"),
+            (InputKind::Corosync, r"(?m)^\s*(totem|nodelist)\s*\{"),
+            (InputKind::Drbd, r#"(?m)^\s*((resource\s+\S+|global|common)\s*(#.*\s*)*\{|include\s+".*;)"#),
             (
-                Kind::HaCf,
+                InputKind::HaCf,
                 r"(?mi)^\s*(keepalive|deadtime|auto_failback|[bmu]cast|udpport|autojoin|node)\s+[^:\s]+(\s|$)",
             ),
-            (Kind::Authkeys, r"(?m)^\s*auth\s+\d+\s*(#|$)"),
-            (Kind::Haresources, r"\A(\s*(#.*)?\n)*\s*[\w.-]+\s+(\\\n\s*)?[\w/][^\s=]*(\s|::|$)"),
+            (InputKind::Authkeys, r"(?m)^\s*auth\s+\d+\s*(#|$)"),
+            (InputKind::Haresources, r"\A(\s*(#.*)?\n)*\s*[\w.-]+\s+(\\\n\s*)?[\w/][^\s=]*(\s|::|$)"),
         ];
         static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
             MARKS.iter().map(|(_, mark)| Regex::new(mark).expect("the marks are constant")).collect()
         });
         let (kind, _) = MARKS[RULES.iter().position(|rule| rule.is_match(text))?];
-        Some(if kind == Kind::TargetsConf && is_dump(text) { Kind::TgtDump } else { kind })
+        Some(if kind == InputKind::TargetsConf && is_dump(text) { InputKind::TgtDump } else { kind })
     }
 }
 
@@ -88,7 +88,8 @@ fn is_crm_syntax(text: &str) -> bool {
         let mark = r"(?m)^[ \t]*(crm[ \t]+configure[ \t]+)?(primitive[ \t]+[\w.-]+[ \t]+\S|(property|rsc_defaults|op_defaults)[ \t]+\S*[=:\\]|node[ \t]+(\d+:[ \t]|\$id=))";
         Regex::new(mark).expect("the mark is constant")
     });
-    matches!(Kind::of(text), None | Some(Kind::HaCf | Kind::Haresources)) && STATEMENT.is_match(text)
+    matches!(InputKind::of(text), None | Some(InputKind::HaCf | InputKind::Haresources))
+        && STATEMENT.is_match(text)
 }
 
 /// Whether `text` contains only what a stock `tgt-admin --dump` writes.
@@ -109,17 +110,17 @@ fn is_dump(text: &str) -> bool {
     text.trim_start().starts_with("default-driver") && text.lines().map(str::trim).all(is_dumped)
 }
 
-pub struct Input {
+pub struct InputFile {
     pub path: PathBuf,
     /// The name to use in messages.
     pub name: String,
-    pub kind: Kind,
+    pub kind: InputKind,
     /// The content, with line endings normalized to LF. A cluster.conf is left unchanged.
     pub text: String,
 }
 
-impl Input {
-    pub fn of(path: &Path, bytes: &[u8]) -> Result<Input, String> {
+impl InputFile {
+    pub fn of(path: &Path, bytes: &[u8]) -> Result<InputFile, String> {
         let whole = decoded(bytes);
         let text = whole.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
         let name = path.display().to_string();
@@ -134,22 +135,23 @@ impl Input {
             ));
         }
         // Almost any sentence matches the haresources pattern, so require further evidence.
-        let is_plausible =
-            |kind: &Kind| *kind != Kind::Haresources || name.contains("haresources") || has_resource(&text);
-        let kind = Kind::of(&text).filter(is_plausible).ok_or_else(|| {
+        let is_plausible = |kind: &InputKind| {
+            *kind != InputKind::Haresources || name.contains("haresources") || has_resource(&text)
+        };
+        let kind = InputKind::of(&text).filter(is_plausible).ok_or_else(|| {
             format!("{name} is none of saveconfig.json, targets.conf, tgt's dump or show, drbd.conf, cluster.conf, ha.cf, haresources, authkeys, corosync.conf, a CIB or commands of pcs")
         })?;
-        Ok(Input {
+        Ok(InputFile {
             path: path.into(),
             name,
             kind,
-            text: if kind == Kind::ClusterConf { whole } else { text },
+            text: if kind == InputKind::ClusterConf { whole } else { text },
         })
     }
 
-    fn read(path: &Path) -> Result<Input, String> {
+    fn read(path: &Path) -> Result<InputFile, String> {
         let bytes = bytes(path).map_err(|e| format!("{}: {e}", path.display()))?;
-        Input::of(&std::path::absolute(path).unwrap_or_else(|_| path.into()), &bytes)
+        InputFile::of(&std::path::absolute(path).unwrap_or_else(|_| path.into()), &bytes)
     }
 
     /// Whether this input is the file at `path`, after resolving links.
@@ -197,7 +199,7 @@ pub fn decoded(bytes: &[u8]) -> String {
 }
 
 /// Returns the input of the given kind, and reports an error if there are several.
-pub fn one<'a>(inputs: &'a [Input], kind: Kind, plan: &mut Plan) -> Option<&'a Input> {
+pub fn one<'a>(inputs: &'a [InputFile], kind: InputKind, plan: &mut ImportPlan) -> Option<&'a InputFile> {
     let mut all = inputs.iter().filter(|input| input.kind == kind);
     let first = all.next()?;
     if let Some(second) = all.next() {
@@ -206,10 +208,10 @@ pub fn one<'a>(inputs: &'a [Input], kind: Kind, plan: &mut Plan) -> Option<&'a I
     Some(first)
 }
 
-pub fn named(paths: &[PathBuf], plan: &mut Plan) -> Vec<Input> {
-    let mut all: Vec<Input> = Vec::new();
+pub fn named(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
+    let mut all: Vec<InputFile> = Vec::new();
     for path in paths {
-        match Input::read(path) {
+        match InputFile::read(path) {
             Ok(_) if all.iter().any(|other| other.is_at(path)) => {}
             Ok(input) => all.push(input),
             Err(why) => plan.error(why),
@@ -219,28 +221,28 @@ pub fn named(paths: &[PathBuf], plan: &mut Plan) -> Vec<Input> {
 }
 
 /// Reads the inputs found at the usual paths.
-pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
+pub fn find(machine: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     let root = &machine.root;
     // Treat an inaccessible file as present, so that reading it reports an error.
     let first = |places: &[&str]| {
         places.iter().map(|place| root.join(place)).find(|path| path.try_exists().unwrap_or(true))
     };
-    let mut found: Vec<(PathBuf, Kind)> = Vec::new();
-    found.extend(first(&LIO).map(|path| (path, Kind::Lio)));
+    let mut found: Vec<(PathBuf, InputKind)> = Vec::new();
+    found.extend(first(&LIO).map(|path| (path, InputKind::Lio)));
     let running = running_tgtd(machine);
     match first(&[TARGETS_CONF]) {
-        Some(path) if running.is_none() && root.join(INSTANCE).exists() => plan.changed(format!(
+        Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.changed(format!(
             "{0} stays as it is: Plinth has served this machine's targets already. If initiators know them from tgt, say `plinth import {0}`",
             path.display()
         )),
-        path => found.extend(path.map(|path| (path, Kind::TargetsConf))),
+        path => found.extend(path.map(|path| (path, InputKind::TargetsConf))),
     }
-    found.extend(replicator_ctl::main_file(root).map(|path| (path, Kind::Drbd)));
-    let mut older: Vec<(PathBuf, Kind)> = Vec::new();
-    older.extend(first(&COROSYNC).map(|path| (path, Kind::Corosync)));
+    found.extend(replicator_ctl::main_file(root).map(|path| (path, InputKind::Drbd)));
+    let mut older: Vec<(PathBuf, InputKind)> = Vec::new();
+    older.extend(first(&COROSYNC).map(|path| (path, InputKind::Corosync)));
     if let Some(path) = first(&HEARTBEAT) {
-        let beside = [("haresources", Kind::Haresources), ("authkeys", Kind::Authkeys)];
-        older.push((path.clone(), Kind::HaCf));
+        let beside = [("haresources", InputKind::Haresources), ("authkeys", InputKind::Authkeys)];
+        older.push((path.clone(), InputKind::HaCf));
         older.extend(
             beside
                 .map(|(name, kind)| (path.with_file_name(name), kind))
@@ -248,20 +250,20 @@ pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
                 .filter(|(path, _)| path.exists()),
         );
     }
-    older.extend(first(&CIB).map(|path| (path, Kind::Cib)));
-    if let Some(path) = first(&[ha_ctl::conf_file::CONFIG]) {
+    older.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
+    if let Some(path) = first(&[ha_ctl::conf_file::CONFIG_PATH]) {
         let what = format!("{} is there, so these are not read unless they are named", path.display());
         plan.idle(&what, older.drain(..).map(|(path, _)| path.display().to_string()));
-        found.push((path, Kind::ClusterConf));
+        found.push((path, InputKind::ClusterConf));
     }
     let mut all = Vec::new();
     for (path, kind) in found.into_iter().chain(older) {
         match bytes(&path) {
             Ok(bytes) if bytes.trim_ascii().is_empty() => {}
             // The path determines the kind, even if the file contains only comments.
-            Ok(bytes) => all.push(match Input::of(&path, &bytes) {
-                Ok(input) => Input { kind, ..input },
-                Err(_) => Input { name: path.display().to_string(), path, kind, text: decoded(&bytes) },
+            Ok(bytes) => all.push(match InputFile::of(&path, &bytes) {
+                Ok(input) => InputFile { kind, ..input },
+                Err(_) => InputFile { name: path.display().to_string(), path, kind, text: decoded(&bytes) },
             }),
             Err(e) => plan.error(format!("{}: {e}", path.display())),
         }
@@ -271,7 +273,7 @@ pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
 }
 
 /// The state of a running stock tgtd, if one responds.
-fn running_tgtd(machine: &Machine) -> Option<Input> {
+fn running_tgtd(machine: &HostInfo) -> Option<InputFile> {
     let show = |more: &[&str]| {
         let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(more);
         let words: Vec<String> = words.map(|word| (*word).to_owned()).collect();
@@ -285,13 +287,13 @@ fn running_tgtd(machine: &Machine) -> Option<Input> {
     let targets =
         show(&["target"]).filter(|shown| !shown.is_empty() && show(&["system", "--json"]).is_none())?;
     let text = [show(&["system"])?, show(&["portal"])?, targets].concat();
-    Some(Input { path: PathBuf::new(), name: "the running tgtd".into(), kind: Kind::TgtShow, text })
+    Some(InputFile { path: PathBuf::new(), name: "the running tgtd".into(), kind: InputKind::TgtShow, text })
 }
 
 pub fn nothing_found(root: &Root) -> String {
     let places = [
         &LIO[..],
-        &[TARGETS_CONF, "/etc/drbd.conf", ha_ctl::conf_file::CONFIG],
+        &[TARGETS_CONF, "/etc/drbd.conf", ha_ctl::conf_file::CONFIG_PATH],
         &HEARTBEAT[..1],
         &COROSYNC,
         &CIB[..1],

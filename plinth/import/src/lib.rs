@@ -23,13 +23,13 @@ use std::path::PathBuf;
 
 use base::Root;
 use clap::Parser;
-use tool::{Stop, Terminal};
+use tool::{ExitError, Terminal};
 
-use crate::input::Input;
-use crate::plan::{Level, Plan};
+use crate::input::InputFile;
+use crate::plan::{ImportPlan, NoteLevel};
 
 /// The exit code if something could not be carried over.
-const INCOMPLETE: i32 = 3;
+const EXIT_INCOMPLETE: i32 = 3;
 
 /// Takes over the configuration of LIO, tgt, DRBD, RHCS, heartbeat or pacemaker
 ///
@@ -59,7 +59,7 @@ struct Arguments {
 }
 
 /// The properties of the host on which a plan depends.
-struct Machine {
+struct HostInfo {
     root: Root,
     variables: BTreeMap<String, String>,
     /// Whether agents and devices may be queried.
@@ -83,10 +83,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let (root, variables) = (t.root.clone(), t.variables.clone());
-    let machine = Machine { root, variables, is_real: true, trusts_dump: arguments.trust_dump };
-    let mut plan = Plan::default();
+    let machine = HostInfo { root, variables, is_real: true, trusts_dump: arguments.trust_dump };
+    let mut plan = ImportPlan::default();
     let inputs = match arguments.files.is_empty() {
         true => input::find(&machine, &mut plan),
         false => input::named(&arguments.files, &mut plan),
@@ -98,7 +98,7 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if !arguments.json {
         t.print(&report::text(&plan));
     }
-    let is_open = !plan.has(Level::Error) && !plan.files.is_empty() && !arguments.dry_run;
+    let is_open = !plan.has(NoteLevel::Error) && !plan.files.is_empty() && !arguments.dry_run;
     let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
     let writes = is_open
         && (arguments.yes || !arguments.json && t.answer("Write these files? [y/N] ").is_some_and(is_yes));
@@ -108,13 +108,13 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         false => t.print(&report::outcome(&plan)),
     }
     applied?;
-    if plan.has(Level::Error) || (is_open && !writes && !arguments.json) {
+    if plan.has(NoteLevel::Error) || (is_open && !writes && !arguments.json) {
         return Ok(1);
     }
-    Ok(if plan.has(Level::Lost) { INCOMPLETE } else { 0 })
+    Ok(if plan.has(NoteLevel::Lost) { EXIT_INCOMPLETE } else { 0 })
 }
 
-fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
+fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     plan.read = inputs.iter().map(|input| (input.name.clone(), input.kind)).collect();
     targets::plan(inputs, machine, plan);
     cluster::plan(inputs, machine, plan);
@@ -127,11 +127,12 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");
-    let machine = Machine { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
-    let inputs = texts.iter().filter_map(|bytes| Input::of("/nonexistent/given".as_ref(), bytes).ok());
-    let inputs: Vec<Input> =
-        inputs.filter(|input| !matches!(input.kind, input::Kind::TargetsConf | input::Kind::Drbd)).collect();
-    let mut plan = Plan::default();
+    let machine = HostInfo { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
+    let inputs = texts.iter().filter_map(|bytes| InputFile::of("/nonexistent/given".as_ref(), bytes).ok());
+    let inputs: Vec<InputFile> = inputs
+        .filter(|input| !matches!(input.kind, input::InputKind::TargetsConf | input::InputKind::Drbd))
+        .collect();
+    let mut plan = ImportPlan::default();
     make(&inputs, &machine, &mut plan);
     let said = report::text(&plan);
     (plan.files.into_iter().map(|file| (file.path, file.text)).collect(), said)

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::input::{self, Kind};
+use crate::input::{self, InputKind};
 
 /// The maximum number of notes reported per level.
 const NOTES_MAX: usize = 2000;
@@ -14,7 +14,7 @@ const NOTES_MAX: usize = 2000;
 /// The level of a note, in the order in which the levels are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Level {
+pub enum NoteLevel {
     Carried,
     Changed,
     Lost,
@@ -24,7 +24,7 @@ pub enum Level {
 }
 
 /// A file to create or replace.
-pub struct File {
+pub struct PlannedFile {
     pub path: PathBuf,
     pub text: String,
     /// The current content, if the file exists.
@@ -35,19 +35,19 @@ pub struct File {
 }
 
 #[derive(Default)]
-pub struct Plan {
-    pub read: Vec<(String, Kind)>,
+pub struct ImportPlan {
+    pub read: Vec<(String, InputKind)>,
     /// Each note is a single line, with secrets masked.
-    pub notes: Vec<(Level, String)>,
+    pub notes: Vec<(NoteLevel, String)>,
     /// The files, in the order in which they are written.
-    pub files: Vec<File>,
-    told: BTreeSet<(Level, String)>,
+    pub files: Vec<PlannedFile>,
+    told: BTreeSet<(NoteLevel, String)>,
     counts: [usize; 5],
     starts: Vec<&'static str>,
 }
 
-impl Plan {
-    pub fn note(&mut self, level: Level, text: &str) {
+impl ImportPlan {
+    pub fn note(&mut self, level: NoteLevel, text: &str) {
         let count = &mut self.counts[level as usize];
         let text = match *count {
             0..NOTES_MAX => base::text::shown(&tool::secret::hidden(text)).into_owned(),
@@ -60,19 +60,19 @@ impl Plan {
     }
 
     pub fn carried(&mut self, text: impl AsRef<str>) {
-        self.note(Level::Carried, text.as_ref());
+        self.note(NoteLevel::Carried, text.as_ref());
     }
 
     pub fn changed(&mut self, text: impl AsRef<str>) {
-        self.note(Level::Changed, text.as_ref());
+        self.note(NoteLevel::Changed, text.as_ref());
     }
 
     pub fn lost(&mut self, text: impl AsRef<str>) {
-        self.note(Level::Lost, text.as_ref());
+        self.note(NoteLevel::Lost, text.as_ref());
     }
 
     pub fn ask_of_admin(&mut self, text: impl AsRef<str>) {
-        self.note(Level::ToDo, text.as_ref());
+        self.note(NoteLevel::ToDo, text.as_ref());
     }
 
     /// Adds a to-do item for after all of the old services have been stopped.
@@ -81,7 +81,7 @@ impl Plan {
     }
 
     pub fn error(&mut self, text: impl AsRef<str>) {
-        self.note(Level::Error, text.as_ref());
+        self.note(NoteLevel::Error, text.as_ref());
     }
 
     /// Adds one note that lists all `names` that have no effect, unless there are none.
@@ -92,7 +92,7 @@ impl Plan {
         }
     }
 
-    pub fn has(&self, level: Level) -> bool {
+    pub fn has(&self, level: NoteLevel) -> bool {
         self.counts[level as usize] > 0
     }
 
@@ -112,14 +112,14 @@ impl Plan {
                 path.display()
             ));
         }
-        self.files.push(File { path, text, before, is_written: false, kept: None });
+        self.files.push(PlannedFile { path, text, before, is_written: false, kept: None });
     }
 
     /// Finalizes the plan. If it has an error, only the errors remain, because nothing else would take effect.
     pub fn conclude(&mut self) {
         std::mem::take(&mut self.starts).into_iter().for_each(|text| self.ask_of_admin(text));
-        if self.has(Level::Error) {
-            self.notes.retain(|(level, _)| *level == Level::Error);
+        if self.has(NoteLevel::Error) {
+            self.notes.retain(|(level, _)| *level == NoteLevel::Error);
             self.files.clear();
         }
     }

@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::input;
-use crate::plan::{File, Level, Plan};
+use crate::plan::{ImportPlan, NoteLevel, PlannedFile};
 
 /// The version of the JSON format.
 const VERSION: u32 = 1;
 /// The number of unchanged lines shown around a change.
 const CONTEXT: usize = 2;
 
-const TITLES: [(Level, &str); 5] = [
-    (Level::Carried, "Carried over"),
-    (Level::Changed, "Different here"),
-    (Level::Lost, "NOT carried over"),
-    (Level::ToDo, "Left for you to do, in this order"),
-    (Level::Error, "In the way"),
+const TITLES: [(NoteLevel, &str); 5] = [
+    (NoteLevel::Carried, "Carried over"),
+    (NoteLevel::Changed, "Different here"),
+    (NoteLevel::Lost, "NOT carried over"),
+    (NoteLevel::ToDo, "Left for you to do, in this order"),
+    (NoteLevel::Error, "In the way"),
 ];
 
-fn notes(plan: &Plan, level: Level) -> Vec<&str> {
+fn notes(plan: &ImportPlan, level: NoteLevel) -> Vec<&str> {
     plan.notes.iter().filter(|(own, _)| *own == level).map(|(_, text)| text.as_str()).collect()
 }
 
-pub fn text(plan: &Plan) -> String {
+pub fn text(plan: &ImportPlan) -> String {
     let mut out = String::new();
     for (name, kind) in &plan.read {
         out += &format!("Read {}: {}\n", base::text::shown(name), kind.about());
@@ -44,41 +44,41 @@ pub fn text(plan: &Plan) -> String {
     out + "\n"
 }
 
-pub fn outcome(plan: &Plan) -> String {
-    let line = |file: &File| match &file.kept {
+pub fn outcome(plan: &ImportPlan) -> String {
+    let line = |file: &PlannedFile| match &file.kept {
         Some(kept) => format!("Wrote {}; what it was is in {}.\n", file.path.display(), kept.display()),
         None => format!("Wrote {}.\n", file.path.display()),
     };
     match plan.files.iter().filter(|file| file.is_written).map(line).collect::<String>() {
         lines if !lines.is_empty() => lines,
-        _ if plan.files.is_empty() && !plan.has(Level::Error) => "No file has to change.\n".into(),
+        _ if plan.files.is_empty() && !plan.has(NoteLevel::Error) => "No file has to change.\n".into(),
         _ => "Nothing was written.\n".into(),
     }
 }
 
-pub fn json(plan: &Plan, failure: Option<&String>) -> Value {
-    let file = |file: &File| {
+pub fn json(plan: &ImportPlan, failure: Option<&String>) -> Value {
+    let file = |file: &PlannedFile| {
         json!({
             "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": tool::secret::hidden(&file.text),
             "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|kept| kept.to_string_lossy()),
         })
     };
-    let mut errors = notes(plan, Level::Error);
+    let mut errors = notes(plan, NoteLevel::Error);
     errors.extend(failure.map(String::as_str));
     json!({
         "version": VERSION,
         "read": plan.read.iter().map(|(name, kind)| json!({ "name": name, "kind": kind })).collect::<Value>(),
         "files": plan.files.iter().map(file).collect::<Value>(),
-        "carried": notes(plan, Level::Carried),
-        "changed": notes(plan, Level::Changed),
-        "lost": notes(plan, Level::Lost),
-        "to_do": notes(plan, Level::ToDo),
+        "carried": notes(plan, NoteLevel::Carried),
+        "changed": notes(plan, NoteLevel::Changed),
+        "lost": notes(plan, NoteLevel::Lost),
+        "to_do": notes(plan, NoteLevel::ToDo),
         "errors": errors,
     })
 }
 
 /// The removed and added lines, with some context.
-fn difference(file: &File) -> Vec<String> {
+fn difference(file: &PlannedFile) -> Vec<String> {
     let old = tool::secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
     let new = tool::secret::hidden(&file.text);
     let marked = marked(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());

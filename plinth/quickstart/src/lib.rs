@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use base::Root;
-use service::Ending;
-use target_daemon::tgtd::{self, Daemon};
+use service::ShutdownReceiver;
+use target_daemon::tgtd::{self, TargetDaemon};
 use tool::output::for_shell;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
@@ -29,7 +29,7 @@ pub const DIR: &str = "plinth-demo";
 
 /// The target's command-line options.
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct TargetOptions {
     /// size of a new disk, MiB; an existing disk keeps its size
     #[arg(long, value_name = "MIB", default_value_t = 1024)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 40))]
@@ -52,7 +52,7 @@ pub fn own_command() -> String {
 
 /// Runs the target until SIGINT or SIGTERM. The running program must have the commands `tgt-admin` and `tgtadm`. `full_program` is
 /// how the user runs the complete `plinth`, for the hint about the cluster demo.
-pub fn run(dir: &Path, &Options { size, port }: &Options, full_program: &str) -> Result<()> {
+pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_program: &str) -> Result<()> {
     service::logging::start(false);
     fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
@@ -63,8 +63,8 @@ pub fn run(dir: &Path, &Options { size, port }: &Options, full_program: &str) ->
     fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
         .with_context(|| conf.display().to_string())?;
     let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(port)?));
-    let ending = Ending::default();
-    let options = tgtd::Options {
+    let ending = ShutdownReceiver::default();
+    let options = tgtd::TgtdOptions {
         foreground: true,
         control_port: 0,
         threads: 0,
@@ -80,13 +80,13 @@ pub fn run(dir: &Path, &Options { size, port }: &Options, full_program: &str) ->
         home: None,
         services: std::sync::Arc::default(),
     };
-    let daemon = Daemon::start(options, ending.teller())?;
+    let daemon = TargetDaemon::start(options, ending.teller())?;
     ending.serve_signals(|| ())?;
     let admin = Command::new(std::env::current_exe().context("cannot find the program's own file")?)
         .args(["tgt-admin", "-e", "-c"])
         .arg(&conf)
         .env(base::root::ROOT_VARIABLE, &dir)
-        .env_remove(target_daemon::socket::PATH_VARIABLE)
+        .env_remove(target_daemon::mgmt_socket::PATH_VARIABLE)
         .status()
         .context("cannot run tgt-admin")?;
     if !admin.success() {

@@ -20,7 +20,7 @@ struct Arguments {
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     #[command(flatten)]
-    target: plinth_quickstart::Options,
+    target: plinth_quickstart::TargetOptions,
 }
 
 fn main() -> ExitCode {

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::{DEFAULT_TIMEOUT, until};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_plinth-quickstart");
@@ -17,8 +17,10 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
     let port = testkit::ports::reserve_port().to_string();
     for (round, size) in ["8", "16"].into_iter().enumerate() {
         let log = scratch.path().join(format!("log{round}"));
-        let mut demo =
-            Run::new(PROGRAM).args(["--size", size, "--port", &port, "--dir"]).arg(&dir).background(&log)?;
+        let mut demo = TestCommand::new(PROGRAM)
+            .args(["--size", size, "--port", &port, "--dir"])
+            .arg(&dir)
+            .background(&log)?;
         let portal = until(DEFAULT_TIMEOUT, "the demo's welcome text", || {
             let output = fs::read_to_string(&log)?;
             ensure!(demo.runs(), "the demo exited:\n{output}");
@@ -30,7 +32,7 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
                 .map(str::to_owned))
         })?;
         std::net::TcpStream::connect(&portal)?;
-        let show = Run::new(PROGRAM).args(["tgtadm", "--mode", "target", "--op", "show"]);
+        let show = TestCommand::new(PROGRAM).args(["tgtadm", "--mode", "target", "--op", "show"]);
         let targets = show.env("PLINTH_ROOT", &dir).success()?.stdout;
         assert!(targets.contains("Target 1: iqn.2026-01.com.example:disk1"), "{targets}");
         assert!(targets.contains("Size: 8 MB"), "an existing disk keeps its size:\n{targets}");
@@ -41,7 +43,7 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
         assert_eq!(usize::from(marker[0]), round);
         disk.write_all_at(&[1], 0)?;
 
-        Run::new("sh").args(["-c", &format!("kill -INT {}", demo.pid())]).success()?;
+        TestCommand::new("sh").args(["-c", &format!("kill -INT {}", demo.pid())]).success()?;
         assert!(demo.wait(DEFAULT_TIMEOUT)?.0.success());
     }
     Ok(())

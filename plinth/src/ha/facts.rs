@@ -7,19 +7,19 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 
 use base::Root;
-use ha_agents::Whereabouts;
-use ha_engine::witness::KEYS;
-use replicator_ctl::contents::{self, Contents};
+use ha_agents::AddressLocality;
+use ha_engine::witness::KEYS_DIR;
+use replicator_ctl::contents::{self, DeviceContents};
 use replicator_engine::api;
 use replicator_wire::DiskState;
 use serde::{Deserialize, Serialize};
 
-use super::files::{self, CLUSTER_CONF, DRBD_CONF, NEXT, TARGETS_CONF};
-use super::machine::run;
-use crate::node::status::{DeviceView, Status};
+use super::executor::run;
+use super::files::{self, CLUSTER_CONF, DRBD_CONF, PENDING_CLUSTER_CONF, TARGETS_CONF};
+use crate::node::status::{DaemonStatus, DeviceView};
 
 /// A disk counts as empty if this many bytes at each end are zero.
-pub const END_BYTES: u64 = 1 << 20;
+pub const EMPTY_CHECK_BYTES: u64 = 1 << 20;
 /// The number of disk bytes that one byte of the bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// The size of the metadata other than the bitmap, plus an allowance for rounding.
@@ -29,7 +29,7 @@ const METADATA_BYTES_MIN: u64 = 36 << 10;
 
 /// A request for facts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct About {
+pub struct FactsRequest {
     pub name: String,
     pub disk: Option<String>,
     pub quorum_disk: Option<String>,
@@ -42,7 +42,7 @@ pub struct About {
 
 /// The facts about one host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Facts {
+pub struct HostFacts {
     /// The host name.
     pub host: String,
     /// The resolved addresses of each requested name.
@@ -74,7 +74,7 @@ pub struct Facts {
     pub is_diskless: bool,
     /// The usable size of the replica.
     pub replica_bytes: u64,
-    pub disk: Disk,
+    pub disk: DiskFacts,
     /// The block device of the quorum disk, if the daemon provides that disk.
     pub quorum_disk_at: Option<String>,
     /// Whether the quorum disk contains anything other than the label from an earlier init.
@@ -83,7 +83,7 @@ pub struct Facts {
 
 /// The facts about a disk that is to be replicated.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Disk {
+pub struct DiskFacts {
     pub bytes: u64,
     pub has_metadata: bool,
     /// Whether the metadata marks the disk as a consistent copy.
@@ -96,7 +96,7 @@ pub struct Disk {
     pub end_is_used: bool,
 }
 
-impl Disk {
+impl DiskFacts {
     /// An upper bound on the capacity that remains after the metadata.
     pub fn room(&self) -> u64 {
         self.bytes.saturating_sub(self.bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES_MIN)
@@ -109,28 +109,30 @@ pub fn host() -> String {
 }
 
 /// Gathers the facts about this host.
-pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
-    let mut facts = Facts { host: host(), ..Facts::default() };
-    for path in [CLUSTER_CONF, NEXT, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)] {
+pub fn look(root: &Root, about: &FactsRequest) -> Result<HostFacts, String> {
+    let mut facts = HostFacts { host: host(), ..HostFacts::default() };
+    for path in
+        [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)]
+    {
         if let Some(bytes) = read(root, path)? {
             facts.files.insert(path.to_owned(), ha_conf::text(&bytes).map_err(|e| format!("{path}: {e}"))?);
         }
     }
-    let served = std::fs::read_dir(root.join(KEYS)).into_iter().flatten().flatten();
-    let served = served.map(|entry| format!("{KEYS}/{}", entry.file_name().to_string_lossy()));
+    let served = std::fs::read_dir(root.join(KEYS_DIR)).into_iter().flatten().flatten();
+    let served = served.map(|entry| format!("{KEYS_DIR}/{}", entry.file_name().to_string_lossy()));
     // A request without a disk is for a witness. A node reveals only its own key.
     let keys: Vec<String> =
-        if about.disk.is_some() { vec![ha_engine::KEY.to_owned()] } else { served.collect() };
+        if about.disk.is_some() { vec![ha_engine::KEY_PATH.to_owned()] } else { served.collect() };
     for path in keys {
         facts.keys.extend(
             read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, about.disk.is_some()))),
         );
     }
-    if let Ok(status) = tool::view::<Status>(root, "status") {
+    if let Ok(status) = tool::view::<DaemonStatus>(root, "status") {
         facts.engines = Some(status.engines.into_iter().filter(|e| e.running).map(|e| e.engine).collect());
         facts.pid = status.pid;
         facts.serves = status.witness.into_iter().flat_map(|w| w.clusters).map(|c| c.name).collect();
-        let all: Vec<api::Resource> = tool::view(root, api::VIEW).map_err(|e| e.to_string())?;
+        let all: Vec<api::ResourceStatus> = tool::view(root, api::VIEW).map_err(|e| e.to_string())?;
         let volume =
             all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
         facts.replica_bytes = volume.as_ref().map_or(0, |volume| volume.size_bytes);
@@ -164,19 +166,19 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
     Ok(facts)
 }
 
-fn network(facts: &mut Facts, about: &About) -> io::Result<()> {
+fn network(facts: &mut HostFacts, about: &FactsRequest) -> io::Result<()> {
     for &ip in &about.addresses {
-        match Whereabouts::of(ip)? {
-            Whereabouts::Own => facts.has_addresses.push(ip),
-            Whereabouts::Near => {}
-            Whereabouts::Far => facts.far_addresses.push(ip),
+        match AddressLocality::of(ip)? {
+            AddressLocality::Own => facts.has_addresses.push(ip),
+            AddressLocality::Near => {}
+            AddressLocality::Far => facts.far_addresses.push(ip),
         }
     }
     for name in &about.names {
         let all: Vec<IpAddr> =
             (name.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|at| at.ip()).collect();
         for &ip in &all {
-            facts.own_names.extend((Whereabouts::of(ip)? == Whereabouts::Own).then(|| name.clone()));
+            facts.own_names.extend((AddressLocality::of(ip)? == AddressLocality::Own).then(|| name.clone()));
         }
         facts.resolved.insert(name.clone(), all);
     }
@@ -201,9 +203,9 @@ fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
 }
 
 fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
-    let mut room = vec![0; END_BYTES as usize];
+    let mut room = vec![0; EMPTY_CHECK_BYTES as usize];
     while at < end {
-        let part = &mut room[..(end - at).min(END_BYTES) as usize];
+        let part = &mut room[..(end - at).min(EMPTY_CHECK_BYTES) as usize];
         file.read_exact_at(part, at)?;
         if part.iter().any(|byte| *byte != 0) {
             return Ok(false);
@@ -217,7 +219,7 @@ fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
 /// not enough, because their ends may be all zero.
 pub fn reach(begin: &[u8], bytes: u64) -> u64 {
     const SECTOR_BYTES: u64 = 512;
-    if let Contents::Known(_, used) = contents::look(begin) {
+    if let DeviceContents::Known(_, used) = contents::look(begin) {
         return used.unwrap_or(bytes);
     }
     // Parse only an MBR. A GPT has a backup at the end of the disk, which the check for zeroes detects.
@@ -232,7 +234,7 @@ pub fn reach(begin: &[u8], bytes: u64) -> u64 {
 }
 
 /// Examines a disk. `up` is its state if the replicator has attached it.
-fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
+fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
         return Err(io::Error::other("neither a block device nor a file"));
@@ -245,20 +247,20 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
     };
     let mut file = OpenOptions::new().read(true).custom_flags(alone).open(path)?;
     let bytes = file.seek(SeekFrom::End(0))?;
-    if bytes < 4 * END_BYTES {
+    if bytes < 4 * EMPTY_CHECK_BYTES {
         return Err(io::Error::other(format!("{bytes} bytes; 4 MiB are the least")));
     }
     let metadata = bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES);
-    let mut begin = vec![0; contents::LOOKED_AT_BYTES as usize];
+    let mut begin = vec![0; contents::PROBE_BYTES as usize];
     file.read_exact_at(&mut begin, 0)?;
     let end_is_used = reach(&begin, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
-    let begin_is_used = !is_zero(&file, 0, END_BYTES)?;
-    let has_data = end_is_used || begin_is_used || !is_zero(&file, bytes - END_BYTES, bytes)?;
+    let begin_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
+    let has_data = end_is_used || begin_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
     drop(file);
     let of_metadata = || run(root, &["drbdmeta", "-", "v08", path, "internal", "dstate"], "").ok();
     let state = up.map(|state| state.to_string()).or_else(of_metadata);
     let is_whole = state.as_ref().is_some_and(|state| !state.starts_with("Inconsistent"));
-    Ok(Disk { bytes, has_metadata: state.is_some(), is_whole, has_data, begin_is_used, end_is_used })
+    Ok(DiskFacts { bytes, has_metadata: state.is_some(), is_whole, has_data, begin_is_used, end_is_used })
 }
 
 fn attached(root: &Root, name: &str) -> Result<Option<String>, String> {
@@ -272,5 +274,6 @@ fn attached(root: &Root, name: &str) -> Result<Option<String>, String> {
 fn is_used(root: &Root, path: &str, label: &str) -> io::Result<bool> {
     let mut file = File::open(path)?;
     let bytes = file.seek(SeekFrom::End(0))?;
-    Ok(!is_zero(&file, 0, bytes.min(END_BYTES))? && run(root, &["mkqdisk", "-f", label, path], "").is_err())
+    Ok(!is_zero(&file, 0, bytes.min(EMPTY_CHECK_BYTES))?
+        && run(root, &["mkqdisk", "-f", label, path], "").is_err())
 }

@@ -6,17 +6,18 @@ use std::net::{IpAddr, SocketAddr};
 use ha_conf::draft::{Draft, Element};
 use sha2::{Digest, Sha256};
 
-use super::Wishes;
+use super::InitOptions;
 
-pub const CLUSTER_CONF: &str = ha_engine::CONFIGURATION;
+pub const CLUSTER_CONF: &str = ha_engine::CONF_PATH;
 pub const DRBD_CONF: &str = "/etc/drbd.conf";
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
 /// The path of a new cluster.conf until the cluster has adopted it.
-pub const NEXT: &str = "/etc/cluster/cluster.conf.next";
+pub const PENDING_CLUSTER_CONF: &str = "/etc/cluster/cluster.conf.next";
 /// The line in drbd.conf that includes the resource's file.
 pub const INCLUDE: &str = "include \"drbd.d/*.res\";\n";
 /// An empty targets.conf, which makes the daemon start the target engine at startup.
-pub const NO_TARGETS: &str = "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
+pub const EMPTY_TARGETS_CONF: &str =
+    "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
 /// The port of the resource with minor 0.
 pub const FIRST_PORT: u16 = 7789;
 const ISCSI_PORT: u16 = 3260;
@@ -32,7 +33,7 @@ pub fn fingerprint_or_key(key: Vec<u8>, whole: bool) -> Vec<u8> {
 
 /// The target's IQN. The default includes an address, which is unique wherever initiators could see two targets. This matters
 /// because the disk's identity derives from the IQN.
-pub fn iqn(wishes: &Wishes) -> String {
+pub fn iqn(wishes: &InitOptions) -> String {
     let first =
         wishes.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
     wishes.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", wishes.name))
@@ -53,7 +54,7 @@ pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
 }
 
 /// Generates a cluster.conf without services.
-pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
+pub fn cluster(wishes: &InitOptions, nodes: [&str; 2]) -> String {
     let (vote, device, unfence) = match (&wishes.witness, &wishes.quorum_disk) {
         (Some(host), _) => (
             format!("<quorumd witness=\"{host}\"/>"),
@@ -86,7 +87,7 @@ pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
 }
 
 /// Returns the next version of a cluster.conf, with the service added. `others` are the cluster nodes that do not have the disk.
-pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) -> Result<String, String> {
+pub fn with_service(text: &str, wishes: &InitOptions, minor: u16, others: &[&str]) -> Result<String, String> {
     let (name, iqn) = (wishes.name.as_str(), iqn(wishes));
     let element = |tag: &str, attributes: &[(&str, &str)]| {
         let given = attributes.iter().filter(|(_, value)| !value.is_empty());

@@ -4,9 +4,9 @@
 //!   inspect each host ─▶ plan: what is missing, or a reason to refuse ─▶ steps: files and plain commands, locally and over ssh
 //! ```
 
+mod executor;
 mod facts;
 mod files;
-mod machine;
 mod network;
 mod plan;
 #[cfg(test)]
@@ -17,10 +17,10 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use clap::{Args, Parser, Subcommand};
-use tool::{Stop, Terminal, arguments};
+use tool::{ExitError, Terminal, arguments};
 
-use machine::{Machine, Order};
-use plan::{Place, Step};
+use executor::{StepAction, StepHost};
+use plan::{HostRole, Step};
 
 /// Targets that survive their node.
 #[derive(Debug, Parser)]
@@ -34,14 +34,14 @@ struct Arguments {
 enum Command {
     /// makes a cluster of this machine and another one, a disk that both mirror, and a target for it that moves with its addresses.
     /// What is there already stays
-    Init(Box<Wishes>),
+    Init(Box<InitOptions>),
     /// does one step of an init for another machine
     #[command(hide = true)]
     Step,
 }
 
 #[derive(Clone, Debug, Args)]
-struct Wishes {
+struct InitOptions {
     /// the other machine, which root reaches by ssh
     #[arg(long, value_name = "HOST")]
     peer: String,
@@ -50,7 +50,7 @@ struct Wishes {
     disk: String,
     /// an address for initiators, which no machine has yet; may be given several times
     #[arg(long, value_name = "IP[/PREFIX]", required = true)]
-    address: Vec<Address>,
+    address: Vec<ServiceAddress>,
     /// a third machine, which root reaches by ssh, too: it says who goes on, and fences
     #[arg(long, value_name = "HOST", conflicts_with = "quorum_disk")]
     witness: Option<String>,
@@ -91,22 +91,22 @@ struct Wishes {
 
 /// An address of the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Address {
+struct ServiceAddress {
     ip: IpAddr,
     prefix: Option<u8>,
 }
 
-impl FromStr for Address {
+impl FromStr for ServiceAddress {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Address, &'static str> {
+    fn from_str(text: &str) -> Result<ServiceAddress, &'static str> {
         const RIGHT: &str = "10.0.0.5, 10.0.0.5/24 or fd00::5/64 would be right";
         let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
         let ip: IpAddr = ip.parse().map_err(|_| RIGHT)?;
         let prefix = prefix.map(str::parse::<u8>).transpose().map_err(|_| RIGHT)?;
         let fits = prefix.is_none_or(|bits| (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&bits));
         if fits && !ip.is_unspecified() && !ip.is_multicast() {
-            Ok(Address { ip, prefix })
+            Ok(ServiceAddress { ip, prefix })
         } else {
             Err(RIGHT)
         }
@@ -121,39 +121,40 @@ pub fn main(args: &[OsString]) -> i32 {
             t.end("plinth ha init", done.map(|()| 0))
         }
         Ok(Arguments { command: Command::Step }) => {
-            let done = machine::serve(t);
+            let done = executor::serve(t);
             t.end("plinth ha step", done.map(|()| 0))
         }
         Err(code) => code,
     })
 }
 
-fn init(wishes: &Wishes, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    plan::check(wishes).map_err(|why| Stop::new(2, why))?;
+fn init(wishes: &InitOptions, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    plan::check(wishes).map_err(|why| ExitError::new(2, why))?;
     let root = t.root.clone();
     let machine = |place| match place {
-        Place::Here => Machine::Here(&root),
-        Place::Peer => Machine::There { ssh: &wishes.ssh, host: &wishes.peer },
-        Place::Witness => {
-            Machine::There { ssh: &wishes.ssh, host: wishes.witness.as_deref().unwrap_or_default() }
+        HostRole::Here => StepHost::Here(&root),
+        HostRole::Peer => StepHost::There { ssh: &wishes.ssh, host: &wishes.peer },
+        HostRole::Witness => {
+            StepHost::There { ssh: &wishes.ssh, host: wishes.witness.as_deref().unwrap_or_default() }
         }
     };
     let look = |place, disk: Option<&String>, toward: Option<&String>, host: Option<&String>| {
         let names = [Some(&wishes.peer), wishes.witness.as_ref(), host].into_iter().flatten();
-        let about = facts::About {
+        let about = facts::FactsRequest {
             name: wishes.name.clone(),
             disk: disk.cloned(),
-            quorum_disk: wishes.quorum_disk.clone().filter(|_| place != Place::Witness),
+            quorum_disk: wishes.quorum_disk.clone().filter(|_| place != HostRole::Witness),
             toward: toward.cloned(),
-            names: names.filter(|_| place != Place::Witness).cloned().collect(),
+            names: names.filter(|_| place != HostRole::Witness).cloned().collect(),
             addresses: wishes.address.iter().map(|address| address.ip).collect(),
         };
         machine(place).look(about)
     };
     let host = facts::host();
-    let here = look(Place::Here, Some(&wishes.disk), Some(&wishes.peer), Some(&host))?;
-    let peer = look(Place::Peer, Some(wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)), None, Some(&host))?;
-    let witness = wishes.witness.as_ref().map(|_| look(Place::Witness, None, None, None)).transpose()?;
+    let here = look(HostRole::Here, Some(&wishes.disk), Some(&wishes.peer), Some(&host))?;
+    let peer =
+        look(HostRole::Peer, Some(wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)), None, Some(&host))?;
+    let witness = wishes.witness.as_ref().map(|_| look(HostRole::Witness, None, None, None)).transpose()?;
     let mut key = [0; plan::KEY_BYTES];
     getrandom::fill(&mut key).map_err(|e| format!("no random bytes for the key: {e}"))?;
     let plan = plan::plan(wishes, &here, &peer, witness.as_ref(), key)?;
@@ -169,7 +170,9 @@ fn init(wishes: &Wishes, t: &mut Terminal<'_>) -> Result<(), Stop> {
         }
         if !wishes.dry_run {
             let again = "what was done stays, and the same command goes on from there";
-            machine(*at).carry_out(Order::clone(order)).map_err(|why| format!("{name}: {why}\n{again}"))?;
+            machine(*at)
+                .carry_out(StepAction::clone(order))
+                .map_err(|why| format!("{name}: {why}\n{again}"))?;
         }
     }
     if wishes.json {

@@ -2,17 +2,17 @@
 
 use std::net::IpAddr;
 
-use super::Wishes;
-use super::facts::Facts;
+use super::InitOptions;
+use super::facts::HostFacts;
 
 /// This host's node name in a new cluster: its host name if both nodes resolve that to this host, otherwise its address.
-pub fn own_name(here: &Facts, peer: &Facts, address: IpAddr) -> String {
+pub fn own_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
     let is_found = peer.resolved.get(&here.host).is_some_and(|all| all.contains(&address));
     if is_found && here.own_names.contains(&here.host) { here.host.clone() } else { address.to_string() }
 }
 
 /// Checks that the names on the command line refer to the same three hosts on both nodes. `nodes` has each node's name and facts.
-pub fn check_names(wishes: &Wishes, nodes: [(&str, &Facts); 2]) -> Result<(), String> {
+pub fn check_names(wishes: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> Result<(), String> {
     let (peer, [(_, here), (_, there)]) = (&wishes.peer, nodes);
     if here.own_names.contains(peer) {
         return Err(format!("{peer} is this machine"));
@@ -37,7 +37,10 @@ pub fn check_names(wishes: &Wishes, nodes: [(&str, &Facts); 2]) -> Result<(), St
 }
 
 /// Checks that a new service can use its addresses. `witness` need not be in their subnet.
-pub fn check_addresses(nodes: [(&str, &Facts); 2], witness: Option<(&str, &Facts)>) -> Result<(), String> {
+pub fn check_addresses(
+    nodes: [(&str, &HostFacts); 2],
+    witness: Option<(&str, &HostFacts)>,
+) -> Result<(), String> {
     for (name, facts) in nodes.into_iter().chain(witness) {
         if let Some(ip) = facts.has_addresses.first() {
             return Err(format!(

@@ -10,13 +10,16 @@ use std::net::IpAddr;
 
 use ha_conf::ClusterConf;
 use ha_conf::rm::Resource;
-use ha_engine::KEY;
-use ha_engine::witness::KEYS;
+use ha_engine::KEY_PATH;
+use ha_engine::witness::KEYS_DIR;
 
-use super::facts::{Disk, END_BYTES, Facts};
-use super::files::{self, CLUSTER_CONF, DRBD_CONF, FIRST_PORT, INCLUDE, NEXT, NO_TARGETS, TARGETS_CONF};
-use super::machine::Order;
-use super::{Wishes, network};
+use super::executor::StepAction;
+use super::facts::{DiskFacts, EMPTY_CHECK_BYTES, HostFacts};
+use super::files::{
+    self, CLUSTER_CONF, DRBD_CONF, EMPTY_TARGETS_CONF, FIRST_PORT, INCLUDE, PENDING_CLUSTER_CONF,
+    TARGETS_CONF,
+};
+use super::{InitOptions, network};
 
 /// The length of a cluster key.
 pub const KEY_BYTES: usize = 32;
@@ -24,7 +27,7 @@ pub const KEY_BYTES: usize = 32;
 const MINORS: u16 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum HostRole {
     Here,
     Peer,
     Witness,
@@ -32,24 +35,24 @@ pub enum Place {
 
 #[derive(Clone, Debug)]
 pub struct Step {
-    pub at: Place,
-    pub order: Order,
+    pub at: HostRole,
+    pub order: StepAction,
 }
 
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct InitPlan {
     pub steps: Vec<Step>,
     pub iqn: String,
     /// Messages to print at the end.
     pub remarks: Vec<String>,
     /// Whether the target has access rules or accounts.
     is_guarded: bool,
-    /// The host names, indexed by [`Place`].
+    /// The host names, indexed by [`HostRole`].
     names: [String; 3],
 }
 
 /// Validates the options, so that they can be inserted into files and commands without escaping.
-pub fn check(wishes: &Wishes) -> Result<(), String> {
+pub fn check(wishes: &InitOptions) -> Result<(), String> {
     let is = |text: &str, more: &str| {
         !text.is_empty()
             && !text.starts_with('-')
@@ -98,12 +101,12 @@ pub fn check(wishes: &Wishes) -> Result<(), String> {
 
 /// Plans the remaining steps. `new_key` is used if the cluster has no key yet.
 pub fn plan(
-    wishes: &Wishes,
-    here: &Facts,
-    peer: &Facts,
-    witness: Option<&Facts>,
+    wishes: &InitOptions,
+    here: &HostFacts,
+    peer: &HostFacts,
+    witness: Option<&HostFacts>,
     new_key: [u8; KEY_BYTES],
-) -> Result<Plan, String> {
+) -> Result<InitPlan, String> {
     let ends = here
         .ends
         .filter(|(own, far)| own != far)
@@ -111,13 +114,17 @@ pub fn plan(
     let own = network::own_name(here, peer, ends.0);
     network::check_names(wishes, [(&own, here), (&wishes.peer, peer)])?;
     let names = [own, wishes.peer.clone(), wishes.witness.clone().unwrap_or_default()];
-    let mut plan =
-        Plan { iqn: files::iqn(wishes), names, is_guarded: !wishes.initiator.is_empty(), ..Plan::default() };
-    let nodes = [(Place::Here, here), (Place::Peer, peer)];
+    let mut plan = InitPlan {
+        iqn: files::iqn(wishes),
+        names,
+        is_guarded: !wishes.initiator.is_empty(),
+        ..InitPlan::default()
+    };
+    let nodes = [(HostRole::Here, here), (HostRole::Peer, peer)];
     let (text, conf) = plan.configuration(wishes, &nodes, ends)?;
-    let key = match (here.keys.get(KEY), peer.keys.get(KEY)) {
+    let key = match (here.keys.get(KEY_PATH), peer.keys.get(KEY_PATH)) {
         (Some(own), Some(other)) if own != other => {
-            return Err(format!("the machines have different keys in {KEY}"));
+            return Err(format!("the machines have different keys in {KEY_PATH}"));
         }
         (own, other) => own.or(other).cloned().unwrap_or_else(|| new_key.to_vec()),
     };
@@ -125,15 +132,15 @@ pub fn plan(
     if !nodes.iter().any(|(_, facts)| facts.files.contains_key(CLUSTER_CONF)) {
         plan.quorum_disk(wishes, here)?;
     }
-    for (at, _) in nodes.iter().filter(|(_, facts)| !facts.keys.contains_key(KEY)) {
-        plan.add(*at, Order::Key { path: KEY.into(), key: key.clone() });
+    for (at, _) in nodes.iter().filter(|(_, facts)| !facts.keys.contains_key(KEY_PATH)) {
+        plan.add(*at, StepAction::Key { path: KEY_PATH.into(), key: key.clone() });
     }
     if let Some(witness) = witness {
         plan.witness(witness, &conf.name, &key)?;
     }
     for (at, facts) in nodes {
         plan.write(at, facts, CLUSTER_CONF, &text, 0o600);
-        plan.write(at, facts, TARGETS_CONF, NO_TARGETS, 0o600);
+        plan.write(at, facts, TARGETS_CONF, EMPTY_TARGETS_CONF, 0o600);
     }
     nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
     plan.service(wishes, (&nodes, witness), (&text, &conf), minor, ends)?;
@@ -148,45 +155,50 @@ fn read(text: &str) -> Result<ClusterConf, String> {
 }
 
 /// Whether a host's disk already belongs to the resource.
-fn is_ours(name: &str, facts: &Facts) -> bool {
+fn is_ours(name: &str, facts: &HostFacts) -> bool {
     facts.files.contains_key(&files::resource_path(name)) && facts.disk.has_metadata
 }
 
-type Nodes<'a> = [(Place, &'a Facts); 2];
+type Nodes<'a> = [(HostRole, &'a HostFacts); 2];
 
-impl Plan {
-    pub fn name_of(&self, place: Place) -> &str {
+impl InitPlan {
+    pub fn name_of(&self, place: HostRole) -> &str {
         &self.names[place as usize]
     }
 
-    fn add(&mut self, at: Place, order: Order) {
+    fn add(&mut self, at: HostRole, order: StepAction) {
         self.steps.push(Step { at, order });
     }
 
-    fn run(&mut self, at: Place, line: &str) {
-        self.add(at, Order::run(line));
+    fn run(&mut self, at: HostRole, line: &str) {
+        self.add(at, StepAction::run(line));
     }
 
     /// Adds a step that writes a file, unless the file exists.
-    fn write(&mut self, at: Place, facts: &Facts, path: &str, text: &str, mode: u32) {
+    fn write(&mut self, at: HostRole, facts: &HostFacts, path: &str, text: &str, mode: u32) {
         if !facts.files.contains_key(path) {
-            self.add(at, Order::Write { path: path.into(), text: text.into(), mode });
+            self.add(at, StepAction::Write { path: path.into(), text: text.into(), mode });
         }
     }
 
     /// The node names that the two hosts have in `conf`.
-    fn pair<'c>(&self, conf: &'c ClusterConf, here: &Facts, ends: (IpAddr, IpAddr)) -> Option<[&'c str; 2]> {
+    fn pair<'c>(
+        &self,
+        conf: &'c ClusterConf,
+        here: &HostFacts,
+        ends: (IpAddr, IpAddr),
+    ) -> Option<[&'c str; 2]> {
         let node = |names: [Option<String>; 2]| {
             names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str())
         };
         let own = node([Some(here.host.clone()), Some(ends.0.to_string())])?;
-        Some([own, node([Some(self.name_of(Place::Peer).to_owned()), Some(ends.1.to_string())])?])
+        Some([own, node([Some(self.name_of(HostRole::Peer).to_owned()), Some(ends.1.to_string())])?])
     }
 
     /// Returns the newest existing cluster.conf, or generates an initial one.
     fn configuration(
         &mut self,
-        wishes: &Wishes,
+        wishes: &InitOptions,
         nodes: &Nodes<'_>,
         ends: (IpAddr, IpAddr),
     ) -> Result<(String, ClusterConf), String> {
@@ -199,7 +211,7 @@ impl Plan {
             return Err(format!("the machines are in two clusters, {} and {}", own.name, other.name));
         }
         let Some((text, conf)) = there.into_iter().max_by_key(|(_, conf)| conf.version) else {
-            let text = files::cluster(wishes, [self.name_of(Place::Here), self.name_of(Place::Peer)]);
+            let text = files::cluster(wishes, [self.name_of(HostRole::Here), self.name_of(HostRole::Peer)]);
             return read(&text).map(|conf| (text, conf));
         };
         if self.pair(&conf, nodes[0].1, ends).is_none() {
@@ -221,7 +233,12 @@ impl Plan {
     }
 
     /// Plans the preparation of both disks, and returns the resource's minor.
-    fn disks(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, ends: (IpAddr, IpAddr)) -> Result<u16, String> {
+    fn disks(
+        &mut self,
+        wishes: &InitOptions,
+        nodes: &Nodes<'_>,
+        ends: (IpAddr, IpAddr),
+    ) -> Result<u16, String> {
         let (name, path) = (&wishes.name, files::resource_path(&wishes.name));
         let paths = [&wishes.disk, wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)];
         let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
@@ -268,7 +285,7 @@ impl Plan {
                     self.name_of(at)
                 ));
             }
-            let keeps = at == Place::Here && wishes.keep_data;
+            let keeps = at == HostRole::Here && wishes.keep_data;
             if keeps && is_ours(name, nodes[1].1) {
                 return Err(format!(
                     "{} has the data of {name}, and they would overwrite {disk}: leave --keep-data out",
@@ -284,10 +301,10 @@ impl Plan {
     }
 
     /// Checks that each disk's data fits on the other disk.
-    fn sizes(&self, wishes: &Wishes, nodes: &Nodes<'_>, paths: [&String; 2]) -> Result<(), String> {
+    fn sizes(&self, wishes: &InitOptions, nodes: &Nodes<'_>, paths: [&String; 2]) -> Result<(), String> {
         for (new, old) in [(0, 1), (1, 0)] {
             let ((at, facts), other) = (nodes[new], nodes[old].1);
-            let is_kept = wishes.keep_data && at == Place::Peer;
+            let is_kept = wishes.keep_data && at == HostRole::Peer;
             if is_kept && facts.disk.bytes < other.disk.bytes || facts.disk.room() < other.replica_bytes {
                 return Err(format!(
                     "{} of {} has {} bytes, and the data need {}",
@@ -304,8 +321,8 @@ impl Plan {
     /// Checks that a disk can receive metadata, and plans to wipe it if necessary.
     fn clear(
         &mut self,
-        at: Place,
-        (path, disk): (&str, Disk),
+        at: HostRole,
+        (path, disk): (&str, DiskFacts),
         keeps: bool,
         overwrite: bool,
     ) -> Result<(), String> {
@@ -319,43 +336,43 @@ impl Plan {
             return Ok(());
         }
         if !overwrite {
-            let keep = if at == Place::Here { "--keep-data serves them, " } else { "" };
+            let keep = if at == HostRole::Here { "--keep-data serves them, " } else { "" };
             return Err(format!("{name}: {path} has data; {keep}--overwrite gives them up"));
         }
         if disk.has_metadata {
             self.run(at, &format!("drbdmeta --force - v08 {path} internal wipe-md"));
         }
-        self.run(at, &format!("dd if=/dev/zero of={path} bs={END_BYTES} count=1 conv=notrunc,fsync"));
+        self.run(at, &format!("dd if=/dev/zero of={path} bs={EMPTY_CHECK_BYTES} count=1 conv=notrunc,fsync"));
         Ok(())
     }
 
-    fn quorum_disk(&mut self, wishes: &Wishes, here: &Facts) -> Result<(), String> {
+    fn quorum_disk(&mut self, wishes: &InitOptions, here: &HostFacts) -> Result<(), String> {
         let Some(path) = &wishes.quorum_disk else { return Ok(()) };
         if here.quorum_disk_is_used && !wishes.overwrite {
             return Err(format!("{path} has data; --overwrite gives them up"));
         }
         let path = here.quorum_disk_at.as_ref().unwrap_or(path);
         let words = ["mkqdisk", "-c", path, "-l", &wishes.name].map(str::to_owned).to_vec();
-        self.add(Place::Here, Order::Run { words, input: "y\n".into() });
+        self.add(HostRole::Here, StepAction::Run { words, input: "y\n".into() });
         Ok(())
     }
 
-    fn witness(&mut self, facts: &Facts, cluster: &str, key: &[u8]) -> Result<(), String> {
-        let path = format!("{KEYS}/{cluster}");
+    fn witness(&mut self, facts: &HostFacts, cluster: &str, key: &[u8]) -> Result<(), String> {
+        let path = format!("{KEYS_DIR}/{cluster}");
         match facts.keys.get(&path) {
             Some(known) if *known == files::fingerprint_or_key(key.to_vec(), false) => {}
             Some(_) => {
-                let name = self.name_of(Place::Witness);
+                let name = self.name_of(HostRole::Witness);
                 return Err(format!(
                     "{name} serves another cluster called {cluster} ({path}): --name gives this one another name"
                 ));
             }
-            None => self.add(Place::Witness, Order::Key { path, key: key.to_vec() }),
+            None => self.add(HostRole::Witness, StepAction::Key { path, key: key.to_vec() }),
         }
         // The witness needs the target engine, because that engine records which nodes were fenced.
-        self.write(Place::Witness, facts, TARGETS_CONF, NO_TARGETS, 0o600);
+        self.write(HostRole::Witness, facts, TARGETS_CONF, EMPTY_TARGETS_CONF, 0o600);
         self.daemon(
-            Place::Witness,
+            HostRole::Witness,
             facts,
             &["witness", "target"],
             !facts.serves.iter().any(|name| name == cluster),
@@ -364,7 +381,7 @@ impl Plan {
     }
 
     /// Ensures that the daemon runs `engines`. `has_news` forces it to reload its files.
-    fn daemon(&mut self, at: Place, facts: &Facts, engines: &[&str], has_news: bool) {
+    fn daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], has_news: bool) {
         match &facts.engines {
             Some(running)
                 if !has_news && engines.iter().all(|engine| running.iter().any(|r| r == engine)) =>
@@ -375,20 +392,20 @@ impl Plan {
             None if facts.has_systemd => self.run(at, "systemctl enable --now plinthd"),
             None => self.run(at, "plinthd"),
         }
-        self.add(at, Order::Engines(engines.iter().map(|&engine| engine.to_owned()).collect()));
+        self.add(at, StepAction::Engines(engines.iter().map(|&engine| engine.to_owned()).collect()));
     }
 
     /// Plans the initial sync, and then the service.
     fn service(
         &mut self,
-        wishes: &Wishes,
-        (nodes, witness): (&Nodes<'_>, Option<&Facts>),
+        wishes: &InitOptions,
+        (nodes, witness): (&Nodes<'_>, Option<&HostFacts>),
         (text, conf): (&str, &ClusterConf),
         minor: u16,
         ends: (IpAddr, IpAddr),
     ) -> Result<(), String> {
         let name = &wishes.name;
-        let first = |all: Vec<ha_conf::Problem>| {
+        let first = |all: Vec<ha_conf::Diagnostic>| {
             format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default())
         };
         let rm = ha_conf::rm::read(text).map_err(first)?.rm;
@@ -398,7 +415,8 @@ impl Plan {
                 self.run(*at, &format!("drbdadm attach {name}"));
             }
             // A node that stayed in the cluster still records that the replica failed to start on the previous disk.
-            let is_member = |facts: &Facts| facts.engines.iter().flatten().any(|engine| engine == "cluster");
+            let is_member =
+                |facts: &HostFacts| facts.engines.iter().flatten().any(|engine| engine == "cluster");
             let clone = format!("{name}-disk-clone");
             let replaced = nodes.iter().filter(|(_, facts)| !is_ours(name, facts) && is_member(facts));
             for (at, _) in replaced.filter(|_| rm.named(&clone).is_some()) {
@@ -408,13 +426,13 @@ impl Plan {
         }
         network::check_addresses(
             nodes.map(|(at, facts)| (self.name_of(at), facts)),
-            witness.map(|facts| (self.name_of(Place::Witness), facts)),
+            witness.map(|facts| (self.name_of(HostRole::Witness), facts)),
         )?;
-        self.run(Place::Here, "cman_tool wait -q -t 120");
+        self.run(HostRole::Here, "cman_tool wait -q -t 120");
         for (at, _) in nodes.iter().filter(|(_, facts)| facts.replica.is_none()) {
             self.run(*at, &format!("drbdadm adjust {name}"));
         }
-        self.run(Place::Here, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
+        self.run(HostRole::Here, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
         if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_whole) {
             let peer = nodes[1].1;
             if is_ours(name, peer) && peer.disk.begin_is_used && !wishes.overwrite {
@@ -423,26 +441,29 @@ impl Plan {
                     wishes.peer
                 ));
             }
-            self.run(Place::Here, &format!("drbdadm primary --force {name}"));
+            self.run(HostRole::Here, &format!("drbdadm primary --force {name}"));
         }
-        self.run(Place::Here, &format!("drbdadm secondary {name}"));
+        self.run(HostRole::Here, &format!("drbdadm secondary {name}"));
         let pair = self.pair(conf, nodes[0].1, ends).unwrap_or_default();
         let others: Vec<&str> =
             conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
         let next = files::with_service(text, wishes, minor, &others)?;
         ha_conf::rm::read(&next).map_err(first)?;
-        self.add(Place::Here, Order::Write { path: NEXT.into(), text: next, mode: 0o600 });
-        self.run(Place::Here, &format!("ccs_tool update {NEXT}"));
-        self.run(Place::Here, &format!("rm {NEXT}"));
-        self.add(Place::Here, Order::Runs(name.clone()));
+        self.add(
+            HostRole::Here,
+            StepAction::Write { path: PENDING_CLUSTER_CONF.into(), text: next, mode: 0o600 },
+        );
+        self.run(HostRole::Here, &format!("ccs_tool update {PENDING_CLUSTER_CONF}"));
+        self.run(HostRole::Here, &format!("rm {PENDING_CLUSTER_CONF}"));
+        self.add(HostRole::Here, StepAction::Runs(name.clone()));
         Ok(())
     }
 
     /// Handles an existing service. It is left unchanged, so it must match the options.
     fn service_is_there(
         &mut self,
-        wishes: &Wishes,
-        here: &Facts,
+        wishes: &InitOptions,
+        here: &HostFacts,
         resources: &[Resource],
     ) -> Result<(), String> {
         let name = &wishes.name;
@@ -466,14 +487,14 @@ impl Plan {
         }
         self.is_guarded = !rules.is_empty() && !rules.contains("ALL")
             || words("incoming_username").chain(words("incoming_accounts")).next().is_some();
-        if here.files.contains_key(NEXT) {
-            self.run(Place::Here, &format!("rm {NEXT}"));
+        if here.files.contains_key(PENDING_CLUSTER_CONF) {
+            self.run(HostRole::Here, &format!("rm {PENDING_CLUSTER_CONF}"));
         }
-        self.add(Place::Here, Order::Runs(name.clone()));
+        self.add(HostRole::Here, StepAction::Runs(name.clone()));
         Ok(())
     }
 
-    fn remark(&mut self, wishes: &Wishes, conf: &ClusterConf) {
+    fn remark(&mut self, wishes: &InitOptions, conf: &ClusterConf) {
         let first = wishes.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
         let who = if self.is_guarded { "Those who are allowed log in" } else { "Everybody may log in" };
         self.remarks.push(format!(

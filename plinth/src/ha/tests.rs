@@ -1,11 +1,11 @@
 //! Tests of the `ha init` planner against simulated hosts.
 
-use super::facts::{Disk, Facts};
+use super::facts::{DiskFacts, HostFacts};
 use super::files::{CLUSTER_CONF, DRBD_CONF};
-use super::plan::{Plan, check, plan};
+use super::plan::{InitPlan, check, plan};
 use super::*;
 
-const EMPTY: Disk = Disk {
+const EMPTY: DiskFacts = DiskFacts {
     bytes: 1 << 30,
     has_metadata: false,
     is_whole: false,
@@ -13,11 +13,11 @@ const EMPTY: Disk = Disk {
     begin_is_used: false,
     end_is_used: false,
 };
-const USED: Disk = Disk { has_data: true, begin_is_used: true, ..EMPTY };
+const USED: DiskFacts = DiskFacts { has_data: true, begin_is_used: true, ..EMPTY };
 /// A disk that belongs to a replicated resource.
-const MIRRORED: Disk = Disk { has_metadata: true, is_whole: true, end_is_used: true, ..USED };
+const REPLICATED: DiskFacts = DiskFacts { has_metadata: true, is_whole: true, end_is_used: true, ..USED };
 
-fn wishes(more: &str) -> Wishes {
+fn wishes(more: &str) -> InitOptions {
     let line = format!("ha init --peer 10.0.0.2 --disk /dev/sdb --address 10.0.0.5/24 {more}");
     match Arguments::try_parse_from(line.split_whitespace()).unwrap().command {
         Command::Init(wishes) => *wishes,
@@ -26,16 +26,16 @@ fn wishes(more: &str) -> Wishes {
 }
 
 /// The local host, the peer and the witness.
-struct Machines([Facts; 3]);
+struct SimulatedHosts([HostFacts; 3]);
 
-impl Machines {
-    fn with(disks: [Disk; 2]) -> Machines {
+impl SimulatedHosts {
+    fn with(disks: [DiskFacts; 2]) -> SimulatedHosts {
         let ends = Some(("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()));
-        let [here, peer] = disks.map(|disk| Facts { disk, ends, ..Facts::default() });
-        Machines([here, peer, Facts::default()])
+        let [here, peer] = disks.map(|disk| HostFacts { disk, ends, ..HostFacts::default() });
+        SimulatedHosts([here, peer, HostFacts::default()])
     }
 
-    fn plan(&self, more: &str) -> Result<Plan, String> {
+    fn plan(&self, more: &str) -> Result<InitPlan, String> {
         let (wishes, [here, peer, witness]) = (wishes(more), &self.0);
         check(&wishes)?;
         plan(&wishes, here, peer, wishes.witness.as_ref().map(|_| witness), [7; 32])
@@ -51,20 +51,21 @@ impl Machines {
     fn take(&mut self, Step { at, order }: &Step) {
         let facts = &mut self.0[*at as usize];
         match order {
-            Order::Write { path, text, .. } => drop(facts.files.insert(path.clone(), text.clone())),
-            Order::Key { path, key } => {
+            StepAction::Write { path, text, .. } => drop(facts.files.insert(path.clone(), text.clone())),
+            StepAction::Key { path, key } => {
                 facts
                     .keys
-                    .insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != Place::Witness));
+                    .insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != HostRole::Witness));
             }
-            Order::Engines(engines) => {
+            StepAction::Engines(engines) => {
                 (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]);
             }
-            Order::Run { words, .. } => match words.join(" ").as_str() {
+            StepAction::Run { words, .. } => match words.join(" ").as_str() {
                 line if line.starts_with("dd ") => facts.disk = EMPTY,
                 line if line.ends_with("wipe-md") => facts.disk = USED,
                 "drbdadm -- --force create-md san" => {
-                    facts.disk = Disk { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk }
+                    facts.disk =
+                        DiskFacts { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk }
                 }
                 "drbdadm primary --force san" => facts.disk.is_whole = true,
                 line if line.starts_with("rm ") => drop(facts.files.remove(&words[1])),
@@ -76,12 +77,12 @@ impl Machines {
                 }
                 _ => {}
             },
-            Order::Runs(_) => {}
+            StepAction::Runs(_) => {}
         }
     }
 
-    fn after(disks: [Disk; 2], more: &str) -> Machines {
-        let mut machines = Machines::with(disks);
+    fn after(disks: [DiskFacts; 2], more: &str) -> SimulatedHosts {
+        let mut machines = SimulatedHosts::with(disks);
         machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
         machines
     }
@@ -93,7 +94,7 @@ fn what_is_written_is_in_order_with_any_third_vote() {
         [("--witness san1", "fence_plinth"), ("--quorum-disk /dev/sdc", "fence_scsi"), ("", "two_node")]
     {
         let machines =
-            Machines::after([EMPTY; 2], &format!("--address fd00::5 --initiator 10.0.0.0/24 {more}"));
+            SimulatedHosts::after([EMPTY; 2], &format!("--address fd00::5 --initiator 10.0.0.0/24 {more}"));
         let text = &machines.0[1].files[CLUSTER_CONF];
         let reading = ha_conf::rm::read(text).unwrap();
         assert!(text.contains(agent) && text.contains("10.0.0.5:3260 [fd00::5]:3260"), "{text}");
@@ -108,9 +109,9 @@ fn what_is_written_is_in_order_with_any_third_vote() {
 #[test]
 fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
     let more = "--witness san1 --keep-data --overwrite";
-    let whole = Machines::with([USED, MIRRORED]).plan(more).unwrap();
+    let whole = SimulatedHosts::with([USED, REPLICATED]).plan(more).unwrap();
     for cut in 0..=whole.steps.len() {
-        let mut machines = Machines::with([USED, MIRRORED]);
+        let mut machines = SimulatedHosts::with([USED, REPLICATED]);
         whole.steps[..cut].iter().for_each(|step| machines.take(step));
         let rest = machines.lines(more);
         let before: Vec<String> = whole.steps[..cut]
@@ -129,34 +130,34 @@ fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
         assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
         machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
         assert_eq!(machines.lines(more), [""; 0], "after {cut} steps");
-        assert!(!machines.0[0].files.contains_key(files::NEXT), "after {cut} steps");
+        assert!(!machines.0[0].files.contains_key(files::PENDING_CLUSTER_CONF), "after {cut} steps");
     }
 }
 
 #[test]
 fn data_are_given_up_only_by_a_word() {
-    let small = Disk { bytes: 1 << 20, ..EMPTY };
+    let small = DiskFacts { bytes: 1 << 20, ..EMPTY };
     for (disks, more, words) in [
         ([USED, EMPTY], "", "10.0.0.1: /dev/sdb has data"),
         ([EMPTY, USED], "--keep-data", "10.0.0.2: /dev/sdb has data"),
-        ([EMPTY, MIRRORED], "", "10.0.0.2: /dev/sdb has data"),
-        ([Disk { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "make it larger"),
+        ([EMPTY, REPLICATED], "", "10.0.0.2: /dev/sdb has data"),
+        ([DiskFacts { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "make it larger"),
         ([USED, small], "--keep-data", "the data need"),
     ] {
-        let why = Machines::with(disks).plan(more).unwrap_err();
+        let why = SimulatedHosts::with(disks).plan(more).unwrap_err();
         assert!(why.contains(words), "{more}: {why}");
     }
 }
 
 #[test]
 fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
-    let mut machines = Machines::after([EMPTY; 2], "");
-    machines.0[1].disk = MIRRORED;
-    machines.0[1].keys.insert(ha_engine::KEY.into(), vec![9; 32]);
-    machines.0[0] = Machines::with([USED; 2]).0[0].clone();
+    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
+    machines.0[1].disk = REPLICATED;
+    machines.0[1].keys.insert(ha_engine::KEY_PATH.into(), vec![9; 32]);
+    machines.0[0] = SimulatedHosts::with([USED; 2]).0[0].clone();
     assert!(machines.plan("--keep-data").unwrap_err().contains("leave --keep-data out"));
     let plan = machines.plan("--overwrite").unwrap();
-    assert!(plan.steps.iter().all(|step| step.at == Place::Here));
+    assert!(plan.steps.iter().all(|step| step.at == HostRole::Here));
     assert!(!machines.lines("--overwrite").iter().any(|line| line.contains("primary")));
     plan.steps.iter().for_each(|step| machines.take(step));
     assert_eq!(
@@ -167,7 +168,7 @@ fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
 
 #[test]
 fn a_disk_that_was_replaced_is_tried_again() {
-    let mut machines = Machines::after([EMPTY; 2], "");
+    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
     machines.0[1].disk = EMPTY;
     let lines = machines.lines("");
     let place = |end: &str| lines.iter().position(|line| line.starts_with("Peer") && line.ends_with(end));
@@ -177,7 +178,7 @@ fn a_disk_that_was_replaced_is_tried_again() {
 
 #[test]
 fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
-    let mut machines = Machines::after([EMPTY; 2], "");
+    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
     for facts in &mut machines.0[..2] {
         (facts.resources, facts.disk) = (facts.files["/etc/drbd.d/san.res"].clone(), EMPTY);
     }
@@ -194,9 +195,11 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
 
 #[test]
 fn a_second_init_says_who_may_log_in_as_it_is() {
-    let says =
-        |machines: &Machines, more| machines.plan(more).map(|plan| plan.remarks[0].contains("Everybody"));
-    let (open, guarded) = (Machines::after([EMPTY; 2], ""), Machines::after([EMPTY; 2], "--initiator iqn.a"));
+    let says = |machines: &SimulatedHosts, more| {
+        machines.plan(more).map(|plan| plan.remarks[0].contains("Everybody"))
+    };
+    let (open, guarded) =
+        (SimulatedHosts::after([EMPTY; 2], ""), SimulatedHosts::after([EMPTY; 2], "--initiator iqn.a"));
     assert_eq!(
         [says(&open, ""), says(&guarded, ""), says(&guarded, "--initiator iqn.a")],
         [true, false, false].map(Ok)
@@ -209,8 +212,8 @@ fn a_second_init_says_who_may_log_in_as_it_is() {
 #[test]
 fn names_and_addresses_have_to_fit_on_each_machine() {
     let ip = |text: &str| vec![text.parse::<IpAddr>().unwrap()];
-    let said = |at: usize, change: &dyn Fn(&mut Facts)| {
-        let mut machines = Machines::with([EMPTY; 2]);
+    let said = |at: usize, change: &dyn Fn(&mut HostFacts)| {
+        let mut machines = SimulatedHosts::with([EMPTY; 2]);
         change(&mut machines.0[at]);
         machines.plan("--witness san3").unwrap_err()
     };
@@ -233,18 +236,19 @@ fn names_and_addresses_have_to_fit_on_each_machine() {
     ] {
         assert!(why.contains(words), "{why}");
     }
-    let mut machines = Machines::with([EMPTY; 2]);
+    let mut machines = SimulatedHosts::with([EMPTY; 2]);
     (machines.0[0].host, machines.0[0].own_names) = ("san1".into(), ["san1".into()].into());
     for (found, name) in [(Vec::new(), "10.0.0.1"), (ip("10.0.0.9"), "10.0.0.1"), (ip("10.0.0.1"), "san1")] {
         machines.0[1].resolved = [("san1".into(), found)].into();
-        assert_eq!(machines.plan("").unwrap().name_of(Place::Here), name);
+        assert_eq!(machines.plan("").unwrap().name_of(HostRole::Here), name);
     }
 }
 
 #[test]
 fn a_machine_that_was_set_up_anew_needs_room_for_the_data() {
-    let mut machines = Machines::after([EMPTY; 2], "");
-    (machines.0[0].replica_bytes, machines.0[1]) = (EMPTY.room(), Machines::with([EMPTY; 2]).0[1].clone());
+    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
+    (machines.0[0].replica_bytes, machines.0[1]) =
+        (EMPTY.room(), SimulatedHosts::with([EMPTY; 2]).0[1].clone());
     assert!(machines.plan("").is_ok());
     machines.0[1].disk.bytes -= 1 << 20;
     assert!(machines.plan("").unwrap_err().contains("/dev/sdb of 10.0.0.2 has 1072693248 bytes"));
@@ -265,12 +269,12 @@ fn file_systems_and_partitions_reach_as_far_as_they_say() {
 
 #[test]
 fn what_cannot_be_is_refused_before_any_step() {
-    let fresh = Machines::with([EMPTY; 2]);
-    let mut own = Machines::with([EMPTY; 2]);
+    let fresh = SimulatedHosts::with([EMPTY; 2]);
+    let mut own = SimulatedHosts::with([EMPTY; 2]);
     own.0[1].has_addresses = vec!["10.0.0.5".parse().unwrap()];
-    let mut foreign = Machines::with([EMPTY; 2]);
+    let mut foreign = SimulatedHosts::with([EMPTY; 2]);
     foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
-    let made = Machines::after([EMPTY; 2], "");
+    let made = SimulatedHosts::after([EMPTY; 2], "");
     for (machines, more, words) in [
         (&fresh, "--name a/b", "--name"),
         (&fresh, "--witness 10.0.0.2", "third machine"),
@@ -289,13 +293,15 @@ fn what_cannot_be_is_refused_before_any_step() {
         assert!(why.contains(words), "{more}: {why}");
     }
     assert!(
-        ["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"].iter().all(|text| text.parse::<Address>().is_err())
+        ["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"]
+            .iter()
+            .all(|text| text.parse::<ServiceAddress>().is_err())
     );
 }
 
 #[test]
 fn diskless_replica_is_attached_even_after_an_interrupted_run() {
-    let mut machines = Machines::after([EMPTY; 2], "");
+    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
     machines.0[1].is_diskless = true;
     assert_eq!(machines.lines(""), ["Peer drbdadm attach san"]);
     machines.0[1].disk = EMPTY;
@@ -313,6 +319,7 @@ fn diskless_replica_is_attached_even_after_an_interrupted_run() {
 fn printed_files_contain_no_passwords() {
     let text = r#"<fencedevice passwd="SECRET"/><params incoming_password="a SECRET" incoming_accounts='u:SECRET'/>
         net { shared-secret "SECRET"; } <totem token="500"/>"#;
-    let shown = Order::Write { path: CLUSTER_CONF.into(), text: text.into(), mode: 0o600 }.text().unwrap();
+    let shown =
+        StepAction::Write { path: CLUSTER_CONF.into(), text: text.into(), mode: 0o600 }.text().unwrap();
     assert!(!shown.contains("SECRET") && shown.contains("token=\"500\""), "{shown}");
 }

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use initiator_engine::bench::{self, Load};
+use initiator_engine::bench::{self, BenchParams};
 use serde_json::json;
 use tool::Progress;
 use tool::size::Size;
 
-use super::place::Units;
+use super::endpoint::LunSessions;
 use super::url::Url;
-use crate::ask::print_json;
+use crate::commands::print_json;
 
 #[derive(Debug, Args)]
-pub struct Bench {
+pub struct BenchArgs {
     /// the unit
     url: Url,
     /// write instead of reading: THIS DESTROYS WHAT THE UNIT HOLDS
@@ -34,16 +34,17 @@ pub struct Bench {
     seconds: u64,
 }
 
-impl Bench {
+impl BenchArgs {
     /// Runs the benchmark and prints the results.
-    pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
+    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
         let block_bytes =
             u32::try_from(self.block.0).ok().filter(|b| *b > 0).context("--block: 1 to 4G would be right")?;
         ensure!(self.depth > 0 && self.seconds > 0, "--depth and --seconds begin at 1");
         let unit = units.open_unit(&self.url)?;
         let home = units.home().context("there is no session")?;
         let time = Duration::from_secs(self.seconds);
-        let load = Load { write: self.write, random: !self.sequential, block_bytes, depth: self.depth, time };
+        let load =
+            BenchParams { write: self.write, random: !self.sequential, block_bytes, depth: self.depth, time };
         let progress = Progress::bytes(None, json);
         let measured = bench::run(home, unit.device, load, |ios| progress.at(ios * u64::from(block_bytes)));
         progress.done();

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use state::Stored;
 
+use super::endpoint::OpenEndpoint;
 use super::identity::Identity;
-use super::place::Opened;
 use super::sha256::Sha256;
 
 /// The file's content.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct State {
+struct CheckpointState {
     from: String,
     to: String,
     size_bytes: u64,
@@ -28,7 +28,7 @@ struct State {
     to_mark: Option<String>,
 }
 
-impl Stored for State {
+impl Stored for CheckpointState {
     const VERSION: u32 = 3;
 
     /// Upgrades an older file. Version 1 stored a library's internal hash state, and version 2 had no marks.
@@ -57,8 +57,8 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     /// A checkpoint at `path` for a copy from `from` to `to`.
-    pub fn new(path: &Path, from: &Opened, to: &Opened) -> Checkpoint {
-        let end = |of: &Opened| (of.name.clone(), of.identity.clone());
+    pub fn new(path: &Path, from: &OpenEndpoint, to: &OpenEndpoint) -> Checkpoint {
+        let end = |of: &OpenEndpoint| (of.name.clone(), of.identity.clone());
         let size_bytes = from.device.geometry().size_bytes;
         Checkpoint { path: path.to_owned(), from: end(from), to: end(to), size_bytes }
     }
@@ -68,7 +68,9 @@ impl Checkpoint {
     pub fn load(&self, made: bool) -> Result<Option<(u64, Sha256)>> {
         let shown = self.path.display();
         let advice = "remove it to begin anew";
-        let Some(state) = state::read::<State>(&self.path).with_context(|| advice)? else { return Ok(None) };
+        let Some(state) = state::read::<CheckpointState>(&self.path).with_context(|| advice)? else {
+            return Ok(None);
+        };
         if (&state.from, &state.to, state.size_bytes) != (&self.from.0, &self.to.0, self.size_bytes) {
             bail!(
                 "{shown}: it is of another copy, of {} bytes from {} to {}; {advice}",
@@ -95,7 +97,7 @@ impl Checkpoint {
 
     /// Records that all data before `position` is on stable storage and included in `hash`.
     pub fn save(&self, position: u64, hash: &Sha256) -> Result<()> {
-        let state = State {
+        let state = CheckpointState {
             from: self.from.0.clone(),
             to: self.to.0.clone(),
             size_bytes: self.size_bytes,

@@ -7,18 +7,18 @@ use clap::Args;
 use serde_json::json;
 use tool::{Progress, size};
 
-use super::Flow;
+use super::IoOptions;
 use super::checkpoint::Checkpoint;
-use super::lane::{Lane, Piece, Reader, Writer, is_zero};
-use super::place::{Opened, Units};
+use super::endpoint::{LunSessions, OpenEndpoint};
+use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter, is_zero};
 use super::sha256::Sha256;
-use crate::ask::print_json;
+use crate::commands::print_json;
 
 /// The number of bytes between checkpoints.
 const CHECKPOINT_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Args)]
-pub struct Copy {
+pub struct CopyArgs {
     /// a unit's URL, a file or a block device
     from: String,
     /// the same; a file is made, or emptied
@@ -30,20 +30,20 @@ pub struct Copy {
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
-    flow: Flow,
+    flow: IoOptions,
 }
 
 /// The result of a copy.
 #[derive(Debug, Default)]
-struct Done {
+struct CopyResult {
     /// The number of bytes in holes and all-zero pieces.
     zero_bytes: u64,
     sha256: String,
 }
 
-impl Copy {
+impl CopyArgs {
     /// Runs the copy and prints its checksum.
-    pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
+    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
         let from = units.source(&self.from)?;
         let size = from.device.geometry().size_bytes;
         let (mut to, made) = units.destination(&self.to)?;
@@ -81,24 +81,24 @@ impl Copy {
 
     fn copy(
         &self,
-        from: &Opened,
-        to: &Opened,
+        from: &OpenEndpoint,
+        to: &OpenEndpoint,
         (start, end): (u64, u64),
         mut hash: Sha256,
         checkpoint: Option<&Checkpoint>,
         progress: &Progress,
-    ) -> Result<Done> {
-        let lane = Lane::new()?;
+    ) -> Result<CopyResult> {
+        let lane = IoPipeline::new()?;
         let reading = || format!("reading {}", from.name);
         let writing = || format!("writing {}", to.name);
-        let mut reader =
-            Reader::new(&lane, &from.device, (start, end), self.flow.depth()).with_context(reading)?;
-        let mut writer = Writer::new(&lane, &to.device, self.flow.depth()).with_context(writing)?;
+        let mut reader = PipelinedReader::new(&lane, &from.device, (start, end), self.flow.depth())
+            .with_context(reading)?;
+        let mut writer = PipelinedWriter::new(&lane, &to.device, self.flow.depth()).with_context(writing)?;
         let (mut at, mut saved, mut zero_bytes) = (start, start, 0);
         while let Some(piece) = reader.next().with_context(reading)? {
             let len = piece.len();
             let piece = take(&mut hash, piece);
-            let zeroes = matches!(piece, Piece::Hole(_));
+            let zeroes = matches!(piece, ContentChunk::Hole(_));
             zero_bytes += if zeroes { len } else { 0 };
             if !(zeroes && to.empty) {
                 writer.put(at, piece).with_context(writing)?;
@@ -114,10 +114,10 @@ impl Copy {
             }
         }
         writer.flush().with_context(writing)?;
-        Ok(Done { zero_bytes, sha256: hash.finish() })
+        Ok(CopyResult { zero_bytes, sha256: hash.finish() })
     }
 
-    fn read_back(&self, to: &Opened, size: u64, sha256: &str, json: bool) -> Result<()> {
+    fn read_back(&self, to: &OpenEndpoint, size: u64, sha256: &str, json: bool) -> Result<()> {
         let progress = Progress::bytes(Some(size), json);
         let found = checksum(to, size, self.flow, &progress)?;
         progress.done();
@@ -129,15 +129,15 @@ impl Copy {
 }
 
 /// Adds `piece` to the checksum and returns it. Data that is all zero is returned as a hole.
-fn take(hash: &mut Sha256, piece: Piece) -> Piece {
+fn take(hash: &mut Sha256, piece: ContentChunk) -> ContentChunk {
     match piece {
-        Piece::Data(buf) => {
+        ContentChunk::Data(buf) => {
             hash.update(&buf);
-            if is_zero(&buf) { Piece::Hole(buf.len() as u64) } else { Piece::Data(buf) }
+            if is_zero(&buf) { ContentChunk::Hole(buf.len() as u64) } else { ContentChunk::Data(buf) }
         }
-        Piece::Hole(len) => {
+        ContentChunk::Hole(len) => {
             take_zeroes(hash, len);
-            Piece::Hole(len)
+            ContentChunk::Hole(len)
         }
     }
 }
@@ -153,10 +153,11 @@ pub fn take_zeroes(hash: &mut Sha256, len: u64) {
 }
 
 /// The SHA-256 of the first `size` bytes.
-pub fn checksum(of: &Opened, size: u64, flow: Flow, progress: &Progress) -> Result<String> {
-    let lane = Lane::new()?;
+pub fn checksum(of: &OpenEndpoint, size: u64, flow: IoOptions, progress: &Progress) -> Result<String> {
+    let lane = IoPipeline::new()?;
     let reading = || format!("reading {}", of.name);
-    let mut reader = Reader::new(&lane, &of.device, (0, size), flow.depth()).with_context(reading)?;
+    let mut reader =
+        PipelinedReader::new(&lane, &of.device, (0, size), flow.depth()).with_context(reading)?;
     let (mut hash, mut at) = (Sha256::default(), 0);
     while let Some(piece) = reader.next().with_context(reading)? {
         at += piece.len();
@@ -186,28 +187,28 @@ mod tests {
         let mut hash = Sha256::default();
         hash.update(&data[..mib]);
         let interrupted = |position, hash: &Sha256| {
-            let mut units = Units::new(Default::default());
+            let mut units = LunSessions::new(Default::default());
             let (from, to) = (units.source(&from).unwrap(), units.destination(&to).unwrap().0);
             Checkpoint::new(&state, &from, &to).save(position, hash).unwrap();
         };
         interrupted(mib as u64, &hash);
-        let job = |verify| Copy {
+        let job = |verify| CopyArgs {
             from: from.clone(),
             to: to.clone(),
             state: Some(state.clone()),
             verify,
-            flow: Flow { depth: 4 },
+            flow: IoOptions { depth: 4 },
         };
-        job(false).run(&mut Units::new(Default::default()), true).unwrap();
+        job(false).run(&mut LunSessions::new(Default::default()), true).unwrap();
         let copied = std::fs::read(&to).unwrap();
         assert!(copied[..mib] == begun[..mib] && copied[mib..] == data[mib..]);
         assert!(!state.exists());
         // A complete copy passes verification. The copy with the marker pattern does not match its checksum.
-        job(true).run(&mut Units::new(Default::default()), true).unwrap();
+        job(true).run(&mut LunSessions::new(Default::default()), true).unwrap();
         assert!(std::fs::read(&to).unwrap() == data);
         interrupted(mib as u64, &hash);
         std::fs::write(&to, &begun).unwrap();
-        let wrong = job(true).run(&mut Units::new(Default::default()), true).unwrap_err().to_string();
+        let wrong = job(true).run(&mut LunSessions::new(Default::default()), true).unwrap_err().to_string();
         assert!(wrong.contains("after the copy") && state.exists(), "{wrong}");
     }
 
@@ -229,14 +230,14 @@ mod tests {
             ("soft", "both the source and the destination"),
         ] {
             let text = |name| place(name).to_str().unwrap().to_owned();
-            let copy = Copy {
+            let copy = CopyArgs {
                 from: text("image"),
                 to: text(to),
                 state: None,
                 verify: false,
-                flow: Flow { depth: 1 },
+                flow: IoOptions { depth: 1 },
             };
-            let refused = copy.run(&mut Units::new(Default::default()), true).unwrap_err();
+            let refused = copy.run(&mut LunSessions::new(Default::default()), true).unwrap_err();
             assert!(format!("{refused:#}").contains(why), "{refused:#}");
             assert!(std::fs::read(place(to)).unwrap() == data, "{to}");
         }
@@ -247,17 +248,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let place = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         let (from, to, state) = (place("from"), place("to"), place("state"));
-        let job = || Copy {
+        let job = || CopyArgs {
             from: from.clone(),
             to: to.clone(),
             state: Some(state.clone().into()),
             verify: true,
-            flow: Flow { depth: 1 },
+            flow: IoOptions { depth: 1 },
         };
         let interrupted = || {
             std::fs::write(&from, [1; 8192]).unwrap();
             std::fs::write(&to, [1; 8192]).unwrap();
-            let mut units = Units::new(Default::default());
+            let mut units = LunSessions::new(Default::default());
             let (from, to) = (units.source(&from).unwrap(), units.destination(&to).unwrap().0);
             let mut hash = Sha256::default();
             hash.update(&[1; 4096]);
@@ -267,14 +268,14 @@ mod tests {
             interrupted();
             std::fs::write(place("other"), [2; 8192]).unwrap();
             std::fs::rename(place("other"), replaced).unwrap();
-            let refused = job().run(&mut Units::new(Default::default()), true).unwrap_err().to_string();
+            let refused = job().run(&mut LunSessions::new(Default::default()), true).unwrap_err().to_string();
             assert!(refused.contains(&format!("{replaced} is not what it was")), "{refused}");
             assert_eq!(std::fs::read(replaced).unwrap(), [2; 8192]);
         }
         // A destination that was deleted is copied again from the start.
         interrupted();
         std::fs::remove_file(&to).unwrap();
-        job().run(&mut Units::new(Default::default()), true).unwrap();
+        job().run(&mut LunSessions::new(Default::default()), true).unwrap();
         assert_eq!(std::fs::read(&to).unwrap(), [1; 8192]);
     }
 }

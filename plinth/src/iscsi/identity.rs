@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 /// Whether it is a block device, its device number, and its inode number (0 for a block device).
-type Numbers = (bool, u64, u64);
+type FileNumbers = (bool, u64, u64);
 
 /// The identity of a file, block device or LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The numbers that all names of the file or device share. `None` for a LUN.
-    node: Option<Numbers>,
+    node: Option<FileNumbers>,
     /// The backing file of a loop device.
-    below: Option<Numbers>,
+    below: Option<FileNumbers>,
     /// A value that changes if the file or disk is replaced. `None` if a replacement cannot be detected.
     pub mark: Option<String>,
 }
@@ -58,7 +58,7 @@ impl Identity {
 
     /// Whether both refer to the same file or device, or one is a loop device backed by the other.
     pub fn is_same(&self, other: &Identity) -> bool {
-        let same = |a: Option<Numbers>, b: Option<Numbers>| a.is_some() && a == b;
+        let same = |a: Option<FileNumbers>, b: Option<FileNumbers>| a.is_some() && a == b;
         same(self.node, other.node) || same(self.below, other.node) || same(self.node, other.below)
     }
 }

@@ -3,9 +3,9 @@
 mod bench;
 mod checkpoint;
 mod copy;
+mod endpoint;
 mod identity;
-mod lane;
-mod place;
+mod pipeline;
 mod sha256;
 mod stream;
 mod url;
@@ -16,7 +16,7 @@ use std::ffi::OsString;
 use clap::{Parser, Subcommand};
 use clvm_backup::hex;
 
-use place::{Access, Units};
+use endpoint::{LoginOptions, LunSessions};
 
 /// Reads and writes units of iSCSI targets, by iscsi://[user[%password]@]host[:port]/iqn.../lun
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help text")]
@@ -26,7 +26,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    access: Access,
+    access: LoginOptions,
     /// print the outcome as JSON
     #[arg(long, global = true)]
     json: bool,
@@ -35,33 +35,33 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Reads a unit into a file or to the standard output
-    Read(stream::Read),
+    Read(stream::ReadArgs),
     /// Writes a file or the standard input to a unit
-    Write(stream::Write),
+    Write(stream::WriteArgs),
     /// Copies between units, files and block devices; holes and zeroes take no space and no time
-    Copy(copy::Copy),
+    Copy(copy::CopyArgs),
     /// Compares two of them, or one with a checksum
-    Verify(verify::Verify),
+    Verify(verify::VerifyArgs),
     /// Measures a unit
-    Bench(bench::Bench),
+    Bench(bench::BenchArgs),
 }
 
 /// How the commands work on a device.
 #[derive(Clone, Copy, Debug, clap::Args)]
-struct Flow {
+struct IoOptions {
     /// requests of 1 MiB in flight
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     depth: u16,
 }
 
-impl Flow {
+impl IoOptions {
     fn depth(self) -> usize {
         self.depth.into()
     }
 }
 
 /// The exit code that shells report for a program killed by SIGPIPE.
-const UNREAD: i32 = 128 + 13;
+const EXIT_SIGPIPE: i32 = 128 + 13;
 
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
@@ -70,7 +70,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Err(code) => return code,
     };
     service::logging::start_quietly();
-    let mut units = Units::new(access);
+    let mut units = LunSessions::new(access);
     let (name, result) = match command {
         Command::Read(read) => ("read", read.run(&mut units, json)),
         Command::Write(write) => ("write", write.run(&mut units, json)),
@@ -81,7 +81,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     match result {
         Ok(()) => 0,
         // The process that was reading the LUN's data has closed the pipe.
-        Err(_) if tool::output::is_unread() => UNREAD,
+        Err(_) if tool::output::is_unread() => EXIT_SIGPIPE,
         Err(e) => {
             eprintln!("plinth iscsi {name}: {e:#}");
             1

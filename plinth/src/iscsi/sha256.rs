@@ -7,7 +7,7 @@ use super::hex;
 
 const BLOCK: usize = 64;
 /// The initial hash value (FIPS 180-4, 5.3.3).
-const BEGIN: [u32; 8] =
+const INITIAL_HASH: [u32; 8] =
     [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
 
 /// The hash state for the data so far.
@@ -21,7 +21,7 @@ pub struct Sha256 {
 
 impl Default for Sha256 {
     fn default() -> Self {
-        Sha256 { words: BEGIN, len: 0, rest: [0; BLOCK] }
+        Sha256 { words: INITIAL_HASH, len: 0, rest: [0; BLOCK] }
     }
 }
 

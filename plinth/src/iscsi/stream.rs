@@ -10,17 +10,17 @@ use clap::Args;
 use reactor::FileDevice;
 use serde_json::json;
 use tool::Progress;
-use tool::output::Output;
+use tool::output::CheckedStdout;
 use tool::size::{self, Size};
 
-use super::Flow;
-use super::lane::{Lane, PIECE, Piece, Reader, Writer};
-use super::place::{Opened, Units, claim};
+use super::IoOptions;
+use super::endpoint::{LunSessions, OpenEndpoint, claim};
+use super::pipeline::{CHUNK_BYTES, ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter};
 use super::url::Url;
-use crate::ask::print_json;
+use crate::commands::print_json;
 
 #[derive(Debug, Args)]
-pub struct Read {
+pub struct ReadArgs {
     /// the unit
     url: Url,
     /// where to; without it, or with -, the standard output
@@ -32,11 +32,11 @@ pub struct Read {
     #[arg(long, value_name = "BYTES")]
     length: Option<Size>,
     #[command(flatten)]
-    flow: Flow,
+    flow: IoOptions,
 }
 
 #[derive(Debug, Args)]
-pub struct Write {
+pub struct WriteArgs {
     /// the unit
     url: Url,
     /// what to write; without it, or with -, the standard input
@@ -45,7 +45,7 @@ pub struct Write {
     #[arg(long, value_name = "BYTES", default_value = "0")]
     offset: Size,
     #[command(flatten)]
-    flow: Flow,
+    flow: IoOptions,
 }
 
 /// The destination of a stream. Holes stay sparse in a file.
@@ -55,7 +55,7 @@ enum Sink {
         /// Keeps other processes from using the file as a device.
         _claimed: FileDevice,
     },
-    Stream(Output),
+    Stream(CheckedStdout),
 }
 
 impl Sink {
@@ -65,7 +65,7 @@ impl Sink {
                 !io::stdout().is_terminal(),
                 "the bytes of a disk are not for a terminal; name a file, or - with a pipe"
             );
-            return Ok(Sink::Stream(Output));
+            return Ok(Sink::Stream(CheckedStdout));
         };
         // Require a regular file, because a pipe or device cannot have holes.
         let regular = path.metadata().map_or(true, |m| m.is_file());
@@ -76,14 +76,16 @@ impl Sink {
     }
 
     /// Writes bytes `from..to` of `piece`.
-    fn put(&mut self, piece: &Piece, from: u64, to: u64) -> io::Result<()> {
+    fn put(&mut self, piece: &ContentChunk, from: u64, to: u64) -> io::Result<()> {
         match (self, piece) {
-            (Sink::File { file, .. }, Piece::Data(buf)) => file.write_all(&buf[from as usize..to as usize]),
-            (Sink::Stream(out), Piece::Data(buf)) => out.write_all(&buf[from as usize..to as usize]),
-            (Sink::File { file, .. }, Piece::Hole(_)) => {
+            (Sink::File { file, .. }, ContentChunk::Data(buf)) => {
+                file.write_all(&buf[from as usize..to as usize])
+            }
+            (Sink::Stream(out), ContentChunk::Data(buf)) => out.write_all(&buf[from as usize..to as usize]),
+            (Sink::File { file, .. }, ContentChunk::Hole(_)) => {
                 file.seek(SeekFrom::Current((to - from) as i64)).map(drop)
             }
-            (Sink::Stream(out), Piece::Hole(_)) => {
+            (Sink::Stream(out), ContentChunk::Hole(_)) => {
                 io::copy(&mut io::repeat(0).take(to - from), out).map(drop)
             }
         }
@@ -98,9 +100,9 @@ impl Sink {
     }
 }
 
-impl Read {
+impl ReadArgs {
     /// Reads the requested range into the file or to standard output.
-    pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
+    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
         let from = units.open_unit(&self.url)?;
         let geometry = from.device.geometry();
         let (size, start) = (geometry.size_bytes, self.offset.0);
@@ -114,10 +116,10 @@ impl Read {
         let mut sink = Sink::open(self.file.as_ref())?;
         let is_stream = matches!(sink, Sink::Stream(_));
         let progress = Progress::bytes(Some(length), json);
-        let lane = Lane::new()?;
+        let lane = IoPipeline::new()?;
         let reading = || format!("reading {}", from.name);
-        let mut reader =
-            Reader::new(&lane, &from.device, (low, high), self.flow.depth()).with_context(reading)?;
+        let mut reader = PipelinedReader::new(&lane, &from.device, (low, high), self.flow.depth())
+            .with_context(reading)?;
         let mut at = low;
         while let Some(piece) = reader.next().with_context(reading)? {
             let (first, last) = (start.max(at) - at, end.min(at + piece.len()) - at);
@@ -139,9 +141,9 @@ impl Read {
     }
 }
 
-impl Write {
+impl WriteArgs {
     /// Writes the file or standard input to the LUN.
-    pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
+    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
         let (mut input, total): (Box<dyn io::Read>, _) =
             match self.file.as_ref().filter(|p| p.as_os_str() != "-") {
                 Some(path) => {
@@ -163,13 +165,13 @@ impl Write {
                 to.name
             );
         }
-        let lane = Lane::new()?;
+        let lane = IoPipeline::new()?;
         let writing = || format!("writing {}", to.name);
         let progress = Progress::bytes(total, json);
-        let mut writer = Writer::new(&lane, &to.device, self.flow.depth()).with_context(writing)?;
+        let mut writer = PipelinedWriter::new(&lane, &to.device, self.flow.depth()).with_context(writing)?;
         let mut at = start;
         loop {
-            let mut buf = Buf::zeroed(PIECE as usize);
+            let mut buf = Buf::zeroed(CHUNK_BYTES as usize);
             let len = fill(&mut input, &mut buf).context("reading what is to be written")?;
             ensure!(len as u64 <= size - at, "{} is full, and more bytes came", to.name);
             buf.truncate(len);
@@ -177,11 +179,11 @@ impl Write {
                 buf = with_rest_of_block(&lane, &to, &buf, at, block).with_context(writing)?;
             }
             if len > 0 {
-                writer.put(at, Piece::Data(buf)).with_context(writing)?;
+                writer.put(at, ContentChunk::Data(buf)).with_context(writing)?;
             }
             at += len as u64;
             progress.at(at - start);
-            if len < PIECE as usize {
+            if len < CHUNK_BYTES as usize {
                 break;
             }
         }
@@ -211,8 +213,8 @@ fn fill(input: &mut dyn io::Read, buf: &mut [u8]) -> io::Result<usize> {
 
 /// Pads `buf` to a whole block with the device's existing data, so that the bytes after the end of the stream are preserved.
 fn with_rest_of_block(
-    lane: &std::rc::Rc<Lane>,
-    to: &Opened,
+    lane: &std::rc::Rc<IoPipeline>,
+    to: &OpenEndpoint,
     buf: &[u8],
     at: u64,
     block: u64,
@@ -220,8 +222,8 @@ fn with_rest_of_block(
     let len = buf.len() as u64;
     let last = len - len % block;
     let mut whole = Buf::zeroed((last + block) as usize);
-    if let Some(Piece::Data(old)) =
-        Reader::new(lane, &to.device, (at + last, at + last + block), 1)?.next()?
+    if let Some(ContentChunk::Data(old)) =
+        PipelinedReader::new(lane, &to.device, (at + last, at + last + block), 1)?.next()?
     {
         whole[last as usize..].copy_from_slice(&old);
     }

@@ -7,14 +7,14 @@ use clap::Args;
 use serde_json::json;
 use tool::{Progress, size};
 
-use super::lane::{Lane, Piece, Reader, is_zero};
-use super::place::{Opened, Units};
+use super::endpoint::{LunSessions, OpenEndpoint};
+use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, is_zero};
 use super::sha256::Sha256;
-use super::{Flow, copy};
-use crate::ask::print_json;
+use super::{IoOptions, copy};
+use crate::commands::print_json;
 
 #[derive(Debug, Args)]
-pub struct Verify {
+pub struct VerifyArgs {
     /// a unit's URL, a file or a block device
     one: String,
     /// what it is compared with; where that is larger, its beginning is
@@ -24,12 +24,12 @@ pub struct Verify {
     #[arg(long, value_name = "DIGITS", conflicts_with = "other")]
     sha256: Option<String>,
     #[command(flatten)]
-    flow: Flow,
+    flow: IoOptions,
 }
 
-impl Verify {
+impl VerifyArgs {
     /// Runs the comparison and prints the checksum.
-    pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
+    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
         let one = units.source(&self.one)?;
         let size = one.device.geometry().size_bytes;
         let progress = Progress::bytes(Some(size), json);
@@ -60,9 +60,18 @@ impl Verify {
     }
 
     /// Compares both devices and returns their checksum. Fails if they differ.
-    fn compare(&self, one: &Opened, other: &Opened, size: u64, progress: &Progress) -> Result<String> {
-        let lane = Lane::new()?;
-        let mut sides = [Side::new(&lane, one, size, self.flow)?, Side::new(&lane, other, size, self.flow)?];
+    fn compare(
+        &self,
+        one: &OpenEndpoint,
+        other: &OpenEndpoint,
+        size: u64,
+        progress: &Progress,
+    ) -> Result<String> {
+        let lane = IoPipeline::new()?;
+        let mut sides = [
+            ComparedDevice::new(&lane, one, size, self.flow)?,
+            ComparedDevice::new(&lane, other, size, self.flow)?,
+        ];
         let (mut hash, mut at) = (Sha256::default(), 0);
         while at < size {
             let [a, b] = &mut sides;
@@ -84,26 +93,26 @@ impl Verify {
 }
 
 /// One of the two devices that are read in lockstep.
-struct Side<'a> {
-    reader: Reader,
+struct ComparedDevice<'a> {
+    reader: PipelinedReader,
     name: &'a str,
-    piece: Piece,
+    piece: ContentChunk,
     /// The number of bytes of `piece` that have been compared.
     used: u64,
 }
 
-impl<'a> Side<'a> {
-    fn new(lane: &Rc<Lane>, of: &'a Opened, size: u64, flow: Flow) -> Result<Self> {
-        let reader = Reader::new(lane, &of.device, (0, size), flow.depth());
+impl<'a> ComparedDevice<'a> {
+    fn new(lane: &Rc<IoPipeline>, of: &'a OpenEndpoint, size: u64, flow: IoOptions) -> Result<Self> {
+        let reader = PipelinedReader::new(lane, &of.device, (0, size), flow.depth());
         let reader = reader.with_context(|| format!("reading {}", of.name))?;
-        Ok(Side { reader, name: &of.name, piece: Piece::Hole(0), used: 0 })
+        Ok(ComparedDevice { reader, name: &of.name, piece: ContentChunk::Hole(0), used: 0 })
     }
 
     /// The number of bytes available in the current piece, or 0 at the end.
     fn ready(&mut self) -> Result<u64> {
         if self.used == self.piece.len() {
             let next = self.reader.next().with_context(|| format!("reading {}", self.name))?;
-            (self.piece, self.used) = (next.unwrap_or(Piece::Hole(0)), 0);
+            (self.piece, self.used) = (next.unwrap_or(ContentChunk::Hole(0)), 0);
         }
         Ok(self.piece.len() - self.used)
     }
@@ -113,8 +122,8 @@ impl<'a> Side<'a> {
         let from = self.used as usize;
         self.used += len;
         match &self.piece {
-            Piece::Data(buf) => buf.get(from..from + len as usize),
-            Piece::Hole(_) => None,
+            ContentChunk::Data(buf) => buf.get(from..from + len as usize),
+            ContentChunk::Hole(_) => None,
         }
     }
 }

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use base::{Root, lock};
 use block::{BlockDevice, Registry};
-use reactor::Home;
+use reactor::ReactorThread;
 
 /// The command-line settings for the subsystems.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
+pub struct NodeSettings {
     /// The witness's listen address. `None` means its default port on all addresses.
     pub witness: Option<SocketAddr>,
     /// The web UI's listen address. `None` disables the web UI.
@@ -25,13 +25,13 @@ pub struct Settings {
 }
 
 /// The shared context of the node daemon.
-pub struct Context {
+pub struct NodeContext {
     /// Replaces `/` in every configuration and state path.
     pub root: Root,
     /// The command-line settings.
-    pub settings: Settings,
+    pub settings: NodeSettings,
     /// The reactor that the initiator and the attached devices share.
-    pub home: Home,
+    pub home: ReactorThread,
     /// The device registry. Providers insert their devices, and users look them up by name.
     pub registry: Arc<Registry>,
     /// For each subsystem that should be running but is not, the reason.
@@ -40,13 +40,13 @@ pub struct Context {
     states: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
 
-impl Context {
+impl NodeContext {
     /// Creates the context and starts its reactor. Nothing else is running yet.
-    pub fn new(root: Root, settings: Settings) -> std::io::Result<Context> {
-        Ok(Context {
+    pub fn new(root: Root, settings: NodeSettings) -> std::io::Result<NodeContext> {
+        Ok(NodeContext {
             root,
             settings,
-            home: Home::start("node")?,
+            home: ReactorThread::start("node")?,
             registry: Arc::default(),
             stopped: Mutex::default(),
             states: Mutex::default(),

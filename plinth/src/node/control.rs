@@ -2,34 +2,34 @@
 
 use std::sync::Weak;
 
-use control::{Failure, Handler, Peer};
+use control::{ControlHandler, Failure, PeerCredentials};
 use serde_json::Value;
 
-use super::parts::Parts;
-use super::question::Question;
+use super::control_request::ControlRequest;
+use super::subsystems::Subsystems;
 
 /// Dispatches requests to the node's subsystems while they exist.
-pub struct Control(pub Weak<Parts>);
+pub struct ControlDispatcher(pub Weak<Subsystems>);
 
-impl Control {
+impl ControlDispatcher {
     /// Handles a request. `looks_on` marks a read-only client, which may neither change anything nor read data.
     pub fn answer(
         &self,
-        (peer, looks_on): (Peer, bool),
+        (peer, looks_on): (PeerCredentials, bool),
         op: &str,
         body: Value,
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         tracing::debug!("process {} of user {} asks {op}", peer.pid, peer.uid);
         let parts = self.0.upgrade().ok_or_else(|| Failure::new("stopping", "the node daemon is ending"))?;
-        parts.answer(&mut Question::new(op, body, progress).by(peer.pid, looks_on))
+        parts.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, looks_on))
     }
 }
 
-impl Handler for Control {
+impl ControlHandler for ControlDispatcher {
     fn handle(
         &self,
-        peer: Peer,
+        peer: PeerCredentials,
         op: &str,
         body: Value,
         progress: &mut dyn FnMut(Value),

@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use base::{Root, lock};
-use control::Server;
+use control::ControlServer;
 use service::PidFile;
 
-use super::context::Settings;
-use super::control::Control;
-use super::parts::Parts;
-use super::view;
+use super::context::NodeSettings;
+use super::control::ControlDispatcher;
+use super::read_only;
+use super::subsystems::Subsystems;
 
 /// The path of the PID file, relative to the root.
 const PID_FILE: &str = "/run/plinth/plinthd.pid";
 
 /// The options for starting a node.
 #[derive(Debug, Default)]
-pub struct Setup {
+pub struct DaemonOptions {
     /// Replaces `/` in every configuration and state path.
     pub root: Root,
     /// The engines to run. `None` selects those that have a configuration.
@@ -34,30 +34,30 @@ pub struct Setup {
     /// The group with read-only access. `None` selects the default group.
     pub view_group: Option<String>,
     /// The settings for the subsystems.
-    pub settings: Settings,
+    pub settings: NodeSettings,
 }
 
 /// A running daemon.
 pub struct Daemon {
     /// The daemon's subsystems.
-    pub parts: Arc<Parts>,
+    pub parts: Arc<Subsystems>,
     /// The control socket and the read-only socket.
-    servers: Vec<Server>,
+    servers: Vec<ControlServer>,
     pid_file: PidFile,
 }
 
 impl Daemon {
     /// Starts the daemon. `listener` is the control socket if a supervisor created it.
-    pub fn start(setup: Setup, listener: Option<UnixListener>) -> Result<Daemon> {
-        let Setup { root, engines, pid_file, metrics, view_group, settings } = setup;
+    pub fn start(setup: DaemonOptions, listener: Option<UnixListener>) -> Result<Daemon> {
+        let DaemonOptions { root, engines, pid_file, metrics, view_group, settings } = setup;
         let pid_file = PidFile::take(&pid_file.unwrap_or_else(|| root.join(PID_FILE)))?;
-        let parts = Parts::start(root.clone(), settings, engines)?;
-        let handler = Arc::new(Control(Arc::downgrade(&parts)));
+        let parts = Subsystems::start(root.clone(), settings, engines)?;
+        let handler = Arc::new(ControlDispatcher(Arc::downgrade(&parts)));
         let server = match listener {
-            Some(listener) => Server::adopt(listener, handler),
-            None => Server::bind(&root.join(control::SOCKET), handler),
+            Some(listener) => ControlServer::adopt(listener, handler),
+            None => ControlServer::bind(&root.join(control::SOCKET), handler),
         };
-        let view = view::serve(&root, view_group.as_deref(), Control(Arc::downgrade(&parts)))
+        let view = read_only::serve(&root, view_group.as_deref(), ControlDispatcher(Arc::downgrade(&parts)))
             .context("the socket of those who may look on")?;
         let servers = view.into_iter().chain([server.context("the control socket")?]).collect();
         if let Some(address) = metrics {

@@ -8,25 +8,25 @@ use std::time::Duration;
 use block::BlockDevice;
 use control::Failure;
 use gfs2_fs::api::{self, ClusterState, DeviceCheck};
-use gfs2_fs::{Mounts, Surroundings};
+use gfs2_fs::{MountHost, MountManager};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::cluster::{self, Seat};
-use super::context::{Context, names_of};
+use super::cluster::{self, MembershipStatus};
+use super::context::{NodeContext, names_of};
+use super::control_request::{ControlRequest, answer, done};
 use super::membership::Membership;
 use super::metrics::{counter, gauge};
-use super::part::Part;
-use super::question::{Question, answer, done};
-use super::status::{Problems, Status};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
 use super::{attachments, locks};
 
 /// The subsystem that serves GFS2 mounts.
 pub struct FileSystems;
 
-struct Around<'a>(&'a Arc<Context>);
+struct MountEnvironment<'a>(&'a Arc<NodeContext>);
 
-impl Surroundings for Around<'_> {
+impl MountHost for MountEnvironment<'_> {
     /// Resolves an attached device to its registry device, so that I/O bypasses the kernel.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)> {
         let (registry, real) = (&self.0.registry, std::fs::canonicalize(name).ok());
@@ -36,7 +36,7 @@ impl Surroundings for Around<'_> {
         Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
     }
 
-    fn locks(&self) -> Result<(Arc<ha_locks::Locks>, String), String> {
+    fn locks(&self) -> Result<(Arc<ha_locks::LockManager>, String), String> {
         let locks = locks::manager(self.0).map_err(|e| e.message)?;
         let life = self.0.state::<Membership>().for_session().ok().flatten();
         Ok((locks, life.ok_or("this node has just left its cluster")?.cluster))
@@ -44,10 +44,10 @@ impl Surroundings for Around<'_> {
 
     fn cluster(&self) -> ClusterState {
         let why = match cluster::seat(self.0) {
-            Seat::Out => return ClusterState::Outside,
-            Seat::NoQuorum(why) => why,
-            Seat::Waits => "this node has not been admitted to its cluster yet".into(),
-            Seat::In => match self.locks() {
+            MembershipStatus::Out => return ClusterState::Outside,
+            MembershipStatus::NoQuorum(why) => why,
+            MembershipStatus::Waits => "this node has not been admitted to its cluster yet".into(),
+            MembershipStatus::In => match self.locks() {
                 Ok((locks, cluster)) => return ClusterState::Member { locks, cluster },
                 Err(why) => why,
             },
@@ -74,56 +74,64 @@ impl Surroundings for Around<'_> {
     }
 }
 
-fn line(mount: &api::Mount) -> String {
+fn line(mount: &api::MountStatus) -> String {
     let jid = mount.jid.map(|jid| format!(", journal {jid}")).unwrap_or_default();
     format!("{} at {}, {}{jid}", mount.options.device, mount.options.path, mount.state)
 }
 
-impl Part for FileSystems {
+impl Subsystem for FileSystems {
     fn name(&self) -> &'static str {
         "gfs2"
     }
 
-    fn start(&self, _: &Arc<Context>) -> anyhow::Result<()> {
+    fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        !context.state::<Mounts>().list().is_empty()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        !context.state::<MountManager>().list().is_empty()
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[api::MOUNT, api::LIST, api::ORDER, api::CLAIM]
+        &[api::MOUNT, api::LIST, api::ADMINISTER, api::CLAIM]
     }
 
     fn views(&self) -> &'static [&'static str] {
         &[api::LIST]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        let (mounts, refused) = (context.state::<Mounts>(), |why: String| Failure::new("gfs2", why));
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
+        let (mounts, refused) = (context.state::<MountManager>(), |why: String| Failure::new("gfs2", why));
         match question.op {
             api::MOUNT => {
                 let wish = question.body()?;
-                mounts.mount(&Around(context), wish, &mut |step| question.tell(step)).map_err(refused)?;
+                mounts
+                    .mount(&MountEnvironment(context), wish, &mut |step| question.tell(step))
+                    .map_err(refused)?;
                 Ok(done())
             }
             api::CLAIM => {
                 let api::ClaimRequest { device } = question.body()?;
                 answer(
                     mounts
-                        .claim(&Around(context), &device, &mut |step| question.tell(step))
+                        .claim(&MountEnvironment(context), &device, &mut |step| question.tell(step))
                         .map_err(refused)?,
                 )
             }
             api::LIST => answer(mounts.list()),
-            api::ORDER => mounts.order(question.body()?, &mut |bytes| question.tell(bytes)).map_err(refused),
+            api::ADMINISTER => {
+                mounts.order(question.body()?, &mut |bytes| question.tell(bytes)).map_err(refused)
+            }
             _ => Err(question.unknown()),
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        let mounts = context.state::<Mounts>();
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        let mounts = context.state::<MountManager>();
         let list = mounts.list();
         let mut failures = mounts.failures(&context.root, &list);
         failures.retain(|failure| !problems.lost.contains(failure));
@@ -141,8 +149,8 @@ impl Part for FileSystems {
         "plinth_gfs2"
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        type Of = fn(&api::Mount) -> u64;
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        type Of = fn(&api::MountStatus) -> u64;
         let gauges: [(&str, &str, Of); 7] = [
             ("withdrawn", "Whether the mount is withdrawn", |m| m.why.is_some().into()),
             ("frozen", "Whether this node has frozen it", |m| (m.state == "frozen").into()),
@@ -165,7 +173,7 @@ impl Part for FileSystems {
             ("lock_moves", "Glocks that were given up", |m| m.counts.lock_moves),
             ("replays", "Journals that were replayed", |m| m.counts.replays),
         ];
-        let mounts = context.state::<Mounts>().list();
+        let mounts = context.state::<MountManager>().list();
         let rows =
             |of: Of| mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], of(mount)));
         for (name, help, of) in gauges.into_iter().filter(|_| !mounts.is_empty()) {
@@ -179,7 +187,7 @@ impl Part for FileSystems {
         "the file systems".into()
     }
 
-    fn stop(&self, context: &Context, limit: Duration) {
-        context.state::<Mounts>().close(limit);
+    fn stop(&self, context: &NodeContext, limit: Duration) {
+        context.state::<MountManager>().close(limit);
     }
 }

@@ -6,66 +6,71 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use base::{Incarnation, Life, Mono, NodeId, Root, lock};
+use base::{Incarnation, Mono, NodeId, NodeIncarnation, Root, lock};
 use control::Failure;
 use ha_engine::Group;
-use ha_locks::api::{self, About, Asked, Asks, GivesUp, Ticket, Wanted};
-use ha_locks::{Cluster, Member, Refusal, Trouble};
+use ha_locks::api::{
+    self, HeldLockRef, LockPoll, LockQuery, PolledLockRequest, PolledLockState, TakeLockRequest,
+};
+use ha_locks::{Cluster, GroupMember, LockManagerError, LockRefusal};
 use ha_node::api::NOT_JOINED;
-use ha_node::group::News;
-use ha_stream::{Card, Cipher, Terms};
+use ha_node::group::GroupEvent;
+use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
 use serde_json::Value;
 
-use super::cluster::{self, Seat};
-use super::context::Context;
+use super::cluster::{self, MembershipStatus};
+use super::context::NodeContext;
+use super::control_request::{ControlRequest, answer, done};
 use super::membership::Membership;
-use super::part::Part;
-use super::question::{Question, answer, done};
-use super::status::{Problems, Status};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
 
 /// The subsystem that runs the lock manager.
 pub struct Locks;
 
 /// The timeout for sending a message to a group.
-const WORD: Duration = Duration::from_secs(30);
+const GROUP_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
 const EVICTED: &str = "this node was evicted from its cluster, and is not back yet";
 
-type State = Mutex<Option<Arc<ha_locks::Locks>>>;
+type LocksState = Mutex<Option<Arc<ha_locks::LockManager>>>;
 
 /// The lock manager's interface to the cluster.
-struct Link {
-    context: Weak<Context>,
+struct LocksClusterLink {
+    context: Weak<NodeContext>,
     root: Root,
     membership: Arc<Membership>,
     /// The latest incarnation of each node that has ended.
-    ended: Arc<Mutex<BTreeMap<NodeId, Life>>>,
+    ended: Arc<Mutex<BTreeMap<NodeId, NodeIncarnation>>>,
 }
 
 /// A membership in a group.
-struct Joined {
+struct GroupMembership {
     group: Group,
-    ended: Arc<Mutex<BTreeMap<NodeId, Life>>>,
+    ended: Arc<Mutex<BTreeMap<NodeId, NodeIncarnation>>>,
 }
 
-fn remember(ended: &Mutex<BTreeMap<NodeId, Life>>, life: &Life) {
+fn remember(ended: &Mutex<BTreeMap<NodeId, NodeIncarnation>>, life: &NodeIncarnation) {
     let mut ended = lock(ended);
-    let is_later = |old: &Life| (old.incarnation, old.epoch) < (life.incarnation, life.epoch);
+    let is_later = |old: &NodeIncarnation| (old.incarnation, old.epoch) < (life.incarnation, life.epoch);
     if ended.get(&life.node).is_none_or(is_later) {
         ended.insert(life.node, life.clone());
     }
 }
 
-impl Member for Joined {
-    fn next(&self, patience: Duration) -> Option<News> {
+impl GroupMember for GroupMembership {
+    fn next(&self, patience: Duration) -> Option<GroupEvent> {
         let news = self.group.next(patience)?;
         match &news {
-            News::Harmless(life) => remember(&self.ended, life),
-            News::Members(members) => members.joined.iter().for_each(|life| {
+            GroupEvent::Harmless(life) => remember(&self.ended, life),
+            GroupEvent::Members(members) => members.joined.iter().for_each(|life| {
                 // If a node joins as a new incarnation, all of its earlier ones have ended.
                 let incarnation = Incarnation(life.incarnation.0.saturating_sub(1));
-                remember(&self.ended, &Life { incarnation, epoch: base::Epoch(u64::MAX), ..life.clone() });
+                remember(
+                    &self.ended,
+                    &NodeIncarnation { incarnation, epoch: base::Epoch(u64::MAX), ..life.clone() },
+                );
             }),
             _ => {}
         }
@@ -73,7 +78,7 @@ impl Member for Joined {
     }
 
     fn send(&self, bytes: &[u8]) -> Result<(), String> {
-        self.group.send(bytes, WORD).map_err(|e| e.to_string())
+        self.group.send(bytes, GROUP_SEND_TIMEOUT).map_err(|e| e.to_string())
     }
 
     fn released(&self) {
@@ -85,32 +90,32 @@ impl Member for Joined {
     }
 }
 
-impl Link {
-    fn life(&self) -> Result<Life, String> {
+impl LocksClusterLink {
+    fn life(&self) -> Result<NodeIncarnation, String> {
         let life = self.membership.for_session().map_err(|_| EVICTED.to_owned())?;
         life.ok_or_else(|| NO_CLUSTER.to_owned())
     }
 }
 
-impl Cluster for Link {
+impl Cluster for LocksClusterLink {
     fn me(&self) -> Result<NodeId, String> {
         Ok(self.life()?.node)
     }
 
-    fn join(&self, group: &str) -> Result<Arc<dyn Member>, String> {
+    fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, String> {
         let context = self.context.upgrade().ok_or("the daemon ends")?;
         let group = cluster::join(&context, group)?;
-        Ok(Arc::new(Joined { group, ended: Arc::clone(&self.ended) }))
+        Ok(Arc::new(GroupMembership { group, ended: Arc::clone(&self.ended) }))
     }
 
-    fn terms(&self, peer: NodeId) -> Result<Terms, String> {
+    fn terms(&self, peer: NodeId) -> Result<HandshakeParams, String> {
         let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
         let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
         let life = self.life()?;
         let name = |id| conf.nodes.iter().find(|node| node.id == id).map(|node| node.name.clone());
-        Ok(Terms {
+        Ok(HandshakeParams {
             key,
-            own: Card { name: name(life.node).unwrap_or_default(), life },
+            own: NodeIdentity { name: name(life.node).unwrap_or_default(), life },
             peer: (peer, name(peer).ok_or_else(|| format!("cluster.conf has no node {peer}"))?),
             ended: lock(&self.ended).get(&peer).cloned(),
             ciphers: Cipher::of_this_machine().to_vec(),
@@ -131,128 +136,137 @@ impl Cluster for Link {
     }
 }
 
-fn refused(trouble: &Trouble) -> Failure {
+fn refused(trouble: &LockManagerError) -> Failure {
     let kind = match trouble {
-        Trouble::Busy(_) => Failure::BUSY,
-        Trouble::Deadlock(_) => api::DEADLOCK,
-        Trouble::Lost(_) | Trouble::Refused(Refusal::NoQuorum | Refusal::NoMember) => api::SUSPENDED,
+        LockManagerError::Busy(_) => Failure::BUSY,
+        LockManagerError::Deadlock(_) => api::DEADLOCK,
+        LockManagerError::Lost(_)
+        | LockManagerError::Refused(LockRefusal::NoQuorum | LockRefusal::NoMember) => api::SUSPENDED,
         _ => "lock",
     };
     Failure::new(kind, trouble.to_string())
 }
 
 /// Fails without quorum, which is required to join a lockspace.
-fn check_quorum(context: &Context) -> Result<(), Failure> {
+fn check_quorum(context: &NodeContext) -> Result<(), Failure> {
     match cluster::seat(context) {
-        Seat::NoQuorum(why) => Err(Failure::new(api::SUSPENDED, why)),
-        Seat::Out | Seat::Waits | Seat::In => Ok(()),
+        MembershipStatus::NoQuorum(why) => Err(Failure::new(api::SUSPENDED, why)),
+        MembershipStatus::Out | MembershipStatus::Waits | MembershipStatus::In => Ok(()),
     }
 }
 
 /// Returns the lock manager, starting it if necessary.
-pub fn manager(context: &Arc<Context>) -> Result<Arc<ha_locks::Locks>, Failure> {
+pub fn manager(context: &Arc<NodeContext>) -> Result<Arc<ha_locks::LockManager>, Failure> {
     match context.state::<Membership>().for_session() {
         Ok(Some(_)) => {}
         Ok(None) => return Err(Failure::new(NOT_JOINED, NO_CLUSTER)),
         Err(_) => return Err(Failure::new(api::SUSPENDED, EVICTED)),
     }
-    let state = context.state::<State>();
+    let state = context.state::<LocksState>();
     let mut state = lock(&state);
     if let Some(locks) = &*state {
         return Ok(Arc::clone(locks));
     }
     let (membership, ended) = (context.state::<Membership>(), Arc::default());
-    let link = Link { context: Arc::downgrade(context), root: context.root.clone(), membership, ended };
-    let locks = ha_locks::Locks::start(Arc::new(link)).map_err(|why| Failure::new("lock", why))?;
+    let link =
+        LocksClusterLink { context: Arc::downgrade(context), root: context.root.clone(), membership, ended };
+    let locks = ha_locks::LockManager::start(Arc::new(link)).map_err(|why| Failure::new("lock", why))?;
     Ok(Arc::clone(state.insert(Arc::new(locks))))
 }
 
-impl Part for Locks {
+impl Subsystem for Locks {
     fn name(&self) -> &'static str {
         "locks"
     }
 
-    fn start(&self, _: &Arc<Context>) -> anyhow::Result<()> {
+    fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        lock(&context.state::<State>()).is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        lock(&context.state::<LocksState>()).is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
         &[
             api::LOCK,
-            api::ASK,
-            api::HEAR,
+            api::REQUEST_LOCK,
+            api::POLL_LOCK,
             api::UNLOCK,
             api::WATCH,
             api::LIST,
             api::WHY,
             api::DUMP,
             api::EXPLAIN,
-            api::DIARY,
+            api::EVENT_LOG,
             api::JOIN,
             api::LEAVE,
         ]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[api::LIST, api::WHY, api::DUMP, api::EXPLAIN, api::DIARY]
+        &[api::LIST, api::WHY, api::DUMP, api::EXPLAIN, api::EVENT_LOG]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        if [api::LIST, api::DIARY].contains(&question.op) && !self.is_running(context) {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
+        if [api::LIST, api::EVENT_LOG].contains(&question.op) && !self.is_running(context) {
             return Ok(Value::Array(Vec::new()));
         }
         let locks = manager(context)?;
         match question.op {
-            api::LOCK => answer(locks.lock(&question.body::<Wanted>()?).map_err(|e| refused(&e))?),
-            api::ASK => {
-                let mut asks: Asks = question.body()?;
+            api::LOCK => answer(locks.lock(&question.body::<TakeLockRequest>()?).map_err(|e| refused(&e))?),
+            api::REQUEST_LOCK => {
+                let mut asks: PolledLockRequest = question.body()?;
                 // Use the PID from the socket, because the client may see a different one, for example in a container.
                 asks.wanted.pid = u32::try_from(question.pid).unwrap_or_default();
                 let asked = locks.claim(&asks).map_err(|e| refused(&e))?;
-                if matches!(asked, Asked::Later(_)) {
+                if matches!(asked, PolledLockState::Later(_)) {
                     check_quorum(context)?;
                 }
                 answer(asked)
             }
-            api::HEAR => answer(locks.hear(question.body::<Ticket>()?).map_err(|e| refused(&e))?),
+            api::POLL_LOCK => answer(locks.hear(question.body::<LockPoll>()?).map_err(|e| refused(&e))?),
             api::UNLOCK => {
-                locks.unlock(&question.body::<GivesUp>()?).map(|()| done()).map_err(|e| refused(&e))
+                locks.unlock(&question.body::<HeldLockRef>()?).map(|()| done()).map_err(|e| refused(&e))
             }
             api::WATCH => {
-                let limit = Duration::from_millis(api::WATCH_MS);
-                answer(locks.wait_for_loss(&question.body::<GivesUp>()?, limit).map_err(|e| refused(&e))?)
+                let limit = Duration::from_millis(api::LONG_POLL_MS);
+                answer(locks.wait_for_loss(&question.body::<HeldLockRef>()?, limit).map_err(|e| refused(&e))?)
             }
             api::LIST => answer(locks.lockspaces().map_err(|e| refused(&e))?),
             api::WHY => {
-                let About { lockspace, name } = question.body()?;
+                let LockQuery { lockspace, name } = question.body()?;
                 answer(
                     locks
                         .why_among(&cluster::members(context), &lockspace, &name)
                         .map_err(|e| refused(&e))?,
                 )
             }
-            api::DUMP => answer(locks.dump(&question.body::<About>()?.lockspace).map_err(|e| refused(&e))?),
+            api::DUMP => {
+                answer(locks.dump(&question.body::<LockQuery>()?.lockspace).map_err(|e| refused(&e))?)
+            }
             api::EXPLAIN => answer(locks.explain(&cluster::members(context)).map_err(|e| refused(&e))?),
-            api::DIARY => answer(locks.diary().map_err(|e| refused(&e))?),
+            api::EVENT_LOG => answer(locks.diary().map_err(|e| refused(&e))?),
             api::JOIN => {
-                let joined = locks.join(&question.body::<About>()?.lockspace);
+                let joined = locks.join(&question.body::<LockQuery>()?.lockspace);
                 joined
                     .map(|()| done())
                     .map_err(|e| check_quorum(context).err().unwrap_or_else(|| refused(&e)))
             }
-            api::LEAVE => {
-                locks.leave(&question.body::<About>()?.lockspace).map(|()| done()).map_err(|e| refused(&e))
-            }
+            api::LEAVE => locks
+                .leave(&question.body::<LockQuery>()?.lockspace)
+                .map(|()| done())
+                .map_err(|e| refused(&e)),
             _ => Err(question.unknown()),
         }
     }
 
-    fn status(&self, context: &Context, _: &mut Status, problems: &mut Problems) {
-        let locks = lock(&context.state::<State>()).clone();
+    fn status(&self, context: &NodeContext, _: &mut DaemonStatus, problems: &mut Problems) {
+        let locks = lock(&context.state::<LocksState>()).clone();
         let unreached = locks.map(|locks| locks.unreached()).unwrap_or_default();
         problems.missing.extend(
             unreached
@@ -263,8 +277,8 @@ impl Part for Locks {
         );
     }
 
-    fn stop(&self, context: &Context, _: Duration) {
-        let Some(locks) = lock(&context.state::<State>()).take() else { return };
+    fn stop(&self, context: &NodeContext, _: Duration) {
+        let Some(locks) = lock(&context.state::<LocksState>()).take() else { return };
         for space in locks.lockspaces().unwrap_or_default() {
             if let Err(why) = locks.leave(&space.name) {
                 tracing::warn!("{why}: these processes lose them");

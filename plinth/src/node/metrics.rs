@@ -33,15 +33,15 @@ pub fn counter(
     })
 }
 
-struct Written<F>(F);
+struct FnCollector<F>(F);
 
-impl<F> fmt::Debug for Written<F> {
+impl<F> fmt::Debug for FnCollector<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Written")
     }
 }
 
-impl<F: Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static> Collector for Written<F> {
+impl<F: Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static> Collector for FnCollector<F> {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         (self.0)(encoder)
     }
@@ -51,5 +51,5 @@ impl<F: Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static> Collec
 pub fn written(
     write: impl Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static,
 ) -> Box<dyn Collector> {
-    Box::new(Written(write))
+    Box::new(FnCollector(write))
 }

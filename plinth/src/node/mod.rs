@@ -11,9 +11,9 @@
 //! ```
 //!
 //! Each subsystem (`Part`) has an entry in the list in parts.rs, and a file or directory next to that file. Subsystems reach each
-//! other through the state that they publish in the [`context::Context`].
+//! other through the state that they publish in the [`context::NodeContext`].
 //!
-//! The initiator and the attachments share one reactor ([`reactor::Home`]), so a request from a mounted file system reaches the
+//! The initiator and the attachments share one reactor ([`reactor::ReactorThread`]), so a request from a mounted file system reaches the
 //! socket without a thread switch. The target's first worker also runs there. Its other workers have their own threads, and reach
 //! that reactor's devices through a relay.
 
@@ -21,30 +21,30 @@ mod attachments;
 pub(crate) mod cluster;
 mod context;
 mod control;
+mod control_request;
 mod daemon;
+mod device_users;
+mod exclusive_locks;
 mod file_systems;
 pub(crate) mod ha_target;
 mod initiator;
+mod liveness;
 mod locks;
+mod lun_state;
 mod lvs;
 mod membership;
 mod metrics;
-mod part;
-mod parts;
-mod progress;
-mod question;
+mod read_only;
 pub(crate) mod remotes;
 mod replicas;
-mod rights;
 mod services;
+mod shared_volumes;
 mod shutdown;
 pub(crate) mod status;
+mod subsystem;
+mod subsystems;
 mod supervisor;
 mod target;
-mod together;
-mod units;
-mod users;
-mod view;
 mod volumes;
 mod watchdog;
 mod web;
@@ -58,11 +58,11 @@ use std::time::Duration;
 
 use base::Root;
 use clap::Parser;
-use service::{Ending, How, notify};
+use service::{ShutdownReceiver, StartOptions, notify};
 
-use context::Settings;
-use daemon::{Daemon, Setup};
-use watchdog::Feeder;
+use context::NodeSettings;
+use daemon::{Daemon, DaemonOptions};
+use watchdog::WatchdogFeeder;
 
 /// The node daemon: the iSCSI target and initiator of this machine, and devices attached to it.
 #[derive(Debug, Parser)]
@@ -77,7 +77,7 @@ struct Arguments {
     /// the engines to run; without it, those that have a configuration: the target by /etc/tgt/targets.conf or what was
     /// kept of it, the initiator by /etc/iscsi/initiatorname.iscsi, the cluster by /etc/cluster/cluster.conf, the witness by
     /// a cluster's key in /etc/cluster/keys
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parts::engines())]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = subsystems::engines())]
     engines: Option<Vec<String>>,
     /// where the process id goes; the daemon also holds a lock on it
     #[arg(long, value_name = "FILE")]
@@ -126,7 +126,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let how = How {
+    let how = StartOptions {
         name: "plinthd",
         arguments: arguments.get(1..).unwrap_or_default(),
         foreground: parsed.foreground,
@@ -141,16 +141,16 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
 }
 
-fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
+fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Result<()> {
     // This must run before anything else opens a file descriptor.
-    let listener = service::listeners::control();
-    let setup = Setup {
+    let listener = service::socket_activation::control();
+    let setup = DaemonOptions {
         root: arguments.root.map_or_else(tool::root, Root::new),
         engines: arguments.engines,
         pid_file: arguments.pid_file,
         metrics: arguments.metrics,
         view_group: arguments.view_group,
-        settings: Settings {
+        settings: NodeSettings {
             witness: arguments.witness,
             web: arguments.web,
             web_peers: arguments.web_peers,
@@ -158,29 +158,29 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
             threads: arguments.threads,
         },
     };
-    let ending = Ending::default();
+    let ending = ShutdownReceiver::default();
     // Handle signals before arming the watchdog, because a signal that killed the daemon would reset the host. A signal during
     // startup is deferred.
-    let parts = Arc::new(OnceLock::<Arc<parts::Parts>>::new());
+    let parts = Arc::new(OnceLock::<Arc<subsystems::Subsystems>>::new());
     let started = Arc::clone(&parts);
     ending.serve_signals(move || started.wait().reread())?;
-    let watchdog = arguments.watchdog.map(|path| Feeder::start(&path, arguments.watchdog_timeout));
+    let watchdog = arguments.watchdog.map(|path| WatchdogFeeder::start(&path, arguments.watchdog_timeout));
     let mut watchdog = watchdog.transpose()?;
     // Disarm the watchdog if startup fails, so that a configuration error does not cause a reboot loop. It stays armed if a
     // crashed daemon may have left resources running, because only a reset stops them.
     let root = setup.root.clone();
     let daemon = Daemon::start(setup, listener).inspect_err(|_| {
         if !ha_runner::may_have_running_resources(&root) {
-            watchdog.take().into_iter().for_each(Feeder::disarm);
+            watchdog.take().into_iter().for_each(WatchdogFeeder::disarm);
         }
     })?;
-    watchdog.iter_mut().for_each(Feeder::started);
+    watchdog.iter_mut().for_each(WatchdogFeeder::started);
     parts.get_or_init(|| Arc::clone(&daemon.parts));
     service.ready();
     supervisor::start(&daemon.parts)?;
     let ended = ending.wait();
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;
-    watchdog.into_iter().for_each(Feeder::disarm);
+    watchdog.into_iter().for_each(WatchdogFeeder::disarm);
     ended
 }

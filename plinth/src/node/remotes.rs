@@ -15,29 +15,29 @@ use prometheus_client::encoding::DescriptorEncoder;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::context::Context;
+use super::context::NodeContext;
+use super::control_request::{ControlRequest, answer, done};
+use super::device_users::{RemoteUserFinder, spellings};
 use super::metrics::gauge;
-use super::part::Part;
-use super::question::{Question, answer, done};
-use super::status::{Problems, Status};
-use super::users::{OfRemote, spellings};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
 use super::{attachments, replicas, target, volumes};
 
-/// Returns a list of [`Line`].
+/// Returns a list of [`RemoteSummary`].
 pub const LIST: &str = "remote.list";
 /// Removes the added disk with the given name.
 pub const REMOVE: &str = "remote.remove";
 
-const KEPT: &str = "/var/lib/plinth/remotes.json";
+const REMOTES_FILE: &str = "/var/lib/plinth/remotes.json";
 /// The delay between attempts to open missing disks.
-const AGAIN: Duration = Duration::from_secs(2);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The subsystem that manages remote disks.
 pub struct Remotes;
 
 /// A remote disk that is open, or should be.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Line {
+pub struct RemoteSummary {
     /// The disk's name.
     pub name: String,
     /// Whether the disk was added, and so stays until it is removed.
@@ -51,24 +51,24 @@ pub struct Line {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Kept {
+struct PersistedRemotes {
     added: BTreeSet<String>,
 }
 
-impl state::Stored for Kept {
+impl state::Stored for PersistedRemotes {
     const VERSION: u32 = 1;
 }
 
 #[derive(Default)]
-struct State {
+struct RemotesState {
     /// `None` until the file has been read.
-    kept: Mutex<Option<Kept>>,
+    kept: Mutex<Option<PersistedRemotes>>,
     /// The last error of each wanted disk that could not be opened.
     missing: Mutex<BTreeMap<String, String>>,
     is_ending: AtomicBool,
 }
 
-impl State {
+impl RemotesState {
     fn added(&self) -> BTreeSet<String> {
         lock(&self.kept).clone().unwrap_or_default().added
     }
@@ -76,15 +76,16 @@ impl State {
     /// Applies `change` and persists the result, and then calls `then` under the same lock.
     fn change(
         &self,
-        context: &Context,
-        change: impl FnOnce(&mut Kept),
+        context: &NodeContext,
+        change: impl FnOnce(&mut PersistedRemotes),
         then: impl FnOnce(),
     ) -> Result<(), Failure> {
         let mut kept = lock(&self.kept);
-        let unread = || Failure::new("remote", format!("{KEPT} was not read; `plinth status` says why"));
+        let unread =
+            || Failure::new("remote", format!("{REMOTES_FILE} was not read; `plinth status` says why"));
         let mut next = kept.clone().ok_or_else(unread)?;
         change(&mut next);
-        state::write(&context.root.join(KEPT), &next, 0o600)
+        state::write(&context.root.join(REMOTES_FILE), &next, 0o600)
             .map_err(|e| Failure::new("system", e.to_string()))?;
         *kept = Some(next);
         then();
@@ -93,24 +94,24 @@ impl State {
 }
 
 /// The LUNs, file systems, replicas and volumes on a remote disk.
-fn users(context: &Context, name: &str) -> Vec<String> {
+fn users(context: &NodeContext, name: &str) -> Vec<String> {
     let names = spellings(name.to_owned());
-    let mut users = context.state::<target::Running>().users(&names);
-    users.extend(context.state::<gfs2_fs::Mounts>().users(&names));
+    let mut users = context.state::<target::RunningTarget>().users(&names);
+    users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
     users.extend(
         names.iter().flat_map(|name| [replicas::on(context, name), volumes::on(context, name)].concat()),
     );
     users
 }
 
-fn all_users(context: &Context, name: &str) -> Vec<String> {
+fn all_users(context: &NodeContext, name: &str) -> Vec<String> {
     let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
     let attached = attached.into_iter().filter(|a| remote::is_same(&a.name, name));
     attached.map(|a| a.path.display().to_string()).chain(users(context, name)).collect()
 }
 
 /// Registers an added disk, replacing an earlier instance that its cluster rejects.
-fn register(context: &Context, name: &str, disk: &Arc<remote::Disk>) {
+fn register(context: &NodeContext, name: &str, disk: &Arc<remote::RemoteDisk>) {
     attachments::attached(context).iter().for_each(|attached| attached.leave(name));
     if context.registry.get(name).is_some_and(|old| !std::ptr::addr_eq(Arc::as_ptr(&old), Arc::as_ptr(disk)))
     {
@@ -120,8 +121,8 @@ fn register(context: &Context, name: &str, disk: &Arc<remote::Disk>) {
     let _ = context.registry.insert(name, Arc::clone(disk) as _);
 }
 
-fn add(context: &Context, name: &str) -> Result<Value, Failure> {
-    let state = context.state::<State>();
+fn add(context: &NodeContext, name: &str) -> Result<Value, Failure> {
+    let state = context.state::<RemotesState>();
     let disk = remote::open(name).map_err(|why| Failure::new("no_device", why))?;
     let mut known = state.added().into_iter().chain(context.registry.names());
     if let Some(other) = known.find(|other| other != name && remote::is_same(other, name)) {
@@ -136,8 +137,8 @@ fn add(context: &Context, name: &str) -> Result<Value, Failure> {
     Ok(done())
 }
 
-fn remove(context: &Context, name: &str) -> Result<Value, Failure> {
-    let state = context.state::<State>();
+fn remove(context: &NodeContext, name: &str) -> Result<Value, Failure> {
+    let state = context.state::<RemotesState>();
     let name = state.added().into_iter().find(|added| remote::is_same(added, name)).ok_or_else(|| {
         Failure::new("no_device", format!("{name} was not added; `plinth remote list` shows what was"))
     })?;
@@ -150,15 +151,15 @@ fn remove(context: &Context, name: &str) -> Result<Value, Failure> {
     Ok(done())
 }
 
-fn list(context: &Context) -> Vec<Line> {
-    let state = context.state::<State>();
+fn list(context: &NodeContext) -> Vec<RemoteSummary> {
+    let state = context.state::<RemotesState>();
     let (added, missing) = (state.added(), lock(&state.missing).clone());
     let open = remote::all().into_iter().map(|disk| disk.name());
     let others = open.filter(|name| added.iter().all(|other| !remote::is_same(other, name)));
     let line = |name: String| {
         let view = remote::find(&name).map(|disk| disk.view());
         let closed = || Some(missing.get(&name).cloned().unwrap_or_else(|| "it is being opened".into()));
-        Line {
+        RemoteSummary {
             added: added.contains(&name),
             size_bytes: view.as_ref().map(|view| view.size_bytes),
             trouble: view.map_or_else(closed, |view| view.trouble),
@@ -170,9 +171,9 @@ fn list(context: &Context) -> Vec<Line> {
 }
 
 /// Keeps trying to open missing disks that are added or attached, until the daemon exits.
-fn bring_back(context: &Weak<Context>) {
+fn bring_back(context: &Weak<NodeContext>) {
     while let Some(context) = context.upgrade() {
-        let (state, attached) = (context.state::<State>(), attachments::attached(&context));
+        let (state, attached) = (context.state::<RemotesState>(), attachments::attached(&context));
         let waiting =
             attached.iter().flat_map(|attached| attached.list()).filter(|a| a.waiting).map(|a| a.name);
         let mut wanted: BTreeSet<String> = waiting.filter(|name| remote::is_name(name)).collect();
@@ -202,32 +203,32 @@ fn bring_back(context: &Weak<Context>) {
             }
         }
         drop((context, attached));
-        std::thread::sleep(AGAIN);
+        std::thread::sleep(REOPEN_INTERVAL);
         if state.is_ending.load(Ordering::Relaxed) {
             return;
         }
     }
 }
 
-impl Part for Remotes {
+impl Subsystem for Remotes {
     fn name(&self) -> &'static str {
         "list of remote disks"
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        context.state::<OfRemote>().0.get_or_init(|| users);
-        let state = context.state::<State>();
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        context.state::<RemoteUserFinder>().0.get_or_init(|| users);
+        let state = context.state::<RemotesState>();
         let mut kept = lock(&state.kept);
         if kept.is_none() {
-            *kept = Some(state::read(&context.root.join(KEPT))?.unwrap_or_default());
+            *kept = Some(state::read(&context.root.join(REMOTES_FILE))?.unwrap_or_default());
             let context = Arc::downgrade(context);
             std::thread::Builder::new().name("remotes".into()).spawn(move || bring_back(&context))?;
         }
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        lock(&context.state::<State>().kept).is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        lock(&context.state::<RemotesState>().kept).is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -238,7 +239,11 @@ impl Part for Remotes {
         &[LIST]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         match question.op {
             LIST => answer(list(context)),
             remote::ADD => add(context, &question.body::<String>()?),
@@ -247,18 +252,19 @@ impl Part for Remotes {
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         for disk in remote::all() {
             let view = disk.view();
             problems.lost.extend(view.trouble.iter().map(|why| format!("{}: {why}", disk.name())));
             status.remotes.push(view);
         }
-        let missing = lock(&context.state::<State>().missing).clone();
+        let missing = lock(&context.state::<RemotesState>().missing).clone();
         problems.missing.extend(missing.iter().map(|(name, why)| format!("{name} is not there: {why}")));
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let missing = lock(&context.state::<State>().missing).clone().into_keys().map(|name| (name, 0));
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let missing =
+            lock(&context.state::<RemotesState>().missing).clone().into_keys().map(|name| (name, 0));
         let mut all: BTreeMap<String, i64> = missing.collect();
         all.extend(remote::all().iter().map(|disk| (disk.name(), i64::from(disk.view().trouble.is_none()))));
         if all.is_empty() {
@@ -268,15 +274,15 @@ impl Part for Remotes {
         gauge(&mut encoder, "remote_up", "Whether an NBD export or an image of Ceph works", rows)
     }
 
-    fn quiesce(&self, context: &Context) {
-        context.state::<State>().is_ending.store(true, Ordering::Relaxed);
+    fn quiesce(&self, context: &NodeContext) {
+        context.state::<RemotesState>().is_ending.store(true, Ordering::Relaxed);
     }
 
     fn ending(&self) -> String {
         "remote disks".into()
     }
 
-    fn stop(&self, _context: &Context, limit: Duration) {
-        remote::close_all(limit.min(remote::CLOSE_WAIT));
+    fn stop(&self, _context: &NodeContext, limit: Duration) {
+        remote::close_all(limit.min(remote::CLOSE_TIMEOUT));
     }
 }

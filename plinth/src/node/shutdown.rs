@@ -5,19 +5,20 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use service::notify;
-use service::program::{Ended, Program, ProgramError};
+use service::program::{Program, ProgramError, ProgramOutput};
 
 use super::attachments;
-use super::context::Context;
+use super::context::NodeContext;
 
 /// The time that systemd gives the file systems' users to exit.
-const PATIENCE: Duration = Duration::from_secs(90);
-const PAUSE: Duration = Duration::from_millis(500);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(90);
+const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-fn run(program: &str, arguments: &[&str]) -> Result<Ended, ProgramError> {
+fn run(program: &str, arguments: &[&str]) -> Result<ProgramOutput, ProgramError> {
     let path = Path::new(program);
-    notify::extend(2 * PATIENCE);
-    Program { path, arguments, variables: &[], input: "", limit: PATIENCE, output_bytes_max: 64 << 10 }.run()
+    notify::extend(2 * UNMOUNT_TIMEOUT);
+    Program { path, arguments, variables: &[], input: "", limit: UNMOUNT_TIMEOUT, output_bytes_max: 64 << 10 }
+        .run()
 }
 
 fn machine_ends() -> bool {
@@ -25,7 +26,7 @@ fn machine_ends() -> bool {
 }
 
 /// Unmounts the file systems on attached disks, if systemd runs this daemon and is shutting the host down.
-pub fn unmount(context: &Context) {
+pub fn unmount(context: &NodeContext) {
     let Some(attached) = attachments::attached(context) else { return };
     // Skip attachments that are waiting for their device, because the unmount would hang.
     let disks = || attached.list().into_iter().filter(|a| !a.waiting);
@@ -34,7 +35,7 @@ pub fn unmount(context: &Context) {
         return;
     }
     let began = Instant::now();
-    while began.elapsed() < PATIENCE && !places().is_empty() {
+    while began.elapsed() < UNMOUNT_TIMEOUT && !places().is_empty() {
         for place in places().iter().rev().map(|place| place.to_string_lossy()) {
             notify::status(&format!("unmounting {place}"));
             match run("umount", &["--recursive", &place]) {
@@ -42,7 +43,7 @@ pub fn unmount(context: &Context) {
                     tracing::info!("{place} is unmounted: the machine ends");
                 }
                 // The file system's users are still being terminated.
-                _ => std::thread::sleep(PAUSE),
+                _ => std::thread::sleep(UNMOUNT_RETRY_DELAY),
             }
         }
     }

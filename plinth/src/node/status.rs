@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use attach::Attachment;
 use initiator_engine::api::{DiskView, Sid};
 use serde::{Deserialize, Serialize};
-use target_control::summary::Summary;
+use target_control::summary::TargetSummary;
 
 /// A node's status.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Status {
+pub struct DaemonStatus {
     /// The daemon's version.
     pub version: String,
     /// The daemon's PID.
@@ -21,22 +21,22 @@ pub struct Status {
     /// All engines, including those that are not running.
     pub engines: Vec<EngineView>,
     /// The target's summary, or `None` if it is not running.
-    pub target: Option<Summary>,
+    pub target: Option<TargetSummary>,
     /// The witness and storage fencing service for clusters, if it is running.
     #[serde(default)]
     pub witness: Option<WitnessView>,
     /// The initiator's sessions.
-    pub sessions: Vec<SessionLine>,
+    pub sessions: Vec<SessionSummary>,
     /// The initiator's disks.
     pub disks: Vec<DiskView>,
     /// The open NBD exports and Ceph images.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub remotes: Vec<remote::View>,
+    pub remotes: Vec<remote::RemoteDiskStatus>,
     /// The attached block devices.
     pub attachments: Vec<Attachment>,
     /// When and why this node was evicted from its cluster.
     #[serde(default)]
-    pub evicted: Option<Evicted>,
+    pub evicted: Option<EvictionRecord>,
     /// The current problems, with their causes.
     pub degraded: Vec<String>,
     /// Summary lines of other subsystems, by section title. Their own commands show the details.
@@ -64,7 +64,7 @@ impl Problems {
 
 /// The end of a node's incarnation, because it was fenced or the other nodes continued without it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Evicted {
+pub struct EvictionRecord {
     /// The incarnation that ended, as `CLUSTER/NODE/INCARNATION/EPOCH`.
     pub life: String,
     /// The time, as a Unix timestamp.
@@ -110,7 +110,7 @@ pub struct EngineView {
 
 /// The summary of a session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SessionLine {
+pub struct SessionSummary {
     /// The session ID.
     pub sid: Sid,
     /// The target's name.

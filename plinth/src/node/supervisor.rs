@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use service::notify;
 
-use super::parts::Parts;
+use super::subsystems::Subsystems;
 
 /// The interval between updates of the status line.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts the notification threads if a supervisor is listening.
-pub(super) fn start(parts: &Arc<Parts>) -> std::io::Result<()> {
+pub(super) fn start(parts: &Arc<Subsystems>) -> std::io::Result<()> {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
     }
@@ -26,7 +26,7 @@ pub(super) fn start(parts: &Arc<Parts>) -> std::io::Result<()> {
     std::thread::Builder::new().name("status-line".into()).spawn(move || tell_status(&parts)).map(drop)
 }
 
-fn tell_alive(parts: &Weak<Parts>, interval: Duration) {
+fn tell_alive(parts: &Weak<Subsystems>, interval: Duration) {
     while let Some(parts) = parts.upgrade() {
         let began = Instant::now();
         match (parts.is_alive(interval), health::verdict().node_problem()) {
@@ -39,7 +39,7 @@ fn tell_alive(parts: &Weak<Parts>, interval: Duration) {
     }
 }
 
-fn tell_status(parts: &Weak<Parts>) {
+fn tell_status(parts: &Weak<Subsystems>) {
     let mut last = String::new();
     while let Some(parts) = parts.upgrade() {
         let text = parts.status_line();

@@ -8,14 +8,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use base::{Root, lock};
 use prometheus_client::encoding::DescriptorEncoder;
-use service::Ending;
+use service::ShutdownReceiver;
 use target_daemon::Admission;
-use target_daemon::persist::Store;
-use target_daemon::tgtd::{Daemon, Handle, METRICS_PREFIX, Options};
+use target_daemon::persist::ConfigStore;
+use target_daemon::tgtd::{METRICS_PREFIX, TargetDaemon, TargetHandle, TgtdOptions};
 
-use super::context::Context;
-use super::part::{Configuration, Part};
-use super::status::{Problems, Status};
+use super::context::NodeContext;
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::{EnablingConfig, Subsystem};
 
 /// The target's optional configuration file.
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
@@ -26,26 +26,26 @@ pub struct Target;
 /// The running target, if there is one. The lock is held only briefly, because fencing needs it and must not wait for a
 /// configuration change or a status request.
 #[derive(Default)]
-pub struct Running(Mutex<Option<Daemon>>);
+pub struct RunningTarget(Mutex<Option<TargetDaemon>>);
 
 /// Held while the target starts, because a service may request a start at any time.
 #[derive(Default)]
-struct Starting(Mutex<()>);
+struct TargetStartLock(Mutex<()>);
 
-impl Running {
+impl RunningTarget {
     /// A handle to the target's control plane.
-    pub fn handle(&self) -> Option<Handle> {
-        lock(&self.0).as_ref().map(Daemon::handle)
+    pub fn handle(&self) -> Option<TargetHandle> {
+        lock(&self.0).as_ref().map(TargetDaemon::handle)
     }
 
     /// The interface for fencing cluster nodes from the target.
     pub fn admission(&self) -> Option<Admission> {
-        lock(&self.0).as_ref().map(Daemon::admission)
+        lock(&self.0).as_ref().map(TargetDaemon::admission)
     }
 
     /// The interface for observing the target's sessions and their activity.
-    pub fn onlooker(&self) -> Option<target_daemon::Onlooker> {
-        lock(&self.0).as_ref().map(Daemon::onlooker)
+    pub fn onlooker(&self) -> Option<target_daemon::ActivityMonitor> {
+        lock(&self.0).as_ref().map(TargetDaemon::onlooker)
     }
 
     /// Describes the LUNs that are backed by the device with these names.
@@ -78,20 +78,20 @@ impl Running {
         }
     }
 
-    fn take(&self) -> Option<Daemon> {
+    fn take(&self) -> Option<TargetDaemon> {
         lock(&self.0).take()
     }
 }
 
-impl Part for Target {
+impl Subsystem for Target {
     fn name(&self) -> &'static str {
         "target"
     }
 
-    fn configuration(&self) -> Option<Configuration> {
-        Some(Configuration {
+    fn configuration(&self) -> Option<EnablingConfig> {
+        Some(EnablingConfig {
             about: "The iSCSI target",
-            is_there: |root| root.join(TARGETS_CONF).exists() || Store::default_path(root, 0).exists(),
+            is_there: |root| root.join(TARGETS_CONF).exists() || ConfigStore::default_path(root, 0).exists(),
             advice: format!("write {TARGETS_CONF}"),
         })
     }
@@ -100,8 +100,8 @@ impl Part for Target {
         true
     }
 
-    fn start(&self, context: &Arc<Context>) -> Result<()> {
-        let (running, starting) = (context.state::<Running>(), context.state::<Starting>());
+    fn start(&self, context: &Arc<NodeContext>) -> Result<()> {
+        let (running, starting) = (context.state::<RunningTarget>(), context.state::<TargetStartLock>());
         let _alone = lock(&starting.0);
         if !self.is_running(context) {
             let daemon = self.start_daemon(context).context("the target cannot be started")?;
@@ -110,18 +110,18 @@ impl Part for Target {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        lock(&context.state::<Running>().0).is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        lock(&context.state::<RunningTarget>().0).is_some()
     }
 
-    fn read_files(&self, context: &Context) {
-        if let Some(daemon) = context.state::<Running>().handle() {
+    fn read_files(&self, context: &NodeContext) {
+        if let Some(daemon) = context.state::<RunningTarget>().handle() {
             apply_targets_conf(&context.root, daemon);
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        status.target = context.state::<Running>().handle().and_then(|daemon| daemon.summary());
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        status.target = context.state::<RunningTarget>().handle().and_then(|daemon| daemon.summary());
         problems.missing.extend(status.target.iter().flat_map(|t| &t.failed_portals).map(|portal| {
             format!(
                 "the target does not listen at {portal}: another program has the port (see `ss -ltnp`), or this machine lacks the \
@@ -139,24 +139,24 @@ impl Part for Target {
         METRICS_PREFIX
     }
 
-    fn metrics(&self, context: &Context, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let metrics = lock(&context.state::<Running>().0).as_ref().map(Daemon::metrics);
+    fn metrics(&self, context: &NodeContext, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let metrics = lock(&context.state::<RunningTarget>().0).as_ref().map(TargetDaemon::metrics);
         metrics.map_or(Ok(()), |metrics| metrics.encode(encoder))
     }
 
-    fn stop(&self, context: &Context, _limit: Duration) {
+    fn stop(&self, context: &NodeContext, _limit: Duration) {
         // Attached devices have been left to the next daemon, and sessions end next, so I/O errors no longer reach any client.
         remote::hurry();
-        if let Some(daemon) = context.state::<Running>().take() {
+        if let Some(daemon) = context.state::<RunningTarget>().take() {
             daemon.stop();
         }
     }
 }
 
 impl Target {
-    fn start_daemon(&self, context: &Arc<Context>) -> Result<Daemon> {
-        let ending = Ending::default();
-        let options = Options {
+    fn start_daemon(&self, context: &Arc<NodeContext>) -> Result<TargetDaemon> {
+        let ending = ShutdownReceiver::default();
+        let options = TgtdOptions {
             foreground: true,
             control_port: 0,
             threads: context.settings.threads,
@@ -172,7 +172,8 @@ impl Target {
             home: Some(context.home.clone()),
             services: context.state(),
         };
-        let daemon = Daemon::start_in(Some(super::units::keeper(context)), options, ending.teller())?;
+        let daemon =
+            TargetDaemon::start_in(Some(super::lun_state::keeper(context)), options, ending.teller())?;
         let (name, context) = (self.name(), Arc::downgrade(context));
         let body = move || {
             let why = match ending.wait() {
@@ -187,10 +188,10 @@ impl Target {
 }
 
 /// Cleans up after the target has stopped on its own.
-fn ended(name: &'static str, context: &Weak<Context>, why: String) {
+fn ended(name: &'static str, context: &Weak<NodeContext>, why: String) {
     let Some(context) = context.upgrade() else { return };
     // Remove it first, so that status and other requests do not wait for its sessions to end.
-    if let Some(daemon) = context.state::<Running>().take() {
+    if let Some(daemon) = context.state::<RunningTarget>().take() {
         tracing::info!("the target ended: {why}");
         context.set_stopped(name, why);
         daemon.stop();
@@ -198,7 +199,7 @@ fn ended(name: &'static str, context: &Weak<Context>, why: String) {
 }
 
 /// Applies targets.conf. If the file defines targets, it is authoritative. Otherwise, what tgtadm created is left unchanged.
-fn apply_targets_conf(root: &Root, daemon: Handle) {
+fn apply_targets_conf(root: &Root, daemon: TargetHandle) {
     let path = root.join(TARGETS_CONF);
     if !path.exists() {
         return;
@@ -218,10 +219,10 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use block::{BlockDevice, ChannelContext, Features, Geometry, IoError, NullDevice, ResizeWatcher};
-    use target_control::mgmt::{Mode, Op, Request};
+    use target_control::mgmt::{MgmtRequest, Mode, Op};
 
     use super::*;
-    use crate::node::context::Settings;
+    use crate::node::context::NodeSettings;
 
     /// A device that blocks a change to its LUN.
     #[derive(Debug)]
@@ -255,19 +256,19 @@ mod tests {
 
     #[test]
     fn a_fence_waits_for_no_change_of_the_configuration() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let port = testkit::ports::reserve_port();
         let settings =
-            Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..Settings::default() };
-        let context = Arc::new(Context::new(folder.root().clone(), settings).unwrap());
+            NodeSettings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..NodeSettings::default() };
+        let context = Arc::new(NodeContext::new(folder.root().clone(), settings).unwrap());
         let device = NullDevice::new(1 << 20, 512);
         let slow = Arc::new(Slow { device, hold: Mutex::default(), holds: AtomicBool::new(false) });
         context.registry.insert("slow", Arc::clone(&slow) as _).unwrap();
         Target.start(&context).unwrap();
-        let running = context.state::<Running>();
+        let running = context.state::<RunningTarget>();
         let daemon = running.handle().unwrap();
         let ask = |mode, op, lun, payload: &str| {
-            let request = Request { tid: 1, lun, payload: payload.into(), ..Request::new(mode, op) };
+            let request = MgmtRequest { tid: 1, lun, payload: payload.into(), ..MgmtRequest::new(mode, op) };
             daemon.apply(&request).unwrap();
         };
         ask(Mode::Target, Op::New, 0, "targetname=iqn.2026-01.com.example:t");
@@ -279,7 +280,7 @@ mod tests {
             while !slow.holds.load(Ordering::Acquire) {
                 std::thread::yield_now();
             }
-            let look = || Target.status(&context, &mut Status::default(), &mut Problems::default());
+            let look = || Target.status(&context, &mut DaemonStatus::default(), &mut Problems::default());
             let looking = s.spawn(look);
             std::thread::sleep(Duration::from_millis(100));
             assert!(!looking.is_finished(), "it waits for the change");

@@ -8,40 +8,40 @@ use std::time::Duration;
 
 use base::lock;
 use clvm_backup::serve;
-use clvm_engine::api::{self, Active};
-use clvm_engine::{Around, Clerk, Refused, Stacked, Volumes};
+use clvm_engine::api::{self, ActiveVolume};
+use clvm_engine::{MaintenanceWorker, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::context::{Context, names_of};
+use super::context::{NodeContext, names_of};
+use super::control_request::{ControlRequest, answer, done};
 use super::membership::Membership;
 use super::metrics::{Labels, gauge};
-use super::part::Part;
-use super::question::{Question, answer, done};
-use super::status::{Problems, Status};
-use super::together::{self, Together};
-use super::{attachments, cluster, replicas, rights, target};
+use super::shared_volumes::{self, SharedVolumes};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
+use super::{attachments, cluster, exclusive_locks, replicas, target};
 
 /// The subsystem that runs logical volumes.
 pub struct LogicalVolumes;
 
 #[derive(Default)]
-struct Running {
-    volumes: Option<Arc<Volumes>>,
+struct RunningVolumes {
+    volumes: Option<Arc<VolumeEngine>>,
     /// The background worker, which runs while any volume is active or awaited.
-    clerk: Option<Clerk>,
+    clerk: Option<MaintenanceWorker>,
     /// Set if this node is configured for a cluster.
-    together: Option<Together>,
+    together: Option<SharedVolumes>,
 }
 
-type State = Mutex<Running>;
+type VolumesState = Mutex<RunningVolumes>;
 
 /// The volume engine's interface to the node.
-struct Surroundings(Weak<Context>);
+struct VolumeEnvironment(Weak<NodeContext>);
 
-impl Around for Surroundings {
-    fn stacked(&self) -> Vec<Stacked> {
+impl VolumeHost for VolumeEnvironment {
+    fn stacked(&self) -> Vec<ReplicatedDevice> {
         self.0.upgrade().map(|context| replicas::stacked(&context)).unwrap_or_default()
     }
 
@@ -51,23 +51,23 @@ impl Around for Surroundings {
 
     fn meet(&self, patience: Duration) -> Result<bool, String> {
         let context = self.0.upgrade().ok_or("the node daemon ends")?;
-        let meeting = lock(&context.state::<State>()).together.as_ref().map(Together::meeting);
+        let meeting = lock(&context.state::<VolumesState>()).together.as_ref().map(SharedVolumes::meeting);
         meeting.map_or(Ok(false), |meeting| meeting(&context, patience))
     }
 
     fn reserve(&self, name: &str, patience: Duration) -> Result<(), String> {
-        self.0.upgrade().map_or(Ok(()), |context| rights::take(&context, name, patience))
+        self.0.upgrade().map_or(Ok(()), |context| exclusive_locks::take(&context, name, patience))
     }
 
     fn give_back(&self, name: &str) {
         if let Some(context) = self.0.upgrade() {
-            rights::give_back(&context, name);
+            exclusive_locks::give_back(&context, name);
         }
     }
 
     fn users(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
-        let mut users = super::users::of(&context, name);
+        let mut users = super::device_users::of(&context, name);
         users.extend(replicas::on(&context, name));
         if let Some(attached) = attachments::attached(&context) {
             let attachments = attached.list().into_iter().filter(|one| one.name == name);
@@ -82,7 +82,8 @@ impl Around for Surroundings {
 
     fn users_of_all(&self, names: &[String]) -> HashMap<String, Vec<String>> {
         let Some(context) = self.0.upgrade() else { return HashMap::new() };
-        let (units, mounts) = (context.state::<target::Running>(), context.state::<gfs2_fs::Mounts>());
+        let (units, mounts) =
+            (context.state::<target::RunningTarget>(), context.state::<gfs2_fs::MountManager>());
         // A volume has only one name in the registry.
         let in_daemon = |name: &String| {
             let names = std::slice::from_ref(name);
@@ -117,7 +118,7 @@ impl Around for Surroundings {
 
     fn mounts(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
-        let mut mounts = context.state::<gfs2_fs::Mounts>().users(&[name.to_owned()]);
+        let mut mounts = context.state::<gfs2_fs::MountManager>().users(&[name.to_owned()]);
         let how = attachments::attached(&context).and_then(|attached| attached.in_use(name));
         mounts.extend(
             how.and_then(|how| Some(format!("the file system at {}", how.strip_prefix("is mounted at ")?))),
@@ -137,7 +138,7 @@ impl Around for Surroundings {
 
     fn came(&self, name: &str) {
         let Some(context) = self.0.upgrade() else { return };
-        context.state::<target::Running>().came(&names_of(&context.registry, name));
+        context.state::<target::RunningTarget>().came(&names_of(&context.registry, name));
         if let Some(attached) = attachments::attached(&context) {
             attached.came(name);
         }
@@ -158,22 +159,22 @@ impl Around for Surroundings {
     }
 }
 
-fn refused(refused: &Refused) -> Failure {
+fn refused(refused: &VolumeError) -> Failure {
     Failure::new(if refused.is_busy { Failure::BUSY } else { "volumes" }, refused.words.clone())
 }
 
-fn running(context: &Context) -> Option<Arc<Volumes>> {
-    lock(&context.state::<State>()).volumes.clone()
+fn running(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
+    lock(&context.state::<VolumesState>()).volumes.clone()
 }
 
 /// The active volumes on the device `name`.
-pub fn on(context: &Context, name: &str) -> Vec<String> {
+pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
     running(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
 /// Runs the background worker while there are volumes, and stops it otherwise.
-pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
-    let state = context.state::<State>();
+pub fn staff(context: &NodeContext, volumes: &Arc<VolumeEngine>) {
+    let state = context.state::<VolumesState>();
     let is_needed = !volumes.is_idle();
     let mut running = lock(&state);
     if !is_needed {
@@ -191,19 +192,19 @@ pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
 }
 
 /// Connects the volumes to the node's cluster, immediately if the node is a member.
-fn join(context: &Arc<Context>) -> std::io::Result<()> {
-    let state = context.state::<State>();
+fn join(context: &Arc<NodeContext>) -> std::io::Result<()> {
+    let state = context.state::<VolumesState>();
     let mut running = lock(&state);
     match (&running.together, &running.volumes) {
         (Some(together), _) => together.came(),
-        (None, Some(volumes)) => running.together = Some(together::start(context, volumes)?),
+        (None, Some(volumes)) => running.together = Some(shared_volumes::start(context, volumes)?),
         (None, None) => {}
     }
     Ok(())
 }
 
 /// A one-line summary of a volume.
-fn line(active: &Active) -> String {
+fn line(active: &ActiveVolume) -> String {
     let percent = |share: u32| format!("{}.{:02}%", share / 100, share % 100);
     let mut line = format!("/dev/{}/{}", active.group, active.name);
     let mut say = |what: String| line.push_str(&format!(", {what}"));
@@ -219,16 +220,17 @@ fn line(active: &Active) -> String {
     line
 }
 
-impl Part for LogicalVolumes {
+impl Subsystem for LogicalVolumes {
     fn name(&self) -> &'static str {
         "volumes"
     }
 
-    fn prepare(&self, context: &Arc<Context>) {
-        let around = Arc::new(Surroundings(Arc::downgrade(context)));
-        let volumes = Arc::new(Volumes::new(context.root.clone(), Arc::clone(&context.registry), around));
+    fn prepare(&self, context: &Arc<NodeContext>) {
+        let around = Arc::new(VolumeEnvironment(Arc::downgrade(context)));
+        let volumes =
+            Arc::new(VolumeEngine::new(context.root.clone(), Arc::clone(&context.registry), around));
         volumes.restore();
-        lock(&context.state::<State>()).volumes = Some(volumes);
+        lock(&context.state::<VolumesState>()).volumes = Some(volumes);
         // This also covers a cluster whose cluster.conf is created after the daemon has started.
         let node = Arc::downgrade(context);
         context.state::<Membership>().follow(move || {
@@ -238,7 +240,7 @@ impl Part for LogicalVolumes {
         });
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         if let Some(volumes) = running(context) {
             volumes.tell_again();
             if cluster::is_configured(&context.root) {
@@ -250,7 +252,7 @@ impl Part for LogicalVolumes {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
+    fn is_running(&self, context: &NodeContext) -> bool {
         running(context).is_some()
     }
 
@@ -266,8 +268,8 @@ impl Part for LogicalVolumes {
             api::DEACTIVATE,
             api::LIST,
             api::SUSPENDED,
-            api::MEET,
-            api::BELOW,
+            api::AWAIT_CLUSTER,
+            api::UNDERLYING_DEVICES,
             clvm_backup::api::BACKUP,
             clvm_backup::api::RESTORE,
         ]
@@ -275,10 +277,14 @@ impl Part for LogicalVolumes {
 
     /// Reporting commands must find the PVs and their groups. Read-only clients can read that metadata, but no data.
     fn views(&self) -> &'static [&'static str] {
-        &[api::DEVICES, api::LIST, api::READ, api::BELOW, api::OPEN_PVS]
+        &[api::DEVICES, api::LIST, api::READ, api::UNDERLYING_DEVICES, api::OPEN_PVS]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let volumes = running(context).ok_or_else(|| Failure::new("volumes", "the node daemon ends"))?;
         let answered = match question.op {
             api::DEVICES => return answer(volumes.devices()),
@@ -288,12 +294,14 @@ impl Part for LogicalVolumes {
                 return answer(open.collect::<BTreeMap<String, String>>());
             }
             api::SUSPENDED => {
-                let suspended =
-                    lock(&context.state::<State>()).together.as_ref().and_then(Together::suspended);
+                let suspended = lock(&context.state::<VolumesState>())
+                    .together
+                    .as_ref()
+                    .and_then(SharedVolumes::suspended);
                 return answer(suspended.map(|time| time.as_millis() as u64));
             }
-            api::MEET => return answer(volumes.is_together().map_err(|e| refused(&e))?),
-            api::BELOW => {
+            api::AWAIT_CLUSTER => return answer(volumes.is_together().map_err(|e| refused(&e))?),
+            api::UNDERLYING_DEVICES => {
                 let (group, volume): (String, String) = question.body()?;
                 return answer(volumes.below(&group, &volume));
             }
@@ -326,10 +334,10 @@ impl Part for LogicalVolumes {
         answered.map_err(|e| refused(&e))?
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(volumes) = running(context) else { return };
         let all = volumes.list();
-        let seen = |active: &&Active| {
+        let seen = |active: &&ActiveVolume| {
             // Include pools, which have no device, because a pool's problems show before those of its volumes.
             active.metadata.is_some()
                 || context.registry.get(&format!("/dev/{}/{}", active.group, active.name)).is_some()
@@ -342,7 +350,7 @@ impl Part for LogicalVolumes {
         if !lines.is_empty() {
             status.more.insert("Volumes".to_owned(), lines);
         }
-        let trouble = |active: &Active| {
+        let trouble = |active: &ActiveVolume| {
             Some(format!("/dev/{}/{}: {}", active.group, active.name, active.trouble.as_ref()?))
         };
         problems.lost.extend(all.iter().filter(seen).filter_map(trouble));
@@ -352,13 +360,14 @@ impl Part for LogicalVolumes {
             .extend(awaited.map(|(name, why)| format!("{name} was in use before, and is waited for: {why}")));
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let all = running(context).map(|volumes| volumes.list()).unwrap_or_default();
-        let labels = |active: &Active| -> Labels {
+        let labels = |active: &ActiveVolume| -> Labels {
             vec![("group", active.group.clone()), ("volume", active.name.clone())]
         };
-        let rows = |figure: fn(&Active) -> Option<u32>| {
-            let share = move |active: &Active| Some((labels(active), f64::from(figure(active)?) / 10_000.0));
+        let rows = |figure: fn(&ActiveVolume) -> Option<u32>| {
+            let share =
+                move |active: &ActiveVolume| Some((labels(active), f64::from(figure(active)?) / 10_000.0));
             all.iter().filter_map(share).collect::<Vec<_>>()
         };
         let to = &mut encoder;
@@ -379,13 +388,14 @@ impl Part for LogicalVolumes {
         gauge(to, "volume_degraded", "Whether a volume is not as it should be", unwell)
     }
 
-    fn quiesce(&self, context: &Context) {
-        let clerk = lock(&context.state::<State>()).clerk.take();
+    fn quiesce(&self, context: &NodeContext) {
+        let clerk = lock(&context.state::<VolumesState>()).clerk.take();
         drop(clerk);
     }
 
-    fn stop(&self, context: &Context, _: Duration) {
-        let Running { volumes, clerk, together } = std::mem::take(&mut *lock(&context.state::<State>()));
+    fn stop(&self, context: &NodeContext, _: Duration) {
+        let RunningVolumes { volumes, clerk, together } =
+            std::mem::take(&mut *lock(&context.state::<VolumesState>()));
         drop((clerk, together));
         if let Some(volumes) = volumes {
             volumes.stop();

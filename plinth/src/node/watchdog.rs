@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use health::{InFlight, Probe, Scope, Subject};
+use health::{FailureScope, InFlight, Probe, ProbeSubject};
 use service::watchdog::Watchdog;
 
 /// How often the watchdog is fed within its timeout.
@@ -17,15 +17,15 @@ const FEEDS_PER_TIMEOUT: u32 = 4;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The thread that feeds the watchdog. If this is dropped, the watchdog stays armed and resets the host.
-pub struct Feeder {
+pub struct WatchdogFeeder {
     disarm: SyncSender<()>,
     thread: JoinHandle<()>,
     startup: Option<InFlight>,
 }
 
-impl Feeder {
+impl WatchdogFeeder {
     /// Arms the device.
-    pub fn start(path: &Path, seconds: u16) -> Result<Feeder> {
+    pub fn start(path: &Path, seconds: u16) -> Result<WatchdogFeeder> {
         let watchdog = Watchdog::arm(path, seconds).with_context(|| {
             format!(
                 "cannot use the watchdog {}; load its driver, and stop any other program that has it open",
@@ -37,9 +37,9 @@ impl Feeder {
             path.display(),
             watchdog.timeout().as_secs()
         );
-        let startup = Probe::new(Subject {
+        let startup = Probe::new(ProbeSubject {
             name: "the daemon's startup".into(),
-            scope: Scope::Node,
+            scope: FailureScope::Node,
             stall_timeout: STARTUP_TIMEOUT,
             remedy: "see `journalctl -u plinthd`".into(),
         });
@@ -47,7 +47,7 @@ impl Feeder {
         let thread = std::thread::Builder::new()
             .name("hw-watchdog".into())
             .spawn(move || feed(watchdog, &disarmed))?;
-        Ok(Feeder { disarm, thread, startup: Some(startup.begin()) })
+        Ok(WatchdogFeeder { disarm, thread, startup: Some(startup.begin()) })
     }
 
     /// Records that the daemon has started, which ends the startup timeout.

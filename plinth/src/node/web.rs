@@ -8,15 +8,15 @@ use control::Failure;
 use serde_json::Value;
 use target_control::backend::SessionView;
 use target_control::summary::{TargetView, UnitView};
-use target_daemon::Activity;
+use target_daemon::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
-use web::{Options, STATUS, ServedTarget, Server, TARGETS};
+use web::{STATUS, ServedTarget, TARGETS, WebOptions, WebServer};
 
-use super::context::Context;
-use super::part::Part;
-use super::question::{Question, answer};
-use super::status::{Problems, Status};
-use super::target::Running;
+use super::context::NodeContext;
+use super::control_request::{ControlRequest, answer};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
+use super::target::RunningTarget;
 
 /// The running program, even if an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";
@@ -24,9 +24,9 @@ const PROGRAM: &str = "/proc/self/exe";
 /// The subsystem that runs the web UI.
 pub struct Web;
 
-type State = Mutex<Option<Server>>;
+type WebState = Mutex<Option<WebServer>>;
 
-fn targets(running: &Running) -> Vec<ServedTarget> {
+fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
     let mut activity = running.onlooker().map(|onlooker| onlooker.activity()).unwrap_or_default();
     let services = running.handle().map(|daemon| daemon.served()).unwrap_or_default();
@@ -51,7 +51,7 @@ fn targets(running: &Running) -> Vec<ServedTarget> {
         addresses: session.connections.iter().map(|connection| connection.address.to_string()).collect(),
     };
     let one = |TargetView { name, units, .. }| {
-        let Activity { sessions, stats } = activity.remove(&name).unwrap_or_default();
+        let TargetActivity { sessions, stats } = activity.remove(&name).unwrap_or_default();
         let ways = [&stats.read, &stats.write];
         ServedTarget {
             target: Target {
@@ -69,25 +69,25 @@ fn targets(running: &Running) -> Vec<ServedTarget> {
     summary.targets.into_iter().map(one).collect()
 }
 
-impl Part for Web {
+impl Subsystem for Web {
     fn name(&self) -> &'static str {
         "page"
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         let Some(address) = context.settings.web.filter(|_| !self.is_running(context)) else { return Ok(()) };
         let (root, peers) = (context.root.clone(), context.settings.web_peers);
-        let server = Server::start(Options { root, address, peers, program: PROGRAM.into() })?;
-        let web::Listening { url, fingerprint } = server.listening();
+        let server = WebServer::start(WebOptions { root, address, peers, program: PROGRAM.into() })?;
+        let web::WebEndpoint { url, fingerprint } = server.listening();
         let proof =
             fingerprint.as_ref().map(|own| format!(", its certificate has the SHA-256 fingerprint {own}"));
         tracing::info!("the page is at {url}{}", proof.unwrap_or_default());
-        *lock(&context.state::<State>()) = Some(server);
+        *lock(&context.state::<WebState>()) = Some(server);
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        lock(&context.state::<State>()).is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        lock(&context.state::<WebState>()).is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -98,23 +98,27 @@ impl Part for Web {
         &[STATUS, TARGETS]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         match question.op {
-            STATUS => answer(lock(&context.state::<State>()).as_ref().map(Server::listening)),
-            TARGETS => answer(targets(&context.state::<Running>())),
+            STATUS => answer(lock(&context.state::<WebState>()).as_ref().map(WebServer::listening)),
+            TARGETS => answer(targets(&context.state::<RunningTarget>())),
             _ => Err(question.unknown()),
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        if let Some(server) = &*lock(&context.state::<State>()) {
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        if let Some(server) = &*lock(&context.state::<WebState>()) {
             status.more.insert("Page".into(), vec![server.listening().url.clone()]);
             problems.missing.extend(server.problems());
         }
     }
 
-    fn stop(&self, context: &Context, _: Duration) {
-        let server = lock(&context.state::<State>()).take();
+    fn stop(&self, context: &NodeContext, _: Duration) {
+        let server = lock(&context.state::<WebState>()).take();
         drop(server);
     }
 }

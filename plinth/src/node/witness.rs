@@ -6,33 +6,33 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::{Life, lock};
-use ha_engine::KEY;
-use ha_engine::witness::{Admission, KEYS, PORT, STATE, Server, is_configured, read_keys};
+use base::{NodeIncarnation, lock};
+use ha_engine::KEY_PATH;
+use ha_engine::witness::{Admission, KEYS_DIR, PORT, STATE_DIR, Server, is_configured, read_keys};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::context::Context;
+use super::context::NodeContext;
 use super::metrics::gauge;
-use super::part::{Configuration, Part};
-use super::status::{Problems, ServedCluster, Status, WitnessView};
+use super::status::{DaemonStatus, Problems, ServedCluster, WitnessView};
+use super::subsystem::{EnablingConfig, Subsystem};
 use super::target;
 
 /// The subsystem that runs the witness and storage fencing service.
 pub struct Witness;
 
 #[derive(Default)]
-struct Serving {
+struct RunningWitness {
     server: Option<Server>,
     /// Errors from keys that cannot be used.
     problems: Vec<String>,
 }
 
-type State = Mutex<Serving>;
+type WitnessState = Mutex<RunningWitness>;
 
 /// The node's target, as storage that can fence nodes.
-struct Storage(Arc<target::Running>);
+struct FenceableTarget(Arc<target::RunningTarget>);
 
-impl Storage {
+impl FenceableTarget {
     fn admission(&self) -> Result<target_daemon::Admission, String> {
         self.0.admission().ok_or_else(|| {
             "no target runs on this machine, and fence_plinth needs one even if it exports nothing: run \
@@ -42,16 +42,16 @@ impl Storage {
     }
 }
 
-impl Admission for Storage {
-    fn close(&self, last: &Life, initiators: &[String], limit: Duration) -> Result<(), String> {
+impl Admission for FenceableTarget {
+    fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String> {
         self.admission()?.close(last, initiators, limit)
     }
 
-    fn open(&self, back: &Life) -> Result<(), String> {
+    fn open(&self, back: &NodeIncarnation) -> Result<(), String> {
         self.admission()?.open(back)
     }
 
-    fn is_closed(&self, life: &Life) -> Option<String> {
+    fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
         self.admission().ok()?.is_closed(life)
     }
 
@@ -68,7 +68,7 @@ fn anywhere(start: impl Fn(SocketAddr) -> std::io::Result<Server>) -> std::io::R
     })
 }
 
-impl Serving {
+impl RunningWitness {
     /// Replaces the problems, and logs each new one once.
     fn set_problems(&mut self, problems: Vec<String>) {
         for problem in problems.iter().filter(|p| !self.problems.contains(p)) {
@@ -98,27 +98,27 @@ fn news(before: &[String], now: &[String]) -> Option<String> {
     };
     let come = not_in(now, before).map(|names| format!("{names} served from now on"));
     let gone = not_in(before, now).map(|names| {
-        format!("{names} not served any more, for lack of a key in {KEYS}: its nodes cannot fence by this machine, nor get its vote")
+        format!("{names} not served any more, for lack of a key in {KEYS_DIR}: its nodes cannot fence by this machine, nor get its vote")
     });
     let news: Vec<String> = come.into_iter().chain(gone).collect();
     (!news.is_empty()).then(|| news.join("; "))
 }
 
-impl Part for Witness {
+impl Subsystem for Witness {
     fn name(&self) -> &'static str {
         "witness"
     }
 
-    fn configuration(&self) -> Option<Configuration> {
-        Some(Configuration {
+    fn configuration(&self) -> Option<EnablingConfig> {
+        Some(EnablingConfig {
             about: "What this machine does for clusters, as their witness and storage",
             is_there: is_configured,
-            advice: format!("copy the {KEY} of a cluster to {KEYS}/CLUSTER"),
+            advice: format!("copy the {KEY_PATH} of a cluster to {KEYS_DIR}/CLUSTER"),
         })
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        let state = context.state::<State>();
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        let state = context.state::<WitnessState>();
         let mut serving = lock(&state);
         if serving.server.is_some() {
             return Ok(());
@@ -126,9 +126,9 @@ impl Part for Witness {
         let (root, address) = (&context.root, context.settings.witness);
         let (keys, problems) = read_keys(root);
         serving.set_problems(problems);
-        let admission: Arc<dyn Admission> = Arc::new(Storage(context.state()));
+        let admission: Arc<dyn Admission> = Arc::new(FenceableTarget(context.state()));
         let start =
-            |at: SocketAddr| Server::start(at, keys.clone(), Arc::clone(&admission), root.join(STATE));
+            |at: SocketAddr| Server::start(at, keys.clone(), Arc::clone(&admission), root.join(STATE_DIR));
         let server = address.map_or_else(|| anywhere(start), start);
         let server = server.map_err(|e| {
             let at = address.map_or_else(|| format!("TCP port {PORT}"), |a| format!("TCP {a}"));
@@ -142,12 +142,12 @@ impl Part for Witness {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        lock(&context.state::<State>()).server.is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        lock(&context.state::<WitnessState>()).server.is_some()
     }
 
-    fn read_files(&self, context: &Context) {
-        let state = context.state::<State>();
+    fn read_files(&self, context: &NodeContext) {
+        let state = context.state::<WitnessState>();
         let mut serving = lock(&state);
         if serving.server.is_none() {
             return;
@@ -163,22 +163,22 @@ impl Part for Witness {
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        let state = context.state::<State>();
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        let state = context.state::<WitnessState>();
         let serving = lock(&state);
         status.witness = serving.view();
         problems.lost.extend(serving.problems.iter().map(|p| format!("a cluster is not served: {p}")));
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let view = lock(&context.state::<State>()).view();
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let view = lock(&context.state::<WitnessState>()).view();
         let votes = view.into_iter().flat_map(|w| w.clusters);
         let votes = votes.map(|c| (vec![("cluster", c.name)], c.vote.map_or(0, |node| i64::from(node.0))));
         gauge(&mut encoder, "witness_vote", "The node that has the witness's vote, 0 for none", votes)
     }
 
-    fn stop(&self, context: &Context, _limit: Duration) {
-        let server = lock(&context.state::<State>()).server.take();
+    fn stop(&self, context: &NodeContext, _limit: Duration) {
+        let server = lock(&context.state::<WitnessState>()).server.take();
         drop(server);
     }
 }
@@ -186,23 +186,24 @@ impl Part for Witness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::context::Settings;
+    use crate::node::context::NodeSettings;
 
     #[test]
     fn a_cluster_is_served_as_long_as_its_key_is_there() {
-        let folder = world::Folder::new();
-        let put = |name: &str| folder.put(&format!("{KEYS}/{name}"), "a key of thirty-two bytes for it");
+        let folder = world::TestDir::new();
+        let put = |name: &str| folder.put(&format!("{KEYS_DIR}/{name}"), "a key of thirty-two bytes for it");
         put("one");
-        let settings = Settings { witness: Some("127.0.0.1:0".parse().unwrap()), ..Settings::default() };
-        let context = Arc::new(Context::new(folder.root().clone(), settings).unwrap());
+        let settings =
+            NodeSettings { witness: Some("127.0.0.1:0".parse().unwrap()), ..NodeSettings::default() };
+        let context = Arc::new(NodeContext::new(folder.root().clone(), settings).unwrap());
         Witness.start(&context).unwrap();
         let served = || {
             Witness.read_files(&context);
-            let view = lock(&context.state::<State>()).view().unwrap();
+            let view = lock(&context.state::<WitnessState>()).view().unwrap();
             view.clusters.into_iter().map(|c| c.name).collect::<Vec<_>>()
         };
         assert_eq!(served(), ["one"]);
-        std::fs::remove_file(folder.path(&format!("{KEYS}/one"))).unwrap();
+        std::fs::remove_file(folder.path(&format!("{KEYS_DIR}/one"))).unwrap();
         assert!(served().is_empty(), "the last key is like any other one");
         put("two");
         assert_eq!(served(), ["two"]);

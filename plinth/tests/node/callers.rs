@@ -12,7 +12,7 @@ use testkit::wait::wait_for_value;
 use crate::rig::{PLINTH, Rig, text, tool};
 
 /// A user and group ID that owns no file on this host.
-const STRANGER: u32 = 61234;
+const UNPRIVILEGED_ID: u32 = 61234;
 
 /// Runs a bash command line in which `plinth` runs the binary under test and `node` runs the daemon.
 fn shell(rig: &Rig, line: &str) -> Output {
@@ -103,7 +103,7 @@ fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files_needs_root() {
 #[test]
 fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
     let mut rig = Rig::new();
-    rig.start(&["--engines", "target", "--view-group", &STRANGER.to_string()]);
+    rig.start(&["--engines", "target", "--view-group", &UNPRIVILEGED_ID.to_string()]);
     let image = rig.image("disk.img", 16);
     // Other users can access neither the test's directory nor the build directory.
     std::fs::set_permissions(rig.root.dir(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -112,18 +112,23 @@ fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
     tool("cp", &[PLINTH, program.to_str().unwrap()]);
     let ask = |group: u32, args: &[&str]| {
         let mut command = Command::new(&program);
-        command.args(args).env("PLINTH_ROOT", rig.root.dir()).uid(STRANGER).gid(group).current_dir("/");
+        command
+            .args(args)
+            .env("PLINTH_ROOT", rig.root.dir())
+            .uid(UNPRIVILEGED_ID)
+            .gid(group)
+            .current_dir("/");
         command.output().unwrap()
     };
     for args in [&["status"][..], &["devices"], &["explain", "/dev/loop99999"], &["attach", &image]] {
-        let refused = ask(STRANGER + 1, args);
+        let refused = ask(UNPRIVILEGED_ID + 1, args);
         assert_eq!(refused.status.code(), Some(1), "{args:?}: {}", text(&refused));
         assert!(text(&refused).contains("this user may not ask"), "{args:?}: {}", text(&refused));
     }
-    let seen = ask(STRANGER, &["status"]);
+    let seen = ask(UNPRIVILEGED_ID, &["status"]);
     assert!(seen.status.success() && text(&seen).contains("target     running"), "{}", text(&seen));
-    assert!(ask(STRANGER, &["devices"]).status.success());
-    let refused = ask(STRANGER, &["attach", &image]);
+    assert!(ask(UNPRIVILEGED_ID, &["devices"]).status.success());
+    let refused = ask(UNPRIVILEGED_ID, &["attach", &image]);
     assert!(refused.status.code() == Some(1) && text(&refused).contains("may not ask"), "{}", text(&refused));
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
@@ -139,7 +144,7 @@ fn a_reader_of_the_log_that_stands_still_stops_nobody() {
     // Each request logs a line of about 100 bytes, and a pipe holds 64 KiB.
     let root = rig.root.root().clone();
     let limit = std::time::Duration::from_secs(60);
-    let mut client = control::Client::connect(&root).unwrap();
+    let mut client = control::ControlClient::connect(&root).unwrap();
     for _ in 0..2000 {
         let _: serde_json::Value = client.call("attachments", &(), limit).unwrap();
     }

@@ -7,14 +7,14 @@ use std::process::{Child, Command, Output, Stdio};
 use serde_json::Value;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
-use world::Folder;
+use world::TestDir;
 
 /// Path of the binary under test.
 pub const PLINTH: &str = env!("CARGO_BIN_EXE_plinth");
 
 /// A directory that acts as `/`, and the daemon that runs in it.
 pub struct Rig {
-    pub root: Folder,
+    pub root: TestDir,
     pub port: u16,
     /// The node's host name in drbd.conf.
     pub host: &'static str,
@@ -46,7 +46,7 @@ impl Rig {
     /// Creates an empty root directory and reserves a port for the target.
     pub fn new() -> Rig {
         let port = reserve_port();
-        Rig { root: Folder::new(), port, host: "alice", daemon: None }
+        Rig { root: TestDir::new(), port, host: "alice", daemon: None }
     }
 
     /// Writes a file under the root directory.

@@ -89,7 +89,8 @@ fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetu
     const FIRST_EXTENT: u64 = 1 << 20;
     let mut rig = Rig::new();
     let image = rig.image("lun", 32);
-    let made = testkit::command::Run::new("losetup").args(["--find", "--show", &image]).success().unwrap();
+    let made =
+        testkit::command::TestCommand::new("losetup").args(["--find", "--show", &image]).success().unwrap();
     let disk = LoopDevice(made.stdout.trim().to_owned());
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ filter = [\"a|^{}$|\", \"r|.*|\"] }}\n", disk.0));
     rig.start(&["--engines", "target"]);

@@ -6,30 +6,30 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ha_conf::draft::Draft;
-use ha_manager::api::{Preview, ServiceState, Status, Wait, Wish, op};
+use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest, op};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::api::{Action, Event, Job, JobState, Level, Overview, Plan};
-use crate::channel::Question;
+use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
 use crate::explain::typed;
-use crate::guard::Refusal;
-use crate::routes::Site;
-use crate::station::Station;
-use crate::timeline::{Kind, event};
-use crate::{aside, lock, lookouts, now_ms, overview};
+use crate::guard::ApiError;
+use crate::peer_channel::PeerRequest;
+use crate::routes::AppState;
+use crate::status_cache::StatusCache;
+use crate::timeline::{EventKind, event};
+use crate::{aside, lock, now_ms, overview, pollers};
 
 /// The maximum number of jobs that are listed, and that run concurrently.
 const JOBS_MAX: usize = 20;
 const RUNNING_MAX: usize = 8;
 /// The timeout for services to stop and start, and for fence devices to respond.
-const LIMIT: Duration = Duration::from_secs(600);
-const RESULT_SIGNS_MAX: usize = 8000;
+const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
+const RESULT_CHARS_MAX: usize = 8000;
 /// The poll interval for a verify's progress.
-const PERIOD: Duration = Duration::from_secs(1);
+const VERIFY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive polls may go unanswered. Some are tolerated because a verify takes hours.
-const SILENCES_MAX: u32 = 10;
+const MISSED_POLLS_MAX: u32 = 10;
 
 /// The recent jobs, newest first.
 #[derive(Default)]
@@ -40,14 +40,14 @@ impl Jobs {
         lock(&self.0).iter().cloned().collect()
     }
 
-    fn add(&self, user: &str, title: &str) -> Result<Job, Refusal> {
+    fn add(&self, user: &str, title: &str) -> Result<Job, ApiError> {
         let mut all = lock(&self.0);
         let running = || all.iter().filter(|job| job.state == JobState::Running);
         if let Some(same) = running().find(|job| job.title == title) {
-            return Err(Refusal::Refused(format!("{} has begun the same, and it is under way", same.user)));
+            return Err(ApiError::Refused(format!("{} has begun the same, and it is under way", same.user)));
         }
         if running().count() >= RUNNING_MAX {
-            return Err(Refusal::Refused(format!(
+            return Err(ApiError::Refused(format!(
                 "{RUNNING_MAX} actions are under way, and no more are possible"
             )));
         }
@@ -64,8 +64,8 @@ impl Jobs {
     }
 }
 
-fn ask<T: DeserializeOwned>(station: &Station, op: &str, body: &impl Serialize) -> Result<T, String> {
-    tool::ask(&station.options.root, op, body, tool::QUICK).map_err(|e| e.to_string())
+fn ask<T: DeserializeOwned>(station: &StatusCache, op: &str, body: &impl Serialize) -> Result<T, String> {
+    tool::ask(&station.options.root, op, body, tool::SHORT_REQUEST_TIMEOUT).map_err(|e| e.to_string())
 }
 
 fn command(action: &Action) -> Vec<&str> {
@@ -79,12 +79,12 @@ fn command(action: &Action) -> Vec<&str> {
 }
 
 /// Plans `action` against the current state, without changing anything.
-pub async fn plan(site: &Site, action: &Action) -> Result<Plan, Refusal> {
+pub async fn plan(site: &AppState, action: &Action) -> Result<Plan, ApiError> {
     site.peers.watch().await;
     let (all, station, action) =
         (overview::of(&site.peers.sights()), Arc::clone(&site.station), action.clone());
     let work = move || {
-        let silent = station.silent_parts().remove(lookouts::SERVICES);
+        let silent = station.silent_parts().remove(pollers::SERVICES);
         let plan = match (&action, silent) {
             (Action::Verify { machine, resource }, _) => plan_verify(&all, machine, resource),
             (Action::Drill, _) => plan_drill(&all),
@@ -95,7 +95,7 @@ pub async fn plan(site: &Site, action: &Action) -> Result<Plan, Refusal> {
         };
         Ok(Plan { command: typed(&command(&action)), ..plan? })
     };
-    aside(work).await.map_err(Refusal::Refused)
+    aside(work).await.map_err(ApiError::Refused)
 }
 
 fn check_node(all: &Overview, name: &str) -> Result<(), String> {
@@ -103,18 +103,18 @@ fn check_node(all: &Overview, name: &str) -> Result<(), String> {
     if is_known && !name.starts_with('-') { Ok(()) } else { Err(format!("the cluster has no node {name:?}")) }
 }
 
-fn steps(station: &Station, preview: &Preview) -> Result<Vec<String>, String> {
+fn steps(station: &StatusCache, preview: &PreviewRequest) -> Result<Vec<String>, String> {
     let waves: Vec<Vec<String>> = ask(station, op::PREVIEW, preview)?;
     Ok(waves.iter().map(|wave| wave.join(", ")).collect())
 }
 
-fn plan_move(station: &Station, all: &Overview, service: &str, to: &str) -> Result<Plan, String> {
+fn plan_move(station: &StatusCache, all: &Overview, service: &str, to: &str) -> Result<Plan, String> {
     check_node(all, to)?;
     if !all.services.iter().any(|known| known.name == service) {
         return Err(format!("the cluster has no service {service:?}"));
     }
-    let wish = Wish::Move { service: service.to_owned(), node: Some(to.to_owned()) };
-    let steps = steps(station, &Preview { text: None, wish: Some(wish) })?;
+    let wish = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
+    let steps = steps(station, &PreviewRequest { text: None, wish: Some(wish) })?;
     let mut warnings = vec!["Its users wait until it has started there.".to_owned()];
     let rm = ha_conf::rm::read(&ask::<String>(station, op::OUTLINE, &json!({}))?).map(|reading| reading.rm);
     if rm.iter().flat_map(|rm| &rm.services).any(|known| known.name == service && known.tree.is_none()) {
@@ -125,7 +125,7 @@ fn plan_move(station: &Station, all: &Overview, service: &str, to: &str) -> Resu
     Ok(Plan { title: format!("Move {service} to {to}"), steps, warnings, ..Plan::default() })
 }
 
-fn plan_drain(station: &Station, all: &Overview, node: &str, on: bool) -> Result<Plan, String> {
+fn plan_drain(station: &StatusCache, all: &Overview, node: &str, on: bool) -> Result<Plan, String> {
     check_node(all, node)?;
     if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
         return Err("without quorum the cluster's configuration cannot be changed".into());
@@ -136,7 +136,7 @@ fn plan_drain(station: &Station, all: &Overview, node: &str, on: bool) -> Result
         return Err(format!("{node} is {}", if on { "drained already" } else { "not drained" }));
     }
     draft.set_node(node, "standby", on);
-    let follow = steps(station, &Preview { text: Some(draft.text()?), wish: None })?;
+    let follow = steps(station, &PreviewRequest { text: Some(draft.text()?), wish: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
         false => (
@@ -195,37 +195,37 @@ fn plan_drill(all: &Overview) -> Result<Plan, String> {
     Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
 }
 
-fn note(station: &Station, job: &Job, level: Level, what: &str) {
+fn note(station: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
     let text = format!("{}: {what}", job.title);
     tracing::info!("web: {}: {}", job.user, base::text::shown(&text));
     station.timeline.add([Event {
         at_ms: now_ms(),
         user: Some(job.user.clone()),
-        ..event(Kind::Action, level, text)
+        ..event(EventKind::Action, level, text)
     }]);
 }
 
 /// Starts the action that `user` confirmed, unless its plan has changed since.
 pub async fn begin(
-    site: &Arc<Site>,
+    site: &Arc<AppState>,
     action: Action,
     confirmed: &Plan,
     user: &str,
     from: IpAddr,
-) -> Result<Job, Refusal> {
+) -> Result<Job, ApiError> {
     if plan(site, &action).await?.steps != confirmed.steps {
-        return Err(Refusal::Refused(
+        return Err(ApiError::Refused(
             "something else would happen by now; nothing was done: ask for the plan again".into(),
         ));
     }
     let job = site.jobs.add(user, &confirmed.title)?;
-    note(&site.station, &job, Level::Ok, &format!("confirmed from {from}"));
+    note(&site.station, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
     let (site, begun) = (Arc::clone(site), job.clone());
     tokio::spawn(async move {
         let result = carry_out(&site, action).await;
         let (state, level, word) = match result {
-            Ok(_) => (JobState::Done, Level::Ok, "done"),
-            Err(_) => (JobState::Failed, Level::Bad, "failed"),
+            Ok(_) => (JobState::Done, HealthLevel::Ok, "done"),
+            Err(_) => (JobState::Failed, HealthLevel::Bad, "failed"),
         };
         let result = result.unwrap_or_else(|why| why);
         note(
@@ -235,19 +235,19 @@ pub async fn begin(
             &format!("{word}. {}", result.trim().lines().last().unwrap_or_default()),
         );
         if let Some(job) = lock(&site.jobs.0).iter_mut().find(|known| known.id == job.id) {
-            (job.state, job.result) = (state, result.trim().chars().take(RESULT_SIGNS_MAX).collect());
+            (job.state, job.result) = (state, result.trim().chars().take(RESULT_CHARS_MAX).collect());
         }
     });
     Ok(begun)
 }
 
-async fn carry_out(site: &Site, action: Action) -> Result<String, String> {
+async fn carry_out(site: &AppState, action: Action) -> Result<String, String> {
     if let Action::Verify { machine, resource } = &action {
         return verify(site, machine, resource).await;
     }
     let station = Arc::clone(&site.station);
     aside(move || {
-        let (is_done, said) = station.run(&command(&action), LIMIT)?;
+        let (is_done, said) = station.run(&command(&action), ACTION_TIMEOUT)?;
         match &action {
             _ if !is_done => Err(said),
             Action::Move { service, to } => arrived(&station, service, to),
@@ -259,13 +259,14 @@ async fn carry_out(site: &Site, action: Action) -> Result<String, String> {
     .await
 }
 
-fn settled(station: &Station) -> Result<Status, String> {
-    let wait = Wait { config_version: 0, limit_ms: LIMIT.as_millis() as u64 };
-    tool::ask(&station.options.root, op::WAIT, &wait, LIMIT + tool::QUICK).map_err(|e| e.to_string())
+fn settled(station: &StatusCache) -> Result<ManagerStatus, String> {
+    let wait = WaitRequest { config_version: 0, limit_ms: ACTION_TIMEOUT.as_millis() as u64 };
+    tool::ask(&station.options.root, op::WAIT, &wait, ACTION_TIMEOUT + tool::SHORT_REQUEST_TIMEOUT)
+        .map_err(|e| e.to_string())
 }
 
 /// Checks that the service runs on `to`, because the command succeeds if any node has taken it.
-fn arrived(station: &Station, name: &str, to: &str) -> Result<String, String> {
+fn arrived(station: &StatusCache, name: &str, to: &str) -> Result<String, String> {
     let status = settled(station)?;
     let service =
         status.services.iter().find(|service| service.name == name).ok_or(format!("{name} is gone."))?;
@@ -278,7 +279,7 @@ fn arrived(station: &Station, name: &str, to: &str) -> Result<String, String> {
     }
 }
 
-fn emptied(station: &Station, node: &str) -> Result<String, String> {
+fn emptied(station: &StatusCache, node: &str) -> Result<String, String> {
     let status = settled(station)?;
     let left = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
     match left.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
@@ -287,22 +288,22 @@ fn emptied(station: &Station, node: &str) -> Result<String, String> {
     }
 }
 
-async fn verify(site: &Site, machine: &str, resource: &str) -> Result<String, String> {
+async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String, String> {
     site.peers
-        .ask::<()>(machine, Question::Verify(resource.to_owned()))
+        .ask::<()>(machine, PeerRequest::Verify(resource.to_owned()))
         .await
-        .map_err(Refusal::into_words)?;
+        .map_err(ApiError::into_words)?;
     let mut silences = 0;
     loop {
-        tokio::time::sleep(PERIOD).await;
-        match site.peers.ask::<Option<u64>>(machine, Question::Verified(resource.to_owned())).await {
+        tokio::time::sleep(VERIFY_POLL_INTERVAL).await;
+        match site.peers.ask::<Option<u64>>(machine, PeerRequest::Verified(resource.to_owned())).await {
             Ok(None) => silences = 0,
             Ok(Some(0)) => return Ok("The comparison has ended, and no block is marked as different.".into()),
             Ok(Some(bytes)) => {
                 let size = tool::size::text(bytes);
                 return Err(format!("{size} differ; `plinth replica explain {resource}` says what to do."));
             }
-            Err(Refusal::Unavailable(_)) if silences < SILENCES_MAX => silences += 1,
+            Err(ApiError::Unavailable(_)) if silences < MISSED_POLLS_MAX => silences += 1,
             Err(refusal) => return Err(format!("It has begun, and has no result: {}", refusal.into_words())),
         }
     }

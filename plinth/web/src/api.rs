@@ -2,13 +2,13 @@
 //!
 //! | request | body | reply |
 //! |---|---|---|
-//! | `POST session` | [`Login`] | [`Session`], and a cookie |
+//! | `POST session` | [`LoginCredentials`] | [`Session`], and a cookie |
 //! | `GET session` | | [`Session`] |
 //! | `DELETE session` | | `{}` |
 //! | `GET overview` | | [`Overview`] |
 //! | `GET history` | | [`History`] |
 //! | `GET events` | | [`Events`] |
-//! | `POST explain` | [`Topic`] | [`Explanation`] |
+//! | `POST explain` | [`ExplainTopic`] | [`Explanation`] |
 //! | `POST plan` | [`Action`] | [`Plan`]: nothing is changed |
 //! | `POST confirm` | [`Confirm`] | [`Job`], immediately; [`Overview::jobs`] reports the result |
 //!
@@ -34,7 +34,7 @@ macro_rules! data {
 /// A health level. Worse levels compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Level {
+pub enum HealthLevel {
     #[default]
     Ok,
     /// Working, but degraded.
@@ -45,7 +45,7 @@ pub enum Level {
 
 /// The subject of an explanation. The UI sends back the value of an `explain` field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Topic {
+pub struct ExplainTopic {
     pub kind: TopicKind,
     /// The host to query.
     pub machine: String,
@@ -92,7 +92,7 @@ pub enum JobState {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Login {
+pub struct LoginCredentials {
     pub user: String,
     pub password: String,
 }
@@ -122,7 +122,7 @@ data! {
         /// request.
         pub pending: Vec<String>,
         /// The worst level in `problems`.
-        pub level: Level,
+        pub level: HealthLevel,
         /// The problems, worst first.
         pub problems: Vec<Problem>,
         pub cluster: Option<Cluster>,
@@ -141,17 +141,17 @@ data! {
     }
 
     pub struct Problem {
-        pub level: Level,
+        pub level: HealthLevel,
         /// The hosts that report the problem. Empty if it concerns the whole SAN.
         pub machines: Vec<String>,
         pub text: String,
-        pub explain: Option<Topic>,
+        pub explain: Option<ExplainTopic>,
     }
 
     /// The cluster, as seen by the host that serves the UI.
     pub struct Cluster {
         pub name: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub quorate: bool,
         pub votes: u32,
         pub expected_votes: u32,
@@ -165,12 +165,12 @@ data! {
         pub arbiter: Option<Arbiter>,
         /// The failover budget after a node fails.
         pub budget: Budget,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Arbiter {
         pub device: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub state: String,
     }
 
@@ -186,7 +186,7 @@ data! {
         pub name: String,
         /// `node`, `storage` (not in a cluster, but serves this one) or `alone`.
         pub role: String,
-        pub level: Level,
+        pub level: HealthLevel,
         /// For a node: `member`, `joining`, `stale`, `away`, `unclean` (away and not fenced yet) or `fenced`. For other hosts:
         /// `up` or `silent`.
         pub state: String,
@@ -206,12 +206,12 @@ data! {
         pub version: Option<String>,
         pub uptime_s: Option<u64>,
         pub engines: Vec<String>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Service {
         pub name: String,
-        pub level: Level,
+        pub level: HealthLevel,
         /// `started`, `starting`, `stopping`, `stopped`, `disabled`, `recoverable`, `recovering` or `failed`. It is `unknown` if
         /// the service does not run on this node, and this node has no information from the others.
         pub state: String,
@@ -223,7 +223,7 @@ data! {
         /// How long the service is unavailable if its node fails.
         pub failover_ms: Option<u64>,
         pub failures: Vec<String>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Place {
@@ -238,14 +238,14 @@ data! {
     pub struct Replica {
         pub resource: String,
         pub volume: u32,
-        pub level: Level,
+        pub level: HealthLevel,
         pub size_bytes: u64,
         pub sides: Vec<Side>,
     }
 
     pub struct Side {
         pub machine: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub device: String,
         /// The role. It and the following states use DRBD's terms.
         pub role: String,
@@ -256,7 +256,7 @@ data! {
         pub suspended: bool,
         pub out_of_sync_bytes: Option<u64>,
         pub progress: Option<Progress>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Progress {
@@ -270,7 +270,7 @@ data! {
 
     pub struct VolumeGroup {
         pub name: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub clustered: bool,
         pub size_bytes: u64,
         pub free_bytes: u64,
@@ -279,7 +279,7 @@ data! {
         /// The hosts that see the group.
         pub machines: Vec<String>,
         pub volumes: Vec<Volume>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Volume {
@@ -297,7 +297,7 @@ data! {
     pub struct FileSystem {
         /// `CLUSTER:NAME`, or the device if the file system has no lock table.
         pub name: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub size_bytes: u64,
         /// `None` until a node has read the totals.
         pub free_bytes: Option<u64>,
@@ -307,7 +307,7 @@ data! {
 
     pub struct Mount {
         pub machine: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub path: String,
         pub device: String,
         /// `mounting`, `mounted`, `frozen`, `withdrawn` or `unmounting`.
@@ -317,17 +317,17 @@ data! {
         pub why: Option<String>,
         pub glocks: u64,
         pub open_files: u64,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     /// A lock that has waiters.
     pub struct LockWait {
         pub lockspace: String,
         pub resource: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub holders: Vec<Party>,
         pub waiters: Vec<Party>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Party {
@@ -344,11 +344,11 @@ data! {
     pub struct Target {
         pub machine: String,
         pub name: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub portals: Vec<String>,
         pub units: Vec<Unit>,
         pub sessions: Vec<TargetSession>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Unit {
@@ -368,10 +368,10 @@ data! {
     pub struct Disk {
         pub machine: String,
         pub device: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub size_bytes: u64,
         pub paths: Vec<DiskPath>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct DiskPath {
@@ -385,10 +385,10 @@ data! {
     pub struct Balancer {
         pub machine: String,
         pub name: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub scheduler: String,
         pub servers: Vec<Server>,
-        pub explain: Topic,
+        pub explain: ExplainTopic,
     }
 
     pub struct Server {
@@ -428,7 +428,7 @@ data! {
         pub machine: String,
         /// `daemon`, `view`, `fence`, `service`, `replica`, `file_system`, `session`, `balancer` or `action`.
         pub kind: String,
-        pub level: Level,
+        pub level: HealthLevel,
         pub text: String,
         /// For an action, the user who confirmed it.
         pub user: Option<String>,

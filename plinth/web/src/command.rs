@@ -7,10 +7,10 @@ use std::process::{Command as Process, Stdio};
 use clap::{Parser, Subcommand};
 use control::{CallError, Failure};
 use serde_json::json;
-use tool::{Stop, Table, Terminal, arguments};
+use tool::{ExitError, Table, Terminal, arguments};
 
 use crate::users::{self, PASSWORD_BYTES_MAX};
-use crate::{Listening, STATUS};
+use crate::{STATUS, WebEndpoint};
 
 const NO_USER: &str = "Nobody can log in: `plinth web passwd USER` makes a user.\n";
 
@@ -72,12 +72,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("plinth web", done.map(|()| 0))
 }
 
-fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let listening: Option<Listening> = match tool::view(&t.root, STATUS) {
+fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let listening: Option<WebEndpoint> = match tool::view(&t.root, STATUS) {
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => None,
         answer => answer?,
     };
-    let Listening { url, fingerprint } =
+    let WebEndpoint { url, fingerprint } =
         listening.ok_or("the node daemon serves no page; `plinthd --web ADDRESS:PORT` does, and `plinth status` says why where that has failed")?;
     let names: Vec<String> = users::read(&t.root)?.into_keys().collect();
     if as_json {
@@ -95,7 +95,7 @@ fn rights(view_only: bool) -> &'static str {
     if view_only { "look" } else { "look and act" }
 }
 
-fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let users = users::read(&t.root)?;
     if as_json {
         let one =
@@ -108,7 +108,7 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     users::remove(&t.root, user)?;
     if as_json {
         return Ok(t.json(&json!({ "removed": user }))?);
@@ -123,7 +123,7 @@ fn passwd(
     stdin: bool,
     as_json: bool,
     t: &mut Terminal<'_>,
-) -> Result<(), Stop> {
+) -> Result<(), ExitError> {
     users::check_name(user)?;
     let password = if stdin { line(t)? } else { ask(t)? };
     let view_only = users::set(&t.root, user, &password, view_only)?;
@@ -135,14 +135,14 @@ fn passwd(
 }
 
 /// Reads one line. Spaces are not trimmed, because they are part of the password.
-fn line(t: &mut Terminal<'_>) -> Result<String, Stop> {
+fn line(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     let mut line = String::new();
     let read = Read::take(&mut *t.input, PASSWORD_BYTES_MAX as u64 + 2).read_line(&mut line);
     read.map_err(|e| format!("the password: {e}"))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn ask(t: &mut Terminal<'_>) -> Result<String, Stop> {
+fn ask(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     if !std::io::stdin().is_terminal() {
         return Err(
             "there is no terminal to ask at; with --stdin the password is a line of standard input".into()

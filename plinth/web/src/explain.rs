@@ -3,29 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Explanation, Topic, TopicKind};
-use crate::report::Report;
-use crate::station::Station;
-use crate::{aside, lock, lookouts};
+use crate::api::{ExplainTopic, Explanation, TopicKind};
+use crate::report::HostReport;
+use crate::status_cache::StatusCache;
+use crate::{aside, lock, pollers};
 
 /// The timeout for a command that is read-only or only starts an operation.
-pub const LIMIT: Duration = Duration::from_secs(20);
-const TEXT_SIGNS_MAX: usize = 100_000;
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+const TEXT_CHARS_MAX: usize = 100_000;
 
 /// The command for a topic, and the subsystem that it queries.
-fn command(Topic { kind, name, .. }: &Topic) -> (Vec<&str>, &'static str) {
+fn command(ExplainTopic { kind, name, .. }: &ExplainTopic) -> (Vec<&str>, &'static str) {
     match kind {
-        TopicKind::Machine => (vec!["plinth", "status"], lookouts::STATUS),
-        TopicKind::Cluster => (vec!["plinth", "cluster", "explain"], lookouts::CLUSTER),
-        TopicKind::Node => (vec!["plinth", "cluster", "explain", name], lookouts::CLUSTER),
-        TopicKind::Service => (vec!["plinth", "service", "explain", name], lookouts::SERVICES),
-        TopicKind::Replica => (vec!["plinth", "replica", "explain", name], lookouts::REPLICAS),
-        TopicKind::VolumeGroup => (vec!["vgdisplay", "--readonly", "-v", name], lookouts::VOLUMES),
-        TopicKind::FileSystem => (vec!["plinth", "gfs2", "status"], lookouts::MOUNTS),
-        TopicKind::Locks => (vec!["plinth", "dlm", "explain"], lookouts::LOCKS),
-        TopicKind::Device => (vec!["plinth", "explain", name], lookouts::STATUS),
-        TopicKind::Target => (vec!["tgtadm", "--mode", "target", "--op", "show"], lookouts::UNITS),
-        TopicKind::Balancer => (vec!["plinth", "lvs", "status"], lookouts::BALANCERS),
+        TopicKind::Machine => (vec!["plinth", "status"], pollers::STATUS),
+        TopicKind::Cluster => (vec!["plinth", "cluster", "explain"], pollers::CLUSTER),
+        TopicKind::Node => (vec!["plinth", "cluster", "explain", name], pollers::CLUSTER),
+        TopicKind::Service => (vec!["plinth", "service", "explain", name], pollers::SERVICES),
+        TopicKind::Replica => (vec!["plinth", "replica", "explain", name], pollers::REPLICAS),
+        TopicKind::VolumeGroup => (vec!["vgdisplay", "--readonly", "-v", name], pollers::VOLUMES),
+        TopicKind::FileSystem => (vec!["plinth", "gfs2", "status"], pollers::MOUNTS),
+        TopicKind::Locks => (vec!["plinth", "dlm", "explain"], pollers::LOCKS),
+        TopicKind::Device => (vec!["plinth", "explain", name], pollers::STATUS),
+        TopicKind::Target => (vec!["tgtadm", "--mode", "target", "--op", "show"], pollers::UNITS),
+        TopicKind::Balancer => (vec!["plinth", "lvs", "status"], pollers::BALANCERS),
     }
 }
 
@@ -59,8 +59,8 @@ fn of_target(said: &str, name: &str) -> String {
     std::iter::once(heading).chain(own).flat_map(|line| [line, "\n"]).collect()
 }
 
-pub async fn run(station: &Arc<Station>, topic: Topic) -> Result<Explanation, String> {
-    if topic.name.starts_with('-') || !Report::of(station, &topic.machine).has(&topic) {
+pub async fn run(station: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation, String> {
+    if topic.name.starts_with('-') || !HostReport::of(station, &topic.machine).has(&topic) {
         return Err(format!("{} has no such thing now: {:?}", topic.machine, topic.name));
     }
     // If the poller's request is already blocked, another request would block too.
@@ -74,10 +74,10 @@ pub async fn run(station: &Arc<Station>, topic: Topic) -> Result<Explanation, St
     aside(move || {
         let (_turn, (words, _)) = (turn, command(&topic));
         // A non-zero exit code only reflects the state, which the text also describes.
-        let (is_well, said) = station.run(&words, LIMIT)?;
+        let (is_well, said) = station.run(&words, COMMAND_TIMEOUT)?;
         let said =
             if topic.kind == TopicKind::Target && is_well { of_target(&said, &topic.name) } else { said };
-        let text = said.chars().take(TEXT_SIGNS_MAX).collect();
+        let text = said.chars().take(TEXT_CHARS_MAX).collect();
         Ok(Explanation { machine: topic.machine.clone(), command: typed(&words), text })
     })
     .await

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::NodeId;
-use ha_node::api::{Cluster, FenceDomain};
+use ha_node::api::{ClusterStatus, FenceDomain};
 use initiator_engine::api::DiskView;
 use serde::{Deserialize, Serialize};
 
@@ -11,30 +11,30 @@ use crate::api;
 
 /// A field is `None` if no reply has arrived yet, or the node has no such subsystem.
 #[derive(Default)]
-pub struct Facts {
+pub struct NodeFacts {
     /// This host's name in cluster.conf.
     pub name: Option<String>,
-    pub status: Option<Status>,
-    pub view: Option<View>,
+    pub status: Option<StatusSummary>,
+    pub view: Option<ClusterFacts>,
     /// When each node that has been seen as a member last joined, as a Unix timestamp.
     pub came: BTreeMap<NodeId, u64>,
-    pub services: Option<ha_manager::api::Status>,
+    pub services: Option<ha_manager::api::ManagerStatus>,
     /// A `config_version`, and the nodes that it puts in standby.
     pub drained: (u64, Vec<String>),
     /// The service of each resource.
     pub owners: BTreeMap<String, String>,
-    pub places: BTreeMap<String, ha_manager::api::Explained>,
-    pub locks: Vec<ha_locks::api::Explained>,
-    pub replicas: Vec<replicator_engine::api::Resource>,
-    pub active: Vec<clvm_engine::api::Active>,
-    pub groups: Vec<Group>,
-    pub mounts: Option<Vec<gfs2_fs::api::Mount>>,
+    pub places: BTreeMap<String, ha_manager::api::ExplainReply>,
+    pub locks: Vec<ha_locks::api::LockspaceWaits>,
+    pub replicas: Vec<replicator_engine::api::ResourceStatus>,
+    pub active: Vec<clvm_engine::api::ActiveVolume>,
+    pub groups: Vec<IdentifiedGroup>,
+    pub mounts: Option<Vec<gfs2_fs::api::MountStatus>>,
     pub targets: Option<Vec<ServedTarget>>,
     pub disks: Option<Vec<DiskView>>,
     pub balancers: Option<Vec<lvs_engine::api::ServiceReport>>,
 }
 
-impl Facts {
+impl NodeFacts {
     /// Why reading this node's disks could block indefinitely, if it could. Each attempt would leave another request blocked in
     /// the daemon.
     pub fn why_disks_wait(&self) -> Option<String> {
@@ -47,12 +47,12 @@ impl Facts {
 
 /// The cluster, as this node sees it.
 #[derive(Clone)]
-pub struct View {
-    pub cluster: Cluster,
+pub struct ClusterFacts {
+    pub cluster: ClusterStatus,
     pub fencing: FenceDomain,
 }
 
-impl View {
+impl ClusterFacts {
     pub fn name_of(&self, id: NodeId) -> String {
         let known = self.cluster.nodes.iter().find(|node| node.id == id);
         known.map_or_else(|| format!("node {id}"), |node| node.name.clone())
@@ -61,21 +61,21 @@ impl View {
 
 /// The fields that the UI needs from `plinth status`.
 #[derive(Deserialize)]
-pub struct Status {
+pub struct StatusSummary {
     pub uptime_s: u64,
-    pub engines: Vec<Engine>,
-    pub sessions: Vec<Session>,
+    pub engines: Vec<EngineStatus>,
+    pub sessions: Vec<SessionSummary>,
     pub degraded: Vec<String>,
 }
 
 #[derive(Deserialize)]
-pub struct Engine {
+pub struct EngineStatus {
     pub engine: String,
     pub running: bool,
 }
 
 #[derive(Deserialize)]
-pub struct Session {
+pub struct SessionSummary {
     pub sid: initiator_engine::api::Sid,
     pub target: String,
 }
@@ -83,7 +83,7 @@ pub struct Session {
 /// A volume group with its UUID, because two hosts may have different groups with the same name.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Group {
+pub struct IdentifiedGroup {
     pub uuid: String,
     pub group: api::VolumeGroup,
 }

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::api;
 
 /// The timeout for a client's TLS handshake, for a request's head, and for its body.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const BODY_BYTES_MAX: usize = 8 << 10;
 
 const HEADERS: [(&str, &str); 6] = [
@@ -32,7 +32,7 @@ const HEADERS: [(&str, &str); 6] = [
 
 /// Why a request was rejected.
 #[derive(Debug)]
-pub enum Refusal {
+pub enum ApiError {
     Invalid(String),
     Login(&'static str),
     Forbidden(&'static str),
@@ -43,43 +43,43 @@ pub enum Refusal {
     Unavailable(String),
 }
 
-impl From<std::io::Error> for Refusal {
-    fn from(e: std::io::Error) -> Refusal {
-        Refusal::Unavailable(e.to_string())
+impl From<std::io::Error> for ApiError {
+    fn from(e: std::io::Error) -> ApiError {
+        ApiError::Unavailable(e.to_string())
     }
 }
 
-impl Refusal {
+impl ApiError {
     pub fn into_words(self) -> String {
         match self {
-            Refusal::Invalid(why)
-            | Refusal::NotFound(why)
-            | Refusal::Refused(why)
-            | Refusal::Unavailable(why) => why,
-            Refusal::Login(why) | Refusal::Forbidden(why) => why.into(),
-            Refusal::TooLarge => format!("a body has {BODY_BYTES_MAX} bytes at most"),
-            Refusal::Throttled(wait) => {
+            ApiError::Invalid(why)
+            | ApiError::NotFound(why)
+            | ApiError::Refused(why)
+            | ApiError::Unavailable(why) => why,
+            ApiError::Login(why) | ApiError::Forbidden(why) => why.into(),
+            ApiError::TooLarge => format!("a body has {BODY_BYTES_MAX} bytes at most"),
+            ApiError::Throttled(wait) => {
                 format!("too many wrong logins from this address; try again in {} s", wait.as_secs() + 1)
             }
         }
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut headers = HeaderMap::new();
         let (status, kind) = match &self {
-            Refusal::Invalid(_) => (StatusCode::BAD_REQUEST, "invalid"),
-            Refusal::Login(_) => (StatusCode::UNAUTHORIZED, "login"),
-            Refusal::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
-            Refusal::NotFound(_) => (StatusCode::NOT_FOUND, "not_found"),
-            Refusal::Refused(_) => (StatusCode::CONFLICT, "refused"),
-            Refusal::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
-            Refusal::Throttled(wait) => {
+            ApiError::Invalid(_) => (StatusCode::BAD_REQUEST, "invalid"),
+            ApiError::Login(_) => (StatusCode::UNAUTHORIZED, "login"),
+            ApiError::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
+            ApiError::NotFound(_) => (StatusCode::NOT_FOUND, "not_found"),
+            ApiError::Refused(_) => (StatusCode::CONFLICT, "refused"),
+            ApiError::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
+            ApiError::Throttled(wait) => {
                 headers.insert(header::RETRY_AFTER, (wait.as_secs() + 1).into());
                 (StatusCode::TOO_MANY_REQUESTS, "throttled")
             }
-            Refusal::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+            ApiError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         };
         (status, headers, json(&api::Error { kind: kind.into(), message: self.into_words() })).into_response()
     }
@@ -92,41 +92,41 @@ pub fn json(content: &impl Serialize) -> Response {
     }
 }
 
-pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, Refusal> {
-    let bytes = tokio::time::timeout(PATIENCE, to_bytes(body, BODY_BYTES_MAX)).await;
-    let bytes = bytes.map_err(|_| Refusal::Invalid("the body did not come in time".into()))?;
-    serde_json::from_slice(&bytes.map_err(|_| Refusal::TooLarge)?)
-        .map_err(|e| Refusal::Invalid(format!("the body: {e}")))
+pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
+    let bytes = tokio::time::timeout(CLIENT_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
+    let bytes = bytes.map_err(|_| ApiError::Invalid("the body did not come in time".into()))?;
+    serde_json::from_slice(&bytes.map_err(|_| ApiError::TooLarge)?)
+        .map_err(|e| ApiError::Invalid(format!("the body: {e}")))
 }
 
 pub fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(), Refusal> {
+fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
     let host = text(headers, "host").unwrap_or_default();
     let (name, _) =
-        ha_conf::server(host).ok_or_else(|| Refusal::Invalid("the header Host is needed".into()))?;
+        ha_conf::server(host).ok_or_else(|| ApiError::Invalid("the header Host is needed".into()))?;
     // Prevent DNS rebinding: another site's name could resolve to loopback. With TLS, the browser detects the certificate
     // mismatch.
     let is_own =
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     if !is_encrypted && !is_own {
-        return Err(Refusal::Forbidden("without TLS the page is served as localhost or 127.0.0.1 alone"));
+        return Err(ApiError::Forbidden("without TLS the page is served as localhost or 127.0.0.1 alone"));
     }
     let own = format!("{}://{host}", if is_encrypted { "https" } else { "http" });
     if headers
         .get(header::ORIGIN)
         .is_some_and(|origin| !origin.as_bytes().eq_ignore_ascii_case(own.as_bytes()))
     {
-        return Err(Refusal::Forbidden("the request comes from another site"));
+        return Err(ApiError::Forbidden("the request comes from another site"));
     }
     // A form cannot send this content type, and another site's script needs a preflight request to do so.
     let kind = text(headers, "content-type").and_then(|kind| kind.split(';').next());
     if method == Method::POST
         && !kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
     {
-        return Err(Refusal::Invalid("the body has to be application/json".into()));
+        return Err(ApiError::Invalid("the body has to be application/json".into()));
     }
     Ok(())
 }
@@ -144,16 +144,16 @@ pub async fn around(State(is_encrypted): State<bool>, request: Request, next: Ne
 
 /// The session cookie. Its name includes the port, because browsers share cookies across ports, and tunnels to two hosts differ
 /// only by port.
-pub struct Cookie {
+pub struct SessionCookie {
     name: String,
     is_encrypted: bool,
 }
 
-impl Cookie {
-    pub fn of(headers: &HeaderMap, is_encrypted: bool) -> Cookie {
+impl SessionCookie {
+    pub fn of(headers: &HeaderMap, is_encrypted: bool) -> SessionCookie {
         let port = text(headers, "host").and_then(ha_conf::server).and_then(|(_, port)| port);
         let prefix = if is_encrypted { "__Host-" } else { "" };
-        Cookie { name: format!("{prefix}plinth-{}", port.unwrap_or(0)), is_encrypted }
+        SessionCookie { name: format!("{prefix}plinth-{}", port.unwrap_or(0)), is_encrypted }
     }
 
     pub fn read<'h>(&self, headers: &'h HeaderMap) -> Option<&'h str> {
@@ -189,7 +189,7 @@ pub fn fuzz(input: &[u8]) {
             text(&headers, "origin").is_none_or(|origin| origin.to_ascii_lowercase().starts_with("http://"))
         );
     }
-    let cookie = Cookie::of(&headers, true);
+    let cookie = SessionCookie::of(&headers, true);
     assert!(cookie.read(&headers).is_none_or(|token| !token.contains(';')));
     let body = lines.next().unwrap_or_default();
     if let Ok(action) = serde_json::from_slice::<api::Action>(body) {

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::Series;
 
-/// The minimum interval between samples, just under 2 s. Samples older than [`RECENT_MS`] are thinned to [`OLD_STEP_MS`].
-const STEP_MS: u64 = 1900;
+/// The minimum interval between samples, just under 2 s. Samples older than [`RECENT_MS`] are thinned to [`OLD_SAMPLE_INTERVAL_MS`].
+const SAMPLE_INTERVAL_MS: u64 = 1900;
 const RECENT_MS: u64 = 5 * 60_000;
-const OLD_STEP_MS: u64 = 29_000;
+const OLD_SAMPLE_INTERVAL_MS: u64 = 29_000;
 const AGE_MS_MAX: u64 = 3_600_000;
 /// The maximum number of objects per host that have a graph.
-const TRACES_MAX: usize = 64;
+const SERIES_MAX: usize = 64;
 const COUNTERS_MAX: usize = 16;
 
 pub const TARGET: &str = "target";
@@ -39,7 +39,7 @@ type Sample = (u64, Vec<u64>);
 /// The samples of one object, oldest first.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Trace {
+pub struct TimeSeries {
     pub kind: String,
     pub name: String,
     pub samples: Vec<Sample>,
@@ -53,20 +53,20 @@ impl History {
         self.0
             .retain(|_, samples| samples.last().is_some_and(|last| at.saturating_sub(last.0) <= AGE_MS_MAX));
         let key = (kind.to_owned(), name.to_owned());
-        if self.0.len() >= TRACES_MAX && !self.0.contains_key(&key) {
+        if self.0.len() >= SERIES_MAX && !self.0.contains_key(&key) {
             return;
         }
         let samples = self.0.entry(key).or_default();
         // The clock may have been set back.
         samples.retain(|sample| sample.0 <= at);
-        if samples.last().is_some_and(|last| at - last.0 < STEP_MS) {
+        if samples.last().is_some_and(|last| at - last.0 < SAMPLE_INTERVAL_MS) {
             return;
         }
         counters.truncate(COUNTERS_MAX);
         samples.push((at, counters));
         let mut before = None;
         samples.retain(|&(then, _)| {
-            let is_near = before.is_some_and(|before| then - before < OLD_STEP_MS);
+            let is_near = before.is_some_and(|before| then - before < OLD_SAMPLE_INTERVAL_MS);
             let stays = at - then <= AGE_MS_MAX && (at - then <= RECENT_MS || !is_near);
             before = if stays { Some(then) } else { before };
             stays
@@ -74,15 +74,15 @@ impl History {
     }
 
     /// Adds the samples that another host reported.
-    pub fn extend(&mut self, traces: Vec<Trace>) {
-        for Trace { kind, name, samples } in traces.into_iter().take(TRACES_MAX) {
+    pub fn extend(&mut self, traces: Vec<TimeSeries>) {
+        for TimeSeries { kind, name, samples } in traces.into_iter().take(SERIES_MAX) {
             samples.into_iter().for_each(|sample| self.add(&kind, &name, sample));
         }
     }
 
     /// The samples from `from_ms` on.
-    pub fn since(&self, from_ms: u64) -> Vec<Trace> {
-        let trace = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Trace {
+    pub fn since(&self, from_ms: u64) -> Vec<TimeSeries> {
+        let trace = |((kind, name), samples): (&(String, String), &Vec<Sample>)| TimeSeries {
             kind: kind.clone(),
             name: name.clone(),
             samples: samples.iter().filter(|sample| sample.0 >= from_ms).cloned().collect(),
@@ -145,6 +145,6 @@ mod tests {
         let points = [vec![Some(12_000.0), Some(10.0), None], vec![Some(14_000.0), None, None]];
         assert_eq!(history.series("m")[0].points, points);
         (0..1000).for_each(|n| history.add(TARGET, &n.to_string(), (14_000, vec![])));
-        assert_eq!(history.series("m").len(), TRACES_MAX);
+        assert_eq!(history.series("m").len(), SERIES_MAX);
     }
 }

@@ -15,25 +15,26 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::guard::PATIENCE;
-use crate::routes::{self, Site};
-use crate::throttle::Seats;
+use crate::guard::CLIENT_TIMEOUT;
+use crate::routes::{self, AppState};
+use crate::throttle::ConnectionLimiter;
 
 const CONNECTIONS_MAX: usize = 128;
 /// The limit per client address. A browser opens six connections.
-const CONNECTIONS_OF_ONE_MAX: usize = 48;
+const CONNECTIONS_PER_CLIENT_MAX: usize = 48;
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// After this time, a connection is closed when its current request ends. After twice this time it is closed regardless, because
 /// a client may never read.
-const AGE_MAX: Duration = Duration::from_secs(120);
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 /// The delay after accept(2) fails, for example for lack of file descriptors.
-pub const PAUSE: Duration = Duration::from_millis(100);
+pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, site: Arc<Site>) {
-    let (seats, router) = (Seats::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX), routes::router(site));
+pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, site: Arc<AppState>) {
+    let (seats, router) =
+        (ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX), routes::router(site));
     loop {
         let Ok((socket, from)) = listener.accept().await else {
-            sleep(PAUSE).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let Some(seat) = seats.take(from.ip()) else { continue };
@@ -42,7 +43,7 @@ pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, site: Arc<Si
         tokio::spawn(async move {
             let _seat = seat;
             let Some(tls) = tls else { return talk(socket, from, router).await };
-            if let Ok(Ok(stream)) = timeout(PATIENCE, tls.accept(socket)).await {
+            if let Ok(Ok(stream)) = timeout(CLIENT_TIMEOUT, tls.accept(socket)).await {
                 talk(stream, from, router).await;
             }
         });
@@ -57,12 +58,12 @@ async fn talk(
     let service = TowerToHyperService::new(router.layer(Extension(from.ip())));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(PATIENCE)
+        .header_read_timeout(CLIENT_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
-    if timeout(AGE_MAX, connection.as_mut()).await.is_err() {
+    if timeout(CONNECTION_AGE_MAX, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
-        let _ = timeout(AGE_MAX, connection).await;
+        let _ = timeout(CONNECTION_AGE_MAX, connection).await;
     }
 }

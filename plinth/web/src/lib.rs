@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A browser's status request never waits for storage. Each subsystem has a poller thread ("lookout") that sends one request at a
-//! time, and stores the reply in the status cache (`Station`). A hung subsystem blocks only its own poller, and is shown as
+//! time, and stores the reply in the status cache (`StatusCache`). A hung subsystem blocks only its own poller, and is shown as
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
 //! queried.
 //!
@@ -17,30 +17,30 @@
 
 mod actions;
 pub mod api;
-mod channel;
+mod assets;
+mod cluster_view;
 mod command;
+mod events;
 mod explain;
 mod facts;
-mod files;
-mod groups;
 mod guard;
 mod history;
 mod http;
-mod lookouts;
-mod members;
-mod news;
 mod overview;
+mod peer_channel;
+mod peer_server;
 mod peers;
+mod pollers;
 mod report;
 mod routes;
 mod sessions;
-mod station;
-mod storage;
-mod telling;
+mod status_cache;
+mod storage_view;
 mod throttle;
 mod timeline;
 mod tls;
 pub mod users;
+mod volume_groups;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -58,10 +58,10 @@ pub use guard::fuzz as fuzz_request;
 #[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
 
-use routes::Site;
-use station::Station;
+use routes::AppState;
+use status_cache::StatusCache;
 
-/// The control socket operation that returns [`Listening`], or null.
+/// The control socket operation that returns [`WebEndpoint`], or null.
 pub const STATUS: &str = "web.status";
 /// The control socket operation that returns a [`ServedTarget`] for each target.
 pub const TARGETS: &str = "web.targets";
@@ -69,13 +69,13 @@ pub const TARGETS: &str = "web.targets";
 pub const PEERS_PORT: u16 = 5407;
 
 /// The server's state directory, relative to the root.
-const STATE: &str = "/var/lib/plinth/web";
+const STATE_DIR: &str = "/var/lib/plinth/web";
 /// The maximum number of blocking threads for file access, name resolution and commands.
-const WAITING_THREADS_MAX: usize = 64;
+const BLOCKING_THREADS_MAX: usize = 64;
 
 /// The options for starting the server.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct WebOptions {
     /// The root directory that replaces `/`.
     pub root: Root,
     /// The listen address for browsers.
@@ -88,7 +88,7 @@ pub struct Options {
 
 /// The web UI's address and certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listening {
+pub struct WebEndpoint {
     /// The URL to open in a browser.
     pub url: String,
     /// The SHA-256 fingerprint of the certificate, or `None` without TLS.
@@ -96,9 +96,9 @@ pub struct Listening {
 }
 
 /// A running server, which stops on drop.
-pub struct Server {
-    station: Arc<Station>,
-    listening: Listening,
+pub struct WebServer {
+    station: Arc<StatusCache>,
+    listening: WebEndpoint,
     _end: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -108,9 +108,9 @@ pub fn address(text: &str) -> Result<SocketAddr, String> {
     port.or_else(|_| text.parse()).map_err(|_| "as in 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443".into())
 }
 
-impl Server {
+impl WebServer {
     /// Starts listening, and starts polling the node.
-    pub fn start(mut options: Options) -> anyhow::Result<Server> {
+    pub fn start(mut options: WebOptions) -> anyhow::Result<WebServer> {
         // Commands run in a different working directory, so the root must be absolute.
         options.root = Root::new(std::path::absolute(options.root.dir())?);
         let asked = options.address;
@@ -119,34 +119,34 @@ impl Server {
         options.address = listener.local_addr()?;
         let tls = is_encrypted(asked).then(|| tls::load(&options.root, asked.ip())).transpose()?;
         let (acceptor, fingerprint) = tls.unzip();
-        let station = Arc::new(Station::new(options)?);
+        let station = Arc::new(StatusCache::new(options)?);
         let url = station.url(&station.host);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .max_blocking_threads(WAITING_THREADS_MAX)
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
             .thread_name("web-waits")
             .on_thread_start(service::panics::isolate_thread)
             .build()?;
-        let site = Arc::new(Site::new(Arc::clone(&station)));
+        let site = Arc::new(AppState::new(Arc::clone(&station)));
         {
             let _within = runtime.enter();
             runtime.spawn(http::serve(listener.try_into()?, acceptor, site));
-            runtime.spawn(telling::serve(Arc::clone(&station)));
+            runtime.spawn(peer_server::serve(Arc::clone(&station)));
         }
         let (end, ended) = tokio::sync::oneshot::channel();
-        let server = Server { station, listening: Listening { url, fingerprint }, _end: end };
+        let server = WebServer { station, listening: WebEndpoint { url, fingerprint }, _end: end };
         let body = move || {
             service::panics::isolate_thread();
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();
         };
         std::thread::Builder::new().name("web".into()).spawn(body)?;
-        lookouts::start(&server.station)?;
+        pollers::start(&server.station)?;
         Ok(server)
     }
 
     /// The server's URL and certificate fingerprint.
-    pub fn listening(&self) -> &Listening {
+    pub fn listening(&self) -> &WebEndpoint {
         &self.listening
     }
 
@@ -156,7 +156,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for WebServer {
     fn drop(&mut self) {
         self.station.end();
     }

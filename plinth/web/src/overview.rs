@@ -1,9 +1,9 @@
 //! Merges the reports of all hosts into one overview.
 
-use crate::api::{Level, Machine, Overview, Problem, Topic, TopicKind};
-use crate::facts::Group;
+use crate::api::{ExplainTopic, HealthLevel, Machine, Overview, Problem, TopicKind};
+use crate::facts::IdentifiedGroup;
 use crate::now_ms;
-use crate::report::{Report, topic};
+use crate::report::{HostReport, topic};
 
 /// The maximum number of problems in an overview. One extra entry counts the rest.
 const PROBLEMS_MAX: usize = 100;
@@ -11,23 +11,23 @@ const PROBLEMS_MAX: usize = 100;
 const FULL_DIVISOR: u64 = 50;
 
 /// What is known about one host.
-pub struct Sight {
+pub struct HostSnapshot {
     pub name: String,
     /// The host's role; see [`Machine::role`].
     pub role: String,
     /// `None` while the first request is still in flight.
-    pub report: Option<Result<Report, String>>,
+    pub report: Option<Result<HostReport, String>>,
 }
 
-impl Sight {
-    pub fn told(&self) -> Option<&Report> {
+impl HostSnapshot {
+    pub fn told(&self) -> Option<&HostReport> {
         self.report.as_ref()?.as_ref().ok()
     }
 }
 
 /// Builds the overview. The first of `sights` must be this host.
-pub fn of(sights: &[Sight]) -> Overview {
-    let reports = || sights.iter().filter_map(Sight::told);
+pub fn of(sights: &[HostSnapshot]) -> Overview {
+    let reports = || sights.iter().filter_map(HostSnapshot::told);
     let machine = sights.first().map(|own| own.name.clone()).unwrap_or_default();
     let mut all = Overview { at_ms: now_ms(), machine, ..Overview::default() };
     // Use the first node that has a view, so that a node that has left its cluster can still show it.
@@ -59,24 +59,24 @@ pub fn of(sights: &[Sight]) -> Overview {
     if let Some(more) = all.problems.len().checked_sub(PROBLEMS_MAX).filter(|more| *more > 0) {
         all.problems.truncate(PROBLEMS_MAX);
         all.problems.push(Problem {
-            level: Level::Warn,
+            level: HealthLevel::Warn,
             text: format!("and {more} more"),
             ..Problem::default()
         });
     }
-    all.level = all.problems.first().map_or(Level::Ok, |worst| worst.level);
+    all.level = all.problems.first().map_or(HealthLevel::Ok, |worst| worst.level);
     all
 }
 
-fn add_machine(all: &mut Overview, sight: &Sight) {
+fn add_machine(all: &mut Overview, sight: &HostSnapshot) {
     let name = &sight.name;
     let known = all.machines.iter().position(|machine| machine.name == *name);
     let at = known.unwrap_or_else(|| {
         let is_node = sight.role == "node";
         let (state, level) = match &sight.report {
-            _ if is_node => ("away", Level::Bad),
-            Some(Err(_)) => ("silent", Level::Warn),
-            _ => ("up", Level::Ok),
+            _ if is_node => ("away", HealthLevel::Bad),
+            Some(Err(_)) => ("silent", HealthLevel::Warn),
+            _ => ("up", HealthLevel::Ok),
         };
         let (role, explain) = (sight.role.clone(), topic(TopicKind::Machine, name, ""));
         if is_node {
@@ -99,15 +99,18 @@ fn add_machine(all: &mut Overview, sight: &Sight) {
         Some(Err(why)) => {
             machine.silent = Some(why.clone());
             // Do not report silence from a node that is already known to be down.
-            if machine.level < Level::Bad {
-                machine.level = Level::Warn;
+            if machine.level < HealthLevel::Bad {
+                machine.level = HealthLevel::Warn;
                 let text = format!("{name} does not tell its part: {why}");
-                all.problems.push(Problem { level: Level::Warn, text, ..Problem::default() });
+                all.problems.push(Problem { level: HealthLevel::Warn, text, ..Problem::default() });
             }
         }
         Some(Ok(report)) => {
-            machine.level =
-                machine.level.max(if report.degraded.is_empty() { Level::Ok } else { Level::Warn });
+            machine.level = machine.level.max(if report.degraded.is_empty() {
+                HealthLevel::Ok
+            } else {
+                HealthLevel::Warn
+            });
             (machine.version, machine.uptime_s) = (Some(report.version.clone()), report.uptime_s);
             machine.page = report.page.clone().filter(|page| page.starts_with("https://"));
             machine.engines.clone_from(&report.engines);
@@ -115,7 +118,7 @@ fn add_machine(all: &mut Overview, sight: &Sight) {
     }
 }
 
-fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
+fn add_storage(all: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: HostReport) {
     for replica in report.replicas {
         let is_it = |known: &&mut crate::api::Replica| {
             (&known.resource, known.volume) == (&replica.resource, replica.volume) && known.sides.len() < 2
@@ -145,7 +148,9 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
         }
     }
     for one in report.groups {
-        let Some(Group { group: known, .. }) = groups.iter_mut().find(|known| known.uuid == one.uuid) else {
+        let Some(IdentifiedGroup { group: known, .. }) =
+            groups.iter_mut().find(|known| known.uuid == one.uuid)
+        else {
             groups.push(one);
             continue;
         };
@@ -168,7 +173,7 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
 /// The problems with storage, locks, services and load balancers. Lesser degradations are in each host's own status lines.
 fn troubles(all: &Overview) -> Vec<Problem> {
     let mut found = Vec::new();
-    let mut say = |level, machine: Option<&String>, explain: &Topic, text| {
+    let mut say = |level, machine: Option<&String>, explain: &ExplainTopic, text| {
         found.push(Problem {
             level,
             machines: machine.into_iter().cloned().collect(),
@@ -176,28 +181,37 @@ fn troubles(all: &Overview) -> Vec<Problem> {
             explain: Some(explain.clone()),
         });
     };
-    for disk in all.disks.iter().filter(|disk| disk.level == Level::Bad) {
-        say(Level::Bad, Some(&disk.machine), &disk.explain, format!("no path to {} works", disk.device));
-    }
-    for target in all.targets.iter().filter(|target| target.level == Level::Bad) {
+    for disk in all.disks.iter().filter(|disk| disk.level == HealthLevel::Bad) {
         say(
-            Level::Bad,
+            HealthLevel::Bad,
+            Some(&disk.machine),
+            &disk.explain,
+            format!("no path to {} works", disk.device),
+        );
+    }
+    for target in all.targets.iter().filter(|target| target.level == HealthLevel::Bad) {
+        say(
+            HealthLevel::Bad,
             Some(&target.machine),
             &target.explain,
             format!("a unit of {} has no medium", target.name),
         );
     }
-    for side in all.replicas.iter().flat_map(|replica| &replica.sides).filter(|side| side.level == Level::Bad)
+    for side in
+        all.replicas.iter().flat_map(|replica| &replica.sides).filter(|side| side.level == HealthLevel::Bad)
     {
         let what =
             if side.suspended { "has its requests wait" } else { "reaches no data that are up to date" };
-        say(Level::Bad, Some(&side.machine), &side.explain, format!("{} {what}", side.device));
+        say(HealthLevel::Bad, Some(&side.machine), &side.explain, format!("{} {what}", side.device));
     }
-    for group in all.volume_groups.iter().filter(|group| group.level == Level::Bad) {
-        say(Level::Bad, None, &group.explain, format!("the volume group {} misses a disk", group.name));
+    for group in all.volume_groups.iter().filter(|group| group.level == HealthLevel::Bad) {
+        say(HealthLevel::Bad, None, &group.explain, format!("the volume group {} misses a disk", group.name));
     }
-    for mount in
-        all.file_systems.iter().flat_map(|system| &system.mounts).filter(|mount| mount.level > Level::Ok)
+    for mount in all
+        .file_systems
+        .iter()
+        .flat_map(|system| &system.mounts)
+        .filter(|mount| mount.level > HealthLevel::Ok)
     {
         let what = if mount.state == "mounted" {
             "has its users wait".to_owned()
@@ -213,10 +227,10 @@ fn troubles(all: &Overview) -> Vec<Problem> {
             let text = format!(
                 "{path} is nearly full, with {free} free: delete files, or extend its device and run `gfs2_grow {path}`"
             );
-            say(Level::Warn, Some(&mount.machine), &mount.explain, text);
+            say(HealthLevel::Warn, Some(&mount.machine), &mount.explain, text);
         }
     }
-    for wait in all.lock_waits.iter().filter(|wait| wait.level > Level::Ok) {
+    for wait in all.lock_waits.iter().filter(|wait| wait.level > HealthLevel::Ok) {
         say(
             wait.level,
             None,
@@ -224,11 +238,17 @@ fn troubles(all: &Overview) -> Vec<Problem> {
             format!("the lock {} in {} is waited for", wait.resource, wait.lockspace),
         );
     }
-    for service in all.services.iter().filter(|service| service.level > Level::Ok) {
-        say(service.level, None, &service.explain, crate::members::sentence(&service.name, &service.state));
+    for service in all.services.iter().filter(|service| service.level > HealthLevel::Ok) {
+        say(
+            service.level,
+            None,
+            &service.explain,
+            crate::cluster_view::sentence(&service.name, &service.state),
+        );
     }
-    for balancer in all.balancers.iter().filter(|balancer| balancer.level > Level::Ok) {
-        let what = if balancer.level == Level::Bad { "has no server" } else { "has a server that is down" };
+    for balancer in all.balancers.iter().filter(|balancer| balancer.level > HealthLevel::Ok) {
+        let what =
+            if balancer.level == HealthLevel::Bad { "has no server" } else { "has a server that is down" };
         say(balancer.level, Some(&balancer.machine), &balancer.explain, format!("{} {what}", balancer.name));
     }
     found
@@ -239,7 +259,7 @@ fn add_line(all: &mut Overview, machine: &str, line: &str) {
     match all.problems.iter_mut().find(|known| known.text == line) {
         Some(known) => known.machines.push(machine.to_owned()),
         None => all.problems.push(Problem {
-            level: Level::Warn,
+            level: HealthLevel::Warn,
             machines: vec![machine.to_owned()],
             text: line.to_owned(),
             explain: Some(topic(TopicKind::Machine, machine, "")),
@@ -250,8 +270,8 @@ fn add_line(all: &mut Overview, machine: &str, line: &str) {
 /// For the fuzzer: parses `input` as another host's report and as its request.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(input: &[u8]) {
-    drop(serde_json::from_slice::<crate::channel::Question>(input));
-    let Ok(told) = serde_json::from_slice::<crate::channel::Told>(input) else { return };
+    drop(serde_json::from_slice::<crate::peer_channel::PeerRequest>(input));
+    let Ok(told) = serde_json::from_slice::<crate::peer_channel::ReportReply>(input) else { return };
     let mut history = crate::history::History::default();
     history.extend(told.traces);
     assert!(
@@ -259,12 +279,15 @@ pub fn fuzz(input: &[u8]) {
     );
     let events = told.events.unwrap_or_default();
     assert!(crate::timeline::merge(vec![("a".into(), events.clone())]).len() <= events.len());
-    let sight =
-        |name: &str| Sight { name: name.into(), role: "node".into(), report: Some(Ok(told.report.clone())) };
+    let sight = |name: &str| HostSnapshot {
+        name: name.into(),
+        role: "node".into(),
+        report: Some(Ok(told.report.clone())),
+    };
     let all = of(&[sight("a"), sight("b")]);
     assert!(
         all.problems.len() <= PROBLEMS_MAX + 1
-            && all.problems.iter().all(|one| one.level <= all.level.max(Level::Warn))
+            && all.problems.iter().all(|one| one.level <= all.level.max(HealthLevel::Warn))
     );
 }
 
@@ -273,31 +296,34 @@ mod tests {
     use super::*;
     use crate::api::{FileSystem, Mount};
 
-    fn overview(report: Report) -> Overview {
-        of(&[Sight { name: "a".into(), role: "single".into(), report: Some(Ok(report)) }])
+    fn overview(report: HostReport) -> Overview {
+        of(&[HostSnapshot { name: "a".into(), role: "single".into(), report: Some(Ok(report)) }])
     }
 
     #[test]
     fn every_problem_of_plinth_status_is_shown() {
         let degraded = vec!["the GFS2 at /a is dead".to_owned(), "/dev/loop3 has not answered".to_owned()];
-        let shown = overview(Report { degraded: degraded.clone(), ..Report::default() });
+        let shown = overview(HostReport { degraded: degraded.clone(), ..HostReport::default() });
         assert_eq!(shown.problems.iter().map(|problem| problem.text.clone()).collect::<Vec<_>>(), degraded);
-        assert_eq!(shown.level, Level::Warn);
+        assert_eq!(shown.level, HealthLevel::Warn);
     }
 
     #[test]
     fn full_file_system_is_a_warning() {
         let level = |free_bytes| {
-            let mounts = vec![Mount { state: "mounted".into(), level: Level::Ok, ..Mount::default() }];
+            let mounts = vec![Mount { state: "mounted".into(), level: HealthLevel::Ok, ..Mount::default() }];
             let system = FileSystem {
                 size_bytes: 1000,
                 free_bytes,
                 mounts,
-                level: Level::Ok,
+                level: HealthLevel::Ok,
                 ..FileSystem::default()
             };
-            overview(Report { file_systems: vec![system], ..Report::default() }).level
+            overview(HostReport { file_systems: vec![system], ..HostReport::default() }).level
         };
-        assert_eq!([None, Some(500), Some(0)].map(level), [Level::Ok, Level::Ok, Level::Warn]);
+        assert_eq!(
+            [None, Some(500), Some(0)].map(level),
+            [HealthLevel::Ok, HealthLevel::Ok, HealthLevel::Warn]
+        );
     }
 }

@@ -5,35 +5,35 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::Root;
-use ha_witness::channel::Keys;
+use ha_witness::channel::ClusterKeys;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{self, Event};
-use crate::channel::{Channel, Question, Told};
-use crate::guard::Refusal;
+use crate::guard::ApiError;
 use crate::history::History;
-use crate::overview::Sight;
-use crate::report::Report;
-use crate::station::{GLANCE, Interest, Station};
-use crate::telling::{self, Asker};
+use crate::overview::HostSnapshot;
+use crate::peer_channel::{PeerChannel, PeerRequest, ReportReply};
+use crate::peer_server::{self, Requester};
+use crate::report::HostReport;
+use crate::status_cache::{FRESH_POLL_INTERVAL, StatusCache, ViewerPresence};
 use crate::timeline::{self, EVENTS_MAX};
 use crate::{PEERS_PORT, aside, explain, lock, now_ms};
 
-const MACHINES_MAX: usize = 2 * base::NODES_MAX;
+const HOSTS_MAX: usize = 2 * base::NODES_MAX;
 /// The maximum number of addresses to try per host.
 const ADDRESSES_MAX: usize = 4;
 /// The base interval for polling a host and for rereading cluster.conf.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for name resolution, for connecting, and for a report.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the first request after an idle period waits for the other hosts.
-const FRESH: Duration = Duration::from_millis(1200);
+const FRESH_DATA_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// A host that cluster.conf lists.
 #[derive(Clone, PartialEq, Eq)]
-struct Listed {
+struct ConfiguredHost {
     name: String,
     is_node: bool,
     /// The names or addresses at which it can be reached.
@@ -43,8 +43,8 @@ struct Listed {
 #[derive(Default)]
 struct Roster {
     cluster: String,
-    keys: Keys,
-    machines: Vec<Listed>,
+    keys: ClusterKeys,
+    machines: Vec<ConfiguredHost>,
     /// This node's name, as far as the files determine it.
     me: Option<String>,
 }
@@ -53,22 +53,27 @@ impl Roster {
     /// Ignores errors in the files, because the node's status reports them.
     fn read(root: &Root, host: &str) -> Roster {
         let Ok(conf) = ha_engine::configured(root) else { return Roster::default() };
-        let node = |node: &ha_conf::ClusterNode| Listed {
+        let node = |node: &ha_conf::ClusterNode| ConfiguredHost {
             name: node.name.clone(),
             is_node: true,
             hosts: std::iter::once(&node.name).chain(&node.alternatives).cloned().collect(),
         };
-        let mut machines: Vec<Listed> = conf.nodes.iter().map(node).collect();
-        let storages = conf.devices.values().filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE);
+        let mut machines: Vec<ConfiguredHost> = conf.nodes.iter().map(node).collect();
+        let storages =
+            conf.devices.values().filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT);
         let storages = storages.filter_map(|device| device.get("ipaddr")).flat_map(|list| list.split(','));
         let witness = conf.quorumd.iter().filter_map(|quorumd| quorumd.witness.as_deref());
         for (host, _) in witness.chain(storages).filter_map(|server| ha_conf::server(server.trim())) {
             if !machines.iter().any(|known| known.hosts.iter().any(|known| known == host)) {
-                machines.push(Listed { name: host.to_owned(), is_node: false, hosts: vec![host.to_owned()] });
+                machines.push(ConfiguredHost {
+                    name: host.to_owned(),
+                    is_node: false,
+                    hosts: vec![host.to_owned()],
+                });
             }
         }
-        machines.truncate(MACHINES_MAX);
-        let named = std::fs::read_to_string(root.join(ha_engine::NAME));
+        machines.truncate(HOSTS_MAX);
+        let named = std::fs::read_to_string(root.join(ha_engine::NODE_NAME_PATH));
         let me = conf.node_of_host(named.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
         let keys = ha_engine::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
         Roster { cluster: conf.name, keys, machines, me }
@@ -77,10 +82,10 @@ impl Roster {
 
 /// The data received from a host. Its graphs and events are retained if it stops responding.
 #[derive(Default)]
-struct Heard {
+struct PeerData {
     /// When the task that polls the host started.
     followed: Option<Instant>,
-    report: Option<Result<Report, String>>,
+    report: Option<Result<HostReport, String>>,
     clock_ms: Option<u64>,
     history: History,
     mark: Option<u64>,
@@ -88,15 +93,15 @@ struct Heard {
 }
 
 pub struct Peers {
-    station: Arc<Station>,
+    station: Arc<StatusCache>,
     /// When cluster.conf was last read. The lock is held during the read.
     read: tokio::sync::Mutex<Option<Instant>>,
     roster: Mutex<Arc<Roster>>,
-    heard: Mutex<BTreeMap<String, Heard>>,
+    heard: Mutex<BTreeMap<String, PeerData>>,
 }
 
 impl Peers {
-    pub fn new(station: Arc<Station>) -> Peers {
+    pub fn new(station: Arc<StatusCache>) -> Peers {
         Peers {
             station,
             read: tokio::sync::Mutex::default(),
@@ -109,14 +114,14 @@ impl Peers {
         Arc::clone(&lock(&self.roster))
     }
 
-    fn others(&self) -> Vec<Listed> {
+    fn others(&self) -> Vec<ConfiguredHost> {
         let me = self.station.name();
         self.roster().machines.iter().filter(|machine| machine.name != me).cloned().collect()
     }
 
     /// Registers a viewer. Starts polling all hosts, and waits briefly for those that were not being polled.
     pub async fn watch(self: &Arc<Self>) {
-        self.station.wake(Interest::Here);
+        self.station.wake(ViewerPresence::Here);
         self.reread().await;
         let others = self.others();
         {
@@ -133,17 +138,17 @@ impl Peers {
             }
         }
         self.station.freshen().await;
-        let is_due = |heard: &Heard| {
-            heard.report.is_none() && heard.followed.is_some_and(|since| since.elapsed() < FRESH)
+        let is_due = |heard: &PeerData| {
+            heard.report.is_none() && heard.followed.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };
         while lock(&self.heard).values().any(is_due) {
-            sleep(GLANCE).await;
+            sleep(FRESH_POLL_INTERVAL).await;
         }
     }
 
     async fn reread(&self) {
         let mut read = self.read.lock().await;
-        if read.is_some_and(|read| read.elapsed() < 2 * PERIOD) {
+        if read.is_some_and(|read| read.elapsed() < 2 * POLL_INTERVAL) {
             return;
         }
         let station = Arc::clone(&self.station);
@@ -156,14 +161,14 @@ impl Peers {
         *read = Some(Instant::now());
     }
 
-    async fn call(&self, machine: &Listed) -> Result<Channel, String> {
+    async fn call(&self, machine: &ConfiguredHost) -> Result<PeerChannel, String> {
         let (roster, port) = (self.roster(), self.station.options.peers.map_or(PEERS_PORT, |at| at.port()));
         let mut why = String::new();
         for host in machine.hosts.clone() {
-            let addresses = aside(move || ha_engine::addresses_of(&host, port, PATIENCE)).await;
+            let addresses = aside(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT)).await;
             for address in addresses.map_err(|e| why = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {
-                match within(PATIENCE, Channel::call(address, &roster.cluster, &roster.keys)).await {
+                match within(PEER_TIMEOUT, PeerChannel::call(address, &roster.cluster, &roster.keys)).await {
                     Ok(channel) => return Ok(channel),
                     Err(e) => why = format!("{address}: {e}"),
                 }
@@ -172,31 +177,31 @@ impl Peers {
         Err(why)
     }
 
-    async fn follow(self: Arc<Self>, machine: Listed) {
+    async fn follow(self: Arc<Self>, machine: ConfiguredHost) {
         let mut open = None;
-        while self.station.interest() == Interest::Here && self.others().contains(&machine) {
+        while self.station.interest() == ViewerPresence::Here && self.others().contains(&machine) {
             let known = lock(&self.heard).get(&machine.name).map(|heard| (heard.clock_ms, heard.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
-            let question = Question::Report { called: machine.name.clone(), clock_ms, mark };
+            let question = PeerRequest::Report { called: machine.name.clone(), clock_ms, mark };
             let told = async {
                 let mut channel = match open.take() {
                     Some(channel) => channel,
                     None => self.call(&machine).await?,
                 };
-                let told = within(PATIENCE, exchange(&mut channel, &question)).await?;
+                let told = within(PEER_TIMEOUT, exchange(&mut channel, &question)).await?;
                 open = Some(channel);
                 told
             };
             let told = told.await;
             self.take(&machine, told);
-            sleep(PERIOD).await;
+            sleep(POLL_INTERVAL).await;
         }
         if let Some(heard) = lock(&self.heard).get_mut(&machine.name) {
             (heard.followed, heard.report) = (None, None);
         }
     }
 
-    fn take(&self, machine: &Listed, told: Result<Told, String>) {
+    fn take(&self, machine: &ConfiguredHost, told: Result<ReportReply, String>) {
         let told = told.and_then(|told| match &told.report.node {
             Some(other) if machine.is_node && *other != machine.name => {
                 Err(format!("{other} answers in its place"))
@@ -209,7 +214,7 @@ impl Peers {
         });
         let mut all = lock(&self.heard);
         let Some(heard) = all.get_mut(&machine.name) else { return };
-        heard.report = Some(told.map(|Told { report, clock_ms, traces, mark, events }| {
+        heard.report = Some(told.map(|ReportReply { report, clock_ms, traces, mark, events }| {
             (heard.clock_ms, heard.mark) = (Some(clock_ms), Some(mark));
             heard.history.extend(traces);
             if let Some(events) = events {
@@ -220,8 +225,8 @@ impl Peers {
     }
 
     /// Calls `what` with each other host's data. A host that has two names in cluster.conf counts once.
-    fn each<T>(&self, mut what: impl FnMut(&Listed, &Heard) -> T) -> Vec<T> {
-        let (others, all, unasked) = (self.others(), lock(&self.heard), Heard::default());
+    fn each<T>(&self, mut what: impl FnMut(&ConfiguredHost, &PeerData) -> T) -> Vec<T> {
+        let (others, all, unasked) = (self.others(), lock(&self.heard), PeerData::default());
         let mut seen = vec![self.station.instance.as_str()];
         let mut found = Vec::new();
         for other in &others {
@@ -236,16 +241,16 @@ impl Peers {
     }
 
     /// The latest report of every host, starting with this one.
-    pub fn sights(&self) -> Vec<Sight> {
+    pub fn sights(&self) -> Vec<HostSnapshot> {
         let name = self.station.name();
-        let report = Report::of(&self.station, &name);
+        let report = HostReport::of(&self.station, &name);
         let role = if report.node.is_some() { "node" } else { "alone" }.to_owned();
-        let others = self.each(|machine, heard| Sight {
+        let others = self.each(|machine, heard| HostSnapshot {
             name: machine.name.clone(),
             role: if machine.is_node { "node" } else { "storage" }.into(),
             report: heard.report.clone(),
         });
-        std::iter::once(Sight { name, role, report: Some(Ok(report)) }).chain(others).collect()
+        std::iter::once(HostSnapshot { name, role, report: Some(Ok(report)) }).chain(others).collect()
     }
 
     pub fn history(&self) -> api::History {
@@ -265,29 +270,30 @@ impl Peers {
     pub async fn ask<T: DeserializeOwned>(
         self: &Arc<Self>,
         name: &str,
-        question: Question,
-    ) -> Result<T, Refusal> {
+        question: PeerRequest,
+    ) -> Result<T, ApiError> {
         self.watch().await;
         let answer = if name == self.station.name() {
-            telling::answer(&self.station, Asker::Own, question).await
+            peer_server::answer(&self.station, Requester::Own, question).await
         } else {
             let machine = self.others().into_iter().find(|machine| machine.name == name);
             let machine =
-                machine.ok_or_else(|| Refusal::NotFound(format!("there is no machine {name:?}")))?;
+                machine.ok_or_else(|| ApiError::NotFound(format!("there is no machine {name:?}")))?;
             let asked = async {
                 let mut channel = self.call(&machine).await?;
-                within(explain::LIMIT + PATIENCE, exchange::<Value>(&mut channel, &question)).await
+                within(explain::COMMAND_TIMEOUT + PEER_TIMEOUT, exchange::<Value>(&mut channel, &question))
+                    .await
             };
-            asked.await.map_err(|why| Refusal::Unavailable(format!("{name} does not answer: {why}")))?
+            asked.await.map_err(|why| ApiError::Unavailable(format!("{name} does not answer: {why}")))?
         };
-        serde_json::from_value(answer.map_err(Refusal::Refused)?)
-            .map_err(|e| Refusal::Unavailable(format!("what {name} says makes no sense: {e}")))
+        serde_json::from_value(answer.map_err(ApiError::Refused)?)
+            .map_err(|e| ApiError::Unavailable(format!("what {name} says makes no sense: {e}")))
     }
 }
 
 async fn exchange<T: DeserializeOwned>(
-    channel: &mut Channel,
-    question: &Question,
+    channel: &mut PeerChannel,
+    question: &PeerRequest,
 ) -> Result<Result<T, String>, String> {
     channel.send(question).await?;
     channel.receive().await

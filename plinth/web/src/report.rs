@@ -3,17 +3,17 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
-    Balancer, Cluster, Disk, FileSystem, LockWait, Machine, Problem, Replica, Service, Target, Topic,
+    Balancer, Cluster, Disk, ExplainTopic, FileSystem, LockWait, Machine, Problem, Replica, Service, Target,
     TopicKind,
 };
-use crate::facts::Group;
-use crate::station::Station;
-use crate::{is_encrypted, lock, members, storage};
+use crate::facts::IdentifiedGroup;
+use crate::status_cache::StatusCache;
+use crate::{cluster_view, is_encrypted, lock, storage_view};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
-    /// Identifies the reporting server; see [`Station::instance`].
+pub struct HostReport {
+    /// Identifies the reporting server; see [`StatusCache::instance`].
     pub instance: String,
     /// The host's node name in its cluster.
     pub node: Option<String>,
@@ -23,11 +23,11 @@ pub struct Report {
     pub engines: Vec<String>,
     /// The problems on this host.
     pub degraded: Vec<String>,
-    /// Whether some of the data is stale; see [`Station::is_behind`].
+    /// Whether some of the data is stale; see [`StatusCache::is_behind`].
     pub is_behind: bool,
-    pub common: Option<Common>,
+    pub common: Option<ClusterReport>,
     pub replicas: Vec<Replica>,
-    pub groups: Vec<Group>,
+    pub groups: Vec<IdentifiedGroup>,
     pub file_systems: Vec<FileSystem>,
     pub targets: Vec<Target>,
     pub disks: Vec<Disk>,
@@ -37,7 +37,7 @@ pub struct Report {
 /// The cluster-wide state, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Common {
+pub struct ClusterReport {
     pub cluster: Cluster,
     pub nodes: Vec<Machine>,
     pub problems: Vec<Problem>,
@@ -45,24 +45,24 @@ pub struct Common {
     pub lock_waits: Vec<LockWait>,
 }
 
-pub fn topic(kind: TopicKind, machine: &str, name: &str) -> Topic {
-    Topic { kind, machine: machine.to_owned(), name: name.to_owned() }
+pub fn topic(kind: TopicKind, machine: &str, name: &str) -> ExplainTopic {
+    ExplainTopic { kind, machine: machine.to_owned(), name: name.to_owned() }
 }
 
-impl Report {
+impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
-    pub fn of(station: &Station, me: &str) -> Report {
+    pub fn of(station: &StatusCache, me: &str) -> HostReport {
         let silent = station.silent_parts().into_values().chain(station.timeline.problem());
         let is_behind = station.is_behind();
         let facts = lock(&station.facts);
         let common = facts.view.as_ref().map(|view| {
-            let (nodes, problems) = members::nodes(&facts, view, me);
+            let (nodes, problems) = cluster_view::nodes(&facts, view, me);
             let (services, lock_waits) =
-                (members::services(&facts, me), members::lock_waits(&facts, view, me));
-            Common { cluster: members::cluster(view, me), nodes, problems, services, lock_waits }
+                (cluster_view::services(&facts, me), cluster_view::lock_waits(&facts, view, me));
+            ClusterReport { cluster: cluster_view::cluster(view, me), nodes, problems, services, lock_waits }
         });
         let status = || facts.status.iter();
-        Report {
+        HostReport {
             instance: station.instance.clone(),
             node: facts.name.clone(),
             page: is_encrypted(station.options.address).then(|| station.url(me)),
@@ -76,23 +76,23 @@ impl Report {
             degraded: status().flat_map(|status| status.degraded.clone()).chain(silent).collect(),
             is_behind,
             common,
-            replicas: storage::replicas(&facts, me),
-            groups: storage::groups(&facts, me),
-            file_systems: storage::file_systems(&facts, me),
-            targets: storage::targets(&facts, me),
-            disks: storage::disks(&facts, me),
-            balancers: storage::balancers(&facts, me),
+            replicas: storage_view::replicas(&facts, me),
+            groups: storage_view::groups(&facts, me),
+            file_systems: storage_view::file_systems(&facts, me),
+            targets: storage_view::targets(&facts, me),
+            disks: storage_view::disks(&facts, me),
+            balancers: storage_view::balancers(&facts, me),
         }
     }
 
     /// Reduces the report to what a node reveals to a cluster that it serves but does not belong to.
-    pub fn for_guests(self) -> Report {
-        let Report { instance, version, uptime_s, engines, is_behind, targets, .. } = self;
-        Report { instance, version, uptime_s, engines, is_behind, targets, ..Report::default() }
+    pub fn for_guests(self) -> HostReport {
+        let HostReport { instance, version, uptime_s, engines, is_behind, targets, .. } = self;
+        HostReport { instance, version, uptime_s, engines, is_behind, targets, ..HostReport::default() }
     }
 
     /// Whether the report contains this topic. Only names that pass this check reach a command.
-    pub fn has(&self, wanted: &Topic) -> bool {
+    pub fn has(&self, wanted: &ExplainTopic) -> bool {
         let common = || self.common.iter();
         let sides = self.replicas.iter().flat_map(|replica| &replica.sides);
         let mounts = self.file_systems.iter().flat_map(|system| &system.mounts);

@@ -16,32 +16,32 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use crate::actions::{self, Jobs};
-use crate::api::{self, Action, CSRF_HEADER, Confirm, Login, PREFIX, Topic};
-use crate::channel::Question;
-use crate::guard::{self, Cookie, Refusal, body, json};
+use crate::api::{self, Action, CSRF_HEADER, Confirm, ExplainTopic, LoginCredentials, PREFIX};
+use crate::guard::{self, ApiError, SessionCookie, body, json};
+use crate::peer_channel::PeerRequest;
 use crate::peers::Peers;
-use crate::sessions::{Sessions, Who};
-use crate::station::Station;
-use crate::throttle::Logins;
-use crate::{aside, files, is_encrypted, lock, overview, users};
+use crate::sessions::{AuthenticatedUser, LoginSessions};
+use crate::status_cache::StatusCache;
+use crate::throttle::LoginThrottle;
+use crate::{aside, assets, is_encrypted, lock, overview, users};
 
-type Answer = Result<Response, Refusal>;
-type Shared = State<Arc<Site>>;
+type RouteResult = Result<Response, ApiError>;
+type AppStateExtractor = State<Arc<AppState>>;
 
 /// The state that all requests share.
-pub struct Site {
-    pub station: Arc<Station>,
+pub struct AppState {
+    pub station: Arc<StatusCache>,
     pub peers: Arc<Peers>,
     pub jobs: Jobs,
-    sessions: Mutex<Sessions>,
-    logins: Mutex<Logins>,
+    sessions: Mutex<LoginSessions>,
+    logins: Mutex<LoginThrottle>,
     /// Limits password hashing to one at a time, because each hash takes a CPU and 19 MiB.
     hashing: Arc<Semaphore>,
 }
 
-impl Site {
-    pub fn new(station: Arc<Station>) -> Site {
-        Site {
+impl AppState {
+    pub fn new(station: Arc<StatusCache>) -> AppState {
+        AppState {
             peers: Arc::new(Peers::new(Arc::clone(&station))),
             station,
             jobs: Jobs::default(),
@@ -51,11 +51,11 @@ impl Site {
         }
     }
 
-    fn cookie(&self, headers: &HeaderMap) -> Cookie {
-        Cookie::of(headers, is_encrypted(self.station.options.address))
+    fn cookie(&self, headers: &HeaderMap) -> SessionCookie {
+        SessionCookie::of(headers, is_encrypted(self.station.options.address))
     }
 
-    fn session(&self, who: Who) -> Response {
+    fn session(&self, who: AuthenticatedUser) -> Response {
         json(&api::Session {
             user: who.name,
             view_only: who.user.view_only,
@@ -66,7 +66,7 @@ impl Site {
     }
 }
 
-pub fn router(site: Arc<Site>) -> Router {
+pub fn router(site: Arc<AppState>) -> Router {
     let api = Router::new()
         .route("/session", get(session).post(login).delete(logout))
         .route("/overview", get(overview))
@@ -80,54 +80,57 @@ pub fn router(site: Arc<Site>) -> Router {
 }
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
-fn no_users(why: impl std::fmt::Display) -> Refusal {
+fn no_users(why: impl std::fmt::Display) -> ApiError {
     tracing::error!("web: nobody can log in: {why}");
-    Refusal::Unavailable("the file of users cannot be read; the daemon's log says why".into())
+    ApiError::Unavailable("the file of users cannot be read; the daemon's log says why".into())
 }
 
-impl FromRequestParts<Arc<Site>> for Who {
-    type Rejection = Refusal;
+impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, site: &Arc<Site>) -> Result<Who, Refusal> {
+    async fn from_request_parts(
+        parts: &mut Parts,
+        site: &Arc<AppState>,
+    ) -> Result<AuthenticatedUser, ApiError> {
         let token = site.cookie(&parts.headers).read(&parts.headers);
         let who = token.and_then(|token| lock(&site.sessions).find(token, Instant::now()));
-        let who = who.ok_or(Refusal::Login("log in first"))?;
+        let who = who.ok_or(ApiError::Login("log in first"))?;
         let root = site.station.options.root.clone();
         if aside(move || users::read(&root)).await.map_err(no_users)?.get(&who.name) != Some(&who.user) {
             lock(&site.sessions).end(&who.token);
-            return Err(Refusal::Login("the user was changed or removed; log in again"));
+            return Err(ApiError::Login("the user was changed or removed; log in again"));
         }
         let csrf = guard::text(&parts.headers, CSRF_HEADER).unwrap_or_default();
         if parts.method != Method::GET && !bool::from(csrf.as_bytes().ct_eq(who.csrf.as_bytes())) {
-            return Err(Refusal::Forbidden("the header X-Plinth-Csrf has to have the session's `csrf`"));
+            return Err(ApiError::Forbidden("the header X-Plinth-Csrf has to have the session's `csrf`"));
         }
         Ok(who)
     }
 }
 
-fn may_act(who: &Who) -> Result<(), Refusal> {
+fn may_act(who: &AuthenticatedUser) -> Result<(), ApiError> {
     if who.user.view_only {
-        Err(Refusal::Forbidden("this user may look, and change nothing"))
+        Err(ApiError::Forbidden("this user may look, and change nothing"))
     } else {
         Ok(())
     }
 }
 
-async fn file(uri: Uri) -> Answer {
+async fn file(uri: Uri) -> RouteResult {
     let name = if uri.path() == "/" { "index.html" } else { uri.path().trim_start_matches('/') };
     let (kind, content) =
-        files::find(name).ok_or_else(|| Refusal::NotFound("there is no such page".into()))?;
+        assets::find(name).ok_or_else(|| ApiError::NotFound("there is no such page".into()))?;
     Ok(([(header::CONTENT_TYPE, kind)], content).into_response())
 }
 
 async fn login(
-    State(site): Shared,
+    State(site): AppStateExtractor,
     Extension(from): Extension<IpAddr>,
     headers: HeaderMap,
     sent: Body,
-) -> Answer {
-    let Login { user: name, password } = body(sent).await?;
-    lock(&site.logins).begin(from, Instant::now()).map_err(Refusal::Throttled)?;
+) -> RouteResult {
+    let LoginCredentials { user: name, password } = body(sent).await?;
+    lock(&site.logins).begin(from, Instant::now()).map_err(ApiError::Throttled)?;
     let turn = Arc::clone(&site.hashing).acquire_owned().await;
     let (root, asked) = (site.station.options.root.clone(), name.clone());
     let admit = move || {
@@ -137,7 +140,7 @@ async fn login(
     let Some(user) = aside(admit).await.map_err(no_users)? else {
         // Do not log the name, because it may be a password typed in the wrong field.
         tracing::warn!("web: a wrong login from {from}");
-        return Err(Refusal::Login("the name or the password is wrong"));
+        return Err(ApiError::Login("the name or the password is wrong"));
     };
     lock(&site.logins).was_right(from);
     let who = lock(&site.sessions).begin(&name, user, Instant::now())?;
@@ -145,50 +148,55 @@ async fn login(
     Ok((site.cookie(&headers).set(Some(&who.token)), site.session(who)).into_response())
 }
 
-async fn session(State(site): Shared, who: Who) -> Response {
+async fn session(State(site): AppStateExtractor, who: AuthenticatedUser) -> Response {
     site.session(who)
 }
 
-async fn logout(State(site): Shared, who: Who, headers: HeaderMap) -> Response {
+async fn logout(State(site): AppStateExtractor, who: AuthenticatedUser, headers: HeaderMap) -> Response {
     lock(&site.sessions).end(&who.token);
     (site.cookie(&headers).set(None), json(&serde_json::json!({}))).into_response()
 }
 
-async fn overview(State(site): Shared, _: Who) -> Response {
+async fn overview(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
     site.peers.watch().await;
     json(&api::Overview { jobs: site.jobs.list(), ..overview::of(&site.peers.sights()) })
 }
 
-async fn history(State(site): Shared, _: Who) -> Response {
+async fn history(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
     site.peers.watch().await;
     json(&site.peers.history())
 }
 
-async fn events(State(site): Shared, _: Who) -> Response {
+async fn events(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
     site.peers.watch().await;
     json(&site.peers.events())
 }
 
-async fn explain(State(site): Shared, _: Who, sent: Body) -> Answer {
-    let topic: Topic = body(sent).await?;
+async fn explain(State(site): AppStateExtractor, _: AuthenticatedUser, sent: Body) -> RouteResult {
+    let topic: ExplainTopic = body(sent).await?;
     let machine = topic.machine.clone();
-    let explanation: api::Explanation = site.peers.ask(&machine, Question::Explain(topic)).await?;
+    let explanation: api::Explanation = site.peers.ask(&machine, PeerRequest::Explain(topic)).await?;
     Ok(json(&explanation))
 }
 
-async fn plan(State(site): Shared, who: Who, sent: Body) -> Answer {
+async fn plan(State(site): AppStateExtractor, who: AuthenticatedUser, sent: Body) -> RouteResult {
     may_act(&who)?;
     let action: Action = body(sent).await?;
     let plan = actions::plan(&site, &action).await?;
     Ok(json(&lock(&site.sessions).offer(&who, action, plan, Instant::now())?))
 }
 
-async fn confirm(State(site): Shared, who: Who, Extension(from): Extension<IpAddr>, sent: Body) -> Answer {
+async fn confirm(
+    State(site): AppStateExtractor,
+    who: AuthenticatedUser,
+    Extension(from): Extension<IpAddr>,
+    sent: Body,
+) -> RouteResult {
     may_act(&who)?;
     let Confirm { token } = body(sent).await?;
     let offered = lock(&site.sessions).redeem(&who, &token, Instant::now());
     let used =
-        || Refusal::Refused("this plan was carried out already, or is too old; ask for it again".into());
+        || ApiError::Refused("this plan was carried out already, or is too old; ask for it again".into());
     let (action, plan) = offered.ok_or_else(used)?;
     Ok(json(&actions::begin(&site, action, &plan, &who.name, from).await?))
 }

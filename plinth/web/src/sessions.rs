@@ -9,8 +9,8 @@ use crate::token;
 use crate::users::User;
 
 /// A session's idle timeout and maximum lifetime.
-const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
-const AGE_MAX: Duration = Duration::from_secs(12 * 3600);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const SESSION_AGE_MAX: Duration = Duration::from_secs(12 * 3600);
 /// The maximum number of sessions per user. Beyond it, the least recently used session ends.
 const SESSIONS_MAX: usize = 32;
 /// The maximum number of unconfirmed plans per session, and their lifetime.
@@ -19,7 +19,7 @@ const PLAN_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// A logged-in user.
 #[derive(Clone)]
-pub struct Who {
+pub struct AuthenticatedUser {
     /// The session token, which the cookie contains.
     pub token: String,
     pub name: String,
@@ -28,35 +28,37 @@ pub struct Who {
     pub csrf: String,
 }
 
-struct Session {
-    who: Who,
+struct LoginSession {
+    who: AuthenticatedUser,
     began: Instant,
     used: Instant,
     plans: VecDeque<(Instant, Action, Plan)>,
 }
 
 #[derive(Default)]
-pub struct Sessions(HashMap<String, Session>);
+pub struct LoginSessions(HashMap<String, LoginSession>);
 
-impl Sessions {
+impl LoginSessions {
     fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, session| now - session.used < IDLE_MAX && now - session.began < AGE_MAX);
+        self.0.retain(|_, session| {
+            now - session.used < SESSION_IDLE_TIMEOUT && now - session.began < SESSION_AGE_MAX
+        });
     }
 
-    pub fn begin(&mut self, name: &str, user: User, now: Instant) -> io::Result<Who> {
+    pub fn begin(&mut self, name: &str, user: User, now: Instant) -> io::Result<AuthenticatedUser> {
         self.expire(now);
         let own = || self.0.values().filter(|session| session.who.name == name);
         let oldest = own().min_by_key(|session| session.used).filter(|_| own().count() >= SESSIONS_MAX);
         if let Some(token) = oldest.map(|session| session.who.token.clone()) {
             self.end(&token);
         }
-        let who = Who { token: token()?, name: name.to_owned(), user, csrf: token()? };
-        let session = Session { who: who.clone(), began: now, used: now, plans: VecDeque::new() };
+        let who = AuthenticatedUser { token: token()?, name: name.to_owned(), user, csrf: token()? };
+        let session = LoginSession { who: who.clone(), began: now, used: now, plans: VecDeque::new() };
         self.0.insert(who.token.clone(), session);
         Ok(who)
     }
 
-    pub fn find(&mut self, token: &str, now: Instant) -> Option<Who> {
+    pub fn find(&mut self, token: &str, now: Instant) -> Option<AuthenticatedUser> {
         self.expire(now);
         let session = self.0.get_mut(token)?;
         session.used = now;
@@ -68,7 +70,13 @@ impl Sessions {
     }
 
     /// Stores a plan in the session, and returns it with its confirmation token.
-    pub fn offer(&mut self, who: &Who, action: Action, plan: Plan, now: Instant) -> io::Result<Plan> {
+    pub fn offer(
+        &mut self,
+        who: &AuthenticatedUser,
+        action: Action,
+        plan: Plan,
+        now: Instant,
+    ) -> io::Result<Plan> {
         let plan = Plan { token: token()?, valid_s: PLAN_AGE_MAX.as_secs(), ..plan };
         if let Some(session) = self.0.get_mut(&who.token) {
             session.plans.truncate(PLANS_MAX - 1);
@@ -78,7 +86,7 @@ impl Sessions {
     }
 
     /// Removes and returns the plan that `token` confirms, so that each token works only once.
-    pub fn redeem(&mut self, who: &Who, token: &str, now: Instant) -> Option<(Action, Plan)> {
+    pub fn redeem(&mut self, who: &AuthenticatedUser, token: &str, now: Instant) -> Option<(Action, Plan)> {
         let plans = &mut self.0.get_mut(&who.token)?.plans;
         let (made, action, plan) = plans.remove(plans.iter().position(|(.., plan)| plan.token == token)?)?;
         (now - made < PLAN_AGE_MAX).then_some((action, plan))
@@ -95,24 +103,24 @@ mod tests {
 
     #[test]
     fn sessions_end_idle_or_old_and_a_user_has_few() {
-        let (mut sessions, start) = (Sessions::default(), Instant::now());
+        let (mut sessions, start) = (LoginSessions::default(), Instant::now());
         let [idle, busy] = [(); 2].map(|()| sessions.begin("ann", user(), start).unwrap().token);
         let mut now = start;
-        while now - start < AGE_MAX {
+        while now - start < SESSION_AGE_MAX {
             assert!(sessions.find(&busy, now).is_some());
-            now += IDLE_MAX / 2;
-            assert!(now - start != IDLE_MAX || sessions.find(&idle, now).is_none());
+            now += SESSION_IDLE_TIMEOUT / 2;
+            assert!(now - start != SESSION_IDLE_TIMEOUT || sessions.find(&idle, now).is_none());
         }
         assert!(sessions.find(&busy, now).is_none());
         let bob = sessions.begin("bob", user(), now).unwrap();
-        (0..100).for_each(|_| drop(sessions.begin("ann", user(), now + IDLE_MAX / 2)));
+        (0..100).for_each(|_| drop(sessions.begin("ann", user(), now + SESSION_IDLE_TIMEOUT / 2)));
         assert_eq!(sessions.0.len(), SESSIONS_MAX + 1);
         assert!(sessions.find(&bob.token, now).is_some());
     }
 
     #[test]
     fn a_plan_gets_old() {
-        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        let (mut sessions, now) = (LoginSessions::default(), Instant::now());
         let who = sessions.begin("ann", user(), now).unwrap();
         let [one, two] = [(); 2].map(|()| sessions.offer(&who, Action::Drill, Plan::default(), now).unwrap());
         assert!(sessions.redeem(&who, &one.token, now + PLAN_AGE_MAX / 2).is_some());

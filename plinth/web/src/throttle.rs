@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use crate::lock;
 
 /// The number of failed logins after which a client must wait. The wait doubles with each further failure.
-const FREE: u32 = 5;
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const FAILURES_BEFORE_DELAY: u32 = 5;
+const LOGIN_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Failures are forgotten after this long without another one.
-const MEMORY: Duration = Duration::from_secs(900);
+const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
 /// The maximum number of clients that are tracked separately. All others share one entry.
-const CALLERS_MAX: usize = 4096;
+const CLIENTS_MAX: usize = 4096;
 
 /// The key that identifies a client. One host has all loopback addresses, and may have a whole IPv6 /64.
 fn caller(address: IpAddr) -> IpAddr {
@@ -26,18 +26,18 @@ fn caller(address: IpAddr) -> IpAddr {
 
 /// Failed logins by source address. They are not counted per user, because anyone could then lock the administrator out.
 #[derive(Default)]
-pub struct Logins(HashMap<IpAddr, (u32, Instant)>);
+pub struct LoginThrottle(HashMap<IpAddr, (u32, Instant)>);
 
-impl Logins {
+impl LoginThrottle {
     /// Counts an attempt as failed before it is checked, so that concurrent attempts gain nothing. If the client is throttled,
     /// returns how long it must wait.
     pub fn begin(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
-        self.0.retain(|_, (_, last)| now - *last < MEMORY);
-        let has_room = self.0.len() < CALLERS_MAX || self.0.contains_key(&caller(from));
+        self.0.retain(|_, (_, last)| now - *last < FAILURE_EXPIRY);
+        let has_room = self.0.len() < CLIENTS_MAX || self.0.contains_key(&caller(from));
         let key = if has_room { caller(from) } else { Ipv4Addr::UNSPECIFIED.into() };
         let (wrong, last) = self.0.entry(key).or_insert((0, now));
-        if let Some(over) = wrong.checked_sub(FREE) {
-            let free_at = *last + Duration::from_secs(2 << over.min(16)).min(WAIT_MAX);
+        if let Some(over) = wrong.checked_sub(FAILURES_BEFORE_DELAY) {
+            let free_at = *last + Duration::from_secs(2 << over.min(16)).min(LOGIN_DELAY_MAX);
             if now < free_at {
                 return Err(free_at - now);
             }
@@ -56,22 +56,22 @@ impl Logins {
 }
 
 /// Counts the open connections, in total and per client.
-pub struct Seats {
+pub struct ConnectionLimiter {
     taken: Arc<Mutex<Vec<IpAddr>>>,
     all_max: usize,
     each_max: usize,
 }
 
 /// The permit for one connection, which is released on drop.
-pub struct Seat(Arc<Mutex<Vec<IpAddr>>>, IpAddr);
+pub struct ConnectionPermit(Arc<Mutex<Vec<IpAddr>>>, IpAddr);
 
-impl Seats {
-    pub fn new(all_max: usize, each_max: usize) -> Seats {
-        Seats { taken: Arc::default(), all_max, each_max }
+impl ConnectionLimiter {
+    pub fn new(all_max: usize, each_max: usize) -> ConnectionLimiter {
+        ConnectionLimiter { taken: Arc::default(), all_max, each_max }
     }
 
     /// Returns `None` if the total or the per-client limit is reached.
-    pub fn take(&self, from: IpAddr) -> Option<Seat> {
+    pub fn take(&self, from: IpAddr) -> Option<ConnectionPermit> {
         let (from, mut taken) = (caller(from), lock(&self.taken));
         if taken.len() >= self.all_max
             || taken.iter().filter(|other| **other == from).count() >= self.each_max
@@ -79,11 +79,11 @@ impl Seats {
             return None;
         }
         taken.push(from);
-        Some(Seat(Arc::clone(&self.taken), from))
+        Some(ConnectionPermit(Arc::clone(&self.taken), from))
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut taken = lock(&self.0);
         if let Some(at) = taken.iter().position(|other| *other == self.1) {
@@ -102,8 +102,8 @@ mod tests {
 
     #[test]
     fn wrong_logins_cost_more_and_more_and_only_their_caller() {
-        let (mut logins, mut now) = (Logins::default(), Instant::now());
-        (0..FREE).for_each(|n| logins.begin(ip(&format!("2001:db8::{n}")), now).unwrap());
+        let (mut logins, mut now) = (LoginThrottle::default(), Instant::now());
+        (0..FAILURES_BEFORE_DELAY).for_each(|n| logins.begin(ip(&format!("2001:db8::{n}")), now).unwrap());
         let from = ip("2001:db8::99");
         for seconds in [2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
             assert_eq!(logins.begin(from, now), Err(Duration::from_secs(seconds)));
@@ -113,12 +113,12 @@ mod tests {
         logins.begin(ip("2001:db8:1::1"), now).unwrap();
         logins.was_right(from);
         assert!(logins.begin(from, now).is_err(), "one right login does not undo the wrong ones");
-        (0..FREE).for_each(|_| logins.begin(from, now + MEMORY).unwrap());
+        (0..FAILURES_BEFORE_DELAY).for_each(|_| logins.begin(from, now + FAILURE_EXPIRY).unwrap());
     }
 
     #[test]
     fn right_logins_cost_nothing() {
-        let (mut logins, now) = (Logins::default(), Instant::now());
+        let (mut logins, now) = (LoginThrottle::default(), Instant::now());
         for _ in 0..50 {
             logins.begin(ip("::1"), now).unwrap();
             logins.was_right(ip("::1"));
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn seats_are_bounded_for_each_and_for_all() {
-        let seats = Seats::new(3, 2);
+        let seats = ConnectionLimiter::new(3, 2);
         let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| seats.take(ip(from)));
         let others = ["192.0.2.1", "192.0.2.2"].map(|from| seats.take(ip(from)));
         assert!(matches!((&own, &others), ([Some(_), Some(_), None], [Some(_), None])));

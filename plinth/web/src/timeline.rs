@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Event, Level};
+use crate::api::{Event, HealthLevel};
 use crate::{lock, now_ms};
 
 /// The limit is per kind, so that frequent session events do not displace actions.
-const EVENTS_OF_A_KIND_MAX: usize = 100;
+const EVENTS_PER_KIND_MAX: usize = 100;
 /// The maximum number of events in a reply.
 pub const EVENTS_MAX: usize = 1000;
-const TEXT_SIGNS_MAX: usize = 400;
+const TEXT_CHARS_MAX: usize = 400;
 /// The minimum interval between writes, and the basis of the timeout for the final write.
-const PAUSE: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Identical cluster events from several nodes within this window are merged.
-const SAME_MS: u64 = 5000;
+const MERGE_WINDOW_MS: u64 = 5000;
 
 /// The kinds of events, in order from cause to effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum EventKind {
     Daemon,
     Action,
     View,
@@ -38,7 +38,7 @@ pub enum Kind {
 const KINDS: [&str; 9] =
     ["daemon", "action", "view", "fence", "session", "replica", "file_system", "service", "balancer"];
 
-impl Kind {
+impl EventKind {
     pub fn word(self) -> &'static str {
         KINDS[self as usize]
     }
@@ -46,21 +46,21 @@ impl Kind {
 
 /// Creates an event, with its time rounded down to the second. Events that the pollers see together can be ordered only by their
 /// kind.
-pub fn event(kind: Kind, level: Level, text: String) -> Event {
+pub fn event(kind: EventKind, level: HealthLevel, text: String) -> Event {
     Event { at_ms: now_ms() / 1000 * 1000, kind: kind.word().into(), level, text, ..Event::default() }
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Kept {
+struct PersistedEvents {
     /// The events, oldest first.
     events: Vec<Event>,
 }
 
-impl state::Stored for Kept {
+impl state::Stored for PersistedEvents {
     const VERSION: u32 = 1;
 }
 
-struct Inner {
+struct TimelineState {
     events: Vec<Event>,
     /// A version that changes whenever the events change, and also across daemon restarts.
     mark: u64,
@@ -70,13 +70,13 @@ struct Inner {
 }
 
 pub struct Timeline {
-    inner: Mutex<Inner>,
+    inner: Mutex<TimelineState>,
     changed: Condvar,
 }
 
 /// Reads the persisted events. An unreadable file is renamed, so that it does not make the web UI unavailable.
 fn read(path: &Path) -> Vec<Event> {
-    let kept = state::read::<Kept>(path).unwrap_or_else(|e| {
+    let kept = state::read::<PersistedEvents>(path).unwrap_or_else(|e| {
         let aside = path.with_extension("unread");
         let moved = std::fs::rename(path, &aside).map(|()| format!("; it is {} now", aside.display()));
         tracing::error!("web: the timeline begins anew: {e}{}", moved.unwrap_or_default());
@@ -88,7 +88,7 @@ fn read(path: &Path) -> Vec<Event> {
 impl Timeline {
     pub fn open(path: PathBuf) -> io::Result<Arc<Timeline>> {
         let mark = now_ms() << 10;
-        let inner = Inner { events: read(&path), mark, written: mark, problem: None, is_over: false };
+        let inner = TimelineState { events: read(&path), mark, written: mark, problem: None, is_over: false };
         let timeline = Arc::new(Timeline { inner: Mutex::new(inner), changed: Condvar::new() });
         let writer = Arc::clone(&timeline);
         std::thread::Builder::new().name("web-timeline".into()).spawn(move || writer.write(&path))?;
@@ -103,13 +103,13 @@ impl Timeline {
         let mut inner = lock(&self.inner);
         inner
             .events
-            .extend(events.map(|e| Event { text: e.text.chars().take(TEXT_SIGNS_MAX).collect(), ..e }));
+            .extend(events.map(|e| Event { text: e.text.chars().take(TEXT_CHARS_MAX).collect(), ..e }));
         let mut counts: HashMap<String, usize> = HashMap::new();
         inner.events.reverse();
         inner.events.retain(|event| {
             let count = counts.entry(event.kind.clone()).or_default();
             *count += 1;
-            *count <= EVENTS_OF_A_KIND_MAX
+            *count <= EVENTS_PER_KIND_MAX
         });
         inner.events.reverse();
         inner.mark += 1;
@@ -131,26 +131,27 @@ impl Timeline {
         let mut inner = lock(&self.inner);
         inner.is_over = true;
         self.changed.notify_all();
-        drop(self.wait(inner, 3 * PAUSE, |inner| inner.written != inner.mark));
+        drop(self.wait(inner, 3 * WRITE_INTERVAL, |inner| inner.written != inner.mark));
     }
 
     fn wait<'t>(
         &self,
-        inner: MutexGuard<'t, Inner>,
+        inner: MutexGuard<'t, TimelineState>,
         limit: Duration,
-        goes_on: impl FnMut(&mut Inner) -> bool,
-    ) -> MutexGuard<'t, Inner> {
+        goes_on: impl FnMut(&mut TimelineState) -> bool,
+    ) -> MutexGuard<'t, TimelineState> {
         self.changed.wait_timeout_while(inner, limit, goes_on).unwrap_or_else(PoisonError::into_inner).0
     }
 
     fn write(&self, path: &Path) {
         let mut inner = lock(&self.inner);
         while !inner.is_over || inner.written != inner.mark {
-            inner = self.wait(inner, 60 * PAUSE, |inner| inner.written == inner.mark && !inner.is_over);
+            inner =
+                self.wait(inner, 60 * WRITE_INTERVAL, |inner| inner.written == inner.mark && !inner.is_over);
             if inner.written == inner.mark && inner.problem.is_none() {
                 continue;
             }
-            let (kept, mark) = (Kept { events: inner.events.clone() }, inner.mark);
+            let (kept, mark) = (PersistedEvents { events: inner.events.clone() }, inner.mark);
             drop(inner);
             let problem =
                 state::write(path, &kept, 0o600).err().map(|e| format!("the timeline is not kept: {e}"));
@@ -160,7 +161,7 @@ impl Timeline {
             }
             (inner.written, inner.problem) = (mark, problem);
             self.changed.notify_all();
-            inner = self.wait(inner, PAUSE, |inner| !inner.is_over);
+            inner = self.wait(inner, WRITE_INTERVAL, |inner| !inner.is_over);
         }
     }
 }
@@ -171,10 +172,11 @@ pub fn merge(machines: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut all: Vec<Event> = Vec::new();
     let mut told: HashMap<String, Vec<u64>> = HashMap::new();
     for (machine, events) in machines {
-        let is_common =
-            |e: &Event| [Kind::View, Kind::Fence, Kind::Service].iter().any(|k| k.word() == e.kind);
+        let is_common = |e: &Event| {
+            [EventKind::View, EventKind::Fence, EventKind::Service].iter().any(|k| k.word() == e.kind)
+        };
         let is_told = |e: &Event| {
-            told.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= SAME_MS))
+            told.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= MERGE_WINDOW_MS))
         };
         let news: Vec<Event> = events.into_iter().filter(|e| !(is_common(e) && is_told(e))).collect();
         news.iter()
@@ -190,20 +192,20 @@ pub fn merge(machines: Vec<(String, Vec<Event>)>) -> Vec<Event> {
 mod tests {
     use super::*;
 
-    fn at(at_ms: u64, kind: Kind, text: &str) -> Event {
-        Event { at_ms, ..event(kind, Level::Ok, text.into()) }
+    fn at(at_ms: u64, kind: EventKind, text: &str) -> Event {
+        Event { at_ms, ..event(kind, HealthLevel::Ok, text.into()) }
     }
 
     #[test]
     fn a_flood_of_one_kind_leaves_the_others() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let timeline = Timeline::open(folder.path("/timeline")).unwrap();
-        timeline.add([at(1, Kind::Action, "drain")]);
-        timeline.add((0..1000).map(|n| at(n, Kind::Session, &"x".repeat(5000))));
+        timeline.add([at(1, EventKind::Action, "drain")]);
+        timeline.add((0..1000).map(|n| at(n, EventKind::Session, &"x".repeat(5000))));
         let (mark, events) = timeline.since(None);
         let events = events.unwrap();
-        assert_eq!((events.len(), events[0].text.as_str()), (EVENTS_OF_A_KIND_MAX + 1, "drain"));
-        assert_eq!((events[1].at_ms, events[1].text.len()), (900, TEXT_SIGNS_MAX));
+        assert_eq!((events.len(), events[0].text.as_str()), (EVENTS_PER_KIND_MAX + 1, "drain"));
+        assert_eq!((events[1].at_ms, events[1].text.len()), (900, TEXT_CHARS_MAX));
         assert_eq!(timeline.since(Some(mark)), (mark, None));
         timeline.close();
     }
@@ -211,14 +213,14 @@ mod tests {
     #[test]
     fn what_all_nodes_saw_is_told_once_and_causes_come_first() {
         let own = vec![
-            at(2000, Kind::Fence, "c is fenced"),
-            at(2000, Kind::View, "c left"),
-            at(9, Kind::Daemon, "up"),
+            at(2000, EventKind::Fence, "c is fenced"),
+            at(2000, EventKind::View, "c left"),
+            at(9, EventKind::Daemon, "up"),
         ];
         let other = vec![
-            at(4000, Kind::View, "c left"),
-            at(60_000, Kind::View, "c left"),
-            at(10, Kind::Daemon, "up"),
+            at(4000, EventKind::View, "c left"),
+            at(60_000, EventKind::View, "c left"),
+            at(10, EventKind::Daemon, "up"),
         ];
         let all = merge(vec![("a".into(), own), ("b".into(), other)]);
         let all: Vec<String> = all.iter().map(|e| format!("{}: {}", e.machine, e.text)).collect();

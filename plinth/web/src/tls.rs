@@ -11,20 +11,20 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sha2::{Digest, Sha256};
 use tokio_rustls::TlsAcceptor;
 
-use crate::STATE;
-use crate::station::host_name;
+use crate::STATE_DIR;
+use crate::status_cache::host_name;
 
 const CERTIFICATE: &str = "/etc/plinth/web.crt";
 const KEY: &str = "/etc/plinth/web.key";
 /// The self-signed key and certificate share one file, so that one never exists without the other.
-const OWN: &str = "certificate.pem";
+const SELF_SIGNED_FILE: &str = "certificate.pem";
 
 /// Returns the TLS acceptor and the certificate's fingerprint.
 pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
     let (mut certificate, mut key) = (root.join(CERTIFICATE), root.join(KEY));
     // Fall back only if both files are missing. If just one exists, that is a configuration error.
     if certificate.symlink_metadata().is_err() && key.symlink_metadata().is_err() {
-        certificate = root.join(STATE).join(OWN);
+        certificate = root.join(STATE_DIR).join(SELF_SIGNED_FILE);
         key.clone_from(&certificate);
         if !certificate.exists() {
             make(&certificate, address).with_context(|| certificate.display().to_string())?;

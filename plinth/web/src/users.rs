@@ -13,10 +13,10 @@ use service::lock::LockError;
 pub const FILE: &str = "/etc/plinth/web-users";
 const LOCK: &str = "/run/plinth/web-users.lock";
 /// How long to wait for another command's lock on the file.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const USERS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64;
-const PASSWORD_SIGNS_MIN: usize = 8;
+const PASSWORD_CHARS_MIN: usize = 8;
 pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
 
 /// A user's record.
@@ -48,7 +48,9 @@ fn change(
     let began = Instant::now();
     let _alone = loop {
         match service::lock::take(&root.join(LOCK)) {
-            Err(LockError::Taken { .. }) if began.elapsed() < PATIENCE => std::thread::sleep(tool::PAUSE),
+            Err(LockError::Taken { .. }) if began.elapsed() < LOCK_TIMEOUT => {
+                std::thread::sleep(tool::POLL_INTERVAL)
+            }
             taken => break taken.map_err(|e| e.to_string())?,
         }
     };
@@ -69,9 +71,9 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 /// full rights. Returns whether the user is view-only.
 pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool, String> {
     check_name(name)?;
-    if password.chars().count() < PASSWORD_SIGNS_MIN || password.len() > PASSWORD_BYTES_MAX {
+    if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
         return Err(format!(
-            "a password has {PASSWORD_SIGNS_MIN} signs at least, and {PASSWORD_BYTES_MAX} bytes at most"
+            "a password has {PASSWORD_CHARS_MIN} signs at least, and {PASSWORD_BYTES_MAX} bytes at most"
         ));
     }
     let mut salt = [0; 16];

@@ -9,16 +9,16 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use block::{IoError, Request};
-use replicator_wire::{ConnectionState as Conn, DiskState, Role, State};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use crate::Word;
+use crate::ClusterVerdict;
 
 /// A finished request and its result.
-type Answer = (Request, Result<(), IoError>);
+type HeldReply = (Request, Result<(), IoError>);
 
 /// An action to apply to a resource. Steps run in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum GuardStep {
     /// Close the connection or stop connecting, for the given reason.
     Separate(String),
     /// The peer is fenced: the state machine continues without it.
@@ -29,7 +29,7 @@ pub enum Step {
 
 /// The cluster-related state of one resource.
 #[derive(Default)]
-pub struct Guard {
+pub struct ResourceGuard {
     /// The peer is a node of this node's cluster.
     pub has_peer: bool,
     /// Whether the last connection allowed two primaries. Used while disconnected.
@@ -42,13 +42,13 @@ pub struct Guard {
     /// Volumes to promote again.
     returns: BTreeSet<u16>,
     /// Finished requests whose results must not be reported yet.
-    held: VecDeque<Answer>,
-    steps: VecDeque<Step>,
+    held: VecDeque<HeldReply>,
+    steps: VecDeque<GuardStep>,
 }
 
-impl Guard {
+impl ResourceGuard {
     /// Whether the nodes may connect. They may not while a verdict is pending, because both could be primary with different data.
-    pub fn may_connect(&self, states: &[(u16, State)]) -> bool {
+    pub fn may_connect(&self, states: &[(u16, ReplicaState)]) -> bool {
         self.may_connect && !waits_for_word(states)
     }
 
@@ -58,36 +58,43 @@ impl Guard {
     }
 
     /// Records a verdict. Steps are queued only if the resource `is_guarded` already.
-    pub fn heed(&mut self, word: Word, is_guarded: bool) {
+    pub fn heed(&mut self, word: ClusterVerdict, is_guarded: bool) {
         // This also applies to a connection that is being established.
-        self.may_connect = word == Word::Together;
-        self.is_harmless = word == Word::Harmless;
+        self.may_connect = word == ClusterVerdict::Together;
+        self.is_harmless = word == ClusterVerdict::Harmless;
         self.withdrawn = match word {
-            Word::Withdraw(_) => self.withdrawn.or(Some(false)),
-            Word::Apart | Word::Harmless => self.withdrawn,
-            Word::Together | Word::GiveUp(_) => None,
+            ClusterVerdict::Withdraw(_) => self.withdrawn.or(Some(false)),
+            ClusterVerdict::Apart | ClusterVerdict::Harmless => self.withdrawn,
+            ClusterVerdict::Together | ClusterVerdict::GiveUp(_) => None,
         };
         let steps = match word {
-            Word::Apart => vec![Step::Separate("the peer is no member of the cluster".to_owned())],
-            Word::Harmless => {
-                vec![Step::Separate("the peer was fenced, or has left the cluster".to_owned()), Step::GoOn]
+            ClusterVerdict::Apart => {
+                vec![GuardStep::Separate("the peer is no member of the cluster".to_owned())]
             }
-            Word::GiveUp(why) | Word::Withdraw(why) => vec![Step::Separate(why.clone()), Step::GiveUp(why)],
-            Word::Together => Vec::new(),
+            ClusterVerdict::Harmless => {
+                vec![
+                    GuardStep::Separate("the peer was fenced, or has left the cluster".to_owned()),
+                    GuardStep::GoOn,
+                ]
+            }
+            ClusterVerdict::GiveUp(why) | ClusterVerdict::Withdraw(why) => {
+                vec![GuardStep::Separate(why.clone()), GuardStep::GiveUp(why)]
+            }
+            ClusterVerdict::Together => Vec::new(),
         };
         self.steps.extend(steps.into_iter().filter(|_| is_guarded));
     }
 
     /// Returns the next step. `states` holds the states of all volumes after the previous step.
-    pub fn step(&mut self, states: &[(u16, State)]) -> Option<Step> {
+    pub fn step(&mut self, states: &[(u16, ReplicaState)]) -> Option<GuardStep> {
         let step = self.steps.pop_front()?;
         match &step {
             // A node that was up to date when it withdrew still is: the peer could have continued only after this node's eviction
             // or consent.
-            Step::GoOn if self.withdrawn.take() != Some(true) && !goes_on(states) => {
+            GuardStep::GoOn if self.withdrawn.take() != Some(true) && !goes_on(states) => {
                 return self.step(states);
             }
-            Step::GiveUp(_) => {
+            GuardStep::GiveUp(_) => {
                 let whole = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
                 self.withdrawn = self.withdrawn.map(|before| before || whole);
                 let primaries = states.iter().filter(|(_, state)| state.role == Role::Primary);
@@ -99,7 +106,12 @@ impl Guard {
     }
 
     /// Returns the reply if it may be delivered now, and otherwise holds it. Errors are never held, because they promise nothing.
-    pub fn answer(&mut self, request: Request, result: Result<(), IoError>, may_act: bool) -> Option<Answer> {
+    pub fn answer(
+        &mut self,
+        request: Request,
+        result: Result<(), IoError>,
+        may_act: bool,
+    ) -> Option<HeldReply> {
         if result.is_err() || self.held.is_empty() && may_act {
             return Some((request, result));
         }
@@ -108,7 +120,7 @@ impl Guard {
     }
 
     /// Takes the held replies, so that the caller can deliver or fail them.
-    pub fn take_held(&mut self) -> VecDeque<Answer> {
+    pub fn take_held(&mut self) -> VecDeque<HeldReply> {
         std::mem::take(&mut self.held)
     }
 
@@ -122,7 +134,7 @@ impl Guard {
     }
 
     /// The volumes that may be promoted again, provided that the node holds a valid lease.
-    pub fn returning(&mut self, states: &[(u16, State)]) -> Vec<u16> {
+    pub fn returning(&mut self, states: &[(u16, ReplicaState)]) -> Vec<u16> {
         self.returns.retain(|number| !states.iter().any(|(n, s)| n == number && s.role == Role::Primary));
         let ready = states.iter().filter(|(number, state)| {
             let both = (state.disk, state.peer_disk);
@@ -141,7 +153,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for ResourceGuard {
     /// Abandons the held requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
         self.held.drain(..).for_each(|(request, _)| request.abandon());
@@ -150,14 +162,14 @@ impl Drop for Guard {
 
 /// Whether this node continues once its peer is fenced. If its data is up to date, no newer data exists, because the absent peer
 /// has demoted.
-fn goes_on(states: &[(u16, State)]) -> bool {
+fn goes_on(states: &[(u16, ReplicaState)]) -> bool {
     let whole = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
     // The verdict can be repeated.
     whole && states.iter().any(|(_, s)| s.suspended_fencing || s.peer_disk > DiskState::Outdated)
 }
 
 /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.
-pub fn waits_for_word(states: &[(u16, State)]) -> bool {
+pub fn waits_for_word(states: &[(u16, ReplicaState)]) -> bool {
     states.iter().any(|(_, state)| state.suspended_fencing)
         && states.iter().all(|(_, state)| state.disk == DiskState::UpToDate)
 }
@@ -169,7 +181,7 @@ mod tests {
     use super::*;
 
     /// A primary that has lost its peer and is waiting for a verdict.
-    const APART: State = State {
+    const APART: ReplicaState = ReplicaState {
         role: Primary,
         peer: replicator_wire::Role::Unknown,
         connection: Conn::WFConnection,
@@ -185,28 +197,28 @@ mod tests {
 
     #[test]
     fn who_waits_for_a_word_meets_nobody_before() {
-        let mut guard = Guard::default();
-        guard.heed(Word::Together, true);
+        let mut guard = ResourceGuard::default();
+        guard.heed(ClusterVerdict::Together, true);
         assert!(!guard.may_connect(&[(0, APART)]));
-        assert!(guard.may_connect(&[(0, State { suspended_fencing: false, ..APART })]));
-        guard.heed(Word::Apart, true);
-        assert!(!guard.may_connect(&[(0, State { suspended_fencing: false, ..APART })]));
+        assert!(guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..APART })]));
+        guard.heed(ClusterVerdict::Apart, true);
+        assert!(!guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..APART })]));
     }
 
     #[test]
     fn who_gives_up_returns_once_both_have_the_same() {
-        let mut guard = Guard::default();
-        guard.heed(Word::GiveUp("why".into()), true);
-        assert!(matches!(guard.step(&[(0, APART)]), Some(Step::Separate(_))));
-        assert!(matches!(guard.step(&[(0, APART)]), Some(Step::GiveUp(_))));
+        let mut guard = ResourceGuard::default();
+        guard.heed(ClusterVerdict::GiveUp("why".into()), true);
+        assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::Separate(_))));
+        assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::GiveUp(_))));
         assert_eq!((guard.step(&[(0, APART)]), guard.waits()), (None, true));
-        let alone = State { role: Secondary, disk: DiskState::Consistent, ..APART };
+        let alone = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..APART };
         assert!(guard.returning(&[(0, alone)]).is_empty());
         let (connection, peer_disk) = (Conn::Connected, DiskState::UpToDate);
-        let both = State { role: Secondary, connection, peer_disk, suspended_fencing: false, ..APART };
+        let both = ReplicaState { role: Secondary, connection, peer_disk, suspended_fencing: false, ..APART };
         assert_eq!(guard.returning(&[(0, both)]), [0]);
         assert_eq!(
-            (guard.returning(&[(0, State { role: Primary, ..both })]), guard.waits()),
+            (guard.returning(&[(0, ReplicaState { role: Primary, ..both })]), guard.waits()),
             (vec![], false)
         );
     }
@@ -214,38 +226,45 @@ mod tests {
     #[test]
     fn only_whole_data_go_on_alone() {
         for (disk, goes_on) in [(DiskState::UpToDate, true), (DiskState::Consistent, false)] {
-            let mut guard = Guard::default();
-            guard.heed(Word::Harmless, true);
-            let states = [(0, State { disk, ..APART })];
-            assert!(matches!(guard.step(&states), Some(Step::Separate(_))));
-            assert_eq!(guard.step(&states), goes_on.then_some(Step::GoOn));
+            let mut guard = ResourceGuard::default();
+            guard.heed(ClusterVerdict::Harmless, true);
+            let states = [(0, ReplicaState { disk, ..APART })];
+            assert!(matches!(guard.step(&states), Some(GuardStep::Separate(_))));
+            assert_eq!(guard.step(&states), goes_on.then_some(GuardStep::GoOn));
         }
     }
 
     #[test]
     fn who_only_lacked_quorum_goes_on_once_the_peer_is_harmless() {
         let doubted =
-            State { role: Secondary, disk: DiskState::Consistent, suspended_fencing: false, ..APART };
+            ReplicaState { role: Secondary, disk: DiskState::Consistent, suspended_fencing: false, ..APART };
         for (before, between, goes_on) in [
-            (APART, Word::Apart, true),
-            (doubted, Word::Apart, false),
-            (APART, Word::GiveUp("evicted".into()), false),
-            (APART, Word::Together, false),
+            (APART, ClusterVerdict::Apart, true),
+            (doubted, ClusterVerdict::Apart, false),
+            (APART, ClusterVerdict::GiveUp("evicted".into()), false),
+            (APART, ClusterVerdict::Together, false),
         ] {
-            let mut guard = Guard::default();
-            let mut steps = |word: Word, state: State| {
+            let mut guard = ResourceGuard::default();
+            let mut steps = |word: ClusterVerdict, state: ReplicaState| {
                 guard.heed(word, true);
                 std::iter::from_fn(|| guard.step(&[(0, state)])).collect::<Vec<_>>()
             };
-            assert!(matches!(steps(Word::Withdraw("no quorum".into()), before)[..], [_, Step::GiveUp(_)]));
+            assert!(matches!(
+                steps(ClusterVerdict::Withdraw("no quorum".into()), before)[..],
+                [_, GuardStep::GiveUp(_)]
+            ));
             steps(between.clone(), doubted);
-            assert_eq!(steps(Word::Harmless, doubted).contains(&Step::GoOn), goes_on, "{between:?}");
+            assert_eq!(
+                steps(ClusterVerdict::Harmless, doubted).contains(&GuardStep::GoOn),
+                goes_on,
+                "{between:?}"
+            );
         }
     }
 
     #[test]
     fn answers_wait_in_order_until_the_node_may_act() {
-        let mut guard = Guard::default();
+        let mut guard = ResourceGuard::default();
         assert!(guard.answer(Request::flush(), Ok(()), false).is_none());
         // Queued behind the earlier reply.
         assert!(guard.answer(Request::flush(), Ok(()), true).is_none());

@@ -6,19 +6,19 @@
 //!                              └────────────── "the peer is unreachable" ─────────────────┘
 //! ```
 //!
-//! Each node has one [`Referee`], and both reach the same decision. Each resource has one [`Guard`].
+//! Each node has one [`ReplicaArbiter`], and both reach the same decision. Each resource has one [`ResourceGuard`].
 
+mod arbiter;
 mod guard;
-mod referee;
 mod rules;
 
-pub use guard::{Guard, Step, waits_for_word};
-pub use referee::Referee;
-pub use rules::Act;
+pub use arbiter::ReplicaArbiter;
+pub use guard::{GuardStep, ResourceGuard, waits_for_word};
+pub use rules::ArbiterAction;
 
 /// The cluster's verdict for a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Word {
+pub enum ClusterVerdict {
     /// The peer is a member, so the nodes may connect.
     Together,
     /// The nodes must not connect, because the peer is not a member or it is still undecided which node continues.
@@ -27,6 +27,6 @@ pub enum Word {
     Harmless,
     /// This node must demote, because others may continue without it. Carries the reason.
     GiveUp(String),
-    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`Word::GiveUp`] follows.
+    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`ClusterVerdict::GiveUp`] follows.
     Withdraw(String),
 }

@@ -9,15 +9,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
-use ha_node::group::News;
+use ha_node::group::GroupEvent;
 
-use crate::Word;
+use crate::ClusterVerdict;
 
 /// An action for the caller to perform, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum ArbiterAction {
     /// Deliver a verdict to a resource.
-    Tell(String, Word),
+    Tell(String, ClusterVerdict),
     /// Send a message to the group.
     Say(Vec<u8>),
     /// Report that all state from before the eviction has been released.
@@ -25,11 +25,11 @@ pub enum Act {
 }
 
 /// A group message is one of these letters, followed by the name of a resource.
-const LOST: u8 = b'l';
-const GAVE_UP: u8 = b'g';
+const MSG_PEER_LOST: u8 = b'l';
+const MSG_YIELDED: u8 = b'g';
 
 #[derive(Debug)]
-struct Resource {
+struct ArbitratedResource {
     peer: NodeId,
     /// The node that will continue alone. Cleared once the other node has demoted.
     claim: Option<NodeId>,
@@ -37,21 +37,21 @@ struct Resource {
 
 /// The decision logic, without timers.
 #[derive(Debug, Default)]
-pub struct Rules {
+pub struct ArbitrationRules {
     me: Option<NodeId>,
     members: BTreeSet<NodeId>,
     /// Failed nodes that may still be writing.
     feared: BTreeSet<NodeId>,
     /// This node holds a valid lease.
     acts: bool,
-    resources: BTreeMap<String, Resource>,
+    resources: BTreeMap<String, ArbitratedResource>,
 }
 
 fn message(kind: u8, resource: &str) -> Vec<u8> {
     [&[kind], resource.as_bytes()].concat()
 }
 
-impl Rules {
+impl ArbitrationRules {
     /// Whether this node holds a valid lease, according to the latest event.
     pub fn acts(&self) -> bool {
         self.acts
@@ -63,31 +63,31 @@ impl Rules {
     }
 
     /// Registers a resource whose peer is the node `peer`.
-    pub fn know(&mut self, resource: &str, peer: NodeId) -> Vec<Act> {
-        self.resources.insert(resource.to_owned(), Resource { peer, claim: None });
+    pub fn know(&mut self, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
+        self.resources.insert(resource.to_owned(), ArbitratedResource { peer, claim: None });
         if self.acts { vec![self.word(resource, peer)] } else { Vec::new() }
     }
 
-    fn word(&self, resource: &str, peer: NodeId) -> Act {
+    fn word(&self, resource: &str, peer: NodeId) -> ArbiterAction {
         let word = match (self.members.contains(&peer), self.feared.contains(&peer)) {
-            (true, _) => Word::Together,
-            (false, true) => Word::Apart,
-            (false, false) => Word::Harmless,
+            (true, _) => ClusterVerdict::Together,
+            (false, true) => ClusterVerdict::Apart,
+            (false, false) => ClusterVerdict::Harmless,
         };
-        Act::Tell(resource.to_owned(), word)
+        ArbiterAction::Tell(resource.to_owned(), word)
     }
 
     /// Returns no verdicts while this node has no lease. All of them are delivered once it has one.
-    fn words(&self, whom: impl Fn(NodeId) -> bool) -> Vec<Act> {
+    fn words(&self, whom: impl Fn(NodeId) -> bool) -> Vec<ArbiterAction> {
         let about = self.resources.iter().filter(|(_, resource)| self.acts && whom(resource.peer));
         about.map(|(name, resource)| self.word(name, resource.peer)).collect()
     }
 
     /// Handles a resource that is waiting for a verdict. If its peer is still a member, only the replication link has failed.
-    pub fn is_apart(&self, resource: &str) -> Vec<Act> {
+    pub fn is_apart(&self, resource: &str) -> Vec<ArbiterAction> {
         match self.resources.get(resource) {
             Some(known) if self.acts && self.members.contains(&known.peer) => {
-                vec![Act::Say(message(LOST, resource))]
+                vec![ArbiterAction::Say(message(MSG_PEER_LOST, resource))]
             }
             Some(known) if self.acts => vec![self.word(resource, known.peer)],
             _ => Vec::new(),
@@ -95,29 +95,32 @@ impl Rules {
     }
 
     /// Demotes all resources, because others may continue without this node.
-    pub fn give_up(&self, why: &str) -> Vec<Act> {
-        let tell = |name: &String| Act::Tell(name.clone(), Word::GiveUp(why.to_owned()));
+    pub fn give_up(&self, why: &str) -> Vec<ArbiterAction> {
+        let tell = |name: &String| ArbiterAction::Tell(name.clone(), ClusterVerdict::GiveUp(why.to_owned()));
         self.resources.keys().map(tell).collect()
     }
 
     /// Demotes all resources, because this node has no lease. It has not learned that others continued.
-    pub fn withdraw(&self, why: &str) -> Vec<Act> {
-        self.resources.keys().map(|name| Act::Tell(name.clone(), Word::Withdraw(why.to_owned()))).collect()
+    pub fn withdraw(&self, why: &str) -> Vec<ArbiterAction> {
+        self.resources
+            .keys()
+            .map(|name| ArbiterAction::Tell(name.clone(), ClusterVerdict::Withdraw(why.to_owned())))
+            .collect()
     }
 
     /// Handles a group event and returns the resulting actions.
-    pub fn hear(&mut self, news: &News) -> Vec<Act> {
+    pub fn hear(&mut self, news: &GroupEvent) -> Vec<ArbiterAction> {
         match news {
-            News::Active { life, .. } => {
+            GroupEvent::Active { life, .. } => {
                 self.me = Some(life.node);
                 // This event repeats with each view. A decision in progress continues.
                 if std::mem::replace(&mut self.acts, true) { Vec::new() } else { self.words(|_| true) }
             }
-            News::Suspended => {
+            GroupEvent::Suspended => {
                 self.acts = false;
                 Vec::new()
             }
-            News::Members(members) => {
+            GroupEvent::Members(members) => {
                 let before = std::mem::take(&mut self.members);
                 self.members = members.all.iter().copied().collect();
                 self.feared = members.feared.iter().map(|life| life.node).collect();
@@ -131,45 +134,48 @@ impl Rules {
                 }
                 self.words(moved)
             }
-            News::Harmless(life) => {
+            GroupEvent::Harmless(life) => {
                 self.feared.remove(&life.node);
                 let is_back = self.members.contains(&life.node);
                 self.words(|id| id == life.node && !is_back)
             }
-            News::Evicted { why } => {
+            GroupEvent::Evicted { why } => {
                 (self.acts, self.members) = (false, BTreeSet::new());
                 let mut acts = self.give_up(why);
-                acts.push(Act::Release);
+                acts.push(ArbiterAction::Release);
                 acts
             }
-            News::Ended { why } => {
+            GroupEvent::Ended { why } => {
                 (self.acts, self.members) = (false, BTreeSet::new());
                 self.give_up(why)
             }
-            News::Message { from, bytes } => self.said(*from, bytes),
+            GroupEvent::Message { from, bytes } => self.said(*from, bytes),
         }
     }
 
-    fn said(&mut self, from: NodeId, bytes: &[u8]) -> Vec<Act> {
+    fn said(&mut self, from: NodeId, bytes: &[u8]) -> Vec<ArbiterAction> {
         let Some((&kind, name)) = bytes.split_first() else { return Vec::new() };
         let Ok(name) = std::str::from_utf8(name) else { return Vec::new() };
         let is_mine = self.me == Some(from);
         let Some(resource) = self.resources.get_mut(name).filter(|r| is_mine || r.peer == from) else {
             return Vec::new();
         };
-        let tell = |word| Act::Tell(name.to_owned(), word);
+        let tell = |word| ArbiterAction::Tell(name.to_owned(), word);
         match kind {
-            LOST if resource.claim.is_none() => {
+            MSG_PEER_LOST if resource.claim.is_none() => {
                 resource.claim = Some(from);
                 if is_mine {
                     return Vec::new();
                 }
                 let why = "the connection is lost, and the peer goes on";
-                vec![tell(Word::GiveUp(why.to_owned())), Act::Say(message(GAVE_UP, name))]
+                vec![
+                    tell(ClusterVerdict::GiveUp(why.to_owned())),
+                    ArbiterAction::Say(message(MSG_YIELDED, name)),
+                ]
             }
-            GAVE_UP if resource.claim.take().is_some_and(|claim| claim != from) => {
-                let goes_on = (!is_mine).then(|| tell(Word::Harmless));
-                goes_on.into_iter().chain([tell(Word::Together)]).collect()
+            MSG_YIELDED if resource.claim.take().is_some_and(|claim| claim != from) => {
+                let goes_on = (!is_mine).then(|| tell(ClusterVerdict::Harmless));
+                goes_on.into_iter().chain([tell(ClusterVerdict::Together)]).collect()
             }
             _ => Vec::new(),
         }
@@ -178,21 +184,21 @@ impl Rules {
 
 #[cfg(test)]
 mod tests {
-    use base::{Epoch, Incarnation, Life};
-    use ha_node::group::Members;
+    use base::{Epoch, Incarnation, NodeIncarnation};
+    use ha_node::group::GroupMembers;
 
     use super::*;
 
     const ALICE: NodeId = NodeId(1);
     const BOB: NodeId = NodeId(2);
 
-    fn life(node: NodeId) -> Life {
-        Life { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
+    fn life(node: NodeId) -> NodeIncarnation {
+        NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
-    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeId]) -> News {
+    fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeId]) -> GroupEvent {
         let lives = |ids: &[NodeId]| ids.iter().map(|&id| life(id)).collect();
-        News::Members(Members {
+        GroupEvent::Members(GroupMembers {
             place: 1,
             all: all.to_vec(),
             joined: lives(joined),
@@ -201,18 +207,18 @@ mod tests {
         })
     }
 
-    fn tell(word: Word) -> Act {
-        Act::Tell("r0".into(), word)
+    fn tell(word: ClusterVerdict) -> ArbiterAction {
+        ArbiterAction::Tell("r0".into(), word)
     }
 
     /// Both nodes are connected members.
-    fn together() -> [Rules; 2] {
+    fn together() -> [ArbitrationRules; 2] {
         [(ALICE, BOB), (BOB, ALICE)].map(|(me, peer)| {
-            let mut referee = Rules::default();
+            let mut referee = ArbitrationRules::default();
             assert_eq!(referee.know("r0", peer), []);
             referee.hear(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
-            let acts = referee.hear(&News::Active { life: life(me), epoch: Epoch(1) });
-            assert_eq!(acts, [tell(Word::Together)]);
+            let acts = referee.hear(&GroupEvent::Active { life: life(me), epoch: Epoch(1) });
+            assert_eq!(acts, [tell(ClusterVerdict::Together)]);
             referee
         })
     }
@@ -220,19 +226,19 @@ mod tests {
     #[test]
     fn a_lost_node_is_waited_for_until_it_is_harmless() {
         let [mut alice, _] = together();
-        assert_eq!(alice.hear(&members(&[ALICE], &[], &[BOB], &[BOB])), [tell(Word::Apart)]);
-        assert_eq!(alice.is_apart("r0"), [tell(Word::Apart)]);
-        assert_eq!(alice.hear(&News::Harmless(life(BOB))), [tell(Word::Harmless)]);
-        assert_eq!(alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])), [tell(Word::Together)]);
-        assert_eq!(alice.hear(&News::Suspended), []);
+        assert_eq!(alice.hear(&members(&[ALICE], &[], &[BOB], &[BOB])), [tell(ClusterVerdict::Apart)]);
+        assert_eq!(alice.is_apart("r0"), [tell(ClusterVerdict::Apart)]);
+        assert_eq!(alice.hear(&GroupEvent::Harmless(life(BOB))), [tell(ClusterVerdict::Harmless)]);
+        assert_eq!(alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])), [tell(ClusterVerdict::Together)]);
+        assert_eq!(alice.hear(&GroupEvent::Suspended), []);
         assert_eq!(alice.is_apart("r0"), [], "who may not act says nothing");
     }
 
     #[test]
     fn an_evicted_node_gives_up_before_it_says_so() {
         let [_, mut bob] = together();
-        let acts = bob.hear(&News::Evicted { why: "others went on".into() });
-        assert_eq!(acts, [tell(Word::GiveUp("others went on".into())), Act::Release]);
+        let acts = bob.hear(&GroupEvent::Evicted { why: "others went on".into() });
+        assert_eq!(acts, [tell(ClusterVerdict::GiveUp("others went on".into())), ArbiterAction::Release]);
         assert!(!bob.acts());
     }
 
@@ -246,19 +252,19 @@ mod tests {
             queue.extend(acts.into_iter().map(|act| (from, act)));
         }
         let mut at = 0;
-        while let Some((from, Act::Say(bytes))) = queue.get(at).cloned() {
+        while let Some((from, ArbiterAction::Say(bytes))) = queue.get(at).cloned() {
             at += 1;
             for (who, referee) in both.iter_mut().enumerate() {
-                for act in referee.hear(&News::Message { from, bytes: bytes.clone().into() }) {
+                for act in referee.hear(&GroupEvent::Message { from, bytes: bytes.clone().into() }) {
                     match act {
-                        Act::Tell(_, word) => told[who].push(word),
+                        ArbiterAction::Tell(_, word) => told[who].push(word),
                         say => queue.push(([ALICE, BOB][who], say)),
                     }
                 }
             }
         }
-        assert!(matches!(told[0][..], [Word::GiveUp(_), Word::Together]), "{told:?}");
-        assert_eq!(told[1], [Word::Harmless, Word::Together]);
+        assert!(matches!(told[0][..], [ClusterVerdict::GiveUp(_), ClusterVerdict::Together]), "{told:?}");
+        assert_eq!(told[1], [ClusterVerdict::Harmless, ClusterVerdict::Together]);
         assert!(both.iter().all(|referee| referee.resources["r0"].claim.is_none()));
     }
 
@@ -267,8 +273,8 @@ mod tests {
         let [mut alice, _] = together();
         for bytes in [&b""[..], b"l", b"lr1", b"gr0", b"x", &[b'l', 0xff]] {
             let bytes = bytes.to_vec().into();
-            assert_eq!(alice.hear(&News::Message { from: BOB, bytes }), []);
+            assert_eq!(alice.hear(&GroupEvent::Message { from: BOB, bytes }), []);
         }
-        assert_eq!(alice.hear(&News::Message { from: NodeId(3), bytes: b"lr0".to_vec().into() }), []);
+        assert_eq!(alice.hear(&GroupEvent::Message { from: NodeId(3), bytes: b"lr0".to_vec().into() }), []);
     }
 }

@@ -3,16 +3,17 @@
 use std::fmt::{self, Write};
 
 use crate::grammar::is_word;
+use crate::local_host::LocalHost;
 use crate::model::{
-    Configuration, Global, Host, HostProxy, Identity, MetaDisk, Resource, Sections, Setting, Volume,
+    Configuration, GlobalSection, HostIdentity, HostProxy, HostSection, MetaDisk, OptionSections,
+    ResourceSection, Setting, VolumeSection,
 };
-use crate::node::Node;
-use crate::options::Section;
+use crate::options::OptionSection;
 
 /// The column at which values start, not counting the space before them.
-const VALUES: usize = 24;
+const VALUE_COLUMN: usize = 24;
 /// Minimum width of a name on lines whose alignment does not depend on the indentation.
-const NAME: usize = 16;
+const NAME_WIDTH_MIN: usize = 16;
 
 /// Formats a string for drbd.conf, in quotes if necessary.
 pub fn quoted(text: &str) -> String {
@@ -32,8 +33,8 @@ pub fn quoted(text: &str) -> String {
 }
 
 /// Prints the whole configuration, with the status of `node` in each resource.
-pub fn dump(configuration: &Configuration, node: &Node<'_>) -> String {
-    let mut out = Text::default();
+pub fn dump(configuration: &Configuration, node: &LocalHost<'_>) -> String {
+    let mut out = ConfigPrinter::default();
     out.line(format_args!("# {}", base::text::shown(&configuration.file)));
     out.global(&configuration.global);
     if let Some(common) = &configuration.common {
@@ -47,19 +48,19 @@ pub fn dump(configuration: &Configuration, node: &Node<'_>) -> String {
 }
 
 /// Prints one resource.
-pub fn dump_resource(resource: &Resource, node: &Node<'_>) -> String {
-    let mut out = Text::default();
+pub fn dump_resource(resource: &ResourceSection, node: &LocalHost<'_>) -> String {
+    let mut out = ConfigPrinter::default();
     out.resource(resource, node);
     out.text
 }
 
 #[derive(Default)]
-struct Text {
+struct ConfigPrinter {
     text: String,
     indent: usize,
 }
 
-impl Text {
+impl ConfigPrinter {
     fn line(&mut self, line: fmt::Arguments<'_>) {
         let indent = if line.as_str() == Some("") { 0 } else { self.indent };
         let _ = writeln!(self.text, "{:indent$}{line}", "");
@@ -75,12 +76,12 @@ impl Text {
 
     /// Prints a name, padded to the value column, and its value.
     fn aligned(&mut self, name: &str, value: fmt::Arguments<'_>) {
-        let width = VALUES.saturating_sub(self.indent);
+        let width = VALUE_COLUMN.saturating_sub(self.indent);
         self.line(format_args!("{name:width$} {value};"));
     }
 
-    fn global(&mut self, global: &Global) {
-        let Global { minor_count, usage_count, .. } = global;
+    fn global(&mut self, global: &GlobalSection) {
+        let GlobalSection { minor_count, usage_count, .. } = global;
         let refresh = Some(global.dialog_refresh_seconds).filter(|seconds| *seconds != 1);
         if !global.disable_ip_verification
             && minor_count.is_none()
@@ -112,7 +113,7 @@ impl Text {
         self.line(format_args!(""));
     }
 
-    fn resource(&mut self, resource: &Resource, node: &Node<'_>) {
+    fn resource(&mut self, resource: &ResourceSection, node: &LocalHost<'_>) {
         let ignored = if node.host(resource).is_some() { "not ignored" } else { "ignored" };
         let stacked = if node.is_stacked(resource) { "stacked" } else { "not stacked" };
         let name = quoted(&resource.name);
@@ -128,13 +129,13 @@ impl Text {
         self.line(format_args!(""));
     }
 
-    fn sections(&mut self, sections: &Sections) {
-        for section in Section::ALL {
+    fn sections(&mut self, sections: &OptionSections) {
+        for section in OptionSection::ALL {
             let settings = sections.of(section);
             let names = &sections.become_primary_on;
             let more = match section {
-                Section::Startup => sections.stacked_timeouts || !names.is_empty(),
-                Section::Proxy => !sections.plugins.is_empty(),
+                OptionSection::Startup => sections.stacked_timeouts || !names.is_empty(),
+                OptionSection::Proxy => !sections.plugins.is_empty(),
                 _ => false,
             };
             if settings.is_empty() && !more {
@@ -142,7 +143,7 @@ impl Text {
             }
             self.block(format_args!("{}", section.name()), |out| {
                 out.settings(settings);
-                if section == Section::Startup {
+                if section == OptionSection::Startup {
                     if sections.stacked_timeouts {
                         out.line(format_args!("stacked-timeouts;"));
                     }
@@ -150,7 +151,7 @@ impl Text {
                         out.line(format_args!("become-primary-on {};", list(names)));
                     }
                 }
-                if section == Section::Proxy {
+                if section == OptionSection::Proxy {
                     out.plugins(&sections.plugins);
                 }
             });
@@ -171,17 +172,17 @@ impl Text {
         }
     }
 
-    fn host(&mut self, host: &Host) {
+    fn host(&mut self, host: &HostSection) {
         let head = match &host.identity {
-            Identity::Names(names) => format!("on {}", list(names)),
-            Identity::Address => format!("floating {}", host.address),
-            Identity::Stacked { lower, .. } => format!("stacked-on-top-of {}", quoted(lower)),
+            HostIdentity::Names(names) => format!("on {}", list(names)),
+            HostIdentity::Address => format!("floating {}", host.address),
+            HostIdentity::Stacked { lower, .. } => format!("stacked-on-top-of {}", quoted(lower)),
         };
         self.block(format_args!("{head}"), |out| {
-            if let Identity::Stacked { names, .. } = &host.identity {
+            if let HostIdentity::Stacked { names, .. } = &host.identity {
                 out.line(format_args!("# on {} ", list(names)));
             }
-            let is_stacked = matches!(host.identity, Identity::Stacked { .. });
+            let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
             for volume in &host.volumes {
                 match host.explicit {
                     true => out.block(format_args!("volume {}", volume.number), |out| {
@@ -190,11 +191,11 @@ impl Text {
                     false => out.volume(volume, is_stacked),
                 }
             }
-            if host.identity != Identity::Address {
-                out.line(format_args!("{:NAME$} {};", "address", host.address));
+            if host.identity != HostIdentity::Address {
+                out.line(format_args!("{:NAME_WIDTH_MIN$} {};", "address", host.address));
             }
             if let Some(address) = &host.alternate_link_address {
-                out.line(format_args!("{:NAME$} {address};", "alternate-link-address"));
+                out.line(format_args!("{:NAME_WIDTH_MIN$} {address};", "alternate-link-address"));
             }
             if let Some(proxy) = &host.proxy {
                 out.proxy(proxy);
@@ -202,7 +203,7 @@ impl Text {
         });
     }
 
-    fn volume(&mut self, volume: &Volume, is_stacked: bool) {
+    fn volume(&mut self, volume: &VolumeSection, is_stacked: bool) {
         if !volume.disk_options.is_empty() {
             self.block(format_args!("disk"), |out| out.settings(&volume.disk_options));
         }
@@ -214,17 +215,19 @@ impl Text {
         self.aligned("disk", format_args!("{:>3}", quoted(&volume.disk)));
         match &volume.meta_disk {
             MetaDisk::Internal => self.aligned("meta-disk", format_args!("internal")),
-            MetaDisk::Whole(disk) => self.line(format_args!("{:NAME$} {};", "meta-disk", quoted(disk))),
+            MetaDisk::Whole(disk) => {
+                self.line(format_args!("{:NAME_WIDTH_MIN$} {};", "meta-disk", quoted(disk)))
+            }
             MetaDisk::Indexed(disk, index) => {
-                self.line(format_args!("{:NAME$} {} [{index}];", "meta-disk", quoted(disk)));
+                self.line(format_args!("{:NAME_WIDTH_MIN$} {} [{index}];", "meta-disk", quoted(disk)));
             }
         }
     }
 
     fn proxy(&mut self, proxy: &HostProxy) {
         self.block(format_args!("proxy on {}", list(&proxy.names)), |out| {
-            out.line(format_args!("{:NAME$} {};", "inside", proxy.inside));
-            out.line(format_args!("{:NAME$} {};", "outside", proxy.outside));
+            out.line(format_args!("{:NAME_WIDTH_MIN$} {};", "inside", proxy.inside));
+            out.line(format_args!("{:NAME_WIDTH_MIN$} {};", "outside", proxy.outside));
             if !proxy.options.is_empty() || !proxy.plugins.is_empty() {
                 out.block(format_args!("options"), |out| {
                     out.settings(&proxy.options);

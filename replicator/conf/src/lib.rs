@@ -6,7 +6,7 @@
 //! as `drbdadm` does.
 //!
 //! ```
-//! use plinth_replicator_conf::{Source, read};
+//! use plinth_replicator_conf::{SourceFile, read};
 //!
 //! let text = "resource r0 {
 //!     device minor 0; disk /dev/sdb1; meta-disk internal;
@@ -14,33 +14,35 @@
 //!     on alice { address 10.1.1.31:7789; }
 //!     on bob { address 10.1.1.32:7789; }
 //! }";
-//! let main = Source { name: "/etc/drbd.conf".into(), text: text.into() };
+//! let main = SourceFile { name: "/etc/drbd.conf".into(), text: text.into() };
 //! let configuration = read(main, &mut |_, _| Ok(Vec::new())).unwrap().configuration;
 //! let r0 = configuration.resource("r0").unwrap();
 //! let net = configuration.net_options(r0, &r0.hosts[0]);
 //! assert_eq!((net.protocol.word(), net.timeout_tenths), ("B", 60));
 //! ```
 
+mod diagnostics;
 mod dump;
 mod grammar;
+pub mod include_glob;
+mod local_host;
 mod model;
-mod node;
 pub mod options;
 mod parse;
-pub mod pattern;
-mod problem;
 pub mod request;
 mod resolve;
-mod rules;
 mod stacked;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod validate;
 mod xml;
 
+pub use diagnostics::{ConfigDiagnostic, PROBLEMS_MAX, SourceLocation};
 pub use dump::{dump, dump_resource, quoted};
+pub use local_host::{LocalHost, PeerLookupError};
 pub use model::*;
-pub use node::{NoPeer, Node};
-pub use parse::{FILE_BYTES_MAX, FILES_MAX, Include, RESOURCES_MAX, Reading, Source, read, read_all};
-pub use problem::{PROBLEMS_MAX, Place, Problem};
+pub use parse::{
+    FILE_BYTES_MAX, FILES_MAX, IncludeResolver, ParsedConfig, RESOURCES_MAX, SourceFile, read, read_all,
+};
 pub use xml::{dump_resource_xml, dump_xml};

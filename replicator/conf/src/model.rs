@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::options::{Section, Spec};
-use crate::problem::Place;
+use crate::diagnostics::SourceLocation;
+use crate::options::{OptionSection, OptionSpec};
 
 /// A complete configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -13,16 +13,16 @@ pub struct Configuration {
     /// The name of the first file, as given.
     pub file: String,
     /// The section `global`.
-    pub global: Global,
+    pub global: GlobalSection,
     /// The section `common`, if present.
-    pub common: Option<Sections>,
+    pub common: Option<OptionSections>,
     /// The resources, in file order.
-    pub resources: Vec<Resource>,
+    pub resources: Vec<ResourceSection>,
 }
 
 /// Settings for drbdadm itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Global {
+pub struct GlobalSection {
     /// Do not check that addresses belong to this host.
     pub disable_ip_verification: bool,
     /// A hint of how many devices there will be.
@@ -41,9 +41,9 @@ pub struct Global {
     pub cmd_timeout_long_seconds: u16,
 }
 
-impl Default for Global {
+impl Default for GlobalSection {
     fn default() -> Self {
-        Global {
+        GlobalSection {
             disable_ip_verification: false,
             minor_count: None,
             dialog_refresh_seconds: 1,
@@ -60,11 +60,11 @@ impl Default for Global {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
     /// The option.
-    pub option: &'static Spec,
+    pub option: &'static OptionSpec,
     /// Its value; `yes` or `no` for a boolean option.
     pub value: String,
     /// Where it is set.
-    pub place: Place,
+    pub place: SourceLocation,
 }
 
 /// Options of one section, in the file's order.
@@ -72,7 +72,7 @@ pub type Settings = Vec<Setting>;
 
 /// The sections of a resource, and of `common`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Sections {
+pub struct OptionSections {
     /// `options`
     pub options: Settings,
     /// `net`
@@ -93,67 +93,67 @@ pub struct Sections {
     pub plugins: Vec<String>,
 }
 
-impl Sections {
+impl OptionSections {
     /// The options of a section.
-    pub fn of(&self, section: Section) -> &Settings {
+    pub fn of(&self, section: OptionSection) -> &Settings {
         match section {
-            Section::Options => &self.options,
-            Section::Net => &self.net,
-            Section::Disk => &self.disk,
-            Section::Startup => &self.startup,
-            Section::Handlers => &self.handlers,
-            Section::Proxy => &self.proxy,
+            OptionSection::Options => &self.options,
+            OptionSection::Net => &self.net,
+            OptionSection::Disk => &self.disk,
+            OptionSection::Startup => &self.startup,
+            OptionSection::Handlers => &self.handlers,
+            OptionSection::Proxy => &self.proxy,
         }
     }
 
     /// The options of a section, mutably.
-    pub(crate) fn of_mut(&mut self, section: Section) -> &mut Settings {
+    pub(crate) fn of_mut(&mut self, section: OptionSection) -> &mut Settings {
         match section {
-            Section::Options => &mut self.options,
-            Section::Net => &mut self.net,
-            Section::Disk => &mut self.disk,
-            Section::Startup => &mut self.startup,
-            Section::Handlers => &mut self.handlers,
-            Section::Proxy => &mut self.proxy,
+            OptionSection::Options => &mut self.options,
+            OptionSection::Net => &mut self.net,
+            OptionSection::Disk => &mut self.disk,
+            OptionSection::Startup => &mut self.startup,
+            OptionSection::Handlers => &mut self.handlers,
+            OptionSection::Proxy => &mut self.proxy,
         }
     }
 }
 
 /// A resource.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Resource {
+pub struct ResourceSection {
     /// Its name.
     pub name: String,
     /// Where its definition starts.
-    pub place: Place,
+    pub place: SourceLocation,
     /// Its options.
-    pub sections: Sections,
+    pub sections: OptionSections,
     /// Its nodes.
-    pub hosts: Vec<Host>,
+    pub hosts: Vec<HostSection>,
 }
 
 /// A host section: one node of a resource, or several nodes that take over from each other.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Host {
+pub struct HostSection {
     /// How the host is identified.
-    pub identity: Identity,
+    pub identity: HostIdentity,
     /// Where the section starts.
-    pub place: Place,
+    pub place: SourceLocation,
     /// The address on which it listens.
-    pub address: Address,
+    pub address: HostAddress,
     /// Parsed and printed, but otherwise unused.
-    pub alternate_link_address: Option<Address>,
+    pub alternate_link_address: Option<HostAddress>,
     /// The proxy between this host and its peer.
     pub proxy: Option<HostProxy>,
     /// Whether the file numbers the volumes. If not, there is at most one.
     pub explicit: bool,
     /// The volumes, sorted by number.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<VolumeSection>,
 }
 
 /// How a host recognizes its own section.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Identity {
+pub enum HostIdentity {
     /// `on`: by its name.
     Names(Vec<String>),
     /// `floating`: by the address.
@@ -173,9 +173,9 @@ pub struct HostProxy {
     /// The host on which the proxy runs.
     pub names: Vec<String>,
     /// The address to which this node connects.
-    pub inside: Address,
+    pub inside: HostAddress,
     /// The address to which the peer's proxy connects.
-    pub outside: Address,
+    pub outside: HostAddress,
     /// Its options.
     pub options: Settings,
     /// Each line of `plugin`.
@@ -184,9 +184,9 @@ pub struct HostProxy {
 
 /// An address with its port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Address {
+pub struct HostAddress {
     /// The address family.
-    pub family: Family,
+    pub family: TransportFamily,
     /// The IP address as written, without brackets.
     pub ip: String,
     /// The port.
@@ -195,7 +195,7 @@ pub struct Address {
 
 /// An address family, which selects the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Family {
+pub enum TransportFamily {
     /// TCP over IPv4.
     Ipv4,
     /// TCP over IPv6.
@@ -206,24 +206,24 @@ pub enum Family {
     Sdp,
 }
 
-impl Family {
+impl TransportFamily {
     /// The keyword in drbd.conf.
     pub fn name(self) -> &'static str {
         match self {
-            Family::Ipv4 => "ipv4",
-            Family::Ipv6 => "ipv6",
-            Family::Ssocks => "ssocks",
-            Family::Sdp => "sdp",
+            TransportFamily::Ipv4 => "ipv4",
+            TransportFamily::Ipv6 => "ipv6",
+            TransportFamily::Ssocks => "ssocks",
+            TransportFamily::Sdp => "sdp",
         }
     }
 }
 
 /// As drbdadm prints it: `ipv4 10.0.0.1:7789`.
-impl fmt::Display for Address {
+impl fmt::Display for HostAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Address { family, ip, port } = self;
+        let HostAddress { family, ip, port } = self;
         match family {
-            Family::Ipv6 => write!(f, "{} [{ip}]:{port}", family.name()),
+            TransportFamily::Ipv6 => write!(f, "{} [{ip}]:{port}", family.name()),
             _ => write!(f, "{} {ip}:{port}", family.name()),
         }
     }
@@ -231,13 +231,13 @@ impl fmt::Display for Address {
 
 /// A replicated device on one host.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Volume {
+pub struct VolumeSection {
     /// The volume number, which is the same on both hosts.
     pub number: u16,
     /// Disk options specific to this volume.
     pub disk_options: Settings,
     /// The device that is replicated.
-    pub device: Device,
+    pub device: DeviceSetting,
     /// The backing disk.
     pub disk: String,
     /// Where it keeps its metadata.
@@ -246,14 +246,14 @@ pub struct Volume {
 
 /// A device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Device {
+pub struct DeviceSetting {
     /// Its name, if the file specifies one.
     pub name: Option<String>,
     /// Its minor number.
     pub minor: u32,
 }
 
-impl Device {
+impl DeviceSetting {
     /// Its path.
     pub fn path(&self) -> String {
         self.name.clone().unwrap_or_else(|| format!("/dev/drbd{}", self.minor))
@@ -271,9 +271,9 @@ pub enum MetaDisk {
     Indexed(String, u32),
 }
 
-impl Resource {
+impl ResourceSection {
     /// Whether one of its hosts is stacked on another resource.
     pub fn is_stacked(&self) -> bool {
-        self.hosts.iter().any(|host| matches!(host.identity, Identity::Stacked { .. }))
+        self.hosts.iter().any(|host| matches!(host.identity, HostIdentity::Stacked { .. }))
     }
 }

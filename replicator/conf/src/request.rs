@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Address, MetaDisk};
+use crate::model::{HostAddress, MetaDisk};
 use crate::options::{DiskOptions, NetOptions, ResourceOptions};
 
-/// The control socket operation that takes a [`Request`] and returns an [`Answer`].
+/// The control socket operation that takes a [`ReplicatorRequest`] and returns an [`ReplicatorReply`].
 pub const OPERATION: &str = "replicator.request";
 
 /// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct ReplicatorReply {
     /// The exit code of drbdsetup; 0 is success.
     pub code: u8,
     /// The normal output.
@@ -23,7 +23,7 @@ pub struct Answer {
 
 /// Option changes. Unlisted options keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changes {
+pub struct OptionChanges {
     /// Reset unlisted options to their defaults.
     pub set_defaults: bool,
     /// Names and values as in the file; see [`crate::options`].
@@ -33,7 +33,7 @@ pub struct Changes {
 /// A request to the replicator. Devices are identified by minor number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
-pub enum Request {
+pub enum ReplicatorRequest {
     /// Creates a resource.
     NewResource {
         /// Its name.
@@ -46,7 +46,7 @@ pub enum Request {
         /// Its name.
         resource: String,
         /// What changes.
-        changes: Changes,
+        changes: OptionChanges,
     },
     /// Creates a device.
     NewMinor {
@@ -73,7 +73,7 @@ pub enum Request {
         /// The device.
         minor: u32,
         /// What changes.
-        changes: Changes,
+        changes: OptionChanges,
     },
     /// Detaches a device's backing disk.
     Detach {
@@ -87,9 +87,9 @@ pub enum Request {
         /// Its name.
         resource: String,
         /// The local address.
-        local: Address,
+        local: HostAddress,
         /// The peer's address.
-        peer: Address,
+        peer: HostAddress,
         /// Its options.
         options: NetOptions,
         /// After a split brain, discard this node's changes.
@@ -100,18 +100,18 @@ pub enum Request {
     /// Changes the options of a connection.
     NetOptions {
         /// The local address.
-        local: Address,
+        local: HostAddress,
         /// The peer's address.
-        peer: Address,
+        peer: HostAddress,
         /// What changes.
-        changes: Changes,
+        changes: OptionChanges,
     },
     /// Closes a connection.
     Disconnect {
         /// The local address.
-        local: Address,
+        local: HostAddress,
         /// The peer's address.
-        peer: Address,
+        peer: HostAddress,
         /// Do not ask the peer for consent.
         force: bool,
     },
@@ -140,14 +140,14 @@ pub enum Request {
         /// Its minor number.
         minor: u32,
         /// The action.
-        action: Action,
+        action: DeviceAction,
     },
 }
 
 /// An action on a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
-pub enum Action {
+pub enum DeviceAction {
     /// Promotes the device.
     Primary {
         /// Promote even if its data is not up to date.

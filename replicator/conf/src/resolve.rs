@@ -1,7 +1,9 @@
 //! Computes effective options. A volume overrides its resource, which overrides `common`.
 
-use crate::model::{Configuration, Host, Identity, Resource, Setting, Settings, Volume};
-use crate::options::{DiskOptions, NetOptions, ResourceOptions, Section, StartupOptions};
+use crate::model::{
+    Configuration, HostIdentity, HostSection, ResourceSection, Setting, Settings, VolumeSection,
+};
+use crate::options::{DiskOptions, NetOptions, OptionSection, ResourceOptions, StartupOptions};
 
 /// Inherits the options that `own` does not set. As in DRBD, each inherited option is prepended.
 pub(crate) fn inherit(own: &mut Settings, from: &[Setting]) {
@@ -19,12 +21,12 @@ pub(crate) fn inherit(own: &mut Settings, from: &[Setting]) {
 
 impl Configuration {
     /// Looks up a resource by name.
-    pub fn resource(&self, name: &str) -> Option<&Resource> {
+    pub fn resource(&self, name: &str) -> Option<&ResourceSection> {
         self.resources.iter().find(|resource| resource.name == name)
     }
 
     /// A resource's effective options in one section. If an option appears twice, the last one applies.
-    pub fn settings(&self, resource: &Resource, section: Section) -> Settings {
+    pub fn settings(&self, resource: &ResourceSection, section: OptionSection) -> Settings {
         let mut settings = resource.sections.of(section).clone();
         if let Some(common) = &self.common {
             inherit(&mut settings, common.of(section));
@@ -33,8 +35,8 @@ impl Configuration {
     }
 
     /// The effective `net` options on the host `me`. `discard-node-NAME` becomes `discard-local` or `discard-remote`.
-    pub fn net_settings(&self, resource: &Resource, me: &Host) -> Settings {
-        let mut settings = self.settings(resource, Section::Net);
+    pub fn net_settings(&self, resource: &ResourceSection, me: &HostSection) -> Settings {
+        let mut settings = self.settings(resource, OptionSection::Net);
         for setting in &mut settings {
             if let Some(name) = setting.value.strip_prefix("discard-node-") {
                 setting.value =
@@ -48,12 +50,12 @@ impl Configuration {
     /// resource.
     pub fn disk_settings(
         &self,
-        resource: &Resource,
-        volume: &Volume,
-        me: &dyn Fn(&Resource) -> Option<Host>,
+        resource: &ResourceSection,
+        volume: &VolumeSection,
+        me: &dyn Fn(&ResourceSection) -> Option<HostSection>,
     ) -> Settings {
         let mut settings = volume.disk_options.clone();
-        inherit(&mut settings, &self.settings(resource, Section::Disk));
+        inherit(&mut settings, &self.settings(resource, OptionSection::Disk));
         settings.retain_mut(|setting| {
             if setting.option.name != "resync-after" {
                 return true;
@@ -66,7 +68,7 @@ impl Configuration {
     }
 
     /// The minor number that `RESOURCE` or `RESOURCE/VOLUME` has on a node.
-    fn minor(&self, name: &str, me: &dyn Fn(&Resource) -> Option<Host>) -> Option<u32> {
+    fn minor(&self, name: &str, me: &dyn Fn(&ResourceSection) -> Option<HostSection>) -> Option<u32> {
         let (resource, number) = self.volume_name(name)?;
         let host = me(resource)?;
         let volume =
@@ -75,7 +77,7 @@ impl Configuration {
     }
 
     /// Resolves `RESOURCE` or `RESOURCE/VOLUME` to the resource and, if given, the volume number.
-    pub fn volume_name(&self, name: &str) -> Option<(&Resource, Option<u16>)> {
+    pub fn volume_name(&self, name: &str) -> Option<(&ResourceSection, Option<u16>)> {
         if let Some(resource) = self.resource(name) {
             return Some((resource, None));
         }
@@ -84,21 +86,21 @@ impl Configuration {
     }
 
     /// `options` of a resource.
-    pub fn resource_options(&self, resource: &Resource) -> ResourceOptions {
+    pub fn resource_options(&self, resource: &ResourceSection) -> ResourceOptions {
         let mut options = ResourceOptions::default();
-        apply(&self.settings(resource, Section::Options), |name, value| options.set(name, value));
+        apply(&self.settings(resource, OptionSection::Options), |name, value| options.set(name, value));
         options
     }
 
     /// `startup` of a resource.
-    pub fn startup_options(&self, resource: &Resource) -> StartupOptions {
+    pub fn startup_options(&self, resource: &ResourceSection) -> StartupOptions {
         let mut options = StartupOptions::default();
-        apply(&self.settings(resource, Section::Startup), |name, value| options.set(name, value));
+        apply(&self.settings(resource, OptionSection::Startup), |name, value| options.set(name, value));
         options
     }
 
     /// `net` of a resource, as the node `me` sees it.
-    pub fn net_options(&self, resource: &Resource, me: &Host) -> NetOptions {
+    pub fn net_options(&self, resource: &ResourceSection, me: &HostSection) -> NetOptions {
         let mut options = NetOptions::default();
         apply(&self.net_settings(resource, me), |name, value| options.set(name, value));
         options
@@ -107,9 +109,9 @@ impl Configuration {
     /// `disk` of a volume; see [`Configuration::disk_settings`].
     pub fn disk_options(
         &self,
-        resource: &Resource,
-        volume: &Volume,
-        me: &dyn Fn(&Resource) -> Option<Host>,
+        resource: &ResourceSection,
+        volume: &VolumeSection,
+        me: &dyn Fn(&ResourceSection) -> Option<HostSection>,
     ) -> DiskOptions {
         let mut options = DiskOptions::default();
         apply(&self.disk_settings(resource, volume, me), |name, value| options.set(name, value));
@@ -117,8 +119,8 @@ impl Configuration {
     }
 
     /// The command line of a handler.
-    pub fn handler(&self, resource: &Resource, name: &str) -> Option<String> {
-        let settings = self.settings(resource, Section::Handlers);
+    pub fn handler(&self, resource: &ResourceSection, name: &str) -> Option<String> {
+        let settings = self.settings(resource, OptionSection::Handlers);
         settings.into_iter().rfind(|setting| setting.option.name == name).map(|setting| setting.value)
     }
 }
@@ -130,12 +132,14 @@ fn apply<E>(settings: &[Setting], mut set: impl FnMut(&str, &str) -> Result<(), 
     }
 }
 
-impl Host {
+impl HostSection {
     /// Whether one of its names is `name`.
     pub fn is_called(&self, name: &str) -> bool {
         match &self.identity {
-            Identity::Names(names) | Identity::Stacked { names, .. } => names.iter().any(|own| own == name),
-            Identity::Address => self.address.ip == name,
+            HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
+                names.iter().any(|own| own == name)
+            }
+            HostIdentity::Address => self.address.ip == name,
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::{Configuration, Host, Identity, MetaDisk, Resource, Volume};
-use crate::problem::Findings;
-use crate::rules::host_name;
+use crate::diagnostics::DiagnosticSink;
+use crate::model::{Configuration, HostIdentity, HostSection, MetaDisk, ResourceSection, VolumeSection};
+use crate::validate::host_name;
 
 /// The relevant properties of a lower resource.
-struct Lower {
+struct LowerResource {
     names: Vec<String>,
     explicit: bool,
     devices: BTreeMap<u16, String>,
@@ -15,10 +15,14 @@ struct Lower {
 
 /// Sets each stacked volume's disk to the lower device on `node`, or to an empty path if `node` is not a host of the lower
 /// resource. If `node` is empty, uses the first host's device.
-pub(crate) fn settle(configuration: &mut Configuration, node: &str, mut findings: Option<&mut Findings>) {
+pub(crate) fn settle(
+    configuration: &mut Configuration,
+    node: &str,
+    mut findings: Option<&mut DiagnosticSink>,
+) {
     let mut lowers = BTreeMap::new();
     for host in configuration.resources.iter().flat_map(|resource| &resource.hosts) {
-        if let Identity::Stacked { lower, .. } = &host.identity
+        if let HostIdentity::Stacked { lower, .. } = &host.identity
             && !lowers.contains_key(lower)
         {
             let found = configuration.resource(lower).filter(|resource| !resource.is_stacked());
@@ -27,7 +31,7 @@ pub(crate) fn settle(configuration: &mut Configuration, node: &str, mut findings
     }
     for resource in &mut configuration.resources {
         for host in &mut resource.hosts {
-            let Identity::Stacked { lower, names } = &mut host.identity else { continue };
+            let HostIdentity::Stacked { lower, names } = &mut host.identity else { continue };
             let mut problem = |message: String| {
                 if let Some(findings) = findings.as_deref_mut() {
                     findings.problem(&host.place, message);
@@ -58,15 +62,15 @@ pub(crate) fn settle(configuration: &mut Configuration, node: &str, mut findings
     }
 }
 
-fn known(resource: &Resource, node: &str) -> Option<Lower> {
+fn known(resource: &ResourceSection, node: &str) -> Option<LowerResource> {
     let mine = resource.hosts.iter().find(|host| host.is_called(node));
-    let host: &Host = mine.or(resource.hosts.first())?;
+    let host: &HostSection = mine.or(resource.hosts.first())?;
     let names = resource.hosts.iter().flat_map(|host| match &host.identity {
-        Identity::Names(names) => names.clone(),
+        HostIdentity::Names(names) => names.clone(),
         _ => vec![host_name(host)],
     });
     let is_here = node.is_empty() || mine.is_some();
-    let path = |volume: &Volume| if is_here { volume.device.path() } else { String::new() };
+    let path = |volume: &VolumeSection| if is_here { volume.device.path() } else { String::new() };
     let devices = host.volumes.iter().map(|volume| (volume.number, path(volume)));
-    Some(Lower { names: names.collect(), explicit: host.explicit, devices: devices.collect() })
+    Some(LowerResource { names: names.collect(), explicit: host.explicit, devices: devices.collect() })
 }

@@ -2,33 +2,33 @@
 
 use std::sync::Arc;
 
+use crate::diagnostics::{DiagnosticSink, SourceLocation, shown};
 use crate::grammar::{self, Token};
-use crate::problem::{Findings, Place, shown};
 
 /// Maximum nesting depth of blocks.
 const DEPTH_MAX: usize = 8;
 
 /// A word with its line number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Word {
+pub(crate) struct StatementWord {
     pub text: String,
-    pub kind: Shape,
+    pub kind: WordKind,
     pub line: u32,
 }
 
 /// The lexical form of a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shape {
+pub(crate) enum WordKind {
     Plain,
     Quoted,
     Inet6,
     Mark,
 }
 
-impl Word {
+impl StatementWord {
     /// Whether the word is the given punctuation mark.
     pub fn is_mark(&self, mark: &str) -> bool {
-        self.kind == Shape::Mark && self.text == mark
+        self.kind == WordKind::Mark && self.text == mark
     }
 }
 
@@ -36,7 +36,7 @@ impl Word {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Statement {
     /// Never empty.
-    pub words: Vec<Word>,
+    pub words: Vec<StatementWord>,
     pub block: Option<Vec<Statement>>,
 }
 
@@ -47,7 +47,7 @@ impl Statement {
     }
 
     /// The words after the first.
-    pub fn rest(&self) -> &[Word] {
+    pub fn rest(&self) -> &[StatementWord] {
         self.words.get(1..).unwrap_or_default()
     }
 
@@ -58,30 +58,30 @@ impl Statement {
 }
 
 /// A block that is not closed yet.
-struct Frame {
-    words: Vec<Word>,
+struct OpenBlock {
+    words: Vec<StatementWord>,
     inside: Vec<Statement>,
 }
 
 /// Parses the text of a file. Invalid parts are reported and omitted.
-pub(crate) fn statements(text: &str, file: &Arc<str>, findings: &mut Findings) -> Vec<Statement> {
+pub(crate) fn statements(text: &str, file: &Arc<str>, findings: &mut DiagnosticSink) -> Vec<Statement> {
     let mut reader =
-        Reader { file, findings, line: 1, open: Vec::new(), words: Vec::new(), done: Vec::new() };
+        StatementParser { file, findings, line: 1, open: Vec::new(), words: Vec::new(), done: Vec::new() };
     // Some editors start UTF-8 files with a byte order mark.
     reader.read(text.strip_prefix('\u{feff}').unwrap_or(text));
     reader.finish()
 }
 
-struct Reader<'r> {
+struct StatementParser<'r> {
     file: &'r Arc<str>,
-    findings: &'r mut Findings,
+    findings: &'r mut DiagnosticSink,
     line: u32,
-    open: Vec<Frame>,
-    words: Vec<Word>,
+    open: Vec<OpenBlock>,
+    words: Vec<StatementWord>,
     done: Vec<Statement>,
 }
 
-impl Reader<'_> {
+impl StatementParser<'_> {
     fn read(&mut self, text: &str) {
         let mut rest = self.pass(text, grammar::blanks(text).map_or(text, |done| done.0));
         while !rest.is_empty() && !self.findings.is_full() {
@@ -117,34 +117,34 @@ impl Reader<'_> {
     }
 
     fn problem_at(&mut self, line: u32, message: impl Into<String>) {
-        self.findings.problem(&Place { file: self.file.clone(), line }, message);
+        self.findings.problem(&SourceLocation { file: self.file.clone(), line }, message);
     }
 
     fn token(&mut self, token: Token<'_>) {
         match token {
-            Token::Word(text) => self.word(text, Shape::Plain),
-            Token::Quoted(text) => self.word(&text, Shape::Quoted),
-            Token::Inet6(text) => self.word(text, Shape::Inet6),
+            Token::Word(text) => self.word(text, WordKind::Plain),
+            Token::Quoted(text) => self.word(&text, WordKind::Quoted),
+            Token::Inet6(text) => self.word(text, WordKind::Inet6),
             Token::Mark(';') => self.end(),
             Token::Mark('{') => self.begin_block(),
             Token::Mark('}') => self.end_block(),
-            Token::Mark(mark) => self.word(mark.encode_utf8(&mut [0; 4]), Shape::Mark),
+            Token::Mark(mark) => self.word(mark.encode_utf8(&mut [0; 4]), WordKind::Mark),
             Token::Open(text) => {
                 self.problem(format!("{} has no quote at its end; a text stands on one line", shown(text)));
-                self.word(text, Shape::Quoted);
+                self.word(text, WordKind::Quoted);
             }
             Token::Bare(text) => {
                 self.problem(format!(
                     "{} has to be in double quotes: it is more than letters, digits, . _ / and -",
                     shown(text)
                 ));
-                self.word(text, Shape::Quoted);
+                self.word(text, WordKind::Quoted);
             }
         }
     }
 
-    fn word(&mut self, text: &str, kind: Shape) {
-        self.words.push(Word { text: text.to_owned(), kind, line: self.line });
+    fn word(&mut self, text: &str, kind: WordKind) {
+        self.words.push(StatementWord { text: text.to_owned(), kind, line: self.line });
     }
 
     fn inside(&mut self) -> &mut Vec<Statement> {
@@ -162,13 +162,13 @@ impl Reader<'_> {
     fn begin_block(&mut self) {
         if self.words.is_empty() {
             self.problem("nothing says what this { begins");
-            self.word("", Shape::Mark);
+            self.word("", WordKind::Mark);
         }
         if self.open.len() == DEPTH_MAX {
             self.problem("too many blocks in each other");
         }
         let words = std::mem::take(&mut self.words);
-        self.open.push(Frame { words, inside: Vec::new() });
+        self.open.push(OpenBlock { words, inside: Vec::new() });
     }
 
     fn end_block(&mut self) {
@@ -176,7 +176,7 @@ impl Reader<'_> {
             self.problem_at(last.line, format!("a ; is missing after {}", shown(&last.text)));
             self.end();
         }
-        let Some(Frame { words, inside }) = self.open.pop() else {
+        let Some(OpenBlock { words, inside }) = self.open.pop() else {
             return self.problem("there is no block that this } could end");
         };
         // Drop blocks nested deeper than any valid syntax, to avoid deep recursion later.
@@ -202,7 +202,7 @@ impl Reader<'_> {
             self.problem_at(line, message);
         }
         // Keep the contents of unclosed blocks, so that they are still checked.
-        while let Some(Frame { words, inside }) = self.open.pop() {
+        while let Some(OpenBlock { words, inside }) = self.open.pop() {
             if self.open.len() < DEPTH_MAX && !words.is_empty() {
                 self.inside().push(Statement { words, block: Some(inside) });
             }
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> (Vec<Statement>, Vec<String>) {
-        let mut findings = Findings::default();
+        let mut findings = DiagnosticSink::default();
         let statements = statements(text, &"f".into(), &mut findings);
         (statements, findings.problems.iter().map(ToString::to_string).collect())
     }
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(all.iter().map(Statement::name).collect::<Vec<_>>(), ["global", "resource"]);
         let inside = all[1].block.as_ref().unwrap();
         assert_eq!(inside.iter().map(|s| (s.name(), s.line())).collect::<Vec<_>>(), [("net", 3), ("y", 4)]);
-        assert_eq!(inside[1].rest()[0].kind, Shape::Quoted);
+        assert_eq!(inside[1].rest()[0].kind, WordKind::Quoted);
     }
 
     #[test]

@@ -1,15 +1,15 @@
 use proptest::prelude::*;
 
-use crate::options::{Protocol, Section};
+use crate::options::{OptionSection, Protocol};
 use crate::*;
 
-const NOBODY: &dyn Fn(&str) -> bool = &|_| false;
+const NO_LOCAL_ADDRESS: &dyn Fn(&str) -> bool = &|_| false;
 
-fn source(name: &str, text: &str) -> Source {
-    Source { name: name.into(), text: text.into() }
+fn source(name: &str, text: &str) -> SourceFile {
+    SourceFile { name: name.into(), text: text.into() }
 }
 
-fn reading(text: &str) -> Result<Reading, Vec<String>> {
+fn reading(text: &str) -> Result<ParsedConfig, Vec<String>> {
     let read = read(source("/f", text), &mut |pattern, _| Err(format!("no {pattern}")));
     read.map_err(|problems| problems.iter().map(ToString::to_string).collect())
 }
@@ -45,8 +45,8 @@ fn options_come_down_from_common() {
         (Protocol::B, 30, "discard-remote")
     );
     assert_eq!(all.net_options(a, bob).after_sb_0pri.word(), "discard-local");
-    let node = Node { name: "alice", has_address: NOBODY };
-    let me = |resource: &Resource| node.host(resource).cloned();
+    let node = LocalHost { name: "alice", has_address: NO_LOCAL_ADDRESS };
+    let me = |resource: &ResourceSection| node.host(resource).cloned();
     let disk = all.disk_options(b, &b.hosts[0].volumes[0], &me);
     assert_eq!((disk.resync_rate_kib_per_second, disk.al_extents, disk.resync_after), (1024, 200, Some(0)));
     assert_eq!(all.net_options(b, alice).verify_alg, "md5");
@@ -174,7 +174,7 @@ fn stacked_resources_stand_on_the_device_of_the_node() {
         (disk(&all).as_str(), disk(&all.clone().seen_by("bob")).as_str()),
         ("/dev/drbd1", "/dev/drbd2")
     );
-    let node = |name| Node { name, has_address: NOBODY };
+    let node = |name| LocalHost { name, has_address: NO_LOCAL_ADDRESS };
     assert!(node("bob").is_stacked(&all.resources[0]) && !node("carol").is_stacked(&all.resources[0]));
     assert_eq!(problems(above), ["/f:1: there is no resource low with hosts that up could stand on"]);
 }
@@ -192,7 +192,7 @@ fn printed_and_read_again() {
             + &pair("b", 1, "")
                 .replace("on bob { address 10.1.1.32:7790; }", "floating ipv6 [fd00::1]:7790;");
     let all = reading(&text).unwrap().configuration;
-    let node = Node { name: "alice", has_address: NOBODY };
+    let node = LocalHost { name: "alice", has_address: NO_LOCAL_ADDRESS };
     let printed = dump(&all, &node);
     assert!(
         printed.contains("        allow-two-primaries yes;\n        tcp-cork          no;\n"),
@@ -206,7 +206,7 @@ fn printed_and_read_again() {
 }
 
 fn word() -> impl Strategy<Value = String> {
-    let known = Section::ALL.iter().flat_map(|s| s.options().iter().map(|spec| spec.name.to_owned()));
+    let known = OptionSection::ALL.iter().flat_map(|s| s.options().iter().map(|spec| spec.name.to_owned()));
     let words = "global common resource r on alice bob { } { } ; ; ; [ ] : \" # \n device minor 0 1 disk /dev/a meta-disk \
                  internal volume address 10.0.0.1:1 ipv6 [::1]:2 net startup proxy plugin yes no skip include floating \
                  stacked-on-top-of syncer 10M";

@@ -4,20 +4,21 @@ use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use crate::model::{
-    Address, Configuration, Global, Host, HostProxy, Identity, MetaDisk, Resource, Sections, Setting, Volume,
+    Configuration, GlobalSection, HostAddress, HostIdentity, HostProxy, HostSection, MetaDisk,
+    OptionSections, ResourceSection, Setting, VolumeSection,
 };
-use crate::options::Section;
+use crate::options::OptionSection;
 
 /// Prints one resource.
-pub fn dump_resource_xml(resource: &Resource) -> String {
-    let mut out = Xml::default();
+pub fn dump_resource_xml(resource: &ResourceSection) -> String {
+    let mut out = XmlPrinter::default();
     out.resource(resource);
     out.text
 }
 
 /// Prints the whole configuration.
 pub fn dump_xml(configuration: &Configuration) -> String {
-    let mut out = Xml::default();
+    let mut out = XmlPrinter::default();
     out.element(format_args!("config file=\"{}\"", escaped(&configuration.file)), "config", |out| {
         out.global(&configuration.global);
         if let Some(common) = &configuration.common {
@@ -47,12 +48,12 @@ fn escaped(text: &str) -> Cow<'_, str> {
 }
 
 #[derive(Default)]
-struct Xml {
+struct XmlPrinter {
     text: String,
     indent: usize,
 }
 
-impl Xml {
+impl XmlPrinter {
     fn line(&mut self, line: fmt::Arguments<'_>) {
         let indent = self.indent;
         let _ = writeln!(self.text, "{:indent$}{line}", "");
@@ -66,7 +67,7 @@ impl Xml {
         self.line(format_args!("</{name}>"));
     }
 
-    fn global(&mut self, global: &Global) {
+    fn global(&mut self, global: &GlobalSection) {
         let refresh = global.dialog_refresh_seconds;
         if !global.disable_ip_verification && global.minor_count.is_none() && refresh == 1 {
             return;
@@ -84,7 +85,7 @@ impl Xml {
         });
     }
 
-    fn resource(&mut self, resource: &Resource) {
+    fn resource(&mut self, resource: &ResourceSection) {
         let (name, place) = (escaped(&resource.name), resource.place.to_string());
         let head = format!("resource name=\"{name}\" conf-file-line=\"{}\"", escaped(&place));
         self.element(format_args!("{head}"), "resource", |out| {
@@ -93,10 +94,10 @@ impl Xml {
         });
     }
 
-    fn sections(&mut self, sections: &Sections) {
-        for section in Section::ALL {
+    fn sections(&mut self, sections: &OptionSections) {
+        for section in OptionSection::ALL {
             let settings = sections.of(section);
-            let (is_startup, is_proxy) = (section == Section::Startup, section == Section::Proxy);
+            let (is_startup, is_proxy) = (section == OptionSection::Startup, section == OptionSection::Proxy);
             let names = if is_startup { sections.become_primary_on.as_slice() } else { &[] };
             let stacked = is_startup && sections.stacked_timeouts;
             let plugins = if is_proxy { sections.plugins.as_slice() } else { &[] };
@@ -138,12 +139,12 @@ impl Xml {
         }
     }
 
-    fn host(&mut self, host: &Host) {
+    fn host(&mut self, host: &HostSection) {
         let head = match &host.identity {
-            Identity::Names(names) | Identity::Stacked { names, .. } => {
+            HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
                 format!("name=\"{}\"", escaped(&names.join(" ")))
             }
-            Identity::Address => "floating=\"1\"".to_owned(),
+            HostIdentity::Address => "floating=\"1\"".to_owned(),
         };
         self.element(format_args!("host {head}"), "host", |out| {
             host.volumes.iter().for_each(|volume| out.volume(volume));
@@ -154,8 +155,8 @@ impl Xml {
         });
     }
 
-    fn address(&mut self, name: &str, address: &Address) {
-        let Address { family, ip, port } = address;
+    fn address(&mut self, name: &str, address: &HostAddress) {
+        let HostAddress { family, ip, port } = address;
         self.line(format_args!(
             "<{name} family=\"{}\" port=\"{port}\">{}</{name}>",
             family.name(),
@@ -163,7 +164,7 @@ impl Xml {
         ));
     }
 
-    fn volume(&mut self, volume: &Volume) {
+    fn volume(&mut self, volume: &VolumeSection) {
         self.element(format_args!("volume vnr=\"{}\"", volume.number), "volume", |out| {
             if !volume.disk_options.is_empty() {
                 out.section("disk", |out| out.settings(&volume.disk_options));

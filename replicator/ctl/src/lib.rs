@@ -5,19 +5,19 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
+mod daemon_client;
 mod drbdadm;
 mod drbdmeta;
 mod drbdsetup;
-mod node;
 mod replica;
 mod wait;
 
 /// The conventions by which the node runs a handler through `drbdadm`.
 pub mod handler {
-    pub use crate::drbdadm::handler::{ASKS, NOT_RUN};
+    pub use crate::drbdadm::handler::{EXIT_HANDLER_NOT_RUN, NODE_CALLER_VARIABLE};
 }
 
-pub use agent::inside;
+pub use agent::in_process;
 pub use drbdadm::{main_file, own_hosts, read_files};
 pub use drbdmeta::{contents, superblock_at};
 pub use replica::explain_resource;
@@ -25,12 +25,12 @@ pub use replica::explain_resource;
 use std::ffi::OsString;
 
 use base::Root;
-use replicator_conf::Address;
+use replicator_conf::HostAddress;
 use tool::Terminal;
 
 /// Returns the drbd.conf names of the resource's host that listens on `address`, and those of its other hosts. A list is empty if
 /// the configuration does not provide the names.
-pub fn host_names(root: &Root, resource: &str, address: &Address) -> [Vec<String>; 2] {
+pub fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<String>; 2] {
     drbdadm::host_names(root, resource, address)
 }
 

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use replicator_engine::api::{PeerWas, Volume};
+use replicator_engine::api::{LastPeerState, VolumeStatus};
 use replicator_wire::ConnectionState as Conn;
-use tool::{Stop, Terminal};
+use tool::{ExitError, Terminal};
 
-use crate::node::{self, Refused};
+use crate::daemon_client::{self, RequestFailure};
 
 /// The exit code for a timeout.
-const TOO_LONG: i32 = 5;
+const EXIT_TIMEOUT: i32 = 5;
 
 /// What to wait for. Timeouts are in seconds, and 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wait {
+pub struct PeerWaitOptions {
     pub minor: u32,
     /// Also wait until both nodes have the same data.
     pub sync: bool,
@@ -26,8 +26,8 @@ pub struct Wait {
     pub after_split_brain: bool,
 }
 
-impl Wait {
-    fn limit(&self, peer: PeerWas) -> Option<Duration> {
+impl PeerWaitOptions {
+    fn limit(&self, peer: LastPeerState) -> Option<Duration> {
         // The special timeouts never exceed the normal one.
         let shorter = |own: u32, other: u32| match (own, other) {
             (0, other) => other,
@@ -35,14 +35,14 @@ impl Wait {
             (own, other) => own.min(other),
         };
         let seconds = match peer {
-            PeerWas::There => self.usual,
-            PeerWas::Away => shorter(self.degraded, self.usual),
-            PeerWas::Outdated => shorter(self.outdated, shorter(self.degraded, self.usual)),
+            LastPeerState::There => self.usual,
+            LastPeerState::Away => shorter(self.degraded, self.usual),
+            LastPeerState::Outdated => shorter(self.outdated, shorter(self.degraded, self.usual)),
         };
         (seconds > 0).then(|| Duration::from_secs(seconds.into()))
     }
 
-    fn is_over(&self, volume: &Volume) -> bool {
+    fn is_over(&self, volume: &VolumeStatus) -> bool {
         let state = volume.state.connection;
         match state {
             Conn::StandAlone => !self.after_split_brain,
@@ -52,22 +52,22 @@ impl Wait {
     }
 
     /// Blocks until the condition holds or the timeout expires.
-    pub fn run(&self, t: &mut Terminal<'_>) -> Result<(), Refused> {
+    pub fn run(&self, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
         let began = Instant::now();
         loop {
             // Get the event position first, so that no later change is missed.
-            let next = node::news(t)?.next;
-            let all = node::view(t)?;
-            let (_, volume) = node::find(&all, self.minor)?;
+            let next = daemon_client::news(t)?.next;
+            let all = daemon_client::view(t)?;
+            let (_, volume) = daemon_client::find(&all, self.minor)?;
             if self.is_over(volume) {
                 return Ok(());
             }
             let limit = self.limit(volume.peer_was);
             let left = limit.map(|limit| limit.saturating_sub(began.elapsed()));
             if left == Some(Duration::ZERO) {
-                return Err(Stop::said(TOO_LONG).into());
+                return Err(ExitError::said(EXIT_TIMEOUT).into());
             }
-            node::news_since(t, next, left)?;
+            daemon_client::news_since(t, next, left)?;
         }
     }
 }
@@ -78,12 +78,15 @@ mod tests {
 
     #[test]
     fn a_peer_that_was_away_is_waited_for_shorter() {
-        let wait = Wait { usual: 30, degraded: 10, outdated: 20, ..Wait::default() };
-        let seconds = |wait: Wait, peer| wait.limit(peer).map(|limit| limit.as_secs());
-        assert_eq!(seconds(wait, PeerWas::There), Some(30));
-        assert_eq!(seconds(wait, PeerWas::Away), Some(10));
-        assert_eq!(seconds(wait, PeerWas::Outdated), Some(10));
-        let wait = Wait { usual: 0, degraded: 10, ..Wait::default() };
-        assert_eq!([PeerWas::There, PeerWas::Outdated].map(|peer| seconds(wait, peer)), [None, Some(10)]);
+        let wait = PeerWaitOptions { usual: 30, degraded: 10, outdated: 20, ..PeerWaitOptions::default() };
+        let seconds = |wait: PeerWaitOptions, peer| wait.limit(peer).map(|limit| limit.as_secs());
+        assert_eq!(seconds(wait, LastPeerState::There), Some(30));
+        assert_eq!(seconds(wait, LastPeerState::Away), Some(10));
+        assert_eq!(seconds(wait, LastPeerState::Outdated), Some(10));
+        let wait = PeerWaitOptions { usual: 0, degraded: 10, ..PeerWaitOptions::default() };
+        assert_eq!(
+            [LastPeerState::There, LastPeerState::Outdated].map(|peer| seconds(wait, peer)),
+            [None, Some(10)]
+        );
     }
 }

@@ -3,34 +3,34 @@
 use std::fmt;
 use std::time::Duration;
 
-use replicator_wire::{ConnectionState, DiskState, Role, State};
+use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
-/// The control socket operation that returns every [`Resource`]. It is read-only and reveals no secrets.
+/// The control socket operation that returns every [`ResourceStatus`]. It is read-only and reveals no secrets.
 pub const VIEW: &str = "replicator.view";
-/// The read-only operation that takes [`Since`] and returns [`News`], immediately or as soon as there are events.
+/// The read-only operation that takes [`EventsRequest`] and returns [`EventBatch`], immediately or as soon as there are events.
 pub const EVENTS: &str = "replicator.events";
 /// The longest that [`EVENTS`] waits if nothing happens.
-pub const PATIENCE: Duration = Duration::from_secs(20);
-/// The operation that returns [`crate::Kept`]: the configuration, including shared secrets.
+pub const EVENTS_POLL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The operation that returns [`crate::PersistedConfig`]: the configuration, including shared secrets.
 pub const CONFIGURATION: &str = "replicator.configuration";
 
-/// The read-only operation that takes [`Wanted`] and returns a [`Written`] for each volume.
+/// The read-only operation that takes [`DiffRequest`] and returns a [`DivergedWrites`] for each volume.
 pub const DIFF: &str = "replicator.diff";
-/// The read-only operation that returns [`KeptVersions`].
-pub const KEPT: &str = "replicator.kept";
-/// The operation that takes [`Drop`] and deletes a divergence snapshot.
-pub const DROP: &str = "replicator.kept.drop";
+/// The read-only operation that returns [`DivergenceSnapshots`].
+pub const LIST_SNAPSHOTS: &str = "replicator.kept";
+/// The operation that takes [`DropSnapshotRequest`] and deletes a divergence snapshot.
+pub const DROP_SNAPSHOT: &str = "replicator.kept.drop";
 
 /// A resource.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Resource {
+pub struct ResourceStatus {
     /// Its name.
     pub name: String,
     /// Its volumes, sorted by number.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<VolumeStatus>,
     /// The configured connection, whether or not it is established.
-    pub connection: Option<Connection>,
+    pub connection: Option<ConnectionStatus>,
     /// The `fence-peer` handler has blocked the peer's promotion, and `unfence-peer` has not lifted that yet.
     #[serde(default)]
     pub has_fenced: bool,
@@ -38,7 +38,7 @@ pub struct Resource {
 
 /// A resource's connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Connection {
+pub struct ConnectionStatus {
     /// The local address.
     pub local: String,
     /// The peer's address.
@@ -60,12 +60,12 @@ pub struct Connection {
     pub epochs: usize,
     /// A temporary allowance for two primaries, which expires automatically.
     #[serde(default)]
-    pub two_primaries_lent: Option<Loan>,
+    pub two_primaries_lent: Option<DualPrimaryStatus>,
 }
 
 /// A volume: a replicated device.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Volume {
+pub struct VolumeStatus {
     /// Its number in the resource.
     pub number: u16,
     /// Its minor number on this node.
@@ -77,26 +77,26 @@ pub struct Volume {
     /// The usable size.
     pub size_bytes: u64,
     /// Its state.
-    pub state: State,
+    pub state: ReplicaState,
     /// The write ordering method: `flush`, `drain` or `none`.
     pub write_ordering: String,
     /// The peer's last known state from before the disk was attached.
-    pub peer_was: PeerWas,
+    pub peer_was: LastPeerState,
     /// How much may differ from the peer's disk; `None` until the whole bitmap has been counted.
     pub out_of_sync_bytes: Option<u64>,
     /// Counters since the volume was created.
-    pub done: Done,
+    pub done: VolumeCounters,
     /// Requests in flight.
-    pub pending: Pending,
+    pub pending: PendingCounts,
     /// The progress of a running or paused resync or verify.
-    pub progress: Option<Progress>,
+    pub progress: Option<SyncProgress>,
     /// The volume was primary before its daemon restarted. It becomes primary again once the peer confirms that it has not taken
     /// over. I/O waits until then.
     #[serde(default)]
     pub asks_to_return: bool,
     /// The callers that have suspended I/O (`suspend-io`).
     #[serde(default)]
-    pub suspensions: Vec<Suspension>,
+    pub suspensions: Vec<SuspensionStatus>,
     /// An administrator declared both disks identical, and they have not been compared since.
     #[serde(default)]
     pub is_uncompared: bool,
@@ -107,7 +107,7 @@ pub struct Volume {
 
 /// One caller's suspension of I/O.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Suspension {
+pub struct SuspensionStatus {
     /// The command that requested it.
     pub command: String,
     /// The command's process ID. The process may have exited.
@@ -121,7 +121,7 @@ pub struct Suspension {
 }
 
 /// `drbdadm suspend-io r0` (process 4711, called by backup.sh, process 4700)
-impl fmt::Display for Suspension {
+impl fmt::Display for SuspensionStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let command = if self.command.is_empty() { "an unknown command" } else { &self.command };
         write!(f, "`{command}` (process {}", self.pid)?;
@@ -134,7 +134,7 @@ impl fmt::Display for Suspension {
 
 /// A temporary allowance for two primaries, for a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loan {
+pub struct DualPrimaryStatus {
     /// When it started, in Unix time.
     pub since: u64,
     /// When it expires unless both nodes become primary first; `None` once they have.
@@ -146,7 +146,7 @@ pub struct Loan {
 /// The peer's last known state, which determines how long an init script waits for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum PeerWas {
+pub enum LastPeerState {
     /// Connected, or unknown.
     #[default]
     There,
@@ -158,7 +158,7 @@ pub enum PeerWas {
 
 /// Counters of a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
+pub struct VolumeCounters {
     /// Data sent to the peer.
     pub sent_bytes: u64,
     /// Data received from the peer.
@@ -175,7 +175,7 @@ pub struct Done {
 
 /// A volume's requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pending {
+pub struct PendingCounts {
     /// Application requests.
     pub upper: u64,
     /// Requests submitted to the disk.
@@ -188,7 +188,7 @@ pub struct Pending {
 
 /// The progress of a resync or verify.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct SyncProgress {
     /// The total amount to process.
     pub total_bytes: u64,
     /// The amount remaining.
@@ -201,7 +201,7 @@ pub struct Progress {
     pub mean_bytes_per_second: f64,
 }
 
-impl Progress {
+impl SyncProgress {
     /// The completed fraction, from 0 to 1.
     pub fn ratio(&self) -> f64 {
         if self.total_bytes == 0 {
@@ -218,27 +218,27 @@ impl Progress {
 
 /// The position from which a client wants events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Since {
-    /// [`News::next`] from the previous reply, or `None` for the full current state.
+pub struct EventsRequest {
+    /// [`EventBatch::next`] from the previous reply, or `None` for the full current state.
     pub next: Option<u64>,
-    /// How long to wait if there are no events; at most [`PATIENCE`].
+    /// How long to wait if there are no events; at most [`EVENTS_POLL_TIMEOUT`].
     pub wait_ms: u64,
 }
 
 /// A batch of events, and the position of the next one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct News {
+pub struct EventBatch {
     /// The position to request next.
     pub next: u64,
     /// The client read too slowly and missed events, so the full state is reported again.
     pub anew: bool,
     /// The events, in order.
-    pub events: Vec<Event>,
+    pub events: Vec<EventLine>,
 }
 
 /// A line of `drbdsetup events2`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
+pub struct EventLine {
     /// Microseconds since 1970.
     pub at_us: u64,
     /// The resource's name.
@@ -249,11 +249,11 @@ pub struct Event {
     pub statistics: String,
 }
 
-impl Resource {
+impl ResourceStatus {
     /// Whether both nodes are connected and have the same data, and no I/O is waiting.
     pub fn is_well(&self) -> bool {
-        let is_well = |v: &Volume| {
-            let State { connection, disk, peer_disk, .. } = v.state;
+        let is_well = |v: &VolumeStatus| {
+            let ReplicaState { connection, disk, peer_disk, .. } = v.state;
             connection == ConnectionState::Connected
                 && (disk, peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
                 && v.out_of_sync_bytes == Some(0)
@@ -282,7 +282,7 @@ impl Resource {
     }
 }
 
-impl Volume {
+impl VolumeStatus {
     /// Whether application I/O is suspended.
     pub fn waits(&self) -> bool {
         self.state.suspended || self.state.suspended_no_data || self.state.suspended_fencing
@@ -291,7 +291,7 @@ impl Volume {
 
 /// The argument of [`DIFF`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct DiffRequest {
     /// The resource.
     pub resource: String,
     /// One volume, or `None` for all.
@@ -300,7 +300,7 @@ pub struct Wanted {
 
 /// What this node has written since its data diverged from the peer's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
+pub struct DivergedWrites {
     /// The resource.
     pub resource: String,
     /// Its volume.
@@ -314,7 +314,7 @@ pub struct Written {
     /// The total amount written, rounded to 4 KiB blocks.
     pub bytes: u64,
     /// The written ranges up to `listed_to`, in order.
-    pub ranges: Vec<Bytes>,
+    pub ranges: Vec<DeviceRange>,
     /// The offset up to which ranges are listed. This is the end of the device unless there are too many ranges.
     pub listed_to: u64,
     /// The size of the device.
@@ -323,7 +323,7 @@ pub struct Written {
 
 /// A byte range of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bytes {
+pub struct DeviceRange {
     /// Its start.
     pub offset: u64,
     /// Its length.
@@ -332,16 +332,16 @@ pub struct Bytes {
 
 /// The divergence snapshots, which retain data that was discarded after a split brain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptVersions {
+pub struct DivergenceSnapshots {
     /// The snapshots, oldest first.
-    pub versions: Vec<KeptVersion>,
+    pub versions: Vec<DivergenceSnapshot>,
     /// What could not be retained since the daemon started, and why.
     pub problems: Vec<String>,
 }
 
 /// A divergence snapshot: the contents of a disk at the moment when its data was discarded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptVersion {
+pub struct DivergenceSnapshot {
     /// Its number on this node.
     pub id: u32,
     /// The resource.
@@ -374,9 +374,9 @@ pub struct KeptVersion {
     pub file: String,
 }
 
-/// The argument of [`DROP`].
+/// The argument of [`DROP_SNAPSHOT`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drop {
+pub struct DropSnapshotRequest {
     /// The snapshot's number.
     pub id: u32,
 }

@@ -8,20 +8,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::{BlockDevice, IoError, IoErrorKind, Op, Registry};
-use reactor::{Blocking, FileDevice, TAKEOVER_WAIT};
+use reactor::{BlockingDevice, FileDevice, TAKEOVER_TIMEOUT};
 use replicator_conf::MetaDisk;
-use replicator_ondisk::change::{self, Step, relocate};
-use replicator_ondisk::log::replay;
-use replicator_ondisk::{BLOCK_BYTES, Layout, Place, Stripes, Superblock};
-use replicator_peer::Attachment;
+use replicator_ondisk::activity_log::replay;
+use replicator_ondisk::change::{self, MetadataStep, relocate};
+use replicator_ondisk::{BLOCK_BYTES, LogStripes, MetadataLayout, MetadataLocation, Superblock};
+use replicator_peer::DiskAttachment;
 
-use crate::calls::Refused;
 use crate::disk_watch::OpenPath;
-use crate::local_disk::{self, Access};
+use crate::local_disk::{self, DiskAccess};
+use crate::requests::RequestRefusal;
 
 /// An opened backing disk with its metadata.
-pub(crate) struct Backing {
-    pub attachment: Attachment,
+pub(crate) struct BackingDisk {
+    pub attachment: DiskAttachment,
     pub disk: Arc<dyn BlockDevice>,
     /// The device that holds the metadata; often the same as `disk`.
     pub metadata: Arc<dyn BlockDevice>,
@@ -35,17 +35,17 @@ pub(crate) struct Backing {
 
 /// An open disk.
 #[derive(Clone)]
-struct Opened {
+struct OpenedDisk {
     device: Arc<dyn BlockDevice>,
     /// The same device, if it is local.
     file: Option<FileDevice>,
 }
 
-impl Opened {
+impl OpenedDisk {
     /// Clears the disk's earlier errors and returns a channel for this thread.
-    fn reset(&self, path: &str) -> Result<Blocking, Refused> {
-        let blocking = Blocking::open(Arc::clone(&self.device));
-        let blocking = blocking.map_err(|e| Refused::new(118, format!("{path}: {e}")))?;
+    fn reset(&self, path: &str) -> Result<BlockingDevice, RequestRefusal> {
+        let blocking = BlockingDevice::open(Arc::clone(&self.device));
+        let blocking = blocking.map_err(|e| RequestRefusal::new(118, format!("{path}: {e}")))?;
         if self.file.is_some() || !is_volume(path) {
             local_disk::reset_errors(&*self.device, self.file.as_ref(), &blocking).map_err(broken(path))?;
         } else if let Some(error) = self.device.lost() {
@@ -53,7 +53,7 @@ impl Opened {
             let words = format!(
                 "{path}: a physical volume below it lost writes ({error}). Check the other volumes on it, then restart plinthd"
             );
-            return Err(Refused::new(118, words));
+            return Err(RequestRefusal::new(118, words));
         }
         Ok(blocking)
     }
@@ -69,39 +69,46 @@ pub(crate) fn is_volume(path: &str) -> bool {
         && std::fs::canonicalize(path).ok().is_none_or(|to| is_attached(&to))
 }
 
-fn open(registry: &Registry, path: &str, place: Place) -> Result<Opened, Refused> {
+fn open(registry: &Registry, path: &str, place: MetadataLocation) -> Result<OpenedDisk, RequestRefusal> {
     if remote::is_name(path) {
-        return Ok(Opened { device: remote::open(path).map_err(|why| Refused::new(104, why))?, file: None });
+        return Ok(OpenedDisk {
+            device: remote::open(path).map_err(|why| RequestRefusal::new(104, why))?,
+            file: None,
+        });
     }
     if let Some(device) = registry.get(path) {
-        return Ok(Opened { device, file: None });
+        return Ok(OpenedDisk { device, file: None });
     }
     if is_volume(path) && Path::new(path).exists() {
         // The path is an earlier daemon's attachment. Reading it would wait for this daemon.
-        return Err(Refused::new(104, format!("{path}: this node has no active volume of that name")));
+        return Err(RequestRefusal::new(104, format!("{path}: this node has no active volume of that name")));
     }
     // After a detach or a daemon exit, an io_uring may still hold the disk briefly.
-    let file = local_disk::open(Path::new(path), place, Access::Write, TAKEOVER_WAIT);
-    let file = file.map_err(|e| Refused::new(104, format!("{e}")))?;
-    Ok(Opened { device: Arc::new(file.clone()), file: Some(file) })
+    let file = local_disk::open(Path::new(path), place, DiskAccess::Write, TAKEOVER_TIMEOUT);
+    let file = file.map_err(|e| RequestRefusal::new(104, format!("{e}")))?;
+    Ok(OpenedDisk { device: Arc::new(file.clone()), file: Some(file) })
 }
 
-fn broken(path: &str) -> impl Fn(IoError) -> Refused + '_ {
-    move |e| Refused::new(118, format!("{path}: {e}"))
+fn broken(path: &str) -> impl Fn(IoError) -> RequestRefusal + '_ {
+    move |e| RequestRefusal::new(118, format!("{path}: {e}"))
 }
 
 /// Opens a disk and applies its activity log, unless that has been done.
-pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Result<Backing, Refused> {
-    let data = open(registry, path, Place::Internal)?;
+pub(crate) fn prepare(
+    registry: &Registry,
+    path: &str,
+    meta: &MetaDisk,
+) -> Result<BackingDisk, RequestRefusal> {
+    let data = open(registry, path, MetadataLocation::Internal)?;
     let disk = Arc::clone(&data.device);
     let features = disk.features();
     if features.read_only {
-        return Err(Refused::new(104, format!("{path}: it is read-only")));
+        return Err(RequestRefusal::new(104, format!("{path}: it is read-only")));
     }
     let (meta_path, place) = match meta {
-        MetaDisk::Internal => (path, Place::Internal),
-        MetaDisk::Whole(path) => (path.as_str(), Place::Flexible),
-        MetaDisk::Indexed(path, index) => (path.as_str(), Place::Indexed(*index)),
+        MetaDisk::Internal => (path, MetadataLocation::Internal),
+        MetaDisk::Whole(path) => (path.as_str(), MetadataLocation::Flexible),
+        MetaDisk::Indexed(path, index) => (path.as_str(), MetadataLocation::Indexed(*index)),
     };
     let metadata = if meta_path == path {
         data.clone()
@@ -117,7 +124,7 @@ pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Resul
     let (found, layout) = superblock()?;
     let log = blocking.read(layout.log, layout.log_bytes() as usize).map_err(&wrong)?;
     let recovery = change::recover(&found, &layout, &replay(log.chunks(BLOCK_BYTES as usize)));
-    let recovery = recovery.map_err(|e| Refused::new(119, format!("{meta_path}: {e}")))?;
+    let recovery = recovery.map_err(|e| RequestRefusal::new(119, format!("{meta_path}: {e}")))?;
     if !recovery.marked.is_empty() {
         let kib = recovery.marked.len() as u64 * 4096;
         tracing::info!("{path}: Marked additional {kib} KB as out-of-sync based on AL.");
@@ -125,16 +132,16 @@ pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Resul
     recovery.steps.into_iter().try_for_each(|step| carry_out(&blocking, step)).map_err(&wrong)?;
     let (superblock, layout) = superblock()?;
     let data_sectors = match place {
-        Place::Internal => layout.data_sectors_max(),
+        MetadataLocation::Internal => layout.data_sectors_max(),
         // A larger bitmap would overwrite the metadata of the next index.
         _ => layout.data_sectors_max().min(data_bytes / 512),
     };
-    if place != Place::Internal && data_sectors < data_bytes / 512 {
+    if place != MetadataLocation::Internal && data_sectors < data_bytes / 512 {
         tracing::warn!(
             "{path}: only {data_sectors} sectors are used, because the metadata on {meta_path} cover no more"
         );
     }
-    let attachment = Attachment {
+    let attachment = DiskAttachment {
         layout,
         superblock,
         data_sectors,
@@ -143,32 +150,34 @@ pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Resul
         discards: features.discard,
     };
     let uncached = data.file.as_ref().and_then(|file| local_disk::open_uncached(file.path()));
-    Ok(Backing { attachment, disk, metadata, file: data.file, uncached, open_path: None })
+    Ok(BackingDisk { attachment, disk, metadata, file: data.file, uncached, open_path: None })
 }
 
 /// Reads the superblock and layout of a device with the size `device_bytes`.
 fn read_superblock(
-    device: &Blocking,
+    device: &BlockingDevice,
     path: &str,
-    place: Place,
+    place: MetadataLocation,
     device_bytes: u64,
-) -> Result<(Superblock, Layout), Refused> {
+) -> Result<(Superblock, MetadataLayout), RequestRefusal> {
     // The superblock's offset does not depend on the size of the log.
-    let found = Layout::new(place, device_bytes, Stripes::default());
+    let found = MetadataLayout::new(place, device_bytes, LogStripes::default());
     let at = found.map_err(|e| no_metadata(path, &e.to_string()))?.superblock;
     let block = device.read(at, BLOCK_BYTES as usize).map_err(broken(path))?;
     Superblock::decode(&block, place, device_bytes).map_err(|e| no_metadata(path, &e.to_string()))
 }
 
 /// Whether a disk is now larger than `before`.
-pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<bool, Refused> {
+pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<bool, RequestRefusal> {
     let now = match registry.get(path) {
         Some(device) => device.geometry().size_bytes,
-        None if remote::is_name(path) => open(registry, path, Place::Internal)?.device.geometry().size_bytes,
+        None if remote::is_name(path) => {
+            open(registry, path, MetadataLocation::Internal)?.device.geometry().size_bytes
+        }
         // Only query the size, because the disk is in use.
         None => File::open(path)
             .and_then(|mut file| file.seek(SeekFrom::End(0)))
-            .map_err(|e| Refused::new(104, format!("{path}: {e}")))?,
+            .map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?,
     };
     Ok(now > before)
 }
@@ -179,21 +188,21 @@ pub(crate) fn move_to_end(
     path: &str,
     meta: &MetaDisk,
     before: u64,
-) -> Result<(), Refused> {
+) -> Result<(), RequestRefusal> {
     if *meta != MetaDisk::Internal {
         return Ok(());
     }
     let wrong = broken(path);
-    let device = Blocking::open(open(registry, path, Place::Internal)?.device);
-    let device = device.map_err(|e| Refused::new(104, format!("{path}: {e}")))?;
-    let (found, layout) = read_superblock(&device, path, Place::Internal, before)?;
+    let device = BlockingDevice::open(open(registry, path, MetadataLocation::Internal)?.device);
+    let device = device.map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?;
+    let (found, layout) = read_superblock(&device, path, MetadataLocation::Internal, before)?;
     let moved = relocate(&found, &layout, device.geometry().size_bytes);
-    let (_, steps) = moved.map_err(|e| Refused::new(111, format!("{path}: {e}")))?;
+    let (_, steps) = moved.map_err(|e| RequestRefusal::new(111, format!("{path}: {e}")))?;
     steps.into_iter().try_for_each(|step| carry_out(&device, step)).map_err(&wrong)
 }
 
-fn no_metadata(path: &str, why: &str) -> Refused {
-    Refused::new(
+fn no_metadata(path: &str, why: &str) -> RequestRefusal {
+    RequestRefusal::new(
         119,
         format!(
             "No valid meta-data signature found on {path} ({why}). ==> Use 'drbdadm create-md res' to initialize meta-data area. <=="
@@ -201,16 +210,18 @@ fn no_metadata(path: &str, why: &str) -> Refused {
     )
 }
 
-fn carry_out(device: &Blocking, step: Step) -> Result<(), IoError> {
+fn carry_out(device: &BlockingDevice, step: MetadataStep) -> Result<(), IoError> {
     match step {
-        Step::Write { offset, block } => device.write(offset, &block[..], false),
-        Step::Zero { offset, len } => device.apply(Op::WriteZeroes { unmap: false }, offset, len).map(drop),
-        Step::Flush => device.flush(),
-        Step::Copy { from, to, len } => {
+        MetadataStep::Write { offset, block } => device.write(offset, &block[..], false),
+        MetadataStep::Zero { offset, len } => {
+            device.apply(Op::WriteZeroes { unmap: false }, offset, len).map(drop)
+        }
+        MetadataStep::Flush => device.flush(),
+        MetadataStep::Copy { from, to, len } => {
             let bytes = device.read(from, len as usize)?;
             device.write(to, &bytes, false)
         }
-        Step::Fill { offset, len } => {
+        MetadataStep::Fill { offset, len } => {
             let start = offset / BLOCK_BYTES * BLOCK_BYTES;
             let mut block = device.read(start, BLOCK_BYTES as usize)?;
             let within = (offset - start) as usize..(offset + len - start) as usize;

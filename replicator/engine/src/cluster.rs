@@ -11,68 +11,73 @@
 
 use std::time::Duration;
 
-use base::{Life, Mono, NodeId};
-use block::{BlockDevice, Common, IoError, IoErrorKind, Request};
-use ha_stream::Terms;
-use replicator_cluster::Step;
-pub use replicator_cluster::Word;
-use replicator_conf::Address;
+use base::{Mono, NodeId, NodeIncarnation};
+use block::{BlockDevice, IoError, IoErrorKind, Request, SharedDiskInfo};
+use ha_stream::HandshakeParams;
+pub use replicator_cluster::ClusterVerdict;
+use replicator_cluster::GuardStep;
+use replicator_conf::HostAddress;
 use replicator_conf::options::Fencing;
-use replicator_wire::{Role, State};
+use replicator_wire::{ReplicaState, Role};
 
-use crate::connection::Stage;
-use crate::engine::Engine;
-use crate::resource::Resource;
+use crate::connection::ConnectionStage;
+use crate::engine::ReplicationEngine;
+use crate::resource::EngineResource;
 
 /// The poll interval for held replies and pending promotions.
-const LOOK: Duration = Duration::from_millis(20);
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The interface to this node's cluster, if it has one.
-pub trait Cluster: Send + Sync {
+pub trait ClusterInterface: Send + Sync {
     /// Whether the other end of a resource's connection is a node of this node's cluster. May read files.
-    fn has_peer(&self, resource: &str, peer: &Address) -> bool;
+    fn has_peer(&self, resource: &str, peer: &HostAddress) -> bool;
     /// How a resource connects from `local` to `peer`. On an error, no connection is made. Called before each attempt; may read
     /// files.
-    fn manner(&self, resource: &str, local: &Address, peer: &Address) -> Result<Manner, String>;
+    fn manner(
+        &self,
+        resource: &str,
+        local: &HostAddress,
+        peer: &HostAddress,
+    ) -> Result<EncryptionMode, String>;
     /// The latest incarnation of `node` that is known to have ended. Does not block.
-    fn ended(&self, node: NodeId) -> Option<Life>;
+    fn ended(&self, node: NodeId) -> Option<NodeIncarnation>;
     /// Whether this node holds a valid lease, and so may complete requests for a guarded resource. Called for each request; does
     /// not block.
     fn may_act(&self) -> bool;
     /// Reports an event to the cluster. Does not block.
-    fn hear(&self, happened: Happened);
+    fn hear(&self, happened: ReplicaEvent);
 }
 
 /// Whether a connection is encrypted.
 #[derive(Clone, Debug)]
-pub enum Manner {
+pub enum EncryptionMode {
     /// Plain DRBD, because the peer is not a node of this cluster.
     Plain,
     /// Only encrypted, with these parameters.
-    Encrypted(Terms),
+    Encrypted(HandshakeParams),
     /// Plain DRBD, which an administrator has allowed for a node that cannot encrypt yet. Encrypted with these parameters as soon
     /// as it can.
-    PlainUntil(Terms),
+    PlainUntil(HandshakeParams),
 }
 
-impl Manner {
+impl EncryptionMode {
     /// Whether the peer is a node of this node's cluster.
     pub fn is_of_cluster(&self) -> bool {
-        !matches!(self, Manner::Plain)
+        !matches!(self, EncryptionMode::Plain)
     }
 }
 
 /// A node without a cluster.
-impl Cluster for () {
-    fn has_peer(&self, _: &str, _: &Address) -> bool {
+impl ClusterInterface for () {
+    fn has_peer(&self, _: &str, _: &HostAddress) -> bool {
         false
     }
 
-    fn manner(&self, _: &str, _: &Address, _: &Address) -> Result<Manner, String> {
-        Ok(Manner::Plain)
+    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {
+        Ok(EncryptionMode::Plain)
     }
 
-    fn ended(&self, _: NodeId) -> Option<Life> {
+    fn ended(&self, _: NodeId) -> Option<NodeIncarnation> {
         None
     }
 
@@ -80,13 +85,13 @@ impl Cluster for () {
         true
     }
 
-    fn hear(&self, _: Happened) {}
+    fn hear(&self, _: ReplicaEvent) {}
 }
 
 /// An event that the replicator reports to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Happened {
-    /// This node is primary and has lost its peer. I/O waits for a [`Word`].
+pub enum ReplicaEvent {
+    /// This node is primary and has lost its peer. I/O waits for a [`ClusterVerdict`].
     Apart {
         /// The resource's name.
         resource: String,
@@ -123,7 +128,7 @@ pub enum Happened {
     },
 }
 
-impl Resource {
+impl EngineResource {
     /// Whether the cluster decides which node continues. It does if the peer is a cluster node and the resource allows two
     /// primaries or sets `fencing resource-and-stonith`.
     pub fn is_guarded(&self) -> bool {
@@ -140,11 +145,11 @@ impl Resource {
 
     /// A volume's identity on both nodes. It derives from the resource name and both addresses in drbd.conf, which is the same on
     /// both.
-    fn common(&self, volume: u16) -> Option<Common> {
+    fn common(&self, volume: u16) -> Option<SharedDiskInfo> {
         let connection = self.connection.as_ref()?;
         let mut ends = [connection.local, connection.peer];
         ends.sort_unstable();
-        Some(Common {
+        Some(SharedDiskInfo {
             name: format!("drbd {}/{volume} {} {}", self.name, ends[0], ends[1]),
             place: u16::from(connection.local != ends[0]),
             at_once: connection.options.allow_two_primaries,
@@ -164,12 +169,12 @@ impl Resource {
         self.states().iter().any(|(_, state)| state.role == Role::Primary)
     }
 
-    fn states(&self) -> Vec<(u16, State)> {
+    fn states(&self) -> Vec<(u16, ReplicaState)> {
         self.volumes.keys().filter_map(|&number| Some((number, self.machine.state(number)?))).collect()
     }
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Updates a resource's I/O gates after it got a connection or its options changed.
     pub fn guard(&mut self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
@@ -185,7 +190,7 @@ impl Engine {
         }
         if resource.is_guarded() && !primary {
             // The state from this node's last run may be stale.
-            self.machine(key, replicator_peer::Resource::give_up);
+            self.machine(key, replicator_peer::ReplicatedResource::give_up);
         }
         self.set_doors(key);
     }
@@ -203,14 +208,14 @@ impl Engine {
             let is_moved = volume.door.set_open(open);
             let device = volume.device.name().to_owned();
             match (is_moved, open) {
-                (true, true) => self.cluster.hear(Happened::Opened { device }),
-                (true, false) => self.cluster.hear(Happened::Closed { device }),
-                (false, _) if is_new => self.cluster.hear(Happened::Changed { device }),
+                (true, true) => self.cluster.hear(ReplicaEvent::Opened { device }),
+                (true, false) => self.cluster.hear(ReplicaEvent::Closed { device }),
+                (false, _) if is_new => self.cluster.hear(ReplicaEvent::Changed { device }),
                 (false, _) => {}
             }
         }
         if resource.has_door_to_open() {
-            self.due = self.due.min(self.now + LOOK);
+            self.due = self.due.min(self.now + CLUSTER_POLL_INTERVAL);
         }
     }
 
@@ -246,7 +251,7 @@ impl Engine {
     }
 
     /// Applies a verdict of the cluster.
-    pub fn heed(&mut self, key: u32, word: Word) {
+    pub fn heed(&mut self, key: u32, word: ClusterVerdict) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let is_guarded = resource.is_guarded();
         resource.guard.heed(word, is_guarded);
@@ -254,17 +259,17 @@ impl Engine {
         while let Some(resource) = self.resources.get_mut(key as usize) {
             let states = resource.states();
             match resource.guard.step(&states) {
-                Some(Step::Separate(why)) => self.separate(key, &why),
-                Some(Step::GoOn) => {
+                Some(GuardStep::Separate(why)) => self.separate(key, &why),
+                Some(GuardStep::GoOn) => {
                     tracing::warn!("drbd {}: goes on without the peer, as the cluster says", resource.name);
-                    self.machine(key, replicator_peer::Resource::peer_is_harmless);
+                    self.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
                 }
-                Some(Step::GiveUp(why)) => {
+                Some(GuardStep::GiveUp(why)) => {
                     if states.iter().any(|(_, state)| state.role == Role::Primary) {
                         tracing::warn!("drbd {}: given up for now: {why}", resource.name);
                     }
                     self.refuse_held(key, IoErrorKind::Fenced);
-                    self.machine(key, replicator_peer::Resource::give_up);
+                    self.machine(key, replicator_peer::ReplicatedResource::give_up);
                     self.settle(key);
                 }
                 None => return,
@@ -280,7 +285,7 @@ impl Engine {
         let now = self.now;
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         if let Some(connection) = connection.filter(|c| c.listener.is_some()) {
-            connection.stage = Stage::Waiting(now);
+            connection.stage = ConnectionStage::Waiting(now);
         }
         self.due = now;
         self.settle(key);
@@ -289,7 +294,7 @@ impl Engine {
     /// Lets an administrator force this node's data into use, if the cluster knows that the peer's copy is not in use.
     pub fn force(&mut self, key: u32) {
         if self.resources.get(key as usize).is_some_and(|r| r.is_guarded() && r.guard.is_harmless()) {
-            self.machine(key, replicator_peer::Resource::peer_is_harmless);
+            self.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
         }
     }
 
@@ -329,7 +334,7 @@ impl Engine {
         for number in ready {
             self.machine(key, |m, cx| m.promote(cx, number, false));
         }
-        if waits { now + LOOK } else { Mono::NEVER }
+        if waits { now + CLUSTER_POLL_INTERVAL } else { Mono::NEVER }
     }
 
     /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.

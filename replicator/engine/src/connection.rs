@@ -4,40 +4,42 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use base::{Entropy, Mono};
-use ha_stream::{Cipher, Terms};
+use ha_stream::{Cipher, HandshakeParams};
 use reactor::SystemEntropy;
-use replicator_conf::Address;
+use replicator_conf::HostAddress;
 use replicator_conf::options::{self, NetOptions};
-use replicator_peer::decide::Policies;
-use replicator_peer::generation::Rulebook;
-use replicator_peer::handshake::{Action, Config, Conn, Connected, Handshake, Next, Outcome};
-use replicator_peer::{Agreement, HangUp};
+use replicator_peer::generation::ComparisonRules;
+use replicator_peer::handshake::{
+    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
+};
+use replicator_peer::sync_decision::SplitBrainPolicies;
+use replicator_peer::{ConnectionParameters, DisconnectReason};
 use replicator_wire::auth::SharedSecret;
-use replicator_wire::packet::{ConnectFlags, Controller, ProtocolSettings, SyncParam};
+use replicator_wire::packet::{ConnectFlags, ProtocolSettings, ResyncController, SyncParam};
 use replicator_wire::{
     AfterSb0pri, AfterSb1pri, AfterSb2pri, Algorithm, AlgorithmName, ConnectionState as State, DataPacket,
-    Dialect, MetaPacket, Offer, PlinthFeatures, Protocol, Socket as Side,
+    FeatureOffer, MetaPacket, PlinthFeatures, Protocol, SocketKind as Side, WireFormat,
 };
 
-use crate::calls::Refused;
-use crate::cluster::Happened;
-use crate::engine::Engine;
-use crate::loans::Loan;
+use crate::admin_actions::AwaitedResult;
+use crate::cluster::ReplicaEvent;
+use crate::dual_primary_grant::DualPrimaryGrant;
+use crate::engine::ReplicationEngine;
+use crate::framing::Packet;
+use crate::requests::RequestRefusal;
 use crate::resource::bytes;
-use crate::sockets::Use;
-use crate::stream::Packet;
-use crate::wishes::Awaited;
+use crate::sockets::SocketPurpose;
 
 /// How long to wait for the peer to connect, because it may have newer data. Most peers connect immediately.
-pub(crate) const FIRST_MEETING: Duration = Duration::from_secs(5);
+pub(crate) const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a liveness check of the peer stays pending.
-const ASKED: Duration = Duration::from_secs(2);
+const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An established connection: both sockets and the negotiated parameters.
-pub(crate) struct Line {
-    pub data: Conn,
-    pub meta: Conn,
-    pub sends: Dialect,
+pub(crate) struct EstablishedLink {
+    pub data: SocketId,
+    pub meta: SocketId,
+    pub sends: WireFormat,
     /// The peer ends a temporary allowance for two primaries automatically.
     pub lends: bool,
     /// The cipher of both sockets.
@@ -50,7 +52,7 @@ pub(crate) struct Line {
 }
 
 /// The stage of a connection.
-pub(crate) enum Stage {
+pub(crate) enum ConnectionStage {
     /// No attempt is made until a command requests one.
     StandAlone,
     /// The next attempt starts at this time.
@@ -58,34 +60,34 @@ pub(crate) enum Stage {
     /// An attempt has started and is waiting for the cluster to identify the peer.
     Asking,
     Greeting(Box<Handshake>),
-    Talking(Line),
+    Talking(EstablishedLink),
 }
 
 /// The configuration and state of a resource's connection.
-pub(crate) struct Connection {
+pub(crate) struct PeerConnection {
     pub local: SocketAddr,
     pub peer: SocketAddr,
     /// Both addresses as written in drbd.conf.
-    pub addresses: (Address, Address),
+    pub addresses: (HostAddress, HostAddress),
     pub options: NetOptions,
     /// Applies only to the next connection.
     pub discard_my_data: bool,
     /// The next connection is a dry run.
     pub tentative: bool,
-    pub stage: Stage,
-    pub listener: Option<Conn>,
+    pub stage: ConnectionStage,
+    pub listener: Option<SocketId>,
     /// drbd.conf or `connect` allows two primaries on this node, so the setting is permanent.
     pub allows_two_primaries: bool,
     /// A temporary allowance for two primaries, for a migration.
-    pub loan: Option<Loan>,
+    pub loan: Option<DualPrimaryGrant>,
     /// Connections from the peer that arrived while no handshake was in progress.
-    pub callers: Vec<Conn>,
+    pub callers: Vec<SocketId>,
     /// Why the last attempt failed or the last connection ended.
     pub complaint: Option<String>,
     /// The failure reasons that have been logged, so that each appears only once.
     pub said: Vec<String>,
     /// The encryption parameters, if the peer is a node of the cluster.
-    pub terms: Option<Terms>,
+    pub terms: Option<HandshakeParams>,
     /// The serial number of the latest query to the cluster.
     pub asked: u32,
     /// The peer is a cluster node, but an administrator temporarily allows plain DRBD.
@@ -98,15 +100,15 @@ pub(crate) struct Connection {
     pub awaited_since: Option<Mono>,
 }
 
-impl Connection {
+impl PeerConnection {
     pub fn new(
-        addresses: (Address, Address),
+        addresses: (HostAddress, HostAddress),
         (local, peer): (SocketAddr, SocketAddr),
         options: NetOptions,
         discard_my_data: bool,
-    ) -> Connection {
-        let stage = Stage::StandAlone;
-        Connection {
+    ) -> PeerConnection {
+        let stage = ConnectionStage::StandAlone;
+        PeerConnection {
             local,
             peer,
             addresses,
@@ -131,31 +133,33 @@ impl Connection {
 
     /// Starts connecting.
     pub fn begin(&mut self, now: Mono) {
-        (self.stage, self.awaited_since) = (Stage::Waiting(now), Some(now));
+        (self.stage, self.awaited_since) = (ConnectionStage::Waiting(now), Some(now));
     }
 
     /// Until when this node must not continue without the peer, because the peer has had no time to connect yet.
     pub fn awaits_peer_until(&self) -> Option<Mono> {
-        let tries = !matches!(self.stage, Stage::StandAlone | Stage::Talking(_));
-        self.awaited_since.filter(|_| tries).map(|since| since + FIRST_MEETING)
+        let tries = !matches!(self.stage, ConnectionStage::StandAlone | ConnectionStage::Talking(_));
+        self.awaited_since.filter(|_| tries).map(|since| since + FIRST_CONNECT_TIMEOUT)
     }
 
-    pub fn line(&self) -> Option<&Line> {
-        if let Stage::Talking(line) = &self.stage { Some(line) } else { None }
+    pub fn line(&self) -> Option<&EstablishedLink> {
+        if let ConnectionStage::Talking(line) = &self.stage { Some(line) } else { None }
     }
 
     /// The DRBD connection state for the current stage.
     pub fn state(&self) -> State {
         match self.stage {
-            Stage::StandAlone => State::StandAlone,
-            Stage::Waiting(_) | Stage::Asking | Stage::Greeting(_) => State::WFConnection,
-            Stage::Talking(_) => State::Connected,
+            ConnectionStage::StandAlone => State::StandAlone,
+            ConnectionStage::Waiting(_) | ConnectionStage::Asking | ConnectionStage::Greeting(_) => {
+                State::WFConnection
+            }
+            ConnectionStage::Talking(_) => State::Connected,
         }
     }
 
-    pub fn config(&self) -> Result<Config, Refused> {
+    pub fn config(&self) -> Result<HandshakeConfig, RequestRefusal> {
         let net = &self.options;
-        let wrong = |what: &str, why: String| Refused::new(162, format!("{what}: {why}"));
+        let wrong = |what: &str, why: String| RequestRefusal::new(162, format!("{what}: {why}"));
         let secret = match (net.cram_hmac_alg.as_str(), net.shared_secret.as_str()) {
             ("", _) => None,
             (algorithm, secret) => {
@@ -165,8 +169,8 @@ impl Connection {
         };
         let ping_timeout = self.ping_timeout();
         let check = Duration::from_millis(u64::from(net.socket_check_timeout_tenths) * 100);
-        Ok(Config {
-            offer: Offer::OURS,
+        Ok(HandshakeConfig {
+            offer: FeatureOffer::OURS,
             settings: self.settings()?,
             secret,
             ping_timeout,
@@ -180,15 +184,15 @@ impl Connection {
     }
 
     /// The split-brain policies. The rules for comparing generations are negotiated in the handshake.
-    pub fn policies(&self) -> Policies {
+    pub fn policies(&self) -> SplitBrainPolicies {
         let (no_primary, one_primary, two_primaries) = policies(&self.options);
-        Policies {
+        SplitBrainPolicies {
             no_primary,
             one_primary,
             two_primaries,
             always: self.options.always_asbp,
             violently: self.options.rr_conflict == options::RrConflict::Violently,
-            ..Policies::default()
+            ..SplitBrainPolicies::default()
         }
     }
 
@@ -204,7 +208,7 @@ impl Connection {
         self.lend_as_peer(now, settings);
     }
 
-    pub fn settings(&self) -> Result<ProtocolSettings, Refused> {
+    pub fn settings(&self) -> Result<ProtocolSettings, RequestRefusal> {
         let net = &self.options;
         let (zero, one, two) = policies(net);
         Ok(ProtocolSettings {
@@ -221,12 +225,17 @@ impl Connection {
         })
     }
 
-    pub fn sync_param(&self) -> Result<SyncParam, Refused> {
+    pub fn sync_param(&self) -> Result<SyncParam, RequestRefusal> {
         Ok(SyncParam {
             resync_rate: 250,
             verify: name("verify-alg", &self.options.verify_alg)?,
             csums: name("csums-alg", &self.options.csums_alg)?,
-            controller: Controller { plan_ahead: 20, delay_target: 10, fill_target: 100, max_rate: 102_400 },
+            controller: ResyncController {
+                plan_ahead: 20,
+                delay_target: 10,
+                fill_target: 100,
+                max_rate: 102_400,
+            },
         })
     }
 
@@ -246,9 +255,9 @@ impl Connection {
     }
 }
 
-fn name(option: &str, algorithm: &str) -> Result<AlgorithmName, Refused> {
+fn name(option: &str, algorithm: &str) -> Result<AlgorithmName, RequestRefusal> {
     AlgorithmName::new(algorithm)
-        .ok_or_else(|| Refused::new(162, format!("{option} {algorithm}: the name is too long")))
+        .ok_or_else(|| RequestRefusal::new(162, format!("{option} {algorithm}: the name is too long")))
 }
 
 fn protocol(net: &NetOptions) -> Protocol {
@@ -267,7 +276,7 @@ fn policies(net: &NetOptions) -> (AfterSb0pri, AfterSb1pri, AfterSb2pri) {
     )
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// The address from which a resource's peer connects.
     pub fn peer_of(&self, resource: u32) -> Option<IpAddr> {
         let connection = self.resources.get(resource as usize)?.connection.as_ref()?;
@@ -280,19 +289,19 @@ impl Engine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let may_connect = resource.may_connect();
         let Some(connection) = &mut resource.connection else { return };
-        if !matches!(connection.stage, Stage::Waiting(at) if at <= now) {
+        if !matches!(connection.stage, ConnectionStage::Waiting(at) if at <= now) {
             return;
         }
         if !may_connect {
             connection.complaint = Some("the cluster has not let the peer in yet".to_owned());
-            connection.stage = Stage::Waiting(now + Duration::from_millis(200));
+            connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(200));
             return;
         }
         if !resource.machine.can_connect() {
-            connection.stage = Stage::Waiting(now + Duration::from_millis(20));
+            connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(20));
             return;
         }
-        connection.stage = Stage::Asking;
+        connection.stage = ConnectionStage::Asking;
         self.ask_for_manner(key);
     }
 
@@ -305,11 +314,11 @@ impl Engine {
         match connection.config() {
             Ok(config) => {
                 callers = std::mem::take(&mut connection.callers);
-                connection.stage = Stage::Greeting(Box::new(Handshake::new(now, config)));
+                connection.stage = ConnectionStage::Greeting(Box::new(Handshake::new(now, config)));
             }
             Err(why) => {
                 tracing::error!("drbd {}: {why}", resource.name);
-                connection.stage = Stage::StandAlone;
+                connection.stage = ConnectionStage::StandAlone;
             }
         }
         for conn in callers {
@@ -344,16 +353,16 @@ impl Engine {
 
     fn handshake(&mut self, key: u32) -> Option<&mut Handshake> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
-        if let Stage::Greeting(handshake) = &mut connection.stage { Some(handshake) } else { None }
+        if let ConnectionStage::Greeting(handshake) = &mut connection.stage { Some(handshake) } else { None }
     }
 
-    pub fn greeting_room(&mut self, key: u32, conn: Conn) -> usize {
+    pub fn greeting_room(&mut self, key: u32, conn: SocketId) -> usize {
         self.handshake(key).map_or(0, |handshake| handshake.room(conn))
     }
 
-    fn greeting_wants(&mut self, key: u32, action: Action) {
+    fn greeting_wants(&mut self, key: u32, action: HandshakeAction) {
         match action {
-            Action::Connect => {
+            HandshakeAction::Connect => {
                 let Some(connection) = self.resources.get(key as usize).and_then(|r| r.connection.as_ref())
                 else {
                     return;
@@ -366,35 +375,37 @@ impl Engine {
                     }
                 }
             }
-            Action::Send(conn, bytes) => {
+            HandshakeAction::Send(conn, bytes) => {
                 if let Some(socket) = self.socket(conn) {
                     socket.writer.put_bytes(&bytes);
                 }
                 self.transmit(conn);
                 self.arm(conn);
             }
-            Action::Close(conn) => self.finish(conn),
-            Action::Done(Outcome::Connected(connected)) => self.line_up(key, &connected),
-            Action::Done(Outcome::Failed { reason, next }) => self.no_line(key, reason.to_string(), next),
+            HandshakeAction::Close(conn) => self.finish(conn),
+            HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => self.line_up(key, &connected),
+            HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
+                self.no_line(key, reason.to_string(), next)
+            }
         }
     }
 
-    pub fn no_line(&mut self, key: u32, why: String, next: Next) {
+    pub fn no_line(&mut self, key: u32, why: String, next: AfterFailure) {
         let now = self.now;
         self.complain(key, why);
         self.end_introductions(key);
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         connection.stage = match next {
-            Next::TryAgain(after) => Stage::Waiting(now + after),
-            Next::StandAlone => Stage::StandAlone,
+            AfterFailure::TryAgain(after) => ConnectionStage::Waiting(now + after),
+            AfterFailure::StandAlone => ConnectionStage::StandAlone,
         };
         self.due = now;
     }
 
-    fn line_up(&mut self, key: u32, connected: &Connected) {
+    fn line_up(&mut self, key: u32, connected: &NegotiatedSockets) {
         let now = self.now;
-        let Connected { data, meta, agreed, sends, receives, resolves_conflicts, peer } = connected;
+        let NegotiatedSockets { data, meta, agreed, sends, receives, resolves_conflicts, peer } = connected;
         self.end_introductions(key);
         let seal = self.socket(*data).and_then(|socket| socket.seal.as_ref());
         let (cipher, node) = (seal.map(|seal| seal.cipher), seal.map(|seal| seal.peer.life.node));
@@ -407,7 +418,7 @@ impl Engine {
         connection.unanswered = 0;
         let both_have = |feature| agreed.plinth.is_some_and(|offer| offer.features.has(feature));
         let lends = both_have(PlinthFeatures::LENDS);
-        let line = Line {
+        let line = EstablishedLink {
             data: *data,
             meta: *meta,
             sends: *sends,
@@ -417,20 +428,20 @@ impl Engine {
             heard: now,
             pinged: None,
         };
-        (connection.stage, connection.awaited_since) = (Stage::Talking(line), None);
+        (connection.stage, connection.awaited_since) = (ConnectionStage::Talking(line), None);
         let algorithm = |name: &str| Algorithm::from_name(name);
         let survivor_has_all = peer.protocol == Protocol::C;
         let knows_why = both_have(PlinthFeatures::KNOWS_WHY);
-        let agreement = Agreement {
+        let agreement = ConnectionParameters {
             dialect: *sends,
             decides: *resolves_conflicts,
             protocol: peer.protocol,
             two_primaries: peer.two_primaries && connection.options.allow_two_primaries,
-            policies: Policies {
+            policies: SplitBrainPolicies {
                 rules: if agreed.plinth.is_some() {
-                    Rulebook::Plinth { survivor_has_all, knows_why }
+                    ComparisonRules::Plinth { survivor_has_all, knows_why }
                 } else {
-                    Rulebook::Drbd
+                    ComparisonRules::Drbd
                 },
                 ..connection.policies()
             },
@@ -454,7 +465,7 @@ impl Engine {
         let param = connection.sync_param();
         let is_forgotten = connection.loan.is_some() && !peer.two_primaries;
         if let Some(peer) = node {
-            self.cluster.hear(Happened::Encrypted { peer });
+            self.cluster.hear(ReplicaEvent::Encrypted { peer });
         }
         self.talk(*data, Side::Data, *receives);
         self.talk(*meta, Side::Meta, *receives);
@@ -483,23 +494,23 @@ impl Engine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         let pause = connection.pause();
-        let Stage::Talking(line) = &connection.stage else { return };
+        let ConnectionStage::Talking(line) = &connection.stage else { return };
         let (data, meta) = (line.data, line.meta);
         tracing::info!("drbd {}: Connection closed: {why}", resource.name);
         connection.discard_my_data = false;
         connection.complaint = Some(why.to_owned());
         // Retry promptly after a loss. A peer that refuses is retried later.
         connection.stage = if stays {
-            Stage::StandAlone
+            ConnectionStage::StandAlone
         } else {
-            Stage::Waiting(now + pause.min(Duration::from_millis(500)))
+            ConnectionStage::Waiting(now + pause.min(Duration::from_millis(500)))
         };
         self.close(data);
         self.close(meta);
         let state = if stays { State::StandAlone } else { State::WFConnection };
         self.machine(key, |machine, cx| machine.disconnected(cx, state));
         self.due = now;
-        if self.is_awaited(key, Awaited::Parted) {
+        if self.is_awaited(key, AwaitedResult::Parted) {
             // A disconnect was requested, so do not reconnect, whatever closed the connection.
             self.part(key);
         }
@@ -511,25 +522,25 @@ impl Engine {
     }
 
     /// Closes the connection at the state machine's request.
-    pub fn hang_up(&mut self, key: u32, why: &HangUp) {
+    pub fn hang_up(&mut self, key: u32, why: &DisconnectReason) {
         let (words, stays) = match why {
-            HangUp::Refused(refusal) => (refusal.to_string(), true),
-            HangUp::TooSmall(words) => (words.clone(), true),
-            HangUp::TwoPrimaries => ("Multiple primaries not allowed by config".to_owned(), true),
-            HangUp::Broken(words) => (words.clone(), false),
-            HangUp::Congested => {
+            DisconnectReason::Refused(refusal) => (refusal.to_string(), true),
+            DisconnectReason::TooSmall(words) => (words.clone(), true),
+            DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".to_owned(), true),
+            DisconnectReason::Broken(words) => (words.clone(), false),
+            DisconnectReason::Congested => {
                 ("more is written than the link takes (on-congestion disconnect)".to_owned(), true)
             }
-            HangUp::Asked => ("asked for".to_owned(), true),
+            DisconnectReason::Asked => ("asked for".to_owned(), true),
             // The node that requested the dry run closes the connection.
-            HangUp::Tentative if !self.is_tentative(key) => return,
-            HangUp::Tentative => ("it was a dry run".to_owned(), true),
+            DisconnectReason::Tentative if !self.is_tentative(key) => return,
+            DisconnectReason::Tentative => ("it was a dry run".to_owned(), true),
         };
         self.end_line(key, &words, stays);
     }
 
     /// Applies a change that the peer's administrator made for both nodes.
-    fn follow(&mut self, key: u32, change: impl FnOnce(&mut Connection)) {
+    fn follow(&mut self, key: u32, change: impl FnOnce(&mut PeerConnection)) {
         if let Some(resource) = self.resources.get_mut(key as usize)
             && let Some(connection) = &mut resource.connection
         {
@@ -540,11 +551,11 @@ impl Engine {
     }
 
     /// Processes the packets received on a socket.
-    pub fn read(&mut self, key: u32, conn: Conn) {
+    pub fn read(&mut self, key: u32, conn: SocketId) {
         loop {
             let pool = self.ring.pool().clone();
             let Some(socket) = self.socket(conn) else { return };
-            let Use::Talking(reader) = &mut socket.usage else { return };
+            let SocketPurpose::Talking(reader) = &mut socket.usage else { return };
             match reader.next(&pool) {
                 Ok(None) => return,
                 Ok(Some((_, Packet::Data(DataPacket::ProtocolUpdate(settings), _)))) => {
@@ -585,9 +596,9 @@ impl Engine {
         }
     }
 
-    fn line_mut(&mut self, key: u32) -> Option<&mut Line> {
+    fn line_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
-        if let Stage::Talking(line) = &mut connection.stage { Some(line) } else { None }
+        if let ConnectionStage::Talking(line) = &mut connection.stage { Some(line) } else { None }
     }
 
     /// Sends a packet on the data socket.
@@ -616,7 +627,7 @@ impl Engine {
     pub fn hears_peer(&mut self, key: u32) -> bool {
         let now = self.now;
         let Some(line) = self.line_mut(key) else { return true };
-        if let Some(asked) = line.asked.filter(|asked| now < *asked + ASKED) {
+        if let Some(asked) = line.asked.filter(|asked| now < *asked + LIVENESS_CHECK_TIMEOUT) {
             let is_heard = line.heard > asked;
             line.asked = line.asked.filter(|_| !is_heard);
             return is_heard;
@@ -646,13 +657,13 @@ impl Engine {
         let ping_int = connection.ping_interval();
         let ping_timeout = connection.ping_timeout();
         match &mut connection.stage {
-            Stage::StandAlone | Stage::Asking => Mono::NEVER,
-            Stage::Waiting(at) if *at <= now => {
+            ConnectionStage::StandAlone | ConnectionStage::Asking => Mono::NEVER,
+            ConnectionStage::Waiting(at) if *at <= now => {
                 self.try_to_connect(key);
                 now + Duration::from_millis(20)
             }
-            Stage::Waiting(at) => *at,
-            Stage::Greeting(handshake) => {
+            ConnectionStage::Waiting(at) => *at,
+            ConnectionStage::Greeting(handshake) => {
                 let at = handshake.next_deadline();
                 if at > now {
                     return at.min(self.tend_introductions(key));
@@ -660,7 +671,7 @@ impl Engine {
                 self.greeting(key, |handshake, now, entropy| handshake.handle_deadline(now, entropy));
                 now + Duration::from_millis(1)
             }
-            Stage::Talking(line) => match line.pinged {
+            ConnectionStage::Talking(line) => match line.pinged {
                 Some(since) if now >= since + ping_timeout => {
                     self.line_lost(key, "PingAck did not arrive in time.");
                     now + Duration::from_millis(1)

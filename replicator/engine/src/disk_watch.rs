@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use base::{Mono, lock};
 use block::Channel;
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 use replicator_conf::options::{DiskOptions, OnIoError};
 use replicator_wire::{ConnectionState, DiskState};
 
-use crate::calls::{Outcome, Refused, ok};
-use crate::engine::Engine;
+use crate::engine::ReplicationEngine;
+use crate::requests::{RequestOutcome, RequestRefusal, ok};
 
-const ROUND: Duration = Duration::from_secs(1);
+const DISK_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A disk is reported when a request has waited this many rounds.
 const STALL_ROUNDS: u64 = 10;
 /// The meaning of `disk-timeout 0`.
@@ -55,7 +55,7 @@ impl DiskPolicy {
 }
 
 /// The progress of one attached disk.
-pub(crate) struct Progress {
+pub(crate) struct DiskProgress {
     probe: Probe,
     /// Full rounds that its oldest request has waited.
     waited: u64,
@@ -67,17 +67,17 @@ pub(crate) struct Progress {
     pub written_since: Option<u64>,
 }
 
-impl Progress {
-    pub fn new(resource: &str, minor: u32, path: &str) -> Progress {
-        let probe = Probe::new(Subject {
+impl DiskProgress {
+    pub fn new(resource: &str, minor: u32, path: &str) -> DiskProgress {
+        let probe = Probe::new(ProbeSubject {
             name: format!("the disk {path} of replica {resource}"),
-            scope: Scope::Device(format!("/dev/drbd{minor}")),
-            stall_timeout: ROUND * STALL_ROUNDS as u32,
+            scope: FailureScope::Device(format!("/dev/drbd{minor}")),
+            stall_timeout: DISK_WATCH_INTERVAL * STALL_ROUNDS as u32,
             remedy: format!(
                 "check the disk and its connection; `plinth replica explain {resource}` says how to go on without it"
             ),
         });
-        Progress { probe, waited: 0, reads_waited: 0, timed_out_in: None, written_since: None }
+        DiskProgress { probe, waited: 0, reads_waited: 0, timed_out_in: None, written_since: None }
     }
 
     /// How long the disk has been stalled, if it is.
@@ -107,7 +107,7 @@ impl Default for DiskWatch {
 
 impl DiskWatch {
     pub fn attached(&mut self, now: Mono) {
-        self.due = self.due.min(now + ROUND);
+        self.due = self.due.min(now + DISK_WATCH_INTERVAL);
     }
 
     pub fn detached(&mut self, channels: Vec<(String, LocalWeak<dyn Channel>)>) {
@@ -116,19 +116,23 @@ impl DiskWatch {
     }
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Whether a disk may be attached. A disk with requests still in flight must wait, because an old write could overwrite newer
     /// data.
-    pub fn may_attach(&mut self, minor: u32, disk: &str) -> Result<Outcome, Refused> {
+    pub fn may_attach(&mut self, minor: u32, disk: &str) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
         if state.is_some_and(|state| state.disk > DiskState::Failed) {
-            return Err(Refused::attached_already().at(minor));
+            return Err(RequestRefusal::attached_already().at(minor));
         }
         let is_detaching = self.volume(key, number).is_some_and(|volume| volume.disk.is_some());
         let is_busy =
             self.watch.abandoned.iter().any(|(path, channel)| path == disk && channel.strong_count() > 0);
-        Ok(if is_detaching || is_busy { Outcome::Again } else { Outcome::Done(ok(String::new())) })
+        Ok(if is_detaching || is_busy {
+            RequestOutcome::Again
+        } else {
+            RequestOutcome::Done(ok(String::new()))
+        })
     }
 
     /// Runs one round.
@@ -143,7 +147,7 @@ impl Engine {
             waited.entry((io.resource, io.volume)).and_modify(|most| *most = (round - io.round).max(*most));
         }
         self.watch.round += 1;
-        self.watch.due = if waited.is_empty() { Mono::NEVER } else { self.now + ROUND };
+        self.watch.due = if waited.is_empty() { Mono::NEVER } else { self.now + DISK_WATCH_INTERVAL };
         for ((key, number), waited) in waited {
             self.watch_disk(key, number, waited);
         }
@@ -202,17 +206,17 @@ impl Engine {
 
 /// The device or file that a path refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Identity {
+enum PathIdentity {
     BlockDevice(u64),
     File { device: u64, inode: u64 },
 }
 
-impl Identity {
-    fn of(path: &str) -> std::io::Result<Identity> {
+impl PathIdentity {
+    fn of(path: &str) -> std::io::Result<PathIdentity> {
         let meta = std::fs::metadata(path)?;
         Ok(match meta.file_type().is_block_device() {
-            true => Identity::BlockDevice(meta.rdev()),
-            false => Identity::File { device: meta.dev(), inode: meta.ino() },
+            true => PathIdentity::BlockDevice(meta.rdev()),
+            false => PathIdentity::File { device: meta.dev(), inode: meta.ino() },
         })
     }
 }
@@ -221,7 +225,7 @@ impl Identity {
 pub(crate) struct OpenPath {
     minor: u32,
     path: String,
-    opened: Identity,
+    opened: PathIdentity,
     /// Set while the path refers to something else. The open disk still works, so this is only reported.
     problem: Mutex<Option<Probe>>,
 }
@@ -229,16 +233,16 @@ pub(crate) struct OpenPath {
 impl OpenPath {
     fn check(&self) {
         let (minor, path) = (self.minor, &self.path);
-        let is_same = Identity::of(path)
+        let is_same = PathIdentity::of(path)
             .map_or_else(|e| e.kind() != std::io::ErrorKind::NotFound, |now| now == self.opened);
         let mut problem = lock(&self.problem);
         if is_same {
             *problem = None;
         } else if problem.is_none() {
             let name = format!("the path {path} of /dev/drbd{minor}");
-            let probe = Probe::new(Subject {
+            let probe = Probe::new(ProbeSubject {
                 name,
-                scope: Scope::Report,
+                scope: FailureScope::Report,
                 stall_timeout: Duration::MAX,
                 remedy: String::new(),
             });
@@ -271,7 +275,7 @@ impl OpenPaths {
     }
 
     pub fn add(&self, minor: u32, path: &str) -> std::io::Result<Arc<OpenPath>> {
-        let opened = Identity::of(path)?;
+        let opened = PathIdentity::of(path)?;
         let open = Arc::new(OpenPath { minor, path: path.to_owned(), opened, problem: Mutex::default() });
         lock(&self.0).push(Arc::downgrade(&open));
         Ok(open)

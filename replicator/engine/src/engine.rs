@@ -12,67 +12,67 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use base::Mono;
-use block::{Complete, Registry, Request};
-use reactor::{Event, HomeContext, Inbox, Resident, ResidentRef, Ring};
-use replicator_peer::handshake::Conn;
+use block::{CompletionHandler, Registry, Request};
+use reactor::{DeviceInbox, Event, Handler, HandlerRef, ReactorContext, Ring};
+use replicator_peer::handshake::SocketId;
 use slab::Slab;
 
 use crate::api;
-use crate::bulk::Bulk;
-use crate::cluster::Cluster;
+use crate::bulk_reads::BulkReadQueue;
+use crate::cluster::ClusterInterface;
 use crate::disk_watch::DiskWatch;
-use crate::given_up::Shelf;
-use crate::kept::Kept;
-use crate::news::Log;
-use crate::replicator::Helper;
-use crate::resize::Grown;
-use crate::resource::{DiskIo, Resource};
-use crate::revisions::Revisions;
-use crate::sockets::Socket;
+use crate::divergence::SnapshotCatalog;
+use crate::event_log::EventLog;
+use crate::persisted_config::PersistedConfig;
+use crate::replicator::HandlerRunner;
+use crate::resize::PeerGrowthSender;
+use crate::resource::{DiskIo, EngineResource};
+use crate::revisions::RevisionStore;
+use crate::sockets::PeerSocket;
 
 /// The queue of completed disk requests.
 #[derive(Default)]
-pub(crate) struct Answers(RefCell<Vec<(u64, Request)>>);
+pub(crate) struct DiskCompletions(RefCell<Vec<(u64, Request)>>);
 
-impl Answers {
+impl DiskCompletions {
     pub fn take(&self) -> Vec<(u64, Request)> {
         self.0.take()
     }
 }
 
-impl Complete for Answers {
+impl CompletionHandler for DiskCompletions {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
 }
 
 /// All resources, sockets and disk requests of the replicator.
-pub(crate) struct Engine {
+pub(crate) struct ReplicationEngine {
     pub lane: u8,
-    pub me: ResidentRef<Engine>,
+    pub me: HandlerRef<ReplicationEngine>,
     pub ring: Rc<Ring>,
     pub now: Mono,
     pub registry: Arc<Registry>,
-    pub helper: Helper,
-    pub cluster: Arc<dyn Cluster>,
-    pub resources: Slab<Resource>,
+    pub helper: HandlerRunner,
+    pub cluster: Arc<dyn ClusterInterface>,
+    pub resources: Slab<EngineResource>,
     /// The resource and volume of each exported device.
     pub devices: Slab<(u32, u16)>,
-    pub sockets: Slab<Socket>,
+    pub sockets: Slab<PeerSocket>,
     pub serial: u32,
     pub ios: Slab<DiskIo>,
     pub watch: DiskWatch,
-    pub revisions: Arc<Revisions>,
-    pub answers: Rc<Answers>,
-    pub inbox: Rc<Inbox>,
+    pub revisions: Arc<RevisionStore>,
+    pub answers: Rc<DiskCompletions>,
+    pub inbox: Rc<DeviceInbox>,
     /// Resources whose state machine was called and may have output.
     pub called: Vec<u32>,
     /// Sockets with something to send.
-    pub unsent: Vec<Conn>,
+    pub unsent: Vec<SocketId>,
     /// Sockets that are not read while their resource is busy.
-    pub held: Vec<Conn>,
-    pub bulk: Bulk,
-    pub grown: Grown,
+    pub held: Vec<SocketId>,
+    pub bulk: BulkReadQueue,
+    pub grown: PeerGrowthSender,
     /// Options without effect that have already been logged.
     pub idle_options: BTreeSet<(String, &'static str)>,
     /// A device's state or options changed, so another device's resync may be able to run.
@@ -82,25 +82,25 @@ pub(crate) struct Engine {
     events: Vec<Event>,
     pub due: Mono,
     /// Each resource's state as last reported to event listeners.
-    pub told: BTreeMap<String, api::Resource>,
-    pub news: Arc<Log>,
+    pub told: BTreeMap<String, api::ResourceStatus>,
+    pub news: Arc<EventLog>,
     /// The configuration that the next process restores.
-    pub next: Arc<Mutex<Kept>>,
+    pub next: Arc<Mutex<PersistedConfig>>,
     /// The store of divergence snapshots.
-    pub shelf: Option<Arc<Shelf>>,
+    pub shelf: Option<Arc<SnapshotCatalog>>,
 }
 
-impl Engine {
+impl ReplicationEngine {
     pub fn new(
-        context: &HomeContext,
+        context: &ReactorContext,
         lane: u8,
         registry: Arc<Registry>,
-        (helper, cluster): (Helper, Arc<dyn Cluster>),
-        news: Arc<Log>,
-        grown: Grown,
-        (next, revisions): (Arc<Mutex<Kept>>, Arc<Revisions>),
-    ) -> Engine {
-        Engine {
+        (helper, cluster): (HandlerRunner, Arc<dyn ClusterInterface>),
+        news: Arc<EventLog>,
+        grown: PeerGrowthSender,
+        (next, revisions): (Arc<Mutex<PersistedConfig>>, Arc<RevisionStore>),
+    ) -> ReplicationEngine {
+        ReplicationEngine {
             lane,
             me: context.resident_ref(lane),
             ring: Rc::clone(context.ring()),
@@ -120,7 +120,7 @@ impl Engine {
             called: Vec::new(),
             unsent: Vec::new(),
             held: Vec::new(),
-            bulk: Bulk::default(),
+            bulk: BulkReadQueue::default(),
             grown,
             idle_options: BTreeSet::new(),
             is_order_due: false,
@@ -140,7 +140,7 @@ impl Engine {
         self.due = self.now;
     }
 
-    pub fn kept(&self) -> MutexGuard<'_, Kept> {
+    pub fn kept(&self) -> MutexGuard<'_, PersistedConfig> {
         self.next.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -161,7 +161,7 @@ impl Engine {
         for &key in &keys {
             let due = self.resources.get(key as usize).and_then(|r| r.machine.due());
             if due.is_some_and(|due| due <= self.now) {
-                self.machine(key, replicator_peer::Resource::tick);
+                self.machine(key, replicator_peer::ReplicatedResource::tick);
             }
         }
         self.due = keys.into_iter().map(|key| self.next_due(key)).min().unwrap_or(Mono::NEVER);
@@ -177,7 +177,7 @@ impl Engine {
     }
 }
 
-impl Resident for Engine {
+impl Handler for ReplicationEngine {
     fn event(&mut self, _: Mono, event: Event) {
         if !matches!(event, Event::Woken) {
             self.events.push(event);
@@ -220,7 +220,7 @@ impl Resident for Engine {
     }
 }
 
-impl Drop for Engine {
+impl Drop for ReplicationEngine {
     /// Fails all pending requests, so that no user waits forever.
     fn drop(&mut self) {
         for (_, resource) in &self.resources {

@@ -7,20 +7,20 @@ use std::time::Duration;
 use replicator_conf::options::Fencing;
 use replicator_wire::{ConnectionState, DiskState};
 
-use crate::cluster::Happened;
+use crate::cluster::ReplicaEvent;
 use crate::disk_watch::DiskPolicy;
-use crate::engine::Engine;
-use crate::given_up::Making;
-use crate::news::unix_us;
-use crate::resource::Resource;
+use crate::divergence::StoreCreation;
+use crate::engine::ReplicationEngine;
+use crate::event_log::unix_us;
+use crate::resource::EngineResource;
 use crate::show;
 
 /// Retry delay for a handler that must eventually succeed.
-const AGAIN: Duration = Duration::from_secs(10);
+const HANDLER_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// What the exit code of `fence-peer` means, by DRBD's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fenced {
+enum FencePeerResult {
     PeerIsInconsistent,
     PeerIsOutdated,
     /// The peer is unreachable, and this node does not know whether it has newer data.
@@ -29,28 +29,28 @@ enum Fenced {
     Failed,
 }
 
-impl Fenced {
+impl FencePeerResult {
     /// `disks` are the states of this node's disks.
-    fn of(code: Option<i32>, disks: &[DiskState]) -> Fenced {
+    fn of(code: Option<i32>, disks: &[DiskState]) -> FencePeerResult {
         let is_current = disks.contains(&DiskState::UpToDate) && !disks.contains(&DiskState::Consistent);
         match code {
-            Some(3) => Fenced::PeerIsInconsistent,
-            Some(4 | 7) => Fenced::PeerIsOutdated,
-            Some(5) if is_current => Fenced::PeerIsOutdated,
-            Some(5) => Fenced::Unknown,
-            Some(6) => Fenced::PeerIsPrimary,
-            _ => Fenced::Failed,
+            Some(3) => FencePeerResult::PeerIsInconsistent,
+            Some(4 | 7) => FencePeerResult::PeerIsOutdated,
+            Some(5) if is_current => FencePeerResult::PeerIsOutdated,
+            Some(5) => FencePeerResult::Unknown,
+            Some(6) => FencePeerResult::PeerIsPrimary,
+            _ => FencePeerResult::Failed,
         }
     }
 }
 
-impl Resource {
+impl EngineResource {
     fn disk_states(&self) -> Vec<DiskState> {
         self.volumes.keys().filter_map(|&number| Some(self.machine.state(number)?.disk)).collect()
     }
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Runs `local-io-error` at most once per attached disk, and only if `on-io-error` requests it, because the handler often
     /// halts the host.
     pub fn report_io_error(&mut self, key: u32, number: u16) {
@@ -76,7 +76,7 @@ impl Engine {
         &self,
         name: &'static str,
         minor: u32,
-        then: impl FnOnce(&mut Engine, Option<i32>) + Send + 'static,
+        then: impl FnOnce(&mut ReplicationEngine, Option<i32>) + Send + 'static,
     ) {
         let (helper, me, news) = (Arc::clone(&self.helper), self.me.clone(), Arc::clone(&self.news));
         let (key, number) = self.find_minor(minor).unwrap_or_default();
@@ -85,7 +85,7 @@ impl Engine {
         let finish = Arc::new(move |code| {
             let Some(then) = base::lock(&then).take() else { return };
             // Nothing is waiting if the engine has stopped.
-            let _ = me.tell(move |engine: &mut Engine| {
+            let _ = me.tell(move |engine: &mut ReplicationEngine| {
                 engine.look_at_the_clock();
                 then(engine, code);
             });
@@ -120,7 +120,7 @@ impl Engine {
 
     /// Fences the peer that a primary has lost. I/O resumes once that is safe.
     pub fn fence_peer(&mut self, key: u32, minor: u32) {
-        let guarded = self.resources.get(key as usize).is_some_and(Resource::is_guarded);
+        let guarded = self.resources.get(key as usize).is_some_and(EngineResource::is_guarded);
         // All volumes lose the peer together, and the handler runs once for the resource.
         if !guarded && self.resources.get(key as usize).is_some_and(|r| r.fencing_since == Some(r.since)) {
             return;
@@ -148,12 +148,12 @@ impl Engine {
         &mut self,
         key: u32,
         minor: u32,
-        then: impl FnOnce(&mut Engine, bool) + Send + 'static,
+        then: impl FnOnce(&mut ReplicationEngine, bool) + Send + 'static,
     ) {
         let guarded = self.resources.get(key as usize).filter(|r| r.is_guarded()).map(|r| r.name.clone());
         let is_free = guarded.is_none();
         let since = self.resources.get(key as usize).map(|r| r.since);
-        guarded.into_iter().for_each(|resource| self.cluster.hear(Happened::Apart { resource }));
+        guarded.into_iter().for_each(|resource| self.cluster.hear(ReplicaEvent::Apart { resource }));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         if resource.disk_states().iter().all(|disk| *disk < DiskState::Consistent) {
             // The peer may have the only usable data.
@@ -164,31 +164,41 @@ impl Engine {
         self.help("fence-peer", minor, move |engine, code| {
             let Some(resource) = engine.resources.get_mut(key as usize) else { return then(engine, false) };
             resource.fencing_since.take_if(|running| Some(*running) == since);
-            let fenced = Fenced::of(code, &resource.disk_states());
+            let fenced = FencePeerResult::of(code, &resource.disk_states());
             // Ignore the result if the peer has reconnected since. It may have caught up and been lost again, in which case
             // another handler runs.
             let decides = is_free && Some(resource.since) == since;
-            resource.has_fenced |= !matches!(fenced, Fenced::PeerIsPrimary | Fenced::Failed);
+            resource.has_fenced |=
+                !matches!(fenced, FencePeerResult::PeerIsPrimary | FencePeerResult::Failed);
             match fenced {
                 _ if !decides => {}
-                Fenced::PeerIsInconsistent => {
-                    engine.machine(key, replicator_peer::Resource::peer_is_inconsistent);
+                FencePeerResult::PeerIsInconsistent => {
+                    engine.machine(key, replicator_peer::ReplicatedResource::peer_is_inconsistent);
                 }
-                Fenced::PeerIsOutdated => engine.machine(key, replicator_peer::Resource::peer_is_harmless),
-                Fenced::Unknown => tracing::warn!(
+                FencePeerResult::PeerIsOutdated => {
+                    engine.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless)
+                }
+                FencePeerResult::Unknown => tracing::warn!(
                     "drbd {name}: the peer is unreachable and may have newer data. If it will not come back, \
                      `drbdadm primary --force {name}` uses this node's data",
                     name = resource.name
                 ),
-                Fenced::PeerIsPrimary => {
+                FencePeerResult::PeerIsPrimary => {
                     tracing::warn!("drbd {}: Peer is primary, outdating myself.", resource.name);
-                    engine.machine(key, replicator_peer::Resource::outdate_self);
+                    engine.machine(key, replicator_peer::ReplicatedResource::outdate_self);
                 }
-                Fenced::Failed => {}
+                FencePeerResult::Failed => {}
             }
             // If the peer came back while the handler ran, nothing else would unfence it.
             engine.unfence_peer(key, minor);
-            then(engine, decides && matches!(fenced, Fenced::PeerIsInconsistent | Fenced::PeerIsOutdated));
+            then(
+                engine,
+                decides
+                    && matches!(
+                        fenced,
+                        FencePeerResult::PeerIsInconsistent | FencePeerResult::PeerIsOutdated
+                    ),
+            );
         });
     }
 
@@ -220,8 +230,8 @@ impl Engine {
             tracing::error!("block drbd{minor}: unfence-peer helper ended with {code:?}: {words}");
             let me = engine.me.clone();
             let again = move || {
-                std::thread::sleep(AGAIN);
-                let _ = me.tell(move |engine: &mut Engine| {
+                std::thread::sleep(HANDLER_RETRY_DELAY);
+                let _ = me.tell(move |engine: &mut ReplicationEngine| {
                     engine.look_at_the_clock();
                     engine.unfence_peer(key, minor);
                 });
@@ -234,8 +244,8 @@ impl Engine {
     /// handler exits.
     pub fn before_resync(&mut self, key: u32, volume: u16, minor: u32) {
         let making = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&volume));
-        if let Some(making) = making.map(|v| &mut v.making).filter(|making| **making != Making::No) {
-            *making = Making::Awaited;
+        if let Some(making) = making.map(|v| &mut v.making).filter(|making| **making != StoreCreation::No) {
+            *making = StoreCreation::Awaited;
             return;
         }
         let state = self.resources.get(key as usize).and_then(|r| r.machine.state(volume));
@@ -261,13 +271,13 @@ mod tests {
     #[test]
     fn unreachable_peer_counts_as_fenced_only_beside_current_data() {
         for (disks, expected) in [
-            (&[UpToDate][..], Fenced::PeerIsOutdated),
-            (&[UpToDate, Diskless], Fenced::PeerIsOutdated),
-            (&[Consistent], Fenced::Unknown),
-            (&[UpToDate, Consistent], Fenced::Unknown),
-            (&[Diskless], Fenced::Unknown),
+            (&[UpToDate][..], FencePeerResult::PeerIsOutdated),
+            (&[UpToDate, Diskless], FencePeerResult::PeerIsOutdated),
+            (&[Consistent], FencePeerResult::Unknown),
+            (&[UpToDate, Consistent], FencePeerResult::Unknown),
+            (&[Diskless], FencePeerResult::Unknown),
         ] {
-            assert_eq!(Fenced::of(Some(5), disks), expected, "{disks:?}");
+            assert_eq!(FencePeerResult::of(Some(5), disks), expected, "{disks:?}");
         }
     }
 }

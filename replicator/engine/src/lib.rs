@@ -2,7 +2,7 @@
 //! block devices.
 //!
 //! A [`Replicator`] is a handle that any thread may hold. It accepts the drbdsetup requests ([`replicator_conf::request`]).
-//! Connections, disks and the state machines between them run on one [`reactor::Home`].
+//! Connections, disks and the state machines between them run on one [`reactor::ReactorThread`].
 //!
 //! | module | contents |
 //! |---|---|
@@ -37,45 +37,45 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod alarms;
+mod admin_actions;
 pub mod api;
 mod backing;
-mod bulk;
-mod calls;
+mod bulk_reads;
 pub mod cluster;
+mod config_journal;
 mod connection;
 mod disk_watch;
-mod door;
+mod divergence;
+mod dual_primary_grant;
+mod encryption;
 mod engine;
-mod given_up;
+mod event_dispatch;
+mod event_log;
+mod framing;
 mod handlers;
-mod happened;
-mod journal;
-mod kept;
-mod leaving;
-mod loans;
+mod io_gate;
 pub mod local_disk;
-mod news;
+mod notify_handlers;
 mod options;
-mod order;
-mod pace;
-mod questions;
+mod persisted_config;
+mod queries;
+mod read_fast_path;
 mod replicator;
+mod requests;
 mod resize;
 mod resource;
+mod resync_after;
 mod revisions;
-mod sealed;
-mod shortcut;
+mod sector_emulation;
 pub mod show;
-mod small_sectors;
 mod sockets;
-mod stream;
+mod status;
 mod suspensions;
-mod view;
-mod wishes;
+mod sync_progress;
+mod teardown;
 
-pub use journal::{Change, Journal};
-pub use kept::{Kept, KeptConnection, KeptVolume};
-pub use news::Log;
-pub use replicator::{Handler, Replicator};
-pub use suspensions::Caller;
+pub use config_journal::{ConfigDelta, ConfigJournal};
+pub use event_log::EventLog;
+pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
+pub use replicator::{HandlerFn, Replicator};
+pub use suspensions::CallingProcess;

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, IoError};
-use reactor::{Blocking, FileDevice, FileError, FileOptions};
-use replicator_ondisk::{BLOCK_BYTES, Place};
+use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
+use replicator_ondisk::{BLOCK_BYTES, MetadataLocation};
 
 /// The pause between two attempts to open a disk that is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The access mode of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum DiskAccess {
     /// Reading and writing, with no other user.
     Write,
     /// Reading, with no writer.
@@ -27,11 +27,16 @@ pub enum Access {
 ///
 /// # Errors
 /// The disk cannot be opened, or is still in use.
-pub fn open(path: &Path, place: Place, access: Access, timeout: Duration) -> Result<FileDevice, FileError> {
+pub fn open(
+    path: &Path,
+    place: MetadataLocation,
+    access: DiskAccess,
+    timeout: Duration,
+) -> Result<FileDevice, FileError> {
     let mut options = FileOptions {
         direct: !path.is_file(),
-        read_only: access != Access::Write,
-        exclusive: access != Access::Inspect,
+        read_only: access != DiskAccess::Write,
+        exclusive: access != DiskAccess::Inspect,
         ..FileOptions::default()
     };
     let region = place.region().filter(|_| options.exclusive);
@@ -71,7 +76,7 @@ pub(crate) fn open_uncached(path: &Path) -> Option<FileDevice> {
 pub fn reset_errors(
     device: &dyn BlockDevice,
     file: Option<&FileDevice>,
-    blocking: &Blocking,
+    blocking: &BlockingDevice,
 ) -> Result<(), IoError> {
     if blocking.flush().is_ok() {
         return Ok(());

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use replicator_conf::Address;
+use replicator_conf::HostAddress;
 use replicator_conf::options::{
-    DiskOptions, Fencing as Wanted, NetOptions, OnCongestion, OnNoDataAccessible, Protocol, ResourceOptions,
-    Spec, idle,
+    DiskOptions, Fencing as Wanted, NetOptions, OnCongestion, OnNoDataAccessible, OptionSpec, Protocol,
+    ResourceOptions, idle,
 };
-use replicator_conf::request::{Changes, Request};
-use replicator_peer::epochs::Ordering;
-use replicator_peer::state::{Fencing, Rules};
-use replicator_peer::{Congestion, VolumeConfig};
+use replicator_conf::request::{OptionChanges, ReplicatorRequest};
+use replicator_peer::epochs::WriteOrdering;
+use replicator_peer::state_rules::{FencingPolicy, StateRules};
+use replicator_peer::{CongestionPolicy, VolumeConfig};
 use replicator_wire::auth::SharedSecret;
 use replicator_wire::{Algorithm, DataPacket};
 
-use crate::calls::{Refused, socket_address};
 use crate::disk_watch::DiskPolicy;
-use crate::engine::Engine;
-use crate::resource::Resource;
+use crate::engine::ReplicationEngine;
+use crate::requests::{RequestRefusal, socket_address};
+use crate::resource::EngineResource;
 
 /// Builds the state machine's configuration for a volume.
 pub(crate) fn volume_config(
@@ -27,21 +27,21 @@ pub(crate) fn volume_config(
     net: Option<&NetOptions>,
 ) -> VolumeConfig {
     let fencing = match disk.fencing {
-        Wanted::DontCare => Fencing::DontCare,
-        Wanted::ResourceOnly => Fencing::ResourceOnly,
-        Wanted::ResourceAndStonith => Fencing::ResourceAndStonith,
+        Wanted::DontCare => FencingPolicy::DontCare,
+        Wanted::ResourceOnly => FencingPolicy::ResourceOnly,
+        Wanted::ResourceAndStonith => FencingPolicy::ResourceAndStonith,
     };
-    let rules = Rules {
+    let rules = StateRules {
         fencing,
         suspend_without_data: resource.on_no_data_accessible == OnNoDataAccessible::SuspendIo,
         two_primaries: net.is_some_and(|net| net.allow_two_primaries),
         verifies: net.is_some_and(|net| Algorithm::from_name(&net.verify_alg).is_some()),
-        ..Rules::default()
+        ..StateRules::default()
     };
     let ordering = match (disk.disk_flushes, disk.disk_drain) {
-        (true, _) => Ordering::Flush,
-        (false, true) => Ordering::Drain,
-        (false, false) => Ordering::None,
+        (true, _) => WriteOrdering::Flush,
+        (false, true) => WriteOrdering::Drain,
+        (false, false) => WriteOrdering::None,
     };
     let log_extents = u16::try_from(disk.al_extents).unwrap_or(u16::MAX);
     let compress_bitmap = net.is_none_or(|net| net.use_rle);
@@ -70,28 +70,28 @@ pub(crate) fn volume_config(
     }
 }
 
-fn ordering_word(ordering: Ordering) -> &'static str {
+fn ordering_word(ordering: WriteOrdering) -> &'static str {
     match ordering {
-        Ordering::Flush => "flush",
-        Ordering::Drain => "drain",
-        Ordering::None => "none",
+        WriteOrdering::Flush => "flush",
+        WriteOrdering::Drain => "drain",
+        WriteOrdering::None => "none",
     }
 }
 
 /// Checks that the protocol is compatible with the other options.
-pub(crate) fn check_protocol(options: &NetOptions) -> Result<(), Refused> {
+pub(crate) fn check_protocol(options: &NetOptions) -> Result<(), RequestRefusal> {
     if options.allow_two_primaries && options.protocol != Protocol::C {
-        return Err(Refused::new(139, "Protocol C required".into()));
+        return Err(RequestRefusal::new(139, "Protocol C required".into()));
     }
     if options.on_congestion != OnCongestion::Block && options.protocol != Protocol::A {
         let words = "on-congestion policy pull-ahead only with prot A allowed";
-        return Err(Refused::new(155, words.into()));
+        return Err(RequestRefusal::new(155, words.into()));
     }
     Ok(())
 }
 
 /// Refuses digests that are not implemented, with DRBD's error numbers. Those of `old` may have come from the peer, and are not checked.
-pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(), Refused> {
+pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(), RequestRefusal> {
     for (number, option, name, before) in [
         (141, "data-integrity-alg", &new.data_integrity_alg, &old.data_integrity_alg),
         (144, "csums-alg", &new.csums_alg, &old.csums_alg),
@@ -99,7 +99,7 @@ pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(),
     ] {
         if !name.is_empty() && name != before && Algorithm::from_name(name).is_none() {
             let known = Algorithm::ALL.map(Algorithm::name).join(", ");
-            return Err(Refused::new(
+            return Err(RequestRefusal::new(
                 number,
                 format!("{option} {name} is not supported: use one of {known}"),
             ));
@@ -107,15 +107,15 @@ pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(),
     }
     if !new.cram_hmac_alg.is_empty() {
         SharedSecret::new(&new.cram_hmac_alg, &new.shared_secret)
-            .map_err(|e| Refused::new(120, e.to_string()))?;
+            .map_err(|e| RequestRefusal::new(120, e.to_string()))?;
     }
     Ok(())
 }
 
 /// The same request without a `verify-alg` or `csums-alg` that is not implemented. Older releases accepted those and replicated.
-pub(crate) fn without_unknown_digests(request: &Request) -> Request {
+pub(crate) fn without_unknown_digests(request: &ReplicatorRequest) -> ReplicatorRequest {
     let mut request = request.clone();
-    if let Request::Connect { resource, options, .. } = &mut request {
+    if let ReplicatorRequest::Connect { resource, options, .. } = &mut request {
         for name in [&mut options.verify_alg, &mut options.csums_alg] {
             if !name.is_empty() && Algorithm::from_name(name).is_none() {
                 tracing::error!(
@@ -134,23 +134,23 @@ fn request_timeout(net: &NetOptions) -> Option<Duration> {
     (tenths > 0).then(|| Duration::from_millis(tenths * 100))
 }
 
-fn congestion(net: &NetOptions) -> Option<Congestion> {
+fn congestion(net: &NetOptions) -> Option<CongestionPolicy> {
     let disconnects = match net.on_congestion {
         OnCongestion::Block => return None,
         OnCongestion::PullAhead => false,
         OnCongestion::Disconnect => true,
     };
     let (sectors, extents) = (u64::from(net.congestion_fill_sectors), net.congestion_extents as usize);
-    Some(Congestion { bytes: sectors * 512, extents, disconnects })
+    Some(CongestionPolicy { bytes: sectors * 512, extents, disconnects })
 }
 
-fn wrong(why: impl std::fmt::Display) -> Refused {
-    Refused::new(162, why.to_string())
+fn wrong(why: impl std::fmt::Display) -> RequestRefusal {
+    RequestRefusal::new(162, why.to_string())
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Logs once for each configured option that has no effect.
-    pub fn tell_idle(&mut self, whose: &str, set: Vec<(&'static Spec, String)>) {
+    pub fn tell_idle(&mut self, whose: &str, set: Vec<(&'static OptionSpec, String)>) {
         for (option, value) in set {
             if let Some(why) = idle(option)
                 && self.idle_options.insert((whose.to_owned(), option.name))
@@ -161,7 +161,7 @@ impl Engine {
     }
 
     /// Applies new disk options to a volume.
-    pub fn configure(&mut self, minor: u32, options: &DiskOptions) -> Result<(u32, u16), Refused> {
+    pub fn configure(&mut self, minor: u32, options: &DiskOptions) -> Result<(u32, u16), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         if let Some(resource) = self.resources.get_mut(key as usize) {
             if let Some(volume) = resource.volumes.get_mut(&number) {
@@ -177,12 +177,12 @@ impl Engine {
         Ok((key, number))
     }
 
-    pub fn change_disk(&mut self, minor: u32, changes: &Changes) -> Result<(), Refused> {
+    pub fn change_disk(&mut self, minor: u32, changes: &OptionChanges) -> Result<(), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         let volume = self.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
-        let volume = volume.ok_or_else(Refused::minor)?;
+        let volume = volume.ok_or_else(RequestRefusal::minor)?;
         if volume.disk.is_none() {
-            return Err(Refused::new(138, "Device does not have a disk-config".into()).at(minor));
+            return Err(RequestRefusal::new(138, "Device does not have a disk-config".into()).at(minor));
         }
         let mut options = volume.options.clone();
         options.apply(changes).map_err(|e| wrong(e).at(minor))?;
@@ -192,7 +192,8 @@ impl Engine {
                 options.al_extents
             );
         }
-        let is_guarded = |engine: &Engine| engine.resources.get(key as usize).is_some_and(|r| r.is_guarded());
+        let is_guarded =
+            |engine: &ReplicationEngine| engine.resources.get(key as usize).is_some_and(|r| r.is_guarded());
         let before = is_guarded(self);
         self.configure(minor, &options)?;
         if is_guarded(self) != before {
@@ -201,9 +202,9 @@ impl Engine {
         Ok(())
     }
 
-    pub fn change_resource(&mut self, name: &str, changes: &Changes) -> Result<(), Refused> {
+    pub fn change_resource(&mut self, name: &str, changes: &OptionChanges) -> Result<(), RequestRefusal> {
         let key = self.find(name)?;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(Refused::minor)?;
+        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
         resource.options.apply(changes).map_err(wrong)?;
         resource.configure();
         let set = resource.options.beside(&ResourceOptions::default());
@@ -212,11 +213,16 @@ impl Engine {
     }
 
     /// Changes a connection's options, and notifies the peer if it is connected.
-    pub fn change_net(&mut self, local: &Address, peer: &Address, changes: &Changes) -> Result<(), Refused> {
+    pub fn change_net(
+        &mut self,
+        local: &HostAddress,
+        peer: &HostAddress,
+        changes: &OptionChanges,
+    ) -> Result<(), RequestRefusal> {
         let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
         let now = self.now;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(Refused::minor)?;
-        let Some(connection) = &mut resource.connection else { return Err(Refused::minor()) };
+        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let Some(connection) = &mut resource.connection else { return Err(RequestRefusal::minor()) };
         let mut options = connection.options.clone();
         options.apply(changes).map_err(wrong)?;
         check_protocol(&options)?;
@@ -227,7 +233,7 @@ impl Engine {
         if talks && fixed(&old) != fixed(&connection.options) {
             connection.options = old;
             let words = "algorithms are agreed on when both nodes meet: disconnect first";
-            return Err(Refused::new(162, words.into()));
+            return Err(RequestRefusal::new(162, words.into()));
         }
         connection.lend(now, changes);
         let (settings, param) = (connection.settings()?, connection.sync_param()?);
@@ -258,7 +264,7 @@ impl Engine {
     }
 }
 
-impl Resource {
+impl EngineResource {
     /// Passes all options to the state machine.
     pub fn configure(&mut self) {
         let guarded = self.is_guarded();
@@ -268,7 +274,7 @@ impl Resource {
             let mut config = volume_config(volume.number, &volume.options, &self.options, net);
             if guarded {
                 // Override drbd.conf. Otherwise, both nodes would continue and their data would diverge.
-                config.rules.fencing = Fencing::ResourceAndStonith;
+                config.rules.fencing = FencingPolicy::ResourceAndStonith;
             }
             volume.write_ordering = ordering_word(config.ordering);
             self.machine.configure(config);
@@ -278,11 +284,11 @@ impl Resource {
 
 #[cfg(test)]
 mod tests {
-    use replicator_conf::Family;
-    use replicator_conf::options::{Kind, Section};
+    use replicator_conf::TransportFamily;
+    use replicator_conf::options::{OptionKind, OptionSection};
 
     use super::*;
-    use crate::connection::Connection;
+    use crate::connection::PeerConnection;
 
     /// Everything that the engine derives from these settings.
     fn effect(settings: &[(&str, &str)]) -> String {
@@ -290,9 +296,10 @@ mod tests {
         for (name, value) in settings {
             disk.set(name, value).and(net.set(name, value)).and(resource.set(name, value)).unwrap();
         }
-        let address = Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port: 1 };
+        let address = HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port: 1 };
         let socket = socket_address(&address).unwrap();
-        let connection = Connection::new((address.clone(), address), (socket, socket), net.clone(), false);
+        let connection =
+            PeerConnection::new((address.clone(), address), (socket, socket), net.clone(), false);
         let config = connection.config().unwrap();
         let secret =
             config.secret.as_ref().map(|secret| Ok(secret) == SharedSecret::new("md5", "a").as_ref());
@@ -302,13 +309,13 @@ mod tests {
     }
 
     /// Distinct sample values of an option.
-    fn values(kind: Kind) -> Vec<String> {
+    fn values(kind: OptionKind) -> Vec<String> {
         match kind {
-            Kind::Switch { .. } => vec!["yes".into(), "no".into()],
-            Kind::Number { min, max, .. } => vec![min.to_string(), max.to_string()],
-            Kind::Choice(words) => words.iter().map(ToString::to_string).collect(),
-            Kind::Text(_) => vec!["md5".into(), "sha1".into(), "a".into()],
-            Kind::Volume => vec!["1".into(), "2".into()],
+            OptionKind::Switch { .. } => vec!["yes".into(), "no".into()],
+            OptionKind::Number { min, max, .. } => vec![min.to_string(), max.to_string()],
+            OptionKind::Choice(words) => words.iter().map(ToString::to_string).collect(),
+            OptionKind::Text(_) => vec!["md5".into(), "sha1".into(), "a".into()],
+            OptionKind::Volume => vec!["1".into(), "2".into()],
         }
     }
 
@@ -318,7 +325,10 @@ mod tests {
         let secret = [("cram-hmac-alg", "md5"), ("shared-secret", "a")];
         let contexts =
             [&[][..], &[("on-congestion", "pull-ahead"), ("c-plan-ahead", "0"), ("disk-flushes", "no")]];
-        for option in [Section::Disk, Section::Net, Section::Options].into_iter().flat_map(Section::options) {
+        for option in [OptionSection::Disk, OptionSection::Net, OptionSection::Options]
+            .into_iter()
+            .flat_map(OptionSection::options)
+        {
             let mut values = values(option.kind);
             values.retain(|value| value != "a" || option.name == "shared-secret");
             let has_effect = contexts.iter().any(|context| {

@@ -6,62 +6,62 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use block::Registry;
-use reactor::{AskError, Home, ResidentRef};
+use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::Fencing;
-use replicator_conf::request::{Action, Answer, Request};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
 
+use crate::admin_actions::PeerConsultation;
 use crate::backing;
-use crate::calls::{Outcome, Refused, Reply};
-use crate::cluster::{Cluster, Word};
+use crate::cluster::{ClusterInterface, ClusterVerdict};
 use crate::disk_watch::OpenPaths;
-use crate::engine::Engine;
-use crate::kept::{Kept, KeptVolume};
-use crate::news::{Log, unix_us};
+use crate::engine::ReplicationEngine;
+use crate::event_log::{EventLog, unix_us};
 use crate::options::without_unknown_digests;
-use crate::resize::{self, PeersGrew};
-use crate::revisions::Revisions;
-use crate::suspensions::Caller;
-use crate::wishes::Peer;
+use crate::persisted_config::{PersistedConfig, PersistedVolume};
+use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal};
+use crate::resize::{self, PeerGrowthReceiver};
+use crate::revisions::RevisionStore;
+use crate::suspensions::CallingProcess;
 use crate::{api, show};
 
 /// Timeout for a simple call to the engine.
-pub(crate) const QUICK: Duration = Duration::from_secs(5);
+pub(crate) const ENGINE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for an operation that waits for the peer, a disk or a resync.
-pub(crate) const SLOW: Duration = Duration::from_secs(60);
+pub(crate) const SLOW_OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a forcibly detached disk has to complete its remaining requests.
-const FORCED: Duration = Duration::from_secs(2);
+const FORCED_DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a promotion may wait for the handler that fences the peer.
-const HANDLER: Duration = Duration::from_secs(660);
+const FENCE_HANDLER_TIMEOUT: Duration = Duration::from_secs(660);
 /// How long the kernel may hold the disks and ports of a killed process, whose disk requests outlive it.
-const LEGACY: Duration = Duration::from_secs(5);
+const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Marks the error that this node does not have an address.
-const NO_ADDRESS: &str = "Failure: (102)";
+const NO_ADDRESS_ERROR: &str = "Failure: (102)";
 /// Marks the error that a disk cannot be opened.
-const NO_DISK: &str = "Failure: (104)";
+const NO_DISK_ERROR: &str = "Failure: (104)";
 /// Retry delay after either of those errors.
-const LATE: Duration = Duration::from_secs(2);
+const UNAVAILABLE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Retry delay for a request that conflicted with another operation.
-pub(crate) const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs a drbd.conf handler for a device and returns its exit code.
-pub type Handler = dyn Fn(&str, u32) -> Option<i32> + Send + Sync;
+pub type HandlerFn = dyn Fn(&str, u32) -> Option<i32> + Send + Sync;
 
 /// The shared function that runs handlers.
-pub(crate) type Helper = Arc<Handler>;
+pub(crate) type HandlerRunner = Arc<HandlerFn>;
 
 /// The thread-safe handle through which the node controls replication.
 pub struct Replicator {
-    pub(crate) engine: ResidentRef<Engine>,
-    cluster: Arc<dyn Cluster>,
+    pub(crate) engine: HandlerRef<ReplicationEngine>,
+    cluster: Arc<dyn ClusterInterface>,
     pub(crate) registry: Arc<Registry>,
-    kept: Arc<Mutex<Kept>>,
-    news: Arc<Log>,
-    revisions: Arc<Revisions>,
+    kept: Arc<Mutex<PersistedConfig>>,
+    news: Arc<EventLog>,
+    revisions: Arc<RevisionStore>,
     paths: Arc<OpenPaths>,
-    pub(crate) peers_grew: PeersGrew,
-    pub(crate) growing: resize::Growing,
+    pub(crate) peers_grew: PeerGrowthReceiver,
+    pub(crate) growing: resize::ResizingPrimaries,
 }
 
 impl fmt::Debug for Replicator {
@@ -70,8 +70,8 @@ impl fmt::Debug for Replicator {
     }
 }
 
-fn silent() -> Answer {
-    Answer {
+fn silent() -> ReplicatorReply {
+    ReplicatorReply {
         code: 20,
         said: String::new(),
         complaint: "the replicator does not answer in time\n".into(),
@@ -80,31 +80,31 @@ fn silent() -> Answer {
 }
 
 /// The error for a disk that cannot be detached because it hangs.
-fn hangs(minor: u32) -> Answer {
+fn hangs(minor: u32) -> ReplicatorReply {
     let words = format!(
         "{minor}: the disk has not answered for {} s, and has requests: `drbdadm detach --force` goes on without it\n",
-        SLOW.as_secs()
+        SLOW_OPERATION_TIMEOUT.as_secs()
     );
-    Answer { complaint: words, ..silent() }
+    ReplicatorReply { complaint: words, ..silent() }
 }
 
 impl Replicator {
     /// Starts the engine on the reactor `home`. Its devices are added to `registry`.
     pub fn start(
-        home: &Home,
+        home: &ReactorThread,
         registry: &Arc<Registry>,
-        handler: Arc<Handler>,
-        cluster: Arc<dyn Cluster>,
+        handler: Arc<HandlerFn>,
+        cluster: Arc<dyn ClusterInterface>,
     ) -> io::Result<Replicator> {
-        let (devices, news) = (Arc::clone(registry), Arc::new(Log::new()));
+        let (devices, news) = (Arc::clone(registry), Arc::new(EventLog::new()));
         let log = Arc::clone(&news);
         let around = (handler, Arc::clone(&cluster));
         let (grown, peers_grew) = resize::grown();
-        let kept = Arc::<Mutex<Kept>>::default();
-        let revisions = Arc::<Revisions>::default();
+        let kept = Arc::<Mutex<PersistedConfig>>::default();
+        let revisions = Arc::<RevisionStore>::default();
         let next = (Arc::clone(&kept), Arc::clone(&revisions));
-        let engine = home.install(QUICK, move |context, lane| {
-            Ok(Engine::new(context, lane, devices, around, log, grown, next))
+        let engine = home.install(ENGINE_CALL_TIMEOUT, move |context, lane| {
+            Ok(ReplicationEngine::new(context, lane, devices, around, log, grown, next))
         })?;
         let registry = Arc::clone(registry);
         Ok(Replicator {
@@ -116,7 +116,7 @@ impl Replicator {
             revisions,
             paths: OpenPaths::start()?,
             peers_grew,
-            growing: resize::Growing::default(),
+            growing: resize::ResizingPrimaries::default(),
         })
     }
 
@@ -129,37 +129,40 @@ impl Replicator {
     }
 
     /// Executes a request and waits for it to finish.
-    pub fn call(&self, request: &Request) -> Answer {
-        self.call_by(request, &Caller::default())
+    pub fn call(&self, request: &ReplicatorRequest) -> ReplicatorReply {
+        self.call_by(request, &CallingProcess::default())
     }
 
     /// Executes a request on behalf of `by`, which identifies the owner of an I/O suspension.
-    pub fn call_by(&self, request: &Request, by: &Caller) -> Answer {
+    pub fn call_by(&self, request: &ReplicatorRequest, by: &CallingProcess) -> ReplicatorReply {
         let answer = match request {
-            &Request::Device { minor, action: Action::SuspendIo } => {
+            &ReplicatorRequest::Device { minor, action: DeviceAction::SuspendIo } => {
                 let by = by.clone();
-                match self.wait(SLOW, move |engine| engine.suspend(minor, &by).into()) {
-                    Answer { code: 0, .. } => self.wait(SLOW, move |engine| engine.flush_disk(minor).into()),
+                match self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.suspend(minor, &by).into()) {
+                    ReplicatorReply { code: 0, .. } => {
+                        self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.flush_disk(minor).into())
+                    }
                     refused => refused,
                 }
             }
-            &Request::Device { minor, action: Action::ResumeIo } => {
+            &ReplicatorRequest::Device { minor, action: DeviceAction::ResumeIo } => {
                 let by = by.clone();
-                self.wait(SLOW, move |engine| engine.resume(minor, &by).into())
+                self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.resume(minor, &by).into())
             }
-            Request::Attach { .. } => self.attach(request),
-            Request::Down { resource } => self.down(resource),
-            Request::Connect { resource, peer, .. } => {
+            ReplicatorRequest::Attach { .. } => self.attach(request),
+            ReplicatorRequest::Down { resource } => self.down(resource),
+            ReplicatorRequest::Connect { resource, peer, .. } => {
                 let (name, has_peer) = (resource.clone(), self.cluster.has_peer(resource, peer));
                 // If the engine does not reply, the next call reports that.
-                let _ = self.engine.ask(QUICK, move |engine| engine.set_has_peer(&name, has_peer));
+                let _ =
+                    self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.set_has_peer(&name, has_peer));
                 self.ask(request)
             }
-            &Request::Device {
+            &ReplicatorRequest::Device {
                 minor,
-                action: Action::Resize { size_sectors, assume_peer_has_space, assume_clean },
+                action: DeviceAction::Resize { size_sectors, assume_peer_has_space, assume_clean },
             } => self.resize(minor, Some(size_sectors), assume_clean, assume_peer_has_space),
-            &Request::Detach { minor, force: true } => self.force_off(minor),
+            &ReplicatorRequest::Detach { minor, force: true } => self.force_off(minor),
             other => self.ask(other),
         };
         if answer.code == 0 {
@@ -168,14 +171,16 @@ impl Replicator {
         // A rollback may follow immediately.
         if matches!(
             request,
-            Request::Down { .. } | Request::Detach { .. } | Request::Device { action: Action::ResumeIo, .. }
+            ReplicatorRequest::Down { .. }
+                | ReplicatorRequest::Detach { .. }
+                | ReplicatorRequest::Device { action: DeviceAction::ResumeIo, .. }
         ) {
             self.revisions.record();
         }
         answer
     }
 
-    pub(crate) fn ask(&self, request: &Request) -> Answer {
+    pub(crate) fn ask(&self, request: &ReplicatorRequest) -> ReplicatorReply {
         let asked = request.clone();
         self.wait(patience(request), move |engine| engine.call(&asked))
     }
@@ -184,44 +189,44 @@ impl Replicator {
     pub(crate) fn wait(
         &self,
         patience: Duration,
-        call: impl Fn(&mut Engine) -> Outcome + Clone + Send + 'static,
-    ) -> Answer {
+        call: impl Fn(&mut ReplicationEngine) -> RequestOutcome + Clone + Send + 'static,
+    ) -> ReplicatorReply {
         let end = Instant::now() + patience;
         loop {
             let call = call.clone();
-            let asked = self.engine.ask(QUICK, move |engine| {
+            let asked = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| {
                 let outcome = call(engine);
                 engine.note_all();
                 outcome
             });
             let reply = match asked {
-                Ok(Outcome::Done(answer)) => Reply::Over(answer),
-                Ok(Outcome::Again) => Reply::Again,
-                Ok(Outcome::Later(told)) => {
+                Ok(RequestOutcome::Done(answer)) => DeferredReply::Over(answer),
+                Ok(RequestOutcome::Again) => DeferredReply::Again,
+                Ok(RequestOutcome::Later(told)) => {
                     let left = end.saturating_duration_since(Instant::now());
-                    told.recv_timeout(left).unwrap_or_else(|_| Reply::Over(silent()))
+                    told.recv_timeout(left).unwrap_or_else(|_| DeferredReply::Over(silent()))
                 }
-                Err(_) => Reply::Over(silent()),
+                Err(_) => DeferredReply::Over(silent()),
             };
             match reply {
-                Reply::Over(answer) => return answer,
-                Reply::Again if Instant::now() >= end => return silent(),
-                Reply::Again => std::thread::sleep(PAUSE),
+                DeferredReply::Over(answer) => return answer,
+                DeferredReply::Again if Instant::now() >= end => return silent(),
+                DeferredReply::Again => std::thread::sleep(CONFLICT_RETRY_DELAY),
             }
         }
     }
 
-    fn attach(&self, request: &Request) -> Answer {
-        let Request::Attach { minor, disk, meta_disk, options } = request else { return silent() };
+    fn attach(&self, request: &ReplicatorRequest) -> ReplicatorReply {
+        let ReplicatorRequest::Attach { minor, disk, meta_disk, options } = request else { return silent() };
         let (minor, path, options) = (*minor, disk.clone(), options.clone());
         let asked = disk.clone();
-        match self.wait(LEGACY, move |engine| engine.may_attach(minor, &asked).into()) {
-            Answer { code: 0, .. } => {}
+        match self.wait(KERNEL_RELEASE_TIMEOUT, move |engine| engine.may_attach(minor, &asked).into()) {
+            ReplicatorReply { code: 0, .. } => {}
             answer if answer == silent() => {
                 let words = format!(
                     "{disk} has not answered the requests of its last use: attach it again when it responds"
                 );
-                return Refused::new(104, words).at(minor).answer();
+                return RequestRefusal::new(104, words).at(minor).answer();
             }
             refused => return refused,
         }
@@ -237,47 +242,51 @@ impl Replicator {
         let attached = prepared.and_then(|mut backing| {
             self.revisions.check(minor, disk, &mut backing.attachment.superblock)?;
             let open_path = backing.file.as_ref().map(|_| self.paths.add(minor, disk)).transpose();
-            backing.open_path = open_path.map_err(|e| Refused::new(104, format!("{disk}: {e}")))?;
+            backing.open_path = open_path.map_err(|e| RequestRefusal::new(104, format!("{disk}: {e}")))?;
             self.meet_versions(disk, &mut backing.attachment.superblock);
             self.kept_mut().disk_bytes.insert(minor, backing.disk.geometry().size_bytes);
-            let attach = move |engine: &mut Engine| {
+            let attach = move |engine: &mut ReplicationEngine| {
                 engine.look_at_the_clock();
                 let (key, volume) = engine.configure(minor, &options)?;
                 engine.attach(key, volume, path, &backing)
             };
-            self.engine.ask(QUICK, attach).unwrap_or_else(|e| Err(Refused::new(122, e.to_string())))
+            self.engine
+                .ask(ENGINE_CALL_TIMEOUT, attach)
+                .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
         });
-        attached.map_or_else(|refused| refused.at(minor).answer(), |()| crate::calls::ok(String::new()))
+        attached.map_or_else(|refused| refused.at(minor).answer(), |()| crate::requests::ok(String::new()))
     }
 
     /// Forcibly detaches a device's disk. The detach is orderly if the disk responds promptly.
-    fn force_off(&self, minor: u32) -> Answer {
-        let forced = self.ask(&Request::Detach { minor, force: true });
+    fn force_off(&self, minor: u32) -> ReplicatorReply {
+        let forced = self.ask(&ReplicatorRequest::Detach { minor, force: true });
         let is_gone = || {
-            let asked = Request::Detach { minor, force: false };
-            self.wait(FORCED, move |engine| engine.call(&asked)) != silent()
+            let asked = ReplicatorRequest::Detach { minor, force: false };
+            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.call(&asked)) != silent()
         };
         if forced.code != 0 || is_gone() {
             return forced;
         }
         // If the engine is gone, so is its use of the disk.
-        let _ = self.engine.ask(QUICK, move |engine: &mut Engine| {
+        let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
             engine.look_at_the_clock();
             engine.let_go_of_disk(minor);
         });
         if is_gone() { forced } else { silent() }
     }
 
-    fn down(&self, name: &str) -> Answer {
+    fn down(&self, name: &str) -> ReplicatorReply {
         let asked = name.to_owned();
-        let devices = match self.engine.ask(QUICK, move |engine| engine.devices_of(&asked)) {
+        let devices = match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.devices_of(&asked)) {
             Ok(Ok((devices, _))) => devices,
             Ok(Err(refused)) => return refused.answer(),
             Err(_) => return silent(),
         };
-        let demote = |minor: &u32| self.ask(&Request::Device { minor: *minor, action: Action::Secondary });
+        let demote = |minor: &u32| {
+            self.ask(&ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Secondary })
+        };
         let detach = |minor: &u32| {
-            let answer = self.ask(&Request::Detach { minor: *minor, force: false });
+            let answer = self.ask(&ReplicatorRequest::Detach { minor: *minor, force: false });
             if answer == silent() {
                 return hangs(*minor);
             }
@@ -286,7 +295,7 @@ impl Replicator {
         let name = name.to_owned();
         let leave = || {
             let name = name.clone();
-            self.wait(SLOW, move |engine| engine.leave(&name))
+            self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.leave(&name))
         };
         let steps =
             devices.iter().map(demote).chain(std::iter::once_with(leave)).chain(devices.iter().map(detach));
@@ -295,13 +304,13 @@ impl Replicator {
                 return answer;
             }
         }
-        let forget = move |engine: &mut Engine| {
+        let forget = move |engine: &mut ReplicationEngine| {
             let done = engine.forget(&name);
             engine.note_all();
             done
         };
-        match self.engine.ask(QUICK, forget) {
-            Ok(Ok(())) => crate::calls::ok(String::new()),
+        match self.engine.ask(ENGINE_CALL_TIMEOUT, forget) {
+            Ok(Ok(())) => crate::requests::ok(String::new()),
             Ok(Err(refused)) => refused.answer(),
             Err(_) => silent(),
         }
@@ -312,7 +321,7 @@ impl Replicator {
         let end = Instant::now() + limit;
         let names: Vec<String> = self.kept().resources().map(|(name, _)| name.to_owned()).collect();
         // If the engine does not reply, the calls below report that.
-        let _ = self.engine.ask(QUICK, Engine::revise_all);
+        let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, ReplicationEngine::revise_all);
         for name in names {
             let left = end.saturating_duration_since(Instant::now());
             let asked = name.clone();
@@ -328,67 +337,67 @@ impl Replicator {
     }
 
     /// The state of all resources, or `None` if the engine does not reply in time.
-    pub fn view(&self) -> Option<Vec<api::Resource>> {
-        let view = |engine: &mut Engine| {
+    pub fn view(&self) -> Option<Vec<api::ResourceStatus>> {
+        let view = |engine: &mut ReplicationEngine| {
             engine.look_at_the_clock();
             engine.view()
         };
-        self.engine.ask(QUICK, view).ok()
+        self.engine.ask(ENGINE_CALL_TIMEOUT, view).ok()
     }
 
     /// The event log.
-    pub fn news(&self) -> Arc<Log> {
+    pub fn news(&self) -> Arc<EventLog> {
         Arc::clone(&self.news)
     }
 
     /// The full current state as events, with the position of the events that follow.
-    pub fn begin_news(&self) -> Option<api::News> {
-        let begin = |engine: &mut Engine| {
+    pub fn begin_news(&self) -> Option<api::EventBatch> {
+        let begin = |engine: &mut ReplicationEngine| {
             engine.look_at_the_clock();
             engine.note_all();
             (engine.news.next(), engine.told.values().cloned().collect::<Vec<_>>())
         };
-        let (next, all) = self.engine.ask(QUICK, begin).ok()?;
+        let (next, all) = self.engine.ask(ENGINE_CALL_TIMEOUT, begin).ok()?;
         let at_us = unix_us();
         let events = all.iter().flat_map(|resource| show::exists(resource, at_us)).collect();
-        Some(api::News { next, anew: true, events })
+        Some(api::EventBatch { next, anew: true, events })
     }
 
     // The configuration that outlives this process.
 
-    pub(crate) fn kept_mut(&self) -> MutexGuard<'_, Kept> {
+    pub(crate) fn kept_mut(&self) -> MutexGuard<'_, PersistedConfig> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A copy of the persisted configuration.
-    pub fn kept(&self) -> Kept {
+    pub fn kept(&self) -> PersistedConfig {
         self.kept_mut().clone()
     }
 
     /// Reads the persisted configuration without copying it. `read` must not block.
-    pub fn with_kept<T>(&self, read: impl FnOnce(&Kept) -> T) -> T {
+    pub fn with_kept<T>(&self, read: impl FnOnce(&PersistedConfig) -> T) -> T {
         read(&self.kept_mut())
     }
 
     /// Prevents the next process from attaching a device's disk.
     pub fn forget_disk(&self, minor: u32) {
-        self.kept_mut().note(&Request::Detach { minor, force: true });
+        self.kept_mut().note(&ReplicatorRequest::Detach { minor, force: true });
     }
 
     /// Delivers a cluster verdict to a resource and waits until it has been applied. There is no timeout, because others rely on
     /// the result.
-    pub fn heed(&self, resource: &str, word: &Word) {
+    pub fn heed(&self, resource: &str, word: &ClusterVerdict) {
         let name = resource.to_owned();
-        let heed = move |engine: &mut Engine, word: Word| {
+        let heed = move |engine: &mut ReplicationEngine, word: ClusterVerdict| {
             engine.look_at_the_clock();
             engine.find(&name).map(|key| engine.heed(key, word)).is_ok()
         };
         loop {
             let (heed, word) = (heed.clone(), word.clone());
-            match self.engine.ask(QUICK, move |engine| heed(engine, word)) {
+            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| heed(engine, word)) {
                 // An engine that is gone completes no more requests.
-                Ok(_) | Err(AskError::Gone) => return,
-                Err(AskError::TimedOut) => {
+                Ok(_) | Err(ReactorCallError::Gone) => return,
+                Err(ReactorCallError::TimedOut) => {
                     tracing::error!("drbd {resource}: the replicator does not hear what the cluster says");
                 }
             }
@@ -398,25 +407,25 @@ impl Replicator {
     /// Whether a resource is waiting for a cluster verdict and has the data to continue.
     pub fn waits_for_word(&self, resource: &str) -> bool {
         let name = resource.to_owned();
-        self.engine.ask(QUICK, move |engine| engine.waits_for_word(&name)).unwrap_or_default()
+        self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.waits_for_word(&name)).unwrap_or_default()
     }
 
     /// Retries a failing request until `until`, because the previous process may still hold a disk or port.
-    fn call_until(&self, request: &Request, until: Instant) -> Answer {
+    fn call_until(&self, request: &ReplicatorRequest, until: Instant) -> ReplicatorReply {
         loop {
             let answer = self.call(request);
             if answer.code == 0 || Instant::now() >= until {
                 return answer;
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(CONFLICT_RETRY_DELAY);
         }
     }
 
     /// Restores an earlier process's resources. Continues after failures, and returns their messages.
     ///
     /// A former primary is promoted again once the peer confirms that it is not primary, or if the peer was already absent.
-    pub fn restore(self: &Arc<Self>, kept: &Kept) -> Vec<String> {
-        let until = Instant::now() + LEGACY;
+    pub fn restore(self: &Arc<Self>, kept: &PersistedConfig) -> Vec<String> {
+        let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         {
             let mut own = self.kept_mut();
             own.disk_bytes.clone_from(&kept.disk_bytes);
@@ -425,15 +434,15 @@ impl Replicator {
             own.loans.clone_from(&kept.loans);
         }
         let returns = |minor: u32, peer| {
-            let call = move |engine: &mut Engine| engine.return_as_primary(minor, peer);
-            self.engine.ask(QUICK, call).map_or_else(
+            let call = move |engine: &mut ReplicationEngine| engine.return_as_primary(minor, peer);
+            self.engine.ask(ENGINE_CALL_TIMEOUT, call).map_or_else(
                 |_| silent(),
-                |done| done.map_or_else(|e| e.answer(), |()| crate::calls::ok(String::new())),
+                |done| done.map_or_else(|e| e.answer(), |()| crate::requests::ok(String::new())),
             )
         };
         // If the cluster decides which node continues, neither becomes primary before both have the same data.
         let asks_cluster = |resource: &str| {
-            let fences = |volume: &KeptVolume<'_>| {
+            let fences = |volume: &PersistedVolume<'_>| {
                 volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
             };
             kept.connection(resource).is_some_and(|connection| {
@@ -442,36 +451,36 @@ impl Replicator {
                     && self.cluster.has_peer(resource, connection.peer)
             })
         };
-        let again = |request: &Request| match request {
-            Request::Device { minor, action: Action::Primary { .. } } => {
+        let again = |request: &ReplicatorRequest| match request {
+            ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
                 self.kept_mut().note(request);
-                returns(*minor, Peer::IsToCome)
+                returns(*minor, PeerConsultation::IsToCome)
             }
-            Request::NewMinor { resource, minor, .. } => {
+            ReplicatorRequest::NewMinor { resource, minor, .. } => {
                 let answer = self.call_until(request, until);
                 if kept.is_primary(*minor) && !asks_cluster(resource) {
                     // Application requests resume as soon as the device has its disk, and must wait.
-                    returns(*minor, Peer::IsToBeCalled);
+                    returns(*minor, PeerConsultation::IsToBeCalled);
                 }
                 answer
             }
-            Request::Connect { resource, .. } => {
+            ReplicatorRequest::Connect { resource, .. } => {
                 for volume in kept.volumes(resource).iter().filter(|v| kept.is_primary(v.minor)) {
                     if !asks_cluster(resource) {
-                        returns(volume.minor, Peer::IsToBeCalled);
+                        returns(volume.minor, PeerConsultation::IsToBeCalled);
                     }
                 }
                 let request = &without_unknown_digests(request);
                 let answer = self.call_until(request, until);
-                if !answer.complaint.contains(NO_ADDRESS) {
+                if !answer.complaint.contains(NO_ADDRESS_ERROR) {
                     return answer;
                 }
                 tracing::warn!("drbd {resource}: {}; it is tried again", answer.complaint.trim());
                 self.kept_mut().note(request);
-                self.call_later(format!("{resource}: its address"), request.clone(), NO_ADDRESS);
-                crate::calls::ok(String::new())
+                self.call_later(format!("{resource}: its address"), request.clone(), NO_ADDRESS_ERROR);
+                crate::requests::ok(String::new())
             }
-            Request::Attach { minor, disk, meta_disk, .. } => {
+            ReplicatorRequest::Attach { minor, disk, meta_disk, .. } => {
                 let disks = match meta_disk {
                     MetaDisk::Internal => [disk, disk],
                     MetaDisk::Whole(other) | MetaDisk::Indexed(other, _) => [disk, other],
@@ -486,8 +495,9 @@ impl Replicator {
             other => self.call_until(other, until),
         };
         // Promote last, because a returning primary needs a connection to consult its peer.
-        let promotes =
-            |request: &&Request| matches!(request, Request::Device { action: Action::Primary { .. }, .. });
+        let promotes = |request: &&ReplicatorRequest| {
+            matches!(request, ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. })
+        };
         let (last, first): (Vec<_>, Vec<_>) = kept.requests.iter().partition(promotes);
         let answers = first.into_iter().chain(last).map(again);
         answers.filter(|answer| answer.code != 0).map(|answer| answer.complaint.trim().to_owned()).collect()
@@ -496,23 +506,23 @@ impl Replicator {
 
 impl Replicator {
     /// Attaches a remote disk or a logical volume, now or when it appears.
-    fn attach_again(self: &Arc<Self>, minor: u32, request: &Request) -> Answer {
+    fn attach_again(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
         let answer = self.call(request);
-        if !answer.complaint.contains(NO_DISK) {
+        if !answer.complaint.contains(NO_DISK_ERROR) {
             return answer;
         }
         tracing::warn!("drbd minor {minor}: {}; it is tried again", answer.complaint.trim());
         self.kept_mut().note(request);
-        self.call_later(format!("minor {minor}: its disk"), request.clone(), NO_DISK);
-        crate::calls::ok(String::new())
+        self.call_later(format!("minor {minor}: its disk"), request.clone(), NO_DISK_ERROR);
+        crate::requests::ok(String::new())
     }
 
     /// Retries in the background while the error contains `missing`, because networks and servers may come up after the daemon.
-    fn call_later(self: &Arc<Self>, what: String, request: Request, missing: &'static str) {
+    fn call_later(self: &Arc<Self>, what: String, request: ReplicatorRequest, missing: &'static str) {
         let me = Arc::downgrade(self);
         let body = move || {
             loop {
-                std::thread::sleep(LATE);
+                std::thread::sleep(UNAVAILABLE_RETRY_DELAY);
                 let Some(me) = me.upgrade() else { return };
                 if !me.kept_mut().requests.contains(&request) {
                     // The configuration has changed in the meantime.
@@ -536,16 +546,16 @@ impl Drop for Replicator {
     }
 }
 
-fn patience(request: &Request) -> Duration {
+fn patience(request: &ReplicatorRequest) -> Duration {
     match request {
-        Request::Device { action: Action::WaitConnect { timeout_seconds: 0, .. }, .. } => {
-            Duration::from_secs(86_400)
-        }
-        Request::Device { action: Action::WaitConnect { timeout_seconds, .. }, .. } => {
+        ReplicatorRequest::Device {
+            action: DeviceAction::WaitConnect { timeout_seconds: 0, .. }, ..
+        } => Duration::from_secs(86_400),
+        ReplicatorRequest::Device { action: DeviceAction::WaitConnect { timeout_seconds, .. }, .. } => {
             Duration::from_secs((*timeout_seconds).into())
         }
         // A promotion may have to run a handler first.
-        Request::Device { action: Action::Primary { .. }, .. } => HANDLER,
-        _ => SLOW,
+        ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } => FENCE_HANDLER_TIMEOUT,
+        _ => SLOW_OPERATION_TIMEOUT,
     }
 }

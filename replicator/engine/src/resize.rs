@@ -8,27 +8,27 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use replicator_conf::request::{Action, Answer, Request};
-use replicator_ondisk::Flags;
-use replicator_peer::{Attachment, Wish};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_ondisk::SuperblockFlags;
+use replicator_peer::{AdminAction, DiskAttachment};
 use replicator_wire::ConnectionState;
 
+use crate::admin_actions::PeerConsultation;
 use crate::backing;
-use crate::calls::{Refused, ok};
-use crate::engine::Engine;
-use crate::kept::Kept;
-use crate::replicator::{PAUSE, QUICK, Replicator, SLOW};
-use crate::wishes::Peer;
+use crate::engine::ReplicationEngine;
+use crate::persisted_config::PersistedConfig;
+use crate::replicator::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT, Replicator, SLOW_OPERATION_TIMEOUT};
+use crate::requests::{RequestRefusal, ok};
 
 /// Timeout for reconnecting after the metadata has moved.
-const MEETING: Duration = Duration::from_secs(5);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Primaries that have demoted in order to grow, by minor, with the deadline for regaining the role. `None` while the growth is
 /// in progress.
 #[derive(Default)]
-pub(crate) struct Growing(Mutex<BTreeMap<u32, Option<Instant>>>);
+pub(crate) struct ResizingPrimaries(Mutex<BTreeMap<u32, Option<Instant>>>);
 
-impl Growing {
+impl ResizingPrimaries {
     fn set(&self, minor: u32, until: Option<Instant>) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(minor, until);
     }
@@ -36,52 +36,52 @@ impl Growing {
 
 /// The parameters of a resize.
 #[derive(Clone, Copy)]
-struct Growth {
+struct ResizeParameters {
     /// The new value of the option `size`, in sectors.
     limit: Option<u64>,
     assume_clean: bool,
-    peer: Peer,
+    peer: PeerConsultation,
 }
 
 /// Reports devices whose peer's disk has grown, because this node's disk may have grown too.
-pub(crate) struct Grown(Sender<u32>);
+pub(crate) struct PeerGrowthSender(Sender<u32>);
 
-impl Grown {
+impl PeerGrowthSender {
     pub fn tell(&self, minor: u32) {
         // The receiver is gone during shutdown.
         let _ = self.0.send(minor);
     }
 }
 
-/// The receiving end of `Grown`.
-pub(crate) struct PeersGrew(Mutex<Option<Receiver<u32>>>);
+/// The receiving end of `PeerGrowthSender`.
+pub(crate) struct PeerGrowthReceiver(Mutex<Option<Receiver<u32>>>);
 
-pub(crate) fn grown() -> (Grown, PeersGrew) {
+pub(crate) fn grown() -> (PeerGrowthSender, PeerGrowthReceiver) {
     let (tell, told) = channel();
-    (Grown(tell), PeersGrew(Mutex::new(Some(told))))
+    (PeerGrowthSender(tell), PeerGrowthReceiver(Mutex::new(Some(told))))
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Limits a device to this many sectors of its disks; 0 means no limit.
-    pub fn limit(&mut self, minor: u32, sectors: u64) -> Result<(), Refused> {
+    pub fn limit(&mut self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(Refused::minor)?;
+        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
         let device = resource.machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / 512);
-        let volume = resource.volumes.get_mut(&number).ok_or_else(Refused::minor)?;
+        let volume = resource.volumes.get_mut(&number).ok_or_else(RequestRefusal::minor)?;
         let has = volume.disk.as_ref().map_or(u64::MAX, |disk| disk.data_sectors);
         if sectors > has {
             let words = format!("--size: the disk has room for {has} sectors, not for {sectors}");
-            return Err(Refused::new(111, words));
+            return Err(RequestRefusal::new(111, words));
         }
         if sectors != 0 && sectors < device {
             let words = format!(
                 "--size: a device does not get smaller; it has {device} sectors, {sectors} were asked for"
             );
-            return Err(Refused::new(111, words));
+            return Err(RequestRefusal::new(111, words));
         }
         volume.options.size_sectors = sectors;
         resource.configure();
-        self.machine(key, |m, cx| m.wish(cx, number, Wish::LimitSize));
+        self.machine(key, |m, cx| m.wish(cx, number, AdminAction::LimitSize));
         Ok(())
     }
 }
@@ -119,41 +119,43 @@ impl Replicator {
         limit: Option<u64>,
         assume_clean: bool,
         assume_peer_has_space: bool,
-    ) -> Answer {
+    ) -> ReplicatorReply {
         // A connected peer reports its own size.
         let is_connected = self.is_connected(minor);
         let is_alone = assume_peer_has_space && !is_connected;
-        let peer = if is_connected { Peer::IsToCome } else { Peer::WasGone };
+        let peer = if is_connected { PeerConsultation::IsToCome } else { PeerConsultation::WasGone };
         let set_limit = |sectors| {
             // The handshake takes the smaller of the two limits, so the new limit is sent after it.
-            let deadline = Instant::now() + MEETING;
+            let deadline = Instant::now() + RECONNECT_TIMEOUT;
             while is_connected && sectors > 0 && !self.is_connected(minor) && Instant::now() < deadline {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(CONFLICT_RETRY_DELAY);
             }
             self.limit(minor, sectors)
         };
-        self.use_growth(minor, Growth { limit, assume_clean, peer })
+        self.use_growth(minor, ResizeParameters { limit, assume_clean, peer })
             .and_then(|()| limit.map_or(Ok(()), set_limit))
             .and_then(|()| match is_alone {
-                true => self.engine_wish(minor, Wish::PeerHasSpace),
+                true => self.engine_wish(minor, AdminAction::PeerHasSpace),
                 false => Ok(()),
             })
             .map_or_else(|refused| refused.at(minor).answer(), |()| ok(String::new()))
     }
 
-    fn limit(&self, minor: u32, sectors: u64) -> Result<(), Refused> {
-        let limit = move |engine: &mut Engine| engine.limit(minor, sectors);
-        self.engine.ask(QUICK, limit).unwrap_or_else(|e| Err(Refused::new(122, e.to_string())))
+    fn limit(&self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
+        let limit = move |engine: &mut ReplicationEngine| engine.limit(minor, sectors);
+        self.engine
+            .ask(ENGINE_CALL_TIMEOUT, limit)
+            .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
-    fn use_growth(&self, minor: u32, growth: Growth) -> Result<(), Refused> {
+    fn use_growth(&self, minor: u32, growth: ResizeParameters) -> Result<(), RequestRefusal> {
         let kept = self.kept();
         let of_it = |name: &str| kept.volumes(name).into_iter().find(|volume| volume.minor == minor);
         let found =
             kept.resources().find_map(|(name, _)| of_it(name).map(|volume| (name.to_owned(), volume)));
-        let (name, volume) = found.ok_or_else(Refused::minor)?;
+        let (name, volume) = found.ok_or_else(RequestRefusal::minor)?;
         let Some((disk, meta_disk, _)) = volume.disk else {
-            return Err(Refused::new(138, "Device does not have a disk-config".into()));
+            return Err(RequestRefusal::new(138, "Device does not have a disk-config".into()));
         };
         let before = self.disk_bytes(minor)?;
         if !backing::has_grown(&self.registry, disk, before)? {
@@ -165,34 +167,34 @@ impl Replicator {
         let grown = self.grow(&kept, (&name, minor), growth, || {
             backing::move_to_end(&self.registry, disk, meta_disk, before)
         });
-        primaries.iter().for_each(|of| self.growing.set(*of, Some(Instant::now() + MEETING)));
+        primaries.iter().for_each(|of| self.growing.set(*of, Some(Instant::now() + RECONNECT_TIMEOUT)));
         grown
     }
 
     /// Releases a device while `move_to_end` runs, and then restores it from `kept`.
     fn grow(
         &self,
-        kept: &Kept,
+        kept: &PersistedConfig,
         (name, minor): (&str, u32),
-        Growth { limit, assume_clean, peer }: Growth,
-        move_to_end: impl FnOnce() -> Result<(), Refused>,
-    ) -> Result<(), Refused> {
+        ResizeParameters { limit, assume_clean, peer }: ResizeParameters,
+        move_to_end: impl FnOnce() -> Result<(), RequestRefusal>,
+    ) -> Result<(), RequestRefusal> {
         let is_it = name.to_owned();
-        Self::done(&self.wait(SLOW, move |engine| engine.stand_down(&is_it)))?;
+        Self::done(&self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.stand_down(&is_it)))?;
         // Force the detach regardless of the device's state, then wait for it to finish.
-        Self::done(&self.ask(&Request::Detach { minor, force: true }))?;
-        Self::done(&self.ask(&Request::Detach { minor, force: false }))?;
+        Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: true }))?;
+        Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: false }))?;
         let moved = move_to_end();
         // Restore the device even if the move failed.
         self.kept_mut().loans.clone_from(&kept.loans);
         let again = kept.requests.iter().filter(|request| match request {
-            Request::Attach { minor: of, .. } => *of == minor,
-            Request::Connect { resource, .. } => resource == name,
+            ReplicatorRequest::Attach { minor: of, .. } => *of == minor,
+            ReplicatorRequest::Connect { resource, .. } => resource == name,
             _ => false,
         });
         let (disks, connections): (Vec<_>, Vec<_>) =
-            again.partition(|request| matches!(request, Request::Attach { .. }));
-        let mut made: Vec<Answer> = disks.into_iter().map(|request| self.call(request)).collect();
+            again.partition(|request| matches!(request, ReplicatorRequest::Attach { .. }));
+        let mut made: Vec<ReplicatorReply> = disks.into_iter().map(|request| self.call(request)).collect();
         if let Some(sectors) = limit {
             // Set the limit before the handshake, or the nodes would use all their space. The caller sets it again and reports a
             // refusal.
@@ -200,55 +202,64 @@ impl Replicator {
         }
         made.extend(connections.into_iter().map(|request| self.call(request)));
         if assume_clean {
-            self.engine_wish(minor, Wish::GrowthIsClean)?;
+            self.engine_wish(minor, AdminAction::GrowthIsClean)?;
         }
         for request in &kept.requests {
-            if let Request::Device { minor, action: Action::Primary { .. } } = *request
+            if let ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } = *request
                 && kept.volumes(name).iter().any(|volume| volume.minor == minor)
             {
-                let _ =
-                    self.engine.ask(QUICK, move |engine: &mut Engine| engine.return_as_primary(minor, peer));
+                let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
+                    engine.return_as_primary(minor, peer)
+                });
             }
         }
         moved?;
         made.iter().try_for_each(Self::done)
     }
 
-    fn done(answer: &Answer) -> Result<(), Refused> {
-        if answer.code == 0 { Ok(()) } else { Err(Refused::new(130, answer.complaint.trim().to_owned())) }
+    fn done(answer: &ReplicatorReply) -> Result<(), RequestRefusal> {
+        if answer.code == 0 {
+            Ok(())
+        } else {
+            Err(RequestRefusal::new(130, answer.complaint.trim().to_owned()))
+        }
     }
 
     fn is_connected(&self, minor: u32) -> bool {
-        let call = move |engine: &mut Engine| {
+        let call = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor).ok()?;
             engine.resources.get(key as usize)?.machine.state(number)
         };
-        let state = self.engine.ask(QUICK, call).ok().flatten();
+        let state = self.engine.ask(ENGINE_CALL_TIMEOUT, call).ok().flatten();
         state.is_some_and(|state| state.connection >= ConnectionState::Connected)
     }
 
     /// The size of the device's disk when it was opened.
-    fn disk_bytes(&self, minor: u32) -> Result<u64, Refused> {
-        let bytes = move |engine: &mut Engine| {
+    fn disk_bytes(&self, minor: u32) -> Result<u64, RequestRefusal> {
+        let bytes = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor)?;
             let volume = engine.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
-            volume.and_then(|v| v.disk.as_ref()).map(|disk| disk.bytes).ok_or_else(Refused::minor)
+            volume.and_then(|v| v.disk.as_ref()).map(|disk| disk.bytes).ok_or_else(RequestRefusal::minor)
         };
-        self.engine.ask(QUICK, bytes).unwrap_or_else(|e| Err(Refused::new(122, e.to_string())))
+        self.engine
+            .ask(ENGINE_CALL_TIMEOUT, bytes)
+            .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
-    fn engine_wish(&self, minor: u32, wish: Wish) -> Result<(), Refused> {
-        let call = move |engine: &mut Engine| {
+    fn engine_wish(&self, minor: u32, wish: AdminAction) -> Result<(), RequestRefusal> {
+        let call = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor)?;
             engine.machine(key, |m, cx| m.wish(cx, number, wish));
             Ok(())
         };
-        self.engine.ask(QUICK, call).unwrap_or_else(|e| Err(Refused::new(122, e.to_string())))
+        self.engine
+            .ask(ENGINE_CALL_TIMEOUT, call)
+            .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 }
 
 /// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
-pub fn holds_all(device_sectors: u64, disk: &Attachment) -> Result<(), String> {
+pub fn holds_all(device_sectors: u64, disk: &DiskAttachment) -> Result<(), String> {
     let has = disk.data_sectors;
     if has < device_sectors {
         return Err(format!(
@@ -257,7 +268,7 @@ pub fn holds_all(device_sectors: u64, disk: &Attachment) -> Result<(), String> {
         ));
     }
     let had = disk.superblock.size_sectors;
-    if has < had && disk.superblock.flags.has(Flags::CONSISTENT) {
+    if has < had && disk.superblock.flags.has(SuperblockFlags::CONSISTENT) {
         return Err(format!(
             "refusing to truncate a consistent device: its data have {had} sectors, the disk has room for {has}. It became smaller \
              since; make it as large as it was"

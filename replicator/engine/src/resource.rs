@@ -6,40 +6,40 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use base::Mono;
-use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, IoError, Op, Request, Tether};
-use reactor::{FileDevice, Port, ServedDevice, SystemEntropy};
-use replicator_cluster::Guard;
+use block::{AbortableChannel, BlockDevice, Buf, Bufs, Channel, ChannelContext, IoError, Op, Request};
+use reactor::{FileDevice, LocalChannel, ServedDevice, SystemEntropy};
+use replicator_cluster::ResourceGuard;
 use replicator_conf::options::{DiskOptions, ResourceOptions};
-use replicator_ondisk::{Io, IoId, IoKind, Layout, Superblock};
-use replicator_peer::state::NOTHING;
-use replicator_peer::{Cx, DiskToken, Output, Resource as Machine};
-use replicator_snapshot::Keeper;
-use replicator_wire::{ConnectionState, State};
+use replicator_ondisk::{MetadataIo, MetadataIoId, MetadataIoKind, MetadataLayout, Superblock};
+use replicator_peer::state_rules::UNCONFIGURED_STATE;
+use replicator_peer::{CallContext, DiskToken, EngineAction, ReplicatedResource as Machine};
+use replicator_snapshot::CowChannel;
+use replicator_wire::{ConnectionState, ReplicaState};
 
-use crate::api::{Done, PeerWas};
-use crate::backing::Backing;
-use crate::calls::{Outcome, Refused, Reply, ok};
-use crate::connection::Connection;
-use crate::disk_watch::{DiskPolicy, OpenPath, Progress};
-use crate::door::Door;
-use crate::engine::Engine;
-use crate::given_up::Making;
-use crate::pace::Pace;
+use crate::admin_actions::AwaitedResult;
+use crate::api::{LastPeerState, VolumeCounters};
+use crate::backing::BackingDisk;
+use crate::connection::PeerConnection;
+use crate::disk_watch::{DiskPolicy, DiskProgress, OpenPath};
+use crate::divergence::StoreCreation;
+use crate::engine::ReplicationEngine;
+use crate::io_gate::GatedVolume;
+use crate::read_fast_path::FastPathDevice;
+use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal, ok};
 use crate::resize;
-use crate::shortcut::Shortcut;
-use crate::small_sectors::SmallSectors;
+use crate::sector_emulation::SectorEmulator;
+use crate::status::peer_was;
 use crate::suspensions::Suspensions;
-use crate::view::peer_was;
-use crate::wishes::Awaited;
+use crate::sync_progress::SyncSpeedMeter;
 
 /// The channels to a volume's attached disk.
-pub(crate) struct Disk {
+pub(crate) struct DiskChannels {
     pub path: String,
-    data: Rc<Tether>,
+    data: Rc<AbortableChannel>,
     /// The copy-on-write layer, through which `data` goes.
-    pub keeper: Keeper,
-    metadata: Rc<Tether>,
-    layout: Layout,
+    pub keeper: CowChannel,
+    metadata: Rc<AbortableChannel>,
+    layout: MetadataLayout,
     /// The disk's size when it was opened.
     pub bytes: u64,
     /// The size of the data area.
@@ -49,13 +49,13 @@ pub(crate) struct Disk {
     has_erred: bool,
     /// The `local-io-error` handler has run for this disk.
     pub has_run_handler: bool,
-    pub progress: Progress,
+    pub progress: DiskProgress,
     /// The revision of the last superblock that was submitted.
     revision: u64,
     /// The data disk, if it is local.
     file: Option<FileDevice>,
     /// The same image file without the page cache. Its channel is opened by the first verify.
-    uncached: Option<(FileDevice, Option<Rc<Tether>>)>,
+    uncached: Option<(FileDevice, Option<Rc<AbortableChannel>>)>,
     /// The underlying channels of `data` and `metadata`.
     below: [Weak<dyn Channel>; 2],
     _open_path: Option<Arc<OpenPath>>,
@@ -63,14 +63,14 @@ pub(crate) struct Disk {
 
 /// The channel that a request uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Route {
+enum DiskRoute {
     Data,
     /// A verify must read the disk, not the page cache.
     Uncached,
     Metadata,
 }
 
-impl Disk {
+impl DiskChannels {
     /// Fails all requests in flight.
     pub fn let_go(&self) {
         self.data.cut();
@@ -90,34 +90,35 @@ impl Disk {
 
     fn channel(
         &mut self,
-        route: Route,
+        route: DiskRoute,
         request: &Request,
         context: impl FnOnce() -> ChannelContext,
-    ) -> Rc<Tether> {
-        if let Some((file, channel)) = self.uncached.as_mut().filter(|_| route == Route::Uncached)
+    ) -> Rc<AbortableChannel> {
+        if let Some((file, channel)) = self.uncached.as_mut().filter(|_| route == DiskRoute::Uncached)
             && file.geometry().has(request.offset, request.len)
         {
             if channel.is_none() {
                 let context = context();
-                *channel = file.open(&context).ok().map(|opened| Tether::new(opened, context.completions));
+                *channel =
+                    file.open(&context).ok().map(|opened| AbortableChannel::new(opened, context.completions));
             }
             if let Some(channel) = channel {
                 return Rc::clone(channel);
             }
         }
-        Rc::clone(if route == Route::Metadata { &self.metadata } else { &self.data })
+        Rc::clone(if route == DiskRoute::Metadata { &self.metadata } else { &self.data })
     }
 }
 
 /// The engine's state for one volume.
-pub(crate) struct Volume {
+pub(crate) struct EngineVolume {
     pub number: u16,
     pub minor: u32,
     pub device: Arc<ServedDevice>,
-    pub port: Rc<Port>,
-    pub door: Arc<Door>,
-    pub shortcut: Arc<Shortcut>,
-    pub disk: Option<Disk>,
+    pub port: Rc<LocalChannel>,
+    pub door: Arc<GatedVolume>,
+    pub shortcut: Arc<FastPathDevice>,
+    pub disk: Option<DiskChannels>,
     pub options: DiskOptions,
     /// A promotion may run the fence-peer handler.
     pub may_fence: bool,
@@ -125,28 +126,28 @@ pub(crate) struct Volume {
     pub forces: bool,
     /// Its index in the engine's table of devices.
     pub place: u32,
-    pub done: Done,
+    pub done: VolumeCounters,
     pub write_ordering: &'static str,
-    pub peer_was: PeerWas,
+    pub peer_was: LastPeerState,
     /// The progress of a running resync.
-    pub pace: Option<Pace>,
-    pub making: Making,
+    pub pace: Option<SyncSpeedMeter>,
+    pub making: StoreCreation,
     /// The callers that have suspended I/O.
     pub suspensions: Suspensions,
     /// The state as last reported to listeners.
-    pub told: State,
+    pub told: ReplicaState,
 }
 
-impl Volume {
+impl EngineVolume {
     /// Creates a diskless volume.
     pub fn new(
         (number, minor, place): (u16, u32, u32),
         device: Arc<ServedDevice>,
-        port: Rc<Port>,
-        shortcut: Arc<Shortcut>,
-    ) -> Volume {
-        let door = Door::new(Arc::<Shortcut>::clone(&shortcut));
-        Volume {
+        port: Rc<LocalChannel>,
+        shortcut: Arc<FastPathDevice>,
+    ) -> EngineVolume {
+        let door = GatedVolume::new(Arc::<FastPathDevice>::clone(&shortcut));
+        EngineVolume {
             number,
             minor,
             device,
@@ -158,18 +159,18 @@ impl Volume {
             may_fence: false,
             forces: false,
             place,
-            done: Done::default(),
+            done: VolumeCounters::default(),
             write_ordering: "flush",
-            peer_was: PeerWas::default(),
+            peer_was: LastPeerState::default(),
             pace: None,
-            making: Making::default(),
+            making: StoreCreation::default(),
             suspensions: Suspensions::default(),
-            told: NOTHING,
+            told: UNCONFIGURED_STATE,
         }
     }
 }
 
-impl Drop for Volume {
+impl Drop for EngineVolume {
     /// Releases the disk, because users may hold the I/O gate for longer.
     fn drop(&mut self) {
         self.shortcut.set_disk(None);
@@ -177,12 +178,12 @@ impl Drop for Volume {
 }
 
 /// The engine's state for one resource.
-pub(crate) struct Resource {
+pub(crate) struct EngineResource {
     pub name: String,
     pub machine: Machine,
-    pub volumes: BTreeMap<u16, Volume>,
-    pub connection: Option<Connection>,
-    pub waiters: Vec<(Awaited, SyncSender<Reply>)>,
+    pub volumes: BTreeMap<u16, EngineVolume>,
+    pub connection: Option<PeerConnection>,
+    pub waiters: Vec<(AwaitedResult, SyncSender<DeferredReply>)>,
     pub options: ResourceOptions,
     /// The `fence-peer` handler succeeded, and the peer has not been unfenced since.
     pub has_fenced: bool,
@@ -192,7 +193,7 @@ pub(crate) struct Resource {
     pub fencing_since: Option<Mono>,
     /// When the resource was created or last connected. Results of handlers that started earlier are ignored.
     pub since: Mono,
-    pub guard: Guard,
+    pub guard: ResourceGuard,
 }
 
 /// A disk request in flight.
@@ -201,13 +202,13 @@ pub(crate) struct DiskIo {
     pub volume: u16,
     /// The round of the disk watch in which it was submitted.
     pub round: u64,
-    purpose: Purpose,
+    purpose: DiskIoPurpose,
 }
 
 /// The purpose of a disk request.
-enum Purpose {
+enum DiskIoPurpose {
     Data(DiskToken),
-    Metadata(IoId),
+    Metadata(MetadataIoId),
     Superblock {
         number: u64,
         revision: u64,
@@ -216,12 +217,12 @@ enum Purpose {
     Flush,
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Calls a resource's state machine and schedules the execution of its outputs.
-    pub fn machine(&mut self, key: u32, call: impl FnOnce(&mut Machine, &mut Cx<'_>)) {
+    pub fn machine(&mut self, key: u32, call: impl FnOnce(&mut Machine, &mut CallContext<'_>)) {
         let pool = self.ring.pool().clone();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let mut cx = Cx { now: self.now, entropy: &mut SystemEntropy, pool: &pool };
+        let mut cx = CallContext { now: self.now, entropy: &mut SystemEntropy, pool: &pool };
         call(&mut resource.machine, &mut cx);
         // Update the read fast path before any output is executed.
         for volume in resource.volumes.values() {
@@ -240,11 +241,11 @@ impl Engine {
         }
     }
 
-    fn carry_out(&mut self, key: u32, output: Output) {
+    fn carry_out(&mut self, key: u32, output: EngineAction) {
         match output {
-            Output::Disk { volume, token, request } => {
-                let (round, mut route) = (self.watch.round, Route::Data);
-                if let Some(Volume { done, shortcut, disk, told, .. }) = self.volume(key, volume) {
+            EngineAction::Disk { volume, token, request } => {
+                let (round, mut route) = (self.watch.round, DiskRoute::Data);
+                if let Some(EngineVolume { done, shortcut, disk, told, .. }) = self.volume(key, volume) {
                     shortcut.begins(&request);
                     match request.op {
                         Op::Read => done.read_bytes += request.len,
@@ -254,54 +255,56 @@ impl Engine {
                     let verifies =
                         matches!(told.connection, ConnectionState::VerifyS | ConnectionState::VerifyT);
                     match (request.op, disk) {
-                        (Op::Read, _) if verifies => route = Route::Uncached,
+                        (Op::Read, _) if verifies => route = DiskRoute::Uncached,
                         (Op::Write { .. } | Op::WriteZeroes { .. }, Some(disk)) => {
                             disk.progress.written_since.get_or_insert(round);
                         }
                         _ => {}
                     }
                 }
-                self.ask_disk((key, volume), Purpose::Data(token), route, request);
+                self.ask_disk((key, volume), DiskIoPurpose::Data(token), route, request);
             }
-            Output::Metadata { volume, io } => {
+            EngineAction::Metadata { volume, io } => {
                 self.count_metadata(key, volume, &io);
                 let request = match io.kind {
-                    IoKind::Read(len) => {
+                    MetadataIoKind::Read(len) => {
                         Request::read(io.offset, Bufs::from_iter([self.ring.pool().get(len as usize)]))
                     }
-                    IoKind::Write(block) => durable(io.offset, &block[..]),
+                    MetadataIoKind::Write(block) => durable(io.offset, &block[..]),
                 };
-                self.ask_disk((key, volume), Purpose::Metadata(io.id), Route::Metadata, request);
+                self.ask_disk((key, volume), DiskIoPurpose::Metadata(io.id), DiskRoute::Metadata, request);
             }
-            Output::Superblock { volume, number, superblock } => self.save(key, volume, number, &superblock),
-            Output::Data { volume, packet, payload } => {
+            EngineAction::Superblock { volume, number, superblock } => {
+                self.save(key, volume, number, &superblock)
+            }
+            EngineAction::Data { volume, packet, payload } => {
                 self.count(key, volume, |done| done.sent_bytes += bytes(&payload));
                 self.say(key, volume, &packet, payload);
             }
-            Output::Meta { volume, packet } => self.reply(key, volume, &packet),
-            Output::Finish { volume, request, result } => {
+            EngineAction::Meta { volume, packet } => self.reply(key, volume, &packet),
+            EngineAction::Finish { volume, request, result } => {
                 self.volume(key, volume).inspect(|volume| volume.shortcut.ends(&request));
                 self.answer_user(key, request, result);
             }
-            Output::HangUp(why) => self.hang_up(key, &why),
-            Output::Event { volume, event } => self.happened(key, volume, event),
+            EngineAction::HangUp(why) => self.hang_up(key, &why),
+            EngineAction::Event { volume, event } => self.happened(key, volume, event),
         }
     }
 
-    pub fn volume(&mut self, key: u32, volume: u16) -> Option<&mut Volume> {
+    pub fn volume(&mut self, key: u32, volume: u16) -> Option<&mut EngineVolume> {
         self.resources.get_mut(key as usize)?.volumes.get_mut(&volume)
     }
 
-    pub fn count(&mut self, key: u32, volume: u16, count: impl FnOnce(&mut Done)) {
+    pub fn count(&mut self, key: u32, volume: u16, count: impl FnOnce(&mut VolumeCounters)) {
         if let Some(volume) = self.volume(key, volume) {
             count(&mut volume.done);
         }
     }
 
-    fn count_metadata(&mut self, key: u32, volume: u16, io: &Io) {
+    fn count_metadata(&mut self, key: u32, volume: u16, io: &MetadataIo) {
         let Some(volume) = self.volume(key, volume) else { return };
         let Some(layout) = volume.disk.as_ref().map(|disk| disk.layout) else { return };
-        if matches!(io.kind, IoKind::Write(_)) {
+        if matches!(io.kind, MetadataIoKind::Write(_)) {
             let log = layout.log..layout.log + layout.log_bytes();
             let which = if log.contains(&io.offset) {
                 &mut volume.done.log_writes
@@ -319,28 +322,33 @@ impl Engine {
         let revision = disk.revision;
         let request =
             durable(disk.layout.superblock, &Superblock { revision, ..*superblock }.encode(&disk.layout));
-        self.ask_disk((key, volume), Purpose::Superblock { number, revision }, Route::Metadata, request);
+        self.ask_disk(
+            (key, volume),
+            DiskIoPurpose::Superblock { number, revision },
+            DiskRoute::Metadata,
+            request,
+        );
     }
 
     /// Flushes a device's completed writes to its local disk, for a snapshot below the page cache.
-    pub fn flush_disk(&mut self, minor: u32) -> Result<Outcome, Refused> {
+    pub fn flush_disk(&mut self, minor: u32) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         if self.volume(key, number).is_none_or(|volume| volume.disk.is_none()) {
-            return Ok(Outcome::Done(ok(String::new())));
+            return Ok(RequestOutcome::Done(ok(String::new())));
         }
-        if self.is_awaited(key, Awaited::Flushed(number)) {
-            return Ok(Outcome::Again);
+        if self.is_awaited(key, AwaitedResult::Flushed(number)) {
+            return Ok(RequestOutcome::Again);
         }
-        let (_, answer) = self.later(key, Awaited::Flushed(number));
-        self.ask_disk((key, number), Purpose::Flush, Route::Data, Request::flush());
-        Ok(Outcome::Later(answer))
+        let (_, answer) = self.later(key, AwaitedResult::Flushed(number));
+        self.ask_disk((key, number), DiskIoPurpose::Flush, DiskRoute::Data, Request::flush());
+        Ok(RequestOutcome::Later(answer))
     }
 
     fn ask_disk(
         &mut self,
         (resource, volume): (u32, u16),
-        purpose: Purpose,
-        route: Route,
+        purpose: DiskIoPurpose,
+        route: DiskRoute,
         mut request: Request,
     ) {
         let io = self.ios.insert(DiskIo { resource, volume, round: self.watch.round, purpose });
@@ -378,13 +386,13 @@ impl Engine {
                 self.disk_erred(resource, volume, &request, error);
             }
             match purpose {
-                Purpose::Data(token) => {
+                DiskIoPurpose::Data(token) => {
                     let place = Request::new(request.op, request.offset, request.len);
                     self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
                     // Only after the state machine has seen the result, because an error must disable fast-path reads first.
                     self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&place));
                 }
-                Purpose::Superblock { number, revision } => {
+                DiskIoPurpose::Superblock { number, revision } => {
                     let ok = request.result.is_ok();
                     if let Some(minor) =
                         self.volume(resource, volume).filter(|_| ok).map(|volume| volume.minor)
@@ -393,16 +401,17 @@ impl Engine {
                     }
                     self.machine(resource, |m, cx| m.superblock_saved(cx, volume, number, ok));
                 }
-                Purpose::Metadata(id) => {
+                DiskIoPurpose::Metadata(id) => {
                     let bytes = request.bufs.first().map_or(&[][..], |buf| buf);
                     let bytes = request.result.is_ok().then_some(bytes);
                     self.machine(resource, |m, cx| m.metadata_done(cx, volume, id, bytes));
                 }
-                Purpose::Flush => {
-                    let failed =
-                        |error| Refused::new(118, format!("the disk could not be flushed: {error}")).answer();
+                DiskIoPurpose::Flush => {
+                    let failed = |error| {
+                        RequestRefusal::new(118, format!("the disk could not be flushed: {error}")).answer()
+                    };
                     let answer = request.result.map_or_else(failed, |()| ok(String::new()));
-                    self.answer(resource, Awaited::Flushed(volume), &Reply::Over(answer));
+                    self.answer(resource, AwaitedResult::Flushed(volume), &DeferredReply::Over(answer));
                 }
             }
         }
@@ -410,42 +419,49 @@ impl Engine {
     }
 
     /// Attaches a disk to a volume.
-    pub fn attach(&mut self, key: u32, volume: u16, path: String, backing: &Backing) -> Result<(), Refused> {
+    pub fn attach(
+        &mut self,
+        key: u32,
+        volume: u16,
+        path: String,
+        backing: &BackingDisk,
+    ) -> Result<(), RequestRefusal> {
         let context = self.ring.channel_context();
         let open = |device: &Arc<dyn BlockDevice>| {
-            device.open(&context).map_err(|e| Refused::new(104, format!("{path}: {e}")))
+            device.open(&context).map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))
         };
         let (data, metadata) = (open(&backing.disk)?, open(&backing.metadata)?);
         let (layout, geometry) = (backing.attachment.layout, backing.disk.geometry());
-        let keeper = Keeper::new(SmallSectors::wrap(data, geometry.logical_block_bytes, &context), &context);
+        let keeper =
+            CowChannel::new(SectorEmulator::wrap(data, geometry.logical_block_bytes, &context), &context);
         let data: Rc<dyn Channel> = Rc::new(keeper.clone());
         let name = self.resources.get(key as usize).map(|r| r.name.clone()).unwrap_or_default();
         let (shelf, me) = (self.shelf.clone(), self.me.clone());
         let device = self.resources.get_mut(key as usize).and_then(|r| r.machine.geometry(volume));
         let device = device.map_or(0, |geometry| geometry.size_bytes / 512);
-        let Some(entry) = self.volume(key, volume) else { return Err(Refused::minor()) };
+        let Some(entry) = self.volume(key, volume) else { return Err(RequestRefusal::minor()) };
         if entry.disk.is_some() {
-            return Err(Refused::attached_already());
+            return Err(RequestRefusal::attached_already());
         }
         let (data_sectors, wanted) = (backing.attachment.data_sectors, entry.options.size_sectors);
         if wanted > data_sectors {
             let words = format!("{path}: it has room for {data_sectors} sectors, and size says {wanted}");
-            return Err(Refused::new(111, words));
+            return Err(RequestRefusal::new(111, words));
         }
         resize::holds_all(device, &backing.attachment)
-            .map_err(|why| Refused::new(111, format!("{path}: {why}")))?;
-        let disk = Disk {
+            .map_err(|why| RequestRefusal::new(111, format!("{path}: {why}")))?;
+        let disk = DiskChannels {
             below: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
-            data: Tether::new(data, context.completions.clone()),
+            data: AbortableChannel::new(data, context.completions.clone()),
             keeper,
-            metadata: Tether::new(metadata, context.completions.clone()),
+            metadata: AbortableChannel::new(metadata, context.completions.clone()),
             layout,
             bytes: geometry.size_bytes,
             data_sectors,
             block_bytes: geometry.logical_block_bytes,
             has_erred: false,
             has_run_handler: false,
-            progress: Progress::new(&name, entry.minor, &path),
+            progress: DiskProgress::new(&name, entry.minor, &path),
             revision: backing.attachment.superblock.revision,
             file: backing.file.clone(),
             uncached: backing.uncached.clone().map(|file| (file, None)),
@@ -459,13 +475,13 @@ impl Engine {
         entry.disk = Some(disk);
         entry.shortcut.set_disk(Some(Arc::clone(&backing.disk)));
         entry.peer_was = peer_was(&backing.attachment.superblock);
-        if entry.peer_was == PeerWas::Outdated {
+        if entry.peer_was == LastPeerState::Outdated {
             self.expect_unfencing(key);
         }
         self.watch.attached(self.now);
         let mut result = Ok(());
         self.machine(key, |m, cx| result = m.attach(cx, volume, backing.attachment));
-        result.map_err(|e| Refused::new(122, e.to_string()))
+        result.map_err(|e| RequestRefusal::new(122, e.to_string()))
     }
 }
 

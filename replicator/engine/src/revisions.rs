@@ -14,27 +14,27 @@ use std::time::Duration;
 
 use base::{Entropy, lock};
 use reactor::SystemEntropy;
-use replicator_ondisk::{Flags, Superblock};
+use replicator_ondisk::{Superblock, SuperblockFlags};
 use serde::{Deserialize, Serialize};
 use state::Stored;
 
-use crate::calls::Refused;
+use crate::requests::RequestRefusal;
 
 /// How long the background thread collects revisions before it records them.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct RevisionRecord {
     revision: u64,
 }
 
-impl Stored for Record {
+impl Stored for RevisionRecord {
     const VERSION: u32 = 1;
 }
 
 /// The records of a node, by minor.
 #[derive(Default)]
-pub(crate) struct Revisions {
+pub(crate) struct RevisionStore {
     /// Their directory, and the channel that wakes the writer thread.
     store: OnceLock<(PathBuf, SyncSender<()>)>,
     unrecorded: Mutex<BTreeMap<u32, u64>>,
@@ -46,7 +46,7 @@ fn file(directory: &Path, minor: u32) -> PathBuf {
     directory.join(format!("minor-{minor}.json"))
 }
 
-impl Revisions {
+impl RevisionStore {
     /// Keeps the records in `directory` from now on.
     pub fn start(self: &Arc<Self>, directory: PathBuf) -> std::io::Result<()> {
         let (wake, woken) = sync_channel(1);
@@ -75,29 +75,29 @@ impl Revisions {
         let _writing = lock(&self.writing);
         let unrecorded = std::mem::take(&mut *lock(&self.unrecorded));
         for (minor, revision) in unrecorded {
-            if let Err(error) = state::write(&file(directory, minor), &Record { revision }, 0o644) {
+            if let Err(error) = state::write(&file(directory, minor), &RevisionRecord { revision }, 0o644) {
                 tracing::warn!("block drbd{minor}: {error}: a rollback of its disk may not be detected");
             }
         }
     }
 
     /// Refuses a disk that was rolled back. Metadata that has no record gets a new series of revisions.
-    pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), Refused> {
+    pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), RequestRefusal> {
         let Some((directory, _)) = self.store.get() else { return Ok(()) };
         let path = file(directory, minor);
         let unrecorded = {
             let _writing = lock(&self.writing);
             lock(&self.unrecorded).get(&minor).copied()
         };
-        let recorded = unrecorded.or_else(|| match state::read::<Record>(&path) {
+        let recorded = unrecorded.or_else(|| match state::read::<RevisionRecord>(&path) {
             Ok(record) => record.map(|record| record.revision),
             Err(error) => {
                 tracing::warn!("block drbd{minor}: {error}: cannot check whether {disk} was rolled back");
                 None
             }
         });
-        let is_invalidated =
-            superblock.flags.has(Flags::FULL_SYNC) && !superblock.flags.has(Flags::CONSISTENT);
+        let is_invalidated = superblock.flags.has(SuperblockFlags::FULL_SYNC)
+            && !superblock.flags.has(SuperblockFlags::CONSISTENT);
         match recorded.filter(|recorded| recorded >> 32 == superblock.revision >> 32 && !is_invalidated) {
             None => superblock.revision = (SystemEntropy.next_u64() | 1) << 32,
             Some(recorded) if superblock.revision >= recorded => {}
@@ -110,7 +110,7 @@ impl Revisions {
                     path.display()
                 );
                 tracing::error!("block drbd{minor}: {words}");
-                return Err(Refused::new(119, words));
+                return Err(RequestRefusal::new(119, words));
             }
         }
         Ok(())

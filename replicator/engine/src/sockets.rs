@@ -6,44 +6,44 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use block::RxBatch;
-use reactor::{Event, Handle, HomeContext, net};
-use replicator_peer::handshake::Conn;
-use replicator_wire::{Dialect, Socket as Side};
+use reactor::{Event, Handle, ReactorContext, net};
+use replicator_peer::handshake::SocketId;
+use replicator_wire::{SocketKind as Side, WireFormat};
 use rustix::net::RecvFlags;
 
-use crate::connection::{Connection, Stage};
-use crate::engine::Engine;
-use crate::sealed::{Introduction, Seal};
-use crate::stream::{Reader, Writer};
+use crate::connection::{ConnectionStage, PeerConnection};
+use crate::encryption::{AuthHandshake, SocketCipher};
+use crate::engine::ReplicationEngine;
+use crate::framing::{PacketReader, PacketWriter};
 
 /// The peer opens two connections, and those of an attempt that it abandoned may still exist.
-pub(crate) const CALLERS_MAX: usize = 4;
+pub(crate) const INCOMING_SOCKETS_MAX: usize = 4;
 /// The low bits of a token, which hold the socket's index. The serial number is above them.
-const PLACE_BITS: u32 = 24;
+const SOCKET_INDEX_BITS: u32 = 24;
 
 /// A socket's current purpose.
-pub(crate) enum Use {
+pub(crate) enum SocketPurpose {
     /// Accepts the peer's connections.
     Listening,
     Dialing,
     /// Both sides are proving that they are nodes of the same cluster.
-    Meeting(Box<Introduction>),
+    Meeting(Box<AuthHandshake>),
     /// The DRBD handshake is in progress.
     Greeting,
     /// Carries packets.
-    Talking(Box<Reader>),
+    Talking(Box<PacketReader>),
 }
 
 /// A socket and its I/O state.
-pub(crate) struct Socket {
+pub(crate) struct PeerSocket {
     serial: u32,
     /// The resource that it belongs to.
     pub resource: u32,
-    pub usage: Use,
+    pub usage: SocketPurpose,
     handle: Rc<Handle>,
-    pub writer: Writer,
+    pub writer: PacketWriter,
     /// The encryption state, if the connection is encrypted.
-    pub seal: Option<Box<Seal>>,
+    pub seal: Option<Box<SocketCipher>>,
     is_reading: bool,
     is_sending: bool,
     /// Close the socket once everything has been sent.
@@ -51,39 +51,39 @@ pub(crate) struct Socket {
     is_closed: bool,
 }
 
-impl Socket {
+impl PeerSocket {
     /// The connection ID of this socket at the index `place`.
-    pub fn conn(&self, place: usize) -> Conn {
-        Conn(u64::from(self.serial) << PLACE_BITS | place as u64)
+    pub fn conn(&self, place: usize) -> SocketId {
+        SocketId(u64::from(self.serial) << SOCKET_INDEX_BITS | place as u64)
     }
 }
 
-impl Engine {
-    pub fn listen(&mut self, resource: u32, address: SocketAddr) -> io::Result<Conn> {
+impl ReplicationEngine {
+    pub fn listen(&mut self, resource: u32, address: SocketAddr) -> io::Result<SocketId> {
         let fd = net::listen(address, false)?;
-        let conn = self.add_socket(resource, fd, Use::Listening);
+        let conn = self.add_socket(resource, fd, SocketPurpose::Listening);
         let (token, handle) = (self.token(conn), self.handle(conn));
         handle.inspect(|handle| self.ring.accept(handle, token));
         Ok(conn)
     }
 
-    pub fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<Conn> {
+    pub fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<SocketId> {
         // Bind to the configured address, on any port, because the peer identifies this node by it.
         let fd = net::caller(peer, Some(SocketAddr::new(local.ip(), 0)), None)?;
-        let conn = self.add_socket(resource, fd, Use::Dialing);
+        let conn = self.add_socket(resource, fd, SocketPurpose::Dialing);
         let (token, handle) = (self.token(conn), self.handle(conn));
         handle.inspect(|handle| self.ring.connect(handle, token, peer));
         Ok(conn)
     }
 
-    fn add_socket(&mut self, resource: u32, fd: OwnedFd, usage: Use) -> Conn {
+    fn add_socket(&mut self, resource: u32, fd: OwnedFd, usage: SocketPurpose) -> SocketId {
         self.serial = self.serial.wrapping_add(1);
-        let socket = Socket {
+        let socket = PeerSocket {
             serial: self.serial,
             resource,
             usage,
             handle: Handle::new(&self.ring, fd),
-            writer: Writer::default(),
+            writer: PacketWriter::default(),
             seal: None,
             is_reading: false,
             is_sending: false,
@@ -94,35 +94,35 @@ impl Engine {
         self.sockets[place].conn(place)
     }
 
-    fn token(&self, conn: Conn) -> u64 {
-        HomeContext::token(self.lane, conn.0)
+    fn token(&self, conn: SocketId) -> u64 {
+        ReactorContext::token(self.lane, conn.0)
     }
 
-    fn place(&self, conn: Conn) -> Option<usize> {
-        let place = (conn.0 & ((1 << PLACE_BITS) - 1)) as usize;
-        let serial = (conn.0 >> PLACE_BITS) as u32;
+    fn place(&self, conn: SocketId) -> Option<usize> {
+        let place = (conn.0 & ((1 << SOCKET_INDEX_BITS) - 1)) as usize;
+        let serial = (conn.0 >> SOCKET_INDEX_BITS) as u32;
         self.sockets.get(place).filter(|s| s.serial == serial && !s.is_closed).map(|_| place)
     }
 
-    pub fn socket(&mut self, conn: Conn) -> Option<&mut Socket> {
+    pub fn socket(&mut self, conn: SocketId) -> Option<&mut PeerSocket> {
         self.place(conn).and_then(|place| self.sockets.get_mut(place))
     }
 
-    fn handle(&self, conn: Conn) -> Option<Rc<Handle>> {
+    fn handle(&self, conn: SocketId) -> Option<Rc<Handle>> {
         self.place(conn).and_then(|place| self.sockets.get(place)).map(|s| Rc::clone(&s.handle))
     }
 
     /// Switches a socket to carrying packets.
-    pub fn talk(&mut self, conn: Conn, side: Side, dialect: Dialect) {
+    pub fn talk(&mut self, conn: SocketId, side: Side, dialect: WireFormat) {
         if let Some(socket) = self.socket(conn) {
-            socket.usage = Use::Talking(Box::new(Reader::new(side, dialect)));
+            socket.usage = SocketPurpose::Talking(Box::new(PacketReader::new(side, dialect)));
         }
         self.arm(conn);
     }
 
     pub fn socket_event(&mut self, event: Event) {
         let Some(token) = event.token() else { return };
-        let conn = Conn(token & ((1 << 56) - 1));
+        let conn = SocketId(token & ((1 << 56) - 1));
         match event {
             Event::Accepted { result, .. } => self.accepted(conn, result),
             Event::Connected { result, .. } => self.connected(conn, &result),
@@ -133,7 +133,7 @@ impl Engine {
         }
     }
 
-    fn accepted(&mut self, listener: Conn, result: io::Result<OwnedFd>) {
+    fn accepted(&mut self, listener: SocketId, result: io::Result<OwnedFd>) {
         let Some(socket) = self.socket(listener) else { return };
         let resource = socket.resource;
         let (token, handle) = (self.token(listener), self.handle(listener));
@@ -149,7 +149,7 @@ impl Engine {
         if net::tune(&fd).is_err() {
             return;
         }
-        let conn = self.add_socket(resource, fd, Use::Greeting);
+        let conn = self.add_socket(resource, fd, SocketPurpose::Greeting);
         if self.begin_with_caller(resource, conn) {
             return;
         }
@@ -158,27 +158,29 @@ impl Engine {
 
     /// If the peer connects while no handshake is in progress, queues its connection and starts an attempt now. Returns whether
     /// it did so.
-    fn begin_with_caller(&mut self, resource: u32, conn: Conn) -> bool {
+    fn begin_with_caller(&mut self, resource: u32, conn: SocketId) -> bool {
         let now = self.now;
         let connection = self.resources.get_mut(resource as usize).and_then(|r| r.connection.as_mut());
-        let begins = |c: &&mut Connection| matches!(c.stage, Stage::Waiting(_) | Stage::Asking);
+        let begins = |c: &&mut PeerConnection| {
+            matches!(c.stage, ConnectionStage::Waiting(_) | ConnectionStage::Asking)
+        };
         let Some(connection) = connection.filter(begins) else { return false };
         connection.callers.push(conn);
-        let oldest = (connection.callers.len() > CALLERS_MAX).then(|| connection.callers.remove(0));
-        if matches!(connection.stage, Stage::Waiting(_)) {
-            connection.stage = Stage::Waiting(now);
+        let oldest = (connection.callers.len() > INCOMING_SOCKETS_MAX).then(|| connection.callers.remove(0));
+        if matches!(connection.stage, ConnectionStage::Waiting(_)) {
+            connection.stage = ConnectionStage::Waiting(now);
             self.due = now;
         }
         oldest.into_iter().for_each(|conn| self.close(conn));
         true
     }
 
-    fn connected(&mut self, conn: Conn, result: &io::Result<()>) {
+    fn connected(&mut self, conn: SocketId, result: &io::Result<()>) {
         let Some(socket) = self.socket(conn) else { return };
         let resource = socket.resource;
         match result {
             Ok(()) => {
-                socket.usage = Use::Greeting;
+                socket.usage = SocketPurpose::Greeting;
                 self.reached(resource, conn);
             }
             Err(_) => self.not_called(resource, conn),
@@ -187,26 +189,28 @@ impl Engine {
 
     /// Starts receiving on those of a resource's handshake sockets that were idle.
     pub fn arm_greeting(&mut self, resource: u32) {
-        let greets = |s: &Socket| s.resource == resource && matches!(s.usage, Use::Greeting) && !s.is_reading;
+        let greets = |s: &PeerSocket| {
+            s.resource == resource && matches!(s.usage, SocketPurpose::Greeting) && !s.is_reading
+        };
         let idle = self.sockets.iter().filter(|(_, s)| greets(s));
-        let idle: Vec<Conn> = idle.map(|(place, s)| s.conn(place)).collect();
+        let idle: Vec<SocketId> = idle.map(|(place, s)| s.conn(place)).collect();
         idle.into_iter().for_each(|conn| self.arm(conn));
     }
 
     /// Starts a receive on a socket, if its data is wanted.
-    pub fn arm(&mut self, conn: Conn) {
+    pub fn arm(&mut self, conn: SocketId) {
         let Some(place) = self.place(conn) else { return };
         let token = self.token(conn);
         let Some(socket) = self.sockets.get(place).filter(|s| !s.is_reading) else { return };
         let (resource, handle) = (socket.resource, Rc::clone(&socket.handle));
-        let is_busy = |r: &crate::resource::Resource| r.machine.is_busy();
-        if matches!(&socket.usage, Use::Talking(reader) if reader.socket() == Side::Data)
+        let is_busy = |r: &crate::resource::EngineResource| r.machine.is_busy();
+        if matches!(&socket.usage, SocketPurpose::Talking(reader) if reader.socket() == Side::Data)
             && self.resources.get(resource as usize).is_some_and(is_busy)
         {
             // Backpressure: further data waits in the peer's memory.
             return self.held.push(conn);
         }
-        let greets = matches!(socket.usage, Use::Greeting);
+        let greets = matches!(socket.usage, SocketPurpose::Greeting);
         let room = if greets { self.greeting_room(resource, conn) } else { 0 };
         let Some(socket) = self.sockets.get_mut(place) else { return };
         if let Some(seal) = &mut socket.seal {
@@ -217,31 +221,31 @@ impl Engine {
             return;
         }
         match &mut socket.usage {
-            Use::Talking(reader) => {
+            SocketPurpose::Talking(reader) => {
                 let batch = reader.room(self.ring.pool());
                 self.ring.receive(&handle, token, batch);
             }
-            Use::Greeting if room > 0 => {
+            SocketPurpose::Greeting if room > 0 => {
                 let batch = RxBatch { direct: None, staging: self.ring.pool().get(room) };
                 self.ring.receive(&handle, token, batch);
             }
-            Use::Meeting(introduction) => {
+            SocketPurpose::Meeting(introduction) => {
                 let staging = self.ring.pool().get(introduction.room());
                 self.ring.receive(&handle, token, RxBatch { direct: None, staging });
             }
             // Only watch for the connection to close.
-            Use::Greeting => self.ring.ready(&handle, token),
-            Use::Listening | Use::Dialing => return,
+            SocketPurpose::Greeting => self.ring.ready(&handle, token),
+            SocketPurpose::Listening | SocketPurpose::Dialing => return,
         }
         socket.is_reading = true;
     }
 
     /// Handles data or end of file on a socket that is not being read.
-    fn ready(&mut self, conn: Conn) {
+    fn ready(&mut self, conn: SocketId) {
         let Some(socket) = self.socket(conn) else { return };
         socket.is_reading = false;
         let resource = socket.resource;
-        if matches!(socket.usage, Use::Talking(_) | Use::Meeting(_)) {
+        if matches!(socket.usage, SocketPurpose::Talking(_) | SocketPurpose::Meeting(_)) {
             // The poll was submitted before the socket reached this stage.
             return self.arm(conn);
         }
@@ -260,7 +264,7 @@ impl Engine {
         }
     }
 
-    fn received(&mut self, conn: Conn, batch: RxBatch, result: io::Result<usize>) {
+    fn received(&mut self, conn: SocketId, batch: RxBatch, result: io::Result<usize>) {
         let Some(socket) = self.socket(conn) else { return };
         socket.is_reading = false;
         let resource = socket.resource;
@@ -274,8 +278,8 @@ impl Engine {
             return self.arm(conn);
         }
         match &mut socket.usage {
-            Use::Talking(reader) => reader.filled(batch, count),
-            Use::Meeting(_) if count > 0 => {
+            SocketPurpose::Talking(reader) => reader.filled(batch, count),
+            SocketPurpose::Meeting(_) if count > 0 => {
                 self.meet(resource, conn, &batch.staging[..count]);
                 return self.arm(conn);
             }
@@ -297,13 +301,13 @@ impl Engine {
     }
 
     /// Handles a connection that has ended.
-    pub fn gone(&mut self, resource: u32, conn: Conn) {
+    pub fn gone(&mut self, resource: u32, conn: SocketId) {
         let Some(socket) = self.socket(conn) else { return };
-        if let Use::Meeting(introduction) = &socket.usage {
+        if let SocketPurpose::Meeting(introduction) = &socket.usage {
             let calls = introduction.calls();
             return self.not_introduced(resource, conn, calls);
         }
-        let talks = matches!(socket.usage, Use::Talking(_));
+        let talks = matches!(socket.usage, SocketPurpose::Talking(_));
         self.close(conn);
         if talks {
             return self.line_lost(resource, "the connection ended");
@@ -312,7 +316,7 @@ impl Engine {
     }
 
     /// Sends queued data.
-    pub fn transmit(&mut self, conn: Conn) {
+    pub fn transmit(&mut self, conn: SocketId) {
         let token = self.token(conn);
         let Some(place) = self.place(conn) else { return };
         let Some(socket) = self.sockets.get_mut(place).filter(|s| !s.is_sending) else { return };
@@ -332,7 +336,7 @@ impl Engine {
         }
     }
 
-    fn sent(&mut self, conn: Conn, mut batch: block::TxBatch, result: &io::Result<usize>) {
+    fn sent(&mut self, conn: SocketId, mut batch: block::TxBatch, result: &io::Result<usize>) {
         let token = self.token(conn);
         let Some(place) = self.place(conn) else { return };
         let Some(socket) = self.sockets.get_mut(place) else { return };
@@ -351,7 +355,7 @@ impl Engine {
     }
 
     /// Closes a connection once everything has been sent.
-    pub fn finish(&mut self, conn: Conn) {
+    pub fn finish(&mut self, conn: SocketId) {
         if let Some(socket) = self.socket(conn) {
             socket.is_ending = true;
         }
@@ -359,13 +363,13 @@ impl Engine {
     }
 
     /// Closes a connection immediately. Its operations in the kernel end on their own.
-    pub fn close(&mut self, conn: Conn) {
+    pub fn close(&mut self, conn: SocketId) {
         let Some(place) = self.place(conn) else { return };
         if let Some(mut socket) = self.sockets.try_remove(place) {
             socket.is_closed = true;
             match socket.usage {
-                Use::Dialing => self.ring.cancel(&socket.handle),
-                Use::Listening => {
+                SocketPurpose::Dialing => self.ring.cancel(&socket.handle),
+                SocketPurpose::Listening => {
                     // Stop listening now, because the address may be reused before the kernel has released the socket.
                     net::shutdown(&*socket.handle);
                     self.ring.cancel(&socket.handle);

@@ -1,7 +1,7 @@
 //! I/O suspension on request (`suspend-io`), as needed for a snapshot.
 //!
 //! Several callers may suspend a device at the same time, and I/O continues when the last one has resumed. Each suspension
-//! expires after [`LIMIT`], in case its caller never resumes. A caller that resumes after that gets an error, because whatever it
+//! expires after [`SUSPENSION_TIMEOUT`], in case its caller never resumes. A caller that resumes after that gets an error, because whatever it
 //! copied is not a point-in-time image.
 //!
 //! A resume is matched to its suspension by the ancestor processes that both commands share, such as a script or a tool's daemon.
@@ -10,30 +10,30 @@
 use std::time::Duration;
 
 use base::Mono;
-use replicator_conf::request::Action;
+use replicator_conf::request::DeviceAction;
 use serde::{Deserialize, Serialize};
 
+use crate::admin_actions::AwaitedResult;
 use crate::api;
-use crate::calls::{Outcome, Refused, ok};
-use crate::engine::Engine;
-use crate::news::unix_us;
+use crate::engine::ReplicationEngine;
+use crate::event_log::unix_us;
+use crate::requests::{RequestOutcome, RequestRefusal, ok};
 use crate::show::moment;
-use crate::wishes::Awaited;
 
 /// The timeout of a suspension. A snapshot takes a second or two, and an iSCSI initiator times out a request after 30 seconds.
-pub const LIMIT: Duration = Duration::from_secs(25);
+pub const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long an expired suspension is remembered, because its caller may still resume.
-const REMEMBERED: Duration = Duration::from_secs(600);
+const EXPIRED_RETENTION: Duration = Duration::from_secs(600);
 /// Maximum number of suspensions per device.
 const SUSPENSIONS_MAX: usize = 32;
 /// Maximum number of processes recorded for a caller.
-const KIN_MAX: usize = 32;
+const RELATED_PROCESSES_MAX: usize = 32;
 /// Maximum recorded length of a command line.
 const COMMAND_BYTES_MAX: usize = 200;
 
 /// A unique process identity. The PID alone is not enough, because PIDs are reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Process {
+struct ProcessIdentity {
     pid: i32,
     /// The start time, in ticks since boot.
     born: u64,
@@ -42,27 +42,30 @@ struct Process {
 
 /// The process that made a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Caller {
+pub struct CallingProcess {
     command: String,
     pid: i32,
     /// The process and its ancestors, up to init.
-    kin: Vec<Process>,
+    kin: Vec<ProcessIdentity>,
 }
 
 /// Parses `/proc/PID/stat` into the process and its parent's PID.
-fn process(stat: &str) -> Option<(Process, i32)> {
+fn process(stat: &str) -> Option<(ProcessIdentity, i32)> {
     // The name may contain spaces and parentheses.
     let (head, rest) = stat.rsplit_once(')')?;
     let (pid, name) = head.split_once('(')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    let process =
-        Process { pid: pid.trim().parse().ok()?, born: fields.get(19)?.parse().ok()?, name: name.to_owned() };
+    let process = ProcessIdentity {
+        pid: pid.trim().parse().ok()?,
+        born: fields.get(19)?.parse().ok()?,
+        name: name.to_owned(),
+    };
     Some((process, fields.get(1)?.parse().ok()?))
 }
 
-impl Caller {
+impl CallingProcess {
     /// Identifies the process `pid`, which is waiting for a reply.
-    pub fn of(pid: i32) -> Caller {
+    pub fn of(pid: i32) -> CallingProcess {
         let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let words = String::from_utf8_lossy(&words[..words.len().min(COMMAND_BYTES_MAX)]).into_owned();
         let words = words.trim_end_matches('\0').replace(|c: char| c.is_control(), " ");
@@ -70,17 +73,17 @@ impl Caller {
         let command = format!("{} {rest}", program.rsplit('/').next().unwrap_or_default()).trim().to_owned();
         let mut kin = Vec::new();
         let mut next = pid;
-        while next > 0 && kin.len() < KIN_MAX {
+        while next > 0 && kin.len() < RELATED_PROCESSES_MAX {
             let stat = std::fs::read_to_string(format!("/proc/{next}/stat")).unwrap_or_default();
             let Some((found, parent)) = process(&stat) else { break };
             kin.push(found);
             next = parent;
         }
-        Caller { command, pid, kin }
+        CallingProcess { command, pid, kin }
     }
 
     /// The number of ancestors that both callers share. More means more closely related.
-    fn nearness(&self, other: &Caller) -> usize {
+    fn nearness(&self, other: &CallingProcess) -> usize {
         let (ours, theirs) = (self.kin.iter().rev(), other.kin.iter().rev());
         ours.zip(theirs).take_while(|(one, other)| (one.pid, one.born) == (other.pid, other.born)).count()
     }
@@ -89,7 +92,7 @@ impl Caller {
 /// The state of a suspension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Stage {
+enum SuspensionStage {
     /// I/O is suspended for its caller.
     Holds,
     /// It has expired, but I/O has stayed suspended for other callers.
@@ -101,12 +104,12 @@ enum Stage {
 /// One caller's suspension of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspension {
-    by: Caller,
+    by: CallingProcess,
     /// When it started, in Unix time.
     at: u64,
     /// When it expires, in nanoseconds of the host's monotonic clock.
     until: u64,
-    stage: Stage,
+    stage: SuspensionStage,
 }
 
 impl Suspension {
@@ -115,13 +118,13 @@ impl Suspension {
     }
 
     /// The suspension as shown in the status.
-    fn view(&self) -> api::Suspension {
-        api::Suspension {
+    fn view(&self) -> api::SuspensionStatus {
+        api::SuspensionStatus {
             command: self.by.command.clone(),
             pid: self.by.pid,
             caller: self.by.kin.get(1).map(|process| (process.name.clone(), process.pid)),
             since: self.at,
-            until: self.at + LIMIT.as_secs(),
+            until: self.at + SUSPENSION_TIMEOUT.as_secs(),
         }
     }
 }
@@ -134,7 +137,7 @@ pub struct Suspensions(Vec<Suspension>);
 impl Suspensions {
     /// Whether I/O is suspended.
     pub(crate) fn hold(&self) -> bool {
-        self.0.iter().any(|one| one.stage == Stage::Holds)
+        self.0.iter().any(|one| one.stage == SuspensionStage::Holds)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -143,34 +146,41 @@ impl Suspensions {
 
     /// Drops suspensions that expired long ago.
     fn forget(&mut self, now: Mono) {
-        self.0.retain(|one| one.stage == Stage::Holds || now < one.until() + REMEMBERED);
+        self.0.retain(|one| one.stage == SuspensionStage::Holds || now < one.until() + EXPIRED_RETENTION);
     }
 
     /// Adds a suspension. Returns false if there are too many.
-    fn add(&mut self, now: Mono, at: u64, by: Caller) -> bool {
+    fn add(&mut self, now: Mono, at: u64, by: CallingProcess) -> bool {
         self.forget(now);
         if self.0.len() >= SUSPENSIONS_MAX {
-            let Some(old) = self.0.iter().position(|one| one.stage != Stage::Holds) else { return false };
+            let Some(old) = self.0.iter().position(|one| one.stage != SuspensionStage::Holds) else {
+                return false;
+            };
             self.0.remove(old);
         }
-        self.0.push(Suspension { by, at, until: (now + LIMIT).as_nanos(), stage: Stage::Holds });
+        self.0.push(Suspension {
+            by,
+            at,
+            until: (now + SUSPENSION_TIMEOUT).as_nanos(),
+            stage: SuspensionStage::Holds,
+        });
         true
     }
 
     /// Marks expired suspensions as broken if no active one is left, because I/O then resumes.
     fn look(&mut self) {
         if !self.hold() {
-            let over = self.0.iter_mut().filter(|one| one.stage == Stage::Over);
-            over.for_each(|one| one.stage = Stage::Broken);
+            let over = self.0.iter_mut().filter(|one| one.stage == SuspensionStage::Over);
+            over.for_each(|one| one.stage = SuspensionStage::Broken);
         }
     }
 
     /// Expires the suspensions that are due, and returns them.
     fn tend(&mut self, now: Mono) -> Vec<Suspension> {
-        let due = self.0.iter_mut().filter(|one| one.stage == Stage::Holds && one.until() <= now);
+        let due = self.0.iter_mut().filter(|one| one.stage == SuspensionStage::Holds && one.until() <= now);
         let ended = due
             .map(|one| {
-                one.stage = Stage::Over;
+                one.stage = SuspensionStage::Over;
                 one.clone()
             })
             .collect();
@@ -179,17 +189,17 @@ impl Suspensions {
     }
 
     fn due(&self) -> Mono {
-        let holds = self.0.iter().filter(|one| one.stage == Stage::Holds);
+        let holds = self.0.iter().filter(|one| one.stage == SuspensionStage::Holds);
         holds.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
     /// Removes the suspension of `by`. Returns a broken suspension if it was, or may have been, that caller's.
-    fn resume(&mut self, now: Mono, by: &Caller) -> Option<Suspension> {
+    fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
         self.forget(now);
         let nearest = self.0.iter().map(|one| one.by.nearness(by)).max()?;
         let mut own = (0..self.0.len()).filter(|&at| self.0[at].by.nearness(by) == nearest);
-        let broken = own.clone().find(|&at| self.0[at].stage == Stage::Broken);
-        let whole = own.find(|&at| self.0[at].stage != Stage::Broken);
+        let broken = own.clone().find(|&at| self.0[at].stage == SuspensionStage::Broken);
+        let whole = own.find(|&at| self.0[at].stage != SuspensionStage::Broken);
         let told = broken.map(|at| self.0[at].clone());
         // If the match is ambiguous, keep the broken one, so that the other caller also gets the error.
         whole.or(broken).map(|at| self.0.remove(at));
@@ -198,56 +208,63 @@ impl Suspensions {
     }
 
     /// The active suspensions, as shown in the status.
-    pub(crate) fn view(&self) -> Vec<api::Suspension> {
-        let holds = self.0.iter().filter(|one| one.stage == Stage::Holds);
+    pub(crate) fn view(&self) -> Vec<api::SuspensionStatus> {
+        let holds = self.0.iter().filter(|one| one.stage == SuspensionStage::Holds);
         holds.map(Suspension::view).collect()
     }
 }
 
-impl Engine {
+impl ReplicationEngine {
     /// Suspends a device's I/O on behalf of `by`.
-    pub fn suspend(&mut self, minor: u32, by: &Caller) -> Result<Outcome, Refused> {
+    pub fn suspend(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
         self.look_at_the_clock();
         let (key, number) = self.find_minor(minor)?;
-        if self.is_awaited(key, Awaited::Wish(number)) {
-            return Ok(Outcome::Again);
+        if self.is_awaited(key, AwaitedResult::Wish(number)) {
+            return Ok(RequestOutcome::Again);
         }
         let now = self.now;
-        let Some(volume) = self.volume(key, number) else { return Err(Refused::minor()) };
+        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
         let waits = volume.suspensions.hold();
         if !volume.suspensions.add(now, unix_us() / 1_000_000, by.clone()) {
             let words = format!("requests wait for {SUSPENSIONS_MAX} callers already: resume-io comes first");
-            return Err(Refused::new(162, words).at(minor));
+            return Err(RequestRefusal::new(162, words).at(minor));
         }
         if let Some(one) = volume.suspensions.view().last() {
-            tracing::info!("block drbd{minor}: requests wait for {one}, for {} s at most", LIMIT.as_secs());
+            tracing::info!(
+                "block drbd{minor}: requests wait for {one}, for {} s at most",
+                SUSPENSION_TIMEOUT.as_secs()
+            );
         }
         self.keep_suspensions(key, number);
-        if waits { Ok(Outcome::Done(ok(String::new()))) } else { self.device(minor, &Action::SuspendIo) }
+        if waits {
+            Ok(RequestOutcome::Done(ok(String::new())))
+        } else {
+            self.device(minor, &DeviceAction::SuspendIo)
+        }
     }
 
     /// Ends the suspension of `by`. If it was the last one, I/O resumes, even if it was also suspended for another reason.
-    pub fn resume(&mut self, minor: u32, by: &Caller) -> Result<Outcome, Refused> {
+    pub fn resume(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
         self.look_at_the_clock();
         let (key, number) = self.find_minor(minor)?;
-        if self.is_awaited(key, Awaited::Wish(number)) {
-            return Ok(Outcome::Again);
+        if self.is_awaited(key, AwaitedResult::Wish(number)) {
+            return Ok(RequestOutcome::Again);
         }
         // First expire whatever is due.
         self.tend_suspensions(key);
         let now = self.now;
-        let Some(volume) = self.volume(key, number) else { return Err(Refused::minor()) };
+        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
         let held = volume.suspensions.hold();
         let broken = volume.suspensions.resume(now, by);
         let holds = volume.suspensions.hold();
         self.keep_suspensions(key, number);
         let outcome = if holds {
             tracing::info!("block drbd{minor}: resume-io by process {}; requests wait for others", by.pid);
-            Ok(Outcome::Done(ok(String::new())))
+            Ok(RequestOutcome::Done(ok(String::new())))
         } else if held || broken.is_none() {
-            self.device(minor, &Action::ResumeIo)
+            self.device(minor, &DeviceAction::ResumeIo)
         } else {
-            Ok(Outcome::Done(ok(String::new())))
+            Ok(RequestOutcome::Done(ok(String::new())))
         };
         let Some(broken) = broken else { return outcome };
         let state = self.resources.get(key as usize).and_then(|resource| resource.machine.state(number));
@@ -260,10 +277,10 @@ impl Engine {
         let words = format!(
             "the suspension by {} ended by itself {} s after {}, and requests went on: a snapshot that was taken for it is not of one moment{then}",
             broken.view(),
-            LIMIT.as_secs(),
+            SUSPENSION_TIMEOUT.as_secs(),
             moment(broken.at)
         );
-        Err(Refused::new(162, words).at(minor))
+        Err(RequestRefusal::new(162, words).at(minor))
     }
 
     /// Expires suspensions whose callers have not resumed, and returns the next expiry time.
@@ -280,7 +297,7 @@ impl Engine {
                     volume.minor,
                     one.view(),
                     moment(one.at),
-                    LIMIT.as_secs()
+                    SUSPENSION_TIMEOUT.as_secs()
                 );
             }
             ended.push((volume.number, volume.suspensions.hold()));
@@ -324,16 +341,16 @@ impl Engine {
 mod tests {
     use super::*;
 
-    fn caller(pids: &[i32]) -> Caller {
-        let kin = pids.iter().map(|&pid| Process { pid, born: 7, name: format!("p{pid}") }).collect();
-        Caller { command: "drbdadm suspend-io r0".into(), pid: pids[0], kin }
+    fn caller(pids: &[i32]) -> CallingProcess {
+        let kin = pids.iter().map(|&pid| ProcessIdentity { pid, born: 7, name: format!("p{pid}") }).collect();
+        CallingProcess { command: "drbdadm suspend-io r0".into(), pid: pids[0], kin }
     }
 
     fn at(seconds: u64) -> Mono {
         Mono::ZERO + Duration::from_secs(seconds)
     }
 
-    fn two(one: &Caller, other: &Caller) -> Suspensions {
+    fn two(one: &CallingProcess, other: &CallingProcess) -> Suspensions {
         let mut all = Suspensions::default();
         assert!(all.add(at(0), 1000, one.clone()) && all.add(at(10), 1010, other.clone()));
         all
@@ -345,7 +362,7 @@ mod tests {
         let (found, parent) = process(line).unwrap();
         assert_eq!((found.pid, found.born, found.name.as_str(), parent), (4711, 987_654, "a (b) c", 4700));
         assert_eq!(process("4711"), None);
-        let me = Caller::of(std::process::id().cast_signed());
+        let me = CallingProcess::of(std::process::id().cast_signed());
         assert!(me.kin.len() > 1 && me.kin[0].pid == me.pid && !me.command.is_empty(), "{me:?}");
     }
 

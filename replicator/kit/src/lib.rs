@@ -7,18 +7,29 @@ use std::rc::Rc;
 use base::Mono;
 use base::random::SeededRandom;
 use block::BlockDevice;
-use block::{Buf, Bufs, Channel, ChannelContext, Complete, Op, Pool, Request};
-use replicator_ondisk::change::{self, Step};
-use replicator_ondisk::log::replay;
-use replicator_ondisk::{BLOCK_BYTES, Flags, IoId, IoKind, Layout, Place, Stripes, Superblock};
-use replicator_peer::{Attachment, Cx, DiskToken, Output, Resource, VolumeConfig};
+use block::{Buf, Bufs, Channel, ChannelContext, CompletionHandler, Op, Pool, Request};
+use replicator_ondisk::activity_log::replay;
+use replicator_ondisk::change::{self, MetadataStep};
+use replicator_ondisk::{
+    BLOCK_BYTES, LogStripes, MetadataIoId, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock,
+    SuperblockFlags,
+};
+use replicator_peer::{
+    CallContext, DiskAttachment, DiskToken, EngineAction, ReplicatedResource, VolumeConfig,
+};
 use world::FaultDevice;
-use world::disk::InFlight;
+use world::disk::InFlightPolicy;
 
 /// Deliberate faults of the disk or the glue code.
-pub trait Lies {
+pub trait InjectedFaults {
     /// Whether the disk acknowledges this request without executing it. `is_data` is false for a metadata request.
-    fn skips(&self, resource: &Resource, layout: &Layout, request: &Request, is_data: bool) -> bool;
+    fn skips(
+        &self,
+        resource: &ReplicatedResource,
+        layout: &MetadataLayout,
+        request: &Request,
+        is_data: bool,
+    ) -> bool;
     /// Alters a superblock before it is written.
     fn distort(&self, superblock: &mut Superblock);
     /// Whether failed disk requests are reported as successful.
@@ -27,47 +38,47 @@ pub trait Lies {
 
 /// The purpose of a disk request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
+enum DiskIoPurpose {
     Data(DiskToken),
-    Metadata(IoId),
+    Metadata(MetadataIoId),
     Superblock(u64),
 }
 
 /// Collects completed requests.
 #[derive(Default)]
-pub struct Collector {
+pub struct CompletionCollector {
     done: RefCell<Vec<(u64, Request)>>,
 }
 
-impl Collector {
+impl CompletionCollector {
     /// The requests completed since the last call.
     pub fn take(&self) -> Vec<(u64, Request)> {
         self.done.take()
     }
 }
 
-impl Complete for Collector {
+impl CompletionHandler for CompletionCollector {
     fn complete(&self, token: u64, request: Request) {
         self.done.borrow_mut().push((token, request));
     }
 }
 
-impl Drop for Collector {
+impl Drop for CompletionCollector {
     fn drop(&mut self) {
         self.take().into_iter().for_each(|(_, request)| request.abandon());
     }
 }
 
 /// A simulated replica node.
-pub struct Machine<L> {
+pub struct SimReplica<L> {
     /// The replication state machine.
-    pub resource: Resource,
+    pub resource: ReplicatedResource,
     /// The backing disk, with internal metadata.
     pub disk: FaultDevice,
     context: ChannelContext,
     channel: Rc<dyn Channel>,
-    collector: Rc<Collector>,
-    purposes: Vec<Purpose>,
+    collector: Rc<CompletionCollector>,
+    purposes: Vec<DiskIoPurpose>,
     /// The node's source of randomness.
     pub random: SeededRandom,
     pool: Pool,
@@ -76,15 +87,16 @@ pub struct Machine<L> {
 }
 
 /// The layout of a disk's metadata.
-pub fn layout(disk: &FaultDevice) -> Layout {
-    Layout::new(Place::Internal, disk.geometry().size_bytes, Stripes::default()).unwrap()
+pub fn layout(disk: &FaultDevice) -> MetadataLayout {
+    MetadataLayout::new(MetadataLocation::Internal, disk.geometry().size_bytes, LogStripes::default())
+        .unwrap()
 }
 
 /// Executes a request synchronously on an otherwise idle disk.
 fn run(disk: &FaultDevice, mut request: Request) -> Request {
     let context = ChannelContext::hostless();
     let channel = disk.open(&context).unwrap();
-    let collector = Rc::new(Collector::default());
+    let collector = Rc::new(CompletionCollector::default());
     request.push_frame(collector.clone(), 0);
     channel.submit(request);
     disk.release_all();
@@ -95,17 +107,17 @@ fn run(disk: &FaultDevice, mut request: Request) -> Request {
 }
 
 /// Executes the steps of a metadata change.
-fn carry_out(disk: &FaultDevice, steps: Vec<Step>) {
+fn carry_out(disk: &FaultDevice, steps: Vec<MetadataStep>) {
     let run = |request| run(disk, request);
     let write = |offset, bytes: &[u8]| {
         run(Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), false));
     };
     for step in steps {
         match step {
-            Step::Write { offset, block } => write(offset, &block[..]),
-            Step::Zero { offset, len } => write(offset, &vec![0; len as usize]),
-            Step::Flush => drop(run(Request::flush())),
-            Step::Fill { offset, len } => {
+            MetadataStep::Write { offset, block } => write(offset, &block[..]),
+            MetadataStep::Zero { offset, len } => write(offset, &vec![0; len as usize]),
+            MetadataStep::Flush => drop(run(Request::flush())),
+            MetadataStep::Fill { offset, len } => {
                 let start = offset / 512 * 512;
                 let end = (offset + len).next_multiple_of(512);
                 let read = run(Request::read(start, Bufs::from_iter([Buf::zeroed((end - start) as usize)])));
@@ -113,7 +125,7 @@ fn carry_out(disk: &FaultDevice, steps: Vec<Step>) {
                 bytes[(offset - start) as usize..(offset + len - start) as usize].fill(0xff);
                 write(start, &bytes);
             }
-            Step::Copy { from, to, len } => {
+            MetadataStep::Copy { from, to, len } => {
                 let read = run(Request::read(from, Bufs::from_iter([Buf::zeroed(len as usize)])));
                 write(to, &read.bufs[0]);
             }
@@ -137,7 +149,7 @@ fn recover(disk: &FaultDevice) -> Superblock {
     };
     let superblock = || {
         let block = read(layout.superblock, BLOCK_BYTES);
-        Superblock::decode(&block, Place::Internal, disk.geometry().size_bytes).unwrap().0
+        Superblock::decode(&block, MetadataLocation::Internal, disk.geometry().size_bytes).unwrap().0
     };
     let log = read(layout.log, layout.log_bytes());
     let recovery =
@@ -146,13 +158,13 @@ fn recover(disk: &FaultDevice) -> Superblock {
     superblock()
 }
 
-impl<L: Lies> Machine<L> {
+impl<L: InjectedFaults> SimReplica<L> {
     /// Starts a node on a disk that has metadata.
-    pub fn start(disk: FaultDevice, config: VolumeConfig, seed: u64, now: Mono) -> Machine<L> {
+    pub fn start(disk: FaultDevice, config: VolumeConfig, seed: u64, now: Mono) -> SimReplica<L> {
         let context = ChannelContext::hostless();
         let channel = disk.open(&context).unwrap();
-        let mut machine = Machine {
-            resource: Resource::new(),
+        let mut machine = SimReplica {
+            resource: ReplicatedResource::new(),
             context,
             channel,
             collector: Rc::default(),
@@ -170,7 +182,7 @@ impl<L: Lies> Machine<L> {
     /// Attaches the node's disk.
     pub fn attach(&mut self, now: Mono) {
         let superblock = recover(&self.disk);
-        let attachment = Attachment {
+        let attachment = DiskAttachment {
             layout: layout(&self.disk),
             superblock,
             data_sectors: layout(&self.disk).data_sectors_max(),
@@ -182,33 +194,37 @@ impl<L: Lies> Machine<L> {
     }
 
     /// Calls the resource's state machine.
-    pub fn call<T>(&mut self, now: Mono, call: impl FnOnce(&mut Resource, &mut Cx<'_>) -> T) -> T {
-        call(&mut self.resource, &mut Cx { now, entropy: &mut self.random, pool: &self.pool })
+    pub fn call<T>(
+        &mut self,
+        now: Mono,
+        call: impl FnOnce(&mut ReplicatedResource, &mut CallContext<'_>) -> T,
+    ) -> T {
+        call(&mut self.resource, &mut CallContext { now, entropy: &mut self.random, pool: &self.pool })
     }
 
     /// Submits the resource's disk requests, and returns all other outputs.
-    pub fn drain(&mut self) -> Vec<Output> {
+    pub fn drain(&mut self) -> Vec<EngineAction> {
         let mut others = Vec::new();
         while let Some(output) = self.resource.poll_output() {
             match output {
-                Output::Disk { token, request, .. } => self.submit(Purpose::Data(token), request),
-                Output::Metadata { io, .. } => {
+                EngineAction::Disk { token, request, .. } => self.submit(DiskIoPurpose::Data(token), request),
+                EngineAction::Metadata { io, .. } => {
                     let request = match io.kind {
-                        IoKind::Read(len) => {
+                        MetadataIoKind::Read(len) => {
                             Request::read(io.offset, Bufs::from_iter([Buf::zeroed(len as usize)]))
                         }
-                        IoKind::Write(block) => {
+                        MetadataIoKind::Write(block) => {
                             Request::write(io.offset, Bufs::from_iter([Buf::copy_of(&block[..])]), true)
                         }
                     };
-                    self.submit(Purpose::Metadata(io.id), request);
+                    self.submit(DiskIoPurpose::Metadata(io.id), request);
                 }
-                Output::Superblock { number, mut superblock, .. } => {
+                EngineAction::Superblock { number, mut superblock, .. } => {
                     let layout = layout(&self.disk);
                     self.lies.iter().for_each(|lies| lies.distort(&mut superblock));
                     let block = Buf::copy_of(&superblock.encode(&layout));
                     let request = Request::write(layout.superblock, Bufs::from_iter([block]), true);
-                    self.submit(Purpose::Superblock(number), request);
+                    self.submit(DiskIoPurpose::Superblock(number), request);
                 }
                 other => others.push(other),
             }
@@ -216,9 +232,9 @@ impl<L: Lies> Machine<L> {
         others
     }
 
-    fn submit(&mut self, purpose: Purpose, mut request: Request) {
+    fn submit(&mut self, purpose: DiskIoPurpose, mut request: Request) {
         let end = self.data_bytes();
-        let is_data = matches!(purpose, Purpose::Data(_));
+        let is_data = matches!(purpose, DiskIoPurpose::Data(_));
         assert!(!is_data || request.offset + request.len <= end, "Bounds: {request:?} of {end}");
         request.push_frame(self.collector.clone(), self.purposes.len() as u64);
         self.purposes.push(purpose);
@@ -275,16 +291,16 @@ impl<L: Lies> Machine<L> {
         let done = self.collector.take();
         let any = !done.is_empty();
         for (token, mut request) in done {
-            if self.lies.as_ref().is_some_and(Lies::hides_errors) {
+            if self.lies.as_ref().is_some_and(InjectedFaults::hides_errors) {
                 request.result = Ok(());
             }
             match self.purposes[token as usize] {
-                Purpose::Data(token) => self.call(now, |r, cx| r.disk_done(cx, 0, token, request)),
-                Purpose::Superblock(number) => {
+                DiskIoPurpose::Data(token) => self.call(now, |r, cx| r.disk_done(cx, 0, token, request)),
+                DiskIoPurpose::Superblock(number) => {
                     let ok = request.result.is_ok();
                     self.call(now, |r, cx| r.superblock_saved(cx, 0, number, ok));
                 }
-                Purpose::Metadata(id) => {
+                DiskIoPurpose::Metadata(id) => {
                     let bytes = match request.op {
                         Op::Read => request.bufs[0].to_vec(),
                         _ => Vec::new(),
@@ -299,9 +315,9 @@ impl<L: Lies> Machine<L> {
 
     /// Simulates a power failure, in which the disk may lose unflushed writes.
     pub fn crash(&mut self) {
-        self.disk.crash(InFlight::Die);
+        self.disk.crash(InFlightPolicy::Die);
         self.context.completions.abandon();
-        self.resource = Resource::new();
+        self.resource = ReplicatedResource::new();
         self.collector.take().into_iter().for_each(|(_, request)| request.abandon());
     }
 
@@ -329,7 +345,8 @@ pub fn marks(disk: &FaultDevice) -> impl Fn(u64) -> bool + use<> {
     let (mut block, mut bits) = (vec![0; BLOCK_BYTES as usize], vec![0; layout.bitmap_bytes as usize]);
     disk.medium(layout.superblock, &mut block);
     disk.medium(layout.bitmap, &mut bits);
-    let (superblock, _) = Superblock::decode(&block, Place::Internal, disk.geometry().size_bytes).unwrap();
-    let all = superblock.flags.has(Flags::FULL_SYNC);
+    let (superblock, _) =
+        Superblock::decode(&block, MetadataLocation::Internal, disk.geometry().size_bytes).unwrap();
+    let all = superblock.flags.has(SuperblockFlags::FULL_SYNC);
     move |block| all || bits[block as usize / 8] & (1 << (block % 8)) != 0
 }

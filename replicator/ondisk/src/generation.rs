@@ -4,17 +4,17 @@ use std::fmt;
 
 use thiserror::Error;
 
-use crate::{Flags, Superblock};
+use crate::{Superblock, SuperblockFlags};
 
 /// The flags, in the order in which they are printed.
-const SHOWN: [Flags; 7] = [
-    Flags::CONSISTENT,
-    Flags::WAS_UP_TO_DATE,
-    Flags::PRIMARY,
-    Flags::CONNECTED,
-    Flags::FULL_SYNC,
-    Flags::PEER_OUTDATED,
-    Flags::CRASHED_PRIMARY,
+const PRINTED_FLAGS: [SuperblockFlags; 7] = [
+    SuperblockFlags::CONSISTENT,
+    SuperblockFlags::WAS_UP_TO_DATE,
+    SuperblockFlags::PRIMARY,
+    SuperblockFlags::CONNECTED,
+    SuperblockFlags::FULL_SYNC,
+    SuperblockFlags::PEER_OUTDATED,
+    SuperblockFlags::CRASHED_PRIMARY,
 ];
 
 /// Why a text is not a valid set of generation identifiers.
@@ -28,22 +28,22 @@ pub enum GenerationError {
     Flag(String),
 }
 
-struct Generation<'a>(&'a Superblock);
+struct GenerationText<'a>(&'a Superblock);
 
-impl fmt::Display for Generation<'_> {
+impl fmt::Display for GenerationText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Superblock { current, bitmap, history: [younger, older], flags, .. } = self.0;
         write!(f, "{current:016X}:{bitmap:016X}:{younger:016X}:{older:016X}")?;
-        SHOWN.iter().try_for_each(|&flag| write!(f, ":{}", u8::from(flags.has(flag))))
+        PRINTED_FLAGS.iter().try_for_each(|&flag| write!(f, ":{}", u8::from(flags.has(flag))))
     }
 }
 
-struct Explained<'a>(&'a Superblock);
+struct ExplainedGeneration<'a>(&'a Superblock);
 
-impl fmt::Display for Explained<'_> {
+impl fmt::Display for ExplainedGeneration<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Superblock { current, bitmap, history: [younger, older], flags, .. } = self.0;
-        writeln!(f, "\n{}\n", Generation(self.0))?;
+        writeln!(f, "\n{}\n", GenerationText(self.0))?;
         for (value, what) in [
             (current, "current data generation"),
             (bitmap, "generation that the bitmap counts from"),
@@ -61,40 +61,40 @@ impl fmt::Display for Explained<'_> {
             "the peer's data were outdated or inconsistent",
             "the node crashed as primary, and did not see its peer since",
         ];
-        for (&flag, what) in SHOWN.iter().zip(meanings) {
+        for (&flag, what) in PRINTED_FLAGS.iter().zip(meanings) {
             writeln!(f, "{:>16}  {what}", u8::from(flags.has(flag)))?;
         }
         writeln!(f, "\nflags: {}", in_words(*flags))
     }
 }
 
-fn in_words(flags: Flags) -> String {
-    let role = match (flags.has(Flags::CRASHED_PRIMARY), flags.has(Flags::PRIMARY)) {
+fn in_words(flags: SuperblockFlags) -> String {
+    let role = match (flags.has(SuperblockFlags::CRASHED_PRIMARY), flags.has(SuperblockFlags::PRIMARY)) {
         (true, _) => "crashed Primary",
         (false, true) => "Primary",
         (false, false) => "Secondary",
     };
-    let disk = match (flags.has(Flags::CONSISTENT), flags.has(Flags::WAS_UP_TO_DATE)) {
+    let disk = match (flags.has(SuperblockFlags::CONSISTENT), flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
         (false, _) => "Inconsistent",
         (true, false) => "Outdated",
         (true, true) => "UpToDate",
     };
-    let connection = if flags.has(Flags::CONNECTED) { "Connected" } else { "StandAlone" };
+    let connection = if flags.has(SuperblockFlags::CONNECTED) { "Connected" } else { "StandAlone" };
     let mut words = vec![role, connection, disk];
-    words.extend(flags.has(Flags::FULL_SYNC).then_some("need full sync"));
-    words.extend(flags.has(Flags::PEER_OUTDATED).then_some("peer Outdated"));
+    words.extend(flags.has(SuperblockFlags::FULL_SYNC).then_some("need full sync"));
+    words.extend(flags.has(SuperblockFlags::PEER_OUTDATED).then_some("peer Outdated"));
     words.join(", ")
 }
 
 impl Superblock {
     /// The generation identifiers with an explanation of each (`show-gi`).
     pub fn explained(&self) -> impl fmt::Display + '_ {
-        Explained(self)
+        ExplainedGeneration(self)
     }
 
     /// The generation identifiers and flags as one line.
     pub fn generation(&self) -> impl fmt::Display + '_ {
-        Generation(self)
+        GenerationText(self)
     }
 
     /// Returns this superblock with the generations and flags from `text`. Empty or missing fields keep their values.
@@ -108,7 +108,7 @@ impl Superblock {
                 *place = number(field).ok_or_else(|| GenerationError::Number(field.to_owned()))?;
             }
         }
-        for (flag, field) in SHOWN.into_iter().zip(fields) {
+        for (flag, field) in PRINTED_FLAGS.into_iter().zip(fields) {
             self.flags = match field {
                 "" => self.flags,
                 "0" | "1" => self.flags.with(flag, field == "1"),
@@ -134,7 +134,7 @@ mod tests {
         let text = "1122334455667788:0000000000000002:0000000000000003:0000000000000004:1:0:1:0:1:0:1";
         let changed = Superblock::default().with_generation(text).unwrap();
         assert_eq!(changed.generation().to_string(), text);
-        assert!(changed.flags.has(Flags::LOG_CLEAN));
+        assert!(changed.flags.has(SuperblockFlags::LOG_CLEAN));
         let partly = changed.with_generation("AB::0x5::0").unwrap();
         assert!(
             partly
@@ -142,7 +142,7 @@ mod tests {
                 .to_string()
                 .starts_with("00000000000000AB:0000000000000002:0000000000000005:")
         );
-        assert!(!partly.flags.has(Flags::CONSISTENT) && partly.flags.has(Flags::PRIMARY));
+        assert!(!partly.flags.has(SuperblockFlags::CONSISTENT) && partly.flags.has(SuperblockFlags::PRIMARY));
         assert_eq!(changed.with_generation(":").unwrap(), changed);
     }
 

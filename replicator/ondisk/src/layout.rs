@@ -27,7 +27,7 @@ const LOG_BLOCKS_MAX: u32 = 8192;
 
 /// The location of the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum MetadataLocation {
     /// At the end of the data device.
     Internal,
     /// On the whole of a dedicated device.
@@ -36,56 +36,56 @@ pub enum Place {
     Indexed(u32),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for MetadataLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Internal => f.write_str("internal"),
-            Place::Flexible => f.write_str("flex-external"),
-            Place::Indexed(index) => write!(f, "{index}"),
+            MetadataLocation::Internal => f.write_str("internal"),
+            MetadataLocation::Flexible => f.write_str("flex-external"),
+            MetadataLocation::Indexed(index) => write!(f, "{index}"),
         }
     }
 }
 
-impl Place {
+impl MetadataLocation {
     /// The bytes of a shared metadata disk that belong to this index; `None` if the disk is not shared.
     pub fn region(self) -> Option<std::ops::Range<u64>> {
-        let Place::Indexed(index) = self else { return None };
+        let MetadataLocation::Indexed(index) = self else { return None };
         let start = u64::from(index) * INDEXED_BYTES;
         Some(start..start + INDEXED_BYTES)
     }
 }
 
-impl FromStr for Place {
+impl FromStr for MetadataLocation {
     type Err = LayoutError;
 
-    fn from_str(text: &str) -> Result<Place, LayoutError> {
+    fn from_str(text: &str) -> Result<MetadataLocation, LayoutError> {
         match text {
-            "internal" | "flex-internal" => Ok(Place::Internal),
-            "flex-external" => Ok(Place::Flexible),
-            _ => text.parse().map(Place::Indexed).map_err(|_| LayoutError::Index(text.to_owned())),
+            "internal" | "flex-internal" => Ok(MetadataLocation::Internal),
+            "flex-external" => Ok(MetadataLocation::Flexible),
+            _ => text.parse().map(MetadataLocation::Indexed).map_err(|_| LayoutError::Index(text.to_owned())),
         }
     }
 }
 
 /// How the activity log is striped over the underlying disks. Transactions rotate through the stripes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stripes {
+pub struct LogStripes {
     count: u32,
     blocks: u32,
 }
 
-impl Default for Stripes {
-    fn default() -> Stripes {
-        Stripes { count: 1, blocks: LOG_BLOCKS_MIN }
+impl Default for LogStripes {
+    fn default() -> LogStripes {
+        LogStripes { count: 1, blocks: LOG_BLOCKS_MIN }
     }
 }
 
-impl Stripes {
+impl LogStripes {
     /// `count` stripes, each with `blocks` blocks of 4 KiB.
-    pub fn new(count: u32, blocks: u32) -> Result<Stripes, LayoutError> {
+    pub fn new(count: u32, blocks: u32) -> Result<LogStripes, LayoutError> {
         match count.checked_mul(blocks) {
             Some(all) if all < LOG_BLOCKS_MIN => Err(LayoutError::LogTooSmall),
-            Some(all) if all <= LOG_BLOCKS_MAX => Ok(Stripes { count, blocks }),
+            Some(all) if all <= LOG_BLOCKS_MAX => Ok(LogStripes { count, blocks }),
             _ => Err(LayoutError::LogTooLarge),
         }
     }
@@ -137,11 +137,11 @@ pub enum LayoutError {
 
 /// The byte offsets of the metadata's parts on the device that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct MetadataLayout {
     /// The location of the metadata.
-    pub place: Place,
+    pub place: MetadataLocation,
     /// The stripes of the activity log.
-    pub stripes: Stripes,
+    pub stripes: LogStripes,
     /// The superblock, which is one block long.
     pub superblock: u64,
     /// The activity log.
@@ -154,23 +154,29 @@ pub struct Layout {
     pub(crate) area_sectors: u32,
 }
 
-impl Layout {
+impl MetadataLayout {
     /// Computes the layout for a device of `device_bytes`.
-    pub fn new(place: Place, device_bytes: u64, stripes: Stripes) -> Result<Layout, LayoutError> {
+    pub fn new(
+        place: MetadataLocation,
+        device_bytes: u64,
+        stripes: LogStripes,
+    ) -> Result<MetadataLayout, LayoutError> {
         if device_bytes > DEVICE_BYTES_MAX {
             return Err(LayoutError::TooLarge(device_bytes));
         }
         match place {
-            Place::Internal => Layout::internal(device_bytes, stripes),
-            Place::Flexible => {
+            MetadataLocation::Internal => MetadataLayout::internal(device_bytes, stripes),
+            MetadataLocation::Flexible => {
                 let area_sectors = (device_bytes / SECTOR_BYTES).min(FLEXIBLE_SECTORS_MAX);
-                Layout::external(place, area_sectors, device_bytes, stripes)
+                MetadataLayout::external(place, area_sectors, device_bytes, stripes)
             }
-            Place::Indexed(_) => Layout::external(place, INDEXED_BYTES / SECTOR_BYTES, device_bytes, stripes),
+            MetadataLocation::Indexed(_) => {
+                MetadataLayout::external(place, INDEXED_BYTES / SECTOR_BYTES, device_bytes, stripes)
+            }
         }
     }
 
-    fn internal(device_bytes: u64, stripes: Stripes) -> Result<Layout, LayoutError> {
+    fn internal(device_bytes: u64, stripes: LogStripes) -> Result<MetadataLayout, LayoutError> {
         let bitmap_bytes = device_bytes.div_ceil(BITMAP_BLOCK_COVERS) * BLOCK_BYTES;
         let all = BLOCK_BYTES + stripes.log_bytes() + bitmap_bytes;
         let needed = (all + BLOCK_BYTES).max(DEVICE_BYTES_MIN);
@@ -179,8 +185,8 @@ impl Layout {
         }
         let superblock = device_bytes / BLOCK_BYTES * BLOCK_BYTES - BLOCK_BYTES;
         let log = superblock - stripes.log_bytes();
-        Ok(Layout {
-            place: Place::Internal,
+        Ok(MetadataLayout {
+            place: MetadataLocation::Internal,
             stripes,
             superblock,
             log,
@@ -192,19 +198,20 @@ impl Layout {
 
     /// An external layout of `area_sectors` from the start of `place`, clipped to the device.
     pub(crate) fn external(
-        place: Place,
+        place: MetadataLocation,
         area_sectors: u64,
         device_bytes: u64,
-        stripes: Stripes,
-    ) -> Result<Layout, LayoutError> {
-        let begin = if let Place::Indexed(index) = place { u64::from(index) * INDEXED_BYTES } else { 0 };
+        stripes: LogStripes,
+    ) -> Result<MetadataLayout, LayoutError> {
+        let begin =
+            if let MetadataLocation::Indexed(index) = place { u64::from(index) * INDEXED_BYTES } else { 0 };
         let end = device_bytes.min(begin + area_sectors * SECTOR_BYTES);
         let bitmap = begin + BLOCK_BYTES + stripes.log_bytes();
         let needed = (bitmap + BLOCK_BYTES).max(DEVICE_BYTES_MIN);
         if end < needed {
             return Err(LayoutError::TooSmall { bytes: device_bytes, needed });
         }
-        Ok(Layout {
+        Ok(MetadataLayout {
             place,
             stripes,
             superblock: begin,
@@ -218,12 +225,12 @@ impl Layout {
     /// The maximum size of the replicated data.
     pub fn data_sectors_max(&self) -> u64 {
         let covered = (self.bitmap_bytes * 8 * BLOCK_BYTES).min(DEVICE_BYTES_MAX) / SECTOR_BYTES;
-        if self.place == Place::Internal { self.bitmap / SECTOR_BYTES } else { covered }
+        if self.place == MetadataLocation::Internal { self.bitmap / SECTOR_BYTES } else { covered }
     }
 
     /// The offset of an activity log transaction's block.
     pub fn log_block(&self, transaction: u32) -> u64 {
-        let Stripes { count, blocks } = self.stripes;
+        let LogStripes { count, blocks } = self.stripes;
         let turn = transaction % self.stripes.log_blocks();
         self.log + u64::from(turn % count * blocks + turn / count) * BLOCK_BYTES
     }
@@ -247,32 +254,48 @@ impl Layout {
 mod tests {
     use super::*;
 
-    fn places(place: Place, bytes: u64) -> (u64, u64, u64, u32) {
-        let l = Layout::new(place, bytes, Stripes::default()).unwrap();
+    fn places(place: MetadataLocation, bytes: u64) -> (u64, u64, u64, u32) {
+        let l = MetadataLayout::new(place, bytes, LogStripes::default()).unwrap();
         (l.superblock, l.log, l.bitmap, l.area_sectors)
     }
 
     #[test]
     fn internal_metadata_end_at_the_last_whole_block() {
         let mib = 1 << 20;
-        assert_eq!(places(Place::Internal, 64 * mib), (67104768, 67072000, 67067904, 80));
-        assert_eq!(places(Place::Internal, 4 * mib + 3584), (4190208, 4157440, 4153344, 80));
-        assert_eq!(places(Place::Internal, 128 * mib), (134213632, 134180864, 134176768, 80));
-        assert_eq!(places(Place::Internal, 128 * mib + 512), (134213632, 134180864, 134172672, 88));
-        assert_eq!(places(Place::Internal, 1 << 40), (1099511623680, 1099511590912, 1099478036480, 65608));
-        assert_eq!(places(Place::Internal, 69632), (65536, 32768, 28672, 80));
-        let small = Layout::new(Place::Internal, 69120, Stripes::default());
+        assert_eq!(places(MetadataLocation::Internal, 64 * mib), (67104768, 67072000, 67067904, 80));
+        assert_eq!(places(MetadataLocation::Internal, 4 * mib + 3584), (4190208, 4157440, 4153344, 80));
+        assert_eq!(places(MetadataLocation::Internal, 128 * mib), (134213632, 134180864, 134176768, 80));
+        assert_eq!(
+            places(MetadataLocation::Internal, 128 * mib + 512),
+            (134213632, 134180864, 134172672, 88)
+        );
+        assert_eq!(
+            places(MetadataLocation::Internal, 1 << 40),
+            (1099511623680, 1099511590912, 1099478036480, 65608)
+        );
+        assert_eq!(places(MetadataLocation::Internal, 69632), (65536, 32768, 28672, 80));
+        let small = MetadataLayout::new(MetadataLocation::Internal, 69120, LogStripes::default());
         assert_eq!(small, Err(LayoutError::TooSmall { bytes: 69120, needed: 69632 }));
-        assert!(Layout::new(Place::Internal, DEVICE_BYTES_MAX + 512, Stripes::default()).is_err());
+        assert!(
+            MetadataLayout::new(MetadataLocation::Internal, DEVICE_BYTES_MAX + 512, LogStripes::default())
+                .is_err()
+        );
     }
 
     #[test]
     fn external_metadata_begin_with_the_superblock() {
-        assert_eq!(places(Place::Flexible, 1 << 20), (0, 4096, 36864, 2048));
-        assert_eq!(places(Place::Flexible, 3 << 40), (0, 4096, 36864, 1 << 31));
-        assert_eq!(places(Place::Indexed(1), 400 << 20), (134217728, 134221824, 134254592, 262144));
-        assert!(Layout::new(Place::Indexed(1), (128 << 20) + 512, Stripes::default()).is_err());
-        let whole = Layout::new(Place::Indexed(0), 128 << 20, Stripes::default()).unwrap();
+        assert_eq!(places(MetadataLocation::Flexible, 1 << 20), (0, 4096, 36864, 2048));
+        assert_eq!(places(MetadataLocation::Flexible, 3 << 40), (0, 4096, 36864, 1 << 31));
+        assert_eq!(
+            places(MetadataLocation::Indexed(1), 400 << 20),
+            (134217728, 134221824, 134254592, 262144)
+        );
+        assert!(
+            MetadataLayout::new(MetadataLocation::Indexed(1), (128 << 20) + 512, LogStripes::default())
+                .is_err()
+        );
+        let whole =
+            MetadataLayout::new(MetadataLocation::Indexed(0), 128 << 20, LogStripes::default()).unwrap();
         assert_eq!(whole.data_sectors_max(), ((128 << 20) - 36864) * 64);
     }
 
@@ -286,20 +309,24 @@ mod tests {
             (1, 8193, false),
             (1 << 16, 1 << 16, false),
         ] {
-            assert_eq!(Stripes::new(count, blocks).is_ok(), good, "{count} {blocks}");
+            assert_eq!(LogStripes::new(count, blocks).is_ok(), good, "{count} {blocks}");
         }
-        let layout = Layout::new(Place::Internal, 1 << 30, Stripes::new(4, 16).unwrap()).unwrap();
+        let layout =
+            MetadataLayout::new(MetadataLocation::Internal, 1 << 30, LogStripes::new(4, 16).unwrap())
+                .unwrap();
         let block = |n| (layout.log_block(n) - layout.log) / BLOCK_BYTES;
         assert_eq!([0, 1, 2, 3, 4, 63, 64].map(block), [0, 16, 32, 48, 1, 63, 0]);
     }
 
     #[test]
     fn places_have_names() {
-        for (text, place) in
-            [("internal", Place::Internal), ("flex-external", Place::Flexible), ("7", Place::Indexed(7))]
-        {
+        for (text, place) in [
+            ("internal", MetadataLocation::Internal),
+            ("flex-external", MetadataLocation::Flexible),
+            ("7", MetadataLocation::Indexed(7)),
+        ] {
             assert_eq!((text.parse(), place.to_string().as_str()), (Ok(place), text));
         }
-        assert_eq!("flexible".parse::<Place>(), Err(LayoutError::Index("flexible".into())));
+        assert_eq!("flexible".parse::<MetadataLocation>(), Err(LayoutError::Index("flexible".into())));
     }
 }

@@ -7,32 +7,34 @@
 //!
 //! | part | contents |
 //! |---|---|
-//! | [`Layout`] | the offsets of the parts on a device |
+//! | [`MetadataLayout`] | the offsets of the parts on a device |
 //! | [`Superblock`] | sizes, data generations and flags |
-//! | [`log`] | the log's block format, its replay after a crash, and [`ActivityLog`], the state machine for an attached device |
+//! | [`activity_log`] | the log's block format, its replay after a crash, and [`ActivityLog`], the state machine for an attached device |
 //! | [`bitmap`] | one bit for each 4 KiB block that may differ from the peer's; [`Bitmap`] caches its pages |
-//! | [`Metadata`] | an attached device's log and bitmap combined, which a write must wait for |
+//! | [`AttachedMetadata`] | an attached device's log and bitmap combined, which a write must wait for |
 //! | [`change`] | creating, recovering and moving metadata, as steps that may be interrupted at any point |
 //! | [`dump`] | the text format of `drbdmeta dump-md` |
 //!
 //! One invariant lets two disks be made identical after a crash: a block that may differ from the peer's either has its bit set
 //! on stable storage, or is in an extent that the on-disk log lists.
 
+pub mod activity_log;
 pub mod bitmap;
-mod bytes;
 pub mod change;
 pub mod dump;
+mod fields;
 mod generation;
 mod layout;
-pub mod log;
 mod metadata;
 mod superblock;
 #[cfg(test)]
 mod tests;
 
+pub use activity_log::ActivityLog;
 pub use bitmap::Bitmap;
 pub use generation::GenerationError;
-pub use layout::{BLOCK_BYTES, DEVICE_BYTES_MAX, Layout, LayoutError, Place, SECTOR_BYTES, Stripes};
-pub use log::ActivityLog;
-pub use metadata::{Io, IoId, IoKind, Metadata};
-pub use superblock::{Block, DiskState, Flags, Superblock, SuperblockError};
+pub use layout::{
+    BLOCK_BYTES, DEVICE_BYTES_MAX, LayoutError, LogStripes, MetadataLayout, MetadataLocation, SECTOR_BYTES,
+};
+pub use metadata::{AttachedMetadata, MetadataIo, MetadataIoId, MetadataIoKind};
+pub use superblock::{DiskState, MetadataBlock, Superblock, SuperblockError, SuperblockFlags};

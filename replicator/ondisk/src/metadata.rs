@@ -6,51 +6,53 @@
 //!        └─▶ Wait ─▶ next_io, done ─▶ next_granted ─▶ the write ─▶ set, if the peer lacks the data ─▶ end
 //! ```
 //!
-//! The caller performs everything that [`Metadata::next_io`] returns, concurrently and in any order, and reports each completion
-//! to [`Metadata::done`]. No call blocks on the disk or on cache space. A bitmap page stays in memory while the log contains one
-//! of its extents, so [`Metadata::set`] and [`Metadata::clear`] need no reads for blocks that are being written.
+//! The caller performs everything that [`AttachedMetadata::next_io`] returns, concurrently and in any order, and reports each completion
+//! to [`AttachedMetadata::done`]. No call blocks on the disk or on cache space. A bitmap page stays in memory while the log contains one
+//! of its extents, so [`AttachedMetadata::set`] and [`AttachedMetadata::clear`] need no reads for blocks that are being written.
 //!
-//! Before a detach or a demotion, call [`Metadata::settle`] until [`Metadata::is_settled`], and only then write the superblock
+//! Before a detach or a demotion, call [`AttachedMetadata::settle`] until [`AttachedMetadata::is_settled`], and only then write the superblock
 //! that records the change. A device that grows is settled too. After [`crate::change::relocate`], its log is blank and a new
-//! `Metadata` takes over.
+//! `AttachedMetadata` takes over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use crate::bitmap::{BitmapError, PAGE_BITS, PageIo, Version};
-use crate::log::{Begun, EXTENT_BLOCKS, Extents, Granted, LogError, Step, UPDATES_MAX};
-use crate::superblock::Block;
-use crate::{ActivityLog, BLOCK_BYTES, Bitmap, Layout};
+use crate::activity_log::{
+    BeginResult, EXTENT_BLOCKS, ExtentRange, LogError, TransactionStep, UPDATES_MAX, WriteGrant,
+};
+use crate::bitmap::{BitmapError, BitmapVersion, PAGE_BITS, PageIo};
+use crate::superblock::MetadataBlock;
+use crate::{ActivityLog, BLOCK_BYTES, Bitmap, MetadataLayout};
 
 /// Pages that cursors and other users may hold in addition to those of the log.
 const SPARE_PAGES: usize = 64;
 
 /// Identifies a metadata read or write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct IoId(u64);
+pub struct MetadataIoId(u64);
 
 /// A read or write of metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Io {
+pub struct MetadataIo {
     /// Its ID.
-    pub id: IoId,
+    pub id: MetadataIoId,
     /// The offset on the device that holds the metadata.
     pub offset: u64,
     /// The operation.
-    pub kind: IoKind,
+    pub kind: MetadataIoKind,
 }
 
-/// The operation of an [`Io`].
+/// The operation of an [`MetadataIo`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum IoKind {
+pub enum MetadataIoKind {
     /// Read this many bytes.
     Read(u64),
     /// Write a block. It is complete only when it is on stable storage, through FUA or a following flush.
-    Write(Box<Block>),
+    Write(Box<MetadataBlock>),
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Purpose {
+enum MetadataIoPurpose {
     Transaction,
     Load(u32),
     Save(u32),
@@ -59,9 +61,9 @@ enum Purpose {
 
 /// What a transaction waits for.
 #[derive(Debug)]
-struct Preparing {
+struct TransactionPrerequisites {
     /// The pages of evicted extents, each with the version that must reach stable storage.
-    leaving: Vec<(u32, Version)>,
+    leaving: Vec<(u32, BitmapVersion)>,
     /// The pages of added extents. The first `held` of them are pinned.
     joining: Vec<u32>,
     held: usize,
@@ -69,29 +71,29 @@ struct Preparing {
 
 /// The activity log and bitmap of an attached device.
 #[derive(Debug)]
-pub struct Metadata {
-    layout: Layout,
+pub struct AttachedMetadata {
+    layout: MetadataLayout,
     log: ActivityLog,
     bitmap: Bitmap,
-    preparing: Option<Preparing>,
-    transactions: VecDeque<(u32, Box<Block>)>,
-    under_way: BTreeMap<IoId, Purpose>,
+    preparing: Option<TransactionPrerequisites>,
+    transactions: VecDeque<(u32, Box<MetadataBlock>)>,
+    under_way: BTreeMap<MetadataIoId, MetadataIoPurpose>,
     next_id: u64,
     has_failed: bool,
 }
 
-impl Metadata {
+impl AttachedMetadata {
     /// Creates the state for a device of `blocks` blocks whose log is blank. `log_extents` is DRBD's al-extents. `cached_pages`
     /// bitmap pages stay in memory in addition to those that the extents need.
     pub fn new(
-        layout: Layout,
+        layout: MetadataLayout,
         blocks: u64,
         log_extents: u16,
         cached_pages: usize,
-    ) -> Result<Metadata, LogError> {
+    ) -> Result<AttachedMetadata, LogError> {
         let log = ActivityLog::new(log_extents, layout.stripes)?;
         let needed = usize::from(log_extents) + UPDATES_MAX + SPARE_PAGES;
-        Ok(Metadata {
+        Ok(AttachedMetadata {
             layout,
             log,
             bitmap: Bitmap::new(blocks, needed.saturating_add(cached_pages)),
@@ -104,13 +106,13 @@ impl Metadata {
     }
 
     /// Requests permission for the write `id` to these blocks.
-    pub fn begin(&mut self, id: u64, blocks: &Range<u64>) -> Result<Begun, LogError> {
-        self.log.begin(id, Extents::of(blocks))
+    pub fn begin(&mut self, id: u64, blocks: &Range<u64>) -> Result<BeginResult, LogError> {
+        self.log.begin(id, ExtentRange::of(blocks))
     }
 
-    /// Ends a write. Its data must be on stable storage, and either on the peer or marked with [`Metadata::set`].
+    /// Ends a write. Its data must be on stable storage, and either on the peer or marked with [`AttachedMetadata::set`].
     pub fn end(&mut self, blocks: &Range<u64>) {
-        self.log.end(Extents::of(blocks));
+        self.log.end(ExtentRange::of(blocks));
     }
 
     /// Marks blocks that are being written as out of sync.
@@ -134,7 +136,7 @@ impl Metadata {
     }
 
     /// The next write whose wait has ended.
-    pub fn next_granted(&mut self) -> Option<Granted> {
+    pub fn next_granted(&mut self) -> Option<WriteGrant> {
         self.log.next_granted()
     }
 
@@ -154,39 +156,43 @@ impl Metadata {
     }
 
     /// The next read or write to perform. Call this after every other call, until it returns `None`.
-    pub fn next_io(&mut self) -> Option<Io> {
+    pub fn next_io(&mut self) -> Option<MetadataIo> {
         if self.has_failed {
             return None;
         }
         self.advance();
         let (purpose, offset, kind) = if let Some((number, block)) = self.transactions.pop_front() {
-            (Purpose::Transaction, self.layout.log_block(number), IoKind::Write(block))
+            (MetadataIoPurpose::Transaction, self.layout.log_block(number), MetadataIoKind::Write(block))
         } else {
             let at = |page: u32| self.layout.bitmap + u64::from(page) * BLOCK_BYTES;
             match self.bitmap.next_io()? {
-                PageIo::Load(page) => (Purpose::Load(page), at(page), IoKind::Read(BLOCK_BYTES)),
-                PageIo::Save(page, block) => (Purpose::Save(page), at(page), IoKind::Write(block)),
+                PageIo::Load(page) => {
+                    (MetadataIoPurpose::Load(page), at(page), MetadataIoKind::Read(BLOCK_BYTES))
+                }
+                PageIo::Save(page, block) => {
+                    (MetadataIoPurpose::Save(page), at(page), MetadataIoKind::Write(block))
+                }
                 PageIo::Survey(pages) => {
                     let bytes = pages.len() as u64 * BLOCK_BYTES;
-                    (Purpose::Survey(pages.start), at(pages.start), IoKind::Read(bytes))
+                    (MetadataIoPurpose::Survey(pages.start), at(pages.start), MetadataIoKind::Read(bytes))
                 }
             }
         };
-        let id = IoId(self.next_id);
+        let id = MetadataIoId(self.next_id);
         self.next_id += 1;
         self.under_way.insert(id, purpose);
-        Some(Io { id, offset, kind })
+        Some(MetadataIo { id, offset, kind })
     }
 
     /// Completes a read or write. `result` holds the bytes of a read. `None` means that the I/O, and so the disk, has failed.
-    pub fn done(&mut self, id: IoId, result: Option<&[u8]>) {
+    pub fn done(&mut self, id: MetadataIoId, result: Option<&[u8]>) {
         let Some(purpose) = self.under_way.remove(&id) else { return };
         let Some(bytes) = result else { return self.fail() };
         match purpose {
-            Purpose::Transaction => self.log.written(Ok(())),
-            Purpose::Save(page) => self.bitmap.saved(page, Ok(())),
-            Purpose::Survey(first) => self.bitmap.surveyed(first, Ok(bytes)),
-            Purpose::Load(page) => match bytes.try_into() {
+            MetadataIoPurpose::Transaction => self.log.written(Ok(())),
+            MetadataIoPurpose::Save(page) => self.bitmap.saved(page, Ok(())),
+            MetadataIoPurpose::Survey(first) => self.bitmap.surveyed(first, Ok(bytes)),
+            MetadataIoPurpose::Load(page) => match bytes.try_into() {
                 Ok(block) => self.bitmap.loaded(page, Ok(block)),
                 Err(_) => self.fail(),
             },
@@ -211,15 +217,17 @@ impl Metadata {
             }
             match self.log.next_step() {
                 None => return,
-                Some(Step::Write { number, block }) => self.transactions.push_back((number, block)),
-                Some(Step::Prepare { leaving, joining }) => {
+                Some(TransactionStep::Write { number, block }) => {
+                    self.transactions.push_back((number, block))
+                }
+                Some(TransactionStep::Prepare { leaving, joining }) => {
                     let save = |extent| {
                         let page = page_of(extent);
                         (page, self.bitmap.write_back(page))
                     };
                     let leaving = leaving.into_iter().map(save).collect();
                     let joining = joining.into_iter().map(page_of).collect();
-                    self.preparing = Some(Preparing { leaving, joining, held: 0 });
+                    self.preparing = Some(TransactionPrerequisites { leaving, joining, held: 0 });
                 }
             }
         }

@@ -4,11 +4,11 @@ use std::fmt;
 
 use thiserror::Error;
 
-use crate::bytes::{put, u32_at, u64_at};
-use crate::layout::{BLOCK_BYTES, Layout, LayoutError, Place, Stripes};
+use crate::fields::{put, u32_at, u64_at};
+use crate::layout::{BLOCK_BYTES, LayoutError, LogStripes, MetadataLayout, MetadataLocation};
 
 /// A block of metadata.
-pub type Block = [u8; BLOCK_BYTES as usize];
+pub type MetadataBlock = [u8; BLOCK_BYTES as usize];
 
 /// The magic number of version 08 while no node has the device attached.
 const MAGIC_CLEAN: u32 = 0x8374_026b;
@@ -21,41 +21,41 @@ const JUST_CREATED: u64 = 4;
 /// The number of activity log extents that create-md records. The node that attaches the disk uses its own setting.
 const CREATED_EXTENTS: u32 = 257;
 /// The offset of the snapshot ID. DRBD writes zeroes to this unused field, which also reveals that DRBD has used the disk.
-const SNAPSHOT_UUID: usize = 0x60;
+const SNAPSHOT_UUID_OFFSET: usize = 0x60;
 /// The offset of [`Superblock::revision`]. DRBD and older releases write zeroes there.
-const REVISION: usize = 0x68;
+const REVISION_OFFSET: usize = 0x68;
 /// The position of the three flag bits that hold the sector size: 0 for the disk's own, 1 to 4 for 512 to 4096 bytes.
 const SECTOR_SHIFT: u32 = 26;
 
 /// The superblock's flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flags(pub u32);
+pub struct SuperblockFlags(pub u32);
 
-impl Flags {
+impl SuperblockFlags {
     /// The data is a consistent point-in-time image.
-    pub const CONSISTENT: Flags = Flags(1);
+    pub const CONSISTENT: SuperblockFlags = SuperblockFlags(1);
     /// The node was primary.
-    pub const PRIMARY: Flags = Flags(1 << 1);
+    pub const PRIMARY: SuperblockFlags = SuperblockFlags(1 << 1);
     /// The node was connected.
-    pub const CONNECTED: Flags = Flags(1 << 2);
+    pub const CONNECTED: SuperblockFlags = SuperblockFlags(1 << 2);
     /// The node was about to set all bitmap bits, so all of them count as set.
-    pub const FULL_SYNC: Flags = Flags(1 << 3);
+    pub const FULL_SYNC: SuperblockFlags = SuperblockFlags(1 << 3);
     /// No newer data was known to exist.
-    pub const WAS_UP_TO_DATE: Flags = Flags(1 << 4);
+    pub const WAS_UP_TO_DATE: SuperblockFlags = SuperblockFlags(1 << 4);
     /// The peer's disk was outdated or inconsistent.
-    pub const PEER_OUTDATED: Flags = Flags(1 << 5);
+    pub const PEER_OUTDATED: SuperblockFlags = SuperblockFlags(1 << 5);
     /// The node crashed as primary and has not seen its peer since.
-    pub const CRASHED_PRIMARY: Flags = Flags(1 << 6);
+    pub const CRASHED_PRIMARY: SuperblockFlags = SuperblockFlags(1 << 6);
     /// The activity log has been applied to the bitmap.
-    pub const LOG_CLEAN: Flags = Flags(1 << 7);
+    pub const LOG_CLEAN: SuperblockFlags = SuperblockFlags(1 << 7);
     /// The activity log was disabled.
-    pub const LOG_DISABLED: Flags = Flags(1 << 8);
+    pub const LOG_DISABLED: SuperblockFlags = SuperblockFlags(1 << 8);
 
     /// An administrator declared both disks identical, and they have not been compared since. DRBD preserves unknown flags.
-    pub const UNCOMPARED: Flags = Flags(1 << 30);
+    pub const UNCOMPARED: SuperblockFlags = SuperblockFlags(1 << 30);
 
     /// A verify found differing blocks that have not been resynced since. DRBD preserves unknown flags.
-    pub const FOUND_DIFFERING: Flags = Flags(1 << 29);
+    pub const FOUND_DIFFERING: SuperblockFlags = SuperblockFlags(1 << 29);
 
     /// The device's sector size in bytes, if it is not that of the disk.
     pub fn sector_bytes(self) -> Option<u32> {
@@ -63,22 +63,22 @@ impl Flags {
         (1..=4).contains(&code).then(|| 256 << code)
     }
 
-    /// The same flags with another [`Flags::sector_bytes`].
+    /// The same flags with another [`SuperblockFlags::sector_bytes`].
     #[must_use]
-    pub fn with_sector_bytes(self, bytes: Option<u32>) -> Flags {
+    pub fn with_sector_bytes(self, bytes: Option<u32>) -> SuperblockFlags {
         let code = bytes.and_then(|bytes| (bytes / 256).checked_ilog2()).unwrap_or(0) & 7;
-        Flags(self.0 & !(7 << SECTOR_SHIFT) | code << SECTOR_SHIFT)
+        SuperblockFlags(self.0 & !(7 << SECTOR_SHIFT) | code << SECTOR_SHIFT)
     }
 
     /// Whether all of `flags` are set.
-    pub fn has(self, flags: Flags) -> bool {
+    pub fn has(self, flags: SuperblockFlags) -> bool {
         self.0 & flags.0 == flags.0
     }
 
     /// Returns these flags with `flags` set or cleared.
     #[must_use]
-    pub fn with(self, flags: Flags, set: bool) -> Flags {
-        Flags(if set { self.0 | flags.0 } else { self.0 & !flags.0 })
+    pub fn with(self, flags: SuperblockFlags, set: bool) -> SuperblockFlags {
+        SuperblockFlags(if set { self.0 | flags.0 } else { self.0 & !flags.0 })
     }
 }
 
@@ -101,7 +101,7 @@ impl fmt::Display for DiskState {
     }
 }
 
-/// The decoded superblock. The [`Layout`] has the offsets of the other metadata.
+/// The decoded superblock. The [`MetadataLayout`] has the offsets of the other metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
     /// The size that both nodes last agreed on, or 0 if they never have.
@@ -115,7 +115,7 @@ pub struct Superblock {
     /// The device's UUID.
     pub device_uuid: u64,
     /// The flags.
-    pub flags: Flags,
+    pub flags: SuperblockFlags,
     /// The device is attached, or was not detached cleanly.
     pub is_attached: bool,
     /// The number of extents in the activity log.
@@ -169,7 +169,7 @@ impl Default for Superblock {
             bitmap: 0,
             history: [0; 2],
             device_uuid: 0,
-            flags: Flags::LOG_CLEAN,
+            flags: SuperblockFlags::LOG_CLEAN,
             is_attached: false,
             log_extents: CREATED_EXTENTS,
             peer_request_bytes: 0,
@@ -183,9 +183,9 @@ impl Superblock {
     /// Decodes the superblock at `place` on a device of `device_bytes`, and computes the layout.
     pub fn decode(
         block: &[u8],
-        place: Place,
+        place: MetadataLocation,
         device_bytes: u64,
-    ) -> Result<(Superblock, Layout), SuperblockError> {
+    ) -> Result<(Superblock, MetadataLayout), SuperblockError> {
         let is_attached = match u32_at(block, 0x3c) {
             MAGIC_CLEAN => false,
             MAGIC_ATTACHED => true,
@@ -203,18 +203,18 @@ impl Superblock {
             bitmap: u64_at(block, 0x10),
             history: [u64_at(block, 0x18), u64_at(block, 0x20)],
             device_uuid: u64_at(block, 0x28),
-            flags: Flags(u32_at(block, 0x38)),
+            flags: SuperblockFlags(u32_at(block, 0x38)),
             is_attached,
             log_extents: u32_at(block, 0x48),
             peer_request_bytes: u32_at(block, 0x54),
-            snapshot_uuid: u64_at(block, SNAPSHOT_UUID),
-            revision: u64_at(block, REVISION),
+            snapshot_uuid: u64_at(block, SNAPSHOT_UUID_OFFSET),
+            revision: u64_at(block, REVISION_OFFSET),
         };
         Ok((superblock, layout))
     }
 
     /// Encodes this superblock together with its layout.
-    pub fn encode(&self, layout: &Layout) -> Block {
+    pub fn encode(&self, layout: &MetadataLayout) -> MetadataBlock {
         let mut block = [0; BLOCK_BYTES as usize];
         put(&mut block, 0x00, &self.size_sectors.to_be_bytes());
         put(&mut block, 0x08, &self.current.to_be_bytes());
@@ -239,14 +239,14 @@ impl Superblock {
         for (i, word) in words.into_iter().enumerate() {
             put(&mut block, 0x38 + 4 * i, &word.to_be_bytes());
         }
-        put(&mut block, SNAPSHOT_UUID, &self.snapshot_uuid.to_be_bytes());
-        put(&mut block, REVISION, &self.revision.to_be_bytes());
+        put(&mut block, SNAPSHOT_UUID_OFFSET, &self.snapshot_uuid.to_be_bytes());
+        put(&mut block, REVISION_OFFSET, &self.revision.to_be_bytes());
         block
     }
 
     /// Whether the activity log must be applied to the bitmap before the device is used.
     pub fn needs_recovery(&self) -> bool {
-        self.is_attached || !self.flags.has(Flags::LOG_CLEAN)
+        self.is_attached || !self.flags.has(SuperblockFlags::LOG_CLEAN)
     }
 
     /// Carries over the snapshot ID and the data's sector size from the disk's previous superblock, `before`.
@@ -267,33 +267,37 @@ impl Superblock {
 
     /// The disk's state without any information from the peer.
     pub fn disk_state(&self) -> DiskState {
-        match (self.flags.has(Flags::CONSISTENT), self.flags.has(Flags::WAS_UP_TO_DATE)) {
+        match (self.flags.has(SuperblockFlags::CONSISTENT), self.flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
             (false, _) => DiskState::Inconsistent,
             (true, false) => DiskState::Outdated,
-            (true, true) if self.flags.has(Flags::PEER_OUTDATED) => DiskState::UpToDate,
+            (true, true) if self.flags.has(SuperblockFlags::PEER_OUTDATED) => DiskState::UpToDate,
             (true, true) => DiskState::Consistent,
         }
     }
 }
 
 /// The offsets of the log and the bitmap relative to the superblock, in sectors.
-fn offsets(layout: &Layout) -> (i32, i32) {
+fn offsets(layout: &MetadataLayout) -> (i32, i32) {
     let from = |at: u64| (at.cast_signed() - layout.superblock.cast_signed()) / 512;
     let short = |sectors: i64| i32::try_from(sectors).unwrap_or_default();
     (short(from(layout.log)), short(from(layout.bitmap)))
 }
 
-fn layout(block: &[u8], place: Place, device_bytes: u64) -> Result<Layout, SuperblockError> {
+fn layout(
+    block: &[u8],
+    place: MetadataLocation,
+    device_bytes: u64,
+) -> Result<MetadataLayout, SuperblockError> {
     // DRBD 8.3 did not write the stripes.
     let stripes = match (u32_at(block, 0x58), u32_at(block, 0x5c)) {
-        (0, 0) => Stripes::default(),
-        (count, blocks) => Stripes::new(count, blocks)?,
+        (0, 0) => LogStripes::default(),
+        (count, blocks) => LogStripes::new(count, blocks)?,
     };
     let area = u32_at(block, 0x40);
     let layout = match place {
-        Place::Internal => Layout::new(place, device_bytes, stripes)?,
+        MetadataLocation::Internal => MetadataLayout::new(place, device_bytes, stripes)?,
         // External metadata keeps its original size, although the device may have grown or been given an index since.
-        _ => Layout::external(place, area.into(), device_bytes, stripes)?,
+        _ => MetadataLayout::external(place, area.into(), device_bytes, stripes)?,
     };
     let (log, bitmap) = offsets(&layout);
     let signed = |at| i64::from(u32_at(block, at).cast_signed());
@@ -349,7 +353,8 @@ mod tests {
 
     #[test]
     fn a_block_of_drbd_is_read_and_written_again() {
-        let (superblock, layout) = Superblock::decode(&block(CRASHED), Place::Internal, 16 << 20).unwrap();
+        let (superblock, layout) =
+            Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 16 << 20).unwrap();
         assert_eq!((superblock.size_sectors, superblock.log_extents), (32688, 1237));
         assert_eq!(superblock.history, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
         assert!(superblock.is_attached && superblock.needs_recovery());
@@ -367,9 +372,11 @@ mod tests {
 
     #[test]
     fn new_metadata_know_the_snapshots_of_their_disk() {
-        let (crashed, layout) = Superblock::decode(&block(CRASHED), Place::Internal, 16 << 20).unwrap();
+        let (crashed, layout) =
+            Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 16 << 20).unwrap();
         let named = Superblock { snapshot_uuid: 0xab, ..crashed };
-        let (read, _) = Superblock::decode(&named.encode(&layout), Place::Internal, 16 << 20).unwrap();
+        let (read, _) =
+            Superblock::decode(&named.encode(&layout), MetadataLocation::Internal, 16 << 20).unwrap();
         assert_eq!(read, named);
         let new = Superblock::default();
         let kept = Superblock { device_uuid: crashed.device_uuid, snapshot_uuid: 0xab, ..new };
@@ -384,7 +391,7 @@ mod tests {
         let with = |at: usize, value| {
             let mut words = CRASHED;
             words[at] = value;
-            Superblock::decode(&block(words), Place::Internal, 16 << 20).unwrap_err()
+            Superblock::decode(&block(words), MetadataLocation::Internal, 16 << 20).unwrap_err()
         };
         assert_eq!(with(15, 7), SuperblockError::Magic(7));
         assert_eq!(with(15, MAGIC_09), SuperblockError::Version09);
@@ -393,24 +400,24 @@ mod tests {
         assert_eq!(with(22, u32::MAX), LayoutError::LogTooLarge.into());
         assert!(matches!(with(22, 2), SuperblockError::Misplaced { what: "md_size_sect", .. }));
         assert!(matches!(with(19, 0), SuperblockError::Misplaced { what: "bm_offset", found: 0, .. }));
-        assert!(Superblock::decode(&[], Place::Internal, 16 << 20).is_err());
-        assert!(Superblock::decode(&block(CRASHED), Place::Internal, 200 << 20).is_err());
+        assert!(Superblock::decode(&[], MetadataLocation::Internal, 16 << 20).is_err());
+        assert!(Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 200 << 20).is_err());
     }
 
     #[test]
     fn those_of_8_3_have_the_usual_log() {
         let mut words = CRASHED;
         (words[22], words[23]) = (0, 0);
-        let (_, layout) = Superblock::decode(&block(words), Place::Internal, 16 << 20).unwrap();
-        assert_eq!(layout.stripes, Stripes::default());
+        let (_, layout) = Superblock::decode(&block(words), MetadataLocation::Internal, 16 << 20).unwrap();
+        assert_eq!(layout.stripes, LogStripes::default());
     }
 
     #[test]
     fn external_metadata_stay_as_large_as_they_were_made() {
-        let layout = Layout::new(Place::Flexible, 1 << 20, Stripes::default()).unwrap();
+        let layout = MetadataLayout::new(MetadataLocation::Flexible, 1 << 20, LogStripes::default()).unwrap();
         let block = Superblock::default().encode(&layout);
-        assert_eq!(Superblock::decode(&block, Place::Flexible, 2 << 20).unwrap().1, layout);
-        let (_, indexed) = Superblock::decode(&block, Place::Indexed(0), 1 << 20).unwrap();
-        assert_eq!(indexed, Layout { place: Place::Indexed(0), ..layout });
+        assert_eq!(Superblock::decode(&block, MetadataLocation::Flexible, 2 << 20).unwrap().1, layout);
+        let (_, indexed) = Superblock::decode(&block, MetadataLocation::Indexed(0), 1 << 20).unwrap();
+        assert_eq!(indexed, MetadataLayout { place: MetadataLocation::Indexed(0), ..layout });
     }
 }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use block::{Bufs, Geometry, IoError, Pool, Request};
-use replicator_ondisk::{Io, Layout, Superblock};
-use replicator_wire::state::StateAnswer;
-use replicator_wire::{Algorithm, DataPacket, Dialect, MetaPacket, Protocol, State};
+use replicator_ondisk::{MetadataIo, MetadataLayout, Superblock};
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{Algorithm, DataPacket, MetaPacket, Protocol, ReplicaState, WireFormat};
 
-use crate::decide::{Decision, Policies, Refusal};
-use crate::epochs::Ordering;
-use crate::state::Rules;
+use crate::epochs::WriteOrdering;
+use crate::state_rules::StateRules;
+use crate::sync_decision::{ConnectRefusal, SplitBrainPolicies, SyncDecision};
 
 /// The context that every call receives.
-pub struct Cx<'a> {
+pub struct CallContext<'a> {
     /// The current time.
     pub now: Mono,
     /// The source of new generation UUIDs.
@@ -29,9 +29,9 @@ pub struct VolumeConfig {
     /// Its number in its resource.
     pub number: u16,
     /// The rules for its state changes.
-    pub rules: Rules,
+    pub rules: StateRules,
     /// When the peer's writes may start.
-    pub ordering: Ordering,
+    pub ordering: WriteOrdering,
     /// The option `size`: how many sectors of the disk are used, or 0 for all.
     pub size_sectors: u64,
     /// al-extents.
@@ -45,7 +45,7 @@ pub struct VolumeConfig {
     /// The rate that a resync or verify maintains during application I/O, at the applications' expense if necessary. With `None`,
     /// it does not yield to them at all.
     pub resync_least_bytes_per_second: Option<u64>,
-    /// A resync waits for [`crate::Resource::resync_may_begin`] after [`Event::BeforeResync`].
+    /// A resync waits for [`crate::ReplicatedResource::resync_may_begin`] after [`VolumeEvent::BeforeResync`].
     pub asks_before_resync: bool,
     /// use-rle: bitmaps are sent as run lengths.
     pub compress_bitmap: bool,
@@ -55,12 +55,12 @@ pub struct VolumeConfig {
     /// link.
     pub sent_bytes_max: u64,
     /// The policy if writes arrive faster than the link can carry them. With `None`, they wait.
-    pub congestion: Option<Congestion>,
+    pub congestion: Option<CongestionPolicy>,
 }
 
 /// on-congestion, other than `block`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Congestion {
+pub struct CongestionPolicy {
     /// The link is congested once this many bytes are in transit to the peer. 0 disables the check.
     pub bytes: u64,
     /// The link is congested once this many activity log extents are in use.
@@ -73,8 +73,8 @@ impl Default for VolumeConfig {
     fn default() -> Self {
         VolumeConfig {
             number: 0,
-            rules: Rules::default(),
-            ordering: Ordering::default(),
+            rules: StateRules::default(),
+            ordering: WriteOrdering::default(),
             size_sectors: 0,
             log_extents: 1237,
             cached_pages: 256,
@@ -92,9 +92,9 @@ impl Default for VolumeConfig {
 
 /// A disk whose activity log was applied to its bitmap.
 #[derive(Clone, Copy, Debug)]
-pub struct Attachment {
+pub struct DiskAttachment {
     /// The layout of its metadata.
-    pub layout: Layout,
+    pub layout: MetadataLayout,
     /// Its superblock.
     pub superblock: Superblock,
     /// The size of its data area.
@@ -109,9 +109,9 @@ pub struct Attachment {
 
 /// The negotiated parameters of a connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Agreement {
+pub struct ConnectionParameters {
     /// The packet format.
-    pub dialect: Dialect,
+    pub dialect: WireFormat,
     /// This node resolves conflicts between concurrent writes.
     pub decides: bool,
     /// When a write completes.
@@ -119,7 +119,7 @@ pub struct Agreement {
     /// Both nodes may be primary.
     pub two_primaries: bool,
     /// The split-brain policies.
-    pub policies: Policies,
+    pub policies: SplitBrainPolicies,
     /// This node's data may be discarded.
     pub discard_my_data: bool,
     /// A dry run: both nodes only report what would happen to their data.
@@ -132,7 +132,7 @@ pub struct Agreement {
 
 /// Counts of requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pending {
+pub struct InFlightCounts {
     /// Application requests.
     pub users: u64,
     /// Requests that the peer has yet to acknowledge.
@@ -147,8 +147,8 @@ pub struct DiskToken(pub(crate) u64);
 
 /// An action for the engine to perform.
 #[derive(Debug)]
-pub enum Output {
-    /// Submit a request to the volume's disk, then call [`crate::Resource::disk_done`].
+pub enum EngineAction {
+    /// Submit a request to the volume's disk, then call [`crate::ReplicatedResource::disk_done`].
     Disk {
         /// The volume number.
         volume: u16,
@@ -157,14 +157,14 @@ pub enum Output {
         /// The request.
         request: Request,
     },
-    /// Read or write metadata, then call [`crate::Resource::metadata_done`].
+    /// Read or write metadata, then call [`crate::ReplicatedResource::metadata_done`].
     Metadata {
         /// The volume number.
         volume: u16,
         /// The operation.
-        io: Io,
+        io: MetadataIo,
     },
-    /// Write a superblock to stable storage, then call [`crate::Resource::superblock_saved`]. The next superblock follows only
+    /// Write a superblock to stable storage, then call [`crate::ReplicatedResource::superblock_saved`]. The next superblock follows only
     /// after that.
     Superblock {
         /// The volume number.
@@ -200,21 +200,21 @@ pub enum Output {
         result: Result<(), IoError>,
     },
     /// Close both sockets.
-    HangUp(HangUp),
+    HangUp(DisconnectReason),
     /// An event for the log and for handlers.
     Event {
         /// The volume number.
         volume: u16,
         /// The event.
-        event: Event,
+        event: VolumeEvent,
     },
 }
 
 /// Why a connection ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HangUp {
+pub enum DisconnectReason {
     /// The data cannot be reconciled. Retrying is pointless.
-    Refused(Refusal),
+    Refused(ConnectRefusal),
     /// The peer violated the protocol. A retry may succeed.
     Broken(String),
     /// Both nodes are primary, which is not allowed. Retrying is pointless.
@@ -231,25 +231,25 @@ pub enum HangUp {
 
 /// An event of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum VolumeEvent {
     /// The state changed.
     State {
         /// The previous state.
-        old: State,
+        old: ReplicaState,
         /// The new state.
-        new: State,
+        new: ReplicaState,
     },
     /// The handshake reached this decision about the data.
-    Met(Box<Decision>),
+    Met(Box<SyncDecision>),
     /// A dry run reached this decision, which is not acted on.
-    WouldMeet(Box<Decision>),
-    /// The peer was lost and must be fenced. Call [`crate::Resource::peer_is_harmless`] afterwards. I/O waits until then if the
+    WouldMeet(Box<SyncDecision>),
+    /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::peer_is_harmless`] afterwards. I/O waits until then if the
     /// fencing policy requires it.
     FencePeer,
     /// The result of an administrative action.
-    Answered(Result<(), StateAnswer>),
+    Answered(Result<(), StateChangeReply>),
     /// The peer has accepted or refused a graceful disconnect.
-    Parted(Result<(), StateAnswer>),
+    Parted(Result<(), StateChangeReply>),
     /// The peer is a primary that is leaving briefly, because its daemon restarts or its disk grows.
     PeerReturns,
     /// A returning primary has regained its role, or the peer has taken over.

@@ -10,9 +10,9 @@ use replicator_wire::packet::{BarrierAck, BarrierId};
 
 /// An epoch number, counted from the start of the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Epoch(u64);
+pub struct WriteEpoch(u64);
 
-impl Epoch {
+impl WriteEpoch {
     fn barrier(self) -> BarrierId {
         BarrierId((self.0 as u32).to_le_bytes())
     }
@@ -21,30 +21,30 @@ impl Epoch {
 /// A barrier acknowledgement that matches no barrier, or has the wrong write count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("BARRIER_ACK {barrier:?} for {writes} writes; {expected}")]
-pub struct BadAck {
+pub struct BadBarrierAck {
     barrier: BarrierId,
     writes: u32,
-    expected: Expected,
+    expected: ExpectedAck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expected {
+enum ExpectedAck {
     None,
     Epoch(BarrierId, u32),
 }
 
-impl std::fmt::Display for Expected {
+impl std::fmt::Display for ExpectedAck {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Expected::None => f.write_str("no barrier is open"),
-            Expected::Epoch(barrier, writes) => write!(f, "{barrier:?} with {writes} would be right"),
+            ExpectedAck::None => f.write_str("no barrier is open"),
+            ExpectedAck::Epoch(barrier, writes) => write!(f, "{barrier:?} with {writes} would be right"),
         }
     }
 }
 
 /// An epoch that is not known to be durable.
 #[derive(Debug, Default)]
-struct Outgoing {
+struct OutgoingEpoch {
     writes: u32,
     bytes: u64,
     /// Some of its writes were refused, and the peer is a kernel module, which never acknowledges such an epoch even if it has
@@ -57,9 +57,9 @@ struct Outgoing {
 /// If the peer does not acknowledge an epoch, a probe request on the data socket serves instead. The peer reads the probe only
 /// after it has flushed for all earlier barriers.
 #[derive(Debug, Default)]
-pub struct Sent {
+pub struct SentEpochs {
     /// The last epoch is the open one.
-    epochs: VecDeque<Outgoing>,
+    epochs: VecDeque<OutgoingEpoch>,
     first: u64,
     /// The peer has answered a probe that followed the barriers of all epochs before this one.
     passed: u64,
@@ -67,16 +67,16 @@ pub struct Sent {
     asked: Option<u64>,
 }
 
-impl Sent {
+impl SentEpochs {
     /// Records an outgoing write, and returns its epoch.
-    pub fn write(&mut self, bytes: u64) -> Epoch {
+    pub fn write(&mut self, bytes: u64) -> WriteEpoch {
         if self.epochs.is_empty() {
-            self.epochs.push_back(Outgoing::default());
+            self.epochs.push_back(OutgoingEpoch::default());
         }
         let last = self.epochs.len() - 1;
         self.epochs[last].writes += 1;
         self.epochs[last].bytes += bytes;
-        Epoch(self.first + last as u64)
+        WriteEpoch(self.first + last as u64)
     }
 
     /// Bytes that the peer may not have on stable storage.
@@ -86,7 +86,7 @@ impl Sent {
 
     /// Records that a write of `epoch` has completed to the application, so later writes may depend on it. Returns the barrier to
     /// send, if any.
-    pub fn answered(&mut self, epoch: Epoch) -> Option<BarrierId> {
+    pub fn answered(&mut self, epoch: WriteEpoch) -> Option<BarrierId> {
         (self.open() == Some(epoch)).then(|| self.close()).flatten()
     }
 
@@ -96,13 +96,13 @@ impl Sent {
         if self.epochs.back().is_some_and(|epoch| epoch.writes == 0) {
             return None;
         }
-        self.epochs.push_back(Outgoing::default());
+        self.epochs.push_back(OutgoingEpoch::default());
         Some(open.barrier())
     }
 
     /// Removes a write that the peer refused and does not count. If `is_mute` is set, the peer will not acknowledge the rest of
     /// the epoch either.
-    pub fn taken_back(&mut self, epoch: Epoch, is_mute: bool) {
+    pub fn taken_back(&mut self, epoch: WriteEpoch, is_mute: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
             epoch.writes = epoch.writes.saturating_sub(1);
@@ -111,10 +111,11 @@ impl Sent {
         self.drop_settled();
     }
 
-    /// Whether to send a probe on the data socket now. Call [`Sent::has_answered`] when its reply arrives.
+    /// Whether to send a probe on the data socket now. Call [`SentEpochs::has_answered`] when its reply arrives.
     pub fn wants_question(&mut self) -> bool {
         let closed = self.epochs.len().saturating_sub(1);
-        let waits = |(n, epoch): (usize, &Outgoing)| epoch.is_mute && self.first + n as u64 >= self.passed;
+        let waits =
+            |(n, epoch): (usize, &OutgoingEpoch)| epoch.is_mute && self.first + n as u64 >= self.passed;
         if self.asked.is_some() || !self.epochs.iter().take(closed).enumerate().any(waits) {
             return false;
         }
@@ -134,18 +135,18 @@ impl Sent {
     ///
     /// # Errors
     /// The epoch is not the oldest one, or has a different number of writes.
-    pub fn acked(&mut self, ack: BarrierAck) -> Result<(), BadAck> {
+    pub fn acked(&mut self, ack: BarrierAck) -> Result<(), BadBarrierAck> {
         let BarrierAck { barrier, writes } = ack;
-        let bad = |expected| BadAck { barrier, writes, expected };
+        let bad = |expected| BadBarrierAck { barrier, writes, expected };
         // The peer flushed these unacknowledged epochs before it received the one that it acknowledges now.
-        while self.epochs.len() > 2 && self.epochs[0].is_mute && Epoch(self.first).barrier() != barrier {
+        while self.epochs.len() > 2 && self.epochs[0].is_mute && WriteEpoch(self.first).barrier() != barrier {
             self.drop_first();
         }
         // The last epoch is open, so no barrier was sent for it.
-        let oldest = (self.epochs.len() > 1).then(|| self.epochs[0].writes).ok_or(bad(Expected::None))?;
-        let id = Epoch(self.first).barrier();
+        let oldest = (self.epochs.len() > 1).then(|| self.epochs[0].writes).ok_or(bad(ExpectedAck::None))?;
+        let id = WriteEpoch(self.first).barrier();
         if (barrier, writes) != (id, oldest) {
-            return Err(bad(Expected::Epoch(id, oldest)));
+            return Err(bad(ExpectedAck::Epoch(id, oldest)));
         }
         self.drop_first();
         self.drop_settled();
@@ -153,19 +154,19 @@ impl Sent {
     }
 
     /// The newest epoch that has writes and is not durable on the peer.
-    pub fn newest(&self) -> Option<Epoch> {
+    pub fn newest(&self) -> Option<WriteEpoch> {
         let index = self.epochs.iter().rposition(|epoch| epoch.writes > 0)?;
-        Some(Epoch(self.first + index as u64))
+        Some(WriteEpoch(self.first + index as u64))
     }
 
     /// Whether the peer has all writes of an epoch on stable storage.
-    pub fn is_durable(&self, epoch: Epoch) -> bool {
+    pub fn is_durable(&self, epoch: WriteEpoch) -> bool {
         epoch.0 < self.first
     }
 
-    fn open(&self) -> Option<Epoch> {
+    fn open(&self) -> Option<WriteEpoch> {
         let last = self.epochs.len().checked_sub(1)?;
-        Some(Epoch(self.first + last as u64))
+        Some(WriteEpoch(self.first + last as u64))
     }
 
     fn drop_first(&mut self) {
@@ -185,7 +186,7 @@ impl Sent {
 
 /// When the writes of an epoch may start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Ordering {
+pub enum WriteOrdering {
     /// Once all earlier epochs are on stable storage. Whatever happens to this node, its disk then has complete epochs.
     #[default]
     Flush,
@@ -196,7 +197,7 @@ pub enum Ordering {
 }
 
 #[derive(Debug, Default)]
-struct Incoming {
+struct IncomingEpoch {
     barrier: Option<BarrierId>,
     /// The number of writes to report in the acknowledgement.
     writes: u32,
@@ -206,33 +207,33 @@ struct Incoming {
 
 /// The epochs that the peer has sent.
 #[derive(Debug, Default)]
-pub struct Received {
+pub struct ReceivedEpochs {
     /// The last epoch is the open one.
-    epochs: VecDeque<Incoming>,
+    epochs: VecDeque<IncomingEpoch>,
     first: u64,
     /// The first epoch is being flushed.
     is_flushing: bool,
 }
 
-impl Received {
+impl ReceivedEpochs {
     /// The number of unfinished epochs, including the one that starts next.
     pub fn unfinished(&self) -> usize {
         self.epochs.len().max(1)
     }
 
     /// Records an incoming write, and returns its epoch.
-    pub fn write(&mut self) -> Epoch {
+    pub fn write(&mut self) -> WriteEpoch {
         if self.epochs.back().is_none_or(|e| e.barrier.is_some()) {
-            self.epochs.push_back(Incoming::default());
+            self.epochs.push_back(IncomingEpoch::default());
         }
         let last = self.epochs.len() - 1;
         self.epochs[last].writes += 1;
         self.epochs[last].open += 1;
-        Epoch(self.first + last as u64)
+        WriteEpoch(self.first + last as u64)
     }
 
     /// Records a finished write. `counts` is false if it was refused in favor of a conflicting write.
-    pub fn written(&mut self, epoch: Epoch, counts: bool) {
+    pub fn written(&mut self, epoch: WriteEpoch, counts: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
             epoch.open = epoch.open.saturating_sub(1);
@@ -252,18 +253,18 @@ impl Received {
     }
 
     /// Whether a write of `epoch` may start.
-    pub fn may_begin(&self, epoch: Epoch, ordering: Ordering) -> bool {
+    pub fn may_begin(&self, epoch: WriteEpoch, ordering: WriteOrdering) -> bool {
         match ordering {
-            Ordering::None => true,
-            Ordering::Flush => epoch.0 <= self.first,
-            Ordering::Drain => {
+            WriteOrdering::None => true,
+            WriteOrdering::Flush => epoch.0 <= self.first,
+            WriteOrdering::Drain => {
                 let before = epoch.0.saturating_sub(self.first);
                 self.epochs.iter().take(usize::try_from(before).unwrap_or(usize::MAX)).all(|e| e.open == 0)
             }
         }
     }
 
-    /// Whether to flush the oldest epoch now. Call [`Received::durable`] afterwards.
+    /// Whether to flush the oldest epoch now. Call [`ReceivedEpochs::durable`] afterwards.
     pub fn wants_flush(&mut self) -> bool {
         let ready = self.epochs.front().is_some_and(|e| e.barrier.is_some() && e.open == 0);
         ready && !std::mem::replace(&mut self.is_flushing, true)
@@ -286,7 +287,7 @@ impl Received {
 
     /// Drops closed epochs without writes, which are not acknowledged.
     fn drop_empty(&mut self) {
-        let is_empty = |e: &Incoming| e.barrier.is_some() && e.writes == 0 && e.open == 0;
+        let is_empty = |e: &IncomingEpoch| e.barrier.is_some() && e.writes == 0 && e.open == 0;
         while !self.is_flushing && self.epochs.front().is_some_and(is_empty) {
             self.epochs.pop_front();
             self.first += 1;
@@ -304,7 +305,7 @@ mod tests {
 
     #[test]
     fn an_epoch_ends_with_the_first_answer_to_a_user() {
-        let mut sent = Sent::default();
+        let mut sent = SentEpochs::default();
         let (one, two) = (sent.write(4096), sent.write(4096));
         assert_eq!(one, two);
         let barrier = sent.answered(two);
@@ -320,7 +321,7 @@ mod tests {
 
     #[test]
     fn an_epoch_whose_writes_were_all_refused_gets_no_answer() {
-        let (mut sent, mut received) = (Sent::default(), Received::default());
+        let (mut sent, mut received) = (SentEpochs::default(), ReceivedEpochs::default());
         let epoch = sent.write(4096);
         let there = received.write();
         received.written(there, false);
@@ -332,7 +333,7 @@ mod tests {
         // Both sides are in step again for the next epoch.
         let epoch = sent.write(4096);
         let there = received.write();
-        assert!(received.may_begin(there, Ordering::Flush));
+        assert!(received.may_begin(there, WriteOrdering::Flush));
         received.barrier(sent.answered(epoch).unwrap());
         received.written(there, true);
         assert!(received.wants_flush());
@@ -340,7 +341,7 @@ mod tests {
     }
 
     /// An epoch of two writes. The peer refuses one and never acknowledges the epoch for the other.
-    fn mute(sent: &mut Sent) -> Epoch {
+    fn mute(sent: &mut SentEpochs) -> WriteEpoch {
         let epoch = sent.write(4096);
         sent.write(4096);
         sent.answered(epoch).unwrap();
@@ -350,7 +351,7 @@ mod tests {
 
     #[test]
     fn an_answer_for_a_later_epoch_does_for_a_mute_one() {
-        let mut sent = Sent::default();
+        let mut sent = SentEpochs::default();
         let silent = mute(&mut sent);
         assert!(!sent.is_durable(silent) && sent.newest() == Some(silent));
         let next = sent.write(4096);
@@ -367,7 +368,7 @@ mod tests {
 
     #[test]
     fn an_answer_to_a_question_does_for_a_mute_epoch() {
-        let mut sent = Sent::default();
+        let mut sent = SentEpochs::default();
         let before = sent.write(4096);
         sent.close().unwrap();
         let silent = mute(&mut sent);
@@ -383,12 +384,13 @@ mod tests {
 
     #[test]
     fn writes_wait_for_the_epochs_before_them() {
-        let mut received = Received::default();
+        let mut received = ReceivedEpochs::default();
         let (a, b) = (received.write(), received.write());
         received.barrier(ack(0, 0).barrier);
         let c = received.write();
-        let may =
-            |r: &Received| [Ordering::Flush, Ordering::Drain, Ordering::None].map(|o| r.may_begin(c, o));
+        let may = |r: &ReceivedEpochs| {
+            [WriteOrdering::Flush, WriteOrdering::Drain, WriteOrdering::None].map(|o| r.may_begin(c, o))
+        };
         assert_eq!((a, may(&received)), (b, [false, false, true]));
         received.written(a, true);
         assert!(!received.wants_flush());

@@ -7,7 +7,7 @@ use replicator_wire::{Uuid, UuidFlags, Uuids};
 
 /// How this node's data relates to the peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Relation {
+pub enum GenerationRelation {
     /// The data is identical, so nothing is copied.
     Equal,
     /// This node's data is newer.
@@ -28,13 +28,13 @@ pub enum Relation {
     Unrelated,
 }
 
-impl Relation {
+impl GenerationRelation {
     /// The relation from the peer's point of view.
     #[must_use]
-    pub const fn mirrored(self) -> Relation {
+    pub const fn mirrored(self) -> GenerationRelation {
         match self {
-            Relation::Newer { full } => Relation::Older { full },
-            Relation::Older { full } => Relation::Newer { full },
+            GenerationRelation::Newer { full } => GenerationRelation::Older { full },
+            GenerationRelation::Older { full } => GenerationRelation::Newer { full },
             other => other,
         }
     }
@@ -42,7 +42,7 @@ impl Relation {
 
 /// One node's inputs to the comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Side {
+pub struct NodeGenerations {
     /// Its generations.
     pub uuids: Uuids,
     /// It crashed as primary, and its bitmap marks the blocks that were in use then.
@@ -55,9 +55,9 @@ pub struct Side {
 
 /// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Comparison {
+pub struct GenerationComparison {
     /// How this node's data relates to the peer's.
-    pub relation: Relation,
+    pub relation: GenerationRelation,
     /// DRBD's number of the rule that decided.
     pub rule: u8,
     /// This node's corrected generations, if only one node saw the start or the end of a resync.
@@ -109,9 +109,9 @@ fn counted_from(target: &Uuids, mut uuids: Uuids) -> Uuids {
 
 /// If `target` missed the start of a resync, the index in the history of `source` of the generation from which it started. DRBD
 /// does not detect this if `source` has started another generation since.
-fn lost_start(source: &Uuids, target: &Uuids, rules: Rulebook) -> Option<usize> {
+fn lost_start(source: &Uuids, target: &Uuids, rules: ComparisonRules) -> Option<usize> {
     let is_it = |old: &Uuid| old.is_same(target.current) && after_step(*old).is_same(source.bitmap);
-    let known = if rules == Rulebook::Drbd { 1 } else { source.history.len() };
+    let known = if rules == ComparisonRules::Drbd { 1 } else { source.history.len() };
     source.history.iter().take(known).position(is_it)
 }
 
@@ -121,7 +121,7 @@ fn in_history(uuid: Uuid, uuids: &Uuids) -> bool {
 
 /// The rules by which two nodes compare generations. They differ if both nodes have the same generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Rulebook {
+pub enum ComparisonRules {
     /// DRBD's rules. The node that crashed is the source, although it may have lost its disk's cache. Blocks that are marked
     /// without a newer generation are not copied.
     #[default]
@@ -138,21 +138,26 @@ pub enum Rulebook {
 }
 
 /// Compares this node's generations with the peer's.
-pub fn compare(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
+pub fn compare(
+    own: &NodeGenerations,
+    peer: &NodeGenerations,
+    rules: ComparisonRules,
+) -> GenerationComparison {
     let (a, b) = (&own.uuids, &peer.uuids);
-    let is = |relation, rule| Comparison { relation, rule, own: None };
-    let (newer, older) = (Relation::Newer { full: false }, Relation::Older { full: false });
+    let is = |relation, rule| GenerationComparison { relation, rule, own: None };
+    let (newer, older) =
+        (GenerationRelation::Newer { full: false }, GenerationRelation::Older { full: false });
     let fresh = |uuid: Uuid| uuid.is_same(Uuid::JUST_CREATED);
     match (fresh(a.current), fresh(b.current)) {
-        (true, true) => return is(Relation::Equal, 10),
-        (true, false) => return is(Relation::Older { full: true }, 20),
-        (false, true) => return is(Relation::Newer { full: true }, 30),
+        (true, true) => return is(GenerationRelation::Equal, 10),
+        (true, false) => return is(GenerationRelation::Older { full: true }, 20),
+        (false, true) => return is(GenerationRelation::Newer { full: true }, 30),
         (false, false) => {}
     }
     match (a.current.is_none(), b.current.is_none()) {
-        (true, true) => return is(Relation::Unrelated, 100),
-        (true, false) => return is(Relation::Older { full: true }, 20),
-        (false, true) => return is(Relation::Newer { full: true }, 30),
+        (true, true) => return is(GenerationRelation::Unrelated, 100),
+        (true, false) => return is(GenerationRelation::Older { full: true }, 20),
+        (false, true) => return is(GenerationRelation::Newer { full: true }, 30),
         (false, false) => {}
     }
     if a.current.is_same(b.current) {
@@ -161,53 +166,60 @@ pub fn compare(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
     // If each node claims to have continued from the other's generation, neither is newer.
     let (from_a, from_b) = (a.current.is_same(b.bitmap), b.current.is_same(a.bitmap));
     match (from_a, from_b) {
-        (true, true) => return is(Relation::SplitLongAgo, 100),
+        (true, true) => return is(GenerationRelation::SplitLongAgo, 100),
         (true, false) => return is(older, 50),
         (false, true) => return is(newer, 70),
         (false, false) => {}
     }
-    if rules != Rulebook::Drbd {
+    if rules != ComparisonRules::Drbd {
         match (went_on(b, a), went_on(a, b)) {
             (true, false) => return is(older, 51),
-            (false, true) => return Comparison { own: Some(counted_from(b, *a)), ..is(newer, 71) },
+            (false, true) => return GenerationComparison { own: Some(counted_from(b, *a)), ..is(newer, 71) },
             _ => {}
         }
     }
     match (lost_start(b, a, rules), lost_start(a, b, rules)) {
         (Some(_), None) => return is(older, 51),
-        (None, Some(from)) => return Comparison { own: Some(before_resync(*a, from)), ..is(newer, 71) },
+        (None, Some(from)) => {
+            return GenerationComparison { own: Some(before_resync(*a, from)), ..is(newer, 71) };
+        }
         _ => {}
     }
     match (in_history(a.current, b), in_history(b.current, a)) {
-        (true, true) => return is(Relation::SplitLongAgo, 100),
-        (true, false) => return is(Relation::Older { full: true }, 60),
-        (false, true) => return is(Relation::Newer { full: true }, 80),
+        (true, true) => return is(GenerationRelation::SplitLongAgo, 100),
+        (true, false) => return is(GenerationRelation::Older { full: true }, 60),
+        (false, true) => return is(GenerationRelation::Newer { full: true }, 80),
         (false, false) => {}
     }
     if a.bitmap.is_same(b.bitmap) && !a.bitmap.is_none() {
         // Two nodes that each became the first primary have nothing in common, and no bitmap records their differences.
         if a.bitmap.is_same(Uuid::JUST_CREATED) {
-            return is(Relation::SplitLongAgo, 90);
+            return is(GenerationRelation::SplitLongAgo, 90);
         }
-        let unchanged = if rules == Rulebook::Drbd { None } else { one_unchanged(own, peer) };
-        return is(unchanged.unwrap_or(Relation::Split), 90);
+        let unchanged = if rules == ComparisonRules::Drbd { None } else { one_unchanged(own, peer) };
+        return is(unchanged.unwrap_or(GenerationRelation::Split), 90);
     }
     let shared = a.history.iter().any(|old| !old.is_none() && in_history(*old, b));
-    is(if shared { Relation::SplitLongAgo } else { Relation::Unrelated }, 100)
+    is(if shared { GenerationRelation::SplitLongAgo } else { GenerationRelation::Unrelated }, 100)
 }
 
 /// Compares nodes with the same current generation, as after an interrupted resync, a crash or a plain link failure.
-fn same_current(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
+fn same_current(
+    own: &NodeGenerations,
+    peer: &NodeGenerations,
+    rules: ComparisonRules,
+) -> GenerationComparison {
     let (a, b) = (&own.uuids, &peer.uuids);
-    let (newer, older) = (Relation::Newer { full: false }, Relation::Older { full: false });
-    let is = |relation, rule| Comparison { relation, rule, own: None };
+    let (newer, older) =
+        (GenerationRelation::Newer { full: false }, GenerationRelation::Older { full: false });
+    let is = |relation, rule| GenerationComparison { relation, rule, own: None };
     let is_marked = a.bits_set + b.bits_set > 0;
-    let counts = rules == Rulebook::Drbd || is_marked && !own.crashed && !peer.crashed;
+    let counts = rules == ComparisonRules::Drbd || is_marked && !own.crashed && !peer.crashed;
     match (a.bitmap.is_none(), b.bitmap.is_none()) {
         (false, true) if missed_end(a, b) => {
             // The resync had finished, so only what happened since then matters.
             let relation = if counts { newer } else { same_data(own, peer, rules) };
-            Comparison { own: Some(after_resync(*a)), ..is(relation, 34) }
+            GenerationComparison { own: Some(after_resync(*a)), ..is(relation, 34) }
         }
         (false, true) => is(newer, 36),
         (true, false) if missed_end(b, a) => is(if counts { older } else { same_data(own, peer, rules) }, 35),
@@ -220,42 +232,48 @@ fn same_current(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
 }
 
 /// Handles nodes that both started a new generation. If one wrote nothing, the data has not diverged.
-fn one_unchanged(own: &Side, peer: &Side) -> Option<Relation> {
-    let is_given_up = |side: &Side| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
+fn one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Option<GenerationRelation> {
+    let is_given_up = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
     if is_given_up(own) || is_given_up(peer) {
         // An administrator has chosen whose data survives.
         return None;
     }
-    let is_unchanged = |side: &Side| side.uuids.bits_set == 0 && !side.primary && !side.crashed;
+    let is_unchanged = |side: &NodeGenerations| side.uuids.bits_set == 0 && !side.primary && !side.crashed;
     match (is_unchanged(own), is_unchanged(peer)) {
-        (false, true) => Some(Relation::Newer { full: false }),
-        (true, false) => Some(Relation::Older { full: false }),
-        (true, true) if own.decides => Some(Relation::Newer { full: false }),
-        (true, true) => Some(Relation::Older { full: false }),
+        (false, true) => Some(GenerationRelation::Newer { full: false }),
+        (true, false) => Some(GenerationRelation::Older { full: false }),
+        (true, true) if own.decides => Some(GenerationRelation::Newer { full: false }),
+        (true, true) => Some(GenerationRelation::Older { full: false }),
         (false, false) => None,
     }
 }
 
 /// Compares nodes that had the same data when they were last connected.
-fn same_data(own: &Side, peer: &Side, rules: Rulebook) -> Relation {
-    let source =
-        |is_own| if is_own { Relation::Newer { full: false } } else { Relation::Older { full: false } };
+fn same_data(own: &NodeGenerations, peer: &NodeGenerations, rules: ComparisonRules) -> GenerationRelation {
+    let source = |is_own| {
+        if is_own {
+            GenerationRelation::Newer { full: false }
+        } else {
+            GenerationRelation::Older { full: false }
+        }
+    };
     let crashed = own.crashed || peer.crashed;
-    let marked = rules != Rulebook::Drbd && own.uuids.bits_set + peer.uuids.bits_set > 0;
+    let marked = rules != ComparisonRules::Drbd && own.uuids.bits_set + peer.uuids.bits_set > 0;
     // Any other marks were left by a crash after a finished resync.
-    let found = |side: &Side| side.uuids.flags.has(UuidFlags::FOUND_DIFFERING);
-    let is_found = matches!(rules, Rulebook::Plinth { knows_why: true, .. }) && (found(own) || found(peer));
+    let found = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::FOUND_DIFFERING);
+    let is_found =
+        matches!(rules, ComparisonRules::Plinth { knows_why: true, .. }) && (found(own) || found(peer));
     match (own.primary, peer.primary) {
-        _ if !crashed && !marked => Relation::Equal,
-        (true, true) if crashed => Relation::SplitLongAgo,
-        (true, true) => Relation::Equal,
+        _ if !crashed && !marked => GenerationRelation::Equal,
+        (true, true) if crashed => GenerationRelation::SplitLongAgo,
+        (true, true) => GenerationRelation::Equal,
         // The primary is the source, because applications are using its data.
         (true, false) | (false, true) => source(own.primary),
-        (false, false) if !crashed && is_found => Relation::Equal,
+        (false, false) if !crashed && is_found => GenerationRelation::Equal,
         (false, false) if own.crashed == peer.crashed => source(!own.decides),
         // The node that crashed knows which blocks were in use.
         (false, false) => {
-            source(own.crashed != matches!(rules, Rulebook::Plinth { survivor_has_all: true, .. }))
+            source(own.crashed != matches!(rules, ComparisonRules::Plinth { survivor_has_all: true, .. }))
         }
     }
 }
@@ -273,95 +291,116 @@ mod tests {
 
     #[test]
     fn two_plinths_copy_from_who_outlived_a_crash_and_leave_no_marks() {
-        let plinth = Rulebook::Plinth { survivor_has_all: true, knows_why: true };
-        let (whole, crashed) = (side(0x1000, 0, [0; 2]), Side { crashed: true, ..side(0x1000, 0, [0; 2]) });
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+        let (whole, crashed) =
+            (side(0x1000, 0, [0; 2]), NodeGenerations { crashed: true, ..side(0x1000, 0, [0; 2]) });
         assert_eq!(compare(&whole, &crashed, plinth).relation, NEWER);
         assert_eq!(
-            compare(&whole, &crashed, Rulebook::Plinth { survivor_has_all: false, knows_why: true }).relation,
+            compare(&whole, &crashed, ComparisonRules::Plinth { survivor_has_all: false, knows_why: true })
+                .relation,
             OLDER
         );
-        let mut marked = Side { primary: true, ..whole };
+        let mut marked = NodeGenerations { primary: true, ..whole };
         marked.uuids.bits_set = 3;
         assert_eq!(compare(&marked, &whole, plinth).relation, NEWER);
-        assert_eq!(compare(&marked, &whole, Rulebook::Drbd).relation, Relation::Equal);
+        assert_eq!(compare(&marked, &whole, ComparisonRules::Drbd).relation, GenerationRelation::Equal);
     }
 
-    fn side(current: u64, bitmap: u64, history: [u64; 2]) -> Side {
-        Side { uuids: uuids(current, bitmap, history), crashed: false, primary: false, decides: false }
+    fn side(current: u64, bitmap: u64, history: [u64; 2]) -> NodeGenerations {
+        NodeGenerations {
+            uuids: uuids(current, bitmap, history),
+            crashed: false,
+            primary: false,
+            decides: false,
+        }
     }
 
     /// Both sides' results for one pair.
-    fn both(a: Side, b: Side) -> (Relation, u8, u8) {
-        let (a, b) = (Side { decides: true, ..a }, Side { decides: false, ..b });
+    fn both(a: NodeGenerations, b: NodeGenerations) -> (GenerationRelation, u8, u8) {
+        let (a, b) = (NodeGenerations { decides: true, ..a }, NodeGenerations { decides: false, ..b });
         for survivor_has_all in [false, true] {
-            let rules = Rulebook::Plinth { survivor_has_all, knows_why: true };
+            let rules = ComparisonRules::Plinth { survivor_has_all, knows_why: true };
             assert_eq!(compare(&a, &b, rules).relation, compare(&b, &a, rules).relation.mirrored());
         }
-        let (here, there) = (compare(&a, &b, Rulebook::Drbd), compare(&b, &a, Rulebook::Drbd));
+        let (here, there) = (compare(&a, &b, ComparisonRules::Drbd), compare(&b, &a, ComparisonRules::Drbd));
         assert_eq!(here.relation, there.relation.mirrored());
         (here.relation, here.rule, there.rule)
     }
 
-    const OLDER: Relation = Relation::Older { full: false };
-    const NEWER: Relation = Relation::Newer { full: false };
+    const OLDER: GenerationRelation = GenerationRelation::Older { full: false };
+    const NEWER: GenerationRelation = GenerationRelation::Newer { full: false };
 
     #[test]
     fn what_a_stock_pair_decided() {
         // Two new disks, then a new disk against a used one.
-        assert_eq!(both(side(4, 0, [0; 2]), side(4, 0, [0; 2])), (Relation::Equal, 10, 10));
+        assert_eq!(both(side(4, 0, [0; 2]), side(4, 0, [0; 2])), (GenerationRelation::Equal, 10, 10));
         let used = side(0x933f_da54_2c51_5087, 4, [0; 2]);
-        assert_eq!(both(side(4, 0, [0; 2]), used), (Relation::Older { full: true }, 20, 30));
+        assert_eq!(both(side(4, 0, [0; 2]), used), (GenerationRelation::Older { full: true }, 20, 30));
         // The link failed during a write.
         let went_on = side(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
         assert_eq!(both(side(0x8569_12a1_4d9d_072e, 0, [0; 2]), went_on), (OLDER, 50, 70));
         // A primary crashed and is back.
         let crashed = side(0x55a0_b823_59fe_3ae8, 0, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
-        assert_eq!(both(Side { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
-        assert_eq!(both(crashed, crashed), (Relation::Equal, 40, 40));
+        assert_eq!(both(NodeGenerations { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
+        assert_eq!(both(crashed, crashed), (GenerationRelation::Equal, 40, 40));
         // Both nodes continued alone.
         let split = [0x55a1_b823_59fe_3ae9, 0x55a0_b823_59fe_3ae9];
         let here = side(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
         let there = side(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
-        assert_eq!(both(here, there), (Relation::Split, 90, 90));
+        assert_eq!(both(here, there), (GenerationRelation::Split, 90, 90));
         // Both were the first primary of a new device.
         let first = |current| side(current, 4, [0; 2]);
         assert_eq!(
             both(first(0xfe6a_24c1_04cc_8245), first(0x7587_6238_b311_9fe1)),
-            (Relation::SplitLongAgo, 90, 90)
+            (GenerationRelation::SplitLongAgo, 90, 90)
         );
     }
 
     #[test]
     fn what_a_verify_found_is_copied_from_a_primary_or_not_at_all() {
-        let plinth = Rulebook::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let mut marked = side(0x1000, 0, [0; 2]);
         marked.uuids.bits_set = 3;
         let left = marked;
         marked.uuids.flags = UuidFlags::FOUND_DIFFERING;
         for (a, b) in [(marked, marked), (marked, side(0x1000, 0, [0; 2]))] {
-            assert_eq!((both(a, b).0, compare(&a, &b, plinth).relation), (Relation::Equal, Relation::Equal));
-            assert_eq!(compare(&Side { primary: true, ..a }, &b, plinth).relation, NEWER);
-            assert_eq!(compare(&a, &Side { primary: true, ..b }, plinth).relation, OLDER);
+            assert_eq!(
+                (both(a, b).0, compare(&a, &b, plinth).relation),
+                (GenerationRelation::Equal, GenerationRelation::Equal)
+            );
+            assert_eq!(compare(&NodeGenerations { primary: true, ..a }, &b, plinth).relation, NEWER);
+            assert_eq!(compare(&a, &NodeGenerations { primary: true, ..b }, plinth).relation, OLDER);
         }
-        assert_ne!(compare(&left, &left, plinth).relation, Relation::Equal);
+        assert_ne!(compare(&left, &left, plinth).relation, GenerationRelation::Equal);
     }
 
     #[test]
     fn a_side_that_wrote_nothing_did_not_go_apart() {
-        let plinth = Rulebook::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let began = |current, bits_set| {
             let mut side = side(current, 0x1000, [0; 2]);
             side.uuids.bits_set = bits_set;
             side
         };
         let (here, there, idle) = (began(0x2000, 3), began(0x3000, 1), began(0x4000, 0));
-        assert_eq!(compare(&here, &there, plinth).relation, Relation::Split);
-        assert_eq!((compare(&here, &idle, plinth).relation, both(idle, here).0), (NEWER, Relation::Split));
-        let used = Side { primary: true, ..idle };
-        assert_eq!(compare(&here, &used, plinth).relation, Relation::Split, "its users work with it");
+        assert_eq!(compare(&here, &there, plinth).relation, GenerationRelation::Split);
+        assert_eq!(
+            (compare(&here, &idle, plinth).relation, both(idle, here).0),
+            (NEWER, GenerationRelation::Split)
+        );
+        let used = NodeGenerations { primary: true, ..idle };
+        assert_eq!(
+            compare(&here, &used, plinth).relation,
+            GenerationRelation::Split,
+            "its users work with it"
+        );
         let mut given_up = here;
         given_up.uuids.flags = UuidFlags::DISCARD_MY_DATA;
-        assert_eq!(compare(&given_up, &idle, plinth).relation, Relation::Split, "somebody has said so");
+        assert_eq!(
+            compare(&given_up, &idle, plinth).relation,
+            GenerationRelation::Split,
+            "somebody has said so"
+        );
     }
 
     #[test]
@@ -371,12 +410,15 @@ mod tests {
         let source = side(new, old + RESYNC_STEP, [old, older]);
         let target = side(old, 0, [older, 0]);
         assert_eq!(both(target, source), (OLDER, 51, 71));
-        assert_eq!(compare(&source, &target, Rulebook::Drbd).own, Some(uuids(new, old, [older, older])));
+        assert_eq!(
+            compare(&source, &target, ComparisonRules::Drbd).own,
+            Some(uuids(new, old, [older, older]))
+        );
         // The target finished, but the source never learned of it.
         let target = side(new, 0, [old + RESYNC_STEP, old]);
         assert_eq!(both(target, source), (OLDER, 35, 34));
         assert_eq!(
-            compare(&source, &target, Rulebook::Drbd).own,
+            compare(&source, &target, ComparisonRules::Drbd).own,
             Some(uuids(new, 0, [old + RESYNC_STEP, old]))
         );
         // The target has the new generation, and nothing of the resync in its history.
@@ -385,12 +427,12 @@ mod tests {
 
     #[test]
     fn a_source_that_went_on_alone_knows_what_its_target_has() {
-        let plinth = Rulebook::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let (old, new, newest) = (0x8000_0000_0000_1000, 0x8000_0000_0000_3000, 0x8000_0000_0000_5000);
         let source = side(newest, old + RESYNC_STEP, [new, old]);
-        let meets = |target: Side| {
+        let meets = |target: NodeGenerations| {
             assert_eq!(compare(&target, &source, plinth).relation, OLDER);
-            let Comparison { relation, own, .. } = compare(&source, &target, plinth);
+            let GenerationComparison { relation, own, .. } = compare(&source, &target, plinth);
             (relation, own.map(|own| (own.bitmap.0, own.history[0].0)))
         };
         // The target had finished when the link failed, or never learned that a resync started.
@@ -401,10 +443,10 @@ mod tests {
     #[test]
     fn what_has_nothing_in_common_is_never_merged() {
         let (a, b) = (side(0x1000, 0, [0x2000, 0]), side(0x3000, 0x4000, [0x5000, 0x6000]));
-        assert_eq!(both(a, b), (Relation::Unrelated, 100, 100));
-        assert_eq!(both(a, side(0x3000, 0, [0x2000, 0])), (Relation::SplitLongAgo, 100, 100));
-        assert_eq!(both(a, side(0x3000, 0, [0x1000, 0])), (Relation::Older { full: true }, 60, 80));
-        assert_eq!(both(side(0, 0, [0; 2]), side(0, 0, [0; 2])).0, Relation::Unrelated);
+        assert_eq!(both(a, b), (GenerationRelation::Unrelated, 100, 100));
+        assert_eq!(both(a, side(0x3000, 0, [0x2000, 0])), (GenerationRelation::SplitLongAgo, 100, 100));
+        assert_eq!(both(a, side(0x3000, 0, [0x1000, 0])), (GenerationRelation::Older { full: true }, 60, 80));
+        assert_eq!(both(side(0, 0, [0; 2]), side(0, 0, [0; 2])).0, GenerationRelation::Unrelated);
     }
 
     /// Only a few generations, so that they often collide. Some are one resync step apart.
@@ -416,10 +458,10 @@ mod tests {
         })
     }
 
-    fn any_side() -> impl Strategy<Value = Side> {
+    fn any_side() -> impl Strategy<Value = NodeGenerations> {
         let uuids = (any_uuid(), any_uuid(), [any_uuid(), any_uuid()]);
         (uuids, any::<bool>(), any::<bool>()).prop_map(|((current, bitmap, history), crashed, primary)| {
-            Side { crashed, primary, ..side(current, bitmap, history) }
+            NodeGenerations { crashed, primary, ..side(current, bitmap, history) }
         })
     }
 

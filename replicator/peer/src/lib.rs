@@ -1,19 +1,19 @@
 //! The state machine of a replicated device: the protocol between two nodes, and its effects on their disks.
 
 mod api;
-mod bytes;
-pub mod decide;
+mod buffer_copy;
 pub mod epochs;
 pub mod generation;
+mod graceful_disconnect;
 pub mod handshake;
-mod line;
-mod parting;
-mod ranges;
+mod link;
+mod range_locks;
 mod resource;
 mod sequence;
-pub mod state;
+pub mod state_rules;
+pub mod sync_decision;
 mod volume;
 
 pub use api::*;
-pub use resource::Resource;
-pub use volume::{Differing, Wish};
+pub use resource::ReplicatedResource;
+pub use volume::{AdminAction, OutOfSyncBatch};

@@ -5,51 +5,57 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Bufs, Features, Geometry, IoError, Request};
-use replicator_ondisk::IoId;
+use replicator_ondisk::MetadataIoId;
 use replicator_wire::packet::{BarrierAck, BlockRequest, DataHead};
-use replicator_wire::state::StateAnswer;
+use replicator_wire::state::StateChangeReply;
 use replicator_wire::{
     Algorithm, BlockId, ConnectionState as Conn, DataPacket, Digest, DiskState, Extent, MetaPacket, Protocol,
-    Seq, State, Uuids,
+    ReplicaState, Seq, Uuids,
 };
 
-use crate::api::{Agreement, Attachment, Cx, DiskToken, HangUp, Output, Pending, VolumeConfig};
-use crate::decide::Policies;
-use crate::generation::Rulebook;
-use crate::line::Line;
-use crate::parting::Parting;
-use crate::volume::{Change, Differing, Env, HAS_HEARD, Volume, Wants, Wish};
+use crate::api::{
+    CallContext, ConnectionParameters, DisconnectReason, DiskAttachment, DiskToken, EngineAction,
+    InFlightCounts, VolumeConfig,
+};
+use crate::generation::ComparisonRules;
+use crate::graceful_disconnect::DisconnectTerms;
+use crate::link::LinkState;
+use crate::sync_decision::SplitBrainPolicies;
+use crate::volume::{
+    AdminAction, DISK_LOSS_PROBE_ID, OutOfSyncBatch, PeerWriteOp, ReplicatedVolume, SourceRequestKind,
+    VolumeContext,
+};
 
 /// The ID of a probe read, of which only the reply matters. No application read has this ID.
-const QUESTION: BlockId = BlockId::from_u64(0);
+const EPOCH_PROBE_ID: BlockId = BlockId::from_u64(0);
 
 /// The state machine of one resource.
 ///
 /// Its methods fall into four groups: queries (`state`, `uuids` ...), administrator and application requests (`attach`, `submit`,
-/// `promote` ...), events (`connected`, `received`, `disk_done` ...), and [`Resource::poll_output`]. Call the last after each of
+/// `promote` ...), events (`connected`, `received`, `disk_done` ...), and [`ReplicatedResource::poll_output`]. Call the last after each of
 /// the others, until it returns `None`.
 #[derive(Default)]
-pub struct Resource {
-    volumes: BTreeMap<u16, Volume>,
-    line: Option<Line>,
+pub struct ReplicatedResource {
+    volumes: BTreeMap<u16, ReplicatedVolume>,
+    line: Option<LinkState>,
     /// ko-count times timeout: how long the peer may leave all requests unanswered.
     patience: Option<Duration>,
-    out: VecDeque<Output>,
+    out: VecDeque<EngineAction>,
     /// The terms of a graceful disconnect, if one was agreed.
-    pub(crate) parting: Option<Parting>,
-    pub(crate) asked_to_part: Option<Parting>,
+    pub(crate) parting: Option<DisconnectTerms>,
+    pub(crate) asked_to_part: Option<DisconnectTerms>,
     pub(crate) is_calling_off: bool,
 }
 
-impl Resource {
+impl ReplicatedResource {
     /// Creates a resource without volumes.
-    pub fn new() -> Resource {
-        Resource::default()
+    pub fn new() -> ReplicatedResource {
+        ReplicatedResource::default()
     }
 
     /// Adds a diskless volume.
     pub fn add(&mut self, config: VolumeConfig) {
-        self.volumes.insert(config.number, Volume::new(config));
+        self.volumes.insert(config.number, ReplicatedVolume::new(config));
     }
 
     /// Removes a diskless volume.
@@ -76,14 +82,14 @@ impl Resource {
         self.patience = patience;
     }
 
-    pub(crate) fn put(&mut self, output: Output) {
+    pub(crate) fn put(&mut self, output: EngineAction) {
         self.out.push_back(output);
     }
 
     /// Records a disconnect. No other state change is requested on this connection afterwards.
-    pub(crate) fn agree_to_part(&mut self, parting: Parting) {
+    pub(crate) fn agree_to_part(&mut self, parting: DisconnectTerms) {
         let before = self.parting.unwrap_or_default();
-        self.parting = Some(Parting {
+        self.parting = Some(DisconnectTerms {
             outdates_own: before.outdates_own || parting.outdates_own,
             outdates_peer: before.outdates_peer || parting.outdates_peer,
         });
@@ -105,11 +111,11 @@ impl Resource {
     }
 
     pub(crate) fn volumes_are_changing(&self) -> bool {
-        self.volumes.values().any(Volume::is_changing)
+        self.volumes.values().any(ReplicatedVolume::is_changing)
     }
 
     /// Whether all volumes allow a disconnect on these terms.
-    pub(crate) fn may_part(&self, parting: Parting) -> Result<(), StateAnswer> {
+    pub(crate) fn may_part(&self, parting: DisconnectTerms) -> Result<(), StateChangeReply> {
         self.volumes.values().try_for_each(|volume| volume.may_part(parting))
     }
 
@@ -131,28 +137,34 @@ impl Resource {
     }
 
     /// A volume's state.
-    pub fn state(&self, volume: u16) -> Option<State> {
-        self.volumes.get(&volume).map(Volume::state)
+    pub fn state(&self, volume: u16) -> Option<ReplicaState> {
+        self.volumes.get(&volume).map(ReplicatedVolume::state)
     }
 
     /// A volume's generations; `None` if it is diskless.
     pub fn uuids(&self, volume: u16) -> Option<Uuids> {
-        self.volumes.get(&volume).and_then(Volume::uuids)
+        self.volumes.get(&volume).and_then(ReplicatedVolume::uuids)
     }
 
     /// The number of out-of-sync blocks; `None` until the whole bitmap has been counted.
     pub fn out_of_sync(&mut self, volume: u16) -> Option<u64> {
-        self.volumes.get_mut(&volume).and_then(Volume::out_of_sync)
+        self.volumes.get_mut(&volume).and_then(ReplicatedVolume::out_of_sync)
     }
 
-    /// Lists the out-of-sync blocks, starting at `from`. See [`Differing`].
-    pub fn differing(&mut self, cx: &mut Cx<'_>, volume: u16, from: u64, most: usize) -> Option<Differing> {
+    /// Lists the out-of-sync blocks, starting at `from`. See [`OutOfSyncBatch`].
+    pub fn differing(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        volume: u16,
+        from: u64,
+        most: usize,
+    ) -> Option<OutOfSyncBatch> {
         self.with(cx, volume, |v, env| v.differing(env, from, most)).flatten()
     }
 
     /// Returns the device UUID and snapshot ID from a volume's metadata, for a new snapshot. Assigns them if necessary.
-    pub fn name_snapshots(&mut self, cx: &mut Cx<'_>, volume: u16) -> Option<[u64; 2]> {
-        self.with(cx, volume, Volume::name_snapshots).flatten()
+    pub fn name_snapshots(&mut self, cx: &mut CallContext<'_>, volume: u16) -> Option<[u64; 2]> {
+        self.with(cx, volume, ReplicatedVolume::name_snapshots).flatten()
     }
 
     /// Whether a volume's latest superblock is on stable storage.
@@ -161,50 +173,50 @@ impl Resource {
     }
 
     /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
-    pub fn forget_snapshots(&mut self, cx: &mut Cx<'_>, volume: u16, uuid: u64) {
+    pub fn forget_snapshots(&mut self, cx: &mut CallContext<'_>, volume: u16, uuid: u64) {
         self.with(cx, volume, |v, env| v.forget_snapshots(env, uuid));
     }
 
     /// Whether a volume's disks were declared identical and have not been compared since.
     pub fn is_uncompared(&self, volume: u16) -> bool {
-        self.volumes.get(&volume).is_some_and(Volume::is_uncompared)
+        self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_uncompared)
     }
 
     /// The number of blocks that a verify has yet to compare; `None` if no verify is running.
     pub fn unverified(&self, volume: u16) -> Option<u64> {
-        self.volumes.get(&volume).and_then(Volume::unverified)
+        self.volumes.get(&volume).and_then(ReplicatedVolume::unverified)
     }
 
-    /// When to call [`Resource::tick`].
+    /// When to call [`ReplicatedResource::tick`].
     pub fn due(&self) -> Option<Mono> {
         let silent = self.silent_at();
-        self.volumes.values().filter_map(Volume::due).chain(silent).min()
+        self.volumes.values().filter_map(ReplicatedVolume::due).chain(silent).min()
     }
 
     /// A volume's sizes.
     pub fn geometry(&self, volume: u16) -> Option<Geometry> {
-        self.volumes.get(&volume).map(Volume::geometry)
+        self.volumes.get(&volume).map(ReplicatedVolume::geometry)
     }
 
     /// A volume's current capabilities.
     pub fn features(&self, volume: u16) -> Option<Features> {
-        self.volumes.get(&volume).map(Volume::features)
+        self.volumes.get(&volume).map(ReplicatedVolume::features)
     }
 
     /// How many bytes of a volume may be read on the fast path. Apart from overlapping writes, the state machine would pass such
     /// reads straight to the disk, without side effects.
     pub fn plainly_readable_bytes(&self, volume: u16) -> u64 {
-        self.volumes.get(&volume).map_or(0, Volume::plainly_readable_bytes)
+        self.volumes.get(&volume).map_or(0, ReplicatedVolume::plainly_readable_bytes)
     }
 
     /// Whether a connection may start, because everything that the handshake reports is known.
     pub fn can_connect(&mut self) -> bool {
-        self.line.is_none() && self.volumes.values_mut().all(Volume::can_meet)
+        self.line.is_none() && self.volumes.values_mut().all(ReplicatedVolume::can_meet)
     }
 
     /// Whether writes arrive faster than the link can carry them.
     pub fn is_congested(&self) -> bool {
-        self.volumes.values().any(Volume::is_congested)
+        self.volumes.values().any(ReplicatedVolume::is_congested)
     }
 
     /// The number of the peer's write epochs in flight.
@@ -214,36 +226,36 @@ impl Resource {
 
     /// Whether nothing is in flight.
     pub fn is_quiet(&self) -> bool {
-        self.volumes.values().all(Volume::is_quiet) && self.out.is_empty()
+        self.volumes.values().all(ReplicatedVolume::is_quiet) && self.out.is_empty()
     }
 
     /// Whether a volume was primary before its daemon restarted, and is waiting to consult its peer.
     pub fn asks_to_return(&self, volume: u16) -> bool {
-        self.volumes.get(&volume).is_some_and(Volume::is_returning)
+        self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_returning)
     }
 
     /// Whether this node is about to become primary again.
     pub fn is_returning(&self) -> bool {
-        self.volumes.values().any(Volume::is_returning)
+        self.volumes.values().any(ReplicatedVolume::is_returning)
     }
 
     pub(crate) fn is_with_drbd(&self) -> bool {
-        self.line.as_ref().is_none_or(|line| line.agreed.policies.rules == Rulebook::Drbd)
+        self.line.as_ref().is_none_or(|line| line.agreed.policies.rules == ComparisonRules::Drbd)
     }
 
     /// Whether the metadata of all disks is up to date for a secondary, so that the daemon may stop.
     pub fn is_settled(&mut self) -> bool {
-        self.volumes.values_mut().all(Volume::is_settled)
+        self.volumes.values_mut().all(ReplicatedVolume::is_settled)
     }
 
     /// A volume's requests in flight.
-    pub fn pending(&self, volume: u16) -> Pending {
-        self.volumes.get(&volume).map(Volume::pending).unwrap_or_default()
+    pub fn pending(&self, volume: u16) -> InFlightCounts {
+        self.volumes.get(&volume).map(ReplicatedVolume::pending).unwrap_or_default()
     }
 
     /// Whether to stop reading the peer's packets until more of the bitmap has been loaded or the backlog has shrunk.
     pub fn is_busy(&self) -> bool {
-        self.volumes.values().any(Volume::is_busy)
+        self.volumes.values().any(ReplicatedVolume::is_busy)
     }
 
     // Administrator and application requests.
@@ -252,67 +264,72 @@ impl Resource {
     ///
     /// # Errors
     /// The disk's metadata cannot be used with this configuration.
-    pub fn attach(&mut self, cx: &mut Cx<'_>, volume: u16, disk: Attachment) -> Result<(), IoError> {
+    pub fn attach(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        volume: u16,
+        disk: DiskAttachment,
+    ) -> Result<(), IoError> {
         self.with(cx, volume, |v, env| v.attach(env, disk)).unwrap_or(Ok(()))
     }
 
-    /// Detaches a volume's disk. [`crate::Event::Detached`] follows, or a refusal in [`crate::Event::Answered`]. `forced`
+    /// Detaches a volume's disk. [`crate::VolumeEvent::Detached`] follows, or a refusal in [`crate::VolumeEvent::Answered`]. `forced`
     /// detaches regardless of the consequences for the data.
-    pub fn detach(&mut self, cx: &mut Cx<'_>, volume: u16, forced: bool) {
+    pub fn detach(&mut self, cx: &mut CallContext<'_>, volume: u16, forced: bool) {
         self.with(cx, volume, |v, env| v.detach(env, forced));
     }
 
-    /// Submits an application request. It completes through [`Output::Finish`].
-    pub fn submit(&mut self, cx: &mut Cx<'_>, volume: u16, request: Request) {
+    /// Submits an application request. It completes through [`EngineAction::Finish`].
+    pub fn submit(&mut self, cx: &mut CallContext<'_>, volume: u16, request: Request) {
         self.with(cx, volume, |v, env| v.submit(env, request));
         // A flush closes an epoch.
         self.ask_mute_peer();
     }
 
-    /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::Event::Answered`] follows.
-    pub fn promote(&mut self, cx: &mut Cx<'_>, volume: u16, forced: bool) {
+    /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::VolumeEvent::Answered`] follows.
+    pub fn promote(&mut self, cx: &mut CallContext<'_>, volume: u16, forced: bool) {
         self.with(cx, volume, |v, env| v.promote(env, forced));
     }
 
     /// Demotes a volume.
-    pub fn demote(&mut self, cx: &mut Cx<'_>, volume: u16) {
-        self.with(cx, volume, Volume::demote);
+    pub fn demote(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with(cx, volume, ReplicatedVolume::demote);
     }
 
-    /// Performs an administrative action on a volume. [`crate::Event::Answered`] follows.
-    pub fn wish(&mut self, cx: &mut Cx<'_>, volume: u16, wish: Wish) {
+    /// Performs an administrative action on a volume. [`crate::VolumeEvent::Answered`] follows.
+    pub fn wish(&mut self, cx: &mut CallContext<'_>, volume: u16, wish: AdminAction) {
         self.with(cx, volume, |v, env| v.wish(env, wish));
     }
 
     /// Sets or clears a volume's user suspension, without an `Answered` event.
-    pub fn hold(&mut self, cx: &mut Cx<'_>, volume: u16, suspended: bool) {
+    pub fn hold(&mut self, cx: &mut CallContext<'_>, volume: u16, suspended: bool) {
         self.with(cx, volume, |v, env| v.hold(env, suspended));
     }
 
     /// Records that all blocks of a volume are being copied, so it no longer matters whether the disks were identical.
-    pub fn copies_all(&mut self, cx: &mut Cx<'_>, volume: u16) {
+    pub fn copies_all(&mut self, cx: &mut CallContext<'_>, volume: u16) {
         self.with(cx, volume, |v, env| v.has_compared(env));
     }
 
     /// resync-after: pauses a volume's resync while another device is resyncing.
-    pub fn pause_after(&mut self, cx: &mut Cx<'_>, volume: u16, paused: bool) {
+    pub fn pause_after(&mut self, cx: &mut CallContext<'_>, volume: u16, paused: bool) {
         self.with(cx, volume, |v, env| v.pause_after(env, paused));
     }
 
     /// Demotes this node while its daemon is down. Application requests wait for the next daemon.
-    pub fn stand_down(&mut self, cx: &mut Cx<'_>) {
-        self.each(cx, Volume::stand_down);
+    pub fn stand_down(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::stand_down);
     }
 
     /// Runs the due timers.
-    pub fn tick(&mut self, cx: &mut Cx<'_>) {
+    pub fn tick(&mut self, cx: &mut CallContext<'_>) {
         self.look_at_silence(cx.now);
-        self.each(cx, Volume::tick);
+        self.each(cx, ReplicatedVolume::tick);
     }
 
-    /// Lets a resync start after [`crate::Event::BeforeResync`].
-    pub fn resync_may_begin(&mut self, cx: &mut Cx<'_>, volume: u16) {
-        self.with(cx, volume, Volume::resync_may_begin);
+    /// Lets a resync start after [`crate::VolumeEvent::BeforeResync`].
+    pub fn resync_may_begin(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with(cx, volume, ReplicatedVolume::resync_may_begin);
     }
 
     /// Updates the connection's negotiated parameters after an option change that applies to both nodes.
@@ -320,27 +337,27 @@ impl Resource {
         &mut self,
         protocol: Protocol,
         two_primaries: bool,
-        policies: Policies,
+        policies: SplitBrainPolicies,
         (csums, verify): (Option<Algorithm>, Option<Algorithm>),
     ) {
         if let Some(line) = &mut self.line {
             let agreed = &mut line.agreed;
             (agreed.protocol, agreed.two_primaries) = (protocol, two_primaries);
             (agreed.csums, agreed.verify) = (csums, verify);
-            agreed.policies = Policies { rules: agreed.policies.rules, ..policies };
+            agreed.policies = SplitBrainPolicies { rules: agreed.policies.rules, ..policies };
         }
     }
 
     // Events.
 
     /// The handshake has succeeded with these parameters.
-    pub fn connected(&mut self, cx: &mut Cx<'_>, agreed: Agreement) {
-        self.line = Some(Line::new(agreed));
+    pub fn connected(&mut self, cx: &mut CallContext<'_>, agreed: ConnectionParameters) {
+        self.line = Some(LinkState::new(agreed));
         self.each(cx, |v, env| v.greet(env));
     }
 
     /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
-    pub fn disconnected(&mut self, cx: &mut Cx<'_>, connection: Conn) {
+    pub fn disconnected(&mut self, cx: &mut CallContext<'_>, connection: Conn) {
         let Some(line) = self.line.take() else {
             return self.each(cx, |v, env| v.ends_trying(env, connection));
         };
@@ -350,51 +367,57 @@ impl Resource {
     }
 
     /// The absent peer is fenced, so I/O continues without it.
-    pub fn peer_is_harmless(&mut self, cx: &mut Cx<'_>) {
-        self.each(cx, Volume::peer_is_harmless);
+    pub fn peer_is_harmless(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::peer_is_harmless);
     }
 
-    /// The same as [`Resource::peer_is_harmless`], for a peer whose disks are known to be inconsistent.
-    pub fn peer_is_inconsistent(&mut self, cx: &mut Cx<'_>) {
+    /// The same as [`ReplicatedResource::peer_is_harmless`], for a peer whose disks are known to be inconsistent.
+    pub fn peer_is_inconsistent(&mut self, cx: &mut CallContext<'_>) {
         self.each(cx, |v, env| v.peer_is_fenced(env, DiskState::Inconsistent));
     }
 
     /// Marks this secondary's disks as outdated, because the unreachable peer is primary.
-    pub fn outdate_self(&mut self, cx: &mut Cx<'_>) {
-        self.each(cx, Volume::outdate_self);
+    pub fn outdate_self(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::outdate_self);
     }
 
     /// Writes a volume's superblock again, unchanged.
-    pub fn rewrite_superblock(&mut self, cx: &mut Cx<'_>, volume: u16) {
-        self.with(cx, volume, Volume::rewrite_superblock);
+    pub fn rewrite_superblock(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with(cx, volume, ReplicatedVolume::rewrite_superblock);
     }
 
     /// Demotes this node and fails its application requests, because others may continue without it. Call this only while
     /// disconnected.
-    pub fn give_up(&mut self, cx: &mut Cx<'_>) {
-        self.each(cx, Volume::give_up);
+    pub fn give_up(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::give_up);
     }
 
     /// Completes a disk request.
-    pub fn disk_done(&mut self, cx: &mut Cx<'_>, volume: u16, token: DiskToken, request: Request) {
+    pub fn disk_done(&mut self, cx: &mut CallContext<'_>, volume: u16, token: DiskToken, request: Request) {
         self.with(cx, volume, |v, env| v.disk_done(env, token, request));
         self.end_epochs(cx);
     }
 
     /// Completes a metadata read or write. `None` means that it failed.
-    pub fn metadata_done(&mut self, cx: &mut Cx<'_>, volume: u16, id: IoId, bytes: Option<&[u8]>) {
+    pub fn metadata_done(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        volume: u16,
+        id: MetadataIoId,
+        bytes: Option<&[u8]>,
+    ) {
         self.with(cx, volume, |v, env| v.metadata_done(env, id, bytes));
         self.end_epochs(cx);
     }
 
     /// Completes a superblock write.
-    pub fn superblock_saved(&mut self, cx: &mut Cx<'_>, volume: u16, number: u64, ok: bool) {
+    pub fn superblock_saved(&mut self, cx: &mut CallContext<'_>, volume: u16, number: u64, ok: bool) {
         self.with(cx, volume, |v, env| v.superblock_saved(env, number, ok));
         self.end_epochs(cx);
     }
 
     /// Handles a packet from the data socket, with its payload.
-    pub fn received(&mut self, cx: &mut Cx<'_>, volume: u16, packet: &DataPacket, payload: Bufs) {
+    pub fn received(&mut self, cx: &mut CallContext<'_>, volume: u16, packet: &DataPacket, payload: Bufs) {
         if self.line.is_none() {
             return;
         }
@@ -404,16 +427,16 @@ impl Resource {
                     line.received.barrier(*id);
                 }
             }
-            DataPacket::DataReply(head) if head.id == QUESTION => self.question_answered(cx),
-            DataPacket::DataReply(head) if head.id == HAS_HEARD => {
-                self.with(cx, volume, Volume::has_heard);
+            DataPacket::DataReply(head) if head.id == EPOCH_PROBE_ID => self.question_answered(cx),
+            DataPacket::DataReply(head) if head.id == DISK_LOSS_PROBE_ID => {
+                self.with(cx, volume, ReplicatedVolume::has_heard);
             }
             DataPacket::ConnStChgReq(change) => self.take_parting(*change),
             DataPacket::StateChgReq(change) if self.is_about_connection(change) => self.take_parting(*change),
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
                 let why = format!("a packet for volume {volume}, which is not configured here");
-                self.out.push_back(Output::HangUp(HangUp::Broken(why)));
+                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
             }
             packet => {
                 if matches!(packet, DataPacket::DataReply(_)) {
@@ -421,8 +444,8 @@ impl Resource {
                 }
                 self.with(cx, volume, |v, env| of_volume(v, env, packet, payload));
                 let tentative = self.line.as_ref().is_some_and(|line| line.agreed.tentative);
-                if tentative && self.volumes.values().all(Volume::has_tried) {
-                    self.out.push_back(Output::HangUp(HangUp::Tentative));
+                if tentative && self.volumes.values().all(ReplicatedVolume::has_tried) {
+                    self.out.push_back(EngineAction::HangUp(DisconnectReason::Tentative));
                 }
             }
         }
@@ -430,7 +453,7 @@ impl Resource {
     }
 
     /// Handles a packet from the meta socket.
-    pub fn answered(&mut self, cx: &mut Cx<'_>, volume: u16, packet: &MetaPacket) {
+    pub fn answered(&mut self, cx: &mut CallContext<'_>, volume: u16, packet: &MetaPacket) {
         if self.line.is_none() {
             return;
         }
@@ -439,16 +462,16 @@ impl Resource {
         }
         match packet {
             MetaPacket::BarrierAck(ack) => return self.epoch_acked(cx, *ack),
-            MetaPacket::PingAck => return self.each(cx, Volume::take_ping_ack),
+            MetaPacket::PingAck => return self.each(cx, ReplicatedVolume::take_ping_ack),
             MetaPacket::ConnStChgReply(answer) => return self.take_parting_answer(*answer),
             MetaPacket::StateChgReply(answer) if self.awaits_parting_answer() => {
                 return self.take_parting_answer(*answer);
             }
-            MetaPacket::NegDreply(ack) if ack.id == QUESTION => {
+            MetaPacket::NegDreply(ack) if ack.id == EPOCH_PROBE_ID => {
                 self.with(cx, volume, |v, env| v.take_seq(env, ack.seq));
                 return self.question_answered(cx);
             }
-            MetaPacket::NegDreply(ack) if ack.id == HAS_HEARD => {
+            MetaPacket::NegDreply(ack) if ack.id == DISK_LOSS_PROBE_ID => {
                 self.with(cx, volume, |v, env| {
                     v.take_seq(env, ack.seq);
                     v.has_heard(env);
@@ -462,7 +485,7 @@ impl Resource {
     }
 
     /// The next action for the engine.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<EngineAction> {
         self.out.pop_front()
     }
 
@@ -487,36 +510,48 @@ impl Resource {
         }
         let Some(line) = &mut self.line else { return };
         line.heard = None;
-        if line.sent.newest().is_some() || self.volumes.values().any(Volume::waits_for_peer) {
+        if line.sent.newest().is_some() || self.volumes.values().any(ReplicatedVolume::waits_for_peer) {
             let seconds = self.patience.unwrap_or_default().as_secs();
             let why = format!("the peer answered no request for {seconds} s (ko-count * timeout)");
-            self.out.push_back(Output::HangUp(HangUp::Broken(why)));
+            self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
         }
     }
 
     fn with<T>(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut CallContext<'_>,
         volume: u16,
-        call: impl FnOnce(&mut Volume, &mut Env<'_, '_>) -> T,
+        call: impl FnOnce(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>) -> T,
     ) -> Option<T> {
         let volume = self.volumes.get_mut(&volume)?;
         let (number, refuses) = (volume.config.number, volume.gives_up);
-        Some(call(volume, &mut Env { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses }))
+        Some(call(
+            volume,
+            &mut VolumeContext { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses },
+        ))
     }
 
-    fn each(&mut self, cx: &mut Cx<'_>, mut call: impl FnMut(&mut Volume, &mut Env<'_, '_>)) {
+    fn each(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        mut call: impl FnMut(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>),
+    ) {
         for volume in self.volumes.values_mut() {
             let (number, refuses) = (volume.config.number, volume.gives_up);
-            call(volume, &mut Env { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses });
+            call(
+                volume,
+                &mut VolumeContext { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses },
+            );
         }
     }
 
-    fn epoch_acked(&mut self, cx: &mut Cx<'_>, ack: BarrierAck) {
+    fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
         let Some(line) = &mut self.line else { return };
         match line.sent.acked(ack) {
-            Ok(()) => self.each(cx, Volume::peer_is_durable),
-            Err(error) => self.out.push_back(Output::HangUp(HangUp::Broken(error.to_string()))),
+            Ok(()) => self.each(cx, ReplicatedVolume::peer_is_durable),
+            Err(error) => {
+                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(error.to_string())))
+            }
         }
     }
 
@@ -526,73 +561,73 @@ impl Resource {
         if line.sent.wants_question()
             && let Some(extent) = Extent::new(0, 4096)
         {
-            let packet = DataPacket::DataRequest(BlockRequest { extent, id: QUESTION });
-            self.out.push_back(Output::Data { volume, packet, payload: Bufs::new() });
+            let packet = DataPacket::DataRequest(BlockRequest { extent, id: EPOCH_PROBE_ID });
+            self.out.push_back(EngineAction::Data { volume, packet, payload: Bufs::new() });
         }
     }
 
-    fn question_answered(&mut self, cx: &mut Cx<'_>) {
+    fn question_answered(&mut self, cx: &mut CallContext<'_>) {
         if self.line.as_mut().is_some_and(|line| line.sent.has_answered()) {
-            return self.each(cx, Volume::peer_is_durable);
+            return self.each(cx, ReplicatedVolume::peer_is_durable);
         }
         let why = "an answer to no question".to_owned();
-        self.out.push_back(Output::HangUp(HangUp::Broken(why)));
+        self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
     }
 
     /// Flushes the peer's epochs in order and acknowledges them.
-    fn end_epochs(&mut self, cx: &mut Cx<'_>) {
+    fn end_epochs(&mut self, cx: &mut CallContext<'_>) {
         self.ask_mute_peer();
         while let Some(line) = &mut self.line {
             if line.received.wants_flush() {
-                self.each(cx, Volume::flush_for_peer);
+                self.each(cx, ReplicatedVolume::flush_for_peer);
             }
             let Some(line) = &mut self.line else { return };
             if !line.received.is_flushing() || line.flushes > 0 {
                 return;
             }
             let Some(ack) = line.received.durable() else { return };
-            self.out.push_back(Output::Meta { volume: 0, packet: MetaPacket::BarrierAck(ack) });
-            self.each(cx, Volume::epoch_ended);
+            self.out.push_back(EngineAction::Meta { volume: 0, packet: MetaPacket::BarrierAck(ack) });
+            self.each(cx, ReplicatedVolume::epoch_ended);
         }
     }
 }
 
-impl Drop for Resource {
+impl Drop for ReplicatedResource {
     /// Abandons the queued requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
         for output in self.out.drain(..) {
-            if let Output::Disk { request, .. } | Output::Finish { request, .. } = output {
+            if let EngineAction::Disk { request, .. } | EngineAction::Finish { request, .. } = output {
                 request.abandon();
             }
         }
     }
 }
 
-fn of_volume(v: &mut Volume, env: &mut Env<'_, '_>, packet: &DataPacket, payload: Bufs) {
-    let covering = |w: &replicator_wire::packet::Covering| DataHead {
+fn of_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &DataPacket, payload: Bufs) {
+    let covering = |w: &replicator_wire::packet::RangeWrite| DataHead {
         extent: w.extent,
         id: w.id,
         seq: w.seq,
         flags: w.flags,
     };
     match packet {
-        DataPacket::Data(head) => v.take_write(env, *head, Change::Write, payload),
-        DataPacket::Trim(write) => v.take_write(env, covering(write), Change::Discard, Bufs::new()),
-        DataPacket::Zeroes(write) => v.take_write(env, covering(write), Change::Zeroes, Bufs::new()),
+        DataPacket::Data(head) => v.take_write(env, *head, PeerWriteOp::Write, payload),
+        DataPacket::Trim(write) => v.take_write(env, covering(write), PeerWriteOp::Discard, Bufs::new()),
+        DataPacket::Zeroes(write) => v.take_write(env, covering(write), PeerWriteOp::Zeroes, Bufs::new()),
         DataPacket::DataReply(head) => {
             v.data_came(env, head.extent, head.id, Some(&payload));
             v.advance(env);
         }
         DataPacket::RsDataReply(head) => v.take_resync_data(env, head.extent, head.id, Some(payload)),
         DataPacket::DataRequest(asked) => v.take_read(env, *asked),
-        DataPacket::RsDataRequest(asked) => v.serve(env, *asked, Wants::Data),
-        DataPacket::RsThinReq(asked) => v.serve(env, *asked, Wants::ThinData),
+        DataPacket::RsDataRequest(asked) => v.serve(env, *asked, SourceRequestKind::Data),
+        DataPacket::RsThinReq(asked) => v.serve(env, *asked, SourceRequestKind::ThinData),
         DataPacket::CsumRsRequest(asked) => {
             if let Some(digest) = payload.first().and_then(|digest| Digest::new(digest)) {
-                v.serve(env, *asked, Wants::Newer(digest));
+                v.serve(env, *asked, SourceRequestKind::Newer(digest));
             }
         }
-        DataPacket::OvRequest(asked) => v.serve(env, *asked, Wants::Digest),
+        DataPacket::OvRequest(asked) => v.serve(env, *asked, SourceRequestKind::Digest),
         DataPacket::OvReply(asked) => v.take_digest(env, *asked, &payload),
         DataPacket::RsDeallocated(extent) => v.take_hole(env, *extent),
         DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => v.take_bitmap(env, packet, &payload),
@@ -602,12 +637,14 @@ fn of_volume(v: &mut Volume, env: &mut Env<'_, '_>, packet: &DataPacket, payload
         DataPacket::SyncUuid(uuid) => v.take_sync_uuid(env, *uuid),
         DataPacket::StateChgReq(change) => v.take_request(env, *change),
         DataPacket::OutOfSync(extent) => v.take_out_of_sync(env, *extent),
-        other => env.out.push_back(Output::HangUp(HangUp::Broken(format!("{other:?} is not expected now")))),
+        other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
+            "{other:?} is not expected now"
+        )))),
     }
 }
 
-fn answer_for_volume(v: &mut Volume, env: &mut Env<'_, '_>, packet: &MetaPacket) {
-    let seq = |v: &mut Volume, env: &mut Env<'_, '_>, seq: Seq| v.take_seq(env, seq);
+fn answer_for_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &MetaPacket) {
+    let seq = |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.take_seq(env, seq);
     match packet {
         MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) => {
             v.write_acked(env, ack, true);
@@ -647,7 +684,9 @@ fn answer_for_volume(v: &mut Volume, env: &mut Env<'_, '_>, packet: &MetaPacket)
         }
         MetaPacket::StateChgReply(answer) => v.take_answer(env, *answer),
         MetaPacket::Ping | MetaPacket::PingAck | MetaPacket::DelayProbe(_) => {}
-        other => env.out.push_back(Output::HangUp(HangUp::Broken(format!("{other:?} is not expected now")))),
+        other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
+            "{other:?} is not expected now"
+        )))),
     }
     v.advance(env);
 }

@@ -9,7 +9,7 @@ const AHEAD_MAX: usize = 65_536;
 
 /// The peer's sequence numbers that this node has seen.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct SeenSequences {
     /// All numbers up to this one have been seen.
     upto: Seq,
     /// Later numbers that have been seen, without wraparound.
@@ -21,21 +21,21 @@ pub struct Seen {
 /// More sequence numbers are missing than a peer can have in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("sequence number {0:?} is too far from those before it")]
-pub struct TooFar(pub Seq);
+pub struct SequenceGapError(pub Seq);
 
-impl Seen {
+impl SeenSequences {
     /// Records a received sequence number.
     ///
     /// # Errors
     /// Too many earlier numbers are missing.
-    pub fn take(&mut self, seq: Seq) -> Result<(), TooFar> {
+    pub fn take(&mut self, seq: Seq) -> Result<(), SequenceGapError> {
         let distance = seq.0.wrapping_sub(self.upto.0);
         // A duplicate or an old number.
         if distance == 0 || distance > u32::MAX / 2 {
             return Ok(());
         }
         if self.ahead.len() >= AHEAD_MAX {
-            return Err(TooFar(seq));
+            return Err(SequenceGapError(seq));
         }
         self.ahead.insert(self.count + u64::from(distance));
         while self.ahead.first() == Some(&(self.count + 1)) {
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_waited_for() {
-        let mut seen = Seen::default();
+        let mut seen = SeenSequences::default();
         assert!(seen.has_all_before(Seq(1)) && !seen.has_all_before(Seq(2)));
         seen.take(Seq(3)).unwrap();
         seen.take(Seq(1)).unwrap();
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn it_goes_on_over_the_end_of_the_numbers() {
-        let mut seen = Seen { upto: Seq(u32::MAX - 1), ..Seen::default() };
+        let mut seen = SeenSequences { upto: Seq(u32::MAX - 1), ..SeenSequences::default() };
         for seq in [Seq(0), Seq(u32::MAX), Seq(1)] {
             seen.take(seq).unwrap();
         }
@@ -79,8 +79,8 @@ mod tests {
 
     #[test]
     fn a_peer_cannot_fill_the_memory() {
-        let mut seen = Seen::default();
+        let mut seen = SeenSequences::default();
         let refused = (0..).map(|n| Seq(2 + 2 * n)).find_map(|seq| seen.take(seq).err());
-        assert_eq!(refused, Some(TooFar(Seq(2 + 2 * AHEAD_MAX as u32))));
+        assert_eq!(refused, Some(SequenceGapError(Seq(2 + 2 * AHEAD_MAX as u32))));
     }
 }

@@ -1,10 +1,10 @@
 //! A store's header and layout.
 
-use base::stored::{Damage, Stored, from_bytes, to_bytes};
+use base::stored::{DecodeError, Stored, from_bytes, to_bytes};
 use block::Geometry;
 use serde::{Deserialize, Serialize};
 
-use crate::map::{MAP_PAGE_BYTES, PAGE_CHUNKS};
+use crate::chunk_map::{MAP_PAGE_BYTES, PAGE_CHUNKS};
 
 /// Maximum size of the header.
 pub const HEADER_BYTES: u64 = 16 << 10;
@@ -18,7 +18,7 @@ const DEVICE_BYTES_MAX: u64 = 1 << 50;
 /// Describes the origin of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct About {
+pub struct SnapshotOrigin {
     /// The snapshot's number on the node.
     pub id: u32,
     /// The resource's name.
@@ -44,9 +44,9 @@ pub struct About {
 /// A store's header. It is written only once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Header {
+pub struct StoreHeader {
     /// The origin of the snapshot.
-    pub about: About,
+    pub about: SnapshotOrigin,
     /// How much of the disk the snapshot covers.
     pub size_bytes: u64,
     /// The disk's logical block size.
@@ -55,16 +55,16 @@ pub struct Header {
     pub chunk_bytes: u64,
 }
 
-impl Stored for Header {
+impl Stored for StoreHeader {
     const VERSION: u32 = 1;
 }
 
 /// Why a store cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum StoreHeaderError {
     /// The header is corrupt.
     #[error("{0}")]
-    Damaged(Damage),
+    Damaged(DecodeError),
     /// The header contains an invalid size.
     #[error("its header says {what} {found}; {right} would be right")]
     Size {
@@ -82,7 +82,7 @@ pub enum Unusable {
 
 /// The byte offsets of a store's parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct StoreLayout {
     /// A block that becomes non-zero once the disk has been written to without copying.
     pub end_mark: u64,
     /// A block that starts with the number of the newer snapshot on which this one depends.
@@ -97,32 +97,34 @@ pub struct Layout {
     pub bytes: u64,
 }
 
-impl Header {
+impl StoreHeader {
     /// The header of a new store for a disk of `size_bytes`.
-    pub fn new(about: About, size_bytes: u64, block_bytes: u32) -> Header {
+    pub fn new(about: SnapshotOrigin, size_bytes: u64, block_bytes: u32) -> StoreHeader {
         let mut chunk_bytes = CHUNK_BYTES;
         while size_bytes.div_ceil(chunk_bytes) > CHUNKS_MAX {
             chunk_bytes *= 2;
         }
-        Header { about, size_bytes, block_bytes, chunk_bytes }
+        StoreHeader { about, size_bytes, block_bytes, chunk_bytes }
     }
 
     /// Encodes the header, padded to [`HEADER_BYTES`].
-    pub fn encode(&self) -> Result<Vec<u8>, Unusable> {
-        let mut bytes = to_bytes(self)
-            .map_err(|e| Unusable::Damaged(Damage::Content(format!("it cannot be written: {e}"))))?;
+    pub fn encode(&self) -> Result<Vec<u8>, StoreHeaderError> {
+        let mut bytes = to_bytes(self).map_err(|e| {
+            StoreHeaderError::Damaged(DecodeError::Content(format!("it cannot be written: {e}")))
+        })?;
         if bytes.len() > HEADER_BYTES as usize {
-            return Err(Unusable::TooLong(bytes.len()));
+            return Err(StoreHeaderError::TooLong(bytes.len()));
         }
         bytes.resize(HEADER_BYTES as usize, 0);
         Ok(bytes)
     }
 
-    /// Reads what [`Header::encode`] wrote.
-    pub fn decode(bytes: &[u8]) -> Result<Header, Unusable> {
+    /// Reads what [`StoreHeader::encode`] wrote.
+    pub fn decode(bytes: &[u8]) -> Result<StoreHeader, StoreHeaderError> {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        let header: Header = from_bytes(&bytes[..end]).map_err(Unusable::Damaged)?;
-        let wrong = |what, found, right: &str| Err(Unusable::Size { what, found, right: right.to_owned() });
+        let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Damaged)?;
+        let wrong =
+            |what, found, right: &str| Err(StoreHeaderError::Size { what, found, right: right.to_owned() });
         if !(512..=4096).contains(&header.block_bytes) || !header.block_bytes.is_power_of_two() {
             return wrong("block_bytes", header.block_bytes.into(), "a power of two from 512 to 4096");
         }
@@ -159,13 +161,13 @@ impl Header {
     }
 
     /// The store's layout.
-    pub fn layout(&self) -> Layout {
+    pub fn layout(&self) -> StoreLayout {
         let newer = HEADER_BYTES + MAP_PAGE_BYTES;
         let map = newer + MAP_PAGE_BYTES;
         // There are 2^28 chunks at most.
         let map_pages = self.chunks().div_ceil(PAGE_CHUNKS) as u32;
         let data = (map + u64::from(map_pages) * MAP_PAGE_BYTES).next_multiple_of(CHUNK_BYTES);
-        Layout {
+        StoreLayout {
             end_mark: HEADER_BYTES,
             newer,
             map,

@@ -19,18 +19,18 @@
 //! 3. Only the newest snapshot of a disk copies. An older one finds later changes in the newer ones, which must therefore outlive
 //!    it.
 
-mod batch;
+mod chunk_map;
+mod copy_batch;
+mod copy_on_write;
 mod header;
-mod keeper;
-mod map;
 mod reader;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-mod thread;
+mod weak_context;
 
-pub use header::{About, HEADER_BYTES, Header, Layout, Unusable};
-pub use keeper::{Happened, Keeper};
-pub use map::{MAP_PAGE_BYTES, Map};
-pub use reader::Kept;
-pub use snapshot::{Figures, Snapshot};
+pub use chunk_map::{ChunkMap, MAP_PAGE_BYTES};
+pub use copy_on_write::{CowChannel, SnapshotEvent};
+pub use header::{HEADER_BYTES, SnapshotOrigin, StoreHeader, StoreHeaderError, StoreLayout};
+pub use reader::SnapshotDevice;
+pub use snapshot::{Snapshot, SnapshotStatistics};

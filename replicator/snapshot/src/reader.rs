@@ -7,16 +7,16 @@ use std::rc::{Rc, Weak as RcWeak};
 use std::sync::{Arc, Weak};
 
 use block::{
-    BlockDevice, Bufs, Channel, ChannelContext, Complete, Features, Geometry, IoError, IoErrorKind, Op,
-    Request, ResizeWatcher, check,
+    BlockDevice, Bufs, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind,
+    Op, Request, ResizeWatcher, check,
 };
 use slab::Slab;
 
-use crate::snapshot::{Snapshot, Source};
-use crate::thread::Thread;
+use crate::snapshot::{ChunkSource, Snapshot};
+use crate::weak_context::WeakContext;
 
 /// Opens the disk for reading, even if it is not attached.
-type Disk = dyn Fn() -> Result<Arc<dyn BlockDevice>, IoError> + Send + Sync;
+type OriginOpener = dyn Fn() -> Result<Arc<dyn BlockDevice>, IoError> + Send + Sync;
 
 const FEATURES: Features = Features {
     read_only: true,
@@ -28,28 +28,28 @@ const FEATURES: Features = Features {
 };
 
 /// The read-only device of a snapshot.
-pub struct Kept {
+pub struct SnapshotDevice {
     snapshot: Arc<Snapshot>,
-    disk: Box<Disk>,
+    disk: Box<OriginOpener>,
 }
 
-impl Kept {
+impl SnapshotDevice {
     /// Creates the device for `snapshot`. `disk` opens the disk of which the snapshot was taken.
     pub fn new(
         snapshot: Arc<Snapshot>,
         disk: impl Fn() -> Result<Arc<dyn BlockDevice>, IoError> + Send + Sync + 'static,
-    ) -> Kept {
-        Kept { snapshot, disk: Box::new(disk) }
+    ) -> SnapshotDevice {
+        SnapshotDevice { snapshot, disk: Box::new(disk) }
     }
 }
 
-impl fmt::Debug for Kept {
+impl fmt::Debug for SnapshotDevice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Kept({:?})", self.snapshot.header.about)
     }
 }
 
-impl BlockDevice for Kept {
+impl BlockDevice for SnapshotDevice {
     fn geometry(&self) -> Geometry {
         self.snapshot.header.geometry()
     }
@@ -64,11 +64,11 @@ impl BlockDevice for Kept {
             true => None,
             false => Some((self.disk)()?.open(context)?),
         };
-        Ok(Rc::new(Reader(Rc::new_cyclic(|me| Inner {
+        Ok(Rc::new(SnapshotReader(Rc::new_cyclic(|me| ReaderInner {
             me: RcWeak::clone(me),
             snapshot: Arc::clone(&self.snapshot),
             disk,
-            thread: Thread::new(context),
+            thread: WeakContext::new(context),
             stores: RefCell::default(),
             reads: RefCell::default(),
         }))))
@@ -78,26 +78,26 @@ impl BlockDevice for Kept {
     fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
-struct Reader(Rc<Inner>);
+struct SnapshotReader(Rc<ReaderInner>);
 
-struct Inner {
-    me: RcWeak<Inner>,
+struct ReaderInner {
+    me: RcWeak<ReaderInner>,
     snapshot: Arc<Snapshot>,
     disk: Option<Rc<dyn Channel>>,
-    thread: Thread,
+    thread: WeakContext,
     /// Channels to the stores, by snapshot number.
     stores: RefCell<BTreeMap<u32, Rc<dyn Channel>>>,
-    reads: RefCell<Slab<Read>>,
+    reads: RefCell<Slab<SnapshotRead>>,
 }
 
 /// A caller's read with parts in flight.
-struct Read {
+struct SnapshotRead {
     request: Request,
     open: usize,
     result: Result<(), IoError>,
 }
 
-impl Channel for Reader {
+impl Channel for SnapshotReader {
     fn submit(&self, request: Request) {
         let checked = check(&request, &self.0.snapshot.header.geometry(), FEATURES);
         let refused = match (checked, request.op) {
@@ -110,11 +110,11 @@ impl Channel for Reader {
     }
 }
 
-impl Inner {
+impl ReaderInner {
     fn read(&self, request: Request) {
         let (start, end) = (request.offset, request.offset + request.len);
         // Count one extra part, so that the read does not complete while parts are still being created.
-        let key = self.reads.borrow_mut().insert(Read { request, open: 1, result: Ok(()) });
+        let key = self.reads.borrow_mut().insert(SnapshotRead { request, open: 1, result: Ok(()) });
         self.read_parts(key, start, end);
         self.part_done(key, Ok(()));
     }
@@ -132,16 +132,16 @@ impl Inner {
         if let Some(read) = self.reads.borrow_mut().get_mut(key) {
             read.open += 1;
         }
-        let is_disk = matches!(source, Source::Disk);
+        let is_disk = matches!(source, ChunkSource::Disk);
         let (channel, from) = match source {
-            Source::Disk => (self.disk.clone().ok_or(IoErrorKind::Gone.into()), at),
-            Source::Store(snapshot) => (self.store(&snapshot), snapshot.layout.data + at),
-            Source::Zeroes => {
+            ChunkSource::Disk => (self.disk.clone().ok_or(IoErrorKind::Gone.into()), at),
+            ChunkSource::Store(snapshot) => (self.store(&snapshot), snapshot.layout.data + at),
+            ChunkSource::Zeroes => {
                 self.put(key, at, &vec![0; len]);
                 self.part_done(key, Ok(()));
                 return to;
             }
-            Source::Lost => (Err(IoError::at(IoErrorKind::Medium, at)), at),
+            ChunkSource::Lost => (Err(IoError::at(IoErrorKind::Medium, at)), at),
         };
         let reader = self.me.upgrade().ok_or(IoError::new(IoErrorKind::Gone));
         let (channel, reader) = match channel.and_then(|channel| Ok((channel, reader?))) {
@@ -152,7 +152,7 @@ impl Inner {
             }
         };
         let mut part = Request::read(from, Bufs::from_iter([self.thread.context.pool.get(len)]));
-        part.push_frame(Rc::new(Part { reader, key, at, is_disk }), 0);
+        part.push_frame(Rc::new(ReadPart { reader, key, at, is_disk }), 0);
         channel.submit(part);
         to
     }
@@ -195,17 +195,17 @@ impl Inner {
 }
 
 /// A part of a read that is in flight.
-struct Part {
-    reader: Rc<Inner>,
+struct ReadPart {
+    reader: Rc<ReaderInner>,
     key: usize,
     at: u64,
     is_disk: bool,
 }
 
-impl Complete for Part {
+impl CompletionHandler for ReadPart {
     fn complete(&self, _: u64, request: Request) {
         let (reader, key) = (&self.reader, self.key);
-        if self.is_disk && !matches!(reader.snapshot.find(self.at).0, Source::Disk) {
+        if self.is_disk && !matches!(reader.snapshot.find(self.at).0, ChunkSource::Disk) {
             // Read again, because the chunk was copied in the meantime and may have been overwritten.
             reader.read_parts(key, self.at, self.at + request.len);
             return reader.part_done(key, Ok(()));

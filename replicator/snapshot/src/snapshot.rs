@@ -5,26 +5,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use block::BlockDevice;
 
-use crate::header::{Header, Layout};
-use crate::map::{Map, Place};
+use crate::chunk_map::{ChunkLocation, ChunkMap};
+use crate::header::{StoreHeader, StoreLayout};
 
 /// Returns the free space that copies may still use.
-type Room = dyn Fn() -> u64 + Send + Sync;
+type FreeSpaceFn = dyn Fn() -> u64 + Send + Sync;
 
 /// A point-in-time image of a disk.
 pub struct Snapshot {
     /// The store's header.
-    pub header: Header,
+    pub header: StoreHeader,
     /// The store's layout.
-    pub layout: Layout,
+    pub layout: StoreLayout,
     /// The device that holds the store.
     pub store: Arc<dyn BlockDevice>,
-    room: Box<Room>,
-    state: Mutex<State>,
+    room: Box<FreeSpaceFn>,
+    state: Mutex<SnapshotState>,
 }
 
-struct State {
-    map: Map,
+struct SnapshotState {
+    map: ChunkMap,
     /// The disk was written to without copying, so anything that is not in the store is unknown.
     is_cut_off: bool,
     newer: Option<Arc<Snapshot>>,
@@ -38,7 +38,7 @@ impl fmt::Debug for Snapshot {
 
 /// A snapshot's statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Figures {
+pub struct SnapshotStatistics {
     /// Bytes in the store.
     pub stored_bytes: u64,
     /// Bytes that were overwritten without a copy.
@@ -47,7 +47,7 @@ pub struct Figures {
     pub is_cut_off: bool,
 }
 
-impl Figures {
+impl SnapshotStatistics {
     /// Whether everything can be read.
     pub fn is_whole(&self) -> bool {
         self.lost_bytes == 0 && !self.is_cut_off
@@ -56,7 +56,7 @@ impl Figures {
 
 /// Where a chunk is read from.
 #[derive(Clone, Debug)]
-pub(crate) enum Source {
+pub(crate) enum ChunkSource {
     Disk,
     Store(Arc<Snapshot>),
     Zeroes,
@@ -64,19 +64,19 @@ pub(crate) enum Source {
 }
 
 impl Snapshot {
-    /// Creates a snapshot from a new or loaded store. Set `is_cut_off` if the block at [`Layout::end_mark`] is not zero.
+    /// Creates a snapshot from a new or loaded store. Set `is_cut_off` if the block at [`StoreLayout::end_mark`] is not zero.
     pub fn new(
-        header: Header,
-        (map, is_cut_off): (Map, bool),
+        header: StoreHeader,
+        (map, is_cut_off): (ChunkMap, bool),
         store: Arc<dyn BlockDevice>,
         room: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Arc<Snapshot> {
         let layout = header.layout();
-        let state = Mutex::new(State { map, is_cut_off, newer: None });
+        let state = Mutex::new(SnapshotState { map, is_cut_off, newer: None });
         Arc::new(Snapshot { header, layout, store, room: Box::new(room), state })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SnapshotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -85,9 +85,9 @@ impl Snapshot {
     }
 
     /// The current statistics.
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> SnapshotStatistics {
         let state = self.state();
-        Figures {
+        SnapshotStatistics {
             stored_bytes: state.map.stored() * self.header.chunk_bytes,
             lost_bytes: state.map.lost() * self.header.chunk_bytes,
             is_cut_off: state.is_cut_off,
@@ -110,21 +110,21 @@ impl Snapshot {
     }
 
     /// Stops copying. Anything that is not in the store then reads as an error. The caller must persist this by writing a
-    /// non-zero block to [`Layout::end_mark`].
+    /// non-zero block to [`StoreLayout::end_mark`].
     pub fn cut_off(&self) {
         self.state().is_cut_off = true;
     }
 
     /// Whether a chunk may be overwritten.
     pub(crate) fn is_settled(&self, chunk: u64) -> bool {
-        self.state().map.place(chunk) != Place::Disk
+        self.state().map.place(chunk) != ChunkLocation::Disk
     }
 
     /// Records the new locations of chunks. Returns the changed map pages with their offsets in the store.
-    pub(crate) fn note(&self, became: &[(u64, Place)]) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn note(&self, became: &[(u64, ChunkLocation)]) -> Vec<(u64, Vec<u8>)> {
         let mut state = self.state();
         became.iter().for_each(|&(chunk, place)| state.map.put(chunk, place));
-        let mut pages: Vec<u32> = became.iter().map(|&(chunk, _)| Map::page_of(chunk)).collect();
+        let mut pages: Vec<u32> = became.iter().map(|&(chunk, _)| ChunkMap::page_of(chunk)).collect();
         pages.sort_unstable();
         pages.dedup();
         let place = |page: u32| self.layout.map + u64::from(page) * crate::MAP_PAGE_BYTES;
@@ -132,7 +132,7 @@ impl Snapshot {
     }
 
     /// The current source of the chunk that contains `offset`, and the chunk's end.
-    pub(crate) fn find(self: &Arc<Self>, offset: u64) -> (Source, u64) {
+    pub(crate) fn find(self: &Arc<Self>, offset: u64) -> (ChunkSource, u64) {
         let mut end = self.header.size_bytes;
         let mut snapshot = Arc::clone(self);
         loop {
@@ -141,12 +141,12 @@ impl Snapshot {
             end = end.min((chunk + 1) * size);
             let state = snapshot.state();
             let source = match state.map.place(chunk) {
-                Place::Store => Source::Store(Arc::clone(&snapshot)),
-                Place::Zeroes => Source::Zeroes,
-                Place::Lost => Source::Lost,
-                Place::Disk if state.is_cut_off => Source::Lost,
-                Place::Disk => match &state.newer {
-                    None => Source::Disk,
+                ChunkLocation::Store => ChunkSource::Store(Arc::clone(&snapshot)),
+                ChunkLocation::Zeroes => ChunkSource::Zeroes,
+                ChunkLocation::Lost => ChunkSource::Lost,
+                ChunkLocation::Disk if state.is_cut_off => ChunkSource::Lost,
+                ChunkLocation::Disk => match &state.newer {
+                    None => ChunkSource::Disk,
                     Some(newer) => {
                         let newer = Arc::clone(newer);
                         drop(state);

@@ -9,19 +9,22 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use block::{Bufs, Channel, ChannelContext, Complete, IoError, IoErrorKind, Op, Request};
-use world::disk::{Effect, Fault, InFlight, On};
+use block::{Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Op, Request};
+use world::disk::{Fault, FaultEffect, FaultScope, InFlightPolicy};
 use world::{FaultConfig, FaultDevice, each_seed};
 
-use super::{About, Figures, HEADER_BYTES, Happened, Header, Keeper, Kept, MAP_PAGE_BYTES, Map, Snapshot};
+use super::{
+    ChunkMap, CowChannel, HEADER_BYTES, MAP_PAGE_BYTES, Snapshot, SnapshotDevice, SnapshotEvent,
+    SnapshotOrigin, SnapshotStatistics, StoreHeader,
+};
 
 const SIZE: u64 = 1 << 20;
 const CHUNK: u64 = 8192;
 /// The token of a request that the test waits for synchronously.
-const ASKED: u64 = 7;
+const SYNC_TOKEN: u64 = 7;
 
-fn about(id: u32) -> About {
-    About {
+fn about(id: u32) -> SnapshotOrigin {
+    SnapshotOrigin {
         id,
         resource: "r0".into(),
         volume: 0,
@@ -35,35 +38,35 @@ fn about(id: u32) -> About {
     }
 }
 
-fn header(id: u32) -> Header {
-    Header { chunk_bytes: CHUNK, ..Header::new(about(id), SIZE - 512, 512) }
+fn header(id: u32) -> StoreHeader {
+    StoreHeader { chunk_bytes: CHUNK, ..StoreHeader::new(about(id), SIZE - 512, 512) }
 }
 
 /// Collects completed requests.
 #[derive(Default)]
-struct Ended(RefCell<Vec<(u64, Request)>>);
+struct CompletionCollector(RefCell<Vec<(u64, Request)>>);
 
-impl Complete for Ended {
+impl CompletionHandler for CompletionCollector {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
 }
 
 /// A simulated host with the disk and its stores.
-struct Machine {
+struct SimHost {
     context: ChannelContext,
     disk: FaultDevice,
     stores: Vec<FaultDevice>,
-    ended: Rc<Ended>,
+    ended: Rc<CompletionCollector>,
     now: Mono,
     /// The free space for stores, in bytes.
     room: Arc<AtomicU64>,
 }
 
-impl Machine {
-    fn new(seed: u64, stores: usize) -> Machine {
+impl SimHost {
+    fn new(seed: u64, stores: usize) -> SimHost {
         let device = |n| FaultDevice::new(FaultConfig::harsh(header(1).layout().bytes, 512, seed * 16 + n));
-        Machine {
+        SimHost {
             context: ChannelContext::hostless(),
             disk: FaultDevice::new(FaultConfig::harsh(SIZE, 512, seed * 16)),
             stores: (0..stores as u64).map(|n| device(n + 1)).collect(),
@@ -82,7 +85,7 @@ impl Machine {
     }
 
     fn submit(&self, channel: &dyn Channel, token: u64, mut request: Request) {
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn Complete>, token);
+        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, token);
         channel.submit(request);
     }
 
@@ -99,9 +102,9 @@ impl Machine {
 
     /// Runs one request to completion. Other requests may complete meanwhile.
     fn ask(&mut self, channel: &dyn Channel, request: Request) -> Request {
-        self.submit(channel, ASKED, request);
+        self.submit(channel, SYNC_TOKEN, request);
         for _ in 0..100_000 {
-            let found = self.ended.0.borrow().iter().position(|(token, _)| *token == ASKED);
+            let found = self.ended.0.borrow().iter().position(|(token, _)| *token == SYNC_TOKEN);
             if let Some(at) = found {
                 return self.ended.0.borrow_mut().remove(at).1;
             }
@@ -139,9 +142,9 @@ impl Machine {
             self.stores[store].medium(at, &mut bytes);
             bytes
         };
-        let header = Header::decode(&read(0, HEADER_BYTES)).unwrap();
+        let header = StoreHeader::decode(&read(0, HEADER_BYTES)).unwrap();
         let layout = header.layout();
-        let mut map = Map::default();
+        let mut map = ChunkMap::default();
         for page in 0..layout.map_pages {
             map.load(page, &read(layout.map + u64::from(page) * MAP_PAGE_BYTES, MAP_PAGE_BYTES));
         }
@@ -149,21 +152,21 @@ impl Machine {
         Snapshot::new(header, (map, is_cut_off), Arc::new(self.stores[store].clone()), || u64::MAX)
     }
 
-    fn keeper(&self) -> Keeper {
-        Keeper::new(block::BlockDevice::open(&self.disk, &self.context).unwrap(), &self.context)
+    fn keeper(&self) -> CowChannel {
+        CowChannel::new(block::BlockDevice::open(&self.disk, &self.context).unwrap(), &self.context)
     }
 
     /// Reads a whole snapshot.
     fn look(&mut self, snapshot: &Arc<Snapshot>) -> Result<Vec<u8>, IoError> {
         let disk = self.disk.clone();
-        let kept = Kept::new(Arc::clone(snapshot), move || Ok(Arc::new(disk.clone())));
+        let kept = SnapshotDevice::new(Arc::clone(snapshot), move || Ok(Arc::new(disk.clone())));
         let channel = block::BlockDevice::open(&kept, &self.context).unwrap();
         self.read(&*channel, 0, snapshot.header.size_bytes)
     }
 
     fn crash(&mut self) {
-        self.disk.crash(InFlight::Die);
-        self.stores.iter().for_each(|store| _ = store.crash(InFlight::Die));
+        self.disk.crash(InFlightPolicy::Die);
+        self.stores.iter().for_each(|store| _ = store.crash(InFlightPolicy::Die));
         self.context.completions.abandon();
         self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
     }
@@ -189,7 +192,7 @@ fn change(random: &mut SeededRandom) -> Request {
 }
 
 /// Fills the disk with random data followed by zeroes, and returns its contents.
-fn fill(machine: &mut Machine, random: &mut SeededRandom) -> Vec<u8> {
+fn fill(machine: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
     let mut all = Vec::new();
     for _ in 0..SIZE / 4096 * 3 / 4 {
         all.extend(random_bytes(random, 4096));
@@ -204,7 +207,7 @@ fn fill(machine: &mut Machine, random: &mut SeededRandom) -> Vec<u8> {
 #[test]
 fn after_each_crash_the_old_state_is_there_byte_for_byte() {
     each_seed(16, |seed| {
-        let (mut machine, mut random) = (Machine::new(seed, 1), SeededRandom::new(seed));
+        let (mut machine, mut random) = (SimHost::new(seed, 1), SeededRandom::new(seed));
         let before = fill(&mut machine, &mut random);
         let mut snapshot = machine.make(0);
         for life in 0..4 {
@@ -232,7 +235,7 @@ fn after_each_crash_the_old_state_is_there_byte_for_byte() {
 #[test]
 fn a_second_snapshot_begins_with_what_was_written_before_it_and_the_first_one_leans_on_it() {
     each_seed(16, |seed| {
-        let (mut machine, mut random) = (Machine::new(seed, 2), SeededRandom::new(seed));
+        let (mut machine, mut random) = (SimHost::new(seed, 2), SeededRandom::new(seed));
         let first = fill(&mut machine, &mut random);
         let keeper = machine.keeper();
         let one = machine.make(0);
@@ -272,25 +275,25 @@ fn a_second_snapshot_begins_with_what_was_written_before_it_and_the_first_one_le
 
 #[test]
 fn without_room_writes_go_on_and_what_is_missing_is_an_error() {
-    let (mut machine, mut random) = (Machine::new(1, 1), SeededRandom::new(1));
+    let (mut machine, mut random) = (SimHost::new(1, 1), SeededRandom::new(1));
     let before = fill(&mut machine, &mut random);
     let snapshot = machine.make(0);
     let keeper = machine.keeper();
-    let told: Rc<RefCell<Vec<Happened>>> = Rc::default();
+    let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
     let tell = Rc::clone(&told);
     keeper.keep(&snapshot, move |happened| tell.borrow_mut().push(happened)).unwrap();
     for chunk in 0..5 {
         machine.room.store(if chunk < 3 { CHUNK } else { CHUNK - 1 }, Ordering::Relaxed);
         machine.write(&keeper, chunk * CHUNK, &[0xee; 512]).unwrap();
     }
-    assert_eq!(*told.borrow(), [Happened::Loses(IoErrorKind::NoSpace.into())]);
-    let figures = Figures { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_cut_off: false };
+    assert_eq!(*told.borrow(), [SnapshotEvent::Loses(IoErrorKind::NoSpace.into())]);
+    let figures = SnapshotStatistics { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_cut_off: false };
     assert_eq!(snapshot.figures(), figures);
     machine.crash();
     let snapshot = machine.load(0);
     assert_eq!(snapshot.figures(), figures);
     let disk = machine.disk.clone();
-    let kept = Kept::new(snapshot, move || Ok(Arc::new(disk.clone())));
+    let kept = SnapshotDevice::new(snapshot, move || Ok(Arc::new(disk.clone())));
     let channel = block::BlockDevice::open(&kept, &machine.context).unwrap();
     for chunk in 0..7 {
         let found = machine.read(&*channel, chunk * CHUNK, CHUNK);
@@ -307,19 +310,19 @@ fn without_room_writes_go_on_and_what_is_missing_is_an_error() {
 
 #[test]
 fn a_store_that_fails_cuts_the_snapshot_off_and_says_so_if_it_can() {
-    let (mut machine, mut random) = (Machine::new(2, 1), SeededRandom::new(2));
+    let (mut machine, mut random) = (SimHost::new(2, 1), SeededRandom::new(2));
     fill(&mut machine, &mut random);
     let snapshot = machine.make(0);
     let keeper = machine.keeper();
-    let told: Rc<RefCell<Vec<Happened>>> = Rc::default();
+    let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
     let tell = Rc::clone(&told);
     keeper.keep(&snapshot, move |happened| tell.borrow_mut().push(happened)).unwrap();
     machine.write(&keeper, 0, &[0xee; 512]).unwrap();
-    let fails = Fault::everywhere(On::Flushes, Effect::Fail(IoErrorKind::Medium));
+    let fails = Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
     machine.stores[0].inject(fails.times(1));
     machine.write(&keeper, CHUNK, &[0xee; 512]).unwrap();
     machine.write(&keeper, 2 * CHUNK, &[0xee; 512]).unwrap();
-    assert!(matches!(told.borrow()[..], [Happened::CutOff { is_noted: true, .. }]), "{told:?}");
+    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_noted: true, .. }]), "{told:?}");
     machine.crash();
     let snapshot = machine.load(0);
     assert!(!snapshot.figures().is_whole() && snapshot.figures().is_cut_off);
@@ -328,32 +331,35 @@ fn a_store_that_fails_cuts_the_snapshot_off_and_says_so_if_it_can() {
 
 #[test]
 fn a_store_that_cannot_say_that_it_was_cut_off_has_somebody_else_say_it() {
-    let mut machine = Machine::new(3, 1);
+    let mut machine = SimHost::new(3, 1);
     let (snapshot, keeper) = (machine.make(0), machine.keeper());
-    let told: Rc<RefCell<Vec<Happened>>> = Rc::default();
+    let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
     let tell = Rc::clone(&told);
     keeper.keep(&snapshot, move |happened| tell.borrow_mut().push(happened)).unwrap();
-    machine.stores[0].inject(Fault::everywhere(On::Writes, Effect::Fail(IoErrorKind::Medium)));
+    machine.stores[0].inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
     machine.write(&keeper, 0, &[0xee; 512]).unwrap();
-    assert!(matches!(told.borrow()[..], [Happened::CutOff { is_noted: false, .. }]), "{told:?}");
+    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_noted: false, .. }]), "{told:?}");
 }
 
 #[test]
 fn a_store_of_somebody_else_is_refused_with_what_would_be_right() {
     let good = header(7);
-    assert_eq!(Header::decode(&good.encode().unwrap()).unwrap(), good);
-    let refused = |header: Header| Header::decode(&header.encode().unwrap()).unwrap_err().to_string();
-    assert!(refused(Header { chunk_bytes: 0, ..good.clone() }).contains("a power of two from 4096"));
-    assert!(refused(Header { chunk_bytes: 1 << 40, ..good.clone() }).contains("chunk_bytes 1099511627776"));
-    assert!(refused(Header { size_bytes: u64::MAX - 511, ..good.clone() }).contains("at most 1 PiB"));
-    assert!(refused(Header { block_bytes: 0, ..good.clone() }).contains("from 512 to 4096"));
-    assert!(Header::decode(&[0; 4096]).is_err() && Header::decode(&[]).is_err());
+    assert_eq!(StoreHeader::decode(&good.encode().unwrap()).unwrap(), good);
+    let refused =
+        |header: StoreHeader| StoreHeader::decode(&header.encode().unwrap()).unwrap_err().to_string();
+    assert!(refused(StoreHeader { chunk_bytes: 0, ..good.clone() }).contains("a power of two from 4096"));
+    assert!(
+        refused(StoreHeader { chunk_bytes: 1 << 40, ..good.clone() }).contains("chunk_bytes 1099511627776")
+    );
+    assert!(refused(StoreHeader { size_bytes: u64::MAX - 511, ..good.clone() }).contains("at most 1 PiB"));
+    assert!(refused(StoreHeader { block_bytes: 0, ..good.clone() }).contains("from 512 to 4096"));
+    assert!(StoreHeader::decode(&[0; 4096]).is_err() && StoreHeader::decode(&[]).is_err());
     let mut damaged = good.encode().unwrap();
     damaged[20] ^= 1;
-    assert!(Header::decode(&damaged).unwrap_err().to_string().contains("checksum"));
-    let long = Header { about: About { disk: "x".repeat(20_000), ..about(1) }, ..good };
+    assert!(StoreHeader::decode(&damaged).unwrap_err().to_string().contains("checksum"));
+    let long = StoreHeader { about: SnapshotOrigin { disk: "x".repeat(20_000), ..about(1) }, ..good };
     assert!(long.encode().unwrap_err().to_string().contains("path is too long"));
     // The largest permitted disk has a map of 64 MiB.
-    let huge = Header::new(about(1), 1 << 50, 512);
+    let huge = StoreHeader::new(about(1), 1 << 50, 512);
     assert!(u64::from(huge.layout().map_pages) * MAP_PAGE_BYTES <= 64 << 20);
 }

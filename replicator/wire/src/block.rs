@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::codes::flags;
-use crate::{Protocol, Version};
+use crate::{Protocol, ProtocolVersion};
 
 /// The size of a sector.
 pub const SECTOR_BYTES: u32 = 512;
@@ -151,7 +151,7 @@ flags! {
 impl DpFlags {
     /// The flags that a peer of `version` understands. Versions before 95 lack FUA and FLUSH, and order writes only by barriers.
     #[must_use]
-    pub fn known_by(self, version: Version) -> DpFlags {
+    pub fn known_by(self, version: ProtocolVersion) -> DpFlags {
         match version.get() {
             crate::version::VOLUMES.. => self,
             crate::version::BIG_HEADER.. => {
@@ -164,7 +164,7 @@ impl DpFlags {
     /// Adds the flag for the required acknowledgement. Before version 100, a write does not carry it, and the connection's
     /// protocol decides.
     #[must_use]
-    pub fn with_answer(self, version: Version, protocol: Protocol) -> DpFlags {
+    pub fn with_answer(self, version: ProtocolVersion, protocol: Protocol) -> DpFlags {
         match protocol {
             _ if version.get() >= crate::version::VOLUMES => self,
             Protocol::A => self,
@@ -198,13 +198,13 @@ mod tests {
 
     #[test]
     fn which_answer_is_wanted_is_said_by_the_write_or_by_the_protocol() {
-        let (old, new) = (Version::new(99).unwrap(), Version::MAX);
+        let (old, new) = (ProtocolVersion::new(99).unwrap(), ProtocolVersion::MAX);
         let wanted = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
         assert_eq!(wanted.known_by(new), wanted);
         assert_eq!(wanted.known_by(old), DpFlags::SYNC);
         assert_eq!(DpFlags::SYNC.with_answer(old, Protocol::C), wanted);
         assert_eq!(DpFlags::SYNC.with_answer(new, Protocol::C), DpFlags::SYNC);
-        let oldest = (wanted | DpFlags::FUA).known_by(Version::MIN);
+        let oldest = (wanted | DpFlags::FUA).known_by(ProtocolVersion::MIN);
         assert_eq!(oldest, DpFlags::SYNC);
     }
 }

@@ -2,33 +2,33 @@
 
 use std::fmt;
 
-use crate::{Dialect, Features, WireError};
+use crate::{Features, WireError, WireFormat};
 
 /// One of the two connections of a pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Socket {
+pub enum SocketKind {
     /// Carries data, requests and device state.
     Data,
     /// Carries acknowledgements and pings.
     Meta,
 }
 
-impl fmt::Display for Socket {
+impl fmt::Display for SocketKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(if *self == Socket::Data { "data" } else { "meta" })
+        f.pad(if *self == SocketKind::Data { "data" } else { "meta" })
     }
 }
 
 /// What a packet type requires beyond the lowest protocol version.
 #[derive(Clone, Copy)]
-enum Needs {
+enum PacketRequirement {
     Nothing,
     Version(u32, &'static str),
     Below(u32, &'static str),
     Feature(Features, &'static str),
 }
 
-use Needs::{Below, Feature, Nothing, Version};
+use PacketRequirement::{Below, Feature, Nothing, Version};
 
 macro_rules! commands {
     ($($variant:ident = $code:literal, $name:literal, $on:pat, $needs:expr;)*) => {
@@ -51,14 +51,14 @@ macro_rules! commands {
 
             /// The packet type with this number, if it is valid on `socket`.
             #[inline]
-            pub const fn from_code(code: u16, socket: Socket) -> Option<Command> {
+            pub const fn from_code(code: u16, socket: SocketKind) -> Option<Command> {
                 match (code, socket) {
                     $(($code, $on) => Some(Command::$variant),)*
                     _ => None,
                 }
             }
 
-            const fn needs(self) -> Needs {
+            const fn needs(self) -> PacketRequirement {
                 match self { $(Command::$variant => $needs,)* }
             }
         }
@@ -66,53 +66,53 @@ macro_rules! commands {
 }
 
 commands! {
-    Data = 0x00, "DATA", Socket::Data, Nothing;
-    DataReply = 0x01, "DATA_REPLY", Socket::Data, Nothing;
-    RsDataReply = 0x02, "RS_DATA_REPLY", Socket::Data, Nothing;
-    Barrier = 0x03, "BARRIER", Socket::Data, Nothing;
-    Bitmap = 0x04, "BITMAP", Socket::Data, Nothing;
-    UnplugRemote = 0x07, "UNPLUG_REMOTE", Socket::Data, Nothing;
-    DataRequest = 0x08, "DATA_REQUEST", Socket::Data, Nothing;
-    RsDataRequest = 0x09, "RS_DATA_REQUEST", Socket::Data, Nothing;
-    SyncParam = 0x0a, "SYNC_PARAM", Socket::Data, Below(89, "a version below 89 (SYNC_PARAM89 is its successor)");
-    Protocol = 0x0b, "PROTOCOL", Socket::Data, Nothing;
-    Uuids = 0x0c, "UUIDS", Socket::Data, Nothing;
-    Sizes = 0x0d, "SIZES", Socket::Data, Nothing;
-    State = 0x0e, "STATE", Socket::Data, Nothing;
-    SyncUuid = 0x0f, "SYNC_UUID", Socket::Data, Nothing;
-    AuthChallenge = 0x10, "AUTH_CHALLENGE", Socket::Data, Nothing;
-    AuthResponse = 0x11, "AUTH_RESPONSE", Socket::Data, Nothing;
-    StateChgReq = 0x12, "STATE_CHG_REQ", Socket::Data, Nothing;
-    Ping = 0x13, "PING", Socket::Meta, Nothing;
-    PingAck = 0x14, "PING_ACK", Socket::Meta, Nothing;
-    RecvAck = 0x15, "RECV_ACK", Socket::Meta, Nothing;
-    WriteAck = 0x16, "WRITE_ACK", Socket::Meta, Nothing;
-    RsWriteAck = 0x17, "RS_WRITE_ACK", Socket::Meta, Nothing;
-    Superseded = 0x18, "SUPERSEDED", Socket::Meta, Nothing;
-    NegAck = 0x19, "NEG_ACK", Socket::Meta, Nothing;
-    NegDreply = 0x1a, "NEG_DREPLY", Socket::Meta, Nothing;
-    NegRsDreply = 0x1b, "NEG_RS_DREPLY", Socket::Meta, Nothing;
-    BarrierAck = 0x1c, "BARRIER_ACK", Socket::Meta, Nothing;
-    StateChgReply = 0x1d, "STATE_CHG_REPLY", Socket::Meta, Nothing;
-    OvRequest = 0x1e, "OV_REQUEST", Socket::Data, Version(88, "version 88");
-    OvReply = 0x1f, "OV_REPLY", Socket::Data, Version(88, "version 88");
-    OvResult = 0x20, "OV_RESULT", Socket::Meta, Version(88, "version 88");
-    CsumRsRequest = 0x21, "CSUM_RS_REQUEST", Socket::Data, Version(89, "version 89");
-    RsIsInSync = 0x22, "RS_IS_IN_SYNC", Socket::Meta, Version(89, "version 89");
-    SyncParam89 = 0x23, "SYNC_PARAM89", Socket::Data, Version(89, "version 89");
-    CompressedBitmap = 0x24, "COMPRESSED_BITMAP", Socket::Data, Version(90, "version 90");
-    DelayProbe = 0x27, "DELAY_PROBE", Socket::Data | Socket::Meta, Version(93, "version 93");
-    OutOfSync = 0x28, "OUT_OF_SYNC", Socket::Data, Version(96, "version 96");
-    RsCancel = 0x29, "RS_CANCEL", Socket::Meta, Version(96, "version 96");
-    ConnStChgReq = 0x2a, "CONN_ST_CHG_REQ", Socket::Data, Version(100, "version 100");
-    ConnStChgReply = 0x2b, "CONN_ST_CHG_REPLY", Socket::Meta, Version(100, "version 100");
-    RetryWrite = 0x2c, "RETRY_WRITE", Socket::Meta, Version(100, "version 100");
-    ProtocolUpdate = 0x2d, "PROTOCOL_UPDATE", Socket::Data, Version(100, "version 100");
-    Trim = 0x31, "TRIM", Socket::Data, Feature(Features::TRIM, "the feature TRIM");
-    RsThinReq = 0x32, "RS_THIN_REQ", Socket::Data, Feature(Features::THIN_RESYNC, "the feature THIN_RESYNC");
-    RsDeallocated = 0x33, "RS_DEALLOCATED", Socket::Data, Feature(Features::THIN_RESYNC, "the feature THIN_RESYNC");
-    WriteSame = 0x34, "WSAME", Socket::Data, Feature(Features::WSAME, "the feature WSAME");
-    Zeroes = 0x36, "ZEROES", Socket::Data, Feature(Features::WZEROES, "the feature WZEROES");
+    Data = 0x00, "DATA", SocketKind::Data, Nothing;
+    DataReply = 0x01, "DATA_REPLY", SocketKind::Data, Nothing;
+    RsDataReply = 0x02, "RS_DATA_REPLY", SocketKind::Data, Nothing;
+    Barrier = 0x03, "BARRIER", SocketKind::Data, Nothing;
+    Bitmap = 0x04, "BITMAP", SocketKind::Data, Nothing;
+    UnplugRemote = 0x07, "UNPLUG_REMOTE", SocketKind::Data, Nothing;
+    DataRequest = 0x08, "DATA_REQUEST", SocketKind::Data, Nothing;
+    RsDataRequest = 0x09, "RS_DATA_REQUEST", SocketKind::Data, Nothing;
+    SyncParam = 0x0a, "SYNC_PARAM", SocketKind::Data, Below(89, "a version below 89 (SYNC_PARAM89 is its successor)");
+    Protocol = 0x0b, "PROTOCOL", SocketKind::Data, Nothing;
+    Uuids = 0x0c, "UUIDS", SocketKind::Data, Nothing;
+    Sizes = 0x0d, "SIZES", SocketKind::Data, Nothing;
+    State = 0x0e, "STATE", SocketKind::Data, Nothing;
+    SyncUuid = 0x0f, "SYNC_UUID", SocketKind::Data, Nothing;
+    AuthChallenge = 0x10, "AUTH_CHALLENGE", SocketKind::Data, Nothing;
+    AuthResponse = 0x11, "AUTH_RESPONSE", SocketKind::Data, Nothing;
+    StateChgReq = 0x12, "STATE_CHG_REQ", SocketKind::Data, Nothing;
+    Ping = 0x13, "PING", SocketKind::Meta, Nothing;
+    PingAck = 0x14, "PING_ACK", SocketKind::Meta, Nothing;
+    RecvAck = 0x15, "RECV_ACK", SocketKind::Meta, Nothing;
+    WriteAck = 0x16, "WRITE_ACK", SocketKind::Meta, Nothing;
+    RsWriteAck = 0x17, "RS_WRITE_ACK", SocketKind::Meta, Nothing;
+    Superseded = 0x18, "SUPERSEDED", SocketKind::Meta, Nothing;
+    NegAck = 0x19, "NEG_ACK", SocketKind::Meta, Nothing;
+    NegDreply = 0x1a, "NEG_DREPLY", SocketKind::Meta, Nothing;
+    NegRsDreply = 0x1b, "NEG_RS_DREPLY", SocketKind::Meta, Nothing;
+    BarrierAck = 0x1c, "BARRIER_ACK", SocketKind::Meta, Nothing;
+    StateChgReply = 0x1d, "STATE_CHG_REPLY", SocketKind::Meta, Nothing;
+    OvRequest = 0x1e, "OV_REQUEST", SocketKind::Data, Version(88, "version 88");
+    OvReply = 0x1f, "OV_REPLY", SocketKind::Data, Version(88, "version 88");
+    OvResult = 0x20, "OV_RESULT", SocketKind::Meta, Version(88, "version 88");
+    CsumRsRequest = 0x21, "CSUM_RS_REQUEST", SocketKind::Data, Version(89, "version 89");
+    RsIsInSync = 0x22, "RS_IS_IN_SYNC", SocketKind::Meta, Version(89, "version 89");
+    SyncParam89 = 0x23, "SYNC_PARAM89", SocketKind::Data, Version(89, "version 89");
+    CompressedBitmap = 0x24, "COMPRESSED_BITMAP", SocketKind::Data, Version(90, "version 90");
+    DelayProbe = 0x27, "DELAY_PROBE", SocketKind::Data | SocketKind::Meta, Version(93, "version 93");
+    OutOfSync = 0x28, "OUT_OF_SYNC", SocketKind::Data, Version(96, "version 96");
+    RsCancel = 0x29, "RS_CANCEL", SocketKind::Meta, Version(96, "version 96");
+    ConnStChgReq = 0x2a, "CONN_ST_CHG_REQ", SocketKind::Data, Version(100, "version 100");
+    ConnStChgReply = 0x2b, "CONN_ST_CHG_REPLY", SocketKind::Meta, Version(100, "version 100");
+    RetryWrite = 0x2c, "RETRY_WRITE", SocketKind::Meta, Version(100, "version 100");
+    ProtocolUpdate = 0x2d, "PROTOCOL_UPDATE", SocketKind::Data, Version(100, "version 100");
+    Trim = 0x31, "TRIM", SocketKind::Data, Feature(Features::TRIM, "the feature TRIM");
+    RsThinReq = 0x32, "RS_THIN_REQ", SocketKind::Data, Feature(Features::THIN_RESYNC, "the feature THIN_RESYNC");
+    RsDeallocated = 0x33, "RS_DEALLOCATED", SocketKind::Data, Feature(Features::THIN_RESYNC, "the feature THIN_RESYNC");
+    WriteSame = 0x34, "WSAME", SocketKind::Data, Feature(Features::WSAME, "the feature WSAME");
+    Zeroes = 0x36, "ZEROES", SocketKind::Data, Feature(Features::WZEROES, "the feature WZEROES");
 }
 
 impl Command {
@@ -123,7 +123,7 @@ impl Command {
 
     /// Rejects a packet type that the negotiated version or features lack.
     #[inline]
-    pub(crate) fn check(self, dialect: &Dialect) -> Result<(), WireError> {
+    pub(crate) fn check(self, dialect: &WireFormat) -> Result<(), WireError> {
         let (agreed, needs) = match self.needs() {
             Nothing => return Ok(()),
             Version(first, needs) => (dialect.version.get() >= first, needs),
@@ -147,23 +147,23 @@ mod tests {
     #[test]
     fn every_packet_is_found_by_its_number_on_its_socket_alone() {
         for command in Command::ALL {
-            let found = [Socket::Data, Socket::Meta].map(|s| Command::from_code(command.code(), s));
+            let found = [SocketKind::Data, SocketKind::Meta].map(|s| Command::from_code(command.code(), s));
             let both = command == Command::DelayProbe;
             assert_eq!(found.iter().flatten().count(), if both { 2 } else { 1 }, "{command}");
             assert!(found.into_iter().flatten().all(|c| c == command));
         }
         for code in [0x05, 0x06, 0x25, 0x26, 0x2e, 0x35, 0x37, 0x40, 0x100, 0xfff1, 0xffff] {
-            assert_eq!(Command::from_code(code, Socket::Data), None, "{code:#x}");
+            assert_eq!(Command::from_code(code, SocketKind::Data), None, "{code:#x}");
         }
     }
 
     #[test]
     fn what_was_not_agreed_on_is_refused_with_its_reason() {
-        let old = Dialect::new(crate::Version::new(94).unwrap(), Features::ALL);
+        let old = WireFormat::new(crate::ProtocolVersion::new(94).unwrap(), Features::ALL);
         let refused = Command::OutOfSync.check(&old).unwrap_err();
         assert_eq!(refused.to_string(), "OUT_OF_SYNC needs version 96, which was not agreed on");
         assert!(Command::SyncParam.check(&old).is_err() && Command::SyncParam89.check(&old).is_ok());
-        let plain = Dialect::new(crate::Version::MAX, Features::TRIM);
+        let plain = WireFormat::new(crate::ProtocolVersion::MAX, Features::TRIM);
         assert!(Command::Trim.check(&plain).is_ok());
         let refused = Command::Zeroes.check(&plain).unwrap_err();
         assert_eq!(refused.to_string(), "ZEROES needs the feature WZEROES, which was not agreed on");

@@ -1,6 +1,6 @@
 //! Errors in decoding a peer's packets or in encoding packets for it.
 
-use crate::{Command, Socket, Version};
+use crate::{Command, ProtocolVersion, SocketKind};
 
 /// A protocol error. The stream is unusable afterwards, so the connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +25,7 @@ pub enum WireError {
         /// Its number.
         code: u16,
         /// The socket on which it arrived.
-        socket: Socket,
+        socket: SocketKind,
     },
     /// The packet type needs a version or feature that was not negotiated.
     #[error("{command} needs {needs}, which was not agreed on")]
@@ -73,6 +73,6 @@ pub enum WireError {
         /// The volume.
         volume: u16,
         /// The agreed version.
-        version: Version,
+        version: ProtocolVersion,
     },
 }

@@ -1,12 +1,12 @@
 //! A decoded header, with the sizes of the parts that follow it. All sizes are validated, so a receiver can allocate buffers
 //! without further checks.
 
+use crate::algorithm_name::NAME_BYTES_MAX;
 use crate::auth::{CHALLENGE_BYTES, CHALLENGE_BYTES_MAX};
 use crate::block::{BLOCK_BYTES, SECTOR_BYTES};
 use crate::digest::DIGEST_BYTES_MAX;
-use crate::name::NAME_BYTES_MAX;
 use crate::version::{BIG_HEADER, INTEGRITY};
-use crate::{Command, Dialect, Features, Socket, WireError};
+use crate::{Command, Features, SocketKind, WireError, WireFormat};
 
 /// The size of the longest fixed part, which is SYNC_PARAM89's.
 pub const FIXED_BYTES_MAX: usize = 148;
@@ -22,23 +22,23 @@ pub struct Frame {
     pub fixed: u32,
     /// The size of the digest; at most [`DIGEST_BYTES_MAX`].
     pub digest: u32,
-    /// The size of the data or bitmap; at most [`Dialect::request_bytes_max`].
+    /// The size of the data or bitmap; at most [`WireFormat::request_bytes_max`].
     pub payload: u32,
 }
 
 /// A frame, the bytes of its head, and the remaining bytes.
-pub type Split<'a> = (Frame, &'a [u8], &'a [u8]);
+pub type SplitFrame<'a> = (Frame, &'a [u8], &'a [u8]);
 
 /// The sizes of the fixed part, the digest and the payload, or a description of the valid sizes.
-type Parts = Result<(u32, u32, u32), &'static str>;
+type PartSizes = Result<(u32, u32, u32), &'static str>;
 
 impl Frame {
-    /// Decodes a header of [`Dialect::header_len`] bytes.
+    /// Decodes a header of [`WireFormat::header_len`] bytes.
     ///
     /// # Errors
     /// The header belongs to another version, the packet type is unknown or was not negotiated, or the sizes are invalid.
     #[inline]
-    pub fn decode(dialect: &Dialect, socket: Socket, header: &[u8]) -> Result<Frame, WireError> {
+    pub fn decode(dialect: &WireFormat, socket: SocketKind, header: &[u8]) -> Result<Frame, WireError> {
         let header = dialect.read_header(header)?;
         let command = Command::from_code(header.code, socket);
         let command = command.ok_or(WireError::Unknown { code: header.code, socket })?;
@@ -56,10 +56,10 @@ impl Frame {
     /// As for [`Frame::decode`].
     #[inline]
     pub fn split<'a>(
-        dialect: &Dialect,
-        socket: Socket,
+        dialect: &WireFormat,
+        socket: SocketKind,
         bytes: &'a [u8],
-    ) -> Result<Option<Split<'a>>, WireError> {
+    ) -> Result<Option<SplitFrame<'a>>, WireError> {
         let Some((header, rest)) = bytes.split_at_checked(dialect.header_len()) else { return Ok(None) };
         let frame = Frame::decode(dialect, socket, header)?;
         Ok(rest.split_at_checked(frame.head_len()).map(|(head, rest)| (frame, head, rest)))
@@ -90,7 +90,7 @@ impl Frame {
 #[inline]
 pub(crate) fn check_parts(
     command: Command,
-    dialect: &Dialect,
+    dialect: &WireFormat,
     (fixed, digest, payload): (u32, u32, u32),
 ) -> Result<u32, WireError> {
     let len = (fixed + digest).saturating_add(payload);
@@ -102,12 +102,12 @@ pub(crate) fn check_parts(
 }
 
 /// A packet of fixed size.
-fn exactly(len: u32, fixed: u32, expected: &'static str) -> Parts {
+fn exactly(len: u32, fixed: u32, expected: &'static str) -> PartSizes {
     if len == fixed { Ok((fixed, 0, 0)) } else { Err(expected) }
 }
 
 /// Fixed fields and a digest, whose length identifies the algorithm.
-fn with_digest(len: u32) -> Parts {
+fn with_digest(len: u32) -> PartSizes {
     match len.checked_sub(24) {
         Some(digest @ 1..) if digest as usize <= DIGEST_BYTES_MAX => Ok((24, digest, 0)),
         _ => Err("24 bytes and a digest of 1 to 64"),
@@ -116,7 +116,7 @@ fn with_digest(len: u32) -> Parts {
 
 /// Fixed fields and data, with the sender's integrity digest between them.
 #[inline]
-fn with_data(len: u32, fixed: u32, dialect: &Dialect, max: u32, expected: &'static str) -> Parts {
+fn with_data(len: u32, fixed: u32, dialect: &WireFormat, max: u32, expected: &'static str) -> PartSizes {
     let digest = dialect.integrity.map_or(0, |algorithm| algorithm.digest_len() as u32);
     match len.checked_sub(fixed + digest) {
         Some(data) if data <= max && data.is_multiple_of(SECTOR_BYTES) => Ok((fixed, digest, data)),
@@ -125,7 +125,7 @@ fn with_data(len: u32, fixed: u32, dialect: &Dialect, max: u32, expected: &'stat
 }
 
 #[inline]
-fn parts(command: Command, dialect: &Dialect, len: u32) -> Parts {
+fn parts(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
     let version = dialect.version.get();
     let bitmap_max = dialect.bitmap_bytes_max() as u32;
     match command {
@@ -194,14 +194,14 @@ fn parts(command: Command, dialect: &Dialect, len: u32) -> Parts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dialect::Header;
-    use crate::{Algorithm, Version};
+    use crate::wire_format::RawHeader;
+    use crate::{Algorithm, ProtocolVersion};
 
-    fn decode(dialect: &Dialect, command: Command, len: u32) -> Result<Frame, WireError> {
+    fn decode(dialect: &WireFormat, command: Command, len: u32) -> Result<Frame, WireError> {
         let mut bytes = [0; 16];
-        let header = Header { volume: 0, code: command.code(), len };
+        let header = RawHeader { volume: 0, code: command.code(), len };
         let n = dialect.write_header(header, &mut bytes).unwrap();
-        let socket = [Socket::Data, Socket::Meta];
+        let socket = [SocketKind::Data, SocketKind::Meta];
         let socket = socket.into_iter().find(|&s| Command::from_code(command.code(), s).is_some());
         Frame::decode(dialect, socket.unwrap(), &bytes[..n])
     }
@@ -210,7 +210,7 @@ mod tests {
     fn no_length_asks_for_more_room_than_there_is() {
         for version in 86..=101 {
             for integrity in [None, Some(Algorithm::Sha512)] {
-                let dialect = Dialect::new(Version::new(version).unwrap(), Features::ALL);
+                let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
                 let dialect = dialect.with_integrity(integrity);
                 for command in Command::ALL {
                     let mut lens: Vec<u32> = (0..300).collect();
@@ -231,35 +231,36 @@ mod tests {
 
     #[test]
     fn a_packet_is_split_once_its_head_is_there() {
-        let dialect = Dialect::new(Version::MAX, Features::ALL);
+        let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
         let mut stream = vec![0; 16 + 24 + 512];
         let mut header = [0; 16];
-        dialect.write_header(Header { volume: 2, code: 0, len: 24 + 512 }, &mut header).unwrap();
+        dialect.write_header(RawHeader { volume: 2, code: 0, len: 24 + 512 }, &mut header).unwrap();
         stream[..16].copy_from_slice(&header);
         for len in 0..stream.len() {
-            let split = Frame::split(&dialect, Socket::Data, &stream[..len]).unwrap();
+            let split = Frame::split(&dialect, SocketKind::Data, &stream[..len]).unwrap();
             let rest = split.map(|(frame, head, rest)| (frame.volume, head.len(), rest.len()));
             assert_eq!(rest, len.checked_sub(40).map(|rest| (2, 24, rest)));
         }
-        assert!(Frame::split(&dialect, Socket::Meta, &stream).is_err());
+        assert!(Frame::split(&dialect, SocketKind::Meta, &stream).is_err());
     }
 
     #[test]
     fn a_digest_lies_between_the_fields_and_the_data() {
-        let dialect = Dialect::new(Version::MAX, Features::ALL).with_integrity(Some(Algorithm::Sha1));
+        let dialect =
+            WireFormat::new(ProtocolVersion::MAX, Features::ALL).with_integrity(Some(Algorithm::Sha1));
         let frame = decode(&dialect, Command::Data, 24 + 20 + 4096).unwrap();
         assert_eq!((frame.fixed, frame.digest, frame.payload), (24, 20, 4096));
         assert!(decode(&dialect, Command::Data, 24 + 4096).is_err(), "no digest");
         let zeroes = decode(&dialect, Command::Zeroes, 28).unwrap();
         assert_eq!((zeroes.digest, zeroes.payload), (0, 0), "what has no data has no digest");
-        let old = Dialect::new(Version::MIN, Features::NONE).with_integrity(Some(Algorithm::Sha1));
+        let old = WireFormat::new(ProtocolVersion::MIN, Features::NONE).with_integrity(Some(Algorithm::Sha1));
         assert_eq!(decode(&old, Command::Data, 24 + 4096).unwrap().digest, 0);
     }
 
     #[test]
     fn lengths_follow_the_version() {
         let check = |version, features, command, len: u32, right: bool| {
-            let dialect = Dialect::new(Version::new(version).unwrap(), features);
+            let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), features);
             assert_eq!(decode(&dialect, command, len).is_ok(), right, "{command} {len} in {version}");
         };
         let (none, all) = (Features::NONE, Features::ALL);
@@ -282,7 +283,7 @@ mod tests {
         check(100, none, Command::Bitmap, 4080, true);
         check(100, none, Command::Bitmap, 4088, false);
         check(99, none, Command::Bitmap, 4088, true);
-        let refused = decode(&Dialect::new(Version::MAX, all), Command::State, 5).unwrap_err();
+        let refused = decode(&WireFormat::new(ProtocolVersion::MAX, all), Command::State, 5).unwrap_err();
         assert_eq!(refused.to_string(), "STATE with 5 bytes; 4 bytes would be right");
     }
 }

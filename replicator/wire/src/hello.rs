@@ -1,8 +1,8 @@
 //! The packets that precede version negotiation. All of them use header 80.
 
-use crate::dialect::MAGIC_80;
 use crate::version::PlinthOffer;
-use crate::{Features, Version};
+use crate::wire_format::MAGIC_80;
+use crate::{Features, ProtocolVersion};
 
 const INITIAL_META: u16 = 0xfff1;
 const INITIAL_DATA: u16 = 0xfff2;
@@ -15,7 +15,7 @@ const OFFER_BYTES: usize = 72;
 
 /// The versions and features that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Offer {
+pub struct FeatureOffer {
     /// Its lowest version.
     pub min: u32,
     /// Its highest version.
@@ -28,33 +28,33 @@ pub struct Offer {
 
 /// The version and features that both nodes support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Agreed {
+pub struct NegotiatedFeatures {
     /// The version.
-    pub version: Version,
+    pub version: ProtocolVersion,
     /// The features.
     pub features: Features,
     /// The common extensions, if both nodes run Plinth.
     pub plinth: Option<PlinthOffer>,
 }
 
-impl Offer {
+impl FeatureOffer {
     /// This implementation's offer.
-    pub const OURS: Offer = Offer {
-        min: Version::MIN.get(),
-        max: Version::MAX.get(),
+    pub const OURS: FeatureOffer = FeatureOffer {
+        min: ProtocolVersion::MIN.get(),
+        max: ProtocolVersion::MAX.get(),
         features: Features::ALL,
         plinth: Some(PlinthOffer::OURS),
     };
 
     /// What this offer and the peer's have in common. `None` if they share no version.
-    pub fn agree(&self, peer: &Offer) -> Option<Agreed> {
-        let version = Version::agree(peer.min, peer.max)?;
-        let version = if version.get() > self.max { Version::new(self.max)? } else { version };
+    pub fn agree(&self, peer: &FeatureOffer) -> Option<NegotiatedFeatures> {
+        let version = ProtocolVersion::agree(peer.min, peer.max)?;
+        let version = if version.get() > self.max { ProtocolVersion::new(self.max)? } else { version };
         if version.get() < self.min || version.get() < peer.min {
             return None;
         }
         let plinth = self.plinth.zip(peer.plinth).map(|(ours, theirs)| ours.agree(theirs));
-        Some(Agreed { version, features: self.features & peer.features, plinth })
+        Some(NegotiatedFeatures { version, features: self.features & peer.features, plinth })
     }
 }
 
@@ -66,7 +66,7 @@ pub enum Hello {
     /// The first packet on the meta socket.
     InitialMeta,
     /// The sender's offer. It is sent on the data socket once both sockets exist.
-    Features(Offer),
+    Features(FeatureOffer),
 }
 
 /// Why a peer's first packets are rejected.
@@ -144,10 +144,10 @@ impl Hello {
     }
 }
 
-fn decode_offer(bytes: &[u8; OFFER_BYTES]) -> Offer {
+fn decode_offer(bytes: &[u8; OFFER_BYTES]) -> FeatureOffer {
     let word = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let last = bytes.last_chunk::<16>().copied().unwrap_or_default();
-    Offer {
+    FeatureOffer {
         min: word(0),
         features: Features::from_bits(word(4)),
         max: word(8),
@@ -159,7 +159,7 @@ fn decode_offer(bytes: &[u8; OFFER_BYTES]) -> Offer {
 mod tests {
     use super::*;
 
-    const STOCK: Offer = Offer { min: 86, max: 101, features: Features::ALL, plinth: None };
+    const STOCK: FeatureOffer = FeatureOffer { min: 86, max: 101, features: Features::ALL, plinth: None };
 
     #[test]
     fn first_packets_are_a_stock_nodes() {
@@ -178,20 +178,23 @@ mod tests {
 
     #[test]
     fn a_plinth_knows_a_plinth() {
-        let ours = Hello::Features(Offer::OURS).encode();
-        assert_eq!(Hello::decode(&ours), Ok(Some((Hello::Features(Offer::OURS), 80))));
-        assert_eq!(Offer::OURS.agree(&Offer::OURS).unwrap().plinth, Some(PlinthOffer::OURS));
-        let stock = Offer::OURS.agree(&STOCK).unwrap();
-        assert_eq!((stock.version, stock.features, stock.plinth), (Version::MAX, Features::ALL, None));
+        let ours = Hello::Features(FeatureOffer::OURS).encode();
+        assert_eq!(Hello::decode(&ours), Ok(Some((Hello::Features(FeatureOffer::OURS), 80))));
+        assert_eq!(FeatureOffer::OURS.agree(&FeatureOffer::OURS).unwrap().plinth, Some(PlinthOffer::OURS));
+        let stock = FeatureOffer::OURS.agree(&STOCK).unwrap();
+        assert_eq!(
+            (stock.version, stock.features, stock.plinth),
+            (ProtocolVersion::MAX, Features::ALL, None)
+        );
     }
 
     #[test]
     fn an_offer_can_be_narrowed() {
-        let old = Offer { max: 95, ..Offer::OURS };
+        let old = FeatureOffer { max: 95, ..FeatureOffer::OURS };
         assert_eq!(old.agree(&STOCK).unwrap().version.get(), 95);
-        assert_eq!(old.agree(&Offer { min: 96, ..STOCK }), None);
-        let new = Offer { min: 100, ..Offer::OURS };
-        assert_eq!(new.agree(&Offer { max: 99, ..STOCK }), None);
+        assert_eq!(old.agree(&FeatureOffer { min: 96, ..STOCK }), None);
+        let new = FeatureOffer { min: 100, ..FeatureOffer::OURS };
+        assert_eq!(new.agree(&FeatureOffer { max: 99, ..STOCK }), None);
     }
 
     #[test]

@@ -4,63 +4,63 @@
 //! |---|---|
 //! | [`version`] | versions and feature bits, including Plinth's extensions, and what each version added |
 //! | [`hello`] | the packets that precede version negotiation |
-//! | [`dialect`] | the negotiated parameters, and the resulting header formats |
+//! | [`wire_format`] | the negotiated parameters, and the resulting header formats |
 //! | [`frame`] | a header with the validated sizes of the parts that follow it |
 //! | [`packet`] | the packets of the data socket and the meta socket |
 //! | [`bitmap`] | bitmap transfer, plain and run-length encoded |
 //! | [`digest`], [`auth`] | data digests, and challenge-response authentication |
-//! | [`state`], [`policy`], [`uuid`], [`block`], [`name`] | DRBD's basic types |
+//! | [`state`], [`policy`], [`uuid`], [`block`], [`algorithm_name`] | DRBD's basic types |
 //!
 //! A packet is received in steps, so that its payload can go directly into its final buffer:
 //!
 //! ```
-//! use plinth_replicator_wire::{DataPacket, Dialect, Features, Frame, Head, Socket, Version};
+//! use plinth_replicator_wire::{DataPacket, WireFormat, Features, Frame, PacketHead, SocketKind, ProtocolVersion};
 //!
 //! # let stream: Vec<u8> = [
 //! #     &[0x86, 0x20, 0xec, 0x20, 0, 0, 0, 0, 0, 0, 2, 0x18, 0, 0, 0, 0][..],
 //! #     &[0, 0, 0, 0, 0, 0, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 1, 0, 0, 1, 2], &[7; 512],
 //! # ].concat();
-//! let dialect = Dialect::new(Version::MAX, Features::ALL);
-//! let Some((frame, head, rest)) = Frame::split(&dialect, Socket::Data, &stream)? else { panic!("more bytes, please") };
+//! let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
+//! let Some((frame, head, rest)) = Frame::split(&dialect, SocketKind::Data, &stream)? else { panic!("more bytes, please") };
 //! let DataPacket::Data(write) = DataPacket::decode(&dialect, &frame, head)? else { panic!() };
 //! // Now it is known where the next `frame.payload` bytes go.
 //! assert_eq!((write.extent.sector().get(), write.extent.bytes()), (8, 512));
 //! assert_eq!(rest.len(), frame.payload as usize);
 //! // What is sent is the same head, followed by the data from wherever they are.
-//! let mut room = Head::default();
+//! let mut room = PacketHead::default();
 //! let sent = DataPacket::Data(write).encode(&dialect, frame.volume, &[], &mut room)?;
 //! assert_eq!(sent, &stream[..stream.len() - rest.len()]);
 //! # Ok::<(), plinth_replicator_wire::WireError>(())
 //! ```
 
+pub mod algorithm_name;
 pub mod auth;
 pub mod bitmap;
 pub mod block;
-mod bytes;
 mod codes;
 mod command;
-pub mod dialect;
 pub mod digest;
 mod error;
+mod fields;
 pub mod frame;
 pub mod hello;
-pub mod name;
 pub mod packet;
 pub mod policy;
 pub mod state;
 pub mod uuid;
 pub mod version;
+pub mod wire_format;
 
+pub use algorithm_name::AlgorithmName;
 pub use block::{BlockId, DpFlags, Extent, Sector, Seq};
-pub use command::{Command, Socket};
-pub use dialect::Dialect;
+pub use command::{Command, SocketKind};
 pub use digest::{Algorithm, Digest};
 pub use error::WireError;
 pub use frame::Frame;
-pub use hello::{Hello, Offer};
-pub use name::AlgorithmName;
-pub use packet::{DataPacket, Head, MetaPacket};
+pub use hello::{FeatureOffer, Hello};
+pub use packet::{DataPacket, MetaPacket, PacketHead};
 pub use policy::{AfterSb0pri, AfterSb1pri, AfterSb2pri, Protocol};
-pub use state::{ConnectionState, DiskState, Role, State, StateChange};
+pub use state::{ConnectionState, DiskState, ReplicaState, Role, StateChange};
 pub use uuid::{Uuid, UuidFlags, Uuids};
-pub use version::{Features, PlinthFeatures, Version};
+pub use version::{Features, PlinthFeatures, ProtocolVersion};
+pub use wire_format::WireFormat;

@@ -18,7 +18,7 @@ use crate::codes::flags;
 
 /// A protocol version that this crate supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Version(u32);
+pub struct ProtocolVersion(u32);
 
 /// The first version whose PROTOCOL packet names a data integrity algorithm.
 pub(crate) const INTEGRITY: u32 = 87;
@@ -31,15 +31,19 @@ pub(crate) const OUT_OF_SYNC: u32 = 96;
 /// The first version with header 100 and with dedicated packets for the connection's state.
 pub(crate) const VOLUMES: u32 = 100;
 
-impl Version {
+impl ProtocolVersion {
     /// The lowest supported version.
-    pub const MIN: Version = Version(86);
+    pub const MIN: ProtocolVersion = ProtocolVersion(86);
     /// The highest supported version. It is the last of DRBD 8.4, and DRBD 9 supports it too.
-    pub const MAX: Version = Version(101);
+    pub const MAX: ProtocolVersion = ProtocolVersion(101);
 
     /// The version `number`, if it is supported.
-    pub const fn new(number: u32) -> Option<Version> {
-        if number >= Version::MIN.0 && number <= Version::MAX.0 { Some(Version(number)) } else { None }
+    pub const fn new(number: u32) -> Option<ProtocolVersion> {
+        if number >= ProtocolVersion::MIN.0 && number <= ProtocolVersion::MAX.0 {
+            Some(ProtocolVersion(number))
+        } else {
+            None
+        }
     }
 
     /// Its number.
@@ -49,16 +53,20 @@ impl Version {
 
     /// The highest version that is also in the peer's range, or `None` if the ranges do not overlap. A peer whose maximum is 0
     /// supports only its minimum.
-    pub const fn agree(peer_min: u32, peer_max: u32) -> Option<Version> {
+    pub const fn agree(peer_min: u32, peer_max: u32) -> Option<ProtocolVersion> {
         let peer_max = if peer_max == 0 { peer_min } else { peer_max };
-        if peer_min > Version::MAX.0 || peer_max < peer_min {
+        if peer_min > ProtocolVersion::MAX.0 || peer_max < peer_min {
             return None;
         }
-        Version::new(if peer_max < Version::MAX.0 { peer_max } else { Version::MAX.0 })
+        ProtocolVersion::new(if peer_max < ProtocolVersion::MAX.0 {
+            peer_max
+        } else {
+            ProtocolVersion::MAX.0
+        })
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for ProtocolVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -137,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_highest_common_version_is_taken() {
-        let agree = |min, max| Version::agree(min, max).map(Version::get);
+        let agree = |min, max| ProtocolVersion::agree(min, max).map(ProtocolVersion::get);
         assert_eq!(agree(86, 101), Some(101));
         assert_eq!(agree(86, 121), Some(101), "DRBD 9");
         assert_eq!(agree(80, 94), Some(94));

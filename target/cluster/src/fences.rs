@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::limits::FENCED_NODES_MAX;
 use base::stored::{self, Stored};
-use base::{Life, NodeId};
-use ha_node::group::News;
+use base::{NodeId, NodeIncarnation};
+use ha_node::group::GroupEvent;
 use serde::{Deserialize, Serialize};
-use target_control::admission::Closed;
+use target_control::admission::FencedNode;
 
-use crate::ledger::{Ledger, Refusal};
-use crate::machine::{Output, Told};
+use crate::ledger::{Ledger, LedgerError};
+use crate::state_machine::{LedgerAction, ResultCallback};
 
 /// The first byte of a fence message. Messages about LUNs begin with 1.
 const VERSION: u8 = 2;
@@ -37,9 +37,9 @@ const PENDING_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub enum FenceChange {
     /// A node was fenced.
-    Close(Closed),
+    Close(FencedNode),
     /// A node has rejoined its cluster in this incarnation.
-    Open(Life),
+    Open(NodeIncarnation),
 }
 
 impl FenceChange {
@@ -57,7 +57,7 @@ impl FenceChange {
 #[serde(deny_unknown_fields)]
 pub struct FenceEntry {
     /// The fence, which determines the logins that are refused.
-    pub closed: Closed,
+    pub closed: FencedNode,
     /// The incarnation and epoch in which the node rejoined, if that was the last change.
     pub rejoined: Option<(u64, u64)>,
     /// The version vector: the number of changes made by each copy of the table.
@@ -123,18 +123,19 @@ impl FenceTable {
     }
 
     /// Returns whether the table changed.
-    fn merge(&mut self, entry: &FenceEntry) -> Result<bool, Refusal> {
+    fn merge(&mut self, entry: &FenceEntry) -> Result<bool, LedgerError> {
         let has_space = self.entries.len() < FENCED_NODES_MAX;
         match self.entries.iter_mut().find(|known| known.is_of(&entry.closed.cluster, entry.closed.node)) {
             Some(known) => {
-                let merged = Some(known.merged(entry)).filter(FenceEntry::is_valid).ok_or(Refusal::Fences)?;
+                let merged =
+                    Some(known.merged(entry)).filter(FenceEntry::is_valid).ok_or(LedgerError::Fences)?;
                 Ok(std::mem::replace(known, merged) != *known)
             }
             None if has_space && entry.is_valid() => {
                 self.entries.push(entry.clone());
                 Ok(true)
             }
-            None => Err(Refusal::Fences),
+            None => Err(LedgerError::Fences),
         }
     }
 
@@ -161,14 +162,14 @@ impl FenceTable {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-enum Message {
+enum FenceMessage {
     /// A table entry. If it has a request number, every member confirms it.
     Entry { entry: FenceEntry, request: Option<u64> },
     /// The sender has persisted and enforced the entry of this request.
     Enforced { origin: u32, request: u64 },
 }
 
-impl Stored for Message {
+impl Stored for FenceMessage {
     const VERSION: u32 = 1;
 }
 
@@ -178,34 +179,34 @@ pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
 }
 
 /// A local change that is not confirmed yet.
-struct Pending {
+struct PendingFenceChange {
     /// The nodes that have not confirmed the change. `None` until its message is delivered.
     unconfirmed: Option<BTreeSet<NodeId>>,
     /// The fenced node, if it belongs to this cluster. Confirmation cannot wait for that node's LUNs, because the node counts as
     /// a failed, unfenced server until this very fence completes.
     fenced_member: Option<NodeId>,
-    told: Told,
+    told: ResultCallback,
 }
 
 /// One node's state in the fence protocol.
-pub(crate) struct Fences {
+pub(crate) struct FenceReplicator {
     table: FenceTable,
     /// Counts the changes of the table.
     revision: u64,
-    /// The revision of the running [`Output::Enforce`]. The next field is the revision of the last finished one.
+    /// The revision of the running [`LedgerAction::Enforce`]. The next field is the revision of the last finished one.
     enforcing: Option<u64>,
     enforced: u64,
     own_cluster: Option<String>,
     members: BTreeSet<NodeId>,
     last_request: u64,
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingFenceChange>,
     /// Confirmations that are sent once their revision is enforced.
     due: VecDeque<(u64, NodeId, u64)>,
 }
 
-impl Fences {
-    pub fn new(table: FenceTable) -> Fences {
-        Fences {
+impl FenceReplicator {
+    pub fn new(table: FenceTable) -> FenceReplicator {
+        FenceReplicator {
             revision: u64::from(!table.entries.is_empty()),
             table,
             enforcing: None,
@@ -228,10 +229,10 @@ impl Fences {
         self.pending.values().flat_map(|pending| pending.unconfirmed.iter().flatten()).copied().collect()
     }
 
-    fn send(&self, message: &Message, outputs: &mut VecDeque<Output>) {
+    fn send(&self, message: &FenceMessage, outputs: &mut VecDeque<LedgerAction>) {
         match stored::to_bytes(message) {
             Ok(bytes) if !self.members.is_empty() => {
-                outputs.push_back(Output::Send([&[VERSION], &bytes[..]].concat()));
+                outputs.push_back(LedgerAction::Send([&[VERSION], &bytes[..]].concat()));
             }
             // The whole table is sent when this node joins.
             Ok(_) => {}
@@ -240,7 +241,7 @@ impl Fences {
     }
 
     /// Handles the start of a target whose own fences are `own`. The target receives the table before it serves a LUN.
-    pub fn target_started(&mut self, own: Vec<Closed>, outputs: &mut VecDeque<Output>) {
+    pub fn target_started(&mut self, own: Vec<FencedNode>, outputs: &mut VecDeque<LedgerAction>) {
         for closed in own {
             // The target persists a fence before this table does, so after a crash it may have a later one.
             let is_later = |known: &FenceEntry| match known.rejoined {
@@ -255,7 +256,12 @@ impl Fences {
     }
 
     /// Applies a change made by this node's target. `told` is called when all members have enforced it.
-    pub fn change(&mut self, change: &FenceChange, told: Option<Told>, outputs: &mut VecDeque<Output>) {
+    pub fn change(
+        &mut self,
+        change: &FenceChange,
+        told: Option<ResultCallback>,
+        outputs: &mut VecDeque<LedgerAction>,
+    ) {
         let Some(entry) = self.table.next_version(change) else {
             return told.into_iter().for_each(|told| told(Ok(())));
         };
@@ -266,29 +272,30 @@ impl Fences {
         self.revision += 1;
         let is_own = self.own_cluster.as_ref() == Some(&entry.closed.cluster);
         let fenced_member = is_own.then_some(NodeId(entry.closed.node));
-        let request = told.and_then(|told| self.request(Pending { unconfirmed: None, fenced_member, told }));
-        self.send(&Message::Entry { entry, request }, outputs);
+        let request =
+            told.and_then(|told| self.request(PendingFenceChange { unconfirmed: None, fenced_member, told }));
+        self.send(&FenceMessage::Entry { entry, request }, outputs);
     }
 
-    fn request(&mut self, pending: Pending) -> Option<u64> {
+    fn request(&mut self, pending: PendingFenceChange) -> Option<u64> {
         if self.members.is_empty() {
-            (pending.told)(Err(Refusal::Again));
+            (pending.told)(Err(LedgerError::Again));
             return None;
         }
         if self.pending.len() >= PENDING_MAX
             && let Some((_, oldest)) = self.pending.pop_first()
         {
-            (oldest.told)(Err(Refusal::Again));
+            (oldest.told)(Err(LedgerError::Again));
         }
         self.last_request += 1;
         self.pending.insert(self.last_request, pending);
         Some(self.last_request)
     }
 
-    pub fn hear(&mut self, me: NodeId, news: &News, outputs: &mut VecDeque<Output>) {
+    pub fn hear(&mut self, me: NodeId, news: &GroupEvent, outputs: &mut VecDeque<LedgerAction>) {
         match news {
-            News::Active { life, .. } => self.own_cluster = Some(life.cluster.clone()),
-            News::Members(members) => {
+            GroupEvent::Active { life, .. } => self.own_cluster = Some(life.cluster.clone()),
+            GroupEvent::Members(members) => {
                 if self.members.is_empty() {
                     // A confirmation from an earlier membership of this node must not match a request of the current one.
                     self.last_request = self.last_request.max(members.place << 24);
@@ -301,21 +308,23 @@ impl Fences {
                     unconfirmed.retain(|&node| members.joined.iter().all(|life| life.node != node));
                 }
                 for entry in self.table.entries.iter().filter(|_| !members.joined.is_empty()) {
-                    self.send(&Message::Entry { entry: entry.clone(), request: None }, outputs);
+                    self.send(&FenceMessage::Entry { entry: entry.clone(), request: None }, outputs);
                 }
             }
-            News::Message { from, bytes } => match bytes.strip_prefix(&[VERSION]).map(stored::from_bytes) {
-                Some(Ok(message)) => self.receive(me, *from, message),
-                Some(Err(error)) => tracing::warn!("ignoring a fence message of node {from}: {error}"),
-                None => {}
-            },
+            GroupEvent::Message { from, bytes } => {
+                match bytes.strip_prefix(&[VERSION]).map(stored::from_bytes) {
+                    Some(Ok(message)) => self.receive(me, *from, message),
+                    Some(Err(error)) => tracing::warn!("ignoring a fence message of node {from}: {error}"),
+                    None => {}
+                }
+            }
             _ => {}
         }
     }
 
-    fn receive(&mut self, me: NodeId, from: NodeId, message: Message) {
+    fn receive(&mut self, me: NodeId, from: NodeId, message: FenceMessage) {
         match message {
-            Message::Entry { entry, request } => {
+            FenceMessage::Entry { entry, request } => {
                 if let Some(pending) = request.filter(|_| from == me).and_then(|id| self.pending.get_mut(&id))
                 {
                     pending.unconfirmed = Some(self.members.clone());
@@ -331,15 +340,15 @@ impl Fences {
                     self.due.pop_front();
                 }
             }
-            Message::Enforced { origin, request } if origin == me.0 => {
+            FenceMessage::Enforced { origin, request } if origin == me.0 => {
                 let pending = self.pending.get_mut(&request).and_then(|pending| pending.unconfirmed.as_mut());
                 pending.into_iter().for_each(|unconfirmed| unconfirmed.retain(|&node| node != from));
             }
-            Message::Enforced { .. } => {}
+            FenceMessage::Enforced { .. } => {}
         }
     }
 
-    /// Records that the running [`Output::Enforce`] has finished.
+    /// Records that the running [`LedgerAction::Enforce`] has finished.
     pub fn enforced(&mut self) {
         self.enforced = self.enforcing.take().unwrap_or(self.enforced);
     }
@@ -350,26 +359,26 @@ impl Fences {
         self.due.clear();
         std::mem::take(&mut self.pending)
             .into_values()
-            .for_each(|pending| (pending.told)(Err(Refusal::Again)));
+            .for_each(|pending| (pending.told)(Err(LedgerError::Again)));
     }
 
     /// Starts enforcement if needed, sends the confirmations that are due, and completes confirmed requests.
-    pub fn tend(&mut self, ledger: Option<&Ledger>, outputs: &mut VecDeque<Output>) {
+    pub fn tend(&mut self, ledger: Option<&Ledger>, outputs: &mut VecDeque<LedgerAction>) {
         if self.enforcing.is_none() && !self.is_enforced() {
             self.enforcing = Some(self.revision);
-            outputs.push_back(Output::Enforce(self.table.clone()));
+            outputs.push_back(LedgerAction::Enforce(self.table.clone()));
         }
         while self.due.front().is_some_and(|due| due.0 <= self.enforced)
             && let Some((_, origin, request)) = self.due.pop_front()
         {
-            self.send(&Message::Enforced { origin: origin.0, request }, outputs);
+            self.send(&FenceMessage::Enforced { origin: origin.0, request }, outputs);
         }
         // Until the ledger is persisted, the file of a node that has left may count as the latest.
         let Some(ledger) = ledger.filter(|ledger| !self.pending.is_empty() && ledger.is_durable()) else {
             return;
         };
         let lost = ledger.lost_servers();
-        let is_confirmed = |(_, pending): &(u64, Pending)| {
+        let is_confirmed = |(_, pending): &(u64, PendingFenceChange)| {
             lost.iter().all(|&node| pending.fenced_member == Some(node))
                 && pending.unconfirmed.as_ref().is_some_and(|nodes| nodes.is_disjoint(&self.members))
         };

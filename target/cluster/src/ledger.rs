@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{NODES_MAX, NodeId};
-use ha_node::group::Members;
-use scsi::cluster::Path;
+use ha_node::group::GroupMembers;
+use scsi::cluster::NodePath;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Kept, Newcomers, Op, Record, Stamp, is_name};
+use crate::wire::{JoiningMembers, LedgerVersion, PersistedLedger, PersistedUnit, UnitOperation, is_name};
 
 /// Maximum number of LUNs in a cluster's ledger.
 pub const UNITS_MAX: usize = 1024;
@@ -18,7 +18,7 @@ const ROUNDS_MAX: usize = 4096;
 
 /// Why an operation on a LUN was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum LedgerError {
     /// The LUN already has a server, and either that server or the new one is exclusive.
     #[error("node {0} serves it; two nodes do so at once only where both say shared=NAME")]
     Taken(NodeId),
@@ -44,7 +44,7 @@ pub enum Refusal {
 
 /// A node that exports a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Server {
+pub struct ServingNode {
     pub is_shared: bool,
     pub is_usable: bool,
     /// The node is no longer a member, but is not fenced yet and may still write.
@@ -53,7 +53,7 @@ pub struct Server {
 
 /// A lock on the byte range of an atomic write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lock {
+pub struct LedgerLock {
     pub by: NodeId,
     /// The ID that the owning node gave the lock.
     pub number: u64,
@@ -64,45 +64,45 @@ pub struct Lock {
 
 /// A change that is not yet known to be in effect on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Round {
+pub struct ChangeRound {
     /// The servers that have not acknowledged the round.
     pub waits: BTreeSet<NodeId>,
     /// The ledger version that all holders must persist. `None` for a lock, which does not affect the LUN's persisted state.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<LedgerVersion>,
 }
 
 /// The cluster-wide state of one LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unit {
-    pub record: Record,
+pub struct LedgerUnit {
+    pub record: PersistedUnit,
     /// The ledger version at which `record` last changed.
-    changed: Stamp,
+    changed: LedgerVersion,
     /// The round that last changed the reservations.
     pub number: u64,
     /// The node and nexus that hold a RESERVE(6) or RESERVE(10) reservation.
     pub reserver: Option<(NodeId, u64)>,
-    pub servers: BTreeMap<NodeId, Server>,
+    pub servers: BTreeMap<NodeId, ServingNode>,
     /// The range locks, in request order.
-    pub locks: Vec<Lock>,
-    pub rounds: BTreeMap<u64, Round>,
+    pub locks: Vec<LedgerLock>,
+    pub rounds: BTreeMap<u64, ChangeRound>,
 }
 
-impl Unit {
+impl LedgerUnit {
     /// Checks whether a node may become a server. Failed servers do not prevent this; the node waits for their fencing
     /// afterwards.
-    pub fn admits(&self, node: NodeId, is_shared: bool) -> Result<(), Refusal> {
-        let excludes = |id: NodeId, s: &Server| id == node || !(s.is_lost || s.is_shared && is_shared);
+    pub fn admits(&self, node: NodeId, is_shared: bool) -> Result<(), LedgerError> {
+        let excludes = |id: NodeId, s: &ServingNode| id == node || !(s.is_lost || s.is_shared && is_shared);
         if let Some((&id, _)) = self.servers.iter().find(|(id, server)| excludes(**id, server)) {
-            return Err(Refusal::Taken(id));
+            return Err(LedgerError::Taken(id));
         }
         if is_shared && self.place(node).is_none() && self.record.places.len() >= NODES_MAX {
-            return Err(Refusal::Full);
+            return Err(LedgerError::Full);
         }
         self.has_room()
     }
 
-    fn has_room(&self) -> Result<(), Refusal> {
-        if self.rounds.len().max(self.locks.len()) < ROUNDS_MAX { Ok(()) } else { Err(Refusal::Again) }
+    fn has_room(&self) -> Result<(), LedgerError> {
+        if self.rounds.len().max(self.locks.len()) < ROUNDS_MAX { Ok(()) } else { Err(LedgerError::Again) }
     }
 
     pub fn place(&self, node: NodeId) -> Option<usize> {
@@ -110,8 +110,8 @@ impl Unit {
     }
 
     /// Each node's path to the LUN, ordered by the nodes' slots.
-    pub fn paths(&self) -> Vec<Path> {
-        let path = |(node, groups): &(NodeId, Vec<u16>)| Path {
+    pub fn paths(&self) -> Vec<NodePath> {
+        let path = |(node, groups): &(NodeId, Vec<u16>)| NodePath {
             groups: groups.clone(),
             is_usable: self.servers.get(node).is_some_and(|server| server.is_usable && !server.is_lost),
         };
@@ -123,7 +123,7 @@ impl Unit {
         self.rounds.values().any(|round| round.stamp.is_some())
     }
 
-    fn set_path(&mut self, node: NodeId, path: &Path) {
+    fn set_path(&mut self, node: NodeId, path: &NodePath) {
         let Some(server) = self.servers.get_mut(&node).filter(|server| server.is_shared) else { return };
         server.is_usable = path.is_usable;
         match self.record.places.iter_mut().find(|(id, _)| *id == node) {
@@ -140,51 +140,57 @@ impl Unit {
         self.reserver.take_if(|(id, _)| *id == node).is_some()
     }
 
-    fn unlock(&mut self, ends: impl Fn(&Lock) -> bool) {
+    fn unlock(&mut self, ends: impl Fn(&LedgerLock) -> bool) {
         for lock in self.locks.extract_if(.., |lock| ends(lock)) {
             self.rounds.get_mut(&lock.round).into_iter().for_each(|round| round.waits.clear());
         }
     }
 
     /// Applies an operation from a current or prospective server as round `round`. Returns whether the operation starts a round.
-    fn change(&mut self, from: NodeId, op: &Op, round: u64) -> Result<bool, Refusal> {
+    fn change(&mut self, from: NodeId, op: &UnitOperation, round: u64) -> Result<bool, LedgerError> {
         match op {
-            Op::Open { is_shared, path } => {
-                self.servers.insert(from, Server { is_shared: *is_shared, is_usable: true, is_lost: false });
+            UnitOperation::Open { is_shared, path } => {
+                self.servers
+                    .insert(from, ServingNode { is_shared: *is_shared, is_usable: true, is_lost: false });
                 self.set_path(from, path);
             }
-            Op::Change { base, .. } if *base != self.number => return Err(Refusal::Again),
-            Op::Change { registry, reserver, .. } => {
+            UnitOperation::Change { base, .. } if *base != self.number => return Err(LedgerError::Again),
+            UnitOperation::Change { registry, reserver, .. } => {
                 self.record.registry = registry.clone();
                 (self.reserver, self.number) = (reserver.map(|nexus| (from, nexus)), round);
             }
-            Op::Keep(settings) => self.record.settings = *settings,
-            Op::Reset(settings) => {
+            UnitOperation::Keep(settings) => self.record.settings = *settings,
+            UnitOperation::Reset(settings) => {
                 (self.record.settings, self.reserver, self.number) = (*settings, None, round);
             }
-            Op::Lock { number, start, end } => {
-                self.locks.push(Lock { by: from, number: *number, round, start: *start, end: *end });
+            UnitOperation::Lock { number, start, end } => {
+                self.locks.push(LedgerLock { by: from, number: *number, round, start: *start, end: *end });
             }
-            Op::Clear => {}
-            Op::Close if self.dismiss(from) => self.number = round,
-            Op::Release(nexus) if self.reserver == Some((from, *nexus)) => {
+            UnitOperation::Clear => {}
+            UnitOperation::Close if self.dismiss(from) => self.number = round,
+            UnitOperation::Release(nexus) if self.reserver == Some((from, *nexus)) => {
                 (self.reserver, self.number) = (None, round);
             }
-            Op::Unlock(number) => self.unlock(|lock| (lock.by, lock.number) == (from, *number)),
-            Op::Path(path) => self.set_path(from, path),
-            Op::Done(done) => {
+            UnitOperation::Unlock(number) => self.unlock(|lock| (lock.by, lock.number) == (from, *number)),
+            UnitOperation::Path(path) => self.set_path(from, path),
+            UnitOperation::Done(done) => {
                 self.rounds.get_mut(done).into_iter().for_each(|r| r.waits.retain(|&id| id != from));
             }
-            Op::Close | Op::Release(_) | Op::Forget => {}
+            UnitOperation::Close | UnitOperation::Release(_) | UnitOperation::Forget => {}
         }
         Ok(begins_round(op))
     }
 }
 
-fn begins_round(op: &Op) -> bool {
+fn begins_round(op: &UnitOperation) -> bool {
     matches!(
         op,
-        Op::Open { .. } | Op::Change { .. } | Op::Keep(_) | Op::Reset(_) | Op::Clear | Op::Lock { .. }
+        UnitOperation::Open { .. }
+            | UnitOperation::Change { .. }
+            | UnitOperation::Keep(_)
+            | UnitOperation::Reset(_)
+            | UnitOperation::Clear
+            | UnitOperation::Lock { .. }
     )
 }
 
@@ -192,25 +198,25 @@ fn begins_round(op: &Op) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     /// The version of the state to persist.
-    pub stamp: Stamp,
+    pub stamp: LedgerVersion,
     /// The version that each ledger holder has persisted.
-    pub keepers: BTreeMap<NodeId, Stamp>,
+    pub keepers: BTreeMap<NodeId, LedgerVersion>,
     /// Members that are not ledger holders yet, each with the sequence number of its join and the first version that lists it.
-    coming: BTreeMap<NodeId, (u64, Stamp)>,
-    pub units: BTreeMap<String, Unit>,
+    coming: BTreeMap<NodeId, (u64, LedgerVersion)>,
+    pub units: BTreeMap<String, LedgerUnit>,
     /// The round counter.
     round: u64,
 }
 
 impl Ledger {
     /// Builds the ledger from the state file of `me`, when none of `members` has a ledger.
-    pub fn resume(kept: Kept, era: u64, me: NodeId, members: &Members) -> Ledger {
-        let stamp = Stamp { era: era.max(kept.stamp.era.saturating_add(1)), count: 0 };
-        let unit = |(name, record)| (name, Unit { record, changed: stamp, ..Unit::default() });
+    pub fn resume(kept: PersistedLedger, era: u64, me: NodeId, members: &GroupMembers) -> Ledger {
+        let stamp = LedgerVersion { era: era.max(kept.stamp.era.saturating_add(1)), count: 0 };
+        let unit = |(name, record)| (name, LedgerUnit { record, changed: stamp, ..LedgerUnit::default() });
         let others = members.all.iter().filter(|&&id| id != me);
         Ledger {
             stamp,
-            keepers: [(me, Stamp::default())].into(),
+            keepers: [(me, LedgerVersion::default())].into(),
             coming: others.map(|&id| (id, (members.place, stamp))).collect(),
             units: kept.units.into_iter().map(unit).collect(),
             // Round numbers must not collide with those of an earlier ledger.
@@ -221,7 +227,7 @@ impl Ledger {
     /// Decodes and validates a ledger that another node has sent.
     pub fn decode(bytes: &[u8]) -> Option<Ledger> {
         let ledger: Ledger = postcard::from_bytes(bytes).ok()?;
-        let is_sound = |(name, unit): (&String, &Unit)| {
+        let is_sound = |(name, unit): (&String, &LedgerUnit)| {
             is_name(name)
                 && unit.record.check().is_ok()
                 && unit.locks.iter().all(|lock| lock.start < lock.end)
@@ -230,22 +236,22 @@ impl Ledger {
     }
 
     /// The state to persist.
-    pub fn kept(&self) -> Kept {
-        let remembered = self.units.iter().filter(|(_, unit)| unit.record != Record::default());
-        Kept {
+    pub fn kept(&self) -> PersistedLedger {
+        let remembered = self.units.iter().filter(|(_, unit)| unit.record != PersistedUnit::default());
+        PersistedLedger {
             stamp: self.stamp,
             keepers: self.keepers.keys().chain(self.coming.keys()).copied().collect(),
             units: remembered.map(|(name, unit)| (name.clone(), unit.record.clone())).collect(),
         }
     }
 
-    fn touch(&mut self) -> Stamp {
+    fn touch(&mut self) -> LedgerVersion {
         self.stamp.count = self.stamp.count.saturating_add(1);
         self.stamp
     }
 
     /// The latest version that every ledger holder has persisted.
-    fn durable(&self) -> Stamp {
+    fn durable(&self) -> LedgerVersion {
         self.keepers.values().copied().min().unwrap_or_default()
     }
 
@@ -261,13 +267,13 @@ impl Ledger {
     }
 
     /// The ledger holders that have not yet persisted the version that a round of `unit` waits for.
-    pub fn behind(&self, unit: &Unit) -> Vec<NodeId> {
+    pub fn behind(&self, unit: &LedgerUnit) -> Vec<NodeId> {
         let needed = unit.rounds.values().filter_map(|round| round.stamp).max().unwrap_or_default();
         self.keepers.iter().filter(|(_, stored)| **stored < needed).map(|(&id, _)| id).collect()
     }
 
     /// Applies a membership change.
-    pub fn regroup(&mut self, members: &Members) {
+    pub fn regroup(&mut self, members: &GroupMembers) {
         let stamp = self.touch();
         for node in &members.left {
             self.keepers.remove(node);
@@ -290,7 +296,7 @@ impl Ledger {
         self.dismiss(node, |server| server.is_lost);
     }
 
-    fn dismiss(&mut self, node: NodeId, is_meant: fn(&Server) -> bool) {
+    fn dismiss(&mut self, node: NodeId, is_meant: fn(&ServingNode) -> bool) {
         self.round = self.round.wrapping_add(1);
         for unit in self.units.values_mut().filter(|unit| unit.servers.get(&node).is_some_and(is_meant)) {
             if unit.dismiss(node) {
@@ -300,54 +306,56 @@ impl Ledger {
     }
 
     /// The new members that are listed in the state files of all ledger holders.
-    pub fn newcomers(&self) -> Newcomers {
+    pub fn newcomers(&self) -> JoiningMembers {
         let named = self.coming.iter().filter(|(_, (_, since))| *since <= self.durable());
         named.map(|(&id, &(place, _))| (id, place)).collect()
     }
 
     /// Makes `newcomers` ledger holders, now that they have been sent the ledger.
-    pub fn informed(&mut self, newcomers: &Newcomers) {
+    pub fn informed(&mut self, newcomers: &JoiningMembers) {
         for &(id, place) in newcomers {
             if self.coming.get(&id).is_some_and(|&(joined, _)| joined == place) {
                 self.coming.remove(&id);
-                self.keepers.insert(id, Stamp::default());
+                self.keepers.insert(id, LedgerVersion::default());
             }
         }
     }
 
     /// Records the version that a ledger holder has persisted.
-    pub fn stored(&mut self, node: NodeId, stamp: Stamp) {
+    pub fn stored(&mut self, node: NodeId, stamp: LedgerVersion) {
         self.keepers.get_mut(&node).into_iter().for_each(|stored| *stored = stamp.max(*stored));
     }
 
     /// Checks whether a node may become a server of a LUN.
-    pub fn admits(&self, name: &str, node: NodeId, is_shared: bool) -> Result<(), Refusal> {
+    pub fn admits(&self, name: &str, node: NodeId, is_shared: bool) -> Result<(), LedgerError> {
         match self.units.get(name) {
             Some(unit) => unit.admits(node, is_shared),
-            None if self.units.len() >= UNITS_MAX => Err(Refusal::Full),
+            None if self.units.len() >= UNITS_MAX => Err(LedgerError::Full),
             None => Ok(()),
         }
     }
 
-    fn permits(&self, from: NodeId, name: &str, op: &Op) -> Result<(), Refusal> {
+    fn permits(&self, from: NodeId, name: &str, op: &UnitOperation) -> Result<(), LedgerError> {
         if !self.keepers.contains_key(&from) {
-            return Err(Refusal::Again);
+            return Err(LedgerError::Again);
         }
-        if let Op::Open { is_shared, .. } = op {
+        if let UnitOperation::Open { is_shared, .. } = op {
             return self.admits(name, from, *is_shared);
         }
-        let unit = self.units.get(name).ok_or(Refusal::Unknown)?;
-        let count = |unit: &Unit| unit.record.registry.keys().len();
+        let unit = self.units.get(name).ok_or(LedgerError::Unknown)?;
+        let count = |unit: &LedgerUnit| unit.record.registry.keys().len();
         match op {
-            Op::Forget => unit.servers.keys().next().map_or(Ok(()), |&id| Err(Refusal::InUse(id))),
-            _ if !unit.servers.contains_key(&from) => Err(Refusal::Again),
-            Op::Change { registry, .. }
+            UnitOperation::Forget => {
+                unit.servers.keys().next().map_or(Ok(()), |&id| Err(LedgerError::InUse(id)))
+            }
+            _ if !unit.servers.contains_key(&from) => Err(LedgerError::Again),
+            UnitOperation::Change { registry, .. }
                 if registry.keys().len() > count(unit)
                     && self.units.values().map(count).sum::<usize>() - count(unit)
                         + registry.keys().len()
                         > REGISTRATIONS_MAX =>
             {
-                Err(Refusal::Full)
+                Err(LedgerError::Full)
             }
             _ if begins_round(op) => unit.has_room(),
             _ => Ok(()),
@@ -355,16 +363,22 @@ impl Ledger {
     }
 
     /// Applies an operation to a LUN. Returns the number of the round that it starts, if any.
-    pub fn apply(&mut self, from: NodeId, name: &str, op: &Op) -> Result<Option<u64>, Refusal> {
+    pub fn apply(
+        &mut self,
+        from: NodeId,
+        name: &str,
+        op: &UnitOperation,
+    ) -> Result<Option<u64>, LedgerError> {
         self.permits(from, name, op)?;
         self.round = self.round.wrapping_add(1);
-        let next = Stamp { count: self.stamp.count.saturating_add(1), ..self.stamp };
+        let next = LedgerVersion { count: self.stamp.count.saturating_add(1), ..self.stamp };
         let unit = self.units.entry(name.to_owned()).or_default();
-        let is_lock = matches!(op, Op::Lock { .. });
+        let is_lock = matches!(op, UnitOperation::Lock { .. });
         // Skip the copy for the operations that every atomic write sends: they never change the record.
-        let before = (!is_lock && !matches!(op, Op::Unlock(_) | Op::Done(_))).then(|| unit.record.clone());
-        let has_round = if *op == Op::Forget {
-            unit.record = Record::default();
+        let before = (!is_lock && !matches!(op, UnitOperation::Unlock(_) | UnitOperation::Done(_)))
+            .then(|| unit.record.clone());
+        let has_round = if *op == UnitOperation::Forget {
+            unit.record = PersistedUnit::default();
             true
         } else {
             unit.change(from, op, self.round)?
@@ -374,7 +388,7 @@ impl Ledger {
         }
         if has_round {
             let waits = unit.servers.keys().copied().collect();
-            unit.rounds.insert(self.round, Round { waits, stamp: (!is_lock).then_some(unit.changed) });
+            unit.rounds.insert(self.round, ChangeRound { waits, stamp: (!is_lock).then_some(unit.changed) });
         }
         Ok(has_round.then_some(self.round))
     }
@@ -384,13 +398,13 @@ impl Ledger {
         let durable = self.durable();
         let Some(unit) = self.units.get_mut(name) else { return Vec::new() };
         let is_over =
-            |round: &Round| round.waits.is_empty() && round.stamp.is_none_or(|stamp| stamp <= durable);
+            |round: &ChangeRound| round.waits.is_empty() && round.stamp.is_none_or(|stamp| stamp <= durable);
         let over: Vec<u64> =
             unit.rounds.iter().filter(|(_, round)| is_over(round)).map(|(&n, _)| n).collect();
         over.iter().for_each(|number| drop(unit.rounds.remove(number)));
         // Do not report a LUN as empty until its empty state is durable.
         let is_idle = unit.servers.is_empty() && unit.rounds.is_empty() && unit.changed <= durable;
-        if is_idle && unit.record == Record::default() {
+        if is_idle && unit.record == PersistedUnit::default() {
             self.units.remove(name);
         }
         over

@@ -26,20 +26,20 @@ mod fences;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod ledger;
-mod machine;
+mod local_luns;
 mod report;
 mod resume;
-mod server;
+mod state_machine;
 mod wire;
 
 pub use fences::{FenceChange, FenceEntry, FenceTable};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use ledger::{Refusal, UNITS_MAX};
-pub use machine::{Event, Machine, Output, Post, Told};
-pub use report::{NodeReport, Report, UnitReport};
-pub use server::{Opening, Seat};
-pub use wire::{File, Kept, NAME_BYTES_MAX, is_name};
+pub use ledger::{LedgerError, UNITS_MAX};
+pub use local_luns::{LocalLunId, OpenLunRequest};
+pub use report::{LedgerReport, NodeReport, UnitReport};
+pub use state_machine::{EventSender, LedgerAction, LedgerEvent, LedgerMachine, ResultCallback};
+pub use wire::{LedgerFile, NAME_BYTES_MAX, PersistedLedger, is_name};
 
 /// The name of the cluster group that carries this crate's messages.
 pub const GROUP: &str = "units";

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use base::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::Machine;
-use crate::ledger::{Ledger, Unit};
-use crate::server::{Local, Stage};
+use crate::LedgerMachine;
+use crate::ledger::{Ledger, LedgerUnit};
+use crate::local_luns::{LocalLun, LocalLunState};
 
 /// The status of all clustered LUNs, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct LedgerReport {
     /// Why this node does not have the cluster's LUN state. `None` if it does.
     pub unknown: Option<String>,
     /// Whether `plinth unit accept` would resolve that.
@@ -60,8 +60,8 @@ fn nodes<'a>(ids: impl IntoIterator<Item = &'a NodeId>) -> String {
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
 }
 
-fn unit_report(name: &str, unit: &Unit) -> UnitReport {
-    let node = |(id, server): (&NodeId, &crate::ledger::Server)| {
+fn unit_report(name: &str, unit: &LedgerUnit) -> UnitReport {
+    let node = |(id, server): (&NodeId, &crate::ledger::ServingNode)| {
         let state = match server {
             _ if server.is_lost => "lost",
             _ if !server.is_shared => "alone",
@@ -82,9 +82,9 @@ fn unit_report(name: &str, unit: &Unit) -> UnitReport {
     }
 }
 
-impl Machine {
+impl LedgerMachine {
     /// Returns the current status.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> LedgerReport {
         let ledger = self.stay.ledger.as_ref();
         let locals = || self.servers.locals.values();
         let known = ledger.into_iter().flat_map(|ledger| ledger.units.keys());
@@ -92,14 +92,14 @@ impl Machine {
         let unknown = ledger.is_none().then(|| self.why_unknown());
         let unit = |name: &String| {
             let known = ledger.and_then(|ledger| ledger.units.get(name));
-            let local = locals().find(|local| local.name == *name && local.stage != Stage::Served);
+            let local = locals().find(|local| local.name == *name && local.stage != LocalLunState::Served);
             let waits =
                 local.and_then(|local| ledger.map(|l| self.why_waits(l, local)).or_else(|| unknown.clone()));
             let behind = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
             let unstored = behind.iter().map(|id| id.0).collect();
-            UnitReport { unstored, waits, ..unit_report(name, known.unwrap_or(&Unit::default())) }
+            UnitReport { unstored, waits, ..unit_report(name, known.unwrap_or(&LedgerUnit::default())) }
         };
-        Report {
+        LedgerReport {
             units: names.into_iter().map(unit).collect(),
             can_accept: self.stay.finding().is_some_and(|finding| !finding.is_certain()),
             keepers: ledger.into_iter().flat_map(|ledger| ledger.keepers.keys().map(|id| id.0)).collect(),
@@ -129,11 +129,11 @@ impl Machine {
         }
     }
 
-    fn why_waits(&self, ledger: &Ledger, local: &Local) -> String {
+    fn why_waits(&self, ledger: &Ledger, local: &LocalLun) -> String {
         let servers = ledger.units.get(&local.name).into_iter().flat_map(|unit| &unit.servers);
         let lost: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
         match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {
-            (Stage::Wanted, Err(refusal)) => refusal.to_string(),
+            (LocalLunState::Wanted, Err(refusal)) => refusal.to_string(),
             _ if !self.fences.is_enforced() => "this node has not stored the list of fenced nodes yet".into(),
             _ if !lost.is_empty() => format!("the fencing of {} is waited for", nodes(lost)),
             _ => "the other nodes have not agreed, or not stored it yet".into(),

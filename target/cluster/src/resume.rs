@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
 
-use crate::wire::Have;
+use crate::wire::LedgerFileStatus;
 
 /// The result of comparing the state files of all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct StateFileComparison {
     /// The member with the latest file.
     pub latest: NodeId,
     /// Absent nodes that may have a later file.
@@ -17,29 +17,33 @@ pub struct Finding {
     pub damaged: BTreeSet<NodeId>,
 }
 
-impl Finding {
+impl StateFileComparison {
     /// Compares `files`. Returns `None` if there are no members.
-    pub fn of(files: &BTreeMap<NodeId, Have>) -> Option<Finding> {
-        let rank = |have: &Have| match have {
-            Have::Damaged => None,
-            Have::Missing(_) => Some(None),
-            Have::Whole(stamp, _) => Some(Some(*stamp)),
+    pub fn of(files: &BTreeMap<NodeId, LedgerFileStatus>) -> Option<StateFileComparison> {
+        let rank = |have: &LedgerFileStatus| match have {
+            LedgerFileStatus::Damaged => None,
+            LedgerFileStatus::Missing(_) => Some(None),
+            LedgerFileStatus::Whole(stamp, _) => Some(Some(*stamp)),
         };
         let (&latest, have) = files.iter().rev().max_by_key(|(_, have)| rank(have))?;
         let mut needed: BTreeSet<NodeId> = match have {
-            Have::Whole(_, keepers) => keepers.clone(),
-            Have::Missing(_) | Have::Damaged => files.keys().copied().collect(),
+            LedgerFileStatus::Whole(_, keepers) => keepers.clone(),
+            LedgerFileStatus::Missing(_) | LedgerFileStatus::Damaged => files.keys().copied().collect(),
         };
         // A listed node that has lost its file may have admitted any node.
         for id in needed.clone() {
-            if let Some(Have::Missing(all)) = files.get(&id) {
+            if let Some(LedgerFileStatus::Missing(all)) = files.get(&id) {
                 needed.extend(all);
             }
         }
-        Some(Finding {
+        Some(StateFileComparison {
             latest,
             absent: needed.iter().copied().filter(|id| !files.contains_key(id)).collect(),
-            damaged: needed.iter().copied().filter(|id| files.get(id) == Some(&Have::Damaged)).collect(),
+            damaged: needed
+                .iter()
+                .copied()
+                .filter(|id| files.get(id) == Some(&LedgerFileStatus::Damaged))
+                .collect(),
         })
     }
 
@@ -52,21 +56,22 @@ impl Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::Stamp;
+    use crate::wire::LedgerVersion;
 
     fn ids(of: &[u32]) -> BTreeSet<NodeId> {
         of.iter().copied().map(NodeId).collect()
     }
 
-    fn whole(count: u64, keepers: &[u32]) -> Have {
-        Have::Whole(Stamp { era: 1, count }, ids(keepers))
+    fn whole(count: u64, keepers: &[u32]) -> LedgerFileStatus {
+        LedgerFileStatus::Whole(LedgerVersion { era: 1, count }, ids(keepers))
     }
 
     #[track_caller]
-    fn finds(files: &[(u32, Have)], latest: u32, absent: &[u32], damaged: &[u32]) {
+    fn finds(files: &[(u32, LedgerFileStatus)], latest: u32, absent: &[u32], damaged: &[u32]) {
         let files = files.iter().map(|(id, have)| (NodeId(*id), have.clone())).collect();
-        let expected = Finding { latest: NodeId(latest), absent: ids(absent), damaged: ids(damaged) };
-        assert_eq!(Finding::of(&files), Some(expected));
+        let expected =
+            StateFileComparison { latest: NodeId(latest), absent: ids(absent), damaged: ids(damaged) };
+        assert_eq!(StateFileComparison::of(&files), Some(expected));
     }
 
     #[test]
@@ -80,13 +85,13 @@ mod tests {
 
     #[test]
     fn a_file_that_is_missing_or_damaged_proves_nothing() {
-        let missing = || Have::Missing(ids(&[1, 2, 3]));
+        let missing = || LedgerFileStatus::Missing(ids(&[1, 2, 3]));
         finds(&[(1, missing()), (2, missing())], 1, &[3], &[]);
         finds(&[(1, whole(4, &[1, 2])), (2, missing())], 1, &[3], &[]);
         finds(&[(1, whole(4, &[1])), (2, missing())], 1, &[], &[]);
-        finds(&[(1, Have::Damaged), (2, whole(4, &[1, 2]))], 2, &[], &[1]);
-        finds(&[(1, Have::Damaged), (2, whole(4, &[2]))], 2, &[], &[]);
-        finds(&[(1, Have::Damaged), (2, missing()), (3, missing())], 2, &[], &[1]);
-        finds(&[(1, Have::Damaged)], 1, &[], &[1]);
+        finds(&[(1, LedgerFileStatus::Damaged), (2, whole(4, &[1, 2]))], 2, &[], &[1]);
+        finds(&[(1, LedgerFileStatus::Damaged), (2, whole(4, &[2]))], 2, &[], &[]);
+        finds(&[(1, LedgerFileStatus::Damaged), (2, missing()), (3, missing())], 2, &[], &[1]);
+        finds(&[(1, LedgerFileStatus::Damaged)], 1, &[], &[1]);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{NODES_MAX, NodeId};
-use scsi::cluster::{Cause, Path, Registry, Settings};
+use scsi::cluster::{ChangeCause, LunSettings, NodePath, ReservationRegistry};
 use serde::{Deserialize, Serialize};
 
 /// The first byte of a message. All nodes ignore messages of another version, so a later release may use a new version only once
@@ -23,7 +23,7 @@ pub fn is_name(name: &str) -> bool {
 /// A ledger version. It totally orders all states that were ever submitted for persisting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Stamp {
+pub struct LedgerVersion {
     /// Increases whenever the ledger is loaded from a file.
     pub era: u64,
     pub count: u64,
@@ -32,14 +32,14 @@ pub struct Stamp {
 /// The persisted state of a LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Record {
-    pub registry: Registry,
-    pub settings: Settings,
+pub struct PersistedUnit {
+    pub registry: ReservationRegistry,
+    pub settings: LunSettings,
     /// The nodes that have served the LUN as shared, and their portal groups. A node's index here determines its port numbers.
     pub places: Vec<(NodeId, Vec<u16>)>,
 }
 
-impl Record {
+impl PersistedUnit {
     pub fn check(&self) -> Result<(), &'static str> {
         if self.places.len() > NODES_MAX || self.places.iter().any(|(_, groups)| groups.len() > GROUPS_MAX) {
             return Err("more ports than a unit has");
@@ -51,18 +51,18 @@ impl Record {
 /// The contents of a node's state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Kept {
-    pub(crate) stamp: Stamp,
+pub struct PersistedLedger {
+    pub(crate) stamp: LedgerVersion,
     /// The nodes that may have newer state than this file.
     pub keepers: BTreeSet<NodeId>,
-    pub(crate) units: BTreeMap<String, Record>,
+    pub(crate) units: BTreeMap<String, PersistedUnit>,
 }
 
-impl base::stored::Stored for Kept {
+impl base::stored::Stored for PersistedLedger {
     const VERSION: u32 = 1;
 }
 
-impl Kept {
+impl PersistedLedger {
     /// Validates the file's contents. The error says what is wrong.
     pub fn check(&self) -> Result<(), String> {
         if self.keepers.is_empty() || self.keepers.len() > NODES_MAX || self.units.len() > crate::UNITS_MAX {
@@ -77,66 +77,66 @@ impl Kept {
 
 /// The result of reading a node's state file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum File {
+pub enum LedgerFile {
     /// The file does not exist.
     Missing,
     /// The file exists but is unreadable.
     Damaged,
     /// The state that the node last persisted.
-    Whole(Kept),
+    Whole(PersistedLedger),
 }
 
 /// What a node reports about its state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Have {
+pub enum LedgerFileStatus {
     /// The node has no file. Any of these nodes from its cluster.conf may have one.
     Missing(BTreeSet<NodeId>),
     Damaged,
-    Whole(Stamp, BTreeSet<NodeId>),
+    Whole(LedgerVersion, BTreeSet<NodeId>),
 }
 
 /// Members that are sent the ledger, each with the sequence number of its join.
-pub type Newcomers = Vec<(NodeId, u64)>;
+pub type JoiningMembers = Vec<(NodeId, u64)>;
 
 /// A message to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Message {
+pub enum LedgerMessage {
     /// The sender has no ledger in the membership with sequence number `place`.
-    Hello { place: u64, have: Have },
+    Hello { place: u64, have: LedgerFileStatus },
     /// An administrator has decided not to wait for absent nodes.
     Accept { place: u64 },
     /// Announces a transfer of the ledger as of this message.
-    Offer(Newcomers),
+    Offer(JoiningMembers),
     /// One chunk of the ledger. With the last chunk, the listed nodes become ledger holders.
-    Part { bytes: Vec<u8>, last: Option<Newcomers> },
+    Part { bytes: Vec<u8>, last: Option<JoiningMembers> },
     /// The sender has persisted this version.
-    Stored(Stamp),
+    Stored(LedgerVersion),
     /// An operation on a LUN. The sender chooses `id`, to recognize its own message.
-    Unit { name: String, id: u64, op: Op },
+    Unit { name: String, id: u64, op: UnitOperation },
 }
 
 /// An operation on a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Op {
+pub enum UnitOperation {
     /// The sender asks to become a server.
     Open {
         is_shared: bool,
-        path: Path,
+        path: NodePath,
     },
     /// The sender is no longer a server, and none of its tasks is running.
     Close,
     /// Replaces the reservations, provided that they last changed in round `base`. `reserver` is a nexus of the sender.
     Change {
         base: u64,
-        cause: Cause,
-        registry: Registry,
+        cause: ChangeCause,
+        registry: ReservationRegistry,
         reserver: Option<u64>,
     },
     /// This nexus of the sender was lost.
     Release(u64),
-    Keep(Settings),
+    Keep(LunSettings),
     /// The LUN was reset, and now has these settings.
-    Reset(Settings),
+    Reset(LunSettings),
     /// The LUN's task set was cleared.
     Clear,
     Lock {
@@ -145,41 +145,42 @@ pub enum Op {
         end: u64,
     },
     Unlock(u64),
-    Path(Path),
+    Path(NodePath),
     /// The sender has finished its part of this round.
     Done(u64),
     /// Deletes the LUN's persisted state.
     Forget,
 }
 
-impl Op {
+impl UnitOperation {
     fn is_sound(&self) -> bool {
         match self {
-            Op::Open { path, .. } | Op::Path(path) => path.groups.len() <= GROUPS_MAX,
-            Op::Change { registry, reserver, .. } => {
+            UnitOperation::Open { path, .. } | UnitOperation::Path(path) => path.groups.len() <= GROUPS_MAX,
+            UnitOperation::Change { registry, reserver, .. } => {
                 registry.check().is_ok() && (reserver.is_none() || registry.keys().len() == 0)
             }
-            Op::Lock { start, end, .. } => start < end,
+            UnitOperation::Lock { start, end, .. } => start < end,
             _ => true,
         }
     }
 }
 
-impl Message {
+impl LedgerMessage {
     pub fn encode(&self) -> Vec<u8> {
         // Cannot fail: postcard accepts numbers, strings and lists of known length.
         postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
     }
 
     /// Returns `None` for anything that no node of this release would send.
-    pub fn decode(bytes: &[u8]) -> Option<Message> {
+    pub fn decode(bytes: &[u8]) -> Option<LedgerMessage> {
         let (message, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
         let is_sound = match &message {
-            Message::Hello { have: Have::Missing(nodes) | Have::Whole(_, nodes), .. } => {
-                nodes.len() <= NODES_MAX
-            }
-            Message::Offer(to) | Message::Part { last: Some(to), .. } => to.len() <= NODES_MAX,
-            Message::Unit { name, op, .. } => is_name(name) && op.is_sound(),
+            LedgerMessage::Hello {
+                have: LedgerFileStatus::Missing(nodes) | LedgerFileStatus::Whole(_, nodes),
+                ..
+            } => nodes.len() <= NODES_MAX,
+            LedgerMessage::Offer(to) | LedgerMessage::Part { last: Some(to), .. } => to.len() <= NODES_MAX,
+            LedgerMessage::Unit { name, op, .. } => is_name(name) && op.is_sound(),
             _ => true,
         };
         (is_sound && rest.is_empty()).then_some(message)

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use super::backend::{Account, Secret};
-use super::error::{Refusal, TgtError};
-use super::reach::OwnAccount;
-use super::{Control, Tid};
-use crate::mgmt::{Op, Request, Response, TID_ALL};
+use super::error::{MgmtError, TgtError};
+use super::initiator_access::InitiatorAccount;
+use super::{ControlState, Tid};
+use crate::mgmt::{MgmtRequest, MgmtResponse, Op, TID_ALL};
 
 /// The accounts bound to one target, or to discovery, by user name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Bindings {
+pub(super) struct AccountBindings {
     /// The accounts that initiators can authenticate as, in the order in which they were bound.
     pub incoming: Vec<String>,
     /// The account that the target authenticates as.
@@ -23,11 +23,11 @@ pub(super) struct Bindings {
 /// Maximum number of accounts in a daemon.
 const ACCOUNTS_MAX: usize = 65536;
 
-impl Bindings {
-    fn bind(&mut self, user: &str, outgoing: bool) -> Result<(), Refusal> {
+impl AccountBindings {
+    fn bind(&mut self, user: &str, outgoing: bool) -> Result<(), MgmtError> {
         match (outgoing, &self.outgoing) {
             (true, Some(other)) => {
-                Err(Refusal::new(TgtError::OutgoingExists, format!("{other} is the outgoing account")))
+                Err(MgmtError::new(TgtError::OutgoingExists, format!("{other} is the outgoing account")))
             }
             (true, None) => {
                 self.outgoing = Some(user.to_owned());
@@ -42,7 +42,7 @@ impl Bindings {
         }
     }
 
-    fn unbind(&mut self, user: &str, outgoing: bool) -> Result<(), Refusal> {
+    fn unbind(&mut self, user: &str, outgoing: bool) -> Result<(), MgmtError> {
         if outgoing {
             if self.outgoing.as_deref() != Some(user) {
                 return Err(TgtError::NoUser.into());
@@ -68,29 +68,31 @@ impl Bindings {
     }
 
     /// Sets `AuthMethod`, which decides whether a target without accounts requires authentication.
-    pub fn require(&mut self, method: &str) -> Result<(), Refusal> {
+    pub fn require(&mut self, method: &str) -> Result<(), MgmtError> {
         self.required = match method {
             "None" if !self.incoming.is_empty() => {
-                return Err(Refusal::invalid("the target has accounts; AuthMethod None is for one without"));
+                return Err(MgmtError::invalid(
+                    "the target has accounts; AuthMethod None is for one without",
+                ));
             }
             "None" => false,
             "CHAP" => self.incoming.is_empty(),
-            _ => return Err(Refusal::invalid(format!("AuthMethod {method}; there are None and CHAP"))),
+            _ => return Err(MgmtError::invalid(format!("AuthMethod {method}; there are None and CHAP"))),
         };
         Ok(())
     }
 }
 
-impl Control {
+impl ControlState {
     pub(super) fn account(&self, user: &str) -> Option<&Arc<Account>> {
         self.conf.accounts.iter().find(|a| a.user == user)
     }
 
-    pub(super) fn account_request(&mut self, op: Op, request: &Request) -> Response {
+    pub(super) fn account_request(&mut self, op: Op, request: &MgmtRequest) -> MgmtResponse {
         let user = || {
             let at =
-                request.payload.find("user=").ok_or_else(|| Refusal::invalid("no user= in the request"))?;
-            Ok::<_, Refusal>(request.payload.get(at + 5..).unwrap_or_default())
+                request.payload.find("user=").ok_or_else(|| MgmtError::invalid("no user= in the request"))?;
+            Ok::<_, MgmtError>(request.payload.get(at + 5..).unwrap_or_default())
         };
         match op {
             Op::Show => return Ok(self.show_accounts()),
@@ -98,23 +100,25 @@ impl Control {
                 let (user, rest) = user()?.split_once(',').ok_or(TgtError::InvalidRequest)?;
                 let password = rest
                     .strip_prefix("password=")
-                    .ok_or_else(|| Refusal::invalid("no password= after the user"))?;
+                    .ok_or_else(|| MgmtError::invalid("no password= after the user"))?;
                 self.new_account(user, password)?;
             }
             Op::Delete => self.delete_account(user()?)?,
             Op::Bind => {
-                self.bind_account(request.tid, user()?, request.outgoing, Bindings::bind)?;
+                self.bind_account(request.tid, user()?, request.outgoing, AccountBindings::bind)?;
                 return Ok(self.same_secret(request.tid));
             }
-            Op::Unbind => self.bind_account(request.tid, user()?, request.outgoing, Bindings::unbind)?,
+            Op::Unbind => {
+                self.bind_account(request.tid, user()?, request.outgoing, AccountBindings::unbind)?
+            }
             _ => return Err(TgtError::Unsupported.into()),
         }
         Ok(String::new())
     }
 
-    fn new_account(&mut self, user: &str, password: &str) -> Result<(), Refusal> {
+    fn new_account(&mut self, user: &str, password: &str) -> Result<(), MgmtError> {
         if user.is_empty() || password.is_empty() || user.contains(char::is_whitespace) {
-            return Err(Refusal::invalid(
+            return Err(MgmtError::invalid(
                 "user and password must not be empty, and a user has no blanks in it",
             ));
         }
@@ -132,14 +136,14 @@ impl Control {
     }
 
     /// Republishes the targets that restrict an initiator to this account, because they depend on whether it exists.
-    fn publish_anew_for(&mut self, user: &str) -> Result<(), Refusal> {
-        let names = |own: &OwnAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
+    fn publish_anew_for(&mut self, user: &str) -> Result<(), MgmtError> {
+        let names = |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
         let tied = self.conf.targets.values().filter(|t| t.params.own_accounts().iter().any(names));
         let tied: Vec<Tid> = tied.map(|t| t.tid).collect();
         tied.into_iter().try_for_each(|tid| self.target_mut(tid).map(drop))
     }
 
-    fn delete_account(&mut self, user: &str) -> Result<(), Refusal> {
+    fn delete_account(&mut self, user: &str) -> Result<(), MgmtError> {
         let at = self.conf.accounts.iter().position(|a| a.user == user).ok_or(TgtError::NoUser)?;
         self.conf.accounts.remove(at);
         self.conf.discovery.forget(user);
@@ -161,13 +165,13 @@ impl Control {
         tid: Tid,
         user: &str,
         outgoing: bool,
-        change: fn(&mut Bindings, &str, bool) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        change: fn(&mut AccountBindings, &str, bool) -> Result<(), MgmtError>,
+    ) -> Result<(), MgmtError> {
         let known = self.account(user).is_some();
         let bindings =
             if tid == TID_ALL { &mut self.conf.discovery } else { &mut self.target_mut(tid)?.bindings };
         if !known {
-            return Err(Refusal::new(TgtError::NoUser, format!("no account {user}")));
+            return Err(MgmtError::new(TgtError::NoUser, format!("no account {user}")));
         }
         change(bindings, user, outgoing)
     }

@@ -23,11 +23,11 @@ pub struct Acl {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct AddressRule {
     text: String,
-    matcher: Matcher,
+    matcher: AddressMatcher,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Matcher {
+enum AddressMatcher {
     All,
     Network(IpAddr, u8),
     /// A rule that can never match. tgt accepts any text as a rule, and invalid text matches nothing.
@@ -40,7 +40,7 @@ impl Acl {
         if self.addresses.iter().any(|r| r.text == text) {
             return Err(TgtError::AclExists);
         }
-        self.addresses.push(AddressRule { text: text.to_owned(), matcher: Matcher::parse(text) });
+        self.addresses.push(AddressRule { text: text.to_owned(), matcher: AddressMatcher::parse(text) });
         Ok(())
     }
 
@@ -90,46 +90,46 @@ impl Acl {
 
 /// Whether `text` is an address rule that can match at all.
 pub fn is_address_rule(text: &str) -> bool {
-    Matcher::parse(text) != Matcher::Nobody
+    AddressMatcher::parse(text) != AddressMatcher::Nobody
 }
 
-impl Matcher {
-    fn parse(text: &str) -> Matcher {
+impl AddressMatcher {
+    fn parse(text: &str) -> AddressMatcher {
         if text == "ALL" {
-            return Matcher::All;
+            return AddressMatcher::All;
         }
         let (address, rest) = match text.strip_prefix('[') {
             Some(inner) => match inner.split_once(']') {
                 Some((address, rest)) => (address, rest),
-                None => return Matcher::Nobody,
+                None => return AddressMatcher::Nobody,
             },
             None => match text.find('/') {
                 Some(at) => text.split_at(at),
                 None => (text, ""),
             },
         };
-        let Ok(address) = address.parse::<IpAddr>() else { return Matcher::Nobody };
+        let Ok(address) = address.parse::<IpAddr>() else { return AddressMatcher::Nobody };
         let width: u8 = if address.is_ipv4() { 32 } else { 128 };
         let bits = match rest.strip_prefix('/') {
             None if rest.is_empty() => width,
             Some(bits) => match bits.parse::<u8>() {
                 Ok(bits) if bits <= width => bits,
-                _ => return Matcher::Nobody,
+                _ => return AddressMatcher::Nobody,
             },
-            None => return Matcher::Nobody,
+            None => return AddressMatcher::Nobody,
         };
         // Host bits are set, which is a typo. tgt never matches such an IPv4 rule, and neither do we.
         if value(address) & !mask(bits, width) != 0 {
-            return Matcher::Nobody;
+            return AddressMatcher::Nobody;
         }
-        Matcher::Network(address, bits)
+        AddressMatcher::Network(address, bits)
     }
 
     fn admits(self, peer: IpAddr) -> bool {
         match self {
-            Matcher::All => true,
-            Matcher::Nobody => false,
-            Matcher::Network(network, bits) => {
+            AddressMatcher::All => true,
+            AddressMatcher::Nobody => false,
+            AddressMatcher::Network(network, bits) => {
                 let peer = peer.to_canonical();
                 let width = if network.is_ipv4() { 32 } else { 128 };
                 network.is_ipv4() == peer.is_ipv4() && value(peer) & mask(bits, width) == value(network)

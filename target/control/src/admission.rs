@@ -7,17 +7,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::limits::{FENCED_INITIATORS_MAX, FENCED_LIVES_MAX, FENCED_NODES_MAX};
+use base::limits::{FENCED_INCARNATIONS_MAX, FENCED_INITIATORS_MAX, FENCED_NODES_MAX};
 use base::stored::{self, Stored};
 use base::text::same_name;
-use base::{Epoch, Incarnation, Life, NodeId};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use iscsi::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
 /// A fenced node, as reported in the status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Closed {
+pub struct FencedNode {
     /// The node's cluster.
     pub cluster: String,
     /// The node ID.
@@ -31,48 +31,51 @@ pub struct Closed {
     pub initiators: Vec<String>,
 }
 
-impl Closed {
+impl FencedNode {
     /// Whether the entry is within the table's limits and its initiator names are valid.
     pub fn is_valid(&self) -> bool {
         self.cluster.len() <= CLUSTER_NAME_BYTES_MAX
-            && self.last.len() <= FENCED_LIVES_MAX
+            && self.last.len() <= FENCED_INCARNATIONS_MAX
             && self.initiators.len() <= FENCED_INITIATORS_MAX
             && names(&self.initiators).is_ok()
     }
 
     /// Refuses everything that this entry or `other` refuses.
-    pub fn union(&self, other: &Closed) -> Closed {
-        let mut refused = Refused::default();
+    pub fn union(&self, other: &FencedNode) -> FencedNode {
+        let mut refused = NodeFence::default();
         refused.add(self);
         refused.add(other);
         refused.entry(&self.cluster, NodeId(self.node))
     }
 
-    /// This entry after its node has rejoined as `back`; see [`Table::open`].
-    pub fn opened(&self, back: &Life) -> Closed {
-        let mut refused = Refused::default();
+    /// This entry after its node has rejoined as `back`; see [`AdmissionTable::open`].
+    pub fn opened(&self, back: &NodeIncarnation) -> FencedNode {
+        let mut refused = NodeFence::default();
         refused.add(self);
         refused.open(back);
         refused.entry(&self.cluster, NodeId(self.node))
     }
 
     /// The node's identity with the given incarnation number and epoch.
-    pub fn life(&self, (incarnation, epoch): (u64, u64)) -> Life {
+    pub fn life(&self, (incarnation, epoch): (u64, u64)) -> NodeIncarnation {
         let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
-        Life { cluster: self.cluster.clone(), node: NodeId(self.node), incarnation, epoch }
+        NodeIncarnation { cluster: self.cluster.clone(), node: NodeId(self.node), incarnation, epoch }
     }
 
     /// Whether this entry refuses an incarnation of its node.
-    pub fn refuses(&self, life: &Life) -> bool {
+    pub fn refuses(&self, life: &NodeIncarnation) -> bool {
         self.closings().iter().any(|closing| closing.concerns(Some(life), ""))
     }
 
     /// The fence requests that together match all sessions that this entry refuses.
-    pub fn closings(&self) -> Vec<Closing> {
+    pub fn closings(&self) -> Vec<FenceParams> {
         let initiators = names(&self.initiators).unwrap_or_default();
         let known = self.last.iter().map(|&last| (last, false));
-        let closing =
-            |(last, any_start)| Closing { last: self.life(last), any_start, initiators: initiators.clone() };
+        let closing = |(last, any_start)| FenceParams {
+            last: self.life(last),
+            any_start,
+            initiators: initiators.clone(),
+        };
         known.chain(self.any_start.map(|epoch| ((0, epoch), true))).map(closing).collect()
     }
 }
@@ -82,7 +85,7 @@ const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
 /// Why a login is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShutOut {
+pub enum FencedReason {
     /// This incarnation of a cluster node is fenced.
     Life,
     /// The initiator names no incarnation, and belongs to a fenced node.
@@ -91,7 +94,7 @@ pub enum ShutOut {
 
 /// What is refused for one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Refused {
+struct NodeFence {
     /// The latest refused incarnations. No entry covers another.
     last: Vec<(Incarnation, Epoch)>,
     /// Refuses every incarnation that had joined the cluster by this epoch.
@@ -102,17 +105,17 @@ struct Refused {
 
 /// The fenced nodes of all clusters that use this target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table {
-    nodes: BTreeMap<(String, NodeId), Refused>,
+pub struct AdmissionTable {
+    nodes: BTreeMap<(String, NodeId), NodeFence>,
     /// The latest incarnation of each node that has logged in.
     seen: BTreeMap<(String, NodeId), Incarnation>,
 }
 
 /// One fence request.
 #[derive(Debug)]
-pub struct Closing {
+pub struct FenceParams {
     /// The latest incarnation to refuse.
-    pub last: Life,
+    pub last: NodeIncarnation,
     /// Also refuses later incarnations, if they had joined the cluster by the epoch of `last`.
     pub any_start: bool,
     /// Third-party initiators to refuse.
@@ -123,30 +126,30 @@ fn names(texts: &[String]) -> Result<Vec<IscsiName>, String> {
     texts.iter().map(|text| IscsiName::parse(text).map_err(|e| format!("{text:?}: {e}"))).collect()
 }
 
-impl Closing {
+impl FenceParams {
     /// Creates a fence for a node's incarnations up to `last`, and for its third-party initiators.
-    pub fn new(last: &Life, initiators: &[String]) -> Result<Self, String> {
+    pub fn new(last: &NodeIncarnation, initiators: &[String]) -> Result<Self, String> {
         let initiators = names(initiators)?;
         if initiators.len() > FENCED_INITIATORS_MAX {
             return Err(format!("a node has at most {FENCED_INITIATORS_MAX} initiators"));
         }
-        Ok(Closing { last: last.clone(), any_start: false, initiators })
+        Ok(FenceParams { last: last.clone(), any_start: false, initiators })
     }
 
     /// The fence as a table entry.
-    pub fn entry(&self) -> Closed {
-        let Life { cluster, node, incarnation, epoch } = &self.last;
+    pub fn entry(&self) -> FencedNode {
+        let NodeIncarnation { cluster, node, incarnation, epoch } = &self.last;
         let (any_start, initiators) =
             (self.any_start.then_some(*epoch), self.initiators.iter().cloned().collect());
-        Refused { last: vec![(*incarnation, *epoch)], any_start, initiators }.entry(cluster, *node)
+        NodeFence { last: vec![(*incarnation, *epoch)], any_start, initiators }.entry(cluster, *node)
     }
 
     /// Whether the fence applies to a session. A session that names an incarnation is judged only by that, because it may share
     /// its initiator name with a third-party initiator on the same node.
-    pub fn concerns(&self, life: Option<&Life>, initiator: &str) -> bool {
+    pub fn concerns(&self, life: Option<&NodeIncarnation>, initiator: &str) -> bool {
         match life {
             Some(life) => {
-                let any = Life { incarnation: UNKNOWN, ..self.last.clone() };
+                let any = NodeIncarnation { incarnation: UNKNOWN_INCARNATION, ..self.last.clone() };
                 life.is_within(&self.last) || (self.any_start && life.epoch.0 > 0 && life.is_within(&any))
             }
             None => self.initiators.iter().any(|name| same_name(name.as_str(), initiator)),
@@ -154,9 +157,9 @@ impl Closing {
     }
 }
 
-impl Refused {
+impl NodeFence {
     /// Also refuses what a valid entry refuses.
-    fn add(&mut self, closed: &Closed) {
+    fn add(&mut self, closed: &FencedNode) {
         closed
             .last
             .iter()
@@ -165,10 +168,10 @@ impl Refused {
         self.initiators.extend(closed.initiators.iter().filter_map(|name| IscsiName::parse(name).ok()));
     }
 
-    fn open(&mut self, back: &Life) {
+    fn open(&mut self, back: &NodeIncarnation) {
         self.initiators.clear();
         for (incarnation, epoch) in std::mem::take(&mut self.last) {
-            let unknown = incarnation == UNKNOWN && epoch < back.epoch;
+            let unknown = incarnation == UNKNOWN_INCARNATION && epoch < back.epoch;
             self.refuse(if unknown { back.incarnation } else { incarnation }, epoch);
         }
         if let Some(epoch) = self.any_start.take_if(|epoch| *epoch < back.epoch) {
@@ -176,8 +179,8 @@ impl Refused {
         }
     }
 
-    fn entry(&self, cluster: &str, node: NodeId) -> Closed {
-        Closed {
+    fn entry(&self, cluster: &str, node: NodeId) -> FencedNode {
+        FencedNode {
             cluster: cluster.to_owned(),
             node: node.0,
             last: self.last.iter().map(|&(i, e)| (i.0, e.0)).collect(),
@@ -192,7 +195,7 @@ impl Refused {
         }
         self.last.retain(|&(i, e)| i > incarnation || e > epoch);
         self.last.push((incarnation, epoch));
-        if self.last.len() > FENCED_LIVES_MAX {
+        if self.last.len() > FENCED_INCARNATIONS_MAX {
             // Both numbers increase over time, so there is more than one entry only briefly. Refusing more is safe.
             let most = self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
             self.last = vec![most];
@@ -200,12 +203,12 @@ impl Refused {
     }
 }
 
-impl Table {
+impl AdmissionTable {
     /// Adds a fence. If `closing` does not know the incarnation, it is updated with the latest one that this target has seen.
-    pub fn close(&mut self, closing: &mut Closing) -> Result<(), String> {
+    pub fn close(&mut self, closing: &mut FenceParams) -> Result<(), String> {
         let last = &mut closing.last;
         let key = (last.cluster.clone(), last.node);
-        if last.incarnation == UNKNOWN
+        if last.incarnation == UNKNOWN_INCARNATION
             && let Some(&seen) = self.seen.get(&key)
         {
             last.incarnation = seen;
@@ -232,28 +235,29 @@ impl Table {
 
     /// Records that the node has rejoined its cluster as `back`, so that its third-party initiators may log in again. Fenced
     /// incarnations stay refused, but a fence that did not know the incarnation covers none after `back`.
-    pub fn open(&mut self, back: &Life) {
+    pub fn open(&mut self, back: &NodeIncarnation) {
         if let Some(node) = self.nodes.get_mut(&(back.cluster.clone(), back.node)) {
             node.open(back);
         }
     }
 
     /// Also refuses what a valid entry of another target's table refuses.
-    pub fn add(&mut self, closed: &Closed) {
+    pub fn add(&mut self, closed: &FencedNode) {
         self.nodes.entry((closed.cluster.clone(), NodeId(closed.node))).or_default().add(closed);
     }
 
     /// If `life` is fenced, returns the latest incarnation that the matching fence covers.
-    pub fn refuses(&self, life: &Life) -> Option<Life> {
+    pub fn refuses(&self, life: &NodeIncarnation) -> Option<NodeIncarnation> {
         let node = self.nodes.get(&(life.cluster.clone(), life.node))?;
-        let any = node.any_start.filter(|_| life.epoch.0 > 0).map(|epoch| (UNKNOWN, epoch));
+        let any = node.any_start.filter(|_| life.epoch.0 > 0).map(|epoch| (UNKNOWN_INCARNATION, epoch));
         let lasts = node.last.iter().copied().chain(any);
-        let mut lasts = lasts.map(|(incarnation, epoch)| Life { incarnation, epoch, ..life.clone() });
+        let mut lasts =
+            lasts.map(|(incarnation, epoch)| NodeIncarnation { incarnation, epoch, ..life.clone() });
         lasts.find(|last| life.is_within(last))
     }
 
     /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
-    pub fn saw(&mut self, life: &Life) -> bool {
+    pub fn saw(&mut self, life: &NodeIncarnation) -> bool {
         let key = (life.cluster.clone(), life.node);
         if !self.seen.contains_key(&key) && self.seen.len() >= FENCED_NODES_MAX {
             // Without a record of the node, a fence of an unknown incarnation covers all of its incarnations.
@@ -266,16 +270,18 @@ impl Table {
     }
 
     /// Checks whether a login is admitted.
-    pub fn admits(&self, life: Option<&Life>, initiator: &IscsiName) -> Result<(), ShutOut> {
+    pub fn admits(&self, life: Option<&NodeIncarnation>, initiator: &IscsiName) -> Result<(), FencedReason> {
         match life {
-            Some(life) if self.refuses(life).is_some() => Err(ShutOut::Life),
-            None if self.nodes.values().any(|n| n.initiators.contains(initiator)) => Err(ShutOut::Initiator),
+            Some(life) if self.refuses(life).is_some() => Err(FencedReason::Life),
+            None if self.nodes.values().any(|n| n.initiators.contains(initiator)) => {
+                Err(FencedReason::Initiator)
+            }
             _ => Ok(()),
         }
     }
 
     /// All entries of the table.
-    pub fn closed(&self) -> Vec<Closed> {
+    pub fn closed(&self) -> Vec<FencedNode> {
         self.nodes.iter().map(|((cluster, node), refused)| refused.entry(cluster, *node)).collect()
     }
 
@@ -283,36 +289,36 @@ impl Table {
     pub fn to_bytes(&self) -> Vec<u8> {
         let seen = self.seen.iter().map(|((cluster, node), i)| (cluster.clone(), node.0, i.0)).collect();
         // Cannot fail: there are only strings and numbers.
-        stored::to_bytes(&Saved { fenced: self.closed(), seen }).unwrap_or_default()
+        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), seen }).unwrap_or_default()
     }
 
-    /// Parses the output of [`Table::to_bytes`] from this release or an earlier one.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Table, String> {
-        let saved: Saved = stored::from_bytes(bytes).map_err(|e| e.to_string())?;
-        let node = |closed: Closed| {
+    /// Parses the output of [`AdmissionTable::to_bytes`] from this release or an earlier one.
+    pub fn from_bytes(bytes: &[u8]) -> Result<AdmissionTable, String> {
+        let saved: SavedAdmissionTable = stored::from_bytes(bytes).map_err(|e| e.to_string())?;
+        let node = |closed: FencedNode| {
             let last = closed.last.into_iter().map(|(i, e)| (Incarnation(i), Epoch(e))).collect();
             let (initiators, any_start) = (names(&closed.initiators)?, closed.any_start.map(Epoch));
-            let node = Refused { last, any_start, initiators: initiators.into_iter().collect() };
+            let node = NodeFence { last, any_start, initiators: initiators.into_iter().collect() };
             Ok::<_, String>(((closed.cluster, NodeId(closed.node)), node))
         };
         let nodes = saved.fenced.into_iter().map(node).collect::<Result<_, _>>()?;
         let seen = saved.seen.into_iter().map(|(cluster, node, i)| ((cluster, NodeId(node)), Incarnation(i)));
-        Ok(Table { nodes, seen: seen.collect() })
+        Ok(AdmissionTable { nodes, seen: seen.collect() })
     }
 }
 
 /// The incarnation number in a fence that does not know the node's incarnation.
-const UNKNOWN: Incarnation = Incarnation(u64::MAX);
+const UNKNOWN_INCARNATION: Incarnation = Incarnation(u64::MAX);
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Saved {
-    fenced: Vec<Closed>,
+struct SavedAdmissionTable {
+    fenced: Vec<FencedNode>,
     /// Cluster, node, incarnation.
     seen: Vec<(String, u32, u64)>,
 }
 
-impl Stored for Saved {
+impl Stored for SavedAdmissionTable {
     const VERSION: u32 = 1;
 }
 
@@ -322,19 +328,19 @@ mod tests {
 
     const FOREIGN: &str = "iqn.2004-10.com.example:web1";
 
-    fn life(text: &str) -> Life {
+    fn life(text: &str) -> NodeIncarnation {
         text.parse().unwrap()
     }
 
-    fn table(lives: &[&str]) -> Table {
-        let mut table = Table::default();
+    fn table(lives: &[&str]) -> AdmissionTable {
+        let mut table = AdmissionTable::default();
         for last in lives {
-            table.close(&mut Closing::new(&life(last), &[]).unwrap()).unwrap();
+            table.close(&mut FenceParams::new(&life(last), &[]).unwrap()).unwrap();
         }
         table
     }
 
-    fn lasts(table: &Table) -> Vec<(u64, u64)> {
+    fn lasts(table: &AdmissionTable) -> Vec<(u64, u64)> {
         table.closed().into_iter().flat_map(|c| c.last).collect()
     }
 
@@ -350,28 +356,28 @@ mod tests {
             assert_eq!(both.refuses(&life(asked)).is_some(), refused, "{asked}");
         }
         let many: Vec<String> =
-            (0..=FENCED_LIVES_MAX as u64).map(|n| format!("c/4/{n}/{}", 99 - n)).collect();
+            (0..=FENCED_INCARNATIONS_MAX as u64).map(|n| format!("c/4/{n}/{}", 99 - n)).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        assert_eq!(lasts(&table(&many)), [(FENCED_LIVES_MAX as u64, 99)]);
+        assert_eq!(lasts(&table(&many)), [(FENCED_INCARNATIONS_MAX as u64, 99)]);
     }
 
     #[test]
     fn a_foreign_initiator_is_shut_out_until_its_node_is_back() {
         let mut t = table(&[]);
         let names = ["IQN.2004-10.com.example:Web1".to_owned()];
-        t.close(&mut Closing::new(&life("c/4/12/17"), &names).unwrap()).unwrap();
+        t.close(&mut FenceParams::new(&life("c/4/12/17"), &names).unwrap()).unwrap();
         let [foreign, other] =
             [FOREIGN, "iqn.2004-10.com.example:web2"].map(|n| IscsiName::parse(n).unwrap());
-        assert_eq!(t.admits(None, &foreign), Err(ShutOut::Initiator));
+        assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator));
         assert_eq!(t.admits(None, &other), Ok(()));
         assert_eq!(t.admits(Some(&life("c/4/13/0")), &foreign), Ok(()), "by its life");
-        assert_eq!(t.admits(Some(&life("c/4/12/17")), &foreign), Err(ShutOut::Life));
+        assert_eq!(t.admits(Some(&life("c/4/12/17")), &foreign), Err(FencedReason::Life));
         t.open(&life("c/5/1/20"));
-        assert_eq!(t.admits(None, &foreign), Err(ShutOut::Initiator), "another node");
+        assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator), "another node");
         t.open(&life("c/4/13/18"));
         assert_eq!(t.admits(None, &foreign), Ok(()));
-        assert_eq!(t.admits(Some(&life("c/4/12/17")), &foreign), Err(ShutOut::Life), "for ever");
-        assert!(Closing::new(&life("c/4/12/17"), &["web\n1".to_owned()]).is_err());
+        assert_eq!(t.admits(Some(&life("c/4/12/17")), &foreign), Err(FencedReason::Life), "for ever");
+        assert!(FenceParams::new(&life("c/4/12/17"), &["web\n1".to_owned()]).is_err());
     }
 
     #[test]
@@ -385,9 +391,9 @@ mod tests {
 
     #[test]
     fn a_start_that_is_seen_after_such_a_fence_may_have_its_quorum_disk() {
-        let mut t = Table::default();
+        let mut t = AdmissionTable::default();
         assert!(t.saw(&life("c/4/5/0")) && !t.saw(&life("c/4/5/9")) && !t.saw(&life("c/4/4/2")));
-        let mut closing = Closing::new(&life("c/4/18446744073709551615/17"), &[]).unwrap();
+        let mut closing = FenceParams::new(&life("c/4/18446744073709551615/17"), &[]).unwrap();
         t.close(&mut closing).unwrap();
         for (asked, refused) in [
             ("c/4/5/0", true),
@@ -399,7 +405,7 @@ mod tests {
             assert_eq!(t.refuses(&life(asked)).is_some(), refused, "{asked}");
             assert_eq!(closing.concerns(Some(&life(asked)), FOREIGN), refused, "{asked}");
         }
-        let again = Table::from_bytes(&t.to_bytes()).unwrap();
+        let again = AdmissionTable::from_bytes(&t.to_bytes()).unwrap();
         assert_eq!(again, t);
         t.open(&life("c/4/6/18"));
         assert_eq!(lasts(&t), [(6, 17)]);
@@ -409,39 +415,42 @@ mod tests {
     #[test]
     fn it_comes_back_from_its_text_and_from_no_damaged_one() {
         let mut t = table(&["c/4/12/17", "c/4/13/0", "d/1/18446744073709551615/2"]);
-        t.close(&mut Closing::new(&life("c/4/12/17"), &[FOREIGN.to_owned()]).unwrap()).unwrap();
+        t.close(&mut FenceParams::new(&life("c/4/12/17"), &[FOREIGN.to_owned()]).unwrap()).unwrap();
         let bytes = t.to_bytes();
-        assert_eq!(Table::from_bytes(&bytes).unwrap(), t);
-        assert_eq!(Table::from_bytes(&Table::default().to_bytes()).unwrap(), Table::default());
+        assert_eq!(AdmissionTable::from_bytes(&bytes).unwrap(), t);
+        assert_eq!(
+            AdmissionTable::from_bytes(&AdmissionTable::default().to_bytes()).unwrap(),
+            AdmissionTable::default()
+        );
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert!(Table::from_bytes(&damaged).is_err(), "{}", String::from_utf8_lossy(&damaged));
+            assert!(AdmissionTable::from_bytes(&damaged).is_err(), "{}", String::from_utf8_lossy(&damaged));
         }
-        assert!(Table::from_bytes(&bytes[..bytes.len() / 2]).is_err());
+        assert!(AdmissionTable::from_bytes(&bytes[..bytes.len() / 2]).is_err());
     }
 
     #[test]
     fn a_table_of_the_first_release_is_opened() {
-        let table = Table::from_bytes(
+        let table = AdmissionTable::from_bytes(
             b"{\"version\":1,\"fenced\":[{\"cluster\":\"alpha\",\"node\":3,\"last\":[[1797856782,3]],\"initiators\":\
               [\"iqn.2001-04.com.example:foreign3\"]}],\"seen\":[]}\ncrc32c ddbbc371\n",
         );
         let table = table.unwrap();
         assert_eq!(lasts(&table), [(1_797_856_782, 3)]);
         let foreign = IscsiName::parse("iqn.2001-04.com.example:foreign3").unwrap();
-        assert_eq!(table.admits(None, &foreign), Err(ShutOut::Initiator));
+        assert_eq!(table.admits(None, &foreign), Err(FencedReason::Initiator));
     }
 
     #[test]
     fn it_is_bounded() {
-        let mut t = Table::default();
+        let mut t = AdmissionTable::default();
         for n in 0..FENCED_NODES_MAX {
-            t.close(&mut Closing::new(&life(&format!("c/{n}/1/1")), &[]).unwrap()).unwrap();
+            t.close(&mut FenceParams::new(&life(&format!("c/{n}/1/1")), &[]).unwrap()).unwrap();
         }
-        assert!(t.close(&mut Closing::new(&life("d/1/1/1"), &[]).unwrap()).is_err());
-        t.close(&mut Closing::new(&life("c/1/2/2"), &[]).unwrap()).unwrap();
+        assert!(t.close(&mut FenceParams::new(&life("d/1/1/1"), &[]).unwrap()).is_err());
+        t.close(&mut FenceParams::new(&life("c/1/2/2"), &[]).unwrap()).unwrap();
         let names: Vec<String> = (0..=FENCED_INITIATORS_MAX).map(|n| format!("{FOREIGN}{n}")).collect();
-        assert!(Closing::new(&life("c/1/2/2"), &names).is_err());
+        assert!(FenceParams::new(&life("c/1/2/2"), &names).is_err());
     }
 }

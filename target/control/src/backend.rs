@@ -16,13 +16,13 @@ use base::text::same_name;
 use serde::{Deserialize, Serialize};
 
 use super::acl::Acl;
-use super::error::Refusal;
+use super::error::MgmtError;
 #[allow(unused_imports)] // for the documentation
 use super::error::TgtError;
-use super::params::TargetParams;
-use super::reach::{Mapping, Sight};
+use super::initiator_access::{LunMapping, MappedLun};
+use super::target_params::TargetParams;
 
-pub use super::parameters::LunChange;
+pub use super::lun_params::LunChange;
 
 /// tgt's default block size, in bytes.
 const BLOCK_DEFAULT: u32 = 512;
@@ -182,7 +182,7 @@ pub struct LunSpec {
     /// An explicit NAA designator in hexadecimal, instead of the one derived from `identity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub naa: Option<String>,
-    /// The initiators that see the LUN, in the syntax of [`Mapping::parse`]. With `None`, all see it under its own number.
+    /// The initiators that see the LUN, in the syntax of [`LunMapping::parse`]. With `None`, all see it under its own number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initiators: Option<String>,
     /// The LUN's target is a cluster service, so the LUN is not saved in any file.
@@ -192,8 +192,8 @@ pub struct LunSpec {
 
 impl LunSpec {
     /// The LUN mapping, unless all initiators see the LUN alike. An invalid mapping hides the LUN from everyone.
-    pub fn mapping(&self) -> Option<Mapping> {
-        self.initiators.as_ref().map(|text| Mapping::parse(text, self.lun).unwrap_or_default())
+    pub fn mapping(&self) -> Option<LunMapping> {
+        self.initiators.as_ref().map(|text| LunMapping::parse(text, self.lun).unwrap_or_default())
     }
 
     /// A LUN with tgt's defaults.
@@ -450,11 +450,11 @@ pub struct TargetSnapshot {
     /// The LUNs by number, including the controller at LUN 0.
     pub luns: Vec<(u64, LunHandle)>,
     /// The mappings of the LUNs that not all initiators see alike, by LUN.
-    pub mappings: BTreeMap<u64, Mapping>,
+    pub mappings: BTreeMap<u64, LunMapping>,
     /// Per-initiator accounts, which override `auth`.
     pub own_auth: Vec<(String, AuthSnapshot)>,
     /// Set if the target is a cluster service. Such a target has no sessions while it is not `ready`.
-    pub served: Option<Arc<crate::served::ServedTarget>>,
+    pub served: Option<Arc<crate::service_targets::ServiceTarget>>,
 }
 
 impl TargetSnapshot {
@@ -470,12 +470,12 @@ impl TargetSnapshot {
 
     /// The LUNs that `initiator` sees. If two have the same number, the one with a mapping wins, so that a disk can replace the
     /// controller.
-    pub fn units_of(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, Sight)> {
+    pub fn units_of(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, MappedLun)> {
         let (mapped, plain): (Vec<_>, Vec<_>) =
             self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
         let mut seen = BTreeMap::new();
         for &(lun, handle) in mapped.into_iter().chain(plain) {
-            let own = Some(Sight { lun, read_only: false });
+            let own = Some(MappedLun { lun, read_only: false });
             if let Some(sight) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator)) {
                 seen.entry(sight.lun).or_insert((handle, sight));
             }
@@ -529,10 +529,10 @@ pub trait Backend {
     /// Fails with [`TgtError::InvalidRequest`] and a detailed reason if the path cannot be opened, or if the system or another
     /// LUN uses it and `bsopts` lacks `allow-in-use`. Without a path, the LUN has no medium and is offline. A
     /// [`DeviceType::Controller`] has no medium and cannot fail. The target's sessions see the LUN with the next snapshot.
-    fn open_lun(&mut self, tid: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, Refusal>;
+    fn open_lun(&mut self, tid: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, MgmtError>;
 
     /// Applies one change. `spec` already includes the change. On failure, the LUN is left unchanged.
-    fn update_lun(&mut self, unit: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), Refusal>;
+    fn update_lun(&mut self, unit: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), MgmtError>;
 
     /// The backing store types to list. As in tgt, `rbd` is listed only if the host is set up for Ceph.
     fn stores(&self) -> Vec<StoreType> {
@@ -560,7 +560,7 @@ pub trait Backend {
 
     /// Closes the LUN, aborting its commands and waiting for them. Afterwards the handle is invalid and the backing store is
     /// released.
-    fn close_lun(&mut self, unit: LunHandle) -> Result<(), Refusal>;
+    fn close_lun(&mut self, unit: LunHandle) -> Result<(), MgmtError>;
 
     /// The LUN's current state.
     fn lun_info(&self, unit: LunHandle) -> LunInfo;
@@ -578,16 +578,16 @@ pub trait Backend {
     fn session_counts(&self) -> BTreeMap<String, usize>;
 
     /// Drops one connection. Fails with [`TgtError::NoSession`] or [`TgtError::NoConnection`] if it does not exist.
-    fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), Refusal>;
+    fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError>;
 
     /// Drops all sessions of the target, or only session `sid`. Returns when the sessions and their tasks have ended.
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>);
 
     /// Listens on `host` (`None` for all IPv4 and IPv6 addresses) and `port`. Returns the bound addresses.
-    fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, Refusal>;
+    fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError>;
 
     /// Stops listening on `address`. Established connections continue.
-    fn close_portal(&mut self, address: SocketAddr) -> Result<(), Refusal>;
+    fn close_portal(&mut self, address: SocketAddr) -> Result<(), MgmtError>;
 
     /// The addresses that the last successful [`Backend::open_portal`] left out because they are in use.
     fn taken_portals(&self) -> &[SocketAddr] {

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Control;
+use super::ControlState;
 use super::backend::{AuthSnapshot, Backend, SessionView, TargetSnapshot};
-use super::change::Keep;
-use super::error::{Refusal, TgtError};
-use super::reach::group_at;
-use crate::mgmt::{Mode, Op, Request, Response, verb};
+use super::error::{MgmtError, TgtError};
+use super::initiator_access::group_at;
+use super::transaction::PersistFn;
+use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
 
 /// Maximum number of passes over the failed groups while other groups keep succeeding.
 const ROUNDS_MAX: usize = 8;
@@ -33,27 +33,27 @@ pub struct Batch {
     /// Ends the sessions on these targets whose initiators may no longer log in.
     pub force: bool,
     /// The requests, in groups that each succeed or fail as a whole.
-    pub groups: Vec<Vec<Request>>,
+    pub groups: Vec<Vec<MgmtRequest>>,
 }
 
 /// The result of a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BatchDone {
+pub struct BatchResult {
     /// The revision before the batch.
     pub met: u64,
     /// The revision after the batch.
     pub revision: u64,
     /// For each group, why it failed, or `None` if it succeeded.
-    pub failed: Vec<Option<Failed>>,
+    pub failed: Vec<Option<FailedGroup>>,
     /// Sessions whose initiators may no longer log in.
-    pub excluded: Vec<Excluded>,
+    pub excluded: Vec<ExcludedSession>,
     /// Warnings from the requests that succeeded.
     pub remarks: Vec<String>,
 }
 
 /// A failed group. None of its requests took effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failed {
+pub struct FailedGroup {
     /// The index of the refused request, from 0.
     pub request: usize,
     /// tgt's error number.
@@ -64,7 +64,7 @@ pub struct Failed {
 
 /// A session whose initiator may no longer log in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Excluded {
+pub struct ExcludedSession {
     /// The target's name.
     pub target: String,
     /// The initiator's name.
@@ -74,30 +74,30 @@ pub struct Excluded {
 }
 
 /// Whether the request is a batch.
-pub(super) fn is_batch(request: &Request) -> bool {
+pub(super) fn is_batch(request: &MgmtRequest) -> bool {
     request.payload.split(' ').next() == Some(verb::BATCH)
 }
 
 impl Batch {
     /// Wraps the batch in a management request.
-    pub fn request(&self) -> serde_json::Result<Request> {
+    pub fn request(&self) -> serde_json::Result<MgmtRequest> {
         let payload = format!("{} {}", verb::BATCH, serde_json::to_string(self)?);
-        Ok(Request { payload, ..Request::new(Mode::Plinth, Op::Plinth) })
+        Ok(MgmtRequest { payload, ..MgmtRequest::new(Mode::Plinth, Op::Plinth) })
     }
 }
 
-impl Control {
+impl ControlState {
     pub(super) fn batch_request(
         &mut self,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-        keep: Keep<'_>,
-    ) -> Response {
+        keep: PersistFn<'_>,
+    ) -> MgmtResponse {
         let text = request.payload.strip_prefix(verb::BATCH).unwrap_or_default();
         let batch: Batch =
-            serde_json::from_str(text).map_err(|e| Refusal::invalid(format!("not a batch: {e}")))?;
+            serde_json::from_str(text).map_err(|e| MgmtError::invalid(format!("not a batch: {e}")))?;
         let done = self.batch(&batch, backend, keep)?;
-        serde_json::to_string(&done).map_err(|e| Refusal::new(TgtError::Unknown, e.to_string()))
+        serde_json::to_string(&done).map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
     }
 
     /// Applies a batch. An error means that it could not be persisted, and that none of it took effect.
@@ -105,8 +105,8 @@ impl Control {
         &mut self,
         batch: &Batch,
         backend: &mut dyn Backend,
-        keep: Keep<'_>,
-    ) -> Result<BatchDone, Refusal> {
+        keep: PersistFn<'_>,
+    ) -> Result<BatchResult, MgmtError> {
         let met = self.revision;
         let before = self.published.clone();
         self.work.seen = Some(batch.seen);
@@ -118,7 +118,7 @@ impl Control {
         self.work.seen = None;
         let (failed, remarks) = done?;
         let sessions = self.excluded(batch, &before, backend);
-        let excluded = sessions.iter().map(|(target, session)| Excluded {
+        let excluded = sessions.iter().map(|(target, session)| ExcludedSession {
             target: target.name.clone(),
             initiator: session.initiator.clone(),
             address: session.connections.first().map(|c| c.address.to_canonical()),
@@ -128,18 +128,18 @@ impl Control {
         for (target, session) in sessions.iter().filter(|_| batch.force) {
             backend.drop_sessions(target.tid, Some(session.sid));
         }
-        Ok(BatchDone { met, revision: self.revision, failed, excluded, remarks })
+        Ok(BatchResult { met, revision: self.revision, failed, excluded, remarks })
     }
 
     /// Applies the groups. Returns why each failed group failed, and the warnings of the others.
     fn groups(
         &mut self,
-        groups: &[Vec<Request>],
+        groups: &[Vec<MgmtRequest>],
         backend: &mut dyn Backend,
-    ) -> (Vec<Option<Failed>>, Vec<String>) {
-        let mut failed: Vec<Option<Failed>> = vec![None; groups.len()];
+    ) -> (Vec<Option<FailedGroup>>, Vec<String>) {
+        let mut failed: Vec<Option<FailedGroup>> = vec![None; groups.len()];
         let mut remarks = Vec::new();
-        let mut open: Vec<(usize, &Vec<Request>)> = groups.iter().enumerate().collect();
+        let mut open: Vec<(usize, &Vec<MgmtRequest>)> = groups.iter().enumerate().collect();
         for _ in 0..ROUNDS_MAX {
             let tried = open.len();
             open.retain(|(at, group)| {
@@ -164,7 +164,11 @@ impl Control {
         (failed, remarks)
     }
 
-    fn group(&mut self, requests: &[Request], backend: &mut dyn Backend) -> Result<Vec<String>, Failed> {
+    fn group(
+        &mut self,
+        requests: &[MgmtRequest],
+        backend: &mut dyn Backend,
+    ) -> Result<Vec<String>, FailedGroup> {
         let (mut reached, mut texts) = (0, Vec::new());
         let done = self.part(backend, |control, backend| {
             for (at, request) in requests.iter().enumerate() {
@@ -173,7 +177,7 @@ impl Control {
                 let op =
                     Op::from_wire(request.op).filter(|o| !matches!(o, Op::Show | Op::Stats | Op::Plinth));
                 let (Some(mode), Some(op)) = (mode, op) else {
-                    return Err(Refusal::invalid("a batch has requests that change something"));
+                    return Err(MgmtError::invalid("a batch has requests that change something"));
                 };
                 control.check_driver(request, Some(mode))?;
                 texts.push(control.dispatch(mode, op, request, backend)?);
@@ -181,7 +185,7 @@ impl Control {
             Ok(())
         });
         texts.retain(|text| !text.is_empty());
-        let failed = |refusal: Refusal| Failed {
+        let failed = |refusal: MgmtError| FailedGroup {
             request: reached,
             code: refusal.error.code(),
             detail: refusal.detail,
@@ -247,19 +251,19 @@ fn is_narrower(old: &AuthSnapshot, new: &AuthSnapshot) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::backend::{ConnectionView, Tid};
-    use super::super::testing::FakeBackend;
+    use super::super::fake_backend::FakeBackend;
     use super::*;
 
     struct Daemon {
-        control: Control,
+        control: ControlState,
         backend: FakeBackend,
     }
 
-    fn r(mode: Mode, op: Op, tid: Tid, payload: &str) -> Request {
-        Request { tid, lun: 1, payload: payload.into(), ..Request::new(mode, op) }
+    fn r(mode: Mode, op: Op, tid: Tid, payload: &str) -> MgmtRequest {
+        MgmtRequest { tid, lun: 1, payload: payload.into(), ..MgmtRequest::new(mode, op) }
     }
 
-    fn make(tid: Tid, name: &str, path: &str) -> Vec<Request> {
+    fn make(tid: Tid, name: &str, path: &str) -> Vec<MgmtRequest> {
         vec![
             r(Mode::Target, Op::New, tid, &format!("targetname={name}")),
             r(Mode::Device, Op::New, tid, &format!("path={path}")),
@@ -268,26 +272,26 @@ mod tests {
     }
 
     impl Daemon {
-        fn new(groups: &[Vec<Request>]) -> Self {
+        fn new(groups: &[Vec<MgmtRequest>]) -> Self {
             let mut backend = FakeBackend::default();
             backend.exclusive = true;
-            let mut d = Daemon { control: Control::new([7; 16]), backend };
+            let mut d = Daemon { control: ControlState::new([7; 16]), backend };
             assert_eq!(d.failures(groups), "");
             d
         }
 
-        fn batch(&mut self, groups: &[Vec<Request>], force: bool) -> BatchDone {
+        fn batch(&mut self, groups: &[Vec<MgmtRequest>], force: bool) -> BatchResult {
             let batch = Batch { seen: self.control.revision, force, groups: groups.to_vec(), listed: vec![] };
             let before = self.backend.published;
             let text = self.control.apply(&batch.request().unwrap(), &mut self.backend).response.unwrap();
             // A deleted target is unpublished first, so that its sessions cannot reach a new target with the same ID.
-            let deletes = |r: &Request| r.mode == Mode::Target.to_wire() && r.op == Op::Delete.to_wire();
+            let deletes = |r: &MgmtRequest| r.mode == Mode::Target.to_wire() && r.op == Op::Delete.to_wire();
             let most = 1 + usize::from(groups.iter().flatten().any(deletes));
             assert!(self.backend.published <= before + most, "logins found something in between");
             serde_json::from_str(&text).unwrap()
         }
 
-        fn failures(&mut self, groups: &[Vec<Request>]) -> String {
+        fn failures(&mut self, groups: &[Vec<MgmtRequest>]) -> String {
             let failed = self.batch(groups, false).failed;
             failed
                 .into_iter()
@@ -427,10 +431,11 @@ mod tests {
     #[test]
     fn what_is_no_change_is_no_part_of_a_batch() {
         let mut d = Daemon::new(&[]);
-        for request in [Request::new(Mode::Target, Op::Show), Request::new(Mode::Plinth, Op::Plinth)] {
+        for request in [MgmtRequest::new(Mode::Target, Op::Show), MgmtRequest::new(Mode::Plinth, Op::Plinth)]
+        {
             assert!(d.failures(&[vec![request]]).contains("requests that change something"));
         }
-        let bad = Request { payload: "batch {".into(), ..Request::new(Mode::Plinth, Op::Plinth) };
+        let bad = MgmtRequest { payload: "batch {".into(), ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
         assert_eq!(
             d.control.apply(&bad, &mut d.backend).response.unwrap_err().error,
             TgtError::InvalidRequest

@@ -7,13 +7,13 @@ use base::stored::Stored;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{Account, Portal, Tid};
-use super::saved::Moment;
-use super::{Configured, Lun, SavedBindings, SavedState, SavedSystem, SavedTarget, Target};
+use super::saved_state::ReadySelector;
+use super::{ControlConfig, Lun, SavedBindings, SavedState, SavedSystem, SavedTarget, Target};
 
 /// The difference between two saved states. An absent field is unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Delta {
+pub struct StateDelta {
     #[serde(skip_serializing_if = "Option::is_none")]
     system: Option<SavedSystem>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -31,7 +31,7 @@ pub struct Delta {
     targets: Vec<TargetDelta>,
 }
 
-impl Stored for Delta {
+impl Stored for StateDelta {
     const VERSION: u32 = 1;
 }
 
@@ -44,19 +44,19 @@ struct TargetDelta {
     luns_gone: Vec<u64>,
 }
 
-impl Delta {
+impl StateDelta {
     /// Computes the delta between two states, skipping the data that they share.
-    pub(super) fn between(before: &Configured, after: &Configured) -> Delta {
+    pub(super) fn between(before: &ControlConfig, after: &ControlConfig) -> StateDelta {
         let (system, discovery) = (after.system.saved(), after.discovery.saved());
         let portals = after.saved_portals();
         let (accounts_gone, accounts) = accounts(&before.accounts, &after.accounts);
-        let mut delta = Delta {
+        let mut delta = StateDelta {
             system: (system != before.system.saved()).then_some(system),
             accounts_gone,
             accounts,
             discovery: (discovery != before.discovery.saved()).then_some(discovery),
             portals: (portals != before.saved_portals()).then_some(portals),
-            ..Delta::default()
+            ..StateDelta::default()
         };
         // A target that was recreated with the same ID is a different target.
         let stays = |old: &Target| after.targets.get(&old.tid).is_some_and(|t| t.created == old.created);
@@ -117,5 +117,5 @@ fn target(before: Option<&Arc<Target>>, after: &Target) -> TargetDelta {
     let changed = |(number, lun): &(&u64, &Arc<Lun>)| !old(number).is_some_and(|old| Arc::ptr_eq(old, lun));
     let luns = after.luns.iter().filter(changed).map(|(_, lun)| lun);
     let gone = before.into_iter().flat_map(|t| t.luns.keys()).filter(|lun| !after.luns.contains_key(lun));
-    TargetDelta { target: after.saved(Moment::NextStart, luns), luns_gone: gone.copied().collect() }
+    TargetDelta { target: after.saved(ReadySelector::NextStart, luns), luns_gone: gone.copied().collect() }
 }

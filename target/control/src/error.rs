@@ -78,7 +78,7 @@ pub enum TgtError {
     PreventRemoval = 24,
 }
 
-const ALL: [TgtError; 24] = [
+const ALL_ERRORS: [TgtError; 24] = [
     TgtError::Unknown,
     TgtError::NoMemory,
     TgtError::NoDriver,
@@ -113,35 +113,35 @@ impl TgtError {
 
     /// Looks up an error by number. Returns `None` for 0 and for undefined numbers.
     pub fn from_code(code: u32) -> Option<Self> {
-        ALL.into_iter().find(|e| e.code() == code)
+        ALL_ERRORS.into_iter().find(|e| e.code() == code)
     }
 }
 
 /// A refused request: tgt's error and an explanation. A stock tgtadm prints only the error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{error}{}{detail}", if detail.is_empty() { "" } else { ": " })]
-pub struct Refusal {
+pub struct MgmtError {
     /// tgt's error.
     pub error: TgtError,
     /// What failed, where, and what was expected. May be empty.
     pub detail: String,
 }
 
-impl Refusal {
+impl MgmtError {
     /// Creates a refusal with an explanation.
     pub fn new(error: TgtError, detail: impl Into<String>) -> Self {
-        Refusal { error, detail: detail.into() }
+        MgmtError { error, detail: detail.into() }
     }
 
     /// Creates an "invalid request" refusal with an explanation.
     pub fn invalid(detail: impl Into<String>) -> Self {
-        Refusal::new(TgtError::InvalidRequest, detail)
+        MgmtError::new(TgtError::InvalidRequest, detail)
     }
 }
 
-impl From<TgtError> for Refusal {
+impl From<TgtError> for MgmtError {
     fn from(error: TgtError) -> Self {
-        Refusal { error, detail: String::new() }
+        MgmtError { error, detail: String::new() }
     }
 }
 

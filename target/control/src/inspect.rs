@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{Backend, Tid};
-use super::error::{Refusal, TgtError};
-use super::saved::Moment;
-use super::{Control, SavedState};
-use crate::mgmt::Response;
+use super::error::{MgmtError, TgtError};
+use super::saved_state::ReadySelector;
+use super::{ControlState, SavedState};
+use crate::mgmt::MgmtResponse;
 
 /// The daemon's reply to an inspect request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inspected {
+pub struct InspectReply {
     /// Increases with every change.
     pub revision: u64,
     /// The daemon's process ID.
@@ -25,19 +25,19 @@ pub struct Inspected {
     pub state: SavedState,
 }
 
-impl Control {
+impl ControlState {
     /// Inspects the target `name`, or all targets if `name` is empty.
-    pub(super) fn inspect(&self, name: &str, backend: &dyn Backend) -> Response {
-        let state = self.conf.saved_with_units(Moment::Now, |t| name.is_empty() || t.name == name);
+    pub(super) fn inspect(&self, name: &str, backend: &dyn Backend) -> MgmtResponse {
+        let state = self.conf.saved_with_units(ReadySelector::Now, |t| name.is_empty() || t.name == name);
         let counts = backend.session_counts();
         let count = |t: &super::SavedTarget| Some((t.tid, *counts.get(&t.name)?));
-        let inspected = Inspected {
+        let inspected = InspectReply {
             revision: self.revision,
             pid: self.pid,
             persistent: self.persistent,
             sessions: state.targets.iter().filter_map(count).collect(),
             state,
         };
-        serde_json::to_string(&inspected).map_err(|e| Refusal::new(TgtError::Unknown, e.to_string()))
+        serde_json::to_string(&inspected).map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
     }
 }

@@ -3,17 +3,17 @@
 use serde_json::{Value, json};
 
 use super::backend::{Backend, IoStats, LunSpec, NexusStats, SessionView, StoreType};
-use super::error::{Refusal, TgtError};
-use super::parameters::{LUN_PARAMETERS, LunParameter, Origin};
+use super::error::{MgmtError, TgtError};
+use super::lun_params::{LUN_PARAMETERS, LunParameter, ParameterOrigin};
 use super::show::flags_text;
-use super::{Bindings, Control, Lun, Target};
-use crate::mgmt::{Request, Response, TID_ALL};
+use super::{AccountBindings, ControlState, Lun, Target};
+use crate::mgmt::{MgmtRequest, MgmtResponse, TID_ALL};
 
-impl Control {
+impl ControlState {
     /// `what` is mode and op, as in `target show`.
-    pub(super) fn json(&self, what: &str, request: &Request, backend: &dyn Backend) -> Response {
+    pub(super) fn json(&self, what: &str, request: &MgmtRequest, backend: &dyn Backend) -> MgmtResponse {
         let one = || self.target(request.tid);
-        let chosen = || -> Result<Vec<&Target>, Refusal> {
+        let chosen = || -> Result<Vec<&Target>, MgmtError> {
             if request.tid == TID_ALL {
                 Ok(self.conf.targets.values().map(|t| &**t).collect())
             } else {
@@ -40,11 +40,11 @@ impl Control {
                 let found: Vec<_> = all.filter(|s| s.sid == request.sid).map(|s| session(&s)).collect();
                 found.into_iter().next().ok_or(TgtError::NoSession)?
             }
-            _ => return Err(Refusal::invalid(format!("--json does not go with {what}"))),
+            _ => return Err(MgmtError::invalid(format!("--json does not go with {what}"))),
         };
         serde_json::to_string_pretty(&value)
             .map(|text| text + "\n")
-            .map_err(|e| Refusal::new(TgtError::Unknown, e.to_string()))
+            .map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
     }
 
     fn json_system(&self, backend: &dyn Backend) -> Value {
@@ -60,7 +60,7 @@ impl Control {
     }
 }
 
-fn bindings(b: &Bindings) -> Value {
+fn bindings(b: &AccountBindings) -> Value {
     json!({ "incoming": b.incoming, "outgoing": b.outgoing, "required": !b.incoming.is_empty() || b.required })
 }
 
@@ -138,7 +138,7 @@ fn lun_parameters(
     parameters: &[LunParameter],
     spec: &LunSpec,
 ) -> impl Iterator<Item = (&'static str, Value)> {
-    let shown = parameters.iter().filter(|p| p.origin != Origin::Tgt(None));
+    let shown = parameters.iter().filter(|p| p.origin != ParameterOrigin::Tgt(None));
     shown.map(|p| (p.name, p.value(spec).into()))
 }
 
@@ -186,7 +186,7 @@ fn io(s: &IoStats) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::table_with_one_more;
+    use crate::fake_backend::table_with_one_more;
 
     #[test]
     fn a_parameter_that_is_added_is_in_json() {

@@ -8,7 +8,7 @@
 //!          └────────── Response ◀────────┴──────────── Snapshot after a change ────┘
 //! ```
 //!
-//! [`Control`] is a plain struct owned by one thread. A request, or a batch of requests, changes it atomically ([`change`]).
+//! [`ControlState`] is a plain struct owned by one thread. A request, or a batch of requests, changes it atomically ([`transaction`]).
 //! Invariants:
 //!
 //! - A refused request has changed nothing.
@@ -26,63 +26,65 @@ pub mod acl;
 pub mod admission;
 pub mod backend;
 pub mod batch;
-mod change;
 pub mod config;
 mod delta;
-pub mod dry;
+pub mod dry_run;
 pub mod error;
+#[cfg(any(test, feature = "testing"))]
+pub mod fake_backend;
 mod identity;
+pub mod initiator_access;
 mod inspect;
 mod json;
+pub mod lun_params;
 mod luns;
 pub mod mgmt;
 mod mode_page;
-pub mod number;
-pub mod parameters;
-pub mod params;
 mod portals;
-pub mod reach;
-mod saved;
-pub mod served;
+mod saved_state;
+pub mod service_targets;
 mod show;
 mod stat;
+pub mod strtol;
 pub mod summary;
 mod system;
+pub mod target_params;
 mod targets;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::mgmt::{Mode, Op, Request, Response, verb};
-use accounts::Bindings;
+use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
+use accounts::AccountBindings;
 use backend::{
     Account, AuthSnapshot, Backend, LunHandle, LunSpec, Portal, Redirect, Snapshot, TargetSnapshot, Tid,
 };
-use change::Work;
-use error::{Refusal, TgtError};
-use params::TargetParams;
+use error::{MgmtError, TgtError};
+use target_params::TargetParams;
+use transaction::ConfigTransaction;
 
-pub use change::{Change, Keep};
-pub use delta::Delta;
-pub use inspect::Inspected;
+pub use delta::StateDelta;
+pub use inspect::InspectReply;
 pub use luns::{check_lun_options, check_lun_parameter};
 pub use targets::{check_target_name, check_target_parameter, target_parameters};
+pub use transaction::{PendingChange, PersistFn};
 
-pub use saved::{RestoreError, SavedAcl, SavedBindings, SavedLun, SavedState, SavedSystem, SavedTarget};
+pub use saved_state::{
+    RestoreError, SavedAcl, SavedBindings, SavedLun, SavedState, SavedSystem, SavedTarget,
+};
 
 /// The state of one daemon.
 #[derive(Debug)]
-pub struct Control {
+pub struct ControlState {
     instance: [u8; 16],
     /// The daemon's process ID.
     pid: u32,
-    conf: Configured,
+    conf: ControlConfig,
     /// The progress of the current change.
-    work: Work,
+    work: ConfigTransaction,
     /// Increases with every change. A plan made against an earlier revision may be stale.
     revision: u64,
     /// Whether the configuration survives a restart of the daemon.
@@ -98,25 +100,25 @@ pub struct Control {
 
 /// All state that requests can change. Cloning is cheap, because targets and LUNs are shared.
 #[derive(Clone, Debug)]
-struct Configured {
+struct ControlConfig {
     targets: BTreeMap<Tid, Arc<Target>>,
     /// Newest first, as tgt lists them.
     accounts: Vec<Arc<Account>>,
-    discovery: Bindings,
+    discovery: AccountBindings,
     /// Newest first, as tgt lists them.
     portals: Vec<Portal>,
     /// The portals that `lld stop` closed and `lld start` reopens.
     stopped_portals: Vec<Portal>,
     /// Saved portals whose address did not exist at startup.
     absent_portals: Vec<Portal>,
-    system: System,
+    system: SystemParams,
     /// SCSI hosts bound to targets. This is a leftover from drivers that had hosts; iSCSI has none.
     hosts: Vec<(u32, Tid)>,
     created: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct System {
+struct SystemParams {
     online: bool,
     driver_ready: bool,
     isns_server: String,
@@ -137,13 +139,13 @@ struct Target {
     /// The target is or was in targets.conf, and is deleted once the file no longer lists it. Targets that tgtadm created stay.
     from_file: bool,
     /// Set if the target is a cluster service.
-    served: Option<Arc<served::ServedTarget>>,
+    served: Option<Arc<service_targets::ServiceTarget>>,
     ready: bool,
     /// The value of `ready` after a restart. Stopping the service takes the system and then all targets offline, but the next
     /// start must restore the earlier state.
     ready_next: bool,
     params: TargetParams,
-    bindings: Bindings,
+    bindings: AccountBindings,
     acl: acl::Acl,
     redirect: Redirect,
     luns: BTreeMap<u64, Arc<Lun>>,
@@ -159,29 +161,29 @@ struct Lun {
 
 /// The result of a request.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct RequestOutcome {
     /// The reply to send.
-    pub response: Response,
+    pub response: MgmtResponse,
     /// Whether the configuration changed.
     pub changed: bool,
     /// Whether the daemon must exit after sending the reply.
     pub shutdown: bool,
 }
 
-impl Control {
+impl ControlState {
     /// Creates a state without targets. `instance` makes the daemon's serial numbers unique, and the daemon keeps it permanently.
     pub fn new(instance: [u8; 16]) -> Self {
-        Control {
+        ControlState {
             instance,
             pid: 0,
-            conf: Configured {
+            conf: ControlConfig {
                 targets: BTreeMap::new(),
                 accounts: Vec::new(),
-                discovery: Bindings::default(),
+                discovery: AccountBindings::default(),
                 portals: Vec::new(),
                 stopped_portals: Vec::new(),
                 absent_portals: Vec::new(),
-                system: System {
+                system: SystemParams {
                     online: true,
                     driver_ready: true,
                     isns_server: String::new(),
@@ -193,7 +195,7 @@ impl Control {
                 hosts: Vec::new(),
                 created: 0,
             },
-            work: Work::default(),
+            work: ConfigTransaction::default(),
             revision: 0,
             persistent: false,
             debug: false,
@@ -208,7 +210,7 @@ impl Control {
         self.pid = pid;
     }
 
-    /// Sets whether a [`Keep`] persists every change, and the starting revision. Revisions of an earlier daemon must not be
+    /// Sets whether a [`PersistFn`] persists every change, and the starting revision. Revisions of an earlier daemon must not be
     /// reused.
     pub fn persists(&mut self, persistent: bool, revision: u64) {
         self.persistent = persistent;
@@ -216,29 +218,29 @@ impl Control {
     }
 
     /// Applies one request without persisting it.
-    pub fn apply(&mut self, request: &Request, backend: &mut dyn Backend) -> Outcome {
+    pub fn apply(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> RequestOutcome {
         self.apply_and_keep(request, backend, &mut |_| Ok(()))
     }
 
     /// Applies one request. The change is passed to `keep` before it takes effect, and is rolled back if `keep` fails.
     pub fn apply_and_keep(
         &mut self,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-        keep: Keep<'_>,
-    ) -> Outcome {
+        keep: PersistFn<'_>,
+    ) -> RequestOutcome {
         let op = Op::from_wire(request.op);
         let mode = Mode::from_wire(request.mode);
-        let refused = |refusal| Outcome { response: Err(refusal), changed: false, shutdown: false };
+        let refused = |refusal| RequestOutcome { response: Err(refusal), changed: false, shutdown: false };
         if let Err(refusal) = self.check_driver(request, mode) {
             return refused(refusal);
         }
         let (Some(mode), Some(op)) = (mode, op) else {
-            return refused(Refusal::invalid(format!("no mode {} with op {}", request.mode, request.op)));
+            return refused(MgmtError::invalid(format!("no mode {} with op {}", request.mode, request.op)));
         };
         if matches!(op, Op::Show | Op::Stats) || (op == Op::Plinth && !batch::is_batch(request)) {
             let response = self.dispatch(mode, op, request, backend);
-            return Outcome { response, changed: false, shutdown: false };
+            return RequestOutcome { response, changed: false, shutdown: false };
         }
         let revision = self.revision;
         let response = match (mode, op) {
@@ -246,10 +248,16 @@ impl Control {
             _ => self.change(backend, keep, |control, backend| control.dispatch(mode, op, request, backend)),
         };
         let shutdown = response.is_ok() && (mode, op) == (Mode::System, Op::Delete);
-        Outcome { response, changed: self.revision != revision, shutdown }
+        RequestOutcome { response, changed: self.revision != revision, shutdown }
     }
 
-    fn dispatch(&mut self, mode: Mode, op: Op, request: &Request, backend: &mut dyn Backend) -> Response {
+    fn dispatch(
+        &mut self,
+        mode: Mode,
+        op: Op,
+        request: &MgmtRequest,
+        backend: &mut dyn Backend,
+    ) -> MgmtResponse {
         match mode {
             Mode::System => self.system_request(op, request, backend),
             Mode::Target => self.target_request(op, request, backend),
@@ -268,40 +276,40 @@ impl Control {
 
     /// Checks the request's driver. Only `iscsi` exists, and a stopped driver accepts only a start. As in tgt, a request that
     /// names no driver goes to the first one, whatever its state.
-    fn check_driver(&self, request: &Request, mode: Option<Mode>) -> Result<(), Refusal> {
+    fn check_driver(&self, request: &MgmtRequest, mode: Option<Mode>) -> Result<(), MgmtError> {
         let named = !request.lld.is_empty();
         if named && request.lld != DRIVER {
-            return Err(Refusal::new(
+            return Err(MgmtError::new(
                 TgtError::NoDriver,
                 format!("no driver {}; there is {DRIVER}", request.lld),
             ));
         }
         if named && !self.conf.system.driver_ready && mode != Some(Mode::Lld) {
-            return Err(Refusal::new(TgtError::NoDriver, format!("driver {DRIVER} is stopped")));
+            return Err(MgmtError::new(TgtError::NoDriver, format!("driver {DRIVER} is stopped")));
         }
         Ok(())
     }
 
-    fn plinth_request(&mut self, request: &Request, backend: &mut dyn Backend) -> Response {
+    fn plinth_request(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> MgmtResponse {
         match request.payload.split_once(' ').unwrap_or((&request.payload, "")) {
             (verb::STATE, "") => {
-                self.saved().to_json().map_err(|e| Refusal::new(TgtError::Unknown, e.to_string()))
+                self.saved().to_json().map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
             }
             (verb::INSPECT, name) => self.inspect(name, backend),
             (verb::STAT_TEXT, what) => self.stat_extended(what, request, backend),
             (verb::JSON, what) => self.json(what, request, backend),
-            _ => Err(Refusal::invalid(format!("no such request: {}", request.payload))),
+            _ => Err(MgmtError::invalid(format!("no such request: {}", request.payload))),
         }
     }
 
-    fn target(&self, tid: Tid) -> Result<&Target, Refusal> {
+    fn target(&self, tid: Tid) -> Result<&Target, MgmtError> {
         self.conf.targets.get(&tid).map(|t| &**t).ok_or_else(|| no_target(tid))
     }
 
     /// Returns the target for modification, copying it first if an earlier state still shares it.
-    fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, Refusal> {
+    fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, MgmtError> {
         let target = self.conf.targets.get_mut(&tid).ok_or_else(|| no_target(tid))?;
-        served::check_own(target)?;
+        service_targets::check_own(target)?;
         self.work.check_seen(target, self.revision)?;
         let target = Arc::make_mut(target);
         target.changed = self.revision + 1;
@@ -355,15 +363,15 @@ impl Control {
     }
 
     /// An initiator's own authentication requirements. If its account does not exist, its logins are refused.
-    fn own_auth(&self, own: &reach::OwnAccount) -> (String, AuthSnapshot) {
+    fn own_auth(&self, own: &initiator_access::InitiatorAccount) -> (String, AuthSnapshot) {
         let incoming = vec![own.incoming.clone()];
         (
             own.initiator.clone(),
-            self.auth(&Bindings { incoming, outgoing: own.outgoing.clone(), required: true }),
+            self.auth(&AccountBindings { incoming, outgoing: own.outgoing.clone(), required: true }),
         )
     }
 
-    fn auth(&self, bindings: &Bindings) -> AuthSnapshot {
+    fn auth(&self, bindings: &AccountBindings) -> AuthSnapshot {
         let account = |user: &String| self.account(user).map(|a| Account::clone(a));
         AuthSnapshot {
             incoming: bindings.incoming.iter().filter_map(account).collect(),
@@ -376,6 +384,6 @@ impl Control {
 /// The only driver.
 const DRIVER: &str = "iscsi";
 
-fn no_target(tid: Tid) -> Refusal {
-    Refusal::new(TgtError::NoTarget, format!("no target with tid {tid}"))
+fn no_target(tid: Tid) -> MgmtError {
+    MgmtError::new(TgtError::NoTarget, format!("no target with tid {tid}"))
 }

@@ -5,17 +5,22 @@ use std::sync::Arc;
 use base::limits::LUNS_PER_TARGET_MAX;
 
 use super::backend::{Backend, DeviceType, LunChange, LunInfo, LunSpec, ModePage, OpenFlags, StoreType};
-use super::error::{Refusal, TgtError};
-use super::number::radix;
-use super::parameters::{LUN_PARAMETERS, LunParameter};
-use super::{Control, Lun, Target, identity, reach};
-use crate::mgmt::{Op, Request, Response, device_type};
+use super::error::{MgmtError, TgtError};
+use super::lun_params::{LUN_PARAMETERS, LunParameter};
+use super::strtol::radix;
+use super::{ControlState, Lun, Target, identity, initiator_access};
+use crate::mgmt::{MgmtRequest, MgmtResponse, Op, device_type};
 
 /// Maximum number of mode pages that the administrator may set on one LUN.
 const MODE_PAGES_MAX: usize = 64;
 
-impl Control {
-    pub(super) fn lun_request(&mut self, op: Op, request: &Request, backend: &mut dyn Backend) -> Response {
+impl ControlState {
+    pub(super) fn lun_request(
+        &mut self,
+        op: Op,
+        request: &MgmtRequest,
+        backend: &mut dyn Backend,
+    ) -> MgmtResponse {
         match op {
             Op::New => self.new_lun(request, backend)?,
             Op::Delete => self.delete_lun(request.tid, request.lun, backend)?,
@@ -27,7 +32,7 @@ impl Control {
         Ok(String::new())
     }
 
-    fn new_lun(&mut self, request: &Request, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    fn new_lun(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let number = request.lun;
         let target = self.target(request.tid)?;
         if target.luns.contains_key(&number) {
@@ -36,10 +41,10 @@ impl Control {
         if request.device_type != device_type::DISK {
             let name = device_type::name(request.device_type);
             let why = format!("device type {name} does not exist here; a logical unit is a disk");
-            return Err(Refusal::new(TgtError::Unsupported, why));
+            return Err(MgmtError::new(TgtError::Unsupported, why));
         }
         if number >= LUNS_PER_TARGET_MAX as u64 {
-            return Err(Refusal::invalid(format!("lun {number}; a number is below {LUNS_PER_TARGET_MAX}")));
+            return Err(MgmtError::invalid(format!("lun {number}; a number is below {LUNS_PER_TARGET_MAX}")));
         }
         let mut spec = parse_new(number, &request.payload)?;
         let name = target.name.clone();
@@ -57,7 +62,7 @@ impl Control {
         &mut self,
         target: &mut Target,
         backend: &mut dyn Backend,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), MgmtError> {
         let mut spec = LunSpec::new(0, DeviceType::Controller);
         identity::complete(&mut spec, &self.instance, &target.name);
         let handle = self.open_unit(target.tid, &target.name, &spec, backend)?;
@@ -65,12 +70,12 @@ impl Control {
         Ok(())
     }
 
-    fn delete_lun(&mut self, tid: i32, number: u64, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    fn delete_lun(&mut self, tid: i32, number: u64, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         if number == 0 {
-            return Err(Refusal::invalid("LUN 0 is the controller; it goes with its target"));
+            return Err(MgmtError::invalid("LUN 0 is the controller; it goes with its target"));
         }
         // Like tgt, report a missing target as a missing LUN.
-        let no_lun = || Refusal::new(TgtError::NoLun, format!("target {tid} has no LUN {number}"));
+        let no_lun = || MgmtError::new(TgtError::NoLun, format!("target {tid} has no LUN {number}"));
         let target = self.conf.targets.get(&tid).ok_or_else(no_lun)?;
         let unit = target.luns.get(&number).ok_or_else(no_lun)?.handle;
         if backend.is_busy(unit) {
@@ -81,13 +86,13 @@ impl Control {
         Ok(())
     }
 
-    fn update_lun(&mut self, request: &Request, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    fn update_lun(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let number = request.lun;
         let target = self.target(request.tid)?;
-        super::served::check_own(target)?;
+        super::service_targets::check_own(target)?;
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
-        let lun = lun.ok_or_else(|| Refusal::new(TgtError::NoLun, format!("no LUN {number}")))?;
+        let lun = lun.ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("no LUN {number}")))?;
         // Parse and validate all changes before applying any.
         let mut steps = Vec::new();
         let mut spec = lun.spec.clone();
@@ -137,12 +142,12 @@ impl Lun {
 }
 
 /// Validates the options of a new LUN (`path=...,bstype=...`), as far as that is possible without its device.
-pub fn check_lun_options(options: &str) -> Result<(), Refusal> {
+pub fn check_lun_options(options: &str) -> Result<(), MgmtError> {
     parse_new(1, options).map(|_| ())
 }
 
 /// Validates a LUN parameter (`key=value`).
-pub fn check_lun_parameter(word: &str) -> Result<(), Refusal> {
+pub fn check_lun_parameter(word: &str) -> Result<(), MgmtError> {
     let mut spec = LunSpec::new(1, DeviceType::Disk);
     // Use an offline LUN with a medium, for which both path= and online= are valid.
     spec.path = Some(String::new());
@@ -151,27 +156,27 @@ pub fn check_lun_parameter(word: &str) -> Result<(), Refusal> {
 }
 
 /// Rejects values that no request could have set, but that a state file may contain.
-pub(super) fn check_spec(spec: &LunSpec) -> Result<(), Refusal> {
+pub(super) fn check_spec(spec: &LunSpec) -> Result<(), MgmtError> {
     let controller = spec.device_type == DeviceType::Controller;
     let block = spec.block_size;
     let block_is_right = block.is_power_of_two() && (512..=65536).contains(&block);
     if !controller && !block_is_right {
-        return Err(Refusal::invalid(format!("block size {block}")));
+        return Err(MgmtError::invalid(format!("block size {block}")));
     }
     if spec.lun >= LUNS_PER_TARGET_MAX as u64 {
-        return Err(Refusal::invalid("its number is too high"));
+        return Err(MgmtError::invalid("its number is too high"));
     }
     if let Some(parameter) = LUN_PARAMETERS.iter().find(|p| !p.fits(spec)) {
-        return Err(Refusal::invalid(format!("{} is out of its range", parameter.name)));
+        return Err(MgmtError::invalid(format!("{} is out of its range", parameter.name)));
     }
     if spec.mode_pages.len() > MODE_PAGES_MAX || !spec.mode_pages.iter().all(ModePage::fits) {
-        return Err(Refusal::invalid("a mode page is out of its range"));
+        return Err(MgmtError::invalid("a mode page is out of its range"));
     }
     Ok(())
 }
 
 /// Parses `path=...,bstype=...,bsopts=...,bsoflags=...,blocksize=...`.
-pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
+pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, MgmtError> {
     let mut spec = LunSpec::new(lun, DeviceType::Disk);
     let mut flags = None;
     for word in payload.split(',').filter(|w| !w.is_empty()) {
@@ -184,7 +189,7 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
             "bsoflags" => flags = Some(value),
             "blocksize" => spec.block_size = parse_block_size(value)?,
             _ => {
-                return Err(Refusal::invalid(format!(
+                return Err(MgmtError::invalid(format!(
                     "{word}: not an option of a new unit (a path has no comma)"
                 )));
             }
@@ -194,7 +199,7 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
         spec.flags = parse_flags(text)?;
         if spec.flags != OpenFlags::default() && spec.store != StoreType::Rdwr {
             let why = format!("bstype {} takes no bsoflags; rdwr does", spec.store.name());
-            return Err(Refusal::invalid(why));
+            return Err(MgmtError::invalid(why));
         }
     }
     if spec.path.is_none() {
@@ -204,18 +209,18 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
     Ok(spec)
 }
 
-fn parse_store(name: &str) -> Result<StoreType, Refusal> {
+fn parse_store(name: &str) -> Result<StoreType, MgmtError> {
     let [null, others @ ..] = StoreType::ALL.map(StoreType::name);
     let known = format!("there are {} and {null}", others.join(", "));
     StoreType::of_name(name).ok_or_else(|| match name {
         "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "glfs" => {
-            Refusal::new(TgtError::Unsupported, format!("bstype {name} does not exist here; {known}"))
+            MgmtError::new(TgtError::Unsupported, format!("bstype {name} does not exist here; {known}"))
         }
-        _ => Refusal::invalid(format!("bstype {name}; {known}")),
+        _ => MgmtError::invalid(format!("bstype {name}; {known}")),
     })
 }
 
-fn parse_flags(text: &str) -> Result<OpenFlags, Refusal> {
+fn parse_flags(text: &str) -> Result<OpenFlags, MgmtError> {
     let mut flags = OpenFlags::default();
     for word in text.split(':').filter(|w| !w.is_empty()) {
         let word = word.trim_start_matches(' ');
@@ -224,7 +229,7 @@ fn parse_flags(text: &str) -> Result<OpenFlags, Refusal> {
         } else if word.starts_with("direct") {
             flags.direct = true;
         } else {
-            return Err(Refusal::invalid(format!(
+            return Err(MgmtError::invalid(format!(
                 "bsoflags {word}; there are sync and direct, joined by ':'"
             )));
         }
@@ -232,11 +237,11 @@ fn parse_flags(text: &str) -> Result<OpenFlags, Refusal> {
     Ok(flags)
 }
 
-fn parse_block_size(text: &str) -> Result<u32, Refusal> {
+fn parse_block_size(text: &str) -> Result<u32, MgmtError> {
     let (base, digits) = radix(text);
     let size = u32::from_str_radix(digits, base).ok();
     size.filter(|s| s.is_power_of_two() && (512..=65536).contains(s)).ok_or_else(|| {
-        Refusal::invalid(format!("block size {text}; a power of two from 512 to 65536 is right"))
+        MgmtError::invalid(format!("block size {text}; a power of two from 512 to 65536 is right"))
     })
 }
 
@@ -245,8 +250,8 @@ fn parameters(payload: &str) -> impl Iterator<Item = &str> {
     payload.strip_prefix("targetOps ").unwrap_or(payload).split(',').filter(|w| !w.is_empty())
 }
 
-pub(super) fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, Refusal> {
-    let unknown = || Refusal::invalid(format!("{word}: no such parameter of a unit"));
+pub(super) fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, MgmtError> {
+    let unknown = || MgmtError::invalid(format!("{word}: no such parameter of a unit"));
     let (key, value) = word.split_once('=').filter(|(_, v)| !v.is_empty()).ok_or_else(unknown)?;
     Ok(match key {
         "path" => LunChange::Path(value.to_owned()),
@@ -256,26 +261,26 @@ pub(super) fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, Refu
     })
 }
 
-pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Refusal> {
+pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), MgmtError> {
     let disk = spec.device_type == DeviceType::Disk;
     match change {
         LunChange::Path(_) if spec.path.is_some() && spec.online => {
-            Err(Refusal::invalid("the unit is online; say online=0 before path="))
+            Err(MgmtError::invalid("the unit is online; say online=0 before path="))
         }
         LunChange::Online(true) if disk && spec.path.is_none() => {
-            Err(Refusal::invalid("the unit has no medium; path= gives it one and puts it online"))
+            Err(MgmtError::invalid("the unit has no medium; path= gives it one and puts it online"))
         }
         LunChange::Path(_) | LunChange::Online(_) | LunChange::Removable(_) if !disk => {
-            Err(Refusal::invalid("a controller has no medium"))
+            Err(MgmtError::invalid("a controller has no medium"))
         }
-        LunChange::Naa(text) if reach::naa(text).is_none() => Err(Refusal::invalid(format!(
+        LunChange::Naa(text) if initiator_access::naa(text).is_none() => Err(MgmtError::invalid(format!(
             "naa={text}: 32 hexadecimal digits that begin with 6, or 16 that begin with 2, 3 or 5, are right"
         ))),
         LunChange::Initiators(text) => {
-            reach::Mapping::parse(text, spec.lun).map(drop).map_err(Refusal::invalid)
+            initiator_access::LunMapping::parse(text, spec.lun).map(drop).map_err(MgmtError::invalid)
         }
         LunChange::ModePage(_) if spec.mode_pages.len() >= MODE_PAGES_MAX => {
-            Err(Refusal::invalid(format!("{MODE_PAGES_MAX} mode pages are set already")))
+            Err(MgmtError::invalid(format!("{MODE_PAGES_MAX} mode pages are set already")))
         }
         _ => Ok(()),
     }

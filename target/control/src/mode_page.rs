@@ -3,8 +3,8 @@
 use std::fmt;
 
 use super::backend::ModePage;
-use super::error::Refusal;
-use super::number::strtol;
+use super::error::MgmtError;
+use super::strtol::strtol;
 
 /// Maximum size of a mode page.
 const BYTES_MAX: usize = 1024;
@@ -17,8 +17,8 @@ const WCE: u8 = 0x04;
 
 impl ModePage {
     /// Parses `page:subpage:length:byte:byte...`. Omitted bytes are 0.
-    pub(super) fn parse(text: &str) -> Result<ModePage, Refusal> {
-        let wrong = |why: &str| Refusal::invalid(format!("mode_page={text}: {why}"));
+    pub(super) fn parse(text: &str) -> Result<ModePage, MgmtError> {
+        let wrong = |why: &str| MgmtError::invalid(format!("mode_page={text}: {why}"));
         let mut numbers = text.split(':').map(strtol);
         let mut next = |max: i64, what: &str| {
             let n = numbers.next().ok_or_else(|| wrong("page:subpage:length:bytes is right"))?;
@@ -49,8 +49,8 @@ impl ModePage {
     }
 
     /// The caching page from `given`, or the default one, with the write cache set according to `on`.
-    pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, Refusal> {
-        let on = base::switch(on).ok_or_else(|| Refusal::invalid("write-cache is on or off"))?;
+    pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, MgmtError> {
+        let on = base::switch(on).ok_or_else(|| MgmtError::invalid("write-cache is on or off"))?;
         let mut page =
             given.iter().find(|p| p.code() == (CACHING_PAGE, 0)).cloned().unwrap_or_else(Self::caching);
         if let Some(first) = page.data.first_mut() {

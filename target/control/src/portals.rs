@@ -1,9 +1,9 @@
 //! Portals, and their syntax on tgtd's command line and in requests.
 
-use super::Control;
+use super::ControlState;
 use super::backend::{Backend, Portal};
-use super::error::{Refusal, TgtError};
-use crate::mgmt::{Op, Request, Response};
+use super::error::{MgmtError, TgtError};
+use crate::mgmt::{MgmtRequest, MgmtResponse, Op};
 
 /// The default iSCSI port.
 pub const PORT_DEFAULT: u16 = 3260;
@@ -16,19 +16,19 @@ pub(super) const TAG_MAX: u16 = 4095;
 
 /// One item of `portal=host:port[,tag],nop_interval=5,...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Word {
+enum PortalOption {
     Portal { host: String, port: u16, tag: u16 },
     NopInterval(i32),
     NopCount(i32),
 }
 
-impl Control {
+impl ControlState {
     pub(super) fn portal_request(
         &mut self,
         op: Op,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-    ) -> Response {
+    ) -> MgmtResponse {
         match op {
             Op::Show => return Ok(self.show_portals()),
             Op::New => self.apply_portal_text(portal_text(request)?, backend)?,
@@ -39,12 +39,12 @@ impl Control {
     }
 
     /// Applies `tgtd --iscsi TEXT`: a comma-separated list of `portal=host:port`, `nop_interval=N` and `nop_count=N`.
-    pub fn start_driver_options(&mut self, text: &str, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    pub fn start_driver_options(&mut self, text: &str, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         self.change(backend, &mut |_| Ok(()), |control, backend| control.apply_portal_text(text, backend))
     }
 
     /// Opens the iSCSI port on all addresses if there is no portal yet, and publishes the state.
-    pub fn start_default_portal(&mut self, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    pub fn start_default_portal(&mut self, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         self.change(backend, &mut |_| Ok(()), |control, backend| match control.conf.portals.is_empty() {
             true => control.open_portal(None, PORT_DEFAULT, TAG_DEFAULT, backend),
             false => Ok(()),
@@ -53,13 +53,15 @@ impl Control {
         Ok(())
     }
 
-    fn apply_portal_text(&mut self, text: &str, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    fn apply_portal_text(&mut self, text: &str, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let words = parse(text)?;
         for word in words {
             match word {
-                Word::NopInterval(n) => self.conf.system.nop_interval = n,
-                Word::NopCount(n) => self.conf.system.nop_count = n,
-                Word::Portal { host, port, tag } => self.open_portal(Some(&host), port, tag, backend)?,
+                PortalOption::NopInterval(n) => self.conf.system.nop_interval = n,
+                PortalOption::NopCount(n) => self.conf.system.nop_count = n,
+                PortalOption::Portal { host, port, tag } => {
+                    self.open_portal(Some(&host), port, tag, backend)?
+                }
             }
         }
         Ok(())
@@ -71,9 +73,9 @@ impl Control {
         port: u16,
         tag: u16,
         backend: &mut dyn Backend,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), MgmtError> {
         if self.conf.portals.len() >= PORTALS_MAX {
-            return Err(Refusal::invalid(format!("there are {PORTALS_MAX} portals already")));
+            return Err(MgmtError::invalid(format!("there are {PORTALS_MAX} portals already")));
         }
         let opened = self.listen(host, port, tag, backend)?;
         for closed in [&mut self.conf.stopped_portals, &mut self.conf.absent_portals] {
@@ -94,9 +96,9 @@ impl Control {
         Ok(())
     }
 
-    fn delete_portals(&mut self, text: &str) -> Result<(), Refusal> {
+    fn delete_portals(&mut self, text: &str) -> Result<(), MgmtError> {
         for word in parse(text)? {
-            let Word::Portal { host, port, .. } = word else { continue };
+            let PortalOption::Portal { host, port, .. } = word else { continue };
             let same = |p: &Portal| p.address.port() == port && p.address.ip().to_string() == host;
             if let Some(at) = self.conf.absent_portals.iter().position(same) {
                 self.conf.absent_portals.remove(at);
@@ -107,7 +109,7 @@ impl Control {
                 .portals
                 .iter()
                 .position(same)
-                .ok_or_else(|| Refusal::invalid(format!("no portal {host}:{port}")))?;
+                .ok_or_else(|| MgmtError::invalid(format!("no portal {host}:{port}")))?;
             let portal = self.conf.portals.remove(at);
             self.close_portal_later(portal);
         }
@@ -115,32 +117,32 @@ impl Control {
     }
 }
 
-fn portal_text(request: &Request) -> Result<&str, Refusal> {
+fn portal_text(request: &MgmtRequest) -> Result<&str, MgmtError> {
     let at = request
         .payload
         .find("portal=")
-        .ok_or_else(|| Refusal::invalid("no portal= in the request; say portal=address:port"))?;
+        .ok_or_else(|| MgmtError::invalid("no portal= in the request; say portal=address:port"))?;
     Ok(request.payload.get(at..).unwrap_or_default())
 }
 
-fn parse(text: &str) -> Result<Vec<Word>, Refusal> {
+fn parse(text: &str) -> Result<Vec<PortalOption>, MgmtError> {
     let mut words = Vec::new();
     for word in text.split(',').filter(|w| !w.is_empty()) {
         let (key, value) = word.split_once('=').unwrap_or((word, ""));
-        if let Some(Word::Portal { tag, .. }) = words.last_mut()
+        if let Some(PortalOption::Portal { tag, .. }) = words.last_mut()
             && word.bytes().all(|b| b.is_ascii_digit())
         {
-            let wrong = || Refusal::invalid(format!("portal group tag {word}: 1 to {TAG_MAX} is right"));
+            let wrong = || MgmtError::invalid(format!("portal group tag {word}: 1 to {TAG_MAX} is right"));
             *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(wrong)?;
             continue;
         }
-        let number = || value.parse().map_err(|_| Refusal::invalid(format!("{word}: expected a number")));
+        let number = || value.parse().map_err(|_| MgmtError::invalid(format!("{word}: expected a number")));
         match key {
             "portal" => words.push(portal(value)?),
-            "nop_interval" => words.push(Word::NopInterval(number()?)),
-            "nop_count" => words.push(Word::NopCount(number()?)),
+            "nop_interval" => words.push(PortalOption::NopInterval(number()?)),
+            "nop_count" => words.push(PortalOption::NopCount(number()?)),
             _ => {
-                return Err(Refusal::invalid(format!(
+                return Err(MgmtError::invalid(format!(
                     "{word}: known are portal=, nop_interval= and nop_count="
                 )));
             }
@@ -150,8 +152,8 @@ fn parse(text: &str) -> Result<Vec<Word>, Refusal> {
 }
 
 /// `address`, `address:port`, `[address]`, `[address]:port`, or an IPv6 address without port or brackets.
-fn portal(text: &str) -> Result<Word, Refusal> {
-    let wrong = |why: &str| Refusal::invalid(format!("portal={text}: {why}"));
+fn portal(text: &str) -> Result<PortalOption, MgmtError> {
+    let wrong = |why: &str| MgmtError::invalid(format!("portal={text}: {why}"));
     let (host, port) = if let Some(inner) = text.strip_prefix('[') {
         let (host, rest) = inner.split_once(']').ok_or_else(|| wrong("no ] for the ["))?;
         let port = match rest.strip_prefix(':') {
@@ -172,7 +174,7 @@ fn portal(text: &str) -> Result<Word, Refusal> {
     if host.is_empty() {
         return Err(wrong("no address"));
     }
-    Ok(Word::Portal { host: host.to_owned(), port, tag: TAG_DEFAULT })
+    Ok(PortalOption::Portal { host: host.to_owned(), port, tag: TAG_DEFAULT })
 }
 
 #[cfg(test)]
@@ -182,7 +184,7 @@ mod tests {
     #[test]
     fn portals_in_every_form() {
         let one = |text: &str| match parse(text).map(|mut w| w.remove(0)) {
-            Ok(Word::Portal { host, port, .. }) => Some((host, port)),
+            Ok(PortalOption::Portal { host, port, .. }) => Some((host, port)),
             _ => None,
         };
         let is = |host: &str, port| Some((host.to_owned(), port));
@@ -204,11 +206,13 @@ mod tests {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
         let tags = |text| {
-            parse(text).map(|all| all.into_iter().map(|w| matches!(w, Word::Portal { tag: 2, .. })).collect())
+            parse(text).map(|all| {
+                all.into_iter().map(|w| matches!(w, PortalOption::Portal { tag: 2, .. })).collect()
+            })
         };
         assert_eq!(tags("portal=a:1,2,portal=b"), Ok(vec![true, false]));
         assert!(["portal=a,0", "portal=a,4096", "2,portal=a"].into_iter().all(|wrong| tags(wrong).is_err()));
         let all = parse("portal=a:1,nop_interval=5,nop_count=3,").unwrap();
-        assert_eq!(all.get(1..), Some(&[Word::NopInterval(5), Word::NopCount(3)][..]));
+        assert_eq!(all.get(1..), Some(&[PortalOption::NopInterval(5), PortalOption::NopCount(3)][..]));
     }
 }

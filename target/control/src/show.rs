@@ -5,11 +5,11 @@ use std::fmt::Write;
 use serde_json::Value;
 
 use super::backend::{Backend, LunInfo, LunSpec, OpenFlags, SessionView, StoreType};
-use super::error::Refusal;
-use super::parameters::{LUN_PARAMETERS, LunParameter};
+use super::error::MgmtError;
+use super::lun_params::{LUN_PARAMETERS, LunParameter};
 use super::targets::address_text;
-use super::{Bindings, Control, DRIVER, Lun, Target, Tid};
-use crate::mgmt::Response;
+use super::{AccountBindings, ControlState, DRIVER, Lun, Target, Tid};
+use crate::mgmt::MgmtResponse;
 
 const TAB1: &str = "    ";
 const TAB2: &str = "        ";
@@ -44,7 +44,7 @@ pub(super) fn flags_text(flags: OpenFlags) -> &'static str {
     }
 }
 
-impl Control {
+impl ControlState {
     fn driver_state(&self) -> &'static str {
         if self.conf.system.driver_ready { "ready" } else { "stopped" }
     }
@@ -102,7 +102,7 @@ impl Control {
         out
     }
 
-    pub(super) fn show_target_params(&self, tid: Tid) -> Response {
+    pub(super) fn show_target_params(&self, tid: Tid) -> MgmtResponse {
         let target = self.target(tid)?;
         let mut out = String::new();
         let redirect = &target.redirect;
@@ -123,7 +123,7 @@ impl Control {
         Ok(out)
     }
 
-    pub(super) fn show_connections(&self, tid: Tid, backend: &dyn Backend) -> Result<String, Refusal> {
+    pub(super) fn show_connections(&self, tid: Tid, backend: &dyn Backend) -> Result<String, MgmtError> {
         self.target(tid)?;
         let mut out = String::new();
         for session in backend.sessions(tid) {
@@ -137,7 +137,7 @@ impl Control {
     }
 }
 
-fn show_bindings(out: &mut String, indent: &str, bindings: &Bindings) {
+fn show_bindings(out: &mut String, indent: &str, bindings: &AccountBindings) {
     for user in &bindings.incoming {
         line!(out, "{indent}{user}");
     }
@@ -227,7 +227,7 @@ fn lun_lines(parameters: &[LunParameter], spec: &LunSpec, info: &LunInfo) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::table_with_one_more;
+    use crate::fake_backend::table_with_one_more;
 
     #[test]
     fn megabytes_as_tgt_counts_them() {

@@ -3,41 +3,41 @@
 use std::fmt::Write;
 
 use super::backend::{Backend, ConnectionStats, LunHandle, NexusStats, SessionView};
-use super::error::{Refusal, TgtError};
-use super::{Control, Target, Tid};
-use crate::mgmt::{Request, Response, TID_ALL};
+use super::error::{MgmtError, TgtError};
+use super::{ControlState, Target, Tid};
+use crate::mgmt::{MgmtRequest, MgmtResponse, TID_ALL};
 
 const HEADER: &str =
     "tgt lun sid rd_subm(bytes,cmds) rd_done(bytes,cmds) wr_subm(bytes,cmds) wr_done(bytes,cmds) errs\n";
 const CONNECTION_HEADER: &str =
     "sid cid rxdata_octets txdata_octets dataout_pdus datain_pdus cmd_pdus rsp_pdus\n";
 
-impl Control {
+impl ControlState {
     pub(super) fn stat_system(&self, backend: &dyn Backend) -> String {
         let mut out = HEADER.to_owned();
         self.conf.targets.values().for_each(|t| target_lines(&mut out, t, backend));
         out
     }
 
-    pub(super) fn stat_target(&self, tid: Tid, backend: &dyn Backend) -> Response {
+    pub(super) fn stat_target(&self, tid: Tid, backend: &dyn Backend) -> MgmtResponse {
         let mut out = HEADER.to_owned();
         target_lines(&mut out, self.target(tid)?, backend);
         Ok(out)
     }
 
-    pub(super) fn stat_lun(&self, tid: Tid, number: u64, backend: &dyn Backend) -> Response {
+    pub(super) fn stat_lun(&self, tid: Tid, number: u64, backend: &dyn Backend) -> MgmtResponse {
         let handle = self.lun_handle(tid, number)?;
         let mut out = HEADER.to_owned();
         lun_lines(&mut out, tid, number, handle, backend);
         Ok(out)
     }
 
-    pub(super) fn lun_handle(&self, tid: Tid, number: u64) -> Result<LunHandle, Refusal> {
+    pub(super) fn lun_handle(&self, tid: Tid, number: u64) -> Result<LunHandle, MgmtError> {
         let lun = self.target(tid)?.luns.get(&number);
-        lun.map(|l| l.handle).ok_or_else(|| Refusal::new(TgtError::NoLun, format!("no LUN {number}")))
+        lun.map(|l| l.handle).ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("no LUN {number}")))
     }
 
-    pub(super) fn stat_session(&self, sid: u64, backend: &dyn Backend) -> Response {
+    pub(super) fn stat_session(&self, sid: u64, backend: &dyn Backend) -> MgmtResponse {
         let (target, session) = self.find_session(sid, backend)?;
         let mut out = HEADER.to_owned();
         for (number, lun) in &target.luns {
@@ -55,7 +55,7 @@ impl Control {
         Ok(out)
     }
 
-    pub(super) fn stat_connection(&self, sid: u64, cid: u32, backend: &dyn Backend) -> Response {
+    pub(super) fn stat_connection(&self, sid: u64, cid: u32, backend: &dyn Backend) -> MgmtResponse {
         let (_, session) = self.find_session(sid, backend)?;
         let connection = session.connections.iter().find(|c| c.cid == cid).ok_or(TgtError::NoConnection)?;
         let mut out = CONNECTION_HEADER.to_owned();
@@ -63,16 +63,21 @@ impl Control {
         Ok(out)
     }
 
-    fn find_session(&self, sid: u64, backend: &dyn Backend) -> Result<(&Target, SessionView), Refusal> {
+    fn find_session(&self, sid: u64, backend: &dyn Backend) -> Result<(&Target, SessionView), MgmtError> {
         self.conf
             .targets
             .values()
             .find_map(|t| backend.sessions(t.tid).into_iter().find(|s| s.sid == sid).map(|s| (&**t, s)))
-            .ok_or_else(|| Refusal::new(TgtError::NoSession, format!("no session {sid}")))
+            .ok_or_else(|| MgmtError::new(TgtError::NoSession, format!("no session {sid}")))
     }
 
     /// Rates, latencies and limits of the objects that `what` and the request's fields select.
-    pub(super) fn stat_extended(&self, what: &str, request: &Request, backend: &dyn Backend) -> Response {
+    pub(super) fn stat_extended(
+        &self,
+        what: &str,
+        request: &MgmtRequest,
+        backend: &dyn Backend,
+    ) -> MgmtResponse {
         let mut out = String::new();
         match what {
             "lu" => {
@@ -85,7 +90,7 @@ impl Control {
             "target" | "system" => {
                 self.conf.targets.values().for_each(|t| extended_target(&mut out, t, backend));
             }
-            _ => return Err(Refusal::invalid("extended statistics are of system, target or logicalunit")),
+            _ => return Err(MgmtError::invalid("extended statistics are of system, target or logicalunit")),
         }
         Ok(out)
     }

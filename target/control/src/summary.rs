@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{Backend, DeviceType};
-use super::{Control, Tid};
-use crate::admission::Closed;
+use super::{ControlState, Tid};
+use crate::admission::FencedNode;
 
 /// The part of the target's configuration that a node's status shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
+pub struct TargetSummary {
     /// The addresses that the daemon listens on.
     pub portals: Vec<String>,
     /// Configured portals that could not be opened.
@@ -20,7 +20,7 @@ pub struct Summary {
     pub targets: Vec<TargetView>,
     /// The fenced cluster nodes whose logins are refused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub fenced: Vec<Closed>,
+    pub fenced: Vec<FencedNode>,
 }
 
 /// A target.
@@ -49,9 +49,9 @@ pub struct UnitView {
     pub missing: bool,
 }
 
-impl Control {
+impl ControlState {
     /// Summarizes the portals and targets.
-    pub fn summary(&self, backend: &dyn Backend) -> Summary {
+    pub fn summary(&self, backend: &dyn Backend) -> TargetSummary {
         let targets = self.conf.targets.values().map(|target| {
             let units = target.luns.iter().filter(|(_, lun)| lun.spec.device_type != DeviceType::Controller);
             TargetView {
@@ -68,7 +68,7 @@ impl Control {
                     .collect(),
             }
         });
-        Summary {
+        TargetSummary {
             portals: self.conf.portals.iter().map(|p| p.address.to_string()).collect(),
             failed_portals: self.conf.absent_portals.iter().map(|p| p.address.to_string()).collect(),
             targets: targets.collect(),

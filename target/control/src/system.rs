@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use super::backend::Backend;
-use super::error::{Refusal, TgtError};
-use super::{Control, DRIVER, Portal};
-use crate::mgmt::{Op, Request, Response};
+use super::error::{MgmtError, TgtError};
+use super::{ControlState, DRIVER, Portal};
+use crate::mgmt::{MgmtRequest, MgmtResponse, Op};
 
-impl Control {
+impl ControlState {
     pub(super) fn system_request(
         &mut self,
         op: Op,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-    ) -> Response {
+    ) -> MgmtResponse {
         match op {
             Op::Show => Ok(self.show_system(backend)),
             Op::Stats => Ok(self.stat_system(backend)),
@@ -21,19 +21,20 @@ impl Control {
             // Stopping the service takes the system offline first. The configuration is restored at the next start.
             Op::Delete if self.persistent && !self.conf.system.online => Ok(String::new()),
             Op::Delete if self.conf.targets.is_empty() => Ok(String::new()),
-            Op::Delete => {
-                Err(Refusal::invalid(format!("{} targets exist; delete them first", self.conf.targets.len())))
-            }
+            Op::Delete => Err(MgmtError::invalid(format!(
+                "{} targets exist; delete them first",
+                self.conf.targets.len()
+            ))),
             _ => Err(TgtError::InvalidRequest.into()),
         }
     }
 
-    fn update_system(&mut self, payload: &str, backend: &mut dyn Backend) -> Response {
+    fn update_system(&mut self, payload: &str, backend: &mut dyn Backend) -> MgmtResponse {
         if let Some(value) = payload.strip_prefix("debug=") {
             self.debug = match value {
                 _ if value.starts_with("on") => true,
                 _ if value.starts_with("off") => false,
-                _ => return Err(Refusal::invalid("debug is on or off")),
+                _ => return Err(MgmtError::invalid("debug is on or off")),
             };
             backend.set_debug(self.debug);
             return Ok(String::new());
@@ -43,20 +44,20 @@ impl Control {
             "State" => match value {
                 "ready" => self.go_online(),
                 "offline" => self.conf.system.online = false,
-                _ => return Err(Refusal::invalid("State is ready or offline")),
+                _ => return Err(MgmtError::invalid("State is ready or offline")),
             },
             "iSNS" if value == "Off" => {}
             "iSNS" if value == "On" => {
                 let why = "there is no iSNS client; let initiators discover with SendTargets";
-                return Err(Refusal::new(TgtError::Unsupported, why));
+                return Err(MgmtError::new(TgtError::Unsupported, why));
             }
             "iSNSServerIP" if !value.is_empty() => self.conf.system.isns_server = value.to_owned(),
             "iSNSServerPort" => {
-                let port = value.parse().map_err(|_| Refusal::invalid("iSNSServerPort is a number"))?;
+                let port = value.parse().map_err(|_| MgmtError::invalid("iSNSServerPort is a number"))?;
                 self.conf.system.isns_port = port;
             }
             "iSNSAccessControl" if !value.is_empty() => self.conf.system.isns_access_control = value == "On",
-            _ => return Err(Refusal::invalid(format!("no system parameter {name}"))),
+            _ => return Err(MgmtError::invalid(format!("no system parameter {name}"))),
         }
         Ok(String::new())
     }
@@ -64,16 +65,16 @@ impl Control {
     pub(super) fn driver_request(
         &mut self,
         op: Op,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-    ) -> Response {
+    ) -> MgmtResponse {
         match op {
             Op::Show => return Ok(self.show_drivers()),
             Op::Start => self.start_driver(backend)?,
             Op::Stop => self.stop_driver()?,
             _ => {
                 let why = format!("driver {DRIVER} cannot do op {}", request.op);
-                return Err(Refusal::invalid(why));
+                return Err(MgmtError::invalid(why));
             }
         }
         Ok(String::new())
@@ -88,14 +89,14 @@ impl Control {
         }
     }
 
-    fn start_driver(&mut self, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    fn start_driver(&mut self, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         if self.conf.system.driver_ready {
             return Ok(());
         }
         for portal in std::mem::take(&mut self.conf.stopped_portals).into_iter().rev() {
             let host = portal.address.ip().to_string();
             let opened = self.listen(Some(&host), portal.address.port(), portal.tag, backend);
-            let opened = opened.map_err(|refusal| Refusal::new(TgtError::Unknown, refusal.detail))?;
+            let opened = opened.map_err(|refusal| MgmtError::new(TgtError::Unknown, refusal.detail))?;
             let tag = portal.tag;
             opened.into_iter().for_each(|address| self.conf.portals.insert(0, Portal { address, tag }));
         }
@@ -103,7 +104,7 @@ impl Control {
         Ok(())
     }
 
-    fn stop_driver(&mut self) -> Result<(), Refusal> {
+    fn stop_driver(&mut self) -> Result<(), MgmtError> {
         if !self.conf.system.driver_ready {
             return Ok(());
         }

@@ -7,11 +7,11 @@ use base::limits::TARGETS_MAX;
 
 use super::acl::{Acl, is_address_rule};
 use super::backend::{Backend, Redirect, Tid};
-use super::error::{Refusal, TgtError};
-use super::number::atoi;
-use super::params::TargetParams;
-use super::{Bindings, Control, Target, reach};
-use crate::mgmt::{Op, Request, Response};
+use super::error::{MgmtError, TgtError};
+use super::strtol::atoi;
+use super::target_params::TargetParams;
+use super::{AccountBindings, ControlState, Target, initiator_access};
+use crate::mgmt::{MgmtRequest, MgmtResponse, Op};
 
 /// Maximum length of an iSCSI name in bytes (RFC 7143 4.2.7.2).
 const NAME_MAX: usize = 223;
@@ -21,13 +21,13 @@ const SETTINGS: [&str; 7] =
 const ADDRESS: &str = "initiator-address=";
 const NAME: &str = "initiator-name=";
 
-impl Control {
+impl ControlState {
     pub(super) fn target_request(
         &mut self,
         op: Op,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-    ) -> Response {
+    ) -> MgmtResponse {
         match op {
             Op::New => self.new_target(request, backend)?,
             Op::Delete => self.delete_target(request.tid, request.force, backend)?,
@@ -49,26 +49,29 @@ impl Control {
         Ok(String::new())
     }
 
-    fn new_target(&mut self, request: &Request, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    fn new_target(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let name = request
             .payload
             .split(',')
             .filter_map(|option| option.strip_prefix("targetname="))
             .next_back()
-            .ok_or_else(|| Refusal::invalid("no targetname= in the request"))?;
+            .ok_or_else(|| MgmtError::invalid("no targetname= in the request"))?;
         let tid = request.tid;
         check_target_name(name)?;
         if tid <= 0 {
-            return Err(Refusal::invalid(format!("tid {tid}; a target id is greater than 0")));
+            return Err(MgmtError::invalid(format!("tid {tid}; a target id is greater than 0")));
         }
         if self.conf.targets.contains_key(&tid) {
-            return Err(Refusal::new(TgtError::TargetExists, format!("tid {tid} is taken")));
+            return Err(MgmtError::new(TgtError::TargetExists, format!("tid {tid} is taken")));
         }
         if let Some(other) = self.conf.targets.values().find(|t| t.name == name) {
-            return Err(Refusal::new(TgtError::TargetExists, format!("{name} is target {}", other.tid)));
+            return Err(MgmtError::new(TgtError::TargetExists, format!("{name} is target {}", other.tid)));
         }
         if self.conf.targets.len() >= TARGETS_MAX {
-            return Err(Refusal::new(TgtError::NoMemory, format!("there are {TARGETS_MAX} targets already")));
+            return Err(MgmtError::new(
+                TgtError::NoMemory,
+                format!("there are {TARGETS_MAX} targets already"),
+            ));
         }
         let mut target = self.empty_target(tid, name);
         self.add_controller(&mut target, backend)?;
@@ -85,12 +88,12 @@ impl Control {
         target
     }
 
-    fn delete_target(&mut self, tid: Tid, force: bool, backend: &dyn Backend) -> Result<(), Refusal> {
-        super::served::check_own(self.target(tid)?)?;
+    fn delete_target(&mut self, tid: Tid, force: bool, backend: &dyn Backend) -> Result<(), MgmtError> {
+        super::service_targets::check_own(self.target(tid)?)?;
         self.work.check_seen(self.target(tid)?, self.revision)?;
         let sessions = backend.sessions(tid).len();
         if sessions > 0 && !force {
-            return Err(Refusal::new(
+            return Err(MgmtError::new(
                 TgtError::TargetActive,
                 format!("{sessions} sessions; --force drops them"),
             ));
@@ -103,24 +106,29 @@ impl Control {
 
     fn change_acl(
         &mut self,
-        request: &Request,
+        request: &MgmtRequest,
         address: fn(&mut Acl, &str) -> Result<(), TgtError>,
         name: fn(&mut Acl, &str) -> Result<(), TgtError>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), MgmtError> {
         let rules = AclRules::parse(&request.payload)?;
         let target = self.target_mut(request.tid)?;
         let mut acl = target.acl.clone();
         if let Some(rule) = rules.address {
-            address(&mut acl, rule).map_err(|e| Refusal::new(e, rule))?;
+            address(&mut acl, rule).map_err(|e| MgmtError::new(e, rule))?;
         }
         if let Some(rule) = rules.name {
-            name(&mut acl, rule).map_err(|e| Refusal::new(e, rule))?;
+            name(&mut acl, rule).map_err(|e| MgmtError::new(e, rule))?;
         }
         target.acl = acl;
         Ok(())
     }
 
-    fn bind_host(&mut self, bind: bool, request: &Request, backend: &dyn Backend) -> Result<(), Refusal> {
+    fn bind_host(
+        &mut self,
+        bind: bool,
+        request: &MgmtRequest,
+        backend: &dyn Backend,
+    ) -> Result<(), MgmtError> {
         let host = request.host_no;
         let at = self.conf.hosts.iter().position(|(h, _)| *h == host);
         if bind {
@@ -140,7 +148,7 @@ impl Control {
         Ok(())
     }
 
-    fn update_target(&mut self, request: &Request) -> Result<(), Refusal> {
+    fn update_target(&mut self, request: &MgmtRequest) -> Result<(), MgmtError> {
         let (name, value) = request.payload.split_once('=').ok_or(TgtError::Unsupported)?;
         let system_online = self.conf.system.online;
         let target = self.target_mut(request.tid)?;
@@ -154,9 +162,9 @@ impl Control {
     pub(super) fn connection_request(
         &mut self,
         op: Op,
-        request: &Request,
+        request: &MgmtRequest,
         backend: &mut dyn Backend,
-    ) -> Response {
+    ) -> MgmtResponse {
         match op {
             Op::Show => self.show_connections(request.tid, backend),
             Op::Stats => self.stat_connection(request.sid, request.cid, backend),
@@ -170,13 +178,13 @@ impl Control {
     }
 }
 
-pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Result<(), Refusal> {
+pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Result<(), MgmtError> {
     match name {
         "state" => {
             target.ready = match value {
                 "ready" => true,
                 "offline" => false,
-                _ => return Err(Refusal::invalid(format!("state {value}; there are ready and offline"))),
+                _ => return Err(MgmtError::invalid(format!("state {value}; there are ready and offline"))),
             }
         }
         "AuthMethod" => target.bindings.require(value)?,
@@ -186,17 +194,22 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
             target.redirect.permanent = Some(match value {
                 _ if value.starts_with("Temporary") => false,
                 _ if value.starts_with("Permanent") => true,
-                _ => return Err(Refusal::invalid("RedirectReason is Temporary or Permanent")),
+                _ => return Err(MgmtError::invalid("RedirectReason is Temporary or Permanent")),
             });
         }
         "RedirectCallback" => {
             let why = "RedirectCallback runs a program at every login; set RedirectAddress instead";
-            return Err(Refusal::new(TgtError::Unsupported, why));
+            return Err(MgmtError::new(TgtError::Unsupported, why));
         }
-        reach::PORTALS | reach::ACCOUNTS if !target.params.set(name, value) => {
-            let word =
-                if name == reach::PORTALS { "ADDRESS:PORT[/GROUP]" } else { "INITIATOR/USER[/OUTGOING]" };
-            return Err(Refusal::invalid(format!(
+        initiator_access::PORTALS_PARAMETER | initiator_access::ACCOUNTS_PARAMETER
+            if !target.params.set(name, value) =>
+        {
+            let word = if name == initiator_access::PORTALS_PARAMETER {
+                "ADDRESS:PORT[/GROUP]"
+            } else {
+                "INITIATOR/USER[/OUTGOING]"
+            };
+            return Err(MgmtError::invalid(format!(
                 "{name}: ALL, or {word} with blanks between them, is right"
             )));
         }
@@ -204,7 +217,7 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
         "nop_interval" => target.params.nop_interval = atoi(value),
         _ => {
             if !target.params.set(name, value) {
-                return Err(Refusal::invalid(format!(
+                return Err(MgmtError::invalid(format!(
                     "{name}={value}: no such parameter, or out of its range"
                 )));
             }
@@ -215,24 +228,24 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
 
 /// The names of all target parameters, which tgtadm and targets.conf can both set.
 pub fn target_parameters() -> impl Iterator<Item = &'static str> {
-    SETTINGS.into_iter().chain(super::params::names())
+    SETTINGS.into_iter().chain(super::target_params::names())
 }
 
 /// Validates a target parameter.
-pub fn check_target_parameter(name: &str, value: &str) -> Result<(), Refusal> {
+pub fn check_target_parameter(name: &str, value: &str) -> Result<(), MgmtError> {
     set_parameter(&mut Target::empty(1, "", TargetParams::new(0, 0)), name, value)
 }
 
 /// Checks that a target name has a valid length and only the characters that tgt accepts.
-pub fn check_target_name(name: &str) -> Result<(), Refusal> {
+pub fn check_target_name(name: &str) -> Result<(), MgmtError> {
     let strange = |c: &char| !(c.is_ascii_alphanumeric() || matches!(c, ':' | '.' | '-'));
     if let Some(c) = name.chars().find(strange) {
-        return Err(Refusal::invalid(format!(
+        return Err(MgmtError::invalid(format!(
             "{c:?} in a target name; letters, digits, ':', '.' and '-' are allowed"
         )));
     }
     if name.is_empty() || name.len() > NAME_MAX {
-        return Err(Refusal::invalid(format!("a target name has 1 to {NAME_MAX} characters")));
+        return Err(MgmtError::invalid(format!("a target name has 1 to {NAME_MAX} characters")));
     }
     Ok(())
 }
@@ -249,7 +262,7 @@ impl Target {
             ready: true,
             ready_next: true,
             params,
-            bindings: Bindings::default(),
+            bindings: AccountBindings::default(),
             acl: Acl::default(),
             redirect: Redirect { address: String::new(), port: String::new(), permanent: None },
             luns: std::collections::BTreeMap::new(),
@@ -264,7 +277,7 @@ struct AclRules<'a> {
 
 impl<'a> AclRules<'a> {
     /// Parses `initiator-address=A`, `initiator-name=N`, or both in this order. tgt takes the whole remainder as the address.
-    fn parse(payload: &'a str) -> Result<Self, Refusal> {
+    fn parse(payload: &'a str) -> Result<Self, MgmtError> {
         let (address, name) = match payload.find(NAME) {
             Some(at) => (payload.get(..at).unwrap_or_default(), payload.get(at + NAME.len()..)),
             None => (payload, None),
@@ -275,18 +288,18 @@ impl<'a> AclRules<'a> {
             None => address,
         };
         if address.is_none() && name.is_none() {
-            return Err(Refusal::invalid("neither initiator-address= nor initiator-name= in the request"));
+            return Err(MgmtError::invalid("neither initiator-address= nor initiator-name= in the request"));
         }
         if address == Some("") || name == Some("") {
-            return Err(Refusal::invalid("an empty access rule"));
+            return Err(MgmtError::invalid("an empty access rule"));
         }
         Ok(AclRules { address, name })
     }
 
     /// Refuses a rule that no initiator can match. Stored rules are not checked, so that they can be loaded and unbound.
-    fn check_can_match(&self) -> Result<(), Refusal> {
+    fn check_can_match(&self) -> Result<(), MgmtError> {
         // tgtadm prints the reason only with this code.
-        let refuse = |why: String| Err(Refusal::new(TgtError::Unknown, why));
+        let refuse = |why: String| Err(MgmtError::new(TgtError::Unknown, why));
         match (self.address, self.name) {
             (Some(rule), _) if !is_address_rule(rule) => refuse(format!(
                 "initiator-address {rule} matches no initiator: expected one address, a network such as 10.0.0.0/8, or ALL"

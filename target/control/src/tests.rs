@@ -1,35 +1,35 @@
 use proptest::prelude::*;
 
 use super::backend::{ConnectionView, SessionView};
-use super::testing::FakeBackend;
+use super::fake_backend::FakeBackend;
 use super::*;
 use crate::mgmt::device_type;
 
-struct Daemon {
-    control: Control,
+struct TestDaemon {
+    control: ControlState,
     backend: FakeBackend,
 }
 
-impl Daemon {
+impl TestDaemon {
     fn new() -> Self {
-        let mut d = Daemon { control: Control::new([7; 16]), backend: FakeBackend::default() };
+        let mut d = TestDaemon { control: ControlState::new([7; 16]), backend: FakeBackend::default() };
         d.control.start_driver_options("portal=127.0.0.1:3260", &mut d.backend).unwrap();
         d
     }
 
     fn with_target() -> Self {
-        let mut d = Daemon::new();
+        let mut d = TestDaemon::new();
         d.ok(Mode::Target, Op::New, "targetname=iqn.a");
         d
     }
 
-    fn send(&mut self, request: &Request) -> Result<String, TgtError> {
+    fn send(&mut self, request: &MgmtRequest) -> Result<String, TgtError> {
         self.control.apply(request, &mut self.backend).response.map_err(|r| r.error)
     }
 
     /// Sends a request for target 1, LUN 1.
     fn ask(&mut self, mode: Mode, op: Op, payload: &str) -> Result<String, TgtError> {
-        self.send(&Request { tid: 1, lun: 1, payload: payload.to_owned(), ..Request::new(mode, op) })
+        self.send(&MgmtRequest { tid: 1, lun: 1, payload: payload.to_owned(), ..MgmtRequest::new(mode, op) })
     }
 
     fn ok(&mut self, mode: Mode, op: Op, payload: &str) -> String {
@@ -37,7 +37,7 @@ impl Daemon {
     }
 
     fn all(&mut self) -> String {
-        self.send(&Request::new(Mode::Target, Op::Show)).unwrap()
+        self.send(&MgmtRequest::new(Mode::Target, Op::Show)).unwrap()
     }
 
     fn session(&mut self, tid: Tid, sid: u64) {
@@ -62,13 +62,13 @@ impl Daemon {
 
 #[test]
 fn show_is_tgts_text() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x,bsoflags=direct");
     d.ok(Mode::Device, Op::Update, "targetOps scsi_id=IET     00010001,scsi_sn=beaf11,");
     d.ok(Mode::Account, Op::New, "user=bob,password=x");
     d.ok(Mode::Account, Op::New, "user=carol,password=x");
     d.ok(Mode::Account, Op::Bind, "user=bob");
-    let mut outgoing = Request { tid: 1, outgoing: true, ..Request::new(Mode::Account, Op::Bind) };
+    let mut outgoing = MgmtRequest { tid: 1, outgoing: true, ..MgmtRequest::new(Mode::Account, Op::Bind) };
     outgoing.payload = "user=carol".to_owned();
     d.send(&outgoing).unwrap();
     d.ok(Mode::Target, Op::Bind, "initiator-name=iqn.n");
@@ -122,7 +122,7 @@ fn show_is_tgts_text() {
 #[test]
 fn errors_have_tgts_numbers() {
     use TgtError::*;
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     let cases = [
         (Mode::Target, Op::New, "targetname=iqn.b", TargetExists),
         (Mode::Target, Op::New, "targetname=iqn_b", InvalidRequest),
@@ -153,20 +153,27 @@ fn errors_have_tgts_numbers() {
     for (mode, op, payload, error) in cases {
         assert_eq!(d.ask(mode, op, payload), Err(error), "{mode:?} {op:?} {payload}");
     }
-    let elsewhere = |mode, op| Request { tid: 5, lun: 1, ..Request::new(mode, op) };
+    let elsewhere = |mode, op| MgmtRequest { tid: 5, lun: 1, ..MgmtRequest::new(mode, op) };
     assert_eq!(d.send(&elsewhere(Mode::Device, Op::New)), Err(NoTarget));
     assert_eq!(d.send(&elsewhere(Mode::Device, Op::Delete)), Err(NoLun), "as tgt");
     assert_eq!(d.send(&elsewhere(Mode::Target, Op::Show)), Err(NoTarget));
-    assert_eq!(d.send(&Request { lld: "zork".into(), ..elsewhere(Mode::Target, Op::Show) }), Err(NoDriver));
-    let tape =
-        Request { device_type: device_type::TAPE, tid: 1, lun: 2, ..Request::new(Mode::Device, Op::New) };
+    assert_eq!(
+        d.send(&MgmtRequest { lld: "zork".into(), ..elsewhere(Mode::Target, Op::Show) }),
+        Err(NoDriver)
+    );
+    let tape = MgmtRequest {
+        device_type: device_type::TAPE,
+        tid: 1,
+        lun: 2,
+        ..MgmtRequest::new(Mode::Device, Op::New)
+    };
     assert_eq!(d.send(&tape), Err(Unsupported));
-    assert_eq!(d.send(&Request { mode: 99, ..elsewhere(Mode::Target, Op::Show) }), Err(InvalidRequest));
+    assert_eq!(d.send(&MgmtRequest { mode: 99, ..elsewhere(Mode::Target, Op::Show) }), Err(InvalidRequest));
 }
 
 #[test]
 fn a_refused_update_changes_nothing() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     let before = d.control.saved();
     for payload in
@@ -184,7 +191,7 @@ fn a_refused_update_changes_nothing() {
 
 #[test]
 fn a_medium_is_changed_offline() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "");
     assert!(d.all().contains("Removable media: Yes"));
     assert_eq!(d.ask(Mode::Device, Op::Update, "targetOps online=1,"), Err(TgtError::InvalidRequest));
@@ -197,7 +204,7 @@ fn a_medium_is_changed_offline() {
 
 #[test]
 fn a_loss_is_accepted_by_who_brings_a_unit_back_and_not_by_a_refusal() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.ok(Mode::Device, Op::Update, "targetOps online=1,");
     assert!(d.ask(Mode::Device, Op::Update, "targetOps online=0,path=/missing,").is_err());
@@ -209,25 +216,25 @@ fn a_loss_is_accepted_by_who_brings_a_unit_back_and_not_by_a_refusal() {
 
 #[test]
 fn a_busy_target_goes_only_by_force() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.session(1, 4);
     let handle = *d.backend.units.keys().last().unwrap();
     d.backend.busy.push(handle);
     assert_eq!(d.ask(Mode::Device, Op::Delete, ""), Err(TgtError::LunActive));
     assert_eq!(d.ask(Mode::Target, Op::Delete, ""), Err(TgtError::TargetActive));
-    let force = Request { tid: 1, force: true, ..Request::new(Mode::Target, Op::Delete) };
+    let force = MgmtRequest { tid: 1, force: true, ..MgmtRequest::new(Mode::Target, Op::Delete) };
     d.send(&force).unwrap();
     assert!(d.backend.units.is_empty() && d.backend.sessions.is_empty());
     assert!(d.backend.snapshot.as_ref().unwrap().targets.is_empty());
-    let end = d.control.apply(&Request::new(Mode::System, Op::Delete), &mut d.backend);
+    let end = d.control.apply(&MgmtRequest::new(Mode::System, Op::Delete), &mut d.backend);
     assert!(end.shutdown && end.response.is_ok());
 }
 
 #[test]
 fn accounts_that_are_unbound_leave_no_hole() {
     // tgt 1.0.85 crashes on the `show` at the end of this sequence.
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     for user in ["a", "b", "c"] {
         d.ok(Mode::Account, Op::New, &format!("user={user},password=p"));
         d.ok(Mode::Account, Op::Bind, &format!("user={user}"));
@@ -241,7 +248,7 @@ fn accounts_that_are_unbound_leave_no_hole() {
 
 #[test]
 fn both_rules_in_one_request_are_two_rules() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Target, Op::Bind, "initiator-address=10.0.0.0/8,initiator-name=iqn.n");
     let snapshot = d.backend.snapshot.clone().unwrap();
     let acl = &snapshot.target(1).unwrap().acl;
@@ -256,9 +263,14 @@ fn both_rules_in_one_request_are_two_rules() {
 #[test]
 fn serials_are_unique_stable_and_follow_what_is_given() {
     let spec = |instance: u8, tid: Tid, lun: u64, update: &str| {
-        let mut d = Daemon { control: Control::new([instance; 16]), backend: FakeBackend::default() };
-        let r =
-            |mode, op, payload: &str| Request { tid, lun, payload: payload.into(), ..Request::new(mode, op) };
+        let mut d =
+            TestDaemon { control: ControlState::new([instance; 16]), backend: FakeBackend::default() };
+        let r = |mode, op, payload: &str| MgmtRequest {
+            tid,
+            lun,
+            payload: payload.into(),
+            ..MgmtRequest::new(mode, op)
+        };
         d.send(&r(Mode::Target, Op::New, &format!("targetname=iqn.{tid}"))).unwrap();
         d.send(&r(Mode::Device, Op::New, "path=/x")).unwrap();
         d.send(&r(Mode::Device, Op::Update, update)).unwrap();
@@ -282,8 +294,10 @@ fn serials_are_unique_stable_and_follow_what_is_given() {
 #[test]
 fn a_disk_that_several_nodes_serve_is_one_disk_to_initiators() {
     let spec = |instance: u8, tid: i32, path: &str, late: bool| {
-        let mut d = Daemon { control: Control::new([instance; 16]), backend: FakeBackend::default() };
-        let r = |mode, op, payload: String| Request { tid, lun: 3, payload, ..Request::new(mode, op) };
+        let mut d =
+            TestDaemon { control: ControlState::new([instance; 16]), backend: FakeBackend::default() };
+        let r =
+            |mode, op, payload: String| MgmtRequest { tid, lun: 3, payload, ..MgmtRequest::new(mode, op) };
         let name = (path.to_owned(), "drbd r0/0".to_owned());
         if !late {
             d.backend.common.extend([name.clone()]);
@@ -309,14 +323,14 @@ fn a_disk_that_several_nodes_serve_is_one_disk_to_initiators() {
 
 #[test]
 fn the_driver_stops_and_starts_with_its_portals() {
-    let mut d = Daemon::new();
+    let mut d = TestDaemon::new();
     d.ok(Mode::Portal, Op::New, "portalOps portal=[::1]:99,");
     let portals = d.ok(Mode::Portal, Op::Show, "");
     assert_eq!(portals, "Portal: [::1]:99,1\nPortal: 127.0.0.1:3260,1\n");
     d.ok(Mode::Lld, Op::Stop, "");
     assert!(d.backend.portals.is_empty());
     assert_eq!(d.ok(Mode::Lld, Op::Show, ""), "LLDs:\n    iscsi: stopped\n");
-    let named = Request { lld: "iscsi".into(), ..Request::new(Mode::Target, Op::Show) };
+    let named = MgmtRequest { lld: "iscsi".into(), ..MgmtRequest::new(Mode::Target, Op::Show) };
     assert_eq!(d.send(&named), Err(TgtError::NoDriver));
     d.ok(Mode::Lld, Op::Start, "");
     assert_eq!(d.ok(Mode::Portal, Op::Show, ""), portals);
@@ -324,14 +338,18 @@ fn the_driver_stops_and_starts_with_its_portals() {
 
 #[test]
 fn json_parses_and_keeps_secrets() {
-    let mut d = Daemon::with_target();
+    let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.ok(Mode::Account, Op::New, "user=bob,password=hush");
     d.ok(Mode::Account, Op::Bind, "user=bob");
     d.session(1, 3);
-    let ask = |d: &mut Daemon, what: &str| {
-        let mut r =
-            Request { payload: what.into(), sid: 3, lun: 1, ..Request::new(Mode::Plinth, Op::Plinth) };
+    let ask = |d: &mut TestDaemon, what: &str| {
+        let mut r = MgmtRequest {
+            payload: what.into(),
+            sid: 3,
+            lun: 1,
+            ..MgmtRequest::new(Mode::Plinth, Op::Plinth)
+        };
         r.tid = 1;
         d.send(&r)
     };
@@ -356,7 +374,7 @@ fn json_parses_and_keeps_secrets() {
     assert!(state.contains("hush"));
 }
 
-fn any_request() -> impl Strategy<Value = Request> {
+fn any_request() -> impl Strategy<Value = MgmtRequest> {
     let payload = prop_oneof![
         ".{0,40}",
         "(targetname=iqn[.a-c]{0,2})|(user=[ab],password=p)|(user=[ab])|(initiator-name=[ab])",
@@ -365,7 +383,7 @@ fn any_request() -> impl Strategy<Value = Request> {
     ];
     let number = prop_oneof![0u32..9, Just(0x504cu32), any::<u32>()];
     (number.clone(), number, -1i32..4, 0u64..4, any::<bool>(), any::<bool>(), payload).prop_map(
-        |(mode, op, tid, lun, outgoing, force, payload)| Request {
+        |(mode, op, tid, lun, outgoing, force, payload)| MgmtRequest {
             mode,
             op,
             tid,
@@ -373,7 +391,7 @@ fn any_request() -> impl Strategy<Value = Request> {
             outgoing,
             force,
             payload,
-            ..Request::new(Mode::System, Op::Show)
+            ..MgmtRequest::new(Mode::System, Op::Show)
         },
     )
 }
@@ -381,7 +399,7 @@ fn any_request() -> impl Strategy<Value = Request> {
 proptest! {
     #[test]
     fn any_requests_leave_a_state_that_restores(requests in proptest::collection::vec(any_request(), 1..60)) {
-        let mut d = Daemon::new();
+        let mut d = TestDaemon::new();
         // The initial state with each change's delta applied.
         let mut followed = d.control.saved_for_next_start();
         for request in &requests {
@@ -399,7 +417,7 @@ proptest! {
         let saved = d.control.saved();
         let units: usize = saved.targets.iter().map(|t| t.luns.len()).sum();
         prop_assert_eq!(d.backend.units.len(), units);
-        let mut again = Daemon { control: Control::new([7; 16]), backend: FakeBackend::default() };
+        let mut again = TestDaemon { control: ControlState::new([7; 16]), backend: FakeBackend::default() };
         let warnings = again.control.restore(&saved, &mut again.backend).unwrap();
         prop_assert!(warnings.is_empty(), "{:?}", warnings);
         prop_assert_eq!(again.control.saved(), saved);

@@ -40,7 +40,7 @@ pub fn tgtimg(args: &[OsString]) -> i32 {
 
 /// Helpers for other crates that read or write tgt's output and files.
 pub mod texts {
-    pub use crate::tgt_admin::current::shown_targets;
+    pub use crate::tgt_admin::config_files::SystemFiles;
+    pub use crate::tgt_admin::daemon_state::shown_targets;
     pub use crate::tgt_admin::dump::quoted;
-    pub use crate::tgt_admin::files::SystemFiles;
 }

@@ -8,23 +8,23 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::tgtadm::EINVAL;
 use crate::{Terminal, version_text};
-use tool::getopt::{Grammar, Item, Long, Takes, parse};
+use tool::getopt::{HasArg, LongOption, OptionSpec, ParsedOption, parse};
 
-const fn long(name: &'static str, code: char) -> Long {
-    Long { name, takes: Takes::Argument, code }
+const fn long(name: &'static str, code: char) -> LongOption {
+    LongOption { name, takes: HasArg::Argument, code }
 }
 
-const GRAMMAR: Grammar = Grammar {
+const GRAMMAR: OptionSpec = OptionSpec {
     short: "ho:Y:b:s:t:f:",
     long: &[
-        Long { name: "help", takes: Takes::Nothing, code: 'h' },
+        LongOption { name: "help", takes: HasArg::Nothing, code: 'h' },
         long("op", 'o'),
         long("device-type", 'Y'),
         long("barcode", 'b'),
         long("size", 's'),
         long("type", 't'),
         long("file", 'f'),
-        Long { name: "thin-provisioning", takes: Takes::Nothing, code: 'T' },
+        LongOption { name: "thin-provisioning", takes: HasArg::Nothing, code: 'T' },
     ],
     whole: &[],
 };
@@ -33,32 +33,32 @@ const MEGABYTE: u64 = 1 << 20;
 
 /// An early exit: the message, whether to point to --help, and the exit code. tgtimg prints size errors (exit code 3) to standard
 /// output.
-struct Stop(String, bool, i32);
+struct EarlyExit(String, bool, i32);
 
-const SIZE: i32 = 3;
+const EXIT_SIZE_ERROR: i32 = 3;
 
-impl Stop {
+impl EarlyExit {
     fn misuse(text: impl AsRef<str>) -> Self {
-        Stop(format!("tgtimg: {}", text.as_ref()), true, EINVAL)
+        EarlyExit(format!("tgtimg: {}", text.as_ref()), true, EINVAL)
     }
 
     fn failure(what: &str, error: &io::Error, code: i32) -> Self {
         let text = std::io::Error::from_raw_os_error(error.raw_os_error().unwrap_or_default()).to_string();
         let text = text.split(" (os error").next().unwrap_or_default();
-        Stop(format!("{what}: {text}"), false, code)
+        EarlyExit(format!("{what}: {text}"), false, code)
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Op {
+enum ImageOperation {
     New,
     Show,
     Resize,
 }
 
 #[derive(Default)]
-struct Options {
-    op: Option<Op>,
+struct TgtimgOptions {
+    op: Option<ImageOperation>,
     device_type: String,
     size: Option<String>,
     medium: Option<String>,
@@ -75,11 +75,11 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
             terminal.print(&text);
             0
         }
-        Err(Stop(text, _, SIZE)) => {
+        Err(EarlyExit(text, _, EXIT_SIZE_ERROR)) => {
             terminal.print(&format!("{text}\n"));
-            SIZE
+            EXIT_SIZE_ERROR
         }
-        Err(Stop(text, hint, code)) => {
+        Err(EarlyExit(text, hint, code)) => {
             terminal.complain(&format!("{text}\n"));
             if hint {
                 terminal.complain("Try `tgtimg --help' for more information.\n");
@@ -89,20 +89,20 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     }
 }
 
-fn read(args: &[String]) -> Result<Options, Stop> {
+fn read(args: &[String]) -> Result<TgtimgOptions, EarlyExit> {
     let parsed = parse(args, &GRAMMAR);
-    let mut options = Options { device_type: "tape".to_owned(), ..Options::default() };
+    let mut options = TgtimgOptions { device_type: "tape".to_owned(), ..TgtimgOptions::default() };
     for item in parsed.items {
         match item {
-            Item::Bad(message) => return Err(Stop(message, true, EINVAL)),
-            Item::Option(c, argument) => {
+            ParsedOption::Bad(message) => return Err(EarlyExit(message, true, EINVAL)),
+            ParsedOption::Option(c, argument) => {
                 let argument = argument.unwrap_or_default();
                 match c {
                     'o' => options.op = Some(parse_op(&argument)?),
                     'Y' => match argument.as_str() {
                         "tape" | "cd" | "disk" => options.device_type = argument,
                         _ => {
-                            return Err(Stop(
+                            return Err(EarlyExit(
                                 format!("tgtimg: unknown target type: {argument}"),
                                 false,
                                 EINVAL,
@@ -123,52 +123,57 @@ fn read(args: &[String]) -> Result<Options, Stop> {
         }
     }
     match parsed.operands.first() {
-        Some(operand) => Err(Stop::misuse(format!("unrecognized option '{operand}'"))),
+        Some(operand) => Err(EarlyExit::misuse(format!("unrecognized option '{operand}'"))),
         None => Ok(options),
     }
 }
 
-fn parse_op(text: &str) -> Result<Op, Stop> {
+fn parse_op(text: &str) -> Result<ImageOperation, EarlyExit> {
     match text {
-        "new" => Ok(Op::New),
-        "show" => Ok(Op::Show),
-        "resize" => Ok(Op::Resize),
-        _ => Err(Stop(format!("tgtimg: unknown operation: {text}"), false, 1)),
+        "new" => Ok(ImageOperation::New),
+        "show" => Ok(ImageOperation::Show),
+        "resize" => Ok(ImageOperation::Resize),
+        _ => Err(EarlyExit(format!("tgtimg: unknown operation: {text}"), false, 1)),
     }
 }
 
-fn execute(options: &Options) -> Result<String, Stop> {
-    let op = options.op.ok_or_else(|| Stop::misuse("specify the operation type"))?;
-    let file = options.file.as_deref().ok_or_else(|| Stop::misuse("specify a newly created file"))?;
+fn execute(options: &TgtimgOptions) -> Result<String, EarlyExit> {
+    let op = options.op.ok_or_else(|| EarlyExit::misuse("specify the operation type"))?;
+    let file = options.file.as_deref().ok_or_else(|| EarlyExit::misuse("specify a newly created file"))?;
     if options.device_type != "disk" {
         let text = format!("there are no {} images here; say --device-type disk", options.device_type);
-        return Err(Stop::misuse(text));
+        return Err(EarlyExit::misuse(text));
     }
-    if op == Op::Show {
+    if op == ImageOperation::Show {
         return show(file);
     }
-    if op == Op::New {
-        let medium = options.medium.as_deref().ok_or_else(|| Stop::misuse("Missing media type: DISK"))?;
+    if op == ImageOperation::New {
+        let medium =
+            options.medium.as_deref().ok_or_else(|| EarlyExit::misuse("Missing media type: DISK"))?;
         if !medium.get(..4).is_some_and(|m| m.eq_ignore_ascii_case("disk")) {
-            return Err(Stop::misuse("Media type must be DISK for disk devices"));
+            return Err(EarlyExit::misuse("Media type must be DISK for disk devices"));
         }
     }
-    let size = options.size.as_deref().ok_or_else(|| Stop::misuse("Missing the capacity param"))?;
+    let size = options.size.as_deref().ok_or_else(|| EarlyExit::misuse("Missing the capacity param"))?;
     let bytes = match size.parse::<u64>().ok().map(|m| m.checked_mul(MEGABYTE)) {
-        Some(Some(0)) => return Err(Stop("Capacity must be > 0".to_owned(), false, SIZE)),
+        Some(Some(0)) => return Err(EarlyExit("Capacity must be > 0".to_owned(), false, EXIT_SIZE_ERROR)),
         Some(Some(bytes)) if bytes <= i64::MAX as u64 => bytes,
-        _ => return Err(Stop::misuse(format!("size {size}: a number of megabytes is right"))),
+        _ => return Err(EarlyExit::misuse(format!("size {size}: a number of megabytes is right"))),
     };
-    if op == Op::New { create(file, bytes, options.thin) } else { resize(file, bytes, options.thin) }
+    if op == ImageOperation::New {
+        create(file, bytes, options.thin)
+    } else {
+        resize(file, bytes, options.thin)
+    }
 }
 
-fn create(path: &str, bytes: u64, thin: bool) -> Result<String, Stop> {
+fn create(path: &str, bytes: u64, thin: bool) -> Result<String, EarlyExit> {
     let file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o660)
         .open(path)
-        .map_err(|e| Stop::failure("Failed creating file", &e, 2))?;
+        .map_err(|e| EarlyExit::failure("Failed creating file", &e, 2))?;
     if let Err(stop) = grow(&file, 0, bytes, thin) {
         // Only this command has seen the file so far.
         let _ = std::fs::remove_file(path);
@@ -177,16 +182,16 @@ fn create(path: &str, bytes: u64, thin: bool) -> Result<String, Stop> {
     Ok(format!("Created blank DISK image file : {path}\n"))
 }
 
-fn resize(path: &str, bytes: u64, thin: bool) -> Result<String, Stop> {
+fn resize(path: &str, bytes: u64, thin: bool) -> Result<String, EarlyExit> {
     let file = OpenOptions::new()
         .write(true)
         .open(path)
-        .map_err(|e| Stop::failure(&format!("{path}: Failed to open"), &e, 2))?;
-    let meta = file.metadata().map_err(|e| Stop::failure("Failed to get file size", &e, 6))?;
+        .map_err(|e| EarlyExit::failure(&format!("{path}: Failed to open"), &e, 2))?;
+    let meta = file.metadata().map_err(|e| EarlyExit::failure("Failed to get file size", &e, 6))?;
     let old = meta.len();
     if bytes < old {
         let text = format!("{path} has {} megabytes; a disk only grows", old.div_ceil(MEGABYTE));
-        return Err(Stop::misuse(text));
+        return Err(EarlyExit::misuse(text));
     }
     // A file with holes was created thin, and stays thin.
     let thin = thin || meta.blocks() * 512 < old;
@@ -194,20 +199,21 @@ fn resize(path: &str, bytes: u64, thin: bool) -> Result<String, Stop> {
     Ok(format!("Resized DISK image file : {path}\n"))
 }
 
-fn grow(file: &File, from: u64, to: u64, thin: bool) -> Result<(), Stop> {
+fn grow(file: &File, from: u64, to: u64, thin: bool) -> Result<(), EarlyExit> {
     if thin {
-        file.set_len(to).map_err(|e| Stop::failure("Failed to set file size", &e, 6))?;
+        file.set_len(to).map_err(|e| EarlyExit::failure("Failed to set file size", &e, 6))?;
     } else if to > from {
         fallocate(file, FallocateFlags::empty(), from, to - from)
-            .map_err(|e| Stop::failure("posix_fallocate failed.", &e.into(), 6))?;
+            .map_err(|e| EarlyExit::failure("posix_fallocate failed.", &e.into(), 6))?;
     }
-    file.sync_all().map_err(|e| Stop::failure("Failed to sync file", &e, 6))
+    file.sync_all().map_err(|e| EarlyExit::failure("Failed to sync file", &e, 6))
 }
 
-fn show(path: &str) -> Result<String, Stop> {
-    let meta = std::fs::metadata(path).map_err(|e| Stop::failure(&format!("can't open {path}"), &e, 1))?;
+fn show(path: &str) -> Result<String, EarlyExit> {
+    let meta =
+        std::fs::metadata(path).map_err(|e| EarlyExit::failure(&format!("can't open {path}"), &e, 1))?;
     if !meta.is_file() {
-        return Err(Stop::misuse(format!("{path} is no file")));
+        return Err(EarlyExit::misuse(format!("{path} is no file")));
     }
     Ok(format!(
         "Media     : DISK\n size     : {} MB ({} bytes)\n allocated: {} bytes\n",

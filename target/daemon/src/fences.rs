@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use base::{Root, lock};
 use target_cluster::FenceTable;
-use target_control::admission::Closed;
+use target_control::admission::FencedNode;
 
 use crate::Admission;
 
@@ -31,7 +31,7 @@ impl FenceStore {
     }
 
     /// The fences that the target has persisted itself.
-    pub fn of_target(&self) -> Vec<Closed> {
+    pub fn of_target(&self) -> Vec<FencedNode> {
         lock(&self.target).iter().flat_map(Admission::closed).collect()
     }
 

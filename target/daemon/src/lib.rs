@@ -2,14 +2,14 @@
 //! runs the sessions.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod activity;
 pub mod engine;
 mod fences;
-pub mod keeper;
+pub mod ledger_driver;
 mod metrics;
-mod onlooker;
+pub mod mgmt_socket;
 pub mod persist;
-pub mod socket;
 pub mod tgtd;
 
-pub use engine::{Admission, Cluster, Services};
-pub use onlooker::{Activity, Onlooker};
+pub use activity::{ActivityMonitor, TargetActivity};
+pub use engine::{Admission, ServiceCluster, ServiceTargets};

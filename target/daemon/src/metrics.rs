@@ -15,9 +15,9 @@ use crate::engine::EngineBackend;
 use target_control::backend::{Backend as _, IoStats, LunInfo, NexusStats};
 
 /// The collector for the `plinth_target` registry. It never waits for a configuration change.
-pub(crate) struct Units(pub EngineBackend);
+pub(crate) struct UnitCollector(pub EngineBackend);
 
-impl fmt::Debug for Units {
+impl fmt::Debug for UnitCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Units")
     }
@@ -26,12 +26,12 @@ impl fmt::Debug for Units {
 type Labels = Vec<(&'static str, String)>;
 
 /// A set of counters and their labels.
-struct Row {
+struct MetricsRow {
     labels: Labels,
     stats: NexusStats,
 }
 
-impl Row {
+impl MetricsRow {
     fn labels(&self, way: &str) -> Labels {
         let mut labels = self.labels.clone();
         if !way.is_empty() {
@@ -47,20 +47,20 @@ impl Row {
 
 /// A point-in-time sample of the target's metrics.
 #[derive(Default)]
-struct Sample {
+struct MetricsSample {
     /// One row per LUN.
-    units: Vec<Row>,
+    units: Vec<MetricsRow>,
     /// One row per session and LUN.
-    sessions: Vec<Row>,
+    sessions: Vec<MetricsRow>,
     state: Vec<(Labels, LunInfo)>,
     /// The number of sessions of each target.
     counts: Vec<(Labels, usize)>,
 }
 
-impl Units {
-    fn sample(&self) -> Sample {
+impl UnitCollector {
+    fn sample(&self) -> MetricsSample {
         let backend = &self.0;
-        let mut sample = Sample::default();
+        let mut sample = MetricsSample::default();
         let (mut stats, counts) = (backend.all_stats(), backend.session_counts());
         for target in &backend.snapshot().targets {
             let name = ("target", target.name.clone());
@@ -75,18 +75,18 @@ impl Units {
                         let who =
                             [("initiator", stats.initiator.clone()), ("session", stats.sid.to_string())];
                         let labels = labels.iter().cloned().chain(who).collect();
-                        sample.sessions.push(Row { labels, stats });
+                        sample.sessions.push(MetricsRow { labels, stats });
                     }
                 }
                 sample.state.push((labels.clone(), backend.lun_info(handle)));
-                sample.units.push(Row { labels, stats: all });
+                sample.units.push(MetricsRow { labels, stats: all });
             }
         }
         sample
     }
 }
 
-impl Collector for Units {
+impl Collector for UnitCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         fences(&mut encoder, &self.0.admission())?;
         let sample = self.sample();
@@ -127,7 +127,7 @@ fn traffic(
     encoder: &mut DescriptorEncoder<'_>,
     prefix: &str,
     whose: &str,
-    rows: &[Row],
+    rows: &[MetricsRow],
 ) -> Result<(), fmt::Error> {
     let name = |rest: &str| format!("{prefix}{rest}");
     counter(encoder, &name("commands"), &format!("Commands {whose} that ended"), rows, |s| s.done)?;
@@ -163,7 +163,7 @@ fn counter(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
-    rows: &[Row],
+    rows: &[MetricsRow],
     value: impl Fn(&IoStats) -> u64,
 ) -> Result<(), fmt::Error> {
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;

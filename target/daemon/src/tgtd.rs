@@ -12,29 +12,29 @@ use anyhow::{Context as _, Result};
 use base::Root;
 use prometheus_client::collector::Collector;
 use prometheus_client::registry::Registry;
-use service::{End, Ending, How, Teller, notify};
+use service::{ShutdownReason, ShutdownReceiver, ShutdownSender, StartOptions, notify};
 
-use crate::engine::{Admission, Services};
-use crate::engine::{Engine, EngineBackend, EngineConfig};
-use crate::keeper::Keeper;
-use crate::metrics::Units;
-use crate::persist::{self, Manager, Store};
-use crate::socket::{self, PATH_VARIABLE, Socket};
+use crate::engine::{Admission, ServiceTargets};
+use crate::engine::{EngineBackend, EngineConfig, TargetEngine};
+use crate::ledger_driver::LedgerStore;
+use crate::metrics::UnitCollector;
+use crate::mgmt_socket::{self, MgmtSocket, PATH_VARIABLE};
+use crate::persist::{self, ConfigManager, ConfigStore};
 use target_control::backend::Backend as _;
-use target_control::error::{Refusal, TgtError};
-use target_control::mgmt::{Mode, Op, Request, Response};
-use target_control::served::{Serve, ServedView};
-use target_control::summary::Summary;
+use target_control::error::{MgmtError, TgtError};
+use target_control::mgmt::{MgmtRequest, MgmtResponse, Mode, Op};
+use target_control::service_targets::{ServiceTargetOp, ServiceTargetView};
+use target_control::summary::TargetSummary;
 
 /// The prefix of the target's metric names.
 pub const METRICS_PREFIX: &str = "plinth_target";
 
 /// How often to check whether missing backing stores have appeared.
-const MEDIA_WATCH: Duration = Duration::from_secs(5);
+const MEDIA_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The daemon's startup options.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct TgtdOptions {
     /// Stay in the foreground.
     pub foreground: bool,
     /// The control port, which selects the management socket.
@@ -60,18 +60,18 @@ pub struct Options {
     /// Devices that can back a LUN by name.
     pub registry: Arc<block::Registry>,
     /// The reactor that owns those devices, if there is one.
-    pub home: Option<reactor::Home>,
+    pub home: Option<reactor::ReactorThread>,
     /// The link to the node's cluster, for targets that are cluster services.
-    pub services: Arc<Services>,
+    pub services: Arc<ServiceTargets>,
 }
 
 /// Runs the daemon with `options`. `arguments` is the original command line, for starting the daemon in the background. Returns
 /// when the daemon has exited or moved to the background.
-pub fn run(options: Options, arguments: &[OsString]) -> Result<()> {
-    let how = How { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
+pub fn run(options: TgtdOptions, arguments: &[OsString]) -> Result<()> {
+    let how = StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
     service::run(how, |service| {
-        let ending = Ending::default();
-        let daemon = Daemon::start(options, ending.teller())?;
+        let ending = ShutdownReceiver::default();
+        let daemon = TargetDaemon::start(options, ending.teller())?;
         ending.serve_signals(|| {
             tracing::info!("SIGHUP: nothing to do; tgt-admin --update reads targets.conf again");
         })?;
@@ -80,51 +80,56 @@ pub fn run(options: Options, arguments: &[OsString]) -> Result<()> {
         notify::stopping();
         remote::hurry();
         daemon.stop();
-        remote::close_all(remote::CLOSE_WAIT);
+        remote::close_all(remote::CLOSE_TIMEOUT);
         ended
     })
 }
 
 /// The control plane, which handles one request at a time.
-pub(crate) struct Plane {
-    manager: Manager,
+pub(crate) struct DaemonControl {
+    manager: ConfigManager,
     pub backend: EngineBackend,
 }
 
 /// The control plane behind its lock.
-pub(crate) type SharedPlane = Arc<Mutex<Plane>>;
+pub(crate) type SharedControl = Arc<Mutex<DaemonControl>>;
 
-pub(crate) fn lock(plane: &SharedPlane) -> MutexGuard<'_, Plane> {
+pub(crate) fn lock(plane: &SharedControl) -> MutexGuard<'_, DaemonControl> {
     plane.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A running target daemon. Other programs can embed it.
-pub struct Daemon {
-    engine: Engine,
-    plane: SharedPlane,
+pub struct TargetDaemon {
+    engine: TargetEngine,
+    plane: SharedControl,
     pid_file: Option<PathBuf>,
     socket_path: PathBuf,
 }
 
-impl Daemon {
+impl TargetDaemon {
     /// Starts the engine, the portals, the management socket and, if requested, metrics. `end` is notified when `tgtadm` stops
     /// the daemon.
-    pub fn start(options: Options, end: Teller) -> Result<Daemon> {
-        Daemon::start_in(None, options, end)
+    pub fn start(options: TgtdOptions, end: ShutdownSender) -> Result<TargetDaemon> {
+        TargetDaemon::start_in(None, options, end)
     }
 
     /// Like `start`, on a node that may be in a cluster.
-    pub fn start_in(keeper: Option<Arc<Keeper>>, options: Options, end: Teller) -> Result<Daemon> {
+    pub fn start_in(
+        keeper: Option<Arc<LedgerStore>>,
+        options: TgtdOptions,
+        end: ShutdownSender,
+    ) -> Result<TargetDaemon> {
         let variable = std::env::var(PATH_VARIABLE).ok();
-        let socket_path = socket::path(&options.root, variable.as_deref(), options.control_port);
-        let socket = Socket::bind(&socket_path).with_context(|| "the management socket cannot be opened")?;
+        let socket_path = mgmt_socket::path(&options.root, variable.as_deref(), options.control_port);
+        let socket =
+            MgmtSocket::bind(&socket_path).with_context(|| "the management socket cannot be opened")?;
         let instance = persist::instance_id(&options.root)?;
         let store = if options.persist {
-            Some(Store::new(Store::default_path(&options.root, options.control_port))?)
+            Some(ConfigStore::new(ConfigStore::default_path(&options.root, options.control_port))?)
         } else {
             None
         };
-        let engine = Engine::start(EngineConfig {
+        let engine = TargetEngine::start(EngineConfig {
             threads: options.threads,
             root: options.root.clone(),
             slow_request_ms: options.slow_request_ms,
@@ -137,15 +142,15 @@ impl Daemon {
         })
         .context("the engine cannot be started")?;
         let mut backend = engine.backend();
-        let (manager, warnings) = Manager::start(instance, store, &options.iscsi, &mut backend)?;
+        let (manager, warnings) = ConfigManager::start(instance, store, &options.iscsi, &mut backend)?;
         for text in warnings {
             tracing::warn!("{text}");
         }
-        let plane = Plane { manager, backend };
+        let plane = DaemonControl { manager, backend };
         let plane = Arc::new(Mutex::new(plane));
         if let Some(address) = options.metrics {
             let mut registry = Registry::with_prefix(METRICS_PREFIX);
-            registry.register_collector(Box::new(Units(engine.backend())));
+            registry.register_collector(Box::new(UnitCollector(engine.backend())));
             service::metrics::serve(address, registry).with_context(|| format!("metrics at {address}"))?;
         }
         serve_management(socket, Arc::clone(&plane), end)?;
@@ -154,7 +159,7 @@ impl Daemon {
                 .with_context(|| path.display().to_string())?;
         }
         tracing::info!("tgtd {} with {} reactors is ready", env!("CARGO_PKG_VERSION"), engine.threads());
-        let daemon = Daemon { engine, plane, pid_file: options.pid_file, socket_path };
+        let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
         let handle = daemon.handle();
         std::thread::Builder::new().name("media".into()).spawn(move || handle.wait_for_media())?;
         Ok(daemon)
@@ -166,8 +171,8 @@ impl Daemon {
     }
 
     /// A handle to the control plane, for callers that can afford to wait for a configuration change.
-    pub fn handle(&self) -> Handle {
-        Handle {
+    pub fn handle(&self) -> TargetHandle {
+        TargetHandle {
             plane: Arc::downgrade(&self.plane),
             admission: self.admission(),
             socket_path: self.socket_path.clone(),
@@ -176,12 +181,12 @@ impl Daemon {
 
     /// The target's metrics, for a registry called [`METRICS_PREFIX`].
     pub fn metrics(&self) -> Box<dyn Collector> {
-        Box::new(Units(self.engine.backend()))
+        Box::new(UnitCollector(self.engine.backend()))
     }
 
     /// A read-only view of the sessions and their traffic.
-    pub fn onlooker(&self) -> crate::Onlooker {
-        crate::Onlooker(self.engine.backend())
+    pub fn onlooker(&self) -> crate::ActivityMonitor {
+        crate::ActivityMonitor(self.engine.backend())
     }
 
     /// A handle for fencing cluster nodes, which never waits for a configuration change. It may outlive the daemon.
@@ -203,7 +208,7 @@ impl Daemon {
 }
 
 /// Applies a request. Also returns whether the daemon must exit after replying.
-fn apply(plane: &SharedPlane, request: &Request) -> (Response, bool) {
+fn apply(plane: &SharedControl, request: &MgmtRequest) -> (MgmtResponse, bool) {
     let mut guard = lock(plane);
     let plane = &mut *guard;
     let (response, ends) = plane.manager.apply(request, &mut plane.backend);
@@ -218,39 +223,39 @@ fn apply(plane: &SharedPlane, request: &Request) -> (Response, bool) {
 /// A handle to a daemon's control plane, for callers in the same process. It may outlive the daemon, and keeps none of its
 /// resources open.
 #[derive(Clone)]
-pub struct Handle {
-    plane: Weak<Mutex<Plane>>,
+pub struct TargetHandle {
+    plane: Weak<Mutex<DaemonControl>>,
     admission: Admission,
     socket_path: PathBuf,
 }
 
-impl Handle {
+impl TargetHandle {
     /// Applies a tgtadm request. A request to stop the daemon takes effect only on the management socket.
-    pub fn apply(&self, request: &Request) -> Response {
+    pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
         let plane =
-            self.plane.upgrade().ok_or_else(|| Refusal::new(TgtError::Unknown, "the target has ended"))?;
+            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has ended"))?;
         apply(&plane, request).0
     }
 
     /// Applies an operation to the target called `name`, which is a cluster service.
-    pub fn serve(&self, name: &str, what: &Serve) -> Result<(), Refusal> {
+    pub fn serve(&self, name: &str, what: &ServiceTargetOp) -> Result<(), MgmtError> {
         let plane =
-            self.plane.upgrade().ok_or_else(|| Refusal::new(TgtError::Unknown, "the target has ended"))?;
+            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has ended"))?;
         let mut guard = lock(&plane);
-        let Plane { manager, backend } = &mut *guard;
+        let DaemonControl { manager, backend } = &mut *guard;
         manager.serve(name, what, backend)?;
-        if !matches!(what, Serve::Target(_) | Serve::NoTarget) {
+        if !matches!(what, ServiceTargetOp::Target(_) | ServiceTargetOp::NoTarget) {
             return Ok(());
         }
-        let listen = |manager: &Manager, backend: &mut EngineBackend| {
+        let listen = |manager: &ConfigManager, backend: &mut EngineBackend| {
             let served = manager.control().served();
             backend.listen_for_services(
                 &served.iter().flat_map(|s| &s.target.portals).map(|p| p.address).collect::<Vec<_>>(),
             )
         };
         match (listen(manager, backend), what) {
-            (Err(refusal), Serve::Target(_)) => {
-                manager.serve(name, &Serve::NoTarget, backend)?;
+            (Err(refusal), ServiceTargetOp::Target(_)) => {
+                manager.serve(name, &ServiceTargetOp::NoTarget, backend)?;
                 listen(manager, backend).and(Err(refusal))
             }
             // After a removal, a failure to listen concerns another target's portal.
@@ -264,7 +269,7 @@ impl Handle {
     }
 
     /// The cluster services' targets that run on this node.
-    pub fn served(&self) -> Vec<ServedView> {
+    pub fn served(&self) -> Vec<ServiceTargetView> {
         self.plane.upgrade().map(|plane| lock(&plane).manager.control().served()).unwrap_or_default()
     }
 
@@ -274,10 +279,13 @@ impl Handle {
     }
 
     /// The configuration and its current state. `None` if the daemon has stopped.
-    pub fn summary(&self) -> Option<Summary> {
+    pub fn summary(&self) -> Option<TargetSummary> {
         let plane = self.plane.upgrade()?;
         let plane = lock(&plane);
-        Some(Summary { fenced: self.admission.closed(), ..plane.manager.control().summary(&plane.backend) })
+        Some(TargetSummary {
+            fenced: self.admission.closed(),
+            ..plane.manager.control().summary(&plane.backend)
+        })
     }
 
     /// The LUNs backed by the device called `name`, as target name and LUN.
@@ -305,7 +313,7 @@ impl Handle {
                     self.device_came(&path);
                 }
             }
-            std::thread::sleep(MEDIA_WATCH);
+            std::thread::sleep(MEDIA_POLL_INTERVAL);
         }
     }
 
@@ -334,8 +342,12 @@ impl Handle {
         let on = plane.manager.control().units_on(name).filter(|(.., missing)| *missing);
         let missing: Vec<_> = on.map(|(_, tid, lun, _)| (tid, lun)).collect();
         for (tid, lun) in missing {
-            let update =
-                Request { tid, lun, payload: "online=1".into(), ..Request::new(Mode::Device, Op::Update) };
+            let update = MgmtRequest {
+                tid,
+                lun,
+                payload: "online=1".into(),
+                ..MgmtRequest::new(Mode::Device, Op::Update)
+            };
             match plane.manager.apply(&update, &mut plane.backend).0 {
                 Ok(_) => tracing::info!("{name} is back: target {tid} lun {lun} is online"),
                 Err(refusal) => {
@@ -346,21 +358,21 @@ impl Handle {
     }
 }
 
-fn serve_management(socket: Socket, plane: SharedPlane, end: Teller) -> io::Result<()> {
+fn serve_management(socket: MgmtSocket, plane: SharedControl, end: ShutdownSender) -> io::Result<()> {
     let body = move || {
         let mut failures = 0;
         loop {
             match socket.serve_one(&mut |request| apply(&plane, &request)) {
                 Ok(false) => failures = 0,
                 Ok(true) => {
-                    end.end(End::Request);
+                    end.end(ShutdownReason::Request);
                     return;
                 }
                 Err(e) => {
                     failures += 1;
                     tracing::error!("the management socket: {e}");
                     if failures > 100 {
-                        end.end(End::Failed(format!("the management socket failed: {e}")));
+                        end.end(ShutdownReason::Failed(format!("the management socket failed: {e}")));
                         return;
                     }
                     std::thread::sleep(Duration::from_millis(100));

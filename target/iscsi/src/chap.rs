@@ -195,7 +195,7 @@ impl AuthError {
 
 /// The state of an authentication after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum AuthProgress {
     /// The peer must send the next step.
     Continue,
     /// Authentication is complete. Any output that was written must still be sent.
@@ -230,16 +230,16 @@ impl Challenge {
 }
 
 /// The keys of one step. No unexpected key is allowed.
-struct Keys<'k, 't> {
+struct StepKeys<'k, 't> {
     keys: &'k [(Key, &'t str)],
 }
 
-impl<'k, 't> Keys<'k, 't> {
+impl<'k, 't> StepKeys<'k, 't> {
     /// Rejects any key that is not in `expected`.
     fn only(keys: &'k [(Key, &'t str)], expected: &[Key]) -> Result<Self, AuthError> {
         match keys.iter().find(|(key, _)| !expected.contains(key)) {
             Some(&(key, _)) => Err(AuthError::Unexpected(key)),
-            None => Ok(Keys { keys }),
+            None => Ok(StepKeys { keys }),
         }
     }
 
@@ -267,7 +267,7 @@ fn list_of(key: Key, text: &str) -> Result<impl Iterator<Item = &str> + Clone, A
 }
 
 #[derive(Clone, Debug)]
-enum TargetState {
+enum TargetAuthState {
     Method,
     Algorithm,
     Challenge(Challenge),
@@ -281,7 +281,7 @@ pub struct TargetAuth {
     incoming: Vec<Account>,
     outgoing: Option<Account>,
     algorithms: Vec<Algorithm>,
-    state: TargetState,
+    state: TargetAuthState,
     user: Option<String>,
 }
 
@@ -294,7 +294,7 @@ impl TargetAuth {
             incoming,
             outgoing,
             algorithms: algorithms.to_vec(),
-            state: TargetState::Method,
+            state: TargetAuthState::Method,
             user: None,
         }
     }
@@ -302,8 +302,8 @@ impl TargetAuth {
     /// Whether the initiator may leave the security stage (or never enter it).
     pub fn is_satisfied(&self) -> bool {
         match self.state {
-            TargetState::Done => true,
-            TargetState::Method => self.incoming.is_empty(),
+            TargetAuthState::Done => true,
+            TargetAuthState::Method => self.incoming.is_empty(),
             _ => false,
         }
     }
@@ -319,25 +319,33 @@ impl TargetAuth {
         keys: &[(Key, &str)],
         entropy: &mut dyn Entropy,
         out: &mut TextWriter,
-    ) -> Result<Progress, AuthError> {
-        if keys.is_empty() && matches!(self.state, TargetState::Method | TargetState::Done) {
-            return Ok(if self.is_satisfied() { Progress::Done } else { Progress::Continue });
+    ) -> Result<AuthProgress, AuthError> {
+        if keys.is_empty() && matches!(self.state, TargetAuthState::Method | TargetAuthState::Done) {
+            return Ok(if self.is_satisfied() { AuthProgress::Done } else { AuthProgress::Continue });
         }
-        let next = match std::mem::replace(&mut self.state, TargetState::Failed) {
-            TargetState::Method => self.choose_method(keys, out)?,
-            TargetState::Algorithm => self.choose_algorithm(keys, entropy, out)?,
-            TargetState::Challenge(challenge) => self.check(&challenge, keys, out)?,
-            TargetState::Done | TargetState::Failed => return Err(AuthError::Over),
+        let next = match std::mem::replace(&mut self.state, TargetAuthState::Failed) {
+            TargetAuthState::Method => self.choose_method(keys, out)?,
+            TargetAuthState::Algorithm => self.choose_algorithm(keys, entropy, out)?,
+            TargetAuthState::Challenge(challenge) => self.check(&challenge, keys, out)?,
+            TargetAuthState::Done | TargetAuthState::Failed => return Err(AuthError::Over),
         };
         self.state = next;
-        Ok(if matches!(self.state, TargetState::Done) { Progress::Done } else { Progress::Continue })
+        Ok(if matches!(self.state, TargetAuthState::Done) {
+            AuthProgress::Done
+        } else {
+            AuthProgress::Continue
+        })
     }
 
-    fn choose_method(&self, keys: &[(Key, &str)], out: &mut TextWriter) -> Result<TargetState, AuthError> {
-        let theirs = Keys::only(keys, &[Key::AuthMethod])?.need(Key::AuthMethod)?;
+    fn choose_method(
+        &self,
+        keys: &[(Key, &str)],
+        out: &mut TextWriter,
+    ) -> Result<TargetAuthState, AuthError> {
+        let theirs = StepKeys::only(keys, &[Key::AuthMethod])?.need(Key::AuthMethod)?;
         let (ours, next) = match self.incoming.is_empty() {
-            true => (value::NONE, TargetState::Done),
-            false => (METHOD_CHAP, TargetState::Algorithm),
+            true => (value::NONE, TargetAuthState::Done),
+            false => (METHOD_CHAP, TargetAuthState::Algorithm),
         };
         if !list_of(Key::AuthMethod, theirs)?.any(|method| method == ours) {
             return Err(AuthError::NoMethod { theirs: theirs.to_owned(), ours });
@@ -351,8 +359,8 @@ impl TargetAuth {
         keys: &[(Key, &str)],
         entropy: &mut dyn Entropy,
         out: &mut TextWriter,
-    ) -> Result<TargetState, AuthError> {
-        let theirs = Keys::only(keys, &[Key::ChapA])?.need(Key::ChapA)?;
+    ) -> Result<TargetAuthState, AuthError> {
+        let theirs = StepKeys::only(keys, &[Key::ChapA])?.need(Key::ChapA)?;
         let offered = list_of(Key::ChapA, theirs)?.filter_map(|a| Algorithm::from_code(value::number(a)?));
         let algorithm = self.algorithms.iter().copied().find(|&ours| offered.clone().any(|a| a == ours));
         let Some(algorithm) = algorithm else {
@@ -361,7 +369,7 @@ impl TargetAuth {
         let challenge = Challenge::new(algorithm, entropy);
         out.pair(Key::ChapA.name(), algorithm);
         challenge.write(out);
-        Ok(TargetState::Challenge(challenge))
+        Ok(TargetAuthState::Challenge(challenge))
     }
 
     fn check(
@@ -369,8 +377,8 @@ impl TargetAuth {
         challenge: &Challenge,
         keys: &[(Key, &str)],
         out: &mut TextWriter,
-    ) -> Result<TargetState, AuthError> {
-        let keys = Keys::only(keys, &[Key::ChapN, Key::ChapR, Key::ChapI, Key::ChapC])?;
+    ) -> Result<TargetAuthState, AuthError> {
+        let keys = StepKeys::only(keys, &[Key::ChapN, Key::ChapR, Key::ChapI, Key::ChapC])?;
         let user = keys.need(Key::ChapN)?;
         let response = keys.binary(Key::ChapR)?;
         let mutual = match (keys.get(Key::ChapI), keys.get(Key::ChapC)) {
@@ -391,7 +399,7 @@ impl TargetAuth {
             out.pair(Key::ChapR.name(), Hex(&response));
         }
         self.user = Some(user.to_owned());
-        Ok(TargetState::Done)
+        Ok(TargetAuthState::Done)
     }
 
     /// Returns the secret of `user` if `response` proves that the initiator has it.
@@ -412,7 +420,7 @@ impl TargetAuth {
 }
 
 #[derive(Clone, Debug)]
-enum InitiatorState {
+enum InitiatorAuthState {
     Start,
     Method,
     Challenge,
@@ -427,7 +435,7 @@ pub struct InitiatorAuth {
     account: Option<Account>,
     target: Option<Account>,
     algorithms: Vec<Algorithm>,
-    state: InitiatorState,
+    state: InitiatorAuthState,
 }
 
 impl InitiatorAuth {
@@ -444,7 +452,12 @@ impl InitiatorAuth {
             _ => {}
         }
         let algorithms = if algorithms.is_empty() { &Algorithm::ALL } else { algorithms };
-        Ok(InitiatorAuth { account, target, algorithms: algorithms.to_vec(), state: InitiatorState::Start })
+        Ok(InitiatorAuth {
+            account,
+            target,
+            algorithms: algorithms.to_vec(),
+            state: InitiatorAuthState::Start,
+        })
     }
 
     /// Writes the proposed methods. They include None only if the target need not authenticate.
@@ -455,7 +468,7 @@ impl InitiatorAuth {
             (Some(_), Some(_)) => METHOD_CHAP,
         };
         out.pair(Key::AuthMethod.name(), methods);
-        self.state = InitiatorState::Method;
+        self.state = InitiatorAuthState::Method;
     }
 
     /// Processes the authentication keys of one text, and writes the reply. Any error is final.
@@ -464,24 +477,32 @@ impl InitiatorAuth {
         keys: &[(Key, &str)],
         entropy: &mut dyn Entropy,
         out: &mut TextWriter,
-    ) -> Result<Progress, AuthError> {
-        let next = match std::mem::replace(&mut self.state, InitiatorState::Failed) {
-            InitiatorState::Method => self.take_method(keys, out)?,
-            InitiatorState::Challenge => self.answer(keys, entropy, out)?,
-            InitiatorState::Proof(challenge) => self.check(&challenge, keys)?,
+    ) -> Result<AuthProgress, AuthError> {
+        let next = match std::mem::replace(&mut self.state, InitiatorAuthState::Failed) {
+            InitiatorAuthState::Method => self.take_method(keys, out)?,
+            InitiatorAuthState::Challenge => self.answer(keys, entropy, out)?,
+            InitiatorAuthState::Proof(challenge) => self.check(&challenge, keys)?,
             _ => return Err(AuthError::Over),
         };
         self.state = next;
-        Ok(if matches!(self.state, InitiatorState::Done) { Progress::Done } else { Progress::Continue })
+        Ok(if matches!(self.state, InitiatorAuthState::Done) {
+            AuthProgress::Done
+        } else {
+            AuthProgress::Continue
+        })
     }
 
-    fn take_method(&self, keys: &[(Key, &str)], out: &mut TextWriter) -> Result<InitiatorState, AuthError> {
-        let method = Keys::only(keys, &[Key::AuthMethod])?.need(Key::AuthMethod)?;
+    fn take_method(
+        &self,
+        keys: &[(Key, &str)],
+        out: &mut TextWriter,
+    ) -> Result<InitiatorAuthState, AuthError> {
+        let method = StepKeys::only(keys, &[Key::AuthMethod])?.need(Key::AuthMethod)?;
         match (method, &self.account, &self.target) {
-            (value::NONE, _, None) => Ok(InitiatorState::Done),
+            (value::NONE, _, None) => Ok(InitiatorAuthState::Done),
             (METHOD_CHAP, Some(_), _) => {
                 out.pair(Key::ChapA.name(), join(&self.algorithms));
-                Ok(InitiatorState::Challenge)
+                Ok(InitiatorAuthState::Challenge)
             }
             (_, account, target) => {
                 let ours = match (account, target) {
@@ -499,8 +520,8 @@ impl InitiatorAuth {
         keys: &[(Key, &str)],
         entropy: &mut dyn Entropy,
         out: &mut TextWriter,
-    ) -> Result<InitiatorState, AuthError> {
-        let keys = Keys::only(keys, &[Key::ChapA, Key::ChapI, Key::ChapC])?;
+    ) -> Result<InitiatorAuthState, AuthError> {
+        let keys = StepKeys::only(keys, &[Key::ChapA, Key::ChapI, Key::ChapC])?;
         let theirs = keys.need(Key::ChapA)?;
         let algorithm = value::number(theirs).and_then(Algorithm::from_code);
         let Some(algorithm) = algorithm.filter(|a| self.algorithms.contains(a)) else {
@@ -512,24 +533,24 @@ impl InitiatorAuth {
         out.pair(Key::ChapN.name(), &account.user);
         out.pair(Key::ChapR.name(), Hex(&response));
         if self.target.is_none() {
-            return Ok(InitiatorState::Done);
+            return Ok(InitiatorAuthState::Done);
         }
         let ours = Challenge::new(algorithm, entropy);
         if ours.bytes == challenge {
             return Err(AuthError::Reflected);
         }
         ours.write(out);
-        Ok(InitiatorState::Proof(ours))
+        Ok(InitiatorAuthState::Proof(ours))
     }
 
-    fn check(&self, challenge: &Challenge, keys: &[(Key, &str)]) -> Result<InitiatorState, AuthError> {
-        let keys = Keys::only(keys, &[Key::ChapN, Key::ChapR])?;
+    fn check(&self, challenge: &Challenge, keys: &[(Key, &str)]) -> Result<InitiatorAuthState, AuthError> {
+        let keys = StepKeys::only(keys, &[Key::ChapN, Key::ChapR])?;
         let user = keys.need(Key::ChapN)?;
         let response = keys.binary(Key::ChapR)?;
         let target = self.target.as_ref().ok_or(AuthError::Over)?;
         let known = target.user.as_bytes().ct_eq(user.as_bytes());
         if bool::from(known & challenge.is_answered(&target.secret, &response)) {
-            Ok(InitiatorState::Done)
+            Ok(InitiatorAuthState::Done)
         } else {
             Err(AuthError::Refused(user.to_owned()))
         }

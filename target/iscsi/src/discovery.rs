@@ -15,16 +15,16 @@ pub struct TargetRecord {
 
 /// A parsed SendTargets response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct SendTargetsResponse {
     /// The targets whose records are usable.
     pub records: Vec<TargetRecord>,
     /// The invalid entries that were skipped. One invalid entry does not affect the others.
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<InvalidEntry>,
 }
 
 /// An invalid entry in a SendTargets response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LeftOut {
+pub enum InvalidEntry {
     /// An invalid target name.
     #[error("target {0:?}: {1}")]
     Name(String, NameError),
@@ -56,16 +56,16 @@ pub fn write_record<'a>(
 }
 
 /// Parses all records, ignoring other keys.
-pub fn parse_records(text: &Text) -> Answer {
-    let mut answer = Answer::default();
+pub fn parse_records(text: &Text) -> SendTargetsResponse {
+    let mut answer = SendTargetsResponse::default();
     let mut at = None;
     for (key, value) in text.iter() {
         match key {
             "TargetName" => {
                 answer.end(at.take());
                 match IscsiName::parse(value) {
-                    Ok(name) => at = Some(Entry { name, addresses: Vec::new(), any: false }),
-                    Err(e) => answer.left_out.push(LeftOut::Name(value.to_owned(), e)),
+                    Ok(name) => at = Some(PartialRecord { name, addresses: Vec::new(), any: false }),
+                    Err(e) => answer.left_out.push(InvalidEntry::Name(value.to_owned(), e)),
                 }
             }
             "TargetAddress" => match (&mut at, TargetAddress::parse(value)) {
@@ -76,11 +76,11 @@ pub fn parse_records(text: &Text) -> Answer {
                 (Some(entry), Err(error)) => {
                     entry.any = true;
                     let (name, address) = (entry.name.clone(), value.to_owned());
-                    answer.left_out.push(LeftOut::Address { name, address, error });
+                    answer.left_out.push(InvalidEntry::Address { name, address, error });
                 }
                 // The addresses of a skipped name are skipped with it.
                 (None, _) if !answer.left_out.is_empty() => {}
-                (None, _) => answer.left_out.push(LeftOut::NoName(value.to_owned())),
+                (None, _) => answer.left_out.push(InvalidEntry::NoName(value.to_owned())),
             },
             _ => {}
         }
@@ -90,16 +90,16 @@ pub fn parse_records(text: &Text) -> Answer {
 }
 
 /// A target whose addresses are being parsed.
-struct Entry {
+struct PartialRecord {
     name: IscsiName,
     addresses: Vec<TargetAddress>,
     /// Whether any address was listed, valid or not. If so, the target is not implicitly at the queried address.
     any: bool,
 }
 
-impl Answer {
-    fn end(&mut self, entry: Option<Entry>) {
-        let Some(Entry { name, addresses, any }) = entry else { return };
+impl SendTargetsResponse {
+    fn end(&mut self, entry: Option<PartialRecord>) {
+        let Some(PartialRecord { name, addresses, any }) = entry else { return };
         if !addresses.is_empty() || !any {
             self.records.push(TargetRecord { name, addresses });
         }
@@ -109,10 +109,10 @@ impl Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::text::{Repeats, TextLimits};
+    use crate::text::{DuplicateKeyPolicy, TextLimits};
 
     fn text(bytes: &[u8]) -> Text {
-        Text::parse(bytes.to_vec(), TextLimits::DISCOVERY, Repeats::TargetRecords).unwrap()
+        Text::parse(bytes.to_vec(), TextLimits::DISCOVERY, DuplicateKeyPolicy::TargetRecords).unwrap()
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         let two = [address("10.0.0.1:3260,1"), address("[fe80::1]:3260,2")];
         write_record(&mut out, "iqn.2001-04.com.example:a", &two);
         write_record(&mut out, "iqn.2001-04.com.example:b", &[]);
-        let Answer { records, left_out } = parse_records(&text(out.as_bytes()));
+        let SendTargetsResponse { records, left_out } = parse_records(&text(out.as_bytes()));
         assert_eq!(left_out, []);
         assert_eq!(records.len(), 2);
         assert_eq!(records[0].addresses, two);
@@ -141,7 +141,7 @@ mod tests {
             let names: Vec<String> = answer.records.iter().map(|r| r.name.to_string()).collect();
             assert_eq!(names.last().unwrap(), "iqn.2001-04.com.example:Good");
             assert_eq!(answer.records.last().unwrap().addresses.len(), 1);
-            let why: Vec<String> = answer.left_out.iter().map(LeftOut::to_string).collect();
+            let why: Vec<String> = answer.left_out.iter().map(InvalidEntry::to_string).collect();
             assert!(why.last().unwrap().contains("%enp0s9"), "{why:?}");
             (names.len() - 1, why.len() - 1)
         };

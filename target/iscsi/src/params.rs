@@ -9,7 +9,7 @@ use crate::text::value;
 
 /// How a key's value is determined (RFC 7143 6.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
+pub enum NegotiationRule {
     /// One side declares the value, and the other does not answer.
     Declared,
     /// Yes if both sides say Yes.
@@ -32,7 +32,7 @@ pub enum Rule {
 
 /// Who may send a key first, and when (RFC 7143 13, "Use").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Use {
+pub enum KeyUse {
     /// Any stage of a login, and full feature phase (ALL), by either side.
     Always,
     /// Any stage of a login of any connection, by the initiator.
@@ -74,13 +74,13 @@ macro_rules! keys {
             }
 
             /// How the key's value is determined.
-            pub const fn rule(self) -> Rule {
+            pub const fn rule(self) -> NegotiationRule {
                 match self { $(Key::$variant => $rule,)* }
             }
 
             /// Who may send the key, and when.
-            pub const fn usage(self) -> Use {
-                match self { $(Key::$variant => Use::$usage,)* }
+            pub const fn usage(self) -> KeyUse {
+                match self { $(Key::$variant => KeyUse::$usage,)* }
             }
         }
     };
@@ -91,41 +91,41 @@ pub(crate) const LEN_MIN: u32 = 512;
 pub(crate) const LEN_MAX: u32 = 0x00ff_ffff;
 
 keys! {
-    SessionType "SessionType" Rule::Declared, LoginByInitiator;
-    InitiatorName "InitiatorName" Rule::Declared, LoginByInitiator;
-    TargetName "TargetName" Rule::Declared, LoginByInitiator;
-    InitiatorAlias "InitiatorAlias" Rule::Declared, ByInitiator;
-    TargetAlias "TargetAlias" Rule::Declared, ByTarget;
-    TargetAddress "TargetAddress" Rule::Declared, ByTarget;
-    TargetPortalGroupTag "TargetPortalGroupTag" Rule::Declared, ByTarget;
-    AuthMethod "AuthMethod" Rule::Security, SecurityStage;
-    ChapA "CHAP_A" Rule::Security, SecurityStage;
-    ChapI "CHAP_I" Rule::Security, SecurityStage;
-    ChapC "CHAP_C" Rule::Security, SecurityStage;
-    ChapN "CHAP_N" Rule::Security, SecurityStage;
-    ChapR "CHAP_R" Rule::Security, SecurityStage;
-    HeaderDigest "HeaderDigest" Rule::List, Operational;
-    DataDigest "DataDigest" Rule::List, Operational;
-    MaxRecvDataSegmentLength "MaxRecvDataSegmentLength" Rule::Declared, Always;
-    MaxConnections "MaxConnections" Rule::Min(1, 65535), Leading;
-    InitialR2T "InitialR2T" Rule::Or, Leading;
-    ImmediateData "ImmediateData" Rule::And, Leading;
-    MaxBurstLength "MaxBurstLength" Rule::Min(LEN_MIN, LEN_MAX), Leading;
-    FirstBurstLength "FirstBurstLength" Rule::Min(LEN_MIN, LEN_MAX), Leading;
-    DefaultTime2Wait "DefaultTime2Wait" Rule::Max(0, 3600), Leading;
-    DefaultTime2Retain "DefaultTime2Retain" Rule::Min(0, 3600), Leading;
-    MaxOutstandingR2T "MaxOutstandingR2T" Rule::Min(1, 65535), Leading;
-    DataPduInOrder "DataPDUInOrder" Rule::Or, Leading;
-    DataSequenceInOrder "DataSequenceInOrder" Rule::Or, Leading;
-    ErrorRecoveryLevel "ErrorRecoveryLevel" Rule::Min(0, 2), Leading;
-    TaskReporting "TaskReporting" Rule::List, Leading;
-    ProtocolLevel "iSCSIProtocolLevel" Rule::Min(0, 31), Leading;
-    IfMarker "IFMarker" Rule::Obsolete, Operational;
-    OfMarker "OFMarker" Rule::Obsolete, Operational;
-    IfMarkInt "IFMarkInt" Rule::Obsolete, Operational;
-    OfMarkInt "OFMarkInt" Rule::Obsolete, Operational;
-    SendTargets "SendTargets" Rule::Request, FullFeatureByInitiator;
-    Life "X-dev.plinth.life" Rule::Declared, LoginByInitiator;
+    SessionType "SessionType" NegotiationRule::Declared, LoginByInitiator;
+    InitiatorName "InitiatorName" NegotiationRule::Declared, LoginByInitiator;
+    TargetName "TargetName" NegotiationRule::Declared, LoginByInitiator;
+    InitiatorAlias "InitiatorAlias" NegotiationRule::Declared, ByInitiator;
+    TargetAlias "TargetAlias" NegotiationRule::Declared, ByTarget;
+    TargetAddress "TargetAddress" NegotiationRule::Declared, ByTarget;
+    TargetPortalGroupTag "TargetPortalGroupTag" NegotiationRule::Declared, ByTarget;
+    AuthMethod "AuthMethod" NegotiationRule::Security, SecurityStage;
+    ChapA "CHAP_A" NegotiationRule::Security, SecurityStage;
+    ChapI "CHAP_I" NegotiationRule::Security, SecurityStage;
+    ChapC "CHAP_C" NegotiationRule::Security, SecurityStage;
+    ChapN "CHAP_N" NegotiationRule::Security, SecurityStage;
+    ChapR "CHAP_R" NegotiationRule::Security, SecurityStage;
+    HeaderDigest "HeaderDigest" NegotiationRule::List, Operational;
+    DataDigest "DataDigest" NegotiationRule::List, Operational;
+    MaxRecvDataSegmentLength "MaxRecvDataSegmentLength" NegotiationRule::Declared, Always;
+    MaxConnections "MaxConnections" NegotiationRule::Min(1, 65535), Leading;
+    InitialR2T "InitialR2T" NegotiationRule::Or, Leading;
+    ImmediateData "ImmediateData" NegotiationRule::And, Leading;
+    MaxBurstLength "MaxBurstLength" NegotiationRule::Min(LEN_MIN, LEN_MAX), Leading;
+    FirstBurstLength "FirstBurstLength" NegotiationRule::Min(LEN_MIN, LEN_MAX), Leading;
+    DefaultTime2Wait "DefaultTime2Wait" NegotiationRule::Max(0, 3600), Leading;
+    DefaultTime2Retain "DefaultTime2Retain" NegotiationRule::Min(0, 3600), Leading;
+    MaxOutstandingR2T "MaxOutstandingR2T" NegotiationRule::Min(1, 65535), Leading;
+    DataPduInOrder "DataPDUInOrder" NegotiationRule::Or, Leading;
+    DataSequenceInOrder "DataSequenceInOrder" NegotiationRule::Or, Leading;
+    ErrorRecoveryLevel "ErrorRecoveryLevel" NegotiationRule::Min(0, 2), Leading;
+    TaskReporting "TaskReporting" NegotiationRule::List, Leading;
+    ProtocolLevel "iSCSIProtocolLevel" NegotiationRule::Min(0, 31), Leading;
+    IfMarker "IFMarker" NegotiationRule::Obsolete, Operational;
+    OfMarker "OFMarker" NegotiationRule::Obsolete, Operational;
+    IfMarkInt "IFMarkInt" NegotiationRule::Obsolete, Operational;
+    OfMarkInt "OFMarkInt" NegotiationRule::Obsolete, Operational;
+    SendTargets "SendTargets" NegotiationRule::Request, FullFeatureByInitiator;
+    Life "X-dev.plinth.life" NegotiationRule::Declared, LoginByInitiator;
 }
 
 impl Key {
@@ -335,9 +335,9 @@ pub const RECV_LEN_DEFAULT: u32 = 8192;
 /// [`Default`] gives a target's initial settings. They are more permissive than RFC 7143's defaults, so that the initiator's
 /// proposal decides. Any value that RFC 7143 allows can be set, as in tgt's configurations. The negotiation caps them at
 /// [`CONNECTIONS_PER_SESSION_MAX`] connections and [`RECV_DATA_SEGMENT_MAX`] bytes per data segment, and caps FirstBurstLength at
-/// MaxBurstLength (see [`Settings::wanted`] and [`Settings::recv_len`]).
+/// MaxBurstLength (see [`NegotiationSettings::wanted`] and [`NegotiationSettings::recv_len`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct NegotiationSettings {
     /// Numbers and booleans.
     pub session: SessionParams,
     /// The accepted HeaderDigest values, in order of preference when this side proposes.
@@ -350,9 +350,9 @@ pub struct Settings {
     pub max_recv_len: u32,
 }
 
-impl Default for Settings {
+impl Default for NegotiationSettings {
     fn default() -> Self {
-        Settings {
+        NegotiationSettings {
             session: SessionParams {
                 max_connections: CONNECTIONS_PER_SESSION_MAX,
                 initial_r2t: false,
@@ -387,10 +387,10 @@ pub enum SettingError {
     },
 }
 
-impl Settings {
-    /// The keys that [`Settings::set`] and [`Settings::get`] know.
+impl NegotiationSettings {
+    /// The keys that [`NegotiationSettings::set`] and [`NegotiationSettings::get`] know.
     pub fn keys() -> impl Iterator<Item = Key> {
-        let some = Settings::default();
+        let some = NegotiationSettings::default();
         Key::ALL.iter().copied().filter(move |&key| some.get(key).is_some())
     }
 
@@ -425,11 +425,11 @@ impl Settings {
             (Key::MaxRecvDataSegmentLength, _) => {
                 self.max_recv_len = ranged(text, LEN_MIN, LEN_MAX).map_err(bad)?;
             }
-            (_, Rule::And | Rule::Or) => {
+            (_, NegotiationRule::And | NegotiationRule::Or) => {
                 let on = value::boolean(text).ok_or_else(|| bad("Yes or No is right".into()))?;
                 self.session.set(key, on.into());
             }
-            (_, Rule::Min(low, high) | Rule::Max(low, high)) => {
+            (_, NegotiationRule::Min(low, high) | NegotiationRule::Max(low, high)) => {
                 self.session.set(key, ranged(text, low, high).map_err(bad)?);
             }
             _ => return Err(unknown()),
@@ -437,14 +437,16 @@ impl Settings {
         Ok(())
     }
 
-    /// The setting of `key` as text, in the form that [`Settings::set`] accepts.
+    /// The setting of `key` as text, in the form that [`NegotiationSettings::set`] accepts.
     pub fn get(&self, key: Key) -> Option<String> {
         Some(match (key, key.rule()) {
             (Key::HeaderDigest, _) => join(&self.header_digest),
             (Key::DataDigest, _) => join(&self.data_digest),
             (Key::TaskReporting, _) => join(&self.task_reporting),
             (Key::MaxRecvDataSegmentLength, _) => self.max_recv_len.to_string(),
-            (_, Rule::And | Rule::Or) => value::boolean_text(self.session.get(key)? != 0).to_owned(),
+            (_, NegotiationRule::And | NegotiationRule::Or) => {
+                value::boolean_text(self.session.get(key)? != 0).to_owned()
+            }
             _ => self.session.get(key)?.to_string(),
         })
     }
@@ -489,7 +491,7 @@ mod tests {
 
     #[test]
     fn settings_by_text() {
-        let mut settings = Settings::default();
+        let mut settings = NegotiationSettings::default();
         for (key, text) in [
             ("MaxRecvDataSegmentLength", "8192"),
             ("MaxBurstLength", "262144"),
@@ -511,20 +513,21 @@ mod tests {
             settings.set(key, text).unwrap();
             assert_eq!(settings.get(Key::parse(key).unwrap()).as_deref(), Some(text));
         }
-        assert_eq!(Settings::keys().count(), 16);
+        assert_eq!(NegotiationSettings::keys().count(), 16);
         assert_eq!(settings.wanted(Key::MaxConnections), Some(8), "what the daemon's limits allow");
         settings.set("MaxRecvDataSegmentLength", "1048576").unwrap();
         assert_eq!(settings.recv_len(), RECV_DATA_SEGMENT_MAX);
         settings.set("FirstBurstLength", "1048576").unwrap();
         assert_eq!(settings.wanted(Key::FirstBurstLength), Some(262_144), "not above MaxBurstLength");
-        let mut copy = Settings::default();
-        Settings::keys().for_each(|key| copy.set(key.name(), &settings.get(key).unwrap()).unwrap());
+        let mut copy = NegotiationSettings::default();
+        NegotiationSettings::keys()
+            .for_each(|key| copy.set(key.name(), &settings.get(key).unwrap()).unwrap());
         assert_eq!(copy, settings);
     }
 
     #[test]
     fn refuses_bad_settings() {
-        let mut settings = Settings::default();
+        let mut settings = NegotiationSettings::default();
         for (key, text) in [
             ("MaxRecvDataSegmentLength", "511"),
             ("MaxRecvDataSegmentLength", "16777216"),
@@ -545,6 +548,6 @@ mod tests {
             let error = settings.set(key, text).unwrap_err();
             assert!(error.to_string().contains(key), "{error}");
         }
-        assert_eq!(settings, Settings::default());
+        assert_eq!(settings, NegotiationSettings::default());
     }
 }

@@ -6,15 +6,15 @@
 use block::{Buf, PAGE_BYTES, Pool};
 
 /// The buffer size of a quiet connection, in bytes.
-const QUIET: usize = PAGE_BYTES;
+const QUIET_BUFFER_BYTES: usize = PAGE_BYTES;
 /// The buffer size of a busy connection, in bytes.
-const BUSY: usize = 64 * 1024;
+const BUSY_BUFFER_BYTES: usize = 64 * 1024;
 /// The number of consecutive small receives after which the buffer shrinks.
 const SMALL_RECEIVES: u8 = 4;
 
 /// A receive buffer that adapts its size to the connection's traffic.
 #[derive(Debug, Default)]
-pub struct Staging {
+pub struct StagingBuffer {
     buf: Option<Buf>,
     /// The range of bytes that have been received but not consumed.
     start: usize,
@@ -23,7 +23,7 @@ pub struct Staging {
     small: u8,
 }
 
-impl Staging {
+impl StagingBuffer {
     /// The bytes that have been received but not consumed.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
@@ -42,10 +42,11 @@ impl Staging {
         self.buf.as_ref().map_or(0, Buf::capacity)
     }
 
-    /// Lends out the free space for the next receive. Return it with [`Staging::give_back`].
+    /// Lends out the free space for the next receive. Return it with [`StagingBuffer::give_back`].
     pub fn room(&mut self, pool: &Pool, beside_direct: bool) -> Buf {
         let have = self.end - self.start;
-        let want = if self.busy || have > QUIET / 2 { BUSY } else { QUIET };
+        let want =
+            if self.busy || have > QUIET_BUFFER_BYTES / 2 { BUSY_BUFFER_BYTES } else { QUIET_BUFFER_BYTES };
         let mut buf = match self.buf.take() {
             Some(mut b) if b.capacity() == want || have > want => {
                 b.widen();
@@ -64,7 +65,7 @@ impl Staging {
             }
         };
         (self.start, self.end) = (0, have);
-        let end = if beside_direct { buf.len().min(have + QUIET) } else { buf.len() };
+        let end = if beside_direct { buf.len().min(have + QUIET_BUFFER_BYTES) } else { buf.len() };
         buf.narrow(have..end);
         buf
     }
@@ -84,7 +85,7 @@ impl Staging {
 
     /// Appends bytes that were received elsewhere. They must fit into a staging buffer.
     pub fn put(&mut self, pool: &Pool, bytes: &[u8]) {
-        for piece in bytes.chunks(QUIET / 2) {
+        for piece in bytes.chunks(QUIET_BUFFER_BYTES / 2) {
             let mut room = self.room(pool, false);
             room[..piece.len()].copy_from_slice(piece);
             self.give_back(room, piece.len(), false);
@@ -94,7 +95,7 @@ impl Staging {
     fn adapt(&mut self, n: usize, room: usize) {
         if n == room {
             (self.busy, self.small) = (true, 0);
-        } else if n < QUIET / 2 {
+        } else if n < QUIET_BUFFER_BYTES / 2 {
             self.small = self.small.saturating_add(1);
             if self.small >= SMALL_RECEIVES {
                 self.busy = false;
@@ -112,7 +113,7 @@ mod tests {
     #[test]
     fn bytes_stay_in_order_while_it_grows_and_shrinks() {
         let pool = Pool::default();
-        let mut staging = Staging::default();
+        let mut staging = StagingBuffer::default();
         let (mut next_in, mut next_out) = (0u8, 0u8);
         let mut sizes = std::collections::BTreeSet::new();
         for turn in 0..400usize {
@@ -133,6 +134,6 @@ mod tests {
             }
             staging.consume(used);
         }
-        assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [QUIET, BUSY]);
+        assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [QUIET_BUFFER_BYTES, BUSY_BUFFER_BYTES]);
     }
 }

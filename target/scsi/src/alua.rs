@@ -11,11 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cdb::{Builder, be16, be32, flag, u8_at};
-use crate::opcodes::{Access, Entry, UNIT_ANY_TIME};
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Outcome};
-use crate::unit::State;
+use crate::cdb::{ParameterDataBuilder, be16, be32, flag, u8_at};
+use crate::logical_unit::LogicalUnitState;
+use crate::opcodes::{CommandEntry, MediumAccess, UNIT_ANY_TIME};
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, HandlerOutcome};
 use crate::{LogicalUnit, LuConfig, NexusId};
 
 /// Maximum number of target port groups per LUN. Further portal groups have no state of their own, and are active/optimized.
@@ -74,14 +74,14 @@ impl AccessState {
             (0xa3, 0x0c | 0x0d) => self == AccessState::Standby,
             _ => false,
         };
-        if passes { Ok(()) } else { Err(Sense::new(Key::NotReady, asc)) }
+        if passes { Ok(()) } else { Err(Sense::new(SenseKey::NotReady, asc)) }
     }
 }
 
 /// STATUS CODE (SPC-4 table 249).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
-enum Cause {
+enum AluaStatusCode {
     #[default]
     None = 0,
     Explicit = 1,
@@ -89,16 +89,16 @@ enum Cause {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Group {
+struct PortGroupState {
     state: AccessState,
     preferred: bool,
-    cause: Cause,
+    cause: AluaStatusCode,
 }
 
 /// The target port groups of a LUN.
 #[derive(Debug)]
 pub(crate) struct Alua {
-    groups: BTreeMap<u16, Group>,
+    groups: BTreeMap<u16, PortGroupState>,
     /// If several nodes serve the LUN, the ports of all of them, and whether each is usable.
     all: Vec<(u16, bool)>,
     implicit: bool,
@@ -139,7 +139,7 @@ impl Alua {
         u8::from(self.explicit && !config.at_once && !config.is_tied) << 5 | u8::from(self.implicit) << 4
     }
 
-    fn set(&mut self, group: u16, state: AccessState, cause: Cause) -> bool {
+    fn set(&mut self, group: u16, state: AccessState, cause: AluaStatusCode) -> bool {
         let Some(g) = self.groups.get_mut(&group) else { return false };
         let changes = g.state != state;
         g.state = state;
@@ -153,15 +153,21 @@ impl Alua {
     fn report(&self, config: &LuConfig, extended: bool) -> Vec<u8> {
         // T_SUP, U_SUP, S_SUP, AN_SUP, AO_SUP.
         const SUPPORTED: u8 = 0x80 | 0x08 | 0x04 | 0x02 | 0x01;
-        let mut b = Builder::default();
+        let mut b = ParameterDataBuilder::default();
         b.u32(0);
         if extended {
             b.bytes(&[0x10, 0, 0, 0]);
         }
         let own = self.groups.iter().map(|(&group, g)| (config.port_number(group), *g));
-        let down = Group { state: AccessState::Unavailable, preferred: false, cause: Cause::Implicit };
-        let all =
-            self.all.iter().map(|&(id, is_usable)| (id, if is_usable { Group::default() } else { down }));
+        let down = PortGroupState {
+            state: AccessState::Unavailable,
+            preferred: false,
+            cause: AluaStatusCode::Implicit,
+        };
+        let all = self
+            .all
+            .iter()
+            .map(|&(id, is_usable)| (id, if is_usable { PortGroupState::default() } else { down }));
         for (id, g) in all.chain(own.filter(|_| self.all.is_empty())) {
             b.u8(u8::from(g.preferred) << 7 | g.state as u8);
             b.u8(SUPPORTED);
@@ -198,7 +204,7 @@ impl Alua {
         }
         let mut changed = false;
         for (group, state) in wanted {
-            changed |= self.set(group, state, Cause::Explicit);
+            changed |= self.set(group, state, AluaStatusCode::Explicit);
         }
         Ok(changed)
     }
@@ -215,7 +221,7 @@ impl LogicalUnit {
             state.alua.know(g);
         }
         drop(state);
-        self.ask(crate::cluster::Wish::Look);
+        self.ask(crate::cluster::ClusterRequest::Look);
         self.moved();
     }
 
@@ -223,7 +229,7 @@ impl LogicalUnit {
     pub fn set_access_state(&self, group: u16, to: AccessState, preferred: bool) {
         let mut state = self.lock();
         state.alua.know(group);
-        let changed = state.alua.set(group, to, Cause::Implicit);
+        let changed = state.alua.set(group, to, AluaStatusCode::Implicit);
         if let Some(g) = state.alua.groups.get_mut(&group) {
             g.preferred = preferred;
         }
@@ -256,7 +262,7 @@ impl LogicalUnit {
         if !state.alua.explicit {
             return Err(Sense::field_bit(1, 4));
         }
-        let State { alua, config, .. } = &mut *state;
+        let LogicalUnitState { alua, config, .. } = &mut *state;
         let changed = alua.set_explicitly(config, list)?;
         if changed {
             state.raise(Asc::ALUA_STATE_CHANGED, Some(by));
@@ -270,30 +276,30 @@ impl LogicalUnit {
 }
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    CommandEntry {
         opcode: 0xa3,
         service_action: Some(0x0a),
         name: "REPORT TARGET PORT GROUPS",
         usage: &[0xa3, 0xea, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-        access: Access::Always,
+        access: MediumAccess::Always,
         needs: UNIT_ANY_TIME,
         seconds: 10,
         handler: report,
     },
-    Entry {
+    CommandEntry {
         opcode: 0xa4,
         service_action: Some(0x0a),
         name: "SET TARGET PORT GROUPS",
         usage: &[0xa4, 0x0a, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: UNIT_ANY_TIME,
         seconds: 10,
         handler: set,
     },
 ];
 
-fn report(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn report(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     // PARAMETER DATA FORMAT: length only, or extended header.
     if u8_at(cdb, 1) >> 5 > 1 {
@@ -304,17 +310,17 @@ fn report(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let state = call.unit().lock();
     let bytes = state.alua.report(&state.config, extended);
     drop(state);
-    Ok(Outcome::Data { bytes, allocation_len })
+    Ok(HandlerOutcome::Data { bytes, allocation_len })
 }
 
-fn set(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn set(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let len = be32(call.cdb(), 6) as usize;
     let list = call.parameter_list(len, 4 + 4 * PORT_GROUPS_MAX)?;
     if list.is_empty() {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     call.unit().set_groups_for(call.at.nexus.id, &list)?;
-    Ok(Outcome::Good)
+    Ok(HandlerOutcome::Good)
 }
 
 #[cfg(test)]
@@ -331,8 +337,8 @@ mod tests {
     #[test]
     fn both_report_formats() {
         let mut a = two();
-        assert!(a.set(2, AccessState::Standby, Cause::Implicit));
-        assert!(!a.set(2, AccessState::Standby, Cause::Explicit), "no change");
+        assert!(a.set(2, AccessState::Standby, AluaStatusCode::Implicit));
+        assert!(!a.set(2, AccessState::Standby, AluaStatusCode::Explicit), "no change");
         let group = |id: u8, state, cause| [state, 0x8f, 0, id, 0, cause, 0, 1, 0, 0, 0, id];
         let (one, other) = (group(1, 0, 0), group(2, 2, 2));
         assert_eq!(a.report(&LuConfig::default(), false), [&[0, 0, 0, 24][..], &one, &other].concat());
@@ -397,7 +403,7 @@ mod tests {
             assert_eq!(row(&cdb), [true, true, false, false, false], "{cdb:02x?}");
         }
         let why = states.map(|s| s.admit(&[0x00]).err().map(|e| (e.key, e.asc.0)));
-        let not_ready = |asc| Some((Key::NotReady, asc));
+        let not_ready = |asc| Some((SenseKey::NotReady, asc));
         assert_eq!(why, [None, None, not_ready(0x040b), not_ready(0x040c), not_ready(0x040a)]);
     }
 }

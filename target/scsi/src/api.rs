@@ -120,7 +120,7 @@ pub enum IoOp {
 
 /// Whose tasks to abort.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Victims {
+pub enum AbortScope {
     /// Every task of the LUN except the requesting one.
     All,
     /// The tasks of these nexuses.
@@ -129,33 +129,33 @@ pub enum Victims {
 
 /// What a task needs the engine to do next.
 #[derive(Debug)]
-pub enum Step {
-    /// Run `op` on `on`, or on the task's own LUN; resume with [`Input::Io`].
+pub enum TaskStep {
+    /// Run `op` on `on`, or on the task's own LUN; resume with [`TaskInput::Io`].
     Io {
         /// Another LUN (third-party copy).
         on: Option<Arc<LogicalUnit>>,
         /// The operation.
         op: IoOp,
     },
-    /// Abort tasks of this LUN on every thread and wait until they have ended; resume with [`Input::Aborted`].
-    Abort(Victims),
-    /// Persist the LUN's state ([`LogicalUnit::durable_state`]); resume with [`Input::Persisted`].
+    /// Abort tasks of this LUN on every thread and wait until they have ended; resume with [`TaskInput::Aborted`].
+    Abort(AbortScope),
+    /// Persist the LUN's state ([`LogicalUnit::durable_state`]); resume with [`TaskInput::Persisted`].
     Persist,
-    /// Wait for the waker that the task took; resume with [`Input::Woken`].
+    /// Wait for the waker that the task took; resume with [`TaskInput::Woken`].
     Wait,
-    /// Sleep until this time; resume with [`Input::Woken`].
+    /// Sleep until this time; resume with [`TaskInput::Woken`].
     Pause(Mono),
-    /// Send this reply, and continue in the background; resume with [`Input::Replied`].
-    Reply(Reply),
+    /// Send this reply, and continue in the background; resume with [`TaskInput::Replied`].
+    Reply(ScsiReply),
     /// Send this reply; the task has finished.
-    Done(Reply),
+    Done(ScsiReply),
     /// A task that has already replied has finished.
     Finished,
 }
 
 /// What a task is resumed with.
 #[derive(Debug)]
-pub enum Input {
+pub enum TaskInput {
     /// The first call.
     Start,
     /// The operation ended.
@@ -226,7 +226,7 @@ pub enum DataIn {
 
 /// The result of a command.
 #[derive(Debug)]
-pub struct Reply {
+pub struct ScsiReply {
     /// Status.
     pub status: Status,
     /// Sense data for CHECK CONDITION, in the LUN's format.

@@ -1,27 +1,32 @@
 //! Commands that are atomic with respect to all others (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC). They
-//! lock their range exclusively, and reads detect them (see [`crate::rw`]).
+//! lock their range exclusively, and reads detect them (see [`crate::read_write`]).
 
 use block::{Buf, Bufs, Pool};
 
 use crate::cdb::{be16, be64, u8_at};
-use crate::cluster::{Lock, Verdict, again};
+use crate::cluster::{ClusterRangeLock, ClusterVerdict, again};
 use crate::inquiry::atomic_unit;
 use crate::limits::ATOMIC_BLOCKS_MAX;
-use crate::opcodes::{Access, Entry, WRITES};
-use crate::range_lock::Range;
-use crate::rw::{Span, asks_fua, no_protection, take_exactly, total, transfer_span};
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Job, Outcome};
-use crate::unit::AtomicWrite;
-use crate::{Input, IoOp, Step};
+use crate::logical_unit::AtomicWriteGuard;
+use crate::opcodes::{CommandEntry, MediumAccess, WRITES};
+use crate::range_lock::ByteRange;
+use crate::read_write::{LbaRange, asks_fua, no_protection, take_exactly, total, transfer_span};
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, CommandJob, HandlerOutcome};
+use crate::{IoOp, TaskInput, TaskStep};
 
-const fn entry(opcode: u8, name: &'static str, usage: &'static [u8], handler: crate::task::Handler) -> Entry {
-    Entry {
+const fn entry(
+    opcode: u8,
+    name: &'static str,
+    usage: &'static [u8],
+    handler: crate::task::CommandHandler,
+) -> CommandEntry {
+    CommandEntry {
         opcode,
         service_action: None,
         name,
         usage,
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: WRITES,
         seconds: 30,
         handler,
@@ -29,7 +34,7 @@ const fn entry(opcode: u8, name: &'static str, usage: &'static [u8], handler: cr
 }
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
+pub(crate) const COMMANDS: &[CommandEntry] = &[
     entry(
         0x89,
         "COMPARE AND WRITE",
@@ -51,11 +56,11 @@ pub(crate) const COMMANDS: &[Entry] = &[
 ];
 
 /// SBC-3 5.2.
-fn compare_and_write(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn compare_and_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     no_protection(cdb)?;
     let fua = asks_fua(cdb);
-    let span = Span { lba: be64(cdb, 2), blocks: u64::from(u8_at(cdb, 13)) };
+    let span = LbaRange { lba: be64(cdb, 2), blocks: u64::from(u8_at(cdb, 13)) };
     span.check(call.unit())?;
     let range = span.bytes(call.unit());
     let len = range.end - range.start;
@@ -66,30 +71,30 @@ fn compare_and_write(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     }
     let data = take_exactly(call, 2 * len)?;
     if len == 0 {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     let (compare, write) = split(data, len, call.cx.pool);
-    Ok(Atomic::job(range, fua, Then::Compare { compare, write }))
+    Ok(AtomicJob::job(range, fua, AtomicStep::Compare { compare, write }))
 }
 
 /// SBC-3 5.10.
-fn or_write(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn or_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     no_protection(call.cdb())?;
     let fua = asks_fua(call.cdb());
     let range = transfer_span(call)?.bytes(call.unit());
     let data = take_exactly(call, range.end - range.start)?;
     if data.is_empty() {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
-    Ok(Atomic::job(range, fua, Then::Or(data)))
+    Ok(AtomicJob::job(range, fua, AtomicStep::Or(data)))
 }
 
 /// SBC-4 5.48. The ATOMIC BOUNDARY field must be zero, because this LUN has no boundaries.
-fn write_atomic(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn write_atomic(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     no_protection(cdb)?;
     let fua = asks_fua(cdb);
-    let span = Span { lba: be64(cdb, 2), blocks: u64::from(be16(cdb, 12)) };
+    let span = LbaRange { lba: be64(cdb, 2), blocks: u64::from(be16(cdb, 12)) };
     span.check(call.unit())?;
     if span.blocks > u64::from(ATOMIC_BLOCKS_MAX) {
         return Err(Sense::field(12).into());
@@ -104,9 +109,9 @@ fn write_atomic(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let range = span.bytes(call.unit());
     let data = take_exactly(call, range.end - range.start)?;
     if data.is_empty() {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
-    Ok(Atomic::job(range, fua, Then::Write(data)))
+    Ok(AtomicJob::job(range, fua, AtomicStep::Write(data)))
 }
 
 /// Splits `bufs` after `len` bytes. A buffer that spans the split is divided by copying.
@@ -163,7 +168,7 @@ fn or_into(into: &mut [Buf], from: &[Buf]) {
     }
 }
 
-enum Then {
+enum AtomicStep {
     Compare {
         compare: Bufs,
         write: Bufs,
@@ -175,86 +180,88 @@ enum Then {
 }
 
 /// Locks the range, reads it if necessary, and writes it once.
-struct Atomic {
-    range: Range,
+struct AtomicJob {
+    range: ByteRange,
     fua: bool,
-    then: Then,
-    under_way: Option<AtomicWrite>,
+    then: AtomicStep,
+    under_way: Option<AtomicWriteGuard>,
     /// The cluster-wide lock that replaces the local range lock if other nodes also write.
-    lock: Option<Lock>,
+    lock: Option<ClusterRangeLock>,
 }
 
-impl Atomic {
-    fn job(range: Range, fua: bool, then: Then) -> Outcome {
-        Outcome::Job(Box::new(Atomic { range, fua, then, under_way: None, lock: None }))
+impl AtomicJob {
+    fn job(range: ByteRange, fua: bool, then: AtomicStep) -> HandlerOutcome {
+        HandlerOutcome::Job(Box::new(AtomicJob { range, fua, then, under_way: None, lock: None }))
     }
 
-    fn acquire(&mut self, call: &mut Call<'_>) -> Step {
+    fn acquire(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
         if let Some(then) = call.unit().lending().end(call.cx.now) {
-            return Step::Pause(then);
+            return TaskStep::Pause(then);
         }
-        self.lock = Lock::ask(call.unit(), call.cx, self.range);
-        if self.lock.is_none() && call.hold(self.range, true) { self.begin(call) } else { Step::Wait }
+        self.lock = ClusterRangeLock::ask(call.unit(), call.cx, self.range);
+        if self.lock.is_none() && call.hold(self.range, true) { self.begin(call) } else { TaskStep::Wait }
     }
 
-    fn woken(&mut self, call: &mut Call<'_>) -> Step {
+    fn woken(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
         match self.lock.as_ref().map(|lock| lock.asked.verdict()) {
-            Some(Some(Verdict::Agreed)) => self.begin(call),
-            Some(Some(Verdict::Again | Verdict::Full)) => {
+            Some(Some(ClusterVerdict::Agreed)) => self.begin(call),
+            Some(Some(ClusterVerdict::Again | ClusterVerdict::Full)) => {
                 self.lock = None;
                 again(call.cx)
             }
             None if call.held.is_none() => self.acquire(call),
             None if call.holds() => self.begin(call),
-            None | Some(None) => Step::Wait,
+            None | Some(None) => TaskStep::Wait,
         }
     }
 
-    fn begin(&mut self, call: &Call<'_>) -> Step {
-        match std::mem::replace(&mut self.then, Then::Finish) {
-            Then::Write(data) => self.write(call, data),
+    fn begin(&mut self, call: &CommandContext<'_>) -> TaskStep {
+        match std::mem::replace(&mut self.then, AtomicStep::Finish) {
+            AtomicStep::Write(data) => self.write(call, data),
             then => {
                 self.then = then;
                 let len = (self.range.end - self.range.start) as u32;
-                Step::Io { on: None, op: IoOp::Read { offset: self.range.start, len } }
+                TaskStep::Io { on: None, op: IoOp::Read { offset: self.range.start, len } }
             }
         }
     }
 
-    fn write(&mut self, call: &Call<'_>, bufs: Bufs) -> Step {
+    fn write(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> TaskStep {
         self.under_way = Some(call.unit().atomic_write());
         let fua = self.fua || call.unit().write_through();
-        Step::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs, fua } }
+        TaskStep::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs, fua } }
     }
 }
 
-impl Job for Atomic {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for AtomicJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            Input::Start => Ok(self.acquire(call)),
-            Input::Io { result, mut bufs, .. } => match std::mem::replace(&mut self.then, Then::Finish) {
-                Then::Finish => {
-                    self.under_way = None;
-                    result.map_err(|e| Sense::from_io(&e, true, shift))?;
-                    Ok(Step::Done(call.good()))
-                }
-                Then::Compare { compare, write } => {
-                    result.map_err(|e| Sense::from_io(&e, false, shift))?;
-                    if let Some(offset) = first_difference(&compare, &bufs) {
-                        let miscompare = Sense::new(Key::Miscompare, Asc::MISCOMPARE_DURING_VERIFY);
-                        return Err(miscompare.at(offset).into());
+            TaskInput::Start => Ok(self.acquire(call)),
+            TaskInput::Io { result, mut bufs, .. } => {
+                match std::mem::replace(&mut self.then, AtomicStep::Finish) {
+                    AtomicStep::Finish => {
+                        self.under_way = None;
+                        result.map_err(|e| Sense::from_io(&e, true, shift))?;
+                        Ok(TaskStep::Done(call.good()))
                     }
-                    Ok(self.write(call, write))
+                    AtomicStep::Compare { compare, write } => {
+                        result.map_err(|e| Sense::from_io(&e, false, shift))?;
+                        if let Some(offset) = first_difference(&compare, &bufs) {
+                            let miscompare = Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY);
+                            return Err(miscompare.at(offset).into());
+                        }
+                        Ok(self.write(call, write))
+                    }
+                    AtomicStep::Or(data) => {
+                        result.map_err(|e| Sense::from_io(&e, false, shift))?;
+                        debug_assert_eq!(total(&bufs), total(&data));
+                        or_into(&mut bufs, &data);
+                        Ok(self.write(call, bufs))
+                    }
+                    AtomicStep::Write(data) => Ok(self.write(call, data)),
                 }
-                Then::Or(data) => {
-                    result.map_err(|e| Sense::from_io(&e, false, shift))?;
-                    debug_assert_eq!(total(&bufs), total(&data));
-                    or_into(&mut bufs, &data);
-                    Ok(self.write(call, bufs))
-                }
-                Then::Write(data) => Ok(self.write(call, data)),
-            },
+            }
             _ => Ok(self.woken(call)),
         }
     }

@@ -38,9 +38,9 @@ pub(crate) fn flag(b: &[u8], at: usize, bit: u8) -> bool {
 
 /// Builds parameter data. Length fields are patched once they are known.
 #[derive(Debug, Default)]
-pub(crate) struct Builder(pub(crate) Vec<u8>);
+pub(crate) struct ParameterDataBuilder(pub(crate) Vec<u8>);
 
-impl Builder {
+impl ParameterDataBuilder {
     pub(crate) fn u8(&mut self, v: u8) {
         self.0.push(v);
     }
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn ascii_fields_are_padded_and_clean() {
-        let mut b = Builder::default();
+        let mut b = ParameterDataBuilder::default();
         b.ascii("a\u{e9}\n", 6);
         b.ascii("toolong", 3);
         assert_eq!(b.0, b"a     too");

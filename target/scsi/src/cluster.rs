@@ -6,7 +6,7 @@
 //!     └───────────────── Verdict ◀── applied by all of them, and durable
 //! ```
 //!
-//! While [`Cluster::serves`] returns false, no task of the LUN advances, so nothing is changed and no reply is sent.
+//! While [`LunCluster::serves`] returns false, no task of the LUN advances, so nothing is changed and no reply is sent.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,28 +15,30 @@ use std::time::Duration;
 use block::IoErrorKind;
 use serde::{Deserialize, Serialize};
 
-use crate::range_lock::{Range, Ticket};
-use crate::sanitize::{Activity, Interrupted};
+use crate::logical_unit::AtomicWriteGuard;
+use crate::range_lock::{ByteRange, RangeLockTicket};
+use crate::sanitize::{InterruptedSanitize, SanitizeState};
 use crate::sense::Asc;
-use crate::unit::AtomicWrite;
-use crate::{Input, LogicalUnit, LuConfig, NexusId, Step, StepContext, Waker};
+use crate::{LogicalUnit, LuConfig, NexusId, StepContext, TaskInput, TaskStep, Waker};
 
-pub use crate::reservation::agreed::{Cause, Proposal, REGISTRATIONS_MAX, Registry, Reserver};
+pub use crate::reservation::clustered::{
+    ChangeCause, LegacyHolder, REGISTRATIONS_MAX, ReservationProposal, ReservationRegistry,
+};
 
 /// The interval at which a task polls whether its LUN is served again, and the delay before it retries a request.
-pub(crate) const PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The cluster, as one of its LUNs sees it. Both methods can be called from any thread, and never block.
-pub trait Cluster: Send + Sync + std::fmt::Debug {
+pub trait LunCluster: Send + Sync + std::fmt::Debug {
     /// Whether this node has the LUN's state and currently holds a valid lease.
     fn serves(&self) -> bool;
-    /// Submits a request. Its [`Answer`] is called once.
-    fn ask(&self, wish: Wish);
+    /// Submits a request. Its [`VerdictCallback`] is called once.
+    fn ask(&self, wish: ClusterRequest);
 }
 
 /// The result of a request to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ClusterVerdict {
     /// All nodes have applied the request, and it survives any crash.
     Agreed,
     /// Another request came first, or the LUN is not served here. The request can be retried.
@@ -46,20 +48,20 @@ pub enum Verdict {
 }
 
 /// Callback that receives a verdict.
-pub type Answer = Box<dyn FnOnce(Verdict) + Send>;
+pub type VerdictCallback = Box<dyn FnOnce(ClusterVerdict) + Send>;
 
 /// A LUN's request to its cluster.
-pub enum Wish {
+pub enum ClusterRequest {
     /// Change the reservations.
-    Reserve(Proposal, Answer),
+    Reserve(ReservationProposal, VerdictCallback),
     /// Persist [`LogicalUnit::settings`].
-    Keep(Answer),
+    Keep(VerdictCallback),
     /// The LUN was reset on this node, and the other nodes must reset it too.
-    Reset(Answer),
+    Reset(VerdictCallback),
     /// The task set was cleared on this node, and the other nodes must clear it too.
-    Clear(Answer),
-    /// Lock this byte range for the requesting task on all nodes, until [`Wish::Unlock`] with the same number.
-    Lock(u64, std::ops::Range<u64>, Answer),
+    Clear(VerdictCallback),
+    /// Lock this byte range for the requesting task on all nodes, until [`ClusterRequest::Unlock`] with the same number.
+    Lock(u64, std::ops::Range<u64>, VerdictCallback),
     /// Release a lock, whether or not it was granted.
     Unlock(u64),
     /// [`LogicalUnit::path`] may have changed, or a nexus was lost.
@@ -71,18 +73,18 @@ pub enum Wish {
 /// The LUN state that initiators have changed, apart from reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Settings {
+pub struct LunSettings {
     /// Mode parameters. Each is set only if MODE SELECT changed it from the configured value.
     write_cache: Option<bool>,
     swp: Option<bool>,
     descriptor_sense: Option<bool>,
     /// An unfinished sanitize or format operation.
-    interrupted: Option<Interrupted>,
+    interrupted: Option<InterruptedSanitize>,
 }
 
 /// One node's path to a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Path {
+pub struct NodePath {
     /// The node's portal groups.
     pub groups: Vec<u16>,
     /// Whether the node's device accepts requests.
@@ -91,18 +93,22 @@ pub struct Path {
 
 /// A LUN's link to its cluster.
 #[derive(Debug)]
-pub(crate) struct Tie {
-    pub(crate) cluster: Box<dyn Cluster>,
+pub(crate) struct ClusterLink {
+    pub(crate) cluster: Box<dyn LunCluster>,
     /// Whether other nodes serve the LUN at the same time.
     pub(crate) is_shared: bool,
     is_usable: AtomicBool,
     locks: AtomicU64,
 }
 
-impl Tie {
+impl ClusterLink {
     /// Submits a request for a task, which the verdict wakes.
-    pub(crate) fn ask(&self, cx: &StepContext<'_>, wish: impl FnOnce(Answer) -> Wish) -> Asked {
-        let (asked, wake) = (Asked::default(), (cx.waker)());
+    pub(crate) fn ask(
+        &self,
+        cx: &StepContext<'_>,
+        wish: impl FnOnce(VerdictCallback) -> ClusterRequest,
+    ) -> PendingVerdict {
+        let (asked, wake) = (PendingVerdict::default(), (cx.waker)());
         let told = Arc::clone(&asked.0);
         self.cluster.ask(wish(Box::new(move |verdict| {
             told.get_or_init(|| verdict);
@@ -114,63 +120,63 @@ impl Tie {
     fn set_usable(&self, is_usable: bool) {
         if self.is_usable.load(Ordering::Acquire) != is_usable {
             self.is_usable.store(is_usable, Ordering::Release);
-            self.cluster.ask(Wish::Look);
+            self.cluster.ask(ClusterRequest::Look);
         }
     }
 }
 
 /// A pending request to the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Asked(Arc<OnceLock<Verdict>>);
+pub(crate) struct PendingVerdict(Arc<OnceLock<ClusterVerdict>>);
 
-impl Asked {
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
+impl PendingVerdict {
+    pub(crate) fn verdict(&self) -> Option<ClusterVerdict> {
         self.0.get().copied()
     }
 }
 
 /// A cluster event that a task waits for, outside its own state machine.
 #[derive(Debug)]
-pub(crate) enum Tether {
+pub(crate) enum ClusterWait {
     /// Waits until the LUN is served again, and then continues with this input.
-    Parked(Input),
+    Parked(TaskInput),
     /// Waits until the cluster has persisted the task's change. `None` means that the request must be retried.
-    Kept(Option<Asked>),
+    Kept(Option<PendingVerdict>),
     /// Waits for the session to be dropped.
     Cut,
 }
 
-impl Tether {
+impl ClusterWait {
     /// Returns the input to step the task with, or the step to take instead.
     pub(crate) fn before(
-        tether: &mut Option<Box<Tether>>,
-        tie: &Tie,
+        tether: &mut Option<Box<ClusterWait>>,
+        tie: &ClusterLink,
         cx: &StepContext<'_>,
-        input: Input,
-    ) -> Result<Input, Step> {
+        input: TaskInput,
+    ) -> Result<TaskInput, TaskStep> {
         let input = match tether.take().map(|tether| *tether) {
             None => input,
-            Some(Tether::Parked(input)) => input,
-            Some(Tether::Cut) => return Err(Tether::Cut.stay(tether, Step::Wait)),
-            Some(Tether::Kept(None)) => return Err(Tether::keep(tether, tie, cx)),
-            Some(Tether::Kept(Some(asked))) => match asked.verdict() {
-                None => return Err(Tether::Kept(Some(asked)).stay(tether, Step::Wait)),
-                Some(Verdict::Agreed) => Input::Persisted(Ok(())),
-                Some(Verdict::Full) => Input::Persisted(Err(IoErrorKind::NoSpace.into())),
-                Some(Verdict::Again) => return Err(Tether::Kept(None).stay(tether, again(cx))),
+            Some(ClusterWait::Parked(input)) => input,
+            Some(ClusterWait::Cut) => return Err(ClusterWait::Cut.stay(tether, TaskStep::Wait)),
+            Some(ClusterWait::Kept(None)) => return Err(ClusterWait::keep(tether, tie, cx)),
+            Some(ClusterWait::Kept(Some(asked))) => match asked.verdict() {
+                None => return Err(ClusterWait::Kept(Some(asked)).stay(tether, TaskStep::Wait)),
+                Some(ClusterVerdict::Agreed) => TaskInput::Persisted(Ok(())),
+                Some(ClusterVerdict::Full) => TaskInput::Persisted(Err(IoErrorKind::NoSpace.into())),
+                Some(ClusterVerdict::Again) => return Err(ClusterWait::Kept(None).stay(tether, again(cx))),
             },
         };
         if !tie.cluster.serves() {
-            return Err(Tether::Parked(input).stay(tether, again(cx)));
+            return Err(ClusterWait::Parked(input).stay(tether, again(cx)));
         }
         match &input {
-            Input::Io { result: Ok(()), .. } => tie.set_usable(true),
+            TaskInput::Io { result: Ok(()), .. } => tie.set_usable(true),
             // If another path exists, report the error. Otherwise the LUN is about to fail over, and an error would make the
             // initiator stop using it.
-            Input::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
+            TaskInput::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
                 if !tie.is_shared {
-                    tie.cluster.ask(Wish::Cut);
-                    return Err(Tether::Cut.stay(tether, Step::Wait));
+                    tie.cluster.ask(ClusterRequest::Cut);
+                    return Err(ClusterWait::Cut.stay(tether, TaskStep::Wait));
                 }
                 tie.set_usable(false);
             }
@@ -179,55 +185,63 @@ impl Tether {
         Ok(input)
     }
 
-    /// Replaces [`Step::Persist`] for a clustered LUN.
-    pub(crate) fn keep(tether: &mut Option<Box<Tether>>, tie: &Tie, cx: &StepContext<'_>) -> Step {
-        Tether::Kept(Some(tie.ask(cx, Wish::Keep))).stay(tether, Step::Wait)
+    /// Replaces [`TaskStep::Persist`] for a clustered LUN.
+    pub(crate) fn keep(
+        tether: &mut Option<Box<ClusterWait>>,
+        tie: &ClusterLink,
+        cx: &StepContext<'_>,
+    ) -> TaskStep {
+        ClusterWait::Kept(Some(tie.ask(cx, ClusterRequest::Keep))).stay(tether, TaskStep::Wait)
     }
 
-    fn stay(self, tether: &mut Option<Box<Tether>>, step: Step) -> Step {
+    fn stay(self, tether: &mut Option<Box<ClusterWait>>, step: TaskStep) -> TaskStep {
         *tether = Some(Box::new(self));
         step
     }
 }
 
 /// Makes the task retry after a short pause.
-pub(crate) fn again(cx: &StepContext<'_>) -> Step {
-    Step::Pause(cx.now + PAUSE)
+pub(crate) fn again(cx: &StepContext<'_>) -> TaskStep {
+    TaskStep::Pause(cx.now + CLUSTER_POLL_INTERVAL)
 }
 
 /// A task's cluster-wide exclusive lock on a byte range of a shared LUN, granted or pending.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub(crate) struct ClusterRangeLock {
     unit: Arc<LogicalUnit>,
     number: u64,
-    pub(crate) asked: Asked,
+    pub(crate) asked: PendingVerdict,
 }
 
-impl Lock {
+impl ClusterRangeLock {
     /// Requests the lock. Returns `None` if the LUN is not shared with other nodes.
-    pub(crate) fn ask(unit: &Arc<LogicalUnit>, cx: &StepContext<'_>, range: Range) -> Option<Lock> {
+    pub(crate) fn ask(
+        unit: &Arc<LogicalUnit>,
+        cx: &StepContext<'_>,
+        range: ByteRange,
+    ) -> Option<ClusterRangeLock> {
         let tie = unit.tie.get().filter(|tie| tie.is_shared)?;
         let number = tie.locks.fetch_add(1, Ordering::Relaxed);
-        let asked = tie.ask(cx, |answer| Wish::Lock(number, range.start..range.end, answer));
-        Some(Lock { unit: Arc::clone(unit), number, asked })
+        let asked = tie.ask(cx, |answer| ClusterRequest::Lock(number, range.start..range.end, answer));
+        Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked })
     }
 }
 
-impl Drop for Lock {
+impl Drop for ClusterRangeLock {
     fn drop(&mut self) {
-        self.unit.ask(Wish::Unlock(self.number));
+        self.unit.ask(ClusterRequest::Unlock(self.number));
     }
 }
 
 /// A guard on a byte range. No task of this node writes to the range, and reads that overlap the guard in time are repeated.
 #[derive(Debug)]
-pub struct Hold {
+pub struct RangeGuard {
     unit: Arc<LogicalUnit>,
-    ticket: Ticket,
-    _atomic: AtomicWrite,
+    ticket: RangeLockTicket,
+    _atomic: AtomicWriteGuard,
 }
 
-impl Drop for Hold {
+impl Drop for RangeGuard {
     fn drop(&mut self) {
         self.unit.ranges.release(self.ticket);
     }
@@ -235,8 +249,8 @@ impl Drop for Hold {
 
 impl LogicalUnit {
     /// Connects a new LUN to the cluster. `is_shared` means that other nodes serve it at the same time.
-    pub fn tie(&self, cluster: Box<dyn Cluster>, is_shared: bool) {
-        self.tie.get_or_init(|| Tie { cluster, is_shared, is_usable: true.into(), locks: 0.into() });
+    pub fn tie(&self, cluster: Box<dyn LunCluster>, is_shared: bool) {
+        self.tie.get_or_init(|| ClusterLink { cluster, is_shared, is_usable: true.into(), locks: 0.into() });
         let state = &mut *self.lock();
         for config in [&mut state.config, &mut state.defaults] {
             (config.is_tied, config.at_once, config.place) = (true, is_shared, 0);
@@ -250,16 +264,16 @@ impl LogicalUnit {
     }
 
     /// Submits a request to the LUN's cluster. Returns false if the LUN is not clustered.
-    pub fn ask(&self, wish: Wish) -> bool {
+    pub fn ask(&self, wish: ClusterRequest) -> bool {
         self.tie.get().map(|tie| tie.cluster.ask(wish)).is_some()
     }
 
     /// The state to persist, apart from reservations.
-    pub fn settings(&self) -> Settings {
+    pub fn settings(&self) -> LunSettings {
         let state = self.lock();
         let differs =
             |of: fn(&LuConfig) -> bool| Some(of(&state.config)).filter(|&on| on != of(&state.defaults));
-        Settings {
+        LunSettings {
             write_cache: differs(|c| c.write_cache),
             swp: differs(|c| c.swp),
             descriptor_sense: differs(|c| c.descriptor_sense),
@@ -269,7 +283,7 @@ impl LogicalUnit {
 
     /// Adopts the state that another node left, before the first command. `place` is this node's index, which distinguishes its
     /// ports from those of other nodes.
-    pub fn adopt(&self, settings: Settings, place: u16) {
+    pub fn adopt(&self, settings: LunSettings, place: u16) {
         let mut state = self.lock();
         state.defaults.place = place;
         let configured = state.defaults.clone();
@@ -280,7 +294,8 @@ impl LogicalUnit {
             ..configured
         };
         self.set_write_through(!state.config.write_cache);
-        *state.reservations.activity_lock() = settings.interrupted.map_or(Activity::Idle, Activity::from);
+        *state.reservations.activity_lock() =
+            settings.interrupted.map_or(SanitizeState::Idle, SanitizeState::from);
         state.reservations.lock().set_place(place);
         drop(state);
         self.renewed();
@@ -293,14 +308,14 @@ impl LogicalUnit {
     }
 
     /// This node's path to the LUN.
-    pub fn path(&self) -> Path {
+    pub fn path(&self) -> NodePath {
         let is_usable = self.tie.get().is_none_or(|tie| tie.is_usable.load(Ordering::Acquire));
         let state = self.lock();
-        Path { groups: state.alua.groups(), is_usable: is_usable && state.loaded().is_ok() }
+        NodePath { groups: state.alua.groups(), is_usable: is_usable && state.loaded().is_ok() }
     }
 
     /// Sets the paths of all nodes, ordered by node index. A change raises a unit attention.
-    pub fn set_paths(&self, paths: &[Path]) {
+    pub fn set_paths(&self, paths: &[NodePath]) {
         let numbered = (0..).zip(paths).flat_map(|(place, path)| {
             path.groups.iter().map(move |&group| (crate::config::port_number(place, group), path.is_usable))
         });
@@ -321,10 +336,14 @@ impl LogicalUnit {
 
     /// Locks a byte range for an atomic write on any node. If the flag is false, writes are in flight in the range, and `waker`
     /// is called when they end.
-    pub fn hold(self: &Arc<Self>, bytes: std::ops::Range<u64>, waker: &dyn Fn() -> Waker) -> (Hold, bool) {
+    pub fn hold(
+        self: &Arc<Self>,
+        bytes: std::ops::Range<u64>,
+        waker: &dyn Fn() -> Waker,
+    ) -> (RangeGuard, bool) {
         let _atomic = self.atomic_write();
         let (ticket, is_held) =
-            self.ranges.acquire(Range { start: bytes.start, end: bytes.end }, true, waker);
-        (Hold { unit: Arc::clone(self), ticket, _atomic }, is_held)
+            self.ranges.acquire(ByteRange { start: bytes.start, end: bytes.end }, true, waker);
+        (RangeGuard { unit: Arc::clone(self), ticket, _atomic }, is_held)
     }
 }

@@ -1,14 +1,14 @@
 //! Collects the command tables of all modules.
 
-use crate::opcodes::Entry;
+use crate::opcodes::CommandEntry;
 
 /// The command table of each module.
-pub(crate) const TABLES: &[&[Entry]] = &[
+pub(crate) const TABLES: &[&[CommandEntry]] = &[
     crate::primary::COMMANDS,
     crate::inquiry::COMMANDS,
     crate::capacity::COMMANDS,
-    crate::rw::COMMANDS,
-    crate::mode::COMMANDS,
+    crate::read_write::COMMANDS,
+    crate::mode_commands::COMMANDS,
     crate::reservation::COMMANDS,
     crate::alua::COMMANDS,
     crate::copy::COMMANDS,
@@ -17,7 +17,7 @@ pub(crate) const TABLES: &[&[Entry]] = &[
     crate::provisioning::COMMANDS,
     crate::cache::COMMANDS,
     crate::removable::COMMANDS,
-    crate::report::COMMANDS,
+    crate::report_supported::COMMANDS,
     crate::diagnostics::COMMANDS,
     crate::sanitize::COMMANDS,
 ];

@@ -1,6 +1,6 @@
 //! The configuration of a logical unit, and the changes that it allows at runtime.
 
-use crate::mode_pages::{self, PAGES_BY_HAND_MAX};
+use crate::mode_pages::{self, CUSTOM_PAGES_MAX};
 
 /// The kind of logical unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -244,7 +244,7 @@ impl LuConfig {
         text("product_rev", &self.revision, 4)?;
         text("scsi_sn", &self.serial, IDENTITY_MAX)?;
         text("scsi_id", &self.scsi_id, IDENTITY_MAX)?;
-        if self.mode_pages.len() > PAGES_BY_HAND_MAX {
+        if self.mode_pages.len() > CUSTOM_PAGES_MAX {
             let got = self.mode_pages.len() as u64;
             return Err(ConfigError::Number {
                 field: "the number of mode pages",

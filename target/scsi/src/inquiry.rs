@@ -2,31 +2,31 @@
 
 use base::limits::TRANSFER_BYTES_MAX;
 
-use crate::cdb::{Builder, be16, flag, u8_at};
+use crate::cdb::{ParameterDataBuilder, be16, flag, u8_at};
 use crate::limits::{
     ATOMIC_BLOCKS_MAX, COMPARE_AND_WRITE_BLOCKS_MAX, UNMAP_BLOCKS_MAX, UNMAP_DESCRIPTORS_MAX,
     WRITE_SAME_BLOCKS_MAX,
 };
-use crate::opcodes::{Access, Entry, INFORM};
-use crate::sense::{Asc, Refusal, Sense};
-use crate::task::{Call, Outcome};
-use crate::unit::State;
+use crate::logical_unit::LogicalUnitState;
+use crate::opcodes::{CommandEntry, INQUIRY_LIKE, MediumAccess};
+use crate::sense::{Asc, CommandError, Sense};
+use crate::task::{CommandContext, HandlerOutcome};
 use crate::{LogicalUnit, LuKind, TargetPort};
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[CommandEntry {
     opcode: 0x12,
     service_action: None,
     name: "INQUIRY",
     usage: &[0x12, 0x01, 0xff, 0xff, 0xff, 0x04],
-    access: Access::Always,
-    needs: INFORM,
+    access: MediumAccess::Always,
+    needs: INQUIRY_LIKE,
     seconds: 10,
     handler: inquiry,
 }];
 
 /// SPC-4 6.6.
-fn inquiry(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn inquiry(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     let (evpd, page) = (flag(cdb, 1, 0), u8_at(cdb, 2));
     if !evpd && page != 0 {
@@ -44,7 +44,7 @@ fn inquiry(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         }
         standard(unit.kind, &state)
     };
-    Ok(Outcome::Data { bytes, allocation_len })
+    Ok(HandlerOutcome::Data { bytes, allocation_len })
 }
 
 fn device_type(kind: LuKind) -> u8 {
@@ -63,9 +63,9 @@ fn versions(kind: LuKind) -> &'static [u16] {
 }
 
 /// Standard INQUIRY data, 96 bytes (SPC-4 6.6.2).
-fn standard(kind: LuKind, state: &State) -> Vec<u8> {
+fn standard(kind: LuKind, state: &LogicalUnitState) -> Vec<u8> {
     let c = &state.config;
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.u8(device_type(kind));
     b.u8(if c.removable { 0x80 } else { 0 });
     b.u8(0x06); // VERSION: SPC-4
@@ -86,7 +86,7 @@ fn standard(kind: LuKind, state: &State) -> Vec<u8> {
 }
 
 /// Byte 5: TPGS and 3PC.
-fn capabilities(kind: LuKind, state: &State) -> u8 {
+fn capabilities(kind: LuKind, state: &LogicalUnitState) -> u8 {
     const THIRD_PARTY_COPY: u8 = 0x08;
     state.alua.tpgs(&state.config) | if kind == LuKind::Disk { THIRD_PARTY_COPY } else { 0 }
 }
@@ -107,11 +107,11 @@ fn pages(kind: LuKind) -> &'static [u8] {
 }
 
 /// A page of vital product data, or `None` if it does not exist.
-fn vital(unit: &LogicalUnit, state: &State, port: &TargetPort, page: u8) -> Option<Vec<u8>> {
+fn vital(unit: &LogicalUnit, state: &LogicalUnitState, port: &TargetPort, page: u8) -> Option<Vec<u8>> {
     if !pages(unit.kind).contains(&page) {
         return None;
     }
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.u8(device_type(unit.kind));
     b.u8(page);
     b.u16(0);
@@ -137,7 +137,7 @@ const ASSOCIATION_DEVICE: u8 = 0x20;
 const ISCSI: u8 = 0x50;
 const PIV: u8 = 0x80;
 
-fn designator(b: &mut Builder, protocol_and_code_set: u8, kind: u8, value: &[u8]) {
+fn designator(b: &mut ParameterDataBuilder, protocol_and_code_set: u8, kind: u8, value: &[u8]) {
     b.u8(protocol_and_code_set);
     b.u8(kind);
     b.u8(0);
@@ -153,14 +153,14 @@ fn name_string(name: &str) -> Vec<u8> {
 }
 
 /// The NAA designator's bytes: 16 for NAA 6, else 8 (SPC-4 7.8.6.6).
-pub(crate) fn naa(state: &State) -> &[u8] {
+pub(crate) fn naa(state: &LogicalUnitState) -> &[u8] {
     let all = &state.config.naa;
     if all[0] >> 4 == 6 { all } else { &all[..8] }
 }
 
 /// Device identification (SPC-4 7.8.6).
-fn designators(state: &State, port: &TargetPort, b: &mut Builder) {
-    let mut t10 = Builder::default();
+fn designators(state: &LogicalUnitState, port: &TargetPort, b: &mut ParameterDataBuilder) {
+    let mut t10 = ParameterDataBuilder::default();
     t10.ascii(&state.config.vendor, 8);
     t10.bytes(state.config.scsi_id.as_bytes());
     designator(b, 0x02, 0x01, &t10.0);
@@ -185,7 +185,7 @@ fn designators(state: &State, port: &TargetPort, b: &mut Builder) {
 }
 
 /// Extended INQUIRY data (SPC-4 7.8.7).
-fn extended(unit: &LogicalUnit, b: &mut Builder) {
+fn extended(unit: &LogicalUnit, b: &mut ParameterDataBuilder) {
     b.u8(0);
     b.u8(0x07); // HEADSUP, ORDSUP, SIMPSUP
     b.u8(if unit.features.volatile_cache { 0x01 } else { 0 }); // V_SUP
@@ -194,7 +194,7 @@ fn extended(unit: &LogicalUnit, b: &mut Builder) {
 }
 
 /// Block limits (SBC-3 6.6.4), with the atomic write fields of SBC-4.
-fn block_limits(unit: &LogicalUnit, state: &State, b: &mut Builder) {
+fn block_limits(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterDataBuilder) {
     let c = &state.config;
     let block = 1u32 << unit.shift;
     let transfer_max = TRANSFER_BYTES_MAX >> unit.shift;
@@ -232,7 +232,7 @@ fn block_limits(unit: &LogicalUnit, state: &State, b: &mut Builder) {
 }
 
 /// Logical blocks per physical block exponent.
-pub(crate) fn physical_exponent(unit: &LogicalUnit, state: &State) -> u8 {
+pub(crate) fn physical_exponent(unit: &LogicalUnit, state: &LogicalUnitState) -> u8 {
     state.config.lbppbe.unwrap_or_else(|| {
         let physical = state.geometry.physical_block_bytes.checked_ilog2().unwrap_or(0);
         physical.saturating_sub(unit.shift).min(15) as u8
@@ -240,7 +240,7 @@ pub(crate) fn physical_exponent(unit: &LogicalUnit, state: &State) -> u8 {
 }
 
 /// The granularity and alignment of atomic writes, in blocks: the physical block. 0 if there is no constraint.
-pub(crate) fn atomic_unit(unit: &LogicalUnit, state: &State) -> u32 {
+pub(crate) fn atomic_unit(unit: &LogicalUnit, state: &LogicalUnitState) -> u32 {
     match physical_exponent(unit, state) {
         // A physical block that exceeds the atomic write limit could not be written at all.
         n @ 1..=8 => 1 << n,
@@ -249,7 +249,7 @@ pub(crate) fn atomic_unit(unit: &LogicalUnit, state: &State) -> u32 {
 }
 
 /// Block device characteristics (SBC-3 6.6.2).
-fn characteristics(unit: &LogicalUnit, state: &State, b: &mut Builder) {
+fn characteristics(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterDataBuilder) {
     // The speed of a rotating medium is unknown, so it is "not reported".
     let rate = state.config.rotation_rate.unwrap_or(if unit.features.rotational { 0 } else { 1 });
     b.u16(rate);
@@ -261,7 +261,7 @@ fn characteristics(unit: &LogicalUnit, state: &State, b: &mut Builder) {
 }
 
 /// Logical block provisioning (SBC-3 6.6.6).
-fn provisioning(unit: &LogicalUnit, state: &State, b: &mut Builder) {
+fn provisioning(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterDataBuilder) {
     b.u8(0); // THRESHOLD EXPONENT
     if state.config.thin {
         // LBPU, plus LBPWS, LBPWS10 and LBPRZ if unmapped blocks read as zeroes.

@@ -12,9 +12,7 @@
 
 pub mod alua;
 mod api;
-mod at_once;
 mod atomic;
-mod attention;
 mod cache;
 mod capacity;
 mod cdb;
@@ -23,40 +21,42 @@ mod commands;
 mod config;
 mod copy;
 mod diagnostics;
-mod forcing;
+mod fast_path;
+mod flush_errors;
 mod inquiry;
-mod lending;
 mod lifecycle;
 mod limits;
-mod mode;
+mod logical_unit;
+mod missing_lun;
+mod mode_commands;
 mod mode_pages;
 mod nexus;
-mod nowhere;
 mod opcodes;
+mod page_loans;
 mod primary;
 mod provisioning;
 mod range_lock;
+mod read_write;
 mod removable;
-mod report;
-mod rw;
+mod report_supported;
 mod sanitize;
 mod sense;
 mod task;
-mod unit;
+mod unit_attention;
 mod verify;
 
 pub mod reservation;
 
 pub use api::*;
-pub use at_once::{AT_ONCE_BYTES_MAX, blocks_of};
 pub use config::{ConfigError, IDENTITY_MAX, LuChange, LuConfig, LuKind, ModePage};
+pub use fast_path::{FAST_PATH_BYTES_MAX, blocks_of};
 pub use lifecycle::ResetKind;
+pub use logical_unit::LogicalUnit;
+pub use missing_lun::no_such_lun;
 pub use mode_pages::parse_mode_page;
 pub use nexus::ItNexusLun;
-pub use nowhere::no_such_lun;
 pub use opcodes::command_name;
-pub use task::{Inventory, Task};
-pub use unit::LogicalUnit;
+pub use task::{LunInventory, Task};
 
 #[cfg(test)]
 mod tests;

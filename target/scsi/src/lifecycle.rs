@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use block::{Features, Geometry};
 
-use crate::attention::Attentions;
 use crate::config::ConfigError;
-use crate::forcing::Telling;
+use crate::flush_errors::ReportedFlushErrors;
 use crate::inquiry;
-use crate::nexus::{Attached, ItNexusLun};
+use crate::logical_unit::NexusEntry;
+use crate::nexus::{AttachedNexus, ItNexusLun};
 use crate::sense::Asc;
-use crate::unit::NexusEntry;
-use crate::{LogicalUnit, LuChange, LuConfig, LuKind, Nexus, NexusId, Victims};
+use crate::unit_attention::UnitAttentionQueue;
+use crate::{AbortScope, LogicalUnit, LuChange, LuConfig, LuKind, Nexus, NexusId};
 
 /// The cause of a LUN reset (SAM-5 6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,11 +40,11 @@ impl LogicalUnit {
 
     /// Attaches a nexus to the LUN. Its first command gets a unit attention (SAM-5 5.14.5).
     pub fn attach(self: &Arc<Self>, nexus: &Nexus) -> ItNexusLun {
-        let mut attentions = Attentions::default();
+        let mut attentions = UnitAttentionQueue::default();
         attentions.raise(Asc::RESET_OCCURRED);
         let mut state = self.lock();
         let heard = state.heard.enter(&nexus.initiator, self.failures.count());
-        let told = Arc::new(Telling::new(heard));
+        let told = Arc::new(ReportedFlushErrors::new(heard));
         let entry = NexusEntry {
             port: Arc::clone(&nexus.initiator),
             told: Arc::clone(&told),
@@ -58,8 +58,8 @@ impl LogicalUnit {
         state.alua.know(nexus.target.portal_group);
         drop(state);
         self.moved();
-        self.ask(crate::cluster::Wish::Look);
-        ItNexusLun { attached: Arc::new(Attached::new(Arc::clone(self), nexus.clone(), told)) }
+        self.ask(crate::cluster::ClusterRequest::Look);
+        ItNexusLun { attached: Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), told)) }
     }
 
     /// Sets or clears write protection for one nexus.
@@ -90,7 +90,7 @@ impl LogicalUnit {
         drop(state);
         reservations.lock().detach(nexus);
         reservations.moved();
-        self.ask(crate::cluster::Wish::Look);
+        self.ask(crate::cluster::ClusterRequest::Look);
     }
 
     /// Changes a running LUN. If the change is refused, nothing changes. After turning the write cache off, the caller must flush
@@ -121,7 +121,7 @@ impl LogicalUnit {
         self.set_write_through(!new.write_cache);
         drop(state);
         self.moved();
-        self.ask(crate::cluster::Wish::Look);
+        self.ask(crate::cluster::ClusterRequest::Look);
         Ok(())
     }
 
@@ -165,11 +165,11 @@ impl LogicalUnit {
     }
 
     /// Raises a unit attention for `victims` after `by` aborted their tasks (SAM-5 5.14), even if they had no command in flight.
-    pub fn tasks_cleared(&self, by: NexusId, victims: &Victims) {
+    pub fn tasks_cleared(&self, by: NexusId, victims: &AbortScope) {
         let mut state = self.lock();
         match victims {
-            Victims::All => state.raise(Asc::COMMANDS_CLEARED, Some(by)),
-            Victims::Nexuses(ids) => {
+            AbortScope::All => state.raise(Asc::COMMANDS_CLEARED, Some(by)),
+            AbortScope::Nexuses(ids) => {
                 for id in ids.iter().filter(|id| **id != by) {
                     state.raise_for(*id, Asc::COMMANDS_CLEARED);
                 }
@@ -206,7 +206,7 @@ impl LogicalUnit {
         let state = self.lock();
         match kind {
             0x01 => {
-                let mut b = crate::cdb::Builder::default();
+                let mut b = crate::cdb::ParameterDataBuilder::default();
                 b.ascii(&state.config.vendor, 8);
                 b.bytes(state.config.scsi_id.as_bytes());
                 b.0 == value

@@ -3,7 +3,7 @@
 //! Three bits reflect the LUN's state: WCE, SWP and D_SENSE. All others are fixed, or configured manually (tgt's `mode_page`).
 
 use crate::config::{ConfigError, LuChange, ModePage};
-use crate::unit::State;
+use crate::logical_unit::LogicalUnitState;
 use crate::{LuConfig, LuKind};
 
 /// PAGE CODE and SUBPAGE CODE.
@@ -57,14 +57,14 @@ fn built_in(kind: LuKind) -> &'static [(PageId, &'static [u8])] {
 
 /// Which values of the pages to return (SPC-4 6.11.1, PC field).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Values {
+pub(crate) enum PageControl {
     Current,
     Changeable,
     Default,
 }
 
 /// All pages of the LUN, in ascending order.
-pub(crate) fn list(state: &State) -> Vec<PageId> {
+pub(crate) fn list(state: &LogicalUnitState) -> Vec<PageId> {
     let mut ids: Vec<PageId> = built_in(state.config.kind).iter().map(|p| p.0).collect();
     ids.extend(state.config.mode_pages.iter().map(|p| (p.page, p.subpage)));
     ids.sort_unstable();
@@ -73,17 +73,17 @@ pub(crate) fn list(state: &State) -> Vec<PageId> {
 }
 
 /// The parameters of a page, without its header.
-pub(crate) fn parameters(state: &State, id: PageId, values: Values) -> Option<Vec<u8>> {
+pub(crate) fn parameters(state: &LogicalUnitState, id: PageId, values: PageControl) -> Option<Vec<u8>> {
     let by_hand = state.config.mode_pages.iter().find(|p| (p.page, p.subpage) == id);
     let mut data = match by_hand {
         Some(page) => page.data.clone(),
         None => built_in(state.config.kind).iter().find(|p| p.0 == id)?.1.to_vec(),
     };
-    let c = if values == Values::Default { &state.defaults } else { &state.config };
-    if values == Values::Changeable {
+    let c = if values == PageControl::Default { &state.defaults } else { &state.config };
+    if values == PageControl::Changeable {
         data.fill(0);
     }
-    let on = |flag: bool| values == Values::Changeable || flag;
+    let on = |flag: bool| values == PageControl::Changeable || flag;
     let mut put = |at: usize, mask: u8, flag: bool| {
         if let Some(byte) = data.get_mut(at) {
             *byte = (*byte & !mask) | if flag { mask } else { 0 };
@@ -101,7 +101,7 @@ pub(crate) fn parameters(state: &State, id: PageId, values: Values) -> Option<Ve
 }
 
 /// A page with its header (SPC-4 7.5.7).
-pub(crate) fn page(state: &State, id: PageId, values: Values) -> Option<Vec<u8>> {
+pub(crate) fn page(state: &LogicalUnitState, id: PageId, values: PageControl) -> Option<Vec<u8>> {
     let data = parameters(state, id, values)?;
     let mut out = if id.1 == 0 {
         vec![id.0, data.len() as u8]
@@ -115,22 +115,27 @@ pub(crate) fn page(state: &State, id: PageId, values: Values) -> Option<Vec<u8>>
 
 /// Why a page's parameters were rejected: a wrong length, or the byte and bit that must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rejected {
+pub(crate) enum ModePageError {
     Length,
     Bit(usize, u8),
 }
 
 /// Validates a page's new parameters, and adds their effect to `into`.
-pub(crate) fn change(state: &State, id: PageId, new: &[u8], into: &mut LuChange) -> Result<(), Rejected> {
+pub(crate) fn change(
+    state: &LogicalUnitState,
+    id: PageId,
+    new: &[u8],
+    into: &mut LuChange,
+) -> Result<(), ModePageError> {
     let (current, mask) =
-        match (parameters(state, id, Values::Current), parameters(state, id, Values::Changeable)) {
+        match (parameters(state, id, PageControl::Current), parameters(state, id, PageControl::Changeable)) {
             (Some(current), Some(mask)) if current.len() == new.len() => (current, mask),
-            _ => return Err(Rejected::Length),
+            _ => return Err(ModePageError::Length),
         };
     for (at, ((new, old), mask)) in new.iter().zip(&current).zip(&mask).enumerate() {
         let forbidden = (new ^ old) & !mask;
         if forbidden != 0 {
-            return Err(Rejected::Bit(at, forbidden.ilog2() as u8));
+            return Err(ModePageError::Bit(at, forbidden.ilog2() as u8));
         }
     }
     let bit = |at: usize, mask: u8| new.get(at).map(|b| b & mask != 0);
@@ -178,7 +183,7 @@ pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
 }
 
 /// Maximum number of manually configured pages.
-pub(crate) const PAGES_BY_HAND_MAX: usize = 32;
+pub(crate) const CUSTOM_PAGES_MAX: usize = 32;
 
 /// Validates a manually configured page.
 pub(crate) fn check(p: &ModePage) -> Result<(), ConfigError> {

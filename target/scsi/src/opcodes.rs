@@ -4,12 +4,12 @@
 use std::sync::LazyLock;
 
 use crate::cdb::u8_at;
-use crate::task::Handler;
+use crate::task::CommandHandler;
 use crate::{LuConfig, LuKind};
 
 /// What a command does to the medium, as reservations see it (SPC-4 table 67, SBC-3 table 13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum MediumAccess {
     /// Allowed under any reservation.
     Always,
     /// Reads the medium or the LUN's state. Conflicts with another nexus's Exclusive Access reservation.
@@ -22,7 +22,7 @@ pub(crate) enum Access {
 
 /// A command's preconditions, and the conditions that it ignores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Needs {
+pub(crate) struct Preconditions {
     /// Runs despite a pending unit attention, and leaves it pending (SAM-5 5.14.2).
     pub(crate) ignores_attention: bool,
     /// Needs the medium: online, loaded, started.
@@ -38,7 +38,7 @@ pub(crate) struct Needs {
 }
 
 /// Inquiry-like: always answered.
-pub(crate) const INFORM: Needs = Needs {
+pub(crate) const INQUIRY_LIKE: Preconditions = Preconditions {
     ignores_attention: true,
     medium: false,
     writable: false,
@@ -47,7 +47,7 @@ pub(crate) const INFORM: Needs = Needs {
     thin: false,
 };
 /// Reports or changes the LUN's state, not the medium.
-pub(crate) const UNIT: Needs = Needs {
+pub(crate) const UNIT: Preconditions = Preconditions {
     ignores_attention: false,
     medium: false,
     writable: false,
@@ -56,14 +56,14 @@ pub(crate) const UNIT: Needs = Needs {
     thin: false,
 };
 /// As [`UNIT`], and allowed during a sanitize operation.
-pub(crate) const UNIT_ANY_TIME: Needs = Needs { during_sanitize: true, ..UNIT };
+pub(crate) const UNIT_ANY_TIME: Preconditions = Preconditions { during_sanitize: true, ..UNIT };
 /// Reads the medium.
-pub(crate) const READS: Needs = Needs { medium: true, any_kind: false, ..UNIT };
+pub(crate) const READS: Preconditions = Preconditions { medium: true, any_kind: false, ..UNIT };
 /// Changes the medium.
-pub(crate) const WRITES: Needs = Needs { writable: true, ..READS };
+pub(crate) const WRITES: Preconditions = Preconditions { writable: true, ..READS };
 
 /// One command.
-pub(crate) struct Entry {
+pub(crate) struct CommandEntry {
     pub(crate) opcode: u8,
     /// SERVICE ACTION (bits 4-0 of byte 1), if the operation code has one.
     pub(crate) service_action: Option<u16>,
@@ -71,14 +71,14 @@ pub(crate) struct Entry {
     /// CDB USAGE DATA (SPC-4 6.35.3): the operation code, followed by the bits that are evaluated. It has the same length as the
     /// CDB.
     pub(crate) usage: &'static [u8],
-    pub(crate) access: Access,
-    pub(crate) needs: Needs,
+    pub(crate) access: MediumAccess,
+    pub(crate) needs: Preconditions,
     /// The nominal and recommended timeout in seconds (SPC-4 6.35.4), or 0 if not reported.
     pub(crate) seconds: u16,
-    pub(crate) handler: Handler,
+    pub(crate) handler: CommandHandler,
 }
 
-impl Entry {
+impl CommandEntry {
     /// Whether a LUN with this configuration supports the command.
     pub(crate) fn exists(&self, config: &LuConfig) -> bool {
         let needs = self.needs;
@@ -117,16 +117,16 @@ impl Entry {
         match (self.access, self.needs.writable) {
             _ if !self.needs.medium || self.needs.ignores_attention => None,
             _ if self.needs.thin || self.needs.during_sanitize => None,
-            (Access::Read, false) => Some(false),
-            (Access::Write, true) => Some(true),
+            (MediumAccess::Read, false) => Some(false),
+            (MediumAccess::Write, true) => Some(true),
             _ => None,
         }
     }
 }
 
 /// The commands indexed by operation code, and sorted by service action within each.
-static INDEX: LazyLock<Vec<Vec<&'static Entry>>> = LazyLock::new(|| {
-    let mut index: Vec<Vec<&Entry>> = (0..256).map(|_| Vec::new()).collect();
+static INDEX: LazyLock<Vec<Vec<&'static CommandEntry>>> = LazyLock::new(|| {
+    let mut index: Vec<Vec<&CommandEntry>> = (0..256).map(|_| Vec::new()).collect();
     for entry in crate::commands::TABLES.iter().flat_map(|t| t.iter()) {
         index[usize::from(entry.opcode)].push(entry);
     }
@@ -137,12 +137,12 @@ static INDEX: LazyLock<Vec<Vec<&'static Entry>>> = LazyLock::new(|| {
 });
 
 /// The commands, in order of operation code and service action.
-pub(crate) fn table() -> impl Iterator<Item = &'static Entry> {
+pub(crate) fn table() -> impl Iterator<Item = &'static CommandEntry> {
     INDEX.iter().flatten().copied()
 }
 
 /// The entry for a CDB.
-pub(crate) fn find(cdb: &[u8]) -> Option<&'static Entry> {
+pub(crate) fn find(cdb: &[u8]) -> Option<&'static CommandEntry> {
     let of_code = &INDEX[usize::from(u8_at(cdb, 0))];
     match of_code.as_slice() {
         [only] if only.service_action.is_none() => Some(only),

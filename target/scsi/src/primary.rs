@@ -1,67 +1,67 @@
 //! Commands that every LUN supports (SPC-4 6): TEST UNIT READY, REQUEST SENSE, REPORT LUNS.
 
-use crate::cdb::{Builder, be32, flag, u8_at};
-use crate::opcodes::{Access, Entry, INFORM, UNIT_ANY_TIME};
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Outcome, Prepared};
+use crate::cdb::{ParameterDataBuilder, be32, flag, u8_at};
+use crate::opcodes::{CommandEntry, INQUIRY_LIKE, MediumAccess, UNIT_ANY_TIME};
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, HandlerOutcome, InventoryResults};
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    CommandEntry {
         opcode: 0x00,
         service_action: None,
         name: "TEST UNIT READY",
         usage: &[0x00, 0, 0, 0, 0, 0x04],
-        access: Access::Always,
+        access: MediumAccess::Always,
         needs: UNIT_ANY_TIME,
         seconds: 10,
         handler: test_unit_ready,
     },
-    Entry {
+    CommandEntry {
         opcode: 0x03,
         service_action: None,
         name: "REQUEST SENSE",
         usage: &[0x03, 0x01, 0, 0, 0xff, 0x04],
-        access: Access::Always,
-        needs: INFORM,
+        access: MediumAccess::Always,
+        needs: INQUIRY_LIKE,
         seconds: 10,
         handler: request_sense,
     },
-    Entry {
+    CommandEntry {
         opcode: 0xa0,
         service_action: None,
         name: "REPORT LUNS",
         usage: &[0xa0, 0, 0xff, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-        access: Access::Always,
-        needs: INFORM,
+        access: MediumAccess::Always,
+        needs: INQUIRY_LIKE,
         seconds: 10,
         handler: report_luns,
     },
 ];
 
 /// SPC-4 6.47.
-fn test_unit_ready(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn test_unit_ready(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     call.unit().ready()?;
-    Ok(Outcome::Good)
+    Ok(HandlerOutcome::Good)
 }
 
 /// SPC-4 6.39. Reports a pending unit attention, or else why the LUN is not ready, or else the operation in progress.
-fn request_sense(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn request_sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let descriptor = flag(call.cdb(), 1, 0);
     let allocation_len = u32::from(u8_at(call.cdb(), 4));
     let mut state = call.unit().lock();
     let pending = state.nexuses.get_mut(&call.at.nexus.id).and_then(|n| n.attentions.take());
     let sense = match pending {
-        Some(asc) => Sense::new(Key::UnitAttention, asc),
+        Some(asc) => Sense::new(SenseKey::UnitAttention, asc),
         None => state.condition(),
     };
-    Ok(Outcome::Data { bytes: sense.to_bytes(descriptor), allocation_len })
+    Ok(HandlerOutcome::Data { bytes: sense.to_bytes(descriptor), allocation_len })
 }
 
 /// SPC-4 6.33.
-fn report_luns(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn report_luns(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let luns = match std::mem::take(call.prepared) {
-        Prepared::Luns(luns) => luns,
+        InventoryResults::Luns(luns) => luns,
         _ => Vec::new(),
     };
     let (bytes, allocation_len) = luns_reply(call.cdb(), &luns)?;
@@ -69,7 +69,7 @@ fn report_luns(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     if let Some(entry) = state.nexuses.get_mut(&call.at.nexus.id) {
         entry.attentions.withdraw(Asc::LUNS_DATA_CHANGED);
     }
-    Ok(Outcome::Data { bytes, allocation_len })
+    Ok(HandlerOutcome::Data { bytes, allocation_len })
 }
 
 /// The list that a REPORT LUNS asks for, and its allocation length.
@@ -85,7 +85,7 @@ pub(crate) fn luns_reply(cdb: &[u8], luns: &[u64]) -> Result<(Vec<u8>, u32), Sen
         0x01 | 0x10 | 0x12 => &[],
         _ => return Err(Sense::field(2)),
     };
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.u32((listed.len() * 8) as u32);
     b.u32(0);
     for lun in listed {

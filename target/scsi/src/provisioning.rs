@@ -5,56 +5,56 @@
 
 use block::{Bufs, Extent, ExtentState, IoErrorKind};
 
-use crate::cdb::{Builder, be16, be32, be64, flag, u8_at};
+use crate::cdb::{ParameterDataBuilder, be16, be32, be64, flag, u8_at};
 use crate::limits::{
     LBA_STATUS_DESCRIPTORS_MAX, PARAMETER_BYTES_MAX, UNMAP_BLOCKS_MAX, UNMAP_DESCRIPTORS_MAX,
     WRITE_SAME_BLOCKS_MAX,
 };
-use crate::opcodes::{Access, Entry, Needs, READS, WRITES};
-use crate::range_lock::Range;
-use crate::rw::{Span, no_protection, take_exactly};
-use crate::sense::{Asc, Refusal, Sense};
-use crate::task::{Call, Job, Outcome};
-use crate::{Input, IoOp, Step};
+use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, READS, WRITES};
+use crate::range_lock::ByteRange;
+use crate::read_write::{LbaRange, no_protection, take_exactly};
+use crate::sense::{Asc, CommandError, Sense};
+use crate::task::{CommandContext, CommandJob, HandlerOutcome};
+use crate::{IoOp, TaskInput, TaskStep};
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    CommandEntry {
         opcode: 0x41,
         service_action: None,
         name: "WRITE SAME(10)",
         usage: &[0x41, 0xf8, 255, 255, 255, 255, 0x1f, 255, 255, 0x04],
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: WRITES,
         seconds: 120,
         handler: write_same,
     },
-    Entry {
+    CommandEntry {
         opcode: 0x42,
         service_action: None,
         name: "UNMAP",
         usage: &[0x42, 0, 0, 0, 0, 0, 0x1f, 255, 255, 0x04],
-        access: Access::Write,
-        needs: Needs { thin: true, ..WRITES },
+        access: MediumAccess::Write,
+        needs: Preconditions { thin: true, ..WRITES },
         seconds: 60,
         handler: unmap,
     },
-    Entry {
+    CommandEntry {
         opcode: 0x93,
         service_action: None,
         name: "WRITE SAME(16)",
         usage: &[0x93, 0xf9, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: WRITES,
         seconds: 120,
         handler: write_same,
     },
-    Entry {
+    CommandEntry {
         opcode: 0x9e,
         service_action: Some(0x12),
         name: "GET LBA STATUS",
         usage: &[0x9e, 0x12, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],
-        access: Access::Read,
+        access: MediumAccess::Read,
         needs: READS,
         seconds: 30,
         handler: get_lba_status,
@@ -62,10 +62,10 @@ pub(crate) const COMMANDS: &[Entry] = &[
 ];
 
 /// SBC-3 5.28.
-fn unmap(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn unmap(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let declared = usize::from(be16(call.cdb(), 7));
     if declared == 0 {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     let list = call.parameter_list(declared, PARAMETER_BYTES_MAX)?;
     if list.len() < 8 {
@@ -79,7 +79,7 @@ fn unmap(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let (mut ranges, mut sum) = (Vec::new(), 0u64);
     // An incomplete last descriptor is ignored (SBC-3 5.28.2).
     for (i, d) in descriptors.chunks_exact(16).enumerate() {
-        let span = Span { lba: be64(d, 0), blocks: u64::from(be32(d, 8)) };
+        let span = LbaRange { lba: be64(d, 0), blocks: u64::from(be32(d, 8)) };
         sum += span.blocks;
         if sum > u64::from(UNMAP_BLOCKS_MAX) {
             return Err(Sense::parameter(8 + i * 16 + 8).into());
@@ -91,19 +91,23 @@ fn unmap(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
             return Err(Sense::out_of_range(span.lba).into());
         }
     }
-    let Some(hull) = hull(&ranges) else { return Ok(Outcome::Good) };
-    let fill = if call.unit().features.discard_zeroes { Fill::Zeroes { unmap: true } } else { Fill::Nothing };
-    Ok(Outcome::Job(Box::new(Cover { hull, ranges, fill, stage: Stage::Work })))
+    let Some(hull) = hull(&ranges) else { return Ok(HandlerOutcome::Good) };
+    let fill = if call.unit().features.discard_zeroes {
+        FillContent::Zeroes { unmap: true }
+    } else {
+        FillContent::Nothing
+    };
+    Ok(HandlerOutcome::Job(Box::new(FillJob { hull, ranges, fill, stage: FillStage::Work })))
 }
 
-fn hull(ranges: &[Range]) -> Option<Range> {
+fn hull(ranges: &[ByteRange]) -> Option<ByteRange> {
     let start = ranges.iter().map(|r| r.start).min()?;
     let end = ranges.iter().map(|r| r.end).max()?;
-    Some(Range { start, end })
+    Some(ByteRange { start, end })
 }
 
 /// SBC-3 5.44, 5.45.
-fn write_same(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     no_protection(cdb)?;
     let (anchor, unmap) = (flag(cdb, 1, 4), flag(cdb, 1, 3));
@@ -116,37 +120,46 @@ fn write_same(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     if unmap && !thin {
         return Err(Sense::field_bit(1, 3).into());
     }
-    let mut span = Span::of(cdb);
+    let mut span = LbaRange::of(cdb);
     span.check(call.unit())?;
     if span.blocks == 0 {
         // A count of 0 means to the end of the LUN. Thin LUNs refuse it (WSNZ is 1), because such a mistake could unmap
         // everything.
         if thin {
-            return Err(Sense::field(Span::count_at(cdb)).into());
+            return Err(Sense::field(LbaRange::count_at(cdb)).into());
         }
         span.blocks = call.unit().blocks() - span.lba;
     }
     if span.blocks > WRITE_SAME_BLOCKS_MAX {
-        return Err(Sense::field(Span::count_at(cdb)).into());
+        return Err(Sense::field(LbaRange::count_at(cdb)).into());
     }
     let block = take_exactly(call, if no_data { 0 } else { 1 << call.unit().shift })?;
     let block: Vec<u8> = block.iter().flat_map(|b| b.iter().copied()).collect();
     let range = span.bytes(call.unit());
     // Reads must return the data that was sent, unmapped or not (SBC-3 5.44), so only zeroes can be unmapped.
-    let fill = if block.iter().all(|&b| b == 0) { Fill::Zeroes { unmap } } else { Fill::Pattern(block) };
-    Ok(Outcome::Job(Box::new(Cover { hull: range, ranges: vec![range], fill, stage: Stage::Work })))
+    let fill = if block.iter().all(|&b| b == 0) {
+        FillContent::Zeroes { unmap }
+    } else {
+        FillContent::Pattern(block)
+    };
+    Ok(HandlerOutcome::Job(Box::new(FillJob {
+        hull: range,
+        ranges: vec![range],
+        fill,
+        stage: FillStage::Work,
+    })))
 }
 
 /// The number of bytes of a pattern written per operation.
-const PIECE: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
-enum Stage {
+enum FillStage {
     Work,
     Flush,
 }
 
 /// What the ranges are filled with.
-enum Fill {
+enum FillContent {
     /// Zeroes, by whatever means the device has.
     Zeroes { unmap: bool },
     /// This block, written as data.
@@ -156,35 +169,35 @@ enum Fill {
 }
 
 /// Fills ranges with the same content.
-struct Cover {
-    hull: Range,
+struct FillJob {
+    hull: ByteRange,
     /// The remaining ranges, processed from last to first.
-    ranges: Vec<Range>,
-    fill: Fill,
-    stage: Stage,
+    ranges: Vec<ByteRange>,
+    fill: FillContent,
+    stage: FillStage,
 }
 
-impl Job for Cover {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for FillJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            Input::Start if !call.hold(self.hull, false) => Ok(Step::Wait),
-            Input::Woken if !call.holds() => Ok(Step::Wait),
-            Input::Io { result: Err(e), .. } => {
+            TaskInput::Start if !call.hold(self.hull, false) => Ok(TaskStep::Wait),
+            TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
+            TaskInput::Io { result: Err(e), .. } => {
                 match self.fill {
                     // If the device has no write-zeroes operation, write the zeroes as data.
-                    Fill::Zeroes { .. } if e.kind == IoErrorKind::Unsupported => {
-                        self.fill = Fill::Pattern(vec![0; 1 << shift]);
+                    FillContent::Zeroes { .. } if e.kind == IoErrorKind::Unsupported => {
+                        self.fill = FillContent::Pattern(vec![0; 1 << shift]);
                     }
                     // A device without discard may leave everything unchanged (SBC-3 4.7.3.4).
-                    Fill::Nothing if e.kind == IoErrorKind::Unsupported => self.advance(),
+                    FillContent::Nothing if e.kind == IoErrorKind::Unsupported => self.advance(),
                     _ => return Err(Sense::from_io(&e, true, shift).into()),
                 }
                 Ok(self.next(call, Bufs::new()))
             }
-            Input::Io { bufs, .. } => {
-                if matches!(self.stage, Stage::Flush) {
-                    return Ok(Step::Done(call.good()));
+            TaskInput::Io { bufs, .. } => {
+                if matches!(self.stage, FillStage::Flush) {
+                    return Ok(TaskStep::Done(call.good()));
                 }
                 self.advance();
                 Ok(self.next(call, bufs))
@@ -194,12 +207,12 @@ impl Job for Cover {
     }
 }
 
-impl Cover {
+impl FillJob {
     /// The part of the last range that the next operation covers.
-    fn piece(&self) -> Option<Range> {
+    fn piece(&self) -> Option<ByteRange> {
         let r = *self.ranges.last()?;
-        let len = if matches!(self.fill, Fill::Pattern(_)) { PIECE } else { u64::MAX };
-        Some(Range { start: r.start, end: r.end.min(r.start.saturating_add(len)) })
+        let len = if matches!(self.fill, FillContent::Pattern(_)) { CHUNK_BYTES } else { u64::MAX };
+        Some(ByteRange { start: r.start, end: r.end.min(r.start.saturating_add(len)) })
     }
 
     fn advance(&mut self) {
@@ -212,49 +225,49 @@ impl Cover {
         }
     }
 
-    fn next(&mut self, call: &Call<'_>, mut bufs: Bufs) -> Step {
+    fn next(&mut self, call: &CommandContext<'_>, mut bufs: Bufs) -> TaskStep {
         let Some(piece) = self.piece() else {
             if call.unit().write_through() {
-                self.stage = Stage::Flush;
-                return Step::Io { on: None, op: IoOp::Flush };
+                self.stage = FillStage::Flush;
+                return TaskStep::Io { on: None, op: IoOp::Flush };
             }
-            return Step::Done(call.good());
+            return TaskStep::Done(call.good());
         };
         let len = piece.end - piece.start;
         let op = match &self.fill {
-            Fill::Nothing => IoOp::Discard { offset: piece.start, len },
-            Fill::Zeroes { unmap } => IoOp::WriteZeroes { offset: piece.start, len, unmap: *unmap },
-            Fill::Pattern(pattern) => {
-                if crate::rw::total(&bufs) < len {
+            FillContent::Nothing => IoOp::Discard { offset: piece.start, len },
+            FillContent::Zeroes { unmap } => IoOp::WriteZeroes { offset: piece.start, len, unmap: *unmap },
+            FillContent::Pattern(pattern) => {
+                if crate::read_write::total(&bufs) < len {
                     bufs.clear();
                     let mut b = call.cx.pool.get(len as usize);
                     b.chunks_mut(pattern.len()).for_each(|c| c.copy_from_slice(&pattern[..c.len()]));
                     bufs.push(b);
                 }
-                crate::rw::cut(&mut bufs, len);
+                crate::read_write::cut(&mut bufs, len);
                 IoOp::Write { offset: piece.start, bufs, fua: false }
             }
         };
-        Step::Io { on: None, op }
+        TaskStep::Io { on: None, op }
     }
 }
 
 /// The number of bytes that the first map query covers. The window doubles while few extents are found.
-const WINDOW: u64 = 64 << 20;
+const INITIAL_MAP_BYTES: u64 = 64 << 20;
 
 /// SBC-3 5.6.
-fn get_lba_status(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
-    let span = Span { lba: be64(call.cdb(), 2), blocks: 0 };
+fn get_lba_status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+    let span = LbaRange { lba: be64(call.cdb(), 2), blocks: 0 };
     span.check(call.unit())?;
     let allocation_len = be32(call.cdb(), 10);
     let room = (allocation_len.saturating_sub(8) / 16).max(1) as usize;
     let unit = call.unit();
     let start = span.lba << unit.shift;
     let end = unit.blocks() << unit.shift;
-    let status = Status {
+    let status = LbaStatusJob {
         at: start,
         end,
-        window: WINDOW,
+        window: INITIAL_MAP_BYTES,
         max: room.min(LBA_STATUS_DESCRIPTORS_MAX),
         found: Vec::new(),
         allocation_len,
@@ -263,10 +276,10 @@ fn get_lba_status(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         let all = Extent { offset: start, len: end - start, state: ExtentState::Mapped };
         return Ok(status.finish(&[all], unit.shift));
     }
-    Ok(Outcome::Job(Box::new(status)))
+    Ok(HandlerOutcome::Job(Box::new(status)))
 }
 
-struct Status {
+struct LbaStatusJob {
     at: u64,
     end: u64,
     window: u64,
@@ -275,10 +288,10 @@ struct Status {
     allocation_len: u32,
 }
 
-impl Job for Status {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for LbaStatusJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
-        if let Input::Io { result, extents, .. } = input {
+        if let TaskInput::Io { result, extents, .. } = input {
             result.map_err(|e| Sense::from_io(&e, false, shift))?;
             let few = extents.len() <= 64;
             let covered = extents.iter().map(|e| e.offset.saturating_add(e.len)).max().unwrap_or(0);
@@ -303,18 +316,18 @@ impl Job for Status {
         // Collect one extent more than requested, because the last one may still grow.
         if self.at < self.end && self.found.len() <= self.max {
             let len = self.window.min(self.end - self.at);
-            return Ok(Step::Io { on: None, op: IoOp::Map { offset: self.at, len } });
+            return Ok(TaskStep::Io { on: None, op: IoOp::Map { offset: self.at, len } });
         }
         let found = std::mem::take(&mut self.found);
         let reply = match self.finish(&found, shift) {
-            Outcome::Data { bytes, allocation_len } => call.data(bytes, allocation_len),
+            HandlerOutcome::Data { bytes, allocation_len } => call.data(bytes, allocation_len),
             _ => call.good(),
         };
-        Ok(Step::Done(reply))
+        Ok(TaskStep::Done(reply))
     }
 }
 
-impl Status {
+impl LbaStatusJob {
     /// Adds an extent in whole blocks. A partly mapped block counts as mapped.
     fn join(&mut self, e: Extent, shift: u32) {
         let block = 1u64 << shift;
@@ -337,8 +350,8 @@ impl Status {
         }
     }
 
-    fn finish(&self, extents: &[Extent], shift: u32) -> Outcome {
-        let mut b = Builder::default();
+    fn finish(&self, extents: &[Extent], shift: u32) -> HandlerOutcome {
+        let mut b = ParameterDataBuilder::default();
         b.u32(0);
         b.u32(0);
         let mut n = 0;
@@ -356,6 +369,6 @@ impl Status {
             }
         }
         b.patch_len32(0);
-        Outcome::Data { bytes: b.0, allocation_len: self.allocation_len }
+        HandlerOutcome::Data { bytes: b.0, allocation_len: self.allocation_len }
     }
 }

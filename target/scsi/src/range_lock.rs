@@ -16,26 +16,26 @@ use crate::Waker;
 
 /// A byte range. `end` is exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Range {
+pub(crate) struct ByteRange {
     pub(crate) start: u64,
     pub(crate) end: u64,
 }
 
-impl Range {
-    fn overlaps(self, other: Range) -> bool {
+impl ByteRange {
+    fn overlaps(self, other: ByteRange) -> bool {
         self.start < other.end && other.start < self.end
     }
 }
 
 /// A granted or pending lock. Release it with [`RangeLock::release`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ticket {
+pub(crate) struct RangeLockTicket {
     slot: usize,
     order: u64,
 }
 
-struct Entry {
-    range: Range,
+struct RangeLockEntry {
+    range: ByteRange,
     exclusive: bool,
     /// The arrival sequence number.
     order: u64,
@@ -44,8 +44,8 @@ struct Entry {
 }
 
 #[derive(Default)]
-struct Table {
-    slots: Vec<Option<Entry>>,
+struct RangeLockTable {
+    slots: Vec<Option<RangeLockEntry>>,
     free: Vec<usize>,
     orders: u64,
     /// The number of exclusive entries, granted or waiting.
@@ -53,15 +53,15 @@ struct Table {
     waiting: usize,
 }
 
-impl Table {
-    fn blocked(&self, range: Range, exclusive: bool, order: u64) -> bool {
+impl RangeLockTable {
+    fn blocked(&self, range: ByteRange, exclusive: bool, order: u64) -> bool {
         self.slots
             .iter()
             .flatten()
             .any(|e| e.order < order && (e.exclusive || exclusive) && e.range.overlaps(range))
     }
 
-    fn insert(&mut self, entry: Entry) -> Ticket {
+    fn insert(&mut self, entry: RangeLockEntry) -> RangeLockTicket {
         let order = entry.order;
         self.exclusives += usize::from(entry.exclusive);
         self.waiting += usize::from(entry.waker.is_some());
@@ -75,7 +75,7 @@ impl Table {
                 self.slots.len() - 1
             }
         };
-        Ticket { slot, order }
+        RangeLockTicket { slot, order }
     }
 
     fn grant(&mut self) -> Vec<Waker> {
@@ -93,7 +93,7 @@ impl Table {
 
 /// A fair reader-writer lock over byte ranges.
 #[derive(Default)]
-pub(crate) struct RangeLock(Mutex<Table>);
+pub(crate) struct RangeLock(Mutex<RangeLockTable>);
 
 impl std::fmt::Debug for RangeLock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -103,36 +103,41 @@ impl std::fmt::Debug for RangeLock {
 }
 
 impl RangeLock {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, RangeLockTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Acquires `range`, or queues for it. If the request is queued, the flag is false, and `waker` is called once when it is
     /// granted.
-    pub(crate) fn acquire(&self, range: Range, exclusive: bool, waker: &dyn Fn() -> Waker) -> (Ticket, bool) {
+    pub(crate) fn acquire(
+        &self,
+        range: ByteRange,
+        exclusive: bool,
+        waker: &dyn Fn() -> Waker,
+    ) -> (RangeLockTicket, bool) {
         let mut t = self.lock();
         t.orders += 1;
         let order = t.orders;
         let alone = t.exclusives == 0 && !exclusive;
         let blocked = !alone && t.blocked(range, exclusive, order);
-        let ticket = t.insert(Entry { range, exclusive, order, waker: blocked.then(waker) });
+        let ticket = t.insert(RangeLockEntry { range, exclusive, order, waker: blocked.then(waker) });
         (ticket, !blocked)
     }
 
     /// Acquires `range` shared, if that needs no waiting.
-    pub(crate) fn share_now(&self, range: Range) -> Option<Ticket> {
+    pub(crate) fn share_now(&self, range: ByteRange) -> Option<RangeLockTicket> {
         let mut t = self.lock();
         t.orders += 1;
         let order = t.orders;
         let blocked = t.exclusives > 0 && t.blocked(range, false, order);
-        (!blocked).then(|| t.insert(Entry { range, exclusive: false, order, waker: None }))
+        (!blocked).then(|| t.insert(RangeLockEntry { range, exclusive: false, order, waker: None }))
     }
 
     /// Releases a lock, or cancels a queued request. Releasing a ticket again has no effect.
-    pub(crate) fn release(&self, ticket: Ticket) {
+    pub(crate) fn release(&self, ticket: RangeLockTicket) {
         let wakers = {
             let mut t = self.lock();
-            let same = |e: &Option<Entry>| e.as_ref().is_some_and(|e| e.order == ticket.order);
+            let same = |e: &Option<RangeLockEntry>| e.as_ref().is_some_and(|e| e.order == ticket.order);
             if !t.slots.get(ticket.slot).is_some_and(same) {
                 return;
             }
@@ -154,7 +159,7 @@ impl RangeLock {
     }
 
     /// Whether the ticket has been granted.
-    pub(crate) fn granted(&self, ticket: Ticket) -> bool {
+    pub(crate) fn granted(&self, ticket: RangeLockTicket) -> bool {
         let t = self.lock();
         t.slots
             .get(ticket.slot)
@@ -180,8 +185,8 @@ mod tests {
         }
     }
 
-    fn range(start: u64, end: u64) -> Range {
-        Range { start, end }
+    fn range(start: u64, end: u64) -> ByteRange {
+        ByteRange { start, end }
     }
 
     #[test]

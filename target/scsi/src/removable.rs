@@ -1,52 +1,52 @@
 //! START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 5.25, SPC-4 6.15), and the defect lists, which are always empty (SBC-3
 //! 5.17, 5.18).
 
-use crate::cdb::{Builder, be16, be32, flag, u8_at};
-use crate::opcodes::{Access, Entry, Needs, READS, UNIT};
-use crate::sense::{Asc, Refusal, Sense};
-use crate::task::{Call, Job, Outcome};
-use crate::{Input, IoOp, LogicalUnit, NexusId, Step};
+use crate::cdb::{ParameterDataBuilder, be16, be32, flag, u8_at};
+use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, READS, UNIT};
+use crate::sense::{Asc, CommandError, Sense};
+use crate::task::{CommandContext, CommandJob, HandlerOutcome};
+use crate::{IoOp, LogicalUnit, NexusId, TaskInput, TaskStep};
 
-const DISK: Needs = Needs { any_kind: false, ..UNIT };
+const DISK: Preconditions = Preconditions { any_kind: false, ..UNIT };
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    CommandEntry {
         opcode: 0x1b,
         service_action: None,
         name: "START STOP UNIT",
         usage: &[0x1b, 0x01, 0, 0x0f, 0xf7, 0x04],
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: DISK,
         seconds: 60,
         handler: start_stop,
     },
-    Entry {
+    CommandEntry {
         opcode: 0x1e,
         service_action: None,
         name: "PREVENT ALLOW MEDIUM REMOVAL",
         usage: &[0x1e, 0, 0, 0, 0x03, 0x04],
-        access: Access::Own,
+        access: MediumAccess::Own,
         needs: DISK,
         seconds: 10,
         handler: prevent_allow,
     },
-    Entry {
+    CommandEntry {
         opcode: 0x37,
         service_action: None,
         name: "READ DEFECT DATA(10)",
         usage: &[0x37, 0, 0x1f, 0, 0, 0, 0, 255, 255, 0x04],
-        access: Access::Read,
+        access: MediumAccess::Read,
         needs: READS,
         seconds: 10,
         handler: defects_10,
     },
-    Entry {
+    CommandEntry {
         opcode: 0xb7,
         service_action: None,
         name: "READ DEFECT DATA(12)",
         usage: &[0xb7, 0x1f, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],
-        access: Access::Read,
+        access: MediumAccess::Read,
         needs: READS,
         seconds: 10,
         handler: defects_12,
@@ -55,13 +55,13 @@ pub(crate) const COMMANDS: &[Entry] = &[
 
 /// There is no motor, so START and power conditions change nothing. STOP flushes the cache, and LOEJ without a power condition
 /// loads or ejects.
-fn start_stop(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn start_stop(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     let power_condition = u8_at(cdb, 4) >> 4;
     let (no_flush, load_eject, start) = (flag(cdb, 4, 2), flag(cdb, 4, 1), flag(cdb, 4, 0));
     let unit = call.unit();
     if power_condition != 0 {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     if load_eject && !unit.lock().config.removable {
         return Err(Sense::field_bit(4, 1).into());
@@ -74,34 +74,34 @@ fn start_stop(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         if load_eject {
             unit.load(call.at.nexus.id);
         }
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     let loaded = unit.lock().ready().is_ok();
     if !loaded || no_flush {
         if load_eject {
             unit.eject()?;
         }
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
-    Ok(Outcome::Job(Box::new(Stop { eject: load_eject })))
+    Ok(HandlerOutcome::Job(Box::new(StopUnitJob { eject: load_eject })))
 }
 
 /// Flushes the cache, and then ejects if requested.
-struct Stop {
+struct StopUnitJob {
     eject: bool,
 }
 
-impl Job for Stop {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for StopUnitJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         match input {
-            Input::Io { result, .. } => {
+            TaskInput::Io { result, .. } => {
                 result.map_err(|e| Sense::from_io(&e, true, call.unit().shift))?;
                 if self.eject {
                     call.unit().eject()?;
                 }
-                Ok(Step::Done(call.good()))
+                Ok(TaskStep::Done(call.good()))
             }
-            _ => Ok(Step::Io { on: None, op: IoOp::Flush }),
+            _ => Ok(TaskStep::Io { on: None, op: IoOp::Flush }),
         }
     }
 }
@@ -130,7 +130,7 @@ impl LogicalUnit {
     }
 }
 
-fn prevent_allow(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn prevent_allow(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let prevent = match u8_at(call.cdb(), 4) {
         0 => false,
         1 => true,
@@ -140,20 +140,20 @@ fn prevent_allow(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     if let Some(entry) = call.unit().lock().nexuses.get_mut(&call.at.nexus.id) {
         entry.prevents_removal = prevent;
     }
-    Ok(Outcome::Good)
+    Ok(HandlerOutcome::Good)
 }
 
 /// Returns an empty list of the requested kind and format, which byte 1 of the reply repeats.
-fn defects_10(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn defects_10(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.bytes(&[0, u8_at(cdb, 2) & 0x1f, 0, 0]);
-    Ok(Outcome::Data { bytes: b.0, allocation_len: u32::from(be16(cdb, 7)) })
+    Ok(HandlerOutcome::Data { bytes: b.0, allocation_len: u32::from(be16(cdb, 7)) })
 }
 
-fn defects_12(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn defects_12(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.bytes(&[0, u8_at(cdb, 1) & 0x1f, 0, 0, 0, 0, 0, 0]);
-    Ok(Outcome::Data { bytes: b.0, allocation_len: be32(cdb, 6) })
+    Ok(HandlerOutcome::Data { bytes: b.0, allocation_len: be32(cdb, 6) })
 }

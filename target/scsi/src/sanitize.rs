@@ -22,22 +22,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::cdb::{be16, be32, flag, u8_at};
 use crate::limits::SANITIZE_BYTES_PER_SECOND_MAX;
-use crate::opcodes::{Access, Entry, Needs, WRITES};
-use crate::range_lock::Range;
-use crate::reservation::shared::Shared;
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Job, Outcome};
-use crate::{Input, IoOp, LogicalUnit, Step};
+use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, WRITES};
+use crate::range_lock::ByteRange;
+use crate::reservation::shared_disk::SharedDiskState;
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, CommandJob, HandlerOutcome};
+use crate::{IoOp, LogicalUnit, TaskInput, TaskStep};
 
-const NEEDS: Needs = Needs { during_sanitize: true, ..WRITES };
+const NEEDS: Preconditions = Preconditions { during_sanitize: true, ..WRITES };
 
-const fn sanitize_entry(action: u16, name: &'static str, usage: &'static [u8], needs: Needs) -> Entry {
-    Entry {
+const fn sanitize_entry(
+    action: u16,
+    name: &'static str,
+    usage: &'static [u8],
+    needs: Preconditions,
+) -> CommandEntry {
+    CommandEntry {
         opcode: 0x48,
         service_action: Some(action),
         name,
         usage,
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs,
         seconds: u16::MAX,
         handler: sanitize,
@@ -45,13 +50,13 @@ const fn sanitize_entry(action: u16, name: &'static str, usage: &'static [u8], n
 }
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    CommandEntry {
         opcode: 0x04,
         service_action: None,
         name: "FORMAT UNIT",
         usage: &[0x04, 0x30, 0, 0, 0, 0x04],
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: NEEDS,
         seconds: u16::MAX,
         handler: format,
@@ -61,13 +66,13 @@ pub(crate) const COMMANDS: &[Entry] = &[
         BLOCK_ERASE,
         "SANITIZE, BLOCK ERASE",
         &[0x48, 0xa2, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04],
-        Needs { thin: true, ..NEEDS },
+        Preconditions { thin: true, ..NEEDS },
     ),
     sanitize_entry(
         CRYPTOGRAPHIC_ERASE,
         "SANITIZE, CRYPTOGRAPHIC ERASE",
         &[0x48, 0xa3, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04],
-        Needs { thin: true, ..NEEDS },
+        Preconditions { thin: true, ..NEEDS },
     ),
     sanitize_entry(
         EXIT_FAILURE_MODE,
@@ -84,43 +89,43 @@ const EXIT_FAILURE_MODE: u16 = 0x1f;
 
 /// The kind of whole-LUN operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub(crate) enum SanitizeKind {
     Sanitize,
     Format,
 }
 
 /// The state of a whole-LUN operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Activity {
+pub(crate) enum SanitizeState {
     #[default]
     Idle,
     /// In progress. `fraction` is the progress in 65536ths.
-    Running { kind: Kind, fraction: u16, may_exit: bool },
+    Running { kind: SanitizeKind, fraction: u16, may_exit: bool },
     /// The operation failed. Some data may remain, so reads are refused until the operation is repeated.
-    Failed { kind: Kind, may_exit: bool },
+    Failed { kind: SanitizeKind, may_exit: bool },
 }
 
 /// The persisted form of an operation that a stop of the daemon would interrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Interrupted {
-    kind: Kind,
+pub(crate) struct InterruptedSanitize {
+    kind: SanitizeKind,
     may_exit: bool,
 }
 
-impl From<Interrupted> for Activity {
-    fn from(i: Interrupted) -> Self {
-        Activity::Failed { kind: i.kind, may_exit: i.may_exit }
+impl From<InterruptedSanitize> for SanitizeState {
+    fn from(i: InterruptedSanitize) -> Self {
+        SanitizeState::Failed { kind: i.kind, may_exit: i.may_exit }
     }
 }
 
-impl Activity {
+impl SanitizeState {
     /// The part of the state that must survive a restart.
-    pub(crate) fn interrupted(self) -> Option<Interrupted> {
+    pub(crate) fn interrupted(self) -> Option<InterruptedSanitize> {
         match self {
-            Activity::Idle => None,
-            Activity::Running { kind, may_exit, .. } | Activity::Failed { kind, may_exit } => {
-                Some(Interrupted { kind, may_exit })
+            SanitizeState::Idle => None,
+            SanitizeState::Running { kind, may_exit, .. } | SanitizeState::Failed { kind, may_exit } => {
+                Some(InterruptedSanitize { kind, may_exit })
             }
         }
     }
@@ -128,19 +133,19 @@ impl Activity {
     /// The error for commands that need the medium, if any.
     pub(crate) fn refusal(self) -> Result<(), Sense> {
         match self {
-            Activity::Idle => Ok(()),
-            Activity::Running { kind, fraction, .. } => {
+            SanitizeState::Idle => Ok(()),
+            SanitizeState::Running { kind, fraction, .. } => {
                 let asc = match kind {
-                    Kind::Sanitize => Asc::NOT_READY_SANITIZE,
-                    Kind::Format => Asc::NOT_READY_FORMAT,
+                    SanitizeKind::Sanitize => Asc::NOT_READY_SANITIZE,
+                    SanitizeKind::Format => Asc::NOT_READY_FORMAT,
                 };
-                Err(Sense::new(Key::NotReady, asc).progress(fraction))
+                Err(Sense::new(SenseKey::NotReady, asc).progress(fraction))
             }
-            Activity::Failed { kind: Kind::Sanitize, .. } => {
-                Err(Sense::new(Key::MediumError, Asc::SANITIZE_FAILED))
+            SanitizeState::Failed { kind: SanitizeKind::Sanitize, .. } => {
+                Err(Sense::new(SenseKey::MediumError, Asc::SANITIZE_FAILED))
             }
-            Activity::Failed { kind: Kind::Format, .. } => {
-                Err(Sense::new(Key::MediumError, Asc::FORMAT_CORRUPTED))
+            SanitizeState::Failed { kind: SanitizeKind::Format, .. } => {
+                Err(Sense::new(SenseKey::MediumError, Asc::FORMAT_CORRUPTED))
             }
         }
     }
@@ -150,12 +155,12 @@ impl LogicalUnit {
     /// Whether a sanitize or format operation is running on the disk, started through any path.
     pub fn is_being_sanitized(&self) -> bool {
         let disk = Arc::clone(&self.lock().reservations);
-        matches!(disk.activity(), Activity::Running { .. })
+        matches!(disk.activity(), SanitizeState::Running { .. })
     }
 }
 
 /// SBC-3 5.24.
-fn sanitize(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn sanitize(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     let action = u16::from(u8_at(cdb, 1) & 0x1f);
     let (immediate, may_exit) = (flag(cdb, 1, 7), flag(cdb, 1, 5));
@@ -165,43 +170,47 @@ fn sanitize(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     }
     let passes = match action {
         OVERWRITE => overwrite_passes(call, declared)?,
-        BLOCK_ERASE | CRYPTOGRAPHIC_ERASE => vec![unmap_all(call.unit()), Pass::ZeroMapped],
+        BLOCK_ERASE | CRYPTOGRAPHIC_ERASE => vec![unmap_all(call.unit()), SanitizePass::ZeroMapped],
         _ => return exit_failure_mode(call.unit()),
     };
-    begin(call, Kind::Sanitize, passes, immediate, may_exit)
+    begin(call, SanitizeKind::Sanitize, passes, immediate, may_exit)
 }
 
-fn exit_failure_mode(unit: &LogicalUnit) -> Result<Outcome, Refusal> {
+fn exit_failure_mode(unit: &LogicalUnit) -> Result<HandlerOutcome, CommandError> {
     let disk = Arc::clone(&unit.lock().reservations);
     let mut activity = disk.activity_lock();
     match *activity {
-        Activity::Failed { kind: Kind::Sanitize, may_exit: true } => *activity = Activity::Idle,
-        Activity::Idle => return Ok(Outcome::Good),
-        Activity::Failed { kind: Kind::Sanitize, .. } => return Err(Sense::field_bit(1, 4).into()),
+        SanitizeState::Failed { kind: SanitizeKind::Sanitize, may_exit: true } => {
+            *activity = SanitizeState::Idle
+        }
+        SanitizeState::Idle => return Ok(HandlerOutcome::Good),
+        SanitizeState::Failed { kind: SanitizeKind::Sanitize, .. } => {
+            return Err(Sense::field_bit(1, 4).into());
+        }
         other => other.refusal()?,
     }
     drop(activity);
     disk.moved();
-    Ok(Outcome::Job(Box::new(Forget)))
+    Ok(HandlerOutcome::Job(Box::new(ClearFailureJob)))
 }
 
 /// Clears the failure from the persisted state too.
-struct Forget;
+struct ClearFailureJob;
 
-impl Job for Forget {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for ClearFailureJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         match input {
-            Input::Persisted(result) => {
-                result.map_err(|_| Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE))?;
-                Ok(Step::Done(call.good()))
+            TaskInput::Persisted(result) => {
+                result.map_err(|_| Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE))?;
+                Ok(TaskStep::Done(call.good()))
             }
-            _ => Ok(Step::Persist),
+            _ => Ok(TaskStep::Persist),
         }
     }
 }
 
 /// Parses the overwrite parameter list (SBC-3 table 91). Returns the passes in reverse order.
-fn overwrite_passes(call: &mut Call<'_>, declared: usize) -> Result<Vec<Pass>, Sense> {
+fn overwrite_passes(call: &mut CommandContext<'_>, declared: usize) -> Result<Vec<SanitizePass>, Sense> {
     let block = 1usize << call.unit().shift;
     if declared < 5 || declared > block + 4 {
         return Err(Sense::field(7));
@@ -222,12 +231,12 @@ fn overwrite_passes(call: &mut Call<'_>, declared: usize) -> Result<Vec<Pass>, S
     let inverted: Vec<u8> = whole.iter().map(|b| !b).collect();
     Ok((0..count)
         .rev()
-        .map(|n| Pass::Pattern(if invert && n % 2 == 1 { inverted.clone() } else { whole.clone() }))
+        .map(|n| SanitizePass::Pattern(if invert && n % 2 == 1 { inverted.clone() } else { whole.clone() }))
         .collect())
 }
 
 /// SBC-3 5.4. The medium keeps its format. Afterwards its blocks read as zeroes, or as unmapped blocks do.
-fn format(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn format(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
     let (long, with_data) = (flag(cdb, 1, 5), flag(cdb, 1, 4));
     let mut immediate = false;
@@ -248,38 +257,38 @@ fn format(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         }
     }
     let thin = call.unit().lock().config.thin;
-    let pass = if thin { unmap_all(call.unit()) } else { Pass::Zero { unmap: false } };
-    begin(call, Kind::Format, vec![pass], immediate, false)
+    let pass = if thin { unmap_all(call.unit()) } else { SanitizePass::Zero { unmap: false } };
+    begin(call, SanitizeKind::Format, vec![pass], immediate, false)
 }
 
 /// The pass that frees all of a thin LUN's space.
-fn unmap_all(unit: &LogicalUnit) -> Pass {
+fn unmap_all(unit: &LogicalUnit) -> SanitizePass {
     let Features { discard, discard_zeroes, .. } = unit.features;
-    if discard && !discard_zeroes { Pass::Discard } else { Pass::Zero { unmap: true } }
+    if discard && !discard_zeroes { SanitizePass::Discard } else { SanitizePass::Zero { unmap: true } }
 }
 
 fn begin(
-    call: &mut Call<'_>,
-    kind: Kind,
-    passes: Vec<Pass>,
+    call: &mut CommandContext<'_>,
+    kind: SanitizeKind,
+    passes: Vec<SanitizePass>,
     immediate: bool,
     may_exit: bool,
-) -> Result<Outcome, Refusal> {
+) -> Result<HandlerOutcome, CommandError> {
     let unit = call.unit();
     let disk = Arc::clone(&unit.lock().reservations);
     let mut activity = disk.activity_lock();
     match *activity {
-        Activity::Idle => {}
-        Activity::Failed { kind: failed, .. } if failed == kind => {}
+        SanitizeState::Idle => {}
+        SanitizeState::Failed { kind: failed, .. } if failed == kind => {}
         other => other.refusal()?,
     }
-    *activity = Activity::Running { kind, fraction: 0, may_exit };
+    *activity = SanitizeState::Running { kind, fraction: 0, may_exit };
     drop(activity);
     disk.moved();
     let size = unit.blocks() << unit.shift;
     let total = passes.len() as u64;
-    let work = Work {
-        guard: Guard { unit: Arc::clone(unit), disk, kind, may_exit, ended: false },
+    let work = SanitizeJob {
+        guard: SanitizeGuard { unit: Arc::clone(unit), disk, kind, may_exit, ended: false },
         passes,
         total,
         size,
@@ -288,13 +297,13 @@ fn begin(
         block: Vec::new(),
         immediate,
         due: Mono::ZERO,
-        stage: Stage::Note,
+        stage: SanitizeStage::Note,
     };
-    Ok(Outcome::Job(Box::new(work)))
+    Ok(HandlerOutcome::Job(Box::new(work)))
 }
 
 /// One pass over the whole LUN.
-enum Pass {
+enum SanitizePass {
     /// Write this block everywhere.
     Pattern(Vec<u8>),
     /// Write zeroes as data over the mapped blocks.
@@ -305,7 +314,7 @@ enum Pass {
     Discard,
 }
 
-enum Stage {
+enum SanitizeStage {
     /// Persisting the start of the operation.
     Note,
     /// Waiting for the range lock.
@@ -320,24 +329,24 @@ enum Stage {
 }
 
 /// Marks the LUN as failed if the operation is abandoned before it ends.
-struct Guard {
+struct SanitizeGuard {
     unit: Arc<LogicalUnit>,
     /// The LUN's disk state when the operation began. The LUN's identity may have changed since.
-    disk: Arc<Shared>,
-    kind: Kind,
+    disk: Arc<SharedDiskState>,
+    kind: SanitizeKind,
     may_exit: bool,
     ended: bool,
 }
 
-impl Guard {
-    fn set(&self, activity: Activity) {
+impl SanitizeGuard {
+    fn set(&self, activity: SanitizeState) {
         self.tell(activity);
         self.disk.moved();
         self.unit.moved();
     }
 
     /// Sets the activity without advancing the epoch, for updates that do not change which commands are allowed.
-    fn tell(&self, activity: Activity) {
+    fn tell(&self, activity: SanitizeState) {
         *self.disk.activity_lock() = activity;
         let now = Arc::clone(&self.unit.lock().reservations);
         if !Arc::ptr_eq(&now, &self.disk) {
@@ -346,67 +355,67 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for SanitizeGuard {
     fn drop(&mut self) {
         if !self.ended {
-            self.set(Activity::Failed { kind: self.kind, may_exit: self.may_exit });
+            self.set(SanitizeState::Failed { kind: self.kind, may_exit: self.may_exit });
         }
     }
 }
 
 /// The bytes per operation for writing, mapping and zeroing, respectively.
-const PIECE: u64 = 1 << 20;
-const WINDOW: u64 = 64 << 20;
-const ZERO_PIECE: u64 = 1 << 30;
+const WRITE_CHUNK_BYTES: u64 = 1 << 20;
+const MAP_CHUNK_BYTES: u64 = 64 << 20;
+const ZERO_CHUNK_BYTES: u64 = 1 << 30;
 
-struct Work {
-    guard: Guard,
+struct SanitizeJob {
+    guard: SanitizeGuard,
     /// The remaining passes, with the next one last.
-    passes: Vec<Pass>,
+    passes: Vec<SanitizePass>,
     total: u64,
     size: u64,
     at: u64,
     /// The mapped ranges of the current window that are not zeroed yet, with the next one last.
-    extents: Vec<Range>,
+    extents: Vec<ByteRange>,
     /// The data that the current pass writes to each block.
     block: Vec<u8>,
     immediate: bool,
     /// When the next write is due.
     due: Mono,
-    stage: Stage,
+    stage: SanitizeStage,
 }
 
-impl Job for Work {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
-        let failed = Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE);
+impl CommandJob for SanitizeJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
+        let failed = Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE);
         match (&self.stage, input) {
-            (Stage::Note, Input::Persisted(Ok(()))) => {
-                self.stage = Stage::Hold;
-                if self.immediate { Ok(Step::Reply(call.good())) } else { Ok(self.hold(call)) }
+            (SanitizeStage::Note, TaskInput::Persisted(Ok(()))) => {
+                self.stage = SanitizeStage::Hold;
+                if self.immediate { Ok(TaskStep::Reply(call.good())) } else { Ok(self.hold(call)) }
             }
-            (Stage::Note, Input::Persisted(Err(_))) => Err(failed.into()),
-            (Stage::Note, _) => Ok(Step::Persist),
-            (Stage::Hold, Input::Replied) => Ok(self.hold(call)),
-            (Stage::Hold, _) if !call.holds() => Ok(Step::Wait),
-            (Stage::Hold, _) => Ok(self.next(call, Bufs::new())),
-            (Stage::Clear, Input::Persisted(result)) => {
+            (SanitizeStage::Note, TaskInput::Persisted(Err(_))) => Err(failed.into()),
+            (SanitizeStage::Note, _) => Ok(TaskStep::Persist),
+            (SanitizeStage::Hold, TaskInput::Replied) => Ok(self.hold(call)),
+            (SanitizeStage::Hold, _) if !call.holds() => Ok(TaskStep::Wait),
+            (SanitizeStage::Hold, _) => Ok(self.next(call, Bufs::new())),
+            (SanitizeStage::Clear, TaskInput::Persisted(result)) => {
                 // The operation is complete even if that cannot be persisted. At worst, a restart reports it as failed.
                 if result.is_err() {
                     tracing::error!("the end of a sanitize operation could not be made durable");
                 }
-                Ok(if self.immediate { Step::Finished } else { Step::Done(call.good()) })
+                Ok(if self.immediate { TaskStep::Finished } else { TaskStep::Done(call.good()) })
             }
-            (_, Input::Io { result: Err(e), .. }) => {
-                let write = !matches!(self.stage, Stage::Map);
+            (_, TaskInput::Io { result: Err(e), .. }) => {
+                let write = !matches!(self.stage, SanitizeStage::Map);
                 tracing::error!(error = %e, "a sanitize or format operation failed");
                 Err(Sense::from_io(&e, write, call.unit().shift).into())
             }
-            (Stage::Map, Input::Io { extents, .. }) => {
-                let end = (self.at + WINDOW).min(self.size);
+            (SanitizeStage::Map, TaskInput::Io { extents, .. }) => {
+                let end = (self.at + MAP_CHUNK_BYTES).min(self.size);
                 self.extents = extents
                     .iter()
                     .filter(|e| e.state == ExtentState::Mapped)
-                    .map(|e| Range {
+                    .map(|e| ByteRange {
                         start: e.offset.max(self.at),
                         end: e.offset.saturating_add(e.len).min(end),
                     })
@@ -416,22 +425,23 @@ impl Job for Work {
                 self.at = end;
                 Ok(self.next(call, Bufs::new()))
             }
-            (Stage::Flush, _) => {
+            (SanitizeStage::Flush, _) => {
                 self.passes.pop();
                 self.at = 0;
                 self.block = Vec::new();
                 Ok(self.next(call, Bufs::new()))
             }
-            (_, Input::Io { bufs, .. }) => {
-                let writes = matches!(self.passes.last(), Some(Pass::Pattern(_) | Pass::ZeroMapped));
+            (_, TaskInput::Io { bufs, .. }) => {
+                let writes =
+                    matches!(self.passes.last(), Some(SanitizePass::Pattern(_) | SanitizePass::ZeroMapped));
                 if writes && call.cx.now < self.due {
-                    self.stage = Stage::Pause;
-                    return Ok(Step::Pause(self.due));
+                    self.stage = SanitizeStage::Pause;
+                    return Ok(TaskStep::Pause(self.due));
                 }
                 Ok(self.next(call, bufs))
             }
-            (Stage::Pause, _) => Ok(self.next(call, Bufs::new())),
-            _ => Ok(Step::Wait),
+            (SanitizeStage::Pause, _) => Ok(self.next(call, Bufs::new())),
+            _ => Ok(TaskStep::Wait),
         }
     }
 
@@ -440,87 +450,87 @@ impl Job for Work {
     }
 }
 
-impl Work {
-    fn hold(&mut self, call: &mut Call<'_>) -> Step {
-        if call.hold(Range { start: 0, end: u64::MAX }, true) {
+impl SanitizeJob {
+    fn hold(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
+        if call.hold(ByteRange { start: 0, end: u64::MAX }, true) {
             self.next(call, Bufs::new())
         } else {
-            Step::Wait
+            TaskStep::Wait
         }
     }
 
     /// The next step: an operation of the current pass, the pass's flush, or the end of the work.
-    fn next(&mut self, call: &Call<'_>, bufs: Bufs) -> Step {
+    fn next(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> TaskStep {
         self.tell();
         let (at, size) = (self.at, self.size);
         let op = match self.passes.last() {
             None => return self.end(),
-            Some(Pass::Zero { unmap }) if at < size => {
-                self.stage = Stage::Write;
-                let len = (size - at).min(ZERO_PIECE);
+            Some(SanitizePass::Zero { unmap }) if at < size => {
+                self.stage = SanitizeStage::Write;
+                let len = (size - at).min(ZERO_CHUNK_BYTES);
                 self.at += len;
                 IoOp::WriteZeroes { offset: at, len, unmap: *unmap }
             }
-            Some(Pass::Discard) if at < size => {
-                self.stage = Stage::Write;
-                let len = (size - at).min(ZERO_PIECE);
+            Some(SanitizePass::Discard) if at < size => {
+                self.stage = SanitizeStage::Write;
+                let len = (size - at).min(ZERO_CHUNK_BYTES);
                 self.at += len;
                 IoOp::Discard { offset: at, len }
             }
-            Some(Pass::Pattern(block)) if at < size => {
+            Some(SanitizePass::Pattern(block)) if at < size => {
                 if self.block.is_empty() {
                     self.block = block.clone();
                 }
-                let end = (at + PIECE).min(size);
+                let end = (at + WRITE_CHUNK_BYTES).min(size);
                 self.at = end;
-                self.write(call, Range { start: at, end }, bufs)
+                self.write(call, ByteRange { start: at, end }, bufs)
             }
-            Some(Pass::ZeroMapped) if !self.extents.is_empty() => {
+            Some(SanitizePass::ZeroMapped) if !self.extents.is_empty() => {
                 if self.block.is_empty() {
                     self.block = vec![0; 1 << call.unit().shift];
                 }
                 self.zero_extent(call, bufs)
             }
-            Some(Pass::ZeroMapped) if at < size => {
-                self.stage = Stage::Map;
-                IoOp::Map { offset: at, len: (size - at).min(WINDOW) }
+            Some(SanitizePass::ZeroMapped) if at < size => {
+                self.stage = SanitizeStage::Map;
+                IoOp::Map { offset: at, len: (size - at).min(MAP_CHUNK_BYTES) }
             }
             Some(_) => {
-                self.stage = Stage::Flush;
+                self.stage = SanitizeStage::Flush;
                 IoOp::Flush
             }
         };
-        Step::Io { on: None, op }
+        TaskStep::Io { on: None, op }
     }
 
-    fn zero_extent(&mut self, call: &Call<'_>, bufs: Bufs) -> IoOp {
+    fn zero_extent(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> IoOp {
         let Some(r) = self.extents.last_mut() else {
-            self.stage = Stage::Flush;
+            self.stage = SanitizeStage::Flush;
             return IoOp::Flush;
         };
         // Write whole blocks. Window boundaries are aligned, and a device maps in units of at least a block.
         let block = 1u64 << call.unit().shift;
         let start = r.start - r.start % block;
-        let end = r.end.next_multiple_of(block).min(start + PIECE);
+        let end = r.end.next_multiple_of(block).min(start + WRITE_CHUNK_BYTES);
         r.start = end;
         if r.start >= r.end {
             self.extents.pop();
         }
-        self.write(call, Range { start, end }, bufs)
+        self.write(call, ByteRange { start, end }, bufs)
     }
 
-    fn write(&mut self, call: &Call<'_>, range: Range, mut bufs: Bufs) -> IoOp {
-        self.stage = Stage::Write;
+    fn write(&mut self, call: &CommandContext<'_>, range: ByteRange, mut bufs: Bufs) -> IoOp {
+        self.stage = SanitizeStage::Write;
         let len = range.end - range.start;
         let takes = Duration::from_nanos(len * 1_000_000_000 / SANITIZE_BYTES_PER_SECOND_MAX);
         self.due = self.due.max(call.cx.now) + takes;
-        if crate::rw::total(&bufs) < len {
+        if crate::read_write::total(&bufs) < len {
             bufs.clear();
             let mut b = call.cx.pool.get(len as usize);
             b.chunks_mut(self.block.len()).for_each(|c| c.copy_from_slice(&self.block[..c.len()]));
             bufs.push(b);
         }
-        crate::rw::cut(&mut bufs, len);
+        crate::read_write::cut(&mut bufs, len);
         IoOp::Write { offset: range.start, bufs, fua: false }
     }
 
@@ -530,13 +540,13 @@ impl Work {
         let all = (self.total * self.size).max(1);
         let fraction = (u128::from(done) * 65536 / u128::from(all)).min(65535) as u16;
         let (kind, may_exit) = (self.guard.kind, self.guard.may_exit);
-        self.guard.tell(Activity::Running { kind, fraction, may_exit });
+        self.guard.tell(SanitizeState::Running { kind, fraction, may_exit });
     }
 
-    fn end(&mut self) -> Step {
+    fn end(&mut self) -> TaskStep {
         self.guard.ended = true;
-        self.guard.set(Activity::Idle);
-        self.stage = Stage::Clear;
-        Step::Persist
+        self.guard.set(SanitizeState::Idle);
+        self.stage = SanitizeStage::Clear;
+        TaskStep::Persist
     }
 }

@@ -2,12 +2,12 @@
 
 use block::{IoError, IoErrorKind};
 
-use crate::{DataIn, Reply, Status};
+use crate::{DataIn, ScsiReply, Status};
 
 /// Sense keys (SPC-4 4.5.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Key {
+pub(crate) enum SenseKey {
     NoSense = 0x0,
     NotReady = 0x2,
     MediumError = 0x3,
@@ -69,7 +69,7 @@ impl Asc {
 /// Sense data before encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sense {
-    pub(crate) key: Key,
+    pub(crate) key: SenseKey,
     pub(crate) asc: Asc,
     /// INFORMATION.
     pub(crate) information: Option<u64>,
@@ -82,12 +82,12 @@ pub(crate) struct Sense {
 }
 
 impl Sense {
-    pub(crate) const fn new(key: Key, asc: Asc) -> Self {
+    pub(crate) const fn new(key: SenseKey, asc: Asc) -> Self {
         Sense { key, asc, information: None, command_specific: None, specific: None, deferred: false }
     }
 
     pub(crate) const fn illegal(asc: Asc) -> Self {
-        Sense::new(Key::IllegalRequest, asc)
+        Sense::new(SenseKey::IllegalRequest, asc)
     }
 
     /// INVALID FIELD IN CDB, at byte `byte`.
@@ -132,21 +132,21 @@ impl Sense {
     pub(crate) fn from_io(error: &IoError, write: bool, shift: u32) -> Self {
         let sense = match error.kind {
             IoErrorKind::Medium | IoErrorKind::Other if write => {
-                Sense::new(Key::MediumError, Asc::WRITE_ERROR)
+                Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR)
             }
             IoErrorKind::Medium | IoErrorKind::Other => {
-                Sense::new(Key::MediumError, Asc::UNRECOVERED_READ_ERROR)
+                Sense::new(SenseKey::MediumError, Asc::UNRECOVERED_READ_ERROR)
             }
-            IoErrorKind::NoSpace => Sense::new(Key::DataProtect, Asc::SPACE_ALLOCATION_FAILED),
-            IoErrorKind::ReadOnly => Sense::new(Key::DataProtect, Asc::WRITE_PROTECTED),
+            IoErrorKind::NoSpace => Sense::new(SenseKey::DataProtect, Asc::SPACE_ALLOCATION_FAILED),
+            IoErrorKind::ReadOnly => Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED),
             IoErrorKind::OutOfRange => Sense::illegal(Asc::LBA_OUT_OF_RANGE),
             IoErrorKind::Misaligned | IoErrorKind::Unsupported | IoErrorKind::ReservationConflict => {
-                Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE)
+                Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE)
             }
-            IoErrorKind::Fenced => Sense::new(Key::NotReady, Asc::NOT_ACCESSIBLE_UNAVAILABLE),
-            IoErrorKind::Gone => Sense::new(Key::HardwareError, Asc::UNIT_FAILURE),
+            IoErrorKind::Fenced => Sense::new(SenseKey::NotReady, Asc::NOT_ACCESSIBLE_UNAVAILABLE),
+            IoErrorKind::Gone => Sense::new(SenseKey::HardwareError, Asc::UNIT_FAILURE),
             IoErrorKind::TimedOut | IoErrorKind::Frozen => {
-                Sense::new(Key::AbortedCommand, Asc::INTERNAL_TARGET_FAILURE)
+                Sense::new(SenseKey::AbortedCommand, Asc::INTERNAL_TARGET_FAILURE)
             }
         };
         Sense { information: error.offset.map(|o| o >> shift), ..sense }
@@ -204,27 +204,27 @@ fn pointer(cdb: bool, byte: usize, bit: Option<u8>) -> [u8; 3] {
 
 /// Why a command failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum CommandError {
     /// CHECK CONDITION.
     Sense(Sense),
     /// Another status, without sense data.
     Status(Status),
 }
 
-impl From<Sense> for Refusal {
+impl From<Sense> for CommandError {
     fn from(s: Sense) -> Self {
-        Refusal::Sense(s)
+        CommandError::Sense(s)
     }
 }
 
-impl Refusal {
+impl CommandError {
     /// The reply that reports this failure.
-    pub(crate) fn reply(self, descriptor: bool, transfer_len: u64) -> Reply {
+    pub(crate) fn reply(self, descriptor: bool, transfer_len: u64) -> ScsiReply {
         let (status, sense) = match self {
-            Refusal::Sense(s) => (Status::CheckCondition, Some(s.to_bytes(descriptor))),
-            Refusal::Status(s) => (s, None),
+            CommandError::Sense(s) => (Status::CheckCondition, Some(s.to_bytes(descriptor))),
+            CommandError::Status(s) => (s, None),
         };
-        Reply { status, sense, data_in: DataIn::None, transfer_len }
+        ScsiReply { status, sense, data_in: DataIn::None, transfer_len }
     }
 }
 
@@ -245,9 +245,9 @@ mod tests {
     #[test]
     fn every_device_error_has_its_sense() {
         let asc = |kind, write| Sense::from_io(&IoError::at(kind, 4096), write, 9);
-        assert_eq!(asc(IoErrorKind::Medium, true), Sense::new(Key::MediumError, Asc::WRITE_ERROR).at(8));
+        assert_eq!(asc(IoErrorKind::Medium, true), Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR).at(8));
         assert_eq!(asc(IoErrorKind::Medium, false).asc, Asc::UNRECOVERED_READ_ERROR);
         assert_eq!(asc(IoErrorKind::NoSpace, true).asc, Asc::SPACE_ALLOCATION_FAILED);
-        assert_eq!(asc(IoErrorKind::Fenced, true).key, Key::NotReady);
+        assert_eq!(asc(IoErrorKind::Fenced, true).key, SenseKey::NotReady);
     }
 }

@@ -12,32 +12,32 @@ use std::sync::Arc;
 
 use block::IoError;
 
-use crate::cluster::Tether;
-use crate::forcing::Forcing;
-use crate::nexus::{Attached, ItNexusLun};
-use crate::opcodes::{self, Entry};
-use crate::range_lock::{Range, Ticket};
-use crate::rw::Transfer;
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::{Command, DataIn, Input, LogicalUnit, Reply, Status, Step, StepContext};
+use crate::cluster::ClusterWait;
+use crate::flush_errors::DurableOperation;
+use crate::nexus::{AttachedNexus, ItNexusLun};
+use crate::opcodes::{self, CommandEntry};
+use crate::range_lock::{ByteRange, RangeLockTicket};
+use crate::read_write::ReadWriteTransfer;
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::{Command, DataIn, LogicalUnit, ScsiReply, Status, StepContext, TaskInput, TaskStep};
 
 /// Executes a command, or returns the job that does.
-pub(crate) type Handler = fn(&mut Call<'_>) -> Result<Outcome, Refusal>;
+pub(crate) type CommandHandler = fn(&mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>;
 
 /// A handler's context.
-pub(crate) struct Call<'a> {
-    pub(crate) at: &'a Arc<Attached>,
+pub(crate) struct CommandContext<'a> {
+    pub(crate) at: &'a Arc<AttachedNexus>,
     pub(crate) command: &'a mut Command,
     /// The target's inventory data, collected when the command arrived.
-    pub(crate) prepared: &'a mut Prepared,
+    pub(crate) prepared: &'a mut InventoryResults,
     pub(crate) cx: &'a StepContext<'a>,
     /// The range lock that the task holds or waits for. It is released when the task ends.
-    pub(crate) held: &'a mut Option<Ticket>,
+    pub(crate) held: &'a mut Option<RangeLockTicket>,
     /// The command's transfer length, once known. Used for the residual if the command fails.
     pub(crate) transfer_len: Option<u64>,
 }
 
-impl Call<'_> {
+impl CommandContext<'_> {
     pub(crate) fn unit(&self) -> &Arc<LogicalUnit> {
         &self.at.unit
     }
@@ -61,31 +61,31 @@ impl Call<'_> {
     }
 
     /// Requests a lock on the byte `range`. Returns true if it is granted immediately. Otherwise the caller must return
-    /// [`Step::Wait`].
-    pub(crate) fn hold(&mut self, range: Range, exclusive: bool) -> bool {
+    /// [`TaskStep::Wait`].
+    pub(crate) fn hold(&mut self, range: ByteRange, exclusive: bool) -> bool {
         self.let_go();
         let (ticket, held) = self.at.unit.ranges.acquire(range, exclusive, self.cx.waker);
         *self.held = Some(ticket);
         held
     }
 
-    /// Whether the lock requested with [`Call::hold`] has been granted.
+    /// Whether the lock requested with [`CommandContext::hold`] has been granted.
     pub(crate) fn holds(&self) -> bool {
         self.held.is_some_and(|t| self.at.unit.ranges.granted(t))
     }
 
     /// GOOD with parameter data, truncated to the allocation length (SPC-4 4.2.5.6) and to what the initiator accepts.
-    pub(crate) fn data(&self, mut bytes: Vec<u8>, allocation_len: u32) -> Reply {
+    pub(crate) fn data(&self, mut bytes: Vec<u8>, allocation_len: u32) -> ScsiReply {
         bytes.truncate(allocation_len as usize);
         let transfer_len = bytes.len() as u64;
         bytes.truncate(self.command.expected_in as usize);
-        Reply { status: Status::Good, sense: None, data_in: DataIn::Bytes(bytes), transfer_len }
+        ScsiReply { status: Status::Good, sense: None, data_in: DataIn::Bytes(bytes), transfer_len }
     }
 
     /// GOOD without data. The data that the command consumes counts as transferred.
-    pub(crate) fn good(&self) -> Reply {
+    pub(crate) fn good(&self) -> ScsiReply {
         let transfer_len = self.transfer_len.unwrap_or(0);
-        Reply { status: Status::Good, sense: None, data_in: DataIn::None, transfer_len }
+        ScsiReply { status: Status::Good, sense: None, data_in: DataIn::None, transfer_len }
     }
 
     /// Releases the range lock.
@@ -98,18 +98,18 @@ impl Call<'_> {
 
 /// The results of the inventory queries made when the task was created.
 #[derive(Debug, Default)]
-pub(crate) enum Prepared {
+pub(crate) enum InventoryResults {
     /// The command needed no query.
     #[default]
     Nothing,
     /// The LUNs that the nexus may use.
     Luns(Vec<u64>),
     /// The parameter list of an EXTENDED COPY with its LUNs resolved, or why it is refused. `None` if the list is empty.
-    Copy(Box<Result<Option<crate::copy::List>, Sense>>),
+    Copy(Box<Result<Option<crate::copy::CopyParameterList>, Sense>>),
 }
 
 /// The result of a handler.
-pub(crate) enum Outcome {
+pub(crate) enum HandlerOutcome {
     /// GOOD without data.
     Good,
     /// GOOD with parameter data, truncated to the allocation length (SPC-4 4.2.5.6).
@@ -120,19 +120,19 @@ pub(crate) enum Outcome {
         allocation_len: u32,
     },
     /// Any other reply.
-    Done(Reply),
+    Done(ScsiReply),
     /// A READ or WRITE.
-    Transfer(Transfer),
+    Transfer(ReadWriteTransfer),
     /// The command must wait, and restarts when the waker that it took is called.
     Wait,
-    /// A job with several operations. It is stepped with [`Input::Start`] immediately.
-    Job(Box<dyn Job>),
+    /// A job with several operations. It is stepped with [`TaskInput::Start`] immediately.
+    Job(Box<dyn CommandJob>),
 }
 
 /// A command that runs in steps.
-pub(crate) trait Job {
+pub(crate) trait CommandJob {
     /// The next step. An error ends the task with its status.
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal>;
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError>;
 
     /// Whether the job continues when its command is aborted.
     fn outlives_abort(&self) -> bool {
@@ -152,31 +152,31 @@ pub(crate) trait Job {
 }
 
 /// The target's LUNs, for commands that involve more than one.
-pub trait Inventory {
+pub trait LunInventory {
     /// The LUNs that the nexus may use, as 8-byte LUN fields (SAM-5 4.7).
     fn luns(&self) -> Vec<u64>;
     /// The target's LUN that the nexus may use and that satisfies `matches` ([`LogicalUnit::has_designator`]).
     fn unit_by_designator(&self, matches: &dyn Fn(&LogicalUnit) -> bool) -> Option<Arc<LogicalUnit>>;
 }
 
-enum Stage {
+enum TaskStage {
     Start,
-    Transfer(Transfer),
-    Job(Box<dyn Job>),
+    Transfer(ReadWriteTransfer),
+    Job(Box<dyn CommandJob>),
     Over,
 }
 
 /// One command in execution. The engine stores it by value in a slab.
 pub struct Task {
-    at: Arc<Attached>,
+    at: Arc<AttachedNexus>,
     command: Command,
-    prepared: Prepared,
-    held: Option<Ticket>,
-    stage: Stage,
+    prepared: InventoryResults,
+    held: Option<RangeLockTicket>,
+    stage: TaskStage,
     replied: bool,
     /// What the running operation forces to stable storage.
-    forcing: Option<Forcing>,
-    tether: Option<Box<Tether>>,
+    forcing: Option<DurableOperation>,
+    tether: Option<Box<ClusterWait>>,
     transfer_len: Option<u64>,
 }
 
@@ -196,11 +196,11 @@ impl Drop for Task {
 
 impl Task {
     /// Creates a task for `command`, received through `at`.
-    pub fn new(at: &mut ItNexusLun, command: Command, inventory: &dyn Inventory) -> Task {
+    pub fn new(at: &mut ItNexusLun, command: Command, inventory: &dyn LunInventory) -> Task {
         let prepared = match command.cdb.first() {
-            Some(0xa0) => Prepared::Luns(inventory.luns()),
+            Some(0xa0) => InventoryResults::Luns(inventory.luns()),
             Some(0x83) => crate::copy::prepare(&command, inventory),
-            _ => Prepared::Nothing,
+            _ => InventoryResults::Nothing,
         };
         let at = Arc::clone(&at.attached);
         Task {
@@ -208,7 +208,7 @@ impl Task {
             command,
             prepared,
             held: None,
-            stage: Stage::Start,
+            stage: TaskStage::Start,
             replied: false,
             forcing: None,
             tether: None,
@@ -216,20 +216,20 @@ impl Task {
         }
     }
 
-    /// Advances the task with `input`. After [`Step::Done`] or [`Step::Finished`], the task has ended.
-    pub fn step(&mut self, cx: &StepContext<'_>, input: Input) -> Step {
+    /// Advances the task with `input`. After [`TaskStep::Done`] or [`TaskStep::Finished`], the task has ended.
+    pub fn step(&mut self, cx: &StepContext<'_>, input: TaskInput) -> TaskStep {
         let input = match self.forcing.take() {
             None => input,
             Some(forcing) => forcing.judge(&self.at, input),
         };
         let input = match self.at.unit.tie.get() {
             None => input,
-            Some(tie) => match Tether::before(&mut self.tether, tie, cx, input) {
+            Some(tie) => match ClusterWait::before(&mut self.tether, tie, cx, input) {
                 Ok(input) => input,
                 Err(instead) => return instead,
             },
         };
-        let mut call = Call {
+        let mut call = CommandContext {
             at: &self.at,
             command: &mut self.command,
             prepared: &mut self.prepared,
@@ -240,10 +240,10 @@ impl Task {
         let result = advance(&mut self.stage, &mut call, input);
         self.transfer_len = call.transfer_len;
         let step = self.settle(result);
-        if let (Step::Persist, Some(tie)) = (&step, self.at.unit.tie.get()) {
-            return Tether::keep(&mut self.tether, tie, cx);
+        if let (TaskStep::Persist, Some(tie)) = (&step, self.at.unit.tie.get()) {
+            return ClusterWait::keep(&mut self.tether, tie, cx);
         }
-        self.forcing = Forcing::of(&self.at, &step);
+        self.forcing = DurableOperation::of(&self.at, &step);
         step
     }
 
@@ -258,37 +258,37 @@ impl Task {
     /// Whether the task must keep running after its command is aborted, its session ends or its LUN is reset (SBC-3 4.11: a
     /// sanitize operation continues). Its reply is then discarded.
     pub fn outlives_abort(&self) -> bool {
-        matches!(&self.stage, Stage::Job(job) if job.outlives_abort())
+        matches!(&self.stage, TaskStage::Job(job) if job.outlives_abort())
     }
 
     /// Whether the task only publishes or persists a change that has already been made. It touches no medium, and must run to
     /// completion even if its nexus is fenced.
     pub fn settles(&self) -> bool {
-        matches!(&self.stage, Stage::Job(job) if job.settles())
+        matches!(&self.stage, TaskStage::Job(job) if job.settles())
     }
 
     /// Whether the task also reads or writes this other LUN, as a copy does.
     pub fn names(&self, unit: &LogicalUnit) -> bool {
-        matches!(&self.stage, Stage::Job(job) if job.names(unit))
+        matches!(&self.stage, TaskStage::Job(job) if job.names(unit))
     }
 
-    fn settle(&mut self, result: Result<Step, Refusal>) -> Step {
+    fn settle(&mut self, result: Result<TaskStep, CommandError>) -> TaskStep {
         let step = match result {
             Ok(step) => step,
-            Err(_) if self.replied => Step::Finished,
+            Err(_) if self.replied => TaskStep::Finished,
             Err(refusal) => {
                 let out = self.command.expected_out;
                 let len = match self.transfer_len {
                     Some(len) if out > 0 => len,
                     _ => u64::from(out),
                 };
-                Step::Done(refusal.reply(self.at.unit.descriptor_sense(), len))
+                TaskStep::Done(refusal.reply(self.at.unit.descriptor_sense(), len))
             }
         };
         match step {
-            Step::Reply(_) => self.replied = true,
-            Step::Done(_) | Step::Finished => {
-                self.stage = Stage::Over;
+            TaskStep::Reply(_) => self.replied = true,
+            TaskStep::Done(_) | TaskStep::Finished => {
+                self.stage = TaskStage::Over;
                 if let Some(ticket) = self.held.take() {
                     self.at.unit.ranges.release(ticket);
                 }
@@ -300,28 +300,36 @@ impl Task {
 }
 
 /// Runs one step of the current stage, which may advance the stage.
-fn advance(stage: &mut Stage, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
-    if matches!(stage, Stage::Start) {
+fn advance(
+    stage: &mut TaskStage,
+    call: &mut CommandContext<'_>,
+    input: TaskInput,
+) -> Result<TaskStep, CommandError> {
+    if matches!(stage, TaskStage::Start) {
         *stage = match begin(call)? {
-            Outcome::Transfer(transfer) => Stage::Transfer(transfer),
-            Outcome::Job(job) => Stage::Job(job),
-            Outcome::Wait => return Ok(Step::Wait),
-            outcome => return Ok(Step::Done(finish(outcome, call))),
+            HandlerOutcome::Transfer(transfer) => TaskStage::Transfer(transfer),
+            HandlerOutcome::Job(job) => TaskStage::Job(job),
+            HandlerOutcome::Wait => return Ok(TaskStep::Wait),
+            outcome => return Ok(TaskStep::Done(finish(outcome, call))),
         };
-        return continued(stage, call, Input::Start);
+        return continued(stage, call, TaskInput::Start);
     }
     continued(stage, call, input)
 }
 
-fn continued(stage: &mut Stage, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+fn continued(
+    stage: &mut TaskStage,
+    call: &mut CommandContext<'_>,
+    input: TaskInput,
+) -> Result<TaskStep, CommandError> {
     match stage {
-        Stage::Transfer(transfer) => transfer.step(call, input),
-        Stage::Job(job) => job.step(call, input),
-        Stage::Start | Stage::Over => Ok(Step::Finished),
+        TaskStage::Transfer(transfer) => transfer.step(call, input),
+        TaskStage::Job(job) => job.step(call, input),
+        TaskStage::Start | TaskStage::Over => Ok(TaskStep::Finished),
     }
 }
 
-fn begin(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn begin(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let entry = opcodes::find(&call.command.cdb);
     admit(call, entry)?;
     let Some(entry) = entry else { return Err(unknown(call.command.cdb.first().copied())) };
@@ -331,10 +339,10 @@ fn begin(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
 
 /// Checks unit attentions, reservations, sanitize, readiness and write protection. A nexus that has passed all checks at the
 /// LUN's current epoch needs only one atomic load.
-fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
+fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<(), CommandError> {
     let unit = call.unit();
     let epoch = unit.epoch();
-    let class = entry.and_then(Entry::class);
+    let class = entry.and_then(CommandEntry::class);
     if class.is_some_and(|write| call.at.is_clear(write, epoch)) {
         return Ok(());
     }
@@ -347,11 +355,11 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
         // A reservation conflict ranks below resets and above every other condition (SAM-5 5.3.3).
         let pending = if conflicts { attentions.take_reset() } else { attentions.take() };
         if let Some(asc) = pending {
-            return Err(Sense::new(Key::UnitAttention, asc).into());
+            return Err(Sense::new(SenseKey::UnitAttention, asc).into());
         }
     }
     if conflicts {
-        return Err(Refusal::Status(Status::ReservationConflict));
+        return Err(CommandError::Status(Status::ReservationConflict));
     }
     let Some(entry) = entry else { return Ok(()) };
     if !entry.exists(&state.config) {
@@ -384,7 +392,7 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
 }
 
 /// The error for an unsupported command. `known` is its operation code, if that has other service actions.
-fn unknown(known: Option<u8>) -> Refusal {
+fn unknown(known: Option<u8>) -> CommandError {
     match known {
         Some(opcode) if opcodes::known_opcode(opcode) => Sense::field_bit(1, 4).into(),
         _ => Sense::illegal(Asc::INVALID_OPERATION_CODE).into(),
@@ -396,7 +404,7 @@ fn unknown(known: Option<u8>) -> Refusal {
 const LUN_OF_SCSI_2: u8 = 0xe0;
 
 /// Length, reserved bits and NACA (SPC-4 4.2.5, SAM-5 5.2). Bits of the control byte other than NACA are ignored.
-pub(crate) fn check_cdb(entry: &Entry, cdb: &[u8]) -> Result<(), Sense> {
+pub(crate) fn check_cdb(entry: &CommandEntry, cdb: &[u8]) -> Result<(), Sense> {
     let n = entry.usage.len();
     if cdb.len() < n {
         return Err(Sense::field(cdb.len()));
@@ -415,10 +423,13 @@ pub(crate) fn check_cdb(entry: &Entry, cdb: &[u8]) -> Result<(), Sense> {
     Ok(())
 }
 
-pub(crate) fn finish(outcome: Outcome, call: &Call<'_>) -> Reply {
+pub(crate) fn finish(outcome: HandlerOutcome, call: &CommandContext<'_>) -> ScsiReply {
     match outcome {
-        Outcome::Data { bytes, allocation_len } => call.data(bytes, allocation_len),
-        Outcome::Done(reply) => reply,
-        Outcome::Good | Outcome::Wait | Outcome::Transfer(_) | Outcome::Job(_) => call.good(),
+        HandlerOutcome::Data { bytes, allocation_len } => call.data(bytes, allocation_len),
+        HandlerOutcome::Done(reply) => reply,
+        HandlerOutcome::Good
+        | HandlerOutcome::Wait
+        | HandlerOutcome::Transfer(_)
+        | HandlerOutcome::Job(_) => call.good(),
     }
 }

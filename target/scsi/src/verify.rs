@@ -4,33 +4,33 @@ use block::Bufs;
 
 use crate::atomic::first_difference;
 use crate::cdb::u8_at;
-use crate::opcodes::{Access, Entry, READS, WRITES};
-use crate::range_lock::Range;
-use crate::rw::{Span, no_protection, take_blocks, take_exactly, total, transfer_span};
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Job, Outcome};
-use crate::{Input, IoOp, Step};
+use crate::opcodes::{CommandEntry, MediumAccess, READS, WRITES};
+use crate::range_lock::ByteRange;
+use crate::read_write::{LbaRange, no_protection, take_blocks, take_exactly, total, transfer_span};
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, CommandJob, HandlerOutcome};
+use crate::{IoOp, TaskInput, TaskStep};
 
-const fn verify_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> Entry {
-    Entry {
+const fn verify_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> CommandEntry {
+    CommandEntry {
         opcode,
         service_action: None,
         name,
         usage,
-        access: Access::Read,
+        access: MediumAccess::Read,
         needs: READS,
         seconds: 60,
         handler: verify,
     }
 }
 
-const fn write_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> Entry {
-    Entry {
+const fn write_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> CommandEntry {
+    CommandEntry {
         opcode,
         service_action: None,
         name,
         usage,
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: WRITES,
         seconds: 60,
         handler: write_and_verify,
@@ -38,7 +38,7 @@ const fn write_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> En
 }
 
 /// This module's commands. Byte 1 has VRPROTECT or WRPROTECT, DPO and BYTCHK.
-pub(crate) const COMMANDS: &[Entry] = &[
+pub(crate) const COMMANDS: &[CommandEntry] = &[
     write_entry(0x2e, "WRITE AND VERIFY(10)", &[0x2e, 0xf6, 255, 255, 255, 255, 0x1f, 255, 255, 0x04]),
     verify_entry(0x2f, "VERIFY(10)", &[0x2f, 0xf6, 255, 255, 255, 255, 0x1f, 255, 255, 0x04]),
     write_entry(
@@ -60,43 +60,49 @@ pub(crate) const COMMANDS: &[Entry] = &[
 ];
 
 /// The number of bytes read per operation.
-const PIECE: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 fn byte_check(cdb: &[u8]) -> u8 {
     (u8_at(cdb, 1) >> 1) & 3
 }
 
-fn verify(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     no_protection(call.cdb())?;
     let (span, against) = match byte_check(call.cdb()) {
         // No data is transferred, so only the LUN's size limits the length.
         0 => {
-            let span = Span::of(call.cdb());
+            let span = LbaRange::of(call.cdb());
             span.check(call.unit())?;
             call.transfer_len = Some(0);
-            (span, Against::Nothing)
+            (span, CompareMode::Nothing)
         }
         1 => {
             let span = transfer_span(call)?;
-            (span, Against::Data(take_exactly(call, span.blocks << call.unit().shift)?))
+            (span, CompareMode::Data(take_exactly(call, span.blocks << call.unit().shift)?))
         }
         3 => {
-            let span = Span::of(call.cdb());
+            let span = LbaRange::of(call.cdb());
             span.check(call.unit())?;
             let len = if span.blocks == 0 { 0 } else { 1 << call.unit().shift };
-            (span, Against::Block(take_exactly(call, len)?))
+            (span, CompareMode::Block(take_exactly(call, len)?))
         }
         _ => return Err(Sense::field_bit(1, 2).into()),
     };
     if span.blocks == 0 {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     let range = span.bytes(call.unit());
-    let lock = !matches!(against, Against::Nothing);
-    Ok(Outcome::Job(Box::new(Verify { range, at: range.start, against, write: Write::No, lock })))
+    let lock = !matches!(against, CompareMode::Nothing);
+    Ok(HandlerOutcome::Job(Box::new(VerifyJob {
+        range,
+        at: range.start,
+        against,
+        write: WriteState::No,
+        lock,
+    })))
 }
 
-fn write_and_verify(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn write_and_verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     no_protection(call.cdb())?;
     let check = byte_check(call.cdb());
     if check > 1 {
@@ -105,15 +111,15 @@ fn write_and_verify(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let mut range = transfer_span(call)?.bytes(call.unit());
     let data = take_blocks(call, range.end - range.start)?;
     if data.is_empty() {
-        return Ok(Outcome::Good);
+        return Ok(HandlerOutcome::Good);
     }
     range.end = range.start + total(&data);
-    let (against, lock) = (Against::Nothing, true);
-    let write = Write::Due { data, compare: check == 1 };
-    Ok(Outcome::Job(Box::new(Verify { range, at: range.start, against, write, lock })))
+    let (against, lock) = (CompareMode::Nothing, true);
+    let write = WriteState::Due { data, compare: check == 1 };
+    Ok(HandlerOutcome::Job(Box::new(VerifyJob { range, at: range.start, against, write, lock })))
 }
 
-enum Against {
+enum CompareMode {
     /// The range only needs to be readable.
     Nothing,
     /// The data that has not been compared yet.
@@ -122,74 +128,74 @@ enum Against {
     Block(Bufs),
 }
 
-enum Write {
+enum WriteState {
     No,
     Due { data: Bufs, compare: bool },
     UnderWay { compare: bool },
 }
 
 /// Writes the data with FUA if there is any, and then reads and compares the range piece by piece.
-struct Verify {
-    range: Range,
+struct VerifyJob {
+    range: ByteRange,
     at: u64,
-    against: Against,
-    write: Write,
+    against: CompareMode,
+    write: WriteState,
     lock: bool,
 }
 
-impl Job for Verify {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for VerifyJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            Input::Start if self.lock && !call.hold(self.range, false) => Ok(Step::Wait),
-            Input::Woken if !call.holds() => Ok(Step::Wait),
-            Input::Io { result, bufs, .. } => {
-                if let Write::UnderWay { compare } = self.write {
+            TaskInput::Start if self.lock && !call.hold(self.range, false) => Ok(TaskStep::Wait),
+            TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
+            TaskInput::Io { result, bufs, .. } => {
+                if let WriteState::UnderWay { compare } = self.write {
                     result.map_err(|e| Sense::from_io(&e, true, shift))?;
-                    self.write = Write::No;
+                    self.write = WriteState::No;
                     if compare {
-                        self.against = Against::Data(bufs);
+                        self.against = CompareMode::Data(bufs);
                     }
                     return Ok(self.read());
                 }
                 result.map_err(|e| Sense::from_io(&e, false, shift))?;
                 self.at += total(&bufs);
                 self.compare(&bufs, call)?;
-                if self.at < self.range.end { Ok(self.read()) } else { Ok(Step::Done(call.good())) }
+                if self.at < self.range.end { Ok(self.read()) } else { Ok(TaskStep::Done(call.good())) }
             }
             _ => Ok(self.begin()),
         }
     }
 }
 
-impl Verify {
-    fn begin(&mut self) -> Step {
-        match std::mem::replace(&mut self.write, Write::No) {
-            Write::Due { data, compare } => {
-                self.write = Write::UnderWay { compare };
-                Step::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs: data, fua: true } }
+impl VerifyJob {
+    fn begin(&mut self) -> TaskStep {
+        match std::mem::replace(&mut self.write, WriteState::No) {
+            WriteState::Due { data, compare } => {
+                self.write = WriteState::UnderWay { compare };
+                TaskStep::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs: data, fua: true } }
             }
             _ => self.read(),
         }
     }
 
-    fn read(&self) -> Step {
-        let len = (self.range.end - self.at).min(PIECE) as u32;
-        Step::Io { on: None, op: IoOp::Read { offset: self.at, len } }
+    fn read(&self) -> TaskStep {
+        let len = (self.range.end - self.at).min(CHUNK_BYTES) as u32;
+        TaskStep::Io { on: None, op: IoOp::Read { offset: self.at, len } }
     }
 
-    fn compare(&mut self, read: &Bufs, call: &Call<'_>) -> Result<(), Sense> {
-        let miscompare = Err(Sense::new(Key::Miscompare, Asc::MISCOMPARE_DURING_VERIFY));
+    fn compare(&mut self, read: &Bufs, call: &CommandContext<'_>) -> Result<(), Sense> {
+        let miscompare = Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY));
         match &mut self.against {
-            Against::Nothing => Ok(()),
-            Against::Data(data) => {
+            CompareMode::Nothing => Ok(()),
+            CompareMode::Data(data) => {
                 if first_difference(data, read).is_some() {
                     return miscompare;
                 }
                 drop_front(data, total(read));
                 Ok(())
             }
-            Against::Block(data) => {
+            CompareMode::Block(data) => {
                 let block: Vec<u8> = data.iter().flat_map(|b| b.iter().copied()).collect();
                 let equal = read.iter().all(|b| b.chunks(1 << call.unit().shift).all(|c| c == block));
                 if equal { Ok(()) } else { miscompare }

@@ -9,7 +9,7 @@ use block::Pool;
 pub use block::{RxBatch, Segment, TxBatch};
 use iscsi::chap::{Account, Algorithm};
 use iscsi::name::IscsiName;
-use iscsi::params::{ConnectionParams, SessionParams, Settings};
+use iscsi::params::{ConnectionParams, NegotiationSettings, SessionParams};
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -74,7 +74,7 @@ const _: () = {
 };
 
 /// The context that the engine passes to every call.
-pub struct Cx<'a> {
+pub struct MachineContext<'a> {
     /// The current time.
     pub now: Mono,
     /// The thread's buffer pool.
@@ -82,7 +82,7 @@ pub struct Cx<'a> {
     /// A source of random bytes.
     pub entropy: &'a mut dyn Entropy,
     /// The targets, and who may use them.
-    pub directory: &'a mut dyn Directory,
+    pub directory: &'a mut dyn LoginDirectory,
 }
 
 /// The addresses of a new connection.
@@ -99,7 +99,7 @@ pub struct PeerInfo {
 /// The state machine's configuration. [`MachineConfig::default`] takes every limit from `base::limits`.
 #[derive(Clone, Debug)]
 pub struct MachineConfig {
-    /// The number of the state machine's thread, as used by [`Directory::register_session`] and [`Directory::find_session`].
+    /// The number of the state machine's thread, as used by [`LoginDirectory::register_session`] and [`LoginDirectory::find_session`].
     pub thread: u32,
     /// Maximum number of connections.
     pub connections_max: usize,
@@ -139,7 +139,7 @@ impl Default for MachineConfig {
 
 /// Why a connection was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ConnectionRefusal {
     /// The connection limit is reached.
     #[error("too many connections (limit {0})")]
     TooManyConnections(usize),
@@ -148,14 +148,14 @@ pub enum Refused {
     TooManyUnauthenticated(usize),
 }
 
-/// An action for the engine. The engine drains them with [`crate::Machine::poll_action`] after each loop iteration.
+/// An action for the engine. The engine drains them with [`crate::SessionMachine::poll_action`] after each loop iteration.
 #[derive(Debug)]
-pub enum Action {
-    /// [`crate::Machine::take_tx`] has data, unless a send is already in flight.
+pub enum TargetAction {
+    /// [`crate::SessionMachine::take_tx`] has data, unless a send is already in flight.
     Transmit(ConnId),
-    /// [`crate::Machine::take_rx`] provides buffers again, after it had returned none.
+    /// [`crate::SessionMachine::take_rx`] provides buffers again, after it had returned none.
     Resume(ConnId),
-    /// Run the command. The engine replies with `task_done`, or with `task_aborted` after [`Action::AbortTask`].
+    /// Run the command. The engine replies with `task_done`, or with `task_aborted` after [`TargetAction::AbortTask`].
     Execute {
         /// The task's ID.
         task: TaskId,
@@ -173,7 +173,7 @@ pub enum Action {
         task: TaskId,
     },
     /// Perform the part of a task management function that goes beyond the session's own tasks, which the state machine aborts in
-    /// parallel. The engine calls [`crate::Machine::abort_tasks`] for every other affected session, resets the LUNs, and then
+    /// parallel. The engine calls [`crate::SessionMachine::abort_tasks`] for every other affected session, resets the LUNs, and then
     /// calls `tmf_done`. ABORT TASK SET is passed on only to check that the LUN exists.
     Manage {
         /// The function's ID.
@@ -185,7 +185,7 @@ pub enum Action {
         /// The function to perform.
         function: TmfFunction,
     },
-    /// The tasks of an [`crate::Machine::abort_tasks`] call have ended.
+    /// The tasks of an [`crate::SessionMachine::abort_tasks`] call have ended.
     TasksAborted {
         /// The token that was passed to the call.
         token: u64,
@@ -202,7 +202,7 @@ pub enum Action {
         /// Whether it ended with a logout, so that every reply has arrived.
         logged_out: bool,
     },
-    /// Move the connection to another thread: [`crate::Machine::extract`] here, [`crate::Machine::adopt`] there.
+    /// Move the connection to another thread: [`crate::SessionMachine::extract`] here, [`crate::SessionMachine::adopt`] there.
     Handover {
         /// The connection to move.
         conn: ConnId,
@@ -247,7 +247,7 @@ pub enum TmfResponse {
 
 /// How a session is closed by management.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CloseHow {
+pub enum CloseMode {
     /// Ask the initiator to log out, and drop the session if it has not done so in time.
     AsyncLogout {
         /// The timeout.
@@ -278,7 +278,7 @@ pub enum AsyncEvent {
 
 /// A connection in transit to another thread, with the bytes that it has received so far.
 #[derive(Debug)]
-pub struct Transfer {
+pub struct ConnectionHandover {
     pub(crate) bytes: Vec<u8>,
     pub(crate) responses_sent: u32,
     pub(crate) deadline: Mono,
@@ -286,7 +286,7 @@ pub struct Transfer {
 
 /// Counters of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct SessionStats {
     /// SCSI commands received.
     pub commands: u64,
     /// SCSI responses sent, including status in Data-In PDUs.
@@ -330,7 +330,7 @@ pub struct SessionInfo {
     /// InitiatorAlias, if one was declared.
     pub initiator_alias: Option<String>,
     /// The cluster node and incarnation that the session belongs to, if the initiator declared them.
-    pub life: Option<base::Life>,
+    pub life: Option<base::NodeIncarnation>,
     /// The session's handle at the target.
     pub tsih: u16,
     /// The session's connections.
@@ -338,7 +338,7 @@ pub struct SessionInfo {
     /// The negotiated parameters.
     pub params: SessionParams,
     /// Counters.
-    pub stats: Stats,
+    pub stats: SessionStats,
     /// SCSI commands in flight.
     pub tasks: u32,
 }
@@ -358,11 +358,11 @@ pub struct SessionKey {
 
 /// The initiator that is logging in or discovering targets.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct LoginInitiator {
     /// Initiator's name.
     pub initiator: IscsiName,
     /// The initiator's cluster node and incarnation, if it declares them.
-    pub life: Option<base::Life>,
+    pub life: Option<base::NodeIncarnation>,
     /// The initiator's address.
     pub peer: SocketAddr,
     /// The local address that the initiator connected to.
@@ -423,7 +423,7 @@ pub struct TargetLogin {
     /// The authentication that the target requires.
     pub auth: AuthPolicy,
     /// The target's negotiation settings. Unsolicited data is capped at [`FIRST_BURST_MAX`], and data is always in order.
-    pub params: Settings,
+    pub params: NegotiationSettings,
     /// Seconds without input after which the initiator is sent a NOP-In. 0 disables this.
     pub nop_interval: u32,
     /// The number of unanswered NOP-Ins after which the connection is dropped.
@@ -456,8 +456,8 @@ pub enum LoginRefusal {
 
 /// Why an initiator is fenced from all targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fenced {
-    /// 0x0202, with [`base::LIFE_KEY`] set to [`base::LIFE_FENCED`]: this incarnation of a cluster node is fenced permanently.
+pub enum FenceScope {
+    /// 0x0202, with [`base::INCARNATION_KEY`] set to [`base::INCARNATION_FENCED`]: this incarnation of a cluster node is fenced permanently.
     Life,
     /// 0x0301, so that the initiator retries: it is refused until its node rejoins the cluster.
     Initiator,
@@ -465,16 +465,16 @@ pub enum Fenced {
 
 /// The location of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionPlace {
+pub struct SessionLocation {
     /// The thread that runs the session.
     pub thread: u32,
     /// The session's handle.
     pub tsih: u16,
 }
 
-/// The result of [`Directory::register_session`].
+/// The result of [`LoginDirectory::register_session`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SessionSlot {
+pub enum RegisterOutcome {
     /// The session now belongs to this thread.
     Registered {
         /// A non-zero handle that is unique within the daemon.
@@ -487,21 +487,21 @@ pub enum SessionSlot {
 }
 
 /// The queries that a login makes to the daemon. All are answered synchronously.
-pub trait Directory {
+pub trait LoginDirectory {
     /// Authentication of discovery sessions.
     fn discovery_auth(&self) -> AuthPolicy;
     /// The targets that `who` may see.
-    fn visible_targets(&self, who: &Who) -> Vec<TargetListing>;
+    fn visible_targets(&self, who: &LoginInitiator) -> Vec<TargetListing>;
     /// Checks whether `who` may log in to `target`, whose name is case-insensitive. Called when a login begins, and again just
     /// before it becomes a session.
-    fn login(&self, who: &Who, target: &str) -> Result<TargetLogin, LoginRefusal>;
+    fn login(&self, who: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal>;
     /// Checks whether `who` is fenced. Called last, just before the login creates or joins a session, so that a concurrent fence
     /// either finds the session or makes the login fail.
-    fn admit(&self, who: &Who) -> Result<(), Fenced>;
+    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope>;
     /// Assigns the session of `key` to `thread`, atomically across all threads.
-    fn register_session(&mut self, key: &SessionKey, thread: u32) -> SessionSlot;
+    fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome;
     /// Looks up the location of the session of `key`.
-    fn find_session(&self, key: &SessionKey) -> Option<SessionPlace>;
+    fn find_session(&self, key: &SessionKey) -> Option<SessionLocation>;
     /// Unregisters a session that has ended.
     fn unregister_session(&mut self, key: &SessionKey, tsih: u16);
 }

@@ -4,45 +4,45 @@ use std::time::Duration;
 
 use base::Mono;
 use iscsi::params::TaskReporting;
-use iscsi::pdu::{AsyncEvent as AsyncCode, AsyncMessage, NopIn, Response, Tag};
+use iscsi::pdu::{AsyncEvent as AsyncCode, AsyncMessage, NopIn, ResponsePdu, Tag};
 
 use crate::api::*;
-use crate::conn::{Conn, Phase};
-use crate::machine::{Ending, Machine};
-use crate::session::{Held, Kind, State};
+use crate::conn::{Conn, ConnectionPhase};
+use crate::session::{OutOfOrderItem, SessionKind, TargetSessionState};
+use crate::state_machine::{CloseReason, SessionMachine};
 use crate::task::TaskState;
 use crate::tmf::TmfKind;
 use crate::tx::Payload;
 
 /// Seconds that a closing connection has to send its queued data.
-const DRAIN_SECONDS: u64 = 2;
+const DRAIN_TIMEOUT_SECONDS: u64 = 2;
 /// Seconds without progress after which requested data is requested again (recovery levels above 0).
-const RECOVER_SECONDS: u64 = 5;
+const RECOVERY_R2T_SECONDS: u64 = 5;
 
-impl Machine {
+impl SessionMachine {
     /// Ends a connection. It is no longer read and leaves its session. Depending on `ending`, it is closed immediately or once
     /// its queue is sent.
-    pub(crate) fn end_conn(&mut self, cx: &mut Cx<'_>, id: ConnId, ending: Ending) {
+    pub(crate) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, ending: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let was = conn.phase;
-        conn.phase = Phase::Closing;
+        conn.phase = ConnectionPhase::Closing;
         match ending {
-            Ending::Protocol(why) | Ending::Dropped(why) if was != Phase::Closing => {
+            CloseReason::Protocol(why) | CloseReason::Dropped(why) if was != ConnectionPhase::Closing => {
                 tracing::info!(conn = %id, peer = %conn.peer.peer, why, "connection ended");
             }
             _ => {}
         }
-        if was == Phase::Login {
+        if was == ConnectionPhase::Login {
             self.login_ended(id);
         }
         self.no_stranger(id);
-        if was != Phase::Closing {
+        if was != ConnectionPhase::Closing {
             self.detach(cx, id, ending);
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
-        let drains = matches!(ending, Ending::Clean | Ending::Protocol(_)) && !conn.tx.idle();
+        let drains = matches!(ending, CloseReason::Clean | CloseReason::Protocol(_)) && !conn.tx.idle();
         if drains {
-            conn.close_by = conn.close_by.min(cx.now + Duration::from_secs(DRAIN_SECONDS));
+            conn.close_by = conn.close_by.min(cx.now + Duration::from_secs(DRAIN_TIMEOUT_SECONDS));
             self.arm_conn(id);
             self.announce(id);
         } else {
@@ -51,9 +51,9 @@ impl Machine {
     }
 
     /// Frees a connection.
-    pub(crate) fn close_now(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+    pub(crate) fn close_now(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.remove(id) else { return };
-        self.actions.push_back(Action::Close(id));
+        self.actions.push_back(TargetAction::Close(id));
         if let Some(session) = conn.session {
             if let Some(s) = self.sessions.get_mut(session) {
                 s.conns.retain(|c| *c != id);
@@ -63,7 +63,7 @@ impl Machine {
     }
 
     /// Takes a connection out of its session (RFC 7143 7.1.4, 8.2).
-    fn detach(&mut self, cx: &mut Cx<'_>, id: ConnId, ending: Ending) {
+    fn detach(&mut self, cx: &mut MachineContext<'_>, id: ConnId, ending: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         conn.text = None;
         let arriving = conn.rx.arriving.take();
@@ -75,15 +75,15 @@ impl Machine {
         s.info.connections.retain(|c| c.id != id);
         s.barriers.retain(|(c, _)| *c != id);
         let level = s.recovery_level();
-        let clean = matches!(ending, Ending::Clean | Ending::Recovery);
-        let keeps_tasks = level >= 2 && ending != Ending::Clean && s.kind == Kind::Normal;
+        let clean = matches!(ending, CloseReason::Clean | CloseReason::Recovery);
+        let keeps_tasks = level >= 2 && ending != CloseReason::Clean && s.kind == SessionKind::Normal;
         let mut freed = 0;
         for (_, held) in &mut s.held {
-            if let Held::Pdu(c, _, data) = held
+            if let OutOfOrderItem::Pdu(c, _, data) = held
                 && *c == id
             {
                 freed += data.len();
-                *held = Held::Gone;
+                *held = OutOfOrderItem::Gone;
             }
         }
         s.held_bytes -= freed;
@@ -94,8 +94,11 @@ impl Machine {
                 self.abort_task(cx, task);
             }
         }
-        let Some(s) = self.sessions.get(session).filter(|s| s.state == State::LoggedIn) else { return };
-        let live = s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == Phase::Full));
+        let Some(s) = self.sessions.get(session).filter(|s| s.state == TargetSessionState::LoggedIn) else {
+            return;
+        };
+        let live =
+            s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full));
         if !live && s.expects > 0 {
             // A login is about to replace the connection.
         } else if !live && keeps_tasks {
@@ -107,16 +110,18 @@ impl Machine {
     }
 
     /// Takes a session down if the login that was to replace its last connection has failed.
-    pub(crate) fn check_deserted(&mut self, cx: &mut Cx<'_>, id: SessionId) {
-        let Some(s) = self.sessions.get(id).filter(|s| s.state == State::LoggedIn && s.expects == 0) else {
+    pub(crate) fn check_deserted(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+        let Some(s) =
+            self.sessions.get(id).filter(|s| s.state == TargetSessionState::LoggedIn && s.expects == 0)
+        else {
             return;
         };
-        if !s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == Phase::Full)) {
+        if !s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full)) {
             self.session_down(cx, id);
         }
     }
 
-    fn session_failed(&mut self, cx: &mut Cx<'_>, id: SessionId) {
+    fn session_failed(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id) else { return };
         let p = &s.info.params;
         if p.time2retain == 0 {
@@ -124,15 +129,17 @@ impl Machine {
             return;
         }
         let seconds = u64::from(p.time2wait) + u64::from(p.time2retain);
-        s.state = State::Failed;
+        s.state = TargetSessionState::Failed;
         s.retain_until = cx.now + Duration::from_secs(seconds);
         self.arm_session(id);
     }
 
     /// Takes a session down: its tasks are aborted and its connections closed.
-    pub(crate) fn session_down(&mut self, cx: &mut Cx<'_>, id: SessionId) {
-        let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != State::Ending) else { return };
-        s.state = State::Ending;
+    pub(crate) fn session_down(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+        let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != TargetSessionState::Ending) else {
+            return;
+        };
+        s.state = TargetSessionState::Ending;
         s.waiting.clear();
         s.barriers.clear();
         (s.close_by, s.retain_until, s.recover_at) = (Mono::NEVER, Mono::NEVER, Mono::NEVER);
@@ -141,25 +148,25 @@ impl Machine {
             self.abort_task(cx, task);
         }
         for conn in conns {
-            if self.conns.get(conn).is_some_and(|c| c.phase != Phase::Closing) {
-                self.end_conn(cx, conn, Ending::Protocol("its session is over"));
+            if self.conns.get(conn).is_some_and(|c| c.phase != ConnectionPhase::Closing) {
+                self.end_conn(cx, conn, CloseReason::Protocol("its session is over"));
             }
         }
         self.check_gone(cx, id);
     }
 
     /// Takes a session and its connections down immediately, discarding unsent data.
-    pub(crate) fn cut_session(&mut self, cx: &mut Cx<'_>, id: SessionId, why: &'static str) {
+    pub(crate) fn cut_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, why: &'static str) {
         for conn in self.sessions.get(id).map(|s| s.conns.clone()).unwrap_or_default() {
-            self.end_conn(cx, conn, Ending::Dropped(why));
+            self.end_conn(cx, conn, CloseReason::Dropped(why));
         }
         self.session_down(cx, id);
     }
 
     /// Frees a session that is down, once it has no tasks or connections left.
-    pub(crate) fn check_gone(&mut self, cx: &mut Cx<'_>, id: SessionId) {
+    pub(crate) fn check_gone(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let gone = |s: &&crate::session::Session| {
-            s.state == State::Ending && s.tasks.is_empty() && s.conns.is_empty()
+            s.state == TargetSessionState::Ending && s.tasks.is_empty() && s.conns.is_empty()
         };
         if self.sessions.get(id).filter(gone).is_none() {
             return;
@@ -171,12 +178,12 @@ impl Machine {
                 successors.push(conn);
             }
         }
-        if s.kind == Kind::Normal {
+        if s.kind == SessionKind::Normal {
             self.by_key.remove(&s.info.key);
             cx.directory.unregister_session(&s.info.key, s.info.tsih);
         }
         if s.announced {
-            self.actions.push_back(Action::SessionDown { session: id, logged_out: s.logged_out });
+            self.actions.push_back(TargetAction::SessionDown { session: id, logged_out: s.logged_out });
         }
         for conn in successors {
             self.login_goes_on(cx, conn);
@@ -184,23 +191,25 @@ impl Machine {
     }
 
     /// Closes a session.
-    pub fn close_session(&mut self, cx: &mut Cx<'_>, id: SessionId, how: CloseHow) {
-        if how == CloseHow::Cut {
+    pub fn close_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, how: CloseMode) {
+        if how == CloseMode::Cut {
             return self.cut_session(cx, id, "its session is cut");
         }
-        let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != State::Ending) else { return };
+        let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != TargetSessionState::Ending) else {
+            return;
+        };
         let (code, parameter2, parameter3) = match how {
-            CloseHow::AsyncLogout { seconds } => {
+            CloseMode::AsyncLogout { seconds } => {
                 s.close_by = s.close_by.min(cx.now + Duration::from_secs(u64::from(seconds)));
                 (AsyncCode::LogoutRequest, 0, seconds)
             }
-            CloseHow::DropNow | CloseHow::Cut => (AsyncCode::SessionDrop, s.info.params.time2wait, 0),
+            CloseMode::DropNow | CloseMode::Cut => (AsyncCode::SessionDrop, s.info.params.time2wait, 0),
         };
-        let drop = how == CloseHow::DropNow;
+        let drop = how == CloseMode::DropNow;
         let conns = s.conns.clone();
         let live: Vec<ConnId> = conns
             .into_iter()
-            .filter(|c| self.conns.get(*c).is_some_and(|c| c.phase == Phase::Full))
+            .filter(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full))
             .collect();
         for &conn in &live {
             if let Some(c) = self.conns.get_mut(conn).filter(|_| drop) {
@@ -219,7 +228,7 @@ impl Machine {
 
     /// Tells a session that one of its connections is dropped (RFC 7143 11.9.1, event 2).
     pub(crate) fn announce_drop(&mut self, id: ConnId) {
-        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == Phase::Full) else { return };
+        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Full) else { return };
         conn.tx.clear_unsent();
         let cid = conn.cid;
         let session = conn.session.and_then(|s| self.sessions.get(s));
@@ -228,9 +237,11 @@ impl Machine {
     }
 
     /// Sends an asynchronous message on a session.
-    pub fn send_async(&mut self, _cx: &mut Cx<'_>, id: SessionId, event: AsyncEvent) {
-        let Some(s) = self.sessions.get(id).filter(|s| s.state == State::LoggedIn) else { return };
-        let live = |c: &&ConnId| self.conns.get(**c).is_some_and(|c| c.phase == Phase::Full);
+    pub fn send_async(&mut self, _cx: &mut MachineContext<'_>, id: SessionId, event: AsyncEvent) {
+        let Some(s) = self.sessions.get(id).filter(|s| s.state == TargetSessionState::LoggedIn) else {
+            return;
+        };
+        let live = |c: &&ConnId| self.conns.get(**c).is_some_and(|c| c.phase == ConnectionPhase::Full);
         let conns: Vec<ConnId> = s.conns.iter().filter(live).copied().collect();
         match event {
             AsyncEvent::Scsi { lun, sense } => {
@@ -263,7 +274,7 @@ impl Machine {
             parameter3: p.2,
             data_len: data.len() as u32,
         };
-        self.reply(id, &Response::Async(message), data);
+        self.reply(id, &ResponsePdu::Async(message), data);
     }
 
     /// The connection's next deadline.
@@ -272,9 +283,9 @@ impl Machine {
         let stall = Duration::from_secs(self.config.tx_stall_seconds_max);
         let stalled = conn.tx.since.map_or(Mono::NEVER, |since| since + stall);
         match conn.phase {
-            Phase::Login => conn.login_by.min(stalled),
-            Phase::Closing => conn.close_by.min(stalled),
-            Phase::Full => stalled.min(self.ping_due(conn)),
+            ConnectionPhase::Login => conn.login_by.min(stalled),
+            ConnectionPhase::Closing => conn.close_by.min(stalled),
+            ConnectionPhase::Full => stalled.min(self.ping_due(conn)),
         }
     }
 
@@ -287,41 +298,41 @@ impl Machine {
     }
 
     /// Handles a connection's expired deadline.
-    pub(crate) fn conn_due(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+    pub(crate) fn conn_due(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         if self.conn_deadline(id) > cx.now {
             return;
         }
         let stall = Duration::from_secs(self.config.tx_stall_seconds_max);
         let Some(conn) = self.conns.get_mut(id) else { return };
         if conn.tx.since.is_some_and(|since| since + stall <= cx.now) {
-            self.end_conn(cx, id, Ending::Dropped("the peer does not read"));
+            self.end_conn(cx, id, CloseReason::Dropped("the peer does not read"));
             return;
         }
         match conn.phase {
-            Phase::Login => self.end_conn(cx, id, Ending::Dropped("login took too long")),
-            Phase::Closing => self.close_now(cx, id),
-            Phase::Full => self.ping(cx, id),
+            ConnectionPhase::Login => self.end_conn(cx, id, CloseReason::Dropped("login took too long")),
+            ConnectionPhase::Closing => self.close_now(cx, id),
+            ConnectionPhase::Full => self.ping(cx, id),
         }
     }
 
     /// Sends a NOP-In ping (RFC 7143 11.19), or drops the connection if too many are unanswered.
-    fn ping(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+    fn ping(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let target = conn.session.and_then(|s| self.sessions.get(s)).and_then(|s| s.target.as_ref());
         let count = target.map_or(0, |t| t.nop_count);
         if conn.pings >= count.max(1) {
-            self.end_conn(cx, id, Ending::Dropped("no answer to NOP-In"));
+            self.end_conn(cx, id, CloseReason::Dropped("no answer to NOP-In"));
             return;
         }
         conn.pings += 1;
         conn.last_ping = cx.now;
         let ttt = conn.next_ping_tag();
         let pdu = NopIn { lun: 0, itt: Tag::RESERVED, ttt, sn: Conn::no_numbers(), data_len: 0 };
-        self.tell(id, &Response::NopIn(pdu), Payload::None);
+        self.tell(id, &ResponsePdu::NopIn(pdu), Payload::None);
     }
 
     /// Handles a session's expired deadlines.
-    pub(crate) fn session_due(&mut self, cx: &mut Cx<'_>, id: SessionId) {
+    pub(crate) fn session_due(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id) else { return };
         if s.close_by.min(s.retain_until) <= cx.now {
             self.session_down(cx, id);
@@ -330,7 +341,7 @@ impl Machine {
         if s.recover_at <= cx.now {
             s.recover_at = Mono::NEVER;
             for task in self.tasks_of(id, |t| t.state == TaskState::Gathering && t.write.waits_for_answer()) {
-                let quiet = Duration::from_secs(RECOVER_SECONDS);
+                let quiet = Duration::from_secs(RECOVERY_R2T_SECONDS);
                 let Some(t) = self.tasks.get_mut(task) else { continue };
                 if cx.now.since(t.last_data) >= quiet {
                     t.last_data = cx.now;
@@ -343,14 +354,14 @@ impl Machine {
     }
 
     /// Arms the timer that re-requests missing data (recovery levels above 0).
-    pub(crate) fn watch_data(&mut self, cx: &Cx<'_>, id: SessionId) {
+    pub(crate) fn watch_data(&mut self, cx: &MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get(id) else { return };
-        if s.recovery_level() == 0 || s.recover_at != Mono::NEVER || s.state != State::LoggedIn {
+        if s.recovery_level() == 0 || s.recover_at != Mono::NEVER || s.state != TargetSessionState::LoggedIn {
             return;
         }
         let waits = s.tasks.values().any(|t| self.tasks.get(*t).is_some_and(|t| t.write.waits_for_answer()));
         if let Some(s) = self.sessions.get_mut(id).filter(|_| waits) {
-            s.recover_at = cx.now + Duration::from_secs(RECOVER_SECONDS);
+            s.recover_at = cx.now + Duration::from_secs(RECOVERY_R2T_SECONDS);
             self.arm_session(id);
         }
     }

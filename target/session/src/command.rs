@@ -3,32 +3,32 @@
 
 use base::limits::{IMMEDIATE_COMMANDS_PER_SESSION_MAX, TRANSFER_BYTES_MAX};
 use iscsi::pdu::{
-    Ahs, DataOut, RejectReason, Residual, Response, ScsiCommand, ScsiResponse, ScsiResponseCode, Tag,
+    Ahs, DataOut, RejectReason, Residual, ResponsePdu, ScsiCommand, ScsiResponse, ScsiResponseCode, Tag,
     TaskAttribute,
 };
 use iscsi::serial::Serial;
-use scsi::{Attribute, DataIn, Reply, Status};
+use scsi::{Attribute, DataIn, ScsiReply, Status};
 
 use crate::api::*;
-use crate::conn::{Conn, Phase};
-use crate::erl::r2t;
-use crate::machine::{Ending, Machine};
-use crate::rx::Sink;
-use crate::session::{Admit, Held, Kind, Session, State};
+use crate::conn::{Conn, ConnectionPhase};
+use crate::error_recovery::r2t;
+use crate::rx::SegmentSink;
+use crate::session::{CmdSnVerdict, OutOfOrderItem, Session, SessionKind, TargetSessionState};
+use crate::state_machine::{CloseReason, SessionMachine};
 use crate::task::{Task, TaskState};
-use crate::tx::{Out, Payload, Plan, Shape, segments_of};
-use crate::write::{Fault, Take, WriteData};
+use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind, segments_of};
+use crate::write_data::{DataOutError, DataOutHandling, WriteData};
 
-impl Machine {
+impl SessionMachine {
     /// Handles the header of a SCSI Command, and decides where its immediate data goes.
-    pub(crate) fn command_header(&mut self, cx: &mut Cx<'_>, id: ConnId, pdu: &ScsiCommand) {
+    pub(crate) fn command_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: &ScsiCommand) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
-        if s.kind == Kind::Discovery {
+        if s.kind == SessionKind::Discovery {
             self.protocol_error(cx, id, RejectReason::ProtocolError, "a SCSI command in a discovery session");
             return;
         }
-        if s.admit(pdu.cmd_sn, pdu.immediate) == Admit::Ignore {
+        if s.admit(pdu.cmd_sn, pdu.immediate) == CmdSnVerdict::Ignore {
             conn.rx.request = None;
             return;
         }
@@ -47,16 +47,16 @@ impl Machine {
         let fits = accepts_immediate(s, pdu, &mut task.write);
         let task = self.tasks.insert_with(|id| Task { id, ..task });
         conn.rx.arriving = Some(task);
-        conn.rx.sink = if fits { Sink::Task { task, at: 0 } } else { Sink::Discard };
+        conn.rx.sink = if fits { SegmentSink::Task { task, at: 0 } } else { SegmentSink::Discard };
     }
 
     /// Handles a complete SCSI Command.
     pub(crate) fn command_pdu(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         id: ConnId,
         pdu: &ScsiCommand,
-        sink: Sink,
+        sink: SegmentSink,
         intact: bool,
     ) {
         let Some(conn) = self.conns.get_mut(id) else { return };
@@ -75,20 +75,20 @@ impl Machine {
             return;
         }
         let admit = s.admit(pdu.cmd_sn, pdu.immediate);
-        if admit == Admit::Ignore {
+        if admit == CmdSnVerdict::Ignore {
             self.tasks.remove(task_id);
             return;
         }
         if s.tasks.contains_key(&pdu.itt.0) {
             self.tasks.remove(task_id);
             self.reject(id, &bhs, RejectReason::TaskInProgress);
-            self.consume(cx, session, pdu.cmd_sn, pdu.immediate, Held::Gone);
+            self.consume(cx, session, pdu.cmd_sn, pdu.immediate, OutOfOrderItem::Gone);
             return;
         }
         let Some(task) = self.tasks.get_mut(task_id) else { return };
         task.state = TaskState::Held;
         task.last_data = cx.now;
-        if matches!(sink, Sink::Task { .. }) {
+        if matches!(sink, SegmentSink::Task { .. }) {
             task.write.immediate(pdu.data_len);
         }
         s.tasks.insert(pdu.itt.0, task_id);
@@ -98,32 +98,32 @@ impl Machine {
         if pdu.immediate {
             s.immediate += 1;
             self.start_task(cx, task_id);
-        } else if admit == Admit::Due {
+        } else if admit == CmdSnVerdict::Due {
             s.exp_cmd_sn = s.exp_cmd_sn.next();
             self.start_task(cx, task_id);
             self.deliver_held(cx, session);
         } else {
-            s.held.push((pdu.cmd_sn, Held::Task(task_id)));
+            s.held.push((pdu.cmd_sn, OutOfOrderItem::Task(task_id)));
         }
     }
 
     /// Consumes the CmdSN of a PDU that is not a command. If the number is not due yet, `held` is queued until it is.
     pub(crate) fn consume(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         session: SessionId,
         sn: Serial,
         immediate: bool,
-        held: Held,
+        held: OutOfOrderItem,
     ) {
         let Some(s) = self.sessions.get_mut(session) else { return };
         match s.admit(sn, immediate) {
-            Admit::Due if !immediate => {
+            CmdSnVerdict::Due if !immediate => {
                 s.exp_cmd_sn = s.exp_cmd_sn.next();
                 self.deliver_held(cx, session);
             }
-            Admit::Hold => {
-                if let Held::Pdu(_, _, data) = &held {
+            CmdSnVerdict::Hold => {
+                if let OutOfOrderItem::Pdu(_, _, data) = &held {
                     s.held_bytes += data.len();
                 }
                 s.held.push((sn, held));
@@ -133,16 +133,16 @@ impl Machine {
     }
 
     /// Delivers all held PDUs whose CmdSN is now due.
-    pub(crate) fn deliver_held(&mut self, cx: &mut Cx<'_>, session: SessionId) {
+    pub(crate) fn deliver_held(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
         loop {
             let Some(s) = self.sessions.get_mut(session) else { return };
             if s.held.is_empty() && s.barriers.is_empty() {
                 return;
             }
             match s.next_held() {
-                Some(Held::Task(task)) => self.start_task(cx, task),
-                Some(Held::Pdu(conn, request, data)) => self.deliver(cx, conn, request, data),
-                Some(Held::Gone) => {}
+                Some(OutOfOrderItem::Task(task)) => self.start_task(cx, task),
+                Some(OutOfOrderItem::Pdu(conn, request, data)) => self.deliver(cx, conn, request, data),
+                Some(OutOfOrderItem::Gone) => {}
                 None => break,
             }
         }
@@ -150,7 +150,7 @@ impl Machine {
     }
 
     /// Starts a command whose CmdSN is due.
-    fn start_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+    fn start_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
         if !task.immediate {
@@ -165,7 +165,7 @@ impl Machine {
     }
 
     /// Enables a command that no longer waits for another one.
-    pub(crate) fn enable_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+    pub(crate) fn enable_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
         task.state = TaskState::Gathering;
@@ -193,7 +193,7 @@ impl Machine {
     }
 
     /// Runs a command, fails it, or requests more data, depending on the state of its data.
-    pub(crate) fn progress(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+    pub(crate) fn progress(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|t| t.state == TaskState::Gathering) else { return };
         if let Some(fault) = task.write.failed() {
             let reply = fault_reply(fault);
@@ -205,7 +205,7 @@ impl Machine {
             task.state = TaskState::Executing;
             let mut command = std::mem::take(&mut task.command);
             command.data_out = task.write.take();
-            self.actions.push_back(Action::Execute {
+            self.actions.push_back(TargetAction::Execute {
                 task: id,
                 session: task.session,
                 lun: task.lun,
@@ -217,17 +217,19 @@ impl Machine {
     }
 
     /// Sends the R2Ts that are currently allowed.
-    fn ask_for_data(&mut self, cx: &Cx<'_>, id: TaskId) {
+    fn ask_for_data(&mut self, cx: &MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get(task.session) else { return };
         let p = &s.info.params;
-        let Some(conn) = self.conns.get_mut(task.conn).filter(|c| c.phase == Phase::Full) else { return };
+        let Some(conn) = self.conns.get_mut(task.conn).filter(|c| c.phase == ConnectionPhase::Full) else {
+            return;
+        };
         let outstanding = u32::from(p.max_outstanding_r2t).min(OUTSTANDING_R2T_MAX);
         let mut asked = false;
         while let Some((ttt, ask)) = task.write.ask(p.max_burst_len, outstanding, |n| transfer_tag(id, n)) {
             let mut bhs = [0; 48];
             r2t(task.lun, task.itt, ttt, ask).encode(&mut bhs);
-            conn.tx.push(Out::whole(bhs, Payload::None, conn.stat_sn));
+            conn.tx.push(TxItem::whole(bhs, Payload::None, conn.stat_sn));
             asked = true;
         }
         if asked {
@@ -251,20 +253,20 @@ impl Machine {
             return;
         }
         if !pdu.ttt.is_reserved() && pdu.lun != task.lun {
-            task.write.fail(Fault::WrongAmount);
+            task.write.fail(DataOutError::WrongAmount);
         }
-        if let Take::Store(at) = task.write.begin(pdu, recovers) {
-            conn.rx.sink = Sink::Task { task: task_id, at };
+        if let DataOutHandling::Store(at) = task.write.begin(pdu, recovers) {
+            conn.rx.sink = SegmentSink::Task { task: task_id, at };
         }
     }
 
     /// Handles a complete Data-Out.
     pub(crate) fn data_out_pdu(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         id: ConnId,
         pdu: &DataOut,
-        sink: Sink,
+        sink: SegmentSink,
         intact: bool,
     ) {
         let Some(conn) = self.conns.get(id) else { return };
@@ -279,7 +281,7 @@ impl Machine {
         let recovers = s.recovery_level() > 0;
         let Some(&task_id) = s.tasks.get(&pdu.itt.0) else { return };
         let Some(task) = self.tasks.get_mut(task_id).filter(|t| t.conn == id) else { return };
-        let stored = intact && matches!(sink, Sink::Task { task, .. } if task == task_id);
+        let stored = intact && matches!(sink, SegmentSink::Task { task, .. } if task == task_id);
         if stored {
             s.info.stats.bytes_in += u64::from(pdu.data_len);
         } else if !intact {
@@ -292,7 +294,7 @@ impl Machine {
     }
 
     /// Reports that a command has ended with `reply`.
-    pub fn task_done(&mut self, cx: &mut Cx<'_>, id: TaskId, reply: Reply) {
+    pub fn task_done(&mut self, cx: &mut MachineContext<'_>, id: TaskId, reply: ScsiReply) {
         if let Some(sense) = &reply.sense {
             self.abort_dormant_after_reset(cx, id, sense);
         }
@@ -305,7 +307,7 @@ impl Machine {
             }
             _ => return,
         }
-        if self.conns.get(task.conn).is_some_and(|c| c.phase == Phase::Full) {
+        if self.conns.get(task.conn).is_some_and(|c| c.phase == ConnectionPhase::Full) {
             self.send_reply(id, reply);
             self.release_task(cx, id);
             return;
@@ -313,7 +315,7 @@ impl Machine {
         let recovers = self
             .sessions
             .get(task.session)
-            .is_some_and(|s| s.recovery_level() >= 2 && s.state != State::Ending);
+            .is_some_and(|s| s.recovery_level() >= 2 && s.state != TargetSessionState::Ending);
         if recovers {
             task.reply = Some(Box::new(reply));
             task.state = TaskState::Replied;
@@ -323,7 +325,7 @@ impl Machine {
     }
 
     /// Queues the PDUs of a reply.
-    pub(crate) fn send_reply(&mut self, id: TaskId, reply: Reply) {
+    pub(crate) fn send_reply(&mut self, id: TaskId, reply: ScsiReply) {
         let Some(task) = self.tasks.get(id) else { return };
         let Some(conn) = self.conns.get_mut(task.conn) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
@@ -342,9 +344,15 @@ impl Machine {
         if total > 0 {
             let status = alone.then_some((reply.status as u8, residual));
             let max_burst = conn.format.max_burst;
-            let plan = Plan { itt: task.itt, total, max_burst, at: 0, end: total, data_sn: 0, status };
+            let plan = DataInPlan { itt: task.itt, total, max_burst, at: 0, end: total, data_sn: 0, status };
             let stat_sn = if alone { conn.next_stat_sn() } else { conn.stat_sn };
-            conn.tx.push(Out { shape: Shape::Data(plan), payload, stat_sn, keep: conn.keeps, plain: false });
+            conn.tx.push(TxItem {
+                shape: TxItemKind::Data(plan),
+                payload,
+                stat_sn,
+                keep: conn.keeps,
+                plain: false,
+            });
         }
         if !alone {
             let sense = reply.sense.filter(|_| reply.status == Status::CheckCondition);
@@ -367,7 +375,7 @@ impl Machine {
                 data_len: data.len() as u32,
             };
             let conn = task.conn;
-            self.reply(conn, &Response::Scsi(pdu), data);
+            self.reply(conn, &ResponsePdu::Scsi(pdu), data);
         } else {
             let conn = task.conn;
             self.announce(conn);
@@ -381,12 +389,12 @@ impl Machine {
     }
 
     /// Aborts a task. Returns true if it has already ended. Otherwise it ends when the engine reports that.
-    pub(crate) fn abort_task(&mut self, cx: &mut Cx<'_>, id: TaskId) -> bool {
+    pub(crate) fn abort_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) -> bool {
         let Some(task) = self.tasks.get_mut(id) else { return true };
         match task.state {
             TaskState::Executing => {
                 task.state = TaskState::Aborting;
-                self.actions.push_back(Action::AbortTask { task: id });
+                self.actions.push_back(TargetAction::AbortTask { task: id });
                 false
             }
             TaskState::Aborting => false,
@@ -402,25 +410,29 @@ impl Machine {
     }
 
     /// Reports that an aborted command has stopped running.
-    pub fn task_aborted(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+    pub fn task_aborted(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         if self.tasks.get(id).is_some_and(|t| t.state == TaskState::Aborting) {
             self.release_aborted(cx, id);
         }
     }
 
     /// SAM-5 5.6 with TAS=1.
-    fn release_aborted(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+    fn release_aborted(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let conn = self.tasks.get(id).filter(|t| t.owes_status).and_then(|t| self.conns.get(t.conn));
-        if conn.is_some_and(|c| c.phase == Phase::Full) {
-            let reply =
-                Reply { status: Status::TaskAborted, sense: None, data_in: DataIn::None, transfer_len: 0 };
+        if conn.is_some_and(|c| c.phase == ConnectionPhase::Full) {
+            let reply = ScsiReply {
+                status: Status::TaskAborted,
+                sense: None,
+                data_in: DataIn::None,
+                transfer_len: 0,
+            };
             self.send_reply(id, reply);
         }
         self.release_task(cx, id);
     }
 
     /// Frees a task, and resumes everything that was waiting for it.
-    fn release_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+    fn release_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.remove(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
         if s.tasks.get(&task.itt.0) == Some(&id) {
@@ -431,8 +443,8 @@ impl Machine {
             s.immediate -= 1;
         } else if task.state == TaskState::Held {
             for (_, held) in &mut s.held {
-                if matches!(held, Held::Task(t) if *t == id) {
-                    *held = Held::Gone;
+                if matches!(held, OutOfOrderItem::Task(t) if *t == id) {
+                    *held = OutOfOrderItem::Gone;
                 }
             }
         } else {
@@ -443,7 +455,7 @@ impl Machine {
         if task.waits_for_room {
             s.waiting.retain(|t| *t != id);
         }
-        let waits = !s.waiting.is_empty() && s.state == State::LoggedIn;
+        let waits = !s.waiting.is_empty() && s.state == TargetSessionState::LoggedIn;
         if s.order.leave(&task) {
             self.look_at_dormant(cx.now, task.session);
         }
@@ -456,7 +468,7 @@ impl Machine {
     /// Rejects the current PDU and ends the connection.
     pub(crate) fn protocol_error(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         id: ConnId,
         reason: RejectReason,
         why: &'static str,
@@ -464,7 +476,7 @@ impl Machine {
         let Some(conn) = self.conns.get(id) else { return };
         let bhs = *conn.rx.bhs();
         self.reject(id, &bhs, reason);
-        self.end_conn(cx, id, Ending::Protocol(why));
+        self.end_conn(cx, id, CloseReason::Protocol(why));
     }
 }
 
@@ -501,11 +513,11 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
     let p = &s.info.params;
     let mut write = WriteData::new(expected_out, p.first_burst_len, !pdu.final_);
     if expected_out > TRANSFER_BYTES_MAX {
-        write.fail(Fault::TooLong);
+        write.fail(DataOutError::TooLong);
     } else if pdu.read && pdu.write {
-        write.fail(Fault::Bidirectional);
+        write.fail(DataOutError::Bidirectional);
     } else if !pdu.final_ && p.initial_r2t {
-        write.fail(Fault::UnexpectedUnsolicited);
+        write.fail(DataOutError::UnexpectedUnsolicited);
     }
     let len = cdb_len(&pdu.cdb, ahs.cdb_rest.len());
     let mut cdb: smallvec::SmallVec<[u8; 16]> = smallvec::SmallVec::from_slice(&pdu.cdb[..len.min(16)]);
@@ -552,25 +564,25 @@ fn accepts_immediate(s: &Session, pdu: &ScsiCommand, write: &mut WriteData) -> b
         return write.healthy();
     }
     if !s.info.params.immediate_data {
-        write.fail(Fault::UnexpectedUnsolicited);
+        write.fail(DataOutError::UnexpectedUnsolicited);
     } else if pdu.data_len > s.info.params.first_burst_len.min(pdu.expected_len) {
-        write.fail(Fault::WrongAmount);
+        write.fail(DataOutError::WrongAmount);
     }
     write.healthy()
 }
 
 /// The CHECK CONDITION for a failed data transfer (RFC 7143 11.4.7.2).
-fn fault_reply(fault: Fault) -> Reply {
+fn fault_reply(fault: DataOutError) -> ScsiReply {
     const ABORTED_COMMAND: u8 = 0x0b;
     const ILLEGAL_REQUEST: u8 = 0x05;
     let (key, asc, ascq) = match fault {
-        Fault::UnexpectedUnsolicited => (ABORTED_COMMAND, 0x0c, 0x0c),
-        Fault::WrongAmount => (ABORTED_COMMAND, 0x0c, 0x0d),
-        Fault::Lost => (ABORTED_COMMAND, 0x47, 0x05),
+        DataOutError::UnexpectedUnsolicited => (ABORTED_COMMAND, 0x0c, 0x0c),
+        DataOutError::WrongAmount => (ABORTED_COMMAND, 0x0c, 0x0d),
+        DataOutError::Lost => (ABORTED_COMMAND, 0x47, 0x05),
         // INVALID FIELD IN CDB; INVALID FIELD IN COMMAND INFORMATION UNIT.
-        Fault::TooLong => (ILLEGAL_REQUEST, 0x24, 0x00),
-        Fault::Bidirectional => (ILLEGAL_REQUEST, 0x0e, 0x03),
+        DataOutError::TooLong => (ILLEGAL_REQUEST, 0x24, 0x00),
+        DataOutError::Bidirectional => (ILLEGAL_REQUEST, 0x0e, 0x03),
     };
     let sense = vec![0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, asc, ascq, 0, 0, 0, 0];
-    Reply { status: Status::CheckCondition, sense: Some(sense), data_in: DataIn::None, transfer_len: 0 }
+    ScsiReply { status: Status::CheckCondition, sense: Some(sense), data_in: DataIn::None, transfer_len: 0 }
 }

@@ -15,19 +15,19 @@
 use std::collections::VecDeque;
 
 use base::Mono;
-use iscsi::pdu::{Tag, TargetNumbers};
+use iscsi::pdu::{Tag, TargetSequenceNumbers};
 use iscsi::serial::Serial;
 
 use crate::api::{PeerInfo, SessionId};
-use crate::login::Login;
+use crate::login::LoginState;
 use crate::rx::Rx;
-use crate::strangers::Place;
 use crate::text::TextExchange;
-use crate::tx::{Format, Out, Tx};
+use crate::tx::{PduFormat, Tx, TxItem};
+use crate::unauthenticated::UnauthenticatedKey;
 
 /// The phase of a connection. The module documentation has the state diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum ConnectionPhase {
     /// Before the end of the login.
     Login,
     /// In the full feature phase.
@@ -42,23 +42,23 @@ pub(crate) const DEFAULT_SEGMENT: u32 = 8192;
 /// The state of one connection.
 pub(crate) struct Conn {
     pub peer: PeerInfo,
-    pub phase: Phase,
+    pub phase: ConnectionPhase,
     pub session: Option<SessionId>,
     pub cid: u16,
     pub rx: Rx,
     pub tx: Tx,
-    pub format: Format,
+    pub format: PduFormat,
     /// The MaxRecvDataSegmentLength that this side declared.
     pub max_recv_segment: u32,
     pub stat_sn: Serial,
     /// The initiator has acknowledged every StatSN before this one.
     pub acked: Serial,
     /// Sent and not acknowledged (recovery level above 0 only).
-    pub unacked: VecDeque<Out>,
+    pub unacked: VecDeque<TxItem>,
     pub unacked_bytes: usize,
     /// Whether responses are retained until they are acknowledged.
     pub keeps: bool,
-    pub login: Option<Box<Login>>,
+    pub login: Option<Box<LoginState>>,
     pub text: Option<Box<TextExchange>>,
     pub last_rx: Mono,
     pub last_ping: Mono,
@@ -66,7 +66,7 @@ pub(crate) struct Conn {
     pub ping_tag: u32,
     pub login_by: Mono,
     /// The connection's entry among the unauthenticated connections, while it is one.
-    pub stranger: Option<Place>,
+    pub stranger: Option<UnauthenticatedKey>,
     pub close_by: Mono,
     /// The deadline of the timer that is currently armed for this connection.
     pub timer_at: Mono,
@@ -80,12 +80,12 @@ impl Conn {
     pub fn new(peer: PeerInfo, now: Mono, login_by: Mono) -> Self {
         Conn {
             peer,
-            phase: Phase::Login,
+            phase: ConnectionPhase::Login,
             session: None,
             cid: 0,
             rx: Rx::default(),
             tx: Tx::default(),
-            format: Format {
+            format: PduFormat {
                 header_digest: false,
                 data_digest: false,
                 max_segment: DEFAULT_SEGMENT,
@@ -135,7 +135,7 @@ impl Conn {
     }
 
     /// Placeholder numbers for a PDU. ExpCmdSN and MaxCmdSN are filled in when it is sent.
-    pub fn no_numbers() -> TargetNumbers {
-        TargetNumbers::default()
+    pub fn no_numbers() -> TargetSequenceNumbers {
+        TargetSequenceNumbers::default()
     }
 }

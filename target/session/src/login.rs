@@ -21,23 +21,23 @@ use std::sync::Arc;
 use base::limits::LOGIN_EXCHANGES_MAX;
 use iscsi::chap::TargetAuth;
 use iscsi::negotiate::{Negotiator, Role};
-use iscsi::params::{RECV_LEN_DEFAULT, Settings};
+use iscsi::params::{NegotiationSettings, RECV_LEN_DEFAULT};
 use iscsi::pdu::{
-    BHS_LEN, Bhs, LoginRequest, LoginResponse, LoginStage, LoginStatus, Opcode, PduError, Request, Response,
-    Tag, TargetNumbers, VERSION, padding,
+    BHS_LEN, Bhs, LoginRequest, LoginResponse, LoginStage, LoginStatus, Opcode, PduError, RequestPdu,
+    ResponsePdu, Tag, TargetSequenceNumbers, VERSION, padding,
 };
 use iscsi::serial::Serial;
-use iscsi::text::{Accumulator, Outgoing, Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextLimits, TextWriter};
 
 use crate::api::*;
-use crate::conn::{Conn, Phase};
-use crate::machine::{Ending, Machine};
-use crate::rx::Sink;
-use crate::tx::{Out, Payload};
+use crate::conn::{Conn, ConnectionPhase};
+use crate::rx::SegmentSink;
+use crate::state_machine::{CloseReason, SessionMachine};
+use crate::tx::{Payload, TxItem};
 
 /// A login in progress.
-pub(crate) struct Login {
-    text: Accumulator,
+pub(crate) struct LoginState {
+    text: TextAccumulator,
     pub negotiator: Negotiator,
     auth: Option<TargetAuth>,
     /// The policy that `auth` enforces.
@@ -53,9 +53,9 @@ pub(crate) struct Login {
     responses: u32,
     /// The number of responses that another thread has already sent.
     skip: u32,
-    answer: Option<Outgoing>,
+    answer: Option<OutgoingText>,
     /// Set once the names have been received.
-    pub who: Option<Who>,
+    pub who: Option<LoginInitiator>,
     pub target: Option<Arc<TargetLogin>>,
     pub key: Option<Arc<SessionKey>>,
     pub joins: Option<SessionId>,
@@ -66,11 +66,11 @@ pub(crate) struct Login {
     pub last_text: Vec<u8>,
 }
 
-impl Login {
+impl LoginState {
     fn new() -> Self {
-        Login {
-            text: Accumulator::new(TextLimits::NEGOTIATION),
-            negotiator: Negotiator::leading(Role::Target, Settings::default()),
+        LoginState {
+            text: TextAccumulator::new(TextLimits::NEGOTIATION),
+            negotiator: Negotiator::leading(Role::Target, NegotiationSettings::default()),
             auth: None,
             policy: AuthPolicy::default(),
             stage: None,
@@ -113,33 +113,33 @@ impl Login {
 }
 
 impl Conn {
-    pub fn login_mut(&mut self) -> &mut Login {
-        self.login.get_or_insert_with(|| Box::new(Login::new()))
+    pub fn login_mut(&mut self) -> &mut LoginState {
+        self.login.get_or_insert_with(|| Box::new(LoginState::new()))
     }
 
     /// The sequence numbers before a session exists: the login's own CmdSN, and no window (RFC 7143 11.13).
-    pub fn login_numbers(&self) -> TargetNumbers {
+    pub fn login_numbers(&self) -> TargetSequenceNumbers {
         let sn = self.login.as_ref().and_then(|l| l.first).map_or(Serial(0), |f| f.cmd_sn);
-        TargetNumbers { stat_sn: Serial(0), exp_cmd_sn: sn, max_cmd_sn: sn }
+        TargetSequenceNumbers { stat_sn: Serial(0), exp_cmd_sn: sn, max_cmd_sn: sn }
     }
 }
 
 /// A refusal: the status, and the reason to log.
-type Refusal = (LoginStatus, String);
+type LoginRejection = (LoginStatus, String);
 
-fn refusal<T>(status: LoginStatus, why: impl Into<String>) -> Result<T, Refusal> {
+fn refusal<T>(status: LoginStatus, why: impl Into<String>) -> Result<T, LoginRejection> {
     Err((status, why.into()))
 }
 
-impl Machine {
+impl SessionMachine {
     /// Handles a header during the login.
-    pub(crate) fn login_header(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+    pub(crate) fn login_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let bhs = *conn.rx.bhs();
-        match Request::parse(&bhs) {
-            Ok(request @ Request::Login(_)) => {
+        match RequestPdu::parse(&bhs) {
+            Ok(request @ RequestPdu::Login(_)) => {
                 conn.rx.request = Some(request);
-                conn.rx.sink = Sink::Gather;
+                conn.rx.sink = SegmentSink::Gather;
             }
             Ok(_) | Err(PduError::UnknownOpcode(_) | PduError::WrongDirection(_)) => {
                 self.refuse(cx, id, LoginStatus::InvalidDuringLogin, "not a Login Request");
@@ -152,8 +152,14 @@ impl Machine {
     }
 
     /// Handles a complete Login Request.
-    pub(crate) fn login_pdu(&mut self, cx: &mut Cx<'_>, id: ConnId, request: &Request, data: &[u8]) {
-        let Request::Login(pdu) = request else { return };
+    pub(crate) fn login_pdu(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        request: &RequestPdu,
+        data: &[u8],
+    ) {
+        let RequestPdu::Login(pdu) = request else { return };
         if let Err((status, why)) = self.login_request(cx, id, pdu, data) {
             self.refuse(cx, id, status, &why);
         }
@@ -161,11 +167,11 @@ impl Machine {
 
     fn login_request(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         id: ConnId,
         pdu: &LoginRequest,
         data: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), LoginRejection> {
         let Some(conn) = self.conns.get_mut(id) else { return Ok(()) };
         let bhs = *conn.rx.bhs();
         let login = conn.login_mut();
@@ -193,7 +199,7 @@ impl Machine {
             self.login_answer(cx, id, TextWriter::new());
             return Ok(());
         }
-        let text = match login.text.push(data, pdu.continues, Repeats::Refused) {
+        let text = match login.text.push(data, pdu.continues, DuplicateKeyPolicy::Refused) {
             Ok(text) => text,
             Err(error) => return refusal(LoginStatus::InitiatorError, error.to_string()),
         };
@@ -207,22 +213,24 @@ impl Machine {
     /// Handles the complete text of a request.
     fn login_text(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         id: ConnId,
         pdu: &LoginRequest,
         text: &Text,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), LoginRejection> {
         let mut out = TextWriter::new();
         let known = self.conns.get(id).and_then(|c| c.login.as_ref()).is_some_and(|l| l.auth.is_some());
         if !known {
             self.identify(cx, id, pdu, text, &mut out)?;
         }
-        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == Phase::Login) else { return Ok(()) };
+        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else {
+            return Ok(());
+        };
         let Some(login) = conn.login.as_deref_mut() else { return Ok(()) };
         if let Some(thread) = login.leaves {
             conn.rx.hold = true;
             if conn.tx.idle() {
-                self.actions.push_back(Action::Handover { conn: id, thread });
+                self.actions.push_back(TargetAction::Handover { conn: id, thread });
             }
             return Ok(());
         }
@@ -252,7 +260,7 @@ impl Machine {
     }
 
     /// Sends the next response with the new answers in `out`, and moves to the next stage if everything is ready.
-    fn login_answer(&mut self, cx: &mut Cx<'_>, id: ConnId, out: TextWriter) {
+    fn login_answer(&mut self, cx: &mut MachineContext<'_>, id: ConnId, out: TextWriter) {
         let Some(login) = self.conns.get_mut(id).and_then(|c| c.login.as_deref_mut()) else { return };
         let Some(pdu) = login.last else { return };
         let answer = match &mut login.answer {
@@ -316,51 +324,57 @@ impl Machine {
             data_len: data.len() as u32,
         };
         let mut bhs: Bhs = [0; BHS_LEN];
-        Response::Login(pdu).encode(&mut bhs);
+        ResponsePdu::Login(pdu).encode(&mut bhs);
         let payload = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
-        let mut out = Out::whole(bhs, payload, conn.next_stat_sn());
+        let mut out = TxItem::whole(bhs, payload, conn.next_stat_sn());
         out.plain = true;
         conn.tx.push(out);
         self.announce(id);
     }
 
     /// Ends a login with a status.
-    pub(crate) fn refuse(&mut self, cx: &mut Cx<'_>, id: ConnId, status: LoginStatus, why: &str) {
+    pub(crate) fn refuse(&mut self, cx: &mut MachineContext<'_>, id: ConnId, status: LoginStatus, why: &str) {
         self.refuse_with(cx, id, status, why, &TextWriter::new());
     }
 
     fn refuse_with(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         id: ConnId,
         status: LoginStatus,
         why: &str,
         text: &TextWriter,
     ) {
-        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == Phase::Login) else { return };
+        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else { return };
         let peer = conn.peer.peer;
         let initiator = conn.login_mut().who.as_ref().map_or("", |w| w.initiator.as_str());
         tracing::info!(%peer, initiator, status = status.text(), why, "login refused");
         self.login_response(id, status, None, false, 0, text.as_bytes().to_vec());
-        self.end_conn(cx, id, Ending::Protocol("login refused"));
+        self.end_conn(cx, id, CloseReason::Protocol("login refused"));
     }
 
     /// Refuses the login of a fenced initiator. A Plinth cluster node is told that it is fenced.
-    pub(crate) fn refuse_fenced(&mut self, cx: &mut Cx<'_>, id: ConnId, fenced: Fenced) {
+    pub(crate) fn refuse_fenced(&mut self, cx: &mut MachineContext<'_>, id: ConnId, fenced: FenceScope) {
         let mut text = TextWriter::new();
         match fenced {
-            Fenced::Life => {
-                text.pair(base::LIFE_KEY, base::LIFE_FENCED);
+            FenceScope::Life => {
+                text.pair(base::INCARNATION_KEY, base::INCARNATION_FENCED);
                 self.refuse_with(cx, id, LoginStatus::AuthorizationFailure, "this life is fenced", &text);
             }
-            Fenced::Initiator => {
+            FenceScope::Initiator => {
                 self.refuse_with(cx, id, LoginStatus::ServiceUnavailable, "its node is fenced", &text);
             }
         }
     }
 
     /// Redirects (RFC 7143 11.13.5, class 1).
-    pub(crate) fn redirect(&mut self, cx: &mut Cx<'_>, id: ConnId, to: &PortalAddress, permanent: bool) {
+    pub(crate) fn redirect(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        to: &PortalAddress,
+        permanent: bool,
+    ) {
         let mut text = TextWriter::new();
         text.pair("TargetAddress", to);
         let status = if permanent { LoginStatus::MovedPermanently } else { LoginStatus::MovedTemporarily };
@@ -371,7 +385,7 @@ impl Machine {
     pub(crate) fn login_sent(&mut self, id: ConnId) {
         let thread = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.leaves);
         if let Some(thread) = thread {
-            self.actions.push_back(Action::Handover { conn: id, thread });
+            self.actions.push_back(TargetAction::Handover { conn: id, thread });
         }
     }
 
@@ -383,7 +397,13 @@ impl Machine {
     }
 
     /// Records the initiator, and the target's authentication policy and settings. Called once per login.
-    pub(crate) fn set_identity(&mut self, id: ConnId, who: Who, auth: AuthPolicy, settings: Settings) {
+    pub(crate) fn set_identity(
+        &mut self,
+        id: ConnId,
+        who: LoginInitiator,
+        auth: AuthPolicy,
+        settings: NegotiationSettings,
+    ) {
         if let Some(conn) = self.conns.get_mut(id) {
             let login = conn.login_mut();
             login.who = Some(who);
@@ -394,9 +414,9 @@ impl Machine {
     }
 }
 
-impl Login {
+impl LoginState {
     /// Checks the fields that must be the same in every request of a login (RFC 7143 6.3.1, 11.12).
-    fn check(&mut self, pdu: &LoginRequest) -> Result<(), Refusal> {
+    fn check(&mut self, pdu: &LoginRequest) -> Result<(), LoginRejection> {
         if pdu.version_min > VERSION {
             return refusal(LoginStatus::UnsupportedVersion, "version 0 is spoken here");
         }

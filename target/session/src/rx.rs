@@ -9,19 +9,19 @@
 //! follows it.
 
 use iscsi::digest::Crc32c;
-use iscsi::pdu::{BHS_LEN, Bhs, DIGEST_LEN, Frame, Request};
-use iscsi::staging::Staging;
+use iscsi::pdu::{BHS_LEN, Bhs, DIGEST_LEN, RequestPdu, SegmentLengths};
+use iscsi::staging::StagingBuffer;
 
-use crate::api::{ConnId, Cx, RxBatch, TaskId};
-use crate::conn::Phase;
-use crate::machine::{Ending, Machine};
+use crate::api::{ConnId, MachineContext, RxBatch, TaskId};
+use crate::conn::ConnectionPhase;
+use crate::state_machine::{CloseReason, SessionMachine};
 
 /// The minimum remaining size of a data segment for it to be received in place.
 pub(crate) const DIRECT_MIN: u32 = 16 * 1024;
 
 /// Where a data segment goes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Sink {
+pub(crate) enum SegmentSink {
     /// Into `gathered`.
     Gather,
     /// Into a command's write data.
@@ -32,7 +32,7 @@ pub(crate) enum Sink {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
+enum RxStage {
     #[default]
     Header,
     Data,
@@ -42,15 +42,15 @@ enum Stage {
 /// The receive state of one connection.
 #[derive(Default)]
 pub(crate) struct Rx {
-    pub staging: Staging,
+    pub staging: StagingBuffer,
     pub out: bool,
     /// The command whose memory is lent to a receive, and the offset at which it starts.
     direct: Option<(TaskId, u32)>,
-    stage: Stage,
+    stage: RxStage,
     bhs: Bhs48,
     ahs: Vec<u8>,
-    pub request: Option<Request>,
-    pub sink: Sink,
+    pub request: Option<RequestPdu>,
+    pub sink: SegmentSink,
     /// The command whose PDU is being received.
     pub arriving: Option<TaskId>,
     left: u32,
@@ -81,7 +81,7 @@ impl Rx {
 
     /// Whether the next byte is the first of a PDU.
     pub fn is_between_pdus(&self) -> bool {
-        self.stage == Stage::Header
+        self.stage == RxStage::Header
     }
 
     pub fn ahs(&self) -> &[u8] {
@@ -100,23 +100,25 @@ impl Rx {
     /// The command, offset and length for receiving the current data segment in place, if that is worthwhile.
     fn direct_at(&self) -> Option<(TaskId, u32, u32)> {
         match (self.stage, self.sink) {
-            (Stage::Data, Sink::Task { task, at }) if self.left >= DIRECT_MIN => Some((task, at, self.left)),
+            (RxStage::Data, SegmentSink::Task { task, at }) if self.left >= DIRECT_MIN => {
+                Some((task, at, self.left))
+            }
             _ => None,
         }
     }
 
     fn trailer_len(&self, data_digest: bool) -> usize {
-        Frame::of(&self.bhs.0).padding() + if data_digest { DIGEST_LEN } else { 0 }
+        SegmentLengths::of(&self.bhs.0).padding() + if data_digest { DIGEST_LEN } else { 0 }
     }
 }
 
-impl Machine {
+impl SessionMachine {
     /// Provides the buffers for the next receive. Returns `None` if a receive is in flight, if the connection must not be read
-    /// for now ([`crate::Action::Resume`] follows), or if it has ended.
-    pub fn take_rx(&mut self, cx: &mut Cx<'_>, id: ConnId) -> Option<RxBatch> {
+    /// for now ([`crate::TargetAction::Resume`] follows), or if it has ended.
+    pub fn take_rx(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Option<RxBatch> {
         let limit = self.config.connection_tx_bytes_max;
         let conn = self.conns.get_mut(id)?;
-        if conn.rx.out || conn.phase == Phase::Closing {
+        if conn.rx.out || conn.phase == ConnectionPhase::Closing {
             return None;
         }
         if conn.rx.hold || conn.tx.queued_bytes() > limit {
@@ -139,14 +141,14 @@ impl Machine {
         Some(RxBatch { direct, staging })
     }
 
-    /// Returns a batch from [`Machine::take_rx`] with `n` received bytes, and processes them. 0 means the end of the stream.
-    pub fn rx_done(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: RxBatch, n: usize) {
+    /// Returns a batch from [`SessionMachine::take_rx`] with `n` received bytes, and processes them. 0 means the end of the stream.
+    pub fn rx_done(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: RxBatch, n: usize) {
         self.rx_put(cx, id, batch, n);
         self.pump(cx, id);
     }
 
-    /// Like `rx_done`, without processing the bytes. [`Machine::pump_at_once`] or [`Machine::pump`] must follow.
-    pub fn rx_put(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: RxBatch, n: usize) {
+    /// Like `rx_done`, without processing the bytes. [`SessionMachine::pump_at_once`] or [`SessionMachine::pump`] must follow.
+    pub fn rx_put(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: RxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut staged = n;
         let rx = &mut conn.rx;
@@ -162,12 +164,12 @@ impl Machine {
                 task.write.give_back(at, buf);
             }
             rx.left = rx.left.saturating_sub(got as u32);
-            rx.sink = Sink::Task { task, at: at + got as u32 };
+            rx.sink = SegmentSink::Task { task, at: at + got as u32 };
             staged -= got;
         }
         rx.staging.give_back(batch.staging, staged, alone);
         if n == 0 {
-            self.end_conn(cx, id, Ending::Lost);
+            self.end_conn(cx, id, CloseReason::Lost);
             return;
         }
         conn.last_rx = cx.now;
@@ -175,30 +177,30 @@ impl Machine {
     }
 
     /// Processes all received bytes.
-    pub fn pump(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+    pub fn pump(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         while self.step(cx, id) {}
     }
 
     /// Processes the next part of a PDU. Returns false if it has not arrived, or must not be processed yet.
     #[inline]
-    pub(crate) fn step(&mut self, cx: &mut Cx<'_>, id: ConnId) -> bool {
+    pub(crate) fn step(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
-        if conn.phase == Phase::Closing || conn.rx.hold {
+        if conn.phase == ConnectionPhase::Closing || conn.rx.hold {
             return false;
         }
         match conn.rx.stage {
-            Stage::Header => self.on_header(cx, id),
-            Stage::Data => self.on_data(cx, id),
-            Stage::Trailer => self.on_trailer(cx, id),
+            RxStage::Header => self.on_header(cx, id),
+            RxStage::Data => self.on_data(cx, id),
+            RxStage::Trailer => self.on_trailer(cx, id),
         }
     }
 
-    fn on_header(&mut self, cx: &mut Cx<'_>, id: ConnId) -> bool {
+    fn on_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let rx = &mut conn.rx;
         let bytes = rx.staging.bytes();
         let Some(bhs) = bytes.first_chunk::<BHS_LEN>() else { return false };
-        let frame = Frame::of(bhs);
+        let frame = SegmentLengths::of(bhs);
         let digest = if conn.format.header_digest { DIGEST_LEN } else { 0 };
         let Some(header) = bytes.get(..frame.header_len() + digest) else { return false };
         let ahs = &header[BHS_LEN..frame.header_len()];
@@ -211,35 +213,35 @@ impl Machine {
         if !intact {
             // The length cannot be trusted either, so the next PDU cannot be found (RFC 7143 7.8).
             self.count_digest_error(id);
-            self.end_conn(cx, id, Ending::Protocol("header digest error"));
+            self.end_conn(cx, id, CloseReason::Protocol("header digest error"));
             return false;
         }
         rx.request = None;
-        rx.sink = Sink::Discard;
+        rx.sink = SegmentSink::Discard;
         rx.arriving = None;
         rx.left = frame.data_len;
         rx.crc = Crc32c::new();
         rx.gathered = Vec::new();
         if frame.data_len > conn.max_recv_segment {
             self.count_format_error(id);
-            self.end_conn(cx, id, Ending::Protocol("data segment longer than MaxRecvDataSegmentLength"));
+            self.end_conn(cx, id, CloseReason::Protocol("data segment longer than MaxRecvDataSegmentLength"));
             return false;
         }
         match conn.phase {
-            Phase::Login => self.login_header(cx, id),
-            Phase::Full => self.full_header(cx, id),
-            Phase::Closing => return false,
+            ConnectionPhase::Login => self.login_header(cx, id),
+            ConnectionPhase::Full => self.full_header(cx, id),
+            ConnectionPhase::Closing => return false,
         }
         let Some(conn) = self.conns.get_mut(id) else { return false };
         if frame.data_len > 0 {
-            conn.rx.stage = Stage::Data;
-        } else if conn.phase != Phase::Closing {
+            conn.rx.stage = RxStage::Data;
+        } else if conn.phase != ConnectionPhase::Closing {
             self.on_pdu(cx, id, true);
         }
         true
     }
 
-    fn on_data(&mut self, cx: &mut Cx<'_>, id: ConnId) -> bool {
+    fn on_data(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let digest = conn.format.data_digest;
         let rx = &mut conn.rx;
@@ -251,30 +253,30 @@ impl Machine {
                 rx.crc.update(bytes);
             }
             match &mut rx.sink {
-                Sink::Gather => rx.gathered.extend_from_slice(bytes),
-                Sink::Task { task, at } => {
+                SegmentSink::Gather => rx.gathered.extend_from_slice(bytes),
+                SegmentSink::Task { task, at } => {
                     if let Some(task) = self.tasks.get_mut(*task) {
                         task.write.store(cx.pool, *at, bytes);
                     }
                     *at += n as u32;
                 }
-                Sink::Discard => {}
+                SegmentSink::Discard => {}
             }
             rx.staging.consume(n);
             rx.left -= n as u32;
         }
         if rx.left == 0 {
-            rx.stage = Stage::Trailer;
+            rx.stage = RxStage::Trailer;
         }
         rx.left == 0
     }
 
-    fn on_trailer(&mut self, cx: &mut Cx<'_>, id: ConnId) -> bool {
+    fn on_trailer(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let digest = conn.format.data_digest;
         let rx = &mut conn.rx;
         let len = rx.trailer_len(digest);
-        let pad = Frame::of(&rx.bhs.0).padding();
+        let pad = SegmentLengths::of(&rx.bhs.0).padding();
         let mut intact = true;
         if len > 0 {
             let Some(trailer) = rx.staging.bytes().get(..len) else { return false };
@@ -284,13 +286,13 @@ impl Machine {
             }
             rx.staging.consume(len);
         }
-        rx.stage = Stage::Header;
+        rx.stage = RxStage::Header;
         self.on_pdu(cx, id, intact);
         true
     }
 
     /// Handles a complete PDU. `intact` says whether its data digest is correct.
-    fn on_pdu(&mut self, cx: &mut Cx<'_>, id: ConnId, intact: bool) {
+    fn on_pdu(&mut self, cx: &mut MachineContext<'_>, id: ConnId, intact: bool) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let data = std::mem::take(&mut conn.rx.gathered);
         let Some(request) = conn.rx.request.take() else { return };
@@ -299,8 +301,8 @@ impl Machine {
             self.count_digest_error(id);
         }
         match self.conns.get(id).map(|c| c.phase) {
-            Some(Phase::Login) => self.login_pdu(cx, id, &request, &data),
-            Some(Phase::Full) => self.full_pdu(cx, id, request, sink, data, intact),
+            Some(ConnectionPhase::Login) => self.login_pdu(cx, id, &request, &data),
+            Some(ConnectionPhase::Full) => self.full_pdu(cx, id, request, sink, data, intact),
             _ => {}
         }
     }
@@ -314,7 +316,7 @@ impl Machine {
             && conn.tx.queued_bytes() <= limit
         {
             conn.rx.paused = false;
-            self.actions.push_back(crate::Action::Resume(id));
+            self.actions.push_back(crate::TargetAction::Resume(id));
         }
     }
 }

@@ -12,13 +12,13 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 
 use base::Mono;
-use iscsi::pdu::{Request, TargetNumbers, TmfRequest};
+use iscsi::pdu::{RequestPdu, TargetSequenceNumbers, TmfRequest};
 use iscsi::serial::Serial;
 use smallvec::SmallVec;
 
 use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
-use crate::order::Order;
-use crate::tx::Out;
+use crate::task_order::TaskOrder;
+use crate::tx::TxItem;
 
 /// A multiplicative hash, for keys that cannot be made to collide in large numbers: one peer's tags, of which few exist at a
 /// time, and numbers that no peer chooses.
@@ -51,14 +51,14 @@ pub type IdMap<K, V> = HashMap<K, V, BuildHasherDefault<TagHasher>>;
 
 /// Whether a session is for commands or for discovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SessionKind {
     Normal,
     Discovery,
 }
 
 /// RFC 7143 8.3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum TargetSessionState {
     LoggedIn,
     /// No connection is left; tasks may be reassigned (recovery level 2).
     Failed,
@@ -67,16 +67,16 @@ pub(crate) enum State {
 }
 
 /// An item that waits for its CmdSN.
-pub(crate) enum Held {
+pub(crate) enum OutOfOrderItem {
     Task(TaskId),
-    Pdu(ConnId, Request, Vec<u8>),
+    Pdu(ConnId, RequestPdu, Vec<u8>),
     /// The item was aborted, and only its number remains to be consumed.
     Gone,
 }
 
 /// How a PDU is handled, according to its CmdSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admit {
+pub(crate) enum CmdSnVerdict {
     /// The PDU is due.
     Due,
     /// Earlier PDUs must arrive first.
@@ -88,8 +88,8 @@ pub(crate) enum Admit {
 /// The state of one session.
 pub(crate) struct Session {
     pub id: SessionId,
-    pub kind: Kind,
-    pub state: State,
+    pub kind: SessionKind,
+    pub state: TargetSessionState,
     pub info: SessionInfo,
     pub target: Option<Arc<TargetLogin>>,
     pub conns: SmallVec<[ConnId; 2]>,
@@ -100,9 +100,9 @@ pub(crate) struct Session {
     /// Immediate commands in flight.
     pub immediate: u32,
     pub tasks: IdMap<u32, TaskId>,
-    pub held: Vec<(Serial, Held)>,
+    pub held: Vec<(Serial, OutOfOrderItem)>,
     pub held_bytes: usize,
-    pub order: Order,
+    pub order: TaskOrder,
     /// Task set management functions that wait for the commands before them to arrive.
     pub barriers: Vec<(ConnId, TmfRequest)>,
     pub write_bytes: usize,
@@ -117,7 +117,7 @@ pub(crate) struct Session {
     /// Logins that wait for this session to end.
     pub successors: SmallVec<[ConnId; 1]>,
     /// Responses of lost connections, for a reassignment (recovery level 2).
-    pub orphans: Vec<Out>,
+    pub orphans: Vec<TxItem>,
     pub announced: bool,
     pub logged_out: bool,
     /// The number of logins that are about to add a connection.
@@ -132,7 +132,7 @@ pub(crate) struct Session {
 impl Session {
     pub fn new(
         id: SessionId,
-        kind: Kind,
+        kind: SessionKind,
         info: SessionInfo,
         target: Option<Arc<TargetLogin>>,
         exp_cmd_sn: Serial,
@@ -141,7 +141,7 @@ impl Session {
         Session {
             id,
             kind,
-            state: State::LoggedIn,
+            state: TargetSessionState::LoggedIn,
             info: SessionInfo { id, ..info },
             target,
             conns: SmallVec::new(),
@@ -152,7 +152,7 @@ impl Session {
             tasks: IdMap::default(),
             held: Vec::new(),
             held_bytes: 0,
-            order: Order::default(),
+            order: TaskOrder::default(),
             barriers: Vec::new(),
             write_bytes: 0,
             room: 0,
@@ -173,8 +173,12 @@ impl Session {
 
     /// The numbers that responses carry.
     #[inline]
-    pub fn numbers(&self) -> TargetNumbers {
-        TargetNumbers { stat_sn: Serial(0), exp_cmd_sn: self.exp_cmd_sn, max_cmd_sn: self.max_cmd_sn() }
+    pub fn numbers(&self) -> TargetSequenceNumbers {
+        TargetSequenceNumbers {
+            stat_sn: Serial(0),
+            exp_cmd_sn: self.exp_cmd_sn,
+            max_cmd_sn: self.max_cmd_sn(),
+        }
     }
 
     pub fn max_cmd_sn(&self) -> Serial {
@@ -183,25 +187,25 @@ impl Session {
 
     /// Classifies a CmdSN, without changing any state.
     #[inline]
-    pub fn admit(&self, cmd_sn: Serial, immediate: bool) -> Admit {
+    pub fn admit(&self, cmd_sn: Serial, immediate: bool) -> CmdSnVerdict {
         if immediate {
-            return Admit::Due;
+            return CmdSnVerdict::Due;
         }
         if !cmd_sn.within(self.exp_cmd_sn, self.max_cmd_sn()) {
-            return Admit::Ignore;
+            return CmdSnVerdict::Ignore;
         }
         if cmd_sn == self.exp_cmd_sn {
-            return Admit::Due;
+            return CmdSnVerdict::Due;
         }
-        if self.held.iter().any(|(sn, _)| *sn == cmd_sn) { Admit::Ignore } else { Admit::Hold }
+        if self.held.iter().any(|(sn, _)| *sn == cmd_sn) { CmdSnVerdict::Ignore } else { CmdSnVerdict::Hold }
     }
 
     /// Takes the held item whose CmdSN is due, and counts that number as received.
-    pub fn next_held(&mut self) -> Option<Held> {
+    pub fn next_held(&mut self) -> Option<OutOfOrderItem> {
         let at = self.held.iter().position(|(sn, _)| *sn == self.exp_cmd_sn)?;
         self.exp_cmd_sn = self.exp_cmd_sn.next();
         let (_, held) = self.held.swap_remove(at);
-        if let Held::Pdu(_, _, data) = &held {
+        if let OutOfOrderItem::Pdu(_, _, data) = &held {
             self.held_bytes -= data.len();
         }
         Some(held)
@@ -220,7 +224,7 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{SessionKey, Stats};
+    use crate::api::{SessionKey, SessionStats};
     use iscsi::params::SessionParams;
 
     fn session(exp: u32, queue_max: u32) -> Session {
@@ -235,29 +239,29 @@ mod tests {
             tsih: 1,
             connections: vec![],
             params: SessionParams::default(),
-            stats: Stats::default(),
+            stats: SessionStats::default(),
             tasks: 0,
         };
-        Session::new(SessionId(0), Kind::Normal, info, None, Serial(exp), queue_max)
+        Session::new(SessionId(0), SessionKind::Normal, info, None, Serial(exp), queue_max)
     }
 
     #[test]
     fn window() {
         let mut s = session(0xffff_fffe, 4);
         assert_eq!(s.max_cmd_sn(), Serial(1));
-        assert_eq!(s.admit(Serial(0xffff_fffd), false), Admit::Ignore);
-        assert_eq!(s.admit(Serial(0xffff_fffe), false), Admit::Due);
-        assert_eq!(s.admit(Serial(0), false), Admit::Hold);
-        assert_eq!(s.admit(Serial(2), false), Admit::Ignore);
-        assert_eq!(s.admit(Serial(77), true), Admit::Due);
-        s.held.push((Serial(0), Held::Gone));
-        assert_eq!(s.admit(Serial(0), false), Admit::Ignore, "a duplicate");
+        assert_eq!(s.admit(Serial(0xffff_fffd), false), CmdSnVerdict::Ignore);
+        assert_eq!(s.admit(Serial(0xffff_fffe), false), CmdSnVerdict::Due);
+        assert_eq!(s.admit(Serial(0), false), CmdSnVerdict::Hold);
+        assert_eq!(s.admit(Serial(2), false), CmdSnVerdict::Ignore);
+        assert_eq!(s.admit(Serial(77), true), CmdSnVerdict::Due);
+        s.held.push((Serial(0), OutOfOrderItem::Gone));
+        assert_eq!(s.admit(Serial(0), false), CmdSnVerdict::Ignore, "a duplicate");
         s.exp_cmd_sn = s.exp_cmd_sn.next();
         s.active += 1;
         assert_eq!(s.max_cmd_sn(), Serial(1), "what arrives does not move MaxCmdSN");
         assert!(s.next_held().is_none());
         s.exp_cmd_sn = s.exp_cmd_sn.next();
-        assert!(matches!(s.next_held(), Some(Held::Gone)));
+        assert!(matches!(s.next_held(), Some(OutOfOrderItem::Gone)));
         assert_eq!(s.exp_cmd_sn, Serial(1));
         s.active = 9;
         assert!(!s.max_cmd_sn().precedes(s.exp_cmd_sn.minus(1)), "the window is closed, not negative");

@@ -9,21 +9,21 @@ pub(crate) trait SlotId: Copy {
     fn parts(self) -> (usize, u32);
 }
 
-struct Entry<T> {
+struct SlotEntry<T> {
     generation: u32,
     value: Option<T>,
 }
 
 /// A table of `T`, indexed by generational IDs of type `I`.
-pub(crate) struct Slots<I, T> {
-    entries: Vec<Entry<T>>,
+pub(crate) struct SlotTable<I, T> {
+    entries: Vec<SlotEntry<T>>,
     free: Vec<u32>,
     id: PhantomData<I>,
 }
 
-impl<I: SlotId, T> Slots<I, T> {
+impl<I: SlotId, T> SlotTable<I, T> {
     pub fn new() -> Self {
-        Slots { entries: Vec::new(), free: Vec::new(), id: PhantomData }
+        SlotTable { entries: Vec::new(), free: Vec::new(), id: PhantomData }
     }
 
     pub fn len(&self) -> usize {
@@ -41,7 +41,7 @@ impl<I: SlotId, T> Slots<I, T> {
         // Every table is bounded far below 2^32 by the limits on connections, sessions and commands.
         let index = self.entries.len() as u32;
         let id = I::make(index, 1);
-        self.entries.push(Entry { generation: 1, value: Some(make(id)) });
+        self.entries.push(SlotEntry { generation: 1, value: Some(make(id)) });
         id
     }
 
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn stale_ids_find_nothing() {
-        let mut slots: Slots<TaskId, u32> = Slots::new();
+        let mut slots: SlotTable<TaskId, u32> = SlotTable::new();
         let a = slots.insert_with(|_| 1);
         assert_eq!(slots.remove(a), Some(1));
         let b = slots.insert_with(|_| 2);

@@ -6,13 +6,13 @@
 //!      aborted in any of these: (free) immediately                           └─aborted─▶ Aborting ──ended──▶ (free)
 //! ```
 //!
-//! Task attributes may keep a command Dormant before it is Gathering ([`crate::order`]).
+//! Task attributes may keep a command Dormant before it is Gathering ([`crate::task_order`]).
 
 use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
 
 use crate::api::{ConnId, SessionId, TaskId};
-use crate::write::WriteData;
+use crate::write_data::WriteData;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TaskState {
@@ -62,7 +62,7 @@ pub(crate) struct Task {
     /// The number of bytes that the initiator sends.
     pub expected_out: u32,
     /// The reply, in [`TaskState::Replied`].
-    pub reply: Option<Box<scsi::Reply>>,
+    pub reply: Option<Box<scsi::ScsiReply>>,
     /// When the task's data last made progress.
     pub last_data: base::Mono,
 }

@@ -7,31 +7,37 @@ use base::text::same_name;
 use iscsi::address::{Host, TargetAddress};
 use iscsi::discovery::write_record;
 use iscsi::negotiate::{Negotiator, Role};
-use iscsi::params::Settings;
-use iscsi::pdu::{LoginStage, RejectReason, Response, Tag, TextRequest, TextResponse};
-use iscsi::text::{Accumulator, Outgoing, Repeats, Text, TextLimits, TextWriter};
+use iscsi::params::NegotiationSettings;
+use iscsi::pdu::{LoginStage, RejectReason, ResponsePdu, Tag, TextRequest, TextResponse};
+use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextLimits, TextWriter};
 
 use crate::api::*;
 use crate::conn::Conn;
-use crate::machine::Machine;
-use crate::session::Kind;
+use crate::session::SessionKind;
+use crate::state_machine::SessionMachine;
 use crate::tx::Payload;
 
 /// A text exchange in progress.
 pub(crate) struct TextExchange {
     itt: Tag,
     ttt: Tag,
-    incoming: Accumulator,
-    answer: Option<Outgoing>,
+    incoming: TextAccumulator,
+    answer: Option<OutgoingText>,
 }
 
-impl Machine {
+impl SessionMachine {
     /// Handles a Text Request whose CmdSN is due.
-    pub(crate) fn text_request(&mut self, cx: &mut Cx<'_>, id: ConnId, pdu: &TextRequest, data: &[u8]) {
+    pub(crate) fn text_request(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        pdu: &TextRequest,
+        data: &[u8],
+    ) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if pdu.ttt.is_reserved() {
             let ttt = conn.next_ping_tag();
-            let incoming = Accumulator::new(TextLimits::NEGOTIATION);
+            let incoming = TextAccumulator::new(TextLimits::NEGOTIATION);
             conn.text = Some(Box::new(TextExchange { itt: pdu.itt, ttt, incoming, answer: None }));
         }
         let same = |t: &&mut Box<TextExchange>| pdu.ttt.is_reserved() || (t.ttt, t.itt) == (pdu.ttt, pdu.itt);
@@ -52,7 +58,7 @@ impl Machine {
             }
             return;
         }
-        let answer = match exchange.incoming.push(data, pdu.continues, Repeats::Refused) {
+        let answer = match exchange.incoming.push(data, pdu.continues, DuplicateKeyPolicy::Refused) {
             Ok(None) => {
                 self.text_response(id, pdu);
                 return;
@@ -104,14 +110,20 @@ impl Machine {
             sn: Conn::no_numbers(),
             data_len: data.len() as u32,
         };
-        self.reply(id, &Response::Text(response), data);
+        self.reply(id, &ResponsePdu::Text(response), data);
     }
 
-    fn answer_text(&mut self, cx: &mut Cx<'_>, id: ConnId, text: &Text) -> Result<TextWriter, String> {
+    fn answer_text(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        text: &Text,
+    ) -> Result<TextWriter, String> {
         let mut out = TextWriter::new();
         let Some(session) = self.conns.get(id).and_then(|c| c.session) else { return Ok(out) };
         let Some(s) = self.sessions.get(session) else { return Ok(out) };
-        let mut negotiator = Negotiator::joining(Role::Target, Settings::default(), s.info.params.clone());
+        let mut negotiator =
+            Negotiator::joining(Role::Target, NegotiationSettings::default(), s.info.params.clone());
         let received =
             negotiator.receive(text, LoginStage::FullFeature, &mut out).map_err(|error| error.to_string())?;
         if let Some(what) = received.send_targets {
@@ -126,23 +138,23 @@ impl Machine {
     }
 
     /// RFC 7143 appendix C: `All` is only for discovery sessions. A normal session gets only its own target.
-    fn send_targets(&self, cx: &Cx<'_>, id: ConnId, what: &str, out: &mut TextWriter) {
+    fn send_targets(&self, cx: &MachineContext<'_>, id: ConnId, what: &str, out: &mut TextWriter) {
         let Some(conn) = self.conns.get(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
         let own = s.info.key.target.as_str();
         let wanted = match (s.kind, what) {
-            (Kind::Discovery, "All") => None,
-            (Kind::Discovery, "") | (Kind::Normal, "All") => {
+            (SessionKind::Discovery, "All") => None,
+            (SessionKind::Discovery, "") | (SessionKind::Normal, "All") => {
                 out.pair("SendTargets", "Reject");
                 return;
             }
-            (Kind::Discovery, name) => Some(name.to_owned()),
-            (Kind::Normal, "") => Some(own.to_owned()),
-            (Kind::Normal, name) if same_name(name, own) => Some(own.to_owned()),
+            (SessionKind::Discovery, name) => Some(name.to_owned()),
+            (SessionKind::Normal, "") => Some(own.to_owned()),
+            (SessionKind::Normal, name) if same_name(name, own) => Some(own.to_owned()),
             // A normal session gets no records of other targets.
-            (Kind::Normal, _) => return,
+            (SessionKind::Normal, _) => return,
         };
-        let who = Who {
+        let who = LoginInitiator {
             initiator: s.info.key.initiator.clone(),
             life: s.info.life.clone(),
             peer: conn.peer.peer,

@@ -11,12 +11,12 @@
 use base::limits::IMMEDIATE_COMMANDS_PER_SESSION_MAX;
 use iscsi::lun;
 use iscsi::params::TaskReporting;
-use iscsi::pdu::{self, RejectReason, Response, Tag, TmfRequest, TmfResponsePdu};
+use iscsi::pdu::{self, RejectReason, ResponsePdu, Tag, TmfRequest, TmfResponsePdu};
 
 use crate::api::*;
-use crate::conn::{Conn, Phase};
-use crate::machine::Machine;
-use crate::session::{Held, State};
+use crate::conn::{Conn, ConnectionPhase};
+use crate::session::{OutOfOrderItem, TargetSessionState};
+use crate::state_machine::SessionMachine;
 use crate::task::TaskState;
 use crate::tx::Payload;
 
@@ -43,9 +43,9 @@ pub(crate) struct TmfJob {
     response: pdu::TmfResponse,
 }
 
-impl Machine {
+impl SessionMachine {
     /// Handles a Task Management Function Request whose CmdSN is due.
-    pub(crate) fn task_management(&mut self, cx: &mut Cx<'_>, id: ConnId, pdu: TmfRequest) {
+    pub(crate) fn task_management(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: TmfRequest) {
         use pdu::TmfFunction as F;
         let Some(conn) = self.conns.get(id) else { return };
         let bhs = *conn.rx.bhs();
@@ -81,7 +81,7 @@ impl Machine {
     }
 
     /// Runs the waiting functions whose CmdSN is now due.
-    pub(crate) fn pass_barriers(&mut self, cx: &mut Cx<'_>, session: SessionId) {
+    pub(crate) fn pass_barriers(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
         loop {
             let Some(s) = self.sessions.get_mut(session) else { return };
             let exp = s.exp_cmd_sn;
@@ -92,7 +92,7 @@ impl Machine {
     }
 
     /// ABORT TASK (RFC 7143 11.5.1).
-    fn abort_one(&mut self, cx: &mut Cx<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
+    fn abort_one(&mut self, cx: &mut MachineContext<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
         let Some(s) = self.sessions.get(session) else { return };
         let kind = TmfKind::Function { conn: id, itt: pdu.itt, cold: false };
         let found = s.tasks.get(&pdu.ref_itt.0).copied();
@@ -104,14 +104,14 @@ impl Machine {
         let to_come = sn.within(s.exp_cmd_sn, s.max_cmd_sn()) && sn.precedes(pdu.cmd_sn);
         if found.is_none() && to_come {
             // The command is lost or late. Count its number as received, so that it is ignored as a duplicate if it arrives.
-            self.consume(cx, session, sn, false, Held::Gone);
+            self.consume(cx, session, sn, false, OutOfOrderItem::Gone);
             self.answer_function(id, pdu.itt, pdu::TmfResponse::Complete);
         } else {
             self.answer_function(id, pdu.itt, pdu::TmfResponse::NoTask);
         }
     }
 
-    fn abort_set(&mut self, cx: &mut Cx<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
+    fn abort_set(&mut self, cx: &mut MachineContext<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
         use pdu::TmfFunction as F;
         let (function, all) = match pdu.function {
             F::AbortTaskSet => (TmfFunction::AbortTaskSet, false),
@@ -127,13 +127,13 @@ impl Machine {
         let kind = TmfKind::Function { conn: id, itt: pdu.itt, cold };
         let tmf = self.start_job(cx, session, kind, victims, true);
         let lun = if all { 0 } else { pdu.lun };
-        self.actions.push_back(Action::Manage { tmf, session, lun, function });
+        self.actions.push_back(TargetAction::Manage { tmf, session, lun, function });
     }
 
     /// Aborts `victims`. The job completes when they have ended and, if `asked` is set, the engine has replied.
     pub(crate) fn start_job(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         session: SessionId,
         kind: TmfKind,
         victims: Vec<TaskId>,
@@ -156,7 +156,7 @@ impl Machine {
     }
 
     /// Updates the session's jobs after a task has ended.
-    pub(crate) fn task_gone(&mut self, cx: &mut Cx<'_>, session: SessionId, task: TaskId) {
+    pub(crate) fn task_gone(&mut self, cx: &mut MachineContext<'_>, session: SessionId, task: TaskId) {
         let jobs = self.sessions.get(session).map(|s| s.jobs.clone()).unwrap_or_default();
         for job in jobs {
             if let Some(j) = self.jobs.get_mut(job) {
@@ -164,12 +164,12 @@ impl Machine {
                 self.check_job(cx, job);
             }
         }
-        if self.sessions.get(session).is_some_and(|s| s.state == State::Ending) {
+        if self.sessions.get(session).is_some_and(|s| s.state == TargetSessionState::Ending) {
             self.check_gone(cx, session);
         }
     }
 
-    fn check_job(&mut self, cx: &mut Cx<'_>, id: TmfId) {
+    fn check_job(&mut self, cx: &mut MachineContext<'_>, id: TmfId) {
         if self.jobs.get(id).is_none_or(|j| j.engine || !j.waiting.is_empty()) {
             return;
         }
@@ -184,7 +184,7 @@ impl Machine {
                     self.session_down(cx, job.session);
                 }
             }
-            TmfKind::Outside { token } => self.actions.push_back(Action::TasksAborted { token }),
+            TmfKind::Outside { token } => self.actions.push_back(TargetAction::TasksAborted { token }),
             TmfKind::Logout { conn, itt, closes } => self.logout_done(cx, &job, conn, itt, closes),
             TmfKind::Login { conn, session } => {
                 if let Some(s) = self.sessions.get_mut(session) {
@@ -197,14 +197,14 @@ impl Machine {
     }
 
     pub(crate) fn answer_function(&mut self, id: ConnId, itt: Tag, response: pdu::TmfResponse) {
-        if self.conns.get(id).is_some_and(|c| c.phase == Phase::Full) {
+        if self.conns.get(id).is_some_and(|c| c.phase == ConnectionPhase::Full) {
             let pdu = TmfResponsePdu { response, itt, sn: Conn::no_numbers() };
-            self.reply(id, &Response::Tmf(pdu), Payload::None);
+            self.reply(id, &ResponsePdu::Tmf(pdu), Payload::None);
         }
     }
 
     /// Reports that the engine has finished a task management function.
-    pub fn tmf_done(&mut self, cx: &mut Cx<'_>, id: TmfId, response: TmfResponse) {
+    pub fn tmf_done(&mut self, cx: &mut MachineContext<'_>, id: TmfId, response: TmfResponse) {
         let Some(job) = self.jobs.get_mut(id).filter(|j| j.engine) else { return };
         job.engine = false;
         job.response = match response {
@@ -217,18 +217,18 @@ impl Machine {
     }
 
     /// Aborts a session's tasks on `lun` (or on all LUNs if `None`), other than `except`, for another nexus's task management
-    /// function or reservation command. [`Action::TasksAborted`] follows when they have ended, even if there were none. Returns
+    /// function or reservation command. [`TargetAction::TasksAborted`] follows when they have ended, even if there were none. Returns
     /// their number.
     pub fn abort_tasks(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut MachineContext<'_>,
         session: SessionId,
         lun: Option<u64>,
         except: Option<TaskId>,
         token: u64,
     ) -> usize {
         let Some(reporting) = self.sessions.get(session).map(|s| s.info.params.task_reporting) else {
-            self.actions.push_back(Action::TasksAborted { token });
+            self.actions.push_back(TargetAction::TasksAborted { token });
             return 0;
         };
         let victims =

@@ -12,10 +12,10 @@
 use std::collections::VecDeque;
 
 use base::Mono;
-use block::{Buf, Bufs, Loan};
+use block::{Buf, Bufs, PageLoan};
 use iscsi::batch::PutPdu;
 use iscsi::digest::Crc32c;
-use iscsi::pdu::{Bhs, DataIn, Opcode, Residual, Tag, TargetNumbers, set_data_len};
+use iscsi::pdu::{Bhs, DataIn, Opcode, Residual, Tag, TargetSequenceNumbers, set_data_len};
 use iscsi::serial::Serial;
 
 use crate::api::TxBatch;
@@ -30,7 +30,7 @@ pub(crate) enum Payload {
     /// This many zero bytes. This variant and the next are used only if responses are not retained and there is no data digest.
     Zeroes(u32),
     /// Lent pages and their length. The loan and all of its PDUs go into one batch.
-    Lent(Option<Loan>, u32),
+    Lent(Option<PageLoan>, u32),
 }
 
 impl Payload {
@@ -46,7 +46,7 @@ impl Payload {
 
 /// How a reply is split into Data-In PDUs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct DataInPlan {
     pub itt: Tag,
     pub total: u32,
     pub max_burst: u32,
@@ -60,17 +60,17 @@ pub(crate) struct Plan {
 }
 
 #[derive(Debug)]
-pub(crate) enum Shape {
+pub(crate) enum TxItemKind {
     /// One PDU with all of the payload.
     Whole(Bhs),
     /// Data-In.
-    Data(Plan),
+    Data(DataInPlan),
 }
 
 /// An entry of the queue.
 #[derive(Debug)]
-pub(crate) struct Out {
-    pub shape: Shape,
+pub(crate) struct TxItem {
+    pub shape: TxItemKind,
     pub payload: Payload,
     pub stat_sn: Serial,
     /// Retain the entry until its StatSN, or the command's status, is acknowledged.
@@ -79,33 +79,33 @@ pub(crate) struct Out {
     pub plain: bool,
 }
 
-impl Out {
+impl TxItem {
     pub fn whole(bhs: Bhs, payload: Payload, stat_sn: Serial) -> Self {
-        Out { shape: Shape::Whole(bhs), payload, stat_sn, keep: false, plain: false }
+        TxItem { shape: TxItemKind::Whole(bhs), payload, stat_sn, keep: false, plain: false }
     }
 
     /// The tag of the command that a Data-In or SCSI Response answers.
     pub fn itt(&self) -> Option<Tag> {
         match &self.shape {
-            Shape::Data(plan) => Some(plan.itt),
-            Shape::Whole(bhs) if Opcode::of(bhs[0]) == Some(Opcode::ScsiResponse) => {
+            TxItemKind::Data(plan) => Some(plan.itt),
+            TxItemKind::Whole(bhs) if Opcode::of(bhs[0]) == Some(Opcode::ScsiResponse) => {
                 Some(Tag(u32::from_be_bytes([bhs[16], bhs[17], bhs[18], bhs[19]])))
             }
-            Shape::Whole(_) => None,
+            TxItemKind::Whole(_) => None,
         }
     }
 
     fn cost(&self) -> usize {
         match &self.shape {
-            Shape::Whole(_) => 48 + self.payload.len(),
-            Shape::Data(p) => 48 + (p.end - p.at) as usize,
+            TxItemKind::Whole(_) => 48 + self.payload.len(),
+            TxItemKind::Data(p) => 48 + (p.end - p.at) as usize,
         }
     }
 }
 
 /// The PDU format of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Format {
+pub(crate) struct PduFormat {
     pub header_digest: bool,
     pub data_digest: bool,
     /// The largest data segment that the initiator accepts.
@@ -115,7 +115,7 @@ pub(crate) struct Format {
 
 /// A buffer that must come back from a batch.
 #[derive(Clone, Copy, Debug)]
-struct Lent {
+struct LentBuffer {
     batch: u32,
     /// The owner's index in `kept`, or `None` for the front of the queue.
     owner: Option<u32>,
@@ -125,14 +125,14 @@ struct Lent {
 /// The send queue of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Tx {
-    queue: VecDeque<Out>,
+    queue: VecDeque<TxItem>,
     queued_bytes: usize,
     rest: Option<TxBatch>,
     out: bool,
     /// Since when data has been waiting without any progress.
     pub since: Option<Mono>,
-    lent: Vec<Lent>,
-    kept: Vec<Out>,
+    lent: Vec<LentBuffer>,
+    kept: Vec<TxItem>,
     /// The number of PDUs serialized.
     pub pdus: u64,
     /// The bytes of Data-In serialized.
@@ -141,7 +141,7 @@ pub(crate) struct Tx {
 
 impl Tx {
     #[inline]
-    pub fn push(&mut self, out: Out) {
+    pub fn push(&mut self, out: TxItem) {
         self.queued_bytes += out.cost();
         self.queue.push_back(out);
     }
@@ -154,7 +154,7 @@ impl Tx {
     }
 
     /// Takes everything that is not in a batch yet. An entry whose data is partly in a batch is lost.
-    pub fn take_queue(&mut self) -> Vec<Out> {
+    pub fn take_queue(&mut self) -> Vec<TxItem> {
         let partly = self.lent.iter().any(|l| l.owner.is_none());
         let queue = std::mem::take(&mut self.queue);
         self.clear_unsent();
@@ -183,8 +183,8 @@ impl Tx {
     pub fn gather(
         &mut self,
         spare: impl FnOnce() -> TxBatch,
-        numbers: TargetNumbers,
-        format: Format,
+        numbers: TargetSequenceNumbers,
+        format: PduFormat,
         limits: (usize, usize),
     ) -> Option<TxBatch> {
         if self.out {
@@ -222,15 +222,15 @@ impl Tx {
     fn write_entry(
         &mut self,
         batch: &mut TxBatch,
-        entry: &mut Out,
-        numbers: TargetNumbers,
-        format: Format,
+        entry: &mut TxItem,
+        numbers: TargetSequenceNumbers,
+        format: PduFormat,
         limits: (usize, usize),
     ) -> bool {
         let stat_sn = entry.stat_sn;
         let plan = match &mut entry.shape {
-            Shape::Whole(bhs) => {
-                TargetNumbers { stat_sn, ..numbers }.stamp(bhs);
+            TxItemKind::Whole(bhs) => {
+                TargetSequenceNumbers { stat_sn, ..numbers }.stamp(bhs);
                 set_data_len(bhs, entry.payload.len() as u32);
                 batch.put_header(bhs, format.header_digest && !entry.plain);
                 if let Payload::Bytes(bytes) = &entry.payload {
@@ -239,13 +239,13 @@ impl Tx {
                 self.pdus += 1;
                 return true;
             }
-            Shape::Data(plan) => plan,
+            TxItemKind::Data(plan) => plan,
         };
-        let mut cursor = Cursor::at(&entry.payload, plan.at as usize);
+        let mut cursor = ReplyCursor::at(&entry.payload, plan.at as usize);
         let first_lent = self.lent.len();
         let over = loop {
             let len = segment_len(plan.at, plan.end, format);
-            put_data_in(batch, plan, len, TargetNumbers { stat_sn, ..numbers }, format.header_digest);
+            put_data_in(batch, plan, len, TargetSequenceNumbers { stat_sn, ..numbers }, format.header_digest);
             match &mut entry.payload {
                 Payload::Bufs(bufs) => {
                     cursor.put(batch, bufs, len as usize, format.data_digest, &mut self.lent);
@@ -287,7 +287,7 @@ impl Tx {
 
     /// Takes a batch back after its first `n` bytes were sent. If all of it was sent, returns the empty batch for reuse, and
     /// passes the entries that must be retained until acknowledged to `keep`.
-    pub fn done(&mut self, mut batch: TxBatch, n: usize, keep: impl FnMut(Out)) -> Option<TxBatch> {
+    pub fn done(&mut self, mut batch: TxBatch, n: usize, keep: impl FnMut(TxItem)) -> Option<TxBatch> {
         self.out = false;
         if n < batch.total {
             batch.cut(n);
@@ -299,7 +299,7 @@ impl Tx {
                 None => self.queue.front_mut(),
                 Some(k) => self.kept.get_mut(k as usize),
             };
-            let Some(Out { payload: Payload::Bufs(bufs), .. }) = owner else { continue };
+            let Some(TxItem { payload: Payload::Bufs(bufs), .. }) = owner else { continue };
             if let (Some(slot), Some(buf)) =
                 (bufs.get_mut(l.slot as usize), batch.bufs.get_mut(l.batch as usize))
             {
@@ -314,24 +314,30 @@ impl Tx {
 
 /// The length of the Data-In that begins at `at`. It neither exceeds the initiator's MaxRecvDataSegmentLength nor crosses a burst
 /// boundary.
-pub(crate) fn segment_len(at: u32, end: u32, format: Format) -> u32 {
+pub(crate) fn segment_len(at: u32, end: u32, format: PduFormat) -> u32 {
     (end - at).min(format.max_segment).min(format.max_burst - at % format.max_burst)
 }
 
 /// The number of Data-In PDUs in a whole transfer.
-pub(crate) fn segments_of(total: u32, format: Format) -> u32 {
+pub(crate) fn segments_of(total: u32, format: PduFormat) -> u32 {
     let per_burst = format.max_burst.div_ceil(format.max_segment);
     total / format.max_burst * per_burst + (total % format.max_burst).div_ceil(format.max_segment)
 }
 
 /// The offset at which the Data-In with number `data_sn` begins.
-pub(crate) fn segment_start(data_sn: u32, format: Format) -> u64 {
+pub(crate) fn segment_start(data_sn: u32, format: PduFormat) -> u64 {
     let per_burst = format.max_burst.div_ceil(format.max_segment);
     u64::from(data_sn / per_burst) * u64::from(format.max_burst)
         + u64::from(data_sn % per_burst) * u64::from(format.max_segment)
 }
 
-fn put_data_in(batch: &mut TxBatch, plan: &Plan, len: u32, numbers: TargetNumbers, digest: bool) {
+fn put_data_in(
+    batch: &mut TxBatch,
+    plan: &DataInPlan,
+    len: u32,
+    numbers: TargetSequenceNumbers,
+    digest: bool,
+) {
     let ends = plan.at + len == plan.total;
     let status = plan.status.filter(|_| ends);
     let pdu = DataIn {
@@ -342,7 +348,10 @@ fn put_data_in(batch: &mut TxBatch, plan: &Plan, len: u32, numbers: TargetNumber
         lun: 0,
         itt: plan.itt,
         ttt: Tag::RESERVED,
-        sn: TargetNumbers { stat_sn: if status.is_some() { numbers.stat_sn } else { Serial(0) }, ..numbers },
+        sn: TargetSequenceNumbers {
+            stat_sn: if status.is_some() { numbers.stat_sn } else { Serial(0) },
+            ..numbers
+        },
         data_sn: Serial(plan.data_sn),
         offset: plan.at,
         data_len: len,
@@ -353,14 +362,14 @@ fn put_data_in(batch: &mut TxBatch, plan: &Plan, len: u32, numbers: TargetNumber
 }
 
 /// A position in a reply's buffers.
-struct Cursor {
+struct ReplyCursor {
     slot: usize,
     offset: usize,
     /// The index of the buffer of `slot` in the batch, once it has moved there.
     batch: Option<usize>,
 }
 
-impl Cursor {
+impl ReplyCursor {
     fn at(payload: &Payload, mut offset: usize) -> Self {
         let mut slot = 0;
         if let Payload::Bufs(bufs) = payload {
@@ -369,17 +378,24 @@ impl Cursor {
                 slot += 1;
             }
         }
-        Cursor { slot, offset, batch: None }
+        ReplyCursor { slot, offset, batch: None }
     }
 
     /// Appends the next `len` bytes to the batch, moving their buffers into it.
-    fn put(&mut self, batch: &mut TxBatch, bufs: &mut Bufs, len: usize, digest: bool, lent: &mut Vec<Lent>) {
+    fn put(
+        &mut self,
+        batch: &mut TxBatch,
+        bufs: &mut Bufs,
+        len: usize,
+        digest: bool,
+        lent: &mut Vec<LentBuffer>,
+    ) {
         let (mut left, mut crc) = (len, Crc32c::new());
         while left > 0 && self.slot < bufs.len() {
             let index = *self.batch.get_or_insert_with(|| {
                 let index = batch.bufs.len();
                 batch.bufs.push(std::mem::replace(&mut bufs[self.slot], Buf::zeroed(0)));
-                lent.push(Lent { batch: index as u32, owner: None, slot: self.slot as u32 });
+                lent.push(LentBuffer { batch: index as u32, owner: None, slot: self.slot as u32 });
                 index
             });
             let n = left.min(batch.bufs[index].len() - self.offset);
@@ -392,7 +408,7 @@ impl Cursor {
             self.offset += n;
             left -= n;
             if self.offset == batch.bufs[index].len() {
-                *self = Cursor { slot: self.slot + 1, offset: 0, batch: None };
+                *self = ReplyCursor { slot: self.slot + 1, offset: 0, batch: None };
             }
         }
         batch.end_data(len, digest.then_some(crc));

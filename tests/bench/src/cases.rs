@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+use crate::backing_files::BackingKind::{self, Cache, Direct, Null, Tmpfs};
+use crate::backing_files::{FIRST_SMALL_LUN, READ_LUN, WRITE_LUN};
 use crate::cpu;
-use crate::files::Store::{self, Cache, Direct, Null, Tmpfs};
-use crate::files::{UNIT_READ, UNIT_WRITE, UNITS_FIRST};
-use crate::load::{Load, Outcome, Pattern};
-use crate::server::{CLIENT_CORE, Kind, Places, Server, Setup};
+use crate::load_generator::{IoPattern, LoadGenerator, LoadResult};
+use crate::server::{BenchPaths, CLIENT_CORE, RunningServer, ServerKind, TargetSetup};
 
 /// The program that generates the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Client {
+pub enum LoadClient {
     /// libiscsi's `iscsi-perf`; reads only.
     IscsiPerf,
     /// The built-in load generator, with this number of sessions.
@@ -22,15 +22,15 @@ pub enum Client {
 
 /// One benchmark case, which is a row of the table.
 #[derive(Clone, Copy, Debug)]
-pub struct Case {
+pub struct BenchCase {
     /// The name used by `--only` and in the table.
     pub name: &'static str,
     /// The load generator.
-    pub client: Client,
+    pub client: LoadClient,
     /// The I/O pattern.
-    pub pattern: Pattern,
+    pub pattern: IoPattern,
     /// The backing store.
-    pub store: Store,
+    pub store: BackingKind,
     /// The number of reactors in the target.
     pub reactors: u32,
     /// Whether the target sends pages without copying them.
@@ -43,16 +43,16 @@ pub struct Case {
     pub spin_us: u64,
 }
 
-const fn case(name: &'static str, client: Client, write: bool, bytes: u32, depth: u32) -> Case {
+const fn case(name: &'static str, client: LoadClient, write: bool, bytes: u32, depth: u32) -> BenchCase {
     let random = bytes == 4096;
     let spin_us = if depth == 1 { 50 } else { 0 };
-    let unit = if write { UNIT_WRITE } else { UNIT_READ };
-    let pattern = Pattern { write, random, bytes, depth };
-    Case {
+    let unit = if write { WRITE_LUN } else { READ_LUN };
+    let pattern = IoPattern { write, random, bytes, depth };
+    BenchCase {
         name,
         client,
         pattern,
-        store: Store::Cache,
+        store: BackingKind::Cache,
         reactors: 1,
         zero_copy: false,
         unit,
@@ -61,74 +61,84 @@ const fn case(name: &'static str, client: Client, write: bool, bytes: u32, depth
     }
 }
 
-const fn reads(name: &'static str, store: Store, sessions: u32, bytes: u32, depth: u32) -> Case {
-    Case { store, ..case(name, Client::Ours(sessions), false, bytes, depth) }
+const fn reads(name: &'static str, store: BackingKind, sessions: u32, bytes: u32, depth: u32) -> BenchCase {
+    BenchCase { store, ..case(name, LoadClient::Ours(sessions), false, bytes, depth) }
 }
 
-const fn writes(name: &'static str, store: Store, sessions: u32, bytes: u32, depth: u32) -> Case {
-    Case { store, ..case(name, Client::Ours(sessions), true, bytes, depth) }
+const fn writes(name: &'static str, store: BackingKind, sessions: u32, bytes: u32, depth: u32) -> BenchCase {
+    BenchCase { store, ..case(name, LoadClient::Ours(sessions), true, bytes, depth) }
 }
 
-const SMALL: u32 = 4 << 10;
-const LARGE: u32 = 256 << 10;
+const SMALL_IO_BYTES: u32 = 4 << 10;
+const LARGE_IO_BYTES: u32 = 256 << 10;
 
 /// All cases, in the table's order.
-pub const CASES: &[Case] = &[
-    case("perf-4k-qd32", Client::IscsiPerf, false, SMALL, 32),
-    case("perf-4k-qd1", Client::IscsiPerf, false, SMALL, 1),
-    case("perf-256k", Client::IscsiPerf, false, LARGE, 8),
-    reads("read-4k-8x32", Cache, 8, SMALL, 32),
-    reads("read-4k-qd32", Cache, 1, SMALL, 32),
-    reads("read-4k-qd1", Cache, 1, SMALL, 1),
-    reads("read-256k", Cache, 1, LARGE, 8),
-    Case { zero_copy: true, ..reads("read-256k-zero-copy", Cache, 1, LARGE, 8) },
+pub const CASES: &[BenchCase] = &[
+    case("perf-4k-qd32", LoadClient::IscsiPerf, false, SMALL_IO_BYTES, 32),
+    case("perf-4k-qd1", LoadClient::IscsiPerf, false, SMALL_IO_BYTES, 1),
+    case("perf-256k", LoadClient::IscsiPerf, false, LARGE_IO_BYTES, 8),
+    reads("read-4k-8x32", Cache, 8, SMALL_IO_BYTES, 32),
+    reads("read-4k-qd32", Cache, 1, SMALL_IO_BYTES, 32),
+    reads("read-4k-qd1", Cache, 1, SMALL_IO_BYTES, 1),
+    reads("read-256k", Cache, 1, LARGE_IO_BYTES, 8),
+    BenchCase { zero_copy: true, ..reads("read-256k-zero-copy", Cache, 1, LARGE_IO_BYTES, 8) },
     // The LUN is as large as the 64 LUNs together, so that caches help both cases equally.
-    reads("read-4k-64x4", Cache, 64, SMALL, 4),
-    Case { unit: UNITS_FIRST, units: 64, ..reads("read-4k-64x4-64luns", Cache, 64, SMALL, 4) },
-    writes("write-4k-qd32", Cache, 1, SMALL, 32),
-    writes("write-4k-qd1", Cache, 1, SMALL, 1),
-    writes("write-256k", Cache, 1, LARGE, 8),
-    reads("null-read-4k-8x32", Null, 8, SMALL, 32),
-    reads("null-read-4k-qd32", Null, 1, SMALL, 32),
-    reads("null-read-4k-qd1", Null, 1, SMALL, 1),
-    reads("null-read-256k", Null, 1, LARGE, 8),
-    writes("null-write-4k-8x32", Null, 8, SMALL, 32),
-    reads("tmpfs-read-4k-8x32", Tmpfs, 8, SMALL, 32),
-    reads("tmpfs-read-4k-qd32", Tmpfs, 1, SMALL, 32),
-    reads("tmpfs-read-4k-qd1", Tmpfs, 1, SMALL, 1),
-    reads("tmpfs-read-256k", Tmpfs, 1, LARGE, 8),
-    Case { zero_copy: true, ..reads("tmpfs-read-256k-zero-copy", Tmpfs, 1, LARGE, 8) },
-    writes("tmpfs-write-4k-8x32", Tmpfs, 8, SMALL, 32),
-    reads("direct-read-4k-qd32", Direct, 1, SMALL, 32),
-    reads("direct-read-256k", Direct, 1, LARGE, 8),
-    Case {
-        pattern: Pattern { write: false, random: true, bytes: LARGE, depth: 8 },
-        ..reads("direct-random-256k", Direct, 1, LARGE, 8)
+    reads("read-4k-64x4", Cache, 64, SMALL_IO_BYTES, 4),
+    BenchCase {
+        unit: FIRST_SMALL_LUN,
+        units: 64,
+        ..reads("read-4k-64x4-64luns", Cache, 64, SMALL_IO_BYTES, 4)
     },
-    Case { reactors: 2, ..reads("two-read-4k-8x32", Cache, 8, SMALL, 32) },
-    Case { reactors: 2, ..reads("two-null-4k-8x32", Null, 8, SMALL, 32) },
-    Case { reactors: 2, units: 8, ..reads("two-null-4k-8x32-8luns", Null, 8, SMALL, 32) },
+    writes("write-4k-qd32", Cache, 1, SMALL_IO_BYTES, 32),
+    writes("write-4k-qd1", Cache, 1, SMALL_IO_BYTES, 1),
+    writes("write-256k", Cache, 1, LARGE_IO_BYTES, 8),
+    reads("null-read-4k-8x32", Null, 8, SMALL_IO_BYTES, 32),
+    reads("null-read-4k-qd32", Null, 1, SMALL_IO_BYTES, 32),
+    reads("null-read-4k-qd1", Null, 1, SMALL_IO_BYTES, 1),
+    reads("null-read-256k", Null, 1, LARGE_IO_BYTES, 8),
+    writes("null-write-4k-8x32", Null, 8, SMALL_IO_BYTES, 32),
+    reads("tmpfs-read-4k-8x32", Tmpfs, 8, SMALL_IO_BYTES, 32),
+    reads("tmpfs-read-4k-qd32", Tmpfs, 1, SMALL_IO_BYTES, 32),
+    reads("tmpfs-read-4k-qd1", Tmpfs, 1, SMALL_IO_BYTES, 1),
+    reads("tmpfs-read-256k", Tmpfs, 1, LARGE_IO_BYTES, 8),
+    BenchCase { zero_copy: true, ..reads("tmpfs-read-256k-zero-copy", Tmpfs, 1, LARGE_IO_BYTES, 8) },
+    writes("tmpfs-write-4k-8x32", Tmpfs, 8, SMALL_IO_BYTES, 32),
+    reads("direct-read-4k-qd32", Direct, 1, SMALL_IO_BYTES, 32),
+    reads("direct-read-256k", Direct, 1, LARGE_IO_BYTES, 8),
+    BenchCase {
+        pattern: IoPattern { write: false, random: true, bytes: LARGE_IO_BYTES, depth: 8 },
+        ..reads("direct-random-256k", Direct, 1, LARGE_IO_BYTES, 8)
+    },
+    BenchCase { reactors: 2, ..reads("two-read-4k-8x32", Cache, 8, SMALL_IO_BYTES, 32) },
+    BenchCase { reactors: 2, ..reads("two-null-4k-8x32", Null, 8, SMALL_IO_BYTES, 32) },
+    BenchCase { reactors: 2, units: 8, ..reads("two-null-4k-8x32-8luns", Null, 8, SMALL_IO_BYTES, 32) },
 ];
 
 /// One measurement of a case on a server.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct CaseResult {
     /// The server that was measured.
-    pub kind: Kind,
+    pub kind: ServerKind,
     /// The case that was run.
-    pub case: Case,
+    pub case: BenchCase,
     /// The result.
-    pub outcome: Outcome,
+    pub outcome: LoadResult,
 }
 
 /// Servers alternate in time slices of this length, each after an unmeasured warm-up, so that a longer disturbance of the host
 /// affects all of them.
-const SLICE: Duration = Duration::from_millis(100);
-const WARM: Duration = Duration::from_millis(30);
+const TIME_SLICE: Duration = Duration::from_millis(100);
+const WARM_UP_TIME: Duration = Duration::from_millis(30);
 
 /// Runs one case for `time` on each server that it applies to.
-pub fn run(case: &Case, kinds: &[Kind], places: &Places, time: Duration, profile: bool) -> Result<Vec<Row>> {
-    let setup = Setup {
+pub fn run(
+    case: &BenchCase,
+    kinds: &[ServerKind],
+    places: &BenchPaths,
+    time: Duration,
+    profile: bool,
+) -> Result<Vec<CaseResult>> {
+    let setup = TargetSetup {
         store: case.store,
         units: case.unit + case.units - 1,
         reactors: case.reactors,
@@ -137,51 +147,52 @@ pub fn run(case: &Case, kinds: &[Kind], places: &Places, time: Duration, profile
     let kinds = kinds
         .iter()
         .copied()
-        .filter(|kind| case.reactors == 1 || matches!(kind, Kind::Before | Kind::Plinth));
-    let Client::Ours(sessions) = case.client else {
+        .filter(|kind| case.reactors == 1 || matches!(kind, ServerKind::Before | ServerKind::Plinth));
+    let LoadClient::Ours(sessions) = case.client else {
         let one = |kind| {
-            let server = Server::target(kind, places, setup)?;
-            let _profile = profile.then(|| Profile::start(&server, time)).transpose()?;
-            Ok(Row { kind, case: *case, outcome: iscsi_perf(case, &server, time)? })
+            let server = RunningServer::target(kind, places, setup)?;
+            let _profile = profile.then(|| PerfRecording::start(&server, time)).transpose()?;
+            Ok(CaseResult { kind, case: *case, outcome: iscsi_perf(case, &server, time)? })
         };
-        return kinds.filter(|&kind| kind != Kind::Bare).map(one).collect();
+        return kinds.filter(|&kind| kind != ServerKind::Bare).map(one).collect();
     };
-    let start = |kind| -> Result<(Load, Server)> {
+    let start = |kind| -> Result<(LoadGenerator, RunningServer)> {
         let server = match kind {
-            Kind::Bare => {
-                Server::bare(places, (case.store, bare_unit(case)), sessions as usize, case.spin_us)?
+            ServerKind::Bare => {
+                RunningServer::bare(places, (case.store, bare_unit(case)), sessions as usize, case.spin_us)?
             }
-            _ => Server::target(kind, places, setup)?,
+            _ => RunningServer::target(kind, places, setup)?,
         };
-        let unit = |i: u32| if kind == Kind::Bare { bare_unit(case) } else { case.unit + i % case.units };
+        let unit =
+            |i: u32| if kind == ServerKind::Bare { bare_unit(case) } else { case.unit + i % case.units };
         let sessions = (0..sessions).map(|i| server.session(i, unit(i), places));
         let mut load =
-            Load::new(sessions.collect::<Result<_>>()?, case.pattern, Duration::ZERO, server.pid())?;
+            LoadGenerator::new(sessions.collect::<Result<_>>()?, case.pattern, Duration::ZERO, server.pid())?;
         load.start()?;
-        load.measure(SLICE, SLICE)?;
+        load.measure(TIME_SLICE, TIME_SLICE)?;
         Ok((load, server))
     };
     let mut all: Vec<_> = kinds.map(|kind| start(kind).context(kind.name())).collect::<Result<_>>()?;
-    let slices = (time.as_millis() / SLICE.as_millis()).max(1) as u32;
-    let whole = (SLICE + WARM) * slices * all.len() as u32;
-    let profiles = all.iter().filter(|_| profile).map(|(_, server)| Profile::start(server, whole));
+    let slices = (time.as_millis() / TIME_SLICE.as_millis()).max(1) as u32;
+    let whole = (TIME_SLICE + WARM_UP_TIME) * slices * all.len() as u32;
+    let profiles = all.iter().filter(|_| profile).map(|(_, server)| PerfRecording::start(server, whole));
     let _profiles = profiles.collect::<Result<Vec<_>>>()?;
     let mut rows = Vec::new();
     for _ in 0..slices {
         for (load, server) in &mut all {
-            let outcome = load.measure(WARM, SLICE).context(server.kind.name())?;
-            rows.push(Row { kind: server.kind, case: *case, outcome });
+            let outcome = load.measure(WARM_UP_TIME, TIME_SLICE).context(server.kind.name())?;
+            rows.push(CaseResult { kind: server.kind, case: *case, outcome });
         }
     }
     Ok(rows)
 }
 
 /// Returns the only LUN of the bare ring server. The large file replaces all the small ones.
-fn bare_unit(case: &Case) -> u32 {
-    if case.pattern.write { UNIT_WRITE } else { UNIT_READ }
+fn bare_unit(case: &BenchCase) -> u32 {
+    if case.pattern.write { WRITE_LUN } else { READ_LUN }
 }
 
-fn iscsi_perf(case: &Case, server: &Server, time: Duration) -> Result<Outcome> {
+fn iscsi_perf(case: &BenchCase, server: &RunningServer, time: Duration) -> Result<LoadResult> {
     let seconds = time.as_secs().max(1);
     let mut command = Command::new("iscsi-perf");
     command.args(["-m", &case.pattern.depth.to_string(), "-b", &(case.pattern.bytes / 512).to_string()]);
@@ -199,7 +210,7 @@ fn iscsi_perf(case: &Case, server: &Server, time: Duration) -> Result<Outcome> {
     }
     let average = text.rsplit_once("iops average ").context("iscsi-perf names no average")?.1;
     let average: f64 = average.split_whitespace().next().unwrap_or_default().parse()?;
-    Ok(Outcome {
+    Ok(LoadResult {
         count: (average * seconds as f64) as u64,
         wall: wall.min(Duration::from_secs(seconds)),
         server: after - before,
@@ -210,9 +221,9 @@ fn iscsi_perf(case: &Case, server: &Server, time: Duration) -> Result<Outcome> {
 
 /// The cost of idle sessions.
 #[derive(Clone, Copy, Debug)]
-pub struct Idle {
+pub struct IdleCost {
     /// The server that was measured.
-    pub kind: Kind,
+    pub kind: ServerKind,
     /// The number of sessions.
     pub sessions: u32,
     /// The number of LUNs in the target.
@@ -226,11 +237,15 @@ pub struct Idle {
 }
 
 /// Logs in `count` sessions and measures the server while they are idle.
-pub fn idle(kind: Kind, places: &Places, count: u32, units: u32) -> Result<Idle> {
-    let server = Server::target(kind, places, Setup { store: Cache, units, reactors: 1, zero_copy: false })?;
+pub fn idle(kind: ServerKind, places: &BenchPaths, count: u32, units: u32) -> Result<IdleCost> {
+    let server = RunningServer::target(
+        kind,
+        places,
+        TargetSetup { store: Cache, units, reactors: 1, zero_copy: false },
+    )?;
     let resident_before = cpu::resident(server.pid())?;
     let sessions = (0..count)
-        .map(|i| server.session(i, UNIT_READ, places))
+        .map(|i| server.session(i, READ_LUN, places))
         .collect::<Result<Vec<_>>>()
         .context("log in")?;
     std::thread::sleep(Duration::from_millis(500));
@@ -240,18 +255,18 @@ pub fn idle(kind: Kind, places: &Places, count: u32, units: u32) -> Result<Idle>
     let cpu_us_a_second = used.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64();
     let resident = cpu::resident(server.pid())?;
     drop(sessions);
-    Ok(Idle { kind, sessions: count, units, cpu_us_a_second, resident, resident_before })
+    Ok(IdleCost { kind, sessions: count, units, cpu_us_a_second, resident, resident_before })
 }
 
 /// A `perf record` of a server. The report is printed on drop.
-pub struct Profile {
+pub struct PerfRecording {
     perf: std::process::Child,
     data: std::path::PathBuf,
     title: String,
 }
 
-impl Profile {
-    fn start(server: &Server, time: Duration) -> Result<Self> {
+impl PerfRecording {
+    fn start(server: &RunningServer, time: Duration) -> Result<Self> {
         let data = std::env::temp_dir().join(format!("plinth-bench-{}.perf", server.pid()));
         // Use the CPU clock, because virtual machines often have no hardware counters.
         let perf = Command::new("perf")
@@ -273,11 +288,11 @@ impl Profile {
             .spawn()
             .context("start perf (Debian's linux-perf)")?;
         cpu::pin(Some(perf.id()), CLIENT_CORE)?;
-        Ok(Profile { perf, data, title: server.kind.name().to_owned() })
+        Ok(PerfRecording { perf, data, title: server.kind.name().to_owned() })
     }
 }
 
-impl Drop for Profile {
+impl Drop for PerfRecording {
     fn drop(&mut self) {
         let _ = self.perf.wait();
         let report = Command::new("perf")

@@ -9,32 +9,32 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use interop::node::Node;
-use interop::target::{Kind as Make, Lun, Options, Programs, Target, sparse_file};
+use interop::target::{Implementation as Make, Lun, Programs, Target, TargetOptions, sparse_file};
 use serde_json::Value;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
+use crate::backing_files::{BackingKind, READ_LUN};
 use crate::cpu;
-use crate::files::{Store, UNIT_READ};
-use crate::server::{CLIENT_CORE, Kind, Places, Server, Setup};
+use crate::server::{BenchPaths, CLIENT_CORE, RunningServer, ServerKind, TargetSetup};
 
 /// The result of one client.
-struct Client {
+struct ClientResult {
     iops: f64,
     cpu_us: f64,
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(places: &Places, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
+pub fn run(places: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
     println!("| 4 KiB random reads | client | IOPS | client CPU us/IO |\n|---|---|---:|---:|");
-    let server = Server::target(
-        Kind::Plinth,
+    let server = RunningServer::target(
+        ServerKind::Plinth,
         places,
-        Setup { store: Store::Cache, units: 1, reactors: 1, zero_copy: false },
+        TargetSetup { store: BackingKind::Cache, units: 1, reactors: 1, zero_copy: false },
     )?;
-    let url = server.url(UNIT_READ);
+    let url = server.url(READ_LUN);
     cpu::pin(None, CLIENT_CORE)?;
     for depth in [1, 32] {
-        let best = |client: &dyn Fn() -> Result<Client>| -> Result<Client> {
+        let best = |client: &dyn Fn() -> Result<ClientResult>| -> Result<ClientResult> {
             let all = (0..rounds.max(1)).map(|_| client()).collect::<Result<Vec<_>>>()?;
             all.into_iter().min_by(|a, b| a.cpu_us.total_cmp(&b.cpu_us)).context("no round")
         };
@@ -52,7 +52,7 @@ pub fn run(places: &Places, plinth: &Path, time: Duration, rounds: u32) -> Resul
     println!(
         "\n| fio on ext4, 4 KiB, depth 32, direct | device | IOPS | machine's CPU us/IO |\n|---|---|---:|---:|"
     );
-    for device in [Device::plain(places)?, Device::attached(places)?] {
+    for device in [MountedDevice::plain(places)?, MountedDevice::attached(places)?] {
         device.measure(time)?;
     }
     Ok(())
@@ -72,42 +72,42 @@ fn client(command: &mut Command) -> Result<(String, Duration)> {
     Ok((text, cpu::children_time()? - before))
 }
 
-fn iscsi_perf(url: &str, depth: u32, time: Duration) -> Result<Client> {
+fn iscsi_perf(url: &str, depth: u32, time: Duration) -> Result<ClientResult> {
     let seconds = time.as_secs().max(1);
     let mut command = Command::new("iscsi-perf");
     command.args(["-m", &depth.to_string(), "-b", "8", "-t", &seconds.to_string(), "-r", url]);
     let (text, used) = client(&mut command)?;
     let average = text.rsplit_once("iops average ").context("iscsi-perf names no average")?.1;
     let iops: f64 = average.split_whitespace().next().unwrap_or_default().parse()?;
-    Ok(Client { iops, cpu_us: used.as_secs_f64() * 1e6 / (iops * seconds as f64) })
+    Ok(ClientResult { iops, cpu_us: used.as_secs_f64() * 1e6 / (iops * seconds as f64) })
 }
 
-fn iscsi_bench(plinth: &Path, url: &str, depth: u32, time: Duration) -> Result<Client> {
+fn iscsi_bench(plinth: &Path, url: &str, depth: u32, time: Duration) -> Result<ClientResult> {
     let seconds = time.as_secs().max(1).to_string();
     let mut command = Command::new(plinth);
     command.args(["iscsi", "bench", "--json", "--depth", &depth.to_string(), "--seconds", &seconds, url]);
     let (text, used) = client(&mut command)?;
     let said: Value = serde_json::from_str(&text).context("plinth iscsi bench --json")?;
     let number = |name: &str| said[name].as_f64().with_context(|| format!("no {name} in {text}"));
-    Ok(Client { iops: number("iops")?, cpu_us: used.as_secs_f64() * 1e6 / number("ios")? })
+    Ok(ClientResult { iops: number("iops")?, cpu_us: used.as_secs_f64() * 1e6 / number("ios")? })
 }
 
 /// A block device with a mounted ext4 file system. On drop, its resources are released in reverse order of setup.
-struct Device {
+struct MountedDevice {
     name: &'static str,
     mount: PathBuf,
-    _mounted: Undo,
-    _device: Undo,
+    _mounted: CleanupCommand,
+    _device: CleanupCommand,
     _node: Option<(Node, Target)>,
 }
 
 /// A cleanup command that runs on drop.
-struct Undo(Vec<String>);
+struct CleanupCommand(Vec<String>);
 
-impl Drop for Undo {
+impl Drop for CleanupCommand {
     fn drop(&mut self) {
         if let Some((program, args)) = self.0.split_first()
-            && let Err(error) = Run::new(program).args(args).success()
+            && let Err(error) = TestCommand::new(program).args(args).success()
         {
             eprintln!("cleaning up: {error:#}");
         }
@@ -117,40 +117,45 @@ impl Drop for Undo {
 const SIZE_BYTES: u64 = 1 << 30;
 const IQN: &str = "iqn.2026-11.org.plinth.bench:attached";
 
-impl Device {
+impl MountedDevice {
     fn new(
         name: &'static str,
         path: &Path,
         dir: &Path,
-        undo: Undo,
+        undo: CleanupCommand,
         node: Option<(Node, Target)>,
     ) -> Result<Self> {
-        Run::new("mkfs.ext4").args(["-q", "-F"]).arg(path).limit(Duration::from_secs(60)).success()?;
+        TestCommand::new("mkfs.ext4")
+            .args(["-q", "-F"])
+            .arg(path)
+            .limit(Duration::from_secs(60))
+            .success()?;
         let mount = dir.join("mnt");
         std::fs::create_dir_all(&mount)?;
-        Run::new("mount").arg(path).arg(&mount).success()?;
+        TestCommand::new("mount").arg(path).arg(&mount).success()?;
         let undone = ["umount".to_owned(), mount.display().to_string()];
-        Ok(Self { name, mount, _mounted: Undo(undone.into()), _device: undo, _node: node })
+        Ok(Self { name, mount, _mounted: CleanupCommand(undone.into()), _device: undo, _node: node })
     }
 
     /// Creates a loop device with direct I/O on a file.
-    fn plain(places: &Places) -> Result<Self> {
+    fn plain(places: &BenchPaths) -> Result<Self> {
         let dir = places.dir.join("plain");
         std::fs::create_dir_all(&dir)?;
         let file = dir.join("disk.img");
         sparse_file(&file, SIZE_BYTES)?;
-        let made = Run::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&file).success()?;
+        let made =
+            TestCommand::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&file).success()?;
         let path = made.stdout.trim().to_owned();
-        let undo = Undo(vec!["losetup".to_owned(), "-d".to_owned(), path.clone()]);
+        let undo = CleanupCommand(vec!["losetup".to_owned(), "-d".to_owned(), path.clone()]);
         Self::new("loop device on a file", Path::new(&path), &dir, undo, None)
     }
 
     /// Creates a file-backed LUN on Plinth's target and attaches it through plinthd.
-    fn attached(places: &Places) -> Result<Self> {
+    fn attached(places: &BenchPaths) -> Result<Self> {
         let dir = places.dir.join("attached");
         std::fs::create_dir_all(&dir)?;
         let programs = Programs::locate(Make::Ours, &dir)?;
-        let mut target = Target::start(&programs, &dir.join("target"), Options::loopback(1)?)?;
+        let mut target = Target::start(&programs, &dir.join("target"), TargetOptions::loopback(1)?)?;
         let path = dir.join("disk.img");
         sparse_file(&path, SIZE_BYTES)?;
         target.add_target(1, IQN)?;
@@ -160,7 +165,13 @@ impl Device {
         node.record(IQN, &portal, &[])?;
         let disk = node.login(IQN, &portal)?.pop().context("no disk is attached")?;
         // The node detaches the device itself.
-        Self::new("attached unit of our tgtd", &disk.device, &dir, Undo(Vec::new()), Some((node, target)))
+        Self::new(
+            "attached unit of our tgtd",
+            &disk.device,
+            &dir,
+            CleanupCommand(Vec::new()),
+            Some((node, target)),
+        )
     }
 
     fn measure(&self, time: Duration) -> Result<()> {
@@ -176,7 +187,7 @@ impl Device {
     }
 
     fn fio(&self, kind: &str, block: &str, time: Duration, whole: bool) -> Result<(f64, f64)> {
-        let run = Run::new("fio")
+        let run = TestCommand::new("fio")
             .args(["--name=bench", "--size=256m", "--ioengine=libaio", "--iodepth=32"])
             .args(["--direct=1", "--output-format=json", "--randrepeat=1"])
             .args([

@@ -12,22 +12,22 @@
 // The benchmark uses io_uring directly, because the bare ring server is the baseline for the reactor.
 #![allow(unsafe_code)]
 
-mod bare;
+mod backing_files;
+mod baseline_server;
 mod cases;
 mod cluster;
 mod cpu;
 mod failover;
-mod files;
 mod gfs2;
 mod initiator;
-mod load;
+mod load_generator;
 mod lvs;
+mod protocols;
 mod replica;
 mod report;
 mod ring;
 mod server;
 mod volumes;
-mod wire;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,15 +35,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
+use backing_files::{BackingFiles, BackingKind};
 use cases::CASES;
-use files::{Files, Store};
-use server::{CLIENT_CORE, Kind, Places, Program};
+use server::{BenchPaths, CLIENT_CORE, Program, ServerKind};
 
 #[derive(Parser)]
 #[command(about = "Ours, stock tgt and a bare ring server, side by side in one run; prints markdown")]
 struct Arguments {
     #[command(subcommand)]
-    command: Option<Part>,
+    command: Option<BenchCommand>,
     /// Stock tgtd; its tgtadm lies in the same folder.
     #[arg(long, default_value = "/usr/sbin/tgtd")]
     tgtd: PathBuf,
@@ -74,25 +74,25 @@ struct Arguments {
 }
 
 #[derive(Subcommand)]
-enum Part {
+enum BenchCommand {
     /// Our initiator against libiscsi's, and an attached unit against a plain loop device.
     Initiator,
     /// What a second copy of the data costs, beside qemu's quorum driver. Needs root.
     Replica {
         /// Only these tables, with commas between; without it all
         #[arg(long, value_delimiter = ',')]
-        only: Vec<replica::Table>,
+        only: Vec<replica::ReplicaBenchmark>,
     },
     /// How long a cluster needs for a view without a node that crashed, beside corosync. Needs root.
-    Cluster(cluster::Wishes),
+    Cluster(cluster::ClusterBenchArgs),
     /// How long writes wait where the node of a target crashes, or the target is moved, beside pacemaker and tgt. Needs root.
-    Failover(failover::Wishes),
+    Failover(failover::FailoverBenchArgs),
     /// What a change of a volume group costs beside lvm2, what volumes cost their users, and locks. Needs root.
-    Volumes(volumes::Wishes),
+    Volumes(volumes::VolumeBenchArgs),
     /// GFS2 beside fuse2fs, FUSE's floor and ext4; two nodes; a journal's replay. Needs root.
-    Gfs2(gfs2::Wishes),
+    Gfs2(gfs2::Gfs2BenchArgs),
     /// What a director spends on a packet and on a connection, beside nftables, haproxy and a bare XDP forwarder. Needs root.
-    Lvs(lvs::Wishes),
+    Lvs(lvs::LvsBenchArgs),
     /// The bare ring server alone.
     #[command(hide = true)]
     Bare {
@@ -105,7 +105,7 @@ enum Part {
         #[arg(long, default_value_t = 0)]
         spin_us: u64,
         #[arg(long, default_value = "cache")]
-        store: Store,
+        store: BackingKind,
     },
 }
 
@@ -114,7 +114,7 @@ impl Arguments {
         self.only.is_empty() || self.only.iter().any(|o| name.contains(o.as_str()))
     }
 
-    fn wants_server(&self, kind: Kind) -> bool {
+    fn wants_server(&self, kind: ServerKind) -> bool {
         self.server.is_empty() || self.server.iter().any(|s| kind.name().starts_with(s.as_str()))
     }
 
@@ -127,52 +127,58 @@ impl Arguments {
         std::path::absolute(ours).context("--plinth")
     }
 
-    fn places(&self, dir: PathBuf) -> Result<Places> {
+    fn places(&self, dir: PathBuf) -> Result<BenchPaths> {
         let folder = self.tgtd.parent().context("--tgtd names no folder")?;
         let plain = |path: PathBuf| Program { path, first: Vec::new() };
         let part = |path: &PathBuf, name: &str| Program { path: path.clone(), first: vec![name.to_owned()] };
-        let stock = (Kind::Tgt, (plain(self.tgtd.clone()), plain(folder.join("tgtadm"))));
-        let ours = [(Kind::Before, self.before.clone()), (Kind::Plinth, self.ours().ok())].into_iter();
+        let stock = (ServerKind::Tgt, (plain(self.tgtd.clone()), plain(folder.join("tgtadm"))));
+        let ours =
+            [(ServerKind::Before, self.before.clone()), (ServerKind::Plinth, self.ours().ok())].into_iter();
         let ours =
             ours.filter_map(|(kind, path)| path.map(|p| (kind, (part(&p, "tgtd"), part(&p, "tgtadm")))));
-        Ok(Places { programs: ours.chain([stock]).collect(), files: Files::new(&dir, self.mib)?, dir })
+        Ok(BenchPaths {
+            programs: ours.chain([stock]).collect(),
+            files: BackingFiles::new(&dir, self.mib)?,
+            dir,
+        })
     }
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    if let Some(Part::Bare { portal, connections, file, spin_us, store }) = &arguments.command {
-        return bare::serve(*portal, (file, *store), *connections, Duration::from_micros(*spin_us));
+    if let Some(BenchCommand::Bare { portal, connections, file, spin_us, store }) = &arguments.command {
+        return baseline_server::serve(
+            *portal,
+            (file, *store),
+            *connections,
+            Duration::from_micros(*spin_us),
+        );
     }
     let dir = tempfile::Builder::new().prefix("plinth-bench-").tempdir()?;
-    if let Some(Part::Cluster(wishes)) = &arguments.command {
+    if let Some(BenchCommand::Cluster(wishes)) = &arguments.command {
         let needs = [("corosync", "corosync"), ("iproute2", "ip"), ("nftables", "nft")];
-        interop::packages::require(&needs)?;
+        interop::apt::require(&needs)?;
         return cluster::run(wishes, &arguments.ours()?, dir.path());
     }
-    if let Some(Part::Failover(wishes)) = &arguments.command {
+    if let Some(BenchCommand::Failover(wishes)) = &arguments.command {
         return failover::run(wishes, dir.path());
     }
-    if let Some(Part::Lvs(wishes)) = &arguments.command {
+    if let Some(BenchCommand::Lvs(wishes)) = &arguments.command {
         return lvs::run(wishes, dir.path());
     }
-    if let Some(Part::Volumes(wishes)) = &arguments.command {
+    if let Some(BenchCommand::Volumes(wishes)) = &arguments.command {
         return volumes::run(wishes, dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds);
     }
-    if let Some(Part::Gfs2(wishes)) = &arguments.command {
+    if let Some(BenchCommand::Gfs2(wishes)) = &arguments.command {
         return gfs2::run(wishes, dir.path(), Duration::from_secs(arguments.seconds));
     }
-    if let Some(Part::Replica { only }) = &arguments.command {
-        interop::packages::require(&[("fio", "fio"), ("qemu-system-common", "qemu-storage-daemon")])?;
+    if let Some(BenchCommand::Replica { only }) = &arguments.command {
+        interop::apt::require(&[("fio", "fio"), ("qemu-system-common", "qemu-storage-daemon")])?;
         return replica::run(dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds, only);
     }
     let places = arguments.places(dir.path().to_owned())?;
-    if let Some(Part::Initiator) = &arguments.command {
-        interop::packages::require(&[
-            ("libiscsi-bin", "iscsi-perf"),
-            ("fio", "fio"),
-            ("e2fsprogs", "mkfs.ext4"),
-        ])?;
+    if let Some(BenchCommand::Initiator) = &arguments.command {
+        interop::apt::require(&[("libiscsi-bin", "iscsi-perf"), ("fio", "fio"), ("e2fsprogs", "mkfs.ext4")])?;
         let time = Duration::from_secs(arguments.seconds);
         return initiator::run(&places, &arguments.ours()?, time, arguments.rounds);
     }
@@ -182,10 +188,10 @@ fn main() -> Result<()> {
 }
 
 /// Runs the target benchmark and prints its table.
-fn table(arguments: &Arguments, places: &Places) -> Result<()> {
-    let is_there = |kind: &Kind| *kind == Kind::Bare || places.programs.contains_key(kind);
-    let kinds: Vec<Kind> =
-        Kind::ALL.into_iter().filter(is_there).filter(|&k| arguments.wants_server(k)).collect();
+fn table(arguments: &Arguments, places: &BenchPaths) -> Result<()> {
+    let is_there = |kind: &ServerKind| *kind == ServerKind::Bare || places.programs.contains_key(kind);
+    let kinds: Vec<ServerKind> =
+        ServerKind::ALL.into_iter().filter(is_there).filter(|&k| arguments.wants_server(k)).collect();
     let (mut rows, mut idle) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds {
         for case in CASES.iter().filter(|c| arguments.wants_case(c.name)) {
@@ -194,12 +200,12 @@ fn table(arguments: &Arguments, places: &Places) -> Result<()> {
             rows.extend(cases::run(case, &kinds, places, time, arguments.profile).context(case.name)?);
         }
     }
-    for &kind in kinds.iter().filter(|&&kind| kind != Kind::Bare && arguments.wants_case("idle")) {
-        for units in [1, files::UNITS] {
+    for &kind in kinds.iter().filter(|&&kind| kind != ServerKind::Bare && arguments.wants_case("idle")) {
+        for units in [1, backing_files::LUN_COUNT] {
             eprintln!("1,000 idle sessions on {} with {units} units", kind.name());
             match cases::idle(kind, places, 1000, units) {
                 Ok(i) => idle.push(i),
-                Err(e) if kind == Kind::Tgt => eprintln!("1,000 sessions on tgt: {e:#}"),
+                Err(e) if kind == ServerKind::Tgt => eprintln!("1,000 sessions on tgt: {e:#}"),
                 Err(e) => return Err(e),
             }
         }

@@ -3,13 +3,13 @@
 use std::fmt::Write;
 use std::ops::RangeInclusive;
 
-use crate::cases::{CASES, Idle, Row};
-use crate::load::Outcome;
-use crate::server::Kind::{self, Bare, Before, Plinth, Tgt};
+use crate::cases::{CASES, CaseResult, IdleCost};
+use crate::load_generator::LoadResult;
+use crate::server::ServerKind::{self, Bare, Before, Plinth, Tgt};
 
 /// The metric that a goal compares, as the ratio of Plinth's value to the other server's.
 #[derive(Clone, Copy)]
-enum Figure {
+enum GoalMetric {
     /// The server's CPU time per command.
     Cpu,
     /// Commands per second of the server's CPU time.
@@ -20,74 +20,75 @@ enum Figure {
     Latency,
 }
 
-impl Figure {
-    fn of(self, outcome: &Outcome) -> f64 {
+impl GoalMetric {
+    fn of(self, outcome: &LoadResult) -> f64 {
         match self {
-            Figure::Cpu => outcome.cpu_us(),
-            Figure::AtAFullCore => 1.0 / outcome.cpu_us(),
-            Figure::Rate => outcome.iops(),
-            Figure::Latency => 1.0 / outcome.iops(),
+            GoalMetric::Cpu => outcome.cpu_us(),
+            GoalMetric::AtAFullCore => 1.0 / outcome.cpu_us(),
+            GoalMetric::Rate => outcome.iops(),
+            GoalMetric::Latency => 1.0 / outcome.iops(),
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Figure::Cpu => "CPU",
-            Figure::AtAFullCore => "IOPS at a full core",
-            Figure::Rate => "IOPS",
-            Figure::Latency => "latency",
+            GoalMetric::Cpu => "CPU",
+            GoalMetric::AtAFullCore => "IOPS at a full core",
+            GoalMetric::Rate => "IOPS",
+            GoalMetric::Latency => "latency",
         }
     }
 }
 
 /// A goal: Plinth's case, the metric, the other server, its case (`None` for the same case), and the acceptable range of the
 /// ratio.
-type Bar = (&'static str, Figure, Kind, Option<&'static str>, RangeInclusive<f64>);
+type PerformanceGoal = (&'static str, GoalMetric, ServerKind, Option<&'static str>, RangeInclusive<f64>);
 
-const ANY: f64 = f64::INFINITY;
+const UNBOUNDED: f64 = f64::INFINITY;
 
-const BARS: &[Bar] = &[
-    ("null-read-4k-8x32", Figure::AtAFullCore, Before, None, 1.6..=ANY),
-    ("null-read-4k-qd32", Figure::AtAFullCore, Before, None, 1.1..=ANY),
-    ("tmpfs-read-4k-8x32", Figure::AtAFullCore, Before, Some("null-read-4k-8x32"), 1.6..=ANY),
-    ("tmpfs-read-4k-qd32", Figure::AtAFullCore, Before, Some("null-read-4k-qd32"), 1.1..=ANY),
-    ("read-256k", Figure::Cpu, Before, None, 0.0..=0.5),
-    ("read-256k-zero-copy", Figure::Cpu, Before, None, 0.0..=0.5),
-    ("tmpfs-read-256k-zero-copy", Figure::Cpu, Before, None, 0.0..=0.5),
-    ("direct-read-256k", Figure::Rate, Before, None, 2.5..=ANY),
-    ("read-4k-8x32", Figure::Cpu, Bare, None, 0.0..=1.2),
-    ("read-4k-qd32", Figure::Cpu, Bare, None, 0.0..=1.2),
-    ("read-4k-64x4-64luns", Figure::Cpu, Bare, None, 0.0..=1.2),
-    ("write-4k-qd32", Figure::Cpu, Bare, None, 0.0..=1.6),
-    ("read-4k-qd1", Figure::Latency, Bare, None, 0.0..=1.05),
-    ("write-4k-qd1", Figure::Latency, Bare, None, 0.0..=1.05),
-    ("read-4k-64x4-64luns", Figure::Cpu, Plinth, Some("read-4k-64x4"), 0.0..=1.1),
-    ("two-null-4k-8x32", Figure::Cpu, Plinth, Some("two-null-4k-8x32-8luns"), 0.0..=1.05),
-    ("perf-4k-qd32", Figure::Cpu, Tgt, None, 0.0..=0.2),
-    ("write-4k-qd32", Figure::Cpu, Tgt, None, 0.0..=0.2),
-    ("perf-256k", Figure::Cpu, Tgt, None, 0.0..=0.5),
-    ("write-256k", Figure::Cpu, Tgt, None, 0.0..=0.5),
-    ("perf-4k-qd1", Figure::Rate, Tgt, None, 2.0..=ANY),
-    ("write-4k-qd1", Figure::Rate, Tgt, None, 2.0..=ANY),
+const GOALS: &[PerformanceGoal] = &[
+    ("null-read-4k-8x32", GoalMetric::AtAFullCore, Before, None, 1.6..=UNBOUNDED),
+    ("null-read-4k-qd32", GoalMetric::AtAFullCore, Before, None, 1.1..=UNBOUNDED),
+    ("tmpfs-read-4k-8x32", GoalMetric::AtAFullCore, Before, Some("null-read-4k-8x32"), 1.6..=UNBOUNDED),
+    ("tmpfs-read-4k-qd32", GoalMetric::AtAFullCore, Before, Some("null-read-4k-qd32"), 1.1..=UNBOUNDED),
+    ("read-256k", GoalMetric::Cpu, Before, None, 0.0..=0.5),
+    ("read-256k-zero-copy", GoalMetric::Cpu, Before, None, 0.0..=0.5),
+    ("tmpfs-read-256k-zero-copy", GoalMetric::Cpu, Before, None, 0.0..=0.5),
+    ("direct-read-256k", GoalMetric::Rate, Before, None, 2.5..=UNBOUNDED),
+    ("read-4k-8x32", GoalMetric::Cpu, Bare, None, 0.0..=1.2),
+    ("read-4k-qd32", GoalMetric::Cpu, Bare, None, 0.0..=1.2),
+    ("read-4k-64x4-64luns", GoalMetric::Cpu, Bare, None, 0.0..=1.2),
+    ("write-4k-qd32", GoalMetric::Cpu, Bare, None, 0.0..=1.6),
+    ("read-4k-qd1", GoalMetric::Latency, Bare, None, 0.0..=1.05),
+    ("write-4k-qd1", GoalMetric::Latency, Bare, None, 0.0..=1.05),
+    ("read-4k-64x4-64luns", GoalMetric::Cpu, Plinth, Some("read-4k-64x4"), 0.0..=1.1),
+    ("two-null-4k-8x32", GoalMetric::Cpu, Plinth, Some("two-null-4k-8x32-8luns"), 0.0..=1.05),
+    ("perf-4k-qd32", GoalMetric::Cpu, Tgt, None, 0.0..=0.2),
+    ("write-4k-qd32", GoalMetric::Cpu, Tgt, None, 0.0..=0.2),
+    ("perf-256k", GoalMetric::Cpu, Tgt, None, 0.0..=0.5),
+    ("write-256k", GoalMetric::Cpu, Tgt, None, 0.0..=0.5),
+    ("perf-4k-qd1", GoalMetric::Rate, Tgt, None, 2.0..=UNBOUNDED),
+    ("write-4k-qd1", GoalMetric::Rate, Tgt, None, 2.0..=UNBOUNDED),
 ];
 
 /// Returns the whole report. Each value is the median of all time slices, and each ratio is the median of the ratios of adjacent
 /// slices.
-pub fn report(rows: &[Row], idle: &[Idle]) -> String {
-    let kinds: Vec<Kind> =
-        Kind::ALL.into_iter().filter(|&kind| rows.iter().any(|r| r.kind == kind)).collect();
+pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
+    let kinds: Vec<ServerKind> =
+        ServerKind::ALL.into_iter().filter(|&kind| rows.iter().any(|r| r.kind == kind)).collect();
     let heads: String = kinds.iter().map(|kind| format!(" {} |", kind.name())).collect();
     let mut out = format!("| 1,000 IOPS (server's CPU us/IO) |{heads} client's CPU us/IO | p99 us |\n");
     let _ = writeln!(out, "|---|{}", "---:|".repeat(kinds.len() + 2));
     for case in CASES.iter().filter(|case| rows.iter().any(|row| row.case.name == case.name)) {
-        let middle = |kind, of: fn(&Outcome) -> f64| median(turns(rows, case.name, kind).map(of).collect());
+        let middle =
+            |kind, of: fn(&LoadResult) -> f64| median(turns(rows, case.name, kind).map(of).collect());
         let _ = write!(out, "| {} |", case.name);
         for &kind in &kinds {
-            let cell = middle(kind, Outcome::iops).zip(middle(kind, Outcome::cpu_us));
+            let cell = middle(kind, LoadResult::iops).zip(middle(kind, LoadResult::cpu_us));
             let cell = cell.map(|(iops, cpu)| format!("{} ({})", short(iops / 1000.0), short(cpu)));
             let _ = write!(out, " {} |", cell.unwrap_or_default());
         }
-        let client = middle(Plinth, Outcome::client_us).map(short);
+        let client = middle(Plinth, LoadResult::client_us).map(short);
         let p99 = middle(Plinth, |outcome| outcome.latency_us[1].into()).filter(|&us| us > 0.0);
         let _ = writeln!(
             out,
@@ -96,7 +97,7 @@ pub fn report(rows: &[Row], idle: &[Idle]) -> String {
             p99.map(|us| us.to_string()).unwrap_or_default()
         );
     }
-    let judged: String = BARS.iter().filter_map(|bar| judge(rows, bar)).collect();
+    let judged: String = GOALS.iter().filter_map(|bar| judge(rows, bar)).collect();
     if !judged.is_empty() {
         let _ = write!(
             out,
@@ -118,7 +119,11 @@ pub fn report(rows: &[Row], idle: &[Idle]) -> String {
     out
 }
 
-fn turns<'a>(rows: &'a [Row], case: &'a str, kind: Kind) -> impl Iterator<Item = &'a Outcome> {
+fn turns<'a>(
+    rows: &'a [CaseResult],
+    case: &'a str,
+    kind: ServerKind,
+) -> impl Iterator<Item = &'a LoadResult> {
     rows.iter().filter(move |row| row.kind == kind && row.case.name == case).map(|row| &row.outcome)
 }
 
@@ -133,14 +138,14 @@ fn short(number: f64) -> String {
     format!("{number:.decimals$}")
 }
 
-fn judge(rows: &[Row], (case, figure, other, its_case, enough): &Bar) -> Option<String> {
+fn judge(rows: &[CaseResult], (case, figure, other, its_case, enough): &PerformanceGoal) -> Option<String> {
     let pairs = turns(rows, case, Plinth).zip(turns(rows, its_case.unwrap_or(case), *other));
     let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| figure.of(ours) / figure.of(theirs)).collect();
     ratios.sort_by(f64::total_cmp);
     let [least, ratio, most] = [1, 2, 3].map(|quarters| ratios.get(ratios.len() * quarters / 4).copied());
     let (least, ratio, most) = (least?, ratio?, most?);
     let asked = match *enough.end() {
-        ANY => format!("at least {}", enough.start()),
+        UNBOUNDED => format!("at least {}", enough.start()),
         most => format!("at most {most}"),
     };
     Some(format!(

@@ -122,19 +122,19 @@ pub fn read(file: u32, to: &mut [u8], offset: u64, user_data: u64) -> squeue::En
 }
 
 /// A scatter-gather message, which must be kept until its send completes.
-pub struct Message {
+pub struct VectoredMessage {
     iovecs: Vec<libc::iovec>,
     header: Box<libc::msghdr>,
 }
 
-impl Default for Message {
+impl Default for VectoredMessage {
     fn default() -> Self {
         // SAFETY: a msghdr of zeroes is a valid empty message.
-        Message { iovecs: Vec::new(), header: Box::new(unsafe { std::mem::zeroed() }) }
+        VectoredMessage { iovecs: Vec::new(), header: Box::new(unsafe { std::mem::zeroed() }) }
     }
 }
 
-impl Message {
+impl VectoredMessage {
     /// Removes all buffers.
     pub fn clear(&mut self) {
         self.iovecs.clear();

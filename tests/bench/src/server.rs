@@ -10,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, bail};
 use testkit::wait::{DEFAULT_TIMEOUT, until};
 
+use crate::backing_files::{BackingFiles, BackingKind};
 use crate::cpu;
-use crate::files::{Files, Store};
-use crate::load::Wire;
-use crate::wire::{Bare, Iscsi};
+use crate::load_generator::WireProtocol;
+use crate::protocols::{BareProtocol, IscsiProtocol};
 
 /// The core of every server.
 pub const SERVER_CORE: usize = 0;
@@ -24,7 +24,7 @@ pub const TARGET: &str = "iqn.2026-11.bench.plinth:target";
 
 /// A server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ServerKind {
     /// Stock tgtd.
     Tgt,
     /// An earlier build of Plinth.
@@ -35,17 +35,18 @@ pub enum Kind {
     Bare,
 }
 
-impl Kind {
+impl ServerKind {
     /// All servers, in the table's order.
-    pub const ALL: [Kind; 4] = [Kind::Tgt, Kind::Before, Kind::Plinth, Kind::Bare];
+    pub const ALL: [ServerKind; 4] =
+        [ServerKind::Tgt, ServerKind::Before, ServerKind::Plinth, ServerKind::Bare];
 
     /// Returns the name used in the table.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Tgt => "tgt",
-            Kind::Before => "before",
-            Kind::Plinth => "plinth",
-            Kind::Bare => "bare ring",
+            ServerKind::Tgt => "tgt",
+            ServerKind::Before => "before",
+            ServerKind::Plinth => "plinth",
+            ServerKind::Bare => "bare ring",
         }
     }
 }
@@ -69,20 +70,20 @@ impl Program {
 
 /// The programs and files of a benchmark run.
 #[derive(Debug)]
-pub struct Places {
+pub struct BenchPaths {
     /// The tgtd and tgtadm of each available target.
-    pub programs: BTreeMap<Kind, (Program, Program)>,
+    pub programs: BTreeMap<ServerKind, (Program, Program)>,
     /// The LUNs' backing files.
-    pub files: Files,
+    pub files: BackingFiles,
     /// The directory for logs.
     pub dir: PathBuf,
 }
 
 /// The configuration of a target.
 #[derive(Clone, Copy, Debug)]
-pub struct Setup {
+pub struct TargetSetup {
     /// The backing store of the LUNs.
-    pub store: Store,
+    pub store: BackingKind,
     /// The number of LUNs, which are numbered from 1.
     pub units: u32,
     /// The number of reactors. With more than one, the target also uses the client's core.
@@ -92,14 +93,14 @@ pub struct Setup {
 }
 
 /// A running server.
-pub struct Server {
+pub struct RunningServer {
     /// The kind of server.
-    pub kind: Kind,
+    pub kind: ServerKind,
     child: Child,
     portal: SocketAddr,
 }
 
-impl Server {
+impl RunningServer {
     /// Returns the server's process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
@@ -111,7 +112,7 @@ impl Server {
     }
 
     /// Starts a target.
-    pub fn target(kind: Kind, places: &Places, setup: Setup) -> Result<Server> {
+    pub fn target(kind: ServerKind, places: &BenchPaths, setup: TargetSetup) -> Result<RunningServer> {
         let (daemon, adm) =
             places.programs.get(&kind).with_context(|| format!("no daemon of {}", kind.name()))?;
         let port = testkit::ports::reserve_port();
@@ -124,7 +125,7 @@ impl Server {
         let cores: &[usize] = if setup.reactors > 1 { &[SERVER_CORE, CLIENT_CORE] } else { &[SERVER_CORE] };
         // Plinth starts one reactor for each core that it may run on.
         let child = spawn_pinned(&mut command, cores)?;
-        let mut server = Server { kind, child, portal: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
+        let mut server = RunningServer { kind, child, portal: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
         let lld = ["--lld", "iscsi", "--mode"];
         let new = ["target", "--op", "new", "--tid", "1", "-T", TARGET];
         let mut last_error = String::new();
@@ -137,8 +138,10 @@ impl Server {
         });
         created.with_context(|| format!("last error of tgtadm: {last_error}"))?;
         // The two builds of Plinth share the same files.
-        let own =
-            [(kind == Kind::Before, "allow-in-use"), (kind != Kind::Tgt && setup.zero_copy, "zero-copy")];
+        let own = [
+            (kind == ServerKind::Before, "allow-in-use"),
+            (kind != ServerKind::Tgt && setup.zero_copy, "zero-copy"),
+        ];
         let own = own.iter().filter(|(is_on, _)| *is_on).map(|(_, word)| *word).collect::<Vec<_>>().join(":");
         let own: &[&str] = if own.is_empty() { &[] } else { &["--bsopts", &own] };
         for lun in 1..=setup.units {
@@ -153,15 +156,15 @@ impl Server {
 
     /// Starts the bare ring server for `connections` connections.
     pub fn bare(
-        places: &Places,
-        (store, lun): (Store, u32),
+        places: &BenchPaths,
+        (store, lun): (BackingKind, u32),
         connections: usize,
         spin_us: u64,
-    ) -> Result<Server> {
+    ) -> Result<RunningServer> {
         let start =
             |command: &mut Command| spawn_pinned(command.args(["--store", store.name()]), &[SERVER_CORE]);
         let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()));
-        Server::bare_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
+        RunningServer::bare_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
     }
 
     /// Starts the bare ring server on `file`. `start` spawns the process and decides where it runs.
@@ -171,7 +174,7 @@ impl Server {
         connections: usize,
         spin_us: u64,
         start: impl FnOnce(&mut Command) -> Result<Child>,
-    ) -> Result<Server> {
+    ) -> Result<RunningServer> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("bare").args([
             "--portal",
@@ -181,16 +184,21 @@ impl Server {
         ]);
         command.arg("--file").arg(file).args(["--spin-us", &spin_us.to_string()]);
         let child = start(&mut command)?;
-        Ok(Server { kind: Kind::Bare, child, portal })
+        Ok(RunningServer { kind: ServerKind::Bare, child, portal })
     }
 
     /// Opens a session for the load generator. Returns the socket, the protocol and the LUN's size.
-    pub fn session(&self, who: u32, lun: u32, places: &Places) -> Result<(TcpStream, Box<dyn Wire>, u64)> {
-        if self.kind != Kind::Bare {
-            let (socket, wire, size) = Iscsi::login(self.portal, TARGET, lun, who)?;
+    pub fn session(
+        &self,
+        who: u32,
+        lun: u32,
+        places: &BenchPaths,
+    ) -> Result<(TcpStream, Box<dyn WireProtocol>, u64)> {
+        if self.kind != ServerKind::Bare {
+            let (socket, wire, size) = IscsiProtocol::login(self.portal, TARGET, lun, who)?;
             return Ok((socket, Box::new(wire), size));
         }
-        Ok((self.connect()?, Box::new(Bare), places.files.size(lun)))
+        Ok((self.connect()?, Box::new(BareProtocol), places.files.size(lun)))
     }
 
     /// Connects to the bare ring server, waiting until it listens.
@@ -202,14 +210,14 @@ impl Server {
     }
 }
 
-impl Places {
-    fn log(&self, kind: Kind) -> String {
+impl BenchPaths {
+    fn log(&self, kind: ServerKind) -> String {
         let text = fs::read_to_string(self.dir.join(format!("{}.log", kind.name()))).unwrap_or_default();
         text.lines().rev().take(5).collect::<Vec<_>>().join(" | ")
     }
 }
 
-impl Drop for Server {
+impl Drop for RunningServer {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

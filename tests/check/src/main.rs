@@ -5,7 +5,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod command;
-mod needs;
+mod requirements;
 mod steps;
 
 use std::path::Path;

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use crate::Result;
 use crate::command::{command, output, run};
-use crate::needs::{self, Skip};
+use crate::requirements::{self, SkippedTests};
 
 /// The versions to install if the tools are missing.
 const NEXTEST_VERSION: &str = "0.9.143";
@@ -31,15 +31,15 @@ pub struct Step {
 }
 
 const BUILD: &str = "build -q --locked --workspace --tests";
-const QUICK: &[Level] = &[Level::Quick, Level::All];
-const ALL: &[Level] = &[Level::All];
+const QUICK_AND_ALL: &[Level] = &[Level::Quick, Level::All];
+const ALL_ONLY: &[Level] = &[Level::All];
 
 pub const STEPS: &[Step] = &[
-    Step { name: "format", about: "rustfmt", levels: QUICK, run: || cargo("fmt --all --check") },
+    Step { name: "format", about: "rustfmt", levels: QUICK_AND_ALL, run: || cargo("fmt --all --check") },
     Step {
         name: "lint",
         about: "clippy on all code, with warnings as errors",
-        levels: QUICK,
+        levels: QUICK_AND_ALL,
         run: || cargo("clippy -q --locked --workspace --all-targets -- -D warnings"),
     },
     Step {
@@ -51,10 +51,10 @@ pub const STEPS: &[Step] = &[
     Step {
         name: "tests",
         about: "layer rules, unit and property tests, simulators, one smoke test per subsystem",
-        levels: QUICK,
+        levels: QUICK_AND_ALL,
         run: tests,
     },
-    Step { name: "doctests", about: "examples in doc comments", levels: QUICK, run: doctests },
+    Step { name: "doctests", about: "examples in doc comments", levels: QUICK_AND_ALL, run: doctests },
     Step {
         name: "suites",
         about: "the most valuable interop and e2e cases, and a short fuzz run",
@@ -64,19 +64,24 @@ pub const STEPS: &[Step] = &[
     Step {
         name: "suites",
         about: "all interop and e2e cases, including those of the packages, and a short fuzz run",
-        levels: ALL,
+        levels: ALL_ONLY,
         run: || suites("suites"),
     },
-    Step { name: "simulator", about: "200 fixed seeds and 100 new ones", levels: ALL, run: simulator },
+    Step { name: "simulator", about: "200 fixed seeds and 100 new ones", levels: ALL_ONLY, run: simulator },
     Step {
         name: "product",
         about: "clippy without the features of the tests, which finds test code left in the product",
-        levels: ALL,
+        levels: ALL_ONLY,
         run: || cargo("clippy -q --locked -p plinth -p plinth-quickstart -- -D warnings"),
     },
-    Step { name: "packages", about: "the release build as .deb and .rpm", levels: ALL, run: packages },
-    Step { name: "deny", about: "licenses, advisories and sources of dependencies", levels: ALL, run: deny },
-    Step { name: "doc", about: "rustdoc, with warnings as errors", levels: ALL, run: doc },
+    Step { name: "packages", about: "the release build as .deb and .rpm", levels: ALL_ONLY, run: packages },
+    Step {
+        name: "deny",
+        about: "licenses, advisories and sources of dependencies",
+        levels: ALL_ONLY,
+        run: deny,
+    },
+    Step { name: "doc", about: "rustdoc, with warnings as errors", levels: ALL_ONLY, run: doc },
 ];
 
 fn cargo(arguments: &str) -> Result<String> {
@@ -84,10 +89,10 @@ fn cargo(arguments: &str) -> Result<String> {
 }
 
 fn tests() -> Result<String> {
-    let skips = needs::satisfy()?;
+    let skips = requirements::satisfy()?;
     let patterns = SUITES.into_iter().chain(skips.iter().map(|skip| skip.pattern.as_str()));
     let filter: String = patterns.map(|pattern| format!(" --skip {pattern}")).collect();
-    let result = if needs::has_cargo_command("nextest") {
+    let result = if requirements::has_cargo_command("nextest") {
         // One slot is for the tests that need root, which mostly wait.
         let slots = std::thread::available_parallelism()?.get() + 1;
         cargo(&format!("nextest run --locked --workspace --tests --test-threads {slots} --{filter}"))
@@ -98,7 +103,7 @@ fn tests() -> Result<String> {
         // Tests that need root run one at a time; .config/nextest.toml says why.
         let test = "test -q --locked --workspace --tests --no-fail-fast --";
         let unprivileged = cargo(&format!("{test}{filter} --skip needs_root"));
-        if needs::is_root()? {
+        if requirements::is_root()? {
             unprivileged.and(cargo(&format!("{test} needs_root --test-threads 1")))
         } else {
             unprivileged
@@ -118,7 +123,7 @@ fn doctests() -> Result<String> {
 }
 
 /// Prints the name of each skipped test with the reason.
-fn list_skipped(skips: &[Skip]) -> Result<String> {
+fn list_skipped(skips: &[SkippedTests]) -> Result<String> {
     if skips.is_empty() {
         return Ok(String::new());
     }
@@ -128,7 +133,7 @@ fn list_skipped(skips: &[Skip]) -> Result<String> {
     Ok(format!("{} tests skipped, listed above; run as root to include them", skipped.len()))
 }
 
-fn skipped(list: &str, skips: &[Skip]) -> Vec<String> {
+fn skipped(list: &str, skips: &[SkippedTests]) -> Vec<String> {
     let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
     let quick = names.filter(|name| !SUITES.iter().any(|suite| name.contains(suite)));
     let line = |name: &str| {
@@ -139,11 +144,11 @@ fn skipped(list: &str, skips: &[Skip]) -> Vec<String> {
 }
 
 fn suites(profile: &str) -> Result<String> {
-    if !needs::is_root()? {
+    if !requirements::is_root()? {
         return Err("the interop and e2e cases create namespaces and mounts: run this as root".into());
     }
-    needs::satisfy()?;
-    needs::install_cargo_command("nextest", NEXTEST_VERSION)?;
+    requirements::satisfy()?;
+    requirements::install_cargo_command("nextest", NEXTEST_VERSION)?;
     // Most cases wait for timers. .config/nextest.toml assigns two slots to each CPU-bound case.
     let slots = 2 * std::thread::available_parallelism()?.get();
     cargo(&format!("nextest run --locked --workspace --tests --profile {profile} --test-threads {slots}"))
@@ -151,7 +156,7 @@ fn suites(profile: &str) -> Result<String> {
 
 /// Runs cases of one suite without nextest, which cannot pass options to them.
 pub fn one_suite(suite: &str, options: &[&str]) -> Result<()> {
-    needs::satisfy()?;
+    requirements::satisfy()?;
     // `cargo test` alone would not rebuild the program under test.
     cargo(&format!("build --locked --workspace --bins --test {suite}"))?;
     let test = format!("cargo test -q --locked --workspace --test {suite} -- --nocapture --test-threads 1");
@@ -167,12 +172,12 @@ fn simulator() -> Result<String> {
 }
 
 fn packages() -> Result<String> {
-    needs::install(&[("rpmbuild", "rpm"), ("objcopy", "binutils")])?;
+    requirements::install(&[("rpmbuild", "rpm"), ("objcopy", "binutils")])?;
     cargo("deb --format deb,rpm")
 }
 
 fn deny() -> Result<String> {
-    needs::install_cargo_command("deny", DENY_VERSION)?;
+    requirements::install_cargo_command("deny", DENY_VERSION)?;
     cargo("deny --locked check")
 }
 
@@ -188,7 +193,7 @@ mod tests {
     #[test]
     fn skipped_tests_are_listed_with_their_reason() {
         let list = "a::parses: test\nb::needs_root::mounts: test\ne2e::c_needs_root: test\n\n3 tests\n";
-        let skips = [Skip { pattern: "needs_root".into(), reason: "needs root".into() }];
+        let skips = [SkippedTests { pattern: "needs_root".into(), reason: "needs root".into() }];
         assert_eq!(skipped(list, &skips), ["skipped (needs root): b::needs_root::mounts"]);
     }
 }

@@ -13,26 +13,26 @@ use interop::target::{our_binary, sparse_file};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, Mode};
 use serde_json::{Value, json};
-use testkit::command::{Guard, Output, Run};
+use testkit::command::{ChildGuard, Output, TestCommand};
 use testkit::wait::until;
 
-use crate::Registry;
-use crate::daemon::{Tmpfs, World};
+use crate::CaseRegistry;
+use crate::target_fixture::{TargetEnv, Tmpfs};
 
 const MIB: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const IQN: &str = "iqn.2026-12.org.plinth.e2e:backup";
 
 /// A backup to standard output, which advances only as fast as the test reads it.
-pub struct Stream {
-    command: Guard,
+pub struct BackupStream {
+    command: ChildGuard,
     pipe: File,
     log: PathBuf,
 }
 
-impl Stream {
+impl BackupStream {
     /// Starts `plinth backup WORDS -`, with its files in `dir`.
-    pub fn start(node: &Node, dir: &Path, words: &str) -> Result<Stream> {
+    pub fn start(node: &Node, dir: &Path, words: &str) -> Result<BackupStream> {
         let (fifo, log) = (dir.join("stream"), dir.join("stream.log"));
         rustix::fs::mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
         File::create(&log)?;
@@ -46,7 +46,7 @@ impl Stream {
             .background(&log)?;
         let pipe = File::open(&fifo)?;
         fs::remove_file(fifo)?;
-        Ok(Stream { command, pipe, log })
+        Ok(BackupStream { command, pipe, log })
     }
 
     fn has_more(&self, within_ms: i64) -> Result<bool> {
@@ -55,8 +55,8 @@ impl Stream {
     }
 
     /// Waits until the backup has captured its point in time and the image starts to arrive.
-    pub fn taken(mut self) -> Result<Stream> {
-        until(PATIENCE, "the image begins", || Ok(self.has_more(500)?.then_some(())))?;
+    pub fn taken(mut self) -> Result<BackupStream> {
+        until(WAIT_TIMEOUT, "the image begins", || Ok(self.has_more(500)?.then_some(())))?;
         ensure!(self.command.runs(), "the backup has ended: {}", fs::read_to_string(&self.log)?);
         Ok(self)
     }
@@ -73,7 +73,7 @@ impl Stream {
     fn end(mut self) -> Result<(bool, String, Vec<u8>)> {
         let mut image = Vec::new();
         self.pipe.read_to_end(&mut image)?;
-        let (status, _) = self.command.wait(PATIENCE)?;
+        let (status, _) = self.command.wait(WAIT_TIMEOUT)?;
         Ok((status.success(), fs::read_to_string(&self.log)?, image))
     }
 
@@ -93,13 +93,13 @@ impl Stream {
 }
 
 /// A node with the volume group `data`. Its commands run in `dir`.
-struct Machine {
+struct BackupHost {
     node: Node,
     dir: PathBuf,
 }
 
-impl Machine {
-    fn start(world: &World, name: &str) -> Result<Machine> {
+impl BackupHost {
+    fn start(world: &TargetEnv, name: &str) -> Result<BackupHost> {
         let dir = world.scratch.join(name);
         let (etc, disks) = (dir.join("root/etc"), dir.join("disks"));
         for folder in [&etc.join("lvm"), &etc.join("tgt"), &disks, &dir.join("mnt")] {
@@ -109,14 +109,20 @@ impl Machine {
         fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
         sparse_file(&disks.join("one"), 1 << 30)?;
         let machine =
-            Machine { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, dir };
+            BackupHost { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, dir };
         machine.ok(&format!("vgcreate data {}/one", disks.display()))?;
         Ok(machine)
     }
 
     /// Runs a shell command line in which `$0` is the Plinth binary.
     fn run(&self, line: &str) -> Result<Output> {
-        self.node.command("sh").args(["-c", line]).arg(our_binary()?).dir(&self.dir).limit(PATIENCE).output()
+        self.node
+            .command("sh")
+            .args(["-c", line])
+            .arg(our_binary()?)
+            .dir(&self.dir)
+            .limit(WAIT_TIMEOUT)
+            .output()
     }
 
     fn sh(&self, line: &str) -> Result<String> {
@@ -143,43 +149,43 @@ impl Machine {
         Ok(self.ok(&format!("attach /dev/data/{volume}"))?.trim().to_owned())
     }
 
-    fn stream(&self, words: &str) -> Result<Stream> {
-        Stream::start(&self.node, &self.dir, words)
+    fn stream(&self, words: &str) -> Result<BackupStream> {
+        BackupStream::start(&self.node, &self.dir, words)
     }
 
     fn is_cleared(&self) -> Result<()> {
-        until(PATIENCE, "the snapshot's room is gone", || {
+        until(WAIT_TIMEOUT, "the snapshot's room is gone", || {
             Ok((!self.ok("lvs")?.contains("backup_")).then_some(()))
         })
     }
 }
 
 /// A mount that is unmounted on drop.
-struct Mounted(PathBuf);
+struct MountGuard(PathBuf);
 
-impl Mounted {
-    fn new(machine: &Machine, device: &str) -> Result<Mounted> {
-        machine.sh(&format!("mount {device} mnt")).map(|_| Mounted(machine.dir.join("mnt")))
+impl MountGuard {
+    fn new(machine: &BackupHost, device: &str) -> Result<MountGuard> {
+        machine.sh(&format!("mount {device} mnt")).map(|_| MountGuard(machine.dir.join("mnt")))
     }
 }
 
-impl Drop for Mounted {
+impl Drop for MountGuard {
     fn drop(&mut self) {
         // The file system is normally not frozen, so this usually fails.
-        let _ = Run::new("fsfreeze").arg("-u").arg(&self.0).output();
-        if let Err(error) = Run::new("umount").arg(&self.0).success() {
+        let _ = TestCommand::new("fsfreeze").arg("-u").arg(&self.0).output();
+        if let Err(error) = TestCommand::new("umount").arg(&self.0).success() {
             eprintln!("{error:#}");
         }
     }
 }
 
 /// Checks that the image contains unsynced data but no later writes, and that a freeze never outlives its command.
-fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
-    let machine = Machine::start(world, &format!("backup-{kind}"))?;
+fn file_system(world: &TargetEnv, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
+    let machine = BackupHost::start(world, &format!("backup-{kind}"))?;
     machine.ok(&format!("lvcreate -y -L {mib}M -n home data"))?;
     let device = machine.attach("home")?;
     machine.sh(&format!("mkfs.{kind} -q {device}"))?;
-    let mounted = Mounted::new(&machine, &device)?;
+    let mounted = MountGuard::new(&machine, &device)?;
     machine.sh("head -c 6M /dev/urandom > first && cp first mnt/file")?;
     machine.refuses("backup mnt mnt/image", "is on the volume")?;
     machine.refuses(
@@ -201,7 +207,7 @@ fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<(
     drop(mounted);
     machine.ok("restore --create --verify image data/again")?;
     let device = machine.attach("again")?;
-    let mounted = Mounted::new(&machine, &device)?;
+    let mounted = MountGuard::new(&machine, &device)?;
     machine.sh("cmp first mnt/file && grep -q unsynced mnt/last")?;
     drop(mounted);
     machine.sh(&check.replace("DEVICE", &device))?;
@@ -210,7 +216,7 @@ fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<(
 }
 
 /// Backs up a LUN while an initiator overwrites it, and while its volume is extended and snapshotted.
-fn unit(machine: &Machine) -> Result<()> {
+fn unit(machine: &BackupHost) -> Result<()> {
     for words in [
         "lvcreate -y -L 16M -n lun data",
         &format!("tgtadm --lld iscsi --mode target --op new --tid 1 -T {IQN}"),
@@ -241,7 +247,7 @@ fn unit(machine: &Machine) -> Result<()> {
 }
 
 /// A restore client disconnects after 2 MiB. The volume must be unavailable until then, and must not look complete afterwards.
-fn broken_off(machine: &Machine) -> Result<()> {
+fn broken_off(machine: &BackupHost) -> Result<()> {
     let name = json!({ "group": "data", "volume": "idle" });
     let wish = json!({ "name": name, "bytes": 20 * MIB, "create": false, "verify": null, "is_trial": false });
     let half = |socket: &Value| {
@@ -250,8 +256,10 @@ fn broken_off(machine: &Machine) -> Result<()> {
         socket.write_all(&vec![1; 2 * MIB])?;
         machine.refuses("attach /dev/data/idle", "/dev/data/idle")
     };
-    let (mut client, mut sent) = (control::Client::connect(&base::Root::new(machine.node.root()))?, Ok(()));
-    let answer = client.call_with::<Value>("volumes.restore", &wish, PATIENCE, |socket| sent = half(&socket));
+    let (mut client, mut sent) =
+        (control::ControlClient::connect(&base::Root::new(machine.node.root()))?, Ok(()));
+    let answer =
+        client.call_with::<Value>("volumes.restore", &wish, WAIT_TIMEOUT, |socket| sent = half(&socket));
     sent?;
     ensure!(answer.as_ref().is_err_and(|e| e.to_string().contains("written in part")), "{answer:?}");
     machine.ok("backup data/idle half")?;
@@ -259,7 +267,7 @@ fn broken_off(machine: &Machine) -> Result<()> {
 }
 
 /// Checks the refusals, using the image created by [`unit`].
-fn refusals(machine: &Machine) -> Result<()> {
+fn refusals(machine: &BackupHost) -> Result<()> {
     let _small = Tmpfs::mount(&machine.dir.join("small"), 1)?;
     machine.ok("lvcreate -an -Zn -L 20M -n idle data")?;
     machine.ok("lvcreate -an -Zn -L 4M -n short data")?;
@@ -302,18 +310,18 @@ fn refusals(machine: &Machine) -> Result<()> {
 }
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("e2e::backup::mounted_ext4_is_restored", |world| {
         let is_clean = "e2fsck -fn DEVICE && e2fsck -fn image && ! dumpe2fs -h image | grep needs_recovery";
         file_system(world, "ext4", (32, is_clean))
     });
     registry.add_on_two_hosts("e2e::backup::exported_lun_and_refusals", |world| {
-        let machine = Machine::start(world, "backup-unit")?;
+        let machine = BackupHost::start(world, "backup-unit")?;
         unit(&machine).context("a unit")?;
         refusals(&machine)
     });
     registry.add_on_two_hosts("e2e::backup::mounted_xfs_is_restored", |world| {
-        interop::packages::require(&[("xfsprogs", "mkfs.xfs")])?;
+        interop::apt::require(&[("xfsprogs", "mkfs.xfs")])?;
         file_system(world, "xfs", (300, "xfs_repair -n DEVICE"))
     });
 }

@@ -4,58 +4,58 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::Registry;
-use crate::client::Client;
-use crate::daemon::{IQN, World, cpu_ticks, resident_kib};
+use crate::CaseRegistry;
 use crate::net::{TARGET, portal};
+use crate::raw_initiator::RawInitiator;
+use crate::target_fixture::{IQN, TargetEnv, cpu_ticks, resident_kib};
 
-const IDLE: Duration = Duration::from_secs(3);
+const IDLE_DURATION: Duration = Duration::from_secs(3);
 /// A tick is 10 ms. One is allowed, because it may fall on the edge of the interval.
 const TICKS_MAX: u64 = 1;
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("e2e::target::idle_session_uses_no_cpu", one_session);
     registry
         .add_on_two_hosts("e2e::target::thousand_idle_sessions_use_no_cpu_and_little_memory", many_sessions);
 }
 
-fn one_session(world: &World) -> Result<()> {
+fn one_session(world: &TargetEnv) -> Result<()> {
     let target = world.target("idle", &[portal(TARGET)], 64 << 20, "")?;
     world.net.inside(|| {
-        let mut client = Client::login(portal(TARGET), 20, IQN)?;
+        let mut client = RawInitiator::login(portal(TARGET), 20, IQN)?;
         client.settle(1)?;
         for lba in 0..1000 {
             client.read(1, lba * 8, 8)?;
         }
         std::thread::sleep(Duration::from_millis(500));
         let before = cpu_ticks(target.pid()?)?;
-        std::thread::sleep(IDLE);
+        std::thread::sleep(IDLE_DURATION);
         let used = cpu_ticks(target.pid()?)? - before;
-        ensure!(used <= TICKS_MAX, "{used} ticks (10 ms each) in {} idle seconds", IDLE.as_secs());
+        ensure!(used <= TICKS_MAX, "{used} ticks (10 ms each) in {} idle seconds", IDLE_DURATION.as_secs());
         client.read(1, 0, 8).map(drop)
     })
 }
 
-fn many_sessions(world: &World) -> Result<()> {
+fn many_sessions(world: &TargetEnv) -> Result<()> {
     let target = world.target("many", &[portal(TARGET)], 64 << 20, "")?;
     world.net.inside(|| {
         let mut clients = Vec::new();
         for number in 0..1000 {
-            let mut client = Client::login(portal(TARGET), 1000 + number, IQN)?;
+            let mut client = RawInitiator::login(portal(TARGET), 1000 + number, IQN)?;
             client.settle(1)?;
             clients.push(client);
         }
         std::thread::sleep(Duration::from_millis(500));
         let before = cpu_ticks(target.pid()?)?;
-        std::thread::sleep(IDLE);
+        std::thread::sleep(IDLE_DURATION);
         let used = cpu_ticks(target.pid()?)? - before;
         let resident = resident_kib(target.pid()?)?;
         ensure!(resident < 64 << 10, "{resident} KiB resident with 1,000 idle sessions");
         ensure!(
             used <= TICKS_MAX,
             "{used} ticks (10 ms each) in {} seconds of 1,000 idle sessions",
-            IDLE.as_secs()
+            IDLE_DURATION.as_secs()
         );
         for client in &mut clients {
             client.read(1, 0, 1)?;

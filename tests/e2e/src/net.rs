@@ -13,7 +13,7 @@ pub const TARGET_2: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 3));
 pub const TARGET_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 1));
 
 /// The target's address on the second link.
-pub const SIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 0, 1));
+pub const TARGET_SECOND_LINK: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 0, 1));
 
 /// Returns the portal at the default port.
 pub fn portal(address: IpAddr) -> SocketAddr {
@@ -21,14 +21,14 @@ pub fn portal(address: IpAddr) -> SocketAddr {
 }
 
 /// The two namespaces.
-pub struct Net {
+pub struct TargetNetwork {
     /// The target's namespace.
     pub target: Namespace,
     /// The initiators' namespace.
     pub initiator: Namespace,
 }
 
-impl Net {
+impl TargetNetwork {
     /// Creates the namespaces. Requires root.
     pub fn make() -> Result<Self> {
         let (target, initiator) = (Namespace::new("target")?, Namespace::new("initiator")?);
@@ -41,7 +41,7 @@ impl Net {
         Ok(Self { target, initiator })
     }
 
-    /// Cuts or restores the link of [`SIDE`]. While it is cut, packets are dropped silently.
+    /// Cuts or restores the link of [`TARGET_SECOND_LINK`]. While it is cut, packets are dropped silently.
     pub fn side(&self, up: bool) -> Result<()> {
         self.target.set_link("veth1", up)
     }

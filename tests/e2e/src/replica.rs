@@ -4,34 +4,34 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::node::{Node, Place};
+use interop::node::{DaemonEnv, Node};
 use interop::target::sparse_file;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
-use crate::Registry;
-use crate::daemon::World;
-use crate::initiator::stage::{Mounted, check_file_system, make_file_system};
+use crate::CaseRegistry;
+use crate::initiator::fixture::{MountGuard, check_file_system, make_file_system};
+use crate::target_fixture::TargetEnv;
 
 /// The timeout for both replicas to be in sync again.
-const SYNC: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const DISK_MIB: u64 = 96;
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("smoke::replicator", moves);
     registry.add_on_two_hosts("e2e::replica::split_brain_needs_manual_recovery", split);
 }
 
 /// One of two nodes.
-struct Side {
+struct ReplicaNode {
     name: &'static str,
     node: Node,
     disk: PathBuf,
 }
 
 /// Starts both nodes.
-fn pair(world: &World, name: &str) -> Result<[Side; 2]> {
+fn pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
     let hosts = [("alice", &world.net.target, "10.77.0.1"), ("bob", &world.net.initiator, "10.77.0.2")];
     let mut sides = Vec::new();
     for (host, namespace, _) in hosts {
@@ -51,15 +51,15 @@ fn pair(world: &World, name: &str) -> Result<[Side; 2]> {
         std::fs::write(root.join("etc/drbd.conf"), text)?;
         // The daemon's handlers also need to know the host name.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
-        let place = Place { namespace: Some(namespace.name().to_owned()), around };
+        let place = DaemonEnv { namespace: Some(namespace.name().to_owned()), around };
         let node = Node::start_in(&world.programs, &dir, place)?;
-        sides.push(Side { name: host, node, disk });
+        sides.push(ReplicaNode { name: host, node, disk });
     }
     sides.try_into().ok().context("two hosts")
 }
 
-impl Side {
-    fn adm(&self, line: &str) -> Run {
+impl ReplicaNode {
+    fn adm(&self, line: &str) -> TestCommand {
         self.node.command("drbdadm").env("__DRBD_NODE__", self.name).args(line.split(' '))
     }
 
@@ -77,7 +77,7 @@ impl Side {
 
     fn waits_for(&self, what: &str) -> Result<()> {
         let mut last = String::new();
-        let found = until(SYNC, &format!("{} says {what:?}", self.name), || {
+        let found = until(SYNC_TIMEOUT, &format!("{} says {what:?}", self.name), || {
             last = self.ok("status r0")?;
             Ok(last.contains(what).then_some(()))
         });
@@ -101,7 +101,7 @@ fn write(at: &Path, name: &str, byte: u8) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-fn moves(world: &World) -> Result<()> {
+fn moves(world: &TargetEnv) -> Result<()> {
     let [alice, mut bob] = pair(world, "moves")?;
     for side in [&alice, &bob] {
         side.begin()?;
@@ -112,7 +112,7 @@ fn moves(world: &World) -> Result<()> {
     alice.ok("primary --force r0")?;
     let device = alice.attach()?;
     make_file_system(&device)?;
-    let mounted = Mounted::new(&device, &world.scratch.join("moves/mounted"))?;
+    let mounted = MountGuard::new(&device, &world.scratch.join("moves/mounted"))?;
     write(&mounted.at, "first", 1)?;
     alice.waits_for("peer-disk:UpToDate")?;
     // Cut and restore the link, then kill the peer's daemon.
@@ -133,7 +133,7 @@ fn moves(world: &World) -> Result<()> {
     bob.ok("primary r0")?;
     let device = bob.attach()?;
     check_file_system(&device)?;
-    let mounted = Mounted::new(&device, &world.scratch.join("moves/mounted"))?;
+    let mounted = MountGuard::new(&device, &world.scratch.join("moves/mounted"))?;
     for (name, byte) in [("first", 1), ("cut", 2), ("killed", 3)] {
         let found = std::fs::read(mounted.at.join(name))?;
         ensure!(found == vec![byte; 3 << 20], "{name} has another content on the other node");
@@ -147,8 +147,8 @@ fn moves(world: &World) -> Result<()> {
 }
 
 /// Asserts that both disks hold the same data, ignoring their metadata.
-fn same(one: &Side, other: &Side) -> Result<()> {
-    let data = |side: &Side| -> Result<Vec<u8>> {
+fn same(one: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
+    let data = |side: &ReplicaNode| -> Result<Vec<u8>> {
         let mut all = std::fs::read(&side.disk)?;
         all.truncate(((DISK_MIB - 1) << 20) as usize);
         Ok(all)
@@ -157,7 +157,7 @@ fn same(one: &Side, other: &Side) -> Result<()> {
     Ok(())
 }
 
-fn split(world: &World) -> Result<()> {
+fn split(world: &TargetEnv) -> Result<()> {
     let [alice, bob] = pair(world, "split")?;
     for side in [&alice, &bob] {
         side.begin()?;
@@ -178,9 +178,9 @@ fn split(world: &World) -> Result<()> {
     // Neither node's data is discarded automatically.
     for side in [&alice, &bob] {
         let alone = || Ok((side.ok("cstate r0")? == "StandAlone\n").then_some(()));
-        until(SYNC, &format!("{} stands alone", side.name), alone)?;
+        until(SYNC_TIMEOUT, &format!("{} stands alone", side.name), alone)?;
     }
-    let first = |side: &Side| -> Result<u8> { Ok(std::fs::read(&side.disk)?[0]) };
+    let first = |side: &ReplicaNode| -> Result<u8> { Ok(std::fs::read(&side.disk)?[0]) };
     ensure!((first(&alice)?, first(&bob)?) == (1, 2), "something was copied");
     bob.ok("secondary r0")?;
     bob.ok("-- --discard-my-data connect r0")?;

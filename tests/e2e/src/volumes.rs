@@ -5,32 +5,32 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::node::{Attached, Node};
+use interop::node::{AttachedDisk, Node};
 use interop::pattern::{self, Pattern};
 use interop::target::sparse_file;
 use testkit::wait::until;
 
-use crate::Registry;
-use crate::daemon::{IQN, World};
-use crate::initiator::load::{KernelLog, Load};
+use crate::CaseRegistry;
+use crate::initiator::fio_load::{FioLoad, KernelLog};
+use crate::target_fixture::{IQN, TargetEnv};
 
 const PORTAL: &str = "10.77.0.1:3260";
 /// Session settings that detect a lost connection within seconds and wait for it to return.
-const SESSION: [(&str, &str); 3] = [
+const SESSION_SETTINGS: [(&str, &str); 3] = [
     ("node.conn[0].timeo.noop_out_interval", "1"),
     ("node.conn[0].timeo.noop_out_timeout", "2"),
     ("node.session.timeo.replacement_timeout", "120"),
 ];
 /// The volume's size before and after it is extended. The load uses less than either.
-const MIB: [u64; 2] = [256, 320];
+const VOLUME_SIZES_MIB: [u64; 2] = [256, 320];
 const DISK_MIB: u64 = 512;
 /// The timeout of a command or a change. A move competes with fio and with other tests for the CPU.
-const PATIENCE: Duration = Duration::from_secs(240);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 /// The number of attempts, because a move may finish before the daemon is killed.
-const TRIES: usize = 8;
+const MOVE_ATTEMPTS: usize = 8;
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let seconds = registry.options.hardness.load_seconds;
     registry.add_on_two_hosts("e2e::volumes::extend_snapshot_and_pvmove_under_load", move |world| {
         changes(world, seconds)
@@ -43,13 +43,13 @@ pub fn register(registry: &mut Registry<'_, '_>) {
 }
 
 /// A node with a volume group of two disks, and a target on one of its volumes.
-struct Storage {
+struct StorageNode {
     node: Node,
     disks: [PathBuf; 2],
 }
 
-impl Storage {
-    fn start(world: &World, name: &str) -> Result<Storage> {
+impl StorageNode {
+    fn start(world: &TargetEnv, name: &str) -> Result<StorageNode> {
         let dir = world.scratch.join(name).join("storage");
         let (etc, folder) = (dir.join("root/etc"), dir.join("disks"));
         for folder in [&etc.join("tgt"), &etc.join("lvm"), &folder] {
@@ -64,10 +64,10 @@ impl Storage {
         let disks = ["one", "two"].map(|name| folder.join(name));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_MIB << 20))?;
         let storage =
-            Storage { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, disks };
+            StorageNode { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, disks };
         let [one, two] = storage.disks.each_ref().map(|disk| disk.display().to_string());
         storage.ok(&format!("vgcreate data {one} {two}"))?;
-        storage.ok(&format!("lvcreate -y -L {}M -n lun data {one}", MIB[0]))?;
+        storage.ok(&format!("lvcreate -y -L {}M -n lun data {one}", VOLUME_SIZES_MIB[0]))?;
         for line in [
             format!("--mode target --op new --tid 1 -T {IQN}"),
             "--mode target --op bind --tid 1 -I ALL".to_owned(),
@@ -81,8 +81,12 @@ impl Storage {
     /// Runs a command that must succeed with an empty stderr, and returns its stdout.
     fn ok(&self, line: &str) -> Result<String> {
         let mut words = line.split_whitespace();
-        let said =
-            self.node.command(words.next().context("an empty line")?).args(words).limit(PATIENCE).output()?;
+        let said = self
+            .node
+            .command(words.next().context("an empty line")?)
+            .args(words)
+            .limit(COMMAND_TIMEOUT)
+            .output()?;
         ensure!(said.ok() && said.stderr.is_empty(), "{line}: exit code {:?}: {}", said.code, said.text());
         Ok(said.stdout)
     }
@@ -98,7 +102,7 @@ impl Storage {
     /// Waits until the volume is entirely on the given disk.
     fn moved_to(&self, disk: usize) -> Result<()> {
         let mut last = None;
-        let found = until(PATIENCE, "the volume is on its new disk", || {
+        let found = until(COMMAND_TIMEOUT, "the volume is on its new disk", || {
             let (places, is_moving) = self.places()?;
             let is_there = !is_moving && places == [&self.disks[disk]];
             last = Some(format!("{places:?}, moving: {is_moving}"));
@@ -109,13 +113,13 @@ impl Storage {
 }
 
 /// An attached volume can be deactivated although its block device is among those that commands scan.
-fn scanned(world: &World) -> Result<()> {
-    let storage = Storage::start(world, "scanned")?;
+fn scanned(world: &TargetEnv) -> Result<()> {
+    let storage = StorageNode::start(world, "scanned")?;
     storage.ok("lvcreate -y -L 8M -n home data")?;
     let link = storage.disks[0].with_file_name("attached");
     for scan_lvs in [0, 1] {
         storage.ok("lvchange -ay data/home")?;
-        let attached = storage.node.plinth(&["attach", "/dev/data/home"])?.limit(PATIENCE).output()?;
+        let attached = storage.node.plinth(&["attach", "/dev/data/home"])?.limit(COMMAND_TIMEOUT).output()?;
         ensure!(attached.ok(), "plinth attach: {}", attached.text());
         std::os::unix::fs::symlink(attached.stdout.trim(), &link)?;
         storage.ok(&format!("lvchange -an --config devices/scan_lvs={scan_lvs} data/home"))?;
@@ -125,27 +129,31 @@ fn scanned(world: &World) -> Result<()> {
 }
 
 /// The initiator, its disk, and the load on it.
-struct User {
+struct InitiatorNode {
     node: Node,
-    disk: Attached,
+    disk: AttachedDisk,
     log: KernelLog,
-    load: Load,
+    load: FioLoad,
 }
 
-impl User {
-    fn start(world: &World, name: &str) -> Result<User> {
+impl InitiatorNode {
+    fn start(world: &TargetEnv, name: &str) -> Result<InitiatorNode> {
         let node = world.node(name)?;
-        let disk = world.login(&node, PORTAL, &SESSION)?;
-        ensure!(pattern::size(&disk.device)? == MIB[0] << 20, "{} has another size", disk.device.display());
+        let disk = world.login(&node, PORTAL, &SESSION_SETTINGS)?;
+        ensure!(
+            pattern::size(&disk.device)? == VOLUME_SIZES_MIB[0] << 20,
+            "{} has another size",
+            disk.device.display()
+        );
         let log = KernelLog::new()?;
         let dir = world.scratch.join(name).join("load");
-        let load = Load::on_device(&disk.device, &dir)?;
-        Ok(User { node, disk, log, load })
+        let load = FioLoad::on_device(&disk.device, &dir)?;
+        Ok(InitiatorNode { node, disk, log, load })
     }
 
     /// Stops the load and asserts that no I/O or verification failed. Then checks that the whole disk is usable.
     fn finish(self, load_seconds: u64, mib: u64) -> Result<()> {
-        let User { node, disk, log, load } = self;
+        let InitiatorNode { node, disk, log, load } = self;
         load.end_after(load_seconds)?;
         let errors = log.errors(&disk.device)?;
         ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
@@ -156,32 +164,32 @@ impl User {
     }
 }
 
-fn changes(world: &World, load_seconds: u64) -> Result<()> {
-    let storage = Storage::start(world, "volume-changes")?;
-    let mut user = User::start(world, "volume-changes")?;
-    storage.ok(&format!("lvextend -L {}M data/lun {}", MIB[1], storage.disks[0].display()))?;
+fn changes(world: &TargetEnv, load_seconds: u64) -> Result<()> {
+    let storage = StorageNode::start(world, "volume-changes")?;
+    let mut user = InitiatorNode::start(world, "volume-changes")?;
+    storage.ok(&format!("lvextend -L {}M data/lun {}", VOLUME_SIZES_MIB[1], storage.disks[0].display()))?;
     let refused = storage.ok("lvextend -r -L +4M data/lun").err().map(|error| format!("{error:#}"));
     ensure!(refused.is_some_and(|text| text.contains("which is in use")), "-r ran on an exported volume");
     let device = user.disk.device.clone();
-    until(PATIENCE, "the initiator sees the new size", || {
-        Ok((pattern::size(&device)? == MIB[1] << 20).then_some(()))
+    until(COMMAND_TIMEOUT, "the initiator sees the new size", || {
+        Ok((pattern::size(&device)? == VOLUME_SIZES_MIB[1] << 20).then_some(()))
     })?;
     storage.ok("lvcreate -y -s -L 128M -n before data/lun")?;
-    until(PATIENCE, "the load has filled a tenth of the snapshot", || {
+    until(COMMAND_TIMEOUT, "the load has filled a tenth of the snapshot", || {
         Ok((field(&storage, "before", "data_percent")?.parse::<f32>()? >= 10.0).then_some(()))
     })?;
     storage.ok("lvremove -f data/before")?;
     user.load.goes_on()?;
     storage.ok(&format!("pvmove {}", storage.disks[0].display()))?;
     storage.moved_to(1)?;
-    user.finish(load_seconds, MIB[1])
+    user.finish(load_seconds, VOLUME_SIZES_MIB[1])
 }
 
-fn killed(world: &World, load_seconds: u64) -> Result<()> {
-    let mut storage = Storage::start(world, "volume-killed")?;
-    let mut user = User::start(world, "volume-killed")?;
+fn killed(world: &TargetEnv, load_seconds: u64) -> Result<()> {
+    let mut storage = StorageNode::start(world, "volume-killed")?;
+    let mut user = InitiatorNode::start(world, "volume-killed")?;
     let mut from = 0;
-    for _ in 0..TRIES {
+    for _ in 0..MOVE_ATTEMPTS {
         user.load.goes_on()?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
@@ -191,14 +199,14 @@ fn killed(world: &World, load_seconds: u64) -> Result<()> {
         storage.moved_to(1 - from)?;
         from = 1 - from;
         if is_moving {
-            return user.finish(load_seconds, MIB[0]);
+            return user.finish(load_seconds, VOLUME_SIZES_MIB[0]);
         }
     }
-    anyhow::bail!("each of {TRIES} moves was over before the daemon could be killed")
+    anyhow::bail!("each of {MOVE_ATTEMPTS} moves was over before the daemon could be killed")
 }
 
 /// Attaches a volume and returns its block device under the name that lvm2 uses.
-fn attach(storage: &Storage, volume: &str) -> Result<PathBuf> {
+fn attach(storage: &StorageNode, volume: &str) -> Result<PathBuf> {
     let name = format!("/dev/data/{volume}");
     let device = storage.node.plinth(&["attach", &name])?.success()?.stdout;
     for link in [name.clone(), format!("/dev/mapper/data-{volume}")] {
@@ -208,15 +216,15 @@ fn attach(storage: &Storage, volume: &str) -> Result<PathBuf> {
     Ok(name.into())
 }
 
-fn field(storage: &Storage, volume: &str, field: &str) -> Result<String> {
+fn field(storage: &StorageNode, volume: &str, field: &str) -> Result<String> {
     Ok(storage
         .ok(&format!("lvs --noheadings --nosuffix --units m -o {field} data/{volume}"))?
         .trim()
         .to_owned())
 }
 
-fn grows(world: &World) -> Result<()> {
-    let storage = Storage::start(world, "volume-grows")?;
+fn grows(world: &TargetEnv) -> Result<()> {
+    let storage = StorageNode::start(world, "volume-grows")?;
     let conf = storage.node.root().join("etc/lvm/lvm.conf");
     let policy = "activation {\n thin_pool_autoextend_threshold = 70\n thin_pool_autoextend_percent = 100\n \
                   snapshot_autoextend_threshold = 70\n snapshot_autoextend_percent = 100\n}\n";
@@ -235,7 +243,7 @@ fn grows(world: &World) -> Result<()> {
     let snapshot = attach(&storage, "snap")?;
     for (mib, size) in [(7, "16.00"), (14, "32.00")] {
         pattern.write(&snapshot, mib)?;
-        until(PATIENCE, "the store has grown", || {
+        until(COMMAND_TIMEOUT, "the store has grown", || {
             Ok((field(&storage, "snap", "lv_size")? == size).then_some(()))
         })?;
     }
@@ -249,10 +257,10 @@ fn grows(world: &World) -> Result<()> {
     storage.ok("vgck data").map(drop)
 }
 
-fn copies(world: &World) -> Result<()> {
-    let storage = Storage::start(world, "volume-copies")?;
+fn copies(world: &TargetEnv) -> Result<()> {
+    let storage = StorageNode::start(world, "volume-copies")?;
     let is_in_sync = || {
-        until(PATIENCE, "the images are the same", || {
+        until(COMMAND_TIMEOUT, "the images are the same", || {
             Ok((field(&storage, "two", "sync_percent")? == "100.00").then_some(()))
         })
     };

@@ -9,11 +9,11 @@
 
 use std::sync::OnceLock;
 
-use fuzz::Target;
+use fuzz::FuzzTarget;
 
-static TARGET: OnceLock<Target> = OnceLock::new();
+static TARGET: OnceLock<FuzzTarget> = OnceLock::new();
 
-fn chosen() -> Target {
+fn chosen() -> FuzzTarget {
     let name = std::env::var("PLINTH_FUZZ_TARGET").unwrap_or_default();
     match fuzz::target(&name) {
         Some(target) => target,

@@ -20,7 +20,7 @@ pub use targets::TARGETS;
 
 /// A fuzz target.
 #[derive(Clone, Copy)]
-pub struct Target {
+pub struct FuzzTarget {
     /// The name used on the command line and in `corpus/`.
     pub name: &'static str,
     /// A description of the fuzzed input.
@@ -32,7 +32,7 @@ pub struct Target {
 }
 
 /// Looks up a target by name, including [`targets::SELF_CHECK`].
-pub fn target(name: &str) -> Option<Target> {
+pub fn target(name: &str) -> Option<FuzzTarget> {
     TARGETS.iter().chain([&targets::SELF_CHECK]).find(|target| target.name == name).copied()
 }
 

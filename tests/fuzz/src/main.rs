@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Parser;
-use fuzz::{TARGETS, Target, home, seeds};
+use fuzz::{FuzzTarget, TARGETS, home, seeds};
 
 /// Fuzzes every parser of bytes from the kernel, a network, a disk or a user's file.
 #[derive(Parser)]
@@ -73,7 +73,7 @@ fn run(args: &Args) -> Result<bool> {
         println!("{name}: nothing wrong with {}", file.display());
         return Ok(true);
     }
-    let targets: Vec<Target> = match &args.target[..] {
+    let targets: Vec<FuzzTarget> = match &args.target[..] {
         [] => TARGETS.to_vec(),
         names => names.iter().map(|name| named(name)).collect::<Result<_>>()?,
     };
@@ -108,7 +108,7 @@ fn run(args: &Args) -> Result<bool> {
 }
 
 /// Runs `target` and prints the result. Returns true if nothing was found.
-fn judge(harness: &Path, target: &Target, seconds: u64, seed: u32) -> Result<bool> {
+fn judge(harness: &Path, target: &FuzzTarget, seconds: u64, seed: u32) -> Result<bool> {
     println!("{}: {} for {seconds} s", target.name, target.about);
     let Some((finding, log)) = fuzz_one(harness, target, seconds, seed)? else {
         println!("{}: nothing found", target.name);
@@ -131,7 +131,7 @@ fn reason(log: &[String]) -> String {
     log.iter().skip(first.unwrap_or(0)).take(2).map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }
 
-fn named(name: &str) -> Result<Target> {
+fn named(name: &str) -> Result<FuzzTarget> {
     let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
     fuzz::target(name).with_context(|| format!("no target {name}; there are {}", names.join(", ")))
 }
@@ -175,7 +175,7 @@ fn build() -> Result<PathBuf> {
 /// Runs `target`. If there is a finding, returns its input file and the tail of libFuzzer's log.
 fn fuzz_one(
     harness: &Path,
-    target: &Target,
+    target: &FuzzTarget,
     seconds: u64,
     seed: u32,
 ) -> Result<Option<(PathBuf, Vec<String>)>> {
@@ -225,7 +225,7 @@ fn fuzz_one(
 
 /// Returns whether an input finishes within the limit in CPU time. libFuzzer uses wall-clock time, which also passes while other
 /// processes use the CPU.
-fn is_quick(harness: &Path, target: &Target, input: &Path) -> Result<bool> {
+fn is_quick(harness: &Path, target: &FuzzTarget, input: &Path) -> Result<bool> {
     let output = Command::new("prlimit")
         .arg(format!("--cpu={INPUT_SECONDS_MAX}"))
         .arg(harness)

@@ -5,11 +5,11 @@ use std::fs;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use fuzz::{TARGETS, Target, seeds};
+use fuzz::{FuzzTarget, TARGETS, seeds};
 
 const MUTATIONS: u64 = 500;
 
-fn inputs(target: &Target) -> Vec<Vec<u8>> {
+fn inputs(target: &FuzzTarget) -> Vec<Vec<u8>> {
     let dir = seeds(target.name);
     let mut files: Vec<_> = fs::read_dir(&dir)
         .unwrap_or_else(|e| panic!("{}: {e}", dir.display()))

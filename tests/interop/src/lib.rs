@@ -7,12 +7,15 @@
 //! fixtures.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod apt;
 pub mod backends;
 mod cache;
+mod case_group;
 pub mod conformance;
 pub mod drbd;
 pub mod drbd_kernel;
 pub mod gfs2;
+pub mod ha_pair;
 pub mod import;
 pub mod initiator;
 pub mod iscsiadm;
@@ -24,14 +27,11 @@ pub mod lvm_kernel;
 pub mod lvs;
 pub mod node;
 pub mod package;
-pub mod packages;
-pub mod pair;
 pub mod pattern;
 pub mod pcs;
 pub mod qemu_img;
 pub mod release;
-mod round;
 pub mod services;
-pub mod star;
+pub mod star_network;
 pub mod target;
-pub mod transcript;
+pub mod tgt_tools;

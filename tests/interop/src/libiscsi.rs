@@ -4,34 +4,34 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use testkit::command::{Output, Run};
+use testkit::command::{Output, TestCommand};
 use testkit::suite::Suite;
 
-use crate::packages::{self, Need};
-use crate::round::{Round, TIMEOUT};
-use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
+use crate::apt::{self, RequiredPackage};
+use crate::case_group::{CaseGroup, TIMEOUT};
+use crate::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file};
 
-const OPEN: &str = "iqn.2026-11.org.plinth.tools:open";
-const LOCKED: &str = "iqn.2026-11.org.plinth.tools:locked";
+const OPEN_IQN: &str = "iqn.2026-11.org.plinth.tools:open";
+const CHAP_IQN: &str = "iqn.2026-11.org.plinth.tools:locked";
 const SIZE_BYTES: u64 = 64 << 20;
 /// RFC 7143 12.1.3 requires a secret of at least 96 bits.
 const SECRET: &str = "in-the-round-of-tools";
 const OTHER_SECRET: &str = "the-target-says-this";
-const NEEDS: &[Need<'_>] = &[("libiscsi-bin", "iscsi-ls")];
+const NEEDS: &[RequiredPackage<'_>] = &[("libiscsi-bin", "iscsi-ls")];
 
 /// Registers the cases, and the target's smoke test.
-pub fn register(suite: &mut Suite<'_>, kind: Kind) {
+pub fn register(suite: &mut Suite<'_>, kind: Implementation) {
     let run = move |check: fn(&Target) -> Result<()>| {
         let scratch = tempfile::tempdir()?;
         let target = configure(&Programs::locate(kind, scratch.path())?, scratch.path())?;
         check(&target)
     };
     let smoke = move || {
-        packages::require(NEEDS)?;
+        apt::require(NEEDS)?;
         run(|target| discovery(target).and_then(|()| inquiry(target)).and_then(|()| capacity(target)))
     };
     suite.add("smoke::target", smoke).timeout(TIMEOUT);
-    let mut round = Round::new(suite, "libiscsi", NEEDS);
+    let mut round = CaseGroup::new(suite, "libiscsi", NEEDS);
     round.add("iscsi_ls_lists_the_units", move || run(units));
     round.add("unknown_target_or_unit_is_refused", move || run(absent));
     round.add("chap_accepts_the_right_secret", move || run(|target| chap(target, "bob", SECRET, true)));
@@ -49,8 +49,8 @@ pub fn register(suite: &mut Suite<'_>, kind: Kind) {
 }
 
 fn configure(programs: &Programs, dir: &Path) -> Result<Target> {
-    let mut target = Target::start(programs, &dir.join("tools"), Options::loopback(2)?)?;
-    for (tid, iqn) in [(1, OPEN), (2, LOCKED)] {
+    let mut target = Target::start(programs, &dir.join("tools"), TargetOptions::loopback(2)?)?;
+    for (tid, iqn) in [(1, OPEN_IQN), (2, CHAP_IQN)] {
         let path = dir.join(format!("{tid}.img"));
         sparse_file(&path, SIZE_BYTES)?;
         target.add_target(tid, iqn)?;
@@ -65,8 +65,8 @@ fn configure(programs: &Programs, dir: &Path) -> Result<Target> {
     Ok(target)
 }
 
-fn tool(name: &str) -> Run {
-    Run::new(name).limit(Duration::from_secs(20))
+fn tool(name: &str) -> TestCommand {
+    TestCommand::new(name).limit(Duration::from_secs(20))
 }
 
 fn says(output: &Output, wanted: &str) -> Result<()> {
@@ -78,7 +78,7 @@ fn says(output: &Output, wanted: &str) -> Result<()> {
 fn discovery(target: &Target) -> Result<()> {
     for portal in target.portals() {
         let output = tool("iscsi-ls").arg(format!("iscsi://{portal}")).output()?;
-        for iqn in [OPEN, LOCKED] {
+        for iqn in [OPEN_IQN, CHAP_IQN] {
             says(&output, &format!("Target:{iqn} Portal:{portal},1"))?;
         }
     }
@@ -94,7 +94,7 @@ fn units(target: &Target) -> Result<()> {
 }
 
 fn inquiry(target: &Target) -> Result<()> {
-    let url = target.url(0, OPEN, 1);
+    let url = target.url(0, OPEN_IQN, 1);
     let standard = tool("iscsi-inq").arg(&url).output()?;
     says(&standard, "Peripheral Device Type:DIRECT_ACCESS")?;
     let pages = tool("iscsi-inq").args(["-e", "1", "-c", "0", &url]).output()?;
@@ -109,13 +109,13 @@ fn inquiry(target: &Target) -> Result<()> {
 }
 
 fn capacity(target: &Target) -> Result<()> {
-    let output = tool("iscsi-readcapacity16").arg(target.url(1, OPEN, 1)).output()?;
+    let output = tool("iscsi-readcapacity16").arg(target.url(1, OPEN_IQN, 1)).output()?;
     says(&output, &format!("Total size:{SIZE_BYTES}"))?;
     says(&output, "LOGICAL BLOCK LENGTH IN BYTES:512")
 }
 
 fn absent(target: &Target) -> Result<()> {
-    for url in [target.url(0, "iqn.2026-11.org.plinth.tools:none", 1), target.url(0, OPEN, 77)] {
+    for url in [target.url(0, "iqn.2026-11.org.plinth.tools:none", 1), target.url(0, OPEN_IQN, 77)] {
         let output = tool("iscsi-readcapacity16").arg(&url).output()?;
         ensure!(!output.ok() && !output.timed_out, "{url}: {:?} {}", output.code, output.text());
     }
@@ -138,17 +138,17 @@ fn expect(output: &Output, good: bool) -> Result<()> {
 }
 
 fn chap(target: &Target, user: &str, secret: &str, good: bool) -> Result<()> {
-    let url = target.url(0, LOCKED, 1).replace("iscsi://", &format!("iscsi://{user}%{secret}@"));
+    let url = target.url(0, CHAP_IQN, 1).replace("iscsi://", &format!("iscsi://{user}%{secret}@"));
     // Only the initiator can request mutual authentication, so one-way CHAP works on a target that supports both.
     expect(&tool("iscsi-readcapacity16").arg(url).output()?, good)
 }
 
 fn no_name(target: &Target) -> Result<()> {
-    expect(&tool("iscsi-readcapacity16").arg(target.url(0, LOCKED, 1)).output()?, false)
+    expect(&tool("iscsi-readcapacity16").arg(target.url(0, CHAP_IQN, 1)).output()?, false)
 }
 
 fn mutual(target: &Target, expected: &str, good: bool) -> Result<()> {
-    let url = target.url(0, LOCKED, 1).replace("iscsi://", &format!("iscsi://bob%{SECRET}@"));
+    let url = target.url(0, CHAP_IQN, 1).replace("iscsi://", &format!("iscsi://bob%{SECRET}@"));
     let url = format!("{url}?target_user=carol&target_password={expected}");
     expect(&tool("iscsi-readcapacity16").arg(url).output()?, good)
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 /// A line of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct LogLine {
     /// The timestamp, as the time since the Unix epoch.
     pub at: Duration,
     /// The text after the log level.
@@ -20,16 +20,16 @@ pub fn now() -> Duration {
 }
 
 /// Reads all lines of a log that have a timestamp.
-pub fn read(path: &Path) -> Result<Vec<Line>> {
+pub fn read(path: &Path) -> Result<Vec<LogLine>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(text.lines().filter_map(line).collect())
 }
 
 /// Parses a line such as `2026-12-17T09:23:33.123456Z  INFO text`.
-pub fn line(text: &str) -> Option<Line> {
+pub fn line(text: &str) -> Option<LogLine> {
     let (time, rest) = text.split_once(' ')?;
     let (_level, text) = rest.trim_start().split_once(' ')?;
-    Some(Line { at: since_1970(time)?, text: text.to_owned() })
+    Some(LogLine { at: since_1970(time)?, text: text.to_owned() })
 }
 
 fn since_1970(text: &str) -> Option<Duration> {

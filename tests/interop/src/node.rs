@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use testkit::command::{Guard, Output, Run};
+use testkit::command::{ChildGuard, Output, TestCommand};
 use testkit::wait::until;
 
 use crate::target::{Programs, tail};
 
 /// The timeout for a Plinth command, which is longer than any of the command's own timeouts.
-const COMMAND: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that the daemon has to shut down.
-const STOP: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A disk of a session, as `iscsiadm -m session -P 3` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attached {
+pub struct AttachedDisk {
     /// The target's name.
     pub iqn: String,
     /// The session ID.
@@ -35,7 +35,7 @@ pub struct Attached {
 
 /// The environment that a daemon runs in.
 #[derive(Clone, Debug, Default)]
-pub struct Place {
+pub struct DaemonEnv {
     /// The network namespace of the daemon and its commands, or `None` for the host's.
     pub namespace: Option<String>,
     /// A wrapper command that changes the environment of the daemon only, and then execs the daemon's command line, which is
@@ -48,19 +48,23 @@ pub struct Node {
     programs: Programs,
     root: PathBuf,
     log: PathBuf,
-    place: Place,
-    child: Option<Guard>,
+    place: DaemonEnv,
+    child: Option<ChildGuard>,
 }
 
 impl Node {
     /// Starts a daemon whose root and log are in `dir`, optionally in a network namespace. Existing files in the root's /etc are
     /// kept.
     pub fn start(programs: &Programs, dir: &Path, namespace: Option<&str>) -> Result<Self> {
-        Self::start_in(programs, dir, Place { namespace: namespace.map(str::to_owned), ..Place::default() })
+        Self::start_in(
+            programs,
+            dir,
+            DaemonEnv { namespace: namespace.map(str::to_owned), ..DaemonEnv::default() },
+        )
     }
 
     /// Like `start`, but in the environment `place`.
-    pub fn start_in(programs: &Programs, dir: &Path, place: Place) -> Result<Self> {
+    pub fn start_in(programs: &Programs, dir: &Path, place: DaemonEnv) -> Result<Self> {
         let root = dir.join("root");
         let iscsi = root.join("etc/iscsi");
         std::fs::create_dir_all(&iscsi).with_context(|| format!("cannot create {}", iscsi.display()))?;
@@ -90,11 +94,11 @@ impl Node {
     }
 
     /// Builds a command that runs a Plinth tool, or any other program, with this daemon's root and network.
-    pub fn command(&self, name: &str) -> Run {
+    pub fn command(&self, name: &str) -> TestCommand {
         self.command_within(&[], name)
     }
 
-    fn command_within(&self, around: &[String], name: &str) -> Run {
+    fn command_within(&self, around: &[String], name: &str) -> TestCommand {
         let ours = self.programs.dir.join(name);
         let program = if ours.exists() { ours } else { PathBuf::from(name) };
         // Use nsenter instead of `ip netns exec`, as for the target.
@@ -102,11 +106,11 @@ impl Node {
         let entered = network.flat_map(|net| ["nsenter".to_owned(), net]);
         let mut words = entered.chain(around.iter().cloned()).map(OsString::from).chain([program.into()]);
         let first = words.next().unwrap_or_default();
-        Run::new(first).args(words).env("PLINTH_ROOT", &self.root).limit(COMMAND)
+        TestCommand::new(first).args(words).env("PLINTH_ROOT", &self.root).limit(COMMAND_TIMEOUT)
     }
 
     /// Builds a command that runs `plinth`.
-    pub fn plinth(&self, args: &[&str]) -> Result<Run> {
+    pub fn plinth(&self, args: &[&str]) -> Result<TestCommand> {
         let binary = crate::target::our_binary()?;
         let binary = binary.to_str().context("the binary's path must be UTF-8")?;
         Ok(self.command(binary).args(args))
@@ -117,7 +121,7 @@ impl Node {
         let daemon = self.command_within(&self.place.around, "plinthd").arg("--foreground");
         let mut child = daemon.background(&self.log)?;
         let socket = self.root.join("run/plinth/control");
-        let ready = until(COMMAND, "plinthd answers", || {
+        let ready = until(COMMAND_TIMEOUT, "plinthd answers", || {
             ensure!(child.runs(), "plinthd ended at once");
             Ok(std::os::unix::net::UnixStream::connect(&socket).ok().map(drop))
         });
@@ -128,7 +132,7 @@ impl Node {
 
     /// Whether the daemon still runs.
     pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(Guard::runs)
+        self.child.as_mut().is_some_and(ChildGuard::runs)
     }
 
     /// Kills the daemon with SIGKILL.
@@ -143,11 +147,11 @@ impl Node {
     pub fn stop(&mut self) -> Result<()> {
         let mut child = self.child.take().context("plinthd does not run")?;
         terminate(&child)?;
-        let (status, killed) = child.wait(STOP)?;
+        let (status, killed) = child.wait(SHUTDOWN_TIMEOUT)?;
         ensure!(
             !killed,
             "plinthd did not end within {} s of SIGTERM; its log:\n{}",
-            STOP.as_secs(),
+            SHUTDOWN_TIMEOUT.as_secs(),
             tail(&self.log, 20)
         );
         ensure!(status.success(), "plinthd ended with {status}; its log:\n{}", tail(&self.log, 20));
@@ -164,7 +168,12 @@ impl Node {
     /// Runs `iscsiadm`, which may fail.
     pub fn iscsiadm(&self, args: &[&str]) -> Result<Output> {
         let output = self.command("iscsiadm").args(args).output()?;
-        ensure!(!output.timed_out, "iscsiadm {}: not done after {} s", args.join(" "), COMMAND.as_secs());
+        ensure!(
+            !output.timed_out,
+            "iscsiadm {}: not done after {} s",
+            args.join(" "),
+            COMMAND_TIMEOUT.as_secs()
+        );
         Ok(output)
     }
 
@@ -196,16 +205,16 @@ impl Node {
     }
 
     /// Logs in using the node record, and returns the target's attached disks.
-    pub fn login(&self, iqn: &str, portal: &str) -> Result<Vec<Attached>> {
+    pub fn login(&self, iqn: &str, portal: &str) -> Result<Vec<AttachedDisk>> {
         let said = self.iscsiadm_ok(&["-m", "node", "-T", iqn, "-p", portal, "--login"])?;
         ensure!(said.contains("successful."), "a login without the usual words:\n{said}");
         Ok(self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect())
     }
 
     /// Waits until the previous daemon's session is restored, and returns its disks.
-    pub fn session_again(&self, iqn: &str) -> Result<Vec<Attached>> {
+    pub fn session_again(&self, iqn: &str) -> Result<Vec<AttachedDisk>> {
         until(Duration::from_secs(30), "the session of the daemon before", || {
-            let disks: Vec<Attached> = self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect();
+            let disks: Vec<AttachedDisk> = self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect();
             Ok((!disks.is_empty()).then_some(disks))
         })
     }
@@ -218,7 +227,7 @@ impl Node {
     }
 
     /// Returns the disks of all sessions.
-    pub fn attached(&self) -> Result<Vec<Attached>> {
+    pub fn attached(&self) -> Result<Vec<AttachedDisk>> {
         let output = self.iscsiadm(&["-m", "session", "-P", "3"])?;
         // Exit code 21 means that there are no sessions.
         ensure!(output.ok() || output.code == Some(21), "exit code {:?}: {}", output.code, output.text());
@@ -230,26 +239,26 @@ impl Node {
         let devices = self.devices();
         for (device, _) in &devices {
             for _ in 0..mounts_of(device) {
-                quietly(Run::new("umount").arg("-l").arg(device));
+                quietly(TestCommand::new("umount").arg("-l").arg(device));
             }
         }
         if let Some(mut child) = self.child.take()
             && child.runs()
         {
             // Wait for the daemon to exit. Anything that it does not release is removed below.
-            let ended = terminate(&child).and_then(|()| child.wait(STOP));
+            let ended = terminate(&child).and_then(|()| child.wait(SHUTDOWN_TIMEOUT));
             if !matches!(ended, Ok((_, false))) {
                 eprintln!("plinthd did not end when asked to; its log:\n{}", tail(&self.log, 20));
             }
         }
         // Once the process that holds its descriptors is gone, the kernel aborts a FUSE connection and all its pending requests.
         for pid in holders(&self.root) {
-            quietly(Run::new("kill").args(["-9", &pid.to_string()]));
+            quietly(TestCommand::new("kill").args(["-9", &pid.to_string()]));
         }
         // Another test may have been given the same loop device since. The helper detaches it only if it still has this tag.
         for (device, id) in devices.iter().filter(|(device, _)| is_bound(device)) {
             match crate::target::our_binary()
-                .map(|binary| Run::new(binary).args(["attach-helper", "loop-detach"]))
+                .map(|binary| TestCommand::new(binary).args(["attach-helper", "loop-detach"]))
             {
                 Ok(detach) => quietly(detach.arg(device).args([&format!("plinth:{id}"), "force"])),
                 Err(error) => eprintln!("cannot detach {}: {error:#}", device.display()),
@@ -281,13 +290,13 @@ impl Drop for Node {
     }
 }
 
-pub(crate) fn terminate(child: &Guard) -> Result<()> {
+pub(crate) fn terminate(child: &ChildGuard) -> Result<()> {
     let pid =
         i32::try_from(child.pid()).ok().and_then(rustix::process::Pid::from_raw).context("a process id")?;
     Ok(rustix::process::kill_process(pid, rustix::process::Signal::TERM)?)
 }
 
-fn quietly(run: Run) {
+fn quietly(run: TestCommand) {
     if let Err(error) = run.success() {
         eprintln!("cleaning up: {error:#}");
     }
@@ -318,7 +327,7 @@ fn holders(root: &Path) -> Vec<u32> {
 }
 
 /// Parses the disks in the output of `iscsiadm -m session -P 3`.
-fn parse_attached(text: &str) -> Vec<Attached> {
+fn parse_attached(text: &str) -> Vec<AttachedDisk> {
     let (mut iqn, mut sid, mut lun) = (String::new(), 0, 0);
     let mut found = Vec::new();
     for line in text.lines().map(str::trim) {
@@ -331,7 +340,7 @@ fn parse_attached(text: &str) -> Vec<Attached> {
         } else if let Some(rest) = line.strip_prefix("Attached scsi disk ") {
             let (name, state) = rest.split_once("State: ").unwrap_or((rest, ""));
             let device = Path::new("/dev").join(name.trim());
-            found.push(Attached { iqn: iqn.clone(), sid, lun, device, state: state.trim().to_owned() });
+            found.push(AttachedDisk { iqn: iqn.clone(), sid, lun, device, state: state.trim().to_owned() });
         }
     }
     found
@@ -340,7 +349,7 @@ fn parse_attached(text: &str) -> Vec<Attached> {
 /// Returns whether `device` can be read within `limit`. A child process does the read, so that this process cannot block on it.
 pub fn readable(device: &Path, limit: Duration) -> Result<bool> {
     let began = Instant::now();
-    let output = Run::new("dd")
+    let output = TestCommand::new("dd")
         .arg(format!("if={}", device.display()))
         .args(["of=/dev/null", "bs=4096", "count=1", "iflag=direct"])
         .limit(limit)

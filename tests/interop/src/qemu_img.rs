@@ -6,28 +6,28 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use testkit::command::{Output, Run};
+use testkit::command::{Output, TestCommand};
 use testkit::suite::Suite;
 
-use crate::packages::Need;
-use crate::round::{Round, step};
-use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
+use crate::apt::RequiredPackage;
+use crate::case_group::{CaseGroup, step};
+use crate::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file};
 
 const IQN: &str = "iqn.2026-11.org.plinth.qemu-img:1";
 const SIZE_BYTES: u64 = 64 << 20;
 const BLOCK_DRIVER: &str = "/usr/lib/x86_64-linux-gnu/qemu/block-iscsi.so";
-const NEEDS: &[Need<'_>] = &[
+const NEEDS: &[RequiredPackage<'_>] = &[
     ("qemu-utils", "qemu-img"),
     ("qemu-block-extra", if cfg!(target_arch = "x86_64") { BLOCK_DRIVER } else { "qemu-img" }),
 ];
 
 /// Registers the cases.
-pub fn register(suite: &mut Suite<'_>, target: Kind) {
-    let mut round = Round::new(suite, "qemu_img", NEEDS);
-    for (number, name) in UNITS {
+pub fn register(suite: &mut Suite<'_>, target: Implementation) {
+    let mut round = CaseGroup::new(suite, "qemu_img", NEEDS);
+    for (number, name) in LUNS {
         round.add(&format!("round_trip_through_{name}_unit"), move || {
             let scratch = tempfile::tempdir()?;
-            let rig = Rig::start(target, scratch.path())?;
+            let rig = QemuImgFixture::start(target, scratch.path())?;
             step("info", || rig.info(number))?;
             step("convert, compare, convert back, compare", || rig.there_and_back(number))?;
             step("compare finds one changed byte", || rig.difference(number))?;
@@ -36,20 +36,20 @@ pub fn register(suite: &mut Suite<'_>, target: Kind) {
     }
 }
 
-const UNITS: [(u64, &str); 3] = [(1, "plain"), (2, "thin"), (3, "4k")];
+const LUNS: [(u64, &str); 3] = [(1, "plain"), (2, "thin"), (3, "4k")];
 
-struct Rig {
+struct QemuImgFixture {
     dir: PathBuf,
     source: PathBuf,
     target: Target,
 }
 
-impl Rig {
-    fn start(kind: Kind, dir: &Path) -> Result<Self> {
+impl QemuImgFixture {
+    fn start(kind: Implementation, dir: &Path) -> Result<Self> {
         let programs = Programs::locate(kind, dir)?;
-        let mut target = Target::start(&programs, &dir.join("target"), Options::loopback(1)?)?;
+        let mut target = Target::start(&programs, &dir.join("target"), TargetOptions::loopback(1)?)?;
         target.add_target(1, IQN)?;
-        for (number, _) in UNITS {
+        for (number, _) in LUNS {
             let path = dir.join(format!("lun{number}.img"));
             sparse_file(&path, SIZE_BYTES)?;
             let params = if number == 2 { "thin_provisioning=1".to_owned() } else { String::new() };
@@ -109,7 +109,7 @@ impl Rig {
 }
 
 fn qemu_img(args: &[&str]) -> Result<Output> {
-    Run::new("qemu-img").args(args).limit(Duration::from_secs(60)).output()
+    TestCommand::new("qemu-img").args(args).limit(Duration::from_secs(60)).output()
 }
 
 fn good(output: &Output) -> Result<()> {

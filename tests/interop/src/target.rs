@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use testkit::command::{Guard, Output, Run, find_program};
+use testkit::command::{ChildGuard, Output, TestCommand, find_program};
 use testkit::wait::until;
 
-use crate::packages;
+use crate::apt;
 
 /// Which implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Kind {
+pub enum Implementation {
     /// Debian's tgt.
     Stock,
     /// This project's.
@@ -27,31 +27,31 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Programs {
     /// The implementation.
-    pub kind: Kind,
+    pub kind: Implementation,
     /// The directory that contains `tgtd`, `tgtadm` and `tgt-admin`.
     pub dir: PathBuf,
 }
 
 impl Programs {
     /// Locates the programs, installing stock tgt if necessary. Links to Plinth's binary are created in `scratch`.
-    pub fn locate(kind: Kind, scratch: &Path) -> Result<Self> {
+    pub fn locate(kind: Implementation, scratch: &Path) -> Result<Self> {
         match kind {
-            Kind::Stock => {
-                packages::require(&[("tgt", "/usr/sbin/tgtd")])?;
+            Implementation::Stock => {
+                apt::require(&[("tgt", "/usr/sbin/tgtd")])?;
                 Self::found(kind, PathBuf::from("/usr/sbin"))
             }
-            Kind::Ours => Self::of(&our_binary()?, &scratch.join("bin")),
+            Implementation::Ours => Self::of(&our_binary()?, &scratch.join("bin")),
         }
     }
 
     /// Creates the programs of a Plinth binary as links in the directory `links`.
     pub fn of(binary: &Path, links: &Path) -> Result<Self> {
         std::fs::create_dir_all(links)?;
-        Run::new(binary).arg("links").arg(links).success().context("plinth cannot make its links")?;
-        Self::found(Kind::Ours, links.to_owned())
+        TestCommand::new(binary).arg("links").arg(links).success().context("plinth cannot make its links")?;
+        Self::found(Implementation::Ours, links.to_owned())
     }
 
-    fn found(kind: Kind, dir: PathBuf) -> Result<Self> {
+    fn found(kind: Implementation, dir: PathBuf) -> Result<Self> {
         for name in ["tgtd", "tgtadm"] {
             if !dir.join(name).exists() {
                 bail!("no {name} in {}", dir.display());
@@ -79,7 +79,7 @@ pub(crate) fn built_program(name: &str) -> Result<PathBuf> {
 
 /// How a daemon is started.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct TargetOptions {
     /// The portals to listen on. The first is passed on the command line, and the others are added with tgtadm.
     pub portals: Vec<SocketAddr>,
     /// Whether Plinth's daemon persists its configuration across a restart.
@@ -90,7 +90,7 @@ pub struct Options {
     pub extra: Vec<String>,
 }
 
-impl Options {
+impl TargetOptions {
     /// Returns options with `count` free ports on 127.0.0.1.
     pub fn loopback(count: usize) -> Result<Self> {
         let portals = (0..count).map(|_| free_port()).collect();
@@ -119,16 +119,16 @@ pub struct Lun {
 /// A running daemon.
 pub struct Target {
     programs: Programs,
-    options: Options,
+    options: TargetOptions,
     control: u16,
     dir: PathBuf,
-    child: Option<Guard>,
+    child: Option<ChildGuard>,
     recorded: Vec<Vec<String>>,
 }
 
 impl Target {
     /// Starts a daemon whose socket, log and root directory are in `dir`.
-    pub fn start(programs: &Programs, dir: &Path, options: Options) -> Result<Self> {
+    pub fn start(programs: &Programs, dir: &Path, options: TargetOptions) -> Result<Self> {
         std::fs::create_dir_all(dir.join("root"))?;
         let first = options.portals.first().context("a target needs a portal")?;
         // A control port is only an identifier, not a real port. Derive it from the portal's port, which is unique on this host.
@@ -155,7 +155,7 @@ impl Target {
     }
 
     /// Which implementation this is.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> Implementation {
         self.programs.kind
     }
 
@@ -175,17 +175,17 @@ impl Target {
     }
 
     /// Sets the environment variables that a command needs to find the daemon.
-    pub fn environment(&self, run: Run) -> Run {
+    pub fn environment(&self, run: TestCommand) -> TestCommand {
         run.env("TGT_IPC_SOCKET", self.dir.join("socket")).env("PLINTH_ROOT", self.dir.join("root"))
     }
 
     fn launch(&mut self) -> Result<()> {
         let tgtd = self.programs.dir.join("tgtd");
         let run = match &self.options.namespace {
-            None => Run::new(tgtd),
+            None => TestCommand::new(tgtd),
             // `ip netns exec` would also create a mount namespace, which would keep all current mounts alive as long as the
             // daemon runs.
-            Some(name) => Run::new("nsenter").arg(format!("--net=/run/netns/{name}")).arg(tgtd),
+            Some(name) => TestCommand::new("nsenter").arg(format!("--net=/run/netns/{name}")).arg(tgtd),
         };
         let control = self.control.to_string();
         let mut run =
@@ -210,12 +210,12 @@ impl Target {
     }
 
     fn keeps_configuration(&self) -> bool {
-        self.options.persist && self.programs.kind == Kind::Ours
+        self.options.persist && self.programs.kind == Implementation::Ours
     }
 
     /// Runs tgtadm against this daemon. The command may fail.
     pub fn admin_output(&self, args: &[&str]) -> Result<Output> {
-        let run = Run::new(self.programs.dir.join("tgtadm"))
+        let run = TestCommand::new(self.programs.dir.join("tgtadm"))
             .args(["-C", &self.control.to_string(), "--lld", "iscsi"])
             .args(args);
         self.environment(run).output()
@@ -258,7 +258,7 @@ impl Target {
 
     /// Whether the daemon still runs.
     pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(Guard::runs)
+        self.child.as_mut().is_some_and(ChildGuard::runs)
     }
 
     /// Kills the daemon with SIGKILL.

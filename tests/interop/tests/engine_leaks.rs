@@ -5,8 +5,8 @@
 #[allow(dead_code)]
 mod rig;
 
-use initiator_engine::api::{Connect, Limits};
-use reactor::Blocking;
+use initiator_engine::api::{ConnectParams, SessionLimits};
+use reactor::BlockingDevice;
 use rig::Rig;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_state;
@@ -18,15 +18,15 @@ fn count(what: &str) -> usize {
 #[test]
 fn sessions_that_are_over_hold_nothing() {
     let rig = Rig::new(1);
-    let limits = Limits { initial_login_retry_max: 1, ..Limits::default() };
-    let good = Connect { limits, ..rig.connect(0) };
-    let missing = Connect { target: Some("iqn.2001-04.com.example:missing".into()), ..good.clone() };
-    let closed = Connect { port: reserve_port(), ..good.clone() };
+    let limits = SessionLimits { initial_login_retry_max: 1, ..SessionLimits::default() };
+    let good = ConnectParams { limits, ..rig.connect(0) };
+    let missing = ConnectParams { target: Some("iqn.2001-04.com.example:missing".into()), ..good.clone() };
+    let closed = ConnectParams { port: reserve_port(), ..good.clone() };
     let round = || {
         let sids = [0, 1, 2].map(|qualifier| {
-            rig.initiator.login(&Connect { qualifier, connections: 2, ..good.clone() }).unwrap()
+            rig.initiator.login(&ConnectParams { qualifier, connections: 2, ..good.clone() }).unwrap()
         });
-        let disk = Blocking::open(rig.only_device()).unwrap();
+        let disk = BlockingDevice::open(rig.only_device()).unwrap();
         disk.write(0, &[1; 4096], false).unwrap();
         for sid in sids {
             rig.initiator.logout(sid).unwrap();

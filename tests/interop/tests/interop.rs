@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
-use interop::target::Kind;
+use interop::target::Implementation;
 use testkit::suite::Suite;
 
 #[derive(clap::Args)]
 struct Options {
     /// The iSCSI target of the conformance, kernel, libiscsi and qemu_img rounds
     #[arg(long, value_enum, default_value = "ours")]
-    target: Kind,
+    target: Implementation,
     /// Print every call of the iscsiadm and transcript rounds with its output
     #[arg(long)]
     verbose: bool,
@@ -51,7 +51,7 @@ fn register<'a>(options: &'a Options, suite: &mut Suite<'a>) {
     interop::pcs::register(suite, &options.pcs);
     interop::qemu_img::register(suite, options.target);
     interop::services::register(suite, &options.services);
-    interop::transcript::register(suite, options.verbose);
+    interop::tgt_tools::register(suite, options.verbose);
 }
 
 fn main() -> ExitCode {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use service::program::{run_while, scratch, wait_while};
 
-use crate::interrupt::Wait;
+use crate::interrupt::InterruptibleWait;
 
 /// A command's output and exit status.
 #[derive(Debug)]
@@ -39,14 +39,14 @@ impl Output {
 }
 
 /// A command to run.
-pub struct Run {
+pub struct TestCommand {
     command: Command,
     shown: String,
     limit: Duration,
     input: String,
 }
 
-impl Run {
+impl TestCommand {
     /// Prepares to run `program` with a timeout of 30 seconds.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
         let shown = program.as_ref().to_string_lossy().into_owned();
@@ -55,7 +55,7 @@ impl Run {
         Self { command, shown, limit: Duration::from_secs(30), input: String::new() }
     }
 
-    /// Like [`Run::new`], for a program that downloads packages. It runs on the host's network, because an isolated test has only
+    /// Like [`TestCommand::new`], for a program that downloads packages. It runs on the host's network, because an isolated test has only
     /// a loopback interface.
     pub fn online(program: impl AsRef<OsStr>) -> Self {
         match crate::suite::host_network() {
@@ -95,7 +95,7 @@ impl Run {
         self
     }
 
-    /// Sets the text that [`Run::output`] passes on standard input.
+    /// Sets the text that [`TestCommand::output`] passes on standard input.
     pub fn input(mut self, text: &str) -> Self {
         text.clone_into(&mut self.input);
         self
@@ -103,7 +103,7 @@ impl Run {
 
     /// Runs the command. Returns its exit code and whether it timed out.
     fn finish(mut self) -> Result<(Option<i32>, bool)> {
-        let interrupted = Wait::begin();
+        let interrupted = InterruptibleWait::begin();
         let ended = run_while(&mut self.command, Instant::now() + self.limit, || !interrupted.is_over());
         let status = ended.with_context(|| format!("cannot start: {}", self.shown))?;
         Ok((status.and_then(|status| status.code()), status.is_none()))
@@ -141,14 +141,14 @@ impl Run {
     }
 
     /// Starts the command in the background, with stdout and stderr appended to the file `log`.
-    pub fn background(mut self, log: &Path) -> Result<Guard> {
+    pub fn background(mut self, log: &Path) -> Result<ChildGuard> {
         let file = File::options()
             .create(true)
             .append(true)
             .open(log)
             .with_context(|| format!("cannot open {}", log.display()))?;
         self.command.stdout(file.try_clone()?).stderr(file);
-        Ok(Guard(self.command.spawn().with_context(|| format!("cannot start: {}", self.shown))?))
+        Ok(ChildGuard(self.command.spawn().with_context(|| format!("cannot start: {}", self.shown))?))
     }
 }
 
@@ -160,13 +160,13 @@ fn text(mut said: File) -> Result<String> {
 }
 
 /// A running child process. It is killed and reaped on drop.
-pub struct Guard(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Guard {
+impl ChildGuard {
     /// Waits for the process to exit. Kills it if `limit` expires or the test run is interrupted. Returns its status and whether
     /// it was killed.
     pub fn wait(&mut self, limit: Duration) -> Result<(ExitStatus, bool)> {
-        let interrupted = Wait::begin();
+        let interrupted = InterruptibleWait::begin();
         match wait_while(&mut self.0, Instant::now() + limit, || !interrupted.is_over())? {
             Some(status) => Ok((status, false)),
             None => {
@@ -187,7 +187,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         if self.runs() {
             // Ignore errors: the process has already exited, or this process may not kill it.
@@ -210,7 +210,12 @@ pub fn find_program(name: &str) -> Option<std::path::PathBuf> {
 /// Writes an executable file, and creates its directory. A child process does the writing: if this process had the file open while
 /// another thread forked, executing it could fail with ETXTBSY.
 pub fn write_script(path: &Path, text: &str) -> Result<()> {
-    Run::new("install").args(["-D", "-m", "755", "/dev/stdin"]).arg(path).input(text).success().map(drop)
+    TestCommand::new("install")
+        .args(["-D", "-m", "755", "/dev/stdin"])
+        .arg(path)
+        .input(text)
+        .success()
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -219,8 +224,10 @@ mod tests {
 
     #[test]
     fn output_and_code_are_kept() {
-        let output =
-            Run::new("sh").args(["-c", "echo out; echo err >&2; exit 3"]).output().expect("sh starts");
+        let output = TestCommand::new("sh")
+            .args(["-c", "echo out; echo err >&2; exit 3"])
+            .output()
+            .expect("sh starts");
         assert_eq!(
             (output.code, output.stdout.as_str(), output.stderr.as_str()),
             (Some(3), "out\n", "err\n")
@@ -230,20 +237,23 @@ mod tests {
 
     #[test]
     fn a_command_gets_its_input() {
-        let output = Run::new("cat").input("words").output().expect("cat starts");
+        let output = TestCommand::new("cat").input("words").output().expect("cat starts");
         assert_eq!((output.code, output.stdout.as_str()), (Some(0), "words"));
     }
 
     #[test]
     fn the_limit_ends_a_command() {
-        let output =
-            Run::new("sleep").arg("20").limit(Duration::from_millis(100)).output().expect("sleep starts");
+        let output = TestCommand::new("sleep")
+            .arg("20")
+            .limit(Duration::from_millis(100))
+            .output()
+            .expect("sleep starts");
         assert!(output.timed_out && output.code.is_none());
     }
 
     #[test]
     fn a_program_that_is_not_there_is_an_error() {
-        let error = Run::new("/nonexistent/program").output().expect_err("must not start");
+        let error = TestCommand::new("/nonexistent/program").output().expect_err("must not start");
         assert!(format!("{error:#}").contains("/nonexistent/program"));
     }
 }

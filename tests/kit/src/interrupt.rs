@@ -8,16 +8,16 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 /// The time of the first signal.
-static ASKED: OnceLock<Instant> = OnceLock::new();
+static INTERRUPTED_AT: OnceLock<Instant> = OnceLock::new();
 /// How long a running command may still take to finish after the signal.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Starts handling the signals. A second signal exits the program immediately.
 pub fn catch() -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let notice = move || {
         for _ in signals.forever() {
-            if ASKED.set(Instant::now()).is_err() {
+            if INTERRUPTED_AT.set(Instant::now()).is_err() {
                 std::process::exit(1);
             }
             eprintln!("asked to end: cleaning up");
@@ -29,19 +29,19 @@ pub fn catch() -> Result<()> {
 
 /// Whether the run has been interrupted.
 pub fn asked() -> bool {
-    ASKED.get().is_some()
+    INTERRUPTED_AT.get().is_some()
 }
 
 /// A wait for a command. The signal aborts only waits that began before it, because later commands are part of the cleanup.
-pub(crate) struct Wait(bool);
+pub(crate) struct InterruptibleWait(bool);
 
-impl Wait {
+impl InterruptibleWait {
     pub(crate) fn begin() -> Self {
         Self(!asked())
     }
 
     /// Whether the wait must be aborted because the grace period has expired.
     pub(crate) fn is_over(&self) -> bool {
-        self.0 && ASKED.get().is_some_and(|at| at.elapsed() > GRACE)
+        self.0 && INTERRUPTED_AT.get().is_some_and(|at| at.elapsed() > GRACE_PERIOD)
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::command::Run;
+use crate::command::TestCommand;
 
 /// A named network namespace whose loopback interface is up. Dropping it deletes the name; the kernel removes the namespace and its
 /// interfaces when the last process and socket in it are gone.
@@ -44,7 +44,7 @@ impl Namespace {
     /// Runs `ip` commands in the namespace, one per line, and stops at the first that fails.
     pub fn ip(&self, commands: &str) -> Result<()> {
         // `ip -n` would copy the mount table, which keeps file systems busy that other tests have just unmounted.
-        let run = Run::new("ip").args(["-batch", "-"]).input(&format!("{commands}\n"));
+        let run = TestCommand::new("ip").args(["-batch", "-"]).input(&format!("{commands}\n"));
         self.inside(|| run.success()).map(drop).with_context(|| format!("ip commands:\n{commands}"))
     }
 
@@ -54,8 +54,8 @@ impl Namespace {
     }
 
     /// Prepares to run `program` in the namespace.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Run {
-        Run::new("ip").args(["netns", "exec", &self.name]).arg(program)
+    pub fn command(&self, program: impl AsRef<OsStr>) -> TestCommand {
+        TestCommand::new("ip").args(["netns", "exec", &self.name]).arg(program)
     }
 
     /// Runs `work` on a thread in the namespace. Sockets and processes that it creates stay there.
@@ -136,7 +136,7 @@ pub fn enter(namespace: &str) -> Result<()> {
 
 /// Runs `ip`, which must succeed.
 pub fn ip(args: &[&str]) -> Result<()> {
-    Run::new("ip").args(args).success().map(drop)
+    TestCommand::new("ip").args(args).success().map(drop)
 }
 
 #[cfg(test)]

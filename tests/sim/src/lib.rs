@@ -17,11 +17,11 @@
 //! | module | contents |
 //! |---|---|
 //! | [`target`] | a target: the session state machine, LUNs, tasks and task management; supports mutations |
-//! | [`node`] | a target with its disks, across crashes |
+//! | [`target_node`] | a target with its disks, across crashes |
 //! | [`initiator`] | an initiator that checks every byte it receives |
 //! | [`host`] | an initiator host: sessions and their disks; supports mutations |
-//! | [`judge`] | the record of initiators' commands, and the checks of their results |
-//! | [`single`] | initiators and one target: load, faults and scenarios |
+//! | [`checker`] | the record of initiators' commands, and the checks of their results |
+//! | [`single_target`] | initiators and one target: load, faults and scenarios |
 //! | [`san`] | the same for a host and its targets |
 //! | [`cluster`] | cluster nodes: network, storage, power and invariants |
 //! | [`lvs`] | directors that share an address and their connections; supports mutations |
@@ -50,18 +50,18 @@
 //! - An error occurs only after all paths have been down for the replacement timeout, and then promptly. Service resumes
 //!   afterwards.
 
+pub mod checker;
 pub mod cluster;
 pub mod host;
 pub mod initiator;
-pub mod judge;
 pub mod lvs;
-pub mod node;
-mod pieces;
+mod partial_io;
 pub mod run;
 pub mod san;
 pub mod shrink;
-pub mod single;
+pub mod single_target;
 pub mod target;
+pub mod target_node;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

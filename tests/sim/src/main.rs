@@ -11,7 +11,7 @@ use base::lock;
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use plinth_sim::cluster::Schedule;
-use plinth_sim::run::{self, Failed, Plan, Summary, Wrong};
+use plinth_sim::run::{self, AnyMutation, AnyScenario, FailedSeed, RunSummary};
 use plinth_sim::shrink::shrink;
 
 #[derive(Parser)]
@@ -48,18 +48,18 @@ struct Arguments {
 /// An ordered list of simulations to run.
 struct Soak {
     /// The scenarios, with the number of seeds for each.
-    plans: Vec<(Plan, u64)>,
+    plans: Vec<(AnyScenario, u64)>,
     start: u64,
-    wrong: Option<Wrong>,
+    wrong: Option<AnyMutation>,
     schedule: Option<Schedule>,
     trace: bool,
 }
 
 /// The first simulation that failed, with its index.
-type First = Option<(u64, Plan, Box<Failed>)>;
+type FirstFailure = Option<(u64, AnyScenario, Box<FailedSeed>)>;
 
 impl Soak {
-    fn world(&self, mut n: u64) -> Option<(Plan, u64)> {
+    fn world(&self, mut n: u64) -> Option<(AnyScenario, u64)> {
         for &(plan, seeds) in &self.plans {
             if n < seeds {
                 return Some((plan, self.start.wrapping_add(n)));
@@ -71,9 +71,9 @@ impl Soak {
 
     /// Runs the simulations, `jobs` at a time, until one fails. Earlier simulations are finished first, so the reported failure
     /// does not depend on thread timing.
-    fn run(&self, jobs: usize, bar: &ProgressBar) -> (Summary, First) {
-        let (next, first) = (AtomicU64::new(0), Mutex::new(First::None));
-        let total = Mutex::new(Summary::default());
+    fn run(&self, jobs: usize, bar: &ProgressBar) -> (RunSummary, FirstFailure) {
+        let (next, first) = (AtomicU64::new(0), Mutex::new(FirstFailure::None));
+        let total = Mutex::new(RunSummary::default());
         let work = || loop {
             let n = next.fetch_add(1, Relaxed);
             let Some((plan, seed)) = self.world(n) else { return };
@@ -104,7 +104,7 @@ impl Soak {
     }
 
     /// Prints the failure and the command to replay it.
-    fn explain(&self, plan: Plan, failed: &Failed) {
+    fn explain(&self, plan: AnyScenario, failed: &FailedSeed) {
         let (name, seed) = (plan.name(), failed.seed);
         println!("{name}: seed {seed} failed: {}", failed.failure);
         println!("trace {:016x}, {} events", failed.summary.hash, failed.summary.events);
@@ -125,20 +125,20 @@ impl Soak {
     }
 }
 
-fn plans(names: &[String]) -> Result<Vec<Plan>> {
-    let known = || Plan::all().map(Plan::name).collect::<Vec<_>>().join(", ");
+fn plans(names: &[String]) -> Result<Vec<AnyScenario>> {
+    let known = || AnyScenario::all().map(AnyScenario::name).collect::<Vec<_>>().join(", ");
     let find = |name: &String| {
-        Plan::by_name(name).with_context(|| format!("no scenario {name:?}; there are {}", known()))
+        AnyScenario::by_name(name).with_context(|| format!("no scenario {name:?}; there are {}", known()))
     };
-    if names.is_empty() { Ok(Plan::all().collect()) } else { names.iter().map(find).collect() }
+    if names.is_empty() { Ok(AnyScenario::all().collect()) } else { names.iter().map(find).collect() }
 }
 
-fn mutation(name: &str) -> Result<Wrong> {
-    match Wrong::all().find(|m| m.name() == name) {
+fn mutation(name: &str) -> Result<AnyMutation> {
+    match AnyMutation::all().find(|m| m.name() == name) {
         Some(wrong) => Ok(wrong),
         None => bail!(
             "no mutation {name:?}; there are {}",
-            Wrong::all().map(Wrong::name).collect::<Vec<_>>().join(", ")
+            AnyMutation::all().map(AnyMutation::name).collect::<Vec<_>>().join(", ")
         ),
     }
 }
@@ -146,14 +146,14 @@ fn mutation(name: &str) -> Result<Wrong> {
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     if arguments.list {
-        Plan::all().for_each(|s| println!("{:20} {}", s.name(), s.about()));
+        AnyScenario::all().for_each(|s| println!("{:20} {}", s.name(), s.about()));
         return Ok(ExitCode::SUCCESS);
     }
     let start = match arguments.seed {
         Some(seed) => seed,
         None => SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos() as u64 >> 8,
     };
-    let seeds = |plan: Plan| match arguments.scenario[..] {
+    let seeds = |plan: AnyScenario| match arguments.scenario[..] {
         [] => plan.share(arguments.seeds),
         _ => arguments.seeds,
     };
@@ -185,7 +185,7 @@ fn main() -> Result<ExitCode> {
     if total == 1 {
         println!("seed {start}: trace {:016x}, {} events", summary.hash, summary.events);
     }
-    let Summary { events, crashes, ends: [good, refused, failed, open], .. } = summary;
+    let RunSummary { events, crashes, ends: [good, refused, failed, open], .. } = summary;
     println!(
         "{total} worlds from seed {start}, {events} events, {crashes} crashes, {good} commands done, {refused} refused, \
          {failed} failed, {open} without an answer; nothing wrong; {:.1} s",

@@ -1,14 +1,14 @@
-//! Runs and replays seeds. A [`Plan`] is a scenario of any simulation, and a [`Wrong`] is a mutation of any component.
+//! Runs and replays seeds. A [`AnyScenario`] is a scenario of any simulation, and a [`AnyMutation`] is a mutation of any component.
 
 use world::caught;
 
 use crate::Failure;
 use crate::cluster::Schedule;
-use crate::{cluster, host, lvs, san, single, target};
+use crate::{cluster, host, lvs, san, single_target, target};
 
 /// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct RunSummary {
     /// The hash over all events.
     pub hash: u64,
     /// The number of events.
@@ -21,9 +21,9 @@ pub struct Summary {
     pub cuts: u64,
 }
 
-impl Summary {
+impl RunSummary {
     /// Adds another run's statistics. The sum does not depend on the order.
-    pub fn add(&mut self, other: &Summary) {
+    pub fn add(&mut self, other: &RunSummary) {
         self.hash = self.hash.wrapping_add(other.hash);
         self.events += other.events;
         self.ends.iter_mut().zip(other.ends).for_each(|(a, b)| *a += b);
@@ -34,37 +34,37 @@ impl Summary {
 
 /// A scenario of one of the simulations.
 #[derive(Clone, Copy, Debug)]
-pub enum Plan {
-    /// A target and its initiators ([`single::World`]).
-    Target(&'static single::Scenario),
-    /// A host and its targets ([`san::San`]).
+pub enum AnyScenario {
+    /// A target and its initiators ([`single_target::TargetSim`]).
+    Target(&'static single_target::Scenario),
+    /// A host and its targets ([`san::SanSim`]).
     Host(&'static san::Scenario),
-    /// A cluster of nodes ([`cluster::Cluster`]).
+    /// A cluster of nodes ([`cluster::ClusterSim`]).
     Cluster(&'static cluster::Scenario),
-    /// Directors of a load balancer ([`lvs::Directors`]).
+    /// Directors of a load balancer ([`lvs::LvsSim`]).
     Lvs,
 }
 
-impl Plan {
+impl AnyScenario {
     /// Returns all scenarios of all simulations.
-    pub fn all() -> impl Iterator<Item = Plan> {
-        let targets = single::ALL.iter().map(Plan::Target);
-        let clusters = cluster::ALL.iter().map(Plan::Cluster);
-        targets.chain(san::ALL.iter().map(Plan::Host)).chain(clusters).chain([Plan::Lvs])
+    pub fn all() -> impl Iterator<Item = AnyScenario> {
+        let targets = single_target::ALL.iter().map(AnyScenario::Target);
+        let clusters = cluster::ALL.iter().map(AnyScenario::Cluster);
+        targets.chain(san::ALL.iter().map(AnyScenario::Host)).chain(clusters).chain([AnyScenario::Lvs])
     }
 
     /// The scenario of this name.
-    pub fn by_name(name: &str) -> Option<Plan> {
-        Plan::all().find(|p| p.name() == name)
+    pub fn by_name(name: &str) -> Option<AnyScenario> {
+        AnyScenario::all().find(|p| p.name() == name)
     }
 
     /// Returns the scenario's name.
     pub fn name(self) -> &'static str {
         match self {
-            Plan::Target(s) => s.name,
-            Plan::Host(s) => s.name,
-            Plan::Cluster(s) => s.name,
-            Plan::Lvs => lvs::NAME,
+            AnyScenario::Target(s) => s.name,
+            AnyScenario::Host(s) => s.name,
+            AnyScenario::Cluster(s) => s.name,
+            AnyScenario::Lvs => lvs::NAME,
         }
     }
 
@@ -72,12 +72,12 @@ impl Plan {
     /// each takes about the same time.
     pub fn share(self, seeds: u64) -> u64 {
         let one_in = match self {
-            Plan::Target(_) | Plan::Lvs => 1,
+            AnyScenario::Target(_) | AnyScenario::Lvs => 1,
             // No other scenario has a replicated device in a cluster.
-            Plan::Cluster(s) if s.replica => 1,
-            Plan::Cluster(s) if *s.nodes == [16] => 100,
-            Plan::Cluster(s) if s.nodes.contains(&16) => 10,
-            Plan::Host(_) | Plan::Cluster(_) => 4,
+            AnyScenario::Cluster(s) if s.replica => 1,
+            AnyScenario::Cluster(s) if *s.nodes == [16] => 100,
+            AnyScenario::Cluster(s) if s.nodes.contains(&16) => 10,
+            AnyScenario::Host(_) | AnyScenario::Cluster(_) => 4,
         };
         seeds.div_ceil(one_in)
     }
@@ -85,17 +85,17 @@ impl Plan {
     /// Returns the scenario's description.
     pub fn about(self) -> &'static str {
         match self {
-            Plan::Target(s) => s.about,
-            Plan::Host(s) => s.about,
-            Plan::Cluster(s) => s.about,
-            Plan::Lvs => lvs::ABOUT,
+            AnyScenario::Target(s) => s.about,
+            AnyScenario::Host(s) => s.about,
+            AnyScenario::Cluster(s) => s.about,
+            AnyScenario::Lvs => lvs::ABOUT,
         }
     }
 }
 
 /// A deliberate bug. It has no effect on a simulation that lacks the affected component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum AnyMutation {
     /// A bug in the target's glue code.
     Target(target::Mutation),
     /// A bug in the host's glue code.
@@ -106,91 +106,96 @@ pub enum Wrong {
     Lvs(lvs::Mutation),
 }
 
-impl Wrong {
+impl AnyMutation {
     /// Returns all mutations.
-    pub fn all() -> impl Iterator<Item = Wrong> {
-        let target = target::Mutation::ALL.into_iter().map(Wrong::Target);
-        let host = host::Mutation::ALL.into_iter().map(Wrong::Host);
-        let cluster = cluster::Mutation::ALL.into_iter().map(Wrong::Cluster);
-        target.chain(host).chain(cluster).chain(lvs::Mutation::ALL.into_iter().map(Wrong::Lvs))
+    pub fn all() -> impl Iterator<Item = AnyMutation> {
+        let target = target::Mutation::ALL.into_iter().map(AnyMutation::Target);
+        let host = host::Mutation::ALL.into_iter().map(AnyMutation::Host);
+        let cluster = cluster::Mutation::ALL.into_iter().map(AnyMutation::Cluster);
+        target.chain(host).chain(cluster).chain(lvs::Mutation::ALL.into_iter().map(AnyMutation::Lvs))
     }
 
     /// Returns the name used on the command line.
     pub fn name(self) -> String {
         match self {
-            Wrong::Target(m) => format!("{m:?}"),
-            Wrong::Host(m) => format!("{m:?}"),
-            Wrong::Cluster(m) => format!("{m:?}"),
-            Wrong::Lvs(m) => format!("{m:?}"),
+            AnyMutation::Target(m) => format!("{m:?}"),
+            AnyMutation::Host(m) => format!("{m:?}"),
+            AnyMutation::Cluster(m) => format!("{m:?}"),
+            AnyMutation::Lvs(m) => format!("{m:?}"),
         }
     }
 }
 
 /// A seed that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failed {
+pub struct FailedSeed {
     /// The seed.
     pub seed: u64,
     /// The violated invariant.
     pub failure: Failure,
     /// The statistics up to the failure.
-    pub summary: Summary,
+    pub summary: RunSummary,
 }
 
 fn world(
-    plan: Plan,
+    plan: AnyScenario,
     seed: u64,
-    wrong: Option<Wrong>,
+    wrong: Option<AnyMutation>,
     schedule: Option<Schedule>,
     verbose: bool,
-) -> Result<Summary, (Failure, Summary)> {
-    let unborn = |e| (e, Summary::default());
+) -> Result<RunSummary, (Failure, RunSummary)> {
+    let unborn = |e| (e, RunSummary::default());
     match plan {
-        Plan::Target(s) => {
-            let mutation = wrong.and_then(|w| if let Wrong::Target(m) = w { Some(m) } else { None });
-            single::World::new(s, seed, mutation, verbose).map_err(unborn)?.run()
+        AnyScenario::Target(s) => {
+            let mutation = wrong.and_then(|w| if let AnyMutation::Target(m) = w { Some(m) } else { None });
+            single_target::TargetSim::new(s, seed, mutation, verbose).map_err(unborn)?.run()
         }
-        Plan::Host(s) => {
-            let mutation = wrong.and_then(|w| if let Wrong::Host(m) = w { Some(m) } else { None });
-            san::San::new(s, seed, mutation, verbose).map_err(unborn)?.run()
+        AnyScenario::Host(s) => {
+            let mutation = wrong.and_then(|w| if let AnyMutation::Host(m) = w { Some(m) } else { None });
+            san::SanSim::new(s, seed, mutation, verbose).map_err(unborn)?.run()
         }
-        Plan::Cluster(s) => {
-            let mutation = wrong.and_then(|w| if let Wrong::Cluster(m) = w { Some(m) } else { None });
-            cluster::Cluster::new(s, seed, mutation, schedule, verbose).run()
+        AnyScenario::Cluster(s) => {
+            let mutation = wrong.and_then(|w| if let AnyMutation::Cluster(m) = w { Some(m) } else { None });
+            cluster::ClusterSim::new(s, seed, mutation, schedule, verbose).run()
         }
-        Plan::Lvs => {
-            let mutation = wrong.and_then(|w| if let Wrong::Lvs(m) = w { Some(m) } else { None });
-            lvs::Directors::new(seed, mutation, verbose).run()
+        AnyScenario::Lvs => {
+            let mutation = wrong.and_then(|w| if let AnyMutation::Lvs(m) = w { Some(m) } else { None });
+            lvs::LvsSim::new(seed, mutation, verbose).run()
         }
     }
 }
 
 /// Runs one seed. A panic anywhere in the simulation also counts as a failure.
-pub fn one(plan: Plan, seed: u64, wrong: Option<Wrong>, verbose: bool) -> Result<Summary, Box<Failed>> {
+pub fn one(
+    plan: AnyScenario,
+    seed: u64,
+    wrong: Option<AnyMutation>,
+    verbose: bool,
+) -> Result<RunSummary, Box<FailedSeed>> {
     scheduled(plan, seed, wrong, None, verbose)
 }
 
 /// Runs one seed, with `schedule` in place of the seed's faults. Only clusters have a schedule.
 pub fn scheduled(
-    plan: Plan,
+    plan: AnyScenario,
     seed: u64,
-    wrong: Option<Wrong>,
+    wrong: Option<AnyMutation>,
     schedule: Option<Schedule>,
     verbose: bool,
-) -> Result<Summary, Box<Failed>> {
-    let failed = |failure, summary| Box::new(Failed { seed, failure, summary });
+) -> Result<RunSummary, Box<FailedSeed>> {
+    let failed = |failure, summary| Box::new(FailedSeed { seed, failure, summary });
     match caught(|| world(plan, seed, wrong, schedule, verbose)) {
         Ok(Ok(summary)) => Ok(summary),
         Ok(Err((failure, summary))) => Err(failed(failure, summary)),
-        Err(words) => Err(failed(Failure(format!("panic: {words}")), Summary::default())),
+        Err(words) => Err(failed(Failure(format!("panic: {words}")), RunSummary::default())),
     }
 }
 
 /// The first of `seeds` that fails.
 pub fn first_failure(
-    plan: Plan,
+    plan: AnyScenario,
     seeds: impl IntoIterator<Item = u64>,
-    wrong: Option<Wrong>,
-) -> Option<Box<Failed>> {
+    wrong: Option<AnyMutation>,
+) -> Option<Box<FailedSeed>> {
     seeds.into_iter().find_map(|seed| one(plan, seed, wrong, false).err())
 }

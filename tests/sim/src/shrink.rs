@@ -1,17 +1,17 @@
 //! Minimizes the schedule of a failing seed by removing the faults that the failure does not need and shortening the rest.
 
-use world::schedule::Number;
+use world::schedule::ShrinkableField;
 
 use crate::Failure;
-use crate::cluster::{Accident, Cluster, Schedule};
-use crate::run::{Failed, Plan, Wrong, scheduled};
+use crate::cluster::{ClusterSim, Schedule, ScheduledFault};
+use crate::run::{AnyMutation, AnyScenario, FailedSeed, scheduled};
 
 /// The maximum number of simulation runs for one minimization.
 const TRIES_MAX: u32 = 400;
 
 /// A minimized schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shrunk {
+pub struct MinimizedSchedule {
     /// The faults that the failure needs.
     pub schedule: Schedule,
     /// The failure that these faults alone produce.
@@ -26,15 +26,19 @@ fn kind(failure: &Failure) -> String {
 }
 
 /// Returns the smallest schedule found for a failing seed, or `None` for simulations without a schedule.
-pub fn shrink(plan: Plan, wrong: Option<Wrong>, failed: &Failed) -> Option<Shrunk> {
-    let Plan::Cluster(scenario) = plan else { return None };
-    let all = Cluster::new(scenario, failed.seed, None, None, false).schedule().clone();
+pub fn shrink(
+    plan: AnyScenario,
+    wrong: Option<AnyMutation>,
+    failed: &FailedSeed,
+) -> Option<MinimizedSchedule> {
+    let AnyScenario::Cluster(scenario) = plan else { return None };
+    let all = ClusterSim::new(scenario, failed.seed, None, None, false).schedule().clone();
     let (before, same) = (all.0.len(), kind(&failed.failure));
     // Shorten the pauses between faults first.
-    let times: [Number<Accident>; 2] = [|a| &mut a.after_ms, |a| &mut a.ms];
+    let times: [ShrinkableField<ScheduledFault>; 2] = [|a| &mut a.after_ms, |a| &mut a.ms];
     let (schedule, failure) = all.shrink(failed.failure.clone(), &times, TRIES_MAX, |schedule| {
         let again = scheduled(plan, failed.seed, wrong, Some(schedule.clone()), false).err()?;
         Some(again.failure).filter(|failure| kind(failure) == same)
     });
-    Some(Shrunk { schedule, failure, before })
+    Some(MinimizedSchedule { schedule, failure, before })
 }

@@ -3,7 +3,7 @@
 
 use std::fs::write;
 
-use plinth_clvm_backup::Names;
+use plinth_clvm_backup::OutputPaths;
 
 fn description() -> String {
     let sha256 = "0".repeat(64);
@@ -14,17 +14,17 @@ fn description() -> String {
 fn only_what_a_backup_has_left_is_replaced_without_force() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let [image, about, sum] = ["home", "home.json", "home.sha256"].map(|name| dir.path().join(name));
-    let names = Names { image: Some(&image), description: None, force: false };
+    let names = OutputPaths { image: Some(&image), description: None, force: false };
     for (path, left) in [(&about, description()), (&sum, format!("{}  home\n", "0".repeat(64)))] {
         write(path, "{}")?;
         assert!(names.check().is_err_and(|e| e.to_string().contains("--force replaces it")));
-        Names { force: true, ..names }.check()?;
+        OutputPaths { force: true, ..names }.check()?;
         write(path, left)?;
         names.check()?;
     }
     write(&image, "another backup")?;
     assert!(names.check().is_err());
-    assert!(Names { description: Some(&sum), force: true, ..names }.check().is_err());
+    assert!(OutputPaths { description: Some(&sum), force: true, ..names }.check().is_err());
     Ok(())
 }
 
@@ -32,7 +32,7 @@ fn only_what_a_backup_has_left_is_replaced_without_force() -> anyhow::Result<()>
 fn no_description_of_an_earlier_image_stays_beside_a_new_one() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let [image, about, elsewhere] = ["home", "home.json", "other"].map(|name| dir.path().join(name));
-    let names = Names { image: Some(&image), description: Some(&elsewhere), force: true };
+    let names = OutputPaths { image: Some(&image), description: Some(&elsewhere), force: true };
     for (text, stays) in [("{}".to_owned(), true), (description(), false)] {
         write(&about, text)?;
         names.remove_outdated()?;

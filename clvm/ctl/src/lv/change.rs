@@ -3,13 +3,13 @@
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::activate::{self, Wanted};
-use crate::options::Given;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::activate::{self, ActivateArg};
+use crate::inventory::Inventory;
+use crate::options::ParsedArgs;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Options that change the metadata.
-const CHANGES: [&str; 18] = [
+const METADATA_OPTIONS: [&str; 18] = [
     "contiguous",
     "permission",
     "readahead",
@@ -30,17 +30,17 @@ const CHANGES: [&str; 18] = [
     "maxrecoveryrate",
 ];
 /// Options that act without changing the metadata.
-const OTHERS: [&str; 4] = ["activate", "refresh", "poll", "monitor"];
+const ACTION_OPTIONS: [&str; 4] = ["activate", "refresh", "poll", "monitor"];
 
 /// Whether the options change the VG's metadata.
-pub fn has_changes(given: &Given) -> bool {
-    given.has_any(&CHANGES)
+pub fn has_changes(given: &ParsedArgs) -> bool {
+    given.has_any(&METADATA_OPTIONS)
 }
 
 /// `lvchange`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let given = &session.given;
-    if !given.has_any(&CHANGES) && !given.has_any(&OTHERS)
+    if !given.has_any(&METADATA_OPTIONS) && !given.has_any(&ACTION_OPTIONS)
         || (given.operands.is_empty() && !given.has("select"))
     {
         return Err(session.syntax());
@@ -56,13 +56,13 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         }
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
-        if session.given.has_any(&CHANGES) {
+        if session.given.has_any(&METADATA_OPTIONS) {
             change(session, &world, group, lvs)?;
         }
         if session.given.has("refresh") {
             activate::refresh(session, &world, group, lvs)?;
         }
-        match Wanted::of(session) {
+        match ActivateArg::of(session) {
             Some(wanted) => activate::change(session, &world, group, lvs, wanted),
             None => Ok(()),
         }
@@ -70,7 +70,12 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Changes all the LVs in one commit. An LV that cannot be changed is reported and skipped.
-fn change(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+fn change(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
     let (mut next, mut changed, mut done) = (group.clone(), Vec::new(), Ok(()));
     for lv in lvs {
         match one(session, &next, lv) {
@@ -88,7 +93,7 @@ fn change(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs
     done
 }
 
-fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<VolumeGroup> {
+fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> CommandResult<VolumeGroup> {
     let given = &session.given;
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
@@ -96,25 +101,25 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
     // Call this even without tags, because it checks that the VG may be changed.
     let mut next = clvm_volume::group::tag_lv(group, name, &tags("addtag"), &tags("deltag"))?;
     let path = format!("{}/{name}", group.name);
-    let Some(lv) = next.lv_mut(name) else { return Err(Fail::said(5)) };
+    let Some(lv) = next.lv_mut(name) else { return Err(CommandError::said(5)) };
     check_kind(given, group, lv)?;
     if let Some(permission) = given.value("permission") {
         let is_writeable = permission == "rw";
         if lv.flags.has(&Flags::WRITE) == is_writeable {
             let state = if is_writeable { "writable" } else { "read only" };
-            return Err(Fail::failed(format!("Logical volume \"{path}\" is already {state}.")));
+            return Err(CommandError::failed(format!("Logical volume \"{path}\" is already {state}.")));
         }
         lv.flags.set(&Flags::WRITE, is_writeable);
     }
     if let Some(policy) = session.policy() {
         if lv.allocation.unwrap_or(clvm_metadata::vg::Allocation::Inherit) == policy {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "Allocation policy of logical volume {path} is already {policy}."
             )));
         }
         lv.allocation = Some(policy).filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
     }
-    super::rates::set(given, lv, &path)?;
+    super::recovery_rate::set(given, lv, &path)?;
     if given.has("readahead") {
         let wanted = super::create::read_ahead(given.value("readahead"))?;
         if lv.read_ahead == wanted {
@@ -123,7 +128,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
                 Some(-1) => "none".to_owned(),
                 Some(sectors) => sectors.to_string(),
             };
-            return Err(Fail::failed(format!("Read ahead is already {shown} for {path}.")));
+            return Err(CommandError::failed(format!("Read ahead is already {shown} for {path}.")));
         }
         lv.read_ahead = wanted;
     }
@@ -140,7 +145,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
         Some(true) => {
             let minor = given
                 .number("minor")
-                .ok_or_else(|| Fail::failed("Minor number must be specified with -My"))?;
+                .ok_or_else(|| CommandError::failed("Minor number must be specified with -My"))?;
             lv.flags.set(&Flags::FIXED_MINOR, true);
             (lv.major, lv.minor) = (Some(0), i32::try_from(minor).ok());
         }
@@ -160,24 +165,27 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
         if let Some(discards) = given.value("discards") {
             let found = Discards::ALL.into_iter().find(|known| known.name() == discards);
             pool.discards =
-                found.ok_or_else(|| Fail::failed("Discards are passdown, nopassdown or ignore."))?;
+                found.ok_or_else(|| CommandError::failed("Discards are passdown, nopassdown or ignore."))?;
         }
     } else if given.has_any(&["zero", "discards", "errorwhenfull"]) {
-        return Err(Fail::failed(format!("Logical volume {path} is not a thin pool.")));
+        return Err(CommandError::failed(format!("Logical volume {path} is not a thin pool.")));
     }
     Ok(next)
 }
 
 /// Checks that the options apply to this type of LV.
-fn check_kind(given: &Given, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
+fn check_kind(given: &ParsedArgs, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
     let path = format!("{}/{}", group.name, lv.name);
     if lv.flags.has(&Flags::LOCKED) && !given.has_any(&["addtag", "deltag"]) {
-        return Err(Fail::failed(format!("Can't change locked logical volume {path}.")));
+        return Err(CommandError::failed(format!("Can't change locked logical volume {path}.")));
     }
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
     if is_pool && given.has("permission") {
         let words = format!("Command on LV {path} uses options invalid with LV type thinpool.");
-        return Err(Fail { code: 5, lines: vec![words, format!("Command not permitted on LV {path}.")] });
+        return Err(CommandError {
+            code: 5,
+            lines: vec![words, format!("Command not permitted on LV {path}.")],
+        });
     }
     if given.has_any(&["alloc", "contiguous", "readahead"])
         && clvm_volume::snapshot::has_snapshots(group, &lv.name)
@@ -185,7 +193,10 @@ fn check_kind(given: &Given, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
         let words = format!(
             "Command on LV {path} uses options that are invalid with LV properties: lv_is_thick_origin ."
         );
-        return Err(Fail { code: 5, lines: vec![words, format!("Command not permitted on LV {path}.")] });
+        return Err(CommandError {
+            code: 5,
+            lines: vec![words, format!("Command not permitted on LV {path}.")],
+        });
     }
     Ok(())
 }

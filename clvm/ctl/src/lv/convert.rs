@@ -13,15 +13,15 @@ use clvm_volume::thin::replace_origin;
 
 use super::create::with_policy;
 use crate::activate;
-use crate::options::{Signed, number};
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inventory::Inventory;
+use crate::options::{ValueSign, number};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// The interval at which a merge is polled.
-const PAUSE: Duration = Duration::from_millis(250);
+const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `lvconvert`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let given = &session.given;
     if given.has_any(&["merge", "mergesnapshot", "mergethin"]) {
         return merge(session);
@@ -30,13 +30,13 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         return repaired(session);
     }
     let asked = match (given.value("type"), given.value("mirrors").and_then(number)) {
-        (Some("linear"), None | Some((Signed::To, 0))) => Some((Signed::To, 0)),
+        (Some("linear"), None | Some((ValueSign::To, 0))) => Some((ValueSign::To, 0)),
         (Some("linear"), Some(_)) => {
             return Err(session.usage("A linear volume has no mirrors. Use --type raid1."));
         }
         (Some("raid1"), asked) | (None, asked @ Some(_)) => asked,
         (Some(kind), _) => {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "Conversion to type {kind} is not supported. The supported types are linear and raid1."
             )));
         }
@@ -46,30 +46,33 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Changes the number of mirrors. `None` asks for a raid1 with any number of them.
-fn images(session: &mut Session<'_, '_>, asked: Option<(Signed, u32)>) -> Done {
+fn images(session: &mut CommandSession<'_, '_>, asked: Option<(ValueSign, u32)>) -> CommandResult {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
     let (_locks, world) = session.begin(&[&group])?;
     let group = session.group(&world, &group)?;
-    let lv = crate::chosen::lv(group, &name)?;
+    let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     if lv.flags.has(&Flags::LOCKED) {
-        return Err(Fail::failed(format!("Command not permitted on LV {path}: extents of it move.")));
+        return Err(CommandError::failed(format!("Command not permitted on LV {path}: extents of it move.")));
     }
     clvm_volume::unsupported::check(group, &name, "convert")?;
     let old = convert::images(group, &name).len().saturating_sub(1) as u32;
     let new = match asked {
         None => old.max(1),
-        Some((Signed::To, count)) => count,
-        Some((Signed::More, count)) => old.saturating_add(count),
-        Some((Signed::Less, count)) => old.checked_sub(count).ok_or_else(|| {
-            Fail::failed(format!("Unable to reduce images by specified amount - only {} in {path}", old + 1))
+        Some((ValueSign::To, count)) => count,
+        Some((ValueSign::More, count)) => old.saturating_add(count),
+        Some((ValueSign::Less, count)) => old.checked_sub(count).ok_or_else(|| {
+            CommandError::failed(format!(
+                "Unable to reduce images by specified amount - only {} in {path}",
+                old + 1
+            ))
         })?,
     };
     let other_type =
-        lv.segments.iter().map(crate::world::type_name).find(|kind| !["linear", "raid1"].contains(kind));
+        lv.segments.iter().map(crate::inventory::type_name).find(|kind| !["linear", "raid1"].contains(kind));
     if let Some(kind) = other_type.filter(|_| session.given.has("type")) {
-        return Err(Fail::failed(format!("Conversion of {path} from type {kind} is not supported.")));
+        return Err(CommandError::failed(format!("Conversion of {path} from type {kind} is not supported.")));
     }
     if new > old {
         crate::options::check_settings(session, "lvcreate of a raid1")?;
@@ -91,7 +94,7 @@ fn images(session: &mut Session<'_, '_>, asked: Option<(Signed, u32)>) -> Done {
         question
     };
     if !session.is_sure(&question) {
-        return Err(Fail::failed(format!("Logical volume {path} NOT converted.")));
+        return Err(CommandError::failed(format!("Logical volume {path} NOT converted.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let mut next =
@@ -106,9 +109,9 @@ fn images(session: &mut Session<'_, '_>, asked: Option<(Signed, u32)>) -> Done {
 }
 
 /// Returns the VG, updated with the node daemon's knowledge of which images of an active raid1 are current.
-fn with_live_state(world: &World, group: &VolumeGroup, name: &str) -> VolumeGroup {
+fn with_live_state(world: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
     let Some(active) = group.lv(name).and_then(|lv| world.states.active(lv)) else { return group.clone() };
-    let is_healthy = active.sync == Some(base::share::WHOLE) && active.trouble.is_none();
+    let is_healthy = active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none();
     let all = || (0..convert::images(group, name).len()).collect();
     match active.current_images.clone().or_else(|| is_healthy.then(all)) {
         Some(current) => with_current_images(group, name, &current),
@@ -118,12 +121,12 @@ fn with_live_state(world: &World, group: &VolumeGroup, name: &str) -> VolumeGrou
 
 /// Removes `count` images, from the named PVs if there are any. An image that may hold the only current data is never removed.
 fn without_images(
-    world: &World,
+    world: &Inventory,
     group: &VolumeGroup,
     name: &str,
     count: u32,
     pvs: &[&str],
-) -> Done<VolumeGroup> {
+) -> CommandResult<VolumeGroup> {
     let path = format!("{}/{name}", group.name);
     let mut on = Vec::new();
     for operand in pvs {
@@ -134,7 +137,7 @@ fn without_images(
         let named: Vec<usize> =
             (0..group.pvs.len()).filter(is_named).filter(|at| has_image_on(group, name, *at)).collect();
         if named.is_empty() {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "{path} has no image on {operand}. See lvs -a -o+devices {}.",
                 group.name
             )));
@@ -152,17 +155,17 @@ fn without_images(
     if (0..images.len()).all(|at| broken.contains(&at) || remains(images[at])) {
         return Ok(next);
     }
-    match world.states.active(crate::chosen::lv(group, name)?) {
-        None => Err(Fail::failed(format!(
+    match world.states.active(crate::operands::lv(group, name)?) {
+        None => Err(CommandError::failed(format!(
             "{path} must be active for that: only then it is known whether its images are the same."
         ))),
-        Some(active) if active.sync.is_some_and(|sync| sync < base::share::WHOLE) => {
-            Err(Fail::failed(format!(
+        Some(active) if active.sync.is_some_and(|sync| sync < base::percent::HUNDRED_PERCENT) => {
+            Err(CommandError::failed(format!(
                 "Unable to extract an image of {path} while the RAID array is not in-sync: wait until Cpy%Sync is 100."
             )))
         }
         Some(active) if active.trouble.is_some() && active.current_images.is_none() => {
-            Err(Fail::failed(format!(
+            Err(CommandError::failed(format!(
                 "Unable to extract an image of {path}: it is degraded, and this version of plinthd does not report which image failed. Restart plinthd."
             )))
         }
@@ -171,12 +174,12 @@ fn without_images(
 }
 
 /// Implements `--repair`.
-fn repaired(session: &mut Session<'_, '_>) -> Done {
+fn repaired(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
     let (_locks, world) = session.begin(&[&group])?;
     let group = session.group(&world, &group)?;
-    let lv = crate::chosen::lv(group, &name)?;
+    let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     let question = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
     if session.given.has("usepolicies") {
@@ -185,7 +188,7 @@ fn repaired(session: &mut Session<'_, '_>) -> Done {
             return Ok(());
         }
     } else if !session.is_sure(question) {
-        return Err(Fail::failed(format!("Logical volume {path} NOT repaired.")));
+        return Err(CommandError::failed(format!("Logical volume {path} NOT repaired.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let choice = session.choice(group, &pvs)?;
@@ -197,7 +200,7 @@ fn repaired(session: &mut Session<'_, '_>) -> Done {
     })?;
     if replaced == 0 {
         if let Some(problem) = world.states.active(lv).and_then(|active| active.trouble.as_ref()) {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "Cannot repair {path}: {problem}, but no PV is missing. Drop the failed image with lvconvert -m-1 {path}, then add one with lvconvert -m+1 {path} PV."
             )));
         }
@@ -214,7 +217,7 @@ fn kind(images: u32) -> &'static str {
 }
 
 /// Implements `--merge`.
-fn merge(session: &mut Session<'_, '_>) -> Done {
+fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
         for lv in lvs {
             let (locks, world) = session.begin(&[name])?;
@@ -235,7 +238,7 @@ fn merge(session: &mut Session<'_, '_>) -> Done {
 
 /// Reports a merge's progress until it completes. The command waits because programs reuse the snapshot's name and extents
 /// immediately afterwards.
-fn watch(session: &mut Session<'_, '_>, group: &str, store: &str, origin: &str) -> Done {
+fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin: &str) -> CommandResult {
     let interval = Duration::from_secs(session.given.number("interval").unwrap_or(15).max(1).into());
     let path = format!("{group}/{origin}");
     let mut said: Option<Instant> = None;
@@ -249,25 +252,30 @@ fn watch(session: &mut Session<'_, '_>, group: &str, store: &str, origin: &str) 
             return Ok(());
         };
         let Some(active) = world.states.active(lv) else {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "{path} is not active any more: the merge goes on at its next activation."
             )));
         };
         if let Some(trouble) = &active.trouble {
-            return Err(Fail::failed(format!("{path} is not merged: {trouble}.")));
+            return Err(CommandError::failed(format!("{path} is not merged: {trouble}.")));
         }
         if said.is_none_or(|said| said.elapsed() >= interval) {
-            let share = base::share::WHOLE.saturating_sub(active.data.unwrap_or(0));
+            let share = base::percent::HUNDRED_PERCENT.saturating_sub(active.data.unwrap_or(0));
             session.say(&format!("{path}: Merged: {}.{:02}%", share / 100, share % 100));
             said = Some(Instant::now());
         }
         drop(world);
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(MERGE_POLL_INTERVAL);
     }
 }
 
-fn merge_one(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
-    let lv = crate::chosen::lv(group, name)?;
+fn merge_one(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    name: &str,
+) -> CommandResult {
+    let lv = crate::operands::lv(group, name)?;
     if let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) {
         return replace(session, world, group, name, thin.origin.as_deref().unwrap_or_default());
     }
@@ -286,12 +294,12 @@ fn merge_one(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, 
 
 /// Merges a thin snapshot. It needs no copying and replaces its origin immediately. Neither volume may be in use.
 fn replace(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     name: &str,
     origin: &str,
-) -> Done {
+) -> CommandResult {
     let next = replace_origin(group, name)?;
     let is_active = |name: &str| group.lv(name).is_some_and(|lv| world.states.active(lv).is_some());
     let active: Vec<String> =

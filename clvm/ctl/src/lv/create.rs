@@ -2,23 +2,23 @@
 
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_store::lists::{AUTOMATIC, List};
-use clvm_volume::create::{Create, ERROR, Layout, ZERO, create};
+use clvm_store::volume_lists::{AUTO_ACTIVATION_LIST, VolumeList};
+use clvm_volume::create::{CreateLv, ERROR_SEGMENT_TYPE, LvLayout, ZERO_SEGMENT_TYPE, create};
 use clvm_volume::snapshot::{self, CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{Content, CreatePool, CreateThin, PoolLayout, create_pool_with, create_thin};
-use clvm_volume::{Amount, Refusal, display_size};
+use clvm_volume::thin::{CreatePool, CreateThin, PoolLayout, ThinSource, create_pool_with, create_thin};
+use clvm_volume::{SizeSpec, VgChangeError, display_size};
 
-use super::kind::VolumeKind;
-use super::wipe::{Wipe, wipe};
-use crate::activate::{self, Wanted};
-use crate::chosen::split;
-use crate::daemon::Daemon;
+use super::create_kind::VolumeKind;
+use super::wipe::{WipeOptions, wipe};
+use crate::activate::{self, ActivateArg};
+use crate::daemon::DaemonState;
+use crate::inventory::Inventory;
+use crate::operands::split;
 use crate::options;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// The segment types that lvm2 knows. The types that Plinth can create come first.
-pub const TYPES: [&str; 37] = [
+pub const SEGMENT_TYPES: [&str; 37] = [
     "linear",
     "striped",
     "zero",
@@ -57,11 +57,11 @@ pub const TYPES: [&str; 37] = [
     "raid",
     "free",
 ];
-/// The number of leading entries in `TYPES` that Plinth can create.
-pub const MADE: usize = 8;
+/// The number of leading entries in `SEGMENT_TYPES` that Plinth can create.
+pub const CREATABLE_TYPE_COUNT: usize = 8;
 
 /// The volume that the command line asks for.
-struct Wish {
+struct LvCreateArgs {
     kind: VolumeKind,
     group: String,
     /// If `None`, the name is `lvol` followed by a number.
@@ -75,7 +75,7 @@ struct Wish {
 }
 
 /// `lvcreate`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut wish = wish(session)?;
     check(session, &wish)?;
     let (_locks, world) = session.begin(&[&wish.group])?;
@@ -85,7 +85,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     }
     let is_skipped = is_skipped(session, &wish);
     let is_ignored = session.given.has("ignoreactivationskip");
-    let is_active = Wanted::of(session) != Some(Wanted::Inactive) && (!is_skipped || is_ignored);
+    let is_active = ActivateArg::of(session) != Some(ActivateArg::Inactive) && (!is_skipped || is_ignored);
     if is_active {
         activate::check(&world, &format!("a new volume of {}", group.name))?;
     }
@@ -97,12 +97,13 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let name = made(group, &next, &wish);
     let next = with_options(session, next, &name, is_skipped)?;
     let is_active = is_active
-        && (Wanted::of(session) != Some(Wanted::Automatic) || is_autoactivated(session, &next, &name));
+        && (ActivateArg::of(session) != Some(ActivateArg::Automatic)
+            || is_autoactivated(session, &next, &name));
     let can_be_zeroed = matches!(wish.kind, VolumeKind::Linear | VolumeKind::Raid1);
-    let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { Wipe::default() };
-    let is_made = is_active && !matches!(world.states.daemon, Daemon::Unasked);
+    let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { WipeOptions::default() };
+    let is_made = is_active && !matches!(world.states.daemon, DaemonState::Unasked);
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
-    next.lvs.iter().filter(is_new).for_each(|lv| super::thin::tell_limit(session, &next, &lv.name));
+    next.lvs.iter().filter(is_new).for_each(|lv| super::thin_messages::tell_limit(session, &next, &lv.name));
     session.commit(&world, Some(group), Some(&next))?;
     if is_made && !session.is_test() {
         let world = session.again(world);
@@ -111,20 +112,24 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     if can_be_zeroed && !(is_made && to_wipe.start) && !session.is_test() {
         session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", wish.group));
     }
-    super::thin::tell_promises(session, &next, &name);
+    super::thin_messages::tell_promises(session, &next, &name);
     session.say(&format!("Logical volume \"{name}\" created."));
     Ok(())
 }
 
 /// Returns the origin's pool, in which a snapshot without a size is created.
-fn pool_of_origin(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<String> {
+fn pool_of_origin(
+    session: &CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    wish: &LvCreateArgs,
+) -> CommandResult<String> {
     let origin =
         wish.origin.as_deref().ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
-    match crate::chosen::lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
+    match crate::operands::lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Thin(thin)) if wish.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
             Ok(thin.pool.clone())
         }
-        _ if wish.pool.is_some() => Err(Fail::failed(format!(
+        _ if wish.pool.is_some() => Err(CommandError::failed(format!(
             "{origin} is not in that pool, and external origins are not supported."
         ))),
         _ => Err(session.usage("Please specify either size or extents with snapshots.")),
@@ -132,35 +137,35 @@ fn pool_of_origin(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -
 }
 
 /// Whether `-aay` activates the new volume.
-fn is_autoactivated(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> bool {
+fn is_autoactivated(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> bool {
     let is_enabled = |flags: &Flags| !flags.has(&Flags::NOAUTOACTIVATE);
-    let list = List::of(&session.conf, AUTOMATIC);
+    let list = VolumeList::of(&session.conf, AUTO_ACTIVATION_LIST);
     group
         .lv(name)
         .is_some_and(|lv| is_enabled(&group.flags) && is_enabled(&lv.flags) && list.admits(group, lv))
 }
 
 /// Only an active, writable volume can be wiped. Otherwise the default is skipped, and an explicit request is refused.
-fn to_wipe(session: &Session<'_, '_>, is_active: bool) -> Done<Wipe> {
+fn to_wipe(session: &CommandSession<'_, '_>, is_active: bool) -> CommandResult<WipeOptions> {
     let given = &session.given;
     let (zero, signatures) = (given.is_yes("zero"), given.is_yes("wipesignatures"));
     if is_active && given.value("permission") != Some("r") {
         let start = zero != Some(false);
         let default = start && session.conf.is_on("allocation/wipe_signatures_when_zeroing_new_lvs");
-        return Ok(Wipe { start, signatures: signatures.unwrap_or(default) });
+        return Ok(WipeOptions { start, signatures: signatures.unwrap_or(default) });
     }
     if zero == Some(true) || signatures == Some(true) {
         return Err(session.usage("Cannot zero or wipe a logical volume that is read-only or not activated. Use -Zn -Wn, or run lvchange afterwards."));
     }
-    Ok(Wipe::default())
+    Ok(WipeOptions::default())
 }
 
 /// Runs `plan` with `--alloc` as the VG's allocation policy, for planners that take no policy of their own.
 pub fn with_policy(
-    session: &mut Session<'_, '_>,
+    session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
-    plan: impl FnOnce(&VolumeGroup, &mut clvm_volume::Occasion<'_>) -> clvm_volume::Change,
-) -> Done<VolumeGroup> {
+    plan: impl FnOnce(&VolumeGroup, &mut clvm_volume::ChangeContext<'_>) -> clvm_volume::ChangeResult,
+) -> CommandResult<VolumeGroup> {
     let policy = session.policy().filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
     let changed = VolumeGroup { allocation: policy.or(group.allocation), ..group.clone() };
     let next = session.plan(|occasion| plan(&changed, occasion))?;
@@ -168,10 +173,16 @@ pub fn with_policy(
 }
 
 /// Activates a new volume and wipes its start. Removes the volume again if either step fails.
-fn finish(session: &mut Session<'_, '_>, world: &World, group: &str, name: &str, to_wipe: Wipe) -> Done {
+fn finish(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &str,
+    name: &str,
+    to_wipe: WipeOptions,
+) -> CommandResult {
     let group = session.group(world, group)?;
     let names = [name.to_owned()];
-    let made = activate::change(session, world, group, &names, Wanted::Active);
+    let made = activate::change(session, world, group, &names, ActivateArg::Active);
     let made = made.and_then(|()| wipe(session, world, group, name, to_wipe));
     let Err(fail) = made else { return Ok(()) };
     let fail = session.say_fail(fail);
@@ -185,16 +196,16 @@ fn finish(session: &mut Session<'_, '_>, world: &World, group: &str, name: &str,
     Err(fail)
 }
 
-fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
+fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
     let given = &session.given;
     let operands = given.operands.clone();
     let has_size = given.has_any(&["size", "extents"]);
     let Some(kind) = VolumeKind::of(given) else {
         let kind = given.value("type").unwrap_or_default().to_owned();
-        if TYPES.contains(&kind.as_str()) {
-            return Err(Fail::failed(format!(
+        if SEGMENT_TYPES.contains(&kind.as_str()) {
+            return Err(CommandError::failed(format!(
                 "Volumes of type {kind} are not made here: {} are.",
-                TYPES[..MADE].join(", ")
+                SEGMENT_TYPES[..CREATABLE_TYPE_COUNT].join(", ")
             )));
         }
         let why = format!("WARNING: Unrecognised segment type {kind}");
@@ -243,7 +254,7 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
         }
     };
     let mut wish =
-        Wish { kind, group, name, origin: None, pool, pvs: operands.into_iter().skip(1).collect() };
+        LvCreateArgs { kind, group, name, origin: None, pool, pvs: operands.into_iter().skip(1).collect() };
     match kind {
         VolumeKind::Snapshot | VolumeKind::ThinSnapshot => wish.origin = lv,
         VolumeKind::Thin | VolumeKind::PoolAndThin => wish.pool = one_pool(&[&lv, &wish.pool])?,
@@ -255,7 +266,7 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
 }
 
 /// Runs the checks that do not need the VG. They fail with lvm2's exit code for invalid arguments.
-fn check(session: &mut Session<'_, '_>, wish: &Wish) -> Done {
+fn check(session: &mut CommandSession<'_, '_>, wish: &LvCreateArgs) -> CommandResult {
     let given = session.given.clone();
     if given.has("size") && given.has("extents") {
         return Err(session.usage("Please specify either size or extents (not both)."));
@@ -308,7 +319,7 @@ fn check(session: &mut Session<'_, '_>, wish: &Wish) -> Done {
 ///
 /// # Errors
 /// `--minor` would be ignored.
-pub fn check_minor(session: &Session<'_, '_>) -> Done {
+pub fn check_minor(session: &CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("minor") && session.given.is_yes("persistent") != Some(true) {
         return Err(session.usage("--minor requires --persistent y."));
     }
@@ -316,37 +327,45 @@ pub fn check_minor(session: &Session<'_, '_>) -> Done {
 }
 
 /// Returns the size that `-L` or `-l` specifies.
-fn amount(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<Amount> {
+fn amount(
+    session: &CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    wish: &LvCreateArgs,
+) -> CommandResult<SizeSpec> {
     if let Some(sectors) = session.given.sectors("size", 'm') {
-        return Ok(Amount::Sectors(sectors));
+        return Ok(SizeSpec::Sectors(sectors));
     }
-    let asked =
-        options::extents(session.given.value("extents").unwrap_or_default()).map_err(|_| Fail::said(3))?;
+    let asked = options::extents(session.given.value("extents").unwrap_or_default())
+        .map_err(|_| CommandError::said(3))?;
     Ok(match asked.percent_of {
-        None => Amount::Extents(asked.number),
-        Some("FREE") => Amount::PercentFree(asked.number),
-        Some("PVS") => Amount::PercentPvs(asked.number),
-        Some("VG") => Amount::PercentGroup(asked.number),
+        None => SizeSpec::Extents(asked.number),
+        Some("FREE") => SizeSpec::PercentFree(asked.number),
+        Some("PVS") => SizeSpec::PercentPvs(asked.number),
+        Some("VG") => SizeSpec::PercentGroup(asked.number),
         Some("ORIGIN") => {
-            let origin = crate::chosen::lv(group, wish.origin.as_deref().unwrap_or_default())?.extents();
+            let origin = crate::operands::lv(group, wish.origin.as_deref().unwrap_or_default())?.extents();
             let part = u32::try_from((u64::from(origin) * u64::from(asked.number)).div_ceil(100))
                 .unwrap_or(u32::MAX);
             // Add space for the exception table.
             let most = snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
-            Amount::Extents(most.saturating_sub(origin).saturating_add(part))
+            SizeSpec::Extents(most.saturating_sub(origin).saturating_add(part))
         }
         Some(_) => return Err(session.usage("Please express size as %FREE, %PVS, %VG or %ORIGIN.")),
     })
 }
 
-fn chunk(session: &Session<'_, '_>, usual: u32) -> u32 {
+fn chunk(session: &CommandSession<'_, '_>, usual: u32) -> u32 {
     session
         .given
         .sectors("chunksize", 'k')
         .map_or(usual, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX))
 }
 
-fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<VolumeGroup> {
+fn make(
+    session: &mut CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    wish: &LvCreateArgs,
+) -> CommandResult<VolumeGroup> {
     let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
     let name = wish.name.as_deref();
     let is_read_only = session.given.value("permission") == Some("r");
@@ -354,14 +373,16 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
         VolumeKind::Pool => new_pool(session, group, name, wish),
         VolumeKind::Thin | VolumeKind::PoolAndThin | VolumeKind::ThinSnapshot => {
             let content = match &wish.origin {
-                Some(origin) => Content::Snapshot(origin),
-                None => Content::New(Amount::Sectors(session.given.sectors("virtualsize", 'm').unwrap_or(0))),
+                Some(origin) => ThinSource::Snapshot(origin),
+                None => {
+                    ThinSource::New(SizeSpec::Sectors(session.given.sectors("virtualsize", 'm').unwrap_or(0)))
+                }
             };
             let pool = wish.pool.as_deref();
             let pool = pool.ok_or_else(|| session.usage("Please specify name of existing pool."))?;
             if group.lv(pool).is_none() {
                 let words = format!("Pool {pool} not found in Volume group {}.", group.name);
-                return Err(Fail::failed(words));
+                return Err(CommandError::failed(words));
             }
             let wish = CreateThin { name, pool, content };
             session.plan(|occasion| create_thin(group, &wish, occasion))
@@ -378,12 +399,16 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
         }
         VolumeKind::Virtual => {
             let size = match session.given.sectors("virtualsize", 'm') {
-                Some(sectors) => Amount::Sectors(sectors),
+                Some(sectors) => SizeSpec::Sectors(sectors),
                 None => amount(session, group, wish)?,
             };
-            let layout =
-                Layout::Virtual(if session.given.value("type") == Some(ZERO) { ZERO } else { ERROR });
-            let wish = Create { name, layout, allocation: session.policy(), ..Create::linear(group, size) };
+            let layout = LvLayout::Virtual(if session.given.value("type") == Some(ZERO_SEGMENT_TYPE) {
+                ZERO_SEGMENT_TYPE
+            } else {
+                ERROR_SEGMENT_TYPE
+            });
+            let wish =
+                CreateLv { name, layout, allocation: session.policy(), ..CreateLv::linear(group, size) };
             session.plan(|occasion| create(group, &wish, occasion))
         }
         VolumeKind::Linear | VolumeKind::Raid1 => {
@@ -397,26 +422,26 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
                 .collect();
             let choice = session.choice(group, &pvs)?;
             let allocation = session.policy();
-            let wish = Create { name, size, layout, choice, allocation, tags, is_read_only };
+            let wish = CreateLv { name, size, layout, choice, allocation, tags, is_read_only };
             session.plan(|occasion| create(group, &wish, occasion))
         }
     }
 }
 
-fn layout(session: &mut Session<'_, '_>, wish: &Wish) -> Layout {
+fn layout(session: &mut CommandSession<'_, '_>, wish: &LvCreateArgs) -> LvLayout {
     let given = &session.given;
     if wish.kind == VolumeKind::Raid1 {
         let images = given.number("mirrors").unwrap_or(1) as usize + 1;
         let region_size =
             given.sectors("regionsize", 'm').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
-        return Layout::Raid1 { images, region_size, is_synced: given.has("nosync") };
+        return LvLayout::Raid1 { images, region_size, is_synced: given.has("nosync") };
     }
     let (stripes, stripe_size) = stripes(session);
-    Layout::Striped { stripes, stripe_size }
+    LvLayout::Striped { stripes, stripe_size }
 }
 
 /// The number of stripes, and their size in sectors.
-fn stripes(session: &mut Session<'_, '_>) -> (usize, u32) {
+fn stripes(session: &mut CommandSession<'_, '_>) -> (usize, u32) {
     let stripes = session.given.number("stripes").unwrap_or(1) as usize;
     if stripes < 2 {
         return (1, 0);
@@ -430,11 +455,11 @@ fn stripes(session: &mut Session<'_, '_>) -> (usize, u32) {
 }
 
 fn new_pool(
-    session: &mut Session<'_, '_>,
+    session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     name: Option<&str>,
-    wish: &Wish,
-) -> Done<VolumeGroup> {
+    wish: &LvCreateArgs,
+) -> CommandResult<VolumeGroup> {
     let (stripes, stripe_size) = stripes(session);
     let layout = PoolLayout {
         stripes,
@@ -457,7 +482,7 @@ fn new_pool(
     let wish = CreatePool {
         name,
         size,
-        metadata_size: given.sectors("poolmetadatasize", 'm').map(Amount::Sectors),
+        metadata_size: given.sectors("poolmetadatasize", 'm').map(SizeSpec::Sectors),
         chunk_size: chunk(session, usual_chunk),
         discards,
         zero_new_blocks: given.is_yes("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
@@ -477,7 +502,7 @@ fn is_pool(lv: &LogicalVolume) -> bool {
 }
 
 /// Returns the name of the new user-visible volume.
-fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &Wish) -> String {
+fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &LvCreateArgs) -> String {
     let visible = next.visible();
     let mut new =
         next.lvs.iter().zip(visible).filter(|(lv, is_visible)| *is_visible && old.lv(&lv.name).is_none());
@@ -486,7 +511,7 @@ fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &Wish) -> String {
 }
 
 /// Whether the new volume gets the activation skip flag.
-fn is_skipped(session: &Session<'_, '_>, wish: &Wish) -> bool {
+fn is_skipped(session: &CommandSession<'_, '_>, wish: &LvCreateArgs) -> bool {
     let is_thin_snapshot = wish.kind == VolumeKind::ThinSnapshot;
     let usual = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
     session.given.is_yes("setactivationskip").unwrap_or(usual)
@@ -494,19 +519,19 @@ fn is_skipped(session: &Session<'_, '_>, wish: &Wish) -> bool {
 
 /// Applies the options that are common to all LV types.
 fn with_options(
-    session: &mut Session<'_, '_>,
+    session: &mut CommandSession<'_, '_>,
     mut next: VolumeGroup,
     name: &str,
     is_skipped: bool,
-) -> Done<VolumeGroup> {
+) -> CommandResult<VolumeGroup> {
     let given = session.given.clone();
-    let missing = Refusal::NoLv(name.to_owned(), next.name.clone());
+    let missing = VgChangeError::NoLv(name.to_owned(), next.name.clone());
     let lv = next.lv_mut(name).ok_or(missing)?;
     lv.flags.set(&Flags::ACTIVATION_SKIP, is_skipped);
     lv.flags.set(&Flags::NOAUTOACTIVATE, given.is_yes("setautoactivation") == Some(false));
     lv.flags.set(&Flags::WRITE, given.value("permission") != Some("r"));
     lv.read_ahead = read_ahead(given.value("readahead"))?;
-    super::rates::set(&given, lv, name)?;
+    super::recovery_rate::set(&given, lv, name)?;
     for tag in given.values("addtag") {
         let tag = tag.trim_start_matches('@').to_owned();
         if !lv.tags.contains(&tag) {
@@ -531,13 +556,16 @@ fn with_options(
 ///
 /// # Errors
 /// The value is invalid.
-pub fn read_ahead(text: Option<&str>) -> Done<Option<i64>> {
+pub fn read_ahead(text: Option<&str>) -> CommandResult<Option<i64>> {
     match text {
         None | Some("auto") => Ok(None),
         Some("none" | "0") => Ok(Some(-1)),
         Some(text) => match options::size(text, 's') {
             Ok((_, sectors)) => Ok(Some(sectors.cast_signed())),
-            Err(_) => Err(Fail { code: 3, lines: vec![format!("Invalid argument for --readahead: {text}")] }),
+            Err(_) => Err(CommandError {
+                code: 3,
+                lines: vec![format!("Invalid argument for --readahead: {text}")],
+            }),
         },
     }
 }

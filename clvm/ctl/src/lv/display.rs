@@ -1,36 +1,39 @@
 //! `lvdisplay`
 
-use clvm_metadata::vg::{Allocation, Flags, Part, SegmentKind};
+use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::chosen::{Chosen, lvs};
+use crate::inventory::{VgView, type_name};
+use crate::operands::{ResolvedOperands, lvs};
 use crate::report::fields::find;
-use crate::report::row::Row;
-use crate::report::{self, Kind};
-use crate::session::{Done, Session};
-use crate::world::{View, type_name};
+use crate::report::row::ReportRow;
+use crate::report::{self, ReportKind};
+use crate::session::{CommandResult, CommandSession};
 
 /// `lvdisplay`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("columns") {
-        return report::run(session, if session.given.has("segments") { Kind::Segs } else { Kind::Lvs });
+        return report::run(
+            session,
+            if session.given.has("segments") { ReportKind::Segs } else { ReportKind::Lvs },
+        );
     }
     let world = session.look()?;
-    let views: Vec<View<'_>> = session.views(&world);
+    let views: Vec<VgView<'_>> = session.views(&world);
     let has_hidden = session.given.has("all");
-    let Chosen { found, done } = lvs(session, &views, has_hidden);
+    let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
     for (view, lvs) in found {
         session.tell_missing(view.group);
-        let row = Row::of(&world, Some(view));
-        let rows = lvs.into_iter().map(|lv| Row { lv: Some(lv), ..row }).collect();
-        for row in report::chosen(session, Kind::Lvs, rows)? {
+        let row = ReportRow::of(&world, Some(view));
+        let rows = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row }).collect();
+        for row in report::chosen(session, ReportKind::Lvs, rows)? {
             if session.given.has("colon") { colons(session, &row) } else { full(session, &row) }
         }
     }
     done
 }
 
-fn colons(session: &mut Session<'_, '_>, row: &Row<'_>) {
+fn colons(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let (Some(view), Some(lv)) = (row.view, row.lv()) else { return };
     let is_open = row.world.states.is_open(view.group, lv);
     let access = 1 + 2 * i32::from(lv.flags.has(&Flags::WRITE));
@@ -45,7 +48,7 @@ fn colons(session: &mut Session<'_, '_>, row: &Row<'_>) {
 }
 
 /// Prints the full description of an LV. `vgdisplay -v` uses it too.
-pub fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
+pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let (Some(view), Some(lv)) = (row.view, row.lv()) else { return };
     let style = session.style();
     let field =
@@ -74,7 +77,7 @@ pub fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
         }
         _ => {}
     }
-    if !matches!(row.world.states.daemon, crate::daemon::Daemon::Unasked) {
+    if !matches!(row.world.states.daemon, crate::daemon::DaemonState::Unasked) {
         let is_active = row.world.states.is_active(view.group, lv);
         lines.push(format!(
             "LV Status              {}",
@@ -109,23 +112,23 @@ pub fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
     }
 }
 
-fn maps(session: &mut Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) {
+fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) {
     let mut lines = vec!["--- Segments ---".to_owned()];
     for segment in &lv.segments {
         let end = segment.start_extent + segment.extent_count - 1;
         lines.push(format!("Logical extents {} to {end}:", segment.start_extent));
         lines.push(format!("  Type\t\t{}", type_name(segment)));
-        let place = |part: &Part, indent: &str| {
+        let place = |part: &SegmentArea, indent: &str| {
             let count = segment.part_extents();
             match part {
-                Part::Pv { pv, extent } => vec![
+                SegmentArea::Pv { pv, extent } => vec![
                     format!(
                         "{indent}Physical volume\t{}",
                         group.pvs.get(*pv).map_or("[unknown]", |pv| &pv.device)
                     ),
                     format!("{indent}Physical extents\t{extent} to {}", extent + count - 1),
                 ],
-                Part::Lv { name, extent } => vec![
+                SegmentArea::Lv { name, extent } => vec![
                     format!("{indent}Logical volume\t{name}"),
                     format!("{indent}Logical extents\t{extent} to {}", extent + count - 1),
                 ],

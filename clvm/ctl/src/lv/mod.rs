@@ -1,38 +1,42 @@
 //! Commands for LVs.
 
 pub mod change;
-mod contents;
+mod check_size;
 pub mod convert;
 pub mod create;
+pub mod create_kind;
 pub mod display;
-mod filesystem;
-pub mod kind;
-mod rates;
+mod recovery_rate;
 pub mod remove;
 pub mod resize;
+mod resize_fs;
 mod resync;
-mod thin;
+mod thin_messages;
 mod wipe;
 
 use clvm_metadata::vg::{Allocation, Flags};
 
-use crate::chosen::{Chosen, Selected, lvs, plain, split};
-use crate::report::{self, Kind};
-use crate::session::{Done, Fail, Session};
-use crate::world::{View, World};
+use crate::inventory::{Inventory, VgView};
+use crate::operands::{ResolvedOperands, SelectedObjects, lvs, plain, split};
+use crate::report::{self, ReportKind};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// VG names, each with the names of some of its LVs.
-type Named = Vec<(String, Vec<String>)>;
+type LvNamesByVg = Vec<(String, Vec<String>)>;
 
 /// Resolves the operands and `--select` to LV names, grouped by VG. The second value is an error if an operand was not found.
-pub fn names(session: &mut Session<'_, '_>, world: &World, has_hidden: bool) -> Done<(Named, Done)> {
-    let views: Vec<View<'_>> = session.views(world);
-    let Chosen { found, done } = lvs(session, &views, has_hidden);
+pub fn names(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    has_hidden: bool,
+) -> CommandResult<(LvNamesByVg, CommandResult)> {
+    let views: Vec<VgView<'_>> = session.views(world);
+    let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
     let mut all = Vec::new();
     for (view, lvs) in found {
-        let row = report::row::Row::of(world, Some(view));
-        let rows = lvs.into_iter().map(|lv| report::row::Row { lv: Some(lv), ..row }).collect();
-        let rows = report::chosen(session, Kind::Lvs, rows)?;
+        let row = report::row::ReportRow::of(world, Some(view));
+        let rows = lvs.into_iter().map(|lv| report::row::ReportRow { lv: Some(lv), ..row }).collect();
+        let rows = report::chosen(session, ReportKind::Lvs, rows)?;
         let lvs: Vec<String> =
             rows.into_iter().filter_map(|row| row.lv()).map(|lv| lv.name.clone()).collect();
         if !lvs.is_empty() {
@@ -44,15 +48,15 @@ pub fn names(session: &mut Session<'_, '_>, world: &World, has_hidden: bool) -> 
 
 /// Calls `change` for each VG with its selected LVs. A failure in one VG does not stop the others.
 pub fn each(
-    session: &mut Session<'_, '_>,
+    session: &mut CommandSession<'_, '_>,
     has_hidden: bool,
-    mut change: impl FnMut(&mut Session<'_, '_>, &str, &[String]) -> Done,
-) -> Done {
+    mut change: impl FnMut(&mut CommandSession<'_, '_>, &str, &[String]) -> CommandResult,
+) -> CommandResult {
     let world = session.look()?;
     let (names, mut done) = names(session, &world, has_hidden)?;
     drop(world);
     for (group, lvs) in names {
-        session.selected = Some(Selected::Lvs(group.clone(), lvs.clone()));
+        session.selected = Some(SelectedObjects::Lvs(group.clone(), lvs.clone()));
         if let Err(fail) = change(session, &group, &lvs) {
             done = Err(session.say_fail(fail));
         }
@@ -64,7 +68,7 @@ pub fn each(
 ///
 /// # Errors
 /// The operand names only a VG.
-pub fn one(session: &Session<'_, '_>, operand: &str) -> Done<(String, String)> {
+pub fn one(session: &CommandSession<'_, '_>, operand: &str) -> CommandResult<(String, String)> {
     match split(operand)? {
         (group, Some(lv)) if !lv.is_empty() => Ok((group, lv)),
         _ => Err(session.usage("Please specify a logical volume path.")),
@@ -72,7 +76,7 @@ pub fn one(session: &Session<'_, '_>, operand: &str) -> Done<(String, String)> {
 }
 
 /// `lvrename`
-pub fn rename(session: &mut Session<'_, '_>) -> Done {
+pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let operands = session.given.operands.clone();
     let (group, old, new) = match &operands[..] {
         [group, old, new] => (plain(group), plain(old), plain(new)),
@@ -98,7 +102,7 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
     let group = session.group(&world, &group)?;
     if group.lv(&old).is_none() {
         let words = format!("Existing logical volume \"{old}\" not found in volume group \"{}\"", group.name);
-        return Err(Fail::failed(words));
+        return Err(CommandError::failed(words));
     }
     let next = clvm_volume::rename::rename(group, &old, &new)?;
     session.commit(&world, Some(group), Some(&next))?;
@@ -107,7 +111,7 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// `lvscan`
-pub fn scan(session: &mut Session<'_, '_>) -> Done {
+pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let world = session.look()?;
     for view in session.views(&world) {
         let group = view.group;

@@ -5,12 +5,12 @@ use clvm_metadata::vg::SegmentKind;
 use clvm_volume::remove::{dependents, remove};
 
 use crate::activate::deactivate;
-use crate::change::check_kernel;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::vg_commit::check_kernel;
 
 /// A planned removal of LVs.
-pub struct Taken {
+pub struct RemovalPlan {
     /// The VG without the removed LVs.
     pub next: VolumeGroup,
     /// The LVs to remove, in order of removal.
@@ -20,7 +20,7 @@ pub struct Taken {
 }
 
 /// `lvremove`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
@@ -38,7 +38,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         let taken = take_all(session, &world, group, &sure)?;
         // A volume that could not be removed was reported, and must also fail the command.
         if !sure.iter().all(|lv| taken.gone.contains(lv)) {
-            done = Err(Fail::said(5));
+            done = Err(CommandError::said(5));
         }
         session.check_change(&world, Some(group), Some(&taken.next))?;
         deactivate(session, &world, group, &taken.active)?;
@@ -52,8 +52,13 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Refuses an LV that is in use. Asks for confirmation if the LV is active or has dependent volumes.
-fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
-    let lv = crate::chosen::lv(group, name)?;
+fn is_sure(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    name: &str,
+) -> CommandResult {
+    let lv = crate::operands::lv(group, name)?;
     let is_forced = session.given.has("force");
     let path = format!("{}/{name}", group.name);
     let dependents = dependents(group, name);
@@ -63,7 +68,7 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     if let Some(active) =
         used.filter_map(|lv| world.states.active(lv)).find(|active| !active.users.is_empty())
     {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "Logical volume {}/{} in use: {}.",
             group.name,
             active.name,
@@ -78,7 +83,7 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
             "Do you really want to remove logical volume origin {path} with {snapshots} snapshot(s)? [y/n]: "
         );
         if !session.is_sure(&question) {
-            return Err(Fail::failed(format!("Logical volume {path} not removed.")));
+            return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
     let dependents = dependents.len();
@@ -86,13 +91,13 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
         let question =
             format!("Removing pool {path} will remove {dependents} dependent volume(s). Proceed? [y/n]: ");
         if !session.is_sure(&question) {
-            return Err(Fail::failed(format!("Logical volume {path} not removed.")));
+            return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
     if world.states.active(lv).is_some() && !is_forced {
         let question = format!("Do you really want to remove active logical volume {path}? [y/n]: ");
         if !session.is_sure(&question) {
-            return Err(Fail::failed(format!("Logical volume {path} not removed.")));
+            return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
     Ok(())
@@ -103,12 +108,12 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
 /// # Errors
 /// Another program has activated one of the LVs.
 pub fn take_all(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
-) -> Done<Taken> {
-    let mut taken = Taken { next: group.clone(), gone: Vec::new(), active: Vec::new() };
+) -> CommandResult<RemovalPlan> {
+    let mut taken = RemovalPlan { next: group.clone(), gone: Vec::new(), active: Vec::new() };
     for name in lvs.iter().filter(|name| group.lv(name).is_some()) {
         if taken.gone.contains(name) {
             continue;
@@ -124,11 +129,11 @@ pub fn take_all(
                 taken.next = next;
                 taken.gone.extend(all);
             }
-            Err(clvm_volume::Refusal::Locked(what, name)) => {
+            Err(clvm_volume::VgChangeError::Locked(what, name)) => {
                 session.warn(&format!("Can't {what} locked logical volume {}/{name}.", group.name));
             }
             Err(refusal) => drop(session.say_fail(refusal.into())),
         }
     }
-    if taken.gone.is_empty() && !lvs.is_empty() { Err(Fail::said(5)) } else { Ok(taken) }
+    if taken.gone.is_empty() && !lvs.is_empty() { Err(CommandError::said(5)) } else { Ok(taken) }
 }

@@ -2,41 +2,41 @@
 
 use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
-use clvm_volume::choice::Choice;
-use clvm_volume::policy::Policy;
-use clvm_volume::resize::{Extend, extend as grow, reduce as shrink};
-use clvm_volume::{Amount, Refusal};
+use clvm_volume::autoextend::AutoextendPolicy;
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::resize::{ExtendLv, extend as grow, reduce as shrink};
+use clvm_volume::{SizeSpec, VgChangeError};
 
-use super::filesystem::FileSystem;
-use crate::options::{self, Signed};
-use crate::session::{Done, Fail, Session};
+use super::resize_fs::ResizableFs;
+use crate::inventory::Inventory;
+use crate::options::{self, ValueSign};
+use crate::session::{CommandError, CommandResult, CommandSession};
 use crate::units::Units;
-use crate::world::World;
 
 /// The direction in which a command may resize an LV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum ResizeDirection {
     Up,
     Down,
     Any,
 }
 
 /// `lvextend`
-pub fn extend(session: &mut Session<'_, '_>) -> Done {
-    run(session, Way::Up)
+pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    run(session, ResizeDirection::Up)
 }
 
 /// `lvreduce`
-pub fn reduce(session: &mut Session<'_, '_>) -> Done {
-    run(session, Way::Down)
+pub fn reduce(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    run(session, ResizeDirection::Down)
 }
 
 /// `lvresize`
-pub fn resize(session: &mut Session<'_, '_>) -> Done {
-    run(session, Way::Any)
+pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    run(session, ResizeDirection::Any)
 }
 
-fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
+fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandResult {
     let operands = session.given.operands.clone();
     let given = &session.given;
     let is_sized = given.has_any(&["size", "extents", "poolmetadatasize", "usepolicies"]);
@@ -49,12 +49,13 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let (group, name) = super::one(session, operand)?;
     let (_locks, world) = session.begin(&[&group])?;
     let group = session.group(&world, &group)?;
-    let missing = || Fail::failed(format!("Logical volume {name} not found in volume group {}.", group.name));
+    let missing =
+        || CommandError::failed(format!("Logical volume {name} not found in volume group {}.", group.name));
     let lv = group.lv(&name).ok_or_else(missing)?;
     check_layout(session, group, lv)?;
     let policy = FsPolicy::of(session, group, lv);
     let file_system = match policy {
-        FsPolicy::Resize if !session.is_test() => Some(FileSystem::of(session, &world, group, lv)?),
+        FsPolicy::Resize if !session.is_test() => Some(ResizableFs::of(session, &world, group, lv)?),
         _ => None,
     };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
@@ -65,9 +66,11 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
         targets.push((name, wish));
     }
     if let Some(size) = session.given.value("poolmetadatasize") {
-        let (sign, sectors) = options::size(size, 'm').map_err(Fail::failed)?;
-        targets
-            .push((pool_metadata(group, lv)?.name.clone(), Wish { sign, amount: Amount::Sectors(sectors) }));
+        let (sign, sectors) = options::size(size, 'm').map_err(CommandError::failed)?;
+        targets.push((
+            pool_metadata(group, lv)?.name.clone(),
+            RequestedSize { sign, amount: SizeSpec::Sectors(sectors) },
+        ));
     }
     let mut next = group.clone();
     for (name, wish) in &targets {
@@ -93,7 +96,7 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     }
     let name = targets.first().map_or(&lv.name, |(name, _)| name);
     if !is_less {
-        super::thin::tell_promises(session, &next, name);
+        super::thin_messages::tell_promises(session, &next, name);
     }
     session.say(&format!("Logical volume {}/{name} successfully resized.", group.name));
     file_system.filter(|_| !is_less).map_or(Ok(()), |file_system| file_system.grow(sectors))
@@ -113,7 +116,7 @@ enum FsPolicy {
 }
 
 impl FsPolicy {
-    fn of(session: &mut Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> FsPolicy {
+    fn of(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> FsPolicy {
         let policy = match (session.given.value("fs"), session.given.has("resizefs")) {
             (Some("resize" | "resize_fsadm"), _) | (_, true) => FsPolicy::Resize,
             (Some("ignore"), _) => FsPolicy::Ignore,
@@ -140,23 +143,23 @@ fn extended<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVol
 }
 
 /// `--type` and `--mirrors` must describe the volume as it is, because new extents get the existing layout.
-fn check_layout(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
+fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
     let (path, extended) = (format!("{}/{}", group.name, lv.name), extended(group, lv));
     let has_type = |lv: &LogicalVolume, wanted: &str| {
-        lv.segments
-            .last()
-            .is_some_and(|segment| [segment.type_name(), crate::world::type_name(segment)].contains(&wanted))
+        lv.segments.last().is_some_and(|segment| {
+            [segment.type_name(), crate::inventory::type_name(segment)].contains(&wanted)
+        })
     };
     if let Some(wanted) =
         session.given.value("type").filter(|wanted| !has_type(lv, wanted) && !has_type(extended, wanted))
     {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "Cannot extend {path} with segment type {wanted}: it has another type."
         )));
     }
     let mirrors = clvm_volume::convert::images(group, &extended.name).len().saturating_sub(1);
     if session.given.value("mirrors").is_some_and(|wanted| wanted != mirrors.to_string()) {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "Cannot vary number of mirrors in LV {path} while resizing it. Use lvconvert -m."
         )));
     }
@@ -165,22 +168,22 @@ fn check_layout(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolu
 
 /// Plans the new size of one volume.
 fn plan(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
-    (name, wish): (&str, &Wish),
-    way: Way,
+    (name, wish): (&str, &RequestedSize),
+    way: ResizeDirection,
     pvs: &[&str],
-) -> Done<VolumeGroup> {
-    let lv = crate::chosen::lv(group, name)?;
+) -> CommandResult<VolumeGroup> {
+    let lv = crate::operands::lv(group, name)?;
     let (extents, choice) = (sized(group, lv), session.choice(group, pvs)?);
     let is_less = match (way, wish.sign) {
-        (Way::Up, Signed::Less) | (Way::Down, Signed::More) => {
+        (ResizeDirection::Up, ValueSign::Less) | (ResizeDirection::Down, ValueSign::More) => {
             return Err(session.usage(format!("{} argument has the wrong sign.", session.command.name)));
         }
-        (Way::Up, _) | (_, Signed::More) => false,
-        (Way::Down, _) | (_, Signed::Less) => true,
-        (Way::Any, Signed::To) => wish.extents(session, (group, lv), &choice)? < extents,
+        (ResizeDirection::Up, _) | (_, ValueSign::More) => false,
+        (ResizeDirection::Down, _) | (_, ValueSign::Less) => true,
+        (ResizeDirection::Any, ValueSign::To) => wish.extents(session, (group, lv), &choice)? < extents,
     };
     if is_less {
         if !pvs.is_empty() {
@@ -194,22 +197,22 @@ fn plan(
         && session.given.has_any(&["size", "extents"])
         && name.ends_with("_tmeta");
     let stripes = stripes(session, extended(group, lv)).filter(|_| !is_second);
-    let wish = Extend {
+    let wish = ExtendLv {
         name,
         size: wish.amount,
-        is_added: wish.sign == Signed::More,
+        is_added: wish.sign == ValueSign::More,
         stripes,
         choice,
         allocation: session.policy(),
     };
     session.plan(|occasion| match grow(group, &wish, occasion) {
-        Err(Refusal::LargestStore(_)) => Ok(group.clone()),
+        Err(VgChangeError::LargestStore(_)) => Ok(group.clone()),
         grown => grown,
     })
 }
 
 /// `--stripes` and `--stripesize`. Without either, the last segment is continued.
-fn stripes(session: &Session<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)> {
+fn stripes(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)> {
     let size = session.given.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(0));
     let existing = size.and(lv.segments.last()).map(|segment| segment.parts().len());
     let count = session.given.number("stripes").map(|count| count as usize).or(existing)?;
@@ -218,15 +221,15 @@ fn stripes(session: &Session<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)
 
 /// Checks that reducing `lv` to `sectors` loses nothing, or that the user accepts the loss.
 fn check_reduction(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     sectors: u64,
     policy: FsPolicy,
-) -> Done {
+) -> CommandResult {
     if policy == FsPolicy::CheckSize {
-        super::contents::check_fits(world, group, lv, sectors * SECTOR_BYTES)?;
+        super::check_size::check_fits(world, group, lv, sectors * SECTOR_BYTES)?;
     }
     if world.states.active(lv).is_none() || policy == FsPolicy::Resize || session.given.has("force") {
         return Ok(());
@@ -238,7 +241,7 @@ fn check_reduction(
     if session.is_sure(&format!("Do you really want to reduce {path}? [y/n]: ")) {
         return Ok(());
     }
-    Err(Fail::failed(format!("Logical volume {path} NOT reduced.")))
+    Err(CommandError::failed(format!("Logical volume {path} NOT reduced.")))
 }
 
 /// Returns the size of an LV in extents. For a pool, this is the size of its data.
@@ -247,37 +250,37 @@ fn sized(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 }
 
 /// Returns the pool's metadata LV, which `--poolmetadatasize` resizes.
-fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Done<&'g LogicalVolume> {
+fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> CommandResult<&'g LogicalVolume> {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::ThinPool(pool) => Some(pool),
         _ => None,
     });
     let metadata = pool.and_then(|pool| group.lv(&pool.metadata));
-    metadata.ok_or_else(|| Refusal::NoPool(lv.name.clone()).into())
+    metadata.ok_or_else(|| VgChangeError::NoPool(lv.name.clone()).into())
 }
 
 /// Rounds `amount / per_extent` so that the volume does not end up smaller than requested.
-fn whole_extents(sign: Signed, amount: u64, per_extent: u64) -> u32 {
-    let count = if sign == Signed::Less { amount / per_extent } else { amount.div_ceil(per_extent) };
+fn whole_extents(sign: ValueSign, amount: u64, per_extent: u64) -> u32 {
+    let count = if sign == ValueSign::Less { amount / per_extent } else { amount.div_ceil(per_extent) };
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-struct Wish {
-    sign: Signed,
-    amount: Amount,
+struct RequestedSize {
+    sign: ValueSign,
+    amount: SizeSpec,
 }
 
-impl Wish {
+impl RequestedSize {
     /// Converts the requested amount to extents.
     fn extents(
         &self,
-        session: &mut Session<'_, '_>,
+        session: &mut CommandSession<'_, '_>,
         (group, lv): (&VolumeGroup, &LogicalVolume),
-        choice: &Choice,
-    ) -> Done<u32> {
+        choice: &PvSelection,
+    ) -> CommandResult<u32> {
         match self.amount {
-            Amount::Extents(extents) => Ok(extents),
-            Amount::Sectors(sectors) => Ok(whole_extents(self.sign, sectors, group.extent_size.into())),
+            SizeSpec::Extents(extents) => Ok(extents),
+            SizeSpec::Sectors(sectors) => Ok(whole_extents(self.sign, sectors, group.extent_size.into())),
             share => {
                 let all = session.plan(|occasion| share.new_extents(group, choice, occasion))?;
                 Ok(match lv.segments.first().map(|segment| &segment.kind) {
@@ -292,65 +295,67 @@ impl Wish {
 
 /// Returns the requested size change, or `None` if `--usepolicies` finds the usage within lvm.conf's threshold.
 fn wish(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     extents: u32,
-) -> Done<Option<Wish>> {
+) -> CommandResult<Option<RequestedSize>> {
     let given = &session.given;
     if let Some(size) = given.value("size") {
-        let (sign, sectors) = options::size(size, 'm').map_err(Fail::failed)?;
-        return Ok(Some(Wish { sign, amount: Amount::Sectors(sectors) }));
+        let (sign, sectors) = options::size(size, 'm').map_err(CommandError::failed)?;
+        return Ok(Some(RequestedSize { sign, amount: SizeSpec::Sectors(sectors) }));
     }
     if let Some(text) = given.value("extents") {
-        let asked = options::extents(text).map_err(|_| Fail::said(3))?;
+        let asked = options::extents(text).map_err(|_| CommandError::said(3))?;
         let of_extents = |extents: u32| {
-            Amount::Extents(whole_extents(asked.sign, u64::from(extents) * u64::from(asked.number), 100))
+            SizeSpec::Extents(whole_extents(asked.sign, u64::from(extents) * u64::from(asked.number), 100))
         };
         let origin =
             clvm_volume::snapshot::of_store(group, &lv.name).and_then(|snapshot| group.lv(&snapshot.origin));
         let amount = match asked.percent_of {
-            None => Amount::Extents(asked.number),
-            Some("FREE") => Amount::PercentFree(asked.number),
-            Some("PVS") => Amount::PercentPvs(asked.number),
-            Some("VG") => Amount::PercentGroup(asked.number),
+            None => SizeSpec::Extents(asked.number),
+            Some("FREE") => SizeSpec::PercentFree(asked.number),
+            Some("PVS") => SizeSpec::PercentPvs(asked.number),
+            Some("VG") => SizeSpec::PercentGroup(asked.number),
             Some("ORIGIN") => of_extents(origin.map_or(0, LogicalVolume::extents)),
             Some(_) => of_extents(extents),
         };
-        return Ok(Some(Wish { sign: asked.sign, amount }));
+        return Ok(Some(RequestedSize { sign: asked.sign, amount }));
     }
     if !given.has("usepolicies") {
         // With only PVs given, use all of their free space.
-        return Ok(Some(Wish { sign: Signed::More, amount: Amount::PercentPvs(100) }));
+        return Ok(Some(RequestedSize { sign: ValueSign::More, amount: SizeSpec::PercentPvs(100) }));
     }
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
     let kind = if is_pool { "thin_pool" } else { "snapshot" };
-    let percent = |name: &str| -> Done<u32> {
+    let percent = |name: &str| -> CommandResult<u32> {
         let set = session.conf.number(&format!("activation/{kind}_autoextend_{name}"))?;
         Ok(u32::try_from(set).unwrap_or(0))
     };
-    let policy = Policy { threshold: percent("threshold")?, percent: percent("percent")? };
+    let policy = AutoextendPolicy { threshold: percent("threshold")?, percent: percent("percent")? };
     let full = world.states.active(lv).and_then(|active| active.data).unwrap_or(0);
-    Ok(policy.size(extents, full).map(|size| Wish { sign: Signed::To, amount: Amount::Extents(size) }))
+    Ok(policy
+        .size(extents, full)
+        .map(|size| RequestedSize { sign: ValueSign::To, amount: SizeSpec::Extents(size) }))
 }
 
 fn less(
-    world: &World,
+    world: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
-    (sign, asked): (Signed, u32),
+    (sign, asked): (ValueSign, u32),
     extents: u32,
-) -> Done<VolumeGroup> {
+) -> CommandResult<VolumeGroup> {
     let path = format!("{}/{}", group.name, lv.name);
     let new = match sign {
-        Signed::To => asked,
+        ValueSign::To => asked,
         _ if asked >= extents => {
-            return Err(Fail::failed(format!("Unable to reduce {path} below 1 extent.")));
+            return Err(CommandError::failed(format!("Unable to reduce {path} below 1 extent.")));
         }
         _ => extents - asked,
     };
-    crate::change::check_kernel(world, group, lv)?;
+    crate::vg_commit::check_kernel(world, group, lv)?;
     let active = world.states.active(lv);
     let used = active.and_then(|active| active.held_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
     Ok(shrink(group, &lv.name, new, used)?)

@@ -1,25 +1,30 @@
 //! `lvchange --resync`: copies the first image of a raid1 over the other images.
 
-use clvm_engine::api::Share;
+use clvm_engine::api::ClusterActivation;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_store::zeroing::zero_starts;
 
 use crate::activate::{activate_as, deactivate};
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Resyncs one LV, which must not be in use.
 ///
 /// # Errors
 /// The LV is not a raid1, is in use, or its first image may be out of date.
-pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
+pub fn run(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+    name: &str,
+) -> CommandResult {
     let path = format!("{}/{name}", group.name);
-    let lv = crate::chosen::lv(group, name)?;
+    let lv = crate::operands::lv(group, name)?;
     let raid = match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
         _ => {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "Command not permitted on LV {path}: only a raid1 has images to copy."
             )));
         }
@@ -28,15 +33,15 @@ pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     if !world
         .states
         .active(lv)
-        .is_some_and(|active| active.sync == Some(base::share::WHOLE) && active.trouble.is_none())
+        .is_some_and(|active| active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none())
     {
         let why = "only then it is known that its first image has all data";
-        return Err(Fail::failed(format!("{path} must be active and in sync for that: {why}.")));
+        return Err(CommandError::failed(format!("{path} must be active and in sync for that: {why}.")));
     }
     if !session
         .is_sure(&format!("Do you really want to deactivate logical volume {path} to resync it? [y/n]: "))
     {
-        return Err(Fail::failed(format!("Logical volume {path} not resynced.")));
+        return Err(CommandError::failed(format!("Logical volume {path} not resynced.")));
     }
     let mut next = clvm_volume::group::tag_lv(group, name, &[], &[])?;
     if let Some(lv) = next.lv_mut(name) {
@@ -47,9 +52,9 @@ pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     // An image whose log is zeroed is treated as new.
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
-    let done = session
-        .commit(world, Some(group), Some(&next))
-        .and_then(|()| zero_starts(&world.looked, group, logs).map_err(|e| Fail::failed(e.to_string())));
-    let again = activate_as(session, world, group, &names, Share::Exclusive);
+    let done = session.commit(world, Some(group), Some(&next)).and_then(|()| {
+        zero_starts(&world.looked, group, logs).map_err(|e| CommandError::failed(e.to_string()))
+    });
+    let again = activate_as(session, world, group, &names, ClusterActivation::Exclusive);
     done.and(again)
 }

@@ -5,25 +5,26 @@ use clvm_metadata::VolumeGroup;
 use clvm_store::Device;
 use clvm_store::signatures;
 
-use crate::daemon::{Daemon, Registered};
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::daemon::{DaemonDevice, DaemonState};
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// The number of bytes to zero.
-const ZEROES: usize = 4096;
+const ZEROED_BYTES: usize = 4096;
 
 /// The device of an active volume, if a node daemon runs.
-pub fn device(world: &World, group: &VolumeGroup, name: &str) -> Option<Registered> {
-    let Daemon::Runs(root) = &world.states.daemon else { return None };
+pub fn device(world: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
+    let DaemonState::Runs(root) = &world.states.daemon else { return None };
     let size_bytes = u64::from(group.lv(name)?.extents()) * u64::from(group.extent_size) * 512;
     let name = format!("/dev/{}/{name}", group.name);
-    let device = api::Device { name, size_bytes, block_bytes: 512, passed_over: None, is_below: false };
-    Some(Registered { device, root: root.clone() })
+    let device =
+        api::CandidateDevice { name, size_bytes, block_bytes: 512, passed_over: None, is_below: false };
+    Some(DaemonDevice { device, root: root.clone() })
 }
 
 /// What to erase on a new volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wipe {
+pub struct WipeOptions {
     /// `--wipesignatures`
     pub signatures: bool,
     /// `--zero`
@@ -35,15 +36,18 @@ pub struct Wipe {
 /// # Errors
 /// The user declines to wipe a signature, or the volume cannot be written.
 pub fn wipe(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     name: &str,
-    what: Wipe,
-) -> Done {
-    let Some(device) = device(world, group, name).filter(|_| what != Wipe::default()) else { return Ok(()) };
+    what: WipeOptions,
+) -> CommandResult {
+    let Some(device) = device(world, group, name).filter(|_| what != WipeOptions::default()) else {
+        return Ok(());
+    };
     let (path, size) = (device.name(), device.size_bytes());
-    let failed = |e: std::io::Error| Fail::failed(format!("Failed to wipe start of new LV {path}: {e}"));
+    let failed =
+        |e: std::io::Error| CommandError::failed(format!("Failed to wipe start of new LV {path}: {e}"));
     if what.signatures {
         let found = signatures::find(&device).map_err(failed)?;
         for signature in &found {
@@ -51,7 +55,7 @@ pub fn wipe(
                 format!("{} signature detected on {path} at offset {}", signature.name, signature.offset);
             if !session.is_sure(&format!("WARNING: {signs}. Wipe it? [y/n]: ")) {
                 let words = format!("Aborted wiping of {}.", signature.name);
-                return Err(Fail {
+                return Err(CommandError {
                     code: 5,
                     lines: vec![words, "Aborting. Failed to wipe start of new LV.".to_owned()],
                 });
@@ -63,6 +67,6 @@ pub fn wipe(
     if !what.start {
         return device.flush().map_err(failed);
     }
-    let zeroes = vec![0; ZEROES.min(usize::try_from(size).unwrap_or(ZEROES))];
+    let zeroes = vec![0; ZEROED_BYTES.min(usize::try_from(size).unwrap_or(ZEROED_BYTES))];
     device.write(0, &zeroes).and_then(|()| device.flush()).map_err(failed)
 }

@@ -3,10 +3,10 @@
 use clvm_metadata::text::{Item, Value};
 use clvm_store::conf::{all, default};
 
-use crate::session::{Done, Fail, Session};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `lvmconfig`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let names = session.given.operands.clone();
     if session.given.has("validate") {
         return validate(session);
@@ -25,7 +25,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
             all().map(one).collect()
         }
         "missing" | "new" => {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "--type {kind} is not supported. Use current, diff, full, default or list."
             )));
         }
@@ -35,11 +35,10 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Prints the listing, or writes it to `--file`.
-fn output(session: &mut Session<'_, '_>, text: &str) -> Done {
+fn output(session: &mut CommandSession<'_, '_>, text: &str) -> CommandResult {
     match session.given.value("file") {
-        Some(file) => {
-            std::fs::write(file, text).map_err(|e| Fail::failed(format!("Failed to write {file}: {e}")))
-        }
+        Some(file) => std::fs::write(file, text)
+            .map_err(|e| CommandError::failed(format!("Failed to write {file}: {e}"))),
         None => {
             session.t.print(text);
             Ok(())
@@ -47,7 +46,7 @@ fn output(session: &mut Session<'_, '_>, text: &str) -> Done {
     }
 }
 
-fn validate(session: &mut Session<'_, '_>) -> Done {
+fn validate(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let idle: Vec<String> = session.conf.idle().into_iter().map(str::to_owned).collect();
     let unknown: Vec<String> = session.conf.unknown().into_iter().map(str::to_owned).collect();
     if !idle.is_empty() {
@@ -65,7 +64,7 @@ fn validate(session: &mut Session<'_, '_>) -> Done {
         session.say("LVM configuration valid.");
         return Ok(());
     }
-    Err(Fail::failed("LVM configuration invalid."))
+    Err(CommandError::failed("LVM configuration invalid."))
 }
 
 fn value(value: &Value<'_>) -> String {
@@ -92,7 +91,7 @@ fn line(name: &str, item: &Item<'_>, has_blanks: bool) -> String {
 }
 
 /// Prints the named settings or sections.
-fn named(session: &mut Session<'_, '_>, names: &[String], kind: &str) -> Done {
+fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> CommandResult {
     let has_blanks = session.given.has("withspaces");
     let (mut text, mut done) = (String::new(), Ok(()));
     for name in names {
@@ -109,13 +108,14 @@ fn named(session: &mut Session<'_, '_>, names: &[String], kind: &str) -> Done {
         } else if session.conf.sections().contains(name) {
             text.push_str(&section(session, name, kind == "diff"));
         } else {
-            done = Err(session.say_fail(Fail::failed(format!("Configuration node {name} not found"))));
+            done =
+                Err(session.say_fail(CommandError::failed(format!("Configuration node {name} not found"))));
         }
     }
     output(session, &text).and(done)
 }
 
-fn section(session: &Session<'_, '_>, name: &str, is_diff: bool) -> String {
+fn section(session: &CommandSession<'_, '_>, name: &str, is_diff: bool) -> String {
     let has_blanks = session.given.has("withspaces");
     let prefix = format!("{name}/");
     let mut text = format!("{name} {{\n");
@@ -129,7 +129,7 @@ fn section(session: &Session<'_, '_>, name: &str, is_diff: bool) -> String {
 }
 
 /// Formats the settings from the configuration files.
-fn current(session: &Session<'_, '_>, is_diff: bool) -> String {
+fn current(session: &CommandSession<'_, '_>, is_diff: bool) -> String {
     // Use lvm2's order: the first section, and then the others in reverse.
     let names = session.conf.sections().iter();
     let names = names.clone().take(1).chain(names.skip(1).rev());
@@ -139,7 +139,7 @@ fn current(session: &Session<'_, '_>, is_diff: bool) -> String {
 }
 
 /// Formats every setting that has a value.
-fn complete(session: &Session<'_, '_>, is_full: bool) -> String {
+fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
     let has_blanks = session.given.has("withspaces");
     let mut text = String::new();
     for (section, keys) in all() {

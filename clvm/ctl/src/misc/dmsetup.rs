@@ -6,24 +6,24 @@ use std::path::Path;
 use std::process::Command;
 
 use attach::Attachment;
-use clvm_engine::api::{self, Active};
+use clvm_engine::api::{self, ActiveVolume};
 use tool::Terminal;
 
-use crate::daemon::Daemon;
+use crate::daemon::DaemonState;
 
-const PLACES: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
+const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\
     \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
     Lists active volumes, or the disks below one, as dmsetup does. Other calls, and those that name no such volume, go to the machine's dmsetup.\n";
 
 /// The volumes that a `dmsetup info` query selects.
 #[derive(Debug, PartialEq, Eq)]
-struct Question<'a> {
+struct InfoQuery<'a> {
     group: &'a str,
     volume: Option<&'a str>,
 }
 
-fn question(args: &[String]) -> Option<Question<'_>> {
+fn question(args: &[String]) -> Option<InfoQuery<'_>> {
     let (mut words, mut select) = (args.iter().map(String::as_str), None);
     let [mut is_info, mut has_columns, mut is_bare] = [false; 3];
     while let Some(word) = words.next() {
@@ -46,7 +46,7 @@ fn question(args: &[String]) -> Option<Question<'_>> {
             _ => return None,
         }
     }
-    Some(Question { group: group?, volume })
+    Some(InfoQuery { group: group?, volume })
 }
 
 /// Parses `deps -o blkdevname NAME` into VG and LV names. Only names can be listed, because the daemon's disks have no device
@@ -62,32 +62,35 @@ fn dependent(args: &[String]) -> Option<(String, String)> {
     }
     let (["deps", name], Some("blkdevname" | "devname")) = (&operands[..], by) else { return None };
     let path = if name.starts_with('/') { (*name).to_owned() } else { format!("/dev/mapper/{name}") };
-    let (group, volume) = crate::chosen::split(&path).ok()?;
+    let (group, volume) = crate::operands::split(&path).ok()?;
     Some((group, volume?))
 }
 
 /// Formats the devices that underlie a volume. Returns `None` if the daemon has no such volume.
 fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<String>, control::CallError> {
-    if matches!(Daemon::find(&t.root)?.0, Daemon::Absent) {
+    if matches!(DaemonState::find(&t.root)?.0, DaemonState::Absent) {
         return Ok(None);
     }
-    let below: Option<Vec<String>> =
-        control::Client::connect_to_view(&t.root)?.call(api::BELOW, volume, tool::QUICK)?;
+    let below: Option<Vec<String>> = control::ControlClient::connect_to_view(&t.root)?.call(
+        api::UNDERLYING_DEVICES,
+        volume,
+        tool::SHORT_REQUEST_TIMEOUT,
+    )?;
     let one = |name: &String| format!(" ({})", name.rsplit('/').next().unwrap_or(name));
     Ok(below.map(|all| format!("{} dependencies\t:{}\n", all.len(), all.iter().map(one).collect::<String>())))
 }
 
 /// Formats the columns: name, device numbers (none), state, open count, targets and events (not counted), UUID.
-fn line(volume: &Active) -> String {
+fn line(volume: &ActiveVolume) -> String {
     let name = [&volume.group, &volume.name].map(|part| part.replace('-', "--")).join("-");
     let uuid = [&volume.group_uuid, &volume.uuid].map(|uuid| uuid.replace('-', "")).concat();
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
 }
 
 /// A volume whose users are waiting for the next node daemon still counts as active on this node.
-fn waiting(left: &Attachment) -> Option<Active> {
+fn waiting(left: &Attachment) -> Option<ActiveVolume> {
     let (group, name) = left.name.strip_prefix("/dev/")?.split_once('/')?;
-    Some(Active { group: group.to_owned(), name: name.to_owned(), ..Active::default() })
+    Some(ActiveVolume { group: group.to_owned(), name: name.to_owned(), ..ActiveVolume::default() })
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -107,24 +110,27 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
     }
     let question = question(&args[1..]);
-    if let Some(Question { group, volume }) = question {
-        let active = match Daemon::find(&t.root).map_err(|error| error.to_string()) {
-            Ok((Daemon::Silent(why), ..)) | Err(why) => {
+    if let Some(InfoQuery { group, volume }) = question {
+        let active = match DaemonState::find(&t.root).map_err(|error| error.to_string()) {
+            Ok((DaemonState::Silent(why), ..)) | Err(why) => {
                 t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
                 return 1;
             }
-            Ok((Daemon::Runs(_), active, _)) => active,
+            Ok((DaemonState::Runs(_), active, _)) => active,
             Ok(_) => attach::left(&t.root).iter().filter_map(waiting).collect(),
         };
-        let is_meant = |found: &&Active| found.group == group && volume.is_none_or(|name| found.name == name);
+        let is_meant =
+            |found: &&ActiveVolume| found.group == group && volume.is_none_or(|name| found.name == name);
         let lines: String = active.iter().filter(is_meant).map(line).collect();
         if !lines.is_empty() {
             t.print(&lines);
             return 0;
         }
     }
-    let place =
-        PLACES.into_iter().map(|place| t.root.join(place.trim_start_matches('/'))).find(|p| is_program(p));
+    let place = DMSETUP_PATHS
+        .into_iter()
+        .map(|place| t.root.join(place.trim_start_matches('/')))
+        .find(|p| is_program(p));
     match (place, question) {
         (Some(place), _) => {
             let error = Command::new(&place).args(&args[1..]).exec();
@@ -157,7 +163,7 @@ mod tests {
     fn only_what_is_understood_whole_is_answered() {
         let args = |line: &str| line.split(';').map(str::to_owned).collect::<Vec<_>>();
         let asked = args("info;--noheadings;--noflush;-c;-S;vg_name='a-b' && lv_name=c");
-        assert_eq!(question(&asked), Some(Question { group: "a-b", volume: Some("c") }));
+        assert_eq!(question(&asked), Some(InfoQuery { group: "a-b", volume: Some("c") }));
         for other in ["ls", "remove;a", "info;-c;-S;vg_name=a", "info;-c;--noheadings;-S;vg_name=a && open=0"]
         {
             assert_eq!(question(&args(other)), None, "{other}");

@@ -2,17 +2,17 @@
 
 pub mod config;
 pub mod dmsetup;
-pub mod locking;
+pub mod lvmconf;
 pub mod shell;
 
-use crate::session::{Done, Session};
+use crate::session::{CommandResult, CommandSession};
 
 /// `lvmdevices`
-pub fn devices(session: &mut Session<'_, '_>) -> Done {
+pub fn devices(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let options = ["adddev", "deldev", "addpvid", "delpvid", "update", "check"];
     if session.given.has_any(&options) {
         let words = "There is no devices file here: devices/filter and global_filter of lvm.conf say which devices are looked at.";
-        return Err(crate::session::Fail::failed(words));
+        return Err(crate::session::CommandError::failed(words));
     }
     let world = session.look()?;
     for (device, found) in world.looked.devices.iter().zip(&world.looked.found) {
@@ -36,6 +36,6 @@ pub fn version(has_library: bool) -> String {
     let own = env!("CARGO_PKG_VERSION");
     format!(
         "  LVM version:     {}\n{library}  Configuration:   Plinth {own}, without device-mapper\n",
-        crate::session::VERSION
+        crate::session::LVM2_VERSION
     )
 }

@@ -3,7 +3,7 @@
 use tool::Terminal;
 
 use crate::commands::COMMANDS;
-use crate::lv::create::{MADE, TYPES};
+use crate::lv::create::{CREATABLE_TYPE_COUNT, SEGMENT_TYPES};
 
 /// The maximum length of an input line.
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -55,11 +55,16 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
     let name = words[0].as_str();
     match name {
         "version" | "--version" => t.print(&super::version(true)),
-        "segtypes" => t.print(&TYPES[..MADE].iter().map(|kind| format!("  {kind}\n")).collect::<String>()),
+        "segtypes" => t.print(
+            &SEGMENT_TYPES[..CREATABLE_TYPE_COUNT]
+                .iter()
+                .map(|kind| format!("  {kind}\n"))
+                .collect::<String>(),
+        ),
         "formats" => t.print("  lvm2\n"),
         "tags" => {
             return crate::of_machine(words, t, |session| {
-                clvm_store::lists::host_tags(&session.conf).join(",")
+                clvm_store::volume_lists::host_tags(&session.conf).join(",")
             });
         }
         "help" | "--help" | "-h" if words.len() == 1 => {

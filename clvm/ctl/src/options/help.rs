@@ -1,15 +1,15 @@
 //! `--help`
 
-use crate::commands::{COMMON, Command};
-use crate::options::{Opt, Support, modes};
+use crate::commands::{COMMON_OPTIONS, LvmCommand};
+use crate::options::{Opt, OptionSupport, modes};
 
 /// Formats a command's description, usage and options.
-pub fn help(command: &Command) -> String {
+pub fn help(command: &LvmCommand) -> String {
     let mut text = format!("  {} - {}\n\n", command.name, command.about);
     for operands in command.operands.split('|') {
         text.push_str(&format!("  {} {}\n", command.name, operands.replace('/', "|")));
     }
-    let common: Vec<&str> = COMMON.split_whitespace().collect();
+    let common: Vec<&str> = COMMON_OPTIONS.split_whitespace().collect();
     let (common, own): (Vec<&Opt>, Vec<&Opt>) =
         command.all_options().partition(|opt| common.contains(&opt.key));
     for (title, options) in [("", own), ("\n  Common options for lvm:\n", common)] {
@@ -17,17 +17,17 @@ pub fn help(command: &Command) -> String {
         let (mut ignored, mut rejected) = (Vec::new(), Vec::new());
         for opt in options {
             match opt.support {
-                Support::Read(_) if !modes::of(command.name).any(|mode| mode.lists(opt.key)) => {
+                OptionSupport::Read(_) if !modes::of(command.name).any(|mode| mode.lists(opt.key)) => {
                     rejected.push(opt);
                 }
-                Support::Read(about) | Support::Advisory(about) => {
+                OptionSupport::Read(about) | OptionSupport::Advisory(about) => {
                     text.push_str(&format!("\t{:<44} {about}\n", shown(opt)));
                 }
-                Support::Harmless(_) => ignored.push(opt),
-                Support::Only(values, _) => {
+                OptionSupport::Harmless(_) => ignored.push(opt),
+                OptionSupport::Only(values, _) => {
                     text.push_str(&format!("\t{:<44} only {}\n", shown(opt), values[0]));
                 }
-                Support::Unsupported(_) => rejected.push(opt),
+                OptionSupport::Unsupported(_) => rejected.push(opt),
             }
         }
         for (title, options) in [("Accepted, without an effect here", ignored), ("Not supported", rejected)] {

@@ -1,23 +1,23 @@
 //! Command-line handling. One option table for all commands drives parsing, validation and help.
 
-mod guard;
 mod help;
 pub mod modes;
-mod read;
+mod parse;
 mod table;
+mod validate;
 mod values;
 
-pub use guard::{admit, check_settings};
 pub use help::help;
 #[cfg(test)]
-pub use read::READS;
-pub use read::{Given, read};
-pub use table::{OPTIONS, Opt, Support};
-pub use values::{Signed, check, extents, number, size};
+pub use parse::READS;
+pub use parse::{ParsedArgs, read};
+pub use table::{OPTIONS, Opt, OptionSupport};
+pub use validate::{admit, check_settings};
+pub use values::{ValueSign, check, extents, number, size};
 
 /// The type of an option's argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum ArgumentType {
     /// No argument.
     Nothing,
     /// `y` or `n`
@@ -50,25 +50,25 @@ pub enum Takes {
     Text,
 }
 
-impl Takes {
+impl ArgumentType {
     /// Returns the argument's placeholder in the help text.
     pub fn shown(self) -> &'static str {
         match self {
-            Takes::Nothing => "",
-            Takes::YesNo => " y|n",
-            Takes::Number => " Number",
-            Takes::SignedNumber => " [+|-]Number",
-            Takes::Size('k') => " Size[k|UNIT]",
-            Takes::Size(_) => " Size[m|UNIT]",
-            Takes::SignedSize => " [+|-]Size[m|UNIT]",
-            Takes::Extents => " [+|-]Number[PERCENT]",
-            Takes::Tag => " Tag",
-            Takes::Policy => " Policy",
-            Takes::Permission => " rw|r",
-            Takes::Activation => " y|n|ay",
-            Takes::Units => " Units",
-            Takes::Copies => " all|unmanaged|Number",
-            Takes::OneOf(_) | Takes::Text => " String",
+            ArgumentType::Nothing => "",
+            ArgumentType::YesNo => " y|n",
+            ArgumentType::Number => " Number",
+            ArgumentType::SignedNumber => " [+|-]Number",
+            ArgumentType::Size('k') => " Size[k|UNIT]",
+            ArgumentType::Size(_) => " Size[m|UNIT]",
+            ArgumentType::SignedSize => " [+|-]Size[m|UNIT]",
+            ArgumentType::Extents => " [+|-]Number[PERCENT]",
+            ArgumentType::Tag => " Tag",
+            ArgumentType::Policy => " Policy",
+            ArgumentType::Permission => " rw|r",
+            ArgumentType::Activation => " y|n|ay",
+            ArgumentType::Units => " Units",
+            ArgumentType::Copies => " all|unmanaged|Number",
+            ArgumentType::OneOf(_) | ArgumentType::Text => " String",
         }
     }
 }

@@ -1,11 +1,11 @@
 //! The table of all options of all commands.
 
-use super::Takes::{self, *};
-use Support::*;
+use super::ArgumentType::{self, *};
+use OptionSupport::*;
 
 /// How an option is handled. There is no default: every option needs a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Support {
+pub enum OptionSupport {
     /// Implemented, with its help text. It is accepted only in the [modes](super::modes) that list it, and a test checks that they read it.
     Read(&'static str),
     /// Implemented, with its help text. It only affects prompts, output or waiting, so modes without any of these accept it too.
@@ -18,8 +18,8 @@ pub enum Support {
     Unsupported(&'static str),
 }
 
-const NO_CACHE: Support = Unsupported("cache and writecache volumes need lvm2");
-const NO_VDO: Support = Unsupported("VDO volumes need lvm2");
+const NO_CACHE: OptionSupport = Unsupported("cache and writecache volumes need lvm2");
+const NO_VDO: OptionSupport = Unsupported("VDO volumes need lvm2");
 const NO_INTEGRITY: &str = "integrity volumes need lvm2";
 
 /// An entry in the option table.
@@ -30,9 +30,9 @@ pub struct Opt {
     /// The short name.
     pub letter: Option<char>,
     /// The type of the argument.
-    pub takes: Takes,
+    pub takes: ArgumentType,
     /// Whether the option is implemented.
-    pub support: Support,
+    pub support: OptionSupport,
 }
 
 impl Opt {

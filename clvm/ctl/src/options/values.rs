@@ -2,13 +2,13 @@
 
 use clvm_metadata::vg::Allocation;
 
-use super::Takes;
+use super::ArgumentType;
 
 const SIZE_SECTORS_MAX: f64 = (1_u64 << 55) as f64;
 
 /// Whether a value is absolute or relative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Signed {
+pub enum ValueSign {
     /// An absolute value.
     To,
     /// `+`
@@ -19,9 +19,9 @@ pub enum Signed {
 
 /// The argument of `-l`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Extents {
+pub struct ExtentsArg {
     /// Whether the amount is an increase, a decrease or a total.
-    pub sign: Signed,
+    pub sign: ValueSign,
     /// The number of extents, or the percentage.
     pub number: u32,
     /// What the percentage refers to: `FREE`, `VG`, `PVS`, `LV` or `ORIGIN`.
@@ -29,50 +29,50 @@ pub struct Extents {
 }
 
 /// Validates an option's argument. The error holds the lines that explain why it is invalid.
-pub fn check(takes: Takes, text: &str) -> Result<(), Vec<String>> {
+pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
     let wrong = |is_good: bool| if is_good { Ok(()) } else { Err(Vec::new()) };
     match takes {
         // Units are validated later.
-        Takes::Nothing | Takes::Text | Takes::Units => Ok(()),
-        Takes::OneOf(words) if words.contains(&text) => Ok(()),
-        Takes::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
-        Takes::Copies => wrong(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),
-        Takes::YesNo => wrong(["y", "n", "0", "1"].contains(&text)),
-        Takes::Number => wrong(text.parse::<u32>().is_ok()),
-        Takes::SignedNumber => wrong(number(text).is_some()),
-        Takes::Size(unit) => match size(text, unit) {
-            Ok((Signed::Less, _)) => Err(vec!["Size may not be negative.".to_owned()]),
+        ArgumentType::Nothing | ArgumentType::Text | ArgumentType::Units => Ok(()),
+        ArgumentType::OneOf(words) if words.contains(&text) => Ok(()),
+        ArgumentType::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
+        ArgumentType::Copies => wrong(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),
+        ArgumentType::YesNo => wrong(["y", "n", "0", "1"].contains(&text)),
+        ArgumentType::Number => wrong(text.parse::<u32>().is_ok()),
+        ArgumentType::SignedNumber => wrong(number(text).is_some()),
+        ArgumentType::Size(unit) => match size(text, unit) {
+            Ok((ValueSign::Less, _)) => Err(vec!["Size may not be negative.".to_owned()]),
             Ok(_) => Ok(()),
             Err(why) => Err(vec![why]),
         },
-        Takes::SignedSize => size(text, 'm').map(|_| ()).map_err(|why| vec![why]),
-        Takes::Extents => extents(text).map(|_| ()).map_err(|why| why.into_iter().collect()),
-        Takes::Tag => {
+        ArgumentType::SignedSize => size(text, 'm').map(|_| ()).map_err(|why| vec![why]),
+        ArgumentType::Extents => extents(text).map(|_| ()).map_err(|why| why.into_iter().collect()),
+        ArgumentType::Tag => {
             let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
             let tag = text.strip_prefix('@').unwrap_or(text);
             wrong(!tag.is_empty() && tag.bytes().all(is_letter) && !tag.starts_with('-'))
         }
-        Takes::Policy => match text.parse::<Allocation>() {
+        ArgumentType::Policy => match text.parse::<Allocation>() {
             Ok(_) => Ok(()),
             Err(()) => Err(vec![format!("Unrecognised allocation policy {text}")]),
         },
-        Takes::Permission => wrong(["r", "rw"].contains(&text)),
-        Takes::Activation => wrong(
+        ArgumentType::Permission => wrong(["r", "rw"].contains(&text)),
+        ArgumentType::Activation => wrong(
             ["y", "n", "ay", "e", "ey", "en", "s", "sy", "sn", "l", "ly", "ln", "0", "1"].contains(&text),
         ),
     }
 }
 
-fn signed(text: &str) -> (Signed, &str) {
+fn signed(text: &str) -> (ValueSign, &str) {
     match text.strip_prefix(['+', '-']) {
-        Some(rest) if text.starts_with('+') => (Signed::More, rest),
-        Some(rest) => (Signed::Less, rest),
-        None => (Signed::To, text),
+        Some(rest) if text.starts_with('+') => (ValueSign::More, rest),
+        Some(rest) => (ValueSign::Less, rest),
+        None => (ValueSign::To, text),
     }
 }
 
 /// Parses a number with an optional sign.
-pub fn number(text: &str) -> Option<(Signed, u32)> {
+pub fn number(text: &str) -> Option<(ValueSign, u32)> {
     let (sign, digits) = signed(text);
     Some((sign, digits.parse().ok()?))
 }
@@ -81,7 +81,7 @@ pub fn number(text: &str) -> Option<(Signed, u32)> {
 ///
 /// # Errors
 /// The size is invalid. The message is lvm2's.
-pub fn size(text: &str, usual: char) -> Result<(Signed, u64), String> {
+pub fn size(text: &str, usual: char) -> Result<(ValueSign, u64), String> {
     let (sign, rest) = signed(text);
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
     let Ok(number) = rest[..end].parse::<f64>() else {
@@ -120,7 +120,7 @@ pub fn size(text: &str, usual: char) -> Result<(Signed, u64), String> {
 ///
 /// # Errors
 /// The argument is invalid. The error holds lvm2's message, if it has one.
-pub fn extents(text: &str) -> Result<Extents, Option<String>> {
+pub fn extents(text: &str) -> Result<ExtentsArg, Option<String>> {
     let (sign, rest) = signed(text);
     let (digits, of) = match rest.split_once('%') {
         Some((digits, of)) => (digits, Some(of)),
@@ -137,7 +137,7 @@ pub fn extents(text: &str) -> Result<Extents, Option<String>> {
             Some(found.next().ok_or_else(|| Some(format!("Specified %{of} is unknown.")))?)
         }
     };
-    Ok(Extents { sign, number, percent_of })
+    Ok(ExtentsArg { sign, number, percent_of })
 }
 
 #[cfg(test)]
@@ -159,10 +159,10 @@ mod tests {
             ("250k", 500),
             ("0", 0),
         ] {
-            assert_eq!(size(text, 'm'), Ok((Signed::To, sectors)), "{text}");
+            assert_eq!(size(text, 'm'), Ok((ValueSign::To, sectors)), "{text}");
         }
-        assert_eq!(size("-4", 'k'), Ok((Signed::Less, 8)));
-        assert_eq!(size("+4", 'k'), Ok((Signed::More, 8)));
+        assert_eq!(size("-4", 'k'), Ok((ValueSign::Less, 8)));
+        assert_eq!(size("+4", 'k'), Ok((ValueSign::More, 8)));
         for (text, why) in [
             ("x", "Size requires"),
             ("4x", "Can't parse"),
@@ -176,9 +176,9 @@ mod tests {
     #[test]
     fn extents_and_percents() {
         let read = |text| extents(text).map(|e| (e.sign, e.number, e.percent_of));
-        assert_eq!(read("12"), Ok((Signed::To, 12, None)));
-        assert_eq!(read("+100%FREE"), Ok((Signed::More, 100, Some("FREE"))));
-        assert_eq!(read("50%vg"), Ok((Signed::To, 50, Some("VG"))));
+        assert_eq!(read("12"), Ok((ValueSign::To, 12, None)));
+        assert_eq!(read("+100%FREE"), Ok((ValueSign::More, 100, Some("FREE"))));
+        assert_eq!(read("50%vg"), Ok((ValueSign::To, 50, Some("VG"))));
         assert_eq!(read("5%X"), Err(Some("Specified %X is unknown.".to_owned())));
         assert_eq!(read("x"), Err(None));
     }

@@ -3,12 +3,12 @@
 use clvm_metadata::vg::Flags;
 use clvm_volume::group::{allow, tag_pv};
 
-use crate::chosen::Selected;
-use crate::session::{Done, Fail, Session};
-use crate::world::{View, World};
+use crate::inventory::{Inventory, VgView};
+use crate::operands::SelectedObjects;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvchange`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let given = &session.given;
     let has_names = !given.operands.is_empty() || given.has_any(&["all", "select"]);
     if !has_names || !given.has_any(&["allocatable", "uuid-", "addtag", "deltag", "metadataignore"]) {
@@ -16,10 +16,11 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     }
     let (mut changed, mut left) = (0, 0);
     let world = session.look()?;
-    let views: Vec<View<'_>> = session.views(&world);
-    let crate::chosen::Chosen { found, mut done } = crate::chosen::pvs(session, &world, &views, false);
-    let found = crate::report::chosen(session, crate::report::Kind::Pvs, found)?;
-    let named = |row: &crate::report::row::Row<'_>| match row.pv() {
+    let views: Vec<VgView<'_>> = session.views(&world);
+    let crate::operands::ResolvedOperands { found, mut done } =
+        crate::operands::pvs(session, &world, &views, false);
+    let found = crate::report::chosen(session, crate::report::ReportKind::Pvs, found)?;
+    let named = |row: &crate::report::row::ReportRow<'_>| match row.pv() {
         Some(pv) => (pv.device.clone(), row.group().map(|group| (group.name.clone(), pv.uuid))),
         None => (row.device.map(|at| world.looked.devices[at].name().to_owned()).unwrap_or_default(), None),
     };
@@ -30,7 +31,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     for pv in pvs {
         let changed_one = match pv {
             (pv, Some((group, uuid))) => {
-                session.selected = Some(Selected::Pv(group.clone(), uuid));
+                session.selected = Some(SelectedObjects::Pv(group.clone(), uuid));
                 one(session, &pv, &group)
             }
             (pv, None) => alone(session, &pv),
@@ -54,12 +55,12 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Changes an orphan PV. Only `--metadataignore` applies to it.
-fn alone(session: &mut Session<'_, '_>, pv: &str) -> Done<bool> {
+fn alone(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandResult<bool> {
     let is_ignored = session.given.is_yes("metadataignore");
     let (Some(is_ignored), false) =
         (is_ignored, session.given.has_any(&["allocatable", "uuid-", "addtag", "deltag"]))
     else {
-        return Err(Fail::failed("A PV without a group has none of this: add it to one first."));
+        return Err(CommandError::failed("A PV without a group has none of this: add it to one first."));
     };
     let _lock = super::lock_all(session)?;
     let world = session.look()?;
@@ -70,7 +71,7 @@ fn alone(session: &mut Session<'_, '_>, pv: &str) -> Done<bool> {
 }
 
 /// Changes a PV in a VG. Returns whether anything changed.
-fn one(session: &mut Session<'_, '_>, pv: &str, group: &str) -> Done<bool> {
+fn one(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandResult<bool> {
     let (_locks, world) = session.begin(&[group])?;
     let group = session.group(&world, group)?;
     let given = session.given.clone();
@@ -89,7 +90,7 @@ fn one(session: &mut Session<'_, '_>, pv: &str, group: &str) -> Done<bool> {
         next = allow(&next, pv, is_allocatable)?;
     }
     if given.has("uuid-") {
-        return Err(Fail::failed("A PV keeps its UUID here: pvcreate --uuid gives one to a new PV."));
+        return Err(CommandError::failed("A PV keeps its UUID here: pvcreate --uuid gives one to a new PV."));
     }
     let is_ignored = given.is_yes("metadataignore");
     if let Some(is_ignored) = is_ignored {
@@ -104,12 +105,17 @@ fn one(session: &mut Session<'_, '_>, pv: &str, group: &str) -> Done<bool> {
 }
 
 /// Checks that `--metadataignore` would change something, and would not disable the VG's last metadata areas.
-fn check_ignored(session: &mut Session<'_, '_>, world: &World, pv: &str, is_ignored: bool) -> Done {
+fn check_ignored(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    pv: &str,
+    is_ignored: bool,
+) -> CommandResult {
     let found = world.looked.device(pv).and_then(|at| Some((at, world.looked.found[at].as_ref()?)));
     let Some((at, found)) = found else { return Ok(()) };
     let group = world.looked.owner(found.label.uuid);
     let others =
-        group.into_iter().flat_map(|group| clvm_metadata::survey::targets(group, &world.looked.found));
+        group.into_iter().flat_map(|group| clvm_metadata::assemble::targets(group, &world.looked.found));
     let is_used = found.areas.iter().any(|area| !area.header.as_ref().is_ok_and(|header| header.is_ignored));
     let words = if found.areas.is_empty() {
         format!("Physical volume \"{pv}\" has no metadata areas.")
@@ -125,12 +131,12 @@ fn check_ignored(session: &mut Session<'_, '_>, world: &World, pv: &str, is_igno
         return Ok(());
     };
     session.say(&format!("Physical volume {pv} not changed"));
-    Err(Fail::failed(words))
+    Err(CommandError::failed(words))
 }
 
 /// Sets or clears the ignore flag of a PV's metadata areas.
-fn ignore(session: &Session<'_, '_>, world: &World, pv: &str, is_ignored: bool) -> Done {
+fn ignore(session: &CommandSession<'_, '_>, world: &Inventory, pv: &str, is_ignored: bool) -> CommandResult {
     let Some(at) = world.looked.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
-    let fresh = clvm_store::look(world.looked.devices.clone(), clvm_store::look::LIMIT);
-    clvm_store::commit::ignore(&fresh, at, is_ignored).map_err(|e| Fail::failed(format!("{pv}: {e}")))
+    let fresh = clvm_store::look(world.looked.devices.clone(), clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
+    clvm_store::commit::ignore(&fresh, at, is_ignored).map_err(|e| CommandError::failed(format!("{pv}: {e}")))
 }

@@ -4,10 +4,10 @@ use clvm_metadata::label::{Area, LABEL_SECTORS_MAX, Label};
 use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_store::Device;
 
-use crate::session::{Done, Fail, Session};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvck`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut done = Ok(());
     for name in session.given.operands.clone() {
         if let Err(fail) = one(session, &name) {
@@ -17,15 +17,18 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
+fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let world = session.look()?;
-    let at =
-        world.looked.device(name).ok_or_else(|| Fail::failed(format!("Cannot access device {name}.")))?;
+    let at = world
+        .looked
+        .device(name)
+        .ok_or_else(|| CommandError::failed(format!("Cannot access device {name}.")))?;
     let device: &dyn Device = &*world.looked.devices[at];
-    let found = clvm_store::look::scan(device).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
-    let found = found.map_err(|e| Fail::failed(format!("{name}: {e}.")))?;
+    let found =
+        clvm_store::scanner::scan(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
+    let found = found.map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
     if session.given.has("repair") {
-        return Err(Fail::failed(
+        return Err(CommandError::failed(
             "vgck --updatemetadata VG writes the metadata of a group again where they are stale or damaged.",
         ));
     }
@@ -39,15 +42,17 @@ fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
 }
 
 /// Prints the label and the metadata areas, and reports any corruption.
-fn summary(session: &mut Session<'_, '_>, name: &str, found: &FoundPv) -> Done {
+fn summary(session: &mut CommandSession<'_, '_>, name: &str, found: &FoundPv) -> CommandResult {
     session.say(&format!("Found label on {name}, sector {}, type=LVM2 001", found.label.sector));
     let mut done = Ok(());
     for FoundArea { area, header, committed, .. } in &found.areas {
         session.say(&format!("Found text metadata area: offset={}, size={}", area.offset, area.bytes));
         let damage = header.as_ref().err().or(committed.as_ref().and_then(|copy| copy.as_ref().err()));
         if let Some(damage) = damage {
-            done = Err(session
-                .say_fail(Fail::failed(format!("{name}: the metadata area at {}: {damage}.", area.offset))));
+            done = Err(session.say_fail(CommandError::failed(format!(
+                "{name}: the metadata area at {}: {damage}.",
+                area.offset
+            ))));
         }
     }
     done
@@ -84,8 +89,8 @@ fn areas(
 }
 
 /// Implements `--dump headers`.
-fn headers(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) -> Done {
-    let failed = |e: std::io::Error| Fail::failed(format!("{}: {e}", device.name()));
+fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &FoundPv) -> CommandResult {
+    let failed = |e: std::io::Error| CommandError::failed(format!("{}: {e}", device.name()));
     let Label { sector, uuid, device_bytes, data, metadata, extension } = &found.label;
     let start = (*sector).min(LABEL_SECTORS_MAX) * 512;
     let mut bytes = [0; 512];
@@ -132,9 +137,9 @@ fn headers(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) 
         }
         match (&found.header, &found.committed) {
             (Err(damage), _) | (_, Some(Err(damage))) => {
-                done =
-                    Err(session
-                        .say_fail(Fail::failed(format!("CHECK: the metadata area at {offset}: {damage}"))));
+                done = Err(session.say_fail(CommandError::failed(format!(
+                    "CHECK: the metadata area at {offset}: {damage}"
+                ))));
             }
             (Ok(_), Some(Ok(copy))) => {
                 lines.push(text_line(found, copy));
@@ -147,7 +152,7 @@ fn headers(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) 
 }
 
 /// Formats the location of a metadata text and the VG that it describes.
-fn text_line(found: &FoundArea, copy: &clvm_metadata::scan::Copy) -> String {
+fn text_line(found: &FoundArea, copy: &clvm_metadata::scan::TextCopy) -> String {
     let (name, seqno) = match clvm_metadata::VolumeGroup::parse(&copy.text) {
         Ok((group, _)) => (group.name, group.seqno),
         Err(e) => (format!("none: {e}"), 0),
@@ -157,7 +162,7 @@ fn text_line(found: &FoundArea, copy: &clvm_metadata::scan::Copy) -> String {
 }
 
 /// Implements `--dump metadata`.
-fn metadata(session: &mut Session<'_, '_>, found: &FoundPv) -> Done {
+fn metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandResult {
     let Some(found) = found.areas.iter().find(|area| area.kept().is_some()) else { return Ok(()) };
     if let Some(copy) = found.kept() {
         session.say(&text_line(found, copy));
@@ -165,7 +170,8 @@ fn metadata(session: &mut Session<'_, '_>, found: &FoundPv) -> Done {
         let file = session.given.value("file").map(str::to_owned);
         match file {
             Some(file) => {
-                std::fs::write(&file, &*copy.text).map_err(|e| Fail::failed(format!("{file}: {e}")))?;
+                std::fs::write(&file, &*copy.text)
+                    .map_err(|e| CommandError::failed(format!("{file}: {e}")))?;
             }
             None => session.t.print(&format!("{}\n", copy.text)),
         }
@@ -175,14 +181,16 @@ fn metadata(session: &mut Session<'_, '_>, found: &FoundPv) -> Done {
 }
 
 /// Lists all metadata texts in the ring buffer, including superseded ones that could be restored.
-fn history(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) -> Done {
+fn history(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &FoundPv) -> CommandResult {
     for found in &found.areas {
         let Area { offset, bytes: size } = found.area;
         if session.given.value("dump") == Some("metadata_search") {
             session.say(&format!("Searching for metadata at offset {offset} size {size}"));
         }
         let mut ring = vec![0; usize::try_from(size.min(64 << 20)).unwrap_or(0)];
-        device.read(offset, &mut ring).map_err(|e| Fail::failed(format!("{}: {e}", device.name())))?;
+        device
+            .read(offset, &mut ring)
+            .map_err(|e| CommandError::failed(format!("{}: {e}", device.name())))?;
         for at in (512..ring.len()).step_by(512) {
             let rest = &ring[at..];
             let is_name = rest.first().is_some_and(u8::is_ascii_alphanumeric);

@@ -1,36 +1,36 @@
 //! `pvcreate` and `pvremove`, and the creation of PVs by `vgcreate` and `vgextend`.
 
 use clvm_metadata::Uuid;
-use clvm_metadata::label::{Label, Plan};
+use clvm_metadata::label::{Label, PvLayout};
 use clvm_store::signatures::{self, Signature};
-use clvm_store::{backup, look, pv};
+use clvm_store::{backup, pv, scanner};
 
-use crate::daemon::Daemon;
-use crate::session::{Done, Fail, Session};
+use crate::daemon::DaemonState;
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
 use crate::units::Units;
-use crate::world::World;
 
 /// The options for creating PVs.
-pub struct Wish {
-    plan: Plan,
+pub struct PvCreateOptions {
+    plan: PvLayout,
     /// `--setphysicalvolumesize`, in bytes.
     bytes: Option<u64>,
     /// The UUID to use instead of a random one.
     uuid: Option<Uuid>,
 }
 
-impl Wish {
+impl PvCreateOptions {
     /// Reads the options from the command line and lvm.conf.
     ///
     /// # Errors
     /// The options are inconsistent.
-    pub fn of(session: &Session<'_, '_>) -> Done<Wish> {
+    pub fn of(session: &CommandSession<'_, '_>) -> CommandResult<PvCreateOptions> {
         let given = &session.given;
         let bytes = |name: &str, usual: char| given.sectors(name, usual).map(|sectors| sectors * 512);
-        let usual = Plan::default();
+        let usual = PvLayout::default();
         let copies = given.value("pvmetadatacopies").or(given.value("metadatacopies"));
         let copies = copies.map_or_else(|| session.conf.text("metadata/pvmetadatacopies"), str::to_owned);
-        let mut plan = Plan {
+        let mut plan = PvLayout {
             metadata_bytes: bytes("metadatasize", 'm').unwrap_or(usual.metadata_bytes),
             copies: copies
                 .parse()
@@ -49,27 +49,28 @@ impl Wish {
         };
         if let Some((file, uuid)) = given.value("restorefile").zip(uuid) {
             let (group, _) = backup::read(file.as_ref())
-                .map_err(|e| Fail::failed(format!("Unable to read volume group from {file}: {e}")))?;
+                .map_err(|e| CommandError::failed(format!("Unable to read volume group from {file}: {e}")))?;
             let known = group.pvs.iter().find(|pv| pv.uuid == uuid);
-            let known =
-                known.ok_or_else(|| Fail::failed(format!("Can't find uuid {uuid} in backup file {file}")))?;
+            let known = known.ok_or_else(|| {
+                CommandError::failed(format!("Can't find uuid {uuid} in backup file {file}"))
+            })?;
             // Keep the extents at their original offset.
             let metadata_bytes = known.pe_start.checked_mul(512).and_then(|bytes| bytes.checked_sub(4096));
             let metadata_bytes = metadata_bytes.ok_or_else(|| {
-                Fail::failed(format!(
+                CommandError::failed(format!(
                     "Invalid pe_start {} in {file}: expected at least 8 sectors",
                     known.pe_start
                 ))
             })?;
-            plan = Plan { alignment: 512, alignment_offset: 0, metadata_bytes, ..plan };
+            plan = PvLayout { alignment: 512, alignment_offset: 0, metadata_bytes, ..plan };
         }
-        Ok(Wish { plan, bytes: bytes("setphysicalvolumesize", 'm'), uuid })
+        Ok(PvCreateOptions { plan, bytes: bytes("setphysicalvolumesize", 'm'), uuid })
     }
 }
 
 /// `pvcreate`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
-    let wish = Wish::of(session)?;
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    let wish = PvCreateOptions::of(session)?;
     let _lock = super::lock_all(session)?;
     let world = session.look()?;
     let (mut done, mut names) = (Ok(()), Vec::new());
@@ -86,16 +87,21 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     write(session, &world, &planned)
 }
 
-fn check(session: &mut Session<'_, '_>, world: &World, name: &str, wish: &Wish) -> Done {
+fn check(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    name: &str,
+    wish: &PvCreateOptions,
+) -> CommandResult {
     let looked = &world.looked;
-    let at = looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
+    let at = looked.device(name).ok_or_else(|| CommandError::failed(world.no_device(name)))?;
     let refused = |words: Option<String>| {
         let last = format!("{name}: physical volume not initialized.");
-        Err(Fail { code: 5, lines: words.into_iter().chain([last]).collect() })
+        Err(CommandError { code: 5, lines: words.into_iter().chain([last]).collect() })
     };
     if let Some(other) = wish.uuid.and_then(|uuid| looked.place(uuid)).filter(|other| *other != at) {
         let uuid = wish.uuid.unwrap_or(Uuid::NONE);
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "UUID {uuid} already in use on \"{}\".",
             looked.devices[other].name()
         )));
@@ -133,40 +139,40 @@ pub const UNKNOWN_GROUP: &str = "[unknown]";
 
 /// Returns the name of the VG that owns the PV on a device. A label may be marked as in use even if no metadata of its VG is
 /// visible.
-pub fn owner_name(world: &World, at: usize) -> Option<String> {
+pub fn owner_name(world: &Inventory, at: usize) -> Option<String> {
     let label = world.looked.label(at)?;
     let owner = world.looked.owner(label.uuid).map(|group| group.name.clone());
     owner.or_else(|| (label.is_used() == Some(true)).then(|| UNKNOWN_GROUP.to_owned()))
 }
 
 /// Refuses a PV that holds active volumes, even with `-ff`. An ignored duplicate holds none.
-fn check_inactive(world: &World, at: usize) -> Done {
+fn check_inactive(world: &Inventory, at: usize) -> CommandResult {
     let Some(pv) = world.looked.found[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
     let Some(group) = world.looked.owner(pv) else { return Ok(()) };
     let name = world.looked.devices[at].name();
-    if let Daemon::Silent(why) = &world.states.daemon {
-        return Err(Fail::failed(format!("Cannot use {name}: its volumes may be in use: {why}")));
+    if let DaemonState::Silent(why) = &world.states.daemon {
+        return Err(CommandError::failed(format!("Cannot use {name}: its volumes may be in use: {why}")));
     }
     let on_it = || group.lvs.iter().filter(|lv| clvm_volume::mapping::pvs(group, &lv.name).contains(&pv));
     let vg = &group.name;
     let Some(lv) = on_it().find(|lv| world.states.active(lv).is_some()) else {
         let Some(lv) = on_it().next().filter(|_| group.is_shared()) else { return Ok(()) };
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "Cannot use {name}: {vg}/{} may be active on another node. Run `vgremove {vg}`, or `wipefs -a {name}` if that cluster is gone.",
             lv.name
         )));
     };
-    Err(Fail::failed(format!(
+    Err(CommandError::failed(format!(
         "Cannot use {name}: {vg}/{} is active on it. Run `vgchange -an {vg}` first.",
         lv.name
     )))
 }
 
 /// Refuses a device whose label has changed since the scan: a host that does not take the global lock may have written it.
-fn check_unchanged(world: &World, at: usize) -> Done {
+fn check_unchanged(world: &Inventory, at: usize) -> CommandResult {
     let (device, scanned) = (&world.looked.devices[at], world.looked.label(at));
     let name = device.name();
-    let now = look::scan(&**device).map_err(|e| Fail::failed(format!("{name}: {e}")))?.ok();
+    let now = scanner::scan(&**device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?.ok();
     // The scan ignores the label on a RAID array member.
     let is_member = |label: &Label| {
         let checks = signatures::ArrayChecks { md_start: true, md_end: true, firmware: true };
@@ -177,17 +183,17 @@ fn check_unchanged(world: &World, at: usize) -> Done {
     if now == scanned || now.is_some_and(is_member) {
         return Ok(());
     }
-    Err(Fail::failed(format!(
+    Err(CommandError::failed(format!(
         "Cannot use {name}: another command has changed it. Check `pvs {name}`, and try again."
     )))
 }
 
 /// Checks that the device is not in use, for example by a mounted file system.
-fn check_free(name: &str) -> Done {
+fn check_free(name: &str) -> CommandResult {
     match clvm_store::is_used(name.as_ref()) {
         Ok(true) => {
             let words = format!("Can't open {name} exclusively.  Mounted filesystem?");
-            Err(Fail { code: 5, lines: vec![words, format!("Cannot use {name}: device is in use")] })
+            Err(CommandError { code: 5, lines: vec![words, format!("Cannot use {name}: device is in use")] })
         }
         // The check fails for the node daemon's devices, which have no device file.
         _ => Ok(()),
@@ -208,17 +214,17 @@ pub struct PlannedPv {
 /// # Errors
 /// A device has a signature that the user wants to keep, or is too small.
 pub fn plan(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     names: &[String],
-    wish: &Wish,
-) -> Done<Vec<PlannedPv>> {
+    wish: &PvCreateOptions,
+) -> CommandResult<Vec<PlannedPv>> {
     names.iter().try_for_each(|name| check_free(name))?;
     let mut planned = Vec::new();
     for name in names {
-        let at = world.looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
+        let at = world.looked.device(name).ok_or_else(|| CommandError::failed(world.no_device(name)))?;
         let device = &*world.looked.devices[at];
-        let found = signatures::find(device).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+        let found = signatures::find(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
         // An existing PV label needs no wiping, because the new label overwrites it.
         let found: Vec<Signature> =
             found.into_iter().filter(|signature| signature.name != "LVM2_member").collect();
@@ -232,7 +238,7 @@ pub fn plan(
                     format!("Aborted wiping of {}.", signature.name),
                     "1 existing signature left on the device.".to_owned(),
                 ];
-                return Err(Fail {
+                return Err(CommandError {
                     code: 5,
                     lines: lines
                         .into_iter()
@@ -245,10 +251,12 @@ pub fn plan(
         let bytes = wish.bytes.unwrap_or(device.size_bytes());
         let least = session.conf.number("devices/pv_min_size")?.unsigned_abs() * 1024;
         if device.size_bytes() < least {
-            return Err(Fail::failed(format!("Cannot use {name}: device is too small (pv_min_size)")));
+            return Err(CommandError::failed(format!(
+                "Cannot use {name}: device is too small (pv_min_size)"
+            )));
         }
-        let label =
-            Label::plan(uuid, bytes, &wish.plan).map_err(|e| Fail::failed(format!("{name}: {e}.")))?;
+        let label = Label::plan(uuid, bytes, &wish.plan)
+            .map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
         planned.push(PlannedPv { at, label, wipe: found });
     }
     Ok(planned)
@@ -258,7 +266,11 @@ pub fn plan(
 ///
 /// # Errors
 /// A device has changed since the scan, or a write failed.
-pub fn write(session: &mut Session<'_, '_>, world: &World, planned: &[PlannedPv]) -> Done {
+pub fn write(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    planned: &[PlannedPv],
+) -> CommandResult {
     planned.iter().try_for_each(|pv| check_unchanged(world, pv.at))?;
     for PlannedPv { at, label, wipe } in planned {
         let device = &*world.looked.devices[*at];
@@ -268,7 +280,9 @@ pub fn write(session: &mut Session<'_, '_>, world: &World, planned: &[PlannedPv]
                 session.say(&format!("Wiping {} signature on {name}.", signature.name));
             });
             let written = signatures::wipe(device, wipe).and_then(|()| pv::write(device, label));
-            written.map_err(|e| Fail::failed(format!("Failed to write physical volume \"{name}\": {e}")))?;
+            written.map_err(|e| {
+                CommandError::failed(format!("Failed to write physical volume \"{name}\": {e}"))
+            })?;
         }
         session.say(&format!("Physical volume \"{name}\" successfully created."));
     }
@@ -276,7 +290,7 @@ pub fn write(session: &mut Session<'_, '_>, world: &World, planned: &[PlannedPv]
 }
 
 /// `pvremove`
-pub fn remove(session: &mut Session<'_, '_>) -> Done {
+pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = super::lock_all(session)?;
     let world = session.look()?;
     let mut done = Ok(());
@@ -288,10 +302,10 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-fn remove_one(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done {
+fn remove_one(session: &mut CommandSession<'_, '_>, world: &Inventory, name: &str) -> CommandResult {
     let looked = &world.looked;
-    let at = looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
-    looked.label(at).ok_or_else(|| Fail::failed(format!("No PV found on device {name}.")))?;
+    let at = looked.device(name).ok_or_else(|| CommandError::failed(world.no_device(name)))?;
+    looked.label(at).ok_or_else(|| CommandError::failed(format!("No PV found on device {name}.")))?;
     if let Some(owner) = owner_name(world, at) {
         let last = format!("{name}: physical volume label not removed.");
         if session.given.count("force") < 2 {
@@ -303,14 +317,14 @@ fn remove_one(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done 
                 },
                 "(If you are certain you need pvremove, then confirm by using --force twice.)".to_owned(),
             ];
-            return Err(Fail { code: 5, lines: lines.into_iter().chain([last]).collect() });
+            return Err(CommandError { code: 5, lines: lines.into_iter().chain([last]).collect() });
         }
         check_inactive(world, at)?;
         session.warn(&format!("WARNING: PV {name} is used by VG {owner}."));
         let question =
             format!("Really WIPE LABELS from physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
         if !session.is_sure(&question) {
-            return Err(Fail::failed(last));
+            return Err(CommandError::failed(last));
         }
         session
             .warn(&format!("WARNING: Wiping physical volume label from {name} of volume group \"{owner}\""));
@@ -318,7 +332,7 @@ fn remove_one(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done 
     check_free(name)?;
     check_unchanged(world, at)?;
     if !session.is_test() {
-        pv::remove(&*looked.devices[at]).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+        pv::remove(&*looked.devices[at]).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     }
     session.say(&format!("Labels on physical volume \"{name}\" successfully wiped."));
     Ok(())

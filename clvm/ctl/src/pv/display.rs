@@ -2,23 +2,23 @@
 
 use clvm_metadata::vg::Flags;
 
-use crate::chosen::{Chosen, pvs};
-use crate::report::row::Row;
-use crate::report::rows::segments;
-use crate::report::{self, Kind};
-use crate::session::{Done, Session};
-use crate::world::View;
+use crate::inventory::VgView;
+use crate::operands::{ResolvedOperands, pvs};
+use crate::report::build_rows::segments;
+use crate::report::row::ReportRow;
+use crate::report::{self, ReportKind};
+use crate::session::{CommandResult, CommandSession};
 
 /// `pvdisplay`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("columns") {
-        return report::run(session, Kind::Pvs);
+        return report::run(session, ReportKind::Pvs);
     }
     let world = session.look()?;
-    let views: Vec<View<'_>> = session.views(&world);
+    let views: Vec<VgView<'_>> = session.views(&world);
     views.iter().for_each(|view| session.tell_missing(view.group));
-    let Chosen { found, done } = pvs(session, &world, &views, false);
-    for row in report::chosen(session, Kind::Pvs, found)? {
+    let ResolvedOperands { found, done } = pvs(session, &world, &views, false);
+    for row in report::chosen(session, ReportKind::Pvs, found)? {
         match (row.view, row.pv) {
             (Some(view), Some(at)) => in_group(session, &row, view, at),
             _ => alone(session, &row),
@@ -27,7 +27,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-fn in_group(session: &mut Session<'_, '_>, row: &Row<'_>, view: &View<'_>, at: usize) {
+fn in_group(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, view: &VgView<'_>, at: usize) {
     let pv = &view.group.pvs[at];
     let (name, group) = (&pv.device, &view.group.name);
     let (count, free) = (pv.pe_count, view.space.free_count(at));
@@ -98,7 +98,7 @@ fn in_group(session: &mut Session<'_, '_>, row: &Row<'_>, view: &View<'_>, at: u
 }
 
 /// Prints an orphan PV.
-fn alone(session: &mut Session<'_, '_>, row: &Row<'_>) {
+fn alone(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let Some((at, found)) = row.device.zip(row.found()) else { return };
     let (name, sectors) = (row.world.looked.devices[at].name(), found.label.device_bytes / 512);
     let size = session.units.long(sectors);

@@ -4,25 +4,25 @@ pub mod change;
 pub mod check;
 pub mod create;
 pub mod display;
-pub mod relocate;
+pub mod pvmove;
 pub mod scan;
 
 use clvm_metadata::label::Label;
 use clvm_volume::group::resize_pv;
 
-use crate::locks::Locks;
-use crate::session::{Done, Fail, Session};
+use crate::locks::CommandLocks;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Takes the global lock, which protects all orphan PVs.
 ///
 /// # Errors
 /// Another command holds the lock.
-pub fn lock_all(session: &mut Session<'_, '_>) -> Done<Locks> {
+pub fn lock_all(session: &mut CommandSession<'_, '_>) -> CommandResult<CommandLocks> {
     session.lock_global()
 }
 
 /// `pvresize`
-pub fn resize(session: &mut Session<'_, '_>) -> Done {
+pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = lock_all(session)?;
     let (mut done, mut resized, mut left) = (Ok(()), 0, 0);
     for name in session.given.operands.clone() {
@@ -40,13 +40,13 @@ pub fn resize(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
+fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let world = session.look()?;
     let label = world.looked.device(name).and_then(|at| world.looked.label(at));
     let owner = label.and_then(|label| world.looked.owner(label.uuid)).map(|group| group.name.clone());
     let (locks, world) = match &owner {
         Some(owner) => session.begin(&[owner])?,
-        None => (Locks::default(), world),
+        None => (CommandLocks::default(), world),
     };
     let group = owner.as_ref().map(|owner| session.group(&world, owner)).transpose()?;
     if group.is_some() {
@@ -55,9 +55,10 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let at = world
         .looked
         .device(name)
-        .ok_or_else(|| Fail::failed(format!("Cannot use {name}: device not found")))?;
+        .ok_or_else(|| CommandError::failed(format!("Cannot use {name}: device not found")))?;
     let found = world.looked.found[at].as_ref();
-    let found = found.ok_or_else(|| Fail::failed(format!("Failed to find physical volume \"{name}\".")))?;
+    let found =
+        found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
     let real = world.looked.devices[at].size_bytes();
     let (metadata, lost): (Vec<_>, Vec<_>) = found.label.metadata.iter().partition(|area| area.end() <= real);
     if !lost.is_empty() && !metadata.is_empty() && !session.is_test() {
@@ -79,7 +80,7 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
             long(real)
         );
         if !session.is_sure(&question) {
-            return Err(Fail::failed(format!("Physical Volume {name} not resized.")));
+            return Err(CommandError::failed(format!("Physical Volume {name} not resized.")));
         }
         session.warn(&format!(
             "WARNING: {name}: Pretending size is {} not {} sectors.",
@@ -87,7 +88,8 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
             real / 512
         ));
     }
-    let label = found.label.resized(bytes - bytes % 512).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+    let label =
+        found.label.resized(bytes - bytes % 512).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     let moves = label.metadata != found.label.metadata;
     let moves_away = moves && label.data_area().end() >= found.label.data_area().end();
     if let Some(group) = group {
@@ -110,10 +112,16 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     Ok(())
 }
 
-fn write(session: &Session<'_, '_>, world: &crate::world::World, name: &str, label: &Label) -> Done {
+fn write(
+    session: &CommandSession<'_, '_>,
+    world: &crate::inventory::Inventory,
+    name: &str,
+    label: &Label,
+) -> CommandResult {
     let Some(at) = world.looked.device(name).filter(|_| !session.is_test()) else { return Ok(()) };
     let found = world.looked.found[at].as_ref();
-    let found = found.ok_or_else(|| Fail::failed(format!("Failed to find physical volume \"{name}\".")))?;
+    let found =
+        found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
     clvm_store::pv::resize(&*world.looked.devices[at], found, label)
-        .map_err(|e| Fail::failed(format!("{name}: {e}")))
+        .map_err(|e| CommandError::failed(format!("{name}: {e}")))
 }

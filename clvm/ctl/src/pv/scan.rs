@@ -2,11 +2,11 @@
 
 use clvm_metadata::vg::Flags;
 
-use crate::activate::{self, Wanted};
-use crate::session::{Done, Session};
+use crate::activate::{self, ActivateArg};
+use crate::session::{CommandResult, CommandSession};
 
 /// `pvscan`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("cache-") {
         return online(session);
     }
@@ -50,7 +50,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 fn print(
-    session: &mut Session<'_, '_>,
+    session: &mut CommandSession<'_, '_>,
     lines: &[(String, String, String, u64, u64)],
     (in_use, used): (usize, u64),
     group_width: usize,
@@ -91,8 +91,8 @@ fn print(
 }
 
 /// Implements `pvscan --cache`. There is no cache to update. With `-aay`, complete VGs are activated.
-fn online(session: &mut Session<'_, '_>) -> Done {
-    let wanted = Wanted::of(session);
+fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    let wanted = ActivateArg::of(session);
     if wanted.is_some() && activate::ignores_events(session) {
         return Ok(());
     }
@@ -124,7 +124,7 @@ fn online(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Activates a VG after rereading it under its lock, because another host may own it by now.
-fn activate_group(session: &mut Session<'_, '_>, name: &str, wanted: Wanted) -> Done {
+fn activate_group(session: &mut CommandSession<'_, '_>, name: &str, wanted: ActivateArg) -> CommandResult {
     let (_locks, world) = session.begin(&[name])?;
     let group = session.group(&world, name)?;
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);

@@ -6,23 +6,23 @@ pub mod row;
 pub mod select;
 pub mod value;
 
-pub mod rows;
-mod wish;
+pub mod build_rows;
+mod columns;
 
-use fields::{About, Field};
-use print::{Form, Printer};
-use row::Row;
-use select::Select;
-use value::{Style, Value};
+use fields::{ObjectType, ReportField};
+use print::{ReportFormat, ReportPrinter};
+use row::ReportRow;
+use select::SelectExpr;
+use value::{FieldValue, ValueStyle};
 
-use crate::session::{Done, Fail, Session};
-use crate::world::View;
+use crate::inventory::VgView;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
-use wish::wanted;
+use columns::wanted;
 
 /// A kind of report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ReportKind {
     /// `vgs`
     Vgs,
     /// `lvs`
@@ -35,74 +35,74 @@ pub enum Kind {
     Pvsegs,
 }
 
-impl Kind {
+impl ReportKind {
     /// Returns the report's name in lvm.conf settings.
     fn name(self) -> &'static str {
         match self {
-            Kind::Vgs => "vgs",
-            Kind::Lvs => "lvs",
-            Kind::Segs => "segs",
-            Kind::Pvs => "pvs",
-            Kind::Pvsegs => "pvsegs",
+            ReportKind::Vgs => "vgs",
+            ReportKind::Lvs => "lvs",
+            ReportKind::Segs => "segs",
+            ReportKind::Pvs => "pvs",
+            ReportKind::Pvsegs => "pvsegs",
         }
     }
 
     /// Returns the report's key in JSON output.
     fn key(self) -> &'static str {
         match self {
-            Kind::Vgs => "vg",
-            Kind::Lvs => "lv",
-            Kind::Segs => "seg",
-            Kind::Pvs => "pv",
-            Kind::Pvsegs => "pvseg",
+            ReportKind::Vgs => "vg",
+            ReportKind::Lvs => "lv",
+            ReportKind::Segs => "seg",
+            ReportKind::Pvs => "pv",
+            ReportKind::Pvsegs => "pvseg",
         }
     }
 
     /// Returns the prefix that may be omitted from field names.
     pub fn usual(self) -> &'static str {
         match self {
-            Kind::Vgs => "vg_",
-            Kind::Lvs | Kind::Segs => "lv_",
-            Kind::Pvs | Kind::Pvsegs => "pv_",
+            ReportKind::Vgs => "vg_",
+            ReportKind::Lvs | ReportKind::Segs => "lv_",
+            ReportKind::Pvs | ReportKind::Pvsegs => "pv_",
         }
     }
 
-    fn about(self) -> About {
+    fn about(self) -> ObjectType {
         match self {
-            Kind::Vgs => About::Vg,
-            Kind::Lvs => About::Lv,
-            Kind::Segs => About::Segment,
-            Kind::Pvs => About::Pv,
-            Kind::Pvsegs => About::PvSegment,
+            ReportKind::Vgs => ObjectType::Vg,
+            ReportKind::Lvs => ObjectType::Lv,
+            ReportKind::Segs => ObjectType::Segment,
+            ReportKind::Pvs => ObjectType::Pv,
+            ReportKind::Pvsegs => ObjectType::PvSegment,
         }
     }
 }
 
 /// `vgs`
-pub fn vgs(session: &mut Session<'_, '_>) -> Done {
-    run(session, Kind::Vgs)
+pub fn vgs(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    run(session, ReportKind::Vgs)
 }
 
 /// `lvs`
-pub fn lvs(session: &mut Session<'_, '_>) -> Done {
-    let kind = if session.given.has("segments") { Kind::Segs } else { Kind::Lvs };
+pub fn lvs(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    let kind = if session.given.has("segments") { ReportKind::Segs } else { ReportKind::Lvs };
     run(session, kind)
 }
 
 /// `pvs`
-pub fn pvs(session: &mut Session<'_, '_>) -> Done {
-    let kind = if session.given.has("segments") { Kind::Pvsegs } else { Kind::Pvs };
+pub fn pvs(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    let kind = if session.given.has("segments") { ReportKind::Pvsegs } else { ReportKind::Pvs };
     run(session, kind)
 }
 
 /// Prints a report on the objects that the operands name.
-pub fn run(session: &mut Session<'_, '_>, kind: Kind) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandResult {
     let Some(wish) = wanted(session, kind)? else { return Ok(()) };
     let world = session.look()?;
-    let views: Vec<View<'_>> = session.views(&world);
-    let selected = wish.select.iter().flat_map(Select::fields);
+    let views: Vec<VgView<'_>> = session.views(&world);
+    let selected = wish.select.iter().flat_map(SelectExpr::fields);
     let about = about(kind, wish.fields.iter().copied().chain(selected))?;
-    let rows = rows::rows(session, &world, &views, kind, about);
+    let rows = build_rows::rows(session, &world, &views, kind, about);
     wish.select.iter().try_for_each(|select| select.check(&rows.lines))?;
     let text = table(session, &wish, kind, rows.lines);
     session.t.print(&text);
@@ -110,50 +110,60 @@ pub fn run(session: &mut Session<'_, '_>, kind: Kind) -> Done {
 }
 
 /// The columns, order and selection of a report.
-pub struct Wish {
+pub struct ReportSpec {
     /// The columns.
-    pub fields: Vec<&'static Field>,
+    pub fields: Vec<&'static ReportField>,
     /// The sort fields, each with whether its order is descending.
-    pub order: Vec<(&'static Field, bool)>,
+    pub order: Vec<(&'static ReportField, bool)>,
     /// The row filter.
-    pub select: Option<Select>,
+    pub select: Option<SelectExpr>,
     /// Whether all rows are shown, with a field that marks the selected ones.
     pub shows_all: bool,
 }
 
 /// Returns the object type of each row: the most specific type that any field needs.
-fn about(kind: Kind, fields: impl Iterator<Item = &'static Field>) -> Done<About> {
-    let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<About>>());
+fn about(kind: ReportKind, fields: impl Iterator<Item = &'static ReportField>) -> CommandResult<ObjectType> {
+    let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<ObjectType>>());
     abouts.push(kind.about());
-    let has = |about: About| abouts.contains(&about);
-    let (is_pv, is_lv) = (has(About::Pv) || has(About::PvSegment), has(About::Lv) || has(About::Segment));
+    let has = |about: ObjectType| abouts.contains(&about);
+    let (is_pv, is_lv) =
+        (has(ObjectType::Pv) || has(ObjectType::PvSegment), has(ObjectType::Lv) || has(ObjectType::Segment));
     match kind {
-        _ if !is_pv && has(About::Segment) => Ok(About::Segment),
-        _ if !is_pv && is_lv => Ok(About::Lv),
-        Kind::Pvs | Kind::Pvsegs if is_lv || has(About::PvSegment) => Ok(About::PvSegment),
+        _ if !is_pv && has(ObjectType::Segment) => Ok(ObjectType::Segment),
+        _ if !is_pv && is_lv => Ok(ObjectType::Lv),
+        ReportKind::Pvs | ReportKind::Pvsegs if is_lv || has(ObjectType::PvSegment) => {
+            Ok(ObjectType::PvSegment)
+        }
         _ if is_pv && is_lv => {
             let words = format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
-            Err(Fail::failed(words))
+            Err(CommandError::failed(words))
         }
-        _ if has(About::PvSegment) => Ok(About::PvSegment),
-        _ if is_pv => Ok(About::Pv),
-        _ => Ok(About::Vg),
+        _ if has(ObjectType::PvSegment) => Ok(ObjectType::PvSegment),
+        _ if is_pv => Ok(ObjectType::Pv),
+        _ => Ok(ObjectType::Vg),
     }
 }
 
 /// Filters, sorts and formats the rows according to the options.
-fn table(session: &Session<'_, '_>, wish: &Wish, kind: Kind, lines: Vec<Row<'_>>) -> String {
+fn table(
+    session: &CommandSession<'_, '_>,
+    wish: &ReportSpec,
+    kind: ReportKind,
+    lines: Vec<ReportRow<'_>>,
+) -> String {
     let given = &session.given;
     let is_on = |name: &str, setting: &str| given.has(name) || session.conf.is_on(setting);
     let mut lines = lines;
-    let is_selected = |row: &Row<'_>| wish.select.as_ref().is_none_or(|select| select.holds(row));
+    let is_selected = |row: &ReportRow<'_>| wish.select.as_ref().is_none_or(|select| select.holds(row));
     lines.retain(|row| wish.shows_all || is_selected(row));
-    let keys = |row: &Row<'_>| wish.order.iter().map(|(field, _)| (field.value)(row)).collect::<Vec<Value>>();
-    let mut sorted: Vec<(Vec<Value>, Vec<Value>)> = lines
+    let keys = |row: &ReportRow<'_>| {
+        wish.order.iter().map(|(field, _)| (field.value)(row)).collect::<Vec<FieldValue>>()
+    };
+    let mut sorted: Vec<(Vec<FieldValue>, Vec<FieldValue>)> = lines
         .iter()
         .map(|row| {
-            let value = |field: &&'static Field| match field.name {
-                "selected" => Value::Number(i64::from(is_selected(row))),
+            let value = |field: &&'static ReportField| match field.name {
+                "selected" => FieldValue::Number(i64::from(is_selected(row))),
                 _ => (field.value)(row),
             };
             (keys(row), wish.fields.iter().map(value).collect())
@@ -170,7 +180,7 @@ fn table(session: &Session<'_, '_>, wish: &Wish, kind: Kind, lines: Vec<Row<'_>>
         );
         orders.find(|order| order.is_ne()).unwrap_or(std::cmp::Ordering::Equal)
     });
-    let mut lines: Vec<Vec<Value>> = sorted.into_iter().map(|(_, line)| line).collect();
+    let mut lines: Vec<Vec<FieldValue>> = sorted.into_iter().map(|(_, line)| line).collect();
     let (style, mut fields) = (session.style(), wish.fields.clone());
     if session.conf.is_on("report/compact_output") {
         compact(&mut fields, &mut lines, &style);
@@ -180,10 +190,10 @@ fn table(session: &Session<'_, '_>, wish: &Wish, kind: Kind, lines: Vec<Row<'_>>
     let format =
         given.value("reportformat").map_or_else(|| session.conf.text("report/output_format"), str::to_owned);
     let form = match format.as_str() {
-        "json" | "json_std" => Form::Json { is_plain: format == "json_std", kind: kind.key() },
-        _ => Form::Basic,
+        "json" | "json_std" => ReportFormat::Json { is_plain: format == "json_std", kind: kind.key() },
+        _ => ReportFormat::Basic,
     };
-    let printer = Printer {
+    let printer = ReportPrinter {
         fields: &fields,
         style: &style,
         form,
@@ -200,7 +210,7 @@ fn table(session: &Session<'_, '_>, wish: &Wish, kind: Kind, lines: Vec<Row<'_>>
 }
 
 /// Implements `report/compact_output`, which omits empty columns.
-fn compact(fields: &mut Vec<&'static Field>, lines: &mut [Vec<Value>], style: &Style) {
+fn compact(fields: &mut Vec<&'static ReportField>, lines: &mut [Vec<FieldValue>], style: &ValueStyle) {
     let is_empty = |at: usize| lines.iter().all(|line| line[at].show(style).is_empty());
     let empty: Vec<bool> = (0..fields.len()).map(is_empty).collect();
     let mut at = 0..;
@@ -212,27 +222,32 @@ fn compact(fields: &mut Vec<&'static Field>, lines: &mut [Vec<Value>], style: &S
 }
 
 /// Applies `--select` to rows of one kind, for commands other than reports.
-pub fn chosen<'v>(session: &Session<'_, '_>, kind: Kind, rows: Vec<Row<'v>>) -> Done<Vec<Row<'v>>> {
+pub fn chosen<'v>(
+    session: &CommandSession<'_, '_>,
+    kind: ReportKind,
+    rows: Vec<ReportRow<'v>>,
+) -> CommandResult<Vec<ReportRow<'v>>> {
     let Some(text) = session.given.value("select") else { return Ok(rows) };
     if text.trim().is_empty() {
         return Err(session.usage("The selection is empty, and would match everything."));
     }
-    let select = Select::parse(text, kind.usual(), session.local).map_err(|lines| Fail { code: 5, lines })?;
+    let select = SelectExpr::parse(text, kind.usual(), session.local)
+        .map_err(|lines| CommandError { code: 5, lines })?;
     let about = about(kind, select.fields().into_iter())?;
     let mut matching = Vec::new();
     for row in rows {
         // As in a report, an object matches if one of its volumes, PVs or segments does.
-        let parts = rows::expand(row, kind, about);
+        let parts = build_rows::expand(row, kind, about);
         select.check(&parts)?;
         matching.extend(parts.iter().any(|part| select.holds(part)).then_some(row));
     }
     Ok(matching)
 }
 
-impl Session<'_, '_> {
+impl CommandSession<'_, '_> {
     /// Returns the formatting options for values.
-    pub fn style(&self) -> Style {
-        Style {
+    pub fn style(&self) -> ValueStyle {
+        ValueStyle {
             units: self.units,
             is_binary: self.given.has("binary") || self.conf.is_on("report/binary_values_as_numeric"),
             local: self.local,

@@ -2,12 +2,12 @@
 
 use serde_json::Value as Json;
 
-use super::fields::Field;
-use super::value::{Style, Value};
+use super::fields::ReportField;
+use super::value::{FieldValue, ValueStyle};
 
 /// The output format of a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum ReportFormat {
     /// Plain text, for people and most programs.
     Basic,
     /// JSON. With `json`, all values are strings. With `json_std`, numbers and lists have their native types.
@@ -20,13 +20,13 @@ pub enum Form {
 }
 
 /// Formats the rows of a report.
-pub struct Printer<'p> {
+pub struct ReportPrinter<'p> {
     /// The columns.
-    pub fields: &'p [&'static Field],
+    pub fields: &'p [&'static ReportField],
     /// The formatting options for values.
-    pub style: &'p Style,
+    pub style: &'p ValueStyle,
     /// The output format.
-    pub form: Form,
+    pub form: ReportFormat,
     /// `--noheadings` was not given.
     pub has_headings: bool,
     /// `--separator`. Without it, columns are aligned.
@@ -45,10 +45,10 @@ pub struct Printer<'p> {
     pub prefix: &'p str,
 }
 
-impl Printer<'_> {
+impl ReportPrinter<'_> {
     /// Formats the whole report.
-    pub fn print(&self, lines: &[Vec<Value>]) -> String {
-        if let Form::Json { is_plain, kind } = self.form {
+    pub fn print(&self, lines: &[Vec<FieldValue>]) -> String {
+        if let ReportFormat::Json { is_plain, kind } = self.form {
             return self.json(lines, is_plain, kind);
         }
         if lines.is_empty() {
@@ -89,7 +89,7 @@ impl Printer<'_> {
 
     /// Returns the column widths that these rows need.
     fn widths(&self, lines: &[Vec<String>]) -> Vec<usize> {
-        let one = |(at, field): (usize, &&Field)| {
+        let one = |(at, field): (usize, &&ReportField)| {
             let widest = lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
             widest.max(if field.width > 0 { field.width } else { field.heading.len() })
         };
@@ -100,7 +100,7 @@ impl Printer<'_> {
         format!("{}{}\n", self.prefix, cells.join(self.separator.unwrap_or(" ")))
     }
 
-    fn cell(&self, value: &Value, field: &Field) -> String {
+    fn cell(&self, value: &FieldValue, field: &ReportField) -> String {
         let shown = value.show(self.style);
         if !self.has_prefixes {
             return shown;
@@ -109,9 +109,9 @@ impl Printer<'_> {
         format!("LVM2_{}={quote}{}{quote}", field.name.to_ascii_uppercase(), shown.trim_end())
     }
 
-    fn json(&self, lines: &[Vec<Value>], is_plain: bool, kind: &str) -> String {
-        let line = |line: &Vec<Value>| {
-            let pair = |(value, field): (&Value, &&'static Field)| {
+    fn json(&self, lines: &[Vec<FieldValue>], is_plain: bool, kind: &str) -> String {
+        let line = |line: &Vec<FieldValue>| {
+            let pair = |(value, field): (&FieldValue, &&'static ReportField)| {
                 let value =
                     if is_plain { self.plain(value, field) } else { Json::from(value.show(self.style)) };
                 format!("\"{}\":{value}", field.name)
@@ -129,12 +129,12 @@ impl Printer<'_> {
     }
 
     /// Converts a value for `json_std`.
-    fn plain(&self, value: &Value, field: &Field) -> Json {
+    fn plain(&self, value: &FieldValue, field: &ReportField) -> Json {
         match value {
-            Value::Blank if field.is_right => Json::Null,
-            Value::Number(number) => Json::from(*number),
-            Value::List(words, _) => Json::from(words.clone()),
-            Value::Size(_) | Value::Percent(_) | Value::Is(_, _) => {
+            FieldValue::Blank if field.is_right => Json::Null,
+            FieldValue::Number(number) => Json::from(*number),
+            FieldValue::List(words, _) => Json::from(words.clone()),
+            FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::Is(_, _) => {
                 let shown = value.show(self.style);
                 match serde_json::from_str::<Json>(&shown) {
                     Ok(number) if number.is_number() => number,

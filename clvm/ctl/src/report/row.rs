@@ -4,15 +4,15 @@ use clvm_metadata::scan::FoundPv;
 use clvm_metadata::vg::{PhysicalVolume, Segment};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::world::{View, World};
+use crate::inventory::{Inventory, VgView};
 
 /// A report row: references to the objects from which its fields are computed.
 #[derive(Clone, Copy)]
-pub struct Row<'v> {
+pub struct ReportRow<'v> {
     /// The state of the system.
-    pub world: &'v World,
+    pub world: &'v Inventory,
     /// The VG.
-    pub view: Option<&'v View<'v>>,
+    pub view: Option<&'v VgView<'v>>,
     /// The index of the LV in the VG.
     pub lv: Option<usize>,
     /// The index of the segment in the LV.
@@ -25,10 +25,10 @@ pub struct Row<'v> {
     pub extents: Option<(u32, u32)>,
 }
 
-impl<'v> Row<'v> {
+impl<'v> ReportRow<'v> {
     /// Creates a row that refers to at most a VG.
-    pub fn of(world: &'v World, view: Option<&'v View<'v>>) -> Row<'v> {
-        Row { world, view, lv: None, segment: None, pv: None, device: None, extents: None }
+    pub fn of(world: &'v Inventory, view: Option<&'v VgView<'v>>) -> ReportRow<'v> {
+        ReportRow { world, view, lv: None, segment: None, pv: None, device: None, extents: None }
     }
 
     /// Returns the row's VG.

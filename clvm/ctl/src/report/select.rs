@@ -15,11 +15,11 @@ use std::ops::RangeInclusive;
 use clvm_metadata::text::LocalTime;
 use regex_lite::Regex;
 
-use super::fields::{Field, find};
-use super::row::Row;
-use super::value::Value;
+use super::fields::{ReportField, find};
+use super::row::ReportRow;
+use super::value::FieldValue;
 use crate::options;
-use crate::session::{Done, Fail};
+use crate::session::{CommandError, CommandResult};
 
 /// The maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;
@@ -49,7 +49,7 @@ enum Operator {
 }
 
 /// The value that a field is compared with.
-enum Wanted {
+enum SelectOperand {
     /// A value, and the time zone in case it is a time.
     Text(String, LocalTime),
     Regex(Regex),
@@ -58,19 +58,19 @@ enum Wanted {
 }
 
 /// A parsed selection expression.
-pub enum Select {
+pub enum SelectExpr {
     /// All conditions are true.
-    All(Vec<Select>),
+    All(Vec<SelectExpr>),
     /// At least one condition is true.
-    Any(Vec<Select>),
+    Any(Vec<SelectExpr>),
     /// The condition is false.
-    Not(Box<Select>),
+    Not(Box<SelectExpr>),
     /// A comparison of one field with a value.
     #[expect(private_interfaces, reason = "nobody but this module looks into it")]
-    Field(&'static Field, Operator, Wanted),
+    Field(&'static ReportField, Operator, SelectOperand),
 }
 
-struct Reader<'t> {
+struct SelectParser<'t> {
     text: &'t str,
     rest: &'t str,
     usual: &'t str,
@@ -79,17 +79,17 @@ struct Reader<'t> {
 }
 
 /// A parse result. The error holds the lines for standard error.
-type Parsed<T> = Result<T, Vec<String>>;
+type SelectResult<T> = Result<T, Vec<String>>;
 
-impl Select {
+impl SelectExpr {
     /// Parses a selection. `usual` is the prefix that may be omitted from field names.
     ///
     /// # Errors
     /// The selection is invalid. The messages are lvm2's.
-    pub fn parse(text: &str, usual: &str, local: LocalTime) -> Parsed<Select> {
-        let mut reader = Reader { text, rest: text, usual, local, depth: 0 };
+    pub fn parse(text: &str, usual: &str, local: LocalTime) -> SelectResult<SelectExpr> {
+        let mut reader = SelectParser { text, rest: text, usual, local, depth: 0 };
         if text.trim().is_empty() {
-            return Ok(Select::All(Vec::new()));
+            return Ok(SelectExpr::All(Vec::new()));
         }
         let select = reader.any()?;
         if reader.rest.trim_start().is_empty() {
@@ -100,11 +100,13 @@ impl Select {
     }
 
     /// Returns the fields that the selection refers to.
-    pub fn fields(&self) -> Vec<&'static Field> {
+    pub fn fields(&self) -> Vec<&'static ReportField> {
         match self {
-            Select::All(parts) | Select::Any(parts) => parts.iter().flat_map(Select::fields).collect(),
-            Select::Not(part) => part.fields(),
-            Select::Field(field, ..) => vec![*field],
+            SelectExpr::All(parts) | SelectExpr::Any(parts) => {
+                parts.iter().flat_map(SelectExpr::fields).collect()
+            }
+            SelectExpr::Not(part) => part.fields(),
+            SelectExpr::Field(field, ..) => vec![*field],
         }
     }
 
@@ -112,17 +114,19 @@ impl Select {
     ///
     /// # Errors
     /// The selection contains such a comparison.
-    pub fn check(&self, rows: &[Row<'_>]) -> Done {
+    pub fn check(&self, rows: &[ReportRow<'_>]) -> CommandResult {
         match self {
-            Select::All(parts) | Select::Any(parts) => parts.iter().try_for_each(|part| part.check(rows)),
-            Select::Not(part) => part.check(rows),
-            Select::Field(field, operator, wanted) => {
+            SelectExpr::All(parts) | SelectExpr::Any(parts) => {
+                parts.iter().try_for_each(|part| part.check(rows))
+            }
+            SelectExpr::Not(part) => part.check(rows),
+            SelectExpr::Field(field, operator, wanted) => {
                 let Some(problem) =
                     rows.iter().find_map(|row| mismatch(field, &(field.value)(row), *operator, wanted))
                 else {
                     return Ok(());
                 };
-                Err(Fail {
+                Err(CommandError {
                     code: 5,
                     lines: vec![format!("{problem} for selection field {}.", field.name), HELP.to_owned()],
                 })
@@ -131,14 +135,14 @@ impl Select {
     }
 
     /// Whether a row matches the selection.
-    pub fn holds(&self, row: &Row<'_>) -> bool {
+    pub fn holds(&self, row: &ReportRow<'_>) -> bool {
         match self {
-            Select::All(parts) => parts.iter().all(|part| part.holds(row)),
-            Select::Any(parts) => parts.iter().any(|part| part.holds(row)),
-            Select::Not(part) => !part.holds(row),
-            Select::Field(field, operator, wanted) => match ((field.value)(row), wanted) {
+            SelectExpr::All(parts) => parts.iter().all(|part| part.holds(row)),
+            SelectExpr::Any(parts) => parts.iter().any(|part| part.holds(row)),
+            SelectExpr::Not(part) => !part.holds(row),
+            SelectExpr::Field(field, operator, wanted) => match ((field.value)(row), wanted) {
                 // An unknown number neither equals another number nor differs from it.
-                (Value::Blank, Wanted::Text(text, _))
+                (FieldValue::Blank, SelectOperand::Text(text, _))
                     if field.is_right && text.starts_with(|c: char| c.is_ascii_digit()) =>
                 {
                     false
@@ -155,7 +159,7 @@ fn wrong_at(rest: &str) -> String {
     format!("Selection syntax error at '{rest}'.")
 }
 
-impl<'t> Reader<'t> {
+impl<'t> SelectParser<'t> {
     fn takes(&mut self, signs: &[&str]) -> bool {
         let rest = self.rest.trim_start();
         let sign = signs.iter().find(|sign| rest.starts_with(**sign));
@@ -165,33 +169,33 @@ impl<'t> Reader<'t> {
         sign.is_some()
     }
 
-    fn wrong<T>(&self, what: impl Into<String>) -> Parsed<T> {
+    fn wrong<T>(&self, what: impl Into<String>) -> SelectResult<T> {
         Err(vec![what.into(), wrong_at(self.text), HELP.to_owned()])
     }
 
-    fn any(&mut self) -> Parsed<Select> {
+    fn any(&mut self) -> SelectResult<SelectExpr> {
         let mut parts = vec![self.all()?];
         while self.takes(&["||", "#"]) {
             parts.push(self.all()?);
         }
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Select::Any(parts) })
+        Ok(if parts.len() == 1 { parts.remove(0) } else { SelectExpr::Any(parts) })
     }
 
-    fn all(&mut self) -> Parsed<Select> {
+    fn all(&mut self) -> SelectResult<SelectExpr> {
         let mut parts = vec![self.one()?];
         while self.takes(&["&&", ","]) {
             parts.push(self.one()?);
         }
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Select::All(parts) })
+        Ok(if parts.len() == 1 { parts.remove(0) } else { SelectExpr::All(parts) })
     }
 
-    fn one(&mut self) -> Parsed<Select> {
+    fn one(&mut self) -> SelectResult<SelectExpr> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return self.wrong("Too many conditions within each other.");
         }
         let select = if self.takes(&["!"]) {
-            Select::Not(Box::new(self.one()?))
+            SelectExpr::Not(Box::new(self.one()?))
         } else if self.takes(&["("]) {
             let inside = self.any()?;
             if !self.takes(&[")"]) {
@@ -205,7 +209,7 @@ impl<'t> Reader<'t> {
         Ok(select)
     }
 
-    fn condition(&mut self) -> Parsed<Select> {
+    fn condition(&mut self) -> SelectResult<SelectExpr> {
         let rest = self.rest.trim_start();
         let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let end = rest.find(|c| !is_letter(c)).unwrap_or(rest.len());
@@ -231,7 +235,7 @@ impl<'t> Reader<'t> {
                     .wrong(format!("Regular expression expected for selection field {}.", field.name));
             }
             match Regex::new(&text) {
-                Ok(regex) => Wanted::Regex(regex),
+                Ok(regex) => SelectOperand::Regex(regex),
                 Err(e) => return self.wrong(format!("{text:?} is no regular expression: {e}")),
             }
         } else if let Some(end) = self.rest.chars().next().and_then(|c| match c {
@@ -243,16 +247,16 @@ impl<'t> Reader<'t> {
         } else {
             let word = self.word(field)?;
             match canonical(field, &word) {
-                Some(word) => Wanted::Text(word.to_owned(), self.local),
+                Some(word) => SelectOperand::Text(word.to_owned(), self.local),
                 None => {
                     return self.wrong(format!("Unknown value {word:?} for selection field {}.", field.name));
                 }
             }
         };
-        Ok(Select::Field(field, operator, wanted))
+        Ok(SelectExpr::Field(field, operator, wanted))
     }
 
-    fn list(&mut self, field: &Field, end: &str) -> Parsed<Wanted> {
+    fn list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
         self.rest = &self.rest[1..];
         let (mut words, mut is_all) = (Vec::new(), true);
         while !self.takes(&[end]) {
@@ -273,11 +277,11 @@ impl<'t> Reader<'t> {
             words.push(self.word(field)?);
         }
         let may_have_others = end == "}" && !words.is_empty();
-        Ok(Wanted::List(words, is_all, may_have_others))
+        Ok(SelectOperand::List(words, is_all, may_have_others))
     }
 
     /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
-    fn pattern(&mut self, field: &Field) -> Parsed<String> {
+    fn pattern(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if rest.starts_with(['"', '\'']) {
             return self.word(field);
@@ -298,7 +302,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Reads a quoted or unquoted value.
-    fn word(&mut self, field: &Field) -> Parsed<String> {
+    fn word(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if let Some(quote) = rest.chars().next().filter(|c| *c == '"' || *c == '\'') {
             let Some(end) = rest[1..].find(quote) else {
@@ -343,7 +347,7 @@ const ENUMERATIONS: &[(&[&str], &[&[&str]])] = &[
 ];
 
 /// Returns `word` as the field shows it, or `None` if the field never has that value. `!=` would then match every row.
-fn canonical<'w>(field: &Field, word: &'w str) -> Option<&'w str> {
+fn canonical<'w>(field: &ReportField, word: &'w str) -> Option<&'w str> {
     match ENUMERATIONS.iter().find(|(fields, _)| fields.contains(&field.name)) {
         Some((_, values)) => {
             values.iter().find(|synonyms| synonyms.contains(&word)).map(|synonyms| synonyms[0])
@@ -353,38 +357,47 @@ fn canonical<'w>(field: &Field, word: &'w str) -> Option<&'w str> {
 }
 
 /// The words that denote an unknown value.
-const UNDEFINED: [&str; 4] = ["unknown", "undefined", "undef", "-1"];
+const UNDEFINED_WORDS: [&str; 4] = ["unknown", "undefined", "undef", "-1"];
 
 /// Why `value` cannot be compared in this way.
-fn mismatch(field: &Field, value: &Value, operator: Operator, wanted: &Wanted) -> Option<&'static str> {
+fn mismatch(
+    field: &ReportField,
+    value: &FieldValue,
+    operator: Operator,
+    wanted: &SelectOperand,
+) -> Option<&'static str> {
     let is_equality = matches!(operator, Operator::Is(_));
     let is_reserved = |text: &str| {
         is_equality
             && match text {
                 "auto" | "none" => field.name.ends_with("read_ahead"),
                 "unmanaged" => field.name == "vg_mda_copies",
-                _ => !matches!(value, Value::Size(_)) && (text.is_empty() || UNDEFINED.contains(&text)),
+                _ => {
+                    !matches!(value, FieldValue::Size(_))
+                        && (text.is_empty() || UNDEFINED_WORDS.contains(&text))
+                }
             }
     };
     match (value, wanted) {
-        (Value::Blank, _) => None,
-        (Value::Size(_) | Value::Percent(_) | Value::Time(_), Wanted::Regex(_)) => {
+        (FieldValue::Blank, _) => None,
+        (FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::Time(_), SelectOperand::Regex(_)) => {
             Some("Regular expressions are not supported")
         }
-        (_, Wanted::Regex(_)) => None,
-        (_, Wanted::Text(text, local)) if value.as_number().is_some() => {
+        (_, SelectOperand::Regex(_)) => None,
+        (_, SelectOperand::Text(text, local)) if value.as_number().is_some() => {
             (range_of(value, text, *local).is_none() && !is_reserved(text))
                 .then_some("Failed to parse numeric or time value")
         }
         _ if !is_equality => Some("Only =, !=, =~ and !~ can be used"),
-        (Value::Is(_, word), Wanted::Text(text, _)) => {
+        (FieldValue::Is(_, word), SelectOperand::Text(text, _)) => {
             let is_known = [*word, "yes", "1", "no", "0", ""].contains(&text.as_str())
-                || UNDEFINED.contains(&text.as_str());
+                || UNDEFINED_WORDS.contains(&text.as_str());
             (!is_known).then_some("Failed to parse yes/no value")
         }
-        (Value::List(..), _) | (Value::Text(_) | Value::Named(..), Wanted::Text(..)) => None,
+        (FieldValue::List(..), _)
+        | (FieldValue::Text(_) | FieldValue::Named(..), SelectOperand::Text(..)) => None,
         // Reports show hidden volumes as `[name]`. lvm2 accepts that spelling, and it matches nothing.
-        (Value::Text(_) | Value::Named(..), Wanted::List(words, _, false))
+        (FieldValue::Text(_) | FieldValue::Named(..), SelectOperand::List(words, _, false))
             if words.len() == 1 && operator == Operator::Is(true) =>
         {
             None
@@ -393,17 +406,17 @@ fn mismatch(field: &Field, value: &Value, operator: Operator, wanted: &Wanted) -
     }
 }
 
-fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
+fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bool {
     let (text, local) = match wanted {
-        Wanted::Regex(regex) => {
+        SelectOperand::Regex(regex) => {
             let fits = match value {
-                Value::List(words, _) => words.iter().any(|word| regex.is_match(word)),
+                FieldValue::List(words, _) => words.iter().any(|word| regex.is_match(word)),
                 _ => regex.is_match(&value.key()),
             };
             return fits == (operator == Operator::Fits(true));
         }
-        Wanted::List(words, is_all, may_have_others) => {
-            let Value::List(has, _) = value else { return operator == Operator::Is(false) };
+        SelectOperand::List(words, is_all, may_have_others) => {
+            let FieldValue::List(has, _) = value else { return operator == Operator::Is(false) };
             let found = words.iter().filter(|word| has.contains(word)).count();
             let is_so = if *is_all {
                 found == words.len() && (*may_have_others || has.len() == words.len())
@@ -412,7 +425,7 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
             };
             return is_so == (operator == Operator::Is(true));
         }
-        Wanted::Text(text, local) => (text, *local),
+        SelectOperand::Text(text, local) => (text, *local),
     };
     if let Some(number) = value.as_number() {
         let Some(wanted) = range_of(value, text, local) else { return operator == Operator::Is(false) };
@@ -428,10 +441,10 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
         };
     }
     let is_equal = match value {
-        Value::Is(Some(true), word) => [*word, "yes", "1"].contains(&text.as_str()),
-        Value::Is(Some(false), _) => ["no", "0", ""].contains(&text.as_str()),
-        Value::Is(None, _) => UNDEFINED.contains(&text.as_str()),
-        Value::List(words, _) if !text.is_empty() => words.contains(text),
+        FieldValue::Is(Some(true), word) => [*word, "yes", "1"].contains(&text.as_str()),
+        FieldValue::Is(Some(false), _) => ["no", "0", ""].contains(&text.as_str()),
+        FieldValue::Is(None, _) => UNDEFINED_WORDS.contains(&text.as_str()),
+        FieldValue::List(words, _) if !text.is_empty() => words.contains(text),
         _ => value.key() == *text,
     };
     match operator {
@@ -442,19 +455,19 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
 
 /// Returns the range of numbers that `text` denotes in a field with values like `value`. Only a partial time denotes more than
 /// one number.
-fn range_of(value: &Value, text: &str, local: LocalTime) -> Option<RangeInclusive<f64>> {
+fn range_of(value: &FieldValue, text: &str, local: LocalTime) -> Option<RangeInclusive<f64>> {
     let size = || {
         options::size(text, 'm')
             .ok()
-            .filter(|(sign, _)| *sign != options::Signed::Less)
+            .filter(|(sign, _)| *sign != options::ValueSign::Less)
             .map(|(_, sectors)| sectors as f64 * 512.0)
     };
     let number = || text.trim_end_matches('%').parse().ok().filter(|number: &f64| number.is_finite());
     let exact = match value {
-        Value::Time(_) => return period(text, local).map(|(first, last)| first as f64..=last as f64),
-        Value::Size(_) => size(),
-        Value::Word(word, number) if *word == text => Some(*number as f64),
-        Value::Word(..) => number().or_else(size),
+        FieldValue::Time(_) => return period(text, local).map(|(first, last)| first as f64..=last as f64),
+        FieldValue::Size(_) => size(),
+        FieldValue::Word(word, number) if *word == text => Some(*number as f64),
+        FieldValue::Word(..) => number().or_else(size),
         _ => number(),
     };
     exact.map(|number| number..=number)
@@ -501,25 +514,25 @@ fn epoch_seconds(parts: &[i64]) -> i64 {
 mod tests {
     use super::*;
 
-    fn holds(value: &Value, condition: &str) -> bool {
-        match Select::parse(&format!("lv_name{condition}"), "lv_", LocalTime::default()).unwrap() {
-            Select::Field(_, operator, wanted) => compare(value, operator, &wanted),
+    fn holds(value: &FieldValue, condition: &str) -> bool {
+        match SelectExpr::parse(&format!("lv_name{condition}"), "lv_", LocalTime::default()).unwrap() {
+            SelectExpr::Field(_, operator, wanted) => compare(value, operator, &wanted),
             _ => panic!("{condition}"),
         }
     }
 
     #[test]
     fn values_are_compared_by_their_kind() {
-        let size = Value::Size(16384);
+        let size = FieldValue::Size(16384);
         assert!(["=8", "=8m", ">=8388608b", "<1g", "!=9"].iter().all(|c| holds(&size, c)));
         assert!([">8", "=x", "<8m"].iter().all(|c| !holds(&size, c)));
-        let tags = Value::sorted(vec!["b".into(), "a".into()]);
+        let tags = FieldValue::sorted(vec!["b".into(), "a".into()]);
         assert!(["=a", "={a}", "=[a,b]", "={a||c}", "=~^b", "!=c", "!={c}"].iter().all(|c| holds(&tags, c)));
         assert!(["=c", "=[a]", "={a,c}"].iter().all(|c| !holds(&tags, c)));
-        let skip = Value::Is(Some(true), "skip activation");
+        let skip = FieldValue::Is(Some(true), "skip activation");
         assert!(["=1", "=yes", "='skip activation'", "!=0"].iter().all(|c| holds(&skip, c)));
-        assert!(holds(&Value::Is(None, ""), "=unknown") && holds(&Value::Blank, "=\"\""));
-        let time = Value::Time(1_797_863_967);
+        assert!(holds(&FieldValue::Is(None, ""), "=unknown") && holds(&FieldValue::Blank, "=\"\""));
+        let time = FieldValue::Time(1_797_863_967);
         assert!(
             [" since '2026-12-21 14:39:27'", " before 2027", "=1797863967"].iter().all(|c| holds(&time, c))
         );
@@ -533,7 +546,7 @@ mod tests {
         assert_eq!(period("2026-12-21 09:09:27 -05:30", berlin), second);
         assert_eq!(period("2026-12", utc).unwrap().1 + 1, period("2027", utc).unwrap().0);
         assert_eq!([period("2026-13-01", utc), period("yesterday", utc)], [None, None]);
-        let time = Value::Time(1_797_863_967);
+        let time = FieldValue::Time(1_797_863_967);
         assert!(
             holds(&time, "=2026-12-21")
                 && holds(&time, " until 2026-12-21")
@@ -544,9 +557,9 @@ mod tests {
     #[test]
     fn conditions_are_put_together_and_errors_named() {
         let select =
-            Select::parse("!(lv_name=a || lv_name=b), lv_size>1", "lv_", LocalTime::default()).unwrap();
+            SelectExpr::parse("!(lv_name=a || lv_name=b), lv_size>1", "lv_", LocalTime::default()).unwrap();
         assert_eq!(select.fields().len(), 3);
-        assert!(matches!(select, Select::All(parts) if matches!(&parts[0], Select::Not(_))));
+        assert!(matches!(select, SelectExpr::All(parts) if matches!(&parts[0], SelectExpr::Not(_))));
         for (text, words) in [
             ("zork=1", "Unrecognised selection field: zork"),
             ("lv_name", "Unrecognised comparison operator: "),
@@ -554,9 +567,9 @@ mod tests {
             ("lv_size>", "Failed to parse numeric value for selection field lv_size."),
             ("(lv_name=a", "Syntax error"),
         ] {
-            let said = Select::parse(text, "lv_", LocalTime::default()).err().unwrap();
+            let said = SelectExpr::parse(text, "lv_", LocalTime::default()).err().unwrap();
             assert!(said[0].starts_with(words), "{said:?}");
         }
-        assert!(Select::parse(&"!".repeat(1000), "lv_", LocalTime::default()).is_err());
+        assert!(SelectExpr::parse(&"!".repeat(1000), "lv_", LocalTime::default()).is_err());
     }
 }

@@ -8,7 +8,7 @@ use crate::units::Units;
 
 /// The value of a field in one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Value {
+pub enum FieldValue {
     /// The value is unknown or does not apply.
     Blank,
     /// A string.
@@ -33,7 +33,7 @@ pub enum Value {
 
 /// The formatting options for values.
 #[derive(Clone, Debug)]
-pub struct Style {
+pub struct ValueStyle {
     /// The units of sizes.
     pub units: Units,
     /// `--binary`
@@ -45,7 +45,7 @@ pub struct Style {
 }
 
 /// Formats a time according to `report/time_format`. Only the strftime conversions that are useful there are supported.
-fn time(seconds: u64, style: &Style) -> String {
+fn time(seconds: u64, style: &ValueStyle) -> String {
     // Examples: 2026-12-21 14:39:25 +0000, and Mon Dec 21 14:39:25 2026
     let (short, long) = (style.local.short(seconds), style.local.long(seconds));
     let (mut text, mut letters) = (String::new(), style.time_format.chars());
@@ -80,56 +80,56 @@ fn time(seconds: u64, style: &Style) -> String {
     text
 }
 
-impl Value {
+impl FieldValue {
     /// Creates a text value, or a blank for `None`.
-    pub fn text(text: Option<impl ToString>) -> Value {
-        text.map_or(Value::Blank, |text| Value::Text(text.to_string()))
+    pub fn text(text: Option<impl ToString>) -> FieldValue {
+        text.map_or(FieldValue::Blank, |text| FieldValue::Text(text.to_string()))
     }
 
     /// Creates a number, or a blank for `None`.
-    pub fn number(number: Option<impl Into<i64>>) -> Value {
-        number.map_or(Value::Blank, |number| Value::Number(number.into()))
+    pub fn number(number: Option<impl Into<i64>>) -> FieldValue {
+        number.map_or(FieldValue::Blank, |number| FieldValue::Number(number.into()))
     }
 
     /// Creates a size, or a blank for `None`.
-    pub fn size(sectors: Option<impl Into<u64>>) -> Value {
-        sectors.map_or(Value::Blank, |sectors| Value::Size(sectors.into()))
+    pub fn size(sectors: Option<impl Into<u64>>) -> FieldValue {
+        sectors.map_or(FieldValue::Blank, |sectors| FieldValue::Size(sectors.into()))
     }
 
     /// Creates an alphabetically sorted list, for example of tags.
-    pub fn sorted(mut words: Vec<String>) -> Value {
+    pub fn sorted(mut words: Vec<String>) -> FieldValue {
         words.sort_unstable();
-        Value::List(words, ',')
+        FieldValue::List(words, ',')
     }
 
     /// Formats the value for a report.
-    pub fn show(&self, style: &Style) -> String {
+    pub fn show(&self, style: &ValueStyle) -> String {
         match self {
-            Value::Blank => String::new(),
-            Value::Text(text) | Value::Named(text, _) => text.clone(),
-            Value::Number(number) => number.to_string(),
-            Value::Word(word, _) => (*word).to_owned(),
-            Value::Size(sectors) => style.units.short(*sectors),
-            Value::Percent(hundredths) => format!("{}.{:02}", hundredths / 100, hundredths % 100),
-            Value::Time(seconds) => time(*seconds, style),
-            Value::Is(is_so, word) => match (is_so, style.is_binary) {
+            FieldValue::Blank => String::new(),
+            FieldValue::Text(text) | FieldValue::Named(text, _) => text.clone(),
+            FieldValue::Number(number) => number.to_string(),
+            FieldValue::Word(word, _) => (*word).to_owned(),
+            FieldValue::Size(sectors) => style.units.short(*sectors),
+            FieldValue::Percent(hundredths) => format!("{}.{:02}", hundredths / 100, hundredths % 100),
+            FieldValue::Time(seconds) => time(*seconds, style),
+            FieldValue::Is(is_so, word) => match (is_so, style.is_binary) {
                 (Some(true), false) => (*word).to_owned(),
                 (Some(false), false) => String::new(),
                 (Some(is_so), true) => u8::from(*is_so).to_string(),
                 (None, false) => "unknown".to_owned(),
                 (None, true) => "-1".to_owned(),
             },
-            Value::List(words, between) => words.join(&between.to_string()),
+            FieldValue::List(words, between) => words.join(&between.to_string()),
         }
     }
 
     /// Returns the value as a number, if it is numeric.
     pub fn as_number(&self) -> Option<f64> {
         match self {
-            Value::Number(number) | Value::Word(_, number) => Some(*number as f64),
-            Value::Size(sectors) => Some(*sectors as f64 * 512.0),
-            Value::Percent(hundredths) => Some(f64::from(*hundredths) / 100.0),
-            Value::Time(seconds) => Some(*seconds as f64),
+            FieldValue::Number(number) | FieldValue::Word(_, number) => Some(*number as f64),
+            FieldValue::Size(sectors) => Some(*sectors as f64 * 512.0),
+            FieldValue::Percent(hundredths) => Some(f64::from(*hundredths) / 100.0),
+            FieldValue::Time(seconds) => Some(*seconds as f64),
             _ => None,
         }
     }
@@ -137,17 +137,17 @@ impl Value {
     /// Returns the value as text for sorting and selection.
     pub fn key(&self) -> String {
         match self {
-            Value::Text(text) | Value::Named(_, text) => text.clone(),
-            Value::Is(Some(true), word) | Value::Word(word, _) => (*word).to_owned(),
-            Value::Is(None, _) => "unknown".to_owned(),
-            Value::Number(number) => number.to_string(),
-            Value::List(words, between) => words.join(&between.to_string()),
+            FieldValue::Text(text) | FieldValue::Named(_, text) => text.clone(),
+            FieldValue::Is(Some(true), word) | FieldValue::Word(word, _) => (*word).to_owned(),
+            FieldValue::Is(None, _) => "unknown".to_owned(),
+            FieldValue::Number(number) => number.to_string(),
+            FieldValue::List(words, between) => words.join(&between.to_string()),
             _ => String::new(),
         }
     }
 
     /// Compares two values for sorting.
-    pub fn order(&self, other: &Value) -> Ordering {
+    pub fn order(&self, other: &FieldValue) -> Ordering {
         match (self.as_number(), other.as_number()) {
             (Some(one), Some(other)) => one.total_cmp(&other),
             (None, None) => self.key().cmp(&other.key()),
@@ -166,7 +166,7 @@ mod tests {
     fn times_in_each_form() {
         let shown = |format: &str| {
             let (units, local) = (Units::usual(), LocalTime::default());
-            Value::Time(1_797_863_855).show(&Style {
+            FieldValue::Time(1_797_863_855).show(&ValueStyle {
                 units,
                 is_binary: false,
                 local,

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::commands::{COMMANDS, find};
-use crate::options::modes::{self, Mode};
-use crate::options::{OPTIONS, READS, Support, Takes, read};
+use crate::options::modes::{self, CommandMode};
+use crate::options::{ArgumentType, OPTIONS, OptionSupport, READS, read};
 
 /// A command line for each mode, by the mode's name. `vg` uses the disks 0 to 3, and disk 5 is blank.
 const SAMPLES: &str = "
@@ -110,21 +110,21 @@ fn with_option(line: &str, key: &str, file: &str) -> String {
         ("type" | "typeconfig", _) if line.starts_with("lvmconfig") => "full",
         ("type", _) => "striped",
         ("activate", _) => "n",
-        (_, Takes::Nothing) => "",
-        (_, Takes::YesNo) => "n",
-        (_, Takes::Number | Takes::SignedNumber | Takes::Copies) => "1",
-        (_, Takes::Size('k')) => "64",
-        (_, Takes::Size(_) | Takes::SignedSize) => "4",
-        (_, Takes::Policy) => "normal",
-        (_, Takes::Permission) => "r",
-        (_, Takes::OneOf(words)) => words[0],
+        (_, ArgumentType::Nothing) => "",
+        (_, ArgumentType::YesNo) => "n",
+        (_, ArgumentType::Number | ArgumentType::SignedNumber | ArgumentType::Copies) => "1",
+        (_, ArgumentType::Size('k')) => "64",
+        (_, ArgumentType::Size(_) | ArgumentType::SignedSize) => "4",
+        (_, ArgumentType::Policy) => "normal",
+        (_, ArgumentType::Permission) => "r",
+        (_, ArgumentType::OneOf(words)) => words[0],
         _ => "name",
     };
     format!("{line} --{} {value}", opt.name())
 }
 
 /// Returns the mode that a command line selects, and its parsed options.
-fn parse(machine: &Machine, line: &str) -> (&'static Mode, crate::options::Given) {
+fn parse(machine: &TestHost, line: &str) -> (&'static CommandMode, crate::options::ParsedArgs) {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let mut given = None;
     let (_, _, err) = Terminal::capture(machine.folder.root(), "", |t| {
@@ -135,8 +135,8 @@ fn parse(machine: &Machine, line: &str) -> (&'static Mode, crate::options::Given
     (modes::select(&args[0], &given).unwrap(), given)
 }
 
-fn machine_with_every_kind_of_volume() -> (Machine, Server) {
-    let machine = Machine::new(8);
+fn machine_with_every_kind_of_volume() -> (TestHost, ControlServer) {
+    let machine = TestHost::new(8);
     for line in [
         "vgcreate -s 1m vg %0 %1 %2 %3",
         "lvcreate -an -l4 -n plain vg %0",
@@ -152,7 +152,8 @@ fn machine_with_every_kind_of_volume() -> (Machine, Server) {
         assert_eq!(code, 0, "{line}: {err}");
     }
     std::fs::remove_file(machine.disk(7)).unwrap();
-    let active = |name: &str| Active { sync: Some(10_000), data: Some(9_000), ..machine.active("vg", name) };
+    let active =
+        |name: &str| ActiveVolume { sync: Some(10_000), data: Some(9_000), ..machine.active("vg", name) };
     let server = machine.daemon(vec![active("raid"), active("snap")]);
     (machine, server)
 }
@@ -163,7 +164,7 @@ fn every_accepted_option_is_read() {
     let file = machine.folder.path("file").to_string_lossy().into_owned();
     let mut unread = Vec::new();
     // Modes that activate volumes change the state, so they come last.
-    let mut all: Vec<&Mode> = COMMANDS.iter().flat_map(|command| modes::of(command.name)).collect();
+    let mut all: Vec<&CommandMode> = COMMANDS.iter().flat_map(|command| modes::of(command.name)).collect();
     all.sort_by_key(|mode| mode.reads("activationmode"));
     for mode in all {
         let sample = SAMPLES.lines().find_map(|line| line.strip_prefix(mode.name)?.strip_prefix(" = "));
@@ -202,7 +203,11 @@ fn modes_list_only_implemented_options_of_their_command() {
         for mode in modes::of(command.name) {
             for key in mode.read.iter().flat_map(|list| list.split_whitespace()) {
                 let support = command.all_options().find(|opt| opt.key == key).map(|opt| opt.support);
-                assert!(matches!(support, Some(Support::Read(_))), "{}: --{key} is {support:?}", mode.name);
+                assert!(
+                    matches!(support, Some(OptionSupport::Read(_))),
+                    "{}: --{key} is {support:?}",
+                    mode.name
+                );
             }
         }
     }

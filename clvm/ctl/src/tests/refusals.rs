@@ -2,10 +2,10 @@
 
 use super::*;
 
-impl Machine {
+impl TestHost {
     /// Creates a host with the group `vg` on all of its disks, and runs `lines` on it.
-    fn with(disks: usize, lines: &[&str]) -> Machine {
-        let machine = Machine::new(disks);
+    fn with(disks: usize, lines: &[&str]) -> TestHost {
+        let machine = TestHost::new(disks);
         let pvs: Vec<String> = (0..disks).map(|number| format!("%{number}")).collect();
         machine.succeeds(&format!("vgcreate -s 1m vg {}", pvs.join(" ")));
         lines.iter().for_each(|line| _ = machine.succeeds(line));
@@ -33,15 +33,15 @@ impl Machine {
     }
 
     /// What a daemon would report for an active volume.
-    pub(super) fn active(&self, group: &str, name: &str) -> Active {
+    pub(super) fn active(&self, group: &str, name: &str) -> ActiveVolume {
         let uuid = self.report(&format!("lvs -o lv_uuid {group}/{name}"));
-        Active { group: group.to_owned(), name: name.to_owned(), uuid, ..Active::default() }
+        ActiveVolume { group: group.to_owned(), name: name.to_owned(), uuid, ..ActiveVolume::default() }
     }
 
-    pub(super) fn daemon(&self, active: Vec<Active>) -> Server {
+    pub(super) fn daemon(&self, active: Vec<ActiveVolume>) -> ControlServer {
         let root = self.folder.root().clone();
-        let node = Node { root: root.clone(), active: Mutex::new(active), asked: Mutex::default() };
-        Server::bind(&root.join(control::SOCKET), Arc::new(node)).unwrap()
+        let node = MockDaemon { root: root.clone(), active: Mutex::new(active), asked: Mutex::default() };
+        ControlServer::bind(&root.join(control::SOCKET), Arc::new(node)).unwrap()
     }
 
     /// Edits the metadata of `vg`, as lvm2 would to create a segment type that Plinth cannot.
@@ -55,7 +55,7 @@ impl Machine {
 
 #[test]
 fn options_that_would_be_ignored_are_rejected() {
-    let machine = Machine::with(3, &["lvcreate -an -l2 -n data vg"]);
+    let machine = TestHost::with(3, &["lvcreate -an -l2 -n data vg"]);
     for (line, message) in [
         ("lvcreate -an -l2 -m1 -i2 vg", "does not accept option: --stripes 2"),
         ("lvcreate -an -l2 -T -m1 vg/pool", "does not accept option: --mirrors 1"),
@@ -86,7 +86,7 @@ fn options_that_would_be_ignored_are_rejected() {
 
 #[test]
 fn lvcreate_honors_layout_options_and_their_defaults() {
-    let machine = Machine::with(
+    let machine = TestHost::with(
         2,
         &[
             "lvcreate -an -l2 -m0 -n plain vg",
@@ -105,7 +105,7 @@ fn lvcreate_honors_layout_options_and_their_defaults() {
 
 #[test]
 fn lvreduce_keeps_a_file_system_whole() {
-    let machine = Machine::with(2, &["lvcreate -an -l16 -i2 -I4 -n data vg"]);
+    let machine = TestHost::with(2, &["lvcreate -an -l16 -i2 -I4 -n data vg"]);
     // An ext4 superblock for 12,288 blocks of 1 KiB. The first stripe begins at 1 MiB.
     let disk = open(machine.disk(0).as_ref()).unwrap();
     disk.write((1 << 20) + 1028, &12_288_u32.to_le_bytes()).unwrap();
@@ -122,7 +122,7 @@ fn lvreduce_keeps_a_file_system_whole() {
 
 #[test]
 fn lvreduce_sees_an_xfs_whose_growth_is_only_in_its_log() {
-    let machine = Machine::with(1, &["lvcreate -an -l16 -n data vg"]);
+    let machine = TestHost::with(1, &["lvcreate -an -l16 -n data vg"]);
     // Superblocks of two allocation groups of 1,024 blocks of 4 KiB. The volume begins at 1 MiB.
     let disk = open(machine.disk(0).as_ref()).unwrap();
     for (at, blocks) in [(1 << 20, 2048_u64), (5 << 20, 4096)] {
@@ -134,7 +134,7 @@ fn lvreduce_sees_an_xfs_whose_growth_is_only_in_its_log() {
 
 #[test]
 fn pool_data_and_metadata_grow_together_and_never_shrink() {
-    let machine = Machine::with(1, &["lvcreate -an -T -L8m --poolmetadatasize 4m -V4m -n thin vg/pool"]);
+    let machine = TestHost::with(1, &["lvcreate -an -T -L8m --poolmetadatasize 4m -V4m -n thin vg/pool"]);
     machine.refuses("lvresize --poolmetadatasize 2m vg/pool", "cannot be reduced");
     machine.refuses("lvreduce -L2m vg/pool_tmeta", "cannot be reduced");
     machine.refuses("lvreduce -f -L2m vg/thin", "must be active");
@@ -145,10 +145,13 @@ fn pool_data_and_metadata_grow_together_and_never_shrink() {
 #[test]
 fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
     let machine =
-        Machine::with(3, &["lvcreate -an -l1 -m2 -n three vg", "lvcreate -an -l1 -m1 -n two vg %0 %1"]);
-    let synced = |name: &str| Active { sync: Some(10_000), ..machine.active("vg", name) };
-    let degraded =
-        Active { current_images: Some(vec![1]), trouble: Some("image 0 failed".into()), ..synced("two") };
+        TestHost::with(3, &["lvcreate -an -l1 -m2 -n three vg", "lvcreate -an -l1 -m1 -n two vg %0 %1"]);
+    let synced = |name: &str| ActiveVolume { sync: Some(10_000), ..machine.active("vg", name) };
+    let degraded = ActiveVolume {
+        current_images: Some(vec![1]),
+        trouble: Some("image 0 failed".into()),
+        ..synced("two")
+    };
     let _server = machine.daemon(vec![synced("three"), degraded]);
     machine.refuses("lvconvert -y -m0 vg/two %2", "has no image on");
     machine.refuses("lvconvert -y -m0 vg/three %0", "enough images");
@@ -161,16 +164,16 @@ fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
 
 #[test]
 fn a_rebuilt_image_is_kept_before_the_metadata_knows() {
-    let machine = Machine::with(3, &["lvcreate -an -l1 -n data vg %0", "lvconvert -y -m1 vg/data %1"]);
+    let machine = TestHost::with(3, &["lvcreate -an -l1 -n data vg %0", "lvconvert -y -m1 vg/data %1"]);
     std::fs::remove_file(machine.disk(0)).unwrap();
     let _server =
-        machine.daemon(vec![Active { current_images: Some(vec![1]), ..machine.active("vg", "data") }]);
+        machine.daemon(vec![ActiveVolume { current_images: Some(vec![1]), ..machine.active("vg", "data") }]);
     machine.succeeds("lvconvert -y --repair vg/data");
 }
 
 #[test]
 fn removing_a_missing_pv_keeps_everything_that_is_mirrored() {
-    let machine = Machine::with(
+    let machine = TestHost::with(
         2,
         &[
             "lvcreate -an -T -l4 -V4m -n thin vg/pool %1",
@@ -191,7 +194,7 @@ fn removing_a_missing_pv_keeps_everything_that_is_mirrored() {
 
 #[test]
 fn a_group_with_a_missing_pv_is_removed_only_by_force() {
-    let machine = Machine::with(2, &["lvcreate -an -l100 -n data vg"]);
+    let machine = TestHost::with(2, &["lvcreate -an -l100 -n data vg"]);
     std::fs::remove_file(machine.disk(1)).unwrap();
     machine.refuses("vgremove -y vg", "PVs are missing");
     machine.succeeds("vgremove -ff vg");
@@ -200,7 +203,7 @@ fn a_group_with_a_missing_pv_is_removed_only_by_force() {
 
 #[test]
 fn components_of_unsupported_segment_types_are_left_alone() {
-    let machine = Machine::with(
+    let machine = TestHost::with(
         3,
         &[
             "lvcreate -an -l2 -n slow vg %0",
@@ -226,7 +229,7 @@ fn components_of_unsupported_segment_types_are_left_alone() {
 
 #[test]
 fn selections_look_at_related_objects_and_reject_nonsense() {
-    let machine = Machine::new(2);
+    let machine = TestHost::new(2);
     for line in [
         "vgcreate keep %0",
         "vgcreate shop %1",
@@ -254,7 +257,7 @@ fn selections_look_at_related_objects_and_reject_nonsense() {
 
 #[test]
 fn extents_move_within_one_pv_only_with_alloc_anywhere() {
-    let machine = Machine::with(1, &["lvcreate -an -l2 -n end vg %0:48-49"]);
+    let machine = TestHost::with(1, &["lvcreate -an -l2 -n end vg %0:48-49"]);
     machine.refuses("pvmove %0:48-49 %0:0-15", "");
     machine.refuses("pvmove --alloc anywhere %0", "");
     machine.succeeds("pvmove --alloc anywhere %0:48-49 %0:0-15");
@@ -263,7 +266,7 @@ fn extents_move_within_one_pv_only_with_alloc_anywhere() {
 
 #[test]
 fn reports_name_a_disk_with_corrupt_metadata() {
-    let machine = Machine::with(2, &[]);
+    let machine = TestHost::with(2, &[]);
     let bytes = std::fs::read(machine.disk(1)).unwrap();
     let at = bytes[..1 << 20].windows(11).rposition(|word| word == b"extent_size").unwrap();
     open(machine.disk(1).as_ref()).unwrap().write(at as u64, b"junk").unwrap();
@@ -274,7 +277,7 @@ fn reports_name_a_disk_with_corrupt_metadata() {
 
 #[test]
 fn malformed_selections_remove_nothing() {
-    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db --addtag a vg"]);
+    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db --addtag a vg"]);
     machine.refuses("lvremove -f -S lv_name!={db,www}", "A list cannot be used");
     machine.refuses("lvremove -f -S lv_name=~", "Regular expression expected");
     machine.refuses("lvremove -f -S lv_tags={a,b||c}", "Only one type of logical operator");
@@ -304,7 +307,7 @@ fn a_selection_is_checked_again_under_the_lock() {
         "pvchange -xn -S pv_tags=old",
     ] {
         let machine =
-            Machine::with(1, &["lvcreate -an -Zn -L4m -n db --addtag old vg", "pvchange --addtag old %0"]);
+            TestHost::with(1, &["lvcreate -an -Zn -L4m -n db --addtag old vg", "pvchange --addtag old %0"]);
         let tagged = machine.folder.path("tagged");
         std::fs::copy(machine.disk(0), &tagged).unwrap();
         machine.succeeds("lvchange --deltag old vg/db");
@@ -324,14 +327,14 @@ fn a_selection_is_checked_again_under_the_lock() {
 
 #[test]
 fn pvmove_rejects_a_volume_of_another_group() {
-    let machine = Machine::with(2, &["lvcreate -an -Zn -L4m -n db vg %0"]);
+    let machine = TestHost::with(2, &["lvcreate -an -Zn -L4m -n db vg %0"]);
     machine.refuses("pvmove -n other/db %0", "must be in the same VG");
     machine.succeeds("pvmove -n /dev/vg/db %0");
 }
 
 #[test]
 fn test_mode_writes_no_backup_and_disabled_events_activate_nothing() {
-    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
+    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
     let file = machine.folder.path("backup");
     machine.succeeds(&format!("vgcfgbackup --test -f {} vg", file.display()));
     assert!(!file.exists());
@@ -343,14 +346,14 @@ fn test_mode_writes_no_backup_and_disabled_events_activate_nothing() {
 
 #[test]
 fn an_inactive_origin_takes_its_snapshots_along_only_if_confirmed() {
-    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db vg", "lvcreate -an -l1 -s -n snap vg/db"]);
+    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg", "lvcreate -an -l1 -s -n snap vg/db"]);
     machine.refuses("lvremove vg/db", "with 1 snapshot(s)");
     machine.succeeds("lvremove -y vg/db");
 }
 
 #[test]
 fn a_relative_reduction_is_rounded_down() {
-    let machine = Machine::with(1, &["lvcreate -an -Zn -L8m -n db vg", "lvreduce -f -L-1500k vg/db"]);
+    let machine = TestHost::with(1, &["lvcreate -an -Zn -L8m -n db vg", "lvreduce -f -L-1500k vg/db"]);
     assert_eq!(machine.report("lvs -o lv_size vg/db"), "7.00");
     machine.succeeds("lvreduce -f -l-20%LV vg/db");
     assert_eq!(machine.report("lvs -o lv_size vg/db"), "6.00");
@@ -358,13 +361,13 @@ fn a_relative_reduction_is_rounded_down() {
 
 #[test]
 fn lvrename_stays_within_one_group() {
-    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
+    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
     machine.refuses("lvrename vg/db other/www", "is not in volume group");
 }
 
 #[test]
 fn a_name_of_two_groups_removes_neither() {
-    let (machine, other) = (Machine::with(1, &[]), Machine::with(1, &[]));
+    let (machine, other) = (TestHost::with(1, &[]), TestHost::with(1, &[]));
     std::fs::copy(other.disk(0), machine.disk(1)).unwrap();
     machine.refuses("vgremove -f vg", "Multiple VGs found with the same name");
 }
@@ -372,7 +375,7 @@ fn a_name_of_two_groups_removes_neither() {
 #[test]
 fn force_does_not_wipe_a_partition_table() {
     use std::os::unix::fs::FileExt;
-    let machine = Machine::new(1);
+    let machine = TestHost::new(1);
     std::fs::File::options()
         .write(true)
         .open(machine.disk(0))

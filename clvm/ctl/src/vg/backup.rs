@@ -3,43 +3,44 @@
 use std::path::PathBuf;
 
 use clvm_metadata::VolumeGroup;
-use clvm_metadata::text::Form;
-use clvm_metadata::vg::{Flags, Made, PhysicalVolume};
-use clvm_store::backup::{self, Backups, Stamp};
+use clvm_metadata::text::TextFormat;
+use clvm_metadata::vg::{CreationInfo, Flags, PhysicalVolume};
+use clvm_store::backup::{self, BackupCreator, MetadataBackups};
 
-use crate::chosen::plain;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inventory::Inventory;
+use crate::operands::plain;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `vgcfgbackup`
-pub fn backup(session: &mut Session<'_, '_>) -> Done {
+pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let world = session.look()?;
     let (names, mut done) = super::names(session, &world)?;
     let file = session.given.value("file").map(str::to_owned);
     if names.len() > 1 && file.as_ref().is_some_and(|file| !file.contains("%s")) {
-        return Err(Fail::failed("Use %s in the name of --file: it stands for that of the group."));
+        return Err(CommandError::failed("Use %s in the name of --file: it stands for that of the group."));
     }
     for (name, uuid) in names {
         session.meant = Some(uuid);
         let group = session.group(&world, &name)?;
         let made = session.made();
         let line = session.line.clone();
-        let stamp = Stamp { made: &made, local: session.local, command: &line };
+        let stamp = BackupCreator { made: &made, local: session.local, command: &line };
         let written = match &file {
             _ if session.is_test() => Ok(()),
             Some(file) => {
                 let description = format!("vgcfgbackup {name}");
-                let text = group.print(&Made { description, ..made.clone() }, Form::Backup(session.local));
+                let text = group
+                    .print(&CreationInfo { description, ..made.clone() }, TextFormat::Backup(session.local));
                 std::fs::write(file.replace("%s", &name), text)
             }
             // Write the backup even if automatic backups are disabled.
-            None => Backups::of(&session.conf)?.always(&session.conf).after(group, &stamp),
+            None => MetadataBackups::of(&session.conf)?.always(&session.conf).after(group, &stamp),
         };
         match written {
             Ok(()) => session.say(&format!("Volume group \"{name}\" successfully backed up.")),
             Err(e) => {
-                done =
-                    Err(session.say_fail(Fail::failed(format!("Backup of volume group {name} failed: {e}"))));
+                done = Err(session
+                    .say_fail(CommandError::failed(format!("Backup of volume group {name} failed: {e}"))));
             }
         }
     }
@@ -47,14 +48,14 @@ pub fn backup(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// `vgcfgrestore`
-pub fn restore(session: &mut Session<'_, '_>) -> Done {
+pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = plain(&session.given.operands[0].clone());
     if session.given.has("list") {
         return list(session, &name);
     }
     let given = session.given.value("file").map(PathBuf::from);
     let path = given.unwrap_or_else(|| session.conf.path("backup/backup_dir").join(&name));
-    let failed = |e: std::io::Error| Fail {
+    let failed = |e: std::io::Error| CommandError {
         code: 5,
         lines: vec![
             format!("{}: {e}", path.display()),
@@ -65,7 +66,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
     };
     let (mut next, _) = backup::read(&path).map_err(failed)?;
     if next.name != name {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "{} is of volume group {}, not of {name}.",
             path.display(),
             next.name
@@ -84,7 +85,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
                 lv.name
             ));
             if !session.is_sure("Restoring VG with active LVs, may cause mismatch with its metadata. Do you really want to proceed? [y/n]: ") {
-                return Err(Fail::failed("Restore aborted."));
+                return Err(CommandError::failed("Restore aborted."));
             }
         }
         next.seqno = next.seqno.max(group.seqno);
@@ -94,7 +95,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
     if has_pool && !session.given.has("force") {
         let words =
             format!("Consider using option --force to restore Volume Group {name} with thin volumes.");
-        return Err(Fail { code: 5, lines: vec![words, "Restore failed.".to_owned()] });
+        return Err(CommandError { code: 5, lines: vec![words, "Restore failed.".to_owned()] });
     }
     for pv in &mut next.pvs {
         match world.looked.place(pv.uuid) {
@@ -104,7 +105,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
             }
             None => {
                 let words = format!("Couldn't find device with uuid {}.", pv.uuid);
-                return Err(Fail {
+                return Err(CommandError {
                     code: 5,
                     lines: vec![
                         words,
@@ -125,7 +126,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Finds a VG that has the name of `next` and shares PVs with it, which means that the VG was removed and recreated.
-fn made_anew<'w>(world: &'w World, next: &VolumeGroup) -> Done<Option<&'w VolumeGroup>> {
+fn made_anew<'w>(world: &'w Inventory, next: &VolumeGroup) -> CommandResult<Option<&'w VolumeGroup>> {
     let named: Vec<&'w VolumeGroup> = world
         .looked
         .survey
@@ -140,15 +141,15 @@ fn made_anew<'w>(world: &'w World, next: &VolumeGroup) -> Done<Option<&'w Volume
         let words =
             format!("There is another volume group {} on other PVs, with UUID {}.", other.name, other.uuid);
         let advice = format!("Give it another name first: vgrename {} NAME", other.uuid);
-        return Err(Fail { code: 5, lines: vec![words, advice, "Restore failed.".to_owned()] });
+        return Err(CommandError { code: 5, lines: vec![words, advice, "Restore failed.".to_owned()] });
     }
     Ok(shares)
 }
 
-fn list(session: &mut Session<'_, '_>, name: &str) -> Done {
-    let all = backup::list(&session.conf, Some(name)).map_err(|e| Fail::failed(e.to_string()))?;
+fn list(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
+    let all = backup::list(&session.conf, Some(name)).map_err(|e| CommandError::failed(e.to_string()))?;
     if all.is_empty() {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "No archives found in {}.",
             session.conf.path("backup/archive_dir").display()
         )));

@@ -4,13 +4,13 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_volume::group::{check_whole, set_allocation, set_clustered, set_lock, set_system_id, tag_group};
 
-use crate::activate::{self, Wanted};
-use crate::options::Given;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::activate::{self, ActivateArg};
+use crate::inventory::Inventory;
+use crate::options::ParsedArgs;
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Options that change the metadata.
-const CHANGES: [&str; 18] = [
+const METADATA_OPTIONS: [&str; 18] = [
     "logicalvolume",
     "maxphysicalvolumes",
     "uuid-",
@@ -31,16 +31,16 @@ const CHANGES: [&str; 18] = [
     "majoritypvs",
 ];
 /// Options that act without changing the metadata.
-const OTHERS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lockstart", "lockstop"];
+const ACTION_OPTIONS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lockstart", "lockstop"];
 
 /// Whether the options change the VG's metadata.
-pub fn has_changes(given: &Given) -> bool {
-    given.has_any(&CHANGES)
+pub fn has_changes(given: &ParsedArgs) -> bool {
+    given.has_any(&METADATA_OPTIONS)
 }
 
 /// `vgchange`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
-    if !session.given.has_any(&CHANGES) && !session.given.has_any(&OTHERS) {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    if !session.given.has_any(&METADATA_OPTIONS) && !session.given.has_any(&ACTION_OPTIONS) {
         return Err(session.syntax());
     }
     if session.given.has("autoactivation") && activate::ignores_events(session) {
@@ -49,11 +49,11 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     super::each(session, one)
 }
 
-fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
+fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     if session.given.has_any(&["lockstart", "lockstop"]) {
         return lockspace(session, name);
     }
-    if !session.given.has_any(&CHANGES) {
+    if !session.given.has_any(&METADATA_OPTIONS) {
         return activate_all(session, name);
     }
     let (_locks, world) = session.begin(&[name])?;
@@ -70,17 +70,17 @@ fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
     Ok(())
 }
 
-fn check_inactive(world: &World, group: &VolumeGroup, before: &str) -> Done {
+fn check_inactive(world: &Inventory, group: &VolumeGroup, before: &str) -> CommandResult {
     let Some(lv) = group.lvs.iter().find(|lv| world.states.is_active(group, lv)) else { return Ok(()) };
     let name = &group.name;
-    Err(Fail::failed(format!(
+    Err(CommandError::failed(format!(
         "Logical volumes in VG {name} must be deactivated before {before}: {} is active.",
         lv.name
     )))
 }
 
 /// Joins or leaves the lockspace of a shared VG. A request to wait for a start in progress is also handled here.
-fn lockspace(session: &mut Session<'_, '_>, name: &str) -> Done {
+fn lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let world = session.look()?;
     let group = session.group(&world, name)?;
     if group.lock_type.as_deref() != Some("dlm") {
@@ -92,19 +92,19 @@ fn lockspace(session: &mut Session<'_, '_>, name: &str) -> Done {
     if session.is_test() {
         return Ok(());
     }
-    let about = ha_locks::api::About { lockspace: format!("lvm_{name}"), name: String::new() };
+    let about = ha_locks::api::LockQuery { lockspace: format!("lvm_{name}"), name: String::new() };
     let op = if session.given.has("lockstart") { ha_locks::api::JOIN } else { ha_locks::api::LEAVE };
-    let _: serde_json::Value = session.t.ask(op, &about, tool::SLOW)?;
+    let _: serde_json::Value = session.t.ask(op, &about, tool::LONG_REQUEST_TIMEOUT)?;
     let what = if session.given.has("lockstart") { "started" } else { "stopped" };
     session.say(&format!("VG {name} lockspace {what}"));
     Ok(())
 }
 
-fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
+fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let (_locks, world) = session.begin(&[name])?;
     let group = session.group(&world, name)?;
     if group.flags.has(&Flags::EXPORTED) {
-        return Err(Fail::failed(format!("Volume group {name} is exported")));
+        return Err(CommandError::failed(format!("Volume group {name} is exported")));
     }
     let visible = group.visible();
     let all: Vec<String> =
@@ -112,7 +112,7 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
     if session.given.has("refresh") {
         activate::refresh(session, &world, group, &all)?;
     }
-    let wanted = Wanted::of(session);
+    let wanted = ActivateArg::of(session);
     let done = match wanted {
         Some(wanted) => activate::change(session, &world, group, &all, wanted),
         None => return Ok(()),
@@ -126,11 +126,11 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
 }
 
 /// Checks that the VG's state allows the requested changes.
-fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
+fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
     if given.has("majoritypvs") {
         let there = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
         if 2 * there <= group.pvs.len() {
-            return Err(Fail::failed(format!(
+            return Err(CommandError::failed(format!(
                 "VG {} has {there} of {} PVs: no majority.",
                 group.name,
                 group.pvs.len()
@@ -142,7 +142,7 @@ fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
         "systemid" => !given.has("majoritypvs"),
         _ => true,
     };
-    if CHANGES.iter().filter(needs_all).any(|option| given.has(option)) {
+    if METADATA_OPTIONS.iter().filter(needs_all).any(|option| given.has(option)) {
         check_whole(group)?;
     }
     let limits = [
@@ -153,7 +153,7 @@ fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
     if let Some((_, what)) =
         limits.iter().find(|(option, _)| given.has(option)).filter(|_| !group.flags.has(&Flags::RESIZEABLE))
     {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "Volume group \"{}\" must be resizeable to change {what}",
             group.name
         )));
@@ -161,7 +161,11 @@ fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
     Ok(())
 }
 
-fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done<VolumeGroup> {
+fn changed(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+) -> CommandResult<VolumeGroup> {
     let given = session.given.clone();
     let mut next = group.clone();
     check_allowed(&given, group)?;
@@ -175,7 +179,7 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
         if most > 0 && (most as usize) < count {
             let words =
                 format!("MaxLogicalVolume is less than the current number {count} of LVs for {}", group.name);
-            return Err(Fail::failed(words));
+            return Err(CommandError::failed(words));
         }
         next.max_lv = most;
     }
@@ -186,15 +190,18 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
                 "MaxPhysicalVolumes is less than the current number {count} of PVs for \"{}\"",
                 group.name
             );
-            return Err(Fail::failed(words));
+            return Err(CommandError::failed(words));
         }
         next.max_pv = most;
     }
     if given.has("uuid-") {
         if group.lvs.iter().any(|lv| world.states.is_active(group, lv)) {
-            return Err(Fail::failed(format!("Volume group \"{}\" has active logical volumes", group.name)));
+            return Err(CommandError::failed(format!(
+                "Volume group \"{}\" has active logical volumes",
+                group.name
+            )));
         }
-        return Err(Fail::failed("A group keeps its UUID here: vgrename gives it another name."));
+        return Err(CommandError::failed("A group keeps its UUID here: vgrename gives it another name."));
     }
     if let Some(sectors) = given.sectors("physicalextentsize", 'm') {
         next = resize_extents(&next, u32::try_from(sectors).unwrap_or(0))?;
@@ -202,7 +209,10 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
     if let Some(is_resizeable) = given.is_yes("resizeable") {
         if group.flags.has(&Flags::RESIZEABLE) == is_resizeable {
             let word = if is_resizeable { "" } else { "not " };
-            return Err(Fail::failed(format!("Volume group \"{}\" is already {word}resizeable", group.name)));
+            return Err(CommandError::failed(format!(
+                "Volume group \"{}\" is already {word}resizeable",
+                group.name
+            )));
         }
         next.flags.set(&Flags::RESIZEABLE, is_resizeable);
     }
@@ -237,14 +247,14 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
 }
 
 fn new_owner(
-    session: &mut Session<'_, '_>,
+    session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     next: &VolumeGroup,
     id: &str,
-) -> Done<VolumeGroup> {
+) -> CommandResult<VolumeGroup> {
     let own = session.system_id();
     if group.system_id.as_deref().unwrap_or_default() == id {
-        return Err(Fail::failed(format!("Volume Group system ID is already \"{id}\".")));
+        return Err(CommandError::failed(format!("Volume Group system ID is already \"{id}\".")));
     }
     if own.is_none() {
         session.warn("WARNING: No local system ID is set.");
@@ -255,17 +265,17 @@ fn new_owner(
             group.name
         ));
         if !session.is_sure(&format!("Set foreign system ID {id} on volume group {}? [y/n]: ", group.name)) {
-            return Err(Fail::failed(format!("Volume group {} system ID not changed.", group.name)));
+            return Err(CommandError::failed(format!("Volume group {} system ID not changed.", group.name)));
         }
     }
     Ok(set_system_id(next, Some(id).filter(|id| !id.is_empty()))?)
 }
 
 /// Changes the extent size. All segments and PVs must still consist of whole extents.
-fn resize_extents(group: &VolumeGroup, size: u32) -> Done<VolumeGroup> {
+fn resize_extents(group: &VolumeGroup, size: u32) -> CommandResult<VolumeGroup> {
     let old = group.extent_size;
     if size == 0 || (!size.is_power_of_two() && !size.is_multiple_of(256)) {
-        return Err(Fail::failed(
+        return Err(CommandError::failed(
             "Physical Extent size must be a multiple of 128.00 KiB when not a power of 2.",
         ));
     }
@@ -282,7 +292,8 @@ fn resize_extents(group: &VolumeGroup, size: u32) -> Done<VolumeGroup> {
         segment.extent_count = scaled(segment.extent_count);
         for part in segment.parts_mut() {
             match part {
-                clvm_metadata::vg::Part::Pv { extent, .. } | clvm_metadata::vg::Part::Lv { extent, .. } => {
+                clvm_metadata::vg::SegmentArea::Pv { extent, .. }
+                | clvm_metadata::vg::SegmentArea::Lv { extent, .. } => {
                     *extent = scaled(*extent);
                 }
             }
@@ -292,10 +303,10 @@ fn resize_extents(group: &VolumeGroup, size: u32) -> Done<VolumeGroup> {
         pv.pe_count = scaled(pv.pe_count);
     }
     if !is_whole {
-        return Err(Fail::failed("New extent size is not a perfect fit"));
+        return Err(CommandError::failed("New extent size is not a perfect fit"));
     }
     next.extent_size = size;
-    next.check().map_err(clvm_volume::Refusal::from)?;
+    next.check().map_err(clvm_volume::VgChangeError::from)?;
     debug_assert_ne!(next.uuid, Uuid::NONE);
     Ok(next)
 }

@@ -6,13 +6,13 @@ use clvm_volume::group::{
     CreateGroup, EXTENT_SIZE, NewPv, create_group, extend_group, restore, set_lock, set_system_id,
 };
 
-use crate::chosen::plain;
-use crate::pv::create::{self as pvcreate, PlannedPv, UNKNOWN_GROUP, Wish, owner_name};
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inventory::Inventory;
+use crate::operands::plain;
+use crate::pv::create::{self as pvcreate, PlannedPv, PvCreateOptions, UNKNOWN_GROUP, owner_name};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `vgcreate`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = plain(&session.given.operands[0].clone());
     super::check_name(session, &name)?;
     let given = &session.given;
@@ -63,9 +63,9 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
-fn check_unused_name(world: &World, name: &str) -> Done {
+fn check_unused_name(world: &Inventory, name: &str) -> CommandResult {
     match world.looked.named(name).next() {
-        Some(_) => Err(Fail::failed(format!("A volume group called {name} already exists."))),
+        Some(_) => Err(CommandError::failed(format!("A volume group called {name} already exists."))),
         None => Ok(()),
     }
 }
@@ -74,14 +74,16 @@ fn check_unused_name(world: &World, name: &str) -> Done {
 ///
 /// # Errors
 /// The lock type is not supported, or the cluster's name cannot be read.
-pub fn lock_args(session: &Session<'_, '_>, kind: &str) -> Done<String> {
+pub fn lock_args(session: &CommandSession<'_, '_>, kind: &str) -> CommandResult<String> {
     if kind != "dlm" {
-        return Err(Fail::failed(format!("Lock type {kind} is not supported: dlm or none would be right.")));
+        return Err(CommandError::failed(format!(
+            "Lock type {kind} is not supported: dlm or none would be right."
+        )));
     }
     let text = std::fs::read(session.t.root.join("/etc/cluster/cluster.conf"));
     let text = text.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.map_err(|e| {
-        Fail::failed(format!(
+        CommandError::failed(format!(
             "A shared VG needs a cluster, and /etc/cluster/cluster.conf cannot be read: {e}"
         ))
     })?;
@@ -90,19 +92,23 @@ pub fn lock_args(session: &Session<'_, '_>, kind: &str) -> Done<String> {
         .nth(1)
         .and_then(|rest| rest.split("name=\"").nth(1))
         .and_then(|rest| rest.split('"').next());
-    let name = name.ok_or_else(|| Fail::failed("/etc/cluster/cluster.conf has no name for the cluster."))?;
+    let name =
+        name.ok_or_else(|| CommandError::failed("/etc/cluster/cluster.conf has no name for the cluster."))?;
     Ok(format!("1.0.0:{name}"))
 }
 
 /// Resolves the operands to orphan PVs. Also returns the new labels that must be written first.
-fn plan_pvs(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<PlannedPv>, Vec<NewPv>)> {
+fn plan_pvs(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+) -> CommandResult<(Vec<PlannedPv>, Vec<NewPv>)> {
     let mut names = session.given.operands[1..].to_vec();
     let mut seen = std::collections::HashSet::new();
     names.retain(|name| seen.insert(name.clone()));
     let missing: Vec<&String> = names.iter().filter(|name| world.looked.device(name).is_none()).collect();
     if !missing.is_empty() {
         missing.iter().for_each(|name| session.warn(&world.no_device(name)));
-        return Err(Fail::failed("Command requires all devices to be found."));
+        return Err(CommandError::failed("Command requires all devices to be found."));
     }
     let devices: Vec<usize> = names.iter().filter_map(|name| world.looked.device(name)).collect();
     let mut unlabeled = Vec::new();
@@ -112,7 +118,7 @@ fn plan_pvs(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<PlannedPv
             unlabeled.push(name.clone());
         }
     }
-    let wish = Wish::of(session)?;
+    let wish = PvCreateOptions::of(session)?;
     let planned = pvcreate::plan(session, world, &unlabeled, &wish)?;
     let new = |(name, at): (&String, &usize)| {
         let planned = planned.iter().find(|pv| pv.at == *at).map(|pv| &pv.label);
@@ -123,7 +129,7 @@ fn plan_pvs(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<PlannedPv
 }
 
 /// Refuses a device that belongs to a VG, or whose PV also appears on another disk.
-fn check_orphan(world: &World, name: &str, at: usize) -> Done {
+fn check_orphan(world: &Inventory, name: &str, at: usize) -> CommandResult {
     let uuid = world.looked.label(at).map(|label| label.uuid);
     let duplicate = world.looked.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
     let mut lines = match (owner_name(world, at), duplicate) {
@@ -141,17 +147,21 @@ fn check_orphan(world: &World, name: &str, at: usize) -> Done {
         ],
     };
     lines.push(format!("{name}: physical volume not initialized."));
-    Err(Fail { code: 5, lines })
+    Err(CommandError { code: 5, lines })
 }
 
 /// Writes the labels of new PVs, and rereads the devices.
-fn write_pvs(session: &mut Session<'_, '_>, world: World, planned: &[PlannedPv]) -> Done<World> {
+fn write_pvs(
+    session: &mut CommandSession<'_, '_>,
+    world: Inventory,
+    planned: &[PlannedPv],
+) -> CommandResult<Inventory> {
     pvcreate::write(session, &world, planned)?;
     Ok(if planned.is_empty() { world } else { session.again(world) })
 }
 
 /// `vgextend`
-pub fn extend(session: &mut Session<'_, '_>) -> Done {
+pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = plain(&session.given.operands[0].clone());
     let _global = session.lock_global()?;
     let (_locks, world) = session.begin(&[&name])?;
@@ -169,7 +179,7 @@ pub fn extend(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Implements `--restoremissing`, for missing PVs that have returned with their data intact.
-fn restore_missing(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done {
+fn restore_missing(session: &mut CommandSession<'_, '_>, world: &Inventory, name: &str) -> CommandResult {
     let group = session.group(world, name)?;
     let mut next = group.clone();
     let mut count = 0;
@@ -185,7 +195,7 @@ fn restore_missing(session: &mut Session<'_, '_>, world: &World, name: &str) -> 
         }
     }
     if count == 0 {
-        return Err(Fail::failed("No PV has been restored."));
+        return Err(CommandError::failed("No PV has been restored."));
     }
     session.commit(world, Some(group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully extended"));

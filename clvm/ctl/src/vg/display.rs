@@ -2,23 +2,23 @@
 
 use clvm_metadata::vg::Flags;
 
-use crate::chosen::{Chosen, groups};
+use crate::inventory::VgView;
+use crate::operands::{ResolvedOperands, groups};
 use crate::report::fields::find;
-use crate::report::row::Row;
-use crate::report::{self, Kind};
-use crate::session::{Done, Session};
-use crate::world::View;
+use crate::report::row::ReportRow;
+use crate::report::{self, ReportKind};
+use crate::session::{CommandResult, CommandSession};
 
 /// `vgdisplay`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("columns") {
-        return report::run(session, Kind::Vgs);
+        return report::run(session, ReportKind::Vgs);
     }
     let world = session.look()?;
-    let views: Vec<View<'_>> = session.views(&world);
-    let Chosen { found, done } = groups(session, &views);
-    let rows = found.into_iter().map(|view| Row::of(&world, Some(view))).collect();
-    for row in report::chosen(session, Kind::Vgs, rows)? {
+    let views: Vec<VgView<'_>> = session.views(&world);
+    let ResolvedOperands { found, done } = groups(session, &views);
+    let rows = found.into_iter().map(|view| ReportRow::of(&world, Some(view))).collect();
+    for row in report::chosen(session, ReportKind::Vgs, rows)? {
         let Some(view) = row.view else { continue };
         session.tell_missing(view.group);
         let active = view.group.lvs.iter().filter(|lv| world.states.active(lv).is_some()).count();
@@ -45,7 +45,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-fn colons(session: &mut Session<'_, '_>, view: &View<'_>) {
+fn colons(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
     let group = view.group;
     let access = if group.flags.has(&Flags::WRITE) { "r/w" } else { "r" };
     let (lvs, pvs) = (view.visible.iter().filter(|v| **v).count(), group.pvs.len());
@@ -63,7 +63,7 @@ fn colons(session: &mut Session<'_, '_>, view: &View<'_>) {
     ));
 }
 
-fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
+fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let Some(view) = row.view else { return };
     let group = view.group;
     let field = |name: &str| {
@@ -110,7 +110,7 @@ fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
         return;
     }
     for lv in view.in_order((0..group.lvs.len()).filter(|lv| view.visible[*lv]).collect()) {
-        crate::lv::display::full(session, &Row { lv: Some(lv), ..*row });
+        crate::lv::display::full(session, &ReportRow { lv: Some(lv), ..*row });
     }
     let mut lines = vec!["--- Physical volumes ---".to_owned()];
     for (at, pv) in group.pvs.iter().enumerate() {

@@ -6,35 +6,41 @@ pub mod create;
 pub mod display;
 pub mod reduce;
 
-use clvm_metadata::survey::Fault;
+use clvm_metadata::assemble::AreaFault;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::rename::rename_group;
 
-use crate::chosen::{Chosen, Selected, groups, no_group, plain};
-use crate::lost;
-use crate::session::{Done, Fail, Session};
-use crate::world::{View, World};
+use crate::inaccessible_vgs;
+use crate::inventory::{Inventory, VgView};
+use crate::operands::{ResolvedOperands, SelectedObjects, groups, no_group, plain};
+use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
 /// found.
-pub fn names(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<(String, Uuid)>, Done)> {
-    let views: Vec<View<'_>> = session.views(world);
-    let Chosen { found, mut done } = groups(session, &views);
-    if session.given.operands.is_empty() && !session.given.has("select") && lost::is_leaving(session) {
+pub fn names(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+) -> CommandResult<(Vec<(String, Uuid)>, CommandResult)> {
+    let views: Vec<VgView<'_>> = session.views(world);
+    let ResolvedOperands { found, mut done } = groups(session, &views);
+    if session.given.operands.is_empty()
+        && !session.given.has("select")
+        && inaccessible_vgs::is_leaving(session)
+    {
         for name in world.states.groups() {
             if !views.iter().any(|view| view.group.name == name) {
-                done = lost::leave(session, &name, None).unwrap_or(Ok(())).and(done);
+                done = inaccessible_vgs::leave(session, &name, None).unwrap_or(Ok(())).and(done);
             }
         }
     }
-    let rows = found.into_iter().map(|view| crate::report::row::Row::of(world, Some(view))).collect();
-    let rows = crate::report::chosen(session, crate::report::Kind::Vgs, rows)?;
+    let rows = found.into_iter().map(|view| crate::report::row::ReportRow::of(world, Some(view))).collect();
+    let rows = crate::report::chosen(session, crate::report::ReportKind::Vgs, rows)?;
     let groups = rows.into_iter().filter_map(|row| row.group());
     let groups: Vec<_> = groups.map(|group| (group.name.clone(), group.uuid)).collect();
     let is_ambiguous = |name: &String| groups.iter().filter(|(other, _)| other == name).count() > 1;
     if let Some(name) = session.given.operands.iter().map(|operand| plain(operand)).find(is_ambiguous) {
-        return Err(Fail::failed(format!(
+        return Err(CommandError::failed(format!(
             "Multiple VGs found with the same name: {name}. Use --select vg_uuid=<uuid> in place of the VG name."
         )));
     }
@@ -43,15 +49,15 @@ pub fn names(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<(String,
 
 /// Calls `change` for each selected VG. A failure in one VG does not stop the others.
 pub fn each(
-    session: &mut Session<'_, '_>,
-    mut change: impl FnMut(&mut Session<'_, '_>, &str) -> Done,
-) -> Done {
+    session: &mut CommandSession<'_, '_>,
+    mut change: impl FnMut(&mut CommandSession<'_, '_>, &str) -> CommandResult,
+) -> CommandResult {
     let world = session.look()?;
     let (names, mut done) = names(session, &world)?;
     drop(world);
     for (name, uuid) in names {
         session.meant = Some(uuid);
-        session.selected = Some(Selected::Group(name.clone()));
+        session.selected = Some(SelectedObjects::Group(name.clone()));
         if let Err(fail) = change(session, &name) {
             done = Err(session.say_fail(fail));
         }
@@ -60,24 +66,26 @@ pub fn each(
 }
 
 /// `vgrename`
-pub fn rename(session: &mut Session<'_, '_>) -> Done {
+pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let [old, new] = &session.given.operands[..] else { return Err(session.syntax()) };
     let (old, new) = (plain(old), plain(new));
-    check_name(session, &new).map_err(|fail| Fail { code: 5, lines: fail.lines[..2].to_vec() })?;
+    check_name(session, &new).map_err(|fail| CommandError { code: 5, lines: fail.lines[..2].to_vec() })?;
     let old = match old.parse::<Uuid>() {
         Ok(uuid) => {
             let world = session.look()?;
             session.meant = Some(uuid);
             world.looked.group(uuid).map_or(old, |found| found.group.name.clone())
         }
-        Err(_) if old == new => return Err(Fail::failed("Old and new volume group names must differ")),
+        Err(_) if old == new => {
+            return Err(CommandError::failed("Old and new volume group names must differ"));
+        }
         Err(_) => old,
     };
     let _global = session.lock_global()?;
     let (_locks, world) = session.begin(&[&old, &new])?;
     let group = session.group(&world, &old)?;
     if world.looked.named(&new).next().is_some() {
-        return Err(Fail::failed(format!("New VG name \"{new}\" already exists")));
+        return Err(CommandError::failed(format!("New VG name \"{new}\" already exists")));
     }
     // Other nodes and device-mapper would keep using the old name.
     let is_bound = |lv: &&LogicalVolume| {
@@ -89,7 +97,7 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
             "Volume group \"{}\" still has active LVs, such as {}: deactivate them first.",
             group.name, lv.name
         );
-        return Err(Fail::failed(words));
+        return Err(CommandError::failed(words));
     }
     let next = rename_group(group, &new)?;
     session.commit(&world, Some(group), Some(&next))?;
@@ -101,7 +109,7 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
 ///
 /// # Errors
 /// The name contains invalid characters.
-pub fn check_name(session: &Session<'_, '_>, name: &str) -> Done {
+pub fn check_name(session: &CommandSession<'_, '_>, name: &str) -> CommandResult {
     if clvm_metadata::vg::check_name(name).is_ok() {
         return Ok(());
     }
@@ -111,7 +119,7 @@ pub fn check_name(session: &Session<'_, '_>, name: &str) -> Done {
 }
 
 /// `vgscan`
-pub fn scan(session: &mut Session<'_, '_>) -> Done {
+pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let world = session.look()?;
     for view in session.views(&world) {
         session.tell_missing(view.group);
@@ -123,7 +131,7 @@ pub fn scan(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// `vgck`
-pub fn check(session: &mut Session<'_, '_>) -> Done {
+pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
     each(session, |session, name| {
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
@@ -131,7 +139,8 @@ pub fn check(session: &mut Session<'_, '_>) -> Done {
         if session.given.has("updatemetadata") && !session.is_test() {
             session.check_change(&world, Some(group), Some(group))?;
             let written = clvm_store::commit::repair(&world.looked, group.uuid);
-            let written = written.map_err(|e| Fail::failed(format!("Failed to write VG {name}: {e}")))?;
+            let written =
+                written.map_err(|e| CommandError::failed(format!("Failed to write VG {name}: {e}")))?;
             written
                 .iter()
                 .for_each(|device| session.say(&format!("Updated the metadata of VG {name} on {device}.")));
@@ -147,13 +156,17 @@ pub fn check(session: &mut Session<'_, '_>) -> Done {
         }
         let missing = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING)).count();
         if missing > 0 {
-            return Err(Fail::failed(format!("The volume group is missing {missing} physical volumes.")));
+            return Err(CommandError::failed(format!(
+                "The volume group is missing {missing} physical volumes."
+            )));
         }
         // A change that was interrupted before it took effect needs no repair.
-        if found.findings.iter().all(|finding| matches!(finding.what, Fault::Unfinished { .. })) {
+        if found.findings.iter().all(|finding| matches!(finding.what, AreaFault::Unfinished { .. })) {
             return Ok(());
         }
-        Err(Fail::failed(format!("VG {name} has to be put right: vgck --updatemetadata {name} does that.")))
+        Err(CommandError::failed(format!(
+            "VG {name} has to be put right: vgck --updatemetadata {name} does that."
+        )))
     })
 }
 
@@ -166,7 +179,7 @@ fn mark_exported(group: &VolumeGroup, is_exported: bool) -> VolumeGroup {
 }
 
 /// `vgexport`
-pub fn export(session: &mut Session<'_, '_>) -> Done {
+pub fn export(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.operands.is_empty() && !session.given.has_any(&["all", "select"]) {
         return Err(session.syntax());
     }
@@ -174,10 +187,10 @@ pub fn export(session: &mut Session<'_, '_>) -> Done {
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
         if group.flags.has(&Flags::EXPORTED) {
-            return Err(Fail::failed(format!("Volume group {name} is exported")));
+            return Err(CommandError::failed(format!("Volume group {name} is exported")));
         }
         if group.lvs.iter().any(|lv| world.states.is_active(group, lv)) {
-            return Err(Fail::failed(format!("Volume group \"{name}\" has active logical volumes")));
+            return Err(CommandError::failed(format!("Volume group \"{name}\" has active logical volumes")));
         }
         let next = VolumeGroup { system_id: None, ..mark_exported(group, true) };
         session.commit(&world, Some(group), Some(&next))?;
@@ -187,7 +200,7 @@ pub fn export(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// `vgimport`
-pub fn import(session: &mut Session<'_, '_>) -> Done {
+pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.operands.is_empty() && !session.given.has_any(&["all", "select"]) {
         return Err(session.syntax());
     }
@@ -199,7 +212,7 @@ pub fn import(session: &mut Session<'_, '_>) -> Done {
             return if is_all {
                 Ok(())
             } else {
-                Err(Fail::failed(format!("Volume group \"{name}\" is not exported")))
+                Err(CommandError::failed(format!("Volume group \"{name}\" is not exported")))
             };
         }
         let system_id = session.system_id().filter(|_| !group.is_shared());

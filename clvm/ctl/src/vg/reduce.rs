@@ -2,21 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use clvm_metadata::survey::targets;
+use clvm_metadata::assemble::targets;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_volume::extent_map::ExtentMap;
 use clvm_volume::group::{partial, reduce_group, remove_missing};
 use clvm_volume::remove::dependents;
-use clvm_volume::space::Space;
 
 use crate::activate::deactivate;
-use crate::change::check_kernel;
-use crate::chosen::plain;
-use crate::session::{Done, Fail, Session};
-use crate::world::World;
+use crate::inventory::Inventory;
+use crate::operands::plain;
+use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::vg_commit::check_kernel;
 
 /// `vgreduce`
-pub fn run(session: &mut Session<'_, '_>) -> Done {
+pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = plain(&session.given.operands[0].clone());
     let pvs = session.given.operands[1..].to_vec();
     let is_missing = session.given.has("removemissing");
@@ -30,14 +30,14 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     }
     let pvs = if pvs.is_empty() {
         // Remove all empty PVs, but keep at least one PV in the VG.
-        let space = Space::of(group);
+        let space = ExtentMap::of(group);
         let (free, used): (Vec<usize>, Vec<usize>) =
             (0..group.pvs.len()).partition(|at| space.used_count(*at) == 0);
         used.iter().for_each(|at| {
             session.warn(&format!("Physical volume \"{}\" still in use", group.pvs[*at].device));
         });
         if free.is_empty() {
-            return Err(Fail::said(5));
+            return Err(CommandError::said(5));
         }
         let least = usize::from(used.is_empty());
         free.into_iter().skip(least).map(|at| group.pvs[at].device.clone()).collect()
@@ -47,7 +47,9 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let (mut next, mut gone, mut done) = (group.clone(), Vec::new(), Ok(()));
     for pv in pvs {
         if !group.pvs.iter().any(|known| known.device == pv) {
-            done = Err(session.say_fail(Fail::failed(format!("Failed to find physical volume \"{pv}\"."))));
+            done =
+                Err(session
+                    .say_fail(CommandError::failed(format!("Failed to find physical volume \"{pv}\"."))));
             continue;
         }
         match reduce_group(&next, &pv) {
@@ -69,7 +71,11 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 }
 
 /// Implements `--removemissing`.
-fn without_missing(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done {
+fn without_missing(
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
+    group: &VolumeGroup,
+) -> CommandResult {
     let name = &group.name;
     if !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
         session.say(&format!("Volume group \"{name}\" is already consistent."));
@@ -85,7 +91,7 @@ fn without_missing(session: &mut Session<'_, '_>, world: &World, group: &VolumeG
     let removed: Vec<&LogicalVolume> = visible(group).filter(|lv| next.lv(&lv.name).is_none()).collect();
     if session.given.has("mirrorsonly") && !removed.is_empty() {
         let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
-        return Err(Fail { code: 5, lines: lines.collect() });
+        return Err(CommandError { code: 5, lines: lines.collect() });
     }
     session.check_change(world, Some(group), Some(&next))?;
     take_out_of_use(session, world, group, &removed)?;
@@ -103,11 +109,11 @@ fn visible(group: &VolumeGroup) -> impl Iterator<Item = &LogicalVolume> {
 
 /// Deactivates volumes that are about to be removed.
 fn take_out_of_use(
-    session: &mut Session<'_, '_>,
-    world: &World,
+    session: &mut CommandSession<'_, '_>,
+    world: &Inventory,
     group: &VolumeGroup,
     lvs: &[&LogicalVolume],
-) -> Done {
+) -> CommandResult {
     lvs.iter().try_for_each(|lv| check_kernel(world, group, lv))?;
     let active: Vec<String> =
         lvs.iter().filter(|lv| world.states.active(lv).is_some()).map(|lv| lv.name.clone()).collect();
@@ -115,7 +121,11 @@ fn take_out_of_use(
 }
 
 /// Re-enables ignored metadata areas if the last areas in use are about to leave the VG.
-fn with_area(session: &mut Session<'_, '_>, world: World, next: &VolumeGroup) -> Done<World> {
+fn with_area(
+    session: &mut CommandSession<'_, '_>,
+    world: Inventory,
+    next: &VolumeGroup,
+) -> CommandResult<Inventory> {
     let looked = &world.looked;
     if session.is_test() || !targets(next, &looked.found).is_empty() {
         return Ok(world);
@@ -125,30 +135,31 @@ fn with_area(session: &mut Session<'_, '_>, world: World, next: &VolumeGroup) ->
         return Ok(world);
     };
     let name = looked.devices[at].name();
-    clvm_store::commit::ignore(looked, at, false).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+    clvm_store::commit::ignore(looked, at, false)
+        .map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     Ok(session.again(world))
 }
 
 /// `vgremove`
-pub fn remove(session: &mut Session<'_, '_>) -> Done {
+pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, |session, name| {
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
         if group.flags.has(&Flags::EXPORTED) {
-            return Err(Fail::failed(format!("Volume group {name} is exported")));
+            return Err(CommandError::failed(format!("Volume group {name} is exported")));
         }
         if !group.flags.has(&Flags::WRITE) {
-            return Err(clvm_volume::Refusal::ReadOnly(name.to_owned()).into());
+            return Err(clvm_volume::VgChangeError::ReadOnly(name.to_owned()).into());
         }
         let is_forced = session.given.has("force");
         if !is_forced && group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
             let words = format!(
                 "Volume group \"{name}\" not removed: PVs are missing. See vgreduce --removemissing, or use --force."
             );
-            return Err(Fail::failed(words));
+            return Err(CommandError::failed(words));
         }
-        if let Some(moving) = clvm_volume::relocate::moves(group).first() {
-            return Err(Fail::failed(format!(
+        if let Some(moving) = clvm_volume::pvmove::moves(group).first() {
+            return Err(CommandError::failed(format!(
                 "Volume group \"{name}\" not removed: {} is in progress. See pvmove --abort.",
                 moving.name
             )));
@@ -160,7 +171,7 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
                 visible.len()
             );
             if !session.is_sure(&question) {
-                return Err(Fail::failed(format!("Volume group \"{name}\" not removed")));
+                return Err(CommandError::failed(format!("Volume group \"{name}\" not removed")));
             }
         }
         // Snapshots and thin volumes are removed before what they depend on.

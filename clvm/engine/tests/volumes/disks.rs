@@ -4,22 +4,25 @@ use std::fs::File;
 
 use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
-use clvm_metadata::text::Form;
-use clvm_metadata::vg::Made;
-use clvm_volume::choice::Choice;
+use clvm_metadata::text::TextFormat;
+use clvm_metadata::vg::CreationInfo;
 use clvm_volume::convert::{add_image, remove_image};
-use clvm_volume::create::{Create, create};
-use clvm_volume::{Amount, Change, Occasion};
-use plinth_clvm_engine::api::{Activate, Commit, Share};
+use clvm_volume::create::{CreateLv, create};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
+use plinth_clvm_engine::api::{ActivateRequest, ClusterActivation, CommitRequest};
 
-use crate::node::{MIB, Node};
+use crate::node::{MIB, TestNode};
 
-fn linear(name: &'static str, extents: u32) -> impl FnOnce(&VolumeGroup, &mut Occasion<'_>) -> Change {
+fn linear(
+    name: &'static str,
+    extents: u32,
+) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult {
     move |group, occasion| {
-        let choice = Choice::all(group).only(&[0]);
+        let choice = PvSelection::all(group).only(&[0]);
         create(
             group,
-            &Create { name: Some(name), choice, ..Create::linear(group, Amount::Extents(extents)) },
+            &CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(extents)) },
             occasion,
         )
     }
@@ -27,7 +30,7 @@ fn linear(name: &'static str, extents: u32) -> impl FnOnce(&VolumeGroup, &mut Oc
 
 #[test]
 fn a_disk_that_is_too_small_is_named_until_it_has_grown() {
-    let mut node = Node::new(&[17]);
+    let mut node = TestNode::new(&[17]);
     node.create("vgx");
     node.change("vgx", linear("first", 2));
     node.change("vgx", linear("last", 2));
@@ -45,21 +48,21 @@ fn a_disk_that_is_too_small_is_named_until_it_has_grown() {
 
 #[test]
 fn a_disk_that_a_volume_has_left_can_be_taken_again_while_its_user_is_idle() {
-    let mut node = Node::new(&[24, 24]);
+    let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     node.change("vgx", linear("lin", 1));
     node.activate("vgx", &["lin"]).unwrap();
-    node.change("vgx", |group, occasion| add_image(group, "lin", &Choice::all(group), occasion));
+    node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
     let user = node.open("/dev/vgx/lin");
     user.write(0, &[7; 4096], true).unwrap();
     node.change("vgx", |group, _| remove_image(group, "lin", None));
-    node.change("vgx", |group, occasion| add_image(group, "lin", &Choice::all(group), occasion));
+    node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
 }
 
 #[test]
 fn copy_of_a_disk_never_replaces_the_one_in_use() {
-    let mut node = Node::new(&[17]);
+    let mut node = TestNode::new(&[17]);
     node.create("vgx");
     let group = node.change("vgx", linear("home", 1));
     node.activate("vgx", &["home"]).unwrap();
@@ -70,9 +73,10 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
     let next = clvm_volume::group::tag_group(&group, &["tag"], &[]).unwrap();
     let refused = node.commit(group.seqno, &next).unwrap_err().words;
     assert!(refused.contains("copy is another disk with that UUID"), "{refused}");
-    for share in [Share::Usual, Share::Same] {
+    for share in [ClusterActivation::Usual, ClusterActivation::Same] {
         let (group, volumes) = ("vgx".to_owned(), vec!["home".to_owned()]);
-        let request = Activate { group, volumes, devices: node.devices(), share, ..Activate::default() };
+        let request =
+            ActivateRequest { group, volumes, devices: node.devices(), share, ..ActivateRequest::default() };
         node.volumes.activate(&request).unwrap_err();
     }
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
@@ -85,19 +89,19 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
 
 #[test]
 fn change_that_lost_a_race_zeroes_nothing() {
-    let mut node = Node::new(&[24, 24]);
+    let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     let planned_from = node.change("vgx", linear("old", 1));
     let mut random = SeededRandom::new(9);
-    let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node2");
-    let late = add_image(&planned_from, "old", &Choice::all(&planned_from), &mut occasion).unwrap();
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node2");
+    let late = add_image(&planned_from, "old", &PvSelection::all(&planned_from), &mut occasion).unwrap();
     // The faster change takes the extent that the slower change planned to use for its first log.
     node.change("vgx", linear("new", 1));
     node.activate("vgx", &["new"]).unwrap();
     let user = node.open("/dev/vgx/new");
     user.write(0, &[7; 4096], true).unwrap();
-    let (group, text) = (late.uuid.to_string(), late.print(&Made::default(), Form::Disk));
-    let commit = Commit { group, from: planned_from.seqno, text, devices: node.devices() };
+    let (group, text) = (late.uuid.to_string(), late.print(&CreationInfo::default(), TextFormat::Disk));
+    let commit = CommitRequest { group, from: planned_from.seqno, text, devices: node.devices() };
     let zero = clvm_store::zeroing::new_metadata_volumes(&planned_from, &late);
     let refused = node.volumes.commit_zeroing(&commit, &zero).unwrap_err().words;
     assert!(refused.contains("read it again"), "{refused}");
@@ -106,25 +110,32 @@ fn change_that_lost_a_race_zeroes_nothing() {
 
 #[test]
 fn read_only_volume_list_holds_across_a_restart_until_a_refresh() {
-    let mut node = Node::new(&[17]);
+    let mut node = TestNode::new(&[17]);
     node.create("vgx");
     node.change("vgx", linear("listed", 1));
     node.change("vgx", linear("other", 1));
     node.folder.put("/etc/lvm/lvm.conf", "activation { read_only_volume_list = [ \"vgx/listed\" ] }");
     node.activate("vgx", &["listed", "other"]).unwrap();
-    let is_writable = |node: &Node, name: &str| node.open(name).write(0, &[1; 512], true).is_ok();
+    let is_writable = |node: &TestNode, name: &str| node.open(name).write(0, &[1; 512], true).is_ok();
     assert!(!is_writable(&node, "/dev/vgx/listed") && is_writable(&node, "/dev/vgx/other"));
     node.folder.put("/etc/lvm/lvm.conf", "");
     node.restart();
     assert!(!is_writable(&node, "/dev/vgx/listed"));
     let (group, volumes) = ("vgx".to_owned(), vec!["listed".to_owned()]);
-    node.volumes.activate(&Activate { group, volumes, share: Share::Same, ..Activate::default() }).unwrap();
+    node.volumes
+        .activate(&ActivateRequest {
+            group,
+            volumes,
+            share: ClusterActivation::Same,
+            ..ActivateRequest::default()
+        })
+        .unwrap();
     assert!(is_writable(&node, "/dev/vgx/listed"));
 }
 
 #[test]
 fn volume_that_was_deactivated_without_a_daemon_stays_inactive() {
-    let mut node = Node::new(&[17]);
+    let mut node = TestNode::new(&[17]);
     node.create("vgx");
     node.change("vgx", linear("stopped", 1));
     let group = node.change("vgx", linear("running", 1));

@@ -1,11 +1,11 @@
 //! Tests volumes on real files with io_uring: the requests that commands make, and what the volumes' users see meanwhile.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod clustered;
 mod disks;
-mod exchange;
+mod live_changes;
 mod node;
-mod owners;
+mod ownership;
 mod pools;
 mod raids;
-mod together;
 mod writer;

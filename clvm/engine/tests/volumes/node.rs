@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use block::Registry;
-use clvm_metadata::label::Plan;
-use clvm_metadata::text::Form;
-use clvm_metadata::vg::Made;
+use clvm_metadata::label::PvLayout;
+use clvm_metadata::text::TextFormat;
+use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::look::{LIMIT, Looked, look};
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, look};
 use clvm_volume::group::{CreateGroup, NewPv, create_group};
-use clvm_volume::{Change, Occasion};
-use plinth_clvm_engine::api::{Activate, Active, Commit, Deactivate};
-use plinth_clvm_engine::{Around, Clerk, Refused, Stacked, Volumes};
-use reactor::Blocking;
+use clvm_volume::{ChangeContext, ChangeResult};
+use plinth_clvm_engine::api::{ActivateRequest, ActiveVolume, CommitRequest, DeactivateRequest};
+use plinth_clvm_engine::{MaintenanceWorker, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
+use reactor::BlockingDevice;
 use testkit::wait::wait_for_state;
-use world::Folder;
+use world::TestDir;
 
 pub const MIB: u64 = 1 << 20;
 
 /// A mock of the rest of the node daemon, which answers the volume engine's queries and records its events.
 #[derive(Default)]
-pub struct Surroundings {
+pub struct MockVolumeHost {
     pub users: Mutex<Vec<(String, String)>>,
     pub heard: Mutex<Vec<String>>,
-    pub stacked: Mutex<Vec<Stacked>>,
+    pub stacked: Mutex<Vec<ReplicatedDevice>>,
     pub promised: Mutex<Option<Result<Vec<String>, String>>>,
     /// The locks that this node holds. Another node holds every lock whose name contains `taken`.
     pub rights: Mutex<BTreeSet<String>>,
@@ -39,7 +39,7 @@ pub struct Surroundings {
     pub absence: Mutex<Option<String>>,
 }
 
-impl Surroundings {
+impl MockVolumeHost {
     /// Runs the `meanwhile` hook unless the timeout is zero, and returns whether it ran.
     fn wait(&self, patience: Duration) -> bool {
         let happens = self.meanwhile.lock().unwrap().take_if(|_| !patience.is_zero());
@@ -47,8 +47,8 @@ impl Surroundings {
     }
 }
 
-impl Around for Surroundings {
-    fn stacked(&self) -> Vec<Stacked> {
+impl VolumeHost for MockVolumeHost {
+    fn stacked(&self) -> Vec<ReplicatedDevice> {
         self.stacked.lock().unwrap().clone()
     }
 
@@ -97,37 +97,37 @@ impl Around for Surroundings {
     }
 }
 
-pub struct Node {
-    pub folder: Folder,
-    pub around: Arc<Surroundings>,
+pub struct TestNode {
+    pub folder: TestDir,
+    pub around: Arc<MockVolumeHost>,
     pub registry: Arc<Registry>,
-    pub volumes: Arc<Volumes>,
+    pub volumes: Arc<VolumeEngine>,
     pub disks: Vec<String>,
-    clerk: Option<Clerk>,
+    clerk: Option<MaintenanceWorker>,
     random: SeededRandom,
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-impl Node {
+impl TestNode {
     /// Creates a node with PVs of the given sizes in MiB.
-    pub fn new(sizes: &[u64]) -> Node {
-        let (folder, mut random) = (Folder::new(), SeededRandom::new(3));
+    pub fn new(sizes: &[u64]) -> TestNode {
+        let (folder, mut random) = (TestDir::new(), SeededRandom::new(3));
         let mut disks = Vec::new();
         for (number, mib) in sizes.iter().enumerate() {
             let path = folder.put(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
             let device = clvm_store::open(&path).unwrap();
-            clvm_store::pv::create(&*device, Uuid::random(&mut random), None, &Plan::default()).unwrap();
+            clvm_store::pv::create(&*device, Uuid::random(&mut random), None, &PvLayout::default()).unwrap();
             disks.push(path.to_str().unwrap().to_owned());
         }
-        let (around, registry) = (Arc::<Surroundings>::default(), Arc::<Registry>::default());
+        let (around, registry) = (Arc::<MockVolumeHost>::default(), Arc::<Registry>::default());
         let volumes = start(&folder, &registry, &around);
-        Node { folder, around, registry, volumes, disks, clerk: None, random }
+        TestNode { folder, around, registry, volumes, disks, clerk: None, random }
     }
 
     /// Starts the background worker.
@@ -148,10 +148,10 @@ impl Node {
         self.volumes.restore();
     }
 
-    pub fn look(&self) -> Looked {
+    pub fn look(&self) -> ScanResult {
         look(
             self.disks.iter().filter_map(|path| clvm_store::open(&PathBuf::from(path)).ok()).collect(),
-            LIMIT,
+            DEVICE_SCAN_TIMEOUT,
         )
     }
 
@@ -166,9 +166,14 @@ impl Node {
             .collect()
     }
 
-    pub fn commit(&self, from: u32, next: &VolumeGroup) -> Result<Vec<String>, Refused> {
-        let text = next.print(&Made::default(), Form::Disk);
-        self.volumes.commit(&Commit { group: next.uuid.to_string(), from, text, devices: self.devices() })
+    pub fn commit(&self, from: u32, next: &VolumeGroup) -> Result<Vec<String>, VolumeError> {
+        let text = next.print(&CreationInfo::default(), TextFormat::Disk);
+        self.volumes.commit(&CommitRequest {
+            group: next.uuid.to_string(),
+            from,
+            text,
+            devices: self.devices(),
+        })
     }
 
     /// Creates a group from all PVs.
@@ -177,7 +182,7 @@ impl Node {
         let pvs = looked.devices.iter().zip(&looked.found);
         let pvs: Vec<NewPv> =
             pvs.map(|(device, pv)| NewPv::of(&pv.as_ref().unwrap().label, device.name())).collect();
-        let mut occasion = Occasion::new(&mut self.random, 1_800_000_000, "node1");
+        let mut occasion = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
         let group = create_group(&CreateGroup::new(name), &pvs, &mut occasion).unwrap();
         self.commit(0, &group).unwrap();
         group
@@ -187,39 +192,47 @@ impl Node {
     pub fn change(
         &mut self,
         name: &str,
-        change: impl FnOnce(&VolumeGroup, &mut Occasion<'_>) -> Change,
+        change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult,
     ) -> VolumeGroup {
         let group = self.group(name);
-        let mut occasion = Occasion::new(&mut self.random, 1_800_000_000, "node1");
+        let mut occasion = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
         let next = change(&group, &mut occasion).unwrap();
         self.commit(group.seqno, &next).unwrap();
         next
     }
 
-    pub fn activate(&self, group: &str, volumes: &[&str]) -> Result<(), Refused> {
+    pub fn activate(&self, group: &str, volumes: &[&str]) -> Result<(), VolumeError> {
         let volumes = volumes.iter().map(|name| (*name).to_owned()).collect();
         let (group, devices) = (group.to_owned(), self.devices());
-        self.volumes.activate(&Activate { group, volumes, devices, degraded: true, ..Activate::default() })
+        self.volumes.activate(&ActivateRequest {
+            group,
+            volumes,
+            devices,
+            degraded: true,
+            ..ActivateRequest::default()
+        })
     }
 
-    pub fn deactivate(&self, group: &str) -> Result<Vec<String>, Refused> {
-        self.volumes.deactivate(&Deactivate { group: group.to_owned(), ..Deactivate::default() })
+    pub fn deactivate(&self, group: &str) -> Result<Vec<String>, VolumeError> {
+        self.volumes
+            .deactivate(&DeactivateRequest { group: group.to_owned(), ..DeactivateRequest::default() })
     }
 
-    pub fn open(&self, name: &str) -> Blocking {
-        Blocking::open(self.registry.get(name).unwrap_or_else(|| panic!("{name} is not there"))).unwrap()
+    pub fn open(&self, name: &str) -> BlockingDevice {
+        BlockingDevice::open(self.registry.get(name).unwrap_or_else(|| panic!("{name} is not there")))
+            .unwrap()
     }
 
-    pub fn active(&self, name: &str) -> Active {
+    pub fn active(&self, name: &str) -> ActiveVolume {
         self.volumes.list().into_iter().find(|active| active.name == name).unwrap()
     }
 
-    pub fn until(&self, what: &str, is_so: impl Fn(&Node) -> bool) {
+    pub fn until(&self, what: &str, is_so: impl Fn(&TestNode) -> bool) {
         wait_for_state(what, || self.volumes.list(), |_| is_so(self));
     }
 }
 
-fn start(folder: &Folder, registry: &Arc<Registry>, around: &Arc<Surroundings>) -> Arc<Volumes> {
-    let around = Arc::clone(around) as Arc<dyn Around>;
-    Arc::new(Volumes::new(folder.root().clone(), Arc::clone(registry), around))
+fn start(folder: &TestDir, registry: &Arc<Registry>, around: &Arc<MockVolumeHost>) -> Arc<VolumeEngine> {
+    let around = Arc::clone(around) as Arc<dyn VolumeHost>;
+    Arc::new(VolumeEngine::new(folder.root().clone(), Arc::clone(registry), around))
 }

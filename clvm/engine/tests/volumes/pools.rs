@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Discards, SegmentKind};
-use clvm_volume::choice::Choice;
-use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
-use clvm_volume::{Amount, Change, Occasion, policy};
-use reactor::Blocking;
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
+use clvm_volume::{ChangeContext, ChangeResult, SizeSpec, autoextend};
+use reactor::BlockingDevice;
 use testkit::wait::wait_for;
 
-use crate::node::Node;
-use crate::owners::write_elsewhere;
+use crate::node::TestNode;
+use crate::ownership::write_elsewhere;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 const POOL_EXTENTS: u32 = 16;
@@ -20,23 +20,23 @@ const POOL_EXTENTS: u32 = 16;
 const CHUNKS_PER_ROUND: u64 = 64;
 const ROUNDS: u64 = 12;
 
-fn node_with_thin_volume() -> Node {
-    let mut node = Node::new(&[200]);
+fn node_with_thin_volume() -> TestNode {
+    let mut node = TestNode::new(&[200]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
         let request = CreatePool {
             name: Some("pool"),
-            size: Amount::Extents(POOL_EXTENTS),
+            size: SizeSpec::Extents(POOL_EXTENTS),
             metadata_size: None,
             chunk_size: 128,
             discards: Discards::Passdown,
             zero_new_blocks: false,
-            choice: Choice::all(group),
+            choice: PvSelection::all(group),
         };
         create_pool(group, &request, occasion)
     });
     node.change("vgx", |group, occasion| {
-        let content = Content::New(Amount::Extents(POOL_EXTENTS));
+        let content = ThinSource::New(SizeSpec::Extents(POOL_EXTENTS));
         create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, occasion)
     });
     node.activate("vgx", &["thin"]).unwrap();
@@ -44,14 +44,14 @@ fn node_with_thin_volume() -> Node {
 }
 
 /// Applies `change` repeatedly while a thread writes to new chunks with FUA. Every write must complete and survive a restart.
-fn change_during_first_writes(mut change: impl FnMut(&mut Node)) {
+fn change_during_first_writes(mut change: impl FnMut(&mut TestNode)) {
     let mut node = node_with_thin_volume();
     let device = node.registry.get("/dev/vgx/thin").unwrap();
     let data = |chunk: u64| (chunk + 1).to_le_bytes().repeat(64);
     let (allowed, written, is_done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let user = Blocking::open(device).unwrap();
+            let user = BlockingDevice::open(device).unwrap();
             for chunk in 0.. {
                 wait_for("the next round", || chunk < allowed.load(SeqCst) || is_done.load(SeqCst));
                 if is_done.load(SeqCst) {
@@ -79,8 +79,14 @@ fn change_during_first_writes(mut change: impl FnMut(&mut Node)) {
     }
 }
 
-fn extend_pool(group: &VolumeGroup, occasion: &mut Occasion<'_>) -> Change {
-    policy::grow(group, "pool", group.lv("pool").unwrap().extents() + 1, Choice::all(group), occasion)
+fn extend_pool(group: &VolumeGroup, occasion: &mut ChangeContext<'_>) -> ChangeResult {
+    autoextend::grow(
+        group,
+        "pool",
+        group.lv("pool").unwrap().extents() + 1,
+        PvSelection::all(group),
+        occasion,
+    )
 }
 
 #[test]
@@ -95,7 +101,10 @@ fn extending_a_pool_from_another_node_does_not_deadlock_with_a_commit() {
         let group = node.group("vgx");
         let changed = ["pool", "pool_tdata"].map(|name| group.lv(name).unwrap().uuid);
         node.volumes.hold(group.uuid, &changed, place).unwrap();
-        write_elsewhere(node, &extend_pool(&group, &mut Occasion::new(&mut random, 0, "node2")).unwrap());
+        write_elsewhere(
+            node,
+            &extend_pool(&group, &mut ChangeContext::new(&mut random, 0, "node2")).unwrap(),
+        );
         node.volumes.reload(group.uuid, place + 1).unwrap();
         place += 2;
     });
@@ -103,7 +112,7 @@ fn extending_a_pool_from_another_node_does_not_deadlock_with_a_commit() {
 
 #[test]
 fn changing_pool_options_loses_no_write() {
-    let toggle_discards = |group: &VolumeGroup, _: &mut Occasion<'_>| {
+    let toggle_discards = |group: &VolumeGroup, _: &mut ChangeContext<'_>| {
         let mut next = group.clone();
         let lv = next.lvs.iter_mut().find(|lv| lv.name == "pool").unwrap();
         let SegmentKind::ThinPool(pool) = &mut lv.segments[0].kind else { panic!("not a pool") };

@@ -2,37 +2,37 @@
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::Discards;
-use clvm_volume::choice::Choice;
 use clvm_volume::convert::{add_image, merge_snapshot};
-use clvm_volume::create::{Create, Layout, create};
-use clvm_volume::resize::{Extend, extend};
+use clvm_volume::create::{CreateLv, LvLayout, create};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
-use clvm_volume::{Amount, remove};
+use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
+use clvm_volume::{SizeSpec, remove};
 
-use plinth_clvm_engine::api::Deactivate;
+use plinth_clvm_engine::api::DeactivateRequest;
 
-use crate::node::{MIB, Node};
-use crate::writer::{Writer, is_full_of};
+use crate::node::{MIB, TestNode};
+use crate::writer::{BackgroundWriter, is_full_of};
 
-fn raid(group: &VolumeGroup) -> Create<'static> {
-    let layout = Layout::Raid1 { images: 2, region_size: Some(128), is_synced: false };
-    Create { name: Some("r1"), layout, ..Create::linear(group, Amount::Extents(2)) }
+fn raid(group: &VolumeGroup) -> CreateLv<'static> {
+    let layout = LvLayout::Raid1 { images: 2, region_size: Some(128), is_synced: false };
+    CreateLv { name: Some("r1"), layout, ..CreateLv::linear(group, SizeSpec::Extents(2)) }
 }
 
 #[test]
 fn a_raid_lives_without_one_pv_and_takes_it_back() {
-    let mut node = Node::new(&[24, 24]);
+    let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     node.change("vgx", |group, occasion| create(group, &raid(group), occasion));
     node.activate("vgx", &["r1"]).unwrap();
     node.employ();
-    let writer = Writer::start(&node, "/dev/vgx/r1");
+    let writer = BackgroundWriter::start(&node, "/dev/vgx/r1");
     node.until("the images are the same", |node| node.active("r1").sync == Some(10_000));
     // Extend the volume while it is in use.
     node.change("vgx", |group, occasion| {
-        let (size, choice) = (Amount::Extents(1), Choice::all(group));
-        let wish = Extend { name: "r1", size, is_added: true, stripes: None, choice, allocation: None };
+        let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
+        let wish = ExtendLv { name: "r1", size, is_added: true, stripes: None, choice, allocation: None };
         extend(group, &wish, occasion)
     });
     node.until("the new extents are the same", |node| node.active("r1").sync == Some(10_000));
@@ -59,15 +59,19 @@ fn a_raid_lives_without_one_pv_and_takes_it_back() {
 
 #[test]
 fn a_linear_volume_gets_an_image_while_it_is_used() {
-    let mut node = Node::new(&[24, 24]);
+    let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
-        create(group, &Create { name: Some("lin"), ..Create::linear(group, Amount::Extents(2)) }, occasion)
+        create(
+            group,
+            &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(2)) },
+            occasion,
+        )
     });
     node.activate("vgx", &["lin"]).unwrap();
     node.employ();
-    let writer = Writer::start(&node, "/dev/vgx/lin");
-    node.change("vgx", |group, occasion| add_image(group, "lin", &Choice::all(group), occasion));
+    let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
+    node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
     let is_new = |lv: &clvm_metadata::LogicalVolume| lv.flags.has(&clvm_metadata::vg::Flags::REBUILD);
     node.until("the new image has all", |node| !node.group("vgx").lvs.iter().any(is_new));
     let round = writer.end();
@@ -80,15 +84,19 @@ fn a_linear_volume_gets_an_image_while_it_is_used() {
 #[test]
 fn a_snapshot_keeps_a_moment_and_goes_back_to_it() {
     // The second PV stays unused.
-    let mut node = Node::new(&[48, 8]);
+    let mut node = TestNode::new(&[48, 8]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
-        create(group, &Create { name: Some("lin"), ..Create::linear(group, Amount::Extents(2)) }, occasion)
+        create(
+            group,
+            &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(2)) },
+            occasion,
+        )
     });
     node.activate("vgx", &["lin"]).unwrap();
     node.open("/dev/vgx/lin").write(0, &[1; 8192], true).unwrap();
     node.change("vgx", |group, occasion| {
-        let (size, choice) = (Amount::Extents(3), Choice::all(group));
+        let (size, choice) = (SizeSpec::Extents(3), PvSelection::all(group));
         let wish = CreateSnapshot {
             name: Some("snap"),
             origin: "lin",
@@ -125,14 +133,18 @@ fn a_snapshot_keeps_a_moment_and_goes_back_to_it() {
 
 #[test]
 fn a_store_is_not_cut_below_what_it_holds() {
-    let mut node = Node::new(&[64]);
+    let mut node = TestNode::new(&[64]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
-        create(group, &Create { name: Some("lin"), ..Create::linear(group, Amount::Extents(4)) }, occasion)
+        create(
+            group,
+            &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(4)) },
+            occasion,
+        )
     });
     node.change("vgx", |group, occasion| {
-        let choice = Choice::all(group);
-        let (size, name) = (Amount::Extents(4), Some("snap"));
+        let choice = PvSelection::all(group);
+        let (size, name) = (SizeSpec::Extents(4), Some("snap"));
         let wish = CreateSnapshot { name, origin: "lin", size, chunk_size: 8, choice, is_read_only: false };
         create_snapshot(group, &wish, occasion)
     });
@@ -153,10 +165,10 @@ fn a_store_is_not_cut_below_what_it_holds() {
 
 #[test]
 fn thin_volumes_take_space_as_they_are_written_and_have_snapshots() {
-    let mut node = Node::new(&[80]);
+    let mut node = TestNode::new(&[80]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
-        let (size, choice) = (Amount::Extents(12), Choice::all(group));
+        let (size, choice) = (SizeSpec::Extents(12), PvSelection::all(group));
         let (discards, metadata_size) = (Discards::Passdown, None);
         let (chunk_size, zero_new_blocks) = (128, true);
         let name = Some("pool");
@@ -165,7 +177,7 @@ fn thin_volumes_take_space_as_they_are_written_and_have_snapshots() {
     });
     let thin = |name, content| CreateThin { name: Some(name), pool: "pool", content };
     node.change("vgx", |group, occasion| {
-        create_thin(group, &thin("one", Content::New(Amount::Extents(4))), occasion)
+        create_thin(group, &thin("one", ThinSource::New(SizeSpec::Extents(4))), occasion)
     });
     node.activate("vgx", &["one"]).unwrap();
     node.employ();
@@ -174,9 +186,9 @@ fn thin_volumes_take_space_as_they_are_written_and_have_snapshots() {
     node.until("the group knows what the pool did", |node| {
         clvm_volume::thin::told(&node.group("vgx"), "pool").unwrap().lvs == node.group("vgx").lvs
     });
-    let writer = Writer::start(&node, "/dev/vgx/one");
+    let writer = BackgroundWriter::start(&node, "/dev/vgx/one");
     node.change("vgx", |group, occasion| {
-        create_thin(group, &thin("two", Content::Snapshot("one")), occasion)
+        create_thin(group, &thin("two", ThinSource::Snapshot("one")), occasion)
     });
     node.activate("vgx", &["two"]).unwrap();
     let then = node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap().to_vec();
@@ -186,7 +198,11 @@ fn thin_volumes_take_space_as_they_are_written_and_have_snapshots() {
     assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], then);
     assert!(node.active("pool").data.is_some_and(|data| data > 0) && node.active("pool").metadata.is_some());
     node.volumes
-        .deactivate(&Deactivate { group: "vgx".into(), volumes: vec!["two".into()], ..Deactivate::default() })
+        .deactivate(&DeactivateRequest {
+            group: "vgx".into(),
+            volumes: vec!["two".into()],
+            ..DeactivateRequest::default()
+        })
         .unwrap();
     node.change("vgx", |group, _| remove::remove(group, "two"));
     node.employ();

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use base::Mono;
 use block::{BlockDevice, ChannelContext, MemoryDevice};
 
-use super::user::User;
-use crate::Copies;
-use crate::copies::{About, Image, RaidError, Standing};
+use super::client::TestClient;
+use crate::MirrorDevice;
+use crate::mirror::{ImageState, MirrorImage, RaidError, RaidParameters};
 
-const ABOUT: About = About { size_bytes: 8 << 20, region_bytes: 65536, is_synced: true };
+const RAID_PARAMETERS: RaidParameters =
+    RaidParameters { size_bytes: 8 << 20, region_bytes: 65536, is_synced: true };
 
 /// The superblock that dm-raid writes for image `number` of an 8 MiB array with two images.
 fn superblock(number: u8, events: u8, failed: u8, is_clean: bool) -> Vec<u8> {
@@ -33,24 +34,24 @@ fn bitmap(events: u8, cleared: u8, marks: u64) -> Vec<u8> {
     head
 }
 
-fn image() -> Image {
+fn image() -> MirrorImage {
     let device = |bytes| Arc::new(MemoryDevice::new(bytes, 512)) as Arc<dyn BlockDevice>;
-    Image { data: device(8 << 20), metadata: device(512 << 10), is_new: false }
+    MirrorImage { data: device(8 << 20), metadata: device(512 << 10), is_new: false }
 }
 
-fn said(image: &Image) -> Vec<u8> {
-    User::of(&image.metadata).read(0, 65536).unwrap()
+fn said(image: &MirrorImage) -> Vec<u8> {
+    TestClient::of(&image.metadata).read(0, 65536).unwrap()
 }
 
-fn begin(images: &[Image], there: &[usize]) -> Result<Copies, RaidError> {
+fn begin(images: &[MirrorImage], there: &[usize]) -> Result<MirrorDevice, RaidError> {
     let is_there = |number: &usize| there.contains(number);
     let given = images.iter().enumerate().map(|(n, image)| is_there(&n).then(|| image.clone()));
     let said: Vec<_> = images.iter().map(|image| Some(said(image))).collect();
-    Copies::raid1(given.collect(), &said, ABOUT)
+    MirrorDevice::raid1(given.collect(), &said, RAID_PARAMETERS)
 }
 
 /// Writes to one region of the active array. If `is_end` is set, shuts the array down cleanly afterwards.
-fn use_it(copies: &Copies, offset: u64, is_end: bool) {
+fn use_it(copies: &MirrorDevice, offset: u64, is_end: bool) {
     let is_marked = copies.progress().stale == copies.progress().regions;
     let context = ChannelContext::hostless();
     let keeper = copies.keep(&context, || Mono::ZERO).unwrap();
@@ -61,8 +62,8 @@ fn use_it(copies: &Copies, offset: u64, is_end: bool) {
         }
     };
     turn();
-    let user = User::of(&(Arc::new(copies.clone()) as Arc<dyn BlockDevice>));
-    let number = user.submit(block::Request::write(offset, super::user::bufs(&[7; 512], &[]), false));
+    let user = TestClient::of(&(Arc::new(copies.clone()) as Arc<dyn BlockDevice>));
+    let number = user.submit(block::Request::write(offset, super::client::bufs(&[7; 512], &[]), false));
     user.turn();
     let early = user.done(number);
     // Stale regions are already marked, so a write to them does not wait for the log.
@@ -103,33 +104,33 @@ fn an_image_that_was_away_gets_what_it_lacks() {
     let images = [image(), image()];
     use_it(&begin(&images, &[0, 1]).unwrap(), 0, true);
     let degraded = begin(&images, &[1]).unwrap();
-    assert_eq!(degraded.progress().images, [Standing::Missing, Standing::Counts]);
+    assert_eq!(degraded.progress().images, [ImageState::Missing, ImageState::Counts]);
     use_it(&degraded, 65536 * 3, true);
     let left = said(&images[1]);
     assert_eq!(left[..512], superblock(1, left[16], 1, false));
     assert_eq!(left[4096 + 256], 1 << 3, "the mark stays");
     let copies = begin(&images, &[0, 1]).unwrap();
-    assert_eq!(copies.progress().images, [Standing::Recovering, Standing::Counts]);
+    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::Counts]);
     assert_eq!(copies.progress().stale, 1);
     use_it(&copies, 0, true);
     assert!(copies.progress().is_done());
-    assert_eq!(User::of(&images[0].data).read(65536 * 3, 512).unwrap(), [7; 512]);
+    assert_eq!(TestClient::of(&images[0].data).read(65536 * 3, 512).unwrap(), [7; 512]);
 }
 
 #[test]
 fn a_new_image_is_filled_from_the_old_one() {
-    let (old, new) = (image(), Image { is_new: true, ..image() });
-    User::of(&old.data).write(65536 * 5, &[9; 512]).unwrap();
+    let (old, new) = (image(), MirrorImage { is_new: true, ..image() });
+    TestClient::of(&old.data).write(65536 * 5, &[9; 512]).unwrap();
     let images = [new, old];
     let said = [Some(vec![0; 65536]), Some(vec![0; 65536])];
-    let about = About { is_synced: false, ..ABOUT };
-    let copies = Copies::raid1(images.clone().map(Some).into(), &said, about).unwrap();
-    assert_eq!(copies.progress().images, [Standing::Recovering, Standing::Counts]);
+    let about = RaidParameters { is_synced: false, ..RAID_PARAMETERS };
+    let copies = MirrorDevice::raid1(images.clone().map(Some).into(), &said, about).unwrap();
+    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::Counts]);
     use_it(&copies, 0, false);
     assert!(copies.progress().is_done());
-    assert_eq!(User::of(&images[0].data).read(65536 * 5, 512).unwrap(), [9; 512]);
+    assert_eq!(TestClient::of(&images[0].data).read(65536 * 5, 512).unwrap(), [9; 512]);
     // The image's own superblock now says that it is in sync, which overrides the group's metadata.
-    assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [Standing::Counts; 2]);
+    assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [ImageState::Counts; 2]);
 }
 
 #[test]
@@ -140,16 +141,18 @@ fn what_is_no_raid_is_refused() {
     let mut other = said(&images[0]);
     // The image's own superblock marks it as failed.
     other[24] = 1;
-    let one =
-        |said| Copies::raid1(vec![Some(images[0].clone())], &[Some(said)], ABOUT).map(|c| c.progress().stale);
+    let one = |said| {
+        MirrorDevice::raid1(vec![Some(images[0].clone())], &[Some(said)], RAID_PARAMETERS)
+            .map(|c| c.progress().stale)
+    };
     assert_eq!(one(other.clone()), Err(RaidError::Outdated));
     (other[24], other[84]) = (0, 1);
     assert_eq!(one(other.clone()), Err(RaidError::Reshaping));
     (other[84], other[4096]) = (0, 0);
     assert_eq!(one(other), Ok(128), "a bitmap that cannot be believed");
     let regions = |region_bytes| {
-        let about = About { region_bytes, ..ABOUT };
-        Copies::raid1(vec![Some(images[0].clone())], &[Some(vec![0; 8192])], about).map(drop)
+        let about = RaidParameters { region_bytes, ..RAID_PARAMETERS };
+        MirrorDevice::raid1(vec![Some(images[0].clone())], &[Some(vec![0; 8192])], about).map(drop)
     };
     assert_eq!(regions(1000), Err(RaidError::Regions(1000)));
     assert_eq!(regions(0), Err(RaidError::Regions(0)));

@@ -1,5 +1,5 @@
-mod anchored;
+mod client;
+mod durable_thin;
 mod log;
 mod raid;
 mod tables;
-mod user;

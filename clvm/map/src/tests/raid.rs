@@ -9,12 +9,16 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{BlockDevice, ChannelContext, IoErrorKind, Op, Request};
-use world::disk::{Effect, Fault, FlushToken, InFlight, On, Oracle, ReadToken, WriteToken};
-use world::{Dice, FaultConfig, FaultDevice, each_seed};
+use world::disk::{
+    Fault, FaultEffect, FaultScope, FlushToken, InFlightPolicy, Oracle, ReadToken, WriteToken,
+};
+use world::{FaultConfig, FaultDevice, RandomExt, each_seed};
 
-use super::user::{Disk, User, bufs, bytes};
-use crate::copies::{About, Image, RaidError, Standing};
-use crate::{At, Copies, Keeper, Kind, Part, Table, Volume};
+use super::client::{SimDisk, TestClient, bufs, bytes};
+use crate::mirror::{ImageState, MirrorImage, RaidError, RaidParameters};
+use crate::{
+    DeviceOffset, MappedVolume, MappingTable, MirrorDevice, ResyncWorker, SegmentTarget, TableSegment,
+};
 
 const BLOCK: u64 = 512;
 const BLOCKS: u64 = 512;
@@ -22,37 +26,39 @@ const REGION: u64 = 4096;
 const METADATA: u64 = 16384;
 
 /// A request in flight, with its oracle token.
-enum Asked {
+enum PendingIo {
     Write(WriteToken),
     Zero(WriteToken),
     Flush(FlushToken),
     Read(ReadToken),
 }
 
-struct World {
+struct RaidSimulation {
     dice: SeededRandom,
     now: Mono,
-    disks: Vec<Arc<Disk>>,
+    disks: Vec<Arc<SimDisk>>,
     oracle: Oracle,
     /// The array as assembled since the last crash.
-    copies: Copies,
-    users: Vec<User>,
-    under_way: Vec<(usize, u64, Asked)>,
+    copies: MirrorDevice,
+    users: Vec<TestClient>,
+    under_way: Vec<(usize, u64, PendingIo)>,
     context: ChannelContext,
-    keeper: Rc<Keeper>,
+    keeper: Rc<ResyncWorker>,
     /// Assembles the array from the disks, leaving out the missing ones.
-    make: Make,
+    make: MirrorFactory,
 }
 
-type Make = fn(&[Arc<Disk>], &[usize]) -> Result<Copies, RaidError>;
+type MirrorFactory = fn(&[Arc<SimDisk>], &[usize]) -> Result<MirrorDevice, RaidError>;
 
-fn part_of(disk: &Arc<Disk>, offset: u64, bytes: u64) -> Arc<dyn BlockDevice> {
-    let at = At { device: Arc::clone(disk) as Arc<dyn BlockDevice>, offset };
-    Volume::new(Table::new(&[Part { bytes, kind: Kind::Linear(at) }], false).unwrap())
+fn part_of(disk: &Arc<SimDisk>, offset: u64, bytes: u64) -> Arc<dyn BlockDevice> {
+    let at = DeviceOffset { device: Arc::clone(disk) as Arc<dyn BlockDevice>, offset };
+    MappedVolume::new(
+        MappingTable::new(&[TableSegment { bytes, kind: SegmentTarget::Linear(at) }], false).unwrap(),
+    )
 }
 
-fn image(disk: &Arc<Disk>) -> Image {
-    Image {
+fn image(disk: &Arc<SimDisk>) -> MirrorImage {
+    MirrorImage {
         metadata: part_of(disk, 0, METADATA),
         data: part_of(disk, METADATA, BLOCKS * BLOCK),
         is_new: false,
@@ -60,13 +66,13 @@ fn image(disk: &Arc<Disk>) -> Image {
 }
 
 /// Builds a move of extents from the first disk to the second.
-fn moving(disks: &[Arc<Disk>], _: &[usize]) -> Result<Copies, RaidError> {
-    Copies::moving(image(&disks[0]).data, image(&disks[1]).data, REGION)
+fn moving(disks: &[Arc<SimDisk>], _: &[usize]) -> Result<MirrorDevice, RaidError> {
+    MirrorDevice::moving(image(&disks[0]).data, image(&disks[1]).data, REGION)
 }
 
 /// Assembles a raid1 from `disks`, without those listed in `away`.
-fn raid(disks: &[Arc<Disk>], away: &[usize]) -> Result<Copies, RaidError> {
-    let about = About { size_bytes: BLOCKS * BLOCK, region_bytes: REGION, is_synced: false };
+fn raid(disks: &[Arc<SimDisk>], away: &[usize]) -> Result<MirrorDevice, RaidError> {
+    let about = RaidParameters { size_bytes: BLOCKS * BLOCK, region_bytes: REGION, is_synced: false };
     let there = |n: usize| !away.contains(&n);
     let images = disks.iter().enumerate().map(|(n, disk)| there(n).then(|| image(disk))).collect();
     let said = disks.iter().enumerate().map(|(n, disk)| {
@@ -74,7 +80,7 @@ fn raid(disks: &[Arc<Disk>], away: &[usize]) -> Result<Copies, RaidError> {
         disk.fault.visible(0, &mut said);
         there(n).then_some(said)
     });
-    Copies::raid1(images, &said.collect::<Vec<_>>(), about)
+    MirrorDevice::raid1(images, &said.collect::<Vec<_>>(), about)
 }
 
 thread_local! {
@@ -86,18 +92,29 @@ fn clock() -> Mono {
     NOW.get()
 }
 
-impl World {
-    fn new(seed: u64, make: Make) -> World {
+impl RaidSimulation {
+    fn new(seed: u64, make: MirrorFactory) -> RaidSimulation {
         let mut dice = SeededRandom::new(seed);
-        let disk = |n| Disk::new(FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 8 + n)));
-        let disks: Vec<Arc<Disk>> = (0..2 + dice.below(2)).map(disk).collect();
+        let disk = |n| SimDisk::new(FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 8 + n)));
+        let disks: Vec<Arc<SimDisk>> = (0..2 + dice.below(2)).map(disk).collect();
         let copies = make(&disks, &[]).unwrap();
         let context = ChannelContext::hostless();
         let keeper = copies.keep(&context, clock).unwrap();
         let device = Arc::new(copies.clone()) as Arc<dyn BlockDevice>;
-        let users = (0..2).map(|_| User::of(&device)).collect();
+        let users = (0..2).map(|_| TestClient::of(&device)).collect();
         let (oracle, under_way) = (Oracle::new(BLOCK as usize), Vec::new());
-        World { dice, now: Mono::ZERO, disks, oracle, copies, users, under_way, context, keeper, make }
+        RaidSimulation {
+            dice,
+            now: Mono::ZERO,
+            disks,
+            oracle,
+            copies,
+            users,
+            under_way,
+            context,
+            keeper,
+            make,
+        }
     }
 
     fn turn(&mut self) {
@@ -111,17 +128,17 @@ impl World {
         }
         self.context.calls.answer();
         self.context.completions.run();
-        self.users.iter().for_each(User::turn);
+        self.users.iter().for_each(TestClient::turn);
         let (users, oracle) = (&self.users, &mut self.oracle);
         self.under_way.retain(|(user, number, asked)| {
             let Some(done) = users[*user].done(*number) else { return true };
             let is_good = done.result.is_ok();
             match asked {
-                Asked::Write(token) => oracle.write_done(*token, is_good),
-                Asked::Zero(token) => oracle.write_done(*token, is_good),
-                Asked::Flush(token) => oracle.flush_done(*token, is_good),
-                Asked::Read(token) if is_good => oracle.read_done(*token, &bytes(&done)).unwrap(),
-                Asked::Read(token) => oracle.read_failed(*token),
+                PendingIo::Write(token) => oracle.write_done(*token, is_good),
+                PendingIo::Zero(token) => oracle.write_done(*token, is_good),
+                PendingIo::Flush(token) => oracle.flush_done(*token, is_good),
+                PendingIo::Read(token) if is_good => oracle.read_done(*token, &bytes(&done)).unwrap(),
+                PendingIo::Read(token) => oracle.read_failed(*token),
             }
             false
         });
@@ -132,19 +149,19 @@ impl World {
         let to = (from + 1 + self.dice.below(24)).min(BLOCKS);
         let (offset, len) = (from * BLOCK, (to - from) * BLOCK);
         let (request, asked) = match self.dice.below(10) {
-            0 => (Request::flush(), Asked::Flush(self.oracle.flush())),
+            0 => (Request::flush(), PendingIo::Flush(self.oracle.flush())),
             1 => {
                 let zeroes = Request::new(Op::WriteZeroes { unmap: true }, offset, len);
-                (zeroes, Asked::Zero(self.oracle.zero(from..to)))
+                (zeroes, PendingIo::Zero(self.oracle.zero(from..to)))
             }
             2..=5 => {
                 let fua = self.dice.one_in(4);
                 let (token, data) = self.oracle.write(from..to, fua);
-                (Request::write(offset, bufs(&data, &[]), fua), Asked::Write(token))
+                (Request::write(offset, bufs(&data, &[]), fua), PendingIo::Write(token))
             }
             _ => (
                 Request::read(offset, bufs(&vec![0xee; len as usize], &[])),
-                Asked::Read(self.oracle.read(from..to)),
+                PendingIo::Read(self.oracle.read(from..to)),
             ),
         };
         let user = self.dice.below(2) as usize;
@@ -194,10 +211,10 @@ impl World {
     /// Cuts the power, and reassembles the array without the disks listed in `away`.
     fn crash(&mut self, away: &[usize]) {
         for disk in &self.disks {
-            disk.fault.crash(InFlight::Die);
+            disk.fault.crash(InFlightPolicy::Die);
         }
         // The in-memory record of lost writes does not survive the crash.
-        self.disks.iter_mut().for_each(|disk| *disk = Disk::new(disk.fault.clone()));
+        self.disks.iter_mut().for_each(|disk| *disk = SimDisk::new(disk.fault.clone()));
         let contexts = self.users.iter().map(|user| user.context.clone()).chain([self.context.clone()]);
         let contexts: Vec<ChannelContext> = contexts.collect();
         self.users.clear();
@@ -208,7 +225,7 @@ impl World {
         self.keeper = self.copies.keep(&self.context, clock).unwrap();
         // Discard the pending completions of the old contexts.
         contexts.iter().for_each(|context| context.completions.abandon());
-        self.users = (0..2).map(|_| User::of(&device)).collect();
+        self.users = (0..2).map(|_| TestClient::of(&device)).collect();
         self.check();
         self.oracle.crashed();
     }
@@ -217,8 +234,8 @@ impl World {
     fn fail(&mut self) -> usize {
         let disk = self.dice.below(self.disks.len() as u64) as usize;
         let kind = *[IoErrorKind::Medium, IoErrorKind::Gone].get(self.dice.below(2) as usize).unwrap();
-        let on = self.dice.pick(&[On::Writes, On::Flushes, On::All]);
-        self.disks[disk].fault.inject(Fault::everywhere(on, Effect::Fail(kind)));
+        let on = self.dice.pick(&[FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
+        self.disks[disk].fault.inject(Fault::everywhere(on, FaultEffect::Fail(kind)));
         disk
     }
 }
@@ -226,7 +243,7 @@ impl World {
 #[test]
 fn a_raid_keeps_what_it_was_told_to_keep() {
     each_seed(150, |seed| {
-        let mut world = World::new(seed, raid);
+        let mut world = RaidSimulation::new(seed, raid);
         let mut failed: Option<usize> = None;
         for _ in 0..400 {
             match world.dice.below(200) {
@@ -234,7 +251,7 @@ fn a_raid_keeps_what_it_was_told_to_keep() {
                 1 => {
                     // After the crash, the failed disk is either missing or works normally again.
                     let progress = world.copies.progress();
-                    let is_noted = progress.is_noted && progress.images.contains(&Standing::Failed);
+                    let is_noted = progress.is_noted && progress.images.contains(&ImageState::Failed);
                     let away = failed.filter(|_| is_noted && world.dice.one_in(2));
                     if let Some(disk) = failed {
                         world.disks[disk].fault.clear_all();
@@ -264,8 +281,8 @@ fn a_raid_keeps_what_it_was_told_to_keep() {
 }
 
 /// Asserts that all disks hold the same data.
-fn same(world: &World) {
-    let data = |disk: &Arc<Disk>| {
+fn same(world: &RaidSimulation) {
+    let data = |disk: &Arc<SimDisk>| {
         let mut data = vec![0; (BLOCKS * BLOCK) as usize];
         disk.fault.visible(METADATA, &mut data);
         data
@@ -282,7 +299,7 @@ fn same(world: &World) {
 #[test]
 fn what_moves_is_whole_at_both_ends() {
     each_seed(150, |seed| {
-        let mut world = World::new(seed, moving);
+        let mut world = RaidSimulation::new(seed, moving);
         for _ in 0..world.dice.below(600) {
             match world.dice.below(200) {
                 0 => world.crash(&[]),
@@ -295,13 +312,13 @@ fn what_moves_is_whole_at_both_ends() {
         world.settle();
         let flush = world.users[0].submit(Request::flush());
         let token = world.oracle.flush();
-        world.under_way.push((0, flush, Asked::Flush(token)));
+        world.under_way.push((0, flush, PendingIo::Flush(token)));
         world.settle();
         assert!(world.copies.progress().is_done());
         // From now on, the destination alone must hold the data, whatever happens to the source.
         let copy = image(&world.disks[1]).data;
-        world.disks.iter().for_each(|disk| _ = disk.fault.crash(InFlight::Fail));
-        let reader = User::of(&copy);
+        world.disks.iter().for_each(|disk| _ = disk.fault.crash(InFlightPolicy::Fail));
+        let reader = TestClient::of(&copy);
         let number = reader.submit(Request::read(0, bufs(&vec![0; (BLOCKS * BLOCK) as usize], &[])));
         world.now = world.now + Duration::from_secs(1);
         world.disks[1].fault.advance(world.now);
@@ -316,8 +333,8 @@ fn what_moves_is_whole_at_both_ends() {
 #[test]
 fn a_move_to_a_bad_disk_disturbs_nobody() {
     each_seed(30, |seed| {
-        let mut world = World::new(seed, moving);
-        let fault = Fault::everywhere(On::Writes, Effect::Fail(IoErrorKind::Medium));
+        let mut world = RaidSimulation::new(seed, moving);
+        let fault = Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
         (0..seed).for_each(|_| world.turn());
         world.disks[1].fault.inject(fault);
         for _ in 0..100 {
@@ -326,7 +343,7 @@ fn a_move_to_a_bad_disk_disturbs_nobody() {
         }
         world.settle();
         let progress = world.copies.progress();
-        assert!(progress.images == [Standing::Counts, Standing::Failed] && !progress.is_done());
+        assert!(progress.images == [ImageState::Counts, ImageState::Failed] && !progress.is_done());
         world.check();
     });
 }
@@ -334,13 +351,14 @@ fn a_move_to_a_bad_disk_disturbs_nobody() {
 #[test]
 fn a_halted_keeper_leaves_the_images_alone() {
     each_seed(30, |seed| {
-        let mut world = World::new(seed, moving);
+        let mut world = RaidSimulation::new(seed, moving);
         (0..seed).for_each(|_| world.turn());
         world.keeper.halt();
         while !world.keeper.is_idle() {
             world.turn();
         }
-        let held = |world: &World| world.disks.iter().map(|disk| disk.fault.held().len()).sum::<usize>();
+        let held =
+            |world: &RaidSimulation| world.disks.iter().map(|disk| disk.fault.held().len()).sum::<usize>();
         let stale = world.copies.progress().stale;
         (0..20).for_each(|_| {
             assert_eq!(held(&world), 0);

@@ -9,11 +9,13 @@ use base::{Entropy, Mono};
 use block::{
     BlockDevice, ExtentState, Geometry, IoError, IoErrorKind, MemoryDevice, Op, Request, ResizeWatcher,
 };
-use world::disk::{DiscardAs, Latency, Timing};
-use world::{Dice, FaultConfig, FaultDevice, each_seed};
+use world::disk::{DiscardEffect, Latency, Timing};
+use world::{FaultConfig, FaultDevice, RandomExt, each_seed};
 
-use super::user::{User, bufs, bytes};
-use crate::{At, Kind, Misfit, Part, Table, TableError, Volume};
+use super::client::{TestClient, bufs, bytes};
+use crate::{
+    DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableError, TableMismatch, TableSegment,
+};
 
 const BLOCK: u64 = 512;
 const DISK_BYTES: u64 = 4 << 20;
@@ -28,7 +30,7 @@ impl Disks {
     fn new(seed: u64, number: usize, timing: Timing) -> Disks {
         let disk = |n| {
             let config = FaultConfig { timing, ..FaultConfig::harsh(DISK_BYTES, 512, seed * 100 + n as u64) };
-            Arc::new(FaultDevice::new(FaultConfig { discard: DiscardAs::Zeroes, ..config }))
+            Arc::new(FaultDevice::new(FaultConfig { discard: DiscardEffect::Zeroes, ..config }))
         };
         Disks { disks: (0..number).map(disk).collect(), used: vec![0; number] }
     }
@@ -39,15 +41,15 @@ impl Disks {
         }
     }
 
-    fn place(&mut self, dice: &mut SeededRandom, bytes: u64) -> At {
+    fn place(&mut self, dice: &mut SeededRandom, bytes: u64) -> DeviceOffset {
         let disk = dice.below(self.disks.len() as u64) as usize;
         let offset = self.used[disk] + dice.below(4) * BLOCK;
         self.used[disk] = offset + bytes;
-        At { device: Arc::clone(&self.disks[disk]) as Arc<dyn BlockDevice>, offset }
+        DeviceOffset { device: Arc::clone(&self.disks[disk]) as Arc<dyn BlockDevice>, offset }
     }
 
     /// Builds a random table of `bytes` bytes on unallocated space.
-    fn table(&mut self, dice: &mut SeededRandom, mut bytes: u64) -> Table {
+    fn table(&mut self, dice: &mut SeededRandom, mut bytes: u64) -> MappingTable {
         let mut parts = Vec::new();
         while bytes > 0 {
             let stripes = 1 + dice.below(3);
@@ -55,20 +57,20 @@ impl Disks {
             let whole = (1 + dice.below(40)) * chunk * stripes;
             let (bytes_here, kind) = if stripes == 1 || whole > bytes {
                 let here = ((1 + dice.below(100)) * BLOCK).min(bytes);
-                (here, Kind::Linear(self.place(dice, here)))
+                (here, SegmentTarget::Linear(self.place(dice, here)))
             } else {
                 let stripes = (0..stripes).map(|_| self.place(dice, whole / stripes)).collect();
-                (whole, Kind::Striped { chunk_bytes: chunk, stripes })
+                (whole, SegmentTarget::Striped { chunk_bytes: chunk, stripes })
             };
-            parts.push(Part { bytes: bytes_here, kind });
+            parts.push(TableSegment { bytes: bytes_here, kind });
             bytes -= bytes_here;
         }
-        Table::new(&parts, false).unwrap()
+        MappingTable::new(&parts, false).unwrap()
     }
 }
 
 /// A user's request in flight.
-struct Under {
+struct PendingIo {
     user: usize,
     number: u64,
     from: u64,
@@ -77,33 +79,33 @@ struct Under {
     expected: Option<Vec<u8>>,
 }
 
-struct World {
+struct TableSimulation {
     dice: SeededRandom,
     now: Mono,
     disks: Disks,
-    volume: Arc<Volume>,
-    users: Vec<User>,
+    volume: Arc<MappedVolume>,
+    users: Vec<TestClient>,
     memory: Vec<u8>,
-    under_way: Vec<Under>,
+    under_way: Vec<PendingIo>,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl TableSimulation {
+    fn new(seed: u64) -> TableSimulation {
         let mut dice = SeededRandom::new(seed);
         let mut disks = Disks::new(seed, 3, Timing::Timed(Latency::default()));
         let size = (20 + dice.below(600)) * BLOCK;
-        let volume = Volume::new(disks.table(&mut dice, size));
+        let volume = MappedVolume::new(disks.table(&mut dice, size));
         let device = Arc::clone(&volume) as Arc<dyn BlockDevice>;
-        let users = (0..2).map(|_| User::of(&device)).collect();
+        let users = (0..2).map(|_| TestClient::of(&device)).collect();
         let memory = vec![0; size as usize];
-        World { dice, now: Mono::ZERO, disks, volume, users, memory, under_way: Vec::new() }
+        TableSimulation { dice, now: Mono::ZERO, disks, volume, users, memory, under_way: Vec::new() }
     }
 
     /// Advances time, and checks the completed requests.
     fn turn(&mut self) {
         self.now = self.now + Duration::from_micros(self.dice.below(3000));
         self.disks.advance(self.now);
-        self.users.iter().for_each(User::turn);
+        self.users.iter().for_each(TestClient::turn);
         self.under_way.retain(|one| {
             let Some(done) = self.users[one.user].done(one.number) else { return true };
             assert_eq!(done.result, Ok(()));
@@ -143,13 +145,13 @@ impl World {
         }
         let user = self.dice.below(2) as usize;
         let number = self.users[user].submit(request);
-        self.under_way.push(Under { user, number, from, to, expected });
+        self.under_way.push(PendingIo { user, number, from, to, expected });
     }
 
     fn flush(&mut self) {
         let user = self.dice.below(2) as usize;
         let number = self.users[user].submit(Request::flush());
-        self.under_way.push(Under { user, number, from: 0, to: 0, expected: None });
+        self.under_way.push(PendingIo { user, number, from: 0, to: 0, expected: None });
     }
 
     fn settle(&mut self) {
@@ -159,7 +161,7 @@ impl World {
     }
 
     /// Runs a request to completion, however long the disks take.
-    fn run(&mut self, user: &User, request: Request) -> Request {
+    fn run(&mut self, user: &TestClient, request: Request) -> Request {
         let number = user.submit(request);
         loop {
             if let Some(done) = user.done(number) {
@@ -195,16 +197,16 @@ impl World {
         let last = self.under_way.iter().map(|one| one.to).max().unwrap_or(BLOCK);
         let next_size = if self.dice.one_in(2) { size } else { last + self.dice.below(300) * BLOCK };
         let stays = size.min(next_size);
-        let reader = User::of(&(Volume::new((*old).clone()) as Arc<dyn BlockDevice>));
+        let reader = TestClient::of(&(MappedVolume::new((*old).clone()) as Arc<dyn BlockDevice>));
         let contents = self.run(&reader, Request::read(0, bufs(&vec![0; stays as usize], &[])));
         let mut next = Disks::new(self.dice.below(1 << 40), 3, Timing::Timed(Latency::default()));
         let table = next.table(&mut self.dice, next_size);
         for disk in self.volume.leaving(&table) {
-            self.run(&User::of(&disk), Request::flush());
+            self.run(&TestClient::of(&disk), Request::flush());
         }
         assert!(self.disks.disks.iter().all(|disk| disk.unflushed_blocks() == 0), "writes were left behind");
         self.disks = next;
-        let writer = User::of(&(Volume::new(table.clone()) as Arc<dyn BlockDevice>));
+        let writer = TestClient::of(&(MappedVolume::new(table.clone()) as Arc<dyn BlockDevice>));
         self.run(&writer, Request::write(0, contents.bufs, false));
         self.memory.resize(next_size as usize, 0);
         self.volume.check(&table).unwrap();
@@ -218,7 +220,7 @@ impl World {
 #[test]
 fn a_volume_is_as_good_as_a_disk_whatever_it_lies_on() {
     each_seed(60, |seed| {
-        let mut world = World::new(seed);
+        let mut world = TableSimulation::new(seed);
         for _ in 0..150 {
             match world.dice.below(40) {
                 0 => world.exchange(),
@@ -235,36 +237,41 @@ fn a_volume_is_as_good_as_a_disk_whatever_it_lies_on() {
     });
 }
 
-fn linear(device: &MemoryDevice, offset: u64) -> Kind {
-    Kind::Linear(At { device: Arc::new(device.clone()), offset })
+fn linear(device: &MemoryDevice, offset: u64) -> SegmentTarget {
+    SegmentTarget::Linear(DeviceOffset { device: Arc::new(device.clone()), offset })
 }
 
 #[test]
 fn what_cannot_be_a_table_is_refused() {
     let disk = MemoryDevice::new(1 << 20, 512);
-    let table = |bytes: u64, kind: Kind| Table::new(&[Part { bytes, kind }], false).map(drop);
+    let table =
+        |bytes: u64, kind: SegmentTarget| MappingTable::new(&[TableSegment { bytes, kind }], false).map(drop);
     assert_eq!(
         table(1 << 20, linear(&disk, 512)),
         Err(TableError::Short { needed: (1 << 20) + 512, there: 1 << 20 })
     );
     let uneven = |bytes| Err(TableError::Uneven { start: 0, bytes });
-    assert_eq!(table(0, Kind::Zero), uneven(0));
-    assert_eq!(table(1000, Kind::Error), uneven(1000));
+    assert_eq!(table(0, SegmentTarget::Zero), uneven(0));
+    assert_eq!(table(1000, SegmentTarget::Error), uneven(1000));
     assert_eq!(table(512, linear(&disk, 100)), uneven(512));
-    assert_eq!(table(512, Kind::Striped { chunk_bytes: 4096, stripes: Vec::new() }), uneven(512));
+    assert_eq!(table(512, SegmentTarget::Striped { chunk_bytes: 4096, stripes: Vec::new() }), uneven(512));
     assert_eq!(table(512, linear(&disk, u64::MAX)), Err(TableError::TooLarge));
     let large = MemoryDevice::new(1 << 20, 4096);
-    let volume = Volume::new(Table::new(&[Part { bytes: 4096, kind: linear(&disk, 0) }], false).unwrap());
-    let table = Table::new(&[Part { bytes: 4096, kind: linear(&large, 0) }], false).unwrap();
-    assert_eq!(volume.check(&table), Err(Misfit::Blocks { now: 512, next: 4096 }));
+    let volume = MappedVolume::new(
+        MappingTable::new(&[TableSegment { bytes: 4096, kind: linear(&disk, 0) }], false).unwrap(),
+    );
+    let table = MappingTable::new(&[TableSegment { bytes: 4096, kind: linear(&large, 0) }], false).unwrap();
+    assert_eq!(volume.check(&table), Err(TableMismatch::Blocks { now: 512, next: 4096 }));
 }
 
 #[test]
 fn parts_without_a_device_are_errors_or_zeroes() {
     let disk = MemoryDevice::new(1 << 20, 512);
-    let kinds = [linear(&disk, 4096), Kind::Zero, Kind::Error, linear(&disk, 16384)];
-    let parts = kinds.map(|kind| Part { bytes: 8192, kind });
-    let user = User::of(&(Volume::new(Table::new(&parts, false).unwrap()) as Arc<dyn BlockDevice>));
+    let kinds = [linear(&disk, 4096), SegmentTarget::Zero, SegmentTarget::Error, linear(&disk, 16384)];
+    let parts = kinds.map(|kind| TableSegment { bytes: 8192, kind });
+    let user = TestClient::of(
+        &(MappedVolume::new(MappingTable::new(&parts, false).unwrap()) as Arc<dyn BlockDevice>),
+    );
     let medium = |offset| Err(IoError::at(IoErrorKind::Medium, offset));
     user.write(4096, &[7; 8192]).unwrap();
     assert_eq!(user.read(4096, 8192).unwrap(), [[7; 4096], [0; 4096]].concat());
@@ -296,9 +303,12 @@ fn parts_without_a_device_are_errors_or_zeroes() {
 #[test]
 fn stripes_tell_their_holes() {
     let disks = [MemoryDevice::new(1 << 20, 512), MemoryDevice::new(1 << 20, 512)];
-    let stripes = disks.iter().map(|disk| At { device: Arc::new(disk.clone()), offset: 8192 }).collect();
-    let part = Part { bytes: 1 << 20, kind: Kind::Striped { chunk_bytes: 4096, stripes } };
-    let user = User::of(&(Volume::new(Table::new(&[part], false).unwrap()) as Arc<dyn BlockDevice>));
+    let stripes =
+        disks.iter().map(|disk| DeviceOffset { device: Arc::new(disk.clone()), offset: 8192 }).collect();
+    let part = TableSegment { bytes: 1 << 20, kind: SegmentTarget::Striped { chunk_bytes: 4096, stripes } };
+    let user = TestClient::of(
+        &(MappedVolume::new(MappingTable::new(&[part], false).unwrap()) as Arc<dyn BlockDevice>),
+    );
     user.write(8192, &[1; 4096]).unwrap();
     user.write(20480, &[1; 8192]).unwrap();
     let map = user.run(Request::new(Op::Map, 4096, 1 << 19)).extents;
@@ -311,10 +321,10 @@ fn stripes_tell_their_holes() {
 #[test]
 fn a_read_only_volume_is_not_written() {
     let disk = MemoryDevice::new(1 << 20, 512);
-    let table = Table::new(&[Part { bytes: 4096, kind: linear(&disk, 0) }], true).unwrap();
-    let device = Volume::new(table) as Arc<dyn BlockDevice>;
+    let table = MappingTable::new(&[TableSegment { bytes: 4096, kind: linear(&disk, 0) }], true).unwrap();
+    let device = MappedVolume::new(table) as Arc<dyn BlockDevice>;
     assert!(device.features().read_only);
-    let user = User::of(&device);
+    let user = TestClient::of(&device);
     assert_eq!(user.write(0, &[1; 512]), Err(IoError::at(IoErrorKind::ReadOnly, 0)));
     assert_eq!(user.read(0, 512).unwrap(), [0; 512]);
 }
@@ -329,8 +339,8 @@ fn of_another_size_watchers_hear() {
         }
     }
     let disk = MemoryDevice::new(1 << 20, 512);
-    let table = |bytes| Table::new(&[Part { bytes, kind: linear(&disk, 0) }], false).unwrap();
-    let volume = Volume::new(table(4096));
+    let table = |bytes| MappingTable::new(&[TableSegment { bytes, kind: linear(&disk, 0) }], false).unwrap();
+    let volume = MappedVolume::new(table(4096));
     let heard = Arc::new(Heard::default());
     let watcher: Weak<Heard> = Arc::downgrade(&heard);
     volume.watch(watcher);
@@ -341,12 +351,16 @@ fn of_another_size_watchers_hear() {
 #[test]
 fn a_user_without_requests_lets_go_of_a_disk_that_the_volume_has_left() {
     let table = |device: Arc<dyn BlockDevice>| {
-        Table::new(&[Part { bytes: 4096, kind: Kind::Linear(At { device, offset: 0 }) }], false).unwrap()
+        MappingTable::new(
+            &[TableSegment { bytes: 4096, kind: SegmentTarget::Linear(DeviceOffset { device, offset: 0 }) }],
+            false,
+        )
+        .unwrap()
     };
     let old = Arc::new(MemoryDevice::new(4096, 512));
     let left = Arc::downgrade(&old);
-    let volume = Volume::new(table(old));
-    let user = User::of(&(Arc::clone(&volume) as Arc<dyn BlockDevice>));
+    let volume = MappedVolume::new(table(old));
+    let user = TestClient::of(&(Arc::clone(&volume) as Arc<dyn BlockDevice>));
     volume.suspend(|| {});
     user.turn();
     volume.exchange(table(Arc::new(MemoryDevice::new(4096, 512))));

@@ -2,32 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use crate::commit::Write;
-use crate::label::{Area, Extension, Label};
-use crate::scan::{FoundPv, Scan};
+use crate::commit::MetadataWrite;
+use crate::label::{Area, Label, LabelExtension};
+use crate::scan::{DeviceScan, FoundPv};
 use crate::{SECTOR_BYTES, Sector, Uuid};
 
 /// Stores the written sectors. All other sectors read as zeroes.
 #[derive(Clone, Default)]
-pub struct Disk {
+pub struct SimDisk {
     sectors: BTreeMap<u64, Sector>,
 }
 
 /// An unflushed sector: its device, sector number and data.
-pub type Loose = (usize, u64, Sector);
+pub type UnflushedSector = (usize, u64, Sector);
 
-impl Disk {
+impl SimDisk {
     /// Creates a PV with the given metadata areas.
-    pub fn new(uuid: Uuid, areas: &[Area]) -> Disk {
+    pub fn new(uuid: Uuid, areas: &[Area]) -> SimDisk {
         let label = Label {
             sector: 1,
             uuid,
             device_bytes: 1 << 30,
             data: vec![Area { offset: 1 << 20, bytes: 0 }],
             metadata: areas.to_vec(),
-            extension: Some(Extension { version: 2, flags: 0, bootloader: Vec::new() }),
+            extension: Some(LabelExtension { version: 2, flags: 0, bootloader: Vec::new() }),
         };
-        let mut disk = Disk::default();
+        let mut disk = SimDisk::default();
         disk.put(1, label.encode());
         for area in areas {
             disk.put(area.offset / SECTOR_BYTES, crate::area::AreaHeader::default().encode(area));
@@ -52,7 +52,7 @@ impl Disk {
     }
 
     pub fn scan(&self) -> Option<FoundPv> {
-        let mut scan = Scan::default();
+        let mut scan = DeviceScan::default();
         while let Some(wanted) = scan.wanted() {
             scan.read(Some(&self.read(wanted)));
         }
@@ -61,8 +61,8 @@ impl Disk {
 }
 
 /// Splits writes into sectors.
-pub fn sectors(writes: &[Write]) -> Vec<Loose> {
-    let of_write = |write: &Write| {
+pub fn sectors(writes: &[MetadataWrite]) -> Vec<UnflushedSector> {
+    let of_write = |write: &MetadataWrite| {
         assert!(write.offset.is_multiple_of(SECTOR_BYTES) && write.bytes.len().is_multiple_of(512));
         let first = write.offset / SECTOR_BYTES;
         let (device, all) = (write.device, write.bytes.as_chunks::<512>().0);
@@ -71,10 +71,10 @@ pub fn sectors(writes: &[Write]) -> Vec<Loose> {
     writes.iter().flat_map(of_write).collect()
 }
 
-pub fn apply<'l>(disks: &mut [Disk], sectors: impl IntoIterator<Item = &'l Loose>) {
+pub fn apply<'l>(disks: &mut [SimDisk], sectors: impl IntoIterator<Item = &'l UnflushedSector>) {
     sectors.into_iter().for_each(|&(device, at, bytes)| disks[device].put(at, bytes));
 }
 
-pub fn scan_all(disks: &[Disk]) -> Vec<Option<FoundPv>> {
-    disks.iter().map(Disk::scan).collect()
+pub fn scan_all(disks: &[SimDisk]) -> Vec<Option<FoundPv>> {
+    disks.iter().map(SimDisk::scan).collect()
 }

@@ -1,7 +1,7 @@
 //! Tests of commits under power cuts, of metadata text, and of sectors with arbitrary contents.
 
-mod cuts;
 mod disk;
+mod power_cuts;
 mod samples;
 mod sectors;
 mod texts;

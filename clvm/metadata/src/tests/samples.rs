@@ -2,7 +2,7 @@
 
 use base::Entropy;
 
-use crate::vg::{Flags, Made, PhysicalVolume};
+use crate::vg::{CreationInfo, Flags, PhysicalVolume};
 use crate::{Uuid, VolumeGroup};
 
 /// A group without LVs.
@@ -41,13 +41,13 @@ pub fn group(random: &mut impl Entropy, pvs: usize) -> VolumeGroup {
     }
 }
 
-pub fn made() -> Made {
-    let made = Made {
+pub fn made() -> CreationInfo {
+    let made = CreationInfo {
         by: "Plinth version 1".to_owned(),
         description: "Write from lvcreate.".to_owned(),
         host: "node1".to_owned(),
         system: "Linux node1 6.1.0 x86_64".to_owned(),
-        ..Made::default()
+        ..CreationInfo::default()
     };
     made.at(1_797_863_845, crate::text::LocalTime::default())
 }

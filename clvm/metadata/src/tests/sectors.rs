@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use crate::area::{AreaHeader, Place};
-use crate::label::{Area, Extension, Label, METADATA_BYTES_MIN, Plan, PlanError};
+use crate::area::{AreaHeader, TextLocation};
+use crate::label::{Area, Label, LabelExtension, METADATA_BYTES_MIN, PvLayout, PvLayoutError};
 use crate::{Sector, Uuid, checksum};
 
 fn area() -> impl Strategy<Value = Area> {
@@ -22,7 +22,7 @@ fn areas(most: usize) -> impl Strategy<Value = Vec<Area>> {
 fn label() -> impl Strategy<Value = Label> {
     let extension = (1..3u32, any::<u32>(), areas(8));
     let extension =
-        extension.prop_map(|(version, flags, bootloader)| Extension { version, flags, bootloader });
+        extension.prop_map(|(version, flags, bootloader)| LabelExtension { version, flags, bootloader });
     let parts = (0..4u64, uuid(), any::<u64>(), areas(8), areas(2), prop::option::of(extension));
     parts.prop_map(|(sector, uuid, device_bytes, data, metadata, extension)| Label {
         sector,
@@ -34,8 +34,8 @@ fn label() -> impl Strategy<Value = Label> {
     })
 }
 
-fn place() -> impl Strategy<Value = Place> {
-    (1..u64::MAX, 1..u64::MAX, any::<u32>()).prop_map(|(offset, bytes, checksum)| Place {
+fn place() -> impl Strategy<Value = TextLocation> {
+    (1..u64::MAX, 1..u64::MAX, any::<u32>()).prop_map(|(offset, bytes, checksum)| TextLocation {
         offset,
         bytes,
         checksum,
@@ -66,7 +66,7 @@ proptest! {
     /// Decodes labels with arbitrary field values and valid checksums.
     #[test]
     fn any_sector(fields in prop::collection::vec((0..500usize, any::<[u8; 8]>()), 0..30), at in 0..4u64) {
-        let mut label: Sector = Label::plan(Uuid::NONE, 1 << 30, &Plan::default()).unwrap().encode();
+        let mut label: Sector = Label::plan(Uuid::NONE, 1 << 30, &PvLayout::default()).unwrap().encode();
         for (at, value) in fields {
             label[at..at + 8].copy_from_slice(&value);
         }
@@ -89,7 +89,7 @@ proptest! {
         bootloader_bytes in 0..1u64 << 22,
     ) {
         let alignment = alignment * 512;
-        let plan = Plan { metadata_bytes, copies, alignment, alignment_offset: 0, bootloader_bytes };
+        let plan = PvLayout { metadata_bytes, copies, alignment, alignment_offset: 0, bootloader_bytes };
         match Label::plan(Uuid::NONE, device_bytes, &plan) {
             Ok(label) => {
                 let data = label.data_area();
@@ -98,10 +98,10 @@ proptest! {
                 prop_assert!(label.metadata.iter().all(|area| apart(area) && area.end() <= device_bytes));
                 prop_assert_eq!(Label::decode(&label.encode(), 1), Ok(label));
             }
-            Err(PlanError::Alignment(_)) => prop_assert_eq!(alignment, 0),
-            Err(PlanError::Copies(_)) => prop_assert!(copies > 2),
-            Err(PlanError::MetadataSize(_)) => prop_assert!(metadata_bytes < METADATA_BYTES_MIN),
-            Err(PlanError::DeviceSize { found, least }) => prop_assert!(found <= least),
+            Err(PvLayoutError::Alignment(_)) => prop_assert_eq!(alignment, 0),
+            Err(PvLayoutError::Copies(_)) => prop_assert!(copies > 2),
+            Err(PvLayoutError::MetadataSize(_)) => prop_assert!(metadata_bytes < METADATA_BYTES_MIN),
+            Err(PvLayoutError::DeviceSize { found, least }) => prop_assert!(found <= least),
         }
     }
 }

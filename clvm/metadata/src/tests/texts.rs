@@ -4,11 +4,11 @@ use proptest::prelude::*;
 
 use super::samples::made;
 use crate::VolumeGroup;
-use crate::text::{DEPTH_MAX, Entry, Form, Item, Line, LocalTime, Section, Value};
-use crate::vg::{Flags, Part, SegmentKind};
+use crate::text::{DEPTH_MAX, Entry, Item, LinePosition, LocalTime, Section, TextFormat, Value};
+use crate::vg::{Flags, SegmentArea, SegmentKind};
 
 /// A group with LVs of every kind, as lvm2 2.03.16 wrote it to a backup file.
-const ZOO: &str = include_str!("zoo.vg");
+const ALL_LV_TYPES_VG: &str = include_str!("zoo.vg");
 
 /// Converts a backup to lvm2's on-disk form: no indentation, no comments, and the header at the end.
 fn on_disk(backup: &str) -> String {
@@ -23,10 +23,10 @@ fn on_disk(backup: &str) -> String {
 
 #[test]
 fn what_lvm2_writes_is_written_again() {
-    let (group, made) = VolumeGroup::parse(ZOO).unwrap();
-    assert_eq!(group.print(&made, Form::Backup(LocalTime::default())), ZOO);
-    let disk = on_disk(ZOO);
-    assert_eq!(group.print(&made, Form::Disk), disk);
+    let (group, made) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
+    assert_eq!(group.print(&made, TextFormat::Backup(LocalTime::default())), ALL_LV_TYPES_VG);
+    let disk = on_disk(ALL_LV_TYPES_VG);
+    assert_eq!(group.print(&made, TextFormat::Disk), disk);
     assert_eq!(VolumeGroup::parse(&disk).unwrap(), (group.clone(), made));
     assert_eq!(Section::parse(&disk).unwrap().print(), disk);
     // A hand-edited file may list the LVs first.
@@ -39,17 +39,17 @@ fn what_lvm2_writes_is_written_again() {
 
 #[test]
 fn what_stands_in_the_place_of_the_lvs_stays_where_it_is() {
-    let disk = on_disk(ZOO);
+    let disk = on_disk(ALL_LV_TYPES_VG);
     let (start, end) = (disk.find("\n\nlogical_volumes").unwrap(), disk.find("\n# Generated").unwrap());
     for odd in ["\nother {\n}", "\n\nother = 1", "\t# a remark"] {
         let (group, made) = VolumeGroup::parse(&[&disk[..start], odd, "\n}", &disk[end..]].concat()).unwrap();
-        assert_eq!(VolumeGroup::parse(&group.print(&made, Form::Disk)).unwrap().0, group, "{odd}");
+        assert_eq!(VolumeGroup::parse(&group.print(&made, TextFormat::Disk)).unwrap().0, group, "{odd}");
     }
 }
 
 #[test]
 fn its_parts_are_known() {
-    let (group, made) = VolumeGroup::parse(ZOO).unwrap();
+    let (group, made) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
     assert_eq!((made.description.as_str(), made.host.as_str()), ("vgcfgbackup -f \"zoo\" vgx", "node1"));
     assert_eq!((group.seqno, group.extent_size, group.pvs.len()), (8, 2048, 2));
     assert!(group.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::CLUSTERED));
@@ -59,7 +59,7 @@ fn its_parts_are_known() {
     let SegmentKind::ThinPool(pool) = kind("pool") else { panic!("pool") };
     assert_eq!((pool.data.as_str(), pool.messages.len()), ("pool_tdata", 1));
     let SegmentKind::Striped(striped) = kind("str") else { panic!("str") };
-    assert!(matches!(striped.stripes[..], [Part::Pv { pv: 0, .. }, Part::Pv { pv: 1, .. }]));
+    assert!(matches!(striped.stripes[..], [SegmentArea::Pv { pv: 0, .. }, SegmentArea::Pv { pv: 1, .. }]));
     assert_eq!(kind("cp"), &SegmentKind::Other("cache-pool".to_owned()));
     assert_eq!(group.lv("cp").unwrap().segments[0].unknown.len(), 7);
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
@@ -88,8 +88,8 @@ fn what_is_wrong_is_said() {
         ("vgx {", "vgx {\n}\nvgx {", "vgx: the field id is missing"),
         ("device = \"/dev/loop0", "device = /dev/\"loop0", "line 29: \"loop0\" is followed by"),
     ] {
-        assert!(ZOO.contains(from), "{from}");
-        let error = VolumeGroup::parse(&ZOO.replacen(from, to, 1)).unwrap_err().to_string();
+        assert!(ALL_LV_TYPES_VG.contains(from), "{from}");
+        let error = VolumeGroup::parse(&ALL_LV_TYPES_VG.replacen(from, to, 1)).unwrap_err().to_string();
         assert!(error.contains(said), "{from:?} as {to:?}: {error}");
     }
     let deep = "a {".repeat(DEPTH_MAX + 1);
@@ -135,7 +135,7 @@ fn item() -> impl Strategy<Value = Item<'static>> {
 }
 
 fn section(item: impl Strategy<Value = Item<'static>>) -> impl Strategy<Value = Section<'static>> {
-    let place = prop_oneof![Just(Line::Next), Just(Line::Spaced)];
+    let place = prop_oneof![Just(LinePosition::Next), Just(LinePosition::Spaced)];
     let entry =
         ("[a-z][a-z0-9_#= ]{0,8}", item, place, any::<bool>()).prop_map(|(key, item, place, tight)| {
             let is_tight = tight && !matches!(item, Item::Section(_));
@@ -162,16 +162,16 @@ proptest! {
 
     /// A group with a few characters changed is either rejected, or survives printing and parsing.
     #[test]
-    fn damaged_groups(changes in prop::collection::vec((0..ZOO.len(), "[ -~]?|segment1|lin|pv0|99999999999"), 1..3)) {
-        let mut text = ZOO.to_owned();
+    fn damaged_groups(changes in prop::collection::vec((0..ALL_LV_TYPES_VG.len(), "[ -~]?|segment1|lin|pv0|99999999999"), 1..3)) {
+        let mut text = ALL_LV_TYPES_VG.to_owned();
         for (at, new) in changes {
             let at = at.min(text.len() - 1);
             text.replace_range(at..at + 1, &new);
         }
         if let Ok((group, _)) = VolumeGroup::parse(&text) {
-            let again = group.print(&made(), Form::Disk);
+            let again = group.print(&made(), TextFormat::Disk);
             let parsed = VolumeGroup::parse(&again);
-            prop_assert_eq!(parsed.map(|(group, _)| group.print(&made(), Form::Disk)), Ok(again));
+            prop_assert_eq!(parsed.map(|(group, _)| group.print(&made(), TextFormat::Disk)), Ok(again));
         }
     }
 }
@@ -181,9 +181,9 @@ proptest! {
 
     /// Any disk contents are either parsed or rejected, and a parsed group can be changed.
     #[test]
-    fn any_disk(start in any::<u8>(), changes in prop::collection::vec((0..ZOO.len(), any::<u8>()), 0..3)) {
+    fn any_disk(start in any::<u8>(), changes in prop::collection::vec((0..ALL_LV_TYPES_VG.len(), any::<u8>()), 0..3)) {
         let mut disk = vec![start];
-        disk.extend(on_disk(ZOO).into_bytes());
+        disk.extend(on_disk(ALL_LV_TYPES_VG).into_bytes());
         for (at, new) in changes {
             let at = 1 + at % (disk.len() - 1);
             disk[at] = new;

@@ -9,7 +9,7 @@
 //! comment  = "#" up to the end of the line
 //! ```
 //!
-//! [`super::Reader`] assembles the entries into sections.
+//! [`super::TextReader`] assembles the entries into sections.
 
 use std::borrow::Cow;
 
@@ -25,11 +25,11 @@ use super::{Item, Value};
 
 /// A parse error message. It is empty if another rule may still match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Wrong(pub Cow<'static, str>);
+pub(super) struct SyntaxError(pub Cow<'static, str>);
 
-impl<I> ParseError<I> for Wrong {
+impl<I> ParseError<I> for SyntaxError {
     fn from_error_kind(_: I, _: ErrorKind) -> Self {
-        Wrong::default()
+        SyntaxError::default()
     }
 
     fn append(_: I, _: ErrorKind, other: Self) -> Self {
@@ -37,36 +37,36 @@ impl<I> ParseError<I> for Wrong {
     }
 }
 
-pub(super) type Parsed<'t, T> = IResult<&'t str, T, Wrong>;
+pub(super) type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
-pub(super) fn wrong<T>(what: impl Into<Cow<'static, str>>) -> Result<T, Err<Wrong>> {
-    Err(Err::Failure(Wrong(what.into())))
+pub(super) fn wrong<T>(what: impl Into<Cow<'static, str>>) -> Result<T, Err<SyntaxError>> {
+    Err(Err::Failure(SyntaxError(what.into())))
 }
 
 /// The start of an entry: a section or a field.
 #[derive(PartialEq)]
-pub(super) enum Head<'t> {
+pub(super) enum EntryHead<'t> {
     Section(Cow<'t, str>),
     /// A field's key and value, and whether `=` follows the key without whitespace.
     Field(Cow<'t, str>, Item<'t>, bool),
 }
 
 /// Parses a key and, unless it opens a section, its value.
-pub(super) fn head(text: &str) -> Parsed<'_, Head<'_>> {
+pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
     let (after, key) = key(text)?;
     let is_tight = after.starts_with('=');
     let (after, ()) = blanks(after)?;
     if let Some(inside) = after.strip_prefix('{') {
-        return Ok((inside, Head::Section(key)));
+        return Ok((inside, EntryHead::Section(key)));
     }
     let Some(after) = after.strip_prefix('=') else {
         return wrong(format!("{} is followed by neither = nor {{", shown(&key)));
     };
     let (after, item) = preceded(blanks, alt((list, value.map(Item::Value)))).parse(after)?;
-    Ok((after, Head::Field(key, item, is_tight)))
+    Ok((after, EntryHead::Field(key, item, is_tight)))
 }
 
-fn key(text: &str) -> Parsed<'_, Cow<'_, str>> {
+fn key(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     let bare = word(b"#={}\"'").map(Cow::Borrowed);
     match alt((bare, string, plain_string)).parse(text) {
         Ok((_, key)) if key.is_empty() => wrong("a key has no letters"),
@@ -77,18 +77,18 @@ fn key(text: &str) -> Parsed<'_, Cow<'_, str>> {
 
 /// Parses a word up to whitespace or one of `ends`. All terminators are ASCII, so it scans bytes, which matters for texts of
 /// several megabytes.
-fn word<'t>(ends: &'static [u8]) -> impl Parser<&'t str, Output = &'t str, Error = Wrong> {
+fn word<'t>(ends: &'static [u8]) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
     move |text: &'t str| {
         let is_end = |byte: &u8| byte.is_ascii_whitespace() || ends.contains(byte);
         match text.as_bytes().iter().position(is_end).unwrap_or(text.len()) {
-            0 => Err(Err::Error(Wrong::default())),
+            0 => Err(Err::Error(SyntaxError::default())),
             end => Ok((&text[end..], &text[..end])),
         }
     }
 }
 
 /// Skips whitespace, line breaks and comments.
-pub(super) fn blanks(text: &str) -> Parsed<'_, ()> {
+pub(super) fn blanks(text: &str) -> ParseResult<'_, ()> {
     let mut rest = text.trim_ascii_start();
     while rest.starts_with('#') {
         rest = comment(rest)?.0.trim_ascii_start();
@@ -97,11 +97,11 @@ pub(super) fn blanks(text: &str) -> Parsed<'_, ()> {
 }
 
 /// Parses a comment and returns its text.
-pub(super) fn comment(text: &str) -> Parsed<'_, &str> {
+pub(super) fn comment(text: &str) -> ParseResult<'_, &str> {
     preceded(char('#'), take_till(|c| c == '\n')).parse(text)
 }
 
-fn value(text: &str) -> Parsed<'_, Value<'_>> {
+fn value(text: &str) -> ParseResult<'_, Value<'_>> {
     match text.as_bytes().first() {
         Some(b'"') => string.map(Value::Text).parse(text),
         Some(b'\'') => plain_string.map(Value::Text).parse(text),
@@ -113,10 +113,10 @@ fn value(text: &str) -> Parsed<'_, Value<'_>> {
     }
 }
 
-fn number(text: &str) -> Parsed<'_, Value<'_>> {
+fn number(text: &str) -> ParseResult<'_, Value<'_>> {
     let sign = || opt(one_of("+-"));
     let with_point = recognize((sign(), digit0, char('.'), digit0));
-    let parsed: Parsed<'_, &str> = recognize(pair(sign(), digit1)).parse(text);
+    let parsed: ParseResult<'_, &str> = recognize(pair(sign(), digit1)).parse(text);
     let (after, digits) = match parsed {
         Ok((after, _)) if after.starts_with('.') => return float(with_point, text),
         Err(_) => return float(with_point, text),
@@ -130,9 +130,9 @@ fn number(text: &str) -> Parsed<'_, Value<'_>> {
 }
 
 fn float<'t>(
-    mut rule: impl Parser<&'t str, Output = &'t str, Error = Wrong>,
+    mut rule: impl Parser<&'t str, Output = &'t str, Error = SyntaxError>,
     text: &'t str,
-) -> Parsed<'t, Value<'t>> {
+) -> ParseResult<'t, Value<'t>> {
     match rule.parse(text) {
         Ok((after, digits)) if digits.contains(|c: char| c.is_ascii_digit()) => {
             Ok((after, Value::Float(digits.into())))
@@ -142,9 +142,9 @@ fn float<'t>(
 }
 
 /// Parses a double-quoted string and removes its escapes.
-fn string(text: &str) -> Parsed<'_, Cow<'_, str>> {
+fn string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     let Some(inside) = text.strip_prefix('"') else {
-        return Err(Err::Error(Wrong::default()));
+        return Err(Err::Error(SyntaxError::default()));
     };
     let bytes = inside.as_bytes();
     let is_special = |byte: &u8| *byte == b'"' || *byte == b'\\';
@@ -155,7 +155,7 @@ fn string(text: &str) -> Parsed<'_, Cow<'_, str>> {
     }
 }
 
-fn escaped(inside: &str) -> Parsed<'_, Cow<'_, str>> {
+fn escaped(inside: &str) -> ParseResult<'_, Cow<'_, str>> {
     let (mut text, mut letters) = (String::new(), inside.chars());
     while let Some(letter) = letters.next() {
         match letter {
@@ -171,13 +171,13 @@ fn escaped(inside: &str) -> Parsed<'_, Cow<'_, str>> {
     wrong("a string has no \" at its end")
 }
 
-fn plain_string(text: &str) -> Parsed<'_, Cow<'_, str>> {
+fn plain_string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     let inside = take_while(|c| c != '\'').map(Cow::Borrowed);
     delimited(char('\''), inside, char('\'')).parse(text)
 }
 
 /// Parses `[value, value]`. The first line with values determines the number of values per line.
-fn list(text: &str) -> Parsed<'_, Item<'_>> {
+fn list(text: &str) -> ParseResult<'_, Item<'_>> {
     let (mut rest, _) = char('[').parse(text)?;
     let is_broken = rest.trim_start_matches([' ', '\t']).starts_with('\n');
     let (mut values, mut per_line) = (Vec::new(), 0);

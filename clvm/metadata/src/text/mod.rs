@@ -11,20 +11,20 @@
 //! A comment is an entry whose key is `#`. Blank lines and the line breaks in lists are recorded, so lvm2's on-disk text is
 //! reproduced byte for byte. The comments about sizes in backup files are regenerated.
 
+mod fast_path;
 mod grammar;
 mod printer;
 mod reader;
-mod usual;
 
 use std::borrow::Cow;
 
 use thiserror::Error;
 
-pub(crate) use printer::Printer;
-pub use printer::{Form, LocalTime};
-pub(crate) use reader::{Next, Reader};
 #[cfg(feature = "fuzzing")]
-pub(crate) use usual::agrees;
+pub(crate) use fast_path::agrees;
+pub(crate) use printer::TextPrinter;
+pub use printer::{LocalTime, TextFormat};
+pub(crate) use reader::{ParseEvent, TextReader};
 
 /// The maximum nesting depth of sections.
 pub const DEPTH_MAX: usize = 16;
@@ -49,14 +49,14 @@ pub struct Entry<'t> {
     /// The entry's contents.
     pub item: Item<'t>,
     /// The entry's position relative to the previous one.
-    pub place: Line,
+    pub place: LinePosition,
     /// The entry is written as `key=value`. Cache policy settings have no spaces, and are indented with a tab even on disk.
     pub is_tight: bool,
 }
 
 /// An unrecognized entry, with its position in its section.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unknown {
+pub struct UnknownEntry {
     /// The number of entries before it.
     pub at: usize,
     /// The entry.
@@ -65,7 +65,7 @@ pub struct Unknown {
 
 /// The position of an entry relative to the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Line {
+pub enum LinePosition {
     /// On the same line. Only comments are placed there.
     Same,
     /// On the next line.
@@ -119,12 +119,12 @@ impl Section<'_> {
     /// The syntax is invalid, or sections are nested more than [`DEPTH_MAX`] deep.
     pub fn parse(text: &str) -> Result<Section<'_>, TextError> {
         // Some editors put a byte order mark before a text.
-        Reader::new(text.strip_prefix('\u{feff}').unwrap_or(text)).rest_of_section()
+        TextReader::new(text.strip_prefix('\u{feff}').unwrap_or(text)).rest_of_section()
     }
 
     /// Formats the text in its on-disk form.
     pub fn print(&self) -> String {
-        let mut printer = Printer::new(Form::Disk, 0);
+        let mut printer = TextPrinter::new(TextFormat::Disk, 0);
         printer.section(self);
         printer.finish()
     }

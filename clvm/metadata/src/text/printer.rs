@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::{COMMENT, Entry, Item, Line, Section, Unknown, Value};
+use super::{COMMENT, Entry, Item, LinePosition, Section, UnknownEntry, Value};
 
 /// The tab stop at which comments start, if the line is short enough.
 const COMMENT_TAB: usize = 6;
@@ -11,7 +11,7 @@ const INDENT_MAX: usize = 5;
 
 /// The destination of a text, which determines its formatting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum TextFormat {
     /// The ring buffer of a metadata area.
     Disk,
     /// A file under /etc/lvm, with indentation and explanatory comments.
@@ -29,7 +29,7 @@ const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-struct Moment {
+struct CalendarTime {
     year: i64,
     month: usize,
     day: i64,
@@ -38,9 +38,9 @@ struct Moment {
     second: i64,
 }
 
-impl Moment {
+impl CalendarTime {
     fn push_time(&self, out: &mut String) {
-        let Moment { second, .. } = self;
+        let CalendarTime { second, .. } = self;
         push_pairs(out, ':', &[second / 3600, second / 60 % 60, second % 60]);
     }
 }
@@ -54,7 +54,7 @@ fn push_pairs(out: &mut String, sign: char, numbers: &[i64]) {
 }
 
 impl LocalTime {
-    fn moment(self, seconds: u64) -> Moment {
+    fn moment(self, seconds: u64) -> CalendarTime {
         // Clamp to the end of the year 9999.
         let local = seconds.min(253_402_300_799).cast_signed() + i64::from(self.offset_seconds);
         let (days, second) = (local.div_euclid(86400), local.rem_euclid(86400));
@@ -65,7 +65,7 @@ impl LocalTime {
         let day = day - (365 * year + year / 4 - year / 100);
         let from_march = (5 * day + 2) / 153;
         let month = (from_march + 2) % 12;
-        Moment {
+        CalendarTime {
             year: year + era * 400 + i64::from(month < 2),
             month: month as usize,
             day: day - (153 * from_march + 2) / 5 + 1,
@@ -78,7 +78,7 @@ impl LocalTime {
     pub fn long(self, seconds: u64) -> String {
         let (moment, mut time) = (self.moment(seconds), String::new());
         moment.push_time(&mut time);
-        let Moment { year, month, day, weekday, .. } = moment;
+        let CalendarTime { year, month, day, weekday, .. } = moment;
         format!("{} {} {day:2} {time} {year}", DAYS[weekday], MONTHS[month])
     }
 
@@ -118,22 +118,22 @@ fn size_words(sectors: u64) -> String {
 }
 
 /// A section that is being written.
-struct Open<'u> {
+struct OpenSection<'u> {
     written: usize,
-    unknown: &'u [Unknown],
+    unknown: &'u [UnknownEntry],
 }
 
 /// Writes entries in the order given, and reinserts unrecognized entries at their original positions.
-pub(crate) struct Printer<'u> {
+pub(crate) struct TextPrinter<'u> {
     out: String,
-    form: Form,
-    open: Vec<Open<'u>>,
+    form: TextFormat,
+    open: Vec<OpenSection<'u>>,
     is_spaced: bool,
 }
 
-impl<'u> Printer<'u> {
-    pub fn new(form: Form, bytes: usize) -> Printer<'u> {
-        Printer { out: String::with_capacity(bytes), form, open: Vec::new(), is_spaced: false }
+impl<'u> TextPrinter<'u> {
+    pub fn new(form: TextFormat, bytes: usize) -> TextPrinter<'u> {
+        TextPrinter { out: String::with_capacity(bytes), form, open: Vec::new(), is_spaced: false }
     }
 
     pub fn finish(self) -> String {
@@ -149,13 +149,13 @@ impl<'u> Printer<'u> {
     /// time.
     pub fn gap(&mut self) {
         let next = self.open.last().and_then(|open| open.unknown.first());
-        if next.is_none_or(|unknown| unknown.entry.place == Line::Spaced) {
+        if next.is_none_or(|unknown| unknown.entry.place == LinePosition::Spaced) {
             self.out.push('\n');
         }
     }
 
     fn indent(&mut self) {
-        if self.form != Form::Disk {
+        if self.form != TextFormat::Disk {
             (0..self.open.len().min(INDENT_MAX)).for_each(|_| self.out.push('\t'));
         }
     }
@@ -181,10 +181,10 @@ impl<'u> Printer<'u> {
         self.out.push_str(key);
     }
 
-    pub fn begin(&mut self, key: &str, unknown: &'u [Unknown]) {
+    pub fn begin(&mut self, key: &str, unknown: &'u [UnknownEntry]) {
         self.begin_entry(key);
         self.out.push_str(" {\n");
-        self.open.push(Open { written: 0, unknown });
+        self.open.push(OpenSection { written: 0, unknown });
     }
 
     pub fn end(&mut self) {
@@ -239,7 +239,7 @@ impl<'u> Printer<'u> {
         self.space();
         self.begin_entry(key);
         self.out.push_str(" = [\n");
-        self.open.push(Open { written: 0, unknown: &[] });
+        self.open.push(OpenSection { written: 0, unknown: &[] });
         for (i, line) in lines.iter().enumerate() {
             self.indent();
             write(self, line);
@@ -252,7 +252,7 @@ impl<'u> Printer<'u> {
 
     /// Appends a comment to the last line. The on-disk form has no such comments.
     pub fn remark(&mut self, words: impl FnOnce(LocalTime) -> String) {
-        let Form::Backup(local) = self.form else { return };
+        let TextFormat::Backup(local) = self.form else { return };
         let line = self.out.trim_end_matches('\n').len();
         self.out.truncate(line);
         let start = self.out.rfind('\n').map_or(0, |at| at + 1);
@@ -328,16 +328,16 @@ impl<'u> Printer<'u> {
 
     fn entry(&mut self, entry: &Entry<'_>) {
         match entry.place {
-            Line::Same if self.out.ends_with('\n') => {
+            LinePosition::Same if self.out.ends_with('\n') => {
                 self.out.pop();
                 self.out.push('\t');
             }
-            Line::Spaced => self.out.push('\n'),
-            Line::Same | Line::Next => {}
+            LinePosition::Spaced => self.out.push('\n'),
+            LinePosition::Same | LinePosition::Next => {}
         }
-        if entry.place != Line::Same {
+        if entry.place != LinePosition::Same {
             self.indent();
-            self.out.push_str(if entry.is_tight && self.form == Form::Disk { "\t" } else { "" });
+            self.out.push_str(if entry.is_tight && self.form == TextFormat::Disk { "\t" } else { "" });
         }
         if entry.key == COMMENT {
             self.out.push_str(COMMENT);
@@ -351,7 +351,7 @@ impl<'u> Printer<'u> {
         match &entry.item {
             Item::Section(section) => {
                 self.out.push_str(" {\n");
-                self.open.push(Open { written: 0, unknown: &[] });
+                self.open.push(OpenSection { written: 0, unknown: &[] });
                 self.section(section);
                 self.open.pop();
                 self.indent();
@@ -386,7 +386,7 @@ impl<'u> Printer<'u> {
             });
             if is_first {
                 self.indent();
-                self.out.push_str(if self.form == Form::Disk { "" } else { "\t" });
+                self.out.push_str(if self.form == TextFormat::Disk { "" } else { "\t" });
             }
             self.value(value);
         }

@@ -4,11 +4,11 @@ use std::borrow::Cow;
 
 use nom::Err;
 
-use super::grammar::{Head, Wrong, comment, head};
-use super::{COMMENT, DEPTH_MAX, Entry, Item, Line, Section, TextError, Value, usual};
+use super::grammar::{EntryHead, SyntaxError, comment, head};
+use super::{COMMENT, DEPTH_MAX, Entry, Item, LinePosition, Section, TextError, Value, fast_path};
 
 /// The next item in a text.
-pub(crate) enum Next<'t> {
+pub(crate) enum ParseEvent<'t> {
     /// `key {`: the start of a section.
     Begin(Cow<'t, str>),
     /// A field or a comment.
@@ -18,18 +18,18 @@ pub(crate) enum Next<'t> {
 }
 
 /// Reads a text from its start to its end.
-pub(crate) struct Reader<'t> {
+pub(crate) struct TextReader<'t> {
     text: &'t str,
     rest: &'t str,
     depth: usize,
     /// The position of the last entry that was read.
-    place: Line,
+    place: LinePosition,
     is_tight: bool,
 }
 
-impl<'t> Reader<'t> {
-    pub fn new(text: &'t str) -> Reader<'t> {
-        Reader { text, rest: text, depth: 0, place: Line::Next, is_tight: false }
+impl<'t> TextReader<'t> {
+    pub fn new(text: &'t str) -> TextReader<'t> {
+        TextReader { text, rest: text, depth: 0, place: LinePosition::Next, is_tight: false }
     }
 
     /// Creates an error at the last entry that was read.
@@ -40,27 +40,27 @@ impl<'t> Reader<'t> {
 
     /// Reads the next item. It is inlined so that the result is not moved through memory, which dominated the parse time.
     #[inline(always)]
-    pub fn next(&mut self) -> Result<Next<'t>, TextError> {
+    pub fn next(&mut self) -> Result<ParseEvent<'t>, TextError> {
         let (place, start) = match self.rest.as_bytes() {
-            [b'\n', b'\n', ..] => (Line::Spaced, &self.rest[2..]),
-            [b'\n', ..] => (Line::Next, &self.rest[1..]),
+            [b'\n', b'\n', ..] => (LinePosition::Spaced, &self.rest[2..]),
+            [b'\n', ..] => (LinePosition::Next, &self.rest[1..]),
             _ => return self.any(),
         };
         if !(1..DEPTH_MAX).contains(&self.depth) {
             return self.any();
         }
-        let (after, next) = match usual::head(start) {
-            Some((after, Head::Field(key, item, is_tight))) => {
+        let (after, next) = match fast_path::head(start) {
+            Some((after, EntryHead::Field(key, item, is_tight))) => {
                 self.is_tight = is_tight;
-                (after, Next::Field(key, item))
+                (after, ParseEvent::Field(key, item))
             }
-            Some((after, Head::Section(key))) => {
+            Some((after, EntryHead::Section(key))) => {
                 self.depth += 1;
-                (after, Next::Begin(key))
+                (after, ParseEvent::Begin(key))
             }
             None if start.starts_with('}') => {
                 self.depth -= 1;
-                (&start[1..], Next::End)
+                (&start[1..], ParseEvent::End)
             }
             None => return self.any(),
         };
@@ -69,31 +69,31 @@ impl<'t> Reader<'t> {
     }
 
     #[inline(never)]
-    fn any(&mut self) -> Result<Next<'t>, TextError> {
+    fn any(&mut self) -> Result<ParseEvent<'t>, TextError> {
         let start = self.rest.trim_ascii_start();
         let breaks = self.rest.as_bytes()[..self.rest.len() - start.len()].iter().filter(|&&b| b == b'\n');
         // The start of the text counts as the start of a line.
         let first = usize::from(self.rest.len() == self.text.len());
         self.place = match first + breaks.take(2).count() {
-            0 => Line::Same,
-            1 => Line::Next,
-            _ => Line::Spaced,
+            0 => LinePosition::Same,
+            1 => LinePosition::Next,
+            _ => LinePosition::Spaced,
         };
         self.rest = start;
         if start.starts_with('#')
             && let Ok((after, words)) = comment(start)
         {
             (self.rest, self.is_tight) = (after, false);
-            return Ok(Next::Field(COMMENT.into(), Item::Value(Value::Text(words.into()))));
+            return Ok(ParseEvent::Field(COMMENT.into(), Item::Value(Value::Text(words.into()))));
         }
-        if self.place == Line::Same {
-            self.place = Line::Next;
+        if self.place == LinePosition::Same {
+            self.place = LinePosition::Next;
         }
         if start.is_empty() && self.depth > 0 {
             return Err(self.error("the text ends within a section; } ends it"));
         }
         if start.is_empty() {
-            return Ok(Next::End);
+            return Ok(ParseEvent::End);
         }
         if let Some(after) = start.strip_prefix('}') {
             if self.depth == 0 {
@@ -101,26 +101,26 @@ impl<'t> Reader<'t> {
             }
             self.depth -= 1;
             self.rest = after;
-            return Ok(Next::End);
+            return Ok(ParseEvent::End);
         }
         let (after, head) = head(start).map_err(|e| self.said(e))?;
         self.rest = after;
         match head {
-            Head::Field(key, item, is_tight) => {
+            EntryHead::Field(key, item, is_tight) => {
                 self.is_tight = is_tight;
-                Ok(Next::Field(key, item))
+                Ok(ParseEvent::Field(key, item))
             }
-            Head::Section(_) if self.depth == DEPTH_MAX => {
+            EntryHead::Section(_) if self.depth == DEPTH_MAX => {
                 Err(self.error(format!("more than {DEPTH_MAX} sections within each other")))
             }
-            Head::Section(key) => {
+            EntryHead::Section(key) => {
                 self.depth += 1;
-                Ok(Next::Begin(key))
+                Ok(ParseEvent::Begin(key))
             }
         }
     }
 
-    fn said(&self, error: Err<Wrong>) -> TextError {
+    fn said(&self, error: Err<SyntaxError>) -> TextError {
         match error {
             Err::Error(wrong) | Err::Failure(wrong) => self.error(wrong.0),
             Err::Incomplete(_) => self.error("the text is not whole"),
@@ -134,18 +134,18 @@ impl<'t> Reader<'t> {
             let next = self.next()?;
             match self.entry(next)? {
                 Some(entry) => entries.push(entry),
-                None => return Ok(Section { entries, is_spaced: self.place == Line::Spaced }),
+                None => return Ok(Section { entries, is_spaced: self.place == LinePosition::Spaced }),
             }
         }
     }
 
     /// Converts the last item to a tree entry. For a section, this reads all of its contents.
-    pub fn entry(&mut self, next: Next<'t>) -> Result<Option<Entry<'t>>, TextError> {
+    pub fn entry(&mut self, next: ParseEvent<'t>) -> Result<Option<Entry<'t>>, TextError> {
         let (place, is_tight) = (self.place, self.is_tight);
         Ok(match next {
-            Next::End => None,
-            Next::Field(key, item) => Some(Entry { key, item, place, is_tight }),
-            Next::Begin(key) => {
+            ParseEvent::End => None,
+            ParseEvent::Field(key, item) => Some(Entry { key, item, place, is_tight }),
+            ParseEvent::Begin(key) => {
                 let item = Item::Section(self.rest_of_section()?);
                 Some(Entry { key, item, place, is_tight: false })
             }

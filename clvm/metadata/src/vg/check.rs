@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use thiserror::Error;
 
-use super::{LogicalVolume, Part, Segment, VolumeGroup};
+use super::{LogicalVolume, Segment, SegmentArea, VolumeGroup};
 
 /// The maximum length of a name.
 pub const NAME_BYTES_MAX: usize = 127;
@@ -15,7 +15,7 @@ const SECTORS_MAX: u64 = 1 << 54;
 
 /// An inconsistency in a VG.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Invalid {
+pub enum VgInconsistency {
     /// A name that is not safe to use as a file name.
     #[error(
         "{0:?} is no name: it has 1 to {NAME_BYTES_MAX} of the letters a-z A-Z 0-9 + _ . -, and neither begins with - nor is . or .."
@@ -82,14 +82,14 @@ pub enum Invalid {
 ///
 /// # Errors
 /// The name is empty or too long, or has characters that are unsafe in a path.
-pub fn check_name(name: &str) -> Result<(), Invalid> {
+pub fn check_name(name: &str) -> Result<(), VgInconsistency> {
     let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
     let is_good = (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(is_letter)
         && !name.starts_with('-')
         && name != "."
         && name != "..";
-    if is_good { Ok(()) } else { Err(Invalid::Name(name.to_owned())) }
+    if is_good { Ok(()) } else { Err(VgInconsistency::Name(name.to_owned())) }
 }
 
 impl VolumeGroup {
@@ -97,26 +97,26 @@ impl VolumeGroup {
     ///
     /// # Errors
     /// The first inconsistency that is found.
-    pub fn check(&self) -> Result<(), Invalid> {
+    pub fn check(&self) -> Result<(), VgInconsistency> {
         check_name(&self.name)?;
         if self.extent_size == 0 {
-            return Err(Invalid::Size(self.name.clone()));
+            return Err(VgInconsistency::Size(self.name.clone()));
         }
         let mut uuids = HashMap::with_capacity(self.pvs.len());
         for pv in &self.pvs {
             if pv.pe_start > SECTORS_MAX || u64::from(pv.pe_count) * u64::from(self.extent_size) > SECTORS_MAX
             {
-                return Err(Invalid::Size(pv.uuid.to_string()));
+                return Err(VgInconsistency::Size(pv.uuid.to_string()));
             }
             if uuids.insert(pv.uuid, ()).is_some() {
-                return Err(Invalid::Twice(pv.uuid.to_string()));
+                return Err(VgInconsistency::Twice(pv.uuid.to_string()));
             }
         }
         let mut names = HashMap::with_capacity(self.lvs.len());
         for (at, lv) in self.lvs.iter().enumerate() {
             check_name(&lv.name)?;
             if names.insert(lv.name.as_str(), at).is_some() {
-                return Err(Invalid::Twice(lv.name.clone()));
+                return Err(VgInconsistency::Twice(lv.name.clone()));
             }
         }
         let mut extents = Vec::with_capacity(self.lvs.len());
@@ -124,7 +124,7 @@ impl VolumeGroup {
             self.check_segments(lv, at, &names, &mut extents)?;
         }
         self.check_overlap(extents)?;
-        let mut layers = Layers { lvs: &self.lvs, names: &names, known: vec![0; self.lvs.len()] };
+        let mut layers = StackDepths { lvs: &self.lvs, names: &names, known: vec![0; self.lvs.len()] };
         (0..self.lvs.len()).try_for_each(|at| layers.count(at, 0).map(drop))
     }
 
@@ -134,12 +134,12 @@ impl VolumeGroup {
         at: usize,
         names: &HashMap<&str, usize>,
         extents: &mut Vec<(usize, u32, u32, usize)>,
-    ) -> Result<(), Invalid> {
+    ) -> Result<(), VgInconsistency> {
         let mut expected = 0u32;
         for segment in &lv.segments {
             let &Segment { start_extent: start, extent_count: count, .. } = segment;
             let end = expected.checked_add(count).filter(|_| start == expected && count > 0);
-            let wrong = || Invalid::Segment { lv: lv.name.clone(), start, count, expected };
+            let wrong = || VgInconsistency::Segment { lv: lv.name.clone(), start, count, expected };
             let end = end.ok_or_else(wrong)?;
             let len = segment.part_extents();
             if u64::from(len) * segment.parts().len() as u64 != u64::from(count)
@@ -155,37 +155,37 @@ impl VolumeGroup {
                 }
             });
             if let Some(name) = missing {
-                return Err(Invalid::Missing { lv: lv.name.clone(), name: name.to_owned() });
+                return Err(VgInconsistency::Missing { lv: lv.name.clone(), name: name.to_owned() });
             }
             for part in segment.parts() {
                 let (start, most) = match part {
-                    Part::Pv { pv, extent } => {
+                    SegmentArea::Pv { pv, extent } => {
                         extents.push((*pv, *extent, len, at));
                         (*extent, self.pvs.get(*pv).map_or(0, |pv| pv.pe_count))
                     }
-                    Part::Lv { name, extent } => {
+                    SegmentArea::Lv { name, extent } => {
                         (*extent, names.get(&**name).map_or(0, |&at| self.lvs[at].extents()))
                     }
                 };
                 let end = u64::from(start) + u64::from(len);
                 if end > u64::from(most) {
                     let on = match part {
-                        Part::Pv { pv, .. } => format!("pv{pv}"),
-                        Part::Lv { name, .. } => name.clone(),
+                        SegmentArea::Pv { pv, .. } => format!("pv{pv}"),
+                        SegmentArea::Lv { name, .. } => name.clone(),
                     };
-                    return Err(Invalid::Outside { lv: lv.name.clone(), on, start, end, most });
+                    return Err(VgInconsistency::Outside { lv: lv.name.clone(), on, start, end, most });
                 }
             }
         }
         Ok(())
     }
 
-    fn check_overlap(&self, mut extents: Vec<(usize, u32, u32, usize)>) -> Result<(), Invalid> {
+    fn check_overlap(&self, mut extents: Vec<(usize, u32, u32, usize)>) -> Result<(), VgInconsistency> {
         extents.sort_unstable();
         let mut pairs = extents.iter().zip(extents.iter().skip(1));
         let overlap = pairs.find(|(one, other)| one.0 == other.0 && one.1 + one.2 > other.1);
         let Some((one, other)) = overlap else { return Ok(()) };
-        Err(Invalid::Overlap {
+        Err(VgInconsistency::Overlap {
             pv: format!("pv{}", one.0),
             extent: other.1,
             one: self.lvs[one.3].name.clone(),
@@ -194,20 +194,20 @@ impl VolumeGroup {
     }
 }
 
-struct Layers<'g> {
+struct StackDepths<'g> {
     lvs: &'g [LogicalVolume],
     names: &'g HashMap<&'g str, usize>,
     /// The stack depth of each LV, including the LV itself. 0 means not computed yet.
     known: Vec<usize>,
 }
 
-impl Layers<'_> {
-    fn count(&mut self, at: usize, above: usize) -> Result<usize, Invalid> {
+impl StackDepths<'_> {
+    fn count(&mut self, at: usize, above: usize) -> Result<usize, VgInconsistency> {
         if self.known[at] > 0 {
             return Ok(self.known[at]);
         }
         let lv = &self.lvs[at];
-        let too_many = || Invalid::Layers(lv.name.clone());
+        let too_many = || VgInconsistency::Layers(lv.name.clone());
         if above >= LAYERS_MAX {
             return Err(too_many());
         }

@@ -8,11 +8,11 @@
 pub struct Flags {
     bits: u32,
     /// Unrecognized flags, each with its field.
-    others: Vec<(Field, String)>,
+    others: Vec<(FlagField, String)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Field {
+pub(super) enum FlagField {
     Status,
     Flags,
 }
@@ -24,7 +24,7 @@ macro_rules! flags {
         enum Bit { $($name),* }
 
         /// The known flags, in the order in which lvm2 writes them.
-        const TABLE: &[(Field, &str, u32)] = &[$((Field::$field, stringify!($name), 1 << Bit::$name as u32)),*];
+        const TABLE: &[(FlagField, &str, u32)] = &[$((FlagField::$field, stringify!($name), 1 << Bit::$name as u32)),*];
 
         impl Flags {
             $(
@@ -77,7 +77,7 @@ impl Flags {
     }
 
     /// Adds a flag that was read from one of the two fields. [`Flags::WRITE_LOCKED`] is read as [`Flags::WRITE`].
-    pub(super) fn add(&mut self, field: Field, word: &str) {
+    pub(super) fn add(&mut self, field: FlagField, word: &str) {
         if word == "WRITE_LOCKED" {
             return self.set(&Flags::WRITE, true);
         }
@@ -89,7 +89,7 @@ impl Flags {
 
     /// Returns the flag names for one of the two fields. If `is_guarded`, `WRITE` becomes `WRITE_LOCKED`, so that tools that do
     /// not know about locks or system IDs find nothing writable.
-    pub(super) fn words(&self, field: Field, is_guarded: bool) -> impl Iterator<Item = &str> {
+    pub(super) fn words(&self, field: FlagField, is_guarded: bool) -> impl Iterator<Item = &str> {
         let is_other = is_guarded && self.has(&Flags::WRITE);
         let bits =
             if is_other { self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits } else { self.bits };

@@ -1,15 +1,15 @@
 //! The types that represent a volume group's metadata.
 //!
 //! Everything that lvm2 2.03 writes for linear, striped, mirrored, raid1 to raid10, snapshot and thin volumes has a field here.
-//! Entries for other types, and any that later versions add, are kept as [`Unknown`]: they are written back unchanged in their
+//! Entries for other types, and any that later versions add, are kept as [`UnknownEntry`]: they are written back unchanged in their
 //! original position.
 //!
 //! As in the text, LVs refer to each other by name and to PVs by index. [`VolumeGroup::parse`] returns only VGs in which every
-//! reference resolves, no extent belongs to two segments, and no LV is stacked on itself: see [`Invalid`].
+//! reference resolves, no extent belongs to two segments, and no LV is stacked on itself: see [`VgInconsistency`].
 
 mod check;
+mod creation_info;
 mod flags;
-mod made;
 mod read;
 mod read_segment;
 mod segment;
@@ -19,16 +19,16 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-pub use check::{Invalid, LAYERS_MAX, NAME_BYTES_MAX, check_name};
+pub use check::{LAYERS_MAX, NAME_BYTES_MAX, VgInconsistency, check_name};
+pub use creation_info::CreationInfo;
 pub use flags::Flags;
-pub use made::Made;
 pub use segment::{
-    Discards, Mirror, Part, Raid, RaidLeg, Segment, SegmentKind, Snapshot, Striped, Thin, ThinMessage,
+    Discards, Mirror, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Snapshot, Striped, Thin, ThinMessage,
     ThinPool,
 };
 
 use crate::Uuid;
-pub use crate::text::Unknown;
+pub use crate::text::UnknownEntry;
 
 /// A volume group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub struct VolumeGroup {
     /// The LVs, in the order of the text, which lists the visible ones first.
     pub lvs: Vec<LogicalVolume>,
     /// The unrecognized entries.
-    pub unknown: Vec<Unknown>,
+    pub unknown: Vec<UnknownEntry>,
 }
 
 /// A physical volume of a VG.
@@ -91,7 +91,7 @@ pub struct PhysicalVolume {
     /// The number of extents.
     pub pe_count: u32,
     /// The unrecognized entries.
-    pub unknown: Vec<Unknown>,
+    pub unknown: Vec<UnknownEntry>,
 }
 
 /// A logical volume.
@@ -122,7 +122,7 @@ pub struct LogicalVolume {
     /// The segments, in order.
     pub segments: Vec<Segment>,
     /// The unrecognized entries.
-    pub unknown: Vec<Unknown>,
+    pub unknown: Vec<UnknownEntry>,
 }
 
 /// An allocation policy, which decides where new extents go.

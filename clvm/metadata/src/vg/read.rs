@@ -2,36 +2,39 @@
 
 use std::borrow::Cow;
 
-use super::flags::Field;
-use super::made::{CONTENTS, GENERATED, VERSION};
-use super::{Allocation, Flags, LogicalVolume, Made, Part, PhysicalVolume, Segment, Unknown, VolumeGroup};
+use super::creation_info::{CONTENTS, GENERATED, VERSION};
+use super::flags::FlagField;
+use super::{
+    Allocation, CreationInfo, Flags, LogicalVolume, PhysicalVolume, Segment, SegmentArea, UnknownEntry,
+    VolumeGroup,
+};
 use crate::Uuid;
-use crate::text::{COMMENT, Item, Next, Reader, TextError, Value};
+use crate::text::{COMMENT, Item, ParseEvent, TextError, TextReader, Value};
 
-type Read<T> = Result<T, TextError>;
+type ReadResult<T> = Result<T, TextError>;
 
 /// The parser state of a section that may contain both known and unrecognized fields.
-pub(super) struct Fields<'r, 't> {
-    pub reader: &'r mut Reader<'t>,
+pub(super) struct SectionFields<'r, 't> {
+    pub reader: &'r mut TextReader<'t>,
     /// The name of the enclosing LV, if any, and the section's key, for error messages.
     names: (&'r str, &'r str),
     count: usize,
-    unknown: Vec<Unknown>,
+    unknown: Vec<UnknownEntry>,
 }
 
-impl<'r, 't> Fields<'r, 't> {
-    pub fn new(reader: &'r mut Reader<'t>, lv: &'r str, key: &'r str) -> Fields<'r, 't> {
-        Fields { reader, names: (lv, key), count: 0, unknown: Vec::new() }
+impl<'r, 't> SectionFields<'r, 't> {
+    pub fn new(reader: &'r mut TextReader<'t>, lv: &'r str, key: &'r str) -> SectionFields<'r, 't> {
+        SectionFields { reader, names: (lv, key), count: 0, unknown: Vec::new() }
     }
 
     /// Returns the next entry, skipping comments.
     #[inline(always)]
-    pub fn next(&mut self) -> Read<Next<'t>> {
+    pub fn next(&mut self) -> ReadResult<ParseEvent<'t>> {
         loop {
             let next = self.reader.next()?;
             match &next {
-                Next::End => return Ok(next),
-                Next::Field(key, _) if key == COMMENT => {}
+                ParseEvent::End => return Ok(next),
+                ParseEvent::Field(key, _) if key == COMMENT => {}
                 _ => {
                     self.count += 1;
                     return Ok(next);
@@ -41,15 +44,15 @@ impl<'r, 't> Fields<'r, 't> {
     }
 
     /// Keeps the last entry as an unrecognized one.
-    pub fn keep(&mut self, found: Next<'t>) -> Read<()> {
+    pub fn keep(&mut self, found: ParseEvent<'t>) -> ReadResult<()> {
         if let Some(mut entry) = self.reader.entry(found)? {
             entry.forget_comments();
-            self.unknown.push(Unknown { at: self.count - 1, entry: entry.into_owned() });
+            self.unknown.push(UnknownEntry { at: self.count - 1, entry: entry.into_owned() });
         }
         Ok(())
     }
 
-    pub fn unknown(self) -> Vec<Unknown> {
+    pub fn unknown(self) -> Vec<UnknownEntry> {
         self.unknown
     }
 
@@ -60,41 +63,41 @@ impl<'r, 't> Fields<'r, 't> {
     }
 
     /// Returns the value of a required field.
-    pub fn need<T>(&self, key: &str, value: Option<T>) -> Read<T> {
+    pub fn need<T>(&self, key: &str, value: Option<T>) -> ReadResult<T> {
         value.ok_or_else(|| self.error(format_args!("the field {key} is missing")))
     }
 
-    pub fn number<T: TryFrom<i64>>(&self, key: &str, item: &Item<'_>) -> Read<T> {
+    pub fn number<T: TryFrom<i64>>(&self, key: &str, item: &Item<'_>) -> ReadResult<T> {
         let number =
             if let Item::Value(Value::Int(number)) = item { T::try_from(*number).ok() } else { None };
         number.ok_or_else(|| {
-            self.error(format_args!("{key} is {}, expected a number of that size", Shown(item)))
+            self.error(format_args!("{key} is {}, expected a number of that size", ItemDisplay(item)))
         })
     }
 
-    pub fn text(&self, key: &str, item: Item<'t>) -> Read<String> {
+    pub fn text(&self, key: &str, item: Item<'t>) -> ReadResult<String> {
         self.word(key, item).map(Cow::into_owned)
     }
 
     /// Returns a string field without copying it.
-    pub fn word(&self, key: &str, item: Item<'t>) -> Read<Cow<'t, str>> {
+    pub fn word(&self, key: &str, item: Item<'t>) -> ReadResult<Cow<'t, str>> {
         match item {
             Item::Value(Value::Text(text)) => Ok(text),
-            other => Err(self.error(format_args!("{key} is {}, expected a string", Shown(&other)))),
+            other => Err(self.error(format_args!("{key} is {}, expected a string", ItemDisplay(&other)))),
         }
     }
 
-    pub fn uuid(&self, key: &str, item: &Item<'_>) -> Read<Uuid> {
+    pub fn uuid(&self, key: &str, item: &Item<'_>) -> ReadResult<Uuid> {
         match item {
             Item::Value(Value::Text(text)) => {
                 text.parse().map_err(|why| self.error(format_args!("{key} is {text:?}: {why}")))
             }
-            other => Err(self.error(format_args!("{key} is {}, expected a UUID", Shown(other)))),
+            other => Err(self.error(format_args!("{key} is {}, expected a UUID", ItemDisplay(other)))),
         }
     }
 
     /// Returns a list of strings. A single string counts as a list of one.
-    pub fn texts(&self, key: &str, item: Item<'t>) -> Read<Vec<Cow<'t, str>>> {
+    pub fn texts(&self, key: &str, item: Item<'t>) -> ReadResult<Vec<Cow<'t, str>>> {
         let values = match item {
             Item::List { values, .. } => values,
             Item::Value(value) => vec![value],
@@ -107,14 +110,14 @@ impl<'r, 't> Fields<'r, 't> {
         values.into_iter().map(text).collect()
     }
 
-    pub fn tags(&self, item: Item<'t>) -> Read<Vec<String>> {
+    pub fn tags(&self, item: Item<'t>) -> ReadResult<Vec<String>> {
         Ok(self.texts("tags", item)?.into_iter().map(Cow::into_owned).collect())
     }
 
-    fn flags(&self, flags: &mut Flags, field: Field, item: &Item<'t>) -> Read<()> {
-        let key = if field == Field::Status { "status" } else { "flags" };
+    fn flags(&self, flags: &mut Flags, field: FlagField, item: &Item<'t>) -> ReadResult<()> {
+        let key = if field == FlagField::Status { "status" } else { "flags" };
         let Item::List { values, .. } = item else {
-            return Err(self.error(format_args!("{key} is {}, expected a list", Shown(item))));
+            return Err(self.error(format_args!("{key} is {}, expected a list", ItemDisplay(item))));
         };
         for value in values {
             let Value::Text(word) = value else {
@@ -125,7 +128,7 @@ impl<'r, 't> Fields<'r, 't> {
         Ok(())
     }
 
-    fn allocation(&self, item: Item<'t>) -> Read<Allocation> {
+    fn allocation(&self, item: Item<'t>) -> ReadResult<Allocation> {
         let name = self.text("allocation_policy", item)?;
         let names = || Allocation::ALL.map(Allocation::name).join(", ");
         name.parse().map_err(|()| {
@@ -134,9 +137,9 @@ impl<'r, 't> Fields<'r, 't> {
     }
 }
 
-struct Shown<'i, 't>(&'i Item<'t>);
+struct ItemDisplay<'i, 't>(&'i Item<'t>);
 
-impl std::fmt::Display for Shown<'_, '_> {
+impl std::fmt::Display for ItemDisplay<'_, '_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             Item::Value(Value::Int(number)) => write!(f, "{number}"),
@@ -152,18 +155,20 @@ impl VolumeGroup {
     /// Parses the text of a metadata area or of a backup file.
     ///
     /// # Errors
-    /// The text does not describe a volume group, or is inconsistent: see [`super::Invalid`].
-    pub fn parse(text: &str) -> Result<(VolumeGroup, Made), TextError> {
-        let reader = &mut Reader::new(text);
-        let (mut made, mut group) = (Made::default(), None);
+    /// The text does not describe a volume group, or is inconsistent: see [`super::VgInconsistency`].
+    pub fn parse(text: &str) -> Result<(VolumeGroup, CreationInfo), TextError> {
+        let reader = &mut TextReader::new(text);
+        let (mut made, mut group) = (CreationInfo::default(), None);
         let (mut contents, mut version, mut last) = (None, None, String::new());
         loop {
             match reader.next()? {
-                Next::End => break,
-                Next::Begin(name) if group.is_none() => group = Some(read_group(reader, &name)?),
-                Next::Begin(name) => return Err(reader.error(format!("{name} is a second volume group"))),
-                Next::Field(key, item) => {
-                    let fields = Fields::new(reader, "", "the text");
+                ParseEvent::End => break,
+                ParseEvent::Begin(name) if group.is_none() => group = Some(read_group(reader, &name)?),
+                ParseEvent::Begin(name) => {
+                    return Err(reader.error(format!("{name} is a second volume group")));
+                }
+                ParseEvent::Field(key, item) => {
+                    let fields = SectionFields::new(reader, "", "the text");
                     match &*key {
                         COMMENT => remark(&mut made, &last, &fields.text(COMMENT, item)?),
                         "contents" => contents = Some(fields.text(&key, item)?),
@@ -190,7 +195,7 @@ impl VolumeGroup {
 }
 
 /// Extracts the creator information that is stored only in the header's comments.
-fn remark(made: &mut Made, after: &str, words: &str) {
+fn remark(made: &mut CreationInfo, after: &str, words: &str) {
     let plain = words.strip_prefix(' ').unwrap_or(words);
     match after {
         "creation_host" => plain.clone_into(&mut made.system),
@@ -205,8 +210,8 @@ fn remark(made: &mut Made, after: &str, words: &str) {
     }
 }
 
-fn read_group(reader: &mut Reader<'_>, name: &str) -> Read<VolumeGroup> {
-    let mut fields = Fields::new(reader, "", name);
+fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup> {
+    let mut fields = SectionFields::new(reader, "", name);
     let (mut uuid, mut seqno, mut extent_size) = (None, None, None);
     let mut pv_names = Vec::new();
     let mut group = VolumeGroup {
@@ -231,13 +236,13 @@ fn read_group(reader: &mut Reader<'_>, name: &str) -> Read<VolumeGroup> {
     };
     loop {
         let (key, item) = match fields.next()? {
-            Next::End => break,
-            Next::Field(key, item) => (key, item),
-            Next::Begin(key) => {
+            ParseEvent::End => break,
+            ParseEvent::Field(key, item) => (key, item),
+            ParseEvent::Begin(key) => {
                 match &*key {
                     "physical_volumes" => read_pvs(fields.reader, &mut group, &mut pv_names)?,
                     "logical_volumes" => read_lvs(fields.reader, &mut group, &pv_names)?,
-                    _ => fields.keep(Next::Begin(key))?,
+                    _ => fields.keep(ParseEvent::Begin(key))?,
                 }
                 continue;
             }
@@ -246,8 +251,8 @@ fn read_group(reader: &mut Reader<'_>, name: &str) -> Read<VolumeGroup> {
             "id" => uuid = Some(fields.uuid(&key, &item)?),
             "seqno" => seqno = Some(fields.number(&key, &item)?),
             "format" => group.format = Some(fields.text(&key, item)?),
-            "status" => fields.flags(&mut group.flags, Field::Status, &item)?,
-            "flags" => fields.flags(&mut group.flags, Field::Flags, &item)?,
+            "status" => fields.flags(&mut group.flags, FlagField::Status, &item)?,
+            "flags" => fields.flags(&mut group.flags, FlagField::Flags, &item)?,
             "tags" => group.tags = fields.tags(item)?,
             "system_id" => group.system_id = Some(fields.text(&key, item)?),
             "lock_type" => group.lock_type = Some(fields.text(&key, item)?),
@@ -258,7 +263,7 @@ fn read_group(reader: &mut Reader<'_>, name: &str) -> Read<VolumeGroup> {
             "allocation_policy" => group.allocation = Some(fields.allocation(item)?),
             "profile" => group.profile = Some(fields.text(&key, item)?),
             "metadata_copies" => group.metadata_copies = fields.number(&key, &item)?,
-            _ => fields.keep(Next::Field(key, item))?,
+            _ => fields.keep(ParseEvent::Field(key, item))?,
         }
     }
     name_pvs(&mut group, &pv_names);
@@ -272,21 +277,23 @@ fn read_group(reader: &mut Reader<'_>, name: &str) -> Read<VolumeGroup> {
 /// Resolves PV references late. A hand-edited text may list the LVs first, in which case their PVs were parsed as LV names.
 fn name_pvs(group: &mut VolumeGroup, names: &[String]) {
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
-        if let Part::Lv { name, extent } = part
+        if let SegmentArea::Lv { name, extent } = part
             && let Some(pv) = names.iter().position(|pv| pv == name)
         {
-            *part = Part::Pv { pv, extent: *extent };
+            *part = SegmentArea::Pv { pv, extent: *extent };
         }
     }
 }
 
-fn read_pvs(reader: &mut Reader<'_>, group: &mut VolumeGroup, names: &mut Vec<String>) -> Read<()> {
+fn read_pvs(reader: &mut TextReader<'_>, group: &mut VolumeGroup, names: &mut Vec<String>) -> ReadResult<()> {
     loop {
         match reader.next()? {
-            Next::End => return Ok(()),
-            Next::Field(key, _) if key == COMMENT => {}
-            Next::Field(key, _) => return Err(reader.error(format!("physical_volumes has a field {key}"))),
-            Next::Begin(name) => {
+            ParseEvent::End => return Ok(()),
+            ParseEvent::Field(key, _) if key == COMMENT => {}
+            ParseEvent::Field(key, _) => {
+                return Err(reader.error(format!("physical_volumes has a field {key}")));
+            }
+            ParseEvent::Begin(name) => {
                 group.pvs.push(read_pv(reader, &name)?);
                 names.push(name.into_owned());
             }
@@ -294,8 +301,8 @@ fn read_pvs(reader: &mut Reader<'_>, group: &mut VolumeGroup, names: &mut Vec<St
     }
 }
 
-fn read_pv(reader: &mut Reader<'_>, name: &str) -> Read<PhysicalVolume> {
-    let mut fields = Fields::new(reader, "", name);
+fn read_pv(reader: &mut TextReader<'_>, name: &str) -> ReadResult<PhysicalVolume> {
+    let mut fields = SectionFields::new(reader, "", name);
     let (mut uuid, mut pe_start, mut pe_count) = (None, None, None);
     let (mut id, mut id_type) = (None, None);
     let mut pv = PhysicalVolume {
@@ -311,9 +318,9 @@ fn read_pv(reader: &mut Reader<'_>, name: &str) -> Read<PhysicalVolume> {
     };
     loop {
         let (key, item) = match fields.next()? {
-            Next::End => break,
-            Next::Field(key, item) => (key, item),
-            found @ Next::Begin(_) => {
+            ParseEvent::End => break,
+            ParseEvent::Field(key, item) => (key, item),
+            found @ ParseEvent::Begin(_) => {
                 fields.keep(found)?;
                 continue;
             }
@@ -323,13 +330,13 @@ fn read_pv(reader: &mut Reader<'_>, name: &str) -> Read<PhysicalVolume> {
             "device" => pv.device = fields.text(&key, item)?,
             "device_id" => id = Some(fields.text(&key, item)?),
             "device_id_type" => id_type = Some(fields.text(&key, item)?),
-            "status" => fields.flags(&mut pv.flags, Field::Status, &item)?,
-            "flags" => fields.flags(&mut pv.flags, Field::Flags, &item)?,
+            "status" => fields.flags(&mut pv.flags, FlagField::Status, &item)?,
+            "flags" => fields.flags(&mut pv.flags, FlagField::Flags, &item)?,
             "tags" => pv.tags = fields.tags(item)?,
             "dev_size" => pv.dev_size = fields.number(&key, &item)?,
             "pe_start" => pe_start = Some(fields.number(&key, &item)?),
             "pe_count" => pe_count = Some(fields.number(&key, &item)?),
-            _ => fields.keep(Next::Field(key, item))?,
+            _ => fields.keep(ParseEvent::Field(key, item))?,
         }
     }
     pv.uuid = fields.need("id", uuid)?;
@@ -340,41 +347,43 @@ fn read_pv(reader: &mut Reader<'_>, name: &str) -> Read<PhysicalVolume> {
     Ok(pv)
 }
 
-fn read_lvs(reader: &mut Reader<'_>, group: &mut VolumeGroup, pvs: &[String]) -> Read<()> {
+fn read_lvs(reader: &mut TextReader<'_>, group: &mut VolumeGroup, pvs: &[String]) -> ReadResult<()> {
     loop {
         match reader.next()? {
-            Next::End => return Ok(()),
-            Next::Field(key, _) if key == COMMENT => {}
-            Next::Field(key, _) => return Err(reader.error(format!("logical_volumes has a field {key}"))),
-            Next::Begin(name) => group.lvs.push(read_lv(reader, &name, pvs)?),
+            ParseEvent::End => return Ok(()),
+            ParseEvent::Field(key, _) if key == COMMENT => {}
+            ParseEvent::Field(key, _) => {
+                return Err(reader.error(format!("logical_volumes has a field {key}")));
+            }
+            ParseEvent::Begin(name) => group.lvs.push(read_lv(reader, &name, pvs)?),
         }
     }
 }
 
-fn read_lv(reader: &mut Reader<'_>, name: &str, pvs: &[String]) -> Read<LogicalVolume> {
-    let mut fields = Fields::new(reader, "", name);
+fn read_lv(reader: &mut TextReader<'_>, name: &str, pvs: &[String]) -> ReadResult<LogicalVolume> {
+    let mut fields = SectionFields::new(reader, "", name);
     let (mut uuid, mut time, mut host, mut count) = (None, None, None, None);
     let mut lv = LogicalVolume::new(name.to_owned(), Uuid::NONE);
     loop {
         let (key, item) = match fields.next()? {
-            Next::End => break,
-            Next::Field(key, item) => (key, item),
-            Next::Begin(key) if key.starts_with("segment") => {
+            ParseEvent::End => break,
+            ParseEvent::Field(key, item) => (key, item),
+            ParseEvent::Begin(key) if key.starts_with("segment") => {
                 let segment = super::read_segment::read(fields.reader, name, &key, pvs)?;
                 // Most LVs have one segment, and a vector would initially allocate four.
                 lv.segments.reserve_exact(usize::from(lv.segments.is_empty()));
                 lv.segments.push(segment);
                 continue;
             }
-            found @ Next::Begin(_) => {
+            found @ ParseEvent::Begin(_) => {
                 fields.keep(found)?;
                 continue;
             }
         };
         match &*key {
             "id" => uuid = Some(fields.uuid(&key, &item)?),
-            "status" => fields.flags(&mut lv.flags, Field::Status, &item)?,
-            "flags" => fields.flags(&mut lv.flags, Field::Flags, &item)?,
+            "status" => fields.flags(&mut lv.flags, FlagField::Status, &item)?,
+            "flags" => fields.flags(&mut lv.flags, FlagField::Flags, &item)?,
             "tags" => lv.tags = fields.tags(item)?,
             "creation_time" => time = Some(fields.number(&key, &item)?),
             "creation_host" => host = Some(fields.text(&key, item)?),
@@ -385,7 +394,7 @@ fn read_lv(reader: &mut Reader<'_>, name: &str, pvs: &[String]) -> Read<LogicalV
             "major" => lv.major = Some(fields.number(&key, &item)?),
             "minor" => lv.minor = Some(fields.number(&key, &item)?),
             "segment_count" => count = Some(fields.number::<usize>(&key, &item)?),
-            _ => fields.keep(Next::Field(key, item))?,
+            _ => fields.keep(ParseEvent::Field(key, item))?,
         }
     }
     lv.uuid = fields.need("id", uuid)?;

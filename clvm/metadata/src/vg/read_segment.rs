@@ -1,32 +1,32 @@
 //! Parses segments. A segment's type precedes its type-specific fields.
 
-use super::read::Fields;
+use super::read::SectionFields;
 use super::segment::{
-    Discards, Mirror, Part, Raid, RaidLeg, Segment, SegmentKind, Snapshot, Striped, Thin, ThinMessage,
+    Discards, Mirror, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Snapshot, Striped, Thin, ThinMessage,
     ThinPool,
 };
-use crate::text::{Item, Next, Reader, TextError, Value};
+use crate::text::{Item, ParseEvent, TextError, TextReader, Value};
 
-type Read<T> = Result<T, TextError>;
+type ReadResult<T> = Result<T, TextError>;
 
 /// The declared and the actual length of a segment's list.
 #[derive(Default)]
-struct Counts {
+struct ListLengths {
     said: Option<usize>,
     found: usize,
 }
 
 /// Reads the segment of `lv` whose key has just been read.
-pub(super) fn read(reader: &mut Reader<'_>, lv: &str, key: &str, pvs: &[String]) -> Read<Segment> {
-    let mut fields = Fields::new(reader, lv, key);
-    let (mut start, mut count, mut counts) = (None, None, Counts::default());
+pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[String]) -> ReadResult<Segment> {
+    let mut fields = SectionFields::new(reader, lv, key);
+    let (mut start, mut count, mut counts) = (None, None, ListLengths::default());
     let mut has_type = false;
     let mut segment = Segment::new(0, 0, SegmentKind::Other(String::new()));
     loop {
         let (key, item) = match fields.next()? {
-            Next::End => break,
-            Next::Field(key, item) => (key, item),
-            Next::Begin(key)
+            ParseEvent::End => break,
+            ParseEvent::Field(key, item) => (key, item),
+            ParseEvent::Begin(key)
                 if key.starts_with("message") && matches!(segment.kind, SegmentKind::ThinPool(_)) =>
             {
                 let message = read_message(fields.reader, &key)?;
@@ -35,7 +35,7 @@ pub(super) fn read(reader: &mut Reader<'_>, lv: &str, key: &str, pvs: &[String])
                 }
                 continue;
             }
-            found @ Next::Begin(_) => {
+            found @ ParseEvent::Begin(_) => {
                 fields.keep(found)?;
                 continue;
             }
@@ -54,7 +54,7 @@ pub(super) fn read(reader: &mut Reader<'_>, lv: &str, key: &str, pvs: &[String])
             }
             _ => {
                 if let Some(item) = known(&fields, &mut segment.kind, &key, item, pvs, &mut counts)? {
-                    fields.keep(Next::Field(key, item))?;
+                    fields.keep(ParseEvent::Field(key, item))?;
                 }
             }
         }
@@ -96,13 +96,13 @@ fn kind(name: &str) -> SegmentKind {
 
 /// Consumes a field that belongs to this segment type, and returns any other.
 fn known<'t>(
-    fields: &Fields<'_, 't>,
+    fields: &SectionFields<'_, 't>,
     kind: &mut SegmentKind,
     key: &str,
     item: Item<'t>,
     pvs: &[String],
-    counts: &mut Counts,
-) -> Read<Option<Item<'t>>> {
+    counts: &mut ListLengths,
+) -> ReadResult<Option<Item<'t>>> {
     match kind {
         SegmentKind::Striped(striped) => match key {
             "stripe_count" => counts.said = Some(fields.number(key, &item)?),
@@ -167,12 +167,12 @@ fn known<'t>(
 }
 
 fn known_raid<'t>(
-    fields: &Fields<'_, 't>,
+    fields: &SectionFields<'_, 't>,
     raid: &mut Raid,
     key: &str,
     item: Item<'t>,
-    counts: &mut Counts,
-) -> Read<Option<Item<'t>>> {
+    counts: &mut ListLengths,
+) -> ReadResult<Option<Item<'t>>> {
     let number = match key {
         "data_copies" => &mut raid.data_copies,
         "region_size" => &mut raid.region_size,
@@ -208,7 +208,12 @@ fn known_raid<'t>(
 }
 
 /// Parses a list such as `["pv0", 0, "other", 5]`. Each name refers to a PV, or else to an LV.
-fn parts(fields: &Fields<'_, '_>, key: &str, item: Item<'_>, pvs: &[String]) -> Read<Vec<Part>> {
+fn parts(
+    fields: &SectionFields<'_, '_>,
+    key: &str,
+    item: Item<'_>,
+    pvs: &[String],
+) -> ReadResult<Vec<SegmentArea>> {
     let Item::List { values, .. } = item else {
         return Err(fields.error(format_args!("{key} is no list")));
     };
@@ -224,8 +229,8 @@ fn parts(fields: &Fields<'_, '_>, key: &str, item: Item<'_>, pvs: &[String]) -> 
         let guess = name.strip_prefix("pv").and_then(|number| number.parse().ok());
         let guess = guess.filter(|&at| pvs.get(at).is_some_and(|pv| pv == name));
         parts.push(match guess.or_else(|| pvs.iter().position(|pv| pv == name)) {
-            Some(pv) => Part::Pv { pv, extent },
-            None => Part::Lv { name: name.clone().into_owned(), extent },
+            Some(pv) => SegmentArea::Pv { pv, extent },
+            None => SegmentArea::Lv { name: name.clone().into_owned(), extent },
         });
     }
     if !rest.is_empty() {
@@ -234,19 +239,19 @@ fn parts(fields: &Fields<'_, '_>, key: &str, item: Item<'_>, pvs: &[String]) -> 
     Ok(parts)
 }
 
-fn read_message(reader: &mut Reader<'_>, name: &str) -> Read<ThinMessage> {
-    let mut fields = Fields::new(reader, "", name);
+fn read_message(reader: &mut TextReader<'_>, name: &str) -> ReadResult<ThinMessage> {
+    let mut fields = SectionFields::new(reader, "", name);
     let mut message = None;
     loop {
         match fields.next()? {
-            Next::End => break,
-            Next::Field(key, item) if key == "create" => {
+            ParseEvent::End => break,
+            ParseEvent::Field(key, item) if key == "create" => {
                 message = Some(ThinMessage::Create(fields.text(&key, item)?));
             }
-            Next::Field(key, item) if key == "delete" => {
+            ParseEvent::Field(key, item) if key == "delete" => {
                 message = Some(ThinMessage::Delete(fields.number(&key, &item)?));
             }
-            Next::Field(key, _) | Next::Begin(key) => {
+            ParseEvent::Field(key, _) | ParseEvent::Begin(key) => {
                 return Err(fields.error(format_args!("{key} is no message to a thin pool that is known")));
             }
         }
@@ -255,7 +260,7 @@ fn read_message(reader: &mut Reader<'_>, name: &str) -> Read<ThinMessage> {
 }
 
 /// Checks that the segment has all the fields that its type requires.
-fn complete(fields: &Fields<'_, '_>, kind: &SegmentKind) -> Read<()> {
+fn complete(fields: &SectionFields<'_, '_>, kind: &SegmentKind) -> ReadResult<()> {
     let missing = match kind {
         SegmentKind::Striped(striped) if striped.stripes.is_empty() => "stripes",
         SegmentKind::Striped(striped) if striped.stripes.len() > 1 && striped.stripe_size == 0 => {

@@ -1,6 +1,6 @@
 //! The segments of an LV.
 
-use super::Unknown;
+use super::UnknownEntry;
 
 /// A range of an LV's extents with one mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Segment {
     /// The part of the type name after a `+`.
     pub type_flags: Option<String>,
     /// The unrecognized entries.
-    pub unknown: Vec<Unknown>,
+    pub unknown: Vec<UnknownEntry>,
 }
 
 /// The type of a [`Segment`], with its type-specific fields.
@@ -42,7 +42,7 @@ pub enum SegmentKind {
 
 /// The start of a stripe or image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum SegmentArea {
     /// On a PV, identified by its index in [`super::VolumeGroup::pvs`].
     Pv {
         /// The PV's index.
@@ -65,7 +65,7 @@ pub struct Striped {
     /// The stripe size in sectors, or 0 for a single stripe.
     pub stripe_size: u32,
     /// The stripes, which hold equal shares of the extents.
-    pub stripes: Vec<Part>,
+    pub stripes: Vec<SegmentArea>,
 }
 
 /// The fields of [`SegmentKind::Mirror`].
@@ -78,7 +78,7 @@ pub struct Mirror {
     /// The region size in sectors.
     pub region_size: Option<u32>,
     /// The images, each of which holds all extents.
-    pub images: Vec<Part>,
+    pub images: Vec<SegmentArea>,
 }
 
 /// The fields of [`SegmentKind::Raid`].
@@ -214,7 +214,7 @@ impl Segment {
     }
 
     /// Returns the segment's stripes or mirror images. Other types have none.
-    pub fn parts(&self) -> &[Part] {
+    pub fn parts(&self) -> &[SegmentArea] {
         match &self.kind {
             SegmentKind::Striped(striped) => &striped.stripes,
             SegmentKind::Mirror(mirror) => &mirror.images,
@@ -223,7 +223,7 @@ impl Segment {
     }
 
     /// Returns the segment's stripes or mirror images, mutably.
-    pub fn parts_mut(&mut self) -> &mut [Part] {
+    pub fn parts_mut(&mut self) -> &mut [SegmentArea] {
         match &mut self.kind {
             SegmentKind::Striped(striped) => &mut striped.stripes,
             SegmentKind::Mirror(mirror) => &mut mirror.images,
@@ -257,7 +257,7 @@ impl Segment {
     /// Calls `see` with the name of each LV that the segment is stacked on.
     pub fn for_each_below<'s>(&'s self, mut see: impl FnMut(&'s str)) {
         for part in self.parts() {
-            if let Part::Lv { name, .. } = part {
+            if let SegmentArea::Lv { name, .. } = part {
                 see(name);
             }
         }
@@ -302,7 +302,7 @@ impl Segment {
     /// Calls `see` with every known reference to another LV, mutably.
     pub fn for_each_lv_mut(&mut self, mut see: impl FnMut(&mut String)) {
         for part in self.parts_mut() {
-            if let Part::Lv { name, .. } = part {
+            if let SegmentArea::Lv { name, .. } = part {
                 see(name);
             }
         }

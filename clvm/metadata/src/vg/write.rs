@@ -1,19 +1,19 @@
 //! Formats a VG as metadata text.
 
-use super::flags::Field;
-use super::segment::{Part, Raid, Segment, SegmentKind, ThinMessage, ThinPool};
-use super::{Flags, LogicalVolume, Made, PhysicalVolume, VolumeGroup};
-use crate::text::{Form, Printer};
+use super::flags::FlagField;
+use super::segment::{Raid, Segment, SegmentArea, SegmentKind, ThinMessage, ThinPool};
+use super::{CreationInfo, Flags, LogicalVolume, PhysicalVolume, VolumeGroup};
+use crate::text::{TextFormat, TextPrinter};
 
 /// The approximate size of one LV's text.
 const LV_BYTES: usize = 400;
 
 impl VolumeGroup {
     /// Formats the metadata as lvm2 would.
-    pub fn print(&self, made: &Made, form: Form) -> String {
+    pub fn print(&self, made: &CreationInfo, form: TextFormat) -> String {
         let bytes = (self.pvs.len() + self.lvs.len() + 4) * LV_BYTES;
-        let mut out = Printer::new(form, if form == Form::Disk { bytes } else { 2 * bytes });
-        if form == Form::Disk {
+        let mut out = TextPrinter::new(form, if form == TextFormat::Disk { bytes } else { 2 * bytes });
+        if form == TextFormat::Disk {
             self.write(&mut out);
             made.write(&mut out);
         } else {
@@ -23,7 +23,7 @@ impl VolumeGroup {
         out.finish()
     }
 
-    fn write<'u>(&'u self, out: &mut Printer<'u>) {
+    fn write<'u>(&'u self, out: &mut TextPrinter<'u>) {
         out.begin(&self.name, &self.unknown);
         out.uuid("id", self.uuid);
         out.number("seqno", self.seqno);
@@ -72,27 +72,27 @@ impl VolumeGroup {
     }
 }
 
-fn flags(out: &mut Printer<'_>, flags: &Flags, is_guarded: bool) {
-    out.texts("status", flags.words(Field::Status, is_guarded));
-    out.texts("flags", flags.words(Field::Flags, is_guarded));
+fn flags(out: &mut TextPrinter<'_>, flags: &Flags, is_guarded: bool) {
+    out.texts("status", flags.words(FlagField::Status, is_guarded));
+    out.texts("flags", flags.words(FlagField::Flags, is_guarded));
 }
 
-fn tags(out: &mut Printer<'_>, tags: &[String]) {
+fn tags(out: &mut TextPrinter<'_>, tags: &[String]) {
     if !tags.is_empty() {
         out.texts("tags", tags.iter().map(String::as_str));
     }
 }
 
-fn optional(out: &mut Printer<'_>, key: &str, text: &Option<String>) {
+fn optional(out: &mut TextPrinter<'_>, key: &str, text: &Option<String>) {
     text.iter().for_each(|text| out.text(key, text));
 }
 
-fn optional_number(out: &mut Printer<'_>, key: &str, number: Option<impl Into<i128>>) {
+fn optional_number(out: &mut TextPrinter<'_>, key: &str, number: Option<impl Into<i128>>) {
     number.into_iter().for_each(|number| out.number(key, number));
 }
 
 impl PhysicalVolume {
-    fn write<'u>(&'u self, out: &mut Printer<'u>, number: usize, extent_size: u32) {
+    fn write<'u>(&'u self, out: &mut TextPrinter<'u>, number: usize, extent_size: u32) {
         out.space();
         out.begin(&format!("pv{number}"), &self.unknown);
         out.uuid("id", self.uuid);
@@ -115,7 +115,7 @@ impl PhysicalVolume {
 }
 
 impl LogicalVolume {
-    fn write<'u>(&'u self, out: &mut Printer<'u>, extent_size: u32, is_guarded: bool) {
+    fn write<'u>(&'u self, out: &mut TextPrinter<'u>, extent_size: u32, is_guarded: bool) {
         out.space();
         out.begin(&self.name, &self.unknown);
         out.uuid("id", self.uuid);
@@ -149,7 +149,7 @@ impl LogicalVolume {
 }
 
 impl Segment {
-    fn write<'u>(&'u self, out: &mut Printer<'u>, number: usize, extent_size: u32) {
+    fn write<'u>(&'u self, out: &mut TextPrinter<'u>, number: usize, extent_size: u32) {
         let sectors = |extents: u32| u64::from(extents) * u64::from(extent_size);
         match number {
             1 => out.begin("segment1", &self.unknown),
@@ -210,15 +210,15 @@ impl Segment {
     }
 }
 
-fn part(out: &mut Printer<'_>, part: &Part) {
+fn part(out: &mut TextPrinter<'_>, part: &SegmentArea) {
     let extent = match part {
-        Part::Pv { pv, extent } => {
+        SegmentArea::Pv { pv, extent } => {
             out.push("\"pv");
             out.push_number(*pv as i128);
             out.push("\"");
             extent
         }
-        Part::Lv { name, extent } => {
+        SegmentArea::Lv { name, extent } => {
             out.push_text(name);
             extent
         }
@@ -228,7 +228,7 @@ fn part(out: &mut Printer<'_>, part: &Part) {
 }
 
 impl Raid {
-    fn write(&self, out: &mut Printer<'_>) {
+    fn write(&self, out: &mut TextPrinter<'_>) {
         out.number("device_count", self.legs.len() as u64);
         for (key, number) in [
             ("data_copies", self.data_copies),
@@ -252,7 +252,7 @@ impl Raid {
 }
 
 impl ThinPool {
-    fn write(&self, out: &mut Printer<'_>) {
+    fn write(&self, out: &mut TextPrinter<'_>) {
         out.text("metadata", &self.metadata);
         out.text("pool", &self.data);
         out.number("transaction_id", self.transaction_id);

@@ -5,14 +5,14 @@ use std::cell::Cell;
 use world::each_seed;
 
 use super::*;
-use crate::Merging;
+use crate::MergingOrigin;
 
 #[test]
 fn a_merge_goes_on_after_each_crash_and_leaves_other_snapshots_alone() {
     let mut crashes = 0;
     each_seed(25, |seed| {
         let mut random = SeededRandom::new(seed);
-        let mut machine = Machine::new(seed, &[2 * SIZE, 2 * SIZE]);
+        let mut machine = SimHost::new(seed, &[2 * SIZE, 2 * SIZE]);
         let mut merged = machine.fill(&mut random);
         let stores = [machine.store(1, 8).unwrap(), machine.store(2, 16).unwrap()];
         // The second snapshot is taken later.
@@ -32,8 +32,8 @@ fn a_merge_goes_on_after_each_crash_and_leaves_other_snapshots_alone() {
         loop {
             machine.crash();
             let stores = [machine.store(1, 8).unwrap(), machine.store(2, 16).unwrap()];
-            let below = Arc::new(Origin::new(machine.disk(0), vec![Arc::clone(&stores[1])]));
-            let merging = Merging::new(below, Arc::clone(&stores[0])).unwrap();
+            let below = Arc::new(OriginDevice::new(machine.disk(0), vec![Arc::clone(&stores[1])]));
+            let merging = MergingOrigin::new(below, Arc::clone(&stores[0])).unwrap();
             let (told, user) = (Rc::new(Cell::new(None)), merging.open(&machine.context).unwrap());
             let tell = Rc::clone(&told);
             let merger = merging.start(&machine.context, move |result| tell.set(Some(result))).unwrap();

@@ -1,8 +1,8 @@
 //! Tests an origin and its snapshot stores on disks that lose cached writes, tear writes, and lose power at any moment.
 
+mod clustered;
+mod copy_on_write;
 mod merges;
-mod shared;
-mod states;
 mod threads;
 
 use std::cell::RefCell;
@@ -12,39 +12,39 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, Complete, IoError, Op, Request};
-use world::disk::InFlight;
+use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, IoError, Op, Request};
+use world::disk::InFlightPolicy;
 use world::{FaultConfig, FaultDevice};
 
-use crate::{Ask, Origin, Snapshot, Store, Unusable};
+use crate::{CowStore, CowStoreError, OriginDevice, SnapshotDevice, StoreRequest};
 
 const SIZE: u64 = 1 << 20;
 
 /// Collects completed requests.
 #[derive(Default)]
-struct Ended(RefCell<Vec<(u64, Request)>>);
+struct CompletionSink(RefCell<Vec<(u64, Request)>>);
 
-impl Complete for Ended {
+impl CompletionHandler for CompletionSink {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
 }
 
 /// A simulated host. Its first disk holds the origin.
-struct Machine {
+struct SimHost {
     context: ChannelContext,
     disks: Vec<FaultDevice>,
-    ended: Rc<Ended>,
+    ended: Rc<CompletionSink>,
     now: Mono,
     tokens: u64,
 }
 
-impl Machine {
-    fn new(seed: u64, stores: &[u64]) -> Machine {
+impl SimHost {
+    fn new(seed: u64, stores: &[u64]) -> SimHost {
         let sizes = std::iter::once(&SIZE).chain(stores).enumerate();
         let disk =
             |(n, size): (usize, &u64)| FaultDevice::new(FaultConfig::harsh(*size, 512, seed * 16 + n as u64));
-        Machine {
+        SimHost {
             context: ChannelContext::hostless(),
             disks: sizes.map(disk).collect(),
             ended: Rc::default(),
@@ -67,7 +67,7 @@ impl Machine {
 
     fn submit(&mut self, channel: &dyn Channel, mut request: Request) -> u64 {
         self.tokens += 1;
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn Complete>, self.tokens);
+        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, self.tokens);
         channel.submit(request);
         self.tokens
     }
@@ -104,22 +104,24 @@ impl Machine {
     }
 
     /// Opens the store on a disk, as a newly started daemon would.
-    fn store(&mut self, disk: usize, chunk_sectors: u32) -> Result<Arc<Store>, Unusable> {
+    fn store(&mut self, disk: usize, chunk_sectors: u32) -> Result<Arc<CowStore>, CowStoreError> {
         let device = self.disk(disk);
         let channel = device.open(&self.context).unwrap();
-        let mut io = |ask: Ask<'_>| match ask {
-            Ask::Read(at, len) => self.read(&*channel, at, len as u64).map(|bytes| Buf::copy_of(&bytes)),
-            Ask::Write(at, bytes) => self.write(&*channel, at, bytes).map(|()| Buf::zeroed(0)),
+        let mut io = |ask: StoreRequest<'_>| match ask {
+            StoreRequest::Read(at, len) => {
+                self.read(&*channel, at, len as u64).map(|bytes| Buf::copy_of(&bytes))
+            }
+            StoreRequest::Write(at, bytes) => self.write(&*channel, at, bytes).map(|()| Buf::zeroed(0)),
         };
-        Store::open(device, SIZE, chunk_sectors, &mut io)
+        CowStore::open(device, SIZE, chunk_sectors, &mut io)
     }
 
-    fn origin(&self, stores: &[Arc<Store>]) -> Rc<dyn Channel> {
-        Origin::new(self.disk(0), stores.to_vec()).open(&self.context).unwrap()
+    fn origin(&self, stores: &[Arc<CowStore>]) -> Rc<dyn Channel> {
+        OriginDevice::new(self.disk(0), stores.to_vec()).open(&self.context).unwrap()
     }
 
-    fn snapshot(&self, store: &Arc<Store>) -> Rc<dyn Channel> {
-        Snapshot::new(self.disk(0), Arc::clone(store)).open(&self.context).unwrap()
+    fn snapshot(&self, store: &Arc<CowStore>) -> Rc<dyn Channel> {
+        SnapshotDevice::new(self.disk(0), Arc::clone(store)).open(&self.context).unwrap()
     }
 
     fn look(&mut self, channel: &dyn Channel) -> Result<Vec<u8>, IoError> {
@@ -127,7 +129,7 @@ impl Machine {
     }
 
     fn crash(&mut self) {
-        self.disks.iter().for_each(|disk| _ = disk.crash(InFlight::Die));
+        self.disks.iter().for_each(|disk| _ = disk.crash(InFlightPolicy::Die));
         self.context.completions.abandon();
         self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.context = ChannelContext::hostless();

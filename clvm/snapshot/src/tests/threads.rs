@@ -7,8 +7,8 @@ use block::MemoryDevice;
 use super::*;
 
 fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
-    let ended = Rc::new(Ended::default());
-    request.push_frame(Rc::clone(&ended) as Rc<dyn Complete>, 0);
+    let ended = Rc::new(CompletionSink::default());
+    request.push_frame(Rc::clone(&ended) as Rc<dyn CompletionHandler>, 0);
     channel.submit(request);
     loop {
         context.completions.run();
@@ -29,17 +29,17 @@ fn threads_that_write_to_the_same_chunks_share_their_copies() {
     ask(&context, &*channel, write(0, &before)).result.unwrap();
     let device = Arc::new(MemoryDevice::new(SIZE + 16384, 512));
     let on_store = device.open(&context).unwrap();
-    let mut io = |asked: Ask<'_>| {
+    let mut io = |asked: StoreRequest<'_>| {
         let done = match asked {
-            Ask::Read(at, len) => {
+            StoreRequest::Read(at, len) => {
                 ask(&context, &*on_store, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
             }
-            Ask::Write(at, bytes) => ask(&context, &*on_store, write(at, bytes)),
+            StoreRequest::Write(at, bytes) => ask(&context, &*on_store, write(at, bytes)),
         };
         done.result.map(|()| done.bufs.into_iter().next().unwrap_or_else(|| Buf::zeroed(0)))
     };
-    let store = Store::open(device, SIZE, 8, &mut io).unwrap();
-    let origin = Origin::new(below.clone(), vec![Arc::clone(&store)]);
+    let store = CowStore::open(device, SIZE, 8, &mut io).unwrap();
+    let origin = OriginDevice::new(below.clone(), vec![Arc::clone(&store)]);
     let start = Barrier::new(4);
     std::thread::scope(|scope| {
         for thread in 0..4 {
@@ -56,9 +56,9 @@ fn threads_that_write_to_the_same_chunks_share_their_copies() {
         }
     });
     // The store would have overflowed if any chunk had been copied twice.
-    assert_eq!(store.figures().health, crate::Health::Valid);
+    assert_eq!(store.figures().health, crate::StoreValidity::Valid);
     assert_eq!(store.figures().used_bytes, SIZE + 3 * 4096);
-    let snapshot = Snapshot::new(below, store).open(&context).unwrap();
+    let snapshot = SnapshotDevice::new(below, store).open(&context).unwrap();
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)]));
     assert!(ask(&context, &*snapshot, read).bufs[0][..] == before[..]);
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)]));

@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use base::Root;
 use clvm_metadata::text::{COMMENT, Entry, Item, Section, TextError, Value};
 use settings::SECTIONS;
-use support::{Support, support};
+use support::{SettingSupport, support};
 
 /// The directory of lvm.conf, relative to the root.
 pub const SYSTEM_DIR: &str = "/etc/lvm";
 /// The maximum size of a configuration file.
-const BYTES_MAX: u64 = 4 << 20;
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Why settings cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum ConfError {
 
 /// The settings from lvm.conf, its companion files and `--config`.
 #[derive(Clone, Debug, Default)]
-pub struct Conf {
+pub struct LvmConf {
     /// The settings, by `section/name`. A later setting overrides an earlier one.
     values: Vec<(String, Item<'static>)>,
     /// The sections in the order in which they were found, including empty ones.
@@ -63,19 +63,19 @@ pub struct Conf {
     root: Root,
 }
 
-impl Conf {
+impl LvmConf {
     /// Reads the files in `dir` (by default `/etc/lvm`) under `root`, and then applies `over`, the arguments of `--config`.
     /// Missing files leave the defaults in effect.
     ///
     /// # Errors
     /// A file or argument cannot be read or parsed.
-    pub fn read(root: &Root, dir: Option<&Path>, over: &[&str]) -> Result<Conf, ConfError> {
+    pub fn read(root: &Root, dir: Option<&Path>, over: &[&str]) -> Result<LvmConf, ConfError> {
         let dir = below(root, dir.unwrap_or(Path::new(SYSTEM_DIR)));
-        let mut conf = Conf { dir, root: root.clone(), ..Conf::default() };
+        let mut conf = LvmConf { dir, root: root.clone(), ..LvmConf::default() };
         conf.add_file("lvm.conf")?;
         conf.add_file("lvmlocal.conf")?;
         // lvm.conf(5): each host tag may have its own file. It typically holds the host's `volume_list`.
-        for tag in crate::lists::host_tags(&conf).iter().filter(|tag| !tag.contains('/')) {
+        for tag in crate::volume_lists::host_tags(&conf).iter().filter(|tag| !tag.contains('/')) {
             conf.add_file(&format!("lvm_{tag}.conf"))?;
         }
         over.iter().try_for_each(|text| conf.add("--config", text))?;
@@ -88,7 +88,7 @@ impl Conf {
         let io = |source| ConfError::Io { path: path.clone(), source };
         let mut text = Vec::new();
         match fs::File::open(&path) {
-            Ok(file) => file.take(BYTES_MAX).read_to_end(&mut text).map_err(io)?,
+            Ok(file) => file.take(FILE_BYTES_MAX).read_to_end(&mut text).map_err(io)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(io(e)),
         };
@@ -200,7 +200,8 @@ impl Conf {
 
     /// Returns the known settings that were changed but have no effect in Plinth.
     pub fn idle(&self) -> Vec<&str> {
-        let changed = self.changed().filter(|name| matches!(support(name), Some(Support::Harmless(_))));
+        let changed =
+            self.changed().filter(|name| matches!(support(name), Some(SettingSupport::Harmless(_))));
         changed.collect()
     }
 
@@ -214,7 +215,7 @@ impl Conf {
     /// The settings that differ from their default.
     fn changed(&self) -> impl Iterator<Item = &str> {
         let is_default =
-            |name: &str| default(name).is_some() && Conf::default().list(name) == self.list(name);
+            |name: &str| default(name).is_some() && LvmConf::default().list(name) == self.list(name);
         self.values.iter().map(|(name, _)| name.as_str()).filter(move |name| !is_default(name))
     }
 
@@ -265,12 +266,12 @@ mod tests {
 
     #[test]
     fn what_is_set_last_counts_and_the_rest_is_as_usual() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let text = "devices {\n\t# one\n\tscan = [ \"/srv\", \"/dev\" ]\n}\nbackup/retain_min = 3\nlog { level = 7 }\n";
         folder.put("/etc/lvm/lvm.conf", text);
         folder.put("/etc/lvm/lvmlocal.conf", "local { system_id = \"node1\" }");
         let over = "backup { retain_min = 5 } global/zork = 1";
-        let conf = Conf::read(folder.root(), None, &[over]).unwrap();
+        let conf = LvmConf::read(folder.root(), None, &[over]).unwrap();
         assert_eq!(conf.list("devices/scan"), ["/srv", "/dev"]);
         assert_eq!(
             (conf.number("backup/retain_min").unwrap(), conf.text("local/system_id")),
@@ -286,24 +287,24 @@ mod tests {
 
     #[test]
     fn another_folder_has_its_backups_too() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let dir = folder.path("/elsewhere");
         folder.put("/elsewhere/lvm.conf", "backup { archive = 0 }");
-        let conf = Conf::read(folder.root(), Some(&dir), &[]).unwrap();
+        let conf = LvmConf::read(folder.root(), Some(&dir), &[]).unwrap();
         assert_eq!(conf.path("backup/backup_dir"), dir.join("backup"));
         assert!(!conf.is_on("backup/archive"));
         folder.put("/elsewhere/lvm.conf", "backup { archive = ");
-        let wrong = Conf::read(folder.root(), Some(&dir), &[]).unwrap_err().to_string();
+        let wrong = LvmConf::read(folder.root(), Some(&dir), &[]).unwrap_err().to_string();
         assert!(wrong.contains("elsewhere/lvm.conf: line 1:"), "{wrong}");
     }
 
     #[test]
     fn host_tags_select_further_files() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         folder.put("/etc/lvm/lvm.conf", "tags { web { } }");
         folder.put("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
         folder.put("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
-        assert_eq!(Conf::read(folder.root(), None, &[]).unwrap().list("activation/volume_list"), ["root"]);
+        assert_eq!(LvmConf::read(folder.root(), None, &[]).unwrap().list("activation/volume_list"), ["root"]);
     }
 
     #[test]

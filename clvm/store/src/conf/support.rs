@@ -4,7 +4,7 @@
 
 /// How a setting is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Support {
+pub(super) enum SettingSupport {
     Implemented,
     /// Ignored, with the reason why that is safe.
     Harmless(&'static str),
@@ -13,7 +13,7 @@ pub(super) enum Support {
 }
 
 /// Settings that are read by their full name.
-const READ: &str = "
+const READ_BY_NAME: &str = "
     devices: scan scan_lvs filter global_filter preferred_names pv_min_size md_component_detection multipath_component_detection
         data_alignment default_data_alignment use_devicesfile devicesfile md_component_checks fw_raid_component_detection
         allow_changes_with_duplicate_pvs
@@ -142,22 +142,22 @@ fn contains(list: &str, name: &str) -> bool {
 }
 
 /// Every entry that covers the setting.
-fn entries(name: &str) -> impl Iterator<Item = Support> {
-    let read = [READ, READ_BY_PATTERN]
+fn entries(name: &str) -> impl Iterator<Item = SettingSupport> {
+    let read = [READ_BY_NAME, READ_BY_PATTERN]
         .into_iter()
         .filter(move |list| contains(list, name))
-        .map(|_| Support::Implemented);
+        .map(|_| SettingSupport::Implemented);
     let harmless = HARMLESS
         .iter()
         .filter(move |(_, list)| contains(list, name))
-        .map(|(reason, _)| Support::Harmless(reason));
+        .map(|(reason, _)| SettingSupport::Harmless(reason));
     let unsupported =
-        UNSUPPORTED.iter().filter(move |(listed, ..)| *listed == name).map(|_| Support::DefaultOnly);
+        UNSUPPORTED.iter().filter(move |(listed, ..)| *listed == name).map(|_| SettingSupport::DefaultOnly);
     read.chain(harmless).chain(unsupported)
 }
 
 /// How a setting is handled. `None` if lvm2 does not know it.
-pub(super) fn support(name: &str) -> Option<Support> {
+pub(super) fn support(name: &str) -> Option<SettingSupport> {
     entries(name).next()
 }
 
@@ -191,7 +191,8 @@ mod tests {
     fn every_implemented_setting_has_a_reader() {
         let mut text = String::new();
         sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut text);
-        let unread: Vec<String> = names(READ).filter(|name| !text.contains(&format!("\"{name}\""))).collect();
+        let unread: Vec<String> =
+            names(READ_BY_NAME).filter(|name| !text.contains(&format!("\"{name}\""))).collect();
         assert!(unread.is_empty(), "{unread:?}");
     }
 }

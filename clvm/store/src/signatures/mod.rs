@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use clvm_metadata::label::Label;
 
-use self::table::{MAGICS, MD_MEMBER, Magic, Position};
+use self::table::{MAGICS, MD_MEMBER, Magic, MagicPosition};
 use crate::Device;
 
 /// The unit in which devices are read.
@@ -33,15 +33,15 @@ pub struct Signature {
 }
 
 /// Reads each part of a device once.
-struct Reader<'d> {
+struct WindowReader<'d> {
     device: &'d dyn Device,
     window_bytes: u64,
     windows: HashMap<u64, Vec<u8>>,
 }
 
-impl<'d> Reader<'d> {
-    fn new(device: &'d dyn Device, window_bytes: u64) -> Reader<'d> {
-        Reader { device, window_bytes, windows: HashMap::new() }
+impl<'d> WindowReader<'d> {
+    fn new(device: &'d dyn Device, window_bytes: u64) -> WindowReader<'d> {
+        WindowReader { device, window_bytes, windows: HashMap::new() }
     }
 
     /// Whether the device has these bytes at `offset`. No magic crosses a sector boundary.
@@ -111,7 +111,7 @@ impl<'d> Reader<'d> {
 /// # Errors
 /// The device cannot be read.
 pub fn find(device: &dyn Device) -> io::Result<Vec<Signature>> {
-    let mut reader = Reader::new(device, WINDOW_BYTES);
+    let mut reader = WindowReader::new(device, WINDOW_BYTES);
     let mut found: Vec<Signature> = reader.find_zfs()?.into_iter().collect();
     for magic in MAGICS {
         found.extend(reader.find(magic)?);
@@ -145,10 +145,10 @@ pub fn array_member(
     label: &Label,
     checks: ArrayChecks,
 ) -> io::Result<Option<&'static str>> {
-    let mut reader = Reader::new(device, 4096);
+    let mut reader = WindowReader::new(device, 4096);
     let size = device.size_bytes();
     for magic in MAGICS.iter().filter(|magic| magic.name.ends_with("_raid_member")) {
-        let is_at_start = matches!(magic.position, Position::Start(_));
+        let is_at_start = matches!(magic.position, MagicPosition::Start(_));
         let is_checked = match magic.name {
             MD_MEMBER if is_at_start => checks.md_start,
             MD_MEMBER => checks.md_end,

@@ -2,19 +2,19 @@
 
 /// Where magic bytes are.
 #[derive(Clone, Copy, Debug)]
-pub enum Position {
+pub enum MagicPosition {
     /// This many bytes after the start of the device.
     Start(u64),
     /// `back` bytes before the end of the device, whose size is first rounded down to `alignment`.
     End { alignment: u64, back: u64 },
 }
 
-impl Position {
+impl MagicPosition {
     /// The offset on a device of `size` bytes. Formats with metadata at the end do not fit on devices below 1 MiB.
     pub fn offset(self, size: u64) -> Option<u64> {
         match self {
-            Position::Start(offset) => Some(offset),
-            Position::End { alignment, back } => {
+            MagicPosition::Start(offset) => Some(offset),
+            MagicPosition::End { alignment, back } => {
                 (size - size % alignment).checked_sub(back).filter(|_| size >= 1024 * K)
             }
         }
@@ -25,7 +25,7 @@ impl Position {
 #[derive(Clone, Copy, Debug)]
 pub struct Magic {
     pub name: &'static str,
-    pub position: Position,
+    pub position: MagicPosition,
     pub bytes: &'static [u8],
     /// For a short magic: more bytes that have to match, at this distance from it.
     pub confirmation: Option<(i64, &'static [u8])>,
@@ -38,11 +38,11 @@ impl Magic {
 }
 
 const fn at(offset: u64, bytes: &'static [u8], name: &'static str) -> Magic {
-    Magic { name, position: Position::Start(offset), bytes, confirmation: None }
+    Magic { name, position: MagicPosition::Start(offset), bytes, confirmation: None }
 }
 
 const fn end(alignment: u64, back: u64, bytes: &'static [u8], name: &'static str) -> Magic {
-    Magic { name, position: Position::End { alignment, back }, bytes, confirmation: None }
+    Magic { name, position: MagicPosition::End { alignment, back }, bytes, confirmation: None }
 }
 
 const K: u64 = 1024;

@@ -2,23 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use crate::blocks::{Blocks, Stop, View};
-use crate::commit::load_counts;
-use crate::data;
-use crate::layout::{BLOCK_BYTES, Bytes, Kind, Superblock, u64_at};
+use crate::block_manager::{BlockManager, BlockSource, MetadataError};
+use crate::btree_node::BtreeNode;
+use crate::data_space_map;
+use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind, Superblock, u64_at};
 use crate::mapping::unpack;
-use crate::node::Node;
+use crate::metadata_space_map::load_counts;
 
-struct Image<'a> {
+struct MetadataImage<'a> {
     bytes: &'a [u8],
     metadata: BTreeMap<u64, u32>,
     data: BTreeMap<u64, u32>,
 }
 
-impl Image<'_> {
-    fn block(&self, at: u64, kind: Kind) -> Bytes {
+impl MetadataImage<'_> {
+    fn block(&self, at: u64, kind: BlockKind) -> BlockBytes {
         let start = at as usize * BLOCK_BYTES;
-        let bytes: Bytes = self.bytes[start..start + BLOCK_BYTES].try_into().unwrap();
+        let bytes: BlockBytes = self.bytes[start..start + BLOCK_BYTES].try_into().unwrap();
         kind.check(at, &bytes).unwrap();
         bytes
     }
@@ -30,16 +30,16 @@ impl Image<'_> {
         if *count > 1 {
             return;
         }
-        let bytes = self.block(at, Kind::Node(value_bytes));
-        let node = Node(&bytes);
+        let bytes = self.block(at, BlockKind::Node(value_bytes));
+        let node = BtreeNode(&bytes);
         assert!(is_root || node.len() >= node.max() / 3, "node {at} has {} of {}", node.len(), node.max());
         for entry in 0..node.len() {
             if node.is_leaf() {
                 each(self, node.key(entry), node.value(entry));
                 continue;
             }
-            let below = self.block(node.word(entry), Kind::Node(value_bytes));
-            assert!(node.key(entry) <= Node(&below).key(0), "node {at} has a key that is too large");
+            let below = self.block(node.word(entry), BlockKind::Node(value_bytes));
+            assert!(node.key(entry) <= BtreeNode(&below).key(0), "node {at} has a key that is too large");
             self.tree(node.word(entry), value_bytes, false, each);
         }
     }
@@ -48,11 +48,11 @@ impl Image<'_> {
 /// Checks a whole metadata device, and returns its superblock and the number of mappings.
 pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
     let top = Superblock::decode(bytes[..BLOCK_BYTES].try_into().unwrap()).unwrap().unwrap();
-    let mut image = Image { bytes, metadata: BTreeMap::from([(0, 1)]), data: BTreeMap::new() };
+    let mut image = MetadataImage { bytes, metadata: BTreeMap::from([(0, 1)]), data: BTreeMap::new() };
     let mut mapped = 0;
     let mut roots = vec![(top.mappings, top.details)];
     if top.held_root != 0 {
-        let held = image.block(top.held_root, Kind::Superblock);
+        let held = image.block(top.held_root, BlockKind::Superblock);
         *image.metadata.entry(top.held_root).or_default() += 1;
         roots.push((u64_at(&held, 320), u64_at(&held, 328)));
     }
@@ -71,9 +71,9 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         *image.metadata.entry(u64_at(entry, 0)).or_default() += 1;
     });
     *image.metadata.entry(top.metadata.bitmaps).or_default() += 1;
-    let mut blocks = Blocks::new(top.clone(), vec![1; top.metadata.blocks as usize], Vec::new());
-    let load = |blocks: &mut Blocks, stop: Stop| {
-        let Stop::Missing(missing) = stop else { panic!("{stop:?}") };
+    let mut blocks = BlockManager::new(top.clone(), vec![1; top.metadata.blocks as usize], Vec::new());
+    let load = |blocks: &mut BlockManager, stop: MetadataError| {
+        let MetadataError::Missing(missing) = stop else { panic!("{stop:?}") };
         for (at, kind) in missing {
             blocks.load(at, kind, std::sync::Arc::new(image.block(at, kind))).unwrap();
         }
@@ -94,7 +94,7 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
     let mut used = 0;
     for at in 0..top.data.blocks {
         let count = loop {
-            match data::count(&blocks, &top.data, at) {
+            match data_space_map::count(&blocks, &top.data, at) {
                 Ok(count) => break count,
                 Err(stop) => load(&mut blocks, stop),
             }
@@ -103,6 +103,6 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         assert_eq!(count, image.data.get(&at).copied().unwrap_or(0), "data block {at}");
     }
     assert_eq!(used, top.data.used, "data blocks in use");
-    assert!(blocks.block(0, Kind::Superblock).is_err());
+    assert!(blocks.block(0, BlockKind::Superblock).is_err());
     (top, mapped)
 }

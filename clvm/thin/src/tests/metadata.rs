@@ -7,9 +7,9 @@ use base::random::SeededRandom;
 use world::each_seed;
 
 use super::*;
-use crate::layout::Kind;
-use crate::state::Wait;
-use crate::{Failure, Message};
+use crate::layout::BlockKind;
+use crate::state::WaitReason;
+use crate::{PoolMessage, PoolMessageError};
 
 pub(super) const BLOCKS: u64 = 40_000;
 
@@ -17,7 +17,7 @@ pub(super) const BLOCKS: u64 = 40_000;
 pub(super) type Model = BTreeMap<u32, BTreeMap<u64, u64>>;
 
 /// Allocates an unshared data block for a volume's block, as a write does. Returns false if the block already has one.
-fn map(pool: &Pool, io: &mut Io<'_>, volume: u32, block: u64) -> bool {
+fn map(pool: &Pool, io: &mut PoolIoFn<'_>, volume: u32, block: u64) -> bool {
     let place = pool.until_done(io, |pool| pool.write().reserve(volume, block)).unwrap();
     let Some(place) = place else { return false };
     pool.until_done(io, |pool| pool.write().map(&place)).unwrap();
@@ -26,7 +26,7 @@ fn map(pool: &Pool, io: &mut Io<'_>, volume: u32, block: u64) -> bool {
 
 pub(super) fn step(
     pool: &Pool,
-    io: &mut Io<'_>,
+    io: &mut PoolIoFn<'_>,
     random: &mut SeededRandom,
     model: &mut Model,
     time: &mut u64,
@@ -35,20 +35,20 @@ pub(super) fn step(
     let is_there = model.contains_key(&volume);
     match random.below(40) {
         0 => {
-            let done = pool.tell(Message::CreateThin(volume), io);
+            let done = pool.tell(PoolMessage::CreateThin(volume), io);
             assert_eq!(done.is_ok(), !is_there);
             model.entry(volume).or_default();
         }
         1 | 2 => {
             let origin = random.below(6) as u32;
-            let done = pool.tell(Message::CreateSnap { volume, origin }, io);
+            let done = pool.tell(PoolMessage::CreateSnap { volume, origin }, io);
             assert_eq!(done.is_ok(), !is_there && model.contains_key(&origin));
             if done.is_ok() {
                 model.insert(volume, model[&origin].clone());
             }
         }
         3 => {
-            let done = pool.tell(Message::Delete(volume), io);
+            let done = pool.tell(PoolMessage::Delete(volume), io);
             assert_eq!(done.is_ok(), is_there);
             model.remove(&volume);
         }
@@ -79,7 +79,7 @@ pub(super) fn step(
 }
 
 /// Compares the pool with the model. Two volumes may share a data block only if the model has the same mapping time for both.
-fn compare(pool: &Pool, io: &mut Io<'_>, model: &Model) {
+fn compare(pool: &Pool, io: &mut PoolIoFn<'_>, model: &Model) {
     let mut moments = BTreeMap::new();
     let volumes = pool.volumes(io).unwrap();
     assert!(volumes.iter().map(|(volume, _)| volume).eq(model.keys()));
@@ -97,11 +97,11 @@ fn compare(pool: &Pool, io: &mut Io<'_>, model: &Model) {
 }
 
 /// Takes a metadata snapshot, as the pool message `reserve_metadata_snap` does.
-fn hold(pool: &Pool, io: &mut Io<'_>) {
+fn hold(pool: &Pool, io: &mut PoolIoFn<'_>) {
     pool.commit(io).unwrap();
     let done = pool.until_done(io, |pool| {
         pool.write().change(|change| {
-            let block = change.make(Kind::Superblock, Arc::from(change.top.encode()))?;
+            let block = change.make(BlockKind::Superblock, Arc::from(change.top.encode()))?;
             change.top.held_root = block;
             let top = change.top.clone();
             change.add(top.mappings)?;
@@ -115,7 +115,7 @@ fn hold(pool: &Pool, io: &mut Io<'_>) {
 fn volumes_are_what_a_model_says_and_the_counts_are_right() {
     each_seed(5, |seed| {
         let mut random = SeededRandom::new(seed);
-        let log = Log::new(4096);
+        let log = LoggingDevice::new(4096);
         let mut pool = open(&log, BLOCKS);
         let (mut model, mut time) = (Model::new(), 0);
         for round in 0..400 {
@@ -136,7 +136,11 @@ fn volumes_are_what_a_model_says_and_the_counts_are_right() {
 
 /// Cuts the power at each write, keeping a random subset of the unflushed writes. Returns how many of the images contained a pool
 /// and were passed to `check`.
-pub(super) fn cut_everywhere(log: &Log, random: &mut SeededRandom, mut check: impl FnMut(&[u8])) -> usize {
+pub(super) fn cut_everywhere(
+    log: &LoggingDevice,
+    random: &mut SeededRandom,
+    mut check: impl FnMut(&[u8]),
+) -> usize {
     let mut medium = vec![0; log.bytes.len()];
     let (mut flushed, mut checked) = (0, 0);
     for cut in 0..log.writes.len() {
@@ -164,7 +168,7 @@ pub(super) fn cut_everywhere(log: &Log, random: &mut SeededRandom, mut check: im
 fn at_every_write_the_metadata_are_those_of_a_commit() {
     each_seed(2, |seed| {
         let mut random = SeededRandom::new(seed);
-        let log = Log::new(1024);
+        let log = LoggingDevice::new(1024);
         let pool = open(&log, BLOCKS);
         let (mut model, mut time) = (Model::new(), 0);
         for _ in 0..150 {
@@ -179,9 +183,9 @@ fn at_every_write_the_metadata_are_those_of_a_commit() {
 fn what_the_last_commit_uses_is_left_alone_where_blocks_are_few() {
     each_seed(5, |seed| {
         let mut random = SeededRandom::new(seed);
-        let log = Log::new(72);
+        let log = LoggingDevice::new(72);
         let pool = open(&log, 2000);
-        pool.tell(Message::CreateThin(1), &mut io(&log)).unwrap();
+        pool.tell(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
         for _ in 0..100 {
             for _ in 0..random.below(4) {
                 map(&pool, &mut io(&log), 1, random.below(250));
@@ -189,9 +193,9 @@ fn what_the_last_commit_uses_is_left_alone_where_blocks_are_few() {
             let start = random.below(250);
             pool.until_done(&mut io(&log), |pool| pool.write().unmap(1, start..start + 5)).unwrap();
             if random.below(4) == 0
-                && pool.tell(Message::CreateSnap { volume: 2, origin: 1 }, &mut io(&log)).is_err()
+                && pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut io(&log)).is_err()
             {
-                pool.tell(Message::Delete(2), &mut io(&log)).unwrap();
+                pool.tell(PoolMessage::Delete(2), &mut io(&log)).unwrap();
             }
             pool.commit(&mut io(&log)).unwrap();
         }
@@ -201,11 +205,11 @@ fn what_the_last_commit_uses_is_left_alone_where_blocks_are_few() {
 
 #[test]
 fn metadata_that_are_full_stop_and_go_on_once_they_have_grown() {
-    let log = Log::new(64);
+    let log = LoggingDevice::new(64);
     let metadata = MemoryDevice::new(64 * BLOCK_BYTES as u64, 512);
     let devices = (Arc::new(metadata.clone()), Arc::new(MemoryDevice::new(BLOCKS << 16, 512)));
-    let pool = Pool::open(devices.0, devices.1, Options::default(), &mut io(&log)).unwrap();
-    pool.tell(Message::CreateThin(1), &mut io(&log)).unwrap();
+    let pool = Pool::open(devices.0, devices.1, PoolOptions::default(), &mut io(&log)).unwrap();
+    pool.tell(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
     let flights = pool.join(1);
     let map = |block: u64| {
         let place = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &flights))?;
@@ -220,7 +224,7 @@ fn metadata_that_are_full_stop_and_go_on_once_they_have_grown() {
         }
         block += 1;
     };
-    assert_eq!(refused, Failure::ReadOnly(crate::Cause::Full));
+    assert_eq!(refused, PoolMessageError::ReadOnly(crate::ReadOnlyCause::Full));
     pool.commit(&mut io(&log)).unwrap();
     assert_eq!(check::check(&log.borrow().bytes).1 as u64, block);
     assert_eq!(map(block), Err(refused));
@@ -234,16 +238,16 @@ fn metadata_that_are_full_stop_and_go_on_once_they_have_grown() {
 
 #[test]
 fn a_message_that_makes_no_sense_changes_nothing() {
-    let log = Log::new(128);
+    let log = LoggingDevice::new(128);
     let pool = open(&log, 100);
     let tell = |message| pool.tell(message, &mut io(&log)).map_err(|failure| failure.to_string());
-    assert_eq!(tell(Message::CreateThin(7)), Ok(()));
-    assert!(tell(Message::CreateThin(7)).unwrap_err().contains("already"));
-    assert!(tell(Message::CreateThin(1 << 24)).unwrap_err().contains("up to 16777215"));
-    assert!(tell(Message::CreateSnap { volume: 8, origin: 9 }).unwrap_err().contains("no volume 9"));
-    assert!(tell(Message::SetTransactionId { old: 1, new: 2 }).unwrap_err().contains("is 0, and not 1"));
-    assert_eq!(tell(Message::SetTransactionId { old: 0, new: 2 }), Ok(()));
+    assert_eq!(tell(PoolMessage::CreateThin(7)), Ok(()));
+    assert!(tell(PoolMessage::CreateThin(7)).unwrap_err().contains("already"));
+    assert!(tell(PoolMessage::CreateThin(1 << 24)).unwrap_err().contains("up to 16777215"));
+    assert!(tell(PoolMessage::CreateSnap { volume: 8, origin: 9 }).unwrap_err().contains("no volume 9"));
+    assert!(tell(PoolMessage::SetTransactionId { old: 1, new: 2 }).unwrap_err().contains("is 0, and not 1"));
+    assert_eq!(tell(PoolMessage::SetTransactionId { old: 0, new: 2 }), Ok(()));
     assert_eq!(pool.figures().transaction_id, 2);
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);
-    assert_eq!(pool.write().reserve(9, 0), Err(Wait::Failed(block::IoErrorKind::Gone)));
+    assert_eq!(pool.write().reserve(9, 0), Err(WaitReason::Failed(block::IoErrorKind::Gone)));
 }

@@ -2,8 +2,8 @@
 
 mod check;
 mod metadata;
+mod stock_tools;
 mod threads;
-mod tools;
 mod volumes;
 
 use std::cell::RefCell;
@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use block::{Buf, IoError, MemoryDevice};
 
+use crate::btree::MAPPING_TREE;
 use crate::layout::BLOCK_BYTES;
-use crate::mapping::{Look, unpack};
-use crate::tree::MAPPING;
-use crate::{Ask, Io, Options, Part, Pool};
+use crate::mapping::{MappingView, unpack};
+use crate::{Pool, PoolDevice, PoolIoFn, PoolIoRequest, PoolOptions};
 
 /// A metadata device that logs its writes.
 #[derive(Default)]
-struct Log {
+struct LoggingDevice {
     bytes: Vec<u8>,
     /// The writes. `flushes` holds the index in this list at which each flush occurred.
     writes: Vec<(usize, Vec<u8>)>,
@@ -28,40 +28,42 @@ struct Log {
     discards: Vec<(u64, u64)>,
 }
 
-impl Log {
-    fn new(blocks: usize) -> RefCell<Log> {
-        RefCell::new(Log { bytes: vec![0; blocks * BLOCK_BYTES], ..Log::default() })
+impl LoggingDevice {
+    fn new(blocks: usize) -> RefCell<LoggingDevice> {
+        RefCell::new(LoggingDevice { bytes: vec![0; blocks * BLOCK_BYTES], ..LoggingDevice::default() })
     }
 
-    fn ask(&mut self, ask: Ask<'_>) -> Result<Buf, IoError> {
+    fn ask(&mut self, ask: PoolIoRequest<'_>) -> Result<Buf, IoError> {
         match ask {
-            Ask::Read(at, len) => return Ok(Buf::copy_of(&self.bytes[at as usize..at as usize + len])),
-            Ask::Write(at, bytes) => {
+            PoolIoRequest::Read(at, len) => {
+                return Ok(Buf::copy_of(&self.bytes[at as usize..at as usize + len]));
+            }
+            PoolIoRequest::Write(at, bytes) => {
                 self.bytes[at as usize..at as usize + bytes.len()].copy_from_slice(bytes);
                 self.writes.push((at as usize, bytes.to_vec()));
             }
-            Ask::Flush(Part::Metadata) => self.flushes.push(self.writes.len()),
-            Ask::Flush(Part::Data) => {}
-            Ask::Discard(at, len) => self.discards.push((at, len)),
-            Ask::Pause => panic!("nobody else is at work"),
+            PoolIoRequest::Flush(PoolDevice::Metadata) => self.flushes.push(self.writes.len()),
+            PoolIoRequest::Flush(PoolDevice::Data) => {}
+            PoolIoRequest::Discard(at, len) => self.discards.push((at, len)),
+            PoolIoRequest::Pause => panic!("nobody else is at work"),
         }
         Ok(Buf::zeroed(0))
     }
 }
 
-fn io(log: &RefCell<Log>) -> Box<Io<'_>> {
+fn io(log: &RefCell<LoggingDevice>) -> Box<PoolIoFn<'_>> {
     Box::new(|ask| log.borrow_mut().ask(ask))
 }
 
 /// Opens the pool whose metadata is in `log`.
-fn open(log: &RefCell<Log>, data_blocks: u64) -> Arc<Pool> {
+fn open(log: &RefCell<LoggingDevice>, data_blocks: u64) -> Arc<Pool> {
     let metadata = Arc::new(MemoryDevice::new(log.borrow().bytes.len() as u64, 512));
     let data = Arc::new(MemoryDevice::new(data_blocks << 16, 512));
-    Pool::open(metadata, data, Options::default(), &mut io(log)).unwrap()
+    Pool::open(metadata, data, PoolOptions::default(), &mut io(log)).unwrap()
 }
 
 /// Prints the pool in the format of `thin_dump`.
-fn dump(pool: &Pool, io: &mut Io<'_>) -> String {
+fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
     let volumes = pool.volumes(io).unwrap();
     let mut out = String::new();
     let top = pool.read().blocks.top.clone();
@@ -81,9 +83,9 @@ fn dump(pool: &Pool, io: &mut Io<'_>) -> String {
         while let Some((block, data, time)) = pool
             .until_done(io, |pool| {
                 let state = pool.read();
-                let found = Look::new(&state.blocks, volume).and_then(|look| {
+                let found = MappingView::new(&state.blocks, volume).and_then(|look| {
                     let root = look.map_or(0, |look| look.root());
-                    MAPPING.next(&state.blocks, root, next..u64::MAX).map(|found| {
+                    MAPPING_TREE.next(&state.blocks, root, next..u64::MAX).map(|found| {
                         found.map(|(block, value)| {
                             let (data, time) = unpack(crate::layout::u64_at(value, 0));
                             (block, data, time)

@@ -2,26 +2,26 @@
 
 use std::rc::Rc;
 
-use block::{BlockDevice, Bufs, Channel, ChannelContext, Complete, Op, Request};
+use block::{BlockDevice, Bufs, Channel, ChannelContext, CompletionHandler, Op, Request};
 
 use super::*;
-use crate::{Message, Thin};
+use crate::{PoolMessage, ThinVolume};
 
 const SIZE: u64 = 4 << 20;
 const THREADS: u64 = 4;
 
 #[derive(Default)]
-struct Ended(RefCell<Option<Request>>);
+struct CompletionSink(RefCell<Option<Request>>);
 
-impl Complete for Ended {
+impl CompletionHandler for CompletionSink {
     fn complete(&self, _: u64, request: Request) {
         *self.0.borrow_mut() = Some(request);
     }
 }
 
 fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
-    let ended = Rc::new(Ended::default());
-    request.push_frame(Rc::clone(&ended) as Rc<dyn Complete>, 0);
+    let ended = Rc::new(CompletionSink::default());
+    request.push_frame(Rc::clone(&ended) as Rc<dyn CompletionHandler>, 0);
     channel.submit(request);
     loop {
         context.completions.run();
@@ -34,19 +34,21 @@ fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) ->
 }
 
 /// Returns blocking I/O for the calling thread, on its own channels.
-fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<Io<'static>> {
+fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>> {
     let context = ChannelContext::hostless();
     let (metadata, data) = (metadata.open(&context).unwrap(), data.open(&context).unwrap());
     Box::new(move |asked| {
         let (to, request) = match asked {
-            Ask::Read(at, len) => (&metadata, Request::read(at, Bufs::from_iter([Buf::zeroed(len)]))),
-            Ask::Write(at, bytes) => {
+            PoolIoRequest::Read(at, len) => {
+                (&metadata, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
+            }
+            PoolIoRequest::Write(at, bytes) => {
                 (&metadata, Request::write(at, Bufs::from_iter([Buf::copy_of(bytes)]), false))
             }
-            Ask::Flush(Part::Metadata) => (&metadata, Request::flush()),
-            Ask::Flush(Part::Data) => (&data, Request::flush()),
-            Ask::Discard(at, len) => (&data, Request::new(Op::Discard, at, len)),
-            Ask::Pause => {
+            PoolIoRequest::Flush(PoolDevice::Metadata) => (&metadata, Request::flush()),
+            PoolIoRequest::Flush(PoolDevice::Data) => (&data, Request::flush()),
+            PoolIoRequest::Discard(at, len) => (&data, Request::new(Op::Discard, at, len)),
+            PoolIoRequest::Pause => {
                 std::thread::yield_now();
                 return Ok(Buf::zeroed(0));
             }
@@ -60,17 +62,18 @@ fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<Io<'static>> {
 fn threads_share_blocks_commits_and_space() {
     let (metadata, data) = (MemoryDevice::new(2 << 20, 512), MemoryDevice::new(3 * SIZE, 512));
     let devices = (Arc::new(metadata.clone()), Arc::new(data.clone()));
-    let pool = Pool::open(devices.0, devices.1, Options::default(), &mut waits(&metadata, &data)).unwrap();
+    let pool =
+        Pool::open(devices.0, devices.1, PoolOptions::default(), &mut waits(&metadata, &data)).unwrap();
     for volume in 0..2 {
-        pool.tell(Message::CreateThin(volume), &mut waits(&metadata, &data)).unwrap();
+        pool.tell(PoolMessage::CreateThin(volume), &mut waits(&metadata, &data)).unwrap();
     }
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
             let pool = &pool;
             scope.spawn(move || {
                 let context = ChannelContext::hostless();
-                let volumes =
-                    [0, 1].map(|volume| Thin::new(Arc::clone(pool), volume, SIZE).open(&context).unwrap());
+                let volumes = [0, 1]
+                    .map(|volume| ThinVolume::new(Arc::clone(pool), volume, SIZE).open(&context).unwrap());
                 for round in 0..3 {
                     for at in (0..SIZE).step_by(16 << 10) {
                         // Each thread writes part of every block.
@@ -90,8 +93,8 @@ fn threads_share_blocks_commits_and_space() {
             });
         }
         for volume in 10..60 {
-            pool.tell(Message::CreateThin(volume), &mut waits(&metadata, &data)).unwrap();
-            pool.tell(Message::Delete(volume), &mut waits(&metadata, &data)).unwrap();
+            pool.tell(PoolMessage::CreateThin(volume), &mut waits(&metadata, &data)).unwrap();
+            pool.tell(PoolMessage::Delete(volume), &mut waits(&metadata, &data)).unwrap();
         }
     });
     pool.commit(&mut waits(&metadata, &data)).unwrap();

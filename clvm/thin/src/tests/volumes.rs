@@ -9,39 +9,43 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use block::{BlockDevice, Bufs, Channel, ChannelContext, Complete, ExtentState, IoErrorKind, Op, Request};
-use world::disk::{Effect, Fault, FlushToken, InFlight, On, Oracle, ReadToken, WriteToken};
+use block::{
+    BlockDevice, Bufs, Channel, ChannelContext, CompletionHandler, ExtentState, IoErrorKind, Op, Request,
+};
+use world::disk::{
+    Fault, FaultEffect, FaultScope, FlushToken, InFlightPolicy, Oracle, ReadToken, WriteToken,
+};
 use world::{FaultConfig, FaultDevice, each_seed};
 
 use super::*;
-use crate::{Cause, Failure, Message, Thin};
+use crate::{PoolMessage, PoolMessageError, ReadOnlyCause, ThinVolume};
 
 const BLOCK: u64 = 4096;
 /// The size of a volume: 32 pool blocks.
 const SIZE: u64 = 2 << 20;
 
 #[derive(Default)]
-struct Ended(RefCell<Vec<(u64, Request)>>);
+struct CompletionSink(RefCell<Vec<(u64, Request)>>);
 
-impl Complete for Ended {
+impl CompletionHandler for CompletionSink {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
 }
 
-struct Machine {
+struct SimHost {
     /// The channel contexts of two simulated threads.
     threads: [ChannelContext; 2],
     metadata: FaultDevice,
     data: FaultDevice,
-    ended: Rc<Ended>,
+    ended: Rc<CompletionSink>,
     now: Cell<Mono>,
     tokens: Cell<u64>,
 }
 
-impl Machine {
-    fn new(seed: u64, data_bytes: u64) -> Machine {
-        Machine {
+impl SimHost {
+    fn new(seed: u64, data_bytes: u64) -> SimHost {
+        SimHost {
             threads: [ChannelContext::hostless(), ChannelContext::hostless()],
             metadata: FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 2)),
             data: FaultDevice::new(FaultConfig::harsh(data_bytes, 512, seed * 2 + 1)),
@@ -63,7 +67,7 @@ impl Machine {
 
     fn submit(&self, channel: &dyn Channel, mut request: Request) -> u64 {
         self.tokens.set(self.tokens.get() + 1);
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn Complete>, self.tokens.get());
+        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, self.tokens.get());
         channel.submit(request);
         self.tokens.get()
     }
@@ -80,26 +84,28 @@ impl Machine {
         panic!("a request hangs");
     }
 
-    fn pool(&self, options: Options) -> Arc<Pool> {
+    fn pool(&self, options: PoolOptions) -> Arc<Pool> {
         let (metadata, data) = (Arc::new(self.metadata.clone()), Arc::new(self.data.clone()));
         Pool::open(metadata, data, options, &mut self.io()).unwrap()
     }
 
     /// Returns blocking I/O that keeps the other simulated threads running while it waits.
-    fn io(&self) -> Box<Io<'_>> {
+    fn io(&self) -> Box<PoolIoFn<'_>> {
         let context =
             ChannelContext { completions: self.threads[0].completions.clone(), ..ChannelContext::hostless() };
         let (metadata, data) = (self.metadata.open(&context).unwrap(), self.data.open(&context).unwrap());
         Box::new(move |ask| {
             let (to, request) = match ask {
-                Ask::Read(at, len) => (&metadata, Request::read(at, Bufs::from_iter([Buf::zeroed(len)]))),
-                Ask::Write(at, bytes) => {
+                PoolIoRequest::Read(at, len) => {
+                    (&metadata, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
+                }
+                PoolIoRequest::Write(at, bytes) => {
                     (&metadata, Request::write(at, Bufs::from_iter([Buf::copy_of(bytes)]), false))
                 }
-                Ask::Flush(Part::Metadata) => (&metadata, Request::flush()),
-                Ask::Flush(Part::Data) => (&data, Request::flush()),
-                Ask::Discard(at, len) => (&data, Request::new(Op::Discard, at, len)),
-                Ask::Pause => {
+                PoolIoRequest::Flush(PoolDevice::Metadata) => (&metadata, Request::flush()),
+                PoolIoRequest::Flush(PoolDevice::Data) => (&data, Request::flush()),
+                PoolIoRequest::Discard(at, len) => (&data, Request::new(Op::Discard, at, len)),
+                PoolIoRequest::Pause => {
                     self.step();
                     return Ok(Buf::zeroed(0));
                 }
@@ -110,13 +116,13 @@ impl Machine {
     }
 
     fn open(&self, pool: &Arc<Pool>, volume: u32) -> [Rc<dyn Channel>; 2] {
-        let thin = Thin::new(Arc::clone(pool), volume, SIZE);
+        let thin = ThinVolume::new(Arc::clone(pool), volume, SIZE);
         [0, 1].map(|thread| thin.open(&self.threads[thread]).unwrap())
     }
 
     fn crash(&mut self) {
-        self.metadata.crash(InFlight::Die);
-        self.data.crash(InFlight::Die);
+        self.metadata.crash(InFlightPolicy::Die);
+        self.data.crash(InFlightPolicy::Die);
         self.threads.iter().for_each(|thread| thread.completions.abandon());
         self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.threads = [ChannelContext::hostless(), ChannelContext::hostless()];
@@ -131,7 +137,7 @@ impl Machine {
 }
 
 /// A request in flight, with its volume and oracle token.
-enum Asked {
+enum PendingIo {
     Write(u32, WriteToken),
     Discard(u32, WriteToken),
     Read(u32, ReadToken),
@@ -140,9 +146,9 @@ enum Asked {
 
 /// The users of the volumes, with an oracle for each volume.
 #[derive(Default)]
-struct Users {
+struct Workload {
     volumes: BTreeMap<u32, (Oracle, [Rc<dyn Channel>; 2])>,
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, PendingIo>,
 }
 
 fn blocks(random: &mut SeededRandom) -> Range<u64> {
@@ -152,28 +158,28 @@ fn blocks(random: &mut SeededRandom) -> Range<u64> {
     start..start + len
 }
 
-impl Users {
-    fn ask(&mut self, machine: &Machine, random: &mut SeededRandom) {
+impl Workload {
+    fn ask(&mut self, machine: &SimHost, random: &mut SeededRandom) {
         let Some(at) = (random.next_u64() as usize).checked_rem(self.volumes.len()) else { return };
         let Some((&volume, (oracle, channels))) = self.volumes.iter_mut().nth(at) else { return };
         let range = blocks(random);
         let (offset, len) = (range.start * BLOCK, (range.end - range.start) * BLOCK);
         let (asked, request) = match random.below(16) {
-            0 => (Asked::Flush(volume, oracle.flush()), Request::flush()),
-            1 => (Asked::Discard(volume, oracle.zero(range)), Request::new(Op::Discard, offset, len)),
+            0 => (PendingIo::Flush(volume, oracle.flush()), Request::flush()),
+            1 => (PendingIo::Discard(volume, oracle.zero(range)), Request::new(Op::Discard, offset, len)),
             2 => {
                 let op = Op::WriteZeroes { unmap: random.below(2) == 0 };
-                (Asked::Write(volume, oracle.zero(range)), Request::new(op, offset, len))
+                (PendingIo::Write(volume, oracle.zero(range)), Request::new(op, offset, len))
             }
             3..8 => {
                 let bufs = Bufs::from_iter([Buf::zeroed(len as usize / 2), Buf::zeroed(len as usize / 2)]);
-                (Asked::Read(volume, oracle.read(range)), Request::read(offset, bufs))
+                (PendingIo::Read(volume, oracle.read(range)), Request::read(offset, bufs))
             }
             _ => {
                 let fua = random.below(6) == 0;
                 let (token, bytes) = oracle.write(range, fua);
                 (
-                    Asked::Write(volume, token),
+                    PendingIo::Write(volume, token),
                     Request::write(offset, Bufs::from_iter([Buf::copy_of(&bytes)]), fua),
                 )
             }
@@ -182,20 +188,20 @@ impl Users {
         self.asked.insert(token, asked);
     }
 
-    fn hear(&mut self, machine: &Machine) {
+    fn hear(&mut self, machine: &SimHost) {
         for (token, request) in machine.ended.0.take() {
             assert_eq!(request.result, Ok(()), "{request:?}");
             let asked = self.asked.remove(&token).unwrap();
-            let (Asked::Write(volume, _)
-            | Asked::Discard(volume, _)
-            | Asked::Read(volume, _)
-            | Asked::Flush(volume, _)) = asked;
+            let (PendingIo::Write(volume, _)
+            | PendingIo::Discard(volume, _)
+            | PendingIo::Read(volume, _)
+            | PendingIo::Flush(volume, _)) = asked;
             let oracle = &mut self.volumes.get_mut(&volume).unwrap().0;
             match asked {
-                Asked::Write(_, token) => oracle.write_done(token, true),
-                Asked::Discard(_, token) => oracle.discard_done(token),
-                Asked::Flush(_, token) => oracle.flush_done(token, true),
-                Asked::Read(_, token) => {
+                PendingIo::Write(_, token) => oracle.write_done(token, true),
+                PendingIo::Discard(_, token) => oracle.discard_done(token),
+                PendingIo::Flush(_, token) => oracle.flush_done(token, true),
+                PendingIo::Read(_, token) => {
                     let bytes: Vec<u8> = request.bufs.iter().flat_map(|buf| buf.to_vec()).collect();
                     oracle
                         .read_done(token, &bytes)
@@ -206,7 +212,7 @@ impl Users {
     }
 
     /// Runs until all requests have completed.
-    fn settle(&mut self, machine: &Machine) {
+    fn settle(&mut self, machine: &SimHost) {
         for _ in 0..200_000 {
             if self.asked.is_empty() {
                 return;
@@ -217,7 +223,7 @@ impl Users {
         panic!("{} requests hang", self.asked.len());
     }
 
-    fn read_all(&mut self, machine: &Machine) {
+    fn read_all(&mut self, machine: &SimHost) {
         for (volume, (oracle, channels)) in &mut self.volumes {
             let token = oracle.read(0..SIZE / BLOCK);
             let read =
@@ -227,25 +233,25 @@ impl Users {
         }
     }
 
-    fn tell(&mut self, machine: &Machine, pool: &Arc<Pool>, random: &mut SeededRandom) {
+    fn tell(&mut self, machine: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
         let free = (0..4).find(|volume| !self.volumes.contains_key(volume));
         let some = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
         match (free, some) {
             (Some(volume), Some(origin)) => {
                 // The origin must have no writes in flight.
                 self.settle(machine);
-                pool.tell(Message::CreateSnap { volume, origin }, &mut machine.io()).unwrap();
+                pool.tell(PoolMessage::CreateSnap { volume, origin }, &mut machine.io()).unwrap();
                 let oracle = self.volumes[&origin].0.clone();
                 self.volumes.insert(volume, (oracle, machine.open(pool, volume)));
             }
             (Some(volume), None) => {
-                pool.tell(Message::CreateThin(volume), &mut machine.io()).unwrap();
+                pool.tell(PoolMessage::CreateThin(volume), &mut machine.io()).unwrap();
                 self.volumes.insert(volume, (Oracle::new(BLOCK as usize), machine.open(pool, volume)));
             }
             (None, Some(volume)) => {
                 self.settle(machine);
                 self.volumes.remove(&volume);
-                pool.tell(Message::Delete(volume), &mut machine.io()).unwrap();
+                pool.tell(PoolMessage::Delete(volume), &mut machine.io()).unwrap();
             }
             (None, None) => {}
         }
@@ -256,10 +262,10 @@ impl Users {
 fn users_see_what_they_wrote_whatever_is_shared_freed_and_lost() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
-        let mut machine = Machine::new(seed, 6 * SIZE);
-        let mut users = Users::default();
+        let mut machine = SimHost::new(seed, 6 * SIZE);
+        let mut users = Workload::default();
         for _ in 0..4 {
-            let pool = machine.pool(Options::default());
+            let pool = machine.pool(PoolOptions::default());
             for (volume, (_, channels)) in &mut users.volumes {
                 *channels = machine.open(&pool, *volume);
             }
@@ -276,7 +282,7 @@ fn users_see_what_they_wrote_whatever_is_shared_freed_and_lost() {
                 users.settle(&machine);
                 users.read_all(&machine);
             }
-            let nobody: Rc<dyn Channel> = Rc::new(Nobody);
+            let nobody: Rc<dyn Channel> = Rc::new(NullChannel);
             for (_, channels) in users.volumes.values_mut() {
                 *channels = [Rc::clone(&nobody), Rc::clone(&nobody)];
             }
@@ -289,9 +295,9 @@ fn users_see_what_they_wrote_whatever_is_shared_freed_and_lost() {
 }
 
 /// A placeholder channel that abandons every request.
-struct Nobody;
+struct NullChannel;
 
-impl Channel for Nobody {
+impl Channel for NullChannel {
     fn submit(&self, request: Request) {
         request.abandon();
     }
@@ -303,9 +309,9 @@ fn write(at: u64, byte: u8, len: u64) -> Request {
 
 #[test]
 fn a_full_pool_goes_on_where_blocks_are_there_and_everywhere_once_it_has_grown() {
-    let machine = Machine::new(1, 4 << 16);
-    let pool = machine.pool(Options { no_space_after: Duration::from_secs(5), ..Options::default() });
-    pool.tell(Message::CreateThin(1), &mut machine.io()).unwrap();
+    let machine = SimHost::new(1, 4 << 16);
+    let pool = machine.pool(PoolOptions { no_space_after: Duration::from_secs(5), ..PoolOptions::default() });
+    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, other] = machine.open(&pool, 1);
     assert_eq!(machine.ask(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
     let waits = machine.submit(&*channel, write(4 << 16, 2, 512));
@@ -341,9 +347,9 @@ fn a_full_pool_goes_on_where_blocks_are_there_and_everywhere_once_it_has_grown()
 
 #[test]
 fn a_full_pool_that_waits_for_nobody_refuses_at_once() {
-    let machine = Machine::new(4, 1 << 16);
-    let pool = machine.pool(Options { no_space_after: Duration::ZERO, ..Options::default() });
-    pool.tell(Message::CreateThin(1), &mut machine.io()).unwrap();
+    let machine = SimHost::new(4, 1 << 16);
+    let pool = machine.pool(PoolOptions { no_space_after: Duration::ZERO, ..PoolOptions::default() });
+    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, _] = machine.open(&pool, 1);
     assert_eq!(machine.ask(&*channel, write(0, 1, 512)).result, Ok(()));
     assert_eq!(machine.ask(&*channel, write(1 << 16, 1, 512)).result.unwrap_err().kind, IoErrorKind::NoSpace);
@@ -355,24 +361,29 @@ fn a_full_pool_that_waits_for_nobody_refuses_at_once() {
 
 #[test]
 fn metadata_that_cannot_be_written_stop_and_ask_for_a_check() {
-    let mut machine = Machine::new(2, 16 << 16);
-    let pool = machine.pool(Options::default());
-    pool.tell(Message::CreateThin(1), &mut machine.io()).unwrap();
+    let mut machine = SimHost::new(2, 16 << 16);
+    let pool = machine.pool(PoolOptions::default());
+    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, _] = machine.open(&pool, 1);
     machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
     machine.ask(&*channel, Request::flush()).result.unwrap();
     machine.ask(&*channel, write(1 << 16, 2, 512)).result.unwrap();
-    machine.metadata.inject(Fault::everywhere(On::Writes, Effect::Fail(IoErrorKind::Medium)).times(1));
+    machine
+        .metadata
+        .inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert!(machine.ask(&*channel, Request::flush()).result.is_err());
-    assert!(matches!(pool.figures().read_only, Some(Cause::Io(_))));
+    assert!(matches!(pool.figures().read_only, Some(ReadOnlyCause::Io(_))));
     assert!(machine.ask(&*channel, write(2 << 16, 2, 512)).result.is_err());
     assert_eq!(machine.ask(&*channel, write(0, 3, 512)).result, Ok(()));
     drop((channel, pool));
     machine.crash();
     machine.check();
-    let pool = machine.pool(Options::default());
-    assert_eq!(pool.figures().read_only, Some(Cause::NeedsCheck));
-    assert_eq!(pool.tell(Message::Delete(1), &mut machine.io()), Err(Failure::ReadOnly(Cause::NeedsCheck)));
+    let pool = machine.pool(PoolOptions::default());
+    assert_eq!(pool.figures().read_only, Some(ReadOnlyCause::NeedsCheck));
+    assert_eq!(
+        pool.tell(PoolMessage::Delete(1), &mut machine.io()),
+        Err(PoolMessageError::ReadOnly(ReadOnlyCause::NeedsCheck))
+    );
     let [channel, _] = machine.open(&pool, 1);
     let read = machine.ask(&*channel, Request::read(4096, Bufs::from_iter([Buf::zeroed(512)])));
     assert!(read.result.is_ok() && read.bufs[0][..] == [1; 512]);
@@ -380,39 +391,43 @@ fn metadata_that_cannot_be_written_stop_and_ask_for_a_check() {
 
 #[test]
 fn metadata_that_cannot_be_read_cost_a_request_and_damaged_ones_their_changes() {
-    let mut machine = Machine::new(5, 16 << 16);
-    let pool = machine.pool(Options::default());
-    pool.tell(Message::CreateThin(1), &mut machine.io()).unwrap();
+    let mut machine = SimHost::new(5, 16 << 16);
+    let pool = machine.pool(PoolOptions::default());
+    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, _] = machine.open(&pool, 1);
     machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
     machine.ask(&*channel, Request::flush()).result.unwrap();
     let mappings = pool.read().blocks.top.mappings;
     drop((channel, pool));
     machine.crash();
-    let pool = machine.pool(Options::default());
+    let pool = machine.pool(PoolOptions::default());
     let [channel, _] = machine.open(&pool, 1);
     let read = || Request::read(0, Bufs::from_iter([Buf::zeroed(512)]));
-    machine.metadata.inject(Fault::everywhere(On::Reads, Effect::Fail(IoErrorKind::Medium)).times(1));
+    machine
+        .metadata
+        .inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert_eq!(machine.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
     machine.metadata.rot(mappings * BLOCK, 512);
     assert_eq!(machine.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
-    assert!(matches!(pool.figures().read_only, Some(Cause::Damaged(damage)) if damage.block == mappings));
+    assert!(
+        matches!(pool.figures().read_only, Some(ReadOnlyCause::Damaged(damage)) if damage.block == mappings)
+    );
     assert!(machine.ask(&*channel, write(0, 1, 512)).result.is_err());
 }
 
 #[test]
 fn a_snapshot_of_a_volume_that_is_written_to_is_refused() {
-    let machine = Machine::new(3, 16 << 16);
-    let pool = machine.pool(Options::default());
-    pool.tell(Message::CreateThin(1), &mut machine.io()).unwrap();
+    let machine = SimHost::new(3, 16 << 16);
+    let pool = machine.pool(PoolOptions::default());
+    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, _] = machine.open(&pool, 1);
     machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
     pool.commit(&mut machine.io()).unwrap();
-    machine.data.inject(Fault::everywhere(On::Writes, Effect::Stall));
+    machine.data.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
     machine.submit(&*channel, write(0, 2, 512));
-    let done = pool.tell(Message::CreateSnap { volume: 2, origin: 1 }, &mut machine.io());
-    assert_eq!(done, Err(Failure::Busy(1)));
+    let done = pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut machine.io());
+    assert_eq!(done, Err(PoolMessageError::Busy(1)));
     machine.data.clear_all();
     (0..2000).for_each(|_| machine.step());
-    assert_eq!(pool.tell(Message::CreateSnap { volume: 2, origin: 1 }, &mut machine.io()), Ok(()));
+    assert_eq!(pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut machine.io()), Ok(()));
 }

@@ -2,10 +2,10 @@
 
 use clvm_metadata::VolumeGroup;
 
-use crate::attributes::{self, Attributes, State};
+use crate::attributes::{self, LvAttributes, LvRuntimeState};
 
-const ZOO: &str = include_str!("../../../metadata/src/tests/zoo.vg");
-const LISTED: &str = "
+const ALL_LV_TYPES_VG: &str = include_str!("../../../metadata/src/tests/zoo.vg");
+const LVS_OUTPUT: &str = "
 cached Cwi-XXC---
 cached_corig owi-XXC---
 cp Cwi-XXC---
@@ -39,16 +39,16 @@ thin3 Vwi-XXtz--
 
 #[test]
 fn as_lvm2_has_them() {
-    let (group, _) = VolumeGroup::parse(ZOO).unwrap();
-    let letters = Attributes::of(&group);
-    for line in LISTED.trim().lines() {
+    let (group, _) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
+    let letters = LvAttributes::of(&group);
+    for line in LVS_OUTPUT.trim().lines() {
         let (name, expected) = line.split_once(' ').unwrap();
-        assert_eq!(letters.lv(group.lv(name).unwrap(), State::UNKNOWN), expected, "{name}");
+        assert_eq!(letters.lv(group.lv(name).unwrap(), LvRuntimeState::UNKNOWN), expected, "{name}");
     }
     assert_eq!(
         (attributes::group(&group).as_str(), attributes::pv(&group.pvs[0]).as_str()),
         ("wz--a-", "a--")
     );
     let lin = group.lv("lin").unwrap();
-    assert_eq!(letters.lv(lin, State::active(true)), "owl-aos---");
+    assert_eq!(letters.lv(lin, LvRuntimeState::active(true)), "owl-aos---");
 }

@@ -1,8 +1,8 @@
 //! Tests changes to volume groups in memory, without disks.
 
+mod allocation;
 mod attributes;
 mod moves;
-mod places;
 mod rules;
 mod sequences;
 
@@ -10,7 +10,7 @@ use base::random::SeededRandom;
 use clvm_metadata::{Uuid, VolumeGroup};
 
 use crate::group::{CreateGroup, NewPv, create_group};
-use crate::{Change, Occasion};
+use crate::{ChangeContext, ChangeResult};
 
 /// Creates a group with the PVs `/dev/a`, `/dev/b` and so on, which have the given numbers of 1 MiB extents.
 fn group(extents: &[u64]) -> VolumeGroup {
@@ -26,16 +26,19 @@ fn group(extents: &[u64]) -> VolumeGroup {
         })
         .collect();
     let wish = CreateGroup { extent_size: 2048, ..CreateGroup::new("vg") };
-    create_group(&wish, &pvs, &mut Occasion::new(&mut random, 1, "node1")).unwrap()
+    create_group(&wish, &pvs, &mut ChangeContext::new(&mut random, 1, "node1")).unwrap()
 }
 
 /// Applies a change, with a random seed derived from the group's seqno.
-fn with(group: &VolumeGroup, change: impl FnOnce(&VolumeGroup, &mut Occasion<'_>) -> Change) -> Change {
+fn with(
+    group: &VolumeGroup,
+    change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult,
+) -> ChangeResult {
     let mut random = SeededRandom::new(group.seqno.into());
-    change(group, &mut Occasion::new(&mut random, 1, "node1"))
+    change(group, &mut ChangeContext::new(&mut random, 1, "node1"))
 }
 
 /// Returns the error message of a rejected change.
-fn refusal(change: Change) -> String {
+fn refusal(change: ChangeResult) -> String {
     change.map(|group| group.seqno).unwrap_err().to_string()
 }

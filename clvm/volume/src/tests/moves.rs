@@ -4,28 +4,28 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
 
 use super::{group, refusal, with};
-use crate::Amount;
-use crate::choice::Choice;
-use crate::create::{Create, Layout, create};
-use crate::mapping::{On, Target, pvs, volume};
-use crate::relocate::{Relocate, abort, begin, finish, leftover, moved, moves, tidy};
+use crate::SizeSpec;
+use crate::create::{CreateLv, LvLayout, create};
+use crate::extent_map::ExtentMap;
+use crate::mapping::{AreaStart, MappingTarget, pvs, volume};
+use crate::pv_selection::PvSelection;
+use crate::pvmove::{PvMoveRequest, abort, begin, finish, leftover, moved, moves, tidy};
 use crate::remove::remove;
-use crate::space::Space;
 
-fn all_of(group: &VolumeGroup, pv: usize) -> Relocate<'static> {
+fn all_of(group: &VolumeGroup, pv: usize) -> PvMoveRequest<'static> {
     let whole = std::iter::once(0..group.pvs[pv].pe_count).collect();
-    Relocate { from: (pv, whole), lv: None, choice: Choice::all(group), allocation: None }
+    PvMoveRequest { from: (pv, whole), lv: None, choice: PvSelection::all(group), allocation: None }
 }
 
 /// Two linear LVs on the first PV, and a striped one on the first two.
 fn three(extents: &[u64]) -> VolumeGroup {
     let mut group = group(extents);
     for (name, layout) in [
-        ("one", Layout::LINEAR),
-        ("two", Layout::LINEAR),
-        ("str", Layout::Striped { stripes: 2, stripe_size: 128 }),
+        ("one", LvLayout::LINEAR),
+        ("two", LvLayout::LINEAR),
+        ("str", LvLayout::Striped { stripes: 2, stripe_size: 128 }),
     ] {
-        let wish = Create { name: Some(name), layout, ..Create::linear(&group, Amount::Extents(6)) };
+        let wish = CreateLv { name: Some(name), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
         group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
     }
     group
@@ -60,12 +60,12 @@ fn a_move_ends_here_or_there() {
     let names = ["one", "two", "str"];
     for mapped in names.iter().flat_map(|name| volume(&under_way, name).unwrap().table) {
         let (on, sectors) = match mapped.target {
-            Target::Linear(on) => (vec![on], mapped.sectors),
-            Target::Striped(_, on) => (on, mapped.sectors / 2),
+            MappingTarget::Linear(on) => (vec![on], mapped.sectors),
+            MappingTarget::Striped(_, on) => (on, mapped.sectors / 2),
             other => panic!("{other:?}"),
         };
         for on in on {
-            if let On::Lv { sector, .. } = on {
+            if let AreaStart::Lv { sector, .. } = on {
                 assert!(
                     mirrored.iter().any(|m| (m.start, m.sectors) == (sector, sectors)),
                     "{sector} {sectors}"
@@ -78,12 +78,12 @@ fn a_move_ends_here_or_there() {
     // An abort does not undo a segment that has already moved.
     let further = moved(&under_way, "pvmove0", 0).unwrap();
     assert_eq!((moves(&further)[0].moved, moves(&under_way)[0].moved), (6, 0));
-    assert!(matches!(volume(&further, "pvmove0").unwrap().table[0].target, Target::Linear(_)));
+    assert!(matches!(volume(&further, "pvmove0").unwrap().table[0].target, MappingTarget::Linear(_)));
     let half = abort(&further, "pvmove0").unwrap();
     assert_eq!((half.lv("two"), half.lv("str")), (group.lv("two"), group.lv("str")));
     assert!(!pvs(&half, "one").contains(&group.pvs[0].uuid));
     let there = finish(&under_way, "pvmove0").unwrap();
-    assert_eq!((Space::of(&there).used_count(0), there.lvs.len()), (0, 3));
+    assert_eq!((ExtentMap::of(&there).used_count(0), there.lvs.len()), (0, 3));
     assert!(moves(&there).is_empty() && refusal(abort(&there, "pvmove0")).starts_with("Failed to find"));
 }
 
@@ -91,15 +91,15 @@ fn a_move_ends_here_or_there() {
 fn ranges_over_two_lvs_move_alone() {
     let group = three(&[20, 10, 20]);
     let from = (0, std::iter::once(4..8).collect());
-    let wish = Relocate { from, ..all_of(&group, 0) };
+    let wish = PvMoveRequest { from, ..all_of(&group, 0) };
     let under_way = with(&group, |group, occasion| begin(group, &wish, occasion)).unwrap();
     let there = finish(&under_way, "pvmove0").unwrap();
-    assert!(Space::of(&there).free(0, 0..15).into_iter().eq(std::iter::once(4..8)));
+    assert!(ExtentMap::of(&there).free(0, 0..15).into_iter().eq(std::iter::once(4..8)));
     assert_eq!(there.lv("one").unwrap().segments.len(), 2);
-    let only = Relocate { lv: Some("two"), ..wish.clone() };
+    let only = PvMoveRequest { lv: Some("two"), ..wish.clone() };
     let under_way = with(&group, |group, occasion| begin(group, &only, occasion)).unwrap();
     assert!(!under_way.lv("one").unwrap().flags.has(&Flags::LOCKED));
-    let nothing = Relocate { from: (2, std::iter::once(0..20).collect()), ..wish };
+    let nothing = PvMoveRequest { from: (2, std::iter::once(0..20).collect()), ..wish };
     assert_eq!(
         refusal(with(&group, |group, occasion| begin(group, &nothing, occasion))),
         "No data to move for vg."
@@ -109,8 +109,8 @@ fn ranges_over_two_lvs_move_alone() {
 #[test]
 fn images_never_share_a_pv() {
     let group = group(&[10, 10, 10]);
-    let layout = Layout::Raid1 { images: 2, region_size: None, is_synced: false };
-    let wish = Create { name: Some("r"), layout, ..Create::linear(&group, Amount::Extents(6)) };
+    let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
+    let wish = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
     let group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
     assert_eq!((pvs(&group, "r_rimage_0").len(), pvs(&group, "r").len()), (1, 2));
     let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
@@ -118,7 +118,8 @@ fn images_never_share_a_pv() {
     let there = finish(&under_way, "pvmove0").unwrap();
     assert_eq!(pvs(&there, "r_rimage_0"), [there.pvs[2].uuid]);
     assert_eq!(pvs(&there, "r_rmeta_0"), [there.pvs[2].uuid]);
-    let only_sibling = Relocate { choice: Choice::parse(&group, &["/dev/b"]).unwrap(), ..all_of(&group, 0) };
+    let only_sibling =
+        PvMoveRequest { choice: PvSelection::parse(&group, &["/dev/b"]).unwrap(), ..all_of(&group, 0) };
     let refused = with(&group, |group, occasion| begin(group, &only_sibling, occasion));
     assert_eq!(refusal(refused), "Insufficient free space: 7 extents needed, but only 0 available");
     assert!(matches!(there.lv("r").unwrap().segments[0].kind, SegmentKind::Raid(_)));

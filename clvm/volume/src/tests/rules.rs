@@ -4,29 +4,29 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Allocation, Discards, Flags, SegmentKind, ThinMessage, ThinPool};
 
 use super::{group, refusal, with};
-use crate::choice::Choice;
 use crate::convert::{
     add_image, broken_images, image_filled, merge_snapshot, remove_image, repair, snapshot_merged,
     with_current_images,
 };
-use crate::create::{Create, Layout, create};
+use crate::create::{CreateLv, LvLayout, create};
 use crate::group::{extend_group, partial, reduce_group, remove_missing, resize_pv};
-use crate::mapping::{Role, pvs, volume};
+use crate::mapping::{LvSnapshotRole, pvs, volume};
+use crate::pv_selection::PvSelection;
 use crate::remove::{dependents, remove};
 use crate::rename::rename;
-use crate::resize::{Extend, extend, reduce};
+use crate::resize::{ExtendLv, extend, reduce};
 use crate::snapshot::{CreateSnapshot, create_snapshot};
-use crate::thin::{Content, CreatePool, CreateThin, create_pool, create_thin, replace_origin, told};
-use crate::{Amount, Occasion};
+use crate::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, replace_origin, told};
+use crate::{ChangeContext, SizeSpec};
 
 fn linear(group: &VolumeGroup, name: &str, extents: u32, on: &[&str]) -> VolumeGroup {
-    let choice = Choice::parse(group, on).unwrap();
-    let wish = Create { name: Some(name), choice, ..Create::linear(group, Amount::Extents(extents)) };
+    let choice = PvSelection::parse(group, on).unwrap();
+    let wish = CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
     with(group, |group, occasion| create(group, &wish, occasion)).unwrap()
 }
 
-fn snapshot(group: &VolumeGroup, name: &str, origin: &str, extents: u32) -> crate::Change {
-    let (size, choice) = (Amount::Extents(extents), Choice::all(group));
+fn snapshot(group: &VolumeGroup, name: &str, origin: &str, extents: u32) -> crate::ChangeResult {
+    let (size, choice) = (SizeSpec::Extents(extents), PvSelection::all(group));
     let wish = CreateSnapshot { name: Some(name), origin, size, chunk_size: 8, choice, is_read_only: false };
     with(group, |group, occasion| create_snapshot(group, &wish, occasion))
 }
@@ -40,17 +40,17 @@ fn with_pool() -> VolumeGroup {
     let group = group(&[40]);
     let wish = CreatePool {
         name: Some("pool"),
-        size: Amount::Extents(20),
+        size: SizeSpec::Extents(20),
         metadata_size: None,
         chunk_size: 128,
         discards: Discards::Passdown,
         zero_new_blocks: true,
-        choice: Choice::all(&group),
+        choice: PvSelection::all(&group),
     };
     with(&group, |group, occasion| create_pool(group, &wish, occasion)).unwrap()
 }
 
-fn thin(group: &VolumeGroup, name: &str, content: Content<'_>) -> VolumeGroup {
+fn thin(group: &VolumeGroup, name: &str, content: ThinSource<'_>) -> VolumeGroup {
     let wish = CreateThin { name: Some(name), pool: "pool", content };
     with(group, |group, occasion| create_thin(group, &wish, occasion)).unwrap()
 }
@@ -67,7 +67,7 @@ fn a_missing_pv_takes_nothing_with_it() {
         "{refused}"
     );
     assert!(
-        refusal(with(&group, |g, o| create(g, &Create::linear(g, Amount::Extents(1)), o)))
+        refusal(with(&group, |g, o| create(g, &CreateLv::linear(g, SizeSpec::Extents(1)), o)))
             .starts_with("Cannot change VG vg while PVs are missing")
     );
     assert_eq!(pvs(&group, "here"), [group.pvs[0].uuid], "it can be activated");
@@ -83,8 +83,8 @@ fn a_missing_pv_takes_nothing_with_it() {
 #[test]
 fn a_raid_outlives_a_pv() {
     let group = group(&[10, 10, 10]);
-    let layout = Layout::Raid1 { images: 2, region_size: None, is_synced: false };
-    let wish = Create { name: Some("r"), layout, ..Create::linear(&group, Amount::Extents(6)) };
+    let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
+    let wish = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
     let mut group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
     group.pvs[0].flags.set(&Flags::MISSING, true);
     assert!(remove_missing(&group, false).is_err());
@@ -97,7 +97,7 @@ fn a_raid_outlives_a_pv() {
 #[test]
 fn images_come_and_go() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
-    let choice = Choice::all(&before);
+    let choice = PvSelection::all(&before);
     let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
     assert_eq!(two.lvs.len(), 5);
     assert!(two.lv("lv_rimage_1").unwrap().flags.has(&Flags::REBUILD));
@@ -109,7 +109,7 @@ fn images_come_and_go() {
     assert_eq!(again.lvs, before.lvs);
     // Only the original image has all data so far. If no image is named, an incomplete one is removed.
     assert_eq!(broken_images(&two, "lv"), [1]);
-    assert!(matches!(remove_image(&two, "lv", Some(1)), Err(crate::Refusal::LastImage(_))));
+    assert!(matches!(remove_image(&two, "lv", Some(1)), Err(crate::VgChangeError::LastImage(_))));
     let full = image_filled(&two, "lv_rimage_1").unwrap();
     assert_eq!(with_current_images(&two, "lv", &[0, 1]).lvs, full.lvs);
     assert_eq!(pvs(&remove_image(&full, "lv", Some(1)).unwrap(), "lv"), [full.pvs[0].uuid]);
@@ -125,13 +125,13 @@ fn images_come_and_go() {
 #[test]
 fn a_raid_is_repaired_on_another_disk() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
-    let choice = Choice::all(&before);
+    let choice = PvSelection::all(&before);
     let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
     let mut lost = image_filled(&two, "lv_rimage_1").unwrap();
     lost.pvs[1].flags.set(&Flags::MISSING, true);
     let mut count = 0;
     let repaired = with(&lost, |group, occasion| {
-        let (next, replaced) = repair(group, "lv", &Choice::all(group), occasion)?;
+        let (next, replaced) = repair(group, "lv", &PvSelection::all(group), occasion)?;
         count = replaced;
         Ok(next)
     })
@@ -140,7 +140,7 @@ fn a_raid_is_repaired_on_another_disk() {
     assert!(!pvs(&repaired, "lv").contains(&lost.pvs[1].uuid));
     lost.pvs[0].flags.set(&Flags::MISSING, true);
     let none = with(&lost, |group, occasion| repair(group, "lv", &choice, occasion).map(|(next, _)| next));
-    assert!(matches!(none, Err(crate::Refusal::LastImage(_))), "{none:?}");
+    assert!(matches!(none, Err(crate::VgChangeError::LastImage(_))), "{none:?}");
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn snapshots_have_bounds() {
     let group = linear(&group(&[60]), "org", 20, &[]);
     let two = snapshot(&group, "snap", "org", 10).unwrap();
     assert_eq!(two.visible(), [true, true, false]);
-    assert!(matches!(volume(&two, "org").unwrap().role, Role::Origin(of) if of.len() == 1));
-    assert!(matches!(volume(&two, "snap").unwrap().role, Role::Store(_)));
+    assert!(matches!(volume(&two, "org").unwrap().role, LvSnapshotRole::Origin(of) if of.len() == 1));
+    assert!(matches!(volume(&two, "snap").unwrap().role, LvSnapshotRole::Store(_)));
     assert_eq!(refusal(snapshot(&two, "x", "snap", 10)), "Snapshots of snapshots are not supported.");
     assert_eq!(
         refusal(reduce(&two, "org", 5, None)),
@@ -160,11 +160,11 @@ fn snapshots_have_bounds() {
     assert_eq!(refused, "Snapshot snap holds 5.00 MiB and cannot be reduced below 6.00 MiB.");
     assert!(reduce(&two, "snap", 6, Some(5 * 2048 + 1)).is_ok() && reduce(&two, "snap", 6, None).is_err());
     // The store grows no larger than is needed for all blocks of the origin.
-    let size = Amount::Extents(30);
-    let choice = Choice::all(&two);
-    let wish = Extend { name: "snap", size, is_added: true, stripes: None, choice, allocation: None };
+    let size = SizeSpec::Extents(30);
+    let choice = PvSelection::all(&two);
+    let wish = ExtendLv { name: "snap", size, is_added: true, stripes: None, choice, allocation: None };
     let mut random = base::random::SeededRandom::new(1);
-    let mut occasion = Occasion::new(&mut random, 1, "node1");
+    let mut occasion = ChangeContext::new(&mut random, 1, "node1");
     assert_eq!(extend(&two, &wish, &mut occasion).unwrap().lv("snap").unwrap().extents(), 21);
     assert_eq!(occasion.notices, ["Reached maximum COW size 21.00 MiB (21 extents)."]);
     let merging = merge_snapshot(&two, "snap").unwrap();
@@ -178,21 +178,21 @@ fn snapshots_have_bounds() {
 fn a_pool_is_one_behind_at_most() {
     let empty = with_pool();
     assert_eq!((pool(&empty).transaction_id, empty.lvs.len()), (0, 4));
-    let asked = thin(&empty, "one", Content::New(Amount::Extents(100)));
+    let asked = thin(&empty, "one", ThinSource::New(SizeSpec::Extents(100)));
     assert_eq!(pool(&asked).transaction_id, 1);
     assert_eq!(pool(&asked).messages, [ThinMessage::Create("one".to_owned())]);
     let done = told(&asked, "pool").unwrap();
-    let two = told(&thin(&done, "two", Content::Snapshot("one")), "pool").unwrap();
+    let two = told(&thin(&done, "two", ThinSource::Snapshot("one")), "pool").unwrap();
     assert_eq!(two.lv("two").unwrap().extents(), 100);
     let less = remove(&two, "one").unwrap();
     assert_eq!((pool(&less).transaction_id, &pool(&less).messages[..]), (3, &[ThinMessage::Delete(1)][..]));
     let SegmentKind::Thin(left) = &less.lv("two").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!((left.device_id, &left.origin), (2, &None));
     // A snapshot that the pool has not created yet still needs its origin.
-    let asked = thin(&done, "two", Content::Snapshot("one"));
+    let asked = thin(&done, "two", ThinSource::Snapshot("one"));
     assert!(remove(&asked, "one").is_err() && replace_origin(&asked, "two").is_err());
     assert!(remove(&asked, "pool").unwrap().lvs.is_empty());
-    let three = told(&thin(&two, "three", Content::Snapshot("two")), "pool").unwrap();
+    let three = told(&thin(&two, "three", ThinSource::Snapshot("two")), "pool").unwrap();
     let merged = replace_origin(&three, "two").unwrap();
     assert_eq!(pool(&merged).messages, [ThinMessage::Delete(1)]);
     let lv = merged.lv("one").unwrap();
@@ -201,7 +201,7 @@ fn a_pool_is_one_behind_at_most() {
     let SegmentKind::Thin(three) = &merged.lv("three").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!((merged.lv("two"), three.origin.as_deref()), (None, Some("one")));
     // The device ID of a volume whose deletion is pending is not reused.
-    let next = thin(&less, "n", Content::New(Amount::Extents(1)));
+    let next = thin(&less, "n", ThinSource::New(SizeSpec::Extents(1)));
     let SegmentKind::Thin(next) = &next.lv("n").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!(next.device_id, 3);
     assert_eq!(
@@ -213,7 +213,8 @@ fn a_pool_is_one_behind_at_most() {
 
 #[test]
 fn parts_follow_a_new_name() {
-    let group = rename(&thin(&with_pool(), "one", Content::New(Amount::Extents(9))), "pool", "p2").unwrap();
+    let group =
+        rename(&thin(&with_pool(), "one", ThinSource::New(SizeSpec::Extents(9))), "pool", "p2").unwrap();
     let mut names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
     names.sort_unstable();
     assert_eq!(names, ["lvol0_pmspare", "one", "p2", "p2_tdata", "p2_tmeta"]);
@@ -252,9 +253,15 @@ fn a_policy_is_kept() {
     let group = linear(&group(&[10, 10]), "lv", 4, &["/dev/a"]);
     let group = linear(&group, "next", 2, &["/dev/a"]);
     let grow = |allocation| {
-        let (size, choice) = (Amount::Extents(5), Choice::all(&group));
-        let wish =
-            Extend { name: "lv", size, is_added: true, stripes: None, choice, allocation: Some(allocation) };
+        let (size, choice) = (SizeSpec::Extents(5), PvSelection::all(&group));
+        let wish = ExtendLv {
+            name: "lv",
+            size,
+            is_added: true,
+            stripes: None,
+            choice,
+            allocation: Some(allocation),
+        };
         with(&group, |group, occasion| extend(group, &wish, occasion))
     };
     let words = "Insufficient suitable contiguous allocatable extents for logical volume lv: 5 more required";

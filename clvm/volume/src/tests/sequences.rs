@@ -5,31 +5,31 @@ use std::collections::BTreeMap;
 use base::Entropy;
 use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
-use clvm_metadata::text::Form;
-use clvm_metadata::vg::{Discards, Made};
+use clvm_metadata::text::TextFormat;
+use clvm_metadata::vg::{CreationInfo, Discards};
 use world::each_seed;
 
 use super::group;
-use crate::choice::Choice;
 use crate::convert::{add_image, remove_image};
-use crate::create::{Create, Layout, create};
-use crate::mapping::{On, Target, volume};
-use crate::relocate::{Relocate, abort, begin, finish};
+use crate::create::{CreateLv, LvLayout, create};
+use crate::mapping::{AreaStart, MappingTarget, volume};
+use crate::pv_selection::PvSelection;
+use crate::pvmove::{PvMoveRequest, abort, begin, finish};
 use crate::remove::{dependents, remove};
-use crate::resize::{Extend, extend, reduce};
+use crate::resize::{ExtendLv, extend, reduce};
 use crate::snapshot::{CreateSnapshot, create_snapshot};
-use crate::thin::{Content, CreatePool, CreateThin, create_pool, create_thin, told};
-use crate::{Amount, Change, Occasion};
+use crate::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, told};
+use crate::{ChangeContext, ChangeResult, SizeSpec};
 
 /// Returns the location of each extent of the LVs that have their own extents. For a RAID, these are the extents of its images.
-fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), On> {
+fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
     let mut places = BTreeMap::new();
     for lv in &group.lvs {
         let Ok(volume) = volume(group, &lv.name) else { continue };
         for mapped in volume.table {
-            if let Target::Linear(On::Pv { uuid, sector }) = mapped.target {
+            if let MappingTarget::Linear(AreaStart::Pv { uuid, sector }) = mapped.target {
                 for extent in (0..mapped.sectors).step_by(2048) {
-                    let on = On::Pv { uuid, sector: sector + extent };
+                    let on = AreaStart::Pv { uuid, sector: sector + extent };
                     places.insert((lv.name.clone(), mapped.start + extent), on);
                 }
             }
@@ -42,23 +42,23 @@ fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), On> {
 fn step(
     random: &mut SeededRandom,
     group: &VolumeGroup,
-    occasion: &mut Occasion<'_>,
-) -> (Change, Option<String>) {
+    occasion: &mut ChangeContext<'_>,
+) -> (ChangeResult, Option<String>) {
     let names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
     let name = names.get(random.below(names.len().max(1) as u64) as usize).copied().unwrap_or("none");
     let extents = 1 + random.below(9) as u32;
-    let (size, choice) = (Amount::Extents(extents), Choice::all(group));
+    let (size, choice) = (SizeSpec::Extents(extents), PvSelection::all(group));
     match random.below(14) {
         0..=2 => {
             let layout = match random.below(3) {
-                0 => Layout::LINEAR,
-                1 => Layout::Striped { stripes: 2, stripe_size: 64 },
-                _ => Layout::Raid1 { images: 2, region_size: None, is_synced: false },
+                0 => LvLayout::LINEAR,
+                1 => LvLayout::Striped { stripes: 2, stripe_size: 64 },
+                _ => LvLayout::Raid1 { images: 2, region_size: None, is_synced: false },
             };
-            (create(group, &Create { layout, ..Create::linear(group, size) }, occasion), None)
+            (create(group, &CreateLv { layout, ..CreateLv::linear(group, size) }, occasion), None)
         }
         3..=4 => {
-            let wish = Extend { name, size, is_added: true, stripes: None, choice, allocation: None };
+            let wish = ExtendLv { name, size, is_added: true, stripes: None, choice, allocation: None };
             (extend(group, &wish, occasion), None)
         }
         5 => (reduce(group, name, extents, Some(0)), None),
@@ -76,7 +76,11 @@ fn step(
             (create_pool(group, &wish, occasion), None)
         }
         9 => (
-            create_thin(group, &CreateThin { name: None, pool: name, content: Content::New(size) }, occasion),
+            create_thin(
+                group,
+                &CreateThin { name: None, pool: name, content: ThinSource::New(size) },
+                occasion,
+            ),
             None,
         ),
         10 => (told(group, name), None),
@@ -85,7 +89,7 @@ fn step(
         _ => {
             let pv = random.below(group.pvs.len() as u64) as usize;
             let from = (pv, std::iter::once(0..extents * 3).collect());
-            let moving = begin(group, &Relocate { from, lv: None, choice, allocation: None }, occasion);
+            let moving = begin(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, occasion);
             let ended = moving.and_then(|moving| {
                 let back = abort(&moving, "pvmove0")?;
                 assert_eq!(back.lvs, group.lvs, "a move that was given up leaves all as it was");
@@ -106,7 +110,7 @@ fn data_stay_where_they_are() {
         let mut now = group(&[40, 30, 20]);
         for number in 0..60 {
             let mut entropy = SeededRandom::new(number);
-            let mut occasion = Occasion::new(&mut entropy, 1, "node1");
+            let mut occasion = ChangeContext::new(&mut entropy, 1, "node1");
             let (change, other) = step(&mut random, &now, &mut occasion);
             let Ok(next) = change else {
                 refused += 1;
@@ -114,9 +118,9 @@ fn data_stay_where_they_are() {
             };
             made += 1;
             assert_eq!(next.seqno, now.seqno + 1);
-            let text = next.print(&Made::default(), Form::Disk);
+            let text = next.print(&CreationInfo::default(), TextFormat::Disk);
             let (again, _) = VolumeGroup::parse(&text).expect("it can be read");
-            assert_eq!(again.print(&Made::default(), Form::Disk), text);
+            assert_eq!(again.print(&CreationInfo::default(), TextFormat::Disk), text);
             let after = places(&next);
             let may_go = |name: &str| {
                 let is_it = |other: &String| other.is_empty() || name.starts_with(other.as_str());

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use block::{BlockDevice, Bufs, Channel, Complete, IoError, Op, Pool, Request};
-use fuse::wire::{self, Attributes, Offer, Opened, Operation, ROOT, Range, Space};
+use block::{BlockDevice, Bufs, Channel, CompletionHandler, IoError, Op, Pool, Request};
+use fuse::wire::{self, Attributes, KernelOffer, OpenOut, Operation, ROOT, Range, StatfsOut};
 use fuse::{Connection, FileSystem, Reply};
 use reactor::Ring;
 
@@ -16,36 +16,36 @@ use crate::errno;
 
 /// The kernel caches the file's attributes until it is forced to refresh them. It can thus report a loop device's backing file
 /// even if no daemon replies.
-const VALID: Duration = Duration::from_secs(1 << 31);
+const ATTRIBUTE_CACHE_TTL: Duration = Duration::from_secs(1 << 31);
 
 /// The file. Requests in flight on the device also hold a reference to it.
-pub struct File(Rc<Shared>);
+pub struct DeviceFile(Rc<DeviceFileShared>);
 
-struct Shared {
+struct DeviceFileShared {
     device: Arc<dyn BlockDevice>,
     channel: Rc<dyn Channel>,
     connection: Connection,
     pool: Pool,
     read_only: bool,
-    started: SyncSender<Offer>,
+    started: SyncSender<KernelOffer>,
 }
 
-impl File {
+impl DeviceFile {
     /// Opens `device` as a file. `started` receives the kernel's FUSE_INIT offer, and is dropped after the last request.
     pub fn open(
         device: Arc<dyn BlockDevice>,
         read_only: bool,
-        started: SyncSender<Offer>,
+        started: SyncSender<KernelOffer>,
         ring: &Rc<Ring>,
         connection: &Connection,
-    ) -> Result<File, IoError> {
+    ) -> Result<DeviceFile, IoError> {
         let channel = device.open(&ring.channel_context())?;
         let (connection, pool) = (connection.clone(), ring.pool().clone());
-        Ok(File(Rc::new(Shared { device, channel, connection, pool, read_only, started })))
+        Ok(DeviceFile(Rc::new(DeviceFileShared { device, channel, connection, pool, read_only, started })))
     }
 
     fn submit(&self, mut request: Request, reply: Reply) {
-        request.push_frame(Rc::clone(&self.0) as Rc<dyn Complete>, reply.later());
+        request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, reply.later());
         self.0.channel.submit(request);
     }
 
@@ -63,21 +63,21 @@ impl File {
     }
 
     /// The loop device uses the block size reported here as its discard granularity.
-    fn space(&self) -> Space {
+    fn space(&self) -> StatfsOut {
         let geometry = self.0.device.geometry();
         let block = geometry.discard_granularity_bytes.max(geometry.logical_block_bytes);
         let blocks = geometry.size_bytes / u64::from(block.max(1));
-        Space { blocks, bsize: block, frsize: block, files: 1, namelen: 255, ..Space::default() }
+        StatfsOut { blocks, bsize: block, frsize: block, files: 1, namelen: 255, ..StatfsOut::default() }
     }
 }
 
-impl FileSystem for File {
+impl FileSystem for DeviceFile {
     fn features(&self) -> u64 {
         // This file is never executed.
         wire::feature::HANDLE_KILLPRIV_V2
     }
 
-    fn begun(&self, offer: &Offer) {
+    fn begun(&self, offer: &KernelOffer) {
         // The receiver is gone if the attach was abandoned.
         let _ = self.0.started.try_send(*offer);
     }
@@ -99,10 +99,10 @@ impl FileSystem for File {
                 Some(op) => self.submit(Request::new(op, offset, len), reply),
                 None => reply.error(libc::EOPNOTSUPP),
             },
-            Operation::Getattr => reply.attributes(&self.attributes(), VALID),
+            Operation::Getattr => reply.attributes(&self.attributes(), ATTRIBUTE_CACHE_TTL),
             Operation::Open { .. } => {
-                let flags = Opened::DIRECT_IO | Opened::NOFLUSH | Opened::PARALLEL_DIRECT_WRITES;
-                reply.opened(&Opened { flags, ..Opened::default() });
+                let flags = OpenOut::DIRECT_IO | OpenOut::NOFLUSH | OpenOut::PARALLEL_DIRECT_WRITES;
+                reply.opened(&OpenOut { flags, ..OpenOut::default() });
             }
             // The loop driver offers discards only if this succeeds when the device is set up.
             Operation::Statfs if !self.0.device.features().discard => reply.error(libc::EOPNOTSUPP),
@@ -132,7 +132,7 @@ fn zeroes(mode: u32) -> Option<Op> {
     }
 }
 
-impl Complete for Shared {
+impl CompletionHandler for DeviceFileShared {
     fn complete(&self, unique: u64, request: Request) {
         let reply = self.connection.reply(unique);
         match (request.result, request.op) {

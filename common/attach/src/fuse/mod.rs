@@ -20,52 +20,52 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
-use fuse::wire::Offer;
-use fuse::{FileSystem, Mounted};
-use reactor::{AskError, Home, ResidentRef};
+use fuse::wire::KernelOffer;
+use fuse::{DetachedMount, FileSystem};
+use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 
-use crate::attacher::{AttachedDevice, HOME, Tools};
-use crate::helper::job::{self, HelperJob};
-use crate::record::Record;
-use crate::resize::Watcher;
+use crate::attacher::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
+use crate::helper::job_runner::{self, HelperJob};
+use crate::record::AttachmentRecord;
+use crate::resize::SizeWatcher;
 use crate::sys::clone_fuse;
 use crate::{AttachError, Backend};
-use file::File;
-pub use fuse::Server;
+use file::DeviceFile;
+pub use fuse::FuseServer;
 
 /// The timeout for the I/O that attaching causes (the kernel reads the partition table).
-const ATTACH: Duration = Duration::from_secs(20);
+const ATTACH_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for requests that are still in flight after the file system has been aborted.
-const ENDED: Duration = Duration::from_secs(2);
+const ABORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for kernel operations that do not wait for a device.
-const KERNEL: Duration = Duration::from_secs(10);
+const KERNEL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts the FUSE server on the reactor `home`.
-pub fn start(home: &Home) -> io::Result<ResidentRef<Server>> {
-    home.install(HOME, |context, lane| Ok(Server::new(context, lane)))
+pub fn start(home: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
+    home.install(REACTOR_JOB_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))
 }
 
 /// A device that is attached as a loop device.
 #[derive(Debug)]
 pub struct LoopDevice {
-    record: Record,
-    mounted: Mounted,
-    tools: Tools,
+    record: AttachmentRecord,
+    mounted: DetachedMount,
+    tools: BackendResources,
     /// `None` while the attachment is waiting for its device.
-    serving: Option<Serving>,
+    serving: Option<FuseSession>,
 }
 
 #[derive(Debug)]
-struct Serving {
+struct FuseSession {
     /// The descriptor that the server reads.
     fuse: Arc<OwnedFd>,
     /// The sender is dropped together with the connection.
-    ended: Receiver<Offer>,
+    ended: Receiver<KernelOffer>,
     /// `None` until the loop device exists.
-    resizes: Option<Arc<Watcher>>,
+    resizes: Option<Arc<SizeWatcher>>,
 }
 
-impl Serving {
+impl FuseSession {
     /// Waits until the last request has been answered.
     fn wait(&self, until: Instant) {
         let left = || until.saturating_duration_since(Instant::now());
@@ -77,8 +77,8 @@ impl Serving {
 impl LoopDevice {
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        tools: &Tools,
-        mut record: Record,
+        tools: &BackendResources,
+        mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Fuse;
@@ -100,12 +100,12 @@ impl LoopDevice {
     }
 
     fn bring_up(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
-        let until = Instant::now() + ATTACH;
+        let until = Instant::now() + ATTACH_IO_TIMEOUT;
         let fds = vec![Arc::clone(&self.mounted.fuse), Arc::clone(&self.mounted.root)];
         let kept = self.tools.keeper.keep(&self.record.id, fds);
         kept.map_err(|e| AttachError::system("start the process that keeps devices over a restart", e))?;
         let serving = self.serve(device, Arc::clone(&self.mounted.fuse), false)?;
-        let first = serving.ended.recv_timeout(KERNEL);
+        let first = serving.ended.recv_timeout(KERNEL_CALL_TIMEOUT);
         self.serving = Some(serving);
         self.record.resends = match first {
             Ok(init) => init.resends(),
@@ -119,7 +119,7 @@ impl LoopDevice {
             }
         };
         if !self.record.resends {
-            self.leave(Instant::now() + KERNEL);
+            self.leave(Instant::now() + KERNEL_CALL_TIMEOUT);
             self.serving = Some(self.serve(device, self.own_end()?, false)?);
         }
         self.loop_device(until)?;
@@ -145,7 +145,11 @@ impl LoopDevice {
 
     /// Takes over an earlier daemon's attachment, which then waits for its device. If the attachment cannot be resumed, removes
     /// it and returns `None`.
-    pub fn inherit(tools: &Tools, record: Record, fds: Option<Vec<Arc<OwnedFd>>>) -> Option<Self> {
+    pub fn inherit(
+        tools: &BackendResources,
+        record: AttachmentRecord,
+        fds: Option<Vec<Arc<OwnedFd>>>,
+    ) -> Option<Self> {
         let Some(Ok([fuse, file])) = fds.map(<[_; 2]>::try_from) else {
             tracing::error!("{}: what kept it over the restart has died; it is detached", record.name);
             if let Err(e) = abandon(&record) {
@@ -154,11 +158,15 @@ impl LoopDevice {
             record.remove(&tools.dir);
             return None;
         };
-        let mut device =
-            LoopDevice { record, mounted: Mounted { fuse, root: file }, tools: tools.clone(), serving: None };
+        let mut device = LoopDevice {
+            record,
+            mounted: DetachedMount { fuse, root: file },
+            tools: tools.clone(),
+            serving: None,
+        };
         let tag = device.tag();
         let words = ["loop-check", device.path().to_str().unwrap_or_default(), &tag];
-        if device.record.path.is_none() || job::run(&words, None, KERNEL).is_err() {
+        if device.record.path.is_none() || job_runner::run(&words, None, KERNEL_CALL_TIMEOUT).is_err() {
             tracing::warn!("{}: it was not attached to its end, or taken down meanwhile", device.record.name);
             device.end();
             return None;
@@ -185,29 +193,29 @@ impl LoopDevice {
         device: &Arc<dyn BlockDevice>,
         fuse: Arc<OwnedFd>,
         resend: bool,
-    ) -> Result<Serving, AttachError> {
+    ) -> Result<FuseSession, AttachError> {
         let (started, ended) = sync_channel(1);
         let (end, device, read_only) =
             (Arc::clone(&fuse), crate::probe::watch(device, &self.record.name), self.record.read_only);
-        let added = self.tools.fuse.ask(HOME, move |server| {
+        let added = self.tools.fuse.ask(REACTOR_JOB_TIMEOUT, move |server| {
             server.add(end, resend, |ring, connection| {
-                let file = File::open(device, read_only, started, ring, connection);
+                let file = DeviceFile::open(device, read_only, started, ring, connection);
                 file.map(|file| Rc::new(file) as Rc<dyn FileSystem>)
             })
         });
         let opened = added.map_err(|e| home_failed(&e))?;
         opened
             .map_err(|e| AttachError::system(&format!("open {}", self.record.name), io::Error::other(e)))?;
-        Ok(Serving { fuse, ended, resizes: None })
+        Ok(FuseSession { fuse, ended, resizes: None })
     }
 
     /// Propagates later changes of the device's size to the loop device.
-    fn follow(&self, device: &Arc<dyn BlockDevice>) -> Arc<Watcher> {
+    fn follow(&self, device: &Arc<dyn BlockDevice>) -> Arc<SizeWatcher> {
         let (path, tag, name) = (self.path().to_owned(), self.tag(), self.record.name.clone());
         let file = Arc::clone(&self.mounted.root);
         self.tools.resizes.watch(device, move |_| {
             let words = ["loop-resize", path.to_str().unwrap_or_default(), &tag];
-            if let Err(e) = job::run(&words, Some(&file), KERNEL) {
+            if let Err(e) = job_runner::run(&words, Some(&file), KERNEL_CALL_TIMEOUT) {
                 tracing::error!("{name} has another size now, which {} does not get: {e}", path.display());
             }
         })
@@ -226,13 +234,13 @@ impl LoopDevice {
         self.record.remove(&self.tools.dir);
         if let Some(serving) = self.serving.take() {
             // A hung device keeps its requests, but nothing waits for them any more.
-            serving.wait(Instant::now() + ENDED);
+            serving.wait(Instant::now() + ABORT_DRAIN_TIMEOUT);
         }
     }
 }
 
 impl AttachedDevice for LoopDevice {
-    fn record(&self) -> &Record {
+    fn record(&self) -> &AttachmentRecord {
         &self.record
     }
 
@@ -272,7 +280,7 @@ impl AttachedDevice for LoopDevice {
         if force && let Err(e) = self.mounted.abort() {
             return Err(AttachError::system("end the file system of the device", e));
         }
-        let limit = if how == "flush" { limit } else { KERNEL };
+        let limit = if how == "flush" { limit } else { KERNEL_CALL_TIMEOUT };
         if let Err(e) = detach_loop(self.path(), &self.tag(), how, limit) {
             if !force {
                 return Err(e);
@@ -295,8 +303,11 @@ impl AttachedDevice for LoopDevice {
 }
 
 /// Removes the loop device of a file system that has been aborted.
-pub fn abandon(record: &Record) -> Result<(), AttachError> {
-    record.path.as_ref().map_or(Ok(()), |path| detach_loop(path, &tag(&record.id), "force", KERNEL))
+pub fn abandon(record: &AttachmentRecord) -> Result<(), AttachError> {
+    record
+        .path
+        .as_ref()
+        .map_or(Ok(()), |path| detach_loop(path, &tag(&record.id), "force", KERNEL_CALL_TIMEOUT))
 }
 
 fn tag(id: &str) -> String {
@@ -305,9 +316,9 @@ fn tag(id: &str) -> String {
 
 fn detach_loop(path: &Path, tag: &str, how: &str, limit: Duration) -> Result<(), AttachError> {
     let words = ["loop-detach", path.to_str().unwrap_or_default(), tag, how];
-    job::alone(&words, path, limit)
+    job_runner::alone(&words, path, limit)
 }
 
-fn home_failed(error: &AskError) -> AttachError {
+fn home_failed(error: &ReactorCallError) -> AttachError {
     AttachError::system("reach the engine that serves devices", io::Error::other(*error))
 }

@@ -2,13 +2,13 @@
 //!
 //! The helper makes the calls that the daemon must not make. A system call on a device that the daemon serves waits for the
 //! daemon. Inside the daemon, such a call would survive a kill -9 and keep the dead process's open files from the next daemon.
-//! Each job on a loop device is therefore a short-lived process ([`jobs`], started by [`job`]). A long-lived process ([`hold`],
-//! with the client [`keeper`]) holds the kernel's connections for as long as they exist.
+//! Each job on a loop device is therefore a short-lived process ([`loop_jobs`], started by [`job_runner`]). A long-lived process ([`fd_holder`],
+//! with the client [`holder_client`]) holds the kernel's connections for as long as they exist.
 
-mod hold;
-pub mod job;
-mod jobs;
-pub mod keeper;
+mod fd_holder;
+pub mod holder_client;
+pub mod job_runner;
+mod loop_jobs;
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -20,8 +20,8 @@ pub const COMMAND: &str = "attach-helper";
 pub fn main(arguments: &[OsString]) -> i32 {
     let words: Option<Vec<&str>> = arguments.iter().skip(1).map(|a| a.to_str()).collect();
     match words.as_deref() {
-        Some(["hold", dir]) => hold::run(dir.as_ref()),
-        Some(job) if jobs::run(job) => 0,
+        Some(["hold", dir]) => fd_holder::run(dir.as_ref()),
+        Some(job) if loop_jobs::run(job) => 0,
         _ => {
             let text = "the node daemon runs this to attach devices; it is of no use by hand";
             // If the message cannot be written, the exit code is enough.

@@ -25,7 +25,7 @@ const SOCK_FD: u16 = 1;
 
 /// The parameters of a new NBD device.
 #[derive(Clone, Copy, Debug)]
-pub struct Setup<'a> {
+pub struct NbdDeviceConfig<'a> {
     /// The device size in bytes.
     pub size: u64,
     /// The block size in bytes.
@@ -40,16 +40,16 @@ pub struct Setup<'a> {
 
 /// A netlink connection to the NBD driver.
 #[derive(Debug)]
-pub struct Driver(Family);
+pub struct NbdDriver(Family);
 
-impl Driver {
+impl NbdDriver {
     /// Connects to the driver. Fails with `NotFound` if the driver is not loaded.
-    pub fn open() -> io::Result<Driver> {
-        Family::open("nbd", VERSION).map(Driver)
+    pub fn open() -> io::Result<NbdDriver> {
+        Family::open("nbd", VERSION).map(NbdDriver)
     }
 
     /// Sets up a free device on `socket` and returns its index.
-    pub fn connect(&self, socket: BorrowedFd<'_>, setup: &Setup<'_>) -> io::Result<u32> {
+    pub fn connect(&self, socket: BorrowedFd<'_>, setup: &NbdDeviceConfig<'_>) -> io::Result<u32> {
         let attributes = Attributes::new()
             .u64(SIZE_BYTES, setup.size)
             .u64(BLOCK_SIZE_BYTES, setup.block.into())

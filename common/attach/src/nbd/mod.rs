@@ -20,55 +20,55 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Features};
-use reactor::{Home, ResidentRef};
+use reactor::{HandlerRef, ReactorThread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
 
-use crate::attacher::{AttachedDevice, HOME, Tools};
-use crate::record::Record;
-use crate::resize::Watcher;
+use crate::attacher::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
+use crate::record::AttachmentRecord;
+use crate::resize::SizeWatcher;
 use crate::{AttachError, Backend, helper};
-use driver::{Driver, Setup};
+use driver::{NbdDeviceConfig, NbdDriver};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_nbd;
-pub use server::Server;
-use server::Service;
+use server::ConnectionConfig;
+pub use server::NbdServer;
 
 /// How long requests wait for the next daemon: a month.
-const PATIENCE: Duration = Duration::from_secs(30 * 24 * 3600);
+const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long the kernel may take to notice that an earlier daemon has exited.
-const NOTICED: Duration = Duration::from_secs(20);
+const DISCONNECT_DETECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The socket buffer size, enough for a large request.
 const SOCKET_BYTES: usize = 4 << 20;
 
 /// Starts the NBD server on the reactor `home`.
-pub fn start(home: &Home) -> io::Result<ResidentRef<Server>> {
-    home.install(HOME, |context, lane| Ok(Server::new(context, lane)))
+pub fn start(home: &ReactorThread) -> io::Result<HandlerRef<NbdServer>> {
+    home.install(REACTOR_JOB_TIMEOUT, |context, lane| Ok(NbdServer::new(context, lane)))
 }
 
 /// Whether the NBD driver is available. Loads its module if necessary.
 pub fn is_there() -> bool {
     // A missing module and a kernel without module support give the same result.
     let load = || std::process::Command::new("modprobe").args(["-q", "nbd"]).status();
-    Driver::open().is_ok() || (load().is_ok_and(|s| s.success()) && Driver::open().is_ok())
+    NbdDriver::open().is_ok() || (load().is_ok_and(|s| s.success()) && NbdDriver::open().is_ok())
 }
 
 /// A device that is attached through NBD.
 #[derive(Debug)]
 pub struct NbdDevice {
-    record: Record,
+    record: AttachmentRecord,
     index: u32,
-    tools: Tools,
+    tools: BackendResources,
     /// `None` while the attachment is waiting for its device.
-    serving: Option<Serving>,
+    serving: Option<NbdSession>,
 }
 
 #[derive(Debug)]
-struct Serving {
+struct NbdSession {
     socket: Arc<OwnedFd>,
     /// The sender is dropped together with the connection.
     ended: Receiver<()>,
-    _resizes: Arc<Watcher>,
+    _resizes: Arc<SizeWatcher>,
 }
 
 fn failed(what: &str) -> impl Fn(io::Error) -> AttachError {
@@ -88,21 +88,21 @@ fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
 impl NbdDevice {
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        tools: &Tools,
-        mut record: Record,
+        tools: &BackendResources,
+        mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Nbd;
-        let driver = Driver::open().map_err(failed("reach the nbd driver"))?;
+        let driver = NbdDriver::open().map_err(failed("reach the nbd driver"))?;
         let (ours, theirs) = pair().map_err(failed("make a socket pair"))?;
         let (socket, ended) = serve(tools, &record, ours, device)?;
         let tag = tag(&record);
-        let setup = Setup {
+        let setup = NbdDeviceConfig {
             size: device.geometry().size_bytes,
             block: record.block,
             flags: flags(record.read_only, device.features()),
             identifier: &tag,
-            patience: PATIENCE,
+            patience: DEAD_CONNECTION_TIMEOUT,
         };
         let connected = driver.connect(theirs.as_fd(), &setup);
         let index = connected.map_err(failed("set up an nbd device"))?;
@@ -112,12 +112,12 @@ impl NbdDevice {
             return Err(AttachError::system("write the attachment's record", e));
         }
         let resizes = follow(tools, &record, index, device);
-        let serving = Some(Serving { socket, ended, _resizes: resizes });
+        let serving = Some(NbdSession { socket, ended, _resizes: resizes });
         Ok(NbdDevice { record, index, tools: tools.clone(), serving })
     }
 
     /// Takes over an earlier daemon's attachment, if its NBD device still exists.
-    pub fn inherit(tools: &Tools, record: Record) -> Option<Self> {
+    pub fn inherit(tools: &BackendResources, record: AttachmentRecord) -> Option<Self> {
         let path = record.path.clone().unwrap_or_default();
         let index = path.to_str().and_then(|p| p.strip_prefix("/dev/nbd")).and_then(|n| n.parse().ok());
         match index {
@@ -137,12 +137,12 @@ impl NbdDevice {
     }
 }
 
-fn tag(record: &Record) -> String {
+fn tag(record: &AttachmentRecord) -> String {
     format!("plinth:{}", record.id)
 }
 
 /// Whether device `index` belongs to this attachment. /sys shows the identifier since Linux 5.14.
-fn is_ours(index: u32, record: &Record) -> bool {
+fn is_ours(index: u32, record: &AttachmentRecord) -> bool {
     let dir = PathBuf::from(format!("/sys/class/block/nbd{index}"));
     std::fs::read_to_string(dir.join("backend")).is_ok_and(|backend| backend.trim_end() == tag(record))
 }
@@ -168,20 +168,20 @@ fn flags(read_only: bool, features: Features) -> u64 {
 
 /// Starts serving the requests from the socket `ours` with `device`.
 fn serve(
-    tools: &Tools,
-    record: &Record,
+    tools: &BackendResources,
+    record: &AttachmentRecord,
     ours: OwnedFd,
     device: &Arc<dyn BlockDevice>,
 ) -> Result<(Arc<OwnedFd>, Receiver<()>), AttachError> {
     let (open, ended) = sync_channel(1);
     let socket = Arc::new(ours);
-    let service = Service {
+    let service = ConnectionConfig {
         socket: Arc::clone(&socket),
         device: crate::probe::watch(device, &record.name),
         read_only: record.read_only,
         _open: open,
     };
-    let added = tools.nbd.ask(HOME, move |server| server.add(service));
+    let added = tools.nbd.ask(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
     let opened = added
         .map_err(|e| AttachError::system("reach the engine that serves devices", io::Error::other(e)))?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
@@ -189,10 +189,15 @@ fn serve(
 }
 
 /// Propagates later changes of the device's size to the kernel.
-fn follow(tools: &Tools, record: &Record, index: u32, device: &Arc<dyn BlockDevice>) -> Arc<Watcher> {
+fn follow(
+    tools: &BackendResources,
+    record: &AttachmentRecord,
+    index: u32,
+    device: &Arc<dyn BlockDevice>,
+) -> Arc<SizeWatcher> {
     let (name, tag) = (record.name.clone(), tag(record));
     tools.resizes.watch(device, move |geometry| {
-        let resized = Driver::open().and_then(|n| n.resize(index, &tag, geometry.size_bytes));
+        let resized = NbdDriver::open().and_then(|n| n.resize(index, &tag, geometry.size_bytes));
         if let Err(e) = resized {
             tracing::error!("{name} has another size now, which /dev/nbd{index} does not get: {e}");
         }
@@ -207,7 +212,7 @@ fn is_taken(ours: &OwnedFd) -> io::Result<bool> {
 }
 
 impl AttachedDevice for NbdDevice {
-    fn record(&self) -> &Record {
+    fn record(&self) -> &AttachmentRecord {
         &self.record
     }
 
@@ -221,8 +226,8 @@ impl AttachedDevice for NbdDevice {
     }
 
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
-        let driver = Driver::open().map_err(failed("reach the nbd driver"))?;
-        let until = Instant::now() + NOTICED;
+        let driver = NbdDriver::open().map_err(failed("reach the nbd driver"))?;
+        let until = Instant::now() + DISCONNECT_DETECT_TIMEOUT;
         let ours = loop {
             let (ours, theirs) = pair().map_err(failed("make a socket pair"))?;
             let given = driver.reconnect(self.index, &tag(&self.record), theirs.as_fd());
@@ -241,7 +246,7 @@ impl AttachedDevice for NbdDevice {
         let (socket, ended) = serve(&self.tools, &self.record, ours, device)?;
         let resizes = follow(&self.tools, &self.record, self.index, device);
         resizes.look();
-        self.serving = Some(Serving { socket, ended, _resizes: resizes });
+        self.serving = Some(NbdSession { socket, ended, _resizes: resizes });
         Ok(())
     }
 
@@ -251,10 +256,10 @@ impl AttachedDevice for NbdDevice {
 
     fn detach(&mut self, force: bool, limit: Duration) -> Result<(), AttachError> {
         if !force {
-            helper::job::flush(self.path(), !self.is_waiting(), limit)?;
+            helper::job_runner::flush(self.path(), !self.is_waiting(), limit)?;
         }
         if !self.is_gone() {
-            let gone = Driver::open().and_then(|n| n.disconnect(self.index));
+            let gone = NbdDriver::open().and_then(|n| n.disconnect(self.index));
             gone.map_err(failed("take the nbd device down"))?;
         }
         self.record.remove(&self.tools.dir);

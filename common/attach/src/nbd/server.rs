@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use base::Mono;
-use block::{BlockDevice, Buf, Bufs, Channel, Complete, IoError, Op, Request, RxBatch, TxBatch};
-use nbd::wire::{Asked, Kind, Malformed, REQUEST_BYTES, parse, reply};
-use reactor::{Event, Handle, HomeContext, Resident, net};
+use block::{BlockDevice, Buf, Bufs, Channel, CompletionHandler, IoError, Op, Request, RxBatch, TxBatch};
+use nbd::wire::{MalformedMessage, NbdCommand, REQUEST_BYTES, RequestHeader, parse, reply};
+use reactor::{Event, Handle, Handler, ReactorContext, net};
 use slab::Slab;
 
 use crate::errno;
@@ -31,7 +31,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = 128 << 20;
 const REPLIES_MAX: usize = 128;
 
 /// The parameters of a new connection.
-pub struct Service {
+pub struct ConnectionConfig {
     /// Our end of the socket pair.
     pub socket: Arc<OwnedFd>,
     /// The device that serves the requests.
@@ -43,45 +43,45 @@ pub struct Service {
 }
 
 /// The handler that owns all NBD connections of a reactor.
-pub struct Server {
-    context: Rc<HomeContext>,
+pub struct NbdServer {
+    context: Rc<ReactorContext>,
     lane: u8,
     connections: Slab<Rc<Connection>>,
-    ready: Ready,
+    ready: ReadyConnections,
 }
 
 /// Connections that have replies to send, or that can receive requests again.
-type Ready = Rc<RefCell<Vec<usize>>>;
+type ReadyConnections = Rc<RefCell<Vec<usize>>>;
 
 struct Connection {
-    service: Service,
+    service: ConnectionConfig,
     handle: Rc<Handle>,
     channel: Rc<dyn Channel>,
     key: usize,
-    ready: Ready,
+    ready: ReadyConnections,
     in_flight: Cell<u32>,
     in_flight_bytes: Cell<u64>,
     /// The connection closes once the requests in flight have been answered.
     closing: Cell<bool>,
     /// Nothing can be sent or received any more.
     ended: Cell<bool>,
-    input: RefCell<Input>,
-    output: RefCell<Output>,
+    input: RefCell<ReceiveState>,
+    output: RefCell<SendState>,
 }
 
 #[derive(Default)]
-struct Input {
+struct ReceiveState {
     /// `None` while the kernel is filling the buffer.
     staging: Option<Buf>,
     /// The number of unparsed bytes at the start of `staging`.
     filled: usize,
     /// A partly received write, with the number of bytes received so far.
-    partial: Option<(Asked, Buf, usize)>,
+    partial: Option<(RequestHeader, Buf, usize)>,
     receiving: bool,
 }
 
 #[derive(Default)]
-struct Output {
+struct SendState {
     replies: Vec<([u8; 16], Bufs)>,
     /// Whether a send is in flight.
     sending: bool,
@@ -89,14 +89,19 @@ struct Output {
     batch: TxBatch,
 }
 
-impl Server {
+impl NbdServer {
     /// Creates a server without connections.
-    pub fn new(context: &Rc<HomeContext>, lane: u8) -> Server {
-        Server { context: Rc::clone(context), lane, connections: Slab::new(), ready: Ready::default() }
+    pub fn new(context: &Rc<ReactorContext>, lane: u8) -> NbdServer {
+        NbdServer {
+            context: Rc::clone(context),
+            lane,
+            connections: Slab::new(),
+            ready: ReadyConnections::default(),
+        }
     }
 
     /// Starts serving another connection.
-    pub fn add(&mut self, service: Service) -> Result<(), IoError> {
+    pub fn add(&mut self, service: ConnectionConfig) -> Result<(), IoError> {
         let ring = self.context.ring();
         let channel = service.device.open(&ring.channel_context())?;
         let staging = Some(ring.pool().get(STAGING_BYTES));
@@ -112,7 +117,7 @@ impl Server {
             in_flight_bytes: Cell::new(0),
             closing: Cell::new(false),
             ended: Cell::new(false),
-            input: RefCell::new(Input { staging, ..Input::default() }),
+            input: RefCell::new(ReceiveState { staging, ..ReceiveState::default() }),
             output: RefCell::default(),
         }));
         self.ready.borrow_mut().push(key);
@@ -129,7 +134,7 @@ impl Server {
         }
     }
 
-    fn received(&self, connection: &Rc<Connection>, buf: Buf, n: usize) -> Result<(), Malformed> {
+    fn received(&self, connection: &Rc<Connection>, buf: Buf, n: usize) -> Result<(), MalformedMessage> {
         let mut input = connection.input.borrow_mut();
         if let Some((asked, _, done)) = input.partial.take() {
             let mut buf = buf;
@@ -151,8 +156,8 @@ impl Server {
             at += REQUEST_BYTES;
             let mut bufs = Bufs::new();
             match asked.kind {
-                Kind::Read => bufs.push(self.context.ring().pool().get(asked.len as usize)),
-                Kind::Write { .. } => {
+                NbdCommand::Read => bufs.push(self.context.ring().pool().get(asked.len as usize)),
+                NbdCommand::Write { .. } => {
                     let mut data = self.context.ring().pool().get(asked.len as usize);
                     let there = data.len().min(filled - at);
                     data[..there].copy_from_slice(&staging[at..at + there]);
@@ -195,7 +200,7 @@ impl Server {
         };
         let Some(buf) = buf else { return };
         input.receiving = true;
-        let token = HomeContext::token(self.lane, connection.key as u64);
+        let token = ReactorContext::token(self.lane, connection.key as u64);
         self.context.ring().receive(&connection.handle, token, RxBatch { direct: None, staging: buf });
     }
 
@@ -219,7 +224,7 @@ impl Server {
     }
 
     fn send(&self, connection: &Connection, batch: TxBatch) {
-        let token = HomeContext::token(self.lane, connection.key as u64);
+        let token = ReactorContext::token(self.lane, connection.key as u64);
         self.context.ring().send(&connection.handle, token, batch);
     }
 
@@ -235,7 +240,7 @@ impl Server {
     }
 }
 
-impl Resident for Server {
+impl Handler for NbdServer {
     fn event(&mut self, _: Mono, event: Event) {
         let Some(key) = event.token().map(|t| t as usize) else { return };
         let Some(connection) = self.connections.get(key).cloned() else { return };
@@ -304,24 +309,24 @@ impl Resident for Server {
 }
 
 impl Connection {
-    fn submit(self: &Rc<Self>, asked: &Asked, bufs: Bufs) {
+    fn submit(self: &Rc<Self>, asked: &RequestHeader, bufs: Bufs) {
         let (offset, len) = (asked.offset, u64::from(asked.len));
-        let changes = !matches!(asked.kind, Kind::Read | Kind::Flush);
+        let changes = !matches!(asked.kind, NbdCommand::Read | NbdCommand::Flush);
         let mut request = match asked.kind {
-            Kind::Disconnect => return,
+            NbdCommand::Disconnect => return,
             _ if changes && self.service.read_only => {
                 return self.answer(asked.cookie, libc::EROFS, Bufs::new());
             }
-            Kind::Read => Request::read(offset, bufs),
-            Kind::Write { fua } => Request::write(offset, bufs, fua),
-            Kind::Flush => Request::flush(),
-            Kind::Trim => Request::new(Op::Discard, offset, len),
-            Kind::WriteZeroes { unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            Kind::Other(_) => return self.answer(asked.cookie, libc::EINVAL, Bufs::new()),
+            NbdCommand::Read => Request::read(offset, bufs),
+            NbdCommand::Write { fua } => Request::write(offset, bufs, fua),
+            NbdCommand::Flush => Request::flush(),
+            NbdCommand::Trim => Request::new(Op::Discard, offset, len),
+            NbdCommand::WriteZeroes { unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
+            NbdCommand::Other(_) => return self.answer(asked.cookie, libc::EINVAL, Bufs::new()),
         };
         self.in_flight.set(self.in_flight.get() + 1);
         self.in_flight_bytes.set(self.in_flight_bytes.get() + held(&request));
-        request.push_frame(Rc::clone(self) as Rc<dyn Complete>, asked.cookie);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, asked.cookie);
         self.channel.submit(request);
     }
 
@@ -336,7 +341,7 @@ fn held(request: &Request) -> u64 {
     if matches!(request.op, Op::Read | Op::Write { .. }) { request.len } else { 0 }
 }
 
-impl Complete for Connection {
+impl CompletionHandler for Connection {
     fn complete(&self, cookie: u64, mut request: Request) {
         self.in_flight.set(self.in_flight.get() - 1);
         self.in_flight_bytes.set(self.in_flight_bytes.get() - held(&request));

@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use block::{Buf, MemoryDevice};
-use plinth_attach::{AttachError, Backend, Options};
+use plinth_attach::{AttachError, AttachOptions, Backend};
 use testkit::wait::wait_for;
 
 use crate::daemon::Daemon;
-use crate::device::{Device, KINDS};
-use crate::tools::{Mount, Stage, background, mounted_nowhere, options, run, text};
+use crate::device::{FAULT_KINDS, TestDevice};
+use crate::helpers::{AttachFixture, Mount, background, mounted_nowhere, options, run, text};
 
 pub type Case = (&'static str, fn());
 
@@ -55,7 +55,7 @@ fn detach_check(device: &Path) -> impl Fn() -> bool {
 }
 
 fn a_file_system_lives_on_it() {
-    let stage = Stage::new();
+    let stage = AttachFixture::new();
     let attached = stage.attach("disk", MemoryDevice::new(256 << 20, 512));
     let (device, is_detached) = (text(&attached.path), detach_check(&attached.path));
     run("mkfs.ext4", &["-q", "-F", device]);
@@ -86,8 +86,8 @@ fn a_file_system_lives_on_it() {
 }
 
 fn discards_and_flushes_reach_the_device() {
-    let stage = Stage::new();
-    let device = Device::new(64 << 20, 4096);
+    let stage = AttachFixture::new();
+    let device = TestDevice::new(64 << 20, 4096);
     let attached = stage.attach("disk", device.clone());
     let path = text(&attached.path);
     assert_eq!(run("blockdev", &["--getss", path]).trim(), "4096");
@@ -116,8 +116,8 @@ fn discards_and_flushes_reach_the_device() {
 }
 
 fn device_without_discard_offers_none() {
-    let stage = Stage::new();
-    let device = Device::new(64 << 20, 512);
+    let stage = AttachFixture::new();
+    let device = TestDevice::new(64 << 20, 512);
     device.switches.lacks_discard.store(true, Ordering::Relaxed);
     let attached = stage.attach("disk", device.clone());
     assert_eq!(run("lsblk", &["-nbo", "DISC-MAX", text(&attached.path)]).trim(), "0");
@@ -130,16 +130,16 @@ fn device_without_discard_offers_none() {
 }
 
 fn errors_come_out_as_what_they_are() {
-    let stage = Stage::new();
-    let device = Device::new(64 << 20, 512);
+    let stage = AttachFixture::new();
+    let device = TestDevice::new(64 << 20, 512);
     let attached = stage.attach("disk", device.clone());
     // The NBD driver reports every error as EIO.
     let only = (attached.backend == Backend::Nbd).then_some(libc::EIO);
     device.switches.faulty.store(true, Ordering::Relaxed);
     let file = direct(&attached.path, true);
     let mut buf = Buf::zeroed(4096);
-    for (index, (kind, errno)) in KINDS.iter().enumerate() {
-        let at = Device::FAULTS_AT + ((index as u64) << 20);
+    for (index, (kind, errno)) in FAULT_KINDS.iter().enumerate() {
+        let at = TestDevice::FAULTS_AT + ((index as u64) << 20);
         let read = file.read_exact_at(&mut buf, at).map_err(|e| e.raw_os_error());
         let written = file.write_all_at(&buf, at).map_err(|e| e.raw_os_error());
         let expected = Err(Some(only.unwrap_or(*errno)));
@@ -149,8 +149,8 @@ fn errors_come_out_as_what_they_are() {
 }
 
 fn read_only_is_read_only() {
-    let stage = Stage::new();
-    let options = Options { read_only: true, ..options() };
+    let stage = AttachFixture::new();
+    let options = AttachOptions { read_only: true, ..options() };
     let attached = stage.attacher.attach("disk", Arc::new(MemoryDevice::new(8 << 20, 512)), options).unwrap();
     assert!(attached.read_only);
     assert_eq!(run("blockdev", &["--getro", text(&attached.path)]).trim(), "1");
@@ -161,7 +161,7 @@ fn read_only_is_read_only() {
 }
 
 fn a_new_size_reaches_the_block_device() {
-    let stage = Stage::new();
+    let stage = AttachFixture::new();
     let device = MemoryDevice::new(8 << 20, 512);
     let attached = stage.attach("disk", device.clone());
     assert_eq!(sectors(&attached.path), (8 << 20) / 512);
@@ -174,7 +174,7 @@ fn a_new_size_reaches_the_block_device() {
 }
 
 fn taken_down_by_others_it_is_attached_anew() {
-    let stage = Stage::new();
+    let stage = AttachFixture::new();
     let device = MemoryDevice::new(8 << 20, 512);
     let attached = stage.attach("disk", device.clone());
     if attached.backend == Backend::Nbd {
@@ -189,7 +189,7 @@ fn taken_down_by_others_it_is_attached_anew() {
 }
 
 fn attached_once_whoever_asks() {
-    let stage = Stage::new();
+    let stage = AttachFixture::new();
     let device: Arc<dyn block::BlockDevice> = Arc::new(MemoryDevice::new(8 << 20, 512));
     let all: Vec<_> = std::thread::scope(|scope| {
         let one = |n: u32| {
@@ -210,8 +210,8 @@ fn attached_once_whoever_asks() {
 fn force_ends_what_waits_for_ever() {
     // With 256 or more deviceless file systems, the kernel's name for a FUSE connection differs from its device number.
     let _many: Vec<_> = (0..300).map(|_| mounted_nowhere()).collect();
-    let stage = Stage::new();
-    let device = Device::new(64 << 20, 512);
+    let stage = AttachFixture::new();
+    let device = TestDevice::new(64 << 20, 512);
     let attached = stage.attach("disk", device.clone());
     run("mkfs.ext4", &["-q", "-F", text(&attached.path)]);
     let mount = Mount::new(&attached.path);
@@ -232,14 +232,14 @@ fn force_ends_what_waits_for_ever() {
 }
 
 fn a_device_that_never_answers_is_not_attached() {
-    let stage = Stage::new();
+    let stage = AttachFixture::new();
     if stage.attach("probe", MemoryDevice::new(1 << 20, 512)).backend == Backend::Nbd {
         return println!("an nbd device is attached without a question to it");
     }
     stage.attacher.detach("probe", false).unwrap();
     // An unusual size identifies this device on the host.
     let size = (64 << 20) + 137 * 512;
-    let device = Device::new(size, 512);
+    let device = TestDevice::new(size, 512);
     device.switches.stuck.store(true, Ordering::Relaxed);
     let refused = stage.attacher.attach("disk", Arc::new(device), options()).unwrap_err();
     let late =

@@ -9,17 +9,17 @@ use std::time::Duration;
 use base::Root;
 use block::{BlockDevice, MemoryDevice};
 use plinth_attach::{Attacher, helper};
-use reactor::{FileDevice, FileOptions, Home};
+use reactor::{FileDevice, FileOptions, ReactorThread};
 use testkit::wait::wait_for_state;
 
-use crate::tools::{Process, options, state, text};
+use crate::helpers::{Process, options, state, text};
 
 /// Implements `daemon ROOT IMAGE`. The image `memory` is a 1 GiB memory device. Prints the block device's path once it is
 /// attached, and stops at the end of stdin.
 pub fn run(words: &[&str]) -> ExitCode {
     let [root, image] = words else { return ExitCode::from(2) };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let home = Home::start("home").expect("a home");
+    let home = ReactorThread::start("home").expect("a home");
     let attacher = Attacher::start(&home, &Root::new(*root)).expect("an attacher");
     let device: Arc<dyn BlockDevice> = match *image {
         "memory" => Arc::new(MemoryDevice::new(1 << 30, 512)),

@@ -10,8 +10,8 @@ use block::{
     MemoryDevice, Op, Request, ResizeWatcher,
 };
 
-/// Each MiB from [`Device::FAULTS_AT`] on fails with a different error.
-pub const KINDS: [(IoErrorKind, i32); 6] = [
+/// Each MiB from [`TestDevice::FAULTS_AT`] on fails with a different error.
+pub const FAULT_KINDS: [(IoErrorKind, i32); 6] = [
     (IoErrorKind::Medium, libc::EIO),
     (IoErrorKind::NoSpace, libc::ENOSPC),
     (IoErrorKind::ReservationConflict, libc::EBADE),
@@ -21,7 +21,7 @@ pub const KINDS: [(IoErrorKind, i32); 6] = [
 ];
 
 #[derive(Debug, Default)]
-pub struct Switches {
+pub struct FaultSwitches {
     /// Requests never complete.
     pub stuck: AtomicBool,
     /// Reads and writes fail depending on their offset.
@@ -34,20 +34,20 @@ pub struct Switches {
 }
 
 #[derive(Clone, Debug)]
-pub struct Device {
+pub struct TestDevice {
     pub memory: MemoryDevice,
-    pub switches: Arc<Switches>,
+    pub switches: Arc<FaultSwitches>,
 }
 
-impl Device {
+impl TestDevice {
     pub const FAULTS_AT: u64 = 8 << 20;
 
-    pub fn new(bytes: u64, block: u32) -> Device {
-        Device { memory: MemoryDevice::new(bytes, block), switches: Arc::default() }
+    pub fn new(bytes: u64, block: u32) -> TestDevice {
+        TestDevice { memory: MemoryDevice::new(bytes, block), switches: Arc::default() }
     }
 }
 
-impl BlockDevice for Device {
+impl BlockDevice for TestDevice {
     fn geometry(&self) -> Geometry {
         self.memory.geometry()
     }
@@ -74,7 +74,7 @@ impl BlockDevice for Device {
 struct TestChannel {
     below: Rc<dyn Channel>,
     completions: CompletionQueue,
-    switches: Arc<Switches>,
+    switches: Arc<FaultSwitches>,
     waiting: RefCell<Vec<Request>>,
 }
 
@@ -91,8 +91,8 @@ impl Channel for TestChannel {
                 switches.zeroed_bytes.fetch_add(request.len, Ordering::Relaxed);
             }
             Op::Read | Op::Write { .. } if switches.faulty.load(Ordering::Relaxed) => {
-                let index = request.offset.checked_sub(Device::FAULTS_AT).map(|o| o >> 20);
-                if let Some((kind, _)) = index.and_then(|i| KINDS.get(i as usize)) {
+                let index = request.offset.checked_sub(TestDevice::FAULTS_AT).map(|o| o >> 20);
+                if let Some((kind, _)) = index.and_then(|i| FAULT_KINDS.get(i as usize)) {
                     return self.completions.push(request, Err((*kind).into()));
                 }
             }

@@ -7,8 +7,8 @@
 mod cases;
 mod daemon;
 mod device;
+mod helpers;
 mod namespace;
-mod tools;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
 
 fn trial(&(name, case): &cases::Case) -> Trial {
     Trial::test(format!("needs_root::{name}"), move || {
-        let fuse = tools::backend() == Some(plinth_attach::Backend::Nbd)
+        let fuse = helpers::backend() == Some(plinth_attach::Backend::Nbd)
             || std::path::Path::new("/dev/fuse").exists();
         assert!(fuse, "there is no /dev/fuse, which these tests attach devices by");
         assert!(rustix::process::geteuid().is_root(), "only root can attach devices");

@@ -8,7 +8,7 @@ use testkit::wait::{until, wait_for};
 
 use crate::cases::Case;
 use crate::daemon::Daemon;
-use crate::tools::{run, text};
+use crate::helpers::{run, text};
 
 pub const ALL: &[Case] = &[
     ("last_process_of_a_namespace_does_not_wait_for_itself", || ends_namespace(true)),

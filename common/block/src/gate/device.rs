@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use base::limits::GATE_WAITING_MAX;
 
-use super::{FENCED, FencedReads, Gate, OPEN, RESTING, STATE, Seen};
+use super::{CHANNEL_IDLE, FENCED, FencedReads, Gate, GateSnapshot, OPEN, STATE_MASK};
 use crate::{
-    BlockDevice, Called, Channel, ChannelContext, Common, Complete, CompletionQueue, Features, Geometry,
-    IoError, IoErrorKind, Op, Request, ResizeWatcher,
+    BlockDevice, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry, IoError,
+    IoErrorKind, Notifiable, Op, Request, ResizeWatcher, SharedDiskInfo,
 };
 
 /// A device behind an I/O gate. Several devices can share a gate, whose state then changes for all of them together.
 #[derive(Debug)]
-pub struct Gated {
+pub struct GatedDevice {
     pub(super) below: Arc<dyn BlockDevice>,
     gate: Arc<Gate>,
 }
 
-impl Gated {
+impl GatedDevice {
     /// Puts `below` behind `gate`.
     pub fn new(below: Arc<dyn BlockDevice>, gate: Arc<Gate>) -> Self {
-        Gated { below, gate }
+        GatedDevice { below, gate }
     }
 }
 
-impl BlockDevice for Gated {
+impl BlockDevice for GatedDevice {
     fn geometry(&self) -> Geometry {
         self.below.geometry()
     }
@@ -40,7 +40,7 @@ impl BlockDevice for Gated {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let below = self.below.open(context)?;
         let (id, seen) = self.gate.enter(context.calls.caller());
-        let passage = Rc::new(Passage {
+        let passage = Rc::new(ChannelGateState {
             id,
             gate: Arc::clone(&self.gate),
             below,
@@ -63,7 +63,7 @@ impl BlockDevice for Gated {
         self.below.refresh()
     }
 
-    fn common(&self) -> Option<Common> {
+    fn common(&self) -> Option<SharedDiskInfo> {
         self.below.common()
     }
 
@@ -88,15 +88,15 @@ impl BlockDevice for Gated {
 const CLOSED: u64 = u64::MAX;
 
 /// A channel's gate state. Requests in flight hold a reference to it.
-struct Passage {
+struct ChannelGateState {
     id: u64,
     gate: Arc<Gate>,
     below: Rc<dyn Channel>,
     completions: CompletionQueue,
     /// The gate's state when the channel was opened.
-    opened: Seen,
+    opened: GateSnapshot,
     /// The gate's state at the last check.
-    seen: Cell<Seen>,
+    seen: Cell<GateSnapshot>,
     /// The state word for which requests pass without further checks.
     open: Cell<u64>,
     /// The requests in flight that passed after (`since`) and before (`before`) the gate's last transition.
@@ -107,10 +107,10 @@ struct Passage {
     resting: Cell<bool>,
 }
 
-struct GatedChannel(Rc<Passage>);
+struct GatedChannel(Rc<ChannelGateState>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ruling {
+enum GateDecision {
     Pass,
     Wait,
     Refuse,
@@ -143,7 +143,7 @@ impl Drop for GatedChannel {
     }
 }
 
-impl Passage {
+impl ChannelGateState {
     /// Catches up with the gate's transitions. Queued requests are handled before new ones.
     fn look(self: &Rc<Self>) {
         if self.resting.take() {
@@ -157,23 +157,23 @@ impl Passage {
                 self.gate.settle(self.id, seen.moves);
             }
         }
-        if self.ruling() != Ruling::Wait {
+        if self.ruling() != GateDecision::Wait {
             // Take the queue, so that it is not borrowed while the device runs.
             for request in self.waiting.take() {
                 self.rule(request);
             }
         }
-        self.open.set(if self.ruling() == Ruling::Pass { seen.word } else { CLOSED });
+        self.open.set(if self.ruling() == GateDecision::Pass { seen.word } else { CLOSED });
     }
 
-    fn ruling(&self) -> Ruling {
+    fn ruling(&self) -> GateDecision {
         let seen = self.seen.get();
-        match seen.word & STATE {
-            _ if seen.fences != self.opened.fences => Ruling::Refuse,
-            _ if self.opened.word & STATE == FENCED => Ruling::Refuse,
-            OPEN => Ruling::Pass,
-            FENCED => Ruling::Refuse,
-            _ => Ruling::Wait,
+        match seen.word & STATE_MASK {
+            _ if seen.fences != self.opened.fences => GateDecision::Refuse,
+            _ if self.opened.word & STATE_MASK == FENCED => GateDecision::Refuse,
+            OPEN => GateDecision::Pass,
+            FENCED => GateDecision::Refuse,
+            _ => GateDecision::Wait,
         }
     }
 
@@ -188,10 +188,10 @@ impl Passage {
     fn rule(self: &Rc<Self>, request: Request) {
         let reads = matches!(request.op, Op::Read | Op::Map) && self.gate.reads == FencedReads::Served;
         let refused = match self.ruling() {
-            Ruling::Pass => return self.pass(request),
-            Ruling::Refuse if reads => return self.pass(request),
-            Ruling::Refuse => IoErrorKind::Fenced,
-            Ruling::Wait => {
+            GateDecision::Pass => return self.pass(request),
+            GateDecision::Refuse if reads => return self.pass(request),
+            GateDecision::Refuse => IoErrorKind::Fenced,
+            GateDecision::Wait => {
                 let mut waiting = self.waiting.borrow_mut();
                 if waiting.len() < GATE_WAITING_MAX {
                     return waiting.push_back(request);
@@ -205,12 +205,12 @@ impl Passage {
     #[inline]
     fn pass(self: &Rc<Self>, mut request: Request) {
         self.since.set(self.since.get() + 1);
-        request.push_frame(Rc::clone(self) as Rc<dyn Complete>, self.seen.get().moves);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.seen.get().moves);
         self.below.submit(request);
     }
 }
 
-impl Called for Passage {
+impl Notifiable for ChannelGateState {
     fn called(self: Rc<Self>) {
         self.look();
     }
@@ -219,12 +219,12 @@ impl Called for Passage {
         if self.since.get() + self.before.get() == 0 && self.waiting.borrow().is_empty() {
             self.open.set(CLOSED);
             self.resting.set(true);
-            self.gate.settle(self.id, RESTING);
+            self.gate.settle(self.id, CHANNEL_IDLE);
         }
     }
 }
 
-impl Complete for Passage {
+impl CompletionHandler for ChannelGateState {
     fn complete(&self, moves: u64, request: Request) {
         let now = self.seen.get().moves;
         if moves == now {
@@ -240,7 +240,7 @@ impl Complete for Passage {
     }
 }
 
-impl Drop for Passage {
+impl Drop for ChannelGateState {
     fn drop(&mut self) {
         self.gate.leave(self.id);
     }

@@ -1,5 +1,5 @@
 //! The I/O gate in front of storage that a cluster shares: a LUN, a replica or a volume. A gate is open at an epoch, frozen or
-//! fenced. Only the cluster changes its state, and the [`Gated`] layer enforces it.
+//! fenced. Only the cluster changes its state, and the [`GatedDevice`] layer enforces it.
 //!
 //! ```text
 //!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load per request ── channels of Gated, on any thread ──▶ device
@@ -19,8 +19,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::Caller;
-pub use device::Gated;
+use crate::ChannelNotifier;
+pub use device::GatedDevice;
 
 /// The state of an I/O gate, which decides what happens to requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,64 +58,64 @@ pub struct Gate {
     /// The state in the two low bits, the epoch above them.
     word: AtomicU64,
     reads: FencedReads,
-    moves: Mutex<Moves>,
+    moves: Mutex<GateTransitions>,
 }
 
 const OPEN: u64 = 0;
 const FROZEN: u64 = 1;
 const FENCED: u64 = 2;
-const STATE: u64 = 3;
+const STATE_MASK: u64 = 3;
 
 /// The bookkeeping for gate transitions, which the fast path does not access.
 #[derive(Default)]
-struct Moves {
+struct GateTransitions {
     /// The number of transitions.
     count: u64,
     /// The number of transitions to the fenced state.
     fences: u64,
-    passages: Vec<Passage>,
+    passages: Vec<RegisteredChannel>,
     last_id: u64,
     /// The callbacks that wait for a transition to settle, with the transition's number.
-    waiting: Vec<(u64, Done)>,
+    waiting: Vec<(u64, TransitionCallback)>,
 }
 
-type Done = Box<dyn FnOnce() + Send>;
+type TransitionCallback = Box<dyn FnOnce() + Send>;
 
 /// A channel through the gate.
-struct Passage {
+struct RegisteredChannel {
     id: u64,
-    caller: Caller,
+    caller: ChannelNotifier,
     /// The last transition that has settled on this channel. While the channel is idle, all transitions count as settled.
     settled: u64,
 }
 
 /// Marks an idle channel: it has no request in flight, and checks the gate before it passes the next one.
-const RESTING: u64 = u64::MAX;
+const CHANNEL_IDLE: u64 = u64::MAX;
 
-impl fmt::Debug for Moves {
+impl fmt::Debug for GateTransitions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Moves({}, {} channels)", self.count, self.passages.len())
     }
 }
 
-impl Moves {
+impl GateTransitions {
     fn is_settled(&self, count: u64) -> bool {
         self.passages.iter().all(|p| p.settled >= count)
     }
 
     /// Removes and returns the callbacks whose transitions have settled.
-    fn due(&mut self) -> Vec<Done> {
+    fn due(&mut self) -> Vec<TransitionCallback> {
         let settled = self.passages.iter().map(|p| p.settled).min().unwrap_or(u64::MAX);
         let (due, waiting) =
             std::mem::take(&mut self.waiting).into_iter().partition(|(count, _)| *count <= settled);
         self.waiting = waiting;
-        due.into_iter().map(|(_, done): (u64, Done)| done).collect()
+        due.into_iter().map(|(_, done): (u64, TransitionCallback)| done).collect()
     }
 }
 
 /// A channel's snapshot of the gate's state.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct GateSnapshot {
     word: u64,
     moves: u64,
     fences: u64,
@@ -130,14 +130,14 @@ impl Gate {
     /// Whether a request may pass now. Costs one atomic load.
     #[inline]
     pub fn is_open(&self) -> bool {
-        self.word() & STATE == OPEN
+        self.word() & STATE_MASK == OPEN
     }
 
     /// Returns the current state.
     pub fn state(&self) -> GateState {
         let word = self.word();
         let epoch = word >> 2;
-        match word & STATE {
+        match word & STATE_MASK {
             OPEN => GateState::Open { epoch },
             FROZEN => GateState::Frozen { epoch },
             _ => GateState::Fenced { epoch },
@@ -158,15 +158,15 @@ impl Gate {
         if word == old {
             return true;
         }
-        if epoch < old >> 2 || (epoch == old >> 2 && old & STATE == FENCED) {
+        if epoch < old >> 2 || (epoch == old >> 2 && old & STATE_MASK == FENCED) {
             return false;
         }
         self.word.store(word, Ordering::Release);
         moves.count += 1;
         moves.fences += u64::from(state == FENCED);
-        let callers: Vec<Caller> = moves.passages.iter().map(|p| p.caller.clone()).collect();
+        let callers: Vec<ChannelNotifier> = moves.passages.iter().map(|p| p.caller.clone()).collect();
         drop(moves);
-        callers.iter().for_each(Caller::call);
+        callers.iter().for_each(ChannelNotifier::call);
         true
     }
 
@@ -187,22 +187,22 @@ impl Gate {
         self.word.load(Ordering::Acquire)
     }
 
-    fn moves(&self) -> MutexGuard<'_, Moves> {
+    fn moves(&self) -> MutexGuard<'_, GateTransitions> {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn see(&self) -> Seen {
+    fn see(&self) -> GateSnapshot {
         let moves = self.moves();
-        Seen { word: self.word(), moves: moves.count, fences: moves.fences }
+        GateSnapshot { word: self.word(), moves: moves.count, fences: moves.fences }
     }
 
     /// Registers a channel that `caller` notifies. Returns its ID and the gate's current state.
-    fn enter(&self, caller: Caller) -> (u64, Seen) {
+    fn enter(&self, caller: ChannelNotifier) -> (u64, GateSnapshot) {
         let mut moves = self.moves();
         moves.last_id += 1;
         let (id, settled) = (moves.last_id, moves.count);
-        moves.passages.push(Passage { id, caller, settled });
-        (id, Seen { word: self.word(), moves: moves.count, fences: moves.fences })
+        moves.passages.push(RegisteredChannel { id, caller, settled });
+        (id, GateSnapshot { word: self.word(), moves: moves.count, fences: moves.fences })
     }
 
     /// Records that channel `id` has no request in flight from before transition `count`.

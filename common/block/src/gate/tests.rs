@@ -10,9 +10,9 @@ use std::sync::{Arc, Weak};
 use base::Entropy;
 use base::random::SeededRandom;
 
-use super::{FencedReads, Gate, GateState, Gated};
+use super::{FencedReads, Gate, GateState, GatedDevice};
 use crate::{
-    BlockDevice, Buf, Channel, ChannelContext, Complete, Features, Geometry, IoError, IoErrorKind,
+    BlockDevice, Buf, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind,
     MemoryDevice, Op, Request, ResizeWatcher,
 };
 
@@ -20,14 +20,14 @@ const BLOCK: u64 = 512;
 
 /// Requests that the slow device has received but not yet executed.
 #[derive(Default)]
-struct Held(RefCell<Vec<(Rc<dyn Channel>, Request)>>);
+struct HeldRequests(RefCell<Vec<(Rc<dyn Channel>, Request)>>);
 
 #[derive(Debug)]
 struct SlowDevice(MemoryDevice);
 
 struct SlowChannel {
     memory: Rc<dyn Channel>,
-    held: Rc<Held>,
+    held: Rc<HeldRequests>,
 }
 
 impl BlockDevice for SlowDevice {
@@ -40,7 +40,7 @@ impl BlockDevice for SlowDevice {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let held = context.host::<Held>().ok_or(IoErrorKind::Unsupported)?;
+        let held = context.host::<HeldRequests>().ok_or(IoErrorKind::Unsupported)?;
         Ok(Rc::new(SlowChannel { memory: self.0.open(context)?, held }))
     }
 
@@ -55,9 +55,9 @@ impl Channel for SlowChannel {
 
 /// The results of completed requests, by token.
 #[derive(Default)]
-struct Ended(RefCell<BTreeMap<u64, Result<(), IoErrorKind>>>);
+struct CompletedRequests(RefCell<BTreeMap<u64, Result<(), IoErrorKind>>>);
 
-impl Complete for Ended {
+impl CompletionHandler for CompletedRequests {
     fn complete(&self, token: u64, request: Request) {
         let before = self.0.borrow_mut().insert(token, request.result.map_err(|e| e.kind));
         assert_eq!(before, None, "request {token} ended twice");
@@ -66,19 +66,20 @@ impl Complete for Ended {
 
 struct Rig {
     context: ChannelContext,
-    held: Rc<Held>,
-    ended: Rc<Ended>,
+    held: Rc<HeldRequests>,
+    ended: Rc<CompletedRequests>,
     gate: Arc<Gate>,
-    device: Gated,
+    device: GatedDevice,
 }
 
 impl Rig {
     fn new(reads: FencedReads) -> Rig {
-        let held: Rc<Held> = Rc::default();
+        let held: Rc<HeldRequests> = Rc::default();
         let host: Rc<dyn Any> = Rc::clone(&held) as _;
         let context = ChannelContext { host: Some(host), ..ChannelContext::hostless() };
         let gate = Arc::new(Gate::new(reads));
-        let device = Gated::new(Arc::new(SlowDevice(MemoryDevice::new(64 * BLOCK, 512))), Arc::clone(&gate));
+        let device =
+            GatedDevice::new(Arc::new(SlowDevice(MemoryDevice::new(64 * BLOCK, 512))), Arc::clone(&gate));
         Rig { context, held, ended: Rc::default(), gate, device }
     }
 
@@ -87,7 +88,7 @@ impl Rig {
     }
 
     fn submit(&self, channel: &Rc<dyn Channel>, token: u64, mut request: Request) {
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn Complete>, token);
+        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, token);
         channel.submit(request);
     }
 

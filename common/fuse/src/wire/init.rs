@@ -49,8 +49,8 @@ const MAX_PAGES: u64 = 1 << 22;
 const INIT_EXT: u64 = 1 << 30;
 const HAS_RESEND: u64 = 1 << 39;
 
-const WANTED: u64 = ASYNC_READ | BIG_WRITES | ASYNC_DIO | MAX_PAGES | INIT_EXT | HAS_RESEND;
-const NEEDED: u64 = BIG_WRITES | ASYNC_DIO | MAX_PAGES;
+const WANTED_FLAGS: u64 = ASYNC_READ | BIG_WRITES | ASYNC_DIO | MAX_PAGES | INIT_EXT | HAS_RESEND;
+const REQUIRED_FLAGS: u64 = BIG_WRITES | ASYNC_DIO | MAX_PAGES;
 
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -65,7 +65,7 @@ struct InitIn {
 
 /// The version and capabilities that the kernel offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Offer {
+pub struct KernelOffer {
     major: u32,
     minor: u32,
     readahead: u32,
@@ -92,15 +92,15 @@ pub struct InitOut {
 
 const _: () = assert!(size_of::<InitOut>() == 64);
 
-impl Offer {
-    pub(super) fn read(arguments: &[u8]) -> Option<Offer> {
+impl KernelOffer {
+    pub(super) fn read(arguments: &[u8]) -> Option<KernelOffer> {
         // Kernels before 5.17 send no second flags word, so missing bytes count as zero.
         let mut bytes = [0; size_of::<InitIn>()];
         let there = arguments.len().min(bytes.len());
         bytes[..there].copy_from_slice(&arguments[..there]);
         let init = InitIn::read_from_bytes(&bytes).ok().filter(|_| there >= 16)?;
         let flags = u64::from(init.flags) | u64::from(init.flags2) << 32;
-        Some(Offer { major: init.major, minor: init.minor, readahead: init.max_readahead, flags })
+        Some(KernelOffer { major: init.major, minor: init.minor, readahead: init.max_readahead, flags })
     }
 
     /// Whether the kernel can resend requests on demand (Linux 6.9).
@@ -116,10 +116,10 @@ impl Offer {
     /// Builds the reply, which allows `background` requests in flight and enables the supported subset of `features`. Returns
     /// `None` if the kernel is too old.
     pub fn answer(&self, background: u16, features: u64) -> Option<InitOut> {
-        if self.major != MAJOR || self.minor < MINOR_MIN || !self.has(NEEDED) {
+        if self.major != MAJOR || self.minor < MINOR_MIN || !self.has(REQUIRED_FLAGS) {
             return None;
         }
-        let flags = self.flags & (WANTED | features);
+        let flags = self.flags & (WANTED_FLAGS | features);
         Some(InitOut {
             major: MAJOR,
             minor: MINOR.min(self.minor),

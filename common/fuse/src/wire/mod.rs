@@ -3,16 +3,18 @@
 //! Every request starts with a 40-byte header. The arguments of a WRITE take the next 40 bytes, so its data starts at byte
 //! [`HEAD_BYTES`] and can be received directly into its final buffer. Numbers are in native byte order.
 
-mod answer;
 mod init;
+mod reply;
 mod request;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use answer::{AttrOut, CreateOut, EntryOut, LockOut, SizeOut};
-pub use answer::{Attributes, Entry, Folder, Opened, OutHeader, Space};
-pub use init::{InitOut, Offer, feature};
-pub use request::{Changes, Forgotten, Malformed, Operation, Range, Request, When, is_write, parse};
+pub use init::{InitOut, KernelOffer, feature};
+pub(crate) use reply::{AttrOut, CreateOut, EntryOut, LockOut, SizeOut};
+pub use reply::{Attributes, DirentBuffer, Entry, OpenOut, OutHeader, StatfsOut};
+pub use request::{
+    AttributeChanges, ForgetList, MalformedRequest, Operation, Range, Request, TimeOrNow, is_write, parse,
+};
 
 /// The offset of a WRITE's data within the request.
 pub const HEAD_BYTES: usize = 80;

@@ -2,7 +2,7 @@
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use super::{HEAD_BYTES, Lock, Offer, TRANSFER_BYTES_MAX, Time};
+use super::{HEAD_BYTES, KernelOffer, Lock, TRANSFER_BYTES_MAX, Time};
 
 const LOOKUP: u32 = 1;
 const FORGET: u32 = 2;
@@ -112,13 +112,13 @@ impl Range {
 #[expect(missing_docs, reason = "fields have the names of the system calls that they come from")]
 pub enum Operation<'a> {
     /// The first request, with the kernel's capabilities. The server answers it.
-    Init(Offer),
+    Init(KernelOffer),
     /// Looks up a directory entry.
     Lookup { name: &'a [u8] },
     /// Gets the attributes: size, type, owner and times.
     Getattr,
     /// Changes some attributes.
-    Setattr(Changes),
+    Setattr(AttributeChanges),
     /// Reads the target of a symbolic link.
     Readlink,
     /// Creates a symbolic link.
@@ -182,7 +182,7 @@ pub enum Operation<'a> {
     /// Drops `lookups` references to the node. No reply is expected.
     Forget { lookups: u64 },
     /// Like `Forget`, for many nodes.
-    ForgetAll(Forgotten<'a>),
+    ForgetAll(ForgetList<'a>),
     /// Interrupts the request `unique`, which must be answered soon. The interrupt itself gets no reply.
     Interrupt { unique: u64 },
     /// Ends the connection. No reply is expected.
@@ -194,14 +194,14 @@ pub enum Operation<'a> {
 /// New values for a file's attributes. Those that are `None` stay unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the attributes of stat(2)")]
-pub struct Changes {
+pub struct AttributeChanges {
     pub mode: Option<u32>,
     pub uid: Option<u32>,
     pub gid: Option<u32>,
     pub size: Option<u64>,
-    pub atime: Option<When>,
-    pub mtime: Option<When>,
-    pub ctime: Option<When>,
+    pub atime: Option<TimeOrNow>,
+    pub mtime: Option<TimeOrNow>,
+    pub ctime: Option<TimeOrNow>,
     /// The file handle, if the change is made through an open file.
     pub handle: Option<u64>,
     /// Whether the file's set-ID bits must be cleared.
@@ -210,7 +210,7 @@ pub struct Changes {
 
 /// A new timestamp for a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum When {
+pub enum TimeOrNow {
     /// The current time on the file system's own clock.
     Now,
     /// The given time.
@@ -219,9 +219,9 @@ pub enum When {
 
 /// Pairs of a node ID and its lookup count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Forgotten<'a>(&'a [u8]);
+pub struct ForgetList<'a>(&'a [u8]);
 
-impl Iterator for Forgotten<'_> {
+impl Iterator for ForgetList<'_> {
     type Item = (u64, u64);
 
     fn next(&mut self) -> Option<(u64, u64)> {
@@ -235,7 +235,7 @@ impl Iterator for Forgotten<'_> {
 /// The error for a request that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the kernel sent {got} bytes that are no request (opcode {opcode:?})")]
-pub struct Malformed {
+pub struct MalformedRequest {
     got: usize,
     opcode: Option<u32>,
 }
@@ -247,8 +247,8 @@ pub fn is_write(head: &[u8]) -> bool {
 
 /// Parses a request of `total` bytes. `bytes` must contain all of it, except that the first [`HEAD_BYTES`] are enough for a
 /// WRITE.
-pub fn parse(bytes: &[u8], total: usize) -> Result<Request<'_>, Malformed> {
-    let malformed = |opcode| Malformed { got: total, opcode };
+pub fn parse(bytes: &[u8], total: usize) -> Result<Request<'_>, MalformedRequest> {
+    let malformed = |opcode| MalformedRequest { got: total, opcode };
     let bytes = &bytes[..bytes.len().min(total)];
     let (header, rest) = InHeader::read_from_prefix(bytes).map_err(|_| malformed(None))?;
     let arguments = rest.get(..rest.len().saturating_sub(usize::from(header.total_extlen) * 8));
@@ -310,7 +310,7 @@ impl<'a> Arguments<'a> {
         Some(Lock { handle, owner, start, end, kind, pid, whole_file })
     }
 
-    fn changes(&mut self) -> Option<Changes> {
+    fn changes(&mut self) -> Option<AttributeChanges> {
         let valid = self.u32()?;
         self.skip(4)?;
         let (handle, size) = (self.u64()?, self.u64()?);
@@ -323,11 +323,11 @@ impl<'a> Arguments<'a> {
         // FATTR_*
         let has = |bit: u32| valid & 1 << bit != 0;
         let time = |place: usize, bit, now| match (has(bit), has(now)) {
-            (_, true) => Some(When::Now),
-            (true, false) => Some(When::At(Time { seconds: seconds[place], nanos: nanos[place] })),
+            (_, true) => Some(TimeOrNow::Now),
+            (true, false) => Some(TimeOrNow::At(Time { seconds: seconds[place], nanos: nanos[place] })),
             (false, false) => None,
         };
-        Some(Changes {
+        Some(AttributeChanges {
             mode: has(0).then_some(mode),
             uid: has(1).then_some(uid),
             gid: has(2).then_some(gid),
@@ -344,7 +344,7 @@ impl<'a> Arguments<'a> {
 
 fn operation(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operation<'_>> {
     Some(match opcode {
-        INIT => Operation::Init(Offer::read(a.0)?),
+        INIT => Operation::Init(KernelOffer::read(a.0)?),
         LOOKUP => Operation::Lookup { name: a.name()? },
         GETATTR => Operation::Getattr,
         SETATTR => Operation::Setattr(a.changes()?),
@@ -394,7 +394,7 @@ fn operation(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operatio
         FORGET => Operation::Forget { lookups: a.u64()? },
         BATCH_FORGET => {
             a.skip(8)?;
-            Operation::ForgetAll(Forgotten(a.0))
+            Operation::ForgetAll(ForgetList(a.0))
         }
         _ => return of_open(opcode, a, total),
     })

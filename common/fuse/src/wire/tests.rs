@@ -69,7 +69,7 @@ fn an_old_kernel_is_told_so_and_a_new_one_gets_what_it_offers() {
 
 #[test]
 fn a_folder_takes_what_there_is_room_for() {
-    let mut folder = Folder::new(72, false);
+    let mut folder = DirentBuffer::new(72, false);
     let entry = Entry::default();
     assert!(folder.push(b"a", 1, &entry) && folder.push(b"12345678", 2, &entry));
     assert!(!folder.push(b"b", 3, &entry));

@@ -13,27 +13,27 @@ use block::{CompletionQueue, Extent, ExtentState, IoError, IoErrorKind, Op, Requ
 use slab::Slab;
 
 use crate::Export;
-use crate::change::{Change, Content};
-use crate::doubts::Doubts;
-use crate::unflushed::Unflushed;
-use crate::wire::{self, Asked, Kind};
-use replies::Incoming;
+use crate::change::{ChangeContent, DataChange};
+use crate::in_doubt::InDoubtWrites;
+use crate::unflushed::UnflushedWrites;
+use crate::wire::{self, NbdCommand, RequestHeader};
+use replies::PartialReply;
 
 const REQUESTS_MAX: usize = 65536;
 const COMMANDS_MAX: usize = 128;
-/// The maximum size of a trim or write-zeroes command. With this limit, [`Doubts`] can track all commands in flight.
+/// The maximum size of a trim or write-zeroes command. With this limit, [`InDoubtWrites`] can track all commands in flight.
 const RANGE_BYTES_MAX: u64 = 1 << 20;
 /// The size at which a send accepts no further commands.
 const SEND_BYTES_MAX: usize = 1 << 20;
 /// How long a write may stay unflushed. During this time it may be replayed, which could overwrite another client's write.
-const FLUSH_AFTER: Duration = Duration::from_secs(1);
-/// How long in-doubt writes are monitored after a reconnect (`DOUBT`), and how often their sectors are read back (`PATROL`).
-const DOUBT: Duration = Duration::from_secs(300);
-const PATROL: Duration = Duration::from_secs(10);
+const FLUSH_DELAY: Duration = Duration::from_secs(1);
+/// How long in-doubt writes are monitored after a reconnect (`IN_DOUBT_WINDOW`), and how often their sectors are read back (`READ_BACK_INTERVAL`).
+const IN_DOUBT_WINDOW: Duration = Duration::from_secs(300);
+const READ_BACK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The originator of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owner {
+enum CommandOrigin {
     User(usize),
     /// A replay of a write that the server may have lost.
     Replay,
@@ -42,25 +42,25 @@ enum Owner {
 }
 
 #[derive(Clone, Debug)]
-enum What {
+enum CommandKind {
     Read,
     /// Once the flush is sent, the value is the mark of the writes that it covers.
     Flush(u64),
     Change {
-        content: Content,
+        content: ChangeContent,
         fua: bool,
     },
 }
 
 #[derive(Clone, Debug)]
 struct Command {
-    owner: Owner,
-    what: What,
+    owner: CommandOrigin,
+    what: CommandKind,
     start: u64,
     end: u64,
 }
 
-struct User {
+struct UserRequest {
     request: Request,
     since: Mono,
     /// The number of bytes that have no reply yet.
@@ -71,33 +71,33 @@ struct User {
 }
 
 /// A sans-IO NBD client that survives reconnects without losing acknowledged writes.
-pub struct Client {
+pub struct NbdClient {
     export: Export,
     timeout: Duration,
     completions: CompletionQueue,
-    users: Slab<User>,
+    users: Slab<UserRequest>,
     queue: VecDeque<Command>,
     sent: BTreeMap<u64, (Command, Mono)>,
     cookie: u64,
-    incoming: Incoming,
+    incoming: PartialReply,
     is_connected: bool,
     /// The time of the disconnect. It is cleared once all unflushed writes have been replayed.
     broken: Option<Mono>,
     /// The number of replayed bytes that have no reply yet.
     replaying: u64,
-    unflushed: Unflushed,
+    unflushed: UnflushedWrites,
     flush_at: Mono,
     is_flushing: bool,
-    doubts: Doubts,
+    doubts: InDoubtWrites,
     doubts_end: Mono,
     patrol_at: Mono,
     loss: Option<IoError>,
 }
 
-impl Client {
+impl NbdClient {
     /// Creates a client that is connected to `export`. Completed requests go to `completions`.
-    pub fn new(export: Export, timeout: Duration, completions: CompletionQueue) -> Client {
-        Client {
+    pub fn new(export: Export, timeout: Duration, completions: CompletionQueue) -> NbdClient {
+        NbdClient {
             export,
             timeout,
             completions,
@@ -105,14 +105,14 @@ impl Client {
             queue: VecDeque::new(),
             sent: BTreeMap::new(),
             cookie: 0,
-            incoming: Incoming::default(),
+            incoming: PartialReply::default(),
             is_connected: true,
             broken: None,
             replaying: 0,
-            unflushed: Unflushed::default(),
+            unflushed: UnflushedWrites::default(),
             flush_at: Mono::NEVER,
             is_flushing: false,
-            doubts: Doubts::default(),
+            doubts: InDoubtWrites::default(),
             doubts_end: Mono::NEVER,
             patrol_at: Mono::NEVER,
             loss: None,
@@ -130,23 +130,25 @@ impl Client {
         let (has_cache, has_fua) = (self.export.has(Export::FLUSH), self.export.has(Export::FUA));
         let (start, len) = if request.op == Op::Flush { (0, 0) } else { (request.offset, request.len) };
         let what = match request.op {
-            Op::Flush => has_cache.then_some(What::Flush(0)),
+            Op::Flush => has_cache.then_some(CommandKind::Flush(0)),
             _ if len == 0 => None,
-            Op::Read => Some(What::Read),
+            Op::Read => Some(CommandKind::Read),
             Op::Write { fua } => {
                 let bytes = match &request.bufs[..] {
                     [one] => one[..].into(),
                     many => many.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat().into(),
                 };
-                let content = Content::Data { bytes, base: start };
-                Some(What::Change { content, fua: has_fua && (fua || !has_cache) })
+                let content = ChangeContent::Data { bytes, base: start };
+                Some(CommandKind::Change { content, fua: has_fua && (fua || !has_cache) })
             }
-            Op::WriteZeroes { unmap } => {
-                Some(What::Change { content: Content::Zeroes { unmap }, fua: has_fua && !has_cache })
-            }
-            Op::Discard => {
-                self.export.has(Export::TRIM).then_some(What::Change { content: Content::Trim, fua: false })
-            }
+            Op::WriteZeroes { unmap } => Some(CommandKind::Change {
+                content: ChangeContent::Zeroes { unmap },
+                fua: has_fua && !has_cache,
+            }),
+            Op::Discard => self
+                .export
+                .has(Export::TRIM)
+                .then_some(CommandKind::Change { content: ChangeContent::Trim, fua: false }),
             Op::Map => {
                 request.extents = vec![Extent { offset: start, len, state: ExtentState::Mapped }];
                 None
@@ -154,8 +156,9 @@ impl Client {
         };
         let Some(what) = what else { return self.completions.push(request, Ok(())) };
         let needs_flush = request.op == Op::Write { fua: true } && has_cache && !has_fua;
-        let key = self.users.insert(User { request, since: now, left: len, result: Ok(()), needs_flush });
-        self.queue.push_back(Command { owner: Owner::User(key), what, start, end: start + len });
+        let key =
+            self.users.insert(UserRequest { request, since: now, left: len, result: Ok(()), needs_flush });
+        self.queue.push_back(Command { owner: CommandOrigin::User(key), what, start, end: start + len });
     }
 
     /// Appends the commands that are ready to send to `batch`.
@@ -165,32 +168,32 @@ impl Client {
         {
             let (start, end) = (command.start, command.end);
             let kind = match &mut command.what {
-                What::Read => Kind::Read,
-                What::Flush(mark) => {
+                CommandKind::Read => NbdCommand::Read,
+                CommandKind::Flush(mark) => {
                     *mark = self.unflushed.mark();
-                    Kind::Flush
+                    NbdCommand::Flush
                 }
-                What::Change { content, fua } => match content {
-                    Content::Trim => Kind::Trim,
-                    Content::Zeroes { unmap } if self.export.has(Export::WRITE_ZEROES) && !*fua => {
-                        Kind::WriteZeroes { unmap: *unmap }
+                CommandKind::Change { content, fua } => match content {
+                    ChangeContent::Trim => NbdCommand::Trim,
+                    ChangeContent::Zeroes { unmap } if self.export.has(Export::WRITE_ZEROES) && !*fua => {
+                        NbdCommand::WriteZeroes { unmap: *unmap }
                     }
-                    _ => Kind::Write { fua: *fua },
+                    _ => NbdCommand::Write { fua: *fua },
                 },
             };
-            batch.put(&wire::request(Asked {
+            batch.put(&wire::request(RequestHeader {
                 cookie: self.cookie,
                 kind,
                 offset: start,
                 len: (end - start) as u32,
             }));
-            if let What::Change { content, .. } = &command.what {
+            if let CommandKind::Change { content, .. } = &command.what {
                 match (kind, content.data(start, end)) {
                     (_, Some(data)) => batch.put(data),
-                    (Kind::Write { .. }, None) => batch.put(&vec![0; (end - start) as usize]),
+                    (NbdCommand::Write { .. }, None) => batch.put(&vec![0; (end - start) as usize]),
                     _ => {}
                 }
-                if command.owner != Owner::Replay {
+                if command.owner != CommandOrigin::Replay {
                     self.doubts.begins(start, end);
                 }
             }
@@ -207,16 +210,21 @@ impl Client {
         let wants_flush = self.unflushed.is_much() || (now >= self.flush_at && !self.unflushed.is_empty());
         if wants_flush && !self.is_flushing && self.replaying == 0 {
             (self.is_flushing, self.flush_at) = (true, Mono::NEVER);
-            return Some(Command { owner: Owner::Own, what: What::Flush(0), start: 0, end: 0 });
+            return Some(Command {
+                owner: CommandOrigin::Own,
+                what: CommandKind::Flush(0),
+                start: 0,
+                end: 0,
+            });
         }
         let first = self.queue.front_mut()?;
-        let waits =
-            self.replaying > 0 || (self.unflushed.is_full() && matches!(first.what, What::Change { .. }));
-        if waits && first.owner != Owner::Replay {
+        let waits = self.replaying > 0
+            || (self.unflushed.is_full() && matches!(first.what, CommandKind::Change { .. }));
+        if waits && first.owner != CommandOrigin::Replay {
             return None;
         }
         let most = match first.what {
-            What::Change { content: Content::Trim, .. } => RANGE_BYTES_MAX,
+            CommandKind::Change { content: ChangeContent::Trim, .. } => RANGE_BYTES_MAX,
             _ => u64::from(self.export.payload),
         };
         if first.end - first.start <= most {
@@ -230,14 +238,18 @@ impl Client {
     pub fn broke(&mut self, now: Mono) {
         (self.is_connected, self.is_flushing, self.replaying) = (false, false, 0);
         self.broken.get_or_insert(now);
-        self.incoming = Incoming::default();
+        self.incoming = PartialReply::default();
         for (command, _) in std::mem::take(&mut self.sent).into_values().rev() {
-            if let What::Change { content, .. } = &command.what {
-                self.doubts.add(Change { start: command.start, end: command.end, content: content.clone() });
+            if let CommandKind::Change { content, .. } = &command.what {
+                self.doubts.add(DataChange {
+                    start: command.start,
+                    end: command.end,
+                    content: content.clone(),
+                });
             }
             self.queue.push_front(command);
         }
-        self.queue.retain(|command| matches!(command.owner, Owner::User(_)));
+        self.queue.retain(|command| matches!(command.owner, CommandOrigin::User(_)));
         self.expire(now);
     }
 
@@ -249,14 +261,14 @@ impl Client {
         }
         self.expire(now);
         self.is_connected = true;
-        for Change { start, end, content } in self.unflushed.all().cloned() {
+        for DataChange { start, end, content } in self.unflushed.all().cloned() {
             self.replaying += end - start;
-            let what = What::Change { content, fua: false };
-            self.queue.push_front(Command { owner: Owner::Replay, what, start, end });
+            let what = CommandKind::Change { content, fua: false };
+            self.queue.push_front(Command { owner: CommandOrigin::Replay, what, start, end });
         }
         self.broken = self.broken.filter(|_| self.replaying > 0);
         self.flush_at = if self.unflushed.is_empty() { Mono::NEVER } else { now };
-        (self.patrol_at, self.doubts_end) = (now + PATROL, now + DOUBT);
+        (self.patrol_at, self.doubts_end) = (now + READ_BACK_INTERVAL, now + IN_DOUBT_WINDOW);
         Ok(())
     }
 
@@ -281,12 +293,17 @@ impl Client {
     /// Reads the next range that a stale write may have overwritten.
     fn patrol(&mut self, now: Mono, from: u64) {
         if let Some((start, end)) = self.doubts.next_watched(from, u64::from(self.export.payload)) {
-            return self.queue.push_back(Command { owner: Owner::Own, what: What::Read, start, end });
+            return self.queue.push_back(Command {
+                owner: CommandOrigin::Own,
+                what: CommandKind::Read,
+                start,
+                end,
+            });
         }
         if now >= self.doubts_end {
             self.doubts.end();
         }
-        self.patrol_at = if self.doubts.is_empty() { Mono::NEVER } else { now + PATROL };
+        self.patrol_at = if self.doubts.is_empty() { Mono::NEVER } else { now + READ_BACK_INTERVAL };
     }
 
     /// Whether the server has been unreachable for so long that requests fail immediately.
@@ -303,12 +320,13 @@ impl Client {
         self.fail(IoErrorKind::TimedOut, |user| all || now.since(user.since) >= timeout);
     }
 
-    fn fail(&mut self, kind: IoErrorKind, is_over: impl Fn(&User) -> bool) {
+    fn fail(&mut self, kind: IoErrorKind, is_over: impl Fn(&UserRequest) -> bool) {
         let over: Vec<usize> =
             self.users.iter().filter(|(_, user)| is_over(user)).map(|(key, _)| key).collect();
         over.into_iter()
             .for_each(|key| self.completions.push(self.users.remove(key).request, Err(kind.into())));
-        self.queue.retain(|command| matches!(command.owner, Owner::User(key) if self.users.contains(key)));
+        self.queue
+            .retain(|command| matches!(command.owner, CommandOrigin::User(key) if self.users.contains(key)));
     }
 
     /// Records that the unflushed writes may be permanently lost.

@@ -3,9 +3,9 @@
 use base::Mono;
 use block::{IoError, IoErrorKind, Request};
 
-use super::{Client, Command, FLUSH_AFTER, Owner, User, What};
+use super::{Command, CommandKind, CommandOrigin, FLUSH_DELAY, NbdClient, UserRequest};
 use crate::Export;
-use crate::change::{Change, Content};
+use crate::change::{ChangeContent, DataChange};
 use crate::wire::{REPLY_BYTES, parse_reply};
 
 /// The protocol's error numbers (proto.md, "Error values").
@@ -17,7 +17,7 @@ const ESHUTDOWN: u32 = 108;
 
 /// A partly received reply.
 #[derive(Default)]
-pub(super) struct Incoming {
+pub(super) struct PartialReply {
     head: [u8; REPLY_BYTES],
     head_len: usize,
     /// The cookie of the read whose data is arriving, and the number of bytes received.
@@ -47,7 +47,7 @@ fn scatter(request: &mut Request, mut at: usize, mut bytes: &[u8]) {
     }
 }
 
-impl Client {
+impl NbdClient {
     /// Processes received bytes. An error means that the connection must be dropped.
     pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
@@ -60,7 +60,7 @@ impl Client {
     }
 
     fn head<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], String> {
-        let Incoming { head, head_len, .. } = &mut self.incoming;
+        let PartialReply { head, head_len, .. } = &mut self.incoming;
         let (own, rest) = bytes.split_at(bytes.len().min(REPLY_BYTES - *head_len));
         head[*head_len..*head_len + own.len()].copy_from_slice(own);
         *head_len = (*head_len + own.len()) % REPLY_BYTES;
@@ -71,7 +71,7 @@ impl Client {
         let (command, _) = self.sent.get(&cookie).ok_or("the server answered what was not asked")?;
         match (number, &command.what) {
             (ESHUTDOWN, _) => return Err("the server is shutting down".into()),
-            (0, What::Read) => {
+            (0, CommandKind::Read) => {
                 self.incoming.data = Some((cookie, 0));
                 self.incoming.copy = self.doubts.watches(command.start, command.end).then(Vec::new);
             }
@@ -90,7 +90,7 @@ impl Client {
         let (command, _) = self.sent.get(&cookie).ok_or("the server sent data that nobody waits for")?;
         let (start, len) = (command.start, (command.end - command.start) as usize);
         let (own, rest) = bytes.split_at(bytes.len().min(len - got));
-        if let Owner::User(key) = command.owner {
+        if let CommandOrigin::User(key) = command.owner {
             let request = &mut self.users[key].request;
             scatter(request, (start - request.offset) as usize + got, own);
         }
@@ -111,10 +111,10 @@ impl Client {
     fn answered(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
         let Some((Command { owner, what, start, end }, _)) = self.sent.remove(&cookie) else { return };
         match (what, result) {
-            (What::Read, _) if owner == Owner::Own => self.patrol(now, end),
-            (What::Read, _) => {}
-            (What::Flush(mark), _) => {
-                self.is_flushing &= owner != Owner::Own;
+            (CommandKind::Read, _) if owner == CommandOrigin::Own => self.patrol(now, end),
+            (CommandKind::Read, _) => {}
+            (CommandKind::Flush(mark), _) => {
+                self.is_flushing &= owner != CommandOrigin::Own;
                 if let Err(e) = result {
                     self.lose(e);
                 }
@@ -127,28 +127,32 @@ impl Client {
             }
             // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
             // report them again.
-            (What::Change { fua, .. }, Err(e)) if fua || owner == Owner::Replay => self.lose(e),
-            (What::Change { .. }, Err(_)) => {}
-            (What::Change { .. }, Ok(())) if owner == Owner::Replay => {}
-            (What::Change { content, fua }, Ok(())) => self.made(now, Change { start, end, content }, fua),
+            (CommandKind::Change { fua, .. }, Err(e)) if fua || owner == CommandOrigin::Replay => {
+                self.lose(e)
+            }
+            (CommandKind::Change { .. }, Err(_)) => {}
+            (CommandKind::Change { .. }, Ok(())) if owner == CommandOrigin::Replay => {}
+            (CommandKind::Change { content, fua }, Ok(())) => {
+                self.made(now, DataChange { start, end, content }, fua)
+            }
         }
         match owner {
-            Owner::User(key) => self.tell(key, end - start, result),
-            Owner::Replay => {
+            CommandOrigin::User(key) => self.tell(key, end - start, result),
+            CommandOrigin::Replay => {
                 self.replaying -= end - start;
                 self.broken = self.broken.filter(|_| self.replaying > 0);
             }
-            Owner::Own => {}
+            CommandOrigin::Own => {}
         }
     }
 
-    fn made(&mut self, now: Mono, change: Change, fua: bool) {
+    fn made(&mut self, now: Mono, change: DataChange, fua: bool) {
         self.doubts.made(&change, self.cookie);
         // A trimmed range may keep its old content, so its unflushed writes are retained.
-        if self.export.has(Export::FLUSH) && !matches!(change.content, Content::Trim) {
+        if self.export.has(Export::FLUSH) && !matches!(change.content, ChangeContent::Trim) {
             self.unflushed.note(change, fua);
             if !fua {
-                self.flush_at = self.flush_at.min(now + FLUSH_AFTER);
+                self.flush_at = self.flush_at.min(now + FLUSH_DELAY);
             }
         }
     }
@@ -162,13 +166,13 @@ impl Client {
         }
         if std::mem::take(&mut user.needs_flush) && user.result.is_ok() {
             return self.queue.push_back(Command {
-                owner: Owner::User(key),
-                what: What::Flush(0),
+                owner: CommandOrigin::User(key),
+                what: CommandKind::Flush(0),
                 start: 0,
                 end: 0,
             });
         }
-        let User { request, result, .. } = self.users.remove(key);
+        let UserRequest { request, result, .. } = self.users.remove(key);
         self.completions.push(request, result);
     }
 }

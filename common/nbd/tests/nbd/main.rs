@@ -2,19 +2,19 @@
 #![allow(clippy::unwrap_used)]
 
 mod handshake;
-mod world;
+mod simulation;
 
 use std::time::Duration;
 
 use block::{IoErrorKind, Op, Request};
-use plinth_nbd::wire::{Kind, reply};
-use plinth_nbd::{Address, Export, Server};
+use plinth_nbd::wire::{NbdCommand, reply};
+use plinth_nbd::{Export, ExportAddress, ServerAddress};
 use proptest::prelude::*;
-use world::{ALL, SECTORS, TIMEOUT, World};
+use simulation::{ALL_FLAGS, SECTORS, TIMEOUT, World};
 
 #[test]
 fn a_server_that_was_started_anew_gets_what_it_had_not_flushed_before_anything_else() {
-    let mut w = World::new(ALL);
+    let mut w = World::new(ALL_FLAGS);
     w.write(0, 4, 1, false).unwrap();
     w.write(1, 1, 2, true).unwrap();
     w.write(3, 2, 3, false).unwrap();
@@ -28,7 +28,7 @@ fn a_server_that_was_started_anew_gets_what_it_had_not_flushed_before_anything_e
 
 #[test]
 fn writes_are_flushed_without_anybody_asking() {
-    let mut w = World::new(ALL);
+    let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 7, false).unwrap();
     assert_eq!(w.durable(0, 1), [0]);
     w.pass(Duration::from_secs(1));
@@ -38,7 +38,7 @@ fn writes_are_flushed_without_anybody_asking() {
 
 #[test]
 fn requests_wait_for_a_bounded_time_and_what_was_not_flushed_is_lost_then() {
-    let mut w = World::new(ALL);
+    let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 1, false).unwrap();
     w.crash();
     let flush = w.submit(Request::flush());
@@ -54,22 +54,22 @@ fn requests_wait_for_a_bounded_time_and_what_was_not_flushed_is_lost_then() {
 
 #[test]
 fn a_flush_that_fails_is_a_loss_also_where_nobody_asked_for_it() {
-    let mut w = World::new(ALL);
+    let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 1, false).unwrap();
-    w.fails = Some(Kind::Flush);
+    w.fails = Some(NbdCommand::Flush);
     w.pass(Duration::from_secs(1));
     assert_eq!(w.client.take_loss().unwrap().kind, IoErrorKind::Medium);
 }
 
 #[test]
 fn another_export_is_refused() {
-    let mut w = World::new(ALL);
+    let mut w = World::new(ALL_FLAGS);
     w.crash();
     let same = w.export;
     let others = [
         Export { bytes: same.bytes + 512, ..same },
-        Export { flags: ALL | Export::READ_ONLY, ..same },
-        Export { flags: ALL & !Export::FUA, ..same },
+        Export { flags: ALL_FLAGS | Export::READ_ONLY, ..same },
+        Export { flags: ALL_FLAGS & !Export::FUA, ..same },
         Export { block: 4096, ..same },
     ];
     for other in others {
@@ -80,8 +80,8 @@ fn another_export_is_refused() {
 
 /// Makes the server execute an old connection's write late, after the next connection has resent that write and made a newer one.
 fn overtaken() -> World {
-    let mut w = World::new(ALL);
-    let old = w.submit(world::write(2, 2, 1, false));
+    let mut w = World::new(ALL_FLAGS);
+    let old = w.submit(simulation::write(2, 2, 1, false));
     w.hear();
     let straggler = w.heard.remove(0);
     w.cut();
@@ -119,8 +119,8 @@ fn it_is_noticed_without_anybody_reading() {
 #[test]
 fn a_server_that_lies_or_is_silent_loses_its_connection() {
     for lie in [reply(99, 0), reply(0, 108), [0x55; 16]] {
-        let mut w = World::new(ALL);
-        let read = w.submit(world::read(0, 1));
+        let mut w = World::new(ALL_FLAGS);
+        let read = w.submit(simulation::read(0, 1));
         w.hear();
         assert!(w.client.received(w.now, &lie).is_err(), "{lie:?}");
         w.cut();
@@ -128,8 +128,8 @@ fn a_server_that_lies_or_is_silent_loses_its_connection() {
         w.serve();
         assert_eq!(w.outcome(read).unwrap().result, Ok(()));
     }
-    let mut w = World::new(ALL);
-    let read = w.submit(world::read(0, 1));
+    let mut w = World::new(ALL_FLAGS);
+    let read = w.submit(simulation::read(0, 1));
     for _ in 0..2 {
         assert!(w.outcome(read).is_none());
         w.hear();
@@ -150,13 +150,16 @@ fn nothing_is_written_to_an_export_that_is_read_only() {
 
 #[test]
 fn uris() {
-    let read = |uri: &str| uri.parse::<Address>().map(|a| (a.server, a.export, a.timeout.as_secs()));
-    assert_eq!(read("nbd://Far"), Ok((Server::Tcp("far".into(), 10809), String::new(), 120)));
+    let read = |uri: &str| uri.parse::<ExportAddress>().map(|a| (a.server, a.export, a.timeout.as_secs()));
+    assert_eq!(read("nbd://Far"), Ok((ServerAddress::Tcp("far".into(), 10809), String::new(), 120)));
     assert_eq!(
         read("nbd://[::1]:7//a%20b?x-timeout=5"),
-        Ok((Server::Tcp("::1".into(), 7), "/a b".into(), 5))
+        Ok((ServerAddress::Tcp("::1".into(), 7), "/a b".into(), 5))
     );
-    assert_eq!(read("nbd+unix:///d?socket=/run/s"), Ok((Server::Unix("/run/s".into()), "d".into(), 120)));
+    assert_eq!(
+        read("nbd+unix:///d?socket=/run/s"),
+        Ok((ServerAddress::Unix("/run/s".into()), "d".into(), 120))
+    );
     let wrong = "nbd:far:1 nbd:///d nbd://far:0 nbd://u@far nbds://far nbd+unix:///d nbd+unix:///?socket=s nbd://far/%0 \
                  nbd://far/%00 nbd://far?socket=/s nbd://far?tls=1 nbd://far?x-timeout=0";
     wrong.split(' ').for_each(|uri| assert!(read(uri).is_err(), "{uri}"));
@@ -167,17 +170,17 @@ proptest! {
     /// and a flush must make them durable.
     #[test]
     fn breaks_change_nothing(
-        flags in prop::sample::select(vec![ALL, Export::FLUSH, Export::FUA, 0]),
+        flags in prop::sample::select(vec![ALL_FLAGS, Export::FLUSH, Export::FUA, 0]),
         steps in prop::collection::vec((0..6u8, 0..SECTORS - 9, 1..10u64, 0..8usize, any::<bool>()), 1..40),
     ) {
         let (mut w, mut disk) = (World::new(flags), vec![0; SECTORS as usize]);
         for (number, (what, at, len, answers, crashes)) in (1..).zip(steps) {
             let range = at as usize..(at + len) as usize;
             let request = w.submit(match what {
-                0..=2 => world::write(at, len, number, what == 2),
+                0..=2 => simulation::write(at, len, number, what == 2),
                 3 => Request::new(Op::WriteZeroes { unmap: crashes }, at * 512, len * 512),
                 4 => Request::flush(),
-                _ => world::read(at, len),
+                _ => simulation::read(at, len),
             });
             for _ in 0..2 {
                 (0..answers).for_each(|_| _ = w.answer_one());
@@ -190,7 +193,7 @@ proptest! {
             match what {
                 0..=3 => disk[range.clone()].fill(if what == 3 { 0 } else { number }),
                 4 => prop_assert_eq!(&w.durable(0, SECTORS), &disk),
-                _ => prop_assert_eq!(&world::sectors(&done), &disk[range.clone()]),
+                _ => prop_assert_eq!(&simulation::sectors(&done), &disk[range.clone()]),
             }
             prop_assert!(what != 2 || w.durable(at, len) == disk[range]);
         }

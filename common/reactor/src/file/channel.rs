@@ -8,12 +8,12 @@
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use block::{Buf, Channel, Extent, ExtentState, Found, IoError, IoErrorKind, Op, Request, check};
+use block::{Buf, Channel, Extent, ExtentState, FastRead, IoError, IoErrorKind, Op, Request, check};
 use io_uring::{opcode, squeue, types};
 
 use super::job::{FileJob, failure};
-use super::window::Window;
-use super::{FileShared, Way, at_once, workers};
+use super::residency::ResidencyWindow;
+use super::{FileShared, IoPath, fast_path, workers};
 use crate::handle::Handle;
 use crate::ring::{Ring, target};
 use crate::slot::{FileOp, vector};
@@ -30,17 +30,17 @@ pub(crate) struct ChannelFile {
 pub(crate) struct FileChannel {
     ring: Weak<Ring>,
     file: Rc<ChannelFile>,
-    window: Window,
+    window: ResidencyWindow,
 }
 
 impl FileChannel {
     pub fn new(ring: &Rc<Ring>, shared: Arc<FileShared>) -> Self {
         let handle = Handle::new(ring, Arc::clone(&shared.fd));
         if shared.options.direct {
-            ring.pool().draw_on(&crate::huge::RESERVE);
+            ring.pool().draw_on(&crate::huge_pages::RESERVE);
         }
         let file = Rc::new(ChannelFile { shared, handle });
-        FileChannel { ring: Rc::downgrade(ring), file, window: Window::default() }
+        FileChannel { ring: Rc::downgrade(ring), file, window: ResidencyWindow::default() }
     }
 }
 
@@ -64,27 +64,29 @@ impl Channel for FileChannel {
             return ring.completions().push(request, Ok(()));
         }
         match shared.way(request.op) {
-            Way::Ring => {
+            IoPath::Ring => {
                 let (vectors, bounce, file) = (Vec::new(), None, Rc::clone(&self.file));
                 start(&ring, Box::new(FileOp { request, done: 0, vectors, bounce, file }));
             }
-            Way::Here if matches!(request.op, Op::Write { .. }) => ring.queue(job(&ring, shared, request, 0)),
-            Way::Here => {
+            IoPath::Here if matches!(request.op, Op::Write { .. }) => {
+                ring.queue(job(&ring, shared, request, 0))
+            }
+            IoPath::Here => {
                 let done = job(&ring, shared, request, 0).run();
                 ring.take_back(done);
             }
-            Way::Writer => ring.queue(job(&ring, shared, request, 0)),
-            Way::Workers => workers::hand(job(&ring, shared, request, 0), ring.offloaded()),
+            IoPath::Writer => ring.queue(job(&ring, shared, request, 0)),
+            IoPath::Workers => workers::hand(job(&ring, shared, request, 0), ring.offloaded()),
         }
     }
 
-    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<Found> {
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
         let window = lend.then_some(&self.window);
-        at_once::read(&*self.ring.upgrade()?, &self.file.shared, offset, len as usize, window)
+        fast_path::read(&*self.ring.upgrade()?, &self.file.shared, offset, len as usize, window)
     }
 
     fn write_now(&self, offset: u64, data: &[u8]) -> bool {
-        at_once::write(&self.file.shared, offset, data)
+        fast_path::write(&self.file.shared, offset, data)
     }
 }
 

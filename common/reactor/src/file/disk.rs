@@ -1,7 +1,7 @@
 //! The state that all open files of one disk share. Two LUNs on one file are the same disk, so a data loss affects both.
 //!
 //! A disk is remembered while it is open, and afterwards for as long as it has lost data, because reopening it neither restores
-//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`Disk::put_away`]), because nobody would see
+//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`DiskRef::put_away`]), because nobody would see
 //! a later writeback error. Process exit skips that flush, and discards all of this state.
 
 use std::collections::HashMap;
@@ -13,16 +13,16 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
-use block::Losses;
+use block::WriteLossTracker;
 
-use super::write_back::WriteBack;
+use super::write_back::WritebackMonitor;
 
 /// The maximum number of closed disks that are remembered because they have lost data.
 const LOST_DISKS_MAX: usize = 64;
 
 /// Identifies a disk uniquely, even if another disk later reuses its number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Id {
+pub(super) enum DiskId {
     File {
         device: u64,
         inode: u64,
@@ -35,57 +35,57 @@ pub(super) enum Id {
     },
 }
 
-impl Id {
-    pub(super) fn of(meta: &Metadata) -> Id {
+impl DiskId {
+    pub(super) fn of(meta: &Metadata) -> DiskId {
         if !meta.file_type().is_block_device() {
-            return Id::File { device: meta.dev(), inode: meta.ino(), born: meta.created().ok() };
+            return DiskId::File { device: meta.dev(), inode: meta.ino(), born: meta.created().ok() };
         }
         let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
         // A partition uses its disk's sequence number, one level up.
         let count = ["", "../"].iter().find_map(|up| {
             std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{up}diskseq")).ok()
         });
-        Id::Device { number: meta.rdev(), count }
+        DiskId::Device { number: meta.rdev(), count }
     }
 }
 
-struct Known {
-    losses: Arc<Losses>,
-    write_back: Weak<WriteBack>,
+struct DiskState {
+    losses: Arc<WriteLossTracker>,
+    write_back: Weak<WritebackMonitor>,
 }
 
-static KNOWN: LazyLock<Mutex<HashMap<Id, Known>>> = LazyLock::new(Mutex::default);
+static DISK_STATES: LazyLock<Mutex<HashMap<DiskId, DiskState>>> = LazyLock::new(Mutex::default);
 
-fn known() -> MutexGuard<'static, HashMap<Id, Known>> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+fn known() -> MutexGuard<'static, HashMap<DiskId, DiskState>> {
+    DISK_STATES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One open file's reference to the shared loss and writeback state of its disk.
 #[derive(Clone)]
-pub(crate) struct Disk {
+pub(crate) struct DiskRef {
     /// `None` for a read-only file.
-    id: Option<Id>,
-    pub losses: Arc<Losses>,
-    pub write_back: Arc<WriteBack>,
+    id: Option<DiskId>,
+    pub losses: Arc<WriteLossTracker>,
+    pub write_back: Arc<WritebackMonitor>,
 }
 
-impl Disk {
+impl DiskRef {
     /// Returns the shared state for `file`, which was opened for writing as `path`.
-    pub fn of(file: &File, path: &Path) -> io::Result<Disk> {
-        let id = Id::of(&file.metadata()?);
+    pub fn of(file: &File, path: &Path) -> io::Result<DiskRef> {
+        let id = DiskId::of(&file.metadata()?);
         // Do this before taking the lock, so that a hung disk does not block other disks.
-        let own = WriteBack::of(file, path)?;
+        let own = WritebackMonitor::of(file, path)?;
         let mut all = known();
         if let Some(known) = all.get(&id)
             && let Some(write_back) = known.write_back.upgrade()
         {
-            return Ok(Disk { id: Some(id), losses: Arc::clone(&known.losses), write_back });
+            return Ok(DiskRef { id: Some(id), losses: Arc::clone(&known.losses), write_back });
         }
         let write_back = Arc::new(own);
         let losses = all.get(&id).map(|known| Arc::clone(&known.losses)).unwrap_or_default();
-        let known = Known { losses: Arc::clone(&losses), write_back: Arc::downgrade(&write_back) };
+        let known = DiskState { losses: Arc::clone(&losses), write_back: Arc::downgrade(&write_back) };
         all.insert(id.clone(), known);
-        Ok(Disk { id: Some(id), losses, write_back })
+        Ok(DiskRef { id: Some(id), losses, write_back })
     }
 
     /// Flushes any unflushed writes, waiting at most `limit`. The flush runs on its own thread, which does not keep the file
@@ -114,19 +114,19 @@ impl Disk {
     }
 
     /// Returns the state for a read-only file.
-    pub fn unwritten() -> Disk {
-        Disk { id: None, losses: Arc::default(), write_back: Arc::default() }
+    pub fn unwritten() -> DiskRef {
+        DiskRef { id: None, losses: Arc::default(), write_back: Arc::default() }
     }
 }
 
-impl Drop for Disk {
+impl Drop for DiskRef {
     fn drop(&mut self) {
         let Some(id) = &self.id else { return };
         let own = std::mem::take(&mut self.write_back);
         let mut all = known();
         // New references are created under this lock, and exactly one of several concurrent drops is the last.
         let Some(last) = Arc::into_inner(own) else { return };
-        let closed = |known: &&Known| known.write_back.strong_count() == 0;
+        let closed = |known: &&DiskState| known.write_back.strong_count() == 0;
         if self.losses.pending().is_none() {
             all.remove(id);
         } else if all.values().filter(closed).count() > LOST_DISKS_MAX {
@@ -148,7 +148,7 @@ mod tests {
     use block::{BlockDevice, IoErrorKind};
 
     use super::LOST_DISKS_MAX;
-    use crate::{Blocking, FileDevice, FileOptions};
+    use crate::{BlockingDevice, FileDevice, FileOptions};
 
     #[test]
     fn what_was_not_flushed_before_the_last_close_is_missed_by_who_opens_it_again() {
@@ -157,7 +157,7 @@ mod tests {
         let open = || std::sync::Arc::new(FileDevice::open(file.path(), FileOptions::default()).unwrap());
         for lost in [false, true] {
             let device = open();
-            let writer = Blocking::open(device.clone() as _).unwrap();
+            let writer = BlockingDevice::open(device.clone() as _).unwrap();
             writer.write(4096, &[1; 4096], false).unwrap();
             assert!(!device.0.disk.losses.is_flushed());
             if lost {
@@ -169,7 +169,7 @@ mod tests {
             drop(device);
             let again = open();
             assert_eq!(again.lost().is_some(), lost);
-            assert_eq!(Blocking::open(again).unwrap().flush().is_err(), lost);
+            assert_eq!(BlockingDevice::open(again).unwrap().flush().is_err(), lost);
         }
     }
 
@@ -181,7 +181,7 @@ mod tests {
         for n in all.clone() {
             std::fs::write(folder.path().join(n.to_string()), [0; 4096]).unwrap();
             let device = std::sync::Arc::new(open(n).unwrap());
-            Blocking::open(device.clone() as _).unwrap().write(0, &[1; 512], false).unwrap();
+            BlockingDevice::open(device.clone() as _).unwrap().write(0, &[1; 512], false).unwrap();
             device.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
             device.put_away(Duration::from_secs(60));
         }
@@ -199,14 +199,16 @@ mod tests {
             std::sync::Arc::new(FileDevice::open(file.path(), options).unwrap())
         };
         let (one, other) = (open(), open());
-        let (by_one, by_other) =
-            (Blocking::open(one.clone() as _).unwrap(), Blocking::open(other.clone() as _).unwrap());
+        let (by_one, by_other) = (
+            BlockingDevice::open(one.clone() as _).unwrap(),
+            BlockingDevice::open(other.clone() as _).unwrap(),
+        );
         by_one.write(4096, &[1; 4096], false).unwrap();
         one.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
         assert!(by_other.flush().is_err() && by_other.flush().is_err(), "lost by the other way");
         drop((by_one, by_other, one, other));
         let again = open();
-        let by_again = Blocking::open(again.clone() as _).unwrap();
+        let by_again = BlockingDevice::open(again.clone() as _).unwrap();
         assert!(again.lost().is_some() && by_again.flush().is_err(), "opening it brought nothing back");
         by_again.write(4096, &[1; 4096], false).unwrap();
         by_again.flush().unwrap();

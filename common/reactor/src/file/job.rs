@@ -11,7 +11,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use smallvec::SmallVec;
 
 use super::FileShared;
-use crate::ring::{LooseBufs, Offloaded};
+use crate::ring::{DetachedBufs, OffloadResult};
 
 /// The size of each write if a range can only be zeroed by writing.
 const ZEROES_BYTES: usize = 256 * 1024;
@@ -31,12 +31,12 @@ pub(crate) struct FileJob {
     pub len: u64,
     /// The number of bytes already transferred.
     pub done: u64,
-    pub bufs: LooseBufs,
+    pub bufs: DetachedBufs,
 }
 
 impl FileJob {
     /// Runs the operation.
-    pub fn run(mut self) -> Offloaded {
+    pub fn run(mut self) -> OffloadResult {
         let mut extents = Vec::new();
         let forces = matches!(self.op, Op::Flush | Op::Write { fua: true })
             || (self.file.options.sync && matches!(self.op, Op::Write { .. }));
@@ -54,7 +54,7 @@ impl FileJob {
         {
             self.file.disk.write_back.failed(errors, *error);
         }
-        Offloaded { key: self.key, bufs: self.bufs, extents, result }
+        OffloadResult { key: self.key, bufs: self.bufs, extents, result }
     }
 
     fn fd(&self) -> BorrowedFd<'_> {

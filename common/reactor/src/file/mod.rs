@@ -1,15 +1,15 @@
 //! A file or kernel block device as a [`BlockDevice`], driven by each thread's ring.
 //!
 //! Durability: a flush is fdatasync, and a FUA write uses RWF_DSYNC. If either fails, the kernel drops the dirty pages that it
-//! could not write, and forgets the error. This device remembers it (see [`block::Losses`]).
+//! could not write, and forgets the error. This device remembers it (see [`block::WriteLossTracker`]).
 
-mod about;
-mod at_once;
 pub(crate) mod channel;
 mod disk;
+mod fast_path;
 pub(crate) mod job;
+mod properties;
 mod region;
-mod window;
+mod residency;
 pub(crate) mod workers;
 mod write_back;
 pub(crate) mod writer;
@@ -27,15 +27,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use block::{
-    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, News, Op, ResizeWatcher,
-    Watchers,
+    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Op, ResizeWatcher,
+    ResizeWatchers, WritebackErrorCheck,
 };
 use rustix::fs::FlockOperation;
 
 use crate::Ring;
-use about::{Limits, Ways};
 use channel::FileChannel;
-use disk::Disk;
+use disk::DiskRef;
+use properties::{IoPaths, QueueLimits};
 
 /// How to open a file.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct FileOptions {
     pub block_bytes: u32,
     /// Reject a file that another process has open as a Plinth device, or a block device that is in use (mounted).
     pub exclusive: bool,
-    /// Large reads may return pages of the page cache instead of a copy (see [`block::Loan`]).
+    /// Large reads may return pages of the page cache instead of a copy (see [`block::PageLoan`]).
     pub lends: bool,
 }
 
@@ -104,7 +104,7 @@ pub enum FileError {
 
 /// The I/O path that executes an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum IoPath {
     /// Through io_uring, without blocking.
     Ring,
     /// Directly on the reactor thread, because the file is in memory.
@@ -121,20 +121,20 @@ pub(crate) struct FileShared {
     pub options: FileOptions,
     pub features: Features,
     pub is_block_device: bool,
-    ways: Ways,
-    pub lane: Arc<workers::Lane>,
+    ways: IoPaths,
+    pub lane: Arc<workers::FileQueue>,
     /// The alignment of memory and offsets that O_DIRECT requires, or 1 without O_DIRECT.
     pub alignment: u32,
     physical: u32,
     optimal: u32,
     discard_granularity: u32,
     size: AtomicU64,
-    pub disk: Disk,
+    pub disk: DiskRef,
     /// See [`FileDevice::set_zeroing_by_discard`].
     pub zeroes_by_discard: AtomicBool,
     /// Set if only a region of the disk is locked.
-    region: Option<region::Claim>,
-    watchers: Watchers,
+    region: Option<region::DiskClaim>,
+    watchers: ResizeWatchers,
 }
 
 /// A block device backed by a regular file or a kernel block device. Clones share the open file.
@@ -149,17 +149,17 @@ impl fmt::Debug for FileDevice {
 
 /// How long after its start a daemon waits for the files of a killed predecessor. A ring briefly outlives its process, and keeps
 /// that process's files open.
-pub const TAKEOVER_WAIT: Duration = Duration::from_secs(5);
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to open such a file.
-const TAKEOVER_PAUSE: Duration = Duration::from_millis(50);
+const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl FileDevice {
     /// Opens `path` for a daemon that started at `started`. Shortly after the start, it waits for a file that is in use.
     pub fn take_over(path: &Path, options: &FileOptions, started: Instant) -> Result<FileDevice, FileError> {
         loop {
             match FileDevice::open(path, options.clone()) {
-                Err(FileError::InUse { .. }) if started.elapsed() < TAKEOVER_WAIT => {
-                    std::thread::sleep(TAKEOVER_PAUSE);
+                Err(FileError::InUse { .. }) if started.elapsed() < TAKEOVER_TIMEOUT => {
+                    std::thread::sleep(TAKEOVER_RETRY_DELAY);
                 }
                 done => return done,
             }
@@ -208,7 +208,7 @@ impl FileDevice {
         lock(&file, path, &options, is_block_device)?;
         let region = region.map(|bytes| region::acquire(&file, path, &options, bytes)).transpose()?;
         let mut limits =
-            if is_block_device { Limits::of_device(meta.rdev()) } else { Limits::of_file(&meta) };
+            if is_block_device { QueueLimits::of_device(meta.rdev()) } else { QueueLimits::of_file(&meta) };
         if options.direct {
             limits.logical = limits.logical.max(direct_alignment(&file));
         }
@@ -225,8 +225,10 @@ impl FileDevice {
             rotational: limits.rotational,
         };
         let size = size_of(file.as_fd()).map_err(fail)?;
-        let ways = if options.direct { Ways::direct(&meta) } else { Ways::of(&file, &meta).map_err(fail)? };
-        let disk = if options.read_only { Disk::unwritten() } else { Disk::of(&file, path).map_err(fail)? };
+        let ways =
+            if options.direct { IoPaths::direct(&meta) } else { IoPaths::of(&file, &meta).map_err(fail)? };
+        let disk =
+            if options.read_only { DiskRef::unwritten() } else { DiskRef::of(&file, path).map_err(fail)? };
         Ok(FileDevice(Arc::new(FileShared {
             path: path.to_owned(),
             fd: Arc::new(file.into()),
@@ -243,7 +245,7 @@ impl FileDevice {
             disk,
             zeroes_by_discard: AtomicBool::new(false),
             region,
-            watchers: Watchers::default(),
+            watchers: ResizeWatchers::default(),
         })))
     }
 
@@ -339,16 +341,16 @@ impl Drop for FileShared {
 }
 
 impl FileShared {
-    pub fn way(&self, op: Op) -> Way {
+    pub fn way(&self, op: Op) -> IoPath {
         match op {
             Op::Read => self.ways.reads,
             Op::Write { .. } if self.options.direct => self.ways.writes,
             // An in-memory file never blocks.
-            Op::Write { .. } | Op::Flush if self.is_memory() => Way::Here,
-            Op::Write { fua } if fua || self.options.sync => Way::Workers,
-            Op::Write { .. } if self.ways.writes == Way::Writer && self.lane.is_slow() => Way::Workers,
+            Op::Write { .. } | Op::Flush if self.is_memory() => IoPath::Here,
+            Op::Write { fua } if fua || self.options.sync => IoPath::Workers,
+            Op::Write { .. } if self.ways.writes == IoPath::Writer && self.lane.is_slow() => IoPath::Workers,
             Op::Write { .. } => self.ways.writes,
-            Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map => Way::Workers,
+            Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map => IoPath::Workers,
         }
     }
 
@@ -357,7 +359,7 @@ impl FileShared {
     }
 
     pub fn is_memory(&self) -> bool {
-        self.ways.writes == Way::Here
+        self.ways.writes == IoPath::Here
     }
 
     /// Returns any writeback error since the last call, and logs it.
@@ -400,7 +402,7 @@ impl BlockDevice for FileDevice {
             return Ok(channel);
         }
         let shared = Arc::clone(&self.0);
-        let news: News = Box::new(move || shared.news());
+        let news: WritebackErrorCheck = Box::new(move || shared.news());
         Ok(self.0.disk.losses.guard(channel, !self.0.options.sync, Some(news)))
     }
 

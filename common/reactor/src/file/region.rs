@@ -11,13 +11,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 
-use super::disk::Id;
+use super::disk::DiskId;
 use super::{FileError, FileOptions, lock, open_file};
 
-static CLAIMS: LazyLock<Mutex<HashMap<Id, Weak<File>>>> = LazyLock::new(Mutex::default);
+static CLAIMS: LazyLock<Mutex<HashMap<DiskId, Weak<File>>>> = LazyLock::new(Mutex::default);
 
 /// This process's claim on the whole disk; `None` if another process holds it.
-pub(super) type Claim = Option<Arc<File>>;
+pub(super) type DiskClaim = Option<Arc<File>>;
 
 /// Locks `bytes` of `file`, which was opened as `path`, and claims the disk.
 pub(super) fn acquire(
@@ -25,7 +25,7 @@ pub(super) fn acquire(
     path: &Path,
     options: &FileOptions,
     bytes: &Range<u64>,
-) -> Result<Claim, FileError> {
+) -> Result<DiskClaim, FileError> {
     let failed = |source| FileError::Open { path: path.to_owned(), source };
     let kind = if options.read_only { libc::F_RDLCK } else { libc::F_WRLCK };
     match range_lock(file.as_fd(), libc::F_OFD_SETLK, kind, bytes) {
@@ -36,7 +36,7 @@ pub(super) fn acquire(
         Err(e) => return Err(failed(e)),
     }
     let meta = file.metadata().map_err(failed)?;
-    let id = Id::of(&meta);
+    let id = DiskId::of(&meta);
     if let Some(claim) = base::lock(&CLAIMS).get(&id).and_then(Weak::upgrade) {
         return Ok(Some(claim));
     }

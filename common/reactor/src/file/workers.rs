@@ -15,40 +15,40 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base::Mono;
-use base::limits::{FILE_THREADS_MAX, FILE_THREADS_OF_ONE_MAX};
+use base::limits::{FILE_THREADS_MAX, THREADS_PER_FILE_MAX};
 use block::IoErrorKind;
 
 use super::job::FileJob;
-use crate::ring::Offloaded;
-use crate::{Post, clock};
+use crate::ring::OffloadResult;
+use crate::{MailboxSender, clock};
 
 /// How long an idle thread waits before it exits.
-const IDLE: Duration = Duration::from_secs(10);
+const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A worker's stack size, which is small because it only makes system calls.
 const STACK_BYTES: usize = 128 * 1024;
 
 /// A job, and the mailbox for its result.
-type Order = (FileJob, Option<Post<Offloaded>>);
+type QueuedJob = (FileJob, Option<MailboxSender<OffloadResult>>);
 
 /// How long a file's plain writes go to the workers after a slow write.
-const SLOW: Duration = Duration::from_millis(100);
+const SLOW_WRITE_COOLDOWN: Duration = Duration::from_millis(100);
 
 /// One file's job queue and latency state. A reference to it does not keep the file open.
 #[derive(Default)]
-pub(crate) struct Lane {
-    queue: Mutex<Queue>,
+pub(crate) struct FileQueue {
+    queue: Mutex<FileQueueState>,
     /// The time until which plain writes count as slow.
     slow: AtomicU64,
 }
 
 #[derive(Default)]
-struct Queue {
+struct FileQueueState {
     running: usize,
-    waiting: VecDeque<Order>,
+    waiting: VecDeque<QueuedJob>,
 }
 
-impl Lane {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+impl FileQueue {
+    fn queue(&self) -> MutexGuard<'_, FileQueueState> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -65,29 +65,29 @@ impl Lane {
 
     /// Records that the blocked write has finished.
     pub fn recovers(&self) {
-        self.slow.store((clock::now() + SLOW).as_nanos(), Ordering::Relaxed);
+        self.slow.store((clock::now() + SLOW_WRITE_COOLDOWN).as_nanos(), Ordering::Relaxed);
     }
 }
 
-struct State {
-    ready: VecDeque<Order>,
+struct PoolState {
+    ready: VecDeque<QueuedJob>,
     idle: usize,
     threads: usize,
 }
 
-static STATE: Mutex<State> = Mutex::new(State { ready: VecDeque::new(), idle: 0, threads: 0 });
-static COME: Condvar = Condvar::new();
+static POOL_STATE: Mutex<PoolState> = Mutex::new(PoolState { ready: VecDeque::new(), idle: 0, threads: 0 });
+static JOB_READY: Condvar = Condvar::new();
 
-fn state() -> MutexGuard<'static, State> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+fn state() -> MutexGuard<'static, PoolState> {
+    POOL_STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Queues `job` for a worker. The result goes to `back`.
-pub(crate) fn hand(job: FileJob, back: Option<Post<Offloaded>>) {
+pub(crate) fn hand(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
     let lane = Arc::clone(&job.file.lane);
     let mut queue = lane.queue();
     // If many disks hang at the same time, each gets only one thread.
-    let most = if state().threads < FILE_THREADS_MAX / 2 { FILE_THREADS_OF_ONE_MAX } else { 1 };
+    let most = if state().threads < FILE_THREADS_MAX / 2 { THREADS_PER_FILE_MAX } else { 1 };
     if queue.running >= most {
         return queue.waiting.push_back((job, back));
     }
@@ -96,11 +96,11 @@ pub(crate) fn hand(job: FileJob, back: Option<Post<Offloaded>>) {
     start((job, back));
 }
 
-fn start(order: Order) {
+fn start(order: QueuedJob) {
     let mut state = state();
     state.ready.push_back(order);
     if state.ready.len() <= state.idle {
-        COME.notify_one();
+        JOB_READY.notify_one();
     } else if state.threads < FILE_THREADS_MAX {
         let thread = std::thread::Builder::new().name("disk-call".into()).stack_size(STACK_BYTES);
         match thread.spawn(work) {
@@ -112,7 +112,7 @@ fn start(order: Order) {
                 for (job, back) in orders {
                     let result = Err(IoErrorKind::Other.into());
                     job.file.lane.queue().running -= 1;
-                    tell(back, Offloaded { key: job.key, bufs: job.bufs, extents: Vec::new(), result });
+                    tell(back, OffloadResult { key: job.key, bufs: job.bufs, extents: Vec::new(), result });
                 }
             }
             // An existing thread will run the job.
@@ -121,7 +121,7 @@ fn start(order: Order) {
     }
 }
 
-fn tell(back: Option<Post<Offloaded>>, done: Offloaded) {
+fn tell(back: Option<MailboxSender<OffloadResult>>, done: OffloadResult) {
     // Sending fails only if the ring is gone, and then no completion handler is left to run.
     let _ = back.map(|post| post.send(done));
 }
@@ -143,14 +143,15 @@ fn work() {
 }
 
 /// Waits for the next job. Returns `None` after the idle timeout, and the thread must then exit.
-fn next() -> Option<Order> {
+fn next() -> Option<QueuedJob> {
     let mut state = state();
     loop {
         if let Some(order) = state.ready.pop_front() {
             return Some(order);
         }
         state.idle += 1;
-        let (back, waited) = COME.wait_timeout(state, IDLE).unwrap_or_else(PoisonError::into_inner);
+        let (back, waited) =
+            JOB_READY.wait_timeout(state, WORKER_IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
         state = back;
         state.idle -= 1;
         if waited.timed_out() && state.ready.is_empty() {

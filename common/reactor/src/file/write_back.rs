@@ -15,29 +15,29 @@ use block::IoError;
 use super::job::failure;
 
 /// An offset beyond any page that a file can have.
-const NOWHERE: i64 = i64::MAX - 0x1fff;
+const OFFSET_PAST_END: i64 = i64::MAX - 0x1fff;
 
 #[derive(Debug, Default)]
-pub(crate) struct WriteBack {
+pub(crate) struct WritebackMonitor {
     /// The second open file. `None` for a read-only file.
     second: Option<OwnedFd>,
-    heard: Mutex<Heard>,
+    heard: Mutex<WritebackErrors>,
 }
 
 #[derive(Debug, Default)]
-struct Heard {
+struct WritebackErrors {
     errors: u64,
     /// The last error, until it is taken.
     news: Option<IoError>,
 }
 
-impl WriteBack {
+impl WritebackMonitor {
     /// Starts monitoring `file`, which was opened as `path`.
     pub fn of(file: &File, path: &Path) -> io::Result<Self> {
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
         // Without /proc, reopen the file by its path.
         let second = File::open(same).or_else(|_| File::open(path))?;
-        Ok(WriteBack { second: Some(second.into()), heard: Mutex::default() })
+        Ok(WritebackMonitor { second: Some(second.into()), heard: Mutex::default() })
     }
 
     /// Writes back all data synchronously.
@@ -70,7 +70,7 @@ impl WriteBack {
         });
     }
 
-    fn ask<T>(&self, then: impl FnOnce(&mut Heard) -> T) -> T {
+    fn ask<T>(&self, then: impl FnOnce(&mut WritebackErrors) -> T) -> T {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(error) = self.second.as_ref().and_then(error_of) {
             heard.errors += 1;
@@ -82,8 +82,9 @@ impl WriteBack {
 
 fn error_of(file: &OwnedFd) -> Option<IoError> {
     // SAFETY: no memory is passed.
-    let done =
-        unsafe { libc::sync_file_range(file.as_raw_fd(), NOWHERE, 4096, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
+    let done = unsafe {
+        libc::sync_file_range(file.as_raw_fd(), OFFSET_PAST_END, 4096, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
+    };
     if done == 0 {
         return None;
     }
@@ -101,7 +102,7 @@ mod tests {
     #[test]
     fn an_error_that_the_kernel_does_not_keep_is_news_once() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let of = WriteBack::of(file.as_file(), file.path()).unwrap();
+        let of = WritebackMonitor::of(file.as_file(), file.path()).unwrap();
         assert_eq!((of.count(), of.news()), (0, None));
         // Two calls that ran at the same time, and failed together.
         of.failed(0, IoErrorKind::Medium.into());

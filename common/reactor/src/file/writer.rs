@@ -3,7 +3,7 @@
 //!
 //! Most file systems have no non-blocking buffered write. io_uring passes such a write to a kernel thread, at several times the
 //! cost of the copy. A plain system call costs only the copy, but blocks if the disk hangs. The reactor therefore collects the
-//! writes of one loop iteration, and lets the writer thread make the calls. After [`PATIENCE`] without progress, the reactor
+//! writes of one loop iteration, and lets the writer thread make the calls. After [`WRITE_WAIT_TIMEOUT`] without progress, the reactor
 //! continues: writes that have not started go to the workers, and the blocked write completes through the mailbox.
 
 use std::collections::VecDeque;
@@ -14,39 +14,39 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use super::job::FileJob;
-use super::workers::Lane;
-use crate::Post;
-use crate::ring::Offloaded;
+use super::workers::FileQueue;
+use crate::MailboxSender;
+use crate::ring::OffloadResult;
 
 /// How long one write may take before the reactor thread continues.
-const PATIENCE: Duration = Duration::from_millis(1);
+const WRITE_WAIT_TIMEOUT: Duration = Duration::from_millis(1);
 
-pub(crate) struct Writer {
-    desk: Arc<Desk>,
+pub(crate) struct WriterThread {
+    desk: Arc<WriterShared>,
     thread: Thread,
 }
 
-struct Desk {
-    state: Mutex<State>,
+struct WriterShared {
+    state: Mutex<WriterState>,
     /// Whether the writer is idle. It changes together with the state, but is read without the lock.
     free: AtomicBool,
-    back: Option<Post<Offloaded>>,
+    back: Option<MailboxSender<OffloadResult>>,
     owner: Thread,
 }
 
 #[derive(Default)]
-struct State {
+struct WriterState {
     jobs: VecDeque<FileJob>,
-    done: Vec<Offloaded>,
+    done: Vec<OffloadResult>,
     /// The file whose write is in progress.
-    at: Option<Arc<Lane>>,
+    at: Option<Arc<FileQueue>>,
     /// Whether the reactor has stopped waiting, so that the current write completes through the mailbox.
     alone: bool,
     over: bool,
 }
 
-impl Desk {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl WriterShared {
+    fn lock(&self) -> MutexGuard<'_, WriterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -78,10 +78,10 @@ impl Desk {
     }
 }
 
-impl Writer {
+impl WriterThread {
     /// Starts the writer thread for the calling thread's ring.
-    pub fn start(back: Option<Post<Offloaded>>) -> io::Result<Writer> {
-        let desk = Arc::new(Desk {
+    pub fn start(back: Option<MailboxSender<OffloadResult>>) -> io::Result<WriterThread> {
+        let desk = Arc::new(WriterShared {
             state: Mutex::default(),
             free: AtomicBool::new(true),
             back,
@@ -90,7 +90,7 @@ impl Writer {
         let name = format!("{}-writer", desk.owner.name().unwrap_or("ring"));
         let theirs = Arc::clone(&desk);
         let thread = std::thread::Builder::new().name(name).spawn(move || theirs.work())?;
-        Ok(Writer { desk, thread: thread.thread().clone() })
+        Ok(WriterThread { desk, thread: thread.thread().clone() })
     }
 
     /// Whether the writer is idle. It is not idle while a write is blocked.
@@ -99,7 +99,7 @@ impl Writer {
     }
 
     /// Runs `jobs`. Only the owning thread may call this, while the writer is idle. Jobs that remain in `jobs` were not started.
-    pub fn run(&self, jobs: &mut VecDeque<FileJob>, done: &mut Vec<Offloaded>) {
+    pub fn run(&self, jobs: &mut VecDeque<FileJob>, done: &mut Vec<OffloadResult>) {
         let mut state = self.desk.lock();
         std::mem::swap(&mut state.jobs, jobs);
         self.desk.free.store(false, Ordering::Release);
@@ -107,7 +107,7 @@ impl Writer {
         self.thread.unpark();
         let mut before = 0;
         loop {
-            let until = crate::clock::now() + PATIENCE;
+            let until = crate::clock::now() + WRITE_WAIT_TIMEOUT;
             while !self.is_free() {
                 let left = until.since(crate::clock::now());
                 if left.is_zero() {
@@ -132,7 +132,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for WriterThread {
     fn drop(&mut self) {
         self.desk.lock().over = true;
         self.thread.unpark();

@@ -11,7 +11,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use block::{BlockDevice, Buf, ExtentState, IoErrorKind, MemoryDevice, Op, RxBatch, TxBatch};
 use plinth_reactor::{
-    Blocking, Event, FileDevice, FileError, FileOptions, Handle, Mailbox, Ring, clock, net,
+    BlockingDevice, Event, FileDevice, FileError, FileOptions, Handle, Mailbox, Ring, clock, net,
 };
 
 fn next(ring: &Ring) -> Event {
@@ -127,8 +127,9 @@ fn compare_with_memory(options: FileOptions, seed: u64) {
     const SIZE: u64 = 1 << 20;
     let block = u64::from(options.block_bytes);
     let file = sparse_file(SIZE);
-    let ours = Blocking::open(Arc::new(FileDevice::open(file.path(), options.clone()).unwrap())).unwrap();
-    let model = Blocking::open(Arc::new(MemoryDevice::new(SIZE, options.block_bytes))).unwrap();
+    let ours =
+        BlockingDevice::open(Arc::new(FileDevice::open(file.path(), options.clone()).unwrap())).unwrap();
+    let model = BlockingDevice::open(Arc::new(MemoryDevice::new(SIZE, options.block_bytes))).unwrap();
     let mut random = SeededRandom::new(seed);
     for _ in 0..300 {
         let offset = random.below(SIZE / block) * block;
@@ -182,14 +183,14 @@ fn unaligned_memory_is_bounced_for_a_direct_file() {
     let ring = Ring::new().unwrap();
     let channel = device.open(&ring.channel_context()).unwrap();
     struct Sink(std::cell::RefCell<Option<block::Request>>);
-    impl block::Complete for Sink {
+    impl block::CompletionHandler for Sink {
         fn complete(&self, _: u64, request: block::Request) {
             *self.0.borrow_mut() = Some(request);
         }
     }
     let sink = Rc::new(Sink(None.into()));
     let run = |mut request: block::Request| {
-        request.push_frame(Rc::clone(&sink) as Rc<dyn block::Complete>, 0);
+        request.push_frame(Rc::clone(&sink) as Rc<dyn block::CompletionHandler>, 0);
         channel.submit(request);
         loop {
             ring.completions().run();
@@ -214,9 +215,9 @@ fn unaligned_memory_is_bounced_for_a_direct_file() {
 fn holes_are_mapped_punched_and_reported() {
     let file = sparse_file(1 << 20);
     let device = Arc::new(FileDevice::open(file.path(), FileOptions::default()).unwrap());
-    let d = Blocking::open(Arc::clone(&device) as Arc<dyn BlockDevice>).unwrap();
+    let d = BlockingDevice::open(Arc::clone(&device) as Arc<dyn BlockDevice>).unwrap();
     d.write(256 << 10, &vec![1; 64 << 10], false).unwrap();
-    let states = |d: &Blocking| -> Vec<_> {
+    let states = |d: &BlockingDevice| -> Vec<_> {
         d.apply(Op::Map, 0, 1 << 20).unwrap().iter().map(|e| (e.offset >> 10, e.len >> 10, e.state)).collect()
     };
     use ExtentState::{Hole, Mapped};
@@ -241,7 +242,7 @@ fn growth_is_noticed_and_a_cut_file_is_an_error() {
     file.as_file().set_len((2 << 20) + 100).unwrap();
     assert_eq!(device.refresh().unwrap().size_bytes, 2 << 20);
     assert_eq!(*watch.0.lock().unwrap(), 2 << 20);
-    let d = Blocking::open(Arc::clone(&device) as Arc<dyn BlockDevice>).unwrap();
+    let d = BlockingDevice::open(Arc::clone(&device) as Arc<dyn BlockDevice>).unwrap();
     file.as_file().set_len(4096).unwrap();
     assert_eq!(d.read(8192, 512).unwrap_err().kind, IoErrorKind::Medium);
 }
@@ -270,7 +271,7 @@ fn a_read_only_device_refuses_changes() {
     let file = sparse_file(1 << 20);
     let device =
         FileDevice::open(file.path(), FileOptions { read_only: true, ..FileOptions::default() }).unwrap();
-    let d = Blocking::open(Arc::new(device)).unwrap();
+    let d = BlockingDevice::open(Arc::new(device)).unwrap();
     assert_eq!(d.write(0, &[0; 512], false).unwrap_err().kind, IoErrorKind::ReadOnly);
     assert_eq!(d.apply(Op::Discard, 0, 512).unwrap_err().kind, IoErrorKind::ReadOnly);
     assert!(d.read(0, 512).is_ok());
@@ -281,7 +282,7 @@ fn a_device_that_is_closed_can_be_opened_again_at_once() {
     let file = sparse_file(1 << 20);
     for _ in 0..50 {
         let device = FileDevice::open(file.path(), FileOptions::default()).unwrap();
-        let d = Blocking::open(Arc::new(device)).unwrap();
+        let d = BlockingDevice::open(Arc::new(device)).unwrap();
         d.write(0, &[1; 512], false).unwrap();
         d.flush().unwrap();
     }

@@ -7,16 +7,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use block::{BlockDevice, IoErrorKind};
-use nbd::wire::{self, Kind};
+use nbd::wire::{self, NbdCommand};
 use plinth_remote as remote;
-use reactor::Blocking;
+use reactor::BlockingDevice;
 use testkit::wait::wait_for;
 
 const BYTES: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-struct State {
+struct ServerState {
     cache: Vec<u8>,
     medium: Vec<u8>,
     is_down: bool,
@@ -28,12 +28,12 @@ struct State {
 
 /// An NBD server that serves one client at a time.
 struct Server {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ServerState>>,
     name: String,
     _folder: tempfile::TempDir,
 }
 
-fn serve(mut client: UnixStream, state: &Mutex<State>) -> io::Result<()> {
+fn serve(mut client: UnixStream, state: &Mutex<ServerState>) -> io::Result<()> {
     if state.lock().unwrap().is_down {
         return Ok(());
     }
@@ -51,20 +51,20 @@ fn serve(mut client: UnixStream, state: &Mutex<State>) -> io::Result<()> {
         let (asked, mut state) = (wire::parse(&head).unwrap(), state.lock().unwrap());
         let range = asked.offset as usize..asked.offset as usize + asked.len as usize;
         match (asked.kind, state.dies_at_flush) {
-            (Kind::Flush, Some(stays_down)) => {
+            (NbdCommand::Flush, Some(stays_down)) => {
                 (state.cache, state.is_down, state.dies_at_flush) = (state.medium.clone(), stays_down, None);
                 return Ok(());
             }
-            (Kind::Flush, None) => state.medium = state.cache.clone(),
-            (Kind::Write { .. }, _) => client.read_exact(&mut state.cache[range.clone()])?,
-            (Kind::Disconnect, _) => {
+            (NbdCommand::Flush, None) => state.medium = state.cache.clone(),
+            (NbdCommand::Write { .. }, _) => client.read_exact(&mut state.cache[range.clone()])?,
+            (NbdCommand::Disconnect, _) => {
                 state.goodbyes += 1;
                 return Ok(());
             }
             _ => {}
         }
         client.write_all(&wire::reply(asked.cookie, 0))?;
-        client.write_all(if asked.kind == Kind::Read { &state.cache[range] } else { &[] })?;
+        client.write_all(if asked.kind == NbdCommand::Read { &state.cache[range] } else { &[] })?;
     }
 }
 
@@ -73,8 +73,12 @@ impl Server {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("socket");
         let listener = UnixListener::bind(&socket).unwrap();
-        let state =
-            State { cache: vec![0; BYTES], medium: vec![0; BYTES], dies_at_flush, ..State::default() };
+        let state = ServerState {
+            cache: vec![0; BYTES],
+            medium: vec![0; BYTES],
+            dies_at_flush,
+            ..ServerState::default()
+        };
         let state = Arc::new(Mutex::new(state));
         let its = Arc::clone(&state);
         std::thread::spawn(move || listener.incoming().for_each(|client| drop(serve(client.unwrap(), &its))));
@@ -88,11 +92,11 @@ fn a_disk_is_open_once_and_for_as_long_as_somebody_has_a_channel() {
     let other = format!("{}&x-timeout=500", server.name);
     let (disk, same) = (remote::open(&server.name).unwrap(), remote::open(&other).unwrap());
     assert!(Arc::ptr_eq(&disk, &same) && disk.view().names == [server.name.clone(), other]);
-    let user = Blocking::open(disk).unwrap();
+    let user = BlockingDevice::open(disk).unwrap();
     drop(same);
     user.write(512, &[7; 512], false).unwrap();
     drop(user);
-    let again = Blocking::open(remote::open(&server.name).unwrap()).unwrap();
+    let again = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
     assert_eq!(again.read(512, 512).unwrap()[..], [7; 512]);
     let state = server.state.lock().unwrap();
     assert_eq!((state.connections, state.goodbyes, state.medium[512]), (2, 1, 7), "closing flushes");
@@ -101,7 +105,7 @@ fn a_disk_is_open_once_and_for_as_long_as_somebody_has_a_channel() {
 #[test]
 fn a_flush_outlasts_a_server_that_loses_its_cache() {
     let server = Server::start(Some(false));
-    let user = Blocking::open(remote::open(&server.name).unwrap()).unwrap();
+    let user = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
     user.write(0, &vec![3; BYTES], false).unwrap();
     user.flush().unwrap();
     let state = server.state.lock().unwrap();
@@ -113,16 +117,16 @@ fn what_a_server_may_have_lost_fails_flushes_also_after_the_disk_was_closed() {
     let server = Server::start(Some(true));
     let name = format!("{}&x-timeout=3", server.name);
     let disk = remote::open(&name).unwrap();
-    let user = Blocking::open(disk.clone()).unwrap();
+    let user = BlockingDevice::open(disk.clone()).unwrap();
     user.write(0, &[1; 1024], false).unwrap();
     assert_eq!(user.flush().unwrap_err().kind, IoErrorKind::TimedOut);
     wait_for("the disk is reported as lost", || {
         disk.view().trouble.unwrap().ends_with("requests fail until it is back") && disk.lost().is_some()
     });
     drop((disk, user));
-    remote::wait_closed(PATIENCE);
+    remote::wait_closed(TEST_TIMEOUT);
     server.state.lock().unwrap().is_down = false;
-    let user = Blocking::open(remote::open(&server.name).unwrap()).unwrap();
+    let user = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
     user.write(0, &[1; 512], false).unwrap();
     assert!(user.flush().is_err());
     user.write(512, &[1; 512], false).unwrap();

@@ -42,7 +42,7 @@ impl Default for Latency {
 
 /// The granularity at which a crash may tear writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tear {
+pub enum TearGranularity {
     /// Each write is atomic.
     Never,
     /// Each physical block of a write is atomic.
@@ -59,16 +59,16 @@ pub enum CrashPolicy {
     /// All of them, including those still in flight.
     KeepAll,
     /// Those up to a random point, in the order in which they were made. The last may be torn.
-    InOrder(Tear),
+    InOrder(TearGranularity),
     /// A random subset, regardless of order.
-    AnyOrder(Tear),
+    AnyOrder(TearGranularity),
     /// A random choice among the other policies, with this tearing.
-    Any(Tear),
+    Any(TearGranularity),
 }
 
 /// The effect of a discard on the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiscardAs {
+pub enum DiscardEffect {
     /// The range reads as zeroes.
     Zeroes,
     /// The data is unchanged.
@@ -93,7 +93,7 @@ pub struct FaultConfig {
     /// The probability in percent that part of a write is visible before it completes.
     pub early_percent: u8,
     /// What a discard does.
-    pub discard: DiscardAs,
+    pub discard: DiscardEffect,
     /// Whether the data of a failed flush disappears immediately instead of at the next crash, as when a page cache evicts pages
     /// under pressure. A read may then see the loss before anyone has seen the error.
     pub evict_after_flush_error: bool,
@@ -115,7 +115,7 @@ impl FaultConfig {
             volatile_cache: true,
             crash: CrashPolicy::LoseAll,
             early_percent: 0,
-            discard: DiscardAs::Zeroes,
+            discard: DiscardEffect::Zeroes,
             evict_after_flush_error: false,
         }
     }
@@ -125,9 +125,9 @@ impl FaultConfig {
         FaultConfig {
             seed,
             timing: Timing::Timed(Latency::default()),
-            crash: CrashPolicy::Any(Tear::Physical),
+            crash: CrashPolicy::Any(TearGranularity::Physical),
             early_percent: 25,
-            discard: DiscardAs::Either,
+            discard: DiscardEffect::Either,
             ..FaultConfig::calm(size_bytes, block_bytes)
         }
     }
@@ -135,7 +135,7 @@ impl FaultConfig {
 
 /// The requests that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum On {
+pub enum FaultScope {
     /// Reads and maps.
     Reads,
     /// Writes, discards and zeroing.
@@ -151,7 +151,7 @@ pub enum On {
 
 /// What happens to a request that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum FaultEffect {
     /// The request fails with this kind of error. A write may have been executed up to the faulty offset.
     Fail(IoErrorKind),
     /// The request waits until the fault is cleared.
@@ -169,18 +169,18 @@ pub enum Effect {
 #[derive(Clone, Debug)]
 pub struct Fault {
     /// The affected requests.
-    pub on: On,
+    pub on: FaultScope,
     /// The affected byte range. A flush is affected regardless of the range.
     pub range: Range<u64>,
     /// The number of affected requests. `None` means all, until the fault is cleared.
     pub times: Option<u32>,
     /// The effect on those requests.
-    pub effect: Effect,
+    pub effect: FaultEffect,
 }
 
 impl Fault {
     /// Creates a persistent fault that affects the whole device.
-    pub fn everywhere(on: On, effect: Effect) -> Self {
+    pub fn everywhere(on: FaultScope, effect: FaultEffect) -> Self {
         Fault { on, range: 0..u64::MAX, times: None, effect }
     }
 
@@ -198,12 +198,14 @@ impl Fault {
     pub(super) fn meets(&self, op: Op, offset: u64, len: u64) -> bool {
         let here = offset < self.range.end && self.range.start < offset.saturating_add(len);
         match self.on {
-            On::Reads => matches!(op, Op::Read | Op::Map) && here,
-            On::Writes => matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. }) && here,
-            On::Flushes | On::WriteBack => {
+            FaultScope::Reads => matches!(op, Op::Read | Op::Map) && here,
+            FaultScope::Writes => {
+                matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. }) && here
+            }
+            FaultScope::Flushes | FaultScope::WriteBack => {
                 matches!(op, Op::Flush) || (matches!(op, Op::Write { fua: true }) && here)
             }
-            On::All => matches!(op, Op::Flush) || here,
+            FaultScope::All => matches!(op, Op::Flush) || here,
         }
     }
 }
@@ -233,7 +235,7 @@ pub struct HeldOp {
 
 /// What happens to requests in flight during a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InFlight {
+pub enum InFlightPolicy {
     /// Their submitters lose power too, so the requests are dropped without completion.
     Die,
     /// Their submitters survive, and the requests fail with [`IoErrorKind::Gone`].

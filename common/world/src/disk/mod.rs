@@ -10,14 +10,14 @@
 //! it, when that thread advances the device or calls [`FaultDevice::poll`].
 
 mod config;
-mod medium;
+mod model;
 mod oracle;
 #[cfg(test)]
 mod tests;
 
 pub use config::{
-    CrashPolicy, CrashReport, DiscardAs, Effect, Fault, FaultConfig, FaultId, HeldOp, InFlight, Latency, On,
-    OpId, Tear, Timing,
+    CrashPolicy, CrashReport, DiscardEffect, Fault, FaultConfig, FaultEffect, FaultId, FaultScope, HeldOp,
+    InFlightPolicy, Latency, OpId, TearGranularity, Timing,
 };
 pub use oracle::{FlushToken, Oracle, ReadToken, Stamp, Violation, WriteToken};
 
@@ -32,26 +32,26 @@ use base::Mono;
 
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionQueue, Features, Geometry, IoError, IoErrorKind, Op,
-    Request, ResizeWatcher, Watchers, check,
+    Request, ResizeWatcher, ResizeWatchers, check,
 };
-use medium::{Disk, Outcome};
+use model::{DiskModel, OpOutcome};
 
-struct Shared {
+struct FaultDeviceShared {
     /// Distinguishes this process's devices. No outcome depends on it.
     serial: u64,
-    disk: Mutex<Disk>,
-    watchers: Watchers,
+    disk: Mutex<DiskModel>,
+    watchers: ResizeWatchers,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Disk> {
+impl FaultDeviceShared {
+    fn lock(&self) -> MutexGuard<'_, DiskModel> {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A simulated disk with fault injection. Clones are handles to the same disk.
 #[derive(Clone)]
-pub struct FaultDevice(Arc<Shared>);
+pub struct FaultDevice(Arc<FaultDeviceShared>);
 
 impl fmt::Debug for FaultDevice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -60,24 +60,24 @@ impl fmt::Debug for FaultDevice {
 }
 
 /// A channel's requests in flight, kept on the channel's thread.
-struct Port {
+struct ChannelRequests {
     requests: RefCell<BTreeMap<OpId, Request>>,
     completions: CompletionQueue,
 }
 
 thread_local! {
     /// This thread's ports, by device and channel. The disk is shared, but requests never leave their thread.
-    static PORTS: RefCell<BTreeMap<(u64, u64), RcWeak<Port>>> = const { RefCell::new(BTreeMap::new()) };
+    static PORTS: RefCell<BTreeMap<(u64, u64), RcWeak<ChannelRequests>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl FaultDevice {
     /// Creates a zeroed disk.
     pub fn new(config: FaultConfig) -> Self {
         static SERIAL: AtomicU64 = AtomicU64::new(0);
-        FaultDevice(Arc::new(Shared {
+        FaultDevice(Arc::new(FaultDeviceShared {
             serial: SERIAL.fetch_add(1, Ordering::Relaxed),
-            disk: Mutex::new(Disk::new(config)),
-            watchers: Watchers::default(),
+            disk: Mutex::new(DiskModel::new(config)),
+            watchers: ResizeWatchers::default(),
         }))
     }
 
@@ -103,7 +103,7 @@ impl FaultDevice {
     }
 
     /// The calling thread's ports.
-    fn ports(&self) -> Vec<(u64, Rc<Port>)> {
+    fn ports(&self) -> Vec<(u64, Rc<ChannelRequests>)> {
         PORTS.with_borrow(|ports| {
             let mine = ports.range((self.0.serial, 0)..=(self.0.serial, u64::MAX));
             mine.filter_map(|(&(_, id), port)| Some((id, port.upgrade()?))).collect()
@@ -174,13 +174,13 @@ impl FaultDevice {
     }
 
     /// Simulates a power cycle. The crash policy decides which unflushed writes survive.
-    pub fn crash(&self, in_flight: InFlight) -> CrashReport {
+    pub fn crash(&self, in_flight: InFlightPolicy) -> CrashReport {
         let policy = self.0.lock().config.crash;
         self.crash_with(policy, in_flight)
     }
 
     /// Like `crash`, but with `policy` instead of the disk's own.
-    pub fn crash_with(&self, policy: CrashPolicy, in_flight: InFlight) -> CrashReport {
+    pub fn crash_with(&self, policy: CrashPolicy, in_flight: InFlightPolicy) -> CrashReport {
         self.poll();
         let report = self.0.lock().crash(policy);
         // A dropped request may have held the last reference to its channel.
@@ -223,7 +223,7 @@ impl BlockDevice for FaultDevice {
 
     fn features(&self) -> Features {
         let FaultConfig { volatile_cache, discard, .. } = self.0.lock().config;
-        let discard_zeroes = matches!(discard, DiscardAs::Zeroes);
+        let discard_zeroes = matches!(discard, DiscardEffect::Zeroes);
         Features { discard: true, discard_zeroes, maps: true, volatile_cache, ..Features::default() }
     }
 
@@ -235,7 +235,10 @@ impl BlockDevice for FaultDevice {
             }
             disk.open()
         };
-        let port = Rc::new(Port { requests: RefCell::default(), completions: context.completions.clone() });
+        let port = Rc::new(ChannelRequests {
+            requests: RefCell::default(),
+            completions: context.completions.clone(),
+        });
         PORTS.with_borrow_mut(|ports| ports.insert((self.0.serial, id), Rc::downgrade(&port)));
         Ok(Rc::new(FaultChannel { device: self.clone(), id, port }))
     }
@@ -245,8 +248,8 @@ impl BlockDevice for FaultDevice {
     }
 }
 
-impl Port {
-    fn finish(&self, outcome: Outcome) {
+impl ChannelRequests {
+    fn finish(&self, outcome: OpOutcome) {
         let Some(mut request) = self.requests.borrow_mut().remove(&outcome.op) else { return };
         if outcome.result.is_ok() && request.op == Op::Read {
             let mut at = 0;
@@ -260,12 +263,12 @@ impl Port {
         self.completions.push(request, outcome.result);
     }
 
-    fn give_up(&self, in_flight: InFlight) {
+    fn give_up(&self, in_flight: InFlightPolicy) {
         let requests = self.requests.take();
         for (_, request) in requests {
             match in_flight {
-                InFlight::Die => request.abandon(),
-                InFlight::Fail => self.completions.push(request, Err(IoError::new(IoErrorKind::Gone))),
+                InFlightPolicy::Die => request.abandon(),
+                InFlightPolicy::Fail => self.completions.push(request, Err(IoError::new(IoErrorKind::Gone))),
             }
         }
     }
@@ -275,7 +278,7 @@ impl Port {
 struct FaultChannel {
     device: FaultDevice,
     id: u64,
-    port: Rc<Port>,
+    port: Rc<ChannelRequests>,
 }
 
 impl Channel for FaultChannel {
@@ -312,6 +315,6 @@ impl Drop for FaultChannel {
         self.device.0.lock().outbox.remove(&self.id);
         // At thread exit, the table may already have been dropped, along with the entry.
         let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&(self.device.0.serial, self.id)));
-        self.port.give_up(InFlight::Die);
+        self.port.give_up(InFlightPolicy::Die);
     }
 }

@@ -10,7 +10,7 @@
 //! - A failed write may or may not have happened.
 //! - After a failed flush, the same applies to all non-durable writes that were submitted before the flush completed, and no
 //!   later flush changes that. A failed FUA write is a failed flush of its own blocks.
-//! - A *strict* oracle trusts a successful flush regardless of earlier failures, as [`block::Losses`] guarantees.
+//! - A *strict* oracle trusts a successful flush regardless of earlier failures, as [`block::WriteLossTracker`] guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -55,7 +55,7 @@ impl fmt::Display for Violation {
 impl std::error::Error for Violation {}
 
 #[derive(Clone, Copy, Debug)]
-struct Write {
+struct WriteRecord {
     token: u64,
     stamp: Stamp,
     asked: u64,
@@ -70,7 +70,7 @@ struct Write {
     doubt: bool,
 }
 
-impl Write {
+impl WriteRecord {
     /// Records that a flush of this write's block, submitted at `asked`, has failed. A flush that succeeded in the meantime may
     /// have found nothing left to write.
     fn cast_doubt(&mut self, asked: u64, strict: bool) {
@@ -84,20 +84,20 @@ impl Write {
 
 /// A block's history: its possible contents at the start or after the last crash, and the writes since.
 #[derive(Clone, Debug)]
-struct History {
+struct BlockHistory {
     base: Vec<Stamp>,
-    writes: Vec<Write>,
+    writes: Vec<WriteRecord>,
 }
 
-impl Default for History {
+impl Default for BlockHistory {
     fn default() -> Self {
-        History { base: vec![Stamp(0)], writes: Vec::new() }
+        BlockHistory { base: vec![Stamp(0)], writes: Vec::new() }
     }
 }
 
-impl History {
+impl BlockHistory {
     /// Whether write `i` is superseded by a write that `by` selects. `None` refers to the base content.
-    fn superseded(&self, i: Option<usize>, by: impl Fn(&Write) -> bool) -> bool {
+    fn superseded(&self, i: Option<usize>, by: impl Fn(&WriteRecord) -> bool) -> bool {
         let until = match i {
             None => Some(0),
             Some(i) => self.writes[i].answered,
@@ -106,7 +106,7 @@ impl History {
         self.writes.iter().any(|w| w.sure && w.asked > until && by(w))
     }
 
-    fn candidates(&self, by: impl Fn(&Write) -> bool + Copy) -> Vec<Stamp> {
+    fn candidates(&self, by: impl Fn(&WriteRecord) -> bool + Copy) -> Vec<Stamp> {
         let mut out = Vec::new();
         if !self.superseded(None, by) {
             out.extend_from_slice(&self.base);
@@ -124,7 +124,8 @@ impl History {
     /// Discards the versions that can no longer reappear, through a read or through a crash after a failure, for any request
     /// submitted at `oldest` or later.
     fn prune(&mut self, oldest: u64) {
-        let gone = |w: &Write| w.hard.is_some_and(|t| t < oldest) && w.answered.is_some_and(|t| t < oldest);
+        let gone =
+            |w: &WriteRecord| w.hard.is_some_and(|t| t < oldest) && w.answered.is_some_and(|t| t < oldest);
         if self.superseded(None, gone) {
             self.base.clear();
         }
@@ -140,7 +141,7 @@ pub struct Oracle {
     block_bytes: usize,
     clock: u64,
     next: u64,
-    blocks: BTreeMap<u64, History>,
+    blocks: BTreeMap<u64, BlockHistory>,
     writes: BTreeMap<u64, (Range<u64>, bool, u64)>,
     reads: BTreeMap<u64, (Range<u64>, u64)>,
     flushes: BTreeMap<u64, u64>,
@@ -208,7 +209,7 @@ impl Oracle {
     fn ask(&mut self, blocks: Range<u64>, fua: bool, stamp: Stamp) -> WriteToken {
         let (token, asked) = (self.token(), self.tick());
         for b in blocks.clone() {
-            let w = Write {
+            let w = WriteRecord {
                 token,
                 stamp,
                 asked,

@@ -1,15 +1,15 @@
 use super::*;
 use base::Entropy;
 use base::random::SeededRandom;
-use block::{Buf, Bufs, Complete, ExtentState, Losses, News};
+use block::{Buf, Bufs, CompletionHandler, ExtentState, WriteLossTracker, WritebackErrorCheck};
 use proptest::prelude::*;
 use std::time::Duration;
 
-const B: u64 = 512;
+const BLOCK_BYTES: u64 = 512;
 
 #[derive(Default)]
 struct Sink(RefCell<Vec<(u64, Request)>>);
-impl Complete for Sink {
+impl CompletionHandler for Sink {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
@@ -31,7 +31,7 @@ impl Node {
     }
 
     fn submit(&self, token: u64, mut request: Request) {
-        request.push_frame(Rc::clone(&self.sink) as Rc<dyn Complete>, token);
+        request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, token);
         self.channel.submit(request);
     }
 
@@ -52,7 +52,9 @@ impl Node {
     }
 
     fn write(&self, block: u64, fill: u8, fua: bool) -> Result<(), IoErrorKind> {
-        self.run(Request::write(block * B, bufs(&[fill; B as usize]), fua)).result.map_err(|e| e.kind)
+        self.run(Request::write(block * BLOCK_BYTES, bufs(&[fill; BLOCK_BYTES as usize]), fua))
+            .result
+            .map_err(|e| e.kind)
     }
 
     fn flush(&self) -> Result<(), IoErrorKind> {
@@ -60,7 +62,7 @@ impl Node {
     }
 
     fn read(&self, block: u64) -> Result<u8, IoErrorKind> {
-        let r = self.run(Request::read(block * B, bufs(&[0xee; B as usize])));
+        let r = self.run(Request::read(block * BLOCK_BYTES, bufs(&[0xee; BLOCK_BYTES as usize])));
         r.result.map_err(|e| e.kind)?;
         assert!(r.bufs[0].iter().all(|&b| b == r.bufs[0][0]), "a mixed block");
         Ok(r.bufs[0][0])
@@ -78,7 +80,7 @@ fn bufs(bytes: &[u8]) -> Bufs {
 }
 
 fn calm() -> FaultDevice {
-    FaultDevice::new(FaultConfig::calm(1 << 20, B as u32))
+    FaultDevice::new(FaultConfig::calm(1 << 20, BLOCK_BYTES as u32))
 }
 
 #[test]
@@ -92,29 +94,35 @@ fn a_crash_takes_what_no_flush_covered() {
     n.write(3, 4, false).unwrap();
     assert_eq!((n.read(1), n.read(2), n.read(3)), (Ok(2), Ok(3), Ok(4)));
     assert_eq!(d.unflushed_blocks(), 2);
-    let report = d.crash(InFlight::Die);
+    let report = d.crash(InFlightPolicy::Die);
     assert_eq!((report.unflushed, report.kept, report.older), (2, 0, 0));
     assert_eq!((n.read(1), n.read(2), n.read(3)), (Ok(1), Ok(3), Ok(0)));
 }
 
 #[test]
 fn a_crash_may_keep_everything_also_what_is_in_flight() {
-    let d = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, B as u32) });
+    let d = FaultDevice::new(FaultConfig {
+        timing: Timing::Held,
+        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+    });
     let n = Node::new(&d);
-    n.submit(0, Request::write(0, bufs(&[7; B as usize]), false));
-    assert_eq!(d.crash_with(CrashPolicy::KeepAll, InFlight::Fail).in_flight, 1);
+    n.submit(0, Request::write(0, bufs(&[7; BLOCK_BYTES as usize]), false));
+    assert_eq!(d.crash_with(CrashPolicy::KeepAll, InFlightPolicy::Fail).in_flight, 1);
     assert_eq!(n.done()[0].1.result, Err(IoError::new(IoErrorKind::Gone)));
-    n.submit(0, Request::read(0, bufs(&[0; B as usize])));
+    n.submit(0, Request::read(0, bufs(&[0; BLOCK_BYTES as usize])));
     assert_eq!(d.release_all(), 1);
     assert_eq!(n.done()[0].1.bufs[0][0], 7);
 }
 
 #[test]
 fn held_requests_finish_in_the_order_that_the_test_chooses() {
-    let d = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, B as u32) });
+    let d = FaultDevice::new(FaultConfig {
+        timing: Timing::Held,
+        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+    });
     let (a, b) = (Node::new(&d), Node::new(&d));
-    a.submit(10, Request::write(0, bufs(&[1; B as usize]), false));
-    b.submit(20, Request::write(0, bufs(&[2; B as usize]), false));
+    a.submit(10, Request::write(0, bufs(&[1; BLOCK_BYTES as usize]), false));
+    b.submit(20, Request::write(0, bufs(&[2; BLOCK_BYTES as usize]), false));
     a.submit(30, Request::flush());
     let held = d.held();
     assert_eq!(held.iter().map(|h| h.channel).collect::<Vec<_>>(), [0, 1, 0]);
@@ -133,9 +141,9 @@ fn held_requests_finish_in_the_order_that_the_test_chooses() {
 
 #[test]
 fn requests_overtake_each_other_in_virtual_time() {
-    let d = FaultDevice::new(FaultConfig::harsh(1 << 20, B as u32, 3));
+    let d = FaultDevice::new(FaultConfig::harsh(1 << 20, BLOCK_BYTES as u32, 3));
     let n = Node::new(&d);
-    (0..32).for_each(|i| n.submit(i, Request::read(i * B, bufs(&[0; B as usize]))));
+    (0..32).for_each(|i| n.submit(i, Request::read(i * BLOCK_BYTES, bufs(&[0; BLOCK_BYTES as usize]))));
     assert_eq!(d.advance(Mono::from_nanos(1000)), 0, "nothing is that fast");
     assert_eq!(d.advance(Mono::from_nanos(1_000_000_000)), 32);
     let order: Vec<u64> = n.done().iter().map(|d| d.0).collect();
@@ -147,13 +155,16 @@ fn requests_overtake_each_other_in_virtual_time() {
 fn errors_hit_their_range_and_count() {
     let d = calm();
     let n = Node::new(&d);
-    let bad = d.inject(Fault::everywhere(On::Reads, Effect::Fail(IoErrorKind::Medium)).within(B..2 * B));
+    let bad = d.inject(
+        Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium))
+            .within(BLOCK_BYTES..2 * BLOCK_BYTES),
+    );
     assert_eq!((n.read(0), n.read(1), n.read(2)), (Ok(0), Err(IoErrorKind::Medium), Ok(0)));
-    let r = n.run(Request::read(0, bufs(&[0; 4 * B as usize])));
-    assert_eq!(r.result, Err(IoError::at(IoErrorKind::Medium, B)));
+    let r = n.run(Request::read(0, bufs(&[0; 4 * BLOCK_BYTES as usize])));
+    assert_eq!(r.result, Err(IoError::at(IoErrorKind::Medium, BLOCK_BYTES)));
     d.clear(bad);
     assert_eq!(n.read(1), Ok(0));
-    d.inject(Fault::everywhere(On::Writes, Effect::Fail(IoErrorKind::NoSpace)).times(2));
+    d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::NoSpace)).times(2));
     assert_eq!(n.write(0, 1, false), Err(IoErrorKind::NoSpace));
     assert_eq!(n.write(0, 1, false), Err(IoErrorKind::NoSpace));
     assert_eq!(n.write(0, 1, false), Ok(()));
@@ -163,8 +174,11 @@ fn errors_hit_their_range_and_count() {
 fn a_failed_write_may_be_done_up_to_the_faulty_block() {
     let d = calm();
     let n = Node::new(&d);
-    d.inject(Fault::everywhere(On::Writes, Effect::Fail(IoErrorKind::Medium)).within(2 * B..3 * B));
-    assert!(n.run(Request::write(0, bufs(&[5; 4 * B as usize]), false)).result.is_err());
+    d.inject(
+        Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium))
+            .within(2 * BLOCK_BYTES..3 * BLOCK_BYTES),
+    );
+    assert!(n.run(Request::write(0, bufs(&[5; 4 * BLOCK_BYTES as usize]), false)).result.is_err());
     assert_eq!((n.read(1), n.read(2), n.read(3)), (Ok(5), Ok(0), Ok(0)));
 }
 
@@ -173,11 +187,11 @@ fn after_a_failed_flush_the_next_one_succeeds_and_some_writes_are_lost() {
     let d = calm();
     let n = Node::new(&d);
     (0..64).for_each(|b| n.write(b, 9, false).unwrap());
-    d.inject(Fault::everywhere(On::Flushes, Effect::Fail(IoErrorKind::Medium)).times(1));
+    d.inject(Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert_eq!(n.flush(), Err(IoErrorKind::Medium));
     assert_eq!(n.flush(), Ok(()));
     assert!((0..64).all(|b| n.read(b) == Ok(9)), "the cache still has them");
-    d.crash_with(CrashPolicy::KeepAll, InFlight::Die);
+    d.crash_with(CrashPolicy::KeepAll, InFlightPolicy::Die);
     let kept = (0..64).filter(|&b| n.read(b) == Ok(9)).count();
     assert!(kept > 0 && kept < 64, "{kept} of 64");
 }
@@ -186,8 +200,8 @@ fn after_a_failed_flush_the_next_one_succeeds_and_some_writes_are_lost() {
 fn a_stall_holds_until_it_is_cleared() {
     let d = calm();
     let n = Node::new(&d);
-    let stall = d.inject(Fault::everywhere(On::Writes, Effect::Stall).times(1));
-    n.submit(1, Request::write(0, bufs(&[1; B as usize]), false));
+    let stall = d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
+    n.submit(1, Request::write(0, bufs(&[1; BLOCK_BYTES as usize]), false));
     assert_eq!(n.write(1, 2, false), Ok(()), "only one is stalled");
     assert_eq!(d.held().len(), 1);
     d.clear(stall);
@@ -198,7 +212,10 @@ fn a_stall_holds_until_it_is_cleared() {
 
 #[test]
 fn a_disk_that_is_gone_fails_everything_and_may_come_back() {
-    let d = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, B as u32) });
+    let d = FaultDevice::new(FaultConfig {
+        timing: Timing::Held,
+        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+    });
     let n = Node::new(&d);
     n.submit(1, Request::flush());
     d.set_gone(true);
@@ -216,17 +233,17 @@ fn silent_faults_are_silent() {
     let d = calm();
     let n = Node::new(&d);
     n.write(0, 1, true).unwrap();
-    d.rot(0, B);
-    let r = n.run(Request::read(0, bufs(&[0; B as usize])));
+    d.rot(0, BLOCK_BYTES);
+    let r = n.run(Request::read(0, bufs(&[0; BLOCK_BYTES as usize])));
     assert!(r.result.is_ok());
     assert_eq!(r.bufs[0].iter().map(|b| (b ^ 1).count_ones()).sum::<u32>(), 1, "one bit");
-    d.inject(Fault::everywhere(On::Writes, Effect::Lose).times(1));
+    d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Lose).times(1));
     assert_eq!((n.write(1, 7, true), n.read(1)), (Ok(()), Ok(0)));
-    d.inject(Fault::everywhere(On::Writes, Effect::Corrupt).times(1));
-    let r = n.run(Request::write(2 * B, bufs(&[0; 2 * B as usize]), true));
+    d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Corrupt).times(1));
+    let r = n.run(Request::write(2 * BLOCK_BYTES, bufs(&[0; 2 * BLOCK_BYTES as usize]), true));
     assert!(r.result.is_ok());
-    let mut medium = [0; 2 * B as usize];
-    d.medium(2 * B, &mut medium);
+    let mut medium = [0; 2 * BLOCK_BYTES as usize];
+    d.medium(2 * BLOCK_BYTES, &mut medium);
     assert_eq!(medium.iter().map(|b| b.count_ones()).sum::<u32>(), 2, "one bit in each block");
 }
 
@@ -237,7 +254,7 @@ fn a_lie_about_flushes_is_a_loss() {
     d.lie_on_flush(true);
     n.write(0, 1, true).unwrap();
     n.flush().unwrap();
-    d.crash(InFlight::Die);
+    d.crash(InFlightPolicy::Die);
     assert_eq!(n.read(0), Ok(0));
 }
 
@@ -254,44 +271,49 @@ fn discards_and_zeroes_do_as_told_and_the_map_says_so() {
         map.iter().map(|e| (e.len, e.state)).collect::<Vec<_>>(),
         [(4096, Mapped), (8192, Hole), (4096, Mapped)]
     );
-    d.crash(InFlight::Die);
+    d.crash(InFlightPolicy::Die);
     assert_eq!(n.read(8), Ok(1), "a discard is volatile as any write");
 }
 
 #[test]
 fn a_dropped_channel_gives_its_requests_up_but_the_disk_does_them() {
-    let d = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, B as u32) });
+    let d = FaultDevice::new(FaultConfig {
+        timing: Timing::Held,
+        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+    });
     let (a, b) = (Node::new(&d), Node::new(&d));
-    a.submit(1, Request::write(0, bufs(&[6; B as usize]), false));
+    a.submit(1, Request::write(0, bufs(&[6; BLOCK_BYTES as usize]), false));
     let sink = Rc::clone(&a.sink);
     drop(a);
     assert_eq!(d.release_all(), 1);
     assert!(sink.0.borrow().is_empty());
-    b.submit(2, Request::read(0, bufs(&[0; B as usize])));
+    b.submit(2, Request::read(0, bufs(&[0; BLOCK_BYTES as usize])));
     d.release_all();
     assert_eq!(b.done()[0].1.bufs[0][0], 6);
 }
 
 #[test]
 fn torn_at_physical_blocks_never_within_one() {
-    let config =
-        FaultConfig { crash: CrashPolicy::AnyOrder(Tear::Physical), ..FaultConfig::calm(1 << 20, B as u32) };
+    let config = FaultConfig {
+        crash: CrashPolicy::AnyOrder(TearGranularity::Physical),
+        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+    };
     let (mut torn, mut logical) = (0, 0);
     for seed in 0..200 {
-        for tear in [Tear::Physical, Tear::Logical, Tear::Never] {
+        for tear in [TearGranularity::Physical, TearGranularity::Logical, TearGranularity::Never] {
             let d = FaultDevice::new(FaultConfig { seed, crash: CrashPolicy::AnyOrder(tear), ..config });
             let n = Node::new(&d);
             assert!(n.run(Request::write(0, bufs(&[1; 16384]), false)).result.is_ok());
-            d.crash(InFlight::Die);
+            d.crash(InFlightPolicy::Die);
             let blocks: Vec<u8> = (0..32).map(|b| n.read(b).unwrap()).collect();
             let whole = |n: usize| blocks.chunks(n).all(|c| c.iter().all(|b| *b == c[0]));
             match tear {
-                Tear::Physical => {
+                TearGranularity::Physical => {
                     assert!(whole(8), "{blocks:?}");
                     torn += u32::from(!whole(32));
                 }
-                Tear::Logical => logical += u32::from(!whole(8)),
-                Tear::Never => assert!(whole(32)),
+                TearGranularity::Logical => logical += u32::from(!whole(8)),
+                TearGranularity::Never => assert!(whole(32)),
             }
         }
     }
@@ -301,18 +323,18 @@ fn torn_at_physical_blocks_never_within_one() {
 /// A seeded random workload. Its methods return `Err` if the oracle finds a violation.
 struct Workload {
     device: FaultDevice,
-    /// If set, the nodes access the disk through [`Losses`]. The value says whether the disk reports writeback errors to it.
+    /// If set, the nodes access the disk through [`WriteLossTracker`]. The value says whether the disk reports writeback errors to it.
     guarded: Option<bool>,
     nodes: Vec<Node>,
     oracle: Oracle,
     random: SeededRandom,
     now: Mono,
     next: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, PendingKind>,
     trace: u64,
 }
 
-enum Waiting {
+enum PendingKind {
     Write(WriteToken),
     Discard(WriteToken),
     Read(ReadToken),
@@ -328,7 +350,7 @@ impl Workload {
             nodes: (0..2).map(|_| Node::new(&device)).collect(),
             device,
             guarded: None,
-            oracle: Oracle::new(B as usize),
+            oracle: Oracle::new(BLOCK_BYTES as usize),
             random: SeededRandom::new(config.seed),
             now: Mono::ZERO,
             next: 0,
@@ -349,10 +371,11 @@ impl Workload {
     /// Reopens the device through a new loss tracker.
     fn guard(&mut self) {
         let Some(has_news) = self.guarded else { return };
-        let losses = Arc::new(Losses::default());
+        let losses = Arc::new(WriteLossTracker::default());
         for node in &mut self.nodes {
             let device = self.device.clone();
-            let news: Option<News> = if has_news { Some(Box::new(move || device.news())) } else { None };
+            let news: Option<WritebackErrorCheck> =
+                if has_news { Some(Box::new(move || device.news())) } else { None };
             let below = self.device.open(&node.context).unwrap();
             node.channel = losses.guard(below, self.device.features().volatile_cache, news);
         }
@@ -365,22 +388,22 @@ impl Workload {
 
     fn submit(&mut self) {
         let r = self.range();
-        let (offset, len) = (r.start * B, (r.end - r.start) * B);
+        let (offset, len) = (r.start * BLOCK_BYTES, (r.end - r.start) * BLOCK_BYTES);
         let (waiting, request) = match self.random.below(16) {
             0..6 => {
                 let fua = self.random.below(4) == 0;
                 let (token, data) = self.oracle.write(r, fua);
-                (Waiting::Write(token), Request::write(offset, bufs(&data), fua))
+                (PendingKind::Write(token), Request::write(offset, bufs(&data), fua))
             }
             6..12 => {
-                (Waiting::Read(self.oracle.read(r)), Request::read(offset, bufs(&vec![0; len as usize])))
+                (PendingKind::Read(self.oracle.read(r)), Request::read(offset, bufs(&vec![0; len as usize])))
             }
-            12..14 => (Waiting::Flush(self.oracle.flush()), Request::flush()),
+            12..14 => (PendingKind::Flush(self.oracle.flush()), Request::flush()),
             14 if self.guarded.is_none() => {
-                (Waiting::Discard(self.oracle.zero(r)), Request::new(Op::Discard, offset, len))
+                (PendingKind::Discard(self.oracle.zero(r)), Request::new(Op::Discard, offset, len))
             }
             _ => (
-                Waiting::Write(self.oracle.zero(r)),
+                PendingKind::Write(self.oracle.zero(r)),
                 Request::new(Op::WriteZeroes { unmap: true }, offset, len),
             ),
         };
@@ -398,22 +421,22 @@ impl Workload {
             let ok = request.result.is_ok();
             self.trace = self.trace.rotate_left(5) ^ token ^ self.now.as_nanos() ^ u64::from(ok);
             match self.waiting.remove(&token).expect("completed twice") {
-                Waiting::Write(t) => self.oracle.write_done(t, ok),
-                Waiting::Discard(t) => self.oracle.discard_done(t),
-                Waiting::Flush(t) => self.oracle.flush_done(t, ok),
-                Waiting::Read(t) if ok => self.oracle.read_done(t, &request.bufs[0])?,
-                Waiting::Read(t) => self.oracle.read_failed(t),
+                PendingKind::Write(t) => self.oracle.write_done(t, ok),
+                PendingKind::Discard(t) => self.oracle.discard_done(t),
+                PendingKind::Flush(t) => self.oracle.flush_done(t, ok),
+                PendingKind::Read(t) if ok => self.oracle.read_done(t, &request.bufs[0])?,
+                PendingKind::Read(t) => self.oracle.read_failed(t),
             }
         }
         Ok(())
     }
 
     fn crash(&mut self) -> Result<(), Violation> {
-        self.device.crash(InFlight::Die);
+        self.device.crash(InFlightPolicy::Die);
         self.waiting.clear();
-        let mut medium = vec![0; (BLOCKS * B) as usize];
+        let mut medium = vec![0; (BLOCKS * BLOCK_BYTES) as usize];
         self.device.medium(0, &mut medium);
-        for (b, bytes) in medium.chunks(B as usize).enumerate() {
+        for (b, bytes) in medium.chunks(BLOCK_BYTES as usize).enumerate() {
             let stamp = self.oracle.check_after_crash(b as u64, bytes)?;
             self.trace = self.trace.rotate_left(7) ^ stamp.0;
         }
@@ -430,18 +453,27 @@ impl Workload {
                     self.crash()?;
                 }
                 2..4 if faults => {
-                    let on = [On::Reads, On::Writes, On::Flushes, On::All, On::WriteBack];
+                    let on = [
+                        FaultScope::Reads,
+                        FaultScope::Writes,
+                        FaultScope::Flushes,
+                        FaultScope::All,
+                        FaultScope::WriteBack,
+                    ];
                     let on = on[self.random.below(if self.guarded.is_some() { 5 } else { 4 }) as usize];
                     let effect = [
-                        Effect::Fail(IoErrorKind::Medium),
-                        Effect::Fail(IoErrorKind::NoSpace),
-                        Effect::Stall,
-                        Effect::Delay(Duration::from_millis(5)),
+                        FaultEffect::Fail(IoErrorKind::Medium),
+                        FaultEffect::Fail(IoErrorKind::NoSpace),
+                        FaultEffect::Stall,
+                        FaultEffect::Delay(Duration::from_millis(5)),
                     ][self.random.below(4) as usize];
                     let r = self.range();
                     let times = 1 + self.random.below(4) as u32;
-                    self.device
-                        .inject(Fault::everywhere(on, effect).within(r.start * B..r.end * B).times(times));
+                    self.device.inject(
+                        Fault::everywhere(on, effect)
+                            .within(r.start * BLOCK_BYTES..r.end * BLOCK_BYTES)
+                            .times(times),
+                    );
                 }
                 4..6 => self.device.clear_all(),
                 6..50 => self.submit(),
@@ -457,10 +489,10 @@ impl Workload {
 }
 
 fn config(seed: u64) -> FaultConfig {
-    let harsh = FaultConfig::harsh(BLOCKS * B, B as u32, seed);
+    let harsh = FaultConfig::harsh(BLOCKS * BLOCK_BYTES, BLOCK_BYTES as u32, seed);
     match seed % 4 {
         0 => FaultConfig { volatile_cache: false, ..harsh },
-        1 => FaultConfig { crash: CrashPolicy::Any(Tear::Logical), ..harsh },
+        1 => FaultConfig { crash: CrashPolicy::Any(TearGranularity::Logical), ..harsh },
         2 => FaultConfig { evict_after_flush_error: true, ..harsh },
         _ => harsh,
     }
@@ -491,7 +523,7 @@ fn a_disk_that_forgets_its_failures_is_guarded() {
 /// Returns the number of seeds, out of 100, for which the oracle finds a violation.
 fn found(prepare: impl Fn(&FaultDevice)) -> usize {
     let one = |seed| {
-        let mut w = Workload::new(FaultConfig::harsh(BLOCKS * B, B as u32, seed));
+        let mut w = Workload::new(FaultConfig::harsh(BLOCKS * BLOCK_BYTES, BLOCK_BYTES as u32, seed));
         prepare(&w.device);
         w.run(600, false).is_err()
     };
@@ -506,10 +538,10 @@ fn inject(device: &FaultDevice, fault: Fault) {
 fn the_oracle_sees_lies_losses_and_corruption() {
     assert_eq!(found(|_| {}), 0);
     assert!(found(|d| d.lie_on_flush(true)) > 80);
-    assert!(found(|d| inject(d, Fault::everywhere(On::Writes, Effect::Lose).times(3))) > 50);
-    assert!(found(|d| inject(d, Fault::everywhere(On::Writes, Effect::Corrupt).times(3))) > 50);
-    assert!(found(|d| inject(d, Fault::everywhere(On::Reads, Effect::Corrupt).times(1))) > 80);
-    assert!(found(|d| inject(d, Fault::everywhere(On::Flushes, Effect::Lose))) > 40);
+    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Writes, FaultEffect::Lose).times(3))) > 50);
+    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Writes, FaultEffect::Corrupt).times(3))) > 50);
+    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Reads, FaultEffect::Corrupt).times(1))) > 80);
+    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Flushes, FaultEffect::Lose))) > 40);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use base::Entropy;
 use base::random::SeededRandom;
 use block::IoError;
-use gfs2_ondisk::Kind;
+use gfs2_ondisk::MetaType;
 use gfs2_ondisk::log::{Descriptor, REVOKES};
 use world::{caught, each_seed};
 
@@ -28,15 +28,15 @@ enum Mutation {
 }
 
 /// A disk that tracks the writes since the last flush.
-struct Forgetful<'a> {
+struct VolatileDisk<'a> {
     size: u64,
     now: SparseBytes,
     /// The persisted data, and the sectors that may or may not have been persisted.
-    medium: &'a RefCell<Medium>,
+    medium: &'a RefCell<VolatileDiskState>,
 }
 
 #[derive(Default)]
-struct Medium {
+struct VolatileDiskState {
     bytes: SparseBytes,
     loose: Vec<(u64, [u8; SECTOR])>,
     /// The number of writes and flushes left before the power cut.
@@ -44,7 +44,7 @@ struct Medium {
     mutation: Option<Mutation>,
 }
 
-impl Medium {
+impl VolatileDiskState {
     fn tick(&mut self) -> Result<(), IoError> {
         self.left = self.left.checked_sub(1).ok_or(block::IoErrorKind::Gone)?;
         Ok(())
@@ -61,7 +61,7 @@ impl Medium {
     }
 }
 
-impl Disk for Forgetful<'_> {
+impl Disk for VolatileDisk<'_> {
     fn size_bytes(&self) -> u64 {
         self.size
     }
@@ -77,7 +77,7 @@ impl Disk for Forgetful<'_> {
         self.now.write(at, bytes);
         let descriptor = Descriptor::read(bytes);
         if medium.mutation == Some(Mutation::Reviving)
-            && Kind::of(bytes) == Some(Kind::LogDescriptor)
+            && MetaType::of(bytes) == Some(MetaType::LogDescriptor)
             && descriptor.kind == REVOKES
         {
             let mut empty = bytes.to_vec();
@@ -106,7 +106,7 @@ impl Disk for Forgetful<'_> {
     }
 }
 
-fn copy(from: &mut Memory) -> SparseBytes {
+fn copy(from: &mut MemoryDisk) -> SparseBytes {
     let mut all = vec![0; from.0 as usize];
     from.1.read(0, &mut all);
     let mut copy = SparseBytes::default();
@@ -123,8 +123,13 @@ fn cut_off(seed: u64, mutation: Mutation) {
     let mut random = SeededRandom::new(seed);
     let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
     let bytes = copy(&mut start);
-    let medium = RefCell::new(Medium { bytes, loose: Vec::new(), left: u64::MAX, mutation: Some(mutation) });
-    let disk = Forgetful { size: start.0, now: start.1, medium: &medium };
+    let medium = RefCell::new(VolatileDiskState {
+        bytes,
+        loose: Vec::new(),
+        left: u64::MAX,
+        mutation: Some(mutation),
+    });
+    let disk = VolatileDisk { size: start.0, now: start.1, medium: &medium };
     let mut mount = mounted(disk);
     let mut model = Model::new(root(&mount));
     medium.borrow_mut().left = random.below(3000);
@@ -152,7 +157,13 @@ fn cut_off(seed: u64, mutation: Mutation) {
 }
 
 /// Cuts power and checks that, after journal replay, the file system is consistent and matches one of `states`.
-fn look_at(size: u64, mut medium: Medium, random: &mut SeededRandom, states: &[Model], last: &Model) {
+fn look_at(
+    size: u64,
+    mut medium: VolatileDiskState,
+    random: &mut SeededRandom,
+    states: &[Model],
+    last: &Model,
+) {
     medium.cut(random);
     let mut disk = (size, medium.bytes);
     let report = checked(&mut disk);
@@ -166,15 +177,15 @@ fn look_at(size: u64, mut medium: Medium, random: &mut SeededRandom, states: &[M
 
 /// Runs an operation while a commit is in flight. It may fail with `NoSpace`, because no space can be reclaimed meanwhile.
 fn meanwhile(
-    mount: &mut Mount<Forgetful<'_>>,
+    mount: &mut BlockingMount<VolatileDisk<'_>>,
     states: &mut Vec<Model>,
     model: &mut Model,
     random: &mut SeededRandom,
-) -> Result<(), Failure> {
+) -> Result<(), BlockingOpError> {
     let done = step(mount, model, random);
     states.push(model.clone());
     match done {
-        Err(Failure::Refused(Refused::NoSpace)) => Ok(()),
+        Err(BlockingOpError::Refused(UserError::NoSpace)) => Ok(()),
         done => done,
     }
 }
@@ -184,21 +195,21 @@ fn overlapping(seed: u64) {
     let mut random = SeededRandom::new(seed);
     let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
     let bytes = copy(&mut start);
-    let medium = RefCell::new(Medium { bytes, loose: Vec::new(), left: u64::MAX, mutation: None });
-    let mut mount = mounted(Forgetful { size: start.0, now: start.1, medium: &medium });
+    let medium = RefCell::new(VolatileDiskState { bytes, loose: Vec::new(), left: u64::MAX, mutation: None });
+    let mut mount = mounted(VolatileDisk { size: start.0, now: start.1, medium: &medium });
     let mut model = Model::new(root(&mount));
     medium.borrow_mut().left = random.below(2000);
     let mut rounds = random.below(60);
     let mut states = vec![model.clone()];
     // Files with data writes in flight.
     let mut unsure = BTreeSet::new();
-    let mut round = || -> Result<(), Failure> {
+    let mut round = || -> Result<(), BlockingOpError> {
         for _ in 0..random.below(12) {
             meanwhile(&mut mount, &mut states, &mut model, &mut random)?;
         }
         let block_bytes = mount.file_system().system().geometry.bytes();
         let begun = states.len() - 1;
-        let commit = mount.fs.commit(Time(2000, 0), Why::Room);
+        let commit = mount.fs.commit(Timestamp(2000, 0), CommitReason::Room);
         let checkpoint = if random.below(2) == 0 { mount.fs.checkpoint() } else { Vec::new() };
         unsure.extend(std::mem::take(&mut model.written));
         let blocks = commit.iter().flat_map(|commit| commit.blocks.clone());
@@ -209,7 +220,7 @@ fn overlapping(seed: u64) {
             mount.disk.write(write.block * block_bytes, &write.bytes)?;
         }
         mount.disk.flush()?;
-        if let Some(Commit { header, .. }) = &commit {
+        if let Some(JournalCommit { header, .. }) = &commit {
             mount.disk.write(header.block * block_bytes, &header.bytes)?;
         }
         mount.disk.flush()?;

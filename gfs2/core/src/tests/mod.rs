@@ -5,52 +5,57 @@ mod model;
 mod operations;
 
 use block::SparseBytes;
-use gfs2_check::{Report, check};
-use gfs2_journal::{Journal, System, replay};
-use gfs2_make::{Options as Wishes, Plan};
-use gfs2_ondisk::{Disk, Overlay, Type};
+use gfs2_check::{CheckReport, check};
+use gfs2_journal::{JournalLocation, SystemFiles, replay};
+use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
+use gfs2_ondisk::{Disk, InodeType, Overlay};
 
-use crate::names::New;
+use crate::namespace::NewInode;
 use crate::*;
 
-type Memory = (u64, SparseBytes);
+type MemoryDisk = (u64, SparseBytes);
 
 const DIRECTORY: u32 = 0o40_755;
 const FILE: u32 = 0o100_644;
 
 /// Creates a file system in memory.
-fn made(mib: u64, block_bytes: u32, journals: u32) -> Memory {
+fn made(mib: u64, block_bytes: u32, journals: u32) -> MemoryDisk {
     let mut disk = (mib << 20, SparseBytes::default());
-    let plan = Plan::new(disk.0, Wishes { block_bytes, journals, ..Wishes::default() }).unwrap();
+    let plan = MkfsPlan::new(disk.0, Wishes { block_bytes, journals, ..Wishes::default() }).unwrap();
     plan.write(&mut disk, &mut |_| ()).unwrap();
     disk
 }
 
-fn mounted<D: Disk>(disk: D) -> Mount<D> {
-    let options = Options { quotas: Quotas::On, cached_bytes: 1 << 20, ..Options::default() };
-    Mount::open(disk, options, Time(1000, 0)).unwrap().0
+fn mounted<D: Disk>(disk: D) -> BlockingMount<D> {
+    let options = FsOptions { quotas: QuotaMode::On, cached_bytes: 1 << 20, ..FsOptions::default() };
+    BlockingMount::open(disk, options, Timestamp(1000, 0)).unwrap().0
 }
 
-fn root<D: Disk>(mount: &Mount<D>) -> u64 {
+fn root<D: Disk>(mount: &BlockingMount<D>) -> u64 {
     mount.file_system().system().superblock.root.addr
 }
 
 /// Replays the journals and checks the file system, without modifying the disk.
-fn checked(disk: &mut dyn Disk) -> Report {
+fn checked(disk: &mut dyn Disk) -> CheckReport {
     let mut disk = Overlay::new(disk);
-    let system = System::find(&mut disk).unwrap();
+    let system = SystemFiles::find(&mut disk).unwrap();
     for (jid, inum) in system.journals.iter().enumerate() {
-        let journal = Journal::open(&mut disk, system.geometry, inum.addr).unwrap();
+        let journal = JournalLocation::open(&mut disk, system.geometry, inum.addr).unwrap();
         replay(&mut disk, &system, &journal, jid, (0, 0)).unwrap();
     }
     check(&mut disk).unwrap()
 }
 
-fn create<D: Disk>(mount: &mut Mount<D>, at: u64, name: &[u8], mode: u32) -> Result<u64, Failure> {
-    let new = New { mode, ..New::default() };
-    mount.change(&[], |change| names::create(change, at, name, &new)).map(|inode| inode.inum.addr)
+fn create<D: Disk>(
+    mount: &mut BlockingMount<D>,
+    at: u64,
+    name: &[u8],
+    mode: u32,
+) -> Result<u64, BlockingOpError> {
+    let new = NewInode { mode, ..NewInode::default() };
+    mount.change(&[], |change| namespace::create(change, at, name, &new)).map(|inode| inode.inum.addr)
 }
 
 fn is_directory(mode: u32) -> bool {
-    Type::of(mode) == Some(Type::Directory)
+    InodeType::of(mode) == Some(InodeType::Directory)
 }

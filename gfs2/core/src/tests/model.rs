@@ -9,16 +9,16 @@ use gfs2_ondisk::Owner;
 use world::each_seed;
 
 use super::*;
-use crate::attributes::Expect;
-use crate::files::Settings;
-use crate::names::Taken;
+use crate::file_data::InodeAttributes;
+use crate::namespace::RenameMode;
+use crate::xattr::XattrPrecondition;
 
 /// The offsets at which a file has data: the start, and a large offset.
-const PLACES: [u64; 2] = [0, 1 << 33];
+const DATA_OFFSETS: [u64; 2] = [0, 1 << 33];
 const LENGTH: u64 = 200_000;
 
 #[derive(Clone, Default)]
-pub(super) struct Node {
+pub(super) struct ModelInode {
     mode: u32,
     size: u64,
     content: [Rc<Vec<u8>>; 2],
@@ -27,9 +27,9 @@ pub(super) struct Node {
     uid: u32,
 }
 
-impl Node {
+impl ModelInode {
     fn cut(&mut self, from: u64, to: u64) {
-        for (place, content) in PLACES.iter().zip(&mut self.content) {
+        for (place, content) in DATA_OFFSETS.iter().zip(&mut self.content) {
             let range = |at: u64| at.saturating_sub(*place).min(LENGTH * 2) as usize;
             Rc::make_mut(content)[range(from)..range(to)].fill(0);
         }
@@ -40,14 +40,14 @@ impl Node {
 #[derive(Clone, Default)]
 pub(super) struct Model {
     pub root: u64,
-    pub nodes: BTreeMap<u64, Node>,
+    pub nodes: BTreeMap<u64, ModelInode>,
     /// Files whose data was modified since this set was last cleared.
     pub written: BTreeSet<u64>,
 }
 
 impl Model {
     pub fn new(root: u64) -> Self {
-        let node = Node { mode: DIRECTORY, ..Node::default() };
+        let node = ModelInode { mode: DIRECTORY, ..ModelInode::default() };
         Model { root, nodes: BTreeMap::from([(root, node)]), written: BTreeSet::new() }
     }
 
@@ -61,7 +61,7 @@ impl Model {
         self.nodes.values().flat_map(|node| node.names.values()).filter(|inode| **inode == at).count()
     }
 
-    fn node(&mut self, at: u64) -> &mut Node {
+    fn node(&mut self, at: u64) -> &mut ModelInode {
         self.nodes.get_mut(&at).unwrap()
     }
 
@@ -79,10 +79,10 @@ fn name(random: &mut SeededRandom) -> Vec<u8> {
 
 /// Runs one random operation. Returns `Err` if the disk failed.
 pub(super) fn step<D: Disk>(
-    mount: &mut Mount<D>,
+    mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
-) -> Result<(), Failure> {
+) -> Result<(), BlockingOpError> {
     let directory = model.some(random, true).unwrap();
     match random.below(20) {
         0..5 => made_or_not(mount, model, random, directory),
@@ -95,47 +95,47 @@ pub(super) fn step<D: Disk>(
     }
 }
 
-fn io<T>(result: Result<T, Failure>) -> Result<Result<T, Refused>, Failure> {
+fn io<T>(result: Result<T, BlockingOpError>) -> Result<Result<T, UserError>, BlockingOpError> {
     match result {
         Ok(value) => Ok(Ok(value)),
-        Err(Failure::Refused(refused)) if refused != Refused::Withdrawn => Ok(Err(refused)),
+        Err(BlockingOpError::Refused(refused)) if refused != UserError::Withdrawn => Ok(Err(refused)),
         Err(failure) => Err(failure),
     }
 }
 
 fn made_or_not<D: Disk>(
-    mount: &mut Mount<D>,
+    mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     directory: u64,
-) -> Result<(), Failure> {
+) -> Result<(), BlockingOpError> {
     let (name, uid) = (name(random), random.below(3) as u32);
     let mode = if random.below(4) == 0 { DIRECTORY } else { FILE };
-    let new = New { mode, uid, gid: uid, ..New::default() };
-    let done = io(mount.change(&[], |change| names::create(change, directory, &name, &new)))?;
+    let new = NewInode { mode, uid, gid: uid, ..NewInode::default() };
+    let done = io(mount.change(&[], |change| namespace::create(change, directory, &name, &new)))?;
     match done {
         Ok(inode) => {
             let content = [0, 1].map(|_| Rc::new(vec![0; LENGTH as usize * 2]));
-            let node = Node { mode, uid, content, ..Node::default() };
+            let node = ModelInode { mode, uid, content, ..ModelInode::default() };
             assert!(model.nodes.insert(inode.inum.addr, node).is_none());
             assert!(model.node(directory).names.insert(name, inode.inum.addr).is_none());
         }
-        Err(Refused::Exists) => assert!(model.nodes[&directory].names.contains_key(&name)),
-        Err(refused) => assert_eq!(refused, Refused::NoSpace),
+        Err(UserError::Exists) => assert!(model.nodes[&directory].names.contains_key(&name)),
+        Err(refused) => assert_eq!(refused, UserError::NoSpace),
     }
     Ok(())
 }
 
 fn removed<D: Disk>(
-    mount: &mut Mount<D>,
+    mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     directory: u64,
-) -> Result<(), Failure> {
+) -> Result<(), BlockingOpError> {
     let name = name(random);
     let found = model.nodes[&directory].names.get(&name).copied();
     let is_directory = found.is_some_and(|at| is_directory(model.nodes[&at].mode));
-    match io(mount.change(&[], |change| names::remove(change, directory, &name, is_directory)))? {
+    match io(mount.change(&[], |change| namespace::remove(change, directory, &name, is_directory)))? {
         Ok(gone) => {
             let at = found.unwrap();
             model.node(directory).names.remove(&name);
@@ -143,22 +143,22 @@ fn removed<D: Disk>(
             assert_eq!(gone.is_some(), !model.nodes.contains_key(&at));
             mount.release(gone)?;
         }
-        Err(Refused::NotEmpty) => assert!(!model.nodes[&found.unwrap()].names.is_empty()),
-        Err(refused) => assert_eq!((refused, found), (Refused::NotFound, None)),
+        Err(UserError::NotEmpty) => assert!(!model.nodes[&found.unwrap()].names.is_empty()),
+        Err(refused) => assert_eq!((refused, found), (UserError::NotFound, None)),
     }
     Ok(())
 }
 
 fn renamed<D: Disk>(
-    mount: &mut Mount<D>,
+    mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     from: u64,
-) -> Result<(), Failure> {
+) -> Result<(), BlockingOpError> {
     let (to, old, new) = (model.some(random, true).unwrap(), name(random), name(random));
     let exchange = random.below(3) == 0;
-    let taken = if exchange { Taken::Exchange } else { Taken::Replace };
-    let rename = |change: &mut Change<'_>| names::rename(change, (from, &old), (to, &new), taken);
+    let taken = if exchange { RenameMode::Exchange } else { RenameMode::Replace };
+    let rename = |change: &mut FsChange<'_>| namespace::rename(change, (from, &old), (to, &new), taken);
     let Ok(gone) = io(mount.change(&[], rename))? else { return Ok(()) };
     let moved = model.nodes[&from].names[&old];
     let there = model.nodes[&to].names.get(&new).copied();
@@ -177,14 +177,14 @@ fn renamed<D: Disk>(
 }
 
 fn changed<D: Disk>(
-    mount: &mut Mount<D>,
+    mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
     (directory, at): (u64, u64),
-) -> Result<(), Failure> {
+) -> Result<(), BlockingOpError> {
     let which = usize::from(random.below(5) == 0);
     let start = random.below(LENGTH);
-    let offset = PLACES[which] + start;
+    let offset = DATA_OFFSETS[which] + start;
     let length = if random.below(3) == 0 { random.below(LENGTH) } else { random.below(5000) };
     let end = offset + length;
     let what = random.below(12);
@@ -195,8 +195,8 @@ fn changed<D: Disk>(
     match what {
         0 => {
             let size = if random.below(3) == 0 { start % 5000 } else { offset };
-            if io(mount.change(&[], |change| files::truncate(change, at, size)))?.is_ok() {
-                mount.until_done(|change| files::go_on(change, at))?;
+            if io(mount.change(&[], |change| file_data::truncate(change, at, size)))?.is_ok() {
+                mount.until_done(|change| file_data::go_on(change, at))?;
                 node.cut(size, u64::MAX);
                 node.size = size;
             }
@@ -204,14 +204,15 @@ fn changed<D: Disk>(
         1 => {
             let mut is_done = false;
             while !is_done {
-                is_done = mount.change(&[], |change| files::punch(change, at, offset, length))?;
+                is_done = mount.change(&[], |change| file_data::punch(change, at, offset, length))?;
             }
             node.cut(offset, end);
         }
         2 => {
             let mut next = Some(offset);
             while let Some(from) = next {
-                let allocate = |change: &mut Change<'_>| files::allocate(change, at, from, end - from, false);
+                let allocate =
+                    |change: &mut FsChange<'_>| file_data::allocate(change, at, from, end - from, false);
                 let Ok(rest) = io(mount.change(&[], allocate))? else { break };
                 next = rest;
                 node.size = node.size.max(rest.unwrap_or(end));
@@ -219,7 +220,7 @@ fn changed<D: Disk>(
         }
         3 => {
             let name = name(random);
-            let done = io(mount.change(&[], |change| names::link(change, directory, &name, at)))?;
+            let done = io(mount.change(&[], |change| namespace::link(change, directory, &name, at)))?;
             if done.is_ok() {
                 assert!(model.node(directory).names.insert(name, at).is_none());
             }
@@ -227,15 +228,16 @@ fn changed<D: Disk>(
         4 | 5 => {
             let name = format!("user.{}", random.below(9)).into_bytes();
             let value = vec![random.next_u64() as u8; length as usize % 7000];
-            let set = |change: &mut Change<'_>| attributes::set(change, at, &name, &value, Expect::Any);
+            let set =
+                |change: &mut FsChange<'_>| xattr::set(change, at, &name, &value, XattrPrecondition::Any);
             if io(mount.change(&[], set))?.is_ok() {
                 node.attributes.insert(name, value);
             }
         }
         6 => {
             let uid = random.below(4) as u32;
-            let settings = Settings { uid: Some(uid), ..Settings::default() };
-            mount.change(&[], |change| files::set(change, at, &settings))?;
+            let settings = InodeAttributes { uid: Some(uid), ..InodeAttributes::default() };
+            mount.change(&[], |change| file_data::set(change, at, &settings))?;
             node.uid = uid;
         }
         _ => {
@@ -262,7 +264,7 @@ fn same<T: PartialEq + ?Sized>(found: &T, wanted: &T, what: &str, at: u64) -> Re
 
 /// Compares the file system with the model, ignoring the data of the files in `but`.
 pub(super) fn compare<D: Disk>(
-    mount: &mut Mount<D>,
+    mount: &mut BlockingMount<D>,
     model: &Model,
     but: &BTreeSet<u64>,
 ) -> Result<(), String> {
@@ -271,15 +273,15 @@ pub(super) fn compare<D: Disk>(
         let node = &model.nodes[&at];
         let inode = mount.look(|view| view.inode(at)).map_err(|failure| failure.to_string())?;
         same(&(inode.mode, inode.uid), &(node.mode, node.uid), "mode and owner", at)?;
-        let names = mount.look(|view| attributes::list(view, at)).unwrap();
+        let names = mount.look(|view| xattr::list(view, at)).unwrap();
         same(&names.len(), &node.attributes.len(), "attributes", at)?;
         for (name, value) in &node.attributes {
-            let found = mount.look(|view| attributes::get(view, at, name));
+            let found = mount.look(|view| xattr::get(view, at, name));
             same(&found.as_ref(), &Ok(value), "an attribute", at)?;
         }
         if !is_directory(node.mode) {
             same(&inode.size, &node.size, "size", at)?;
-            for (place, content) in PLACES.iter().zip(&node.content).filter(|_| !but.contains(&at)) {
+            for (place, content) in DATA_OFFSETS.iter().zip(&node.content).filter(|_| !but.contains(&at)) {
                 let found = mount.read(at, *place, content.len()).unwrap();
                 let wanted = node.size.saturating_sub(*place).min(content.len() as u64) as usize;
                 same(&found[..], &content[..wanted], "content", at)?;

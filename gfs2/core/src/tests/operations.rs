@@ -1,11 +1,11 @@
 //! Tests of individual operations and their results.
 
-use gfs2_ondisk::{Flags, Owner, dirents};
+use gfs2_ondisk::{DinodeFlags, Owner, dirents};
 
 use super::*;
-use crate::attributes::Expect;
-use crate::files::Settings;
-use crate::names::Taken;
+use crate::file_data::InodeAttributes;
+use crate::namespace::RenameMode;
+use crate::xattr::XattrPrecondition;
 
 /// Writes the last byte that each metadata tree height can address, and the byte after it.
 #[test]
@@ -32,7 +32,7 @@ fn files_of_every_height() {
             let mut end = vec![0; (size - from) as usize];
             end.last_mut().into_iter().for_each(|last| *last = b'x');
             assert_eq!(mount.read(at, from, 99).unwrap(), end);
-            let data = mount.look(|view| files::seek(view, at, 0, true)).unwrap();
+            let data = mount.look(|view| file_data::seek(view, at, 0, true)).unwrap();
             let block = if *height == 0 { 0 } else { (size - 1) / geometry.bytes() * geometry.bytes() };
             assert_eq!(data, (*size > 0).then_some(block));
         }
@@ -50,10 +50,10 @@ fn directories_grow_and_are_emptied() {
         let file = create(&mut mount, top, b"file", FILE).unwrap();
         let name = |number: usize| format!("name-{number:0width$}", width = 1 + number % 40).into_bytes();
         for number in 0..count {
-            mount.change(&[], |change| names::link(change, at, &name(number), file)).unwrap();
+            mount.change(&[], |change| namespace::link(change, at, &name(number), file)).unwrap();
         }
         let inode = mount.look(|view| view.inode(at)).unwrap();
-        assert!(inode.has(Flags::EXHASH) && inode.depth > 8, "depth {}", inode.depth);
+        assert!(inode.has(DinodeFlags::EXHASH) && inode.depth > 8, "depth {}", inode.depth);
         assert_eq!(inode.entries as usize, count + 2);
         let (mut found, mut cookie) = (Vec::new(), 0);
         loop {
@@ -74,10 +74,11 @@ fn directories_grow_and_are_emptied() {
         assert_eq!(checked(&mut disk).faults, []);
         let mut mount = mounted(disk);
         for number in 0..count {
-            let gone = mount.change(&[], |change| names::remove(change, at, &name(number), false)).unwrap();
+            let gone =
+                mount.change(&[], |change| namespace::remove(change, at, &name(number), false)).unwrap();
             assert_eq!(gone, None);
         }
-        let gone = mount.change(&[], |change| names::remove(change, top, b"many", true)).unwrap();
+        let gone = mount.change(&[], |change| namespace::remove(change, top, b"many", true)).unwrap();
         assert_eq!(gone, Some(at));
         mount.release(gone).unwrap();
         let report = check(&mut mount.close().unwrap()).unwrap();
@@ -97,35 +98,38 @@ fn attributes_of_all_sizes() {
             let space = ["user.", "trusted.", "security.", "system."][number % 4];
             format!("{space}{}", "n".repeat(1 + number * 9)).into_bytes()
         };
-        let set = |mount: &mut Mount<Memory>, number: usize, value: &[u8], expect| {
-            mount.change(&[], |change| attributes::set(change, at, &name(number), value, expect))
+        let set = |mount: &mut BlockingMount<MemoryDisk>, number: usize, value: &[u8], expect| {
+            mount.change(&[], |change| xattr::set(change, at, &name(number), value, expect))
         };
         for round in 0..2 {
             for (number, size) in sizes.iter().enumerate() {
                 let value = vec![number as u8 + round; *size];
-                let expect = if round == 0 { Expect::None } else { Expect::Some };
+                let expect = if round == 0 { XattrPrecondition::None } else { XattrPrecondition::Some };
                 set(&mut mount, number, &value, expect).unwrap();
             }
         }
-        assert_eq!(set(&mut mount, 3, b"", Expect::None), Err(Refused::Exists.into()));
-        assert_eq!(set(&mut mount, 20, b"", Expect::Some), Err(Refused::NoAttribute.into()));
-        assert_eq!(set(&mut mount, 3, &vec![0; 65537], Expect::Any), Err(Refused::ValueTooLarge.into()));
-        let is_small = set(&mut mount, 3, &vec![0; 65536], Expect::Any).is_err();
+        assert_eq!(set(&mut mount, 3, b"", XattrPrecondition::None), Err(UserError::Exists.into()));
+        assert_eq!(set(&mut mount, 20, b"", XattrPrecondition::Some), Err(UserError::NoAttribute.into()));
+        assert_eq!(
+            set(&mut mount, 3, &vec![0; 65537], XattrPrecondition::Any),
+            Err(UserError::ValueTooLarge.into())
+        );
+        let is_small = set(&mut mount, 3, &vec![0; 65536], XattrPrecondition::Any).is_err();
         assert_eq!(is_small, block_bytes == 512);
-        set(&mut mount, 3, &vec![4; sizes[3]], Expect::Some).unwrap();
+        set(&mut mount, 3, &vec![4; sizes[3]], XattrPrecondition::Some).unwrap();
         for (number, size) in sizes.iter().enumerate() {
-            let value = mount.look(|view| attributes::get(view, at, &name(number))).unwrap();
+            let value = mount.look(|view| xattr::get(view, at, &name(number))).unwrap();
             assert_eq!(value, vec![number as u8 + 1; *size]);
         }
         mount.sync().unwrap();
         let mut disk = mount.abandon();
         assert_eq!(checked(&mut disk).faults, []);
         let mut mount = mounted(disk);
-        assert_eq!(mount.look(|view| attributes::list(view, at)).unwrap().len(), sizes.len());
-        mount.change(&[], |change| attributes::remove(change, at, &name(4))).unwrap();
-        let again = mount.change(&[], |change| attributes::remove(change, at, &name(4)));
-        assert_eq!(again, Err(Refused::NoAttribute.into()));
-        let gone = mount.change(&[], |change| names::remove(change, top, b"f", false)).unwrap();
+        assert_eq!(mount.look(|view| xattr::list(view, at)).unwrap().len(), sizes.len());
+        mount.change(&[], |change| xattr::remove(change, at, &name(4))).unwrap();
+        let again = mount.change(&[], |change| xattr::remove(change, at, &name(4)));
+        assert_eq!(again, Err(UserError::NoAttribute.into()));
+        let gone = mount.change(&[], |change| namespace::remove(change, top, b"f", false)).unwrap();
         mount.release(gone).unwrap();
         let report = check(&mut mount.close().unwrap()).unwrap();
         assert_eq!((report.faults, report.inodes), (vec![], 12));
@@ -137,7 +141,7 @@ fn attributes_of_all_sizes() {
 fn a_full_file_system() {
     let mut mount = mounted(made(14, 4096, 1));
     let top = root(&mount);
-    let free = |mount: &mut Mount<Memory>| mount.look(quota::statfs).unwrap().free;
+    let free = |mount: &mut BlockingMount<MemoryDisk>| mount.look(quota::statfs).unwrap().free;
     let before = free(&mut mount);
     let mut made = 0;
     let failure = loop {
@@ -149,7 +153,7 @@ fn a_full_file_system() {
             Err(failure) => break failure,
         }
     };
-    assert_eq!(failure, Refused::NoSpace.into());
+    assert_eq!(failure, UserError::NoSpace.into());
     for small in 0.. {
         if create(&mut mount, top, format!("s{small}").as_bytes(), FILE).is_err() {
             break;
@@ -157,8 +161,8 @@ fn a_full_file_system() {
     }
     assert_eq!(free(&mut mount), 0);
     let names = mount.look(|view| directory::read(view, top, 0, usize::MAX)).unwrap();
-    for named in names.iter().filter(|named| named.kind == Type::File) {
-        let gone = mount.change(&[], |change| names::remove(change, top, &named.name, false)).unwrap();
+    for named in names.iter().filter(|named| named.kind == InodeType::File) {
+        let gone = mount.change(&[], |change| namespace::remove(change, top, &named.name, false)).unwrap();
         mount.release(gone).unwrap();
     }
     // The directory keeps its leaves.
@@ -172,17 +176,19 @@ fn quotas_count_and_hold() {
     let mut mount = mounted(made(24, 4096, 1));
     let top = root(&mount);
     mount.change(&[], |change| quota::set(change, Owner::User(70_000), 12, 8)).unwrap();
-    let new = New { mode: FILE, uid: 70_000, gid: 5, ..New::default() };
-    let at = mount.change(&[], |change| names::create(change, top, b"f", &new)).unwrap().inum.addr;
+    let new = NewInode { mode: FILE, uid: 70_000, gid: 5, ..NewInode::default() };
+    let at = mount.change(&[], |change| namespace::create(change, top, b"f", &new)).unwrap().inum.addr;
     mount.write(at, 0, &vec![1; 11 * 4096]).unwrap();
-    assert_eq!(mount.write(at, 11 * 4096, b"x"), Err(Refused::Quota.into()));
+    assert_eq!(mount.write(at, 11 * 4096, b"x"), Err(UserError::Quota.into()));
     mount.is_privileged = true;
     mount.write(at, 11 * 4096, b"x").unwrap();
     mount.is_privileged = false;
-    let used = |mount: &mut Mount<Memory>, owner| mount.look(|view| quota::of(view, owner)).unwrap().value;
+    let used = |mount: &mut BlockingMount<MemoryDisk>, owner| {
+        mount.look(|view| quota::of(view, owner)).unwrap().value
+    };
     assert_eq!([Owner::User(70_000), Owner::Group(5)].map(|owner| used(&mut mount, owner)), [13, 13]);
-    let given = Settings { uid: Some(8), gid: Some(9), ..Settings::default() };
-    mount.change(&[], |change| files::set(change, at, &given)).unwrap();
+    let given = InodeAttributes { uid: Some(8), gid: Some(9), ..InodeAttributes::default() };
+    mount.change(&[], |change| file_data::set(change, at, &given)).unwrap();
     let mut mount = mounted(mount.close().unwrap());
     let owners = [Owner::User(70_000), Owner::Group(5), Owner::User(8), Owner::Group(9)];
     assert_eq!(owners.map(|owner| used(&mut mount, owner)), [0, 0, 13, 13]);
@@ -199,18 +205,18 @@ fn renames() {
     let file = create(&mut mount, a, b"file", FILE).unwrap();
     let mut rename = |from, old: &str, to, new: &str, taken| {
         let (old, new) = (old.as_bytes(), new.as_bytes());
-        mount.change(&[], |change| names::rename(change, (from, old), (to, new), taken))
+        mount.change(&[], |change| namespace::rename(change, (from, old), (to, new), taken))
     };
-    assert_eq!(rename(top, "a", inside, "x", Taken::Replace), Err(Refused::Invalid.into()));
-    assert_eq!(rename(top, "b", top, "a", Taken::Replace), Err(Refused::NotEmpty.into()));
-    assert_eq!(rename(a, "file", top, "b", Taken::Replace), Err(Refused::IsDirectory.into()));
-    assert_eq!(rename(top, "b", a, "file", Taken::Replace), Err(Refused::NotDirectory.into()));
-    assert_eq!(rename(a, "file", top, "b", Taken::Refuse), Err(Refused::Exists.into()));
-    assert_eq!(rename(a, "none", top, "x", Taken::Replace), Err(Refused::NotFound.into()));
+    assert_eq!(rename(top, "a", inside, "x", RenameMode::Replace), Err(UserError::Invalid.into()));
+    assert_eq!(rename(top, "b", top, "a", RenameMode::Replace), Err(UserError::NotEmpty.into()));
+    assert_eq!(rename(a, "file", top, "b", RenameMode::Replace), Err(UserError::IsDirectory.into()));
+    assert_eq!(rename(top, "b", a, "file", RenameMode::Replace), Err(UserError::NotDirectory.into()));
+    assert_eq!(rename(a, "file", top, "b", RenameMode::Refuse), Err(UserError::Exists.into()));
+    assert_eq!(rename(a, "none", top, "x", RenameMode::Replace), Err(UserError::NotFound.into()));
     // Replace an empty directory, exchange two entries, and move an entry to another directory.
-    assert_eq!(rename(a, "in", top, "b", Taken::Replace), Ok(Some(b)));
-    assert_eq!(rename(a, "file", top, "b", Taken::Exchange), Ok(None));
-    assert_eq!(rename(top, "b", inside, "moved", Taken::Replace), Ok(None));
+    assert_eq!(rename(a, "in", top, "b", RenameMode::Replace), Ok(Some(b)));
+    assert_eq!(rename(a, "file", top, "b", RenameMode::Exchange), Ok(None));
+    assert_eq!(rename(top, "b", inside, "moved", RenameMode::Replace), Ok(None));
     mount.release(Some(b)).unwrap();
     assert_eq!(mount.look(|view| directory::lookup(view, inside, b"moved")).unwrap().unwrap().0.addr, file);
     assert_eq!(mount.look(|view| directory::lookup(view, a, b"file")).unwrap().unwrap().0.addr, inside);
@@ -226,7 +232,7 @@ fn unlinked_files_are_found_again() {
         let name = format!("{number}").into_bytes();
         let at = create(&mut mount, top, &name, FILE).unwrap();
         mount.write(at, 0, &vec![3; 30_000]).unwrap();
-        let gone = mount.change(&[], |change| names::remove(change, top, &name, false)).unwrap();
+        let gone = mount.change(&[], |change| namespace::remove(change, top, &name, false)).unwrap();
         assert_eq!(gone, Some(at));
         assert_eq!(mount.read(at, 29_990, 100).unwrap(), [3; 10]);
     }
@@ -256,12 +262,12 @@ fn more_room_and_more_journals_while_mounted() {
         let at = create(&mut mount, top, b"f", FILE).unwrap();
         mount.write(at, 0, &vec![6; 12 << 20]).unwrap();
         mount.freeze().unwrap();
-        assert_eq!(mount.write(at, 0, b"x"), Err(Refused::Frozen.into()));
+        assert_eq!(mount.write(at, 0, b"x"), Err(UserError::Frozen.into()));
         let copy = &mut mount.abandon();
         let report = check(copy).unwrap();
         assert_eq!((report.faults, report.dirty), (vec![], vec![]));
-        let options = Options { jid: 2, ..Options::default() };
-        let (mut mount, replayed) = Mount::open(copy, options, Time(2000, 0)).unwrap();
+        let options = FsOptions { jid: 2, ..FsOptions::default() };
+        let (mut mount, replayed) = BlockingMount::open(copy, options, Timestamp(2000, 0)).unwrap();
         assert_eq!(replayed, []);
         assert_eq!(mount.read(at, (12 << 20) - 3, 9).unwrap(), [6; 3]);
         mount.write(at, 0, b"x").unwrap();

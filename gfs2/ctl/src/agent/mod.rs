@@ -2,12 +2,12 @@
 //!
 //! It has the parameters and return codes of ocf:heartbeat:Filesystem. To find out whether a GFS2 file system is mounted, it
 //! consults the kernel's mount table and the node daemon. It never asks the mount itself, which may be blocked or withdrawn.
-//! [`other`] handles all other file system types.
+//! [`kernel_fs`] handles all other file system types.
 
-mod eviction;
-mod other;
+mod helpers;
+mod kernel_fs;
+mod kill_users;
 mod parameters;
-mod programs;
 mod stop;
 
 use std::ffi::OsString;
@@ -16,47 +16,47 @@ use std::path::Path;
 
 use gfs2_fs::api;
 use tool::Terminal;
-use tool::ocf::{Code, Failed, generic};
+use tool::ocf::{OcfCode, OcfError, generic};
 
+use self::helpers::{FSCK_UNCORRECTED, command, hides_nothing, places, write_and_read};
 use self::parameters::{DESCRIPTION, Parameters};
-use self::programs::{FAULTS_LEFT, command, hides_nothing, places, write_and_read};
-use crate::device::Access;
-use crate::mounts::{Place, TYPE};
+use crate::device::DeviceAccess;
+use crate::mounts::{MountEntry, TYPE};
 use crate::online;
-use crate::sb::Opened;
+use crate::superblock::OpenSuperblock;
 
 /// `plinth ocf-filesystem`
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run(DESCRIPTION.name, args, |args, t| match args {
-        [_, action, pid, number] if action == other::copies::ACTION => {
-            let done = other::copies::unmount(pid, number).map_err(|e| e.to_string().into());
+        [_, action, pid, number] if action == kernel_fs::mount_copies::ACTION => {
+            let done = kernel_fs::mount_copies::unmount(pid, number).map_err(|e| e.to_string().into());
             t.end(action, done.map(|()| 0))
         }
         _ => DESCRIPTION.run(args, t, act),
     })
 }
 
-fn act(action: &str, t: &mut Terminal<'_>) -> Result<Code, Failed> {
+fn act(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let is_new = match action {
         "start" | "validate-all" => true,
         "stop" | "monitor" | "status" => false,
-        _ => return Err(Failed(Code::Unimplemented, format!("there is no action {action}"))),
+        _ => return Err(OcfError(OcfCode::Unimplemented, format!("there is no action {action}"))),
     };
     let p = if is_new { Parameters::checked(t)? } else { Parameters::read(t)? };
     match (action, is_gfs2(&p, is_new, t)?) {
         ("start", true) => p.check_gfs2().and_then(|()| start(&p, t)),
-        ("start", false) => other::start(&p, t),
+        ("start", false) => kernel_fs::start(&p, t),
         ("stop", true) => stop::stop(&p, t),
-        ("stop", false) => other::stop(&p, t),
-        ("validate-all", true) => p.check_gfs2().map(|()| Code::Success),
-        ("validate-all", false) => other::validate(&p).map(|()| Code::Success),
+        ("stop", false) => kernel_fs::stop(&p, t),
+        ("validate-all", true) => p.check_gfs2().map(|()| OcfCode::Success),
+        ("validate-all", false) => kernel_fs::validate(&p).map(|()| OcfCode::Success),
         (_, true) => monitor(&p, t),
-        (_, false) => other::monitor(&p, t),
+        (_, false) => kernel_fs::monitor(&p, t),
     }
 }
 
 /// If no type is configured, decides by what is mounted or being unmounted or, before a start, by the device's content.
-fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, Failed> {
+fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfError> {
     if p.is_bind() || !["", "auto"].contains(&p.kind.as_str()) {
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
     }
@@ -64,40 +64,41 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, Faile
         return Ok(place.kind == TYPE || place_at(&p.directory)?.is_some());
     }
     if is_new {
-        return Ok(Opened::open(t, &p.device, Access::Look).is_ok());
+        return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).is_ok());
     }
-    Ok(match tool::view::<Vec<api::Mount>>(&t.root, api::LIST) {
+    Ok(match tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST) {
         Ok(all) => all.iter().any(|mount| p.directory == Path::new(&mount.options.path)),
         // If the daemon does not reply, assume GFS2, whose stop action waits for the daemon.
         Err(e) => matches!(e, control::CallError::TimedOut { .. }),
     })
 }
 
-fn place_at(directory: &Path) -> Result<Option<Place>, Failed> {
+fn place_at(directory: &Path) -> Result<Option<MountEntry>, OcfError> {
     Ok(places()?.into_iter().rfind(|place| place.at == directory && place.kind == TYPE))
 }
 
-fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
+fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     if let Some(place) = place_at(&p.directory)? {
-        return working(&place, t).map(|_| Code::Success);
+        return working(&place, t).map(|_| OcfCode::Success);
     }
     hides_nothing(&p.directory)?;
-    tool::view::<Vec<api::Mount>>(&t.root, api::LIST).map_err(|e| generic(e.to_string()))?;
-    let opened = Opened::open(t, &p.device, Access::Look);
-    let superblock = opened.map_err(|why| Failed(Code::Installed, why.replace('\n', ": ")))?.superblock;
+    tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST).map_err(|e| generic(e.to_string()))?;
+    let opened = OpenSuperblock::open(t, &p.device, DeviceAccess::Look);
+    let superblock = opened.map_err(|why| OcfError(OcfCode::Installed, why.replace('\n', ": ")))?.superblock;
     p.suits(&gfs2_ondisk::text(&superblock.lock_protocol))?;
     if p.run_fsck == "force" {
-        t.complain(&command(&["fsck.gfs2", "-p"], &p.device, FAULTS_LEFT)?);
+        t.complain(&command(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
     }
     fs::create_dir_all(&p.directory)
-        .map_err(|e| Failed(Code::Installed, format!("{}: {e}", p.directory.display())))?;
+        .map_err(|e| OcfError(OcfCode::Installed, format!("{}: {e}", p.directory.display())))?;
     t.complain(&command(&["mount.gfs2", "-o", &p.options, &p.device], &p.directory, 1)?);
-    Ok(Code::Success)
+    Ok(OcfCode::Success)
 }
 
 /// Returns the daemon's status of a mount, or fails if the mount is no longer usable.
-fn working(place: &Place, t: &Terminal<'_>) -> Result<api::Mount, Failed> {
-    let mount = online::place::Place(place.clone()).mount(t).map_err(|stop| generic(stop.message))?;
+fn working(place: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
+    let mount =
+        online::mount_point::Gfs2MountPoint(place.clone()).mount(t).map_err(|stop| generic(stop.message))?;
     match mount.state.as_str() {
         "mounted" | "frozen" => Ok(mount),
         "" => Err(generic(format!("{}: its thread in the daemon does not answer", place.at.display()))),
@@ -108,14 +109,14 @@ fn working(place: &Place, t: &Terminal<'_>) -> Result<api::Mount, Failed> {
     }
 }
 
-fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<Code, Failed> {
-    let Some(place) = place_at(&p.directory)? else { return Ok(Code::NotRunning) };
+fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
+    let Some(place) = place_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
     let mount = working(&place, t)?;
     match p.depth()? {
-        10 => drop(Opened::open(t, &p.device, Access::Look).map_err(generic)?),
+        10 => drop(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).map_err(generic)?),
         // A write would block until the thaw, and a freeze for a backup is not a failure.
         20 if mount.state != "frozen" => write_and_read(&p.status_file)?,
         _ => {}
     }
-    Ok(Code::Success)
+    Ok(OcfCode::Success)
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use tool::Terminal;
-use tool::ocf::{Code, Description, Failed, Parameter, is_true, meta};
+use tool::ocf::{AgentMetadata, AgentParameter, OcfCode, OcfError, is_true, meta};
 
 const USAGE: &str = "usage: Filesystem ACTION
 
@@ -17,40 +17,44 @@ the device; with 20 it writes a file.
 validate-all checks the parameters, and meta-data describes them.
 ";
 
-pub const DESCRIPTION: Description = Description {
+pub const DESCRIPTION: AgentMetadata = AgentMetadata {
     name: "Filesystem",
     short: "A mounted file system",
     long: "A file system of any type, or a bind mount. A GFS2 may be a clone on all nodes; for it plinthd has to run, and for lock_dlm to be in its cluster.",
     usage: USAGE,
     parameters: &[
-        Parameter::required(
+        AgentParameter::required(
             "device",
             "What has the file system: one of `plinth devices`, a block device, a file, -U UUID or UUID=, -L LABEL or LABEL=, what a server exports, or the folder of a bind mount.",
         ),
-        Parameter::required("directory", "Where it is mounted. A start makes it."),
-        Parameter::text(
+        AgentParameter::required("directory", "Where it is mounted. A start makes it."),
+        AgentParameter::text(
             "fstype",
             "auto",
             "The type: with auto the device tells it. gfs2 and fuse.gfs2 are the same here.",
         ),
-        Parameter::text("options", "", "Options of the mount, with commas between them."),
-        Parameter::text(
+        AgentParameter::text("options", "", "Options of the mount, with commas between them."),
+        AgentParameter::text(
             "statusfile_prefix",
             ".Filesystem_status/",
             "How the name of the file begins that a monitor of depth 20 writes, from the directory on.",
         ),
-        Parameter::text(
+        AgentParameter::text(
             "run_fsck",
             "auto",
             "Whether a start checks it first: with force it does, with auto only where it has no journal, with no never. A clone cannot have force.",
         ),
-        Parameter::flag("fast_stop", false, "A stop gives users six seconds, and not its whole timeout."),
-        Parameter::flag(
+        AgentParameter::flag(
+            "fast_stop",
+            false,
+            "A stop gives users six seconds, and not its whole timeout.",
+        ),
+        AgentParameter::flag(
             "force_clones",
             false,
             "Lets a clone write without locks: right only where each node has a device of its own.",
         ),
-        Parameter::text(
+        AgentParameter::text(
             "force_unmount",
             "true",
             "What a stop does to users: with true, safe or move they get SIGTERM, then SIGKILL, and then lose the mount. With false it waits for them.",
@@ -82,8 +86,8 @@ pub struct Parameters {
     pub is_shared: bool,
 }
 
-pub fn wrong(why: String) -> Failed {
-    Failed(Code::Configured, why)
+pub fn wrong(why: String) -> OcfError {
+    OcfError(OcfCode::Configured, why)
 }
 
 /// Translates the device specifiers of mount(8), such as `UUID=`, into udev's symbolic links.
@@ -125,7 +129,7 @@ fn real(path: &Path) -> PathBuf {
 impl Parameters {
     /// Reads the parameters from the environment. Validates only what a stop needs, because Pacemaker fences a node whose stop
     /// fails.
-    pub fn read(t: &Terminal<'_>) -> Result<Parameters, Failed> {
+    pub fn read(t: &Terminal<'_>) -> Result<Parameters, OcfError> {
         let given = |name: &str| DESCRIPTION.given(t, name);
         let directory = given("directory");
         if directory.is_empty() {
@@ -155,7 +159,7 @@ impl Parameters {
     }
 
     /// Reads the parameters and validates them fully, for a start.
-    pub fn checked(t: &Terminal<'_>) -> Result<Parameters, Failed> {
+    pub fn checked(t: &Terminal<'_>) -> Result<Parameters, OcfError> {
         let (p, directory) = (Parameters::read(t)?, DESCRIPTION.given(t, "directory"));
         if !directory.starts_with('/') {
             return Err(wrong(format!("directory is '{directory}'; a whole path is right")));
@@ -174,17 +178,17 @@ impl Parameters {
         Ok(p)
     }
 
-    pub fn check_gfs2(&self) -> Result<(), Failed> {
+    pub fn check_gfs2(&self) -> Result<(), OcfError> {
         if !self.device.starts_with('/') {
             return Err(wrong(format!("device is '{}'; a whole path is right", self.device)));
         }
         let tried =
             super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
-        tried.map(drop).map_err(|Failed(_, why)| wrong(why))
+        tried.map(drop).map_err(|OcfError(_, why)| wrong(why))
     }
 
     /// The monitor depth from `OCF_CHECK_LEVEL`.
-    pub fn depth(&self) -> Result<u8, Failed> {
+    pub fn depth(&self) -> Result<u8, OcfError> {
         match self.depth.as_str() {
             "" | "0" => Ok(0),
             "10" => Ok(10),
@@ -204,7 +208,7 @@ impl Parameters {
     }
 
     /// Refuses a clone whose nodes would write without cluster locks. `lockproto` is the value in the superblock.
-    pub fn suits(&self, lockproto: &str) -> Result<(), Failed> {
+    pub fn suits(&self, lockproto: &str) -> Result<(), OcfError> {
         let given = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
         let lockproto = given.unwrap_or(lockproto);
         if self.is_shared && lockproto != "lock_dlm" && !self.only_reads() {

@@ -4,21 +4,21 @@
 use std::path::Path;
 
 use control::CallError;
-use gfs2_fs::api::{self, Number};
+use gfs2_fs::api::{self, DeviceNumber};
 use rustix::mount::UnmountFlags;
-use tool::ocf::{Code, Failed, generic};
-use tool::{PAUSE, Terminal};
+use tool::ocf::{OcfCode, OcfError, generic};
+use tool::{POLL_INTERVAL, Terminal};
 
-use super::eviction::Eviction;
+use super::kill_users::UserTermination;
 use super::parameters::Parameters;
 use super::{TYPE, command, place_at, places};
-use crate::mounts::Place;
+use crate::mounts::MountEntry;
 
 /// How much of a directory's file system remains to be stopped.
-enum Left {
+enum StopProgress {
     /// The kernel still has the file system under this device number. `answers` says whether it responds to requests.
     Open {
-        number: Number,
+        number: DeviceNumber,
         answers: bool,
     },
     /// The daemon is still closing the file system. Its device number may already belong to another one.
@@ -26,8 +26,8 @@ enum Left {
     Nothing,
 }
 
-fn left(directory: &Path, t: &Terminal<'_>) -> Result<Left, Failed> {
-    let listed = match tool::view::<Vec<api::Mount>>(&t.root, api::LIST) {
+fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
+    let listed = match tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST) {
         Err(CallError::NoDaemon { .. }) => Ok(Vec::new()),
         listed => listed,
     };
@@ -35,35 +35,37 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<Left, Failed> {
     let answers = known.is_some_and(|mount| mount.state == "mounted");
     let held = known.filter(|mount| mount.state != "unmounting").and_then(|mount| mount.number);
     Ok(match (place_at(directory)?.map(|place| place.number).or(held), known, &listed) {
-        (Some(number), ..) => Left::Open { number, answers },
-        (None, Some(mount), _) => Left::Closing(format!("{} is still {}", directory.display(), mount.state)),
-        (None, None, Err(silent)) => Left::Closing(silent.to_string()),
-        (None, None, Ok(_)) => Left::Nothing,
+        (Some(number), ..) => StopProgress::Open { number, answers },
+        (None, Some(mount), _) => {
+            StopProgress::Closing(format!("{} is still {}", directory.display(), mount.state))
+        }
+        (None, None, Err(silent)) => StopProgress::Closing(silent.to_string()),
+        (None, None, Ok(_)) => StopProgress::Nothing,
     })
 }
 
-pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
-    let mut eviction = Eviction::begin(p, t);
-    if p.depth == "20" && matches!(left(&p.directory, t)?, Left::Open { answers: true, .. }) {
+pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+    let mut eviction = UserTermination::begin(p, t);
+    if p.depth == "20" && matches!(left(&p.directory, t)?, StopProgress::Open { answers: true, .. }) {
         // The next monitor recreates the file.
         let _ = std::fs::remove_file(&p.status_file);
     }
     loop {
         let is_late = eviction.is_out_of_patience();
         let why = match left(&p.directory, t)? {
-            Left::Nothing => return Ok(Code::Success),
-            Left::Closing(why) => why,
-            Left::Open { number, .. } => {
+            StopProgress::Nothing => return Ok(OcfCode::Success),
+            StopProgress::Closing(why) => why,
+            StopProgress::Open { number, .. } => {
                 let mounts = in_the_way(&p.directory, number)?;
                 let done = unmount(&mounts, p.ends_users && is_late);
                 if !mounts.is_empty() && places()?.iter().all(|place| !mounts.contains(place)) {
                     // A withdrawn file system is unmounted even though closing it fails.
-                    done.unwrap_or_else(|Failed(_, why)| t.complain(&format!("{why}\n")));
+                    done.unwrap_or_else(|OcfError(_, why)| t.complain(&format!("{why}\n")));
                     continue;
                 }
                 let elsewhere =
                     || format!("{} is still mounted in another namespace.", p.directory.display());
-                let why = done.map_or_else(|Failed(_, why)| why, |()| elsewhere());
+                let why = done.map_or_else(|OcfError(_, why)| why, |()| elsewhere());
                 let users = users::of_mounts(Some(number), &mounts);
                 let (are_gone, why) =
                     (!users.iter().any(|user| eviction.may_end(user)), eviction.evict(&users, why, t));
@@ -77,16 +79,17 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         if eviction.is_out_of_time() {
             return Err(generic(why));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// All mounts of the file system and all mounts below its directory, newest first.
-fn in_the_way(directory: &Path, number: Number) -> Result<Vec<Place>, Failed> {
+fn in_the_way(directory: &Path, number: DeviceNumber) -> Result<Vec<MountEntry>, OcfError> {
     let all = places()?;
     let own = all.iter().position(|place| place.number == number && place.at == directory);
-    let is_on_it =
-        |index: usize, place: &Place| own.is_some_and(|own| index > own) && place.at.starts_with(directory);
+    let is_on_it = |index: usize, place: &MountEntry| {
+        own.is_some_and(|own| index > own) && place.at.starts_with(directory)
+    };
     let found = all.into_iter().enumerate().rev();
     Ok(found
         .filter(|(index, place)| place.number == number || is_on_it(*index, place))
@@ -94,7 +97,7 @@ fn in_the_way(directory: &Path, number: Number) -> Result<Vec<Place>, Failed> {
         .collect())
 }
 
-fn unmount(all: &[Place], by_force: bool) -> Result<(), Failed> {
+fn unmount(all: &[MountEntry], by_force: bool) -> Result<(), OcfError> {
     for (index, place) in all.iter().enumerate() {
         if place.kind == TYPE && all[index + 1..].iter().all(|other| other.number != place.number) {
             command(

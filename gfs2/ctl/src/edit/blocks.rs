@@ -2,25 +2,25 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use gfs2_ondisk::attributes::{self, Attribute};
-use gfs2_ondisk::group::{Group, Index};
 use gfs2_ondisk::log::{Descriptor, LogHeader};
+use gfs2_ondisk::resource_group::{Group, Index};
+use gfs2_ondisk::xattr::{self, Attribute};
 use gfs2_ondisk::{
-    Dinode, FORMAT_XATTR, Field, Flags, HEADER_BYTES, HEIGHT_MAX, Inum, Kind, Leaf, Quota, QuotaChange,
-    StatfsChange, Superblock, dirents, text,
+    Dinode, DinodeFlags, FORMAT_XATTR, Field, HEADER_BYTES, HEIGHT_MAX, Inum, Leaf, MetaType, Quota,
+    QuotaChange, StatfsChange, Superblock, dirents, text,
 };
 
-use super::target::{Done, Target, WHAT};
-use crate::words;
+use super::inspected_fs::{BLOCK_TYPE_NAMES, EditResult, InspectedFs};
+use crate::cli_common;
 
-pub const RULE: &str = "------------------------------------------------------\n";
+pub const SEPARATOR_LINE: &str = "------------------------------------------------------\n";
 pub const HEADER: [Field; 3] = [
     Field { name: "mh_magic", at: 0, bytes: 4 },
     Field { name: "mh_type", at: 4, bytes: 4 },
     Field { name: "mh_format", at: 16, bytes: 4 },
 ];
 /// Fields that the stock tool does not print. The `field` query still reads them.
-const UNSHOWN: [&str; 4] = ["di_generation", "di_atime_nsec", "di_mtime_nsec", "di_ctime_nsec"];
+const HIDDEN_FIELDS: [&str; 4] = ["di_generation", "di_atime_nsec", "di_mtime_nsec", "di_ctime_nsec"];
 const TITLES: [(&str, &str); 8] = [
     ("root", "--------------- Root directory ------------------"),
     ("master", "-------------- Master directory -----------------"),
@@ -32,14 +32,14 @@ const TITLES: [(&str, &str); 8] = [
     ("quota", "---------------- Quota file --------------------"),
 ];
 
-pub fn fields_of(kind: Kind) -> &'static [Field] {
+pub fn fields_of(kind: MetaType) -> &'static [Field] {
     match kind {
-        Kind::Superblock => Superblock::FIELDS,
-        Kind::Group => Group::FIELDS,
-        Kind::Dinode => Dinode::FIELDS,
-        Kind::Leaf => Leaf::FIELDS,
-        Kind::LogHeader => LogHeader::FIELDS,
-        Kind::LogDescriptor => Descriptor::FIELDS,
+        MetaType::Superblock => Superblock::FIELDS,
+        MetaType::Group => Group::FIELDS,
+        MetaType::Dinode => Dinode::FIELDS,
+        MetaType::Leaf => Leaf::FIELDS,
+        MetaType::LogHeader => LogHeader::FIELDS,
+        MetaType::LogDescriptor => Descriptor::FIELDS,
         _ => &[],
     }
 }
@@ -68,16 +68,16 @@ fn fields(all: &[Field], bytes: &[u8]) -> String {
         match (bytes.first_chunk::<64>(), bytes.first_chunk::<16>()) {
             (Some(words), _) => format!("  {:<22}{}\n", field.name, text(words).escape_debug()),
             (_, Some(uuid)) if field.name == "sb_uuid" => {
-                format!("  {:<22}{}\n", "uuid", words::uuid_text(uuid))
+                format!("  {:<22}{}\n", "uuid", cli_common::uuid_text(uuid))
             }
             (_, Some(inum)) => line("no_formal_ino", value(&inum[..8])) + &line("no_addr", value(&inum[8..])),
             _ => line(field.name, value(bytes)),
         }
     };
-    all.iter().filter(|field| !UNSHOWN.contains(&field.name)).map(one).collect()
+    all.iter().filter(|field| !HIDDEN_FIELDS.contains(&field.name)).map(one).collect()
 }
 
-fn headed(kind: Kind, block: &[u8]) -> String {
+fn headed(kind: MetaType, block: &[u8]) -> String {
     fields(&HEADER, block) + &fields(fields_of(kind), block)
 }
 
@@ -136,14 +136,20 @@ fn pointers(bytes: &[u8]) -> Vec<(u64, u64)> {
 }
 
 /// The state of a walk through an inode's pointer tree.
-struct Tree {
+struct TreeWalk {
     height: u16,
     visited: HashSet<u64>,
     /// Maps logical blocks to disk blocks. Collected only if the file's content will be printed.
     content: Option<BTreeMap<u64, u64>>,
 }
 
-fn branches(target: &mut Target<'_, '_>, tree: &mut Tree, bytes: &[u8], level: u16, first: u64) -> Done {
+fn branches(
+    target: &mut InspectedFs<'_, '_>,
+    tree: &mut TreeWalk,
+    bytes: &[u8],
+    level: u16,
+    first: u64,
+) -> EditResult {
     let span = (target.geometry.pointers() as u64).saturating_pow((tree.height - level - 1).into());
     for (number, (slot, to)) in pointers(bytes).into_iter().enumerate() {
         let place = first.saturating_add(slot.saturating_mul(span));
@@ -158,7 +164,7 @@ fn branches(target: &mut Target<'_, '_>, tree: &mut Tree, bytes: &[u8], level: u
             tree.content.iter_mut().for_each(|content| _ = content.insert(place, to));
         } else if to < target.blocks && tree.visited.insert(to) {
             let block = target.block(to)?;
-            if Kind::Indirect.is(&block) {
+            if MetaType::Indirect.is(&block) {
                 branches(target, tree, &block[HEADER_BYTES..], level + 1, place)?;
             }
         }
@@ -166,7 +172,7 @@ fn branches(target: &mut Target<'_, '_>, tree: &mut Tree, bytes: &[u8], level: u
     Ok(())
 }
 
-fn leaves(target: &mut Target<'_, '_>, at: u64) -> Done {
+fn leaves(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
     let mut table = pointers(&target.read(|files| files.content(at))?);
     table.dedup_by_key(|(_, to)| *to);
     target.say(&format!("This directory contains {} indirect blocks\nIndirect blocks:\n", table.len()));
@@ -175,7 +181,7 @@ fn leaves(target: &mut Target<'_, '_>, at: u64) -> Done {
         while next != 0 && visited.insert(next) {
             target.say(&format!("{number}: {slot:#x} => {next:#x} / {next}\n"));
             let block = if next < target.blocks { target.block(next)? } else { Vec::new() };
-            if !Kind::Leaf.is(&block) {
+            if !MetaType::Leaf.is(&block) {
                 target.say("   this is no leaf\n");
                 break;
             }
@@ -188,10 +194,15 @@ fn leaves(target: &mut Target<'_, '_>, at: u64) -> Done {
 }
 
 /// Prints the quota records in allocated blocks, numbered from 1.
-fn quotas(target: &mut Target<'_, '_>, dinode: &Dinode, block: &[u8], content: &BTreeMap<u64, u64>) -> Done {
+fn quotas(
+    target: &mut InspectedFs<'_, '_>,
+    dinode: &Dinode,
+    block: &[u8],
+    content: &BTreeMap<u64, u64>,
+) -> EditResult {
     let (each, bytes) = (Quota::BYTES as u64, target.geometry.bytes());
     target.say(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / each));
-    let print = |target: &mut Target<'_, '_>, number: u64, record: &[u8]| {
+    let print = |target: &mut InspectedFs<'_, '_>, number: u64, record: &[u8]| {
         if number < dinode.size / each && (number < 2 || record[..24] != [0; 24]) {
             target.say(&format!("Entry #{}\n{}", number + 1, fields(Quota::FIELDS, record)));
         }
@@ -217,15 +228,15 @@ fn quotas(target: &mut Target<'_, '_>, dinode: &Dinode, block: &[u8], content: &
     Ok(())
 }
 
-fn inode(target: &mut Target<'_, '_>, at: u64, block: &[u8], role: &str) -> Done {
+fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) -> EditResult {
     let (dinode, inside) = (Dinode::read(block), &block[Dinode::BYTES..]);
-    target.say(&format!("Dinode:\n{}", headed(Kind::Dinode, block)));
-    let mut tree = Tree {
+    target.say(&format!("Dinode:\n{}", headed(MetaType::Dinode, block)));
+    let mut tree = TreeWalk {
         height: dinode.height,
         visited: HashSet::new(),
         content: (role == "quota").then(BTreeMap::new),
     };
-    if dinode.is_directory() && dinode.has(Flags::EXHASH) {
+    if dinode.is_directory() && dinode.has(DinodeFlags::EXHASH) {
         return leaves(target, at);
     } else if dinode.is_directory() {
         target.say(&format!("\n{}", names(at, block, Dinode::BYTES, Leaf::default())));
@@ -256,15 +267,15 @@ fn inode(target: &mut Target<'_, '_>, at: u64, block: &[u8], role: &str) -> Done
     Ok(())
 }
 
-fn plain(target: &Target<'_, '_>, at: u64, kind: Kind, block: &[u8]) -> String {
+fn plain(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[u8]) -> String {
     let head = |title: &str| format!("{title}:\n{}", headed(kind, block));
     match kind {
-        Kind::Superblock => {
+        MetaType::Superblock => {
             let Superblock { root, master, .. } = target.superblock;
             let both = entry(1, 0, root, 0, 4, "root") + &entry(2, 0, master, 0, 4, "master");
             format!("{}\nThe superblock has 2 directories\n{both}", head("Superblock"))
         }
-        Kind::Indirect => {
+        MetaType::Indirect => {
             let all = pointers(&block[HEADER_BYTES..]);
             let lines: String = all
                 .iter()
@@ -277,9 +288,9 @@ fn plain(target: &Target<'_, '_>, at: u64, kind: Kind, block: &[u8]) -> String {
                 all.len()
             )
         }
-        Kind::Leaf => format!("{}\n{}", head("Leaf"), names(at, block, Leaf::BYTES, Leaf::read(block))),
-        Kind::Attributes => {
-            let one = |found: Result<attributes::Entry<'_>, _>| match found {
+        MetaType::Leaf => format!("{}\n{}", head("Leaf"), names(at, block, Leaf::BYTES, Leaf::read(block))),
+        MetaType::Attributes => {
+            let one = |found: Result<xattr::XattrEntry<'_>, _>| match found {
                 Ok(found) => format!(
                     "\n{}  {:<22}{}\n",
                     fields(Attribute::FIELDS, &block[found.at..]),
@@ -290,57 +301,57 @@ fn plain(target: &Target<'_, '_>, at: u64, kind: Kind, block: &[u8]) -> String {
             };
             format!(
                 "Ext. attrib:\n\nEattr Entries:\n{}",
-                attributes::entries(at, block, FORMAT_XATTR).map(one).collect::<String>()
+                xattr::entries(at, block, FORMAT_XATTR).map(one).collect::<String>()
             )
         }
-        Kind::QuotaChange => {
+        MetaType::QuotaChange => {
             let used =
                 block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES).filter(|record| record[..8] != [0; 8]);
             head("Quota Change") + &used.map(|record| fields(QuotaChange::FIELDS, record)).collect::<String>()
         }
-        Kind::Group => head("Resource Group Header"),
-        Kind::Bitmap => head("Resource Group Bitmap"),
-        Kind::Dinode => head("Dinode"),
-        Kind::Table => head("Journaled Data"),
-        Kind::LogHeader => head("Log Header"),
-        Kind::LogDescriptor => head("Log descriptor"),
-        Kind::AttributeData => head("Eattr Data"),
-        Kind::LogBlock => head("Log Buffer"),
+        MetaType::Group => head("Resource Group Header"),
+        MetaType::Bitmap => head("Resource Group Bitmap"),
+        MetaType::Dinode => head("Dinode"),
+        MetaType::Table => head("Journaled Data"),
+        MetaType::LogHeader => head("Log Header"),
+        MetaType::LogDescriptor => head("Log descriptor"),
+        MetaType::AttributeData => head("Eattr Data"),
+        MetaType::LogBlock => head("Log Buffer"),
     }
 }
 
-pub fn show(target: &mut Target<'_, '_>, at: u64) -> Done {
+pub fn show(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
     let block = target.block(at)?;
-    let kind = Kind::of(&block);
+    let kind = MetaType::of(&block);
     // Ignore errors, so that blocks can be printed even if the master directory is unreadable.
     let (role, title) =
         TITLES.into_iter().find(|(word, _)| target.place(word) == Ok(Some(at))).unwrap_or_default();
-    let what = kind.map_or(String::new(), |kind| format!("({})", WHAT[kind as usize]));
+    let what = kind.map_or(String::new(), |kind| format!("({})", BLOCK_TYPE_NAMES[kind as usize]));
     target.say(&format!("Block #{at}    ({at:#x}) of {0} ({0:#x}) {what}\n{title}\n", target.blocks));
     match kind {
         _ if target.is_brief => return Ok(()),
         _ if target.is_hex => target.say(&hex(at * target.geometry.bytes(), &block)),
-        Some(Kind::Dinode) => inode(target, at, &block, role)?,
+        Some(MetaType::Dinode) => inode(target, at, &block, role)?,
         Some(kind) => target.say(&plain(target, at, kind, &block)),
         None => target.say("Unknown block type\n"),
     }
-    target.say(RULE);
+    target.say(SEPARATOR_LINE);
     Ok(())
 }
 
-pub fn group(target: &mut Target<'_, '_>, number: u64, at: u64) -> Done {
+pub fn group(target: &mut InspectedFs<'_, '_>, number: u64, at: u64) -> EditResult {
     let block = target.block(at)?;
-    target.say(&format!("RG #{number} located at: {at} ({at:#x})\n{}", headed(Kind::Group, &block)));
+    target.say(&format!("RG #{number} located at: {at} ({at:#x})\n{}", headed(MetaType::Group, &block)));
     Ok(())
 }
 
-pub fn groups(target: &mut Target<'_, '_>) -> Done {
+pub fn groups(target: &mut InspectedFs<'_, '_>) -> EditResult {
     let (all, rindex) = (target.groups()?, target.named(target.superblock.master.addr, "rindex")?);
-    let dinode = headed(Kind::Dinode, &target.block(rindex)?);
+    let dinode = headed(MetaType::Dinode, &target.block(rindex)?);
     let title = "------------------ RG List ----------------------";
     target.say(&format!("Block #RG List        of {0} ({0:#x}) \n{title}\nDinode:\n{dinode}", target.blocks));
     target.say(&format!("RG index entries found: {}.\n", all.len()));
     (0..).zip(all).try_for_each(|(number, index)| group(target, number, index.addr))?;
-    target.say(RULE);
+    target.say(SEPARATOR_LINE);
     Ok(())
 }

@@ -1,30 +1,30 @@
 //! Prints journals.
 
-use gfs2_journal::Journal;
+use gfs2_journal::JournalLocation;
 use gfs2_ondisk::log::{self, Descriptor, LogHeader};
-use gfs2_ondisk::{HEADER_BYTES, Kind};
+use gfs2_ondisk::{HEADER_BYTES, MetaType};
 
-use super::blocks::{RULE, value};
-use super::target::{Done, Target};
+use super::blocks::{SEPARATOR_LINE, value};
+use super::inspected_fs::{EditResult, InspectedFs};
 
 /// The names of the `lh_flags` bits, which say why a header was written.
 #[rustfmt::skip]
-const WHY: [&str; 32] = [
+const LOG_FLAG_NAMES: [&str; 32] = [
     "UNMOUNT", "NORMAL", "SYNC", "SHUTDOWN", "FREEZE", "RECOVERY", "", "", "SHUTDOWN", "JDATA_WPAGES", "SET_FLAGS", "AIL_EMPTY_GL", "AIL_FLUSH",
     "RGRP_GO_SYNC", "INODE_GO_SYNC", "INODE_GO_INVAL", "FREEZE_GO_SYNC", "KILL_SB", "DO_SYNC", "INPLACE_RESERVE", "WRITE_INODE", "MAKE_FS_RO",
     "SYNC_FS", "EVICT_INODE", "TRANS_END", "LOGD_JFLUSH_REQD", "LOGD_AIL_FLUSH_REQD", "", "", "", "", "USERSPACE",
 ];
 /// Abbreviated block type names, indexed by `mh_type`.
-const SHORT: [&str; 15] =
+const SHORT_TYPE_NAMES: [&str; 15] =
     ["", "sb", "rg", "rb", "di", "in", "lf", "jd", "lh", "ld", "ea", "ed", "lb", "", "qc"];
 
-fn open(target: &mut Target<'_, '_>, jid: u64) -> Done<Journal> {
+fn open(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult<JournalLocation> {
     let jindex = target.named(target.superblock.master.addr, "jindex")?;
     let at = target.named(jindex, &format!("journal{jid}"))?;
-    target.read(|files| Journal::open(files.disk, files.geometry, at))
+    target.read(|files| JournalLocation::open(files.disk, files.geometry, at))
 }
 
-pub fn list(target: &mut Target<'_, '_>) -> Done {
+pub fn list(target: &mut InspectedFs<'_, '_>) -> EditResult {
     let title = "-------------------- Journal List --------------------";
     target.say(&format!("Block #Journal Status:       of {0} ({0:#x}) \n{title}\n", target.blocks));
     let jindex = target.named(target.superblock.master.addr, "jindex")?;
@@ -35,7 +35,7 @@ pub fn list(target: &mut Target<'_, '_>) -> Done {
         let state = if head.flags & log::CLEAN == 0 { "dirty" } else { "clean" };
         target.say(&format!("journal{jid}: {:<#7x} {mib}MB {state}.\n", journal.addr));
     }
-    target.say(RULE);
+    target.say(SEPARATOR_LINE);
     Ok(())
 }
 
@@ -49,7 +49,7 @@ fn rows(entries: &[String]) -> String {
         .collect()
 }
 
-pub fn dump(target: &mut Target<'_, '_>, jid: u64) -> Done {
+pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
     let journal = open(target, jid)?;
     target.say(&format!("Dumping journal #{jid}.\n"));
     let mut last = 0;
@@ -58,14 +58,14 @@ pub fn dump(target: &mut Target<'_, '_>, jid: u64) -> Done {
         let place = format!("{at:#x} (j+{blkno:4x})");
         let numbers =
             |start: usize| block[start..].chunks_exact(8).map(value).take_while(|number| *number != 0);
-        match Kind::of(&block) {
-            Some(Kind::LogHeader) => {
+        match MetaType::of(&block) {
+            Some(MetaType::LogHeader) => {
                 let LogHeader { sequence, tail, blkno, flags, .. } = LogHeader::read(&block);
                 if sequence < std::mem::replace(&mut last, sequence) {
                     target.say(&format!("{0:-<96}\nJournal wrapped here.\n{0:-<96}\n", ""));
                 }
                 let why: Vec<&str> = (0..)
-                    .zip(WHY)
+                    .zip(LOG_FLAG_NAMES)
                     .filter(|(bit, _)| flags >> bit & 1u32 == 1)
                     .map(|(_, word): (u32, _)| word)
                     .collect();
@@ -74,7 +74,7 @@ pub fn dump(target: &mut Target<'_, '_>, jid: u64) -> Done {
                     why.join("/")
                 ));
             }
-            Some(Kind::LogDescriptor) => {
+            Some(MetaType::LogDescriptor) => {
                 let Descriptor { kind, length, count } = Descriptor::read(&block);
                 let words = [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
                 let word = words.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, word)| word);
@@ -84,15 +84,18 @@ pub fn dump(target: &mut Target<'_, '_>, jid: u64) -> Done {
                     block[Descriptor::BYTES..].chunks_exact(8).map(value).take(most).enumerate()
                 {
                     let copy = journal.blocks[(blkno + 1 + index) % journal.blocks.len()];
-                    let of = if kind == log::METADATA { Kind::of(&target.block(copy)?) } else { None };
-                    entries.push(format!("{number:#x} {}", of.map_or("", |kind| SHORT[kind as usize])));
+                    let of = if kind == log::METADATA { MetaType::of(&target.block(copy)?) } else { None };
+                    entries.push(format!(
+                        "{number:#x} {}",
+                        of.map_or("", |kind| SHORT_TYPE_NAMES[kind as usize])
+                    ));
                 }
                 target.say(&format!(
                     "{place}: Log descriptor, type {kind} ({word}) len:{length}, data1: {count}\n{}",
                     rows(&entries)
                 ));
             }
-            Some(Kind::LogBlock) => {
+            Some(MetaType::LogBlock) => {
                 let entries: Vec<String> =
                     numbers(HEADER_BYTES).map(|number| format!("{number:#x}")).collect();
                 target.say(&format!("{place}: Log descriptor continuation block\n{}", rows(&entries)));

@@ -1,16 +1,16 @@
 //! `gfs2_edit -p`: prints the structures of a file system, mounted or not. It never writes.
 
 mod blocks;
+mod inspected_fs;
 mod journal;
-mod target;
 
-use gfs2_ondisk::group::{self, Group, State};
-use gfs2_ondisk::{Kind, Superblock, text};
-use tool::{Stop, Terminal};
+use gfs2_ondisk::resource_group::{self, BlockState, Group};
+use gfs2_ondisk::{MetaType, Superblock, text};
+use tool::{ExitError, Terminal};
 
-use crate::device::{Access, Device};
-use crate::words;
-use target::{Done, Target, WHAT};
+use crate::cli_common;
+use crate::device::{DeviceAccess, ToolDevice};
+use inspected_fs::{BLOCK_TYPE_NAMES, EditResult, InspectedFs};
 
 const HELP: &str = "Usage: gfs2_edit [-x] [identify] -p <what>... [<question>] <device>
 
@@ -30,26 +30,26 @@ Questions about a block:
   blockbits    the block that has its state
   field NAME   one of its fields
 ";
-const ABSENT: [&str; 8] =
+const UNSUPPORTED_KEYWORDS: [&str; 8] =
     ["savemeta", "savemetaslow", "savergs", "restoremeta", "printsavedmeta", "rgrepair", "rgbitmaps", "find"];
-const QUESTIONS: [&str; 5] = ["blocktype", "blockalloc", "blockrg", "blockbits", "field"];
+const QUERIES: [&str; 5] = ["blocktype", "blockalloc", "blockrg", "blockbits", "field"];
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = edit(&words::with_letters(&args[1..]), t);
-    words::end(t, done.map(|()| 0))
+    let done = edit(&cli_common::with_letters(&args[1..]), t);
+    cli_common::end(t, done.map(|()| 0))
 }
 
 fn number(word: &str) -> Option<u64> {
     word.strip_prefix("0x").map_or_else(|| word.parse().ok(), |digits| u64::from_str_radix(digits, 16).ok())
 }
 
-fn edit(args: &[String], t: &mut Terminal<'_>) -> Done {
+fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
     let has = |word: &str| args.iter().any(|arg| arg == word);
     if has("-h") || has("-V") {
-        t.print(&if has("-h") { HELP.into() } else { words::version("gfs2_edit") });
+        t.print(&if has("-h") { HELP.into() } else { cli_common::version("gfs2_edit") });
         return Ok(());
     }
-    if let Some(absent) = ABSENT.into_iter().find(|word| has(word)) {
+    if let Some(absent) = UNSUPPORTED_KEYWORDS.into_iter().find(|word| has(word)) {
         return Err(format!("gfs2_edit: {absent} is not there; that of gfs2-utils works on the same disks, and fsck.gfs2 repairs").into());
     }
     let words: Vec<&str> =
@@ -60,9 +60,9 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> Done {
         )
         .into());
     };
-    let device = Device::open(&t.root, name, Access::Look)
-        .map_err(|unopened| Stop::new(255, format!("can't open {name}: {}", unopened.why)))?;
-    let mut target = Target::new(device, t, has("-x"), has("identify"))?;
+    let device = ToolDevice::open(&t.root, name, DeviceAccess::Look)
+        .map_err(|unopened| ExitError::new(255, format!("can't open {name}: {}", unopened.why)))?;
+    let mut target = InspectedFs::new(device, t, has("-x"), has("identify"))?;
     while let Some((what, after)) = rest.split_first() {
         let (group, after) = match (*what, after) {
             ("rg" | "rgflags", [digits, after @ ..]) if number(digits).is_some() => (number(digits), after),
@@ -74,7 +74,7 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> Done {
         };
         rest = after;
         match (*what, at, after) {
-            (_, Some(at), [question, more @ ..]) if QUESTIONS.contains(question) => {
+            (_, Some(at), [question, more @ ..]) if QUERIES.contains(question) => {
                 return ask(&mut target, at, question, more);
             }
             ("rg", Some(at), _) => blocks::group(&mut target, group.unwrap_or(0), at)?,
@@ -103,19 +103,21 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> Done {
     Ok(())
 }
 
-fn no_change() -> Stop {
+fn no_change() -> ExitError {
     "gfs2_edit: this one takes no new values; tunegfs2 changes the superblock, and fsck.gfs2 repairs".into()
 }
 
-fn ask(target: &mut Target<'_, '_>, at: u64, question: &str, more: &[&str]) -> Done {
+fn ask(target: &mut InspectedFs<'_, '_>, at: u64, question: &str, more: &[&str]) -> EditResult {
     let block = target.block(at)?;
     let answer = match (question, more) {
         ("field", [name]) => field(&block, name)
             .ok_or_else(|| format!("block {at} has no field {name}; -p {at} lists its fields"))?,
         ("field", []) => return Err("gfs2_edit: field needs the name of one, such as di_size".into()),
         (_, [_, ..]) => return Err(no_change()),
-        ("blocktype", _) => match Kind::of(&block) {
-            Some(kind) => format!("{0} (Block {at} is type {0}: {1})", kind as u32, WHAT[kind as usize]),
+        ("blocktype", _) => match MetaType::of(&block) {
+            Some(kind) => {
+                format!("{0} (Block {at} is type {0}: {1})", kind as u32, BLOCK_TYPE_NAMES[kind as usize])
+            }
             None => format!("0 (Block {at} has no header)"),
         },
         _ if at == target.superblock.block() => {
@@ -127,18 +129,21 @@ fn ask(target: &mut Target<'_, '_>, at: u64, question: &str, more: &[&str]) -> D
                 ("blockrg", Some(index), _) => index.addr.to_string(),
                 ("blockbits", _, Some((part, _))) => part.to_string(),
                 ("blockalloc", Some(index), Some((part, place))) => {
-                    let state = group::state(group::bitmap(&target.block(part)?, part == index.addr), place);
+                    let state = resource_group::state(
+                        resource_group::bitmap(&target.block(part)?, part == index.addr),
+                        place,
+                    );
                     let word = match state {
-                        State::Free => "Free ",
-                        State::Used => "Data ",
-                        State::Unlinked => "Unlnk",
-                        State::Dinode => "Meta ",
+                        BlockState::Free => "Free ",
+                        BlockState::Used => "Data ",
+                        BlockState::Unlinked => "Unlnk",
+                        BlockState::Dinode => "Meta ",
                     };
                     format!("{} ({word})", state as u8)
                 }
                 _ => {
                     target.say("-1 (block invalid or part of an rgrp).\n");
-                    return Err(Stop::said(255));
+                    return Err(ExitError::said(255));
                 }
             }
         }
@@ -148,16 +153,16 @@ fn ask(target: &mut Target<'_, '_>, at: u64, question: &str, more: &[&str]) -> D
 }
 
 fn field(block: &[u8], name: &str) -> Option<String> {
-    let kind = Kind::of(block)?;
+    let kind = MetaType::of(block)?;
     let superblock = Superblock::read(block);
     match (kind, name) {
-        (Kind::Superblock, "sb_lockproto") => {
+        (MetaType::Superblock, "sb_lockproto") => {
             return Some(text(&superblock.lock_protocol).escape_debug().to_string());
         }
-        (Kind::Superblock, "sb_locktable") => {
+        (MetaType::Superblock, "sb_locktable") => {
             return Some(text(&superblock.lock_table).escape_debug().to_string());
         }
-        (Kind::Superblock, "sb_uuid") => return Some(words::uuid_text(&superblock.uuid)),
+        (MetaType::Superblock, "sb_uuid") => return Some(cli_common::uuid_text(&superblock.uuid)),
         _ => {}
     }
     let (name, part) = name.split_once('.').unwrap_or((name, ""));

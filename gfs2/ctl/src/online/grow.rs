@@ -1,13 +1,13 @@
 //! gfs2_grow and gfs2_jadd.
 
-use gfs2_fs::api::Order;
-use tool::getopt::Grammar;
-use tool::{Given, Progress, Stop, Terminal};
+use gfs2_fs::api::AdminCommand;
+use tool::getopt::OptionSpec;
+use tool::{ExitError, ParsedArgs, Progress, Terminal};
 
-use super::place::Place;
-use crate::words;
+use super::mount_point::Gfs2MountPoint;
+use crate::cli_common;
 
-const GROW: &str = "Usage:
+const GROW_USAGE: &str = "Usage:
     gfs2_grow [options] <device|mount point>
 
 Gives a mounted file system what its device has grown by. Other nodes follow by themselves.
@@ -18,7 +18,7 @@ Options:
     -T  Do everything except update file system
     -V  Display version information
 ";
-const JADD: &str = "Usage:
+const JADD_USAGE: &str = "Usage:
     gfs2_jadd [options] <device|mount point>
 
 Adds journals to a mounted file system: each node needs one.
@@ -35,17 +35,17 @@ Options:
 const GROUP_MIN: u64 = 256;
 const MIB: u64 = 1 << 20;
 
-type Work = fn(&Given, &str, &mut Terminal<'_>) -> Result<(), Stop>;
+type CommandFn = fn(&ParsedArgs, &str, &mut Terminal<'_>) -> Result<(), ExitError>;
 
 fn run(
     args: &[String],
-    (name, grammar, help): (&str, Grammar, &str),
-    work: Work,
+    (name, grammar, help): (&str, OptionSpec, &str),
+    work: CommandFn,
     t: &mut Terminal<'_>,
 ) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &grammar, t) else { return 1 };
+    let Some(given) = ParsedArgs::read(&cli_common::with_letters(args), &grammar, t) else { return 1 };
     if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { help.to_owned() } else { words::version(name) });
+        t.print(&if given.has('h') { help.to_owned() } else { cli_common::version(name) });
         return 0;
     }
     let done = match &given.operands[..] {
@@ -56,16 +56,16 @@ fn run(
 }
 
 pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    run(args, ("gfs2_grow", words::without_json("DhKqTV"), GROW), grow_one, t)
+    run(args, ("gfs2_grow", cli_common::without_json("DhKqTV"), GROW_USAGE), grow_one, t)
 }
 
 pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    run(args, ("gfs2_jadd", words::without_json("c:DhJ:j:qV"), JADD), add, t)
+    run(args, ("gfs2_jadd", cli_common::without_json("c:DhJ:j:qV"), JADD_USAGE), add, t)
 }
 
-fn grow_one(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let (place, _) = Place::of(path)?;
-    place.order::<()>(t, Order::Measure)?;
+fn grow_one(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let (place, _) = Gfs2MountPoint::of(path)?;
+    place.order::<()>(t, AdminCommand::Measure)?;
     let mount = place.mount(t)?;
     let (bytes, blocks) = (u64::from(mount.superblock.block_bytes), mount.device_blocks);
     let is_quiet = given.has('q');
@@ -80,7 +80,8 @@ fn grow_one(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop>
         true => (mount.end, if blocks >= mount.end + GROUP_MIN { blocks } else { mount.end }),
         false => {
             let bar = Progress::bytes(Some(blocks.saturating_sub(mount.end) * bytes), is_quiet);
-            let grown = place.order_with(t, Order::Grow, |end| bar.at(end.saturating_sub(mount.end * bytes)));
+            let grown =
+                place.order_with(t, AdminCommand::Grow, |end| bar.at(end.saturating_sub(mount.end * bytes)));
             bar.done();
             grown?
         }
@@ -106,23 +107,23 @@ fn grow_one(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop>
     Ok(())
 }
 
-fn add(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let number = |letter: char, range: std::ops::RangeInclusive<u64>| {
         let read = |text: &str| {
             let wrong =
                 || format!("-{letter} cannot be {text:?}; it can be {} to {}", range.start(), range.end());
-            let number = if letter == 'j' { text.parse().ok() } else { words::megabytes(text) };
+            let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
             number.filter(|number| range.contains(number)).ok_or_else(wrong)
         };
         given.option(letter).map(read).transpose()
     };
     let (count, mib) = (number('j', 1..=256)?.unwrap_or(1), number('J', 8..=1024)?);
     number('c', 1..=1)?;
-    let (place, _) = Place::of(path)?;
-    let (mount, old) = (place.mount(t)?, place.order::<Vec<u64>>(t, Order::Journals)?);
+    let (place, _) = Gfs2MountPoint::of(path)?;
+    let (mount, old) = (place.mount(t)?, place.order::<Vec<u64>>(t, AdminCommand::Journals)?);
     let mib = mib.unwrap_or_else(|| old.last().map_or(128, |bytes| bytes / MIB));
-    place.order::<()>(t, Order::Sync)?;
-    let [_, free, _]: [i64; 3] = place.order(t, Order::Totals)?;
+    place.order::<()>(t, AdminCommand::Sync)?;
+    let [_, free, _]: [i64; 3] = place.order(t, AdminCommand::Totals)?;
     let free = free.max(0) as u64 * u64::from(mount.superblock.block_bytes) / MIB;
     // Allow for the journal's indirect blocks and the node's other files.
     let needed = count * (mib + mib / 32 + 2);
@@ -132,7 +133,7 @@ fn add(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     }
     let mut journals = old.len();
     for _ in 0..count {
-        journals = place.order::<usize>(t, Order::AddJournal(mib))? + 1;
+        journals = place.order::<usize>(t, AdminCommand::AddJournal(mib))? + 1;
     }
     if !given.has('q') {
         t.print(&format!(

@@ -1,10 +1,10 @@
 //! Commands that mount a file system or work on a mounted one. They send requests to the node daemon, which serves the mounts.
 
+mod device_number;
 mod grow;
-mod minor;
 mod mount;
+pub(crate) mod mount_point;
 mod options;
-pub(crate) mod place;
 mod quota;
 mod remount;
 mod status;

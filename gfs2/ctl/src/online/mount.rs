@@ -4,16 +4,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base::text::shown;
-use control::{CallError, Client};
-use gfs2_fs::api::{self, Number, Step, Wish};
+use control::{CallError, ControlClient};
+use gfs2_fs::api::{self, DeviceNumber, MountProgress, MountRequest};
 use rustix::fs::CWD;
 use rustix::mount::MoveMountFlags;
-use tool::{Given, SLOW, Stop, Terminal};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, ParsedArgs, Terminal};
 
-use super::options::Options;
-use super::place::Place;
+use super::mount_point::Gfs2MountPoint;
+use super::options::ParsedMountOptions;
 use super::{remount, utab};
-use crate::words;
+use crate::cli_common;
 
 /// The exit codes of mount(8) for a usage error and for a failed mount.
 pub const USAGE: i32 = 1;
@@ -21,7 +21,7 @@ const FAILED: i32 = 32;
 /// The kernel's readahead in KiB, which equals one request.
 const READ_AHEAD: &str = "1024";
 /// The number of seconds after which a wait is reported.
-const TOLD_AFTER: u32 = 3;
+const WAIT_REPORT_SECONDS: u32 = 3;
 
 const HELP: &str = "Usage: mount.gfs2 DEVICE DIRECTORY [-fnrsvw] [-o OPTION,...]
 
@@ -42,21 +42,23 @@ Mounts a GFS2; plinthd has to run. DEVICE is a file, a block device, or one of `
   ro, noatime, strictatime, nodiratime, nodev, nosuid, noexec, nosymfollow, sync, dirsync, remount
 ";
 
-pub fn failed(words: impl Into<String>) -> Stop {
-    Stop::new(FAILED, words)
+pub fn failed(words: impl Into<String>) -> ExitError {
+    ExitError::new(FAILED, words)
 }
 
 pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &words::without_json("hVfnrsvwo:t:"), t) else {
+    let Some(given) =
+        ParsedArgs::read(&cli_common::with_letters(args), &cli_common::without_json("hVfnrsvwo:t:"), t)
+    else {
         return USAGE;
     };
     if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { HELP.to_owned() } else { words::version("mount.gfs2") });
+        t.print(&if given.has('h') { HELP.to_owned() } else { cli_common::version("mount.gfs2") });
         return 0;
     }
     let done = match &given.operands[..] {
         [device, at] => mount_at(&given, device, at, t),
-        _ => Err(Stop::new(USAGE, HELP.lines().next().unwrap_or_default())),
+        _ => Err(ExitError::new(USAGE, HELP.lines().next().unwrap_or_default())),
     };
     t.end("mount.gfs2", done.map(|()| 0))
 }
@@ -68,17 +70,17 @@ fn has_selinux() -> bool {
 }
 
 /// A mount point of the whole file system with that device number, unless `path` is one already.
-fn other_mount_point(number: Number, path: &Path) -> Option<Place> {
+fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint> {
     let all = crate::mounts::all().ok()?;
     let is_visible =
-        |place: &&crate::mounts::Place| all.iter().rfind(|top| top.at == place.at) == Some(*place);
+        |place: &&crate::mounts::MountEntry| all.iter().rfind(|top| top.at == place.at) == Some(*place);
     let points = || {
         all.iter().filter(|place| place.number == number && place.root == Path::new("/")).filter(is_visible)
     };
-    points().next().filter(|_| points().all(|place| place.at != path)).cloned().map(Place)
+    points().next().filter(|_| points().all(|place| place.at != path)).cloned().map(Gfs2MountPoint)
 }
 
-fn announce(given: &Given, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
+fn announce(given: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
     if let Err(e) = utab::note(&t.root, path, Some(source)) {
         t.complain(&format!(
             "mount.gfs2: warning: /run/mount/utab: {e}; `umount {}` may return before all is written\n",
@@ -90,7 +92,7 @@ fn announce(given: &Given, device: &str, (source, path): (&Path, &Path), t: &mut
     }
 }
 
-fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let text = given.options.iter().filter_map(|(letter, value)| match letter {
         'o' => Some(value.as_str()),
         'r' => Some("ro"),
@@ -98,8 +100,8 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         _ => None,
     });
     let text = text.collect::<Vec<_>>().join(",");
-    let mut options =
-        Options::read(&text, Wish::default(), given.has('s')).map_err(|e| Stop::new(USAGE, e))?;
+    let mut options = ParsedMountOptions::read(&text, MountRequest::default(), given.has('s'))
+        .map_err(|e| ExitError::new(USAGE, e))?;
     if !has_selinux() {
         options.warnings.extend(
             options.wish.selinux.keys().map(|name| format!("{name} has no effect: SELinux is disabled")),
@@ -110,7 +112,7 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         return Ok(());
     }
     if options.is_remount {
-        return Place::of(at)
+        return Gfs2MountPoint::of(at)
             .and_then(|(place, _)| remount::remount(&text, &place, t))
             .map_err(|stop| failed(stop.message));
     }
@@ -124,7 +126,7 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
     let source = gfs2_fs::lent_file(&source).unwrap_or(source);
     let (flags, attributes) = (options.kernel_options(has_selinux()), options.attributes());
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let wish = Wish {
+    let wish = MountRequest {
         device: source.display().to_string(),
         path: path.display().to_string(),
         pid_namespace: gfs2_fs::api::pid_namespace(),
@@ -133,7 +135,8 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
     let hand_over = |socket: &Path, name: &str| {
         let mount =
             || fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, attributes).map_err(io::Error::other);
-        let mounted = options.minor.map_or_else(mount, |minor| super::minor::mount_with(minor, mount))?;
+        let mounted =
+            options.minor.map_or_else(mount, |minor| super::device_number::mount_with(minor, mount))?;
         let number = mounted.device()?;
         gfs2_fs::handover::send(socket, &mounted.fuse, number)?;
         Ok((mounted, number, PathBuf::from(name)))
@@ -153,7 +156,7 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         failed(if e.starts_with(&wish.device) { e } else { format!("{}: {e}", shown(device)) })
     })?;
     // Close this descriptor, so that the FUSE connection ends if the daemon dies.
-    let fuse::Mounted { fuse, root } = mounted;
+    let fuse::DetachedMount { fuse, root } = mounted;
     drop(fuse);
     let placed = rustix::fs::fstat(&root).and_then(|_| {
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
@@ -168,25 +171,26 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
 /// Asks the daemon to mount the device, and reports what it waits for. If the device is already mounted, sets `existing` to that
 /// mount's number.
 fn ask<T>(
-    wish: &Wish,
+    wish: &MountRequest,
     t: &mut Terminal<'_>,
     hand_over: impl Fn(&Path, &str) -> io::Result<T>,
-    existing: &mut Option<Number>,
+    existing: &mut Option<DeviceNumber>,
 ) -> Result<T, String> {
-    let mut client = Client::connect(&t.root).map_err(|e| e.to_string())?;
+    let mut client = ControlClient::connect(&t.root).map_err(|e| e.to_string())?;
     let (mut waits, mut handed) = (0, None);
     let progress = |step| match serde_json::from_value(step) {
-        Ok(Step::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
-        Ok(Step::AlreadyMounted(number)) => *existing = Some(number),
-        Ok(Step::Waits(Some(what))) => {
+        Ok(MountProgress::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
+        Ok(MountProgress::AlreadyMounted(number)) => *existing = Some(number),
+        Ok(MountProgress::Waits(Some(what))) => {
             waits += 1;
-            if waits == TOLD_AFTER {
+            if waits == WAIT_REPORT_SECONDS {
                 t.complain(&format!("mount.gfs2: waiting for {what}\n"));
             }
         }
         _ => {}
     };
-    let mounted: Result<serde_json::Value, CallError> = client.call_with(api::MOUNT, wish, SLOW, progress);
+    let mounted: Result<serde_json::Value, CallError> =
+        client.call_with(api::MOUNT, wish, LONG_REQUEST_TIMEOUT, progress);
     let handed = handed.transpose().map_err(|e| e.to_string())?;
     mounted.map_err(|e| e.to_string())?;
     handed.ok_or_else(|| "the node daemon did not ask for the kernel's connection".into())

@@ -1,15 +1,15 @@
 //! Mount options. One table says whether each is implemented, ignored or rejected.
 
-use gfs2_fs::api::{Quotas, Wish};
+use gfs2_fs::api::{MountRequest, QuotaOption};
 use rustix::mount::MountAttrFlags as Attributes;
 
-use self::Effect::{Flag, Ignored, Rejected, Value, Warning};
-use super::minor::MINOR_MAX;
+use self::OptionEffect::{Flag, Ignored, Rejected, Value, Warning};
+use super::device_number::MINOR_MAX;
 
 /// What an option does. A name that ends with `=` takes a value.
-enum Effect {
-    Flag(fn(&mut Options)),
-    Value(fn(&mut Options, &str) -> Result<(), String>),
+enum OptionEffect {
+    Flag(fn(&mut ParsedMountOptions)),
+    Value(fn(&mut ParsedMountOptions, &str) -> Result<(), String>),
     /// The option is accepted silently, because programs cannot tell the difference.
     Ignored,
     /// The option has no effect, and the actual behaviour is at least as safe.
@@ -23,7 +23,7 @@ const NOEXEC: Attributes = Attributes::MOUNT_ATTR_NOEXEC;
 const NOSYMFOLLOW: Attributes = Attributes::MOUNT_ATTR_NOSYMFOLLOW;
 
 /// Names are separated by spaces. The first match counts.
-const OPTIONS: &[(&str, Effect)] = &[
+const OPTIONS: &[(&str, OptionEffect)] = &[
     ("remount", Flag(|o| o.is_remount = true)),
     ("ro", Flag(|o| o.wish.ro = true)),
     ("rw", Flag(|o| o.wish.ro = false)),
@@ -57,14 +57,14 @@ const OPTIONS: &[(&str, Effect)] = &[
     ("nodiscard", Flag(|o| o.wish.discard = false)),
     ("pagecache", Flag(|o| o.wish.pagecache = true)),
     ("nopagecache", Flag(|o| o.wish.pagecache = false)),
-    ("quota quota=on quota=quiet", Flag(|o| o.wish.quota = Quotas::On)),
-    ("quota=account", Flag(|o| o.wish.quota = Quotas::Account)),
-    ("noquota quota=off", Flag(|o| o.wish.quota = Quotas::Off)),
+    ("quota quota=on quota=quiet", Flag(|o| o.wish.quota = QuotaOption::On)),
+    ("quota=account", Flag(|o| o.wish.quota = QuotaOption::Account)),
+    ("noquota quota=off", Flag(|o| o.wish.quota = QuotaOption::Off)),
     ("quota=", Rejected("it can be off, account or on")),
     ("lockproto=", Value(|o, value| store(&mut o.wish.lockproto, value))),
     ("locktable=", Value(|o, value| store(&mut o.wish.locktable, value))),
-    ("hostdata=", Value(Options::set_host_data)),
-    ("minor=", Value(Options::set_minor)),
+    ("hostdata=", Value(ParsedMountOptions::set_host_data)),
+    ("minor=", Value(ParsedMountOptions::set_minor)),
     ("commit=0", Warning("the interval is at least one second; use `sync` to commit every change")),
     ("commit=", Value(|o, value| store(&mut o.wish.commit, value))),
     ("statfs_quantum=", Value(|o, value| store(&mut o.wish.statfs_quantum, value))),
@@ -92,8 +92,8 @@ const OPTIONS: &[(&str, Effect)] = &[
 
 /// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
-    pub wish: Wish,
+pub struct ParsedMountOptions {
+    pub wish: MountRequest,
     /// `nodev` and the like, which the kernel enforces for each mount point.
     restrictions: Attributes,
     /// The requested minor device number of the file system.
@@ -118,17 +118,17 @@ fn split(text: &str) -> Result<Vec<&str>, String> {
     if is_quoted { Err(format!("a closing quote is missing in the options {text:?}")) } else { Ok(options) }
 }
 
-fn effect(option: &str) -> Option<&'static Effect> {
+fn effect(option: &str) -> Option<&'static OptionEffect> {
     let matches = |name: &str| name == option || name.ends_with('=') && option.starts_with(name);
     let found = OPTIONS.iter().find(|(names, _)| names.split(' ').any(matches)).map(|(_, effect)| effect);
     found.or_else(|| option.to_ascii_lowercase().starts_with("x-").then_some(&Ignored))
 }
 
-impl Options {
+impl ParsedMountOptions {
     /// Applies `text` to `current`, the options of an existing mount or the defaults. With `is_sloppy`, unknown options are warnings.
-    pub fn read(text: &str, current: Wish, is_sloppy: bool) -> Result<Options, String> {
-        let wish = Wish { ro: false, ..current };
-        let mut options = Options {
+    pub fn read(text: &str, current: MountRequest, is_sloppy: bool) -> Result<ParsedMountOptions, String> {
+        let wish = MountRequest { ro: false, ..current };
+        let mut options = ParsedMountOptions {
             wish,
             restrictions: Attributes::empty(),
             minor: None,
@@ -204,9 +204,9 @@ impl Options {
     }
 
     /// The first option that differs from `old` and cannot change while the file system is mounted with device number `minor`.
-    pub fn fixed_difference(&self, old: &Wish, minor: u32) -> Option<&'static str> {
+    pub fn fixed_difference(&self, old: &MountRequest, minor: u32) -> Option<&'static str> {
         // No `..`: a new option does not compile until it is compared here, or a remount changes it.
-        let Wish {
+        let MountRequest {
             device: _,
             path: _,
             pid_namespace: _,
@@ -258,8 +258,8 @@ impl Options {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Options, String> {
-        Options::read(text, Wish::default(), false)
+    fn read(text: &str) -> Result<ParsedMountOptions, String> {
+        ParsedMountOptions::read(text, MountRequest::default(), false)
     }
 
     #[test]
@@ -270,7 +270,13 @@ mod tests {
         .unwrap();
         assert_eq!(
             options.wish,
-            Wish { noatime: true, acl: true, quota: Quotas::Account, jid: Some(2), ..Wish::default() }
+            MountRequest {
+                noatime: true,
+                acl: true,
+                quota: QuotaOption::Account,
+                jid: Some(2),
+                ..MountRequest::default()
+            }
         );
         assert_eq!(options.attributes(), NODEV | Attributes::MOUNT_ATTR_NOATIME);
         assert!(options.warnings.is_empty());
@@ -293,7 +299,10 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         assert!(read("acls").unwrap_err().contains("\"acls\""));
-        assert_eq!(Options::read("acls", Wish::default(), true).unwrap().warnings.len(), 1);
+        assert_eq!(
+            ParsedMountOptions::read("acls", MountRequest::default(), true).unwrap().warnings.len(),
+            1
+        );
         assert_eq!(read("commit=soon").unwrap_err(), "commit=soon: \"soon\" is no whole number");
         for text in
             ["hostdata=jd=1", "quota=yes", "context=\"a,ro", "data=journal", "acl=0", "minor=0", "meta"]
@@ -324,7 +333,7 @@ mod tests {
     fn remount_refuses_fixed_options_in_both_directions() {
         let difference = |mounted: &str, text: &str| {
             let old = read(mounted).unwrap().wish;
-            Options::read(text, old.clone(), false).unwrap().fixed_difference(&old, 1)
+            ParsedMountOptions::read(text, old.clone(), false).unwrap().fixed_difference(&old, 1)
         };
         let pairs = [
             ("acl", "noacl"),

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use gfs2_fs::api::{Order, Owner, Quota, Quotas};
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Stop, Terminal};
+use gfs2_fs::api::{AdminCommand, QuotaInfo, QuotaOption, QuotaOwner};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-use super::place::Place;
-use crate::words;
+use super::mount_point::Gfs2MountPoint;
+use crate::cli_common;
 
 /// How long to wait for other nodes with quota=on to merge their changes, which they do every second.
-const TOLD: std::time::Duration = std::time::Duration::from_secs(3);
+const QUOTA_MERGE_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 
 const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
 
@@ -40,27 +40,27 @@ fn entry(is_user: bool, key: &str) -> Option<(String, u32)> {
     Some((fields.next()?.to_owned(), fields.nth(1)?.trim().parse().ok()?))
 }
 
-fn owner(given: &Given) -> Result<Owner, Stop> {
+fn owner(given: &ParsedArgs) -> Result<QuotaOwner, ExitError> {
     let id = |is_user: bool, name: &str| {
         let unknown = || format!("can't find {} {name}", if is_user { "user" } else { "group" });
         name.parse().ok().or_else(|| Some(entry(is_user, name)?.1)).ok_or_else(unknown)
     };
     match (given.option('u'), given.option('g')) {
-        (Some(user), None) => Ok(Owner::User(id(true, user)?)),
-        (None, Some(group)) => Ok(Owner::Group(id(false, group)?)),
+        (Some(user), None) => Ok(QuotaOwner::User(id(true, user)?)),
+        (None, Some(group)) => Ok(QuotaOwner::Group(id(false, group)?)),
         _ => Err("name one user (-u) or one group (-g)".into()),
     }
 }
 
-struct Asked<'a> {
-    given: &'a Given,
-    place: Place,
+struct QuotaContext<'a> {
+    given: &'a ParsedArgs,
+    place: Gfs2MountPoint,
     block_bytes: u64,
     /// The size of the unit in which sizes are given.
     unit_bytes: u64,
 }
 
-impl Asked<'_> {
+impl QuotaContext<'_> {
     fn size(&self, blocks: i128) -> String {
         let bytes = blocks * i128::from(self.block_bytes);
         match self.unit_bytes {
@@ -69,10 +69,10 @@ impl Asked<'_> {
         }
     }
 
-    fn line(&self, quota: &Quota) -> String {
+    fn line(&self, quota: &QuotaInfo) -> String {
         let (kind, id) = match quota.owner {
-            Owner::User(id) => ("user ", id),
-            Owner::Group(id) => ("group", id),
+            QuotaOwner::User(id) => ("user ", id),
+            QuotaOwner::Group(id) => ("group", id),
         };
         let known = (!self.given.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
         let name = known.map_or_else(|| id.to_string(), |(name, _)| name);
@@ -81,7 +81,7 @@ impl Asked<'_> {
         format!("{kind} {name:>10}:  limit: {limit:<10} warn: {warn:<10} value: {value:<10}\n")
     }
 
-    fn show(&self, quotas: &[Quota], t: &mut Terminal<'_>) -> Result<(), Stop> {
+    fn show(&self, quotas: &[QuotaInfo], t: &mut Terminal<'_>) -> Result<(), ExitError> {
         if self.given.has(JSON) {
             return Ok(t.json(&quotas)?);
         }
@@ -89,7 +89,7 @@ impl Asked<'_> {
         Ok(())
     }
 
-    fn level(&self) -> Result<u64, Stop> {
+    fn level(&self) -> Result<u64, ExitError> {
         let text = self.given.option('l').ok_or("need a new value: -l SIZE")?;
         let bytes = text.parse::<u64>().ok().and_then(|size| size.checked_mul(self.unit_bytes));
         let blocks =
@@ -98,12 +98,12 @@ impl Asked<'_> {
     }
 
     /// Owners whose usage in the quota file differs from their files, each with the recorded and the actual usage.
-    fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(Owner, i64, u64)>, Stop> {
-        let mut all: BTreeMap<Owner, (i64, u64)> = BTreeMap::new();
-        for (owner, blocks) in self.place.order::<Vec<(Owner, u64)>>(t, Order::Usage)? {
+    fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(QuotaOwner, i64, u64)>, ExitError> {
+        let mut all: BTreeMap<QuotaOwner, (i64, u64)> = BTreeMap::new();
+        for (owner, blocks) in self.place.order::<Vec<(QuotaOwner, u64)>>(t, AdminCommand::Usage)? {
             all.entry(owner).or_default().1 = blocks;
         }
-        for quota in self.place.order::<Vec<Quota>>(t, Order::Quotas)? {
+        for quota in self.place.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)? {
             all.entry(quota.owner).or_default().0 = quota.value;
         }
         Ok(all
@@ -113,16 +113,17 @@ impl Asked<'_> {
             .collect())
     }
 
-    fn act(&self, action: &str, t: &mut Terminal<'_>) -> Result<i32, Stop> {
-        let set =
-            |t: &Terminal<'_>, owner, numbers| self.place.order::<()>(t, Order::SetQuota(owner, numbers));
+    fn act(&self, action: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+        let set = |t: &Terminal<'_>, owner, numbers| {
+            self.place.order::<()>(t, AdminCommand::SetQuota(owner, numbers))
+        };
         match action {
             "list" if self.given.has('u') || self.given.has('g') => return self.act("get", t),
-            "list" => self.show(&self.place.order::<Vec<Quota>>(t, Order::Quotas)?, t)?,
-            "get" => self.show(&[self.place.order(t, Order::Quota(owner(self.given)?))?], t)?,
+            "list" => self.show(&self.place.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)?, t)?,
+            "get" => self.show(&[self.place.order(t, AdminCommand::Quota(owner(self.given)?))?], t)?,
             "limit" => set(t, owner(self.given)?, [Some(self.level()?), None, None])?,
             "warn" => set(t, owner(self.given)?, [None, Some(self.level()?), None])?,
-            "sync" => self.place.order(t, Order::Sync)?,
+            "sync" => self.place.order(t, AdminCommand::Sync)?,
             "init" => self
                 .mismatches(t)?
                 .into_iter()
@@ -131,20 +132,20 @@ impl Asked<'_> {
                 let wrong = self.mismatches(t)?;
                 for (owner, said, has) in &wrong {
                     let owner = match owner {
-                        Owner::User(id) => format!("user {id}"),
-                        Owner::Group(id) => format!("group {id}"),
+                        QuotaOwner::User(id) => format!("user {id}"),
+                        QuotaOwner::Group(id) => format!("group {id}"),
                     };
                     t.print(&format!("mismatch: {owner}: scan = {has}, quotafile = {said}\n"));
                 }
                 return Ok((!wrong.is_empty()).into());
             }
             _ => {
-                if words::is_sure(t, "This removes all limits and counts of quotas. Continue? [y/n] ")
+                if cli_common::is_sure(t, "This removes all limits and counts of quotas. Continue? [y/n] ")
                     != Some(true)
                 {
                     return Ok(1);
                 }
-                let all: Vec<Quota> = self.place.order(t, Order::Quotas)?;
+                let all: Vec<QuotaInfo> = self.place.order(t, AdminCommand::Quotas)?;
                 all.into_iter().try_for_each(|quota| set(t, quota.owner, [Some(0); 3]))?;
             }
         }
@@ -153,18 +154,20 @@ impl Asked<'_> {
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short("bf:g:hkl:mnsu:V"), t) else {
+    let Some(given) =
+        ParsedArgs::read(&cli_common::with_letters(args), &OptionSpec::short("bf:g:hkl:mnsu:V"), t)
+    else {
         return 1;
     };
     if given.has('h') || given.has('V') {
-        t.print(&if given.has('h') { HELP.to_owned() } else { words::version("gfs2_quota") });
+        t.print(&if given.has('h') { HELP.to_owned() } else { cli_common::version("gfs2_quota") });
         return 0;
     }
     let done = work(&given, t);
     t.end("gfs2_quota", done)
 }
 
-fn work(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     const ACTIONS: [&str; 8] = ["list", "sync", "get", "limit", "warn", "check", "init", "reset"];
     let action = match &given.operands[..] {
         [action] if ACTIONS.contains(&action.as_str()) => action,
@@ -178,16 +181,17 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if let Some(letter) = ['u', 'g', 'l'].into_iter().find(|letter| given.has(*letter) && !takes(*letter)) {
         return Err(format!("{action} does not take -{letter}; `gfs2_quota -h` lists the options").into());
     }
-    let (place, _) = Place::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
+    let (place, _) =
+        Gfs2MountPoint::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
     let mount = place.mount(t)?;
-    if mount.options.quota != Quotas::On && ["limit", "warn"].contains(&action.as_str()) {
+    if mount.options.quota != QuotaOption::On && ["limit", "warn"].contains(&action.as_str()) {
         t.complain(
             "gfs2_quota: warning: limits do not hold on this node: it is not mounted with -o quota=on\n",
         );
     }
     if mount.options.lockproto.as_deref() == Some("lock_dlm") && ["check", "init"].contains(&action.as_str())
     {
-        std::thread::sleep(TOLD);
+        std::thread::sleep(QUOTA_MERGE_DELAY);
     }
     let block_bytes = mount.superblock.block_bytes.into();
     let unit = |(letter, _): &(char, String)| match letter {
@@ -198,5 +202,5 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         _ => None,
     };
     let unit_bytes = given.options.iter().rev().find_map(unit).unwrap_or(1 << 20);
-    Asked { given, place, block_bytes, unit_bytes }.act(action, t)
+    QuotaContext { given, place, block_bytes, unit_bytes }.act(action, t)
 }

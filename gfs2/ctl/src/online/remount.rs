@@ -2,29 +2,33 @@
 
 use std::path::Path;
 
-use gfs2_fs::api::{AccessTimes, Mount, Order, Wish};
+use gfs2_fs::api::{AccessTimes, AdminCommand, MountRequest, MountStatus};
 use rustix::mount::{MountAttrFlags as Attributes, MountFlags, MountPropagationFlags, UnmountFlags};
-use tool::{Stop, Terminal};
+use tool::{ExitError, Terminal};
 
-use super::options::Options;
-use super::place::Place;
+use super::mount_point::Gfs2MountPoint;
+use super::options::ParsedMountOptions;
 
 /// The options that are in effect, and those that result from applying `text` to them.
-fn apply(text: &str, place: &Place, mount: Mount) -> Result<(Wish, Options), Stop> {
+fn apply(
+    text: &str,
+    place: &Gfs2MountPoint,
+    mount: MountStatus,
+) -> Result<(MountRequest, ParsedMountOptions), ExitError> {
     let at = place.at.display();
     if let Some(why) = mount.why {
         return Err(format!("{at} is withdrawn: {why}; run `umount {at}` first").into());
     }
-    let old = Wish { jid: mount.jid, ..mount.options };
+    let old = MountRequest { jid: mount.jid, ..mount.options };
     // The caller has reported unknown options.
-    let new = Options::read(text, old.clone(), true)?;
+    let new = ParsedMountOptions::read(text, old.clone(), true)?;
     match new.fixed_difference(&old, place.number.1) {
         Some(name) => Err(format!("{at}: {name} cannot change while it is mounted; unmount it first").into()),
         None => Ok((old, new)),
     }
 }
 
-fn set_attributes(at: &Path, attributes: Attributes) -> Result<(), Stop> {
+fn set_attributes(at: &Path, attributes: Attributes) -> Result<(), ExitError> {
     let pairs = [
         (Attributes::MOUNT_ATTR_RDONLY, MountFlags::RDONLY),
         (Attributes::MOUNT_ATTR_NODEV, MountFlags::NODEV),
@@ -43,26 +47,26 @@ fn set_attributes(at: &Path, attributes: Attributes) -> Result<(), Stop> {
     rustix::mount::mount_remount(at, flags, "").map_err(|e| format!("{}: {e}", at.display()).into())
 }
 
-fn access_times(wish: &Wish) -> AccessTimes {
+fn access_times(wish: &MountRequest) -> AccessTimes {
     AccessTimes { noatime: wish.noatime, strictatime: wish.strictatime, nodiratime: wish.nodiratime }
 }
 
 /// Changes the flags of the mount point, access times and quotas. Any other change is an error.
-pub fn remount(text: &str, place: &Place, t: &Terminal<'_>) -> Result<(), Stop> {
+pub fn remount(text: &str, place: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
     let (old, new) = apply(text, place, place.mount(t)?)?;
     set_attributes(&place.at, new.attributes())?;
     place.order::<()>(
         t,
-        Order::SetAccessTimes { times: access_times(&new.wish), is_read_only: new.wish.ro },
+        AdminCommand::SetAccessTimes { times: access_times(&new.wish), is_read_only: new.wish.ro },
     )?;
     if new.wish.quota != old.quota {
-        place.order::<()>(t, Order::SetQuotas(new.wish.quota))?;
+        place.order::<()>(t, AdminCommand::SetQuotas(new.wish.quota))?;
     }
-    place.order(t, Order::Sync)
+    place.order(t, AdminCommand::Sync)
 }
 
 /// `umount -r`. The other flags of the mount point stay.
-pub fn make_read_only(place: &Place, t: &Terminal<'_>) -> Result<(), Stop> {
+pub fn make_read_only(place: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
     let (table, id) = (String::from_utf8_lossy(&table), format!("{} ", place.id));
     let flags = table.lines().find(|line| line.starts_with(&id)).and_then(|line| line.split(' ').nth(5));
@@ -70,7 +74,7 @@ pub fn make_read_only(place: &Place, t: &Terminal<'_>) -> Result<(), Stop> {
 }
 
 /// Shows the file system at `first` at `path` too. Only the flags of the mount point may differ.
-pub fn bind(text: &str, first: &Place, path: &Path, t: &Terminal<'_>) -> Result<(), Stop> {
+pub fn bind(text: &str, first: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>) -> Result<(), ExitError> {
     let (old, new) = apply(text, first, first.mount(t)?)?;
     let at = first.at.display();
     if new.wish.quota != old.quota || access_times(&new.wish) != access_times(&old) {

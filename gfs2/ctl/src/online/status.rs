@@ -1,20 +1,22 @@
 //! `plinth gfs2 status`: shows the GFS2 mounts of this node.
 
 use base::text::shown;
-use gfs2_fs::api::{self, Mount};
-use tool::getopt::{Grammar, JSON, Long};
-use tool::{Given, Stop, Terminal};
+use gfs2_fs::api::{self, MountStatus};
+use tool::getopt::{JSON, LongOption, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-const GRAMMAR: Grammar =
-    Grammar { long: &[Long::flag("watch", 'w'), Long::flag("help", 'h')], ..Grammar::short("hw") };
+const GRAMMAR: OptionSpec = OptionSpec {
+    long: &[LongOption::flag("watch", 'w'), LongOption::flag("help", 'h')],
+    ..OptionSpec::short("hw")
+};
 const HELP: &str = "Usage: plinth gfs2 status [--watch] [--json]
 
 The file systems that are mounted on this node: journals, glocks, times, and what they wait for.
 ";
-const WATCH: std::time::Duration = std::time::Duration::from_secs(1);
+const WATCH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Explains a mount's state and what to do next.
-fn explain(mount: &Mount) -> Option<String> {
+fn explain(mount: &MountStatus) -> Option<String> {
     let path = &mount.options.path;
     Some(match &*mount.state {
         "withdrawn" => format!(
@@ -30,7 +32,7 @@ fn explain(mount: &Mount) -> Option<String> {
     })
 }
 
-fn text(mount: &Mount) -> String {
+fn text(mount: &MountStatus) -> String {
     let (options, counts) = (&mount.options, &mount.counts);
     let locking =
         [&options.lockproto, &options.locktable].map(|text| text.as_deref().unwrap_or_default()).join(" ");
@@ -75,9 +77,9 @@ fn text(mount: &Mount) -> String {
     )
 }
 
-fn show(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     loop {
-        let all: Vec<Mount> = tool::view(&t.root, api::LIST)?;
+        let all: Vec<MountStatus> = tool::view(&t.root, api::LIST)?;
         match &all[..] {
             _ if given.has(JSON) => t.json(&all)?,
             [] => t.print("No GFS2 is mounted on this node.\n"),
@@ -86,13 +88,13 @@ fn show(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
         if !given.has('w') || t.out.flush().is_err() || tool::output::is_unread() {
             return Ok(());
         }
-        std::thread::sleep(WATCH);
+        std::thread::sleep(WATCH_INTERVAL);
         t.print(if given.has(JSON) { "" } else { "\n" });
     }
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(args, &GRAMMAR, t) else { return 2 };
+    let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else { return 2 };
     if given.has('h') {
         t.print(HELP);
         return 0;
@@ -100,7 +102,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done = match &given.operands[..] {
         [] => show(&given, t),
         [action] if action == "status" => show(&given, t),
-        _ => Err(Stop::new(2, HELP.lines().next().unwrap_or_default())),
+        _ => Err(ExitError::new(2, HELP.lines().next().unwrap_or_default())),
     };
     t.end("plinth gfs2", done.map(|()| 0))
 }

@@ -3,13 +3,13 @@
 use std::fmt::Write as _;
 
 use base::text::shown;
-use gfs2_fs::api::{self, Glock, Mount, Order, Quotas, Why};
+use gfs2_fs::api::{self, AdminCommand, GlockInfo, MountStatus, PathLockInfo, QuotaOption};
 use rustix::fs::{IFlags, Mode, OFlags};
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Stop, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-use super::place::Place;
-use crate::{sb, words};
+use super::mount_point::Gfs2MountPoint;
+use crate::{cli_common, superblock};
 
 const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
 
@@ -31,7 +31,8 @@ const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short("cDhHkOVX"), t) else {
+    let Some(given) = ParsedArgs::read(&cli_common::with_letters(args), &OptionSpec::short("cDhHkOVX"), t)
+    else {
         return 1;
     };
     let done = work(&given, t);
@@ -39,11 +40,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn show<T: serde::Serialize>(
-    given: &Given,
+    given: &ParsedArgs,
     value: &T,
     text: impl FnOnce(&T) -> String,
     t: &mut Terminal<'_>,
-) -> Result<(), Stop> {
+) -> Result<(), ExitError> {
     if given.has(JSON) {
         return Ok(t.json(value)?);
     }
@@ -51,17 +52,17 @@ fn show<T: serde::Serialize>(
     Ok(())
 }
 
-fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let operands: Vec<&str> = given.operands.iter().map(String::as_str).collect();
-    let place = |path: &str| Place::of(path).map(|(place, _)| place);
+    let place = |path: &str| Gfs2MountPoint::of(path).map(|(place, _)| place);
     match operands[..] {
         _ if given.has('h') => t.print(HELP),
-        _ if given.has('V') => t.print(&sb::version()),
-        ["version"] => t.print(&sb::version()),
-        ["sb", ..] => sb::run(&given.operands[1..], given.has('O'), t)?,
+        _ if given.has('V') => t.print(&superblock::version()),
+        ["version"] => t.print(&superblock::version()),
+        ["sb", ..] => superblock::run(&given.operands[1..], given.has('O'), t)?,
         ["list"] => {
-            let all: Vec<Mount> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
-            let line = |m: &Mount| {
+            let all: Vec<MountStatus> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
+            let line = |m: &MountStatus| {
                 format!(
                     "{} {}\n",
                     shown(&m.options.device),
@@ -72,7 +73,7 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
         }
         ["df", path] => {
             let place = place(path)?;
-            let all = (place.mount(t)?, place.order::<[i64; 3]>(t, Order::Totals)?);
+            let all = (place.mount(t)?, place.order::<[i64; 3]>(t, AdminCommand::Totals)?);
             show(given, &all, |(mount, totals)| df(given, &place, mount, *totals), t)?;
         }
         ["journals", path] => {
@@ -84,34 +85,34 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
                     all.len()
                 )
             };
-            show(given, &place(path)?.order(t, Order::Journals)?, text, t)?;
+            show(given, &place(path)?.order(t, AdminCommand::Journals)?, text, t)?;
         }
         ["getargs", path] => show(given, &place(path)?.mount(t)?.options, arguments, t)?,
         ["gettune", path] => show(given, &place(path)?.mount(t)?.options, times, t)?,
         ["settune", path, name, value] => tune(&place(path)?, name, value, t)?,
         ["freeze", path] => {
             let place = place(path)?;
-            place.order::<()>(t, Order::Freeze)?;
-            place.order::<()>(t, Order::StayFrozen)?;
+            place.order::<()>(t, AdminCommand::Freeze)?;
+            place.order::<()>(t, AdminCommand::StayFrozen)?;
         }
         ["unfreeze", path] => {
-            if !place(path)?.order::<bool>(t, Order::Thaw)? {
+            if !place(path)?.order::<bool>(t, AdminCommand::Thaw)? {
                 return Err(
                     format!("{path}: this node has not frozen it; it is thawed where it was frozen").into()
                 );
             }
         }
-        ["sync", path] => place(path)?.order(t, Order::Sync)?,
-        ["withdraw", path] => place(path)?.order(t, Order::Withdraw)?,
+        ["sync", path] => place(path)?.order(t, AdminCommand::Sync)?,
+        ["withdraw", path] => place(path)?.order(t, AdminCommand::Withdraw)?,
         ["lockdump", path] => show(
             given,
-            &place(path)?.order(t, Order::Glocks)?,
-            |all: &Vec<Glock>| all.iter().map(dump).collect(),
+            &place(path)?.order(t, AdminCommand::Glocks)?,
+            |all: &Vec<GlockInfo>| all.iter().map(dump).collect(),
             t,
         )?,
         ["glock", "why", path] => {
-            let (place, names) = Place::of(path)?;
-            show(given, &place.order(t, Order::Why(names))?, why, t)?;
+            let (place, names) = Gfs2MountPoint::of(path)?;
+            show(given, &place.order(t, AdminCommand::Why(names))?, why, t)?;
         }
         [action @ ("setflag" | "clearflag"), flag, _, ..] => {
             operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;
@@ -125,7 +126,12 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn df(given: &Given, place: &Place, mount: &Mount, [total, free, inodes]: [i64; 3]) -> String {
+fn df(
+    given: &ParsedArgs,
+    place: &Gfs2MountPoint,
+    mount: &MountStatus,
+    [total, free, inodes]: [i64; 3],
+) -> String {
     let (sb, options) = (&mount.superblock, &mount.options);
     let quoted = |text: &Option<String>| format!("{:?}", text.as_deref().unwrap_or_default());
     let flag = |is_set: bool| if is_set { "TRUE" } else { "FALSE" }.to_owned();
@@ -185,7 +191,7 @@ fn df(given: &Given, place: &Place, mount: &Mount, [total, free, inodes]: [i64; 
     )
 }
 
-fn arguments(options: &api::Wish) -> String {
+fn arguments(options: &api::MountRequest) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let flags = [
         ("spectator", options.spectator.into()),
@@ -199,10 +205,10 @@ fn arguments(options: &api::Wish) -> String {
     format!("lockproto {}\nlocktable {}\n{flags}", text(&options.lockproto), text(&options.locktable))
 }
 
-fn times(options: &api::Wish) -> String {
+fn times(options: &api::MountRequest) -> String {
     let lines = [
-        ("quota_account", (options.quota != Quotas::Off).into()),
-        ("quota_enforce", (options.quota == Quotas::On).into()),
+        ("quota_account", (options.quota != QuotaOption::Off).into()),
+        ("quota_enforce", (options.quota == QuotaOption::On).into()),
         ("quota_quantum", options.quota_quantum.unwrap_or(60)),
         ("statfs_quantum", options.statfs_quantum.unwrap_or(30)),
         ("log_flush_secs", options.commit.unwrap_or(5)),
@@ -210,14 +216,14 @@ fn times(options: &api::Wish) -> String {
     lines.iter().map(|(name, value)| format!("{name} = {value}\n")).collect()
 }
 
-fn tune(place: &Place, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), Stop> {
+fn tune(place: &Gfs2MountPoint, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
     let now = place.mount(t)?.options.quota;
     let quotas =
         match (name, value) {
-            ("quota_account", "0") => Quotas::Off,
-            ("quota_enforce", "1") => Quotas::On,
-            ("quota_account", "1") if now == Quotas::Off => Quotas::Account,
-            ("quota_enforce", "0") if now == Quotas::On => Quotas::Account,
+            ("quota_account", "0") => QuotaOption::Off,
+            ("quota_enforce", "1") => QuotaOption::On,
+            ("quota_account", "1") if now == QuotaOption::Off => QuotaOption::Account,
+            ("quota_enforce", "0") if now == QuotaOption::On => QuotaOption::Account,
             ("quota_account", "1") | ("quota_enforce", "0") => now,
             ("quota_account" | "quota_enforce", _) => return Err(format!("{name} can be 0 or 1").into()),
             _ => return Err(format!(
@@ -225,10 +231,10 @@ fn tune(place: &Place, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), 
             )
             .into()),
         };
-    place.order(t, Order::SetQuotas(quotas))
+    place.order(t, AdminCommand::SetQuotas(quotas))
 }
 
-fn dump(glock: &Glock) -> String {
+fn dump(glock: &GlockInfo) -> String {
     let (target, demote) =
         (glock.target.as_ref().unwrap_or(&glock.state), glock.demote.as_deref().unwrap_or("-"));
     format!(
@@ -237,7 +243,7 @@ fn dump(glock: &Glock) -> String {
     )
 }
 
-fn why(why: &Why) -> String {
+fn why(why: &PathLockInfo) -> String {
     let glock = &why.glock;
     let mut text = format!("{}: glock {}\n", shown(&why.path), glock.name);
     let Some(cluster) = &why.cluster else {
@@ -266,7 +272,7 @@ fn why(why: &Why) -> String {
     text
 }
 
-fn set_flag(path: &str, name: &str, is_set: bool) -> Result<(), Stop> {
+fn set_flag(path: &str, name: &str, is_set: bool) -> Result<(), ExitError> {
     let flag =
         match name {
             "jdata" | "inherit_jdata" => IFlags::JOURNALING,

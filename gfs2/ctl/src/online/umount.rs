@@ -5,43 +5,45 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use control::Client;
-use gfs2_fs::api::{self, Order, Ordered};
+use control::ControlClient;
+use gfs2_fs::api::{self, AdminCommand, AdminRequest};
 use rustix::mount::UnmountFlags;
-use tool::{Given, Stop, Terminal};
+use tool::{ExitError, ParsedArgs, Terminal};
 
 use super::mount::{USAGE, failed};
-use super::place::Place;
+use super::mount_point::Gfs2MountPoint;
 use super::{remount, utab};
-use crate::words;
+use crate::cli_common;
 
 /// How long a forced unmount waits for modified pages to be written.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &words::without_json("hVflnrvt:"), t) else {
+    let Some(given) =
+        ParsedArgs::read(&cli_common::with_letters(args), &cli_common::without_json("hVflnrvt:"), t)
+    else {
         return USAGE;
     };
     let usage = "Usage: umount.fuse.gfs2 DIRECTORY [-flrv]";
     if given.has('h') || given.has('V') {
         let help = format!("{usage}\n\nUnmounts a GFS2, and returns when all of it is on the device.\n");
-        t.print(&if given.has('h') { help } else { words::version("umount.fuse.gfs2") });
+        t.print(&if given.has('h') { help } else { cli_common::version("umount.fuse.gfs2") });
         return 0;
     }
     let done = match &given.operands[..] {
         [at] => unmount(&given, at, t).map_err(|stop| failed(stop.message)),
-        _ => Err(Stop::new(USAGE, usage)),
+        _ => Err(ExitError::new(USAGE, usage)),
     };
     t.end("umount", done.map(|()| 0))
 }
 
 /// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
-fn sync_briefly(place: &Place, t: &Terminal<'_>) -> bool {
-    let (root, ordered) = (t.root.clone(), Ordered { number: place.number, order: Order::Sync });
+fn sync_briefly(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
+    let (root, ordered) = (t.root.clone(), AdminRequest { number: place.number, order: AdminCommand::Sync });
     let (sender, finished) = sync_channel(1);
     let sync = move || {
-        let result: Result<serde_json::Value, _> = Client::connect(&root).and_then(|mut client| {
-            client.call_with(api::ORDER, &ordered, SYNC_TIMEOUT, |_: serde_json::Value| ())
+        let result: Result<serde_json::Value, _> = ControlClient::connect(&root).and_then(|mut client| {
+            client.call_with(api::ADMINISTER, &ordered, SYNC_TIMEOUT, |_: serde_json::Value| ())
         });
         // The receiver is gone after a timeout.
         let _ = sender.send(result.is_ok());
@@ -49,8 +51,8 @@ fn sync_briefly(place: &Place, t: &Terminal<'_>) -> bool {
     std::thread::Builder::new().spawn(sync).is_ok() && finished.recv_timeout(SYNC_TIMEOUT).is_ok()
 }
 
-fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let (place, _) = Place::of(at)?;
+fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let (place, _) = Gfs2MountPoint::of(at)?;
     let known = place.mount(t).ok();
     if given.has('f') && known.is_some() && !sync_briefly(&place, t) {
         t.complain(&format!(
@@ -83,7 +85,7 @@ fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     // If the entry stays, the next mount replaces it.
     let _ = utab::note(&t.root, &place.at, None);
     // If the daemon has exited, there is nothing to wait for.
-    known.map_or(Ok(()), |_| place.order(t, Order::Await))?;
+    known.map_or(Ok(()), |_| place.order(t, AdminCommand::Await))?;
     if given.has('v') {
         t.print(&format!("umount: {at} unmounted\n"));
     }

@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn notes_of_other_mounts_stay() {
-        let (folder, other) = (world::Folder::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
+        let (folder, other) = (world::TestDir::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
         let (path, at) = (folder.put(FILE, other), Path::new("/mnt/a b"));
         for device in ["/dev/old", "/dev/vg/lv"] {
             note(folder.root(), at, Some(Path::new(device))).unwrap();

@@ -3,7 +3,7 @@ use crate::edit::run;
 
 #[test]
 fn it_looks_also_while_the_file_system_is_mounted() {
-    let image = Image::made("-t c:f");
+    let image = ImageFile::made("-t c:f");
     let _mount = image.in_use();
     for (line, words) in [
         ("sb", "  sb_locktable          c:f\n"),

@@ -1,14 +1,14 @@
-use gfs2_journal::{Journal, System};
+use gfs2_journal::{JournalLocation, SystemFiles};
 use gfs2_ondisk::log::LogHeader;
 use gfs2_ondisk::{Dinode, Disk};
 
 use super::*;
 use crate::fsck::run;
 
-impl Image {
+impl ImageFile {
     fn change_root(&self, change: impl FnOnce(&mut Dinode)) {
-        let mut device = self.open(Access::Change);
-        let at = System::find(&mut device).unwrap().superblock.root.addr * 4096;
+        let mut device = self.open(DeviceAccess::Change);
+        let at = SystemFiles::find(&mut device).unwrap().superblock.root.addr * 4096;
         let mut block = [0; 512];
         device.read(at, &mut block).unwrap();
         let mut dinode = Dinode::read(&block);
@@ -18,9 +18,9 @@ impl Image {
     }
 
     fn soil_journal(&self) {
-        let mut device = self.open(Access::Change);
-        let system = System::find(&mut device).unwrap();
-        let journal = Journal::open(&mut device, system.geometry, system.journals[0].addr).unwrap();
+        let mut device = self.open(DeviceAccess::Change);
+        let system = SystemFiles::find(&mut device).unwrap();
+        let journal = JournalLocation::open(&mut device, system.geometry, system.journals[0].addr).unwrap();
         let head = journal.head(&mut device, system.geometry).unwrap();
         let mut block = [0; 4096];
         LogHeader { flags: 2, ..head }.seal(&mut block);
@@ -28,13 +28,15 @@ impl Image {
     }
 
     fn protocol(&self) -> String {
-        gfs2_ondisk::text(&System::superblock(&mut self.open(Access::Look)).unwrap().0.lock_protocol)
+        gfs2_ondisk::text(
+            &SystemFiles::superblock(&mut self.open(DeviceAccess::Look)).unwrap().0.lock_protocol,
+        )
     }
 }
 
 #[test]
 fn answers_decide_what_is_repaired() {
-    let image = Image::made("-p lock_nolock");
+    let image = ImageFile::made("-p lock_nolock");
     assert_eq!(image.run(run, "-q IMAGE", ""), (0, String::new(), String::new()));
     image.change_root(|root| (root.links, root.entries) = (7, 9));
     let (code, out, _) = image.run(run, "-n IMAGE", "");
@@ -53,7 +55,7 @@ fn answers_decide_what_is_repaired() {
 
 #[test]
 fn preening_leaves_a_cluster_alone_and_gives_nothing_up() {
-    let image = Image::made("-t c:f");
+    let image = ImageFile::made("-t c:f");
     assert_eq!(image.run(run, "-p IMAGE", ""), (0, "Initializing fsck\n".into(), "IMAGE: clean.\n".into()));
     image.soil_journal();
     let (code, _, err) = image.run(run, "-a IMAGE", "");
@@ -66,19 +68,19 @@ fn preening_leaves_a_cluster_alone_and_gives_nothing_up() {
 
 #[test]
 fn what_is_in_use_or_something_else_is_refused() {
-    let image = Image::made("-p lock_nolock");
+    let image = ImageFile::made("-p lock_nolock");
     for line in ["", "-n -y IMAGE", "-z IMAGE", "--json IMAGE", "-n IMAGE IMAGE", "-n IMAGE.not"] {
         assert_eq!(image.run(run, line, "").0, 16, "{line}");
     }
     let mount = image.in_use();
     assert_eq!(image.run(run, "-n IMAGE", "").0, 8);
     drop(mount);
-    let mut device = image.open(Access::Change);
+    let mut device = image.open(DeviceAccess::Change);
     device.write(65536, &[0; 512]).unwrap();
     device.write(0, b"XFSB").unwrap();
     drop(device);
     let (code, _, err) = image.run(run, "-y IMAGE", "");
     assert!(code == 8 && err.contains("looks like xfs"), "{err}");
-    let (code, _, err) = Image::empty(2).run(run, "-y IMAGE", "");
+    let (code, _, err) = ImageFile::empty(2).run(run, "-y IMAGE", "");
     assert!(code == 8 && err.contains("no GFS2 file system"), "{err}");
 }

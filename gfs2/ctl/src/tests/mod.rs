@@ -9,28 +9,28 @@ mod superblock;
 use std::fs::File;
 
 use tool::Terminal;
-use world::Folder;
+use world::TestDir;
 
-use crate::device::{Access, Device};
+use crate::device::{DeviceAccess, ToolDevice};
 
 type Command = fn(&[String], &mut Terminal<'_>) -> i32;
 
 /// An image file in its own directory.
-struct Image {
-    folder: Folder,
+struct ImageFile {
+    folder: TestDir,
     path: String,
 }
 
-impl Image {
-    fn empty(mib: u64) -> Image {
-        let folder = Folder::new();
+impl ImageFile {
+    fn empty(mib: u64) -> ImageFile {
+        let folder = TestDir::new();
         let path = folder.path("image");
         File::create(&path).unwrap().set_len(mib << 20).unwrap();
-        Image { path: path.display().to_string(), folder }
+        ImageFile { path: path.display().to_string(), folder }
     }
 
-    fn made(options: &str) -> Image {
-        let image = Image::empty(40);
+    fn made(options: &str) -> ImageFile {
+        let image = ImageFile::empty(40);
         let (code, _, err) = image.run(crate::mkfs::run, &format!("-O {options} IMAGE"), "");
         assert_eq!((code, err.as_str()), (0, ""));
         image
@@ -44,8 +44,8 @@ impl Image {
         (code, out.replace(&self.path, "IMAGE"), err.replace(&self.path, "IMAGE"))
     }
 
-    fn open(&self, access: Access) -> Device {
-        Device::open(self.folder.root(), &self.path, access).unwrap()
+    fn open(&self, access: DeviceAccess) -> ToolDevice {
+        ToolDevice::open(self.folder.root(), &self.path, access).unwrap()
     }
 
     /// Locks the image as a mount would.

@@ -39,7 +39,7 @@ fn every_accepted_option_is_read() {
 
 #[test]
 fn sizes_in_megabytes_may_have_a_unit() {
-    let sizes =
-        ["16", "16M", "16m", "16MB", "16MiB", "1G", "16K", "M", "-1", "16x"].map(crate::words::megabytes);
+    let sizes = ["16", "16M", "16m", "16MB", "16MiB", "1G", "16K", "M", "-1", "16x"]
+        .map(crate::cli_common::megabytes);
     assert_eq!(sizes, [Some(16), Some(16), Some(16), Some(16), Some(16), Some(1024), None, None, None, None]);
 }

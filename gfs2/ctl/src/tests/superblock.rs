@@ -2,13 +2,13 @@ use super::*;
 use crate::tune::run as tune;
 
 fn sb(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = crate::sb::run(&args[1..], false, t);
+    let done = crate::superblock::run(&args[1..], false, t);
     t.end("gfs2_tool", done.map(|()| 0))
 }
 
 #[test]
 fn one_tool_shows_what_the_other_one_changed() {
-    let image = Image::made("-p lock_nolock -o format=1801");
+    let image = ImageFile::made("-p lock_nolock -o format=1801");
     let uuid = "00112233-4455-6677-8899-aabbccddeeff";
     assert_eq!(image.run(tune, &format!("-o lockproto=lock_dlm -L a:b -r 1802 -U {uuid} IMAGE"), "").0, 0);
     assert_eq!(image.run(sb, "IMAGE proto", "").1, "current lock protocol name = \"lock_dlm\"\n");
@@ -18,12 +18,12 @@ fn one_tool_shows_what_the_other_one_changed() {
     let (code, out, _) = image.run(sb, "IMAGE table c:d", "y\n");
     assert!(code == 0 && out.ends_with("= \"a:b\"\nnew lock table name = \"c:d\"\nDone\n"), "{out}");
     assert!(image.run(tune, "-l IMAGE", "").1.ends_with("Lock protocol: lock_dlm\nLock table: c:d\n"));
-    assert_eq!(gfs2_check::check(&mut image.open(Access::Look)).unwrap().faults, []);
+    assert_eq!(gfs2_check::check(&mut image.open(DeviceAccess::Look)).unwrap().faults, []);
 }
 
 #[test]
 fn what_no_kernel_mounts_is_refused_and_so_is_a_change_while_it_is_mounted() {
-    let image = Image::made("-t a:b");
+    let image = ImageFile::made("-t a:b");
     let before = image.run(sb, "IMAGE all", "");
     for line in ["proto x", "table x", "ondisk 1801", "ondisk 7", "multihost 1", "uuid 1", "size", "all 1"] {
         assert_eq!(image.run(sb, &format!("IMAGE {line}"), "y\n").0, 1, "{line}");

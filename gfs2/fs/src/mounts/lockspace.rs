@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use ha_locks::Locks;
+use ha_locks::LockManager;
 
 /// The masters of the last locks have to answer before the node can leave.
 const LEAVE_TRIES: u32 = 50;
@@ -17,7 +17,7 @@ static USERS: Mutex<BTreeMap<String, Arc<Mutex<usize>>>> = Mutex::new(BTreeMap::
 /// A lockspace of this node's cluster.
 #[derive(Clone)]
 pub struct Lockspace {
-    pub locks: Arc<Locks>,
+    pub locks: Arc<LockManager>,
     pub name: String,
 }
 
@@ -38,7 +38,7 @@ impl Lockspace {
     }
 
     /// A node that stayed would remain the master of locks, and the others would wait for its fencing if it failed.
-    fn leave(&self) -> Result<(), ha_locks::Trouble> {
+    fn leave(&self) -> Result<(), ha_locks::LockManagerError> {
         for _ in 0..LEAVE_TRIES {
             if self.locks.leave(&self.name).is_ok() {
                 return Ok(());

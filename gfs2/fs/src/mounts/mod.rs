@@ -2,7 +2,7 @@
 
 pub(crate) mod claim;
 pub(crate) mod lockspace;
-pub(crate) mod watch;
+pub(crate) mod probes;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,25 +11,25 @@ use std::time::{Duration, Instant};
 
 use base::{Root, lock};
 use block::BlockDevice;
-use gfs2_core::{FileSystem, Unmountable};
-use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock, text};
-use ha_locks::Locks;
+use gfs2_core::{FileSystem, MountError};
+use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT, Superblock, text};
+use ha_locks::LockManager;
 use serde_json::Value;
 
-use self::claim::{Claim, Medium, Usage};
+use self::claim::{Claim, ClaimUsage, StampDevice};
 use self::lockspace::Lockspace;
-use self::watch::DeviceCheck;
-use crate::api::{self, Ordered, Step, Wish};
-use crate::device::{self, Others, Waiting};
-use crate::handover::Receiver;
-use crate::mounted::{Mounted, Phase};
+use self::probes::DeviceCheck;
+use crate::api::{self, AdminRequest, MountProgress, MountRequest};
+use crate::device::{self, BlockingDisk, DeviceSharing};
+use crate::handover::HandoverReceiver;
+use crate::lifecycle::{MountHandle, MountPhase};
 
 /// The maximum number of mounts per node. Each needs a thread and a cluster group.
 const MOUNTS_MAX: usize = 48;
 /// How long mount.gfs2 may take to create the kernel mount.
-const HANDOVER: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new mount waits for the previous mount of its device to close.
-const UNMOUNTING: Duration = Duration::from_secs(30);
+const UNMOUNT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this node can ask other nodes about their mounts.
 pub enum ClusterState {
@@ -45,18 +45,18 @@ pub enum ClusterState {
     /// The node is a member of a quorate view.
     Member {
         /// The lock manager.
-        locks: Arc<Locks>,
+        locks: Arc<LockManager>,
         /// The cluster's name.
         cluster: String,
     },
 }
 
 /// The services that mounts need from the node daemon.
-pub trait Surroundings {
+pub trait MountHost {
     /// Looks up a name or a path in the registry. Returns the device with its registry name.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)>;
     /// The lock manager and the cluster's name, or the reason why no lock manager is available.
-    fn locks(&self) -> Result<(Arc<Locks>, String), String>;
+    fn locks(&self) -> Result<(Arc<LockManager>, String), String>;
     /// This node's state in its cluster.
     fn cluster(&self) -> ClusterState;
     /// Checks that `device`, which was opened as `name`, is still in the registry under any name.
@@ -67,15 +67,15 @@ pub trait Surroundings {
 
 /// The table of this node's mounts, which serves the daemon's GFS2 requests.
 #[derive(Default)]
-pub struct Mounts {
-    all: Mutex<Vec<Arc<Mounted>>>,
+pub struct MountManager {
+    all: Mutex<Vec<Arc<MountHandle>>>,
     /// The devices and lock tables of mounts that are starting and are not yet in `all`.
     coming: Mutex<Vec<String>>,
     count: AtomicU64,
 }
 
 /// The lockspace of a lock table.
-fn lockspace(around: &dyn Surroundings, table: &str) -> Result<Lockspace, String> {
+fn lockspace(around: &dyn MountHost, table: &str) -> Result<Lockspace, String> {
     let (cluster, name) = table.split_once(':').filter(|(_, name)| !name.is_empty()).ok_or_else(|| {
         format!(
             "its lock table is {table:?}, and has to be CLUSTER:NAME; `tunegfs2 -o locktable=` changes it"
@@ -93,59 +93,70 @@ fn lockspace(around: &dyn Surroundings, table: &str) -> Result<Lockspace, String
 
 fn superblock(disk: &mut dyn Disk) -> Result<Superblock, String> {
     let mut bytes = [0; 512];
-    if disk.read(SUPERBLOCK_AT, &mut bytes).is_ok() && !Kind::Superblock.is(&bytes) {
+    if disk.read(SUPERBLOCK_AT, &mut bytes).is_ok() && !MetaType::Superblock.is(&bytes) {
         return Err(format!(
             "there is no GFS2 on it: no superblock at byte {SUPERBLOCK_AT}; if there was one, fsck.gfs2 can rebuild it"
         ));
     }
     FileSystem::find(disk).map(|system| system.superblock).map_err(|e| match e {
-        Unmountable::Trouble(e) => format!(
+        MountError::Trouble(e) => format!(
             "it cannot be read, is damaged, or is larger than its device, which `fsck.gfs2 -n` tells: {e}"
         ),
         e => e.to_string(),
     })
 }
 
-fn medium(known: Option<&Arc<dyn BlockDevice>>, path: &str, is_read_only: bool) -> std::io::Result<Medium> {
-    known.map_or_else(|| Medium::open(path, is_read_only), |device| Ok(Medium::Registry(Arc::clone(device))))
+fn medium(
+    known: Option<&Arc<dyn BlockDevice>>,
+    path: &str,
+    is_read_only: bool,
+) -> std::io::Result<StampDevice> {
+    known.map_or_else(
+        || StampDevice::open(path, is_read_only),
+        |device| Ok(StampDevice::Registry(Arc::clone(device))),
+    )
 }
 
 /// Opens the device unless it is `known` to the registry, claims it in the cluster, and starts the mount's thread.
 fn open_and_start(
-    around: &dyn Surroundings,
-    (wish, superblock): (Wish, &Superblock),
+    around: &dyn MountHost,
+    (wish, superblock): (MountRequest, &Superblock),
     known: Option<&Arc<dyn BlockDevice>>,
     lockspace: Option<Lockspace>,
-    tell: &mut dyn FnMut(Step),
-) -> Result<Arc<Mounted>, String> {
-    let others = if lockspace.is_some() { Others::Nodes } else { Others::None };
+    tell: &mut dyn FnMut(MountProgress),
+) -> Result<Arc<MountHandle>, String> {
+    let others = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::None };
     let (device, is_same_device) = match known {
         Some(device) => ((Arc::clone(device), None), around.check_registered(&wish.device, device)),
-        None => (device::open(&wish.device, others, wish.spectator)?, watch::check_path(&wish.device)),
+        None => (device::open(&wish.device, others, wish.spectator)?, probes::check_path(&wish.device)),
     };
     let user = lockspace.as_ref().map(Lockspace::add_user);
     let usage = match (lockspace.clone(), wish.spectator) {
-        (Some(lockspace), false) => Some(Usage::Shared(lockspace)),
-        (Some(lockspace), true) => Some(Usage::Spectator(lockspace)),
-        (None, false) => Some(Usage::Exclusive),
+        (Some(lockspace), false) => Some(ClaimUsage::Shared(lockspace)),
+        (Some(lockspace), true) => Some(ClaimUsage::Spectator(lockspace)),
+        (None, false) => Some(ClaimUsage::Exclusive),
         // A spectator without a lockspace neither writes nor takes locks.
         (None, true) => None,
     };
     let open = || medium(known, &wish.device, wish.spectator);
-    let progress = &mut |what| tell(Step::Waits(Some(what)));
+    let progress = &mut |what| tell(MountProgress::Waits(Some(what)));
     let claim = usage.map(|usage| Claim::acquire(around, superblock, &usage, &open, progress));
     let claim = claim.transpose().map_err(|e| e.to_string())?.unwrap_or_default();
-    Mounted::start(wish, device, (lockspace, user), (claim, is_same_device))
+    MountHandle::start(wish, device, (lockspace, user), (claim, is_same_device))
 }
 
-impl Mounts {
+impl MountManager {
     /// All mounts that have not finished closing.
-    fn all(&self) -> Vec<Arc<Mounted>> {
-        lock(&self.all).iter().filter(|one| !matches!(one.state().phase, Phase::Over(_))).cloned().collect()
+    fn all(&self) -> Vec<Arc<MountHandle>> {
+        lock(&self.all)
+            .iter()
+            .filter(|one| !matches!(one.state().phase, MountPhase::Over(_)))
+            .cloned()
+            .collect()
     }
 
     /// The current status of all mounts.
-    pub fn list(&self) -> Vec<api::Mount> {
+    pub fn list(&self) -> Vec<api::MountStatus> {
         self.all().iter().map(|one| one.view()).collect()
     }
 
@@ -157,16 +168,17 @@ impl Mounts {
 
     /// The mount points of the cluster's file systems.
     pub fn shared(&self) -> Vec<String> {
-        let is_shared = |one: &&Arc<Mounted>| one.lockspace.is_some() || one.state().has_mandatory_claim();
+        let is_shared =
+            |one: &&Arc<MountHandle>| one.lockspace.is_some() || one.state().has_mandatory_claim();
         self.all().iter().filter(is_shared).map(|one| one.wish.path.clone()).collect()
     }
 
     /// Mounts a file system. The client that receives the progress steps hands over the FUSE connection.
     pub fn mount(
         &self,
-        around: &dyn Surroundings,
-        mut wish: Wish,
-        tell: &mut dyn FnMut(Step),
+        around: &dyn MountHost,
+        mut wish: MountRequest,
+        tell: &mut dyn FnMut(MountProgress),
     ) -> Result<(), String> {
         if wish.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(theirs, ours)| theirs != ours) {
             let text = "mount.gfs2 runs in another PID namespace than plinthd; mount it on the host, and bind-mount it into the container";
@@ -176,26 +188,26 @@ impl Mounts {
         let served = self.serve(around, &mounted, tell);
         if served.is_err() {
             mounted.close();
-            mounted.await_end(UNMOUNTING);
+            mounted.await_end(UNMOUNT_WAIT_TIMEOUT);
         }
         served
     }
 
     fn start(
         &self,
-        around: &dyn Surroundings,
-        mut wish: Wish,
-        tell: &mut dyn FnMut(Step),
-    ) -> Result<Arc<Mounted>, String> {
+        around: &dyn MountHost,
+        mut wish: MountRequest,
+        tell: &mut dyn FnMut(MountProgress),
+    ) -> Result<Arc<MountHandle>, String> {
         let known = around.device(&wish.device);
         let seen = match &known {
             Some((_, device)) => Arc::clone(device),
-            None => device::open(&wish.device, Others::Unknown, true)?.0,
+            None => device::open(&wish.device, DeviceSharing::Unknown, true)?.0,
         };
         let real = || Some(std::fs::canonicalize(&wish.device).ok()?.to_str()?.to_owned());
         wish.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(wish.device);
         let known = known.map(|(_, device)| device);
-        let mut disk = Waiting::open(seen, || None).map_err(|e| e.to_string())?;
+        let mut disk = BlockingDisk::open(seen, || None).map_err(|e| e.to_string())?;
         let superblock = superblock(&mut disk)?;
         drop(disk);
         if known
@@ -215,7 +227,7 @@ impl Mounts {
                 remote::check_shared(&wish.device).map_err(|why| {
                     format!("{why}; `-o lockproto=lock_nolock` mounts it on this node alone")
                 })?;
-                crate::inspect::check_access()?;
+                crate::syscall_inspect::check_access()?;
                 Some(lockspace(around, &table)?)
             }
             other => {
@@ -229,7 +241,7 @@ impl Mounts {
         self.reserve(&names, tell)?;
         let mounted = open_and_start(around, (wish, &superblock), known.as_ref(), lockspace, tell);
         let mut all = lock(&self.all);
-        all.retain(|one| !matches!(one.state().phase, Phase::Over(_)));
+        all.retain(|one| !matches!(one.state().phase, MountPhase::Over(_)));
         all.extend(mounted.iter().cloned());
         drop(all);
         lock(&self.coming).retain(|name| !names.contains(name));
@@ -239,9 +251,9 @@ impl Mounts {
     /// Claims a device for a tool; see [`api::CLAIM`].
     pub fn claim(
         &self,
-        around: &dyn Surroundings,
+        around: &dyn MountHost,
         device: &str,
-        tell: &mut dyn FnMut(Step),
+        tell: &mut dyn FnMut(MountProgress),
     ) -> Result<bool, String> {
         if matches!(around.cluster(), ClusterState::Outside) {
             return Ok(false);
@@ -249,51 +261,55 @@ impl Mounts {
         let known = around.device(device).map(|(_, device)| device);
         let seen = known
             .clone()
-            .map_or_else(|| device::open(device, Others::Unknown, true).map(|opened| opened.0), Ok)?;
+            .map_or_else(|| device::open(device, DeviceSharing::Unknown, true).map(|opened| opened.0), Ok)?;
         let mut bytes = [0; 512];
-        let mut disk = Waiting::open(seen, || None).map_err(|e| e.to_string())?;
+        let mut disk = BlockingDisk::open(seen, || None).map_err(|e| e.to_string())?;
         disk.read(SUPERBLOCK_AT, &mut bytes).map_err(|e| e.to_string())?;
         drop(disk);
         let open = || medium(known.as_ref(), device, false);
-        let progress = &mut |what| tell(Step::Waits(Some(what)));
-        let claim = Claim::acquire(around, &Superblock::read(&bytes), &Usage::Exclusive, &open, progress);
+        let progress = &mut |what| tell(MountProgress::Waits(Some(what)));
+        let claim =
+            Claim::acquire(around, &Superblock::read(&bytes), &ClaimUsage::Exclusive, &open, progress);
         let claim = claim.map_err(|e| e.to_string())?;
         if !claim.is_empty() {
             let socket = around.folder().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
-            let held = claim::tools::hold(claim, &socket, || tell(Step::Claimed(socket.clone())));
+            let held = claim::tools::hold(claim, &socket, || tell(MountProgress::Claimed(socket.clone())));
             held.map_err(|e| format!("cannot hand over the claim at {}: {e}", socket.display()))?;
         }
         Ok(true)
     }
 
     /// Dead and withdrawn mounts. A withdrawal has the same text as in the health verdict, which follows within a second.
-    pub fn failures(&self, root: &Root, mounts: &[api::Mount]) -> Vec<String> {
+    pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<String> {
         let withdrawn = mounts.iter().filter_map(|mount| {
-            let failure = watch::withdrawn(&mount.options, mount.why.as_ref()?);
-            Some(format!("{}: {failure}", watch::subject(&mount.options)))
+            let failure = probes::withdrawn(&mount.options, mount.why.as_ref()?);
+            Some(format!("{}: {failure}", probes::subject(&mount.options)))
         });
-        let number =
-            |one: &Arc<Mounted>| Some(one.state()).filter(|state| state.phase == Phase::Mounted)?.number;
+        let number = |one: &Arc<MountHandle>| {
+            Some(one.state()).filter(|state| state.phase == MountPhase::Mounted)?.number
+        };
         withdrawn
-            .chain(watch::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
+            .chain(probes::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
             .collect()
     }
 
     /// Reserves a device and a lock table, each of which can be mounted only once per node.
-    fn reserve(&self, names: &[String], tell: &mut dyn FnMut(Step)) -> Result<(), String> {
-        let is_in_the_way = |one: &Arc<Mounted>| {
+    fn reserve(&self, names: &[String], tell: &mut dyn FnMut(MountProgress)) -> Result<(), String> {
+        let is_in_the_way = |one: &Arc<MountHandle>| {
             let table = one.wish.locktable.as_ref().filter(|_| one.lockspace.is_some());
             names.contains(&one.wish.device) || table.is_some_and(|table| names.contains(table))
         };
         for one in self.all().iter().filter(|one| is_in_the_way(one)) {
             // The kernel has ended the connection before umount returns; the mount's thread may not have seen that yet.
-            if one.await_end(Duration::from_millis(200)).is_none() && one.state().phase == Phase::Unmounting {
-                one.await_end(UNMOUNTING);
+            if one.await_end(Duration::from_millis(200)).is_none()
+                && one.state().phase == MountPhase::Unmounting
+            {
+                one.await_end(UNMOUNT_WAIT_TIMEOUT);
             }
         }
         let same_device = self.all().into_iter().find(|one| names.contains(&one.wish.device));
         if let Some(number) = same_device.and_then(|one| one.state().number) {
-            tell(Step::AlreadyMounted(number));
+            tell(MountProgress::AlreadyMounted(number));
         }
         let (mut coming, all) = (lock(&self.coming), self.all());
         match all.iter().find(|one| is_in_the_way(one)).map(|one| &one.wish) {
@@ -319,37 +335,39 @@ impl Mounts {
 
     fn serve(
         &self,
-        around: &dyn Surroundings,
-        mounted: &Arc<Mounted>,
-        tell: &mut dyn FnMut(Step),
+        around: &dyn MountHost,
+        mounted: &Arc<MountHandle>,
+        tell: &mut dyn FnMut(MountProgress),
     ) -> Result<(), String> {
-        let mut beat = || tell(Step::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
+        let mut beat = || tell(MountProgress::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
         mounted.run(&mut beat, async |node| node.mount().await)?;
-        let handed = Receiver::bind(&around.folder(), self.count.fetch_add(1, Ordering::Relaxed)).and_then(
-            |receiver| {
-                tell(Step::Ready { socket: receiver.path.clone(), device: mounted.wish.device.clone() });
-                let (fuse, number) = receiver.receive(HANDOVER)?;
+        let handed = HandoverReceiver::bind(&around.folder(), self.count.fetch_add(1, Ordering::Relaxed))
+            .and_then(|receiver| {
+                tell(MountProgress::Ready {
+                    socket: receiver.path.clone(),
+                    device: mounted.wish.device.clone(),
+                });
+                let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
                 mounted.serve(fuse, number)
-            },
-        );
+            });
         handed.map_err(|e| format!("the kernel's connection did not come: {e}"))?;
         tracing::info!("GFS2: {} is mounted at {}", mounted.wish.device, mounted.wish.path);
         Ok(())
     }
 
     /// Runs an administrative request on a mount. `tell` receives progress reports.
-    pub fn order(&self, ordered: Ordered, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
+    pub fn order(&self, ordered: AdminRequest, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
         // Take the newest match, because the kernel reuses the device number of a mount that has ended.
         let mounted = lock(&self.all).iter().rfind(|one| one.state().number == Some(ordered.number)).cloned();
         let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
-        crate::orders::carry_out(mounted.as_ref().ok_or(gone)?, ordered.order, tell)
+        crate::admin::carry_out(mounted.as_ref().ok_or(gone)?, ordered.order, tell)
     }
 
     /// Closes all mounts, within about `limit`.
     pub fn close(&self, limit: Duration) {
         let (all, began) = (self.all(), Instant::now());
         // Close in reverse order, because a mount's device may be a file on an earlier mount.
-        let is_closed = |one: &Arc<Mounted>| {
+        let is_closed = |one: &Arc<MountHandle>| {
             if !one.write_back_mappings(limit.saturating_sub(began.elapsed()) * 2 / 3) {
                 tracing::error!(
                     "GFS2: {}: timed out writing back mapped files; changes since their last msync may be lost",

@@ -8,11 +8,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use gfs2_core::{Mount, Quotas, Time};
-use gfs2_journal::{Journal, System, replay};
-use gfs2_make::{Options, Plan};
+use gfs2_core::{BlockingMount, QuotaMode, Timestamp};
+use gfs2_journal::{JournalLocation, SystemFiles, replay};
+use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::{Disk, Overlay};
-use plinth_gfs2_kit::{FileDisk, Line, fill, tree};
+use plinth_gfs2_kit::{FileDisk, ListingLine, fill, tree};
 
 /// Tries our GFS2 on an image.
 #[derive(Parser)]
@@ -87,8 +87,9 @@ fn main() -> ExitCode {
 fn run(job: Job) -> Result<bool> {
     match job {
         Job::Make { image, mib, block, journals } => {
-            let options = Options { block_bytes: block, journals, uuid: [7; 16], ..Options::default() };
-            let plan = Plan::new(mib << 20, options)?;
+            let options =
+                MkfsOptions { block_bytes: block, journals, uuid: [7; 16], ..MkfsOptions::default() };
+            let plan = MkfsPlan::new(mib << 20, options)?;
             plan.write(&mut FileDisk::create(&image, mib << 20)?, &mut |_| ())?;
             println!("{} groups, journals of {} MiB", plan.groups().len(), plan.journal_mib);
             Ok(true)
@@ -110,9 +111,10 @@ fn run(job: Job) -> Result<bool> {
         }
         Job::Fill { image, name, names, cut } => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-            let now = Time(now.as_secs().try_into()?, now.subsec_nanos());
-            let options = gfs2_core::Options { quotas: Quotas::Account, ..gfs2_core::Options::default() };
-            let (mut mount, _) = Mount::open(FileDisk::open(&image, true)?, options, now)?;
+            let now = Timestamp(now.as_secs().try_into()?, now.subsec_nanos());
+            let options =
+                gfs2_core::FsOptions { quotas: QuotaMode::Account, ..gfs2_core::FsOptions::default() };
+            let (mut mount, _) = BlockingMount::open(FileDisk::open(&image, true)?, options, now)?;
             mount.reap()?;
             fill(&mut mount, name.as_bytes(), names)?;
             mount.sync()?;
@@ -123,8 +125,8 @@ fn run(job: Job) -> Result<bool> {
         }
         Job::List { image, jid, compare: list } => {
             let disk = Overlay::new(FileDisk::open(&image, false)?);
-            let options = gfs2_core::Options { jid, ..gfs2_core::Options::default() };
-            let (mut mount, _) = Mount::open(disk, options, Time::default())?;
+            let options = gfs2_core::FsOptions { jid, ..gfs2_core::FsOptions::default() };
+            let (mut mount, _) = BlockingMount::open(disk, options, Timestamp::default())?;
             let found = tree(&mut mount)?;
             match list {
                 Some(list) => return Ok(compare(&found, &std::fs::read_to_string(list)?)),
@@ -136,7 +138,7 @@ fn run(job: Job) -> Result<bool> {
 }
 
 /// Compares the tree with an expected listing, matching lines by path.
-fn compare(found: &[Line], expected: &str) -> bool {
+fn compare(found: &[ListingLine], expected: &str) -> bool {
     let lines = expected.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let mut expected: BTreeMap<&str, &str> =
         lines.filter_map(|line| Some((line.split(' ').nth(9)?, line))).collect();
@@ -155,9 +157,9 @@ fn compare(found: &[Line], expected: &str) -> bool {
 }
 
 fn replay_all(disk: &mut dyn Disk) -> Result<()> {
-    let system = System::find(disk)?;
+    let system = SystemFiles::find(disk)?;
     for (jid, inum) in system.journals.iter().enumerate() {
-        let journal = Journal::open(disk, system.geometry, inum.addr)?;
+        let journal = JournalLocation::open(disk, system.geometry, inum.addr)?;
         if let Some(done) = replay(disk, &system, &journal, jid, (0, 0))? {
             println!(
                 "jid={jid}: replayed {} of {} blocks, {} revokes",

@@ -11,57 +11,57 @@ use base::random::SeededRandom;
 use base::{Entropy, Mono, NodeId};
 use block::{BlockDevice, Buf, ChannelContext, Request};
 use gfs2_core::FileSystem;
-use world::disk::{CrashPolicy, InFlight, Latency, Tear, Timing};
-use world::{Dice, FaultConfig, FaultDevice, Timeline, Trace, Turn};
+use world::disk::{CrashPolicy, InFlightPolicy, Latency, TearGranularity, Timing};
+use world::{FaultConfig, FaultDevice, RandomExt, Timeline, TimelineStep, Trace};
 
-use super::image::{Shape, Visible, image};
-use super::kernel::{Kernel, Pass};
-use super::life::Life;
-use super::manager::{Manager, Who, about};
+use super::image::{DeviceView, FsLayout, image};
+use super::kernel::{KernelModel, PageInvalidation};
+use super::lock_manager::{ModelLockManager, MountIndex, about};
 use super::oracle::Oracle;
-use crate::node::State;
-use crate::{Error, FileId, Glock, Job, Node, Settings, Told, Wish};
+use super::sim_mount::SimMount;
+use crate::node::MountState;
+use crate::{DiskJob, FileId, Glock, GlockRequest, Node, NodeError, NodeEvent, NodeOptions};
 
 /// The time, in microseconds, within which the disk completes all requests that a node has submitted.
-pub const DRAINED: u64 = 70_000;
+pub const DISK_DRAIN_MICROS: u64 = 70_000;
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub enum Event {
-    Wish(Who, Wish),
-    Say(Who, Vec<u8>),
-    Leave(Who),
-    Tell(Who, Told),
-    Job(Who, u64, Job),
-    Step(Who, u64),
-    Pass(Who, u64, FileId, Vec<Range<u64>>),
-    Resize(Who, u64, FileId, Option<u64>),
-    Fear(Who, u8),
-    Fence(Who),
-    Resume(Who),
+pub enum SimEvent {
+    Wish(MountIndex, GlockRequest),
+    Say(MountIndex, Vec<u8>),
+    Leave(MountIndex),
+    Tell(MountIndex, NodeEvent),
+    Job(MountIndex, u64, DiskJob),
+    Step(MountIndex, u64),
+    Pass(MountIndex, u64, FileId, Vec<Range<u64>>),
+    Resize(MountIndex, u64, FileId, Option<u64>),
+    Fear(MountIndex, u8),
+    Fence(MountIndex),
+    Resume(MountIndex),
 }
 
-pub struct World {
-    pub shape: Shape,
-    pub settings: Settings,
+pub struct SimCluster {
+    pub shape: FsLayout,
+    pub settings: NodeOptions,
     pub device: FaultDevice,
-    pub lives: RefCell<Vec<Rc<Life>>>,
+    pub lives: RefCell<Vec<Rc<SimMount>>>,
     pub oracle: RefCell<Oracle>,
-    pub frozen: Cell<Option<Who>>,
+    pub frozen: Cell<Option<MountIndex>>,
     pub writes: Cell<u64>,
     pub trace: RefCell<Trace>,
     random: RefCell<SeededRandom>,
-    time: RefCell<Timeline<Event>>,
-    manager: RefCell<Manager>,
+    time: RefCell<Timeline<SimEvent>>,
+    manager: RefCell<ModelLockManager>,
     /// The arrival time of the latest message for each node and glock, in each direction (to or from the lock manager).
-    wires: RefCell<BTreeMap<(Who, Glock, bool), Mono>>,
+    wires: RefCell<BTreeMap<(MountIndex, Glock, bool), Mono>>,
     /// One message in this many is delayed.
     late_one_in: u64,
 }
 
-impl Drop for World {
+impl Drop for SimCluster {
     fn drop(&mut self) {
-        self.device.crash_with(CrashPolicy::LoseAll, InFlight::Die);
+        self.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Die);
         for life in self.lives.take() {
             life.context.completions.abandon();
             life.node().abandon();
@@ -70,12 +70,12 @@ impl Drop for World {
     }
 }
 
-impl World {
+impl SimCluster {
     /// If `settings.node` is set, each mount replaces it with its own node ID.
-    pub fn new(seed: u64, shape: Shape, settings: Settings) -> Rc<World> {
+    pub fn new(seed: u64, shape: FsLayout, settings: NodeOptions) -> Rc<SimCluster> {
         let (mut random, image) = (SeededRandom::new(seed), image(shape));
         let sector = if random.one_in(2) { 512 } else { shape.block_bytes };
-        let crash = CrashPolicy::Any(random.pick(&[Tear::Logical, Tear::Physical]));
+        let crash = CrashPolicy::Any(random.pick(&[TearGranularity::Logical, TearGranularity::Physical]));
         let timing =
             Timing::Timed(Latency { slow_one_in: random.pick(&[12, 100, 1000]), ..Latency::default() });
         let device =
@@ -87,7 +87,7 @@ impl World {
         }
         device.release_all();
         context.completions.abandon();
-        Rc::new(World {
+        Rc::new(SimCluster {
             shape,
             settings,
             device,
@@ -129,113 +129,118 @@ impl World {
         self.below(if self.one_in(self.late_one_in) { 8000 } else { 200 })
     }
 
-    pub fn note(&self, who: Who, text: fmt::Arguments<'_>) {
+    pub fn note(&self, who: MountIndex, text: fmt::Arguments<'_>) {
         self.trace.borrow_mut().say(self.now(), format_args!("[{who}] {text}"));
     }
 
-    pub fn after(&self, micros: u64, event: Event) {
+    pub fn after(&self, micros: u64, event: SimEvent) {
         self.time.borrow_mut().after(Duration::from_micros(micros), event);
     }
 
-    fn life(&self, who: Who) -> Rc<Life> {
+    fn life(&self, who: MountIndex) -> Rc<SimMount> {
         Rc::clone(&self.lives.borrow()[who])
     }
 
     /// Returns the mounts that are still running.
-    pub fn running(&self) -> Vec<Rc<Life>> {
+    pub fn running(&self) -> Vec<Rc<SimMount>> {
         self.lives.borrow().iter().filter(|life| !life.is_dead.get()).cloned().collect()
     }
 
     /// Schedules an event to arrive no earlier than `least`, and returns its arrival time.
-    fn carry(&self, least: Mono, event: Event) -> Mono {
+    fn carry(&self, least: Mono, event: SimEvent) -> Mono {
         let at = least.max(self.now() + Duration::from_micros(self.delay()));
         self.time.borrow_mut().at(at, event);
         at
     }
 
-    fn on_wire(&self, wire: (Who, Glock, bool), least: Mono, event: Event) -> Mono {
+    fn on_wire(&self, wire: (MountIndex, Glock, bool), least: Mono, event: SimEvent) -> Mono {
         let mut wires = self.wires.borrow_mut();
         let last = wires.entry(wire).or_default();
         *last = self.carry(least.max(*last), event);
         *last
     }
 
-    pub fn wish(&self, life: &Life, wish: Wish) {
+    pub fn wish(&self, life: &SimMount, wish: GlockRequest) {
         self.note(life.who, format_args!("asks {}", short(&wish)));
-        let at = self.on_wire((life.who, about(wish), true), Mono::ZERO, Event::Wish(life.who, wish));
+        let at = self.on_wire((life.who, about(wish), true), Mono::ZERO, SimEvent::Wish(life.who, wish));
         life.wishes_at.set(life.wishes_at.get().max(at));
     }
 
     /// Sends an event, ordered after everything that the node has already sent.
-    pub fn send(&self, life: &Life, event: Event) {
+    pub fn send(&self, life: &SimMount, event: SimEvent) {
         life.wishes_at.set(self.carry(life.wishes_at.get(), event));
     }
 
-    fn is_member(&self, life: &Life) -> bool {
+    fn is_member(&self, life: &SimMount) -> bool {
         !life.is_out.get() && !self.manager.borrow().feared.contains(&life.who)
     }
 
-    fn announce(&self, told: &Told) {
+    fn announce(&self, told: &NodeEvent) {
         for life in self.running().iter().filter(|life| self.is_member(life) && life.node().is_shared()) {
-            life.news_at.set(self.carry(life.news_at.get(), Event::Tell(life.who, told.clone())));
+            life.news_at.set(self.carry(life.news_at.get(), SimEvent::Tell(life.who, told.clone())));
         }
     }
 
-    fn feared(&self) -> Told {
-        Told::Feared(self.manager.borrow().feared.iter().map(|who| self.life(*who).id).collect())
+    fn feared(&self) -> NodeEvent {
+        NodeEvent::Feared(self.manager.borrow().feared.iter().map(|who| self.life(*who).id).collect())
     }
 
-    fn happen(&self, event: Event) {
-        let free = |who: Who| {
+    fn happen(&self, event: SimEvent) {
+        let free = |who: MountIndex| {
             self.life(who).is_out.set(true);
             self.manager.borrow_mut().free(who, &mut self.random.borrow_mut());
         };
         match event {
-            Event::Wish(who, _)
-            | Event::Say(who, _)
-            | Event::Leave(who)
-            | Event::Fear(who, _)
-            | Event::Resume(who)
+            SimEvent::Wish(who, _)
+            | SimEvent::Say(who, _)
+            | SimEvent::Leave(who)
+            | SimEvent::Fear(who, _)
+            | SimEvent::Resume(who)
                 if !self.is_member(&self.life(who)) => {}
-            Event::Wish(who, wish) => {
+            SimEvent::Wish(who, wish) => {
                 self.manager.borrow_mut().take(who, wish, &mut self.random.borrow_mut());
             }
-            Event::Say(who, bytes) => self.announce(&Told::Said(self.life(who).id, bytes)),
-            Event::Leave(who) => free(who),
-            Event::Fear(who, families) => {
+            SimEvent::Say(who, bytes) => self.announce(&NodeEvent::Said(self.life(who).id, bytes)),
+            SimEvent::Leave(who) => free(who),
+            SimEvent::Fear(who, families) => {
                 self.manager.borrow_mut().fear(who, families, &mut self.random.borrow_mut());
                 self.announce(&self.feared());
             }
-            Event::Fence(who) if self.life(who).is_out.get() => {}
-            Event::Fence(who) => {
+            SimEvent::Fence(who) if self.life(who).is_out.get() => {}
+            SimEvent::Fence(who) => {
                 free(who);
-                self.announce(&Told::Harmless(self.life(who).id));
+                self.announce(&NodeEvent::Harmless(self.life(who).id));
                 self.announce(&self.feared());
             }
-            Event::Resume(who) => self.life(who).has_lease.set(true),
-            Event::Tell(who, _)
-            | Event::Job(who, ..)
-            | Event::Step(who, _)
-            | Event::Pass(who, ..)
-            | Event::Resize(who, ..)
+            SimEvent::Resume(who) => self.life(who).has_lease.set(true),
+            SimEvent::Tell(who, _)
+            | SimEvent::Job(who, ..)
+            | SimEvent::Step(who, _)
+            | SimEvent::Pass(who, ..)
+            | SimEvent::Resize(who, ..)
                 if self.life(who).is_dead.get() => {}
-            Event::Tell(who, told) => {
+            SimEvent::Tell(who, told) => {
                 self.note(who, format_args!("hears {}", short(&told)));
                 self.life(who).node().hear(told);
             }
-            Event::Job(who, number, job) => self.life(who).run_job(number, job),
-            Event::Step(who, number) => self.life(who).step_job(number),
-            Event::Resize(who, number, file, size) => self.life(who).resize(number, file, size),
-            Event::Pass(who, number, file, ranges) => {
+            SimEvent::Job(who, number, job) => self.life(who).run_job(number, job),
+            SimEvent::Step(who, number) => self.life(who).step_job(number),
+            SimEvent::Resize(who, number, file, size) => self.life(who).resize(number, file, size),
+            SimEvent::Pass(who, number, file, ranges) => {
                 self.life(who).kernel.borrow_mut().forget_attributes(file);
-                self.life(who).kernel.borrow_mut().passes.push(Pass { number, file, ranges, next: 0 });
+                self.life(who).kernel.borrow_mut().passes.push(PageInvalidation {
+                    number,
+                    file,
+                    ranges,
+                    next: 0,
+                });
             }
         }
         let out = std::mem::take(&mut self.manager.borrow_mut().out);
         for (who, glock, told) in out {
             let life = self.life(who);
             if self.is_member(&life) {
-                self.on_wire((who, glock, false), life.news_at.get(), Event::Tell(who, told));
+                self.on_wire((who, glock, false), life.news_at.get(), SimEvent::Tell(who, told));
             }
         }
     }
@@ -248,7 +253,7 @@ impl World {
                 let node = life.node();
                 while (life.context.completions.run() > 0) | node.run() | life.go_on_with_passes() {}
                 if node.alive().is_err() {
-                    if *node.state.borrow() == State::Closed && !life.is_over.get() {
+                    if *node.state.borrow() == MountState::Closed && !life.is_over.get() {
                         self.oracle.borrow_mut().synced(life.who, u64::MAX, None);
                     }
                     self.write_off(&life);
@@ -266,9 +271,9 @@ impl World {
                 self.time.borrow_mut().next(deadline.min(self.device.next_due().unwrap_or(Mono::NEVER)), end);
             self.device.advance(self.now());
             match turn {
-                Turn::Event(event) => self.happen(event),
-                Turn::Deadline => {}
-                Turn::Over => return false,
+                TimelineStep::Event(event) => self.happen(event),
+                TimelineStep::Deadline => {}
+                TimelineStep::Over => return false,
             }
         }
     }
@@ -279,8 +284,8 @@ impl World {
 
     /// Runs the simulation until `is_done` returns true, and panics on timeout.
     pub fn reach(&self, what: &str, is_done: impl FnMut() -> bool) {
-        if !self.run_until(self.now() + PATIENCE, is_done) {
-            let state = |life: &Rc<Life>| {
+        if !self.run_until(self.now() + WAIT_TIMEOUT, is_done) {
+            let state = |life: &Rc<SimMount>| {
                 let glocks = life
                     .node()
                     .glocks(|view| view.waiters > 0 || view.asked.is_some() || view.wanted.is_some());
@@ -299,8 +304,8 @@ impl World {
     /// Starts `work` on a node. The returned cell receives its result.
     pub fn begin<T: 'static>(
         &self,
-        life: &Rc<Life>,
-        work: impl AsyncFnOnce(&Life) -> T + 'static,
+        life: &Rc<SimMount>,
+        work: impl AsyncFnOnce(&SimMount) -> T + 'static,
     ) -> Rc<RefCell<Option<T>>> {
         let (result, theirs) = (Rc::new(RefCell::new(None)), Rc::clone(life));
         let place = Rc::clone(&result);
@@ -318,23 +323,23 @@ impl World {
         result.take().unwrap()
     }
 
-    pub fn on<T: 'static>(&self, life: &Rc<Life>, work: impl AsyncFnOnce(&Life) -> T + 'static) -> T {
+    pub fn on<T: 'static>(&self, life: &Rc<SimMount>, work: impl AsyncFnOnce(&SimMount) -> T + 'static) -> T {
         self.finish(&self.begin(life, work))
     }
 
     /// Starts a node, without mounting yet.
-    pub fn boot(self: &Rc<Self>, id: u32) -> Rc<Life> {
+    pub fn boot(self: &Rc<Self>, id: u32) -> Rc<SimMount> {
         self.boot_with(id, &self.settings)
     }
 
-    pub fn boot_with(self: &Rc<Self>, id: u32, settings: &Settings) -> Rc<Life> {
+    pub fn boot_with(self: &Rc<Self>, id: u32, settings: &NodeOptions) -> Rc<SimMount> {
         let (context, who) = (ChannelContext::hostless(), self.lives.borrow().len());
         let channel = self.device.open(&context).unwrap();
-        let life = Rc::new(Life::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
-        let system = FileSystem::find(&mut Visible(self.device.clone())).unwrap();
+        let life = Rc::new(SimMount::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
+        let system = FileSystem::find(&mut DeviceView(self.device.clone())).unwrap();
         let disk =
             (Rc::clone(&life) as _, life.context.pool.clone(), self.device.geometry().logical_block_bytes);
-        let settings = Settings { node: settings.node.map(|_| life.id), ..settings.clone() };
+        let settings = NodeOptions { node: settings.node.map(|_| life.id), ..settings.clone() };
         let node = Node::new(Rc::clone(&life) as _, disk, system, settings);
         node.hear(self.feared());
         life.inode(node.root(), |root| root.users = 1);
@@ -344,21 +349,21 @@ impl World {
         life
     }
 
-    pub fn try_mount(self: &Rc<Self>, id: u32) -> Result<Rc<Life>, Error> {
+    pub fn try_mount(self: &Rc<Self>, id: u32) -> Result<Rc<SimMount>, NodeError> {
         let life = self.boot(id);
         self.on(&life, async |life| life.mount().await).map(|()| life)
     }
 
-    pub fn mount(self: &Rc<Self>, id: u32) -> Rc<Life> {
+    pub fn mount(self: &Rc<Self>, id: u32) -> Rc<SimMount> {
         self.try_mount(id).unwrap()
     }
 
-    pub fn unmount(&self, life: &Rc<Life>) {
+    pub fn unmount(&self, life: &Rc<SimMount>) {
         self.on(life, async |life| life.unmount().await).unwrap();
         self.reach("leaving", || life.is_out.get());
     }
 
-    pub fn write_off(&self, life: &Life) {
+    pub fn write_off(&self, life: &SimMount) {
         if !life.is_over.replace(true) {
             self.note(life.who, format_args!("is over"));
             self.oracle.borrow_mut().end(life.who);
@@ -366,35 +371,35 @@ impl World {
         }
     }
 
-    fn stop(&self, life: &Life) {
+    fn stop(&self, life: &SimMount) {
         self.write_off(life);
         life.is_dead.set(true);
         life.node().abandon();
-        life.kernel.replace(Kernel::default());
+        life.kernel.replace(KernelModel::default());
     }
 
     /// Makes the other nodes detect a node's failure, and fence it after `fence` microseconds, or never if `fence` is `None`.
-    fn lose(&self, life: &Life, fence: Option<u64>) {
+    fn lose(&self, life: &SimMount, fence: Option<u64>) {
         let (noticed, families) =
             (self.below(20_000), self.pick(&[0, 0xff, self.below(256) as u8, self.below(256) as u8]));
-        self.after(noticed, Event::Fear(life.who, if fence.is_some() { families } else { 0 }));
-        fence.into_iter().for_each(|fence| self.after(DRAINED + fence, Event::Fence(life.who)));
+        self.after(noticed, SimEvent::Fear(life.who, if fence.is_some() { families } else { 0 }));
+        fence.into_iter().for_each(|fence| self.after(DISK_DRAIN_MICROS + fence, SimEvent::Fence(life.who)));
     }
 
-    pub fn kill(&self, life: &Life, fence: Option<u64>) {
+    pub fn kill(&self, life: &SimMount, fence: Option<u64>) {
         self.note(life.who, format_args!("is killed"));
         self.stop(life);
         self.lose(life, fence);
     }
 
     /// Isolates a node: it keeps running without its lease, and learns only later that it was fenced.
-    pub fn cut_off(&self, life: &Life, fence: u64) {
+    pub fn cut_off(&self, life: &SimMount, fence: u64) {
         self.note(life.who, format_args!("is cut off"));
         life.has_lease.set(false);
         life.is_hurt.set(true);
         self.write_off(life);
         self.lose(life, Some(fence));
-        self.after(DRAINED + self.below(2 * fence + 1), Event::Tell(life.who, Told::Lost));
+        self.after(DISK_DRAIN_MICROS + self.below(2 * fence + 1), SimEvent::Tell(life.who, NodeEvent::Lost));
     }
 
     /// Stops all nodes and drops the disk's write cache.
@@ -402,7 +407,7 @@ impl World {
         self.note(0, format_args!("the power goes"));
         self.running().iter().for_each(|life| self.stop(life));
         self.lives.borrow().iter().for_each(|life| life.is_out.set(true));
-        self.device.crash(InFlight::Die);
+        self.device.crash(InFlightPolicy::Die);
         self.manager.take();
     }
 }

@@ -4,18 +4,19 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gfs2_core::files::Settings;
-use gfs2_ondisk::{Flags, Owner};
+use gfs2_core::file_data::InodeAttributes;
+use gfs2_ondisk::{DinodeFlags, Owner};
 
-use super::cases::{BLOCK, SECOND, by, fill, key, pair};
-use super::cluster::World;
-use super::content::bufs;
+use super::cluster::SimCluster;
+use super::data_workload::bufs;
+use super::guarantees::TestCaller;
 use super::kernel::{PAGE, USER};
-use super::life::Life;
-use super::promises::User;
-use super::users::FILE;
+use super::scenarios::{BLOCK, SECOND, by, fill, key, pair};
+use super::sim_mount::SimMount;
+use super::workload::FILE;
 use crate::{
-    Access, Capability, Changes, Error, FileId, PageFault, Placement, Refused, Root, WriteCall, Writing,
+    AccessMask, Capability, FileId, NodeError, PageFault, Placement, Root, SetattrRequest, UserError,
+    WriteCall, WriteOptions,
 };
 
 /// How long a caller on a busy node may take to run again, in microseconds.
@@ -23,7 +24,7 @@ const DELAY: u64 = 20_000;
 const RECORD: usize = 100;
 
 /// Creates two nodes that both have the same empty file open.
-fn shared_file(seed: u64) -> (Rc<World>, [Rc<Life>; 2], FileId) {
+fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
     let (world, a, b) = pair(seed);
     let [file, _] = [&a, &b].map(|life| {
         by(life, async |user| {
@@ -36,22 +37,22 @@ fn shared_file(seed: u64) -> (Rc<World>, [Rc<Life>; 2], FileId) {
     (world, [a, b], file)
 }
 
-async fn pause(life: &Life, micros: u64) {
+async fn pause(life: &SimMount, micros: u64) {
     life.node().sleep(Duration::from_micros(1 + life.world().below(micros))).await.unwrap();
 }
 
-async fn pwrite(life: &Life, file: FileId, offset: u64, bytes: &[u8]) {
-    assert_eq!(life.node().write(file, offset, bufs(bytes), Writing::default()).await, Ok(bytes.len()));
+async fn pwrite(life: &SimMount, file: FileId, offset: u64, bytes: &[u8]) {
+    assert_eq!(life.node().write(file, offset, bufs(bytes), WriteOptions::default()).await, Ok(bytes.len()));
     life.inode(file, |inode| inode.extend(offset + bytes.len() as u64));
 }
 
-async fn truncate(life: &Life, file: FileId, size: u64) {
-    let changes = Changes { size: Some(size), ..Changes::default() };
+async fn truncate(life: &SimMount, file: FileId, size: u64) {
+    let changes = SetattrRequest { size: Some(size), ..SetattrRequest::default() };
     let attributes = life.node().set(file, &changes, &Root).await.unwrap();
     life.inode(file, |inode| inode.apply(&attributes, false));
 }
 
-async fn read(life: &Life, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
+async fn read(life: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
     let chunks = life.node().read(file, 0, len as u64, is_cached).await.unwrap();
     chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
 }
@@ -65,8 +66,8 @@ pub fn records_are_written_at_the_end(seed: u64) {
         let is_over = Rc::clone(&is_over);
         world.begin(life, async move |life| {
             while !is_over.get() {
-                life.node().set(file, &Changes::default(), &Root).await.unwrap();
-                life.inode(file, super::kernel::Inode::invalidate);
+                life.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
+                life.inode(file, super::kernel::KernelInode::invalidate);
                 pause(life, DELAY).await;
             }
         });
@@ -126,13 +127,13 @@ fn the_size_of_an_open_file_follows_without_a_request() {
 
 /// Simulates one system call that is split into three requests. It uses either O_APPEND or RWF_APPEND, which is not visible in
 /// the requests.
-async fn append_in_pieces(life: &Life, file: FileId, tag: u8, has_flag: bool) {
+async fn append_in_pieces(life: &SimMount, file: FileId, tag: u8, has_flag: bool) {
     let (node, call) = (life.node(), WriteCall { thread: USER, serial: tag.into() });
     let mut offset = life.inode(file, |inode| inode.i_size);
     life.kernel.borrow_mut().calls.push(call);
     for len in [300, 300, RECORD] {
         pause(life, DELAY).await;
-        let mut how = Writing { appends: has_flag, ..Writing::default() };
+        let mut how = WriteOptions { appends: has_flag, ..WriteOptions::default() };
         how.call = node.needs_write_call(file, (offset, len as u64), &how).then_some(call);
         let written = node.write_asking(file, offset, bufs(&vec![tag; len]), how, async || Placement::End);
         assert_eq!(written.await, Ok(len));
@@ -170,11 +171,11 @@ fn a_write_of_unknown_placement_does_not_overwrite_at_an_outdated_end() {
     let write = || {
         world.on(&b, async move |life| {
             life.node()
-                .write_asking(file, 0, bufs(&[2]), Writing::default(), async || Placement::Unknown)
+                .write_asking(file, 0, bufs(&[2]), WriteOptions::default(), async || Placement::Unknown)
                 .await
         })
     };
-    assert_eq!(write(), Err(Refused::Stale.into()));
+    assert_eq!(write(), Err(UserError::Stale.into()));
     assert_eq!(b.inode(file, |inode| inode.i_size), RECORD as u64);
     world.pass(2 * SECOND);
     assert_eq!(write(), Ok(1));
@@ -186,29 +187,30 @@ fn a_size_update_that_overtakes_a_write_does_not_hide_its_outdated_offset() {
     let write = |offset| {
         world.on(&b, async move |life| {
             let placement = async || Placement::Unknown;
-            life.node().write_asking(file, offset, bufs(&[2]), Writing::default(), placement).await
+            life.node().write_asking(file, offset, bufs(&[2]), WriteOptions::default(), placement).await
         })
     };
     for offset in [0, RECORD as u64] {
         world.on(&a, async move |life| pwrite(life, file, offset, &[1; RECORD]).await);
         world.on(&b, async move |life| life.node().sync_size(file, USER).await).unwrap();
     }
-    assert_eq!(write(0), Err(Refused::Stale.into()));
-    assert_eq!(write(RECORD as u64), Err(Refused::Stale.into()));
+    assert_eq!(write(0), Err(UserError::Stale.into()));
+    assert_eq!(write(RECORD as u64), Err(UserError::Stale.into()));
     assert_eq!(write(1), Ok(1), "the file never ended there");
 }
 
 pub fn a_file_is_made_private(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
-    let set = move |life: &Rc<Life>, mode| {
-        let settings = Settings { mode: Some(mode), uid: Some(0), gid: Some(0), ..Settings::default() };
+    let set = move |life: &Rc<SimMount>, mode| {
+        let settings =
+            InodeAttributes { mode: Some(mode), uid: Some(0), gid: Some(0), ..InodeAttributes::default() };
         world.on(life, async move |life| {
-            life.node().set(file, &Changes { settings, ..Changes::default() }, &Root).await
+            life.node().set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await
         })
     };
-    let may_open = async move |life: &Life| {
+    let may_open = async move |life: &SimMount| {
         let (_, mode) = life.update_attributes(file, 10 * DELAY).await.unwrap();
-        mode & 0o004 != 0 && life.node().recheck_access(file, &User(None), Access::READ).is_ok()
+        mode & 0o004 != 0 && life.node().recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
     };
     set(&a, 0o644).unwrap();
     assert!(b.world().on(&b, may_open));
@@ -228,18 +230,20 @@ fn a_discarded_mode_still_denies_access() {
 fn a_program_does_not_run_with_a_set_id_bit_that_the_kernel_may_have_kept() {
     let (world, [a, b], file) = shared_file(1);
     let chmod = |mode| {
-        let changes =
-            Changes { settings: Settings { mode: Some(mode), ..Settings::default() }, ..Changes::default() };
+        let changes = SetattrRequest {
+            settings: InodeAttributes { mode: Some(mode), ..InodeAttributes::default() },
+            ..SetattrRequest::default()
+        };
         world.on(&a, async move |life| life.node().set(file, &changes, &Root).await).unwrap();
     };
-    let execute = || b.node().recheck_access(file, &User(None), Access::EXECUTE);
+    let execute = || b.node().recheck_access(file, &TestCaller(None), AccessMask::EXECUTE);
     for mode in [0o4755, 0o755] {
         chmod(mode);
         world.on(&b, async move |life| life.update_attributes(file, 0).await).unwrap();
     }
     assert_eq!(execute(), Ok(()));
     chmod(0o755);
-    assert_eq!(execute(), Err(Refused::AccessDenied.into()));
+    assert_eq!(execute(), Err(UserError::AccessDenied.into()));
     world.pass(6 * SECOND);
     assert_eq!(execute(), Ok(()));
 }
@@ -297,9 +301,9 @@ fn faults_and_writeback_stop_at_the_quota() {
         }
         assert_eq!((pages, life.inode(file, |inode| inode.has_failed)), (19, false));
         assert_eq!(node.admit_fault(file, fault(pages), async || true).await, Ok(()));
-        let how = Writing { is_mapped: true, is_cached: true, ..Writing::default() };
+        let how = WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() };
         let partly_backed = node.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), how).await;
-        assert_eq!(partly_backed, Err(Error::Refused(Refused::Quota)));
+        assert_eq!(partly_backed, Err(NodeError::Refused(UserError::Quota)));
     });
 }
 
@@ -308,11 +312,11 @@ fn the_owner_cannot_clear_protecting_flags() {
     let (world, a, _b) = pair(1);
     world.on(&a, async |life| {
         let (node, file) = (life.node(), fill(life, "f", 0).await.0.unwrap());
-        for flag in [Flags::IMMUTABLE, Flags::APPEND_ONLY] {
+        for flag in [DinodeFlags::IMMUTABLE, DinodeFlags::APPEND_ONLY] {
             node.set_flags(file, flag, &Root).await.unwrap();
-            assert_eq!(node.set_flags(file, 0, &User(None)).await, Err(Refused::NotOwner.into()));
-            assert_eq!(node.set_flags(file, 0, &User(Some(Capability::LinuxImmutable))).await, Ok(()));
+            assert_eq!(node.set_flags(file, 0, &TestCaller(None)).await, Err(UserError::NotOwner.into()));
+            assert_eq!(node.set_flags(file, 0, &TestCaller(Some(Capability::LinuxImmutable))).await, Ok(()));
         }
-        assert_eq!(node.set_flags(file, Flags::NO_ATIME, &User(None)).await, Ok(()));
+        assert_eq!(node.set_flags(file, DinodeFlags::NO_ATIME, &TestCaller(None)).await, Ok(()));
     });
 }

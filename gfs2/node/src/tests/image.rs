@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use block::{BlockDevice, IoError, IoErrorKind, SparseBytes};
-use gfs2_check::Report;
-use gfs2_core::{Mount, Options, Time};
-use gfs2_journal::{Journal, System, bring_in};
-use gfs2_make::Plan;
+use gfs2_check::CheckReport;
+use gfs2_core::{BlockingMount, FsOptions, Timestamp};
+use gfs2_journal::{JournalLocation, SystemFiles, bring_in};
+use gfs2_make::MkfsPlan;
 use gfs2_ondisk::log::LogHeader;
 use gfs2_ondisk::{Disk, Overlay};
 use world::FaultDevice;
@@ -19,33 +19,36 @@ pub const GROUP: u64 = 256;
 
 /// The layout of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Shape {
+pub struct FsLayout {
     pub block_bytes: u32,
     pub journals: u32,
     pub groups: u64,
 }
 
 /// A disk image: its size and its non-zero extents.
-pub type Image = (u64, Vec<(u64, Vec<u8>)>);
+pub type DiskImage = (u64, Vec<(u64, Vec<u8>)>);
 
 thread_local! {
-    static MADE: RefCell<BTreeMap<Shape, Rc<Image>>> = RefCell::default();
+    static MADE: RefCell<BTreeMap<FsLayout, Rc<DiskImage>>> = RefCell::default();
 }
 
-pub fn image(shape: Shape) -> Rc<Image> {
+pub fn image(shape: FsLayout) -> Rc<DiskImage> {
     MADE.with_borrow_mut(|made| Rc::clone(made.entry(shape).or_insert_with(|| Rc::new(make(shape)))))
 }
 
-fn make(Shape { block_bytes, journals, groups }: Shape) -> Image {
-    let wishes = gfs2_make::Options { block_bytes, journals, ..Default::default() };
+fn make(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImage {
+    let wishes = gfs2_make::MkfsOptions { block_bytes, journals, ..Default::default() };
     let mut sizes = (u64::from(journals) * 9 * 16..).map(|steps| steps << 16);
-    let (size, plan) = sizes.find_map(|size| Some((size, Plan::new(size, wishes.clone()).ok()?))).unwrap();
+    let (size, plan) =
+        sizes.find_map(|size| Some((size, MkfsPlan::new(size, wishes.clone()).ok()?))).unwrap();
     let mut disk = (size, SparseBytes::default());
     plan.write(&mut disk, &mut |_| ()).unwrap();
     for _ in 0..groups {
         disk.0 += (GROUP + 8) * u64::from(block_bytes);
         let mut mount =
-            Mount::open(disk, Options { is_first: false, ..Options::default() }, Time(1, 0)).unwrap().0;
+            BlockingMount::open(disk, FsOptions { is_first: false, ..FsOptions::default() }, Timestamp(1, 0))
+                .unwrap()
+                .0;
         mount.grow().unwrap();
         disk = mount.close().unwrap();
     }
@@ -66,10 +69,10 @@ fn make(Shape { block_bytes, journals, groups }: Shape) -> Image {
 /// Leaves a single log header in each journal, so that it loads quickly. The header is near the end, so that even short scenarios
 /// wrap around.
 fn thin_out(disk: &mut (u64, SparseBytes)) {
-    let system = System::find(disk).unwrap();
+    let system = SystemFiles::find(disk).unwrap();
     let bytes = system.geometry.bytes();
     for inum in &system.journals {
-        let journal = Journal::open(disk, system.geometry, inum.addr).unwrap();
+        let journal = JournalLocation::open(disk, system.geometry, inum.addr).unwrap();
         let (head, blkno) = (journal.head(disk, system.geometry).unwrap(), journal.len() - 30);
         journal.blocks.iter().for_each(|at| disk.1.zero(at * bytes, bytes));
         let (addr, mut block) = (journal.blocks[blkno as usize], vec![0; bytes as usize]);
@@ -79,9 +82,9 @@ fn thin_out(disk: &mut (u64, SparseBytes)) {
 }
 
 /// A read-only view of the data that the device currently returns to reads.
-pub struct Visible(pub FaultDevice);
+pub struct DeviceView(pub FaultDevice);
 
-impl Disk for Visible {
+impl Disk for DeviceView {
     fn size_bytes(&self) -> u64 {
         self.0.geometry().size_bytes
     }
@@ -104,17 +107,17 @@ impl Disk for Visible {
 }
 
 /// A write, or `None` for a flush.
-pub type Deed = Option<(u64, Vec<u8>)>;
+pub type RecordedOp = Option<(u64, Vec<u8>)>;
 
 /// Records a job's writes and flushes, so that they can be submitted to the device one at a time.
-pub struct Noting {
-    pub disk: Overlay<Visible>,
-    pub deeds: Vec<Deed>,
+pub struct RecordingDisk {
+    pub disk: Overlay<DeviceView>,
+    pub deeds: Vec<RecordedOp>,
     /// The number of requests that succeed before one fails.
     pub good: Option<u64>,
 }
 
-impl Noting {
+impl RecordingDisk {
     fn tries(&mut self) -> Result<(), IoError> {
         let fails = self.good == Some(0);
         self.good = self.good.and_then(|good| good.checked_sub(1));
@@ -122,7 +125,7 @@ impl Noting {
     }
 }
 
-impl Disk for Noting {
+impl Disk for RecordingDisk {
     fn size_bytes(&self) -> u64 {
         self.disk.size_bytes()
     }
@@ -146,12 +149,12 @@ impl Disk for Noting {
 }
 
 /// Asserts that the checker finds no fault, after replaying the journals if `replays` is set. Does not modify the device.
-pub fn checked(device: &FaultDevice, replays: bool) -> Report {
-    let mut disk = Overlay::new(Visible(device.clone()));
+pub fn checked(device: &FaultDevice, replays: bool) -> CheckReport {
+    let mut disk = Overlay::new(DeviceView(device.clone()));
     if replays {
-        let system = System::find_for_replay(&mut disk).unwrap();
+        let system = SystemFiles::find_for_replay(&mut disk).unwrap();
         for inum in &system.journals {
-            let journal = Journal::open(&mut disk, system.geometry, inum.addr).unwrap();
+            let journal = JournalLocation::open(&mut disk, system.geometry, inum.addr).unwrap();
             bring_in(&mut disk, &system, &journal, (0, 0)).unwrap();
         }
     }

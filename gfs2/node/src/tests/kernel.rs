@@ -13,19 +13,19 @@ use base::Mono;
 use block::Buf;
 use gfs2_ondisk::Dinode;
 
-use super::life::Life;
-use crate::tasks::Topic;
-use crate::{Error, FileId, Mode, Told, Writing};
+use super::sim_mount::SimMount;
+use crate::executor::WaitTopic;
+use crate::{FileId, GlockMode, NodeError, NodeEvent, WriteOptions};
 
 pub const PAGE: usize = 4096;
 /// The threads that send GETATTR.
 pub const USER: u32 = 1;
 pub const HELPER: u32 = 2;
 /// Signaled when a page is unlocked.
-pub const PAGES: Topic = Topic::Number(u64::MAX);
+pub const PAGE_UNLOCKED: WaitTopic = WaitTopic::Number(u64::MAX);
 
 #[derive(Debug, Default)]
-pub struct Inode {
+pub struct KernelInode {
     pub lookups: u64,
     /// The number of active users. The kernel does not forget an inode that is in use.
     pub users: u32,
@@ -48,7 +48,7 @@ pub struct Inode {
 }
 
 #[derive(Debug)]
-pub struct Pass {
+pub struct PageInvalidation {
     pub number: u64,
     pub file: FileId,
     pub ranges: Vec<Range<u64>>,
@@ -56,14 +56,14 @@ pub struct Pass {
 }
 
 #[derive(Debug, Default)]
-pub struct Kernel {
-    pub inodes: BTreeMap<FileId, Inode>,
-    pub passes: Vec<Pass>,
+pub struct KernelModel {
+    pub inodes: BTreeMap<FileId, KernelInode>,
+    pub passes: Vec<PageInvalidation>,
     /// Write calls that have not returned.
     pub calls: Vec<crate::WriteCall>,
 }
 
-impl Inode {
+impl KernelInode {
     pub fn invalidate(&mut self) {
         (self.size, self.version) = (None, self.version + 1);
     }
@@ -80,12 +80,12 @@ impl Inode {
     }
 }
 
-impl Kernel {
+impl KernelModel {
     pub fn forget_attributes(&mut self, file: FileId) -> bool {
-        self.inodes.get_mut(&file).map(Inode::invalidate).is_some()
+        self.inodes.get_mut(&file).map(KernelInode::invalidate).is_some()
     }
 
-    pub fn check_lowered(&self, at: u64, to: Option<Mode>) {
+    pub fn check_lowered(&self, at: u64, to: Option<GlockMode>) {
         for (file, inode) in self.inodes.iter().filter(|(file, _)| file.block() == at) {
             assert!(inode.dirty.is_empty(), "{file:?} has dirty pages without an exclusive glock");
             let is_empty = inode.size.is_none() && inode.pages.keys().all(|page| inode.locked.contains(page));
@@ -94,14 +94,14 @@ impl Kernel {
     }
 }
 
-impl Life {
-    pub fn inode<T>(&self, file: FileId, change: impl FnOnce(&mut Inode) -> T) -> T {
+impl SimMount {
+    pub fn inode<T>(&self, file: FileId, change: impl FnOnce(&mut KernelInode) -> T) -> T {
         change(self.kernel.borrow_mut().inodes.entry(file).or_default())
     }
 
     /// Sends GETATTR for a caller that runs again up to `delay` microseconds after the reply. Returns the reply, and whether the
     /// kernel applied it.
-    pub async fn getattr(&self, file: FileId, thread: u32, delay: u64) -> Result<(Dinode, bool), Error> {
+    pub async fn getattr(&self, file: FileId, thread: u32, delay: u64) -> Result<(Dinode, bool), NodeError> {
         let (node, version) = (self.node(), self.inode(file, |inode| inode.version));
         let (attributes, may_cache) = node.getattr(file, thread).await?;
         node.sleep(Duration::from_micros(self.world().below(delay + 1))).await?;
@@ -111,14 +111,14 @@ impl Life {
     }
 
     /// `fuse_update_attributes`, as before `SEEK_END` and a permission check. Returns `i_size` and `i_mode`.
-    pub async fn update_attributes(&self, file: FileId, delay: u64) -> Result<(u64, u32), Error> {
+    pub async fn update_attributes(&self, file: FileId, delay: u64) -> Result<(u64, u32), NodeError> {
         if self.inode(file, |inode| inode.size.is_none()) {
             self.getattr(file, USER, delay).await?;
         }
         Ok(self.inode(file, |inode| (inode.i_size, inode.i_mode)))
     }
 
-    /// Simulates the helper process: [`crate::Host::grow_size`] if `size` is given, otherwise [`crate::Host::reload_size`].
+    /// Simulates the helper process: [`crate::NodeHost::grow_size`] if `size` is given, otherwise [`crate::NodeHost::reload_size`].
     pub fn resize(self: &Rc<Self>, number: u64, file: FileId, size: Option<u64>) {
         let is_known = self.kernel.borrow().inodes.contains_key(&file);
         if is_known && size.is_none() {
@@ -130,23 +130,23 @@ impl Life {
                     is_applied = is_applied || matches!(life.getattr(file, HELPER, 100).await, Ok((_, true)));
                 }
                 life.inode(file, |inode| inode.users = inode.users.saturating_sub(1));
-                life.node().hear(Told::Resized(number, is_applied));
+                life.node().hear(NodeEvent::Resized(number, is_applied));
             });
             return;
         }
         if let Some(size) = size.filter(|_| is_known) {
             self.inode(file, |inode| inode.extend(size));
         }
-        self.node().hear(Told::Resized(number, is_known));
+        self.node().hear(NodeEvent::Resized(number, is_known));
     }
 
     pub async fn lock_page(&self, file: FileId, page: usize) {
-        self.node().wait(PAGES, || self.inode(file, |inode| inode.locked.insert(page))).await;
+        self.node().wait(PAGE_UNLOCKED, || self.inode(file, |inode| inode.locked.insert(page))).await;
     }
 
     pub fn unlock_page(&self, file: FileId, page: usize) {
         self.inode(file, |inode| inode.locked.remove(&page));
-        self.node().tasks.wake(PAGES);
+        self.node().tasks.wake(PAGE_UNLOCKED);
     }
 
     /// Writes back a locked page if it is dirty, and unlocks it.
@@ -154,7 +154,8 @@ impl Life {
         let dirty =
             self.inode(file, |inode| inode.dirty.contains(&page).then(|| Buf::copy_of(&inode.pages[&page])));
         if let Some(buf) = dirty {
-            let (len, how) = (buf.len(), Writing { is_mapped: true, is_cached: true, ..Writing::default() });
+            let (len, how) =
+                (buf.len(), WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() });
             let written =
                 self.node().write(file, (page * PAGE) as u64, std::iter::once(buf).collect(), how).await;
             self.inode(file, |inode| {
@@ -190,7 +191,7 @@ impl Life {
                     inode.pages.remove(&page);
                 }
             }
-            self.node().hear(Told::Forgotten(pass.number));
+            self.node().hear(NodeEvent::Forgotten(pass.number));
             any = true;
             false
         });

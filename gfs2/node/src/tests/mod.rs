@@ -3,22 +3,22 @@
 //!
 //! `SEED=7 TRACE=1 cargo test -p plinth-gfs2-node worlds -- --nocapture` traces one simulation, and `SEEDS=10000` runs many.
 
-mod cases;
 mod cluster;
 mod coherence;
-mod content;
+mod data_workload;
+mod guarantees;
 mod image;
 mod kernel;
-mod life;
-mod manager;
+mod lock_manager;
 mod oracle;
-mod promises;
-mod stories;
-mod users;
+mod scenarios;
+mod sim_mount;
+mod simulations;
+mod workload;
 
-use stories::story;
+use simulations::story;
 
-use crate::rules::{BROKEN, Rule};
+use crate::safety_rules::{BROKEN, SafetyRule};
 
 #[test]
 fn worlds_are_one_file_system() {
@@ -31,36 +31,38 @@ fn a_seed_is_the_same_world_each_time() {
 }
 
 /// Returns a scenario and a seed that fail if `rule` is disabled.
-fn witness(rule: Rule) -> (fn(u64), u64) {
+fn witness(rule: SafetyRule) -> (fn(u64), u64) {
     let story = |seed| _ = story(seed);
     match rule {
-        Rule::AwaitFence => (cases::two_are_lost, 0),
-        Rule::KeepWish => (cases::wishes_cross, 0),
-        Rule::AwaitOwner => (promises::a_file_is_given_away, 0),
-        Rule::MoveLeases => (promises::a_lent_name_is_moved, 0),
-        Rule::PushSize => (coherence::records_are_written_at_the_end, 0),
-        Rule::SizeBeforePages => (coherence::a_mapped_file_is_extended, 0),
-        Rule::WatchSize => (coherence::an_open_file_is_resized, 0),
-        Rule::HoldAppend | Rule::AskPlacement => (coherence::appends_arrive_in_pieces, 0),
-        Rule::RecheckAccess => (coherence::a_file_is_made_private, 0),
-        Rule::MaskWriteback => (coherence::a_page_is_mapped_and_written, 0),
-        Rule::PassHeldPages => (story, 40),
-        Rule::Barrier => (story, 33),
-        Rule::ContentFirst => (cases::content_is_late, 0),
-        Rule::FlushFirst => (story, 33),
-        Rule::Lease => (story, 11),
-        Rule::SayOpen => (story, 24),
-        Rule::SayFreed => (story, 154),
-        Rule::FoldSums | Rule::FreezeAll => (story, 2),
-        Rule::RollCall => (story, 56),
-        Rule::Publish => (story, 2),
-        Rule::WriteBack | Rule::MoveTail | Rule::ForgetBlocks | Rule::ForgetPages => (story, 0),
+        SafetyRule::AwaitFence => (scenarios::two_are_lost, 0),
+        SafetyRule::KeepWish => (scenarios::wishes_cross, 0),
+        SafetyRule::AwaitOwner => (guarantees::a_file_is_given_away, 0),
+        SafetyRule::MoveLeases => (guarantees::a_lent_name_is_moved, 0),
+        SafetyRule::PushSize => (coherence::records_are_written_at_the_end, 0),
+        SafetyRule::SizeBeforePages => (coherence::a_mapped_file_is_extended, 0),
+        SafetyRule::WatchSize => (coherence::an_open_file_is_resized, 0),
+        SafetyRule::HoldAppend | SafetyRule::AskPlacement => (coherence::appends_arrive_in_pieces, 0),
+        SafetyRule::RecheckAccess => (coherence::a_file_is_made_private, 0),
+        SafetyRule::MaskWriteback => (coherence::a_page_is_mapped_and_written, 0),
+        SafetyRule::PassHeldPages => (story, 40),
+        SafetyRule::Barrier => (story, 33),
+        SafetyRule::ContentFirst => (scenarios::content_is_late, 0),
+        SafetyRule::FlushFirst => (story, 33),
+        SafetyRule::Lease => (story, 11),
+        SafetyRule::SayOpen => (story, 24),
+        SafetyRule::SayFreed => (story, 154),
+        SafetyRule::FoldSums | SafetyRule::FreezeAll => (story, 2),
+        SafetyRule::RollCall => (story, 56),
+        SafetyRule::Publish => (story, 2),
+        SafetyRule::WriteBack | SafetyRule::MoveTail | SafetyRule::ForgetBlocks | SafetyRule::ForgetPages => {
+            (story, 0)
+        }
     }
 }
 
 #[test]
 fn each_rule_is_missed_where_it_is_broken() {
-    use Rule::*;
+    use SafetyRule::*;
     let rules = [
         WriteBack,
         MoveTail,

@@ -10,20 +10,20 @@ use std::rc::Rc;
 
 use base::Mono;
 
-use super::manager::Who;
-use crate::{FileId, Range};
+use super::lock_manager::MountIndex;
+use crate::{FileId, RangeLock};
 
 /// The possible current values of an item. `unsure` holds the values to which it may revert if a node crashes, with the step of
 /// the change.
 #[derive(Debug)]
-struct Maybe<T> {
+struct PossibleValues<T> {
     now: Vec<T>,
-    unsure: Vec<(Who, u64, Vec<T>)>,
+    unsure: Vec<(MountIndex, u64, Vec<T>)>,
 }
 
-impl<T: Clone + PartialEq> Maybe<T> {
+impl<T: Clone + PartialEq> PossibleValues<T> {
     fn new(value: T) -> Self {
-        Maybe { now: vec![value], unsure: Vec::new() }
+        PossibleValues { now: vec![value], unsure: Vec::new() }
     }
 
     fn add(&mut self, more: Vec<T>) {
@@ -34,21 +34,21 @@ impl<T: Clone + PartialEq> Maybe<T> {
         }
     }
 
-    fn seen(&mut self, by: Who, turn: u64) {
+    fn seen(&mut self, by: MountIndex, turn: u64) {
         self.unsure.retain(|(who, since, _)| *who == by || *since > turn);
     }
 
-    fn synced(&mut self, by: Who, turn: u64) {
+    fn synced(&mut self, by: MountIndex, turn: u64) {
         self.unsure.retain(|(who, since, _)| *who != by || *since > turn);
     }
 
-    fn set(&mut self, by: Who, turn: u64, values: Vec<T>) {
+    fn set(&mut self, by: MountIndex, turn: u64, values: Vec<T>) {
         self.seen(by, turn);
         self.unsure.push((by, turn, std::mem::take(&mut self.now)));
         self.add(values);
     }
 
-    fn end(&mut self, of: Who) {
+    fn end(&mut self, of: MountIndex) {
         let lost: Vec<_> = self.unsure.extract_if(.., |(who, ..)| *who == of).collect();
         lost.into_iter().for_each(|(.., values)| self.add(values));
     }
@@ -81,15 +81,15 @@ impl Edit {
 }
 
 #[derive(Debug)]
-struct Content {
-    states: Maybe<Bytes>,
-    editor: Option<Who>,
+struct FileContent {
+    states: PossibleValues<Bytes>,
+    editor: Option<MountIndex>,
     edit: Option<Edit>,
     /// The states that have become possible, for checking reads in flight.
     history: Vec<Bytes>,
 }
 
-impl Content {
+impl FileContent {
     fn edited(&self) -> Vec<Bytes> {
         self.edit.iter().flat_map(|edit| self.states.now.iter().map(|old| edit.of(old))).collect()
     }
@@ -100,7 +100,7 @@ impl Content {
 }
 
 /// A read in flight.
-pub struct Watch {
+pub struct PendingRead {
     file: FileId,
     states: Vec<Bytes>,
     from: usize,
@@ -113,13 +113,13 @@ pub type Key = (FileId, Vec<u8>);
 #[derive(Debug, Default)]
 pub struct Oracle {
     turn: u64,
-    facts: BTreeMap<Key, Maybe<Option<u64>>>,
-    contents: BTreeMap<FileId, Content>,
+    facts: BTreeMap<Key, PossibleValues<Option<u64>>>,
+    contents: BTreeMap<FileId, FileContent>,
     /// When each kernel's cached directory entries expire.
-    pub leases: BTreeMap<(Key, Who), Mono>,
+    pub leases: BTreeMap<(Key, MountIndex), Mono>,
     /// The acknowledged records of the shared log file. A record that could still be lost includes the mount that appended it.
-    pub records: BTreeMap<u64, (Option<Who>, u64)>,
-    pub locks: Vec<(Who, FileId, Range)>,
+    pub records: BTreeMap<u64, (Option<MountIndex>, u64)>,
+    pub locks: Vec<(MountIndex, FileId, RangeLock)>,
 }
 
 impl Oracle {
@@ -128,12 +128,17 @@ impl Oracle {
         self.turn
     }
 
-    fn fact(&mut self, key: &Key) -> &mut Maybe<Option<u64>> {
-        self.facts.entry(key.clone()).or_insert_with(|| Maybe::new(None))
+    fn fact(&mut self, key: &Key) -> &mut PossibleValues<Option<u64>> {
+        self.facts.entry(key.clone()).or_insert_with(|| PossibleValues::new(None))
     }
 
     /// Records that a node observed a value that satisfies `fits`. Returns the values that remain possible.
-    pub fn found(&mut self, by: Who, key: &Key, fits: impl Fn(Option<u64>) -> bool) -> Vec<Option<u64>> {
+    pub fn found(
+        &mut self,
+        by: MountIndex,
+        key: &Key,
+        fits: impl Fn(Option<u64>) -> bool,
+    ) -> Vec<Option<u64>> {
         let fact = self.fact(key);
         let before = fact.now.clone();
         fact.now.retain(|value| fits(*value));
@@ -147,8 +152,8 @@ impl Oracle {
         fact.now.clone()
     }
 
-    pub fn set(&mut self, by: Who, key: &Key, values: Vec<Option<u64>>, now: Mono) {
-        let mut leases = self.leases.range((key.clone(), 0)..=(key.clone(), Who::MAX));
+    pub fn set(&mut self, by: MountIndex, key: &Key, values: Vec<Option<u64>>, now: Mono) {
+        let mut leases = self.leases.range((key.clone(), 0)..=(key.clone(), MountIndex::MAX));
         assert!(leases.all(|((_, who), until)| *who == by || *until <= now), "a name changes that is lent");
         self.leases.remove(&(key.clone(), by));
         let turn = self.turn();
@@ -170,16 +175,16 @@ impl Oracle {
     /// Records a new file. It may reuse the number of a file that was lost in a crash.
     pub fn made(&mut self, file: FileId) {
         self.facts.retain(|(of, _), _| *of != file);
-        let states = Maybe::new(Bytes::default());
-        self.contents.insert(file, Content { states, editor: None, edit: None, history: Vec::new() });
+        let states = PossibleValues::new(Bytes::default());
+        self.contents.insert(file, FileContent { states, editor: None, edit: None, history: Vec::new() });
     }
 
-    fn content(&mut self, file: FileId) -> &mut Content {
+    fn content(&mut self, file: FileId) -> &mut FileContent {
         self.contents.get_mut(&file).expect("a file that nobody made")
     }
 
     /// Makes a user the file's only writer. Returns false if the file already has a writer.
-    pub fn claim(&mut self, by: Who, file: FileId) -> bool {
+    pub fn claim(&mut self, by: MountIndex, file: FileId) -> bool {
         let editor = &mut self.content(file).editor;
         editor.is_none() && editor.replace(by).is_none()
     }
@@ -206,7 +211,7 @@ impl Oracle {
         content.history.extend(content.edited());
     }
 
-    pub fn finish(&mut self, by: Who, file: FileId, is_whole: bool) {
+    pub fn finish(&mut self, by: MountIndex, file: FileId, is_whole: bool) {
         let turn = self.turn();
         let content = self.content(file);
         if is_whole {
@@ -218,15 +223,15 @@ impl Oracle {
         content.edit = None;
     }
 
-    pub fn watch(&mut self, file: FileId) -> Watch {
+    pub fn watch(&mut self, file: FileId) -> PendingRead {
         let turn = self.turn();
         let content = self.content(file);
-        Watch { file, states: content.possible(), from: content.history.len(), turn }
+        PendingRead { file, states: content.possible(), from: content.history.len(), turn }
     }
 
     /// Checks the `bytes` returned by a read of `len` bytes at offset `at`.
-    pub fn read(&mut self, by: Who, watch: Watch, (at, len): (usize, usize), bytes: &[u8]) {
-        let Watch { file, mut states, from, turn } = watch;
+    pub fn read(&mut self, by: MountIndex, watch: PendingRead, (at, len): (usize, usize), bytes: &[u8]) {
+        let PendingRead { file, mut states, from, turn } = watch;
         let content = self.content(file);
         states.extend_from_slice(&content.history[from..]);
         let part = |state: &Bytes| state.len().min(at)..state.len().min(at + len);
@@ -251,7 +256,7 @@ impl Oracle {
         content.states.seen(by, turn);
     }
 
-    pub fn size(&mut self, by: Who, file: FileId, size: u64) {
+    pub fn size(&mut self, by: MountIndex, file: FileId, size: u64) {
         let sizes: Vec<u64> = self.content(file).possible().iter().map(|state| state.len() as u64).collect();
         let fits = sizes.iter().min() <= Some(&size) && sizes.iter().max() >= Some(&size);
         assert!(fits, "{by} finds {file:?} with {size} bytes, not {sizes:?}");
@@ -259,7 +264,7 @@ impl Oracle {
 
     /// Records that a node's changes up to step `turn` are persisted: those to the data of `file`, or all changes if `file` is
     /// `None`.
-    pub fn synced(&mut self, by: Who, turn: u64, file: Option<FileId>) {
+    pub fn synced(&mut self, by: MountIndex, turn: u64, file: Option<FileId>) {
         if let Some(file) = file {
             return self.content(file).states.synced(by, turn);
         }
@@ -271,7 +276,7 @@ impl Oracle {
     }
 
     /// Ends a mount. Its later results are ignored.
-    pub fn end(&mut self, of: Who) {
+    pub fn end(&mut self, of: MountIndex) {
         self.facts.values_mut().for_each(|fact| fact.end(of));
         for content in self.contents.values_mut() {
             content.states.end(of);

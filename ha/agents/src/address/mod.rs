@@ -3,10 +3,10 @@
 //! A separate thread renews and announces them, because interface queries can block in the kernel. The thread has no timer. A
 //! node without a valid cluster lease does not wake it, and so neither renews nor announces addresses.
 
-mod connections;
-mod held;
-pub mod own;
-mod wanted;
+mod leases;
+pub mod locality;
+mod spec;
+mod tcp_reset;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,34 +16,34 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code, Outcome};
-use interfaces::{Address, Kernel, Link, bits};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use interfaces::{Address, Link, RtnetlinkSocket, bits};
 
-use self::held::Held;
-use self::wanted::Wanted;
-use crate::parameters::{Done, error, given, is_probe, no_roles, wrong};
+use self::leases::HeldAddresses;
+use self::spec::AddressSpec;
+use crate::parameters::{StepResult, error, given, is_probe, no_roles, wrong};
 
 /// How long a confirmation of the node's cluster lease remains valid.
-const WORD: Duration = Duration::from_secs(1);
+const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// IFNAMSIZ, without the zero.
 const LABEL_BYTES_MAX: usize = 15;
 
 #[derive(Default)]
-struct Shared {
+struct AddressAgentState {
     /// This lock is also held while addresses are changed, because a renewal must not follow a removal.
-    held: Mutex<Held>,
+    held: Mutex<HeldAddresses>,
     is_healed: AtomicBool,
 }
 
 #[derive(Default)]
-pub struct Addresses {
-    shared: Arc<Shared>,
+pub struct AddressAgent {
+    shared: Arc<AddressAgentState>,
     /// The channel to the renewal thread, which starts with the first address.
     tender: OnceLock<SyncSender<Instant>>,
 }
 
-impl Shared {
-    fn held(&self) -> MutexGuard<'_, Held> {
+impl AddressAgentState {
+    fn held(&self) -> MutexGuard<'_, HeldAddresses> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -52,11 +52,11 @@ impl Shared {
         if self.is_healed.swap(false, Ordering::Relaxed) {
             held.begin_anew();
         }
-        held.tend(|| told.elapsed() < WORD)
+        held.tend(|| told.elapsed() < LEASE_CONFIRMATION_TTL)
     }
 }
 
-impl Addresses {
+impl AddressAgent {
     pub fn renew(&self) {
         // If the channel is full, the thread is behind and already has a round queued.
         let _ = self.tender.get().map(|tender| tender.try_send(Instant::now()));
@@ -66,19 +66,19 @@ impl Addresses {
         self.shared.is_healed.store(self.tender.get().is_some(), Ordering::Relaxed);
     }
 
-    pub fn run(&self, call: &Call) -> Done {
+    pub fn run(&self, call: &AgentCall) -> StepResult {
         match call.operation {
-            Operation::Start => self.start(Wanted::of(call)?),
-            Operation::Monitor => self.monitor(Wanted::of(call)?, is_probe(call)),
+            Operation::Start => self.start(AddressSpec::of(call)?),
+            Operation::Monitor => self.monitor(AddressSpec::of(call)?, is_probe(call)),
             // An invalid address can never have been started.
-            Operation::Stop => wanted::address(call)
-                .map_or(Ok(Outcome::of(Code::Ok)), |(ip, _)| self.stop(ip, given(call, "nic"))),
+            Operation::Stop => spec::address(call)
+                .map_or(Ok(AgentOutcome::of(OcfCode::Ok)), |(ip, _)| self.stop(ip, given(call, "nic"))),
             Operation::Promote | Operation::Demote => Ok(no_roles(call)),
         }
     }
 
     /// Starts the renewal thread if it is not running. The caller must hold the `held` lock.
-    fn have_tender(&self) -> Done<()> {
+    fn have_tender(&self) -> StepResult<()> {
         if self.tender.get().is_none() {
             let ((tell, told), shared) = (sync_channel(1), self.shared.clone());
             let work = move || {
@@ -96,14 +96,14 @@ impl Addresses {
         Ok(())
     }
 
-    fn start(&self, wanted: Wanted) -> Done {
+    fn start(&self, wanted: AddressSpec) -> StepResult {
         let ip = wanted.ip;
         // Reset connections left from an earlier run that ended when its lease expired. Their peers abandoned them long ago.
-        if Seen::now()?.of(ip, None).next().is_none() {
+        if InterfaceSnapshot::now()?.of(ip, None).next().is_none() {
             reset(ip);
         }
         let mut held = self.shared.held();
-        let seen = Seen::now()?;
+        let seen = InterfaceSnapshot::now()?;
         let found = seen.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
         let (address, link) = found.map_or_else(|| seen.place(&wanted), Ok)?;
         carrier(&wanted, link)?;
@@ -111,39 +111,39 @@ impl Addresses {
         if ip.is_ipv4() && !seen.has_subnet(&address) {
             keep_others(link)?;
         }
-        let added = held::put(&seen.kernel, &address, &wanted);
+        let added = leases::put(&seen.kernel, &address, &wanted);
         added.map_err(|e| error(format!("{ip}/{} cannot be added to {}: {e}", address.prefix, link.name)))?;
         held.started(wanted, link);
-        Ok(Outcome::of(Code::Ok))
+        Ok(AgentOutcome::of(OcfCode::Ok))
     }
 
-    fn monitor(&self, wanted: Wanted, is_probe: bool) -> Done {
+    fn monitor(&self, wanted: AddressSpec, is_probe: bool) -> StepResult {
         let (mut held, ip) = (self.shared.held(), wanted.ip);
-        let seen = Seen::now()?;
+        let seen = InterfaceSnapshot::now()?;
         let Some((address, link)) = seen.of(ip, wanted.nic.as_deref()).next() else {
             held.forget(ip);
             let why = if is_probe { String::new() } else { format!("no interface has {ip}") };
-            return Ok(Outcome::because(Code::NotRunning, &why));
+            return Ok(AgentOutcome::because(OcfCode::NotRunning, &why));
         };
         let carries = carrier(&wanted, link);
         if !held.has(ip) {
             self.have_tender()?;
             if wanted.is_leased {
-                held::put(&seen.kernel, address, &wanted)
+                leases::put(&seen.kernel, address, &wanted)
                     .map_err(|e| error(format!("the lease of {ip}: {e}")))?;
             }
             held.adopt(wanted, link);
         }
-        carries.map(|()| Outcome::of(Code::Ok))
+        carries.map(|()| AgentOutcome::of(OcfCode::Ok))
     }
 
-    fn stop(&self, ip: IpAddr, nic: Option<&str>) -> Done {
-        if Seen::now()?.of(ip, nic).next().is_some() {
+    fn stop(&self, ip: IpAddr, nic: Option<&str>) -> StepResult {
+        if InterfaceSnapshot::now()?.of(ip, nic).next().is_some() {
             reset(ip);
         }
         let mut held = self.shared.held();
         held.forget(ip);
-        let seen = Seen::now()?;
+        let seen = InterfaceSnapshot::now()?;
         for (address, link) in seen.of(ip, nic) {
             // An address that was found rather than started may be the primary address of its subnet.
             if ip.is_ipv4()
@@ -160,18 +160,18 @@ impl Addresses {
         if seen.of(ip, None).count() == seen.of(ip, nic).count() {
             reset(ip);
         }
-        Ok(Outcome::of(Code::Ok))
+        Ok(AgentOutcome::of(OcfCode::Ok))
     }
 }
 
 /// Resets the connections of `ip`. A failure is only logged: a kernel may lack the feature, which is no reason to fence the node.
 fn reset(ip: IpAddr) {
-    if let Err(e) = connections::reset(ip) {
+    if let Err(e) = tcp_reset::reset(ip) {
         tracing::warn!("the connections of {ip} cannot be reset (CONFIG_INET_DIAG_DESTROY): {e}");
     }
 }
 
-fn carrier(wanted: &Wanted, link: &Link) -> Done<()> {
+fn carrier(wanted: &AddressSpec, link: &Link) -> StepResult<()> {
     if wanted.needs_carrier && !link.carries {
         Err(error(format!("{} has no carrier", link.name)))
     } else {
@@ -180,7 +180,7 @@ fn carrier(wanted: &Wanted, link: &Link) -> Done<()> {
 }
 
 /// Enables `promote_secondaries`. Otherwise, removing the first IPv4 address of a subnet would also remove all later ones.
-fn keep_others(link: &Link) -> Done<()> {
+fn keep_others(link: &Link) -> StepResult<()> {
     let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", link.name);
     if std::fs::read(&path).is_ok_and(|value| value == b"1\n") {
         return Ok(());
@@ -189,17 +189,18 @@ fn keep_others(link: &Link) -> Done<()> {
 }
 
 /// A snapshot of the host's interfaces and addresses.
-struct Seen {
-    kernel: Kernel,
+struct InterfaceSnapshot {
+    kernel: RtnetlinkSocket,
     links: Vec<Link>,
     addresses: Vec<Address>,
 }
 
-impl Seen {
-    fn now() -> Done<Seen> {
-        let look =
-            |kernel: Kernel| Ok(Seen { addresses: kernel.addresses()?, links: kernel.links()?, kernel });
-        Kernel::open()
+impl InterfaceSnapshot {
+    fn now() -> StepResult<InterfaceSnapshot> {
+        let look = |kernel: RtnetlinkSocket| {
+            Ok(InterfaceSnapshot { addresses: kernel.addresses()?, links: kernel.links()?, kernel })
+        };
+        RtnetlinkSocket::open()
             .and_then(look)
             .map_err(|e| error(format!("the kernel does not tell its addresses: {e}")))
     }
@@ -227,7 +228,7 @@ impl Seen {
     }
 
     /// Chooses the interface for a new address: the one with the best matching subnet.
-    fn place(&self, wanted: &Wanted) -> Done<(Address, &Link)> {
+    fn place(&self, wanted: &AddressSpec) -> StepResult<(Address, &Link)> {
         let (ip, nic) = (wanted.ip, wanted.nic.as_deref());
         let fitting = self
             .on(nic)
@@ -245,7 +246,7 @@ impl Seen {
                 .map(|(_, link)| link)
                 .ok_or_else(|| format!("no interface is in the subnet of {ip}; IPaddr2's nic names one")),
         };
-        let link = link.map_err(|why| Outcome::because(Code::InvalidParameter, &why))?;
+        let link = link.map_err(|why| AgentOutcome::because(OcfCode::InvalidParameter, &why))?;
         let prefix = wanted.prefix.or(best.map(|(old, _)| old.prefix)).unwrap_or(bits(ip));
         let broadcast = match ip {
             IpAddr::V4(ip) if prefix < 31 => {

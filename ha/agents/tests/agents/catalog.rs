@@ -1,10 +1,10 @@
 //! Tests of agent listing and metadata.
 
-use plinth_ha_agents::{Metadata, describe, list, providers};
+use plinth_ha_agents::{OcfMetadata, describe, list, providers};
 
 use crate::{AGENT, Node, OCF};
 
-const DESCRIBED: &str = r#"echo noise >&2; cat <<END
+const METADATA_SCRIPT: &str = r#"echo noise >&2; cat <<END
 <?xml version="1.0"?>
 <!DOCTYPE resource-agent SYSTEM "ra-api-1.dtd">
 <resource-agent name="$OCF_RESOURCE_TYPE"><shortdesc lang="de">Kurz</shortdesc><shortdesc lang="en"> Short </shortdesc>
@@ -18,7 +18,7 @@ END"#;
 #[test]
 fn agents_are_listed_and_describe_themselves() {
     let node = Node::new();
-    node.write(OCF, DESCRIBED);
+    node.write(OCF, METADATA_SCRIPT);
     node.write("/usr/lib/ocf/resource.d/test/.hidden", "");
     node.write(
         "/etc/init.d/web",
@@ -57,7 +57,7 @@ fn what_is_no_description_is_refused() {
     node.write(OCF, "echo broken >&2; exit 3");
     assert!(describe(&node.root, AGENT).unwrap_err().ends_with("broken"));
     for level in ["<a>", "<a b='/>'>", "<a><!-- </a> -->", "<a><![CDATA[</a>]]>", "<a><?p </a> ?>"] {
-        assert!(Metadata::parse(&level.repeat(50_000)).unwrap_err().contains("in each other"), "{level}");
+        assert!(OcfMetadata::parse(&level.repeat(50_000)).unwrap_err().contains("in each other"), "{level}");
     }
     for wrong in [
         "",
@@ -65,6 +65,6 @@ fn what_is_no_description_is_refused() {
         "<resource-agent/>",
         "<resource-agent name='a'><actions><action/></actions></resource-agent>",
     ] {
-        assert!(Metadata::parse(wrong).is_err(), "{wrong}");
+        assert!(OcfMetadata::parse(wrong).is_err(), "{wrong}");
     }
 }

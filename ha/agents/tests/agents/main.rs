@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use base::Root;
 use ha_conf::rm::Operation;
-use plinth_ha_agents::{Agents, Call, Code};
+use plinth_ha_agents::{AgentCall, Agents, OcfCode};
 use testkit::command::write_script;
 
 /// The timeout for events that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const OCF: &str = "/usr/lib/ocf/resource.d/test/Agent";
 const AGENT: &str = "ocf:test:Agent";
 
@@ -31,14 +31,14 @@ fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
     all.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
 }
 
-fn call(operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> Call {
-    Call {
+fn call(operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> AgentCall {
+    AgentCall {
         operation,
         resource: "one".into(),
         agent: agent.into(),
         parameters: pairs(parameters),
         meta: pairs(&[("on_node", "n1")]),
-        timeout_ms: PATIENCE.as_millis() as u64,
+        timeout_ms: TEST_TIMEOUT.as_millis() as u64,
         interval_ms: 0,
     }
 }
@@ -61,12 +61,12 @@ impl Node {
         std::fs::read_to_string(self.root.join(name)).unwrap_or_default()
     }
 
-    fn ask(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> (Code, String) {
+    fn ask(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> (OcfCode, String) {
         let outcome = self.agents.run(&call(operation, agent, parameters));
         (outcome.code, outcome.reason)
     }
 
-    fn code(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> Code {
+    fn code(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> OcfCode {
         self.ask(operation, agent, parameters).0
     }
 

@@ -1,10 +1,10 @@
 //! Every parameter that a built-in agent accepts is read by it, or listed in the manual as having no effect.
 
 use base::Root;
-use ha_conf::rm::Kind;
+use ha_conf::rm::ResourceType;
 
 const MANUAL: &str = include_str!("../../../../docs/reference/resource-agents.md");
-const ADDRESS: &str = include_str!("../../src/address/wanted.rs");
+const ADDRESS: &str = include_str!("../../src/address/spec.rs");
 const FILESYSTEM: &str = include_str!("../../src/filesystem.rs");
 const VOLUMES: &str = include_str!("../../src/volumes.rs");
 const TARGET: &str = include_str!("../../../../plinth/src/node/ha_target/parameters.rs");
@@ -27,9 +27,11 @@ fn every_parameter_is_read_or_documented_as_ignored() {
         let names: Vec<String> =
             match plinth_ha_agents::describe(&Root::new("/"), &format!("ocf:plinth:{agent}")) {
                 Ok(metadata) => metadata.parameters.into_iter().map(|parameter| parameter.name).collect(),
-                Err(_) => {
-                    Kind::of(agent).attributes().filter(|name| *name != "name").map(str::to_owned).collect()
-                }
+                Err(_) => ResourceType::of(agent)
+                    .attributes()
+                    .filter(|name| *name != "name")
+                    .map(str::to_owned)
+                    .collect(),
             };
         assert!(!names.is_empty(), "{agent}");
         let rows: String = table.lines().filter(|row| row.contains(&format!("`{agent}`"))).collect();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use base::Root;
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
-use plinth_ha_agents::{Agents, BuiltIn, Call, Code, Outcome};
+use plinth_ha_agents::{AgentCall, AgentOutcome, Agents, BuiltInAgent, OcfCode};
 use testkit::wait::wait_for;
 
 use crate::{AGENT, Node, OCF, call};
@@ -20,7 +20,7 @@ fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
     while node.read("term").is_empty() || node.read("child").is_empty() {
         timeout_ms *= 2;
         assert!(timeout_ms < 60_000, "it never gets SIGTERM");
-        assert_eq!(node.agents.run(&Call { timeout_ms, ..call(Stop, AGENT, &[]) }).code, Code::Late);
+        assert_eq!(node.agents.run(&AgentCall { timeout_ms, ..call(Stop, AGENT, &[]) }).code, OcfCode::Late);
     }
     wait_for("its child ends", || !node.runs("child"));
 }
@@ -29,7 +29,7 @@ fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
 fn one_that_says_much_is_heard_to_its_end() {
     let node = Node::new();
     node.write(OCF, "head -c 20000000 /dev/zero >&2; printf '\\nocf-exit-reason:enough\\n' >&2; exit 6");
-    assert_eq!(node.ask(Start, AGENT, &[]), (Code::NotConfigured, "enough".into()));
+    assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::NotConfigured, "enough".into()));
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn a_service_inherits_no_descriptors() {
     let inherited = rustix::io::dup(std::fs::File::open("/dev/full").unwrap()).unwrap();
     let node = Node::new();
     node.write(OCF, "ls -l /proc/$$/fd >open");
-    assert_eq!(node.code(Start, AGENT, &[]), Code::Ok);
+    assert_eq!(node.code(Start, AGENT, &[]), OcfCode::Ok);
     assert!(
         node.read("open").contains("/dev/null") && !node.read("open").contains("/dev/full"),
         "{inherited:?}"
@@ -55,7 +55,7 @@ fn what_was_started_outlives_the_daemon_and_a_start_does_not() {
     const NAME: &str = "processes::what_was_started_outlives_the_daemon_and_a_start_does_not";
     if let Some(root) = std::env::var_os("AS_DAEMON_OF") {
         let agents = Agents::new(&Root::new(root), Vec::new());
-        return (0..2).for_each(|_| assert_eq!(agents.run(&call(Start, AGENT, &[])).code, Code::Ok));
+        return (0..2).for_each(|_| assert_eq!(agents.run(&call(Start, AGENT, &[])).code, OcfCode::Ok));
     }
     let node = Node::new();
     node.write(OCF, TWO_STARTS);
@@ -76,35 +76,35 @@ fn what_was_started_outlives_the_daemon_and_a_start_does_not() {
 }
 
 /// An agent whose start operations block until they receive a message.
-struct Slow(Mutex<Receiver<()>>);
+struct BlockingAgent(Mutex<Receiver<()>>);
 
-impl BuiltIn for Slow {
+impl BuiltInAgent for BlockingAgent {
     fn serves(&self, agent: &str) -> bool {
         agent == "service"
     }
 
-    fn run(&self, call: &Call) -> Outcome {
+    fn run(&self, call: &AgentCall) -> AgentOutcome {
         assert!(call.operation != Monitor, "a fault of this agent");
         if call.operation == Start {
             self.0.lock().unwrap().recv().unwrap();
         }
-        Outcome::because(Code::Ok, "built in")
+        AgentOutcome::because(OcfCode::Ok, "built in")
     }
 }
 
 #[test]
 fn no_stop_overtakes_a_late_start() {
     let (node, (word, waiting)) = (Node::new(), channel());
-    let agents = Agents::new(&node.root, vec![Arc::new(Slow(Mutex::new(waiting)))]);
-    let soon = |operation| agents.run(&Call { timeout_ms: 20, ..call(operation, "service", &[]) }).code;
-    assert_eq!([soon(Start), soon(Stop)], [Code::Late, Code::Late]);
+    let agents = Agents::new(&node.root, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
+    let soon = |operation| agents.run(&AgentCall { timeout_ms: 20, ..call(operation, "service", &[]) }).code;
+    assert_eq!([soon(Start), soon(Stop)], [OcfCode::Late, OcfCode::Late]);
     assert_eq!(
-        agents.run(&Call { resource: "other".into(), ..call(Stop, "service", &[]) }).reason,
+        agents.run(&AgentCall { resource: "other".into(), ..call(Stop, "service", &[]) }).reason,
         "built in"
     );
     word.send(()).unwrap();
     let codes = [Stop, Monitor, Stop].map(|operation| agents.run(&call(operation, "service", &[])).code);
-    assert_eq!(codes, [Code::Ok, Code::Error, Code::Ok]);
+    assert_eq!(codes, [OcfCode::Ok, OcfCode::Error, OcfCode::Ok]);
 }
 
 #[test]
@@ -118,6 +118,6 @@ fn only_a_start_waits_for_what_is_on_its_way() {
     });
     for (operation, so_far) in [(Monitor, 0), (Stop, 0), (Start, 3)] {
         let code = agents.run(&call(operation, "service", &[])).code;
-        assert_eq!((code == Code::Ok, *looks.lock().unwrap()), (operation != Monitor, so_far));
+        assert_eq!((code == OcfCode::Ok, *looks.lock().unwrap()), (operation != Monitor, so_far));
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the input that agents receive and of how their results are interpreted.
 
 use ha_conf::rm::Operation::{Monitor, Promote, Start, Stop};
-use plinth_ha_agents::{Agents, Call, Code};
+use plinth_ha_agents::{AgentCall, Agents, OcfCode};
 
 use crate::{AGENT, Node, OCF, call, pairs};
 
@@ -16,7 +16,7 @@ fn an_ocf_agent_has_what_pacemaker_gives_it() {
     );
     let meta = pairs(&[("clone", "2"), ("globally_unique", "true"), ("clone-max", "3")]);
     let monitor = call(Monitor, AGENT, &[("text", "a 'b' $c"), ("OCF_CHECK_LEVEL", "10")]);
-    assert_eq!(node.agents.run(&Call { meta, interval_ms: 5000, ..monitor }).code, Code::Ok);
+    assert_eq!(node.agents.run(&AgentCall { meta, interval_ms: 5000, ..monitor }).code, OcfCode::Ok);
     let (told, ocf_root) =
         (node.read("told"), format!("OCF_ROOT={}", node.root.join("/usr/lib/ocf").display()));
     for line in [
@@ -44,17 +44,17 @@ fn exit_codes_and_reasons_come_through() {
     for exit in (0..=9).chain([190, 191]) {
         assert_eq!(node.code(Monitor, AGENT, &[("code", &exit.to_string())]).number(), exit);
     }
-    assert_eq!(node.code(Start, AGENT, &[("code", "77")]), Code::Error);
-    assert_eq!(node.code(Stop, AGENT, &[("code", "7")]), Code::Ok);
+    assert_eq!(node.code(Start, AGENT, &[("code", "77")]), OcfCode::Error);
+    assert_eq!(node.code(Stop, AGENT, &[("code", "7")]), OcfCode::Ok);
     node.write(
         OCF,
         "echo ocf-exit-reason:first >&2; echo ocf-exit-reason:no disk >/dev/stderr; echo bye >&2; exit 1",
     );
-    assert_eq!(node.ask(Start, AGENT, &[]), (Code::Error, "no disk".into()));
+    assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::Error, "no disk".into()));
     node.write(OCF, "echo trying; echo 'port in use' >&2; exit 1");
-    assert_eq!(node.ask(Start, AGENT, &[]), (Code::Error, "port in use".into()));
+    assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::Error, "port in use".into()));
     node.write(OCF, "kill -9 $$");
-    assert_eq!(node.code(Stop, AGENT, &[]), Code::Killed);
+    assert_eq!(node.code(Stop, AGENT, &[]), OcfCode::Killed);
 }
 
 #[test]
@@ -72,13 +72,13 @@ fn without_its_agent_only_what_never_ran_is_stopped() {
         "",
     ] {
         let codes = [Monitor, Start, Stop].map(|operation| node.code(operation, agent, &[]));
-        assert_eq!(codes, [Code::NotInstalled, Code::NotInstalled, Code::Ok], "{agent}");
+        assert_eq!(codes, [OcfCode::NotInstalled, OcfCode::NotInstalled, OcfCode::Ok], "{agent}");
     }
     assert!(node.ask(Start, "ocf:heartbeat:IPaddr2", &[]).1.contains("ocf:plinth:IPaddr2 is built in"));
     let agent = node.write(OCF, "");
-    assert_eq!(node.code(Start, AGENT, &[]), Code::Ok);
+    assert_eq!(node.code(Start, AGENT, &[]), OcfCode::Ok);
     std::fs::remove_file(agent).unwrap();
-    assert_eq!(node.code(Stop, AGENT, &[]), Code::NotInstalled);
+    assert_eq!(node.code(Stop, AGENT, &[]), OcfCode::NotInstalled);
 }
 
 #[test]
@@ -90,18 +90,25 @@ fn init_scripts_have_a_status_of_their_own() {
         let all = ["0", "1", "3", "4", "8", "150"].map(|exit| code(Monitor, exit));
         assert_eq!(
             all,
-            [Code::Ok, Code::NotRunning, Code::NotRunning, Code::Error, Code::Error, Code::NotInstalled]
+            [
+                OcfCode::Ok,
+                OcfCode::NotRunning,
+                OcfCode::NotRunning,
+                OcfCode::Error,
+                OcfCode::Error,
+                OcfCode::NotInstalled
+            ]
         );
         assert_eq!(
             [code(Start, "6"), code(Start, "8"), code(Stop, "1")],
-            [Code::NotConfigured, Code::Error, Code::Error]
+            [OcfCode::NotConfigured, OcfCode::Error, OcfCode::Error]
         );
-        assert_eq!([code(Stop, "0"), code(Promote, "0")], [Code::Ok, Code::Unimplemented]);
+        assert_eq!([code(Stop, "0"), code(Promote, "0")], [OcfCode::Ok, OcfCode::Unimplemented]);
     }
     assert!(node.read("asked").starts_with("status\n") && !node.read("asked").contains("promote"));
-    assert_eq!(node.code(Monitor, "script", &[("file", "/nonexistent/not/mounted")]), Code::NotRunning);
-    assert_eq!(node.code(Start, "script", &[("file", "/nonexistent/not/mounted")]), Code::NotInstalled);
-    assert_eq!(node.code(Start, "script", &[("file", "true")]), Code::NotInstalled);
+    assert_eq!(node.code(Monitor, "script", &[("file", "/nonexistent/not/mounted")]), OcfCode::NotRunning);
+    assert_eq!(node.code(Start, "script", &[("file", "/nonexistent/not/mounted")]), OcfCode::NotInstalled);
+    assert_eq!(node.code(Start, "script", &[("file", "true")]), OcfCode::NotInstalled);
 }
 
 #[test]
@@ -110,7 +117,7 @@ fn an_agent_of_rgmanager_has_failed_only_where_it_was_started() {
     node.write("/usr/share/cluster/apache.sh", EXITS);
     let code = |operation, exit| node.code(operation, "apache", &[("code", exit)]);
     let all = [code(Monitor, "1"), code(Start, "0"), code(Monitor, "1"), code(Stop, "0"), code(Monitor, "1")];
-    assert_eq!(all, [Code::NotRunning, Code::Ok, Code::Error, Code::Ok, Code::NotRunning]);
+    assert_eq!(all, [OcfCode::NotRunning, OcfCode::Ok, OcfCode::Error, OcfCode::Ok, OcfCode::NotRunning]);
     assert_eq!(node.read("asked"), "status\nstart\nstatus\nstop\nstatus\n");
 }
 
@@ -121,16 +128,16 @@ fn the_next_daemon_knows_which_services_were_started() {
         ["service:a/b".to_owned(), "service:a%2fb".into(), "..".into(), "ä".repeat(400), "ä".repeat(401)];
     let code = |operation, name: &String| {
         let agents = Agents::new(&node.root, Vec::new());
-        agents.run(&Call { resource: name.clone(), ..call(operation, "service", &[]) }).code
+        agents.run(&AgentCall { resource: name.clone(), ..call(operation, "service", &[]) }).code
     };
     for name in &names {
         let all = [Monitor, Stop, Start, Start, Monitor].map(|operation| code(operation, name));
-        assert_eq!(all, [Code::NotRunning, Code::Ok, Code::Ok, Code::Ok, Code::Ok], "{name}");
+        assert_eq!(all, [OcfCode::NotRunning, OcfCode::Ok, OcfCode::Ok, OcfCode::Ok, OcfCode::Ok], "{name}");
     }
     for name in &names {
         assert_eq!(
             [Monitor, Stop, Monitor].map(|operation| code(operation, name)),
-            [Code::Ok, Code::Ok, Code::NotRunning]
+            [OcfCode::Ok, OcfCode::Ok, OcfCode::NotRunning]
         );
     }
 }
@@ -147,7 +154,10 @@ fn wrong_parameters_are_named_and_fail_no_stop() {
         ("lvm", &[("vg_name", "--all")], "vg_name is '--all'"),
     ] {
         let (code, reason) = node.ask(Start, agent, parameters);
-        assert!(code == Code::NotConfigured && reason.contains(words), "{parameters:?}: {code:?} {reason}");
-        assert_eq!(node.code(Stop, agent, parameters), Code::Ok);
+        assert!(
+            code == OcfCode::NotConfigured && reason.contains(words),
+            "{parameters:?}: {code:?} {reason}"
+        );
+        assert_eq!(node.code(Stop, agent, parameters), OcfCode::Ok);
     }
 }

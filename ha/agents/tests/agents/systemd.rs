@@ -1,7 +1,7 @@
 //! Tests of systemd units, using a mock systemctl that is controlled through files.
 
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
-use plinth_ha_agents::{Call, Code, describe, list};
+use plinth_ha_agents::{AgentCall, OcfCode, describe, list};
 
 use crate::{Node, call};
 
@@ -32,25 +32,25 @@ fn a_unit_is_what_its_state_comes_to() {
     let (failed, none) = ("loaded failed failed disabled", "not-found inactive dead");
     let node = node();
     for (operation, states, code) in [
-        (Start, &[coming, coming, up][..], Code::Ok),
-        (Start, &[coming, failed], Code::Error),
-        (Start, &[none], Code::NotInstalled),
-        (Monitor, &[coming, up], Code::Ok),
-        (Monitor, &[going, down], Code::NotRunning),
-        (Monitor, &["loaded reloading reload disabled"], Code::Ok),
-        (Monitor, &["loaded activating auto-restart disabled"], Code::Error),
-        (Monitor, &[failed], Code::NotRunning),
-        (Monitor, &["masked inactive dead masked"], Code::NotInstalled),
-        (Stop, &[going, down], Code::Ok),
-        (Stop, &[up], Code::Error),
-        (Stop, &[none], Code::Ok),
+        (Start, &[coming, coming, up][..], OcfCode::Ok),
+        (Start, &[coming, failed], OcfCode::Error),
+        (Start, &[none], OcfCode::NotInstalled),
+        (Monitor, &[coming, up], OcfCode::Ok),
+        (Monitor, &[going, down], OcfCode::NotRunning),
+        (Monitor, &["loaded reloading reload disabled"], OcfCode::Ok),
+        (Monitor, &["loaded activating auto-restart disabled"], OcfCode::Error),
+        (Monitor, &[failed], OcfCode::NotRunning),
+        (Monitor, &["masked inactive dead masked"], OcfCode::NotInstalled),
+        (Stop, &[going, down], OcfCode::Ok),
+        (Stop, &[up], OcfCode::Error),
+        (Stop, &[none], OcfCode::Ok),
     ] {
         is(&node, states);
         assert_eq!(node.code(operation, UNIT, &[]), code, "{operation:?} {states:?}");
     }
     assert!(node.read("asked").starts_with("start -- web.service\nshow "));
     is(&node, &[going]);
-    assert_eq!(node.agents.run(&Call { timeout_ms: 300, ..call(Stop, UNIT, &[]) }).code, Code::Late);
+    assert_eq!(node.agents.run(&AgentCall { timeout_ms: 300, ..call(Stop, UNIT, &[]) }).code, OcfCode::Late);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_probe_names_a_unit_that_is_enabled() {
     let node = node();
     is(&node, &["loaded active running enabled"]);
     let (code, reason) = node.ask(Monitor, "service:web", &[]);
-    assert!(code == Code::Ok && reason.ends_with("systemctl disable web.service"), "{reason}");
+    assert!(code == OcfCode::Ok && reason.ends_with("systemctl disable web.service"), "{reason}");
     assert_eq!(describe(&node.root, UNIT).unwrap().long, "A server");
     assert_eq!(list(&node.root, "systemd", None), ["web"]);
 }
@@ -69,6 +69,6 @@ fn a_stop_that_nobody_hears_has_failed() {
     node.write("deaf", "");
     assert_eq!(
         node.ask(Stop, UNIT, &[]),
-        (Code::Error, "systemctl show web.service: Failed to connect to bus".into())
+        (OcfCode::Error, "systemctl show web.service: Failed to connect to bus".into())
     );
 }

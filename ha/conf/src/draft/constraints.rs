@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{Draft, Element};
 
 /// The attributes with which constraints refer to resources.
-const NAMING: [&str; 4] = ["rsc", "with-rsc", "first", "then"];
+const REFERENCE_ATTRIBUTES: [&str; 4] = ["rsc", "with-rsc", "first", "then"];
 
 /// Whether `element` is a location, colocation or order constraint.
 pub fn is_constraint(element: &Element) -> bool {
@@ -14,7 +14,7 @@ pub fn is_constraint(element: &Element) -> bool {
 
 /// Returns the resources that a constraint refers to.
 pub fn named_by(constraint: &Element) -> impl Iterator<Item = &str> {
-    NAMING.iter().filter_map(|name| constraint.get(name))
+    REFERENCE_ATTRIBUTES.iter().filter_map(|name| constraint.get(name))
 }
 
 /// Returns the ID that pcs would generate for this constraint.
@@ -80,7 +80,7 @@ impl Draft {
     /// Makes the constraints that refer to resource `old` refer to `new` instead.
     pub fn retarget(&mut self, old: &str, new: &str) {
         for constraint in self.rm_mut().children_mut().filter(|child| is_constraint(child)) {
-            for name in NAMING {
+            for name in REFERENCE_ATTRIBUTES {
                 if constraint.get(name) == Some(old) {
                     constraint.set(name, new);
                 }

@@ -15,9 +15,9 @@ pub struct Element {
     attributes: Vec<Attribute>,
     /// The text between the last attribute and `>` or `/>`.
     gap: String,
-    items: Vec<Item>,
+    items: Vec<ChildItem>,
     /// The text after the last item, and the end tag. `None` for a self-closing element.
-    close: Option<(Lead, String)>,
+    close: Option<(LeadingText, String)>,
 }
 
 #[derive(Clone, Debug)]
@@ -30,13 +30,13 @@ struct Attribute {
 }
 
 #[derive(Clone, Debug)]
-struct Item {
-    lead: Lead,
-    body: Body,
+struct ChildItem {
+    lead: LeadingText,
+    body: ItemBody,
 }
 
 #[derive(Clone, Debug)]
-enum Body {
+enum ItemBody {
     Element(Element),
     /// A comment, a processing instruction, or an element that is nested too deeply.
     Other(String),
@@ -44,32 +44,32 @@ enum Body {
 
 /// The text between an item and the previous one.
 #[derive(Clone, Debug)]
-enum Lead {
+enum LeadingText {
     Written(String),
     /// A line break, with indentation that matches the item's position.
     Line,
 }
 
-impl Lead {
+impl LeadingText {
     fn begins_line(&self) -> bool {
-        !matches!(self, Lead::Written(text) if !text.contains('\n'))
+        !matches!(self, LeadingText::Written(text) if !text.contains('\n'))
     }
 
     fn indent(&self) -> Option<&str> {
-        let Lead::Written(text) = self else { return None };
+        let LeadingText::Written(text) = self else { return None };
         text.rsplit_once('\n').map(|(_, indent)| indent).filter(|indent| indent.trim().is_empty())
     }
 
     fn loosen(&mut self) {
-        if matches!(self, Lead::Written(text) if text.contains('\n') && text.trim().is_empty()) {
-            *self = Lead::Line;
+        if matches!(self, LeadingText::Written(text) if text.contains('\n') && text.trim().is_empty()) {
+            *self = LeadingText::Line;
         }
     }
 
     fn write(&self, out: &mut String, end: &str, indent: &str) {
         match self {
-            Lead::Written(text) => out.push_str(text),
-            Lead::Line => out.extend([end, indent]),
+            LeadingText::Written(text) => out.push_str(text),
+            LeadingText::Line => out.extend([end, indent]),
         }
     }
 }
@@ -125,14 +125,14 @@ impl Element {
         for child in node.children().filter(|child| !child.is_text()) {
             let range = child.range();
             let body = match child.is_element() && depth < DEPTH_MAX {
-                true => Body::Element(Element::read(text, child, depth + 1)),
-                false => Body::Other(part(range.start, range.end)),
+                true => ItemBody::Element(Element::read(text, child, depth + 1)),
+                false => ItemBody::Other(part(range.start, range.end)),
             };
-            element.items.push(Item { lead: Lead::Written(part(at, range.start)), body });
+            element.items.push(ChildItem { lead: LeadingText::Written(part(at, range.start)), body });
             at = range.end;
         }
         let close = at + rest(at).rfind("</").unwrap_or_default();
-        element.close = Some((Lead::Written(part(at, close)), part(close, end)));
+        element.close = Some((LeadingText::Written(part(at, close)), part(close, end)));
         element
     }
 
@@ -145,15 +145,15 @@ impl Element {
             return out.extend([self.gap.as_str(), "/>"]);
         };
         out.extend([self.gap.as_str(), ">"]);
-        let elements = self.items.iter().filter(|item| matches!(item.body, Body::Element(_)));
+        let elements = self.items.iter().filter(|item| matches!(item.body, ItemBody::Element(_)));
         let beside = elements.filter_map(|item| item.lead.indent()).next();
         let step = beside.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
         let inner = beside.map_or_else(|| format!("{indent}{step}"), str::to_owned);
-        for Item { lead, body } in &self.items {
+        for ChildItem { lead, body } in &self.items {
             lead.write(out, end, &inner);
             match body {
-                Body::Element(element) => element.write(out, lead.indent().unwrap_or(&inner), step, end),
-                Body::Other(text) => out.push_str(text),
+                ItemBody::Element(element) => element.write(out, lead.indent().unwrap_or(&inner), step, end),
+                ItemBody::Other(text) => out.push_str(text),
             }
         }
         lead.write(out, end, indent);
@@ -186,7 +186,7 @@ impl Element {
     }
 
     /// Returns the attributes' names and values in file order.
-    pub fn attributes(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn attributes(&self) -> impl Iterator<ChildItem = (&str, &str)> {
         self.attributes.iter().map(|a| (a.name.as_str(), a.value.as_str()))
     }
 
@@ -221,20 +221,20 @@ impl Element {
     }
 
     /// Returns the child elements.
-    pub fn children(&self) -> impl Iterator<Item = &Element> {
-        self.items.iter().filter_map(Item::element)
+    pub fn children(&self) -> impl Iterator<ChildItem = &Element> {
+        self.items.iter().filter_map(ChildItem::element)
     }
 
     /// Returns mutable references to the child elements.
-    pub fn children_mut(&mut self) -> impl Iterator<Item = &mut Element> {
+    pub fn children_mut(&mut self) -> impl Iterator<ChildItem = &mut Element> {
         self.items.iter_mut().filter_map(|item| match &mut item.body {
-            Body::Element(element) => Some(element),
-            Body::Other(_) => None,
+            ItemBody::Element(element) => Some(element),
+            ItemBody::Other(_) => None,
         })
     }
 
     /// Returns the children with the given tag.
-    pub fn named<'a>(&'a self, tag: &'a str) -> impl Iterator<Item = &'a Element> {
+    pub fn named<'a>(&'a self, tag: &'a str) -> impl Iterator<ChildItem = &'a Element> {
         self.children().filter(move |child| child.tag == tag)
     }
 
@@ -271,27 +271,27 @@ impl Element {
         if self.close.is_none() && self.gap.trim().is_empty() {
             self.gap.clear();
         }
-        let (lead, _) = self.close.get_or_insert_with(|| (Lead::Line, format!("</{}>", self.tag)));
-        if matches!(lead, Lead::Written(text) if !text.contains('\n') && text.trim().is_empty()) {
-            *lead = Lead::Line;
+        let (lead, _) = self.close.get_or_insert_with(|| (LeadingText::Line, format!("</{}>", self.tag)));
+        if matches!(lead, LeadingText::Written(text) if !text.contains('\n') && text.trim().is_empty()) {
+            *lead = LeadingText::Line;
         }
-        let item = Item { lead: Lead::Line, body: Body::Element(child.loosened()) };
+        let item = ChildItem { lead: LeadingText::Line, body: ItemBody::Element(child.loosened()) };
         self.items.insert(place.unwrap_or(self.items.len()), item);
     }
 
     /// Removes and returns the children for which `goes` is true. Adjacent comments are preserved.
     pub fn take(&mut self, mut goes: impl FnMut(&Element) -> bool) -> Vec<Element> {
         let (mut taken, mut free_line) = (Vec::new(), None);
-        for Item { lead, body } in std::mem::take(&mut self.items) {
+        for ChildItem { lead, body } in std::mem::take(&mut self.items) {
             match body {
-                Body::Element(element) if goes(&element) => {
+                ItemBody::Element(element) if goes(&element) => {
                     taken.push(element);
-                    free_line = Some(lead).filter(Lead::begins_line).or(free_line);
+                    free_line = Some(lead).filter(LeadingText::begins_line).or(free_line);
                 }
                 body => {
                     // An item that followed the removed element on the same line now starts that line.
                     let lead = free_line.take().filter(|_| !lead.begins_line()).unwrap_or(lead);
-                    self.items.push(Item { lead, body });
+                    self.items.push(ChildItem { lead, body });
                 }
             }
         }
@@ -339,11 +339,11 @@ impl PartialEq for Element {
     }
 }
 
-impl Item {
+impl ChildItem {
     fn element(&self) -> Option<&Element> {
         match &self.body {
-            Body::Element(element) => Some(element),
-            Body::Other(_) => None,
+            ItemBody::Element(element) => Some(element),
+            ItemBody::Other(_) => None,
         }
     }
 }

@@ -6,9 +6,9 @@ use super::constraints::is_constraint;
 use super::{Draft, Element};
 
 /// Identifies an element among its siblings: its tag and name, and the number of earlier siblings with the same tag and name.
-type Key = (String, usize);
+type SiblingKey = (String, usize);
 
-fn keys(parent: &Element) -> Vec<Key> {
+fn keys(parent: &Element) -> Vec<SiblingKey> {
     let mut seen = BTreeMap::new();
     let key = |child: &Element| {
         let name = match ["id", "name", "ref", "address"].iter().find_map(|name| child.get(name)) {
@@ -24,7 +24,7 @@ fn keys(parent: &Element) -> Vec<Key> {
     parent.children().map(key).collect()
 }
 
-fn by_key(parent: &Element) -> BTreeMap<Key, &Element> {
+fn by_key(parent: &Element) -> BTreeMap<SiblingKey, &Element> {
     keys(parent).into_iter().zip(parent.children()).collect()
 }
 
@@ -57,8 +57,9 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> 
             _ => {}
         }
     }
-    let present: BTreeSet<&Key> = nows.iter().collect();
-    let is_lost = |key: &&Key| !present.contains(key) && news.get(key).is_some_and(|new| *new != olds[key]);
+    let present: BTreeSet<&SiblingKey> = nows.iter().collect();
+    let is_lost =
+        |key: &&SiblingKey| !present.contains(key) && news.get(key).is_some_and(|new| *new != olds[key]);
     if let Some(key) = olds.keys().find(is_lost) {
         return Err(conflict(&key.0));
     }
@@ -68,8 +69,8 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> 
 /// Applies the additions, removals and reordering of child elements.
 fn arrange(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
     let (olds, news, mut nows) = (keys(old), keys(new), keys(now));
-    let [was, wanted]: [BTreeSet<&Key>; 2] = [&olds, &news].map(|all| all.iter().collect());
-    let common = |all: &[Key]| {
+    let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&olds, &news].map(|all| all.iter().collect());
+    let common = |all: &[SiblingKey]| {
         all.iter().filter(|key| was.contains(key) && wanted.contains(key)).cloned().collect::<Vec<_>>()
     };
     // The order of `rm`'s direct children is not significant enough to cause a conflict.
@@ -77,13 +78,13 @@ fn arrange(now: &mut Element, old: &Element, new: &Element) -> Result<(), String
         if nows != olds {
             return Err(conflict(&format!("the order in {} {}", now.tag(), now.id())));
         }
-        let mut all: BTreeMap<Key, Element> = nows.into_iter().zip(now.take(|_| true)).collect();
+        let mut all: BTreeMap<SiblingKey, Element> = nows.into_iter().zip(now.take(|_| true)).collect();
         news.iter()
             .zip(new.children())
             .for_each(|(key, child)| now.push(all.remove(key).unwrap_or_else(|| child.clone())));
         return Ok(());
     }
-    let stays = |key: &Key| !was.contains(key) || wanted.contains(key);
+    let stays = |key: &SiblingKey| !was.contains(key) || wanted.contains(key);
     let mut next = nows.iter();
     now.take(|_| !next.next().is_some_and(stays));
     nows.retain(stays);

@@ -7,14 +7,14 @@ mod constraints;
 mod element;
 mod fencing;
 mod merge;
-mod outline;
+mod redact;
 mod resources;
 
 pub use self::constraints::{constraint_id, is_constraint, named_by};
 pub use self::element::Element;
-pub use self::resources::{Beside, is_clone, is_clone_attribute, is_resource, within};
-use crate::Problem;
-use crate::findings::shown;
+pub use self::resources::{GroupPosition, is_clone, is_clone_attribute, is_resource, within};
+use crate::Diagnostic;
+use crate::diagnostics::shown;
 use crate::xml::open;
 
 /// A cluster.conf that is being edited in memory.
@@ -30,7 +30,7 @@ pub struct Draft {
 
 impl Draft {
     /// Parses `text`, which only needs to be well-formed XML.
-    pub fn open(text: &str) -> Result<Draft, Problem> {
+    pub fn open(text: &str) -> Result<Draft, Diagnostic> {
         let document = open(text)?;
         let root = document.root_element();
         Ok(Draft {

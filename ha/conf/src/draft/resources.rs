@@ -6,7 +6,7 @@ use crate::rm::{CLONE, PROMOTABLE};
 
 /// The position of new members in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beside<'a> {
+pub enum GroupPosition<'a> {
     /// At the end.
     End,
     /// Before this member.
@@ -145,7 +145,12 @@ impl Draft {
 
     /// Moves primitives into a group, creating the group if necessary. Returns the IDs of the constraints that were deleted
     /// together with groups that became empty.
-    pub fn group(&mut self, group: &str, members: &[&str], beside: Beside) -> Result<Vec<String>, String> {
+    pub fn group(
+        &mut self,
+        group: &str,
+        members: &[&str],
+        beside: GroupPosition,
+    ) -> Result<Vec<String>, String> {
         if self.resource(group).is_none() {
             self.add(Element::new("group").with("id", group));
         }
@@ -162,9 +167,9 @@ impl Draft {
             found.ok_or_else(|| format!("'{id}' is not in the group '{group}'"))
         };
         let at = match beside {
-            Beside::End => element.children().count(),
-            Beside::Before(id) => place(id)?,
-            Beside::After(id) => place(id)? + 1,
+            GroupPosition::End => element.children().count(),
+            GroupPosition::Before(id) => place(id)?,
+            GroupPosition::After(id) => place(id)? + 1,
         };
         taken.into_iter().enumerate().for_each(|(n, member)| element.insert(at + n, member));
         if let Some(clone) = self.clone_of(group).map(|clone| clone.id().to_owned()) {

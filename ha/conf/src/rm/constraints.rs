@@ -5,16 +5,16 @@ use std::ops::Range;
 
 use roxmltree::Node as Xml;
 
-use super::reader::{Reader, tag};
-use super::{CONSTRAINTS_MAX, Colocation, Location, Order, OrderKind, Role, Score, idle};
-use crate::findings::{place, shown, start};
+use super::reader::{RmReader, tag};
+use super::{CONSTRAINTS_MAX, Colocation, Location, Order, OrderKind, Role, Score, ignored};
+use crate::diagnostics::{place, shown, start};
 
 const ROLES: [(&str, Role); 3] =
     [("Started", Role::Started), ("Promoted", Role::Promoted), ("Master", Role::Promoted)];
 const ACTIONS: [(&str, Role); 2] = [("start", Role::Started), ("promote", Role::Promoted)];
 
 /// Parses one constraint. All services must have been parsed already.
-pub(super) fn constraint(reader: &mut Reader, node: Xml) {
+pub(super) fn constraint(reader: &mut RmReader, node: Xml) {
     reader.children(node, &[]);
     let have = reader.rm.locations.len() + reader.rm.colocations.len() + reader.rm.orders.len();
     if !reader.has_room(node, have, CONSTRAINTS_MAX, "constraints") {
@@ -27,8 +27,8 @@ pub(super) fn constraint(reader: &mut Reader, node: Xml) {
     }
 }
 
-fn location(reader: &mut Reader, node: Xml) -> Option<Location> {
-    idle::only(reader, node, &[&["id", "rsc", "node", "score", "role", "expires"]], &[idle::LOCATION]);
+fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
+    ignored::only(reader, node, &[&["id", "rsc", "node", "score", "role", "expires"]], &[ignored::LOCATION]);
     let (resources, host, score) =
         (named(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
     let resource = resources?.start;
@@ -49,7 +49,7 @@ fn location(reader: &mut Reader, node: Xml) -> Option<Location> {
     })
 }
 
-fn colocation(reader: &mut Reader, node: Xml) -> Option<Colocation> {
+fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
     reader.only(node, &[&["id", "rsc", "with-rsc", "score", "rsc-role", "with-rsc-role"]]);
     let (resources, with, score) =
         (named(reader, node, "rsc"), named(reader, node, "with-rsc"), score(reader, node));
@@ -68,7 +68,7 @@ fn colocation(reader: &mut Reader, node: Xml) -> Option<Colocation> {
     Some(Colocation { line: reader.line(start(node)), resource, role, with, with_role, score })
 }
 
-fn order(reader: &mut Reader, node: Xml) -> Option<Order> {
+fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
     reader.only(node, &[&["id", "first", "then", "first-action", "then-action", "kind", "symmetrical"]]);
     let (first, then) = (named(reader, node, "first"), named(reader, node, "then"));
     let (first, then) = (first?, then?);
@@ -103,7 +103,7 @@ fn order(reader: &mut Reader, node: Xml) -> Option<Order> {
 }
 
 /// Parses the `depend` attribute of `service` from `node`. The value is a comma-separated list of services.
-pub(super) fn depend(reader: &mut Reader, node: Xml, service: usize) {
+pub(super) fn depend(reader: &mut RmReader, node: Xml, service: usize) {
     let symmetrical = reader.choice(node, "depend_mode", [("hard", true), ("soft", false)]).unwrap_or(true);
     for name in reader.found.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
         let Some(first) = find(reader, place(node, "depend"), name.trim()) else { continue };
@@ -124,17 +124,17 @@ pub(super) fn depend(reader: &mut Reader, node: Xml, service: usize) {
     }
 }
 
-fn score(reader: &mut Reader, node: Xml) -> Option<Score> {
+fn score(reader: &mut RmReader, node: Xml) -> Option<Score> {
     reader.found.required(node, "score")?;
     reader.score(node, "score")
 }
 
-fn named(reader: &mut Reader, node: Xml, attribute: &str) -> Option<Range<usize>> {
+fn named(reader: &mut RmReader, node: Xml, attribute: &str) -> Option<Range<usize>> {
     let name = reader.found.required(node, attribute)?;
     find(reader, place(node, attribute), name)
 }
 
-fn find(reader: &mut Reader, at: usize, name: &str) -> Option<Range<usize>> {
+fn find(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
     let Some(resources) = reader.rm.named(name) else {
         let hint = reader.found.hint(name, reader.rm.names.keys().map(String::as_str));
         reader.found.problem(at, format!("there is no service or resource {}{hint}", shown(name)));
@@ -151,13 +151,13 @@ fn find(reader: &mut Reader, at: usize, name: &str) -> Option<Range<usize>> {
 
 /// Returns the resource that must be running for `resources` to count as running: a group's last member, or a tree's root,
 /// because parts of a tree may be left stopped after failures.
-fn needed(reader: &Reader, resources: &Range<usize>) -> usize {
+fn needed(reader: &RmReader, resources: &Range<usize>) -> usize {
     if reader.rm.service_of(resources.start).tree.is_some() { resources.start } else { resources.end - 1 }
 }
 
 /// Returns the role that `attribute` specified, if `resource` supports it.
 fn possible(
-    reader: &mut Reader,
+    reader: &mut RmReader,
     node: Xml,
     attribute: &str,
     role: Option<Role>,

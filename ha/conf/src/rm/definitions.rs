@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use roxmltree::Node as Xml;
 
-use super::kinds::{KINDS, Kind, OTHER};
-use super::reader::{NAME_BYTES_MAX, Reader, tag};
-use super::{DOMAINS_MAX, Definition, Domain, OPS_MAX, Op, Operation, RESOURCES_MAX, Role};
-use crate::findings::{place, shown, start};
+use super::reader::{NAME_BYTES_MAX, RmReader, tag};
+use super::resource_types::{CUSTOM_TYPE, RESOURCE_TYPES, ResourceType};
+use super::{DOMAINS_MAX, FailoverDomain, OPS_MAX, Op, Operation, RESOURCES_MAX, ResourceDefinition, Role};
+use crate::diagnostics::{place, shown, start};
 use crate::xml::{elements, named};
 
 /// The resource definitions parsed so far.
 #[derive(Default)]
-pub(super) struct Catalog<'a, 'i> {
+pub(super) struct DefinitionTable<'a, 'i> {
     /// The XML element of each definition.
     pub nodes: Vec<Xml<'a, 'i>>,
     /// Definition indexes by tag and name.
@@ -21,7 +21,7 @@ pub(super) struct Catalog<'a, 'i> {
     taken: BTreeSet<(&'a str, &'a str, &'a str)>,
 }
 
-pub(super) fn domains(reader: &mut Reader, section: Xml) {
+pub(super) fn domains(reader: &mut RmReader, section: Xml) {
     for node in reader.children(section, &["failoverdomain"]) {
         reader.only(node, &[&["name", "ordered", "restricted", "nofailback"]]);
         let Some(name) = reader.name(node, "name") else { continue };
@@ -43,11 +43,17 @@ pub(super) fn domains(reader: &mut Reader, section: Xml) {
                 format!("{} is restricted to no node: its services never run", shown(name)),
             );
         }
-        reader.rm.domains.push(Domain { name: name.to_owned(), ordered, restricted, nofailback, members });
+        reader.rm.domains.push(FailoverDomain {
+            name: name.to_owned(),
+            ordered,
+            restricted,
+            nofailback,
+            members,
+        });
     }
 }
 
-fn members(reader: &mut Reader, domain: Xml, ordered: bool) -> Vec<(usize, Option<u32>)> {
+fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Option<u32>)> {
     let mut members: Vec<(usize, Option<u32>)> = Vec::new();
     for node in reader.children(domain, &["failoverdomainnode"]) {
         reader.only(node, &[&["name", "priority"]]);
@@ -83,7 +89,11 @@ fn members(reader: &mut Reader, domain: Xml, ordered: bool) -> Vec<(usize, Optio
 }
 
 /// Parses the `resources` section, sorted by type as rgmanager lists it.
-pub(super) fn shared<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, section: Xml<'a, 'i>) {
+pub(super) fn shared<'a, 'i>(
+    reader: &mut RmReader,
+    catalog: &mut DefinitionTable<'a, 'i>,
+    section: Xml<'a, 'i>,
+) {
     let mut all: Vec<Xml> = elements(section).collect();
     all.sort_by_key(|node| tag(*node));
     for node in all {
@@ -99,8 +109,8 @@ pub(super) fn shared<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>,
 
 /// Parses `node` as a resource definition, and returns its index.
 pub(super) fn define<'a, 'i>(
-    reader: &mut Reader,
-    catalog: &mut Catalog<'a, 'i>,
+    reader: &mut RmReader,
+    catalog: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
     inline: bool,
 ) -> Option<usize> {
@@ -139,7 +149,7 @@ pub(super) fn define<'a, 'i>(
     }
     let (attributes, ops) = (attributes(reader, node, kind), actions(reader, node));
     let (written, named) = (element.to_owned(), name.to_owned());
-    reader.rm.definitions.push(Definition {
+    reader.rm.definitions.push(ResourceDefinition {
         element: written,
         kind,
         name: named,
@@ -153,20 +163,20 @@ pub(super) fn define<'a, 'i>(
     Some(index)
 }
 
-fn kind_of(reader: &mut Reader, node: Xml) -> &'static Kind {
-    KINDS.iter().find(|kind| kind.name == tag(node)).unwrap_or_else(|| {
-        let hint = reader.near(tag(node), KINDS.iter().map(|kind| kind.name));
+fn kind_of(reader: &mut RmReader, node: Xml) -> &'static ResourceType {
+    RESOURCE_TYPES.iter().find(|kind| kind.name == tag(node)).unwrap_or_else(|| {
+        let hint = reader.near(tag(node), RESOURCE_TYPES.iter().map(|kind| kind.name));
         let message = format!(
             "{} is none of rgmanager's types, and is taken for an agent of your own{hint}",
             shown(tag(node))
         );
         reader.found.warn(start(node), message);
-        &OTHER
+        &CUSTOM_TYPE
     })
 }
 
 /// Returns the attributes for the agent. Those that start with `__` describe a position in a tree and are left out.
-fn attributes(reader: &mut Reader, node: Xml, kind: &Kind) -> Vec<(String, String)> {
+fn attributes(reader: &mut RmReader, node: Xml, kind: &ResourceType) -> Vec<(String, String)> {
     let position = |name: &str| kind.attributes().position(|known| known == name);
     let mut all = reader.parameters(node);
     all.retain(|(name, _)| {
@@ -184,7 +194,7 @@ fn attributes(reader: &mut Reader, node: Xml, kind: &Kind) -> Vec<(String, Strin
     all
 }
 
-pub(super) fn actions(reader: &mut Reader, resource: Xml) -> Vec<Op> {
+pub(super) fn actions(reader: &mut RmReader, resource: Xml) -> Vec<Op> {
     let mut ops = Vec::new();
     for node in named(resource, "action") {
         reader.only(node, &[&["name", "interval", "timeout", "depth"]]);

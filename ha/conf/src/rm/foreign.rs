@@ -7,8 +7,8 @@
 use roxmltree::Node as Xml;
 
 use super::ELEMENTS;
-use super::reader::{Reader, tag};
-use crate::findings::{shown, start};
+use super::reader::{RmReader, tag};
+use crate::diagnostics::{shown, start};
 use crate::xml::elements;
 
 /// The maximum number of foreign elements that the status lists.
@@ -31,7 +31,7 @@ pub(super) fn is_foreign(element: Xml) -> bool {
         && !is_misspelled()
 }
 
-pub(super) fn report(reader: &mut Reader, rm: Xml) {
+pub(super) fn report(reader: &mut RmReader, rm: Xml) {
     for element in elements(rm).filter(|element| is_foreign(*element)) {
         let name = shown(tag(element));
         reader.found.warn(start(element), format!("{name} is not run: move it into a service, or remove it"));

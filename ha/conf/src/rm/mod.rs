@@ -4,31 +4,31 @@
 //! rgmanager tolerates in its own syntax, such as an unknown attribute or a missing domain, are warnings, so that files that work
 //! with rgmanager are accepted. In Pacemaker's syntax, every unknown name is an error.
 
-mod circles;
 mod constraints;
+mod cycles;
 mod definitions;
 mod foreign;
-mod idle;
-mod kinds;
+mod ignored;
 mod model;
 mod ops;
 mod primitives;
 mod reader;
+mod resource_types;
 mod score;
 mod stages;
 mod trees;
 
 use roxmltree::Node as Xml;
 
-use self::definitions::Catalog;
-pub use self::kinds::Kind;
+use self::definitions::DefinitionTable;
 pub use self::model::*;
 pub(crate) use self::primitives::{CLONE, PROMOTABLE};
 pub use self::reader::duration_ms;
-use self::reader::{Reader, tag};
+use self::reader::{RmReader, tag};
+pub use self::resource_types::ResourceType;
 pub use self::score::Score;
-use crate::Problem;
-use crate::findings::start;
+use crate::Diagnostic;
+use crate::diagnostics::start;
 use crate::xml::{named, open};
 
 /// The maximum number of resources across all services.
@@ -46,7 +46,7 @@ pub const INSTANCES_MAX: usize = 64;
 /// The maximum number of `op` or `action` children of one element.
 pub const OPS_MAX: usize = 16;
 /// The highest failure count that `migration-threshold` and `max_restarts` support.
-pub const COUNT_MAX: usize = 100;
+pub const FAIL_COUNT_MAX: usize = 100;
 
 const POLICY: &[&str] = &[
     "symmetric-cluster",
@@ -77,13 +77,13 @@ pub(crate) const ELEMENTS: &[&str] = &[
 
 /// The result of parsing a valid `rm` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct ParsedRm {
     /// The parsed model.
     pub rm: Rm,
     /// Accepted settings that have no effect in Plinth, each with the reason.
-    pub notes: Vec<Problem>,
+    pub notes: Vec<Diagnostic>,
     /// Accepted settings that are probably mistakes.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<Diagnostic>,
 }
 
 /// Whether an attribute of `rm` is a Pacemaker cluster property.
@@ -93,37 +93,37 @@ pub fn is_property(name: &str) -> bool {
 
 /// Returns the Pacemaker cluster properties, starting with those that have an effect.
 pub fn properties() -> impl Iterator<Item = &'static str> {
-    POLICY.iter().copied().chain(idle::names(idle::PROPERTIES))
+    POLICY.iter().copied().chain(ignored::names(ignored::PROPERTIES))
 }
 
 /// Whether an attribute of `rm` sets the default for a meta attribute.
 pub fn is_default(name: &str) -> bool {
-    primitives::DEFAULTS.contains(&name) || idle::names(idle::META).any(|known| known == name)
+    primitives::DEFAULTS.contains(&name) || ignored::names(ignored::META).any(|known| known == name)
 }
 
 /// Parses the services in the cluster.conf `text`. On failure, returns all problems in the services, or those in the rest of the
 /// file if that is invalid.
-pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
+pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     let host =
         |node: crate::ClusterNode| Host { id: node.id, name: node.name, standby: false, maintenance: false };
     let mut hosts: Vec<Host> = crate::parse(text)?.nodes.into_iter().map(host).collect();
     hosts.sort_by(|a, b| a.name.cmp(&b.name));
     let document = open(text).map_err(|problem| vec![problem])?;
-    let mut reader = Reader::new(text, Rm { hosts, ..Rm::default() });
+    let mut reader = RmReader::new(text, Rm { hosts, ..Rm::default() });
     if let Some(node) = named(document.root_element(), "rm").next() {
         section(&mut reader, node);
     }
-    let Reader { found, rm, .. } = reader;
-    found.finish(text).map(|(notes, warnings)| Reading { rm, notes, warnings })
+    let RmReader { found, rm, .. } = reader;
+    found.finish(text).map(|(notes, warnings)| ParsedRm { rm, notes, warnings })
 }
 
-fn section(reader: &mut Reader, rm: Xml) {
+fn section(reader: &mut RmReader, rm: Xml) {
     policy(reader, rm);
     let stopped = reader.found.flag(rm, "stop-all-resources").unwrap_or_default();
     let defaults = primitives::meta(reader, rm, Meta { stopped, ..Meta::default() });
     foreign::report(reader, rm);
     let children = reader.children_except(rm, ELEMENTS, foreign::is_foreign);
-    let mut catalog = Catalog::default();
+    let mut catalog = DefinitionTable::default();
     // Parse definitions first, so that the file may refer to them before it defines them.
     for &node in &children {
         match tag(node) {
@@ -154,16 +154,16 @@ fn section(reader: &mut Reader, rm: Xml) {
     for &node in children.iter().filter(|node| matches!(tag(**node), "location" | "colocation" | "order")) {
         constraints::constraint(reader, node);
     }
-    circles::check(reader);
+    cycles::check(reader);
 }
 
-fn policy(reader: &mut Reader, rm: Xml) {
+fn policy(reader: &mut RmReader, rm: Xml) {
     let own = &["central_processing", "disabled"];
-    idle::only(
+    ignored::only(
         reader,
         rm,
         &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, own],
-        &[idle::PROPERTIES, idle::META],
+        &[ignored::PROPERTIES, ignored::META],
     );
     LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has one log for everything"));
     TUNING.iter().for_each(|name| reader.unused(rm, name, "it was about a process that is not here"));
@@ -188,7 +188,7 @@ fn policy(reader: &mut Reader, rm: Xml) {
     };
 }
 
-fn host(reader: &mut Reader, node: Xml) {
+fn host(reader: &mut RmReader, node: Xml) {
     reader.only(node, &[&["name", "standby", "maintenance"]]);
     reader.children(node, &[]);
     let [standby, maintenance] =

@@ -7,7 +7,7 @@ use base::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Score;
-use super::kinds::Kind;
+use super::resource_types::ResourceType;
 
 /// The complete content of the `rm` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,9 +17,9 @@ pub struct Rm {
     /// The settings that apply to all services.
     pub policy: Policy,
     /// The `failoverdomain` elements.
-    pub domains: Vec<Domain>,
+    pub domains: Vec<FailoverDomain>,
     /// rgmanager's resource definitions, including unused ones.
-    pub definitions: Vec<Definition>,
+    pub definitions: Vec<ResourceDefinition>,
     /// The services in file order.
     pub services: Vec<Service>,
     /// All resources, grouped by service and in start order within each.
@@ -106,7 +106,7 @@ pub enum NoQuorum {
 
 /// `failoverdomain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Domain {
+pub struct FailoverDomain {
     /// `@name`.
     pub name: String,
     /// Whether the members' priorities apply.
@@ -122,11 +122,11 @@ pub struct Domain {
 
 /// The definition of an rgmanager resource, which may be a `service`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Definition {
+pub struct ResourceDefinition {
     /// The element's tag.
     pub element: String,
     /// The resource type.
-    pub kind: &'static Kind,
+    pub kind: &'static ResourceType,
     /// The value of its primary attribute.
     pub name: String,
     /// The configured attributes, in the order in which the type lists them.
@@ -153,9 +153,9 @@ pub struct Service {
     /// The service with the highest priority is placed first.
     pub priority: Score,
     /// The clone settings, if the service is a clone.
-    pub clone: Option<Instances>,
+    pub clone: Option<CloneSettings>,
     /// The rgmanager settings, if the service is an rgmanager tree.
-    pub tree: Option<Tree>,
+    pub tree: Option<TreeSettings>,
 }
 
 /// The order in which resources are acted on.
@@ -181,7 +181,7 @@ impl Sequence {
 
 /// Attributes of `clone`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Instances {
+pub struct CloneSettings {
     /// `clone-max`.
     pub max: usize,
     /// `clone-node-max`.
@@ -198,7 +198,7 @@ pub struct Instances {
 
 /// Attributes of `service`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tree {
+pub struct TreeSettings {
     /// The index of the service's failover domain.
     pub domain: Option<usize>,
     /// Whether the service starts without being enabled explicitly.
@@ -208,13 +208,13 @@ pub struct Tree {
     /// The recovery policy after a failure.
     pub recovery: Recovery,
     /// The limits on restarts on the same node.
-    pub restarts: Restarts,
+    pub restarts: RestartLimit,
 }
 
 /// `service/@recovery`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
-    /// Restart on the same node, and relocate once [`Restarts`] are used up.
+    /// Restart on the same node, and relocate once [`RestartLimit`] are used up.
     Restart,
     /// Restart on the same node, and disable once the restarts are used up.
     RestartDisable,
@@ -226,7 +226,7 @@ pub enum Recovery {
 
 /// `max_restarts` and `restart_expire_time`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Restarts {
+pub struct RestartLimit {
     /// The maximum number of restarts. `None` means unlimited.
     pub max: Option<usize>,
     /// How long a restart counts towards the limit. `None` means forever.
@@ -239,7 +239,7 @@ pub struct Subtree {
     /// Whether the service fails once the subtree's restarts are used up. Otherwise the service continues without the subtree.
     pub critical: bool,
     /// `__max_restarts` and `__restart_expire_time`.
-    pub restarts: Restarts,
+    pub restarts: RestartLimit,
 }
 
 /// A resource that one agent starts and stops.

@@ -3,12 +3,12 @@
 use roxmltree::Node as Xml;
 
 use super::Operation::{Demote, Monitor, Promote, Start, Stop};
-use super::reader::Reader;
-use super::{OnFail, Op, Role, idle};
-use crate::findings::{place, shown, start};
+use super::reader::RmReader;
+use super::{OnFail, Op, Role, ignored};
+use crate::diagnostics::{place, shown, start};
 
 /// OCF actions other than those in [`super::Operation`]. Plinth never calls them.
-const NEVER_CALLED: &[&str] = &[
+const UNUSED_ACTIONS: &[&str] = &[
     "notify",
     "reload",
     "reload-agent",
@@ -18,7 +18,7 @@ const NEVER_CALLED: &[&str] = &[
     "validate-all",
     "status",
 ];
-const ANSWERS: [(&str, OnFail); 7] = [
+const ON_FAIL_VALUES: [(&str, OnFail); 7] = [
     ("restart", OnFail::Restart),
     ("ignore", OnFail::Ignore),
     ("block", OnFail::Block),
@@ -29,15 +29,15 @@ const ANSWERS: [(&str, OnFail); 7] = [
 ];
 
 #[derive(Clone, Copy)]
-pub(super) struct Defaults {
+pub(super) struct OpDefaults {
     timeout_ms: Option<u64>,
     on_fail: Option<OnFail>,
 }
 
-pub(super) fn defaults(reader: &mut Reader, node: Xml) {
-    idle::only(reader, node, &[&["timeout", "on-fail"]], &[idle::OP]);
+pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
+    ignored::only(reader, node, &[&["timeout", "on-fail"]], &[ignored::OP]);
     reader.children(node, &[]);
-    let on_fail = reader.choice(node, "on-fail", ANSWERS);
+    let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     if matches!(on_fail, Some(OnFail::Ignore | OnFail::Demote)) {
         reader.wrong(
             node,
@@ -45,14 +45,14 @@ pub(super) fn defaults(reader: &mut Reader, node: Xml) {
             "that does not fit all operations: restart, block, stop, standby or fence",
         );
     }
-    let new = Defaults { timeout_ms: reader.duration(node, "timeout"), on_fail };
+    let new = OpDefaults { timeout_ms: reader.duration(node, "timeout"), on_fail };
     if reader.op_defaults.replace(new).is_some() {
         reader.found.problem(start(node), "a second op-defaults: everything belongs into the first");
     }
 }
 
 /// Applies `op-defaults` to a primitive's `ops`. The defaults never add a monitor.
-pub(super) fn complete(reader: &Reader, ops: &mut Vec<Op>) {
+pub(super) fn complete(reader: &RmReader, ops: &mut Vec<Op>) {
     let Some(defaults) = reader.op_defaults else { return };
     for operation in [Start, Stop, Promote, Demote] {
         if ops.iter().all(|op| op.operation != operation) {
@@ -73,15 +73,15 @@ pub(super) fn complete(reader: &Reader, ops: &mut Vec<Op>) {
     }
 }
 
-pub(super) fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
-    idle::only(
+pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
+    ignored::only(
         reader,
         node,
         &[&["id", "name", "interval", "timeout", "on-fail", "role", "enabled", "description"]],
-        &[idle::OP],
+        &[ignored::OP],
     );
     let name = reader.found.required(node, "name")?;
-    if NEVER_CALLED.contains(&name) {
+    if UNUSED_ACTIONS.contains(&name) {
         reader.found.note(place(node, "name"), format!("op {name} has no effect: no agent is asked for it"));
         return None;
     }
@@ -96,7 +96,7 @@ pub(super) fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
         ("Slave", started),
     ];
     let role = reader.choice(node, "role", roles).unwrap_or(started);
-    let on_fail = reader.choice(node, "on-fail", ANSWERS);
+    let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     match (operation, role, on_fail) {
         (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
         (Stop, ..) => reader.wrong(node, "on-fail", "what did not stop may still run: fence or block"),

@@ -2,12 +2,13 @@
 
 use roxmltree::Node as Xml;
 
-use super::reader::{Reader, tag};
+use super::reader::{RmReader, tag};
 use super::stages::{Branch, staged};
 use super::{
-    COUNT_MAX, INSTANCES_MAX, Instances, Meta, OPS_MAX, Resource, Score, Sequence, Service, idle, ops,
+    CloneSettings, FAIL_COUNT_MAX, INSTANCES_MAX, Meta, OPS_MAX, Resource, Score, Sequence, Service, ignored,
+    ops,
 };
-use crate::findings::{place, start};
+use crate::diagnostics::{place, start};
 
 /// Meta attributes for which `rm` can set a default.
 pub(super) const DEFAULTS: &[&str] = &["resource-stickiness", "migration-threshold", "failure-timeout"];
@@ -19,7 +20,7 @@ pub(crate) const PROMOTABLE: &[&str] =
 
 /// Parses a child of `rm` as a service. `defaults` holds the meta attributes of `rm`, and `has_stickiness` says whether `rm` sets
 /// a stickiness.
-pub(super) fn service(reader: &mut Reader, node: Xml, defaults: Meta, has_stickiness: bool) {
+pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stickiness: bool) {
     let first = reader.rm.resources.len();
     let is_clone = matches!(tag(node), "clone" | "master");
     let clone = is_clone.then(|| instances(reader, node));
@@ -52,14 +53,14 @@ pub(super) fn service(reader: &mut Reader, node: Xml, defaults: Meta, has_sticki
 }
 
 /// Adds the resources in `node` to the service whose first resource is `first`.
-fn element(reader: &mut Reader, node: Xml, around: Meta, first: usize) {
+fn element(reader: &mut RmReader, node: Xml, around: Meta, first: usize) {
     let (own, inner): (&[&[&str]], &[&str]) = match tag(node) {
         "primitive" => (&[&["agent"]], &["params", "op"]),
         "group" => (&[], &["primitive"]),
         _ => (&[CLONE, PROMOTABLE], &["primitive", "group"]),
     };
-    let of_clones = if matches!(tag(node), "primitive" | "group") { idle::OUTSIDE_CLONES } else { &[] };
-    idle::only(reader, node, &[own, &[META, DEFAULTS]].concat(), &[idle::META, of_clones]);
+    let of_clones = if matches!(tag(node), "primitive" | "group") { ignored::OUTSIDE_CLONES } else { &[] };
+    ignored::only(reader, node, &[own, &[META, DEFAULTS]].concat(), &[ignored::META, of_clones]);
     if node.parent_element().is_some_and(|parent| tag(parent) != "rm") {
         reader.unused(node, "priority", "that of the outermost element counts");
     }
@@ -78,7 +79,7 @@ fn element(reader: &mut Reader, node: Xml, around: Meta, first: usize) {
     }
 }
 
-fn id<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
+fn id<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
     let id = reader.name(node, "id")?;
     if !crate::xml::is_name(id) {
         reader.wrong(node, "id", "a letter or _, then letters, digits, _, - and dots,");
@@ -88,18 +89,18 @@ fn id<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
 
 /// Parses the meta attributes of `node`, inheriting omitted ones from `around`. If an enclosing element is stopped or unmanaged,
 /// so are all its children.
-pub(super) fn meta(reader: &mut Reader, node: Xml, around: Meta) -> Meta {
+pub(super) fn meta(reader: &mut RmReader, node: Xml, around: Meta) -> Meta {
     let roles = ["Stopped", "Unpromoted", "Slave", "Started", "Promoted", "Master"];
     let role = reader.word(node, "target-role", &roles).map(|which| roles[which]);
     let threshold = node.attribute("migration-threshold").map(|value| {
-        let count = value.trim().parse().ok().filter(|count| (1..=COUNT_MAX).contains(count));
+        let count = value.trim().parse().ok().filter(|count| (1..=FAIL_COUNT_MAX).contains(count));
         match Score::parse(value) {
             _ if count.is_some() => {}
             Some(Score::ALWAYS | Score::ZERO) => {}
             // Published guides use 5000 to mean "never".
             Some(score) if score > Score::ZERO => {
                 let said = format!(
-                    "migration-threshold counts as INFINITY: at most {COUNT_MAX} failures are counted"
+                    "migration-threshold counts as INFINITY: at most {FAIL_COUNT_MAX} failures are counted"
                 );
                 reader.found.note(place(node, "migration-threshold"), said);
             }
@@ -124,7 +125,7 @@ pub(super) fn meta(reader: &mut Reader, node: Xml, around: Meta) -> Meta {
     }
 }
 
-fn primitive(reader: &mut Reader, node: Xml, children: &[Xml], meta: Meta, first: usize) {
+fn primitive(reader: &mut RmReader, node: Xml, children: &[Xml], meta: Meta, first: usize) {
     let (mut parameters, mut ops) = (None, Vec::new());
     for &child in children {
         reader.children(child, &[]);
@@ -154,7 +155,7 @@ fn primitive(reader: &mut Reader, node: Xml, children: &[Xml], meta: Meta, first
     }
 }
 
-fn agent<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
+fn agent<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
     let agent = reader.name(node, "agent")?;
     // The parts of the agent's name become file names.
     let is_plain = |part: &&str| {
@@ -170,7 +171,7 @@ fn agent<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
     Some(agent)
 }
 
-fn instances(reader: &mut Reader, node: Xml) -> Instances {
+fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
     let mut number =
         |name, least, most: usize| reader.found.number(node, name, least..=most as u32).map(|n| n as usize);
     let (max, node_max) = (number("clone-max", 0, INSTANCES_MAX), number("clone-node-max", 1, INSTANCES_MAX));
@@ -196,7 +197,7 @@ fn instances(reader: &mut Reader, node: Xml) -> Instances {
     if !promotable {
         PROMOTABLE.iter().for_each(|name| reader.unused(node, name, "the clone lacks promotable=\"1\""));
     }
-    Instances {
+    CloneSettings {
         max: max.unwrap_or(reader.rm.hosts.len()),
         node_max,
         unique: unique.unwrap_or(node_max > 1),

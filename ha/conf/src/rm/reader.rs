@@ -6,7 +6,7 @@ use std::ops::Range;
 use roxmltree::Node as Xml;
 
 use super::{RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
-use crate::findings::{Findings, place, shown, start};
+use crate::diagnostics::{Diagnostics, place, shown, start};
 use crate::xml::elements;
 
 /// The maximum total size of one agent's parameters. It is limited because each `ref` holds a copy.
@@ -14,26 +14,26 @@ const PARAMETERS_BYTES_MAX: usize = 8192;
 /// The maximum length of a name in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 128;
 
-pub(super) struct Reader {
-    pub found: Findings,
+pub(super) struct RmReader {
+    pub found: Diagnostics,
     pub rm: Rm,
     /// `op-defaults`.
-    pub op_defaults: Option<super::ops::Defaults>,
+    pub op_defaults: Option<super::ops::OpDefaults>,
     /// The byte offset at which each line starts.
     lines: Vec<usize>,
 }
 
-impl Reader {
-    pub fn new(text: &str, rm: Rm) -> Reader {
+impl RmReader {
+    pub fn new(text: &str, rm: Rm) -> RmReader {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        Reader { found: Findings::default(), rm, op_defaults: None, lines }
+        RmReader { found: Diagnostics::default(), rm, op_defaults: None, lines }
     }
 
     pub fn line(&self, at: usize) -> u32 {
         self.lines.partition_point(|&begin| begin <= at) as u32
     }
 
-    /// Returns the offset at which a line starts, given its number from [`Reader::line`].
+    /// Returns the offset at which a line starts, given its number from [`RmReader::line`].
     pub fn begin(&self, line: u32) -> usize {
         self.lines[line as usize - 1]
     }
@@ -74,7 +74,7 @@ impl Reader {
         self.children_except(node, known, |_| false)
     }
 
-    /// Like [`Reader::children`], but skips the elements that the caller has dealt with.
+    /// Like [`RmReader::children`], but skips the elements that the caller has dealt with.
     pub fn children_except<'a, 'i>(
         &mut self,
         node: Xml<'a, 'i>,
@@ -125,7 +125,7 @@ impl Reader {
         node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
     }
 
-    /// Like [`Findings::hint`], but for warnings, of which there may be many more than are reported.
+    /// Like [`Diagnostics::hint`], but for warnings, of which there may be many more than are reported.
     pub fn near<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         if self.found.has_room_for_warning() { self.found.hint(name, known) } else { String::new() }
     }

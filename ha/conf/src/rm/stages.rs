@@ -13,7 +13,7 @@ pub(super) struct Branch {
     pub sequence: Sequence,
 }
 
-const APART: &[&str] = &[
+const INDEPENDENT_AGENTS: &[&str] = &[
     "ip",
     "nfsclient",
     "ocf:heartbeat:IPaddr2",
@@ -21,7 +21,8 @@ const APART: &[&str] = &[
     "ocf:plinth:IPaddr2",
     "ocf:plinth:iSCSILogicalUnit",
 ];
-const MOUNTS: &[&str] = &["fs", "clusterfs", "netfs", "ocf:heartbeat:Filesystem", "ocf:plinth:Filesystem"];
+const MOUNT_AGENTS: &[&str] =
+    &["fs", "clusterfs", "netfs", "ocf:heartbeat:Filesystem", "ocf:plinth:Filesystem"];
 
 /// Groups `branches`, in order, into stages whose members can run concurrently.
 pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Sequence> {
@@ -48,7 +49,8 @@ fn are_apart(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
     let (a, b) = (&resources[a.resource], &resources[b.resource]);
     let agent = a.agent.as_str();
     agent == b.agent
-        && (APART.contains(&agent) || MOUNTS.contains(&agent) && is_outside(a, b) && is_outside(b, a))
+        && (INDEPENDENT_AGENTS.contains(&agent)
+            || MOUNT_AGENTS.contains(&agent) && is_outside(a, b) && is_outside(b, a))
 }
 
 /// Whether no path of `inner`, such as its mount point or device, is below the mount point of `outer`.

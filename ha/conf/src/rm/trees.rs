@@ -4,18 +4,18 @@ use std::cmp::Reverse;
 
 use roxmltree::Node as Xml;
 
-use super::definitions::{Catalog, actions, define};
-use super::reader::{Reader, tag};
+use super::definitions::{DefinitionTable, actions, define};
+use super::reader::{RmReader, tag};
 use super::stages::{Branch, staged};
 use super::{
-    COUNT_MAX, DEPTH_MAX, Definition, Meta, Recovery, Resource, Restarts, Score, Sequence, Service, Subtree,
-    Tree,
+    DEPTH_MAX, FAIL_COUNT_MAX, Meta, Recovery, Resource, ResourceDefinition, RestartLimit, Score, Sequence,
+    Service, Subtree, TreeSettings,
 };
-use crate::findings::{place, shown, start};
+use crate::diagnostics::{place, shown, start};
 use crate::xml::elements;
 
 /// Attributes that describe a resource's position in a tree.
-const OF_A_PLACE: &[&str] = &[
+const POSITION_ATTRIBUTES: &[&str] = &[
     "__independent_subtree",
     "__max_restarts",
     "__restart_expire_time",
@@ -25,7 +25,7 @@ const OF_A_PLACE: &[&str] = &[
 ];
 
 /// A resource, with the start and stop sequences of its subtree.
-struct Grown {
+struct ParsedSubtree {
     resource: usize,
     start: Sequence,
     stop: Sequence,
@@ -33,12 +33,12 @@ struct Grown {
 
 /// Parses a `service` or `vm`, and returns the element that holds its attributes.
 pub(super) fn service<'a, 'i>(
-    reader: &mut Reader,
-    catalog: &mut Catalog<'a, 'i>,
+    reader: &mut RmReader,
+    catalog: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
 ) -> Option<Xml<'a, 'i>> {
     let first = reader.rm.resources.len();
-    let Grown { start: up, stop: down, .. } = grow(reader, catalog, node, &mut Vec::new())?;
+    let ParsedSubtree { start: up, stop: down, .. } = grow(reader, catalog, node, &mut Vec::new())?;
     let written = catalog.nodes[reader.rm.resources[first].definition?];
     let (name, resources) = (reader.rm.resources[first].name.clone(), first..reader.rm.resources.len());
     // Do not move a running service just to balance the load.
@@ -51,7 +51,7 @@ pub(super) fn service<'a, 'i>(
     Some(written)
 }
 
-fn policies(reader: &mut Reader, node: Xml) -> Tree {
+fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
     let domain = reader.found.optional(node, "domain").and_then(|name| {
         let domain = reader.rm.domains.iter().position(|domain| domain.name == name);
         if domain.is_none() {
@@ -78,7 +78,7 @@ fn policies(reader: &mut Reader, node: Xml) -> Tree {
     reader.unused(node, "hardrecovery", "a node on which a stop fails is always fenced");
     reader.unused(node, "priority", "it was for event scripts, which are not run");
     reader.unused(node, "migrate", "what moves is stopped, and then started");
-    Tree {
+    TreeSettings {
         domain,
         autostart: reader.found.flag(node, "autostart").unwrap_or(true),
         exclusive: reader.found.flag(node, "exclusive").unwrap_or_default(),
@@ -87,20 +87,20 @@ fn policies(reader: &mut Reader, node: Xml) -> Tree {
     }
 }
 
-fn restarts(reader: &mut Reader, node: Xml, max: &str, expire: &str) -> Restarts {
-    Restarts {
-        max: reader.found.number(node, max, 0..=COUNT_MAX as u32).filter(|n| *n > 0).map(|n| n as usize),
+fn restarts(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> RestartLimit {
+    RestartLimit {
+        max: reader.found.number(node, max, 0..=FAIL_COUNT_MAX as u32).filter(|n| *n > 0).map(|n| n as usize),
         expire_ms: reader.duration(node, expire).filter(|ms| *ms > 0),
     }
 }
 
 /// Adds `node` below the ancestors in `above`, the first of which is the service.
 fn grow<'a, 'i>(
-    reader: &mut Reader,
-    catalog: &mut Catalog<'a, 'i>,
+    reader: &mut RmReader,
+    catalog: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
     above: &mut Vec<usize>,
-) -> Option<Grown> {
+) -> Option<ParsedSubtree> {
     let resource = reader.rm.resources.len();
     if !reader.has_room(node, above.len(), DEPTH_MAX, "resources in each other")
         || !reader.has_room_for_resource(node, above.first().copied().unwrap_or(resource))
@@ -113,17 +113,17 @@ fn grow<'a, 'i>(
     let mut children: Vec<Xml> = elements(node).filter(|child| tag(*child) != "action").collect();
     children.sort_by_key(|child| kind.levels_of(tag(*child)).0);
     above.push(resource);
-    let grown: Vec<Grown> =
+    let grown: Vec<ParsedSubtree> =
         children.into_iter().filter_map(|child| grow(reader, catalog, child, above)).collect();
     above.pop();
     let own = Sequence::One(resource);
     if grown.is_empty() {
-        return Some(Grown { resource, start: own.clone(), stop: own });
+        return Some(ParsedSubtree { resource, start: own.clone(), stop: own });
     }
     let resources = &reader.rm.resources;
     let (up, mut down): (Vec<Branch>, Vec<Branch>) = grown
         .into_iter()
-        .map(|Grown { resource, start, stop }| {
+        .map(|ParsedSubtree { resource, start, stop }| {
             (Branch { resource, sequence: start }, Branch { resource, sequence: stop })
         })
         .unzip();
@@ -133,11 +133,15 @@ fn grow<'a, 'i>(
     let (mut up, mut down) = (staged(resources, up), staged(resources, down));
     up.insert(0, own.clone());
     down.push(own);
-    Some(Grown { resource, start: Sequence::InTurn(up), stop: Sequence::InTurn(down) })
+    Some(ParsedSubtree { resource, start: Sequence::InTurn(up), stop: Sequence::InTurn(down) })
 }
 
 /// Returns the definition that `node` contains inline or refers to.
-fn resolve<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, node: Xml<'a, 'i>) -> Option<usize> {
+fn resolve<'a, 'i>(
+    reader: &mut RmReader,
+    catalog: &mut DefinitionTable<'a, 'i>,
+    node: Xml<'a, 'i>,
+) -> Option<usize> {
     let Some(name) = node.attribute("ref") else { return define(reader, catalog, node, true) };
     let element = tag(node);
     for a in node.attributes().filter(|a| a.name() != "ref" && !a.name().starts_with("__")) {
@@ -163,7 +167,7 @@ fn resolve<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, node: Xml
     Some(index)
 }
 
-fn add(reader: &mut Reader, node: Xml, definition: usize, above: &[usize]) -> Option<()> {
+fn add(reader: &mut RmReader, node: Xml, definition: usize, above: &[usize]) -> Option<()> {
     reader.rm.definitions[definition].uses += 1;
     let mut ops = if node.has_attribute("ref") { actions(reader, node) } else { Vec::new() };
     let subtree = subtree(reader, node, above.is_empty());
@@ -193,7 +197,11 @@ fn add(reader: &mut Reader, node: Xml, definition: usize, above: &[usize]) -> Op
 }
 
 /// Returns the configured parameters and those inherited from the ancestors in `above`.
-fn parameters(written: &Definition, resources: &[Resource], above: &[usize]) -> Vec<(String, String)> {
+fn parameters(
+    written: &ResourceDefinition,
+    resources: &[Resource],
+    above: &[usize],
+) -> Vec<(String, String)> {
     let mut all = written.attributes.clone();
     for (name, source) in written.kind.inherited {
         let mut nearest = above.iter().rev().map(|&index| &resources[index]);
@@ -213,9 +221,11 @@ fn parameters(written: &Definition, resources: &[Resource], above: &[usize]) -> 
     all
 }
 
-fn subtree(reader: &mut Reader, node: Xml, is_root: bool) -> Option<Subtree> {
-    for a in node.attributes().filter(|a| a.name().starts_with("__") && !OF_A_PLACE.contains(&a.name())) {
-        let hint = reader.near(a.name(), OF_A_PLACE.iter().copied());
+fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
+    for a in
+        node.attributes().filter(|a| a.name().starts_with("__") && !POSITION_ATTRIBUTES.contains(&a.name()))
+    {
+        let hint = reader.near(a.name(), POSITION_ATTRIBUTES.iter().copied());
         reader.found.warn(
             a.range().start,
             format!("{} has no effect: there is no such attribute{hint}", shown(a.name())),

@@ -1,8 +1,9 @@
 //! Tests of fence agent input and metadata.
 
 use plinth_ha_conf::Parameters;
-use plinth_ha_conf::agent::{
-    Action, AgentAction, BadInput, Metadata, Outcome, Parameter, input, outcome, read_input,
+use plinth_ha_conf::fence_agent::{
+    AgentAction, AgentInputError, FenceAction, FenceAgentMetadata, FenceAgentParameter, FenceOutcome, input,
+    outcome, read_input,
 };
 use proptest::prelude::*;
 
@@ -47,17 +48,17 @@ fn parameters(all: &[(&str, &str)]) -> Parameters {
 
 #[test]
 fn metadata() {
-    let data = Metadata::parse(METADATA).unwrap();
+    let data = FenceAgentMetadata::parse(METADATA).unwrap();
     assert_eq!((data.name.as_str(), data.long.as_str()), ("fence_socket", "Switches a socket off & on."));
     let names: Vec<_> = data.parameters.iter().map(|p| p.name.as_str()).collect();
     assert_eq!(names, ["action", "ip", "ipaddr", "auth", "port"]);
-    let ip = Parameter {
+    let ip = FenceAgentParameter {
         name: "ip".into(),
         required: true,
         kind: "string".into(),
         short: "Where the switch is".into(),
         obsoletes: Some("ipaddr".into()),
-        ..Parameter::default()
+        ..FenceAgentParameter::default()
     };
     assert_eq!(data.parameters[1], ip);
     assert_eq!((data.parameters[3].kind.as_str(), data.parameters[3].options.len()), ("select", 2));
@@ -68,7 +69,7 @@ fn metadata() {
     assert_eq!(data.missing(&parameters(&[("ipaddr", "10.0.0.1")])), ["port"]);
     assert!(data.missing(&parameters(&[("ip", "10.0.0.1"), ("port", "1")])).is_empty());
 
-    let problem = Metadata::parse("<cluster/>").unwrap_err();
+    let problem = FenceAgentMetadata::parse("<cluster/>").unwrap_err();
     assert_eq!(problem.to_string(), "line 1, column 1: this is not about an agent: resource-agent is right");
 }
 
@@ -80,17 +81,20 @@ fn what_an_agent_gets() {
         ("passwd", "a=b #c"),
         ("nodename", "other"),
     ]);
-    let text = input(&given, Action::Off, "web1").unwrap();
+    let text = input(&given, FenceAction::Off, "web1").unwrap();
     assert_eq!(
         text, "agent=fence_x\npasswd=a=b #c\nnodename=other\naction=off\n",
         "a device's own name for the node counts"
     );
-    assert_eq!(input(&Parameters::new(), Action::On, "web1").unwrap(), "nodename=web1\naction=on\n");
-    let told = |name: &str, value: &str| input(&parameters(&[(name, value)]), Action::Off, "n");
-    assert_eq!(told("port", "1\naction=on"), Err(BadInput::Value("port".into())));
-    assert_eq!(told("a b", "1"), Err(BadInput::Name("a b".into())));
-    assert_eq!(told("a", &"x".repeat(100_000)), Err(BadInput::Long));
-    assert_eq!(input(&Parameters::new(), Action::Off, "n\n"), Err(BadInput::Value("nodename".into())));
+    assert_eq!(input(&Parameters::new(), FenceAction::On, "web1").unwrap(), "nodename=web1\naction=on\n");
+    let told = |name: &str, value: &str| input(&parameters(&[(name, value)]), FenceAction::Off, "n");
+    assert_eq!(told("port", "1\naction=on"), Err(AgentInputError::Value("port".into())));
+    assert_eq!(told("a b", "1"), Err(AgentInputError::Name("a b".into())));
+    assert_eq!(told("a", &"x".repeat(100_000)), Err(AgentInputError::Long));
+    assert_eq!(
+        input(&Parameters::new(), FenceAction::Off, "n\n"),
+        Err(AgentInputError::Value("nodename".into()))
+    );
 }
 
 #[test]
@@ -102,13 +106,20 @@ fn reading_it_as_an_agent_does() {
 #[test]
 fn only_zero_is_a_success() {
     for action in ["off", "ON", "Reboot", "status", "monitor", "list", "metadata", "validate-all"] {
-        let action: Action = action.parse().unwrap();
-        let off =
-            if matches!(action, Action::Status | Action::Monitor) { Outcome::Off } else { Outcome::Failed };
+        let action: FenceAction = action.parse().unwrap();
+        let off = if matches!(action, FenceAction::Status | FenceAction::Monitor) {
+            FenceOutcome::Off
+        } else {
+            FenceOutcome::Failed
+        };
         let ends = [Some(0), Some(1), Some(2), Some(255), None].map(|code| outcome(action, code));
-        assert_eq!(ends, [Outcome::Done, Outcome::Failed, off, Outcome::Failed, Outcome::Failed], "{action}");
+        assert_eq!(
+            ends,
+            [FenceOutcome::Done, FenceOutcome::Failed, off, FenceOutcome::Failed, FenceOutcome::Failed],
+            "{action}"
+        );
     }
-    assert!("explode".parse::<Action>().unwrap_err().to_string().contains("off, on, reboot"));
+    assert!("explode".parse::<FenceAction>().unwrap_err().to_string().contains("off, on, reboot"));
 }
 
 proptest! {
@@ -118,15 +129,15 @@ proptest! {
         expected.remove("option");
         expected.entry("nodename".into()).or_insert_with(|| "web1".into());
         expected.insert("action".into(), "off".into());
-        prop_assert_eq!(read_input(&input(&given, Action::Off, "web1").unwrap()), Ok(expected));
+        prop_assert_eq!(read_input(&input(&given, FenceAction::Off, "web1").unwrap()), Ok(expected));
     }
 }
 
 #[test]
 fn what_was_made_plain_stays_as_it_is() {
     for text in ["web, st \u{1}", "\u{1b}[31m red \u{1b}[0m", "\n a\n\n b \n", "\u{202e} x"] {
-        let once = plinth_ha_conf::agent::plain(text);
-        assert_eq!(plinth_ha_conf::agent::plain(&once), once, "{text:?}");
+        let once = plinth_ha_conf::fence_agent::plain(text);
+        assert_eq!(plinth_ha_conf::fence_agent::plain(&once), once, "{text:?}");
     }
-    assert_eq!(plinth_ha_conf::agent::plain("web, st \u{1}"), "web, st");
+    assert_eq!(plinth_ha_conf::fence_agent::plain("web, st \u{1}"), "web, st");
 }

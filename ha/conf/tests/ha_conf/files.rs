@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use base::NodeId;
-use ha_conf::{Cman, FenceDaemon, Heuristic, MethodDevice, Parameters, Problem, Timers, parse, read, write};
+use ha_conf::{
+    Cman, Diagnostic, FenceDaemon, Heuristic, MethodDevice, Parameters, Timers, parse, read, write,
+};
 use plinth_ha_conf as ha_conf;
 
 const FOUR: &str = include_str!("data/four.conf");
@@ -13,7 +15,7 @@ fn parameters(all: &[(&str, &str)]) -> Parameters {
     all.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
-fn told(problems: &[Problem]) -> Vec<String> {
+fn told(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|p| format!("{}:{} {}", p.line, p.column, p.message)).collect()
 }
 

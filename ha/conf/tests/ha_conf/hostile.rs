@@ -1,7 +1,7 @@
 //! Tests with malicious and unusual files. The parser must not panic or hang, and every configuration must survive a round trip.
 
 use base::NodeId;
-use plinth_ha_conf::agent::Metadata;
+use plinth_ha_conf::fence_agent::FenceAgentMetadata;
 use plinth_ha_conf::{
     BYTES_MAX, ClusterConf, ClusterNode, Heuristic, Method, MethodDevice, NewNode, PROBLEMS_MAX, Parameters,
     Quorumd, Timers, add_node, delete_node, list_nodes, parse, write,
@@ -17,7 +17,7 @@ fn entities_are_not_unfolded() {
     let bomb = "<!DOCTYPE c [<!ENTITY a \"ha\"><!ENTITY b \"&a;&a;\">]>\n<cluster name=\"&b;\"/>";
     let said = "line 1, column 1: a document type has no place here: take it out";
     assert_eq!(first(bomb), said);
-    assert_eq!(Metadata::parse(bomb).unwrap_err().to_string(), said);
+    assert_eq!(FenceAgentMetadata::parse(bomb).unwrap_err().to_string(), said);
     assert!(list_nodes(bomb, false).is_err());
     assert!(first("<cluster name=\"&b;\"/>").contains("unknown entity reference 'b'"));
 }

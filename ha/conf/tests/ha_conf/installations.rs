@@ -3,8 +3,8 @@
 
 use plinth_ha_conf as ha_conf;
 
-use ha_conf::agent::Metadata;
-use ha_conf::{FenceDaemon, Known, Problem, Reading, Timers, check_agents, read};
+use ha_conf::fence_agent::FenceAgentMetadata;
+use ha_conf::{AgentProbe, Diagnostic, FenceDaemon, ParsedConf, Timers, check_agents, read};
 
 /// Builds a complete file with two nodes and the extra XML in `inside`.
 fn pair(inside: &str) -> String {
@@ -23,11 +23,11 @@ fn pair(inside: &str) -> String {
     )
 }
 
-fn told(problems: &[Problem]) -> Vec<String> {
+fn told(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|p| format!("{}: {}", p.line, p.message)).collect()
 }
 
-fn accepted(text: &str) -> Reading {
+fn accepted(text: &str) -> ParsedConf {
     read(text).unwrap_or_else(|problems| panic!("{text}\n{:#?}", told(&problems)))
 }
 
@@ -201,7 +201,7 @@ fn devices_that_never_fence_are_told() {
     // For other agents, the metadata shows whether they need unfencing.
     let says = |actions: &str| {
         let text = format!("<resource-agent name=\"x\"><actions>{actions}</actions></resource-agent>");
-        let said = check_agents(&pair(""), |_| Known::Told(Metadata::parse(&text).unwrap()));
+        let said = check_agents(&pair(""), |_| AgentProbe::Told(FenceAgentMetadata::parse(&text).unwrap()));
         told(&said).into_iter().filter(|line| line.contains("unfence")).collect::<Vec<_>>()
     };
     let (off, on, reboot) = ("<action name=\"off\"/>", "<action name=\"on\"/>", "<action name=\"reboot\"/>");
@@ -231,7 +231,7 @@ fn agents_are_asked_what_they_know() {
     let text = pair("")
         .replace("ipaddr=\"apc\" login=", "ssl-secure=\"1\" hostname=\"ilo2\" timeout=\"90\" verbos=")
         .replace(" port=\"2\"", "");
-    let said = check_agents(&text, |_| Known::Told(Metadata::parse(ILO).unwrap()));
+    let said = check_agents(&text, |_| AgentProbe::Told(FenceAgentMetadata::parse(ILO).unwrap()));
     assert_eq!(
         told(&said),
         [
@@ -243,12 +243,13 @@ fn agents_are_asked_what_they_know() {
             "5: fence_apc does not know \"passwd\"",
         ]
     );
-    assert_eq!(check_agents(&text, |_| Known::Silent), []);
+    assert_eq!(check_agents(&text, |_| AgentProbe::Silent), []);
     let said =
-        check_agents(&text, |parameters| Known::Missing(format!("there is no {}", parameters["agent"])));
+        check_agents(&text, |parameters| AgentProbe::Missing(format!("there is no {}", parameters["agent"])));
     assert_eq!(told(&said), ["5: this device never fences: there is no fence_apc"]);
     let storage = pair("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
-    let said =
-        check_agents(&storage, |p| Metadata::of_built_in(&p["agent"]).map_or(Known::Silent, Known::Told));
+    let said = check_agents(&storage, |p| {
+        FenceAgentMetadata::of_built_in(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
+    });
     assert!(told(&said).contains(&"4: fence_plinth needs ipaddr for web1".to_owned()), "{said:?}");
 }

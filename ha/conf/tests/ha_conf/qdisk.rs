@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use base::NodeId;
 use plinth_ha_conf::qdisk::{
-    Beat, Damage, Header, LABEL_BYTES_MAX, Layout, Message, Nodes, State, Status, beat,
+    BlockError, ElectionMessage, Header, LABEL_BYTES_MAX, Layout, NodeMask, SlotLiveness, SlotState,
+    StatusBlock, beat,
 };
 use proptest::prelude::*;
 
@@ -41,24 +42,24 @@ fn layout() -> Layout {
     Layout::new(512).unwrap()
 }
 
-fn nodes(ids: &[u32]) -> Nodes {
+fn nodes(ids: &[u32]) -> NodeMask {
     ids.iter().map(|id| NodeId(*id)).collect()
 }
 
-fn golden() -> Status {
-    Status {
+fn golden() -> StatusBlock {
+    StatusBlock {
         node: NodeId(3),
         updated_by: NodeId(3),
         written_s: 1_600_000_000,
         writes: 0,
-        state: State::Master,
+        state: SlotState::Master,
         flags: 5,
         score: 2,
         score_max: 3,
         cycle_average: Duration::new(1, 234_000),
         cycle_last: Duration::new(5, 678_000),
         incarnation: 0x1122_3344_5566_7788,
-        message: Message::Ack,
+        message: ElectionMessage::Ack,
         sequence: 7,
         argument: 2,
         online: nodes(&[1, 3, 4, 16]),
@@ -77,8 +78,8 @@ fn what_qdiskd_wrote() {
     };
     assert_eq!(header, expected);
     assert!(header.fits(layout()) && !header.fits(Layout::new(4096).unwrap()));
-    assert_eq!(Status::decode(NodeId(3), &block(SLOT)), Ok(golden()));
-    assert_eq!(Status::decode(NodeId(2), &block(SLOT)), Err(Damage::OtherNode(NodeId(3))));
+    assert_eq!(StatusBlock::decode(NodeId(3), &block(SLOT)), Ok(golden()));
+    assert_eq!(StatusBlock::decode(NodeId(2), &block(SLOT)), Err(BlockError::OtherNode(NodeId(3))));
 }
 
 /// Our encoding matches in all fields that readers use. The shared header's timestamp and checksum depend on the time of writing.
@@ -102,38 +103,38 @@ fn places() {
 
 #[test]
 fn a_torn_slot_is_no_slot() {
-    let (old, new) = (block(SLOT), Status { sequence: 8, writes: 1, ..golden() }.encode(layout()));
+    let (old, new) = (block(SLOT), StatusBlock { sequence: 8, writes: 1, ..golden() }.encode(layout()));
     for cut in 1..112 {
         let torn = [&new[..cut], &old[cut..]].concat();
-        let read = Status::decode(NodeId(3), &torn);
+        let read = StatusBlock::decode(NodeId(3), &torn);
         assert!(torn == old || torn == new || read.is_err(), "torn at {cut}: {read:?}");
     }
-    assert_eq!(Status::decode(NodeId(3), &[0; 512]), Err(Damage::Blank));
-    assert_eq!(Status::decode(NodeId(3), &old[..31]), Err(Damage::Short));
-    assert_eq!(Status::decode(NodeId(3), &old[..111]), Err(Damage::Data));
-    assert_eq!(Status::decode(NodeId(3), &block(HEADER)), Err(Damage::Foreign));
-    assert_eq!(Header::decode(&old), Err(Damage::Foreign));
+    assert_eq!(StatusBlock::decode(NodeId(3), &[0; 512]), Err(BlockError::Blank));
+    assert_eq!(StatusBlock::decode(NodeId(3), &old[..31]), Err(BlockError::Short));
+    assert_eq!(StatusBlock::decode(NodeId(3), &old[..111]), Err(BlockError::Data));
+    assert_eq!(StatusBlock::decode(NodeId(3), &block(HEADER)), Err(BlockError::Foreign));
+    assert_eq!(Header::decode(&old), Err(BlockError::Foreign));
 }
 
 #[test]
 fn only_new_writes_are_a_sign_of_life() {
-    let status = |incarnation, writes, written_s| Status { incarnation, writes, written_s, ..golden() };
+    let status = |incarnation, writes, written_s| StatusBlock { incarnation, writes, written_s, ..golden() };
     let before = status(1, 10, 1000);
-    let beats = |now: Status| beat(Some(&before), &Ok(now));
-    assert_eq!(beats(status(1, 11, 1000)), Beat::Alive);
-    assert_eq!(beats(status(1, 11, 500)), Beat::Alive, "the clock was set back");
-    assert_eq!(beats(status(1, 10, 1000)), Beat::Silent);
-    assert_eq!(beats(status(1, 9, 2000)), Beat::Silent, "an old slot came back");
-    assert_eq!(beats(status(2, 11, 2000)), Beat::New);
-    assert_eq!(beats(status(0, 11, 1000)), Beat::Silent, "a slot of an earlier life came back");
-    assert_eq!(beats(status(0, 1, 1001)), Beat::New, "a node that lost its state counts anew");
-    assert_eq!(beats(Status { updated_by: NodeId(1), ..status(1, 11, 1000) }), Beat::Silent);
-    assert_eq!(beat(None, &Ok(status(1, 11, 1000))), Beat::New);
-    assert_eq!(beat(Some(&before), &Err(Damage::Data)), Beat::Silent);
+    let beats = |now: StatusBlock| beat(Some(&before), &Ok(now));
+    assert_eq!(beats(status(1, 11, 1000)), SlotLiveness::Alive);
+    assert_eq!(beats(status(1, 11, 500)), SlotLiveness::Alive, "the clock was set back");
+    assert_eq!(beats(status(1, 10, 1000)), SlotLiveness::Silent);
+    assert_eq!(beats(status(1, 9, 2000)), SlotLiveness::Silent, "an old slot came back");
+    assert_eq!(beats(status(2, 11, 2000)), SlotLiveness::New);
+    assert_eq!(beats(status(0, 11, 1000)), SlotLiveness::Silent, "a slot of an earlier life came back");
+    assert_eq!(beats(status(0, 1, 1001)), SlotLiveness::New, "a node that lost its state counts anew");
+    assert_eq!(beats(StatusBlock { updated_by: NodeId(1), ..status(1, 11, 1000) }), SlotLiveness::Silent);
+    assert_eq!(beat(None, &Ok(status(1, 11, 1000))), SlotLiveness::New);
+    assert_eq!(beat(Some(&before), &Err(BlockError::Data)), SlotLiveness::Silent);
     // qdiskd has no write counter, so its timestamp is used.
     let theirs = status(1, 0, 1000);
-    assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1001))), Beat::Alive);
-    assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1000))), Beat::Silent);
+    assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1001))), SlotLiveness::Alive);
+    assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1000))), SlotLiveness::Silent);
 }
 
 #[test]
@@ -147,19 +148,19 @@ fn listings_of_mkqdisk() {
                     \tFlags: 0005\n\tScore: 2/3\n\tAverage Cycle speed: 1.000234 seconds\n\
                     \tLast Cycle speed: 5.000678 seconds\n\tIncarnation: 1122334455667788\n";
     assert_eq!(golden().listing(date), expected);
-    assert_eq!(Status::unused(NodeId(1), 5).listing(date), "");
+    assert_eq!(StatusBlock::unused(NodeId(1), 5).listing(date), "");
 }
 
 prop_compose! {
     fn status()(
         node in 1u32..=16, by in 0u32..=16, (written_s, writes, incarnation) in any::<(u64, u64, u64)>(),
-        state in prop::sample::select(vec![State::None, State::Evicted, State::Initializing, State::Running, State::Master]),
+        state in prop::sample::select(vec![SlotState::None, SlotState::Evicted, SlotState::Initializing, SlotState::Running, SlotState::Master]),
         (flags, score, score_max, sequence, argument) in any::<(u16, u16, u16, u16, u32)>(),
         (average, last) in (any::<u32>(), any::<u32>()),
-        message in prop::sample::select(vec![Message::None, Message::Bid, Message::Ack, Message::Nack, Message::Mask]),
+        message in prop::sample::select(vec![ElectionMessage::None, ElectionMessage::Bid, ElectionMessage::Ack, ElectionMessage::Nack, ElectionMessage::Mask]),
         (online, members) in (prop::collection::vec(1u32..=16, 0..16), prop::collection::vec(1u32..=16, 0..16)),
-    ) -> Status {
-        Status {
+    ) -> StatusBlock {
+        StatusBlock {
             node: NodeId(node), updated_by: NodeId(by), written_s, writes, state, flags, score, score_max,
             cycle_average: Duration::from_micros(average.into()), cycle_last: Duration::from_micros(last.into()),
             incarnation, message, sequence, argument, online: nodes(&online), members: nodes(&members),
@@ -173,7 +174,7 @@ proptest! {
         let layout = Layout::new(sector).unwrap();
         let block = status.encode(layout);
         prop_assert_eq!(block.len(), layout.sector());
-        prop_assert_eq!(Status::decode(status.node, &block), Ok(status));
+        prop_assert_eq!(StatusBlock::decode(status.node, &block), Ok(status));
     }
 
     #[test]
@@ -181,7 +182,7 @@ proptest! {
         let whole = status.encode(layout());
         let mut block = whole.clone();
         block[at] = to;
-        prop_assert_eq!(Status::decode(status.node, &block).is_ok(), block == whole);
+        prop_assert_eq!(StatusBlock::decode(status.node, &block).is_ok(), block == whole);
     }
 
     #[test]
@@ -193,6 +194,6 @@ proptest! {
 
     #[test]
     fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), node in any::<u32>()) {
-        prop_assert!(Status::decode(NodeId(node), &bytes).is_err() && Header::decode(&bytes).is_err());
+        prop_assert!(StatusBlock::decode(NodeId(node), &bytes).is_err() && Header::decode(&bytes).is_err());
     }
 }

@@ -1,21 +1,21 @@
 //! `cman_tool`: membership and votes.
 
+mod change;
 mod show;
-mod work;
 
 use control::CallError;
-use tool::getopt::{Grammar, JSON};
-use tool::{Given, Stop, Terminal};
+use tool::getopt::{JSON, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-use crate::ask;
+use crate::daemon_client;
 
 /// The version of the cman interface whose output is imitated.
-const INTERFACE: &str = "6.2.0";
-const GRAMMAR: Grammar = Grammar::short("m:n:v:e:2p:c:r::i:N:t:o:k:F:C:VAPwfqah?XD::Sd::");
+const CMAN_INTERFACE_VERSION: &str = "6.2.0";
+const GRAMMAR: OptionSpec = OptionSpec::short("m:n:v:e:2p:c:r::i:N:t:o:k:F:C:VAPwfqah?XD::Sd::");
 
 /// The requested operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Operation {
+enum CmanOperation {
     Join,
     Leave,
     Expected,
@@ -29,26 +29,26 @@ enum Operation {
     Debug,
 }
 
-impl Operation {
-    const ALL: [(&'static str, Operation); 11] = [
-        ("join", Operation::Join),
-        ("leave", Operation::Leave),
-        ("kill", Operation::Kill),
-        ("expected", Operation::Expected),
-        ("votes", Operation::Votes),
-        ("version", Operation::Version),
-        ("wait", Operation::Wait),
-        ("status", Operation::Status),
-        ("nodes", Operation::Nodes),
-        ("services", Operation::Services),
-        ("debug", Operation::Debug),
+impl CmanOperation {
+    const ALL: [(&'static str, CmanOperation); 11] = [
+        ("join", CmanOperation::Join),
+        ("leave", CmanOperation::Leave),
+        ("kill", CmanOperation::Kill),
+        ("expected", CmanOperation::Expected),
+        ("votes", CmanOperation::Votes),
+        ("version", CmanOperation::Version),
+        ("wait", CmanOperation::Wait),
+        ("status", CmanOperation::Status),
+        ("nodes", CmanOperation::Nodes),
+        ("services", CmanOperation::Services),
+        ("debug", CmanOperation::Debug),
     ];
 }
 
 /// The parsed command line.
 #[derive(Debug, Default)]
-struct Line {
-    operation: Option<Operation>,
+struct CmanToolArgs {
+    operation: Option<CmanOperation>,
     nodes: Vec<String>,
     votes: Option<u32>,
     expected: Option<u32>,
@@ -70,9 +70,9 @@ struct Line {
 }
 
 /// The error message if the cluster cannot be reached.
-fn unreachable(e: &CallError) -> Stop {
+fn unreachable(e: &CallError) -> ExitError {
     match e {
-        _ if ask::is_absent(e) => "Cannot open connection to cman, is it running ?".into(),
+        _ if daemon_client::is_absent(e) => "Cannot open connection to cman, is it running ?".into(),
         CallError::NoDaemon { .. } => "Cannot open connection to cman, permission denied.".into(),
         other => other.to_string().into(),
     }
@@ -81,17 +81,17 @@ fn unreachable(e: &CallError) -> Stop {
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = read(args, t).and_then(|line| match line.operation {
-        Some(Operation::Status) => show::status(&line, t),
-        Some(Operation::Nodes) => show::nodes(&line, t),
-        Some(Operation::Services) => show::services(&line, t),
-        Some(Operation::Version) if line.version.is_none() => show::version(&line, t),
-        Some(operation) => work::run(operation, &line, t),
+        Some(CmanOperation::Status) => show::status(&line, t),
+        Some(CmanOperation::Nodes) => show::nodes(&line, t),
+        Some(CmanOperation::Services) => show::services(&line, t),
+        Some(CmanOperation::Version) if line.version.is_none() => show::version(&line, t),
+        Some(operation) => change::run(operation, &line, t),
         None => Err("no operation specified".into()),
     });
     t.end("cman_tool", result.map(|()| 0))
 }
 
-fn number(letter: char, text: &str) -> Result<u32, Stop> {
+fn number(letter: char, text: &str) -> Result<u32, ExitError> {
     let negative = text.strip_prefix('-').is_some_and(|rest| rest.parse::<u32>().is_ok());
     if negative {
         return Err(format!("argument to {letter} cannot be negative").into());
@@ -100,8 +100,8 @@ fn number(letter: char, text: &str) -> Result<u32, Stop> {
 }
 
 /// Returns the whole usage text, or the section for one operation.
-fn usage(operation: Option<Operation>) -> String {
-    let named = Operation::ALL.iter().find(|(_, op)| Some(*op) == operation);
+fn usage(operation: Option<CmanOperation>) -> String {
+    let named = CmanOperation::ALL.iter().find(|(_, op)| Some(*op) == operation);
     let Some((name, _)) = named else { return USAGE.to_owned() };
     let about = |section: &&str| section.split_whitespace().next() == Some(name);
     let mut sections = USAGE.trim_end().split("\n\n");
@@ -110,13 +110,13 @@ fn usage(operation: Option<Operation>) -> String {
     format!("{}\n", all.join("\n\n"))
 }
 
-fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
+fn read(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError> {
     let short = |argument: &String| if argument == "--help" { "-h".to_owned() } else { argument.clone() };
-    let Some(given) = Given::read(&args.iter().map(short).collect::<Vec<_>>(), &GRAMMAR, t) else {
+    let Some(given) = ParsedArgs::read(&args.iter().map(short).collect::<Vec<_>>(), &GRAMMAR, t) else {
         t.complain("Please use '-h' for usage.\n");
-        return Err(Stop::said(1));
+        return Err(ExitError::said(1));
     };
-    let (mut line, mut help) = (Line::default(), false);
+    let (mut line, mut help) = (CmanToolArgs::default(), false);
     for (letter, value) in given.options {
         match letter {
             'n' => line.nodes.push(value),
@@ -135,7 +135,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
             'h' | '?' => help = true,
             'V' => {
                 t.print(&format!("cman_tool (plinth {})\n", env!("CARGO_PKG_VERSION")));
-                return Err(Stop::said(0));
+                return Err(ExitError::said(0));
             }
             // These options need no action: cluster.conf is always validated, and there are no openais services.
             'A' | 'P' | 'D' | 'S' | 'd' => {}
@@ -143,7 +143,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
         }
     }
     for word in given.operands {
-        match Operation::ALL.iter().find(|(name, _)| *name == word) {
+        match CmanOperation::ALL.iter().find(|(name, _)| *name == word) {
             Some(_) if line.operation.is_some() => {
                 return Err("can't specify two operations".into());
             }
@@ -154,13 +154,13 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
             None if line.version == Some(0) && word.parse::<u32>().is_ok() => {
                 line.version = Some(number('r', &word)?);
             }
-            None if line.operation == Some(Operation::Debug) => line.debug = Some(number('d', &word)?),
+            None if line.operation == Some(CmanOperation::Debug) => line.debug = Some(number('d', &word)?),
             None => return Err(format!("unknown option {word}").into()),
         }
     }
     if help {
         t.print(&usage(line.operation));
-        return Err(Stop::said(0));
+        return Err(ExitError::said(0));
     }
     Ok(line)
 }

@@ -2,15 +2,15 @@
 
 use std::fmt::Write;
 
-use ha_node::api::{Cluster, FenceDomain, NodeStatus, Standing, Way};
-use tool::{Stop, Terminal, time};
+use ha_node::api::{ClusterStatus, FenceDomain, MembershipState, NodeStanding, NodeStatus};
+use tool::{ExitError, Terminal, time};
 
-use super::{INTERFACE, Line, unreachable};
-use crate::{ask, fence_tool};
+use super::{CMAN_INTERFACE_VERSION, CmanToolArgs, unreachable};
+use crate::{daemon_client, fence_tool};
 
 /// Runs `cman_tool status`.
-pub fn status(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let cluster = ask::cluster(&t.root).map_err(|e| unreachable(&e))?;
+pub fn status(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
     if line.json {
         return Ok(t.json(&cluster)?);
     }
@@ -18,19 +18,19 @@ pub fn status(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn status_text(c: &Cluster) -> String {
+fn status_text(c: &ClusterStatus) -> String {
     let state = match c.way {
-        Way::Joining => "Joining",
-        Way::Member => "Cluster-Member",
-        Way::Leaving => "Leaving",
+        MembershipState::Joining => "Joining",
+        MembershipState::Member => "Cluster-Member",
+        MembershipState::Leaving => "Leaving",
     };
-    let here = c.nodes.iter().filter(|n| n.standing == Standing::Member).count();
+    let here = c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).count();
     let me = c.nodes.iter().find(|n| n.id == c.me);
     let device = c.quorum.device.filter(|&votes| votes > 0);
-    let stale: Vec<&NodeStatus> = c.nodes.iter().filter(|n| n.standing == Standing::Stale).collect();
+    let stale: Vec<&NodeStatus> = c.nodes.iter().filter(|n| n.standing == NodeStanding::Stale).collect();
     let flags = [
         (c.two_node, " 2node"),
-        (c.way == Way::Leaving, " Shutdown"),
+        (c.way == MembershipState::Leaving, " Shutdown"),
         (!stale.is_empty(), " DisallowedNodes"),
         (c.has_state, " HaveState"),
     ];
@@ -38,7 +38,7 @@ fn status_text(c: &Cluster) -> String {
     // Match cman's output for two nodes: one node is enough once it has fenced the other.
     let (expected, quorum) = if c.two_node { (1, 1) } else { (c.quorum.expected, c.quorum.quorum) };
     let mut text = format!(
-        "Version: {INTERFACE}\nConfig Version: {}\nCluster Name: {}\nCluster Id: {}\nCluster Member: Yes\n\
+        "Version: {CMAN_INTERFACE_VERSION}\nConfig Version: {}\nCluster Name: {}\nCluster Id: {}\nCluster Member: Yes\n\
          Cluster Generation: {}\nMembership state: {state}\nNodes: {here}\nExpected votes: {}\n",
         c.config_version, c.name, c.id, c.generation, expected
     );
@@ -72,18 +72,19 @@ fn addresses(node: &NodeStatus, end: &str) -> String {
 }
 
 /// Runs `cman_tool nodes`.
-pub fn nodes(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
+pub fn nodes(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let words = line.format.iter().flat_map(|format| format.split(','));
     if let Some(word) = words.into_iter().find(|word| !FIELDS.contains(word)) {
         return Err(format!("-F: there is no field {word:?}; {} are", FIELDS.join(", ")).into());
     }
-    let cluster = ask::cluster(&t.root).map_err(|e| unreachable(&e))?;
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
     let device = cluster.disk.iter().map(|d| &d.device);
     let names: Vec<&String> = cluster.nodes.iter().map(|n| &n.name).chain(device).collect();
     if let Some(name) = line.nodes.iter().find(|name| !names.contains(name)) {
         return Err(format!("the cluster has no node {name}").into());
     }
-    let fencing = line.fencing.then(|| ask::fencing(&t.root)).transpose().map_err(|e| unreachable(&e))?;
+    let fencing =
+        line.fencing.then(|| daemon_client::fencing(&t.root)).transpose().map_err(|e| unreachable(&e))?;
     if line.json {
         let wanted: Vec<&NodeStatus> = cluster.nodes.iter().filter(|n| is_wanted(line, &n.name)).collect();
         return Ok(t.json(&wanted)?);
@@ -92,13 +93,13 @@ pub fn nodes(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn is_wanted(line: &Line, name: &str) -> bool {
+fn is_wanted(line: &CmanToolArgs, name: &str) -> bool {
     line.nodes.is_empty() || line.nodes.iter().any(|n| n == name)
 }
 
-fn nodes_text(line: &Line, c: &Cluster, fencing: Option<&FenceDomain>) -> String {
+fn nodes_text(line: &CmanToolArgs, c: &ClusterStatus, fencing: Option<&FenceDomain>) -> String {
     let mut text = String::new();
-    let stale = c.nodes.iter().filter(|n| n.standing == Standing::Stale).count();
+    let stale = c.nodes.iter().filter(|n| n.standing == NodeStanding::Stale).count();
     if stale > 0 {
         let _ = writeln!(
             text,
@@ -129,9 +130,9 @@ fn nodes_text(line: &Line, c: &Cluster, fencing: Option<&FenceDomain>) -> String
 
 fn letter(node: &NodeStatus) -> char {
     match node.standing {
-        Standing::Member => 'M',
-        Standing::Stale => 'd',
-        Standing::Away => 'X',
+        NodeStanding::Member => 'M',
+        NodeStanding::Stale => 'd',
+        NodeStanding::Away => 'X',
     }
 }
 
@@ -155,7 +156,7 @@ fn last_fenced(fencing: &FenceDomain, node: &NodeStatus) -> String {
 const FIELDS: [&str; 7] = ["id", "name", "type", "addr", "votes", "exp", "state"];
 
 /// Formats a node with the fields given by `-F`.
-fn formatted(c: &Cluster, node: &NodeStatus, format: &str) -> String {
+fn formatted(c: &ClusterStatus, node: &NodeStatus, format: &str) -> String {
     let mut text = String::new();
     for word in format.split(',') {
         let field = match word {
@@ -166,9 +167,9 @@ fn formatted(c: &Cluster, node: &NodeStatus, format: &str) -> String {
             "votes" => node.votes.to_string(),
             "exp" => c.quorum.expected.to_string(),
             "state" => match node.standing {
-                Standing::Member => "Member".into(),
-                Standing::Stale => "Disallowed".into(),
-                Standing::Away => "Dead".into(),
+                NodeStanding::Member => "Member".into(),
+                NodeStanding::Stale => "Disallowed".into(),
+                NodeStanding::Away => "Dead".into(),
             },
             _ => continue,
         };
@@ -180,8 +181,8 @@ fn formatted(c: &Cluster, node: &NodeStatus, format: &str) -> String {
 }
 
 /// Runs `cman_tool services`, which has the same output as `group_tool ls`.
-pub fn services(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let domain = ask::fencing(&t.root).map_err(|e| unreachable(&e))?;
+pub fn services(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let domain = daemon_client::fencing(&t.root).map_err(|e| unreachable(&e))?;
     if line.json {
         return Ok(t.json(&domain)?);
     }
@@ -191,12 +192,12 @@ pub fn services(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
 }
 
 /// Runs `cman_tool version`.
-pub fn version(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let cluster = ask::cluster(&t.root).map_err(|e| unreachable(&e))?;
+pub fn version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
     if line.json {
-        let version = serde_json::json!({ "version": INTERFACE, "config_version": cluster.config_version });
+        let version = serde_json::json!({ "version": CMAN_INTERFACE_VERSION, "config_version": cluster.config_version });
         return Ok(t.json(&version)?);
     }
-    t.print(&format!("{INTERFACE} config {}\n", cluster.config_version));
+    t.print(&format!("{CMAN_INTERFACE_VERSION} config {}\n", cluster.config_version));
     Ok(())
 }

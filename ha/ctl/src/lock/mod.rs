@@ -1,6 +1,6 @@
 //! `plinth lock`: runs a command while this node holds a cluster lock.
 
-mod running;
+mod supervisor;
 
 use std::ffi::OsString;
 use std::os::fd::AsRawFd;
@@ -10,39 +10,41 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use control::{CallError, Failure};
 use ha_dlm::Mode;
-use ha_locks::api::{self, About, Asks, GivesUp, Held, Wanted, Why};
-use ha_locks::waiter::{Round, Waiter};
-use tool::{QUICK, Stop, Terminal, arguments};
+use ha_locks::api::{
+    self, GrantedLock, HeldLockRef, LockQuery, PolledLockRequest, ResourceContention, TakeLockRequest,
+};
+use ha_locks::waiter::{PollResult, Waiter};
+use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
 
 use crate::cluster::failed;
-use running::{Ended, Heirs, Running};
+use supervisor::{CommandExit, InheritedPipe, SupervisedCommand};
 
 /// The exit code if the lock is held by others, or was lost.
-const BUSY: i32 = 75;
+const EXIT_BUSY: i32 = 75;
 /// The exit code if the lock manager is unavailable. It is not 1, because the command could also return 1.
-const UNAVAILABLE: i32 = 69;
+const EXIT_UNAVAILABLE: i32 = 69;
 /// The exit code for a usage error.
-const USAGE: i32 = 2;
+const EXIT_USAGE: i32 = 2;
 /// How long a node may take to join a lockspace, even if the lock timeout is shorter.
-const JOIN: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a membership change may delay grants.
-const CHANGE: Duration = Duration::from_secs(1);
+const MEMBERSHIP_CHANGE_GRACE: Duration = Duration::from_secs(1);
 /// How long to wait before reporting the reason for a delay, unless the reason is another holder.
-const SILENT: Duration = Duration::from_secs(3);
+const DELAY_REPORT_AFTER: Duration = Duration::from_secs(3);
 /// The interval between checks for such a reason while others hold the lock.
-const LOOK: Duration = Duration::from_secs(10);
+const DELAY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Stands for an unlimited timeout. Each request renews it.
 const FOREVER_MS: u64 = 86_400_000;
 /// The environment variable that holds the lock value block as text. It is unset if the value has been lost.
-const VALUE: &str = "PLINTH_LOCK_VALUE";
+const ENV_LOCK_VALUE: &str = "PLINTH_LOCK_VALUE";
 /// The environment variable that gives a nested `plinth lock` the PID of the enclosing one.
-const WITHIN: &str = "PLINTH_LOCK_PID";
+const ENV_LOCK_PID: &str = "PLINTH_LOCK_PID";
 
 /// Runs a command while this node has a lock of the cluster, and ends with its exit code (128 and the signal's number where one ended it); with
 /// 75 where others have the lock, or where it was lost: the command is ended then.
 #[derive(Debug, Parser)]
 #[command(name = "plinth lock", version)]
-struct Arguments {
+struct LockArgs {
     /// what is locked: 1 to 64 bytes
     #[arg(value_parser = name)]
     name: String,
@@ -65,7 +67,7 @@ struct Arguments {
     #[arg(short, long, conflicts_with = "timeout")]
     nonblock: bool,
     /// the exit code where others have the lock
-    #[arg(short = 'E', long, value_name = "CODE", default_value_t = BUSY, value_parser = clap::value_parser!(i32).range(0..=255))]
+    #[arg(short = 'E', long, value_name = "CODE", default_value_t = EXIT_BUSY, value_parser = clap::value_parser!(i32).range(0..=255))]
     conflict_exit_code: i32,
     /// what PLINTH_LOCK_VALUE says to the next ones, if the command succeeds: up to 32 bytes, with a mode that may write it (PW, EX)
     #[arg(long, value_name = "TEXT")]
@@ -80,8 +82,8 @@ pub(crate) fn mode(word: &str) -> Result<Mode, String> {
     Mode::ALL.into_iter().find(is_it).ok_or_else(|| "NL, CR, CW, PR, PW or EX would be right".to_owned())
 }
 
-fn unavailable(why: &impl ToString) -> Stop {
-    Stop::new(UNAVAILABLE, why.to_string())
+fn unavailable(why: &impl ToString) -> ExitError {
+    ExitError::new(EXIT_UNAVAILABLE, why.to_string())
 }
 
 pub(crate) fn name(word: &str) -> Result<String, String> {
@@ -110,7 +112,7 @@ fn seconds(word: &str) -> Result<Duration, String> {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let arguments: Arguments = match arguments(args, t) {
+    let arguments: LockArgs = match arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
@@ -118,19 +120,22 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("plinth lock", done)
 }
 
-impl Arguments {
+impl LockArgs {
     fn mode(&self) -> Mode {
         if self.shared { Mode::Pr } else { self.mode }
     }
 
-    fn check(&self) -> Result<(), Stop> {
+    fn check(&self) -> Result<(), ExitError> {
         let Some(value) = &self.set_value else { return Ok(()) };
         if value.len() > ha_dlm::VALUE_BYTES {
-            return Err(Stop::new(USAGE, format!("--set-value takes up to {} bytes", ha_dlm::VALUE_BYTES)));
+            return Err(ExitError::new(
+                EXIT_USAGE,
+                format!("--set-value takes up to {} bytes", ha_dlm::VALUE_BYTES),
+            ));
         }
         if !self.mode().writes() {
-            return Err(Stop::new(
-                USAGE,
+            return Err(ExitError::new(
+                EXIT_USAGE,
                 format!("{} cannot --set-value: PW and EX can", self.mode().name()),
             ));
         }
@@ -146,18 +151,18 @@ impl Arguments {
 
     /// Describes what blocks all grants, such as pending fencing. Other holders do not count.
     fn obstacle(&self, t: &Terminal<'_>) -> Option<String> {
-        let about = About { lockspace: self.lockspace.clone(), name: self.name.clone() };
-        let why: Why = t.ask(api::WHY, &about, QUICK).ok()?;
+        let about = LockQuery { lockspace: self.lockspace.clone(), name: self.name.clone() };
+        let why: ResourceContention = t.ask(api::WHY, &about, SHORT_REQUEST_TIMEOUT).ok()?;
         Some(format!("{} is not granted before {}", self.name, why.waits_for.first()?))
     }
 
-    fn refused(&self, e: &CallError, t: &Terminal<'_>) -> Stop {
+    fn refused(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
         match e {
             CallError::Refused(Failure { kind, message }) if kind == Failure::BUSY => {
-                Stop::new(self.conflict_exit_code, self.obstacle(t).unwrap_or_else(|| message.clone()))
+                ExitError::new(self.conflict_exit_code, self.obstacle(t).unwrap_or_else(|| message.clone()))
             }
             CallError::Refused(Failure { kind, message }) if kind == api::DEADLOCK => {
-                Stop::new(self.conflict_exit_code, message.clone())
+                ExitError::new(self.conflict_exit_code, message.clone())
             }
             other => {
                 let stop = failed(other);
@@ -167,31 +172,31 @@ impl Arguments {
     }
 
     /// Waits for the lock and acquires it.
-    fn take(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<Held, Stop> {
+    fn take(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<GrantedLock, ExitError> {
         let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
-        let mut look = SILENT;
-        let within = t.variable(WITHIN).and_then(|pid| pid.parse().ok());
+        let mut look = DELAY_REPORT_AFTER;
+        let within = t.variable(ENV_LOCK_PID).and_then(|pid| pid.parse().ok());
         loop {
             let (lockspace, name) = (self.lockspace.clone(), self.name.clone());
             let (mode, patience_ms, pid) = (self.mode(), self.patience(began), std::process::id());
-            let wanted = Wanted { lockspace, name, mode, patience_ms, pid };
-            let asks = Asks { wanted, pipes, within, writes: self.set_value.is_some() };
+            let wanted = TakeLockRequest { lockspace, name, mode, patience_ms, pid };
+            let asks = PolledLockRequest { wanted, pipes, within, writes: self.set_value.is_some() };
             let (why, limit) = match waiter.ask(&t.root, &asks).map_err(|e| self.refused(&e, t))? {
-                Round::Held(held) => return Ok(held),
-                Round::Waits if is_told || began.elapsed() < look => continue,
-                Round::Waits => {
-                    look = began.elapsed() + LOOK;
+                PollResult::Held(held) => return Ok(held),
+                PollResult::Waits if is_told || began.elapsed() < look => continue,
+                PollResult::Waits => {
+                    look = began.elapsed() + DELAY_POLL_INTERVAL;
                     let Some(why) = self.obstacle(t) else { continue };
                     // In this case, the daemon enforces the timeout.
                     (why, Duration::MAX)
                 }
-                Round::Joins(why) => (why, JOIN),
-                Round::Suspended(why) => (why, CHANGE),
+                PollResult::Joins(why) => (why, JOIN_TIMEOUT),
+                PollResult::Suspended(why) => (why, MEMBERSHIP_CHANGE_GRACE),
             };
             if self.patience(began) == 0 && began.elapsed() >= limit {
-                return Err(Stop::new(BUSY, why));
+                return Err(ExitError::new(EXIT_BUSY, why));
             }
-            if !is_told && began.elapsed() >= SILENT {
+            if !is_told && began.elapsed() >= DELAY_REPORT_AFTER {
                 t.complain(&format!("plinth lock: {why}; it is waited for\n"));
                 is_told = true;
             }
@@ -208,44 +213,47 @@ fn words(command: &[String]) -> Vec<OsString> {
 }
 
 /// Passes the value that the last holder stored to the command's environment.
-fn tell_value(name: &str, held: &Held, command: &mut Command, t: &mut Terminal<'_>) {
+fn tell_value(name: &str, held: &GrantedLock, command: &mut Command, t: &mut Terminal<'_>) {
     let text =
         held.value.as_ref().map(|value| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned());
     match text {
         Some(text) if !(held.is_value_lost && text.is_empty()) => {
             if held.is_value_lost {
-                t.complain(&format!("plinth lock: {name}: {VALUE} may be old: somebody who could write it did not end in order\n"));
+                t.complain(&format!("plinth lock: {name}: {ENV_LOCK_VALUE} may be old: somebody who could write it did not end in order\n"));
             }
-            command.env(VALUE, text);
+            command.env(ENV_LOCK_VALUE, text);
         }
-        _ => drop(command.env_remove(VALUE)),
+        _ => drop(command.env_remove(ENV_LOCK_VALUE)),
     }
 }
 
-fn locked(a: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     a.check()?;
     // The lock is held as long as this process lives or, as with flock(1), any process that inherited the write end of the second
     // pipe.
     let (own, heirs) =
-        (std::io::pipe().map_err(|e| unavailable(&e))?, Heirs::new().map_err(|e| unavailable(&e))?);
+        (std::io::pipe().map_err(|e| unavailable(&e))?, InheritedPipe::new().map_err(|e| unavailable(&e))?);
     let held = a.take([own.0.as_raw_fd(), heirs.reads.as_raw_fd()], t)?;
     let words = words(&a.command);
     let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).env(WITHIN, std::process::id().to_string());
+    command.args(&words[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
     tell_value(&a.name, &held, &mut command, t);
     let _ = t.out.flush();
-    let gives = GivesUp { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
-    let running = match Running::start(&mut command, &t.root, &gives, heirs) {
+    let gives = HeldLockRef { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
+    let running = match SupervisedCommand::start(&mut command, &t.root, &gives, heirs) {
         Ok(running) => running,
         Err(e) => {
             // Ignore errors, because the lock is released anyway when this process exits.
-            let _: Result<serde_json::Value, _> = t.ask(api::UNLOCK, &gives, QUICK);
+            let _: Result<serde_json::Value, _> = t.ask(api::UNLOCK, &gives, SHORT_REQUEST_TIMEOUT);
             let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
-            return Err(Stop::new(code, format!("{}: {e}", a.command[0])));
+            return Err(ExitError::new(code, format!("{}: {e}", a.command[0])));
         }
     };
-    let Some(Ended { code, is_used }) = running.wait().map_err(|e| unavailable(&e))? else {
-        return Err(Stop::new(BUSY, format!("the lock {} was lost, and {} was ended", a.name, a.command[0])));
+    let Some(CommandExit { code, is_used }) = running.wait().map_err(|e| unavailable(&e))? else {
+        return Err(ExitError::new(
+            EXIT_BUSY,
+            format!("the lock {} was lost, and {} was ended", a.name, a.command[0]),
+        ));
     };
     if is_used {
         // Descendants of the command still hold the pipe, and therefore the lock.
@@ -258,9 +266,13 @@ fn locked(a: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     }
     let value = a.set_value.as_ref().filter(|_| code == 0).map(|value| value.clone().into_bytes());
     let lost = |e: CallError| {
-        Stop::new(BUSY, format!("the lock {} was lost before {} had ended: {e}", a.name, a.command[0]))
+        ExitError::new(
+            EXIT_BUSY,
+            format!("the lock {} was lost before {} had ended: {e}", a.name, a.command[0]),
+        )
     };
-    t.ask::<serde_json::Value>(api::UNLOCK, &GivesUp { value, ..gives }, QUICK).map_err(lost)?;
+    t.ask::<serde_json::Value>(api::UNLOCK, &HeldLockRef { value, ..gives }, SHORT_REQUEST_TIMEOUT)
+        .map_err(lost)?;
     Ok(code)
 }
 
@@ -292,7 +304,7 @@ mod tests {
             (&["a"], "<COMMAND>"),
         ] {
             let (code, text) = said(words);
-            assert!(code == USAGE && text.contains(wanted), "{words:?}: {code}: {text}");
+            assert!(code == EXIT_USAGE && text.contains(wanted), "{words:?}: {code}: {text}");
         }
         let (code, text) = said(&["a", "--", "true"]);
         assert!(code == 20 && text.contains("plinthd"), "{code}: {text}");
@@ -302,7 +314,7 @@ mod tests {
     fn patience_is_what_is_left() {
         let parse = |words: &[&str]| {
             let all = [&["plinth lock"], words, &["a", "--", "true"]].concat();
-            Arguments::try_parse_from(all).unwrap()
+            LockArgs::try_parse_from(all).unwrap()
         };
         let now = Instant::now();
         assert_eq!(parse(&[]).patience(now), FOREVER_MS);

@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use ha_conf::rm::{Instances, OnFail, Operation, Resource, Rm, Role, Service};
+use ha_conf::rm::{CloneSettings, OnFail, Operation, Resource, Rm, Role, Service};
 use ha_manager::api::{InstanceStatus, NodeState, ServiceState, ServiceStatus};
 
-use super::Seen;
+use super::ServiceSnapshot;
 
 /// A resource, or one instance of a cloned resource.
 #[derive(Clone, Debug, Default)]
-pub struct Line {
+pub struct ResourceLine {
     pub id: String,
     pub agent: String,
     /// The nodes on which it is active. More than one indicates a fault.
@@ -28,7 +28,7 @@ pub struct Line {
     pub orphan: bool,
 }
 
-impl Line {
+impl ResourceLine {
     pub fn is_active(&self) -> bool {
         !self.nodes.is_empty()
     }
@@ -40,52 +40,52 @@ impl Line {
 
 /// A primitive or a group.
 #[derive(Clone, Debug)]
-pub struct Unit {
+pub struct PrimitiveOrGroup {
     pub group: Option<String>,
-    pub lines: Vec<Line>,
+    pub lines: Vec<ResourceLine>,
     /// Whether the group as a whole is disabled.
     pub disabled: bool,
 }
 
 /// One service in the listing.
 #[derive(Clone, Debug)]
-pub struct Entry<'a> {
+pub struct ServiceListing<'a> {
     /// The service's index, or `None` for an orphan.
     pub service: Option<usize>,
-    pub set: Option<Set<'a>>,
+    pub set: Option<CloneSet<'a>>,
     /// Exactly one unit, unless the service is a clone.
-    pub units: Vec<Unit>,
+    pub units: Vec<PrimitiveOrGroup>,
     pub disabled: bool,
     pub unmanaged: bool,
 }
 
 /// The properties of a clone as a whole.
 #[derive(Clone, Debug)]
-pub struct Set<'a> {
+pub struct CloneSet<'a> {
     pub id: &'a str,
     /// The ID of the cloned resource or group.
     pub of: &'a str,
-    pub instances: Instances,
+    pub instances: CloneSettings,
     /// The target role of the clone, or of the cloned resource.
     pub target_role: Option<&'static str>,
     /// The nodes without an instance. Empty if the clone has all of its instances.
     pub stopped: Vec<&'a str>,
 }
 
-impl Unit {
+impl PrimitiveOrGroup {
     pub fn is_active(&self) -> bool {
-        self.lines.iter().any(Line::is_active)
+        self.lines.iter().any(ResourceLine::is_active)
     }
 }
 
-impl Entry<'_> {
-    pub fn lines(&self) -> impl Iterator<Item = &Line> {
+impl ServiceListing<'_> {
+    pub fn lines(&self) -> impl Iterator<Item = &ResourceLine> {
         self.units.iter().flat_map(|unit| &unit.lines)
     }
 }
 
 /// Lists the services by priority and then in file order, with orphans last.
-pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
+pub fn entries(seen: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
     let mut running: BTreeMap<&str, Vec<&InstanceStatus>> = BTreeMap::new();
     seen.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
     running.values_mut().for_each(|all| all.sort_by_key(|one| seen.node(&one.node).map(|node| node.id)));
@@ -95,21 +95,26 @@ pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
         let resources = seen.rm.resources[service.resources.clone()].iter();
         let members = resources.map(|r| (r, running.remove(&*r.name).unwrap_or_default())).collect();
         let (told, group) = (told.get(&*service.name).copied(), group(&seen.rm, service));
-        all.push(Lister { seen, service, told, members, group }.entry(index));
+        all.push(ListingBuilder { seen, service, told, members, group }.entry(index));
     }
     all.sort_by_key(|entry| entry.service.map(|index| Reverse(seen.rm.services[index].priority)));
     // Orphans cannot be identified without a readable configuration.
     let orphan = !seen.rm.hosts.is_empty();
     for (name, instances) in running {
-        let line = Line { id: name.into(), agent: "unknown".into(), orphan, ..line(seen, &instances, false) };
-        let units = vec![Unit { group: None, lines: vec![line], disabled: false }];
-        all.push(Entry { service: None, set: None, units, disabled: false, unmanaged: false });
+        let line = ResourceLine {
+            id: name.into(),
+            agent: "unknown".into(),
+            orphan,
+            ..line(seen, &instances, false)
+        };
+        let units = vec![PrimitiveOrGroup { group: None, lines: vec![line], disabled: false }];
+        all.push(ServiceListing { service: None, set: None, units, disabled: false, unmanaged: false });
     }
     all
 }
 
 /// Builds the parts of a line that depend only on the instances' status.
-fn line(seen: &Seen, instances: &[&InstanceStatus], promotable: bool) -> Line {
+fn line(seen: &ServiceSnapshot, instances: &[&InstanceStatus], promotable: bool) -> ResourceLine {
     let foremost = instances.iter().max_by_key(|one| one.role);
     let role = foremost.map_or("Stopped", |one| match (one.under_way, one.role) {
         (Some(Operation::Stop), _) => "Stopping",
@@ -122,12 +127,12 @@ fn line(seen: &Seen, instances: &[&InstanceStatus], promotable: bool) -> Line {
         _ => "Started",
     });
     let is_lost = |name: &str| seen.node(name).is_some_and(|node| node.state == NodeState::Unclean);
-    Line {
+    ResourceLine {
         nodes: instances.iter().map(|one| one.node.clone()).collect(),
         role,
         failed: instances.iter().any(|one| one.failed.is_some()),
         unclean: matches!(instances, [one] if is_lost(&one.node)),
-        ..Line::default()
+        ..ResourceLine::default()
     }
 }
 
@@ -141,16 +146,16 @@ fn group<'a>(rm: &'a Rm, service: &'a Service) -> Option<&'a str> {
     alike.find(|(name, _)| **name != service.name && *name != first).map(|(name, _)| name.as_str())
 }
 
-struct Lister<'a> {
-    seen: &'a Seen,
+struct ListingBuilder<'a> {
+    seen: &'a ServiceSnapshot,
     service: &'a Service,
     told: Option<&'a ServiceStatus>,
     members: Vec<(&'a Resource, Vec<&'a InstanceStatus>)>,
     group: Option<&'a str>,
 }
 
-impl<'a> Lister<'a> {
-    fn entry(mut self, index: usize) -> Entry<'a> {
+impl<'a> ListingBuilder<'a> {
+    fn entry(mut self, index: usize) -> ServiceListing<'a> {
         let group = self.group;
         if self.service.tree.is_some() && group.is_some() && self.members[0].0.agent == "service" {
             // The root resource represents the group itself.
@@ -167,13 +172,13 @@ impl<'a> Lister<'a> {
                     (true, _) => Some("Stopped"),
                     (false, unpromoted) => unpromoted.then_some("Unpromoted"),
                 };
-                (Some(Set { id: &self.service.name, of, instances, target_role, stopped }), units)
+                (Some(CloneSet { id: &self.service.name, of, instances, target_role, stopped }), units)
             }
         };
-        Entry { service: Some(index), set, units, disabled, unmanaged }
+        ServiceListing { service: Some(index), set, units, disabled, unmanaged }
     }
 
-    fn instances(&self, clone: Instances, group: Option<&str>) -> (Vec<Unit>, Vec<&'a str>) {
+    fn instances(&self, clone: CloneSettings, group: Option<&str>) -> (Vec<PrimitiveOrGroup>, Vec<&'a str>) {
         let numbered = |n: usize| group.map(|id| format!("{id}:{n}"));
         let all = || self.members.iter().flat_map(|(_, instances)| instances);
         if clone.unique {
@@ -196,7 +201,7 @@ impl<'a> Lister<'a> {
         group: Option<String>,
         number: Option<usize>,
         is_in: impl Fn(&InstanceStatus) -> bool,
-    ) -> Unit {
+    ) -> PrimitiveOrGroup {
         let promotable = self.service.clone.is_some_and(|clone| clone.promoted_max.is_some());
         let rm = &self.seen.rm;
         let member = |(resource, all): &(&Resource, Vec<&InstanceStatus>)| {
@@ -209,7 +214,7 @@ impl<'a> Lister<'a> {
                 })
             };
             let unpromoted = resource.meta.unpromoted.then_some("Unpromoted");
-            Line {
+            ResourceLine {
                 id: number.map_or_else(|| resource.name.clone(), |n| format!("{}:{n}", resource.name)),
                 agent: resource.agent.clone(),
                 target_role: self.is_disabled(resource).then_some("Stopped").or(unpromoted),
@@ -219,7 +224,7 @@ impl<'a> Lister<'a> {
             }
         };
         let disabled = self.is_off(&self.service.name) || self.group.is_some_and(|id| self.is_off(id));
-        Unit { group, lines: self.members.iter().map(member).collect(), disabled }
+        PrimitiveOrGroup { group, lines: self.members.iter().map(member).collect(), disabled }
     }
 
     /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports it as disabled if only its
@@ -244,26 +249,29 @@ impl<'a> Lister<'a> {
 }
 
 /// Counts the configured, disabled and blocked instances.
-pub fn counts(entries: &[Entry]) -> (usize, usize, usize) {
-    let count =
-        |which: fn(&Line) -> bool| entries.iter().flat_map(Entry::lines).filter(|line| which(line)).count();
-    (count(|_| true), count(Line::is_disabled), count(|line| line.blocked))
+pub fn counts(entries: &[ServiceListing]) -> (usize, usize, usize) {
+    let count = |which: fn(&ResourceLine) -> bool| {
+        entries.iter().flat_map(ServiceListing::lines).filter(|line| which(line)).count()
+    };
+    (count(|_| true), count(ResourceLine::is_disabled), count(|line| line.blocked))
 }
 
 /// The resources that run on `node`, each with only that node listed.
-pub fn on(entries: &[Entry], node: &str) -> Vec<Line> {
-    let here =
-        entries.iter().flat_map(Entry::lines).filter(|line| line.nodes.iter().any(|name| name == node));
-    here.map(|line| Line { nodes: vec![node.to_owned()], ..line.clone() }).collect()
+pub fn on(entries: &[ServiceListing], node: &str) -> Vec<ResourceLine> {
+    let here = entries
+        .iter()
+        .flat_map(ServiceListing::lines)
+        .filter(|line| line.nodes.iter().any(|name| name == node));
+    here.map(|line| ResourceLine { nodes: vec![node.to_owned()], ..line.clone() }).collect()
 }
 
 /// Whether the entry has inactive resources, which a listing by node omits.
-pub fn is_lacking(entry: &Entry) -> bool {
-    !entry.lines().all(Line::is_active)
+pub fn is_lacking(entry: &ServiceListing) -> bool {
+    !entry.lines().all(ResourceLine::is_active)
 }
 
 /// A resource's `migration-threshold`.
-pub fn threshold(seen: &Seen, resource: &str) -> usize {
+pub fn threshold(seen: &ServiceSnapshot, resource: &str) -> usize {
     let found = seen.rm.resources.iter().find(|other| other.name == resource);
     found.and_then(|resource| resource.meta.threshold).unwrap_or(super::INFINITY)
 }

@@ -1,25 +1,25 @@
 //! Formats the service status like `crm_mon`, for all commands that show it.
 
 mod entries;
-mod seen;
+mod snapshot;
 mod text;
 mod xml;
 
-pub use self::seen::{NOT_CONNECTED, Seen};
+pub use self::snapshot::{EXIT_NOT_CONNECTED, ServiceSnapshot};
 pub(crate) use self::text::failure;
 pub use self::text::{resources, summary, text};
 pub use self::xml::xml;
 pub(crate) use self::xml::{failed_xml, legacy_xml, result_xml};
 
 /// The stack name that `crm_mon` shows.
-const STACK: &str = "plinth";
+const STACK_NAME: &str = "plinth";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// A `migration-threshold` that is never reached.
 const INFINITY: usize = 1_000_000;
 
 /// Optional sections and layouts.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Show {
+pub struct MonitorLayout {
     /// `-r`: also show inactive resources.
     pub inactive: bool,
     /// `-f`: show each resource's fail count per node.
@@ -28,8 +28,8 @@ pub struct Show {
     pub by_node: bool,
 }
 
-/// The status as JSON, including all of [`Seen::notices`].
-pub fn json(seen: &Seen) -> serde_json::Value {
+/// The status as JSON, including all of [`ServiceSnapshot::notices`].
+pub fn json(seen: &ServiceSnapshot) -> serde_json::Value {
     let mut all = serde_json::json!(seen.status);
     all["notices"] = seen.notices().into();
     all

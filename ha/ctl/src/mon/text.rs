@@ -5,23 +5,23 @@ use std::ops::Range;
 
 use base::text::shown;
 use ha_conf::rm::Operation;
-use ha_manager::agent::Code;
+use ha_manager::agent::OcfCode;
 use ha_manager::api::{FailureStatus, NodeState, NodeStatus};
 use tool::time;
 
-use super::entries::{self, Entry, Line, Set, Unit, entries};
-use super::{STACK, Seen, Show, VERSION};
+use super::entries::{self, CloneSet, PrimitiveOrGroup, ResourceLine, ServiceListing, entries};
+use super::{MonitorLayout, STACK_NAME, ServiceSnapshot, VERSION};
 
-const MAINTENANCE: &str = "
+const MAINTENANCE_BANNER: &str = "
               *** Resource management is DISABLED ***
   The cluster will not attempt to start, stop or recover services
 ";
 
 /// A bulleted list under a heading.
 #[derive(Default)]
-struct List(String);
+struct BulletList(String);
 
-impl List {
+impl BulletList {
     /// Appends an item. The tabs between `columns` are the only control characters that reach the output.
     fn columns(&mut self, depth: usize, columns: &[&str]) {
         let columns: Vec<_> = columns.iter().map(|text| shown(text)).collect();
@@ -48,9 +48,9 @@ fn naturally(name: &str) -> Vec<(usize, Vec<u8>)> {
 }
 
 /// The complete output of `crm_mon -1`.
-pub fn text(seen: &Seen, show: Show) -> String {
+pub fn text(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
     let all = entries(seen);
-    let mut notices = List::default();
+    let mut notices = BulletList::default();
     seen.notices().iter().for_each(|notice| notices.item(1, notice));
     let mut text = if notices.0.is_empty() { String::new() } else { format!("Notices:\n{}\n", notices.0) };
     text += &header(seen, &all);
@@ -73,7 +73,7 @@ pub fn text(seen: &Seen, show: Show) -> String {
         let _ = write!(text, "\nMigration Summary:\n{}", failcounts(seen).0);
     }
     if !seen.status.failures.is_empty() {
-        let mut list = List::default();
+        let mut list = BulletList::default();
         seen.status.failures.iter().for_each(|one| list.item(1, &failure(one)));
         let _ = write!(text, "\nFailed Resource Actions:\n{}", list.0);
     }
@@ -81,17 +81,17 @@ pub fn text(seen: &Seen, show: Show) -> String {
 }
 
 /// The `Cluster Summary` and `Node List` sections.
-pub fn summary(seen: &Seen) -> String {
+pub fn summary(seen: &ServiceSnapshot) -> String {
     let all = entries(seen);
     header(seen, &all) + &nodes(seen, &all)
 }
 
 /// The items of the resource list. `only` restricts the list to those resources, shown within their group or clone.
-pub fn resources(seen: &Seen, inactive: bool, only: Option<Range<usize>>) -> String {
+pub fn resources(seen: &ServiceSnapshot, inactive: bool, only: Option<Range<usize>>) -> String {
     let mut all = entries(seen);
     if let Some(own @ [first, ..]) = only.map(|only| &seen.rm.resources[only]) {
         // Instances of a unique clone have their number appended to the name.
-        let is_own = |line: &Line| {
+        let is_own = |line: &ResourceLine| {
             own.iter().any(|r| {
                 line.id.strip_prefix(&r.name).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
             })
@@ -112,9 +112,9 @@ fn flags(all: &[(bool, &str)]) -> String {
     if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
 }
 
-fn header(seen: &Seen, all: &[Entry]) -> String {
-    let (status, mut list) = (&seen.status, List::default());
-    list.item(1, &format!("Stack: {STACK}"));
+fn header(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
+    let (status, mut list) = (&seen.status, BulletList::default());
+    list.item(1, &format!("Stack: {STACK_NAME}"));
     let with = if status.quorate { "with" } else { "WITHOUT" };
     let dc = status
         .coordinator
@@ -130,11 +130,11 @@ fn header(seen: &Seen, all: &[Entry]) -> String {
         (blocked > 0, &format!("{blocked} BLOCKED from further action due to failure")),
     ]);
     list.item(1, &format!("{} configured{notes}", plural(instances, "resource instance")));
-    let maintenance = if seen.rm.policy.maintenance { MAINTENANCE } else { "" };
+    let maintenance = if seen.rm.policy.maintenance { MAINTENANCE_BANNER } else { "" };
     format!("Cluster Summary:\n{}{maintenance}\nNode List:\n", list.0)
 }
 
-fn condition(seen: &Seen, all: &[Entry], node: &NodeStatus) -> &'static str {
+fn condition(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) -> &'static str {
     let host = seen.rm.host(&node.name).map(|host| &seen.rm.hosts[host]);
     let (standby, maintenance) = host.map_or((false, false), |host| (host.standby, host.maintenance));
     match node.state {
@@ -151,14 +151,14 @@ fn condition(seen: &Seen, all: &[Entry], node: &NodeStatus) -> &'static str {
     }
 }
 
-fn by_name(seen: &Seen) -> Vec<&NodeStatus> {
+fn by_name(seen: &ServiceSnapshot) -> Vec<&NodeStatus> {
     let mut all: Vec<&NodeStatus> = seen.status.nodes.iter().collect();
     all.sort_by_cached_key(|node| naturally(&node.name));
     all
 }
 
-fn nodes(seen: &Seen, all: &[Entry]) -> String {
-    let (mut list, mut online, mut offline) = (List::default(), Vec::new(), Vec::new());
+fn nodes(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
+    let (mut list, mut online, mut offline) = (BulletList::default(), Vec::new(), Vec::new());
     for node in by_name(seen) {
         match condition(seen, all, node) {
             "online" => online.push(node.name.as_str()),
@@ -171,21 +171,21 @@ fn nodes(seen: &Seen, all: &[Entry]) -> String {
     list.0
 }
 
-fn by_node(seen: &Seen, all: &[Entry]) -> String {
-    let mut list = List::default();
+fn by_node(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
+    let mut list = BulletList::default();
     for node in by_name(seen) {
         list.item(1, &format!("Node {}: {}:", node.name, condition(seen, all, node)));
         list.item(2, "Resources:");
         for one in entries::on(all, &node.name) {
-            line(&mut list, 3, &Line { nodes: Vec::new(), unclean: false, ..one });
+            line(&mut list, 3, &ResourceLine { nodes: Vec::new(), unclean: false, ..one });
         }
     }
     list.0
 }
 
-fn listed<'a>(all: impl Iterator<Item = &'a Entry<'a>>, inactive: bool) -> List {
-    let mut list = List::default();
-    for entry in all.filter(|entry| inactive || entry.units.iter().any(Unit::is_active)) {
+fn listed<'a>(all: impl Iterator<Item = &'a ServiceListing<'a>>, inactive: bool) -> BulletList {
+    let mut list = BulletList::default();
+    for entry in all.filter(|entry| inactive || entry.units.iter().any(PrimitiveOrGroup::is_active)) {
         match &entry.set {
             Some(set) => clone(&mut list, entry, set, inactive),
             None => entry.units.iter().for_each(|one| unit(&mut list, 1, entry, one, inactive)),
@@ -194,7 +194,7 @@ fn listed<'a>(all: impl Iterator<Item = &'a Entry<'a>>, inactive: bool) -> List 
     list
 }
 
-fn line(list: &mut List, depth: usize, line: &Line) {
+fn line(list: &mut BulletList, depth: usize, line: &ResourceLine) {
     let mut state = String::from(if line.orphan { " ORPHANED" } else { "" });
     let _ = match (line.failed, line.role) {
         (true, "Promoted") => write!(state, " FAILED Promoted"),
@@ -217,9 +217,15 @@ fn line(list: &mut List, depth: usize, line: &Line) {
     list.columns(depth, &[&line.id, &format!("({}):", line.agent), &state]);
 }
 
-fn unit(list: &mut List, depth: usize, entry: &Entry, unit: &Unit, inactive: bool) {
+fn unit(
+    list: &mut BulletList,
+    depth: usize,
+    entry: &ServiceListing,
+    unit: &PrimitiveOrGroup,
+    inactive: bool,
+) {
     let Some(group) = &unit.group else { return unit.lines.iter().for_each(|one| line(list, depth, one)) };
-    let visible: Vec<&Line> = unit.lines.iter().filter(|one| inactive || one.is_active()).collect();
+    let visible: Vec<&ResourceLine> = unit.lines.iter().filter(|one| inactive || one.is_active()).collect();
     let hidden = unit.lines.len() - visible.len();
     let notes = flags(&[
         (hidden > 0, &format!("{} inactive", plural(hidden, "member"))),
@@ -231,13 +237,13 @@ fn unit(list: &mut List, depth: usize, entry: &Entry, unit: &Unit, inactive: boo
 }
 
 /// The role of an instance that has no special condition, and so can be listed in short form.
-fn plain_role(unit: &Unit) -> Option<&'static str> {
+fn plain_role(unit: &PrimitiveOrGroup) -> Option<&'static str> {
     let role = unit.lines.first()?.role;
-    let is_plain = |one: &Line| one.role == role && !(one.failed || one.unmanaged || one.unclean);
+    let is_plain = |one: &ResourceLine| one.role == role && !(one.failed || one.unmanaged || one.unclean);
     (matches!(role, "Started" | "Promoted" | "Unpromoted") && unit.lines.iter().all(is_plain)).then_some(role)
 }
 
-fn clone(list: &mut List, entry: &Entry, set: &Set, inactive: bool) {
+fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive: bool) {
     let unique = set.instances.unique;
     let notes = flags(&[
         (set.instances.promoted_max.is_some(), "promotable"),
@@ -270,8 +276,8 @@ fn clone(list: &mut List, entry: &Entry, set: &Set, inactive: bool) {
     }
 }
 
-fn failcounts(seen: &Seen) -> List {
-    let mut list = List::default();
+fn failcounts(seen: &ServiceSnapshot) -> BulletList {
+    let mut list = BulletList::default();
     for node in by_name(seen) {
         for (n, one) in seen.status.failures.iter().filter(|one| one.node == node.name).enumerate() {
             if n == 0 {
@@ -286,10 +292,10 @@ fn failcounts(seen: &Seen) -> List {
 }
 
 /// Pacemaker's term for an operation that ended without an exit code.
-pub(super) fn unfinished(code: Code) -> Option<&'static str> {
+pub(super) fn unfinished(code: OcfCode) -> Option<&'static str> {
     match code {
-        Code::Late => Some("Timed Out"),
-        Code::Killed => Some("Error"),
+        OcfCode::Late => Some("Timed Out"),
+        OcfCode::Killed => Some("Error"),
         _ => None,
     }
 }

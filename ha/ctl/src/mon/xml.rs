@@ -3,37 +3,37 @@
 use std::collections::BTreeMap;
 
 use ha_conf::rm::{NoQuorum, Operation, Role, Score};
-use ha_manager::agent::Code;
+use ha_manager::agent::OcfCode;
 use ha_manager::api::{FailureStatus, InstanceStatus, NodeState, NodeStatus};
-use tool::{Stop, time};
+use tool::{ExitError, time};
 
-use super::entries::{self, Entry, Line, Unit, entries};
+use super::entries::{self, PrimitiveOrGroup, ResourceLine, ServiceListing, entries};
 use super::text::unfinished;
-use super::{NOT_CONNECTED, STACK, Seen, Show, VERSION};
-use crate::element::Element;
+use super::{EXIT_NOT_CONNECTED, MonitorLayout, STACK_NAME, ServiceSnapshot, VERSION};
+use crate::xml_builder::Element;
 
 /// The version of the schema that the output follows.
 const API_VERSION: &str = "2.25";
 
 /// The output of `crm_mon --output-as=xml`.
-pub fn xml(seen: &Seen, show: Show) -> String {
+pub fn xml(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
     result_xml(seen, show, "crm_mon --output-as=xml")
 }
 
 /// The XML output, with `request` as the command line that it reports.
-pub fn result_xml(seen: &Seen, show: Show, request: &str) -> String {
+pub fn result_xml(seen: &ServiceSnapshot, show: MonitorLayout, request: &str) -> String {
     let status = Element::new("status").with("code", 0).with("message", "OK");
     result(request).holding(sections(seen, show)).holding([status]).to_string()
 }
 
 /// The output of `crm_mon -X`.
-pub fn legacy_xml(seen: &Seen, show: Show) -> String {
+pub fn legacy_xml(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
     Element::new("crm_mon").with("version", VERSION).holding(sections(seen, show)).to_string()
 }
 
 /// The XML error output for `request` if the status is unavailable.
-pub fn failed_xml(stop: &Stop, request: &str) -> String {
-    let message = if stop.code == NOT_CONNECTED { "Not connected" } else { "Error occurred" };
+pub fn failed_xml(stop: &ExitError, request: &str) -> String {
+    let message = if stop.code == EXIT_NOT_CONNECTED { "Not connected" } else { "Error occurred" };
     let errors =
         Element::new("errors").holding([Element::text("error", &format!("crm_mon: {}", stop.message))]);
     let status = Element::new("status").with("code", stop.code).with("message", message);
@@ -44,7 +44,7 @@ fn result(request: &str) -> Element {
     Element::new("pacemaker-result").with("api-version", API_VERSION).with("request", request)
 }
 
-fn sections(seen: &Seen, show: Show) -> impl Iterator<Item = Element> {
+fn sections(seen: &ServiceSnapshot, show: MonitorLayout) -> impl Iterator<Item = Element> {
     let all = entries(seen);
     let nodes = seen.status.nodes.iter().map(|one| node(seen, &all, one, show.by_node));
     let listed = all.iter().filter(|entry| !show.by_node || entries::is_lacking(entry));
@@ -60,7 +60,7 @@ fn sections(seen: &Seen, show: Show) -> impl Iterator<Item = Element> {
     sections.into_iter().flatten()
 }
 
-fn summary(seen: &Seen, all: &[Entry]) -> Element {
+fn summary(seen: &ServiceSnapshot, all: &[ServiceListing]) -> Element {
     let (status, policy) = (&seen.status, seen.rm.policy);
     let dc = match status.coordinator.as_ref().and_then(|name| seen.node(name)) {
         None => Element::new("current_dc").with("present", false),
@@ -82,7 +82,7 @@ fn summary(seen: &Seen, all: &[Entry]) -> Element {
     let (instances, disabled, blocked) = entries::counts(all);
     let change = Element::new("last_change").with("time", time::ctime(status.configured_unix));
     Element::new("summary").holding([
-        Element::new("stack").with("type", STACK),
+        Element::new("stack").with("type", STACK_NAME),
         dc,
         Element::new("last_update").with("time", time::ctime(seen.now_unix)),
         change.with("user", "").with("client", "").with("origin", ""),
@@ -106,7 +106,7 @@ fn is_online(node: &NodeStatus) -> bool {
     !matches!(node.state, NodeState::Offline | NodeState::Unclean)
 }
 
-fn node(seen: &Seen, all: &[Entry], node: &NodeStatus, with_resources: bool) -> Element {
+fn node(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus, with_resources: bool) -> Element {
     let host = seen.rm.host(&node.name).map(|host| &seen.rm.hosts[host]);
     let here = entries::on(all, &node.name);
     Element::new("node")
@@ -127,7 +127,7 @@ fn node(seen: &Seen, all: &[Entry], node: &NodeStatus, with_resources: bool) -> 
         .holding(here.iter().filter(|_| with_resources).map(|line| resource(seen, line)))
 }
 
-fn entry(seen: &Seen, entry: &Entry) -> Vec<Element> {
+fn entry(seen: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
     let units = entry.units.iter().flat_map(|one| unit(seen, entry, one));
     let Some(set) = &entry.set else { return units.collect() };
     let clone = Element::new("clone")
@@ -142,14 +142,14 @@ fn entry(seen: &Seen, entry: &Entry) -> Vec<Element> {
     vec![clone.holding(units)]
 }
 
-fn unit(seen: &Seen, entry: &Entry, unit: &Unit) -> Vec<Element> {
+fn unit(seen: &ServiceSnapshot, entry: &ServiceListing, unit: &PrimitiveOrGroup) -> Vec<Element> {
     let members = unit.lines.iter().map(|line| resource(seen, line));
     let Some(id) = &unit.group else { return members.collect() };
     let group = Element::new("group").with("id", id).with("number_resources", unit.lines.len());
     vec![group.with("managed", !entry.unmanaged).with("disabled", unit.disabled).holding(members)]
 }
 
-fn resource(seen: &Seen, line: &Line) -> Element {
+fn resource(seen: &ServiceSnapshot, line: &ResourceLine) -> Element {
     let place = |name: &String| {
         let node = seen.node(name);
         let element = Element::new("node").with("name", name).with("id", node.map_or(0, |node| node.id.0));
@@ -171,7 +171,7 @@ fn resource(seen: &Seen, line: &Line) -> Element {
 }
 
 /// The resources that run or have failed on a node, with the retained operations: the last failure, and the start or promotion.
-fn history(seen: &Seen, all: &[Entry], node: &str) -> Option<Element> {
+fn history(seen: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Option<Element> {
     let here = entries::on(all, node);
     let running = seen.status.instances.iter().filter(|one| one.node == node);
     let mut known: BTreeMap<&str, Option<&FailureStatus>> =
@@ -196,7 +196,7 @@ fn history(seen: &Seen, all: &[Entry], node: &str) -> Option<Element> {
     Element::new("node").with("name", node).holding(resources).filled()
 }
 
-fn operation(task: Operation, took_ms: u64, code: Code) -> Element {
+fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
     Element::new("operation_history")
         .with("call", 0)
         .with("task", task.word())
@@ -208,14 +208,14 @@ fn operation(task: Operation, took_ms: u64, code: Code) -> Element {
 
 /// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
 /// from a demotion.
-fn ascent(seen: &Seen, one: &InstanceStatus) -> Option<Element> {
+fn ascent(seen: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
     let clone = seen.rm.service_of(seen.rm.named(&one.resource)?.start).clone;
     let task = match one.role? {
         Role::Promoted => Operation::Promote,
         Role::Started if clone.is_none_or(|clone| clone.promoted_max.is_none()) => Operation::Start,
         Role::Started => return None,
     };
-    (one.took_ms > 0 && one.failed.is_none()).then(|| operation(task, one.took_ms, Code::Ok))
+    (one.took_ms > 0 && one.failed.is_none()).then(|| operation(task, one.took_ms, OcfCode::Ok))
 }
 
 fn failure(one: &FailureStatus) -> Element {
@@ -235,7 +235,7 @@ fn failure(one: &FailureStatus) -> Element {
         .with("task", task)
 }
 
-fn bans(seen: &Seen) -> Element {
+fn bans(seen: &ServiceSnapshot) -> Element {
     let bans = seen.locations().filter(|(_, location)| location.score < Score::ZERO).map(|(id, location)| {
         let promoted = location.role == Role::Promoted;
         Element::new("ban")

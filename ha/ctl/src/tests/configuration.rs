@@ -3,12 +3,12 @@
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
-use crate::{ccs_tool, check, cluster, keygen};
+use crate::{ccs_tool, cluster, config_validate, keygen};
 
 const CONF: &str = "/etc/cluster/cluster.conf";
 
-impl Machine {
-    fn ccs(&self, line: &str) -> Said {
+impl TestHost {
+    fn ccs(&self, line: &str) -> CommandOutput {
         self.run(ccs_tool::run, &format!("ccs_tool {line}"))
     }
 
@@ -28,7 +28,7 @@ const STEPS: &[&str] = &[
 
 #[test]
 fn a_configuration_step_by_step() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     machine.build(STEPS);
     let listed = "
 Cluster name: mycluster, config_version: 4
@@ -57,7 +57,7 @@ web2                               2    2    apc
 
 #[test]
 fn what_ccs_tool_refuses() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     machine.build(STEPS);
     let before = machine.text(CONF);
     let path = machine.path(CONF).display().to_string();
@@ -84,12 +84,12 @@ fn what_ccs_tool_refuses() {
     let (code, _, usage) = machine.ccs("addnode");
     assert!(code == 1 && usage.starts_with("Usage: ccs_tool addnode [options] <nodename>"), "{usage}");
     assert_eq!(machine.ccs("addnode -h").0, 0);
-    assert_eq!(Machine::quiet().ccs("lsnode").0, 1);
+    assert_eq!(TestHost::quiet().ccs("lsnode").0, 1);
 }
 
 #[test]
 fn the_cluster_gets_the_configuration() {
-    let mut machine = Machine::quiet();
+    let mut machine = TestHost::quiet();
     machine.build(STEPS);
     machine.answer("cluster.configure", json!({ "from": 35, "to": 36 }));
     let refusal = "Proposed updated config file does not have greater version number.\n  Current config_version :: 36\n  \
@@ -111,7 +111,7 @@ fn the_cluster_gets_the_configuration() {
 
 #[test]
 fn an_update_where_no_cluster_runs() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     machine.build(STEPS);
     let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
     let path = machine.path(CONF).display().to_string();
@@ -149,7 +149,7 @@ fn an_update_where_no_cluster_runs() {
 /// Every command that checks a file reports devices that can never fence.
 #[test]
 fn a_file_is_checked() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     machine.build(STEPS);
     let path = machine.path(CONF).display().to_string();
     let check = || machine.run(cluster::run, "cluster check");
@@ -157,8 +157,12 @@ fn a_file_is_checked() {
         "{path}: cluster mycluster, version 4, 2 nodes; one that is silent for 10 s (token) is lost, and fenced\n"
     );
     assert_eq!(check(), ok(&summary));
-    let validate = |line: &str| machine.run(check::validate, &format!("ccs_config_validate {line}"));
-    assert_eq!(machine.run(check::validate, "ccs_config_validate"), ok("Configuration validates\n"));
+    let validate =
+        |line: &str| machine.run(config_validate::validate, &format!("ccs_config_validate {line}"));
+    assert_eq!(
+        machine.run(config_validate::validate, "ccs_config_validate"),
+        ok("Configuration validates\n")
+    );
     assert_eq!(validate("-R 3").0, 0);
     assert_eq!(validate("-R 4").0, 254);
 
@@ -168,7 +172,7 @@ fn a_file_is_checked() {
         err.contains("this device never fences: there is no fence agent fence_nobody_has in /usr/sbin")
     };
     for (code, _, err) in
-        [check(), machine.ccs("update"), machine.run(check::validate, "ccs_config_validate")]
+        [check(), machine.ccs("update"), machine.run(config_validate::validate, "ccs_config_validate")]
     {
         assert!(never(&err) && [0, 3].contains(&code), "{code} {err}");
     }
@@ -177,7 +181,7 @@ fn a_file_is_checked() {
     assert!(code == 3 && never(said["warnings"][0]["message"].as_str().unwrap()), "{said}");
 
     machine.put(CONF, &whole.replace("nodeid=\"2\"", ""));
-    let (code, out, err) = machine.run(check::validate, "ccs_config_validate");
+    let (code, out, err) = machine.run(config_validate::validate, "ccs_config_validate");
     assert_eq!((code, out.as_str()), (3, "Configuration fails to validate\n"));
     assert!(err.contains("`ccs_tool addnodeids` gives them"), "{err}");
     assert_eq!(check().0, 1);
@@ -203,7 +207,7 @@ fn a_file_is_checked() {
 
 #[test]
 fn an_update_is_the_first_file_of_a_new_node() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let new = machine.path("/tmp/new.conf").display().to_string();
     machine.put("/tmp/new.conf", "<cluster name=\"mycluster\" config_version=\"6\"><zork/></cluster>");
     assert_eq!(machine.ccs(&format!("update {new}")).0, 1);
@@ -219,7 +223,7 @@ fn an_update_is_the_first_file_of_a_new_node() {
 
 #[test]
 fn commands_at_the_same_time_lose_nothing() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     machine.build(&["create mycluster"]);
     std::thread::scope(|scope| {
         for id in 1..=12 {
@@ -237,9 +241,9 @@ fn commands_at_the_same_time_lose_nothing() {
 
 #[test]
 fn a_cluster_in_one_step() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let (code, text, err) = machine.run(cluster::run, "cluster init mycluster web1 web2");
-    let made = format!("{}\n{}\n", machine.path(CONF).display(), machine.path(keygen::KEY).display());
+    let made = format!("{}\n{}\n", machine.path(CONF).display(), machine.path(keygen::KEY_PATH).display());
     assert!(code == 0 && text.starts_with(&made), "{text}{err}");
     let conf = ha_conf::parse(&machine.text(CONF)).unwrap();
     assert!(conf.cman.two_node && conf.version == 1 && conf.nodes[1].name == "web2", "{conf:?}");
@@ -251,20 +255,20 @@ fn a_cluster_in_one_step() {
     );
     assert_eq!(machine.run(cluster::run, "cluster init mycluster").0, 2);
 
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     assert_eq!(machine.run(cluster::run, "cluster init mycluster a b c d").0, 0);
     assert!(!ha_conf::parse(&machine.text(CONF)).unwrap().cman.two_node);
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let (code, text, _) = machine.run(cluster::run, "cluster init --json mycluster a b");
     let made: Value = serde_json::from_str(&text).unwrap();
-    let (conf, key) = (machine.path(CONF), machine.path(keygen::KEY));
+    let (conf, key) = (machine.path(CONF), machine.path(keygen::KEY_PATH));
     assert_eq!((code, made), (0, json!({ "configuration": conf, "key": key })));
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let (_, text, _) = machine.run(cluster::run, "cluster init mycluster a b --witness san1");
     assert!(text.contains("/etc/cluster/keys/mycluster"), "{text}");
     let conf = ha_conf::parse(&machine.text(CONF)).unwrap();
     assert_eq!((conf.cman.two_node, conf.device_votes(), conf.all_votes()), (false, Some(1), 3));
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let (code, _, err) = machine.run(cluster::run, "cluster init mycluster a b --witness b:5406");
     assert!(code == 1 && err.contains("it has to be another machine"), "{err}");
     assert_eq!(machine.run(cluster::run, "cluster init mycluster a a").0, 1);
@@ -274,8 +278,8 @@ fn a_cluster_in_one_step() {
 
 #[test]
 fn a_key_is_never_lost_silently() {
-    let machine = Machine::quiet();
-    let path = machine.path(keygen::KEY);
+    let machine = TestHost::quiet();
+    let path = machine.path(keygen::KEY_PATH);
     let key = || std::fs::read(&path).unwrap();
     let made = format!("{}\n", path.display());
     assert_eq!(machine.run(keygen::run, "keygen"), ok(&made));

@@ -1,9 +1,9 @@
 //! Tests of fence_tool, fence_node and fence_ack_manual.
 
-use ha_node::api::Check;
+use ha_node::api::DrillCheck;
 
 use super::*;
-use crate::{cman_tool, fence, fence_ack, fence_node, fence_tool};
+use crate::{cman_tool, fence_ack, fence_drill, fence_node, fence_tool};
 
 const DOMAIN: &str = "fence domain
 member count  4
@@ -17,13 +17,13 @@ members       1 2 3 4
 
 #[test]
 fn the_fence_domain() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     assert_eq!(machine.run(fence_tool::run, "fence_tool ls"), ok(DOMAIN));
     assert_eq!(machine.run(cman_tool::run, "cman_tool services"), ok(DOMAIN));
 
     let (cluster, mut domain) = wounded();
-    domain.history.push(Record {
-        proof: Proof::Acknowledged,
+    domain.history.push(FenceRecord {
+        proof: FenceProof::Acknowledged,
         master: NodeId(2),
         by: "fence_ack_manual on web2".into(),
         ..record(4, true)
@@ -42,7 +42,7 @@ nodeid 3 member 0 victim 0 last fence master 1 how agent
 nodeid 4 member 0 victim 1 last fence master 2 how override
 
 ";
-    let machine = Machine::of(&cluster, &domain);
+    let machine = TestHost::of(&cluster, &domain);
     assert_eq!(machine.run(fence_tool::run, "fence_tool ls -n"), ok(text));
     machine.answer("fence.log", json!(["fencing node \"web4\"", "fence \"web4\" success"]));
     let lines = "fencing node \"web4\"\nfence \"web4\" success\n";
@@ -52,13 +52,13 @@ nodeid 4 member 0 victim 1 last fence master 2 how override
     }
     assert_eq!(machine.run(fence_tool::run, "fence_tool leave").0, 0);
     domain.quorate = false;
-    let (_, text, _) = Machine::of(&cluster, &domain).run(fence_tool::run, "fence_tool ls");
+    let (_, text, _) = TestHost::of(&cluster, &domain).run(fence_tool::run, "fence_tool ls");
     assert!(text.contains("wait state    quorum\n"), "{text}");
 }
 
 #[test]
 fn fence_tool_where_nobody_answers() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let words = "fence_tool: ls: can't communicate with fenced\n";
     assert_eq!(machine.run(fence_tool::run, "fence_tool ls"), bad(1, words));
     let words = "fence_tool: join: can't communicate with fenced; cman_tool join comes first\n";
@@ -76,8 +76,8 @@ fn fence_tool_where_nobody_answers() {
 }
 
 /// Creates a host whose `fence.status` returns each history in turn. The first is the state before the request.
-fn fencing(histories: &[Vec<Record>]) -> Machine {
-    let machine = Machine::quiet();
+fn fencing(histories: &[Vec<FenceRecord>]) -> TestHost {
+    let machine = TestHost::quiet();
     machine.answer("cluster.status", json!(four()));
     for history in histories {
         machine.answer("fence.status", json!(FenceDomain { history: history.clone(), ..domain() }));
@@ -91,7 +91,7 @@ fn fencing(histories: &[Vec<Record>]) -> Machine {
 #[test]
 fn fence_node_waits_for_what_comes_of_it() {
     let old = record(2, true);
-    let new = Record { unix: old.unix + 9, ..old.clone() };
+    let new = FenceRecord { unix: old.unix + 9, ..old.clone() };
     let before = vec![old.clone()];
     let other = vec![old.clone(), record(3, true)];
     let machine = fencing(&[before.clone(), before, other, vec![old, new]]);
@@ -108,7 +108,7 @@ fn fence_node_without_a_way() {
     let mut cluster = four();
     cluster.nodes[1].methods.clear();
     cluster.nodes[0].unfence = true;
-    let machine = Machine::of(&cluster, &domain());
+    let machine = TestHost::of(&cluster, &domain());
     assert_eq!(machine.run(fence_node::run, "fence_node web2"), bad(2, "fence web2 undefined\n"));
     assert_eq!(machine.run(fence_node::run, "fence_node -U web2"), bad(2, "unfence web2 undefined\n"));
     assert_eq!(machine.run(fence_node::run, "fence_node -U"), bad(0, "unfence web1 success\n"));
@@ -127,7 +127,7 @@ fn a_person_says_that_a_node_is_off() {
 Improper use of this command can cause severe file system damage.
 
 Continue [NO/absolutely]? ";
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     machine.answer("fence.acknowledge", json!({}));
     let run = |line: &str, input: &str| machine.run_with(fence_ack::run, line, input);
     for answer in ["", "yes\n", "absolutely not\n"] {
@@ -139,14 +139,14 @@ Continue [NO/absolutely]? ";
     assert_eq!(machine.asked(), [("fence.acknowledge".to_owned(), json!({ "node": "web4" }))]);
 
     let why = "web4 is not being fenced: there is nothing to acknowledge";
-    let machine = Machine::refusing(&["fence.acknowledge"], "refused", why);
+    let machine = TestHost::refusing(&["fence.acknowledge"], "refused", why);
     let said = machine.run_with(fence_ack::run, "fence_ack_manual web4", "absolutely\n");
     assert_eq!(said, (1, warning.into(), format!("fence_ack_manual: {why}\n")));
 }
 
 #[test]
 fn a_drill_tells_who_could_be_fenced() {
-    let check = |node, method: &str, device: &str, problem: Option<&str>| Check {
+    let check = |node, method: &str, device: &str, problem: Option<&str>| DrillCheck {
         node: NodeId(node),
         method: method.into(),
         device: device.into(),
@@ -158,17 +158,17 @@ fn a_drill_tells_who_could_be_fenced() {
         check(2, "power", "apc", Some("no answer within 20 s")),
         check(2, "storage", "san", None),
     ];
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     machine.answer("fence.drill", json!(all[..1]));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
 
 Each node can be fenced from here.
 ";
-    assert_eq!(machine.run(fence::run, "fence --drill"), ok(text));
+    assert_eq!(machine.run(fence_drill::run, "fence --drill"), ok(text));
 
     all.push(check(3, "", "", Some("no method is configured")));
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     machine.answer("fence.drill", json!(all));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
@@ -178,9 +178,9 @@ web3  -        -       12 ms  FAILED: no method is configured
 
 Not to be fenced from here: web3.
 ";
-    assert_eq!(machine.run(fence::run, "fence --drill"), (3, text.into(), String::new()));
-    let (code, said, _) = machine.run(fence::run, "fence --drill --json");
-    assert_eq!((code, serde_json::from_str::<Vec<Check>>(&said).unwrap()), (3, all));
-    assert_eq!(machine.run(fence::run, "fence").0, 2);
-    assert_eq!(Machine::quiet().run(fence::run, "fence --drill").0, 20);
+    assert_eq!(machine.run(fence_drill::run, "fence --drill"), (3, text.into(), String::new()));
+    let (code, said, _) = machine.run(fence_drill::run, "fence --drill --json");
+    assert_eq!((code, serde_json::from_str::<Vec<DrillCheck>>(&said).unwrap()), (3, all));
+    assert_eq!(machine.run(fence_drill::run, "fence").0, 2);
+    assert_eq!(TestHost::quiet().run(fence_drill::run, "fence --drill").0, 20);
 }

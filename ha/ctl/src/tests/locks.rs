@@ -4,11 +4,11 @@ use control::Failure;
 use ha_locks::api;
 use serde_json::{Value, json};
 
-use super::{Machine, bad, domain, four};
+use super::{TestHost, bad, domain, four};
 
 #[test]
 fn who_does_not_get_a_lock_hears_of_the_fencing_that_it_waits_for() {
-    let machine = Machine::refusing(&[api::ASK], Failure::BUSY, "vg is in use");
+    let machine = TestHost::refusing(&[api::REQUEST_LOCK], Failure::BUSY, "vg is in use");
     for waits_for in [json!(["the fencing of node 3"]), json!([])] {
         machine
             .answer(api::WHY, json!({ "master": 1, "holders": [], "waiters": [], "waits_for": waits_for }));
@@ -22,7 +22,7 @@ fn who_does_not_get_a_lock_hears_of_the_fencing_that_it_waits_for() {
 fn who_joins_a_lockspace_without_quorum_hears_of_that() {
     let mut cluster = four();
     (cluster.quorum.quorate, cluster.quorum.why) = (false, "1 of 4 votes".into());
-    let machine = Machine::of(&cluster, &domain());
+    let machine = TestHost::of(&cluster, &domain());
     machine.answer(api::JOIN, json!({}));
     let (code, _, err) = machine.run(crate::dlm_tool::run, "dlm_tool join a");
     assert_eq!((code, &*err), (0, "dlm_tool: no quorum: 1 of 4 votes; it is waited for, a minute at most\n"));
@@ -30,7 +30,7 @@ fn who_joins_a_lockspace_without_quorum_hears_of_that() {
 
 #[test]
 fn lockspaces_are_listed_as_json() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     let space = |name: &str| {
         json!({
             "name": name, "id": 7, "is_joined": true, "is_quorate": true, "members": [1], "joined": 1, "removed": 0, "failed": 0,

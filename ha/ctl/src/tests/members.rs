@@ -7,7 +7,7 @@ use crate::{clustat, cluster, cman_tool};
 
 #[test]
 fn status_of_four_nodes_and_a_quorum_disk() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     let text = "Version: 6.2.0
 Config Version: 36
 Cluster Name: mycluster
@@ -31,14 +31,14 @@ Node addresses: 192.168.12.240
 ";
     assert_eq!(machine.run(cman_tool::run, "cman_tool status"), ok(text));
     let (code, json, _) = machine.run(cman_tool::run, "cman_tool status --json");
-    assert_eq!((code, serde_json::from_str::<Cluster>(&json).unwrap()), (0, four()));
+    assert_eq!((code, serde_json::from_str::<ClusterStatus>(&json).unwrap()), (0, four()));
     assert_eq!(machine.run(cman_tool::run, "cman_tool version"), ok("6.2.0 config 36\n"));
 }
 
 #[test]
 fn status_without_quorum() {
     let (cluster, domain) = wounded();
-    let (code, text, _) = Machine::of(&cluster, &domain).run(cman_tool::run, "cman_tool status");
+    let (code, text, _) = TestHost::of(&cluster, &domain).run(cman_tool::run, "cman_tool status");
     assert_eq!(code, 0);
     for line in [
         "Nodes: 2\nExpected votes: 6\nTotal votes: 2\nNode votes: 1\nQuorum: 4 Activity blocked\n",
@@ -51,9 +51,9 @@ fn status_without_quorum() {
 
 #[test]
 fn nodes() {
-    let joined = time::iso(JOINED);
+    let joined = time::iso(JOINED_UNIX);
     let (cluster, domain) = wounded();
-    let machine = Machine::of(&cluster, &domain);
+    let machine = TestHost::of(&cluster, &domain);
     let text = format!(
         "NOTE: There are 1 disallowed nodes,
       members list may seem inconsistent across the cluster
@@ -70,13 +70,13 @@ Node  Sts   Inc   Joined               Name
        Node has not been fenced since it went down
        Addresses: 192.168.12.243 
 ",
-        time::iso(JOINED + 60)
+        time::iso(JOINED_UNIX + 60)
     );
     assert_eq!(machine.run(cman_tool::run, "cman_tool nodes -a -f"), ok(&text));
     let (code, one, _) = machine.run(cman_tool::run, "cman_tool -n web2 nodes --json");
     assert_eq!((code, serde_json::from_str::<Vec<NodeStatus>>(&one).unwrap()), (0, vec![node(2)]));
 
-    let machine = Machine::of(&four(), &super::domain());
+    let machine = TestHost::of(&four(), &super::domain());
     let one = format!("Node  Sts   Inc   Joined               Name\n   2   M     10   {joined}  web2\n");
     assert_eq!(machine.run(cman_tool::run, "cman_tool nodes -n web2"), ok(&one));
     let fields = "cman_tool nodes -n web2 -F id,name,type,addr,votes,exp,state";
@@ -89,7 +89,7 @@ Node  Sts   Inc   Joined               Name
 
 #[test]
 fn what_is_done_to_the_cluster() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     for op in ["cluster.join", "cluster.leave", "cluster.expected", "cluster.kill", "log.level"] {
         machine.answer(op, json!({}));
     }
@@ -131,7 +131,7 @@ fn what_is_done_to_the_cluster() {
 #[test]
 fn waiting_for_quorum_ends_in_time() {
     let (cluster, domain) = wounded();
-    let machine = Machine::of(&cluster, &domain);
+    let machine = TestHost::of(&cluster, &domain);
     let late = bad(2, "Timed-out waiting for cluster\n");
     assert_eq!(machine.run(cman_tool::run, "cman_tool wait -q -t 1"), late);
     // Quorum is gained during the wait.
@@ -141,7 +141,7 @@ fn waiting_for_quorum_ends_in_time() {
 
 #[test]
 fn refusals_of_cman_tool() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     machine.refuse("cluster.join", "joined", "this node is in mycluster");
     machine.refuse(
         "cluster.expected",
@@ -177,11 +177,11 @@ fn refusals_of_cman_tool() {
 /// plinthd joins automatically at startup, so a join that waits succeeds even if the node is already a member.
 #[test]
 fn a_node_that_is_there_already_is_waited_for() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     machine.refuse("cluster.join", "joined", "this node is in mycluster");
     assert_eq!(machine.run(cman_tool::run, "cman_tool join -w -q"), ok(""));
     let (cluster, domain) = wounded();
-    let machine = Machine::of(&cluster, &domain);
+    let machine = TestHost::of(&cluster, &domain);
     machine.refuse("cluster.join", "joined", "this node is in mycluster");
     let late = bad(2, "Timed-out waiting for cluster\n");
     assert_eq!(machine.run(cman_tool::run, "cman_tool join -q -t 1"), late);
@@ -189,7 +189,7 @@ fn a_node_that_is_there_already_is_waited_for() {
 
 #[test]
 fn the_usage_of_one_operation() {
-    let machine = Machine::quiet();
+    let machine = TestHost::quiet();
     let usage = |line| {
         let (code, text, err) = machine.run(cman_tool::run, line);
         assert_eq!((code, err.as_str()), (0, ""));
@@ -206,9 +206,9 @@ fn the_usage_of_one_operation() {
 fn where_no_cluster_is() {
     let none = "Cannot open connection to cman, is it running ?";
     let ops = ["cluster.status", "fence.status", "cluster.leave"];
-    let out = Machine::refusing(&ops, "not_joined", "this node is in no cluster");
-    let old = Machine::refusing(&ops, "unknown_op", "this daemon has no operation `cluster.status`");
-    for machine in [Machine::quiet(), out, old] {
+    let out = TestHost::refusing(&ops, "not_joined", "this node is in no cluster");
+    let old = TestHost::refusing(&ops, "unknown_op", "this daemon has no operation `cluster.status`");
+    for machine in [TestHost::quiet(), out, old] {
         for word in ["status", "nodes", "services", "leave", "wait"] {
             let line = format!("cman_tool {word}");
             assert_eq!(machine.run(cman_tool::run, &line), bad(1, &format!("cman_tool: {none}\n")), "{line}");
@@ -222,7 +222,7 @@ fn where_no_cluster_is() {
 
 #[test]
 fn clustat_shows_members() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     let (code, text, err) = machine.run(clustat::run, "clustat");
     let (first, rest) = text.split_once('\n').unwrap();
     assert!(first.starts_with("Cluster Status for mycluster @ "), "{first}");
@@ -252,7 +252,7 @@ fn clustat_shows_members() {
     // Two nodes are missing from cluster.conf, and one of them is online.
     cluster.nodes[1].configured = false;
     cluster.nodes[3].configured = false;
-    let machine = Machine::of(&cluster, &domain);
+    let machine = TestHost::of(&cluster, &domain);
     assert_eq!(machine.run(clustat::run, "clustat -Q"), bad(1, ""));
     assert_eq!(machine.run(clustat::run, "clustat -m web3").0, 1);
     let (_, text, _) = machine.run(clustat::run, "clustat");
@@ -285,12 +285,12 @@ fn clustat_as_xml() {
         row("a&lt;b", 1, 0),
         row("/dev/sdb1", 0, 1)
     );
-    assert_eq!(Machine::of(&cluster, &domain()).run(clustat::run, "clustat -x"), ok(&text));
+    assert_eq!(TestHost::of(&cluster, &domain()).run(clustat::run, "clustat -x"), ok(&text));
 }
 
 #[test]
 fn the_cluster_at_a_glance() {
-    let machine = Machine::of(&four(), &domain());
+    let machine = TestHost::of(&four(), &domain());
     let (code, text, _) = machine.run(cluster::run, "cluster status");
     let begin = "Cluster mycluster, configuration 36, epoch 12
 quorate: 6 of 6 votes are here, 4 are needed
@@ -301,7 +301,7 @@ Nodes
     assert!(code == 0 && text.starts_with(begin), "{code}\n{text}");
 
     let (cluster, domain) = wounded();
-    let machine = Machine::of(&cluster, &domain);
+    let machine = TestHost::of(&cluster, &domain);
     let (code, text, _) = machine.run(crate::cluster::run, "cluster status");
     let end = "   3 web3  votes 1, has old state to give up
    4 web4  votes 1, away

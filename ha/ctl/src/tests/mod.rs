@@ -1,13 +1,13 @@
 //! End-to-end tests of the commands, each in its own root directory and against a mock plinthd.
 
-mod administration;
 mod configuration;
-mod disks;
+mod crm_mon_output;
 mod fencing;
 mod locks;
 mod members;
-mod monitor;
-mod running;
+mod quorum_disks;
+mod service_admin;
+mod service_status;
 mod services;
 
 use std::collections::BTreeMap;
@@ -15,27 +15,33 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use base::NodeId;
-use control::{Failure, Handler, Peer, Server};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use ha_node::api::{
-    Cluster, FailoverBudget, FenceDomain, NodeStatus, Path, Proof, Quorum, QuorumDisk, Record, Standing,
-    Victim, Way,
+    ClusterStatus, FailoverBudget, FenceDomain, FenceProof, FenceRecord, MembershipState, NodePathStatus,
+    NodeStanding, NodeStatus, Quorum, QuorumDeviceStatus, VictimStatus,
 };
 use serde_json::{Value, json};
 use tool::Terminal;
 
-type Command = fn(&[String], &mut Terminal<'_>) -> i32;
+type CommandFn = fn(&[String], &mut Terminal<'_>) -> i32;
 /// Exit code, standard output, standard error.
-type Said = (i32, String, String);
+type CommandOutput = (i32, String, String);
 
 /// A mock plinthd. It returns the queued replies for each operation in order, and repeats the last one.
 #[derive(Default)]
-struct Play {
+struct MockDaemon {
     answers: Mutex<BTreeMap<String, Vec<Result<Value, Failure>>>>,
     asked: Mutex<Vec<(String, Value)>>,
 }
 
-impl Handler for Play {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for MockDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         self.asked.lock().unwrap().push((op.to_owned(), body));
         let mut all = self.answers.lock().unwrap();
         if op == ha_manager::api::op::STATUS && !all.contains_key(op) {
@@ -48,21 +54,21 @@ impl Handler for Play {
 }
 
 /// A host's files and, optionally, its mock plinthd.
-struct Machine {
-    folder: world::Folder,
-    play: Arc<Play>,
-    _server: Option<Server>,
+struct TestHost {
+    folder: world::TestDir,
+    play: Arc<MockDaemon>,
+    _server: Option<ControlServer>,
 }
 
-impl Machine {
+impl TestHost {
     /// Creates a host without a plinthd.
-    fn quiet() -> Machine {
-        Machine { folder: world::Folder::new(), play: Arc::default(), _server: None }
+    fn quiet() -> TestHost {
+        TestHost { folder: world::TestDir::new(), play: Arc::default(), _server: None }
     }
 
     /// Creates a host whose plinthd returns these values for `cluster.status` and `fence.status`.
-    fn of(cluster: &Cluster, domain: &FenceDomain) -> Machine {
-        let mut machine = Machine::quiet();
+    fn of(cluster: &ClusterStatus, domain: &FenceDomain) -> TestHost {
+        let mut machine = TestHost::quiet();
         machine.answer("cluster.status", json!(cluster));
         machine.answer("fence.status", json!(domain));
         machine.listen();
@@ -70,16 +76,16 @@ impl Machine {
     }
 
     /// Creates a host whose plinthd rejects all of `ops` with the given error.
-    fn refusing(ops: &[&str], kind: &str, message: &str) -> Machine {
-        let mut machine = Machine::quiet();
+    fn refusing(ops: &[&str], kind: &str, message: &str) -> TestHost {
+        let mut machine = TestHost::quiet();
         ops.iter().for_each(|op| machine.refuse(op, kind, message));
         machine.listen();
         machine
     }
 
     fn listen(&mut self) {
-        let play = Arc::clone(&self.play) as Arc<dyn Handler>;
-        self._server = Some(Server::bind(&self.folder.path("run/plinth/control"), play).unwrap());
+        let play = Arc::clone(&self.play) as Arc<dyn ControlHandler>;
+        self._server = Some(ControlServer::bind(&self.folder.path("run/plinth/control"), play).unwrap());
     }
 
     fn answer(&self, op: &str, value: Value) {
@@ -110,26 +116,26 @@ impl Machine {
         self.folder.text(path)
     }
 
-    fn run(&self, command: Command, line: &str) -> Said {
+    fn run(&self, command: CommandFn, line: &str) -> CommandOutput {
         self.run_with(command, line, "")
     }
 
-    fn run_with(&self, command: Command, line: &str, input: &str) -> Said {
+    fn run_with(&self, command: CommandFn, line: &str, input: &str) -> CommandOutput {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         Terminal::capture(self.folder.root(), input, |t| command(&args, t))
     }
 }
 
-fn ok(out: &str) -> Said {
+fn ok(out: &str) -> CommandOutput {
     (0, out.into(), String::new())
 }
 
-fn bad(code: i32, err: &str) -> Said {
+fn bad(code: i32, err: &str) -> CommandOutput {
     (code, String::new(), err.into())
 }
 
 /// The time at which the members joined.
-const JOINED: u64 = 1_234_567_890;
+const JOINED_UNIX: u64 = 1_234_567_890;
 
 fn node(id: u32) -> NodeStatus {
     let address = format!("192.168.12.24{}", id - 1).parse().unwrap();
@@ -138,25 +144,25 @@ fn node(id: u32) -> NodeStatus {
         name: format!("web{id}"),
         votes: 1,
         configured: true,
-        standing: Standing::Member,
-        joined_unix: Some(JOINED),
+        standing: NodeStanding::Member,
+        joined_unix: Some(JOINED_UNIX),
         joined_at: 8 + u64::from(id),
         usable: true,
         methods: vec!["storage".into()],
         unfence: false,
-        paths: vec![Path { address, works: true, round_trip_us: Some(90) }],
+        paths: vec![NodePathStatus { address, works: true, round_trip_us: Some(90) }],
     }
 }
 
 /// A cluster of four nodes and a quorum disk with two votes, as seen from the first node.
-fn four() -> Cluster {
-    Cluster {
+fn four() -> ClusterStatus {
+    ClusterStatus {
         name: "mycluster".into(),
         id: 56756,
         config_version: 36,
         multicast: "239.192.221.146".into(),
         me: NodeId(1),
-        way: Way::Member,
+        way: MembershipState::Member,
         generation: 12,
         quorum: Quorum {
             quorate: true,
@@ -169,7 +175,7 @@ fn four() -> Cluster {
         two_node: false,
         has_state: true,
         subsystems: vec!["fence".into()],
-        disk: Some(QuorumDisk {
+        disk: Some(QuorumDeviceStatus {
             master: Some(NodeId(1)),
             device: "/dev/sdb1".into(),
             online: true,
@@ -190,11 +196,11 @@ fn domain() -> FenceDomain {
     }
 }
 
-fn record(node: u32, success: bool) -> Record {
-    Record {
+fn record(node: u32, success: bool) -> FenceRecord {
+    FenceRecord {
         node: NodeId(node),
-        unix: JOINED + 60,
-        proof: Proof::Devices,
+        unix: JOINED_UNIX + 60,
+        proof: FenceProof::Devices,
         master: NodeId(1),
         by: "web1, storage (san)".into(),
         success,
@@ -203,17 +209,17 @@ fn record(node: u32, success: bool) -> Record {
     }
 }
 
-fn victim(node: u32) -> Victim {
-    Victim { node: NodeId(node), state: "web1 fences it".into(), attempts: 0 }
+fn victim(node: u32) -> VictimStatus {
+    VictimStatus { node: NodeId(node), state: "web1 fences it".into(), attempts: 0 }
 }
 
 /// A cluster in which the fourth node has failed and the third has returned with stale state.
-fn wounded() -> (Cluster, FenceDomain) {
+fn wounded() -> (ClusterStatus, FenceDomain) {
     let (mut cluster, mut domain) = (four(), domain());
     let (third, fourth) = (2, 3);
-    cluster.nodes[third].standing = Standing::Stale;
+    cluster.nodes[third].standing = NodeStanding::Stale;
     cluster.nodes[third].usable = false;
-    cluster.nodes[fourth].standing = Standing::Away;
+    cluster.nodes[fourth].standing = NodeStanding::Away;
     cluster.nodes[fourth].joined_unix = None;
     cluster.nodes[fourth].joined_at = 0;
     cluster.nodes[fourth].paths[0].works = false;

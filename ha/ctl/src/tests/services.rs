@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Machine, Said, bad};
+use super::{CommandOutput, TestHost, bad};
 use crate::{rg_test, service};
 
 const CONF: &str = r#"<cluster name="c" config_version="1">
@@ -15,8 +15,8 @@ const CONF: &str = r#"<cluster name="c" config_version="1">
 </rm></cluster>"#;
 
 /// Runs a command. `FILE`, in `line` and in the error output, stands for a file that contains `conf`.
-fn run(command: super::Command, conf: &str, line: &str) -> Said {
-    let machine = Machine::quiet();
+fn run(command: super::CommandFn, conf: &str, line: &str) -> CommandOutput {
+    let machine = TestHost::quiet();
     machine.put("/tmp/c.conf", conf);
     let path = machine.path("/tmp/c.conf").display().to_string();
     let (code, out, err) = machine.run(command, &line.replace("FILE", &path));

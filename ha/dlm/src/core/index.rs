@@ -4,13 +4,13 @@
 use super::{NONE, Resource};
 
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(super) struct ResourceIndex {
     /// The slots. Their number is a power of two, and at most three quarters are in use.
     places: Vec<u32>,
     count: usize,
 }
 
-impl Index {
+impl ResourceIndex {
     fn mask(&self) -> usize {
         self.places.len().wrapping_sub(1)
     }

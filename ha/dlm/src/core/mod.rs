@@ -4,8 +4,8 @@
 //! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard (a *family* in the code)
 //! has its own list of resources, because mastership moves shard by shard.
 
+mod grant;
 mod index;
-mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -15,24 +15,24 @@ use base::Mono;
 use serde::{Deserialize, Serialize};
 
 use crate::mode::{Flags, Mode};
-use crate::name::{FAMILIES, Name, hash};
-use index::Index;
+use crate::name::{ResourceName, SHARDS, hash};
+use index::ResourceIndex;
 
 /// The size of a value block in bytes.
 pub const VALUE_BYTES: usize = 32;
 /// The maximum number of resources that are retained without any lock. The oldest are dropped first.
-pub const IDLE_MAX: usize = 1 << 20;
+pub const IDLE_RESOURCES_MAX: usize = 1 << 20;
 /// The null index for locks and resources.
 pub(crate) const NONE: u32 = u32::MAX;
 /// The holder number of this node's locks. Other holders are numbered by their incarnation's slot.
-pub(crate) const ME: u8 = 0;
+pub(crate) const LOCAL_HOLDER: u8 = 0;
 
 /// The limit for a value block's sequence number. No real value is written this often.
-pub(crate) const NUMBER_MAX: u64 = 1 << 62;
+pub(crate) const VALUE_SEQUENCE_MAX: u64 = 1 << 62;
 
 /// A value block as one node knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Value {
+pub struct ValueBlock {
     /// The sequence number, which counts writes. A greater number means a newer value.
     pub number: u64,
     /// Whether this is known to be the last value written.
@@ -43,14 +43,14 @@ pub struct Value {
 
 /// One queue of a resource's locks, as a linked list.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct List {
+pub(crate) struct LockList {
     pub head: u32,
     pub tail: u32,
 }
 
-const EMPTY: List = List { head: NONE, tail: NONE };
+const EMPTY: LockList = LockList { head: NONE, tail: NONE };
 
-impl List {
+impl LockList {
     pub fn is_empty(self) -> bool {
         self.head == NONE
     }
@@ -64,7 +64,7 @@ fn place_of(name: &[u8]) -> u32 {
 /// The queue that a lock is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Queue {
+pub(crate) enum LockQueue {
     Granted,
     Converting,
     Waiting,
@@ -75,7 +75,7 @@ pub(crate) enum Queue {
 /// The request for which one of this node's locks awaits its master's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Pending {
+pub(crate) enum PendingOp {
     Nothing,
     Request,
     Convert,
@@ -113,24 +113,24 @@ pub(crate) struct Lock {
     pub pid: u32,
     pub flags: Flags,
     pub who: u8,
-    pub queue: Queue,
+    pub queue: LockQueue,
     pub mode: Option<Mode>,
     pub wanted: Mode,
     /// The strongest mode for which the holder has received a blocking notification.
     pub told: Option<Mode>,
     pub marks: u8,
-    pub pending: Pending,
+    pub pending: PendingOp,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Resource {
-    pub name: Name,
+    pub name: ResourceName,
     pub family: u16,
     hash: u32,
-    pub lists: [List; 3],
+    pub lists: [LockList; 3],
     /// The number of locks that hold each mode.
     pub held: [u32; 6],
-    pub value: Value,
+    pub value: ValueBlock,
     /// During a rebuild: the previous master has reported the value.
     pub known: bool,
     /// The resource must be reexamined once grants are allowed again.
@@ -145,7 +145,7 @@ pub(crate) struct Resource {
 
 /// Whether a master may currently grant locks in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Door {
+pub(crate) enum GrantGate {
     /// Grants are allowed.
     Open,
     /// No grants, because this node has no valid lease.
@@ -158,8 +158,8 @@ pub(crate) enum Door {
 
 /// A notification for a holder.
 #[derive(Clone, Debug)]
-pub(crate) enum Effect {
-    Done(Done),
+pub(crate) enum HolderNotification {
+    Done(RequestDone),
     Blocks {
         who: u8,
         id: u64,
@@ -177,23 +177,23 @@ pub(crate) enum Effect {
 
 /// The completion of a request.
 #[derive(Clone, Debug)]
-pub(crate) struct Done {
+pub(crate) struct RequestDone {
     pub who: u8,
     pub id: u64,
     pub token: u64,
     pub family: u16,
     pub op: u32,
-    pub status: crate::Status,
+    pub status: crate::LockStatus,
     /// The mode that the lock now holds.
     pub mode: Option<Mode>,
     pub marks: u8,
     /// The caller wants to read the value block.
     pub reads: bool,
-    pub value: Value,
+    pub value: ValueBlock,
 }
 
 #[derive(Debug)]
-pub(crate) struct Core {
+pub(crate) struct LockTable {
     pub locks: Vec<Lock>,
     free_lock: u32,
     pub lock_count: usize,
@@ -204,29 +204,29 @@ pub(crate) struct Core {
     pub resources: Vec<Resource>,
     free_resource: u32,
     pub resource_count: usize,
-    index: Index,
+    index: ResourceIndex,
     /// The first resource of each shard.
     families: Vec<u32>,
     /// Resources without locks, longest idle first.
-    idle: List,
+    idle: LockList,
     idle_count: usize,
     /// The greatest sequence number of any dropped value. A recreated resource starts from it, because a holder may still report
     /// what it wrote before the resource was dropped.
     pub forgotten: u64,
     /// The locks of other nodes, by holder number and lock ID.
     pub copies: HashMap<(u8, u64), u32>,
-    pub effects: Vec<Effect>,
+    pub effects: Vec<HolderNotification>,
     /// The grant state of the shard that is being processed.
-    pub door: Door,
+    pub door: GrantGate,
     /// A resource that looks new in this shard may be an old one whose value was lost.
     pub is_doubtful: bool,
     /// Resources to reexamine once grants are allowed.
     pub stalled: Vec<u32>,
 }
 
-impl Core {
-    pub fn new() -> Core {
-        Core {
+impl LockTable {
+    pub fn new() -> LockTable {
+        LockTable {
             locks: Vec::new(),
             free_lock: NONE,
             lock_count: 0,
@@ -235,14 +235,14 @@ impl Core {
             resources: Vec::new(),
             free_resource: NONE,
             resource_count: 0,
-            index: Index::default(),
-            families: vec![NONE; FAMILIES],
+            index: ResourceIndex::default(),
+            families: vec![NONE; SHARDS],
             idle: EMPTY,
             idle_count: 0,
             forgotten: 0,
             copies: HashMap::new(),
             effects: Vec::new(),
-            door: Door::Open,
+            door: GrantGate::Open,
             is_doubtful: false,
             stalled: Vec::new(),
         }
@@ -272,7 +272,7 @@ impl Core {
     }
 
     /// Finds a resource by name, or creates it.
-    pub fn find_or_make(&mut self, name: &Name, family: u16) -> u32 {
+    pub fn find_or_make(&mut self, name: &ResourceName, family: u16) -> u32 {
         let hash = place_of(name.as_bytes());
         let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
         if let Some(r) = self.index.find(hash, is_it) {
@@ -285,7 +285,7 @@ impl Core {
             hash,
             lists: [EMPTY; 3],
             held: [0; 6],
-            value: Value { valid: true, ..Value::default() },
+            value: ValueBlock { valid: true, ..ValueBlock::default() },
             known: false,
             stalled: false,
             next,
@@ -343,7 +343,7 @@ impl Core {
         }
         self.idle.tail = r;
         self.idle_count += 1;
-        if self.idle_count > IDLE_MAX {
+        if self.idle_count > IDLE_RESOURCES_MAX {
             self.drop_resource(self.idle.head);
         }
     }
@@ -409,12 +409,12 @@ impl Core {
             pid: 0,
             flags: Flags::NONE,
             who,
-            queue: Queue::Nowhere,
+            queue: LockQueue::Nowhere,
             mode: None,
             wanted: Mode::Nl,
             told: None,
             marks: 0,
-            pending: Pending::Nothing,
+            pending: PendingOp::Nothing,
         };
         let l = if self.free_lock == NONE {
             self.locks.push(lock);
@@ -429,7 +429,7 @@ impl Core {
             l
         };
         self.lock_count += 1;
-        if who == ME {
+        if who == LOCAL_HOLDER {
             self.own_count += 1;
             let lock = self.lock_mut(l);
             lock.id = u64::from(lock.generation) << 32 | u64::from(l);
@@ -443,13 +443,13 @@ impl Core {
     pub fn own(&self, id: u64) -> Option<u32> {
         let l = id as u32;
         let lock = self.locks.get(l as usize)?;
-        let lives = lock.who == ME && lock.id == id && lock.resource != NONE;
+        let lives = lock.who == LOCAL_HOLDER && lock.id == id && lock.resource != NONE;
         lives.then_some(l)
     }
 
     /// Frees the slot of a lock, which must be in no queue.
     pub fn free(&mut self, l: u32) {
-        debug_assert_eq!(self.lock(l).queue, Queue::Nowhere);
+        debug_assert_eq!(self.lock(l).queue, LockQueue::Nowhere);
         let next = self.free_lock;
         let lock = self.lock_mut(l);
         let key = (lock.who, lock.id);
@@ -457,7 +457,7 @@ impl Core {
         lock.generation = lock.generation.wrapping_add(1);
         self.free_lock = l;
         self.lock_count -= 1;
-        if key.0 == ME {
+        if key.0 == LOCAL_HOLDER {
             self.own_count -= 1;
         } else {
             self.copies.remove(&key);
@@ -470,7 +470,7 @@ impl Core {
     }
 
     /// Locks in a queue, in order.
-    pub fn queued(&self, r: u32, queue: Queue) -> impl Iterator<Item = u32> + '_ {
+    pub fn queued(&self, r: u32, queue: LockQueue) -> impl Iterator<Item = u32> + '_ {
         let first = self.resource(r).lists[queue as usize].head;
         let next = |l: &u32| Some(self.lock(*l).next).filter(|l| *l != NONE);
         std::iter::successors(Some(first).filter(|l| *l != NONE), next)
@@ -478,17 +478,17 @@ impl Core {
 
     /// All locks of a resource.
     pub fn locks_of(&self, r: u32) -> Vec<u32> {
-        let queues = [Queue::Granted, Queue::Converting, Queue::Waiting];
+        let queues = [LockQueue::Granted, LockQueue::Converting, LockQueue::Waiting];
         queues.into_iter().flat_map(|queue| self.queued(r, queue)).collect()
     }
 
     /// Appends a lock to a queue, or prepends it if `first` is set.
-    pub fn put(&mut self, l: u32, queue: Queue, first: bool) {
+    pub fn put(&mut self, l: u32, queue: LockQueue, first: bool) {
         let r = self.lock(l).resource;
         if let Some(mode) = self.lock(l).mode {
             self.resource_mut(r).held[mode as usize] += 1;
         }
-        self.waiting_count += usize::from(queue != Queue::Granted);
+        self.waiting_count += usize::from(queue != LockQueue::Granted);
         let list = &mut self.resources[r as usize].lists[queue as usize];
         let lock = &mut self.locks[l as usize];
         lock.queue = queue;
@@ -509,14 +509,14 @@ impl Core {
         let lock = self.lock_mut(l);
         let (r, queue, mode) = (lock.resource, lock.queue, lock.mode);
         let (previous, next) = (lock.previous, lock.next);
-        if queue == Queue::Nowhere {
+        if queue == LockQueue::Nowhere {
             return;
         }
-        lock.queue = Queue::Nowhere;
+        lock.queue = LockQueue::Nowhere;
         if let Some(mode) = mode {
             self.resource_mut(r).held[mode as usize] -= 1;
         }
-        self.waiting_count -= usize::from(queue != Queue::Granted);
+        self.waiting_count -= usize::from(queue != LockQueue::Granted);
         let list = &mut self.resources[r as usize].lists[queue as usize];
         match previous {
             NONE => list.head = next,

@@ -1,26 +1,26 @@
 //! Tests of each grant rule on a single resource.
 
 use super::*;
-use crate::Status;
+use crate::LockStatus;
 
 /// A single resource and the notifications for its holders.
-struct One {
-    core: Core,
+struct SingleResource {
+    core: LockTable,
     r: u32,
     now: Mono,
 }
 
 use Mode::*;
 
-impl One {
-    fn new() -> One {
-        let mut core = Core::new();
-        let r = core.find_or_make(&Name::new(b"r").unwrap(), 0);
-        One { core, r, now: Mono::from_nanos(1) }
+impl SingleResource {
+    fn new() -> SingleResource {
+        let mut core = LockTable::new();
+        let r = core.find_or_make(&ResourceName::new(b"r").unwrap(), 0);
+        SingleResource { core, r, now: Mono::from_nanos(1) }
     }
 
     fn ask(&mut self, mode: Mode, flags: Flags) -> u32 {
-        let l = self.core.make_lock(self.r, ME, 0);
+        let l = self.core.make_lock(self.r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
         (lock.wanted, lock.flags, lock.since) = (mode, flags, self.now);
         self.core.request(self.now, l);
@@ -29,7 +29,7 @@ impl One {
 
     fn has(&mut self, mode: Mode) -> u32 {
         let l = self.ask(mode, Flags::NONE);
-        assert_eq!(self.told(), [(l, Status::Granted)]);
+        assert_eq!(self.told(), [(l, LockStatus::Granted)]);
         l
     }
 
@@ -40,10 +40,10 @@ impl One {
     }
 
     /// Returns the requests that completed since the last call.
-    fn told(&mut self) -> Vec<(u32, Status)> {
+    fn told(&mut self) -> Vec<(u32, LockStatus)> {
         let effects = std::mem::take(&mut self.core.effects);
         let done = effects.into_iter().filter_map(|effect| match effect {
-            Effect::Done(done) => Some((done.id as u32, done.status)),
+            HolderNotification::Done(done) => Some((done.id as u32, done.status)),
             _ => None,
         });
         done.collect()
@@ -53,7 +53,7 @@ impl One {
     fn blocked(&mut self) -> Vec<(u32, Mode)> {
         let effects = std::mem::take(&mut self.core.effects);
         let blocks = effects.into_iter().filter_map(|effect| match effect {
-            Effect::Blocks { id, mode, .. } => Some((id as u32, mode)),
+            HolderNotification::Blocks { id, mode, .. } => Some((id as u32, mode)),
             _ => None,
         });
         blocks.collect()
@@ -62,39 +62,42 @@ impl One {
 
 #[test]
 fn requests_are_granted_in_order() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let a = one.has(Pr);
     let b = one.ask(Ex, Flags::NONE);
     let c = one.ask(Pr, Flags::NONE);
     assert_eq!(one.told(), [], "though the last one goes with what is held");
     one.core.unlock(one.now, a);
-    assert_eq!(one.told(), [(a, Status::Unlocked), (b, Status::Granted)]);
+    assert_eq!(one.told(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
     one.core.unlock(one.now, b);
-    assert_eq!(one.told(), [(b, Status::Unlocked), (c, Status::Granted)]);
+    assert_eq!(one.told(), [(b, LockStatus::Unlocked), (c, LockStatus::Granted)]);
 }
 
 #[test]
 fn some_do_not_wait_in_order() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let a = one.has(Pr);
     let b = one.ask(Ex, Flags::NONE);
     let nl = one.ask(Nl, Flags::NONE);
     assert_eq!(one.told(), [], "even a null lock");
     let fast = one.ask(Nl, Flags::EXPEDITE);
     let free = one.ask(Pr, Flags::NOORDER);
-    assert_eq!(one.told(), [(fast, Status::Granted), (free, Status::Granted)]);
+    assert_eq!(one.told(), [(fast, LockStatus::Granted), (free, LockStatus::Granted)]);
     let first = one.ask(Pw, Flags::HEADQUE);
     one.core.unlock(one.now, free);
     one.core.unlock(one.now, a);
-    let gone = [(free, Status::Unlocked), (a, Status::Unlocked)];
-    assert_eq!(one.told(), [gone[0], gone[1], (first, Status::Granted)]);
+    let gone = [(free, LockStatus::Unlocked), (a, LockStatus::Unlocked)];
+    assert_eq!(one.told(), [gone[0], gone[1], (first, LockStatus::Granted)]);
     one.core.unlock(one.now, first);
-    assert_eq!(one.told(), [(first, Status::Unlocked), (b, Status::Granted), (nl, Status::Granted)]);
+    assert_eq!(
+        one.told(),
+        [(first, LockStatus::Unlocked), (b, LockStatus::Granted), (nl, LockStatus::Granted)]
+    );
 }
 
 #[test]
 fn who_does_not_want_to_wait_does_not() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let a = one.has(Ex);
     let b = one.ask(Cr, Flags::NOQUEUE);
     assert_eq!(one.blocked(), [], "the holder is left alone");
@@ -105,22 +108,22 @@ fn who_does_not_want_to_wait_does_not() {
 
 #[test]
 fn conversions_go_first_and_in_place() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let (a, b) = (one.has(Cr), one.has(Cr));
     let new = one.ask(Ex, Flags::NONE);
     one.convert(a, Pr, Flags::NONE);
-    assert_eq!(one.told(), [(a, Status::Granted)], "past those who wait");
+    assert_eq!(one.told(), [(a, LockStatus::Granted)], "past those who wait");
     one.convert(b, Ex, Flags::NONE);
     one.core.unlock(one.now, a);
-    assert_eq!(one.told(), [(a, Status::Unlocked), (b, Status::Granted)]);
+    assert_eq!(one.told(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
     one.convert(b, Nl, Flags::NONE);
-    assert_eq!(one.told(), [(b, Status::Granted), (new, Status::Granted)]);
+    assert_eq!(one.told(), [(b, LockStatus::Granted), (new, LockStatus::Granted)]);
 }
 
 #[test]
 fn a_conversion_queues_behind_others_if_it_says_so() {
     for (flags, expected) in [(Flags::NONE, 1), (Flags::QUECVT, 0)] {
-        let mut one = One::new();
+        let mut one = SingleResource::new();
         let (a, b, _c) = (one.has(Nl), one.has(Nl), one.has(Cr));
         one.convert(a, Ex, Flags::NONE);
         one.convert(b, Cr, flags);
@@ -130,28 +133,31 @@ fn a_conversion_queues_behind_others_if_it_says_so() {
 
 #[test]
 fn conversions_that_wait_for_each_other_do_not() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Pr));
     one.convert(a, Ex, Flags::NONE);
     one.convert(b, Ex, Flags::NONE);
-    assert_eq!(one.told(), [(b, Status::Deadlock)]);
+    assert_eq!(one.told(), [(b, LockStatus::Deadlock)]);
     assert_eq!(one.core.lock(b).mode, Some(Pr), "it keeps what it has");
     one.convert(b, Ex, Flags::CONVDEADLK);
-    assert_eq!(one.told(), [(a, Status::Granted)], "the other one gives its mode up");
+    assert_eq!(one.told(), [(a, LockStatus::Granted)], "the other one gives its mode up");
     one.core.unlock(one.now, a);
     let done = std::mem::take(&mut one.core.effects);
-    let Some(Effect::Done(last)) = done.last() else { panic!("{done:?}") };
-    assert_eq!((last.id as u32, last.status, last.mode, last.marks), (b, Status::Granted, Some(Ex), DEMOTED));
+    let Some(HolderNotification::Done(last)) = done.last() else { panic!("{done:?}") };
+    assert_eq!(
+        (last.id as u32, last.status, last.mode, last.marks),
+        (b, LockStatus::Granted, Some(Ex), DEMOTED)
+    );
 }
 
 #[test]
 fn another_mode_will_do() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let _a = one.has(Pr);
     one.ask(Ex, Flags::ALTPR);
     let done = std::mem::take(&mut one.core.effects);
-    let Some(Effect::Done(last)) = done.first() else { panic!("{done:?}") };
-    assert_eq!((last.status, last.mode, last.marks), (Status::Granted, Some(Pr), ALTMODE));
+    let Some(HolderNotification::Done(last)) = done.first() else { panic!("{done:?}") };
+    assert_eq!((last.status, last.mode, last.marks), (LockStatus::Granted, Some(Pr), ALTMODE));
     let other = one.ask(Ex, Flags::ALTCW);
     assert_eq!(one.told(), [], "that one cannot be had either");
     assert_eq!(one.core.lock(other).wanted, Ex);
@@ -159,14 +165,14 @@ fn another_mode_will_do() {
 
 #[test]
 fn holders_are_told_once_of_each_stronger_mode() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Cr));
     let cw = one.ask(Cw, Flags::NONE);
     assert_eq!(one.blocked(), [(a, Cw)]);
     let ex = one.ask(Ex, Flags::NONE);
     one.ask(Ex, Flags::NONE);
     assert_eq!(one.blocked(), [(a, Ex), (b, Ex)]);
-    one.core.cancel(one.now, ex, Status::Cancelled);
+    one.core.cancel(one.now, ex, LockStatus::Cancelled);
     assert_eq!(one.blocked(), []);
     one.convert(a, Cr, Flags::NONE);
     assert_eq!(one.blocked(), [(a, Ex), (cw, Ex)], "it has another mode now, and is in the way again");
@@ -174,13 +180,13 @@ fn holders_are_told_once_of_each_stronger_mode() {
 
 #[test]
 fn a_cancelled_conversion_keeps_its_mode_and_lets_others_go_on() {
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let (a, b) = (one.has(Cr), one.has(Pw));
     one.convert(a, Ex, Flags::NONE);
     let c = one.ask(Cr, Flags::NONE);
-    one.core.cancel(one.now, a, Status::Cancelled);
-    assert_eq!(one.told(), [(a, Status::Cancelled), (c, Status::Granted)]);
-    one.core.cancel(one.now, b, Status::Cancelled);
+    one.core.cancel(one.now, a, LockStatus::Cancelled);
+    assert_eq!(one.told(), [(a, LockStatus::Cancelled), (c, LockStatus::Granted)]);
+    one.core.cancel(one.now, b, LockStatus::Cancelled);
     assert_eq!((one.told(), one.core.lock(a).mode), (vec![], Some(Cr)));
 }
 
@@ -188,22 +194,22 @@ fn a_cancelled_conversion_keeps_its_mode_and_lets_others_go_on() {
 fn crosswise_conversions_that_were_rebuilt_get_a_legal_mode() {
     // The previous master had granted CW to the second lock. It had also granted the first lock's conversion to CW, but the first
     // lock's owner never got that reply.
-    let mut one = One::new();
+    let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Nl));
     one.core.take(a);
     one.core.lock_mut(a).wanted = Cw;
-    one.core.put(a, Queue::Converting, false);
+    one.core.put(a, LockQueue::Converting, false);
     one.core.take(b);
     one.core.lock_mut(b).mode = Some(Cw);
-    one.core.put(b, Queue::Granted, false);
+    one.core.put(b, LockQueue::Granted, false);
     one.core.settle(one.now, one.r, true);
-    assert_eq!((one.told(), one.core.lock(a).mode), (vec![(a, Status::Granted)], Some(Cw)));
+    assert_eq!((one.told(), one.core.lock(a).mode), (vec![(a, LockStatus::Granted)], Some(Cw)));
 }
 
 #[test]
 fn places_and_names_are_used_again() {
-    let mut core = Core::new();
-    let name = |n: u32| Name::new(&n.to_le_bytes()).unwrap();
+    let mut core = LockTable::new();
+    let name = |n: u32| ResourceName::new(&n.to_le_bytes()).unwrap();
     for round in 0..3 {
         let all: Vec<u32> = (0..1000).map(|n| core.find_or_make(&name(n), (n % 7) as u16)).collect();
         assert_eq!(core.resources.len(), 1000);
@@ -216,11 +222,11 @@ fn places_and_names_are_used_again() {
         assert_eq!(listed, core.resource_count);
     }
     let r = core.find_or_make(&name(1), 0);
-    let old = core.make_lock(r, ME, 0);
+    let old = core.make_lock(r, LOCAL_HOLDER, 0);
     let id = core.lock(old).id;
     core.free(old);
     assert_eq!(
-        (core.make_lock(r, ME, 0), core.own(id)),
+        (core.make_lock(r, LOCAL_HOLDER, 0), core.own(id)),
         (old, None),
         "who used the place before is not found"
     );

@@ -4,32 +4,32 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use base::{Epoch, Incarnation, Life, Mono, NodeId};
+use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
 use bytes::Bytes;
-use ha_node::group::{Members, News};
-use plinth_ha_dlm::Event as Heard;
-use world::Dice;
+use ha_node::group::{GroupEvent, GroupMembers};
+use plinth_ha_dlm::LockEvent as Heard;
+use world::RandomExt;
 
-use crate::life::{Event, World, ms, say};
 use crate::mutation::Mutation;
+use crate::simulation::{SimEvent, World, ms, say};
 
 /// How long a node's lease lasts after the last heartbeat that all other nodes received.
 const LEASE: Duration = Duration::from_millis(300);
 /// How long the others wait for a silent node before they declare it failed. This is longer than the lease.
-const SILENCE: Duration = Duration::from_millis(700);
+const FAILURE_TIMEOUT: Duration = Duration::from_millis(700);
 /// The heartbeat interval.
-pub const BEAT: Duration = Duration::from_millis(60);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(60);
 
 #[derive(Default)]
 pub struct Cluster {
     place: u64,
     epoch: u64,
     /// The group's members and their incarnations.
-    pub group: BTreeMap<usize, Life>,
+    pub group: BTreeMap<usize, NodeIncarnation>,
     /// Nodes that have failed and are not yet fenced.
-    pub feared: BTreeMap<usize, Life>,
+    pub feared: BTreeMap<usize, NodeIncarnation>,
     /// The undelivered events for each node.
-    pub inbox: Vec<VecDeque<News>>,
+    pub inbox: Vec<VecDeque<GroupEvent>>,
     last: Vec<Mono>,
 }
 
@@ -61,25 +61,25 @@ impl World {
     }
 
     /// Queues an event for a node, after all of its earlier events.
-    fn inform(&mut self, node: usize, news: News) {
+    fn inform(&mut self, node: usize, news: GroupEvent) {
         let longest = if self.random.one_in(10) { 60 } else { 8 };
         let after = self.random.time(ms(1), ms(longest));
         let at = self.cluster.last[node].max(self.time.now() + after);
         self.cluster.last[node] = at;
         self.cluster.inbox[node].push_back(news);
-        self.time.at(at, Event::Hear(node, self.nodes[node].life));
+        self.time.at(at, SimEvent::Hear(node, self.nodes[node].life));
     }
 
     /// Queues an event for all members, at the same position in the total order.
-    fn publish(&mut self, news: &News) {
+    fn publish(&mut self, news: &GroupEvent) {
         for node in self.cluster.group.keys().copied().collect::<Vec<_>>() {
             self.inform(node, news.clone());
         }
     }
 
-    fn members(&mut self, joined: Vec<Life>, left: &[usize]) {
+    fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
         self.cluster.place += 1;
-        let news = News::Members(Members {
+        let news = GroupEvent::Members(GroupMembers {
             place: self.cluster.place,
             all: self.cluster.group.keys().map(|n| id(*n)).collect(),
             joined,
@@ -95,7 +95,7 @@ impl World {
         self.cluster.epoch += 1;
         let epoch = Epoch(self.cluster.epoch);
         for (node, life) in self.cluster.group.clone() {
-            self.inform(node, News::Active { life, epoch });
+            self.inform(node, GroupEvent::Active { life, epoch });
         }
     }
 
@@ -107,13 +107,13 @@ impl World {
             return;
         }
         if !self.is_quorate() || known.is_some() {
-            self.time.after(ms(50), Event::Join(node, life));
+            self.time.after(ms(50), SimEvent::Join(node, life));
             return;
         }
         // The rejoin itself proves that the previous incarnation is no longer active.
         self.make_harmless(node);
         self.cluster.epoch += 1;
-        let life = Life {
+        let life = NodeIncarnation {
             cluster: "c".into(),
             node: id(node),
             incarnation: Incarnation(self.nodes[node].life),
@@ -133,12 +133,12 @@ impl World {
         let Some(life) = self.cluster.feared.remove(&node) else { return };
         say!(self, "{node} is harmless");
         self.users.void(self.time.now(), node, life.incarnation.0);
-        self.publish(&News::Harmless(life));
+        self.publish(&GroupEvent::Harmless(life));
     }
 
     /// Runs a heartbeat round, which renews the leases if all members are reachable.
     pub fn beat(&mut self) {
-        self.time.after(BEAT, Event::Beat);
+        self.time.after(HEARTBEAT_INTERVAL, SimEvent::Beat);
         self.distort_dice();
         let group: Vec<usize> = self.cluster.group.keys().copied().collect();
         if group.iter().any(|node| self.is_away(*node)) || !self.is_quorate() {
@@ -156,7 +156,7 @@ impl World {
     pub fn miss(&mut self, node: usize) {
         let life = self.nodes[node].life;
         self.nodes[node].gone = self.time.now();
-        self.time.after(SILENCE, Event::Declare(node, life));
+        self.time.after(FAILURE_TIMEOUT, SimEvent::Declare(node, life));
     }
 
     pub fn declare(&mut self, node: usize, life: u64) {
@@ -164,15 +164,15 @@ impl World {
         if !is_it || !self.is_away(node) && self.nodes[node].life == life {
             return;
         }
-        if self.time.now() < self.nodes[node].gone + SILENCE {
+        if self.time.now() < self.nodes[node].gone + FAILURE_TIMEOUT {
             // The node returned in the meantime.
             return;
         }
         if !self.is_quorate() {
             for other in (0..self.nodes.len()).filter(|n| !self.is_away(*n)).collect::<Vec<_>>() {
-                self.inform(other, News::Suspended);
+                self.inform(other, GroupEvent::Suspended);
             }
-            self.time.after(ms(300), Event::Declare(node, life));
+            self.time.after(ms(300), SimEvent::Declare(node, life));
             return;
         }
         say!(self, "{node} is lost");
@@ -182,11 +182,11 @@ impl World {
         self.members(Vec::new(), &[node]);
         let longest = if self.random.one_in(3) { 8000 } else { 500 };
         let after = self.random.time(ms(1), ms(longest));
-        self.time.after(after, Event::Fence(node, life));
+        self.time.after(after, SimEvent::Fence(node, life));
         if self.does(Mutation::FenceEarly) {
             // Report the node as fenced before it actually is.
             let life = self.cluster.feared[&node].clone();
-            self.publish(&News::Harmless(life));
+            self.publish(&GroupEvent::Harmless(life));
         }
     }
 
@@ -207,7 +207,7 @@ impl World {
             return;
         }
         let life = self.nodes[node].life;
-        let is_it = |known: Option<&Life>| known.is_some_and(|known| known.incarnation.0 == life);
+        let is_it = |known: Option<&NodeIncarnation>| known.is_some_and(|known| known.incarnation.0 == life);
         if is_it(self.cluster.group.get(&node)) {
             self.activate();
             return;
@@ -215,11 +215,11 @@ impl World {
         if is_it(self.cluster.feared.get(&node)) {
             say!(self, "{node} gives up what it had");
             self.call(node, |machine, now| {
-                machine.handle_news(now, &News::Evicted { why: "others went on without it".into() });
+                machine.handle_news(now, &GroupEvent::Evicted { why: "others went on without it".into() });
             });
             self.make_harmless(node);
         }
-        self.time.after(ms(20), Event::Join(node, life));
+        self.time.after(ms(20), SimEvent::Join(node, life));
     }
 
     /// Assigns a broadcast its position in the total order and delivers it to the group.
@@ -229,11 +229,11 @@ impl World {
             return;
         }
         if self.nodes[node].is_cut {
-            self.time.after(ms(10), Event::Word(node, life, word));
+            self.time.after(ms(10), SimEvent::Word(node, life, word));
             return;
         }
         self.cluster.place += 1;
-        self.publish(&News::Message { from: id(node), bytes: Bytes::from(word) });
+        self.publish(&GroupEvent::Message { from: id(node), bytes: Bytes::from(word) });
     }
 
     /// Delivers the next event to a node.
@@ -243,7 +243,7 @@ impl World {
         }
         if self.is_away(node) {
             if self.cluster.group.contains_key(&node) {
-                self.time.after(ms(10), Event::Hear(node, life));
+                self.time.after(ms(10), SimEvent::Hear(node, life));
             }
             return;
         }
@@ -259,14 +259,14 @@ impl World {
             return;
         }
         if self.is_away(node) || self.wires.has_frames_of(node) {
-            self.time.after(ms(5), Event::Part(node, life));
+            self.time.after(ms(5), SimEvent::Part(node, life));
             return;
         }
         say!(self, "{node} parts");
         let Some(life) = self.cluster.group.remove(&node) else { return };
         self.members(Vec::new(), &[node]);
         self.users.void(self.time.now(), node, life.incarnation.0);
-        self.publish(&News::Harmless(life));
+        self.publish(&GroupEvent::Harmless(life));
         self.turn_off(node);
     }
 
@@ -274,7 +274,7 @@ impl World {
         match event {
             Heard::Retired => {
                 let life = self.nodes[node].life;
-                self.time.after(ms(1), Event::Part(node, life));
+                self.time.after(ms(1), SimEvent::Part(node, life));
             }
             Heard::Joined => say!(self, "{node} can use the lockspace"),
             event => self.tell_users(node, &event),

@@ -2,7 +2,7 @@
 //! Nodes lose power, are partitioned, pause or leave, and connections break. A model cluster reports these events by the rules of
 //! `ha_node::group`.
 //!
-//! The table lists the invariants and the checks that detect violations. Each capitalized name is a [`check::Check`]. For each
+//! The table lists the invariants and the checks that detect violations. Each capitalized name is a [`invariants::Invariant`]. For each
 //! check, [`mutation`] has a mutation, and a test verifies that the check detects it.
 //!
 //! | | invariant | checked by |
@@ -27,53 +27,53 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod check;
 mod cluster;
-mod life;
+mod invariants;
 mod mutation;
 mod network;
+mod simulation;
 mod users;
 
 use ::world::each_seed;
 use ::world::seeds::{caught, each_seed_and};
-use check::Check;
-use life::{Modes, Plan, ms, run};
+use invariants::Invariant;
+use simulation::{Modes, SimParameters, ms, run};
 
 /// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
 
 /// Runs a simulation for each seed, with the parameters that `plan` returns.
-fn each(usual: u64, plan: impl Fn(Plan) -> Plan) {
+fn each(usual: u64, plan: impl Fn(SimParameters) -> SimParameters) {
     each_seed(usual, |seed| {
-        run(plan(Plan::new(seed)));
+        run(plan(SimParameters::new(seed)));
     });
 }
 
 #[test]
 fn users_of_nodes_that_are_well() {
-    each(25, |plan| Plan { cancels: plan.seed.is_multiple_of(2), ..plan });
+    each(25, |plan| SimParameters { cancels: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn connections_break_between_nodes_that_are_well() {
-    each(25, |plan| Plan { flaps: 6, cancels: plan.seed.is_multiple_of(2), ..plan });
+    each(25, |plan| SimParameters { flaps: 6, cancels: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn nodes_come_and_go_in_order() {
-    each(25, |plan| Plan { leaves: 3, ..plan });
+    each(25, |plan| SimParameters { leaves: 3, ..plan });
 }
 
 #[test]
 fn nodes_lose_their_power() {
-    each(25, |plan| Plan { crashes: 3, cancels: plan.seed.is_multiple_of(2), ..plan });
+    each(25, |plan| SimParameters { crashes: 3, cancels: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn nodes_are_cut_off_and_stand_still() {
     // With this seed, an isolated node detects a deadlock whose victim cannot back off yet.
     each_seed_and(25, &[1352], |seed| {
-        run(Plan { cuts: 3, pauses: 2, ..Plan::new(seed) });
+        run(SimParameters { cuts: 3, pauses: 2, ..SimParameters::new(seed) });
     });
 }
 
@@ -81,24 +81,37 @@ fn nodes_are_cut_off_and_stand_still() {
 fn recoveries_are_interrupted() {
     // With these seeds, a restarted node receives the reply to a request from its previous incarnation.
     each_seed_and(25, &[6257, 7772], |seed| {
-        run(Plan { crashes: 3, cuts: 3, pauses: 2, flaps: 5, leaves: 1, cancels: true, ..Plan::new(seed) });
+        run(SimParameters {
+            crashes: 3,
+            cuts: 3,
+            pauses: 2,
+            flaps: 5,
+            leaves: 1,
+            cancels: true,
+            ..SimParameters::new(seed)
+        });
     });
 }
 
 #[test]
 fn conversions_between_pr_and_cw_while_masters_are_lost() {
-    each(25, |plan| Plan { modes: Modes::Middle, resources: 2, crashes: 3, flaps: 4, ..plan });
+    each(25, |plan| SimParameters { modes: Modes::Middle, resources: 2, crashes: 3, flaps: 4, ..plan });
 }
 
 #[test]
 fn exclusive_locks_in_order() {
-    each(25, |plan| Plan { modes: Modes::Exclusive, keeps: ms(3), crashes: (plan.seed % 3) as u32, ..plan });
+    each(25, |plan| SimParameters {
+        modes: Modes::Exclusive,
+        keeps: ms(3),
+        crashes: (plan.seed % 3) as u32,
+        ..plan
+    });
 }
 
 /// Returns a plan in which processes keep their locks while they wait for more.
-fn greedy(plan: Plan) -> Plan {
+fn greedy(plan: SimParameters) -> SimParameters {
     let (modes, keeps) = (Modes::Exclusive, ms(50));
-    Plan { deadlocks: true, modes, keeps, locks_each: 3, resources: 8, asks: 300, ..plan }
+    SimParameters { deadlocks: true, modes, keeps, locks_each: 3, resources: 8, asks: 300, ..plan }
 }
 
 #[test]
@@ -108,18 +121,20 @@ fn processes_wait_for_each_other() {
 
 #[test]
 fn processes_wait_for_each_other_while_nodes_are_lost() {
-    each(25, |plan| Plan { crashes: 2, flaps: 2, ..greedy(plan) });
+    each(25, |plan| SimParameters { crashes: 2, flaps: 2, ..greedy(plan) });
 }
 
 /// Runs a simulation twice and checks that the traces match.
-fn replay(plan: Plan) {
+fn replay(plan: SimParameters) {
     let (first, again) = (run(plan), run(plan));
-    Check::Replay.demand(first == again, || format!("{first:x} and {again:x}"));
+    Invariant::Replay.demand(first == again, || format!("{first:x} and {again:x}"));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_world() {
-    each_seed(4, |seed| replay(Plan { crashes: 2, cuts: 2, flaps: 2, cancels: true, ..Plan::new(seed) }));
+    each_seed(4, |seed| {
+        replay(SimParameters { crashes: 2, cuts: 2, flaps: 2, cancels: true, ..SimParameters::new(seed) })
+    });
 }
 
 #[test]
@@ -127,12 +142,12 @@ fn each_mutation_is_found_by_its_check() {
     let mut missed = Vec::new();
     for (mutation, check, plan) in mutation::all() {
         let live = |plan| match check {
-            Check::Replay => replay(plan),
+            Invariant::Replay => replay(plan),
             _ => _ = run(plan),
         };
         let mut said = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let why = caught(|| live(Plan { seed, ..plan })).err().unwrap_or_default();
+            let why = caught(|| live(SimParameters { seed, ..plan })).err().unwrap_or_default();
             let is_it = why.starts_with(&format!("{check:?}: "));
             said.push(why.chars().take(100).collect::<String>());
             is_it

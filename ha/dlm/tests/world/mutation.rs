@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use ha_node::group::News;
-use plinth_ha_dlm::wire::{self, Message, Word};
+use ha_node::group::GroupEvent;
+use plinth_ha_dlm::wire::{self, LockspaceBroadcast, Message};
 use plinth_ha_dlm::{Flags, Mode};
 
-use crate::check::Check;
-use crate::life::{Modes, Phase, Plan, World, ms};
+use crate::invariants::Invariant;
+use crate::simulation::{Modes, Phase, SimParameters, World, ms};
 
 /// A deliberate fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,31 +57,37 @@ pub enum Mutation {
 use Mutation::*;
 
 /// Returns each mutation, the check that must detect it, and a plan that triggers it.
-pub fn all() -> Vec<(Mutation, Check, Plan)> {
-    let plan = Plan { nodes: 3, ..Plan::new(0) };
-    let deaths = Plan { crashes: 4, ..plan };
+pub fn all() -> Vec<(Mutation, Invariant, SimParameters)> {
+    let plan = SimParameters { nodes: 3, ..SimParameters::new(0) };
+    let deaths = SimParameters { crashes: 4, ..plan };
     let greedy = crate::greedy(plan);
-    let middle = Plan { modes: Modes::Middle, resources: 2, ..plan };
-    let of = |mutation, check, plan: Plan| (mutation, check, Plan { mutation: Some(mutation), ..plan });
+    let middle = SimParameters { modes: Modes::Middle, resources: 2, ..plan };
+    let of = |mutation, check, plan: SimParameters| {
+        (mutation, check, SimParameters { mutation: Some(mutation), ..plan })
+    };
     vec![
-        of(FenceEarly, Check::Fenced, Plan { cuts: 4, crashes: 2, ..plan }),
-        of(LongLease, Check::Quorum, Plan { cuts: 4, ..plan }),
-        of(LoseMove, Check::OneMaster, plan),
-        of(OldAsNew, Check::Agree, Plan { flaps: 25, ..plan }),
-        of(TellLess, Check::Exclusive, Plan { flaps: 6, ..plan }),
-        of(LoseDemoted, Check::Agree, Plan { resources: 2, keeps: ms(200), ..plan }),
-        of(PushIn, Check::InOrder, Plan { modes: Modes::Exclusive, resources: 2, keeps: ms(20), ..plan }),
-        of(LoseAnswer, Check::AtRest, plan),
-        of(AnswerTwice, Check::Once, plan),
-        of(LoseBlocks, Check::Told, plan),
-        of(LoseValue, Check::Value, plan),
-        of(LoseTold, Check::Recovered, deaths),
-        of(LoseVictim, Check::Deadlock, greedy),
-        of(WrongWaits, Check::Deadlock, greedy),
-        of(ForgetNoQueue, Check::NoWait, Plan { keeps: ms(400), ..plan }),
-        of(SkipTicks, Check::NoLeak, plan),
-        of(ForgetMiddle, Check::Middle, Plan { flaps: 8, crashes: 3, ..middle }),
-        of(OtherDice, Check::Replay, plan),
+        of(FenceEarly, Invariant::Fenced, SimParameters { cuts: 4, crashes: 2, ..plan }),
+        of(LongLease, Invariant::Quorum, SimParameters { cuts: 4, ..plan }),
+        of(LoseMove, Invariant::OneMaster, plan),
+        of(OldAsNew, Invariant::Agree, SimParameters { flaps: 25, ..plan }),
+        of(TellLess, Invariant::Exclusive, SimParameters { flaps: 6, ..plan }),
+        of(LoseDemoted, Invariant::Agree, SimParameters { resources: 2, keeps: ms(200), ..plan }),
+        of(
+            PushIn,
+            Invariant::InOrder,
+            SimParameters { modes: Modes::Exclusive, resources: 2, keeps: ms(20), ..plan },
+        ),
+        of(LoseAnswer, Invariant::AtRest, plan),
+        of(AnswerTwice, Invariant::Once, plan),
+        of(LoseBlocks, Invariant::Told, plan),
+        of(LoseValue, Invariant::Value, plan),
+        of(LoseTold, Invariant::Recovered, deaths),
+        of(LoseVictim, Invariant::Deadlock, greedy),
+        of(WrongWaits, Invariant::Deadlock, greedy),
+        of(ForgetNoQueue, Invariant::NoWait, SimParameters { keeps: ms(400), ..plan }),
+        of(SkipTicks, Invariant::NoLeak, plan),
+        of(ForgetMiddle, Invariant::Middle, SimParameters { flaps: 8, crashes: 3, ..middle }),
+        of(OtherDice, Invariant::Replay, plan),
     ]
 }
 
@@ -102,12 +108,14 @@ impl World {
     }
 
     /// Applies the mutation to an event that arrives at a node. Returns `None` to drop the event.
-    pub fn distort_news(&mut self, node: usize, news: News) -> Option<News> {
+    pub fn distort_news(&mut self, node: usize, news: GroupEvent) -> Option<GroupEvent> {
         if !self.does(LoseMove) || node != 1 {
             return Some(news);
         }
-        let moves = |news: &News| match news {
-            News::Message { bytes, .. } => matches!(Word::decode(bytes), Some(Word::Move { .. })),
+        let moves = |news: &GroupEvent| match news {
+            GroupEvent::Message { bytes, .. } => {
+                matches!(LockspaceBroadcast::decode(bytes), Some(LockspaceBroadcast::Move { .. }))
+            }
             _ => false,
         };
         Some(news).filter(|news| !moves(news))
@@ -131,7 +139,7 @@ impl World {
     pub fn distort_epoch(&self, to: usize, frame: &mut [u8]) {
         if let Some(machine) = self.nodes[to].machine.as_ref().filter(|_| self.does(OldAsNew)) {
             let epoch = machine.epoch().max(wire::epoch(frame).unwrap());
-            frame[5..wire::HEAD_BYTES].copy_from_slice(&epoch.to_le_bytes());
+            frame[5..wire::HEADER_BYTES].copy_from_slice(&epoch.to_le_bytes());
         }
     }
 

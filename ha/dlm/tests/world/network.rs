@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use base::Mono;
-use world::Dice;
+use world::RandomExt;
 
 use crate::cluster::{id, place_of};
-use crate::life::{Event, World, ms, say, us};
+use crate::simulation::{SimEvent, World, ms, say, us};
 
 #[derive(Default)]
-pub struct Wire {
+pub struct SimConnection {
     /// The connection number that each side knows, or 0 for none.
     sides: [u64; 2],
     /// The number of the working connection.
@@ -23,8 +23,8 @@ pub struct Wire {
 }
 
 #[derive(Default)]
-pub struct Wires {
-    all: BTreeMap<(usize, usize), Wire>,
+pub struct SimNetwork {
+    all: BTreeMap<(usize, usize), SimConnection>,
     next: u64,
 }
 
@@ -33,9 +33,9 @@ fn ends(from: usize, to: usize) -> ((usize, usize), usize) {
     ((from.min(to), from.max(to)), usize::from(from > to))
 }
 
-impl Wires {
+impl SimNetwork {
     pub fn has_frames_of(&self, node: usize) -> bool {
-        let of = |(ends, wire): (&(usize, usize), &Wire)| {
+        let of = |(ends, wire): (&(usize, usize), &SimConnection)| {
             let side = usize::from(ends.1 == node);
             (ends.0 == node || ends.1 == node)
                 && !(wire.flight[1 - side].is_empty() && wire.waits[side].is_empty())
@@ -60,7 +60,7 @@ impl World {
                 let at = wire.last[1 - side].max(self.time.now() + after);
                 wire.last[1 - side] = at;
                 wire.flight[1 - side].push_back((number, frame));
-                self.time.at(at, Event::Frame(from, to, number));
+                self.time.at(at, SimEvent::Frame(from, to, number));
             }
         }
     }
@@ -73,7 +73,7 @@ impl World {
             return;
         }
         if is_late {
-            self.time.after(ms(5), Event::Frame(from, to, number));
+            self.time.after(ms(5), SimEvent::Frame(from, to, number));
             return;
         }
         let Some((_, mut frame)) = wire.flight[side].pop_front() else { return };
@@ -94,14 +94,14 @@ impl World {
             for (_, frame) in frames.drain(..) {
                 let after = self.random.time(ms(100), ms(400));
                 if self.random.one_in(3) {
-                    self.time.after(after, Event::Late(from, to, frame));
+                    self.time.after(after, SimEvent::Late(from, to, frame));
                 }
             }
         }
         for (node, other, side) in [(ends.0, ends.1, 0), (ends.1, ends.0, 1)] {
             let number = wire.sides[side];
             let after = self.random.time(us(10), ms(100));
-            self.time.after(after, Event::Notice(node, other, number));
+            self.time.after(after, SimEvent::Notice(node, other, number));
         }
     }
 
@@ -117,7 +117,7 @@ impl World {
 
     pub fn notice(&mut self, node: usize, peer: usize, number: u64) {
         if self.nodes[node].is_paused {
-            self.time.after(ms(10), Event::Notice(node, peer, number));
+            self.time.after(ms(10), SimEvent::Notice(node, peer, number));
             return;
         }
         let (ends, side) = ends(node, peer);
@@ -131,7 +131,7 @@ impl World {
 
     fn connect_soon(&mut self, a: usize, b: usize) {
         let after = self.random.time(us(100), ms(10));
-        self.time.after(after, Event::Connect(a, b));
+        self.time.after(after, SimEvent::Connect(a, b));
     }
 
     /// Establishes a new connection if both sides are ready.
@@ -146,7 +146,7 @@ impl World {
             return;
         }
         if is_away {
-            self.time.after(ms(10), Event::Connect(a, b));
+            self.time.after(ms(10), SimEvent::Connect(a, b));
             return;
         }
         self.wires.next += 1;
@@ -197,7 +197,7 @@ impl World {
                 let life = self.nodes[node].life;
                 let at = self.nodes[node].words.max(self.time.now() + self.random.time(us(100), ms(5)));
                 self.nodes[node].words = at;
-                self.time.at(at, Event::Word(node, life, word));
+                self.time.at(at, SimEvent::Word(node, life, word));
             } else if let Some(event) = machine.poll_event() {
                 self.hear_event(node, event);
             } else {

@@ -5,25 +5,26 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use plinth_ha_dlm::{
-    Completion, Event as Heard, Flags, LockId, Mode, Refusal, Reply, Request, Status, VALUE_BYTES,
+    Completion, Flags, LockEvent as Heard, LockId, LockRefusal, LockReply, LockRequest, LockStatus, Mode,
+    VALUE_BYTES,
 };
-use world::Dice;
+use world::RandomExt;
 
-use crate::check::Check;
-use crate::life::{Event, Modes, Phase, World, ms, say, us};
+use crate::invariants::Invariant;
 use crate::mutation::Mutation;
+use crate::simulation::{Modes, Phase, SimEvent, World, ms, say, us};
 
 /// The kind of request that is in flight for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum RequestKind {
     New,
     Convert,
     Unlock,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Under {
-    pub ask: Ask,
+pub struct InFlightRequest {
+    pub ask: RequestKind,
     pub mode: Mode,
     pub flags: Flags,
     pub since: Mono,
@@ -35,14 +36,14 @@ pub struct Under {
 
 /// A lock as seen by its process.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct UserLock {
     pub node: usize,
     pub life: u64,
     pub process: usize,
     pub resource: usize,
     pub id: Option<LockId>,
     pub held: Option<Mode>,
-    pub under: Option<Under>,
+    pub under: Option<InFlightRequest>,
     /// The process has received a blocking notification for this lock.
     pub told: bool,
     /// The process keeps the lock until it receives a blocking notification.
@@ -53,7 +54,7 @@ pub struct Own {
 
 /// The history of writes to a value block.
 #[derive(Default)]
-struct Written {
+struct ValueHistory {
     last: u64,
     committed: u64,
     /// Incomplete writes, each with its writer's node and incarnation.
@@ -65,20 +66,20 @@ struct Written {
 }
 
 /// Approximately how long a resource without locks is retained.
-const FORGOTTEN: Duration = Duration::from_secs(9);
+const IDLE_RESOURCE_TTL: Duration = Duration::from_secs(9);
 /// Marks a write whose writer no longer exists.
-const NOBODY: (usize, u64) = (usize::MAX, 0);
+const NO_WRITER: (usize, u64) = (usize::MAX, 0);
 
 #[derive(Default)]
 pub struct Users {
     /// All locks, keyed by the token of their latest request.
-    pub locks: BTreeMap<u64, Own>,
+    pub locks: BTreeMap<u64, UserLock>,
     next: u64,
-    values: BTreeMap<usize, Written>,
+    values: BTreeMap<usize, ValueHistory>,
     /// The tokens of outstanding requests of processes that have exited.
     left: BTreeSet<u64>,
     /// Past requests and locks, each with the time at which it ended.
-    ended: Vec<(Mono, Own)>,
+    ended: Vec<(Mono, UserLock)>,
     pub asked: u32,
     /// The time of the latest blocking notification, by node, incarnation and lock.
     heard: BTreeMap<(usize, u64, LockId), Mono>,
@@ -93,16 +94,18 @@ pub fn is_between(held: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
     held.is_some_and(middle) && other.chain([wanted]).any(|end| middle(end) && Some(end) != held)
 }
 
-impl Own {
+impl UserLock {
     /// Returns the mode that the process may rely on.
     fn relies_on(&self) -> Option<Mode> {
         let held = self.held?;
         match self.under {
             None => Some(held),
-            Some(Under { ask: Ask::Unlock, .. }) => None,
-            Some(Under { flags, .. }) if flags.has(Flags::CONVDEADLK) => Some(Mode::Nl),
-            Some(Under { mode, .. }) if held.gives_up(mode) => Some(mode),
-            Some(Under { mode, flags, .. }) if is_between(Some(held), mode, flags) => Some(Mode::Cr),
+            Some(InFlightRequest { ask: RequestKind::Unlock, .. }) => None,
+            Some(InFlightRequest { flags, .. }) if flags.has(Flags::CONVDEADLK) => Some(Mode::Nl),
+            Some(InFlightRequest { mode, .. }) if held.gives_up(mode) => Some(mode),
+            Some(InFlightRequest { mode, flags, .. }) if is_between(Some(held), mode, flags) => {
+                Some(Mode::Cr)
+            }
             Some(_) => Some(held),
         }
     }
@@ -115,7 +118,7 @@ pub fn name(resource: usize) -> Vec<u8> {
 impl Users {
     /// Drops the locks of an incarnation that can no longer act.
     pub fn void(&mut self, now: Mono, node: usize, incarnation: u64) {
-        let is_over = |own: &Own| own.node == node && own.life <= incarnation;
+        let is_over = |own: &UserLock| own.node == node && own.life <= incarnation;
         self.ended.extend(self.locks.values().filter(|own| is_over(own)).map(|own| (now, own.clone())));
         self.locks.retain(|_, own| !is_over(own));
         self.lose_writes(node, incarnation);
@@ -125,15 +128,15 @@ impl Users {
     /// Marks an incarnation's unacknowledged writes as in doubt.
     fn lose_writes(&mut self, node: usize, incarnation: u64) {
         let open = self.values.values_mut().flat_map(|written| written.open.values_mut());
-        open.filter(|by| by.0 == node && by.1 <= incarnation).for_each(|by| *by = NOBODY);
+        open.filter(|by| by.0 == node && by.1 <= incarnation).for_each(|by| *by = NO_WRITER);
     }
 
     fn look_for_free(&mut self, now: Mono) {
         for (resource, written) in &mut self.values {
-            let has = |own: &Own| own.resource == *resource && own.relies_on().is_some();
+            let has = |own: &UserLock| own.resource == *resource && own.relies_on().is_some();
             if self.locks.values().any(has) {
                 written.free = None;
-            } else if now.since(*written.free.get_or_insert(now)) >= FORGOTTEN {
+            } else if now.since(*written.free.get_or_insert(now)) >= IDLE_RESOURCE_TTL {
                 written.freed = written.last;
             }
         }
@@ -160,11 +163,11 @@ impl World {
         }
         let most = if self.plan.deadlocks { 60_000 } else { 25_000 };
         let after = self.random.time(us(200), us(most));
-        self.time.after(after, Event::User(node, process, life));
+        self.time.after(after, SimEvent::User(node, process, life));
         if n.is_paused || n.is_leaving || matches!(self.phase, Phase::Begin | Phase::Still) {
             return;
         }
-        let own = |(_, own): &(&u64, &Own)| (own.node, own.life, own.process) == (node, life, process);
+        let own = |(_, own): &(&u64, &UserLock)| (own.node, own.life, own.process) == (node, life, process);
         let all: Vec<u64> = self.users.locks.iter().filter(own).map(|(token, _)| *token).collect();
         let busy = all.iter().copied().find(|token| self.users.locks[token].under.is_some());
         if let Some(token) = busy {
@@ -206,7 +209,7 @@ impl World {
     fn exit(&mut self, node: usize, process: usize) {
         say!(self, "{node}.{process} ends");
         let life = self.nodes[node].life;
-        let is_its = |own: &Own| (own.node, own.life, own.process) == (node, life, process);
+        let is_its = |own: &UserLock| (own.node, own.life, own.process) == (node, life, process);
         let all = self.users.locks.iter().filter(|(_, own)| is_its(own)).map(|(token, _)| *token);
         for token in all.collect::<Vec<_>>() {
             let Some(own) = self.users.locks.remove(&token) else { continue };
@@ -214,7 +217,7 @@ impl World {
             let Some(under) = own.under else { continue };
             self.users.left.insert(token);
             let open = &mut self.users.values.entry(own.resource).or_default().open;
-            open.entry(under.writes.unwrap_or_default()).and_modify(|by| *by = NOBODY);
+            open.entry(under.writes.unwrap_or_default()).and_modify(|by| *by = NO_WRITER);
         }
         self.call(node, |machine, now| machine.exit(now, process as u32 + 1));
         self.users.look_for_free(self.time.now());
@@ -224,7 +227,7 @@ impl World {
     fn lose_patience(&mut self, node: usize, token: u64) {
         let own = &self.users.locks[&token];
         let (Some(under), Some(id)) = (own.under, own.id) else { return };
-        if !self.plan.cancels || under.ask == Ask::Unlock || self.phase != Phase::Busy {
+        if !self.plan.cancels || under.ask == RequestKind::Unlock || self.phase != Phase::Busy {
             return;
         }
         match self.random.below(12) {
@@ -250,7 +253,7 @@ impl World {
 
     fn lock(&mut self, node: usize, process: usize) {
         let resource = self.random.below(self.plan.resources) as usize;
-        let held = |own: &Own| (own.node, own.process, own.resource) == (node, process, resource);
+        let held = |own: &UserLock| (own.node, own.process, own.resource) == (node, process, resource);
         if self.users.locks.values().any(held) {
             return;
         }
@@ -268,18 +271,19 @@ impl World {
             _ => {}
         }
         let token = self.users.token();
-        let under = self.under(resource, Ask::New, mode, flags, None);
+        let under = self.under(resource, RequestKind::New, mode, flags, None);
         let keeps = self.random.one_in(2);
         let life = self.nodes[node].life;
         let (id, held, told) = (None, None, false);
-        let own = Own { node, life, process, resource, id, held, under, told, keeps, since: self.time.now() };
+        let own =
+            UserLock { node, life, process, resource, id, held, under, told, keeps, since: self.time.now() };
         say!(self, "{node}.{process} wants {mode:?} of {resource}: {token} {flags:?}");
         self.users.locks.insert(token, own);
         self.users.asked += 1;
         let name = name(resource);
         let pid = process as u32 + 1;
-        let request = Request { name: &name, mode, flags, pid, token };
-        let mut reply = Err(Refusal::NoMember);
+        let request = LockRequest { name: &name, mode, flags, pid, token };
+        let mut reply = Err(LockRefusal::NoMember);
         self.call(node, |machine, now| reply = machine.lock(now, &request));
         self.take_reply(node, token, reply);
     }
@@ -287,13 +291,13 @@ impl World {
     fn under(
         &mut self,
         resource: usize,
-        ask: Ask,
+        ask: RequestKind,
         mode: Mode,
         flags: Flags,
         writes: Option<u64>,
-    ) -> Option<Under> {
+    ) -> Option<InFlightRequest> {
         let committed = self.users.values.entry(resource).or_default().committed;
-        Some(Under { ask, mode, flags, since: self.time.now(), writes, committed })
+        Some(InFlightRequest { ask, mode, flags, since: self.time.now(), writes, committed })
     }
 
     /// Allocates the next value, if this change of mode may write the value block.
@@ -324,14 +328,14 @@ impl World {
             _ => {}
         }
         let writes = self.write(node, own.resource, held, Some(mode));
-        own.under = self.under(own.resource, Ask::Convert, mode, flags, writes);
+        own.under = self.under(own.resource, RequestKind::Convert, mode, flags, writes);
         own.told = false;
         let (id, token) = (own.id.unwrap(), self.users.token());
         say!(self, "{node} converts {held:?} of {} to {mode:?}: {token} {flags:?} {writes:?}", own.resource);
         self.users.locks.insert(token, own);
         self.users.asked += 1;
         let value = writes.map(bytes);
-        let mut reply = Err(Refusal::NoMember);
+        let mut reply = Err(LockRefusal::NoMember);
         self.call(node, |m, now| reply = m.convert(now, id, (mode, flags), token, value.as_ref()));
         self.take_reply(node, token, reply);
     }
@@ -339,11 +343,11 @@ impl World {
     pub fn unlock(&mut self, node: usize, token: u64, force: Flags) {
         let Some(own) = self.users.locks.get(&token).cloned() else { return };
         let (Some(id), is_busy) = (own.id, own.under.is_some()) else { return };
-        if own.under.is_some_and(|under| under.ask == Ask::Unlock) {
+        if own.under.is_some_and(|under| under.ask == RequestKind::Unlock) {
             return;
         }
         let writes = if is_busy { None } else { self.write(node, own.resource, own.held, None) };
-        let under = self.under(own.resource, Ask::Unlock, Mode::Nl, force, writes);
+        let under = self.under(own.resource, RequestKind::Unlock, Mode::Nl, force, writes);
         let next = self.users.token();
         say!(self, "{node} gives {} up: {next} {force:?} {writes:?}", own.resource);
         let value = writes.map(bytes);
@@ -352,26 +356,26 @@ impl World {
             self.users.locks.remove(&token);
         }
         // A forced unlock first ends the pending request, whose completion is still reported.
-        self.users.locks.insert(next, Own { under, ..own });
-        let mut reply = Err(Refusal::NoMember);
+        self.users.locks.insert(next, UserLock { under, ..own });
+        let mut reply = Err(LockRefusal::NoMember);
         self.call(node, |machine, now| reply = machine.unlock(now, id, flags, next, value.as_ref()));
         self.take_reply(node, next, reply);
     }
 
-    fn take_reply(&mut self, node: usize, token: u64, reply: Result<Reply, Refusal>) {
+    fn take_reply(&mut self, node: usize, token: u64, reply: Result<LockReply, LockRefusal>) {
         match reply {
-            Ok(Reply::Done(done)) => {
+            Ok(LockReply::Done(done)) => {
                 let acts = self.time.now() < self.nodes[node].lease;
                 let rises = self.users.locks.get(&token).is_some_and(|own| {
                     let wanted = own.under.map(|u| u.mode);
                     own.held.is_none_or(|held| wanted.is_some_and(|wanted| !held.gives_up(wanted)))
                 });
-                Check::Quorum.demand(acts || !rises || done.status != Status::Granted, || {
+                Invariant::Quorum.demand(acts || !rises || done.status != LockStatus::Granted, || {
                     format!("{node} grants {token} while it may not act")
                 });
                 self.done(node, &done);
             }
-            Ok(Reply::Waits(id)) => {
+            Ok(LockReply::Waits(id)) => {
                 if let Some(own) = self.users.locks.get_mut(&token) {
                     own.id = Some(id);
                 }
@@ -382,14 +386,14 @@ impl World {
     }
 
     /// Handles a request that was rejected without being started.
-    fn refused(&mut self, token: u64, refusal: Refusal) {
+    fn refused(&mut self, token: u64, refusal: LockRefusal) {
         say!(self, "{token}: {refusal}");
         let Some(mut own) = self.users.locks.remove(&token) else { return };
         let forced = own.under.is_some_and(|under| under.flags.has(Flags::FORCEUNLOCK));
-        let fair =
-            matches!(refusal, Refusal::NoMember | Refusal::NoQuorum) || refusal == Refusal::Busy && forced;
-        Check::Once.demand(fair, || format!("{token} is refused: {refusal}"));
-        if refusal == Refusal::Busy {
+        let fair = matches!(refusal, LockRefusal::NoMember | LockRefusal::NoQuorum)
+            || refusal == LockRefusal::Busy && forced;
+        Invariant::Once.demand(fair, || format!("{token} is refused: {refusal}"));
+        if refusal == LockRefusal::Busy {
             return;
         }
         if let Some(number) = own.under.take().and_then(|under| under.writes) {
@@ -423,12 +427,12 @@ impl World {
     fn told(&mut self, node: usize, lock: LockId, mode: Mode) {
         let life = self.nodes[node].life;
         self.users.heard.insert((node, life, lock), self.time.now());
-        let is_it = |own: &&mut Own| (own.node, own.life, own.id) == (node, life, Some(lock));
+        let is_it = |own: &&mut UserLock| (own.node, own.life, own.id) == (node, life, Some(lock));
         let Some(own) = self.users.locks.values_mut().find(is_it) else { return };
         own.told = true;
         say!(self, "{node} is in the way of {mode:?}");
         let after = self.plan.keeps.max(us(100));
-        self.time.after(after, Event::GiveWay(node, life, lock));
+        self.time.after(after, SimEvent::GiveWay(node, life, lock));
     }
 
     /// Releases a lock after a blocking notification, even though the process may be waiting for another lock.
@@ -437,17 +441,18 @@ impl World {
             return;
         }
         if self.nodes[node].is_paused || self.phase == Phase::Still {
-            self.time.after(ms(20), Event::GiveWay(node, life, lock));
+            self.time.after(ms(20), SimEvent::GiveWay(node, life, lock));
             return;
         }
-        let is_it = |(_, own): &(&u64, &Own)| (own.node, own.life, own.id) == (node, life, Some(lock));
+        let is_it = |(_, own): &(&u64, &UserLock)| (own.node, own.life, own.id) == (node, life, Some(lock));
         let Some((&token, own)) = self.users.locks.iter().find(is_it) else { return };
         let process = own.process;
-        let waits =
-            |own: &Own| (own.node, own.life, own.process) == (node, life, process) && own.under.is_some();
+        let waits = |own: &UserLock| {
+            (own.node, own.life, own.process) == (node, life, process) && own.under.is_some()
+        };
         let is_stuck = self.plan.deadlocks && self.users.locks.values().any(waits);
         if own.under.is_some() || is_stuck {
-            self.time.after(ms(5), Event::GiveWay(node, life, lock));
+            self.time.after(ms(5), SimEvent::GiveWay(node, life, lock));
         } else if own.told {
             self.unlock(node, token, Flags::NONE);
         }
@@ -466,23 +471,25 @@ impl World {
         self.trace.note(self.time.now(), "done", &[node as u64, token, done.status as u64]);
         self.look_at_time(node, token, &under);
         let ended = match (under.ask, done.status) {
-            (_, Status::Lost) => return,
-            (Ask::Unlock, status) => status == Status::Unlocked && done.mode.is_none(),
-            (_, Status::Granted) => {
+            (_, LockStatus::Lost) => return,
+            (RequestKind::Unlock, status) => status == LockStatus::Unlocked && done.mode.is_none(),
+            (_, LockStatus::Granted) => {
                 let other = done.is_other_mode && under.flags.0 & (Flags::ALTPR | Flags::ALTCW).0 != 0;
                 done.mode == Some(under.mode) || other
             }
-            (Ask::New, _) => done.mode.is_none(),
-            (Ask::Convert, _) => done.mode == own.held || done.is_demoted && done.mode == Some(Mode::Nl),
+            (RequestKind::New, _) => done.mode.is_none(),
+            (RequestKind::Convert, _) => {
+                done.mode == own.held || done.is_demoted && done.mode == Some(Mode::Nl)
+            }
         };
-        let is_middle = under.ask == Ask::Convert && is_between(own.held, under.mode, under.flags);
-        let check = if is_middle { Check::Middle } else { Check::Once };
+        let is_middle = under.ask == RequestKind::Convert && is_between(own.held, under.mode, under.flags);
+        let check = if is_middle { Invariant::Middle } else { Invariant::Once };
         check.demand(ended, || format!("{own:?} asked {under:?}, and got {done:?}"));
-        if done.status == Status::Deadlock {
+        if done.status == LockStatus::Deadlock {
             self.look_at_deadlock(token, &own, &under);
         }
         if self.plan.cancels || !self.plan.is_calm() {
-            self.users.ended.push((self.time.now(), Own { under: Some(under), ..own.clone() }));
+            self.users.ended.push((self.time.now(), UserLock { under: Some(under), ..own.clone() }));
         }
         let written = self.users.values.entry(own.resource).or_default();
         if let Some(number) = under.writes {
@@ -492,7 +499,7 @@ impl World {
         let forced =
             self.users.locks.values().any(|o| o.id == own.id && o.node == node && o.life == own.life);
         (own.id, own.held) = (Some(done.lock), done.mode);
-        if done.status == Status::Granted {
+        if done.status == LockStatus::Granted {
             own.since = under.since;
             self.look_at_order(token, &own, &under);
             self.look_at_value(&own, &under, done);
@@ -512,18 +519,18 @@ impl World {
             let all = || self.users.locks.iter().filter(|(_, own)| own.resource == resource);
             let waits: Vec<(&u64, Mode)> =
                 all().filter_map(|(token, own)| Some((token, own.under?.mode))).collect();
-            let is_in_the_way = |(token, own): &(&u64, &Own)| {
+            let is_in_the_way = |(token, own): &(&u64, &UserLock)| {
                 let blocks = |held: Mode| {
                     waits.iter().any(|(other, wanted)| other != token && !held.is_compatible(*wanted))
                 };
                 own.held.is_some_and(blocks)
             };
-            let holders: Vec<&Own> = all().filter(is_in_the_way).map(|(_, own)| own).collect();
-            Check::AtRest
+            let holders: Vec<&UserLock> = all().filter(is_in_the_way).map(|(_, own)| own).collect();
+            Invariant::AtRest
                 .demand(waits.is_empty() || !holders.is_empty(), || format!("{waits:?} wait for nobody"));
             for own in holders.into_iter().filter(|own| own.relies_on() == own.held) {
                 let heard = own.id.and_then(|id| self.users.heard.get(&(own.node, own.life, id)));
-                Check::Told.demand(heard.is_some_and(|at| *at >= own.since), || {
+                Invariant::Told.demand(heard.is_some_and(|at| *at >= own.since), || {
                     format!("{own:?} holds {waits:?} up")
                 });
             }
@@ -531,7 +538,7 @@ impl World {
     }
 
     /// Checks that no other lock is incompatible with this one.
-    fn look_at_others(&self, token: u64, own: &Own) {
+    fn look_at_others(&self, token: u64, own: &UserLock) {
         let Some(mode) = own.relies_on() else { return };
         for (other, their) in &self.users.locks {
             let Some(theirs) = their.relies_on().filter(|_| their.resource == own.resource) else { continue };
@@ -540,18 +547,18 @@ impl World {
             }
             let node = &self.nodes[their.node];
             let is_lost = node.life != their.life || self.is_away(their.node) || node.machine.is_none();
-            let check = if is_lost { Check::Fenced } else { Check::Exclusive };
+            let check = if is_lost { Invariant::Fenced } else { Invariant::Exclusive };
             check.demand(false, || format!("{token} {own:?} beside {other} {their:?}"));
         }
     }
 
-    fn look_at_value(&self, own: &Own, under: &Under, done: &Completion) {
+    fn look_at_value(&self, own: &UserLock, under: &InFlightRequest, done: &Completion) {
         let (Some(value), false) = (done.value, done.is_value_lost) else { return };
         let written = &self.users.values[&own.resource];
         let read = u64::from_le_bytes(value[..8].try_into().unwrap());
         let is_gone = |by: &(usize, u64)| {
             let (node, life) = by;
-            *by == NOBODY
+            *by == NO_WRITER
                 || self.nodes[*node].life != *life
                 || self.nodes[*node].machine.is_none()
                 || self.is_away(*node)
@@ -565,7 +572,7 @@ impl World {
             least = least.min(under.committed);
         }
         let right = (least..=written.last).contains(&read) || read == 0 && least <= written.freed;
-        Check::Value.demand(right, || {
+        Invariant::Value.demand(right, || {
             format!(
                 "{own:?} reads {read}, and {} was written, {least} for good; free after {}",
                 written.last, written.freed
@@ -574,39 +581,40 @@ impl World {
     }
 
     /// Checks that no request is still waiting that was made early enough to have reached the master first.
-    fn look_at_order(&self, token: u64, own: &Own, under: &Under) {
+    fn look_at_order(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
         if self.plan.modes != Modes::Exclusive
             || self.plan.deadlocks
             || !self.plan.is_calm()
-            || under.ask != Ask::New
+            || under.ask != RequestKind::New
         {
             return;
         }
-        let waits = |o: &Own| {
-            let earlier = |u: Under| u.ask == Ask::New && u.since + ms(100) < under.since;
+        let waits = |o: &UserLock| {
+            let earlier = |u: InFlightRequest| u.ask == RequestKind::New && u.since + ms(100) < under.since;
             o.resource == own.resource && o.under.is_some_and(earlier)
         };
         let first = self.users.locks.iter().find(|(_, o)| waits(o));
-        Check::InOrder.demand(first.is_none(), || format!("{token} {own:?} {under:?} is before {first:?}"));
+        Invariant::InOrder
+            .demand(first.is_none(), || format!("{token} {own:?} {under:?} is before {first:?}"));
     }
 
-    fn look_at_time(&self, node: usize, token: u64, under: &Under) {
+    fn look_at_time(&self, node: usize, token: u64, under: &InFlightRequest) {
         if !under.flags.has(Flags::NOQUEUE) {
             return;
         }
         let most = if self.plan.is_calm() { ms(200) } else { Duration::from_secs(5) };
         let took = self.time.now().since(under.since.max(self.nodes[node].back));
-        Check::NoWait.demand(took <= most, || format!("{token} of {node} took {took:?}: {under:?}"));
+        Invariant::NoWait.demand(took <= most, || format!("{token} of {node} took {took:?}: {under:?}"));
     }
 
     /// Checks that a deadlock victim was part of a cycle.
-    fn look_at_deadlock(&self, token: u64, own: &Own, under: &Under) {
+    fn look_at_deadlock(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
         let mut all = self.users.locks.clone();
-        all.insert(token, Own { under: Some(*under), ..own.clone() });
+        all.insert(token, UserLock { under: Some(*under), ..own.clone() });
         // A member of the cycle may have canceled its request before the victim was notified.
         let late = self.users.ended.iter().filter(|(at, _)| *at >= under.since).map(|(_, own)| own.clone());
         all.extend((u64::MAX / 2..).zip(late));
-        let key = |own: &Own| (own.node, own.life, own.process);
+        let key = |own: &UserLock| (own.node, own.life, own.process);
         let mut reached = vec![key(own)];
         let mut at = 0;
         while at < reached.len() {
@@ -614,8 +622,8 @@ impl World {
             let mut next = Vec::new();
             for waits in waiting {
                 let wanted = waits.under.map_or(Mode::Nl, |u| u.mode);
-                let blocks = |o: &&Own| {
-                    let queued = o.under.is_some_and(|u| u.ask != Ask::Unlock);
+                let blocks = |o: &&UserLock| {
+                    let queued = o.under.is_some_and(|u| u.ask != RequestKind::Unlock);
                     let held = o.held.is_some_and(|held| !held.is_compatible(wanted));
                     o.resource == waits.resource && (held || queued) && (key(o) != key(waits))
                 };
@@ -630,7 +638,7 @@ impl World {
             reached.extend(next);
             at += 1;
         }
-        Check::Deadlock.demand(false, || format!("{token} {own:?} {under:?} was in no deadlock"));
+        Invariant::Deadlock.demand(false, || format!("{token} {own:?} {under:?} was in no deadlock"));
     }
 }
 

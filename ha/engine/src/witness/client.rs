@@ -5,19 +5,19 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use ha_link::ClusterKey;
-use ha_witness::channel::{Fault, Frames, Greeting, MESSAGE_BYTES_MAX, Sealed};
-use ha_witness::{Answer, Request};
+use ha_witness::channel::{ChannelCipher, ChannelError, ClientHandshake, FrameBuffer, MESSAGE_BYTES_MAX};
+use ha_witness::{WitnessReply, WitnessRequest};
 use reactor::SystemEntropy;
 
 use super::PORT;
-use crate::names;
+use crate::resolver;
 
 /// The read buffer size.
-const PIECE: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 
 /// Why a request to a server failed.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum WitnessClientError {
     /// The host name or port is invalid or does not resolve.
     #[error("{0}: {1}")]
     Name(String, String),
@@ -38,26 +38,27 @@ pub enum AskError {
 }
 
 /// A connection to a server that has the cluster's key.
-pub struct Channel {
+pub struct WitnessClient {
     socket: TcpStream,
-    frames: Frames,
-    sealed: Sealed,
+    frames: FrameBuffer,
+    sealed: ChannelCipher,
     name: String,
 }
 
 /// Returns the time remaining until the deadline.
-fn left(until: Instant, name: &str) -> Result<Duration, AskError> {
+fn left(until: Instant, name: &str) -> Result<Duration, WitnessClientError> {
     let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(AskError::Late(name.to_owned())) } else { Ok(left) }
+    if left.is_zero() { Err(WitnessClientError::Late(name.to_owned())) } else { Ok(left) }
 }
 
-fn connect(server: &str, until: Instant) -> Result<TcpStream, AskError> {
-    let wrong = || AskError::Name(server.to_owned(), "HOST, HOST:PORT or [IPV6]:PORT is right".into());
+fn connect(server: &str, until: Instant) -> Result<TcpStream, WitnessClientError> {
+    let wrong =
+        || WitnessClientError::Name(server.to_owned(), "HOST, HOST:PORT or [IPV6]:PORT is right".into());
     let (host, port) = ha_conf::server(server).ok_or_else(wrong)?;
     let port = port.unwrap_or(PORT);
     // Leave half of the time for connecting to the name's cached address.
-    let all = names::find(host, port, left(until, server)? / 2);
-    let all = all.map_err(|why| AskError::Name(server.to_owned(), why))?;
+    let all = resolver::find(host, port, left(until, server)? / 2);
+    let all = all.map_err(|why| WitnessClientError::Name(server.to_owned(), why))?;
     let mut last = io::Error::other("the name has no address");
     for (n, address) in all.iter().enumerate() {
         // Divide the remaining time among the addresses.
@@ -67,37 +68,46 @@ fn connect(server: &str, until: Instant) -> Result<TcpStream, AskError> {
             Err(e) => last = e,
         }
     }
-    Err(AskError::Unreachable(server.to_owned(), last, port))
+    Err(WitnessClientError::Unreachable(server.to_owned(), last, port))
 }
 
-impl Channel {
+impl WitnessClient {
     /// Connects, and verifies that both ends have the key.
-    pub fn open(server: &str, cluster: &str, key: &ClusterKey, limit: Duration) -> Result<Channel, AskError> {
+    pub fn open(
+        server: &str,
+        cluster: &str,
+        key: &ClusterKey,
+        limit: Duration,
+    ) -> Result<WitnessClient, WitnessClientError> {
         let until = Instant::now() + limit;
         let mut socket = connect(server, until)?;
         let broken = |e: io::Error| broken(server, &e);
         socket.set_nodelay(true).map_err(broken)?;
-        let explain = |fault: Fault| explain(server, cluster, &fault);
-        let (greeting, first) = Greeting::begin(cluster, key, &mut SystemEntropy).map_err(explain)?;
+        let explain = |fault: ChannelError| explain(server, cluster, &fault);
+        let (greeting, first) = ClientHandshake::begin(cluster, key, &mut SystemEntropy).map_err(explain)?;
         socket.set_write_timeout(Some(left(until, server)?)).map_err(broken)?;
         socket.write_all(&first).map_err(broken)?;
-        let mut frames = Frames::default();
+        let mut frames = FrameBuffer::default();
         let answer = receive(&mut socket, &mut frames, until, server, |f| f.next(MESSAGE_BYTES_MAX))?;
         let sealed = greeting.finish(&answer).map_err(explain)?;
-        Ok(Channel { socket, frames, sealed, name: server.to_owned() })
+        Ok(WitnessClient { socket, frames, sealed, name: server.to_owned() })
     }
 
     /// Sends a request and waits for the reply. After an error, the channel is unusable.
-    pub fn ask(&mut self, request: &Request, limit: Duration) -> Result<Answer, AskError> {
+    pub fn ask(
+        &mut self,
+        request: &WitnessRequest,
+        limit: Duration,
+    ) -> Result<WitnessReply, WitnessClientError> {
         let until = Instant::now() + limit;
         let name = self.name.clone();
-        let fault = |fault: Fault| AskError::Broken(name.clone(), fault.to_string());
+        let fault = |fault: ChannelError| WitnessClientError::Broken(name.clone(), fault.to_string());
         let frame = self.sealed.seal(&request.encode()).map_err(fault)?;
         self.socket.set_write_timeout(Some(left(until, &name)?)).map_err(|e| broken(&name, &e))?;
         self.socket.write_all(&frame).map_err(|e| broken(&name, &e))?;
         let sealed = &mut self.sealed;
         let answer = receive(&mut self.socket, &mut self.frames, until, &name, |f| sealed.open(f))?;
-        Answer::decode(&answer).ok_or_else(|| fault(Fault::Malformed))
+        WitnessReply::decode(&answer).ok_or_else(|| fault(ChannelError::Malformed))
     }
 }
 
@@ -105,30 +115,34 @@ fn is_late(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-fn broken(name: &str, e: &io::Error) -> AskError {
+fn broken(name: &str, e: &io::Error) -> WitnessClientError {
     if is_late(e) {
-        AskError::Late(name.to_owned())
+        WitnessClientError::Late(name.to_owned())
     } else {
-        AskError::Broken(name.to_owned(), e.to_string())
+        WitnessClientError::Broken(name.to_owned(), e.to_string())
     }
 }
 
 /// Reads from the socket until `next` extracts a complete message.
 fn receive(
     socket: &mut TcpStream,
-    frames: &mut Frames,
+    frames: &mut FrameBuffer,
     until: Instant,
     name: &str,
-    mut next: impl FnMut(&mut Frames) -> Result<Option<Vec<u8>>, Fault>,
-) -> Result<Vec<u8>, AskError> {
-    let mut piece = [0; PIECE];
+    mut next: impl FnMut(&mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError>,
+) -> Result<Vec<u8>, WitnessClientError> {
+    let mut piece = [0; READ_BUFFER_BYTES];
     loop {
-        if let Some(whole) = next(frames).map_err(|f| AskError::Broken(name.to_owned(), f.to_string()))? {
+        if let Some(whole) =
+            next(frames).map_err(|f| WitnessClientError::Broken(name.to_owned(), f.to_string()))?
+        {
             return Ok(whole);
         }
         socket.set_read_timeout(Some(left(until, name)?)).map_err(|e| broken(name, &e))?;
         match socket.read(&mut piece) {
-            Ok(0) => return Err(AskError::Broken(name.to_owned(), "the other end closed it".into())),
+            Ok(0) => {
+                return Err(WitnessClientError::Broken(name.to_owned(), "the other end closed it".into()));
+            }
             Ok(n) => frames.put(&piece[..n]),
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) => return Err(broken(name, &e)),
@@ -137,15 +151,17 @@ fn receive(
 }
 
 /// Converts a handshake fault to a message that states the problem and the remedy.
-fn explain(server: &str, cluster: &str, fault: &Fault) -> AskError {
+fn explain(server: &str, cluster: &str, fault: &ChannelError) -> WitnessClientError {
     let copy = format!(
         "copy /etc/cluster/key of this node to /etc/cluster/keys/{cluster} there, and send its plinthd SIGHUP"
     );
-    AskError::Key(match fault {
-        Fault::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {copy}"),
-        Fault::WrongKey(_) => format!("{server} has another key for cluster {cluster}: {copy}"),
-        Fault::Foreign => format!("{server} is another version of plinthd, and does not understand this one"),
-        Fault::Unsealed => format!("{server} does not prove that it has the key of cluster {cluster}"),
+    WitnessClientError::Key(match fault {
+        ChannelError::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {copy}"),
+        ChannelError::WrongKey(_) => format!("{server} has another key for cluster {cluster}: {copy}"),
+        ChannelError::Foreign => {
+            format!("{server} is another version of plinthd, and does not understand this one")
+        }
+        ChannelError::Unsealed => format!("{server} does not prove that it has the key of cluster {cluster}"),
         other => format!("{server}: {other}"),
     })
 }

@@ -5,18 +5,18 @@ use std::path::Path;
 
 use base::Root;
 use ha_link::ClusterKey;
-use ha_witness::channel::{Keys, NAME_BYTES_MAX};
+use ha_witness::channel::{ClusterKeys, NAME_BYTES_MAX};
 
-use crate::{CONFIGURATION, KEY, read_key};
+use crate::{CONF_PATH, KEY_PATH, read_key};
 
 /// The directory for the keys of clusters that this host is not a node of. Each file is named after its cluster.
-pub const KEYS: &str = "/etc/cluster/keys";
+pub const KEYS_DIR: &str = "/etc/cluster/keys";
 /// The maximum number of clusters that one host serves.
 const CLUSTERS_MAX: usize = 256;
 
 /// Whether any cluster key is configured below `root`.
 pub fn is_configured(root: &Root) -> bool {
-    let named = std::fs::read_dir(root.join(KEYS)).is_ok_and(|mut dir| dir.next().is_some());
+    let named = std::fs::read_dir(root.join(KEYS_DIR)).is_ok_and(|mut dir| dir.next().is_some());
     named || crate::is_configured(root)
 }
 
@@ -25,7 +25,10 @@ fn key(path: &Path) -> Result<ClusterKey, String> {
     crate::warn_of_readers(path);
     let length = bytes.len();
     <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| {
-        format!("{}: {length} bytes; it has to be a copy of the cluster's {KEY}, 32 bytes", path.display())
+        format!(
+            "{}: {length} bytes; it has to be a copy of the cluster's {KEY_PATH}, 32 bytes",
+            path.display()
+        )
     })
 }
 
@@ -34,7 +37,7 @@ fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, String> {
     if !crate::is_configured(root) {
         return Ok(None);
     }
-    let path = root.join(CONFIGURATION);
+    let path = root.join(CONF_PATH);
     let text = std::fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
     let conf = ha_conf::parse(&text).map_err(|all| match all.first() {
         Some(first) => format!("{}: {first}", path.display()),
@@ -44,9 +47,9 @@ fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, String> {
 }
 
 /// Returns all valid keys, and a message for each that could not be loaded.
-pub fn read(root: &Root) -> (Keys, Vec<String>) {
-    let (mut keys, mut problems) = (Keys::new(), Vec::new());
-    let dir = root.join(KEYS);
+pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
+    let (mut keys, mut problems) = (ClusterKeys::new(), Vec::new());
+    let dir = root.join(KEYS_DIR);
     let entries = match std::fs::read_dir(&dir) {
         Ok(entries) => entries.take(CLUSTERS_MAX).collect(),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -75,7 +78,7 @@ pub fn read(root: &Root) -> (Keys, Vec<String>) {
         Ok(Some((name, key))) => {
             if keys.get(&name).is_some_and(|other| other.0 != key.0) {
                 let other = dir.join(&name);
-                problems.push(format!("{} is not {KEY}, which counts: delete it", other.display()));
+                problems.push(format!("{} is not {KEY_PATH}, which counts: delete it", other.display()));
             }
             keys.insert(name, key);
         }
@@ -91,7 +94,7 @@ mod tests {
 
     #[test]
     fn each_file_is_a_cluster_and_the_own_one_counts() {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let root = folder.root().clone();
         assert!(!is_configured(&root) && read(&root).0.is_empty());
         let write = |path: &str, bytes: &[u8]| drop(folder.put(path, bytes));
@@ -105,8 +108,8 @@ mod tests {
 
         let conf = "<cluster name=\"mycluster\" config_version=\"1\"><clusternodes><clusternode name=\"a\" \
                     nodeid=\"1\"/></clusternodes></cluster>";
-        write(CONFIGURATION, conf.as_bytes());
-        write(KEY, &[2; 32]);
+        write(CONF_PATH, conf.as_bytes());
+        write(KEY_PATH, &[2; 32]);
         write("/etc/cluster/keys/mycluster", &[3; 32]);
         let (keys, problems) = read(&root);
         assert_eq!(keys.get("mycluster").map(|k| k.0), Some([2; 32]));

@@ -9,22 +9,22 @@
 //! | `client`, `agent` | the client, and `fence_plinth` |
 //! | `vote` | the thread with which a node requests and renews the vote |
 
-mod agent;
-mod caller;
 mod client;
+mod connection;
+mod fence_agent;
+mod handler;
 mod keys;
 mod server;
-mod service;
 pub(crate) mod vote;
 mod vote_files;
 
-pub use agent::fence_plinth;
-pub use client::{AskError, Channel};
-pub use keys::{KEYS, is_configured, read as read_keys};
-pub use server::{Server, Status};
-pub use service::Admission;
+pub use client::{WitnessClient, WitnessClientError};
+pub use fence_agent::fence_plinth;
+pub use handler::Admission;
+pub use keys::{KEYS_DIR, is_configured, read as read_keys};
+pub use server::{Server, WitnessServerStatus};
 
 /// The witness port, next to Corosync's 5405.
 pub const PORT: u16 = 5406;
 /// The directory, below the root, in which a witness persists each cluster's state.
-pub const STATE: &str = "/var/lib/plinth/witness";
+pub const STATE_DIR: &str = "/var/lib/plinth/witness";

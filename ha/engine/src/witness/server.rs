@@ -21,28 +21,28 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{Mono, NodeId, lock};
-use ha_witness::channel::{Fault, Keys};
-use ha_witness::{Answer, Request};
+use ha_witness::channel::{ChannelError, ClusterKeys};
+use ha_witness::{WitnessReply, WitnessRequest};
 use reactor::clock;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
-use super::caller::{Caller, Turn};
-use super::service::{Admission, Service, Work};
+use super::connection::{ClientConnection, PollOutcome};
+use super::handler::{Admission, HandlerResult, RequestHandler};
 use crate::hurry;
 use crate::liveness::thread_probe;
 
 /// The maximum number of unauthenticated connections.
-const STRANGERS_MAX: usize = 128;
+const UNAUTHENTICATED_MAX: usize = 128;
 /// The maximum number of authenticated connections: a few for each node of several clusters.
-const KNOWN_MAX: usize = 512;
+const AUTHENTICATED_MAX: usize = 512;
 /// The maximum number of concurrent worker threads.
 const JOBS_MAX: usize = 64;
 /// How long to stop accepting connections after accept(2) has failed.
-const FULL: Duration = Duration::from_secs(1);
+const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of connections accepted in one loop iteration.
-const BATCH: usize = 16;
+const ACCEPT_BATCH: usize = 16;
 /// The minimum interval between log messages about refused clients.
-const COMPLAINTS: Duration = Duration::from_secs(10);
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Refused callers cause the key files to be read again at most this often.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,11 +50,11 @@ const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads the current keys. May block.
-type KeySource = Arc<dyn Fn() -> Keys + Send + Sync>;
+type KeySource = Arc<dyn Fn() -> ClusterKeys + Send + Sync>;
 
 /// The status of a witness server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
+pub struct WitnessServerStatus {
     /// The clusters that are served, each with the node that holds its vote.
     pub clusters: BTreeMap<String, Option<NodeId>>,
     /// The number of requests answered.
@@ -63,21 +63,21 @@ pub struct Status {
     pub refused: u64,
 }
 
-struct Shared {
-    service: Service,
-    keys: Mutex<Arc<Keys>>,
+struct ServerShared {
+    service: RequestHandler,
+    keys: Mutex<Arc<ClusterKeys>>,
     key_source: OnceLock<KeySource>,
     /// Replies from worker threads, by connection number.
-    done: Mutex<Vec<(u64, Answer)>>,
+    done: Mutex<Vec<(u64, WitnessReply)>>,
     wake: OwnedFd,
     ends: AtomicBool,
     requests: AtomicU64,
     refused: AtomicU64,
 }
 
-impl Shared {
+impl ServerShared {
     /// Replaces the keys of clusters that are already served. Adding or removing a cluster takes [`Server::set_keys`].
-    fn replace_keys(&self, current: Keys) {
+    fn replace_keys(&self, current: ClusterKeys) {
         let mut served = lock(&self.keys);
         for (name, key) in current {
             if served.get(&name).is_some_and(|old| old.0 != key.0) {
@@ -95,7 +95,7 @@ impl Shared {
 
 /// A running witness server, which stops when dropped.
 pub struct Server {
-    shared: Arc<Shared>,
+    shared: Arc<ServerShared>,
     thread: Option<JoinHandle<()>>,
     address: SocketAddr,
 }
@@ -104,16 +104,16 @@ impl Server {
     /// Serves the clusters in `keys` at `address`. State that must survive a restart is persisted in the directory `state`.
     pub fn start(
         address: SocketAddr,
-        keys: Keys,
+        keys: ClusterKeys,
         admission: Arc<dyn Admission>,
         state: PathBuf,
     ) -> io::Result<Server> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        let service = Service::new(admission, state);
+        let service = RequestHandler::new(admission, state);
         service.serve(clock::now(), keys.keys());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ServerShared {
             service,
             keys: Mutex::new(Arc::new(keys)),
             key_source: OnceLock::new(),
@@ -123,7 +123,7 @@ impl Server {
             requests: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         });
-        let serving = Serving {
+        let serving = ServerLoop {
             shared: Arc::clone(&shared),
             listener,
             callers: BTreeMap::new(),
@@ -138,7 +138,7 @@ impl Server {
     }
 
     /// Calls `source` after a caller was refused, so that a replaced key works without a reload. Only the first source counts.
-    pub fn follow_keys(&self, source: impl Fn() -> Keys + Send + Sync + 'static) {
+    pub fn follow_keys(&self, source: impl Fn() -> ClusterKeys + Send + Sync + 'static) {
         self.shared.key_source.get_or_init(|| Arc::new(source));
     }
 
@@ -148,18 +148,22 @@ impl Server {
     }
 
     /// Replaces the set of served clusters. Existing connections continue as long as their cluster has any key.
-    pub fn set_keys(&self, keys: Keys) {
+    pub fn set_keys(&self, keys: ClusterKeys) {
         self.shared.service.serve(clock::now(), keys.keys());
         *lock(&self.shared.keys) = Arc::new(keys);
     }
 
     /// Returns the server's status.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> WitnessServerStatus {
         let served = Arc::clone(&lock(&self.shared.keys));
         let mut clusters = self.shared.service.holders(clock::now());
         clusters.retain(|name, _| served.contains_key(name));
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
-        Status { clusters, requests: count(&self.shared.requests), refused: count(&self.shared.refused) }
+        WitnessServerStatus {
+            clusters,
+            requests: count(&self.shared.requests),
+            refused: count(&self.shared.refused),
+        }
     }
 }
 
@@ -173,10 +177,10 @@ impl Drop for Server {
 }
 
 /// The state of the server thread.
-struct Serving {
-    shared: Arc<Shared>,
+struct ServerLoop {
+    shared: Arc<ServerShared>,
     listener: TcpListener,
-    callers: BTreeMap<u64, Caller>,
+    callers: BTreeMap<u64, ClientConnection>,
     /// The number given to the most recent connection.
     last: u64,
     working: usize,
@@ -187,10 +191,10 @@ struct Serving {
     full_until: Option<Mono>,
 }
 
-impl Serving {
+impl ServerLoop {
     fn run(mut self) {
         hurry();
-        let probe = thread_probe("the witness service", health::Scope::Report, STALL_TIMEOUT);
+        let probe = thread_probe("the witness service", health::FailureScope::Report, STALL_TIMEOUT);
         while !self.shared.ends.load(Ordering::Acquire) {
             let ready = match self.sleep() {
                 Ok(ready) => ready,
@@ -207,7 +211,7 @@ impl Serving {
                 let Some(caller) = self.callers.get_mut(&number) else { continue };
                 // The client has hung up and no longer waits for its reply.
                 let gone = gone && !caller.wants_to_read();
-                let turn = if gone { Turn::Over(None) } else { caller.turn(&keys) };
+                let turn = if gone { PollOutcome::Over(None) } else { caller.turn(&keys) };
                 self.follow(now, number, turn);
             }
             self.callers.retain(|_, caller| caller.deadline > now);
@@ -259,7 +263,7 @@ impl Serving {
         }
     }
 
-    fn answer(&mut self, now: Mono, number: u64, answer: &Answer) {
+    fn answer(&mut self, now: Mono, number: u64, answer: &WitnessReply) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
         if let Some(caller) = self.callers.get_mut(&number) {
             let turn = caller.answer(now, answer);
@@ -267,11 +271,11 @@ impl Serving {
         }
     }
 
-    fn follow(&mut self, now: Mono, number: u64, turn: Turn) {
+    fn follow(&mut self, now: Mono, number: u64, turn: PollOutcome) {
         match turn {
-            Turn::Waits => {}
-            Turn::Asks(cluster, request) => self.serve(now, number, &cluster, request),
-            Turn::Over(fault) => {
+            PollOutcome::Waits => {}
+            PollOutcome::Asks(cluster, request) => self.serve(now, number, &cluster, request),
+            PollOutcome::Over(fault) => {
                 let caller = self.callers.remove(&number);
                 if let (Some(caller), Some(fault)) = (caller, fault) {
                     self.complain(now, caller.from, &fault);
@@ -281,19 +285,20 @@ impl Serving {
         }
     }
 
-    fn serve(&mut self, now: Mono, number: u64, cluster: &str, request: Request) {
+    fn serve(&mut self, now: Mono, number: u64, cluster: &str, request: WitnessRequest) {
         if !lock(&self.shared.keys).contains_key(cluster) {
-            let answer =
-                Answer::Failed(format!("cluster {cluster} is not served here any more: its key is gone"));
+            let answer = WitnessReply::Failed(format!(
+                "cluster {cluster} is not served here any more: its key is gone"
+            ));
             return self.answer(now, number, &answer);
         }
         match self.shared.service.handle(now, cluster, request) {
-            Work::Now(answer) => self.answer(now, number, &answer),
-            Work::Later(_) if self.working >= JOBS_MAX => {
-                let answer = Answer::Failed(format!("{JOBS_MAX} requests are being worked on already"));
+            HandlerResult::Now(answer) => self.answer(now, number, &answer),
+            HandlerResult::Later(_) if self.working >= JOBS_MAX => {
+                let answer = WitnessReply::Failed(format!("{JOBS_MAX} requests are being worked on already"));
                 self.answer(now, number, &answer);
             }
-            Work::Later(work) => {
+            HandlerResult::Later(work) => {
                 let shared = Arc::clone(&self.shared);
                 let body = move || {
                     let answer = work();
@@ -302,7 +307,9 @@ impl Serving {
                 };
                 match std::thread::Builder::new().name("witness-job".into()).spawn(body) {
                     Ok(_) => self.working += 1,
-                    Err(e) => self.answer(now, number, &Answer::Failed(format!("no thread for it: {e}"))),
+                    Err(e) => {
+                        self.answer(now, number, &WitnessReply::Failed(format!("no thread for it: {e}")))
+                    }
                 }
             }
         }
@@ -324,9 +331,9 @@ impl Serving {
         }
     }
 
-    fn complain(&mut self, now: Mono, from: IpAddr, fault: &Fault) {
+    fn complain(&mut self, now: Mono, from: IpAddr, fault: &ChannelError) {
         let refused = self.shared.refused.fetch_add(1, Ordering::Relaxed) + 1;
-        if self.complained.is_none_or(|last| last + COMPLAINTS <= now) {
+        if self.complained.is_none_or(|last| last + REFUSAL_LOG_INTERVAL <= now) {
             self.complained = Some(now);
             tracing::warn!("witness: {from} is refused: {fault} ({refused} refused so far)");
         }
@@ -337,7 +344,7 @@ impl Serving {
             return;
         }
         self.full_until = None;
-        for _ in 0..BATCH {
+        for _ in 0..ACCEPT_BATCH {
             let (socket, from) = match self.listener.accept() {
                 Ok(new) => new,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return,
@@ -345,12 +352,12 @@ impl Serving {
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(e) => {
                     tracing::error!("witness: no connection is accepted for a while: {e}");
-                    self.full_until = Some(now + FULL);
+                    self.full_until = Some(now + ACCEPT_BACKOFF);
                     return;
                 }
             };
             self.make_room();
-            if let Ok(caller) = Caller::new(socket, from.ip(), now) {
+            if let Ok(caller) = ClientConnection::new(socket, from.ip(), now) {
                 self.last += 1;
                 self.callers.insert(self.last, caller);
             }
@@ -363,12 +370,12 @@ impl Serving {
         for (&number, caller) in self.callers.iter().filter(|(_, c)| !c.proven) {
             strangers.entry(caller.from).or_default().push(number);
         }
-        if strangers.values().map(Vec::len).sum::<usize>() >= STRANGERS_MAX {
+        if strangers.values().map(Vec::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
             let oldest = strangers.values().max_by_key(|all| all.len()).and_then(|all| all.first());
             oldest.map(|number| self.callers.remove(number));
         }
         let known = || self.callers.iter().filter(|(_, c)| c.proven);
-        if known().count() >= KNOWN_MAX {
+        if known().count() >= AUTHENTICATED_MAX {
             let idle = known().filter(|(_, c)| !c.busy).min_by_key(|(_, c)| c.deadline).map(|(&n, _)| n);
             idle.map(|number| self.callers.remove(&number));
         }

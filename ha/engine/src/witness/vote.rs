@@ -4,73 +4,74 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use base::{Incarnation, Life, Mono, NodeId};
-use ha_node::api::QuorumDisk;
+use base::{Incarnation, Mono, NodeId, NodeIncarnation};
+use ha_node::api::QuorumDeviceStatus;
 use ha_node::{ClusterKey, Cx, Node};
-use ha_quorum::disk::Side;
-use ha_witness::holder::{Holder, News, Next};
-use ha_witness::{Answer, Request, Who};
+use ha_quorum::disk::LocalPartition;
+use ha_witness::holder::{HolderAction, VoteHolder, VoteOutcome};
+use ha_witness::{IncarnationId, WitnessReply, WitnessRequest};
 use reactor::clock;
 
-use super::{AskError, Channel};
-use crate::device::{Around, QuorumDevice};
+use super::{WitnessClient, WitnessClientError};
 use crate::driver::{Driver, Inbox};
 use crate::hurry;
 use crate::liveness::{Liveness, thread_probe};
+use crate::quorum_device::{QuorumDevice, QuorumDeviceContext};
 
 /// The timeout for connecting and authenticating.
-const GREETING: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for releasing the vote.
-const FAREWELL: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `stop` waits. It is short because the cluster thread is blocked and must keep sending heartbeats.
-const STOP: Duration = Duration::from_millis(100);
+const STOP_TIMEOUT: Duration = Duration::from_millis(100);
 /// The timeout for a request that waits for the witness's disk.
-const WRITTEN: Duration = Duration::from_secs(2);
+const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each request has a shorter timeout, so the thread itself is stuck if an iteration takes this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The cluster thread's requests, and the witness thread's status.
-struct Post {
-    side: Option<Side>,
-    life: Life,
+struct VoteState {
+    side: Option<LocalPartition>,
+    life: NodeIncarnation,
     remember: Option<(u64, Vec<u8>)>,
     stops: bool,
     online: bool,
     state: String,
 }
 
-struct Shared {
-    post: Mutex<Post>,
+struct VoteShared {
+    post: Mutex<VoteState>,
     changed: Condvar,
 }
 
-impl Shared {
-    fn post(&self) -> MutexGuard<'_, Post> {
+impl VoteShared {
+    fn post(&self) -> MutexGuard<'_, VoteState> {
         self.post.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The cluster thread's handle to the thread that holds the witness's vote.
-pub(crate) struct Witness {
+pub(crate) struct WitnessThread {
     server: String,
-    shared: Arc<Shared>,
+    shared: Arc<VoteShared>,
     ended: Receiver<()>,
 }
 
-impl Witness {
-    pub fn start(server: &str, node: &Node, around: &Around) -> Witness {
+impl WitnessThread {
+    pub fn start(server: &str, node: &Node, around: &QuorumDeviceContext) -> WitnessThread {
         let nodes: Vec<NodeId> = node.conf().nodes.iter().map(|n| n.id).collect();
         let deadtime = node.timing().timers.deadtime;
         let state = "it was not asked yet".to_owned();
-        let post = Post { side: None, life: node.life(), remember: None, stops: false, online: false, state };
-        let shared = Arc::new(Shared { post: Mutex::new(post), changed: Condvar::new() });
+        let post =
+            VoteState { side: None, life: node.life(), remember: None, stops: false, online: false, state };
+        let shared = Arc::new(VoteShared { post: Mutex::new(post), changed: Condvar::new() });
         let (end, ended) = sync_channel(1);
-        let asker = Asker {
+        let asker = VoteWorker {
             server: server.to_owned(),
             cluster: node.conf().name.clone(),
             key: around.key.clone(),
-            holder: Holder::new(node.me(), &nodes, deadtime),
+            holder: VoteHolder::new(node.me(), &nodes, deadtime),
             channel: None,
             shared: Arc::clone(&shared),
             inbox: Arc::clone(&around.inbox),
@@ -84,17 +85,17 @@ impl Witness {
             tracing::error!("witness {server}: {why}");
             shared.post().state = why;
         }
-        Witness { server: server.to_owned(), shared, ended }
+        WitnessThread { server: server.to_owned(), shared, ended }
     }
 
-    fn tell(&self, f: impl FnOnce(&mut Post)) {
+    fn tell(&self, f: impl FnOnce(&mut VoteState)) {
         f(&mut self.shared.post());
         self.shared.changed.notify_one();
     }
 }
 
-impl QuorumDevice for Witness {
-    fn side(&self, side: Side, life: Life) {
+impl QuorumDevice for WitnessThread {
+    fn side(&self, side: LocalPartition, life: NodeIncarnation) {
         self.tell(|post| (post.side, post.life) = (Some(side), life));
     }
 
@@ -105,31 +106,31 @@ impl QuorumDevice for Witness {
     /// Does nothing, because the fenced node's lease expires soon enough.
     fn fenced(&self, _: NodeId, _: Option<Incarnation>) {}
 
-    fn status(&self) -> QuorumDisk {
+    fn status(&self) -> QuorumDeviceStatus {
         let post = self.shared.post();
-        QuorumDisk {
+        QuorumDeviceStatus {
             device: format!("witness {}", self.server),
             online: post.online,
             state: post.state.clone(),
-            ..QuorumDisk::default()
+            ..QuorumDeviceStatus::default()
         }
     }
 
     fn stop(self: Box<Self>) {
         self.tell(|post| post.stops = true);
         // The thread may still be in a request. It then finishes shortly, or the lease expires.
-        let _ = self.ended.recv_timeout(STOP);
+        let _ = self.ended.recv_timeout(STOP_TIMEOUT);
     }
 }
 
 /// The state of the thread that requests the vote.
-struct Asker {
+struct VoteWorker {
     server: String,
     cluster: String,
     key: ClusterKey,
-    holder: Holder,
-    channel: Option<Channel>,
-    shared: Arc<Shared>,
+    holder: VoteHolder,
+    channel: Option<WitnessClient>,
+    shared: Arc<VoteShared>,
     inbox: Arc<Inbox>,
     liveness: Arc<Liveness>,
     /// Whether renewal of the vote is suspended because this node is unhealthy.
@@ -138,18 +139,21 @@ struct Asker {
     trouble: Option<String>,
 }
 
-impl Asker {
+impl VoteWorker {
     fn run(mut self, end: &SyncSender<()>) {
         hurry();
         // If this thread stalls, the vote expires and the node continues without it.
-        let probe =
-            thread_probe("the thread that renews the witness's vote", health::Scope::Report, STALL_TIMEOUT);
+        let probe = thread_probe(
+            "the thread that renews the witness's vote",
+            health::FailureScope::Report,
+            STALL_TIMEOUT,
+        );
         while self.listen() {
             let _busy = probe.begin();
             match self.holder.next(clock::now()) {
-                Next::Wait(_) => {}
-                Next::Ask => self.ask(),
-                Next::LetGo => self.let_go("the cluster has no use for it"),
+                HolderAction::Wait(_) => {}
+                HolderAction::Ask => self.ask(),
+                HolderAction::LetGo => self.let_go("the cluster has no use for it"),
             }
             self.remember();
         }
@@ -172,7 +176,7 @@ impl Asker {
                 self.holder.side(clock::now(), side);
             }
             let now = clock::now();
-            let Next::Wait(until) = self.holder.next(now) else { return true };
+            let HolderAction::Wait(until) = self.holder.next(now) else { return true };
             if post.remember.is_some() && self.holder.holds(now) {
                 return true;
             }
@@ -185,8 +189,8 @@ impl Asker {
         }
     }
 
-    fn life(&self) -> Who {
-        Who::from(&self.shared.post().life)
+    fn life(&self) -> IncarnationId {
+        IncarnationId::from(&self.shared.post().life)
     }
 
     /// Runs `work` on the cluster thread.
@@ -213,15 +217,16 @@ impl Asker {
     }
 
     /// Returns the open channel, connecting if necessary.
-    fn channel(&mut self) -> Result<&mut Channel, AskError> {
+    fn channel(&mut self) -> Result<&mut WitnessClient, WitnessClientError> {
         if self.channel.is_none() {
-            self.channel = Some(Channel::open(&self.server, &self.cluster, &self.key, GREETING)?);
+            self.channel =
+                Some(WitnessClient::open(&self.server, &self.cluster, &self.key, CONNECT_TIMEOUT)?);
         }
-        self.channel.as_mut().ok_or_else(|| AskError::Late(self.server.clone()))
+        self.channel.as_mut().ok_or_else(|| WitnessClientError::Late(self.server.clone()))
     }
 
     /// Sends one vote request. Returns whether this node claimed to hold the vote, and the reply.
-    fn question(&mut self) -> Result<(bool, Answer), AskError> {
+    fn question(&mut self) -> Result<(bool, WitnessReply), WitnessClientError> {
         self.channel()?;
         if let Some(until) = self.holder.shorten(clock::now()) {
             self.put_and_wait(move |node, cx| node.set_device(cx, Some(until)));
@@ -231,7 +236,7 @@ impl Asker {
         let by = self.life();
         let claim = self.holder.claim(clock::now(), by);
         let patience = self.holder.patience();
-        Ok((claim.holds, self.channel()?.ask(&Request::Vote(claim), patience)?))
+        Ok((claim.holds, self.channel()?.ask(&WitnessRequest::Vote(claim), patience)?))
     }
 
     /// Lets the vote expire, so that a healthy node can take it.
@@ -252,7 +257,7 @@ impl Asker {
         self.is_withheld = false;
         let kept = self.channel.is_some();
         let mut result = self.question();
-        if kept && matches!(result, Err(AskError::Broken(..))) {
+        if kept && matches!(result, Err(WitnessClientError::Broken(..))) {
             // The witness has closed the idle connection, or has restarted.
             self.channel = None;
             result = self.question();
@@ -262,7 +267,7 @@ impl Asker {
             Err(e) => return self.failed(&e.to_string()),
         };
         match self.holder.answered(clock::now(), answer) {
-            News::Held(until, memory) => {
+            VoteOutcome::Held(until, memory) => {
                 self.works("this node has its vote".into());
                 self.put(move |node, cx| {
                     if let Some(memory) = memory {
@@ -271,7 +276,7 @@ impl Asker {
                     node.set_device(cx, Some(until));
                 });
             }
-            News::Taken(by) => {
+            VoteOutcome::Taken(by) => {
                 self.works(match by {
                     Some(by) => format!("node {by} has its vote"),
                     None => "it just started, and waits until nobody can have its vote any more".into(),
@@ -280,14 +285,14 @@ impl Asker {
                     self.put(|node, cx| node.set_device(cx, None));
                 }
             }
-            News::Refused(why) => {
+            VoteOutcome::Refused(why) => {
                 self.works(format!("it refuses this node: {why}"));
                 self.put(|node, cx| {
                     node.set_device(cx, None);
                     node.refused(cx);
                 });
             }
-            News::Failed(why) => self.failed(&why),
+            VoteOutcome::Failed(why) => self.failed(&why),
         }
     }
 
@@ -297,12 +302,12 @@ impl Asker {
             return;
         }
         let Some((number, memory)) = self.shared.post().remember.take() else { return };
-        let request = Request::Remember { by: self.life(), number: clock::now().as_nanos(), memory };
-        match self.channel().and_then(|c| c.ask(&request, WRITTEN)) {
-            Ok(Answer::Done) => self.put(move |node, cx| node.remembered(cx, number)),
+        let request = WitnessRequest::Remember { by: self.life(), number: clock::now().as_nanos(), memory };
+        match self.channel().and_then(|c| c.ask(&request, PERSIST_TIMEOUT)) {
+            Ok(WitnessReply::Done) => self.put(move |node, cx| node.remembered(cx, number)),
             // The node repeats the request in the next view that needs it.
-            Ok(Answer::Taken { .. }) => {}
-            Ok(Answer::Failed(why)) => self.failed(&why),
+            Ok(WitnessReply::Taken { .. }) => {}
+            Ok(WitnessReply::Failed(why)) => self.failed(&why),
             Ok(_) => self.failed("an answer to another question"),
             Err(e) => self.failed(&e.to_string()),
         }
@@ -341,8 +346,8 @@ impl Asker {
     }
 
     fn give_back(&mut self) {
-        let request = Request::LetGo { by: self.life(), number: clock::now().as_nanos() };
-        if self.channel().and_then(|c| c.ask(&request, FAREWELL)).is_err() {
+        let request = WitnessRequest::LetGo { by: self.life(), number: clock::now().as_nanos() };
+        if self.channel().and_then(|c| c.ask(&request, RELEASE_TIMEOUT)).is_err() {
             // If the witness did not receive the release, the lease expires instead.
             self.channel = None;
         }

@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 
 use ha_witness::channel::NAME_BYTES_MAX;
-use ha_witness::lease::Kept;
+use ha_witness::lease::PersistedLease;
 
-use crate::document::Document;
+use crate::versioned_file::VersionedFile;
 
 /// Longer than any cluster name, and without a dot.
 const DOTTED_NAMES: &str = "clusters-with-dotted-names";
@@ -27,10 +27,10 @@ fn is_companion(dir: &Path, cluster: &str) -> bool {
 }
 
 /// Reads the stored state of `cluster`, or returns the default if there is none.
-pub(super) fn read(dir: &Path, cluster: &str) -> Result<Kept, String> {
+pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, String> {
     let hint =
         "the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted";
-    let read = |path: &Path| state::read(path).map(|file| file.map(|Document(kept)| kept));
+    let read = |path: &Path| state::read(path).map(|file| file.map(|VersionedFile(kept)| kept));
     let current = read(&path(dir, cluster)).map_err(|e| format!("{e}: {hint}"))?;
     if current.is_some() || !cluster.contains('.') {
         return Ok(current.unwrap_or_default());
@@ -44,21 +44,21 @@ pub(super) fn read(dir: &Path, cluster: &str) -> Result<Kept, String> {
             Ok(kept)
         }
         Err(e) if !is_companion(dir, cluster) => Err(format!("{e}: {hint}")),
-        Ok(None) | Err(_) => Ok(Kept::default()),
+        Ok(None) | Err(_) => Ok(PersistedLease::default()),
     }
 }
 
 /// Stores `kept` durably.
-pub(super) fn write(dir: &Path, cluster: &str, kept: &Kept) -> Result<(), state::StateError> {
-    state::write_reserved(&path(dir, cluster), &Document(kept.clone()), 0o600)
+pub(super) fn write(dir: &Path, cluster: &str, kept: &PersistedLease) -> Result<(), state::StateError> {
+    state::write_reserved(&path(dir, cluster), &VersionedFile(kept.clone()), 0o600)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kept(number: u8) -> Kept {
-        Kept { longest_ms: 1000, memory: vec![number] }
+    fn kept(number: u8) -> PersistedLease {
+        PersistedLease { longest_ms: 1000, memory: vec![number] }
     }
 
     #[test]
@@ -66,7 +66,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let names = ["web", "web.spare", "web.spare2", "web.new", "web.spare.spare"];
         for (number, name) in (0..).zip(names) {
-            assert_eq!(read(dir.path(), name), Ok(Kept::default()), "{name}");
+            assert_eq!(read(dir.path(), name), Ok(PersistedLease::default()), "{name}");
             write(dir.path(), name, &kept(number)).unwrap();
         }
         write(dir.path(), "web", &kept(0)).unwrap();
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn state_of_an_earlier_release_is_read_and_damage_is_not_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        state::write_reserved(&dir.path().join("web.spare"), &Document(kept(7)), 0o600).unwrap();
+        state::write_reserved(&dir.path().join("web.spare"), &VersionedFile(kept(7)), 0o600).unwrap();
         assert_eq!(read(dir.path(), "web.spare"), Ok(kept(7)));
         write(dir.path(), "web", &kept(1)).unwrap();
         assert_eq!(read(dir.path(), "web.spare"), Ok(kept(7)));

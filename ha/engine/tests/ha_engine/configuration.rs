@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::Root;
-use ha_node::api::{Cluster, Standing};
-use ha_node::{Change, Objection};
-use plinth_ha_engine::{CONFIGURATION, Engine, KEY, NAME, Surroundings};
+use ha_node::api::{ClusterStatus, NodeStanding};
+use ha_node::{ConfChange, ConfRejection};
+use plinth_ha_engine::{CONF_PATH, DaemonServices, Engine, KEY_PATH, NODE_NAME_PATH};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_state;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn text(port: u16, version: u64, nodes: u32, more: &str) -> String {
     let node = |n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>");
@@ -24,38 +24,38 @@ fn text(port: u16, version: u64, nodes: u32, more: &str) -> String {
 fn prepare(dir: &Path, port: u16, id: u32) -> Root {
     let root = Root::new(dir.join(format!("n{id}")));
     std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
-    std::fs::write(root.join(CONFIGURATION), text(port, 1, 3, "")).unwrap();
-    std::fs::write(root.join(KEY), [9; 32]).unwrap();
-    std::fs::write(root.join(NAME), format!("127.0.0.{id}\n")).unwrap();
+    std::fs::write(root.join(CONF_PATH), text(port, 1, 3, "")).unwrap();
+    std::fs::write(root.join(KEY_PATH), [9; 32]).unwrap();
+    std::fs::write(root.join(NODE_NAME_PATH), format!("127.0.0.{id}\n")).unwrap();
     root
 }
 
 fn start(root: &Root) -> Engine {
-    Engine::start(root, Surroundings::default()).unwrap()
+    Engine::start(root, DaemonServices::default()).unwrap()
 }
 
 /// Waits until all engines see `count` members and have quorum.
 fn members(engines: &[&Engine], count: usize) {
-    let here = |c: &Cluster| -> Vec<bool> {
-        c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
+    let here = |c: &ClusterStatus| -> Vec<bool> {
+        c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
-    let ask = |e: &&Engine| e.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap();
+    let ask = |e: &&Engine| e.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap();
     wait_for_state(
         &format!("{count} members"),
-        || engines.iter().map(ask).collect::<Vec<Cluster>>(),
+        || engines.iter().map(ask).collect::<Vec<ClusterStatus>>(),
         |all| all.iter().all(|c| c.quorum.quorate && here(c) == vec![true; count]),
     );
 }
 
-fn configure(engine: &Engine, text: String) -> Result<Change, Objection> {
-    engine.configure(LIMIT, |_| Ok(text)).unwrap()
+fn configure(engine: &Engine, text: String) -> Result<ConfChange, ConfRejection> {
+    engine.configure(TEST_TIMEOUT, |_| Ok(text)).unwrap()
 }
 
 /// Waits until the node uses the configuration `text`, and checks that its file matches.
 fn goes_by(engine: &Engine, root: &Root, text: &str) {
-    let current = || engine.ask(LIMIT, |node, _, _| node.text().to_owned()).unwrap();
+    let current = || engine.ask(TEST_TIMEOUT, |node, _, _| node.text().to_owned()).unwrap();
     wait_for_state("the new configuration", current, |current| current == text);
-    assert_eq!(std::fs::read_to_string(root.join(CONFIGURATION)).unwrap(), text);
+    assert_eq!(std::fs::read_to_string(root.join(CONF_PATH)).unwrap(), text);
 }
 
 #[test]
@@ -86,13 +86,13 @@ fn all_nodes_take_another_configuration_or_none() {
     }
 
     // While one node is down, a node that it does not know is added.
-    three.leave(LIMIT).unwrap();
+    three.leave(TEST_TIMEOUT).unwrap();
     members(&[&one, &two], 2);
     let third = text(port, 3, 4, "");
     assert_eq!(configure(&two, third.clone()).unwrap().to, 3);
     goes_by(&one, &roots[0], &third);
     let fourth = prepare(dir.path(), port, 4);
-    std::fs::write(fourth.join(CONFIGURATION), &third).unwrap();
+    std::fs::write(fourth.join(CONF_PATH), &third).unwrap();
     let four = start(&fourth);
     members(&[&one, &two, &four], 3);
     let three = start(&roots[2]);
@@ -100,12 +100,12 @@ fn all_nodes_take_another_configuration_or_none() {
     goes_by(&three, &roots[2], &third);
 
     // A node that has left can be deleted.
-    four.leave(LIMIT).unwrap();
+    four.leave(TEST_TIMEOUT).unwrap();
     members(&[&one, &two, &three], 3);
     let last = text(port, 4, 3, "");
     assert_eq!(configure(&three, last.clone()).unwrap().from, 3);
     goes_by(&two, &roots[1], &last);
     for engine in [one, two, three] {
-        engine.leave(LIMIT).unwrap();
+        engine.leave(TEST_TIMEOUT).unwrap();
     }
 }

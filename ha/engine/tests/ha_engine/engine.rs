@@ -10,18 +10,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use base::{Life, NodeId, Root};
-use ha_conf::qdisk::{Header, Layout, State, Status};
+use base::{NodeId, NodeIncarnation, Root};
+use ha_conf::qdisk::{Header, Layout, SlotState, StatusBlock};
 use ha_link::ClusterKey;
-use ha_node::api::{Cluster, Standing};
-use ha_node::group::{JoinError, News};
-use ha_node::{Run, Verb};
+use ha_node::api::{ClusterStatus, NodeStanding};
+use ha_node::group::{GroupEvent, GroupJoinError};
+use ha_node::{DeviceAction, FenceRun};
 use plinth_ha_engine::witness::{Admission, Server};
-use plinth_ha_engine::{CONFIGURATION, Engine, Group, KEY, NAME, Surroundings};
+use plinth_ha_engine::{CONF_PATH, DaemonServices, Engine, Group, KEY_PATH, NODE_NAME_PATH};
 use testkit::ports::reserve_port;
 use testkit::wait::{wait_for, wait_for_state};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn prepare(dir: &Path, port: u16, id: u32) -> Root {
     configure(dir, port, id, 3, "")
@@ -37,30 +37,30 @@ fn configure(dir: &Path, port: u16, id: u32, nodes: u32, more: &str) -> Root {
          <clusternodes>{nodes}</clusternodes></cluster>"
     );
     std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
-    std::fs::write(root.join(CONFIGURATION), conf).unwrap();
-    std::fs::write(root.join(KEY), [9; 32]).unwrap();
-    std::fs::write(root.join(NAME), format!("127.0.0.{id}\n")).unwrap();
+    std::fs::write(root.join(CONF_PATH), conf).unwrap();
+    std::fs::write(root.join(KEY_PATH), [9; 32]).unwrap();
+    std::fs::write(root.join(NODE_NAME_PATH), format!("127.0.0.{id}\n")).unwrap();
     root
 }
 
 fn start(root: &Root) -> Engine {
-    Engine::start(root, Surroundings::default()).unwrap()
+    Engine::start(root, DaemonServices::default()).unwrap()
 }
 
-fn status(engine: &Engine) -> Cluster {
-    engine.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap()
+fn status(engine: &Engine) -> ClusterStatus {
+    engine.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap()
 }
 
 /// Waits until the status of every engine satisfies `fits`.
-fn wait(engines: &[&Engine], fits: impl Fn(&Cluster) -> bool) {
+fn wait(engines: &[&Engine], fits: impl Fn(&ClusterStatus) -> bool) {
     let all = || engines.iter().map(|e| status(e)).collect::<Vec<_>>();
     wait_for_state("the cluster status", all, |all| all.iter().all(&fits));
 }
 
 /// Waits until all engines see `count` members and have quorum.
 fn members(engines: &[&Engine], count: usize) {
-    let here = |c: &Cluster| -> Vec<bool> {
-        c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
+    let here = |c: &ClusterStatus| -> Vec<bool> {
+        c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
     wait(engines, |c| c.quorum.quorate && here(c) == vec![true; count]);
 }
@@ -73,18 +73,20 @@ fn three_nodes_come_together_and_one_leaves_and_returns() {
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
     members(&[&one, &two, &three], 3);
     let second = start(&roots[0]);
-    let why = second.ask(LIMIT, |_, _, _| ()).unwrap_err().to_string();
+    let why = second.ask(TEST_TIMEOUT, |_, _, _| ()).unwrap_err().to_string();
     assert!(why.contains("another node") && second.problems() == [why.clone()], "{why}");
-    second.leave(LIMIT).unwrap();
+    second.leave(TEST_TIMEOUT).unwrap();
 
     let life = |engine: &Engine| {
-        engine.ask(LIMIT, |node, _, _| node.view().unwrap().member(node.me()).unwrap().incarnation.0).unwrap()
+        engine
+            .ask(TEST_TIMEOUT, |node, _, _| node.view().unwrap().member(node.me()).unwrap().incarnation.0)
+            .unwrap()
     };
     let first = life(&three);
-    three.leave(LIMIT).unwrap();
-    assert!(!three.is_running() && three.ask(LIMIT, |_, _, _| ()).is_err());
+    three.leave(TEST_TIMEOUT).unwrap();
+    assert!(!three.is_running() && three.ask(TEST_TIMEOUT, |_, _, _| ()).is_err());
     members(&[&one, &two], 2);
-    let domain = one.ask(LIMIT, |node, report, cx| report.fencing(cx, node)).unwrap();
+    let domain = one.ask(TEST_TIMEOUT, |node, report, cx| report.fencing(cx, node)).unwrap();
     assert!(
         domain.victims.is_empty() && domain.history.is_empty(),
         "nobody fences who left cleanly: {domain:?}"
@@ -94,7 +96,7 @@ fn three_nodes_come_together_and_one_leaves_and_returns() {
     members(&[&one, &two, &three], 3);
     assert_eq!(life(&three), first + 1);
     for engine in [one, two, three] {
-        engine.leave(LIMIT).unwrap();
+        engine.leave(TEST_TIMEOUT).unwrap();
     }
 }
 
@@ -104,47 +106,49 @@ fn members_of_a_group_hear_the_same_and_one_leaves() {
     let port = reserve_port();
     let engines = [1, 2].map(|id| start(&configure(dir.path(), port, id, 2, "")));
     members(&engines.each_ref(), 2);
-    let groups = engines.each_ref().map(|e| e.join("g", LIMIT).unwrap().unwrap());
-    let again = engines[0].join("g", LIMIT).unwrap().map(|_| ());
-    assert_eq!(again, Err(JoinError::Joined("g".into())));
-    let hear = |group: &Group, fits: &dyn Fn(&News) -> bool| {
-        let until = Instant::now() + LIMIT;
-        while !group.next(LIMIT).is_some_and(|news| fits(&news)) {
+    let groups = engines.each_ref().map(|e| e.join("g", TEST_TIMEOUT).unwrap().unwrap());
+    let again = engines[0].join("g", TEST_TIMEOUT).unwrap().map(|_| ());
+    assert_eq!(again, Err(GroupJoinError::Joined("g".into())));
+    let hear = |group: &Group, fits: &dyn Fn(&GroupEvent) -> bool| {
+        let until = Instant::now() + TEST_TIMEOUT;
+        while !group.next(TEST_TIMEOUT).is_some_and(|news| fits(&news)) {
             assert!(Instant::now() < until);
         }
     };
-    let both = |news: &News| matches!(news, News::Members(m) if m.all.len() == 2);
+    let both = |news: &GroupEvent| matches!(news, GroupEvent::Members(m) if m.all.len() == 2);
     groups.iter().for_each(|group| hear(group, &both));
     wait_for("valid leases", || groups.iter().all(Group::may_act));
-    groups[0].send(b"hello", LIMIT).unwrap();
-    let hello =
-        |news: &News| matches!(news, News::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
+    groups[0].send(b"hello", TEST_TIMEOUT).unwrap();
+    let hello = |news: &GroupEvent| matches!(news, GroupEvent::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
     groups.iter().for_each(|group| hear(group, &hello));
     let [one, two] = groups;
     drop(one);
-    hear(&two, &|news| matches!(news, News::Harmless(life) if life.node == NodeId(1)));
+    hear(&two, &|news| matches!(news, GroupEvent::Harmless(life) if life.node == NodeId(1)));
     let [first, second] = engines;
-    let leaves = std::thread::spawn(move || second.leave(LIMIT));
-    hear(&two, &|news| matches!(news, News::Ended { .. }));
-    assert!(two.may_act() && two.send(b"the last word", LIMIT).is_ok(), "it has to give up what it holds");
+    let leaves = std::thread::spawn(move || second.leave(TEST_TIMEOUT));
+    hear(&two, &|news| matches!(news, GroupEvent::Ended { .. }));
+    assert!(
+        two.may_act() && two.send(b"the last word", TEST_TIMEOUT).is_ok(),
+        "it has to give up what it holds"
+    );
     std::thread::sleep(Duration::from_millis(100));
     assert!(!leaves.is_finished(), "it may still have to give something up");
     drop(two);
     leaves.join().unwrap().unwrap();
-    first.leave(LIMIT).unwrap();
+    first.leave(TEST_TIMEOUT).unwrap();
 }
 
 /// A witness host without storage.
-struct Nothing;
+struct NoStorage;
 
-impl Admission for Nothing {
-    fn close(&self, _: &Life, _: &[String], _: Duration) -> Result<(), String> {
+impl Admission for NoStorage {
+    fn close(&self, _: &NodeIncarnation, _: &[String], _: Duration) -> Result<(), String> {
         Err("there is nothing to close".into())
     }
-    fn open(&self, _: &Life) -> Result<(), String> {
+    fn open(&self, _: &NodeIncarnation) -> Result<(), String> {
         Ok(())
     }
-    fn is_closed(&self, _: &Life) -> Option<String> {
+    fn is_closed(&self, _: &NodeIncarnation) -> Option<String> {
         None
     }
     fn check(&self) -> Result<(), String> {
@@ -157,7 +161,7 @@ fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
     let dir = tempfile::tempdir().unwrap();
     let witness = |address: SocketAddr| {
         let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
-        Server::start(address, keys, Arc::new(Nothing), dir.path().join("witness")).unwrap()
+        Server::start(address, keys, Arc::new(NoStorage), dir.path().join("witness")).unwrap()
     };
     let server = witness(([127, 0, 0, 9], reserve_port()).into());
     let address = server.address();
@@ -165,12 +169,12 @@ fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
     let quorumd = format!("<quorumd witness=\"{address}\"/>");
     let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, &quorumd));
     let [one, two] = [0, 1].map(|n| start(&roots[n]));
-    let votes = |total| move |c: &Cluster| c.quorum.quorate && c.quorum.total == total;
+    let votes = |total| move |c: &ClusterStatus| c.quorum.quorate && c.quorum.total == total;
     wait(&[&one, &two], votes(3));
     let holder = server.status().clusters["mycluster"];
 
     let (first, second) = if holder == Some(NodeId(1)) { (one, two) } else { (two, one) };
-    first.leave(LIMIT).unwrap();
+    first.leave(TEST_TIMEOUT).unwrap();
     wait(&[&second], votes(2));
     let other = server.status().clusters["mycluster"];
     assert!(other.is_some() && other != holder, "{other:?}");
@@ -184,7 +188,7 @@ fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
         assert!(c.quorum.quorate, "{c:#?}");
         server.status().clusters["mycluster"] == other
     });
-    second.leave(LIMIT).unwrap();
+    second.leave(TEST_TIMEOUT).unwrap();
 }
 
 /// Writes a quorum disk as `mkqdisk -c` does.
@@ -195,7 +199,7 @@ fn make_quorum_disk(path: &Path, label: &str) {
     let header = Header { label: label.into(), host: "web1".into(), created_s: 7, sector: Some(512) };
     file.write_all_at(&header.encode(layout), layout.header()).unwrap();
     for node in (1..=16).map(NodeId) {
-        file.write_all_at(&Status::unused(node, 7).encode(layout), layout.slot(node).unwrap()).unwrap();
+        file.write_all_at(&StatusBlock::unused(node, 7).encode(layout), layout.slot(node).unwrap()).unwrap();
     }
 }
 
@@ -215,7 +219,7 @@ fn a_quorum_disk_votes_for_its_master() {
         std::os::unix::fs::symlink(&disk, root.join("/dev/sdb")).unwrap();
     }
     let [one, two] = [0, 1].map(|n| start(&roots[n]));
-    let until = |what: &str, engine: &Engine, f: &dyn Fn(&Cluster) -> bool| {
+    let until = |what: &str, engine: &Engine, f: &dyn Fn(&ClusterStatus) -> bool| {
         wait_for_state(what, || status(engine), f);
     };
     for engine in [&one, &two] {
@@ -226,7 +230,7 @@ fn a_quorum_disk_votes_for_its_master() {
     assert!(shown.online && shown.device.ends_with("/dev/sdb"), "{shown:?}");
     assert_eq!(shown.state, "node 1 is the master: its side has the votes; score 2/3, 2 is needed");
 
-    one.leave(LIMIT).unwrap();
+    one.leave(TEST_TIMEOUT).unwrap();
     until("quorate by the disk", &two, &|c| {
         let q = &c.quorum;
         q.quorate && (q.total, q.quorum, q.device) == (2, 2, Some(1))
@@ -234,12 +238,12 @@ fn a_quorum_disk_votes_for_its_master() {
     assert_eq!(status(&two).disk.unwrap().master, Some(NodeId(2)));
 
     // After both nodes have left, their slots show that they no longer write.
-    two.leave(LIMIT).unwrap();
+    two.leave(TEST_TIMEOUT).unwrap();
     let layout = Layout::new(512).unwrap();
     for node in [1, 2].map(NodeId) {
         let mut block = [0; 512];
         File::open(&disk).unwrap().read_exact_at(&mut block, layout.slot(node).unwrap()).unwrap();
-        assert_eq!(Status::decode(node, &block).unwrap().state, State::None);
+        assert_eq!(StatusBlock::decode(node, &block).unwrap().state, SlotState::None);
     }
 }
 
@@ -250,10 +254,10 @@ fn quorum_disk_whose_header_is_wiped_loses_its_vote() {
     make_quorum_disk(&disk, "wiped");
     let quorumd = format!("<quorumd device=\"{}\" votes=\"1\" interval=\"1\" tko=\"3\"/>", disk.display());
     let node = start(&configure(dir.path(), reserve_port(), 1, 2, &quorumd));
-    wait_for_state("the disk votes", || status(&node), |c: &Cluster| c.quorum.total == 2);
+    wait_for_state("the disk votes", || status(&node), |c: &ClusterStatus| c.quorum.total == 2);
     File::options().write(true).open(&disk).unwrap().write_all_at(&[0; 512], 0).unwrap();
-    wait_for_state("the disk has no vote", || status(&node), |c: &Cluster| c.quorum.total == 1);
-    node.leave(LIMIT).unwrap();
+    wait_for_state("the disk has no vote", || status(&node), |c: &ClusterStatus| c.quorum.total == 1);
+    node.leave(TEST_TIMEOUT).unwrap();
 }
 
 #[test]
@@ -261,34 +265,34 @@ fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let root = configure(dir.path(), port, 1, 1, "");
-    let conf = std::fs::read_to_string(root.join(CONFIGURATION)).unwrap();
+    let conf = std::fs::read_to_string(root.join(CONF_PATH)).unwrap();
     let fence = "><fence><method name=\"1\"><device name=\"san\" initiator=\"iqn.a\"/></method></fence></clusternode>";
     let conf = conf.replacen("/></clusternodes>", &format!("{fence}</clusternodes>"), 1);
     let device = "<fencedevices><fencedevice name=\"san\" agent=\"fence_plinth\" ipaddr=\"x\"/></fencedevices></cluster>";
-    std::fs::write(root.join(CONFIGURATION), conf.replace("</cluster>", device)).unwrap();
+    std::fs::write(root.join(CONF_PATH), conf.replace("</cluster>", device)).unwrap();
     let (tell, told) = std::sync::mpsc::channel();
     // The agent fails on its first call.
-    let agent = move |run: &Run, _: &str| {
-        let first = tell.send(run.clone()).is_ok() && run.verb == Verb::On;
+    let agent = move |run: &FenceRun, _: &str| {
+        let first = tell.send(run.clone()).is_ok() && run.verb == DeviceAction::On;
         let again = FAILED.swap(true, Ordering::Relaxed);
         Some(if first && !again { Err("it is not there".to_owned().into()) } else { Ok(()) })
     };
     static FAILED: AtomicBool = AtomicBool::new(false);
     let engine =
-        Engine::start(&root, Surroundings { agent: Arc::new(agent), ..Surroundings::default() }).unwrap();
-    let runs = [told.recv_timeout(LIMIT).unwrap(), told.recv_timeout(LIMIT).unwrap()];
+        Engine::start(&root, DaemonServices { agent: Arc::new(agent), ..DaemonServices::default() }).unwrap();
+    let runs = [told.recv_timeout(TEST_TIMEOUT).unwrap(), told.recv_timeout(TEST_TIMEOUT).unwrap()];
     assert_eq!(runs[0], runs[1], "tried again");
-    let life = engine.ask(LIMIT, |node, _, _| node.life()).unwrap();
-    assert!(runs[0].verb == Verb::On && runs[0].last() == life && life.epoch.0 > 0, "{runs:?}");
+    let life = engine.ask(TEST_TIMEOUT, |node, _, _| node.life()).unwrap();
+    assert!(runs[0].verb == DeviceAction::On && runs[0].last() == life && life.epoch.0 > 0, "{runs:?}");
     assert_eq!(runs[0].parameters["initiator"], "iqn.a");
-    engine.leave(LIMIT).unwrap();
+    engine.leave(TEST_TIMEOUT).unwrap();
 }
 
 /// Starts a witness for `mycluster`, and configures two nodes that use it.
 fn with_witness(dir: &Path) -> (Server, [Root; 2]) {
     let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
     let address = ([127, 0, 0, 9], reserve_port()).into();
-    let server = Server::start(address, keys, Arc::new(Nothing), dir.join("witness")).unwrap();
+    let server = Server::start(address, keys, Arc::new(NoStorage), dir.join("witness")).unwrap();
     let (port, quorumd) = (reserve_port(), format!("<quorumd witness=\"{address}\"/>"));
     (server, [1, 2].map(|id| configure(dir, port, id, 2, &quorumd)))
 }
@@ -302,7 +306,7 @@ fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
         let unhealthy = Arc::clone(&unhealthy);
         let node_problem =
             Arc::new(move || (unhealthy.load(Ordering::Relaxed) == id).then(|| "it hangs".to_owned()));
-        Engine::start(&roots[id as usize - 1], Surroundings { node_problem, ..Surroundings::default() })
+        Engine::start(&roots[id as usize - 1], DaemonServices { node_problem, ..DaemonServices::default() })
             .unwrap()
     });
     let holds = |id| wait_for("the vote", || server.status().clusters["mycluster"] == Some(NodeId(id)));
@@ -313,7 +317,7 @@ fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
 
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
     let (stuck, is_stuck) = std::sync::mpsc::channel();
-    let block = move |_: &mut ha_node::Node, _: &ha_node::Report, _: &mut ha_node::Cx<'_>| {
+    let block = move |_: &mut ha_node::Node, _: &ha_node::StatusReporter, _: &mut ha_node::Cx<'_>| {
         stuck.send(()).unwrap();
         resumed.recv()
     };
@@ -322,7 +326,7 @@ fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
     unhealthy.store(0, Ordering::Relaxed);
     holds(1);
     drop(resume);
-    engines.iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+    engines.iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }
 
 #[test]
@@ -333,19 +337,19 @@ fn fence_device_that_cannot_fence_is_reported_until_it_works() {
         let device = "<fencedevices><fencedevice name='san' agent='fence_plinth' ipaddr='x'/></fencedevices>";
         let root = configure(dir.path(), port, id, 2, device);
         let fence = "votes=\"1\"><fence><method name='1'><device name='san'/></method></fence></clusternode>";
-        let conf = std::fs::read_to_string(root.join(CONFIGURATION)).unwrap();
-        std::fs::write(root.join(CONFIGURATION), conf.replace("votes=\"1\"/>", fence)).unwrap();
+        let conf = std::fs::read_to_string(root.join(CONF_PATH)).unwrap();
+        std::fs::write(root.join(CONF_PATH), conf.replace("votes=\"1\"/>", fence)).unwrap();
         let works = Arc::clone(&works);
-        let agent = Arc::new(move |run: &Run, _: &str| {
-            let fails = run.verb == Verb::Status && !works.load(Ordering::Relaxed);
+        let agent = Arc::new(move |run: &FenceRun, _: &str| {
+            let fails = run.verb == DeviceAction::Status && !works.load(Ordering::Relaxed);
             Some(if fails { Err("no target runs".to_owned().into()) } else { Ok(()) })
         });
-        Engine::start(&root, Surroundings { agent, ..Surroundings::default() }).unwrap()
+        Engine::start(&root, DaemonServices { agent, ..DaemonServices::default() }).unwrap()
     });
     wait(&engines.each_ref(), |c| c.problems.iter().any(|p| p.contains("san cannot fence: no target runs")));
     works.store(true, Ordering::Relaxed);
     wait(&engines.each_ref(), |c| c.problems.is_empty());
-    engines.iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+    engines.iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }
 
 #[test]
@@ -358,7 +362,7 @@ fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
     std::fs::write(&state, r#"{"life":99000000000,"epoch":0,"knowledge":[],"views":[]}"#).unwrap();
     let [one, two] = roots.each_ref().map(start);
     members(&[&one, &two], 2);
-    two.leave(LIMIT).unwrap();
+    two.leave(TEST_TIMEOUT).unwrap();
     // The last write of a node can follow its departure.
     let lock = File::open(state.parent().unwrap()).unwrap();
     lock.lock().unwrap();
@@ -367,11 +371,11 @@ fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
 
     let two = start(&roots[1]);
     wait_for("the refusal", || two.problems().iter().any(|p| p.contains("run `systemctl restart plinthd`")));
-    two.leave(LIMIT).unwrap();
+    two.leave(TEST_TIMEOUT).unwrap();
     let two = start(&roots[1]);
-    wait_for("the restart", || two.ask(LIMIT, |_, _, _| ()).is_ok());
+    wait_for("the restart", || two.ask(TEST_TIMEOUT, |_, _, _| ()).is_ok());
     members(&[&one, &two], 2);
-    [one, two].iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+    [one, two].iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }
 
 #[test]
@@ -390,5 +394,5 @@ fn member_without_the_quorum_disk_is_named_by_the_other() {
     wait(&[&one], |c| {
         c.problems.iter().any(|p| p.starts_with("127.0.0.2 does not write to the quorum disk"))
     });
-    [two, one].iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+    [two, one].iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }

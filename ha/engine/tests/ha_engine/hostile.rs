@@ -6,27 +6,27 @@ use std::time::{Duration, Instant};
 
 use base::random::SeededRandom;
 use base::{Entropy, Incarnation, Mono, NodeId, Root};
-use ha_link::{ClusterKey, Cx, LinkConfig, Links, Peer, Timers};
-use plinth_ha_engine::{CONFIGURATION, Engine, KEY, NAME, Surroundings};
+use ha_link::{ClusterKey, Cx, LinkConfig, Links, PeerConfig, Timers};
+use plinth_ha_engine::{CONF_PATH, DaemonServices, Engine, KEY_PATH, NODE_NAME_PATH};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER_KEY: [u8; 32] = [9; 32];
 /// The time after which a silent node is declared dead, in milliseconds.
 const TOKEN_MS: u64 = 1000;
 /// The duration of a flood. It is long enough that delayed heartbeats would cause a timeout.
-const FLOOD: Duration = Duration::from_millis(TOKEN_MS * 3 / 2);
+const FLOOD_DURATION: Duration = Duration::from_millis(TOKEN_MS * 3 / 2);
 /// The number of flooding threads.
 const FLOODERS: u32 = 4;
 /// The maximum number of datagrams per thread.
 const FLOOD_MAX: u64 = 1_000_000;
 
 /// The state that must not change: the view count, the epoch, quorum, and the number of handshakes computed.
-type Sight = (u64, u64, bool, u64);
+type StateSnapshot = (u64, u64, bool, u64);
 
-fn sight(engine: &Engine) -> Sight {
-    let seen = engine.ask(LIMIT, |node, _, _| {
+fn sight(engine: &Engine) -> StateSnapshot {
+    let seen = engine.ask(TEST_TIMEOUT, |node, _, _| {
         let epoch = node.view().map_or(0, |v| v.id.epoch.0);
         (node.counts().views, epoch, node.quorum().quorate, node.handshakes())
     });
@@ -34,11 +34,11 @@ fn sight(engine: &Engine) -> Sight {
 }
 
 fn foreign(engine: &Engine) -> u64 {
-    engine.ask(LIMIT, |node, _, _| node.foreign()).unwrap()
+    engine.ask(TEST_TIMEOUT, |node, _, _| node.foreign()).unwrap()
 }
 
 /// The link layer of the cluster's third node, with either the correct key or a wrong one.
-struct Third {
+struct ThirdNode {
     socket: UdpSocket,
     links: Links,
     random: SeededRandom,
@@ -47,17 +47,17 @@ struct Third {
     recorded: Vec<Vec<u8>>,
 }
 
-impl Third {
-    fn new(port: u16, key: [u8; 32]) -> Third {
+impl ThirdNode {
+    fn new(port: u16, key: [u8; 32]) -> ThirdNode {
         let socket = UdpSocket::bind(("127.0.0.3", port)).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
         let address = |id: u8| vec![SocketAddr::from(([127, 0, 0, id], port))];
-        let peers = [1, 2].map(|id| Peer { id: NodeId(id.into()), addresses: address(id) }).to_vec();
+        let peers = [1, 2].map(|id| PeerConfig { id: NodeId(id.into()), addresses: address(id) }).to_vec();
         let (mut random, timers) = (SeededRandom::new(3), Timers::default());
         let (cluster, key, incarnation) = ("mycluster".to_owned(), ClusterKey(key), Incarnation(1));
         let config = LinkConfig { cluster, me: NodeId(3), incarnation, key, peers, timers };
         let links = Links::new(&mut Cx { now: Mono::from_nanos(1), entropy: &mut random }, config);
-        Third { socket, links, random, start: Instant::now(), recorded: Vec::new() }
+        ThirdNode { socket, links, random, start: Instant::now(), recorded: Vec::new() }
     }
 
     /// Exchanges datagrams briefly, and returns the number of connected peers.
@@ -88,16 +88,16 @@ fn start(dir: &std::path::Path, port: u16, id: u8) -> Engine {
          <totem token=\"{TOKEN_MS}\"/><clusternodes>{nodes}</clusternodes></cluster>"
     );
     std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
-    std::fs::write(root.join(CONFIGURATION), conf).unwrap();
-    std::fs::write(root.join(KEY), CLUSTER_KEY).unwrap();
-    std::fs::write(root.join(NAME), format!("127.0.0.{id}\n")).unwrap();
-    Engine::start(&root, Surroundings::default()).unwrap()
+    std::fs::write(root.join(CONF_PATH), conf).unwrap();
+    std::fs::write(root.join(KEY_PATH), CLUSTER_KEY).unwrap();
+    std::fs::write(root.join(NODE_NAME_PATH), format!("127.0.0.{id}\n")).unwrap();
+    Engine::start(&root, DaemonServices::default()).unwrap()
 }
 
 /// Sends datagrams to the targets as fast as possible.
 fn flood(targets: &[SocketAddr]) {
     let socket = UdpSocket::bind("127.0.0.4:0").unwrap();
-    let end = Instant::now() + FLOOD;
+    let end = Instant::now() + FLOOD_DURATION;
     for n in (0..FLOOD_MAX).take_while(|_| Instant::now() < end) {
         let mut bytes = [0; 64];
         bytes[0] = 0x50 + (n % 8) as u8;
@@ -115,13 +115,13 @@ fn nobody_without_the_key_moves_anything() {
     let engines = [1, 2].map(|id| start(dir.path(), port, id));
     wait_for("quorum of two", || engines.iter().all(|e| sight(e).2));
     // Record an exchange with the correct key, to replay later.
-    let mut third = Third::new(port, CLUSTER_KEY);
+    let mut third = ThirdNode::new(port, CLUSTER_KEY);
     wait_for("the third node is connected", || third.talk() == 2);
     let recorded = std::mem::take(&mut third.recorded);
     drop(third);
     let connected = |engine: &Engine| {
-        let count =
-            engine.ask(LIMIT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
+        let count = engine
+            .ask(TEST_TIMEOUT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
         count.unwrap()
     };
     wait_for("the third node is forgotten", || engines.iter().all(|e| connected(e) == 1));
@@ -135,7 +135,7 @@ fn nobody_without_the_key_moves_anything() {
     let still = |what: &str| assert_eq!(before, [0, 1].map(|n: usize| sight(&engines[n])), "{what}");
     let targets = [1, 2].map(|id| SocketAddr::from(([127, 0, 0, id], port)));
 
-    let mut other = Third::new(port, [8; 32]);
+    let mut other = ThirdNode::new(port, [8; 32]);
     (0..100).for_each(|_| assert_eq!(other.talk(), 0, "connected with another key"));
     drop(other);
     still("another key");
@@ -165,6 +165,6 @@ fn nobody_without_the_key_moves_anything() {
     assert!(engines.iter().map(foreign).sum::<u64>() > counted, "it came");
     assert!(stranger.recv_from(&mut [0; 64]).is_err(), "a stranger got an answer");
     for engine in engines {
-        engine.leave(LIMIT).unwrap();
+        engine.leave(TEST_TIMEOUT).unwrap();
     }
 }

@@ -7,31 +7,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use base::{Epoch, Incarnation, Life, NodeId};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use ha_link::ClusterKey;
-use ha_node::{Run, Verb};
-use ha_witness::{Answer, Claim, Request, Who, channel::Keys};
-use plinth_ha_engine::NotFenced;
-use plinth_ha_engine::witness::{Admission, Channel, Server, fence_plinth};
+use ha_node::{DeviceAction, FenceRun};
+use ha_witness::{IncarnationId, VoteRequest, WitnessReply, WitnessRequest, channel::ClusterKeys};
+use plinth_ha_engine::FenceAgentError;
+use plinth_ha_engine::witness::{Admission, Server, WitnessClient, fence_plinth};
 use tempfile::TempDir;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY: [u8; 32] = [7; 32];
 
 /// Mock storage that records its requests, and closes access only when `drains` is false.
 #[derive(Default)]
-struct Storage {
-    closed: Mutex<Vec<Life>>,
+struct MockStorage {
+    closed: Mutex<Vec<NodeIncarnation>>,
     initiators: Mutex<Vec<String>>,
     /// `close` blocks while this is true.
     drains: Mutex<bool>,
     drained: Condvar,
 }
 
-impl Admission for Storage {
-    fn close(&self, last: &Life, initiators: &[String], limit: Duration) -> Result<(), String> {
+impl Admission for MockStorage {
+    fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String> {
         self.initiators.lock().unwrap().extend_from_slice(initiators);
         let drains = self.drains.lock().unwrap();
         let drained = self.drained.wait_timeout_while(drains, limit, |drains| *drains).unwrap();
@@ -41,10 +41,10 @@ impl Admission for Storage {
         self.closed.lock().unwrap().push(last.clone());
         Ok(())
     }
-    fn open(&self, _back: &Life) -> Result<(), String> {
+    fn open(&self, _back: &NodeIncarnation) -> Result<(), String> {
         Ok(())
     }
-    fn is_closed(&self, life: &Life) -> Option<String> {
+    fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
         let closed = self.closed.lock().unwrap();
         closed.iter().find(|last| life.is_within(last)).map(|last| format!("{last} was fenced"))
     }
@@ -54,17 +54,17 @@ impl Admission for Storage {
 }
 
 struct World {
-    storage: Arc<Storage>,
+    storage: Arc<MockStorage>,
     server: Server,
     dir: TempDir,
 }
 
-fn keys() -> Keys {
+fn keys() -> ClusterKeys {
     BTreeMap::from([("mycluster".into(), ClusterKey(KEY)), ("other".into(), ClusterKey([8; 32]))])
 }
 
 fn start(address: &str, dir: TempDir) -> World {
-    let storage = Arc::new(Storage::default());
+    let storage = Arc::new(MockStorage::default());
     let admission: Arc<dyn Admission> = storage.clone();
     let server =
         Server::start(address.parse().unwrap(), keys(), admission, dir.path().join("witness")).unwrap();
@@ -84,16 +84,16 @@ impl World {
         self.address().to_string()
     }
 
-    fn open(&self) -> Channel {
-        Channel::open(&self.name(), "mycluster", &ClusterKey(KEY), LIMIT).unwrap()
+    fn open(&self) -> WitnessClient {
+        WitnessClient::open(&self.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).unwrap()
     }
 
-    fn run(&self, by: u32, node: u32, verb: Verb) -> Run {
+    fn run(&self, by: u32, node: u32, verb: DeviceAction) -> FenceRun {
         let parameters = BTreeMap::from([
             ("ipaddr".to_owned(), self.name()),
             ("initiator".to_owned(), "iqn.a, iqn.b".to_owned()),
         ]);
-        Run {
+        FenceRun {
             id: 1,
             device: "storage".into(),
             parameters,
@@ -103,18 +103,18 @@ impl World {
             incarnation: None,
             power: false,
             by: life(by, 3),
-            limit: LIMIT,
+            limit: TEST_TIMEOUT,
             other_keys: Vec::new(),
         }
     }
 
-    fn fence(&self, by: u32, node: u32) -> Result<(), NotFenced> {
-        fence_plinth(&self.run(by, node, Verb::Off), &ClusterKey(KEY))
+    fn fence(&self, by: u32, node: u32) -> Result<(), FenceAgentError> {
+        fence_plinth(&self.run(by, node, DeviceAction::Off), &ClusterKey(KEY))
     }
 }
 
-fn life(node: u32, incarnation: u64) -> Life {
-    Life {
+fn life(node: u32, incarnation: u64) -> NodeIncarnation {
+    NodeIncarnation {
         cluster: "mycluster".into(),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
@@ -128,22 +128,22 @@ fn number() -> u64 {
     LAST.fetch_add(1, Ordering::Relaxed) + 1
 }
 
-fn claim(node: u32, holds: bool) -> Request {
-    let by = Who::from(&life(node, 1));
-    Request::Vote(Claim { by, number: number(), lease_ms: 60_000, handover_ms: 0, holds })
+fn claim(node: u32, holds: bool) -> WitnessRequest {
+    let by = IncarnationId::from(&life(node, 1));
+    WitnessRequest::Vote(VoteRequest { by, number: number(), lease_ms: 60_000, handover_ms: 0, holds })
 }
 
 #[test]
 fn the_storage_closes_to_a_node_that_then_fences_nobody() {
     let world = world();
-    assert_eq!(fence_plinth(&world.run(1, 2, Verb::Status), &ClusterKey(KEY)), Ok(()));
+    assert_eq!(fence_plinth(&world.run(1, 2, DeviceAction::Status), &ClusterKey(KEY)), Ok(()));
     assert_eq!(world.fence(1, 2), Ok(()));
     assert_eq!(*world.storage.closed.lock().unwrap(), [life(2, u64::MAX)]);
     assert_eq!(*world.storage.initiators.lock().unwrap(), ["iqn.a", "iqn.b"]);
     let refused = world.fence(2, 1).unwrap_err();
-    assert!(matches!(&refused, NotFenced::Refused(why) if why.contains("was fenced")), "{refused}");
-    let drill = fence_plinth(&world.run(2, 1, Verb::Status), &ClusterKey(KEY)).unwrap_err();
-    assert!(matches!(drill, NotFenced::Failed(_)), "a drill hurts nobody: {drill}");
+    assert!(matches!(&refused, FenceAgentError::Refused(why) if why.contains("was fenced")), "{refused}");
+    let drill = fence_plinth(&world.run(2, 1, DeviceAction::Status), &ClusterKey(KEY)).unwrap_err();
+    assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill hurts nobody: {drill}");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn of_two_that_fence_each_other_one_is_refused() {
         wait_for("the first fence request", || !world.storage.initiators.lock().unwrap().is_empty());
         // The first fence request is still in progress, so its victim is not yet locked out.
         let second = world.fence(2, 1);
-        assert!(matches!(second, Err(NotFenced::Refused(_))), "{second:?}");
+        assert!(matches!(second, Err(FenceAgentError::Refused(_))), "{second:?}");
         *world.storage.drains.lock().unwrap() = false;
         world.storage.drained.notify_all();
         assert_eq!(first.join().unwrap(), Ok(()));
@@ -166,22 +166,26 @@ fn of_two_that_fence_each_other_one_is_refused() {
 fn storage_that_does_not_drain_in_time_is_a_failure() {
     let world = world();
     *world.storage.drains.lock().unwrap() = true;
-    let run = Run { limit: Duration::from_millis(700), ..world.run(1, 2, Verb::Off) };
-    assert!(matches!(fence_plinth(&run, &ClusterKey(KEY)), Err(NotFenced::Failed(_))));
+    let run = FenceRun { limit: Duration::from_millis(700), ..world.run(1, 2, DeviceAction::Off) };
+    assert!(matches!(fence_plinth(&run, &ClusterKey(KEY)), Err(FenceAgentError::Failed(_))));
 }
 
 #[test]
 fn errors_say_what_would_be_right() {
     let world = world();
     let said = |cluster: &str, key: u8| {
-        Channel::open(&world.name(), cluster, &ClusterKey([key; 32]), LIMIT).err().unwrap().to_string()
+        WitnessClient::open(&world.name(), cluster, &ClusterKey([key; 32]), TEST_TIMEOUT)
+            .err()
+            .unwrap()
+            .to_string()
     };
     assert!(said("mycluster", 9).contains("another key for cluster mycluster: copy /etc/cluster/key"));
     assert!(said("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
     let free = format!("127.0.0.1:{}", reserve_port());
-    let nobody = Channel::open(&free, "mycluster", &ClusterKey(KEY), LIMIT).err().unwrap().to_string();
+    let nobody =
+        WitnessClient::open(&free, "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).err().unwrap().to_string();
     assert!(nobody.contains("plinthd has to run there"), "{nobody}");
-    let mut run = world.run(1, 2, Verb::Off);
+    let mut run = world.run(1, 2, DeviceAction::Off);
     run.parameters.remove("ipaddr");
     assert!(fence_plinth(&run, &ClusterKey(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
 }
@@ -189,7 +193,7 @@ fn errors_say_what_would_be_right() {
 /// Sends bytes, and waits until the server closes the connection.
 fn say(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut socket = TcpStream::connect(address).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     socket.write_all(bytes).unwrap();
     let mut answer = Vec::new();
     // The connection may be reset if the server did not read all of the bytes.
@@ -236,7 +240,7 @@ fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
 fn a_recorded_request_is_worth_nothing() {
     let world = world();
     let sent = record(world.address(), |name| {
-        let mut run = world.run(1, 2, Verb::Off);
+        let mut run = world.run(1, 2, DeviceAction::Off);
         run.parameters.insert("ipaddr".into(), name);
         assert_eq!(fence_plinth(&run, &ClusterKey(KEY)), Ok(()));
     });
@@ -263,25 +267,25 @@ fn strangers_who_say_nothing_keep_nobody_out() {
     assert_eq!(world.fence(1, 2), Ok(()));
     drop(slow);
     // This connection had sent no request yet, so it counted as unauthenticated. A client that is evicted reconnects.
-    if known.ask(&claim(1, false), LIMIT).is_err() {
+    if known.ask(&claim(1, false), TEST_TIMEOUT).is_err() {
         known = world.open();
-        known.ask(&claim(1, false), LIMIT).unwrap();
+        known.ask(&claim(1, false), TEST_TIMEOUT).unwrap();
     }
-    assert_eq!(known.ask(&claim(1, true), LIMIT).unwrap(), Answer::Yours { memory: Vec::new() });
+    assert_eq!(known.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { memory: Vec::new() });
 }
 
 #[test]
 fn a_cluster_whose_key_was_removed_is_served_no_more() {
     let world = world();
     let mut channel = world.open();
-    assert!(matches!(channel.ask(&claim(1, false), LIMIT), Ok(Answer::Yours { .. })));
-    world.server.set_keys(Keys::new());
+    assert!(matches!(channel.ask(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Yours { .. })));
+    world.server.set_keys(ClusterKeys::new());
     assert!(
-        matches!(channel.ask(&claim(1, true), LIMIT), Ok(Answer::Failed(why)) if why.contains("its key is gone"))
+        matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(why)) if why.contains("its key is gone"))
     );
-    assert!(Channel::open(&world.name(), "mycluster", &ClusterKey(KEY), LIMIT).is_err());
+    assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).is_err());
     world.server.set_keys(keys());
-    assert!(matches!(channel.ask(&claim(1, true), LIMIT), Ok(Answer::Yours { .. })));
+    assert!(matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Yours { .. })));
 }
 
 #[test]
@@ -289,9 +293,9 @@ fn many_nodes_ask_at_a_time_and_one_has_the_vote() {
     let world = world();
     let ask = |node| {
         let mut channel = world.open();
-        let answers: Vec<Answer> =
-            (0..20).map(|_| channel.ask(&claim(node, false), LIMIT).unwrap()).collect();
-        answers.iter().filter(|a| matches!(a, Answer::Yours { .. })).count()
+        let answers: Vec<WitnessReply> =
+            (0..20).map(|_| channel.ask(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
+        answers.iter().filter(|a| matches!(a, WitnessReply::Yours { .. })).count()
     };
     let won: Vec<usize> = std::thread::scope(|scope| {
         let all: Vec<_> = (1..=16).map(|node| scope.spawn(move || ask(node))).collect();
@@ -308,30 +312,40 @@ fn many_nodes_ask_at_a_time_and_one_has_the_vote() {
 fn a_witness_that_restarts_knows_its_memory_and_the_holder_alone_goes_on_at_once() {
     let world = world();
     let mut one = world.open();
-    assert_eq!(one.ask(&claim(1, false), LIMIT).unwrap(), Answer::Yours { memory: Vec::new() });
-    let by = Who::from(&life(1, 1));
-    let remember = || Request::Remember { by, number: number(), memory: vec![1, 2, 3] };
-    assert_eq!(one.ask(&remember(), LIMIT).unwrap(), Answer::Done);
+    assert_eq!(one.ask(&claim(1, false), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { memory: Vec::new() });
+    let by = IncarnationId::from(&life(1, 1));
+    let remember = || WitnessRequest::Remember { by, number: number(), memory: vec![1, 2, 3] };
+    assert_eq!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
     let World { server, dir, .. } = world;
     drop(server);
-    assert!(one.ask(&claim(1, true), LIMIT).is_err());
+    assert!(one.ask(&claim(1, true), TEST_TIMEOUT).is_err());
 
     let world = start("127.0.0.1:0", dir);
     let mut two = world.open();
-    let answer = two.ask(&claim(2, false), LIMIT).unwrap();
-    assert!(matches!(answer, Answer::Taken { by: None, left_ms: 1.. }), "{answer:?}");
+    let answer = two.ask(&claim(2, false), TEST_TIMEOUT).unwrap();
+    assert!(matches!(answer, WitnessReply::Taken { by: None, left_ms: 1.. }), "{answer:?}");
     let mut one = world.open();
-    assert!(matches!(one.ask(&remember(), LIMIT).unwrap(), Answer::Taken { .. }), "it has to ask first");
-    assert!(matches!(one.ask(&claim(1, true), LIMIT).unwrap(), Answer::Yours { .. }));
-    assert_eq!(one.ask(&Request::LetGo { by, number: number() }, LIMIT).unwrap(), Answer::Done);
-    assert_eq!(two.ask(&claim(2, false), LIMIT).unwrap(), Answer::Yours { memory: vec![1, 2, 3] });
+    assert!(
+        matches!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Taken { .. }),
+        "it has to ask first"
+    );
+    assert!(matches!(one.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { .. }));
+    assert_eq!(
+        one.ask(&WitnessRequest::LetGo { by, number: number() }, TEST_TIMEOUT).unwrap(),
+        WitnessReply::Done
+    );
+    assert_eq!(
+        two.ask(&claim(2, false), TEST_TIMEOUT).unwrap(),
+        WitnessReply::Yours { memory: vec![1, 2, 3] }
+    );
 }
 
 #[test]
 fn replaced_key_is_used_without_a_reload() {
     let world = world();
     world.server.follow_keys(|| BTreeMap::from([("mycluster".into(), ClusterKey([1; 32]))]));
-    let opens = |cluster, key| Channel::open(&world.name(), cluster, &ClusterKey(key), LIMIT).is_ok();
+    let opens =
+        |cluster, key| WitnessClient::open(&world.name(), cluster, &ClusterKey(key), TEST_TIMEOUT).is_ok();
     wait_for("the new key", || opens("mycluster", [1; 32]));
     assert!(!opens("mycluster", KEY) && opens("other", [8; 32]));
 }

@@ -6,24 +6,25 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Incarnation, Mono, NodeId};
 use plinth_ha_link::{
-    ClusterKey, Cx, Event, LinkConfig, Links, MESSAGE_BYTES_MAX, Peer, QUEUE_BYTES_MAX, SendError, Timers,
+    ClusterKey, Cx, LinkConfig, LinkEvent, LinkSendError, Links, MESSAGE_BYTES_MAX, PeerConfig,
+    QUEUE_BYTES_MAX, Timers,
 };
-use world::{Datagrams, Timeline, Turn};
+use world::{DatagramNetwork, Timeline, TimelineStep};
 
-const ONE_WAY: Duration = Duration::from_micros(100);
+const ONE_WAY_DELAY: Duration = Duration::from_micros(100);
 const MS: Duration = Duration::from_millis(1);
 const SEALED: u8 = 0x56;
 
 fn address(id: u32, path: usize) -> SocketAddr {
-    Datagrams::address(NodeId(id), path)
+    DatagramNetwork::address(NodeId(id), path)
 }
 
-fn peer(id: u32, paths: usize) -> Peer {
-    Peer { id: NodeId(id), addresses: (0..paths).map(|path| address(id, path)).collect() }
+fn peer(id: u32, paths: usize) -> PeerConfig {
+    PeerConfig { id: NodeId(id), addresses: (0..paths).map(|path| address(id, path)).collect() }
 }
 
 #[derive(Clone, Debug)]
-struct Flying {
+struct InFlightDatagram {
     at: Mono,
     from: u32,
     to: u32,
@@ -32,13 +33,13 @@ struct Flying {
 }
 
 struct Net {
-    time: Timeline<Flying>,
+    time: Timeline<InFlightDatagram>,
     random: SeededRandom,
     /// Nodes 1 and 2. A node is `None` if it is stopped or paused.
     nodes: [Option<Links>; 2],
     /// Every datagram sent so far.
-    log: Vec<Flying>,
-    events: Vec<(Mono, u32, Event)>,
+    log: Vec<InFlightDatagram>,
+    events: Vec<(Mono, u32, LinkEvent)>,
     /// Pairs of sender and path on which all datagrams are dropped.
     cut: Vec<(u32, usize)>,
     /// Pairs of node and path on which the node's host reports that the port is closed.
@@ -101,8 +102,9 @@ impl Net {
             let mut cx = Cx { now, entropy: &mut self.random };
             while let Some(datagram) = links.poll_datagram(&mut cx) {
                 assert_eq!(datagram.to, address(3 - id, datagram.path));
-                let at = now + ONE_WAY;
-                let flying = Flying { at, from: id, to: 3 - id, path: datagram.path, bytes: datagram.bytes };
+                let at = now + ONE_WAY_DELAY;
+                let flying =
+                    InFlightDatagram { at, from: id, to: 3 - id, path: datagram.path, bytes: datagram.bytes };
                 self.log.push(flying.clone());
                 if !self.cut.contains(&(id, datagram.path)) {
                     self.time.at(at, flying);
@@ -111,7 +113,7 @@ impl Net {
         }
     }
 
-    fn deliver(&mut self, datagram: &Flying) {
+    fn deliver(&mut self, datagram: &InFlightDatagram) {
         let (path, to) = (datagram.path, datagram.to);
         if self.closed.contains(&(to, path)) {
             self.with(datagram.from, |l, cx| l.refused(cx, path, address(to, path)));
@@ -128,9 +130,9 @@ impl Net {
             self.collect();
             let due = self.nodes.iter().flatten().map(Links::next_deadline).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, until) {
-                Turn::Event(datagram) => self.deliver(&datagram),
-                Turn::Over => return,
-                Turn::Deadline => {
+                TimelineStep::Event(datagram) => self.deliver(&datagram),
+                TimelineStep::Over => return,
+                TimelineStep::Deadline => {
                     let now = self.now();
                     for links in self.nodes.iter_mut().flatten().filter(|l| l.next_deadline() <= now) {
                         links.tick(&mut Cx { now, entropy: &mut self.random });
@@ -140,7 +142,7 @@ impl Net {
         }
     }
 
-    fn send(&mut self, from: u32, bytes: &[u8]) -> Result<(), SendError> {
+    fn send(&mut self, from: u32, bytes: &[u8]) -> Result<(), LinkSendError> {
         self.with(from, |links, cx| links.send(cx, NodeId(3 - from), bytes))
     }
 
@@ -148,7 +150,7 @@ impl Net {
     fn messages(&mut self, id: u32) -> Vec<Vec<u8>> {
         let mut messages = Vec::new();
         self.events.retain_mut(|(_, at, event)| match event {
-            Event::Message { bytes, .. } if *at == id => {
+            LinkEvent::Message { bytes, .. } if *at == id => {
                 messages.push(std::mem::take(bytes));
                 false
             }
@@ -159,17 +161,17 @@ impl Net {
 
     /// Returns the up and down events since the last call.
     fn changes(&mut self) -> Vec<String> {
-        let name = |(_, id, event): (Mono, u32, Event)| match event {
-            Event::Up { .. } => Some(format!("{id} up")),
-            Event::Down { why, .. } => Some(format!("{id} down: {why}")),
+        let name = |(_, id, event): (Mono, u32, LinkEvent)| match event {
+            LinkEvent::Up { .. } => Some(format!("{id} up")),
+            LinkEvent::Down { why, .. } => Some(format!("{id} down: {why}")),
             _ => None,
         };
         std::mem::take(&mut self.events).into_iter().filter_map(name).collect()
     }
 
     fn downs(&self) -> Vec<(u32, Duration)> {
-        let down = |(at, id, event): &(Mono, u32, Event)| {
-            matches!(event, Event::Down { .. }).then_some((*id, self.now().since(*at)))
+        let down = |(at, id, event): &(Mono, u32, LinkEvent)| {
+            matches!(event, LinkEvent::Down { .. }).then_some((*id, self.now().since(*at)))
         };
         self.events.iter().filter_map(down).collect()
     }
@@ -183,10 +185,10 @@ fn a_small_message_is_one_datagram_at_once_and_acknowledgements_ride_along() {
     let before = net.log.len();
     net.send(1, b"question").unwrap();
     assert_eq!(net.log.len(), before + 1, "it left within the call");
-    net.run(ONE_WAY);
+    net.run(ONE_WAY_DELAY);
     assert_eq!(net.messages(2), [b"question"]);
     net.send(2, b"answer").unwrap();
-    net.run(ONE_WAY);
+    net.run(ONE_WAY_DELAY);
     assert_eq!(net.messages(1), [b"answer"]);
     assert!(net.with(1, |l, _| l.is_flushed()), "the answer acknowledged the question");
     assert_eq!(net.log.len(), before + 2);
@@ -200,13 +202,16 @@ fn messages_of_every_size_arrive_and_the_queue_has_an_end() {
     sizes.iter().for_each(|len| net.send(1, &message(*len)).unwrap());
     net.run(2000 * MS);
     assert!(net.messages(2).into_iter().eq(sizes.map(message)));
-    assert_eq!(net.send(1, &vec![0; MESSAGE_BYTES_MAX + 1]), Err(SendError::TooLong(MESSAGE_BYTES_MAX + 1)));
+    assert_eq!(
+        net.send(1, &vec![0; MESSAGE_BYTES_MAX + 1]),
+        Err(LinkSendError::TooLong(MESSAGE_BYTES_MAX + 1))
+    );
     let mut taken = 0;
     while net.send(1, &message(MESSAGE_BYTES_MAX)).is_ok() {
         taken += 1;
     }
     assert_eq!(taken, QUEUE_BYTES_MAX / MESSAGE_BYTES_MAX - 1, "heads take room too");
-    assert_eq!(net.send(1, &message(MESSAGE_BYTES_MAX)), Err(SendError::Full(NodeId(2))));
+    assert_eq!(net.send(1, &message(MESSAGE_BYTES_MAX)), Err(LinkSendError::Full(NodeId(2))));
     net.run(5000 * MS);
     assert_eq!(net.messages(2).len(), taken);
     assert!(net.send(1, b"again").is_ok());
@@ -219,7 +224,7 @@ fn a_lost_datagram_is_repeated_as_soon_as_others_overtake_it() {
     net.send(1, &vec![5; 30_000]).unwrap();
     let mut n = 0;
     net.time.cancel_all(|_| (n += 1, n == 8).1);
-    net.run(4 * ONE_WAY);
+    net.run(4 * ONE_WAY_DELAY);
     assert_eq!(net.messages(2), [vec![5; 30_000]]);
     assert_eq!(net.with(1, |l, _| l.status()[0].repetitions), 1);
 }
@@ -257,12 +262,12 @@ fn what_was_recorded_does_nothing_when_it_comes_again_or_back() {
     assert_eq!(net.changes().len(), 3, "1 sees the new life, and that sees 1");
     let log = std::mem::take(&mut net.log);
     for datagram in &log {
-        let back = Flying { from: datagram.to, to: datagram.from, ..datagram.clone() };
+        let back = InFlightDatagram { from: datagram.to, to: datagram.from, ..datagram.clone() };
         for again in [datagram, &back] {
             net.deliver(again);
         }
     }
-    let handshakes = |log: &[Flying]| log.iter().filter(|f| f.bytes[0] != SEALED).count();
+    let handshakes = |log: &[InFlightDatagram]| log.iter().filter(|f| f.bytes[0] != SEALED).count();
     // A replayed call gets a reply, and a replayed knock triggers at most one call per keepalive. Neither needs a key
     // computation.
     assert!(net.log.iter().all(|f| f.bytes.len() < 60 || f.bytes[0] == SEALED));
@@ -301,11 +306,11 @@ fn silence_is_death_after_the_deadtime() {
     net.nodes[1] = None;
     let killed = net.now();
     net.run(600 * MS);
-    let (at, _, _) = net.events.iter().find(|(_, _, e)| matches!(e, Event::Down { .. })).unwrap();
+    let (at, _, _) = net.events.iter().find(|(_, _, e)| matches!(e, LinkEvent::Down { .. })).unwrap();
     let took = at.since(killed);
-    assert!(took > 450 * MS - ONE_WAY && took <= 500 * MS + ONE_WAY, "{took:?}");
-    assert!(net.events.iter().any(|(_, _, e)| matches!(e, Event::Late { .. })));
-    assert_eq!(net.send(1, b"?"), Err(SendError::Down(NodeId(2))));
+    assert!(took > 450 * MS - ONE_WAY_DELAY && took <= 500 * MS + ONE_WAY_DELAY, "{took:?}");
+    assert!(net.events.iter().any(|(_, _, e)| matches!(e, LinkEvent::Late { .. })));
+    assert_eq!(net.send(1, b"?"), Err(LinkSendError::Down(NodeId(2))));
 }
 
 #[test]
@@ -313,7 +318,7 @@ fn when_one_end_is_deaf_both_know_it_within_the_deadtime() {
     for deaf in [1, 2] {
         let mut net = Net::up(2);
         net.cut = vec![(3 - deaf, 0), (3 - deaf, 1)];
-        net.run(500 * MS + 2 * ONE_WAY);
+        net.run(500 * MS + 2 * ONE_WAY_DELAY);
         let mut downs: Vec<_> = net.downs().into_iter().map(|(id, _)| id).collect();
         downs.sort_unstable();
         assert_eq!(downs, [1, 2]);
@@ -339,7 +344,7 @@ fn a_node_knows_what_was_heard_of_it() {
     let (sent, _) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
     assert!(sent <= last);
     net.run(200 * MS);
-    let dead = net.events.iter().find(|e| e.1 == 2 && matches!(e.2, Event::Down { .. })).unwrap().0;
+    let dead = net.events.iter().find(|e| e.1 == 2 && matches!(e.2, LinkEvent::Down { .. })).unwrap().0;
     assert!(dead >= sent + deadtime, "not before");
     assert_eq!(net.with(1, |l, _| l.heard_by(NodeId(2))), None);
 }
@@ -382,7 +387,7 @@ fn messages_move_to_another_path_without_an_event_above() {
         assert!(net.messages(2).into_iter().eq((0..100).map(|n| vec![n])));
         assert_ne!(active(&mut net), first);
         net.run(400 * MS);
-        let left = |(_, _, e): &(Mono, u32, Event)| matches!(e, Event::Path { works: false, path, .. } if *path == first);
+        let left = |(_, _, e): &(Mono, u32, LinkEvent)| matches!(e, LinkEvent::Path { works: false, path, .. } if *path == first);
         assert_eq!(net.events.iter().filter(|e| left(e)).count(), 2, "both ends say that the path is gone");
         net.cut.clear();
         net.run(200 * MS);
@@ -401,9 +406,9 @@ fn good_bye_is_seen_at_once() {
         net.with(id, |l, cx| l.close(cx));
         assert_eq!(
             net.with(id, |l, cx| l.send(cx, NodeId(3 - id), b"late")),
-            Err(SendError::Down(NodeId(3 - id)))
+            Err(LinkSendError::Down(NodeId(3 - id)))
         );
-        net.run(ONE_WAY);
+        net.run(ONE_WAY_DELAY);
         assert_eq!(net.changes(), [format!("{} down: it said good-bye", 3 - id)]);
         net.run(1000 * MS);
         assert_eq!(net.changes(), [""; 0]);
@@ -462,7 +467,7 @@ fn peers_come_go_and_move() {
     assert_eq!(net.changes(), [""; 0]);
     assert_eq!(net.with(1, |l, _| l.status()[0].paths.iter().filter(|p| p.works).count()), 2);
     net.with(1, |l, cx| l.set_peers(cx, vec![]));
-    net.run(ONE_WAY);
+    net.run(ONE_WAY_DELAY);
     assert_eq!(
         net.changes(),
         [
@@ -562,7 +567,7 @@ fn after_a_pause_a_lost_datagram_is_repeated_as_soon_as_before() {
     let (two, before) = (net.nodes[1].take(), net.log.len());
     net.run(3000 * MS);
     // The node's socket has queued the datagrams that arrived during the pause.
-    let kept: Vec<Flying> = net.log[before..].to_vec();
+    let kept: Vec<InFlightDatagram> = net.log[before..].to_vec();
     net.nodes[1] = two;
     net.run(Duration::ZERO);
     kept.iter().for_each(|datagram| net.deliver(datagram));

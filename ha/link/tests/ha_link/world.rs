@@ -8,24 +8,26 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Incarnation, Mono, NodeId};
-use plinth_ha_link::{ClusterKey, Cx, Datagram, Event, LinkConfig, Links, Peer, SendError, Timers};
-use world::{Datagrams, Dice, Timeline, Trace, Turn, Weather, each_seed, seeds};
+use plinth_ha_link::{
+    ClusterKey, Cx, Datagram, LinkConfig, LinkEvent, LinkSendError, Links, PeerConfig, Timers,
+};
+use world::{DatagramNetwork, NetworkConditions, RandomExt, Timeline, TimelineStep, Trace, each_seed, seeds};
 
 const MS: Duration = Duration::from_millis(1);
 const KEEPALIVE: Duration = Duration::from_millis(50);
 const DEADTIME: Duration = Duration::from_millis(500);
 /// The maximum latency of a datagram.
-const DELAY: Duration = Duration::from_millis(5);
+const LATENCY_MAX: Duration = Duration::from_millis(5);
 
 /// Returns network conditions with the given rates of loss, duplication and delay, per thousand datagrams.
-fn weather(lost: u64, twice: u64, late: u64) -> Weather {
+fn weather(lost: u64, twice: u64, late: u64) -> NetworkConditions {
     let least = MS / 10;
-    Weather { least, most: least, lateness: DELAY - least, lost, late, twice }
+    NetworkConditions { least, most: least, lateness: LATENCY_MAX - least, lost, late, twice }
 }
 
 /// One end's state of an association.
 #[derive(Default)]
-struct End {
+struct AssociationEnd {
     /// The number of associations that this node has had with the peer.
     count: u64,
     incarnation: u64,
@@ -44,12 +46,12 @@ struct Node {
     /// When the node started, or last resumed and read its socket's backlog.
     resumed: Mono,
     socket: VecDeque<(usize, SocketAddr, Vec<u8>)>,
-    ends: BTreeMap<NodeId, End>,
+    ends: BTreeMap<NodeId, AssociationEnd>,
     counts: BTreeMap<NodeId, u64>,
 }
 
 /// A datagram in flight.
-struct Flight {
+struct InFlightDatagram {
     from: NodeId,
     to: NodeId,
     path: usize,
@@ -57,10 +59,10 @@ struct Flight {
 }
 
 struct World {
-    time: Timeline<Flight>,
+    time: Timeline<InFlightDatagram>,
     random: SeededRandom,
     paths: usize,
-    net: Datagrams,
+    net: DatagramNetwork,
     /// The number of datagrams, per thousand sent, that an eavesdropper without the key injects.
     enemy: u64,
     nodes: BTreeMap<NodeId, Node>,
@@ -73,7 +75,7 @@ struct World {
 }
 
 impl World {
-    fn new(n: u32, paths: usize, seed: u64, weather: Weather, enemy: u64) -> World {
+    fn new(n: u32, paths: usize, seed: u64, weather: NetworkConditions, enemy: u64) -> World {
         let start = Mono::ZERO + MS;
         let node = |id| {
             let entropy = SeededRandom::new(seed << 8 | u64::from(id));
@@ -86,7 +88,7 @@ impl World {
             time: Timeline::starting(start),
             random: SeededRandom::new(seed),
             paths,
-            net: Datagrams::new(paths, weather),
+            net: DatagramNetwork::new(paths, weather),
             enemy,
             nodes: (1..=n).map(node).collect(),
             healed: Mono::ZERO,
@@ -116,7 +118,7 @@ impl World {
 
     fn start(&mut self, id: NodeId) {
         let peers = self.ids().into_iter().filter(|peer| *peer != id);
-        let peers = peers.map(|id| Peer { id, addresses: self.net.addresses(id) }).collect();
+        let peers = peers.map(|id| PeerConfig { id, addresses: self.net.addresses(id) }).collect();
         let now = self.now();
         let node = self.nodes.get_mut(&id).unwrap();
         node.life += 1;
@@ -172,7 +174,7 @@ impl World {
         let Datagram { path, to, bytes } = datagram;
         assert!(bytes.len() <= 1400);
         self.note("datagram", from, &bytes);
-        let to = self.ids().into_iter().find(|id| Datagrams::address(*id, path) == to);
+        let to = self.ids().into_iter().find(|id| DatagramNetwork::address(*id, path) == to);
         let to = to.expect("an address of path n");
         let arrivals = self.net.carry(self.now(), from, to, path, &mut self.random);
         if arrivals.is_empty() {
@@ -187,7 +189,7 @@ impl World {
             }
         }
         for delay in arrivals {
-            self.time.after(delay, Flight { from, to, path, bytes: bytes.clone() });
+            self.time.after(delay, InFlightDatagram { from, to, path, bytes: bytes.clone() });
         }
         if self.random.permille(self.enemy) {
             self.attack();
@@ -209,13 +211,13 @@ impl World {
         let ids = self.ids();
         let [from, to] = [0; 2].map(|_| self.random.pick(&ids));
         let path = self.random.below(self.paths as u64) as usize;
-        let delay = self.random.time(MS / 10, DELAY);
-        self.time.after(delay, Flight { from, to, path, bytes });
+        let delay = self.random.time(MS / 10, LATENCY_MAX);
+        self.time.after(delay, InFlightDatagram { from, to, path, bytes });
     }
 
-    fn happened(&mut self, id: NodeId, event: Event) {
+    fn happened(&mut self, id: NodeId, event: LinkEvent) {
         match &event {
-            Event::Message { bytes, .. } => self.note("message", id, bytes),
+            LinkEvent::Message { bytes, .. } => self.note("message", id, bytes),
             other => {
                 self.note("event", id, format!("{other:?}").as_bytes());
                 self.trace.say(self.time.now(), format_args!("{id}: {other:?}"));
@@ -224,18 +226,23 @@ impl World {
         let now = self.now();
         let node = self.nodes.get_mut(&id).unwrap();
         match event {
-            Event::Up { peer, incarnation } => {
+            LinkEvent::Up { peer, incarnation } => {
                 let count = node.counts.entry(peer).or_default();
                 *count += 1;
-                let end = End { count: *count, incarnation: incarnation.0, since: now, ..End::default() };
+                let end = AssociationEnd {
+                    count: *count,
+                    incarnation: incarnation.0,
+                    since: now,
+                    ..AssociationEnd::default()
+                };
                 assert!(node.ends.insert(peer, end).is_none(), "{id}: {peer} is up twice");
                 assert!(incarnation.0 <= self.nodes[&peer].life);
             }
-            Event::Down { peer, .. } => {
+            LinkEvent::Down { peer, .. } => {
                 assert!(node.ends.remove(&peer).is_some(), "{id}: {peer} was not up");
                 self.downs += 1;
             }
-            Event::Message { peer, bytes } => {
+            LinkEvent::Message { peer, bytes } => {
                 let end =
                     node.ends.get_mut(&peer).unwrap_or_else(|| panic!("{id}: {peer} speaks, and is down"));
                 let field = |n: usize| u64::from_le_bytes(bytes[8 * n..8 * n + 8].try_into().unwrap());
@@ -252,12 +259,12 @@ impl World {
                 end.next += 1;
                 self.delivered += 1;
             }
-            Event::Refused { peer, .. } => panic!("{id}: {peer} calls in an earlier life"),
-            Event::Outdated { peer, .. } => panic!("{id}: {peer} has seen a later incarnation of it"),
-            Event::Late { peer, silent } => {
+            LinkEvent::Refused { peer, .. } => panic!("{id}: {peer} calls in an earlier life"),
+            LinkEvent::Outdated { peer, .. } => panic!("{id}: {peer} has seen a later incarnation of it"),
+            LinkEvent::Late { peer, silent } => {
                 assert!(node.ends.contains_key(&peer) && silent >= 250 * MS);
             }
-            Event::Path { peer, path, .. } => {
+            LinkEvent::Path { peer, path, .. } => {
                 assert!(node.ends.contains_key(&peer) && path < self.paths);
             }
         }
@@ -269,9 +276,9 @@ impl World {
             let due = |n: &Node| n.links.as_ref().filter(|_| !n.paused).map(Links::next_deadline);
             let due = self.nodes.values().filter_map(due).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, until) {
-                Turn::Event(flight) => self.arrive(flight),
-                Turn::Deadline => self.tick(),
-                Turn::Over => return self.check(),
+                TimelineStep::Event(flight) => self.arrive(flight),
+                TimelineStep::Deadline => self.tick(),
+                TimelineStep::Over => return self.check(),
             }
         }
     }
@@ -289,9 +296,9 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, Flight { from, to, path, bytes }: Flight) {
+    fn arrive(&mut self, InFlightDatagram { from, to, path, bytes }: InFlightDatagram) {
         let node = self.nodes.get_mut(&to).unwrap();
-        let from = Datagrams::address(from, path);
+        let from = DatagramNetwork::address(from, path);
         if node.paused {
             node.socket.push_back((path, from, bytes));
         } else {
@@ -308,7 +315,7 @@ impl World {
                 let since = |from, to| self.net.cut_since(from, to).map(|at| at.max(end.since).max(resumed));
                 if let Some(since) = since(peer, id) {
                     assert!(
-                        self.now() <= since + DELAY + DEADTIME,
+                        self.now() <= since + LATENCY_MAX + DEADTIME,
                         "{id} does not notice that {peer} is silent"
                     );
                 }
@@ -317,7 +324,7 @@ impl World {
                 if let Some(since) = since(id, peer).filter(|_| hears) {
                     let again = if self.net.weather.lost == 0 { 1 } else { 8 };
                     let since = since.max(self.healed);
-                    let late = since + (2 * DELAY + DEADTIME + again * KEEPALIVE);
+                    let late = since + (2 * LATENCY_MAX + DEADTIME + again * KEEPALIVE);
                     assert!(self.now() <= late, "{id} does not notice that {peer} is deaf");
                 }
             }
@@ -357,7 +364,7 @@ impl World {
         let life = node.life;
         let Some(end) = node.ends.get_mut(&peer) else {
             let refused = self.with(id, |links, cx| links.send(cx, peer, b"lost").err());
-            assert_eq!(refused, Some(SendError::Down(peer)));
+            assert_eq!(refused, Some(LinkSendError::Down(peer)));
             return false;
         };
         let len = len.max(32);

@@ -7,48 +7,49 @@ use std::sync::atomic::Ordering::AcqRel;
 
 use base::Mono;
 use lvs_model::{
-    CONNECTIONS_MAX, Changes, Choice, Connection, Direction, Ending, Family, Fault, Flows, Found, PathView,
-    Plane, Seen, Server, Service, ServiceFigures, ServiceKey, State, TcpFlags, Timeouts, Tuple, Verdict,
+    CONNECTIONS_MAX, Connection, ConnectionChanges, Direction, ExpireScope, Family, FlowMatch, FlowState,
+    Flows, PacketInfo, PacketVerdict, PathView, Plane, PlaneError, PredictedServer, Server, Service,
+    ServiceKey, ServiceStats, TcpFlags, Timeouts, Tuple,
 };
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::Settings;
-use crate::connections::{Connections, Desk, Sweep};
+use crate::AcceleratorOptions;
+use crate::attachments::{self, ProgramAttachments};
+use crate::connections::{ConnectionAccess, ControlProgram, SweepProgress};
+use crate::conversions::millis;
 use crate::hooks::Hooks;
-use crate::maps::{BOARD, Maps};
-use crate::places::{self, Places};
-use crate::services::Services;
-use crate::sys::{Kind, Run};
-use crate::values::millis;
-use crate::ways::Ways;
+use crate::maps::{GLOBAL_STATE, Maps};
+use crate::next_hops::NextHopTracker;
+use crate::services::ServiceIndex;
+use crate::sys::{ProgramType, TestRunResult};
 
 /// Upper bound on the kernel memory for one IPv6 connection. Memory for IPv4 connections is preallocated.
 const INET6_BYTES: u64 = 2 * 192;
 /// How long a packet-processing error stays in the status output.
-const SHOWN_MS: u64 = 60_000;
+const ERROR_RETENTION_MS: u64 = 60_000;
 
 /// A connection table in the kernel, and the programs on network interfaces that use it to forward packets. It operates in the
 /// network namespace of the thread that opened it.
 pub struct Accelerator {
     maps: Maps,
-    desk: Desk,
-    services: Services,
-    places: Places,
-    ways: Ways,
-    sweep: Sweep,
+    desk: ControlProgram,
+    services: ServiceIndex,
+    places: ProgramAttachments,
+    ways: NextHopTracker,
+    sweep: SweepProgress,
     /// Server rows whose connections have yet to be ended. `None` means that the next `end` is the first of a series.
     ///
     /// A table walk takes time proportional to the table's size, and a failed host may be a real server of every service. All
     /// later calls in a series therefore share one walk, which runs before the table is next read.
-    endings: Option<BTreeMap<usize, Ending>>,
+    endings: Option<BTreeMap<usize, ExpireScope>>,
     /// The most recent packet-processing error, and its time.
     problem: Option<(String, u64)>,
     is_closed: bool,
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for map_err")]
-fn fault(e: io::Error) -> Fault {
-    Fault(if e.raw_os_error().is_some() {
+fn fault(e: io::Error) -> PlaneError {
+    PlaneError(if e.raw_os_error().is_some() {
         format!("the kernel refuses work on its table: {e}")
     } else {
         e.to_string()
@@ -56,11 +57,11 @@ fn fault(e: io::Error) -> Fault {
 }
 
 /// Returns the table left by an earlier daemon, if it is compatible.
-fn take_over(hooks: &Hooks, room: u32) -> io::Result<Option<(Maps, Services)>> {
-    let Some(program) = places::left(hooks)?.into_iter().next() else { return Ok(None) };
-    match Maps::of_program(&program, room).and_then(|maps| Ok((Services::find(&maps)?, maps))) {
+fn take_over(hooks: &Hooks, room: u32) -> io::Result<Option<(Maps, ServiceIndex)>> {
+    let Some(program) = attachments::left(hooks)?.into_iter().next() else { return Ok(None) };
+    match Maps::of_program(&program, room).and_then(|maps| Ok((ServiceIndex::find(&maps)?, maps))) {
         Ok((services, maps)) => {
-            let (count, entries) = (services.all.len(), maps.board.load(0, BOARD.entries()));
+            let (count, entries) = (services.all.len(), maps.board.load(0, GLOBAL_STATE.entries()));
             tracing::info!(
                 "lvs: the kernel's table is taken over, with {count} services and {entries} connections"
             );
@@ -78,7 +79,7 @@ fn steps() -> [u64; 96] {
     std::array::from_fn(|event| {
         let direction = if event < 64 { Direction::Inbound } else { Direction::Outbound };
         let next = |state| lvs_table::next_state(state, direction, event >= 32, TcpFlags(event as u8 % 32));
-        State::ALL.iter().map(|(state, _)| (next(*state) as u64) << (4 * *state as u64)).sum()
+        FlowState::ALL.iter().map(|(state, _)| (next(*state) as u64) << (4 * *state as u64)).sum()
     })
 }
 
@@ -87,13 +88,17 @@ fn set_clock(maps: &Maps) {
     let [boot, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
     let slept_ms =
         ((boot.tv_sec - awake.tv_sec) * 1_000_000_000 + (boot.tv_nsec - awake.tv_nsec)) / 1_000_000;
-    maps.board.store(0, BOARD.divisor(), 1_000_000);
-    maps.board.store(0, BOARD.ahead(), slept_ms.max(0) as u64);
+    maps.board.store(0, GLOBAL_STATE.divisor(), 1_000_000);
+    maps.board.store(0, GLOBAL_STATE.ahead(), slept_ms.max(0) as u64);
 }
 
 fn set_timeouts(maps: &Maps, timeouts: Timeouts) {
-    for (state, _) in State::ALL {
-        maps.board.store(0, BOARD.timeouts().nth(state as usize), u64::from(timeouts.of(state)) * 1000);
+    for (state, _) in FlowState::ALL {
+        maps.board.store(
+            0,
+            GLOBAL_STATE.timeouts().nth(state as usize),
+            u64::from(timeouts.of(state)) * 1000,
+        );
     }
 }
 
@@ -102,22 +107,25 @@ impl Accelerator {
     ///
     /// The first [`Plane::tend`] attaches the programs, so that no packet sees a partially loaded table. Until then, the earlier
     /// daemon's programs keep running.
-    pub fn open(settings: &Settings) -> io::Result<Accelerator> {
+    pub fn open(settings: &AcceleratorOptions) -> io::Result<Accelerator> {
         let (hooks, room) = (Hooks::open()?, settings.room.min(CONNECTIONS_MAX));
         let (maps, services) = if let Some(found) = take_over(&hooks, room)? {
             found
         } else {
             let maps = Maps::new(room)?;
             set_timeouts(&maps, Timeouts::default());
-            let services = Services::find(&maps)?;
+            let services = ServiceIndex::find(&maps)?;
             (maps, services)
         };
         maps.finish_reclaim()?;
-        maps.board.put(0, BOARD.steps(), &steps());
+        maps.board.put(0, GLOBAL_STATE.steps(), &steps());
         set_clock(&maps);
-        let (desk, places, ways) =
-            (Desk::new(&maps)?, Places::new(hooks, settings, &maps)?, Ways::open(&maps)?);
-        let sweep = Sweep::default();
+        let (desk, places, ways) = (
+            ControlProgram::new(&maps)?,
+            ProgramAttachments::new(hooks, settings, &maps)?,
+            NextHopTracker::open(&maps)?,
+        );
+        let sweep = SweepProgress::default();
         let mut new = Accelerator {
             maps,
             desk,
@@ -145,16 +153,16 @@ impl Accelerator {
     /// the resulting frame.
     pub fn rehearse(
         &mut self,
-        hook: Kind,
+        hook: ProgramType,
         frame: &[u8],
         out: &mut [u8],
         repeat: u32,
         now: Mono,
-    ) -> io::Result<Run> {
+    ) -> io::Result<TestRunResult> {
         self.settle()?;
         let program = self.places.program(&self.maps, hook)?;
-        self.maps.board.store(0, BOARD.divisor(), u64::MAX);
-        self.maps.board.store(0, BOARD.ahead(), millis(now));
+        self.maps.board.store(0, GLOBAL_STATE.divisor(), u64::MAX);
+        self.maps.board.store(0, GLOBAL_STATE.ahead(), millis(now));
         let run = program.run(frame, out, repeat);
         set_clock(&self.maps);
         run
@@ -166,15 +174,15 @@ impl Accelerator {
     }
 
     fn set_watched(&mut self, wanted: bool) {
-        self.maps.board.store(0, BOARD.is_watched(), wanted.into());
+        self.maps.board.store(0, GLOBAL_STATE.is_watched(), wanted.into());
         if !wanted {
             self.maps.take_news();
-            self.maps.board.store(0, BOARD.has_overflowed(), 0);
+            self.maps.board.store(0, GLOBAL_STATE.has_overflowed(), 0);
         }
     }
 
-    fn at(&self, now: Mono) -> Connections<'_> {
-        Connections { maps: &self.maps, desk: &self.desk, now_ms: millis(now) }
+    fn at(&self, now: Mono) -> ConnectionAccess<'_> {
+        ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) }
     }
 
     /// Ends the connections of the servers queued in `endings`.
@@ -199,17 +207,17 @@ impl Accelerator {
 }
 
 impl Plane for Accelerator {
-    fn set_service(&mut self, service: &Service) -> Result<(), Fault> {
+    fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
         self.services.set_service(&self.maps, service).map_err(fault)
     }
 
-    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), Fault> {
+    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError> {
         let slots = self.services.remove_service(&self.maps, service).map_err(fault)?;
         self.leave(slots);
         Ok(())
     }
 
-    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), Fault> {
+    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
         let slot = self.services.slots.get(&(*service, server.address));
         if slot.zip(self.endings.as_ref()).is_some_and(|(slot, rows)| rows.contains_key(slot)) {
             self.settle().map_err(fault)?;
@@ -224,21 +232,26 @@ impl Plane for Accelerator {
         self.services.set_server(&self.maps, service, server, follow).map_err(fault)
     }
 
-    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), Fault> {
+    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
         let slot = self.services.remove_server(&self.maps, (*service, server)).map_err(fault)?;
         self.leave(slot);
         Ok(())
     }
 
-    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Fault> {
+    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError> {
         set_timeouts(&self.maps, timeouts);
         Ok(())
     }
 
-    fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: Ending) -> Result<(), Fault> {
+    fn end(
+        &mut self,
+        service: &ServiceKey,
+        server: SocketAddr,
+        which: ExpireScope,
+    ) -> Result<(), PlaneError> {
         let Some(&slot) = self.services.slots.get(&(*service, server)) else { return Ok(()) };
         if let Some(rows) = &mut self.endings {
-            if rows.get(&slot) != Some(&Ending::All) {
+            if rows.get(&slot) != Some(&ExpireScope::All) {
                 rows.insert(slot, which);
             }
             return Ok(());
@@ -247,17 +260,17 @@ impl Plane for Accelerator {
         self.at(reactor::clock::now()).end(&self.services, &[(slot, which)].into()).map_err(fault)
     }
 
-    fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault> {
+    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
         self.settle().map_err(fault)?;
         Ok(self.services.all.values().map(|own| own.figures(&self.maps)).collect())
     }
 
-    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
+    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         self.settle().map_err(fault)?;
         Ok(self.services.all.get(service).map(|own| own.figures(&self.maps)))
     }
 
-    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault> {
+    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
         match service {
             Some(key) => self.services.get(key).map_err(fault)?.zero(&self.maps),
             None => self.services.all.values().for_each(|own| own.zero(&self.maps)),
@@ -265,12 +278,17 @@ impl Plane for Accelerator {
         Ok(())
     }
 
-    fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, Fault> {
+    fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
         self.settle().map_err(fault)?;
         self.at(now).walk(&self.services, from, found).map_err(fault)
     }
 
-    fn predict(&mut self, service: &ServiceKey, tuple: &Tuple, now: Mono) -> Result<Choice, Fault> {
+    fn predict(
+        &mut self,
+        service: &ServiceKey,
+        tuple: &Tuple,
+        now: Mono,
+    ) -> Result<PredictedServer, PlaneError> {
         self.settle().map_err(fault)?;
         self.at(now).predict(&self.services, service, tuple).map_err(fault)
     }
@@ -278,7 +296,8 @@ impl Plane for Accelerator {
     fn path(&mut self) -> PathView {
         let unsettled = self.settle().err().map(|e| fault(e).0);
         let [entries, room, dropped_full] =
-            [BOARD.entries(), BOARD.room(), BOARD.dropped_full()].map(|field| self.maps.board.load(0, field));
+            [GLOBAL_STATE.entries(), GLOBAL_STATE.room(), GLOBAL_STATE.dropped_full()]
+                .map(|field| self.maps.board.load(0, field));
         let each = if self.services.had[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
         let mut problems = self.places.problems();
         problems.extend(self.ways.problems().chain(self.problem.iter().map(|(problem, _)| problem.clone())));
@@ -287,29 +306,29 @@ impl Plane for Accelerator {
         PathView { interfaces, entries, room, dropped_full, memory_bytes, problems }
     }
 
-    fn watch(&mut self, wanted: bool) -> Result<(), Fault> {
+    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
         self.set_watched(wanted);
         Ok(())
     }
 
-    fn changes(&mut self, now: Mono) -> Result<Changes, Fault> {
+    fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError> {
         self.settle().map_err(fault)?;
         Ok(self.at(now).changes(&self.services))
     }
 
-    fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, Fault> {
+    fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
         self.settle().map_err(fault)?;
-        let at = Connections { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
+        let at = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
         at.adopt(&mut self.services, connections).map_err(fault)
     }
 
-    fn tend(&mut self, now: Mono) -> Result<(), Fault> {
+    fn tend(&mut self, now: Mono) -> Result<(), PlaneError> {
         if self.is_closed {
             return Ok(());
         }
         set_clock(&self.maps);
-        self.problem.take_if(|(_, since_ms)| millis(now) > *since_ms + SHOWN_MS);
-        let sourceless = self.maps.board.word(0, BOARD.sourceless()).swap(0, AcqRel) as usize;
+        self.problem.take_if(|(_, since_ms)| millis(now) > *since_ms + ERROR_RETENTION_MS);
+        let sourceless = self.maps.board.word(0, GLOBAL_STATE.sourceless()).swap(0, AcqRel) as usize;
         if let Some((_, server)) = self.services.servers.get(sourceless.wrapping_sub(1)) {
             let problem = format!(
                 "full NAT has no source left towards {server}: it needs a route there, or more local addresses"
@@ -317,7 +336,7 @@ impl Plane for Accelerator {
             self.problem = Some((problem, millis(now)));
         }
         let settled = self.settle();
-        let at = Connections { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
+        let at = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
         // Run every step, even if an earlier step fails.
         let done = [
             settled,
@@ -335,19 +354,19 @@ impl Plane for Accelerator {
         Some(self)
     }
 
-    fn close(&mut self) -> Result<(), Fault> {
+    fn close(&mut self) -> Result<(), PlaneError> {
         self.is_closed = true;
         self.places.close().map_err(fault)
     }
 }
 
 impl Flows for Accelerator {
-    fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict {
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
         let answer = self.settle().and_then(|()| self.at(now).packet(&self.services, seen));
-        self.noted(answer, now).unwrap_or(Verdict::Drop)
+        self.noted(answer, now).unwrap_or(PacketVerdict::Drop)
     }
 
-    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<Found> {
+    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
         let answer = self.settle().and_then(|()| self.at(now).find(&self.services, tuple));
         self.noted(answer, now)?
     }
@@ -355,7 +374,7 @@ impl Flows for Accelerator {
 
 #[cfg(test)]
 mod tests {
-    use lvs_model::{Forward, Protocol, Scheduler, Scheduling, TcpFlags};
+    use lvs_model::{ForwardMethod, Protocol, Scheduler, Scheduling, TcpFlags};
     use lvs_packet::build;
     use testkit::netns::Namespace;
 
@@ -366,18 +385,18 @@ mod tests {
     #[test]
     fn programs_count_their_runs_and_insert_nothing_during_a_deletion_needs_root() {
         let scheduling = Scheduling::BeforeFirewall;
-        let settings = Settings { hook: Hook::Tc, interfaces: Vec::new(), room: 16, scheduling };
+        let settings = AcceleratorOptions { hook: Hook::Tc, interfaces: Vec::new(), room: 16, scheduling };
         let namespace = Namespace::new("reclaim").unwrap();
         let mut plane = namespace.inside(|| Ok(Accelerator::open(&settings)?)).unwrap();
         let [client, address, server] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
         let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
         plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
-        plane.set_server(&key, &Server::new(server, Forward::Route, 1)).unwrap();
+        plane.set_server(&key, &Server::new(server, ForwardMethod::Route, 1)).unwrap();
         let syn = build::tcp(client, address, &build::Segment { flags: TcpFlags::SYN, ..Default::default() });
         let frame = [&[0; 12][..], &[8, 0], &syn].concat();
         for (is_reclaiming, entries, finished_runs) in [(1, 0, 1), (0, 1, 2)] {
-            plane.maps.board.store(0, BOARD.is_reclaiming(), is_reclaiming);
-            plane.rehearse(Kind::Tc, &frame, &mut [0; 2048], 1, Mono::ZERO).unwrap();
+            plane.maps.board.store(0, GLOBAL_STATE.is_reclaiming(), is_reclaiming);
+            plane.rehearse(ProgramType::Tc, &frame, &mut [0; 2048], 1, Mono::ZERO).unwrap();
             let readers = &plane.maps.readers;
             let processors = 0..readers.map.shape().entries as usize;
             let runs: u64 = processors.map(|processor| readers.load(processor, READERS.runs())).sum();

@@ -31,7 +31,7 @@ pub struct Insn {
 
 /// A program for [`crate::sys::Program::load`].
 #[derive(Debug)]
-pub struct Code {
+pub struct Bytecode {
     /// The program's instructions.
     pub insns: Vec<Insn>,
     /// BTF that declares the program's functions.
@@ -51,41 +51,41 @@ registers!(R0 0 R1 1 R2 2 R3 3 R4 4 R5 5 R6 6 R7 7 R8 8 R9 9 STACK 10);
 
 /// A `T` in memory, at an offset from the address in a register.
 #[derive(Debug)]
-pub struct At<T> {
+pub struct MemOperand<T> {
     base: Reg,
     offset: i16,
     of: PhantomData<T>,
 }
 
-impl<T> Clone for At<T> {
+impl<T> Clone for MemOperand<T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T> Copy for At<T> {}
+impl<T> Copy for MemOperand<T> {}
 
-impl<T> At<T> {
+impl<T> MemOperand<T> {
     /// The offset in bytes.
     pub const fn offset(self) -> usize {
         self.offset as usize
     }
 
     /// The `U` that starts `offset` bytes into this value.
-    pub const fn part<U>(self, offset: usize) -> At<U> {
-        At { base: self.base, offset: self.offset + offset as i16, of: PhantomData }
+    pub const fn part<U>(self, offset: usize) -> MemOperand<U> {
+        MemOperand { base: self.base, offset: self.offset + offset as i16, of: PhantomData }
     }
 }
 
-impl<T, const N: usize> At<[T; N]> {
+impl<T, const N: usize> MemOperand<[T; N]> {
     /// Element `n` of the array.
-    pub const fn nth(self, n: usize) -> At<T> {
+    pub const fn nth(self, n: usize) -> MemOperand<T> {
         assert!(n < N);
         self.part(n * size_of::<T>())
     }
 }
 
-/// Declares a struct shared by the daemon and the program, and an accessor on its [`At`] for each field.
+/// Declares a struct shared by the daemon and the program, and an accessor on its [`MemOperand`] for each field.
 macro_rules! record {
     ($($(#[$about:meta])* struct $name:ident { $($(#[$doc:meta])* $field:ident: $type:ty,)* })*) => {$(
         $(#[$about])*
@@ -94,8 +94,8 @@ macro_rules! record {
         pub(crate) struct $name { $($(#[$doc])* pub $field: $type,)* }
 
         #[allow(dead_code, reason = "some fields are the daemon's alone")]
-        impl $crate::asm::At<$name> {$(
-            pub(crate) const fn $field(self) -> $crate::asm::At<$type> {
+        impl $crate::asm::MemOperand<$name> {$(
+            pub(crate) const fn $field(self) -> $crate::asm::MemOperand<$type> {
                 self.part(std::mem::offset_of!($name, $field))
             }
         )*}
@@ -105,39 +105,39 @@ pub(crate) use record;
 
 impl Reg {
     /// The `T` that the register points to.
-    pub const fn to<T>(self) -> At<T> {
+    pub const fn to<T>(self) -> MemOperand<T> {
         self.at(0)
     }
 
     /// The `T` at `offset` bytes from the address in the register.
-    pub const fn at<T>(self, offset: i16) -> At<T> {
-        At { base: self, offset, of: PhantomData }
+    pub const fn at<T>(self, offset: i16) -> MemOperand<T> {
+        MemOperand { base: self, offset, of: PhantomData }
     }
 
     /// [`Self::at`] for a `u8`.
-    pub const fn u8(self, offset: i16) -> At<u8> {
+    pub const fn u8(self, offset: i16) -> MemOperand<u8> {
         self.at(offset)
     }
 
     /// [`Self::at`] for a `u16`.
-    pub const fn u16(self, offset: i16) -> At<u16> {
+    pub const fn u16(self, offset: i16) -> MemOperand<u16> {
         self.at(offset)
     }
 
     /// [`Self::at`] for a `u32`.
-    pub const fn u32(self, offset: i16) -> At<u32> {
+    pub const fn u32(self, offset: i16) -> MemOperand<u32> {
         self.at(offset)
     }
 
     /// [`Self::at`] for a `u64`.
-    pub const fn u64(self, offset: i16) -> At<u64> {
+    pub const fn u64(self, offset: i16) -> MemOperand<u64> {
         self.at(offset)
     }
 }
 
 /// An operand that an instruction reads or writes.
 #[derive(Clone, Copy, Debug)]
-pub enum Value {
+pub enum OperandValue {
     /// All 64 bits of a register.
     Reg(Reg),
     /// A sign-extended immediate.
@@ -146,53 +146,53 @@ pub enum Value {
     Memory(Reg, i16, usize),
 }
 
-/// A type that converts to a [`Value`]. All comparisons are unsigned.
+/// A type that converts to a [`OperandValue`]. All comparisons are unsigned.
 pub trait Operand: Sized {
     /// Converts the operand.
-    fn value(self) -> Value;
+    fn value(self) -> OperandValue;
     /// `==`
-    fn is(self, other: impl Operand) -> Test {
-        Test(0x10, self.value(), other.value())
+    fn is(self, other: impl Operand) -> JumpCondition {
+        JumpCondition(0x10, self.value(), other.value())
     }
     /// `!=`
-    fn not(self, other: impl Operand) -> Test {
-        Test(0x50, self.value(), other.value())
+    fn not(self, other: impl Operand) -> JumpCondition {
+        JumpCondition(0x50, self.value(), other.value())
     }
     /// `>`
-    fn gt(self, other: impl Operand) -> Test {
-        Test(0x20, self.value(), other.value())
+    fn gt(self, other: impl Operand) -> JumpCondition {
+        JumpCondition(0x20, self.value(), other.value())
     }
     /// `>=`
-    fn ge(self, other: impl Operand) -> Test {
-        Test(0x30, self.value(), other.value())
+    fn ge(self, other: impl Operand) -> JumpCondition {
+        JumpCondition(0x30, self.value(), other.value())
     }
     /// `<`
-    fn lt(self, other: impl Operand) -> Test {
-        Test(0xa0, self.value(), other.value())
+    fn lt(self, other: impl Operand) -> JumpCondition {
+        JumpCondition(0xa0, self.value(), other.value())
     }
     /// `<=`
-    fn le(self, other: impl Operand) -> Test {
-        Test(0xb0, self.value(), other.value())
+    fn le(self, other: impl Operand) -> JumpCondition {
+        JumpCondition(0xb0, self.value(), other.value())
     }
     /// True if any of `bits` is set.
-    fn has(self, bits: impl Operand) -> Test {
-        Test(ANY, self.value(), bits.value())
+    fn has(self, bits: impl Operand) -> JumpCondition {
+        JumpCondition(JSET, self.value(), bits.value())
     }
     /// True if none of `bits` is set.
-    fn lacks(self, bits: impl Operand) -> Test {
-        Test(NONE, self.value(), bits.value())
+    fn lacks(self, bits: impl Operand) -> JumpCondition {
+        JumpCondition(JNSET, self.value(), bits.value())
     }
 }
 
-impl Operand for Value {
-    fn value(self) -> Value {
+impl Operand for OperandValue {
+    fn value(self) -> OperandValue {
         self
     }
 }
 
 impl Operand for Reg {
-    fn value(self) -> Value {
-        Value::Reg(self)
+    fn value(self) -> OperandValue {
+        OperandValue::Reg(self)
     }
 }
 
@@ -200,34 +200,34 @@ macro_rules! numbers {
     ($($type:ty)*) => {$(
         impl Operand for $type {
             #[allow(clippy::cast_lossless, clippy::unnecessary_cast)]
-            fn value(self) -> Value {
-                Value::Number(self as i32)
+            fn value(self) -> OperandValue {
+                OperandValue::Number(self as i32)
             }
         }
 
-        impl Operand for At<$type> {
-            fn value(self) -> Value {
-                Value::Memory(self.base, self.offset, size_of::<$type>())
+        impl Operand for MemOperand<$type> {
+            fn value(self) -> OperandValue {
+                OperandValue::Memory(self.base, self.offset, size_of::<$type>())
             }
         }
     )*};
 }
 numbers!(u8 u16 u32 u64 i32 usize);
 
-const ANY: u8 = 0x40;
+const JSET: u8 = 0x40;
 /// Not a real opcode: it is emitted as a jump over a jump.
-const NONE: u8 = 0xff;
+const JNSET: u8 = 0xff;
 
 /// A condition.
 #[derive(Clone, Copy, Debug)]
-pub struct Test(u8, Value, Value);
+pub struct JumpCondition(u8, OperandValue, OperandValue);
 
-impl Test {
-    fn opposite(self) -> Test {
-        let pairs = [(0x10, 0x50), (0x20, 0xb0), (0x30, 0xa0), (ANY, NONE)];
+impl JumpCondition {
+    fn opposite(self) -> JumpCondition {
+        let pairs = [(0x10, 0x50), (0x20, 0xb0), (0x30, 0xa0), (JSET, JNSET)];
         let other =
             pairs.iter().find_map(|&(a, b)| (self.0 == a).then_some(b).or((self.0 == b).then_some(a)));
-        Test(other.unwrap_or(self.0), self.1, self.2)
+        JumpCondition(other.unwrap_or(self.0), self.1, self.2)
     }
 }
 
@@ -238,7 +238,7 @@ pub struct Label(usize);
 /// Kernel helper functions that a program under any licence may call.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "bpf-helpers(7) has them")]
-pub enum Helper {
+pub enum BpfHelper {
     MapLookup = 1,
     MapUpdate = 2,
     MapDelete = 3,
@@ -280,7 +280,7 @@ const ATOMIC: u8 = 0xc3;
 const ALU32: u8 = 0x04;
 const ALU: u8 = 0x07;
 const JUMP: u8 = 0x05;
-const WIDE: u8 = 0x18;
+const LD_IMM64: u8 = 0x18;
 const CALL: u8 = 0x85;
 const FROM_REGISTER: u8 = 0x08;
 const MOVE: u8 = 0xb0;
@@ -324,43 +324,47 @@ impl Asm {
     }
 
     /// Returns `value` as a register or an immediate. A memory operand is loaded into R0, in which case `other` must not use R0.
-    fn direct(&mut self, value: Value, other: Value) -> Value {
-        let Value::Memory(..) = value else { return value };
-        if matches!(other, Value::Reg(R0) | Value::Memory(R0, ..)) {
+    fn direct(&mut self, value: OperandValue, other: OperandValue) -> OperandValue {
+        let OperandValue::Memory(..) = value else { return value };
+        if matches!(other, OperandValue::Reg(R0) | OperandValue::Memory(R0, ..)) {
             self.refuse("R0 is needed twice");
         }
         self.set(R0, value);
-        Value::Reg(R0)
+        OperandValue::Reg(R0)
     }
 
     /// `to = from`
     pub fn set(&mut self, to: impl Operand, from: impl Operand) -> &mut Asm {
         match (to.value(), from.value()) {
-            (Value::Reg(to), Value::Memory(base, at, bytes)) => self.emit(LDX | size(bytes), to, base, at, 0),
-            (to @ Value::Reg(_), from) => self.compute(ALU | MOVE, to, from),
-            (Value::Memory(base, at, bytes), Value::Reg(from)) => {
+            (OperandValue::Reg(to), OperandValue::Memory(base, at, bytes)) => {
+                self.emit(LDX | size(bytes), to, base, at, 0)
+            }
+            (to @ OperandValue::Reg(_), from) => self.compute(ALU | MOVE, to, from),
+            (OperandValue::Memory(base, at, bytes), OperandValue::Reg(from)) => {
                 self.emit(STX | size(bytes), base, from, at, 0)
             }
-            (Value::Memory(base, at, bytes), Value::Number(n)) => {
+            (OperandValue::Memory(base, at, bytes), OperandValue::Number(n)) => {
                 self.emit(ST | size(bytes), base, R0, at, n)
             }
-            (to @ Value::Memory(..), from) => {
+            (to @ OperandValue::Memory(..), from) => {
                 let from = self.direct(from, to);
                 self.set(to, from)
             }
-            (Value::Number(_), _) => self.refuse("a number is set"),
+            (OperandValue::Number(_), _) => self.refuse("a number is set"),
         }
     }
 
-    fn compute(&mut self, code: u8, to: Value, with: Value) -> &mut Asm {
+    fn compute(&mut self, code: u8, to: OperandValue, with: OperandValue) -> &mut Asm {
         match (to, with) {
-            (Value::Reg(to), Value::Reg(with)) => self.emit(code | FROM_REGISTER, to, with, 0, 0),
-            (Value::Reg(to), Value::Number(n)) => self.emit(code, to, R0, 0, n),
-            (Value::Reg(_), _) => {
+            (OperandValue::Reg(to), OperandValue::Reg(with)) => {
+                self.emit(code | FROM_REGISTER, to, with, 0, 0)
+            }
+            (OperandValue::Reg(to), OperandValue::Number(n)) => self.emit(code, to, R0, 0, n),
+            (OperandValue::Reg(_), _) => {
                 let with = self.direct(with, to);
                 self.compute(code, to, with)
             }
-            (Value::Memory(base, ..), _) if base != R0 => {
+            (OperandValue::Memory(base, ..), _) if base != R0 => {
                 let own = self.direct(to, with);
                 self.compute(code, own, with).set(to, own)
             }
@@ -394,21 +398,21 @@ impl Asm {
 
     /// `to = number`
     pub fn wide(&mut self, to: Reg, number: u64) -> &mut Asm {
-        self.emit(WIDE, to, R0, 0, number as i32).emit(0, R0, R0, 0, (number >> 32) as i32)
+        self.emit(LD_IMM64, to, R0, 0, number as i32).emit(0, R0, R0, 0, (number >> 32) as i32)
     }
 
     /// `to = map`, as an argument for a helper.
     pub fn map(&mut self, to: Reg, map: &Map) -> &mut Asm {
-        self.emit(WIDE, to, R1, 0, map.fd()).emit(0, R0, R0, 0, 0)
+        self.emit(LD_IMM64, to, R1, 0, map.fd()).emit(0, R0, R0, 0, 0)
     }
 
     /// Points `to` at `offset` in the value of a single-element array.
     pub fn inside(&mut self, to: Reg, map: &Map, offset: usize) -> &mut Asm {
-        self.emit(WIDE, to, R2, 0, map.fd()).emit(0, R0, R0, 0, offset as i32)
+        self.emit(LD_IMM64, to, R2, 0, map.fd()).emit(0, R0, R0, 0, offset as i32)
     }
 
     /// `to = &place`
-    pub fn point<T>(&mut self, to: Reg, place: At<T>) -> &mut Asm {
+    pub fn point<T>(&mut self, to: Reg, place: MemOperand<T>) -> &mut Asm {
         if to != place.base {
             self.set(to, place.base);
         }
@@ -416,57 +420,65 @@ impl Asm {
     }
 
     /// Splits the first `bytes` bytes of a `T` into the largest possible aligned pieces.
-    fn pieces<T>(place: At<T>, bytes: usize) -> impl Iterator<Item = Value> {
+    fn pieces<T>(place: MemOperand<T>, bytes: usize) -> impl Iterator<Item = OperandValue> {
         let each = align_of::<T>().min(8);
-        (0..bytes as i16).step_by(each).map(move |at| Value::Memory(place.base, place.offset + at, each))
+        (0..bytes as i16)
+            .step_by(each)
+            .map(move |at| OperandValue::Memory(place.base, place.offset + at, each))
     }
 
     /// `to = from`, piece by piece.
-    pub fn copy<T>(&mut self, to: At<T>, from: At<T>) -> &mut Asm {
+    pub fn copy<T>(&mut self, to: MemOperand<T>, from: MemOperand<T>) -> &mut Asm {
         self.copy_first(to, from, size_of::<T>())
     }
 
     /// Copies the first `bytes` bytes of `from` to `to`.
-    pub fn copy_first<T>(&mut self, to: At<T>, from: At<T>, bytes: usize) -> &mut Asm {
+    pub fn copy_first<T>(&mut self, to: MemOperand<T>, from: MemOperand<T>, bytes: usize) -> &mut Asm {
         Asm::pieces(to, bytes).zip(Asm::pieces(from, bytes)).fold(self, |a, (to, from)| a.set(to, from))
     }
 
     /// Jumps to `label` unless the first `bytes` bytes of `one` and `other` are equal. Clobbers R5.
-    pub fn go_unless_equal<T>(&mut self, one: At<T>, other: At<T>, bytes: usize, label: Label) -> &mut Asm {
+    pub fn go_unless_equal<T>(
+        &mut self,
+        one: MemOperand<T>,
+        other: MemOperand<T>,
+        bytes: usize,
+        label: Label,
+    ) -> &mut Asm {
         let pairs = Asm::pieces(one, bytes).zip(Asm::pieces(other, bytes));
         pairs.fold(self, |a, (one, other)| a.set(R5, one).go_if(R5.not(other), label))
     }
 
     /// Fills `place` with zeros.
-    pub fn clear<T>(&mut self, place: At<T>) -> &mut Asm {
+    pub fn clear<T>(&mut self, place: MemOperand<T>) -> &mut Asm {
         Asm::pieces(place, size_of::<T>()).fold(self, |a, piece| a.set(piece, 0))
     }
 
-    fn atomic<T>(&mut self, operation: i32, place: At<T>, with: Reg) -> &mut Asm {
+    fn atomic<T>(&mut self, operation: i32, place: MemOperand<T>, with: Reg) -> &mut Asm {
         self.emit(ATOMIC | size(size_of::<T>()), place.base, with, place.offset, operation)
     }
 
     /// Atomic `place += with`.
-    pub fn atomic_add<T>(&mut self, place: At<T>, with: impl Operand) -> &mut Asm {
+    pub fn atomic_add<T>(&mut self, place: MemOperand<T>, with: impl Operand) -> &mut Asm {
         match with.value() {
-            Value::Reg(with) => self.atomic(0, place, with),
+            OperandValue::Reg(with) => self.atomic(0, place, with),
             _ if place.base == R0 => self.refuse("R0 is needed twice"),
             with => self.set(R0, with).atomic(0, place, R0),
         }
     }
 
     /// Atomic `place += with`. `with` receives the old value.
-    pub fn fetch_add<T>(&mut self, place: At<T>, with: Reg) -> &mut Asm {
+    pub fn fetch_add<T>(&mut self, place: MemOperand<T>, with: Reg) -> &mut Asm {
         self.atomic(0x01, place, with)
     }
 
     /// Atomically sets `place = new` if `place` equals R0. R0 receives the old value.
-    pub fn compare_exchange<T>(&mut self, place: At<T>, new: Reg) -> &mut Asm {
+    pub fn compare_exchange<T>(&mut self, place: MemOperand<T>, new: Reg) -> &mut Asm {
         self.atomic(0xf1, place, new)
     }
 
     /// Calls a kernel helper.
-    pub fn call(&mut self, helper: Helper) -> &mut Asm {
+    pub fn call(&mut self, helper: BpfHelper) -> &mut Asm {
         self.emit(CALL, R0, R0, 0, helper as i32)
     }
 
@@ -486,7 +498,7 @@ impl Asm {
     /// Returns `value`.
     pub fn exit(&mut self, value: impl Operand) -> &mut Asm {
         match value.value() {
-            Value::Reg(R0) => {}
+            OperandValue::Reg(R0) => {}
             value => drop(self.set(R0, value)),
         }
         self.emit(JUMP | 0x90, R0, R0, 0, 0).is_dead = true;
@@ -538,17 +550,19 @@ impl Asm {
     }
 
     /// Jumps to `label` if `test` is true.
-    pub fn go_if(&mut self, test: Test, label: Label) -> &mut Asm {
-        let Test(code, left, right) = test;
-        if code == NONE {
+    pub fn go_if(&mut self, test: JumpCondition, label: Label) -> &mut Asm {
+        let JumpCondition(code, left, right) = test;
+        if code == JNSET {
             return self.when(test, |a| a.go(label));
         }
         let left = self.direct(left, right);
         match (left, self.direct(right, left)) {
-            (Value::Reg(left), Value::Reg(right)) => {
+            (OperandValue::Reg(left), OperandValue::Reg(right)) => {
                 self.refer(label).emit(JUMP | code | FROM_REGISTER, left, right, 0, 0)
             }
-            (Value::Reg(left), Value::Number(n)) => self.refer(label).emit(JUMP | code, left, R0, 0, n),
+            (OperandValue::Reg(left), OperandValue::Number(n)) => {
+                self.refer(label).emit(JUMP | code, left, R0, 0, n)
+            }
             _ => self.refuse("a comparison begins with a number"),
         }
     }
@@ -560,19 +574,19 @@ impl Asm {
     }
 
     /// `if`
-    pub fn when(&mut self, test: Test, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
+    pub fn when(&mut self, test: JumpCondition, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
         self.all(&[test], then)
     }
 
     /// `if` with `&&`
-    pub fn all(&mut self, tests: &[Test], then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
+    pub fn all(&mut self, tests: &[JumpCondition], then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
         self.block(|a, end| then(tests.iter().fold(a, |a, test| a.go_if(test.opposite(), end))))
     }
 
     /// `if` with `else`
     pub fn either(
         &mut self,
-        test: Test,
+        test: JumpCondition,
         then: impl FnOnce(&mut Asm) -> &mut Asm,
         otherwise: impl FnOnce(&mut Asm) -> &mut Asm,
     ) -> &mut Asm {
@@ -618,7 +632,7 @@ impl Asm {
     }
 
     /// Resolves the labels and returns the finished code.
-    pub fn finish(mut self) -> io::Result<Code> {
+    pub fn finish(mut self) -> io::Result<Bytecode> {
         let wrong = |why: &str| io::Error::other(format!("a program cannot be assembled: {why}"));
         if let Some(why) = self.fault {
             return Err(wrong(why));
@@ -632,7 +646,7 @@ impl Asm {
             }
         }
         let (types, functions) = declare(&self.functions);
-        Ok(Code { insns: self.code, types, functions })
+        Ok(Bytecode { insns: self.code, types, functions })
     }
 }
 

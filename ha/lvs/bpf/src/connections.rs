@@ -5,60 +5,63 @@ use std::io;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
 use lvs_model::{
-    Changes, Choice, Connection, Course, Direction, Ending, Family, Forward, Found, Protocol, Seen,
-    ServiceKey, State, Timeouts, Tuple, Verdict,
+    Connection, ConnectionChanges, Direction, ExpireScope, Family, FlowMatch, FlowState, ForwardMethod,
+    ForwardingInfo, PacketInfo, PacketVerdict, PredictedServer, Protocol, ServiceKey, Timeouts, Tuple,
 };
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::layout::{
-    DAY_MS, DESK, Entry, Flow, HELD_MS, Key, Place, Reply, Set, TELL_SHIFT, Work, request, verdict, word,
+    CONTROL_REQUESTS_MAX, Entry, Flow, Key, LBLC_EXPIRY_MS, Place, Reply, SYNC_TIME_SHIFT, Set,
+    TEMPLATE_EXTENSION_MS, Work, request, verdict, word,
 };
-use crate::maps::{BOARD, FAMILIES, Maps, SERVER, SERVICE, SETS_MAX, entry_bytes, padded, read, write};
+use crate::maps::{
+    FAMILIES, GLOBAL_STATE, Maps, SERVER, SERVICE, SETS_MAX, entry_bytes, padded, read, write,
+};
 use crate::program;
-use crate::services::{Services, is_idle, is_removed};
-use crate::sys::{Kind, Map, Memory, Program, Shape};
+use crate::services::{ServiceIndex, is_idle, is_removed};
+use crate::sys::{Map, MapDefinition, MappedMemory, Program, ProgramType};
 
 /// Number of map records that are read in one batch.
-const PIECE: u32 = 4096;
+const BATCH_RECORDS: u32 = 4096;
 /// Batches per sweep: normally, and when the table is nearly full or many entries are due.
-const PIECES: usize = 8;
-const PIECES_MAX: usize = 32;
+const SWEEP_BATCHES: usize = 8;
+const SWEEP_BATCHES_MAX: usize = 32;
 /// Interval between the starts of two rounds, per million entries of capacity, because scanning empty buckets also takes time.
-const ROUND_MS: u64 = 1000;
+const SWEEP_INTERVAL_MS: u64 = 1000;
 /// The interval grows by up to this factor if no entry is known to expire sooner and no timeout is short.
-const ROUNDS_MAX: u64 = 5;
+const SWEEP_BACKOFF_MAX: u64 = 5;
 const MINUTE_MS: u64 = 60_000;
 /// Maximum number of attempts for a change that races with packets.
-const RACES_MAX: usize = 8;
+const RACE_ATTEMPTS_MAX: usize = 8;
 const WORK_WORDS: usize = size_of::<Work>() / 8;
 
 /// The control program and its request buffer.
-pub(crate) struct Desk {
+pub(crate) struct ControlProgram {
     program: Program,
-    memory: Memory,
+    memory: MappedMemory,
 }
 
-impl Desk {
-    pub fn new(maps: &Maps) -> io::Result<Desk> {
-        let value_bytes = 16 + DESK * size_of::<Work>();
-        let (name, flags) = ("plinth_desk".to_owned(), Shape::MMAPABLE);
-        let map = Map::create(Shape {
+impl ControlProgram {
+    pub fn new(maps: &Maps) -> io::Result<ControlProgram> {
+        let value_bytes = 16 + CONTROL_REQUESTS_MAX * size_of::<Work>();
+        let (name, flags) = ("plinth_desk".to_owned(), MapDefinition::MMAPABLE);
+        let map = Map::create(MapDefinition {
             name,
-            kind: Shape::ARRAY,
+            kind: MapDefinition::ARRAY,
             key_bytes: 4,
             value_bytes: value_bytes as u32,
             entries: 1,
             flags,
         })?;
-        let program = Program::load(Kind::Tc, "plinth_control", &program::for_control(maps, &map)?)?;
-        Ok(Desk { program, memory: map.share(0, value_bytes, true)? })
+        let program = Program::load(ProgramType::Tc, "plinth_control", &program::for_control(maps, &map)?)?;
+        Ok(ControlProgram { program, memory: map.share(0, value_bytes, true)? })
     }
 
     /// Runs all requests and fills in their results.
     fn ask_all(&self, works: &mut [Work]) -> io::Result<()> {
         let (next, count, places) =
             (&self.memory.words()[0], &self.memory.words()[1], &self.memory.words()[2..]);
-        for works in works.chunks_mut(DESK) {
+        for works in works.chunks_mut(CONTROL_REQUESTS_MAX) {
             works.iter().zip(places.chunks(WORK_WORDS)).for_each(|(work, place)| write(place, work));
             next.store(0, Release);
             count.store(works.len() as u64, Release);
@@ -81,7 +84,7 @@ impl Desk {
 
 /// Progress of the sweep rounds through the maps.
 #[derive(Default)]
-pub(crate) struct Sweep {
+pub(crate) struct SweepProgress {
     at: Option<u64>,
     next_ms: u64,
     /// The next round does not begin before this time.
@@ -96,9 +99,9 @@ pub(crate) struct Sweep {
 
 /// Access to the connections at a given time.
 #[derive(Clone, Copy)]
-pub(crate) struct Connections<'a> {
+pub(crate) struct ConnectionAccess<'a> {
     pub maps: &'a Maps,
-    pub desk: &'a Desk,
+    pub desk: &'a ControlProgram,
     pub now_ms: u64,
 }
 
@@ -110,21 +113,23 @@ fn work(request: u8, flow: Flow) -> Work {
 fn is_sound(told: &Connection) -> bool {
     let family = Family::of(told.tuple.source.ip());
     let is_udp = told.tuple.protocol == Protocol::Udp && !told.is_template;
-    let has_local = told.forward == Forward::FullNat && !told.is_template;
+    let has_local = told.forward == ForwardMethod::FullNat && !told.is_template;
     told.service.family() == family
         && (!told.forward.translates() || Family::of(told.server.ip()) == family)
         && told.local.map(|local| Family::of(local.ip())) == has_local.then_some(family)
-        && (told.state == State::Udp) == is_udp
+        && (told.state == FlowState::Udp) == is_udp
 }
 
-impl Connections<'_> {
+impl ConnectionAccess<'_> {
     fn flow(self, key: Key, entry: Entry) -> Flow {
         Flow { key, entry, now: self.now_ms }
     }
 
     /// Runs requests that may delete entries.
     fn delete(self, works: &mut [Work]) -> io::Result<()> {
-        works.chunks_mut(DESK).try_for_each(|works| self.maps.reclaim(|| self.desk.ask_all(works)))
+        works
+            .chunks_mut(CONTROL_REQUESTS_MAX)
+            .try_for_each(|works| self.maps.reclaim(|| self.desk.ask_all(works)))
     }
 
     /// Returns the record stored under `key`, of whatever kind.
@@ -144,7 +149,7 @@ impl Connections<'_> {
         match flow.entry.expires_ms().saturating_sub(self.now_ms) {
             0 if flow.key.is_template() => {
                 let users = self.record(flow.key.of_users(flow.entry.serial))?;
-                Ok(users.filter(|users| users.entry.word > 0).map(|_| HELD_MS))
+                Ok(users.filter(|users| users.entry.word > 0).map(|_| TEMPLATE_EXTENSION_MS))
             }
             left_ms => Ok((left_ms > 0).then_some(left_ms)),
         }
@@ -152,12 +157,12 @@ impl Connections<'_> {
 
     /// Appends one batch of entries to `found`, including those being removed. Returns the next batch's cursor: the address
     /// family in the high 32 bits, the bucket in the low 32 bits.
-    fn piece(self, services: &Services, from: u64, found: &mut Vec<Flow>) -> io::Result<Option<u64>> {
+    fn piece(self, services: &ServiceIndex, from: u64, found: &mut Vec<Flow>) -> io::Result<Option<u64>> {
         let family = (from >> 32) as usize;
         let Some(map) = self.maps.flows.get(family) else { return Ok(None) };
         let mut next = None;
-        if services.had[family] && self.maps.board.load(0, BOARD.entries()) > 0 {
-            next = map.batch(from as u32, PIECE, |key, entry| {
+        if services.had[family] && self.maps.board.load(0, GLOBAL_STATE.entries()) > 0 {
+            next = map.batch(from as u32, BATCH_RECORDS, |key, entry| {
                 found.extend(Some(self.flow(padded(key), padded(entry))).filter(Flow::is_or_was_entry));
             })?;
         }
@@ -167,7 +172,7 @@ impl Connections<'_> {
 
     pub fn walk(
         self,
-        services: &Services,
+        services: &ServiceIndex,
         from: u64,
         found: &mut Vec<Connection>,
     ) -> io::Result<Option<u64>> {
@@ -180,13 +185,13 @@ impl Connections<'_> {
         Ok(next)
     }
 
-    pub fn packet(self, services: &Services, seen: &Seen) -> io::Result<Verdict> {
-        let Some(key) = Key::of(&seen.tuple, false) else { return Ok(Verdict::Pass) };
+    pub fn packet(self, services: &ServiceIndex, seen: &PacketInfo) -> io::Result<PacketVerdict> {
+        let Some(key) = Key::of(&seen.tuple, false) else { return Ok(PacketVerdict::Pass) };
         let flags = if seen.tuple.protocol == Protocol::Tcp { seen.flags.0 } else { 0 };
         let asked = work(request::PACKET, self.flow(key, Entry::new_zeroed()));
         let asked = Work { bytes: seen.bytes, mark: seen.mark, flags, ..asked };
         let mut done = self.desk.ask(asked)?;
-        for _ in 0..RACES_MAX {
+        for _ in 0..RACE_ATTEMPTS_MAX {
             let removal = match done.verdict {
                 verdict::EXPIRED => request::REMOVE,
                 verdict::REPLACED => request::FINISH,
@@ -199,16 +204,16 @@ impl Connections<'_> {
             self.delete(&mut [work(request::FINISH, done.flow)])?;
         }
         Ok(match done.verdict {
-            verdict::DONE => {
-                services.found(&done.flow, done.is_outbound != 0).map_or(Verdict::Drop, Verdict::Forward)
-            }
-            verdict::PASS => Verdict::Pass,
-            verdict::REFUSE => Verdict::Refuse,
-            _ => Verdict::Drop,
+            verdict::DONE => services
+                .found(&done.flow, done.is_outbound != 0)
+                .map_or(PacketVerdict::Drop, PacketVerdict::Forward),
+            verdict::PASS => PacketVerdict::Pass,
+            verdict::REFUSE => PacketVerdict::Refuse,
+            _ => PacketVerdict::Drop,
         })
     }
 
-    pub fn find(self, services: &Services, tuple: &Tuple) -> io::Result<Option<Found>> {
+    pub fn find(self, services: &ServiceIndex, tuple: &Tuple) -> io::Result<Option<FlowMatch>> {
         let Some(key) = Key::of(tuple, false) else { return Ok(None) };
         let mut found = self.record(key)?;
         let reply = found.filter(|flow| flow.entry.word == word::REPLY);
@@ -225,21 +230,26 @@ impl Connections<'_> {
         match state {
             _ if lvs_table::is_active(state) => true,
             _ if is_removed(self.maps, slot) => false,
-            State::Udp => true,
+            FlowState::Udp => true,
             _ if self.maps.servers.load(slot, SERVER.weight()) == 0 => false,
-            State::TimeWait | State::Close => entry.serial != 0,
+            FlowState::TimeWait | FlowState::Close => entry.serial != 0,
             _ => true,
         }
     }
 
-    pub fn predict(self, services: &Services, key: &ServiceKey, tuple: &Tuple) -> io::Result<Choice> {
+    pub fn predict(
+        self,
+        services: &ServiceIndex,
+        key: &ServiceKey,
+        tuple: &Tuple,
+    ) -> io::Result<PredictedServer> {
         let own = services.get(key)?;
         let alive = |flow: Option<Flow>| match flow {
             Some(flow) => Ok(self.left_ms(&flow)?.and_then(|left_ms| services.connection(&flow, left_ms))),
             None => io::Result::Ok(None),
         };
         if let Some(connection) = alive(self.entry(tuple, false)?.filter(|flow| self.goes_on(&flow.entry)))? {
-            return Ok(Choice::Connection(connection));
+            return Ok(PredictedServer::Connection(connection));
         }
         if let Some(persistence) = own.service.persistence {
             let holds = |flow: &Flow| {
@@ -248,29 +258,29 @@ impl Connections<'_> {
             };
             let template = Connection::template_tuple(key, tuple.source.ip(), persistence.mask);
             if let Some(template) = alive(self.entry(&template, true)?.filter(holds))? {
-                return Ok(Choice::Template(template));
+                return Ok(PredictedServer::Template(template));
             }
         }
-        let Some(key) = Key::of(tuple, false) else { return Ok(Choice::Nobody) };
+        let Some(key) = Key::of(tuple, false) else { return Ok(PredictedServer::Nobody) };
         let asked = work(request::PREDICT, self.flow(key, Entry::new_zeroed()));
         let best = self.desk.ask(Work { service: own.row as u32 + 1, ..asked })?.scan.best;
         Ok(services
             .servers
             .get(best as usize)
-            .map_or(Choice::Nobody, |(_, server)| Choice::Scheduled(*server)))
+            .map_or(PredictedServer::Nobody, |(_, server)| PredictedServer::Scheduled(*server)))
     }
 
     /// Ends the connections of all servers in `rows` in a single table walk.
-    pub fn end(self, services: &Services, rows: &BTreeMap<usize, Ending>) -> io::Result<()> {
+    pub fn end(self, services: &ServiceIndex, rows: &BTreeMap<usize, ExpireScope>) -> io::Result<()> {
         let is_done = |slot: usize| {
-            let only_templates = rows[&slot] == Ending::Unbound
+            let only_templates = rows[&slot] == ExpireScope::Unbound
                 && matches!(services.servers[slot].0, ServiceKey::Port { protocol: Protocol::Tcp, .. });
             is_idle(self.maps, slot)
                 || only_templates && self.maps.servers.load(slot, SERVER.templates()) == 0
         };
         let ends = |flow: &Flow| {
-            let is_unbound = flow.key.is_template() || flow.entry.state() == State::Udp;
-            rows.get(&flow.entry.slot()).is_some_and(|which| *which == Ending::All || is_unbound)
+            let is_unbound = flow.key.is_template() || flow.entry.state() == FlowState::Udp;
+            rows.get(&flow.entry.slot()).is_some_and(|which| *which == ExpireScope::All || is_unbound)
         };
         for family in FAMILIES {
             let mut left: Vec<usize> =
@@ -285,7 +295,7 @@ impl Connections<'_> {
                 at = self.piece(services, from, &mut flows)?;
                 let mut works: Vec<Work> =
                     flows.into_iter().filter(ends).map(|flow| work(request::FINISH, flow)).collect();
-                for _ in 0..RACES_MAX {
+                for _ in 0..RACE_ATTEMPTS_MAX {
                     self.delete(&mut works)?;
                     works.retain(|work| work.verdict == verdict::AGAIN);
                 }
@@ -295,15 +305,16 @@ impl Connections<'_> {
     }
 
     /// Whether the local entry takes precedence over the received entry, `told`.
-    fn stays(self, services: &Services, here: &Flow, told: &Connection) -> io::Result<bool> {
-        let [tcp, tcp_fin, udp] = [State::Established, State::FinWait, State::Udp]
-            .map(|state| (self.maps.board.load(0, BOARD.timeouts().nth(state as usize)) / 1000) as u32);
+    fn stays(self, services: &ServiceIndex, here: &Flow, told: &Connection) -> io::Result<bool> {
+        let [tcp, tcp_fin, udp] = [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(|state| {
+            (self.maps.board.load(0, GLOBAL_STATE.timeouts().nth(state as usize)) / 1000) as u32
+        });
         let here = self.left_ms(here)?.and_then(|left_ms| services.connection(here, left_ms));
         Ok(here.is_some_and(|here| lvs_table::stays(&here, told, &Timeouts { tcp, tcp_fin, udp })))
     }
 
     /// Makes one attempt to adopt a connection received from another director.
-    fn take(self, services: &mut Services, key: Key, told: &Connection) -> io::Result<u8> {
+    fn take(self, services: &mut ServiceIndex, key: Key, told: &Connection) -> io::Result<u8> {
         let whose = (told.service, told.server);
         if let Some(here) = self.record(key)?.filter(Flow::is_entry) {
             let old = services.connection(&here, 0).filter(|old| (old.service, old.server) == whose);
@@ -329,7 +340,8 @@ impl Connections<'_> {
         if told.expires_ms == 0 {
             return Ok(verdict::DONE);
         }
-        let has_room = self.maps.board.load(0, BOARD.entries()) < self.maps.board.load(0, BOARD.room());
+        let has_room =
+            self.maps.board.load(0, GLOBAL_STATE.entries()) < self.maps.board.load(0, GLOBAL_STATE.room());
         let Some(slot) = services.slot(self.maps, whose).filter(|_| has_room) else {
             return Ok(verdict::DROP);
         };
@@ -340,11 +352,11 @@ impl Connections<'_> {
     }
 
     /// Returns the number of connections that did not fit. An entry that packets keep changing is in use locally, and is kept.
-    pub fn adopt(self, services: &mut Services, connections: &[Connection]) -> io::Result<usize> {
+    pub fn adopt(self, services: &mut ServiceIndex, connections: &[Connection]) -> io::Result<usize> {
         let mut without_room = 0;
         for told in connections.iter().filter(|told| is_sound(told)) {
             let Some(key) = Key::of(&told.tuple, told.is_template) else { continue };
-            for _ in 0..RACES_MAX {
+            for _ in 0..RACE_ATTEMPTS_MAX {
                 match self.take(services, key, told)? {
                     verdict::DONE => {}
                     verdict::DROP => without_room += 1,
@@ -356,8 +368,8 @@ impl Connections<'_> {
         Ok(without_room)
     }
 
-    pub fn changes(self, services: &Services) -> Changes {
-        let overflowed = self.maps.board.word(0, BOARD.has_overflowed()).swap(0, AcqRel) != 0;
+    pub fn changes(self, services: &ServiceIndex) -> ConnectionChanges {
+        let overflowed = self.maps.board.word(0, GLOBAL_STATE.has_overflowed()).swap(0, AcqRel) != 0;
         let (mut connections, mut places) = (Vec::new(), BTreeMap::new());
         for flow in self.maps.take_news() {
             let is_ended = flow.entry.expires_ms() == 0;
@@ -375,32 +387,33 @@ impl Connections<'_> {
                 places.remove(&name);
             }
         }
-        Changes { connections, overflowed }
+        ConnectionChanges { connections, overflowed }
     }
 
     fn is_due(self, entry: &Entry) -> bool {
         let is_untold =
             entry.word & (word::SHARED | word::ADOPTED | word::PROLONGED) == word::SHARED | word::PROLONGED;
-        let is_watched = || self.maps.board.load(0, BOARD.is_watched()) != 0;
+        let is_watched = || self.maps.board.load(0, GLOBAL_STATE.is_watched()) != 0;
         entry.expires_ms() <= self.now_ms
-            || is_untold && u64::from(entry.tell_at) <= self.now_ms >> TELL_SHIFT && is_watched()
+            || is_untold && u64::from(entry.tell_at) <= self.now_ms >> SYNC_TIME_SHIFT && is_watched()
     }
 
-    pub fn sweep(self, services: &Services, sweep: &mut Sweep) -> io::Result<()> {
+    pub fn sweep(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
         let (entries, room) =
-            (self.maps.board.load(0, BOARD.entries()), self.maps.board.load(0, BOARD.room()));
+            (self.maps.board.load(0, GLOBAL_STATE.entries()), self.maps.board.load(0, GLOBAL_STATE.room()));
         let mut is_urgent = entries >= room - room / 16;
         if sweep.at.is_none() && (self.now_ms >= sweep.next_ms || entries >= room) {
-            let timeout = |state| self.maps.board.load(0, BOARD.timeouts().nth(state as usize));
-            let shortest_ms = [State::Established, State::FinWait, State::Udp].map(timeout).into_iter().min();
-            let rounds = (shortest_ms.unwrap_or(0) / ROUND_MS / 8).clamp(1, ROUNDS_MAX);
-            let round_ms = ROUND_MS * (room >> 20).max(1);
+            let timeout = |state| self.maps.board.load(0, GLOBAL_STATE.timeouts().nth(state as usize));
+            let shortest_ms =
+                [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(timeout).into_iter().min();
+            let rounds = (shortest_ms.unwrap_or(0) / SWEEP_INTERVAL_MS / 8).clamp(1, SWEEP_BACKOFF_MAX);
+            let round_ms = SWEEP_INTERVAL_MS * (room >> 20).max(1);
             sweep.at = Some(0);
             (sweep.earliest_ms, sweep.next_ms) = (self.now_ms + round_ms, self.now_ms + rounds * round_ms);
             sweep.dying = [Vec::new(), std::mem::take(&mut sweep.dying[0])];
         }
-        for pieces in 0..PIECES_MAX {
-            let Some(from) = sweep.at.filter(|_| pieces < PIECES || is_urgent) else { break };
+        for pieces in 0..SWEEP_BATCHES_MAX {
+            let Some(from) = sweep.at.filter(|_| pieces < SWEEP_BATCHES || is_urgent) else { break };
             let mut flows = Vec::new();
             sweep.at = self.piece(services, from, &mut flows)?;
             for flow in flows.extract_if(.., |flow| !flow.is_entry()) {
@@ -418,14 +431,14 @@ impl Connections<'_> {
             sweep.next_ms = coming.fold(sweep.next_ms, u64::min).max(sweep.earliest_ms);
             flows.retain(|flow| self.is_due(&flow.entry));
             flows.sort_by_key(|flow| flow.entry.expires_ms());
-            is_urgent |= flows.len() > PIECE as usize / 16;
+            is_urgent |= flows.len() > BATCH_RECORDS as usize / 16;
             self.delete(&mut flows.into_iter().map(|flow| work(request::SWEEP, flow)).collect::<Vec<_>>())?;
         }
         self.sweep_sets(services, sweep)
     }
 
     /// lblc and lblcr forget a destination after a day, or after six minutes if there are many destinations.
-    fn sweep_sets(self, services: &Services, sweep: &mut Sweep) -> io::Result<()> {
+    fn sweep_sets(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
         if sweep.set_at.is_none() && self.now_ms >= sweep.next_sets_ms {
             (sweep.set_at, sweep.next_sets_ms, sweep.sets) =
                 (Some(0), self.now_ms + MINUTE_MS, [0, sweep.sets[0]]);
@@ -433,8 +446,8 @@ impl Connections<'_> {
         let Some(from) = sweep.set_at else { return Ok(()) };
         let memories = services.all.values().map(|own| self.maps.services.load(own.row, SERVICE.memory()));
         let (memories, mut stale): (BTreeSet<u64>, Vec<Place>) = (memories.collect(), Vec::new());
-        let idle_ms = if sweep.sets[1] > SETS_MAX / 3 * 2 { 6 * MINUTE_MS } else { DAY_MS };
-        sweep.set_at = self.maps.sets.batch(from, PIECE / 8, |place, set| {
+        let idle_ms = if sweep.sets[1] > SETS_MAX / 3 * 2 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
+        sweep.set_at = self.maps.sets.batch(from, BATCH_RECORDS / 8, |place, set| {
             let place: Place = padded(place);
             if memories.contains(&place.memory) && padded::<Set>(set).used + idle_ms > self.now_ms {
                 sweep.sets[0] += 1;
@@ -448,16 +461,16 @@ impl Connections<'_> {
     }
 }
 
-impl Services {
+impl ServiceIndex {
     fn connection(&self, flow: &Flow, left_ms: u64) -> Option<Connection> {
         Some(flow.connection(*self.servers.get(flow.entry.slot())?, left_ms))
     }
 
-    fn found(&self, flow: &Flow, is_outbound: bool) -> Option<Found> {
-        Some(Found {
+    fn found(&self, flow: &Flow, is_outbound: bool) -> Option<FlowMatch> {
+        Some(FlowMatch {
             direction: if is_outbound { Direction::Outbound } else { Direction::Inbound },
-            course: Course::from(&self.connection(flow, 0)?),
-            is_opening: program::OPENING.contains(&flow.entry.state()),
+            course: ForwardingInfo::from(&self.connection(flow, 0)?),
+            is_opening: program::HANDSHAKE_STATES.contains(&flow.entry.state()),
         })
     }
 }

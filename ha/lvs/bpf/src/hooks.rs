@@ -2,7 +2,7 @@
 
 use std::io;
 
-use netlink::{Attributes, Family, Fields, Message, Protocol, Socket, flag};
+use netlink::{Attributes, Family, Message, Protocol, ReceivedAttributes, Socket, flag};
 
 use crate::sys::Program;
 
@@ -36,12 +36,12 @@ const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
 /// The priority of our filter. It follows the priorities that tc(8) assigns automatically, so that an administrator's filters run
 /// first.
-const PRIORITY: u32 = 0xc1b5;
-const HANDLE: u32 = 1;
+const FILTER_PRIORITY: u32 = 0xc1b5;
+const FILTER_HANDLE: u32 = 1;
 
 /// The properties of an interface that matter for attaching programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Device {
+pub struct InterfaceInfo {
     /// The interface index.
     pub index: u32,
     /// The link kind, such as `veth` or `bridge`. `None` for a physical NIC.
@@ -54,11 +54,11 @@ pub struct Device {
     pub xdp: Option<u32>,
 }
 
-impl Device {
-    fn of(message: &Message) -> Option<Device> {
+impl InterfaceInfo {
+    fn of(message: &Message) -> Option<InterfaceInfo> {
         let fields = message.attributes(LINK_BYTES);
         let text = |kind| fields.nested(IFLA_LINKINFO)?.text(kind).map(str::to_owned);
-        Some(Device {
+        Some(InterfaceInfo {
             index: u32::from_ne_bytes(*message.body.get(4..)?.first_chunk()?),
             kind: text(IFLA_INFO_KIND),
             bus: fields.text(IFLA_PARENT_DEV_BUS_NAME).map(str::to_owned),
@@ -75,7 +75,13 @@ fn tc(link: u32, handle: u32, parent: u32, info: u32, attributes: &Attributes) -
 }
 
 fn filter(link: u32, attributes: &Attributes) -> Vec<u8> {
-    tc(link, HANDLE, INGRESS, PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be()), attributes)
+    tc(
+        link,
+        FILTER_HANDLE,
+        INGRESS,
+        FILTER_PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be()),
+        attributes,
+    )
 }
 
 /// Netlink access to the XDP and tc hooks, in the network namespace of the thread that opened it.
@@ -93,8 +99,9 @@ impl Hooks {
     pub fn xdp_senders(&self) -> io::Result<Option<Vec<u32>>> {
         let Some(netdev) = &self.1 else { return Ok(None) };
         let all = netdev.dump(NETDEV_CMD_DEV_GET, &Attributes::new())?;
-        let sends =
-            |of: &Fields| of.u64(NETDEV_A_DEV_XDP_FEATURES).unwrap_or(0) & NETDEV_XDP_ACT_NDO_XMIT != 0;
+        let sends = |of: &ReceivedAttributes| {
+            of.u64(NETDEV_A_DEV_XDP_FEATURES).unwrap_or(0) & NETDEV_XDP_ACT_NDO_XMIT != 0
+        };
         Ok(Some(
             all.iter()
                 .map(Family::fields)
@@ -105,8 +112,8 @@ impl Hooks {
     }
 
     /// Lists all interfaces.
-    pub fn devices(&self) -> io::Result<Vec<Device>> {
-        Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(Device::of).collect())
+    pub fn devices(&self) -> io::Result<Vec<InterfaceInfo>> {
+        Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(InterfaceInfo::of).collect())
     }
 
     /// Atomically replaces `old` with `new` in the driver. Fails if a different program is attached.
@@ -122,7 +129,7 @@ impl Hooks {
     /// Returns the ID of the program in our tc filter.
     pub fn tc(&self, link: u32) -> io::Result<Option<u32>> {
         let filters = self.0.dump(libc::RTM_GETTFILTER, &filter(link, &Attributes::new()))?;
-        let ours = filters.iter().filter(|found| found.body.get(8..12) == Some(&HANDLE.to_ne_bytes()));
+        let ours = filters.iter().filter(|found| found.body.get(8..12) == Some(&FILTER_HANDLE.to_ne_bytes()));
         Ok(ours
             .map(|found| found.attributes(TC_BYTES))
             .filter(|fields| fields.text(TCA_KIND) == Some("bpf"))

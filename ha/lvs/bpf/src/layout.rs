@@ -8,18 +8,18 @@ use lvs_model::SERVERS_MAX;
 use crate::asm::record;
 
 /// The version of all layouts in this file. Maps with a different version are not taken over.
-pub(crate) const VERSION: u64 = 2;
+pub(crate) const LAYOUT_VERSION: u64 = 2;
 
 /// Number of rows for servers, including removed servers that still have connections.
-pub(crate) const SLOTS: usize = 3 << 14;
+pub(crate) const SERVER_ROWS: usize = 3 << 14;
 /// Number of rows for interfaces. The low bits of an interface's index select its row.
-pub(crate) const LINKS: usize = 4096;
+pub(crate) const LINK_ROWS: usize = 4096;
 /// Maximum number of requests per invocation of the control program.
-pub(crate) const DESK: usize = 1024;
+pub(crate) const CONTROL_REQUESTS_MAX: usize = 1024;
 /// Maximum number of buckets in a plan's `order`.
-pub(crate) const ORDER: usize = 4096;
+pub(crate) const HASH_BUCKETS_MAX: usize = 4096;
 /// No server.
-pub(crate) const NOBODY: u32 = 0xffff;
+pub(crate) const NO_SERVER: u32 = 0xffff;
 
 /// The mutable state of an entry, packed into one word so that a single compare-and-exchange updates it. The winner of that
 /// exchange adjusts the server's counters.
@@ -117,11 +117,11 @@ pub(crate) mod plan {
 }
 
 /// Number of low bits that [`Entry::tell_at`] drops from a time.
-pub(crate) const TELL_SHIFT: u64 = 8;
+pub(crate) const SYNC_TIME_SHIFT: u64 = 8;
 /// The extension for a template that still has connections when it expires.
-pub(crate) const HELD_MS: u64 = 60_000;
+pub(crate) const TEMPLATE_EXTENSION_MS: u64 = 60_000;
 /// For lblc and lblcr: after this time, an unused destination is forgotten, and an unchanged set loses one server.
-pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const LBLC_EXPIRY_MS: u64 = 24 * 3600 * 1000;
 
 record! {
     /// A connection tuple. The IPv4 map stores only the start of this struct.
@@ -226,9 +226,9 @@ record! {
         locals: [[u32; 4]; lvs_model::LOCAL_ADDRESSES_MAX],
         list: List,
         /// The low 8 bits of each bucket's index in `list`.
-        order: [u8; ORDER],
+        order: [u8; HASH_BUCKETS_MAX],
         /// The high 2 bits, four buckets per byte. A plan with 16-bit indexes would exceed 8 KiB and take twice the memory.
-        order_high: [u8; ORDER / 4],
+        order_high: [u8; HASH_BUCKETS_MAX / 4],
     }
 
     /// Counters, in the order of [`lvs_model::Counters`].

@@ -19,21 +19,21 @@
 
 mod accelerator;
 pub mod asm;
+mod attachments;
 mod connections;
+mod conversions;
 pub mod hooks;
 mod layout;
 mod maps;
-mod places;
+mod next_hops;
 mod program;
 mod reclaim;
 mod routes;
 mod services;
 pub mod sys;
-mod values;
-mod ways;
 
 pub use accelerator::Accelerator;
-pub use places::withdraw;
+pub use attachments::withdraw;
 
 /// Where the program runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub enum Hook {
 
 /// Options for [`Accelerator::open`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct AcceleratorOptions {
     /// Where the program runs.
     pub hook: Hook,
     /// The interfaces to attach to. If empty, every Ethernet interface that has an address and is not a port of another

@@ -9,12 +9,12 @@ use lvs_model::{Family, SERVICES_MAX};
 use rustix::param::page_size;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use crate::asm::{At, R0};
+use crate::asm::{MemOperand, R0};
 use crate::layout::{
-    Board, Flow, LINKS, Link, Name, Place, Plan, Readers, Route, SLOTS, ServerRow, ServiceRow, Set, Tally,
-    VERSION,
+    Board, Flow, LAYOUT_VERSION, LINK_ROWS, Link, Name, Place, Plan, Readers, Route, SERVER_ROWS, ServerRow,
+    ServiceRow, Set, Tally,
 };
-use crate::sys::{Map, Memory, Program, Shape};
+use crate::sys::{Map, MapDefinition, MappedMemory, Program};
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
 /// Maximum number of per-processor counter stripes.
@@ -28,15 +28,15 @@ pub(crate) const SETS_MAX: u32 = 24_576;
 /// Maximum number of routes and neighbours per address family.
 pub(crate) const PREFIXES_MAX: u32 = 65_536;
 /// Enough for about 80,000 changes.
-const NEWS_BYTES: u32 = 8 << 20;
+const CHANGE_RING_BYTES: u32 = 8 << 20;
 /// Spare records, because several processors may all see space for one more connection.
-const SLACK: u32 = 4096;
+const SPARE_RECORDS: u32 = 4096;
 
-/// Base operands that name fields for [`Rows::word`].
-pub(crate) const BOARD: At<Board> = R0.to();
-pub(crate) const READERS: At<Readers> = R0.to();
-pub(crate) const SERVER: At<ServerRow> = R0.to();
-pub(crate) const SERVICE: At<ServiceRow> = R0.to();
+/// Base operands that name fields for [`MappedArray::word`].
+pub(crate) const GLOBAL_STATE: MemOperand<Board> = R0.to();
+pub(crate) const READERS: MemOperand<Readers> = R0.to();
+pub(crate) const SERVER: MemOperand<ServerRow> = R0.to();
+pub(crate) const SERVICE: MemOperand<ServiceRow> = R0.to();
 
 /// Number of 32-bit words in an address.
 pub(crate) fn words(family: Family) -> usize {
@@ -52,31 +52,35 @@ pub(crate) fn entry_bytes(family: Family) -> usize {
 }
 
 /// An array map that is mapped into the daemon's memory.
-pub(crate) struct Rows<T> {
+pub(crate) struct MappedArray<T> {
     pub map: Map,
-    memory: Memory,
+    memory: MappedMemory,
     of: PhantomData<T>,
 }
 
-impl<T: FromBytes + IntoBytes + Immutable> Rows<T> {
-    fn new(map: Map) -> io::Result<Rows<T>> {
+impl<T: FromBytes + IntoBytes + Immutable> MappedArray<T> {
+    fn new(map: Map) -> io::Result<MappedArray<T>> {
         let bytes = map.shape().entries as usize * size_of::<T>();
-        Ok(Rows { memory: map.share(0, bytes.next_multiple_of(page_size()), true)?, map, of: PhantomData })
+        Ok(MappedArray {
+            memory: map.share(0, bytes.next_multiple_of(page_size()), true)?,
+            map,
+            of: PhantomData,
+        })
     }
 
     fn from(&self, row: usize, offset: usize) -> &[AtomicU64] {
         &self.memory.words()[(row * size_of::<T>() + offset) / 8..]
     }
 
-    pub fn word(&self, row: usize, field: At<u64>) -> &AtomicU64 {
+    pub fn word(&self, row: usize, field: MemOperand<u64>) -> &AtomicU64 {
         &self.from(row, field.offset())[0]
     }
 
-    pub fn load(&self, row: usize, field: At<u64>) -> u64 {
+    pub fn load(&self, row: usize, field: MemOperand<u64>) -> u64 {
         self.word(row, field).load(Acquire)
     }
 
-    pub fn store(&self, row: usize, field: At<u64>, value: u64) {
+    pub fn store(&self, row: usize, field: MemOperand<u64>, value: u64) {
         self.word(row, field).store(value, Release);
     }
 
@@ -85,7 +89,7 @@ impl<T: FromBytes + IntoBytes + Immutable> Rows<T> {
     }
 
     /// Writes `value` one word at a time.
-    pub fn put<U: IntoBytes + Immutable>(&self, row: usize, part: At<U>, value: &U) {
+    pub fn put<U: IntoBytes + Immutable>(&self, row: usize, part: MemOperand<U>, value: &U) {
         write(self.from(row, part.offset()), value);
     }
 }
@@ -112,14 +116,14 @@ pub(crate) fn padded<T: FromBytes + IntoBytes>(bytes: &[u8]) -> T {
 }
 
 pub(crate) struct Maps {
-    pub board: Rows<Board>,
-    pub services: Rows<ServiceRow>,
-    pub servers: Rows<ServerRow>,
-    /// [`SLOTS`] rows for each stripe.
-    pub tallies: Rows<Tally>,
-    pub links: Rows<Link>,
+    pub board: MappedArray<Board>,
+    pub services: MappedArray<ServiceRow>,
+    pub servers: MappedArray<ServerRow>,
+    /// [`SERVER_ROWS`] rows for each stripe.
+    pub tallies: MappedArray<Tally>,
+    pub links: MappedArray<Link>,
     /// One row for each processor.
-    pub readers: Rows<Readers>,
+    pub readers: MappedArray<Readers>,
     /// Connections, their reply records, templates and their reference counts.
     pub flows: [Map; 2],
     pub routes: [Map; 2],
@@ -130,7 +134,7 @@ pub(crate) struct Maps {
     /// A ring buffer of [`Flow`]s to announce to other directors.
     pub news: Map,
     /// The ring buffer's consumer page, and its producer page followed by the data.
-    ring: [Memory; 2],
+    ring: [MappedMemory; 2],
     pub stripes: usize,
     /// No two processors share a stripe.
     pub has_own_stripes: bool,
@@ -151,49 +155,62 @@ fn processors() -> Option<usize> {
 }
 
 impl Maps {
-    fn of(room: u32, get: impl Fn(Shape) -> io::Result<Map>) -> io::Result<Maps> {
+    fn of(room: u32, get: impl Fn(MapDefinition) -> io::Result<Map>) -> io::Result<Maps> {
         let map = |name: &str, kind, [key_bytes, value_bytes]: [usize; 2], entries, flags| {
             let (key_bytes, value_bytes) = (key_bytes as u32, value_bytes as u32);
-            get(Shape { name: format!("plinth_{name}"), kind, key_bytes, value_bytes, entries, flags })
+            get(MapDefinition {
+                name: format!("plinth_{name}"),
+                kind,
+                key_bytes,
+                value_bytes,
+                entries,
+                flags,
+            })
         };
-        let array =
-            |name, bytes, rows: usize| map(name, Shape::ARRAY, [4, bytes], rows as u32, Shape::MMAPABLE);
-        let hash = |name, sizes, entries| map(name, Shape::HASH, sizes, entries, Shape::NO_PREALLOC);
+        let array = |name, bytes, rows: usize| {
+            map(name, MapDefinition::ARRAY, [4, bytes], rows as u32, MapDefinition::MMAPABLE)
+        };
+        let hash =
+            |name, sizes, entries| map(name, MapDefinition::HASH, sizes, entries, MapDefinition::NO_PREALLOC);
         // A connection also needs a reply record, and a template needs a reference count. The slack is dropped if it would double
         // the number of buckets.
-        let records = (2 * room + SLACK).min((2 * room).next_power_of_two());
+        let records = (2 * room + SPARE_RECORDS).min((2 * room).next_power_of_two());
         // Preallocation halves the time to create a connection. For IPv6 it would take twice as much memory, which would often go
         // unused.
         let flows = |name, family| {
-            let flags = if family == Family::Inet { 0 } else { Shape::NO_PREALLOC };
-            map(name, Shape::HASH, [key_bytes(family), entry_bytes(family)], records, flags)
+            let flags = if family == Family::Inet { 0 } else { MapDefinition::NO_PREALLOC };
+            map(name, MapDefinition::HASH, [key_bytes(family), entry_bytes(family)], records, flags)
         };
         let routes = |name, family| {
             map(
                 name,
-                Shape::TRIE,
+                MapDefinition::TRIE,
                 [4 + 4 * words(family), size_of::<Route>()],
                 PREFIXES_MAX,
-                Shape::NO_PREALLOC,
+                MapDefinition::NO_PREALLOC,
             )
         };
         let processors = processors().unwrap_or(usize::MAX);
         let stripes = processors.min(STRIPES_MAX);
-        let news = map("news", Shape::RING, [0, 0], NEWS_BYTES, 0)?;
+        let news = map("news", MapDefinition::RING, [0, 0], CHANGE_RING_BYTES, 0)?;
         let page = page_size();
         Ok(Maps {
-            board: Rows::new(array("board", size_of::<Board>(), 1)?)?,
-            services: Rows::new(array("services", size_of::<ServiceRow>(), SERVICES_MAX)?)?,
-            servers: Rows::new(array("servers", size_of::<ServerRow>(), SLOTS)?)?,
-            tallies: Rows::new(array("tallies", size_of::<Tally>(), stripes * SLOTS)?)?,
-            links: Rows::new(array("links", size_of::<Link>(), LINKS)?)?,
-            readers: Rows::new(array("readers", size_of::<Readers>(), processors.min(PROCESSORS_MAX))?)?,
+            board: MappedArray::new(array("board", size_of::<Board>(), 1)?)?,
+            services: MappedArray::new(array("services", size_of::<ServiceRow>(), SERVICES_MAX)?)?,
+            servers: MappedArray::new(array("servers", size_of::<ServerRow>(), SERVER_ROWS)?)?,
+            tallies: MappedArray::new(array("tallies", size_of::<Tally>(), stripes * SERVER_ROWS)?)?,
+            links: MappedArray::new(array("links", size_of::<Link>(), LINK_ROWS)?)?,
+            readers: MappedArray::new(array(
+                "readers",
+                size_of::<Readers>(),
+                processors.min(PROCESSORS_MAX),
+            )?)?,
             flows: [flows("flows4", Family::Inet)?, flows("flows6", Family::Inet6)?],
             routes: [routes("routes4", Family::Inet)?, routes("routes6", Family::Inet6)?],
             names: hash("names", [size_of::<Name>(), 4], SERVICES_MAX as u32)?,
             plans: hash("plans", [4, size_of::<Plan>()], (SERVICES_MAX + OLD_PLANS_MAX + 1) as u32)?,
             sets: hash("sets", [size_of::<Place>(), size_of::<Set>()], SETS_MAX)?,
-            ring: [news.share(0, page, true)?, news.share(page, page + NEWS_BYTES as usize, false)?],
+            ring: [news.share(0, page, true)?, news.share(page, page + CHANGE_RING_BYTES as usize, false)?],
             news,
             stripes,
             has_own_stripes: processors <= STRIPES_MAX,
@@ -208,8 +225,8 @@ impl Maps {
                 io::Error::new(e.kind(), format!("cannot make the BPF map {name}: {e}{}", hint(&e)))
             })
         })?;
-        maps.board.store(0, BOARD.version(), VERSION);
-        maps.board.store(0, BOARD.room(), room.into());
+        maps.board.store(0, GLOBAL_STATE.version(), LAYOUT_VERSION);
+        maps.board.store(0, GLOBAL_STATE.room(), room.into());
         Ok(maps)
     }
 
@@ -220,13 +237,13 @@ impl Maps {
             let mut all = program.maps.iter().filter_map(|id| Map::by_id(*id).ok());
             match all.find(|map| map.shape().name == shape.name) {
                 Some(map) if *map.shape() == shape => Ok(map),
-                Some(map) if Shape { entries: shape.entries, ..map.shape().clone() } == shape => {
+                Some(map) if MapDefinition { entries: shape.entries, ..map.shape().clone() } == shape => {
                     Err(unfit("it has another size"))
                 }
                 _ => Err(unfit("it has another layout")),
             }
         })?;
-        if maps.board.load(0, BOARD.version()) == VERSION {
+        if maps.board.load(0, GLOBAL_STATE.version()) == LAYOUT_VERSION {
             Ok(maps)
         } else {
             Err(unfit("it has another layout"))
@@ -249,14 +266,14 @@ impl Maps {
     pub fn fixed_bytes(&self) -> u64 {
         const BUCKET_BYTES: u64 = 16;
         const RECORD_BYTES: u64 = 48;
-        let bytes = |shape: &Shape| match shape.kind {
-            Shape::ARRAY => u64::from(shape.entries) * u64::from(shape.value_bytes),
-            Shape::HASH if shape.flags == 0 => {
+        let bytes = |shape: &MapDefinition| match shape.kind {
+            MapDefinition::ARRAY => u64::from(shape.entries) * u64::from(shape.value_bytes),
+            MapDefinition::HASH if shape.flags == 0 => {
                 let each = RECORD_BYTES + u64::from(shape.key_bytes + shape.value_bytes);
                 u64::from(shape.entries).next_power_of_two() * BUCKET_BYTES + u64::from(shape.entries) * each
             }
-            Shape::HASH => u64::from(shape.entries).next_power_of_two() * BUCKET_BYTES,
-            Shape::RING => shape.entries.into(),
+            MapDefinition::HASH => u64::from(shape.entries).next_power_of_two() * BUCKET_BYTES,
+            MapDefinition::RING => shape.entries.into(),
             _ => 0,
         };
         self.all().map(|map| bytes(map.shape())).sum()

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
-use crate::maps::{BOARD, Maps, READERS};
+use crate::maps::{GLOBAL_STATE, Maps, READERS};
 
 /// A run takes about a microsecond, unless a hypervisor has paused its processor.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,7 +20,7 @@ const READER_TIMEOUT: Duration = Duration::from_secs(10);
 impl Maps {
     /// Runs `delete`, which may delete elements but must not insert any. Established connections are forwarded meanwhile.
     pub fn reclaim<T>(&self, delete: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        self.board.store(0, BOARD.is_reclaiming(), 1);
+        self.board.store(0, GLOBAL_STATE.is_reclaiming(), 1);
         self.wait_for_readers()?;
         let deleted = delete();
         self.finish_reclaim().and(deleted)
@@ -29,7 +29,7 @@ impl Maps {
     /// Allows insertions again. A new daemon calls it too, in case the previous one was killed inside [`Self::reclaim`].
     pub fn finish_reclaim(&self) -> io::Result<()> {
         self.wait_for_readers()?;
-        self.board.store(0, BOARD.is_reclaiming(), 0);
+        self.board.store(0, GLOBAL_STATE.is_reclaiming(), 0);
         Ok(())
     }
 
@@ -61,7 +61,8 @@ mod tests {
         let maps = Maps::new(16).unwrap();
         let [board, readers] =
             [&maps.board.map, &maps.readers.map].map(|map| map.share(0, 4096, true).unwrap());
-        let is_reclaiming = || board.words()[BOARD.is_reclaiming().offset() / 8].load(Ordering::Acquire) != 0;
+        let is_reclaiming =
+            || board.words()[GLOBAL_STATE.is_reclaiming().offset() / 8].load(Ordering::Acquire) != 0;
         let runs = &readers.words()[0];
         let daemon = std::thread::spawn(move || {
             // A program starts running during the deletion.

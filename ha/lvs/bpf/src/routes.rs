@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use interfaces::{bits, ip_of};
 use lvs_model::Family;
-use netlink::{Fields, Message, Socket};
+use netlink::{Message, ReceivedAttributes, Socket};
 
 /// Maximum number of routes per address family.
 pub(crate) const ROUTES_MAX: usize = 16_384;
@@ -31,23 +31,23 @@ const RTA_VIA: u16 = 18;
 const RTA_ENCAP: u16 = 22;
 const RTAX_MTU: u16 = 2;
 /// RTNH_F_DEAD, and RTNH_F_DEAD | RTNH_F_LINKDOWN.
-const DEAD: u32 = 1;
-const DOWN: u8 = 1 | 16;
+const RTNH_F_DEAD: u32 = 1;
+const NEXT_HOP_DOWN_FLAGS: u8 = 1 | 16;
 /// A rule with any of these attributes does not apply to forwarded packets: FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE.
-const OTHERS: [u16; 3] = [17, 19, 20];
+const NON_FORWARD_RULE_ATTRS: [u16; 3] = [17, 19, 20];
 const FRA_FWMARK: u16 = 10;
 const FIB_RULE_INVERT: u32 = 2;
 const FR_ACT_TO_TBL: u8 = 1;
-const MAIN: u32 = 254;
-const LOCAL: u32 = 255;
-const DEFAULT: u32 = 253;
+const RT_TABLE_MAIN: u32 = 254;
+const RT_TABLE_LOCAL: u32 = 255;
+const RT_TABLE_DEFAULT: u32 = 253;
 
 /// An address and a prefix length.
 pub(crate) type Prefix = (IpAddr, u8);
 
 /// The next hop of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Next {
+pub(crate) struct RouteNextHop {
     pub link: u32,
     pub gateway: Option<IpAddr>,
     pub mtu: Option<u32>,
@@ -55,8 +55,8 @@ pub(crate) struct Next {
 
 /// The routes of one address family. `None` marks a prefix that only the kernel can route.
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
-    pub all: BTreeMap<Prefix, Option<Next>>,
+pub(crate) struct ClientRoutes {
+    pub all: BTreeMap<Prefix, Option<RouteNextHop>>,
     lengths: BTreeSet<u8>,
     /// Why all replies are left to the kernel to route.
     pub problem: Option<String>,
@@ -77,20 +77,21 @@ fn covers(outer: Prefix, inner: Prefix) -> bool {
 }
 
 /// A route or a rule.
-struct Item<'a> {
+struct RouteOrRule<'a> {
     header: &'a [u8; HEADER_BYTES],
-    fields: Fields<'a>,
+    fields: ReceivedAttributes<'a>,
     to: Prefix,
     from: Prefix,
     table: u32,
 }
 
-impl Item<'_> {
-    fn of(message: &Message, family: Family) -> Option<Item<'_>> {
+impl RouteOrRule<'_> {
+    fn of(message: &Message, family: Family) -> Option<RouteOrRule<'_>> {
         let (header, fields) = (message.body.first_chunk()?, message.attributes(HEADER_BYTES));
         let prefix = |kind, length| (fields.get(kind).and_then(ip_of).unwrap_or(family.mask(0)), length);
         let table = fields.u32(TABLE).unwrap_or(header[4].into());
-        let item = Item { header, fields, to: prefix(DST, header[1]), from: prefix(SRC, header[2]), table };
+        let item =
+            RouteOrRule { header, fields, to: prefix(DST, header[1]), from: prefix(SRC, header[2]), table };
         (header[0] == number(family)).then_some(item)
     }
 
@@ -99,20 +100,20 @@ impl Item<'_> {
     }
 
     /// Returns the next hop. For a multipath route, this is the first hop that is up, because any hop is valid.
-    fn next(&self) -> Option<Next> {
+    fn next(&self) -> Option<RouteNextHop> {
         let (mut link, mut fields) = (self.fields.u32(RTA_OIF), self.fields);
         let mut hops = self.fields.get(RTA_MULTIPATH).unwrap_or_default();
         while let Some(&[a, b, flags, _, c, d, e, f]) = hops.first_chunk() {
             let bytes = usize::from(u16::from_ne_bytes([a, b]));
-            let own = Fields::new(hops.get(HOP_BYTES..bytes)?);
-            if flags & DOWN == 0 {
+            let own = ReceivedAttributes::new(hops.get(HOP_BYTES..bytes)?);
+            if flags & NEXT_HOP_DOWN_FLAGS == 0 {
                 (link, fields) = (Some(u32::from_ne_bytes([c, d, e, f])), own);
                 break;
             }
             hops = hops.get(bytes.next_multiple_of(4)..)?;
         }
         let is_plain = self.header[7] == libc::RTN_UNICAST && self.header[2..4] == [0, 0];
-        let next = Next {
+        let next = RouteNextHop {
             link: link?,
             gateway: fields.get(RTA_GATEWAY).or_else(|| fields.get(RTA_VIA)?.get(2..)).and_then(ip_of),
             mtu: self.fields.nested(RTA_METRICS).and_then(|all| all.u32(RTAX_MTU)).filter(|mtu| *mtu > 0),
@@ -122,8 +123,9 @@ impl Item<'_> {
 
     /// Whether this rule may route a reply from one of `sources` differently than the default rules.
     fn matters(&self, sources: &BTreeSet<IpAddr>) -> bool {
-        let is_usual = self.header[7] == FR_ACT_TO_TBL && [LOCAL, MAIN, DEFAULT].contains(&self.table);
-        let is_for_others = OTHERS.iter().any(|kind| self.fields.get(*kind).is_some())
+        let is_usual = self.header[7] == FR_ACT_TO_TBL
+            && [RT_TABLE_LOCAL, RT_TABLE_MAIN, RT_TABLE_DEFAULT].contains(&self.table);
+        let is_for_others = NON_FORWARD_RULE_ATTRS.iter().any(|kind| self.fields.get(*kind).is_some())
             || self.from.0.is_loopback()
             || !sources.iter().any(|ip| ip.is_unspecified() || covers(self.from, (*ip, bits(*ip))));
         !is_usual && (self.flags() & FIB_RULE_INVERT != 0 || !is_for_others)
@@ -134,31 +136,36 @@ fn number(family: Family) -> u8 {
     (if family == Family::Inet { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
-impl Routes {
+impl ClientRoutes {
     /// Reads the routes for replies from `sources`. An unspecified address matches any source.
-    pub fn read(socket: &Socket, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<Routes> {
+    pub fn read(socket: &Socket, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<ClientRoutes> {
         let mut header = [0; HEADER_BYTES];
         header[0] = number(family);
         let messages = socket.dump(libc::RTM_GETROUTE, &header)?;
-        let mut routes: Vec<Item> = messages.iter().filter_map(|message| Item::of(message, family)).collect();
+        let mut routes: Vec<RouteOrRule> =
+            messages.iter().filter_map(|message| RouteOrRule::of(message, family)).collect();
         // Skip cached per-destination routes learned from routers, because any ICMP message can change them.
         routes.retain(|route| route.flags() & libc::RTM_F_CLONED == 0);
         if routes.len() > ROUTES_MAX {
             let problem = format!("there are {} routes, more than {ROUTES_MAX}", routes.len());
-            return Ok(Routes { problem: Some(problem), is_large: true, ..Routes::default() });
+            return Ok(ClientRoutes { problem: Some(problem), is_large: true, ..ClientRoutes::default() });
         }
         routes.sort_by_key(|route| route.fields.u32(RTA_PRIORITY));
-        let mut found = Routes::default();
-        for route in routes.iter().filter(|route| route.table == MAIN && route.flags() & DEAD == 0) {
+        let mut found = ClientRoutes::default();
+        for route in
+            routes.iter().filter(|route| route.table == RT_TABLE_MAIN && route.flags() & RTNH_F_DEAD == 0)
+        {
             found.all.entry(route.to).or_insert_with(|| route.next());
         }
-        found.all.extend(routes.iter().filter(|route| route.table == LOCAL).map(|route| (route.to, None)));
+        found.all.extend(
+            routes.iter().filter(|route| route.table == RT_TABLE_LOCAL).map(|route| (route.to, None)),
+        );
         let rules = match socket.dump(libc::RTM_GETRULE, &header) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => Vec::new(),
             rules => rules?,
         };
         for rule in
-            rules.iter().filter_map(|message| Item::of(message, family)).filter(|r| r.matters(sources))
+            rules.iter().filter_map(|message| RouteOrRule::of(message, family)).filter(|r| r.matters(sources))
         {
             if rule.header[7] == FR_ACT_TO_TBL {
                 // A mark that selects a local route is for packets to a service, not for replies.
@@ -187,7 +194,7 @@ impl Routes {
     }
 
     /// Returns the next hop of the longest matching prefix.
-    pub fn to(&self, ip: IpAddr) -> Option<Next> {
+    pub fn to(&self, ip: IpAddr) -> Option<RouteNextHop> {
         *self.lengths.iter().rev().find_map(|length| self.all.get(&cut(ip, *length)))?
     }
 }

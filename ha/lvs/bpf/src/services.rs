@@ -8,25 +8,25 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
 use lvs_model::{
-    Counters, Family, LOCAL_ADDRESSES_MAX, SERVERS_MAX, SERVICES_MAX, Scheduler, Server, ServerFigures,
-    Service, ServiceFigures, ServiceKey,
+    Counters, Family, LOCAL_ADDRESSES_MAX, SERVERS_MAX, SERVICES_MAX, Scheduler, Server, ServerStats,
+    Service, ServiceKey, ServiceStats,
 };
 use lvs_table::{HashMember, Wrr, hash_order};
 use rustix::thread::{MembarrierCommand, membarrier};
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::layout::{Name, Plan, SLOTS, ServerRow, ServiceRow};
-use crate::maps::{BOARD, FAMILIES, Maps, OLD_PLANS_MAX, SERVER, SERVICE, padded};
-use crate::values::{self, address, family, ip};
+use crate::conversions::{self, address, family, ip};
+use crate::layout::{Name, Plan, SERVER_ROWS, ServerRow, ServiceRow};
+use crate::maps::{FAMILIES, GLOBAL_STATE, Maps, OLD_PLANS_MAX, SERVER, SERVICE, padded};
 
 /// Longer than any run of a program.
-const GRACE: Duration = Duration::from_millis(200);
+const PROGRAM_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// Identifies a server: its service and its address.
-pub(crate) type Whose = (ServiceKey, SocketAddr);
+pub(crate) type RealServerKey = (ServiceKey, SocketAddr);
 
 #[derive(Clone)]
-pub(crate) struct Virtual {
+pub(crate) struct IndexedService {
     pub service: Service,
     pub row: usize,
     /// The rows of the service's servers, newest first.
@@ -34,13 +34,13 @@ pub(crate) struct Virtual {
 }
 
 #[derive(Default)]
-pub(crate) struct Services {
-    pub all: BTreeMap<ServiceKey, Virtual>,
+pub(crate) struct ServiceIndex {
+    pub all: BTreeMap<ServiceKey, IndexedService>,
     /// Least recently used first, because a running program may still refer to a row's previous service.
     free_rows: VecDeque<usize>,
     /// Indexed by row. A removed server keeps its row until no other row is free.
-    pub servers: Vec<Whose>,
-    pub slots: BTreeMap<Whose, usize>,
+    pub servers: Vec<RealServerKey>,
+    pub slots: BTreeMap<RealServerKey, usize>,
     free_slots: Vec<usize>,
     /// The last search found no free row. This avoids repeating the search for each connection received from a peer.
     has_no_slots: bool,
@@ -55,12 +55,12 @@ fn refusal(why: String) -> io::Error {
 
 /// Returns a unique number whose low 32 bits are nonzero.
 fn serial(maps: &Maps) -> u64 {
-    maps.board.word(0, BOARD.plans()).fetch_add(2, AcqRel) | 1
+    maps.board.word(0, GLOBAL_STATE.plans()).fetch_add(2, AcqRel) | 1
 }
 
 /// Sums a server's counters over all stripes.
 fn counted(maps: &Maps, slot: usize) -> Counters {
-    let stripes = (0..maps.stripes).map(|stripe| maps.tallies.get(stripe * SLOTS + slot).into());
+    let stripes = (0..maps.stripes).map(|stripe| maps.tallies.get(stripe * SERVER_ROWS + slot).into());
     stripes.fold(Counters::default(), |sum, stripe| sum.zip(stripe, u64::wrapping_add))
 }
 
@@ -83,17 +83,17 @@ fn take_out(maps: &Maps, slot: usize) {
 }
 
 impl ServerRow {
-    fn whose(&self) -> Whose {
+    fn whose(&self) -> RealServerKey {
         (
             self.name.key(),
             SocketAddr::new(ip(family(self.is_inet6 != 0), &self.address), u16::from_be(self.port)),
         )
     }
 
-    fn figures(&self, counted: Counters) -> ServerFigures {
-        let forward = values::forward(self.way as u8, (self.way >> 8) as u16);
+    fn figures(&self, counted: Counters) -> ServerStats {
+        let forward = conversions::forward(self.way as u8, (self.way >> 8) as u16);
         let [weight, upper, lower] = [self.weight, self.upper, self.lower].map(|number| number as u32);
-        ServerFigures {
+        ServerStats {
             server: Server { address: self.whose().1, forward, weight, upper, lower },
             active: (self.load >> 32) as u32,
             // The count is briefly negative if a connection ends while its state changes.
@@ -105,7 +105,7 @@ impl ServerRow {
     }
 }
 
-pub(crate) fn figures(maps: &Maps, slot: usize) -> ServerFigures {
+pub(crate) fn figures(maps: &Maps, slot: usize) -> ServerStats {
     maps.servers.get(slot).figures(counted(maps, slot))
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn weigh(maps: &Maps, slot: usize) {
     }
 }
 
-impl Virtual {
+impl IndexedService {
     fn weights(&self, maps: &Maps) -> Vec<u32> {
         self.list.iter().map(|slot| maps.servers.load(*slot, SERVER.weight()) as u32).collect()
     }
@@ -163,12 +163,12 @@ impl Virtual {
         maps.services.put(self.row, SERVICE.carried(), &carried.into());
     }
 
-    pub fn figures(&self, maps: &Maps) -> ServiceFigures {
+    pub fn figures(&self, maps: &Maps) -> ServiceStats {
         let servers: Vec<_> = self.list.iter().map(|slot| figures(maps, *slot)).collect();
         let carried = Counters::from(maps.services.get(self.row).carried);
         let counters =
             servers.iter().fold(carried, |sum, server| sum.zip(server.counters, u64::wrapping_add));
-        ServiceFigures { service: self.service.clone(), counters, servers }
+        ServiceStats { service: self.service.clone(), counters, servers }
     }
 
     pub fn zero(&self, maps: &Maps) {
@@ -177,11 +177,11 @@ impl Virtual {
     }
 }
 
-impl Services {
+impl ServiceIndex {
     /// Reads the services from `maps`, and undoes any change that a daemon left incomplete when it died.
-    pub fn find(maps: &Maps) -> io::Result<Services> {
-        let mut found = Services::default();
-        for row in (0..SLOTS).map(|slot| maps.servers.get(slot)).take_while(|row| row.is_taken != 0) {
+    pub fn find(maps: &Maps) -> io::Result<ServiceIndex> {
+        let mut found = ServiceIndex::default();
+        for row in (0..SERVER_ROWS).map(|slot| maps.servers.get(slot)).take_while(|row| row.is_taken != 0) {
             found.had[row.name.key().family() as usize] = true;
             found.slots.insert(row.whose(), found.servers.len());
             found.servers.push(row.whose());
@@ -197,7 +197,7 @@ impl Services {
             let service = service.filter(|_| plan.name == padded(&name)).ok_or(io::ErrorKind::InvalidData)?;
             let list = plan.list.slots.iter().take(plan.list.count as usize).map(|slot| usize::from(*slot));
             plans.insert(key);
-            found.all.insert(service.key, Virtual { service, row, list: list.collect() });
+            found.all.insert(service.key, IndexedService { service, row, list: list.collect() });
         }
         let keys = maps.plans.keys()?.into_iter().map(|key| padded::<u32>(&key));
         found.old_plans = keys.filter(|key| !plans.contains(key)).map(|key| (key, Instant::now())).collect();
@@ -209,7 +209,7 @@ impl Services {
         Ok(found)
     }
 
-    pub fn get(&self, key: &ServiceKey) -> io::Result<&Virtual> {
+    pub fn get(&self, key: &ServiceKey) -> io::Result<&IndexedService> {
         self.all.get(key).ok_or_else(|| refusal(format!("there is no service {key}")))
     }
 
@@ -226,7 +226,7 @@ impl Services {
         for family in FAMILIES {
             let marks = self.all.range(ServiceKey::Mark { mark: 0, family: Family::Inet }..);
             let count = marks.filter(|(key, _)| key.family() == family).count();
-            maps.board.store(0, BOARD.marks().nth(family as usize), count as u64);
+            maps.board.store(0, GLOBAL_STATE.marks().nth(family as usize), count as u64);
         }
     }
 
@@ -235,9 +235,12 @@ impl Services {
         self.has_no_slots = false;
         let is_full = self.old_plans.len() >= OLD_PLANS_MAX;
         if is_full && membarrier(MembarrierCommand::Global).is_err() {
-            std::thread::sleep(GRACE);
+            std::thread::sleep(PROGRAM_GRACE_PERIOD);
         }
-        while self.old_plans.front().is_some_and(|(_, since)| is_full || since.elapsed() > GRACE)
+        while self
+            .old_plans
+            .front()
+            .is_some_and(|(_, since)| is_full || since.elapsed() > PROGRAM_GRACE_PERIOD)
             && let Some((key, _)) = self.old_plans.pop_front()
         {
             maps.plans.delete(key.as_bytes())?;
@@ -251,7 +254,7 @@ impl Services {
     }
 
     /// Atomically makes `own` visible to packets.
-    fn publish(&mut self, maps: &Maps, own: &Virtual) -> io::Result<()> {
+    fn publish(&mut self, maps: &Maps, own: &IndexedService) -> io::Result<()> {
         self.tend(maps)?;
         let key = serial(maps) as u32;
         maps.plans.put(key.as_bytes(), own.plan(maps).as_bytes())?;
@@ -271,7 +274,8 @@ impl Services {
             return Err(refusal(format!("{other} is not of the family of {key}")));
         }
         if let Some(old) = self.all.get(&key) {
-            let (own, was) = (Virtual { service: service.clone(), ..old.clone() }, old.service.scheduler);
+            let (own, was) =
+                (IndexedService { service: service.clone(), ..old.clone() }, old.service.scheduler);
             self.publish(maps, &own)?;
             if was != service.scheduler {
                 maps.services.store(own.row, SERVICE.cursor(), 0);
@@ -281,7 +285,7 @@ impl Services {
             return Ok(());
         }
         let full = || refusal(format!("there are {SERVICES_MAX} services, and can be no more"));
-        let own = Virtual {
+        let own = IndexedService {
             service: service.clone(),
             row: self.free_rows.pop_front().ok_or_else(full)?,
             list: Vec::new(),
@@ -298,7 +302,7 @@ impl Services {
         done
     }
 
-    fn forget(&mut self, maps: &Maps, own: &Virtual) {
+    fn forget(&mut self, maps: &Maps, own: &IndexedService) {
         self.name_plan(maps, own.row, 0);
         self.all.remove(&own.service.key);
         self.free_rows.push_back(own.row);
@@ -316,7 +320,7 @@ impl Services {
     }
 
     /// Finds or allocates the row of a server, which may be a removed server. Returns `None` if all rows are in use.
-    pub fn slot(&mut self, maps: &Maps, whose: Whose) -> Option<usize> {
+    pub fn slot(&mut self, maps: &Maps, whose: RealServerKey) -> Option<usize> {
         let is_unused = |slot: &usize| is_removed(maps, *slot) && is_idle(maps, *slot);
         if let Some(slot) = self.slots.get(&whose).copied() {
             if is_unused(&slot) {
@@ -325,13 +329,13 @@ impl Services {
             }
             return Some(slot);
         }
-        let slot = if self.servers.len() < SLOTS {
+        let slot = if self.servers.len() < SERVER_ROWS {
             self.servers.push(whose);
             self.servers.len() - 1
         } else {
             self.free_slots.retain(is_unused);
             if self.free_slots.is_empty() && !self.has_no_slots {
-                self.free_slots = (0..SLOTS).filter(is_unused).take(SERVERS_MAX).collect();
+                self.free_slots = (0..SERVER_ROWS).filter(is_unused).take(SERVERS_MAX).collect();
                 self.has_no_slots = self.free_slots.is_empty();
             }
             let slot = self.free_slots.pop()?;
@@ -369,16 +373,18 @@ impl Services {
                 server.address
             )));
         }
-        let full =
-            || refusal(format!("there are {SLOTS} servers, with removed ones that still have connections"));
+        let full = || {
+            refusal(format!("there are {SERVER_ROWS} servers, with removed ones that still have connections"))
+        };
         let slot = self.slot(maps, (*key, server.address)).ok_or_else(full)?;
         let is_new = !own.list.contains(&slot);
         if is_new && own.list.len() >= SERVERS_MAX {
             return Err(refusal(format!("{key} has {SERVERS_MAX} servers, and can have no more")));
         }
         prepare(slot);
-        let ((way, port), store) =
-            (values::way(server.forward), |field, value: u32| maps.servers.store(slot, field, value.into()));
+        let ((way, port), store) = (conversions::way(server.forward), |field, value: u32| {
+            maps.servers.store(slot, field, value.into())
+        });
         store(SERVER.way(), u32::from(way) | u32::from(port) << 8);
         store(
             SERVER.relief(),
@@ -408,7 +414,7 @@ impl Services {
     }
 
     /// Returns the server's row, if the server existed.
-    pub fn remove_server(&mut self, maps: &Maps, whose: Whose) -> io::Result<Option<usize>> {
+    pub fn remove_server(&mut self, maps: &Maps, whose: RealServerKey) -> io::Result<Option<usize>> {
         let Some((mut own, &slot)) = self.all.get(&whose.0).cloned().zip(self.slots.get(&whose)) else {
             return Ok(None);
         };

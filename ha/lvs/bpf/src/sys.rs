@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicU64;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use crate::asm::Code;
+use crate::asm::Bytecode;
 
 const MAP_CREATE: u32 = 0;
 const MAP_LOOKUP_ELEM: u32 = 1;
@@ -33,26 +33,26 @@ const LOG_BYTES: usize = 16 << 20;
 /// Number of lines from the end of the verifier's log that are included in an error.
 const LOG_LINES: usize = 30;
 /// Maximum number of load attempts. The verifier aborts when a signal arrives.
-const LOADS_MAX: usize = 5;
+const LOAD_ATTEMPTS_MAX: usize = 5;
 
 /// A `union bpf_attr` or an object's info struct: a zeroed buffer with fields at their offsets.
-struct Attr([u64; 16]);
+struct BpfAttr([u64; 16]);
 
-impl Attr {
-    fn new() -> Attr {
-        Attr([0; 16])
+impl BpfAttr {
+    fn new() -> BpfAttr {
+        BpfAttr([0; 16])
     }
 
-    fn with(mut self, at: usize, value: &(impl IntoBytes + Immutable + ?Sized)) -> Attr {
+    fn with(mut self, at: usize, value: &(impl IntoBytes + Immutable + ?Sized)) -> BpfAttr {
         self.0.as_mut_bytes()[at..at + size_of_val(value)].copy_from_slice(value.as_bytes());
         self
     }
 
-    fn pointer<T>(self, at: usize, pointer: *const T) -> Attr {
+    fn pointer<T>(self, at: usize, pointer: *const T) -> BpfAttr {
         self.with(at, &(pointer.expose_provenance() as u64))
     }
 
-    fn name(self, at: usize, name: &str) -> Attr {
+    fn name(self, at: usize, name: &str) -> BpfAttr {
         self.with(at, &name.as_bytes()[..name.len().min(15)])
     }
 
@@ -69,7 +69,8 @@ impl Attr {
     /// Each pointer in the attributes must be valid for as much memory as `command` reads or writes through it.
     unsafe fn call(&mut self, command: u32) -> io::Result<i32> {
         // SAFETY: the attributes are valid for this size, and the caller guarantees the pointers in them.
-        let done = unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), size_of::<Attr>()) };
+        let done =
+            unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), size_of::<BpfAttr>()) };
         if done < 0 { Err(io::Error::last_os_error()) } else { Ok(done as i32) }
     }
 
@@ -84,8 +85,8 @@ impl Attr {
     /// # Safety
     ///
     /// As for [`Self::call`], for the pointers in `self`, which is the info struct to fill in.
-    unsafe fn about(mut self, fd: &OwnedFd) -> io::Result<Attr> {
-        let attr = Attr::new().with(0, &fd.as_raw_fd()).with(4, &(size_of::<Attr>() as u32));
+    unsafe fn about(mut self, fd: &OwnedFd) -> io::Result<BpfAttr> {
+        let attr = BpfAttr::new().with(0, &fd.as_raw_fd()).with(4, &(size_of::<BpfAttr>() as u32));
         // SAFETY: `self` has the declared size.
         unsafe { attr.pointer(8, self.0.as_mut_ptr()).call(OBJ_GET_INFO_BY_FD)? };
         Ok(self)
@@ -102,7 +103,7 @@ fn unless(expected: i32, done: io::Result<i32>) -> io::Result<bool> {
 
 /// The definition of a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct MapDefinition {
     /// The map's name, at most 15 characters.
     pub name: String,
     /// `BPF_MAP_TYPE_*`
@@ -117,7 +118,7 @@ pub struct Shape {
     pub flags: u32,
 }
 
-impl Shape {
+impl MapDefinition {
     /// `BPF_MAP_TYPE_HASH`
     pub const HASH: u32 = 1;
     /// `BPF_MAP_TYPE_ARRAY`
@@ -136,30 +137,33 @@ impl Shape {
 #[derive(Debug)]
 pub struct Map {
     fd: OwnedFd,
-    shape: Shape,
+    shape: MapDefinition,
 }
 
 impl Map {
     /// Creates a map.
-    pub fn create(shape: Shape) -> io::Result<Map> {
+    pub fn create(shape: MapDefinition) -> io::Result<Map> {
         let numbers = [shape.kind, shape.key_bytes, shape.value_bytes, shape.entries, shape.flags];
         // SAFETY: no pointers.
-        let fd = unsafe { Attr::new().with(0, &numbers).name(28, &shape.name).open(MAP_CREATE)? };
+        let fd = unsafe { BpfAttr::new().with(0, &numbers).name(28, &shape.name).open(MAP_CREATE)? };
         Ok(Map { fd, shape })
     }
 
     /// Opens an existing map by its ID.
     pub fn by_id(id: u32) -> io::Result<Map> {
         // SAFETY: no pointers.
-        let fd = unsafe { Attr::new().with(0, &id).open(MAP_GET_FD_BY_ID)? };
+        let fd = unsafe { BpfAttr::new().with(0, &id).open(MAP_GET_FD_BY_ID)? };
         // SAFETY: no pointers.
-        let info = unsafe { Attr::new().about(&fd)? };
+        let info = unsafe { BpfAttr::new().about(&fd)? };
         let [kind, key_bytes, value_bytes, entries, flags] = [0, 8, 12, 16, 20].map(|at| info.u32(at));
-        Ok(Map { fd, shape: Shape { name: info.text(24), kind, key_bytes, value_bytes, entries, flags } })
+        Ok(Map {
+            fd,
+            shape: MapDefinition { name: info.text(24), kind, key_bytes, value_bytes, entries, flags },
+        })
     }
 
     /// The map's definition.
-    pub fn shape(&self) -> &Shape {
+    pub fn shape(&self) -> &MapDefinition {
         &self.shape
     }
 
@@ -170,13 +174,15 @@ impl Map {
 
     /// Returns attributes that refer to this map. Fails unless the kernel reads and writes keys and values of exactly these
     /// sizes.
-    fn attr(&self, key_bytes: usize, value_bytes: usize) -> io::Result<Attr> {
-        let Shape { kind, name, .. } = &self.shape;
+    fn attr(&self, key_bytes: usize, value_bytes: usize) -> io::Result<BpfAttr> {
+        let MapDefinition { kind, name, .. } = &self.shape;
         let own = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
-        if own != (key_bytes, value_bytes) || ![Shape::HASH, Shape::ARRAY, Shape::TRIE].contains(kind) {
+        if own != (key_bytes, value_bytes)
+            || ![MapDefinition::HASH, MapDefinition::ARRAY, MapDefinition::TRIE].contains(kind)
+        {
             return Err(io::Error::other(format!("the map {name} has other entries")));
         }
-        Ok(Attr::new().with(0, &self.fd()))
+        Ok(BpfAttr::new().with(0, &self.fd()))
     }
 
     /// Looks up `key` and fills in `value`. Returns whether the key exists.
@@ -208,7 +214,7 @@ impl Map {
         while keys.len() < self.shape.entries as usize {
             let mut next = vec![0; self.shape.key_bytes as usize];
             let last = keys.last().map_or(std::ptr::null(), Vec::as_ptr);
-            let mut attr = Attr::new().with(0, &self.fd()).pointer(8, last).pointer(16, next.as_mut_ptr());
+            let mut attr = BpfAttr::new().with(0, &self.fd()).pointer(8, last).pointer(16, next.as_mut_ptr());
             // SAFETY: both keys have the map's key size. On the first call the previous key is null, which is allowed.
             if !unless(libc::ENOENT, unsafe { attr.call(MAP_GET_NEXT_KEY) })? {
                 break;
@@ -225,14 +231,14 @@ impl Map {
         count: u32,
         mut each: impl FnMut(&[u8], &[u8]),
     ) -> io::Result<Option<u32>> {
-        if self.shape.kind != Shape::HASH {
+        if self.shape.kind != MapDefinition::HASH {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let (key_bytes, value_bytes) = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
         let (mut keys, mut values) =
             (vec![0; key_bytes * count as usize], vec![0; value_bytes * count as usize]);
         let mut next = 0u32;
-        let attr = Attr::new().pointer(0, &raw const from).pointer(8, &raw mut next);
+        let attr = BpfAttr::new().pointer(0, &raw const from).pointer(8, &raw mut next);
         let attr = attr.pointer(16, keys.as_mut_ptr()).pointer(24, values.as_mut_ptr());
         let mut attr = attr.with(32, &count).with(36, &self.fd());
         // SAFETY: the buffers hold `count` keys and values of the map's sizes, and a hash map's cursor is a u32.
@@ -243,26 +249,26 @@ impl Map {
     }
 
     /// Memory-maps `bytes` bytes of the map, starting at `offset`.
-    pub fn share(&self, offset: usize, bytes: usize, is_written: bool) -> io::Result<Memory> {
+    pub fn share(&self, offset: usize, bytes: usize, is_written: bool) -> io::Result<MappedMemory> {
         let rights = if is_written { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         // SAFETY: this is a new mapping at an address that the kernel chooses. The kernel rejects a range beyond the map's end.
         let start =
             unsafe { mmap(std::ptr::null_mut(), bytes, rights, MapFlags::SHARED, &self.fd, offset as u64)? };
-        Ok(Memory { start: NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?, bytes })
+        Ok(MappedMemory { start: NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?, bytes })
     }
 }
 
 /// Mapped memory that programs access concurrently.
 #[derive(Debug)]
-pub struct Memory {
+pub struct MappedMemory {
     start: NonNull<c_void>,
     bytes: usize,
 }
 
 // SAFETY: a mapping is not tied to a thread.
-unsafe impl Send for Memory {}
+unsafe impl Send for MappedMemory {}
 
-impl Memory {
+impl MappedMemory {
     /// The whole mapping. If it is read-only, only relaxed loads are allowed.
     pub fn words(&self) -> &[AtomicU64] {
         // SAFETY: the mapping is page-aligned and lives as long as `self`. Atomics permit concurrent changes.
@@ -270,7 +276,7 @@ impl Memory {
     }
 }
 
-impl Drop for Memory {
+impl Drop for MappedMemory {
     fn drop(&mut self) {
         // SAFETY: `self` owns the mapping, and nothing borrows it any more.
         let _ = unsafe { munmap(self.start.as_ptr(), self.bytes) };
@@ -279,7 +285,7 @@ impl Drop for Memory {
 
 /// Where a program runs: `BPF_PROG_TYPE_*`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ProgramType {
     /// As a tc classifier.
     Tc = 3,
     /// At XDP, in the driver.
@@ -300,17 +306,18 @@ pub struct Program {
 
 impl Program {
     /// Loads and verifies a program. An error ends with the last lines of the verifier's log.
-    pub fn load(kind: Kind, name: &str, code: &Code) -> io::Result<Program> {
-        let Code { insns, types, functions } = code;
+    pub fn load(kind: ProgramType, name: &str, code: &Bytecode) -> io::Result<Program> {
+        let Bytecode { insns, types, functions } = code;
         // SAFETY: `types` has the declared length.
-        let types =
-            unsafe { Attr::new().pointer(0, types.as_ptr()).with(16, &(types.len() as u32)).open(BTF_LOAD)? };
+        let types = unsafe {
+            BpfAttr::new().pointer(0, types.as_ptr()).with(16, &(types.len() as u32)).open(BTF_LOAD)?
+        };
         let attr = || {
-            let attr = Attr::new().with(0, &[kind as u32, insns.len() as u32]).pointer(8, insns.as_ptr());
+            let attr = BpfAttr::new().with(0, &[kind as u32, insns.len() as u32]).pointer(8, insns.as_ptr());
             let attr = attr.with(72, &[types.as_raw_fd(), 8]).pointer(80, functions.as_ptr());
             attr.with(88, &(functions.len() as u32)).pointer(16, c"Apache-2.0".as_ptr()).name(48, name)
         };
-        for _ in 0..LOADS_MAX {
+        for _ in 0..LOAD_ATTEMPTS_MAX {
             // SAFETY: the instruction and function counts match their buffers, and the licence is NUL-terminated.
             match unsafe { attr().open(PROG_LOAD) } {
                 Ok(fd) => return Program::of(fd),
@@ -334,14 +341,14 @@ impl Program {
     /// Opens a loaded program by its ID.
     pub fn by_id(id: u32) -> io::Result<Program> {
         // SAFETY: no pointers.
-        Program::of(unsafe { Attr::new().with(0, &id).open(PROG_GET_FD_BY_ID)? })
+        Program::of(unsafe { BpfAttr::new().with(0, &id).open(PROG_GET_FD_BY_ID)? })
     }
 
     fn of(fd: OwnedFd) -> io::Result<Program> {
         let mut maps = vec![0u32; MAPS_MAX];
         // SAFETY: `maps` holds the declared number of IDs.
         let info =
-            unsafe { Attr::new().with(52, &(MAPS_MAX as u32)).pointer(56, maps.as_mut_ptr()).about(&fd)? };
+            unsafe { BpfAttr::new().with(52, &(MAPS_MAX as u32)).pointer(56, maps.as_mut_ptr()).about(&fd)? };
         maps.truncate(info.u32(52) as usize);
         Ok(Program { fd, id: info.u32(4), name: info.text(64), maps })
     }
@@ -354,26 +361,26 @@ impl Program {
     /// Keeps `map` alive as long as the program, even if the program does not use it.
     pub fn keep(&self, map: &Map) -> io::Result<()> {
         // SAFETY: no pointers.
-        unsafe { Attr::new().with(0, &[self.fd(), map.fd()]).call(PROG_BIND_MAP) }.map(drop)
+        unsafe { BpfAttr::new().with(0, &[self.fd(), map.fd()]).call(PROG_BIND_MAP) }.map(drop)
     }
 
     /// Test-runs the program `repeat` times on `frame`, as if `lo` had received it. Writes the resulting frame to `out` instead
     /// of sending it.
-    pub fn run(&self, frame: &[u8], out: &mut [u8], repeat: u32) -> io::Result<Run> {
-        let attr = Attr::new().with(0, &self.fd()).with(8, &[frame.len() as u32, out.len() as u32]);
+    pub fn run(&self, frame: &[u8], out: &mut [u8], repeat: u32) -> io::Result<TestRunResult> {
+        let attr = BpfAttr::new().with(0, &self.fd()).with(8, &[frame.len() as u32, out.len() as u32]);
         let mut attr = attr.pointer(16, frame.as_ptr()).pointer(24, out.as_mut_ptr()).with(32, &repeat);
         if out.is_empty() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         // SAFETY: both buffers have the declared lengths. `out` is not empty, because a length of 0 would mean no limit.
         unsafe { attr.call(PROG_TEST_RUN)? };
-        Ok(Run { verdict: attr.u32(4), bytes: attr.u32(12) as usize, ns: attr.u32(36) })
+        Ok(TestRunResult { verdict: attr.u32(4), bytes: attr.u32(12) as usize, ns: attr.u32(36) })
     }
 }
 
 /// The result of [`Program::run`].
 #[derive(Clone, Copy, Debug)]
-pub struct Run {
+pub struct TestRunResult {
     /// What the program returned.
     pub verdict: u32,
     /// The length of the resulting frame.

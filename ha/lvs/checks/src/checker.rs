@@ -7,28 +7,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lvs_model::check::{Check, Health};
+use lvs_model::check::{Check, CheckHealth};
 use reactor::clock::now;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use crate::probe;
-use crate::rhythm::{Outcome, Rhythm, Run};
+use crate::schedule::{CheckOutcome, CheckSchedule, DueCheck};
 
 /// Time allowed at shutdown for running scripts to be killed.
-const FAREWELL: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between log lines about checks that cannot be run.
-const COMPLAINT_PAUSE: Duration = Duration::from_secs(60);
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs health checks until it is dropped.
 pub struct Checker {
-    shared: Arc<Shared>,
+    shared: Arc<CheckerShared>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct Shared {
-    rhythm: Mutex<Rhythm>,
+struct CheckerShared {
+    rhythm: Mutex<CheckSchedule>,
     news: Notify,
     ends: AtomicBool,
     wake: Box<dyn Fn() + Send + Sync>,
@@ -39,12 +39,12 @@ impl Checker {
     /// Starts the checker thread, which calls `wake` whenever a verdict or a weight changes.
     pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
         let (rhythm, news, ends, complained) = Default::default();
-        let shared = Arc::new(Shared { rhythm, news, ends, wake, complained });
+        let shared = Arc::new(CheckerShared { rhythm, news, ends, wake, complained });
         let (runtime, theirs) = (runtime()?, shared.clone());
         let thread = std::thread::Builder::new().name("lvs-checks".into()).spawn(move || {
             service::panics::isolate_thread();
             runtime.block_on(serve(theirs));
-            runtime.shutdown_timeout(FAREWELL);
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         })?;
         Ok(Checker { shared, thread: Some(thread) })
     }
@@ -56,7 +56,7 @@ impl Checker {
     }
 
     /// Returns the current state of each check.
-    pub fn health(&self) -> BTreeMap<Check, Health> {
+    pub fn health(&self) -> BTreeMap<Check, CheckHealth> {
         self.shared.rhythm().health()
     }
 }
@@ -72,10 +72,10 @@ impl Drop for Checker {
 }
 
 /// Runs one check once, on the calling thread.
-pub fn once(check: &Check) -> Outcome {
+pub fn once(check: &Check) -> CheckOutcome {
     match runtime() {
         Ok(runtime) => runtime.block_on(probe::run(check, 0)),
-        Err(error) => Outcome::Untried(error.to_string()),
+        Err(error) => CheckOutcome::Untried(error.to_string()),
     }
 }
 
@@ -89,11 +89,11 @@ fn runtime() -> io::Result<Runtime> {
         .build()
 }
 
-async fn serve(shared: Arc<Shared>) {
+async fn serve(shared: Arc<CheckerShared>) {
     let mut tasks: BTreeMap<u64, AbortHandle> = BTreeMap::new();
-    let probe = health::Probe::new(health::Subject {
+    let probe = health::Probe::new(health::ProbeSubject {
         name: "the load balancer's health check thread".into(),
-        scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+        scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
         stall_timeout: lvs_model::STALL_TIMEOUT,
         remedy: "failed real servers are not detected; run `systemctl restart plinthd`".into(),
     });
@@ -122,9 +122,9 @@ async fn serve(shared: Arc<Shared>) {
     }
 }
 
-async fn make(shared: Arc<Shared>, run: Run) {
+async fn make(shared: Arc<CheckerShared>, run: DueCheck) {
     let outcome = probe::run(&run.check, run.successes).await;
-    if let Outcome::Untried(why) = &outcome {
+    if let CheckOutcome::Untried(why) = &outcome {
         shared.complain(&run.check, why);
     }
     let has_changed = shared.rhythm().done(run.id, outcome, now());
@@ -134,14 +134,14 @@ async fn make(shared: Arc<Shared>, run: Run) {
     }
 }
 
-impl Shared {
-    fn rhythm(&self) -> MutexGuard<'_, Rhythm> {
+impl CheckerShared {
+    fn rhythm(&self) -> MutexGuard<'_, CheckSchedule> {
         self.rhythm.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn complain(&self, check: &Check, why: &str) {
         let mut last = self.complained.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.is_none_or(|last| now().since(last) >= COMPLAINT_PAUSE) {
+        if last.is_none_or(|last| now().since(last) >= ERROR_LOG_INTERVAL) {
             *last = Some(now());
             tracing::warn!(
                 "lvs: cannot make the check {}, so its server stays as it is: {why}",

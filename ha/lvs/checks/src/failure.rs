@@ -6,7 +6,7 @@ use std::io;
 const QUOTE_MAX: usize = 80;
 
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum ProbeFailure {
     /// The server is at fault.
     Server(String),
     /// The server is at fault. Includes the text that it sent.
@@ -15,14 +15,14 @@ pub(crate) enum Failure {
     Own(String),
 }
 
-pub(crate) type Answer<T = ()> = Result<T, Failure>;
+pub(crate) type ProbeResult<T = ()> = Result<T, ProbeFailure>;
 
-pub(crate) fn fail<T>(why: impl Into<String>) -> Answer<T> {
-    Err(Failure::Server(why.into()))
+pub(crate) fn fail<T>(why: impl Into<String>) -> ProbeResult<T> {
+    Err(ProbeFailure::Server(why.into()))
 }
 
-pub(crate) fn said<T>(what: &str, text: &[u8]) -> Answer<T> {
-    Err(Failure::Said(what.into(), text.into()))
+pub(crate) fn said<T>(what: &str, text: &[u8]) -> ProbeResult<T> {
+    Err(ProbeFailure::Said(what.into(), text.into()))
 }
 
 /// Returns the start of a server's text, made safe for a terminal. `secrets` are masked, because servers echo what they receive.
@@ -41,18 +41,18 @@ pub(crate) fn reason(error: &io::Error) -> String {
 }
 
 /// Builds a director-side failure. A failure to create a socket, for example, says nothing about the server.
-pub(crate) fn own(what: &str, error: impl Into<io::Error>) -> Failure {
-    Failure::Own(format!("{what}: {}", reason(&error.into())))
+pub(crate) fn own(what: &str, error: impl Into<io::Error>) -> ProbeFailure {
+    ProbeFailure::Own(format!("{what}: {}", reason(&error.into())))
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
+impl From<io::Error> for ProbeFailure {
+    fn from(error: io::Error) -> ProbeFailure {
         use libc::{EADDRINUSE, EADDRNOTAVAIL, EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
         match error.raw_os_error() {
             Some(EMFILE | ENFILE | ENOMEM | ENOBUFS | EAGAIN | EADDRNOTAVAIL | EADDRINUSE) => {
-                Failure::Own(reason(&error))
+                ProbeFailure::Own(reason(&error))
             }
-            _ => Failure::Server(reason(&error)),
+            _ => ProbeFailure::Server(reason(&error)),
         }
     }
 }

@@ -8,7 +8,7 @@ mod checker;
 mod failure;
 mod notify;
 mod probe;
-pub mod rhythm;
+pub mod schedule;
 mod script;
 mod socket;
 mod stream;

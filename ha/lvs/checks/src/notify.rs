@@ -3,18 +3,18 @@
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use lvs_model::wanted::Script;
+use lvs_model::desired::Script;
 
 use crate::script::run_script;
 
 /// How long a running script delays the next script.
-const PATIENCE: Duration = Duration::from_secs(60);
+const NEXT_SCRIPT_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The limit is generous, because a script that promotes a database must not be killed halfway.
-const LIMIT: Duration = Duration::from_secs(3600);
+const NOTIFY_SCRIPT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Runs the script, and returns when the next script may start. Failures are logged with `name` as the prefix.
 pub fn notify(name: &str, script: Script) {
-    begin(name, script, PATIENCE);
+    begin(name, script, NEXT_SCRIPT_DELAY_MAX);
 }
 
 /// Returns when the script has ended, or after `patience`.
@@ -22,7 +22,7 @@ fn begin(name: &str, script: Script, patience: Duration) {
     let what = format!("{name}: the notify script {}", script.words.first().map_or("", String::as_str));
     let ((runs, ended), own) = (sync_channel::<()>(0), what.clone());
     let thread = std::thread::Builder::new().name("lvs-notify".into()).spawn(move || {
-        match run_script(&script, LIMIT) {
+        match run_script(&script, NOTIFY_SCRIPT_TIMEOUT) {
             Ok(0) => {}
             Ok(code) => tracing::warn!("{own} ended with status {code}"),
             Err(why) => tracing::warn!("{own} failed: {why}"),
@@ -48,7 +48,7 @@ mod tests {
             begin("V", Script { words: words.map(str::to_owned).into(), ..Script::default() }, patience);
         };
         run("until [ -e next ]; do sleep 0.02; done; touch slow", Duration::from_millis(1));
-        run("touch next; until [ -e slow ]; do sleep 0.02; done", PATIENCE);
+        run("touch next; until [ -e slow ]; do sleep 0.02; done", NEXT_SCRIPT_DELAY_MAX);
         assert!(folder.path().join("slow").exists());
     }
 }

@@ -6,32 +6,32 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use lvs_model::wanted::Script;
+use lvs_model::desired::Script;
 use rustix::process::{getegid, geteuid};
 
-use crate::failure::{Answer, Failure, fail, own, reason};
+use crate::failure::{ProbeFailure, ProbeResult, fail, own, reason};
 use crate::sys;
 
-/// The search path for programs if the daemon has no `PATH`.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-const LINKS_MAX: usize = 40;
-pub(crate) const GUARDED: &str = ", and enable_script_security is on";
+/// The search path for programs if the daemon has no `DEFAULT_PATH`.
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const SYMLINKS_MAX: usize = 40;
+pub(crate) const SCRIPT_SECURITY_HINT: &str = ", and enable_script_security is on";
 
 /// Runs a script to completion and returns its exit code. After `limit`, its process group is killed. Its output is discarded.
 pub fn run_script(script: &Script, limit: Duration) -> Result<i32, String> {
     run(script, limit, || true).map_err(|failure| {
-        let (Failure::Server(why) | Failure::Own(why) | Failure::Said(why, _)) = failure;
+        let (ProbeFailure::Server(why) | ProbeFailure::Own(why) | ProbeFailure::Said(why, _)) = failure;
         format!("{}: {why}", base::text::shown(script.words.first().map_or("", String::as_str)))
     })
 }
 
 /// Like `run_script`, but also kills the script when `is_wanted` returns false.
-pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool) -> Answer<i32> {
+pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool) -> ProbeResult<i32> {
     let Some((name, arguments)) = script.words.split_first() else { return fail("it names no program") };
     let Some(program) = locate(name) else { return fail("there is no such program") };
     let (user, group) = identity(script)?;
     if let Some(why) = danger(&program).filter(|_| script.is_guarded && user == 0) {
-        return fail(why + GUARDED);
+        return fail(why + SCRIPT_SECURITY_HINT);
     }
     let home = script.user.as_ref().and_then(|name| sys::home(name).ok()?);
     let start = |mut command: Command| {
@@ -62,7 +62,7 @@ pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool
 }
 
 fn search_path() -> std::ffi::OsString {
-    std::env::var_os("PATH").unwrap_or_else(|| PATH.into())
+    std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into())
 }
 
 /// Resolves a program name to a path.
@@ -79,9 +79,10 @@ pub(crate) fn locate(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns the UID and GID that the script runs as.
-pub(crate) fn identity(script: &Script) -> Answer<(u32, u32)> {
-    let unknown =
-        |what: &str, name: &str| Failure::Server(format!("there is no {what} {}", base::text::shown(name)));
+pub(crate) fn identity(script: &Script) -> ProbeResult<(u32, u32)> {
+    let unknown = |what: &str, name: &str| {
+        ProbeFailure::Server(format!("there is no {what} {}", base::text::shown(name)))
+    };
     let (user, group) = match &script.user {
         Some(name) => sys::user(name).map_err(|e| own("users", e))?.ok_or_else(|| unknown("user", name))?,
         None => (geteuid().as_raw(), getegid().as_raw()),
@@ -102,7 +103,7 @@ pub(crate) fn is_open(file: &std::fs::Metadata) -> bool {
 /// Returns how a user other than root could change the file that this path resolves to, if that is possible.
 pub(crate) fn danger(program: &Path) -> Option<String> {
     let mut paths = vec![program.to_owned()];
-    for _ in 0..LINKS_MAX {
+    for _ in 0..SYMLINKS_MAX {
         let path = paths.pop()?;
         for part in path.ancestors() {
             let name = base::text::shown(&part.to_string_lossy()).into_owned();
@@ -120,5 +121,5 @@ pub(crate) fn danger(program: &Path) -> Option<String> {
             }
         }
     }
-    Some(format!("its path has more than {LINKS_MAX} links"))
+    Some(format!("its path has more than {SYMLINKS_MAX} links"))
 }

@@ -10,7 +10,7 @@ use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, bind, socket
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
-use crate::failure::{Answer, own};
+use crate::failure::{ProbeResult, own};
 use crate::sys;
 
 const DATAGRAM_BYTES_MAX: usize = 65_535;
@@ -21,7 +21,7 @@ pub(crate) fn open(
     kind: SocketType,
     protocol: Option<Protocol>,
     port: u16,
-) -> Answer<OwnedFd> {
+) -> ProbeResult<OwnedFd> {
     let (family, any): (_, IpAddr) = match check.address {
         SocketAddr::V4(_) => (AddressFamily::INET, Ipv4Addr::UNSPECIFIED.into()),
         SocketAddr::V6(_) => (AddressFamily::INET6, Ipv6Addr::UNSPECIFIED.into()),
@@ -50,7 +50,7 @@ pub(crate) fn open(
 }
 
 /// Connects to `port` on the server.
-pub(crate) async fn tcp(check: &Check, port: u16) -> Answer<TcpStream> {
+pub(crate) async fn tcp(check: &Check, port: u16) -> ProbeResult<TcpStream> {
     let socket = open(check, SocketType::STREAM, None, check.via.port)?;
     let mut address = check.address;
     address.set_port(port);
@@ -64,14 +64,14 @@ pub(crate) async fn tcp(check: &Check, port: u16) -> Answer<TcpStream> {
 }
 
 /// A connected datagram socket, which receives only the server's datagrams and errors about the server.
-pub(crate) struct Datagrams(UdpSocket);
+pub(crate) struct DatagramSocket(UdpSocket);
 
-impl Datagrams {
-    pub(crate) async fn udp(check: &Check) -> Answer<Datagrams> {
-        Datagrams::connect(open(check, SocketType::DGRAM, None, check.via.port)?, check.address).await
+impl DatagramSocket {
+    pub(crate) async fn udp(check: &Check) -> ProbeResult<DatagramSocket> {
+        DatagramSocket::connect(open(check, SocketType::DGRAM, None, check.via.port)?, check.address).await
     }
 
-    pub(crate) async fn connect(socket: OwnedFd, to: SocketAddr) -> Answer<Datagrams> {
+    pub(crate) async fn connect(socket: OwnedFd, to: SocketAddr) -> ProbeResult<DatagramSocket> {
         // Without this option, only a closed port is reported, not an unreachable host.
         let told = if to.is_ipv4() {
             (libc::IPPROTO_IP, libc::IP_RECVERR)
@@ -81,19 +81,19 @@ impl Datagrams {
         sys::set_option(socket.as_fd(), told, &1i32.to_ne_bytes()).map_err(|e| own("no socket", e))?;
         let socket = UdpSocket::from_std(socket.into()).map_err(|e| own("no socket", e))?;
         socket.connect(to).await?;
-        Ok(Datagrams(socket))
+        Ok(DatagramSocket(socket))
     }
 
-    pub(crate) fn own_address(&self) -> Answer<SocketAddr> {
+    pub(crate) fn own_address(&self) -> ProbeResult<SocketAddr> {
         Ok(self.0.local_addr()?)
     }
 
-    pub(crate) async fn send(&self, bytes: &[u8]) -> Answer {
+    pub(crate) async fn send(&self, bytes: &[u8]) -> ProbeResult {
         self.0.send(bytes).await?;
         Ok(())
     }
 
-    pub(crate) async fn receive(&self) -> Answer<Vec<u8>> {
+    pub(crate) async fn receive(&self) -> ProbeResult<Vec<u8>> {
         // Yield, so that a flood can neither delay other checks nor outlast the timeout.
         tokio::task::yield_now().await;
         let mut bytes = vec![0; DATAGRAM_BYTES_MAX];

@@ -8,16 +8,16 @@ use md5::{Digest, Md5};
 use rustls::ClientConnection;
 use tokio::net::TcpStream;
 
-use crate::failure::{Answer, Failure, fail};
+use crate::failure::{ProbeFailure, ProbeResult, fail};
 use crate::{socket, tls};
 
 const LINE_BYTES_MAX: usize = 16 << 10;
 const RECORD_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of bytes that a server may send in one check.
-const ALL_BYTES_MAX: usize = 64 << 20;
-const STEP_BYTES: usize = 16 << 10;
+const TOTAL_BYTES_MAX: usize = 64 << 20;
+const CHUNK_BYTES: usize = 16 << 10;
 
-pub(crate) struct Stream {
+pub(crate) struct ProbeStream {
     tcp: TcpStream,
     tls: Option<Box<ClientConnection>>,
     /// Received data, consumed up to `at`.
@@ -28,10 +28,10 @@ pub(crate) struct Stream {
     pub(crate) tap: Option<Md5>,
 }
 
-impl Stream {
-    pub(crate) async fn connect(check: &Check, port: u16, tls: Option<&Tls>) -> Answer<Stream> {
+impl ProbeStream {
+    pub(crate) async fn connect(check: &Check, port: u16, tls: Option<&Tls>) -> ProbeResult<ProbeStream> {
         let tcp = socket::tcp(check, port).await?;
-        let mut stream = Stream { tcp, tls: None, bytes: Vec::new(), at: 0, received: 0, tap: None };
+        let mut stream = ProbeStream { tcp, tls: None, bytes: Vec::new(), at: 0, received: 0, tap: None };
         if let Some(tls) = tls {
             stream.secure(tls).await?;
         }
@@ -39,7 +39,7 @@ impl Stream {
     }
 
     /// Starts TLS on the connection.
-    pub(crate) async fn secure(&mut self, settings: &Tls) -> Answer {
+    pub(crate) async fn secure(&mut self, settings: &Tls) -> ProbeResult {
         if self.at < self.bytes.len() {
             return fail("it says something where TLS should begin");
         }
@@ -53,12 +53,12 @@ impl Stream {
         self.flush().await
     }
 
-    pub(crate) fn own_address(&self) -> Answer<SocketAddr> {
+    pub(crate) fn own_address(&self) -> ProbeResult<SocketAddr> {
         Ok(self.tcp.local_addr()?)
     }
 
-    pub(crate) async fn send(&mut self, bytes: impl AsRef<[u8]>) -> Answer {
-        for part in bytes.as_ref().chunks(STEP_BYTES) {
+    pub(crate) async fn send(&mut self, bytes: impl AsRef<[u8]>) -> ProbeResult {
+        for part in bytes.as_ref().chunks(CHUNK_BYTES) {
             match &mut self.tls {
                 Some(tls) => tls.writer().write_all(part)?,
                 None => write_all(&self.tcp, part).await?,
@@ -77,7 +77,7 @@ impl Stream {
         let _ = rustix::net::shutdown(&self.tcp, rustix::net::Shutdown::Write);
     }
 
-    async fn flush(&mut self) -> Answer {
+    async fn flush(&mut self) -> ProbeResult {
         let mut records = Vec::new();
         while let Some(tls) = self.tls.as_mut().filter(|tls| tls.wants_write()) {
             tls.write_tls(&mut records)?;
@@ -86,11 +86,11 @@ impl Stream {
     }
 
     /// Reads once. Returns false at the end of the stream.
-    async fn receive(&mut self) -> Answer<bool> {
+    async fn receive(&mut self) -> ProbeResult<bool> {
         // Yield, so that a flood can neither delay other checks nor outlast the timeout.
         tokio::task::yield_now().await;
         self.bytes.drain(..std::mem::take(&mut self.at));
-        let mut step = vec![0; STEP_BYTES];
+        let mut step = vec![0; CHUNK_BYTES];
         let length = loop {
             self.tcp.readable().await?;
             match self.tcp.try_read(&mut step) {
@@ -99,8 +99,8 @@ impl Stream {
             }
         };
         self.received += length;
-        if self.received > ALL_BYTES_MAX {
-            return fail(format!("it says more than {} MiB", ALL_BYTES_MAX >> 20));
+        if self.received > TOTAL_BYTES_MAX {
+            return fail(format!("it says more than {} MiB", TOTAL_BYTES_MAX >> 20));
         }
         let mut new = &step[..length];
         let Some(tls) = &mut self.tls else {
@@ -108,15 +108,16 @@ impl Stream {
             return Ok(length > 0);
         };
         while !new.is_empty() && tls.read_tls(&mut new)? > 0 {
-            let state =
-                tls.process_new_packets().map_err(|e| Failure::Said("TLS".into(), e.to_string().into()))?;
+            let state = tls
+                .process_new_packets()
+                .map_err(|e| ProbeFailure::Said("TLS".into(), e.to_string().into()))?;
             tls.reader().take(state.plaintext_bytes_to_read() as u64).read_to_end(&mut self.bytes)?;
         }
         Ok(length > 0)
     }
 
     /// Waits until more data is buffered. Returns false at the end of the stream.
-    async fn more(&mut self) -> Answer<bool> {
+    async fn more(&mut self) -> ProbeResult<bool> {
         let had = self.bytes.len() - self.at;
         while self.bytes.len() - self.at == had {
             let is_closed = |tls: &mut Box<ClientConnection>| matches!(tls.reader().read(&mut [0]), Ok(0));
@@ -137,14 +138,14 @@ impl Stream {
     }
 
     /// Reads up to `most` bytes. The result is empty at the end of the stream.
-    pub(crate) async fn some(&mut self, most: usize) -> Answer<Vec<u8>> {
+    pub(crate) async fn some(&mut self, most: usize) -> ProbeResult<Vec<u8>> {
         if self.at == self.bytes.len() {
             self.more().await?;
         }
         Ok(self.take(most.min(self.bytes.len() - self.at)))
     }
 
-    pub(crate) async fn exactly(&mut self, length: usize) -> Answer<Vec<u8>> {
+    pub(crate) async fn exactly(&mut self, length: usize) -> ProbeResult<Vec<u8>> {
         if length > RECORD_BYTES_MAX {
             return fail(format!("it announces {length} bytes: that is another protocol, or too much"));
         }
@@ -156,14 +157,14 @@ impl Stream {
         Ok(self.take(length))
     }
 
-    pub(crate) async fn array<const N: usize>(&mut self) -> Answer<[u8; N]> {
+    pub(crate) async fn array<const N: usize>(&mut self) -> ProbeResult<[u8; N]> {
         let mut array = [0; N];
         array.copy_from_slice(&self.exactly(N).await?);
         Ok(array)
     }
 
     /// Reads a line without its terminator, which the last line may lack. Returns `None` at the end of the stream.
-    pub(crate) async fn next_line(&mut self) -> Answer<Option<Vec<u8>>> {
+    pub(crate) async fn next_line(&mut self) -> ProbeResult<Option<Vec<u8>>> {
         let mut seen = 0;
         let length = loop {
             let rest = &self.bytes[self.at..];
@@ -184,12 +185,12 @@ impl Stream {
         Ok(Some(line).filter(|_| length > 0))
     }
 
-    pub(crate) async fn line(&mut self) -> Answer<Vec<u8>> {
+    pub(crate) async fn line(&mut self) -> ProbeResult<Vec<u8>> {
         self.next_line().await?.map_or_else(|| fail("it closed the connection"), Ok)
     }
 }
 
-async fn write_all(tcp: &TcpStream, mut bytes: &[u8]) -> Answer {
+async fn write_all(tcp: &TcpStream, mut bytes: &[u8]) -> ProbeResult {
     while !bytes.is_empty() {
         tcp.writable().await?;
         match tcp.try_write(bytes) {

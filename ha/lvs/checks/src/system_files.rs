@@ -6,11 +6,11 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 
-use lvs_conf::{FILE_BYTES_MAX, Files, Unfit};
-use lvs_model::wanted::Script;
+use lvs_conf::{FILE_BYTES_MAX, HostAccess, ScriptProblem};
+use lvs_model::desired::Script;
 
-use crate::failure::{Failure, reason};
-use crate::script::{self, GUARDED};
+use crate::failure::{ProbeFailure, reason};
+use crate::script::{self, SCRIPT_SECURITY_HINT};
 use crate::sys;
 
 /// Maximum number of entries read from a directory.
@@ -34,7 +34,7 @@ pub(crate) fn read_start(path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-impl Files for SystemFiles {
+impl HostAccess for SystemFiles {
     fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, String> {
         self.seen.push(path.into());
         match read_start(path, FILE_BYTES_MAX + 1) {
@@ -84,19 +84,23 @@ impl Files for SystemFiles {
         matches!(sys::user(name), Ok(Some(_)))
     }
 
-    fn unfit(&mut self, script: &Script) -> Option<Unfit> {
+    fn unfit(&mut self, script: &Script) -> Option<ScriptProblem> {
         let user = match script::identity(script) {
             Ok((user, _)) => user,
-            Err(Failure::Server(why) | Failure::Own(why) | Failure::Said(why, _)) => {
-                return Some(Unfit::Refused(why));
+            Err(ProbeFailure::Server(why) | ProbeFailure::Own(why) | ProbeFailure::Said(why, _)) => {
+                return Some(ScriptProblem::Refused(why));
             }
         };
         let program = script::locate(script.words.first()?);
         let is_program =
             |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
-        let Some(program) = program.filter(is_program) else { return Some(Unfit::Missing) };
+        let Some(program) = program.filter(is_program) else { return Some(ScriptProblem::Missing) };
         let why = script::danger(&program).filter(|_| user == 0)?;
-        Some(if script.is_guarded { Unfit::Refused(format!("{why}{GUARDED}")) } else { Unfit::Exposed(why) })
+        Some(if script.is_guarded {
+            ScriptProblem::Refused(format!("{why}{SCRIPT_SECURITY_HINT}"))
+        } else {
+            ScriptProblem::Exposed(why)
+        })
     }
 
     fn is_exposed(&mut self, path: &str) -> bool {

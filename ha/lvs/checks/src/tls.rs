@@ -13,11 +13,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use crate::failure::{Answer, Failure, own};
+use crate::failure::{ProbeFailure, ProbeResult, own};
 use crate::probe::aside;
 use crate::system_files::read_start;
 
-pub(crate) async fn client(settings: &Tls, server: IpAddr) -> Answer<ClientConnection> {
+pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<ClientConnection> {
     let config = if settings.authority.is_some() || settings.identity.is_some() {
         // Read the files for every check, because certificates are renewed without a reload.
         let settings = settings.clone();
@@ -32,11 +32,11 @@ pub(crate) async fn client(settings: &Tls, server: IpAddr) -> Answer<ClientConne
     ClientConnection::new(Arc::new(config), name).map_err(|e| unusable("TLS", e))
 }
 
-fn unusable(what: &str, why: impl std::fmt::Display) -> Failure {
-    Failure::Own(format!("{what}: {why}"))
+fn unusable(what: &str, why: impl std::fmt::Display) -> ProbeFailure {
+    ProbeFailure::Own(format!("{what}: {why}"))
 }
 
-fn certificates(path: &str) -> Answer<Vec<CertificateDer<'static>>> {
+fn certificates(path: &str) -> ProbeResult<Vec<CertificateDer<'static>>> {
     let text = read_start(path, FILE_BYTES_MAX).map_err(|e| own(path, e))?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
@@ -44,11 +44,11 @@ fn certificates(path: &str) -> Answer<Vec<CertificateDer<'static>>> {
     }
 }
 
-fn config(settings: &Tls) -> Answer<ClientConfig> {
+fn config(settings: &Tls) -> ProbeResult<ClientConfig> {
     #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
     let provider = Arc::new(ring::default_provider());
     let trusted = settings.authority.as_deref().map(certificates).transpose()?;
-    let judge = Judge { trusted, algorithms: provider.signature_verification_algorithms };
+    let judge = CertificateVerifier { trusted, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder
         .map_err(|e| unusable("TLS", e))?
@@ -68,13 +68,13 @@ fn config(settings: &Tls) -> Answer<ClientConfig> {
 }
 
 #[derive(Debug)]
-struct Judge {
+struct CertificateVerifier {
     /// If `None`, nothing is verified, so even a certificate that the library cannot parse is accepted.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

@@ -2,7 +2,7 @@
 
 use regex_lite::Regex;
 
-use crate::files::Files;
+use crate::host_access::HostAccess;
 
 const ALTERNATIVES_MAX: usize = 256;
 const MATCHES_MAX: usize = 4096;
@@ -33,7 +33,7 @@ pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, String> {
 }
 
 /// Returns the files that match a pattern without braces, sorted. A leading dot in a name must be matched explicitly.
-pub(crate) fn find(pattern: &str, files: &mut dyn Files) -> Result<Vec<String>, String> {
+pub(crate) fn find(pattern: &str, files: &mut dyn HostAccess) -> Result<Vec<String>, String> {
     let parts: Vec<&str> = pattern.split('/').collect();
     let mut found = vec![String::new()];
     for (at, part) in parts.iter().enumerate() {

@@ -3,27 +3,27 @@
 //! An unknown keyword is an error. A keyword that has no effect here produces one notice. An unsupported keyword that would
 //! affect where traffic goes, or the result of a check, is an error that names a workaround.
 
-#[cfg(test)]
-mod audit;
-mod files;
+mod diagnostics;
+mod encoding;
 mod glob;
+mod host_access;
 mod keepalived;
+#[cfg(test)]
+mod keyword_audit;
 mod ldirectord;
-mod pattern;
-mod problem;
+mod perl_regex;
 mod services;
-mod text;
 mod value;
 
-use lvs_model::wanted::Wanted;
+use lvs_model::desired::DesiredConfig;
 
-pub use files::{FILE_BYTES_MAX, Files, Memory, Unfit};
-pub use problem::Error;
+pub use diagnostics::Error;
+pub use host_access::{FILE_BYTES_MAX, HostAccess, InMemoryHost, ScriptProblem};
 
 /// Parses a file and its includes. The format is ldirectord's if the name ends in `.cf`, and keepalived's otherwise.
-pub fn read(path: &str, files: &mut dyn Files) -> Result<Wanted, Error> {
-    let whole = problem::Place::whole(path);
-    let text = text::read(path, files).map_err(|why| whole.error(why))?;
+pub fn read(path: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig, Error> {
+    let whole = diagnostics::SourceLocation::whole(path);
+    let text = encoding::read(path, files).map_err(|why| whole.error(why))?;
     let text = text.ok_or_else(|| whole.error("there is no such file"))?;
     let is_ldirectords = |line: &str| {
         line.split_once('=').is_some_and(|(key, _)| matches!(key.trim_end(), "virtual" | "virtual6"))

@@ -3,29 +3,34 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use lvs_model::wanted::WantedService;
+use lvs_model::desired::DesiredService;
 use lvs_model::{
-    ALL_SERVERS_MAX, Family, Forward, LOCAL_ADDRESSES_MAX, Persistence, Protocol, SERVERS_MAX, SERVICES_MAX,
-    Scheduler, Server, ServiceKey,
+    ALL_SERVERS_MAX, Family, ForwardMethod, LOCAL_ADDRESSES_MAX, Persistence, Protocol, SERVERS_MAX,
+    SERVICES_MAX, Scheduler, Server, ServiceKey,
 };
 
-use crate::problem::{Notices, Place, Result};
+use crate::diagnostics::{Notices, Result, SourceLocation};
 
 /// Maximum number of checks for all servers, before identical checks are merged.
 const ALL_CHECKS_MAX: usize = 4 * ALL_SERVERS_MAX;
 /// The persistence timeout if a file needs one but specifies none.
-pub(crate) const PERSISTENCE_S: u32 = 360;
+pub(crate) const DEFAULT_PERSISTENCE_S: u32 = 360;
 
 #[derive(Default)]
-pub(crate) struct Services {
-    pub all: Vec<WantedService>,
+pub(crate) struct ServiceCollector {
+    pub all: Vec<DesiredService>,
     places: BTreeMap<ServiceKey, String>,
     servers: usize,
     checks: usize,
 }
 
-impl Services {
-    pub fn add(&mut self, mut wanted: WantedService, place: &Place, notices: &mut Notices) -> Result {
+impl ServiceCollector {
+    pub fn add(
+        &mut self,
+        mut wanted: DesiredService,
+        place: &SourceLocation,
+        notices: &mut Notices,
+    ) -> Result {
         let service = &mut wanted.service;
         let key = service.key;
         if let Some(first) = self.places.insert(key, place.short()) {
@@ -62,7 +67,7 @@ impl Services {
 }
 
 /// Reports settings that have no effect in combination with the rest of the service.
-fn report_inapplicable(wanted: &WantedService, place: &Place, notices: &mut Notices) {
+fn report_inapplicable(wanted: &DesiredService, place: &SourceLocation, notices: &mut Notices) {
     use Scheduler::{Mh, Nq, Sed, Sh, Wlc, Wrr};
     let service = &wanted.service;
     if let ServiceKey::Port { address, .. } = service.key
@@ -80,7 +85,8 @@ fn report_inapplicable(wanted: &WantedService, place: &Place, notices: &mut Noti
         notices.no_effect(place, "slow_start", "it applies only to wrr, wlc, sed and nq");
     }
     let mut servers = wanted.servers.iter().map(|one| &one.server).chain(&wanted.sorry);
-    if !service.local_addresses.is_empty() && !servers.any(|server| server.forward == Forward::FullNat) {
+    if !service.local_addresses.is_empty() && !servers.any(|server| server.forward == ForwardMethod::FullNat)
+    {
         notices.no_effect(place, "local_address", "no real server of the service uses full NAT");
     }
 }
@@ -89,7 +95,7 @@ pub(crate) fn persistence(
     key: ServiceKey,
     timeout_s: u32,
     mask: Option<IpAddr>,
-    place: &Place,
+    place: &SourceLocation,
 ) -> Result<Persistence> {
     match mask.unwrap_or(key.family().mask(128)) {
         mask if Family::of(mask) == key.family() => Ok(Persistence { timeout_s, mask }),
@@ -99,9 +105,14 @@ pub(crate) fn persistence(
 }
 
 /// Sets a server's port to the port at which packets for `key` arrive, and checks that the server is valid for that service.
-pub(crate) fn fit(server: &mut Server, key: ServiceKey, place: &Place, notices: &mut Notices) -> Result {
+pub(crate) fn fit(
+    server: &mut Server,
+    key: ServiceKey,
+    place: &SourceLocation,
+    notices: &mut Notices,
+) -> Result {
     let address = server.address;
-    if Family::of(address.ip()) != key.family() && !matches!(server.forward, Forward::Tunnel(_)) {
+    if Family::of(address.ip()) != key.family() && !matches!(server.forward, ForwardMethod::Tunnel(_)) {
         return Err(
             place.error(format!("{} is not of the family of {key}: only a tunnel leads there", address.ip()))
         );
@@ -128,7 +139,7 @@ pub(crate) fn fit(server: &mut Server, key: ServiceKey, place: &Place, notices: 
 }
 
 /// Rejects a server that the service already has.
-pub(crate) fn is_new(wanted: &WantedService, server: &Server, place: &Place) -> Result {
+pub(crate) fn is_new(wanted: &DesiredService, server: &Server, place: &SourceLocation) -> Result {
     if wanted.servers.len() >= SERVERS_MAX {
         return Err(place.error(format!("there is room for {SERVERS_MAX} real servers of a service")));
     }

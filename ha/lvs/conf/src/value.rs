@@ -7,17 +7,20 @@ use std::str::FromStr;
 
 use lvs_model::{Family, Scheduler, SchedulerFlags};
 
-use crate::problem::{hint, quoted};
+use crate::diagnostics::{hint, quoted};
 
-pub(crate) type Parsed<T> = Result<T, String>;
+pub(crate) type ValueResult<T> = Result<T, String>;
 
 /// The longest duration that a file may specify: 31 days, as in ip_vs.
 pub(crate) const SECONDS_MAX: u32 = 31 * 86_400;
 pub(crate) const COUNT_MAX: u32 = 1_000_000;
 /// The default initiator name of the iSCSI check.
-pub(crate) const INITIATOR: &str = "iqn.2026-01.invalid.plinth:lvs-check";
+pub(crate) const DEFAULT_INITIATOR_NAME: &str = "iqn.2026-01.invalid.plinth:lvs-check";
 
-pub(crate) fn number<T: FromStr + PartialOrd + Display>(text: &str, range: RangeInclusive<T>) -> Parsed<T> {
+pub(crate) fn number<T: FromStr + PartialOrd + Display>(
+    text: &str,
+    range: RangeInclusive<T>,
+) -> ValueResult<T> {
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
         format!("{} is not a whole number from {} to {}", quoted(text), range.start(), range.end())
@@ -25,7 +28,7 @@ pub(crate) fn number<T: FromStr + PartialOrd + Display>(text: &str, range: Range
 }
 
 /// Parses seconds with an optional fraction, and returns milliseconds.
-pub(crate) fn seconds(text: &str, least_ms: u32) -> Parsed<u32> {
+pub(crate) fn seconds(text: &str, least_ms: u32) -> ValueResult<u32> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     match text.parse::<f64>().map(|seconds| (seconds * 1000.0).round()) {
         Ok(ms) if is_plain && ms >= least_ms.into() && ms <= f64::from(SECONDS_MAX) * 1000.0 => Ok(ms as u32),
@@ -37,7 +40,7 @@ pub(crate) fn seconds(text: &str, least_ms: u32) -> Parsed<u32> {
 }
 
 /// Parses one of `choices`, ignoring case.
-pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
+pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> ValueResult<T> {
     let names = || choices.iter().map(|(name, _)| *name);
     let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, value)| *value);
     found.ok_or_else(|| {
@@ -50,14 +53,14 @@ pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
     })
 }
 
-pub(crate) fn switch(text: &str) -> Parsed<bool> {
+pub(crate) fn switch(text: &str) -> ValueResult<bool> {
     choice(
         text,
         &[("yes", true), ("no", false), ("on", true), ("off", false), ("true", true), ("false", false)],
     )
 }
 
-pub(crate) fn ip(text: &str) -> Parsed<IpAddr> {
+pub(crate) fn ip(text: &str) -> ValueResult<IpAddr> {
     text.parse().map_err(|_| format!("{} is not an IP address", quoted(text)))
 }
 
@@ -73,7 +76,7 @@ fn as_number(ip: IpAddr) -> u128 {
 }
 
 /// Parses an address with an optional prefix length.
-pub(crate) fn network(text: &str) -> Parsed<(IpAddr, u8)> {
+pub(crate) fn network(text: &str) -> ValueResult<(IpAddr, u8)> {
     let Some((address, length)) = text.split_once('/') else { return ip(text).map(|ip| (ip, bits(ip))) };
     let address = ip(address)?;
     match length.parse::<Ipv4Addr>().map(Ipv4Addr::to_bits) {
@@ -85,7 +88,7 @@ pub(crate) fn network(text: &str) -> Parsed<(IpAddr, u8)> {
 }
 
 /// Returns all addresses from `first` to `last`.
-pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> Parsed<Vec<IpAddr>> {
+pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> ValueResult<Vec<IpAddr>> {
     let (from, to) = (as_number(first), as_number(last));
     if first.is_ipv4() != last.is_ipv4() || to < from {
         return Err(format!("{first} to {last} is no range: the lower address comes first"));
@@ -100,7 +103,7 @@ pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> Parsed<Vec<Ip
 }
 
 /// Parses `10.0.0.1`, `10.0.0.1-9`, `10.0.0.250-10.0.1.9` or `10.0.0.8/29`, and the same forms in IPv6.
-pub(crate) fn range(text: &str, most: usize) -> Parsed<Vec<IpAddr>> {
+pub(crate) fn range(text: &str, most: usize) -> ValueResult<Vec<IpAddr>> {
     if let Some((first, last)) = text.split_once('-') {
         let head = first.trim_end_matches(|c: char| c.is_ascii_hexdigit());
         return between(ip(first)?, ip(last).or_else(|_| ip(&format!("{head}{last}")))?, most);
@@ -115,7 +118,7 @@ pub(crate) fn range(text: &str, most: usize) -> Parsed<Vec<IpAddr>> {
 }
 
 /// Parses a persistence mask: dotted for IPv4, a prefix length for IPv6.
-pub(crate) fn mask(text: &str) -> Parsed<IpAddr> {
+pub(crate) fn mask(text: &str) -> ValueResult<IpAddr> {
     let length = || number(text, 1..=128).map(|bits| Family::Inet6.mask(bits));
     let mask = text.parse::<Ipv4Addr>().map(IpAddr::from).or_else(|_| length());
     mask.map_err(|_| {
@@ -123,12 +126,12 @@ pub(crate) fn mask(text: &str) -> Parsed<IpAddr> {
     })
 }
 
-pub(crate) fn scheduler(text: &str) -> Parsed<Scheduler> {
+pub(crate) fn scheduler(text: &str) -> ValueResult<Scheduler> {
     choice(text, &Scheduler::ALL.map(|(scheduler, name)| (name, scheduler)))
 }
 
 /// Sets one of ipvsadm's `--sched-flags`.
-pub(crate) fn scheduler_flag(text: &str, flags: &mut SchedulerFlags) -> Parsed<()> {
+pub(crate) fn scheduler_flag(text: &str, flags: &mut SchedulerFlags) -> ValueResult<()> {
     let names = [
         ("flag-1", 1),
         ("sh-fallback", 1),
@@ -146,7 +149,7 @@ pub(crate) fn scheduler_flag(text: &str, flags: &mut SchedulerFlags) -> Parsed<(
     Ok(())
 }
 
-pub(crate) fn interface(text: &str) -> Parsed<String> {
+pub(crate) fn interface(text: &str) -> ValueResult<String> {
     let is_name = (1..=15).contains(&text.len()) && !text.contains(|c: char| c == '/' || c.is_whitespace());
     if is_name {
         Ok(text.into())
@@ -156,7 +159,7 @@ pub(crate) fn interface(text: &str) -> Parsed<String> {
 }
 
 /// Parses a name that is valid in a DNS query.
-pub(crate) fn domain(text: &str) -> Parsed<String> {
+pub(crate) fn domain(text: &str) -> ValueResult<String> {
     let labels = text.strip_suffix('.').unwrap_or(text);
     let is_name = labels.is_empty()
         || (labels.len() <= 253 && labels.split('.').all(|label| (1..=63).contains(&label.len())));
@@ -181,12 +184,12 @@ pub(crate) fn target(text: &str) -> String {
     text.bytes().map(byte).collect()
 }
 
-pub(crate) fn iscsi_name(text: &str) -> Parsed<String> {
+pub(crate) fn iscsi_name(text: &str) -> ValueResult<String> {
     let is_name = (1..=223).contains(&text.len()) && !text.contains(char::is_whitespace);
     if is_name { Ok(text.into()) } else { Err(format!("{} is no iSCSI name", quoted(text))) }
 }
 
 /// Parses an address. Like keepalived, it ignores a prefix length.
-pub(crate) fn host(text: &str) -> Parsed<IpAddr> {
+pub(crate) fn host(text: &str) -> ValueResult<IpAddr> {
     if text.contains('/') { network(text).map(|(ip, _)| ip) } else { ip(text) }
 }

@@ -2,9 +2,9 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod chunked_reply;
 pub mod ipvsadm;
 mod lvs;
-mod pieces;
 mod sys;
 
 pub use ipvsadm::{ipvsadm, ipvsadm_restore, ipvsadm_save};

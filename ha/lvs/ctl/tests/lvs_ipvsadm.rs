@@ -5,26 +5,26 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use base::Root;
-use control::{Failure, Handler, Peer};
-use lvs_model::api::{CHANGES_MAX, Change, Refusal, ServerView, ServiceView, TableView, op};
+use control::{ControlHandler, Failure, PeerCredentials};
+use lvs_model::api::{CHANGES_MAX, ServerView, ServiceView, TableChange, TableChangeError, TableView, op};
 use lvs_model::*;
-use plinth_lvs_ctl::ipvsadm::{self, Complaint, Names, Order, read, rules};
+use plinth_lvs_ctl::ipvsadm::{self, CommandLineError, IpvsadmAction, NameResolver, read, rules};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tool::Terminal;
 
 /// A mock daemon with a fixed table and fixed connections. It has no service with firewall mark 9.
 #[derive(Default)]
-struct Played {
+struct MockDaemon {
     table: TableView,
     connections: Vec<Connection>,
-    asked: Mutex<Vec<Vec<Change>>>,
+    asked: Mutex<Vec<Vec<TableChange>>>,
 }
 
-impl Handler for Played {
+impl ControlHandler for MockDaemon {
     fn handle(
         &self,
-        _: Peer,
+        _: PeerCredentials,
         op: &str,
         body: Value,
         progress: &mut dyn FnMut(Value),
@@ -35,23 +35,24 @@ impl Handler for Played {
         } else if op == op::TABLE {
             return Ok(json!(self.table));
         }
-        let changes: Vec<Change> = serde_json::from_value(body).unwrap();
-        let answer =
-            |change: &Change| (*change == Change::DeleteService(mark(9))).then_some(Refusal::NoService);
+        let changes: Vec<TableChange> = serde_json::from_value(body).unwrap();
+        let answer = |change: &TableChange| {
+            (*change == TableChange::DeleteService(mark(9))).then_some(TableChangeError::NoService)
+        };
         let answers: Vec<_> = changes.iter().map(answer).collect();
         self.asked.lock().unwrap().push(changes);
         Ok(json!(answers))
     }
 }
 
-type Command = fn(&[String], &mut Terminal<'_>) -> i32;
+type CommandFn = fn(&[String], &mut Terminal<'_>) -> i32;
 
-fn call(played: &Arc<Played>, command: Command, line: &str, input: &str) -> (i32, String, String) {
+fn call(played: &Arc<MockDaemon>, command: CommandFn, line: &str, input: &str) -> (i32, String, String) {
     let folder = tempfile::tempdir().unwrap();
     let root = Root::new(folder.path());
     let socket = root.join(control::SOCKET);
     std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
-    let _daemon = control::Server::bind(&socket, played.clone()).unwrap();
+    let _daemon = control::ControlServer::bind(&socket, played.clone()).unwrap();
     let args: Vec<String> =
         ["ipvsadm"].into_iter().chain(line.split_whitespace()).map(str::to_owned).collect();
     Terminal::capture(&root, input, |t| command(&args, t))
@@ -61,17 +62,17 @@ fn mark(mark: u32) -> ServiceKey {
     ServiceKey::Mark { mark, family: Family::Inet }
 }
 
-fn order(line: &str) -> Result<Order, Complaint> {
-    read(&line.split(' ').collect::<Vec<_>>(), &Names::none())
+fn order(line: &str) -> Result<IpvsadmAction, CommandLineError> {
+    read(&line.split(' ').collect::<Vec<_>>(), &NameResolver::none())
 }
 
-fn batches(played: &Played) -> Vec<usize> {
+fn batches(played: &MockDaemon) -> Vec<usize> {
     played.asked.lock().unwrap().drain(..).map(|batch| batch.len()).collect()
 }
 
 #[test]
 fn a_restore_goes_in_batches_and_on_after_a_refusal() {
-    let played = Arc::new(Played::default());
+    let played = Arc::new(MockDaemon::default());
     let many: String = (10..CHANGES_MAX + 15).map(|n| format!("ipvsadm -A -f {n} # one more\n\n")).collect();
     assert_eq!(call(&played, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
     assert_eq!(batches(&played), [CHANGES_MAX, 5]);
@@ -83,10 +84,10 @@ fn a_restore_goes_in_batches_and_on_after_a_refusal() {
 
 #[test]
 fn a_wrong_line_ends_a_restore_after_those_before_it() {
-    let played = Arc::new(Played::default());
+    let played = Arc::new(MockDaemon::default());
     let said = call(&played, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
     assert_eq!(said, (2, String::new(), "invalid fwmark value `0' specified\n".into()));
-    let done = [Change::Clear, Change::AddService(Service::new(mark(1), Scheduler::Wlc))];
+    let done = [TableChange::Clear, TableChange::AddService(Service::new(mark(1), Scheduler::Wlc))];
     assert_eq!(*played.asked.lock().unwrap(), [done]);
     assert_eq!(call(&played, ipvsadm::run, "-R", &"x".repeat(5000)).2, "a line has more than 4096 bytes\n");
     assert_eq!(call(&played, ipvsadm::run_restore, "rules.txt", "").0, 1);
@@ -108,11 +109,11 @@ fn without_a_daemon_there_is_only_help() {
     assert!(alone("--help").1.starts_with("Usage:"));
 }
 
-fn busy() -> Arc<Played> {
+fn busy() -> Arc<MockDaemon> {
     let (address, local): (SocketAddr, SocketAddr) =
         ("10.0.0.1:80".parse().unwrap(), "10.1.0.9:2000".parse().unwrap());
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
-    let server = Server::new("10.1.0.1:81".parse().unwrap(), Forward::FullNat, 1);
+    let server = Server::new("10.1.0.1:81".parse().unwrap(), ForwardMethod::FullNat, 1);
     let counters = Counters {
         connections: 99_999_999,
         in_packets: 100_000_000,
@@ -133,14 +134,14 @@ fn busy() -> Arc<Played> {
         server: server.address,
         forward: server.forward,
         local: Some(local),
-        state: State::Established,
+        state: FlowState::Established,
         expires_ms: 899_999,
         is_template: false,
         is_adopted: false,
     };
     let services = vec![ServiceView { service, counters, rates: counters, servers }];
     let table = TableView { services, ..TableView::default() };
-    Arc::new(Played { table, connections: vec![connection; 2], ..Played::default() })
+    Arc::new(MockDaemon { table, connections: vec![connection; 2], ..MockDaemon::default() })
 }
 
 #[test]
@@ -178,10 +179,10 @@ fn what_there_is_not_is_refused_by_name() {
     for (line, word) in
         [("-A --sctp-service 10.0.0.1:80", "SCTP"), ("-A -u 10.0.0.1:5060 -p --pe sip", "sip")]
     {
-        assert!(matches!(order(line), Err(Complaint::Refused(text)) if text.contains(word)), "{line}");
+        assert!(matches!(order(line), Err(CommandLineError::Refused(text)) if text.contains(word)), "{line}");
     }
     let needed = "You need to supply the 'laddr' option for the 'add-laddr' command";
-    assert_eq!(order("-P -f 1"), Err(Complaint::Wrong(needed.into())));
+    assert_eq!(order("-P -f 1"), Err(CommandLineError::Wrong(needed.into())));
 }
 
 fn ip(family: Family, bits: u128) -> IpAddr {
@@ -227,19 +228,19 @@ fn server(key: ServiceKey) -> impl Strategy<Value = Server> {
         proptest::sample::select(&[TunnelChecksum::None, TunnelChecksum::Outer, TunnelChecksum::Remote]);
     let forward = prop_oneof![
         proptest::sample::select(&[
-            Forward::Nat,
-            Forward::Route,
-            Forward::FullNat,
-            Forward::Tunnel(Tunnel::Ipip)
+            ForwardMethod::Nat,
+            ForwardMethod::Route,
+            ForwardMethod::FullNat,
+            ForwardMethod::Tunnel(Tunnel::Ipip)
         ]),
-        any::<bool>().prop_map(|checksum| Forward::Tunnel(Tunnel::Gre { checksum })),
+        any::<bool>().prop_map(|checksum| ForwardMethod::Tunnel(Tunnel::Gre { checksum })),
         (1..=u16::MAX, checksums)
-            .prop_map(|(port, checksum)| Forward::Tunnel(Tunnel::Gue { port, checksum })),
+            .prop_map(|(port, checksum)| ForwardMethod::Tunnel(Tunnel::Gue { port, checksum })),
     ];
     let count = || prop_oneof![Just(0), 0..=WEIGHT_MAX];
     (forward, family(), any::<(u128, u16)>(), count(), count(), count()).prop_map(
         move |(forward, other, (bits, port), weight, upper, lower)| {
-            let family = if matches!(forward, Forward::Tunnel(_)) { other } else { key.family() };
+            let family = if matches!(forward, ForwardMethod::Tunnel(_)) { other } else { key.family() };
             let is_free = forward.translates() || matches!(key, ServiceKey::Mark { .. });
             let address = SocketAddr::new(ip(family, bits), if is_free { port } else { key.port() });
             Server { address, forward, weight, upper, lower }
@@ -252,10 +253,10 @@ proptest! {
     fn whatever_can_be_made_is_saved_and_restored(
         (service, servers) in service().prop_flat_map(|s| (Just(s.clone()), proptest::collection::vec(server(s.key), 0..6)))
     ) {
-        let mut changes = vec![Change::AddService(Service { local_addresses: Vec::new(), ..service.clone() })];
-        changes.extend(service.local_addresses.iter().map(|ip| Change::AddLocalAddress(service.key, *ip)));
-        changes.extend(servers.iter().map(|server| Change::AddServer(service.key, *server)));
-        let restored: Vec<_> = rules(&service, &servers, &Names::none()).lines().map(order).collect();
-        prop_assert_eq!(restored, changes.into_iter().map(|change| Ok(Order::Change(change))).collect::<Vec<_>>());
+        let mut changes = vec![TableChange::AddService(Service { local_addresses: Vec::new(), ..service.clone() })];
+        changes.extend(service.local_addresses.iter().map(|ip| TableChange::AddLocalAddress(service.key, *ip)));
+        changes.extend(servers.iter().map(|server| TableChange::AddServer(service.key, *server)));
+        let restored: Vec<_> = rules(&service, &servers, &NameResolver::none()).lines().map(order).collect();
+        prop_assert_eq!(restored, changes.into_iter().map(|change| Ok(IpvsadmAction::Change(change))).collect::<Vec<_>>());
     }
 }

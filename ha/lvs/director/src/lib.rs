@@ -12,12 +12,12 @@
 //!   weight 0 first.
 //! - Services in the plane that this director never created are left alone, because the kernel's ip_vs may have other users.
 
-mod direct;
-mod hand;
-mod kept;
+mod manual_changes;
 mod rates;
+mod reconcile;
 mod report;
-mod standing;
+mod retained_state;
+mod server_state;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,20 +26,20 @@ use std::net::SocketAddr;
 use base::Mono;
 #[cfg(doc)]
 use lvs_model::Plane;
-use lvs_model::check::{Check, Health};
-use lvs_model::wanted::{Script, Wanted, WantedService};
-use lvs_model::{ALL_SERVERS_MAX, Counters, SERVICES_MAX, ServiceFigures, ServiceKey, Timeouts};
+use lvs_model::check::{Check, CheckHealth};
+use lvs_model::desired::{DesiredConfig, DesiredService, Script};
+use lvs_model::{ALL_SERVERS_MAX, Counters, SERVICES_MAX, ServiceKey, ServiceStats, Timeouts};
 
-use crate::kept::Hand;
-pub use crate::kept::{Drain, Kept, ServiceRecord};
-use crate::rates::Rates;
+use crate::rates::RateEstimator;
 pub use crate::report::{ServerReport, ServiceReport};
-pub use crate::standing::Standing;
-use crate::standing::{Memory, Plan};
+use crate::retained_state::ManualChanges;
+pub use crate::retained_state::{DrainedServer, RetainedState, ServiceRecord};
+pub use crate::server_state::RealServerState;
+use crate::server_state::{ServiceHistory, ServicePlan};
 
 /// An action that the director's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum DirectorEffect {
     /// An informational log line.
     Note(String),
     /// A log line that an administrator should see.
@@ -52,43 +52,43 @@ pub enum Effect {
 
 /// A parsed configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct LoadedConfigFile {
     /// The file's path.
     pub path: String,
     /// A checksum that changes with the file's text.
     pub print: u32,
     /// The desired state that the file describes.
-    pub wanted: Wanted,
+    pub wanted: DesiredConfig,
 }
 
 /// Holds the desired and the actual state of all services, and reconciles them.
 #[derive(Debug, Default)]
 pub struct Director {
-    hand: BTreeMap<ServiceKey, Hand>,
-    kept: Kept,
+    hand: BTreeMap<ServiceKey, ManualChanges>,
+    kept: RetainedState,
     /// The services from files, each with its file's path.
-    wanted: BTreeMap<ServiceKey, (String, WantedService)>,
+    wanted: BTreeMap<ServiceKey, (String, DesiredService)>,
     file_timeouts: Option<Timeouts>,
     /// Set until the files have been read for the first time. These services may come from files, so they are left unchanged.
     held: Option<BTreeSet<ServiceKey>>,
-    drains: Vec<Drain>,
-    health: BTreeMap<Check, Health>,
-    memories: BTreeMap<ServiceKey, Memory>,
-    plans: BTreeMap<ServiceKey, Plan>,
+    drains: Vec<DrainedServer>,
+    health: BTreeMap<Check, CheckHealth>,
+    memories: BTreeMap<ServiceKey, ServiceHistory>,
+    plans: BTreeMap<ServiceKey, ServicePlan>,
     /// The state of the plane.
-    actual: BTreeMap<ServiceKey, ServiceFigures>,
+    actual: BTreeMap<ServiceKey, ServiceStats>,
     /// The number of servers in `actual`.
     server_count: usize,
     actual_timeouts: Option<Timeouts>,
-    rates: Rates,
+    rates: RateEstimator,
     faults: BTreeMap<Option<ServiceKey>, String>,
-    effects: Vec<Effect>,
+    effects: Vec<DirectorEffect>,
 }
 
 impl Director {
     /// Creates a director that resumes from the previous director's state. Services from files stay unchanged until
     /// [`Self::set_files`].
-    pub fn new(kept: Kept) -> Director {
+    pub fn new(kept: RetainedState) -> Director {
         let mut director = Director { held: Some(kept.owned.clone()), ..Director::default() };
         for &(service, server, is_up) in &kept.verdicts {
             director.memories.entry(service).or_default().recall(server, is_up);
@@ -98,7 +98,7 @@ impl Director {
     }
 
     /// Rolls the manual changes back to those in `kept`.
-    pub fn restore(&mut self, mut kept: Kept) {
+    pub fn restore(&mut self, mut kept: RetainedState) {
         self.hand = std::mem::take(&mut kept.hand).into_iter().collect();
         kept.owned.append(&mut self.kept.owned);
         self.kept = kept;
@@ -123,12 +123,12 @@ impl Director {
     }
 
     /// The state to pass to the next daemon.
-    pub fn kept(&self) -> Kept {
+    pub fn kept(&self) -> RetainedState {
         let verdicts = self
             .memories
             .iter()
             .flat_map(|(key, memory)| memory.verdicts().map(|(server, is_up)| (*key, server, is_up)));
-        Kept {
+        RetainedState {
             hand: self.hand.iter().map(|(key, hand)| (*key, hand.clone())).collect(),
             verdicts: verdicts.collect(),
             ..self.kept.clone()
@@ -136,7 +136,7 @@ impl Director {
     }
 
     /// Replaces the complete set of files. On error, nothing changes.
-    pub fn set_files(&mut self, files: &[File]) -> Result<(), String> {
+    pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
         self.set_some_files(files)?;
         let wanted = &self.wanted;
         self.hand.retain(|key, hand| hand.over.is_none() || wanted.contains_key(key));
@@ -146,7 +146,7 @@ impl Director {
     }
 
     /// Uses the files that could be read at the start. The last daemon's other services stay as they are until [`Self::set_files`].
-    pub fn set_some_files(&mut self, files: &[File]) -> Result<(), String> {
+    pub fn set_some_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
         let wanted = merged(files)?;
         let is_same = |path: &String| {
             files.iter().any(|file| file.path == *path && self.kept.prints.get(path) == Some(&file.print))
@@ -157,7 +157,7 @@ impl Director {
                 (_, None) => drop(self.hand.insert(key, hand)),
                 (_, Some(path)) if is_same(path) && !hand.is_deleted => drop(self.hand.insert(key, hand)),
                 (_, Some(path)) => {
-                    self.effects.push(Effect::Note(format!(
+                    self.effects.push(DirectorEffect::Note(format!(
                         "{key} is as {path} says, and not as it was set by hand"
                     )));
                 }
@@ -178,12 +178,12 @@ impl Director {
     }
 
     /// Checks that these files can be used together.
-    pub fn check_files(files: &[File]) -> Result<(), String> {
+    pub fn check_files(files: &[LoadedConfigFile]) -> Result<(), String> {
         merged(files).map(drop)
     }
 
     /// Sets the drained servers, which get no new connections.
-    pub fn set_drains(&mut self, drains: &[Drain]) {
+    pub fn set_drains(&mut self, drains: &[DrainedServer]) {
         self.drains = drains.to_vec();
     }
 
@@ -194,7 +194,7 @@ impl Director {
     }
 
     /// Sets the latest results of the health checks.
-    pub fn set_health(&mut self, health: BTreeMap<Check, Health>) {
+    pub fn set_health(&mut self, health: BTreeMap<Check, CheckHealth>) {
         self.health = health;
     }
 
@@ -221,7 +221,7 @@ impl Director {
     }
 
     /// Takes the effects that have accumulated since the last call.
-    pub fn take_effects(&mut self) -> Vec<Effect> {
+    pub fn take_effects(&mut self) -> Vec<DirectorEffect> {
         std::mem::take(&mut self.effects)
     }
 
@@ -235,7 +235,7 @@ impl Director {
     }
 
     /// Records the plane's current state. When the plane is replaced or closed, call this with an empty list first.
-    pub fn look(&mut self, figures: Vec<ServiceFigures>, now: Mono) {
+    pub fn look(&mut self, figures: Vec<ServiceStats>, now: Mono) {
         if figures.is_empty() {
             self.actual_timeouts = None;
         }
@@ -245,7 +245,7 @@ impl Director {
     }
 
     /// Like [`Self::look`], for one service.
-    pub fn look_at(&mut self, key: &ServiceKey, figures: Option<ServiceFigures>) {
+    pub fn look_at(&mut self, key: &ServiceKey, figures: Option<ServiceStats>) {
         self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
         if let Some(figures) = figures {
             self.server_count += figures.servers.len();
@@ -265,7 +265,7 @@ fn over(said: Timeouts, old: Timeouts) -> Timeouts {
     }
 }
 
-fn merged(files: &[File]) -> Result<BTreeMap<ServiceKey, (String, WantedService)>, String> {
+fn merged(files: &[LoadedConfigFile]) -> Result<BTreeMap<ServiceKey, (String, DesiredService)>, String> {
     let mut all = BTreeMap::new();
     for file in files {
         for wanted in &file.wanted.services {

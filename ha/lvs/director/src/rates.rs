@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::{Counters, ServiceFigures, ServiceKey};
+use lvs_model::{Counters, ServiceKey, ServiceStats};
 
-const PERIOD: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The fixed-point scale of the stored rates.
-const PARTS: u64 = 256;
+const FIXED_POINT_SCALE: u64 = 256;
 
 #[derive(Debug, Default)]
-pub struct Rates {
+pub struct RateEstimator {
     sampled: Option<Mono>,
     /// The previous counters and the rates of each service and server.
     all: BTreeMap<(ServiceKey, Option<SocketAddr>), (Counters, Counters)>,
@@ -26,18 +26,18 @@ fn growth(now: Counters, before: Counters) -> Counters {
     now.zip(before, |now, before| now.checked_sub(before).unwrap_or(now))
 }
 
-impl Rates {
+impl RateEstimator {
     /// Adds to the total what a service has counted since it was last seen.
-    pub fn count(&mut self, figures: &ServiceFigures) {
+    pub fn count(&mut self, figures: &ServiceStats) {
         let before = self.seen.insert(figures.service.key, figures.counters).unwrap_or_default();
         self.total = self.total.zip(growth(figures.counters, before), u64::saturating_add);
     }
 
-    pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceFigures>, now: Mono) {
+    pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceStats>, now: Mono) {
         actual.values().for_each(|figures| self.count(figures));
         self.seen.retain(|key, _| actual.contains_key(key));
-        let passed = self.sampled.map_or(PERIOD, |then| now.since(then));
-        if passed < PERIOD {
+        let passed = self.sampled.map_or(SAMPLE_INTERVAL, |then| now.since(then));
+        if passed < SAMPLE_INTERVAL {
             return;
         }
         let is_first = self.sampled.replace(now).is_none();
@@ -45,8 +45,9 @@ impl Rates {
             let servers = figures.servers.iter().map(|s| ((*key, Some(s.server.address)), s.counters));
             servers.chain([((*key, None), figures.counters)])
         });
-        let a_second =
-            |count: u64| (u128::from(count) * u128::from(PARTS) * 1000 / passed.as_millis()) as u64;
+        let a_second = |count: u64| {
+            (u128::from(count) * u128::from(FIXED_POINT_SCALE) * 1000 / passed.as_millis()) as u64
+        };
         let step = |(name, counters): (_, Counters)| {
             // Traffic counted under an earlier daemon does not belong to this period.
             let start = if is_first { counters } else { Counters::default() };
@@ -59,7 +60,7 @@ impl Rates {
 
     pub fn of(&self, service: ServiceKey, server: Option<SocketAddr>) -> Counters {
         let rates = self.all.get(&(service, server)).map(|(_, rates)| *rates).unwrap_or_default();
-        rates.zip(rates, |rate, _| (rate + PARTS / 2) / PARTS)
+        rates.zip(rates, |rate, _| (rate + FIXED_POINT_SCALE / 2) / FIXED_POINT_SCALE)
     }
 
     pub fn total(&self) -> Counters {
@@ -68,7 +69,7 @@ impl Rates {
 
     pub fn zero(&mut self, service: Option<&ServiceKey>) {
         let Some(service) = service else {
-            *self = Rates { sampled: self.sampled, ..Rates::default() };
+            *self = RateEstimator { sampled: self.sampled, ..RateEstimator::default() };
             return;
         };
         let own = self.all.range((*service, None)..).map(|(name, _)| *name);

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 
 use lvs_model::api::{ServerView, ServiceView, TableView};
-use lvs_model::check::Health;
-use lvs_model::wanted::WantedService;
-use lvs_model::{Counters, Server, ServerFigures, Service, ServiceFigures, ServiceKey};
+use lvs_model::check::CheckHealth;
+use lvs_model::desired::DesiredService;
+use lvs_model::{Counters, Server, ServerStats, Service, ServiceKey, ServiceStats};
 use serde::{Deserialize, Serialize};
 
 use crate::Director;
-use crate::standing::{Planned, Standing};
+use crate::server_state::{PlannedServer, RealServerState};
 
 /// The status of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,13 +39,13 @@ pub struct ServerReport {
     #[serde(flatten)]
     pub view: ServerView,
     /// The server's state.
-    pub standing: Standing,
+    pub standing: RealServerState,
     /// Whether the server has reached its upper threshold.
     pub is_overloaded: bool,
     /// Whether ipvsadm created or changed the server.
     pub is_by_hand: bool,
     /// A description of each health check, with its results.
-    pub checks: Vec<(String, Health)>,
+    pub checks: Vec<(String, CheckHealth)>,
 }
 
 impl ServiceReport {
@@ -72,13 +72,10 @@ impl Director {
         plan.map_or(actual, |plan| &plan.service).clone()
     }
 
-    fn table_of<'a>(
-        &self,
-        services: impl Iterator<Item = (&'a ServiceKey, &'a ServiceFigures)>,
-    ) -> TableView {
-        let service = |(key, figures): (&ServiceKey, &ServiceFigures)| {
+    fn table_of<'a>(&self, services: impl Iterator<Item = (&'a ServiceKey, &'a ServiceStats)>) -> TableView {
+        let service = |(key, figures): (&ServiceKey, &ServiceStats)| {
             let listed =
-                |s: &&ServerFigures| self.planned(key, s.server.address).is_none_or(|p| p.listed.is_some());
+                |s: &&ServerStats| self.planned(key, s.server.address).is_none_or(|p| p.listed.is_some());
             ServiceView {
                 service: self.configured(&figures.service),
                 counters: figures.counters,
@@ -102,7 +99,7 @@ impl Director {
     pub fn report(&self) -> Vec<ServiceReport> {
         let missing = self.wanted.iter().filter(|(key, _)| !self.actual.contains_key(key));
         let missing = missing.map(|(_, (_, wanted))| {
-            self.service_report(&ServiceFigures {
+            self.service_report(&ServiceStats {
                 service: wanted.service.clone(),
                 counters: Counters::default(),
                 servers: Vec::new(),
@@ -113,11 +110,11 @@ impl Director {
         all
     }
 
-    fn planned(&self, key: &ServiceKey, server: SocketAddr) -> Option<&Planned> {
+    fn planned(&self, key: &ServiceKey, server: SocketAddr) -> Option<&PlannedServer> {
         self.plans.get(key)?.servers.iter().find(|planned| planned.server.address == server)
     }
 
-    fn server_view(&self, key: &ServiceKey, figures: &ServerFigures) -> ServerView {
+    fn server_view(&self, key: &ServiceKey, figures: &ServerStats) -> ServerView {
         let planned = self.planned(key, figures.server.address).filter(|p| p.server == figures.server);
         let weight = planned.and_then(|planned| planned.listed).unwrap_or(figures.server.weight);
         ServerView {
@@ -130,7 +127,7 @@ impl Director {
         }
     }
 
-    fn service_report(&self, figures: &ServiceFigures) -> ServiceReport {
+    fn service_report(&self, figures: &ServiceStats) -> ServiceReport {
         let key = &figures.service.key;
         let (hand, plan) = (self.hand.get(key), self.plans.get(key));
         let file = self.wanted.get(key).map(|(_, file)| file);
@@ -145,8 +142,9 @@ impl Director {
             }
             None => Some("another program's"),
         };
-        let one = |server: &ServerFigures| {
-            let idle = if server.server.weight == 0 { Standing::Quiesced } else { Standing::Up };
+        let one = |server: &ServerStats| {
+            let idle =
+                if server.server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
             let standing = self.planned(key, server.server.address).map_or(idle, |planned| planned.standing);
             self.server_report(key, server, standing, file)
         };
@@ -154,8 +152,11 @@ impl Director {
         for (address, _) in hand.iter().flat_map(|hand| &hand.servers).filter(|(_, server)| server.is_none())
         {
             let wanted = file.and_then(|file| file.servers.iter().find(|s| s.server.address == *address));
-            let figures = wanted.map(|wanted| crate::direct::unused(Server { weight: 0, ..wanted.server }));
-            servers.extend(figures.map(|figures| self.server_report(key, &figures, Standing::Deleted, file)));
+            let figures =
+                wanted.map(|wanted| crate::reconcile::unused(Server { weight: 0, ..wanted.server }));
+            servers.extend(
+                figures.map(|figures| self.server_report(key, &figures, RealServerState::Deleted, file)),
+            );
         }
         servers.sort_by_key(|server| server.view.server.address);
         ServiceReport {
@@ -173,9 +174,9 @@ impl Director {
     fn server_report(
         &self,
         key: &ServiceKey,
-        figures: &ServerFigures,
-        standing: Standing,
-        file: Option<&WantedService>,
+        figures: &ServerStats,
+        standing: RealServerState,
+        file: Option<&DesiredService>,
     ) -> ServerReport {
         let address = figures.server.address;
         let wanted = file.and_then(|file| file.servers.iter().find(|s| s.server.address == address));

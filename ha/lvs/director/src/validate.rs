@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use lvs_model::api::Refusal;
-use lvs_model::wanted::WantedService;
-use lvs_model::{Family, Forward, LOCAL_ADDRESSES_MAX, SERVERS_MAX, Server, Service, ServiceKey, WEIGHT_MAX};
+use lvs_model::api::TableChangeError;
+use lvs_model::desired::DesiredService;
+use lvs_model::{
+    Family, ForwardMethod, LOCAL_ADDRESSES_MAX, SERVERS_MAX, Server, Service, ServiceKey, WEIGHT_MAX,
+};
 
-fn require(is_so: bool, words: impl FnOnce() -> String) -> Result<(), Refusal> {
-    if is_so { Ok(()) } else { Err(Refusal::Invalid(words())) }
+fn require(is_so: bool, words: impl FnOnce() -> String) -> Result<(), TableChangeError> {
+    if is_so { Ok(()) } else { Err(TableChangeError::Invalid(words())) }
 }
 
 fn is_of_one_machine(ip: IpAddr) -> bool {
     !ip.is_multicast() && !matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
 }
 
-pub fn service(service: &Service) -> Result<(), Refusal> {
+pub fn service(service: &Service) -> Result<(), TableChangeError> {
     let family = service.key.family();
     match service.key {
         ServiceKey::Mark { mark, .. } => require(mark != 0, || "mark 0 is that of unmarked packets".into())?,
@@ -38,24 +40,24 @@ pub fn service(service: &Service) -> Result<(), Refusal> {
     })
 }
 
-pub fn server(key: &ServiceKey, server: &Server) -> Result<(), Refusal> {
+pub fn server(key: &ServiceKey, server: &Server) -> Result<(), TableChangeError> {
     let ip = server.address.ip();
     require(is_of_one_machine(ip) && !ip.is_unspecified(), || format!("{ip} is no address of one machine"))?;
     require(!matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()), || {
         format!("{ip} is link-local, and names no link; a routed address is right")
     })?;
     require(server.weight <= WEIGHT_MAX, || format!("a weight is {WEIGHT_MAX} at most"))?;
-    require(Family::of(ip) == key.family() || matches!(server.forward, Forward::Tunnel(_)), || {
+    require(Family::of(ip) == key.family() || matches!(server.forward, ForwardMethod::Tunnel(_)), || {
         format!("{ip} is of another family than its service: only a tunnel leads there")
     })?;
-    if server.lower > server.upper { Err(Refusal::Thresholds) } else { Ok(()) }
+    if server.lower > server.upper { Err(TableChangeError::Thresholds) } else { Ok(()) }
 }
 
-pub fn servers(count: usize) -> Result<(), Refusal> {
+pub fn servers(count: usize) -> Result<(), TableChangeError> {
     require(count <= SERVERS_MAX, || format!("a service has {SERVERS_MAX} real servers at most"))
 }
 
-pub fn wanted(wanted: &WantedService) -> Result<(), Refusal> {
+pub fn wanted(wanted: &DesiredService) -> Result<(), TableChangeError> {
     service(&wanted.service)?;
     servers(wanted.servers.len() + usize::from(wanted.sorry.is_some()))?;
     let mut seen = BTreeSet::new();
@@ -64,6 +66,7 @@ pub fn wanted(wanted: &WantedService) -> Result<(), Refusal> {
     }
     let all = wanted.servers.iter().map(|wanted| &wanted.server).chain(&wanted.sorry);
     all.into_iter().try_for_each(|one| {
-        server(&wanted.service.key, one).map_err(|why| Refusal::Invalid(format!("{}: {why}", one.address)))
+        server(&wanted.service.key, one)
+            .map_err(|why| TableChangeError::Invalid(format!("{}: {why}", one.address)))
     })
 }

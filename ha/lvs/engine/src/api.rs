@@ -2,25 +2,26 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-pub use lvs_director::{Drain, ServerReport, ServiceReport, Standing};
+pub use lvs_director::{DrainedServer, RealServerState, ServerReport, ServiceReport};
 use lvs_model::{
-    CONNECTIONS, Choice, Connection, Counters, PathView, Protocol, Scheduling, ServiceKey, sync, vrrp,
+    CONNECTIONS_DEFAULT, Connection, Counters, PathView, PredictedServer, Protocol, Scheduling, ServiceKey,
+    sync, vrrp,
 };
 use serde::{Deserialize, Serialize};
 
 /// The operations in addition to those of ipvsadm ([`lvs_model::api::op`]).
 pub mod op {
-    /// Returns a [`super::Status`]. Lists of its services may arrive first, as progress messages.
+    /// Returns a [`super::DirectorStatus`]. Lists of its services may arrive first, as progress messages.
     pub const STATUS: &str = "lvs.status";
-    /// Takes a [`super::Where`] and returns an [`super::Explanation`].
+    /// Takes a [`super::ExplainClientRequest`] and returns an [`super::ClientExplanation`].
     pub const EXPLAIN: &str = "lvs.explain";
-    /// Reloads the files and returns a [`super::Loaded`].
+    /// Reloads the files and returns a [`super::LoadedFilesSummary`].
     pub const RELOAD: &str = "lvs.reload";
     /// Adds a file's path, then reloads.
     pub const USE: &str = "lvs.use";
     /// Removes a file's path, then reloads.
     pub const FORGET: &str = "lvs.forget";
-    /// Takes a [`super::DrainWish`].
+    /// Takes a [`super::DrainRequest`].
     pub const DRAIN: &str = "lvs.drain";
     /// Takes [`super::PathSettings`].
     pub const PATH: &str = "lvs.path";
@@ -29,7 +30,7 @@ pub mod op {
 /// The data path that forwards packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Way {
+pub enum DataPathKind {
     /// For each interface, the fastest of the next three that works.
     #[default]
     Auto,
@@ -43,15 +44,15 @@ pub enum Way {
     Kernel,
 }
 
-impl Way {
+impl DataPathKind {
     /// The name of the corresponding command-line option.
     pub fn word(self) -> &'static str {
         match self {
-            Way::Auto => "auto",
-            Way::Xdp => "xdp",
-            Way::Tc => "tc",
-            Way::Packet => "packet",
-            Way::Kernel => "kernel",
+            DataPathKind::Auto => "auto",
+            DataPathKind::Xdp => "xdp",
+            DataPathKind::Tc => "tc",
+            DataPathKind::Packet => "packet",
+            DataPathKind::Kernel => "kernel",
         }
     }
 }
@@ -60,7 +61,7 @@ impl Way {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathSettings {
     /// The data path.
-    pub way: Way,
+    pub way: DataPathKind,
     /// The interfaces that get the program. If empty, all that need it.
     pub interfaces: Vec<String>,
     /// The table's capacity for connections and templates.
@@ -73,9 +74,9 @@ pub struct PathSettings {
 impl Default for PathSettings {
     fn default() -> PathSettings {
         PathSettings {
-            way: Way::Auto,
+            way: DataPathKind::Auto,
             interfaces: Vec::new(),
-            connections: CONNECTIONS,
+            connections: CONNECTIONS_DEFAULT,
             scheduling: Scheduling::default(),
         }
     }
@@ -83,16 +84,16 @@ impl Default for PathSettings {
 
 /// The request of `plinth lvs drain` and `undrain`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct DrainWish {
+pub struct DrainRequest {
     /// The real server.
-    pub server: Drain,
+    pub server: DrainedServer,
     /// True to drain the server, false to undrain it.
     pub is_drained: bool,
 }
 
 /// A summary of the loaded files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loaded {
+pub struct LoadedFilesSummary {
     /// The files' paths.
     pub files: Vec<String>,
     /// Number of virtual services.
@@ -109,7 +110,7 @@ pub struct Loaded {
 
 /// The status of a director.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Status {
+pub struct DirectorStatus {
     /// The settings that the administrator has chosen.
     pub settings: PathSettings,
     /// The active data path, or `None` if the director has no service.
@@ -117,15 +118,15 @@ pub struct Status {
     /// Whether the director is ready to take the virtual addresses.
     pub is_ready: bool,
     /// The loaded files.
-    pub loaded: Loaded,
+    pub loaded: LoadedFilesSummary,
     /// The status of each service.
     pub services: Vec<ServiceReport>,
     /// The total traffic of all services.
     pub total: Counters,
     /// The real servers that an administrator has drained.
-    pub drains: Vec<Drain>,
+    pub drains: Vec<DrainedServer>,
     /// The state of connection sync with other directors, or `None` if sync is off.
-    pub sync: Option<sync::View>,
+    pub sync: Option<sync::SyncView>,
     /// Some virtual addresses that get no new connections here, because they are not local. That is normal on a backup.
     #[serde(default)]
     pub absent_addresses: Vec<IpAddr>,
@@ -134,7 +135,7 @@ pub struct Status {
     #[serde(default)]
     pub blocked: Vec<String>,
     /// The status of each virtual router.
-    pub routers: Vec<vrrp::View>,
+    pub routers: Vec<vrrp::VrrpInstanceView>,
     /// Current problems.
     pub problems: Vec<String>,
 }
@@ -143,19 +144,19 @@ pub struct Status {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathStatus {
     /// The data path in use. It differs from the setting if that is `auto` and no program could be loaded.
-    pub way: Way,
+    pub way: DataPathKind,
     /// Why no program could be loaded.
     pub why: Option<String>,
     /// The state of the interfaces and the table.
     #[serde(flatten)]
     pub view: PathView,
     /// Statistics for the packets that reached the daemon.
-    pub daemon: Option<lvs_trap::View>,
+    pub daemon: Option<lvs_trap::TrapView>,
 }
 
 /// A request to explain which server a client is sent to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Where {
+pub struct ExplainClientRequest {
     /// The service that the client connects to.
     pub service: ServiceKey,
     /// The protocol of the client's packet.
@@ -166,11 +167,11 @@ pub struct Where {
     pub destination: SocketAddr,
 }
 
-/// The reply to a `Where` request.
+/// The reply to a `ExplainClientRequest` request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Explanation {
+pub struct ClientExplanation {
     /// What will happen to the client's next packet.
-    pub choice: Choice,
+    pub choice: PredictedServer,
     /// The explanation, as sentences.
     pub why: Vec<String>,
     /// Some of the client's current connections.

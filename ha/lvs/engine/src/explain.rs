@@ -2,16 +2,22 @@
 
 use std::net::SocketAddr;
 
-use lvs_model::{Choice, Connection, Scheduler, Shared, Tuple};
+use lvs_model::{Connection, PredictedServer, Scheduler, SharedPlane, Tuple};
 
-use crate::api::{Explanation, ServerReport, ServiceReport, Standing, Status, Where};
-use crate::{lock, path};
+use crate::api::{
+    ClientExplanation, DirectorStatus, ExplainClientRequest, RealServerState, ServerReport, ServiceReport,
+};
+use crate::{data_path, lock};
 
 /// Maximum number of the client's connections that are shown.
-const SHOWN_MAX: usize = 20;
+const CONNECTIONS_SHOWN_MAX: usize = 20;
 
-pub fn explain(plane: Option<&Shared>, status: &Status, question: &Where) -> Result<Explanation, String> {
-    let Where { service: key, protocol, client, destination } = *question;
+pub fn explain(
+    plane: Option<&SharedPlane>,
+    status: &DirectorStatus,
+    question: &ExplainClientRequest,
+) -> Result<ClientExplanation, String> {
+    let ExplainClientRequest { service: key, protocol, client, destination } = *question;
     let report = status.services.iter().find(|report| report.service.key == key);
     let (report, plane) = report.zip(plane).ok_or_else(|| format!("there is no service {key}"))?;
     if [client, destination].iter().any(|end| lvs_model::Family::of(end.ip()) != key.family()) {
@@ -19,42 +25,42 @@ pub fn explain(plane: Option<&Shared>, status: &Status, question: &Where) -> Res
     }
     let tuple = Tuple { protocol, source: client, destination };
     let choice = if report.servers.is_empty() {
-        Choice::Nobody
+        PredictedServer::Nobody
     } else {
         lock(plane).predict(&key, &tuple, reactor::clock::now()).map_err(|fault| fault.0)?
     };
     let mut connections = Vec::new();
-    path::walk(plane, &mut |piece| {
+    data_path::walk(plane, &mut |piece| {
         let is_its =
             |c: &&Connection| c.service == key && !c.is_template && c.tuple.source.ip() == client.ip();
-        connections.extend(piece.iter().filter(is_its).take(SHOWN_MAX - connections.len()));
+        connections.extend(piece.iter().filter(is_its).take(CONNECTIONS_SHOWN_MAX - connections.len()));
     })?;
     let mut why: Vec<String> = report.remark.iter().map(|remark| format!("{key}: {remark}.")).collect();
     why.extend(chosen(report, &choice, client));
     why.extend(
         report.servers.iter().map(|server| format!("{}: {}.", server.view.server.address, stands(server))),
     );
-    Ok(Explanation { choice, why, connections })
+    Ok(ClientExplanation { choice, why, connections })
 }
 
-fn chosen(report: &ServiceReport, choice: &Choice, client: SocketAddr) -> Vec<String> {
+fn chosen(report: &ServiceReport, choice: &PredictedServer, client: SocketAddr) -> Vec<String> {
     let (service, ip) = (&report.service, client.ip());
     let weight =
         |at| report.servers.iter().find(|s| s.view.server.address == at).map(|s| s.view.server.weight);
     let mut why = Vec::new();
     match choice {
-        Choice::Connection(c) => {
+        PredictedServer::Connection(c) => {
             let told = if c.is_adopted { ", of which another director has told" } else { "" };
             why.push(format!("{client} goes to {}: it has a connection there ({}){told}.", c.server, c.state.name()));
         }
-        Choice::Template(c) => {
+        PredictedServer::Template(c) => {
             let (masked, left) = (c.tuple.source.ip(), c.expires_ms.div_ceil(1000));
             why.push(format!("{ip} goes to {} by persistence: {masked} has a template there, for {left} s more.", c.server));
             if weight(c.server) == Some(0) {
                 why.push("That server is quiesced: the template ends with its last active connection.".into());
             }
         }
-        Choice::Scheduled(server) => {
+        PredictedServer::Scheduled(server) => {
             let (name, rule) = (service.scheduler.name(), rule(service.scheduler));
             why.push(format!("A new connection of {ip} goes to {server}: {name} takes {rule}."));
             if service.flags.port && client.port() == 0 {
@@ -64,13 +70,13 @@ fn chosen(report: &ServiceReport, choice: &Choice, client: SocketAddr) -> Vec<St
                 format!("It has no template that holds; the new one lasts {} s.", persistence.timeout_s)
             }));
         }
-        Choice::Nobody if report.is_served() => why.push(format!(
+        PredictedServer::Nobody if report.is_served() => why.push(format!(
             "{ip} is refused: {} takes {}, and that one takes nothing now. With sh and mh, `--sched-flags flag-1` tries others.",
             service.scheduler.name(),
             rule(service.scheduler)
         )),
-        Choice::Nobody => why.push(format!("{ip} is refused: no real server takes new connections.")),
-        Choice::Unknown => why.push(format!(
+        PredictedServer::Nobody => why.push(format!("{ip} is refused: no real server takes new connections.")),
+        PredictedServer::Unknown => why.push(format!(
             "ip_vs does not tell where its schedulers stand; {} takes {}.",
             service.scheduler.name(),
             rule(service.scheduler)
@@ -114,19 +120,19 @@ fn stands(server: &ServerReport) -> String {
     let failing: Vec<String> =
         failing.map(|(check, h)| format!("{check}: {}", h.why.as_deref().unwrap_or("fails"))).collect();
     match server.standing {
-        Standing::Up | Standing::Starting if server.is_overloaded => {
+        RealServerState::Up | RealServerState::Starting if server.is_overloaded => {
             format!("at its upper threshold of {}; {load}", view.server.upper)
         }
-        Standing::Up => load,
-        Standing::Starting => format!("it has come back, and its weight grows; {load}"),
-        Standing::Quiesced => format!("quiesced, and takes nothing new; {load}"),
-        Standing::Unchecked => "it waits for its first check".into(),
-        Standing::Down => format!("down: {}", failing.join("; ")),
-        Standing::Drained => format!("drained, until `plinth lvs undrain`; {load}"),
-        Standing::Leaving => format!("it left its file, and goes with its last connection; {load}"),
-        Standing::NoQuorum => "up, but too few others are: the sorry server takes its place".into(),
-        Standing::Sorry => format!("the sorry server, in use since too few others are up; {load}"),
-        Standing::Spare => "the sorry server, not needed now".into(),
-        Standing::Deleted => "deleted by hand, until its file changes or `ipvsadm -a` adds it".into(),
+        RealServerState::Up => load,
+        RealServerState::Starting => format!("it has come back, and its weight grows; {load}"),
+        RealServerState::Quiesced => format!("quiesced, and takes nothing new; {load}"),
+        RealServerState::Unchecked => "it waits for its first check".into(),
+        RealServerState::Down => format!("down: {}", failing.join("; ")),
+        RealServerState::Drained => format!("drained, until `plinth lvs undrain`; {load}"),
+        RealServerState::Leaving => format!("it left its file, and goes with its last connection; {load}"),
+        RealServerState::NoQuorum => "up, but too few others are: the sorry server takes its place".into(),
+        RealServerState::Sorry => format!("the sorry server, in use since too few others are up; {load}"),
+        RealServerState::Spare => "the sorry server, not needed now".into(),
+        RealServerState::Deleted => "deleted by hand, until its file changes or `ipvsadm -a` adds it".into(),
     }
 }

@@ -1,4 +1,4 @@
-//! The journal of ipvsadm's changes since [`LEFT`] was written, so that a change need not rewrite the whole table.
+//! The journal of ipvsadm's changes since [`RESTART_STATE_PATH`] was written, so that a change need not rewrite the whole table.
 //!
 //! Each entry is a zero byte followed by a versioned, checksummed text. An entry that a crash has cut short was never acknowledged,
 //! and is skipped. The file lives in /run and has to survive only the daemon, so it is not synced.
@@ -10,44 +10,45 @@ use std::os::unix::fs::OpenOptionsExt;
 use base::Root;
 use lvs_director::ServiceRecord;
 use serde::{Deserialize, Serialize};
-use state::{Damage, Stored};
+use state::{DecodeError, Stored};
 
-use crate::stored::{JOURNAL, LEFT, Left, MODE};
+use crate::state_files::{JOURNAL_PATH, RESTART_STATE_PATH, RestartState, STATE_FILE_MODE};
 
-/// With this many entries, the next change rewrites [`LEFT`]. Normally the next round does that first.
+/// With this many entries, the next change rewrites [`RESTART_STATE_PATH`]. Normally the next round does that first.
 pub const ENTRIES_MAX: usize = 16_384;
 
 #[derive(Serialize, Deserialize)]
-struct Entry {
-    /// The [`Left::generation`] that it applies to.
+struct JournalEntry {
+    /// The [`RestartState::generation`] that it applies to.
     generation: u64,
     services: Vec<ServiceRecord>,
 }
 
-impl Stored for Entry {
+impl Stored for JournalEntry {
     const VERSION: u32 = 1;
 }
 
 pub fn append(root: &Root, generation: u64, services: Vec<ServiceRecord>) -> io::Result<()> {
-    let text = state::to_bytes(&Entry { generation, services })?;
-    let mut file = OpenOptions::new().append(true).create(true).mode(MODE).open(root.join(JOURNAL))?;
+    let text = state::to_bytes(&JournalEntry { generation, services })?;
+    let mut file =
+        OpenOptions::new().append(true).create(true).mode(STATE_FILE_MODE).open(root.join(JOURNAL_PATH))?;
     file.write_all(&[&[0], &text[..]].concat())
 }
 
 pub fn remove(root: &Root) -> io::Result<()> {
-    std::fs::remove_file(root.join(JOURNAL))
+    std::fs::remove_file(root.join(JOURNAL_PATH))
         .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
 /// What the last daemon left, with its journal applied, and the number of entries in that journal.
-pub fn read(root: &Root) -> io::Result<(Left, usize)> {
-    let mut left = state::read::<Left>(&root.join(LEFT))?.unwrap_or_default();
-    let bytes = match std::fs::read(root.join(JOURNAL)) {
+pub fn read(root: &Root) -> io::Result<(RestartState, usize)> {
+    let mut left = state::read::<RestartState>(&root.join(RESTART_STATE_PATH))?.unwrap_or_default();
+    let bytes = match std::fs::read(root.join(JOURNAL_PATH)) {
         Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
-        read => read.map_err(|e| io::Error::new(e.kind(), format!("cannot read {JOURNAL}: {e}")))?,
+        read => read.map_err(|e| io::Error::new(e.kind(), format!("cannot read {JOURNAL_PATH}: {e}")))?,
     };
-    let parsed = bytes.split(|byte| *byte == 0).skip(1).map(state::from_bytes::<Entry>);
-    let entries: Vec<Result<Entry, Damage>> = parsed.collect();
+    let parsed = bytes.split(|byte| *byte == 0).skip(1).map(state::from_bytes::<JournalEntry>);
+    let entries: Vec<Result<JournalEntry, DecodeError>> = parsed.collect();
     let (count, generation) = (entries.len(), left.generation);
     let current = entries.into_iter().flatten().filter(|entry| entry.generation == generation);
     left.director.apply(current.flat_map(|entry| entry.services));

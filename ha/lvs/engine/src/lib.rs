@@ -12,15 +12,15 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;
+mod config_files;
+mod connection_sync;
+mod data_path;
 mod explain;
-mod files;
 mod journal;
-mod path;
-mod running;
-mod scripts;
-mod sharing;
-mod signs;
-mod stored;
+mod runtime;
+mod script_queue;
+mod shared_flags;
+mod state_files;
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -29,32 +29,34 @@ use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
 use base::{Root, lock};
-use health::{Probe, Scope, Subject};
-use lvs_model::api::{Change, Refusal, TableView};
+use health::{FailureScope, Probe, ProbeSubject};
+use lvs_model::api::{TableChange, TableChangeError, TableView};
 use lvs_model::{Connection, HEALTH_SCOPE, STALL_TIMEOUT, ServiceKey, sync};
 use lvs_trap::{FlushWatcher, Trap};
 
-use crate::api::{DrainWish, Explanation, Loaded, PathSettings, Status, Where};
-use crate::files::Watched;
-pub use crate::files::{FOLDER, check};
-use crate::running::{EDITED, Running};
-use crate::signs::Signs;
+use crate::api::{
+    ClientExplanation, DirectorStatus, DrainRequest, ExplainClientRequest, LoadedFilesSummary, PathSettings,
+};
+use crate::config_files::WatchedFiles;
+pub use crate::config_files::{CONFIG_DIR, check};
+use crate::runtime::{DirectorRuntime, TOPIC_FILE_EDITED};
+use crate::shared_flags::SharedFlags;
 
 /// The interval between housekeeping steps of the data path.
-const TICK: Duration = Duration::from_millis(250);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 /// How long `glance` waits for the director's lock.
-const PATIENCE: Duration = Duration::from_secs(2);
+const STATUS_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between checks of the files.
-const LOOK: Duration = Duration::from_secs(1);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of file checks between two lookups of the cluster's nodes and key.
-const LOOKS_A_SEARCH: u32 = 10;
+const POLLS_PER_PEER_LOOKUP: u32 = 10;
 
 /// The services that the director needs from its node.
-pub trait Node: Send + Sync {
+pub trait DirectorHost: Send + Sync {
     /// The key that authenticates datagrams to other directors, or `None` if the node has no key.
     fn key(&self) -> Result<Option<Vec<u8>>, String>;
     /// The other nodes of the cluster, or `None` if the node is not in a cluster.
-    fn peers(&self) -> Result<Option<sync::Settings>, String>;
+    fn peers(&self) -> Result<Option<sync::SyncSettings>, String>;
     /// Asks the iSCSI sessions with these connections to log out. Each connection is given as the target's end and the remote
     /// end.
     fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), String>;
@@ -63,23 +65,23 @@ pub trait Node: Send + Sync {
 /// The load balancer of one node.
 pub struct Engine {
     root: Root,
-    node: Arc<dyn Node>,
-    running: Mutex<Running>,
+    node: Arc<dyn DirectorHost>,
+    running: Mutex<DirectorRuntime>,
     /// Held while files are read, which may block on the name service.
-    watched: Mutex<Watched>,
+    watched: Mutex<WatchedFiles>,
     /// Held here until the threads start.
     woken: Mutex<Option<Receiver<()>>>,
-    signs: Arc<Signs>,
+    signs: Arc<SharedFlags>,
     /// The result of the last `glance`.
-    seen: Mutex<Arc<Status>>,
+    seen: Mutex<Arc<DirectorStatus>>,
 }
 
 impl Engine {
     /// Starts from the previous daemon's state and from the files. Problems with either appear in the status.
-    pub fn start(root: &Root, node: Arc<dyn Node>) -> Arc<Engine> {
+    pub fn start(root: &Root, node: Arc<dyn DirectorHost>) -> Arc<Engine> {
         let (wake, woken) = sync_channel(1);
-        let signs = Arc::new(Signs::new(wake));
-        let running = Running::new(root, Arc::clone(&node), Arc::clone(&signs));
+        let signs = Arc::new(SharedFlags::new(wake));
+        let running = DirectorRuntime::new(root, Arc::clone(&node), Arc::clone(&signs));
         let engine = Arc::new(Engine {
             root: root.clone(),
             node,
@@ -94,17 +96,17 @@ impl Engine {
             Ok(true) => tracing::info!("lvs: removed the tables plinth_lvs that came from a saved ruleset"),
             Err(e) => tracing::warn!("lvs: cannot remove the tables plinth_lvs of a saved ruleset: {e}"),
         }
-        let read =
-            files::listed(root).and_then(|paths| files::read_at_start(&paths, &mut lock(&engine.watched)));
+        let read = config_files::listed(root)
+            .and_then(|paths| config_files::read_at_start(&paths, &mut lock(&engine.watched)));
         if let Err(why) = engine.with(|running| running.load(read)) {
             tracing::error!("lvs: {why}");
-            engine.with(Running::round);
+            engine.with(DirectorRuntime::round);
         }
         engine
     }
 
     /// Runs `work` under the lock, then starts or wakes the threads if they have something to do.
-    fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut Running) -> T) -> T {
+    fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut DirectorRuntime) -> T) -> T {
         let mut running = lock(&self.running);
         let was_at_work = running.is_at_work();
         let done = work(&mut running);
@@ -141,8 +143,8 @@ impl Engine {
     }
 
     /// Applies changes from `ipvsadm`.
-    pub fn change(self: &Arc<Self>, changes: &[Change]) -> Vec<Option<Refusal>> {
-        if changes.iter().any(|change| matches!(change, Change::StartDaemon(..))) {
+    pub fn change(self: &Arc<Self>, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
+        if changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..))) {
             self.search();
         }
         self.with(|running| running.change(changes))
@@ -156,37 +158,37 @@ impl Engine {
     /// Streams the connections for `ipvsadm -L -c`, in chunks.
     pub fn connections(&self, piece: &mut dyn FnMut(&[Connection])) -> Result<(), String> {
         let plane = lock(&self.running).plane();
-        plane.map_or(Ok(()), |plane| path::walk(&plane, piece))
+        plane.map_or(Ok(()), |plane| data_path::walk(&plane, piece))
     }
 
     /// Returns the full status.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> DirectorStatus {
         lock(&self.running).status()
     }
 
     /// Returns the status for the node's status and metrics, which must not block on a busy director. If the director stays busy,
     /// returns the previous status.
-    pub fn glance(&self) -> Arc<Status> {
+    pub fn glance(&self) -> Arc<DirectorStatus> {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < STATUS_LOCK_TIMEOUT {
             let status = match self.running.try_lock() {
                 Ok(mut running) => running.status(),
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner().status(),
                 Err(TryLockError::WouldBlock) => {
-                    std::thread::sleep(PATIENCE / 200);
+                    std::thread::sleep(STATUS_LOCK_TIMEOUT / 200);
                     continue;
                 }
             };
             *lock(&self.seen) = Arc::new(status);
             return Arc::clone(&lock(&self.seen));
         }
-        let mut old = Status::clone(&lock(&self.seen));
+        let mut old = DirectorStatus::clone(&lock(&self.seen));
         old.problems.insert(0, "the director is busy: what is said of it is not of this moment".into());
         Arc::new(old)
     }
 
     /// Explains which server a client is sent to, and why.
-    pub fn explain(&self, question: &Where) -> Result<Explanation, String> {
+    pub fn explain(&self, question: &ExplainClientRequest) -> Result<ClientExplanation, String> {
         let (plane, status) = {
             let mut running = lock(&self.running);
             (running.plane(), running.status())
@@ -195,12 +197,12 @@ impl Engine {
     }
 
     /// Reloads the files. If any file is invalid, nothing changes.
-    pub fn reload(self: &Arc<Self>) -> Result<Loaded, String> {
+    pub fn reload(self: &Arc<Self>) -> Result<LoadedFilesSummary, String> {
         self.load(&mut lock(&self.watched))
     }
 
-    fn load(self: &Arc<Self>, watched: &mut Watched) -> Result<Loaded, String> {
-        let read = files::listed(&self.root).and_then(|paths| files::read(&paths, watched));
+    fn load(self: &Arc<Self>, watched: &mut WatchedFiles) -> Result<LoadedFilesSummary, String> {
+        let read = config_files::listed(&self.root).and_then(|paths| config_files::read(&paths, watched));
         self.search();
         self.with(|running| running.load(read))
     }
@@ -208,30 +210,31 @@ impl Engine {
     /// Looks up the cluster's nodes and key, once there is a plane that needs them.
     fn search(&self) {
         let has_plane = lock(&self.running).plane().is_some();
-        let others = has_plane.then(|| sharing::Others::of(self.node.as_ref()));
+        let others = has_plane.then(|| connection_sync::SyncPeers::of(self.node.as_ref()));
         lock(&self.running).set_others(others);
     }
 
     /// Adds a file to the director's configuration.
-    pub fn use_file(self: &Arc<Self>, path: &str) -> Result<Loaded, String> {
+    pub fn use_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
         let mut watched = lock(&self.watched);
-        let link = files::link(&self.root, path)?;
-        let read = files::listed(&self.root).and_then(|paths| files::read(&paths, &mut Watched::default()));
+        let link = config_files::link(&self.root, path)?;
+        let read = config_files::listed(&self.root)
+            .and_then(|paths| config_files::read(&paths, &mut WatchedFiles::default()));
         match (read, link) {
-            (Err(why), Some(link)) => files::unlink(&link).and(Err(why)),
+            (Err(why), Some(link)) => config_files::unlink(&link).and(Err(why)),
             _ => self.load(&mut watched),
         }
     }
 
     /// Removes a file from the director's configuration.
-    pub fn forget_file(self: &Arc<Self>, path: &str) -> Result<Loaded, String> {
+    pub fn forget_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
         let mut watched = lock(&self.watched);
-        files::unlink(&files::link_to(&self.root, path)?)?;
+        config_files::unlink(&config_files::link_to(&self.root, path)?)?;
         self.load(&mut watched).map_err(|why| format!("it is forgotten, and its services stay: {why}"))
     }
 
     /// Drains or undrains a real server.
-    pub fn drain(self: &Arc<Self>, wish: &DrainWish) -> Result<(), String> {
+    pub fn drain(self: &Arc<Self>, wish: &DrainRequest) -> Result<(), String> {
         self.with(|running| running.drain(wish))
     }
 
@@ -258,11 +261,11 @@ pub fn withdraw(root: &Root) -> Result<bool, String> {
     if !left.is_open {
         return Trap::remove_stale_rules().map_err(|e| e.to_string());
     }
-    let settings =
-        state::read::<stored::Settings>(&root.join(stored::SETTINGS)).map_err(|e| e.to_string())?;
+    let settings = state::read::<state_files::PersistedSettings>(&root.join(state_files::SETTINGS_PATH))
+        .map_err(|e| e.to_string())?;
     let owned: Vec<_> = lvs_director::Director::new(left.director).owned().copied().collect();
-    path::DataPath::open(&settings.unwrap_or_default().path)?.close(&owned, false)?;
-    for path in [stored::CONNECTIONS, stored::JOURNAL, stored::LEFT]
+    data_path::DataPath::open(&settings.unwrap_or_default().path)?.close(&owned, false)?;
+    for path in [state_files::CONNECTIONS_PATH, state_files::JOURNAL_PATH, state_files::RESTART_STATE_PATH]
         .map(|path| root.join(path))
         .iter()
         .filter(|path| path.exists())
@@ -273,9 +276,9 @@ pub fn withdraw(root: &Root) -> Result<bool, String> {
 }
 
 fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
-    let probe = Probe::new(Subject {
+    let probe = Probe::new(ProbeSubject {
         name: "the load balancer's director thread".into(),
-        scope: Scope::Device(HEALTH_SCOPE.into()),
+        scope: FailureScope::Device(HEALTH_SCOPE.into()),
         stall_timeout: STALL_TIMEOUT,
         remedy: "failed real servers stay in the table; run `systemctl restart plinthd`".into(),
     });
@@ -284,7 +287,7 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
         lock(&engine.running).tend()
     };
     while let Some(is_at_work) = engine.upgrade().map(tend) {
-        let patience = if is_at_work { TICK } else { Duration::MAX };
+        let patience = if is_at_work { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
         if woken.recv_timeout(patience) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
@@ -294,9 +297,9 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
 /// The thread for work that may block on a disk or the name service.
 fn look(engine: &Weak<Engine>) {
     let (mut searched, mut was_edited) = (Instant::now(), false);
-    let probe = Probe::new(Subject {
+    let probe = Probe::new(ProbeSubject {
         name: "the thread that reads the load balancer's files".into(),
-        scope: Scope::Report,
+        scope: FailureScope::Report,
         stall_timeout: STALL_TIMEOUT,
         remedy: "check the name service and the file systems behind `ls -lL /etc/plinth/lvs`".into(),
     });
@@ -305,11 +308,12 @@ fn look(engine: &Weak<Engine>) {
         FlushWatcher::open().inspect_err(|e| tracing::debug!("lvs: cannot watch nftables: {e}")).ok();
     loop {
         let wake = || engine.upgrade().iter().for_each(|engine| engine.signs.wake());
-        if flushes.as_ref().is_none_or(|flushes| flushes.watch(LOOK, wake).is_err()) {
-            std::thread::sleep(LOOK);
+        if flushes.as_ref().is_none_or(|flushes| flushes.watch(FILE_POLL_INTERVAL, wake).is_err()) {
+            std::thread::sleep(FILE_POLL_INTERVAL);
         }
         let Some(engine) = engine.upgrade() else { return };
-        let (_in_flight, is_search_due) = (probe.begin(), searched.elapsed() >= LOOK * LOOKS_A_SEARCH);
+        let (_in_flight, is_search_due) =
+            (probe.begin(), searched.elapsed() >= FILE_POLL_INTERVAL * POLLS_PER_PEER_LOOKUP);
         let mut watched = lock(&engine.watched);
         if (watched.has_changed() || (is_search_due && watched.has_become_readable()))
             && let Err(why) = engine.load(&mut watched)
@@ -320,7 +324,7 @@ fn look(engine: &Weak<Engine>) {
             |path| format!("{path} has changed since it was read: run `plinth lvs reload` to apply it");
         let edited = watched.edited().map(edited);
         if std::mem::replace(&mut was_edited, edited.is_some()) || edited.is_some() {
-            lock(&engine.running).complain(EDITED, edited);
+            lock(&engine.running).complain(TOPIC_FILE_EDITED, edited);
         }
         drop(watched);
         if is_search_due {

@@ -13,23 +13,23 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{Entropy, Mono, lock};
-use lvs_model::sync::{Reach, Settings, View};
-use lvs_model::{Shared, Timeouts};
-use lvs_sync::Machine;
+use lvs_model::sync::{SyncSettings, SyncTransport, SyncView};
+use lvs_model::{SharedPlane, Timeouts};
+use lvs_sync::SyncStateMachine;
 use reactor::SystemEntropy;
 use reactor::clock::now;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
-use crate::socket::Socket;
+use crate::socket::SyncSocket;
 
 /// Maximum number of datagrams read before the state machine runs.
 const READS_MAX: usize = 256;
 /// The interval between checks that the interface has not been recreated.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State shared between a [`Handover`] and its thread. None of these locks is held while waiting for the plane's lock.
-struct Between {
-    view: Mutex<View>,
+struct HandoverShared {
+    view: Mutex<SyncView>,
     timeouts: Mutex<Timeouts>,
     ends: AtomicBool,
     wake: OwnedFd,
@@ -38,7 +38,7 @@ struct Between {
 /// Keeps a plane in sync with the planes of other directors. When dropped, it sends them the remaining changes for up to one
 /// second, which requires the plane's lock.
 pub struct Handover {
-    between: Arc<Between>,
+    between: Arc<HandoverShared>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -48,29 +48,36 @@ impl Handover {
     /// # Errors
     /// Fails if the settings are invalid, the interface does not exist, or the port is in use.
     #[allow(clippy::needless_pass_by_value, reason = "no copy of the key is left with the caller")]
-    pub fn start(settings: &Settings, key: Option<Vec<u8>>, plane: Shared) -> io::Result<Handover> {
-        let socket = Socket::open(&settings.reach)?;
-        let machine = Machine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
+    pub fn start(settings: &SyncSettings, key: Option<Vec<u8>>, plane: SharedPlane) -> io::Result<Handover> {
+        let socket = SyncSocket::open(&settings.reach)?;
+        let machine = SyncStateMachine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
         if key.is_none() {
             tracing::info!(
                 "lvs: sync is not authenticated: without a key, whoever reaches its port can add connections"
             );
         }
-        let between = Arc::new(Between {
+        let between = Arc::new(HandoverShared {
             view: Mutex::new(machine.view(now())),
             timeouts: Mutex::default(),
             ends: AtomicBool::new(false),
             wake: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         });
         let reach = settings.reach.clone();
-        let runner =
-            Runner { machine, socket, reach, plane, between: between.clone(), failed: None, problem: None };
+        let runner = HandoverWorker {
+            machine,
+            socket,
+            reach,
+            plane,
+            between: between.clone(),
+            failed: None,
+            problem: None,
+        };
         let thread = std::thread::Builder::new().name("lvs-sync".into()).spawn(move || runner.run())?;
         Ok(Handover { between, thread: Some(thread) })
     }
 
     /// The current sync status.
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> SyncView {
         lock(&self.between.view).clone()
     }
 
@@ -91,24 +98,24 @@ impl Drop for Handover {
     }
 }
 
-struct Runner {
-    machine: Machine,
-    socket: Socket,
-    reach: Reach,
-    plane: Shared,
-    between: Arc<Between>,
+struct HandoverWorker {
+    machine: SyncStateMachine,
+    socket: SyncSocket,
+    reach: SyncTransport,
+    plane: SharedPlane,
+    between: Arc<HandoverShared>,
     /// The first send error since the last interface check.
     failed: Option<String>,
     /// The problem that the last interface check found.
     problem: Option<String>,
 }
 
-impl Runner {
+impl HandoverWorker {
     fn run(mut self) {
-        let (mut buffer, mut look_at) = (vec![0; 1 << 16], now() + LOOK_EVERY);
-        let probe = health::Probe::new(health::Subject {
+        let (mut buffer, mut look_at) = (vec![0; 1 << 16], now() + INTERFACE_POLL_INTERVAL);
+        let probe = health::Probe::new(health::ProbeSubject {
             name: "the load balancer's sync thread".into(),
-            scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+            scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
             stall_timeout: lvs_model::STALL_TIMEOUT,
             remedy: "a failover would lose connections; run `systemctl restart plinthd`".into(),
         });
@@ -136,7 +143,7 @@ impl Runner {
                 }
             }
             if listened >= look_at {
-                look_at = listened + LOOK_EVERY;
+                look_at = listened + INTERFACE_POLL_INTERVAL;
                 self.look();
             }
             self.publish(listened);
@@ -144,7 +151,7 @@ impl Runner {
     }
 
     fn wait(&self, until: Mono) {
-        let time = until.since(now()).min(LOOK_EVERY);
+        let time = until.since(now()).min(INTERFACE_POLL_INTERVAL);
         let time = Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos().into() };
         let mut fds =
             [PollFd::new(&self.socket.udp, PollFlags::IN), PollFd::new(&self.between.wake, PollFlags::IN)];
@@ -158,7 +165,7 @@ impl Runner {
     fn look(&mut self) {
         let renewed = socket::link_of(&self.reach).and_then(|link| {
             if link != self.socket.link {
-                self.socket = Socket::open(&self.reach)?;
+                self.socket = SyncSocket::open(&self.reach)?;
             }
             Ok(())
         });

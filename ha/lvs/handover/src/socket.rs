@@ -3,14 +3,14 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
-use interfaces::Kernel;
-use lvs_model::sync::Reach;
+use interfaces::RtnetlinkSocket;
+use lvs_model::sync::SyncTransport;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 /// Enough for the data that several directors may have in flight.
 const BUFFER_BYTES: usize = 4 << 20;
 
-pub(crate) struct Socket {
+pub(crate) struct SyncSocket {
     pub udp: UdpSocket,
     /// The interface index, or 0 for unicast peers.
     pub link: u32,
@@ -21,24 +21,24 @@ fn invalid(text: String) -> io::Error {
 }
 
 /// Returns the interface's current index, or 0 for unicast peers.
-pub(crate) fn link_of(reach: &Reach) -> io::Result<u32> {
-    let Reach::Group { interface, .. } = reach else { return Ok(0) };
-    let link = Kernel::open()?.links()?.into_iter().find(|link| link.name == *interface);
+pub(crate) fn link_of(reach: &SyncTransport) -> io::Result<u32> {
+    let SyncTransport::Group { interface, .. } = reach else { return Ok(0) };
+    let link = RtnetlinkSocket::open()?.links()?.into_iter().find(|link| link.name == *interface);
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("there is no interface {interface}"));
     link.map(|link| link.index).ok_or_else(missing)
 }
 
-impl Socket {
-    pub fn open(reach: &Reach) -> io::Result<Socket> {
+impl SyncSocket {
+    pub fn open(reach: &SyncTransport) -> io::Result<SyncSocket> {
         let address = match reach {
-            Reach::Group { address, .. } if !address.ip().is_multicast() => {
+            SyncTransport::Group { address, .. } if !address.ip().is_multicast() => {
                 return Err(invalid(format!(
                     "{} is no multicast group, as 224.0.0.81 or ff02::81 are",
                     address.ip()
                 )));
             }
-            Reach::Group { address, .. } => *address,
-            Reach::Peers { own, others } => {
+            SyncTransport::Group { address, .. } => *address,
+            SyncTransport::Peers { own, others } => {
                 match others.iter().find(|other| other.is_ipv4() != own.is_ipv4()) {
                     Some(other) => {
                         return Err(invalid(format!(
@@ -52,7 +52,7 @@ impl Socket {
         let link = link_of(reach)?;
         let udp = bind(reach, address, link)
             .map_err(|e| io::Error::new(e.kind(), format!("UDP {address}: {e}")))?;
-        Ok(Socket { udp, link })
+        Ok(SyncSocket { udp, link })
     }
 
     pub fn send(&self, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
@@ -67,7 +67,7 @@ fn scoped(address: SocketAddr, link: u32) -> SocketAddr {
     }
 }
 
-fn bind(reach: &Reach, address: SocketAddr, link: u32) -> io::Result<UdpSocket> {
+fn bind(reach: &SyncTransport, address: SocketAddr, link: u32) -> io::Result<UdpSocket> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
@@ -78,9 +78,9 @@ fn bind(reach: &Reach, address: SocketAddr, link: u32) -> io::Result<UdpSocket> 
         .or_else(|_| sockopt::set_socket_send_buffer_size(&fd, BUFFER_BYTES))?;
     match (reach, address.ip()) {
         // The local address may be configured after the daemon starts.
-        (Reach::Peers { .. }, IpAddr::V4(_)) => sockopt::set_ip_freebind(&fd, true)?,
-        (Reach::Peers { .. }, IpAddr::V6(_)) => sockopt::set_ipv6_freebind(&fd, true)?,
-        (Reach::Group { ttl, .. }, ip) => {
+        (SyncTransport::Peers { .. }, IpAddr::V4(_)) => sockopt::set_ip_freebind(&fd, true)?,
+        (SyncTransport::Peers { .. }, IpAddr::V6(_)) => sockopt::set_ipv6_freebind(&fd, true)?,
+        (SyncTransport::Group { ttl, .. }, ip) => {
             sockopt::set_socket_reuseaddr(&fd, true)?;
             crate::sys::bind_to_link(&fd, link)?;
             let (any, ttl) = (Ipv4Addr::UNSPECIFIED, u32::from(*ttl).max(1));

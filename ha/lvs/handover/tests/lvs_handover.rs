@@ -6,9 +6,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use lvs_model::sync::{GROUP, Reach, Settings};
+use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
 use lvs_model::{
-    Flows, Forward, Plane, Protocol, Scheduler, Seen, Server, Service, ServiceKey, TcpFlags, Tuple, Verdict,
+    Flows, ForwardMethod, PacketInfo, PacketVerdict, Plane, Protocol, Scheduler, Server, Service, ServiceKey,
+    TcpFlags, Tuple,
 };
 use lvs_table::Table;
 use plinth_lvs_handover::Handover;
@@ -28,12 +29,14 @@ impl Host {
 
     fn start(
         &self,
-        reach: Reach,
+        reach: SyncTransport,
         key: Option<&[u8]>,
         table: &Arc<Mutex<Table>>,
     ) -> std::io::Result<Handover> {
         let (key, table) = (key.map(<[u8]>::to_vec), table.clone());
-        self.0.inside(|| Ok(Handover::start(&Settings { id: 7, reach, bytes_max: 0 }, key, table))).unwrap()
+        self.0
+            .inside(|| Ok(Handover::start(&SyncSettings { id: 7, reach, bytes_max: 0 }, key, table)))
+            .unwrap()
     }
 }
 
@@ -59,8 +62,8 @@ fn address(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-fn group(address: SocketAddr) -> Reach {
-    Reach::Group { interface: "sync0".into(), address, ttl: 1 }
+fn group(address: SocketAddr) -> SyncTransport {
+    SyncTransport::Group { interface: "sync0".into(), address, ttl: 1 }
 }
 
 fn table() -> Arc<Mutex<Table>> {
@@ -68,7 +71,7 @@ fn table() -> Arc<Mutex<Table>> {
     let key = ServiceKey::Port { protocol: Protocol::Udp, address: address("192.0.2.1:53") };
     table.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
     for n in 1..=3 {
-        table.set_server(&key, &Server::new(([10, 1, 0, n], 53).into(), Forward::Nat, 1)).unwrap();
+        table.set_server(&key, &Server::new(([10, 1, 0, n], 53).into(), ForwardMethod::Nat, 1)).unwrap();
     }
     Arc::new(Mutex::new(table))
 }
@@ -77,9 +80,9 @@ fn table() -> Arc<Mutex<Table>> {
 fn send(table: &Mutex<Table>, client: u32) -> SocketAddr {
     let source = ((0x0b00_0000 + client).to_be_bytes(), 999).into();
     let tuple = Tuple { protocol: Protocol::Udp, source, destination: address("192.0.2.1:53") };
-    let seen = Seen { tuple, flags: TcpFlags(0), mark: 0, bytes: 64 };
+    let seen = PacketInfo { tuple, flags: TcpFlags(0), mark: 0, bytes: 64 };
     match table.lock().unwrap().packet(&seen, reactor::clock::now()) {
-        Verdict::Forward(found) => found.course.destination,
+        PacketVerdict::Forward(found) => found.course.destination,
         other => panic!("{other:?}"),
     }
 }
@@ -89,7 +92,7 @@ fn entries(table: &Mutex<Table>) -> u32 {
 }
 
 /// Set `ENTRIES=1000000` to test a large table.
-fn hands_over(reaches: &[Reach; 2], key: Option<&[u8]>) {
+fn hands_over(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
     let count = std::env::var("ENTRIES").map_or(20_000, |count| count.parse().unwrap());
     let (hosts, tables) = (hosts(), [table(), table()]);
     let mut servers: Vec<_> = (0..count).map(|client| send(&tables[0], client)).collect();
@@ -116,14 +119,14 @@ fn hands_over(reaches: &[Reach; 2], key: Option<&[u8]>) {
     }
 }
 
-fn peers(one: &str, two: &str) -> [Reach; 2] {
+fn peers(one: &str, two: &str) -> [SyncTransport; 2] {
     [(one, two), (two, one)]
-        .map(|(own, other)| Reach::Peers { own: address(own), others: vec![address(other)] })
+        .map(|(own, other)| SyncTransport::Peers { own: address(own), others: vec![address(other)] })
 }
 
 #[test]
 fn in_a_group_of_ipv4_needs_root() {
-    hands_over(&[group(GROUP), group(GROUP)], None);
+    hands_over(&[group(IPVS_SYNC_GROUP), group(IPVS_SYNC_GROUP)], None);
 }
 
 #[test]
@@ -144,7 +147,7 @@ fn between_peers_of_ipv6_needs_root() {
 #[test]
 fn an_interface_that_is_made_anew_is_found_again_needs_root() {
     let (hosts, tables) = (hosts(), [table(), table()]);
-    let both = [0, 1].map(|n| hosts[n].start(group(GROUP), None, &tables[n]).unwrap());
+    let both = [0, 1].map(|n| hosts[n].start(group(IPVS_SYNC_GROUP), None, &tables[n]).unwrap());
     wait_for("company", || both[0].view().peers.iter().any(|peer| peer.hears_us));
     hosts[0].ip("link delete sync0");
     let says = |words| both[1].view().problems.iter().any(|problem| problem.contains(words));
@@ -158,7 +161,7 @@ fn an_interface_that_is_made_anew_is_found_again_needs_root() {
 fn bad_settings_are_refused_in_words_needs_root() {
     let (hosts, table) = (hosts(), table());
     let refusal = |reach| hosts[0].start(reach, None, &table).err().unwrap().to_string();
-    let elsewhere = Reach::Group { interface: "eth9".into(), address: GROUP, ttl: 1 };
+    let elsewhere = SyncTransport::Group { interface: "eth9".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
     assert_eq!(refusal(elsewhere), "there is no interface eth9");
     assert!(refusal(group(address("10.9.0.2:8848"))).starts_with("10.9.0.2 is no multicast group"));
     assert!(refusal(peers("10.9.0.1:1", "[fd09::2]:1")[0].clone()).ends_with("their families differ"));

@@ -6,21 +6,25 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Lines};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use lvs_model::{Connection, Family, Forward, Protocol, Server, ServiceFigures, ServiceKey, State, Tuple};
+use lvs_model::{
+    Connection, Family, FlowState, ForwardMethod, Protocol, Server, ServiceKey, ServiceStats, Tuple,
+};
 
 /// Like ip_vs_conn, but also shows which connections came from another director.
-const LIST: &str = "/proc/thread-self/net/ip_vs_conn_sync";
+const CONNECTION_LIST_PATH: &str = "/proc/thread-self/net/ip_vs_conn_sync";
 /// Maximum number of lines per chunk.
-const PIECE_MAX: usize = 2048;
+const CHUNK_LINES_MAX: usize = 2048;
 
 /// The servers of each service.
 #[derive(Debug)]
-pub struct Owners(BTreeMap<ServiceKey, Vec<Server>>);
+pub struct ServersByService(BTreeMap<ServiceKey, Vec<Server>>);
 
-impl Owners {
+impl ServersByService {
     /// Collects the servers in `table`.
-    pub fn of(table: &[ServiceFigures]) -> Owners {
-        Owners(table.iter().map(|s| (s.service.key, s.servers.iter().map(|s| s.server).collect())).collect())
+    pub fn of(table: &[ServiceStats]) -> ServersByService {
+        ServersByService(
+            table.iter().map(|s| (s.service.key, s.servers.iter().map(|s| s.server).collect())).collect(),
+        )
     }
 
     fn server(&self, service: &ServiceKey, destination: SocketAddr) -> Option<&Server> {
@@ -61,12 +65,15 @@ impl Owners {
             }
             _ => self.service(&tuple, destination),
         };
-        let state =
-            if state == "ASSURED" { State::None } else { State::ALL.iter().find(|s| s.1 == state)?.0 };
+        let state = if state == "ASSURED" {
+            FlowState::None
+        } else {
+            FlowState::ALL.iter().find(|s| s.1 == state)?.0
+        };
         // Assume NAT for a removed server, because that keeps the port as listed.
         let (server, forward) = self
             .server(&service, destination)
-            .map_or((destination, Forward::Nat), |s| (s.address, s.forward));
+            .map_or((destination, ForwardMethod::Nat), |s| (s.address, s.forward));
         Some(Connection {
             service,
             tuple,
@@ -92,19 +99,22 @@ fn address(ip: &str, port: &str) -> Option<SocketAddr> {
 
 /// A walk through the list.
 #[derive(Debug)]
-pub(crate) struct Walk {
+pub(crate) struct ConnectionListWalk {
     lines: Lines<BufReader<File>>,
-    owners: Owners,
+    owners: ServersByService,
 }
 
-impl Walk {
-    pub(crate) fn begin(table: &[ServiceFigures]) -> io::Result<Walk> {
-        Ok(Walk { lines: BufReader::new(File::open(LIST)?).lines(), owners: Owners::of(table) })
+impl ConnectionListWalk {
+    pub(crate) fn begin(table: &[ServiceStats]) -> io::Result<ConnectionListWalk> {
+        Ok(ConnectionListWalk {
+            lines: BufReader::new(File::open(CONNECTION_LIST_PATH)?).lines(),
+            owners: ServersByService::of(table),
+        })
     }
 
     /// Appends one chunk to `found`. Returns whether there may be more.
     pub(crate) fn piece(&mut self, found: &mut Vec<Connection>) -> io::Result<bool> {
-        for _ in 0..PIECE_MAX {
+        for _ in 0..CHUNK_LINES_MAX {
             let Some(line) = self.lines.next() else { return Ok(false) };
             found.extend(self.owners.connection(&line?));
         }

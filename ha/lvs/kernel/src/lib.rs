@@ -3,8 +3,8 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod connections;
+mod ipvs_netlink;
 mod plane;
-mod wire;
 
-pub use connections::Owners;
+pub use connections::ServersByService;
 pub use plane::Ipvs;

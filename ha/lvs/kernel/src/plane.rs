@@ -9,40 +9,41 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::api::Role;
+use lvs_model::api::SyncDaemonRole;
 use lvs_model::{
-    Changes, Choice, Connection, Ending, Fault, Flows, Forward, PathView, Plane, Protocol, Server,
-    ServerFigures, Service, ServiceFigures, ServiceKey, Timeouts, Tunnel, Tuple, sync,
+    Connection, ConnectionChanges, ExpireScope, Flows, ForwardMethod, PathView, Plane, PlaneError,
+    PredictedServer, Protocol, Server, ServerStats, Service, ServiceKey, ServiceStats, Timeouts, Tunnel,
+    Tuple, sync,
 };
 use netlink::{Attributes, Family};
 use service::program::Program;
 
-use crate::connections::Walk;
-use crate::wire::{self, command};
+use crate::connections::ConnectionListWalk;
+use crate::ipvs_netlink::{self, command};
 
 /// Maximum number of unfinished walks. The oldest is evicted.
 const WALKS_MAX: usize = 16;
 /// How many times, and at what interval, to poll whether the kernel has ended connections.
-const LOOKS_MAX: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(20);
-const QUIESCENT: &str = "/proc/sys/net/ipv4/vs/expire_quiescent_template";
-const NO_SERVER: &str = "/proc/sys/net/ipv4/vs/expire_nodest_conn";
+const EXPIRY_POLLS_MAX: u32 = 20;
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const EXPIRE_QUIESCENT_PATH: &str = "/proc/sys/net/ipv4/vs/expire_quiescent_template";
+const EXPIRE_NODEST_PATH: &str = "/proc/sys/net/ipv4/vs/expire_nodest_conn";
 
 /// The ip_vs instance in the calling thread's network namespace.
 #[derive(Debug)]
 pub struct Ipvs {
     family: Family,
-    walks: BTreeMap<u64, Walk>,
+    walks: BTreeMap<u64, ConnectionListWalk>,
     last_walk: u64,
-    daemons: BTreeMap<Role, sync::Settings>,
+    daemons: BTreeMap<SyncDaemonRole, sync::SyncSettings>,
     /// Number of ip_vs services that the model cannot represent.
     foreign: usize,
-    /// The original value of [`QUIESCENT`].
+    /// The original value of [`EXPIRE_QUIESCENT_PATH`].
     quiescent: String,
 }
 
-fn failed(what: impl Display) -> impl FnOnce(io::Error) -> Fault {
-    move |e| Fault(format!("ip_vs: {what}: {e}"))
+fn failed(what: impl Display) -> impl FnOnce(io::Error) -> PlaneError {
+    move |e| PlaneError(format!("ip_vs: {what}: {e}"))
 }
 
 fn without(codes: &[i32], done: io::Result<()>) -> io::Result<()> {
@@ -72,8 +73,10 @@ fn load() -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::NotFound, format!("this kernel has no ip_vs ({})", why.trim())))
 }
 
-fn no_handover() -> Fault {
-    Fault("the kernel's ip_vs shares connections by its own sync daemon: see `ipvsadm --start-daemon`".into())
+fn no_handover() -> PlaneError {
+    PlaneError(
+        "the kernel's ip_vs shares connections by its own sync daemon: see `ipvsadm --start-daemon`".into(),
+    )
 }
 
 impl Ipvs {
@@ -83,7 +86,7 @@ impl Ipvs {
             Err(e) if e.kind() == io::ErrorKind::NotFound => load().and_then(|()| Family::open("IPVS", 1))?,
             found => found?,
         };
-        let quiescent = switch(QUIESCENT, "1")?;
+        let quiescent = switch(EXPIRE_QUIESCENT_PATH, "1")?;
         Ok(Ipvs {
             family,
             walks: BTreeMap::new(),
@@ -95,14 +98,14 @@ impl Ipvs {
     }
 
     /// Makes the kernel run these sync daemons, and stops any others that this plane started.
-    pub fn set_daemons(&mut self, wanted: &[(Role, sync::Settings)]) -> Result<(), Fault> {
-        for role in [Role::Master, Role::Backup] {
+    pub fn set_daemons(&mut self, wanted: &[(SyncDaemonRole, sync::SyncSettings)]) -> Result<(), PlaneError> {
+        for role in [SyncDaemonRole::Master, SyncDaemonRole::Backup] {
             let settings = wanted.iter().find(|(own, _)| *own == role).map(|(_, settings)| settings);
             if settings == self.daemons.get(&role) {
                 continue;
             }
-            let new = wire::daemon(role, settings)?;
-            let stopped = self.tell(command::DEL_DAEMON, &wire::daemon(role, None)?);
+            let new = ipvs_netlink::daemon(role, settings)?;
+            let stopped = self.tell(command::DEL_DAEMON, &ipvs_netlink::daemon(role, None)?);
             without(&[libc::ESRCH], stopped).map_err(failed("cannot stop its sync daemon"))?;
             self.daemons.remove(&role);
             if let Some(settings) = settings {
@@ -125,17 +128,19 @@ impl Ipvs {
         }
     }
 
-    fn servers(&self, service: &ServiceKey) -> Result<Vec<ServerFigures>, Fault> {
-        let all = self.family.dump(command::GET_DEST, &wire::key(service)).map_err(failed(service))?;
-        let all = all.iter().map(|answer| wire::read_server(Family::fields(answer))).collect::<Option<_>>();
-        all.ok_or_else(|| Fault(format!("ip_vs: {service} has a server that is not understood")))
+    fn servers(&self, service: &ServiceKey) -> Result<Vec<ServerStats>, PlaneError> {
+        let all =
+            self.family.dump(command::GET_DEST, &ipvs_netlink::key(service)).map_err(failed(service))?;
+        let all =
+            all.iter().map(|answer| ipvs_netlink::read_server(Family::fields(answer))).collect::<Option<_>>();
+        all.ok_or_else(|| PlaneError(format!("ip_vs: {service} has a server that is not understood")))
     }
 
-    fn begin(&mut self) -> Result<Walk, Fault> {
-        Walk::begin(&self.figures()?).map_err(failed("its connections"))
+    fn begin(&mut self) -> Result<ConnectionListWalk, PlaneError> {
+        ConnectionListWalk::begin(&self.figures()?).map_err(failed("its connections"))
     }
 
-    fn find(&mut self, wanted: impl Fn(&Connection) -> bool) -> Result<Option<Connection>, Fault> {
+    fn find(&mut self, wanted: impl Fn(&Connection) -> bool) -> Result<Option<Connection>, PlaneError> {
         self.begin()?.find(wanted).map_err(failed("its connections"))
     }
 
@@ -145,79 +150,85 @@ impl Ipvs {
         service: &ServiceKey,
         server: SocketAddr,
         ends: impl Fn(&Connection) -> bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), PlaneError> {
         self.remove_server(service, server)?;
-        for _ in 0..LOOKS_MAX {
-            std::thread::sleep(PAUSE);
+        for _ in 0..EXPIRY_POLLS_MAX {
+            std::thread::sleep(EXPIRY_POLL_INTERVAL);
             if self.find(&ends)?.is_none() {
                 return Ok(());
             }
         }
-        Err(Fault(format!("ip_vs keeps connections of {server} in {service} until they expire")))
+        Err(PlaneError(format!("ip_vs keeps connections of {server} in {service} until they expire")))
     }
 }
 
 impl Plane for Ipvs {
-    fn set_service(&mut self, service: &Service) -> Result<(), Fault> {
-        match self.put(command::NEW_SERVICE, command::SET_SERVICE, &wire::service(service)?) {
+    fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
+        match self.put(command::NEW_SERVICE, command::SET_SERVICE, &ipvs_netlink::service(service)?) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => {
-                Err(Fault(format!("this kernel's ip_vs has no scheduler {}", service.scheduler.name())))
+                Err(PlaneError(format!("this kernel's ip_vs has no scheduler {}", service.scheduler.name())))
             }
             done => done.map_err(failed(service.key)),
         }
     }
 
-    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), Fault> {
-        without(&[libc::ESRCH], self.tell(command::DEL_SERVICE, &wire::key(service))).map_err(failed(service))
+    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError> {
+        without(&[libc::ESRCH], self.tell(command::DEL_SERVICE, &ipvs_netlink::key(service)))
+            .map_err(failed(service))
     }
 
-    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), Fault> {
-        let done = self.put(command::NEW_DEST, command::SET_DEST, &wire::server(service, server)?);
+    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
+        let done = self.put(command::NEW_DEST, command::SET_DEST, &ipvs_netlink::server(service, server)?);
         done.map_err(failed(format_args!("{} of {service}", server.address)))
     }
 
-    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), Fault> {
-        let done = self.tell(command::DEL_DEST, &wire::server_key(service, server));
+    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
+        let done = self.tell(command::DEL_DEST, &ipvs_netlink::server_key(service, server));
         without(&[libc::ESRCH, libc::ENOENT], done).map_err(failed(format_args!("{server} of {service}")))
     }
 
-    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Fault> {
-        self.tell(command::SET_CONFIG, &wire::timeouts(timeouts)).map_err(failed("timeouts"))
+    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError> {
+        self.tell(command::SET_CONFIG, &ipvs_netlink::timeouts(timeouts)).map_err(failed("timeouts"))
     }
 
     /// ip_vs can only drop all connections of removed servers, so the server is removed briefly.
-    fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: Ending) -> Result<(), Fault> {
+    fn end(
+        &mut self,
+        service: &ServiceKey,
+        server: SocketAddr,
+        which: ExpireScope,
+    ) -> Result<(), PlaneError> {
         let protocol = if let ServiceKey::Port { protocol, .. } = service { Some(*protocol) } else { None };
         let ends = |c: &Connection| {
-            let is_meant = which == Ending::All || c.tuple.protocol == Protocol::Udp;
+            let is_meant = which == ExpireScope::All || c.tuple.protocol == Protocol::Udp;
             c.service == *service && c.server == server && !c.is_template && is_meant
         };
-        if (which, protocol) == (Ending::Unbound, Some(Protocol::Tcp)) {
+        if (which, protocol) == (ExpireScope::Unbound, Some(Protocol::Tcp)) {
             return Ok(());
         }
         let present = self.servers(service)?.into_iter().map(|s| s.server).find(|s| s.address == server);
         if present.is_some() && self.find(ends)?.is_none() {
             return Ok(());
         }
-        if (which, protocol) == (Ending::Unbound, None) {
-            return Err(Fault(format!(
+        if (which, protocol) == (ExpireScope::Unbound, None) {
+            return Err(PlaneError(format!(
                 "ip_vs keeps the UDP connections of {server} in {service} until they expire"
             )));
         }
         if present.is_none() {
-            self.set_server(service, &Server::new(server, Forward::Tunnel(Tunnel::Ipip), 0))?;
+            self.set_server(service, &Server::new(server, ForwardMethod::Tunnel(Tunnel::Ipip), 0))?;
         }
-        let before = switch(NO_SERVER, "1").map_err(failed(server))?;
+        let before = switch(EXPIRE_NODEST_PATH, "1").map_err(failed(server))?;
         let flushed = self.flush(service, server, ends);
-        let switched = switch(NO_SERVER, &before).map(drop).map_err(failed(server));
+        let switched = switch(EXPIRE_NODEST_PATH, &before).map(drop).map_err(failed(server));
         present.map_or(Ok(()), |server| self.set_server(service, &server)).and(flushed).and(switched)
     }
 
-    fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault> {
+    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
         let all =
             self.family.dump(command::GET_SERVICE, &Attributes::new()).map_err(failed("its services"))?;
         let mut table: Vec<_> =
-            all.iter().filter_map(|answer| wire::read_service(Family::fields(answer))).collect();
+            all.iter().filter_map(|answer| ipvs_netlink::read_service(Family::fields(answer))).collect();
         self.foreign = all.len() - table.len();
         for figures in &mut table {
             figures.servers = self.servers(&figures.service.key)?;
@@ -225,12 +236,13 @@ impl Plane for Ipvs {
         Ok(table)
     }
 
-    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault> {
-        self.tell(command::ZERO, &service.map(wire::key).unwrap_or_default()).map_err(failed("counters"))
+    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
+        self.tell(command::ZERO, &service.map(ipvs_netlink::key).unwrap_or_default())
+            .map_err(failed("counters"))
     }
 
-    fn walk(&mut self, from: u64, _: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, Fault> {
-        let too_many = || Fault(format!("more than {WALKS_MAX} are listing the connections of ip_vs"));
+    fn walk(&mut self, from: u64, _: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
+        let too_many = || PlaneError(format!("more than {WALKS_MAX} are listing the connections of ip_vs"));
         let mut walk =
             if from == 0 { self.begin()? } else { self.walks.remove(&from).ok_or_else(too_many)? };
         if !walk.piece(found).map_err(failed("its connections"))? {
@@ -244,22 +256,27 @@ impl Plane for Ipvs {
         Ok(Some(self.last_walk))
     }
 
-    fn predict(&mut self, service: &ServiceKey, tuple: &Tuple, _: Mono) -> Result<Choice, Fault> {
+    fn predict(
+        &mut self,
+        service: &ServiceKey,
+        tuple: &Tuple,
+        _: Mono,
+    ) -> Result<PredictedServer, PlaneError> {
         if let Some(connection) = self.find(|c| c.tuple == *tuple && !c.is_template)? {
-            return Ok(Choice::Connection(connection));
+            return Ok(PredictedServer::Connection(connection));
         }
         let Some(own) = self.figures()?.into_iter().find(|s| s.service.key == *service) else {
-            return Ok(Choice::Nobody);
+            return Ok(PredictedServer::Nobody);
         };
         let takers: Vec<SocketAddr> =
             own.servers.iter().filter(|s| s.server.weight > 0).map(|s| s.server.address).collect();
         if let Some(persistence) = own.service.persistence {
             let template = Connection::template_tuple(service, tuple.source.ip(), persistence.mask);
             if let Some(found) = self.find(|c| c.tuple == template && takers.contains(&c.server))? {
-                return Ok(Choice::Template(found));
+                return Ok(PredictedServer::Template(found));
             }
         }
-        Ok(if takers.is_empty() { Choice::Nobody } else { Choice::Unknown })
+        Ok(if takers.is_empty() { PredictedServer::Nobody } else { PredictedServer::Unknown })
     }
 
     fn path(&mut self) -> PathView {
@@ -281,19 +298,19 @@ impl Plane for Ipvs {
         view
     }
 
-    fn watch(&mut self, wanted: bool) -> Result<(), Fault> {
+    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
         if wanted { Err(no_handover()) } else { Ok(()) }
     }
 
-    fn changes(&mut self, _: Mono) -> Result<Changes, Fault> {
+    fn changes(&mut self, _: Mono) -> Result<ConnectionChanges, PlaneError> {
         Err(no_handover())
     }
 
-    fn adopt(&mut self, _: &[Connection], _: Mono) -> Result<usize, Fault> {
+    fn adopt(&mut self, _: &[Connection], _: Mono) -> Result<usize, PlaneError> {
         Err(no_handover())
     }
 
-    fn tend(&mut self, _: Mono) -> Result<(), Fault> {
+    fn tend(&mut self, _: Mono) -> Result<(), PlaneError> {
         Ok(())
     }
 
@@ -302,8 +319,8 @@ impl Plane for Ipvs {
     }
 
     /// Services are left in place, because another program may own them.
-    fn close(&mut self) -> Result<(), Fault> {
+    fn close(&mut self) -> Result<(), PlaneError> {
         self.set_daemons(&[])?;
-        switch(QUIESCENT, &self.quiescent).map(drop).map_err(failed("cannot leave it"))
+        switch(EXPIRE_QUIESCENT_PATH, &self.quiescent).map(drop).map_err(failed("cannot leave it"))
     }
 }

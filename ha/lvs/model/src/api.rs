@@ -8,7 +8,7 @@ use crate::{Counters, Server, Service, ServiceKey, Timeouts, sync};
 
 /// The operations.
 pub mod op {
-    /// Takes a list of [`super::Change`] and returns an `Option<`[`super::Refusal`]`>` for each. A refusal does not stop the
+    /// Takes a list of [`super::TableChange`] and returns an `Option<`[`super::TableChangeError`]`>` for each. A refusal does not stop the
     /// other changes.
     pub const CHANGE: &str = "lvs.change";
     /// Returns a [`super::TableView`], limited to one service if the request has a [`crate::ServiceKey`]. Lists of its services
@@ -24,7 +24,7 @@ pub const CHANGES_MAX: usize = 8192;
 /// A change that an administrator makes to the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Change {
+pub enum TableChange {
     /// `-A`
     AddService(Service),
     /// `-E`. The service keeps its local addresses.
@@ -48,24 +48,27 @@ pub enum Change {
     /// `--set`. A value of 0 leaves that timeout unchanged.
     SetTimeouts(Timeouts),
     /// `--start-daemon`
-    StartDaemon(Role, sync::Settings),
+    StartDaemon(SyncDaemonRole, sync::SyncSettings),
     /// `--stop-daemon`
-    StopDaemon(Role),
+    StopDaemon(SyncDaemonRole),
 }
 
-impl Change {
+impl TableChange {
     /// The service that the change affects, or `None` if it affects the whole table.
     pub fn service(&self) -> Option<ServiceKey> {
         match self {
-            Change::AddService(service) | Change::EditService(service) => Some(service.key),
-            Change::DeleteService(key)
-            | Change::AddServer(key, _)
-            | Change::EditServer(key, _)
-            | Change::DeleteServer(key, _)
-            | Change::AddLocalAddress(key, _)
-            | Change::DeleteLocalAddress(key, _) => Some(*key),
-            Change::Zero(key) => *key,
-            Change::Clear | Change::SetTimeouts(_) | Change::StartDaemon(..) | Change::StopDaemon(_) => None,
+            TableChange::AddService(service) | TableChange::EditService(service) => Some(service.key),
+            TableChange::DeleteService(key)
+            | TableChange::AddServer(key, _)
+            | TableChange::EditServer(key, _)
+            | TableChange::DeleteServer(key, _)
+            | TableChange::AddLocalAddress(key, _)
+            | TableChange::DeleteLocalAddress(key, _) => Some(*key),
+            TableChange::Zero(key) => *key,
+            TableChange::Clear
+            | TableChange::SetTimeouts(_)
+            | TableChange::StartDaemon(..)
+            | TableChange::StopDaemon(_) => None,
         }
     }
 }
@@ -73,7 +76,7 @@ impl Change {
 /// The role of a sync daemon in ipvsadm. Here, both roles send and receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Role {
+pub enum SyncDaemonRole {
     /// `master`
     Master,
     /// `backup`
@@ -83,7 +86,7 @@ pub enum Role {
 /// Why a change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum TableChangeError {
     /// The service, server, local address or daemon already exists.
     #[error("it is there already")]
     Exists,
@@ -112,7 +115,7 @@ pub struct TableView {
     /// The connection timeouts.
     pub timeouts: Timeouts,
     /// The sync daemons.
-    pub daemons: Vec<(Role, sync::Settings)>,
+    pub daemons: Vec<(SyncDaemonRole, sync::SyncSettings)>,
 }
 
 /// A service in a table listing.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::wanted::Script;
+use crate::desired::Script;
 
 /// A health check and its schedule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct Check {
     /// The source address.
     pub source: Option<IpAddr>,
     /// The socket options.
-    pub via: Via,
+    pub via: CheckSocketOptions,
     /// The probe to run.
     pub probe: Probe,
     /// The interval between runs.
@@ -32,7 +32,7 @@ pub struct Check {
 
 /// Options of a check's socket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Via {
+pub struct CheckSocketOptions {
     /// The interface to bind to.
     pub interface: Option<String>,
     /// The source port, or 0 for any.
@@ -171,14 +171,14 @@ pub struct Http {
     /// The expected MD5 digest of the body.
     pub digest: Option<[u8; 16]>,
     /// The text to search for in the body.
-    pub text: Option<Text>,
+    pub text: Option<BodyMatch>,
     /// The TLS settings, for HTTPS.
     pub tls: Option<Tls>,
 }
 
 /// A search in a response body.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Text {
+pub struct BodyMatch {
     /// A regular expression.
     pub pattern: String,
     /// If set, a match is a failure.
@@ -220,9 +220,9 @@ pub enum Dialogue {
         expect: String,
     },
     /// MySQL login and a query.
-    Mysql(Query),
+    Mysql(SqlQuery),
     /// PostgreSQL login and a query.
-    Pgsql(Query),
+    Pgsql(SqlQuery),
     /// Login and logout.
     Iscsi {
         /// The director's initiator name.
@@ -241,7 +241,7 @@ pub enum Dialogue {
 
 /// An SQL query that must return at least one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Query {
+pub struct SqlQuery {
     /// The account to log in with.
     pub login: Login,
     /// The database. If empty, the server's default.
@@ -253,7 +253,7 @@ pub struct Query {
 impl Check {
     /// Creates a check with keepalived's default schedule.
     pub fn new(address: SocketAddr, probe: Probe) -> Check {
-        let (source, via) = (None, Via::default());
+        let (source, via) = (None, CheckSocketOptions::default());
         Check {
             address,
             source,
@@ -323,7 +323,7 @@ impl Dialogue {
 
 /// The current state of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Health {
+pub struct CheckHealth {
     /// The verdict, or `None` until the first success or failure.
     pub is_up: Option<bool>,
     /// The weight that a script or a file requests.

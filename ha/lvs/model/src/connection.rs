@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Forward, Protocol, ServiceKey};
+use crate::{ForwardMethod, Protocol, ServiceKey};
 
 /// A packet's protocol and endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ impl TcpFlags {
 /// The state of a connection, as in ip_vs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum State {
+pub enum FlowState {
     /// The state of a template, and of a connection before its first packet.
     None,
     /// The handshake has completed.
@@ -85,21 +85,21 @@ pub enum State {
     Udp,
 }
 
-impl State {
+impl FlowState {
     /// All states with their names, indexed by their numbers.
-    pub const ALL: [(State, &str); 12] = [
-        (State::None, "NONE"),
-        (State::Established, "ESTABLISHED"),
-        (State::SynSent, "SYN_SENT"),
-        (State::SynRecv, "SYN_RECV"),
-        (State::FinWait, "FIN_WAIT"),
-        (State::TimeWait, "TIME_WAIT"),
-        (State::Close, "CLOSE"),
-        (State::CloseWait, "CLOSE_WAIT"),
-        (State::LastAck, "LAST_ACK"),
-        (State::Listen, "LISTEN"),
-        (State::SynAck, "SYNACK"),
-        (State::Udp, "UDP"),
+    pub const ALL: [(FlowState, &str); 12] = [
+        (FlowState::None, "NONE"),
+        (FlowState::Established, "ESTABLISHED"),
+        (FlowState::SynSent, "SYN_SENT"),
+        (FlowState::SynRecv, "SYN_RECV"),
+        (FlowState::FinWait, "FIN_WAIT"),
+        (FlowState::TimeWait, "TIME_WAIT"),
+        (FlowState::Close, "CLOSE"),
+        (FlowState::CloseWait, "CLOSE_WAIT"),
+        (FlowState::LastAck, "LAST_ACK"),
+        (FlowState::Listen, "LISTEN"),
+        (FlowState::SynAck, "SYNACK"),
+        (FlowState::Udp, "UDP"),
     ];
 
     /// The name as ipvsadm lists it.
@@ -108,7 +108,7 @@ impl State {
     }
 
     /// Returns the state with this number.
-    pub fn of(number: u8) -> Option<State> {
+    pub fn of(number: u8) -> Option<FlowState> {
         Self::ALL.get(usize::from(number)).map(|(state, _)| *state)
     }
 }
@@ -116,11 +116,11 @@ impl State {
 /// The timeouts of `ipvsadm --set`, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeouts {
-    /// The timeout for [`State::Established`].
+    /// The timeout for [`FlowState::Established`].
     pub tcp: u32,
-    /// The timeout for [`State::FinWait`].
+    /// The timeout for [`FlowState::FinWait`].
     pub tcp_fin: u32,
-    /// The timeout for [`State::Udp`].
+    /// The timeout for [`FlowState::Udp`].
     pub udp: u32,
 }
 
@@ -132,16 +132,16 @@ impl Default for Timeouts {
 
 impl Timeouts {
     /// The idle timeout of a connection in `state`, in seconds.
-    pub fn of(&self, state: State) -> u32 {
+    pub fn of(&self, state: FlowState) -> u32 {
         match state {
-            State::Established => self.tcp,
-            State::FinWait => self.tcp_fin,
-            State::Udp => self.udp,
-            State::None => 2,
-            State::Close => 10,
-            State::LastAck => 30,
-            State::SynRecv | State::CloseWait => 60,
-            State::SynSent | State::TimeWait | State::Listen | State::SynAck => 120,
+            FlowState::Established => self.tcp,
+            FlowState::FinWait => self.tcp_fin,
+            FlowState::Udp => self.udp,
+            FlowState::None => 2,
+            FlowState::Close => 10,
+            FlowState::LastAck => 30,
+            FlowState::SynRecv | FlowState::CloseWait => 60,
+            FlowState::SynSent | FlowState::TimeWait | FlowState::Listen | FlowState::SynAck => 120,
         }
     }
 }
@@ -157,11 +157,11 @@ pub struct Connection {
     /// The real server's [`crate::Server::address`].
     pub server: SocketAddr,
     /// The forwarding method at the time the connection started.
-    pub forward: Forward,
+    pub forward: ForwardMethod,
     /// The source address and port for full NAT.
     pub local: Option<SocketAddr>,
     /// The connection's state.
-    pub state: State,
+    pub state: FlowState,
     /// The time until the connection expires.
     pub expires_ms: u32,
     /// Whether this is a template.

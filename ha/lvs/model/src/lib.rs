@@ -10,20 +10,20 @@
 pub mod api;
 pub mod check;
 mod connection;
+pub mod desired;
 mod plane;
 mod service;
 pub mod sync;
 pub mod vrrp;
-pub mod wanted;
 
-pub use connection::{Connection, Direction, State, TcpFlags, Timeouts, Tuple};
+pub use connection::{Connection, Direction, FlowState, TcpFlags, Timeouts, Tuple};
 pub use plane::{
-    Changes, Choice, Counters, Course, Ending, Fault, Flows, Found, PathView, Plane, Scheduling, Seen,
-    ServerFigures, ServiceFigures, Shared, Verdict,
+    ConnectionChanges, Counters, ExpireScope, FlowMatch, Flows, ForwardingInfo, PacketInfo, PacketVerdict,
+    PathView, Plane, PlaneError, PredictedServer, Scheduling, ServerStats, ServiceStats, SharedPlane,
 };
 pub use service::{
-    Family, Forward, Persistence, Protocol, Scheduler, SchedulerFlags, Server, Service, ServiceKey, Tunnel,
-    TunnelChecksum,
+    Family, ForwardMethod, Persistence, Protocol, Scheduler, SchedulerFlags, Server, Service, ServiceKey,
+    Tunnel, TunnelChecksum,
 };
 
 /// Maximum number of services per director.
@@ -37,7 +37,7 @@ pub const LOCAL_ADDRESSES_MAX: usize = 16;
 /// The largest weight, as in ipvsadm.
 pub const WEIGHT_MAX: u32 = i32::MAX as u32;
 /// The default capacity for connections and templates.
-pub const CONNECTIONS: u32 = 1 << 18;
+pub const CONNECTIONS_DEFAULT: u32 = 1 << 18;
 /// The largest capacity that can be configured.
 pub const CONNECTIONS_MAX: u32 = 1 << 25;
 /// The device name under which a stalled thread of the director fails the monitor of `ocf:plinth:LVS`.

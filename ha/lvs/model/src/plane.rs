@@ -13,52 +13,58 @@ use std::sync::{Arc, Mutex};
 use base::Mono;
 use serde::{Deserialize, Serialize};
 
-use crate::{Connection, Direction, Forward, Server, Service, ServiceKey, TcpFlags, Timeouts, Tuple};
+use crate::{Connection, Direction, ForwardMethod, Server, Service, ServiceKey, TcpFlags, Timeouts, Tuple};
 
 /// The error message of a failed plane operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Fault(pub String);
+pub struct PlaneError(pub String);
 
 /// A plane shared between threads. The lock is never held for long, because tables are walked in chunks.
-pub type Shared = Arc<Mutex<dyn Plane>>;
+pub type SharedPlane = Arc<Mutex<dyn Plane>>;
 
 /// A table of services and their connections. The caller must validate each change and observe this crate's limits.
 pub trait Plane: Send {
     /// Adds or changes a service.
-    fn set_service(&mut self, service: &Service) -> Result<(), Fault>;
+    fn set_service(&mut self, service: &Service) -> Result<(), PlaneError>;
     /// Removes a service, and its servers as [`Self::remove_server`] does. Does nothing if the service does not exist.
-    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), Fault>;
+    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError>;
     /// Adds a server at the front of its service's list, or changes it in place.
-    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), Fault>;
+    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError>;
     /// Removes a server. Its connections stay until they expire, and their packets are dropped. They resume if the server is
     /// added again.
-    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), Fault>;
+    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError>;
     /// Sets the timeouts. They apply from each connection's next packet.
-    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Fault>;
+    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError>;
     /// Deletes connections of a server. In a series of calls, all but the first may be deferred until the plane is next read or
     /// tended.
-    fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: Ending) -> Result<(), Fault>;
+    fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: ExpireScope)
+    -> Result<(), PlaneError>;
 
     /// Returns the current table, including what an earlier daemon left in it. Servers are in the order in which schedulers
     /// examine them.
-    fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault>;
+    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError>;
     /// One service of [`Self::figures`].
-    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
+    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         Ok(self.figures()?.into_iter().find(|figures| figures.service.key == *service))
     }
     /// Zeroes the counters of one service and its servers, or of all services.
-    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault>;
+    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError>;
     /// Appends one chunk of at most a few thousand connections and templates to `found`, and returns the next chunk's cursor. A
     /// walk starts at 0, and visits every entry that exists throughout the walk at least once.
-    fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, Fault>;
+    fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError>;
     /// Predicts what would happen to a packet for a service, without changing any state.
-    fn predict(&mut self, service: &ServiceKey, tuple: &Tuple, now: Mono) -> Result<Choice, Fault>;
+    fn predict(
+        &mut self,
+        service: &ServiceKey,
+        tuple: &Tuple,
+        now: Mono,
+    ) -> Result<PredictedServer, PlaneError>;
     /// The status of the data path.
     fn path(&mut self) -> PathView;
 
     /// Starts or stops collecting [`Self::changes`].
-    fn watch(&mut self, wanted: bool) -> Result<(), Fault>;
+    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError>;
     /// Returns the changes since the last call that other directors should receive:
     ///
     /// - new UDP connections and templates;
@@ -66,22 +72,22 @@ pub trait Plane: Send {
     /// - any of these that packets have extended, before half of the last announced lifetime has passed.
     ///
     /// A connection ended by [`Self::end`] has no time left. Adopted connections are never included.
-    fn changes(&mut self, now: Mono) -> Result<Changes, Fault>;
+    fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError>;
     /// Applies connections received from another director. Each is added or replaced, or ended if it has no time left. Returns
     /// how many did not fit.
     ///
     /// An entry is not replaced if it saw a packet here more recently than on the other director. A connection with an unknown
     /// server is kept as if that server had been removed. A connection that arrives with `is_adopted` is second-hand, and is
     /// added only if there is no entry for it.
-    fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, Fault>;
+    fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError>;
 
     /// Expires connections, and tracks the host's interfaces and routes. Does a bounded amount of work, and is called four times
     /// per second.
-    fn tend(&mut self, now: Mono) -> Result<(), Fault>;
+    fn tend(&mut self, now: Mono) -> Result<(), PlaneError>;
     /// The interface for packets that reach the daemon, or `None` if the kernel handles all packets.
     fn flows(&mut self) -> Option<&mut dyn Flows>;
     /// Removes the plane's state from the kernel. A plane that is only dropped keeps running there, for the next daemon.
-    fn close(&mut self) -> Result<(), Fault>;
+    fn close(&mut self) -> Result<(), PlaneError>;
 }
 
 /// When a new connection is assigned to a real server.
@@ -98,14 +104,14 @@ pub enum Scheduling {
 /// The plane's operations for packets that the daemon forwards itself.
 pub trait Flows {
     /// Finds the packet's connection in either direction, or creates one. Counts the packet and advances the connection's state.
-    fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict;
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict;
     /// Finds the connection of a packet with `tuple`, for an ICMP error about that packet. Changes no state.
-    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<Found>;
+    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch>;
 }
 
 /// The properties of a packet that a plane needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct PacketInfo {
     /// The protocol and endpoints.
     pub tuple: Tuple,
     /// The TCP flags.
@@ -118,7 +124,7 @@ pub struct Seen {
 
 /// What to do with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PacketVerdict {
     /// Pass the packet to the host. It matches no service, or it is a TCP packet that neither has nor opens a connection.
     Pass,
     /// Drop the packet, because its server was removed or the table is full.
@@ -126,16 +132,16 @@ pub enum Verdict {
     /// No server accepts the packet. The client is told that the port is unreachable.
     Refuse,
     /// Forward the packet.
-    Forward(Found),
+    Forward(FlowMatch),
 }
 
 /// A packet's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct FlowMatch {
     /// Which side sent the packet.
     pub direction: Direction,
     /// The connection's forwarding information.
-    pub course: Course,
+    pub course: ForwardingInfo,
     /// The handshake had not completed before this packet. With full NAT, the packet then carries the client's address if there
     /// is space for it.
     pub is_opening: bool,
@@ -143,26 +149,26 @@ pub struct Found {
 
 /// The information needed to forward a connection's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Course {
+pub struct ForwardingInfo {
     /// [`Connection::tuple`]
     pub tuple: Tuple,
     /// [`Connection::destination`]
     pub destination: SocketAddr,
     /// [`Connection::forward`]
-    pub forward: Forward,
+    pub forward: ForwardMethod,
     /// [`Connection::local`]
     pub local: Option<SocketAddr>,
 }
 
-impl From<&Connection> for Course {
-    fn from(c: &Connection) -> Course {
-        Course { tuple: c.tuple, destination: c.destination(), forward: c.forward, local: c.local }
+impl From<&Connection> for ForwardingInfo {
+    fn from(c: &Connection) -> ForwardingInfo {
+        ForwardingInfo { tuple: c.tuple, destination: c.destination(), forward: c.forward, local: c.local }
     }
 }
 
 /// Which of a server's connections to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ExpireScope {
     /// UDP connections and templates. Their clients move to another server with the next packet.
     Unbound,
     /// All connections and templates.
@@ -171,7 +177,7 @@ pub enum Ending {
 
 /// The result of [`Plane::changes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct ConnectionChanges {
     /// The changed connections, in their current state.
     pub connections: Vec<Connection>,
     /// Some changes were lost because there were too many. Only a full walk recovers them.
@@ -181,7 +187,7 @@ pub struct Changes {
 /// The result of [`Plane::predict`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Choice {
+pub enum PredictedServer {
     /// The packet belongs to an existing connection.
     Connection(Connection),
     /// The client has a valid template.
@@ -225,18 +231,18 @@ impl Counters {
 
 /// A service in a plane, with its statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceFigures {
+pub struct ServiceStats {
     /// The service's settings.
     pub service: Service,
     /// The traffic counters, including those of removed servers.
     pub counters: Counters,
     /// The service's servers.
-    pub servers: Vec<ServerFigures>,
+    pub servers: Vec<ServerStats>,
 }
 
 /// A server in a plane, with its statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ServerFigures {
+pub struct ServerStats {
     /// The server's settings.
     pub server: Server,
     /// Number of active connections, including adopted connections.

@@ -219,7 +219,7 @@ impl Service {
 /// The method by which packets are forwarded to a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Forward {
+pub enum ForwardMethod {
     /// NAT: the destination is rewritten, and replies return through the director.
     Nat,
     /// Direct routing: packets are sent unchanged to the server's link-layer address.
@@ -230,19 +230,19 @@ pub enum Forward {
     FullNat,
 }
 
-impl Forward {
+impl ForwardMethod {
     /// Whether this is a NAT method, in which the server's port applies and replies pass through the director.
     pub fn translates(self) -> bool {
-        matches!(self, Forward::Nat | Forward::FullNat)
+        matches!(self, ForwardMethod::Nat | ForwardMethod::FullNat)
     }
 
     /// The name as ipvsadm lists it.
     pub fn word(self) -> &'static str {
         match self {
-            Forward::Nat => "Masq",
-            Forward::Route => "Route",
-            Forward::Tunnel(_) => "Tunnel",
-            Forward::FullNat => "FullNat",
+            ForwardMethod::Nat => "Masq",
+            ForwardMethod::Route => "Route",
+            ForwardMethod::Tunnel(_) => "Tunnel",
+            ForwardMethod::FullNat => "FullNat",
         }
     }
 }
@@ -286,7 +286,7 @@ pub struct Server {
     /// address family.
     pub address: SocketAddr,
     /// The forwarding method.
-    pub forward: Forward,
+    pub forward: ForwardMethod,
     /// The weight. With 0, the server gets no new connections.
     pub weight: u32,
     /// The connection count at which the server stops getting new connections, or 0 for no limit.
@@ -297,7 +297,7 @@ pub struct Server {
 
 impl Server {
     /// Creates a server without thresholds.
-    pub fn new(address: SocketAddr, forward: Forward, weight: u32) -> Server {
+    pub fn new(address: SocketAddr, forward: ForwardMethod, weight: u32) -> Server {
         Server { address, forward, weight, upper: 0, lower: 0 }
     }
 }

@@ -5,15 +5,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 /// The multicast group that ip_vs uses for its own sync.
-pub const GROUP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(224, 0, 0, 81)), 8848);
+pub const IPVS_SYNC_GROUP: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(224, 0, 0, 81)), 8848);
 
 /// Sync settings, from `ipvsadm --start-daemon`, keepalived's `lvs_sync_daemon`, or the nodes of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct SyncSettings {
     /// The sync ID. Directors with a different ID are ignored.
     pub id: u8,
     /// How to reach the other directors.
-    pub reach: Reach,
+    pub reach: SyncTransport,
     /// The maximum datagram size, or 0 for the largest size that fits.
     pub bytes_max: u16,
 }
@@ -21,7 +22,7 @@ pub struct Settings {
 /// How to reach other directors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reach {
+pub enum SyncTransport {
     /// Through a multicast group.
     Group {
         /// The interface to use.
@@ -42,14 +43,14 @@ pub enum Reach {
 
 /// The sync status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
+pub struct SyncView {
     /// This director has all connections that the others had when it started or last regained contact, or it has found no other
     /// director.
     pub is_whole: bool,
     /// Whether datagrams are authenticated with a key.
     pub is_keyed: bool,
     /// The directors that have been heard from.
-    pub peers: Vec<PeerView>,
+    pub peers: Vec<SyncPeerView>,
     /// Number of connections sent.
     pub sent: u64,
     /// Number of connections received.
@@ -62,7 +63,7 @@ pub struct View {
 
 /// Another director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerView {
+pub struct SyncPeerView {
     /// The peer's source address.
     pub address: SocketAddr,
     /// The number of connections and templates that the peer last reported.

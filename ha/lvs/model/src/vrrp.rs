@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::wanted::Script;
+use crate::desired::Script;
 
 /// Maximum number of instances per host.
 pub const INSTANCES_MAX: usize = 1024;
@@ -16,7 +16,7 @@ pub const PEERS_MAX: usize = 64;
 /// Maximum number of tracked scripts, files and processes.
 pub const TRACKERS_MAX: usize = 256;
 /// The priority of the router that owns the addresses.
-pub const OWNER: u8 = 255;
+pub const OWNER_PRIORITY: u8 = 255;
 /// The IPv4 multicast group for adverts.
 pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
 /// The IPv6 multicast group for adverts.
@@ -24,11 +24,11 @@ pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
 
 /// The VRRP configuration of a file. The parser copies the settings from `global_defs` into each instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Setup {
+pub struct VrrpConfig {
     /// `vrrp_instance`
     pub instances: Vec<Instance>,
     /// `vrrp_sync_group`
-    pub groups: Vec<Group>,
+    pub groups: Vec<SyncGroup>,
     /// `vrrp_script`, by name.
     pub scripts: BTreeMap<String, TrackedScript>,
     /// `track_file`, by name.
@@ -41,9 +41,9 @@ pub struct Setup {
     pub static_routes: Vec<Route>,
 }
 
-impl Setup {
+impl VrrpConfig {
     /// Merges another file's configuration. Nothing changes if the two conflict.
-    pub fn merge(&mut self, other: Setup) -> Result<(), String> {
+    pub fn merge(&mut self, other: VrrpConfig) -> Result<(), String> {
         let mut both = self.clone();
         both.instances.extend(other.instances);
         both.groups.extend(other.groups);
@@ -80,7 +80,7 @@ impl Setup {
         Ok(())
     }
 
-    fn check_group(&self, group: &Group, earlier: &[Group]) -> Result<(), String> {
+    fn check_group(&self, group: &SyncGroup, earlier: &[SyncGroup]) -> Result<(), String> {
         if let Some(other) = earlier.iter().find(|other| other.name == group.name) {
             return Err(format!("{} has that name already", other.place));
         }
@@ -179,13 +179,13 @@ pub struct Instance {
     /// `track_interface`, `track_script`, `track_file`, `track_process`
     pub tracks: Vec<Track>,
     /// `garp_*`
-    pub announcements: Announcements,
+    pub announcements: GarpSettings,
     /// The inverse of `lower_prio_no_advert`: a master immediately answers an advert with a lower priority.
     pub answers_lower: bool,
     /// `higher_prio_send_advert`: a master sends a last advert before it yields.
     pub answers_higher: bool,
     /// `notify*`
-    pub notify: Notify,
+    pub notify: NotifyScripts,
 }
 
 impl Instance {
@@ -218,10 +218,10 @@ impl Instance {
             vmac_xmit_base: false,
             tracks_interface: true,
             tracks: Vec::new(),
-            announcements: Announcements::default(),
+            announcements: GarpSettings::default(),
             answers_lower: true,
             answers_higher: false,
-            notify: Notify::default(),
+            notify: NotifyScripts::default(),
         }
     }
 
@@ -373,7 +373,7 @@ impl Route {
 
 /// When a master announces its addresses to its neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Announcements {
+pub struct GarpSettings {
     /// `garp_master_repeat`: the number of announcements per burst after becoming master.
     pub repeat: u32,
     /// `garp_master_delay`: the delay before a second burst, or 0 for none.
@@ -388,10 +388,10 @@ pub struct Announcements {
     pub lower_delay_ms: Option<u32>,
 }
 
-impl Default for Announcements {
-    fn default() -> Announcements {
+impl Default for GarpSettings {
+    fn default() -> GarpSettings {
         let (lower_repeat, lower_delay_ms) = (None, None);
-        Announcements {
+        GarpSettings {
             repeat: 5,
             delay_ms: 5000,
             refresh_ms: 0,
@@ -404,7 +404,7 @@ impl Default for Announcements {
 
 /// The scripts to run on a state change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Notify {
+pub struct NotifyScripts {
     /// `notify_master`
     pub master: Option<Script>,
     /// `notify_backup`
@@ -422,7 +422,7 @@ pub struct Notify {
 
 /// `vrrp_sync_group`: either all of its instances are master, or none is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
+pub struct SyncGroup {
     /// The group's name.
     pub name: String,
     /// `FILE:LINE`
@@ -435,7 +435,7 @@ pub struct Group {
     /// tracked as if it had no weight, and any other weighted object is not tracked.
     pub tracks_weights: bool,
     /// `notify*`
-    pub notify: Notify,
+    pub notify: NotifyScripts,
 }
 
 /// An entry of `track_script` or a similar list.
@@ -455,11 +455,11 @@ pub struct Track {
 pub enum Tracked {
     /// An interface, which must be up and have a carrier.
     Interface(String),
-    /// One of [`Setup::scripts`].
+    /// One of [`VrrpConfig::scripts`].
     Script(String),
-    /// One of [`Setup::files`].
+    /// One of [`VrrpConfig::files`].
     File(String),
-    /// One of [`Setup::processes`].
+    /// One of [`VrrpConfig::processes`].
     Process(String),
 }
 
@@ -558,7 +558,7 @@ pub enum ArgumentMatch {
 /// The state of an instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum VrrpState {
     /// Waiting for the first results of the tracked objects.
     #[default]
     Init,
@@ -572,22 +572,22 @@ pub enum State {
     Stop,
 }
 
-impl State {
+impl VrrpState {
     /// The name passed to notify scripts.
     pub fn word(self) -> &'static str {
         match self {
-            State::Init => "INIT",
-            State::Backup => "BACKUP",
-            State::Master => "MASTER",
-            State::Fault => "FAULT",
-            State::Stop => "STOP",
+            VrrpState::Init => "INIT",
+            VrrpState::Backup => "BACKUP",
+            VrrpState::Master => "MASTER",
+            VrrpState::Fault => "FAULT",
+            VrrpState::Stop => "STOP",
         }
     }
 }
 
 /// The status of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
+pub struct VrrpInstanceView {
     /// The instance's name.
     pub name: String,
     /// The instance's sync group.
@@ -601,7 +601,7 @@ pub struct View {
     /// All addresses, including the excluded addresses.
     pub addresses: Vec<IpAddr>,
     /// The current state.
-    pub state: State,
+    pub state: VrrpState,
     /// The time spent in the current state.
     pub since_ms: u64,
     /// The configured priority.
@@ -611,7 +611,7 @@ pub struct View {
     /// The other router that is master.
     pub master: Option<MasterView>,
     /// Event counters.
-    pub counters: Counters,
+    pub counters: VrrpCounters,
     /// Current problems.
     pub problems: Vec<String>,
     /// Why this host has the addresses, or does not.
@@ -631,7 +631,7 @@ pub struct MasterView {
 
 /// The event counters of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
+pub struct VrrpCounters {
     /// Adverts sent.
     pub sent: u64,
     /// Adverts accepted.

@@ -8,7 +8,7 @@ use lvs_model::Flows;
 
 /// How a packet arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Arrival {
+pub struct PacketOrigin {
     /// The firewall mark, or 0 for none.
     pub mark: u32,
     /// Whether this host sent the packet.
@@ -17,7 +17,7 @@ pub struct Arrival {
 
 /// The route to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct RouteInfo {
     /// This host's source address on the route.
     pub source: IpAddr,
     /// The route's MTU.
@@ -27,12 +27,12 @@ pub struct Way {
 }
 
 /// The host's routes.
-pub trait Ways {
+pub trait RouteLookup {
     /// Looks up the route to `ip`. Returns `None` if there is no route.
-    fn to(&mut self, ip: IpAddr) -> Option<Way>;
+    fn to(&mut self, ip: IpAddr) -> Option<RouteInfo>;
 
     /// Looks up the route to a client, which may depend on the virtual address that the packet is sent `from`.
-    fn back(&mut self, _from: IpAddr, ip: IpAddr) -> Option<Way> {
+    fn back(&mut self, _from: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
         self.to(ip)
     }
 
@@ -42,7 +42,7 @@ pub trait Ways {
 
 /// Where a packet goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum PacketEgress {
     /// The packet is unchanged, and continues as if it had not been intercepted.
     Pass,
     /// The packet was rewritten for a real server on this host, and is reinjected.
@@ -53,14 +53,14 @@ pub enum Exit {
 
 /// Packets to send, in order.
 #[derive(Debug, Default)]
-pub struct Output {
+pub struct OutputPackets {
     bytes: Vec<u8>,
-    packets: Vec<(Exit, Option<IpAddr>, Range<usize>)>,
+    packets: Vec<(PacketEgress, Option<IpAddr>, Range<usize>)>,
 }
 
-impl Output {
+impl OutputPackets {
     /// Iterates over the packets.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (Exit, &[u8])> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (PacketEgress, &[u8])> {
         self.packets.iter().map(|(exit, _, place)| (*exit, &self.bytes[place.clone()]))
     }
 
@@ -75,28 +75,28 @@ impl Output {
         self.packets.clear();
     }
 
-    pub(crate) fn push(&mut self, exit: Exit, source: Option<IpAddr>, packet: &[u8]) {
+    pub(crate) fn push(&mut self, exit: PacketEgress, source: Option<IpAddr>, packet: &[u8]) {
         self.packets.push((exit, source, self.bytes.len()..self.bytes.len() + packet.len()));
         self.bytes.extend_from_slice(packet);
     }
 }
 
 /// The forwarder's context.
-pub struct Cx<'a> {
+pub struct ForwarderContext<'a> {
     /// The current time.
     pub now: Mono,
     /// The connections.
     pub flows: &'a mut dyn Flows,
     /// The routes.
-    pub ways: &'a mut dyn Ways,
+    pub ways: &'a mut dyn RouteLookup,
     /// Receives the packets to send.
-    pub output: &'a mut Output,
+    pub output: &'a mut OutputPackets,
 }
 
 /// Packet counts by outcome. A fragmented datagram counts as one packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-pub struct Counts {
+pub struct ForwarderCounters {
     /// Forwarded within a connection, including ICMP errors.
     pub forwarded: u64,
     /// Passed to the host.

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use crate::checksum::{Sum, for_udp};
+use crate::checksum::{OnesComplementSum, for_udp};
 use crate::parse::{DONT_FRAGMENT, number};
 
 /// An IP header without options.
@@ -74,7 +74,7 @@ pub fn seal(packet: &mut [u8]) {
         && let Some(header) = packet.get_mut(..usize::from(first & 15) * 4)
     {
         put(header, 10, 0);
-        let checksum = Sum::of(header).checksum();
+        let checksum = OnesComplementSum::of(header).checksum();
         put(header, 10, checksum);
     }
 }
@@ -90,7 +90,8 @@ pub(crate) fn measure(packet: &mut [u8]) {
 pub fn udp(source: SocketAddr, destination: SocketAddr, data: &[u8]) -> Vec<u8> {
     let header = [source.port(), destination.port(), (8 + data.len()) as u16, 0].map(u16::to_be_bytes);
     let mut payload = [header.as_flattened(), data].concat();
-    let sum = Sum::pseudo(source.ip(), destination.ip(), number::UDP, payload.len()).bytes(&payload);
+    let sum =
+        OnesComplementSum::pseudo(source.ip(), destination.ip(), number::UDP, payload.len()).bytes(&payload);
     put(&mut payload, 6, for_udp(sum.checksum()));
     Header::new(source.ip(), destination.ip(), number::UDP).packet(&payload)
 }
@@ -119,7 +120,8 @@ pub fn tcp(source: SocketAddr, destination: SocketAddr, segment: &Segment<'_>) -
     payload.extend(segment.options);
     payload.resize(header_bytes, 0);
     payload.extend(segment.data);
-    let sum = Sum::pseudo(source.ip(), destination.ip(), number::TCP, payload.len()).bytes(&payload);
+    let sum =
+        OnesComplementSum::pseudo(source.ip(), destination.ip(), number::TCP, payload.len()).bytes(&payload);
     put(&mut payload, 16, sum.checksum());
     Header::new(source.ip(), destination.ip(), number::TCP).packet(&payload)
 }
@@ -133,9 +135,9 @@ pub fn icmp(source: IpAddr, destination: IpAddr, kind: [u8; 2], word: u32, body:
     Header { may_fragment: true, ..Header::new(source, destination, protocol) }.packet(&payload)
 }
 
-pub(crate) fn icmp_sum(source: IpAddr, destination: IpAddr, message: &[u8]) -> Sum {
+pub(crate) fn icmp_sum(source: IpAddr, destination: IpAddr, message: &[u8]) -> OnesComplementSum {
     if source.is_ipv4() {
-        return Sum::of(message);
+        return OnesComplementSum::of(message);
     }
-    Sum::pseudo(source, destination, number::ICMPV6, message.len()).bytes(message)
+    OnesComplementSum::pseudo(source, destination, number::ICMPV6, message.len()).bytes(message)
 }

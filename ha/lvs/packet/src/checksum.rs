@@ -4,38 +4,38 @@ use std::net::IpAddr;
 
 /// A sum of 16-bit words in ones' complement.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Sum(u64);
+pub struct OnesComplementSum(u64);
 
-impl Sum {
+impl OnesComplementSum {
     /// The sum of `bytes`.
-    pub fn of(bytes: &[u8]) -> Sum {
-        Sum::default().bytes(bytes)
+    pub fn of(bytes: &[u8]) -> OnesComplementSum {
+        OnesComplementSum::default().bytes(bytes)
     }
 
     /// The sum of the pseudo header for a `protocol` payload of length `bytes`.
-    pub fn pseudo(source: IpAddr, destination: IpAddr, protocol: u8, bytes: usize) -> Sum {
-        Sum(u64::from(protocol) + bytes as u64).address(source).address(destination)
+    pub fn pseudo(source: IpAddr, destination: IpAddr, protocol: u8, bytes: usize) -> OnesComplementSum {
+        OnesComplementSum(u64::from(protocol) + bytes as u64).address(source).address(destination)
     }
 
     /// Adds `bytes`, which must start at an even offset.
     #[must_use]
-    pub fn bytes(self, bytes: &[u8]) -> Sum {
+    pub fn bytes(self, bytes: &[u8]) -> OnesComplementSum {
         let (words, rest) = bytes.as_chunks::<4>();
         let mut last = [0; 4];
         last[..rest.len()].copy_from_slice(rest);
         let word = |word: &[u8; 4]| u64::from(u32::from_be_bytes(*word));
-        Sum(self.0 + words.iter().map(word).sum::<u64>() + word(&last))
+        OnesComplementSum(self.0 + words.iter().map(word).sum::<u64>() + word(&last))
     }
 
     /// Adds a word.
     #[must_use]
-    pub fn word(self, word: u16) -> Sum {
-        Sum(self.0 + u64::from(word))
+    pub fn word(self, word: u16) -> OnesComplementSum {
+        OnesComplementSum(self.0 + u64::from(word))
     }
 
     /// Adds an address.
     #[must_use]
-    pub fn address(self, ip: IpAddr) -> Sum {
+    pub fn address(self, ip: IpAddr) -> OnesComplementSum {
         match ip {
             IpAddr::V4(ip) => self.bytes(&ip.octets()),
             IpAddr::V6(ip) => self.bytes(&ip.octets()),
@@ -60,7 +60,7 @@ impl Sum {
 
 /// Updates `checksum` after words with the sum `old` were replaced by words with the sum `new`. An incorrect checksum stays
 /// incorrect by the same amount.
-pub fn adjusted(checksum: u16, old: Sum, new: Sum) -> u16 {
+pub fn adjusted(checksum: u16, old: OnesComplementSum, new: OnesComplementSum) -> u16 {
     new.word(!checksum).word(!old.folded()).checksum()
 }
 

@@ -5,18 +5,23 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::{Course, Direction, Forward, Found, Protocol, Seen, TcpFlags, Tunnel, Tuple, Verdict};
+use lvs_model::{
+    Direction, FlowMatch, ForwardMethod, ForwardingInfo, PacketInfo, PacketVerdict, Protocol, TcpFlags,
+    Tunnel, Tuple,
+};
 
 use crate::build::{Header, icmp_sum, put, seal};
-use crate::fragments::{Pieces, Reassembly, cut};
-use crate::icmp::{self, Allowance, Complaint, Error, least_mtu};
+use crate::fragments::{FragmentHistory, Reassembly, cut};
+use crate::icmp::{self, IcmpErrorKind, IcmpRateLimiter, ReceivedIcmpError, least_mtu};
 use crate::parse::number;
-use crate::{Arrival, Counts, Cx, Exit, Headers, Ip, Way, nat, tunnel};
+use crate::{
+    ForwarderContext, ForwarderCounters, Headers, Ip, PacketEgress, PacketOrigin, RouteInfo, nat, tunnel,
+};
 
 /// Maximum number of servers for which a router has reported a reduced tunnel MTU.
-const NARROWS_MAX: usize = 4096;
+const REDUCED_MTUS_MAX: usize = 4096;
 /// How long a reduced MTU is remembered (RFC 1191 6.3).
-const NARROW_FOR: Duration = Duration::from_secs(600);
+const REDUCED_MTU_EXPIRY: Duration = Duration::from_secs(600);
 /// RFC 791
 const MTU_MIN: usize = 68;
 
@@ -24,8 +29,8 @@ const MTU_MIN: usize = 68;
 struct Datagram<'a> {
     bytes: &'a [u8],
     ip: Ip,
-    arrival: Arrival,
-    pieces: Option<Pieces>,
+    arrival: PacketOrigin,
+    pieces: Option<FragmentHistory>,
 }
 
 impl Datagram<'_> {
@@ -42,15 +47,15 @@ impl Datagram<'_> {
 }
 
 /// Why a datagram is not forwarded.
-enum Stop {
+enum DropReason {
     Malformed,
     Unroutable,
-    Complain(Complaint),
+    Complain(IcmpErrorKind),
 }
 
 /// The tuple that a packet of `found` has after forwarding.
-fn leaving(found: &Found) -> Tuple {
-    let Course { tuple, destination, forward, local } = found.course;
+fn leaving(found: &FlowMatch) -> Tuple {
+    let ForwardingInfo { tuple, destination, forward, local } = found.course;
     match found.direction {
         Direction::Outbound => tuple.reversed(),
         Direction::Inbound if forward.translates() => {
@@ -65,10 +70,10 @@ pub struct Forwarder {
     reassembly: Reassembly,
     narrows: BTreeMap<IpAddr, (usize, Mono)>,
     /// A separate rate limit, because a flood of refusals must not keep senders from learning the MTU.
-    about_size: Allowance,
-    about_others: Allowance,
+    about_size: IcmpRateLimiter,
+    about_others: IcmpRateLimiter,
     id: u32,
-    counts: Counts,
+    counts: ForwarderCounters,
     changed: Vec<u8>,
     wrapped: Vec<u8>,
 }
@@ -79,18 +84,18 @@ impl Forwarder {
         Forwarder {
             reassembly: Reassembly::default(),
             narrows: BTreeMap::new(),
-            about_size: Allowance::WHOLE,
-            about_others: Allowance::WHOLE,
+            about_size: IcmpRateLimiter::WHOLE,
+            about_others: IcmpRateLimiter::WHOLE,
             id: seed,
-            counts: Counts::default(),
+            counts: ForwarderCounters::default(),
             changed: Vec::new(),
             wrapped: Vec::new(),
         }
     }
 
     /// The counts since the forwarder was created.
-    pub fn counts(&self) -> Counts {
-        Counts { incomplete: self.reassembly.given_up, ..self.counts }
+    pub fn counts(&self) -> ForwarderCounters {
+        ForwarderCounters { incomplete: self.reassembly.given_up, ..self.counts }
     }
 
     /// The memory used by fragments that are waiting for the rest of their datagram.
@@ -105,7 +110,7 @@ impl Forwarder {
     }
 
     /// Processes an IP packet whose checksums are complete.
-    pub fn forward(&mut self, cx: &mut Cx<'_>, packet: &[u8], arrival: Arrival) {
+    pub fn forward(&mut self, cx: &mut ForwarderContext<'_>, packet: &[u8], arrival: PacketOrigin) {
         let Some(ip) = Ip::parse(packet) else {
             self.counts.malformed += 1;
             return;
@@ -122,25 +127,28 @@ impl Forwarder {
         }
     }
 
-    fn take(&mut self, cx: &mut Cx<'_>, datagram: &Datagram<'_>) {
+    fn take(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
         self.id = self.id.wrapping_add(1);
         let Datagram { bytes, ip, arrival, .. } = *datagram;
-        if let Some(error) = Error::parse(&ip, bytes) {
+        if let Some(error) = ReceivedIcmpError::parse(&ip, bytes) {
             return self.follow(cx, datagram, &error);
         }
         let Some(headers) = Headers::behind(ip, bytes) else { return self.pass(cx, datagram) };
         let Headers { tuple, flags, .. } = headers;
-        match cx.flows.packet(&Seen { tuple, flags, mark: arrival.mark, bytes: ip.bytes as u32 }, cx.now) {
-            Verdict::Pass => self.pass(cx, datagram),
-            Verdict::Drop => self.counts.dropped += 1,
-            Verdict::Refuse => {
+        match cx
+            .flows
+            .packet(&PacketInfo { tuple, flags, mark: arrival.mark, bytes: ip.bytes as u32 }, cx.now)
+        {
+            PacketVerdict::Pass => self.pass(cx, datagram),
+            PacketVerdict::Drop => self.counts.dropped += 1,
+            PacketVerdict::Refuse => {
                 self.counts.refused += 1;
-                self.complain(cx, ip.destination, Complaint::Port, &ip, bytes);
+                self.complain(cx, ip.destination, IcmpErrorKind::Port, &ip, bytes);
             }
-            Verdict::Forward(found) => self.carry(cx, datagram, &found, |packet, ends, mtu| {
+            PacketVerdict::Forward(found) => self.carry(cx, datagram, &found, |packet, ends, mtu| {
                 nat::translate(packet, &ip, &tuple, ends);
                 let is_hidden =
-                    found.direction == Direction::Inbound && found.course.forward == Forward::FullNat;
+                    found.direction == Direction::Inbound && found.course.forward == ForwardMethod::FullNat;
                 if is_hidden && tuple.protocol == Protocol::Tcp {
                     let tells = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
                     nat::tell_client(packet, &headers, tells.then_some(tuple.source), mtu);
@@ -149,8 +157,8 @@ impl Forwarder {
         }
     }
 
-    fn pass(&mut self, cx: &mut Cx<'_>, datagram: &Datagram<'_>) {
-        let each = &mut |packet: &[u8]| cx.output.push(Exit::Pass, None, packet);
+    fn pass(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
+        let each = &mut |packet: &[u8]| cx.output.push(PacketEgress::Pass, None, packet);
         match cut(datagram.bytes, datagram.largest(), self.id_of(datagram), each) {
             Some(()) => self.counts.passed += 1,
             None => self.counts.malformed += 1,
@@ -162,7 +170,12 @@ impl Forwarder {
     }
 
     /// Forwards an ICMP error along the path that a reply to the quoted packet would take.
-    fn follow(&mut self, cx: &mut Cx<'_>, datagram: &Datagram<'_>, error: &Error<'_>) {
+    fn follow(
+        &mut self,
+        cx: &mut ForwarderContext<'_>,
+        datagram: &Datagram<'_>,
+        error: &ReceivedIcmpError<'_>,
+    ) {
         let quoted = error.about.tuple(error.quote);
         let Some((quoted, found)) = quoted.and_then(|t| Some((t, cx.flows.find(&t.reversed(), cx.now)?)))
         else {
@@ -187,30 +200,30 @@ impl Forwarder {
 
     /// Relays an error about a tunnel packet to the client (RFC 2003 4, RFC 2473 8). Returns `None` if the error is about
     /// something else.
-    fn relay(&mut self, cx: &mut Cx<'_>, error: &Error<'_>) -> Option<()> {
+    fn relay(&mut self, cx: &mut ForwarderContext<'_>, error: &ReceivedIcmpError<'_>) -> Option<()> {
         let packet = tunnel::inside(&error.about, error.quote)?;
         let (ip, server) = (Ip::quoted(packet)?, error.about.destination);
         let course = cx.flows.find(&ip.tuple(packet)?, cx.now)?.course;
-        let Forward::Tunnel(kind) = course.forward else { return None };
+        let ForwardMethod::Tunnel(kind) = course.forward else { return None };
         if course.destination.ip() != server {
             return None;
         }
         self.counts.forwarded += 1;
-        let mut complaint = Complaint::Host;
+        let mut complaint = IcmpErrorKind::Host;
         if let Some(mtu) = error.mtu {
             let mtu = mtu.max(least_mtu(server));
             // Ignore the error if the packet fits the reported MTU.
             if mtu >= error.about.bytes {
                 return Some(());
             }
-            if self.narrows.len() < NARROWS_MAX || self.narrows.contains_key(&server) {
-                self.narrows.insert(server, (mtu, cx.now + NARROW_FOR));
+            if self.narrows.len() < REDUCED_MTUS_MAX || self.narrows.contains_key(&server) {
+                self.narrows.insert(server, (mtu, cx.now + REDUCED_MTU_EXPIRY));
             }
             let room = room_inside(mtu, kind, server, ip.source);
             if ip.may_fragment || ip.bytes <= room {
                 return Some(());
             }
-            complaint = Complaint::TooBig(room);
+            complaint = IcmpErrorKind::TooBig(room);
         }
         self.complain(cx, ip.destination, complaint, &ip, packet);
         Some(())
@@ -219,9 +232,9 @@ impl Forwarder {
     /// Forwards a datagram within its connection. `translate` rewrites its endpoints, and keeps it within the given MTU.
     fn carry(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut ForwarderContext<'_>,
         datagram: &Datagram<'_>,
-        found: &Found,
+        found: &FlowMatch,
         translate: impl FnOnce(&mut Vec<u8>, &Tuple, usize),
     ) {
         let Datagram { bytes, ip, .. } = *datagram;
@@ -233,7 +246,7 @@ impl Forwarder {
         } else if datagram.largest() > least_mtu(next) {
             cx.ways.back(ends.source.ip(), next)
         } else {
-            Some(Way { source: ends.source.ip(), mtu: least_mtu(next), is_local: false })
+            Some(RouteInfo { source: ends.source.ip(), mtu: least_mtu(next), is_local: false })
         };
         if way.is_some_and(|way| way.is_local) && !found.course.forward.translates() {
             return self.pass(cx, datagram);
@@ -243,7 +256,7 @@ impl Forwarder {
         packet.extend_from_slice(bytes);
         let is_one_family =
             [ends.source, ends.destination].iter().all(|end| end.is_ipv4() == ip.source.is_ipv4());
-        let sent = way.filter(|_| is_one_family).ok_or(Stop::Unroutable).and_then(|way| {
+        let sent = way.filter(|_| is_one_family).ok_or(DropReason::Unroutable).and_then(|way| {
             if found.course.forward.translates() {
                 translate(&mut packet, &ends, way.mtu);
             }
@@ -252,16 +265,20 @@ impl Forwarder {
         self.changed = packet;
         match sent {
             Ok(()) => self.counts.forwarded += 1,
-            Err(Stop::Malformed) => self.counts.malformed += 1,
-            Err(Stop::Unroutable) => {
+            Err(DropReason::Malformed) => self.counts.malformed += 1,
+            Err(DropReason::Unroutable) => {
                 self.counts.unroutable += 1;
                 if is_inbound {
-                    self.complain(cx, ip.destination, Complaint::Host, &ip, bytes);
+                    self.complain(cx, ip.destination, IcmpErrorKind::Host, &ip, bytes);
                 }
             }
-            Err(Stop::Complain(complaint)) => {
+            Err(DropReason::Complain(complaint)) => {
                 let counts = &mut self.counts;
-                *if complaint == Complaint::Expired { &mut counts.expired } else { &mut counts.too_big } += 1;
+                *if complaint == IcmpErrorKind::Expired {
+                    &mut counts.expired
+                } else {
+                    &mut counts.too_big
+                } += 1;
                 let from = if is_inbound {
                     Some(ip.destination)
                 } else {
@@ -277,12 +294,12 @@ impl Forwarder {
     /// Sends `packet`, which is the datagram after translation.
     fn send(
         &mut self,
-        cx: &mut Cx<'_>,
+        cx: &mut ForwarderContext<'_>,
         datagram: &Datagram<'_>,
         packet: &mut [u8],
-        found: &Found,
-        (next, way): (IpAddr, Way),
-    ) -> Result<(), Stop> {
+        found: &FlowMatch,
+        (next, way): (IpAddr, RouteInfo),
+    ) -> Result<(), DropReason> {
         let (ip, id, is_inbound) =
             (&datagram.ip, self.id_of(datagram), found.direction == Direction::Inbound);
         let largest = datagram.pieces.map_or(packet.len(), |pieces| pieces.largest);
@@ -290,36 +307,37 @@ impl Forwarder {
         if way.is_local {
             // No interface accepts a packet from the host's own address, or to a loopback address.
             let comes_in = is_inbound && found.course.local.is_none() && !next.is_loopback();
-            let exit = if comes_in { Exit::Machine } else { Exit::To(next) };
+            let exit = if comes_in { PacketEgress::Machine } else { PacketEgress::To(next) };
             return cut(packet, largest, id, &mut |piece| cx.output.push(exit, source, piece))
-                .ok_or(Stop::Malformed);
+                .ok_or(DropReason::Malformed);
         }
         if is_inbound && leaving(found).source.ip().is_loopback() {
-            return Err(Stop::Unroutable);
+            return Err(DropReason::Unroutable);
         }
         // A reply from a server on this host does not count as a hop.
         let hops = u8::from(is_inbound || !datagram.arrival.is_own);
         if ip.ttl <= hops {
-            return Err(Stop::Complain(Complaint::Expired));
+            return Err(DropReason::Complain(IcmpErrorKind::Expired));
         }
         packet[if ip.source.is_ipv4() { 8 } else { 7 }] -= hops;
-        let tunnel = if let Forward::Tunnel(tunnel) = found.course.forward { Some(tunnel) } else { None };
+        let tunnel =
+            if let ForwardMethod::Tunnel(tunnel) = found.course.forward { Some(tunnel) } else { None };
         let narrow = self.narrows.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
         let mtu = narrow.map_or(0xffff, |(mtu, _)| *mtu).min(way.mtu);
         let room = tunnel.map_or(mtu, |tunnel| room_inside(mtu, tunnel, next, ip.source));
         if largest > room {
             if !datagram.may_be_cut() {
-                return Err(Stop::Complain(Complaint::TooBig(room)));
+                return Err(DropReason::Complain(IcmpErrorKind::TooBig(room)));
             }
             if ip.source.is_ipv4() {
                 packet[6] = 0;
             }
         }
         seal(packet);
-        let (limit, exit) = (largest.min(room), Exit::To(next));
+        let (limit, exit) = (largest.min(room), PacketEgress::To(next));
         let Some(tunnel) = tunnel else {
             return cut(packet, limit, id, &mut |piece| cx.output.push(exit, source, piece))
-                .ok_or(Stop::Malformed);
+                .ok_or(DropReason::Malformed);
         };
         let outer = Header { ttl: ip.ttl - hops, class: ip.class, ..Header::new(way.source, next, 0) };
         let may_fragment = ip.source.is_ipv6() || packet[6] == 0;
@@ -331,17 +349,24 @@ impl Forwarder {
             is_sent &=
                 cut(&self.wrapped, mtu, self.id, &mut |piece| cx.output.push(exit, source, piece)).is_some();
         });
-        cut_inside.filter(|()| is_sent).ok_or(Stop::Malformed)
+        cut_inside.filter(|()| is_sent).ok_or(DropReason::Malformed)
     }
 
-    fn complain(&mut self, cx: &mut Cx<'_>, from: IpAddr, complaint: Complaint, ip: &Ip, packet: &[u8]) {
+    fn complain(
+        &mut self,
+        cx: &mut ForwarderContext<'_>,
+        from: IpAddr,
+        complaint: IcmpErrorKind,
+        ip: &Ip,
+        packet: &[u8],
+    ) {
         if !icmp::may_complain(ip, packet) {
             return;
         }
-        let is_size = matches!(complaint, Complaint::TooBig(_));
+        let is_size = matches!(complaint, IcmpErrorKind::TooBig(_));
         if if is_size { &mut self.about_size } else { &mut self.about_others }.take(cx.now) {
             self.counts.errors_sent += 1;
-            cx.output.push(Exit::To(ip.source), Some(from), &icmp::make(from, complaint, ip, packet));
+            cx.output.push(PacketEgress::To(ip.source), Some(from), &icmp::make(from, complaint, ip, packet));
         } else {
             self.counts.errors_withheld += 1;
         }

@@ -8,31 +8,31 @@ use base::Mono;
 
 use crate::build::{measure, put};
 use crate::parse::{DONT_FRAGMENT, MORE_FRAGMENTS, number, u16_at};
-use crate::{Arrival, Fragment, Ip};
+use crate::{Fragment, Ip, PacketOrigin};
 
 /// The memory limit for fragments awaiting reassembly. The oldest datagrams are evicted.
 pub const FRAGMENT_BYTES_MAX: usize = 4 << 20;
 /// The reassembly timeout.
-pub const FRAGMENT_WAIT: Duration = Duration::from_secs(30);
+pub const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of fragments per datagram.
 const FRAGMENTS_MAX: usize = 256;
 /// The assumed overhead per fragment, in addition to its data.
-const KEEPING_BYTES: usize = 512;
+const FRAGMENT_OVERHEAD_BYTES: usize = 512;
 
 /// Source, destination, IPv4 protocol, identification, and whether this host sent the datagram.
-type Key = (IpAddr, IpAddr, u8, u32, bool);
+type ReassemblyKey = (IpAddr, IpAddr, u8, u32, bool);
 
 /// What is remembered about a reassembled datagram's fragments.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pieces {
+pub(crate) struct FragmentHistory {
     pub(crate) largest: usize,
     pub(crate) id: u32,
 }
 
-struct Partial {
+struct PartialDatagram {
     age: u64,
     /// The first fragment's header, converted into the whole datagram's header.
-    head: Option<(Vec<u8>, Arrival)>,
+    head: Option<(Vec<u8>, PacketOrigin)>,
     pieces: BTreeMap<usize, Vec<u8>>,
     have: usize,
     end: Option<usize>,
@@ -40,9 +40,9 @@ struct Partial {
     cost: usize,
 }
 
-impl Partial {
+impl PartialDatagram {
     /// Adds a fragment. Returns `None` if it conflicts with the others, because an overlap discards the datagram (RFC 5722).
-    fn add(&mut self, packet: &[u8], ip: &Ip, fragment: Fragment, arrival: Arrival) -> Option<()> {
+    fn add(&mut self, packet: &[u8], ip: &Ip, fragment: Fragment, arrival: PacketOrigin) -> Option<()> {
         let (data, offset) = (ip.payload(packet), fragment.offset);
         let end = offset + data.len();
         if self.pieces.get(&offset).is_some_and(|had| had == data) {
@@ -72,7 +72,7 @@ impl Partial {
         self.pieces.insert(offset, data.to_vec());
         self.have += data.len();
         self.largest = self.largest.max(ip.bytes);
-        self.cost += ip.bytes + KEEPING_BYTES;
+        self.cost += ip.bytes + FRAGMENT_OVERHEAD_BYTES;
         Some(())
     }
 }
@@ -80,22 +80,22 @@ impl Partial {
 /// Incomplete datagrams.
 #[derive(Default)]
 pub(crate) struct Reassembly {
-    partials: BTreeMap<Key, Partial>,
-    by_age: BTreeMap<u64, (Key, Mono)>,
+    partials: BTreeMap<ReassemblyKey, PartialDatagram>,
+    by_age: BTreeMap<u64, (ReassemblyKey, Mono)>,
     begun: u64,
     pub(crate) bytes: usize,
     pub(crate) given_up: u64,
 }
 
 impl Reassembly {
-    /// Adds a fragment, and returns the datagram if it is now complete. The datagram has the `Arrival` of its first fragment.
+    /// Adds a fragment, and returns the datagram if it is now complete. The datagram has the `PacketOrigin` of its first fragment.
     pub(crate) fn add(
         &mut self,
         packet: &[u8],
         ip: &Ip,
-        arrival: Arrival,
+        arrival: PacketOrigin,
         now: Mono,
-    ) -> Option<(Vec<u8>, Arrival, Pieces)> {
+    ) -> Option<(Vec<u8>, PacketOrigin, FragmentHistory)> {
         let fragment = ip.fragment?;
         self.expire(now);
         let protocol = if ip.source.is_ipv4() { ip.protocol } else { 0 };
@@ -104,7 +104,7 @@ impl Reassembly {
             self.begun += 1;
             self.by_age.insert(self.begun, (key, now));
             let (age, pieces) = (self.begun, BTreeMap::new());
-            Partial { age, head: None, pieces, have: 0, end: None, largest: 0, cost: 0 }
+            PartialDatagram { age, head: None, pieces, have: 0, end: None, largest: 0, cost: 0 }
         });
         let before = partial.cost;
         if partial.add(packet, ip, fragment, arrival).is_none() {
@@ -124,23 +124,23 @@ impl Reassembly {
         }
         partial.pieces.values().for_each(|piece| whole.extend_from_slice(piece));
         measure(&mut whole);
-        Some((whole, arrival, Pieces { largest: partial.largest, id: fragment.id }))
+        Some((whole, arrival, FragmentHistory { largest: partial.largest, id: fragment.id }))
     }
 
     pub(crate) fn expire(&mut self, now: Mono) {
         while let Some((_, &(key, since))) = self.by_age.first_key_value()
-            && (now.since(since) >= FRAGMENT_WAIT || self.bytes > FRAGMENT_BYTES_MAX)
+            && (now.since(since) >= REASSEMBLY_TIMEOUT || self.bytes > FRAGMENT_BYTES_MAX)
         {
             self.give_up(&key);
         }
     }
 
-    fn give_up(&mut self, key: &Key) {
+    fn give_up(&mut self, key: &ReassemblyKey) {
         self.take(key);
         self.given_up += 1;
     }
 
-    fn take(&mut self, key: &Key) -> Option<Partial> {
+    fn take(&mut self, key: &ReassemblyKey) -> Option<PartialDatagram> {
         let partial = self.partials.remove(key)?;
         self.by_age.remove(&partial.age);
         self.bytes -= partial.cost;

@@ -4,20 +4,26 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::{Course, Direction, Flows, Forward, Found, Seen, Tunnel, TunnelChecksum, Tuple, Verdict};
+use lvs_model::{
+    Direction, FlowMatch, Flows, ForwardMethod, ForwardingInfo, PacketInfo, PacketVerdict, Tunnel,
+    TunnelChecksum, Tuple,
+};
 
 use crate::build::{icmp_sum, measure, put};
-use crate::{Arrival, Cx, Exit, FRAGMENT_BYTES_MAX, Forwarder, Headers, Ip, Output, Way, Ways, number};
+use crate::{
+    FRAGMENT_BYTES_MAX, Forwarder, ForwarderContext, Headers, Ip, OutputPackets, PacketEgress, PacketOrigin,
+    RouteInfo, RouteLookup, number,
+};
 
-const FORWARDS: [Forward; 8] = [
-    Forward::Nat,
-    Forward::FullNat,
-    Forward::Route,
-    Forward::Tunnel(Tunnel::Ipip),
-    Forward::Tunnel(Tunnel::Gre { checksum: false }),
-    Forward::Tunnel(Tunnel::Gre { checksum: true }),
-    Forward::Tunnel(Tunnel::Gue { port: 6080, checksum: TunnelChecksum::None }),
-    Forward::Tunnel(Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer }),
+const FORWARDS: [ForwardMethod; 8] = [
+    ForwardMethod::Nat,
+    ForwardMethod::FullNat,
+    ForwardMethod::Route,
+    ForwardMethod::Tunnel(Tunnel::Ipip),
+    ForwardMethod::Tunnel(Tunnel::Gre { checksum: false }),
+    ForwardMethod::Tunnel(Tunnel::Gre { checksum: true }),
+    ForwardMethod::Tunnel(Tunnel::Gue { port: 6080, checksum: TunnelChecksum::None }),
+    ForwardMethod::Tunnel(Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer }),
 ];
 
 fn host(is_v4: bool, last: u8) -> IpAddr {
@@ -32,27 +38,29 @@ fn host(is_v4: bool, last: u8) -> IpAddr {
 struct Oracle(u8);
 
 impl Flows for Oracle {
-    fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict {
-        self.find(&seen.tuple, now)
-            .map_or(if self.0 & 1 == 0 { Verdict::Refuse } else { Verdict::Pass }, Verdict::Forward)
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
+        self.find(&seen.tuple, now).map_or(
+            if self.0 & 1 == 0 { PacketVerdict::Refuse } else { PacketVerdict::Pass },
+            PacketVerdict::Forward,
+        )
     }
 
-    fn find(&mut self, tuple: &Tuple, _: Mono) -> Option<Found> {
+    fn find(&mut self, tuple: &Tuple, _: Mono) -> Option<FlowMatch> {
         let (forward, is_v4) = (FORWARDS[usize::from(self.0 & 7)], tuple.source.is_ipv4());
         let is_other = self.0 & 8 != 0;
         let direction =
             if is_other && forward.translates() { Direction::Outbound } else { Direction::Inbound };
         let destination = SocketAddr::new(host(is_v4 != (is_other && !forward.translates()), 2), 8080);
-        let local = (forward == Forward::FullNat).then(|| SocketAddr::new(host(is_v4, 1), 1025));
-        let course = Course { tuple: *tuple, destination, forward, local };
-        (self.0 & 16 == 0).then_some(Found { direction, course, is_opening: self.0 & 32 == 0 })
+        let local = (forward == ForwardMethod::FullNat).then(|| SocketAddr::new(host(is_v4, 1), 1025));
+        let course = ForwardingInfo { tuple: *tuple, destination, forward, local };
+        (self.0 & 16 == 0).then_some(FlowMatch { direction, course, is_opening: self.0 & 32 == 0 })
     }
 }
 
-impl Ways for Oracle {
-    fn to(&mut self, ip: IpAddr) -> Option<Way> {
+impl RouteLookup for Oracle {
+    fn to(&mut self, ip: IpAddr) -> Option<RouteInfo> {
         let mtu = [1500, 1280, 576, 68][usize::from(self.0 & 3)];
-        (self.0 & 4 == 0).then(|| Way { source: host(ip.is_ipv4(), 1), mtu, is_local: self.0 & 8 != 0 })
+        (self.0 & 4 == 0).then(|| RouteInfo { source: host(ip.is_ipv4(), 1), mtu, is_local: self.0 & 8 != 0 })
     }
 }
 
@@ -72,7 +80,7 @@ fn mend(packet: &mut [u8]) {
 
 /// `bytes` is a sequence of packets, each preceded by two bytes of choices and its length.
 pub fn fuzz(mut bytes: &[u8]) {
-    let (mut forwarder, mut output, mut now) = (Forwarder::new(0), Output::default(), Mono::ZERO);
+    let (mut forwarder, mut output, mut now) = (Forwarder::new(0), OutputPackets::default(), Mono::ZERO);
     while let Some((&[flows, ways, high, low], rest)) = bytes.split_first_chunk() {
         let (packet, rest) = rest.split_at(rest.len().min(u16::from_be_bytes([high, low]).into()));
         let mut packet = packet.to_vec();
@@ -82,8 +90,9 @@ pub fn fuzz(mut bytes: &[u8]) {
         }
         now = now + Duration::from_secs(u64::from(ways >> 5) * 5);
         output.clear();
-        let mut cx = Cx { now, flows: &mut Oracle(flows), ways: &mut Oracle(ways), output: &mut output };
-        forwarder.forward(&mut cx, &packet, Arrival { mark: 0, is_own: flows & 64 != 0 });
+        let mut cx =
+            ForwarderContext { now, flows: &mut Oracle(flows), ways: &mut Oracle(ways), output: &mut output };
+        forwarder.forward(&mut cx, &packet, PacketOrigin { mark: 0, is_own: flows & 64 != 0 });
         assert!(forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
         let came = Headers::parse(&packet);
         for (exit, sent) in output.iter() {
@@ -94,7 +103,7 @@ pub fn fuzz(mut bytes: &[u8]) {
                     left.is_intact(sent),
                     "{packet:02x?} left as {sent:02x?}"
                 );
-                assert!(exit != Exit::Pass || packet.starts_with(sent));
+                assert!(exit != PacketEgress::Pass || packet.starts_with(sent));
             }
         }
     }

@@ -12,9 +12,9 @@ use crate::parse::number;
 /// The size of an error's header.
 pub(crate) const HEADER_BYTES: usize = 8;
 /// The maximum burst of errors of one kind.
-pub const ERRORS_MAX: u32 = 50;
+pub const ERROR_BURST_MAX: u32 = 50;
 /// After a burst, one more error is allowed per this interval.
-const ERROR_PAUSE: Duration = Duration::from_millis(1);
+const ERROR_RATE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The packet size that every IPv6 link carries (RFC 8200 5), or every IPv4 host accepts (RFC 791).
 pub(crate) fn least_mtu(ip: IpAddr) -> usize {
@@ -23,7 +23,7 @@ pub(crate) fn least_mtu(ip: IpAddr) -> usize {
 
 /// The kind of error to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Complaint {
+pub(crate) enum IcmpErrorKind {
     Port,
     Host,
     Expired,
@@ -38,7 +38,7 @@ fn is_error(ip: &Ip, packet: &[u8]) -> bool {
 }
 
 /// An error that was received.
-pub(crate) struct Error<'a> {
+pub(crate) struct ReceivedIcmpError<'a> {
     /// The MTU, if the error reports that a packet was too big.
     pub(crate) mtu: Option<usize>,
     /// The start of the packet that caused the error.
@@ -46,9 +46,9 @@ pub(crate) struct Error<'a> {
     pub(crate) about: Ip,
 }
 
-impl Error<'_> {
+impl ReceivedIcmpError<'_> {
     /// Returns `None` unless the error is intact and addressed to the sender of the quoted packet.
-    pub(crate) fn parse<'a>(ip: &Ip, packet: &'a [u8]) -> Option<Error<'a>> {
+    pub(crate) fn parse<'a>(ip: &Ip, packet: &'a [u8]) -> Option<ReceivedIcmpError<'a>> {
         let message = ip.payload(packet);
         if !is_error(ip, packet) || icmp_sum(ip.source, ip.destination, message).checksum() != 0 {
             return None;
@@ -60,7 +60,7 @@ impl Error<'_> {
             _ => None,
         };
         let about = Ip::quoted(quote).filter(|about| about.source == ip.destination)?;
-        Some(Error { mtu, quote, about })
+        Some(ReceivedIcmpError { mtu, quote, about })
     }
 }
 
@@ -75,12 +75,12 @@ pub(crate) fn may_complain(ip: &Ip, packet: &[u8]) -> bool {
 }
 
 /// Builds the error for the sender of `packet`. `from` must be of the same address family.
-pub(crate) fn make(from: IpAddr, complaint: Complaint, ip: &Ip, packet: &[u8]) -> Vec<u8> {
+pub(crate) fn make(from: IpAddr, complaint: IcmpErrorKind, ip: &Ip, packet: &[u8]) -> Vec<u8> {
     let (v4, v6, word) = match complaint {
-        Complaint::Port => ([3, 3], [1, 4], 0),
-        Complaint::Host => ([3, 1], [1, 3], 0),
-        Complaint::Expired => ([11, 0], [3, 0], 0),
-        Complaint::TooBig(mtu) => ([3, 4], [2, 0], mtu.min(0xffff) as u32),
+        IcmpErrorKind::Port => ([3, 3], [1, 4], 0),
+        IcmpErrorKind::Host => ([3, 1], [1, 3], 0),
+        IcmpErrorKind::Expired => ([11, 0], [3, 0], 0),
+        IcmpErrorKind::TooBig(mtu) => ([3, 4], [2, 0], mtu.min(0xffff) as u32),
     };
     let (kind, header_bytes) = if from.is_ipv4() { (v4, 20) } else { (v6, 40) };
     let bytes = packet.len().min(least_mtu(from) - header_bytes - HEADER_BYTES);
@@ -89,17 +89,17 @@ pub(crate) fn make(from: IpAddr, complaint: Complaint, ip: &Ip, packet: &[u8]) -
 
 /// A rate limiter for errors.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct IcmpRateLimiter {
     /// The time at which the full burst is available again.
     spent_until: Mono,
 }
 
-impl Allowance {
-    pub(crate) const WHOLE: Allowance = Allowance { spent_until: Mono::ZERO };
+impl IcmpRateLimiter {
+    pub(crate) const WHOLE: IcmpRateLimiter = IcmpRateLimiter { spent_until: Mono::ZERO };
 
     pub(crate) fn take(&mut self, now: Mono) -> bool {
-        let next = self.spent_until.max(now) + ERROR_PAUSE;
-        let may = next.since(now) <= ERROR_PAUSE * ERRORS_MAX;
+        let next = self.spent_until.max(now) + ERROR_RATE_INTERVAL;
+        let may = next.since(now) <= ERROR_RATE_INTERVAL * ERROR_BURST_MAX;
         if may {
             self.spent_until = next;
         }

@@ -20,12 +20,14 @@ mod nat;
 mod parse;
 mod tunnel;
 
-pub use api::{Arrival, Counts, Cx, Exit, Output, Way, Ways};
+pub use api::{
+    ForwarderContext, ForwarderCounters, OutputPackets, PacketEgress, PacketOrigin, RouteInfo, RouteLookup,
+};
 pub use forwarder::Forwarder;
-pub use fragments::{FRAGMENT_BYTES_MAX, FRAGMENT_WAIT};
+pub use fragments::{FRAGMENT_BYTES_MAX, REASSEMBLY_TIMEOUT};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use icmp::ERRORS_MAX;
+pub use icmp::ERROR_BURST_MAX;
 pub use nat::CLIENT_OPTION;
 pub use parse::{Fragment, Headers, Ip, number};
 pub use tunnel::tunnel_bytes;

@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use lvs_model::{Protocol, Tuple};
 
 use crate::build::{measure, put, seal};
-use crate::checksum::{Sum, adjusted, for_udp};
+use crate::checksum::{OnesComplementSum, adjusted, for_udp};
 use crate::parse::u16_at;
 use crate::{Headers, Ip};
 
 /// The TCP option that carries the client's port and address, as DPVS writes it and the toa module reads it.
 pub const CLIENT_OPTION: u8 = 254;
-const NO_OPTION: u8 = 1;
+const TCP_OPTION_NOP: u8 = 1;
 const TCP_BYTES: usize = 20;
 const TCP_BYTES_MAX: usize = 60;
 const TCP_CHECKSUM: usize = 16;
@@ -40,7 +40,7 @@ pub(crate) fn translate(packet: &mut [u8], ip: &Ip, old: &Tuple, new: &Tuple) {
     let sum = |ends: &Tuple| {
         [ends.source, ends.destination]
             .iter()
-            .fold(Sum::default(), |sum, end| sum.address(end.ip()).word(end.port()))
+            .fold(OnesComplementSum::default(), |sum, end| sum.address(end.ip()).word(end.port()))
     };
     let follow = |checksum| adjusted(checksum, sum(old), sum(new));
     match (old.protocol, u16_at(header, 6), u16_at(header, TCP_CHECKSUM)) {
@@ -55,10 +55,10 @@ fn blank(options: &mut [u8]) {
     let mut at = 0;
     while let Some(&kind @ 1..) = options.get(at) {
         let bytes =
-            if kind == NO_OPTION { Some(1) } else { options.get(at + 1).copied().filter(|n| *n >= 2) };
+            if kind == TCP_OPTION_NOP { Some(1) } else { options.get(at + 1).copied().filter(|n| *n >= 2) };
         let end = bytes.map(|n| at + usize::from(n)).filter(|end| *end <= options.len());
         match end {
-            Some(end) if kind == CLIENT_OPTION => options[at..end].fill(NO_OPTION),
+            Some(end) if kind == CLIENT_OPTION => options[at..end].fill(TCP_OPTION_NOP),
             Some(_) => {}
             // Clear everything from a malformed option onwards, so that a lenient parser finds nothing there.
             None => options[at..].fill(0),
@@ -71,7 +71,7 @@ fn blank(options: &mut [u8]) {
 /// stays within `limit`.
 pub(crate) fn tell_client(packet: &mut Vec<u8>, headers: &Headers, client: Option<SocketAddr>, limit: usize) {
     let (at, mut end) = (headers.ip.header_bytes, headers.data_at);
-    let sum = |packet: &[u8], end| Sum::of(&packet[at..end]).word((packet.len() - at) as u16);
+    let sum = |packet: &[u8], end| OnesComplementSum::of(&packet[at..end]).word((packet.len() - at) as u16);
     let checksum = u16_at(packet, at + TCP_CHECKSUM).unwrap_or(0);
     let old = sum(packet, end);
     blank(&mut packet[at + TCP_BYTES..end]);

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use lvs_model::{Protocol, TcpFlags, Tuple};
 
-use crate::checksum::Sum;
+use crate::checksum::OnesComplementSum;
 
 /// IP protocol numbers.
 pub mod number {
@@ -86,7 +86,8 @@ impl Ip {
     /// Parses the header of a complete packet whose header checksum is correct. Trailing bytes are allowed.
     pub fn parse(packet: &[u8]) -> Option<Ip> {
         let ip = Ip::quoted(packet).filter(|ip| ip.bytes <= packet.len())?;
-        (ip.source.is_ipv6() || Sum::of(&packet[..ip.header_bytes]).checksum() == 0).then_some(ip)
+        (ip.source.is_ipv6() || OnesComplementSum::of(&packet[..ip.header_bytes]).checksum() == 0)
+            .then_some(ip)
     }
 
     /// Parses the header of a possibly truncated packet, as quoted in an ICMP error.
@@ -209,6 +210,9 @@ impl Headers {
         if ip.protocol == number::UDP && u16_at(payload, 6) == Some(0) {
             return ip.source.is_ipv4();
         }
-        Sum::pseudo(ip.source, ip.destination, ip.protocol, payload.len()).bytes(payload).checksum() == 0
+        OnesComplementSum::pseudo(ip.source, ip.destination, ip.protocol, payload.len())
+            .bytes(payload)
+            .checksum()
+            == 0
     }
 }

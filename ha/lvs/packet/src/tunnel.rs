@@ -6,7 +6,7 @@ use lvs_model::{Tunnel, TunnelChecksum, Tuple};
 
 use crate::Ip;
 use crate::build::{Header, put};
-use crate::checksum::{Sum, for_udp};
+use crate::checksum::{OnesComplementSum, for_udp};
 use crate::parse::{number, u16_at};
 
 const GRE_HAS_CHECKSUM: u8 = 0x80;
@@ -29,7 +29,7 @@ pub fn tunnel_bytes(tunnel: Tunnel, server: IpAddr) -> usize {
 /// The source port is the same for all packets of a connection, so that routers keep them on one path and the server keeps them
 /// on one processor.
 fn source_port(tuple: &Tuple) -> u16 {
-    let sum = Sum::default().address(tuple.source.ip()).word(tuple.source.port());
+    let sum = OnesComplementSum::default().address(tuple.source.ip()).word(tuple.source.port());
     0xc000 | sum.word(tuple.destination.port()).folded().wrapping_mul(40503) >> 2
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
             put(payload, 2, ether_type);
             if checksum {
                 payload[0] = GRE_HAS_CHECKSUM;
-                put(payload, 4, Sum::of(payload).checksum());
+                put(payload, 4, OnesComplementSum::of(payload).checksum());
             }
         }
         Tunnel::Gue { port, checksum } => {
@@ -68,7 +68,8 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
             payload[9] = kind;
             // The inner checksum is already complete, so nothing is left for the remote end to do.
             if checksum != TunnelChecksum::None {
-                let sum = Sum::pseudo(outer.source, outer.destination, protocol, bytes).bytes(payload);
+                let sum = OnesComplementSum::pseudo(outer.source, outer.destination, protocol, bytes)
+                    .bytes(payload);
                 put(payload, 6, for_udp(sum.checksum()));
             }
         }

@@ -6,33 +6,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Mono, lock};
-use lvs_model::vrrp::{Instance, Setup};
-use lvs_vrrp::{Action, Machine, Packet};
+use lvs_model::vrrp::{Instance, VrrpConfig};
+use lvs_vrrp::{VrrpAction, VrrpPacket, VrrpStateMachine};
 use reactor::clock::now;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::holder::{Failure, Holder};
+use crate::address_manager::{AddressManager, InstanceFailure};
 use crate::notifier::Notifier;
-use crate::requests::Events;
-use crate::shared::Shared;
+use crate::rtnetlink::LinkEvents;
+use crate::shared::VrrpShared;
+use crate::sockets::{ReceivedPacket, VrrpSockets};
 use crate::trackers::Trackers;
-use crate::wire::{Arrival, Wire};
 
 /// The interval between renewals of the address leases: a quarter of the shortest lease.
-const RENEWAL: Duration = Duration::from_millis(750);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(750);
 /// The maximum interval between updates of the views and calls to `may_take`.
-const GLANCE: Duration = Duration::from_millis(100);
+const VIEW_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for notify scripts at shutdown.
-const FAREWELL: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub struct Engine {
-    shared: Arc<Shared>,
+pub struct VrrpEngine {
+    shared: Arc<VrrpShared>,
     may_take: Arc<dyn Fn() -> bool + Send + Sync>,
-    setup: Setup,
-    machine: Machine,
-    holder: Holder,
-    wire: Wire,
-    events: Events,
+    setup: VrrpConfig,
+    machine: VrrpStateMachine,
+    holder: AddressManager,
+    wire: VrrpSockets,
+    events: LinkEvents,
     trackers: Trackers,
     notifier: Notifier,
     /// The instances whose addresses are configured on the host.
@@ -41,15 +41,18 @@ pub struct Engine {
     show_at: Mono,
 }
 
-impl Engine {
-    pub fn new(shared: Arc<Shared>, may_take: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Engine> {
-        Ok(Engine {
+impl VrrpEngine {
+    pub fn new(
+        shared: Arc<VrrpShared>,
+        may_take: Arc<dyn Fn() -> bool + Send + Sync>,
+    ) -> io::Result<VrrpEngine> {
+        Ok(VrrpEngine {
             may_take,
-            setup: Setup::default(),
-            machine: Machine::default(),
-            holder: Holder::open()?,
-            wire: Wire::default(),
-            events: Events::open()?,
+            setup: VrrpConfig::default(),
+            machine: VrrpStateMachine::default(),
+            holder: AddressManager::open()?,
+            wire: VrrpSockets::default(),
+            events: LinkEvents::open()?,
             trackers: Trackers::new(shared.clone()),
             notifier: Notifier::default(),
             masters: Vec::new(),
@@ -60,9 +63,9 @@ impl Engine {
     }
 
     pub fn run(mut self) {
-        let probe = health::Probe::new(health::Subject {
+        let probe = health::Probe::new(health::ProbeSubject {
             name: "the VRRP thread".into(),
-            scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+            scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
             stall_timeout: lvs_model::STALL_TIMEOUT,
             remedy: "it sends no advertisements; run `systemctl restart plinthd`".into(),
         });
@@ -75,10 +78,10 @@ impl Engine {
             let is_new = setup.is_some_and(|setup| self.set(setup));
             let deadline = self.turn(is_new);
             if orders.ends {
-                return self.notifier.wait(FAREWELL);
+                return self.notifier.wait(SHUTDOWN_TIMEOUT);
             }
             if self.setup.instances.is_empty() {
-                self.wire = Wire::default();
+                self.wire = VrrpSockets::default();
             }
             drop(in_flight);
             self.wait(deadline);
@@ -86,13 +89,13 @@ impl Engine {
     }
 
     /// Static addresses and routes outlive the daemon, because an upgrade must not take the host off its network.
-    fn only_statics(&self) -> Setup {
-        let Setup { static_addresses, static_routes, .. } = self.setup.clone();
-        Setup { static_addresses, static_routes, ..Setup::default() }
+    fn only_statics(&self) -> VrrpConfig {
+        let VrrpConfig { static_addresses, static_routes, .. } = self.setup.clone();
+        VrrpConfig { static_addresses, static_routes, ..VrrpConfig::default() }
     }
 
     /// Applies `setup`, and returns whether it was accepted.
-    fn set(&mut self, setup: Setup) -> bool {
+    fn set(&mut self, setup: VrrpConfig) -> bool {
         if let Err(why) = setup.check() {
             tracing::error!("vrrp: nothing is changed: {why}");
             return false;
@@ -105,11 +108,14 @@ impl Engine {
     }
 
     fn wait(&self, deadline: Mono) {
-        let is_idle = self.setup == Setup::default();
+        let is_idle = self.setup == VrrpConfig::default();
         let events = Some(&self.events.0).filter(|_| !is_idle);
         let sockets = self.wire.sockets().chain([&self.shared.bell]).chain(events);
         let mut watched: Vec<PollFd> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
-        let limit = Timespec { tv_sec: 0, tv_nsec: deadline.since(now()).min(GLANCE).subsec_nanos().into() };
+        let limit = Timespec {
+            tv_sec: 0,
+            tv_nsec: deadline.since(now()).min(VIEW_UPDATE_INTERVAL).subsec_nanos().into(),
+        };
         // An interrupted wait merely ends early.
         let _ = poll(&mut watched, Some(&limit).filter(|_| !is_idle));
     }
@@ -130,7 +136,7 @@ impl Engine {
             self.listen(now);
         }
         if renews {
-            self.renew_at = now + RENEWAL;
+            self.renew_at = now + LEASE_RENEWAL_INTERVAL;
         }
         self.machine.set_may_take((self.may_take)());
         self.trackers.readings().for_each(|(what, reading)| self.machine.read(&what, reading, now));
@@ -140,11 +146,12 @@ impl Engine {
             self.put_right(renews, now);
         }
         let actions = self.machine.actions();
-        let has_news = actions.iter().any(|(_, action)| matches!(action, Action::Say(_) | Action::Warn(_)));
+        let has_news =
+            actions.iter().any(|(_, action)| matches!(action, VrrpAction::Say(_) | VrrpAction::Warn(_)));
         actions.into_iter().for_each(|(name, action)| self.carry_out(&name, action, now));
         if is_new || has_news || now >= self.show_at {
             let views = self.machine.views(now);
-            (*lock(&self.shared.views), self.show_at) = (views, now + GLANCE);
+            (*lock(&self.shared.views), self.show_at) = (views, now + VIEW_UPDATE_INTERVAL);
         }
         deadline
     }
@@ -175,12 +182,12 @@ impl Engine {
         let links = self.holder.links();
         let name = |index: u32| links.iter().find(|link| link.index == index).map(|link| &link.name);
         self.wire.receive(|arrival| match arrival {
-            Arrival::Advert(link, packet) => {
+            ReceivedPacket::Advert(link, packet) => {
                 if let Some(name) = name(link) {
-                    self.machine.hear(&Packet { interface: name.clone(), ..packet }, now);
+                    self.machine.hear(&VrrpPacket { interface: name.clone(), ..packet }, now);
                 }
             }
-            Arrival::Claim(link, claim) => {
+            ReceivedPacket::Claim(link, claim) => {
                 if let Some(name) = name(link).filter(|_| links.iter().all(|own| own.mac != Some(claim.mac)))
                 {
                     self.machine.claimed(name, claim, now);
@@ -198,7 +205,9 @@ impl Engine {
     fn put_right(&mut self, renews: bool, now: Mono) {
         loop {
             self.masters = self.machine.masters().map(|instance| instance.name.clone()).collect();
-            for Failure { instance, why, is_fault } in self.holder.put_right(self.machine.masters(), renews) {
+            for InstanceFailure { instance, why, is_fault } in
+                self.holder.put_right(self.machine.masters(), renews)
+            {
                 match is_fault {
                     true => self.machine.break_down(&instance, why, now),
                     false => self.machine.complain(&instance, "kernel", why, now),
@@ -214,7 +223,7 @@ impl Engine {
         self.setup.instances.iter().find(|instance| instance.name == name)
     }
 
-    fn send(&self, name: &str, packet: &Packet) -> io::Result<()> {
+    fn send(&self, name: &str, packet: &VrrpPacket) -> io::Result<()> {
         let from_macvlan = |one: &&Instance| !one.vmac_xmit_base && one.peers.is_empty();
         let macvlan = self.instance(name).filter(from_macvlan).and_then(|one| one.vmac.as_ref());
         // The last advert is sent after the macvlan has been removed.
@@ -225,15 +234,15 @@ impl Engine {
         }
     }
 
-    fn carry_out(&mut self, name: &str, action: Action, now: Mono) {
+    fn carry_out(&mut self, name: &str, action: VrrpAction, now: Mono) {
         match action {
-            Action::Send(packet) => {
+            VrrpAction::Send(packet) => {
                 if let Err(e) = self.send(name, &packet) {
                     let words = format!("an advert cannot be sent to {}: {e}", packet.destination);
                     self.machine.complain(name, "send", words, now);
                 }
             }
-            Action::Announce(repeat) => {
+            VrrpAction::Announce(repeat) => {
                 let Some(instance) = self.machine.masters().find(|one| one.name == name) else { return };
                 if let Err(e) = (0..repeat).try_for_each(|_| self.holder.announce(instance)) {
                     self.machine.complain(
@@ -244,9 +253,9 @@ impl Engine {
                     );
                 }
             }
-            Action::Run(script) => self.notifier.run(name, script),
-            Action::Say(words) => tracing::info!("vrrp: {name}: {words}"),
-            Action::Warn(words) => tracing::warn!("vrrp: {name}: {words}"),
+            VrrpAction::Run(script) => self.notifier.run(name, script),
+            VrrpAction::Say(words) => tracing::info!("vrrp: {name}: {words}"),
+            VrrpAction::Warn(words) => tracing::warn!("vrrp: {name}: {words}"),
         }
     }
 }

@@ -8,28 +8,28 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod address_manager;
 mod engine;
-mod holder;
 mod notifier;
-mod requests;
+mod rtnetlink;
 mod shared;
+mod sockets;
 mod sys;
 mod trackers;
-mod wire;
 
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use base::lock;
-use lvs_model::vrrp::{Setup, View};
+use lvs_model::vrrp::{VrrpConfig, VrrpInstanceView};
 
-use crate::engine::Engine;
-use crate::shared::Shared;
+use crate::engine::VrrpEngine;
+use crate::shared::VrrpShared;
 
 /// The virtual routers of a host, in the network namespace of the thread that starts them. They stop when this value is dropped.
 pub struct Routers {
-    shared: Arc<Shared>,
+    shared: Arc<VrrpShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -37,21 +37,21 @@ impl Routers {
     /// Starts with no routers, and needs no privileges until there is one. No router becomes master while `may_take` returns
     /// false. `may_take` must not block.
     pub fn start(may_take: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
-        let shared = Arc::new(Shared::new()?);
-        let engine = Engine::new(shared.clone(), may_take)?;
+        let shared = Arc::new(VrrpShared::new()?);
+        let engine = VrrpEngine::new(shared.clone(), may_take)?;
         let thread = std::thread::Builder::new().name("vrrp".into()).spawn(move || engine.run())?;
         Ok(Routers { shared, thread: Mutex::new(Some(thread)) })
     }
 
     /// Sets the configuration, which is applied asynchronously. Unchanged parts are not touched.
-    pub fn set(&self, setup: &Setup) {
+    pub fn set(&self, setup: &VrrpConfig) {
         lock(&self.shared.orders).setup = Some(setup.clone());
         self.shared.wake();
     }
 
     /// Returns a recent status of each instance. By the time a state is reported, a master's addresses exist and those of other
     /// instances are gone.
-    pub fn views(&self) -> Vec<View> {
+    pub fn views(&self) -> Vec<VrrpInstanceView> {
         lock(&self.shared.views).clone()
     }
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use lvs_model::wanted::Script;
+use lvs_model::desired::Script;
 
 /// Maximum number of queued scripts per instance or group.
-const WAITING_MAX: usize = 64;
+const QUEUED_SCRIPTS_MAX: usize = 64;
 
 /// A name has an entry while its thread is running.
 type Queues = (Mutex<BTreeMap<String, VecDeque<Script>>>, Condvar);
@@ -22,9 +22,11 @@ impl Notifier {
         match lock(&self.0.0).entry(name.to_owned()) {
             Entry::Occupied(mut queue) => {
                 // Drop the oldest script, because the newest reports the current state.
-                if queue.get().len() >= WAITING_MAX {
+                if queue.get().len() >= QUEUED_SCRIPTS_MAX {
                     queue.get_mut().pop_front();
-                    tracing::warn!("vrrp: {name}: {WAITING_MAX} notify scripts wait: the oldest is not run");
+                    tracing::warn!(
+                        "vrrp: {name}: {QUEUED_SCRIPTS_MAX} notify scripts wait: the oldest is not run"
+                    );
                 }
                 queue.get_mut().push_back(script);
             }

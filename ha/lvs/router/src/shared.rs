@@ -4,25 +4,25 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Mutex;
 
-use lvs_model::vrrp::{Setup, View};
+use lvs_model::vrrp::{VrrpConfig, VrrpInstanceView};
 use rustix::event::{EventfdFlags, eventfd};
 
 #[derive(Default)]
-pub struct Orders {
-    pub setup: Option<Setup>,
+pub struct PendingCommands {
+    pub setup: Option<VrrpConfig>,
     pub ends: bool,
 }
 
-pub struct Shared {
+pub struct VrrpShared {
     pub bell: OwnedFd,
-    pub orders: Mutex<Orders>,
-    pub views: Mutex<Vec<View>>,
+    pub orders: Mutex<PendingCommands>,
+    pub views: Mutex<Vec<VrrpInstanceView>>,
 }
 
-impl Shared {
-    pub fn new() -> io::Result<Shared> {
+impl VrrpShared {
+    pub fn new() -> io::Result<VrrpShared> {
         let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Shared { bell, orders: Mutex::default(), views: Mutex::default() })
+        Ok(VrrpShared { bell, orders: Mutex::default(), views: Mutex::default() })
     }
 
     pub fn wake(&self) {

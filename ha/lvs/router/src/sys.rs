@@ -11,18 +11,18 @@ const WORD_BYTES: usize = size_of::<usize>();
 
 /// A word-aligned buffer for control messages.
 #[repr(C, align(8))]
-struct Control([u8; 128]);
+struct CmsgBuffer([u8; 128]);
 
 /// A received datagram.
-pub struct Received {
+pub struct ReceivedDatagram {
     pub bytes: usize,
     /// The sender's `struct sockaddr`.
     pub from: [u8; 32],
-    control: Control,
+    control: CmsgBuffer,
     control_bytes: usize,
 }
 
-impl Received {
+impl ReceivedDatagram {
     /// Returns the payload of the control message with this level and type.
     pub fn control(&self, level: i32, kind: i32) -> Option<&[u8]> {
         let mut rest = self.control.0.get(..self.control_bytes)?;
@@ -47,14 +47,14 @@ fn header(name: &mut [u8], piece: &mut libc::iovec, control: &mut [u8]) -> libc:
 }
 
 /// Receives the next datagram without blocking.
-pub fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Received> {
-    let (mut from, mut control) = ([0; 32], Control([0; 128]));
+pub fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<ReceivedDatagram> {
+    let (mut from, mut control) = ([0; 32], CmsgBuffer([0; 128]));
     let mut piece = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     let mut header = header(&mut from, &mut piece, &mut control.0);
     // SAFETY: everything that the header points to is valid for these lengths until the call returns.
     let bytes = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut header, libc::MSG_DONTWAIT) };
     let bytes = usize::try_from(bytes).map_err(|_| io::Error::last_os_error())?;
-    Ok(Received { bytes, from, control, control_bytes: header.msg_controllen as _ })
+    Ok(ReceivedDatagram { bytes, from, control, control_bytes: header.msg_controllen as _ })
 }
 
 /// Sends a datagram with one control message to the `struct sockaddr` in `to`, without blocking.
@@ -65,7 +65,7 @@ pub fn send(
     payload: &[u8],
 ) -> io::Result<()> {
     let bytes = CONTROL_HEADER_BYTES + value.len();
-    let mut control = Control([0; 128]);
+    let mut control = CmsgBuffer([0; 128]);
     let whole = [&bytes.to_ne_bytes()[..], &level.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
     control.0[..bytes].copy_from_slice(&whole);
     let mut piece = libc::iovec { iov_base: payload.as_ptr().cast_mut().cast(), iov_len: payload.len() };

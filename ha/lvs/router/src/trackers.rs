@@ -8,27 +8,27 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, s
 use std::time::{Duration, Instant};
 
 use lvs_model::vrrp::{
-    ArgumentMatch, Setup, TRACKERS_MAX, Tracked, TrackedFile, TrackedProcess, TrackedScript,
+    ArgumentMatch, TRACKERS_MAX, Tracked, TrackedFile, TrackedProcess, TrackedScript, VrrpConfig,
 };
-use lvs_vrrp::Reading;
+use lvs_vrrp::TrackerReading;
 
-use crate::shared::Shared;
+use crate::shared::VrrpShared;
 
 /// The polling interval for files and processes.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NUMBER_BYTES_MAX: u64 = 128;
 /// The kernel truncates a process's name to this length.
 const NAME_BYTES_MAX: usize = 15;
 
 #[derive(Clone, PartialEq)]
-enum Job {
+enum TrackerJob {
     Script(TrackedScript),
     File(TrackedFile),
     Process(TrackedProcess),
 }
 
-struct Running {
-    job: Job,
+struct TrackerThread {
+    job: TrackerJob,
     /// Distinguishes this tracker's readings from those of the tracker that it replaced.
     number: u64,
     /// The thread ends when this is dropped.
@@ -36,34 +36,34 @@ struct Running {
 }
 
 pub struct Trackers {
-    shared: Arc<Shared>,
-    running: BTreeMap<Tracked, Running>,
+    shared: Arc<VrrpShared>,
+    running: BTreeMap<Tracked, TrackerThread>,
     started: u64,
-    sender: SyncSender<(Tracked, u64, Reading)>,
-    readings: Receiver<(Tracked, u64, Reading)>,
+    sender: SyncSender<(Tracked, u64, TrackerReading)>,
+    readings: Receiver<(Tracked, u64, TrackerReading)>,
 }
 
 /// The jobs for all objects that an instance or a group tracks.
-fn jobs(setup: &Setup) -> BTreeMap<Tracked, Job> {
+fn jobs(setup: &VrrpConfig) -> BTreeMap<Tracked, TrackerJob> {
     let of_groups = setup.groups.iter().flat_map(|group| &group.tracks);
     let tracks = setup.instances.iter().flat_map(|instance| &instance.tracks).chain(of_groups);
     let job = |what: &Tracked| match what {
         Tracked::Interface(_) => None,
-        Tracked::Script(name) => setup.scripts.get(name).cloned().map(Job::Script),
-        Tracked::File(name) => setup.files.get(name).cloned().map(Job::File),
-        Tracked::Process(name) => setup.processes.get(name).cloned().map(Job::Process),
+        Tracked::Script(name) => setup.scripts.get(name).cloned().map(TrackerJob::Script),
+        Tracked::File(name) => setup.files.get(name).cloned().map(TrackerJob::File),
+        Tracked::Process(name) => setup.processes.get(name).cloned().map(TrackerJob::Process),
     };
     tracks.filter_map(|track| Some((track.what.clone(), job(&track.what)?))).collect()
 }
 
 impl Trackers {
-    pub fn new(shared: Arc<Shared>) -> Trackers {
+    pub fn new(shared: Arc<VrrpShared>) -> Trackers {
         let (sender, readings) = sync_channel(TRACKERS_MAX);
         Trackers { shared, running: BTreeMap::new(), started: 0, sender, readings }
     }
 
     /// Applies `setup`. Unchanged trackers keep running.
-    pub fn set(&mut self, setup: &Setup) {
+    pub fn set(&mut self, setup: &VrrpConfig) {
         let jobs = jobs(setup);
         self.running.retain(|what, running| jobs.get(what) == Some(&running.job));
         for (what, job) in jobs {
@@ -75,10 +75,10 @@ impl Trackers {
         }
     }
 
-    fn start(&mut self, what: &Tracked, job: Job) -> io::Result<()> {
+    fn start(&mut self, what: &Tracked, job: TrackerJob) -> io::Result<()> {
         self.started += 1;
         let (leash, held) = channel::<()>();
-        let running = Running { job: job.clone(), number: self.started, _leash: leash };
+        let running = TrackerThread { job: job.clone(), number: self.started, _leash: leash };
         let (shared, sender, its, number) =
             (self.shared.clone(), self.sender.clone(), what.clone(), self.started);
         std::thread::Builder::new().name("vrrp-track".into()).spawn(move || {
@@ -101,29 +101,29 @@ impl Trackers {
         Ok(())
     }
 
-    pub fn readings(&self) -> impl Iterator<Item = (Tracked, Reading)> {
+    pub fn readings(&self) -> impl Iterator<Item = (Tracked, TrackerReading)> {
         let all = self.readings.try_iter().take(TRACKERS_MAX);
         all.filter(|(what, number, _)| self.running.get(what).is_some_and(|one| one.number == *number))
             .map(|(what, _, reading)| (what, reading))
     }
 }
 
-impl Job {
+impl TrackerJob {
     /// Polls once. Returns the reading, and the time from the start of this poll to the next.
-    fn look(&self, last: Option<&Reading>) -> (Reading, Duration) {
+    fn look(&self, last: Option<&TrackerReading>) -> (TrackerReading, Duration) {
         match self {
-            Job::Script(one) => {
+            TrackerJob::Script(one) => {
                 let limit = Duration::from_millis(one.timeout_ms.unwrap_or(one.interval_ms).into());
                 let ended = lvs_checks::run_script(&one.script, limit)
                     .and_then(|code| if code == 0 { Ok(()) } else { Err(format!("status {code}")) });
-                (Reading::Ran(ended), Duration::from_millis(one.interval_ms.max(10).into()))
+                (TrackerReading::Ran(ended), Duration::from_millis(one.interval_ms.max(10).into()))
             }
-            Job::File(file) => {
+            TrackerJob::File(file) => {
                 if let (None, Err(e)) = (last, if last.is_none() { initialise(file) } else { Ok(()) }) {
                     tracing::warn!("vrrp: the tracked file {} cannot be written: {e}", file.path);
                 }
                 let reading = match number(&file.path) {
-                    Ok(Some(number)) => Some(Reading::Number(number)),
+                    Ok(Some(number)) => Some(TrackerReading::Number(number)),
                     Err(e) if e.kind() == io::ErrorKind::NotFound => None,
                     // The file is briefly empty whenever a shell writes it.
                     Ok(None) => last.cloned(),
@@ -134,9 +134,9 @@ impl Job {
                         last.cloned()
                     }
                 };
-                (reading.unwrap_or(Reading::Number(0)), PAUSE)
+                (reading.unwrap_or(TrackerReading::Number(0)), POLL_INTERVAL)
             }
-            Job::Process(process) => (Reading::Count(count(process)), PAUSE),
+            TrackerJob::Process(process) => (TrackerReading::Count(count(process)), POLL_INTERVAL),
         }
     }
 }

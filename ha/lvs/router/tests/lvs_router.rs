@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use lvs_model::desired::Script;
 use lvs_model::vrrp::{
-    Address, ArgumentMatch, Instance, Notify, Route, Setup, State, Track, Tracked, TrackedFile,
-    TrackedProcess, TrackedScript,
+    Address, ArgumentMatch, Instance, NotifyScripts, Route, Track, Tracked, TrackedFile, TrackedProcess,
+    TrackedScript, VrrpConfig, VrrpState,
 };
-use lvs_model::wanted::Script;
 use plinth_lvs_router::Routers;
-use testkit::command::Guard;
+use testkit::command::ChildGuard;
 use testkit::netns::Namespace;
 use testkit::wait::wait_for;
 
@@ -52,17 +52,17 @@ fn instance(vip: &str) -> Instance {
     }
 }
 
-fn alone(instance: Instance) -> Setup {
-    Setup { instances: vec![instance], ..Setup::default() }
+fn alone(instance: Instance) -> VrrpConfig {
+    VrrpConfig { instances: vec![instance], ..VrrpConfig::default() }
 }
 
-fn start(setup: &Setup) -> Routers {
+fn start(setup: &VrrpConfig) -> Routers {
     let routers = Routers::start(Arc::new(|| true)).unwrap();
     routers.set(setup);
     routers
 }
 
-fn reach(routers: &Routers, state: State) {
+fn reach(routers: &Routers, state: VrrpState) {
     wait_for(state.word(), || routers.views().first().is_some_and(|view| view.state == state));
 }
 
@@ -108,14 +108,14 @@ fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing_needs
     wait_for("it waits", || routers.views().iter().any(|view| view.why.concat().contains("fetching")));
     assert!(!all().contains("10.9.0.100") && !all().contains("10.7.0.0"), "left over: {}", all());
     may_take.store(true, Ordering::Relaxed);
-    reach(&routers, State::Master);
+    reach(&routers, VrrpState::Master);
     let is_whole = || Some(all()).is_some_and(|all| wanted.iter().all(|one| all.contains(one)));
     assert!(is_whole(), "{}", all());
     ip("address del 10.9.0.100/24 dev eth0");
     ip("route del 10.7.0.0/16");
     wait_for("what was deleted is back", is_whole);
     ip("link set eth0 down");
-    reach(&routers, State::Fault);
+    reach(&routers, VrrpState::Fault);
     ip("link set eth0 up");
     wait_for("all is back with the link", is_whole);
     routers.stop();
@@ -138,18 +138,18 @@ fn routers_without_an_address_elect_a_master_needs_root() {
     let lower = start(&with(100));
     second.enter().unwrap();
     let higher = start(&with(255));
-    reach(&higher, State::Master);
+    reach(&higher, VrrpState::Master);
     wait_for("the other one hears it", || lower.views().iter().any(|view| view.master.is_some()));
-    reach(&lower, State::Backup);
+    reach(&lower, VrrpState::Backup);
     higher.stop();
-    reach(&lower, State::Master);
+    reach(&lower, VrrpState::Master);
 }
 
 #[test]
 fn an_owner_leaves_the_interfaces_own_address_alone_needs_root() {
     let _machines = machines();
     let routers = start(&alone(Instance { priority: 255, ..instance("10.9.0.1") }));
-    reach(&routers, State::Master);
+    reach(&routers, VrrpState::Master);
     routers.stop();
     let left = ip("-o -4 address show dev eth0");
     assert!(left.contains("10.9.0.1/24") && left.contains("forever") && left.lines().count() == 1, "{left}");
@@ -161,10 +161,11 @@ fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon_needs
     let own = |text| Address { prefix: 24, interface: Some("eth0".into()), ..Address::new(address(text)) };
     let route = Route { via: Some(address("10.8.0.2")), ..Route::new(address("10.7.0.0"), 16) };
     let static_addresses = vec![own("10.8.0.1"), own("10.6.0.1")];
-    let routers = start(&Setup { static_addresses, static_routes: vec![route], ..Setup::default() });
+    let routers =
+        start(&VrrpConfig { static_addresses, static_routes: vec![route], ..VrrpConfig::default() });
     let has = |words| ip("route").contains(words);
     wait_for("they are there", || has("10.7.0.0/16 via 10.8.0.2") && has("10.6.0.1"));
-    routers.set(&Setup { static_addresses: vec![own("10.8.0.1")], ..Setup::default() });
+    routers.set(&VrrpConfig { static_addresses: vec![own("10.8.0.1")], ..VrrpConfig::default() });
     wait_for("two are gone", || !has("10.7.0.0") && !has("10.6.0.1"));
     routers.stop();
     assert!(has("10.8.0.1") && !ip("-4 address").contains("dynamic"), "{}", ip("address"));
@@ -176,7 +177,7 @@ fn an_address_that_the_kernel_refuses_is_a_fault_needs_root() {
     let mut one = instance("10.9.0.100");
     one.addresses[0].prefix = 33;
     let routers = start(&alone(one));
-    reach(&routers, State::Fault);
+    reach(&routers, VrrpState::Fault);
     assert!(routers.views()[0].problems[0].starts_with("10.9.0.100/33 on eth0 cannot be added"));
 }
 
@@ -186,7 +187,7 @@ fn a_virtual_mac_answers_and_moves_needs_root() {
         let [first, second] = machines();
         let with = |priority| alone(Instance { vmac: Some("vrrp.51".into()), priority, ..instance(vip) });
         let routers = start(&with(100));
-        reach(&routers, State::Master);
+        reach(&routers, VrrpState::Master);
         let server = UdpSocket::bind((address(vip), 7)).unwrap();
         server.set_nonblocking(true).unwrap();
         second.enter().unwrap();
@@ -199,10 +200,10 @@ fn a_virtual_mac_answers_and_moves_needs_root() {
         });
         assert!(ip(&format!("neighbour show {vip}")).contains(mac), "{}", ip("neighbour"));
         let higher = start(&with(150));
-        reach(&higher, State::Master);
+        reach(&higher, VrrpState::Master);
         first.enter().unwrap();
         wait_for("the first has given way", || {
-            routers.views()[0].state == State::Backup && !ip("link").contains(mac)
+            routers.views()[0].state == VrrpState::Backup && !ip("link").contains(mac)
         });
     }
 }
@@ -219,15 +220,15 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
         track(Tracked::Process("p".into()), 10),
     ];
     let master = Some(shell(&format!("sleep 0.2; echo slow >> {}", path("told"))));
-    let notify = Notify {
+    let notify = NotifyScripts {
         master,
         any: Some(shell(&format!("echo $1 $2 $3 >> {}", path("told")))),
-        ..Notify::default()
+        ..NotifyScripts::default()
     };
     let script = TrackedScript::new(shell(&format!("test ! -e {}", path("broken"))));
     let words = ["cat", "-", &path("unique")];
     let process = TrackedProcess::new(words.map(str::to_owned).into());
-    let routers = start(&Setup {
+    let routers = start(&VrrpConfig {
         scripts: [("s".into(), TrackedScript { interval_ms: 200, timeout_ms: Some(60_000), ..script })]
             .into(),
         files: [("f".into(), TrackedFile { path: path("number"), initial: Some(3), overwrites: false })]
@@ -235,19 +236,19 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
         processes: [("p".into(), TrackedProcess { arguments: Some(ArgumentMatch::Exact), ..process })].into(),
         ..alone(Instance { tracks, notify, ..instance("10.9.0.100") })
     });
-    reach(&routers, State::Master);
+    reach(&routers, VrrpState::Master);
     let priority = |wanted: u8| {
         wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted);
     };
     priority(106);
-    let running = Guard(Command::new(words[0]).args(&words[1..]).stdin(Stdio::piped()).spawn().unwrap());
+    let running = ChildGuard(Command::new(words[0]).args(&words[1..]).stdin(Stdio::piped()).spawn().unwrap());
     priority(116);
     std::fs::write(path("number"), "-20\n").unwrap();
     priority(70);
     drop(running);
     priority(60);
     std::fs::write(path("broken"), "").unwrap();
-    reach(&routers, State::Fault);
+    reach(&routers, VrrpState::Fault);
     routers.stop();
     let told = || std::fs::read_to_string(path("told")).unwrap_or_default();
     wait_for("the last script has run", || told().contains("STOP"));

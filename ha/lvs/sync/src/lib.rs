@@ -3,23 +3,23 @@
 //! There is no master. Each director sends a hello four times per second, and maintains one ordered stream to each director that
 //! answers. A stream starts with a walk over the whole table, and then carries the changes to the connections that its sender
 //! forwards. If there are more changes than the stream can hold, another walk follows. [`wire`] defines the datagrams, and
-//! [`stock`] parses those of ip_vs.
+//! [`ipvs_protocol`] parses those of ip_vs.
 //!
 //! When a director dies, the others do not know which connections had packets since its last update. They therefore restart the
 //! full timeout of each connection that they adopted.
 //!
-//! The driver of a [`Machine`] passes it each datagram. After that, or at its deadline, the driver calls `work` with the plane
+//! The driver of a [`SyncStateMachine`] passes it each datagram. After that, or at its deadline, the driver calls `work` with the plane
 //! and sends what `transmit` returns. Only `work` needs the plane, and never for long.
 
-mod bytes;
-mod machine;
+mod codec;
+pub mod ipvs_protocol;
 mod peer;
 mod record;
 mod report;
 mod services;
-pub mod stock;
+mod state_machine;
 mod stream;
 pub mod wire;
 
-pub use machine::{JOIN_MAX, LEAVE_MAX, LISTEN, Machine, PEERS_MAX};
 pub use report::Notice;
+pub use state_machine::{DISCOVERY_TIME, JOIN_TIMEOUT, LEAVE_TIMEOUT, PEERS_MAX, SyncStateMachine};

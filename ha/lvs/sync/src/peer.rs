@@ -8,11 +8,11 @@ use base::Mono;
 use crate::stream::{Inbound, Outbound};
 
 /// A peer counts as silent after eight missed hellos.
-pub(crate) const SILENCE: Duration = Duration::from_secs(2);
+pub(crate) const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The progress of a walk over the local table.
 #[derive(Clone, Copy)]
-pub(crate) struct Walk {
+pub(crate) struct TableWalk {
     pub from: u64,
     /// The first walk also includes adopted entries.
     pub is_first: bool,
@@ -22,14 +22,14 @@ pub(crate) struct Walk {
 
 /// The state between two directors under one pair of tokens.
 #[derive(Default)]
-pub(crate) struct Session {
+pub(crate) struct PeerSession {
     /// The peer's token, or 0 until it has addressed this director.
     pub echo: u64,
     /// The peer has echoed our token.
     pub is_proven: bool,
     pub inbound: Inbound,
     pub outbound: Outbound,
-    pub walk: Option<Walk>,
+    pub walk: Option<TableWalk>,
     /// Number of entries received.
     pub received: u64,
     /// The peer's whole table has been received.
@@ -39,7 +39,7 @@ pub(crate) struct Session {
 pub(crate) struct Peer {
     pub address: SocketAddr,
     pub token: u64,
-    pub session: Session,
+    pub session: PeerSession,
     /// The counter in the peer's last status.
     pub counter: u64,
     pub entries: u64,
@@ -65,7 +65,7 @@ impl Peer {
         Peer {
             address,
             token,
-            session: Session::default(),
+            session: PeerSession::default(),
             counter: 0,
             entries: 0,
             is_whole: false,
@@ -81,11 +81,11 @@ impl Peer {
     }
 
     pub fn is_alive(&self, now: Mono) -> bool {
-        !self.has_left && now.since(self.heard_at) < SILENCE
+        !self.has_left && now.since(self.heard_at) < PEER_SILENCE_TIMEOUT
     }
 
     pub fn hears_us(&self, now: Mono) -> bool {
-        self.hears_at.is_some_and(|at| now.since(at) < SILENCE)
+        self.hears_at.is_some_and(|at| now.since(at) < PEER_SILENCE_TIMEOUT)
     }
 
     pub fn takes_data(&self) -> bool {
@@ -100,7 +100,7 @@ impl Peer {
     pub fn missed(&mut self) {
         match &mut self.session.walk {
             Some(walk) => walk.is_stale |= walk.from != 0,
-            None => self.session.walk = Some(Walk { from: 0, is_first: false, is_stale: false }),
+            None => self.session.walk = Some(TableWalk { from: 0, is_first: false, is_stale: false }),
         }
     }
 }

@@ -3,9 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lvs_model::{Connection, Family, Forward, Protocol, ServiceKey, State, Tunnel, TunnelChecksum, Tuple};
+use lvs_model::{
+    Connection, Family, FlowState, ForwardMethod, Protocol, ServiceKey, Tunnel, TunnelChecksum, Tuple,
+};
 
-use crate::bytes::{Reader, put_address};
+use crate::codec::{DatagramReader, put_address};
 
 const TEMPLATE: u8 = 1;
 const ADOPTED: u8 = 2;
@@ -16,22 +18,22 @@ const ALL_PORTS: u8 = 32;
 const MARK: u8 = 64;
 
 /// The forwarding methods, indexed by their wire numbers. The GUE port is encoded separately.
-const fn ways(port: u16) -> [Forward; 9] {
+const fn ways(port: u16) -> [ForwardMethod; 9] {
     [
-        Forward::Nat,
-        Forward::Route,
-        Forward::FullNat,
-        Forward::Tunnel(Tunnel::Ipip),
-        Forward::Tunnel(Tunnel::Gre { checksum: false }),
-        Forward::Tunnel(Tunnel::Gre { checksum: true }),
-        Forward::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::None }),
-        Forward::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Outer }),
-        Forward::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Remote }),
+        ForwardMethod::Nat,
+        ForwardMethod::Route,
+        ForwardMethod::FullNat,
+        ForwardMethod::Tunnel(Tunnel::Ipip),
+        ForwardMethod::Tunnel(Tunnel::Gre { checksum: false }),
+        ForwardMethod::Tunnel(Tunnel::Gre { checksum: true }),
+        ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::None }),
+        ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Outer }),
+        ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Remote }),
     ]
 }
 
-fn gue_port(forward: Forward) -> Option<u16> {
-    if let Forward::Tunnel(Tunnel::Gue { port, .. }) = forward { Some(port) } else { None }
+fn gue_port(forward: ForwardMethod) -> Option<u16> {
+    if let ForwardMethod::Tunnel(Tunnel::Gue { port, .. }) = forward { Some(port) } else { None }
 }
 
 /// Whether a plane can hold this connection. No other connection is sent, or passed to a plane.
@@ -48,9 +50,9 @@ pub(crate) fn is_sound(c: &Connection) -> bool {
     let has_source = c.local.is_some_and(|local| local.is_ipv4() == c.server.is_ipv4());
     is_served
         && source.is_ipv4() == destination.is_ipv4()
-        && (source.is_ipv4() == c.server.is_ipv4() || matches!(c.forward, Forward::Tunnel(_)))
-        && (c.is_template || (c.state == State::Udp) == (protocol == Protocol::Udp))
-        && (c.is_template || if c.forward == Forward::FullNat { has_source } else { c.local.is_none() })
+        && (source.is_ipv4() == c.server.is_ipv4() || matches!(c.forward, ForwardMethod::Tunnel(_)))
+        && (c.is_template || (c.state == FlowState::Udp) == (protocol == Protocol::Udp))
+        && (c.is_template || if c.forward == ForwardMethod::FullNat { has_source } else { c.local.is_none() })
 }
 
 fn put(out: &mut Vec<u8>, c: &Connection) {
@@ -78,7 +80,7 @@ fn put(out: &mut Vec<u8>, c: &Connection) {
     }
 }
 
-fn get(r: &mut Reader<'_>) -> Option<Connection> {
+fn get(r: &mut DatagramReader<'_>) -> Option<Connection> {
     let [flags, state, way] = r.array()?;
     let has = |flag| flags & flag != 0;
     let port = if gue_port(*ways(0).get(usize::from(way))?).is_some() { r.u16()? } else { 0 };
@@ -87,7 +89,7 @@ fn get(r: &mut Reader<'_>) -> Option<Connection> {
     let protocol = if has(UDP) { Protocol::Udp } else { Protocol::Tcp };
     let tuple = Tuple { protocol, source: r.address(has(INET6))?, destination: r.address(has(INET6))? };
     let server = r.address(has(SERVER_INET6))?;
-    let local = if forward == Forward::FullNat && !has(TEMPLATE) {
+    let local = if forward == ForwardMethod::FullNat && !has(TEMPLATE) {
         Some(r.address(has(SERVER_INET6))?)
     } else {
         None
@@ -99,7 +101,7 @@ fn get(r: &mut Reader<'_>) -> Option<Connection> {
         }
         None => ServiceKey::Port { protocol, address: tuple.destination },
     };
-    let (state, is_template, is_adopted) = (State::of(state)?, has(TEMPLATE), has(ADOPTED));
+    let (state, is_template, is_adopted) = (FlowState::of(state)?, has(TEMPLATE), has(ADOPTED));
     let c = Connection { service, tuple, server, forward, local, state, expires_ms, is_template, is_adopted };
     (flags < 128 && is_sound(&c)).then_some(c)
 }
@@ -121,7 +123,7 @@ pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8
 }
 
 pub(crate) fn unpack(bytes: &[u8]) -> Option<Vec<Connection>> {
-    let (mut r, mut connections) = (Reader(bytes), Vec::with_capacity(bytes.len() / 24));
+    let (mut r, mut connections) = (DatagramReader(bytes), Vec::with_capacity(bytes.len() / 24));
     while !r.0.is_empty() {
         connections.push(get(&mut r)?);
     }

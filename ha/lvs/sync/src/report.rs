@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::wire::Refusal;
+use crate::wire::DatagramError;
 
 /// Maximum number of queued notices. Older notices are dropped.
 const NOTICES_MAX: usize = 256;
 /// How long a single incident is reported as a problem.
-const MEMORY: Duration = Duration::from_secs(10);
+const INCIDENT_REPORT_TIME: Duration = Duration::from_secs(10);
 
 /// A line for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct Notice {
 
 /// A kind of incident. Only one of each kind is reported at a time, so that a sender of datagrams cannot flood the log.
 #[derive(Clone, Copy)]
-pub(crate) enum Mishap {
+pub(crate) enum IncidentKind {
     Refused,
     Plane,
     Full,
@@ -32,7 +32,7 @@ pub(crate) enum Mishap {
 }
 
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct SyncReport {
     pub sent: u64,
     pub received: u64,
     pub refused: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Report {
     logged: Vec<String>,
 }
 
-impl Report {
+impl SyncReport {
     pub fn say(&mut self, is_warning: bool, text: String) {
         if self.notices.len() == NOTICES_MAX {
             self.notices.pop_front();
@@ -50,28 +50,28 @@ impl Report {
         self.notices.push_back(Notice { is_warning, text });
     }
 
-    pub fn happened(&mut self, mishap: Mishap, text: String, now: Mono) {
+    pub fn happened(&mut self, mishap: IncidentKind, text: String, now: Mono) {
         let last = &mut self.mishaps[mishap as usize];
         if last.as_ref().is_none_or(|(old, until)| *old == text || *until <= now) {
-            *last = Some((text, now + MEMORY));
+            *last = Some((text, now + INCIDENT_REPORT_TIME));
         }
     }
 
-    pub fn refuse(&mut self, from: SocketAddr, why: Refusal, now: Mono) {
+    pub fn refuse(&mut self, from: SocketAddr, why: DatagramError, now: Mono) {
         let why = match why {
             // Several pairs of directors may share a group.
-            Refusal::OtherId(_) => return,
-            Refusal::Foreign => "they are not those of a director".to_owned(),
-            Refusal::Version(version) => {
+            DatagramError::OtherId(_) => return,
+            DatagramError::Foreign => "they are not those of a director".to_owned(),
+            DatagramError::Version(version) => {
                 format!("they have version {version}, and this director knows only 1")
             }
-            Refusal::Unkeyed => "they prove no key, and this director has one".to_owned(),
-            Refusal::Keyed => "they prove a key, and this director has none".to_owned(),
-            Refusal::OtherKey => "they prove another key than this director has".to_owned(),
-            Refusal::Malformed => "they are damaged".to_owned(),
+            DatagramError::Unkeyed => "they prove no key, and this director has one".to_owned(),
+            DatagramError::Keyed => "they prove a key, and this director has none".to_owned(),
+            DatagramError::OtherKey => "they prove another key than this director has".to_owned(),
+            DatagramError::Malformed => "they are damaged".to_owned(),
         };
         self.refused += 1;
-        self.happened(Mishap::Refused, format!("datagrams from {} are refused: {why}", from.ip()), now);
+        self.happened(IncidentKind::Refused, format!("datagrams from {} are refused: {why}", from.ip()), now);
     }
 
     pub fn mishaps(&self, now: Mono) -> impl Iterator<Item = String> {

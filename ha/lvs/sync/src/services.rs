@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::{Connection, Fault, Plane, ServiceFigures, ServiceKey, State, Timeouts};
+use lvs_model::{Connection, FlowState, Plane, PlaneError, ServiceKey, ServiceStats, Timeouts};
 
 pub(crate) fn is_let_go(told: &Connection) -> bool {
-    told.expires_ms == 0 && (told.is_template || told.state == State::Udp)
+    told.expires_ms == 0 && (told.is_template || told.state == FlowState::Udp)
 }
 
 /// A copy of the local services, at most one second old when it is used.
 #[derive(Default)]
-pub(crate) struct Services {
-    pub by_key: BTreeMap<ServiceKey, ServiceFigures>,
+pub(crate) struct ServiceCache {
+    pub by_key: BTreeMap<ServiceKey, ServiceStats>,
     pub timeouts: Timeouts,
     fresh_until: Mono,
 }
 
-impl Services {
-    pub fn refresh(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), Fault> {
+impl ServiceCache {
+    pub fn refresh(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         if now >= self.fresh_until {
             self.by_key =
                 plane.figures()?.into_iter().map(|figures| (figures.service.key, figures)).collect();
@@ -45,7 +45,7 @@ impl Services {
                     self.by_key.get(&connection.service).and_then(|own| own.service.persistence);
                 persistence.map_or(0, |persistence| persistence.timeout_s)
             }
-            State::Established | State::Udp => self.timeouts.of(connection.state),
+            FlowState::Established | FlowState::Udp => self.timeouts.of(connection.state),
             _ => 0,
         };
         let is_longer = connection.expires_ms != 0 && whole_s.saturating_mul(1000) > connection.expires_ms;

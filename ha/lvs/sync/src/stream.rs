@@ -12,12 +12,12 @@ use crate::wire::Data;
 const WINDOW: usize = u128::BITS as usize;
 /// Maximum number of datagrams queued for one peer, including those in flight.
 const BACKLOG_MAX: usize = 4096;
-const RESEND_LEAST: Duration = Duration::from_millis(20);
-const RESEND_MOST: Duration = Duration::from_millis(500);
+const RETRANSMIT_TIMEOUT_MIN: Duration = Duration::from_millis(20);
+const RETRANSMIT_TIMEOUT_MAX: Duration = Duration::from_millis(500);
 /// After waiting this long behind a gap, received data is applied anyway, because the sender may be dead.
-const GAP: Duration = Duration::from_millis(100);
+const GAP_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(crate) struct Piece {
+pub(crate) struct RecordChunk {
     pub records: Arc<[u8]>,
     pub completes: bool,
     pub made_at: Mono,
@@ -31,7 +31,7 @@ pub(crate) struct Piece {
 pub(crate) struct Outbound {
     /// The sequence number of the first chunk.
     first: u64,
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<RecordChunk>,
     round_trip: Duration,
 }
 
@@ -42,7 +42,7 @@ impl Outbound {
 
     /// Whether a chunk has waited longer than it would on a healthy network.
     pub fn lags(&self, now: Mono) -> bool {
-        self.pieces.front().is_some_and(|piece| now.since(piece.made_at) > GAP)
+        self.pieces.front().is_some_and(|piece| now.since(piece.made_at) > GAP_TIMEOUT)
     }
 
     /// Whether the queue is shorter than the window. A walk continues only then, so that changes never wait behind much of it.
@@ -55,7 +55,7 @@ impl Outbound {
     }
 
     pub fn push(&mut self, records: Arc<[u8]>, completes: bool, now: Mono) {
-        self.pieces.push_back(Piece {
+        self.pieces.push_back(RecordChunk {
             records,
             completes,
             made_at: now,
@@ -70,11 +70,11 @@ impl Outbound {
     }
 
     /// Returns the next chunk to send, with its sequence number.
-    pub fn transmit(&mut self, now: Mono) -> Option<(u64, &Piece)> {
+    pub fn transmit(&mut self, now: Mono) -> Option<(u64, &RecordChunk)> {
         let (place, piece) =
             self.pieces.iter_mut().take(WINDOW).enumerate().find(|(_, piece)| piece.due <= now)?;
-        let patience = (2 * self.round_trip).max(RESEND_LEAST);
-        piece.due = now + (patience * (1 << (piece.tries / 2).min(5))).min(RESEND_MOST);
+        let patience = (2 * self.round_trip).max(RETRANSMIT_TIMEOUT_MIN);
+        piece.due = now + (patience * (1 << (piece.tries / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
         (piece.tries, piece.sent_at) = (piece.tries.saturating_add(1), now);
         Some((self.first + place as u64, piece))
     }
@@ -125,7 +125,7 @@ impl Inbound {
         let fits = data.number.checked_sub(self.next).is_some_and(|ahead| ahead < WINDOW as u64);
         let is_new = fits && !self.waiting.contains_key(&data.number);
         if is_new {
-            self.waiting.insert(data.number, (data, now + GAP));
+            self.waiting.insert(data.number, (data, now + GAP_TIMEOUT));
         }
         is_new
     }

@@ -29,7 +29,7 @@ use lvs_model::Connection;
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-use crate::bytes::Reader;
+use crate::codec::DatagramReader;
 use crate::record;
 
 const MAGIC: [u8; 4] = *b"PL\0\0";
@@ -38,11 +38,11 @@ const STATUS: u8 = 1;
 const DATA: u8 = 2;
 const TAG_BYTES: usize = 16;
 /// The overhead of a data datagram, in addition to its records.
-pub(crate) const DATA_BYTES: usize = 40 + 13 + TAG_BYTES;
+pub(crate) const DATA_OVERHEAD_BYTES: usize = 40 + 13 + TAG_BYTES;
 
 /// The sender and receiver of a datagram, and their tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ends {
+pub(crate) struct DatagramEndpoints {
     pub sender: u64,
     pub receiver: u64,
     pub token: u64,
@@ -67,14 +67,14 @@ pub(crate) struct Data {
     pub connections: Vec<Connection>,
 }
 
-pub(crate) enum Body {
+pub(crate) enum DatagramBody {
     Status(Status),
     Data(Data),
 }
 
 /// Why a datagram is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum DatagramError {
     /// The datagram does not belong to this protocol.
     Foreign,
     OtherId(u8),
@@ -86,7 +86,7 @@ pub(crate) enum Refusal {
 }
 
 /// Encodes, authenticates and decodes the datagrams of one sync ID.
-pub struct Wire {
+pub struct SyncCodec {
     id: u8,
     mac: Option<Hmac<Sha256>>,
 }
@@ -95,10 +95,10 @@ fn hmac(key: &[u8]) -> Hmac<Sha256> {
     Hmac::new_from_slice(key).unwrap_or_else(|_| unreachable!("HMAC takes a key of any length"))
 }
 
-impl Wire {
+impl SyncCodec {
     /// The key also has other uses, so a separate sync key is derived from it.
-    pub fn new(id: u8, key: Option<&[u8]>) -> Wire {
-        Wire {
+    pub fn new(id: u8, key: Option<&[u8]>) -> SyncCodec {
+        SyncCodec {
             id,
             mac: key.map(|key| hmac(&hmac(key).chain_update(b"plinth lvs sync").finalize().into_bytes())),
         }
@@ -121,8 +121,8 @@ impl Wire {
         bytes
     }
 
-    fn head(&self, kind: u8, ends: Ends, more: usize) -> Vec<u8> {
-        let mut out = Vec::with_capacity(DATA_BYTES + more);
+    fn head(&self, kind: u8, ends: DatagramEndpoints, more: usize) -> Vec<u8> {
+        let mut out = Vec::with_capacity(DATA_OVERHEAD_BYTES + more);
         out.extend(MAGIC.into_iter().chain([VERSION, self.id, kind, self.is_keyed().into()]));
         out.extend(
             [ends.sender, ends.receiver, ends.token, ends.echo].into_iter().flat_map(u64::to_be_bytes),
@@ -130,7 +130,7 @@ impl Wire {
         out
     }
 
-    pub(crate) fn status(&self, ends: Ends, s: &Status) -> Vec<u8> {
+    pub(crate) fn status(&self, ends: DatagramEndpoints, s: &Status) -> Vec<u8> {
         let mut out = self.head(STATUS, ends, 32);
         out.extend([s.counter, s.entries, s.next].into_iter().flat_map(u64::to_be_bytes));
         out.extend(s.held.to_be_bytes());
@@ -145,7 +145,7 @@ impl Wire {
 
     pub(crate) fn data(
         &self,
-        ends: Ends,
+        ends: DatagramEndpoints,
         number: u64,
         age_ms: u32,
         completes: bool,
@@ -160,40 +160,47 @@ impl Wire {
     }
 
     /// Verifies and decodes a datagram. Returns `None` if it is addressed to a director other than `own`, or was sent by `own`.
-    pub(crate) fn open(&self, bytes: &[u8], own: u64) -> Result<Option<(Ends, Body)>, Refusal> {
-        let mut r = Reader(bytes.strip_prefix(&MAGIC).ok_or(Refusal::Foreign)?);
-        let [version, id, kind, keyed] = r.array().ok_or(Refusal::Malformed)?;
+    pub(crate) fn open(
+        &self,
+        bytes: &[u8],
+        own: u64,
+    ) -> Result<Option<(DatagramEndpoints, DatagramBody)>, DatagramError> {
+        let mut r = DatagramReader(bytes.strip_prefix(&MAGIC).ok_or(DatagramError::Foreign)?);
+        let [version, id, kind, keyed] = r.array().ok_or(DatagramError::Malformed)?;
         match (keyed != 0, self.is_keyed()) {
-            _ if version != VERSION => return Err(Refusal::Version(version)),
-            _ if id != self.id => return Err(Refusal::OtherId(id)),
-            (false, true) => return Err(Refusal::Unkeyed),
-            (true, false) => return Err(Refusal::Keyed),
+            _ if version != VERSION => return Err(DatagramError::Version(version)),
+            _ if id != self.id => return Err(DatagramError::OtherId(id)),
+            (false, true) => return Err(DatagramError::Unkeyed),
+            (true, false) => return Err(DatagramError::Keyed),
             _ => {}
         }
-        let mut ends =
-            || Some(Ends { sender: r.u64()?, receiver: r.u64()?, token: r.u64()?, echo: r.u64()? });
-        let ends = ends().ok_or(Refusal::Malformed)?;
+        let mut ends = || {
+            Some(DatagramEndpoints { sender: r.u64()?, receiver: r.u64()?, token: r.u64()?, echo: r.u64()? })
+        };
+        let ends = ends().ok_or(DatagramError::Malformed)?;
         if ends.sender == own || ![0, own].contains(&ends.receiver) {
             return Ok(None);
         }
         let tag_bytes = if self.is_keyed() { TAG_BYTES } else { 4 };
-        let (body, tag) = r.0.split_at(r.0.len().checked_sub(tag_bytes).ok_or(Refusal::Malformed)?);
+        let (body, tag) = r.0.split_at(r.0.len().checked_sub(tag_bytes).ok_or(DatagramError::Malformed)?);
         if !bool::from(self.tag(&bytes[..bytes.len() - tag_bytes]).ct_eq(tag)) {
-            return Err(if self.is_keyed() { Refusal::OtherKey } else { Refusal::Malformed });
+            return Err(if self.is_keyed() { DatagramError::OtherKey } else { DatagramError::Malformed });
         }
-        let body = body_of(kind, &mut Reader(body)).filter(|_| ends.sender != 0).ok_or(Refusal::Malformed)?;
+        let body = body_of(kind, &mut DatagramReader(body))
+            .filter(|_| ends.sender != 0)
+            .ok_or(DatagramError::Malformed)?;
         Ok(Some((ends, body)))
     }
 }
 
-fn body_of(kind: u8, r: &mut Reader<'_>) -> Option<Body> {
+fn body_of(kind: u8, r: &mut DatagramReader<'_>) -> Option<DatagramBody> {
     match kind {
         STATUS => {
             let (counter, entries, next) = (r.u64()?, r.u64()?, r.u64()?);
             let (held, flags) = (u128::from_be_bytes(r.array()?), r.u8()?);
             let [is_whole, hears_you, leaves, lags] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
             let status = Status { counter, entries, next, held, is_whole, hears_you, leaves, lags };
-            r.0.is_empty().then_some(Body::Status(status))
+            r.0.is_empty().then_some(DatagramBody::Status(status))
         }
         DATA => {
             let (number, age_ms, completes) = (r.u64()?, r.u32()?, r.u8()? & 1 != 0);
@@ -201,7 +208,7 @@ fn body_of(kind: u8, r: &mut Reader<'_>) -> Option<Body> {
             for c in connections.iter_mut().filter(|c| c.expires_ms > 0) {
                 c.expires_ms = c.expires_ms.saturating_sub(age_ms).max(1);
             }
-            Some(Body::Data(Data { number, completes, connections }))
+            Some(DatagramBody::Data(Data { number, completes, connections }))
         }
         _ => None,
     }

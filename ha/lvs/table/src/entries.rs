@@ -6,22 +6,22 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Index, IndexMut};
 
-use lvs_model::{Forward, Protocol, State, Tuple};
+use lvs_model::{FlowState, ForwardMethod, Protocol, Tuple};
 use slab::Slab;
 
 use crate::siphash::siphash;
 
 const TICK_MS: u64 = 64;
 /// The size of the timer wheel. An entry that is due beyond the wheel's range is examined once per revolution.
-const TICKS: u64 = 1 << 14;
+const WHEEL_TICKS: u64 = 1 << 14;
 
 /// An entry's number plus one, or 0 for none. The chain heads thus start as zeros, and take no memory until they are used.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Link(u32);
+struct EntryLink(u32);
 
-impl Link {
-    fn to(number: usize) -> Link {
-        Link(number as u32 + 1)
+impl EntryLink {
+    fn to(number: usize) -> EntryLink {
+        EntryLink(number as u32 + 1)
     }
 
     fn get(self) -> Option<usize> {
@@ -31,7 +31,7 @@ impl Link {
 
 /// Identifies an entry, and never matches a later entry with the same number.
 #[derive(Clone, Copy)]
-pub(crate) struct Handle {
+pub(crate) struct EntryHandle {
     number: u32,
     serial: u32,
 }
@@ -41,9 +41,9 @@ pub(crate) struct Entry {
     /// The address and port that the client's packets are forwarded to.
     pub destination: SocketAddr,
     pub local: Option<SocketAddr>,
-    pub forward: Forward,
+    pub forward: ForwardMethod,
     pub real: u32,
-    pub state: State,
+    pub state: FlowState,
     pub is_template: bool,
     pub is_adopted: bool,
     /// The entry should be synchronised to other directors.
@@ -51,7 +51,7 @@ pub(crate) struct Entry {
     /// The entry is in the queue of changes.
     pub is_queued: bool,
     /// For a connection, the template that it references.
-    pub template: Option<Handle>,
+    pub template: Option<EntryHandle>,
     /// For a template, the number of connections that reference it.
     pub users: u32,
     pub expires_ms: u64,
@@ -68,7 +68,7 @@ impl Entry {
         (self.forward.translates() && !self.is_template).then_some(reply)
     }
 
-    /// The index of the entry's list in [`Entries::by_real`].
+    /// The index of the entry's list in [`EntryStore::by_real`].
     fn list(&self) -> usize {
         list(self.real as usize, self.is_template || self.tuple.protocol == Protocol::Udp)
     }
@@ -86,47 +86,47 @@ struct Slot {
     entry: Entry,
     serial: u32,
     /// The next entries in the hash chains of the tuple and of the reply tuple.
-    next: [Link; 2],
+    next: [EntryLink; 2],
     tick: u64,
-    earlier: Link,
-    later: Link,
+    earlier: EntryLink,
+    later: EntryLink,
     /// The neighbours in the server's list.
-    newer: Link,
-    older: Link,
+    newer: EntryLink,
+    older: EntryLink,
 }
 
-pub(crate) struct Entries {
+pub(crate) struct EntryStore {
     slots: Slab<Slot>,
     /// All entry numbers are below this value.
     end: usize,
     serial: u32,
     key: [u64; 2],
     heads: [Vec<u32>; 2],
-    wheel: Vec<Link>,
+    wheel: Vec<EntryLink>,
     /// Each server has two lists: one for TCP connections, and one for all other entries.
-    by_real: Vec<Link>,
+    by_real: Vec<EntryLink>,
     /// The first tick that has not been processed.
     tick: u64,
 }
 
-impl Index<usize> for Entries {
+impl Index<usize> for EntryStore {
     type Output = Entry;
     fn index(&self, number: usize) -> &Entry {
         &self.slots[number].entry
     }
 }
 
-impl IndexMut<usize> for Entries {
+impl IndexMut<usize> for EntryStore {
     fn index_mut(&mut self, number: usize) -> &mut Entry {
         &mut self.slots[number].entry
     }
 }
 
-impl Entries {
-    pub fn new(room: u32, key: [u64; 2]) -> Entries {
+impl EntryStore {
+    pub fn new(room: u32, key: [u64; 2]) -> EntryStore {
         let heads = [(); 2].map(|()| vec![0; (room as usize).next_power_of_two()]);
-        let wheel = vec![Link::default(); TICKS as usize];
-        Entries { slots: Slab::new(), end: 0, serial: 0, key, heads, wheel, by_real: Vec::new(), tick: 0 }
+        let wheel = vec![EntryLink::default(); WHEEL_TICKS as usize];
+        EntryStore { slots: Slab::new(), end: 0, serial: 0, key, heads, wheel, by_real: Vec::new(), tick: 0 }
     }
 
     pub fn len(&self) -> usize {
@@ -138,18 +138,18 @@ impl Entries {
     }
 
     pub fn bytes(&self) -> usize {
-        self.end * size_of::<Slot>() + (2 * self.heads[0].len() + self.wheel.len()) * size_of::<Link>()
+        self.end * size_of::<Slot>() + (2 * self.heads[0].len() + self.wheel.len()) * size_of::<EntryLink>()
     }
 
     pub fn get(&self, number: usize) -> Option<&Entry> {
         self.slots.get(number).map(|slot| &slot.entry)
     }
 
-    pub fn handle(&self, number: usize) -> Handle {
-        Handle { number: number as u32, serial: self.slots[number].serial }
+    pub fn handle(&self, number: usize) -> EntryHandle {
+        EntryHandle { number: number as u32, serial: self.slots[number].serial }
     }
 
-    pub fn resolve(&self, handle: Handle) -> Option<usize> {
+    pub fn resolve(&self, handle: EntryHandle) -> Option<usize> {
         let number = handle.number as usize;
         self.slots.get(number).is_some_and(|slot| slot.serial == handle.serial).then_some(number)
     }
@@ -176,7 +176,7 @@ impl Entries {
     }
 
     fn chain(&self, side: usize, tuple: &Tuple) -> impl Iterator<Item = usize> {
-        let head = Link(self.heads[side][self.bucket(tuple)]);
+        let head = EntryLink(self.heads[side][self.bucket(tuple)]);
         std::iter::successors(head.get(), move |number| self.slots[*number].next[side].get())
     }
 
@@ -197,7 +197,7 @@ impl Entries {
 
     pub fn insert(&mut self, entry: Entry) -> usize {
         let (tuples, tick) = ([Some(entry.tuple), entry.reply()], self.tick_of(entry.expires_ms));
-        let none = Link::default();
+        let none = EntryLink::default();
         self.serial = self.serial.wrapping_add(1);
         let slot = Slot {
             entry,
@@ -213,8 +213,8 @@ impl Entries {
         self.end = self.end.max(number + 1);
         for (side, tuple) in tuples.iter().enumerate() {
             let Some(bucket) = tuple.map(|tuple| self.bucket(&tuple)) else { continue };
-            self.slots[number].next[side] = Link(self.heads[side][bucket]);
-            self.heads[side][bucket] = Link::to(number).0;
+            self.slots[number].next[side] = EntryLink(self.heads[side][bucket]);
+            self.heads[side][bucket] = EntryLink::to(number).0;
         }
         self.hang(number, tick);
         self.enlist(number);
@@ -240,10 +240,10 @@ impl Entries {
 
     fn enlist(&mut self, number: usize) {
         let list = self[number].list();
-        self.by_real.resize(self.by_real.len().max(list + 1), Link::default());
-        let older = std::mem::replace(&mut self.by_real[list], Link::to(number));
+        self.by_real.resize(self.by_real.len().max(list + 1), EntryLink::default());
+        let older = std::mem::replace(&mut self.by_real[list], EntryLink::to(number));
         if let Some(older) = older.get() {
-            self.slots[older].newer = Link::to(number);
+            self.slots[older].newer = EntryLink::to(number);
         }
         self.slots[number].older = older;
     }
@@ -276,9 +276,9 @@ impl Entries {
     /// Returns an entry that may be due. The same entry is returned until it is removed or postponed beyond `now_ms`.
     pub fn due(&mut self, now_ms: u64) -> Option<usize> {
         let now = now_ms / TICK_MS;
-        self.tick = self.tick.max(now.saturating_sub(TICKS - 1));
+        self.tick = self.tick.max(now.saturating_sub(WHEEL_TICKS - 1));
         while self.tick <= now {
-            if let Some(number) = self.wheel[(self.tick % TICKS) as usize].get() {
+            if let Some(number) = self.wheel[(self.tick % WHEEL_TICKS) as usize].get() {
                 return Some(number);
             }
             self.tick += 1;
@@ -287,23 +287,23 @@ impl Entries {
     }
 
     fn tick_of(&self, at_ms: u64) -> u64 {
-        at_ms.div_ceil(TICK_MS).clamp(self.tick, self.tick + TICKS - 1)
+        at_ms.div_ceil(TICK_MS).clamp(self.tick, self.tick + WHEEL_TICKS - 1)
     }
 
     fn hang(&mut self, number: usize, tick: u64) {
-        let later = std::mem::replace(&mut self.wheel[(tick % TICKS) as usize], Link::to(number));
+        let later = std::mem::replace(&mut self.wheel[(tick % WHEEL_TICKS) as usize], EntryLink::to(number));
         if let Some(later) = later.get() {
-            self.slots[later].earlier = Link::to(number);
+            self.slots[later].earlier = EntryLink::to(number);
         }
         let slot = &mut self.slots[number];
-        (slot.tick, slot.earlier, slot.later) = (tick, Link::default(), later);
+        (slot.tick, slot.earlier, slot.later) = (tick, EntryLink::default(), later);
     }
 
     fn unhang(&mut self, number: usize) {
         let Slot { tick, earlier, later, .. } = self.slots[number];
         match earlier.get() {
             Some(earlier) => self.slots[earlier].later = later,
-            None => self.wheel[(tick % TICKS) as usize] = later,
+            None => self.wheel[(tick % WHEEL_TICKS) as usize] = later,
         }
         if let Some(later) = later.get() {
             self.slots[later].earlier = earlier;

@@ -5,52 +5,56 @@ use std::ops::RangeInclusive;
 
 use base::{Entropy, Mono};
 use lvs_model::{
-    Connection, Counters, Course, Direction, Family, Flows, Forward, Found, Protocol, Seen, ServiceKey,
-    State, TcpFlags, Tuple, Verdict,
+    Connection, Counters, Direction, Family, FlowMatch, FlowState, Flows, ForwardMethod, ForwardingInfo,
+    PacketInfo, PacketVerdict, Protocol, ServiceKey, TcpFlags, Tuple,
 };
 
 use crate::entries::Entry;
-use crate::real::Pool;
-use crate::states::next_state;
-use crate::table::{Table, Virtual, millis};
+use crate::real_server::ServerPool;
+use crate::table::{Table, VirtualService, millis};
+use crate::tcp_state::next_state;
 
 /// The source ports for full NAT. They are below the ports that the kernel assigns to the host's own connections, including those
 /// of health checks.
 pub const FULL_NAT_PORTS: RangeInclusive<u16> = 1024..=32_767;
 /// Number of sources tried per connection, which is enough until 97% of them are in use.
-const TRIES_MAX: usize = 256;
+const SOURCE_ATTEMPTS_MAX: usize = 256;
 /// Number of timers that each new connection processes, so that expiry keeps up with any connection rate.
-const TIMERS_EACH: usize = 4;
+const TIMERS_PER_CONNECTION: usize = 4;
 
 impl Flows for Table {
-    fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict {
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
         let now_ms = millis(now);
         let is_syn = seen.flags.has(TcpFlags::SYN) && !seen.flags.has(TcpFlags::RST);
         match self.look_up(&seen.tuple) {
             Some((number, _)) if self.entries[number].has_lapsed(now_ms) => self.forget(number),
             Some((number, Direction::Inbound)) if self.is_replaced(number, is_syn) => self.finish(number),
-            Some((number, _)) if self.real_of(number).service.is_none() => return Verdict::Drop,
-            Some((number, direction)) => return Verdict::Forward(self.step(number, direction, seen, now_ms)),
+            Some((number, _)) if self.real_of(number).service.is_none() => return PacketVerdict::Drop,
+            Some((number, direction)) => {
+                return PacketVerdict::Forward(self.step(number, direction, seen, now_ms));
+            }
             None => {}
         }
         let begins = is_syn || seen.tuple.protocol == Protocol::Udp;
-        let Some(service) = self.service_for(seen).filter(|_| begins) else { return Verdict::Pass };
-        let verdict = self.begin(service, seen, now_ms).map_or_else(|verdict| verdict, Verdict::Forward);
-        self.expire(TIMERS_EACH, now_ms);
+        let Some(service) = self.service_for(seen).filter(|_| begins) else { return PacketVerdict::Pass };
+        let verdict =
+            self.begin(service, seen, now_ms).map_or_else(|verdict| verdict, PacketVerdict::Forward);
+        self.expire(TIMERS_PER_CONNECTION, now_ms);
         verdict
     }
 
-    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<Found> {
+    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
         let (number, direction) = self.look_up(tuple)?;
         let entry = &self.entries[number];
         (!entry.has_lapsed(millis(now))).then(|| found(entry, direction))
     }
 }
 
-fn found(entry: &Entry, direction: Direction) -> Found {
+fn found(entry: &Entry, direction: Direction) -> FlowMatch {
     let Entry { tuple, destination, forward, local, state, .. } = *entry;
-    let is_opening = matches!(state, State::None | State::SynRecv | State::SynSent | State::SynAck);
-    Found { direction, course: Course { tuple, destination, forward, local }, is_opening }
+    let is_opening =
+        matches!(state, FlowState::None | FlowState::SynRecv | FlowState::SynSent | FlowState::SynAck);
+    FlowMatch { direction, course: ForwardingInfo { tuple, destination, forward, local }, is_opening }
 }
 
 fn count(counters: &mut Counters, direction: Direction, bytes: u32) {
@@ -73,7 +77,7 @@ impl Entry {
             state: connection.state,
             is_template: connection.is_template,
             is_adopted: false,
-            is_shared: connection.is_template || connection.state == State::Udp,
+            is_shared: connection.is_template || connection.state == FlowState::Udp,
             is_queued: false,
             template: None,
             users: 0,
@@ -90,7 +94,7 @@ impl Table {
         inbound.or_else(|| self.entries.find_reply(tuple).map(|number| (number, Direction::Outbound)))
     }
 
-    fn service_for(&self, seen: &Seen) -> Option<usize> {
+    fn service_for(&self, seen: &PacketInfo) -> Option<usize> {
         let Tuple { protocol, destination: address, .. } = seen.tuple;
         let marked = ServiceKey::Mark { mark: seen.mark, family: Family::of(address.ip()) };
         let ports =
@@ -106,16 +110,16 @@ impl Table {
     pub(crate) fn is_replaced(&self, number: usize, is_syn: bool) -> bool {
         let (entry, real) = (&self.entries[number], self.real_of(number));
         match entry.state {
-            State::Udp => real.service.is_none(),
+            FlowState::Udp => real.service.is_none(),
             _ if !is_syn => false,
             _ if real.service.is_none() => true,
             _ if real.figures.server.weight == 0 => true,
-            State::TimeWait | State::Close => entry.template.is_none(),
+            FlowState::TimeWait | FlowState::Close => entry.template.is_none(),
             _ => false,
         }
     }
 
-    fn step(&mut self, number: usize, direction: Direction, seen: &Seen, now_ms: u64) -> Found {
+    fn step(&mut self, number: usize, direction: Direction, seen: &PacketInfo, now_ms: u64) -> FlowMatch {
         if std::mem::take(&mut self.entries[number].is_adopted) {
             self.tie(number);
         }
@@ -130,7 +134,7 @@ impl Table {
         let entry = &mut self.entries[number];
         entry.expires_ms = now_ms + u64::from(self.timeouts.of(state)) * 1000;
         if state != old {
-            entry.is_shared |= state == State::Established;
+            entry.is_shared |= state == FlowState::Established;
             self.set_state(number, state);
             self.tell(number);
         }
@@ -138,7 +142,7 @@ impl Table {
         found
     }
 
-    pub(crate) fn set_state(&mut self, number: usize, state: State) {
+    pub(crate) fn set_state(&mut self, number: usize, state: FlowState) {
         *self.count_of(number) -= 1;
         self.entries[number].state = state;
         *self.count_of(number) += 1;
@@ -146,7 +150,7 @@ impl Table {
 
     pub(crate) fn has_room(&mut self, entries: usize, now_ms: u64) -> bool {
         if self.entries.len() + entries > self.room {
-            self.expire(16 * TIMERS_EACH, now_ms);
+            self.expire(16 * TIMERS_PER_CONNECTION, now_ms);
         }
         self.entries.len() + entries <= self.room
     }
@@ -155,7 +159,7 @@ impl Table {
         clippy::result_large_err,
         reason = "it is as large as the success, and a box would be an allocation"
     )]
-    fn begin(&mut self, service: usize, seen: &Seen, now_ms: u64) -> Result<Found, Verdict> {
+    fn begin(&mut self, service: usize, seen: &PacketInfo, now_ms: u64) -> Result<FlowMatch, PacketVerdict> {
         let (own, is_udp) = (&self.services[service].service, seen.tuple.protocol == Protocol::Udp);
         let (key, persistence, is_kept) = (own.key, own.persistence, !(own.one_packet && is_udp));
         let lacks_template = persistence.is_some()
@@ -164,7 +168,7 @@ impl Table {
                 .is_none_or(|template| self.entries[template].has_lapsed(now_ms));
         if !self.has_room(usize::from(is_kept) + usize::from(lacks_template), now_ms) {
             self.dropped_full += 1;
-            return Err(Verdict::Drop);
+            return Err(PacketVerdict::Drop);
         }
         let template = self.template(service, &seen.tuple);
         let held = template.filter(|template| self.holds(*template, service, now_ms));
@@ -172,9 +176,10 @@ impl Table {
         let real = match held {
             Some(template) => self.entries[template].real as usize,
             None => {
-                let Virtual { service, list, memory, .. } = &mut self.services[service];
-                let place = memory.pick(service, Pool { list, reals: &self.reals }, &seen.tuple, now_ms);
-                list[place.ok_or(Verdict::Refuse)?]
+                let VirtualService { service, list, memory, .. } = &mut self.services[service];
+                let place =
+                    memory.pick(service, ServerPool { list, reals: &self.reals }, &seen.tuple, now_ms);
+                list[place.ok_or(PacketVerdict::Refuse)?]
             }
         };
         let server = self.reals[real].figures.server;
@@ -184,19 +189,19 @@ impl Table {
             server: server.address,
             forward: server.forward,
             local: None,
-            state: if is_udp { State::Udp } else { State::None },
+            state: if is_udp { FlowState::Udp } else { FlowState::None },
             expires_ms: u32::MAX,
             is_template: false,
             is_adopted: false,
         };
-        if new.forward == Forward::FullNat {
-            new.local = Some(self.source(service, &new, now_ms).ok_or(Verdict::Drop)?);
+        if new.forward == ForwardMethod::FullNat {
+            new.local = Some(self.source(service, &new, now_ms).ok_or(PacketVerdict::Drop)?);
         }
         if let Some(persistence) = persistence {
             let template = held.unwrap_or_else(|| {
                 let tuple = Connection::template_tuple(&key, seen.tuple.source.ip(), persistence.mask);
                 let template =
-                    Connection { tuple, local: None, state: State::None, is_template: true, ..new };
+                    Connection { tuple, local: None, state: FlowState::None, is_template: true, ..new };
                 self.insert(Entry::of(&template, real, now_ms))
             });
             let entry = &mut self.entries[template];
@@ -220,7 +225,7 @@ impl Table {
         let given = self.services[service].service.local_addresses.iter();
         let given = given.filter(|ip| ip.is_ipv4() == server.is_ipv4());
         let (addresses, ports) = (given.clone().count() as u64, FULL_NAT_PORTS.count() as u64);
-        for _ in 0..TRIES_MAX {
+        for _ in 0..SOURCE_ATTEMPTS_MAX {
             let given = given.clone().nth(self.random.below(addresses.max(1)) as usize);
             let Some(ip) = given.or_else(|| self.sources.get(&server.ip())) else { break };
             let destination = SocketAddr::new(*ip, FULL_NAT_PORTS.start() + self.random.below(ports) as u16);

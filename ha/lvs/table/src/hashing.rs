@@ -13,7 +13,7 @@ pub const BUCKETS: usize = 256;
 /// Number of buckets for mh. It is a prime.
 pub const MH_BUCKETS: usize = 4093;
 /// The hash multiplier of sh and dh.
-pub const GOLDEN: u32 = 0x61c8_8647;
+pub const GOLDEN_RATIO_32: u32 = 0x61c8_8647;
 /// Both halves of the key with which mh hashes clients.
 pub const MH_KEY: u64 = 2_654_435_761;
 const MH_SKIP_KEY: u64 = 2_654_446_892;
@@ -31,7 +31,7 @@ pub fn fold(ip: IpAddr) -> u32 {
 /// A client's sh bucket. `port` is 0 without sh-port. `offset` is normally 0. For the n-th attempt of sh-fallback (from 0 to
 /// 255), it is the first bucket plus n, modulo [`BUCKETS`].
 pub fn sh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
-    let hash = fold(client).wrapping_add(port.into()).wrapping_mul(GOLDEN) >> 24;
+    let hash = fold(client).wrapping_add(port.into()).wrapping_mul(GOLDEN_RATIO_32) >> 24;
     (hash as usize + offset) % BUCKETS
 }
 

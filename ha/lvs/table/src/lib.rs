@@ -8,21 +8,21 @@ mod entries;
 mod flows;
 mod hashing;
 mod locality;
-mod news;
-mod real;
+mod real_server;
 mod scheduler;
 mod siphash;
-mod states;
+mod sync_changes;
 mod table;
+mod tcp_state;
 mod wrr;
 
 pub use flows::FULL_NAT_PORTS;
 pub use hashing::{
-    BUCKETS, GOLDEN, HashMember, MH_BUCKETS, MH_KEY, dh_bucket, dh_order, fold, hash_order, mh_bucket,
-    mh_order, sh_bucket, sh_order,
+    BUCKETS, GOLDEN_RATIO_32, HashMember, MH_BUCKETS, MH_KEY, dh_bucket, dh_order, fold, hash_order,
+    mh_bucket, mh_order, sh_bucket, sh_order,
 };
-pub use news::{CHANGES_MAX, stays};
-pub use real::{is_overloaded, overhead};
-pub use states::{is_active, next_state};
+pub use real_server::{is_overloaded, overhead};
+pub use sync_changes::{CHANGES_MAX, stays};
 pub use table::Table;
+pub use tcp_state::{is_active, next_state};
 pub use wrr::Wrr;

@@ -5,18 +5,18 @@ use std::net::{IpAddr, SocketAddr};
 
 use lvs_model::SERVERS_MAX;
 
-use crate::real::Pool;
+use crate::real_server::ServerPool;
 
 const MINUTE_MS: u64 = 60_000;
 /// After this time, an unused destination is forgotten, and an unchanged set loses one server.
-const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+const LBLC_EXPIRY_MS: u64 = 24 * 60 * MINUTE_MS;
 /// With more destinations than this, those unused for six minutes are evicted.
-const CROWD: usize = 16_384;
+const EVICTION_THRESHOLD: usize = 16_384;
 /// Maximum number of remembered destinations.
-const DESTINATIONS_MAX: usize = CROWD * 3 / 2;
+const DESTINATIONS_MAX: usize = EVICTION_THRESHOLD * 3 / 2;
 
 #[derive(Clone, Default)]
-struct Set {
+struct DestinationServers {
     /// Newest first. With lblc there is only one server.
     servers: Vec<SocketAddr>,
     used_ms: u64,
@@ -25,7 +25,7 @@ struct Set {
 
 #[derive(Default)]
 pub(crate) struct Locality {
-    sets: BTreeMap<IpAddr, Set>,
+    sets: BTreeMap<IpAddr, DestinationServers>,
     next_look_ms: u64,
 }
 
@@ -38,14 +38,14 @@ impl Locality {
 
     pub fn pick(
         &mut self,
-        pool: Pool<'_>,
+        pool: ServerPool<'_>,
         destination: IpAddr,
         replicates: bool,
         now_ms: u64,
     ) -> Option<usize> {
         if let Some(set) = self.sets.get_mut(&destination) {
             set.used_ms = now_ms;
-            if set.servers.len() > 1 && now_ms > set.changed_ms + DAY_MS {
+            if set.servers.len() > 1 && now_ms > set.changed_ms + LBLC_EXPIRY_MS {
                 set.shrink(pool, now_ms);
             }
             let open = set.places(pool).filter(|place| pool.weight(*place) > 0);
@@ -73,24 +73,25 @@ impl Locality {
             return;
         }
         self.next_look_ms = now_ms + MINUTE_MS;
-        let mut surplus = (self.sets.len().saturating_sub(CROWD) * 4 / 3).min(CROWD / 2);
+        let mut surplus =
+            (self.sets.len().saturating_sub(EVICTION_THRESHOLD) * 4 / 3).min(EVICTION_THRESHOLD / 2);
         self.sets.retain(|_, set| {
             let idle_ms = now_ms.saturating_sub(set.used_ms);
-            let goes = idle_ms >= if surplus > 0 { 6 * MINUTE_MS } else { DAY_MS };
+            let goes = idle_ms >= if surplus > 0 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
             surplus = surplus.saturating_sub(goes.into());
             !goes
         });
     }
 }
 
-impl Set {
-    fn places(&self, pool: Pool<'_>) -> impl Iterator<Item = usize> {
+impl DestinationServers {
+    fn places(&self, pool: ServerPool<'_>) -> impl Iterator<Item = usize> {
         let place = move |server| (0..pool.list.len()).find(|place| pool.at(*place).server.address == server);
         self.servers.iter().copied().filter_map(place)
     }
 
     /// Removes the server with the highest load relative to its weight, or the first such server on a tie.
-    fn shrink(&mut self, pool: Pool<'_>, now_ms: u64) {
+    fn shrink(&mut self, pool: ServerPool<'_>, now_ms: u64) {
         let cross = |a, b| u128::from(pool.overhead(a)) * u128::from(pool.at(b).server.weight);
         let weighty = self.places(pool).filter(|place| pool.at(*place).server.weight > 0);
         if let Some(most) = weighty.min_by(|a, b| cross(*b, *a).cmp(&cross(*a, *b))) {
@@ -101,7 +102,7 @@ impl Set {
 }
 
 /// Whether the server has more active connections than its weight, while another server has fewer than half of its own weight.
-fn should_share(pool: Pool<'_>, place: usize) -> bool {
+fn should_share(pool: ServerPool<'_>, place: usize) -> bool {
     pool.at(place).active > pool.weight(place)
         && pool.open().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())
 }

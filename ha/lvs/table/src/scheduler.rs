@@ -7,12 +7,12 @@ use lvs_model::{Scheduler, Service, Tuple};
 
 use crate::hashing::{HashMember, dh_bucket, hash_order, mh_bucket, sh_bucket};
 use crate::locality::Locality;
-use crate::real::{Pool, Real};
+use crate::real_server::{RealServer, ServerPool};
 use crate::wrr::Wrr;
 
 /// The scheduler state of a service.
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct SchedulerState {
     /// Number of servers that rr has passed in the current round.
     passed: usize,
     wrr: Wrr,
@@ -22,7 +22,7 @@ pub(crate) struct Memory {
     locality: Locality,
 }
 
-impl Memory {
+impl SchedulerState {
     /// Called when a server was inserted at the front of the list.
     pub fn added(&mut self) {
         self.passed += usize::from(self.passed > 0);
@@ -33,7 +33,7 @@ impl Memory {
     }
 
     /// Called after any change to the servers.
-    pub fn changed(&mut self, pool: Pool<'_>) {
+    pub fn changed(&mut self, pool: ServerPool<'_>) {
         self.wrr.changed(&weights(pool));
         self.order = None;
     }
@@ -43,13 +43,19 @@ impl Memory {
     }
 
     /// A copy that makes the same choice for `tuple`.
-    pub fn part(&self, tuple: &Tuple) -> Memory {
+    pub fn part(&self, tuple: &Tuple) -> SchedulerState {
         let locality = self.locality.part(tuple.destination.ip());
-        Memory { passed: self.passed, wrr: self.wrr, order: self.order.clone(), locality }
+        SchedulerState { passed: self.passed, wrr: self.wrr, order: self.order.clone(), locality }
     }
 
     /// Chooses a server, and returns its index in the list.
-    pub fn pick(&mut self, service: &Service, pool: Pool<'_>, tuple: &Tuple, now_ms: u64) -> Option<usize> {
+    pub fn pick(
+        &mut self,
+        service: &Service,
+        pool: ServerPool<'_>,
+        tuple: &Tuple,
+        now_ms: u64,
+    ) -> Option<usize> {
         let delay = |place| u64::from(pool.at(place).active) + 1;
         let heaviest = |place: &usize| Reverse(pool.weight(*place));
         let (servers, destination) = (pool.list.len(), tuple.destination.ip());
@@ -80,9 +86,9 @@ impl Memory {
         }
     }
 
-    fn order(&mut self, service: &Service, pool: Pool<'_>) -> &[u16] {
+    fn order(&mut self, service: &Service, pool: ServerPool<'_>) -> &[u16] {
         self.order.get_or_insert_with(|| {
-            let member = |real: &Real| HashMember {
+            let member = |real: &RealServer| HashMember {
                 address: real.figures.server.address,
                 weight: real.figures.server.weight,
                 last_weight: real.last_weight,
@@ -97,11 +103,11 @@ impl Memory {
     }
 }
 
-fn weights(pool: Pool<'_>) -> Vec<u32> {
+fn weights(pool: ServerPool<'_>) -> Vec<u32> {
     (0..pool.list.len()).map(|place| pool.at(place).server.weight).collect()
 }
 
-fn open_in(order: &[u16], pool: Pool<'_>, bucket: usize) -> Option<usize> {
+fn open_in(order: &[u16], pool: ServerPool<'_>, bucket: usize) -> Option<usize> {
     order.get(bucket).map(|place| usize::from(*place)).filter(|place| pool.weight(*place) > 0)
 }
 
@@ -109,7 +115,7 @@ fn by_client(
     order: &[u16],
     bucket: fn(IpAddr, u16, usize) -> usize,
     service: &Service,
-    pool: Pool<'_>,
+    pool: ServerPool<'_>,
     tuple: &Tuple,
 ) -> Option<usize> {
     let (client, port) = (tuple.source.ip(), if service.flags.port { tuple.source.port() } else { 0 });

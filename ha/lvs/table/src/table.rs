@@ -6,48 +6,48 @@ use std::net::{IpAddr, SocketAddr};
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use lvs_model::{
-    CONNECTIONS_MAX, Changes, Choice, Connection, Counters, Ending, Fault, Flows, PathView, Plane,
-    SERVERS_MAX, Server, Service, ServiceFigures, ServiceKey, Timeouts, Tuple,
+    CONNECTIONS_MAX, Connection, ConnectionChanges, Counters, ExpireScope, Flows, PathView, Plane,
+    PlaneError, PredictedServer, SERVERS_MAX, Server, Service, ServiceKey, ServiceStats, Timeouts, Tuple,
 };
 use slab::Slab;
 
-use crate::entries::{Entries, Entry};
-use crate::news::News;
-use crate::real::{Pool, Real};
-use crate::scheduler::Memory;
-use crate::states::is_active;
+use crate::entries::{Entry, EntryStore};
+use crate::real_server::{RealServer, ServerPool};
+use crate::scheduler::SchedulerState;
+use crate::sync_changes::PendingChanges;
+use crate::tcp_state::is_active;
 
 /// Number of slots that one chunk of a walk examines.
-const WALK_MAX: usize = 2048;
+const WALK_SLOTS_MAX: usize = 2048;
 /// Maximum number of timers that one call of `tend` processes.
-const TEND_MAX: usize = 16_384;
+const TIMERS_PER_CALL_MAX: usize = 16_384;
 /// The extension for a template that still has connections when it expires.
-const HELD_MS: u64 = 60_000;
+const TEMPLATE_EXTENSION_MS: u64 = 60_000;
 
 pub(crate) fn millis(now: Mono) -> u64 {
     now.as_nanos() / 1_000_000
 }
 
-pub(crate) struct Virtual {
+pub(crate) struct VirtualService {
     pub service: Service,
     pub counters: Counters,
     /// The service's servers, newest first.
     pub list: Vec<usize>,
-    pub memory: Memory,
+    pub memory: SchedulerState,
 }
 
 /// The daemon's own plane.
 pub struct Table {
-    pub(crate) services: Slab<Virtual>,
+    pub(crate) services: Slab<VirtualService>,
     pub(crate) by_key: BTreeMap<ServiceKey, usize>,
-    pub(crate) reals: Slab<Real>,
+    pub(crate) reals: Slab<RealServer>,
     pub(crate) by_address: BTreeMap<(ServiceKey, SocketAddr), usize>,
-    pub(crate) entries: Entries,
+    pub(crate) entries: EntryStore,
     pub(crate) room: usize,
     pub(crate) timeouts: Timeouts,
     pub(crate) sources: BTreeMap<IpAddr, IpAddr>,
     pub(crate) random: SeededRandom,
-    pub(crate) news: Option<News>,
+    pub(crate) news: Option<PendingChanges>,
     pub(crate) dropped_full: u64,
     /// The last server for which full NAT found no source, and when.
     pub(crate) sourceless: Option<(SocketAddr, u64)>,
@@ -63,7 +63,7 @@ impl Table {
             by_key: BTreeMap::new(),
             reals: Slab::new(),
             by_address: BTreeMap::new(),
-            entries: Entries::new(room, [random.next_u64(), random.next_u64()]),
+            entries: EntryStore::new(room, [random.next_u64(), random.next_u64()]),
             room: room as usize,
             timeouts: Timeouts::default(),
             sources: BTreeMap::new(),
@@ -84,13 +84,13 @@ impl Table {
         self.sources.extend(sources);
     }
 
-    pub(crate) fn real_of(&self, number: usize) -> &Real {
+    pub(crate) fn real_of(&self, number: usize) -> &RealServer {
         &self.reals[self.entries[number].real as usize]
     }
 
     /// Finds the server, or creates a placeholder that counts as removed.
     pub(crate) fn real_for(&mut self, key: ServiceKey, server: Server) -> usize {
-        let new = || self.reals.insert(Real::removed(key, server));
+        let new = || self.reals.insert(RealServer::removed(key, server));
         *self.by_address.entry((key, server.address)).or_insert_with(new)
     }
 
@@ -102,8 +102,8 @@ impl Table {
     }
 
     fn servers_changed(&mut self, service: usize) {
-        let Virtual { list, memory, .. } = &mut self.services[service];
-        memory.changed(Pool { list, reals: &self.reals });
+        let VirtualService { list, memory, .. } = &mut self.services[service];
+        memory.changed(ServerPool { list, reals: &self.reals });
     }
 
     /// The counter of the entry's server that includes this entry.
@@ -170,7 +170,7 @@ impl Table {
                 continue;
             }
             if entry.expires_ms <= now_ms {
-                entry.expires_ms = now_ms + HELD_MS;
+                entry.expires_ms = now_ms + TEMPLATE_EXTENSION_MS;
             }
             let due_ms = self.share(number, now_ms);
             self.entries.postpone(number, due_ms);
@@ -181,7 +181,7 @@ impl Table {
         let (entry, real) = (&self.entries[number], self.real_of(number));
         // A remaining time of 0 would mean that the connection was ended.
         let left_ms = match entry.expires_ms.saturating_sub(now_ms) {
-            0 if entry.users > 0 => HELD_MS,
+            0 if entry.users > 0 => TEMPLATE_EXTENSION_MS,
             left_ms => left_ms.max(1),
         };
         Connection {
@@ -197,35 +197,35 @@ impl Table {
         }
     }
 
-    fn service_figures(&self, number: usize) -> ServiceFigures {
+    fn service_figures(&self, number: usize) -> ServiceStats {
         let own = &self.services[number];
         let servers = own.list.iter().map(|real| self.reals[*real].figures).collect();
-        ServiceFigures { service: own.service.clone(), counters: own.counters, servers }
+        ServiceStats { service: own.service.clone(), counters: own.counters, servers }
     }
 
-    fn service(&self, key: &ServiceKey) -> Result<usize, Fault> {
-        self.by_key.get(key).copied().ok_or_else(|| Fault(format!("there is no service {key}")))
+    fn service(&self, key: &ServiceKey) -> Result<usize, PlaneError> {
+        self.by_key.get(key).copied().ok_or_else(|| PlaneError(format!("there is no service {key}")))
     }
 }
 
 impl Plane for Table {
-    fn set_service(&mut self, service: &Service) -> Result<(), Fault> {
+    fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
         let Some(&number) = self.by_key.get(&service.key) else {
             let (counters, memory) = Default::default();
-            let new = Virtual { service: service.clone(), counters, list: Vec::new(), memory };
+            let new = VirtualService { service: service.clone(), counters, list: Vec::new(), memory };
             self.by_key.insert(service.key, self.services.insert(new));
             return Ok(());
         };
         let old = std::mem::replace(&mut self.services[number].service, service.clone());
         self.services[number].memory.discard_order();
         if old.scheduler != service.scheduler {
-            self.services[number].memory = Memory::default();
+            self.services[number].memory = SchedulerState::default();
             self.servers_changed(number);
         }
         Ok(())
     }
 
-    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), Fault> {
+    fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError> {
         let Some(number) = self.by_key.remove(service) else { return Ok(()) };
         for real in self.services.remove(number).list {
             self.reals[real].service = None;
@@ -235,14 +235,14 @@ impl Plane for Table {
         Ok(())
     }
 
-    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), Fault> {
+    fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
         let number = self.service(service)?;
         let index = self.real_for(*service, *server);
         let (real, own) = (&mut self.reals[index], &mut self.services[number]);
         if real.service.is_none() {
             if own.list.len() >= SERVERS_MAX {
                 self.drop_if_unused(index);
-                return Err(Fault(format!("{service} has {SERVERS_MAX} servers, and can have no more")));
+                return Err(PlaneError(format!("{service} has {SERVERS_MAX} servers, and can have no more")));
             }
             (real.service, real.last_weight) = (Some(number), 0);
             own.list.insert(0, index);
@@ -257,7 +257,7 @@ impl Plane for Table {
         Ok(())
     }
 
-    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), Fault> {
+    fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
         let Some(&real) = self.by_address.get(&(*service, server)) else { return Ok(()) };
         let Some(number) = self.reals[real].service.take() else { return Ok(()) };
         let own = &mut self.services[number];
@@ -270,29 +270,34 @@ impl Plane for Table {
         Ok(())
     }
 
-    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Fault> {
+    fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError> {
         self.timeouts = timeouts;
         Ok(())
     }
 
-    fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: Ending) -> Result<(), Fault> {
+    fn end(
+        &mut self,
+        service: &ServiceKey,
+        server: SocketAddr,
+        which: ExpireScope,
+    ) -> Result<(), PlaneError> {
         let Some(&real) = self.by_address.get(&(*service, server)) else { return Ok(()) };
-        let bound = |entries: &Entries| entries.any_of(real, false).filter(|_| which == Ending::All);
+        let bound = |entries: &EntryStore| entries.any_of(real, false).filter(|_| which == ExpireScope::All);
         while let Some(number) = self.entries.any_of(real, true).or_else(|| bound(&self.entries)) {
             self.finish(number);
         }
         Ok(())
     }
 
-    fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault> {
+    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
         Ok(self.by_key.values().map(|number| self.service_figures(*number)).collect())
     }
 
-    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
+    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         Ok(self.by_key.get(service).map(|number| self.service_figures(*number)))
     }
 
-    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault> {
+    fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
         let only = service.map(|key| self.service(key)).transpose()?;
         for (_, own) in self.services.iter_mut().filter(|(number, _)| only.is_none_or(|only| only == *number))
         {
@@ -304,29 +309,36 @@ impl Plane for Table {
         Ok(())
     }
 
-    fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, Fault> {
+    fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
         let from = usize::try_from(from).unwrap_or(usize::MAX);
-        let to = from.saturating_add(WALK_MAX).min(self.entries.end());
+        let to = from.saturating_add(WALK_SLOTS_MAX).min(self.entries.end());
         let there = (from..to).filter(|number| self.entries.get(*number).is_some());
         found.extend(there.map(|number| self.connection(number, millis(now))));
         Ok((to < self.entries.end()).then_some(to as u64))
     }
 
-    fn predict(&mut self, service: &ServiceKey, tuple: &Tuple, now: Mono) -> Result<Choice, Fault> {
+    fn predict(
+        &mut self,
+        service: &ServiceKey,
+        tuple: &Tuple,
+        now: Mono,
+    ) -> Result<PredictedServer, PlaneError> {
         let (number, now_ms) = (self.service(service)?, millis(now));
         let goes_on = |n: &usize| {
             !self.entries[*n].has_lapsed(now_ms) && !self.is_replaced(*n, !is_active(self.entries[*n].state))
         };
         if let Some(connection) = self.entries.find(tuple, false).filter(goes_on) {
-            return Ok(Choice::Connection(self.connection(connection, now_ms)));
+            return Ok(PredictedServer::Connection(self.connection(connection, now_ms)));
         }
         if let Some(template) = self.template(number, tuple).filter(|t| self.holds(*t, number, now_ms)) {
-            return Ok(Choice::Template(self.connection(template, now_ms)));
+            return Ok(PredictedServer::Template(self.connection(template, now_ms)));
         }
         let own = &self.services[number];
-        let pool = Pool { list: &own.list, reals: &self.reals };
+        let pool = ServerPool { list: &own.list, reals: &self.reals };
         let place = own.memory.part(tuple).pick(&own.service, pool, tuple, now_ms);
-        Ok(place.map_or(Choice::Nobody, |place| Choice::Scheduled(pool.at(place).server.address)))
+        Ok(place.map_or(PredictedServer::Nobody, |place| {
+            PredictedServer::Scheduled(pool.at(place).server.address)
+        }))
     }
 
     fn path(&mut self) -> PathView {
@@ -345,22 +357,22 @@ impl Plane for Table {
         }
     }
 
-    fn watch(&mut self, wanted: bool) -> Result<(), Fault> {
+    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
         self.set_watched(wanted);
         Ok(())
     }
 
-    fn changes(&mut self, now: Mono) -> Result<Changes, Fault> {
+    fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError> {
         Ok(self.take_news(millis(now)))
     }
 
-    fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, Fault> {
+    fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
         Ok(connections.iter().filter(|told| !self.take(told, millis(now))).count())
     }
 
-    fn tend(&mut self, now: Mono) -> Result<(), Fault> {
+    fn tend(&mut self, now: Mono) -> Result<(), PlaneError> {
         let now_ms = millis(now);
-        self.expire(TEND_MAX, now_ms);
+        self.expire(TIMERS_PER_CALL_MAX, now_ms);
         self.services.iter_mut().for_each(|(_, own)| own.memory.tend(now_ms));
         self.sourceless.take_if(|(_, since_ms)| now_ms > *since_ms + 60_000);
         Ok(())
@@ -370,7 +382,7 @@ impl Plane for Table {
         Some(self)
     }
 
-    fn close(&mut self) -> Result<(), Fault> {
+    fn close(&mut self) -> Result<(), PlaneError> {
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use netlink::{Message, Socket};
 
 /// Exists once br_netfilter is loaded. Each bridge also has its own switch, in addition to those in this directory.
-const SWITCHES: &str = "/proc/sys/net/bridge";
+const BRIDGE_SYSCTL_DIR: &str = "/proc/sys/net/bridge";
 /// The size of `struct ifinfomsg`.
 const HEADER_BYTES: usize = 16;
 
@@ -31,7 +31,7 @@ fn bridge(link: &Message) -> Option<(u32, String)> {
 
 impl Bridges {
     pub fn find(socket: &Socket) -> io::Result<Bridges> {
-        if !Path::new(SWITCHES).exists() {
+        if !Path::new(BRIDGE_SYSCTL_DIR).exists() {
             return Ok(Bridges::default());
         }
         let all = socket.dump(libc::RTM_GETLINK, &[0; HEADER_BYTES])?;

@@ -7,7 +7,7 @@ use std::io;
 
 use netlink::{Attributes, Message, Socket, flag};
 
-use crate::stamp::{ETHERNET_BYTES, KIND, TAKEN};
+use crate::stamp::{CAPTURED, ETHERNET_BYTES, KIND_MASK};
 use crate::unless;
 
 pub const TCA_KIND: u16 = 1;
@@ -67,7 +67,7 @@ pub fn install(socket: &Socket, tap: u32) -> io::Result<()> {
     let qdisc = request(CLSACT_HANDLE, CLSACT, 0, &Attributes::new().text(TCA_KIND, "clsact"));
     unless(libc::EEXIST, socket.ask(libc::RTM_NEWQDISC, new, &qdisc))?;
     remove(socket)?;
-    let filter = redirect(-(ETHERNET_BYTES as i32), KIND, TAKEN, TCA_EGRESS_REDIR, tap);
+    let filter = redirect(-(ETHERNET_BYTES as i32), KIND_MASK, CAPTURED, TCA_EGRESS_REDIR, tap);
     socket.ask(libc::RTM_NEWTFILTER, new, &request(0, EGRESS, FILTER, &filter)).map(drop)
 }
 

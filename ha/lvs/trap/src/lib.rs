@@ -19,20 +19,20 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod back;
-mod blocked;
+mod blocked_services;
 mod bridges;
-mod bypassed;
-mod catch;
-mod device;
+mod bypassed_chains;
+mod capture;
 mod divert;
-mod flush;
+mod flush_watcher;
 mod nft;
-mod out;
-mod pump;
+mod packet_thread;
+mod raw_output;
+mod reinject;
 mod rules;
 mod stamp;
 mod sys;
+mod tap_device;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,32 +40,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::{Scheduling, Server, Service, ServiceKey, Shared};
-use lvs_packet::Counts;
+use lvs_model::{Scheduling, Server, Service, ServiceKey, SharedPlane};
+use lvs_packet::ForwarderCounters;
 use reactor::clock;
 use serde::{Deserialize, Serialize};
 
-pub use crate::blocked::{Blocked, Obstacle};
+pub use crate::blocked_services::{BlockedService, Obstacle};
 use crate::bridges::Bridges;
-use crate::bypassed::Purpose;
-use crate::catch::{Catch, Catcher};
-use crate::device::Device;
-pub use crate::device::NAME as DEVICE;
-pub use crate::flush::FlushWatcher;
+use crate::bypassed_chains::BaseChainKind;
+use crate::capture::{CaptureSet, CaptureTracker};
+pub use crate::flush_watcher::FlushWatcher;
 use crate::nft::Nft;
-use crate::pump::{Closed, Pump};
+use crate::packet_thread::{ClosedServices, PacketThread};
+pub use crate::tap_device::NAME as DEVICE;
+use crate::tap_device::TapDevice;
 
 /// How long a packet that the firewall rejected is reported as a problem.
-const REMEMBERED: Duration = Duration::from_secs(10);
+const REJECTION_REPORT_TIME: Duration = Duration::from_secs(10);
 /// How long rules that appear intact are not rewritten, even though another program has changed the ruleset.
-const TRUSTED: Duration = Duration::from_secs(30);
-const BLOCKED: &str = "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
-const RIGHTS: &str = "; a director's plinthd runs as root, with CAP_NET_ADMIN and CAP_NET_RAW";
+const RULE_REWRITE_INTERVAL: Duration = Duration::from_secs(30);
+const OUTPUT_BLOCKED_MESSAGE: &str = "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
+const CAPABILITIES_HINT: &str = "; a director's plinthd runs as root, with CAP_NET_ADMIN and CAP_NET_RAW";
 
 /// Adds context to an error.
 fn about(what: &str) -> impl Fn(io::Error) -> io::Error {
     move |e| {
-        let hint = if e.raw_os_error() == Some(libc::EPERM) { RIGHTS } else { "" };
+        let hint = if e.raw_os_error() == Some(libc::EPERM) { CAPABILITIES_HINT } else { "" };
         io::Error::new(e.kind(), format!("{what}: {e}{hint}"))
     }
 }
@@ -79,12 +79,12 @@ fn unless<T>(number: i32, result: io::Result<T>) -> io::Result<()> {
 /// all but the first counter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct View {
+pub struct TrapView {
     /// Number of packets received.
     pub received: u64,
     /// What the forwarder did with the packets.
     #[serde(flatten)]
-    pub counts: Counts,
+    pub counts: ForwarderCounters,
     /// Number of packets that the kernel refused to send.
     pub unsent: u64,
     /// How often the rules or the device had disappeared and were recreated.
@@ -100,14 +100,14 @@ pub struct View {
 /// Diverts the packets of services to the daemon, and forwards them as a plane decides. After the trap is dropped, the kernel
 /// drops those packets. The trap operates in the calling thread's network namespace.
 pub struct Trap {
-    plane: Shared,
+    plane: SharedPlane,
     scheduling: Scheduling,
-    closed: Closed,
+    closed: ClosedServices,
     nft: Nft,
     /// `None` while the device cannot be recreated.
-    open: Option<(Pump, Device)>,
+    open: Option<(PacketThread, TapDevice)>,
     /// `None` while the rules are those of an earlier daemon.
-    catcher: Option<Catcher>,
+    catcher: Option<CaptureTracker>,
     /// The bridges that the current rules refer to.
     bridges: Bridges,
     /// The kernel's ruleset generation when our rules were written, or `None` if they need to be written.
@@ -122,11 +122,11 @@ pub struct Trap {
 
 impl Trap {
     /// Takes over an earlier daemon's state, or creates the device. No rule changes until [`Self::set`] is called.
-    pub fn start(plane: Shared, scheduling: Scheduling) -> io::Result<Trap> {
+    pub fn start(plane: SharedPlane, scheduling: Scheduling) -> io::Result<Trap> {
         let mut trap = Trap {
             plane,
             scheduling,
-            closed: Closed::default(),
+            closed: ClosedServices::default(),
             nft: Nft::open()?,
             open: None,
             catcher: None,
@@ -144,8 +144,9 @@ impl Trap {
 
     fn reopen(&mut self) -> io::Result<()> {
         (self.open, self.generation) = (None, None);
-        let device = Device::open()?;
-        self.open = Some((Pump::start(&device, Arc::clone(&self.plane), Arc::clone(&self.closed))?, device));
+        let device = TapDevice::open()?;
+        self.open =
+            Some((PacketThread::start(&device, Arc::clone(&self.plane), Arc::clone(&self.closed))?, device));
         Ok(())
     }
 
@@ -165,7 +166,7 @@ impl Trap {
         let new = catcher.add(services);
         base::lock(&self.closed).retain(|key| services.iter().all(|(service, _)| service.key != *key));
         let needs_routes = new.servers.iter().any(|(_, end)| end.ip().is_loopback());
-        if new != Catch::default() {
+        if new != CaptureSet::default() {
             let generation = self.generation.take().filter(|_| new.families.is_empty() && !needs_routes);
             // If the sets are gone, `mend` writes all rules and reports any error.
             let added = generation.filter(|_| self.nft.run(&rules::elements(&new)).is_ok());
@@ -189,7 +190,7 @@ impl Trap {
     pub fn remove_stale_rules() -> io::Result<bool> {
         // A host without nftables has no rules.
         let Some(nft) = Nft::open().ok().filter(Nft::has_table) else { return Ok(false) };
-        if interfaces::Kernel::open()?.links()?.iter().any(|link| link.name == DEVICE) {
+        if interfaces::RtnetlinkSocket::open()?.links()?.iter().any(|link| link.name == DEVICE) {
             return Ok(false);
         }
         nft.run(&rules::removal()).map(|()| true)
@@ -202,7 +203,7 @@ impl Trap {
         }
         let problem =
             match self.mend().and_then(|()| self.find_passed_chains()).and_then(|()| self.is_blocked()) {
-                Ok(is_blocked) => is_blocked.then(|| BLOCKED.to_owned()),
+                Ok(is_blocked) => is_blocked.then(|| OUTPUT_BLOCKED_MESSAGE.to_owned()),
                 Err(e) => Some(e.to_string()),
             };
         if let Some(problem) = problem.as_ref().filter(|_| problem != self.problem) {
@@ -221,7 +222,7 @@ impl Trap {
             self.repairs += 1;
             tracing::warn!("lvs: the device {DEVICE} was gone or changed, and is made again");
         }
-        let (Some((_, device)), Some(Catcher { catch, .. })) = (&self.open, &self.catcher) else {
+        let (Some((_, device)), Some(CaptureTracker { catch, .. })) = (&self.open, &self.catcher) else {
             return Ok(());
         };
         // A routing error must not keep the other services from being captured.
@@ -233,7 +234,8 @@ impl Trap {
         let before = self.nft.generation()?;
         // Most changes are to other programs' rules. A change that affects only one of our sets is repaired a little later.
         let is_intact = |(handles, at): &(Vec<u64>, Mono)| {
-            clock::now().since(*at) < TRUSTED && self.nft.handles().is_ok_and(|now| now == *handles)
+            clock::now().since(*at) < RULE_REWRITE_INTERVAL
+                && self.nft.handles().is_ok_and(|now| now == *handles)
         };
         if self.generation.is_none_or(|ours| ours != before && !self.written.as_ref().is_some_and(is_intact))
         {
@@ -262,8 +264,8 @@ impl Trap {
                 Ok(Vec::new())
             }
         };
-        let chains = find(self.scheduling == Scheduling::BeforeFirewall, Purpose::Filter)?;
-        self.source_nat_chains = find(translates, Purpose::SourceNat)?;
+        let chains = find(self.scheduling == Scheduling::BeforeFirewall, BaseChainKind::Filter)?;
+        self.source_nat_chains = find(translates, BaseChainKind::SourceNat)?;
         for chain in chains.iter().filter(|chain| !self.passed_chains.contains(chain)) {
             tracing::warn!(
                 "lvs: the firewall's chain `{chain}` does not see the packets of services, and guards none of them"
@@ -279,37 +281,40 @@ impl Trap {
             .catch
             .families
             .iter()
-            .try_fold(false, |is, family| Ok(is || out::is_blocked(*family, device.index)?))
+            .try_fold(false, |is, family| Ok(is || raw_output::is_blocked(*family, device.index)?))
     }
 
     /// Those of `services`, in their order, whose recent new connections were stopped by the host's firewall or routing.
-    pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> io::Result<Vec<Blocked>> {
+    pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> io::Result<Vec<BlockedService>> {
         const REPORTED_MAX: usize = 32;
         let mut obstacles = BTreeMap::new();
         for family in self.catcher.iter().flat_map(|catcher| &catcher.catch.families) {
-            obstacles.append(&mut blocked::obstacles(&self.nft, *family)?);
+            obstacles.append(&mut blocked_services::obstacles(&self.nft, *family)?);
         }
         if obstacles.is_empty() {
             return Ok(Vec::new());
         }
-        let (chains, kernel) = (self.nft.bypassed(Purpose::Filter)?, interfaces::Kernel::open()?);
+        let (chains, kernel) =
+            (self.nft.bypassed(BaseChainKind::Filter)?, interfaces::RtnetlinkSocket::open()?);
         let is_local = |ip| kernel.route(ip).is_ok_and(|route| route.is_local);
-        let explain = |service| Some(Blocked::new(service, *obstacles.get(&service)?, &chains, is_local));
+        let explain =
+            |service| Some(BlockedService::new(service, *obstacles.get(&service)?, &chains, is_local));
         Ok(services.filter_map(explain).take(REPORTED_MAX).collect())
     }
 
     /// The trap's counters and problems.
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> TrapView {
         let mut problems = Vec::from_iter(self.problem.clone());
         let Some((pump, _)) = &self.open else {
-            return View { repairs: self.repairs, problems, ..View::default() };
+            return TrapView { repairs: self.repairs, problems, ..TrapView::default() };
         };
         let tally = pump.tally();
-        let lately = tally.failure.as_ref().filter(|(_, when)| clock::now().since(*when) < REMEMBERED);
+        let lately =
+            tally.failure.as_ref().filter(|(_, when)| clock::now().since(*when) < REJECTION_REPORT_TIME);
         if problems.is_empty() && lately.is_some_and(|(e, _)| e.raw_os_error() == Some(libc::EPERM)) {
-            problems.push(BLOCKED.to_owned());
+            problems.push(OUTPUT_BLOCKED_MESSAGE.to_owned());
         }
-        View {
+        TrapView {
             received: tally.received,
             counts: tally.counts,
             unsent: tally.unsent,

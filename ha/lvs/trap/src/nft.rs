@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lvs_model::Family;
-use netlink::{Attributes, Fields, Protocol, Socket, flag};
+use netlink::{Attributes, Protocol, ReceivedAttributes, Socket, flag};
 use service::program::Program;
 
-use crate::bypassed::{self, Purpose};
-use crate::rules::TABLE;
+use crate::bypassed_chains::{self, BaseChainKind};
+use crate::rules::TABLE_NAME;
 
-const FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
+const NFT_SEARCH_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
 const NFT_MSG_GETTABLE: u16 = 10 << 8 | 1;
 const NFT_MSG_GETRULE: u16 = 10 << 8 | 7;
 const NFT_MSG_GETSETELEM: u16 = 10 << 8 | 13;
@@ -31,15 +31,16 @@ const HEADER_BYTES: usize = 4;
 pub struct Nft {
     program: PathBuf,
     socket: Socket,
-    /// The cached results of [`bypassed::chains`] by purpose, each with the generation that it was read at.
+    /// The cached results of [`bypassed_chains::chains`] by purpose, each with the generation that it was read at.
     bypassed: HashMap<u32, (Vec<String>, Option<u32>)>,
 }
 
 impl Nft {
     pub fn open() -> io::Result<Nft> {
-        let program = FOLDERS.iter().map(|folder| Path::new(folder).join("nft")).find(|path| path.is_file());
+        let program =
+            NFT_SEARCH_DIRS.iter().map(|folder| Path::new(folder).join("nft")).find(|path| path.is_file());
         let lack = || {
-            let words = format!("there is no nft in {}: install nftables", FOLDERS.join(", "));
+            let words = format!("there is no nft in {}: install nftables", NFT_SEARCH_DIRS.join(", "));
             io::Error::new(io::ErrorKind::NotFound, words)
         };
         Ok(Nft {
@@ -80,7 +81,7 @@ impl Nft {
 
     /// The handles that distinguish our rules from any written before or after them.
     pub fn handles(&self) -> io::Result<Vec<u64>> {
-        let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE);
+        let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME);
         let mut rules = Vec::new();
         // Query each family separately, because the kernel ends such a dump after the first table with that name.
         for family in [libc::NFPROTO_IPV4, libc::NFPROTO_IPV6, libc::NFPROTO_NETDEV] {
@@ -91,7 +92,7 @@ impl Nft {
         // Include the table handles, because rule handles restart in a recreated table.
         let tables = self.socket.dump(NFT_MSG_GETTABLE, &[0; HEADER_BYTES])?;
         let tables = tables.iter().map(|table| table.attributes(HEADER_BYTES));
-        let ours = tables.filter(|table| table.text(NFTA_TABLE_NAME) == Some(TABLE));
+        let ours = tables.filter(|table| table.text(NFTA_TABLE_NAME) == Some(TABLE_NAME));
         let rules = rules.iter().filter_map(|rule| rule.attributes(HEADER_BYTES).u64(NFTA_RULE_HANDLE));
         Ok(ours.filter_map(|table| table.u64(NFTA_TABLE_HANDLE)).chain(rules).collect())
     }
@@ -99,7 +100,7 @@ impl Nft {
     /// The keys in one of our sets. There are none while a firewall reload has deleted the set.
     pub fn set_keys(&self, family: Family, set: &str) -> io::Result<Vec<Vec<u8>>> {
         let family = if family == Family::Inet { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 };
-        let names = Attributes::new().text(NFTA_TABLE_NAME, TABLE).text(NFTA_SET_ELEM_LIST_SET, set);
+        let names = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME).text(NFTA_SET_ELEM_LIST_SET, set);
         let request = [&[family as u8, 0, 0, 0], names.as_bytes()].concat();
         // Packets change these sets all the time, so there is no consistent dump to wait for.
         let replies = match self.socket.ask(NFT_MSG_GETSETELEM, flag::DUMP, &request) {
@@ -109,25 +110,27 @@ impl Nft {
         let lists = replies
             .iter()
             .filter_map(|reply| reply.attributes(HEADER_BYTES).nested(NFTA_SET_ELEM_LIST_ELEMENTS));
-        let key =
-            |element| Some(Fields::new(element).nested(NFTA_SET_ELEM_KEY)?.get(NFTA_DATA_VALUE)?.to_vec());
+        let key = |element| {
+            Some(ReceivedAttributes::new(element).nested(NFTA_SET_ELEM_KEY)?.get(NFTA_DATA_VALUE)?.to_vec())
+        };
         Ok(lists.flatten().filter_map(|(_, element)| key(element)).collect())
     }
 
-    /// Lists the chains that [`bypassed`] finds for `purpose`.
-    pub fn bypassed(&mut self, purpose: Purpose) -> io::Result<Vec<String>> {
+    /// Lists the chains that [`bypassed_chains`] finds for `purpose`.
+    pub fn bypassed(&mut self, purpose: BaseChainKind) -> io::Result<Vec<String>> {
         let generation = Some(self.generation()?);
         let cached = self.bypassed.entry(purpose as u32).or_default();
         if cached.1 != generation {
-            *cached = (bypassed::chains(&self.socket, purpose)?, generation);
+            *cached = (bypassed_chains::chains(&self.socket, purpose)?, generation);
         }
-        let legacy = if purpose == Purpose::Filter { bypassed::legacy_chains() } else { Vec::new() };
+        let legacy =
+            if purpose == BaseChainKind::Filter { bypassed_chains::legacy_chains() } else { Vec::new() };
         Ok([cached.0.clone(), legacy].concat())
     }
 
     /// Whether our netdev table exists. It is the only table that is always created.
     pub fn has_table(&self) -> bool {
-        let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE);
+        let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME);
         let question = [&[libc::NFPROTO_NETDEV as u8, 0, 0, 0], name.as_bytes()].concat();
         self.socket.ask(NFT_MSG_GETTABLE, 0, &question).is_ok()
     }

@@ -7,23 +7,23 @@ use std::net::IpAddr;
 
 use lvs_model::{Family, Scheduling};
 
-use crate::blocked::{Checkpoint, SELECTORS, WINDOW_S};
+use crate::blocked_services::{CHECKPOINT_EXPIRY_S, Checkpoint, SELECTOR_SETS};
 use crate::bridges::Bridges;
-use crate::catch::Catch;
-use crate::stamp::{COPY, KIND, LINK, MAY_FRAGMENT, REPLY, SENT, SPENT, TAKEN};
+use crate::capture::CaptureSet;
+use crate::stamp::{CAPTURED, COPY, KIND_MASK, LINK_MASK, MAY_FRAGMENT, REPLY, SENT, SPENT};
 
 /// The table's name in each of the families ip, ip6 and netdev.
-pub const TABLE: &str = "plinth_lvs";
+pub const TABLE_NAME: &str = "plinth_lvs";
 /// After fragment reassembly, and before connection tracking.
-const EARLY: i32 = -310;
+const PRIORITY_EARLY: i32 = -310;
 /// After the administrator's chains have marked and dropped packets.
-const LATE: i32 = 1000;
+const PRIORITY_LATE: i32 = 1000;
 /// Before the administrator's `input` chains.
-const FIRST: i32 = -1000;
+const PRIORITY_FIRST: i32 = -1000;
 /// After all of those chains. Only the confirmation of tracked connections comes later.
-const LAST: i32 = i32::MAX - 1;
+const PRIORITY_LAST: i32 = i32::MAX - 1;
 /// Maximum number of recorded flows that go directly to a real server. Replies to further flows go through the daemon.
-const DIRECT_MAX: usize = 65_536;
+const DIRECT_FLOWS_MAX: usize = 65_536;
 /// The largest segments on `lo` are a few bytes larger than a TAP device accepts. The kernel only ever lowers the MSS option.
 const LOOPBACK_MSS: u32 = 65_400;
 /// The prefix of VRRP's MAC addresses. They always count as this host's, because one appears with a failover and its frames
@@ -33,19 +33,23 @@ const VIRTUAL_MACS: u32 = 0x0000_5e00;
 /// Set in each mask of an interface index, because nft lists a mask that equals an index as that interface's name.
 const NO_INDEX: u32 = 1 << 30;
 /// Matches the TCP segments that can begin a connection.
-const SYN: &str = "tcp flags & (syn | rst) == syn";
+const SYN_MATCH: &str = "tcp flags & (syn | rst) == syn";
 
 /// One table, which is rewritten without its hooks ever being absent.
-struct Table {
+struct NftTable {
     name: String,
     declarations: String,
     contents: String,
 }
 
-impl Table {
-    fn new(family: &str) -> Table {
-        let name = format!("{family} {TABLE}");
-        Table { declarations: format!("add table {name}\n"), contents: format!("flush table {name}\n"), name }
+impl NftTable {
+    fn new(family: &str) -> NftTable {
+        let name = format!("{family} {TABLE_NAME}");
+        NftTable {
+            declarations: format!("add table {name}\n"),
+            contents: format!("flush table {name}\n"),
+            name,
+        }
     }
 
     fn set(&mut self, set: &str, kind: &str) {
@@ -97,7 +101,7 @@ fn only_bridged(bridges: &Bridges) -> Option<String> {
 }
 
 fn removal_of(family: &str) -> String {
-    format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
+    format!("add table {family} {TABLE_NAME}\ndelete table {family} {TABLE_NAME}\n")
 }
 
 /// The commands that remove all of our tables.
@@ -106,10 +110,10 @@ pub fn removal() -> String {
 }
 
 /// The commands that set up the tables for `catch`. Frames addressed to `mac` are those that the daemon reinjects.
-pub fn text(catch: &Catch, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
+pub fn text(catch: &CaptureSet, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
     let of = |family| {
         if catch.families.contains(&family) {
-            Rules::new(family).text(mac, bridges, scheduling)
+            FamilyRules::new(family).text(mac, bridges, scheduling)
         } else {
             removal_of(word(family))
         }
@@ -118,7 +122,7 @@ pub fn text(catch: &Catch, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduli
 }
 
 /// Adds the members of `catch` to the sets of existing tables.
-pub fn elements(catch: &Catch) -> String {
+pub fn elements(catch: &CaptureSet) -> String {
     let mut sets = BTreeMap::<(Family, String), BTreeSet<String>>::new();
     let mut add =
         |family, set: &str, element| sets.entry((family, set.to_owned())).or_default().insert(element);
@@ -142,15 +146,19 @@ pub fn elements(catch: &Catch) -> String {
         add(*family, "marks", mark.to_string());
     }
     let line = |((family, set), members): ((Family, String), BTreeSet<String>)| {
-        format!("add element {} {TABLE} {set} {{ {} }}\n", word(family), Vec::from_iter(members).join(", "))
+        format!(
+            "add element {} {TABLE_NAME} {set} {{ {} }}\n",
+            word(family),
+            Vec::from_iter(members).join(", ")
+        )
     };
     sets.into_iter().map(line).collect()
 }
 
 /// nft cannot copy a number into a field of another type, so the stamp is copied bit by bit. A zero byte costs only one rule.
 fn stamping() -> String {
-    let mut table = Table::new("netdev");
-    let mut rules = vec![format!("meta priority & {} != {} accept", class(KIND), class(TAKEN))];
+    let mut table = NftTable::new("netdev");
+    let mut rules = vec![format!("meta priority & {} != {} accept", class(KIND_MASK), class(CAPTURED))];
     rules.push("@ll,0,32 set 0 @ll,32,32 set 0 @ll,64,32 set 0".into());
     for byte in 0..8 {
         let has = |bits: u32| match bits << (24 - byte % 4 * 8) {
@@ -162,7 +170,11 @@ fn stamping() -> String {
         table.chain(&format!("byte{byte}"), "", &bits.collect::<Vec<_>>());
         rules.push(format!("{} jump byte{byte}", has(0xff)));
     }
-    table.chain("stamp_copies", &format!("type filter hook egress device \"lo\" priority {LATE}"), &rules);
+    table.chain(
+        "stamp_copies",
+        &format!("type filter hook egress device \"lo\" priority {PRIORITY_LATE}"),
+        &rules,
+    );
     // Delete the chain that earlier releases attached to the TAP device.
     table.chain("stamp", "", &[]);
     table.contents += &format!("delete chain {} stamp\n", table.name);
@@ -170,15 +182,15 @@ fn stamping() -> String {
 }
 
 /// The table of one address family.
-struct Rules {
+struct FamilyRules {
     family: Family,
     ip: &'static str,
-    table: Table,
+    table: NftTable,
 }
 
-impl Rules {
-    fn new(family: Family) -> Rules {
-        Rules { family, ip: word(family), table: Table::new(word(family)) }
+impl FamilyRules {
+    fn new(family: Family) -> FamilyRules {
+        FamilyRules { family, ip: word(family), table: NftTable::new(word(family)) }
     }
 
     fn of_family(&self, v4: &str, v6: &str) -> String {
@@ -195,7 +207,7 @@ impl Rules {
         self.table.set("marks", "type mark");
         self.table.declarations += &format!(
             "add set {} direct {{ type {address} . inet_proto . inet_service . {address} . inet_service; \
-             flags dynamic, timeout; timeout 15m; size {DIRECT_MAX}; }}\n",
+             flags dynamic, timeout; timeout 15m; size {DIRECT_FLOWS_MAX}; }}\n",
             self.table.name
         );
         self.checkpoints(&address, scheduling);
@@ -207,7 +219,7 @@ impl Rules {
         self.table.text()
     }
 
-    /// The chains and sets of [`crate::blocked`]. The sets keep their elements when the table is written again.
+    /// The chains and sets of [`crate::blocked_services`]. The sets keep their elements when the table is written again.
     fn checkpoints(&mut self, address: &str, scheduling: Scheduling) {
         let host = format!("{} daddr . meta l4proto", self.ip);
         let keys = [
@@ -220,9 +232,9 @@ impl Rules {
                 "meta l4proto != { 6, 17 } return".to_owned(),
                 "tcp flags & (syn | rst) != syn return".into(),
             ];
-            for (selector, (kind, key)) in SELECTORS.into_iter().zip(&keys) {
+            for (selector, (kind, key)) in SELECTOR_SETS.into_iter().zip(&keys) {
                 self.table.declarations += &format!(
-                    "add set {} {name}_{selector} {{ type {kind}; flags dynamic, timeout; timeout {WINDOW_S}s; }}\n",
+                    "add set {} {name}_{selector} {{ type {kind}; flags dynamic, timeout; timeout {CHECKPOINT_EXPIRY_S}s; }}\n",
                     self.table.name
                 );
                 if scheduling == Scheduling::AfterFirewall || selector == "marks" {
@@ -282,7 +294,7 @@ impl Rules {
         others.extend(only_bridged(bridges));
         let mut first_packets = vec!["meta l4proto != { 6, 17 } accept".to_owned()];
         if scheduling == Scheduling::AfterFirewall {
-            for start in [SYN, "meta l4proto udp"] {
+            for start in [SYN_MATCH, "meta l4proto udp"] {
                 first_packets
                     .extend(self.among('d', "services", "accept").map(|rule| format!("{start} {rule}")));
             }
@@ -302,7 +314,7 @@ impl Rules {
         let leftovers = [
             format!("iif lo meta priority {} drop", class(SPENT)),
             // A copy comes back here if no tc filter diverts it, as after a boot with a saved ruleset.
-            format!("iif lo meta priority & {} == {} drop", class(KIND), class(TAKEN)),
+            format!("iif lo meta priority & {} == {} drop", class(KIND_MASK), class(CAPTURED)),
             format!("iif lo fib saddr type != local {}", note(Checkpoint::Returned)),
         ];
         let late = [
@@ -317,16 +329,20 @@ impl Rules {
         let mut input = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
         input.push(format!("{given_back} @ll,80,16 0 accept"));
         let routed = [&input[..], &[note(Checkpoint::Routed)]].concat();
-        self.table.chain("routed", &format!("type filter hook input priority {FIRST}"), &routed);
+        self.table.chain("routed", &format!("type filter hook input priority {PRIORITY_FIRST}"), &routed);
         input.push(note(Checkpoint::Admitted));
         input.extend(self.requests("goto take_in"));
         self.table.chain(
             "untrack_in",
-            &format!("type filter hook prerouting priority {EARLY}"),
+            &format!("type filter hook prerouting priority {PRIORITY_EARLY}"),
             &early.concat(),
         );
-        self.table.chain("incoming", &format!("type filter hook prerouting priority {LATE}"), &late.concat());
-        self.table.chain("admitted", &format!("type filter hook input priority {LAST}"), &input);
+        self.table.chain(
+            "incoming",
+            &format!("type filter hook prerouting priority {PRIORITY_LATE}"),
+            &late.concat(),
+        );
+        self.table.chain("admitted", &format!("type filter hook input priority {PRIORITY_LAST}"), &input);
     }
 
     fn outbound_hooks(&mut self) {
@@ -335,9 +351,13 @@ impl Rules {
         let forget = format!("meta l4proto {{ 6, 17 }} delete @direct {{ {} }}", self.flow('d'));
         self.table.chain("forwarded", "", &[forget, format!("{sent} meta priority set 0:0")]);
         let early = [format!("{sent} notrack")];
-        self.table.chain("untrack_out", &format!("type filter hook output priority {EARLY}"), &early);
+        self.table.chain(
+            "untrack_out",
+            &format!("type filter hook output priority {PRIORITY_EARLY}"),
+            &early,
+        );
 
-        let mut rules = vec![format!("meta priority & {} == {} accept", class(KIND), class(TAKEN))];
+        let mut rules = vec![format!("meta priority & {} == {} accept", class(KIND_MASK), class(CAPTURED))];
         rules.push(format!("{sent} goto forwarded"));
         rules.push(format!("oif lo tcp flags & syn != 0 tcp option maxseg size set {LOOPBACK_MSS}"));
         rules.extend(self.errors("take_out", "copy_out"));
@@ -345,7 +365,7 @@ impl Rules {
             [self.requests("goto take_out"), self.replies("goto take_out"), self.note_direct_flows()]
                 .concat(),
         );
-        self.table.chain("outgoing", &format!("type route hook output priority {LATE}"), &rules);
+        self.table.chain("outgoing", &format!("type route hook output priority {PRIORITY_LATE}"), &rules);
     }
 
     fn handing_over(&mut self) {
@@ -353,11 +373,11 @@ impl Rules {
         let bits = |range: std::ops::Range<u32>| {
             range.map(|bit| format!("{} {}", has(1 << bit), flag(1 << bit))).collect::<Vec<_>>()
         };
-        self.table.chain("link_high", "", &bits(6..LINK.count_ones()));
+        self.table.chain("link_high", "", &bits(6..LINK_MASK.count_ones()));
         self.table.chain(
             "link",
             "",
-            &[bits(0..6), vec![format!("{} jump link_high", has(LINK & !63))]].concat(),
+            &[bits(0..6), vec![format!("{} jump link_high", has(LINK_MASK & !63))]].concat(),
         );
         let loopback = self.of_family("127.0.0.1", "::1");
         let mut dup = vec![format!("dup to {loopback} device \"lo\"")];
@@ -372,11 +392,11 @@ impl Rules {
             self.table.chain(chain, "", &["fib saddr type { local, broadcast, multicast } drop".into()]);
         }
         for (chain, flags, last) in [
-            ("take_in", TAKEN, "drop"),
-            ("take_reply", TAKEN | REPLY, "drop"),
-            ("copy_in", TAKEN | COPY, "meta priority set 0:0"),
-            ("take_out", TAKEN, &spend),
-            ("copy_out", TAKEN | COPY, "meta priority set 0:0"),
+            ("take_in", CAPTURED, "drop"),
+            ("take_reply", CAPTURED | REPLY, "drop"),
+            ("copy_in", CAPTURED | COPY, "meta priority set 0:0"),
+            ("take_out", CAPTURED, &spend),
+            ("copy_out", CAPTURED | COPY, "meta priority set 0:0"),
         ] {
             let link = if chain.ends_with("_out") { "" } else { "jump link" };
             let rules =

@@ -8,9 +8,9 @@
 //! ```
 
 /// The bits that hold the kind. A different layout must use a different kind.
-pub const KIND: u32 = 0xf000_0000;
+pub const KIND_MASK: u32 = 0xf000_0000;
 /// The packet is on its way to the daemon.
-pub const TAKEN: u32 = 0xb000_0000;
+pub const CAPTURED: u32 = 0xb000_0000;
 /// The packet did not have DF, which `dup` sets.
 pub const MAY_FRAGMENT: u32 = 0x0100_0000;
 /// The packet is a copy, and the kernel also processes the original.
@@ -18,7 +18,7 @@ pub const COPY: u32 = 0x0200_0000;
 /// The packet was captured before routing, because it may be a real server's reply. Its mark must not start a connection.
 pub const REPLY: u32 = 0x0400_0000;
 /// The index of the incoming interface, or 0 if this host sent the packet.
-pub const LINK: u32 = 0x00ff_ffff;
+pub const LINK_MASK: u32 = 0x00ff_ffff;
 /// The daemon sent the packet.
 pub const SENT: u32 = 0xa4c5_0001;
 /// The daemon has a copy of the packet, and the original is on its way to be dropped.
@@ -29,7 +29,7 @@ pub const ETHERNET_BYTES: usize = 14;
 
 /// The metadata that a frame carries about its packet.
 #[derive(Clone, Copy, Debug)]
-pub struct Stamp {
+pub struct PacketStamp {
     pub link: Option<u32>,
     pub mark: u32,
     pub is_copy: bool,
@@ -38,13 +38,13 @@ pub struct Stamp {
 }
 
 /// Returns a frame's stamp, and its packet as it was before `dup` decremented the TTL and set DF.
-pub fn open(frame: &mut [u8]) -> Option<(Stamp, &[u8])> {
+pub fn open(frame: &mut [u8]) -> Option<(PacketStamp, &[u8])> {
     let (header, packet) = frame.split_at_mut_checked(ETHERNET_BYTES)?;
     let word = |at: usize| header[at..].first_chunk().copied().map(u32::from_be_bytes);
-    let (priority, mark) = (word(0).filter(|priority| priority & KIND == TAKEN)?, word(4)?);
+    let (priority, mark) = (word(0).filter(|priority| priority & KIND_MASK == CAPTURED)?, word(4)?);
     // The kernel's own frames, such as router solicitations, have the device's address here.
     word(8).filter(|padding| *padding == 0)?;
-    let link = Some(priority & LINK).filter(|link| *link != 0);
+    let link = Some(priority & LINK_MASK).filter(|link| *link != 0);
     let start: &mut [u8; 20] = packet.first_chunk_mut()?;
     let is_v4 = start[0] >> 4 == 4;
     let ttl = &mut start[if is_v4 { 8 } else { 7 }];
@@ -53,5 +53,5 @@ pub fn open(frame: &mut [u8]) -> Option<(Stamp, &[u8])> {
         start[6] &= !0x40;
     }
     lvs_packet::build::seal(packet);
-    Some((Stamp { link, mark, is_copy: priority & COPY != 0, is_reply: priority & REPLY != 0 }, packet))
+    Some((PacketStamp { link, mark, is_copy: priority & COPY != 0, is_reply: priority & REPLY != 0 }, packet))
 }

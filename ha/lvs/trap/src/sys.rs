@@ -47,7 +47,7 @@ pub fn get_option(
 }
 
 /// A packet with its IP header, and the addresses that select its route.
-pub struct Leaving<'a> {
+pub struct OutgoingPacket<'a> {
     pub from: Option<IpAddr>,
     pub to: IpAddr,
     pub packet: &'a [u8],
@@ -57,17 +57,17 @@ pub struct Leaving<'a> {
 
 /// Two control messages: SO_MARK, and a struct in_pktinfo or in6_pktinfo.
 #[repr(C)]
-struct Source {
+struct SourceCmsgs {
     mark_header: libc::cmsghdr,
     mark: u32,
     header: libc::cmsghdr,
     info: [u8; 20],
 }
 
-impl Source {
-    fn new(from: IpAddr, mark: u32) -> Source {
+impl SourceCmsgs {
+    fn new(from: IpAddr, mark: u32) -> SourceCmsgs {
         // SAFETY: the struct holds only integers, for which zero is valid.
-        let mut source: Source = unsafe { std::mem::zeroed() };
+        let mut source: SourceCmsgs = unsafe { std::mem::zeroed() };
         let (level, kind, bytes) = match from {
             IpAddr::V4(ip) => {
                 source.info[4..8].copy_from_slice(&ip.octets());
@@ -99,23 +99,23 @@ fn socket_address(ip: IpAddr) -> [u8; 28] {
 }
 
 /// Sends packets on a raw socket in batches, and calls `failed` for each packet that the kernel rejects.
-pub fn send_all(socket: &OwnedFd, packets: &[Leaving<'_>], failed: &mut dyn FnMut(io::Error)) {
-    let part = |leaving: &Leaving<'_>| {
+pub fn send_all(socket: &OwnedFd, packets: &[OutgoingPacket<'_>], failed: &mut dyn FnMut(io::Error)) {
+    let part = |leaving: &OutgoingPacket<'_>| {
         let data = libc::iovec {
             iov_base: leaving.packet.as_ptr().cast_mut().cast(),
             iov_len: leaving.packet.len(),
         };
-        (socket_address(leaving.to), data, leaving.from.map(|from| Source::new(from, leaving.mark)))
+        (socket_address(leaving.to), data, leaving.from.map(|from| SourceCmsgs::new(from, leaving.mark)))
     };
     let mut parts: Vec<_> = packets.iter().map(part).collect();
-    let message = |(to, data, source): &mut ([u8; 28], libc::iovec, Option<Source>)| {
+    let message = |(to, data, source): &mut ([u8; 28], libc::iovec, Option<SourceCmsgs>)| {
         // SAFETY: the struct holds only integers and pointers, for which zero is valid.
         let mut message: libc::mmsghdr = unsafe { std::mem::zeroed() };
         let header = &mut message.msg_hdr;
         (header.msg_name, header.msg_namelen) = (to.as_mut_ptr().cast(), to.len() as _);
         (header.msg_iov, header.msg_iovlen) = (data, 1);
         if let Some(source) = source {
-            header.msg_controllen = size_of::<Source>() as _;
+            header.msg_controllen = size_of::<SourceCmsgs>() as _;
             header.msg_control = std::ptr::from_mut(source).cast();
         }
         message

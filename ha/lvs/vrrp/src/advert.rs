@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use lvs_model::vrrp::Instance;
 
-use crate::Packet;
+use crate::VrrpPacket;
 
 /// VRRP's IP protocol number.
 pub const PROTOCOL: u8 = 112;
@@ -27,15 +27,15 @@ pub struct Advert {
 
 /// Why an advert is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct AdvertError {
     /// The key under which the rejection is counted.
     pub word: &'static str,
     /// The reason, as the end of a sentence.
     pub why: String,
 }
 
-fn refuse<T>(word: &'static str, why: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal { word, why: why.into() })
+fn refuse<T>(word: &'static str, why: impl Into<String>) -> Result<T, AdvertError> {
+    Err(AdvertError { word, why: why.into() })
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {
@@ -50,7 +50,7 @@ fn has_pseudo_header(instance: &Instance) -> bool {
     instance.is_v6() || (instance.version == 3 && !instance.checksum_as_v2)
 }
 
-fn checksum(packet: &Packet, with_pseudo_header: bool) -> u16 {
+fn checksum(packet: &VrrpPacket, with_pseudo_header: bool) -> u16 {
     let add = |bytes: &[u8]| -> u64 {
         bytes.chunks(2).map(|pair| u64::from(pair[0]) << 8 | u64::from(*pair.get(1).unwrap_or(&0))).sum()
     };
@@ -66,7 +66,7 @@ fn checksum(packet: &Packet, with_pseudo_header: bool) -> u16 {
 }
 
 /// Builds the advert of an instance.
-pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpAddr) -> Packet {
+pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpAddr) -> VrrpPacket {
     let version = instance.spoken_version();
     let mut bytes = vec![version << 4 | ADVERTISEMENT, instance.id, priority, instance.addresses.len() as u8];
     bytes.extend(match version {
@@ -78,14 +78,15 @@ pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpA
     if version == 2 {
         bytes.extend(instance.password.unwrap_or_default());
     }
-    let mut packet = Packet { interface: instance.interface.clone(), source, destination, ttl: TTL, bytes };
+    let mut packet =
+        VrrpPacket { interface: instance.interface.clone(), source, destination, ttl: TTL, bytes };
     let sum = checksum(&packet, has_pseudo_header(instance));
     packet.bytes[6..8].copy_from_slice(&sum.to_be_bytes());
     packet
 }
 
 /// Validates and decodes a packet that has the router ID of `instance` (RFC 9568 7.1).
-pub fn read(instance: &Instance, packet: &Packet) -> Result<Advert, Refusal> {
+pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertError> {
     check_way(instance, packet)?;
     let Some((&[first, _, priority, count, high, low, _, _], rest)) = packet.bytes.split_first_chunk() else {
         return refuse("length", format!("it has only {} bytes", packet.bytes.len()));
@@ -127,7 +128,7 @@ pub fn read(instance: &Instance, packet: &Packet) -> Result<Advert, Refusal> {
     Ok(Advert { priority, interval_ms, addresses: addresses.chunks(width).filter_map(ip).collect() })
 }
 
-fn check_way(instance: &Instance, packet: &Packet) -> Result<(), Refusal> {
+fn check_way(instance: &Instance, packet: &VrrpPacket) -> Result<(), AdvertError> {
     let to = packet.destination;
     if instance.peers.is_empty() {
         if to != instance.multicast_group() {
@@ -147,7 +148,7 @@ fn check_way(instance: &Instance, packet: &Packet) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_password(instance: &Instance, kind: u8, password: &[u8]) -> Result<(), Refusal> {
+fn check_password(instance: &Instance, kind: u8, password: &[u8]) -> Result<(), AdvertError> {
     let differs = |ours: [u8; 8]| ours.iter().zip(password).fold(0, |all, (a, b)| all | (a ^ b)) != 0;
     match (instance.password, kind) {
         (None, 0) => Ok(()),

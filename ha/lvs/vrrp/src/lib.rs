@@ -5,29 +5,29 @@
 //!                                                            └▶ actions(): adverts, announcements, scripts, log lines
 //! ```
 //!
-//! The driver of a [`Machine`] passes it all pending input, ticks it, reconciles the addresses, and only then performs its
+//! The driver of a [`VrrpStateMachine`] passes it all pending input, ticks it, reconciles the addresses, and only then performs its
 //! actions.
 
+mod address_claim;
 pub mod advert;
-mod announcing;
-mod claim;
-mod machine;
+mod announcements;
 mod router;
+mod state_machine;
 mod tracking;
 mod view;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use claim::Claim;
+pub use address_claim::AddressClaim;
+use lvs_model::desired::Script;
 use lvs_model::vrrp::Instance;
-use lvs_model::wanted::Script;
-pub use machine::Machine;
-pub use tracking::{Link, Reading};
+pub use state_machine::VrrpStateMachine;
+pub use tracking::{TrackedLink, TrackerReading};
 
 /// A packet of IP protocol 112.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Packet {
+pub struct VrrpPacket {
     /// The interface that the packet arrived on, or is sent on.
     pub interface: String,
     /// The source address.
@@ -42,9 +42,9 @@ pub struct Packet {
 
 /// An action to perform for an instance or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum VrrpAction {
     /// Send an advert.
-    Send(Packet),
+    Send(VrrpPacket),
     /// Announce all of the instance's addresses this many times.
     Announce(u32),
     /// Run a script, after those requested earlier for the same instance or group.

@@ -1,4 +1,4 @@
-//! One instance: its timers, and how adverts affect them (RFC 9568 6.4). [`crate::Machine`] changes the states, one group at a
+//! One instance: its timers, and how adverts affect them (RFC 9568 6.4). [`crate::VrrpStateMachine`] changes the states, one group at a
 //! time.
 
 use std::collections::BTreeMap;
@@ -6,26 +6,26 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::vrrp::{Counters, Instance, Notify, OWNER, State, Track};
+use lvs_model::vrrp::{Instance, NotifyScripts, OWNER_PRIORITY, Track, VrrpCounters, VrrpState};
 
 use crate::advert::{self, Advert};
-use crate::announcing::Announcing;
-use crate::tracking::{Probation, Standing};
-use crate::{Action, Claim, Packet, ms};
+use crate::announcements::AnnouncementSchedule;
+use crate::tracking::{Probation, TrackingResult};
+use crate::{AddressClaim, VrrpAction, VrrpPacket, ms};
 
 /// A problem that has not recurred for this long is cleared.
-const COMPLAINT: Duration = Duration::from_secs(60);
+const PROBLEM_EXPIRY: Duration = Duration::from_secs(60);
 /// How long, and how many times, a router that has yielded waits for the winner's announcement.
-const REMINDER: Duration = Duration::from_millis(250);
-const REMINDERS: u8 = 3;
+const YIELD_REMINDER_INTERVAL: Duration = Duration::from_millis(250);
+const YIELD_REMINDERS_MAX: u8 = 3;
 /// Announcements that are closer together than this may have reached a neighbour in the opposite order.
-const RACE: Duration = Duration::from_secs(1);
+const ANNOUNCEMENT_RACE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Actions, each with the name of its instance or group.
-pub type Outbox = Vec<(String, Action)>;
+pub type Outbox = Vec<(String, VrrpAction)>;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Heard {
+pub struct LastAdvert {
     pub address: IpAddr,
     pub priority: u8,
     pub at: Mono,
@@ -33,7 +33,7 @@ pub struct Heard {
 
 /// Why a backup does not preempt the master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum NoPreemptReason {
     Outranked,
     Nopreempt,
     Fetching,
@@ -46,21 +46,21 @@ pub struct Router {
     pub instance: Instance,
     /// The instance's own and its group's tracks, as far as they apply.
     pub tracks: Vec<Track>,
-    pub state: State,
+    pub state: VrrpState,
     pub since: Mono,
     /// Why the instance entered its current state.
     pub cause: String,
-    pub standing: Standing,
+    pub standing: TrackingResult,
     pub probation: Probation,
     /// An operation that failed on the host, and until when that counts as a fault.
     pub broken: Option<(String, Mono)>,
     pub starts_at: Mono,
     /// When a backup considers the master down and tries to take the addresses.
     pub down_at: Mono,
-    pub master: Option<Heard>,
+    pub master: Option<LastAdvert>,
     pub sent_at: Mono,
-    pub announcing: Announcing,
-    pub counters: Counters,
+    pub announcing: AnnouncementSchedule,
+    pub counters: VrrpCounters,
     announced_at: Mono,
     master_interval: Duration,
     preempt_at: Option<Mono>,
@@ -72,18 +72,18 @@ impl Router {
     pub fn new(instance: Instance, now: Mono) -> Router {
         Router {
             tracks: Vec::new(),
-            state: State::Init,
+            state: VrrpState::Init,
             since: now,
             cause: String::new(),
-            standing: Standing::default(),
+            standing: TrackingResult::default(),
             probation: Probation::default(),
             broken: None,
             starts_at: now + ms(instance.startup_delay_ms),
             down_at: Mono::NEVER,
             master: None,
             sent_at: now,
-            announcing: Announcing::default(),
-            counters: Counters::default(),
+            announcing: AnnouncementSchedule::default(),
+            counters: VrrpCounters::default(),
             announced_at: Mono::ZERO,
             master_interval: ms(instance.advert_ms),
             preempt_at: None,
@@ -93,7 +93,7 @@ impl Router {
         }
     }
 
-    pub fn act(&self, action: Action, out: &mut Outbox) {
+    pub fn act(&self, action: VrrpAction, out: &mut Outbox) {
         out.push((self.instance.name.clone(), action));
     }
 
@@ -103,14 +103,17 @@ impl Router {
 
     /// Records a problem. It is logged once, however often it recurs.
     pub fn complain(&mut self, word: &'static str, words: String, now: Mono, out: &mut Outbox) {
-        if self.complaints.get(word).is_none_or(|(_, last)| now > *last + COMPLAINT) {
-            self.act(Action::Warn(words.clone()), out);
+        if self.complaints.get(word).is_none_or(|(_, last)| now > *last + PROBLEM_EXPIRY) {
+            self.act(VrrpAction::Warn(words.clone()), out);
         }
         self.complaints.insert(word, (words, now));
     }
 
     pub fn complaints(&self, now: Mono) -> impl Iterator<Item = &String> {
-        self.complaints.values().filter(move |(_, last)| now <= *last + COMPLAINT).map(|(words, _)| words)
+        self.complaints
+            .values()
+            .filter(move |(_, last)| now <= *last + PROBLEM_EXPIRY)
+            .map(|(words, _)| words)
     }
 
     fn skew(&self) -> Duration {
@@ -123,33 +126,40 @@ impl Router {
     }
 
     /// Enters another state. If the instance stops being master, that is counted under the reason `word`.
-    pub fn enter(&mut self, state: State, word: &str, cause: &str, now: Mono, out: &mut Outbox) {
+    pub fn enter(&mut self, state: VrrpState, word: &str, cause: &str, now: Mono, out: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
-        (self.preempt_at, self.reminders, self.announcing) = (None, None, Announcing::default());
+        (self.preempt_at, self.reminders, self.announcing) = (None, None, AnnouncementSchedule::default());
         self.down_at = now + self.down_interval();
-        if before == State::Master {
+        if before == VrrpState::Master {
             *self.counters.released.entry(word.to_owned()).or_default() += 1;
             match state {
-                State::Backup => self.reminders = Some((now + REMINDER, REMINDERS)),
+                VrrpState::Backup => {
+                    self.reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX))
+                }
                 _ => self.send(0, out),
             }
         }
         match state {
-            State::Master => {
+            VrrpState::Master => {
                 self.counters.became_master += 1;
                 (self.master, self.master_interval) = (None, ms(self.instance.advert_ms));
                 self.advertise(now, out);
                 self.announcing.begin(&self.instance.announcements, now);
             }
-            State::Backup if before != State::Master && self.instance.priority == OWNER => self.down_at = now,
-            State::Backup if before == State::Init && self.instance.starts_as_master => {
+            VrrpState::Backup if before != VrrpState::Master && self.instance.priority == OWNER_PRIORITY => {
+                self.down_at = now
+            }
+            VrrpState::Backup if before == VrrpState::Init && self.instance.starts_as_master => {
                 self.down_at = now + self.master_interval + self.master_interval / 256;
             }
             _ => {}
         }
         let words = format!("{}: {cause}", state.word());
-        self.act(if state == State::Fault { Action::Warn(words) } else { Action::Say(words) }, out);
+        self.act(
+            if state == VrrpState::Fault { VrrpAction::Warn(words) } else { VrrpAction::Say(words) },
+            out,
+        );
         notify(&self.instance.notify, "INSTANCE", &self.instance.name, state, self.standing.priority, out);
     }
 
@@ -158,7 +168,7 @@ impl Router {
         let group = self.instance.peers.is_empty().then(|| self.instance.multicast_group());
         // Skip this router's own address, because all routers may share the same peer list.
         for to in self.instance.peers.iter().copied().filter(|peer| *peer != source).chain(group) {
-            self.act(Action::Send(advert::write(&self.instance, priority, source, to)), out);
+            self.act(VrrpAction::Send(advert::write(&self.instance, priority, source, to)), out);
         }
         self.counters.sent += 1;
     }
@@ -170,7 +180,7 @@ impl Router {
 
     /// Sends the adverts and announcements that are due.
     pub fn speak(&mut self, now: Mono, out: &mut Outbox) {
-        if self.state == State::Master {
+        if self.state == VrrpState::Master {
             if now >= self.sent_at + ms(self.instance.advert_ms) {
                 self.advertise(now, out);
             }
@@ -178,7 +188,7 @@ impl Router {
             if repeat > 0 {
                 self.counters.announced += 1;
                 self.announced_at = now;
-                self.act(Action::Announce(repeat), out);
+                self.act(VrrpAction::Announce(repeat), out);
             }
         }
         // After a partition heals, the winner may never have heard this router, whose MAC address the neighbours still cache. An
@@ -188,26 +198,28 @@ impl Router {
             && self.master.is_some_and(|master| master.priority > 1)
         {
             self.send(1, out);
-            self.reminders = (left > 1).then_some((now + REMINDER, left - 1));
+            self.reminders = (left > 1).then_some((now + YIELD_REMINDER_INTERVAL, left - 1));
         }
     }
 
     pub fn deadline(&self, now: Mono) -> Mono {
         let coming = |at: Mono| if at > now { at } else { Mono::NEVER };
         match self.state {
-            State::Init => coming(self.starts_at),
-            State::Backup => coming(self.down_at).min(self.reminders.map_or(Mono::NEVER, |(at, _)| at)),
-            State::Master => (self.sent_at + ms(self.instance.advert_ms)).min(self.announcing.deadline()),
-            State::Fault | State::Stop => self.broken.as_ref().map_or(Mono::NEVER, |(_, until)| *until),
+            VrrpState::Init => coming(self.starts_at),
+            VrrpState::Backup => coming(self.down_at).min(self.reminders.map_or(Mono::NEVER, |(at, _)| at)),
+            VrrpState::Master => (self.sent_at + ms(self.instance.advert_ms)).min(self.announcing.deadline()),
+            VrrpState::Fault | VrrpState::Stop => {
+                self.broken.as_ref().map_or(Mono::NEVER, |(_, until)| *until)
+            }
         }
     }
 
     /// Decodes a packet. Returns `None` if it is rejected.
-    pub fn read(&mut self, packet: &Packet, now: Mono, out: &mut Outbox) -> Option<Advert> {
+    pub fn read(&mut self, packet: &VrrpPacket, now: Mono, out: &mut Outbox) -> Option<Advert> {
         let from = packet.source;
         let read = advert::read(&self.instance, packet).and_then(|advert| match self.standing.source {
             Some(own) if own == from => {
-                Err(advert::Refusal { word: "own", why: "that is this router's own address".into() })
+                Err(advert::AdvertError { word: "own", why: "that is this router's own address".into() })
             }
             _ => Ok(advert),
         });
@@ -226,7 +238,7 @@ impl Router {
                 }
                 Some(advert)
             }
-            Err(advert::Refusal { word, why }) => {
+            Err(advert::AdvertError { word, why }) => {
                 *self.counters.refused.entry(word.to_owned()).or_default() += 1;
                 self.complain(word, format!("an advert of {from} is refused: {why}"), now, out);
                 None
@@ -239,18 +251,18 @@ impl Router {
     }
 
     /// Why this router does not preempt a master with `priority`, or `None` if it does.
-    pub fn patience(&self, priority: u8, may_take: bool, now: Mono) -> Option<Patience> {
-        let is_eager = self.instance.starts_as_master || self.instance.priority == OWNER;
+    pub fn patience(&self, priority: u8, may_take: bool, now: Mono) -> Option<NoPreemptReason> {
+        let is_eager = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
         if priority >= self.standing.priority {
-            Some(Patience::Outranked)
+            Some(NoPreemptReason::Outranked)
         } else if !self.instance.preempts && !is_eager {
-            Some(Patience::Nopreempt)
+            Some(NoPreemptReason::Nopreempt)
         } else if !may_take {
-            Some(Patience::Fetching)
+            Some(NoPreemptReason::Fetching)
         } else if now < self.probation.until {
-            Some(Patience::Probation(self.probation.until))
+            Some(NoPreemptReason::Probation(self.probation.until))
         } else {
-            self.preempt_at.filter(|at| now < *at && !is_eager).map(Patience::Delay)
+            self.preempt_at.filter(|at| now < *at && !is_eager).map(NoPreemptReason::Delay)
         }
     }
 
@@ -260,12 +272,13 @@ impl Router {
             (self.master, self.down_at) = (None, now + self.skew());
             return;
         }
-        let is_outranked = |one: Heard| one.priority > advert.priority && now < one.at + self.master_interval;
+        let is_outranked =
+            |one: LastAdvert| one.priority > advert.priority && now < one.at + self.master_interval;
         if self.master.is_some_and(|master| master.address != from && is_outranked(master)) {
             return;
         }
-        self.master = Some(Heard { address: from, priority: advert.priority, at: now });
-        self.preempt_at = match advert.priority < self.standing.priority && self.state == State::Backup {
+        self.master = Some(LastAdvert { address: from, priority: advert.priority, at: now });
+        self.preempt_at = match advert.priority < self.standing.priority && self.state == VrrpState::Backup {
             true => self.preempt_at.or(Some(now + ms(self.instance.preempt_delay_ms))),
             false => None,
         };
@@ -284,21 +297,25 @@ impl Router {
             return;
         }
         let words = format!("{from} was master too, with the lower rank: it may not hear this router");
-        let is_news = self.complaints.get("rival").is_none_or(|(_, last)| now > *last + REMINDER * 2);
+        let is_news =
+            self.complaints.get("rival").is_none_or(|(_, last)| now > *last + YIELD_REMINDER_INTERVAL * 2);
         self.complain("rival", words, now, out);
         if let Some(script) = self.instance.notify.lower_heard.clone().filter(|_| is_news) {
-            self.act(Action::Run(script), out);
+            self.act(VrrpAction::Run(script), out);
         }
     }
 
-    pub fn claimed(&mut self, interface: &str, claim: Claim, now: Mono, out: &mut Outbox) {
+    pub fn claimed(&mut self, interface: &str, claim: AddressClaim, now: Mono, out: &mut Outbox) {
         let mut all = self.instance.addresses.iter().chain(&self.instance.excluded);
         let own = &self.instance.interface;
         if !all.any(|one| one.ip == claim.ip && one.interface.as_ref().unwrap_or(own) == interface) {
             return;
         }
-        self.reminders = self.reminders.filter(|_| now < self.announced_at + RACE).map(|(at, _)| (at, 1));
-        if self.state == State::Master {
+        self.reminders = self
+            .reminders
+            .filter(|_| now < self.announced_at + ANNOUNCEMENT_RACE_WINDOW)
+            .map(|(at, _)| (at, 1));
+        if self.state == VrrpState::Master {
             self.counters.second_owners += 1;
             self.announcing.answer(now);
             let mac = claim.mac.map(|byte| format!("{byte:02x}")).join(":");
@@ -312,17 +329,24 @@ impl Router {
 }
 
 /// Queues the notify scripts for a state, with keepalived's arguments.
-pub fn notify(scripts: &Notify, kind: &str, name: &str, state: State, priority: u8, out: &mut Outbox) {
+pub fn notify(
+    scripts: &NotifyScripts,
+    kind: &str,
+    name: &str,
+    state: VrrpState,
+    priority: u8,
+    out: &mut Outbox,
+) {
     let own = match state {
-        State::Master => &scripts.master,
-        State::Backup => &scripts.backup,
-        State::Fault => &scripts.fault,
-        State::Stop => &scripts.stop,
-        State::Init => return,
+        VrrpState::Master => &scripts.master,
+        VrrpState::Backup => &scripts.backup,
+        VrrpState::Fault => &scripts.fault,
+        VrrpState::Stop => &scripts.stop,
+        VrrpState::Init => return,
     };
     let any = scripts.any.clone().map(|mut script| {
         script.words.extend([kind, name, state.word(), &priority.to_string()].map(str::to_owned));
         script
     });
-    out.extend(own.clone().into_iter().chain(any).map(|script| (name.to_owned(), Action::Run(script))));
+    out.extend(own.clone().into_iter().chain(any).map(|script| (name.to_owned(), VrrpAction::Run(script))));
 }

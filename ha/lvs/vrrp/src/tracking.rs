@@ -5,19 +5,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::vrrp::{Instance, OWNER, Setup, Track, Tracked};
+use lvs_model::vrrp::{Instance, OWNER_PRIORITY, Track, Tracked, VrrpConfig};
 
 use crate::ms;
 
 /// A file's weighted number at or below this value means a fault.
 const FILE_FAULT: i64 = -254;
-const PAUSE_MAX: Duration = Duration::from_secs(120);
+const PROBATION_TIME_MAX: Duration = Duration::from_secs(120);
 /// Failures are forgotten after this long without a new failure.
-const MEMORY: Duration = Duration::from_secs(600);
+const FAILURE_EXPIRY: Duration = Duration::from_secs(600);
 
 /// An interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct TrackedLink {
     /// Whether the interface has a carrier.
     pub is_up: bool,
     /// A counter that changes whenever the carrier comes or goes.
@@ -28,7 +28,7 @@ pub struct Link {
 
 /// The result of polling a tracked object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reading {
+pub enum TrackerReading {
     /// A script succeeded, or failed for the given reason.
     Ran(Result<(), String>),
     /// The number in a file.
@@ -38,7 +38,7 @@ pub enum Reading {
 }
 
 #[derive(Debug)]
-enum Verdict {
+enum TrackerVerdict {
     Number(i64),
     Health {
         /// Why the object is down.
@@ -50,16 +50,16 @@ enum Verdict {
 
 /// The known state of the host.
 #[derive(Debug, Default)]
-pub struct Facts {
-    pub links: BTreeMap<String, Link>,
+pub struct HostFacts {
+    pub links: BTreeMap<String, TrackedLink>,
     /// The virtual addresses of all instances. They are not used as the source of adverts if another address is available.
     virtual_addresses: BTreeSet<IpAddr>,
-    verdicts: BTreeMap<Tracked, Verdict>,
+    verdicts: BTreeMap<Tracked, TrackerVerdict>,
 }
 
 /// The effect of the facts on an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct TrackingResult {
     pub priority: u8,
     pub source: Option<IpAddr>,
     /// Why the instance cannot be master.
@@ -74,9 +74,9 @@ pub struct Standing {
     pub link_changes: u64,
 }
 
-impl Facts {
+impl HostFacts {
     /// Applies a setup, and keeps the verdicts of the objects that remain.
-    pub fn set(&mut self, setup: &Setup) {
+    pub fn set(&mut self, setup: &VrrpConfig) {
         self.verdicts.retain(|what, _| match what {
             Tracked::Script(name) => setup.scripts.contains_key(name),
             Tracked::File(name) => setup.files.contains_key(name),
@@ -84,7 +84,7 @@ impl Facts {
             Tracked::Interface(_) => false,
         });
         for (name, _) in setup.scripts.iter().filter(|(_, script)| script.starts_failed) {
-            let failed = Verdict::Health { failure: Some("init_fail".into()), against: None };
+            let failed = TrackerVerdict::Health { failure: Some("init_fail".into()), against: None };
             self.verdicts.entry(Tracked::Script(name.clone())).or_insert(failed);
         }
         let all = setup.instances.iter().flat_map(|one| one.addresses.iter().chain(&one.excluded));
@@ -92,25 +92,25 @@ impl Facts {
     }
 
     /// Records a reading, and returns whether the verdict has changed.
-    pub fn read(&mut self, setup: &Setup, what: &Tracked, reading: Reading, now: Mono) -> bool {
+    pub fn read(&mut self, setup: &VrrpConfig, what: &Tracked, reading: TrackerReading, now: Mono) -> bool {
         let (found, times, delay_ms) = match (what, reading) {
-            (Tracked::File(name), Reading::Number(number)) if setup.files.contains_key(name) => {
-                let before = self.verdicts.insert(what.clone(), Verdict::Number(number));
-                return !matches!(before, Some(Verdict::Number(before)) if before == number);
+            (Tracked::File(name), TrackerReading::Number(number)) if setup.files.contains_key(name) => {
+                let before = self.verdicts.insert(what.clone(), TrackerVerdict::Number(number));
+                return !matches!(before, Some(TrackerVerdict::Number(before)) if before == number);
             }
-            (Tracked::Script(name), Reading::Ran(ended)) => {
+            (Tracked::Script(name), TrackerReading::Ran(ended)) => {
                 let Some(script) = setup.scripts.get(name) else { return false };
                 let times = if ended.is_ok() { script.rise } else { script.fall };
                 (ended.err(), times, 0)
             }
-            (Tracked::Process(name), Reading::Count(count)) => match setup.processes.get(name) {
+            (Tracked::Process(name), TrackerReading::Count(count)) => match setup.processes.get(name) {
                 Some(one) if (one.quorum..=one.quorum_max).contains(&count) => (None, 1, one.up_delay_ms),
                 Some(one) => (Some(format!("{count} of it run")), 1, one.down_delay_ms),
                 None => return false,
             },
             _ => return false,
         };
-        if let Some(Verdict::Health { failure, against }) = self.verdicts.get_mut(what) {
+        if let Some(TrackerVerdict::Health { failure, against }) = self.verdicts.get_mut(what) {
             if failure.is_some() == found.is_some() {
                 *against = None;
                 return false;
@@ -121,22 +121,22 @@ impl Facts {
                 return false;
             }
         }
-        self.verdicts.insert(what.clone(), Verdict::Health { failure: found, against: None });
+        self.verdicts.insert(what.clone(), TrackerVerdict::Health { failure: found, against: None });
         true
     }
 
-    pub fn standing(&self, instance: &Instance, tracks: &[Track]) -> Standing {
-        let mut standing = Standing::default();
+    pub fn standing(&self, instance: &Instance, tracks: &[Track]) -> TrackingResult {
+        let mut standing = TrackingResult::default();
         self.check_links(instance, &mut standing);
         let added: i64 = tracks.iter().map(|track| self.weigh(track, &mut standing)).sum();
         standing.priority = match instance.priority {
-            OWNER => OWNER,
+            OWNER_PRIORITY => OWNER_PRIORITY,
             priority => (i64::from(priority) + added).clamp(1, 254) as u8,
         };
         standing
     }
 
-    fn check_links(&self, instance: &Instance, standing: &mut Standing) {
+    fn check_links(&self, instance: &Instance, standing: &mut TrackingResult) {
         let of_addresses = instance.addresses.iter().chain(&instance.excluded).map(|one| &one.interface);
         let others = of_addresses.chain(instance.routes.iter().map(|route| &route.interface)).flatten();
         let others = others.filter(|name| Some(*name) != instance.vmac.as_ref());
@@ -167,12 +167,12 @@ impl Facts {
         let wants_link_local = instance.is_v6() && instance.peers.iter().all(is_link_local);
         let all = self.links.get(&instance.interface)?.addresses.iter().copied();
         all.filter(|ip| ip.is_ipv6() == instance.is_v6())
-            .filter(|ip| instance.priority == OWNER || !self.virtual_addresses.contains(ip))
+            .filter(|ip| instance.priority == OWNER_PRIORITY || !self.virtual_addresses.contains(ip))
             .min_by_key(|ip| (is_link_local(ip) != wants_link_local, self.virtual_addresses.contains(ip)))
     }
 
     /// Returns the amount that the track adds to the priority.
-    fn weigh(&self, track: &Track, standing: &mut Standing) -> i64 {
+    fn weigh(&self, track: &Track, standing: &mut TrackingResult) -> i64 {
         let Track { what, is_reversed, .. } = track;
         let (weight, sign) = (i64::from(track.weight), if *is_reversed { -1 } else { 1 });
         let (is_up, words) = match (what, self.verdicts.get(what)) {
@@ -184,11 +184,11 @@ impl Facts {
                 standing.unknown.push(what.clone());
                 return 0;
             }
-            (_, Some(Verdict::Health { failure: None, .. })) => (true, format!("the {what} succeeds")),
-            (_, Some(Verdict::Health { failure: Some(why), .. })) => {
+            (_, Some(TrackerVerdict::Health { failure: None, .. })) => (true, format!("the {what} succeeds")),
+            (_, Some(TrackerVerdict::Health { failure: Some(why), .. })) => {
                 (false, format!("the {what} fails ({why})"))
             }
-            (_, Some(Verdict::Number(number))) => {
+            (_, Some(TrackerVerdict::Number(number))) => {
                 let (words, added) =
                     (format!("the {what} holds {number}"), number.saturating_mul(weight * sign));
                 if added <= FILE_FAULT || (weight == 0 && (*number != 0) != *is_reversed) {
@@ -225,9 +225,9 @@ pub struct Probation {
 }
 
 impl Probation {
-    pub fn follow(&mut self, setup: &Setup, before: &Standing, after: &Standing, now: Mono) {
+    pub fn follow(&mut self, setup: &VrrpConfig, before: &TrackingResult, after: &TrackingResult, now: Mono) {
         let is_new = |what: &Tracked| !before.failing.contains(what) && !before.unknown.contains(what);
-        if now > self.last + MEMORY && after.failing.iter().any(is_new) {
+        if now > self.last + FAILURE_EXPIRY && after.failing.iter().any(is_new) {
             self.failures = 0;
         }
         if after.failing.iter().any(is_new) {
@@ -240,7 +240,7 @@ impl Probation {
                 _ => 1000,
             };
             let first = ms(first) * 3;
-            let pause = (first * (1 << (self.failures - 1).min(16))).min(PAUSE_MAX.max(first));
+            let pause = (first * (1 << (self.failures - 1).min(16))).min(PROBATION_TIME_MAX.max(first));
             self.until = self.until.max(now + pause);
         }
     }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use base::random::SeededRandom;
-use ha_kit::services::{Mix, cluster};
-use plinth_ha_manager::agent::Code;
-use plinth_ha_manager::api::{NodeState, Refusal, ServiceState, Wish};
+use ha_kit::services::{ServiceMix, cluster};
+use plinth_ha_manager::agent::OcfCode;
+use plinth_ha_manager::api::{AdminRefusal, AdminRequest, NodeState, ServiceState};
 
-use crate::world::{Happening, World, ms};
+use crate::world::{SimEvent, World, ms};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const WEB: &str = r#"<service name="web"><script name="a" file="/a"/></service>"#;
@@ -22,7 +22,7 @@ fn text(nodes: usize, rm: &str) -> String {
 }
 
 fn start(nodes: usize, rm: &str) -> World {
-    let mix = Mix { nodes, services: 0, trees: true, holds: false };
+    let mix = ServiceMix { nodes, services: 0, trees: true, holds: false };
     let mut world = World::new(SeededRandom::new(1), mix, &text(nodes, rm), None);
     world.come_to_rest(MINUTE);
     world
@@ -40,12 +40,12 @@ impl World {
         self.log.iter().filter(|line| line.contains(words)).count()
     }
 
-    fn answers(&mut self, resource: &str, operation: &'static str, code: Code, took_ms: u64) {
+    fn answers(&mut self, resource: &str, operation: &'static str, code: OcfCode, took_ms: u64) {
         self.script.insert((resource.into(), operation), (code, took_ms));
     }
 
     fn again(&mut self, node: usize) {
-        self.soon(node, (100, 101), Happening::Boots);
+        self.soon(node, (100, 101), SimEvent::Boots);
         self.pass(ms(200));
         self.come_to_rest(MINUTE);
     }
@@ -66,7 +66,7 @@ fn all_daemons_restart_under_a_service_and_the_first_one_back_waits() {
     world.leave(1, true);
     world.leave(0, true);
     world.pass(MINUTE);
-    world.soon(1, (0, 1), Happening::Boots);
+    world.soon(1, (0, 1), SimEvent::Boots);
     world.pass(MINUTE);
     world.again(0);
     assert_eq!((world.places(SCRIPT), world.count("begins")), (vec![1], 2));
@@ -79,7 +79,7 @@ fn a_detached_node_keeps_its_services_until_an_admin_says_that_it_is_off() {
     world.pass(10 * MINUTE);
     assert_eq!((world.places(SCRIPT), world.status(1).nodes[0].state), (vec![1], NodeState::Detached));
     world.power_off(0);
-    world.grant(1, &Wish::Release { node: "n1".into() }).unwrap();
+    world.grant(1, &AdminRequest::Release { node: "n1".into() }).unwrap();
     assert_eq!(world.places(SCRIPT), [2]);
 }
 
@@ -87,8 +87,8 @@ fn a_detached_node_keeps_its_services_until_an_admin_says_that_it_is_off() {
 fn a_slow_start_keeps_no_other_service_from_being_taken_over() {
     let slow = r#"<service name="db" autostart="0"><script name="d" file="/d"/></service>"#;
     let mut world = start(3, &[WEB, slow].concat());
-    world.answers("service:db/script:d", "start", Code::Ok, 200_000);
-    world.wish(1, &Wish::Enable { service: "db".into(), node: Some("n3".into()) });
+    world.answers("service:db/script:d", "start", OcfCode::Ok, 200_000);
+    world.wish(1, &AdminRequest::Enable { service: "db".into(), node: Some("n3".into()) });
     world.pass(ms(1000));
     world.crash(0);
     world.pass(ms(3000));
@@ -103,14 +103,14 @@ fn a_slow_start_keeps_no_other_service_from_being_taken_over() {
 #[test]
 fn a_late_monitor_is_no_failure_until_it_stays_so() {
     let mut world = start(2, &primitive("p", ""));
-    world.answers("p", "monitor", Code::Late, 20_000);
+    world.answers("p", "monitor", OcfCode::Late, 20_000);
     world.pass(ms(35_000));
     world.script.clear();
     world.pass(MINUTE);
     assert_eq!((world.count("is late"), world.count("stop")), (1, 0));
-    world.answers("p", "monitor", Code::Late, 20_000);
+    world.answers("p", "monitor", OcfCode::Late, 20_000);
     world.pass(ms(75_000));
-    assert_eq!((world.status(1).failures[0].code, world.count("stop (\"p\"")), (Code::Late, 1));
+    assert_eq!((world.status(1).failures[0].code, world.count("stop (\"p\"")), (OcfCode::Late, 1));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_wrong_parameter_fences_nobody_and_is_tried_once() {
     let mut world = start(3, "");
     ["start", "stop", "monitor"]
         .into_iter()
-        .for_each(|operation| world.answers("p", operation, Code::NotConfigured, 5));
+        .for_each(|operation| world.answers("p", operation, OcfCode::NotConfigured, 5));
     world.configure(&text(3, &primitive("p", "")));
     world.come_to_rest(MINUTE);
     assert_eq!(
@@ -141,11 +141,11 @@ fn a_wrong_parameter_fences_nobody_and_is_tried_once() {
 #[test]
 fn a_move_that_cannot_arrive_stops_nothing_and_one_that_fails_leaves_nothing() {
     let mut world = start(3, &(primitive("p", "") + r#"<location rsc="p" node="n3" score="-INFINITY"/>"#));
-    let to = |node: &str| Wish::Move { service: "p".into(), node: Some(node.into()) };
+    let to = |node: &str| AdminRequest::Move { service: "p".into(), node: Some(node.into()) };
     let refused = world.grant(1, &to("n3")).unwrap_err();
-    assert!(refused.refusal == Refusal::Impossible && refused.words.contains("location"), "{refused:?}");
+    assert!(refused.refusal == AdminRefusal::Impossible && refused.words.contains("location"), "{refused:?}");
     assert_eq!(world.count("stop"), 0);
-    world.answers("p", "start", Code::Error, 5);
+    world.answers("p", "start", OcfCode::Error, 5);
     world.wish(1, &to("n2"));
     while world.count("start (\"p\"") < 2 {
         world.pass(ms(1));
@@ -160,7 +160,7 @@ fn wishes_outlive_a_power_cut_of_all_nodes_and_the_latest_counts() {
     let mut world = start(2, WEB);
     world.crash(0);
     world.come_to_rest(MINUTE);
-    world.grant(1, &Wish::Disable { service: "web".into() }).unwrap();
+    world.grant(1, &AdminRequest::Disable { service: "web".into() }).unwrap();
     world.crash(1);
     world.pass(MINUTE);
     (0..2).for_each(|node| world.boot(node));
@@ -201,9 +201,9 @@ fn what_two_services_share_runs_until_the_last_one_stops() {
     let mut world = start(1, shared);
     // The host has a single mount, not one per service.
     world.machines[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
-    world.grant(0, &Wish::Disable { service: "a".into() }).unwrap();
+    world.grant(0, &AdminRequest::Disable { service: "a".into() }).unwrap();
     assert_eq!((world.count("another service still has it"), world.count("stop (\"service:a/")), (1, 0));
-    world.grant(0, &Wish::Disable { service: "b".into() }).unwrap();
+    world.grant(0, &AdminRequest::Disable { service: "b".into() }).unwrap();
     assert_eq!(world.count("stop (\"service:b/"), 1);
 }
 
@@ -212,8 +212,8 @@ fn a_node_whose_stop_has_failed_is_fenced_and_taken_over_however_quick_the_switc
     for delay in 0..8 {
         let mut world = start(3, WEB);
         (0..delay).for_each(|_| _ = world.below(2));
-        world.answers(SCRIPT, "stop", Code::Error, 5);
-        world.wish(1, &Wish::Move { service: "web".into(), node: Some("n3".into()) });
+        world.answers(SCRIPT, "stop", OcfCode::Error, 5);
+        world.wish(1, &AdminRequest::Move { service: "web".into(), node: Some("n3".into()) });
         world.pass(MINUTE);
         assert_eq!((world.places(SCRIPT), world.status(1).nodes[0].state), (vec![3], NodeState::Offline));
     }
@@ -233,7 +233,7 @@ fn only_the_services_of_a_node_that_leaves_move() {
 #[test]
 fn a_move_that_would_not_last_is_refused() {
     let mut world = start(2, &(primitive("p", "") + r#"<location rsc="p" node="n1" score="50"/>"#));
-    let refused = world.grant(1, &Wish::Move { service: "p".into(), node: None }).unwrap_err();
+    let refused = world.grant(1, &AdminRequest::Move { service: "p".into(), node: None }).unwrap_err();
     assert!(refused.words.contains("would come back at once") && world.count("stop") == 0, "{refused:?}");
 }
 
@@ -241,16 +241,16 @@ fn a_move_that_would_not_last_is_refused() {
 fn a_halt_stops_all_in_order_and_nothing_is_taken_over_while_the_nodes_leave() {
     let apart = r#"<order first="p" then="q"/><colocation rsc="q" with-rsc="p" score="-INFINITY"/>"#;
     let mut world = start(3, &(primitive("p", "") + &primitive("q", "") + apart));
-    world.grant(2, &Wish::Halt).unwrap();
+    world.grant(2, &AdminRequest::Halt).unwrap();
     let stop = |name: &str| world.log.iter().position(|line| line.contains(&format!("stop (\"{name}\"")));
     assert!(stop("q").is_some() && stop("q") < stop("p"), "{:?}", world.log);
     assert!(world.status(0).notices[0].contains("halted on n1, n2, n3"), "{:?}", world.status(0).notices);
-    let refused = world.grant(0, &Wish::Enable { service: "p".into(), node: None }).unwrap_err();
-    assert_eq!(refused.refusal, Refusal::Locked);
+    let refused = world.grant(0, &AdminRequest::Enable { service: "p".into(), node: None }).unwrap_err();
+    assert_eq!(refused.refusal, AdminRefusal::Locked);
     world.leave(0, false);
     world.pass(MINUTE);
     assert_eq!(world.count("start (\""), 2);
-    world.grant(1, &Wish::Resume).unwrap();
+    world.grant(1, &AdminRequest::Resume).unwrap();
     assert_eq!((world.places("p").len(), world.places("q").len()), (1, 1));
 }
 
@@ -276,7 +276,7 @@ fn status_reports_failed_starts_until_the_cleanup_that_it_names() {
         [(&*primitive("p", ""), "p", "p"), (&clone, "c", "p"), (WEB, "service:web", SCRIPT)]
     {
         let mut world = start(2, "");
-        world.answers(resource, "start", Code::Error, 5);
+        world.answers(resource, "start", OcfCode::Error, 5);
         world.configure(&text(2, rm));
         world.come_to_rest(MINUTE);
         let expected = ["n1", "n2"].map(|node| {
@@ -287,9 +287,11 @@ fn status_reports_failed_starts_until_the_cleanup_that_it_names() {
         });
         assert_eq!(world.status(1).problems, expected);
         world.script.clear();
-        world.grant(0, &Wish::Cleanup { resource: Some(service.into()), node: Some("n1".into()) }).unwrap();
+        world
+            .grant(0, &AdminRequest::Cleanup { resource: Some(service.into()), node: Some("n1".into()) })
+            .unwrap();
         assert_eq!((world.places(resource), &world.status(0).problems[..]), (vec![1], &expected[1..]));
-        world.grant(0, &Wish::Disable { service: service.into() }).unwrap();
+        world.grant(0, &AdminRequest::Disable { service: service.into() }).unwrap();
         assert_eq!(world.status(0).problems, [""; 0]);
     }
 }
@@ -317,11 +319,11 @@ fn failed_start_is_retried_when_the_replica_below_is_promoted_again() {
         primitive("fs", "")
     );
     let mut world = start(1, "");
-    world.answers("fs", "start", Code::Error, 5);
+    world.answers("fs", "start", OcfCode::Error, 5);
     world.configure(&text(1, &rm));
     world.come_to_rest(MINUTE);
     let restart_replica = |world: &mut World| {
-        world.grant(0, &Wish::Restart { resource: "m".into() }).unwrap();
+        world.grant(0, &AdminRequest::Restart { resource: "m".into() }).unwrap();
         world.come_to_rest(MINUTE);
     };
     restart_replica(&mut world);

@@ -11,16 +11,16 @@
 //! | I14: with working fencing the cluster settles, all nodes agree, and failover after a crash meets its budget | when settled |
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-mod accidents;
 mod agents;
 mod cases;
+mod faults;
 mod group;
 mod oracle;
 mod world;
 
 use ::world::seeds::{caught, each_seed_and};
 
-use crate::world::{Lie, World};
+use crate::world::{Mutation, World};
 
 #[test]
 fn services_outlive_crashes_partitions_pauses_and_bad_agents() {
@@ -30,13 +30,13 @@ fn services_outlive_crashes_partitions_pauses_and_bad_agents() {
 #[test]
 fn each_invariant_is_missed_where_something_lies() {
     let lies = [
-        (Lie::RestartIsNotSeen, "I2"),
-        (Lie::FencedBeforeItIs, "I3"),
-        (Lie::LateStopIsAStop, "I4"),
-        (Lie::StartedBeforeItIs, "I11"),
-        (Lie::NothingIsAnnounced, "I12"),
-        (Lie::NoLedger, "I14"),
-        (Lie::NobodyFences, "I14"),
+        (Mutation::RestartIsNotSeen, "I2"),
+        (Mutation::FencedBeforeItIs, "I3"),
+        (Mutation::LateStopIsAStop, "I4"),
+        (Mutation::StartedBeforeItIs, "I11"),
+        (Mutation::NothingIsAnnounced, "I12"),
+        (Mutation::NoLedger, "I14"),
+        (Mutation::NobodyFences, "I14"),
     ];
     for (lie, invariant) in lies {
         let is_found = |seed| {

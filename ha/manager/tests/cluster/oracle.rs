@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ha_conf::rm::{Operation, OrderKind, Rm, Role, Score};
-use ha_services::{Action, Instance, Presence, Run, State, plan};
+use ha_services::{Action, Instance, NodePresence, PlannerState, RunningInstance, plan};
 
-use crate::agents::{Name, Real};
-use crate::group::Standing;
+use crate::agents::{ActualResource, InstanceName};
+use crate::group::MemberState;
 use crate::world::{World, id, ms};
 
 /// How long an action can be queued behind a hung monitor, during which its prerequisites may be lost.
-const UPSET: Duration = Duration::from_secs(130);
+const QUEUE_DELAY_MAX: Duration = Duration::from_secs(130);
 
 /// Returns whether two adjacent resources are of a kind that starts and stops concurrently.
 fn are_apart(rm: &Rm, one: usize, other: usize) -> bool {
@@ -19,7 +19,10 @@ fn are_apart(rm: &Rm, one: usize, other: usize) -> bool {
 }
 
 impl World {
-    fn everywhere<'a>(&'a self, resource: &'a str) -> impl Iterator<Item = (usize, usize, &'a Real)> {
+    fn everywhere<'a>(
+        &'a self,
+        resource: &'a str,
+    ) -> impl Iterator<Item = (usize, usize, &'a ActualResource)> {
         self.machines.iter().enumerate().flat_map(move |(node, machine)| {
             machine
                 .real
@@ -30,7 +33,7 @@ impl World {
     }
 
     /// Panics unless the operation is allowed to begin.
-    pub fn admit(&self, node: usize, operation: Operation, name: &Name) {
+    pub fn admit(&self, node: usize, operation: Operation, name: &InstanceName) {
         let rm = &self.confs[self.machines[node].daemon.as_ref().unwrap().version].2;
         let Some(resource) = rm.resources.iter().position(|resource| resource.name == name.0) else { return };
         let role = if matches!(operation, Operation::Start | Operation::Stop) {
@@ -47,7 +50,7 @@ impl World {
         }
     }
 
-    fn is_not_too_many(&self, rm: &Rm, (node, resource, role): (usize, usize, Role), name: &Name) {
+    fn is_not_too_many(&self, rm: &Rm, (node, resource, role): (usize, usize, Role), name: &InstanceName) {
         let clone = rm.service_of(resource).clone;
         let most = if role == Role::Started {
             clone.map_or(1, |clone| clone.max)
@@ -68,7 +71,7 @@ impl World {
             () if others.iter().any(|(_, _, real)| real.is_stuck || real.doing == Some(Operation::Stop)) => {
                 "I4"
             }
-            () if others.iter().any(|(on, ..)| self.machines[*on].standing == Standing::Victim) => "I3",
+            () if others.iter().any(|(on, ..)| self.machines[*on].standing == MemberState::Victim) => "I3",
             () => "I2",
         };
         panic!("{invariant}: {name:?} becomes {role:?} on n{}, and is so at {others:?}", node + 1);
@@ -99,7 +102,7 @@ impl World {
         if operation == Operation::Demote {
             return;
         }
-        let is_up = |real: &Real| real.doing != Some(Operation::Start);
+        let is_up = |real: &ActualResource| real.doing != Some(Operation::Start);
         if let Some(needs) = rm.resources[resource].needs.filter(|&needs| !are_apart(rm, needs, resource)) {
             assert!(here(needs).is_none_or(is_up), "I11: {name} rises on n{} before its parent", node + 1);
         }
@@ -113,11 +116,11 @@ impl World {
         );
         let domain =
             rm.service_of(resource).tree.and_then(|tree| tree.domain).map(|domain| &rm.domains[domain]);
-        let is_member = |domain: &ha_conf::rm::Domain| {
+        let is_member = |domain: &ha_conf::rm::FailoverDomain| {
             !domain.restricted || domain.members.iter().any(|(member, _)| *member == host)
         };
         assert!(domain.is_none_or(is_member), "I11: {name} rises outside of its domain");
-        let is_calm = self.upset.is_none_or(|at| at + UPSET < self.time.now()) && !self.is_storm;
+        let is_calm = self.upset.is_none_or(|at| at + QUEUE_DELAY_MAX < self.time.now()) && !self.is_storm;
         let orders = rm.orders.iter().filter(|order| {
             order.kind == OrderKind::Mandatory && (order.then.start, order.then_role) == (resource, role)
         });
@@ -141,14 +144,14 @@ impl World {
         let until = self.time.now() + limit;
         let is_settled = |world: &World| {
             let is_there = |node: usize| {
-                (world.machines[node].standing == Standing::In) == world.machines[node].daemon.is_some()
+                (world.machines[node].standing == MemberState::In) == world.machines[node].daemon.is_some()
             };
             let is_current = |node: usize| {
                 world.status(node).settled && world.status(node).config_version == world.confs.len() as u64
             };
             (0..world.machines.len()).all(is_there)
-                && world.those(Standing::Victim).is_empty()
-                && world.those(Standing::In).into_iter().all(is_current)
+                && world.those(MemberState::Victim).is_empty()
+                && world.those(MemberState::In).into_iter().all(is_current)
         };
         let mut step = ms(50);
         loop {
@@ -159,7 +162,7 @@ impl World {
             assert!(
                 self.time.now() < until,
                 "I14: no rest: {:#?}",
-                self.those(Standing::In).first().map(|&node| {
+                self.those(MemberState::In).first().map(|&node| {
                     let manager = self.machines[node].daemon.as_ref().map(|daemon| &daemon.manager);
                     (manager.map(|manager| manager.preview(self.now(node), None, None)), self.status(node))
                 })
@@ -183,7 +186,7 @@ impl World {
                 node + 1
             );
         }
-        for node in self.those(Standing::In) {
+        for node in self.those(MemberState::In) {
             let told: BTreeSet<_> = self
                 .status(node)
                 .instances
@@ -197,13 +200,13 @@ impl World {
 
     /// Checks that a service that runs nowhere is unable to run. All services must be enabled and all failures cleaned up.
     pub fn nothing_is_missing(&self) {
-        let (rm, members) = (self.rm(), self.those(Standing::In));
-        let mut state = State::empty(rm);
-        state.nodes = members.iter().map(|&node| (id(node), Presence::Online)).collect();
+        let (rm, members) = (self.rm(), self.those(MemberState::In));
+        let mut state = PlannerState::empty(rm);
+        state.nodes = members.iter().map(|&node| (id(node), NodePresence::Online)).collect();
         state.enabled = rm.services.iter().map(|service| (service.name.clone(), true)).collect();
         for &node in &members {
             for ((resource, number), real) in &self.machines[node].real {
-                let run = Run { role: real.role, failed: None, serial: 0, flaw: None };
+                let run = RunningInstance { role: real.role, failed: None, serial: 0, flaw: None };
                 state
                     .running
                     .insert(Instance { resource: resource.clone(), number: *number, node: id(node) }, run);

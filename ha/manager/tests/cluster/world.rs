@@ -6,14 +6,14 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono, NodeId};
 use ha_conf::rm::Rm;
-use ha_kit::services::{Mix, random};
-use ha_node::group::News;
-use plinth_ha_manager::api::Status;
-use plinth_ha_manager::{Act, Catalog, Kept, Ledger, Manager, Now, Setup};
-use world::{Timeline, Turn};
+use ha_kit::services::{ServiceMix, random};
+use ha_node::group::GroupEvent;
+use plinth_ha_manager::api::ManagerStatus;
+use plinth_ha_manager::{AdminSettings, Catalog, Ledger, Manager, ManagerAction, ManagerSetup, TimeAndLease};
+use world::{Timeline, TimelineStep};
 
-use crate::agents::{Name, Real, Run};
-use crate::group::{Group, Standing};
+use crate::agents::{ActualResource, AgentRun, InstanceName};
+use crate::group::{Group, MemberState};
 
 pub fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -21,7 +21,7 @@ pub fn ms(ms: u64) -> Duration {
 
 /// Deliberate faults in a manager's environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lie {
+pub enum Mutation {
     RestartIsNotSeen,
     FencedBeforeItIs,
     LateStopIsAStop,
@@ -32,12 +32,12 @@ pub enum Lie {
 }
 
 /// An event for one node. It is ignored if the node's daemon or membership state has changed by the time it is due.
-pub enum Happening {
+pub enum SimEvent {
     /// The daemon's next group event is delivered.
     News,
     /// The node's next message is assigned its position in the total order.
     Said,
-    Ended(Run),
+    Ended(AgentRun),
     /// The other nodes declare the node dead.
     Missed,
     Fenced,
@@ -51,49 +51,49 @@ pub enum Happening {
 pub struct Daemon {
     pub manager: Manager,
     pub version: usize,
-    pub inbox: VecDeque<News>,
+    pub inbox: VecDeque<GroupEvent>,
     /// Outgoing messages. `None` reports that the node has released its resources.
     pub outbox: VecDeque<Option<Vec<u8>>>,
     /// When the daemon's lease expires.
     pub lease: Mono,
     pub is_paused: bool,
     /// The events that arrived while the daemon was paused.
-    pub held: Vec<Happening>,
+    pub held: Vec<SimEvent>,
     pub is_ending: bool,
     pub healed: Mono,
     pub announced: Mono,
 }
 
 #[derive(Default)]
-pub struct Machine {
+pub struct SimHost {
     pub daemon: Option<Daemon>,
     /// The incarnation, which changes whenever the daemon starts or stops.
     pub life: u64,
-    pub standing: Standing,
+    pub standing: MemberState,
     /// Since when the host has been unreachable.
     pub cut: Option<Mono>,
-    pub real: BTreeMap<Name, Real>,
+    pub real: BTreeMap<InstanceName, ActualResource>,
     pub ledger: Ledger,
-    pub kept: Kept,
+    pub kept: AdminSettings,
     /// The offset of the host's wall clock.
     pub skew_ms: u64,
 }
 
 pub struct World {
     pub random: SeededRandom,
-    pub time: Timeline<(usize, u64, Happening)>,
-    pub mix: Mix,
-    pub lie: Option<Lie>,
+    pub time: Timeline<(usize, u64, SimEvent)>,
+    pub mix: ServiceMix,
+    pub lie: Option<Mutation>,
     /// Every version of cluster.conf so far.
     pub confs: Vec<(String, Catalog, Rm)>,
-    pub machines: Vec<Machine>,
+    pub machines: Vec<SimHost>,
     pub group: Group,
     /// Faults are being injected: agents fail and hang, and fencing is slow.
     pub is_storm: bool,
     /// Whether a cluster that forms powers off the missing nodes.
     pub fences_at_start: bool,
     /// Scripted agent results: the exit code and the duration, by resource and operation.
-    pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::Code, u64)>,
+    pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::OcfCode, u64)>,
     /// When a node last left or stopped a resource on its own.
     pub upset: Option<Mono>,
     pub log: Vec<String>,
@@ -113,22 +113,26 @@ pub fn id(node: usize) -> NodeId {
 }
 
 impl World {
-    pub fn random(seed: u64, lie: Option<Lie>) -> World {
+    pub fn random(seed: u64, lie: Option<Mutation>) -> World {
         let mut dice = SeededRandom::new(!seed);
         let nodes = if dice.below(12) == 0 { 16 } else { 2 + dice.below(4) as usize };
-        let mix =
-            Mix { nodes, services: 1 + dice.below(6) as usize, trees: true, holds: seed.is_multiple_of(3) };
+        let mix = ServiceMix {
+            nodes,
+            services: 1 + dice.below(6) as usize,
+            trees: true,
+            holds: seed.is_multiple_of(3),
+        };
         World::new(dice, mix, &random(seed, mix), lie)
     }
 
-    pub fn new(random: SeededRandom, mix: Mix, text: &str, lie: Option<Lie>) -> World {
+    pub fn new(random: SeededRandom, mix: ServiceMix, text: &str, lie: Option<Mutation>) -> World {
         let mut world = World {
             random,
             time: Timeline::default(),
             mix,
             lie,
             confs: Vec::new(),
-            machines: (0..mix.nodes).map(|_| Machine::default()).collect(),
+            machines: (0..mix.nodes).map(|_| SimHost::default()).collect(),
             group: Group::default(),
             is_storm: false,
             fences_at_start: true,
@@ -153,7 +157,7 @@ impl World {
     }
 
     /// Schedules an event after a random delay of `least..bound` milliseconds.
-    pub fn soon(&mut self, node: usize, (least, bound): (u64, u64), what: Happening) {
+    pub fn soon(&mut self, node: usize, (least, bound): (u64, u64), what: SimEvent) {
         let delay = ms(least + self.below(bound - least));
         self.time.after(delay, (node, self.machines[node].life, what));
     }
@@ -168,13 +172,17 @@ impl World {
             text.replace("config_version=\"1\"", &format!("config_version=\"{}\"", self.confs.len() + 1));
         let rm = ha_conf::rm::read(&text).map(|reading| reading.rm).unwrap_or_default();
         self.confs.push((text.clone(), Catalog::read(&text).unwrap(), rm));
-        (0..self.machines.len()).for_each(|node| self.soon(node, (0, 200), Happening::Configured));
+        (0..self.machines.len()).for_each(|node| self.soon(node, (0, 200), SimEvent::Configured));
     }
 
-    pub fn now(&self, node: usize) -> Now {
+    pub fn now(&self, node: usize) -> TimeAndLease {
         let (mono, machine) = (self.time.now(), &self.machines[node]);
         let unix_ms = 1_800_000_000_000 + mono.as_nanos() / 1_000_000 + machine.skew_ms;
-        Now { mono, unix_ms, may_act: machine.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease) }
+        TimeAndLease {
+            mono,
+            unix_ms,
+            may_act: machine.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease),
+        }
     }
 
     pub fn manager(&mut self, node: usize) -> Option<&mut Manager> {
@@ -185,7 +193,7 @@ impl World {
             .map(|daemon| &mut daemon.manager)
     }
 
-    pub fn status(&self, node: usize) -> Status {
+    pub fn status(&self, node: usize) -> ManagerStatus {
         self.machines[node]
             .daemon
             .as_ref()
@@ -202,7 +210,7 @@ impl World {
         machine.life += 1;
         machine.cut = None;
         machine.daemon = Some(Daemon {
-            manager: Manager::new(now, Setup { me: id(node), catalog, kept, ledger }),
+            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, kept, ledger }),
             version,
             inbox: VecDeque::new(),
             outbox: VecDeque::new(),
@@ -241,47 +249,47 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, node: usize, act: Act) {
+    fn carry_out(&mut self, node: usize, act: ManagerAction) {
         let (now, lie, machine) = (self.time.now(), self.lie, &mut self.machines[node]);
         let Some(daemon) = &mut machine.daemon else { return };
         match act {
-            Act::Say(_) | Act::Release => {
-                daemon.outbox.push_back(if let Act::Say(bytes) = act { Some(bytes) } else { None });
-                self.soon(node, (0, 4), Happening::Said);
+            ManagerAction::Say(_) | ManagerAction::Release => {
+                daemon.outbox.push_back(if let ManagerAction::Say(bytes) = act { Some(bytes) } else { None });
+                self.soon(node, (0, 4), SimEvent::Said);
             }
-            Act::Run(ticket, call) => self.begin(node, ticket, call),
-            Act::Note(ledger) if lie != Some(Lie::NoLedger) => machine.ledger = ledger,
-            Act::Keep(kept) => machine.kept = kept,
-            Act::Announce if lie != Some(Lie::NothingIsAnnounced) => daemon.announced = now,
-            Act::Fence(victim) if lie != Some(Lie::NobodyFences) => self.expel(victim.0 as usize - 1),
-            Act::Tell(event) => self.note(node, event),
-            Act::Part => self.part(node),
-            Act::Note(_) | Act::Announce | Act::Fence(_) => {}
+            ManagerAction::Run(ticket, call) => self.begin(node, ticket, call),
+            ManagerAction::Note(ledger) if lie != Some(Mutation::NoLedger) => machine.ledger = ledger,
+            ManagerAction::Keep(kept) => machine.kept = kept,
+            ManagerAction::Announce if lie != Some(Mutation::NothingIsAnnounced) => daemon.announced = now,
+            ManagerAction::Fence(victim) if lie != Some(Mutation::NobodyFences) => {
+                self.expel(victim.0 as usize - 1)
+            }
+            ManagerAction::Tell(event) => self.note(node, event),
+            ManagerAction::Part => self.part(node),
+            ManagerAction::Note(_) | ManagerAction::Announce | ManagerAction::Fence(_) => {}
         }
     }
 
-    pub fn happen(&mut self, node: usize, what: Happening) {
-        let is_its_own = matches!(
-            what,
-            Happening::News | Happening::Ended(_) | Happening::Suspended | Happening::Configured
-        );
+    pub fn happen(&mut self, node: usize, what: SimEvent) {
+        let is_its_own =
+            matches!(what, SimEvent::News | SimEvent::Ended(_) | SimEvent::Suspended | SimEvent::Configured);
         if let Some(daemon) =
             self.machines[node].daemon.as_mut().filter(|daemon| daemon.is_paused && is_its_own)
         {
             return daemon.held.push(what);
         }
         match what {
-            Happening::News => self.deliver(node),
-            Happening::Said => self.order(node),
-            Happening::Ended(run) => self.ended(node, run),
-            Happening::Missed => self.missed(node),
-            Happening::Fenced => self.fenced(node),
-            Happening::Boots if self.machines[node].daemon.is_none() => self.boot(node),
-            Happening::Boots => {}
-            Happening::Joins => self.join(node),
-            Happening::Heals => self.heal(node),
-            Happening::Suspended => self.suspend(node),
-            Happening::Configured => {
+            SimEvent::News => self.deliver(node),
+            SimEvent::Said => self.order(node),
+            SimEvent::Ended(run) => self.ended(node, run),
+            SimEvent::Missed => self.missed(node),
+            SimEvent::Fenced => self.fenced(node),
+            SimEvent::Boots if self.machines[node].daemon.is_none() => self.boot(node),
+            SimEvent::Boots => {}
+            SimEvent::Joins => self.join(node),
+            SimEvent::Heals => self.heal(node),
+            SimEvent::Suspended => self.suspend(node),
+            SimEvent::Configured => {
                 let (version, machine) = (self.confs.len() - 1, &mut self.machines[node]);
                 if let Some(daemon) =
                     machine.daemon.as_mut().filter(|daemon| machine.cut.is_none() && daemon.version < version)
@@ -297,18 +305,18 @@ impl World {
     pub fn pass(&mut self, time: Duration) {
         let until = self.time.now() + time;
         loop {
-            let due = |machine: &Machine| {
+            let due = |machine: &SimHost| {
                 let daemon = machine.daemon.as_ref().filter(|daemon| !daemon.is_paused);
                 daemon.map_or(Mono::NEVER, |daemon| daemon.manager.deadline())
             };
             let (deadline, first) = self.machines.iter().map(due).zip(0..).min().unwrap();
             match self.time.next(deadline, until) {
-                Turn::Deadline => self.turn(first),
-                Turn::Event((node, life, what)) if life == self.machines[node].life => {
+                TimelineStep::Deadline => self.turn(first),
+                TimelineStep::Event((node, life, what)) if life == self.machines[node].life => {
                     self.happen(node, what);
                 }
-                Turn::Event(_) => {}
-                Turn::Over => return,
+                TimelineStep::Event(_) => {}
+                TimelineStep::Over => return,
             }
             assert!(self.time.turns() < 100_000, "I14: time stands still");
         }

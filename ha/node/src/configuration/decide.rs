@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use base::NodeId;
 
-use super::wire::Have;
-use super::{Ballot, Version};
+use super::wire::VersionReport;
+use super::{Ballot, ConfVersion};
 
 /// Returns the version to use, and the member that supplies its text.
 ///
@@ -14,8 +14,8 @@ use super::{Ballot, Version};
 /// and some of them are present, because both that view and this one are quorate. The text was not committed anywhere if a
 /// present member continued with the cluster in or after the view in which it was offered, and has neither that text nor a newer
 /// cluster.conf.
-pub(super) fn decide(all: &BTreeMap<NodeId, Have>) -> Option<(Version, NodeId)> {
-    let holders = |v: Version| all.values().filter(|h| h.file == v).count();
+pub(super) fn decide(all: &BTreeMap<NodeId, VersionReport>) -> Option<(ConfVersion, NodeId)> {
+    let holders = |v: ConfVersion| all.values().filter(|h| h.file == v).count();
     // Among texts with the same number, prefer the one that most members have.
     let (_, file) = all
         .iter()
@@ -24,12 +24,12 @@ pub(super) fn decide(all: &BTreeMap<NodeId, Have>) -> Option<(Version, NodeId)> 
     let latest = all.values().filter_map(|h| h.prepared).max();
     let doubtful = latest.filter(|p| p.1.number > file.number && !is_void(all, *p));
     let version = doubtful.map_or(file, |p| p.1);
-    let has = |h: &Have| h.file == version || h.prepared.is_some_and(|p| p.1 == version);
+    let has = |h: &VersionReport| h.file == version || h.prepared.is_some_and(|p| p.1 == version);
     let holder = all.iter().find(|(_, h)| has(h))?;
     Some((version, *holder.0))
 }
 
-fn is_void(all: &BTreeMap<NodeId, Have>, (ballot, _): (Ballot, Version)) -> bool {
+fn is_void(all: &BTreeMap<NodeId, VersionReport>, (ballot, _): (Ballot, ConfVersion)) -> bool {
     all.values().any(|h| h.settled >= ballot.epoch && h.prepared.is_none_or(|p| p.0 < ballot))
 }
 
@@ -39,16 +39,21 @@ mod tests {
 
     use super::*;
 
-    fn version(number: u64, text: u8) -> Version {
-        Version { number, digest: [text; 16] }
+    fn version(number: u64, text: u8) -> ConfVersion {
+        ConfVersion { number, digest: [text; 16] }
     }
 
-    fn have(file: Version, settled: u64, prepared: Option<(u64, Version)>) -> Have {
+    fn have(file: ConfVersion, settled: u64, prepared: Option<(u64, ConfVersion)>) -> VersionReport {
         let ballot = |epoch| Ballot { epoch: Epoch(epoch), number: 1 };
-        Have { file, settled: Epoch(settled), prepared: prepared.map(|(e, v)| (ballot(e), v)), current: None }
+        VersionReport {
+            file,
+            settled: Epoch(settled),
+            prepared: prepared.map(|(e, v)| (ballot(e), v)),
+            current: None,
+        }
     }
 
-    fn decided(all: &[Have]) -> (Version, u32) {
+    fn decided(all: &[VersionReport]) -> (ConfVersion, u32) {
         let all = (1..).map(NodeId).zip(all.iter().cloned()).collect();
         decide(&all).map(|(v, id)| (v, id.0)).unwrap()
     }
@@ -56,7 +61,8 @@ mod tests {
     #[test]
     fn the_greatest_version_and_of_two_texts_that_of_most() {
         let (one, two, other) = (version(1, 1), version(2, 2), version(2, 9));
-        let all = |files: &[Version]| decided(&files.iter().map(|f| have(*f, 0, None)).collect::<Vec<_>>());
+        let all =
+            |files: &[ConfVersion]| decided(&files.iter().map(|f| have(*f, 0, None)).collect::<Vec<_>>());
         assert_eq!(all(&[one, two, one]), (two, 2));
         assert_eq!(all(&[other, two, two]), (two, 2));
         assert_eq!(all(&[other, two, one]), (other, 1));

@@ -5,26 +5,26 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 
-use super::machine::{Configuration, New, Output, Purpose};
-use super::wire::{Direct, Gathered, Piece};
-use super::{Prepared, Version};
+use super::state_machine::{ConfOutput, Configuration, JobPurpose, VersionedConf};
+use super::wire::{DirectMessage, TextAssembler, TextChunk};
+use super::{ConfVersion, PreparedConf};
 
 /// The timeout after which another member is asked.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A peer's announcement: the version of its file, and whether its cluster uses that version.
-type Here = Option<(Version, bool)>;
+type VersionAnnouncement = Option<(ConfVersion, bool)>;
 
 /// The peers' announcements and the current fetch request.
 #[derive(Debug, Default)]
 pub(super) struct Fetch {
-    links: BTreeMap<NodeId, Here>,
+    links: BTreeMap<NodeId, VersionAnnouncement>,
     /// This node's last announcement.
-    told: Here,
+    told: VersionAnnouncement,
     /// The outstanding request: the peer, the version and the deadline.
-    asked: Option<(NodeId, Version, Mono)>,
+    asked: Option<(NodeId, ConfVersion, Mono)>,
     turn: usize,
-    gathered: Gathered,
+    gathered: TextAssembler,
 }
 
 impl Fetch {
@@ -38,7 +38,7 @@ impl Configuration {
     pub fn linked(&mut self, peer: NodeId) {
         self.fetch.links.insert(peer, None);
         let (version, valid) = self.here();
-        self.send(peer, &Direct::Here { version, valid });
+        self.send(peer, &DirectMessage::Here { version, valid });
     }
 
     /// Reports that the link to `peer` has ended.
@@ -48,12 +48,12 @@ impl Configuration {
         self.seek(now);
     }
 
-    fn here(&self) -> (Version, bool) {
+    fn here(&self) -> (ConfVersion, bool) {
         (self.file, self.current == Some(self.file))
     }
 
-    fn send(&mut self, to: NodeId, what: &Direct) {
-        self.outputs.push_back(Output::Send { to, bytes: what.encode() });
+    fn send(&mut self, to: NodeId, what: &DirectMessage) {
+        self.outputs.push_back(ConfOutput::Send { to, bytes: what.encode() });
     }
 
     /// Announces this node's version to all peers, if it has changed.
@@ -62,30 +62,30 @@ impl Configuration {
         if self.fetch.told.replace(here) != Some(here) {
             let (version, valid) = here;
             for peer in self.fetch.links.keys().copied().collect::<Vec<_>>() {
-                self.send(peer, &Direct::Here { version, valid });
+                self.send(peer, &DirectMessage::Here { version, valid });
             }
         }
     }
 
     /// Handles a message from a peer's link.
     pub fn heard(&mut self, now: Mono, peer: NodeId, bytes: &[u8]) {
-        match Direct::decode(bytes) {
-            Some(Direct::Here { version, valid }) => {
+        match DirectMessage::decode(bytes) {
+            Some(DirectMessage::Here { version, valid }) => {
                 self.fetch.links.insert(peer, Some((version, valid)));
                 self.seek(now);
             }
-            Some(Direct::Ask(version)) if version == self.file => {
-                for piece in Piece::all(&self.text) {
-                    self.send(peer, &Direct::Text { version, piece });
+            Some(DirectMessage::Ask(version)) if version == self.file => {
+                for piece in TextChunk::all(&self.text) {
+                    self.send(peer, &DirectMessage::Text { version, piece });
                 }
             }
-            Some(Direct::Text { version, piece }) => self.take(peer, version, &piece),
-            Some(Direct::Ask(_)) | None => {}
+            Some(DirectMessage::Text { version, piece }) => self.take(peer, version, &piece),
+            Some(DirectMessage::Ask(_)) | None => {}
         }
     }
 
     /// Returns the version that this node should have but lacks.
-    fn wanted(&self) -> Option<Version> {
+    fn wanted(&self) -> Option<ConfVersion> {
         let valid = self.fetch.links.values().flatten().filter(|h| h.1).map(|h| h.0);
         let current = self.current.or_else(|| valid.max())?;
         (current != self.file && current.number >= self.file.number).then_some(current)
@@ -103,26 +103,26 @@ impl Configuration {
             return;
         };
         let prepared = self.record.prepared.as_ref().filter(|p| p.version == version);
-        if let Some(Ok(new)) = prepared.map(|p: &Prepared| New::read(p.text.clone())) {
-            self.run(Purpose::Follow(new));
+        if let Some(Ok(new)) = prepared.map(|p: &PreparedConf| VersionedConf::read(p.text.clone())) {
+            self.run(JobPurpose::Follow(new));
             return;
         }
-        let has = |here: &Here| *here == Some((version, true));
+        let has = |here: &VersionAnnouncement| *here == Some((version, true));
         let able: Vec<NodeId> =
             self.fetch.links.iter().filter(|(_, here)| has(here)).map(|(&id, _)| id).collect();
         if let Some(&from) = able.get(self.fetch.turn % able.len().max(1)) {
-            self.fetch.asked = Some((from, version, now + PATIENCE));
-            self.send(from, &Direct::Ask(version));
+            self.fetch.asked = Some((from, version, now + FETCH_TIMEOUT));
+            self.send(from, &DirectMessage::Ask(version));
         }
     }
 
-    fn take(&mut self, peer: NodeId, version: Version, piece: &Piece) {
+    fn take(&mut self, peer: NodeId, version: ConfVersion, piece: &TextChunk) {
         if self.fetch.asked.is_none_or(|a| (a.0, a.1) != (peer, version)) {
             return;
         }
         let Some(text) = self.fetch.gathered.take(piece) else { return };
         // If the text is invalid, another member is asked once this request times out.
-        match New::read(text) {
+        match VersionedConf::read(text) {
             Ok(new) if new.conf.node(self.me).is_none() => {
                 self.log("the cluster's cluster.conf does not have this node any more".into());
             }
@@ -133,7 +133,7 @@ impl Configuration {
                     "the cluster goes by cluster.conf version {}, and this node has {}: it gets it from {name}",
                     version.number, self.file.number
                 ));
-                self.run(Purpose::Follow(new));
+                self.run(JobPurpose::Follow(new));
             }
             Ok(_) => self.log(format!("the cluster.conf of {} is not what it said", self.name(peer))),
             Err(why) => self.log(format!("the cluster.conf of {}: {why}", self.name(peer))),

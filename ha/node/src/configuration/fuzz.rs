@@ -6,10 +6,13 @@ use std::time::Duration;
 use base::{Epoch, Mono, NodeId};
 use ha_conf::ClusterConf;
 
-use super::wire::{Direct, Piece, Word};
-use super::{Addresses, Configuration, ConfigurationJob, File, Output, Record, Seen, Version, Work};
+use super::wire::{ConfBroadcast, DirectMessage, TextChunk};
+use super::{
+    Addresses, ConfJobKind, ConfOutput, ConfRecord, ConfVersion, Configuration, ConfigurationJob,
+    QuorateView, StoredConf,
+};
 
-const LIAR: NodeId = NodeId(3);
+const FAULTY_NODE: NodeId = NodeId(3);
 /// The maximum number of outputs from one input. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 
@@ -24,18 +27,18 @@ fn text(version: u64) -> String {
 }
 
 /// A correct member and its files.
-struct Honest {
+struct CorrectNode {
     id: NodeId,
     machine: Configuration,
-    file: File,
+    file: StoredConf,
     version: u64,
 }
 
-impl Honest {
-    fn new(id: u32) -> Honest {
-        let file = File { text: text(7), record: Record::default() };
+impl CorrectNode {
+    fn new(id: u32) -> CorrectNode {
+        let file = StoredConf { text: text(7), record: ConfRecord::default() };
         let conf = ha_conf::parse(&file.text).unwrap_or_default();
-        Honest {
+        CorrectNode {
             id: NodeId(id),
             machine: Configuration::new(NodeId(id), &conf, file.clone()),
             file,
@@ -45,9 +48,11 @@ impl Honest {
 
     fn work(&mut self, now: Mono, ConfigurationJob { number, work }: ConfigurationJob) {
         match work {
-            Work::Prepare { record, .. } => self.file.record = record.unwrap_or(self.file.record.clone()),
-            Work::Install { text, record } => self.file = File { text, record },
-            Work::Keep(record) => self.file.record = record,
+            ConfJobKind::Prepare { record, .. } => {
+                self.file.record = record.unwrap_or(self.file.record.clone())
+            }
+            ConfJobKind::Install { text, record } => self.file = StoredConf { text, record },
+            ConfJobKind::Keep(record) => self.file.record = record,
         }
         let conf = ha_conf::parse(&self.file.text);
         let version = conf.as_ref().map_or(0, |c| c.version);
@@ -60,7 +65,7 @@ impl Honest {
 
 struct World {
     now: Mono,
-    honest: [Honest; 2],
+    honest: [CorrectNode; 2],
     order: VecDeque<(NodeId, Vec<u8>)>,
     links: VecDeque<(NodeId, NodeId, Vec<u8>)>,
 }
@@ -70,7 +75,7 @@ impl World {
         let now = Mono::from_nanos(1_000_000_000);
         World {
             now,
-            honest: [Honest::new(1), Honest::new(2)],
+            honest: [CorrectNode::new(1), CorrectNode::new(2)],
             order: VecDeque::new(),
             links: VecDeque::new(),
         }
@@ -81,14 +86,15 @@ impl World {
         let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
         let continuing = if continuing { members.clone() } else { Vec::new() };
         for h in &mut self.honest {
-            let seen = Seen { epoch: Epoch(epoch), members: members.clone(), continuing: continuing.clone() };
+            let seen =
+                QuorateView { epoch: Epoch(epoch), members: members.clone(), continuing: continuing.clone() };
             h.machine.view(self.now, Some(seen));
             h.machine.group(&members);
             members.iter().filter(|m| **m != h.id).for_each(|&m| h.machine.linked(m));
         }
-        let version = Version::of(7, &text(7));
-        let have = super::wire::Have { file: version, ..Default::default() };
-        self.order.push_back((LIAR, Word::Have { epoch: Epoch(epoch), have }.encode()));
+        let version = ConfVersion::of(7, &text(7));
+        let have = super::wire::VersionReport { file: version, ..Default::default() };
+        self.order.push_back((FAULTY_NODE, ConfBroadcast::Have { epoch: Epoch(epoch), have }.encode()));
         self.settle();
     }
 
@@ -101,10 +107,12 @@ impl World {
                     count += 1;
                     assert!(count < OUTPUTS_MAX, "this never ends: {output:?}");
                     match output {
-                        Output::Broadcast(bytes) => self.order.push_back((h.id, bytes)),
-                        Output::Send { to, bytes } if to != LIAR => self.links.push_back((h.id, to, bytes)),
-                        Output::Consider(_) => h.machine.considered(None),
-                        Output::Job(job) => h.work(self.now, job),
+                        ConfOutput::Broadcast(bytes) => self.order.push_back((h.id, bytes)),
+                        ConfOutput::Send { to, bytes } if to != FAULTY_NODE => {
+                            self.links.push_back((h.id, to, bytes))
+                        }
+                        ConfOutput::Consider(_) => h.machine.considered(None),
+                        ConfOutput::Job(job) => h.work(self.now, job),
                         _ => {}
                     }
                 }
@@ -122,7 +130,7 @@ impl World {
         }
     }
 
-    fn files(&self) -> Vec<File> {
+    fn files(&self) -> Vec<StoredConf> {
         self.honest.iter().map(|h| h.file.clone()).collect()
     }
 }
@@ -166,21 +174,24 @@ fn say(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
     if kind == 4 {
         let text = String::from_utf8_lossy(bytes).into_owned();
         let number = ha_conf::parse(&text).map_or(8, |c| c.version);
-        let version = Version::of(number, &text);
-        for piece in Piece::all(&text) {
-            world.order.push_back((LIAR, Word::Offer { epoch: Epoch(epoch), version, piece }.encode()));
+        let version = ConfVersion::of(number, &text);
+        for piece in TextChunk::all(&text) {
+            world.order.push_back((
+                FAULTY_NODE,
+                ConfBroadcast::Offer { epoch: Epoch(epoch), version, piece }.encode(),
+            ));
         }
         return;
     }
     world.settle();
     let (before, now) = (world.files(), world.now);
-    let (word, direct) = (Word::decode(bytes), Direct::decode(bytes));
-    assert!(word.as_ref().is_none_or(|w| Word::decode(&w.encode()).as_ref() == Some(w)));
-    assert!(direct.as_ref().is_none_or(|d| Direct::decode(&d.encode()).as_ref() == Some(d)));
+    let (word, direct) = (ConfBroadcast::decode(bytes), DirectMessage::decode(bytes));
+    assert!(word.as_ref().is_none_or(|w| ConfBroadcast::decode(&w.encode()).as_ref() == Some(w)));
+    assert!(direct.as_ref().is_none_or(|d| DirectMessage::decode(&d.encode()).as_ref() == Some(d)));
     if kind == 0 {
-        world.order.push_back((LIAR, bytes.to_vec()));
+        world.order.push_back((FAULTY_NODE, bytes.to_vec()));
     } else {
-        world.honest[usize::from(kind) - 1].machine.heard(now, LIAR, bytes);
+        world.honest[usize::from(kind) - 1].machine.heard(now, FAULTY_NODE, bytes);
     }
     world.settle();
     let noise = if kind == 0 { word.is_none() } else { direct.is_none() };
@@ -192,23 +203,33 @@ mod tests {
     use base::{Entropy, random::SeededRandom};
 
     use super::super::Ballot;
-    use super::super::wire::Have;
+    use super::super::wire::VersionReport;
     use super::*;
 
     #[test]
     fn a_member_that_lies_and_babbles() {
-        let (epoch, here) = (Epoch(1), Version::of(7, &text(7)));
+        let (epoch, here) = (Epoch(1), ConfVersion::of(7, &text(7)));
         let ballot = Ballot { epoch, number: 1 };
-        let piece = |text: &str| Piece { first: true, last: true, text: text.into() };
+        let piece = |text: &str| TextChunk { first: true, last: true, text: text.into() };
         let next = text(8);
-        let offer = Word::Offer { epoch, version: Version::of(8, &next), piece: piece(&next) };
-        let have = Have { file: Version::of(9, "x"), prepared: None, settled: epoch, current: Some(here) };
-        let words = [offer, Word::Have { epoch, have }, Word::Yes(ballot), Word::No(ballot, "no".into())];
-        let version = Version::of(9, "");
+        let offer = ConfBroadcast::Offer { epoch, version: ConfVersion::of(8, &next), piece: piece(&next) };
+        let have = VersionReport {
+            file: ConfVersion::of(9, "x"),
+            prepared: None,
+            settled: epoch,
+            current: Some(here),
+        };
+        let words = [
+            offer,
+            ConfBroadcast::Have { epoch, have },
+            ConfBroadcast::Yes(ballot),
+            ConfBroadcast::No(ballot, "no".into()),
+        ];
+        let version = ConfVersion::of(9, "");
         let direct = [
-            Direct::Here { version, valid: true },
-            Direct::Ask(here),
-            Direct::Text { version, piece: piece("") },
+            DirectMessage::Here { version, valid: true },
+            DirectMessage::Ask(here),
+            DirectMessage::Text { version, piece: piece("") },
         ];
         let said: Vec<(u8, Vec<u8>)> =
             words.iter().map(|w| (0, w.encode())).chain(direct.iter().map(|d| (1, d.encode()))).collect();

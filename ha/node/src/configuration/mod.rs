@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each decision is made at one point in the total order of quorate views, so all members decide alike. A node persists a text
-//! that it has voted for alongside its cluster.conf until it knows the outcome ([`Record`]).
+//! that it has voted for alongside its cluster.conf until it knows the outcome ([`ConfRecord`]).
 //!
 //! *Each quorate view* begins with every member reporting its versions. If any member has followed the previous views, the
 //! cluster keeps that member's version, regardless of what joining nodes have. If none has, because all have just started, the
@@ -21,7 +21,7 @@
 //! * The version that a node uses only increases, even across restarts. The one exception, described next, is a different text
 //!   with the same number.
 //! * Each version has one text, because a partition that continues without the latest text knows that its number is taken
-//!   ([`Taken`]). If two nodes were given different texts manually, the quorate partition's text wins, both nodes log it, and the
+//!   ([`HighestVersion`]). If two nodes were given different texts manually, the quorate partition's text wins, both nodes log it, and the
 //!   other text is saved as `cluster.conf.old`.
 //! * A refused text is valid nowhere, and all nodes that prepared it discard it.
 
@@ -29,7 +29,7 @@ mod decide;
 mod fetch;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
-mod machine;
+mod state_machine;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -45,7 +45,7 @@ use sha2::{Digest, Sha256};
 
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_configuration;
-pub(crate) use machine::{Configuration, Output, Seen};
+pub(crate) use state_machine::{ConfOutput, Configuration, QuorateView};
 pub(crate) use wire::is_ours;
 
 /// The addresses of all nodes of a configuration.
@@ -53,43 +53,43 @@ pub type Addresses = BTreeMap<NodeId, Vec<SocketAddr>>;
 
 /// Identifies a text by its `config_version` and a digest of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version {
+pub struct ConfVersion {
     /// `config_version`.
     pub number: u64,
     /// Distinguishes texts that have the same number.
     pub digest: [u8; 16],
 }
 
-impl Version {
+impl ConfVersion {
     /// Computes the version of a text whose `config_version` is `number`.
-    pub fn of(number: u64, text: &str) -> Version {
+    pub fn of(number: u64, text: &str) -> ConfVersion {
         let hash = Sha256::digest(text);
         let mut digest = [0; 16];
         digest.iter_mut().zip(hash.iter()).for_each(|(to, from)| *to = *from);
-        Version { number, digest }
+        ConfVersion { number, digest }
     }
 }
 
 /// The highest version that is known to have been issued. Every voter persists it before voting for a text, so any later quorate
 /// partition knows it. Even a partition that never receives the text does not reuse its number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Taken(Version);
+pub(crate) struct HighestVersion(ConfVersion);
 
-impl Taken {
+impl HighestVersion {
     /// Merges two values.
     #[must_use]
-    pub fn and(self, other: Taken) -> Taken {
+    pub fn and(self, other: HighestVersion) -> HighestVersion {
         match self.0.number.cmp(&other.0.number) {
             Ordering::Greater => self,
             Ordering::Less => other,
             Ordering::Equal if self == other => self,
             // No text has this digest, so none of the conflicting texts may be offered again.
-            Ordering::Equal => Taken(Version { digest: [0; 16], ..self.0 }),
+            Ordering::Equal => HighestVersion(ConfVersion { digest: [0; 16], ..self.0 }),
         }
     }
 
     /// Whether a text may have this version: either the number is higher, or it is the same text.
-    pub fn allows(self, version: Version) -> bool {
+    pub fn allows(self, version: ConfVersion) -> bool {
         version.number > self.0.number || version == self.0
     }
 
@@ -99,9 +99,9 @@ impl Taken {
     }
 }
 
-impl From<Version> for Taken {
-    fn from(version: Version) -> Taken {
-        Taken(version)
+impl From<ConfVersion> for HighestVersion {
+    fn from(version: ConfVersion) -> HighestVersion {
+        HighestVersion(version)
     }
 }
 
@@ -116,11 +116,11 @@ pub struct Ballot {
 
 /// A text that this node has voted for, or is about to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prepared {
+pub struct PreparedConf {
     /// The offer that carried the text.
     pub ballot: Ballot,
     /// The text's version.
-    pub version: Version,
+    pub version: ConfVersion,
     /// The complete text.
     pub text: String,
 }
@@ -128,26 +128,26 @@ pub struct Prepared {
 /// The state that is persisted alongside cluster.conf.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct ConfRecord {
     /// The last view in which the cluster used the accompanying cluster.conf.
     pub settled: Epoch,
     /// The prepared text whose outcome this node does not know.
-    pub prepared: Option<Prepared>,
+    pub prepared: Option<PreparedConf>,
 }
 
 /// The configuration files that a node starts with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct StoredConf {
     /// The text of cluster.conf.
     pub text: String,
     /// The record that accompanies it.
-    pub record: Record,
+    pub record: ConfRecord,
 }
 
-impl File {
+impl StoredConf {
     /// Builds the content from `conf`, for environments without files.
-    pub fn of(conf: &ClusterConf) -> File {
-        File { text: ha_conf::write(conf), record: Record::default() }
+    pub fn of(conf: &ClusterConf) -> StoredConf {
+        StoredConf { text: ha_conf::write(conf), record: ConfRecord::default() }
     }
 }
 
@@ -157,18 +157,18 @@ pub struct ConfigurationJob {
     /// The number to pass to `configured`.
     pub number: u64,
     /// The work to do.
-    pub work: Work,
+    pub work: ConfJobKind,
 }
 
 /// The work of a [`ConfigurationJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum ConfJobKind {
     /// Resolve the addresses of all nodes, then persist the record, if there is one. The result is the addresses.
     Prepare {
         /// The configuration whose nodes are resolved.
         conf: Box<ClusterConf>,
         /// The record that must survive a crash.
-        record: Option<Record>,
+        record: Option<ConfRecord>,
         /// Whether no node uses the configuration yet. If so, a name that does not resolve is a reason to reject it.
         is_new: bool,
     },
@@ -177,15 +177,15 @@ pub enum Work {
         /// The new cluster.conf.
         text: String,
         /// The record that replaces the previous one.
-        record: Record,
+        record: ConfRecord,
     },
     /// Persist the record.
-    Keep(Record),
+    Keep(ConfRecord),
 }
 
 /// The result once every member has agreed to a cluster.conf and uses it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct ConfChange {
     /// The previous `config_version`.
     pub from: u64,
     /// The new `config_version`.
@@ -196,7 +196,7 @@ pub struct Change {
 
 /// Why a proposed cluster.conf was not adopted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Objection {
+pub enum ConfRejection {
     /// Another change is in progress.
     #[error("{0}; try again")]
     Busy(String),
@@ -211,15 +211,15 @@ pub enum Objection {
     Unclear(String),
 }
 
-impl Objection {
+impl ConfRejection {
     /// Returns the error kind for the control socket ([`crate::api`]).
     pub fn kind(&self) -> &'static str {
         match self {
-            Objection::Busy(_) => "busy",
-            Objection::Text(UpdateError::NotNewer { .. }) => "not_newer",
-            Objection::Text(UpdateError::OtherCluster { .. }) => "other_cluster",
-            Objection::Text(UpdateError::Problems(_)) => "invalid",
-            Objection::Refused(_) | Objection::Unclear(_) => "refused",
+            ConfRejection::Busy(_) => "busy",
+            ConfRejection::Text(UpdateError::NotNewer { .. }) => "not_newer",
+            ConfRejection::Text(UpdateError::OtherCluster { .. }) => "other_cluster",
+            ConfRejection::Text(UpdateError::Problems(_)) => "invalid",
+            ConfRejection::Refused(_) | ConfRejection::Unclear(_) => "refused",
         }
     }
 }

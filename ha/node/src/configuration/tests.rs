@@ -5,11 +5,11 @@ use super::*;
 
 /// Simulated nodes with a reliable total order, and disks whose speed the test controls.
 struct World {
-    nodes: BTreeMap<NodeId, (Configuration, File)>,
+    nodes: BTreeMap<NodeId, (Configuration, StoredConf)>,
     order: VecDeque<(NodeId, Vec<u8>)>,
     links: VecDeque<(NodeId, NodeId, Vec<u8>)>,
     jobs: VecDeque<(NodeId, ConfigurationJob)>,
-    answers: Vec<Result<Change, Objection>>,
+    answers: Vec<Result<ConfChange, ConfRejection>>,
     lines: Vec<String>,
     /// Each node's objection to the next configuration.
     against: BTreeMap<NodeId, String>,
@@ -32,7 +32,7 @@ fn ids(all: &[u32]) -> Vec<NodeId> {
 
 impl World {
     fn new(texts: [String; 3]) -> World {
-        let file = |text| File { text, record: Record::default() };
+        let file = |text| StoredConf { text, record: ConfRecord::default() };
         let mut world = World {
             nodes: BTreeMap::new(),
             order: VecDeque::new(),
@@ -49,7 +49,7 @@ impl World {
         world
     }
 
-    fn boot(&mut self, id: NodeId, file: File) {
+    fn boot(&mut self, id: NodeId, file: StoredConf) {
         let conf = ha_conf::parse(&file.text).unwrap();
         self.jobs.retain(|j| j.0 != id);
         self.nodes.insert(id, (Configuration::new(id, &conf, file.clone()), file));
@@ -72,7 +72,7 @@ impl World {
         self.epoch += 1;
         let (epoch, now) = (base::Epoch(self.epoch), self.now);
         for (id, (node, _)) in &mut self.nodes {
-            let seen = Seen { epoch, members: ids(members), continuing: ids(continuing) };
+            let seen = QuorateView { epoch, members: ids(members), continuing: ids(continuing) };
             node.view(now, members.contains(&id.0).then_some(seen));
             if members.contains(&id.0) {
                 node.group(&ids(members));
@@ -92,9 +92,11 @@ impl World {
             } else if let Some((id, job)) = self.jobs.pop_front().filter(|_| !self.slow) {
                 let (node, file) = self.nodes.get_mut(&id).unwrap();
                 match job.work {
-                    Work::Prepare { record, .. } => file.record = record.unwrap_or(file.record.clone()),
-                    Work::Install { text, record } => *file = File { text, record },
-                    Work::Keep(record) => file.record = record,
+                    ConfJobKind::Prepare { record, .. } => {
+                        file.record = record.unwrap_or(file.record.clone())
+                    }
+                    ConfJobKind::Install { text, record } => *file = StoredConf { text, record },
+                    ConfJobKind::Keep(record) => file.record = record,
                 }
                 node.done(self.now, job.number, Ok(Addresses::new()));
             } else {
@@ -107,19 +109,19 @@ impl World {
         for (&id, (node, _)) in &mut self.nodes {
             while let Some(output) = node.poll_output() {
                 match output {
-                    Output::Broadcast(bytes) => self.order.push_back((id, bytes)),
-                    Output::Send { to, bytes } => self.links.push_back((id, to, bytes)),
-                    Output::Consider(_) => node.considered(self.against.get(&id).cloned()),
-                    Output::Job(job) => self.jobs.push_back((id, job)),
-                    Output::Apply { .. } => {}
-                    Output::Answer { result, .. } => self.answers.push(result),
-                    Output::Log(line) => self.lines.push(format!("{id}: {line}")),
+                    ConfOutput::Broadcast(bytes) => self.order.push_back((id, bytes)),
+                    ConfOutput::Send { to, bytes } => self.links.push_back((id, to, bytes)),
+                    ConfOutput::Consider(_) => node.considered(self.against.get(&id).cloned()),
+                    ConfOutput::Job(job) => self.jobs.push_back((id, job)),
+                    ConfOutput::Apply { .. } => {}
+                    ConfOutput::Answer { result, .. } => self.answers.push(result),
+                    ConfOutput::Log(line) => self.lines.push(format!("{id}: {line}")),
                 }
             }
         }
     }
 
-    fn ask(&mut self, id: u32, text: &str) -> Result<Change, Objection> {
+    fn ask(&mut self, id: u32, text: &str) -> Result<ConfChange, ConfRejection> {
         let now = self.now;
         self.node(id).ask(now, text.to_owned());
         self.run();
@@ -138,12 +140,12 @@ fn one_text_for_all_or_for_nobody() {
     world.view(&[1, 2, 3], &[]);
     // Longer than the maximum message size.
     let two = text(2, &"x".repeat(600_000));
-    assert_eq!(world.ask(2, &two), Ok(Change { from: 1, to: 2, later: vec![] }));
+    assert_eq!(world.ask(2, &two), Ok(ConfChange { from: 1, to: 2, later: vec![] }));
     assert_eq!(world.texts(), [&two; 3]);
     assert_eq!(world.ask(3, &two).unwrap_err().kind(), "not_newer");
 
     world.against.insert(NodeId(3), "no".into());
-    assert_eq!(world.ask(1, &text(3, "")), Err(Objection::Refused("web3: no".into())));
+    assert_eq!(world.ask(1, &text(3, "")), Err(ConfRejection::Refused("web3: no".into())));
     assert!(world.nodes.values().all(|(_, file)| file.text == two && file.record.prepared.is_none()));
     world.against.clear();
     assert_eq!(world.ask(1, &text(3, "")).unwrap().to, 3);
@@ -160,7 +162,7 @@ fn of_two_at_a_time_one_wins() {
     world.node(1).ask(now, text(3, "at once again"));
     world.run();
     let mut kinds: Vec<&str> =
-        world.answers.iter().map(|a| a.as_ref().map_or_else(Objection::kind, |_| "ok")).collect();
+        world.answers.iter().map(|a| a.as_ref().map_or_else(ConfRejection::kind, |_| "ok")).collect();
     kinds.sort_unstable();
     assert_eq!(kinds, ["busy", "busy", "ok"]);
     let texts = world.texts();
@@ -183,7 +185,7 @@ fn a_member_that_is_lost_before_it_agreed() {
     world.view(&[1, 2], &[1, 2]);
     let said = world.answers.pop().unwrap().unwrap_err().to_string();
     assert_eq!(said, "web3 went before all had agreed: nothing has changed");
-    world.boot(NodeId(3), File { text: one.clone(), record: prepared });
+    world.boot(NodeId(3), StoredConf { text: one.clone(), record: prepared });
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&one; 3]);
     assert!(world.nodes.values().all(|(_, file)| file.record.prepared.is_none()));
@@ -197,11 +199,11 @@ fn a_power_failure_after_all_said_yes() {
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
     world.view(&[1, 2, 3], &[]);
     let ballot = Ballot { epoch: base::Epoch(world.epoch), number: 1 };
-    let prepared = Some(Prepared { ballot, version: Version::of(2, &two), text: two.clone() });
+    let prepared = Some(PreparedConf { ballot, version: ConfVersion::of(2, &two), text: two.clone() });
     // Node 1 had installed the new file. Before it returns, the others work out that it may have.
     for (id, file) in [(1, &two), (2, &one), (3, &one)] {
-        let record = Record { prepared: prepared.clone().filter(|_| id > 1), settled: ballot.epoch };
-        world.boot(NodeId(id), File { text: file.clone(), record });
+        let record = ConfRecord { prepared: prepared.clone().filter(|_| id > 1), settled: ballot.epoch };
+        world.boot(NodeId(id), StoredConf { text: file.clone(), record });
     }
     world.blackout();
     world.view(&[2, 3], &[]);
@@ -221,7 +223,7 @@ fn texts_that_people_made_by_hand() {
 
     // If the version is the same but the text differs, the cluster's text wins.
     world.view(&[1, 2], &[1, 2]);
-    world.boot(NodeId(3), File { text: text(4, "mine"), record: Record::default() });
+    world.boot(NodeId(3), StoredConf { text: text(4, "mine"), record: ConfRecord::default() });
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&text(4, ""); 3]);
     let says = |world: &World, id: u32| {
@@ -231,7 +233,7 @@ fn texts_that_people_made_by_hand() {
 
     // A newer file is proposed to all members. If any member rejects it, the node that has it is not used.
     world.view(&[1, 2], &[1, 2]);
-    world.boot(NodeId(3), File { text: text(9, "mine"), record: Record::default() });
+    world.boot(NodeId(3), StoredConf { text: text(9, "mine"), record: ConfRecord::default() });
     world.against.insert(NodeId(2), "no".into());
     world.view(&[1, 2, 3], &[1, 2]);
     assert!(world.node(1).is_odd(NodeId(3)) && !world.node(1).is_odd(NodeId(2)));
@@ -247,7 +249,7 @@ fn a_number_that_was_given_out_elsewhere() {
     let (one, three) = (text(1, ""), text(3, "of web3 alone"));
     let mut world = World::new([one.clone(), one.clone(), three.clone()]);
     // The other nodes continued, and know only the version of node 3's change.
-    let taken = Taken::from(Version::of(3, &three));
+    let taken = HighestVersion::from(ConfVersion::of(3, &three));
     world.node(1).taken = taken;
     world.node(2).taken = taken;
     world.view(&[1, 2], &[1, 2]);
@@ -257,12 +259,12 @@ fn a_number_that_was_given_out_elsewhere() {
     assert_eq!(world.ask(1, &text(3, "another")), why(3));
     assert_eq!(world.ask(1, &text(2, "")), why(2));
     // A node that does not know that the version is taken learns it from a node that does.
-    world.node(1).taken = Taken::default();
+    world.node(1).taken = HighestVersion::default();
     let said = world.ask(1, &text(3, "another")).unwrap_err();
-    assert!(matches!(&said, Objection::Refused(why) if why.starts_with("web2: Proposed")), "{said}");
+    assert!(matches!(&said, ConfRejection::Refused(why) if why.starts_with("web2: Proposed")), "{said}");
     assert_eq!(world.texts()[..2], [&one; 2]);
     // The configuration comes back with node 3.
-    world.node(1).taken = taken.and(Version::of(4, "lost").into());
+    world.node(1).taken = taken.and(ConfVersion::of(4, "lost").into());
     world.node(2).taken = world.node(1).taken;
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&three; 3]);
@@ -271,14 +273,14 @@ fn a_number_that_was_given_out_elsewhere() {
 
 #[test]
 fn of_two_texts_with_a_number_none_is_free() {
-    let (a, b, next) = (Version::of(3, "a"), Version::of(3, "b"), Version::of(4, "a"));
-    let taken = Taken::from(a);
+    let (a, b, next) = (ConfVersion::of(3, "a"), ConfVersion::of(3, "b"), ConfVersion::of(4, "a"));
+    let taken = HighestVersion::from(a);
     assert!(taken.allows(a) && !taken.allows(b) && taken.allows(next));
     let both = taken.and(b.into());
-    assert_eq!(both, Taken::from(b).and(taken));
+    assert_eq!(both, HighestVersion::from(b).and(taken));
     assert_eq!(both.and(taken), both);
     assert!(!both.allows(a) && !both.allows(b) && both.allows(next));
-    assert_eq!(both.and(next.into()), Taken::from(next));
+    assert_eq!(both.and(next.into()), HighestVersion::from(next));
 }
 
 #[test]

@@ -4,82 +4,82 @@ use base::Epoch;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Ballot, Version};
+use super::{Ballot, ConfVersion};
 
 /// The first byte of a direct message. No membership message starts with it.
-const MARK: u8 = 0xff;
+const DIRECT_MESSAGE_TAG: u8 = 0xff;
 /// The maximum amount of text in one message, which is below the broadcast size limit.
-const PIECE_BYTES: usize = 192 * 1024;
+const CHUNK_BYTES: usize = 192 * 1024;
 
 /// The versions that a member reports at the start of a view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Have {
+pub(super) struct VersionReport {
     /// The version of the member's cluster.conf.
-    pub file: Version,
+    pub file: ConfVersion,
     /// The text that the member prepared without learning the outcome.
-    pub prepared: Option<(Ballot, Version)>,
-    /// See [`super::Record::settled`].
+    pub prepared: Option<(Ballot, ConfVersion)>,
+    /// See [`super::ConfRecord::settled`].
     pub settled: Epoch,
     /// The cluster's version, if the member has followed the previous views.
-    pub current: Option<Version>,
+    pub current: Option<ConfVersion>,
 }
 
 /// A broadcast to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Word {
+pub(super) enum ConfBroadcast {
     Have {
         epoch: Epoch,
-        have: Have,
+        have: VersionReport,
     },
     /// A piece of a proposed text.
     Offer {
         epoch: Epoch,
-        version: Version,
-        piece: Piece,
+        version: ConfVersion,
+        piece: TextChunk,
     },
     Yes(Ballot),
     No(Ballot, String),
     /// The sender has written this version and uses it.
-    Has(Version),
+    Has(ConfVersion),
 }
 
 /// A direct message over a link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Direct {
+pub(super) enum DirectMessage {
     /// Announces the sender's cluster.conf. `valid` says whether its cluster uses that version, as far as the sender knows.
     Here {
-        version: Version,
+        version: ConfVersion,
         valid: bool,
     },
     /// Requests the text of a version.
-    Ask(Version),
+    Ask(ConfVersion),
     Text {
-        version: Version,
-        piece: Piece,
+        version: ConfVersion,
+        piece: TextChunk,
     },
 }
 
 /// A piece of a text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Piece {
+pub(super) struct TextChunk {
     pub first: bool,
     pub last: bool,
     pub text: String,
 }
 
-impl Piece {
+impl TextChunk {
     /// Splits a text into pieces, in order.
-    pub fn all(text: &str) -> Vec<Piece> {
+    pub fn all(text: &str) -> Vec<TextChunk> {
         let mut pieces = Vec::new();
         let mut rest = text;
         loop {
-            let mut end = rest.len().min(PIECE_BYTES);
+            let mut end = rest.len().min(CHUNK_BYTES);
             while !rest.is_char_boundary(end) {
                 end -= 1;
             }
             let (now, later) = rest.split_at(end);
             let (first, last) = (pieces.is_empty(), later.is_empty());
-            pieces.push(Piece { first, last, text: now.to_owned() });
+            pieces.push(TextChunk { first, last, text: now.to_owned() });
             if last {
                 return pieces;
             }
@@ -90,12 +90,12 @@ impl Piece {
 
 /// Reassembles a text from its pieces.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Gathered(Option<String>);
+pub(super) struct TextAssembler(Option<String>);
 
-impl Gathered {
+impl TextAssembler {
     /// Adds a piece, and returns the complete text after the last one. A text that is too long or lacks its first piece is
     /// dropped.
-    pub fn take(&mut self, piece: &Piece) -> Option<String> {
+    pub fn take(&mut self, piece: &TextChunk) -> Option<String> {
         if piece.first {
             self.0 = Some(String::new());
         }
@@ -116,31 +116,31 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     }
 }
 
-impl Word {
+impl ConfBroadcast {
     pub fn encode(&self) -> Vec<u8> {
         // Serializing owned data into a vector cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Word> {
+    pub fn decode(bytes: &[u8]) -> Option<ConfBroadcast> {
         decode(bytes)
     }
 }
 
 /// Whether a link message is about cluster.conf instead of membership.
 pub(crate) fn is_ours(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&MARK)
+    bytes.first() == Some(&DIRECT_MESSAGE_TAG)
 }
 
-impl Direct {
+impl DirectMessage {
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![MARK];
+        let mut bytes = vec![DIRECT_MESSAGE_TAG];
         bytes.extend(postcard::to_stdvec(self).unwrap_or_default());
         bytes
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Direct> {
-        decode(bytes.strip_prefix(&[MARK])?)
+    pub fn decode(bytes: &[u8]) -> Option<DirectMessage> {
+        decode(bytes.strip_prefix(&[DIRECT_MESSAGE_TAG])?)
     }
 }
 
@@ -150,17 +150,17 @@ mod tests {
 
     #[test]
     fn long_texts_go_in_pieces() {
-        for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES * 3] {
+        for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES * 3] {
             let text = format!("ä{}", "€".repeat(length / 3));
-            let mut gathered = Gathered::default();
-            let pieces = Piece::all(&text);
-            assert!(pieces.iter().all(|p| p.text.len() <= PIECE_BYTES));
+            let mut gathered = TextAssembler::default();
+            let pieces = TextChunk::all(&text);
+            assert!(pieces.iter().all(|p| p.text.len() <= CHUNK_BYTES));
             let got: Vec<Option<String>> = pieces.into_iter().map(|p| gathered.take(&p)).collect();
             assert_eq!(got.last().unwrap().as_ref(), Some(&text));
             assert!(got[..got.len() - 1].iter().all(Option::is_none));
         }
-        let piece = |first, last| Piece { first, last, text: "x".repeat(PIECE_BYTES) };
-        let mut gathered = Gathered::default();
+        let piece = |first, last| TextChunk { first, last, text: "x".repeat(CHUNK_BYTES) };
+        let mut gathered = TextAssembler::default();
         assert_eq!(gathered.take(&piece(false, true)), None, "without its beginning");
         gathered.take(&piece(true, false));
         for _ in 0..10 {

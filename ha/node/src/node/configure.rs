@@ -2,14 +2,14 @@
 
 use base::NodeId;
 use ha_conf::ClusterConf;
-use ha_quorum::Case;
+use ha_quorum::QuorumInput;
 
 use super::{Node, fence_cx, last_man, link_cx, peers, rules};
-use crate::configuration::{Addresses, Output as Said};
-use crate::{Cx, Objection, Output, Timing};
+use crate::configuration::{Addresses, ConfOutput as Said};
+use crate::{ConfRejection, Cx, NodeOutput, Timing};
 
 impl Node {
-    /// Proposes a new cluster.conf, which either all members adopt or none. An [`Output::Answer`] with the returned ticket
+    /// Proposes a new cluster.conf, which either all members adopt or none. An [`NodeOutput::Answer`] with the returned ticket
     /// reports the outcome.
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {
         self.look(cx);
@@ -18,7 +18,7 @@ impl Node {
         ticket
     }
 
-    /// Reports the result of an [`Output::Configure`]: the addresses for a [`crate::Work::Prepare`], and an empty map for other
+    /// Reports the result of an [`NodeOutput::Configure`]: the addresses for a [`crate::ConfJobKind::Prepare`], and an empty map for other
     /// jobs.
     pub fn configured(&mut self, cx: &mut Cx<'_>, number: u64, result: Result<Addresses, String>) {
         self.look(cx);
@@ -63,19 +63,19 @@ impl Node {
     }
 
     /// Returns the current text with one node's votes changed and with the next free version. The default node is the local one.
-    pub fn with_votes(&self, name: Option<&str>, votes: u32) -> Result<String, Objection> {
+    pub fn with_votes(&self, name: Option<&str>, votes: u32) -> Result<String, ConfRejection> {
         let node = name.map_or_else(|| self.conf.node(self.me), |name| self.conf.node_named(name));
         let unknown = || format!("cluster.conf has no node {}", name.unwrap_or("like this one"));
-        let node = node.ok_or_else(|| Objection::Refused(unknown()))?;
+        let node = node.ok_or_else(|| ConfRejection::Refused(unknown()))?;
         let taken = self.configuration.taken.number();
         ha_conf::set_votes(self.text(), &node.name, votes, taken)
-            .map_err(|e| Objection::Refused(e.to_string()))
+            .map_err(|e| ConfRejection::Refused(e.to_string()))
     }
 
     /// Executes an output of the configuration state machine.
     pub(super) fn reconfigured(&mut self, cx: &mut Cx<'_>, output: Said) {
         match output {
-            Said::Broadcast(bytes) => self.said.push_back((super::CONFIGURATION, bytes)),
+            Said::Broadcast(bytes) => self.said.push_back((super::CONFIGURATION_GROUP, bytes)),
             Said::Send { to, bytes } => {
                 // A lost message is requested again.
                 let _ = self.links.send(&mut link_cx(cx), to, &bytes);
@@ -88,9 +88,9 @@ impl Node {
                     self.configuration.considered(objection);
                 }
             }
-            Said::Job(job) => self.outputs.push_back(Output::Configure(job)),
+            Said::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
             Said::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
-            Said::Answer { ticket, result } => self.outputs.push_back(Output::Answer { ticket, result }),
+            Said::Answer { ticket, result } => self.outputs.push_back(NodeOutput::Answer { ticket, result }),
             Said::Log(text) => self.log(format!("[CMAN] {text}")),
         }
     }
@@ -186,7 +186,7 @@ impl Node {
         // The previous voters judge the first view, whose members then agree on the new voters.
         for _ in 0..2 {
             let known = [(self.me, quorum.knowledge())];
-            let case = Case { members, left_cleanly: &[], known: &known, continues: true };
+            let case = QuorumInput { members, left_cleanly: &[], known: &known, continues: true };
             let ruling = quorum.judge(&case, device);
             quorum.learn(&ruling.knowledge);
             quorum.installed(members, ruling.quorate, device);

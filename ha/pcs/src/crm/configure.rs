@@ -1,18 +1,18 @@
 //! The `crm configure` commands that change or read existing objects.
 
-use ha_conf::draft::{Beside, Element, is_constraint, is_resource, named_by};
+use ha_conf::draft::{Element, GroupPosition, is_constraint, is_resource, named_by};
 use ha_conf::rm::{is_default, is_property};
 
-use super::define::{self, KINDS, kind_of};
+use super::define::{self, STATEMENT_KINDS, kind_of};
+use crate::arguments::{check_id, role, script, strs, value_of};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse};
-use crate::words::{check_id, role, script, strs, value_of};
-use crate::work::Work;
 
-pub fn verify(work: &mut Work, words: &[String]) -> Result {
+pub fn verify(work: &mut CommandAttempt, words: &[String]) -> Result {
     if words.is_empty() { work.verify() } else { Err(Error::Usage) }
 }
 
-pub fn property(work: &mut Work, words: &[String]) -> Result {
+pub fn property(work: &mut CommandAttempt, words: &[String]) -> Result {
     let all = [work.settings(is_property), work.usual_properties()].concat();
     for name in words {
         let value = value_of(&all, name).ok_or_else(|| format!("Property not set: {name}"))?;
@@ -26,7 +26,7 @@ fn missing(id: &str) -> String {
     format!("object {id} does not exist")
 }
 
-pub fn monitor(work: &mut Work, words: &[String]) -> Result {
+pub fn monitor(work: &mut CommandAttempt, words: &[String]) -> Result {
     let [resource, times] = words else { return Err(Error::Usage) };
     let [(id, role), (interval, timeout)] =
         [resource, times].map(|word| word.split_once(':').unwrap_or((word, "")));
@@ -38,11 +38,11 @@ pub fn monitor(work: &mut Work, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn modgroup(work: &mut Work, words: &[String]) -> Result {
+pub fn modgroup(work: &mut CommandAttempt, words: &[String]) -> Result {
     let (group, id, beside) = match strs(words)[..] {
-        [group, "add", id] => (group, id, Some(Beside::End)),
-        [group, "add", id, "after", other] => (group, id, Some(Beside::After(other))),
-        [group, "add", id, "before", other] => (group, id, Some(Beside::Before(other))),
+        [group, "add", id] => (group, id, Some(GroupPosition::End)),
+        [group, "add", id, "after", other] => (group, id, Some(GroupPosition::After(other))),
+        [group, "add", id, "before", other] => (group, id, Some(GroupPosition::Before(other))),
         [group, "remove", id] => (group, id, None),
         _ => return Err(Error::Usage),
     };
@@ -62,19 +62,19 @@ pub fn modgroup(work: &mut Work, words: &[String]) -> Result {
 }
 
 /// The constraints that refer to a resource, as `kind:id`.
-fn naming(work: &Work, resource: &str) -> Vec<String> {
+fn naming(work: &CommandAttempt, resource: &str) -> Vec<String> {
     let all = work.conf.constraints().into_iter().filter(|(_, own)| named_by(own).any(|id| id == resource));
     all.map(|(id, own)| format!("{}:{id}", own.tag())).collect()
 }
 
-fn tell_retargeted(work: &mut Work, old: &str, new: &str) {
+fn tell_retargeted(work: &mut CommandAttempt, old: &str, new: &str) {
     naming(work, old)
         .iter()
         .for_each(|constraint| work.report.say(format!("modified {constraint} from {old} to {new}")));
 }
 
 /// Refuses to change running resources from under the cluster.
-fn check_stopped(work: &Work, ids: &[String], what: &str) -> Result {
+fn check_stopped(work: &CommandAttempt, ids: &[String], what: &str) -> Result {
     let status = work.around.status().filter(|_| !work.force).unwrap_or_default();
     match ids.iter().find(|id| status.instances.iter().any(|instance| instance.resource == **id)) {
         Some(id) => refuse(format!("resource {id} is running, can't {what} it")),
@@ -82,7 +82,7 @@ fn check_stopped(work: &Work, ids: &[String], what: &str) -> Result {
     }
 }
 
-pub fn rename(work: &mut Work, words: &[String]) -> Result {
+pub fn rename(work: &mut CommandAttempt, words: &[String]) -> Result {
     let [id, new] = words else { return Err(Error::Usage) };
     check_id(new, "id")?;
     if work.conf.is_used(new) {
@@ -101,7 +101,7 @@ pub fn rename(work: &mut Work, words: &[String]) -> Result {
 }
 
 /// Removes a group or clone but keeps its members. The first member inherits the constraints that can apply to it.
-fn dissolve(work: &mut Work, id: &str) -> Result {
+fn dissolve(work: &mut CommandAttempt, id: &str) -> Result {
     if let Some(clone) = work.conf.parent(id) {
         return refuse(format!("{id} is in {}, which is deleted first", clone.id()));
     }
@@ -125,7 +125,7 @@ fn dissolve(work: &mut Work, id: &str) -> Result {
     members.iter().try_for_each(|member| Ok(work.conf.release(member).map(drop)?))
 }
 
-pub fn delete(work: &mut Work, words: &[String]) -> Result {
+pub fn delete(work: &mut CommandAttempt, words: &[String]) -> Result {
     if let Some(id) = words.iter().find(|id| kind_of(work, id).is_none()) {
         return refuse(missing(id));
     }
@@ -149,18 +149,18 @@ pub fn delete(work: &mut Work, words: &[String]) -> Result {
 }
 
 /// Removes all Pacemaker-style configuration, except node modes and fence devices.
-fn wipe(work: &mut Work) {
+fn wipe(work: &mut CommandAttempt) {
     let settings = [work.settings(is_property), work.settings(is_default)].concat();
     let rm = work.conf.rm_mut();
     settings.iter().for_each(|(name, _)| drop(rm.unset(name)));
     rm.take(|child| is_resource(child) || is_constraint(child) || child.tag() == "op-defaults");
 }
 
-fn all_ids(work: &Work) -> Vec<String> {
+fn all_ids(work: &CommandAttempt) -> Vec<String> {
     ha_conf::draft::within(work.conf.rm()).iter().map(|own| own.id().into()).collect()
 }
 
-pub fn erase(work: &mut Work, words: &[String]) -> Result {
+pub fn erase(work: &mut CommandAttempt, words: &[String]) -> Result {
     if !words.is_empty() {
         return Err(Error::Usage);
     }
@@ -169,12 +169,12 @@ pub fn erase(work: &mut Work, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn load(work: &mut Work, words: &[String]) -> Result {
+pub fn load(work: &mut CommandAttempt, words: &[String]) -> Result {
     let [how @ ("update" | "replace"), path] = strs(words)[..] else { return Err(Error::Usage) };
     let (mut statements, mut before) = (Vec::new(), all_ids(work));
     for (line, words) in script(&work.around.read(path)?)? {
         let kind = words[0].replace("master", "ms").replace("collocation", "colocation");
-        match KINDS.iter().position(|own| *own == kind) {
+        match STATEMENT_KINDS.iter().position(|own| *own == kind) {
             Some(rank) => statements.push((rank, line, words)),
             None if kind == "commit" => {}
             None => return refuse(format!("{line}: {kind}: No such command")),
@@ -188,8 +188,10 @@ pub fn load(work: &mut Work, words: &[String]) -> Result {
         wipe(work);
     }
     for (rank, line, words) in statements {
-        let command = super::find("configure", &[KINDS[rank].to_owned()])?.0;
-        command.explained(define::set(work, KINDS[rank], &words[1..])).map_err(|error| error.at(line))?;
+        let command = super::find("configure", &[STATEMENT_KINDS[rank].to_owned()])?.0;
+        command
+            .explained(define::set(work, STATEMENT_KINDS[rank], &words[1..]))
+            .map_err(|error| error.at(line))?;
     }
     before.retain(|id| work.conf.resource(id).is_none());
     check_stopped(work, &before, "delete")

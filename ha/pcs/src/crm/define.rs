@@ -1,18 +1,19 @@
 //! The `crm configure` statements that define objects.
 
-use ha_conf::draft::{Beside, Element, is_clone, named_by};
+use ha_conf::draft::{Element, GroupPosition, is_clone, named_by};
 use ha_conf::rm::Score;
 
 use crate::agents::objections;
-use crate::error::{Error, Result, refuse, refuse_all};
-use crate::surroundings::Surroundings;
-use crate::words::{
-    Pairs, assign, assign_meta, assign_parameters, check_id, meta, pairs, score, sections, strs, take,
+use crate::arguments::{
+    NameValuePairs, assign, assign_meta, assign_parameters, check_id, meta, pairs, score, sections, strs,
+    take,
 };
-use crate::work::{Expected, Work};
+use crate::attempt::{CommandAttempt, ExpectedState};
+use crate::error::{Error, Result, refuse, refuse_all};
+use crate::host_info::HostInfo;
 
 /// The statement kinds in display order, which is also an order in which they can be loaded.
-pub const KINDS: [&str; 12] = [
+pub const STATEMENT_KINDS: [&str; 12] = [
     "node",
     "primitive",
     "group",
@@ -27,8 +28,8 @@ pub const KINDS: [&str; 12] = [
     "op_defaults",
 ];
 
-pub fn new(work: &mut Work, kind: &str, words: &[String]) -> Result {
-    let has_id = KINDS[1..8].contains(&kind);
+pub fn new(work: &mut CommandAttempt, kind: &str, words: &[String]) -> Result {
+    let has_id = STATEMENT_KINDS[1..8].contains(&kind);
     if let Some(id) = words.first().filter(|id| has_id && work.conf.is_used(id)) {
         return refuse(taken(work, kind, id));
     }
@@ -36,7 +37,7 @@ pub fn new(work: &mut Work, kind: &str, words: &[String]) -> Result {
 }
 
 /// The kind of the object with this ID.
-pub fn kind_of(work: &Work, id: &str) -> Option<String> {
+pub fn kind_of(work: &CommandAttempt, id: &str) -> Option<String> {
     let constraint = || work.conf.constraints().into_iter().find(|(own, _)| own == id).map(|(_, own)| own);
     match work.conf.resource(id).or_else(constraint) {
         Some(own) => Some(own.tag().replace("master", "ms")),
@@ -45,7 +46,7 @@ pub fn kind_of(work: &Work, id: &str) -> Option<String> {
     }
 }
 
-fn taken(work: &Work, kind: &str, id: &str) -> String {
+fn taken(work: &CommandAttempt, kind: &str, id: &str) -> String {
     format!(
         "Cannot create {kind} with ID '{id}': Found existing {} with same ID.",
         kind_of(work, id).unwrap_or_default()
@@ -53,7 +54,7 @@ fn taken(work: &Work, kind: &str, id: &str) -> String {
 }
 
 /// Creates the object that the statement describes, replacing any object with the same ID.
-pub fn set(work: &mut Work, kind: &str, words: &[String]) -> Result {
+pub fn set(work: &mut CommandAttempt, kind: &str, words: &[String]) -> Result {
     match kind {
         "node" => return node(work, words),
         "fencing_topology" => return topology(work, words),
@@ -81,7 +82,7 @@ pub fn set(work: &mut Work, kind: &str, words: &[String]) -> Result {
 }
 
 /// Parses names and values, skipping the ID that their set has in a CIB.
-fn settings(words: &[String]) -> Result<Pairs> {
+fn settings(words: &[String]) -> Result<NameValuePairs> {
     let is_id = |word: &String| word.starts_with("$id=") || (word.ends_with(':') && !word.contains('='));
     match &words[usize::from(words.first().is_some_and(is_id))..] {
         [] => Err(Error::Usage),
@@ -89,7 +90,7 @@ fn settings(words: &[String]) -> Result<Pairs> {
     }
 }
 
-fn node(work: &mut Work, words: &[String]) -> Result {
+fn node(work: &mut CommandAttempt, words: &[String]) -> Result {
     let (first, more) = sections(words, &["attributes"]);
     let ([name] | [_, name]) = first else { return Err(Error::Usage) };
     let mut given = Element::new("node");
@@ -105,7 +106,7 @@ fn node(work: &mut Work, words: &[String]) -> Result {
     ["standby", "maintenance"].iter().try_for_each(|mode| work.switch_node(name, mode, given.is_on(mode)))
 }
 
-fn topology(work: &mut Work, words: &[String]) -> Result {
+fn topology(work: &mut CommandAttempt, words: &[String]) -> Result {
     let all: Vec<String> = work.conf.nodes().map(|node| node.text("name").into()).collect();
     let (mut meant, mut wanted) = (all.clone(), Vec::new());
     for word in words {
@@ -136,16 +137,16 @@ fn topology(work: &mut Work, words: &[String]) -> Result {
 }
 
 /// Expands an agent's name. Without a provider, it is `heartbeat`, or `plinth` if only that provider has the agent.
-pub fn agent_name(around: &dyn Surroundings, name: &str) -> String {
+pub fn agent_name(around: &dyn HostInfo, name: &str) -> String {
     let ([bare] | ["ocf", bare]) = name.split(':').collect::<Vec<_>>()[..] else { return name.into() };
     let [usual, ours] = ["heartbeat", "plinth"].map(|provider| format!("ocf:{provider}:{bare}"));
     if around.agent(&usual).is_err() && around.agent(&ours).is_ok() { ours } else { usual }
 }
 
-fn primitive(work: &mut Work, id: &str, words: &[String]) -> Result {
+fn primitive(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
     let [agent, rest @ ..] = words else { return Err(Error::Usage) };
     let (first, more) = sections(rest, &["params", "meta", "op", "operations", "utilization"]);
-    let (mut given, mut meta, mut ops) = (pairs(first)?, Pairs::new(), Vec::new());
+    let (mut given, mut meta, mut ops) = (pairs(first)?, NameValuePairs::new(), Vec::new());
     meta.extend(take(&mut given, "description").map(|text| ("description".into(), text)));
     for (keyword, own) in more {
         match (keyword, own) {
@@ -169,7 +170,8 @@ fn primitive(work: &mut Work, id: &str, words: &[String]) -> Result {
     if let Some(agent) = agent.strip_prefix("stonith:") {
         let old =
             crate::fencing::parameters(&work.conf, id).into_iter().map(|(name, _)| (name, String::new()));
-        let lacking: Pairs = old.filter(|(name, _)| given.iter().all(|(own, _)| own != name)).collect();
+        let lacking: NameValuePairs =
+            old.filter(|(name, _)| given.iter().all(|(own, _)| own != name)).collect();
         meta.retain(|(name, value)| name != "target-role" || value != "Started");
         return work.set_stonith(id, agent, [lacking, given].concat(), meta, !ops.is_empty());
     }
@@ -183,12 +185,12 @@ fn primitive(work: &mut Work, id: &str, words: &[String]) -> Result {
         Ok(old) => *old = new,
         Err(_) => work.conf.add(new),
     }
-    work.expect(id, Expected::Anything);
+    work.expect(id, ExpectedState::Anything);
     check(work, id, &agent, &given)
 }
 
 /// Validates the parameters against the agent's metadata.
-pub fn check(work: &mut Work, id: &str, agent: &str, given: &Pairs) -> Result {
+pub fn check(work: &mut CommandAttempt, id: &str, agent: &str, given: &NameValuePairs) -> Result {
     let found = match work.around.agent(agent) {
         Ok(told) => objections(&work.conf, id, &told, given),
         Err(why) if work.force => {
@@ -214,7 +216,12 @@ pub fn check(work: &mut Work, id: &str, agent: &str, given: &Pairs) -> Result {
 }
 
 /// Parses the members and attributes of a group or clone.
-fn contents<'a>(work: &Work, kind: &str, id: &str, words: &'a [String]) -> Result<(Vec<&'a str>, Pairs)> {
+fn contents<'a>(
+    work: &CommandAttempt,
+    kind: &str,
+    id: &str,
+    words: &'a [String],
+) -> Result<(Vec<&'a str>, NameValuePairs)> {
     let (first, more) = sections(words, &["meta", "params"]);
     let (members, own) = first.split_at(first.iter().take_while(|word| !word.contains('=')).count());
     let all: Vec<String> = more.into_iter().flat_map(|(_, own)| own).chain(own).cloned().collect();
@@ -232,7 +239,7 @@ fn contents<'a>(work: &Work, kind: &str, id: &str, words: &'a [String]) -> Resul
 }
 
 /// Replaces all of the resource's meta attributes with `given`.
-fn replace_meta(work: &mut Work, id: &str, given: &Pairs) -> Result {
+fn replace_meta(work: &mut CommandAttempt, id: &str, given: &NameValuePairs) -> Result {
     let resource = work.conf.resource_mut(id)?;
     for (name, _) in meta(resource).iter().filter(|(name, _)| given.iter().all(|(own, _)| own != name)) {
         resource.unset(name);
@@ -240,11 +247,11 @@ fn replace_meta(work: &mut Work, id: &str, given: &Pairs) -> Result {
     assign_meta(resource, given)
 }
 
-fn group(work: &mut Work, id: &str, words: &[String]) -> Result {
+fn group(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
     let (members, given) = contents(work, "group", id, words)?;
     let old: Vec<String> = work.family(id).split_off(1);
     if old != members {
-        work.conf.group(id, &members, Beside::End)?;
+        work.conf.group(id, &members, GroupPosition::End)?;
         old.iter()
             .filter(|old| !members.contains(&old.as_str()))
             .try_for_each(|old| work.conf.release(old).map(drop))?;
@@ -252,7 +259,7 @@ fn group(work: &mut Work, id: &str, words: &[String]) -> Result {
     replace_meta(work, id, &given)
 }
 
-fn clone(work: &mut Work, tag: &str, id: &str, words: &[String]) -> Result {
+fn clone(work: &mut CommandAttempt, tag: &str, id: &str, words: &[String]) -> Result {
     if words.first().is_some_and(|inner| work.passes_over(inner, "a clone")) {
         return Ok(());
     }
@@ -270,7 +277,7 @@ fn clone(work: &mut Work, tag: &str, id: &str, words: &[String]) -> Result {
     replace_meta(work, id, &given)
 }
 
-fn put(work: &mut Work, mut new: Element, options: &[String]) -> Result {
+fn put(work: &mut CommandAttempt, mut new: Element, options: &[String]) -> Result {
     let options: Vec<String> = options.iter().map(|word| word.trim_start_matches('$').to_owned()).collect();
     let mut options = pairs(&options)?;
     take(&mut options, "id");
@@ -299,7 +306,7 @@ fn split(words: &[String]) -> Result<(Vec<String>, Vec<String>)> {
     Ok(words.iter().cloned().partition(|word| !word.contains('=')))
 }
 
-fn location(work: &mut Work, id: &str, words: &[String]) -> Result {
+fn location(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
     let (plain, options) = split(words)?;
     let (resource, score, node) = match strs(&plain)[..] {
         [resource, score, node] | [resource, "rule", score, "#uname", "eq", node] => (resource, score, node),
@@ -316,7 +323,7 @@ fn location(work: &mut Work, id: &str, words: &[String]) -> Result {
 }
 
 /// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `more` to the part after its colon.
-fn side(work: &Work, constraint: Element, word: &str, [name, more]: [&str; 2]) -> Element {
+fn side(work: &CommandAttempt, constraint: Element, word: &str, [name, more]: [&str; 2]) -> Element {
     match word.rsplit_once(':').filter(|_| !work.conf.has_tree(word)) {
         Some((id, how)) => constraint.with(name, id).with(more, how),
         None => constraint.with(name, word),
@@ -324,7 +331,11 @@ fn side(work: &Work, constraint: Element, word: &str, [name, more]: [&str; 2]) -
 }
 
 /// Returns each pair of adjacent resources with the ID of its constraint.
-fn neighbours<'a>(work: &mut Work, id: &str, all: &'a [String]) -> Result<Vec<(String, &'a [String])>> {
+fn neighbours<'a>(
+    work: &mut CommandAttempt,
+    id: &str,
+    all: &'a [String],
+) -> Result<Vec<(String, &'a [String])>> {
     if all.len() > 2 {
         work.report.warn(format!(
             "{id}: there are no resource sets: each two neighbours get a constraint of their own"
@@ -340,7 +351,7 @@ fn neighbours<'a>(work: &mut Work, id: &str, all: &'a [String]) -> Result<Vec<(S
     }
 }
 
-fn colocation(work: &mut Work, id: &str, words: &[String]) -> Result {
+fn colocation(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
     let (plain, options) = split(words)?;
     let [score, all @ ..] = &plain[..] else { return Err(Error::Usage) };
     for (id, two) in neighbours(work, id, all)? {
@@ -353,7 +364,7 @@ fn colocation(work: &mut Work, id: &str, words: &[String]) -> Result {
     Ok(())
 }
 
-fn order(work: &mut Work, id: &str, words: &[String]) -> Result {
+fn order(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
     let (plain, options) = split(words)?;
     let (kind, all) = match &plain[..] {
         [kind, all @ ..] if ["Mandatory:", "Optional:", "Serialize:"].contains(&kind.as_str()) => {

@@ -1,38 +1,39 @@
 //! `crm`, with the syntax and messages of crmsh 4.
 
+mod commands;
 mod configure;
 mod define;
 mod operate;
 mod show;
-mod table;
 
 use std::io::{BufRead, IsTerminal, Read};
 
 use tool::Terminal;
-use tool::getopt::{Grammar, Item, JSON, Long, parse};
+use tool::getopt::{JSON, LongOption, OptionSpec, ParsedOption, parse};
 
-use self::table::{COMMANDS, Command, Run};
+use self::commands::{COMMANDS, CrmCommand, CrmHandler};
+use crate::arguments::{script, without_padding};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse};
-use crate::running::LONG;
-use crate::session::{Mode, Session, Voice};
-use crate::words::{script, without_padding};
-use crate::work::Work;
+use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
+use crate::session::{CommonOptions, MessagePrefixes, Session};
 
-const VOICE: Voice = Voice { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
+const MESSAGE_PREFIXES: MessagePrefixes =
+    MessagePrefixes { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
 const LEVELS: [&str; 5] = ["configure", "resource", "node", "ra", "cluster"];
 /// Maximum number of commands that have been read but not yet committed.
 const PENDING_MAX: usize = 32_768;
 
-const LONG_OPTIONS: &[Long] = &[
-    Long::value("file", 'f'),
-    Long::value("cib", 'c'),
-    Long::value("display", 'D'),
-    Long::flag("force", 'F'),
-    Long::flag("wait", 'w'),
-    Long::flag("dry-run", 'S'),
-    Long::flag("simulate", 'S'),
-    Long::flag("version", 'V'),
-    Long::flag("help", 'h'),
+const LONG_OPTIONS: &[LongOption] = &[
+    LongOption::value("file", 'f'),
+    LongOption::value("cib", 'c'),
+    LongOption::value("display", 'D'),
+    LongOption::flag("force", 'F'),
+    LongOption::flag("wait", 'w'),
+    LongOption::flag("dry-run", 'S'),
+    LongOption::flag("simulate", 'S'),
+    LongOption::flag("version", 'V'),
+    LongOption::flag("help", 'h'),
 ];
 
 const USAGE: &str = "Usage: crm [OPTION...] [LEVEL] [COMMAND...]
@@ -67,45 +68,51 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let marked = args.iter().map(|arg| if is_option(&arg) { arg.clone() } else { format!(" {arg}") });
     let line: Vec<String> = std::iter::once("crm".to_owned()).chain(marked.skip(1)).collect();
-    let parsed = parse(&line, &Grammar { long: LONG_OPTIONS, ..Grammar::short("f:c:D:Fwh") });
+    let parsed = parse(&line, &OptionSpec { long: LONG_OPTIONS, ..OptionSpec::short("f:c:D:Fwh") });
     let unmarked = |word: String| word.strip_prefix(' ').map_or_else(|| word.clone(), Into::into);
     let mut words: Vec<String> = parsed.operands.into_iter().map(unmarked).collect();
-    let mut mode = Mode {
+    let mut mode = CommonOptions {
         file: t.variable("CIB_file").filter(|file| !file.is_empty()).map(Into::into),
-        ..Mode::default()
+        ..CommonOptions::default()
     };
     let (mut file, mut read) = (None, Ok(()));
     for item in parsed.items {
         match item {
-            Item::Option('f', path) => file = path.map(unmarked),
-            Item::Option('F', _) => mode.force = true,
-            Item::Option('w', _) => mode.wait = Some(LONG),
-            Item::Option('S', _) => mode.dry_run = true,
-            Item::Option(JSON, _) => mode.json = true,
-            Item::Option('h', _) => words.push("help".into()),
-            Item::Option('V', _) => words = vec!["version".into()],
-            Item::Option('c', _) => {
+            ParsedOption::Option('f', path) => file = path.map(unmarked),
+            ParsedOption::Option('F', _) => mode.force = true,
+            ParsedOption::Option('w', _) => mode.wait = Some(DEFAULT_WAIT_TIMEOUT),
+            ParsedOption::Option('S', _) => mode.dry_run = true,
+            ParsedOption::Option(JSON, _) => mode.json = true,
+            ParsedOption::Option('h', _) => words.push("help".into()),
+            ParsedOption::Option('V', _) => words = vec!["version".into()],
+            ParsedOption::Option('c', _) => {
                 read = refuse(
                     "there are no shadow CIBs: CIB_file=FILE works on a copy that `pcs cluster cib FILE` makes",
                 );
             }
             // There are no colours to switch off.
-            Item::Option('D', _) => {}
-            Item::Option(other, _) => read = refuse(format!("option -{other} is not supported")),
-            Item::Bad(message) => read = refuse(message),
+            ParsedOption::Option('D', _) => {}
+            ParsedOption::Option(other, _) => read = refuse(format!("option -{other} is not supported")),
+            ParsedOption::Bad(message) => read = refuse(message),
         }
     }
-    let mut shell =
-        Shell { session: Session::new(t, mode, VOICE), level: "", number: 0, pending: Vec::new() };
+    let mut shell = CrmShell {
+        session: Session::new(t, mode, MESSAGE_PREFIXES),
+        level: "",
+        number: 0,
+        pending: Vec::new(),
+    };
     let done = read.and_then(|()| shell.run(&words, file.as_deref()));
     shell.session.end(&done, USAGE)
 }
 
 /// Runs a command as far as it can run without access to the host.
-pub fn rehearse(work: &mut Work, words: &[String]) -> Result {
+pub fn rehearse(work: &mut CommandAttempt, words: &[String]) -> Result {
     let (level, words) = level_of(words).ok_or(Error::Usage)?;
     match find(level, words)? {
-        (Command { run: Run::Change(change) | Run::Show(change), .. }, words) => change(work, words),
+        (CrmCommand { run: CrmHandler::Change(change) | CrmHandler::Show(change), .. }, words) => {
+            change(work, words)
+        }
         _ => Err(Error::Usage),
     }
 }
@@ -117,7 +124,7 @@ fn level_of(words: &[String]) -> Option<(&'static str, &[String])> {
 }
 
 /// Finds a command by its name or by an unambiguous prefix.
-fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static Command, &'a [String])> {
+fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static CrmCommand, &'a [String])> {
     let (name, rest) = words.split_first().ok_or(Error::Usage)?;
     let of_level = || COMMANDS.iter().filter(|command| command.level == level);
     let mut begun =
@@ -129,33 +136,33 @@ fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static Command, &'a [
 }
 
 fn help(level: &str) -> String {
-    let entry = |command: &Command| format!("  {}\n      {}\n", command.usage(), command.about);
+    let entry = |command: &CrmCommand| format!("  {}\n      {}\n", command.usage(), command.about);
     let own: String = COMMANDS.iter().filter(|command| command.level == level).map(entry).collect();
     if level.is_empty() { USAGE.into() } else { format!("Usage:\n{own}") }
 }
 
 /// A configuration command, with its arguments and its line number.
-type Step = (&'static Command, Vec<String>, usize);
+type PendingCommand = (&'static CrmCommand, Vec<String>, usize);
 
-fn apply(work: &mut Work, steps: &[Step]) -> Result {
+fn apply(work: &mut CommandAttempt, steps: &[PendingCommand]) -> Result {
     for (command, words, line) in steps {
-        if let Run::Change(change) | Run::Show(change) = command.run {
+        if let CrmHandler::Change(change) | CrmHandler::Show(change) = command.run {
             command.explained(change(work, words)).map_err(|error| error.at(*line))?;
         }
     }
     Ok(())
 }
 
-struct Shell<'s, 't> {
+struct CrmShell<'s, 't> {
     session: Session<'s, 't>,
     level: &'static str,
     /// The number of the script line that is being read.
     number: usize,
     /// The `configure` changes that are waiting for `commit`.
-    pending: Vec<Step>,
+    pending: Vec<PendingCommand>,
 }
 
-impl Shell<'_, '_> {
+impl CrmShell<'_, '_> {
     fn run(&mut self, words: &[String], file: Option<&str>) -> Result {
         let reads = words.is_empty() || level_of(words).is_some_and(|(_, rest)| rest.is_empty());
         self.line(words, false)?;
@@ -207,7 +214,9 @@ impl Shell<'_, '_> {
                 }
                 Ok(_) => return Ok(()),
                 Err(Error::Said(all)) if typed => {
-                    all.iter().for_each(|one| self.session.t.complain(&format!("{}{one}\n", VOICE.error)));
+                    all.iter().for_each(|one| {
+                        self.session.t.complain(&format!("{}{one}\n", MESSAGE_PREFIXES.error))
+                    });
                 }
                 Err(error) => return Err(error),
             }
@@ -249,27 +258,27 @@ impl Shell<'_, '_> {
         Ok(true)
     }
 
-    fn command(&mut self, (command, words): (&'static Command, &[String]), typed: bool) -> Result {
+    fn command(&mut self, (command, words): (&'static CrmCommand, &[String]), typed: bool) -> Result {
         let step = [(command, words.to_vec(), self.number)];
-        let both = |work: &mut Work| {
+        let both = |work: &mut CommandAttempt| {
             apply(work, &self.pending)?;
-            work.report = crate::work::Report::default();
+            work.report = crate::attempt::CommandReport::default();
             apply(work, &step)
         };
         match command.run {
-            Run::Ask(ask) => return command.explained(ask(&mut self.session, words)),
-            Run::Show(_) => {
+            CrmHandler::Ask(ask) => return command.explained(ask(&mut self.session, words)),
+            CrmHandler::Show(_) => {
                 let report = self.session.try_out(&both)?;
                 self.session.report.append(report);
             }
-            Run::Change(_) if command.level != "configure" => {
+            CrmHandler::Change(_) if command.level != "configure" => {
                 self.commit()?;
                 self.session.work(&|work| apply(work, &step))?;
             }
-            Run::Change(_) if self.pending.len() >= PENDING_MAX => {
+            CrmHandler::Change(_) if self.pending.len() >= PENDING_MAX => {
                 return refuse(format!("more than {PENDING_MAX} changes without a commit"));
             }
-            Run::Change(_) => {
+            CrmHandler::Change(_) => {
                 if typed {
                     self.session.try_out(&both)?;
                 }

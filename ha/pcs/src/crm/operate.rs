@@ -1,18 +1,18 @@
 //! The `resource`, `node` and `ra` levels of `crm`.
 
-use ha_ctl::mon::{self, Show};
+use ha_ctl::mon::{self, MonitorLayout};
 
 use super::define::{agent_name, check};
+use crate::arguments::{assign_meta, assign_parameters, lifetime, meta, parameters, strs, value_of};
+use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse};
-use crate::moves::{Order, is_promotable};
-use crate::pcs::catalog::{tell, tell_of};
+use crate::host_info::LocalHost;
+use crate::moves::{MoveRequest, is_promotable};
+use crate::pcs::agent_catalog::{tell, tell_of};
 use crate::session::Session;
-use crate::surroundings::Machine;
-use crate::words::{assign_meta, assign_parameters, lifetime, meta, parameters, strs, value_of};
-use crate::work::{Expected, Work};
 
 pub fn status(session: &mut Session, words: &[String]) -> Result {
-    let mut show = Show { inactive: true, ..Show::default() };
+    let mut show = MonitorLayout { inactive: true, ..MonitorLayout::default() };
     for word in strs(words) {
         match word {
             "full" | "failcounts" => show.failcounts = true,
@@ -40,7 +40,7 @@ fn missing(id: &str) -> String {
 
 /// Sets a meta attribute on each resource, and removes it from everything inside the resource. For a resource directly inside a
 /// clone, the attribute is set on the clone.
-pub fn switch(work: &mut Work, words: &[String], name: &str, value: &str) -> Result {
+pub fn switch(work: &mut CommandAttempt, words: &[String], name: &str, value: &str) -> Result {
     for id in words {
         work.resource(id, missing(id))?;
         let own = work
@@ -56,7 +56,7 @@ pub fn switch(work: &mut Work, words: &[String], name: &str, value: &str) -> Res
     if words.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
 
-pub fn target(work: &mut Work, words: &[String], role: &str) -> Result {
+pub fn target(work: &mut CommandAttempt, words: &[String], role: &str) -> Result {
     switch(work, words, "target-role", role)?;
     for id in words {
         if role.ends_with("romoted") && !work.conf.clone_of(id).is_some_and(is_promotable) {
@@ -65,12 +65,12 @@ pub fn target(work: &mut Work, words: &[String], role: &str) -> Result {
         if role != "Stopped" {
             work.warn_of_others(id, "target-role", &["Stopped"]);
         }
-        work.expect(id, if role == "Stopped" { Expected::Stopped } else { Expected::Running });
+        work.expect(id, if role == "Stopped" { ExpectedState::Stopped } else { ExpectedState::Running });
     }
     Ok(())
 }
 
-pub fn maintenance(work: &mut Work, words: &[String]) -> Result {
+pub fn maintenance(work: &mut CommandAttempt, words: &[String]) -> Result {
     match strs(words)[..] {
         [_] | [_, "on" | "true"] => switch(work, &words[..1], "maintenance", "true"),
         [_, "off" | "false"] => switch(work, &words[..1], "maintenance", "false"),
@@ -82,7 +82,7 @@ pub fn restart(session: &mut Session, words: &[String]) -> Result {
     if words.is_empty() { Err(Error::Usage) } else { words.iter().try_for_each(|id| session.restart(id)) }
 }
 
-fn order<'a>(work: &Work, words: &'a [String]) -> Result<Order<'a>> {
+fn order<'a>(work: &CommandAttempt, words: &'a [String]) -> Result<MoveRequest<'a>> {
     let mut words = strs(words);
     words.pop_if(|last| *last == "force");
     let (id, node, time) = match words[..] {
@@ -92,15 +92,15 @@ fn order<'a>(work: &Work, words: &'a [String]) -> Result<Order<'a>> {
         [id, node, time] => (id, Some(node), Some(time)),
         _ => return Err(Error::Usage),
     };
-    Ok(Order { id, node, promoted: false, lifetime: time.map(lifetime).transpose()? })
+    Ok(MoveRequest { id, node, promoted: false, lifetime: time.map(lifetime).transpose()? })
 }
 
-fn tell_left(work: &mut Work, what: &str, id: &str, node: &str) {
+fn tell_left(work: &mut CommandAttempt, what: &str, id: &str, node: &str) {
     work.report.say(format!("{what} constraint created for {id} to {node}"));
     work.report.say(format!("Use `crm resource clear {id}` to remove this constraint"));
 }
 
-pub fn pin(work: &mut Work, words: &[String]) -> Result {
+pub fn pin(work: &mut CommandAttempt, words: &[String]) -> Result {
     let mut order = order(work, words)?;
     order.promoted = work.conf.clone_of(order.id).is_some_and(is_promotable);
     match order.node {
@@ -109,14 +109,14 @@ pub fn pin(work: &mut Work, words: &[String]) -> Result {
     }
 }
 
-pub fn ban(work: &mut Work, words: &[String]) -> Result {
+pub fn ban(work: &mut CommandAttempt, words: &[String]) -> Result {
     let order = order(work, words)?;
     work.ban(order).map(|(_, node)| tell_left(work, "Ban", order.id, &node))
 }
 
-pub fn clear(work: &mut Work, words: &[String]) -> Result {
+pub fn clear(work: &mut CommandAttempt, words: &[String]) -> Result {
     let [id] = words else { return Err(Error::Usage) };
-    work.clear(Order { id, node: None, promoted: false, lifetime: None }, false)?;
+    work.clear(MoveRequest { id, node: None, promoted: false, lifetime: None }, false)?;
     work.report.say(format!("Removed migration constraints for {id}"));
     Ok(())
 }
@@ -130,7 +130,7 @@ pub fn cleanup(session: &mut Session, words: &[String]) -> Result {
     }
 }
 
-pub fn attribute(work: &mut Work, words: &[String], is_meta: bool) -> Result {
+pub fn attribute(work: &mut CommandAttempt, words: &[String], is_meta: bool) -> Result {
     let (id, name, value) = match strs(words)[..] {
         [id, "set", name, value] => (id, name, Some(value)),
         [id, "delete", name] => (id, name, Some("")),
@@ -156,7 +156,7 @@ pub fn attribute(work: &mut Work, words: &[String], is_meta: bool) -> Result {
     }
 }
 
-pub fn node(work: &mut Work, words: &[String], mode: &str, on: bool) -> Result {
+pub fn node(work: &mut CommandAttempt, words: &[String], mode: &str, on: bool) -> Result {
     let mut nodes = words.to_vec();
     match nodes.pop_if(|last| last == "forever" || last == "reboot") {
         Some(lifetime) if lifetime == "reboot" => {
@@ -193,7 +193,7 @@ pub fn classes(session: &mut Session, words: &[String]) -> Result {
 
 pub fn agents(session: &mut Session, words: &[String]) -> Result {
     let all = match strs(words)[..] {
-        ["stonith"] => crate::pcs::catalog::all_fence_agents(),
+        ["stonith"] => crate::pcs::agent_catalog::all_fence_agents(),
         [class, ..] if !ha_agents::standards().contains(&class) => {
             return refuse(format!("class {class} does not exist"));
         }
@@ -216,7 +216,7 @@ pub fn providers(session: &mut Session, words: &[String]) -> Result {
 pub fn describe(session: &mut Session, words: &[String]) -> Result {
     let [name] = words else { return Err(Error::Usage) };
     match name.strip_prefix("stonith:") {
-        Some(name) => crate::pcs::catalog::tell_of_fence_agent(session, name, false),
-        None => tell_of(session, &agent_name(&Machine::new(&session.t.root, false), name), false),
+        Some(name) => crate::pcs::agent_catalog::tell_of_fence_agent(session, name, false),
+        None => tell_of(session, &agent_name(&LocalHost::new(&session.t.root, false), name), false),
     }
 }

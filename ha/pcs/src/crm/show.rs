@@ -4,25 +4,25 @@ use ha_conf::draft::{Element, within};
 use ha_conf::rm::{Score, is_default, is_property};
 use serde_json::json;
 
-use super::define::KINDS;
+use super::define::STATEMENT_KINDS;
+use crate::arguments::{NameValuePairs, attributes, meta, parameters, quote};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse};
-use crate::words::{Pairs, attributes, meta, parameters, quote};
-use crate::work::Work;
 
 /// A statement's kind, ID and lines.
 type Statement = (&'static str, String, Vec<String>);
 
-fn spelled(pairs: &Pairs) -> String {
+fn spelled(pairs: &NameValuePairs) -> String {
     pairs.iter().map(|(name, value)| format!(" {name}={}", quote(value))).collect()
 }
 
 /// Formats a line for `keyword`, unless `pairs` is empty.
-fn part(keyword: &str, pairs: &Pairs) -> Option<String> {
+fn part(keyword: &str, pairs: &NameValuePairs) -> Option<String> {
     (!pairs.is_empty()).then(|| format!("{keyword}{}", spelled(pairs)))
 }
 
 fn resource(own: &Element) -> Statement {
-    let kind = KINDS.into_iter().find(|kind| *kind == own.tag()).unwrap_or("ms");
+    let kind = STATEMENT_KINDS.into_iter().find(|kind| *kind == own.tag()).unwrap_or("ms");
     let what = match own.get("agent") {
         Some(agent) => agent.trim_start_matches("ocf:heartbeat:").to_owned(),
         None => own.children().map(Element::id).collect::<Vec<_>>().join(" "),
@@ -78,7 +78,7 @@ fn constraint(id: &str, own: &Element) -> Statement {
     (kind, id.into(), vec![format!("{kind} {id} {said}")])
 }
 
-fn fencing(work: &Work) -> Vec<Statement> {
+fn fencing(work: &CommandAttempt) -> Vec<Statement> {
     let device = |device: &Element| {
         let name = device.text("name");
         let mut lines = vec![format!("primitive {name} stonith:{}", device.text("agent"))];
@@ -97,7 +97,7 @@ fn fencing(work: &Work) -> Vec<Statement> {
     all
 }
 
-fn statements(work: &Work) -> Vec<Statement> {
+fn statements(work: &CommandAttempt) -> Vec<Statement> {
     let node = |node: &Element| {
         let name = node.text("name");
         let modes = ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in(name, mode));
@@ -121,11 +121,11 @@ fn statements(work: &Work) -> Vec<Statement> {
         let lines = pairs.iter().map(|(name, value)| format!("{name}={}", quote(value)));
         all.push((kind, id.into(), std::iter::once(format!("{kind} {id}:")).chain(lines).collect()));
     }
-    all.sort_by_key(|(kind, id, _)| (KINDS.iter().position(|own| own == kind), id.clone()));
+    all.sort_by_key(|(kind, id, _)| (STATEMENT_KINDS.iter().position(|own| own == kind), id.clone()));
     all
 }
 
-pub fn show(work: &mut Work, words: &[String]) -> Result {
+pub fn show(work: &mut CommandAttempt, words: &[String]) -> Result {
     let mut all = statements(work);
     let is =
         |(kind, id, _): &Statement, word: &String| id == word || word.strip_prefix("type:") == Some(kind);
@@ -145,6 +145,6 @@ pub fn show(work: &mut Work, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn nodes(work: &mut Work, words: &[String]) -> Result {
+pub fn nodes(work: &mut CommandAttempt, words: &[String]) -> Result {
     if words.is_empty() { show(work, &["type:node".into()]) } else { Err(Error::Usage) }
 }

@@ -5,17 +5,17 @@ use std::path::Path;
 use ha_conf::draft::{Draft, within};
 use serde_json::json;
 
-use super::line::Line;
+use super::command_line::PcsCommandLine;
+use crate::arguments::strs;
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, quoted, refuse};
 use crate::session::{Session, write};
-use crate::words::strs;
-use crate::work::Work;
 
-pub fn start(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn start(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     session.join(words, line.has("--all"))
 }
 
-pub fn stop(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn stop(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     session.leave(words, line.has("--all"))
 }
 
@@ -29,7 +29,7 @@ fn without_scope(words: &[String]) -> Result<Vec<&str>> {
     }
 }
 
-pub fn cib(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn cib(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     let text = session.text()?;
     match without_scope(words)?[..] {
         [] => {
@@ -43,7 +43,7 @@ pub fn cib(session: &mut Session, _: &Line, words: &[String]) -> Result {
     }
 }
 
-fn open(work: &Work, path: &str) -> Result<Draft> {
+fn open(work: &CommandAttempt, path: &str) -> Result<Draft> {
     let copy = Draft::open(&work.around.read(path)?).map_err(|problem| format!("{path}: {problem}"))?;
     let (name, own) = (copy.cluster().text("name"), work.conf.cluster().text("name"));
     match copy.cluster().tag() {
@@ -55,7 +55,7 @@ fn open(work: &Work, path: &str) -> Result<Draft> {
     }
 }
 
-pub fn push(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn push(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let (path, original) = match without_scope(words)?[..] {
         [path] => (path, None),
         [path, other] => (path, Some(other.strip_prefix("diff-against=").ok_or(Error::Usage)?)),
@@ -101,7 +101,7 @@ pub fn push(work: &mut Work, line: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn config(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn config(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
     let (name, mut nodes) = (work.conf.cluster().text("name"), Vec::new());
     work.report.line(format!("Cluster Name: {name}\nNodes:"));
@@ -115,6 +115,6 @@ pub fn config(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn verify(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn verify(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words).and_then(|()| work.verify())
 }

@@ -3,17 +3,17 @@
 use ha_conf::draft::{Element, constraint_id, named_by};
 use ha_conf::rm::Score;
 
-use super::line::Line;
-use super::listing;
+use super::command_line::PcsCommandLine;
+use super::constraint_listing;
+use crate::arguments::{NameValuePairs, assign, check_id, pairs, role, score, sections, strs, take};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse, refuse_all};
-use crate::words::{Pairs, assign, check_id, pairs, role, score, sections, strs, take};
-use crate::work::Work;
 
 const ACTIONS: [&str; 4] = ["start", "stop", "promote", "demote"];
 /// The attributes that come from positional arguments rather than from options.
-const FIXED: [&str; 5] = ["rsc", "with-rsc", "node", "first", "then"];
+const POSITIONAL_ATTRIBUTES: [&str; 5] = ["rsc", "with-rsc", "node", "first", "then"];
 
-fn check_resource(work: &Work, id: &str) -> Result {
+fn check_resource(work: &CommandAttempt, id: &str) -> Result {
     if work.conf.resource(id).is_none() && !work.conf.has_tree(id) {
         return refuse(format!("Resource '{id}' does not exist"));
     }
@@ -31,15 +31,15 @@ fn essence(constraint: &Element) -> Vec<&str> {
     let roles =
         ["role", "rsc-role", "with-rsc-role"].map(|name| role(constraint.text(name)).unwrap_or("Started"));
     let actions = ["first-action", "then-action"].map(|name| constraint.get(name).unwrap_or("start"));
-    FIXED.iter().map(|name| constraint.text(name)).chain(roles).chain(actions).collect()
+    POSITIONAL_ATTRIBUTES.iter().map(|name| constraint.text(name)).chain(roles).chain(actions).collect()
 }
 
 /// Gives `constraint` its options and an ID, and adds it to the configuration.
-fn add(work: &mut Work, constraint: &Element, mut options: Pairs) -> Result {
+fn add(work: &mut CommandAttempt, constraint: &Element, mut options: NameValuePairs) -> Result {
     let wanted = take(&mut options, "id");
     let mut new = Element::new(constraint.tag()).with("id", "");
     constraint.attributes().for_each(|(name, value)| new.set(name, value));
-    assign(&mut new, &options, &FIXED)?;
+    assign(&mut new, &options, &POSITIONAL_ATTRIBUTES)?;
     for name in ["role", "rsc-role", "with-rsc-role"] {
         if let Some(role) = role(new.text(name)) {
             new.set(name, role);
@@ -58,7 +58,7 @@ fn add(work: &mut Work, constraint: &Element, mut options: Pairs) -> Result {
     {
         return refuse(format!(
             "duplicate constraint already exists, use --force to override\n  {}",
-            listing::line(old, Some(&id))
+            constraint_listing::line(old, Some(&id))
         ));
     }
     let id = wanted.unwrap_or_else(|| work.conf.free_id(&constraint_id(&new)));
@@ -72,7 +72,7 @@ fn add(work: &mut Work, constraint: &Element, mut options: Pairs) -> Result {
     Ok(())
 }
 
-fn locate(work: &mut Work, id: &str, node: &str, score: Score, options: Pairs) -> Result {
+fn locate(work: &mut CommandAttempt, id: &str, node: &str, score: Score, options: NameValuePairs) -> Result {
     if work.passes_over(id, "a location") {
         return Ok(());
     }
@@ -80,9 +80,9 @@ fn locate(work: &mut Work, id: &str, node: &str, score: Score, options: Pairs) -
     add(work, &location.with("score", &score.to_string()), options)
 }
 
-pub fn location(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn location(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let (id, how, rest) = match words {
-        [] => return listing::locations(work, line, words),
+        [] => return constraint_listing::locations(work, line, words),
         [id, how, rest @ ..] if !rest.is_empty() => (id.trim_start_matches("resource%"), how.as_str(), rest),
         _ => return Err(Error::Usage),
     };
@@ -106,29 +106,29 @@ pub fn location(work: &mut Work, line: &Line, words: &[String]) -> Result {
             id,
             node,
             if how == "avoids" { points.weighted(Score::NEVER) } else { points },
-            Pairs::new(),
+            NameValuePairs::new(),
         )?;
     }
     Ok(())
 }
 
-pub fn add_location(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn add_location(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [name, id, node, points, options @ ..] = words else { return Err(Error::Usage) };
     let options = pairs(&[options, &[format!("id={name}")]].concat())?;
     locate(work, id, node, score(points.trim_start_matches("score="))?, options)
 }
 
 /// Separates plain words from `name=value` words.
-fn split(words: &[String]) -> Result<(Vec<&str>, Pairs)> {
+fn split(words: &[String]) -> Result<(Vec<&str>, NameValuePairs)> {
     let options: Vec<String> = words.iter().filter(|word| word.contains('=')).cloned().collect();
     Ok((strs(words).into_iter().filter(|word| !word.contains('=')).collect(), pairs(&options)?))
 }
 
 fn colocate(
-    work: &mut Work,
+    work: &mut CommandAttempt,
     pair: [(Option<&str>, &str); 2],
     points: Option<&str>,
-    mut options: Pairs,
+    mut options: NameValuePairs,
 ) -> Result {
     let [(own_role, id), (other_role, other)] = pair;
     let given = take(&mut options, "score");
@@ -143,7 +143,7 @@ fn colocate(
     add(work, &new, options)
 }
 
-pub fn colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn colocation(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let (mut plain, options) = split(words)?;
     let points = if plain.len() > 2 { plain.pop_if(|last| Score::parse(last).is_some()) } else { None };
     let (own, other) = match plain.iter().position(|word| *word == "with") {
@@ -162,7 +162,7 @@ pub fn colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
     colocate(work, [own?, other?], points, options)
 }
 
-fn sequence(work: &mut Work, pair: [(&str, &str); 2], mut options: Pairs) -> Result {
+fn sequence(work: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: NameValuePairs) -> Result {
     let [(first_action, first), (then_action, then)] = pair;
     if let Some(points) = take(&mut options, "score") {
         options.push((
@@ -174,7 +174,7 @@ fn sequence(work: &mut Work, pair: [(&str, &str); 2], mut options: Pairs) -> Res
     new.assign("first-action", if first_action == "start" { "" } else { first_action });
     new.set("then", then);
     new.assign("then-action", if then_action == "start" { "" } else { then_action });
-    let kind = crate::words::value_of(&options, "kind").unwrap_or("Mandatory").to_owned();
+    let kind = crate::arguments::value_of(&options, "kind").unwrap_or("Mandatory").to_owned();
     let shown = |late: bool| {
         options.iter().filter(move |(name, _)| name != "kind" && (name == "symmetrical") == late)
     };
@@ -189,9 +189,9 @@ fn sequence(work: &mut Work, pair: [(&str, &str); 2], mut options: Pairs) -> Res
     Ok(())
 }
 
-pub fn order(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn order(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     if words.is_empty() {
-        return listing::orders(work, line, words);
+        return constraint_listing::orders(work, line, words);
     }
     let (plain, options) = split(words)?;
     let at = plain.iter().position(|word| *word == "then").ok_or(Error::Usage)?;
@@ -204,9 +204,12 @@ pub fn order(work: &mut Work, line: &Line, words: &[String]) -> Result {
 }
 
 /// Expands a resource set into pairs of adjacent resources, each with its options.
-fn neighbours<'a>(work: &mut Work, words: &'a [String]) -> Result<Vec<([&'a str; 2], Pairs)>> {
+fn neighbours<'a>(
+    work: &mut CommandAttempt,
+    words: &'a [String],
+) -> Result<Vec<([&'a str; 2], NameValuePairs)>> {
     let (first, more) = sections(words, &["set", "setoptions"]);
-    let ((ids, mut of_set), mut options) = (split(first)?, Pairs::new());
+    let ((ids, mut of_set), mut options) = (split(first)?, NameValuePairs::new());
     of_set
         .retain(|(name, value)| !(["sequential", "require-all"].contains(&name.as_str()) && value == "true"));
     for (keyword, own) in more {
@@ -236,36 +239,36 @@ fn neighbours<'a>(work: &mut Work, words: &'a [String]) -> Result<Vec<([&'a str;
     Ok(ids.windows(2).enumerate().map(pair).collect())
 }
 
-pub fn order_set(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn order_set(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let all = neighbours(work, words)?;
     all.into_iter().try_for_each(|(ids, options)| sequence(work, ids.map(|id| ("start", id)), options))
 }
 
-pub fn colocation_set(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn colocation_set(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let all = neighbours(work, words)?;
     all.into_iter()
         .try_for_each(|([with, id], options)| colocate(work, [(None, id), (None, with)], None, options))
 }
 
-pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let gone = work.conf.remove_constraints(|id, _| words.iter().any(|word| word == id));
     let missing = super::some(words)?.iter().filter(|id| !gone.contains(id));
     refuse_all(missing.map(|id| format!("Unable to find constraint - '{id}'")).collect())
 }
 
-fn remove_some(work: &mut Work, tag: &str, goes: impl Fn(&Element) -> bool) -> Result {
+fn remove_some(work: &mut CommandAttempt, tag: &str, goes: impl Fn(&Element) -> bool) -> Result {
     match work.conf.remove_constraints(|_, constraint| constraint.tag() == tag && goes(constraint)).len() {
         0 => refuse("No matching resources found in ordering list"),
         _ => Ok(()),
     }
 }
 
-pub fn remove_colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn remove_colocation(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [one, other] = words else { return Err(Error::Usage) };
     remove_some(work, "colocation", |old| named_by(old).eq([one, other]) || named_by(old).eq([other, one]))
 }
 
-pub fn remove_orders(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn remove_orders(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     super::some(words)?;
     remove_some(work, "order", |old| named_by(old).any(|own| words.iter().any(|id| id == own)))
 }

@@ -1,30 +1,31 @@
 //! `pcs resource create` and `update`.
 
-use ha_agents::Metadata;
+use ha_agents::OcfMetadata;
 use ha_conf::draft::{Element, is_clone_attribute};
 
-use super::line::Line;
+use super::command_line::PcsCommandLine;
 use super::{groups, ops};
 use crate::agents::{advised_ops, objections};
+use crate::arguments::{NameValuePairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of};
+use crate::attempt::{CommandAttempt, CommandReport, ExpectedState};
 use crate::error::{Error, Result, plural, quoted, refuse, refuse_all};
-use crate::surroundings::Surroundings;
-use crate::words::{Pairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of};
-use crate::work::{Expected, Report, Work};
+use crate::host_info::HostInfo;
 
 /// The arguments that follow the ID and the agent.
 #[derive(Default)]
-struct Parts<'a> {
-    parameters: Pairs,
-    meta: Pairs,
+struct ResourceArgs<'a> {
+    parameters: NameValuePairs,
+    meta: NameValuePairs,
     ops: Vec<Element>,
     /// Whether the clone is promotable, and the clone's arguments.
     clone: Option<(bool, Vec<String>)>,
     keywords: Vec<&'a str>,
 }
 
-fn parts(words: &[String]) -> Result<Parts<'_>> {
+fn parts(words: &[String]) -> Result<ResourceArgs<'_>> {
     let (first, sections) = sections(words, &["op", "meta", "clone", "promotable"]);
-    let (mut parts, mut meta) = (Parts { parameters: pairs(first)?, ..Parts::default() }, Vec::new());
+    let (mut parts, mut meta) =
+        (ResourceArgs { parameters: pairs(first)?, ..ResourceArgs::default() }, Vec::new());
     for (keyword, own) in sections {
         let follows_clone = matches!(parts.keywords.last(), Some(&"clone" | &"promotable"));
         match (keyword, &mut parts.clone) {
@@ -44,7 +45,7 @@ fn parts(words: &[String]) -> Result<Parts<'_>> {
 }
 
 /// Expands an agent's name to its full form.
-pub fn agent_name(around: &dyn Surroundings, name: &str, report: &mut Report) -> Result<String> {
+pub fn agent_name(around: &dyn HostInfo, name: &str, report: &mut CommandReport) -> Result<String> {
     match name.split(':').collect::<Vec<_>>()[..] {
         ["ocf", _, _] | ["lsb" | "service" | "systemd", _] => return Ok(name.into()),
         ["stonith", _] => return refuse("fence devices are made by `pcs stonith create`"),
@@ -82,13 +83,20 @@ pub fn not_installed(agent: &str, why: &str) -> String {
 }
 
 /// Returns the agent's metadata, or `None` if it is unavailable and the command is forced.
-fn ask(work: &mut Work, agent: &str) -> Result<Option<Metadata>> {
+fn ask(work: &mut CommandAttempt, agent: &str) -> Result<Option<OcfMetadata>> {
     let mut errors = Vec::new();
     let told = work.around.agent(agent).map_err(|why| work.doubt(not_installed(agent, &why), &mut errors));
     refuse_all(errors).map(|()| told.ok())
 }
 
-fn check(work: &mut Work, id: &str, name: &str, agent: &Metadata, given: &Pairs, is_new: bool) -> Result {
+fn check(
+    work: &mut CommandAttempt,
+    id: &str,
+    name: &str,
+    agent: &OcfMetadata,
+    given: &NameValuePairs,
+    is_new: bool,
+) -> Result {
     let (mut found, mut errors) = (objections(&work.conf, id, agent, given), Vec::new());
     found.missing.retain(|name| is_new || value_of(given, name).is_some());
     if !found.unknown.is_empty() {
@@ -121,9 +129,9 @@ fn check(work: &mut Work, id: &str, name: &str, agent: &Metadata, given: &Pairs,
     refuse_all(errors)
 }
 
-pub fn create(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn create(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let [id, agent, rest @ ..] = words else { return Err(Error::Usage) };
-    let Parts { parameters, mut meta, mut ops, mut clone, .. } = parts(rest)?;
+    let ResourceArgs { parameters, mut meta, mut ops, mut clone, .. } = parts(rest)?;
     let (group, beside) = (line.value("--group"), groups::beside(line)?);
     if let Some(option) =
         ["--before", "--after"].into_iter().find(|option| group.is_none() && line.has(option))
@@ -172,17 +180,18 @@ pub fn create(work: &mut Work, line: &Line, words: &[String]) -> Result {
     }
     let is_stopped =
         work.conf.way_to(id).iter().any(|own| own.text("target-role").eq_ignore_ascii_case("Stopped"));
-    work.expected = vec![(id.clone(), if is_stopped { Expected::Stopped } else { Expected::Running })];
+    work.expected =
+        vec![(id.clone(), if is_stopped { ExpectedState::Stopped } else { ExpectedState::Running })];
     Ok(())
 }
 
-pub fn update(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn update(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [id, rest @ ..] = words else { return Err(Error::Usage) };
-    let Parts { parameters, meta, ops, clone: None, .. } = parts(super::some(rest)?)? else {
+    let ResourceArgs { parameters, meta, ops, clone: None, .. } = parts(super::some(rest)?)? else {
         return Err(Error::Usage);
     };
     let agent = work.resource(id, format!("Unable to find resource: {id}"))?.get("agent").map(str::to_owned);
-    work.expect(id, Expected::Anything);
+    work.expect(id, ExpectedState::Anything);
     let resource = work.conf.resource_mut(id)?;
     assign_meta(resource, &meta)?;
     let Some(agent) = agent else {

@@ -1,23 +1,23 @@
 //! Groups and clones.
 
-use ha_conf::draft::{Beside, Element, is_clone, within};
+use ha_conf::draft::{Element, GroupPosition, is_clone, within};
 use serde_json::{Map, json};
 
-use super::line::Line;
+use super::command_line::PcsCommandLine;
+use crate::arguments::{assign_meta, check_id, pairs, strs, value_of};
+use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse, refuse_all};
-use crate::words::{assign_meta, check_id, pairs, strs, value_of};
-use crate::work::{Expected, Work};
 
-pub fn beside(line: &Line) -> Result<Beside<'_>> {
+pub fn beside(line: &PcsCommandLine) -> Result<GroupPosition<'_>> {
     match (line.value("--before"), line.value("--after")) {
-        (None, None) => Ok(Beside::End),
-        (Some(id), None) => Ok(Beside::Before(id)),
-        (None, Some(id)) => Ok(Beside::After(id)),
+        (None, None) => Ok(GroupPosition::End),
+        (Some(id), None) => Ok(GroupPosition::Before(id)),
+        (None, Some(id)) => Ok(GroupPosition::After(id)),
         _ => refuse("you cannot specify both --before and --after"),
     }
 }
 
-pub fn list(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn list(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
     let mut all = Map::new();
     for group in within(work.conf.rm()).into_iter().filter(|resource| resource.tag() == "group") {
@@ -29,7 +29,7 @@ pub fn list(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn put(work: &mut Work, group: &str, members: &[&str], beside: Beside) -> Result {
+pub fn put(work: &mut CommandAttempt, group: &str, members: &[&str], beside: GroupPosition) -> Result {
     let mut errors = Vec::new();
     match work.conf.resource(group) {
         Some(own) if own.tag() == "group" => {}
@@ -37,10 +37,10 @@ pub fn put(work: &mut Work, group: &str, members: &[&str], beside: Beside) -> Re
         _ => check_id(group, "group name")?,
     }
     match beside {
-        Beside::Before(id) | Beside::After(id) if members.contains(&id) => {
+        GroupPosition::Before(id) | GroupPosition::After(id) if members.contains(&id) => {
             errors.push(format!("Cannot put resource '{id}' next to itself"));
         }
-        Beside::Before(id) | Beside::After(id) if work.conf.resource(id).is_none() => {
+        GroupPosition::Before(id) | GroupPosition::After(id) if work.conf.resource(id).is_none() => {
             errors.push(format!("'{id}' does not exist"));
         }
         _ => {}
@@ -55,7 +55,7 @@ pub fn put(work: &mut Work, group: &str, members: &[&str], beside: Beside) -> Re
                 "'{id}' cannot be put into a group because its parent '{}' is a clone resource",
                 parent.id()
             )),
-            (_, Some(parent)) if parent.id() == group && beside == Beside::End => {
+            (_, Some(parent)) if parent.id() == group && beside == GroupPosition::End => {
                 Some(format!("Cannot add resource '{id}', it is already present in group '{group}'"))
             }
             _ => None,
@@ -67,13 +67,13 @@ pub fn put(work: &mut Work, group: &str, members: &[&str], beside: Beside) -> Re
     Ok(())
 }
 
-pub fn add(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn add(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let [group, members @ ..] = words else { return Err(Error::Usage) };
-    work.expect(group, Expected::Anything);
+    work.expect(group, ExpectedState::Anything);
     put(work, group, &strs(super::some(members)?), beside(line)?)
 }
 
-pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [group, named @ ..] = words else { return Err(Error::Usage) };
     let own = work.conf.resource(group).filter(|own| own.tag() == "group");
     let own = own.ok_or_else(|| format!("Group '{group}' does not exist"))?;
@@ -96,7 +96,7 @@ pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
 }
 
 /// Wraps a resource in a clone. `words` holds the clone's optional ID and its attributes.
-pub fn wrap(work: &mut Work, id: &str, promotable: bool, words: &[String]) -> Result {
+pub fn wrap(work: &mut CommandAttempt, id: &str, promotable: bool, words: &[String]) -> Result {
     let own = work.resource(id, format!("unable to find group or resource: {id}"))?;
     if work.conf.clone_of(id).is_some() {
         let what = if own.tag() == "group" {
@@ -128,21 +128,21 @@ pub fn wrap(work: &mut Work, id: &str, promotable: bool, words: &[String]) -> Re
         work.removed(gone);
     }
     work.conf.wrap(id, clone)?;
-    work.expect(&name, Expected::Anything);
+    work.expect(&name, ExpectedState::Anything);
     Ok(())
 }
 
-pub fn clone(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn clone(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [id, rest @ ..] = words else { return Err(Error::Usage) };
     wrap(work, id, false, rest)
 }
 
-pub fn promotable(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn promotable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [id, rest @ ..] = words else { return Err(Error::Usage) };
     wrap(work, id, true, rest)
 }
 
-pub fn master(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn master(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let (name, id, rest) = match words {
         [name, id, rest @ ..] if !id.contains('=') && id != "meta" => (name.clone(), id, rest),
         [id, rest @ ..] => (work.conf.free_id(&format!("{id}-master")), id, rest),
@@ -151,7 +151,7 @@ pub fn master(work: &mut Work, _: &Line, words: &[String]) -> Result {
     wrap(work, id, true, &[&[name], rest].concat())
 }
 
-pub fn unclone(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn unclone(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [id] = words else { return Err(Error::Usage) };
     work.resource(id, format!("could not find resource: {id}"))?;
     let clone = work.conf.clone_of(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
@@ -162,6 +162,6 @@ pub fn unclone(work: &mut Work, _: &Line, words: &[String]) -> Result {
     let freed = if is_one_of_many { id } else { &inner };
     let gone = work.conf.release(freed)?;
     work.removed(gone);
-    work.expect(freed, Expected::Anything);
+    work.expect(freed, ExpectedState::Anything);
     Ok(())
 }

@@ -1,30 +1,31 @@
 //! `pcs`, with the syntax and messages of version 0.11, plus the older syntax that scripts still use.
 
-mod absent;
-pub(crate) mod catalog;
+pub(crate) mod agent_catalog;
 mod cluster;
-mod config;
+pub(crate) mod command_line;
+pub(crate) mod commands;
+mod constraint_listing;
 mod constraints;
 mod create;
 mod groups;
-pub(crate) mod line;
-mod listing;
 mod ops;
+mod resource_config;
 mod resources;
 mod settings;
 mod status;
 mod stonith;
-pub(crate) mod table;
+mod unsupported;
 
 use tool::Terminal;
 
-use self::line::Line;
-use self::table::{COMMANDS, Command, Run};
+use self::command_line::PcsCommandLine;
+use self::commands::{COMMANDS, PcsCommand, PcsHandler};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, plural, quoted, refuse};
-use crate::session::{Mode, Session, Voice};
-use crate::work::Work;
+use crate::session::{CommonOptions, MessagePrefixes, Session};
 
-const VOICE: Voice = Voice { error: "Error: ", warning: "Warning: ", plain: "" };
+const MESSAGE_PREFIXES: MessagePrefixes =
+    MessagePrefixes { error: "Error: ", warning: "Warning: ", plain: "" };
 
 const USAGE: &str = "Usage: pcs [-f FILE] [OPTION...] COMMAND...
 
@@ -52,12 +53,14 @@ Options:
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let read = Line::read(args.get(1..).unwrap_or_default()).and_then(|line| Ok((line.mode()?, line)));
+    let read =
+        PcsCommandLine::read(args.get(1..).unwrap_or_default()).and_then(|line| Ok((line.mode()?, line)));
     let (mode, mut line) = match read {
         Ok(read) => read,
         Err(error) => {
-            let mode = Mode { json: args.iter().any(|arg| arg == "--json"), ..Mode::default() };
-            return Session::new(t, mode, VOICE).end(&Err(error), USAGE);
+            let mode =
+                CommonOptions { json: args.iter().any(|arg| arg == "--json"), ..CommonOptions::default() };
+            return Session::new(t, mode, MESSAGE_PREFIXES).end(&Err(error), USAGE);
         }
     };
     if line.has("--version") {
@@ -70,48 +73,54 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(&usage);
         return 0;
     }
-    let mut session = Session::new(t, mode, VOICE);
+    let mut session = Session::new(t, mode, MESSAGE_PREFIXES);
     let done = find(&line).and_then(|(command, words)| match command.run {
-        Run::Change(change) | Run::Show(change) => session.work(&|work| change(work, &line, words)),
-        Run::Prepared(prepare, change) => {
+        PcsHandler::Change(change) | PcsHandler::Show(change) => {
+            session.work(&|work| change(work, &line, words))
+        }
+        PcsHandler::Prepared(prepare, change) => {
             prepare(&mut session, &line, words)?;
             session.work(&|work| change(work, &line, words))
         }
-        Run::Ask(ask) => ask(&mut session, &line, words),
+        PcsHandler::Ask(ask) => ask(&mut session, &line, words),
     });
     session.end(&done, &usage)
 }
 
 /// Runs a command as far as it can run without access to the host.
-pub fn rehearse(work: &mut Work, args: &[String]) -> Result {
-    let line = Line::read(args)?;
+pub fn rehearse(work: &mut CommandAttempt, args: &[String]) -> Result {
+    let line = PcsCommandLine::read(args)?;
     line.mode()?;
     match find(&line)? {
-        (Command { run: Run::Change(change) | Run::Show(change) | Run::Prepared(_, change), .. }, words) => {
-            change(work, &line, words)
-        }
+        (
+            PcsCommand {
+                run: PcsHandler::Change(change) | PcsHandler::Show(change) | PcsHandler::Prepared(_, change),
+                ..
+            },
+            words,
+        ) => change(work, &line, words),
         _ => Err(Error::Usage),
     }
 }
 
 /// The number of leading `words` that match the command.
-fn shared(command: &Command, words: &[String]) -> usize {
+fn shared(command: &PcsCommand, words: &[String]) -> usize {
     let fits = |(own, word): &(&str, &String)| own.split('|').any(|own| own == *word);
     command.words.split(' ').zip(words).take_while(fits).count()
 }
 
 /// Finds the command that matches the most words of the line, and returns it with the remaining words.
-fn find(line: &Line) -> Result<(&'static Command, &[String])> {
-    if let Some(why) = absent::why(&line.words) {
+fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
+    if let Some(why) = unsupported::why(&line.words) {
         return refuse(why);
     }
-    let length = |command: &Command| command.words.split(' ').count();
+    let length = |command: &PcsCommand| command.words.split(' ').count();
     let whole = COMMANDS.iter().filter(|command| shared(command, &line.words) == length(command));
     let command = whole.max_by_key(|command| length(command)).ok_or(Error::Usage)?;
     let usual = match command.run {
-        Run::Change(_) | Run::Prepared(..) => "--json -f --force --wait --dry-run",
-        Run::Show(_) => "--json -f",
-        Run::Ask(_) => "--json",
+        PcsHandler::Change(_) | PcsHandler::Prepared(..) => "--json -f --force --wait --dry-run",
+        PcsHandler::Show(_) => "--json -f",
+        PcsHandler::Ask(_) => "--json",
     };
     let takes = |name: &&str| {
         usual.split(' ').chain(command.takes.split([' ', '[', ']', '|', '='])).any(|own| own == *name)
@@ -132,7 +141,7 @@ fn usage(words: &[String]) -> String {
         return USAGE.into();
     }
     let meant = COMMANDS.iter().filter(|command| shared(command, words) == most && !command.about.is_empty());
-    let entry = |command: &Command| {
+    let entry = |command: &PcsCommand| {
         format!(
             "  {}\n      {}\n",
             format!("pcs {} {}", command.words, command.takes).trim_end(),

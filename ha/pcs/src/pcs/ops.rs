@@ -3,10 +3,10 @@
 use ha_conf::draft::{Element, within};
 use ha_conf::rm::duration_ms;
 
-use super::line::Line;
+use super::command_line::PcsCommandLine;
+use crate::arguments::{assign, attributes, pairs, role};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse};
-use crate::words::{assign, attributes, pairs, role};
-use crate::work::Work;
 
 pub fn interval(op: &Element) -> &str {
     op.get("interval").unwrap_or("0s")
@@ -78,7 +78,7 @@ pub fn replace(primitive: &mut Element, new: Element) {
     }
 }
 
-fn primitive<'a>(work: &'a Work, id: &str) -> Result<&'a Element> {
+fn primitive<'a>(work: &'a CommandAttempt, id: &str) -> Result<&'a Element> {
     let resource = work.resource(id, format!("Unable to find resource: {id}"))?;
     if resource.tag() != "primitive" {
         return refuse(format!("'{id}' is a {}; operations are those of a primitive", resource.tag()));
@@ -86,7 +86,7 @@ fn primitive<'a>(work: &'a Work, id: &str) -> Result<&'a Element> {
     Ok(resource)
 }
 
-pub fn add(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn add(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [resource, name, options @ ..] = words else { return Err(Error::Usage) };
     let (op, own) = (new(name, options)?, primitive(work, resource)?);
     let shown = |old: &Element| {
@@ -113,7 +113,7 @@ pub fn add(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let (resource, goes): (String, Vec<Element>) = match words {
         [] => return Err(Error::Usage),
         [wanted] => {

@@ -2,51 +2,51 @@
 
 use ha_conf::draft::within;
 
-use super::line::Line;
+use super::command_line::PcsCommandLine;
+use crate::arguments::{assign_meta, lifetime, pairs, strs, take};
+use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse};
-use crate::moves::Order;
-use crate::running::{LONG, instances};
+use crate::live_cluster::{DEFAULT_WAIT_TIMEOUT, instances};
+use crate::moves::MoveRequest;
 use crate::session::Session;
-use crate::words::{assign_meta, lifetime, pairs, strs, take};
-use crate::work::{Expected, Work};
 
-pub fn meta(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn meta(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [id, rest @ ..] = words else { return Err(Error::Usage) };
     let given = pairs(super::some(rest)?)?;
     work.resource(id, format!("unable to find a resource/clone/group: {id}"))?;
-    work.expect(id, Expected::Anything);
+    work.expect(id, ExpectedState::Anything);
     assign_meta(work.conf.resource_mut(id)?, &given)
 }
 
 /// Returns the named resources, if all of them exist.
-fn named<'a>(work: &Work, words: &'a [String]) -> Result<&'a [String]> {
+fn named<'a>(work: &CommandAttempt, words: &'a [String]) -> Result<&'a [String]> {
     for id in super::some(words)? {
         work.resource(id, format!("bundle/clone/group/resource/tag '{id}' does not exist"))?;
     }
     Ok(words)
 }
 
-pub fn enable(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn enable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     for id in named(work, words)? {
         for own in work.with_its_clone(id) {
             work.conf.resource_mut(&own)?.unset("target-role");
         }
-        work.expect(id, Expected::Running);
+        work.expect(id, ExpectedState::Running);
     }
     words.iter().for_each(|id| work.warn_of_others(id, "target-role", &["Stopped"]));
     Ok(())
 }
 
-pub fn disable(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn disable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     for id in named(work, words)? {
         work.conf.resource_mut(id)?.set("target-role", "Stopped");
         work.warn_of_others(id, "is-managed", &["false", "0", "no", "off"]);
-        work.expect(id, Expected::Stopped);
+        work.expect(id, ExpectedState::Stopped);
     }
     Ok(())
 }
 
-fn set_managed(work: &mut Work, line: &Line, words: &[String], managed: bool) -> Result {
+fn set_managed(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String], managed: bool) -> Result {
     for id in named(work, words)? {
         let around: Vec<String> =
             work.conf.way_to(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
@@ -72,22 +72,22 @@ fn set_managed(work: &mut Work, line: &Line, words: &[String], managed: bool) ->
     Ok(())
 }
 
-pub fn manage(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn manage(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     set_managed(work, line, words, true)
 }
 
-pub fn unmanage(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn unmanage(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     set_managed(work, line, words, false)
 }
 
-fn deletable(work: &Work, words: &[String]) -> Result {
+fn deletable(work: &CommandAttempt, words: &[String]) -> Result {
     super::some(words)?
         .iter()
         .try_for_each(|id| work.resource(id, format!("Resource '{id}' does not exist.")).map(drop))
 }
 
 /// Stops running resources before they are deleted, while the cluster still knows how to stop them and in which order.
-pub fn stop_first(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn stop_first(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     if session.mode.force || session.mode.dry_run {
         return Ok(());
     }
@@ -98,13 +98,13 @@ pub fn stop_first(session: &mut Session, line: &Line, words: &[String]) -> Resul
         return Ok(());
     }
     let wait = session.mode.wait;
-    session.mode.wait = wait.or(Some(LONG));
+    session.mode.wait = wait.or(Some(DEFAULT_WAIT_TIMEOUT));
     let stopped = session.work(&|work| deletable(work, words).and_then(|()| disable(work, line, &running)));
     session.mode.wait = wait;
     stopped.map_err(|error| error.and("nothing was deleted (re-run with --force to force deletion)"))
 }
 
-pub fn delete(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn delete(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     deletable(work, words)?;
     for id in words {
         // The resource may have been deleted together with one named earlier.
@@ -126,7 +126,7 @@ pub fn delete(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-fn order<'a>(line: &Line, words: &'a [String]) -> Result<Order<'a>> {
+fn order<'a>(line: &PcsCommandLine, words: &'a [String]) -> Result<MoveRequest<'a>> {
     let (lifetimes, names): (Vec<&str>, Vec<&str>) =
         strs(words).into_iter().partition(|word| word.starts_with("lifetime="));
     let (id, node) = match (&names[..], lifetimes.len()) {
@@ -136,10 +136,10 @@ fn order<'a>(line: &Line, words: &'a [String]) -> Result<Order<'a>> {
     };
     let lifetime =
         lifetimes.first().map(|word| lifetime(word.trim_start_matches("lifetime="))).transpose()?;
-    Ok(Order { id, node, promoted: line.has("--promoted"), lifetime })
+    Ok(MoveRequest { id, node, promoted: line.has("--promoted"), lifetime })
 }
 
-pub fn ban(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn ban(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let order = order(line, words)?;
     let ((constraint, node), id) = (work.ban(order)?, order.id);
     let what = if order.promoted { "being promoted" } else { "running" };
@@ -151,11 +151,11 @@ pub fn ban(work: &mut Work, line: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn pin(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn pin(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let order = order(line, words)?;
     if order.node.is_none() {
         ban(work, line, words)?;
-        work.expect(order.id, Expected::Running);
+        work.expect(order.id, ExpectedState::Running);
         return Ok(());
     }
     work.prefer(order)?;
@@ -166,15 +166,15 @@ pub fn pin(work: &mut Work, line: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn clear(work: &mut Work, line: &Line, words: &[String]) -> Result {
-    let order @ Order { lifetime: None, .. } = order(line, words)? else { return Err(Error::Usage) };
+pub fn clear(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
+    let order @ MoveRequest { lifetime: None, .. } = order(line, words)? else { return Err(Error::Usage) };
     for id in work.clear(order, line.has("--expired"))? {
         work.report.say(format!("Removing constraint: {id}"));
     }
     Ok(())
 }
 
-pub fn relocate(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn relocate(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     let order = order(line, words)?;
     if order.lifetime.is_some() {
         return refuse("move leaves no constraint that could have a lifetime; move-with-constraint does");
@@ -182,7 +182,7 @@ pub fn relocate(session: &mut Session, line: &Line, words: &[String]) -> Result 
     session.relocate(order.id, order.node, order.promoted)
 }
 
-pub fn restart(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn restart(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     match words {
         [id] => session.restart(id),
         [_, _] => refuse(
@@ -193,7 +193,10 @@ pub fn restart(session: &mut Session, _: &Line, words: &[String]) -> Result {
 }
 
 /// Parses `[ID] [node=NODE]`.
-pub fn resource_and_node<'a>(line: &Line, words: &'a [String]) -> Result<(Option<&'a str>, Option<String>)> {
+pub fn resource_and_node<'a>(
+    line: &PcsCommandLine,
+    words: &'a [String],
+) -> Result<(Option<&'a str>, Option<String>)> {
     let id = words.first().filter(|word| !word.contains('='));
     let mut options = pairs(&words[usize::from(id.is_some())..])?;
     let node = match (take(&mut options, "node"), line.value("--node")) {
@@ -208,7 +211,7 @@ pub fn resource_and_node<'a>(line: &Line, words: &'a [String]) -> Result<(Option
     }
 }
 
-pub fn cleanup(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn cleanup(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     let (id, node) = resource_and_node(line, words)?;
     session.cleanup(id, node.as_deref())
 }

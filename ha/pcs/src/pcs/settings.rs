@@ -3,24 +3,24 @@
 use ha_conf::rm::{is_default, is_property};
 use serde_json::{Map, Value, json};
 
-use super::config::{self, show_pairs};
-use super::line::Line;
+use super::command_line::PcsCommandLine;
+use super::resource_config::{self, show_pairs};
+use crate::arguments::{NameValuePairs, pairs, value_of};
+use crate::attempt::CommandAttempt;
 use crate::error::{Result, refuse};
-use crate::words::{Pairs, pairs, value_of};
-use crate::work::Work;
 
-fn object(pairs: &Pairs) -> Value {
+fn object(pairs: &NameValuePairs) -> Value {
     pairs.iter().map(|(name, value)| (name.clone(), json!(value))).collect::<Map<_, _>>().into()
 }
 
-pub fn all_properties(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn all_properties(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words).and_then(|()| properties(work, line, words))
 }
 
-pub fn properties(work: &mut Work, line: &Line, words: &[String]) -> Result {
-    let mut all = if line.has("--defaults") { Pairs::new() } else { work.settings(is_property) };
+pub fn properties(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
+    let mut all = if line.has("--defaults") { NameValuePairs::new() } else { work.settings(is_property) };
     if line.has("--all") || line.has("--defaults") || !words.is_empty() {
-        let unset: Pairs =
+        let unset: NameValuePairs =
             work.usual_properties().into_iter().filter(|(name, _)| value_of(&all, name).is_none()).collect();
         all.extend(unset);
     }
@@ -29,15 +29,15 @@ pub fn properties(work: &mut Work, line: &Line, words: &[String]) -> Result {
     work.report.line("Cluster Properties:");
     all.iter().for_each(|(name, value)| work.report.line(format!(" {name}: {value}")));
     work.report.tell("properties", object(&all));
-    work.report.tell("nvsets", config::sets("cib-bootstrap-options", &all));
+    work.report.tell("nvsets", resource_config::sets("cib-bootstrap-options", &all));
     Ok(())
 }
 
-pub fn set(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn set(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     work.set_properties(&pairs(super::some(words)?)?)
 }
 
-pub fn unset(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn unset(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let mut errors = Vec::new();
     for name in super::some(words)? {
         if !is_property(name) || work.conf.rm().get(name).is_none() {
@@ -53,7 +53,7 @@ pub fn unset(work: &mut Work, _: &Line, words: &[String]) -> Result {
 }
 
 /// Returns the defaults to set, or `None` if the command should show them.
-fn wanted(work: &mut Work, words: &[String]) -> Result<Option<Pairs>> {
+fn wanted(work: &mut CommandAttempt, words: &[String]) -> Result<Option<NameValuePairs>> {
     let mut given = match words {
         [] => return Ok(None),
         [only] if only == "config" => return Ok(None),
@@ -68,18 +68,18 @@ fn wanted(work: &mut Work, words: &[String]) -> Result<Option<Pairs>> {
     Ok(Some(given))
 }
 
-fn show_defaults(work: &mut Work, name: &str, mut all: Pairs) {
+fn show_defaults(work: &mut CommandAttempt, name: &str, mut all: NameValuePairs) {
     all.sort();
     if all.is_empty() {
         work.report.line("No defaults set");
     }
     show_pairs(&mut work.report, "", &format!("Meta Attrs: {name}-meta_attributes"), &all);
     work.report.tell(name, object(&all));
-    work.report.tell("meta_attributes", config::set(name, "meta", &all));
+    work.report.tell("meta_attributes", resource_config::set(name, "meta", &all));
     work.report.tell("instance_attributes", json!([]));
 }
 
-pub fn defaults(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn defaults(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     match wanted(work, words)? {
         Some(given) => work.set_defaults(&given)?,
         None => show_defaults(work, "rsc_defaults", work.settings(is_default)),
@@ -87,7 +87,7 @@ pub fn defaults(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn op_defaults(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn op_defaults(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     match wanted(work, words)? {
         Some(given) => given.iter().for_each(|(name, value)| work.conf.set_op_default(name, value)),
         None => show_defaults(work, "op_defaults", work.op_defaults()),
@@ -95,7 +95,13 @@ pub fn op_defaults(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-fn switch(work: &mut Work, line: &Line, words: &[String], mode: &str, on: bool) -> Result {
+fn switch(
+    work: &mut CommandAttempt,
+    line: &PcsCommandLine,
+    words: &[String],
+    mode: &str,
+    on: bool,
+) -> Result {
     let nodes = match (line.has("--all"), words) {
         (true, []) => work.conf.nodes().map(|node| node.text("name").to_owned()).collect(),
         (true, _) => return refuse("Cannot specify both --all and a list of nodes."),
@@ -105,23 +111,23 @@ fn switch(work: &mut Work, line: &Line, words: &[String], mode: &str, on: bool) 
     nodes.iter().try_for_each(|node| work.switch_node(node, mode, on))
 }
 
-pub fn standby(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn standby(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     switch(work, line, words, "standby", true)
 }
 
-pub fn unstandby(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn unstandby(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     switch(work, line, words, "standby", false)
 }
 
-pub fn maintenance(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn maintenance(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     switch(work, line, words, "maintenance", true)
 }
 
-pub fn unmaintenance(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn unmaintenance(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     switch(work, line, words, "maintenance", false)
 }
 
-pub fn attributes(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn attributes(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let only = match words {
         [] => None,
         [node] => Some(work.node(node)?),
@@ -140,7 +146,7 @@ pub fn attributes(work: &mut Work, _: &Line, words: &[String]) -> Result {
         .filter(|node| only.as_ref().is_none_or(|only| only == node))
     {
         let modes = ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in(node, mode));
-        let own: Pairs = modes.map(|mode| (mode.into(), "on".into())).collect();
+        let own: NameValuePairs = modes.map(|mode| (mode.into(), "on".into())).collect();
         if !own.is_empty() {
             work.report
                 .line(own.iter().fold(format!(" {node}:"), |line, (mode, on)| format!("{line} {mode}={on}")));

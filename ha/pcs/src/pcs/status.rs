@@ -1,18 +1,21 @@
 //! The status commands, which show what runs where.
 
-use ha_ctl::mon::{self, Show};
+use ha_ctl::mon::{self, MonitorLayout};
 use ha_manager::api::NodeState;
 use serde_json::{Map, json};
 
-use super::line::Line;
-use super::{config, resources};
+use super::command_line::PcsCommandLine;
+use super::{resource_config, resources};
 use crate::error::{Error, Result, refuse};
 use crate::session::Session;
 
-pub fn all(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn all(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
-    let show =
-        Show { inactive: !line.has("--hide-inactive"), failcounts: line.has("--full"), by_node: false };
+    let show = MonitorLayout {
+        inactive: !line.has("--hide-inactive"),
+        failcounts: line.has("--full"),
+        by_node: false,
+    };
     let (name, seen) = session.seen_or_idle()?;
     session.report.line(format!("Cluster name: {name}\n{}", mon::text(&seen, show).trim_end()));
     if session.mode.file.is_none() {
@@ -23,15 +26,17 @@ pub fn all(session: &mut Session, line: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn xml(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn xml(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
     let (_, seen) = session.seen_or_idle()?;
-    session.report.line(mon::xml(&seen, Show { inactive: true, ..Show::default() }).trim_end());
+    session
+        .report
+        .line(mon::xml(&seen, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end());
     session.report.tell("status", mon::json(&seen));
     Ok(())
 }
 
-pub fn cluster(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn cluster(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
     let (_, seen) = session.seen_or_idle()?;
     session.report.line("Cluster Status:");
@@ -43,11 +48,11 @@ pub fn cluster(session: &mut Session, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn all_resources(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn all_resources(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words).and_then(|()| resources(session, line, words))
 }
 
-pub fn resources(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn resources(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     match words {
         [] | [_] => session.show_resources(words.first().map(String::as_str), !line.has("--hide-inactive")),
         _ => Err(Error::Usage),
@@ -55,14 +60,14 @@ pub fn resources(session: &mut Session, line: &Line, words: &[String]) -> Result
 }
 
 /// `resource show` from pcs 0.9.
-pub fn show(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn show(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     if words.is_empty() && !line.has("--full") {
         return resources(session, line, words);
     }
-    session.work(&|work| config::resources(work, line, words))
+    session.work(&|work| resource_config::resources(work, line, words))
 }
 
-pub fn nodes(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn nodes(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
     let seen = session.seen()?;
     let kinds = ["Online", "Standby", "Standby with resource(s) running", "Maintenance", "Offline"];
@@ -95,7 +100,7 @@ pub fn nodes(session: &mut Session, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn failcounts(session: &mut Session, line: &Line, words: &[String]) -> Result {
+pub fn failcounts(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     let ((id, node), seen) = (resources::resource_and_node(line, words)?, session.seen()?);
     let Some(own) = id.map_or(Some(0..seen.rm.resources.len()), |id| seen.rm.named(id)) else {
         return refuse(format!("resource '{}' does not exist", id.unwrap_or_default()));

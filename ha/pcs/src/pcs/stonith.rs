@@ -2,17 +2,17 @@
 
 use serde_json::json;
 
-use super::line::Line;
+use super::command_line::PcsCommandLine;
+use crate::arguments::{NameValuePairs, check_id, pairs, sections, strs};
+use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, quoted, refuse};
 use crate::session::Session;
-use crate::words::{Pairs, check_id, pairs, sections, strs};
-use crate::work::Work;
 
-pub fn all(work: &mut Work, line: &Line, words: &[String]) -> Result {
+pub fn all(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words).and_then(|()| status(work, line, words))
 }
 
-pub fn status(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn status(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     words.iter().try_for_each(|name| agent(work, name).map(drop))?;
     let mut all = Vec::new();
     let is_meant = |name: &str| words.is_empty() || words.iter().any(|word| word == name);
@@ -29,9 +29,9 @@ pub fn status(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-fn set(work: &mut Work, name: &str, agent: &str, words: &[String]) -> Result {
+fn set(work: &mut CommandAttempt, name: &str, agent: &str, words: &[String]) -> Result {
     let (first, more) = sections(words, &["op", "meta"]);
-    let (mut given, mut meta) = (pairs(first)?, Pairs::new());
+    let (mut given, mut meta) = (pairs(first)?, NameValuePairs::new());
     given.sort();
     for (_, own) in more.iter().filter(|(keyword, _)| *keyword == "meta") {
         meta.extend(pairs(own)?);
@@ -39,7 +39,7 @@ fn set(work: &mut Work, name: &str, agent: &str, words: &[String]) -> Result {
     work.set_stonith(name, agent, given, meta, more.iter().any(|(keyword, _)| *keyword == "op"))
 }
 
-pub fn create(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn create(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [name, agent, rest @ ..] = words else { return Err(Error::Usage) };
     check_id(name, "stonith name")?;
     if work.conf.is_used(name) {
@@ -48,17 +48,17 @@ pub fn create(work: &mut Work, _: &Line, words: &[String]) -> Result {
     set(work, name, agent.trim_start_matches("stonith:"), rest)
 }
 
-fn agent(work: &Work, name: &str) -> Result<String> {
+fn agent(work: &CommandAttempt, name: &str) -> Result<String> {
     let device = work.conf.device(name).ok_or_else(|| format!("Resource '{name}' does not exist."))?;
     Ok(device.text("agent").into())
 }
 
-pub fn update(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn update(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [name, rest @ ..] = words else { return Err(Error::Usage) };
     set(work, name, &agent(work, name)?, super::some(rest)?)
 }
 
-pub fn delete(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn delete(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     for name in super::some(words)? {
         agent(work, name)?;
         work.conf.delete_device(name);
@@ -67,7 +67,7 @@ pub fn delete(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn levels(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn levels(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
     let all = work.conf.levels();
     for of_node in all.chunk_by(|one, other| one.0 == other.0) {
@@ -86,7 +86,7 @@ fn level(word: &str) -> Result<u32> {
     level.ok_or_else(|| format!("'{word}' is not a valid level value, use 1..9").into())
 }
 
-pub fn add_level(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn add_level(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [number, node, rest @ ..] = words else { return Err(Error::Usage) };
     let (number, node) = (level(number)?, work.node(node.trim_start_matches("node%"))?);
     let devices: Vec<&str> = super::some(rest)?.iter().flat_map(|word| word.split(',')).collect();
@@ -108,7 +108,7 @@ pub fn add_level(work: &mut Work, _: &Line, words: &[String]) -> Result {
 }
 
 /// Removes the levels with `number` from the node that `words` names, and returns how many were removed.
-fn remove(work: &mut Work, number: Option<u32>, words: &[String]) -> Result<usize> {
+fn remove(work: &mut CommandAttempt, number: Option<u32>, words: &[String]) -> Result<usize> {
     let node = match strs(words)[..] {
         [] => None,
         [node] | ["target", node] => Some(work.node(node)?),
@@ -124,7 +124,7 @@ fn remove(work: &mut Work, number: Option<u32>, words: &[String]) -> Result<usiz
     Ok(goes.len())
 }
 
-pub fn remove_level(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn remove_level(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [number, rest @ ..] = words else { return Err(Error::Usage) };
     match remove(work, Some(level(number)?), rest)? {
         0 => refuse(format!("Fencing level at level '{number}' does not exist")),
@@ -132,16 +132,16 @@ pub fn remove_level(work: &mut Work, _: &Line, words: &[String]) -> Result {
     }
 }
 
-pub fn clear_levels(work: &mut Work, _: &Line, words: &[String]) -> Result {
+pub fn clear_levels(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     remove(work, None, words).map(drop)
 }
 
-pub fn fence(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn fence(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     let [node] = words else { return Err(Error::Usage) };
     session.fence(node)
 }
 
-pub fn confirm(session: &mut Session, _: &Line, words: &[String]) -> Result {
+pub fn confirm(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     let [node] = words else { return Err(Error::Usage) };
     session.confirm(node)
 }

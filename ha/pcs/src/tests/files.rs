@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{EMPTY, Node};
+use super::{EMPTY, TestNode};
 
-const BY_HAND: &str = "<cluster name='shop'  config_version=\"7\">\r
+const HAND_WRITTEN_CONF: &str = "<cluster name='shop'  config_version=\"7\">\r
 \t<clusternodes><clusternode name='n1' nodeid='1'/></clusternodes>\r
 \t<rm>\r
 \t\t<service name=\"old\"/>\r
@@ -23,10 +23,10 @@ const BY_HAND: &str = "<cluster name='shop'  config_version=\"7\">\r
 
 #[test]
 fn comments_and_layout_stay() {
-    let node = Node::with(BY_HAND);
+    let node = TestNode::with(HAND_WRITTEN_CONF);
     let said = node.ok("pcs resource disable a\npcs resource enable a\npcs resource enable a");
     assert_eq!(said.matches("the other nodes need").count(), 2);
-    assert_eq!(node.text(), BY_HAND.replace("\"7\"", "\"9\""));
+    assert_eq!(node.text(), HAND_WRITTEN_CONF.replace("\"7\"", "\"9\""));
     node.ok("pcs resource clone a\npcs constraint order old then a-clone\npcs constraint remove location-a-clone-n1-5");
     let expected = "\t\t<!-- the first -->\r
 \t\t<clone id=\"a-clone\">\r
@@ -47,7 +47,7 @@ fn comments_and_layout_stay() {
 
 #[test]
 fn what_is_refused_changes_nothing() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x\npcs resource create b lsb:x\npcs constraint order a then b");
     for (line, words) in [
         ("pcs resource create a lsb:x", "'a' already exists"),
@@ -75,7 +75,7 @@ fn what_is_refused_changes_nothing() {
 
 #[test]
 fn what_has_no_effect_is_said_once() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     let said = node.ok("pcs property set stonith-enabled=false\npcs resource create a lsb:x op reload timeout=1 meta interleave=true");
     for name in ["stonith-enabled", "op reload", "interleave"] {
         assert_eq!(said.matches(&format!("Warning: {name} has no effect")).count(), 1, "{said}");
@@ -91,7 +91,7 @@ fn what_has_no_effect_is_said_once() {
 
 #[test]
 fn a_copy_is_pushed_without_losing_what_came_between() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x --group g
         pcs resource create b lsb:x --group g
         pcs resource create gone lsb:x
@@ -125,7 +125,7 @@ fn a_copy_is_pushed_without_losing_what_came_between() {
 
 #[test]
 fn fence_devices_become_methods_of_their_nodes() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     let methods = || {
         let conf = ha_conf::parse(&node.text()).unwrap();
         let device = |d: &ha_conf::MethodDevice| {
@@ -151,7 +151,7 @@ fn fence_devices_become_methods_of_their_nodes() {
 
 #[test]
 fn each_answer_can_be_json() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     let json = |line: &str| serde_json::from_str::<Value>(&node.run(&format!("{line} --json")).1).unwrap();
     assert_eq!(json("pcs resource create a lsb:x")["config_version"], 2);
     assert_eq!(json("pcs resource create a lsb:x"), json!({ "errors": ["'a' already exists"] }));
@@ -178,7 +178,7 @@ const TWO_SUPPLIES: &str = r#"<cluster name="shop" config_version="1"><clusterno
 "#;
 
 /// Returns, for each node, the parameters that its methods pass to their devices.
-fn said_to_devices(node: &Node) -> Vec<String> {
+fn said_to_devices(node: &TestNode) -> Vec<String> {
     let device = |d: &ha_conf::MethodDevice| d.parameters.values().cloned().collect::<Vec<_>>().join("/");
     let method = |m: &ha_conf::Method| m.devices.iter().map(device).collect::<Vec<_>>().join("+");
     let of_node = |n: &ha_conf::ClusterNode| n.methods.iter().map(method).collect::<Vec<_>>().join(" ");
@@ -187,7 +187,7 @@ fn said_to_devices(node: &Node) -> Vec<String> {
 
 #[test]
 fn no_port_of_a_node_is_lost() {
-    let node = Node::with(TWO_SUPPLIES);
+    let node = TestNode::with(TWO_SUPPLIES);
     let (shown, before) = (node.run("crm configure show").1, said_to_devices(&node));
     assert!(shown.contains(r#"pcmk_host_map="n1:1,2;n2:3""#), "{shown}");
     node.0.put("shown", &shown);
@@ -207,7 +207,7 @@ fn no_port_of_a_node_is_lost() {
 
 #[test]
 fn a_device_gets_what_it_can_act_on() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.ok("pcs stonith create a fence_plinth ipaddr=x 'pcmk_delay_base=n1:1min;n2:0'");
     assert_eq!(said_to_devices(&node), ["60", "0"]);
     node.ok("pcs stonith update a pcmk_delay_base=1500ms meta provides=unfencing");
@@ -222,13 +222,13 @@ fn a_device_gets_what_it_can_act_on() {
 fn scripts_are_read_however_they_were_saved() {
     let plain = "# two\nprimitive a lsb:x \\\n meta priority=1\nprimitive b lsb:x\n";
     for text in [plain.replace('\n', "\r"), plain.replace('\\', "\\ \t"), plain.replace(' ', "\u{a0}")] {
-        let (typed, loaded) = (Node::with(EMPTY), Node::with(EMPTY));
+        let (typed, loaded) = (TestNode::with(EMPTY), TestNode::with(EMPTY));
         assert_eq!(typed.run_with("crm configure", &text).0, 0, "{text:?}");
         loaded.0.put("file", &text);
         loaded.ok("crm configure load update @file");
         assert_eq!((typed.rm().resources.len(), typed.text()), (2, loaded.text()), "{text:?}");
     }
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     let said =
         node.run_with("crm configure", &format!("{plain}group g a \\\n c\nprimitive d lsb:x\ncommit\n")).2;
     assert_eq!(said, "ERROR: 5: g refers to missing object c\n");
@@ -238,7 +238,7 @@ fn scripts_are_read_however_they_were_saved() {
 
 #[test]
 fn text_from_outside_does_not_reach_the_terminal() {
-    let node = Node::with(&EMPTY.replace(
+    let node = TestNode::with(&EMPTY.replace(
         "</cluster>",
         "<rm><primitive id='a' agent='lsb:x' description='x&#x9b;2J&#10;Resource: b'/></rm></cluster>",
     ));
@@ -248,7 +248,7 @@ fn text_from_outside_does_not_reach_the_terminal() {
 
 #[test]
 fn programs_find_the_keys_of_pcs() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x --group g
         pcs resource create b lsb:x --group g
         pcs resource create c lsb:x

@@ -2,15 +2,15 @@
 
 use std::sync::{Arc, Mutex};
 
-use control::{Failure, Handler, Peer, Server};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use ha_conf::UpdateError;
-use ha_manager::api::{FailureStatus, InstanceStatus, Status};
+use ha_manager::api::{FailureStatus, InstanceStatus, ManagerStatus};
 use serde_json::{Value, json};
 
-use super::{EMPTY, Node};
+use super::{EMPTY, TestNode};
 
 #[derive(Default)]
-struct Played {
+struct MockDaemonState {
     text: String,
     /// The highest version that has been allocated.
     taken: u64,
@@ -22,9 +22,9 @@ struct Played {
     history: Vec<String>,
 }
 
-struct Daemon(Mutex<Played>);
+struct MockDaemon(Mutex<MockDaemonState>);
 
-impl Played {
+impl MockDaemonState {
     fn version(&self) -> u64 {
         ha_conf::parse(&self.text).unwrap().version
     }
@@ -44,12 +44,12 @@ impl Played {
             })
         });
         let (config_version, failures) = (self.version(), self.failures.clone());
-        json!(Status {
+        json!(ManagerStatus {
             config_version,
             settled: !self.unsettled,
             instances: running.collect(),
             failures,
-            ..Status::default()
+            ..ManagerStatus::default()
         })
     }
 
@@ -65,8 +65,14 @@ impl Played {
     }
 }
 
-impl Handler for Daemon {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for MockDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         let mut played = self.0.lock().unwrap();
         match op {
             "cluster.status" => Ok(json!({
@@ -88,17 +94,22 @@ impl Handler for Daemon {
     }
 }
 
-fn cluster(played: Played) -> (Node, Arc<Daemon>, Server) {
-    let (node, daemon) =
-        (Node::with("not looked at"), Arc::new(Daemon(Mutex::new(Played { text: EMPTY.into(), ..played }))));
-    let server =
-        Server::bind(&node.0.path("run/plinth/control"), Arc::clone(&daemon) as Arc<dyn Handler>).unwrap();
+fn cluster(played: MockDaemonState) -> (TestNode, Arc<MockDaemon>, ControlServer) {
+    let (node, daemon) = (
+        TestNode::with("not looked at"),
+        Arc::new(MockDaemon(Mutex::new(MockDaemonState { text: EMPTY.into(), ..played }))),
+    );
+    let server = ControlServer::bind(
+        &node.0.path("run/plinth/control"),
+        Arc::clone(&daemon) as Arc<dyn ControlHandler>,
+    )
+    .unwrap();
     (node, daemon, server)
 }
 
 #[test]
 fn commands_at_once_lose_nothing_even_after_a_version_was_used_up() {
-    let (node, daemon, _server) = cluster(Played { taken: 5, ..Played::default() });
+    let (node, daemon, _server) = cluster(MockDaemonState { taken: 5, ..MockDaemonState::default() });
     std::thread::scope(|scope| {
         for thread in 0..6 {
             let node = &node;
@@ -115,7 +126,7 @@ fn commands_at_once_lose_nothing_even_after_a_version_was_used_up() {
 
 #[test]
 fn what_runs_is_stopped_before_it_is_deleted() {
-    let (node, daemon, _server) = cluster(Played { host: Some("n1"), ..Played::default() });
+    let (node, daemon, _server) = cluster(MockDaemonState { host: Some("n1"), ..MockDaemonState::default() });
     assert!(
         node.ok("pcs resource create a lsb:x --wait").ends_with("resource 'a' is running on node 'n1'\n")
     );
@@ -136,7 +147,7 @@ fn what_runs_is_stopped_before_it_is_deleted() {
 
 #[test]
 fn only_what_has_happened_is_called_done() {
-    let (node, daemon, _server) = cluster(Played { host: Some("n1"), ..Played::default() });
+    let (node, daemon, _server) = cluster(MockDaemonState { host: Some("n1"), ..MockDaemonState::default() });
     node.ok("pcs resource create a lsb:x");
     assert!(
         node.ok("pcs resource move a n2 --dry-run\npcs resource ban a --simulate")

@@ -9,7 +9,7 @@ use ha_conf::rm::Rm;
 use tool::Terminal;
 
 /// Exit code, standard output, standard error.
-type Said = (i32, String, String);
+type CommandOutput = (i32, String, String);
 
 const CONF: &str = "etc/cluster/cluster.conf";
 const EMPTY: &str = r#"<?xml version="1.0"?>
@@ -21,25 +21,25 @@ const EMPTY: &str = r#"<?xml version="1.0"?>
 </cluster>
 "#;
 
-struct Node(world::Folder);
+struct TestNode(world::TestDir);
 
-impl Node {
-    fn with(conf: &str) -> Node {
-        let node = Node(world::Folder::new());
+impl TestNode {
+    fn with(conf: &str) -> TestNode {
+        let node = TestNode(world::TestDir::new());
         node.0.put(CONF, conf);
         node.0.program("etc/init.d/x", "exit 0");
         node
     }
 
     /// Runs a command. `@` in `line` stands for the root directory.
-    fn run_with(&self, line: &str, input: &str) -> Said {
+    fn run_with(&self, line: &str, input: &str) -> CommandOutput {
         let line = line.replace('@', &format!("{}/", self.0.dir().display()));
-        let args = crate::words::script(&line).unwrap().remove(0).1;
+        let args = crate::arguments::script(&line).unwrap().remove(0).1;
         let command = if args[0] == "pcs" { crate::pcs::run } else { crate::crm::run };
         Terminal::capture(self.0.root(), input, |t| command(&args, t))
     }
 
-    fn run(&self, line: &str) -> Said {
+    fn run(&self, line: &str) -> CommandOutput {
         self.run_with(line, "")
     }
 

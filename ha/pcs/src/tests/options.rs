@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use super::{EMPTY, Node};
-use crate::pcs::table::{COMMANDS, Command, Run};
+use super::{EMPTY, TestNode};
+use crate::pcs::commands::{COMMANDS, PcsCommand, PcsHandler};
 
 const MANUAL: &str = include_str!("../../../../docs/reference/pcs.md");
 
@@ -52,13 +52,13 @@ fn entry(table: &[(&str, &'static str)], command: &str) -> &'static str {
     table.iter().find(|(own, _)| *own == command).map_or("", |(_, entry)| entry)
 }
 
-fn is_read(node: &Node, name: &str, command: &Command, option: &str) -> bool {
+fn is_read(node: &TestNode, name: &str, command: &PcsCommand, option: &str) -> bool {
     let line = format!("pcs {name} {}", entry(OPERANDS, name));
     if option == "-f" {
         return node.run(&format!("{line} -f @absent")).2.contains("absent");
     }
     if SESSION_OPTIONS.contains(&option) {
-        return !matches!(command.run, Run::Ask(_))
+        return !matches!(command.run, PcsHandler::Ask(_))
             || entry(APPLIED, name).split(' ').any(|own| own == option);
     }
     LOOKUPS.take();
@@ -68,7 +68,7 @@ fn is_read(node: &Node, name: &str, command: &Command, option: &str) -> bool {
 
 #[test]
 fn every_accepted_option_is_read_or_documented_as_ignored() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x op monitor interval=5s
         pcs resource create b lsb:x
         pcs constraint location a prefers n1
@@ -93,7 +93,7 @@ fn every_accepted_option_is_read_or_documented_as_ignored() {
 
 #[test]
 fn contradictory_and_unknown_values_are_rejected() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.refuses("pcs resource create a lsb:x --group g --group h", "--group can only be used once");
     node.refuses("pcs resource cleanup node=n1 --node n2", "different nodes");
     node.refuses("pcs stonith create s fence_x meta provides=unfence --force", "expected 'unfencing'");

@@ -2,11 +2,11 @@
 
 use ha_conf::rm::{OnFail, Operation, Role, Score};
 
-use super::{EMPTY, Node};
+use super::{EMPTY, TestNode};
 
 #[test]
 fn a_replica_with_a_file_system_is_made_in_a_copy() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     // Only the `plinth` binary has this agent's metadata, and the test binary does not.
     let said = node.ok("pcs cluster cib @F
         pcs -f @F resource create D ocf:linbit:drbd drbd_resource=r0 op monitor interval=60s --force
@@ -26,7 +26,7 @@ fn a_replica_with_a_file_system_is_made_in_a_copy() {
 
 #[test]
 fn clones_in_the_words_of_an_older_pcs_interleave() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     let said = node.ok("pcs resource create core systemd:core --clone interleave=true --force
         pcs resource create api systemd:api meta interleave=true op monitor interval=60s start interval=0s timeout=200s --clone --force
         pcs constraint order start core-clone then start api-clone");
@@ -38,7 +38,7 @@ fn clones_in_the_words_of_an_older_pcs_interleave() {
 
 #[test]
 fn a_cloned_group_takes_more_members() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     node.ok(
         "pcs resource create dlm ocf:pacemaker:controld op monitor interval=30s on-fail=fence --group locking
         pcs resource clone locking interleave=true
@@ -71,7 +71,7 @@ op_defaults timeout=1min
 
 #[test]
 fn statements_are_one_change_and_are_read_back_as_they_are_shown() {
-    let node = Node::with(EMPTY);
+    let node = TestNode::with(EMPTY);
     let (code, _, err) = node.run_with("crm -F configure", &format!("{TARGET}group h nosuch\n"));
     assert!(code == 1 && err.contains("ERROR: 16: h refers to missing object nosuch"), "{err}");
     assert_eq!(node.text(), EMPTY);
@@ -88,7 +88,7 @@ fn statements_are_one_change_and_are_read_back_as_they_are_shown() {
         [Operation::Start, Operation::Stop, Operation::Monitor].map(timeout),
         [Some(5000), Some(60_000), None]
     );
-    for (other, how) in [(&Node::with(EMPTY), "update"), (&node, "update"), (&node, "replace")] {
+    for (other, how) in [(&TestNode::with(EMPTY), "update"), (&node, "update"), (&node, "replace")] {
         other.0.put("shown", &shown);
         other.ok(&format!("crm -F configure load {how} @shown"));
         assert_eq!(other.run("crm configure show").1, shown, "{how}");

@@ -31,13 +31,13 @@ pub struct DiskConfig {
     pub made_s: u64,
     /// The `quorumd` section of cluster.conf.
     pub settings: Quorumd,
-    /// The [`Side::handover`] to assume for masters that do not publish theirs.
+    /// The [`LocalPartition::handover`] to assume for masters that do not publish theirs.
     pub handover: Duration,
 }
 
 /// This node's partition of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Side {
+pub struct LocalPartition {
     /// The members of the node's view, and their incarnations.
     pub members: BTreeMap<NodeId, Incarnation>,
     /// Whether the partition would be quorate with the disk's votes. Only such a partition bids for them.
@@ -49,7 +49,7 @@ pub struct Side {
 
 /// An action for the driver to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum QdiskOutput {
     /// Read from the disk, then call `read_done`. No other I/O is requested until then.
     Read {
         /// The byte offset. Like the length, it is a multiple of the sector size.

@@ -1,13 +1,13 @@
 //! The election of the quorum disk's master.
 
 use base::{Mono, NodeId};
-use ha_conf::qdisk::Message;
+use ha_conf::qdisk::ElectionMessage;
 
-use super::machine::{Disk, Role};
-use super::peer::{Claim, Peer};
-use super::{Cx, Output};
+use super::peer::{DiskClaim, PeerSlot};
+use super::state_machine::{ElectionRole, Qdisk};
+use super::{Cx, QdiskOutput};
 
-impl Disk {
+impl Qdisk {
     pub(super) fn score_max(&self) -> u32 {
         let all = &self.config.settings.heuristics;
         if all.is_empty() { 1 } else { all.iter().fold(0, |sum, h| sum.saturating_add(h.score)) }
@@ -32,7 +32,7 @@ impl Disk {
             let (word, way) = if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
             let text = format!("Score {word} for master operation ({score}/{max}; required={needed}); {way}");
             self.log(text.clone());
-            if let (Role::Master { .. }, false) = (self.role, fit) {
+            if let (ElectionRole::Master { .. }, false) = (self.role, fit) {
                 self.release(text);
             }
             let wait = self.interval * self.config.settings.upgrade_wait;
@@ -43,65 +43,65 @@ impl Disk {
 
     /// Whether this node is the master, is bidding, or has not finished releasing the disk.
     pub fn claims(&self) -> bool {
-        self.role != Role::None
+        self.role != ElectionRole::None
     }
 
     /// Whether another node could be the master.
     pub fn has_candidate(&self) -> bool {
-        self.peers.iter().any(Peer::is_candidate)
+        self.peers.iter().any(PeerSlot::is_candidate)
     }
 
     /// Returns the master, as far as this node knows.
     pub(super) fn master(&self) -> Option<NodeId> {
-        if let Role::Master { .. } = self.role {
+        if let ElectionRole::Master { .. } = self.role {
             return Some(self.config.me);
         }
-        self.peers.iter().find(|p| p.claims() == Some(Claim::Master)).map(|p| p.node)
+        self.peers.iter().find(|p| p.claims() == Some(DiskClaim::Master)).map(|p| p.node)
     }
 
     /// Advances the election after each read.
     pub(super) fn decide(&mut self, cx: Cx) {
-        let claims: Vec<(NodeId, Claim)> =
+        let claims: Vec<(NodeId, DiskClaim)> =
             self.peers.iter().filter_map(|p| Some((p.node, p.claims()?))).collect();
-        let master = claims.iter().find(|c| c.1 == Claim::Master).map(|c| c.0);
+        let master = claims.iter().find(|c| c.1 == DiskClaim::Master).map(|c| c.0);
         if let Some(last) = self.peers.iter().find(|p| Some(p.node) == master) {
             self.handover = last.handover().max(self.config.handover);
-        } else if let Role::Master { .. } = self.role {
+        } else if let ElectionRole::Master { .. } = self.role {
             self.handover = self.own_handover();
-        } else if let Some(last) = self.peers.iter().filter_map(Peer::last_handover).max() {
+        } else if let Some(last) = self.peers.iter().filter_map(PeerSlot::last_handover).max() {
             self.handover = last.max(self.config.handover);
         }
-        if claims.iter().any(|c| c.1 != Claim::Bid) {
+        if claims.iter().any(|c| c.1 != DiskClaim::Bid) {
             self.free_since = None;
         } else if self.free_since.is_none() || self.peers.iter().any(|p| p.left) {
             self.free_since = Some(cx.now);
         }
         match self.role {
-            Role::None => self.stand_by(cx, &claims, master),
-            Role::Bidding { since } => self.bid(cx, since, &claims, master),
-            Role::Master { since } => {
+            ElectionRole::None => self.stand_by(cx, &claims, master),
+            ElectionRole::Bidding { since } => self.bid(cx, since, &claims, master),
+            ElectionRole::Master { since } => {
                 // A fenced master sees this node's claim and releases the disk.
                 let harmless = |node| self.peers.iter().any(|p| p.node == node && p.is_harmless());
                 self.reign(cx, since, master.filter(|m| !harmless(*m)));
             }
-            Role::Leaving => {}
+            ElectionRole::Leaving => {}
         }
     }
 
     /// Makes a bid, or votes on the bids of other nodes.
-    fn stand_by(&mut self, cx: Cx, claims: &[(NodeId, Claim)], master: Option<NodeId>) {
+    fn stand_by(&mut self, cx: Cx, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
         let rival = self.peers.iter().any(|p| p.node < self.config.me && p.is_candidate());
         let ready = self.is_fit() && self.side.enough && cx.now >= self.wait_until;
         if ready && claims.is_empty() && !rival {
             self.log("Making bid for master".into());
             self.bid = self.bid.wrapping_add(1);
-            self.role = Role::Bidding { since: cx.now };
+            self.role = ElectionRole::Bidding { since: cx.now };
             self.hurry(cx);
             return;
         }
-        let lowest = claims.iter().find(|c| c.1 == Claim::Bid).map(|c| c.0);
+        let lowest = claims.iter().find(|c| c.1 == DiskClaim::Bid).map(|c| c.0);
         let bidder = self.peers.iter().find(|p| Some(p.node) == lowest).and_then(|p| p.last.as_ref());
-        let word = if master.is_some() { Message::Nack } else { Message::Ack };
+        let word = if master.is_some() { ElectionMessage::Nack } else { ElectionMessage::Ack };
         let vote = bidder.map(|b| (b.node, b.sequence, word));
         if vote.is_some() && vote != self.vote {
             self.hurry(cx);
@@ -111,7 +111,7 @@ impl Disk {
 
     /// Evaluates this node's bid after a read that began once its claim was on the disk. If two nodes claim the disk
     /// concurrently, at least one sees the other's claim. See the parent module's documentation.
-    fn bid(&mut self, cx: Cx, since: Mono, claims: &[(NodeId, Claim)], master: Option<NodeId>) {
+    fn bid(&mut self, cx: Cx, since: Mono, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
         let (me, bid) = (self.config.me, self.bid);
         let votes = self.peers.iter().filter(|p| p.up).map(|p| p.vote(me, bid));
         let (mut refused, mut agreed) = (false, true);
@@ -119,7 +119,7 @@ impl Disk {
             refused |= vote == Some(false);
             agreed &= vote == Some(true);
         }
-        let lower = claims.iter().any(|c| c.1 == Claim::Bid && c.0 < me);
+        let lower = claims.iter().any(|c| c.1 == DiskClaim::Bid && c.0 < me);
         if refused || lower || master.is_some() || !self.is_fit() || !self.side.enough {
             self.step_down(cx);
             return;
@@ -128,7 +128,7 @@ impl Disk {
         let over = self.free_since.is_some_and(|free| cx.now >= free + self.handover);
         if self.claim_until.is_some() && claims.is_empty() && (agreed || waited) && over {
             self.log("Assuming master role".into());
-            self.role = Role::Master { since: cx.now };
+            self.role = ElectionRole::Master { since: cx.now };
             self.begin_term();
             self.hurry(cx);
         }
@@ -155,14 +155,14 @@ impl Disk {
         }
         let steady = self.steady.unwrap_or(cx.now).max(since);
         let overdue = self.peers.iter_mut().filter(|p| p.is_overdue(steady, cx.now, self.patience));
-        let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(Peer::notice).collect();
+        let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(PeerSlot::notice).collect();
         for (node, life) in overdue {
             self.notices.push(node);
             // The slot says nothing yet about a member that has restarted.
             let member = self.side.members.get(&node).map(|i| i.0);
             if self.config.settings.allow_kill && member.is_some() && member == life {
                 self.log(format!("Telling the cluster to kill node {node}"));
-                self.put(Output::Kill(node));
+                self.put(QdiskOutput::Kill(node));
             }
         }
     }
@@ -171,14 +171,14 @@ impl Disk {
     pub(super) fn why(&self, cx: Cx) -> String {
         let needed = self.score_needed();
         match (self.role, self.master()) {
-            (Role::Master { .. }, _) => "this node is the master: its side has the votes".into(),
-            (Role::Leaving, _) => "this node lets go".into(),
+            (ElectionRole::Master { .. }, _) => "this node is the master: its side has the votes".into(),
+            (ElectionRole::Leaving, _) => "this node lets go".into(),
             (_, Some(node)) => format!("node {node} is the master: its side has the votes"),
             _ if !self.is_fit() => {
                 format!("no master; this node's score is {}, {needed} is needed", self.score)
             }
             _ if !self.side.enough => "no master; with its votes there would be too few on this side".into(),
-            (Role::Bidding { .. }, _) => "no master yet; this node makes a bid".into(),
+            (ElectionRole::Bidding { .. }, _) => "no master yet; this node makes a bid".into(),
             _ if cx.now < self.wait_until => "no master yet; this node waits before it makes a bid".into(),
             _ => "no master yet; another node is to make a bid".into(),
         }

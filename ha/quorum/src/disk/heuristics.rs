@@ -4,7 +4,7 @@ use ha_conf::Heuristic;
 
 /// The state of one heuristic.
 #[derive(Clone, Debug)]
-struct Result {
+struct HeuristicState {
     program: String,
     score: u32,
     tko: u32,
@@ -15,12 +15,12 @@ struct Result {
 
 /// The states of all of a node's heuristics.
 #[derive(Clone, Debug)]
-pub struct Heuristics(Vec<Result>);
+pub struct Heuristics(Vec<HeuristicState>);
 
 impl Heuristics {
     /// Creates the state before any heuristic has reported.
     pub fn new(all: &[Heuristic]) -> Heuristics {
-        let result = |h: &Heuristic| Result {
+        let result = |h: &Heuristic| HeuristicState {
             program: h.program.clone(),
             score: h.score,
             tko: h.tko.max(1),

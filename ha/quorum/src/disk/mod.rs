@@ -26,15 +26,15 @@
 //!   been told or have lost their links to it.
 //!
 //! The disk is a voter, and like every voter it persists what it has taken part in: the last epoch and the set of voters
-//! ([`ha_conf::memory`]). All nodes carry forward the newest record that they see, and each new master starts from it.
+//! ([`ha_conf::qdisk_record`]). All nodes carry forward the newest record that they see, and each new master starts from it.
 
 mod api;
 mod election;
 mod heuristics;
-mod machine;
 mod peer;
+mod state_machine;
 
 pub use api::*;
-pub use ha_conf::memory::MEMORY_BYTES_MAX;
+pub use ha_conf::qdisk_record::RECORD_PAYLOAD_MAX;
 pub use heuristics::Heuristics;
-pub use machine::Disk;
+pub use state_machine::Qdisk;

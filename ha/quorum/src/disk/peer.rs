@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_conf::qdisk::{Beat, Damage, Message, State, Status, beat};
+use ha_conf::qdisk::{BlockError, ElectionMessage, SlotLiveness, SlotState, StatusBlock, beat};
 
 /// A slot flag: this node's partition would be inquorate even with the disk's votes. qdiskd has no such flag.
-pub(super) const NO_USE: u16 = 8;
+pub(super) const INQUORATE_WITH_DISK: u16 = 8;
 /// A slot flag: the node was the master a moment ago. qdiskd has no such flag.
 pub(super) const WAS_MASTER: u16 = 16;
 /// From this bit upwards, such a node's flags hold the time for which its partition may continue without it, in
@@ -24,7 +24,7 @@ pub(super) fn was_master(handover: Duration) -> u16 {
 
 /// A change in a node's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum PeerChange {
     Up,
     /// The node has stopped writing.
     Lost,
@@ -37,10 +37,10 @@ pub(super) enum Change {
 
 /// What the reads so far have shown about another node's slot.
 #[derive(Clone, Debug)]
-pub(super) struct Peer {
+pub(super) struct PeerSlot {
     pub node: NodeId,
     /// The newest status that the node wrote itself.
-    pub last: Option<Status>,
+    pub last: Option<StatusBlock>,
     /// Whether the slot is torn or was written by another node, so that the node's current status is unknown.
     unclear: bool,
     /// The end of the read that first showed the latest write. That write began earlier.
@@ -62,10 +62,10 @@ pub(super) struct Peer {
     pub left: bool,
 }
 
-impl Peer {
+impl PeerSlot {
     /// Creates the state before any slot has been processed. `now` is the end of the first read.
-    pub fn new(node: NodeId, now: Mono) -> Peer {
-        Peer {
+    pub fn new(node: NodeId, now: Mono) -> PeerSlot {
+        PeerSlot {
             node,
             last: None,
             unclear: true,
@@ -85,22 +85,23 @@ impl Peer {
     pub fn read(
         &mut self,
         (began, ended): (Mono, Mono),
-        slot: &Result<Status, Damage>,
+        slot: &Result<StatusBlock, BlockError>,
         (patience, soon): (Duration, Duration),
         tko_up: u32,
-    ) -> Option<Change> {
+    ) -> Option<PeerChange> {
         let before = self.last.as_ref();
         let own = slot.as_ref().ok().filter(|s| s.updated_by == s.node || s.updated_by == NodeId(0));
         self.unclear = own.is_none();
-        let evicted = slot.as_ref().is_ok_and(|s| s.state == State::Evicted && own.is_none());
-        let heard = own.map_or(Beat::Silent, |now| beat(before, &Ok(now.clone())));
-        let late_master = |s: &Status| s.flags & WAS_MASTER != 0;
-        self.left = heard != Beat::Silent && own.is_some_and(late_master) && !before.is_some_and(late_master);
+        let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own.is_none());
+        let heard = own.map_or(SlotLiveness::Silent, |now| beat(before, &Ok(now.clone())));
+        let late_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
+        self.left =
+            heard != SlotLiveness::Silent && own.is_some_and(late_master) && !before.is_some_and(late_master);
         // A node that keeps writing was only fenced from some storage, and keeps its claims until it releases them.
-        self.fenced = self.fenced.filter(|shown| heard == Beat::Silent || !shown).map(|_| true);
-        if heard != Beat::Silent {
-            let was = before.map_or(State::None, |s| s.state);
-            self.seen = if heard == Beat::New { 0 } else { self.seen.saturating_add(1) };
+        self.fenced = self.fenced.filter(|shown| heard == SlotLiveness::Silent || !shown).map(|_| true);
+        if heard != SlotLiveness::Silent {
+            let was = before.map_or(SlotState::None, |s| s.state);
+            self.seen = if heard == SlotLiveness::New { 0 } else { self.seen.saturating_add(1) };
             (self.changed, self.silent) = (ended, false);
             (self.evicted, self.noticed) = (false, false);
             self.last = own.cloned();
@@ -111,26 +112,26 @@ impl Peer {
         if !self.silent && began >= self.changed + patience {
             self.silent = true;
             let was_up = std::mem::take(&mut self.up);
-            return was_up.then_some(Change::Lost);
+            return was_up.then_some(PeerChange::Lost);
         }
-        (evicted && !std::mem::replace(&mut self.evicted, true)).then_some(Change::Evicted)
+        (evicted && !std::mem::replace(&mut self.evicted, true)).then_some(PeerChange::Evicted)
     }
 
-    fn wrote(&mut self, heard: Beat, was: State, tko_up: u32) -> Option<Change> {
+    fn wrote(&mut self, heard: SlotLiveness, was: SlotState, tko_up: u32) -> Option<PeerChange> {
         let state = self.state();
-        if self.up && (heard == Beat::New || state == State::None) {
+        if self.up && (heard == SlotLiveness::New || state == SlotState::None) {
             self.up = false;
-            return Some(Change::Shutdown);
+            return Some(PeerChange::Shutdown);
         }
-        if !self.up && self.seen >= tko_up && state >= State::Initializing {
+        if !self.up && self.seen >= tko_up && state >= SlotState::Initializing {
             self.up = true;
-            return Some(if state == State::Master { Change::Master } else { Change::Up });
+            return Some(if state == SlotState::Master { PeerChange::Master } else { PeerChange::Up });
         }
-        (self.up && state == State::Master && was != State::Master).then_some(Change::Master)
+        (self.up && state == SlotState::Master && was != SlotState::Master).then_some(PeerChange::Master)
     }
 
-    fn state(&self) -> State {
-        self.last.as_ref().map_or(State::None, |s| s.state)
+    fn state(&self) -> SlotState {
+        self.last.as_ref().map_or(SlotState::None, |s| s.state)
     }
 
     /// Records that an incarnation of the node is fenced. `None` means the one that wrote last.
@@ -147,12 +148,12 @@ impl Peer {
     }
 
     /// Returns the node's claim if it may be the master or be about to become it. No other node may then be the master.
-    pub fn claims(&self) -> Option<Claim> {
+    pub fn claims(&self) -> Option<DiskClaim> {
         match &self.last {
             _ if self.silent => None,
-            _ if self.unclear => Some(Claim::Unclear),
-            Some(s) if s.state == State::Master => Some(Claim::Master),
-            Some(s) if s.message == Message::Bid => Some(Claim::Bid),
+            _ if self.unclear => Some(DiskClaim::Unclear),
+            Some(s) if s.state == SlotState::Master => Some(DiskClaim::Master),
+            Some(s) if s.message == ElectionMessage::Bid => Some(DiskClaim::Bid),
             _ => None,
         }
     }
@@ -171,13 +172,13 @@ impl Peer {
 
     /// Whether the node is running, and its partition would be quorate with the disk's votes.
     pub fn is_candidate(&self) -> bool {
-        let fit = |s: &Status| s.state >= State::Running && s.flags & NO_USE == 0;
+        let fit = |s: &StatusBlock| s.state >= SlotState::Running && s.flags & INQUORATE_WITH_DISK == 0;
         self.up && !self.silent && self.last.as_ref().is_some_and(fit)
     }
 
     /// Whether the node claimed to be running but has been silent for too long, judged from reads that have worked since `since`.
     pub fn is_overdue(&self, since: Mono, now: Mono, patience: Duration) -> bool {
-        let runs = self.silent && self.state() >= State::Initializing;
+        let runs = self.silent && self.state() >= SlotState::Initializing;
         runs && !self.evicted && !self.noticed && now >= since + patience
     }
 
@@ -191,8 +192,8 @@ impl Peer {
     pub fn vote(&self, me: NodeId, sequence: u16) -> Option<bool> {
         let said = self.last.as_ref().filter(|s| s.argument == me.0 && s.sequence == sequence)?;
         match said.message {
-            Message::Ack => Some(true),
-            Message::Nack => Some(false),
+            ElectionMessage::Ack => Some(true),
+            ElectionMessage::Nack => Some(false),
             _ => None,
         }
     }
@@ -200,7 +201,7 @@ impl Peer {
 
 /// Another node's claim on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum DiskClaim {
     /// The node is the master.
     Master,
     /// The node is bidding.

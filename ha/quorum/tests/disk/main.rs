@@ -6,12 +6,12 @@ mod world;
 use std::time::Duration;
 
 use self::world::World;
-use ::world::{Dice, each_seed};
+use ::world::{RandomExt, each_seed};
 use base::{Entropy, Incarnation, Mono, NodeId};
-use ha_conf::qdisk::{Layout, State, Status};
-use plinth_ha_quorum::disk::{Disk, Side};
+use ha_conf::qdisk::{Layout, SlotState, StatusBlock};
+use plinth_ha_quorum::disk::{LocalPartition, Qdisk};
 
-const LONG: Duration = Duration::from_secs(30);
+const LONG_WAIT: Duration = Duration::from_secs(30);
 
 fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
@@ -51,7 +51,7 @@ fn the_lowest_is_master_and_another_one_follows_it() {
     assert_eq!(w.holders(), [2]);
     assert!(w.said(2, "Node 1 is UP"));
     // A master that shuts down announces it, so the others do not wait for its lease to expire.
-    w.call(2, Disk::shut_down);
+    w.call(2, Qdisk::shut_down);
     let took = w.master(1);
     assert!(took < 5000, "{took} ms");
     assert!(w.all[&2].ended && w.said(3, "Node 2 shutdown"), "{:#?}", w.logs());
@@ -78,7 +78,7 @@ fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
     w.run(seconds(20));
     assert_eq!(w.holders(), [1]);
     // Node 1 learns that it was fenced, and has no use for the votes until it rejoins.
-    w.call(1, |d, cx| d.side(cx, Side::default()));
+    w.call(1, |d, cx| d.side(cx, LocalPartition::default()));
     w.master(2);
     w.run(seconds(20));
     assert_eq!(w.holders(), [2]);
@@ -88,13 +88,13 @@ fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
 #[test]
 fn who_follows_waits_for_as_long_as_the_side_of_the_last_master_goes_on() {
     let mut w = started(3, 9);
-    let side = Side { handover: seconds(9), ..w.all[&1].side.clone() };
+    let side = LocalPartition { handover: seconds(9), ..w.all[&1].side.clone() };
     w.call(1, |d, cx| d.side(cx, side));
     w.run(seconds(3));
-    w.call(1, Disk::shut_down);
+    w.call(1, Qdisk::shut_down);
     let took = w.master(2);
     assert!((9000..12_000).contains(&took), "{took} ms");
-    w.call(2, Disk::shut_down);
+    w.call(2, Qdisk::shut_down);
     let took = w.master(3);
     assert!(took < 5000, "{took} ms: the times of an earlier one do not count any more");
 }
@@ -107,7 +107,7 @@ fn who_cannot_write_lets_go_and_says_why() {
     let why = &w.all[&1].let_go;
     assert!(why.len() == 1 && why[0].contains("no write to the quorum disk succeeded for 4.5s"), "{why:?}");
     w.at(1).cut = false;
-    w.run(LONG);
+    w.run(LONG_WAIT);
     assert_eq!(w.holders(), [2]);
 }
 
@@ -122,13 +122,13 @@ fn a_low_score_and_a_side_that_has_no_use_for_it_let_go() {
     w.run(seconds(5));
     // Node 2 is alone, while nodes 1, 3 and 4 would be quorate with the disk.
     w.call(1, |d, cx| d.scored(cx, 1));
-    w.call(2, |d, cx| d.side(cx, Side::default()));
+    w.call(2, |d, cx| d.side(cx, LocalPartition::default()));
     w.master(1);
     // If no partition can use the disk's votes, the master stays the same.
     for id in [1, 3, 4] {
-        w.call(id, |d, cx| d.side(cx, Side::default()));
+        w.call(id, |d, cx| d.side(cx, LocalPartition::default()));
     }
-    w.run(LONG);
+    w.run(LONG_WAIT);
     assert_eq!(w.holders(), [1]);
 }
 
@@ -157,8 +157,8 @@ fn old_foreign_and_torn_slots_are_no_signs_of_life() {
             0 => w.bytes[at..at + 4096].copy_from_slice(&old),
             1 => w.bytes[at + 40] ^= 0xff,
             _ => {
-                let other = Status::unused(NodeId(2), 9_000_000 + turn);
-                let other = Status { state: State::Master, writes: turn, ..other };
+                let other = StatusBlock::unused(NodeId(2), 9_000_000 + turn);
+                let other = StatusBlock { state: SlotState::Master, writes: turn, ..other };
                 w.bytes[at..at + 512].copy_from_slice(&other.encode(layout));
             }
         }
@@ -190,7 +190,7 @@ fn never_two_holders() {
                 4 => w.at(id).cut = true,
                 5..8 => w.all.values_mut().for_each(|m| m.cut = false),
                 8 => {
-                    let side = Side { enough: w.random.below(4) > 0, ..w.all[&id].side.clone() };
+                    let side = LocalPartition { enough: w.random.below(4) > 0, ..w.all[&id].side.clone() };
                     w.call(id, |d, cx| d.side(cx, side));
                 }
                 _ => {}
@@ -209,7 +209,7 @@ fn never_two_holders() {
             (w.at(id).paused, w.at(id).cut) = (Mono::ZERO, false);
             w.start(id);
         }
-        w.run(LONG);
+        w.run(LONG_WAIT);
         assert_eq!(w.holders().len(), 1, "{:#?}", w.logs());
     });
     assert!(masters > 1000, "there was a master {masters} times only");

@@ -7,9 +7,9 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Incarnation, Mono, NodeId};
 use ha_conf::Quorumd;
-use ha_conf::qdisk::{Header, Layout, Status};
-use plinth_ha_quorum::disk::{Cx, Disk, DiskConfig, Output, Side};
-use world::{Clock, Dice, Timeline, Turn};
+use ha_conf::qdisk::{Header, Layout, StatusBlock};
+use plinth_ha_quorum::disk::{Cx, DiskConfig, LocalPartition, Qdisk, QdiskOutput};
+use world::{RandomExt, SkewedClock, Timeline, TimelineStep};
 
 const MS: Duration = Duration::from_millis(1);
 const HANDOVER: Duration = Duration::from_secs(2);
@@ -21,20 +21,20 @@ enum Io {
 }
 
 /// A completed disk request, with the host and the incarnation that submitted it.
-struct Done(u32, u64, Io);
+struct IoCompletion(u32, u64, Io);
 
 #[derive(Default)]
-pub struct Machine {
-    pub disk: Option<Disk>,
+pub struct SimHost {
+    pub disk: Option<Qdisk>,
     life: u64,
-    clock: Clock,
+    clock: SkewedClock,
     waits: bool,
     pub paused: Mono,
     /// The host cannot reach the disk.
     pub cut: bool,
     /// When the host's lease on the disk expires, by its own clock.
     holds: Option<Mono>,
-    pub side: Side,
+    pub side: LocalPartition,
     log: Vec<String>,
     pub killed: Vec<NodeId>,
     pub let_go: Vec<String>,
@@ -42,10 +42,10 @@ pub struct Machine {
 }
 
 pub struct World {
-    time: Timeline<Done>,
+    time: Timeline<IoCompletion>,
     pub random: SeededRandom,
     pub bytes: Vec<u8>,
-    pub all: BTreeMap<u32, Machine>,
+    pub all: BTreeMap<u32, SimHost>,
     /// Whether writes are torn, lost and delayed.
     pub faults: bool,
     /// The latest number that the disk confirmed as persisted.
@@ -64,15 +64,15 @@ impl World {
         let header = Header { label: "q".into(), host: "h".into(), created_s: 5, sector: Some(512) };
         put(layout.header(), &header.encode(layout));
         for node in (1..=16).map(NodeId) {
-            put(layout.slot(node).unwrap(), &Status::unused(node, 5).encode(layout));
+            put(layout.slot(node).unwrap(), &StatusBlock::unused(node, 5).encode(layout));
         }
         let mut random = SeededRandom::new(seed);
         let mut machine = |id| {
             let members = (1..=nodes).map(|n| (NodeId(n), Incarnation(1))).collect();
-            let machine = Machine {
-                clock: Clock { origin: 0, rate: 990 + random.below(21) },
-                side: Side { members, enough: true, handover: HANDOVER },
-                ..Machine::default()
+            let machine = SimHost {
+                clock: SkewedClock { origin: 0, rate: 990 + random.below(21) },
+                side: LocalPartition { members, enough: true, handover: HANDOVER },
+                ..SimHost::default()
             };
             (id, machine)
         };
@@ -81,7 +81,7 @@ impl World {
         World { time, random, bytes, all, faults: false, remembered: 0, number: 0 }
     }
 
-    pub fn at(&mut self, id: u32) -> &mut Machine {
+    pub fn at(&mut self, id: u32) -> &mut SimHost {
         self.all.get_mut(&id).unwrap()
     }
 
@@ -107,7 +107,7 @@ impl World {
             settings: Quorumd::timed(1, 4),
             handover: HANDOVER,
         };
-        m.disk = Some(Disk::new(cx, config));
+        m.disk = Some(Qdisk::new(cx, config));
         let side = m.side.clone();
         self.call(id, |d, cx| d.scored(cx, 1));
         self.call(id, |d, cx| d.side(cx, side));
@@ -120,22 +120,22 @@ impl World {
         m.life
     }
 
-    pub fn call(&mut self, id: u32, f: impl FnOnce(&mut Disk, Cx)) {
+    pub fn call(&mut self, id: u32, f: impl FnOnce(&mut Qdisk, Cx)) {
         let cx = self.cx(id);
         let Some(disk) = self.at(id).disk.as_mut() else { return };
         f(disk, cx);
-        while let Some(output) = self.at(id).disk.as_mut().and_then(Disk::poll_output) {
+        while let Some(output) = self.at(id).disk.as_mut().and_then(Qdisk::poll_output) {
             self.obey(id, output);
         }
     }
 
-    fn obey(&mut self, id: u32, output: Output) {
+    fn obey(&mut self, id: u32, output: QdiskOutput) {
         let remembered = self.remembered;
         let m = self.at(id);
         match output {
-            Output::Read { offset, bytes } => self.begin(id, Io::Read { offset, bytes }),
-            Output::Write { offset, data } => self.begin(id, Io::Write { offset, data }),
-            Output::Holds { until, memory } => {
+            QdiskOutput::Read { offset, bytes } => self.begin(id, Io::Read { offset, bytes }),
+            QdiskOutput::Write { offset, data } => self.begin(id, Io::Write { offset, data }),
+            QdiskOutput::Holds { until, memory } => {
                 if m.holds.is_none() {
                     // A new holder must know everything that earlier holders persisted.
                     let last = memory.try_into().map_or(0, u64::from_le_bytes);
@@ -143,18 +143,18 @@ impl World {
                 }
                 m.holds = Some(until);
             }
-            Output::LetGo { why } => {
+            QdiskOutput::LetGo { why } => {
                 m.let_go.push(why);
                 m.holds = None;
-                self.call(id, Disk::let_go);
+                self.call(id, Qdisk::let_go);
             }
-            Output::Remembered(number) => {
+            QdiskOutput::Remembered(number) => {
                 assert!(m.holds.is_some());
                 self.remembered = number;
             }
-            Output::Kill(node) => m.killed.push(node),
-            Output::Log(text) => m.log.push(text),
-            Output::Ended => m.ended = true,
+            QdiskOutput::Kill(node) => m.killed.push(node),
+            QdiskOutput::Log(text) => m.log.push(text),
+            QdiskOutput::Ended => m.ended = true,
         }
     }
 
@@ -163,7 +163,7 @@ impl World {
         let time = self.random.time(MS, if hangs { 12_000 * MS } else { 20 * MS });
         let m = self.at(id);
         assert!(!std::mem::replace(&mut m.waits, true), "one at a time");
-        let done = Done(id, m.life, io);
+        let done = IoCompletion(id, m.life, io);
         self.time.after(time, done);
     }
 
@@ -177,7 +177,7 @@ impl World {
         }
     }
 
-    fn finish(&mut self, Done(id, life, io): Done) {
+    fn finish(&mut self, IoCompletion(id, life, io): IoCompletion) {
         let now = self.now();
         let m = self.at(id);
         if m.disk.is_none() || m.life != life {
@@ -190,7 +190,7 @@ impl World {
         }
         if m.paused > now {
             let paused = m.paused;
-            self.time.at(paused, Done(id, life, io));
+            self.time.at(paused, IoCompletion(id, life, io));
             return;
         }
         m.waits = false;
@@ -215,12 +215,12 @@ impl World {
     pub fn run(&mut self, time: Duration) {
         let end = self.now() + time;
         loop {
-            let due = |m: &Machine| Some(m.clock.global(m.disk.as_ref()?.next_deadline()).max(m.paused));
+            let due = |m: &SimHost| Some(m.clock.global(m.disk.as_ref()?.next_deadline()).max(m.paused));
             let due = self.all.values().filter_map(due).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
-                Turn::Event(done) => self.finish(done),
-                Turn::Deadline => self.tick(),
-                Turn::Over => return,
+                TimelineStep::Event(done) => self.finish(done),
+                TimelineStep::Deadline => self.tick(),
+                TimelineStep::Over => return,
             }
             let holders = self.holders();
             assert!(holders.len() <= 1, "two hold the disk: {holders:?}: {:#?}", self.logs());
@@ -231,13 +231,13 @@ impl World {
         for id in 1..=self.all.len() as u32 {
             let (cx, m) = (self.cx(id), &self.all[&id]);
             if m.paused <= self.now() && m.disk.as_ref().is_some_and(|d| d.next_deadline() <= cx.now) {
-                self.call(id, Disk::tick);
+                self.call(id, Qdisk::tick);
             }
         }
     }
 
     pub fn holders(&self) -> Vec<u32> {
-        let holds = |m: &Machine, id: &u32| m.holds.is_some_and(|until| until > self.cx(*id).now);
+        let holds = |m: &SimHost, id: &u32| m.holds.is_some_and(|until| until > self.cx(*id).now);
         self.all.iter().filter(|(id, m)| holds(m, id)).map(|(id, _)| *id).collect()
     }
 

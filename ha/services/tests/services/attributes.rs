@@ -1,7 +1,7 @@
 //! Every attribute that `rm` accepts changes the model, or is reported as having no effect.
 
 use ha_conf::draft::Draft;
-use ha_conf::rm::{self, Kind, Reading};
+use ha_conf::rm::{self, ParsedRm, ResourceType};
 use ha_kit::services::cluster;
 
 /// Contains each element once on its own line, followed by the resources that constraints can refer to.
@@ -31,10 +31,10 @@ const ELEMENTS: &str = "rm node op-defaults failoverdomain failoverdomainnode ac
 const VALUES: &str =
     "0 1 2 z q n2 Stopped Promoted promote start freeze Optional fence ocf:x:z soft relocate d";
 /// Labels, and limits whose only valid value is the default.
-const HARMLESS: &[&str] = &["id", "description", "promoted-node-max", "master-node-max"];
+const INERT_ATTRIBUTES: &[&str] = &["id", "description", "promoted-node-max", "master-node-max"];
 
 /// Reads [`RM`] with one attribute of the first `element` set to `value`.
-fn read_with(element: &str, name: &str, value: &str) -> Result<Reading, Vec<ha_conf::Problem>> {
+fn read_with(element: &str, name: &str, value: &str) -> Result<ParsedRm, Vec<ha_conf::Diagnostic>> {
     let start =
         [" ", ">", "/"].iter().filter_map(|next| RM.find(&format!("<{element}{next}"))).min().unwrap();
     let (before, rest) = RM.split_at(start + 1 + element.len());
@@ -60,7 +60,7 @@ fn every_accepted_attribute_is_read_or_reported() {
     for element in ELEMENTS.split(' ') {
         let mut names = accepted(element);
         names.extend(rm::properties().filter(|_| element == "rm").map(str::to_owned));
-        for name in names.iter().filter(|name| !HARMLESS.contains(&name.as_str())) {
+        for name in names.iter().filter(|name| !INERT_ATTRIBUTES.contains(&name.as_str())) {
             let differs = |value| read_with(element, name, value).is_ok_and(|reading| reading != base);
             // A `node` element with only a name has no effect, whichever node it names.
             assert!(
@@ -74,11 +74,11 @@ fn every_accepted_attribute_is_read_or_reported() {
 #[test]
 fn every_attribute_of_a_service_is_read_reported_or_passed_on() {
     // All attributes are parameters of the root resource too, so only the rest of the reading counts.
-    let effect = |reading: Reading| (reading.rm.services, reading.rm.orders, reading.notes);
+    let effect = |reading: ParsedRm| (reading.rm.services, reading.rm.orders, reading.notes);
     let base = effect(rm::read(&cluster(2, RM)).unwrap());
     // rgmanager's NFS agents inherit `nfslock`; docs/reference/resource-agents.md lists both. `depend_mode` only qualifies `depend`.
     let passed_on = ["nfslock", "nfs_client_cache", "depend_mode"];
-    for name in Kind::of("service").attributes().filter(|name| !passed_on.contains(name)) {
+    for name in ResourceType::of("service").attributes().filter(|name| !passed_on.contains(name)) {
         let differs = |value| read_with("service", name, value).is_ok_and(|reading| effect(reading) != base);
         assert!(VALUES.split(' ').any(differs), "service ignores {name}");
     }

@@ -3,17 +3,17 @@
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_kit::services::cluster;
-use plinth_ha_services::{Presence, Severity, State, explain, plan};
+use plinth_ha_services::{NodePresence, PlannerState, Severity, explain, plan};
 
 struct Cluster {
     rm: Rm,
-    state: State,
+    state: PlannerState,
 }
 
 impl Cluster {
     fn new(nodes: usize, rm: &str) -> Cluster {
         let rm = ha_conf::rm::read(&cluster(nodes, rm)).unwrap().rm;
-        Cluster { state: State::empty(&rm), rm }
+        Cluster { state: PlannerState::empty(&rm), rm }
     }
 
     fn running(nodes: usize, rm: &str) -> Cluster {
@@ -159,7 +159,7 @@ fn an_exclusive_service_has_its_node_and_drives_nobody_away() {
 fn the_replica_is_promoted_where_its_user_wants_to_be() {
     let mut c = Cluster::new(2, &format!("<rm>{REPLICA}</rm>"));
     assert_eq!(c.go(), "start r on n1, start r on n2 | promote r on n2 | start t on n2 | start ip on n2");
-    c.state.nodes.insert(NodeId(2), Presence::Leaving);
+    c.state.nodes.insert(NodeId(2), NodePresence::Leaving);
     let moved = "stop ip on n2 | stop t on n2 | demote r on n2 | stop r on n2 | promote r on n1 | start t on n1 | start ip on n1";
     assert_eq!(c.go(), moved);
 }
@@ -242,7 +242,7 @@ fn what_must_not_be_touched_holds_what_it_needs_and_is_not_taken_over() {
         )
     };
     let mut c = Cluster { rm: Cluster::new(2, &rm(0)).rm, ..Cluster::running(2, &rm(1)) };
-    c.state.nodes.insert(NodeId(1), Presence::Leaving);
+    c.state.nodes.insert(NodeId(1), NodePresence::Leaving);
     assert_eq!(c.go(), "");
     assert!(c.told(0).contains("left as it is: b needs it, and must not be touched"));
     let mut c = Cluster::running(2, &in_domain("", "", ""));

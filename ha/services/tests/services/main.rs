@@ -4,5 +4,5 @@
 mod attributes;
 mod cases;
 mod oracle;
+mod parsing;
 mod properties;
-mod reading;

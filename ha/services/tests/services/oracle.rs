@@ -2,11 +2,11 @@
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Order, OrderKind, Rm, Role, Score};
-use plinth_ha_services::{Instance, Presence, State};
+use plinth_ha_services::{Instance, NodePresence, PlannerState};
 
 pub struct Oracle<'a> {
     pub rm: &'a Rm,
-    pub state: &'a State,
+    pub state: &'a PlannerState,
 }
 
 impl Oracle<'_> {
@@ -39,7 +39,10 @@ impl Oracle<'_> {
     pub fn admit(&self, operation: Operation, instance: &Instance) {
         let rm = self.rm;
         let presence = self.state.nodes.get(&instance.node);
-        assert!(matches!(presence, Some(Presence::Online | Presence::Leaving)), "its node is {presence:?}");
+        assert!(
+            matches!(presence, Some(NodePresence::Online | NodePresence::Leaving)),
+            "its node is {presence:?}"
+        );
         let Some(resource) = rm.resources.iter().position(|resource| resource.name == instance.resource)
         else {
             return assert!(matches!(operation, Operation::Demote | Operation::Stop), "it is not configured");
@@ -60,7 +63,8 @@ impl Oracle<'_> {
 
     fn may_rise(&self, resource: usize, role: Role, instance: &Instance) {
         let (rm, node, service) = (self.rm, instance.node, self.rm.service_of(resource));
-        let is_known = |presence: &Presence| matches!(presence, Presence::Online | Presence::Leaving);
+        let is_known =
+            |presence: &NodePresence| matches!(presence, NodePresence::Online | NodePresence::Leaving);
         assert!(self.state.nodes.values().all(is_known), "a node is not fenced or not probed");
         assert!(!self.has(resource, role, instance), "it is so already");
         let others = self.on(resource, role);
@@ -143,7 +147,7 @@ impl Oracle<'_> {
         {
             let mut then = self.on(order.then.start, order.then_role);
             // Without quorum, the resources of a failed node are the other partition's responsibility.
-            then.retain(|node| self.state.quorate || self.state.nodes[node] != Presence::Lost);
+            then.retain(|node| self.state.quorate || self.state.nodes[node] != NodePresence::Lost);
             let is_last_here =
                 self.on(resource, role).iter().filter(|node| **node == instance.node).count() == 1;
             let is_needed = if self.rm.is_interleaved(order) {
@@ -185,7 +189,10 @@ impl Oracle<'_> {
             );
             let promoted_max = service.clone.and_then(|clone| clone.promoted_max).unwrap_or_default();
             assert!(self.on(index, Role::Promoted).len() <= promoted_max, "{instance:?}");
-            assert!(self.state.nodes[&node] == Presence::Online && !rm.hosts[host].standby, "{instance:?}");
+            assert!(
+                self.state.nodes[&node] == NodePresence::Online && !rm.hosts[host].standby,
+                "{instance:?}"
+            );
             assert!(
                 !resource.meta.stopped && self.state.enabled.get(&service.name) != Some(&false),
                 "{instance:?}"
@@ -235,7 +242,7 @@ impl Oracle<'_> {
                     .iter()
                     .any(|r| state.failures.keys().any(|(name, _)| *name == r.name));
             let is_open = |(index, host): (usize, &ha_conf::rm::Host)| {
-                state.nodes.get(&host.id) == Some(&Presence::Online)
+                state.nodes.get(&host.id) == Some(&NodePresence::Online)
                     && !host.standby
                     && !state.failures.keys().any(|(_, node)| *node == host.id)
                     && !rm

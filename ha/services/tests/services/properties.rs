@@ -4,20 +4,20 @@
 use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 use ha_conf::rm::{Operation, Rm, Role};
-use ha_kit::services::{Mix, random};
-use plinth_ha_services::{Action, Plan, Presence, Severity, State, explain, plan};
+use ha_kit::services::{ServiceMix, random};
+use plinth_ha_services::{Action, NodePresence, Plan, PlannerState, Severity, explain, plan};
 
 use crate::oracle::Oracle;
 
 /// The number of rounds of faults per seed.
-const ACCIDENTS: usize = 12;
+const FAULT_ROUNDS: usize = 12;
 
 struct World {
     random: SeededRandom,
-    mix: Mix,
+    mix: ServiceMix,
     text: String,
     rm: Rm,
-    state: State,
+    state: PlannerState,
     /// The event log, which is printed if the test fails.
     log: Vec<String>,
 }
@@ -34,15 +34,19 @@ impl World {
     fn new(seed: u64) -> World {
         let mut dice = SeededRandom::new(!seed);
         let nodes = if dice.below(8) == 0 { 16 } else { 2 + dice.below(4) as usize };
-        let mix =
-            Mix { nodes, services: 1 + dice.below(8) as usize, trees: true, holds: seed.is_multiple_of(3) };
+        let mix = ServiceMix {
+            nodes,
+            services: 1 + dice.below(8) as usize,
+            trees: true,
+            holds: seed.is_multiple_of(3),
+        };
         let text = random(seed, mix);
         let rm = ha_conf::rm::read(&text).unwrap().rm;
         World {
             random: dice,
             mix,
             text,
-            state: State { stays_put: seed.is_multiple_of(2), ..State::empty(&rm) },
+            state: PlannerState { stays_put: seed.is_multiple_of(2), ..PlannerState::empty(&rm) },
             rm,
             log: Vec::new(),
         }
@@ -62,8 +66,8 @@ impl World {
         match sort {
             0..=3 if !is_there => self.join(node),
             0 | 1 => self.state.lost(node),
-            2 if self.state.nodes[&node] == Presence::Online => {
-                self.state.nodes.insert(node, Presence::Leaving);
+            2 if self.state.nodes[&node] == NodePresence::Online => {
+                self.state.nodes.insert(node, NodePresence::Leaving);
             }
             4 if !self.state.quorate || self.below(2) == 0 => self.state.quorate ^= true,
             5 => {
@@ -75,7 +79,7 @@ impl World {
                 // Switch to a new configuration, in which the same names refer to different resources.
                 self.text = random(self.random.next_u64(), self.mix);
                 self.rm = ha_conf::rm::read(&self.text).unwrap().rm;
-                self.state.promotion = State::empty(&self.rm).promotion;
+                self.state.promotion = PlannerState::empty(&self.rm).promotion;
             }
             _ => {
                 let which = self.below(self.state.running.len().max(1));
@@ -89,7 +93,7 @@ impl World {
 
     fn join(&mut self, node: NodeId) {
         self.state.joined(node);
-        self.state.promotion = State::empty(&self.rm).promotion;
+        self.state.promotion = PlannerState::empty(&self.rm).promotion;
         if self.below(2) == 0 {
             let resource = self.below(self.rm.resources.len());
             self.log.push(format!("it runs {}", self.rm.resources[resource].name));
@@ -144,7 +148,7 @@ fn plans_keep_all_constraints_all_the_way_and_come_to_rest() {
     world::each_seed(300, |seed| {
         let mut world = World::new(seed);
         world.come_to_rest();
-        for _ in 0..ACCIDENTS {
+        for _ in 0..FAULT_ROUNDS {
             (0..=world.below(2)).for_each(|_| world.accident());
             world.come_to_rest();
         }
@@ -159,7 +163,7 @@ fn an_explanation_tells_what_the_plan_does_and_its_terms_add_up() {
         (0..3).for_each(|_| world.accident());
         let (rm, mut after) = (&world.rm, world.state.clone());
         after.carry_out(&plan(rm, &world.state));
-        after.running.retain(|instance, _| after.nodes[&instance.node] != Presence::Lost);
+        after.running.retain(|instance, _| after.nodes[&instance.node] != NodePresence::Lost);
         for (index, service) in rm.services.iter().enumerate() {
             let told = explain(rm, &world.state, index);
             for role in [Role::Started, Role::Promoted] {

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use initiator_records::value::Method;
-use initiator_records::{Discovery, Record};
+use initiator_records::{DiscoveryRecord, Record};
 
-use super::{Database, DbError, Lock, names, part, read};
+use super::{Database, DatabaseLock, DbError, names, part, read};
 
 /// A portal, as written in its directory's name, and its record.
-pub type Listed = (String, Result<Discovery, DbError>);
+pub type DiscoveryEntry = (String, Result<DiscoveryRecord, DbError>);
 
 /// Returns the directory and file name for a discovery method.
 fn place(method: Method) -> (&'static str, &'static str) {
@@ -29,16 +29,21 @@ impl Database {
     }
 
     /// Returns the record for a portal, if there is one.
-    pub fn discovery(&self, method: Method, address: &str, port: i32) -> Result<Option<Discovery>, DbError> {
+    pub fn discovery(
+        &self,
+        method: Method,
+        address: &str,
+        port: i32,
+    ) -> Result<Option<DiscoveryRecord>, DbError> {
         let dir = self.discovery_path(method, address, port)?;
         // In the old layout, which had no links, the record was a file in place of the directory.
         let path = if dir.is_dir() { dir.join(place(method).1) } else { dir };
         let Some(text) = read(&path)? else { return Ok(None) };
-        Discovery::parse(&text).map(Some).map_err(|source| DbError::Line { path, source })
+        DiscoveryRecord::parse(&text).map(Some).map_err(|source| DbError::Line { path, source })
     }
 
     /// All records of a method.
-    pub fn discoveries(&self, method: Method) -> Result<Vec<Listed>, DbError> {
+    pub fn discoveries(&self, method: Method) -> Result<Vec<DiscoveryEntry>, DbError> {
         let mut records = Vec::new();
         for name in names(&self.dir.join(place(method).0))? {
             let Some((address, port)) = name.split_once(',') else { continue };
@@ -52,7 +57,7 @@ impl Database {
     }
 
     /// Writes a record.
-    pub fn put_discovery(&self, lock: &Lock, record: &Discovery) -> Result<(), DbError> {
+    pub fn put_discovery(&self, lock: &DatabaseLock, record: &DiscoveryRecord) -> Result<(), DbError> {
         let dir = self.discovery_path(record.method, &record.address, record.port)?;
         if dir.is_file() {
             std::fs::remove_file(&dir).map_err(DbError::system("remove", &dir))?;
@@ -63,7 +68,7 @@ impl Database {
     /// Removes a record and its links. The caller is responsible for the node records that it discovered.
     pub fn remove_discovery(
         &self,
-        lock: &Lock,
+        lock: &DatabaseLock,
         method: Method,
         address: &str,
         port: i32,

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use initiator_records::iface::DEFAULT;
-use initiator_records::value::Text;
-use initiator_records::{Iface, Record};
+use initiator_records::value::BoundedString;
+use initiator_records::{IfaceRecord, Record};
 
-use super::{Database, DbError, Lock, file, names, part, read};
+use super::{Database, DatabaseLock, DbError, atomic_write, names, part, read};
 
 /// The interfaces that exist without a record.
 pub const BUILT_IN: [&str; 2] = [DEFAULT, "iser"];
@@ -17,15 +17,15 @@ impl Database {
     }
 
     /// Returns the interface with this name, if there is one.
-    pub fn iface(&self, name: &str) -> Result<Option<Iface>, DbError> {
+    pub fn iface(&self, name: &str) -> Result<Option<IfaceRecord>, DbError> {
         if BUILT_IN.contains(&name) {
             return Ok(Some(built_in(name)));
         }
         let path = self.iface_path(name)?;
         let Some(text) = read(&path)? else { return Ok(None) };
-        let mut iface = Iface::parse(&text).map_err(|source| DbError::Line { path, source })?;
+        let mut iface = IfaceRecord::parse(&text).map_err(|source| DbError::Line { path, source })?;
         // open-iscsi also identifies an interface by its file name.
-        iface.name = Text::new(name).map_err(|_| DbError::Name(name.to_owned()))?;
+        iface.name = BoundedString::new(name).map_err(|_| DbError::Name(name.to_owned()))?;
         Ok(Some(iface))
     }
 
@@ -37,12 +37,12 @@ impl Database {
     }
 
     /// Writes a record.
-    pub fn put_iface(&self, lock: &Lock, iface: &Iface) -> Result<(), DbError> {
+    pub fn put_iface(&self, lock: &DatabaseLock, iface: &IfaceRecord) -> Result<(), DbError> {
         self.put(lock, &self.iface_path(&iface.name)?, &iface.write())
     }
 
     /// Removes a record.
-    pub fn remove_iface(&self, lock: &Lock, name: &str) -> Result<(), DbError> {
+    pub fn remove_iface(&self, lock: &DatabaseLock, name: &str) -> Result<(), DbError> {
         let path = self.iface_path(name)?;
         std::fs::remove_file(&path).map_err(DbError::system("remove", &path))?;
         lock.touch(&self.dir.join("ifaces"));
@@ -52,16 +52,16 @@ impl Database {
     /// Creates the ifaces directory, as open-iscsi does whenever it lists interfaces.
     pub fn make_iface_dir(&self) -> Result<(), DbError> {
         let dir = self.dir.join("ifaces");
-        file::make_dir(&dir, &mut |_| ()).map_err(DbError::system("make", &dir))
+        atomic_write::make_dir(&dir, &mut |_| ()).map_err(DbError::system("make", &dir))
     }
 }
 
 /// Returns a built-in interface. Except for [`DEFAULT`], its transport has the same name.
-fn built_in(name: &str) -> Iface {
-    let mut iface = Iface::usual();
+fn built_in(name: &str) -> IfaceRecord {
+    let mut iface = IfaceRecord::usual();
     if name != DEFAULT {
         (iface.name, iface.transport) =
-            (Text::new(name).unwrap_or_default(), Text::new(name).unwrap_or_default());
+            (BoundedString::new(name).unwrap_or_default(), BoundedString::new(name).unwrap_or_default());
     }
     iface
 }

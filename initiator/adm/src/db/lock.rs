@@ -14,23 +14,23 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use base::Root;
 use rustix::fs::{FlockOperation, flock};
 
-use super::file::Staged;
+use super::atomic_write::StagedFiles;
 
 /// The lock's directory, below the configuration root.
-const DIR: &str = "/run/lock/iscsi";
+const LOCK_DIR: &str = "/run/lock/iscsi";
 /// The timeout for acquiring the lock, as in open-iscsi.
-const WAIT: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The age at which a link is stale, because no command holds the lock this long.
-const STALE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(10);
+const STALE_LINK_AGE: Duration = Duration::from_secs(10);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A guard that holds the database lock until it is dropped.
 #[derive(Debug)]
-pub struct Lock {
+pub struct DatabaseLock {
     link: PathBuf,
     _file: File,
     /// The changes made under the lock, which [`super::Database::settle`] makes durable.
-    staged: RefCell<Staged>,
+    staged: RefCell<StagedFiles>,
 }
 
 /// The reason why the lock could not be acquired.
@@ -46,7 +46,7 @@ pub enum LockError {
     },
     /// Another process holds the lock.
     #[error(
-        "Could not lock discovery DB within {} s: another iscsiadm holds {}", WAIT.as_secs(), path.display()
+        "Could not lock discovery DB within {} s: another iscsiadm holds {}", LOCK_TIMEOUT.as_secs(), path.display()
     )]
     TimedOut {
         /// The link.
@@ -54,10 +54,10 @@ pub enum LockError {
     },
 }
 
-impl Lock {
+impl DatabaseLock {
     /// Acquires the lock of `root`'s database, which is in the directory `database`.
-    pub fn take(root: &Root, database: &Path) -> Result<Lock, LockError> {
-        Lock::take_within(&root.join(DIR), database, WAIT, STALE)
+    pub fn take(root: &Root, database: &Path) -> Result<DatabaseLock, LockError> {
+        DatabaseLock::take_within(&root.join(LOCK_DIR), database, LOCK_TIMEOUT, STALE_LINK_AGE)
     }
 
     /// Records that a directory was modified.
@@ -66,11 +66,16 @@ impl Lock {
     }
 
     /// Returns the staged changes.
-    pub(super) fn staged(&self) -> RefMut<'_, Staged> {
+    pub(super) fn staged(&self) -> RefMut<'_, StagedFiles> {
         self.staged.borrow_mut()
     }
 
-    fn take_within(dir: &Path, database: &Path, wait: Duration, stale: Duration) -> Result<Lock, LockError> {
+    fn take_within(
+        dir: &Path,
+        database: &Path,
+        wait: Duration,
+        stale: Duration,
+    ) -> Result<DatabaseLock, LockError> {
         let (path, link) = (dir.join("lock"), dir.join("lock.write"));
         let system = |path: &Path| {
             let path = path.to_owned();
@@ -85,7 +90,7 @@ impl Lock {
             if began.elapsed() > wait {
                 return Err(LockError::TimedOut { path });
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(LOCK_RETRY_DELAY);
             Ok(())
         };
         while let Err(e) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -97,8 +102,8 @@ impl Lock {
         loop {
             match std::fs::hard_link(&path, &link) {
                 Ok(()) => {
-                    let staged = RefCell::new(Staged::new(database));
-                    return Ok(Lock { link, _file: file, staged });
+                    let staged = RefCell::new(StagedFiles::new(database));
+                    return Ok(DatabaseLock { link, _file: file, staged });
                 }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(system(&link)(e)),
@@ -112,7 +117,7 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl Drop for DatabaseLock {
     fn drop(&mut self) {
         // If the link cannot be removed, the next command treats it as stale.
         let _ = std::fs::remove_file(&self.link);
@@ -135,14 +140,14 @@ mod tests {
     #[test]
     fn one_at_a_time_and_no_link_for_ever() {
         let dir = tempfile::tempdir().unwrap();
-        let take = |stale| Lock::take_within(dir.path(), dir.path(), SHORT, stale);
-        let held = take(STALE).unwrap();
+        let take = |stale| DatabaseLock::take_within(dir.path(), dir.path(), SHORT, stale);
+        let held = take(STALE_LINK_AGE).unwrap();
         assert!(matches!(take(Duration::ZERO), Err(LockError::TimedOut { .. })), "a living holder keeps it");
         drop(held);
         assert!(!dir.path().join("lock.write").exists());
         // Create the link that a killed process would leave behind, or that a stock tool would hold.
         std::fs::hard_link(dir.path().join("lock"), dir.path().join("lock.write")).unwrap();
-        assert!(matches!(take(STALE), Err(LockError::TimedOut { .. })));
+        assert!(matches!(take(STALE_LINK_AGE), Err(LockError::TimedOut { .. })));
         std::thread::sleep(Duration::from_millis(1100));
         drop(take(Duration::ZERO).unwrap());
     }

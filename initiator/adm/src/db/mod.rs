@@ -10,11 +10,11 @@
 //!   /etc/iscsi/ifaces/IFACE                                an interface record
 //! ```
 //!
-//! Changes require the [`Lock`], and are durable after [`Database::settle`]. A record is replaced atomically. A name that comes
+//! Changes require the [`DatabaseLock`], and are durable after [`Database::settle`]. A record is replaced atomically. A name that comes
 //! from the network either forms exactly one path component, or is rejected.
 
+mod atomic_write;
 mod discovery;
-mod file;
 mod iface;
 mod lock;
 mod node;
@@ -23,14 +23,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base::Root;
-use initiator_records::{Config, InitiatorName, LineError};
+use initiator_records::{InitiatorName, IscsidConf, LineError};
 
 pub use iface::BUILT_IN;
-pub use lock::{Lock, LockError};
-pub use node::{Broken, Link, Nodes, Stored, distinct};
+pub use lock::{DatabaseLock, LockError};
+pub use node::{NodeRecords, RecordLink, StoredNode, UnreadableRecord, distinct};
 
 /// The database's directory, below the configuration root.
-const DIR: &str = "/etc/iscsi";
+const DATABASE_DIR: &str = "/etc/iscsi";
 /// The maximum size of a file that is read. A record has about 4 KiB, and iscsid.conf about 14 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -82,25 +82,25 @@ pub struct Database {
 impl Database {
     /// Returns the database of `root`.
     pub fn new(root: &Root) -> Database {
-        Database { root: root.clone(), dir: root.join(DIR) }
+        Database { root: root.clone(), dir: root.join(DATABASE_DIR) }
     }
 
     /// Takes the lock.
-    pub fn lock(&self) -> Result<Lock, DbError> {
-        Ok(Lock::take(&self.root, &self.dir)?)
+    pub fn lock(&self) -> Result<DatabaseLock, DbError> {
+        Ok(DatabaseLock::take(&self.root, &self.dir)?)
     }
 
     /// Reads `iscsid.conf`, or returns the built-in defaults if it does not exist.
-    pub fn config(&self) -> Result<Config, DbError> {
+    pub fn config(&self) -> Result<IscsidConf, DbError> {
         let path = self.dir.join("iscsid.conf");
         match read(&path)? {
-            Some(text) => Config::parse(&text).map_err(|source| DbError::Line { path, source }),
-            None => Ok(Config::default()),
+            Some(text) => IscsidConf::parse(&text).map_err(|source| DbError::Line { path, source }),
+            None => Ok(IscsidConf::default()),
         }
     }
 
     /// Returns the lines of `iscsid.conf` that have no effect, each prefixed with the file's path.
-    pub fn unknown_settings(&self, config: &Config) -> Vec<String> {
+    pub fn unknown_settings(&self, config: &IscsidConf) -> Vec<String> {
         let path = self.dir.join("iscsid.conf");
         config.unknown.iter().map(|line| format!("{}: {line}", path.display())).collect()
     }
@@ -154,22 +154,22 @@ impl Database {
     /// Returns a database directory's path for use as a link target. It omits the configuration root, so that the tree can be
     /// moved.
     fn as_linked(&self, path: &Path) -> PathBuf {
-        Path::new(DIR).join(path.strip_prefix(&self.dir).unwrap_or(path))
+        Path::new(DATABASE_DIR).join(path.strip_prefix(&self.dir).unwrap_or(path))
     }
 
-    fn put(&self, lock: &Lock, path: &Path, text: &str) -> Result<(), DbError> {
-        if file::holds(path, text) {
+    fn put(&self, lock: &DatabaseLock, path: &Path, text: &str) -> Result<(), DbError> {
+        if atomic_write::holds(path, text) {
             return Ok(());
         }
         let parent = path.parent().unwrap_or(&self.dir);
-        file::make_dir(parent, &mut |d| lock.touch(d)).map_err(DbError::system("make", parent))?;
+        atomic_write::make_dir(parent, &mut |d| lock.touch(d)).map_err(DbError::system("make", parent))?;
         lock.staged().put(path, text).map_err(DbError::system("write", path))
     }
 
     /// Moves the files staged under `lock` into place, makes all changes durable, and releases the lock. Do not report success
     /// before this returns.
-    pub fn settle(&self, lock: Lock) -> Result<(), DbError> {
-        let staged = std::mem::replace(&mut *lock.staged(), file::Staged::new(&self.dir));
+    pub fn settle(&self, lock: DatabaseLock) -> Result<(), DbError> {
+        let staged = std::mem::replace(&mut *lock.staged(), atomic_write::StagedFiles::new(&self.dir));
         let done = staged.settle().map_err(|(path, e)| DbError::system("write", &path)(e));
         drop(lock);
         done

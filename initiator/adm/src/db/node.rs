@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 
 use initiator_records::iface::DEFAULT;
 use initiator_records::node::GROUP_UNKNOWN;
-use initiator_records::value::{Method, Origin, Text};
-use initiator_records::{LineError, Node, Record};
+use initiator_records::value::{BoundedString, Method, Origin};
+use initiator_records::{LineError, NodeRecord, Record};
 use iscsi::name::IscsiName;
 
-use super::{Database, DbError, Lock, file, names, part, read};
+use super::{Database, DatabaseLock, DbError, atomic_write, names, part, read};
 
 /// A node record with its file.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoredNode {
     /// The path of the record's file.
     pub path: PathBuf,
     /// The record's settings.
-    pub node: Node,
+    pub node: NodeRecord,
     /// Whether the file is empty, as after a power loss. The record is then derived from the path, with defaults for everything
     /// else.
     pub empty: bool,
@@ -27,7 +27,7 @@ pub struct Stored {
 /// The fields in the name of a link to a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs)]
-pub struct Link<'a> {
+pub struct RecordLink<'a> {
     pub target: &'a str,
     pub address: &'a str,
     pub port: i32,
@@ -35,34 +35,34 @@ pub struct Link<'a> {
     pub iface: &'a str,
 }
 
-impl<'a> Link<'a> {
+impl<'a> RecordLink<'a> {
     /// Parses a link's name. Returns `None` if it is not one.
-    fn parse(name: &'a str) -> Option<Link<'a>> {
+    fn parse(name: &'a str) -> Option<RecordLink<'a>> {
         let mut parts = name.rsplitn(5, ',');
         let (iface, group, port) = (parts.next()?, parts.next()?, parts.next()?);
         let (address, target) = (parts.next()?, parts.next()?);
-        Some(Link { target, address, port: port.parse().ok()?, group: group.parse().ok()?, iface })
+        Some(RecordLink { target, address, port: port.parse().ok()?, group: group.parse().ok()?, iface })
     }
 
     /// The link to `node`.
-    pub fn of(node: &'a Node) -> Link<'a> {
+    pub fn of(node: &'a NodeRecord) -> RecordLink<'a> {
         let (target, address, iface) = (&*node.name, &*node.conn.address, &*node.iface.name);
-        Link { target, address, port: node.conn.port, group: node.tpgt, iface }
+        RecordLink { target, address, port: node.conn.port, group: node.tpgt, iface }
     }
 }
 
 /// Node records.
 #[derive(Debug, Default)]
-pub struct Nodes {
+pub struct NodeRecords {
     /// The readable records, sorted by target, portal and interface.
-    pub good: Vec<Stored>,
+    pub good: Vec<StoredNode>,
     /// The unreadable records.
-    pub broken: Vec<Broken>,
+    pub broken: Vec<UnreadableRecord>,
 }
 
 /// An unreadable record, with the fields that its path provides.
 #[derive(Debug)]
-pub struct Broken {
+pub struct UnreadableRecord {
     /// The path of the record's file.
     pub path: PathBuf,
     /// What is wrong.
@@ -77,8 +77,8 @@ pub struct Broken {
 
 impl Database {
     /// Loads all node records, or those of one target. A broken record does not affect the others.
-    pub fn nodes(&self, target: Option<&str>) -> Result<Nodes, DbError> {
-        let mut nodes = Nodes::default();
+    pub fn nodes(&self, target: Option<&str>) -> Result<NodeRecords, DbError> {
+        let mut nodes = NodeRecords::default();
         let top = self.dir.join("nodes");
         let targets = match target {
             None => names(&top)?,
@@ -118,11 +118,11 @@ impl Database {
         method: Method,
         address: &str,
         port: i32,
-        keep: &dyn Fn(&Link<'_>) -> bool,
-    ) -> Result<Vec<Stored>, DbError> {
+        keep: &dyn Fn(&RecordLink<'_>) -> bool,
+    ) -> Result<Vec<StoredNode>, DbError> {
         let links = names(&self.discovery_path(method, address, port)?)?;
         let mut found = Vec::new();
-        for link in links.iter().filter_map(|name| Link::parse(name)).filter(|link| !keep(link)) {
+        for link in links.iter().filter_map(|name| RecordLink::parse(name)).filter(|link| !keep(link)) {
             let portal = format!("{},{},{}", link.address, link.port, link.group);
             let path = self.dir.join("nodes").join(link.target).join(portal).join(link.iface);
             // Skip broken records, which are removed separately, and dangling links, which are harmless.
@@ -132,7 +132,7 @@ impl Database {
     }
 
     /// Returns the path of the file for `node`.
-    fn node_path(&self, node: &Node) -> Result<PathBuf, DbError> {
+    fn node_path(&self, node: &NodeRecord) -> Result<PathBuf, DbError> {
         let dir = self.dir.join("nodes").join(part(&node.name)?);
         let portal = format!("{},{}", part(&node.conn.address)?, node.conn.port);
         Ok(match node.tpgt {
@@ -142,21 +142,21 @@ impl Database {
     }
 
     /// Checks that `node` has a valid file name.
-    pub fn check_node(&self, node: &Node) -> Result<(), DbError> {
+    pub fn check_node(&self, node: &NodeRecord) -> Result<(), DbError> {
         self.node_path(node).map(|_| ())
     }
 
     /// Whether there is a record for the same target, portal and interface.
-    pub fn has_node(&self, node: &Node) -> Result<bool, DbError> {
+    pub fn has_node(&self, node: &NodeRecord) -> Result<bool, DbError> {
         Ok(self.node_path(node)?.is_file())
     }
 
     /// Adds `node`, replacing any record for the same target, portal and interface.
-    pub fn put_node(&self, lock: &Lock, node: &Node) -> Result<(), DbError> {
+    pub fn put_node(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
         let path = self.node_path(node)?;
         let text = node.write();
-        if !file::holds(&path, &text)
-            && let Ok(Stored { node: old, .. }) = read_node(&path)
+        if !atomic_write::holds(&path, &text)
+            && let Ok(StoredNode { node: old, .. }) = read_node(&path)
             && self.link_of(&old)? != self.link_of(node)?
         {
             self.remove_link(lock, &old)?;
@@ -167,14 +167,14 @@ impl Database {
     }
 
     /// Writes a modified record.
-    pub fn update_node(&self, lock: &Lock, stored: &Stored) -> Result<(), DbError> {
+    pub fn update_node(&self, lock: &DatabaseLock, stored: &StoredNode) -> Result<(), DbError> {
         self.remove_untagged(lock, &stored.path, &stored.node)?;
         self.put(lock, &stored.path, &stored.node.write())
     }
 
     /// Removes the portal's record without a portal group tag when a tagged record is written. `-o new` creates such a record
     /// alongside a discovered one.
-    fn remove_untagged(&self, lock: &Lock, path: &Path, node: &Node) -> Result<(), DbError> {
+    fn remove_untagged(&self, lock: &DatabaseLock, path: &Path, node: &NodeRecord) -> Result<(), DbError> {
         if node.tpgt == GROUP_UNKNOWN {
             return Ok(());
         }
@@ -189,7 +189,7 @@ impl Database {
     }
 
     /// Removes a record that cannot be read, with every link to it.
-    pub fn remove_broken(&self, lock: &Lock, broken: &Broken) -> Result<(), DbError> {
+    pub fn remove_broken(&self, lock: &DatabaseLock, broken: &UnreadableRecord) -> Result<(), DbError> {
         let link = format!("{},{},{}", broken.target, broken.portal, broken.iface);
         for kind in ["send_targets", "isns", "static", "fw"] {
             let kind = self.dir.join(kind);
@@ -206,12 +206,12 @@ impl Database {
     }
 
     /// Removes a record, the link to it, and any directories that become empty.
-    pub fn remove_node(&self, lock: &Lock, stored: &Stored) -> Result<(), DbError> {
+    pub fn remove_node(&self, lock: &DatabaseLock, stored: &StoredNode) -> Result<(), DbError> {
         self.remove_link(lock, &stored.node)?;
         self.remove_file(lock, &stored.path)
     }
 
-    fn remove_file(&self, lock: &Lock, path: &Path) -> Result<(), DbError> {
+    fn remove_file(&self, lock: &DatabaseLock, path: &Path) -> Result<(), DbError> {
         std::fs::remove_file(path).map_err(DbError::system("remove", path))?;
         let top = self.dir.join("nodes");
         let mut dir = path.parent();
@@ -228,7 +228,7 @@ impl Database {
 
     /// Returns the path of the link from a record's origin to its portal's directory, or `None` if that origin has no links. Like
     /// open-iscsi, it also returns none for a record without a portal group tag.
-    fn link_of(&self, node: &Node) -> Result<Option<PathBuf>, DbError> {
+    fn link_of(&self, node: &NodeRecord) -> Result<Option<PathBuf>, DbError> {
         let dir = match node.discovery_type {
             _ if node.tpgt == GROUP_UNKNOWN => return Ok(None),
             Origin::SendTargets => self.discovery_dir("send_targets", node)?,
@@ -249,38 +249,38 @@ impl Database {
         Ok((name.len() <= 255).then(|| dir.join(name)))
     }
 
-    fn discovery_dir(&self, kind: &str, node: &Node) -> Result<PathBuf, DbError> {
+    fn discovery_dir(&self, kind: &str, node: &NodeRecord) -> Result<PathBuf, DbError> {
         let name = format!("{},{}", part(&node.discovery_address)?, node.discovery_port);
         Ok(self.dir.join(kind).join(name))
     }
 
-    fn make_link(&self, lock: &Lock, node: &Node, path: &Path) -> Result<(), DbError> {
+    fn make_link(&self, lock: &DatabaseLock, node: &NodeRecord, path: &Path) -> Result<(), DbError> {
         let (Some(link), Some(portal)) = (self.link_of(node)?, path.parent()) else { return Ok(()) };
         let to = self.as_linked(portal);
         if std::fs::read_link(&link).is_ok_and(|old| old == to) {
             return Ok(());
         }
         let dir = link.parent().unwrap_or(&self.dir);
-        file::make_dir(dir, &mut |d| lock.touch(d)).map_err(DbError::system("make", dir))?;
+        atomic_write::make_dir(dir, &mut |d| lock.touch(d)).map_err(DbError::system("make", dir))?;
         lock.staged().link(to, link);
         Ok(())
     }
 
-    fn remove_link(&self, lock: &Lock, node: &Node) -> Result<(), DbError> {
+    fn remove_link(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
         let Some(link) = self.link_of(node)? else { return Ok(()) };
         lock.touch(link.parent().unwrap_or(&self.dir));
-        file::gone(std::fs::remove_file(&link)).map_err(DbError::system("remove", &link))
+        atomic_write::gone(std::fs::remove_file(&link)).map_err(DbError::system("remove", &link))
     }
 }
 
-impl Nodes {
+impl NodeRecords {
     fn add(&mut self, path: PathBuf, portal: &Path, iface: &str) {
         let name = |path: Option<&Path>| {
             path.and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned()
         };
         match read_node(&path) {
             Ok(stored) => self.good.push(stored),
-            Err(error) => self.broken.push(Broken {
+            Err(error) => self.broken.push(UnreadableRecord {
                 path,
                 error,
                 target: name(portal.parent()),
@@ -291,18 +291,18 @@ impl Nodes {
     }
 }
 
-fn read_node(path: &Path) -> Result<Stored, DbError> {
+fn read_node(path: &Path) -> Result<StoredNode, DbError> {
     let Some(text) = read(path)? else {
         return Err(DbError::system("read", path)(io::ErrorKind::NotFound.into()));
     };
-    let stored = |node, empty| Stored { path: path.to_owned(), node, empty };
+    let stored = |node, empty| StoredNode { path: path.to_owned(), node, empty };
     if text.trim_matches(|c: char| c == '\0' || c.is_whitespace()).is_empty()
         && let Some(node) = by_place(path)
     {
         return Ok(stored(node, true));
     }
     let line = |source| DbError::Line { path: path.to_owned(), source };
-    let node = Node::parse(&text).map_err(line)?;
+    let node = NodeRecord::parse(&text).map_err(line)?;
     if node.name.is_empty() || node.conn.address.is_empty() {
         let what = "the record ends without node.name and node.conn[0].address".to_owned();
         return Err(line(LineError { line: text.lines().count(), what }));
@@ -311,33 +311,34 @@ fn read_node(path: &Path) -> Result<Stored, DbError> {
 }
 
 /// Derives a record from its path, which is `IQN/ADDRESS,PORT,TPGT/IFACE` or `IQN/ADDRESS,PORT`.
-fn by_place(path: &Path) -> Option<Node> {
+fn by_place(path: &Path) -> Option<NodeRecord> {
     let name = |path: &'_ Path| path.file_name().and_then(|n| n.to_str()).map(str::to_owned);
     let tagged = name(path.parent()?)?.contains(',');
     let (iface, portal) = if tagged { (name(path)?, path.parent()?) } else { (DEFAULT.to_owned(), path) };
-    let (mut node, portal_name) = (Node::default(), name(portal)?);
+    let (mut node, portal_name) = (NodeRecord::default(), name(portal)?);
     let mut parts = portal_name.split(',');
-    node.conn.address = Text::new(parts.next()?).ok()?;
+    node.conn.address = BoundedString::new(parts.next()?).ok()?;
     node.conn.port = parts.next()?.parse().ok()?;
     node.tpgt = parts.next().map_or(Some(GROUP_UNKNOWN), |group| group.parse().ok())?;
-    node.iface.name = Text::new(&iface).ok()?;
-    node.name = Text::new(&name(portal.parent()?)?).ok()?;
+    node.iface.name = BoundedString::new(&iface).ok()?;
+    node.name = BoundedString::new(&name(portal.parent()?)?).ok()?;
     Some(node)
 }
 
 /// Drops each record without a portal group tag that has the same target, portal and interface as a tagged record. `-o new` after
 /// a discovery creates such a pair, which stands for one session.
-pub fn distinct(nodes: Vec<Stored>) -> Vec<Node> {
-    let (tagged, untagged): (Vec<Node>, Vec<Node>) =
+pub fn distinct(nodes: Vec<StoredNode>) -> Vec<NodeRecord> {
+    let (tagged, untagged): (Vec<NodeRecord>, Vec<NodeRecord>) =
         nodes.into_iter().map(|s| s.node).partition(|n| n.tpgt != GROUP_UNKNOWN);
     if untagged.is_empty() {
         return tagged;
     }
-    let place =
-        |n: &Node| (n.name.to_string(), n.conn.address.to_string(), n.conn.port, n.iface.name.to_string());
+    let place = |n: &NodeRecord| {
+        (n.name.to_string(), n.conn.address.to_string(), n.conn.port, n.iface.name.to_string())
+    };
     let known: HashSet<_> = tagged.iter().map(place).collect();
     let alone = untagged.into_iter().filter(|n| !known.contains(&place(n)));
-    let mut all: Vec<Node> = alone.chain(tagged).collect();
+    let mut all: Vec<NodeRecord> = alone.chain(tagged).collect();
     all.sort_by(|a, b| (&a.name, &a.conn.address, a.conn.port).cmp(&(&b.name, &b.conn.address, b.conn.port)));
     all
 }

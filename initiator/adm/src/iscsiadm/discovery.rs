@@ -2,89 +2,92 @@
 
 use std::collections::HashSet;
 
-use initiator_engine::api::Found;
+use initiator_engine::api::DiscoveredTarget;
 use initiator_records::iface::{DEFAULT, TRANSPORT};
-use initiator_records::value::{Method, Origin, Text};
-use initiator_records::{Config, Discovery, Iface, Node, Record, Show};
+use initiator_records::value::{BoundedString, Method, Origin};
+use initiator_records::{DiscoveryRecord, IfaceRecord, IscsidConf, NodeRecord, Record, ShowOptions};
 
-use super::node::{Busy, brief, flat, whole};
-use super::options::{Kind, Ops};
-use super::{Adm, Done, Stop, tree};
-use crate::code::{Code, Fault};
-use crate::connect;
-use crate::daemon::{ask, patience};
-use crate::db::{DbError, Link};
+use super::node::{RecordsInUse, brief, flat, whole};
+use super::options::{DiscoveryType, OperationSet};
+use super::{AdmResult, EarlyExit, Iscsiadm, tree};
+use crate::daemon_client::{ask, patience};
+use crate::db::{DbError, RecordLink};
+use crate::exit_code::{AdmError, AdmExitCode};
+use crate::session_params;
 
 const ISNS_PORT: i32 = 3205;
-const PORTAL: &str = "Please specify portal as <ipaddr>[:<ipport>]";
-const SLP: &str = "SLP discovery is not fully implemented yet.";
+const PORTAL_REQUIRED_MESSAGE: &str = "Please specify portal as <ipaddr>[:<ipport>]";
+const SLP_UNSUPPORTED_MESSAGE: &str = "SLP discovery is not fully implemented yet.";
 
-impl Adm<'_, '_> {
+impl Iscsiadm<'_, '_> {
     /// `-m discovery`: runs a discovery with the settings from iscsid.conf, which are then stored in the record.
-    pub(super) fn discovery(&mut self) -> Done {
+    pub(super) fn discovery(&mut self) -> AdmResult {
         let op = self.options.op;
         match self.options.kind {
-            Some(Kind::SendTargets) => {
+            Some(DiscoveryType::SendTargets) => {
                 let Some((host, port)) = self.host_and_port(3260) else {
-                    return self.stop(Code::Invalid, PORTAL);
+                    return self.stop(AdmExitCode::Invalid, PORTAL_REQUIRED_MESSAGE);
                 };
                 let record = self.new_record(Method::SendTargets, &host, port)?;
                 return self.discover(&record, true);
             }
-            Some(Kind::Isns) => return self.no_isns(),
-            Some(Kind::Slp) => return self.stop(Code::Invalid, SLP),
-            Some(Kind::Firmware) => return self.firmware(),
+            Some(DiscoveryType::Isns) => return self.no_isns(),
+            Some(DiscoveryType::Slp) => return self.stop(AdmExitCode::Invalid, SLP_UNSUPPORTED_MESSAGE),
+            Some(DiscoveryType::Firmware) => return self.firmware(),
             None => {}
         }
         let Some((host, port)) = self.host_and_port(3260) else {
             return if op.only_shows() {
                 self.list_discoveries()
             } else {
-                self.stop(Code::Invalid, "Invalid operation.")
+                self.stop(AdmExitCode::Invalid, "Invalid operation.")
             };
         };
         let Some(record) = self.db.discovery(Method::SendTargets, &host, port)? else {
-            return self.stop(Code::Invalid, &format!("Discovery record [{host},{port}] not found!"));
+            return self.stop(AdmExitCode::Invalid, &format!("Discovery record [{host},{port}] not found!"));
         };
         if self.options.discover || self.options.login {
             return self.discover(&record, false);
         }
         match op {
-            Ops::NONE | Ops::SHOW => self.show_discovery(&record),
-            Ops::DELETE => self.delete_discovery(&record),
-            Ops::UPDATE | Ops::NEW => self.stop(
-                Code::Invalid,
+            OperationSet::NONE | OperationSet::SHOW => self.show_discovery(&record),
+            OperationSet::DELETE => self.delete_discovery(&record),
+            OperationSet::UPDATE | OperationSet::NEW => self.stop(
+                AdmExitCode::Invalid,
                 "Operations new and update for discovery mode is not supported. Use discoverydb mode.",
             ),
-            _ => self.stop(Code::Invalid, "Invalid operation."),
+            _ => self.stop(AdmExitCode::Invalid, "Invalid operation."),
         }
     }
 
     /// `-m discoverydb`: creates and updates records, and runs a discovery with a record's own settings.
-    pub(super) fn discovery_db(&mut self) -> Done {
+    pub(super) fn discovery_db(&mut self) -> AdmResult {
         let (op, discover) = (self.options.op, self.options.discover);
         let (method, port) = match self.options.kind {
-            Some(Kind::SendTargets) => (Method::SendTargets, 3260),
-            Some(Kind::Isns) => (Method::Isns, ISNS_PORT),
-            Some(Kind::Slp) => return self.stop(Code::Invalid, SLP),
-            Some(Kind::Firmware) if discover => return self.firmware(),
-            Some(Kind::Firmware) => {
-                return self.stop(Code::Invalid, "Invalid command. Possibly missing --discover argument.");
+            Some(DiscoveryType::SendTargets) => (Method::SendTargets, 3260),
+            Some(DiscoveryType::Isns) => (Method::Isns, ISNS_PORT),
+            Some(DiscoveryType::Slp) => return self.stop(AdmExitCode::Invalid, SLP_UNSUPPORTED_MESSAGE),
+            Some(DiscoveryType::Firmware) if discover => return self.firmware(),
+            Some(DiscoveryType::Firmware) => {
+                return self
+                    .stop(AdmExitCode::Invalid, "Invalid command. Possibly missing --discover argument.");
             }
             None => {
                 let text = match self.options.portal {
                     None if op.only_shows() => return self.list_discoveries(),
                     None => "Invalid operation. Operation not supported.",
-                    Some(_) if op == Ops::NONE => {
+                    Some(_) if op == OperationSet::NONE => {
                         "Invalid command. Portal not needed or Possibly missing discovery --type."
                     }
                     Some(_) => "Invalid command. Possibly missing discovery --type.",
                 };
-                return self.stop(Code::Invalid, text);
+                return self.stop(AdmExitCode::Invalid, text);
             }
         };
-        let Some((host, port)) = self.host_and_port(port) else { return self.stop(Code::Invalid, PORTAL) };
-        if op.has(Ops::NEW) && !discover {
+        let Some((host, port)) = self.host_and_port(port) else {
+            return self.stop(AdmExitCode::Invalid, PORTAL_REQUIRED_MESSAGE);
+        };
+        if op.has(OperationSet::NEW) && !discover {
             let record = self.new_record(method, &host, port)?;
             let lock = self.db.lock()?;
             self.db.put_discovery(&lock, &record)?;
@@ -105,13 +108,13 @@ impl Adm<'_, '_> {
             return self.discover(&record, fresh);
         }
         let Some(mut record) = found else {
-            return self.stop(Code::Database, &format!("Discovery record [{host},{port}] not found."));
+            return self.stop(AdmExitCode::Database, &format!("Discovery record [{host},{port}] not found."));
         };
         match op {
-            Ops::NONE | Ops::SHOW => self.show_discovery(&record),
-            Ops::DELETE => self.delete_discovery(&record),
-            Ops::UPDATE => self.update_discovery(&mut record),
-            _ => self.stop(Code::Invalid, "Operation is not supported."),
+            OperationSet::NONE | OperationSet::SHOW => self.show_discovery(&record),
+            OperationSet::DELETE => self.delete_discovery(&record),
+            OperationSet::UPDATE => self.update_discovery(&mut record),
+            _ => self.stop(AdmExitCode::Invalid, "Operation is not supported."),
         }
     }
 
@@ -119,22 +122,23 @@ impl Adm<'_, '_> {
         self.options.portal.as_ref().map(|p| (p.host.clone(), p.port.unwrap_or(default)))
     }
 
-    fn no_isns(&mut self) -> Done {
-        let code = Code::Isns;
+    fn no_isns(&mut self) -> AdmResult {
+        let code = AdmExitCode::Isns;
         self.stop(code, &format!("Could not perform iSNS discovery: {}", code.text()))
     }
 
-    fn new_record(&mut self, method: Method, host: &str, port: i32) -> Result<Discovery, Fault> {
+    fn new_record(&mut self, method: Method, host: &str, port: i32) -> Result<DiscoveryRecord, AdmError> {
         let begin = match method {
             Method::SendTargets => self.config()?.discovery,
-            Method::Isns => Config::isns(),
+            Method::Isns => IscsidConf::isns(),
         };
-        let address = Text::new(host).map_err(|e| Fault::invalid(format!("{host:?}: {e} is right")))?;
-        Ok(Discovery { method, address, port, ..begin })
+        let address =
+            BoundedString::new(host).map_err(|e| AdmError::invalid(format!("{host:?}: {e} is right")))?;
+        Ok(DiscoveryRecord { method, address, port, ..begin })
     }
 
-    fn show_discovery(&mut self, record: &Discovery) -> Done {
-        let show = Show { secrets: self.options.secrets };
+    fn show_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
+        let show = ShowOptions { secrets: self.options.secrets };
         if self.options.json {
             return self.json(&whole(record, show));
         }
@@ -142,14 +146,14 @@ impl Adm<'_, '_> {
         Ok(())
     }
 
-    fn update_discovery(&mut self, record: &mut Discovery) -> Done {
+    fn update_discovery(&mut self, record: &mut DiscoveryRecord) -> AdmResult {
         let params = self.options.params.clone();
         if params.is_empty() {
-            return self.stop(Code::Invalid, "Update requires name and value.");
+            return self.stop(AdmExitCode::Invalid, "Update requires name and value.");
         }
         for (key, value) in &params {
             if let Err(e) = record.change(key, value) {
-                return self.stop(Code::Invalid, &e.to_string());
+                return self.stop(AdmExitCode::Invalid, &e.to_string());
             }
         }
         let lock = self.db.lock()?;
@@ -158,13 +162,13 @@ impl Adm<'_, '_> {
     }
 
     /// Removes a discovery record and the node records that it found. Fails if a session uses one of them.
-    fn delete_discovery(&mut self, record: &Discovery) -> Done {
-        let busy = Busy::of(&self.sessions()?);
+    fn delete_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
+        let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         let its = self.db.found_by(record.method, &record.address, record.port, &|_| false)?;
         if let Some(used) = its.iter().find(|s| busy.has(&s.node)) {
             self.in_use(&used.node);
-            return self.stop(Code::SessionExists, "Unable to delete record!");
+            return self.stop(AdmExitCode::SessionExists, "Unable to delete record!");
         }
         for stored in &its {
             self.db.remove_node(&lock, stored)?;
@@ -174,7 +178,7 @@ impl Adm<'_, '_> {
     }
 
     /// Lists all discovery records. From print level 1, includes the nodes that each one found.
-    fn list_discoveries(&mut self) -> Done {
+    fn list_discoveries(&mut self) -> AdmResult {
         let mut records = Vec::new();
         for method in [Method::SendTargets, Method::Isns] {
             for (name, record) in self.db.discoveries(method)? {
@@ -192,46 +196,47 @@ impl Adm<'_, '_> {
         }
         let nodes = self.nodes(None)?;
         if self.options.json {
-            self.json(&records.iter().map(|r| whole(r, Show::default())).collect::<Vec<_>>())?;
+            self.json(&records.iter().map(|r| whole(r, ShowOptions::default())).collect::<Vec<_>>())?;
         } else if self.options.level < 1 {
             for r in &records {
                 self.info(&format!("{}:{} via {}", r.address, r.port, r.method.word()));
             }
         } else {
-            let nodes: Vec<&Node> = nodes.good.iter().map(|s| &s.node).collect();
+            let nodes: Vec<&NodeRecord> = nodes.good.iter().map(|s| &s.node).collect();
             let (text, found) = discovery_tree(&records, &nodes);
             self.t.print(&text);
-            return if found { Ok(()) } else { Err(Stop::Said(Code::NothingFound)) };
+            return if found { Ok(()) } else { Err(EarlyExit::Said(AdmExitCode::NothingFound)) };
         }
-        if records.is_empty() { Err(Stop::Said(Code::NothingFound)) } else { Ok(()) }
+        if records.is_empty() { Err(EarlyExit::Said(AdmExitCode::NothingFound)) } else { Ok(()) }
     }
 
     /// Queries the portal, and updates the node records from its reply. With `keep`, writes the discovery record first.
-    fn discover(&mut self, record: &Discovery, keep: bool) -> Done {
+    fn discover(&mut self, record: &DiscoveryRecord, keep: bool) -> AdmResult {
         let ifaces = self.discovery_ifaces()?;
         let op = match self.options.op {
-            Ops::NONE => Ops::ALL_OF_A_DISCOVERY,
+            OperationSet::NONE => OperationSet::ALL_OF_A_DISCOVERY,
             op => op,
         };
-        if keep && !op.has(Ops::NONPERSISTENT) {
+        if keep && !op.has(OperationSet::NONPERSISTENT) {
             let lock = self.db.lock()?;
             self.db.put_discovery(&lock, record)?;
             self.db.settle(lock)?;
         }
         let names = self.initiator()?;
         let begin = self.config()?.node;
-        let mut found: Vec<Node> = Vec::new();
+        let mut found: Vec<NodeRecord> = Vec::new();
         for iface in &ifaces {
-            let connect = connect::discovery(record, iface, &names)?;
-            match ask::<Vec<Found>>(&self.t.root, "iscsi.discover", &connect, patience(&connect)) {
+            let connect = session_params::discovery(record, iface, &names)?;
+            match ask::<Vec<DiscoveredTarget>>(&self.t.root, "iscsi.discover", &connect, patience(&connect)) {
                 Ok(all) => found.extend(all.iter().filter_map(|f| self.found_node(&begin, record, iface, f))),
                 Err(fault) => {
-                    if fault.code == Code::NoDaemon {
+                    if fault.code == AdmExitCode::NoDaemon {
                         self.error("can not connect to iSCSI daemon (111)!");
                     }
                     self.error(&fault.message);
                     // The portal may still be reachable through another interface.
-                    let goes_on = matches!(fault.code, Code::Transport | Code::TransportTimeout);
+                    let goes_on =
+                        matches!(fault.code, AdmExitCode::Transport | AdmExitCode::TransportTimeout);
                     if !goes_on || ifaces.len() == 1 {
                         let text = format!("Could not perform SendTargets discovery: {}", fault.code.text());
                         return self.stop(fault.code, &text);
@@ -240,20 +245,20 @@ impl Adm<'_, '_> {
             }
         }
         if found.is_empty() {
-            return self.stop(Code::NothingFound, "No portals found");
+            return self.stop(AdmExitCode::NothingFound, "No portals found");
         }
-        let kept = if op.has(Ops::NONPERSISTENT) { Ok(()) } else { self.keep(record, &found, op) };
+        let kept = if op.has(OperationSet::NONPERSISTENT) { Ok(()) } else { self.keep(record, &found, op) };
         self.show_found(&found)?;
         kept?;
         if self.options.login {
-            return self.login_nodes(&found, false).map_err(Stop::Said);
+            return self.login_nodes(&found, false).map_err(EarlyExit::Said);
         }
         Ok(())
     }
 
     /// Returns the interfaces to use for a discovery: those named on the command line, or else all that have a record, or else
     /// the default interface.
-    fn discovery_ifaces(&mut self) -> Result<Vec<Iface>, Stop> {
+    fn discovery_ifaces(&mut self) -> Result<Vec<IfaceRecord>, EarlyExit> {
         let named = self.options.ifaces.clone();
         let mut ifaces = Vec::new();
         for name in &named {
@@ -270,20 +275,30 @@ impl Adm<'_, '_> {
             }
         }
         if !named.is_empty() {
-            return if ifaces.is_empty() { Err(Stop::Said(Code::NothingFound)) } else { Ok(ifaces) };
+            return if ifaces.is_empty() {
+                Err(EarlyExit::Said(AdmExitCode::NothingFound))
+            } else {
+                Ok(ifaces)
+            };
         }
         for name in self.db.iface_names()? {
             ifaces
                 .extend(self.db.iface(&name)?.filter(|i| &*i.transport == TRANSPORT && &*i.name != DEFAULT));
         }
         if ifaces.is_empty() {
-            ifaces.push(Iface::usual());
+            ifaces.push(IfaceRecord::usual());
         }
         Ok(ifaces)
     }
 
     /// Builds the node record for a discovered target. The names come from the target, so an invalid one is reported and skipped.
-    fn found_node(&mut self, begin: &Node, from: &Discovery, iface: &Iface, found: &Found) -> Option<Node> {
+    fn found_node(
+        &mut self,
+        begin: &NodeRecord,
+        from: &DiscoveryRecord,
+        iface: &IfaceRecord,
+        found: &DiscoveredTarget,
+    ) -> Option<NodeRecord> {
         if let Some(odd) = &found.odd {
             self.error(&format!("{}:{} names what is left out: {odd}", from.address, from.port));
             return None;
@@ -291,7 +306,8 @@ impl Adm<'_, '_> {
         let mut node = begin.clone();
         let named = super::node::target_name(&found.target).and_then(|name| {
             node.name = name;
-            node.conn.address = Text::new(&found.host).map_err(|e| Fault::invalid(e.to_string()))?;
+            node.conn.address =
+                BoundedString::new(&found.host).map_err(|e| AdmError::invalid(e.to_string()))?;
             (node.conn.port, node.tpgt) = (i32::from(found.port), i32::from(found.group));
             Ok(self.db.check_node(&node)?)
         });
@@ -310,14 +326,14 @@ impl Adm<'_, '_> {
     }
 
     /// Deletes, adds and updates node records, as selected by `op`.
-    fn keep(&mut self, from: &Discovery, found: &[Node], op: Ops) -> Done {
-        let busy = Busy::of(&self.sessions()?);
+    fn keep(&mut self, from: &DiscoveryRecord, found: &[NodeRecord], op: OperationSet) -> AdmResult {
+        let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
-        if op.has(Ops::DELETE) {
+        if op.has(OperationSet::DELETE) {
             let place =
-                |l: &Link<'_>| (l.target.to_owned(), l.address.to_owned(), l.port, l.iface.to_owned());
-            let there: HashSet<_> = found.iter().map(|node| place(&Link::of(node))).collect();
-            let stays = |link: &Link<'_>| there.contains(&place(link));
+                |l: &RecordLink<'_>| (l.target.to_owned(), l.address.to_owned(), l.port, l.iface.to_owned());
+            let there: HashSet<_> = found.iter().map(|node| place(&RecordLink::of(node))).collect();
+            let stays = |link: &RecordLink<'_>| there.contains(&place(link));
             for stored in &self.db.found_by(from.method, &from.address, from.port, &stays)? {
                 if busy.has(&stored.node) {
                     self.in_use(&stored.node);
@@ -327,8 +343,8 @@ impl Adm<'_, '_> {
             }
         }
         let mut first = Ok(());
-        for node in found.iter().filter(|_| op.has(Ops::NEW) || op.has(Ops::UPDATE)) {
-            let put = self.db.has_node(node).and_then(|there| match there && !op.has(Ops::UPDATE) {
+        for node in found.iter().filter(|_| op.has(OperationSet::NEW) || op.has(OperationSet::UPDATE)) {
+            let put = self.db.has_node(node).and_then(|there| match there && !op.has(OperationSet::UPDATE) {
                 true => Ok(()),
                 false => self.db.put_node(&lock, node),
             });
@@ -340,7 +356,7 @@ impl Adm<'_, '_> {
         first
     }
 
-    fn not_kept(&mut self, node: &Node, e: DbError) -> Done {
+    fn not_kept(&mut self, node: &NodeRecord, e: DbError) -> AdmResult {
         let text = format!(
             "Could not add/update [{} {},{},{} {}]",
             super::node::iface_words(&node.iface),
@@ -353,7 +369,7 @@ impl Adm<'_, '_> {
         Err(e.into())
     }
 
-    fn show_found(&mut self, found: &[Node]) -> Done {
+    fn show_found(&mut self, found: &[NodeRecord]) -> AdmResult {
         if self.options.json {
             return self.json(&found.iter().map(brief).collect::<Vec<_>>());
         }
@@ -368,7 +384,7 @@ impl Adm<'_, '_> {
 }
 
 /// Whether `node` was found by `record`.
-fn comes_from(node: &Node, record: &Discovery) -> bool {
+fn comes_from(node: &NodeRecord, record: &DiscoveryRecord) -> bool {
     let origin = match record.method {
         Method::SendTargets => Origin::SendTargets,
         Method::Isns => Origin::Isns,
@@ -379,7 +395,7 @@ fn comes_from(node: &Node, record: &Discovery) -> bool {
 }
 
 /// Formats the discovery records with their nodes as a tree. Also returns whether the tree has any entry.
-fn discovery_tree(records: &[Discovery], nodes: &[&Node]) -> (String, bool) {
+fn discovery_tree(records: &[DiscoveryRecord], nodes: &[&NodeRecord]) -> (String, bool) {
     const NONE: &str = "No targets found.\n";
     let mut text = String::new();
     let mut any = false;
@@ -392,12 +408,13 @@ fn discovery_tree(records: &[Discovery], nodes: &[&Node]) -> (String, bool) {
     for (title, method, origin) in parts {
         let mut part = String::new();
         for record in records.iter().filter(|r| Some(r.method) == method) {
-            let its: Vec<&Node> = nodes.iter().copied().filter(|n| comes_from(n, record)).collect();
+            let its: Vec<&NodeRecord> = nodes.iter().copied().filter(|n| comes_from(n, record)).collect();
             let tree = tree::discovered(&its);
             part.push_str(&format!("DiscoveryAddress: {},{}\n{tree}", record.address, record.port));
         }
         if method.is_none() {
-            let its: Vec<&Node> = nodes.iter().copied().filter(|n| n.discovery_type == origin).collect();
+            let its: Vec<&NodeRecord> =
+                nodes.iter().copied().filter(|n| n.discovery_type == origin).collect();
             part = tree::discovered(&its);
         }
         any |= !part.is_empty();

@@ -1,18 +1,18 @@
 //! Iface mode.
 
 use initiator_records::iface::TRANSPORT;
-use initiator_records::value::Text;
-use initiator_records::{Iface, Node, Record, Show};
+use initiator_records::value::BoundedString;
+use initiator_records::{IfaceRecord, NodeRecord, Record, ShowOptions};
 use serde_json::json;
 
-use super::node::{Deleted, Pattern, brief, whole};
-use super::options::Ops;
-use super::{Adm, Done, Stop, tree};
-use crate::code::{Code, Fault};
+use super::node::{DeleteOutcome, RecordFilter, brief, whole};
+use super::options::OperationSet;
+use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::db::BUILT_IN;
+use crate::exit_code::{AdmError, AdmExitCode};
 
-impl Adm<'_, '_> {
-    pub(super) fn iface(&mut self) -> Done {
+impl Iscsiadm<'_, '_> {
+    pub(super) fn iface(&mut self) -> AdmResult {
         self.db.make_iface_dir()?;
         let name = self.options.ifaces.first().cloned();
         if let Some(name) = name.as_ref().filter(|_| self.options.ifaces.len() > 1) {
@@ -20,45 +20,48 @@ impl Adm<'_, '_> {
         }
         if self.options.submode.as_deref() == Some("ping") {
             if name.is_none() {
-                return self.stop(Code::Invalid, "Ping requires iface.");
+                return self.stop(AdmExitCode::Invalid, "Ping requires iface.");
             }
             let text = "Ping is done by adapters with an iSCSI engine, which Plinth has not; ping(8) does it";
-            return self.stop(Code::Invalid, text);
+            return self.stop(AdmExitCode::Invalid, text);
         }
         match self.options.op {
-            Ops::NONE | Ops::SHOW => self.show_ifaces(name.as_deref()),
-            Ops::NEW => match name {
+            OperationSet::NONE | OperationSet::SHOW => self.show_ifaces(name.as_deref()),
+            OperationSet::NEW => match name {
                 Some(name) => self.new_iface(&name),
                 None => {
                     self.error("Could not add interface. No interface passed in.");
-                    Err(Stop::Said(Code::Sysfs))
+                    Err(EarlyExit::Said(AdmExitCode::Sysfs))
                 }
             },
-            Ops::DELETE => match name {
+            OperationSet::DELETE => match name {
                 Some(name) => self.delete_iface(&name),
-                None => self.stop(Code::Invalid, "Could not delete interface. No interface passed in."),
+                None => {
+                    self.stop(AdmExitCode::Invalid, "Could not delete interface. No interface passed in.")
+                }
             },
-            Ops::UPDATE => match name.filter(|_| !self.options.params.is_empty()) {
+            OperationSet::UPDATE => match name.filter(|_| !self.options.params.is_empty()) {
                 Some(name) => self.update_iface(&name),
-                None => self.stop(Code::Invalid, "Update requires name, value, and iface."),
+                None => self.stop(AdmExitCode::Invalid, "Update requires name, value, and iface."),
             },
-            Ops::APPLY | Ops::APPLY_ALL => self.stop(
-                Code::Invalid,
+            OperationSet::APPLY | OperationSet::APPLY_ALL => self.stop(
+                AdmExitCode::Invalid,
                 "Nothing to configure: the machine's own network settings are used, no adapter's",
             ),
-            _ => self.stop(Code::Invalid, "Invalid operation for iface mode"),
+            _ => self.stop(AdmExitCode::Invalid, "Invalid operation for iface mode"),
         }
     }
 
-    fn found_iface(&self, name: &str) -> Result<Iface, Fault> {
-        let fault = || Fault::new(Code::Database, format!("There is no iface {name}; -o new makes one"));
+    fn found_iface(&self, name: &str) -> Result<IfaceRecord, AdmError> {
+        let fault =
+            || AdmError::new(AdmExitCode::Database, format!("There is no iface {name}; -o new makes one"));
         self.db.iface(name)?.ok_or_else(fault)
     }
 
-    fn show_ifaces(&mut self, name: Option<&str>) -> Done {
+    fn show_ifaces(&mut self, name: Option<&str>) -> AdmResult {
         let level = self.options.level;
         if !matches!(level, -1..=1) {
-            return self.stop(Code::Invalid, &format!("Invalid info level {level}. Try 0 - 1."));
+            return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 - 1."));
         }
         let ifaces = match name {
             Some(name) => vec![self.found_iface(name)?],
@@ -72,10 +75,10 @@ impl Adm<'_, '_> {
             return self.iface_tree(&ifaces);
         }
         if self.options.json {
-            return self.json(&ifaces.iter().map(|i| whole(i, Show::default())).collect::<Vec<_>>());
+            return self.json(&ifaces.iter().map(|i| whole(i, ShowOptions::default())).collect::<Vec<_>>());
         }
         let text: String = match name {
-            Some(_) => ifaces.iter().map(|i| i.show(Show::default())).collect(),
+            Some(_) => ifaces.iter().map(|i| i.show(ShowOptions::default())).collect(),
             None => ifaces.iter().map(flat).collect(),
         };
         self.t.print(&text);
@@ -83,9 +86,9 @@ impl Adm<'_, '_> {
     }
 
     /// Prints each interface with the nodes that are bound to it.
-    fn iface_tree(&mut self, ifaces: &[Iface]) -> Done {
+    fn iface_tree(&mut self, ifaces: &[IfaceRecord]) -> AdmResult {
         let nodes = self.nodes(None)?;
-        let bound = |iface: &Iface| -> Vec<&Node> {
+        let bound = |iface: &IfaceRecord| -> Vec<&NodeRecord> {
             nodes.good.iter().map(|s| &s.node).filter(|n| n.iface.name == iface.name).collect()
         };
         if self.options.json {
@@ -99,21 +102,22 @@ impl Adm<'_, '_> {
                 self.t.print(&format!("Iface: {}\n{tree}", iface.name));
             }
         }
-        self.tell_broken(&nodes, &Pattern::default())
+        self.tell_broken(&nodes, &RecordFilter::default())
     }
 
-    fn new_iface(&mut self, name: &str) -> Done {
+    fn new_iface(&mut self, name: &str) -> AdmResult {
         if BUILT_IN.contains(&name) {
             let text = format!("iface {name} is a special interface and is not stored in /etc/iscsi/ifaces.");
             self.error(&text);
-            return self.stop(Code::Invalid, &format!("Could not create new interface {name}."));
+            return self.stop(AdmExitCode::Invalid, &format!("Could not create new interface {name}."));
         }
-        let bound = Pattern { iface: Some(name.to_owned()), ..Pattern::default() };
+        let bound = RecordFilter { iface: Some(name.to_owned()), ..RecordFilter::default() };
         if self.sessions()?.iter().any(|s| bound.fits_session(s)) {
-            return self.stop(Code::SessionExists, &format!("Could not create new interface {name}."));
+            return self.stop(AdmExitCode::SessionExists, &format!("Could not create new interface {name}."));
         }
-        let name_text = Text::new(name).map_err(|e| Fault::invalid(format!("{name:?}: {e} is right")))?;
-        let mut iface = Iface::named(name_text);
+        let name_text =
+            BoundedString::new(name).map_err(|e| AdmError::invalid(format!("{name:?}: {e} is right")))?;
+        let mut iface = IfaceRecord::named(name_text);
         self.change_iface(&mut iface)?;
         let lock = self.db.lock()?;
         self.db.put_iface(&lock, &iface)?;
@@ -124,7 +128,7 @@ impl Adm<'_, '_> {
     }
 
     /// Applies all changes from the command line to `iface`, or reports the first invalid one.
-    fn change_iface(&mut self, iface: &mut Iface) -> Done {
+    fn change_iface(&mut self, iface: &mut IfaceRecord) -> AdmResult {
         let mut wrong = None;
         for (key, value) in &self.options.params {
             let given = |text: &str| !text.is_empty() && text != "default";
@@ -150,21 +154,21 @@ impl Adm<'_, '_> {
             Some(text) => {
                 self.error(&text);
                 let text = format!("Could not update iface {}: invalid parameter", iface.name);
-                self.stop(Code::Invalid, &text)
+                self.stop(AdmExitCode::Invalid, &text)
             }
         }
     }
 
-    fn update_iface(&mut self, name: &str) -> Done {
+    fn update_iface(&mut self, name: &str) -> AdmResult {
         let Some(mut iface) = self.db.iface(name)? else {
-            return self.stop(Code::Invalid, &format!("Could not read iface info for {name}."));
+            return self.stop(AdmExitCode::Invalid, &format!("Could not read iface info for {name}."));
         };
         if BUILT_IN.contains(&name) {
             self.error(&format!("iface {name} is a special interface and cannot be modified."));
             let text = format!("Could not update iface {name}: invalid parameter");
-            return self.stop(Code::Invalid, &text);
+            return self.stop(AdmExitCode::Invalid, &text);
         }
-        let bound = Pattern { iface: Some(name.to_owned()), ..Pattern::default() };
+        let bound = RecordFilter { iface: Some(name.to_owned()), ..RecordFilter::default() };
         if self.sessions()?.iter().any(|s| bound.fits_session(s)) {
             self.error(
                 "Updating iface while iscsi sessions are using it. You must logout the running sessions then log back \
@@ -184,7 +188,7 @@ impl Adm<'_, '_> {
         self.tell_broken(&nodes, &bound)
     }
 
-    fn delete_iface(&mut self, name: &str) -> Done {
+    fn delete_iface(&mut self, name: &str) -> AdmResult {
         let wrong = match self.db.iface(name)? {
             // Check this before deleting the interface's nodes. open-iscsi checks only afterwards.
             Some(_) if BUILT_IN.contains(&name) => {
@@ -196,12 +200,12 @@ impl Adm<'_, '_> {
         if !wrong.is_empty() {
             self.error(&wrong);
             let text = format!("Could not delete iface {name}: invalid parameter");
-            return self.stop(Code::Invalid, &text);
+            return self.stop(AdmExitCode::Invalid, &text);
         }
-        let bound = Pattern { iface: Some(name.to_owned()), ..Pattern::default() };
-        if self.delete_records(&bound)? == Deleted::NotThoseInUse {
+        let bound = RecordFilter { iface: Some(name.to_owned()), ..RecordFilter::default() };
+        if self.delete_records(&bound)? == DeleteOutcome::NotThoseInUse {
             let text = format!("Could not delete iface {name}: session exists");
-            return self.stop(Code::SessionExists, &text);
+            return self.stop(AdmExitCode::SessionExists, &text);
         }
         let lock = self.db.lock()?;
         self.db.remove_iface(&lock, name)?;
@@ -218,7 +222,7 @@ fn rebound(from: &str, to: &str) -> String {
 }
 
 /// Formats an interface as one line.
-fn flat(iface: &Iface) -> String {
+fn flat(iface: &IfaceRecord) -> String {
     let word = |text: &str| if text.is_empty() { "<empty>".to_owned() } else { text.to_owned() };
     format!(
         "{} {},{},{},{},{}\n",

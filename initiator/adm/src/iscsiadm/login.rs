@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use initiator_engine::api::SessionView;
 use initiator_records::value::Startup;
-use initiator_records::{InitiatorName, Node};
+use initiator_records::{InitiatorName, NodeRecord};
 use serde::Deserialize;
 
-use super::node::Pattern;
+use super::node::RecordFilter;
 use super::options::usage;
-use super::{Adm, Done, Stop};
-use crate::code::{Code, Fault};
-use crate::connect;
-use crate::daemon::{ask, at_once, patience};
+use super::{AdmResult, EarlyExit, Iscsiadm};
+use crate::daemon_client::{ask, at_once, patience};
 use crate::db::distinct;
-use crate::startup::Login;
+use crate::exit_code::{AdmError, AdmExitCode};
+use crate::session_params;
+use crate::startup::LoginParams;
 
 /// The wait for a no-wait login, which is just long enough for the request to reach the daemon.
 const NO_WAIT: Duration = Duration::from_millis(10);
 
 /// The daemon's reply to a login.
 #[derive(Debug, Default, Deserialize)]
-struct LoggedIn {
+struct LoginReply {
     /// Problems that did not prevent the session, such as a disk that could not be attached.
     #[serde(default)]
     problems: Vec<String>,
@@ -31,24 +31,25 @@ struct LoggedIn {
 struct LoginJob {
     /// The session's description in messages: `[iface: ..., target: ..., portal: ...]`.
     words: String,
-    login: Result<Login, Fault>,
+    login: Result<LoginParams, AdmError>,
 }
 
-impl Adm<'_, '_> {
+impl Iscsiadm<'_, '_> {
     /// `--login`.
-    pub(super) fn login_matching(&mut self, pattern: &Pattern) -> Done {
+    pub(super) fn login_matching(&mut self, pattern: &RecordFilter) -> AdmResult {
         self.login_to(pattern, false)
     }
 
     /// Logs in to the matching records. With `more`, adds one session regardless of how many exist.
-    pub(super) fn login_to(&mut self, pattern: &Pattern, more: bool) -> Done {
+    pub(super) fn login_to(&mut self, pattern: &RecordFilter, more: bool) -> AdmResult {
         let nodes = self.nodes(pattern.target.as_deref())?;
         let broken = self.tell_broken(&nodes, pattern);
         self.tell_empty(&nodes, pattern);
-        let meant: Vec<Node> = distinct(nodes.good).into_iter().filter(|n| pattern.fits_node(n)).collect();
+        let meant: Vec<NodeRecord> =
+            distinct(nodes.good).into_iter().filter(|n| pattern.fits_node(n)).collect();
         if meant.is_empty() {
             broken?;
-            return self.stop(Code::NothingFound, "No records found");
+            return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         match self.login_nodes(&meant, more) {
             Ok(()) => broken,
@@ -57,40 +58,40 @@ impl Adm<'_, '_> {
     }
 
     /// `--loginall`.
-    pub(super) fn login_all(&mut self, when: &str) -> Done {
+    pub(super) fn login_all(&mut self, when: &str) -> AdmResult {
         let Some(startup) = startup(when) else {
             self.error(&format!("Invalid loginall option {when}."));
-            return Err(Stop::Said(usage(self.t)));
+            return Err(EarlyExit::Said(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
-        let broken = self.tell_broken(&nodes, &Pattern::default());
-        let asked = |n: &Node| startup.is_none_or(|s| n.starts(s));
-        let (leading, all): (Vec<Node>, Vec<Node>) =
+        let broken = self.tell_broken(&nodes, &RecordFilter::default());
+        let asked = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));
+        let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) =
             distinct(nodes.good).into_iter().filter(asked).partition(|n| n.leading_login.on());
         if leading.is_empty() && all.is_empty() {
             broken?;
-            return self.stop(Code::NothingFound, "No records found");
+            return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         let mut first = Ok(());
         if !all.is_empty()
             && let Err(code) = self.login_nodes(&all, false)
         {
             self.error("Could not log into all portals");
-            first = Err(Stop::Said(code));
+            first = Err(EarlyExit::Said(code));
         }
         let missed = self.login_leading(&leading)?;
         if missed {
             self.error("Could not login all leading-login portals");
-            first = first.and(Err(Stop::Said(Code::FatalLogin)));
+            first = first.and(Err(EarlyExit::Said(AdmExitCode::FatalLogin)));
         }
         first.and(broken)
     }
 
     /// Handles `node.leading_login`: one session per target is enough, so the target's records are tried in turn. Returns whether
     /// any target is left without a session.
-    fn login_leading(&mut self, leading: &[Node]) -> Result<bool, Stop> {
+    fn login_leading(&mut self, leading: &[NodeRecord]) -> Result<bool, EarlyExit> {
         let mut sessions = self.sessions()?;
-        let has = |sessions: &[SessionView], node: &Node| {
+        let has = |sessions: &[SessionView], node: &NodeRecord| {
             sessions.iter().any(|s| s.connect.target.as_deref() == Some(&*node.name))
         };
         for node in leading {
@@ -102,7 +103,7 @@ impl Adm<'_, '_> {
     }
 
     /// Creates the missing sessions of `nodes`. Returns the code of the first failure.
-    pub(super) fn login_nodes(&mut self, nodes: &[Node], more: bool) -> Result<(), Code> {
+    pub(super) fn login_nodes(&mut self, nodes: &[NodeRecord], more: bool) -> Result<(), AdmExitCode> {
         let known = self.sessions().and_then(|sessions| Ok((sessions, self.initiator()?)));
         let (sessions, names) = known.map_err(|fault| self.told(&fault))?;
         let mut first = Ok(());
@@ -119,20 +120,20 @@ impl Adm<'_, '_> {
                 }
                 Err(text) => {
                     self.error(&text);
-                    first = first.and(Err(Code::SessionExists));
+                    first = first.and(Err(AdmExitCode::SessionExists));
                 }
             }
         }
         first.and(self.run(&jobs))
     }
 
-    fn told(&mut self, fault: &Fault) -> Code {
+    fn told(&mut self, fault: &AdmError) -> AdmExitCode {
         self.error(&fault.message);
         fault.code
     }
 
     /// Requests all sessions from the daemon, and reports the results in order.
-    fn run(&mut self, jobs: &[LoginJob]) -> Result<(), Code> {
+    fn run(&mut self, jobs: &[LoginJob]) -> Result<(), AdmExitCode> {
         let (root, wait) = (self.t.root.clone(), self.options.wait);
         let mut first = Ok(());
         at_once(jobs, &|job: &LoginJob| job.run(&root, wait), |job, end| match end {
@@ -142,7 +143,7 @@ impl Adm<'_, '_> {
                 done.problems.iter().for_each(|problem| self.error(problem));
             }
             Err(fault) => {
-                if fault.code == Code::NoDaemon {
+                if fault.code == AdmExitCode::NoDaemon {
                     self.error("can not connect to iSCSI daemon (111)!");
                 }
                 self.error(&format!("Could not login to {}.", job.words));
@@ -155,21 +156,22 @@ impl Adm<'_, '_> {
 }
 
 impl LoginJob {
-    fn new(node: &Node, names: &InitiatorName, qualifier: u16) -> LoginJob {
+    fn new(node: &NodeRecord, names: &InitiatorName, qualifier: u16) -> LoginJob {
         let words = format!(
             "[iface: {}, target: {}, portal: {},{}]",
             node.iface.name, node.name, node.conn.address, node.conn.port
         );
-        let login = connect::session(node, names, qualifier).map(|connect| Login::of(node, connect));
+        let login =
+            session_params::session(node, names, qualifier).map(|connect| LoginParams::of(node, connect));
         LoginJob { words, login }
     }
 
     /// Sends the login request. Returns `None` if the caller does not wait for the result.
-    fn run(&self, root: &base::Root, wait: bool) -> Result<Option<LoggedIn>, Fault> {
-        let login = self.login.as_ref().map_err(Fault::clone)?;
+    fn run(&self, root: &base::Root, wait: bool) -> Result<Option<LoginReply>, AdmError> {
+        let login = self.login.as_ref().map_err(AdmError::clone)?;
         let limit = if wait { patience(&login.connect) } else { NO_WAIT };
         match ask(root, "iscsi.login", login, limit) {
-            Err(fault) if !wait && fault.code == Code::NoDaemon => Err(fault),
+            Err(fault) if !wait && fault.code == AdmExitCode::NoDaemon => Err(fault),
             _ if !wait => Ok(None),
             answer => answer.map(Some),
         }
@@ -177,8 +179,8 @@ impl LoginJob {
 }
 
 /// Returns the qualifiers of a record's missing sessions, or an error if none is missing.
-fn missing(node: &Node, sessions: &[SessionView], more: bool) -> Result<Vec<u16>, String> {
-    let own = Pattern::of(node);
+fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> Result<Vec<u16>, String> {
+    let own = RecordFilter::of(node);
     let there: Vec<u16> =
         sessions.iter().filter(|s| own.fits_session(s)).map(|s| s.connect.qualifier).collect();
     let wanted = usize::try_from(node.session.nr_sessions).unwrap_or(0);

@@ -13,23 +13,23 @@ mod discovery;
 mod help;
 mod iface;
 mod login;
-mod logout;
 mod node;
 mod options;
 mod portal;
 mod session;
+mod session_ops;
 mod tree;
 
 use initiator_engine::api::SessionView;
-use initiator_records::{Config, InitiatorName};
+use initiator_records::{InitiatorName, IscsidConf};
 use serde::Serialize;
-use tool::QUICK;
+use tool::SHORT_REQUEST_TIMEOUT;
 
 use crate::Terminal;
-use crate::code::{Code, Fault};
-use crate::daemon;
+use crate::daemon_client;
 use crate::db::Database;
-use options::{Mode, Options};
+use crate::exit_code::{AdmError, AdmExitCode};
+use options::{IscsiadmMode, IscsiadmOptions};
 
 /// Runs `iscsiadm` and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -38,20 +38,20 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code as i32,
     };
     let db = Database::new(&t.root);
-    let mut adm = Adm { t, db, options, told_settings: false };
+    let mut adm = Iscsiadm { t, db, options, told_settings: false };
     let done = match adm.options.mode {
-        Mode::Discovery => adm.discovery(),
-        Mode::DiscoveryDb => adm.discovery_db(),
-        Mode::Node => adm.node(),
-        Mode::Session => adm.session(),
-        Mode::Iface => adm.iface(),
-        Mode::Host => adm.host(),
-        Mode::Firmware => adm.firmware(),
+        IscsiadmMode::Discovery => adm.discovery(),
+        IscsiadmMode::DiscoveryDb => adm.discovery_db(),
+        IscsiadmMode::Node => adm.node(),
+        IscsiadmMode::Session => adm.session(),
+        IscsiadmMode::Iface => adm.iface(),
+        IscsiadmMode::Host => adm.host(),
+        IscsiadmMode::Firmware => adm.firmware(),
     };
     match done {
-        Ok(()) => Code::Done as i32,
-        Err(Stop::Said(code)) => code as i32,
-        Err(Stop::Fault(fault)) => {
+        Ok(()) => AdmExitCode::Done as i32,
+        Err(EarlyExit::Said(code)) => code as i32,
+        Err(EarlyExit::Fault(fault)) => {
             adm.error(&fault.message);
             fault.code as i32
         }
@@ -60,29 +60,29 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 /// The reason why a command ends early.
 #[derive(Debug)]
-enum Stop {
+enum EarlyExit {
     /// The error has already been reported.
-    Said(Code),
+    Said(AdmExitCode),
     /// The error still has to be reported.
-    Fault(Fault),
+    Fault(AdmError),
 }
 
-impl<F: Into<Fault>> From<F> for Stop {
-    fn from(fault: F) -> Stop {
-        Stop::Fault(fault.into())
+impl<F: Into<AdmError>> From<F> for EarlyExit {
+    fn from(fault: F) -> EarlyExit {
+        EarlyExit::Fault(fault.into())
     }
 }
 
-type Done = Result<(), Stop>;
+type AdmResult = Result<(), EarlyExit>;
 
-struct Adm<'a, 'b> {
+struct Iscsiadm<'a, 'b> {
     t: &'a mut Terminal<'b>,
     db: Database,
-    options: Options,
+    options: IscsiadmOptions,
     told_settings: bool,
 }
 
-impl Adm<'_, '_> {
+impl Iscsiadm<'_, '_> {
     fn info(&mut self, text: &str) {
         self.t.print(&format!("{text}\n"));
     }
@@ -92,37 +92,42 @@ impl Adm<'_, '_> {
     }
 
     /// Reports an error and ends the command with `code`.
-    fn stop<T>(&mut self, code: Code, text: &str) -> Result<T, Stop> {
+    fn stop<T>(&mut self, code: AdmExitCode, text: &str) -> Result<T, EarlyExit> {
         self.error(text);
-        Err(Stop::Said(code))
+        Err(EarlyExit::Said(code))
     }
 
     /// Prints `initiator reported error`, followed by any details from the daemon or the database.
-    fn report(&mut self, fault: &Fault) {
+    fn report(&mut self, fault: &AdmError) {
         self.error(&format!("initiator reported error ({} - {})", fault.code as i32, fault.code.text()));
         if !fault.message.is_empty() {
             self.error(&fault.message);
         }
     }
 
-    fn json(&mut self, what: &impl Serialize) -> Done {
-        Ok(self.t.json(what).map_err(|e| Fault::new(Code::Internal, e.to_string()))?)
+    fn json(&mut self, what: &impl Serialize) -> AdmResult {
+        Ok(self.t.json(what).map_err(|e| AdmError::new(AdmExitCode::Internal, e.to_string()))?)
     }
 
     /// Returns all sessions, sorted by ID. If no daemon is running, there are none.
-    fn sessions(&mut self) -> Result<Vec<SessionView>, Fault> {
-        match daemon::ask::<Vec<SessionView>>(&self.t.root, "iscsi.sessions", &(), QUICK) {
+    fn sessions(&mut self) -> Result<Vec<SessionView>, AdmError> {
+        match daemon_client::ask::<Vec<SessionView>>(
+            &self.t.root,
+            "iscsi.sessions",
+            &(),
+            SHORT_REQUEST_TIMEOUT,
+        ) {
             Ok(mut sessions) => {
                 sessions.sort_by_key(|s| s.sid);
                 Ok(sessions)
             }
-            Err(fault) if fault.code == Code::NoDaemon => Ok(Vec::new()),
+            Err(fault) if fault.code == AdmExitCode::NoDaemon => Ok(Vec::new()),
             Err(fault) => Err(fault),
         }
     }
 
     /// Loads the defaults for new records from iscsid.conf, and warns once about lines that have no effect.
-    fn config(&mut self) -> Result<Config, Fault> {
+    fn config(&mut self) -> Result<IscsidConf, AdmError> {
         let config = self.db.config()?;
         if !std::mem::replace(&mut self.told_settings, true) {
             self.db.unknown_settings(&config).iter().for_each(|line| self.error(line));
@@ -130,24 +135,24 @@ impl Adm<'_, '_> {
         Ok(config)
     }
 
-    fn initiator(&self) -> Result<InitiatorName, Fault> {
+    fn initiator(&self) -> Result<InitiatorName, AdmError> {
         Ok(self.db.initiator()?.unwrap_or_default())
     }
 
     /// Host mode. Plinth supports no adapters with their own iSCSI engine, so there are never any hosts.
-    fn host(&mut self) -> Done {
+    fn host(&mut self) -> AdmResult {
         match self.options.submode.as_deref() {
-            None => self.stop(Code::NothingFound, "No iSCSI hosts."),
+            None => self.stop(AdmExitCode::NothingFound, "No iSCSI hosts."),
             Some("chap" | "flashnode" | "stats") => self.stop(
-                Code::NoTransport,
+                AdmExitCode::NoTransport,
                 "Could not match host to transport: Plinth has software iSCSI alone, and no adapters",
             ),
-            Some(_) => self.stop(Code::Invalid, "Invalid Sub Mode"),
+            Some(_) => self.stop(AdmExitCode::Invalid, "Invalid Sub Mode"),
         }
     }
 
     /// Firmware mode. It never lists a boot target, because such a session would belong to the kernel.
-    fn firmware(&mut self) -> Done {
-        self.stop(Code::NothingFound, "Could not get list of targets from firmware. (err 21)")
+    fn firmware(&mut self) -> AdmResult {
+        self.stop(AdmExitCode::NothingFound, "Could not get list of targets from firmware. (err 21)")
     }
 }

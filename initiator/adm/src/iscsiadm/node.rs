@@ -7,29 +7,29 @@ use std::time::Duration;
 
 use initiator_engine::api::SessionView;
 use initiator_records::iface::TRANSPORT;
-use initiator_records::value::{Origin, Text};
-use initiator_records::{Iface, Node, Record, Show};
+use initiator_records::value::{BoundedString, Origin};
+use initiator_records::{IfaceRecord, NodeRecord, Record, ShowOptions};
 use serde_json::{Value, json};
 
-use super::options::Ops;
+use super::options::OperationSet;
 use super::portal::shown;
-use super::{Adm, Done, Stop, tree};
-use crate::code::{Code, Fault};
-use crate::db::{Broken, Nodes, Stored};
+use super::{AdmResult, EarlyExit, Iscsiadm, tree};
+use crate::db::{NodeRecords, StoredNode, UnreadableRecord};
+use crate::exit_code::{AdmError, AdmExitCode};
 
 /// The timeout for a name lookup. A resolver with unreachable servers could take minutes.
-const RESOLVE: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The filter from `--targetname`, `--portal` and `--interface`. A field that is not given matches everything.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pattern {
+pub(super) struct RecordFilter {
     pub target: Option<String>,
     pub host: Option<String>,
     pub port: Option<i32>,
     pub iface: Option<String>,
 }
 
-impl Pattern {
+impl RecordFilter {
     /// Whether the pattern matches everything.
     fn is_empty(&self) -> bool {
         self.target.is_none() && self.host.is_none() && self.iface.is_none()
@@ -43,7 +43,7 @@ impl Pattern {
     }
 
     /// Whether the pattern matches this record.
-    pub fn fits_node(&self, node: &Node) -> bool {
+    pub fn fits_node(&self, node: &NodeRecord) -> bool {
         self.fits(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
     }
 
@@ -54,8 +54,8 @@ impl Pattern {
     }
 
     /// Returns the pattern that matches only `node`.
-    pub fn of(node: &Node) -> Pattern {
-        Pattern {
+    pub fn of(node: &NodeRecord) -> RecordFilter {
+        RecordFilter {
             target: Some(node.name.to_string()),
             host: Some(node.conn.address.to_string()),
             port: Some(node.conn.port),
@@ -65,18 +65,18 @@ impl Pattern {
 }
 
 /// The records that have a session, by target, host, port and interface.
-pub(super) struct Busy(HashSet<(String, String, i32, String)>);
+pub(super) struct RecordsInUse(HashSet<(String, String, i32, String)>);
 
-impl Busy {
-    pub fn of(sessions: &[SessionView]) -> Busy {
+impl RecordsInUse {
+    pub fn of(sessions: &[SessionView]) -> RecordsInUse {
         let place = |s: &SessionView| {
             let c = &s.connect;
             (c.target.clone().unwrap_or_default(), c.host.clone(), i32::from(c.port), c.iface.clone())
         };
-        Busy(sessions.iter().map(place).collect())
+        RecordsInUse(sessions.iter().map(place).collect())
     }
 
-    pub fn has(&self, node: &Node) -> bool {
+    pub fn has(&self, node: &NodeRecord) -> bool {
         let place = (
             node.name.to_string(),
             node.conn.address.to_string(),
@@ -87,9 +87,9 @@ impl Busy {
     }
 }
 
-impl Broken {
+impl UnreadableRecord {
     /// Whether `pattern` matches this broken record, judging by its path.
-    fn fits(&self, pattern: &Pattern) -> bool {
+    fn fits(&self, pattern: &RecordFilter) -> bool {
         let mut parts = self.portal.split(',');
         let host = parts.next().unwrap_or_default();
         let port = parts.next().and_then(|p| p.parse().ok()).unwrap_or(0);
@@ -109,13 +109,13 @@ fn same_host(a: &str, b: &str) -> bool {
 
 /// The outcome of deleting the matching records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Deleted {
+pub(super) enum DeleteOutcome {
     Nothing,
     All,
     NotThoseInUse,
 }
 
-/// Returns the first address of a host name. Each name is looked up once, with the timeout [`RESOLVE`].
+/// Returns the first address of a host name. Each name is looked up once, with the timeout [`RESOLVE_TIMEOUT`].
 fn resolve(name: &str) -> Option<IpAddr> {
     static KNOWN: Mutex<BTreeMap<String, Option<IpAddr>>> = Mutex::new(BTreeMap::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -129,13 +129,13 @@ fn resolve(name: &str) -> Option<IpAddr> {
         // The receiver is gone after the timeout.
         let _ = tell.send(found.map(|a| a.ip()));
     });
-    let address = hear.recv_timeout(RESOLVE).ok().flatten();
+    let address = hear.recv_timeout(RESOLVE_TIMEOUT).ok().flatten();
     known.insert(name.to_owned(), address);
     address
 }
 
-impl Adm<'_, '_> {
-    pub(super) fn node(&mut self) -> Done {
+impl Iscsiadm<'_, '_> {
+    pub(super) fn node(&mut self) -> AdmResult {
         if let Some(when) = self.options.login_all.clone() {
             return self.login_all(&when);
         }
@@ -148,7 +148,7 @@ impl Adm<'_, '_> {
     }
 
     /// Returns the interface named on the command line. As in open-iscsi, only the first one counts.
-    fn named_iface(&mut self) -> Result<Option<Iface>, Stop> {
+    fn named_iface(&mut self) -> Result<Option<IfaceRecord>, EarlyExit> {
         if self.options.ifaces.len() > 1 {
             let first = &self.options.ifaces[0];
             let text = format!("NODE mode only accepts one interface. Using the first one, {first}.");
@@ -160,15 +160,15 @@ impl Adm<'_, '_> {
             None => {
                 self.error(&format!("Could not read iface info for {name}."));
                 // open-iscsi exits with its out-of-memory code here.
-                Err(Stop::Said(Code::NoMemory))
+                Err(EarlyExit::Said(AdmExitCode::NoMemory))
             }
         }
     }
 
-    fn pattern(&self, iface: Option<&Iface>) -> Pattern {
+    fn pattern(&self, iface: Option<&IfaceRecord>) -> RecordFilter {
         let target = self.options.target.as_ref().map(|name| self.db.spelled(name));
         let portal = self.options.portal.as_ref();
-        Pattern {
+        RecordFilter {
             target,
             host: portal.map(|p| p.host.clone()),
             port: portal.map(|p| p.port.unwrap_or(3260)),
@@ -177,9 +177,9 @@ impl Adm<'_, '_> {
     }
 
     /// Runs the requested operation on the matching records or sessions. Session mode also uses this.
-    pub(super) fn node_op(&mut self, pattern: &Pattern, iface: Option<Iface>) -> Done {
+    pub(super) fn node_op(&mut self, pattern: &RecordFilter, iface: Option<IfaceRecord>) -> AdmResult {
         let (op, login, logout) = (self.options.op, self.options.login, self.options.logout);
-        if op == Ops::NEW {
+        if op == OperationSet::NEW {
             return self.new_nodes(iface);
         }
         if self.options.rescan {
@@ -189,10 +189,10 @@ impl Adm<'_, '_> {
             return self.stats(&|s| pattern.fits_session(s));
         }
         if login && logout {
-            return self.stop(Code::Invalid, "Invalid parameters. Both login and logout passed in");
+            return self.stop(AdmExitCode::Invalid, "Invalid parameters. Both login and logout passed in");
         }
-        if (login || logout) && op != Ops::NONE {
-            return self.stop(Code::Invalid, "Invalid parameters. Login/logout and op passed in");
+        if (login || logout) && op != OperationSet::NONE {
+            return self.stop(AdmExitCode::Invalid, "Invalid parameters. Login/logout and op passed in");
         }
         if login {
             return self.login_matching(pattern);
@@ -200,36 +200,36 @@ impl Adm<'_, '_> {
         if logout {
             return self.logout_matching(&|s| pattern.fits_session(s));
         }
-        if op == Ops::NONE && pattern.is_empty() {
+        if op == OperationSet::NONE && pattern.is_empty() {
             return self.list_nodes();
         }
         match op {
-            Ops::NONE | Ops::SHOW => self.show_nodes(pattern),
-            Ops::UPDATE => self.update_nodes(pattern),
-            Ops::DELETE => self.delete_nodes(pattern),
-            _ => self.stop(Code::Invalid, "operation is not supported."),
+            OperationSet::NONE | OperationSet::SHOW => self.show_nodes(pattern),
+            OperationSet::UPDATE => self.update_nodes(pattern),
+            OperationSet::DELETE => self.delete_nodes(pattern),
+            _ => self.stop(AdmExitCode::Invalid, "operation is not supported."),
         }
     }
 
     /// Loads all node records, or those of one target. The caller reports broken records after it has handled the others.
-    pub(super) fn nodes(&self, target: Option<&str>) -> Result<Nodes, Fault> {
+    pub(super) fn nodes(&self, target: Option<&str>) -> Result<NodeRecords, AdmError> {
         let _lock = self.db.lock()?;
         Ok(self.db.nodes(target)?)
     }
 
     /// Reports the matching broken records, and fails if there are any.
-    pub(super) fn tell_broken(&mut self, nodes: &Nodes, pattern: &Pattern) -> Done {
+    pub(super) fn tell_broken(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) -> AdmResult {
         let mut done = Ok(());
         for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
             self.error(&broken.error.to_string());
-            done = Err(Stop::Said(Code::Database));
+            done = Err(EarlyExit::Said(AdmExitCode::Database));
         }
         done
     }
 
     /// Warns about empty records, for operations in which their settings matter. A plain listing does not warn, because programs
     /// treat any output on standard error as a failure.
-    pub(super) fn tell_empty(&mut self, nodes: &Nodes, pattern: &Pattern) {
+    pub(super) fn tell_empty(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) {
         for stored in nodes.good.iter().filter(|s| s.empty && pattern.fits_node(&s.node)) {
             let path = stored.path.display();
             self.error(&format!(
@@ -238,16 +238,16 @@ impl Adm<'_, '_> {
         }
     }
 
-    fn list_nodes(&mut self) -> Done {
+    fn list_nodes(&mut self) -> AdmResult {
         let level = self.options.level;
         if !matches!(level, -1..=1) {
-            return self.stop(Code::Invalid, &format!("Invalid info level {level}. Try 0 or 1."));
+            return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 or 1."));
         }
         let nodes = self.nodes(None)?;
         if nodes.good.is_empty() && nodes.broken.is_empty() {
-            return self.stop(Code::NothingFound, "No records found");
+            return self.stop(AdmExitCode::NothingFound, "No records found");
         }
-        let records: Vec<&Node> = nodes.good.iter().map(|s| &s.node).collect();
+        let records: Vec<&NodeRecord> = nodes.good.iter().map(|s| &s.node).collect();
         if self.options.json {
             self.json(&records.iter().map(|n| brief(n)).collect::<Vec<_>>())?;
         } else if level == 1 {
@@ -258,17 +258,18 @@ impl Adm<'_, '_> {
             let text: String = records.iter().map(|n| flat(n, &n.tpgt.cast_unsigned().to_string())).collect();
             self.t.print(&text);
         }
-        self.tell_broken(&nodes, &Pattern::default())
+        self.tell_broken(&nodes, &RecordFilter::default())
     }
 
-    fn show_nodes(&mut self, pattern: &Pattern) -> Done {
+    fn show_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
         let nodes = self.nodes(pattern.target.as_deref())?;
         self.tell_empty(&nodes, pattern);
-        let show = Show { secrets: self.options.secrets };
-        let meant: Vec<&Node> = nodes.good.iter().map(|s| &s.node).filter(|n| pattern.fits_node(n)).collect();
+        let show = ShowOptions { secrets: self.options.secrets };
+        let meant: Vec<&NodeRecord> =
+            nodes.good.iter().map(|s| &s.node).filter(|n| pattern.fits_node(n)).collect();
         if meant.is_empty() {
             self.tell_broken(&nodes, pattern)?;
-            return self.stop(Code::NothingFound, "No records found");
+            return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         if self.options.json {
             self.json(&meant.iter().map(|n| whole(*n, show)).collect::<Vec<_>>())?;
@@ -280,8 +281,8 @@ impl Adm<'_, '_> {
     }
 
     /// Creates a record. If the target or the portal is omitted, creates a record with this interface for each existing match.
-    fn new_nodes(&mut self, iface: Option<Iface>) -> Done {
-        let iface = iface.unwrap_or_else(Iface::usual);
+    fn new_nodes(&mut self, iface: Option<IfaceRecord>) -> AdmResult {
+        let iface = iface.unwrap_or_else(IfaceRecord::usual);
         let portal = self.options.portal.clone();
         let port = portal.as_ref().map(|p| p.port.unwrap_or(3260));
         let group = portal.as_ref().map(|p| p.group);
@@ -293,8 +294,8 @@ impl Adm<'_, '_> {
         if let (Some(target), Some(portal), Some(port), Some(group)) = (&target, &portal, port, group) {
             wanted.push((target.clone(), portal.host.clone(), port, group));
         } else if target.is_some() || portal.is_some() {
-            let meant = Pattern { target, host: portal.map(|p| p.host), port, iface: None };
-            for Stored { node, .. } in
+            let meant = RecordFilter { target, host: portal.map(|p| p.host), port, iface: None };
+            for StoredNode { node, .. } in
                 self.db.nodes(meant.target.as_deref())?.good.iter().filter(|s| meant.fits_node(&s.node))
             {
                 let one = (node.name.to_string(), node.conn.address.to_string(), node.conn.port, node.tpgt);
@@ -305,14 +306,14 @@ impl Adm<'_, '_> {
         }
         if wanted.is_empty() {
             let text = "Error while adding record: a new record needs --targetname and --portal";
-            return self.stop(Code::Invalid, text);
+            return self.stop(AdmExitCode::Invalid, text);
         }
         let mut added = String::new();
         for (target, host, port, group) in wanted {
             let mut node = begin.clone();
             node.name = target_name(&target)?;
-            node.conn.address =
-                Text::new(&host).map_err(|e| Fault::invalid(format!("{host:?}: {e} is right")))?;
+            node.conn.address = BoundedString::new(&host)
+                .map_err(|e| AdmError::invalid(format!("{host:?}: {e} is right")))?;
             (node.conn.port, node.tpgt, node.iface) = (port, group, iface.clone());
             node.discovery_type = Origin::Static;
             self.db.put_node(&lock, &node)?;
@@ -324,9 +325,9 @@ impl Adm<'_, '_> {
         Ok(())
     }
 
-    fn update_nodes(&mut self, pattern: &Pattern) -> Done {
+    fn update_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
         if self.options.params.is_empty() {
-            return self.stop(Code::Invalid, "update requires name and value");
+            return self.stop(AdmExitCode::Invalid, "update requires name and value");
         }
         let mut params = self.options.params.clone();
         for (key, value) in &mut params {
@@ -336,27 +337,27 @@ impl Adm<'_, '_> {
             }
             if key.starts_with("iface.") && key != "iface.transport_name" {
                 let text = format!("Cannot modify {key}. Use iface mode to update this value.");
-                return self.stop(Code::Invalid, &text);
+                return self.stop(AdmExitCode::Invalid, &text);
             }
             if key == "iface.transport_name" {
                 if self.sessions()?.iter().any(|s| pattern.fits_session(s)) {
                     let text = "Cannot modify node/iface transport name while a session is using it. Log out the \
                                 session then update record.";
-                    return self.stop(Code::SessionExists, text);
+                    return self.stop(AdmExitCode::SessionExists, text);
                 }
                 if value != TRANSPORT {
                     let text = format!("Cannot modify {key}: Plinth has software iSCSI, {TRANSPORT}, alone");
-                    return self.stop(Code::Invalid, &text);
+                    return self.stop(AdmExitCode::Invalid, &text);
                 }
             }
         }
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(pattern.target.as_deref())?;
-        let mut meant: Vec<Stored> =
+        let mut meant: Vec<StoredNode> =
             nodes.good.iter().filter(|s| pattern.fits_node(&s.node)).cloned().collect();
         if meant.is_empty() {
             self.tell_broken(&nodes, pattern)?;
-            return self.stop(Code::NothingFound, "No records found");
+            return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         // Validate every change on every record first, so that an invalid change modifies nothing.
         for (key, value) in &params {
@@ -364,7 +365,7 @@ impl Adm<'_, '_> {
                 if let Err(e) = stored.node.change(key, value) {
                     self.error(&e.to_string());
                     let text = "Could not execute operation on all records: invalid parameter";
-                    return self.stop(Code::Invalid, text);
+                    return self.stop(AdmExitCode::Invalid, text);
                 }
             }
         }
@@ -375,26 +376,26 @@ impl Adm<'_, '_> {
         self.tell_broken(&nodes, pattern)
     }
 
-    fn delete_nodes(&mut self, pattern: &Pattern) -> Done {
+    fn delete_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
         match self.delete_records(pattern)? {
-            Deleted::Nothing => self.stop(Code::NothingFound, "No records found"),
-            Deleted::All => Ok(()),
-            Deleted::NotThoseInUse => {
+            DeleteOutcome::Nothing => self.stop(AdmExitCode::NothingFound, "No records found"),
+            DeleteOutcome::All => Ok(()),
+            DeleteOutcome::NotThoseInUse => {
                 let text = "Could not execute operation on all records: session exists";
-                self.stop(Code::SessionExists, text)
+                self.stop(AdmExitCode::SessionExists, text)
             }
         }
     }
 
     /// Removes the matching records. Those that a session uses are kept and reported.
-    pub(super) fn delete_records(&mut self, pattern: &Pattern) -> Result<Deleted, Stop> {
-        let busy = Busy::of(&self.sessions()?);
+    pub(super) fn delete_records(&mut self, pattern: &RecordFilter) -> Result<DeleteOutcome, EarlyExit> {
+        let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(pattern.target.as_deref())?;
-        let mut deleted = Deleted::Nothing;
+        let mut deleted = DeleteOutcome::Nothing;
         for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
             self.db.remove_broken(&lock, broken)?;
-            deleted = Deleted::All;
+            deleted = DeleteOutcome::All;
         }
         let mut kept = false;
         for stored in nodes.good.iter().filter(|s| pattern.fits_node(&s.node)) {
@@ -403,14 +404,14 @@ impl Adm<'_, '_> {
                 kept = true;
             } else {
                 self.db.remove_node(&lock, stored)?;
-                deleted = Deleted::All;
+                deleted = DeleteOutcome::All;
             }
         }
         self.db.settle(lock)?;
-        Ok(if kept { Deleted::NotThoseInUse } else { deleted })
+        Ok(if kept { DeleteOutcome::NotThoseInUse } else { deleted })
     }
 
-    pub(super) fn in_use(&mut self, node: &Node) {
+    pub(super) fn in_use(&mut self, node: &NodeRecord) {
         let text = format!(
             "This command will remove the record [iface: {}, target: {}, portal: {},{}], but a session is using it. \
              Logout session then rerun command to remove record.",
@@ -421,19 +422,19 @@ impl Adm<'_, '_> {
 }
 
 /// Validates the target name of a new record.
-pub(super) fn target_name(name: &str) -> Result<Text<223>, Fault> {
-    let bad = |why: String| Fault::invalid(format!("Invalid target name '{name}': {why}"));
+pub(super) fn target_name(name: &str) -> Result<BoundedString<223>, AdmError> {
+    let bad = |why: String| AdmError::invalid(format!("Invalid target name '{name}': {why}"));
     iscsi::name::IscsiName::parse(name).map_err(|e| bad(e.to_string()))?;
-    Text::new(name).map_err(|e| bad(format!("{e} is right")))
+    BoundedString::new(name).map_err(|e| bad(format!("{e} is right")))
 }
 
 /// Formats a record as one line, with `group` as its portal group tag.
-pub(super) fn flat(node: &Node, group: &str) -> String {
+pub(super) fn flat(node: &NodeRecord, group: &str) -> String {
     format!("{},{group} {}\n", shown(&node.conn.address, node.conn.port), node.name)
 }
 
 /// Formats an interface for messages.
-pub(super) fn iface_words(iface: &Iface) -> String {
+pub(super) fn iface_words(iface: &IfaceRecord) -> String {
     format!(
         "{}:[hw={},ip={},net_if={},iscsi_if={}]",
         iface.transport, iface.hwaddress, iface.ipaddress, iface.device, iface.name
@@ -441,7 +442,7 @@ pub(super) fn iface_words(iface: &Iface) -> String {
 }
 
 /// Returns a summary of a record as JSON.
-pub(super) fn brief(node: &Node) -> Value {
+pub(super) fn brief(node: &NodeRecord) -> Value {
     json!({
         "target": &*node.name, "address": &*node.conn.address, "port": node.conn.port, "group": node.tpgt,
         "iface": &*node.iface.name, "startup": node.startup.word(),
@@ -449,7 +450,7 @@ pub(super) fn brief(node: &Node) -> Value {
 }
 
 /// A whole record as JSON.
-pub(super) fn whole(record: &impl Record, show: Show) -> Value {
+pub(super) fn whole(record: &impl Record, show: ShowOptions) -> Value {
     let pairs = record.show_pairs(show).into_iter();
     Value::Object(pairs.map(|(key, value)| (key.to_owned(), Value::String(value))).collect())
 }

@@ -1,59 +1,63 @@
 //! Parses iscsiadm's options. They are checked in the same order as in open-iscsi, so that both report the same first error.
 
 use initiator_records::VERSION;
-use tool::getopt::{Grammar, Item, JSON, Long, Takes, parse};
+use tool::getopt::{HasArg, JSON, LongOption, OptionSpec, ParsedOption, parse};
 
 use super::help::HELP;
-use super::portal::Portal;
+use super::portal::PortalArgument;
 use crate::Terminal;
-use crate::code::Code;
+use crate::exit_code::AdmExitCode;
 
 const ROOT: char = '\u{2}';
 const FORCE: char = '\u{3}';
 /// The maximum length of an interface name.
 const IFACE_NAME_MAX: usize = 64;
 
-const GRAMMAR: Grammar = Grammar {
+const GRAMMAR: OptionSpec = OptionSpec {
     short: "RlDVhm:a:b:c:C:p:P:T:H:i:I:U:k:L:d:r:n:v:o:sSt:ux:A:W",
     long: &[
-        Long::value("mode", 'm'),
-        Long::value("portal", 'p'),
-        Long::value("targetname", 'T'),
-        Long::value("interface", 'I'),
-        Long::value("op", 'o'),
-        Long::value("type", 't'),
-        Long::value("name", 'n'),
-        Long::value("value", 'v'),
-        Long::value("host", 'H'),
-        Long::value("sid", 'r'),
-        Long::flag("rescan", 'R'),
-        Long::value("print", 'P'),
-        Long::flag("discover", 'D'),
-        Long::flag("login", 'l'),
-        Long::value("loginall", 'L'),
-        Long::flag("logout", 'u'),
-        Long::value("logoutall", 'U'),
-        Long::flag("stats", 's'),
-        Long::value("killiscsid", 'k'),
-        Long::value("debug", 'd'),
-        Long::flag("show", 'S'),
-        Long::flag("version", 'V'),
-        Long::flag("help", 'h'),
-        Long::value("submode", 'C'),
-        Long::value("ip", 'a'),
-        Long::value("packetsize", 'b'),
-        Long::value("count", 'c'),
-        Long::value("interval", 'i'),
-        Long::value("index", 'x'),
-        Long { name: "portal_type", takes: Takes::Optional, code: 'A' },
-        Long::flag("no_wait", 'W'),
+        LongOption::value("mode", 'm'),
+        LongOption::value("portal", 'p'),
+        LongOption::value("targetname", 'T'),
+        LongOption::value("interface", 'I'),
+        LongOption::value("op", 'o'),
+        LongOption::value("type", 't'),
+        LongOption::value("name", 'n'),
+        LongOption::value("value", 'v'),
+        LongOption::value("host", 'H'),
+        LongOption::value("sid", 'r'),
+        LongOption::flag("rescan", 'R'),
+        LongOption::value("print", 'P'),
+        LongOption::flag("discover", 'D'),
+        LongOption::flag("login", 'l'),
+        LongOption::value("loginall", 'L'),
+        LongOption::flag("logout", 'u'),
+        LongOption::value("logoutall", 'U'),
+        LongOption::flag("stats", 's'),
+        LongOption::value("killiscsid", 'k'),
+        LongOption::value("debug", 'd'),
+        LongOption::flag("show", 'S'),
+        LongOption::flag("version", 'V'),
+        LongOption::flag("help", 'h'),
+        LongOption::value("submode", 'C'),
+        LongOption::value("ip", 'a'),
+        LongOption::value("packetsize", 'b'),
+        LongOption::value("count", 'c'),
+        LongOption::value("interval", 'i'),
+        LongOption::value("index", 'x'),
+        LongOption { name: "portal_type", takes: HasArg::Optional, code: 'A' },
+        LongOption::flag("no_wait", 'W'),
     ],
-    whole: &[Long::flag("json", JSON), Long::value("root", ROOT), Long::flag("force", FORCE)],
+    whole: &[
+        LongOption::flag("json", JSON),
+        LongOption::value("root", ROOT),
+        LongOption::flag("force", FORCE),
+    ],
 };
 
 /// The argument of `--mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum IscsiadmMode {
     /// Discovers targets with the default settings, and lists discovery records.
     Discovery,
     /// Manages discovery records, and discovers targets with a record's settings.
@@ -71,61 +75,61 @@ pub enum Mode {
 }
 
 /// For each mode: its keyword, its name in messages, and the options that it accepts.
-const MODES: &[(&str, Mode, &str, &str)] = &[
-    ("discovery", Mode::Discovery, "discovery", "DSIPdmntplov"),
-    ("discoverydb", Mode::DiscoveryDb, "discovery", "DSIPdmntplov"),
-    ("node", Mode::Node, "node", "RsPIdmlSonvupTULW"),
-    ("session", Mode::Session, "session", "PiRdrmusonuSv"),
-    ("host", Mode::Host, "host", "CHdmPotnvxA"),
-    ("iface", Mode::Iface, "iface", "HIdnvmPoCabci"),
-    ("fw", Mode::Firmware, "fw", "dmlWnv"),
+const MODES: &[(&str, IscsiadmMode, &str, &str)] = &[
+    ("discovery", IscsiadmMode::Discovery, "discovery", "DSIPdmntplov"),
+    ("discoverydb", IscsiadmMode::DiscoveryDb, "discovery", "DSIPdmntplov"),
+    ("node", IscsiadmMode::Node, "node", "RsPIdmlSonvupTULW"),
+    ("session", IscsiadmMode::Session, "session", "PiRdrmusonuSv"),
+    ("host", IscsiadmMode::Host, "host", "CHdmPotnvxA"),
+    ("iface", IscsiadmMode::Iface, "iface", "HIdnvmPoCabci"),
+    ("fw", IscsiadmMode::Firmware, "fw", "dmlWnv"),
 ];
 
 /// A set of `--op`s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ops(u16);
+pub struct OperationSet(u16);
 
-impl Ops {
-    pub const NONE: Ops = Ops(0);
-    pub const NEW: Ops = Ops(1);
-    pub const DELETE: Ops = Ops(2);
-    pub const UPDATE: Ops = Ops(4);
-    pub const SHOW: Ops = Ops(8);
-    pub const NONPERSISTENT: Ops = Ops(16);
-    pub const APPLY: Ops = Ops(32);
-    pub const APPLY_ALL: Ops = Ops(64);
+impl OperationSet {
+    pub const NONE: OperationSet = OperationSet(0);
+    pub const NEW: OperationSet = OperationSet(1);
+    pub const DELETE: OperationSet = OperationSet(2);
+    pub const UPDATE: OperationSet = OperationSet(4);
+    pub const SHOW: OperationSet = OperationSet(8);
+    pub const NONPERSISTENT: OperationSet = OperationSet(16);
+    pub const APPLY: OperationSet = OperationSet(32);
+    pub const APPLY_ALL: OperationSet = OperationSet(64);
     /// The default operations of a discovery: new, delete and update.
-    pub const ALL_OF_A_DISCOVERY: Ops = Ops(1 | 2 | 4);
+    pub const ALL_OF_A_DISCOVERY: OperationSet = OperationSet(1 | 2 | 4);
 
-    fn of(word: &str) -> Ops {
+    fn of(word: &str) -> OperationSet {
         match word {
-            "new" => Ops::NEW,
-            "delete" => Ops::DELETE,
-            "update" => Ops::UPDATE,
-            "show" => Ops::SHOW,
-            "nonpersistent" => Ops::NONPERSISTENT,
-            "apply" => Ops::APPLY,
-            "applyall" => Ops::APPLY_ALL,
-            "login" => Ops(128),
-            "logout" => Ops(256),
-            _ => Ops::NONE,
+            "new" => OperationSet::NEW,
+            "delete" => OperationSet::DELETE,
+            "update" => OperationSet::UPDATE,
+            "show" => OperationSet::SHOW,
+            "nonpersistent" => OperationSet::NONPERSISTENT,
+            "apply" => OperationSet::APPLY,
+            "applyall" => OperationSet::APPLY_ALL,
+            "login" => OperationSet(128),
+            "logout" => OperationSet(256),
+            _ => OperationSet::NONE,
         }
     }
 
     /// Whether the set contains `op`.
-    pub fn has(self, op: Ops) -> bool {
+    pub fn has(self, op: OperationSet) -> bool {
         self.0 & op.0 != 0
     }
 
     /// Whether the only operation, if any, is `show`.
     pub fn only_shows(self) -> bool {
-        self == Ops::NONE || self == Ops::SHOW
+        self == OperationSet::NONE || self == OperationSet::SHOW
     }
 }
 
 /// `--type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum DiscoveryType {
     SendTargets,
     Isns,
     Slp,
@@ -134,13 +138,13 @@ pub enum Kind {
 
 /// The parsed command line.
 #[derive(Debug)]
-pub struct Options {
-    pub mode: Mode,
-    pub op: Ops,
+pub struct IscsiadmOptions {
+    pub mode: IscsiadmMode,
+    pub op: OperationSet,
     /// `--name` and `--value`, in pairs.
     pub params: Vec<(String, String)>,
-    pub kind: Option<Kind>,
-    pub portal: Option<Portal>,
+    pub kind: Option<DiscoveryType>,
+    pub portal: Option<PortalArgument>,
     pub target: Option<String>,
     pub ifaces: Vec<String>,
     pub sid: Option<u32>,
@@ -162,11 +166,11 @@ pub struct Options {
 
 /// Parses the command line. After a usage error, or an option that needs no mode such as `--help`, returns the exit code as the
 /// error.
-pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, Code> {
+pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, AdmExitCode> {
     let items = parse(args, &GRAMMAR).items;
-    let mut o = Options {
-        mode: Mode::Node,
-        op: Ops::NONE,
+    let mut o = IscsiadmOptions {
+        mode: IscsiadmMode::Node,
+        op: OperationSet::NONE,
         params: Vec::new(),
         kind: None,
         portal: None,
@@ -191,13 +195,13 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, Code> {
     let (mut name, mut value) = (None, None);
     for item in &items {
         let (c, argument) = match item {
-            Item::Bad(message) => {
+            ParsedOption::Bad(message) => {
                 t.complain(&format!("{message}\n"));
                 // The C library records the option's letter for a short option or a missing argument.
                 bad = message.split_once("-- '").and_then(|(_, c)| c.chars().next()).or(bad);
                 continue;
             }
-            Item::Option(c, argument) => (*c, argument.clone().unwrap_or_default()),
+            ParsedOption::Option(c, argument) => (*c, argument.clone().unwrap_or_default()),
         };
         match c {
             'm' => mode = Some(mode_of(&argument, &items, t)?),
@@ -206,11 +210,11 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, Code> {
             'v' => value = Some(argument),
             'V' => {
                 t.print(&format!("iscsiadm version {VERSION}\n"));
-                return Err(Code::Done);
+                return Err(AdmExitCode::Done);
             }
             'h' => {
                 t.print(HELP);
-                return Err(Code::Done);
+                return Err(AdmExitCode::Done);
             }
             c => o.take(c, argument, t)?,
         }
@@ -228,13 +232,13 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, Code> {
     Ok(o)
 }
 
-impl Options {
-    fn take(&mut self, c: char, argument: String, t: &mut Terminal<'_>) -> Result<(), Code> {
+impl IscsiadmOptions {
+    fn take(&mut self, c: char, argument: String, t: &mut Terminal<'_>) -> Result<(), AdmExitCode> {
         match c {
             't' => self.kind = kind_of(&argument),
             'o' => {
-                self.op = Ops(self.op.0 | Ops::of(&argument).0);
-                if self.op == Ops::NONE {
+                self.op = OperationSet(self.op.0 | OperationSet::of(&argument).0);
+                if self.op == OperationSet::NONE {
                     return Err(invalid(t, &format!("can not recognize operation: '{argument}'")));
                 }
             }
@@ -242,7 +246,7 @@ impl Options {
                 Some(sid) => self.sid = Some(sid),
                 None => {
                     t.complain(&format!("iscsiadm: {argument} is an invalid session ID or path\n"));
-                    return Err(Code::Other);
+                    return Err(AdmExitCode::Other);
                 }
             },
             'P' => self.level = number(&argument),
@@ -250,12 +254,12 @@ impl Options {
                 return Err(invalid(t, "--targetname is empty; without it every target is meant"));
             }
             'T' => self.target = Some(argument),
-            'p' => self.portal = Some(Portal::parse(&argument).map_err(|e| invalid(t, &e))?),
+            'p' => self.portal = Some(PortalArgument::parse(&argument).map_err(|e| invalid(t, &e))?),
             'I' if argument.is_empty() || argument.len() > IFACE_NAME_MAX => {
                 t.print(&format!(
                     "Invalid iface name {argument}. Must be from 1 to {IFACE_NAME_MAX} characters.\n"
                 ));
-                return Err(Code::Invalid);
+                return Err(AdmExitCode::Invalid);
             }
             'I' => self.ifaces.push(argument),
             'C' => self.submode = Some(argument),
@@ -279,14 +283,14 @@ impl Options {
 }
 
 /// Prints `Try ... --help` and returns the exit code for a usage error.
-pub fn usage(t: &mut Terminal<'_>) -> Code {
+pub fn usage(t: &mut Terminal<'_>) -> AdmExitCode {
     t.complain("Try `iscsiadm --help' for more information.\n");
-    Code::Invalid
+    AdmExitCode::Invalid
 }
 
-fn invalid(t: &mut Terminal<'_>, text: &str) -> Code {
+fn invalid(t: &mut Terminal<'_>, text: &str) -> AdmExitCode {
     t.complain(&format!("iscsiadm: {text}\n"));
-    Code::Invalid
+    AdmExitCode::Invalid
 }
 
 /// Parses a number like atoi(3), ignoring any trailing text.
@@ -296,26 +300,26 @@ fn number(text: &str) -> i32 {
     digits.get(..end).and_then(|d| d.parse::<i32>().ok()).unwrap_or(0) * sign
 }
 
-fn kind_of(word: &str) -> Option<Kind> {
+fn kind_of(word: &str) -> Option<DiscoveryType> {
     match word {
-        "sendtargets" | "st" => Some(Kind::SendTargets),
-        "slp" => Some(Kind::Slp),
-        "isns" => Some(Kind::Isns),
-        "fw" => Some(Kind::Firmware),
+        "sendtargets" | "st" => Some(DiscoveryType::SendTargets),
+        "slp" => Some(DiscoveryType::Slp),
+        "isns" => Some(DiscoveryType::Isns),
+        "fw" => Some(DiscoveryType::Firmware),
         _ => None,
     }
 }
 
 /// Parses the mode, and checks that it accepts every option on the command line.
-fn mode_of(word: &str, items: &[Item], t: &mut Terminal<'_>) -> Result<Mode, Code> {
+fn mode_of(word: &str, items: &[ParsedOption], t: &mut Terminal<'_>) -> Result<IscsiadmMode, AdmExitCode> {
     let Some((_, mode, name, allowed)) = MODES.iter().find(|m| m.0 == word) else {
         return Err(invalid(t, &format!("mode '{word}' is not yet supported")));
     };
     for item in items {
         let c = match item {
-            Item::Option(JSON | ROOT | FORCE, _) => continue,
-            Item::Option(c, _) => *c,
-            Item::Bad(message) => {
+            ParsedOption::Option(JSON | ROOT | FORCE, _) => continue,
+            ParsedOption::Option(c, _) => *c,
+            ParsedOption::Bad(message) => {
                 t.complain(&format!("{message}\n"));
                 '?'
             }
@@ -327,7 +331,7 @@ fn mode_of(word: &str, items: &[Item], t: &mut Terminal<'_>) -> Result<Mode, Cod
     Ok(*mode)
 }
 
-fn killed(argument: &str, t: &mut Terminal<'_>) -> Result<i32, Code> {
+fn killed(argument: &str, t: &mut Terminal<'_>) -> Result<i32, AdmExitCode> {
     match number(argument) {
         priority if priority < 0 => Err(invalid(
             t,
@@ -340,14 +344,14 @@ fn killed(argument: &str, t: &mut Terminal<'_>) -> Result<i32, Code> {
 }
 
 /// Refuses `--killiscsid`. The daemon runs more than iSCSI sessions, so only its supervisor or administrator should stop it.
-fn refuse_to_kill(priority: i32, t: &mut Terminal<'_>) -> Code {
+fn refuse_to_kill(priority: i32, t: &mut Terminal<'_>) -> AdmExitCode {
     if priority != 0 {
         t.complain(&format!("iscsiadm: Invalid iscsid priority {priority}. Priority must be 0.\n"));
-        return Code::Done;
+        return AdmExitCode::Done;
     }
     t.complain(
         "iscsiadm: Could not stop iscsid: sessions are in plinthd, with everything else of this node. Log out of them \
          (iscsiadm -m session -u), or stop plinthd by its supervisor or with SIGTERM\n",
     );
-    Code::Invalid
+    AdmExitCode::Invalid
 }

@@ -4,7 +4,7 @@ use initiator_records::node::GROUP_UNKNOWN;
 
 /// A parsed `--portal` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Portal {
+pub struct PortalArgument {
     /// An address or a name, without brackets.
     pub host: String,
     /// The port, if given.
@@ -13,9 +13,9 @@ pub struct Portal {
     pub group: i32,
 }
 
-impl Portal {
+impl PortalArgument {
     /// Parses `text`.
-    pub fn parse(text: &str) -> Result<Portal, String> {
+    pub fn parse(text: &str) -> Result<PortalArgument, String> {
         let bad = |what: &str| {
             Err(format!("Invalid portal '{text}': {what}; <ipaddr>[:<ipport>][,<tpgt>] is right"))
         };
@@ -47,7 +47,7 @@ impl Portal {
             Some(Ok(port)) if port != 0 => Some(i32::from(port)),
             Some(_) => return bad("the port is no number from 1 to 65535"),
         };
-        Ok(Portal { host: host.to_owned(), port, group })
+        Ok(PortalArgument { host: host.to_owned(), port, group })
     }
 }
 
@@ -73,11 +73,11 @@ mod tests {
             ("host:77", "host", Some(77), -1),
             ("a.host", "a.host", None, -1),
         ] {
-            let portal = Portal { host: host.into(), port, group };
-            assert_eq!(Portal::parse(text), Ok(portal), "{text}");
+            let portal = PortalArgument { host: host.into(), port, group };
+            assert_eq!(PortalArgument::parse(text), Ok(portal), "{text}");
         }
         for bad in ["", ":1", "a:x", "a:0", "a:65536", "a,x", "[fe80::1", "[fe80::1]x", "../x", "a b"] {
-            assert!(Portal::parse(bad).is_err(), "{bad}");
+            assert!(PortalArgument::parse(bad).is_err(), "{bad}");
         }
         assert_eq!((shown("::1", 1), shown("1.1.1.1", 2)), ("[::1]:1".into(), "1.1.1.1:2".into()));
     }

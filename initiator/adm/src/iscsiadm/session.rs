@@ -5,22 +5,22 @@ use std::path::Path;
 
 use attach::Attachment;
 use initiator_engine::api::{SessionView, UnitView};
-use initiator_records::{Node, VERSION};
+use initiator_records::{NodeRecord, VERSION};
 use serde_json::{Value, json};
-use tool::QUICK;
+use tool::SHORT_REQUEST_TIMEOUT;
 
-use super::node::Pattern;
-use super::options::Ops;
+use super::node::RecordFilter;
+use super::options::OperationSet;
 use super::portal::shown;
-use super::{Adm, Done};
-use crate::code::{Code, Fault};
-use crate::daemon::ask;
+use super::{AdmResult, Iscsiadm};
+use crate::daemon_client::ask;
+use crate::exit_code::{AdmError, AdmExitCode};
 
 const EMPTY: &str = "<empty>";
 /// The version of the kernel's transport class whose attributes `-P 3` shows.
 const CLASS_VERSION: &str = "2.0-870";
 /// The keys that `-P 2` shows, in output order.
-const NEGOTIATED: [&str; 9] = [
+const NEGOTIATED_KEYS: [&str; 9] = [
     "HeaderDigest",
     "DataDigest",
     "MaxRecvDataSegmentLength",
@@ -32,30 +32,30 @@ const NEGOTIATED: [&str; 9] = [
     "MaxOutstandingR2T",
 ];
 
-impl Adm<'_, '_> {
-    pub(super) fn session(&mut self) -> Done {
+impl Iscsiadm<'_, '_> {
+    pub(super) fn session(&mut self) -> AdmResult {
         let acts = self.options.logout || self.options.rescan || self.options.stats;
         if let Some(sid) = self.options.sid {
             return self.one_session(sid, acts);
         }
-        if self.options.op == Ops::NEW {
+        if self.options.op == OperationSet::NEW {
             let text = "session mode: Operation 'new' only allowed with specific session IDs";
-            return self.stop(Code::Invalid, text);
+            return self.stop(AdmExitCode::Invalid, text);
         }
         if acts {
-            return self.node_op(&Pattern::default(), None);
+            return self.node_op(&RecordFilter::default(), None);
         }
         let sessions = self.sessions()?;
         if sessions.is_empty() {
-            return self.stop(Code::NothingFound, "No active sessions.");
+            return self.stop(AdmExitCode::NothingFound, "No active sessions.");
         }
         self.show_sessions(&sessions)
     }
 
     /// Handles `--sid`, which selects either the session or the record that it was created from.
-    fn one_session(&mut self, sid: u32, acts: bool) -> Done {
+    fn one_session(&mut self, sid: u32, acts: bool) -> AdmResult {
         let Some(session) = self.sessions()?.into_iter().find(|s| s.sid == sid) else {
-            return self.stop(Code::Sysfs, &format!("Could not get session info for sid {sid}"));
+            return self.stop(AdmExitCode::Sysfs, &format!("Could not get session info for sid {sid}"));
         };
         let op = self.options.op;
         if acts {
@@ -66,22 +66,22 @@ impl Adm<'_, '_> {
                 () => self.logout_matching(&only),
             };
         }
-        if op == Ops::NONE && (self.options.level > 0 || self.options.json) {
+        if op == OperationSet::NONE && (self.options.level > 0 || self.options.json) {
             return self.show_sessions(&[session]);
         }
-        let pattern = Pattern {
+        let pattern = RecordFilter {
             target: session.connect.target.clone(),
             host: Some(session.connect.host.clone()),
             port: Some(i32::from(session.connect.port)),
             iface: Some(session.connect.iface.clone()),
         };
         match op {
-            Ops::NEW => self.login_to(&pattern, true),
+            OperationSet::NEW => self.login_to(&pattern, true),
             _ => self.node_op(&pattern, None),
         }
     }
 
-    fn show_sessions(&mut self, sessions: &[SessionView]) -> Done {
+    fn show_sessions(&mut self, sessions: &[SessionView]) -> AdmResult {
         let level = self.options.level;
         if self.options.json {
             let disks = self.disks()?;
@@ -90,19 +90,19 @@ impl Adm<'_, '_> {
         let text = match level {
             -1 | 0 => sessions.iter().map(flat).collect(),
             1..=3 => self.tree(sessions, level)?,
-            _ => return self.stop(Code::Invalid, &format!("Invalid info level {level}. Try 0 - 3.")),
+            _ => return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 - 3.")),
         };
         self.t.print(&text);
         Ok(())
     }
 
     /// Returns the attachment of each attached device, by device name.
-    fn disks(&self) -> Result<HashMap<String, Attachment>, Fault> {
-        let all: Vec<Attachment> = ask(&self.t.root, "attachments", &(), QUICK)?;
+    fn disks(&self) -> Result<HashMap<String, Attachment>, AdmError> {
+        let all: Vec<Attachment> = ask(&self.t.root, "attachments", &(), SHORT_REQUEST_TIMEOUT)?;
         Ok(all.into_iter().map(|a| (a.name.clone(), a)).collect())
     }
 
-    fn tree(&mut self, sessions: &[SessionView], level: i32) -> Result<String, Fault> {
+    fn tree(&mut self, sessions: &[SessionView], level: i32) -> Result<String, AdmError> {
         let mut text = String::new();
         if level == 3 {
             text = format!("iSCSI Transport Class version {CLASS_VERSION}\nversion {VERSION}\n");
@@ -117,7 +117,8 @@ impl Adm<'_, '_> {
             state(&mut text, session);
             if level >= 2 {
                 timeouts(&mut text, session);
-                let record = records.iter().map(|s| &s.node).find(|n| Pattern::of(n).fits_session(session));
+                let record =
+                    records.iter().map(|s| &s.node).find(|n| RecordFilter::of(n).fits_session(session));
                 chap(&mut text, session, self.options.secrets, record);
                 negotiated(&mut text, session);
             }
@@ -202,7 +203,7 @@ fn timeouts(text: &mut String, session: &SessionView) {
     line(text, "Abort Timeout", &limits.abort_timeout.to_string());
 }
 
-fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<&Node>) {
+fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<&NodeRecord>) {
     let word = |word: Option<&str>| word.filter(|w| !w.is_empty()).unwrap_or(EMPTY).to_owned();
     let secret = |secret: Option<&str>| if secrets { word(secret) } else { "********".to_owned() };
     let auth = record.map(|n| &n.session.auth);
@@ -219,7 +220,7 @@ fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<
 
 fn negotiated(text: &mut String, session: &SessionView) {
     heading(text, "Negotiated iSCSI params", 24);
-    for name in NEGOTIATED {
+    for name in NEGOTIATED_KEYS {
         if let Some((_, value)) = session.negotiated.iter().find(|(key, _)| key == name) {
             line(text, name, value);
         }

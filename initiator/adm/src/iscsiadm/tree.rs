@@ -1,11 +1,11 @@
 //! Formats node records as a tree.
 
-use initiator_records::Node;
+use initiator_records::NodeRecord;
 
 use super::portal::shown;
 
 /// Formats targets with their portals, starting each line with `prefix`. With `ifaces`, also lists the interfaces.
-pub fn nodes(records: &[&Node], prefix: &str, ifaces: bool) -> String {
+pub fn nodes(records: &[&NodeRecord], prefix: &str, ifaces: bool) -> String {
     let mut text = String::new();
     let mut target = None;
     for node in records {
@@ -23,7 +23,7 @@ pub fn nodes(records: &[&Node], prefix: &str, ifaces: bool) -> String {
 }
 
 /// Formats the results of a discovery. Each portal appears once, followed by all of its interfaces.
-pub fn discovered(records: &[&Node]) -> String {
+pub fn discovered(records: &[&NodeRecord]) -> String {
     let mut text = String::new();
     let (mut target, mut portal) = (None, None);
     for node in records {

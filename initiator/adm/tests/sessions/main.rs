@@ -1,12 +1,12 @@
 //! Compares `iscsiadm`'s session commands, call by call, with the stock tool's output. A mock node daemon answers the requests.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
-mod stage;
-mod tools;
+mod client_programs;
+mod mock_daemon;
 
 use base::Root;
-use plinth_initiator_adm::startup::{Place, Wanted, wanted};
-use stage::{GOLDENS, Stage};
+use mock_daemon::{Fixture, GOLDENS};
+use plinth_initiator_adm::startup::{RecordSessionKey, StartupRecord, wanted};
 
 /// Masks host numbers, because Plinth uses session IDs while the stock tool prints the kernel's numbers.
 fn without_hosts(text: &str) -> String {
@@ -20,7 +20,7 @@ fn without_hosts(text: &str) -> String {
 
 #[test]
 fn says_what_the_real_one_says() {
-    let stage = Stage::new();
+    let stage = Fixture::new();
     stage.finds(&[("iqn.2020-01.com.example:a", "127.0.0.1"), ("iqn.2020-01.com.example:b", "127.0.0.1")]);
     let mut calls = 0;
     for call in GOLDENS.split("\n$ ").skip(1) {
@@ -43,7 +43,7 @@ fn says_what_the_real_one_says() {
 
 #[test]
 fn names_of_a_hostile_target_stay_in_the_database() {
-    let stage = Stage::new();
+    let stage = Fixture::new();
     let long = format!("iqn.2020-01.com.example:{}", "x".repeat(300));
     stage.finds(&[
         ("iqn.2020-01.com.example:../../../../up", "10.0.0.1"),
@@ -63,7 +63,7 @@ fn names_of_a_hostile_target_stay_in_the_database() {
 
 #[test]
 fn a_broken_record_takes_nothing_from_the_others() {
-    let stage = Stage::new();
+    let stage = Fixture::new();
     for target in ["a", "b"] {
         let line = format!("-m node -T iqn.2020-01.com.example:{target} -p 10.0.2.2,1 -o new");
         assert_eq!(stage.run(&line).0, 0);
@@ -91,7 +91,7 @@ fn a_broken_record_takes_nothing_from_the_others() {
 
 #[test]
 fn without_a_daemon_there_are_no_sessions_and_no_logins() {
-    let mut stage = Stage::new();
+    let mut stage = Fixture::new();
     stage.server = None;
     assert_eq!(stage.run("-m session"), (21, String::new(), "iscsiadm: No active sessions.\n".into()));
     assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -p 10.0.2.2,1 -o new").0, 0);
@@ -108,7 +108,7 @@ fn without_a_daemon_there_are_no_sessions_and_no_logins() {
 
 #[test]
 fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
-    let stage = Stage::new();
+    let stage = Fixture::new();
     let root = Root::new(stage.dir.path());
     assert!(wanted(&root, &[]).unwrap().is_empty());
     for (target, set) in [
@@ -123,7 +123,7 @@ fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
     }
     let all = wanted(&root, &[]).unwrap();
     let [auto, boot, wrong] = all.as_slice() else { panic!("{all:?}") };
-    let qualifiers = |w: &Wanted| -> Vec<(u16, bool)> {
+    let qualifiers = |w: &StartupRecord| -> Vec<(u16, bool)> {
         w.logins.as_ref().unwrap().iter().map(|l| (l.connect.qualifier, l.attach)).collect()
     };
     assert_eq!(qualifiers(auto), [(0, true), (1, true)]);
@@ -132,7 +132,7 @@ fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
     assert_eq!(wrong.record, "iqn.2020-01.com.example:wrong at 10.0.2.2:3260 by default");
 
     // Sessions that existed when the daemon exited are restored, unless their record was deleted.
-    let left = ["manual", "deleted"].map(|target| Place {
+    let left = ["manual", "deleted"].map(|target| RecordSessionKey {
         target: format!("iqn.2020-01.com.example:{target}"),
         host: "10.0.2.2".into(),
         port: 3260,
@@ -147,7 +147,7 @@ fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
 
 #[test]
 fn an_empty_record_harms_nothing() {
-    let stage = Stage::new();
+    let stage = Fixture::new();
     for target in ["a", "b"] {
         let line = format!("-m node -T iqn.2020-01.com.example:{target} -p 10.0.2.2,1 -o new");
         assert_eq!(stage.run(&line).0, 0);
@@ -168,7 +168,7 @@ fn an_empty_record_harms_nothing() {
 
 #[test]
 fn files_as_people_have_them() {
-    let stage = Stage::new();
+    let stage = Fixture::new();
     let file = |name: &str| stage.dir.path().join("etc/iscsi").join(name);
     let discover = || stage.run("-m discovery -t st -p 10.0.2.2");
     stage.finds(&[("iqn.2020-01.com.example:a", "10.0.2.2")]);

@@ -8,15 +8,15 @@ use std::ops::Range;
 use base::Mono;
 use block::{Buf, Bufs, Extent, ExtentState, Op, Pool, Request};
 use initiator_scsi::cdb::{self, Cdb};
-use initiator_scsi::{Data, answers};
+use initiator_scsi::{CommandData, parameter_data};
 
-use super::kept::Part;
-use super::lacks::Lacks;
-use super::order::Span;
+use super::retained_writes::RetainedExtent;
+use super::unsupported::UnsupportedFeatures;
+use super::write_order::ByteSpan;
 use crate::{PathId, UnitInfo};
 
 /// The maximum READ or WRITE size if the LUN reports no limit. Other initiators send no more than this by default.
-const TRANSFER_UNKNOWN: u64 = 1 << 20;
+const TRANSFER_DEFAULT: u64 = 1 << 20;
 /// The maximum READ or WRITE size, so that one request cannot fill a session or the memory for retained writes.
 const TRANSFER_MAX: u64 = 4 << 20;
 /// The maximum size of a command that unmaps (`UNMAP_MAX`) or writes zeroes (`ZERO_MAX`), so that it finishes within its timeout.
@@ -29,18 +29,18 @@ const EXTENTS_MAX: usize = 4096;
 
 /// The origin of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum JobOrigin {
     /// A user's request.
     User,
     /// An internal flush, which frees the memory of retained writes.
     Flush,
     /// A part of a retained write that is being replayed or verified.
-    Replay(Part),
+    Replay(RetainedExtent),
 }
 
 /// The kind of command that executes a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Means {
+pub(super) enum CommandKind {
     Read,
     Write {
         fua: bool,
@@ -57,7 +57,7 @@ pub(super) enum Means {
 
 /// Records how a request's buffers were narrowed for a piece.
 #[derive(Debug, Default)]
-struct Cut {
+struct BufferWindow {
     /// The index of the first buffer. `views` has the original views of the first and last buffer.
     at: usize,
     views: Option<(Range<usize>, Range<usize>)>,
@@ -66,7 +66,7 @@ struct Cut {
 #[derive(Debug)]
 pub(super) struct RequestJob {
     pub(super) request: Request,
-    pub(super) role: Role,
+    pub(super) role: JobOrigin,
     /// The job's sequence number among the writes, or 0 if it is not a write.
     pub(super) number: u64,
     /// The number of bytes completed so far.
@@ -74,7 +74,7 @@ pub(super) struct RequestJob {
     /// Whether the data is written and now needs a flush to become durable.
     pub(super) syncing: bool,
     /// The kind of the current or most recent command.
-    pub(super) means: Means,
+    pub(super) means: CommandKind,
     pub(super) piece: u64,
     /// Identifies the command in flight, or 0 if there is none.
     pub(super) serial: u32,
@@ -100,18 +100,18 @@ pub(super) struct RequestJob {
     pub(super) put_off: Option<Mono>,
     /// Whether this flush must fail, because writes that it covers were lost.
     pub(super) doomed: bool,
-    cut: Cut,
+    cut: BufferWindow,
 }
 
 impl RequestJob {
-    pub(super) fn new(request: Request, role: Role, number: u64) -> RequestJob {
+    pub(super) fn new(request: Request, role: JobOrigin, number: u64) -> RequestJob {
         RequestJob {
             request,
             role,
             number,
             done: 0,
             syncing: false,
-            means: Means::Read,
+            means: CommandKind::Read,
             piece: 0,
             serial: 0,
             path: PathId(0),
@@ -127,19 +127,19 @@ impl RequestJob {
             tries: 0,
             put_off: None,
             doomed: false,
-            cut: Cut::default(),
+            cut: BufferWindow::default(),
         }
     }
 
     /// Returns the byte range of the whole request.
-    pub(super) fn span(&self) -> Span {
-        Span { start: self.request.offset, end: self.request.offset + self.request.len }
+    pub(super) fn span(&self) -> ByteSpan {
+        ByteSpan { start: self.request.offset, end: self.request.offset + self.request.len }
     }
 
     /// Returns the byte range of the current piece.
-    pub(super) fn piece_span(&self) -> Span {
+    pub(super) fn piece_span(&self) -> ByteSpan {
         let start = self.request.offset + self.done;
-        Span { start, end: start + self.piece }
+        ByteSpan { start, end: start + self.piece }
     }
 
     /// Whether the request leaves the block `data` at offset `at` of the device.
@@ -154,10 +154,10 @@ impl RequestJob {
     }
 
     /// Selects the next command and the size of its piece.
-    pub(super) fn plan(&mut self, info: &UnitInfo, lacks: Lacks) {
+    pub(super) fn plan(&mut self, info: &UnitInfo, lacks: UnsupportedFeatures) {
         let left = self.request.len - self.done;
         let transfer = match info.transfer_bytes_max {
-            0 => TRANSFER_UNKNOWN,
+            0 => TRANSFER_DEFAULT,
             n => n.min(TRANSFER_MAX),
         };
         let same = |limit: u64| match info.write_same_bytes_max {
@@ -165,20 +165,24 @@ impl RequestJob {
             n => n.min(limit),
         };
         let (means, limit) = match self.request.op {
-            _ if self.syncing => (Means::Sync, 0),
-            Op::Flush => (Means::Sync, 0),
-            Op::Read => (Means::Read, transfer),
+            _ if self.syncing => (CommandKind::Sync, 0),
+            Op::Flush => (CommandKind::Sync, 0),
+            Op::Read => (CommandKind::Read, transfer),
             Op::Write { fua } => {
-                (Means::Write { fua: fua && info.fua && info.features.volatile_cache }, transfer)
+                (CommandKind::Write { fua: fua && info.fua && info.features.volatile_cache }, transfer)
             }
-            Op::Discard if info.unmap_bytes_max > 0 => (Means::Unmap, info.unmap_bytes_max.min(UNMAP_MAX)),
-            Op::Discard => (Means::WriteSame { unmap: true }, same(UNMAP_MAX)),
-            Op::WriteZeroes { .. } if lacks.write_same => (Means::Zeroes, transfer.min(TRANSFER_UNKNOWN)),
+            Op::Discard if info.unmap_bytes_max > 0 => {
+                (CommandKind::Unmap, info.unmap_bytes_max.min(UNMAP_MAX))
+            }
+            Op::Discard => (CommandKind::WriteSame { unmap: true }, same(UNMAP_MAX)),
+            Op::WriteZeroes { .. } if lacks.write_same => {
+                (CommandKind::Zeroes, transfer.min(TRANSFER_DEFAULT))
+            }
             Op::WriteZeroes { unmap } if unmap && info.write_same_unmaps => {
-                (Means::WriteSame { unmap }, same(UNMAP_MAX))
+                (CommandKind::WriteSame { unmap }, same(UNMAP_MAX))
             }
-            Op::WriteZeroes { .. } => (Means::WriteSame { unmap: false }, same(ZERO_MAX)),
-            Op::Map => (Means::Status, u64::MAX),
+            Op::WriteZeroes { .. } => (CommandKind::WriteSame { unmap: false }, same(ZERO_MAX)),
+            Op::Map => (CommandKind::Status, u64::MAX),
         };
         let block = u64::from(info.geometry.logical_block_bytes);
         self.means = means;
@@ -186,27 +190,29 @@ impl RequestJob {
     }
 
     /// Builds the planned command.
-    pub(super) fn command(&mut self, info: &UnitInfo, pool: &Pool) -> (Cdb, Data) {
+    pub(super) fn command(&mut self, info: &UnitInfo, pool: &Pool) -> (Cdb, CommandData) {
         let block = info.geometry.logical_block_bytes;
         let lba = (self.request.offset + self.done) / u64::from(block);
         let blocks = u32::try_from(self.piece / u64::from(block)).unwrap_or(u32::MAX);
-        let one = |b: Buf| Data::Out(std::iter::once(b).collect());
+        let one = |b: Buf| CommandData::Out(std::iter::once(b).collect());
         match self.means {
-            Means::Read => (cdb::read(lba, blocks), Data::In(self.take_bufs())),
-            Means::Write { fua } => (cdb::write(lba, blocks, fua), Data::Out(self.take_bufs())),
-            Means::Sync => (cdb::synchronize_cache(), Data::None),
-            Means::Unmap => {
+            CommandKind::Read => (cdb::read(lba, blocks), CommandData::In(self.take_bufs())),
+            CommandKind::Write { fua } => (cdb::write(lba, blocks, fua), CommandData::Out(self.take_bufs())),
+            CommandKind::Sync => (cdb::synchronize_cache(), CommandData::None),
+            CommandKind::Unmap => {
                 let mut list = pool.get(cdb::UNMAP_LIST_BYTES);
                 list.copy_from_slice(&cdb::unmap_list(lba, blocks));
                 (cdb::unmap(), one(list))
             }
-            Means::WriteSame { unmap } => {
+            CommandKind::WriteSame { unmap } => {
                 (cdb::write_same(lba, blocks, unmap), one(pool.get_zeroed(block as usize)))
             }
-            Means::Zeroes => (cdb::write(lba, blocks, false), one(pool.get_zeroed(self.piece as usize))),
-            Means::Status => {
+            CommandKind::Zeroes => {
+                (cdb::write(lba, blocks, false), one(pool.get_zeroed(self.piece as usize)))
+            }
+            CommandKind::Status => {
                 let buf = std::iter::once(pool.get(STATUS_BYTES)).collect();
-                (cdb::get_lba_status(lba, STATUS_BYTES as u32), Data::In(buf))
+                (cdb::get_lba_status(lba, STATUS_BYTES as u32), CommandData::In(buf))
             }
         }
     }
@@ -246,7 +252,7 @@ impl RequestJob {
 
     /// Returns a command's buffers to the request, and restores their views.
     pub(super) fn give_back(&mut self, bufs: Bufs) {
-        if !matches!(self.means, Means::Read | Means::Write { .. }) {
+        if !matches!(self.means, CommandKind::Read | CommandKind::Write { .. }) {
             return;
         }
         let Some((first, last)) = self.cut.views.take() else {
@@ -275,7 +281,7 @@ impl RequestJob {
         let end = self.request.offset + self.request.len;
         let from = self.request.offset + self.done;
         let mut at = from;
-        for s in answers::block_statuses(answer) {
+        for s in parameter_data::block_statuses(answer) {
             let start = s.lba.saturating_mul(block);
             let stop = start.saturating_add(u64::from(s.blocks) * block).min(end);
             // Trust the descriptors only while they are in order and without gaps.

@@ -12,26 +12,26 @@
 //!
 //! 1. A request is finished exactly once. A path's error does not fail a request while there is another path, or a session that
 //!    may recover.
-//! 2. Overlapping writes reach the LUN in submission order, including stale writes from lost paths ([`order`], [`stale`]).
+//! 2. Overlapping writes reach the LUN in submission order, including stale writes from lost paths ([`write_order`], [`stale_writes`]).
 //! 3. A flush succeeds only if every write that was acknowledged before its submission is on stable storage. With a volatile
-//!    cache, writes are retained until a flush covers them ([`kept`]), and replayed if the cache may have been lost ([`replay`]).
+//!    cache, writes are retained until a flush covers them ([`retained_writes`]), and replayed if the cache may have been lost ([`replay`]).
 //!    If a replay is impossible, the flush fails.
 //! 4. No read returns data that is older than an acknowledged write.
 //!
 //! The state machine assumes that a LUN reports a unit attention on a path before it completes a later command on that path
 //! (SAM-5 5.14), and that a session delivers responses in order. With several connections or paths, flushes may complete in any
-//! order. Each flush therefore counts only after all flushes sent before it have completed ([`answer`]).
+//! order. Each flush therefore counts only after all flushes sent before it have completed ([`completion`]).
 
-mod answer;
+mod completion;
+mod disposition;
 mod job;
-mod kept;
-mod lacks;
-mod link;
-mod order;
 mod path;
+mod path_events;
 mod replay;
-mod stale;
-mod verdict;
+mod retained_writes;
+mod stale_writes;
+mod unsupported;
+mod write_order;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -42,24 +42,24 @@ use block::{ExtentState, IoError, IoErrorKind, Op, Request, check};
 use initiator_scsi::Command;
 use slab::Slab;
 
-use crate::rules::{Rule, holds};
-use crate::{Action, Cx, DiskConfig, PathView, UnitInfo};
-use job::{Means, RequestJob, Role};
-use kept::Kept;
-use lacks::Lacks;
-use order::Order;
-use path::{Link, Path, choose};
-use replay::Mode;
+use crate::safety_rules::{SafetyRule, holds};
+use crate::{DiskAction, DiskConfig, DiskContext, PathView, UnitInfo};
+use job::{CommandKind, JobOrigin, RequestJob};
+use path::{DiskPath, PathState, choose};
+use replay::RecoveryPhase;
+use retained_writes::RetainedWriteLog;
+use unsupported::UnsupportedFeatures;
+use write_order::WriteOrder;
 
 /// How long requests wait for a LUN that is reachable but not serving: not ready, busy, or without an active path.
-const UNREADY_MAX: Duration = Duration::from_secs(60);
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A sans-IO multipath disk, which turns block requests into SCSI commands on the paths to one LUN.
 pub struct Disk {
     info: UnitInfo,
     config: DiskConfig,
-    actions: VecDeque<Action>,
-    paths: Vec<Path>,
+    actions: VecDeque<DiskAction>,
+    paths: Vec<DiskPath>,
     jobs: Slab<RequestJob>,
     /// The jobs that are waiting for a queue slot on a path.
     ready: VecDeque<usize>,
@@ -67,8 +67,8 @@ pub struct Disk {
     held: VecDeque<usize>,
     /// The successful flushes that completed before flushes that were sent earlier.
     passed: Vec<usize>,
-    order: Order,
-    lacks: Lacks,
+    order: WriteOrder,
+    lacks: UnsupportedFeatures,
     /// The index of the most recently selected path.
     turn: usize,
     serial: u32,
@@ -79,10 +79,10 @@ pub struct Disk {
     starved: Option<Mono>,
     /// The time at which a session last recovered. Any earlier waiting counts against the session, not the LUN.
     reached: Mono,
-    kept: Kept,
-    mode: Mode,
+    kept: RetainedWriteLog,
+    mode: RecoveryPhase,
     /// The parts that remain to be replayed, in reverse order (`parts`), and the replay jobs that are not yet sent (`replays`).
-    parts: Vec<kept::Part>,
+    parts: Vec<retained_writes::RetainedExtent>,
     replays: VecDeque<usize>,
     /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
@@ -98,7 +98,7 @@ pub struct Disk {
     kept_since: Mono,
     /// Whether an internal flush is in progress.
     flushing: bool,
-    resets: stale::Resets,
+    resets: stale_writes::ResetState,
 }
 
 impl Disk {
@@ -113,16 +113,16 @@ impl Disk {
             ready: VecDeque::new(),
             held: VecDeque::new(),
             passed: Vec::new(),
-            order: Order::default(),
-            lacks: Lacks::default(),
+            order: WriteOrder::default(),
+            lacks: UnsupportedFeatures::default(),
             turn: 0,
             serial: 0,
             sent: 0,
             out: 0,
             starved: None,
             reached: Mono::ZERO,
-            kept: Kept::default(),
-            mode: Mode::default(),
+            kept: RetainedWriteLog::default(),
+            mode: RecoveryPhase::default(),
             parts: Vec::new(),
             replays: VecDeque::new(),
             epoch: 0,
@@ -132,22 +132,22 @@ impl Disk {
             doubt: false,
             kept_since: Mono::ZERO,
             flushing: false,
-            resets: stale::Resets::default(),
+            resets: stale_writes::ResetState::default(),
         }
     }
 
-    /// Submits a request, which is returned through [`Action::Finish`].
-    pub fn submit(&mut self, cx: &mut Cx<'_>, mut request: Request) {
+    /// Submits a request, which is returned through [`DiskAction::Finish`].
+    pub fn submit(&mut self, cx: &mut DiskContext<'_>, mut request: Request) {
         if let Err(e) = check(&request, &self.info.geometry, self.info.features) {
-            return self.actions.push_back(Action::Finish { request, result: Err(e) });
+            return self.actions.push_back(DiskAction::Finish { request, result: Err(e) });
         }
         if self.is_trivial(&mut request) {
-            return self.actions.push_back(Action::Finish { request, result: Ok(()) });
+            return self.actions.push_back(DiskAction::Finish { request, result: Ok(()) });
         }
         if let Some(kind) = self.unreachable() {
-            return self.actions.push_back(Action::Finish { request, result: Err(kind.into()) });
+            return self.actions.push_back(DiskAction::Finish { request, result: Err(kind.into()) });
         }
-        self.begin(request, Role::User);
+        self.begin(request, JobOrigin::User);
         self.pump(cx);
     }
 
@@ -171,7 +171,7 @@ impl Disk {
     }
 
     /// Creates and queues the job for a request.
-    fn begin(&mut self, request: Request, role: Role) {
+    fn begin(&mut self, request: Request, role: JobOrigin) {
         let changes = matches!(request.op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. });
         let number = if changes { self.order.number() } else { 0 };
         let job = RequestJob::new(request, role, number);
@@ -188,7 +188,7 @@ impl Disk {
     }
 
     /// Sends everything that can be sent.
-    fn pump(&mut self, cx: &mut Cx<'_>) {
+    fn pump(&mut self, cx: &mut DiskContext<'_>) {
         loop {
             self.send_ready(cx);
             if self.order.stale.is_empty() || !self.end_stale_writes(cx.now) {
@@ -197,19 +197,19 @@ impl Disk {
         }
     }
 
-    fn send_ready(&mut self, cx: &mut Cx<'_>) {
+    fn send_ready(&mut self, cx: &mut DiskContext<'_>) {
         self.end_passed(cx.now);
         loop {
             let queue = match self.mode {
-                Mode::Serving => &self.ready,
-                Mode::Draining if self.out > 0 && holds(Rule::Drain) => return,
+                RecoveryPhase::Serving => &self.ready,
+                RecoveryPhase::Draining if self.out > 0 && holds(SafetyRule::Drain) => return,
                 // The reset would abort the replay, and would then be reported as another loss.
-                Mode::Draining if self.is_resetting() => return,
-                Mode::Draining => {
+                RecoveryPhase::Draining if self.is_resetting() => return,
+                RecoveryPhase::Draining => {
                     self.start_replay();
                     continue;
                 }
-                Mode::Replaying => {
+                RecoveryPhase::Replaying => {
                     if self.fill_replay(cx.pool) {
                         continue;
                     }
@@ -225,15 +225,15 @@ impl Disk {
     }
 
     /// Sends the next piece of the first job in the queue. Returns false if no path accepts it.
-    fn send(&mut self, cx: &mut Cx<'_>, key: usize) -> bool {
+    fn send(&mut self, cx: &mut DiskContext<'_>, key: usize) -> bool {
         let job = &mut self.jobs[key];
         job.plan(&self.info, self.lacks);
         let (means, piece, number, span) = (job.means, job.piece, job.number, job.piece_span());
-        let replay = matches!(job.role, Role::Replay(_));
+        let replay = matches!(job.role, JobOrigin::Replay(_));
         let chosen = choose(&self.paths, cx.now, self.config.selector, piece, &mut self.turn);
         let Some(chosen) = chosen else { return false };
         let waits = match replay {
-            _ if number == 0 || means == Means::Sync => false,
+            _ if number == 0 || means == CommandKind::Sync => false,
             true => self.order.meets_stale_write(number, &span),
             false => self.order.overtaken(number, &span),
         };
@@ -254,7 +254,7 @@ impl Disk {
         self.queue().pop_front();
         let path = &mut self.paths[chosen];
         let job = &mut self.jobs[key];
-        self.serial = self.serial % link::SERIAL_MAX + 1;
+        self.serial = self.serial % path_events::SERIAL_MAX + 1;
         job.serial = self.serial;
         job.path = path.id;
         self.sent += 1;
@@ -273,12 +273,12 @@ impl Disk {
         let (cdb, data) = job.command(&self.info, cx.pool);
         let command = Command { lun: path.lun, cdb, data, timeout: self.config.command };
         let token = u64::from(self.serial) << 32 | key as u64;
-        self.actions.push_back(Action::Issue { path: path.id, token, command });
+        self.actions.push_back(DiskAction::Issue { path: path.id, token, command });
         true
     }
 
     fn queue(&mut self) -> &mut VecDeque<usize> {
-        if self.mode == Mode::Serving { &mut self.ready } else { &mut self.replays }
+        if self.mode == RecoveryPhase::Serving { &mut self.ready } else { &mut self.replays }
     }
 
     /// Rechecks the held writes, after something that they may have waited for has finished.
@@ -304,28 +304,28 @@ impl Disk {
             }
         }
         match job.role {
-            Role::User => self.actions.push_back(Action::Finish { request: job.request, result }),
-            Role::Flush => self.flushing = false,
-            Role::Replay(part) => self.replayed(part, &job.request, result),
+            JobOrigin::User => self.actions.push_back(DiskAction::Finish { request: job.request, result }),
+            JobOrigin::Flush => self.flushing = false,
+            JobOrigin::Replay(part) => self.replayed(part, &job.request, result),
         }
     }
 
     /// Returns the error for new requests if no path is worth waiting for.
     fn unreachable(&self) -> Option<IoErrorKind> {
-        if self.paths.iter().all(|p| p.link == Link::Absent) {
+        if self.paths.iter().all(|p| p.link == PathState::Absent) {
             return Some(IoErrorKind::Gone);
         }
-        let lost = |p: &Path| matches!(p.link, Link::Failed | Link::Absent);
+        let lost = |p: &DiskPath| matches!(p.link, PathState::Failed | PathState::Absent);
         self.paths.iter().all(lost).then_some(IoErrorKind::TimedOut)
     }
 
     /// Fails the waiting requests if no path can be expected to serve them.
-    fn fail_unreachable(&mut self, cx: &mut Cx<'_>) {
-        if self.paths.iter().any(Path::is_usable) {
+    fn fail_unreachable(&mut self, cx: &mut DiskContext<'_>) {
+        if self.paths.iter().any(DiskPath::is_usable) {
             self.starved = None;
             return;
         }
-        let waits = !self.ready.is_empty() || !self.held.is_empty() || self.mode != Mode::Serving;
+        let waits = !self.ready.is_empty() || !self.held.is_empty() || self.mode != RecoveryPhase::Serving;
         if !waits {
             self.starved = None;
             return;
@@ -333,8 +333,8 @@ impl Disk {
         let since = *self.starved.get_or_insert(cx.now);
         let kind = self.unreachable().or_else(|| {
             // A lost session has its own timeout, which the engine manages.
-            let comes_back = self.paths.iter().any(|p| p.link == Link::Down);
-            (!comes_back && cx.now.since(since.max(self.reached)) >= UNREADY_MAX)
+            let comes_back = self.paths.iter().any(|p| p.link == PathState::Down);
+            (!comes_back && cx.now.since(since.max(self.reached)) >= NOT_READY_TIMEOUT)
                 .then_some(IoErrorKind::TimedOut)
         });
         if let Some(kind) = kind {
@@ -348,7 +348,7 @@ impl Disk {
         self.forget_kept();
         let mut told = false;
         for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.held)) {
-            told |= self.jobs[key].request.op == Op::Flush && self.jobs[key].role == Role::User;
+            told |= self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User;
             self.finish(key, Err(kind.into()));
         }
         // If a user's flush has just failed, the loss has been reported.
@@ -357,7 +357,7 @@ impl Disk {
     }
 
     /// Takes the next action for the engine.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    pub fn poll_action(&mut self) -> Option<DiskAction> {
         self.actions.pop_front()
     }
 
@@ -368,7 +368,7 @@ impl Disk {
 
     /// Returns the status of each path.
     pub fn paths(&self) -> Vec<PathView> {
-        self.paths.iter().map(Path::view).collect()
+        self.paths.iter().map(DiskPath::view).collect()
     }
 
     /// Returns how long requests have been waiting for a usable path, or zero if none is waiting.
@@ -397,7 +397,7 @@ impl Drop for Disk {
     fn drop(&mut self) {
         self.jobs.drain().for_each(|job| job.request.abandon());
         for action in self.actions.drain(..) {
-            if let Action::Finish { request, .. } = action {
+            if let DiskAction::Finish { request, .. } = action {
                 request.abandon();
             }
         }

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::probe::Probe;
-use crate::{Access, PathId, PathView, Selector};
+use crate::probe::LunProbe;
+use crate::{PathAccessState, PathId, PathSelector, PathView};
 
 /// The initial and maximum backoff after BUSY. It doubles each time.
-const BUSY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(640));
+const BUSY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(640));
 /// The queue depth grows by one after this many successful commands per slot.
-const GROWTH: u32 = 8;
+const QUEUE_RAMP_UP_COMMANDS: u32 = 8;
 
 /// The state of a path's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Link {
+pub(super) enum PathState {
     /// The LUN responds on this path.
     Up,
     /// The session is up, and a probe is checking that the same LUN is still there.
@@ -29,7 +29,7 @@ pub(super) enum Link {
 
 /// What the next probe on a path must query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ask {
+pub(super) enum ProbeNeeded {
     #[default]
     Nothing,
     /// Only the access state.
@@ -39,11 +39,11 @@ pub(super) enum Ask {
 }
 
 #[derive(Debug)]
-pub(super) struct Path {
+pub(super) struct DiskPath {
     pub(super) id: PathId,
     pub(super) lun: u64,
-    pub(super) link: Link,
-    pub(super) access: Access,
+    pub(super) link: PathState,
+    pub(super) access: PathAccessState,
     pub(super) group: Option<u16>,
     /// The number of sessions that this path has had, including the current one.
     pub(super) session: u32,
@@ -64,9 +64,9 @@ pub(super) struct Path {
     /// The average service time per 64 KiB in nanoseconds, counting all bytes queued ahead.
     cost: u64,
     last: Mono,
-    pub(super) ask: Ask,
+    pub(super) ask: ProbeNeeded,
     pub(super) ask_at: Mono,
-    pub(super) probe: Option<Box<Probe>>,
+    pub(super) probe: Option<Box<LunProbe>>,
     /// Distinguishes this probe's responses from those of earlier probes.
     pub(super) probe_serial: u32,
     /// The sequence number that the next job command would have had when the probe began.
@@ -75,13 +75,13 @@ pub(super) struct Path {
     pub(super) failed: u64,
 }
 
-impl Path {
-    pub(super) fn new(id: PathId, lun: u64, access: Option<(Access, u16)>, depth: u32) -> Path {
-        Path {
+impl DiskPath {
+    pub(super) fn new(id: PathId, lun: u64, access: Option<(PathAccessState, u16)>, depth: u32) -> DiskPath {
+        DiskPath {
             id,
             lun,
-            link: Link::Up,
-            access: access.map_or(Access::Optimized, |a| a.0),
+            link: PathState::Up,
+            access: access.map_or(PathAccessState::Optimized, |a| a.0),
             group: access.map(|a| a.1),
             session: 1,
             commands: 0,
@@ -92,10 +92,10 @@ impl Path {
             shut: Mono::ZERO,
             is_protected: false,
             rests: false,
-            busy: BUSY.0,
+            busy: BUSY_BACKOFF.0,
             cost: 0,
             last: Mono::ZERO,
-            ask: Ask::Nothing,
+            ask: ProbeNeeded::Nothing,
             ask_at: Mono::ZERO,
             probe: None,
             probe_serial: 0,
@@ -107,7 +107,7 @@ impl Path {
 
     /// Whether media access commands may be sent on this path, now or after a pause.
     pub(super) fn is_usable(&self) -> bool {
-        self.link == Link::Up && self.access.is_active()
+        self.link == PathState::Up && self.access.is_active()
     }
 
     fn has_room(&self, now: Mono) -> bool {
@@ -125,7 +125,7 @@ impl Path {
         }
     }
 
-    /// Records that a command of `bytes` is sent, and returns the total bytes now in flight. [`Path::ended`] records its
+    /// Records that a command of `bytes` is sent, and returns the total bytes now in flight. [`DiskPath::ended`] records its
     /// completion.
     pub(super) fn begun(&mut self, now: Mono, bytes: u64) -> u64 {
         if self.commands == 0 && now.since(self.last) > Duration::from_secs(1) {
@@ -148,12 +148,12 @@ impl Path {
     /// Updates the estimates after a successful command that took `time` with `queued` bytes in flight. `max` limits the queue
     /// depth.
     pub(super) fn went_well(&mut self, time: Duration, queued: u64, max: u32) {
-        self.busy = BUSY.0;
+        self.busy = BUSY_BACKOFF.0;
         let sample = (time.as_nanos() as u64).saturating_mul(64 * 1024) / queued.max(4096);
         self.cost = if self.cost == 0 { sample } else { (self.cost * 15 + sample) / 16 };
         if self.depth < max {
             self.good += 1;
-            if self.good >= self.depth * GROWTH {
+            if self.good >= self.depth * QUEUE_RAMP_UP_COMMANDS {
                 self.good = 0;
                 self.depth += 1;
             }
@@ -172,7 +172,7 @@ impl Path {
     /// Pauses the path with exponential backoff, after BUSY or NOT READY.
     pub(super) fn rest(&mut self, now: Mono) {
         self.pause = self.pause.max(now + self.busy);
-        self.busy = (self.busy * 2).min(BUSY.1);
+        self.busy = (self.busy * 2).min(BUSY_BACKOFF.1);
     }
 
     /// Returns the estimated time until `bytes` more would be done, for comparing paths.
@@ -184,9 +184,9 @@ impl Path {
 /// Selects the path for a command of `bytes`, among the usable paths with the best access state. Returns `None` if no path is
 /// usable or those paths are all full, because waiting for one is faster than using a non-optimized path.
 pub(super) fn choose(
-    paths: &[Path],
+    paths: &[DiskPath],
     now: Mono,
-    selector: Selector,
+    selector: PathSelector,
     bytes: u64,
     turn: &mut usize,
 ) -> Option<usize> {
@@ -202,8 +202,8 @@ pub(super) fn choose(
         p.is_usable() && p.access == best && p.has_room(now)
     });
     match selector {
-        Selector::RoundRobin => able.next().inspect(|&i| *turn = i),
-        Selector::ServiceTime => able.min_by_key(|&i| paths[i].service(bytes)),
+        PathSelector::RoundRobin => able.next().inspect(|&i| *turn = i),
+        PathSelector::ServiceTime => able.min_by_key(|&i| paths[i].service(bytes)),
     }
 }
 
@@ -213,8 +213,8 @@ mod tests {
 
     /// Returns how many commands each of two paths completes in a second, with 16 in flight, if the second path is four times
     /// slower.
-    fn done(selector: Selector) -> [u64; 2] {
-        let mut paths = [0, 1].map(|i| Path::new(PathId(i), 0, None, 32));
+    fn done(selector: PathSelector) -> [u64; 2] {
+        let mut paths = [0, 1].map(|i| DiskPath::new(PathId(i), 0, None, 32));
         let mut turn = 0;
         // Each path runs one command at a time. `free` is when each path becomes idle, and `out` has the commands in flight.
         let (mut free, mut out) = ([0u64; 2], Vec::new());
@@ -237,15 +237,15 @@ mod tests {
 
     #[test]
     fn the_path_that_is_done_sooner_gets_more() {
-        let [fast, slow] = done(Selector::ServiceTime);
+        let [fast, slow] = done(PathSelector::ServiceTime);
         assert!((7..=9).contains(&(fast / 1200)) && (2000..2600).contains(&slow), "{fast} {slow}");
-        let [fast, slow] = done(Selector::RoundRobin);
+        let [fast, slow] = done(PathSelector::RoundRobin);
         assert!(fast.abs_diff(slow) <= 16, "{fast} {slow}");
     }
 
     #[test]
     fn depth_follows_the_unit() {
-        let mut path = Path::new(PathId(0), 0, None, 32);
+        let mut path = DiskPath::new(PathId(0), 0, None, 32);
         let now = Mono::from_nanos(1);
         for _ in 0..10 {
             path.begun(now, 0);
@@ -253,7 +253,7 @@ mod tests {
         path.ended(now, 0);
         path.is_full(now);
         assert!(!path.has_room(now), "nine are what it takes");
-        (0..9 * GROWTH).for_each(|_| path.went_well(Duration::from_micros(1), 0, 32));
+        (0..9 * QUEUE_RAMP_UP_COMMANDS).for_each(|_| path.went_well(Duration::from_micros(1), 0, 32));
         assert!(path.has_room(now), "one more is tried");
         (0..9).for_each(|_| path.ended(now, 0));
         path.is_full(now);

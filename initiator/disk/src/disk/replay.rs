@@ -21,23 +21,23 @@ use base::Mono;
 use block::{IoError, IoErrorKind, Op, Pool, Request};
 
 use super::Disk;
-use super::job::{RequestJob, Role, is_zero};
-use super::kept::{Content, Entry, Part};
-use super::order::Span;
-use super::path::Ask;
+use super::job::{JobOrigin, RequestJob, is_zero};
+use super::path::ProbeNeeded;
+use super::retained_writes::{RetainedExtent, RetainedWrite, WriteContent};
+use super::write_order::ByteSpan;
 use crate::PathId;
 
 /// The maximum number of replay commands in flight.
 const REPLAYS_MAX: usize = 8;
 /// How long a write is retained before the disk flushes automatically, as kernels do with dirty pages. An idle disk thus retains
 /// nothing.
-const KEPT_MAX: Duration = Duration::from_secs(30);
+const AUTO_FLUSH_DELAY: Duration = Duration::from_secs(30);
 /// How many consecutive replays may be lost, without a request being served, before the retained writes are discarded.
-const LOSSES_MAX: u32 = 32;
+const LOST_REPLAYS_MAX: u32 = 32;
 
 /// The phase of cache loss recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum RecoveryPhase {
     #[default]
     Serving,
     Draining,
@@ -55,14 +55,14 @@ impl Disk {
         // nothing.
         self.losses += u32::from(std::mem::take(&mut self.repeated));
         self.stop_replay();
-        self.mode = Mode::Draining;
-        if self.losses > LOSSES_MAX {
+        self.mode = RecoveryPhase::Draining;
+        if self.losses > LOST_REPLAYS_MAX {
             self.forget_kept();
         }
         // A reset aborts commands without a response. Probe each busy path, whose unit attention reveals whether a reset
         // happened.
         for p in self.paths.iter_mut().filter(|p| p.commands > 0) {
-            p.wants(Mono::ZERO, Ask::Access);
+            p.wants(Mono::ZERO, ProbeNeeded::Access);
         }
     }
 
@@ -70,7 +70,7 @@ impl Disk {
     /// unanswered will never get a response (SAM-5 6.3). Draining stops waiting for them, because that would last until their
     /// timeout.
     pub(super) fn aborted_by_reset(&mut self, path: PathId, turn: u64) {
-        if self.mode != Mode::Draining {
+        if self.mode != RecoveryPhase::Draining {
             return;
         }
         for (_, job) in &mut self.jobs {
@@ -90,12 +90,12 @@ impl Disk {
         self.doubt |= self.settled != self.kept.newest();
         self.settled = self.kept.newest();
         self.kept.clear();
-        self.mode = Mode::Serving;
+        self.mode = RecoveryPhase::Serving;
     }
 
     pub(super) fn start_replay(&mut self) {
         self.parts = self.kept.newest_parts();
-        self.mode = Mode::Replaying;
+        self.mode = RecoveryPhase::Replaying;
     }
 
     /// Creates jobs for the next parts. Returns true when the replay has finished.
@@ -104,26 +104,28 @@ impl Disk {
             let Some(part) = self.parts.pop() else {
                 let over = self.replays.is_empty() && self.out == 0;
                 if over {
-                    self.mode = Mode::Serving;
+                    self.mode = RecoveryPhase::Serving;
                 }
                 return over;
             };
             let Some(entry) = self.kept.get(part.entry) else { continue };
-            let Span { start, end } = part.span;
+            let ByteSpan { start, end } = part.span;
             let buf = || pool.get((end - start) as usize);
             let request = match (entry.content, self.kept.data(entry, &part.span)) {
-                (Content::Discarded, _) => continue,
+                (WriteContent::Discarded, _) => continue,
                 _ if self.config.shared => Request::read(start, std::iter::once(buf()).collect()),
                 (_, Some(data)) => {
                     let mut b = buf();
                     b.copy_from_slice(data);
                     Request::write(start, std::iter::once(b).collect(), false)
                 }
-                (Content::Zeroes { unmap }, _) => Request::new(Op::WriteZeroes { unmap }, start, end - start),
-                (Content::Data { .. }, None) => continue,
+                (WriteContent::Zeroes { unmap }, _) => {
+                    Request::new(Op::WriteZeroes { unmap }, start, end - start)
+                }
+                (WriteContent::Data { .. }, None) => continue,
             };
             let number = if self.config.shared { 0 } else { entry.number };
-            let key = self.jobs.insert(RequestJob::new(request, Role::Replay(part), number));
+            let key = self.jobs.insert(RequestJob::new(request, JobOrigin::Replay(part), number));
             if number != 0 {
                 self.order.begin_again(number, key, part.span);
             }
@@ -147,7 +149,7 @@ impl Disk {
     }
 
     /// Handles the result of replaying a part, or of reading it back for verification.
-    pub(super) fn replayed(&mut self, part: Part, request: &Request, result: Result<(), IoError>) {
+    pub(super) fn replayed(&mut self, part: RetainedExtent, request: &Request, result: Result<(), IoError>) {
         let Some(entry) = self.kept.get(part.entry) else { return };
         match result {
             Ok(()) if request.op == Op::Read => {
@@ -164,7 +166,7 @@ impl Disk {
 
     /// Whether each block that was read contains either the retained data, or the data of a newer write that was sent but has not
     /// finished. Such a write may already have been executed.
-    fn is_explained(&self, entry: &Entry, start: u64, found: &[u8]) -> bool {
+    fn is_explained(&self, entry: &RetainedWrite, start: u64, found: &[u8]) -> bool {
         let block = self.info.geometry.logical_block_bytes as usize;
         let newer = |at, b: &[u8]| {
             let jobs = self.jobs.iter().map(|j| j.1);
@@ -172,7 +174,7 @@ impl Disk {
         };
         found.chunks(block).enumerate().all(|(i, b)| {
             let at = start + (i * block) as u64;
-            let kept = match self.kept.data(entry, &Span { start: at, end: at + b.len() as u64 }) {
+            let kept = match self.kept.data(entry, &ByteSpan { start: at, end: at + b.len() as u64 }) {
                 Some(data) => data == b,
                 None => is_zero(b),
             };
@@ -186,7 +188,7 @@ impl Disk {
             return true;
         }
         let job = &mut self.jobs[key];
-        let bytes = super::kept::cost(job.request.op, job.piece);
+        let bytes = super::retained_writes::cost(job.request.op, job.piece);
         if job.syncing || self.kept.reserve(pool, bytes) {
             job.reserved = if job.syncing { 0 } else { bytes };
             return true;
@@ -199,13 +201,13 @@ impl Disk {
 
     /// Returns the latest time at which the disk flushes automatically.
     pub(super) fn flush_due(&self) -> Mono {
-        if self.kept.is_empty() || self.flushing { Mono::NEVER } else { self.kept_since + KEPT_MAX }
+        if self.kept.is_empty() || self.flushing { Mono::NEVER } else { self.kept_since + AUTO_FLUSH_DELAY }
     }
 
     /// Starts an internal flush, unless one is in progress.
     pub(super) fn flush_itself(&mut self) {
         if !std::mem::replace(&mut self.flushing, true) {
-            let key = self.jobs.insert(RequestJob::new(Request::flush(), Role::Flush, 0));
+            let key = self.jobs.insert(RequestJob::new(Request::flush(), JobOrigin::Flush, 0));
             self.ready.push_front(key);
         }
     }
@@ -213,7 +215,7 @@ impl Disk {
     /// Makes all other pending user flushes fail, because they also cover the lost writes.
     pub(super) fn doom_flushes(&mut self) {
         for (_, job) in &mut self.jobs {
-            job.doomed |= job.request.op == Op::Flush && job.role == Role::User;
+            job.doomed |= job.request.op == Op::Flush && job.role == JobOrigin::User;
         }
         self.doubt = false;
     }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Buf, Bufs, IoError, IoErrorKind, Op, Pool, Request};
-use initiator_scsi::{Completed, Outcome, Status};
+use initiator_scsi::{CommandOutcome, CompletedCommand, Status};
 use scsi::LuConfig;
 use world::FaultConfig;
 
-use super::target::{LUN, Target, fill};
+use super::mock_target::{LUN, MockTarget, fill};
 use crate::*;
 
 /// A disk, its target, and sessions that reply immediately.
 pub(crate) struct Rig {
-    pub(crate) target: Target,
+    pub(crate) target: MockTarget,
     pub(crate) disk: Disk,
     pub(crate) now: Mono,
     pool: Pool,
@@ -23,31 +23,31 @@ pub(crate) struct Rig {
     pub(crate) finished: Vec<(Request, Result<(), IoError>)>,
     pub(crate) events: Vec<String>,
     /// Replies that replace those of the LUN for the next commands. `None` passes a command through to the LUN.
-    pub(crate) script: VecDeque<Option<Outcome>>,
+    pub(crate) script: VecDeque<Option<CommandOutcome>>,
     /// While this is set, replies are held back.
     pub(crate) hold: bool,
-    held: Vec<(u64, Completed)>,
+    held: Vec<(u64, CompletedCommand)>,
     /// The path that each command took.
     pub(crate) taken: Vec<u32>,
     /// The outcome of every reset.
-    pub(crate) resets: Reset,
+    pub(crate) resets: ResetOutcome,
 }
 
 /// CHECK CONDITION with fixed sense data.
-pub(crate) fn check(key: u8, asc: u16) -> Option<Outcome> {
+pub(crate) fn check(key: u8, asc: u16) -> Option<CommandOutcome> {
     let [a, q] = asc.to_be_bytes();
     let sense = [0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, a, q, 0, 0, 0, 0].into_iter().collect();
-    Some(Outcome::Answered { status: Status::CheckCondition, sense, received: 0 })
+    Some(CommandOutcome::Answered { status: Status::CheckCondition, sense, received: 0 })
 }
 
 /// A status without sense data.
-pub(crate) fn says(status: Status) -> Option<Outcome> {
-    Some(Outcome::Answered { status, sense: Default::default(), received: 0 })
+pub(crate) fn says(status: Status) -> Option<CommandOutcome> {
+    Some(CommandOutcome::Answered { status, sense: Default::default(), received: 0 })
 }
 
 macro_rules! cx {
     ($self:ident) => {
-        &mut Cx { now: $self.now, pool: &$self.pool.clone() }
+        &mut DiskContext { now: $self.now, pool: &$self.pool.clone() }
     };
 }
 
@@ -56,16 +56,16 @@ pub(crate) fn config() -> LuConfig {
     LuConfig { naa, serial: "serial-1".into(), thin: true, ..LuConfig::default() }
 }
 
-pub(crate) fn scan(target: &mut Target, session: u64) -> Result<Scanned, String> {
+pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, String> {
     let pool = Pool::default();
-    let mut scan = Scan::new();
+    let mut scan = LunScan::new();
     let mut now = target.now;
     for _ in 0..10_000 {
         if let Some(result) = scan.finish() {
             return result;
         }
         now = now.max(scan.next_deadline().min(now + Duration::from_secs(1)));
-        let mut cx = Cx { now, pool: &pool };
+        let mut cx = DiskContext { now, pool: &pool };
         let Some(command) = scan.poll_command(&mut cx) else { continue };
         target.command(session, 0, &command);
         while target.answers.is_empty() {
@@ -75,14 +75,14 @@ pub(crate) fn scan(target: &mut Target, session: u64) -> Result<Scanned, String>
         let answer = target.answers.pop().expect("an answer at once");
         let mut bufs = command.data.into_bufs();
         fill(&mut bufs, &answer.data);
-        scan.completed(&mut cx, Completed { outcome: answer.outcome, bufs });
+        scan.completed(&mut cx, CompletedCommand { outcome: answer.outcome, bufs });
     }
     panic!("the scan does not end: {scan:?}");
 }
 
 impl Rig {
     pub(crate) fn new(lu: LuConfig, disk: DiskConfig, paths: u32) -> Rig {
-        let mut target = Target::new(lu, FaultConfig::calm(8 << 20, 512));
+        let mut target = MockTarget::new(lu, FaultConfig::calm(8 << 20, 512));
         let mut sessions = Vec::new();
         let mut made = None;
         let pool = Pool::default();
@@ -92,7 +92,7 @@ impl Rig {
             let [info] = <[UnitInfo; 1]>::try_from(found.units).unwrap();
             assert_eq!(info.lun, LUN);
             let d = made.get_or_insert_with(|| Disk::new(info.clone(), disk));
-            d.add_path(&mut Cx { now: Mono::ZERO, pool: &pool }, PathId(i), info);
+            d.add_path(&mut DiskContext { now: Mono::ZERO, pool: &pool }, PathId(i), info);
             sessions.push(Some(session));
         }
         target.log.clear();
@@ -109,20 +109,20 @@ impl Rig {
             hold: false,
             held: Vec::new(),
             taken: Vec::new(),
-            resets: Reset::Done,
+            resets: ResetOutcome::Done,
         }
     }
 
     pub(crate) fn run(&mut self) {
         while let Some(action) = self.disk.poll_action() {
             match action {
-                Action::Issue { path, token, command } => {
+                DiskAction::Issue { path, token, command } => {
                     self.taken.push(path.0);
                     let (outcome, data) = match self.sessions[path.0 as usize] {
                         Some(_) if matches!(self.script.front(), Some(Some(_))) => {
                             (self.script.pop_front().flatten().unwrap(), Vec::new())
                         }
-                        None => (Outcome::Lost { sent: false }, Vec::new()),
+                        None => (CommandOutcome::Lost { sent: false }, Vec::new()),
                         Some(session) => {
                             self.script.pop_front();
                             self.target.command(session, token, &command);
@@ -133,21 +133,21 @@ impl Rig {
                     };
                     let mut bufs = command.data.into_bufs();
                     fill(&mut bufs, &data);
-                    let completed = Completed { outcome, bufs };
+                    let completed = CompletedCommand { outcome, bufs };
                     if self.hold {
                         self.held.push((token, completed));
                     } else {
                         self.disk.completed(cx!(self), token, completed);
                     }
                 }
-                Action::Finish { request, result } => self.finished.push((request, result)),
-                Action::Reset { path, token, .. } => {
+                DiskAction::Finish { request, result } => self.finished.push((request, result)),
+                DiskAction::Reset { path, token, .. } => {
                     self.events.push(format!("reset {}", path.0));
                     self.disk.reset_done(cx!(self), token, self.resets);
                 }
-                Action::Abort { path, .. } => self.events.push(format!("abort {}", path.0)),
-                Action::Changed => self.events.push("changed".into()),
-                Action::Rescan(path) => self.events.push(format!("rescan {}", path.0)),
+                DiskAction::Abort { path, .. } => self.events.push(format!("abort {}", path.0)),
+                DiskAction::Changed => self.events.push("changed".into()),
+                DiskAction::Rescan(path) => self.events.push(format!("rescan {}", path.0)),
             }
         }
     }
@@ -291,8 +291,8 @@ fn errors_have_their_kinds() {
     assert_eq!(rig.write(8 << 20, 512, 1).unwrap_err().kind, IoErrorKind::OutOfRange);
     assert_eq!(rig.write(100, 512, 1).unwrap_err().kind, IoErrorKind::Misaligned);
     let broken = world::disk::Fault::everywhere(
-        world::disk::On::Reads,
-        world::disk::Effect::Fail(IoErrorKind::Medium),
+        world::disk::FaultScope::Reads,
+        world::disk::FaultEffect::Fail(IoErrorKind::Medium),
     );
     let id = rig.target.device.inject(broken.within(1024..1536));
     let request = Request::read(0, Bufs::from_iter([Buf::zeroed(4096)]));

@@ -1,8 +1,8 @@
 //! Tests the disk state machine against Plinth's own logical units, on a disk with a volatile cache.
 
+mod arbitrary_replies;
 mod basics;
-mod behaviour;
-mod hostile;
-mod real;
-mod target;
-mod world;
+mod mock_target;
+mod recorded_replies;
+mod reply_handling;
+mod simulation;

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use crate::common::{Peer, config};
-use initiator_session::{Action, End, LoginFailure, Purpose};
+use crate::common::{ScriptedTarget, config};
+use initiator_session::{LoginFailure, SessionAction, SessionEndReason, SessionPurpose};
 use iscsi::chap::{Account, Algorithm};
 use iscsi::pdu::*;
 
-fn asked(p: &mut Peer) -> (LoginRequest, String) {
+fn asked(p: &mut ScriptedTarget) -> (LoginRequest, String) {
     let requests = p.requests();
-    let [(Request::Login(request), text)] = &requests[..] else { panic!("{requests:?}") };
+    let [(RequestPdu::Login(request), text)] = &requests[..] else { panic!("{requests:?}") };
     (*request, String::from_utf8(text.clone()).unwrap())
 }
 
-fn answer(p: &mut Peer, to: &LoginRequest, status: LoginStatus, text: &str) {
+fn answer(p: &mut ScriptedTarget, to: &LoginRequest, status: LoginStatus, text: &str) {
     let sn = p.sn();
     let response = LoginResponse {
         continues: false,
@@ -28,7 +28,7 @@ fn answer(p: &mut Peer, to: &LoginRequest, status: LoginStatus, text: &str) {
         status,
         data_len: 0,
     };
-    p.say(&Response::Login(response), text.as_bytes());
+    p.say(&ResponsePdu::Login(response), text.as_bytes());
 }
 
 /// Stock tgt behaves this way.
@@ -42,7 +42,7 @@ fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
         let mut c = config();
         c.credentials.initiator = Some(Account { user: "bob".into(), secret: b"a secret".to_vec() });
         c.credentials.algorithms = algorithms;
-        let mut p = Peer::connected(c);
+        let mut p = ScriptedTarget::connected(c);
         let (first, text) = asked(&mut p);
         assert!(text.ends_with("AuthMethod=CHAP,None\0") && first.transit.is_none());
         answer(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
@@ -54,10 +54,13 @@ fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
         let Some(again) = again else {
             let end = p.actions.pop();
             let refused = LoginFailure::Refused(LoginStatus::InitiatorError);
-            assert!(matches!(&end, Some(Action::Ended(End::Failed(f))) if *f == refused), "{end:?}");
+            assert!(
+                matches!(&end, Some(SessionAction::Ended(SessionEndReason::Failed(f))) if *f == refused),
+                "{end:?}"
+            );
             continue;
         };
-        let Some(Action::Connect { conn, .. }) = p.actions.pop() else { panic!("no other attempt") };
+        let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no other attempt") };
         (p.conn, p.closed) = (conn, false);
         near!(p, connected, conn);
         let (first, _) = asked(&mut p);
@@ -70,7 +73,7 @@ fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
 fn a_long_text_goes_out_in_pieces_and_may_come_in_pieces() {
     let mut c = config();
     c.alias = Some("long ".repeat(2000));
-    let mut p = Peer::connected(c);
+    let mut p = ScriptedTarget::connected(c);
     let (first, mut text) = asked(&mut p);
     assert!(first.continues && first.transit.is_none() && text.len() == 8192);
     answer(&mut p, &first, LoginStatus::Success, "");
@@ -92,11 +95,11 @@ fn a_long_text_goes_out_in_pieces_and_may_come_in_pieces() {
         status: LoginStatus::Success,
         data_len: 0,
     };
-    p.say(&Response::Login(piece), b"AuthMethod=No");
+    p.say(&ResponsePdu::Login(piece), b"AuthMethod=No");
     let (third, text) = asked(&mut p);
     assert!(text.is_empty() && third.transit.is_none());
     (piece.continues, piece.sn) = (false, p.sn());
-    p.say(&Response::Login(piece), b"ne\0X-vendor.key=1\0");
+    p.say(&ResponsePdu::Login(piece), b"ne\0X-vendor.key=1\0");
     let (fourth, text) = asked(&mut p);
     assert_eq!(
         (fourth.transit, text.as_str()),
@@ -106,7 +109,7 @@ fn a_long_text_goes_out_in_pieces_and_may_come_in_pieces() {
 
 #[test]
 fn a_target_may_change_what_it_takes_later() {
-    let mut p = Peer::up(config());
+    let mut p = ScriptedTarget::up(config());
     let (lun, sn) = (0, p.sn());
     let event = AsyncEvent::NegotiationRequest;
     let pdu = AsyncMessage {
@@ -119,14 +122,14 @@ fn a_target_may_change_what_it_takes_later() {
         parameter3: 9,
         data_len: 0,
     };
-    p.say(&Response::Async(pdu), &[]);
+    p.say(&ResponsePdu::Async(pdu), &[]);
     let requests = p.requests();
-    let [(Request::Text(asked), text)] = &requests[..] else { panic!("{requests:?}") };
+    let [(RequestPdu::Text(asked), text)] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(text, b"MaxRecvDataSegmentLength=262144\0");
     let (sn, itt) = (p.sn(), asked.itt);
     let pdu =
         TextResponse { final_: true, continues: false, lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 };
-    p.say(&Response::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
+    p.say(&ResponsePdu::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
     assert_eq!(p.s.info().connections[0].1.max_send_len, 1024);
     p.submit(1, crate::common::content(4096));
     assert_eq!(p.requests()[0].1.len(), 1024);
@@ -136,9 +139,9 @@ fn a_target_may_change_what_it_takes_later() {
 fn another_connection_names_its_session_and_not_its_type() {
     let mut c = config();
     c.connections = 2;
-    let mut p = Peer::connected(c);
+    let mut p = ScriptedTarget::connected(c);
     p.login();
-    let Some(Action::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
+    let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
     p.conn = conn;
     near!(p, connected, conn);
     let (request, text) = asked(&mut p);
@@ -157,21 +160,21 @@ fn every_login_of_a_session_names_the_life_of_its_node() {
     let named = "X-dev.plinth.life=mycluster/4/12/17\0";
     let mut c = of_a_node();
     c.connections = 2;
-    let mut p = Peer::connected(c.clone());
+    let mut p = ScriptedTarget::connected(c.clone());
     let (first, text) = asked(&mut p);
     assert!(text.contains(named), "{text}");
     // A target that does not know the key replies NotUnderstood, and the initiator does not answer that.
     answer(&mut p, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
     assert!(!asked(&mut p).1.contains("life"));
 
-    let mut p = Peer::connected(c.clone());
+    let mut p = ScriptedTarget::connected(c.clone());
     p.login();
-    let Some(Action::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
+    let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
     p.conn = conn;
     near!(p, connected, conn);
     assert!(asked(&mut p).1.contains(named), "another connection");
 
-    let mut p = Peer::up(of_a_node());
+    let mut p = ScriptedTarget::up(of_a_node());
     let conn = p.conn;
     near!(p, conn_failed, conn, "lost");
     p.why();
@@ -180,23 +183,26 @@ fn every_login_of_a_session_names_the_life_of_its_node() {
     p.connect();
     assert!(asked(&mut p).1.contains(named), "after a loss");
 
-    let mut p = Peer::connected(initiator_session::SessionConfig { purpose: Purpose::Discovery, ..c });
+    let mut p = ScriptedTarget::connected(initiator_session::SessionConfig {
+        purpose: SessionPurpose::Discovery,
+        ..c
+    });
     assert!(!asked(&mut p).1.contains("life"), "a discovery has no units to keep anybody from");
 }
 
 #[test]
 fn a_fenced_life_is_over_for_good() {
     // At the first login, a fenced incarnation does not retry, although other failures would be retried.
-    let fenced = End::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
+    let fenced = SessionEndReason::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
     let mut c = of_a_node();
     c.initial_attempts = 8;
-    let mut p = Peer::connected(c);
+    let mut p = ScriptedTarget::connected(c);
     let (first, _) = asked(&mut p);
     answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
-    assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == fenced), "{:?}", p.actions);
+    assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
 
     // On a reconnect, the waiting commands complete immediately.
-    let mut p = Peer::up(of_a_node());
+    let mut p = ScriptedTarget::up(of_a_node());
     p.command(1, crate::common::content(512));
     let conn = p.conn;
     near!(p, conn_failed, conn, "lost");
@@ -207,7 +213,7 @@ fn a_fenced_life_is_over_for_good() {
     p.submit(2, crate::common::content(512));
     let (first, _) = asked(&mut p);
     answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
-    assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == fenced), "{:?}", p.actions);
+    assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
     assert_eq!(p.done.iter().map(|d| d.0).collect::<Vec<_>>(), [1, 2]);
     p.wait(Duration::from_secs(3600));
     assert_eq!(p.actions.len(), 1, "it asks nobody any more");
@@ -221,10 +227,10 @@ fn other_refusals_are_not_the_end_of_a_life() {
         (of_a_node().life, LoginStatus::AuthorizationFailure, "X-dev.plinth.life=NotUnderstood\0"),
         (of_a_node().life, LoginStatus::NotFound, FENCED),
     ] {
-        let mut p = Peer::connected(initiator_session::SessionConfig { life, ..config() });
+        let mut p = ScriptedTarget::connected(initiator_session::SessionConfig { life, ..config() });
         let (first, _) = asked(&mut p);
         answer(&mut p, &first, status, text);
-        let refused = End::Failed(LoginFailure::Refused(status));
-        assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == refused), "{:?}", p.actions);
+        let refused = SessionEndReason::Failed(LoginFailure::Refused(status));
+        assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == refused), "{:?}", p.actions);
     }
 }

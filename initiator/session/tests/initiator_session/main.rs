@@ -3,7 +3,7 @@
 
 #[macro_use]
 mod common;
-mod data;
-mod hostile;
 mod logins;
-mod time;
+mod protocol_violations;
+mod timeouts;
+mod write_data;

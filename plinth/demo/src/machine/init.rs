@@ -18,9 +18,9 @@ pub(crate) const LOG: &str = "/var/log/syslog";
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const MESSAGE_BYTES_MAX: usize = 8192;
 /// The poll interval for reaping exited processes.
-const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+const REAP_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// How long to wait for the other processes to die.
-const DYING: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs until the machine is powered off, and returns the exit code.
 pub fn main(_: &[OsString]) -> i32 {
@@ -41,7 +41,7 @@ fn run() -> Result<()> {
     let (cord, mut message) = (std::io::stdin(), vec![0; MESSAGE_BYTES_MAX]);
     loop {
         let mut ready = [PollFd::new(&cord, PollFlags::IN), PollFd::new(&socket, PollFlags::IN)];
-        if poll(&mut ready, Some(&LOOK)).is_ok() && !ready[0].revents().is_empty() {
+        if poll(&mut ready, Some(&REAP_INTERVAL)).is_ok() && !ready[0].revents().is_empty() {
             return power_off();
         }
         if let Ok(bytes) = socket.recv(&mut message) {
@@ -73,7 +73,7 @@ fn power_off() -> Result<()> {
     let _ = kill_process_group(Pid::INIT, Signal::KILL);
     let is_other =
         |entry: fs::DirEntry| entry.file_name().to_string_lossy().parse().is_ok_and(|n: u32| n > 1);
-    let until = Instant::now() + DYING;
+    let until = Instant::now() + KILL_TIMEOUT;
     while fs::read_dir("/proc")?.flatten().any(is_other) && Instant::now() < until {
         reap();
         std::thread::sleep(Duration::from_millis(5));

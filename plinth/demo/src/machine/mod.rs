@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use crate::folder::Folder;
-use crate::process::{self, Powered, Said};
+use crate::directory::DemoDir;
+use crate::process::{self, ChildGuard, CommandOutput};
 
-const BOOT: &str = include_str!("boot.sh");
+const BOOT_SCRIPT: &str = include_str!("boot.sh");
 
 /// A handle for entering a running machine: the PID of its init, as seen from the host.
 #[derive(Clone, Copy, Debug)]
-pub struct Door(pub u32);
+pub struct MachineHandle(pub u32);
 
-impl Door {
+impl MachineHandle {
     /// Returns an nsenter command, to which the caller appends the program and its arguments.
     pub fn command(self) -> Command {
         let mut command = process::plain("nsenter");
@@ -28,21 +28,21 @@ impl Door {
     }
 
     /// Runs the command `words` on the machine.
-    pub fn run(self, words: &[&str], input: &[u8], limit: Duration) -> Result<Said> {
+    pub fn run(self, words: &[&str], input: &[u8], limit: Duration) -> Result<CommandOutput> {
         process::run(self.command().args(words), input, limit)
     }
 }
 
 /// Boots a machine. It has no network yet, and runs only its init.
-pub fn boot(folder: &Folder, name: &str, program: &Path) -> Result<(Powered, Door)> {
+pub fn boot(folder: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard, MachineHandle)> {
     let (root, console) = (folder.root(name), folder.console(name));
     std::fs::create_dir_all(&root).with_context(|| root.display().to_string())?;
     let mut command = process::plain("unshare");
-    command.args(["--pid", "--fork", "--mount", "--net", "--uts", "--ipc", "sh", "-c", BOOT, "boot"]);
+    command.args(["--pid", "--fork", "--mount", "--net", "--uts", "--ipc", "sh", "-c", BOOT_SCRIPT, "boot"]);
     command.arg(root.canonicalize()?).arg(name).arg(program).stderr(service::lock::take(&console)?);
-    let mut power = Powered::start(&mut command)?;
+    let mut power = ChildGuard::start(&mut command)?;
     let pid = power.line().and_then(|line| line.parse().ok()).filter(|_| power.line().is_some());
     let said = || std::fs::read_to_string(&console).unwrap_or_default();
     let pid = pid.with_context(|| format!("{name} does not boot: {}", said().trim_end()))?;
-    Ok((power, Door(pid)))
+    Ok((power, MachineHandle(pid)))
 }

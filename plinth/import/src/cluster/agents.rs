@@ -1,29 +1,30 @@
 //! Handles the old cluster's resource agents that control software which Plinth replaces.
 
-use crate::Machine;
-use crate::plan::Plan;
+use crate::HostInfo;
+use crate::plan::ImportPlan;
 use crate::targets::TARGETS_CONF;
 
 /// Agents for daemons whose functions are part of plinthd.
-const NOT_NEEDED: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
+const REDUNDANT_AGENTS: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
 /// An agent that does nothing in Plinth. A resource that uses it keeps its constraints, so its dependents still wait for its
 /// dependencies.
-const IDLE: &str = "ocf:pacemaker:controld";
+const NO_OP_AGENT: &str = "ocf:pacemaker:controld";
 /// The init scripts and systemd units of other iSCSI targets.
-const TARGETS: [&str; 6] = ["tgt", "tgtd", "target", "iscsi-target", "iscsitarget", "rtslib-fb-targetctl"];
+const TARGET_SERVICES: [&str; 6] =
+    ["tgt", "tgtd", "target", "iscsi-target", "iscsitarget", "rtslib-fb-targetctl"];
 
 /// Returns the agent that replaces `agent`, and whether the parameters carry over.
 pub fn replaced(
     id: &str,
     agent: &str,
     fstype: Option<&str>,
-    plan: &mut Plan,
+    plan: &mut ImportPlan,
 ) -> Option<(&'static str, bool)> {
-    if NOT_NEEDED.contains(&agent) {
+    if REDUNDANT_AGENTS.contains(&agent) {
         plan.changed(format!(
-            "{id} is {IDLE}, which does nothing and keeps its constraints: plinthd does what {agent} did"
+            "{id} is {NO_OP_AGENT}, which does nothing and keeps its constraints: plinthd does what {agent} did"
         ));
-        return Some((IDLE, false));
+        return Some((NO_OP_AGENT, false));
     }
     if matches!(agent, "ocf:heartbeat:Filesystem" | "Filesystem") && fstype == Some("gfs2") {
         plan.changed(format!(
@@ -35,10 +36,18 @@ pub fn replaced(
 }
 
 /// Tells the administrator if an unchanged resource would not be served by Plinth.
-pub fn look_at(id: &str, agent: &str, implementation: Option<&str>, machine: &Machine, plan: &mut Plan) {
+pub fn look_at(
+    id: &str,
+    agent: &str,
+    implementation: Option<&str>,
+    machine: &HostInfo,
+    plan: &mut ImportPlan,
+) {
     let instead = "ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit have Plinth serve its disks";
     match agent.split(':').collect::<Vec<_>>()[..] {
-        ["lsb" | "service" | "systemd", name] if TARGETS.contains(&name.trim_end_matches(".service")) => {
+        ["lsb" | "service" | "systemd", name]
+            if TARGET_SERVICES.contains(&name.trim_end_matches(".service")) =>
+        {
             plan.ask_of_admin(format!("{id} still starts the old target ({name}); {instead}"));
         }
         ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.ask_of_admin(format!(

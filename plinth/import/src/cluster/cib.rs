@@ -6,23 +6,24 @@ use ha_conf::draft::Element;
 use ha_conf::rm::{is_default, is_property};
 use roxmltree::{Document, Node as Xml, ParsingOptions};
 
-use super::build::{Builder, Member, Members, PIECES_MAX, primitive};
+use super::builder::{ClusterBasics, ClusterConfBuilder, ITEMS_MAX, Member, primitive};
 use super::stonith::{self, Pairs};
-use crate::input::Input;
-use crate::plan::Plan;
+use crate::input::InputFile;
+use crate::plan::ImportPlan;
 
 const NODES_MAX: u32 = 1_000_000;
 /// The maximum nesting depth of elements, because the parser is recursive.
 const DEPTH_MAX: usize = 64;
 /// Agents that always need node attributes or notifications, regardless of their parameters.
-const UNFIT: [&str; 6] = ["ping", "pingd", "galera", "redis", "remote", "ethmonitor"];
+const UNSUPPORTED_AGENTS: [&str; 6] = ["ping", "pingd", "galera", "redis", "remote", "ethmonitor"];
 /// Meta attributes that cannot be dropped safely: without them, a resource could be managed or started when it should not be.
-const VITAL: [&str; 7] =
+const CRITICAL_META_ATTRIBUTES: [&str; 7] =
     ["target-role", "is-managed", "maintenance", "clone-max", "master-max", "promoted-max", "remote-node"];
 /// Informational properties that the cluster sets itself.
-const TOLD: [&str; 4] = ["dc-version", "cluster-infrastructure", "cluster-name", "last-lrm-refresh"];
+const INFO_PROPERTIES: [&str; 4] =
+    ["dc-version", "cluster-infrastructure", "cluster-name", "last-lrm-refresh"];
 
-pub fn open(input: &Input) -> Result<Document<'_>, String> {
+pub fn open(input: &InputFile) -> Result<Document<'_>, String> {
     let mut depth = 0_usize;
     for tag in input.text.split('<').skip(1).filter(|tag| !tag.starts_with(['?', '!'])) {
         depth = if tag.starts_with('/') {
@@ -90,7 +91,7 @@ pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
         sets.into_iter().partition(|set| named(*set, "rule").next().is_some());
     let mut all = Pairs::new();
     for pair in
-        plain.iter().flat_map(Xml::descendants).filter(|node| node.has_tag_name("nvpair")).take(PIECES_MAX)
+        plain.iter().flat_map(Xml::descendants).filter(|node| node.has_tag_name("nvpair")).take(ITEMS_MAX)
     {
         let name = pair.attribute("name").or(referred(pair).attribute("name")).unwrap_or_default();
         if value(&all, name).is_none() {
@@ -105,7 +106,7 @@ pub fn is_on(text: Option<&str>) -> Option<bool> {
 }
 
 /// Completes `members` with information that only the CIB has.
-pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan) {
+pub fn complete(document: &Document<'_>, members: &mut ClusterBasics, plan: &mut ImportPlan) {
     let (properties, _) = pairs(section(document, "crm_config"));
     members.name = members.name.take().or(value(&properties, "cluster-name").map(Into::into));
     let nodes =
@@ -139,9 +140,9 @@ pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan)
     }
 }
 
-struct Reader<'a, 'b> {
+struct CibReader<'a, 'b> {
     document: &'a Document<'a>,
-    builder: &'a mut Builder<'b>,
+    builder: &'a mut ClusterConfBuilder<'b>,
     /// Meta attribute defaults that the `rm` element cannot hold.
     inherited: Pairs,
     /// The default action for fence devices that do not specify one.
@@ -152,14 +153,14 @@ struct Reader<'a, 'b> {
     needless: BTreeSet<String>,
 }
 
-pub fn convert(document: &Document<'_>, builder: &mut Builder<'_>) -> Result<(), String> {
+pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) -> Result<(), String> {
     let is_piece = |node: &Xml| {
         matches!(tag(*node), "primitive" | "resource_ref" | "fencing-level") || tag(*node).starts_with("rsc_")
     };
-    if configuration(document).iter().flat_map(Xml::descendants).filter(is_piece).count() > PIECES_MAX {
-        return Err(format!("the CIB has more than {PIECES_MAX} resources and constraints"));
+    if configuration(document).iter().flat_map(Xml::descendants).filter(is_piece).count() > ITEMS_MAX {
+        return Err(format!("the CIB has more than {ITEMS_MAX} resources and constraints"));
     }
-    let mut reader = Reader {
+    let mut reader = CibReader {
         document,
         builder,
         inherited: Pairs::new(),
@@ -174,7 +175,7 @@ pub fn convert(document: &Document<'_>, builder: &mut Builder<'_>) -> Result<(),
             reader.builder.plan.lost(format!("{}: {why}", id(node)));
         }
     }
-    let Reader { held, needless, .. } = reader;
+    let CibReader { held, needless, .. } = reader;
     held.iter().for_each(|id| builder.hold(id));
     super::constraints::convert(document, &needless, builder);
     for level in section(document, "fencing-topology") {
@@ -211,7 +212,7 @@ pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
     pairs(own.flat_map(|node| named(node, "instance_attributes"))).0
 }
 
-impl<'a> Reader<'a, '_> {
+impl<'a> CibReader<'a, '_> {
     fn defaults(&mut self, name: &'static str) -> Pairs {
         let (all, is_ruled) = pairs(section(self.document, name));
         if is_ruled {
@@ -233,7 +234,7 @@ impl<'a> Reader<'a, '_> {
                         "{name}: no node counts as fenced by its own watchdog; it needs a fence device"
                     ));
                 }
-                _ if TOLD.contains(&name.as_str()) => {}
+                _ if INFO_PROPERTIES.contains(&name.as_str()) => {}
                 _ if is_property(&name) => own.push((name, value)),
                 _ => idle.push(name),
             }
@@ -305,7 +306,7 @@ impl<'a> Reader<'a, '_> {
             let next = element.clone().with(name, value);
             match self.builder.allows(around(next.clone())) {
                 Ok(()) => element = next,
-                Err(why) if VITAL.contains(&name.as_str()) => self.miss(node, &why),
+                Err(why) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => self.miss(node, &why),
                 Err(why) => self.builder.plan.lost(format!(
                     "{}: {}",
                     id(node),
@@ -389,7 +390,7 @@ impl<'a> Reader<'a, '_> {
         parameters.retain(|_| new.is_none_or(|(_, keeps)| keeps));
         let agent = new.map_or(agent, |(new, _)| new.into());
         let element = primitive(id(node), &agent, &parameters);
-        let allowed = match class == "ocf" && UNFIT.contains(&kind) {
+        let allowed = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
             true => Err(format!("{agent} needs attributes of nodes or notifications, which there are not")),
             false => self.builder.allows(around(element.clone())),
         };

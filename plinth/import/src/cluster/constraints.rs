@@ -8,24 +8,24 @@ use ha_conf::draft::{Element, within};
 use ha_conf::rm::Score;
 use roxmltree::{Document, Node as Xml};
 
-use super::build::{Builder, PIECES_MAX};
+use super::builder::{ClusterConfBuilder, ITEMS_MAX};
 use super::cib::{id, is_on, named, node_attributes, referred, section, tag, value};
 
 /// The maximum nesting depth of rules.
 const RULE_DEPTH_MAX: usize = 8;
 
 /// A resource in a constraint, with its role or action.
-type Side<'a> = (&'a str, Option<&'a str>);
+type ConstraintOperand<'a> = (&'a str, Option<&'a str>);
 
-struct Reader<'a, 'b> {
+struct ConstraintReader<'a, 'b> {
     document: &'a Document<'a>,
     needless: &'a BTreeSet<String>,
-    builder: &'a mut Builder<'b>,
+    builder: &'a mut ClusterConfBuilder<'b>,
     made: usize,
 }
 
-pub fn convert(document: &Document<'_>, needless: &BTreeSet<String>, builder: &mut Builder<'_>) {
-    let mut reader = Reader { document, needless, builder, made: 0 };
+pub fn convert(document: &Document<'_>, needless: &BTreeSet<String>, builder: &mut ClusterConfBuilder<'_>) {
+    let mut reader = ConstraintReader { document, needless, builder, made: 0 };
     for node in section(document, "constraints") {
         match tag(node) {
             "rsc_location" => reader.location(node),
@@ -43,7 +43,7 @@ fn is_infinite(score: &str) -> bool {
     Score::parse(score).is_none_or(|score| score == Score::ALWAYS || score == Score::NEVER)
 }
 
-impl<'a> Reader<'a, '_> {
+impl<'a> ConstraintReader<'a, '_> {
     /// Expands a name to resource IDs. A tag or template can stand for several resources.
     fn meant(&self, name: &'a str) -> Vec<&'a str> {
         let tagged = section(self.document, "tags")
@@ -91,8 +91,8 @@ impl<'a> Reader<'a, '_> {
         constraint.set("id", &self.builder.draft.free_id(id(node)));
         self.made += 1;
         let added = match self.made {
-            0..=PIECES_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
-            _ => Err(format!("there are more than {PIECES_MAX} constraints")),
+            0..=ITEMS_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
+            _ => Err(format!("there are more than {ITEMS_MAX} constraints")),
         };
         if let Err(why) = added {
             self.miss(node, &why, held);
@@ -226,8 +226,8 @@ impl<'a> Reader<'a, '_> {
     }
 
     /// The resource pairs of a constraint that has no sets.
-    fn sides(&self, node: Xml<'a, 'a>, [one, other]: [(&str, &str); 2]) -> Vec<[Side<'a>; 2]> {
-        let side = |(name, how): (&str, &str)| -> Vec<Side<'a>> {
+    fn sides(&self, node: Xml<'a, 'a>, [one, other]: [(&str, &str); 2]) -> Vec<[ConstraintOperand<'a>; 2]> {
+        let side = |(name, how): (&str, &str)| -> Vec<ConstraintOperand<'a>> {
             node.attribute(name)
                 .into_iter()
                 .flat_map(|name| self.meant(name))
@@ -238,7 +238,7 @@ impl<'a> Reader<'a, '_> {
     }
 
     /// Each set's members with their role or action, and whether the set is sequential.
-    fn sets(&self, node: Xml<'a, 'a>, how: &str) -> Vec<(Vec<Side<'a>>, bool)> {
+    fn sets(&self, node: Xml<'a, 'a>, how: &str) -> Vec<(Vec<ConstraintOperand<'a>>, bool)> {
         let set = |set: Xml<'a, 'a>| {
             let members = self.members(set).into_iter().filter(|name| !self.needless.contains(*name));
             (
@@ -268,7 +268,7 @@ impl<'a> Reader<'a, '_> {
         for both in sets.windows(2) {
             pairs.extend(product(end(&both[0], false), end(&both[1], true)));
         }
-        for [(resource, role), (with, with_role)] in pairs.into_iter().take(PIECES_MAX + 1) {
+        for [(resource, role), (with, with_role)] in pairs.into_iter().take(ITEMS_MAX + 1) {
             let held = &[resource][..usize::from(is_infinite(score))];
             let top = |name: &str| self.builder.draft.way_to(name).first().map(|top| top.id().to_owned());
             if node.attribute("node-attribute").is_some_and(|name| name != "#uname") {
@@ -314,7 +314,7 @@ impl<'a> Reader<'a, '_> {
             ));
         }
         let is_symmetrical = is_on(node.attribute("symmetrical")) != Some(false);
-        for [mut first, mut then] in pairs.into_iter().take(PIECES_MAX + 1) {
+        for [mut first, mut then] in pairs.into_iter().take(ITEMS_MAX + 1) {
             let opposite = |action| {
                 [("stop", "start"), ("demote", "promote")]
                     .iter()
@@ -341,7 +341,10 @@ impl<'a> Reader<'a, '_> {
 }
 
 /// The members that relate to a neighboring set: the first or `last` member of a sequential set, otherwise all of them.
-fn end<'s, 'a>((members, in_turn): &'s (Vec<Side<'a>>, bool), last: bool) -> &'s [Side<'a>] {
+fn end<'s, 'a>(
+    (members, in_turn): &'s (Vec<ConstraintOperand<'a>>, bool),
+    last: bool,
+) -> &'s [ConstraintOperand<'a>] {
     match (in_turn, last) {
         (false, _) => members,
         (true, true) => &members[members.len() - 1..],
@@ -349,6 +352,9 @@ fn end<'s, 'a>((members, in_turn): &'s (Vec<Side<'a>>, bool), last: bool) -> &'s
     }
 }
 
-fn product<'a>(ones: &[Side<'a>], others: &[Side<'a>]) -> Vec<[Side<'a>; 2]> {
-    ones.iter().flat_map(|one| others.iter().map(|other| [*one, *other])).take(PIECES_MAX + 1).collect()
+fn product<'a>(
+    ones: &[ConstraintOperand<'a>],
+    others: &[ConstraintOperand<'a>],
+) -> Vec<[ConstraintOperand<'a>; 2]> {
+    ones.iter().flat_map(|one| others.iter().map(|other| [*one, *other])).take(ITEMS_MAX + 1).collect()
 }

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::build::{Member, Members};
-use crate::input::Input;
-use crate::plan::Plan;
+use super::builder::{ClusterBasics, Member};
+use crate::input::InputFile;
+use crate::plan::ImportPlan;
 
 const DEPTH_MAX: usize = 8;
 /// Corosync 3's default token timeout, in milliseconds. Each node after the second adds the coefficient.
-const TOKEN: u64 = 3000;
+const DEFAULT_TOKEN_MS: u64 = 3000;
 const TOKEN_COEFFICIENT: u64 = 650;
 /// Settings that map directly to a cluster.conf section and attribute.
-const SAME: [(&str, &str, &str); 10] = [
+const DIRECT_MAPPINGS: [(&str, &str, &str); 10] = [
     ("totem.consensus", "totem", "consensus"),
     ("totem.join", "totem", "join"),
     ("totem.interface.mcastport", "cman", "port"),
@@ -27,7 +27,7 @@ const SAME: [(&str, &str, &str); 10] = [
 type Values = BTreeMap<String, String>;
 
 /// Returns the global values by their dotted names, and each node's values. The first value of each name wins.
-fn parse(input: &Input) -> Result<(Values, Vec<Values>), String> {
+fn parse(input: &InputFile) -> Result<(Values, Vec<Values>), String> {
     let (mut values, mut nodes, mut open) = (Values::new(), Vec::<Values>::new(), Vec::<&str>::new());
     let lines = input.lines();
     for (number, line) in &lines {
@@ -65,9 +65,9 @@ fn parse(input: &Input) -> Result<(Values, Vec<Values>), String> {
     })
 }
 
-pub fn read(input: &Input, plan: &mut Plan) -> Result<Members, String> {
+pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics, String> {
     let (mut values, nodes) = parse(input)?;
-    let mut members = Members { name: values.remove("totem.cluster_name"), ..Members::default() };
+    let mut members = ClusterBasics { name: values.remove("totem.cluster_name"), ..ClusterBasics::default() };
     for mut node in nodes {
         let mut rings: Vec<String> =
             (0..8).filter_map(|ring| node.remove(&format!("ring{ring}_addr"))).collect();
@@ -93,13 +93,13 @@ pub fn read(input: &Input, plan: &mut Plan) -> Result<Members, String> {
         None => Ok(usual),
     };
     let beyond_two = members.nodes.len().saturating_sub(2) as u64;
-    let token =
-        number("totem.token", TOKEN)? + beyond_two * number("totem.token_coefficient", TOKEN_COEFFICIENT)?;
+    let token = number("totem.token", DEFAULT_TOKEN_MS)?
+        + beyond_two * number("totem.token_coefficient", TOKEN_COEFFICIENT)?;
     members.set("totem", "token", token.to_string());
     let has_two = number("quorum.two_node", 0)? == 1;
     // Corosync keeps counting a fenced node in the expected votes.
     members.set("cman", "lower_after_fence", "0");
-    for (own, section, name) in SAME {
+    for (own, section, name) in DIRECT_MAPPINGS {
         values.remove(own).into_iter().for_each(|value| members.set(section, name, value));
     }
     if members.has("witness") {

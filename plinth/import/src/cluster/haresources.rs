@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use ha_conf::draft::Element;
 
-use super::build::{Builder, PIECES_MAX, primitive};
-use crate::input::Input;
+use super::builder::{ClusterConfBuilder, ITEMS_MAX, primitive};
+use crate::input::InputFile;
 
 /// The location score of a group's preferred node.
 const SCORE: &str = "100";
@@ -47,7 +47,7 @@ fn address(text: &str) -> Option<Parameters> {
 }
 
 /// Returns the agent and parameters for one word of a line.
-fn agent(word: &str, builder: &mut Builder<'_>) -> Result<(String, Parameters), String> {
+fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Parameters), String> {
     let (name, rest) = word.split_once("::").unwrap_or((word, ""));
     let is_address = matches!(name, "IPaddr" | "IPaddr2" | "IPv6addr");
     if let Some(parameters) = address(if is_address { rest } else { word }) {
@@ -93,10 +93,14 @@ fn plain(text: &str) -> String {
         .collect()
 }
 
-pub fn convert(input: &Input, fails_back: bool, builder: &mut Builder<'_>) -> Result<(), String> {
+pub fn convert(
+    input: &InputFile,
+    fails_back: bool,
+    builder: &mut ClusterConfBuilder<'_>,
+) -> Result<(), String> {
     let lines = input.lines();
-    if lines.iter().map(|(_, line)| line.split_whitespace().count()).sum::<usize>() > PIECES_MAX {
-        return Err(format!("{} has more than {PIECES_MAX} words", input.name));
+    if lines.iter().map(|(_, line)| line.split_whitespace().count()).sum::<usize>() > ITEMS_MAX {
+        return Err(format!("{} has more than {ITEMS_MAX} words", input.name));
     }
     builder.change(|draft| {
         draft.rm_mut().set("resource-stickiness", if fails_back { "0" } else { "INFINITY" });
@@ -118,7 +122,13 @@ pub fn convert(input: &Input, fails_back: bool, builder: &mut Builder<'_>) -> Re
     Ok(())
 }
 
-fn group(builder: &mut Builder<'_>, id: &str, node: &str, words: &[&str], at: &str) -> Result<(), String> {
+fn group(
+    builder: &mut ClusterConfBuilder<'_>,
+    id: &str,
+    node: &str,
+    words: &[&str],
+    at: &str,
+) -> Result<(), String> {
     let (mut is_whole, mut replicas) = (true, Vec::new());
     for word in words {
         if let Some(resource) = word.strip_prefix("drbddisk::").or(word.strip_prefix("datadisk::")) {
@@ -169,7 +179,7 @@ fn group(builder: &mut Builder<'_>, id: &str, node: &str, words: &[&str], at: &s
 
 /// Adds a promotable clone for a DRBD resource, and returns its ID. Unlike `drbddisk`, which only changed the role, the clone
 /// also brings the resource up.
-fn replica(builder: &mut Builder<'_>, resource: &str) -> Result<String, String> {
+fn replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String, String> {
     let id = builder.draft.free_id(&format!("drbd-{}", plain(resource)));
     let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
     // Give both nodes the same promotion score if both have the data, so that the group's location preference decides.

@@ -1,15 +1,15 @@
 //! Reads Heartbeat's ha.cf.
 
-use super::build::{Builder, Member, Members};
+use super::builder::{ClusterBasics, ClusterConfBuilder, Member};
 use super::stonith;
-use crate::input::Input;
-use crate::plan::Plan;
+use crate::input::InputFile;
+use crate::plan::ImportPlan;
 
 /// The positional parameters of `external/ipmi` in ha.cf.
 const IPMI: [&str; 5] = ["hostname", "ipaddr", "userid", "passwd", "interface"];
 
 pub struct Heartbeat {
-    pub members: Members,
+    pub members: ClusterBasics,
     /// Whether Pacemaker manages the resources.
     pub has_crm: bool,
     pub fails_back: bool,
@@ -25,8 +25,8 @@ fn time(word: &str) -> String {
     }
 }
 
-pub fn read(input: &Input, plan: &mut Plan) -> Result<Heartbeat, String> {
-    let members = Members { name: Some("linux-ha".into()), ..Members::default() };
+pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat, String> {
+    let members = ClusterBasics { name: Some("linux-ha".into()), ..ClusterBasics::default() };
     let mut read = Heartbeat { members, has_crm: false, fails_back: true, devices: Vec::new() };
     // Heartbeat's defaults.
     read.members.set("cman", "port", "694");
@@ -75,7 +75,7 @@ pub fn read(input: &Input, plan: &mut Plan) -> Result<Heartbeat, String> {
 }
 
 impl Heartbeat {
-    pub fn fence(&self, builder: &mut Builder<'_>) {
+    pub fn fence(&self, builder: &mut ClusterConfBuilder<'_>) {
         for (number, words) in (1..).zip(&self.devices) {
             let Some((kind, values)) = words.split_first() else { continue };
             let parameters = IPMI.iter().map(|name| (*name).to_owned()).zip(values.iter().cloned()).collect();

@@ -1,42 +1,42 @@
 //! Converts RHCS, Heartbeat and Corosync/Pacemaker clusters to cluster.conf.
 
 mod agents;
-mod build;
+mod builder;
 mod cib;
-mod commands;
 mod constraints;
 mod corosync;
 mod haresources;
 mod heartbeat;
+mod pcs;
 mod stonith;
 
-use ha_conf::Problem;
+use ha_conf::Diagnostic;
 use ha_conf::draft::{Draft, within};
-use ha_ctl::conf_file::CONFIG;
+use ha_ctl::conf_file::CONFIG_PATH;
 
-use self::build::{Builder, Members};
-use crate::Machine;
-use crate::input::{self, Input, Kind, one};
-use crate::plan::Plan;
+use self::builder::{ClusterBasics, ClusterConfBuilder};
+use crate::HostInfo;
+use crate::input::{self, InputFile, InputKind, one};
+use crate::plan::ImportPlan;
 
 /// The rgmanager resource types that need none of rgmanager's agent scripts.
 const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "script", "action"];
 
-pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
+pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     if let Err(why) = make(inputs, machine, plan) {
         plan.error(why);
     }
 }
 
-fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), String> {
+fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
     let kinds = [
-        Kind::ClusterConf,
-        Kind::Corosync,
-        Kind::HaCf,
-        Kind::Cib,
-        Kind::Commands,
-        Kind::Haresources,
-        Kind::Authkeys,
+        InputKind::ClusterConf,
+        InputKind::Corosync,
+        InputKind::HaCf,
+        InputKind::Cib,
+        InputKind::Commands,
+        InputKind::Haresources,
+        InputKind::Authkeys,
     ];
     let [rhcs, corosync, ha_cf, cib, commands, mut haresources, authkeys] =
         kinds.map(|kind| one(inputs, kind, plan));
@@ -79,7 +79,7 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
             plan.changed(
                 "without corosync.conf the nodes are those of the CIB, and times and quorum are the defaults",
             );
-            (Members::default(), "pacemaker corosync pcsd")
+            (ClusterBasics::default(), "pacemaker corosync pcsd")
         }
         (.., Some(input)) => {
             return Err(format!(
@@ -90,11 +90,11 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
         _ => return Ok(()),
     };
     document.iter().for_each(|document| cib::complete(document, &mut members, plan));
-    let mut builder = Builder::new(&members, machine, plan)?;
+    let mut builder = ClusterConfBuilder::new(&members, machine, plan)?;
     heartbeat.iter().for_each(|heartbeat| heartbeat.fence(&mut builder));
     match (&document, commands, haresources) {
         (Some(document), ..) => cib::convert(document, &mut builder)?,
-        (_, Some(input), _) => commands::convert(input, &mut builder)?,
+        (_, Some(input), _) => pcs::convert(input, &mut builder)?,
         (.., Some(input)) => {
             haresources::convert(
                 input,
@@ -111,7 +111,7 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
     conclude(draft, "the new cluster.conf", old, machine, plan)
 }
 
-fn of_rhcs(input: &Input, machine: &Machine, plan: &mut Plan) -> Result<(), String> {
+fn of_rhcs(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
     let open = |text: &str| Draft::open(text).map_err(|problem| format!("{}: {problem}", input.name));
     let mut draft = open(&input.text)?;
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
@@ -135,10 +135,10 @@ fn conclude(
     mut draft: Draft,
     name: &str,
     old: &str,
-    machine: &Machine,
-    plan: &mut Plan,
+    machine: &HostInfo,
+    plan: &mut ImportPlan,
 ) -> Result<(), String> {
-    let path = machine.root.join(CONFIG);
+    let path = machine.root.join(CONFIG_PATH);
     if let Some(present) =
         input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
     {
@@ -153,7 +153,7 @@ fn conclude(
         };
     }
     let text = draft.text()?;
-    let placed = |problem: &Problem| format!("{name}: {problem}");
+    let placed = |problem: &Diagnostic| format!("{name}: {problem}");
     let (file, services) = match ha_conf::read(&text).and_then(|file| Ok((file, ha_conf::rm::read(&text)?))) {
         Ok(both) => both,
         Err(problems) => {
@@ -190,7 +190,7 @@ fn conclude(
 }
 
 /// Reports the resource agents that this host lacks.
-fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan: &mut Plan) {
+fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan: &mut ImportPlan) {
     for element in rm
         .definitions
         .iter()
@@ -222,10 +222,10 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan:
     }
 }
 
-impl Machine {
+impl HostInfo {
     /// Queries a fence agent's metadata. The name must start with `fence_`, because the query executes the program.
-    fn fence_agent(&self, name: &str) -> ha_conf::Known {
+    fn fence_agent(&self, name: &str) -> ha_conf::AgentProbe {
         let is_agent = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
-        if self.is_real && is_agent { ha_engine::describe_agent(name) } else { ha_conf::Known::Silent }
+        if self.is_real && is_agent { ha_engine::describe_agent(name) } else { ha_conf::AgentProbe::Silent }
     }
 }

@@ -1,13 +1,13 @@
 //! Converts Pacemaker and Heartbeat fence devices. A device is omitted if it might report success without having reached the
 //! node. The cluster then waits for an administrator instead.
 
-use super::build::Builder;
+use super::builder::ClusterConfBuilder;
 
 pub type Pairs = Vec<(String, String)>;
 
 /// Agents that need only a node's name to find it.
-const BY_NAME: [&str; 4] = ["fence_scsi", "fence_sbd", "fence_kdump", "fence_plinth"];
-const HOSTS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
+const NAME_BASED_AGENTS: [&str; 4] = ["fence_scsi", "fence_sbd", "fence_kdump", "fence_plinth"];
+const HOST_PARAMETERS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
 
 /// Translates the parameters of cluster-glue's IPMI plugin to those of the fence agent.
 fn of_ipmi(parameters: Pairs) -> Pairs {
@@ -24,7 +24,7 @@ fn of_ipmi(parameters: Pairs) -> Pairs {
     parameters.into_iter().map(one).collect()
 }
 
-pub fn add(builder: &mut Builder<'_>, id: &str, agent: &str, parameters: Pairs, unfences: bool) {
+pub fn add(builder: &mut ClusterConfBuilder<'_>, id: &str, agent: &str, parameters: Pairs, unfences: bool) {
     let before = builder.draft.clone();
     if let Err(why) = try_to_add(builder, id, agent, parameters, unfences) {
         builder.draft = before;
@@ -33,7 +33,7 @@ pub fn add(builder: &mut Builder<'_>, id: &str, agent: &str, parameters: Pairs, 
 }
 
 fn try_to_add(
-    builder: &mut Builder<'_>,
+    builder: &mut ClusterConfBuilder<'_>,
     id: &str,
     agent: &str,
     parameters: Pairs,
@@ -48,8 +48,9 @@ fn try_to_add(
             ));
         }
     };
-    let has_hosts =
-        parameters.iter().any(|(name, value)| HOSTS.contains(&name.as_str()) && !value.trim().is_empty());
+    let has_hosts = parameters
+        .iter()
+        .any(|(name, value)| HOST_PARAMETERS.contains(&name.as_str()) && !value.trim().is_empty());
     let mut words = ["pcs", "stonith", "create", id, agent].map(String::from).to_vec();
     words.extend(parameters.iter().map(|(name, value)| format!("{name}={value}")));
     if unfences {
@@ -71,25 +72,25 @@ fn try_to_add(
 }
 
 /// Whether a device without a host list or map can distinguish the nodes.
-fn finds_nodes(builder: &Builder<'_>, id: &str) -> bool {
+fn finds_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     let uses = builder.draft.fenced_by(id);
     let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
     // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and switches that host regardless of the
     // requested node.
     let is_switch = |agent: &str| match builder.machine.fence_agent(agent) {
-        ha_conf::Known::Told(metadata) => {
+        ha_conf::AgentProbe::Told(metadata) => {
             metadata.parameters.iter().all(|parameter| parameter.name != "port_as_ip")
         }
         _ => false,
     };
     builder.draft.device(id).is_some_and(|device| {
-        BY_NAME.contains(&device.text("agent")) || has_ports && is_switch(device.text("agent"))
+        NAME_BASED_AGENTS.contains(&device.text("agent")) || has_ports && is_switch(device.text("agent"))
     })
 }
 
 /// Adds a fencing level for one node. If the level is incomplete, none of its devices may be used alone, because a device may
 /// control only one of two power supplies.
-pub fn add_level(builder: &mut Builder<'_>, node: &str, index: &str, devices: &str) {
+pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, devices: &str) {
     let names: Vec<&str> = devices.split([',', ' ']).filter(|name| !name.is_empty()).collect();
     let fences =
         |name: &&str| builder.draft.fenced_by(name).iter().any(|(own, _)| base::text::same_name(own, node));

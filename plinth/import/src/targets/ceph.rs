@@ -4,9 +4,9 @@ use std::path::Path;
 
 use target_control::config::ALLOW_IN_USE;
 
-use super::text::{Target, Unit, set};
-use crate::input::Input;
-use crate::plan::Plan;
+use super::conf::{LunSection, TargetSection, set};
+use crate::input::InputFile;
+use crate::plan::ImportPlan;
 
 /// The options allowed in an image's `bsopts`.
 const OPTIONS: [&str; 6] = ["conf", "id", "cluster", "timeout", "shared", ALLOW_IN_USE];
@@ -16,7 +16,7 @@ fn key(option: &str) -> &str {
 }
 
 /// Converts a tcmu-runner LUN. `config` has the form `POOL/IMAGE[;OPTION=VALUE]...`.
-pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit, String> {
+pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut ImportPlan) -> Result<LunSection, String> {
     let mut words = config.split(';');
     let image = words.next().unwrap_or_default();
     let is_image = image.split('/').map(str::is_empty).eq([false, false]) && !image.contains('@');
@@ -26,7 +26,7 @@ pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit,
     let (own, idle): (Vec<&str>, Vec<&str>) =
         words.filter(|word| !word.is_empty()).partition(|word| ["conf", "id"].contains(&key(word)));
     plan.idle("options of tcmu-runner have no effect", idle.into_iter().map(key));
-    let mut unit = Unit { path: image.into(), ..Unit::default() };
+    let mut unit = LunSection { path: image.into(), ..LunSection::default() };
     set(&mut unit.options, "bs-type", "rbd");
     set(&mut unit.options, "thin_provisioning", "1");
     unit.options.extend((!own.is_empty()).then(|| ("bsopts".into(), own.join(";"))));
@@ -38,7 +38,7 @@ pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit,
 }
 
 /// Identifies Ceph images in a dump, which has no `bs-type`. tgtd's files have absolute paths, whereas its images do not.
-pub(super) fn find_in_dump(dump: &Input, name: &str, target: &mut Target, plan: &mut Plan) {
+pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSection, plan: &mut ImportPlan) {
     let folder = dump.path.parent().unwrap_or(Path::new(""));
     let stores =
         dump.text.lines().filter_map(|line| line.trim().strip_prefix("backing-store")).map(str::trim);
@@ -55,7 +55,7 @@ pub(super) fn find_in_dump(dump: &Input, name: &str, target: &mut Target, plan: 
 }
 
 /// Removes options that would make the daemon reject the LUN, and reports what the image requires.
-pub(super) fn check(what: &str, unit: &mut Unit, plan: &mut Plan) {
+pub(super) fn check(what: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
     plan.ask_of_admin("install librbd1, and keep Ceph's configuration and keyring where they are");
     let Some(options) = unit.options.remove("bsopts") else {
         return plan.ask_of_admin(format!(

@@ -8,11 +8,11 @@ use serde_json::Value;
 use target_control::config::ALLOW_IN_USE;
 use target_control::{check_target_name, check_target_parameter};
 
-use super::text::{Conf, Target, Unit, set};
+use super::conf::{LunSection, TargetSection, TargetsConfModel, set};
 use super::{ceph, lio_access, look_at};
-use crate::Machine;
-use crate::input::Input;
-use crate::plan::Plan;
+use crate::HostInfo;
+use crate::input::InputFile;
+use crate::plan::ImportPlan;
 
 type Map = BTreeMap<String, Value>;
 
@@ -34,7 +34,7 @@ const KEYS: [(&str, &str); 12] = [
     ("ErrorRecoveryLevel", "0"),
 ];
 /// Attributes and parameters that are handled elsewhere, and so are not reported as ignored.
-const READ: [&str; 11] = [
+const HANDLED_ATTRIBUTES: [&str; 11] = [
     "block_size",
     "emulate_model_alias",
     "emulate_write_cache",
@@ -50,17 +50,17 @@ const READ: [&str; 11] = [
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Saved {
+struct SaveConfig {
     fabric_modules: Vec<Map>,
-    storage_objects: Vec<Object>,
-    targets: Vec<Fabric>,
+    storage_objects: Vec<StorageObject>,
+    targets: Vec<FabricTarget>,
     #[serde(flatten)]
     rest: Map,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Object {
+struct StorageObject {
     name: String,
     plugin: String,
     dev: String,
@@ -78,10 +78,10 @@ struct Object {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Fabric {
+struct FabricTarget {
     wwn: String,
     fabric: String,
-    tpgs: Vec<Group>,
+    tpgs: Vec<PortalGroup>,
     #[serde(flatten)]
     rest: Map,
 }
@@ -89,7 +89,7 @@ struct Fabric {
 /// A target portal group.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Group {
+pub(super) struct PortalGroup {
     pub tag: Option<u16>,
     pub enable: Value,
     pub attributes: Map,
@@ -115,13 +115,13 @@ pub(super) struct Lun {
 pub(super) struct Acl {
     pub node_wwn: String,
     pub attributes: Map,
-    pub mapped_luns: Vec<Mapped>,
+    pub mapped_luns: Vec<MappedLun>,
     #[serde(flatten)]
     pub rest: Map,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Mapped {
+pub(super) struct MappedLun {
     pub index: u64,
     pub tpg_lun: u64,
     #[serde(default)]
@@ -146,13 +146,17 @@ pub(super) fn flag(value: Option<&Value>) -> Option<bool> {
     }
 }
 
-pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Result<Conf, String> {
+pub(super) fn convert(
+    input: &InputFile,
+    machine: &HostInfo,
+    plan: &mut ImportPlan,
+) -> Result<TargetsConfModel, String> {
     // Hide serde's message, because it would quote a value of the wrong type, which may be a password.
-    let saved: Saved = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
+    let saved: SaveConfig = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
         true => format!("{}: line {}: this is not what rtslib writes there", input.name, e.line()),
         false => format!("{}: {e}", input.name),
     })?;
-    let mut conf = Conf::default();
+    let mut conf = TargetsConfModel::default();
     saved.fabric_modules.iter().try_for_each(|module| lio_access::discovery(module, &mut conf))?;
     for fabric in &saved.targets {
         let name = &fabric.wwn;
@@ -179,7 +183,8 @@ pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Resu
         .flat_map(|g| &g.luns)
         .map(|l| l.storage_object.as_str())
         .collect();
-    let unused = saved.storage_objects.iter().map(Object::path).filter(|path| !used.contains(path.as_str()));
+    let unused =
+        saved.storage_objects.iter().map(StorageObject::path).filter(|path| !used.contains(path.as_str()));
     plan.idle("storage objects that no target has are left out", unused);
     plan.idle("LIO's tuning has no effect", idle(&saved));
     if !conf.targets.is_empty() {
@@ -189,7 +194,7 @@ pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Resu
 }
 
 /// The names of all settings that the import ignores.
-fn idle(saved: &Saved) -> impl Iterator<Item = &String> {
+fn idle(saved: &SaveConfig) -> impl Iterator<Item = &String> {
     let groups = || saved.targets.iter().flat_map(|fabric| &fabric.tpgs);
     let objects = saved.storage_objects.iter().flat_map(|object| [&object.attributes, &object.rest]);
     let acls = groups().flat_map(|group| &group.node_acls).flat_map(|acl| [&acl.attributes, &acl.rest]);
@@ -199,14 +204,14 @@ fn idle(saved: &Saved) -> impl Iterator<Item = &String> {
     let names =
         maps.chain(saved.targets.iter().map(|fabric| &fabric.rest)).chain([&saved.rest]).flat_map(Map::keys);
     names.filter(|name| {
-        !READ.contains(&name.as_str())
+        !HANDLED_ATTRIBUTES.contains(&name.as_str())
             && !name.starts_with("chap_")
             && KEYS.iter().all(|(key, _)| key != name)
     })
 }
 
 /// Allows shared backing stores, because LIO lets several targets export one storage object.
-fn share_devices(conf: &mut Conf) {
+fn share_devices(conf: &mut TargetsConfModel) {
     let paths: Vec<String> =
         conf.targets.values().flat_map(|t| t.units.values()).map(|unit| unit.path.clone()).collect();
     for unit in conf.targets.values_mut().flat_map(|target| target.units.values_mut()) {
@@ -216,8 +221,14 @@ fn share_devices(conf: &mut Conf) {
     }
 }
 
-fn target(fabric: &Fabric, saved: &Saved, conf: &mut Conf, machine: &Machine, plan: &mut Plan) -> Target {
-    let (name, mut target) = (&fabric.wwn, Target::default());
+fn target(
+    fabric: &FabricTarget,
+    saved: &SaveConfig,
+    conf: &mut TargetsConfModel,
+    machine: &HostInfo,
+    plan: &mut ImportPlan,
+) -> TargetSection {
+    let (name, mut target) = (&fabric.wwn, TargetSection::default());
     let Some(group) = lio_access::portals(name, &fabric.tpgs, &mut target, conf, plan) else { return target };
     for (key, usual) in KEYS {
         let Some(value) = text(&group.parameters, key).filter(|value| value != usual) else { continue };
@@ -264,7 +275,7 @@ fn target(fabric: &Fabric, saved: &Saved, conf: &mut Conf, machine: &Machine, pl
     target
 }
 
-impl Object {
+impl StorageObject {
     fn path(&self) -> String {
         format!("/backstores/{}/{}", self.plugin, self.name)
     }
@@ -274,11 +285,11 @@ impl Object {
     }
 
     /// Returns the LUN with its backing store, and LIO's product name for that kind of store.
-    fn store(&self, what: &str, plan: &mut Plan) -> Result<(Unit, &'static str), String> {
+    fn store(&self, what: &str, plan: &mut ImportPlan) -> Result<(LunSection, &'static str), String> {
         if let Some(config) = self.config.strip_prefix("rbd/").filter(|_| self.plugin == "user") {
             return Ok((ceph::of_tcmu(config, what, plan)?, TCMU));
         }
-        let mut unit = Unit { path: self.dev.clone(), ..Unit::default() };
+        let mut unit = LunSection { path: self.dev.clone(), ..LunSection::default() };
         let options = &mut unit.options;
         let model = match self.plugin.as_str() {
             "fileio" => {
@@ -305,7 +316,7 @@ impl Object {
         Ok((unit, model))
     }
 
-    fn unit(&self, lun: &Lun, what: &str, plan: &mut Plan) -> Result<Unit, String> {
+    fn unit(&self, lun: &Lun, what: &str, plan: &mut ImportPlan) -> Result<LunSection, String> {
         let (mut unit, model) = self.store(what, plan)?;
         // tgtadm's parameters are separated by commas.
         if self.wwn.contains(',') || model.contains(',') {

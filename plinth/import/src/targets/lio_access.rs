@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde_json::Value;
-use target_control::reach::{self, NOBODY, OTHERS};
-use target_control::{check_target_parameter, served::covers};
+use target_control::initiator_access::{self, NO_INITIATORS, OTHER_INITIATORS};
+use target_control::{check_target_parameter, service_targets::covers};
 
-use super::lio::{Acl, Group, flag, text};
-use super::text::{Conf, Target, Users, set};
-use crate::plan::Plan;
+use super::conf::{ChapUsers, TargetSection, TargetsConfModel, set};
+use super::lio::{Acl, PortalGroup, flag, text};
+use crate::plan::ImportPlan;
 
 type Map = BTreeMap<String, Value>;
 /// A user name and password.
@@ -36,8 +36,8 @@ impl Chap {
     }
 
     /// Adds the accounts to `conf`, and returns their user names.
-    fn users(&self, conf: &mut Conf) -> Result<Users, String> {
-        let Some(incoming) = &self.incoming else { return Ok(Users::default()) };
+    fn users(&self, conf: &mut TargetsConfModel) -> Result<ChapUsers, String> {
+        let Some(incoming) = &self.incoming else { return Ok(ChapUsers::default()) };
         for (user, password) in [incoming].into_iter().chain(&self.outgoing) {
             if user == NO_USER || user.contains(|c: char| c.is_whitespace() || ",/'\"".contains(c)) {
                 return Err(format!("the user '{user}' has a blank, a comma, a slash or a quote in it"));
@@ -48,14 +48,14 @@ impl Chap {
                 ));
             }
         }
-        Ok(Users {
+        Ok(ChapUsers {
             incoming: vec![incoming.0.clone()],
             outgoing: self.outgoing.as_ref().map(|(user, _)| user.clone()),
         })
     }
 }
 
-pub(super) fn discovery(module: &Map, conf: &mut Conf) -> Result<(), String> {
+pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<(), String> {
     if flag(module.get("discovery_enable_auth")) == Some(true) {
         conf.discovery =
             Chap::of(module, "discovery_").users(conf).map_err(|why| format!("discovery: {why}"))?;
@@ -70,7 +70,7 @@ pub(super) fn discovery(module: &Map, conf: &mut Conf) -> Result<(), String> {
 }
 
 /// Makes the daemon listen on each of a target's `portals` that its default listener does not cover.
-pub(super) fn listen(conf: &mut Conf, portals: &[String]) {
+pub(super) fn listen(conf: &mut TargetsConfModel, portals: &[String]) {
     let addresses = portals.iter().filter_map(|portal| portal.split('/').next()?.parse::<SocketAddr>().ok());
     for new in addresses.filter(|address| address.port() != PORT) {
         let is = |portal: &String, test: &dyn Fn(SocketAddr) -> bool| portal.parse().is_ok_and(test);
@@ -81,7 +81,7 @@ pub(super) fn listen(conf: &mut Conf, portals: &[String]) {
     }
 }
 
-impl Group {
+impl PortalGroup {
     fn is_enabled(&self) -> bool {
         flag(Some(&self.enable)) != Some(false)
     }
@@ -107,7 +107,7 @@ impl Group {
         (luns, acls, flags, Chap::of(&self.rest, "chap_"), text(&self.parameters, "AuthMethod"))
     }
 
-    fn addresses(&self, name: &str, plan: &mut Plan) -> Vec<String> {
+    fn addresses(&self, name: &str, plan: &mut ImportPlan) -> Vec<String> {
         let mut all = Vec::new();
         for portal in &self.portals {
             let (host, port) = (
@@ -127,7 +127,7 @@ impl Group {
             let also = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
             let tag = self.tag.filter(|tag| *tag != 1).map_or(String::new(), |tag| format!("/{tag}"));
             for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
-                match check_target_parameter(reach::PORTALS, &word) {
+                match check_target_parameter(initiator_access::PORTALS_PARAMETER, &word) {
                     Ok(()) => all.push(word),
                     Err(_) => plan.lost(format!("{name}: the portal {word}: groups are from 1 to 4095")),
                 }
@@ -141,11 +141,11 @@ impl Group {
 /// group.
 pub(super) fn portals<'a>(
     name: &str,
-    groups: &'a [Group],
-    target: &mut Target,
-    conf: &mut Conf,
-    plan: &mut Plan,
-) -> Option<&'a Group> {
+    groups: &'a [PortalGroup],
+    target: &mut TargetSection,
+    conf: &mut TargetsConfModel,
+    plan: &mut ImportPlan,
+) -> Option<&'a PortalGroup> {
     let first =
         groups.iter().find(|group| group.is_enabled() && !group.portals.is_empty()).or(groups.first())?;
     let mut portals = Vec::new();
@@ -167,7 +167,9 @@ pub(super) fn portals<'a>(
     } else {
         listen(conf, &portals);
     }
-    target.options.extend((!portals.is_empty()).then(|| (reach::PORTALS.into(), portals.join(" "))));
+    target.options.extend(
+        (!portals.is_empty()).then(|| (initiator_access::PORTALS_PARAMETER.into(), portals.join(" "))),
+    );
     Some(first)
 }
 
@@ -175,11 +177,11 @@ pub(super) fn portals<'a>(
 /// numbers.
 pub(super) fn initiators(
     name: &str,
-    group: &Group,
+    group: &PortalGroup,
     numbers: &BTreeMap<u64, u64>,
-    target: &mut Target,
-    conf: &mut Conf,
-    plan: &mut Plan,
+    target: &mut TargetSection,
+    conf: &mut TargetsConfModel,
+    plan: &mut ImportPlan,
 ) {
     let is_name = |acl: &&Acl| {
         acl.node_wwn.contains('.') && !acl.node_wwn.contains(|c: char| c.is_whitespace() || ",/*".contains(c))
@@ -202,7 +204,7 @@ pub(super) fn initiators(
                 if read_only { "/ro" } else { "" }
             )
         };
-        let hidden = format!("/{NOBODY}");
+        let hidden = format!("/{NO_INITIATORS}");
         let mut all: Vec<(&str, String)> = Vec::new();
         for acl in &acls {
             let mut mapped = acl.mapped_luns.iter().filter(|mapped| mapped.tpg_lun == *index);
@@ -222,15 +224,22 @@ pub(super) fn initiators(
         // An initiator that is admitted later must not see LUNs that LIO would hide from it.
         let others = is_open.then(|| how(*index, group.is("demo_mode_write_protect", true)));
         all.retain(|(_, own)| own != others.as_ref().unwrap_or(&hidden));
-        all.extend(others.map(|how| (OTHERS, how)));
+        all.extend(others.map(|how| (OTHER_INITIATORS, how)));
         let words = all.iter().map(|(who, how)| format!("{who}{how}")).collect::<Vec<_>>().join(" ");
-        if let Some(unit) = target.units.get_mut(number).filter(|_| words != OTHERS) {
-            set(&mut unit.options, "initiators", if words.is_empty() { NOBODY } else { &words });
+        if let Some(unit) = target.units.get_mut(number).filter(|_| words != OTHER_INITIATORS) {
+            set(&mut unit.options, "initiators", if words.is_empty() { NO_INITIATORS } else { &words });
         }
     }
 }
 
-fn accounts(name: &str, group: &Group, acls: &[&Acl], target: &mut Target, conf: &mut Conf, plan: &mut Plan) {
+fn accounts(
+    name: &str,
+    group: &PortalGroup,
+    acls: &[&Acl],
+    target: &mut TargetSection,
+    conf: &mut TargetsConfModel,
+    plan: &mut ImportPlan,
+) {
     let methods = text(&group.parameters, "AuthMethod").unwrap_or("CHAP,None".into());
     let is_required = group.is("authentication", true) || !methods.contains("None");
     // Returns `None` if the initiator cannot log in.
@@ -260,10 +269,10 @@ fn accounts(name: &str, group: &Group, acls: &[&Acl], target: &mut Target, conf:
     let of_acl = |acl: &&Acl| {
         users(&acl.node_wwn, &acl.rest, flag(acl.attributes.get("authentication")).unwrap_or(is_required))
     };
-    let own: Vec<Option<Users>> = acls.iter().map(of_acl).collect();
+    let own: Vec<Option<ChapUsers>> = acls.iter().map(of_acl).collect();
     let common = of_others.unwrap_or_else(|| match own.first() {
         Some(first) if own.iter().all(|other| other == first) => first.clone(),
-        _ => Some(Users::default()),
+        _ => Some(ChapUsers::default()),
     });
     let mut words = Vec::new();
     for (acl, own) in acls.iter().zip(own).filter(|(_, own)| *own != common) {
@@ -274,7 +283,9 @@ fn accounts(name: &str, group: &Group, acls: &[&Acl], target: &mut Target, conf:
             false => words.push(format!("{}/{}", acl.node_wwn, own.join("/"))),
         }
     }
-    target.options.extend((!words.is_empty()).then(|| (reach::ACCOUNTS.into(), words.join(" "))));
+    target
+        .options
+        .extend((!words.is_empty()).then(|| (initiator_access::ACCOUNTS_PARAMETER.into(), words.join(" "))));
     match common {
         Some(users) => target.users = users,
         None => set(&mut target.options, "AuthMethod", "CHAP"),

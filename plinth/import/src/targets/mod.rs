@@ -2,22 +2,22 @@
 //! stay in targets.conf, with the values that tgt derived made explicit.
 
 mod ceph;
+mod conf;
 mod lio;
 mod lio_access;
-mod text;
 mod tgt;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use target_control::config::{Files, Loaded, load};
+use target_control::config::{ConfigFileSource, LoadedConfig, load};
 use target_ctl::texts::SystemFiles;
 
-use self::text::Conf;
-use crate::Machine;
-use crate::input::{self, Input, Kind};
-use crate::plan::Plan;
+use self::conf::TargetsConfModel;
+use crate::HostInfo;
+use crate::input::{self, InputFile, InputKind};
+use crate::plan::ImportPlan;
 
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
 /// The placeholder that a stock `tgt-admin --dump` prints for every password.
@@ -32,12 +32,12 @@ struct Overlay {
 }
 
 impl Overlay {
-    fn load(&self, path: &Path) -> Result<Loaded, String> {
+    fn load(&self, path: &Path) -> Result<LoadedConfig, String> {
         load(path, self).map_err(|e| e.to_string())
     }
 }
 
-impl Files for Overlay {
+impl ConfigFileSource for Overlay {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.files.get(path).map_or_else(|| self.system.read(path), |text| Ok(text.clone().into_bytes()))
     }
@@ -55,9 +55,13 @@ impl Files for Overlay {
     }
 }
 
-pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
-    let is_ours =
-        |input: &Input| matches!(input.kind, Kind::Lio | Kind::TargetsConf | Kind::TgtDump | Kind::TgtShow);
+pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
+    let is_ours = |input: &InputFile| {
+        matches!(
+            input.kind,
+            InputKind::Lio | InputKind::TargetsConf | InputKind::TgtDump | InputKind::TgtShow
+        )
+    };
     if inputs.iter().any(is_ours)
         && let Err(why) = make(inputs, machine, plan)
     {
@@ -65,7 +69,7 @@ pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
     }
 }
 
-fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), String> {
+fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
     let main = machine.root.join(TARGETS_CONF);
     let main = std::path::absolute(&main).unwrap_or(main);
     let own = main.with_file_name(LIO_FILE);
@@ -81,8 +85,9 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
     files.files.insert(own.clone(), String::new());
     let of_tgt = tgt::convert(inputs, &main, &mut files, machine, plan)?;
     files.files.remove(&own);
-    let of_lio =
-        input::one(inputs, Kind::Lio, plan).map(|input| lio::convert(input, machine, plan)).transpose()?;
+    let of_lio = input::one(inputs, InputKind::Lio, plan)
+        .map(|input| lio::convert(input, machine, plan))
+        .transpose()?;
     let of_lio = of_lio.filter(|conf| !conf.targets.is_empty());
     if of_tgt.is_none() && of_lio.is_none() {
         return Ok(());
@@ -105,8 +110,8 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
 }
 
 /// Verifies that the daemon parses the new files as intended.
-fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(), String> {
-    let found = Conf::of(&read.conf);
+fn check<'a>(read: &LoadedConfig, meant: impl Iterator<Item = &'a TargetsConfModel>) -> Result<(), String> {
+    let found = TargetsConfModel::of(&read.conf);
     for conf in meant {
         for (name, target) in &conf.targets {
             if let Some(e) = read.conf.refused.get(name) {
@@ -115,7 +120,7 @@ fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(),
                     e.message
                 ));
             }
-            let plain = |t: &text::Target| {
+            let plain = |t: &conf::TargetSection| {
                 let paths: Vec<_> = t
                     .units
                     .iter()
@@ -129,7 +134,7 @@ fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(),
                 ));
             }
         }
-        if let Some(login) = text::logins(&read.conf)
+        if let Some(login) = conf::logins(&read.conf)
             .find(|l| conf.accounts.get(&l.user).is_some_and(|own| *own != l.password))
         {
             return Err(format!(
@@ -142,7 +147,7 @@ fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(),
 }
 
 /// Reports problems with a LUN's backing file or device.
-fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &Machine, plan: &mut Plan) {
+fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &HostInfo, plan: &mut ImportPlan) {
     if !machine.is_real || !path.starts_with('/') {
         return;
     }

@@ -5,15 +5,15 @@ use std::path::Path;
 
 use target_control::backend::{LunSpec, StoreType};
 use target_control::config::TargetsConf;
-use target_control::parameters::LUN_PARAMETERS;
-use target_control::{SavedLun, SavedTarget, reach};
+use target_control::lun_params::LUN_PARAMETERS;
+use target_control::{SavedLun, SavedTarget, initiator_access};
 use target_ctl::texts::shown_targets;
 
-use super::text::{Conf, Target, Unit, Users, logins, set};
+use super::conf::{ChapUsers, LunSection, TargetSection, TargetsConfModel, logins, set};
 use super::{NO_PASSWORD, Overlay, ceph, look_at};
-use crate::Machine;
-use crate::input::{Input, Kind, one};
-use crate::plan::Plan;
+use crate::HostInfo;
+use crate::input::{InputFile, InputKind, one};
+use crate::plan::ImportPlan;
 
 /// The number of characters of an ID or serial number that tgt keeps.
 const IDENTITY_MAX: usize = 36;
@@ -21,27 +21,29 @@ const TID: &str = "controller_tid";
 
 /// Returns the new content of targets.conf, or `None` if it needs no change.
 pub(super) fn convert(
-    inputs: &[Input],
+    inputs: &[InputFile],
     main: &Path,
     files: &mut Overlay,
-    machine: &Machine,
-    plan: &mut Plan,
-) -> Result<Option<Conf>, String> {
-    let sources = inputs.iter().filter(|input| matches!(input.kind, Kind::TargetsConf | Kind::TgtDump));
-    let (mut sources, shown): (Vec<&Input>, _) = (sources.collect(), one(inputs, Kind::TgtShow, plan));
+    machine: &HostInfo,
+    plan: &mut ImportPlan,
+) -> Result<Option<TargetsConfModel>, String> {
+    let sources =
+        inputs.iter().filter(|input| matches!(input.kind, InputKind::TargetsConf | InputKind::TgtDump));
+    let (mut sources, shown): (Vec<&InputFile>, _) =
+        (sources.collect(), one(inputs, InputKind::TgtShow, plan));
     if sources.is_empty() && shown.is_none() {
         return Ok(None);
     }
-    sources.sort_by_key(|input| input.kind == Kind::TgtDump);
+    sources.sort_by_key(|input| input.kind == InputKind::TgtDump);
     let present = files.load(main)?.conf;
-    let before = Conf::of(&present);
+    let before = TargetsConfModel::of(&present);
     let (mut conf, mut imported) = (before.clone(), Vec::<String>::new());
     for input in sources {
         files.files.entry(input.path.clone()).or_insert_with(|| input.text.clone());
         let read = files.load(&input.path)?;
         read.warnings.iter().for_each(|warning| plan.changed(warning));
         refused(&read.conf, plan);
-        let is_dump = input.kind == Kind::TgtDump && !input.is_at(main);
+        let is_dump = input.kind == InputKind::TgtDump && !input.is_at(main);
         for (name, mut target) in numbered(&read.conf, is_dump) {
             if is_dump {
                 ceph::find_in_dump(input, &name, &mut target, plan);
@@ -105,19 +107,19 @@ fn unknown_discovery_password(user: &str) -> String {
     )
 }
 
-fn refused(read: &TargetsConf, plan: &mut Plan) {
+fn refused(read: &TargetsConf, plan: &mut ImportPlan) {
     read.refused.iter().for_each(|(name, why)| plan.lost(format!("target {name}: {why}")));
 }
 
 /// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order.
-fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, Target)> {
+fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
     let names: std::collections::BTreeSet<&String> = read.targets.keys().chain(read.refused.keys()).collect();
     let (mut all, mut tid) = (Vec::new(), 0_i32);
     for name in names {
         let own = read.targets.get(name);
         tid = own.and_then(|target| target.tid).unwrap_or(tid.saturating_add(1));
         let Some(own) = own else { continue };
-        let mut target = Target::of(own);
+        let mut target = TargetSection::of(own);
         set(&mut target.options, TID, tid.to_string());
         if is_dump {
             let mut stores: Vec<_> = own.stores.iter().collect();
@@ -130,7 +132,7 @@ fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, Target)> {
     all
 }
 
-fn from_dump(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan) {
+fn from_dump(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &mut ImportPlan) {
     if !machine.trusts_dump {
         set(&mut target.options, "state", "offline");
         plan.lost(format!(
@@ -139,8 +141,8 @@ fn from_dump(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan
     }
 }
 
-fn globals(conf: &mut Conf, read: &TargetsConf, plan: &mut Plan) {
-    let new = Conf::of(read);
+fn globals(conf: &mut TargetsConfModel, read: &TargetsConf, plan: &mut ImportPlan) {
+    let new = TargetsConfModel::of(read);
     for login in logins(read).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
         plan.changed(format!(
             "{}: {} has the password of an earlier line, as with tgt",
@@ -152,13 +154,18 @@ fn globals(conf: &mut Conf, read: &TargetsConf, plan: &mut Plan) {
     let portals: Vec<String> =
         new.portals.into_iter().filter(|portal| !conf.portals.contains(portal)).collect();
     conf.portals.extend(portals);
-    if new.discovery != Users::default() {
+    if new.discovery != ChapUsers::default() {
         conf.discovery = new.discovery;
     }
 }
 
 /// Removes the users whose password is unknown. Returns true if there were incoming users and none remain.
-fn without_password(what: &str, users: &mut Users, accounts: &super::text::Options, plan: &mut Plan) -> bool {
+fn without_password(
+    what: &str,
+    users: &mut ChapUsers,
+    accounts: &super::conf::SingleOptions,
+    plan: &mut ImportPlan,
+) -> bool {
     let had_some = !users.incoming.is_empty();
     for user in users.all().filter(|user| !accounts.contains_key(*user)) {
         plan.lost(format!(
@@ -171,7 +178,11 @@ fn without_password(what: &str, users: &mut Users, accounts: &super::text::Optio
 }
 
 /// Updates the targets to match the daemon's state, and returns their names.
-fn from_daemon(input: &Input, conf: &mut Conf, plan: &mut Plan) -> Result<Vec<String>, String> {
+fn from_daemon(
+    input: &InputFile,
+    conf: &mut TargetsConfModel,
+    plan: &mut ImportPlan,
+) -> Result<Vec<String>, String> {
     let portals =
         input.text.lines().filter_map(|line| Some(line.strip_prefix("Portal: ")?.trim().replace(',', "/")));
     let mut portals: Vec<String> = portals.collect();
@@ -218,21 +229,21 @@ fn from_daemon(input: &Input, conf: &mut Conf, plan: &mut Plan) -> Result<Vec<St
         let target = conf.targets.entry(shown.name.clone()).or_default();
         as_shown(target, &shown, plan);
         if !portals.is_empty() {
-            set(&mut target.options, reach::PORTALS, portals.join(" "));
+            set(&mut target.options, initiator_access::PORTALS_PARAMETER, portals.join(" "));
         }
         names.push(shown.name);
     }
     Ok(names)
 }
 
-fn as_shown(target: &mut Target, shown: &SavedTarget, plan: &mut Plan) {
+fn as_shown(target: &mut TargetSection, shown: &SavedTarget, plan: &mut ImportPlan) {
     set(&mut target.options, TID, shown.tid.to_string());
     target.options.remove("state");
     target.options.extend((!shown.ready).then(|| ("state".into(), "offline".into())));
     target.users =
-        Users { incoming: shown.bindings.incoming.clone(), outgoing: shown.bindings.outgoing.clone() };
+        ChapUsers { incoming: shown.bindings.incoming.clone(), outgoing: shown.bindings.outgoing.clone() };
     (target.addresses, target.names) = (shown.acl.addresses.clone(), shown.acl.names.clone());
-    let mut known: Vec<Unit> = std::mem::take(&mut target.units).into_values().collect();
+    let mut known: Vec<LunSection> = std::mem::take(&mut target.units).into_values().collect();
     for SavedLun(spec) in shown.luns.iter().filter(|unit| unit.0.lun != 0) {
         let path = spec.path.clone().unwrap_or_default();
         let mut unit = known.extract_if(.., |unit| unit.path == path).next().unwrap_or_default();
@@ -248,7 +259,7 @@ fn as_shown(target: &mut Target, shown: &SavedTarget, plan: &mut Plan) {
     }
 }
 
-fn unit_as_shown(unit: &mut Unit, spec: &LunSpec) {
+fn unit_as_shown(unit: &mut LunSection, spec: &LunSpec) {
     let plain = LunSpec::new(spec.lun, spec.device_type);
     let flags: Vec<&str> = [(spec.flags.sync, "sync"), (spec.flags.direct, "direct")]
         .iter()
@@ -271,7 +282,7 @@ fn unit_as_shown(unit: &mut Unit, spec: &LunSpec) {
 }
 
 /// Makes the values that tgt derives explicit, and reports differences in behavior.
-fn conclude(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan) {
+fn conclude(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &mut ImportPlan) {
     let tid = target.options.get(TID).and_then(|tid| tid.parse::<u32>().ok());
     for (lun, unit) in &mut target.units {
         let what = format!("{name} LUN {lun}");
@@ -297,7 +308,7 @@ fn conclude(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan)
     plan.carried(format!("target {name}: {}", target.summary()));
 }
 
-fn identify(what: &str, unit: &mut Unit, tid: u32, lun: u64, plan: &mut Plan) {
+fn identify(what: &str, unit: &mut LunSection, tid: u32, lun: u64, plan: &mut ImportPlan) {
     let given =
         |name: &str| unit.options.get(name).map(|text| text.chars().take(IDENTITY_MAX).collect::<String>());
     let id = given("scsi_id").unwrap_or_else(|| format!("IET     {tid:04x}{lun:04x}"));

@@ -1,12 +1,12 @@
 //! Tests for importing RHCS, Heartbeat and Pacemaker configurations.
 
-use crate::{Machine, has, sample};
+use crate::{TestHost, has, sample};
 
 const CONF: &str = "/etc/cluster/cluster.conf";
 
 /// Imports `texts` and returns the command's output and the resulting cluster.conf.
 fn cluster(texts: &[&str], code: i32) -> (String, String) {
-    let m = Machine::new();
+    let m = TestHost::new();
     (m.import(texts, code), m.text(CONF))
 }
 
@@ -26,7 +26,7 @@ fn a_file_of_rhcs_stays_and_gets_ids() {
 
 #[test]
 fn another_cluster_gets_a_greater_version() {
-    let m = Machine::new();
+    let m = TestHost::new();
     m.import(&[&sample("cluster.conf")], 0);
     m.import(&[&sample("ha.cf"), &sample("haresources")], 0);
     has(&m.text(CONF), &["config_version=\"9\""]);

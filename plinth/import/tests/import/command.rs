@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::{Machine, has, sample};
+use crate::{TestHost, has, sample};
 
 #[test]
 fn nothing_is_written_without_a_yes() {
-    let m = Machine::new();
+    let m = TestHost::new();
     m.put("/etc/target/saveconfig.json", sample("saveconfig.json"));
     for (input, args, code) in
         [("", &[][..], 1), ("n\n", &[], 1), ("y\n", &["--dry-run"], 0), ("y\n", &["--json"], 0)]
@@ -22,7 +22,7 @@ fn nothing_is_written_without_a_yes() {
 
 #[test]
 fn all_is_found_at_its_place_and_what_is_replaced_is_kept() {
-    let m = Machine::new();
+    let m = TestHost::new();
     has(&m.answer("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
     for (folder, name) in [
         ("/etc/target", "saveconfig.json"),
@@ -48,12 +48,12 @@ fn one_bad_file_keeps_all_from_being_written() {
         ("totem {\n", "has no }"),
         ("<cib><configuration>", "given/1"),
     ] {
-        let m = Machine::new();
+        let m = TestHost::new();
         has(&m.import(&[&lio, bad], 1), &[why, "Nothing was written."]);
         assert!(!m.path("/etc").exists());
     }
     let wrong = lio.replace("\"size\": 8388608", "\"size\": \"SECRET\"");
-    has(&Machine::new().import(&[&wrong], 1), &["line 4"]);
+    has(&TestHost::new().import(&[&wrong], 1), &["line 4"]);
 }
 
 #[test]
@@ -86,6 +86,6 @@ fn crm_syntax_is_not_mistaken_for_heartbeat() {
         "node web1\nproperty cib-bootstrap-options: \\\n  stonith-enabled=false\n",
         "crm configure primitive address IPaddr2 params ip=10.9.0.5\n",
     ] {
-        has(&Machine::new().import(&[text], 1), &["crm configure", "cibadmin --query"]);
+        has(&TestHost::new().import(&[text], 1), &["crm configure", "cibadmin --query"]);
     }
 }

@@ -1,16 +1,19 @@
 //! Tests for importing drbd.conf with each kind of on-disk metadata.
 
-use replicator_ondisk::{Flags, Layout, Place, Stripes, Superblock};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
-use crate::{Machine, has, sample};
+use crate::{TestHost, has, sample};
 
 const BYTES: usize = 1 << 20;
 
 /// Returns the import's output for a disk whose superblock `edit` has modified. Asserts that the import leaves the disk
 /// unchanged.
-fn said_of(m: &Machine, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
-    let layout = Layout::new(Place::Internal, BYTES as u64, Stripes::default()).unwrap();
-    let flags = Flags::CONSISTENT.with(Flags::WAS_UP_TO_DATE, true).with(Flags::LOG_CLEAN, true);
+fn said_of(m: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
+    let layout =
+        MetadataLayout::new(MetadataLocation::Internal, BYTES as u64, LogStripes::default()).unwrap();
+    let flags = SuperblockFlags::CONSISTENT
+        .with(SuperblockFlags::WAS_UP_TO_DATE, true)
+        .with(SuperblockFlags::LOG_CLEAN, true);
     let mut disk = vec![0; BYTES];
     let block = &mut disk[BYTES - 4096..];
     block.copy_from_slice(&Superblock { current: 0xabc0, flags, ..Superblock::default() }.encode(&layout));
@@ -23,7 +26,7 @@ fn said_of(m: &Machine, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
 
 #[test]
 fn metadata_are_told_apart() {
-    let m = Machine::new();
+    let m = TestHost::new();
     let clean = said_of(&m, |_| {}, 0);
     assert!(
         clean.contains("v08, Consistent, generation 000000000000ABC0") && !clean.contains("unclean"),
@@ -44,5 +47,5 @@ fn metadata_are_told_apart() {
 #[test]
 fn a_third_node_is_not_carried_over() {
     let three = sample("drbd.conf").replace("    on n2", "    on n3 { address 192.0.2.3:7789; }\n    on n2");
-    has(&Machine::new().import(&[&three], 3), &["it has 3 nodes"]);
+    has(&TestHost::new().import(&[&three], 3), &["it has 3 nodes"]);
 }

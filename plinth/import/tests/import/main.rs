@@ -16,11 +16,11 @@ fn sample(name: &str) -> String {
     std::fs::read_to_string(format!("{}/tests/import/samples/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
-struct Machine(tempfile::TempDir);
+struct TestHost(tempfile::TempDir);
 
-impl Machine {
-    fn new() -> Machine {
-        Machine(tempfile::tempdir().unwrap())
+impl TestHost {
+    fn new() -> TestHost {
+        TestHost(tempfile::tempdir().unwrap())
     }
 
     fn path(&self, place: &str) -> PathBuf {

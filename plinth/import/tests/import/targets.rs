@@ -1,6 +1,6 @@
 //! Tests for importing LIO and tgt configurations.
 
-use crate::{Machine, has, sample};
+use crate::{TestHost, has, sample};
 
 const LIO: &str = "/etc/tgt/imported-lio.conf";
 const TGT: &str = "/etc/tgt/targets.conf";
@@ -8,7 +8,7 @@ const TGT: &str = "/etc/tgt/targets.conf";
 fn lio(edit: impl FnOnce(&mut serde_json::Value), code: i32) -> (String, String) {
     let mut saved = serde_json::from_str(&sample("saveconfig.json")).unwrap();
     edit(&mut saved);
-    let m = Machine::new();
+    let m = TestHost::new();
     (m.import(&[&saved.to_string()], code), m.text(LIO))
 }
 
@@ -71,12 +71,12 @@ fn what_cannot_be_said_of_lio_is_closed() {
 #[test]
 fn a_password_that_the_file_would_change_is_refused() {
     let saved = sample("saveconfig.json").replace("SECRET-of-bob", "SECRET/*of*/bob");
-    has(&Machine::new().import(&[&saved], 1), &["bob has another password"]);
+    has(&TestHost::new().import(&[&saved], 1), &["bob has another password"]);
 }
 
 #[test]
 fn what_tgt_derives_is_written_out() {
-    let m = Machine::new();
+    let m = TestHost::new();
     m.import(&[&sample("targets.conf")], 0);
     let text = m.text(TGT);
     has(
@@ -92,7 +92,7 @@ fn what_tgt_derives_is_written_out() {
 
 #[test]
 fn a_dump_alone_opens_nothing() {
-    let m = Machine::new();
+    let m = TestHost::new();
     has(&m.import(&[&sample("dump")], 3), &["OFFLINE", "password of carol"]);
     let text = m.text(TGT);
     has(
@@ -106,12 +106,12 @@ fn a_dump_alone_opens_nothing() {
 fn discovery_is_not_opened_if_its_password_is_unknown() {
     let user = "\nincomingdiscoveryuser dave PLEASE_CORRECT_THE_PASSWORD\n";
     let dump = sample("dump").replacen('\n', user, 1);
-    has(&Machine::new().import(&[&dump], 1), &["incomingdiscoveryuser dave PASSWORD"]);
+    has(&TestHost::new().import(&[&dump], 1), &["incomingdiscoveryuser dave PASSWORD"]);
 }
 
 #[test]
 fn what_a_daemon_shows_counts_with_the_passwords_of_its_file() {
-    let m = Machine::new();
+    let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
     has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: there is no cd/dvd"]);
     let text = m.text(TGT);
@@ -131,7 +131,7 @@ fn what_a_daemon_shows_counts_with_the_passwords_of_its_file() {
 
 #[test]
 fn disks_that_plinth_has_served_keep_their_names() {
-    let m = Machine::new();
+    let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
     m.put("/var/lib/plinth/instance-id", "");
     has(&m.answer("", &["--yes"]).1, &["stays as it is", "No file has to change."]);
@@ -158,7 +158,7 @@ fn an_image_of_tcmu_runner_keeps_its_client_and_its_names() {
 
 #[test]
 fn an_image_in_a_dump_is_no_file() {
-    let m = Machine::new();
+    let m = TestHost::new();
     has(
         &m.import(&[&sample("dump").replace("/srv/z.img", "disks/z")], 3),
         &["image of Ceph", "client.admin"],
@@ -174,7 +174,7 @@ fn an_image_in_a_dump_is_no_file() {
 
 #[test]
 fn a_key_of_ceph_is_neither_carried_over_nor_shown() {
-    let m = Machine::new();
+    let m = TestHost::new();
     let unit = "bs-type rbd\nbacking-store disks/z\nbsopts \"id=gate;cephx_key=SECRET==\"";
     m.put(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
     let (code, said) = m.answer("", &["--yes"]);

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use attach::Attachment;
 use base::text::shown;
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 
-use super::Attached;
+use super::AttachmentManager;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -20,8 +20,8 @@ pub fn of(path: &str) -> Option<(u64, u64)> {
 }
 
 fn failed(name: String, device: &str, failure: String) -> Probe {
-    let scope = Scope::Device(device.to_owned());
-    let probe = Probe::new(Subject { name, scope, stall_timeout: Duration::MAX, remedy: String::new() });
+    let scope = FailureScope::Device(device.to_owned());
+    let probe = Probe::new(ProbeSubject { name, scope, stall_timeout: Duration::MAX, remedy: String::new() });
     probe.set_failure(Some(failure));
     probe
 }
@@ -45,7 +45,7 @@ fn replaced(path: &str) -> Probe {
 }
 
 /// Checks the paths of attached files until the daemon exits. It needs its own thread, because `stat` may hang.
-pub fn watch(attached: &Weak<Attached>) {
+pub fn watch(attached: &Weak<AttachmentManager>) {
     let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
     while let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) {
         files.retain(|path, opened| of(path) != Some(*opened));

@@ -1,42 +1,42 @@
 //! Attaches the node's devices as block devices of the host, and lists all devices.
 
-mod attached;
+mod device_locks;
 mod identity;
-mod turns;
+mod manager;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use attach::{AttachError, Backend, Options};
+use attach::{AttachError, AttachOptions, Backend};
 use block::BlockDevice;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub use attached::{Attached, Error};
+pub use manager::{AttachmentError, AttachmentManager};
 
-use super::context::{Context, names_of};
+use super::context::{NodeContext, names_of};
+use super::control_request::{ControlRequest, answer};
 use super::metrics::gauge;
-use super::part::Part;
-use super::question::{Question, answer};
-use super::status::{DeviceView, Problems, Status};
+use super::status::{DaemonStatus, DeviceView, Problems};
+use super::subsystem::Subsystem;
 
 /// The subsystem that manages attachments.
 pub struct Attachments;
 
 #[derive(Default)]
-struct Started(OnceLock<Arc<Attached>>);
+struct AttachmentsState(OnceLock<Arc<AttachmentManager>>);
 
 /// The node's attachments, for other subsystems. This subsystem starts before them.
-pub fn attached(context: &Context) -> Option<Arc<Attached>> {
-    context.state::<Started>().0.get().cloned()
+pub fn attached(context: &NodeContext) -> Option<Arc<AttachmentManager>> {
+    context.state::<AttachmentsState>().0.get().cloned()
 }
 
 #[derive(Deserialize)]
-struct Attach {
+struct AttachRequest {
     name: String,
     #[serde(default)]
     backend: Option<Backend>,
@@ -45,26 +45,26 @@ struct Attach {
 }
 
 #[derive(Deserialize)]
-struct Detach {
+struct DetachRequest {
     name: String,
     #[serde(default)]
     force: bool,
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<AttachmentError> for Failure {
+    fn from(error: AttachmentError) -> Failure {
         let kind = match &error {
             _ if error.is_busy() => Failure::BUSY,
-            Error::Kernel(AttachError::NotAttached(_)) => "not_attached",
-            Error::Kernel(AttachError::Unsupported(_)) => "unsupported",
-            Error::NoDevice { .. } | Error::Remote(_) => "no_device",
+            AttachmentError::Kernel(AttachError::NotAttached(_)) => "not_attached",
+            AttachmentError::Kernel(AttachError::Unsupported(_)) => "unsupported",
+            AttachmentError::NoDevice { .. } | AttachmentError::Remote(_) => "no_device",
             _ => "system",
         };
         Failure::new(kind, error.to_string())
     }
 }
 
-impl Part for Attachments {
+impl Subsystem for Attachments {
     fn name(&self) -> &'static str {
         "attachments"
     }
@@ -73,11 +73,12 @@ impl Part for Attachments {
         true
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        let started = context.state::<Started>();
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        let started = context.state::<AttachmentsState>();
         if started.0.get().is_none() {
-            let attached = Attached::start(&context.home, &context.root, Arc::clone(&context.registry))
-                .context("attached devices cannot be taken over")?;
+            let attached =
+                AttachmentManager::start(&context.home, &context.root, Arc::clone(&context.registry))
+                    .context("attached devices cannot be taken over")?;
             let attached = Arc::new(attached);
             let watched = Arc::downgrade(&attached);
             std::thread::Builder::new()
@@ -89,7 +90,7 @@ impl Part for Attachments {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
+    fn is_running(&self, context: &NodeContext) -> bool {
         attached(context).is_some()
     }
 
@@ -101,24 +102,28 @@ impl Part for Attachments {
         &["devices", "attachments"]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let Some(attached) = attached(context) else { return Err(question.unknown()) };
         match question.op {
             "devices" => answer(devices(context, &attached)),
             "attachments" => answer(attached.list()),
             "attach" => {
-                let Attach { name, backend, read_only } = question.body()?;
-                answer(attached.attach(&registered(context, name), Options { backend, read_only })?)
+                let AttachRequest { name, backend, read_only } = question.body()?;
+                answer(attached.attach(&registered(context, name), AttachOptions { backend, read_only })?)
             }
             "detach" => {
-                let Detach { name, force } = question.body()?;
+                let DetachRequest { name, force } = question.body()?;
                 answer(attached.detach(&registered(context, name), force)?)
             }
             _ => Err(question.unknown()),
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(attached) = attached(context) else { return };
         status.attachments = attached.list();
         let failed =
@@ -133,7 +138,7 @@ impl Part for Attachments {
         problems.without_device.extend(failed.chain(waiting));
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let rows =
             attached(context).map(|attached| attached.list()).unwrap_or_default().into_iter().map(|a| {
                 let labels = vec![("device", a.name), ("path", a.path.display().to_string())];
@@ -146,7 +151,7 @@ impl Part for Attachments {
         "attached devices".into()
     }
 
-    fn stop(&self, context: &Context, limit: Duration) {
+    fn stop(&self, context: &NodeContext, limit: Duration) {
         match attached(context) {
             Some(attached) if super::membership::is_configured(&context.root) => {
                 attached.stop_for_good(limit);
@@ -159,7 +164,7 @@ impl Part for Attachments {
 
 /// Returns the registry's spelling of a name: `/dev/VG/LV` for a volume's `/dev/mapper/VG-LV`, or a remote disk's registered
 /// name. Other names are unchanged.
-pub fn registered(context: &Context, name: String) -> String {
+pub fn registered(context: &NodeContext, name: String) -> String {
     if remote::is_name(&name) {
         return context.registry.names().into_iter().find(|own| remote::is_same(own, &name)).unwrap_or(name);
     }
@@ -172,7 +177,7 @@ pub fn registered(context: &Context, name: String) -> String {
 }
 
 /// Lists the registry's devices and the remote disks, with their users.
-fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
+fn devices(context: &NodeContext, attached: &AttachmentManager) -> Vec<DeviceView> {
     let (registry, list) = (&context.registry, attached.list());
     let describe = |name: String, aliases: &[String], device: &dyn BlockDevice| {
         let (geometry, features) = (device.geometry(), device.features());
@@ -184,7 +189,7 @@ fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
             discard: features.discard,
             links: path.as_ref().map(|path| attached.links(path)).unwrap_or_default(),
             attached: path,
-            users: super::users::of(context, &name),
+            users: super::device_users::of(context, &name),
             aliases: aliases.to_vec(),
             name,
         }

@@ -16,36 +16,36 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use base::NodeId;
-use ha_engine::NotFenced;
-use ha_node::{Run, Verb};
+use ha_engine::FenceAgentError;
+use ha_node::{DeviceAction, FenceRun};
 use initiator_engine::api::{DiskView, PathView};
-use initiator_engine::{Answered, Initiator, Raw};
-use initiator_scsi::answers::{self, Reservation};
-use initiator_scsi::cdb::{self, Cdb, REGISTRANTS_ONLY, Reserve};
-use initiator_scsi::{Key, Status};
+use initiator_engine::{Initiator, RawCommand, RawResponse};
+use initiator_scsi::cdb::{self, Cdb, REGISTRANTS_ONLY, ReserveAction};
+use initiator_scsi::parameter_data::{self, Reservation};
+use initiator_scsi::{SenseKey, Status};
 use md5::{Digest, Md5};
 
 /// The timeout for one SCSI command.
-const COMMAND: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of attempts for a command. It is retried after a unit attention or a busy status.
-const TRIES: u32 = 20;
+const ATTEMPTS_MAX: u32 = 20;
 /// The delay before retrying a busy LUN, and between searches for missing disks.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The buffer size for READ KEYS, which holds more than 500 registrations.
 const KEYS_BYTES: u16 = 4096;
 /// The reservation types that let only registrants write: held by one registrant (5) or by all (7).
-const KINDS: [u8; 2] = [REGISTRANTS_ONLY, 7];
+const RESERVATION_TYPES: [u8; 2] = [REGISTRANTS_ONLY, 7];
 
 /// The key that this node registered, and the disks with which it registered.
 #[derive(Debug, Default)]
-pub struct Registered(Mutex<(Option<u64>, BTreeSet<String>)>);
+pub struct RegisteredKey(Mutex<(Option<u64>, BTreeSet<String>)>);
 
 /// The agent's dependencies.
-pub struct Agent<'a> {
+pub struct ScsiFenceAgent<'a> {
     /// The initiator, which owns the sessions.
     pub initiator: &'a Initiator,
     /// The registrations made by earlier `on` actions.
-    pub registered: &'a Registered,
+    pub registered: &'a RegisteredKey,
     /// Maps any name of a device to its registry name.
     pub name_of: &'a dyn Fn(&str) -> String,
     /// Whether some of this node's sessions are still logging in.
@@ -56,7 +56,7 @@ pub struct Agent<'a> {
 
 /// Why an operation on a LUN failed.
 #[derive(Debug)]
-enum UnitError {
+enum LunError {
     /// The path failed; another path may work.
     Path(String),
     /// The LUN rejected the operation.
@@ -67,13 +67,13 @@ enum UnitError {
     Refused(String),
 }
 
-impl From<UnitError> for NotFenced {
-    fn from(error: UnitError) -> Self {
+impl From<LunError> for FenceAgentError {
+    fn from(error: LunError) -> Self {
         match error {
-            UnitError::Path(why) | UnitError::Unit(why) | UnitError::Unsupported(why) => {
-                NotFenced::Failed(why)
+            LunError::Path(why) | LunError::Unit(why) | LunError::Unsupported(why) => {
+                FenceAgentError::Failed(why)
             }
-            UnitError::Refused(why) => NotFenced::Refused(why),
+            LunError::Refused(why) => FenceAgentError::Refused(why),
         }
     }
 }
@@ -96,11 +96,11 @@ fn key_of(cluster: &str, node: NodeId, given: Option<&String>) -> Result<u64, St
     given.map_or_else(|| default_key(cluster, node), |text| parse_key(text))
 }
 
-impl Agent<'_> {
+impl ScsiFenceAgent<'_> {
     /// Performs the action that `run` requests.
-    pub fn run(&self, run: &Run) -> Result<(), NotFenced> {
+    pub fn run(&self, run: &FenceRun) -> Result<(), FenceAgentError> {
         let key = key_of(&run.by.cluster, run.node, run.parameters.get("key"))?;
-        if run.verb == Verb::On {
+        if run.verb == DeviceAction::On {
             if run.node != run.by.node {
                 let why =
                     "only the node itself can register with its disks: its <unfence> is to name the device";
@@ -115,24 +115,26 @@ impl Agent<'_> {
             return Err(format!("{name}: this node has no such disk").into());
         }
         match run.verb {
-            Verb::Off if own == key => return Err("a node does not fence itself".to_owned().into()),
-            Verb::Off => self.each(run, &disks, |unit| {
+            DeviceAction::Off if own == key => return Err("a node does not fence itself".to_owned().into()),
+            DeviceAction::Off => self.each(run, &disks, |unit| {
                 unit.check_victim_key(run, own, key)?;
                 unit.preempt(own, key)
             })?,
-            Verb::Status => self.each(run, &disks, |unit| unit.check(own))?,
-            Verb::Reboot | Verb::On => return Err("fence_scsi knows on, off and status".to_owned().into()),
+            DeviceAction::Status => self.each(run, &disks, |unit| unit.check(own))?,
+            DeviceAction::Reboot | DeviceAction::On => {
+                return Err("fence_scsi knows on, off and status".to_owned().into());
+            }
         }
         Ok(())
     }
 
-    fn named(run: &Run) -> Vec<&str> {
+    fn named(run: &FenceRun) -> Vec<&str> {
         let names = run.parameters.get("devices").map_or("", String::as_str);
         names.split([',', ' ']).filter(|name| !name.is_empty()).collect()
     }
 
     /// Returns the selected disks, and the names of those that are missing.
-    fn find(&self, run: &Run) -> Result<(Vec<DiskView>, Vec<String>), String> {
+    fn find(&self, run: &FenceRun) -> Result<(Vec<DiskView>, Vec<String>), String> {
         let all = self.initiator.disks().map_err(|e| e.to_string())?;
         let names = Self::named(run);
         if names.is_empty() {
@@ -155,7 +157,7 @@ impl Agent<'_> {
     }
 
     /// Registers with every disk, after waiting for sessions that are still logging in.
-    fn register_all(&self, run: &Run, key: u64) -> Result<(), NotFenced> {
+    fn register_all(&self, run: &FenceRun, key: u64) -> Result<(), FenceAgentError> {
         let end = Instant::now() + run.limit / 2;
         let named = !Self::named(run).is_empty();
         let disks = loop {
@@ -168,7 +170,7 @@ impl Agent<'_> {
                     return Err(format!("{}: this node has no such disk", missing.join(", ")).into());
                 }
                 Err(why) if late => return Err(why.into()),
-                _ => std::thread::sleep(PAUSE),
+                _ => std::thread::sleep(RETRY_DELAY),
             }
         };
         let aptpl =
@@ -177,7 +179,7 @@ impl Agent<'_> {
         for disk in disks {
             match self.register(&disk, key, aptpl) {
                 Ok(()) => registered.push(disk),
-                Err(UnitError::Unsupported(why)) if !named => tracing::info!("fence_scsi: {why}"),
+                Err(LunError::Unsupported(why)) if !named => tracing::info!("fence_scsi: {why}"),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -190,17 +192,17 @@ impl Agent<'_> {
     }
 
     /// Registers through all working paths.
-    fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<(), UnitError> {
-        let mut last = UnitError::Path(format!("{}: no path works", disk.device));
+    fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<(), LunError> {
+        let mut last = LunError::Path(format!("{}: no path works", disk.device));
         let mut done = false;
         for path in &disk.paths {
             match self.unit(disk, path).register(key, aptpl) {
                 Ok(()) => done = true,
-                Err(UnitError::Path(why)) => {
+                Err(LunError::Path(why)) => {
                     tracing::warn!(
                         "fence_scsi: {why}: this path cannot write when it is back, until the node is unfenced again"
                     );
-                    last = UnitError::Path(why);
+                    last = LunError::Path(why);
                 }
                 Err(error) => return Err(error),
             }
@@ -215,21 +217,21 @@ impl Agent<'_> {
     /// Runs `act` on each disk, through the first path that responds.
     fn each(
         &self,
-        run: &Run,
+        run: &FenceRun,
         disks: &[DiskView],
-        act: impl Fn(&Unit<'_>) -> Result<(), UnitError>,
-    ) -> Result<(), UnitError> {
+        act: impl Fn(&LunPath<'_>) -> Result<(), LunError>,
+    ) -> Result<(), LunError> {
         let mut any = false;
         for disk in disks {
-            let mut result = Err(UnitError::Path(format!("{}: no path works", disk.device)));
+            let mut result = Err(LunError::Path(format!("{}: no path works", disk.device)));
             for path in &disk.paths {
                 result = act(&self.unit(disk, path));
-                if !matches!(result, Err(UnitError::Path(_))) {
+                if !matches!(result, Err(LunError::Path(_))) {
                     break;
                 }
             }
             match result {
-                Err(UnitError::Unsupported(_)) if Self::named(run).is_empty() => {}
+                Err(LunError::Unsupported(_)) if Self::named(run).is_empty() => {}
                 done => {
                     done?;
                     any = true;
@@ -239,32 +241,32 @@ impl Agent<'_> {
         if any {
             Ok(())
         } else {
-            Err(UnitError::Unit("no disk of this node knows persistent reservations".into()))
+            Err(LunError::Unit("no disk of this node knows persistent reservations".into()))
         }
     }
 
-    fn unit<'b>(&'b self, disk: &DiskView, path: &PathView) -> Unit<'b> {
+    fn unit<'b>(&'b self, disk: &DiskView, path: &PathView) -> LunPath<'b> {
         let was_registered = self.registered.lock().1.contains(&disk.device);
         let name = format!("{} by {}", disk.device, path.portal);
-        Unit { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered }
+        LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered }
     }
 }
 
 /// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
-pub fn is_for_the_kernel(run: &Run, is_ours: impl Fn(&str) -> bool) -> bool {
+pub fn is_for_the_kernel(run: &FenceRun, is_ours: impl Fn(&str) -> bool) -> bool {
     let is_block = |name: &str| std::fs::metadata(name).is_ok_and(|m| m.file_type().is_block_device());
-    let names = Agent::named(run);
+    let names = ScsiFenceAgent::named(run);
     !names.is_empty() && names.iter().all(|name| !is_ours(name) && is_block(name))
 }
 
-impl Registered {
+impl RegisteredKey {
     fn lock(&self) -> std::sync::MutexGuard<'_, (Option<u64>, BTreeSet<String>)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A disk, accessed through one path.
-struct Unit<'a> {
+struct LunPath<'a> {
     initiator: &'a Initiator,
     name: String,
     sid: u32,
@@ -272,55 +274,52 @@ struct Unit<'a> {
     was_registered: bool,
 }
 
-impl Unit<'_> {
-    fn send(&self, cdb: Cdb, out: &[u8], room: u16) -> Result<Answered, UnitError> {
-        let raw = Raw { cdb, out: out.to_vec(), room: room.into(), limit: COMMAND };
+impl LunPath<'_> {
+    fn send(&self, cdb: Cdb, out: &[u8], room: u16) -> Result<RawResponse, LunError> {
+        let raw = RawCommand { cdb, out: out.to_vec(), room: room.into(), limit: COMMAND_TIMEOUT };
         let mut said = String::new();
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let answer = self.initiator.command(self.sid, self.lun, raw.clone());
-            let answer = answer.map_err(|e| UnitError::Path(format!("{}: {e}", self.name)))?;
+            let answer = answer.map_err(|e| LunError::Path(format!("{}: {e}", self.name)))?;
             match (answer.status, answer.sense.key) {
                 (Status::Good, _) => return Ok(answer),
-                (Status::CheckCondition, Key::UnitAttention) => {}
-                (Status::CheckCondition, Key::IllegalRequest) if answer.sense.asc == 0x2000 => {
-                    return Err(UnitError::Unsupported(format!(
+                (Status::CheckCondition, SenseKey::UnitAttention) => {}
+                (Status::CheckCondition, SenseKey::IllegalRequest) if answer.sense.asc == 0x2000 => {
+                    return Err(LunError::Unsupported(format!(
                         "{}: it knows no persistent reservations",
                         self.name
                     )));
                 }
-                (Status::Busy | Status::TaskSetFull, _) => std::thread::sleep(PAUSE),
+                (Status::Busy | Status::TaskSetFull, _) => std::thread::sleep(RETRY_DELAY),
                 (Status::CheckCondition, _) => {
-                    return Err(UnitError::Unit(format!("{}: {}", self.name, answer.sense)));
+                    return Err(LunError::Unit(format!("{}: {}", self.name, answer.sense)));
                 }
-                (status, _) => return Err(UnitError::Unit(format!("{}: {status:?}", self.name))),
+                (status, _) => return Err(LunError::Unit(format!("{}: {status:?}", self.name))),
             }
             said = format!("{:?}, {}", answer.status, answer.sense);
         }
-        Err(UnitError::Path(format!("{}: {said}, {TRIES} times", self.name)))
+        Err(LunError::Path(format!("{}: {said}, {ATTEMPTS_MAX} times", self.name)))
     }
 
-    fn short(&self) -> UnitError {
-        UnitError::Unit(format!("{}: an answer without content", self.name))
+    fn short(&self) -> LunError {
+        LunError::Unit(format!("{}: an answer without content", self.name))
     }
 
-    fn keys(&self) -> Result<Vec<u64>, UnitError> {
+    fn keys(&self) -> Result<Vec<u64>, LunError> {
         let answer = self.send(cdb::read_keys(KEYS_BYTES), &[], KEYS_BYTES)?;
-        let (keys, all) = answers::keys(&answer.data).ok_or_else(|| self.short())?;
+        let (keys, all) = parameter_data::keys(&answer.data).ok_or_else(|| self.short())?;
         // Reject a truncated list, because a key that is cut off would appear to have been removed.
         if all > answer.data.len() {
-            return Err(UnitError::Unit(format!(
-                "{}: it has more registrations than can be read",
-                self.name
-            )));
+            return Err(LunError::Unit(format!("{}: it has more registrations than can be read", self.name)));
         }
         Ok(keys)
     }
 
-    fn reservation(&self) -> Result<Option<Reservation>, UnitError> {
+    fn reservation(&self) -> Result<Option<Reservation>, LunError> {
         let answer = self.send(cdb::read_reservation(64), &[], 64)?;
-        let held = answers::reservation(&answer.data).ok_or_else(|| self.short())?;
+        let held = parameter_data::reservation(&answer.data).ok_or_else(|| self.short())?;
         match held {
-            Some(r) if !KINDS.contains(&r.kind) => Err(UnitError::Unit(format!(
+            Some(r) if !RESERVATION_TYPES.contains(&r.kind) => Err(LunError::Unit(format!(
                 "{}: key {:#x} holds a reservation of type {}, where 5 is right",
                 self.name, r.key, r.kind
             ))),
@@ -328,21 +327,21 @@ impl Unit<'_> {
         }
     }
 
-    fn reserve(&self, action: Reserve, own: u64, about: u64, aptpl: bool) -> Result<(), UnitError> {
+    fn reserve(&self, action: ReserveAction, own: u64, about: u64, aptpl: bool) -> Result<(), LunError> {
         let list = cdb::reserve_list(own, about, aptpl);
         self.send(cdb::persistent_reserve_out(action), &list, 0).map(drop)
     }
 
     /// Registers this path with `key`.
-    fn register(&self, key: u64, aptpl: bool) -> Result<(), UnitError> {
-        self.reserve(Reserve::RegisterAndIgnore, 0, key, aptpl)?;
+    fn register(&self, key: u64, aptpl: bool) -> Result<(), LunError> {
+        self.reserve(ReserveAction::RegisterAndIgnore, 0, key, aptpl)?;
         self.is_registered(key)
     }
 
     /// Ensures that a reservation exists.
-    fn hold(&self, own: u64) -> Result<(), UnitError> {
+    fn hold(&self, own: u64) -> Result<(), LunError> {
         if self.reservation()?.is_none()
-            && let Err(e) = self.reserve(Reserve::Reserve, own, 0, false)
+            && let Err(e) = self.reserve(ReserveAction::Reserve, own, 0, false)
             // The failure is harmless if another node reserved the disk first.
             && self.reservation()?.is_none()
         {
@@ -351,38 +350,35 @@ impl Unit<'_> {
         Ok(())
     }
 
-    fn is_registered(&self, own: u64) -> Result<(), UnitError> {
+    fn is_registered(&self, own: u64) -> Result<(), LunError> {
         if self.keys()?.contains(&own) {
             return Ok(());
         }
         if self.was_registered {
-            return Err(UnitError::Refused(format!(
-                "{}: this node's key {own:#x} was taken away",
-                self.name
-            )));
+            return Err(LunError::Refused(format!("{}: this node's key {own:#x} was taken away", self.name)));
         }
-        Err(UnitError::Unit(format!(
+        Err(LunError::Unit(format!(
             "{}: this node is not registered with it; its <unfence> is to name the device",
             self.name
         )))
     }
 
     /// Checks that this node could fence another node from the disk.
-    fn check(&self, own: u64) -> Result<(), UnitError> {
+    fn check(&self, own: u64) -> Result<(), LunError> {
         // A status request must not evict this node, which a refusal would do.
         self.is_registered(own).map_err(|error| match error {
-            UnitError::Refused(why) => {
-                UnitError::Unit(format!("{why}; restart plinthd on this node to register again"))
+            LunError::Refused(why) => {
+                LunError::Unit(format!("{why}; restart plinthd on this node to register again"))
             }
             error => error,
         })?;
         self.is_reserved()
     }
 
-    fn is_reserved(&self) -> Result<(), UnitError> {
+    fn is_reserved(&self) -> Result<(), LunError> {
         match self.reservation()? {
             Some(_) => Ok(()),
-            None => Err(UnitError::Unit(format!(
+            None => Err(LunError::Unit(format!(
                 "{}: nobody has reserved it, so that everybody can write",
                 self.name
             ))),
@@ -391,7 +387,7 @@ impl Unit<'_> {
 
     /// A node that this cluster has not seen may still be running with the key of an earlier cluster.conf. So if its key is
     /// absent, every registered key has to belong to another node.
-    fn check_victim_key(&self, run: &Run, own: u64, victim: u64) -> Result<(), UnitError> {
+    fn check_victim_key(&self, run: &FenceRun, own: u64, victim: u64) -> Result<(), LunError> {
         if run.incarnation.is_some() {
             return Ok(());
         }
@@ -400,7 +396,7 @@ impl Unit<'_> {
         let known: BTreeSet<u64> = others.chain([own]).collect();
         let registered = self.keys()?;
         match registered.iter().find(|key| !known.contains(key)) {
-            Some(unknown) if !registered.contains(&victim) => Err(UnitError::Unit(format!(
+            Some(unknown) if !registered.contains(&victim) => Err(LunError::Unit(format!(
                 "{}: the node's key {victim:#x} is not registered, but {unknown:#x} is, and belongs to no node in cluster.conf; \
                  the node may still be writing with it, so turn the node off and run `fence_ack_manual`",
                 self.name
@@ -410,7 +406,7 @@ impl Unit<'_> {
     }
 
     /// Removes the key `victim` and aborts its outstanding commands.
-    fn preempt(&self, own: u64, victim: u64) -> Result<(), UnitError> {
+    fn preempt(&self, own: u64, victim: u64) -> Result<(), LunError> {
         // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
         // registrations.
         if self.was_registered && self.keys()?.is_empty() {
@@ -418,15 +414,15 @@ impl Unit<'_> {
                 "fence_scsi: {}: all registrations are lost; this node registers again",
                 self.name
             );
-            self.reserve(Reserve::RegisterAndIgnore, 0, own, false)?;
+            self.reserve(ReserveAction::RegisterAndIgnore, 0, own, false)?;
         }
         self.is_registered(own)?;
         self.hold(own)?;
         if self.keys()?.contains(&victim) {
-            self.reserve(Reserve::PreemptAndAbort, own, victim, false)?;
+            self.reserve(ReserveAction::PreemptAndAbort, own, victim, false)?;
         }
         if self.keys()?.contains(&victim) {
-            return Err(UnitError::Unit(format!("{}: key {victim:#x} is still registered", self.name)));
+            return Err(LunError::Unit(format!("{}: key {victim:#x} is still registered", self.name)));
         }
         self.is_registered(own)?;
         self.is_reserved()

@@ -7,34 +7,37 @@ use std::time::Duration;
 
 use base::{NodeId, lock};
 use control::Failure;
-use ha_engine::{AttachedAs, Engine, Gone, Group, Surroundings, Watcher};
-use ha_node::api::{About, Configured, Leave, NOT_JOINED, NodeVotes, Proposal, Standing, Votes, Whom};
-use ha_node::{Cx, Event, Node, Objection, Report, explain};
+use ha_engine::{AttachedAs, DaemonServices, Engine, EventWatcher, Group, NodeUnavailable};
+use ha_node::api::{
+    ClusterQuery, ConfigureReply, ConfigureRequest, ExpectedVotesRequest, LeaveRequest, NOT_JOINED,
+    NodeRequest, NodeStanding, NodeVotesRequest,
+};
+use ha_node::{ConfRejection, Cx, Node, NodeEvent, StatusReporter, explain};
 use serde_json::Value;
 
-use super::agents;
-use super::figures::Figures;
-use crate::node::context::Context;
+use super::fence_agents;
+use super::metrics::ClusterMetrics;
+use crate::node::context::NodeContext;
+use crate::node::control_request::{ControlRequest, answer, done};
 use crate::node::membership::Membership;
-use crate::node::question::{Question, answer, done};
 use crate::node::{attachments, initiator};
 
 /// How long the status waits for the cluster thread.
 const OUTAGES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request may wait for the cluster thread.
-const ANSWER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for leaving. The other nodes must agree first, and must do so twice if the node leaves permanently.
-const LEAVE: Duration = Duration::from_secs(20);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a leaving node waits for the quorum disk to get a new master.
-const GIVE_WAY: Duration = Duration::from_secs(10);
+const MASTER_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for all members to agree on a cluster.conf and write it.
-const CONFIGURE: Duration = Duration::from_secs(45);
+const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(45);
 /// The timeout for a fence drill, which tests the devices one at a time, each for up to a minute.
-const DRILL: Duration = Duration::from_secs(600);
+const DRILL_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
-enum State {
+enum EngineState {
     /// The engine has not been started.
     #[default]
     Never,
@@ -45,7 +48,7 @@ enum State {
 
 /// A node's membership status.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seat {
+pub enum MembershipStatus {
     /// The node is not in a cluster.
     Out,
     /// The node's partition has no quorum. The explanation starts with "no quorum".
@@ -58,19 +61,19 @@ pub enum Seat {
 
 /// The owner of this node's cluster engine.
 #[derive(Default)]
-pub struct Member(Mutex<State>);
+pub struct ClusterMember(Mutex<EngineState>);
 
 /// Returns a watcher that forwards eviction, unfencing and leave events to `membership`.
-fn watcher(membership: Arc<Membership>) -> Watcher {
-    Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &Event| match event {
-        Event::Evicted { why } => membership.end(node.life(), why),
-        Event::Unfenced { node: who, .. } if *who == node.me() => membership.begin(&node.life()),
-        Event::Left => membership.leave(),
+fn watcher(membership: Arc<Membership>) -> EventWatcher {
+    Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &NodeEvent| match event {
+        NodeEvent::Evicted { why } => membership.end(node.life(), why),
+        NodeEvent::Unfenced { node: who, .. } if *who == node.me() => membership.begin(&node.life()),
+        NodeEvent::Left => membership.leave(),
         _ => {}
     })
 }
 
-fn attached_as(context: &Arc<Context>) -> AttachedAs {
+fn attached_as(context: &Arc<NodeContext>) -> AttachedAs {
     let context = Arc::downgrade(context);
     Arc::new(move |number| {
         let attached = attachments::attached(&*context.upgrade()?)?;
@@ -80,11 +83,11 @@ fn attached_as(context: &Arc<Context>) -> AttachedAs {
 }
 
 /// Returns a check for whether this node has iSCSI sessions. If in doubt, it returns true.
-fn uses_iscsi(context: &Arc<Context>) -> Arc<dyn Fn() -> bool + Send + Sync> {
+fn uses_iscsi(context: &Arc<NodeContext>) -> Arc<dyn Fn() -> bool + Send + Sync> {
     let context = Arc::downgrade(context);
     Arc::new(move || {
         let Some(context) = context.upgrade() else { return true };
-        let running = context.state::<initiator::Running>();
+        let running = context.state::<initiator::RunningInitiator>();
         let Ok(engine) = running.engine() else { return false };
         running.is_coming_up() || !engine.sessions().is_ok_and(|sessions| sessions.is_empty())
     })
@@ -96,36 +99,36 @@ fn refused(why: impl ToString) -> Failure {
     Failure::new("refused", why.to_string())
 }
 
-fn gone(why: Gone) -> Failure {
+fn gone(why: NodeUnavailable) -> Failure {
     match why {
-        Gone::Left | Gone::Waits(_) => Failure::new(NOT_JOINED, why.to_string()),
-        Gone::Silent => refused(why),
+        NodeUnavailable::Left | NodeUnavailable::Waits(_) => Failure::new(NOT_JOINED, why.to_string()),
+        NodeUnavailable::Silent => refused(why),
     }
 }
 
-impl Member {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl ClusterMember {
+    fn state(&self) -> MutexGuard<'_, EngineState> {
         lock(&self.0)
     }
 
     /// Whether the engine is running.
     pub fn is_running(&self) -> bool {
-        matches!(&*self.state(), State::Running(engine) if engine.is_running())
+        matches!(&*self.state(), EngineState::Running(engine) if engine.is_running())
     }
 
     /// Starts the engine, unless it is running or the node was told to leave.
-    pub fn start(&self, context: &Arc<Context>) -> Result<(), String> {
+    pub fn start(&self, context: &Arc<NodeContext>) -> Result<(), String> {
         let mut state = self.state();
         let idle = match &*state {
-            State::Never => true,
-            State::Running(engine) => !engine.is_running(),
-            State::Left => false,
+            EngineState::Never => true,
+            EngineState::Running(engine) => !engine.is_running(),
+            EngineState::Left => false,
         };
         if idle {
             let membership = context.state::<Membership>();
-            let around = Surroundings {
+            let around = DaemonServices {
                 watcher: watcher(Arc::clone(&membership)),
-                agent: agents::built_in(context),
+                agent: fence_agents::built_in(context),
                 registry: Arc::clone(&context.registry),
                 attached_as: attached_as(context),
                 node_problem: Arc::new(|| health::verdict().node_problem().map(ToString::to_string)),
@@ -139,7 +142,7 @@ impl Member {
                     "sessions that are made now cannot be fenced: it is not known yet which node this is"
                 ),
             }
-            *state = State::Running(Arc::new(engine));
+            *state = EngineState::Running(Arc::new(engine));
         }
         Ok(())
     }
@@ -151,7 +154,7 @@ impl Member {
 
     /// What keeps the cluster from granting locks and failing over, now or at the next failure.
     pub fn outages(&self) -> Vec<String> {
-        let outages = |node: &mut Node, report: &Report, cx: &mut Cx<'_>| {
+        let outages = |node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>| {
             let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
             let mut lines = Vec::new();
             if !cluster.quorum.quorate {
@@ -194,8 +197,8 @@ impl Member {
     /// Returns the engine, or an error if this node is not in a cluster.
     pub fn engine(&self) -> Result<Arc<Engine>, Failure> {
         match &*self.state() {
-            State::Running(engine) => Ok(Arc::clone(engine)),
-            State::Never | State::Left => {
+            EngineState::Running(engine) => Ok(Arc::clone(engine)),
+            EngineState::Never | EngineState::Left => {
                 Err(Failure::new(NOT_JOINED, "this node is in no cluster; `cman_tool join` brings it in"))
             }
         }
@@ -204,20 +207,24 @@ impl Member {
     /// Makes the node a member of a group.
     pub fn join_group(&self, group: &str) -> Result<Group, String> {
         let engine = self.engine().map_err(|failure| failure.message)?;
-        let joined = engine.join(group, ANSWER).map_err(|gone| gone.to_string())?;
+        let joined = engine.join(group, REQUEST_TIMEOUT).map_err(|gone| gone.to_string())?;
         joined.map_err(|why| why.to_string())
     }
 
-    /// The node's current [`Seat`].
-    pub fn seat(&self) -> Seat {
+    /// The node's current [`MembershipStatus`].
+    pub fn seat(&self) -> MembershipStatus {
         match self.ask(|node, report, _| report.cluster(node)) {
-            Err(failure) if failure.kind == NOT_JOINED => Seat::Out,
-            Err(failure) => Seat::NoQuorum(format!("no quorum that it knows of: {}", failure.message)),
-            Ok(cluster) if !cluster.quorum.quorate => {
-                Seat::NoQuorum(format!("no quorum: {}", cluster.quorum.why))
+            Err(failure) if failure.kind == NOT_JOINED => MembershipStatus::Out,
+            Err(failure) => {
+                MembershipStatus::NoQuorum(format!("no quorum that it knows of: {}", failure.message))
             }
-            Ok(cluster) if cluster.nodes.iter().any(|node| node.id == cluster.me && node.usable) => Seat::In,
-            Ok(_) => Seat::Waits,
+            Ok(cluster) if !cluster.quorum.quorate => {
+                MembershipStatus::NoQuorum(format!("no quorum: {}", cluster.quorum.why))
+            }
+            Ok(cluster) if cluster.nodes.iter().any(|node| node.id == cluster.me && node.usable) => {
+                MembershipStatus::In
+            }
+            Ok(_) => MembershipStatus::Waits,
         }
     }
 
@@ -229,36 +236,37 @@ impl Member {
     /// The members of the current view.
     pub fn members(&self) -> Vec<NodeId> {
         let nodes = self.ask(|node, report, _| report.cluster(node).nodes).unwrap_or_default();
-        nodes.iter().filter(|node| node.standing == Standing::Member).map(|node| node.id).collect()
+        nodes.iter().filter(|node| node.standing == NodeStanding::Member).map(|node| node.id).collect()
     }
 
-    fn join(&self, context: &Arc<Context>) -> Result<(), Failure> {
+    fn join(&self, context: &Arc<NodeContext>) -> Result<(), Failure> {
         if self.is_running() {
             return Err(Failure::new("joined", "this node is in its cluster already"));
         }
-        *self.state() = State::Never;
+        *self.state() = EngineState::Never;
         self.start(context).map_err(refused)
     }
 
     /// Leaves the cluster after moving the node's services away. With `force`, they are stopped as the node leaves.
-    fn leave(&self, context: &Context, wish: Leave) -> Result<(), Failure> {
-        let Some(runner) = context.state::<ha_runner::Slot>().get().filter(|_| !wish.force).cloned() else {
+    fn leave(&self, context: &NodeContext, wish: LeaveRequest) -> Result<(), Failure> {
+        let Some(runner) = context.state::<ha_runner::RunnerCell>().get().filter(|_| !wish.force).cloned()
+        else {
             return self.go(context, wish);
         };
         runner.without_services(|| self.go(context, wish)).map_err(|why| Failure::new(Failure::BUSY, why))?
     }
 
-    fn go(&self, context: &Context, wish: Leave) -> Result<(), Failure> {
+    fn go(&self, context: &NodeContext, wish: LeaveRequest) -> Result<(), Failure> {
         let engine = self.engine()?;
-        let mounted = context.state::<gfs2_fs::Mounts>().shared();
+        let mounted = context.state::<gfs2_fs::MountManager>().shared();
         if !mounted.is_empty() && !wish.force {
             let words =
                 format!("a GFS2 of the cluster is mounted at {}; unmount it first", mounted.join(", "));
             return Err(Failure::new(Failure::BUSY, words));
         }
-        self.give_way(GIVE_WAY);
-        if wish.remove { engine.resign(LEAVE) } else { engine.leave(LEAVE) }.map_err(gone)?;
-        *self.state() = State::Left;
+        self.give_way(MASTER_HANDOVER_TIMEOUT);
+        if wish.remove { engine.resign(LEAVE_TIMEOUT) } else { engine.leave(LEAVE_TIMEOUT) }.map_err(gone)?;
+        *self.state() = EngineState::Left;
         Ok(())
     }
 
@@ -280,20 +288,20 @@ impl Member {
 
     fn ask<T: Send + 'static>(
         &self,
-        f: impl FnOnce(&mut Node, &Report, &mut Cx<'_>) -> T + Send + 'static,
+        f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        self.engine()?.ask(ANSWER, f).map_err(gone)
+        self.engine()?.ask(REQUEST_TIMEOUT, f).map_err(gone)
     }
 
     /// A snapshot for the metrics, or `None` if this node is not in a cluster.
-    pub fn figures(&self) -> Option<Figures> {
-        self.ask(Figures::of).ok()
+    pub fn figures(&self) -> Option<ClusterMetrics> {
+        self.ask(ClusterMetrics::of).ok()
     }
 
     /// Looks up the named node, and runs `f` for it on the cluster thread.
     fn about<T: Send + 'static>(
         &self,
-        whom: Whom,
+        whom: NodeRequest,
         f: impl FnOnce(&mut Node, &mut Cx<'_>, NodeId) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         self.ask(move |node, _, cx| {
@@ -305,21 +313,25 @@ impl Member {
     /// Switches all members to a new cluster.conf.
     fn configure(
         &self,
-        change: impl FnOnce(&Node) -> Result<String, Objection> + Send + 'static,
-    ) -> Result<Configured, Failure> {
-        let result = self.engine()?.configure(CONFIGURE, change).map_err(gone)?;
-        result.map(Configured::from).map_err(|why| Failure::new(why.kind(), why.to_string()))
+        change: impl FnOnce(&Node) -> Result<String, ConfRejection> + Send + 'static,
+    ) -> Result<ConfigureReply, Failure> {
+        let result = self.engine()?.configure(CONFIGURE_TIMEOUT, change).map_err(gone)?;
+        result.map(ConfigureReply::from).map_err(|why| Failure::new(why.kind(), why.to_string()))
     }
 
     /// Handles `cluster.*` and `fence.*` requests.
-    pub fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    pub fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let ok = |()| done();
         match question.op {
             "cluster.join" => self.join(context).map(ok),
             "cluster.leave" => self.leave(context, question.body()?).map(ok),
             "cluster.status" => answer(self.ask(|node, report, _| report.cluster(node))?),
             "cluster.expected" => {
-                let Votes { votes } = question.body()?;
+                let ExpectedVotesRequest { votes } = question.body()?;
                 self.ask(move |node, _, cx| node.set_expected(cx, votes).map_err(refused))?.map(ok)
             }
             "cluster.explain" => answer(self.explain(question.body()?)?),
@@ -333,28 +345,29 @@ impl Member {
                 self.about(question.body()?, |n, cx, id| n.acknowledge(cx, id).map_err(refused)).map(ok)
             }
             "cluster.configure" => {
-                let Proposal { text } = question.body()?;
-                let checked = context.state::<ha_runner::Slot>().get().map(|runner| runner.check(&text));
+                let ConfigureRequest { text } = question.body()?;
+                let checked =
+                    context.state::<ha_runner::RunnerCell>().get().map(|runner| runner.check(&text));
                 let remark = checked.transpose().map_err(|why| Failure::new("invalid", why))?;
                 let mut configured = self.configure(|_| Ok(text))?;
                 configured.later.extend(remark.flatten());
                 answer(configured)
             }
             "cluster.votes" => {
-                let wish: NodeVotes = question.body()?;
+                let wish: NodeVotesRequest = question.body()?;
                 answer(self.configure(move |node| node.with_votes(wish.node.as_deref(), wish.votes))?)
             }
             "fence.status" => answer(self.ask(|node, report, cx| report.fencing(cx, node))?),
             "fence.log" => answer(self.ask(|_, report, _| report.fence_log())?),
             "fence.drill" => {
                 let tell = |now| question.tell(now);
-                answer(self.engine()?.drill(DRILL, tell).map_err(gone)?.map_err(refused)?)
+                answer(self.engine()?.drill(DRILL_TIMEOUT, tell).map_err(gone)?.map_err(refused)?)
             }
             _ => Err(question.unknown()),
         }
     }
 
-    fn explain(&self, About { node: name }: About) -> Result<Vec<String>, Failure> {
+    fn explain(&self, ClusterQuery { node: name }: ClusterQuery) -> Result<Vec<String>, Failure> {
         self.ask(move |node, report, cx| {
             let about = name.map(|name| find(node, &name)).transpose()?;
             let mut said = explain(cx, node, about);

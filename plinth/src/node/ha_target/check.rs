@@ -1,15 +1,16 @@
 //! Rejects invalid target and LUN parameters at configuration time. Otherwise, a typo would take a running target down.
 
 use ha_conf::rm::{self, Operation};
-use ha_manager::agent::Call;
+use ha_manager::agent::AgentCall;
 
-use super::{TARGET, UNIT, parameters};
+use super::{LUN_AGENT, TARGET_AGENT, parameters};
 
 /// The start calls of all targets and LUNs, as far as the file determines them.
-fn starts(text: &str) -> Vec<Call> {
-    let Ok(rm::Reading { rm, .. }) = rm::read(text) else { return Vec::new() };
-    let ours = rm.resources.iter().filter(|resource| [TARGET, UNIT].contains(&resource.agent.as_str()));
-    let start = |resource: &rm::Resource| Call {
+fn starts(text: &str) -> Vec<AgentCall> {
+    let Ok(rm::ParsedRm { rm, .. }) = rm::read(text) else { return Vec::new() };
+    let ours =
+        rm.resources.iter().filter(|resource| [TARGET_AGENT, LUN_AGENT].contains(&resource.agent.as_str()));
+    let start = |resource: &rm::Resource| AgentCall {
         operation: Operation::Start,
         resource: resource.name.clone(),
         agent: resource.agent.clone(),
@@ -29,7 +30,7 @@ fn starts(text: &str) -> Vec<Call> {
 pub fn check(old: &str, new: &str) -> Result<(), String> {
     let before = starts(old);
     starts(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {
-        let read = if call.agent == TARGET {
+        let read = if call.agent == TARGET_AGENT {
             parameters::target(call).map(drop)
         } else {
             parameters::unit(call).map(drop)
@@ -47,8 +48,8 @@ mod tests {
         let with = |lun: u32, more: &str| {
             format!(
                 r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>
-                <primitive id="t" agent="{TARGET}"><params iqn="iqn.a" {more}/></primitive>
-                <primitive id="u" agent="{UNIT}"><params target_iqn="iqn.a" lun="{lun}" path="/dev/drbd0"/></primitive></rm></cluster>"#
+                <primitive id="t" agent="{TARGET_AGENT}"><params iqn="iqn.a" {more}/></primitive>
+                <primitive id="u" agent="{LUN_AGENT}"><params target_iqn="iqn.a" lun="{lun}" path="/dev/drbd0"/></primitive></rm></cluster>"#
             )
         };
         let open = r#"additional_parameters="AuthMethod=None""#;

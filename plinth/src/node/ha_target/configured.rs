@@ -5,36 +5,36 @@ use std::sync::{Arc, Mutex};
 
 use base::lock;
 use ha_conf::rm::{Resource, Rm};
-use target_daemon::Services;
+use target_daemon::ServiceTargets;
 
-use super::{TARGET, UNIT};
+use super::{LUN_AGENT, TARGET_AGENT};
 use crate::node::cluster;
-use crate::node::context::Context;
+use crate::node::context::NodeContext;
 
 /// Maps each target's lowercase name to its LUN numbers.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Configured(BTreeMap<String, BTreeSet<u64>>);
+pub struct ConfiguredTargets(BTreeMap<String, BTreeSet<u64>>);
 
 /// The last valid cluster.conf text, and the targets that it defines.
 #[derive(Default)]
-struct Last(Mutex<(String, Arc<Configured>)>);
+struct ConfigCache(Mutex<(String, Arc<ConfiguredTargets>)>);
 
-impl Configured {
-    fn of(rm: &Rm) -> Configured {
+impl ConfiguredTargets {
+    fn of(rm: &Rm) -> ConfiguredTargets {
         let given = |resource: &Resource, name: &str| {
             let found = resource.parameters.iter().find(|(key, _)| key == name);
             found.map(|(_, value)| value.trim().to_lowercase())
         };
         let of = |agent: &'static str| rm.resources.iter().filter(move |resource| resource.agent == agent);
         let mut all: BTreeMap<_, _> =
-            of(TARGET).filter_map(|r| Some((given(r, "iqn")?, BTreeSet::new()))).collect();
-        for unit in of(UNIT).filter(|unit| !unit.meta.stopped) {
+            of(TARGET_AGENT).filter_map(|r| Some((given(r, "iqn")?, BTreeSet::new()))).collect();
+        for unit in of(LUN_AGENT).filter(|unit| !unit.meta.stopped) {
             let units = given(unit, "target_iqn").and_then(|target| all.get_mut(&target));
             if let (Some(units), Some(lun)) = (units, given(unit, "lun").and_then(|lun| lun.parse().ok())) {
                 units.insert(lun);
             }
         }
-        Configured(all)
+        ConfiguredTargets(all)
     }
 
     /// The LUNs that a target needs before it accepts logins, or `None` if there is no such target.
@@ -44,16 +44,16 @@ impl Configured {
 }
 
 /// Returns the current configuration, and passes the target names to the target engine.
-pub fn announce(context: &Context) -> Arc<Configured> {
+pub fn announce(context: &NodeContext) -> Arc<ConfiguredTargets> {
     let text = cluster::configuration(context);
-    let last = context.state::<Last>();
+    let last = context.state::<ConfigCache>();
     let mut last = lock(&last.0);
     // Ignore an invalid text, because the service manager also keeps using the last valid `rm`.
     if let Some(text) = text.filter(|text| *text != last.0)
         && let Ok(reading) = ha_conf::rm::read(&text)
     {
-        let configured = Configured::of(&reading.rm);
-        context.state::<Services>().set_names(configured.0.keys().map(String::as_str));
+        let configured = ConfiguredTargets::of(&reading.rm);
+        context.state::<ServiceTargets>().set_names(configured.0.keys().map(String::as_str));
         *last = (text, Arc::new(configured));
     }
     Arc::clone(&last.1)
@@ -67,18 +67,18 @@ mod tests {
     fn a_target_needs_its_own_units_that_are_not_stopped() {
         let unit = |id: &str, target: &str, lun: u64, more: &str| {
             format!(
-                r#"<primitive id="{id}" agent="{UNIT}" {more}><params target_iqn="{target}" lun="{lun}"/></primitive>"#
+                r#"<primitive id="{id}" agent="{LUN_AGENT}" {more}><params target_iqn="{target}" lun="{lun}"/></primitive>"#
             )
         };
         let text = format!(
             r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>
-               <primitive id="t" agent="{TARGET}"><params iqn="iqn.A"/></primitive>{}{}{}{}</rm></cluster>"#,
+               <primitive id="t" agent="{TARGET_AGENT}"><params iqn="iqn.A"/></primitive>{}{}{}{}</rm></cluster>"#,
             unit("one", "iqn.a", 1, ""),
             unit("two", "iqn.a", 2, r#"target-role="Stopped""#),
             unit("three", "iqn.A", 3, ""),
             unit("other", "iqn.b", 4, "")
         );
-        let configured = Configured::of(&ha_conf::rm::read(&text).unwrap().rm);
+        let configured = ConfiguredTargets::of(&ha_conf::rm::read(&text).unwrap().rm);
         assert_eq!((configured.units("IQN.a"), configured.units("iqn.b")), (Some(&[1, 3].into()), None));
     }
 }

@@ -8,51 +8,51 @@
 
 mod check;
 mod configured;
+mod connections;
 mod parameters;
 mod portals;
 mod replica;
-mod sessions;
 mod target;
 mod tickle;
 
 use std::sync::{Arc, Mutex, Weak};
 
-use ha_agents::BuiltIn;
-use ha_manager::agent::{Call, Code, Outcome};
+use ha_agents::BuiltInAgent;
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 pub use self::check::check;
+pub use self::connections::ask_away;
 pub use self::replica::with_device;
-pub use self::sessions::ask_away;
-use super::context::Context;
+use super::context::NodeContext;
 
 /// The agent for a target that runs as a cluster service.
-pub const TARGET: &str = "ocf:plinth:iSCSITarget";
+pub const TARGET_AGENT: &str = "ocf:plinth:iSCSITarget";
 /// The agent for a LUN.
-const UNIT: &str = "ocf:plinth:iSCSILogicalUnit";
+const LUN_AGENT: &str = "ocf:plinth:iSCSILogicalUnit";
 
 /// Creates this node's built-in agents.
-pub fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
+pub fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {
     configured::announce(context);
-    vec![Arc::new(Agents { context: Arc::downgrade(context), targets: Mutex::default() })]
+    vec![Arc::new(StorageAgents { context: Arc::downgrade(context), targets: Mutex::default() })]
 }
 
-struct Agents {
-    context: Weak<Context>,
+struct StorageAgents {
+    context: Weak<NodeContext>,
     /// Held during any operation on a target or LUN, because whether a target is open depends on all of its LUNs.
     targets: Mutex<()>,
 }
 
-impl BuiltIn for Agents {
+impl BuiltInAgent for StorageAgents {
     fn serves(&self, agent: &str) -> bool {
-        [TARGET, UNIT].contains(&agent) || replica::AGENTS.contains(&agent)
+        [TARGET_AGENT, LUN_AGENT].contains(&agent) || replica::AGENTS.contains(&agent)
     }
 
-    fn run(&self, call: &Call) -> Outcome {
+    fn run(&self, call: &AgentCall) -> AgentOutcome {
         let Some(context) = self.context.upgrade() else {
-            return Outcome::because(Code::Error, "the daemon is ending");
+            return AgentOutcome::because(OcfCode::Error, "the daemon is ending");
         };
         let done = match call.agent.as_str() {
-            TARGET | UNIT => target::run(&context, call, &self.targets),
+            TARGET_AGENT | LUN_AGENT => target::run(&context, call, &self.targets),
             _ => replica::run(&context, call),
         };
         done.unwrap_or_else(|failed| failed)
@@ -60,6 +60,6 @@ impl BuiltIn for Agents {
 }
 
 /// A failure after which the same node may retry.
-fn error(why: impl AsRef<str>) -> Outcome {
-    Outcome::because(Code::Error, why.as_ref())
+fn error(why: impl AsRef<str>) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Error, why.as_ref())
 }

@@ -1,18 +1,18 @@
 //! Parses the parameters of targets and LUNs: those of `ocf:heartbeat:iSCSITarget` and `iSCSILogicalUnit`, plus extensions.
 
-use ha_manager::agent::Call;
+use ha_manager::agent::AgentCall;
 use target_control::acl::is_address_rule;
 use target_control::backend::{Account, AuthSnapshot, LunSpec, Secret};
-use target_control::served::{ServedTarget, served_unit};
+use target_control::service_targets::{ServiceTarget, served_unit};
 
 use super::portals;
 
 /// The iSCSI key for how long an initiator waits before it logs in again.
 const TIME2WAIT: &str = "DefaultTime2Wait";
 /// The maximum length of the name under which the cluster stores a LUN's state.
-const MEMORY_NAME_BYTES_MAX: usize = 64;
+const STATE_NAME_BYTES_MAX: usize = 64;
 /// The LUN parameters that have the same name in tgtadm.
-const AS_IN_TGTADM: [&str; 8] = [
+const TGTADM_PARAMETERS: [&str; 8] = [
     "scsi_id",
     "scsi_sn",
     "vendor_id",
@@ -24,16 +24,16 @@ const AS_IN_TGTADM: [&str; 8] = [
 ];
 
 /// The value of a parameter, or `None` if it is unset or empty.
-pub fn given<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
+pub fn given<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     let found = call.parameters.iter().find(|(key, _)| key == name);
     found.map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
 }
 
-pub fn required<'c>(call: &'c Call, name: &str) -> Result<&'c str, String> {
+pub fn required<'c>(call: &'c AgentCall, name: &str) -> Result<&'c str, String> {
     given(call, name).ok_or_else(|| format!("the parameter {name} is missing"))
 }
 
-fn words<'c>(call: &'c Call, name: &str) -> impl Iterator<Item = &'c str> {
+fn words<'c>(call: &'c AgentCall, name: &str) -> impl Iterator<Item = &'c str> {
     given(call, name).unwrap_or_default().split_whitespace()
 }
 
@@ -42,17 +42,17 @@ fn number<T: std::str::FromStr>(name: &str, text: &str) -> Result<T, String> {
 }
 
 /// The LUN's number.
-pub fn lun(call: &Call) -> Result<u64, String> {
+pub fn lun(call: &AgentCall) -> Result<u64, String> {
     number("lun", required(call, "lun")?)
 }
 
 /// Whether the resource runs on several nodes concurrently.
-pub fn is_clone(call: &Call) -> bool {
+pub fn is_clone(call: &AgentCall) -> bool {
     call.meta.iter().any(|(name, value)| name == "clone_max" && value != "1")
 }
 
 /// Reads `WAY_username` and `WAY_password`, where `WAY` is `incoming` or `outgoing`.
-fn account(call: &Call, way: &str) -> Result<Option<Account>, String> {
+fn account(call: &AgentCall, way: &str) -> Result<Option<Account>, String> {
     match (given(call, &format!("{way}_username")), given(call, &format!("{way}_password"))) {
         (Some(user), Some(password)) => {
             Ok(Some(Account { user: user.into(), password: Secret(password.into()) }))
@@ -62,7 +62,7 @@ fn account(call: &Call, way: &str) -> Result<Option<Account>, String> {
     }
 }
 
-fn accounts(call: &Call) -> Result<AuthSnapshot, String> {
+fn accounts(call: &AgentCall) -> Result<AuthSnapshot, String> {
     let mut incoming: Vec<Account> = account(call, "incoming")?.into_iter().collect();
     for word in words(call, "incoming_accounts") {
         let parts = word.split_once('=').filter(|(user, password)| !user.is_empty() && !password.is_empty());
@@ -81,7 +81,7 @@ fn accounts(call: &Call) -> Result<AuthSnapshot, String> {
 }
 
 /// Parses a target's parameters.
-pub fn target(call: &Call) -> Result<ServedTarget, String> {
+pub fn target(call: &AgentCall) -> Result<ServiceTarget, String> {
     if given(call, "iser_portals").is_some() {
         return Err("iser_portals: there is no iSER, only TCP".into());
     }
@@ -111,7 +111,7 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
     if !parameters.iter().any(|(name, _)| name == TIME2WAIT) {
         parameters.insert(0, (TIME2WAIT.into(), "0".into()));
     }
-    let target = ServedTarget {
+    let target = ServiceTarget {
         name: required(call, "iqn")?.to_owned(),
         tid: given(call, "tid").map(|text| number("tid", text)).transpose()?,
         addresses,
@@ -126,7 +126,7 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
 }
 
 /// The backing store options, plus the option under which the cluster stores the LUN's reservations.
-fn store_options(call: &Call) -> String {
+fn store_options(call: &AgentCall) -> String {
     let own = given(call, "tgt_bsopts").unwrap_or_default();
     // For a Ceph image, `cluster=` before the first colon is Ceph's own option.
     let is_rbd = given(call, "tgt_bstype") == Some("rbd");
@@ -137,14 +137,14 @@ fn store_options(call: &Call) -> String {
         return own.to_owned();
     }
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
-    let skip = call.resource.chars().count().saturating_sub(MEMORY_NAME_BYTES_MAX);
+    let skip = call.resource.chars().count().saturating_sub(STATE_NAME_BYTES_MAX);
     let name: String = call.resource.chars().skip(skip).map(plain).collect();
     let memory = format!("{}={name}", if is_clone(call) { "shared" } else { "cluster" });
     if own.is_empty() && !is_rbd { memory } else { format!("{own}:{memory}") }
 }
 
 /// Parses a LUN's parameters.
-pub fn unit(call: &Call) -> Result<LunSpec, String> {
+pub fn unit(call: &AgentCall) -> Result<LunSpec, String> {
     if given(call, "allowed_initiators").is_some() {
         return Err(
             "allowed_initiators: all units of a target are for the same initiators; give it to the target"
@@ -160,7 +160,7 @@ pub fn unit(call: &Call) -> Result<LunSpec, String> {
     {
         options.extend(given(call, name).map(|value| format!(",{option}={value}")));
     }
-    let names = AS_IN_TGTADM.iter().map(|name| (*name, *name));
+    let names = TGTADM_PARAMETERS.iter().map(|name| (*name, *name));
     let names =
         [("emulate_tpu", "thin_provisioning"), ("write_cache", "write-cache")].into_iter().chain(names);
     let named = names.filter_map(|(name, parameter)| Some(format!("{parameter}={}", given(call, name)?)));
@@ -177,9 +177,9 @@ mod tests {
     use super::*;
 
     /// Builds a call from `name=value` pairs separated by `|`.
-    fn call(parameters: &str) -> Call {
+    fn call(parameters: &str) -> AgentCall {
         let pairs = parameters.split('|').filter_map(|word| word.split_once('='));
-        Call {
+        AgentCall {
             operation: Operation::Start,
             resource: "san-lun1".into(),
             agent: String::new(),

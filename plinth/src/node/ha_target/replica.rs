@@ -10,31 +10,31 @@ use std::time::{Duration, Instant};
 
 use base::root::ROOT_VARIABLE;
 use ha_conf::rm::{Operation, Score};
-use ha_manager::agent::{Call, Code, Outcome};
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use replicator_conf::options::Fencing;
-use replicator_conf::request::{Action, Changes, Request};
-use replicator_ctl::inside::{self, Replica, link_to};
-use replicator_engine::api::{Resource, Volume};
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_ctl::in_process::{self, ServiceReplica, link_to};
+use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState, Role};
 use service::program::Program;
-use tool::ocf::Failed;
+use tool::ocf::OcfError;
 
 use super::{error, parameters};
-use crate::node::context::Context;
+use crate::node::context::NodeContext;
 use crate::node::{attachments, replicas};
 
 /// The name of rgmanager's agent.
-const SIMPLE: &str = "drbd";
+const RGMANAGER_AGENT: &str = "drbd";
 /// All agent names that this module implements.
-pub const AGENTS: [&str; 3] = ["ocf:plinth:drbd", "ocf:linbit:drbd", SIMPLE];
+pub const AGENTS: [&str; 3] = ["ocf:plinth:drbd", "ocf:linbit:drbd", RGMANAGER_AGENT];
 /// The poll interval for an imminent state change.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The retry delay after a rejected request.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-struct Agent<'a> {
-    context: &'a Arc<Context>,
-    replica: Replica,
+struct ReplicaAgent<'a> {
+    context: &'a Arc<NodeContext>,
+    replica: ServiceReplica,
     /// The path of drbd.conf.
     file: &'a str,
     began: Instant,
@@ -43,7 +43,7 @@ struct Agent<'a> {
 }
 
 /// Runs an agent call.
-pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
+pub fn run(context: &Arc<NodeContext>, call: &AgentCall) -> Result<AgentOutcome, AgentOutcome> {
     let mut variables: std::collections::BTreeMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
@@ -51,36 +51,39 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
         .extend(call.parameters.iter().map(|(name, value)| (format!("OCF_RESKEY_{name}"), value.clone())));
     variables
         .extend(call.meta.iter().map(|(name, value)| (format!("OCF_RESKEY_CRM_meta_{name}"), value.clone())));
-    if let Some(name) = parameters::given(call, "resource").filter(|_| call.agent == SIMPLE) {
+    if let Some(name) = parameters::given(call, "resource").filter(|_| call.agent == RGMANAGER_AGENT) {
         variables.insert("OCF_RESKEY_drbd_resource".into(), name.into());
     }
-    let replica = match (Replica::read(&context.root, call.operation.word(), variables), call.operation) {
-        (Ok(replica), _) => replica,
-        // With invalid parameters, the resource can never have been started.
-        (Err(_), Operation::Stop) => return Ok(Outcome::of(Code::Ok)),
-        (Err(Failed(code, why)), _) => return Err(Outcome::because(Code::of(code as i32), &why)),
-    };
+    let replica =
+        match (ServiceReplica::read(&context.root, call.operation.word(), variables), call.operation) {
+            (Ok(replica), _) => replica,
+            // With invalid parameters, the resource can never have been started.
+            (Err(_), Operation::Stop) => return Ok(AgentOutcome::of(OcfCode::Ok)),
+            (Err(OcfError(code, why)), _) => {
+                return Err(AgentOutcome::because(OcfCode::of(code as i32), &why));
+            }
+        };
     let (began, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or("/etc/drbd.conf"));
-    let agent = Agent {
+    let agent = ReplicaAgent {
         context,
         replica,
         file,
         began,
         until: began + Duration::from_millis(call.timeout_ms / 10 * 9),
     };
-    let done = match (call.agent == SIMPLE, call.operation) {
+    let done = match (call.agent == RGMANAGER_AGENT, call.operation) {
         (true, Operation::Start) => agent.up().and_then(|()| agent.promote()),
         (true, Operation::Stop) | (false, Operation::Demote) => agent.demote(),
-        (true, Operation::Monitor) => {
-            agent.monitor().map(|code| if code == Code::Promoted { Code::Ok } else { Code::NotRunning })
-        }
-        (true, _) => Err(Outcome::of(Code::Unimplemented)),
+        (true, Operation::Monitor) => agent
+            .monitor()
+            .map(|code| if code == OcfCode::Promoted { OcfCode::Ok } else { OcfCode::NotRunning }),
+        (true, _) => Err(AgentOutcome::of(OcfCode::Unimplemented)),
         (false, Operation::Start) => agent.demote().and_then(|code| agent.up().map(|()| code)),
         (false, Operation::Stop) => agent.stop(),
         (false, Operation::Promote) => agent.promote(),
         (false, Operation::Monitor) => agent.monitor(),
     };
-    let running = if call.agent == SIMPLE { Code::Ok } else { Code::Promoted };
+    let running = if call.agent == RGMANAGER_AGENT { OcfCode::Ok } else { OcfCode::Promoted };
     // A replica that a probe finds primary is never promoted by this agent, and its users still need its block devices.
     if call.operation == Operation::Monitor
         && call.interval_ms == 0
@@ -94,8 +97,12 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
             failed.reason
         );
     }
-    let outcome = done.map_or_else(|failed| failed, Outcome::of);
-    Ok(if call.agent == SIMPLE { outcome } else { Outcome { promotion: agent.score(), ..outcome } })
+    let outcome = done.map_or_else(|failed| failed, AgentOutcome::of);
+    Ok(if call.agent == RGMANAGER_AGENT {
+        outcome
+    } else {
+        AgentOutcome { promotion: agent.score(), ..outcome }
+    })
 }
 
 /// Parses a name from DRBD's udev rules into a resource and a volume number.
@@ -105,7 +112,7 @@ fn by_resource(path: &str) -> Option<(&str, u16)> {
 }
 
 /// Returns `call` with any `/dev/drbd/by-res` name in `path` replaced by the device's name.
-pub fn with_device(context: &Context, call: &Call) -> Result<Call, Outcome> {
+pub fn with_device(context: &NodeContext, call: &AgentCall) -> Result<AgentCall, AgentOutcome> {
     let mut call = call.clone();
     for (_, path) in call.parameters.iter_mut().filter(|(name, _)| name == "path") {
         let Some((name, number)) = by_resource(path.trim()) else { continue };
@@ -119,44 +126,50 @@ pub fn with_device(context: &Context, call: &Call) -> Result<Call, Outcome> {
     Ok(call)
 }
 
-fn all(resource: &Resource, is: impl Fn(&Volume) -> bool) -> bool {
+fn all(resource: &ResourceStatus, is: impl Fn(&VolumeStatus) -> bool) -> bool {
     resource.volumes.iter().all(is)
 }
 
-fn is_connected(resource: &Resource) -> bool {
+fn is_connected(resource: &ResourceStatus) -> bool {
     all(resource, |v| v.state.connection >= ConnectionState::Connected)
 }
 
-impl Agent<'_> {
+impl ReplicaAgent<'_> {
     /// The resource's current state, or `None` if it is not up.
-    fn look(&self) -> Result<Option<Resource>, Outcome> {
+    fn look(&self) -> Result<Option<ResourceStatus>, AgentOutcome> {
         let Some(replicator) = replicas::replicator(self.context) else { return Ok(None) };
         let all = replicator
             .view()
-            .ok_or_else(|| Outcome::because(Code::Late, "the replicator does not answer"))?;
+            .ok_or_else(|| AgentOutcome::because(OcfCode::Late, "the replicator does not answer"))?;
         Ok(all.into_iter().find(|r| r.name == self.replica.name() && !r.volumes.is_empty()))
     }
 
     fn score(&self) -> Option<Score> {
-        match self.look().ok()?.map_or(inside::Score::None, |resource| self.replica.score(&resource)) {
-            inside::Score::Is(points) => Some(Score::new(points.into())),
-            inside::Score::None => Some(Score::NEVER),
-            inside::Score::AsBefore => None,
+        match self
+            .look()
+            .ok()?
+            .map_or(in_process::PromotionScore::None, |resource| self.replica.score(&resource))
+        {
+            in_process::PromotionScore::Is(points) => Some(Score::new(points.into())),
+            in_process::PromotionScore::None => Some(Score::NEVER),
+            in_process::PromotionScore::AsBefore => None,
         }
     }
 
-    fn ask(&self, request: &Request) -> Result<(), String> {
+    fn ask(&self, request: &ReplicatorRequest) -> Result<(), String> {
         let answer = replicas::call(self.context, request, 0).map_err(|failure| failure.message)?;
         if answer.code == 0 { Ok(()) } else { Err(answer.complaint) }
     }
 
-    fn each(&self, resource: &Resource, action: &Action) -> Result<(), String> {
-        let ask = |v: &Volume| self.ask(&Request::Device { minor: v.minor, action: action.clone() });
+    fn each(&self, resource: &ResourceStatus, action: &DeviceAction) -> Result<(), String> {
+        let ask = |v: &VolumeStatus| {
+            self.ask(&ReplicatorRequest::Device { minor: v.minor, action: action.clone() })
+        };
         resource.volumes.iter().try_for_each(ask)
     }
 
     /// Sleeps for `time`, or fails with `why` if that would pass the deadline.
-    fn pause(&self, time: Duration, why: &str) -> Result<(), Outcome> {
+    fn pause(&self, time: Duration, why: &str) -> Result<(), AgentOutcome> {
         if Instant::now() + time >= self.until {
             return Err(error(format!("{}: {why}", self.replica.name())));
         }
@@ -165,7 +178,7 @@ impl Agent<'_> {
     }
 
     /// If the peer is a cluster node, makes the cluster decide which replica continues, and returns true.
-    fn guard(&self) -> Result<bool, Outcome> {
+    fn guard(&self) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
         let Some(kept) = replicas::replicator(self.context).map(|r| r.kept()) else { return Ok(false) };
         let Some(connection) = kept.connection(name) else { return Ok(false) };
@@ -181,8 +194,8 @@ impl Agent<'_> {
                 "drbd {name}: it is a service, and so has `fencing resource-and-stonith`: the cluster says who goes on"
             );
             let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
-            let changes = Changes { set_defaults: false, settings };
-            self.ask(&Request::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
+            let changes = OptionChanges { set_defaults: false, settings };
+            self.ask(&ReplicatorRequest::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
         }
         Ok(true)
     }
@@ -220,13 +233,13 @@ impl Agent<'_> {
 
     /// Brings the resource up with its disks and connection, and waits briefly for the peer, which determines whether the data is
     /// current.
-    fn up(&self) -> Result<(), Outcome> {
-        let is_up = |r: &Resource| r.connection.is_some() && all(r, |v| v.disk.is_some());
+    fn up(&self) -> Result<(), AgentOutcome> {
+        let is_up = |r: &ResourceStatus| r.connection.is_some() && all(r, |v| v.disk.is_some());
         if !self.look()?.is_some_and(|r| is_up(&r)) {
-            self.replica.devices().map_err(|why| Outcome::because(Code::NotInstalled, &why))?;
+            self.replica.devices().map_err(|why| AgentOutcome::because(OcfCode::NotInstalled, &why))?;
             // drbdadm needs the daemon's control socket, and the daemon may still be starting.
-            while control::Client::connect(&self.context.root).is_err() {
-                self.pause(AGAIN, "the daemon's control socket does not answer")?;
+            while control::ControlClient::connect(&self.context.root).is_err() {
+                self.pause(RETRY_DELAY, "the daemon's control socket does not answer")?;
             }
             self.provide_volumes();
             self.replica.adjust().map_err(error)?;
@@ -238,20 +251,20 @@ impl Agent<'_> {
                 "promoted-max is 2, but {} has no allow-two-primaries in drbd.conf",
                 self.replica.name()
             );
-            return Err(Outcome::because(Code::NotConfigured, &why));
+            return Err(AgentOutcome::because(OcfCode::NotConfigured, &why));
         }
         self.guard()?;
         let until = self.until.min(self.began + self.replica.patience());
-        let is_alone = |r: &Resource| {
+        let is_alone = |r: &ResourceStatus| {
             all(r, |v| v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated)
         };
         while Instant::now() < until && self.look()?.is_some_and(|r| !is_connected(&r) && !is_alone(&r)) {
-            std::thread::sleep(LOOK * 5);
+            std::thread::sleep(POLL_INTERVAL * 5);
         }
         Ok(())
     }
 
-    fn promote(&self) -> Result<Code, Outcome> {
+    fn promote(&self) -> Result<OcfCode, AgentOutcome> {
         let name = self.replica.name();
         let guarded = self.guard()?;
         let mut claimed: Option<Instant> = None;
@@ -266,7 +279,7 @@ impl Agent<'_> {
             });
             let is_unknown = !is_connected(&r) && !all(&r, |v| v.state.peer_disk <= DiskState::Outdated);
             if is_meeting {
-                self.pause(LOOK, "the nodes have not agreed on whose data count")?;
+                self.pause(POLL_INTERVAL, "the nodes have not agreed on whose data count")?;
             } else if let Some(old) =
                 r.volumes.iter().find(|v| ![v.state.disk, v.state.peer_disk].contains(&DiskState::UpToDate))
             {
@@ -277,29 +290,29 @@ impl Agent<'_> {
             } else if r.peer_role() == Role::Primary && self.replica.primaries_max() == 1 {
                 // A dead peer appears as primary until the cluster's verdict arrives, which accompanies the service manager's
                 // order.
-                self.pause(LOOK, "the peer is primary")?;
+                self.pause(POLL_INTERVAL, "the peer is primary")?;
             } else if guarded && is_unknown {
-                if claimed.is_none_or(|at| at.elapsed() > AGAIN) {
+                if claimed.is_none_or(|at| at.elapsed() > RETRY_DELAY) {
                     replicas::claim(self.context, name);
                     claimed = Some(Instant::now());
                 }
-                self.pause(LOOK, "the cluster has not said that the peer is harmless")?;
-            } else if let Err(why) = self.each(&r, &Action::Primary { force: false }) {
-                self.pause(AGAIN, &why)?;
+                self.pause(POLL_INTERVAL, "the cluster has not said that the peer is harmless")?;
+            } else if let Err(why) = self.each(&r, &DeviceAction::Primary { force: false }) {
+                self.pause(RETRY_DELAY, &why)?;
             }
         }
         if self.replica.attaches() {
             self.attach()?;
         }
-        Ok(Code::Ok)
+        Ok(OcfCode::Ok)
     }
 
     /// Attaches the volumes as block devices of the host, under the names in drbd.conf.
-    fn attach(&self) -> Result<(), Outcome> {
+    fn attach(&self) -> Result<(), AgentOutcome> {
         let attached =
             attachments::attached(self.context).ok_or_else(|| error("nothing can be attached here"))?;
         for device in self.replica.devices().map_err(error)? {
-            let made = attached.attach(&device, attach::Options::default());
+            let made = attached.attach(&device, attach::AttachOptions::default());
             let made =
                 made.map_err(|e| error(format!("{device}: {e}; attach_devices=false leaves that out")))?;
             let link = self.context.root.join(&device);
@@ -308,9 +321,9 @@ impl Agent<'_> {
         Ok(())
     }
 
-    fn detach(&self, resource: &Resource) -> Result<(), String> {
+    fn detach(&self, resource: &ResourceStatus) -> Result<(), String> {
         let Some(attached) = attachments::attached(self.context) else { return Ok(()) };
-        for Volume { device, .. } in &resource.volumes {
+        for VolumeStatus { device, .. } in &resource.volumes {
             if attached.list().iter().any(|one| one.name == *device) {
                 attached.detach(device, false).map_err(|e| e.to_string())?;
             }
@@ -323,50 +336,50 @@ impl Agent<'_> {
     }
 
     /// Demotes the resource. This also applies to a secondary, which may be waiting to become primary again.
-    fn demote(&self) -> Result<Code, Outcome> {
+    fn demote(&self) -> Result<OcfCode, AgentOutcome> {
         while let Some(r) = self.look()? {
-            match self.detach(&r).and_then(|()| self.each(&r, &Action::Secondary)) {
+            match self.detach(&r).and_then(|()| self.each(&r, &DeviceAction::Secondary)) {
                 Ok(()) => break,
-                Err(why) => self.pause(AGAIN, &why)?,
+                Err(why) => self.pause(RETRY_DELAY, &why)?,
             }
         }
-        Ok(Code::Ok)
+        Ok(OcfCode::Ok)
     }
 
-    fn stop(&self) -> Result<Code, Outcome> {
+    fn stop(&self) -> Result<OcfCode, AgentOutcome> {
         self.demote()?;
         let resource = self.replica.name().to_owned();
         let kept = || replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
         while kept().resources().any(|(name, _)| name == resource) {
-            if let Err(why) = self.ask(&Request::Down { resource: resource.clone() }) {
-                self.pause(AGAIN, &why)?;
+            if let Err(why) = self.ask(&ReplicatorRequest::Down { resource: resource.clone() }) {
+                self.pause(RETRY_DELAY, &why)?;
             }
         }
-        Ok(Code::Ok)
+        Ok(OcfCode::Ok)
     }
 
-    fn monitor(&self) -> Result<Code, Outcome> {
-        let regains = |v: &Volume| {
+    fn monitor(&self) -> Result<OcfCode, AgentOutcome> {
+        let regains = |v: &VolumeStatus| {
             replicas::replicator(self.context).is_some_and(|replicator| replicator.regains_role(v.minor))
         };
         let r = loop {
-            let Some(r) = self.look()? else { return Ok(Code::NotRunning) };
+            let Some(r) = self.look()? else { return Ok(OcfCode::NotRunning) };
             if r.role() == Role::Primary || !r.volumes.iter().any(regains) {
                 break r;
             }
-            self.pause(LOOK * 5, "")
-                .map_err(|_| Outcome::because(Code::Late, "its disk is still growing"))?;
+            self.pause(POLL_INTERVAL * 5, "")
+                .map_err(|_| AgentOutcome::because(OcfCode::Late, "its disk is still growing"))?;
         };
         self.guard()?;
         if r.role() == Role::Primary {
-            return Ok(Code::Promoted);
+            return Ok(OcfCode::Promoted);
         }
         let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
         if !all(&r, |v| !kept.is_primary(v.minor)) {
             // It was primary until the daemon exited or it demoted itself. Demote it explicitly, or it would retake the role as
             // soon as that is free.
-            self.each(&r, &Action::Secondary).map_err(error)?;
+            self.each(&r, &DeviceAction::Secondary).map_err(error)?;
         }
-        Ok(Code::Ok)
+        Ok(OcfCode::Ok)
     }
 }

@@ -9,43 +9,47 @@ use std::sync::{Arc, Mutex};
 use base::lock;
 use base::text::same_name;
 use ha_conf::rm::Operation;
-use ha_manager::agent::{Call, Code, Outcome};
-use target_control::served::{Serve, ServedView};
-use target_daemon::tgtd::Handle;
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use target_control::service_targets::{ServiceTargetOp, ServiceTargetView};
+use target_daemon::tgtd::TargetHandle;
 
-use super::configured::{self, Configured};
-use super::{TARGET, error, parameters, portals, replica, sessions};
-use crate::node::context::Context;
-use crate::node::part::Part;
-use crate::node::target::{Running, Target};
+use super::configured::{self, ConfiguredTargets};
+use super::{TARGET_AGENT, connections, error, parameters, portals, replica};
+use crate::node::context::NodeContext;
+use crate::node::subsystem::Subsystem;
+use crate::node::target::{RunningTarget, Target};
 
 /// A target of this node's engine, which may not exist yet.
-struct Served<'a> {
-    context: &'a Arc<Context>,
-    daemon: Handle,
+struct ManagedTarget<'a> {
+    context: &'a Arc<NodeContext>,
+    daemon: TargetHandle,
     name: &'a str,
-    configured: &'a Configured,
+    configured: &'a ConfiguredTargets,
 }
 
 /// Runs a call of either agent while holding `alone`.
-pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Outcome, Outcome> {
-    let wrong = |why: String| Outcome::because(Code::NotConfigured, &why);
+pub fn run(
+    context: &Arc<NodeContext>,
+    call: &AgentCall,
+    alone: &Mutex<()>,
+) -> Result<AgentOutcome, AgentOutcome> {
+    let wrong = |why: String| AgentOutcome::because(OcfCode::NotConfigured, &why);
     let configured = configured::announce(context);
     // Even a node that runs no target must receive the connection lists.
-    sessions::listen(context).map_err(|e| error(e.to_string()))?;
-    let is_target = call.agent == TARGET;
+    connections::listen(context).map_err(|e| error(e.to_string()))?;
+    let is_target = call.agent == TARGET_AGENT;
     let name = parameters::required(call, if is_target { "iqn" } else { "target_iqn" });
     let lun = if is_target { Ok(0) } else { parameters::lun(call) };
     let nothing = match call.operation {
-        Operation::Stop => Some(Code::Ok),
-        Operation::Monitor => Some(Code::NotRunning),
+        Operation::Stop => Some(OcfCode::Ok),
+        Operation::Monitor => Some(OcfCode::NotRunning),
         Operation::Start => None,
-        Operation::Promote | Operation::Demote => return Err(Outcome::of(Code::Unimplemented)),
+        Operation::Promote | Operation::Demote => return Err(AgentOutcome::of(OcfCode::Unimplemented)),
     };
     // A resource without a valid name never ran. Its stop must succeed, because a failed stop gets the node fenced.
     let (name, lun) = match (name, lun, nothing) {
         (Ok(name), Ok(lun), _) => (name, lun),
-        (.., Some(code)) => return Ok(Outcome::of(code)),
+        (.., Some(code)) => return Ok(AgentOutcome::of(code)),
         (Err(why), ..) | (_, Err(why), _) => return Err(wrong(why)),
     };
     let start = match call.operation {
@@ -55,11 +59,11 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
                 (target.portals, target.portals_elsewhere) =
                     portals::here_and_elsewhere(&target.portals, portals::is_here).map_err(error)?;
             }
-            Some(Serve::Target(Box::new(target)))
+            Some(ServiceTargetOp::Target(Box::new(target)))
         }
         Operation::Start => {
             let call = replica::with_device(context, call)?;
-            Some(Serve::Unit(Box::new(parameters::unit(&call).map_err(wrong)?)))
+            Some(ServiceTargetOp::Unit(Box::new(parameters::unit(&call).map_err(wrong)?)))
         }
         _ => None,
     };
@@ -68,14 +72,14 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
         Target.start(context).map_err(|e| error(format!("{e:#}")))?;
         context.set_running(Target.name());
     }
-    let Some(daemon) = context.state::<Running>().handle() else {
-        return nothing.map(Outcome::of).ok_or_else(|| error("the target's engine has ended"));
+    let Some(daemon) = context.state::<RunningTarget>().handle() else {
+        return nothing.map(AgentOutcome::of).ok_or_else(|| error("the target's engine has ended"));
     };
-    let served = Served { context, daemon, name, configured: &configured };
+    let served = ManagedTarget { context, daemon, name, configured: &configured };
     match (start, call.operation) {
         (Some(what), _) => served.serve(&what).and_then(|()| served.open_if_whole())?,
         (None, Operation::Stop) if is_target => {
-            served.close().and_then(|()| served.serve(&Serve::NoTarget))?;
+            served.close().and_then(|()| served.serve(&ServiceTargetOp::NoTarget))?;
         }
         (None, Operation::Stop) => served.stop_unit(lun)?,
         (None, _) if served.view().is_some_and(|view| is_target || view.units.contains_key(&lun)) => {
@@ -84,43 +88,43 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
                 served.open_if_whole()?;
             }
         }
-        (None, _) => return Ok(Outcome::of(Code::NotRunning)),
+        (None, _) => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
     }
-    Ok(Outcome::of(Code::Ok))
+    Ok(AgentOutcome::of(OcfCode::Ok))
 }
 
-impl Served<'_> {
-    fn view(&self) -> Option<ServedView> {
+impl ManagedTarget<'_> {
+    fn view(&self) -> Option<ServiceTargetView> {
         self.daemon.served().into_iter().find(|view| same_name(&view.target.name, self.name))
     }
 
-    fn serve(&self, what: &Serve) -> Result<(), Outcome> {
+    fn serve(&self, what: &ServiceTargetOp) -> Result<(), AgentOutcome> {
         self.daemon.serve(self.name, what).map_err(|refusal| error(refusal.detail))
     }
 
-    fn open_if_whole(&self) -> Result<(), Outcome> {
+    fn open_if_whole(&self) -> Result<(), AgentOutcome> {
         let Some(view) = self.view().filter(|view| !view.is_open) else { return Ok(()) };
         let needed = self.configured.units(self.name);
         if needed.is_some_and(|needed| needed.iter().all(|lun| view.units.contains_key(lun))) {
             // A clone's addresses do not move, so no other node inherits stale connections from it.
             if view.target.portals_elsewhere.is_empty() {
-                sessions::opens(self.context, &view.target.name);
+                connections::opens(self.context, &view.target.name);
             }
-            self.serve(&Serve::Open)?;
+            self.serve(&ServiceTargetOp::Open)?;
             tracing::info!("{}: open, with {} units", self.name, view.units.len());
         }
         Ok(())
     }
 
-    fn close(&self) -> Result<(), Outcome> {
+    fn close(&self) -> Result<(), AgentOutcome> {
         if let Some(view) = self.view().filter(|view| view.is_open) {
             tracing::info!("{}: closed; its sessions are reset", self.name);
-            sessions::closes(self.context, &view.target.name);
+            connections::closes(self.context, &view.target.name);
         }
-        self.serve(&Serve::Closed)
+        self.serve(&ServiceTargetOp::Closed)
     }
 
-    fn stop_unit(&self, lun: u64) -> Result<(), Outcome> {
+    fn stop_unit(&self, lun: u64) -> Result<(), AgentOutcome> {
         if !self.view().is_some_and(|view| view.units.contains_key(&lun)) {
             return Ok(());
         }
@@ -128,6 +132,6 @@ impl Served<'_> {
         if !is_given_up {
             self.close()?;
         }
-        self.serve(&Serve::NoUnit(lun))
+        self.serve(&ServiceTargetOp::NoUnit(lun))
     }
 }

@@ -13,29 +13,29 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto};
 
-use super::sessions::Ends;
+use super::connections::ConnectionAddresses;
 
 /// When to tickle each connection, in milliseconds after its address arrives. Repeats are needed because the peer may initially
 /// still send to the old host.
-const TIMES_MS: [u64; 7] = [0, 10, 40, 150, 500, 1500, 5000];
+const TICKLE_SCHEDULE_MS: [u64; 7] = [0, 10, 40, 150, 500, 1500, 5000];
 /// How long to wait for an address to arrive.
-const ADDRESS_WAIT: Duration = Duration::from_secs(600);
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(600);
 /// The bounds of the poll interval, which is a tenth of the elapsed time.
-const LOOK: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
+const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 const HEADER_BYTES: usize = 20;
 const PROTOCOL_TCP: u8 = 6;
 /// FIN and ACK. Linux answers a bare ACK only twice a second, and the first answer may go to the old host.
 const FLAGS: u8 = 0x11;
 
-struct Old {
-    ends: Ends,
+struct StaleConnection {
+    ends: ConnectionAddresses,
     /// When the connection's address arrived, and how many tickles have been sent since.
     since: Option<Instant>,
     tickles: usize,
 }
 
 /// Tickles `connections` on a separate thread, as long as `wanted` has a strong reference.
-pub fn start(connections: Vec<Ends>, wanted: Weak<()>) -> io::Result<()> {
+pub fn start(connections: Vec<ConnectionAddresses>, wanted: Weak<()>) -> io::Result<()> {
     if connections.is_empty() {
         return Ok(());
     }
@@ -49,15 +49,15 @@ pub fn start(connections: Vec<Ends>, wanted: Weak<()>) -> io::Result<()> {
     std::thread::Builder::new().name("tickle".into()).spawn(body).map(drop)
 }
 
-fn run(mut connections: Vec<Ends>, wanted: &Weak<()>) -> io::Result<()> {
+fn run(mut connections: Vec<ConnectionAddresses>, wanted: &Weak<()>) -> io::Result<()> {
     connections.sort_unstable();
-    let mut all: Vec<Old> =
-        connections.into_iter().map(|ends| Old { ends, since: None, tickles: 0 }).collect();
+    let mut all: Vec<StaleConnection> =
+        connections.into_iter().map(|ends| StaleConnection { ends, since: None, tickles: 0 }).collect();
     let began = Instant::now();
-    while !all.is_empty() && wanted.strong_count() > 0 && began.elapsed() < ADDRESS_WAIT {
+    while !all.is_empty() && wanted.strong_count() > 0 && began.elapsed() < ADDRESS_TIMEOUT {
         for of_address in all.chunk_by_mut(|a, b| a.ends.0.ip() == b.ends.0.ip()) {
             let Some(first) = of_address.first() else { continue };
-            let due = TIMES_MS.get(first.tickles).map(|&ms| Duration::from_millis(ms));
+            let due = TICKLE_SCHEDULE_MS.get(first.tickles).map(|&ms| Duration::from_millis(ms));
             if first.since.zip(due).is_some_and(|(since, due)| since.elapsed() < due) {
                 continue;
             }
@@ -71,8 +71,8 @@ fn run(mut connections: Vec<Ends>, wanted: &Weak<()>) -> io::Result<()> {
                 old.tickles += 1;
             }
         }
-        all.retain(|old| old.tickles < TIMES_MS.len());
-        std::thread::sleep((began.elapsed() / 10).clamp(LOOK.0, LOOK.1));
+        all.retain(|old| old.tickles < TICKLE_SCHEDULE_MS.len());
+        std::thread::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1));
     }
     Ok(())
 }
@@ -90,7 +90,7 @@ fn from(mut local: SocketAddr) -> io::Result<Option<OwnedFd>> {
 }
 
 /// Builds a TCP header with both sequence numbers set to 0 (RFC 9293 3.1).
-fn segment((local, peer): Ends) -> [u8; HEADER_BYTES] {
+fn segment((local, peer): ConnectionAddresses) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[0..2].copy_from_slice(&local.port().to_be_bytes());
     header[2..4].copy_from_slice(&peer.port().to_be_bytes());

@@ -1,69 +1,69 @@
 //! The node's iSCSI initiator: its sessions, their disks, and automatic logins at startup.
 
-mod kept;
+mod auto_login;
+mod session_store;
 mod sessions;
-mod startup;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use base::{Life, Root, lock};
+use base::{NodeIncarnation, Root, lock};
 use control::Failure;
-use initiator_adm::startup::{Login, Place};
+use initiator_adm::startup::{LoginParams, RecordSessionKey};
 use initiator_engine::Initiator as Engine;
-use initiator_engine::api::{Connect, DiskView, Error, PathView, SessionView, Sid};
+use initiator_engine::api::{ConnectParams, DiskView, InitiatorError, PathView, SessionView, Sid};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::attachments;
-use super::context::Context;
+use super::context::NodeContext;
+use super::control_request::{ControlRequest, answer, done};
 use super::metrics::{Labels, counter, gauge};
-use super::part::{Configuration, Part};
-use super::question::{Question, answer, done};
-use super::status::{Problems, SessionLine, Status};
-use sessions::Sessions;
-use startup::{Startup, Wanted};
+use super::status::{DaemonStatus, Problems, SessionSummary};
+use super::subsystem::{EnablingConfig, Subsystem};
+use auto_login::{AutoLogin, DesiredSession};
+use sessions::SessionManager;
 
 /// The file with the initiator name. The initiator needs it in order to run.
-const NAME: &str = "/etc/iscsi/initiatorname.iscsi";
+const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 
 /// The subsystem that runs the initiator.
 pub struct Initiator;
 
 /// The running initiator, if there is one.
 #[derive(Default)]
-pub struct Running {
-    parts: OnceLock<(Arc<Sessions>, Startup)>,
+pub struct RunningInitiator {
+    parts: OnceLock<(Arc<SessionManager>, AutoLogin)>,
     /// Errors from the records of automatic sessions.
     problems: Mutex<Vec<String>>,
 }
 
-impl Running {
-    fn sessions(&self) -> Option<&Sessions> {
+impl RunningInitiator {
+    fn sessions(&self) -> Option<&SessionManager> {
         self.parts.get().map(|(sessions, _)| &**sessions)
     }
 
-    fn startup(&self) -> Option<&Startup> {
+    fn startup(&self) -> Option<&AutoLogin> {
         self.parts.get().map(|(_, startup)| startup)
     }
 
     /// Returns the engine, or the reason why it is not running.
     pub fn engine(&self) -> Result<&Engine, String> {
         self.sessions()
-            .map(Sessions::engine)
+            .map(SessionManager::engine)
             .ok_or_else(|| format!("the initiator does not run here: {}, and send plinthd SIGHUP", advice()))
     }
 
     /// Whether any automatic session is still on its first login attempt.
     pub fn is_coming_up(&self) -> bool {
-        self.startup().is_some_and(Startup::is_new)
+        self.startup().is_some_and(AutoLogin::is_new)
     }
 
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
-    pub fn give_up(&self, last: &Life) -> Result<(), String> {
+    pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), String> {
         if let Some(startup) = self.startup() {
             startup.want(Vec::new());
         }
@@ -80,9 +80,9 @@ impl Running {
     }
 
     /// The sessions that their records mark as automatic, and those that existed when the previous daemon exited.
-    fn automatic_sessions(&self, root: &Root) -> Vec<Wanted> {
+    fn automatic_sessions(&self, root: &Root) -> Vec<DesiredSession> {
         let mut problems = Vec::new();
-        let kept = self.sessions().map(Sessions::kept).unwrap_or_default();
+        let kept = self.sessions().map(SessionManager::kept).unwrap_or_default();
         let records = initiator_adm::startup::wanted(root, &kept).unwrap_or_else(|e| {
             problems.push(format!("start-up: the records cannot be read: {e}"));
             Vec::new()
@@ -93,8 +93,9 @@ impl Running {
             match record.logins {
                 Ok(logins) => wanted.extend(logins.into_iter().map(|login| {
                     // Restore a session that existed before, even if the target has another session.
-                    let was_there = Place::of(&login.connect).is_some_and(|place| kept.contains(&place));
-                    Wanted { login, leading: leading && !was_there }
+                    let was_there =
+                        RecordSessionKey::of(&login.connect).is_some_and(|place| kept.contains(&place));
+                    DesiredSession { login, leading: leading && !was_there }
                 })),
                 Err(e) => problems.push(format!("start-up: {}: {e}", record.record)),
             }
@@ -107,13 +108,13 @@ impl Running {
     }
 
     fn views(&self) -> (Vec<SessionView>, Vec<DiskView>) {
-        let Some(engine) = self.sessions().map(Sessions::engine) else { return Default::default() };
+        let Some(engine) = self.sessions().map(SessionManager::engine) else { return Default::default() };
         (engine.sessions().unwrap_or_default(), engine.disks().unwrap_or_default())
     }
 }
 
 fn advice() -> String {
-    format!("name it in {NAME} (InitiatorName=..., `iscsi-iname` makes one)")
+    format!("name it in {INITIATOR_NAME_FILE} (InitiatorName=..., `iscsi-iname` makes one)")
 }
 
 #[derive(Deserialize)]
@@ -124,47 +125,47 @@ struct Session {
 }
 
 /// Converts an engine error to a control socket failure.
-fn refusal(error: &Error) -> Failure {
+fn refusal(error: &InitiatorError) -> Failure {
     let kind = serde_json::to_value(error.kind).ok();
     let kind = kind.as_ref().and_then(|k| k.as_str()).unwrap_or("other");
     Failure::new(kind, error.message.clone())
 }
 
-impl Part for Initiator {
+impl Subsystem for Initiator {
     fn name(&self) -> &'static str {
         "initiator"
     }
 
-    fn configuration(&self) -> Option<Configuration> {
-        let is_there = |root: &Root| root.join(NAME).exists();
-        Some(Configuration { about: "The iSCSI initiator", is_there, advice: advice() })
+    fn configuration(&self) -> Option<EnablingConfig> {
+        let is_there = |root: &Root| root.join(INITIATOR_NAME_FILE).exists();
+        Some(EnablingConfig { about: "The iSCSI initiator", is_there, advice: advice() })
     }
 
     fn is_vital(&self) -> bool {
         true
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        let running = context.state::<Running>();
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        let running = context.state::<RunningInitiator>();
         if running.parts.get().is_some() {
             return Ok(());
         }
         let attached =
             attachments::attached(context).context("the initiator starts after attached devices")?;
-        let sessions = Sessions::start(context, attached).context("the initiator cannot be started")?;
+        let sessions = SessionManager::start(context, attached).context("the initiator cannot be started")?;
         let login = Arc::clone(&sessions);
-        let startup = Startup::start(move |wanted| login.login_at_start(wanted))?;
+        let startup = AutoLogin::start(move |wanted| login.login_at_start(wanted))?;
         // This cannot fail, because nothing else sets it.
         let _ = running.parts.set((sessions, startup));
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        context.state::<Running>().parts.get().is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        context.state::<RunningInitiator>().parts.get().is_some()
     }
 
-    fn read_files(&self, context: &Context) {
-        context.state::<Running>().log_in_again(&context.root, true);
+    fn read_files(&self, context: &NodeContext) {
+        context.state::<RunningInitiator>().log_in_again(&context.root, true);
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -175,14 +176,18 @@ impl Part for Initiator {
         &["iscsi.sessions", "iscsi.disks"]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        let running = context.state::<Running>();
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
+        let running = context.state::<RunningInitiator>();
         let engine = running.engine().map_err(|why| Failure::new("no_engine", why))?;
         let Some(sessions) = running.sessions() else { return Err(question.unknown()) };
         let result = match question.op {
-            "iscsi.discover" => engine.discover(&question.body::<Connect>()?).map(answer),
+            "iscsi.discover" => engine.discover(&question.body::<ConnectParams>()?).map(answer),
             "iscsi.login" => {
-                let login: Login = question.body()?;
+                let login: LoginParams = question.body()?;
                 // Cancel any pending automatic login. Otherwise, it could log in again after a manual login and logout.
                 running.startup().inspect(|startup| startup.forget(&login.connect));
                 sessions.login(&login).map(answer)
@@ -199,21 +204,21 @@ impl Part for Initiator {
         result.map_err(|e| refusal(&e))?
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        let running = context.state::<Running>();
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        let running = context.state::<RunningInitiator>();
         let (sessions, disks) = running.views();
         problems.lost.extend(sessions::degraded(&sessions, &disks));
         problems.missing.extend(lock(&running.problems).iter().cloned());
-        problems.missing.extend(running.startup().map(Startup::missing).unwrap_or_default());
-        problems.missing.extend(running.sessions().and_then(Sessions::forgotten));
+        problems.missing.extend(running.startup().map(AutoLogin::missing).unwrap_or_default());
+        problems.missing.extend(running.sessions().and_then(SessionManager::forgotten));
         status.sessions = sessions.iter().map(line_of).collect();
         status.disks = disks;
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (sessions, disks) = context.state::<Running>().views();
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (sessions, disks) = context.state::<RunningInitiator>().views();
         let up = sessions.iter().map(|s| {
-            let SessionLine { target, portal, sid, .. } = line_of(s);
+            let SessionSummary { target, portal, sid, .. } = line_of(s);
             let labels = vec![("target", target), ("portal", portal), ("session", sid.to_string())];
             (labels, i64::from(s.is_logged_in()))
         });
@@ -228,8 +233,8 @@ impl Part for Initiator {
         counter(&mut encoder, "initiator_path_failures", help, failed)
     }
 
-    fn quiesce(&self, context: &Context) {
-        if let Some(startup) = context.state::<Running>().startup() {
+    fn quiesce(&self, context: &NodeContext) {
+        if let Some(startup) = context.state::<RunningInitiator>().startup() {
             startup.stop();
         }
     }
@@ -238,8 +243,8 @@ impl Part for Initiator {
         "the initiator's sessions".into()
     }
 
-    fn stop(&self, context: &Context, limit: Duration) {
-        if let Some(sessions) = context.state::<Running>().sessions() {
+    fn stop(&self, context: &NodeContext, limit: Duration) {
+        if let Some(sessions) = context.state::<RunningInitiator>().sessions() {
             sessions.stop(limit);
         }
     }
@@ -249,8 +254,8 @@ fn labels_of(device: &str, path: &PathView) -> Labels {
     vec![("device", device.to_owned()), ("portal", path.portal.clone()), ("session", path.sid.to_string())]
 }
 
-fn line_of(s: &SessionView) -> SessionLine {
-    SessionLine {
+fn line_of(s: &SessionView) -> SessionSummary {
+    SessionSummary {
         sid: s.sid,
         target: s.connect.target.clone().unwrap_or_default(),
         portal: format!("{}:{}", s.current_host, s.current_port),

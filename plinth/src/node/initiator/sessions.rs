@@ -12,40 +12,40 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use attach::Attachment;
-use base::{Life, Root, lock};
+use base::{NodeIncarnation, Root, lock};
 use block::Registry;
-use initiator_adm::startup::{Login, Place};
-use initiator_engine::api::{Connect, DiskView, Error, ErrorKind, SessionView, Sid};
-use initiator_engine::{Change, Initiator};
+use initiator_adm::startup::{LoginParams, RecordSessionKey};
+use initiator_engine::api::{ConnectParams, DiskView, InitiatorError, InitiatorErrorKind, SessionView, Sid};
+use initiator_engine::{DiskChange, Initiator};
 use serde::Serialize;
 
-use super::kept::Kept;
-use super::startup::Wanted;
-use crate::node::attachments::{self, Attached};
-use crate::node::context::{Context, names_of};
+use super::auto_login::DesiredSession;
+use super::session_store::SessionStore;
+use crate::node::attachments::{self, AttachmentManager};
+use crate::node::context::{NodeContext, names_of};
 use crate::node::membership::Membership;
 use crate::node::target;
 
 /// The capacity of the disk event queue. If an event is dropped, the next login or rescan finds the disk.
-const NEWS_MAX: usize = 4096;
+const DISK_EVENTS_MAX: usize = 4096;
 
 /// The timeout for the final flush before a logout. `iscsiadm`'s timeout for the whole logout is only slightly longer.
-const FLUSH_MAX: Duration = Duration::from_secs(5);
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initiator engine, with the state that connects its disks to the rest of the node.
-pub struct Sessions {
+pub struct SessionManager {
     initiator: Initiator,
-    kept: Kept,
+    kept: SessionStore,
     root: Root,
     registry: Arc<Registry>,
-    attached: Arc<Attached>,
+    attached: Arc<AttachmentManager>,
     /// The target, whose LUNs may be backed by disks of these sessions.
-    target: Arc<target::Running>,
-    mounts: Arc<gfs2_fs::Mounts>,
+    target: Arc<target::RunningTarget>,
+    mounts: Arc<gfs2_fs::MountManager>,
     /// Provides the incarnation with which sessions log in.
     membership: Arc<Membership>,
     /// The disk policy of each session.
-    policies: Mutex<BTreeMap<Key, DiskPolicy>>,
+    policies: Mutex<BTreeMap<SessionKey, DiskPolicy>>,
     /// Set at shutdown, after which disk events are ignored.
     stopping: AtomicBool,
 }
@@ -68,15 +68,15 @@ impl Default for DiskPolicy {
 }
 
 /// Identifies a session by its target, portal, iface and qualifier.
-type Key = (Option<String>, String, u16, String, u16);
+type SessionKey = (Option<String>, String, u16, String, u16);
 
-fn key(c: &Connect) -> Key {
+fn key(c: &ConnectParams) -> SessionKey {
     (c.target.clone(), c.host.clone(), c.port, c.iface.clone(), c.qualifier)
 }
 
 /// The reply to a login request.
 #[derive(Debug, Serialize)]
-pub struct LoggedIn {
+pub struct LoginReply {
     /// The session ID.
     pub sid: Sid,
     /// The block devices of the session's disks.
@@ -85,24 +85,27 @@ pub struct LoggedIn {
     pub problems: Vec<String>,
 }
 
-impl Sessions {
+impl SessionManager {
     /// Starts the engine on the node's reactor.
-    pub fn start(context: &Context, attached: Arc<Attached>) -> std::io::Result<Arc<Sessions>> {
-        let (tell, news) = sync_channel(NEWS_MAX);
+    pub fn start(
+        context: &NodeContext,
+        attached: Arc<AttachmentManager>,
+    ) -> std::io::Result<Arc<SessionManager>> {
+        let (tell, news) = sync_channel(DISK_EVENTS_MAX);
         let membership = context.state::<Membership>();
         let hears = Arc::clone(&membership);
         let registry = Arc::clone(&context.registry);
         let mut initiator = Initiator::start(&context.home, registry, move |change| match change {
             // Handle this directly, so that it does not queue behind disks that are being attached.
-            Change::Fenced { life } => {
+            DiskChange::Fenced { life } => {
                 hears.refused(&life);
             }
             change => report(&tell, change),
         })?;
         initiator.remember(&context.root).map_err(std::io::Error::other)?;
-        let sessions = Arc::new(Sessions {
+        let sessions = Arc::new(SessionManager {
             initiator,
-            kept: Kept::open(&context.root),
+            kept: SessionStore::open(&context.root),
             root: context.root.clone(),
             registry: Arc::clone(&context.registry),
             attached,
@@ -117,12 +120,12 @@ impl Sessions {
         Ok(sessions)
     }
 
-    fn policies(&self) -> MutexGuard<'_, BTreeMap<Key, DiskPolicy>> {
+    fn policies(&self) -> MutexGuard<'_, BTreeMap<SessionKey, DiskPolicy>> {
         lock(&self.policies)
     }
 
     /// The sessions that the next daemon will restore.
-    pub fn kept(&self) -> Vec<Place> {
+    pub fn kept(&self) -> Vec<RecordSessionKey> {
         self.kept.places()
     }
 
@@ -137,18 +140,18 @@ impl Sessions {
     }
 
     /// Logs in. If the record requests it, the session's disks are attached before this returns.
-    pub fn login(&self, login: &Login) -> Result<LoggedIn, Error> {
-        let Login { connect, attach, scan } = login;
+    pub fn login(&self, login: &LoginParams) -> Result<LoginReply, InitiatorError> {
+        let LoginParams { connect, attach, scan } = login;
         let policy = DiskPolicy { attach: *attach, scan: *scan, attached: BTreeSet::new() };
         let before = self.policies().insert(key(connect), policy);
         let sid = self.initiator.login_as(connect, self.membership.for_session()?).inspect_err(|e| {
             // The existing session keeps its policy.
-            if let Some(before) = before.filter(|_| e.kind == ErrorKind::SessionExists) {
+            if let Some(before) = before.filter(|_| e.kind == InitiatorErrorKind::SessionExists) {
                 self.policies().insert(key(connect), before);
             }
         })?;
         self.kept.add(connect);
-        let mut done = LoggedIn { sid, attached: Vec::new(), problems: Vec::new() };
+        let mut done = LoginReply { sid, attached: Vec::new(), problems: Vec::new() };
         for disk in self.disks_of(sid)? {
             match self.offer(&disk.device, sid) {
                 Some(Ok(attachment)) => done.attached.push(attachment),
@@ -160,13 +163,13 @@ impl Sessions {
     }
 
     /// Performs an automatic login at node startup.
-    pub fn login_at_start(&self, wanted: &Wanted) -> Result<(), Error> {
+    pub fn login_at_start(&self, wanted: &DesiredSession) -> Result<(), InitiatorError> {
         let target = &wanted.login.connect.target;
         if wanted.leading && self.initiator.sessions()?.iter().any(|s| s.connect.target == *target) {
             return Ok(());
         }
         // The record may have been changed or deleted since the last attempt.
-        let place = Place::of(&wanted.login.connect);
+        let place = RecordSessionKey::of(&wanted.login.connect);
         let login = match place.as_ref().map(|place| place.read(&self.root)) {
             Some(Ok(None)) => {
                 self.kept.remove(&wanted.login.connect);
@@ -177,7 +180,9 @@ impl Sessions {
                 return Ok(());
             }
             Some(Ok(Some(login))) => login,
-            Some(Err(fault)) => return Err(Error { kind: ErrorKind::Other, message: fault.message }),
+            Some(Err(fault)) => {
+                return Err(InitiatorError { kind: InitiatorErrorKind::Other, message: fault.message });
+            }
             None => wanted.login.clone(),
         };
         for problem in self.login(&login)?.problems {
@@ -186,14 +191,14 @@ impl Sessions {
         Ok(())
     }
 
-    fn disks_of(&self, sid: Sid) -> Result<Vec<DiskView>, Error> {
+    fn disks_of(&self, sid: Sid) -> Result<Vec<DiskView>, InitiatorError> {
         let mut disks = self.initiator.disks()?;
         disks.retain(|d| d.paths.iter().any(|p| p.sid == sid));
         Ok(disks)
     }
 
     /// Scans a session for new LUNs. If the record requests it, they are attached before this returns.
-    pub fn rescan(&self, sid: Sid) -> Result<(), Error> {
+    pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
         self.initiator.rescan(sid)?;
         let policy = self.policy_of(sid);
         for disk in self.disks_of(sid)?.iter().filter(|d| !policy.attached.contains(&d.device)) {
@@ -205,12 +210,17 @@ impl Sessions {
     }
 
     /// Offers a new disk to the LUNs and attachments that are waiting for it, and attaches it if the policy says so.
-    fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, attachments::Error>> {
+    fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, attachments::AttachmentError>> {
         let policy = self.policy_of(sid);
         self.give(device, sid, policy.attach && policy.scan)
     }
 
-    fn give(&self, device: &str, sid: Sid, attach: bool) -> Option<Result<Attachment, attachments::Error>> {
+    fn give(
+        &self,
+        device: &str,
+        sid: Sid,
+        attach: bool,
+    ) -> Option<Result<Attachment, attachments::AttachmentError>> {
         self.target.came(&names_of(&self.registry, device));
         let attached = match self.attached.came(device) {
             Some(resumed) => Some(Ok(resumed)),
@@ -225,7 +235,7 @@ impl Sessions {
     }
 
     /// Logs out. Unless `force` is set, this fails if a disk that would lose its last path is in use.
-    pub fn logout(&self, sid: Sid, force: bool) -> Result<(), Error> {
+    pub fn logout(&self, sid: Sid, force: bool) -> Result<(), InitiatorError> {
         let session = self.initiator.sessions()?.into_iter().find(|s| s.sid == sid);
         // Find the disks that have no path through another session.
         let mut last = self.disks_of(sid)?;
@@ -236,12 +246,12 @@ impl Sessions {
         let mut attached = self.attached.list();
         attached.retain(|a| last.iter().any(|d| d.device == a.name));
         let is_up = session.as_ref().is_some_and(SessionView::is_logged_in);
-        let answering = if is_up { self.attached.flush(&attached, FLUSH_MAX) } else { Vec::new() };
+        let answering = if is_up { self.attached.flush(&attached, FINAL_FLUSH_TIMEOUT) } else { Vec::new() };
         for a in &attached {
             if let Err(e) = self.detach_for_logout(a, answering.contains(&a.name), force) {
                 // The disk was opened just now. Reattach the disks that were already detached.
                 attached.iter().for_each(|a| self.attached.restore(a));
-                return Err(Error { kind: ErrorKind::Busy, message: e.to_string() });
+                return Err(InitiatorError { kind: InitiatorErrorKind::Busy, message: e.to_string() });
             }
         }
         self.initiator.logout(sid)?;
@@ -261,7 +271,7 @@ impl Sessions {
         a: &Attachment,
         answers: bool,
         force: bool,
-    ) -> Result<(), attachments::Error> {
+    ) -> Result<(), attachments::AttachmentError> {
         if !answers {
             tracing::warn!("detaching by force: {} does not answer", a.name);
         } else {
@@ -277,20 +287,23 @@ impl Sessions {
         Ok(())
     }
 
-    fn refuse_used(&self, disks: &[DiskView]) -> Result<(), Error> {
+    fn refuse_used(&self, disks: &[DiskView]) -> Result<(), InitiatorError> {
         for device in disks.iter().map(|d| &d.device) {
             let names = names_of(&self.registry, device);
             let unit = self.target.users(&names).into_iter().chain(self.mounts.users(&names)).next();
             let by = self.attached.in_use(device).or_else(|| unit.map(|u| format!("is used by {u}")));
             if let Some(by) = by {
-                return Err(Error { kind: ErrorKind::Busy, message: format!("{device} {by}") });
+                return Err(InitiatorError {
+                    kind: InitiatorErrorKind::Busy,
+                    message: format!("{device} {by}"),
+                });
             }
         }
         Ok(())
     }
 
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
-    pub fn give_up(&self, last: &Life) -> Result<(), String> {
+    pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), String> {
         self.kept.clear();
         let ended = self.initiator.end_lives(last).map_err(|e| e.to_string())?;
         self.attached.detach_lost()?;
@@ -312,16 +325,16 @@ impl Sessions {
         }
     }
 
-    fn follow_one(&self, change: Change) {
+    fn follow_one(&self, change: DiskChange) {
         match change {
-            Change::Came { device, sid } => {
+            DiskChange::Came { device, sid } => {
                 if let Some(Err(e)) = self.offer(&device, sid) {
                     tracing::error!("{device} is not attached: {e}");
                 }
             }
             // A failure is logged, and keeps the node from reporting that it has released everything.
-            Change::Went { fenced: true, .. } => drop(self.attached.detach_lost()),
-            Change::Went { device, fenced: false } => {
+            DiskChange::Went { fenced: true, .. } => drop(self.attached.detach_lost()),
+            DiskChange::Went { device, fenced: false } => {
                 // A different disk may appear under the same name.
                 for policy in self.policies().values_mut() {
                     policy.attached.remove(&device);
@@ -329,7 +342,7 @@ impl Sessions {
                 self.went(&device);
             }
             // Already handled in the engine's callback.
-            Change::Fenced { .. } => {}
+            DiskChange::Fenced { .. } => {}
         }
     }
 
@@ -369,13 +382,13 @@ pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
     lost.chain(paths).collect()
 }
 
-fn report(tell: &SyncSender<Change>, change: Change) {
+fn report(tell: &SyncSender<DiskChange>, change: DiskChange) {
     if let Err(e) = tell.try_send(change) {
         tracing::error!("news of a disk are lost: {e}");
     }
 }
 
-fn follow(sessions: &Weak<Sessions>, news: &Receiver<Change>) {
+fn follow(sessions: &Weak<SessionManager>, news: &Receiver<DiskChange>) {
     while let Ok(change) = news.recv() {
         let Some(sessions) = sessions.upgrade() else { return };
         if !sessions.stopping.load(Ordering::Acquire) {

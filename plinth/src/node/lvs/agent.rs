@@ -4,53 +4,57 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::Root;
-use ha_agents::{BuiltIn, Call, Code, Outcome, Started};
+use ha_agents::{AgentCall, AgentOutcome, BuiltInAgent, OcfCode, StartMarker};
 use ha_conf::rm::Operation;
 use lvs_engine::Engine;
 
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub struct Agent {
+pub struct LvsAgent {
     pub root: Root,
     /// Returns the load balancer engine, or `None` if it has not started yet.
     pub engine: Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>,
 }
 
-impl Agent {
+impl LvsAgent {
     /// Waits until the director is running and, if `is_wanted` is set, until it is ready.
-    fn wait(&self, call: &Call, is_wanted: bool) -> Result<(), Outcome> {
+    fn wait(&self, call: &AgentCall, is_wanted: bool) -> Result<(), AgentOutcome> {
         let (began, limit) = (Instant::now(), Duration::from_millis(call.timeout_ms));
         while began.elapsed() < limit {
             if let Some(engine) = (self.engine)() {
                 if let Some(why) = engine.unfit() {
-                    return Err(Outcome::because(Code::Error, &why));
+                    return Err(AgentOutcome::because(OcfCode::Error, &why));
                 }
                 if !is_wanted || engine.is_ready() {
                     return Ok(());
                 }
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        Err(Outcome::because(Code::Error, "the connections of the other directors have not come in time"))
+        Err(AgentOutcome::because(
+            OcfCode::Error,
+            "the connections of the other directors have not come in time",
+        ))
     }
 }
 
-impl BuiltIn for Agent {
+impl BuiltInAgent for LvsAgent {
     fn serves(&self, agent: &str) -> bool {
         agent == "ocf:plinth:LVS"
     }
 
-    fn run(&self, call: &Call) -> Outcome {
-        let started = Started::of(&self.root, call);
+    fn run(&self, call: &AgentCall) -> AgentOutcome {
+        let started = StartMarker::of(&self.root, call);
         let done = match call.operation {
             Operation::Start => self.wait(call, true).and_then(|()| started.set(true)),
             Operation::Stop => started.set(false),
             Operation::Monitor if started.is() => self.wait(call, false),
-            Operation::Monitor => Err(Outcome::of(Code::NotRunning)),
-            _ => {
-                Err(Outcome::because(Code::Unimplemented, "it is started, watched and stopped, and no more"))
-            }
+            Operation::Monitor => Err(AgentOutcome::of(OcfCode::NotRunning)),
+            _ => Err(AgentOutcome::because(
+                OcfCode::Unimplemented,
+                "it is started, watched and stopped, and no more",
+            )),
         };
-        done.err().unwrap_or(Outcome::of(Code::Ok))
+        done.err().unwrap_or(AgentOutcome::of(OcfCode::Ok))
     }
 }

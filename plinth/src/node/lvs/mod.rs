@@ -1,82 +1,82 @@
 //! The load balancer (lvs_engine). It runs on every node, but is idle until it has a service or a configuration file.
 
 mod agent;
-mod figures;
-mod neighbours;
+mod environment;
+mod metrics;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use control::Failure;
-use ha_agents::BuiltIn;
+use ha_agents::BuiltInAgent;
 use lvs_engine::Engine;
 use lvs_engine::api::op;
-use lvs_model::api::{Change, op as ipvsadm};
+use lvs_model::api::{TableChange, op as ipvsadm};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::context::Context;
-use super::part::Part;
-use super::question::{Question, answer, done};
-use super::status::{Problems, Status};
+use super::context::NodeContext;
+use super::control_request::{ControlRequest, answer, done};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
 
 /// The maximum number of load balancer problems in the node's status.
 const PROBLEMS_MAX: usize = 10;
 
-const SERVICES_A_LINE: usize = 16;
+const SERVICES_PER_LINE: usize = 16;
 
 /// The subsystem that runs the load balancer.
 pub struct Lvs;
 
 /// Exports some of the load balancer's metrics under the names of node_exporter's ip_vs collector.
-pub struct AsIpvs;
+pub struct IpvsCompatMetrics;
 
 #[derive(Default)]
-struct Slot {
+struct LvsState {
     engine: OnceLock<Arc<Engine>>,
     /// Set by the first `read_files`, which is skipped because the engine read the files at startup. Later calls come from
     /// SIGHUP.
     has_read: OnceLock<()>,
 }
 
-fn engine(context: &Context) -> Option<Arc<Engine>> {
-    context.state::<Slot>().engine.get().cloned()
+fn engine(context: &NodeContext) -> Option<Arc<Engine>> {
+    context.state::<LvsState>().engine.get().cloned()
 }
 
 /// Creates the agent `ocf:plinth:LVS`.
-pub fn agent(context: &Arc<Context>) -> Arc<dyn BuiltIn> {
+pub fn agent(context: &Arc<NodeContext>) -> Arc<dyn BuiltInAgent> {
     let weak = Arc::downgrade(context);
     let engine = Box::new(move || engine(&*weak.upgrade()?));
-    Arc::new(agent::Agent { root: context.root.clone(), engine })
+    Arc::new(agent::LvsAgent { root: context.root.clone(), engine })
 }
 
 /// Sends the services in chunks, because a large table does not fit in one line.
-fn tell(services: &[impl serde::Serialize], question: &mut Question<'_>) {
-    services.chunks(SERVICES_A_LINE).for_each(|piece| question.tell(piece));
+fn tell(services: &[impl serde::Serialize], question: &mut ControlRequest<'_>) {
+    services.chunks(SERVICES_PER_LINE).for_each(|piece| question.tell(piece));
 }
 
 fn refused(why: String) -> Failure {
     Failure::new("other", why)
 }
 
-impl Part for Lvs {
+impl Subsystem for Lvs {
     fn name(&self) -> &'static str {
         "load balancer"
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        let start = || Engine::start(&context.root, Arc::new(neighbours::Neighbours::of(context)));
-        context.state::<Slot>().engine.get_or_init(start);
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        let start = || Engine::start(&context.root, Arc::new(environment::DirectorEnvironment::of(context)));
+        context.state::<LvsState>().engine.get_or_init(start);
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
+    fn is_running(&self, context: &NodeContext) -> bool {
         engine(context).is_some()
     }
 
-    fn read_files(&self, context: &Context) {
-        if context.state::<Slot>().has_read.set(()).is_err()
+    fn read_files(&self, context: &NodeContext) {
+        if context.state::<LvsState>().has_read.set(()).is_err()
             && let Some(Err(why)) = engine(context).map(|engine| engine.reload())
         {
             tracing::error!("lvs: {why}");
@@ -91,11 +91,15 @@ impl Part for Lvs {
         &[op::STATUS, op::EXPLAIN, ipvsadm::TABLE, ipvsadm::CONNECTIONS]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let engine =
             engine(context).ok_or_else(|| refused("the load balancer has not started yet".into()))?;
         match question.op {
-            ipvsadm::CHANGE => answer(engine.change(&question.body::<Vec<Change>>()?)),
+            ipvsadm::CHANGE => answer(engine.change(&question.body::<Vec<TableChange>>()?)),
             ipvsadm::TABLE => {
                 let mut table = engine.table(question.body()?).map_err(refused)?;
                 tell(&std::mem::take(&mut table.services), question);
@@ -119,7 +123,7 @@ impl Part for Lvs {
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(director) = engine(context).map(|engine| engine.glance()) else { return };
         problems
             .lost
@@ -138,29 +142,29 @@ impl Part for Lvs {
         "plinth_lvs"
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        engine(context).map_or(Ok(()), |engine| figures::own(&engine.glance(), &mut encoder))
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        engine(context).map_or(Ok(()), |engine| metrics::own(&engine.glance(), &mut encoder))
     }
 
-    fn hand_over(&self, context: &Context) {
+    fn hand_over(&self, context: &NodeContext) {
         engine(context).iter().for_each(|engine| engine.hand_over());
     }
 
-    fn stop(&self, context: &Context, limit: Duration) {
+    fn stop(&self, context: &NodeContext, limit: Duration) {
         engine(context).iter().for_each(|engine| engine.stop(limit));
     }
 }
 
-impl Part for AsIpvs {
+impl Subsystem for IpvsCompatMetrics {
     fn name(&self) -> &'static str {
         "load balancer's metrics"
     }
 
-    fn start(&self, _: &Arc<Context>) -> anyhow::Result<()> {
+    fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
+    fn is_running(&self, context: &NodeContext) -> bool {
         Lvs.is_running(context)
     }
 
@@ -168,9 +172,9 @@ impl Part for AsIpvs {
         "node_ipvs"
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        engine(context).map_or(Ok(()), |engine| figures::as_ipvs(&engine.glance(), &mut encoder))
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        engine(context).map_or(Ok(()), |engine| metrics::as_ipvs(&engine.glance(), &mut encoder))
     }
 
-    fn stop(&self, _: &Context, _: Duration) {}
+    fn stop(&self, _: &NodeContext, _: Duration) {}
 }

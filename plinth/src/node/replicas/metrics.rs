@@ -3,7 +3,7 @@
 use std::fmt;
 
 use prometheus_client::encoding::DescriptorEncoder;
-use replicator_engine::api::{Resource, Volume};
+use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState, Role};
 
 use crate::node::metrics::{Labels, counter, gauge};
@@ -12,21 +12,21 @@ type Row<T> = (Labels, T);
 
 /// One row per device, with the value that `figure` returns.
 fn rows<'a, T>(
-    all: &'a [Resource],
-    figure: impl Fn(&Volume) -> Option<T> + 'a,
+    all: &'a [ResourceStatus],
+    figure: impl Fn(&VolumeStatus) -> Option<T> + 'a,
 ) -> impl Iterator<Item = Row<T>> + 'a {
     let volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.filter_map(move |(r, v)| Some((device(r, v), figure(v)?)))
 }
 
-fn device(resource: &Resource, volume: &Volume) -> Labels {
+fn device(resource: &ResourceStatus, volume: &VolumeStatus) -> Labels {
     vec![("device", volume.device.clone()), ("resource", resource.name.clone())]
 }
 
 /// One row per device, with its current state as a label and the value 1.
 fn state<'a>(
-    all: &'a [Resource],
-    word: impl Fn(&Volume) -> &'static str + 'a,
+    all: &'a [ResourceStatus],
+    word: impl Fn(&VolumeStatus) -> &'static str + 'a,
 ) -> impl Iterator<Item = Row<i64>> + 'a {
     let volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.map(move |(r, v)| {
@@ -37,26 +37,26 @@ fn state<'a>(
 }
 
 /// Writes all replica metrics.
-pub fn write(all: &[Resource], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let connected = |v: &Volume| Some(i64::from(v.state.connection >= ConnectionState::Connected));
+pub fn write(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let connected = |v: &VolumeStatus| Some(i64::from(v.state.connection >= ConnectionState::Connected));
     gauge(to, "replica_connected", "Whether the device's peer is there", rows(all, connected))?;
-    let primary = |v: &Volume| Some(i64::from(v.state.role == Role::Primary));
+    let primary = |v: &VolumeStatus| Some(i64::from(v.state.role == Role::Primary));
     gauge(to, "replica_primary", "Whether the device is written to on this node", rows(all, primary))?;
-    let whole = |v: &Volume| Some(i64::from(v.state.disk == DiskState::UpToDate));
+    let whole = |v: &VolumeStatus| Some(i64::from(v.state.disk == DiskState::UpToDate));
     gauge(to, "replica_up_to_date", "Whether this node's disk has all of the data", rows(all, whole))?;
-    let suspended = |v: &Volume| Some(i64::from(v.waits()));
+    let suspended = |v: &VolumeStatus| Some(i64::from(v.waits()));
     gauge(to, "replica_suspended", "Whether requests to the device wait", rows(all, suspended))?;
-    let word = |v: &Volume| v.state.connection.word();
+    let word = |v: &VolumeStatus| v.state.connection.word();
     gauge(to, "replica_connection_state", "1 for the state that the connection is in", state(all, word))?;
-    let word = |v: &Volume| v.state.disk.word();
+    let word = |v: &VolumeStatus| v.state.disk.word();
     gauge(to, "replica_disk_state", "1 for the state that this node's disk is in", state(all, word))?;
-    let word = |v: &Volume| v.state.peer_disk.word();
+    let word = |v: &VolumeStatus| v.state.peer_disk.word();
     gauge(to, "replica_peer_disk_state", "1 for the state that the peer's disk is in", state(all, word))?;
-    let behind = |v: &Volume| v.out_of_sync_bytes.map(|bytes| bytes as i64);
+    let behind = |v: &VolumeStatus| v.out_of_sync_bytes.map(|bytes| bytes as i64);
     gauge(to, "replica_out_of_sync_bytes", "Bytes that may differ from the peer's", rows(all, behind))?;
-    let ratio = |v: &Volume| v.progress.map(|p| p.ratio());
+    let ratio = |v: &VolumeStatus| v.progress.map(|p| p.ratio());
     gauge(to, "replica_sync_ratio", "How far a resync or verify is, from 0 to 1", rows(all, ratio))?;
-    let speed = |v: &Volume| v.progress.map(|p| p.bytes_per_second);
+    let speed = |v: &VolumeStatus| v.progress.map(|p| p.bytes_per_second);
     gauge(to, "replica_sync_bytes_per_second", "How fast it is", rows(all, speed))?;
     counters(all, to)?;
     let pending = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).flat_map(|(r, v)| {
@@ -71,8 +71,8 @@ pub fn write(all: &[Resource], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
     gauge(to, "replica_pending_requests", "Requests under way, by whom they wait for", pending)
 }
 
-fn counters(all: &[Resource], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    type Figure = fn(&Volume) -> u64;
+fn counters(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    type Figure = fn(&VolumeStatus) -> u64;
     let figures: [(&str, &str, Figure); 6] = [
         ("replica_sent_bytes", "Data sent to the peer", |v| v.done.sent_bytes),
         ("replica_received_bytes", "Data that came from the peer", |v| v.done.received_bytes),

@@ -10,25 +10,25 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use base::root::ROOT_VARIABLE;
 use base::{Root, lock};
-use clvm_engine::Stacked;
+use clvm_engine::ReplicatedDevice;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
-use replicator_conf::Address;
-use replicator_conf::request::{Action, Answer, OPERATION, Request};
+use replicator_conf::HostAddress;
+use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
 use replicator_ctl::handler;
-use replicator_engine::api::{self, News, Resource, Since};
-use replicator_engine::{Caller, Journal, Kept, Replicator};
+use replicator_engine::api::{self, EventBatch, EventsRequest, ResourceStatus};
+use replicator_engine::{CallingProcess, ConfigJournal, PersistedConfig, Replicator};
 use replicator_wire::{ConnectionState, DiskState, Role};
 use serde_json::Value;
 use service::program::Program;
 
-use super::context::{Context, names_of};
-use super::part::{Configuration, Part};
-use super::question::{Question, answer};
-use super::status::{Problems, Status};
-use super::users;
+use super::context::{NodeContext, names_of};
+use super::control_request::{ControlRequest, answer};
+use super::device_users;
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::{EnablingConfig, Subsystem};
 use super::{attachments, target};
-use cluster::Watch;
+use cluster::ClusterWorkerHandle;
 
 mod backlog;
 mod cluster;
@@ -41,27 +41,27 @@ mod proc;
 pub struct Replicas;
 
 /// The directory for divergence snapshots, which hold the data discarded after a split brain.
-const KEPT_FOLDER: &str = "/var/lib/plinth/kept";
+const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
 /// The directory that records each disk's revision, which is used to detect a rollback.
 const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
 /// DRBD's configuration files. Even without one, an earlier daemon may have left resources.
 const CONFIGURATION: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
 /// How long a demotion waits for the device's users to close it.
-const HOLDERS: Duration = Duration::from_secs(3);
+const DEMOTE_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many trailing bytes of a failed handler's output are logged.
-const SAID_BYTES_MAX: usize = 500;
+const HANDLER_OUTPUT_BYTES_MAX: usize = 500;
 /// The timeout for a handler.
-const HANDLER_LIMIT: Duration = Duration::from_secs(600);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
-struct Running {
+struct RunningReplicator {
     replicator: Option<Arc<Replicator>>,
-    watch: Option<Watch>,
+    watch: Option<ClusterWorkerHandle>,
     problems: Vec<String>,
-    journal: Journal,
+    journal: ConfigJournal,
 }
 
-type State = Mutex<Running>;
+type ReplicasState = Mutex<RunningReplicator>;
 
 /// Runs a drbd.conf handler for a device through `drbdadm HANDLER minor-N`, as the kernel does.
 fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
@@ -71,18 +71,18 @@ fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
         // This resolves to the running program, even if a package upgrade has replaced its file.
         path: Path::new("/proc/self/exe"),
         arguments: &arguments,
-        variables: &[(ROOT_VARIABLE, root.dir().as_os_str()), (handler::ASKS, name.as_ref())],
+        variables: &[(ROOT_VARIABLE, root.dir().as_os_str()), (handler::NODE_CALLER_VARIABLE, name.as_ref())],
         input: "",
-        limit: HANDLER_LIMIT,
+        limit: HANDLER_TIMEOUT,
         output_bytes_max: 1 << 20,
     };
     match program.run() {
         Ok(done) => {
-            let said = done.last(SAID_BYTES_MAX);
-            if done.status.code() == Some(handler::NOT_RUN) {
+            let said = done.last(HANDLER_OUTPUT_BYTES_MAX);
+            if done.status.code() == Some(handler::EXIT_HANDLER_NOT_RUN) {
                 tracing::warn!(
                     "block drbd{minor}: no {name} handler is run: {}",
-                    ha_conf::agent::plain(said.trim())
+                    ha_conf::fence_agent::plain(said.trim())
                 );
                 // A handler that could not run does not veto a resync, but has not fenced or unfenced anything either.
                 return Some(i32::from(!name.starts_with("before-resync")));
@@ -90,7 +90,7 @@ fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
             if !done.status.success() && !said.trim().is_empty() {
                 tracing::info!(
                     "block drbd{minor}: {name} helper said: {}",
-                    ha_conf::agent::plain(said.trim())
+                    ha_conf::fence_agent::plain(said.trim())
                 );
             }
             done.status.code()
@@ -103,8 +103,8 @@ fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
 }
 
 /// The minor to which a request attaches a disk, if it is an attach request.
-fn attached_minor(request: &Request) -> Option<u32> {
-    if let Request::Attach { minor, .. } = request { Some(*minor) } else { None }
+fn attached_minor(request: &ReplicatorRequest) -> Option<u32> {
+    if let ReplicatorRequest::Attach { minor, .. } = request { Some(*minor) } else { None }
 }
 
 fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
@@ -112,10 +112,14 @@ fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
 }
 
 /// Rejects a demotion if the device is still in use, after a short wait for transient users to close it.
-fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> Option<Answer> {
+fn held_open(
+    context: &NodeContext,
+    replicator: &Replicator,
+    request: &ReplicatorRequest,
+) -> Option<ReplicatorReply> {
     let minors: Vec<u32> = match request {
-        Request::Device { minor, action: Action::Secondary } => vec![*minor],
-        Request::Down { resource } => minors_of(replicator, resource),
+        ReplicatorRequest::Device { minor, action: DeviceAction::Secondary } => vec![*minor],
+        ReplicatorRequest::Down { resource } => minors_of(replicator, resource),
         _ => return None,
     };
     let all = replicator.view()?;
@@ -125,26 +129,26 @@ fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> O
     };
     let holder = |minor: &u32| {
         let name = format!("/dev/drbd{minor}");
-        let unit = users::of(context, &name).into_iter().next();
+        let unit = device_users::of(context, &name).into_iter().next();
         let attached = attachments::attached(context).and_then(|attached| attached.in_use(&name));
         let by = attached.or_else(|| unit.map(|unit| format!("is used by {unit}")))?;
         Some((*minor, format!("{name} {by}")))
     };
-    let end = Instant::now() + HOLDERS;
+    let end = Instant::now() + DEMOTE_CLOSE_TIMEOUT;
     loop {
         let (minor, by) = minors.iter().filter(|minor| is_primary(**minor)).find_map(holder)?;
         if Instant::now() >= end {
             let complaint =
                 format!("{minor}: State change failed: (-12) Device is held open by someone\n{by}\n");
-            return Some(Answer { code: 11, said: String::new(), complaint, absent: false });
+            return Some(ReplicatorReply { code: 11, said: String::new(), complaint, absent: false });
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// The names of the replicated devices whose backing disk is `name`.
-pub fn on(context: &Context, name: &str) -> Vec<String> {
-    let replicator = lock(&context.state::<State>()).replicator.clone();
+pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
+    let replicator = lock(&context.state::<ReplicasState>()).replicator.clone();
     let kept = replicator.map(|replicator| replicator.kept()).unwrap_or_default();
     let volumes = kept.resources().flat_map(|(resource, _)| kept.volumes(resource));
     let on_it = volumes.filter(|volume| volume.disk.is_some_and(|(disk, ..)| disk == name));
@@ -152,12 +156,12 @@ pub fn on(context: &Context, name: &str) -> Vec<String> {
 }
 
 /// All replicated devices, for the PV scan.
-pub fn stacked(context: &Context) -> Vec<Stacked> {
-    let replicator = lock(&context.state::<State>()).replicator.clone();
+pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
+    let replicator = lock(&context.state::<ReplicasState>()).replicator.clone();
     let kept = match replicator {
         Some(replicator) => replicator.kept(),
         // The previous daemon's devices are about to be restored.
-        None => Kept::load(&context.root).ok().flatten().unwrap_or_default(),
+        None => PersistedConfig::load(&context.root).ok().flatten().unwrap_or_default(),
     };
     let one = |minor: u32| {
         let passed_over = if kept.is_primary(minor) {
@@ -166,9 +170,9 @@ pub fn stacked(context: &Context) -> Vec<Stacked> {
         } else {
             Some("it is in the secondary role, and cannot be read here".to_owned())
         };
-        Stacked {
+        ReplicatedDevice {
             name: format!("/dev/drbd{minor}"),
-            below: kept.below(minor).into_iter().flat_map(super::users::spellings).collect(),
+            below: kept.below(minor).into_iter().flat_map(super::device_users::spellings).collect(),
             passed_over,
         }
     };
@@ -176,8 +180,8 @@ pub fn stacked(context: &Context) -> Vec<Stacked> {
 }
 
 /// Detaches the block devices of a resource that is being taken down. They are not in use.
-fn let_go(context: &Context, replicator: &Replicator, request: &Request) {
-    let Request::Down { resource } = request else { return };
+fn let_go(context: &NodeContext, replicator: &Replicator, request: &ReplicatorRequest) {
+    let ReplicatorRequest::Down { resource } = request else { return };
     for minor in minors_of(replicator, resource) {
         let name = format!("/dev/drbd{minor}");
         let attached = attachments::attached(context).filter(|a| a.list().iter().any(|one| one.name == name));
@@ -188,19 +192,19 @@ fn let_go(context: &Context, replicator: &Replicator, request: &Request) {
 }
 
 /// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
-fn came(context: &Context, replicator: &Replicator, minor: u32) {
+fn came(context: &NodeContext, replicator: &Replicator, minor: u32) {
     let kept = replicator.kept_versions().map(|kept| kept.versions).unwrap_or_default();
-    let is_readable = |version: &api::KeptVersion| version.disk.is_some() || version.is_cut_off;
+    let is_readable = |version: &api::DivergenceSnapshot| version.disk.is_some() || version.is_cut_off;
     let versions = kept.into_iter().filter(is_readable).map(|version| version.device);
     for name in iter::once(format!("/dev/drbd{minor}")).chain(versions) {
-        context.state::<target::Running>().came(&names_of(&context.registry, &name));
+        context.state::<target::RunningTarget>().came(&names_of(&context.registry, &name));
         if let Some(attached) = attachments::attached(context) {
             attached.came(&name);
         }
     }
 }
 
-impl Running {
+impl RunningReplicator {
     fn save(&mut self, root: &Root) {
         let Some(replicator) = &self.replicator else { return };
         let mut change = replicator.with_kept(|kept| self.journal.change_to(kept));
@@ -218,12 +222,16 @@ impl Running {
 }
 
 /// The replicator, if it is running.
-pub fn replicator(context: &Context) -> Option<Arc<Replicator>> {
-    lock(&context.state::<State>()).replicator.clone()
+pub fn replicator(context: &NodeContext) -> Option<Arc<Replicator>> {
+    lock(&context.state::<ReplicasState>()).replicator.clone()
 }
 
 /// Performs a request from the process `pid`.
-pub fn call(context: &Arc<Context>, request: &Request, pid: i32) -> Result<Answer, Failure> {
+pub fn call(
+    context: &Arc<NodeContext>,
+    request: &ReplicatorRequest,
+    pid: i32,
+) -> Result<ReplicatorReply, Failure> {
     // Start the replicator on demand, even if there is no configuration file yet.
     Replicas.start(context).map_err(|e| Failure::new("replicator", format!("{e:#}")))?;
     let replicator =
@@ -231,34 +239,37 @@ pub fn call(context: &Arc<Context>, request: &Request, pid: i32) -> Result<Answe
     // The state is not locked here, so other requests are served in the meantime.
     let answered = held_open(context, &replicator, request).unwrap_or_else(|| {
         let_go(context, &replicator, request);
-        let suspends =
-            matches!(request, Request::Device { action: Action::SuspendIo | Action::ResumeIo, .. });
-        replicator.call_by(request, &if suspends { Caller::of(pid) } else { Caller::default() })
+        let suspends = matches!(
+            request,
+            ReplicatorRequest::Device { action: DeviceAction::SuspendIo | DeviceAction::ResumeIo, .. }
+        );
+        replicator
+            .call_by(request, &if suspends { CallingProcess::of(pid) } else { CallingProcess::default() })
     });
-    lock(&context.state::<State>()).save(&context.root);
+    lock(&context.state::<ReplicasState>()).save(&context.root);
     if let Some(minor) = attached_minor(request).filter(|_| answered.code == 0) {
         came(context, &replicator, minor);
     }
     Ok(answered)
 }
 
-fn link(context: &Context) -> Option<Arc<cluster::Link>> {
-    lock(&context.state::<State>()).watch.as_ref().map(|watch| Arc::clone(&watch.link))
+fn link(context: &NodeContext) -> Option<Arc<cluster::ReplicaClusterLink>> {
+    lock(&context.state::<ReplicasState>()).watch.as_ref().map(|watch| Arc::clone(&watch.link))
 }
 
 /// Whether a resource's peer has been identified as a node of this cluster.
-pub fn is_of_cluster(context: &Context, resource: &str, peer: &Address) -> bool {
+pub fn is_of_cluster(context: &NodeContext, resource: &str, peer: &HostAddress) -> bool {
     link(context).is_some_and(|link| link.knows(resource, peer))
 }
 
 /// Requests the cluster's verdict before promoting a disconnected secondary, just as a primary does after losing its peer.
-pub fn claim(context: &Context, resource: &str) {
+pub fn claim(context: &NodeContext, resource: &str) {
     link(context).iter().for_each(|link| link.claim(resource));
 }
 
 /// Handles read-only requests. A node without a replicator has no resources.
-fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure> {
-    let replicator = lock(&context.state::<State>()).replicator.clone();
+fn look(context: &NodeContext, question: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    let replicator = lock(&context.state::<ReplicasState>()).replicator.clone();
     let slow = || Failure::new("replicator", "the replicator does not answer in time");
     match question.op {
         api::VIEW => {
@@ -266,12 +277,12 @@ fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure
             answer(view.ok_or_else(slow)?)
         }
         api::CONFIGURATION => answer(replicator.map(|r| r.kept()).unwrap_or_default()),
-        api::KEPT => {
-            let kept = replicator.map_or(Ok(api::KeptVersions::default()), |r| r.kept_versions());
+        api::LIST_SNAPSHOTS => {
+            let kept = replicator.map_or(Ok(api::DivergenceSnapshots::default()), |r| r.kept_versions());
             answer(kept.map_err(|why| Failure::new("replicator", why))?)
         }
         api::DIFF => {
-            let wanted: api::Wanted = question.body()?;
+            let wanted: api::DiffRequest = question.body()?;
             let Some(replicator) = replicator else {
                 return Err(Failure::new(
                     "replicator",
@@ -281,20 +292,20 @@ fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure
             answer(replicator.written(&wanted).map_err(|why| Failure::new("replicator", why))?)
         }
         _ => {
-            let Since { next, wait_ms } = question.body()?;
+            let EventsRequest { next, wait_ms } = question.body()?;
             let Some(next) = next else {
                 return answer(
-                    replicator.map_or(Some(News::default()), |r| r.begin_news()).ok_or_else(slow)?,
+                    replicator.map_or(Some(EventBatch::default()), |r| r.begin_news()).ok_or_else(slow)?,
                 );
             };
             // Keep only the event log, so that a waiting listener does not delay the replicator's shutdown.
             let log = replicator.map(|r| r.news());
-            let limit = Duration::from_millis(wait_ms).min(api::PATIENCE);
+            let limit = Duration::from_millis(wait_ms).min(api::EVENTS_POLL_TIMEOUT);
             match log {
                 Some(log) => answer(log.read(next, limit)),
                 None => {
                     std::thread::sleep(limit.min(Duration::from_secs(1)));
-                    answer(News { next: 0, anew: next > 0, events: Vec::new() })
+                    answer(EventBatch { next: 0, anew: next > 0, events: Vec::new() })
                 }
             }
         }
@@ -302,9 +313,9 @@ fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure
 }
 
 /// Deletes a divergence snapshot, unless it is in use.
-fn drop_version(context: &Context, id: u32) -> Result<Value, Failure> {
+fn drop_version(context: &NodeContext, id: u32) -> Result<Value, Failure> {
     let wrong = |why| Failure::new("replicator", why);
-    let replicator = lock(&context.state::<State>()).replicator.clone();
+    let replicator = lock(&context.state::<ReplicasState>()).replicator.clone();
     let replicator = replicator.ok_or_else(|| wrong("this node keeps no versions".to_owned()))?;
     let versions = replicator.kept_versions().map_err(wrong)?.versions;
     if let Some(version) = versions.iter().find(|version| version.id == id) {
@@ -316,7 +327,7 @@ fn drop_version(context: &Context, id: u32) -> Result<Value, Failure> {
                 format!("{name} is attached; `plinth detach {name}` comes first"),
             ));
         }
-        if let Some(unit) = users::of(context, name).into_iter().next() {
+        if let Some(unit) = device_users::of(context, name).into_iter().next() {
             return Err(Failure::new(Failure::BUSY, format!("{name} is used by {unit}")));
         }
     }
@@ -324,7 +335,7 @@ fn drop_version(context: &Context, id: u32) -> Result<Value, Failure> {
 }
 
 /// A one-line summary of a resource.
-fn line(resource: &Resource) -> String {
+fn line(resource: &ResourceStatus) -> String {
     let states = resource.volumes.iter().map(|v| format!("{} {}", v.device, v.state.disk));
     let states: Vec<String> = states.collect();
     let connection = resource.volumes.first().map_or(resource.connection_state(), |v| v.state.connection);
@@ -332,9 +343,9 @@ fn line(resource: &Resource) -> String {
 }
 
 /// What is wrong with a resource, and the command that repairs it.
-fn problem(resource: &Resource) -> String {
+fn problem(resource: &ResourceStatus) -> String {
     let name = &resource.name;
-    let any = |is: fn(&api::Volume) -> bool| resource.volumes.iter().any(is);
+    let any = |is: fn(&api::VolumeStatus) -> bool| resource.volumes.iter().any(is);
     let advice = if any(|volume| volume.disk_stalled_seconds.is_some()) {
         format!("has a disk that does not answer: check the disk, or run `drbdadm detach --force {name}`")
     } else if any(|volume| volume.state.disk == DiskState::Diskless) {
@@ -349,28 +360,29 @@ fn problem(resource: &Resource) -> String {
     format!("{name} {advice}; `plinth replica explain {name}` has the details")
 }
 
-impl Part for Replicas {
+impl Subsystem for Replicas {
     fn name(&self) -> &'static str {
         "replicator"
     }
 
-    fn configuration(&self) -> Option<Configuration> {
-        Some(Configuration {
+    fn configuration(&self) -> Option<EnablingConfig> {
+        Some(EnablingConfig {
             about: "Replicated devices, as DRBD has them",
             is_there: |root| {
-                CONFIGURATION.iter().any(|file| root.join(file).exists()) || root.join(Kept::FILE).exists()
+                CONFIGURATION.iter().any(|file| root.join(file).exists())
+                    || root.join(PersistedConfig::FILE).exists()
             },
             advice: "write /etc/drbd.conf".to_owned(),
         })
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        let state = context.state::<State>();
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        let state = context.state::<ReplicasState>();
         let mut running = lock(&state);
         if running.replicator.is_some() {
             return Ok(());
         }
-        let mut watch = Watch::new(&context.root, context.state());
+        let mut watch = ClusterWorkerHandle::new(&context.root, context.state());
         let link = Arc::clone(&watch.link);
         let mut minors = Vec::new();
         let root = context.root.clone();
@@ -379,11 +391,11 @@ impl Part for Replicas {
         let replicator = Arc::new(replicator.context("the replicator cannot be started")?);
         watch.start(context, &replicator).context("nobody listens to the cluster")?;
         running.watch = Some(watch);
-        replicator.keep_in(context.root.join(KEPT_FOLDER));
+        replicator.keep_in(context.root.join(DIVERGENCE_SNAPSHOT_DIR));
         replicator
             .record_revisions_in(context.root.join(REVISIONS_DIRECTORY))
             .context("cannot start the thread that records revisions")?;
-        match Kept::load(&context.root) {
+        match PersistedConfig::load(&context.root) {
             Ok(None) => {}
             Ok(Some(found)) => {
                 running.problems = replicator.restore(&found);
@@ -395,7 +407,7 @@ impl Part for Replicas {
         let of = Arc::downgrade(context);
         let keep = move || {
             if let Some(context) = of.upgrade() {
-                lock(&context.state::<State>()).save(&context.root);
+                lock(&context.state::<ReplicasState>()).save(&context.root);
             }
         };
         if let Err(e) = replicator.follow_peers(keep) {
@@ -412,21 +424,33 @@ impl Part for Replicas {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
-        lock(&context.state::<State>()).replicator.is_some()
+    fn is_running(&self, context: &NodeContext) -> bool {
+        lock(&context.state::<ReplicasState>()).replicator.is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[OPERATION, api::VIEW, api::EVENTS, api::CONFIGURATION, api::DIFF, api::KEPT, api::DROP]
+        &[
+            OPERATION,
+            api::VIEW,
+            api::EVENTS,
+            api::CONFIGURATION,
+            api::DIFF,
+            api::LIST_SNAPSHOTS,
+            api::DROP_SNAPSHOT,
+        ]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[api::VIEW, api::EVENTS, api::DIFF, api::KEPT]
+        &[api::VIEW, api::EVENTS, api::DIFF, api::LIST_SNAPSHOTS]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        if question.op == api::DROP {
-            let api::Drop { id } = question.body()?;
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
+        if question.op == api::DROP_SNAPSHOT {
+            let api::DropSnapshotRequest { id } = question.body()?;
             return drop_version(context, id);
         }
         if question.op != OPERATION {
@@ -435,8 +459,8 @@ impl Part for Replicas {
         answer(call(context, &question.body()?, question.pid)?)
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        let state = context.state::<State>();
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        let state = context.state::<ReplicasState>();
         let (replicator, lost) = {
             let running = lock(&state);
             (running.replicator.clone(), running.problems.clone())
@@ -451,15 +475,15 @@ impl Part for Replicas {
         problems.missing.extend(unwell.map(problem));
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let state = context.state::<State>();
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let state = context.state::<ReplicasState>();
         let replicator = lock(&state).replicator.clone();
         let all = replicator.and_then(|r| r.view()).unwrap_or_default();
         metrics::write(&all, &mut encoder)
     }
 
-    fn stop(&self, context: &Context, limit: Duration) {
-        let state = context.state::<State>();
+    fn stop(&self, context: &NodeContext, limit: Duration) {
+        let state = context.state::<ReplicasState>();
         let (watch, replicator) = {
             let mut running = lock(&state);
             if let Err(e) = running.journal.close(&context.root) {
@@ -468,7 +492,7 @@ impl Part for Replicas {
             (running.watch.take(), running.replicator.take())
         };
         // Stop the watch first, because it needs the replicator to demote the clustered devices.
-        watch.into_iter().for_each(Watch::stop);
+        watch.into_iter().for_each(ClusterWorkerHandle::stop);
         if let Some(replicator) = replicator {
             replicator.stand_down(limit / 2);
         }

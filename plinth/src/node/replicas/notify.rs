@@ -10,10 +10,10 @@ use attach::Attachment;
 use replicator_engine::Replicator;
 
 use super::backlog::Backlog;
-use crate::node::context::Context;
+use crate::node::context::NodeContext;
 use crate::node::{attachments, target};
 
-/// An event on a device. See [`replicator_engine::cluster::Happened`].
+/// An event on a device. See [`replicator_engine::cluster::ReplicaEvent`].
 #[derive(PartialEq)]
 pub enum DeviceEvent {
     Appeared { minor: u32 },
@@ -23,16 +23,19 @@ pub enum DeviceEvent {
 }
 
 /// Starts the thread.
-pub fn start(context: Weak<Context>, replicator: Arc<Replicator>) -> std::io::Result<Backlog<DeviceEvent>> {
+pub fn start(
+    context: Weak<NodeContext>,
+    replicator: Arc<Replicator>,
+) -> std::io::Result<Backlog<DeviceEvent>> {
     // The attachments of closed devices, so that they can be restored.
     let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
     Backlog::start("replica-users", move |event| {
         let Some(context) = context.upgrade() else { return };
         match event {
             DeviceEvent::Appeared { minor } => super::came(&context, &replicator, minor),
-            DeviceEvent::Changed(device) => context.state::<target::Running>().follow(&device),
+            DeviceEvent::Changed(device) => context.state::<target::RunningTarget>().follow(&device),
             DeviceEvent::Opened(device) => {
-                context.state::<target::Running>().renew(&device);
+                context.state::<target::RunningTarget>().renew(&device);
                 if let (Some(gone), Some(attached)) =
                     (detached.remove(&device), attachments::attached(&context))
                 {

@@ -6,29 +6,29 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use base::{Epoch, Incarnation, Life, NodeId, Root, lock};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation, Root, lock};
 use ha_conf::ClusterConf;
-use ha_node::group::News;
-use ha_stream::{Card, Cipher, Terms};
-use replicator_conf::Address;
+use ha_node::group::GroupEvent;
+use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
+use replicator_conf::HostAddress;
 
 use crate::node::membership::Membership;
 
 /// Maps the peers of resources to cluster nodes.
-pub struct Peers {
+pub struct PeerResolver {
     root: Root,
     membership: Arc<Membership>,
     /// The last peer address and node found for each resource.
-    known: Mutex<BTreeMap<String, (Address, NodeId)>>,
+    known: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
     /// The latest incarnation of each node that has ended.
-    ended: Mutex<BTreeMap<NodeId, Life>>,
+    ended: Mutex<BTreeMap<NodeId, NodeIncarnation>>,
     /// The peers outside this cluster for which a warning has been logged.
-    strangers: Mutex<BTreeMap<String, Address>>,
+    strangers: Mutex<BTreeMap<String, HostAddress>>,
 }
 
-impl Peers {
-    pub fn new(root: &Root, membership: Arc<Membership>) -> Peers {
-        Peers {
+impl PeerResolver {
+    pub fn new(root: &Root, membership: Arc<Membership>) -> PeerResolver {
+        PeerResolver {
             root: root.clone(),
             membership,
             known: Mutex::default(),
@@ -40,7 +40,7 @@ impl Peers {
     /// Returns the node that is a resource's peer, and whether it was newly found. `None` if the peer is not in this cluster, or
     /// there is no cluster. Fails if that cannot be determined, because a name service outage must not result in an unencrypted
     /// connection.
-    pub fn find(&self, resource: &str, peer: &Address) -> Result<Option<(NodeId, bool)>, String> {
+    pub fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<(NodeId, bool)>, String> {
         if !ha_engine::is_configured(&self.root) {
             return Ok(None);
         }
@@ -65,8 +65,8 @@ impl Peers {
         Ok(Some((node, before != Some(node))))
     }
 
-    /// Whether [`Peers::find`] has found a node at this address.
-    pub fn knows(&self, resource: &str, peer: &Address) -> bool {
+    /// Whether [`PeerResolver::find`] has found a node at this address.
+    pub fn knows(&self, resource: &str, peer: &HostAddress) -> bool {
         lock(&self.known).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
@@ -76,7 +76,7 @@ impl Peers {
     }
 
     /// Warns once about a peer outside the cluster, because the administrator may have meant a cluster node.
-    fn is_stranger(&self, resource: &str, peer: &Address) {
+    fn is_stranger(&self, resource: &str, peer: &HostAddress) {
         if lock(&self.strangers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
             return;
         }
@@ -89,7 +89,7 @@ impl Peers {
     }
 
     /// Finds the node whose name in cluster.conf matches the host name in drbd.conf, with or without its domain.
-    fn named(&self, conf: &ClusterConf, resource: &str, at: &Address) -> Option<NodeId> {
+    fn named(&self, conf: &ClusterConf, resource: &str, at: &HostAddress) -> Option<NodeId> {
         let [names, others] = replicator_ctl::host_names(&self.root, resource, at);
         let node = names.iter().find_map(|name| conf.node_of_host(name))?;
         // Reject an ambiguous match: `db` may be this cluster's db.north, while its replica is on db.south.
@@ -99,7 +99,12 @@ impl Peers {
     }
 
     /// The handshake terms for a resource's connection to `peer`.
-    pub fn terms(&self, resource: &str, local: &Address, peer: NodeId) -> Result<Terms, String> {
+    pub fn terms(
+        &self,
+        resource: &str,
+        local: &HostAddress,
+        peer: NodeId,
+    ) -> Result<HandshakeParams, String> {
         let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
         let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
         let evicted =
@@ -113,16 +118,21 @@ impl Peers {
                 let node = found?.ok_or_else(|| {
                     format!("{local}: cluster.conf names the peer, and no node with this address: add this node to it")
                 })?;
-                Life { cluster: conf.name.clone(), node, incarnation: Incarnation(0), epoch: Epoch(0) }
+                NodeIncarnation {
+                    cluster: conf.name.clone(),
+                    node,
+                    incarnation: Incarnation(0),
+                    epoch: Epoch(0),
+                }
             }
         };
         let name = |id| {
             let node = conf.nodes.iter().find(|node| node.id == id);
             node.map_or_else(|| format!("node {id}"), |node| node.name.clone())
         };
-        Ok(Terms {
+        Ok(HandshakeParams {
             key,
-            own: Card { name: name(life.node), life },
+            own: NodeIdentity { name: name(life.node), life },
             peer: (peer, name(peer)),
             ended: self.ended(peer),
             ciphers: Cipher::of_this_machine().to_vec(),
@@ -157,26 +167,26 @@ impl Peers {
     }
 
     /// The latest incarnation of a node that has ended.
-    pub fn ended(&self, node: NodeId) -> Option<Life> {
+    pub fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
         lock(&self.ended).get(&node).cloned()
     }
 
     /// Records the ended incarnations that a cluster event implies.
-    pub fn hear(&self, news: &News) {
+    pub fn hear(&self, news: &GroupEvent) {
         match news {
-            News::Harmless(life) => self.is_over(life.clone()),
+            GroupEvent::Harmless(life) => self.is_over(life.clone()),
             // If a node joins as a new incarnation, all of its earlier ones have ended.
-            News::Members(members) => members.joined.iter().for_each(|life| {
+            GroupEvent::Members(members) => members.joined.iter().for_each(|life| {
                 let incarnation = Incarnation(life.incarnation.0.saturating_sub(1));
-                self.is_over(Life { incarnation, epoch: Epoch(u64::MAX), ..life.clone() });
+                self.is_over(NodeIncarnation { incarnation, epoch: Epoch(u64::MAX), ..life.clone() });
             }),
             _ => {}
         }
     }
 
-    fn is_over(&self, life: Life) {
+    fn is_over(&self, life: NodeIncarnation) {
         let mut ended = lock(&self.ended);
-        let is_later = |old: &Life| (old.incarnation, old.epoch) < (life.incarnation, life.epoch);
+        let is_later = |old: &NodeIncarnation| (old.incarnation, old.epoch) < (life.incarnation, life.epoch);
         if ended.get(&life.node).is_none_or(is_later) {
             ended.insert(life.node, life);
         }
@@ -184,7 +194,7 @@ impl Peers {
 }
 
 /// Finds the node with a name that resolves to this address.
-fn at_address(conf: &ClusterConf, at: &Address) -> Result<Option<NodeId>, String> {
+fn at_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<NodeId>, String> {
     let Ok(ip) = at.ip.parse::<IpAddr>() else { return Ok(None) };
     let mut unknown = None;
     for node in &conf.nodes {
@@ -208,16 +218,16 @@ fn at_address(conf: &ClusterConf, at: &Address) -> Result<Option<NodeId>, String
 
 #[cfg(test)]
 mod tests {
-    use ha_node::group::Members;
+    use ha_node::group::GroupMembers;
 
     use super::*;
 
-    fn peers(root: &Root) -> Peers {
-        Peers::new(root, Arc::default())
+    fn peers(root: &Root) -> PeerResolver {
+        PeerResolver::new(root, Arc::default())
     }
 
-    fn address(ip: &str) -> Address {
-        Address { family: replicator_conf::Family::Ipv4, ip: ip.into(), port: 7789 }
+    fn address(ip: &str) -> HostAddress {
+        HostAddress { family: replicator_conf::TransportFamily::Ipv4, ip: ip.into(), port: 7789 }
     }
 
     fn write(root: &Root, file: &str, text: &[u8]) {
@@ -234,7 +244,7 @@ mod tests {
             node(0),
             node(1)
         );
-        write(root, ha_engine::CONFIGURATION, text.as_bytes());
+        write(root, ha_engine::CONF_PATH, text.as_bytes());
     }
 
     const DRBD_CONF: &str = "resource r0 { device minor 0; disk /dev/null; meta-disk internal;\n\
@@ -249,7 +259,7 @@ mod tests {
         assert_eq!(peers.find("r0", &peer), Ok(None), "no cluster");
         configure(&root, ["127.0.0.8", "127.0.0.9"]);
         assert_eq!(peers.find("r0", &peer), Ok(None), "a cluster.conf without a key");
-        write(&root, ha_engine::KEY, &[7; 32]);
+        write(&root, ha_engine::KEY_PATH, &[7; 32]);
         assert_eq!(peers.find("r0", &peer), Ok(None), "a peer outside");
         configure(&root, ["alice.north", "Bob.example.com"]);
         assert_eq!(peers.find("r0", &peer), Ok(Some((NodeId(2), true))), "the same name with a domain");
@@ -258,7 +268,7 @@ mod tests {
         let terms = peers.terms("r0", &local, NodeId(2)).unwrap();
         assert_eq!((terms.own.to_string(), terms.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
         assert_eq!((terms.key.0, terms.ended), ([7; 32], None));
-        write(&root, ha_engine::KEY, &[8; 32]);
+        write(&root, ha_engine::KEY_PATH, &[8; 32]);
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
         // The administrator's permission applies to one node, until that node encrypts.
         write(&root, "/etc/cluster/bob.plain", b"");
@@ -276,9 +286,9 @@ mod tests {
         peers.membership.begin(&"c/1/4/12".parse().unwrap());
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().own.to_string(), "alice (c/1/4/12)");
         // A broken file must not result in an unencrypted connection.
-        write(&root, ha_engine::KEY, &[8; 31]);
+        write(&root, ha_engine::KEY_PATH, &[8; 31]);
         assert!(peers.terms("r0", &local, NodeId(2)).is_err());
-        write(&root, ha_engine::CONFIGURATION, b"<cluster");
+        write(&root, ha_engine::CONF_PATH, b"<cluster");
         assert!(peers.find("r0", &peer).is_err());
     }
 
@@ -288,10 +298,10 @@ mod tests {
         let peers = peers(&Root::new(folder.path()));
         let over =
             |text: &str| lock(&peers.ended).get(&NodeId(2)).map(ToString::to_string).as_deref() == Some(text);
-        peers.hear(&News::Harmless("c/2/4/9".parse().unwrap()));
+        peers.hear(&GroupEvent::Harmless("c/2/4/9".parse().unwrap()));
         assert!(over("c/2/4/9"));
         let joined = vec!["c/2/5/12".parse().unwrap()];
-        peers.hear(&News::Members(Members {
+        peers.hear(&GroupEvent::Members(GroupMembers {
             place: 1,
             all: vec![NodeId(2)],
             joined,
@@ -299,7 +309,7 @@ mod tests {
             feared: vec![],
         }));
         assert!(over(&format!("c/2/4/{}", u64::MAX)));
-        peers.hear(&News::Harmless("c/2/4/11".parse().unwrap()));
+        peers.hear(&GroupEvent::Harmless("c/2/4/11".parse().unwrap()));
         assert!(!over("c/2/4/11"), "an earlier one changes nothing");
     }
 }

@@ -13,8 +13,8 @@ use replicator_engine::{Replicator, show};
 /// The file's path, relative to the root. Programs can use its directory in place of /proc (`node_exporter --path.procfs`).
 pub const FILE: &str = "/run/plinth/proc/drbd";
 /// The maximum age of the counters while devices are busy, and while they are idle. State changes appear immediately.
-const BUSY: Duration = Duration::from_secs(1);
-const IDLE: Duration = Duration::from_secs(5);
+const BUSY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after an update, for each byte of the file: about 2 ms for each device.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 
@@ -28,7 +28,7 @@ pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
         loop {
             let next = news.next();
             let Some(text) = text(&replicator) else { break };
-            let limit = if text == last { IDLE } else { BUSY };
+            let limit = if text == last { IDLE_REFRESH_INTERVAL } else { BUSY_REFRESH_INTERVAL };
             if text != last {
                 match write(&path, &text) {
                     Ok(()) => last = text,
@@ -36,7 +36,9 @@ pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
                 }
             }
             // The cost of an update grows with the number of devices, so updates must become less frequent.
-            std::thread::sleep(BUSY.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)));
+            std::thread::sleep(
+                BUSY_REFRESH_INTERVAL.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)),
+            );
             news.read(next, limit);
         }
         // The file may already be gone.

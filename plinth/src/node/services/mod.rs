@@ -2,72 +2,72 @@
 //! subsystems.
 
 mod device_health;
-mod disks;
-mod figures;
+mod disk_wait;
+mod metrics;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use control::Failure;
-use ha_agents::{Agents, BuiltIn};
-use ha_manager::Refused;
-use ha_manager::api::{self, Detach, op};
-use ha_runner::{Runner, Slot};
+use ha_agents::{Agents, BuiltInAgent};
+use ha_manager::RefusedRequest;
+use ha_manager::api::{self, DetachRequest, op};
+use ha_runner::{Runner, RunnerCell};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 use service::notify;
 
-use super::context::Context;
-use super::part::Part;
-use super::question::{Question, answer, done};
-use super::status::{Problems, Status};
+use super::context::NodeContext;
+use super::control_request::{ControlRequest, answer, done};
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
 
 /// The timeout extension that is repeatedly requested from systemd while services stop.
-const EXTENSION: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
 
 /// The subsystem that runs the service manager.
 pub struct Services;
 
 /// The agents that are built into this daemon.
-fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
+fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {
     let mut all = super::ha_target::built_in(context);
     all.push(super::lvs::agent(context));
     all
 }
 
-fn runner(context: &Context) -> Option<Arc<Runner>> {
-    context.state::<Slot>().get().cloned()
+fn runner(context: &NodeContext) -> Option<Arc<Runner>> {
+    context.state::<RunnerCell>().get().cloned()
 }
 
 /// Notices for LUNs whose resources run on this node while their target defers all logins.
-fn deferred_logins(context: &Arc<Context>) -> Vec<String> {
-    let target = context.state::<super::target::Running>().handle();
+fn deferred_logins(context: &Arc<NodeContext>) -> Vec<String> {
+    let target = context.state::<super::target::RunningTarget>().handle();
     if target.is_none_or(|target| target.served().is_empty()) {
         return Vec::new();
     }
-    let units = super::units::keeper(context).report().into_iter().flat_map(|report| report.units);
+    let units = super::lun_state::keeper(context).report().into_iter().flat_map(|report| report.units);
     units
         .filter_map(|unit| Some(format!("{} accepts no logins on this node: {}", unit.name, unit.waits?)))
         .collect()
 }
 
-fn refused(Refused { refusal, words }: Refused) -> Failure {
+fn refused(RefusedRequest { refusal, words }: RefusedRequest) -> Failure {
     Failure::new(refusal.kind(), words)
 }
 
-impl Part for Services {
+impl Subsystem for Services {
     fn name(&self) -> &'static str {
         "services"
     }
 
-    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
-        let state = context.state::<Slot>();
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        let state = context.state::<RunnerCell>();
         if state.get().is_none() && super::cluster::is_configured(&context.root) {
             let weak = Arc::downgrade(context);
             let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
             let agents = Agents::new(&context.root, built_in(context))
-                .waiting_while(disks::are_coming(context))
+                .waiting_while(disk_wait::are_coming(context))
                 .reviewed_by(device_health::review(context));
             let runner = Runner::start(&context.root, cluster, agents, super::ha_target::check)
                 .map_err(anyhow::Error::msg)?;
@@ -76,7 +76,7 @@ impl Part for Services {
         Ok(())
     }
 
-    fn is_running(&self, context: &Context) -> bool {
+    fn is_running(&self, context: &NodeContext) -> bool {
         runner(context).is_some_and(|runner| runner.is_running())
     }
 
@@ -88,7 +88,11 @@ impl Part for Services {
         &[op::STATUS, op::OUTLINE, op::EXPLAIN]
     }
 
-    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+    fn answer(
+        &self,
+        context: &Arc<NodeContext>,
+        question: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let out = || {
             Failure::new(
                 ha_node::api::NOT_JOINED,
@@ -96,7 +100,7 @@ impl Part for Services {
             )
         };
         let runner = runner(context)
-            .filter(|_| super::cluster::seat(context) != super::cluster::Seat::Out)
+            .filter(|_| super::cluster::seat(context) != super::cluster::MembershipStatus::Out)
             .ok_or_else(out)?;
         match question.op {
             op::STATUS => {
@@ -116,17 +120,19 @@ impl Part for Services {
             op::PREVIEW => answer(runner.preview(&question.body()?).map_err(refused)?),
             op::SCORE => answer(runner.score(question.body()?).map_err(refused)?),
             op::DETACH => {
-                runner.detach(question.body::<Detach>()?.wanted);
+                runner.detach(question.body::<DetachRequest>()?.wanted);
                 Ok(done())
             }
             _ => Err(question.unknown()),
         }
     }
 
-    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(runner) = runner(context) else { return };
         problems.lost.extend(runner.problem().map(|why| format!("services are not run: {why}")));
-        let Some(api::Status { services, notices, problems: failed, .. }) = runner.glance() else { return };
+        let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.glance() else {
+            return;
+        };
         problems.lost.extend(failed);
         problems.missing.extend(notices);
         for service in services {
@@ -144,18 +150,18 @@ impl Part for Services {
         "plinth_service"
     }
 
-    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let status = runner(context).and_then(|runner| runner.glance());
-        status.map_or(Ok(()), |status| figures::encode(&status, &mut encoder))
+        status.map_or(Ok(()), |status| metrics::encode(&status, &mut encoder))
     }
 
-    fn hand_over(&self, context: &Context) {
+    fn hand_over(&self, context: &NodeContext) {
         let Some(runner) = runner(context) else { return };
         runner.hand_over(|services| {
             notify::status(&format!("stopping {}", services.join(", ")));
-            notify::extend(EXTENSION);
+            notify::extend(STOP_TIMEOUT_EXTENSION);
         });
     }
 
-    fn stop(&self, _: &Context, _: Duration) {}
+    fn stop(&self, _: &NodeContext, _: Duration) {}
 }

@@ -10,13 +10,13 @@ use testkit::wait::wait_for_state;
 pub const PASSWORD: &str = "correct horse";
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> &str {
         let value = self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         value.unwrap_or_else(|| panic!("no {name} in {self:?}"))
@@ -57,7 +57,7 @@ impl Browser {
     }
 
     /// Sends a request over `stream`. Returns `None` if the connection closes without a response.
-    pub fn over(&self, mut stream: impl Read + Write, request: &str, body: &str) -> Option<Answer> {
+    pub fn over(&self, mut stream: impl Read + Write, request: &str, body: &str) -> Option<HttpResponse> {
         let headers: String =
             self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let length = body.len();
@@ -70,18 +70,18 @@ impl Browser {
         let _ = stream.read_to_end(&mut said);
         let said = String::from_utf8_lossy(&said);
         let (head, body) = said.split_once("\r\n\r\n")?;
-        Some(Answer { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() })
+        Some(HttpResponse { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() })
     }
 
-    pub fn send(&self, request: &str, body: &str) -> Answer {
+    pub fn send(&self, request: &str, body: &str) -> HttpResponse {
         self.over(self.connect(), request, body).unwrap()
     }
 
-    pub fn get(&self, what: &str) -> Answer {
+    pub fn get(&self, what: &str) -> HttpResponse {
         self.send(&format!("GET /api/v1/{what}"), "")
     }
 
-    pub fn post(&self, what: &str, body: &Value) -> Answer {
+    pub fn post(&self, what: &str, body: &Value) -> HttpResponse {
         self.send(&format!("POST /api/v1/{what}"), &body.to_string())
     }
 

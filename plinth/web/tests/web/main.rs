@@ -2,7 +2,7 @@
 //! real daemons.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod authentication;
 mod browser;
-mod door;
-mod looking;
+mod polling;
 mod rig;

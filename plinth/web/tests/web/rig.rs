@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex};
 
-use control::{Failure, Handler, Peer};
-use plinth_web::{Options, Server, users};
+use control::{ControlHandler, Failure, PeerCredentials};
+use plinth_web::{WebOptions, WebServer, users};
 use serde_json::{Value, json};
-use world::Folder;
+use world::TestDir;
 
 use crate::browser::{Browser, PASSWORD};
 
@@ -15,14 +15,14 @@ use crate::browser::{Browser, PASSWORD};
 const ECHO: &str = "/bin/echo";
 
 #[derive(Default)]
-pub struct Node {
+pub struct MockNode {
     /// The number of requests for each operation.
     asked: Mutex<BTreeMap<String, u64>>,
     hanging: Mutex<Vec<&'static str>>,
     changed: Condvar,
 }
 
-impl Node {
+impl MockNode {
     pub fn asked(&self, op: &str) -> u64 {
         self.asked.lock().unwrap().get(op).copied().unwrap_or(0)
     }
@@ -34,8 +34,14 @@ impl Node {
     }
 }
 
-impl Handler for Node {
-    fn handle(&self, _: Peer, op: &str, _: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for MockNode {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        _: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         *self.asked.lock().unwrap().entry(op.into()).or_default() += 1;
         drop(self.changed.wait_while(self.hanging.lock().unwrap(), |hanging| hanging.contains(&op)));
         let count = self.asked(op);
@@ -50,27 +56,28 @@ impl Handler for Node {
     }
 }
 
-pub struct Machine {
-    pub server: Option<Server>,
-    pub node: Arc<Node>,
-    _control: control::Server,
-    pub folder: Folder,
+pub struct TestHost {
+    pub server: Option<WebServer>,
+    pub node: Arc<MockNode>,
+    _control: control::ControlServer,
+    pub folder: TestDir,
 }
 
-impl Machine {
+impl TestHost {
     /// Creates a host with the user ann. The web server is not started yet.
-    pub fn new() -> Machine {
-        let (folder, node) = (Folder::new(), Arc::<Node>::default());
+    pub fn new() -> TestHost {
+        let (folder, node) = (TestDir::new(), Arc::<MockNode>::default());
         let control =
-            control::Server::bind(&folder.root().join(control::SOCKET), Arc::clone(&node) as _).unwrap();
+            control::ControlServer::bind(&folder.root().join(control::SOCKET), Arc::clone(&node) as _)
+                .unwrap();
         users::set(folder.root(), "ann", PASSWORD, None).unwrap();
-        Machine { server: None, node, _control: control, folder }
+        TestHost { server: None, node, _control: control, folder }
     }
 
     pub fn try_serve(&mut self, address: &str, peers: Option<SocketAddr>) -> anyhow::Result<Browser> {
         self.server = None;
         let (root, address) = (self.folder.root().clone(), plinth_web::address(address).unwrap());
-        let server = Server::start(Options { root, address, peers, program: ECHO.into() })?;
+        let server = WebServer::start(WebOptions { root, address, peers, program: ECHO.into() })?;
         let url = &self.server.insert(server).listening().url;
         Ok(Browser::new(&format!("//127.0.0.1:{}", url.rsplit(':').next().unwrap())))
     }
@@ -87,7 +94,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for TestHost {
     fn drop(&mut self) {
         self.node.hang(&[]);
     }

@@ -1,19 +1,19 @@
 //! The options of drbd.conf. One table ([`table`]) of names, types, ranges, defaults and units drives parsing, validation, help
 //! and the typed options.
 
-mod idle;
-mod kind;
-mod later;
+mod drbd9;
+mod ignored;
 mod table;
+mod value;
 
-pub use idle::{IDLE, idle};
-pub use kind::{Kind, Unit, WrongValue, number};
-pub use later::{Later, later};
+pub use drbd9::{Drbd9Keyword, later};
+pub use ignored::{IGNORED_OPTIONS, idle};
 pub use table::*;
+pub use value::{InvalidOptionValue, OptionKind, OptionUnit, number};
 
 /// An option section of drbd.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Section {
+pub enum OptionSection {
     /// `options`: the resource itself.
     Options,
     /// `net`
@@ -28,52 +28,58 @@ pub enum Section {
     Proxy,
 }
 
-impl Section {
+impl OptionSection {
     /// All sections, in the order in which drbdadm prints them.
-    pub const ALL: [Section; 6] =
-        [Section::Options, Section::Net, Section::Disk, Section::Startup, Section::Proxy, Section::Handlers];
+    pub const ALL: [OptionSection; 6] = [
+        OptionSection::Options,
+        OptionSection::Net,
+        OptionSection::Disk,
+        OptionSection::Startup,
+        OptionSection::Proxy,
+        OptionSection::Handlers,
+    ];
 
     /// The keyword in drbd.conf.
     pub fn name(self) -> &'static str {
         match self {
-            Section::Options => "options",
-            Section::Net => "net",
-            Section::Disk => "disk",
-            Section::Startup => "startup",
-            Section::Handlers => "handlers",
-            Section::Proxy => "proxy",
+            OptionSection::Options => "options",
+            OptionSection::Net => "net",
+            OptionSection::Disk => "disk",
+            OptionSection::Startup => "startup",
+            OptionSection::Handlers => "handlers",
+            OptionSection::Proxy => "proxy",
         }
     }
 
     /// Its options.
-    pub fn options(self) -> &'static [Spec] {
+    pub fn options(self) -> &'static [OptionSpec] {
         match self {
-            Section::Options => ResourceOptions::OPTIONS,
-            Section::Net => NetOptions::OPTIONS,
-            Section::Disk => DiskOptions::OPTIONS,
-            Section::Startup => StartupOptions::OPTIONS,
-            Section::Handlers => HANDLERS,
-            Section::Proxy => PROXY,
+            OptionSection::Options => ResourceOptions::OPTIONS,
+            OptionSection::Net => NetOptions::OPTIONS,
+            OptionSection::Disk => DiskOptions::OPTIONS,
+            OptionSection::Startup => StartupOptions::OPTIONS,
+            OptionSection::Handlers => HANDLERS,
+            OptionSection::Proxy => PROXY,
         }
     }
 
     /// Looks up an option by its current or former name.
-    pub fn option(self, name: &str) -> Option<&'static Spec> {
+    pub fn option(self, name: &str) -> Option<&'static OptionSpec> {
         let name = OLD_NAMES.iter().find(|(s, old, _)| *s == self && *old == name).map_or(name, |o| o.2);
-        let gone = GONE.iter().filter(|gone| gone.section == self);
+        let gone = OBSOLETE_OPTIONS.iter().filter(|gone| gone.section == self);
         self.options().iter().chain(gone).find(|spec| spec.name == name)
     }
 }
 
 /// The definition of an option.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Spec {
+pub struct OptionSpec {
     /// Its name in drbd.conf.
     pub name: &'static str,
     /// The section that it belongs to.
-    pub section: Section,
+    pub section: OptionSection,
     /// The type of its value.
-    pub kind: Kind,
+    pub kind: OptionKind,
     /// The first release whose manual lists it; `8.3` means 8.3 or earlier.
     pub since: &'static str,
     /// Its description.
@@ -81,7 +87,7 @@ pub struct Spec {
 }
 
 /// The current option for a keyword of the old `syncer` section.
-pub fn of_syncer(word: &str) -> Option<&'static Spec> {
+pub fn of_syncer(word: &str) -> Option<&'static OptionSpec> {
     let (_, section, name) = SYNCER.iter().find(|(old, ..)| *old == word)?;
     section.option(name)
 }
@@ -92,7 +98,7 @@ pub(crate) fn syncer_words() -> Vec<&'static str> {
 }
 
 /// The boolean option that `word` disables with a `no-` prefix.
-pub fn negated(section: Section, word: &str) -> Option<&'static Spec> {
+pub fn negated(section: OptionSection, word: &str) -> Option<&'static OptionSpec> {
     let name = word.strip_prefix("no-").filter(|name| NEGATED.contains(name))?;
     section.option(name)
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::kind::{Kind, Unit, Value, WrongValue};
-use super::{Section, Spec};
-use crate::request::Changes;
+use super::value::{InvalidOptionValue, OptionKind, OptionUnit, OptionValue};
+use super::{OptionSection, OptionSpec};
+use crate::request::OptionChanges;
 
 /// Maximum length of a shared secret or an algorithm name.
 pub const SECRET_BYTES_MAX: usize = 64;
@@ -23,15 +23,15 @@ const DISK_SECTORS_MAX: u64 = 1 << 41;
 const APPLIES_ONLY_IF_SET: [&str; 1] = ["c-max-rate"];
 
 /// Converts between an option value and a field of the typed options.
-trait Field: Sized {
-    fn of(value: Value<'_>) -> Self;
+trait OptionField: Sized {
+    fn of(value: OptionValue<'_>) -> Self;
     /// The value in drbd.conf syntax.
     fn text(&self) -> String;
 }
 
-impl Field for bool {
-    fn of(value: Value<'_>) -> Self {
-        value == Value::Switch(true)
+impl OptionField for bool {
+    fn of(value: OptionValue<'_>) -> Self {
+        value == OptionValue::Switch(true)
     }
 
     fn text(&self) -> String {
@@ -39,9 +39,9 @@ impl Field for bool {
     }
 }
 
-impl Field for u64 {
-    fn of(value: Value<'_>) -> Self {
-        if let Value::Number(number) = value { number } else { 0 }
+impl OptionField for u64 {
+    fn of(value: OptionValue<'_>) -> Self {
+        if let OptionValue::Number(number) = value { number } else { 0 }
     }
 
     fn text(&self) -> String {
@@ -49,8 +49,8 @@ impl Field for u64 {
     }
 }
 
-impl Field for u32 {
-    fn of(value: Value<'_>) -> Self {
+impl OptionField for u32 {
+    fn of(value: OptionValue<'_>) -> Self {
         u32::try_from(u64::of(value)).unwrap_or(u32::MAX)
     }
 
@@ -59,9 +59,9 @@ impl Field for u32 {
     }
 }
 
-impl Field for String {
-    fn of(value: Value<'_>) -> Self {
-        if let Value::Text(text) = value { text.to_owned() } else { String::new() }
+impl OptionField for String {
+    fn of(value: OptionValue<'_>) -> Self {
+        if let OptionValue::Text(text) = value { text.to_owned() } else { String::new() }
     }
 
     fn text(&self) -> String {
@@ -70,9 +70,9 @@ impl Field for String {
 }
 
 /// A minor number, or `None` if the volume does not exist on this host.
-impl Field for Option<u32> {
-    fn of(value: Value<'_>) -> Self {
-        if let Value::Text(text) = value { text.parse().ok() } else { None }
+impl OptionField for Option<u32> {
+    fn of(value: OptionValue<'_>) -> Self {
+        if let OptionValue::Text(text) = value { text.parse().ok() } else { None }
     }
 
     fn text(&self) -> String {
@@ -98,9 +98,9 @@ macro_rules! choices {
             }
         }
 
-        impl Field for $name {
-            fn of(value: Value<'_>) -> Self {
-                let chosen = $name::ALL.iter().find(|one| value == Value::Text(one.word()));
+        impl OptionField for $name {
+            fn of(value: OptionValue<'_>) -> Self {
+                let chosen = $name::ALL.iter().find(|one| value == OptionValue::Text(one.word()));
                 chosen.or($name::ALL.first()).copied().unwrap_or($name::ALL[0])
             }
 
@@ -247,18 +247,18 @@ macro_rules! options {
 
         impl $struct {
             /// The table rows of these options.
-            pub const OPTIONS: &'static [Spec] = &[$(
-                Spec { name: $name, section: Section::$section, kind: $kind, since: $since, about: $about },
+            pub const OPTIONS: &'static [OptionSpec] = &[$(
+                OptionSpec { name: $name, section: OptionSection::$section, kind: $kind, since: $since, about: $about },
             )*];
 
             /// Sets the option `name`. Options of other sections are ignored.
-            pub fn set(&mut self, name: &str, value: &str) -> Result<(), WrongValue> {
+            pub fn set(&mut self, name: &str, value: &str) -> Result<(), InvalidOptionValue> {
                 match name {
-                    $($name => self.$field = Field::of($kind.read(value)?),)*
+                    $($name => self.$field = OptionField::of($kind.read(value)?),)*
                     _ => return Ok(()),
                 }
                 if APPLIES_ONLY_IF_SET.contains(&name) {
-                    let is_default = |spec: &Spec| spec.name == name && spec.kind.read(value) == Ok(spec.kind.default());
+                    let is_default = |spec: &OptionSpec| spec.name == name && spec.kind.read(value) == Ok(spec.kind.default());
                     if Self::OPTIONS.iter().any(is_default) {
                         self.explicit_defaults.insert(name.to_owned());
                     } else {
@@ -269,14 +269,14 @@ macro_rules! options {
             }
 
             /// All options with their values in drbd.conf syntax.
-            pub fn settings(&self) -> Vec<(&'static Spec, String)> {
+            pub fn settings(&self) -> Vec<(&'static OptionSpec, String)> {
                 Self::OPTIONS.iter().zip([$(self.$field.text(),)*]).collect()
             }
 
             /// The options that differ from `other`, with their values in `self`.
-            pub fn beside(&self, other: &$struct) -> Vec<(&'static Spec, String)> {
+            pub fn beside(&self, other: &$struct) -> Vec<(&'static OptionSpec, String)> {
                 let both = self.settings().into_iter().zip(other.settings());
-                let is_explicit = |spec: &Spec| [self, other].map(|of| of.explicit_defaults.contains(spec.name));
+                let is_explicit = |spec: &OptionSpec| [self, other].map(|of| of.explicit_defaults.contains(spec.name));
                 both.filter(|(own, other)| own.1 != other.1 || matches!(is_explicit(own.0), [a, b] if a != b)).map(|(own, _)| own).collect()
             }
 
@@ -284,7 +284,7 @@ macro_rules! options {
             ///
             /// # Errors
             /// The error gives the invalid value and what was expected. Nothing is changed in that case.
-            pub fn apply(&mut self, changes: &Changes) -> Result<(), WrongValue> {
+            pub fn apply(&mut self, changes: &OptionChanges) -> Result<(), InvalidOptionValue> {
                 let mut new = if changes.set_defaults { $struct::default() } else { self.clone() };
                 changes.settings.iter().try_for_each(|(name, value)| new.set(name, value))?;
                 *self = new;
@@ -294,55 +294,55 @@ macro_rules! options {
 
         impl Default for $struct {
             fn default() -> Self {
-                $struct { $($field: Field::of($kind.default()),)* explicit_defaults: BTreeSet::new() }
+                $struct { $($field: OptionField::of($kind.default()),)* explicit_defaults: BTreeSet::new() }
             }
         }
     )* };
 }
 
-const fn number(min: u64, max: u64, default: u64, unit: Unit) -> Kind {
-    Kind::Number { min, max, default, unit }
+const fn number(min: u64, max: u64, default: u64, unit: OptionUnit) -> OptionKind {
+    OptionKind::Number { min, max, default, unit }
 }
 
-const fn count(min: u64, max: u64, default: u64) -> Kind {
-    number(min, max, default, Unit::One(""))
+const fn count(min: u64, max: u64, default: u64) -> OptionKind {
+    number(min, max, default, OptionUnit::One(""))
 }
 
-const fn bytes(max: u64) -> Kind {
-    number(0, max, 0, Unit::One("bytes"))
+const fn bytes(max: u64) -> OptionKind {
+    number(0, max, 0, OptionUnit::One("bytes"))
 }
 
-const fn seconds(min: u64, max: u64, default: u64) -> Kind {
-    number(min, max, default, Unit::One("seconds"))
+const fn seconds(min: u64, max: u64, default: u64) -> OptionKind {
+    number(min, max, default, OptionUnit::One("seconds"))
 }
 
-const fn tenths(min: u64, max: u64, default: u64) -> Kind {
-    number(min, max, default, Unit::One("tenths of a second"))
+const fn tenths(min: u64, max: u64, default: u64) -> OptionKind {
+    number(min, max, default, OptionUnit::One("tenths of a second"))
 }
 
-const fn rate(min: u64, default: u64) -> Kind {
-    number(min, 4_194_304, default, Unit::KibPerSecond)
+const fn rate(min: u64, default: u64) -> OptionKind {
+    number(min, 4_194_304, default, OptionUnit::KibPerSecond)
 }
 
-const fn sectors(max: u64, default: u64) -> Kind {
-    number(0, max, default, Unit::Sectors)
+const fn sectors(max: u64, default: u64) -> OptionKind {
+    number(0, max, default, OptionUnit::Sectors)
 }
 
-const ON: Kind = Kind::Switch { default: true };
-const OFF: Kind = Kind::Switch { default: false };
-const ALGORITHM: Kind = Kind::Text(SECRET_BYTES_MAX);
+const ON: OptionKind = OptionKind::Switch { default: true };
+const OFF: OptionKind = OptionKind::Switch { default: false };
+const ALGORITHM: OptionKind = OptionKind::Text(SECRET_BYTES_MAX);
 
 options! {
     /// The section `options` of a resource.
     ResourceOptions in Options {
-        "cpu-mask" since "8.3", cpu_mask: String = Kind::Text(MASK_BYTES_MAX),
+        "cpu-mask" since "8.3", cpu_mask: String = OptionKind::Text(MASK_BYTES_MAX),
             "Processors that work for the resource, as a hexadecimal mask";
         "on-no-data-accessible" since "8.3", on_no_data_accessible: OnNoDataAccessible
-            = Kind::Choice(OnNoDataAccessible::WORDS), "What happens to requests when no disk can be reached";
+            = OptionKind::Choice(OnNoDataAccessible::WORDS), "What happens to requests when no disk can be reached";
     }
     /// The section `net` of a resource.
     NetOptions in Net {
-        "protocol" since "8.3", protocol: Protocol = Kind::Choice(Protocol::WORDS),
+        "protocol" since "8.3", protocol: Protocol = OptionKind::Choice(Protocol::WORDS),
             "When a write is done: A sent, B in the peer's memory, C on both disks";
         "timeout" since "8.3", timeout_tenths: u32 = tenths(1, 600, 60),
             "How long the peer may take for an answer before it counts as lost";
@@ -366,24 +366,24 @@ options! {
             "Both nodes may be primary at a time";
         "cram-hmac-alg" since "8.3", cram_hmac_alg: String = ALGORITHM,
             "The digest by which both prove that they know the secret";
-        "shared-secret" since "8.3", shared_secret: String = Kind::Text(SECRET_BYTES_MAX),
+        "shared-secret" since "8.3", shared_secret: String = OptionKind::Text(SECRET_BYTES_MAX),
             "The secret that both nodes know";
-        "after-sb-0pri" since "8.3", after_sb_0pri: AfterSb0Pri = Kind::Choice(AfterSb0Pri::WORDS),
+        "after-sb-0pri" since "8.3", after_sb_0pri: AfterSb0Pri = OptionKind::Choice(AfterSb0Pri::WORDS),
             "What solves a split brain without a primary";
-        "after-sb-1pri" since "8.3", after_sb_1pri: AfterSb1Pri = Kind::Choice(AfterSb1Pri::WORDS),
+        "after-sb-1pri" since "8.3", after_sb_1pri: AfterSb1Pri = OptionKind::Choice(AfterSb1Pri::WORDS),
             "What solves a split brain with one primary";
-        "after-sb-2pri" since "8.3", after_sb_2pri: AfterSb2Pri = Kind::Choice(AfterSb2Pri::WORDS),
+        "after-sb-2pri" since "8.3", after_sb_2pri: AfterSb2Pri = OptionKind::Choice(AfterSb2Pri::WORDS),
             "What solves a split brain with two primaries";
         "always-asbp" since "8.3", always_asbp: bool = OFF,
             "The three above count also where the generations of data say nothing clear";
-        "rr-conflict" since "8.3", rr_conflict: RrConflict = Kind::Choice(RrConflict::WORDS),
+        "rr-conflict" since "8.3", rr_conflict: RrConflict = OptionKind::Choice(RrConflict::WORDS),
             "What happens when a primary would have to be resynced";
         "ping-timeout" since "8.3", ping_timeout_tenths: u32 = tenths(1, 300, 5),
             "How long the peer may take to say that it is there";
         "data-integrity-alg" since "8.3", data_integrity_alg: String = ALGORITHM,
             "The digest that goes with all data";
         "tcp-cork" since "8.3", tcp_cork: bool = ON, "Small packets are gathered before they are sent";
-        "on-congestion" since "8.3", on_congestion: OnCongestion = Kind::Choice(OnCongestion::WORDS),
+        "on-congestion" since "8.3", on_congestion: OnCongestion = OptionKind::Choice(OnCongestion::WORDS),
             "What happens when the link takes less than is written";
         "congestion-fill" since "8.3", congestion_fill_sectors: u32 = sectors(20_971_520, 0),
             "Data under way from which on the link is congested; 0 never says so";
@@ -404,9 +404,9 @@ options! {
             "How much of the disk is used; 0 is all that both have";
         "max-bio-bvecs" since "8.3", max_bio_bvecs: u32 = count(0, 128, 0),
             "Parts that a request for the disk may have; 0 leaves it to the disk";
-        "on-io-error" since "8.3", on_io_error: OnIoError = Kind::Choice(OnIoError::WORDS),
+        "on-io-error" since "8.3", on_io_error: OnIoError = OptionKind::Choice(OnIoError::WORDS),
             "Whether a disk error also runs the handler `local-io-error`. `pass_on` acts like `detach`";
-        "fencing" since "8.3", fencing: Fencing = Kind::Choice(Fencing::WORDS),
+        "fencing" since "8.3", fencing: Fencing = OptionKind::Choice(Fencing::WORDS),
             "What is done before a primary goes on alone";
         "disk-barrier" since "8.3", disk_barrier: bool = OFF, "Writes are kept in order by barriers of the disk";
         "disk-flushes" since "8.3", disk_flushes: bool = ON, "Writes are kept in order by flushes";
@@ -414,7 +414,7 @@ options! {
         "md-flushes" since "8.3", md_flushes: bool = ON, "The metadata's disk is flushed";
         "resync-rate" since "8.4", resync_rate_kib_per_second: u32 = rate(1, 250),
             "How fast a resync is, where c-plan-ahead is 0";
-        "resync-after" since "8.4", resync_after: Option<u32> = Kind::Volume,
+        "resync-after" since "8.4", resync_after: Option<u32> = OptionKind::Volume,
             "The volume that is resynced before this one";
         "al-extents" since "8.3", al_extents: u32 = count(67, 65_534, 1237),
             "Extents of 4 MiB that may be written to without a note in the activity log. A change counts from the next attach on";
@@ -435,10 +435,10 @@ options! {
             "The slowest that a resync gets while somebody uses the device; 0 does not spare them";
         "disk-timeout" since "8.3", disk_timeout_tenths: u32 = tenths(0, 6000, 0),
             "How long a request may wait for the disk before the node detaches it, if the peer is up to date; 0 means 30 seconds";
-        "read-balancing" since "8.4", read_balancing: ReadBalancing = Kind::Choice(ReadBalancing::WORDS),
+        "read-balancing" since "8.4", read_balancing: ReadBalancing = OptionKind::Choice(ReadBalancing::WORDS),
             "Whose disk is read";
         "rs-discard-granularity" since "8.4", rs_discard_granularity_bytes: u32
-            = number(0, 1_048_576, 0, Unit::One("bytes")), "Chunks of zeroes that a resync discards; 0 writes them";
+            = number(0, 1_048_576, 0, OptionUnit::One("bytes")), "Chunks of zeroes that a resync discards; 0 writes them";
     }
     /// The section `startup` of a resource.
     StartupOptions in Startup {
@@ -452,17 +452,29 @@ options! {
     }
 }
 
-const fn handler(name: &'static str, since: &'static str, about: &'static str) -> Spec {
-    Spec { name, section: Section::Handlers, kind: Kind::Text(COMMAND_BYTES_MAX), since, about }
+const fn handler(name: &'static str, since: &'static str, about: &'static str) -> OptionSpec {
+    OptionSpec {
+        name,
+        section: OptionSection::Handlers,
+        kind: OptionKind::Text(COMMAND_BYTES_MAX),
+        since,
+        about,
+    }
 }
 
-const fn proxy(name: &'static str) -> Spec {
+const fn proxy(name: &'static str) -> OptionSpec {
     let about = "Of DRBD Proxy, which is a product of its own";
-    Spec { name, section: Section::Proxy, kind: Kind::Text(SECRET_BYTES_MAX), since: "8.3", about }
+    OptionSpec {
+        name,
+        section: OptionSection::Proxy,
+        kind: OptionKind::Text(SECRET_BYTES_MAX),
+        since: "8.3",
+        about,
+    }
 }
 
 /// Handlers: programs that run when an event occurs.
-pub const HANDLERS: &[Spec] = &[
+pub const HANDLERS: &[OptionSpec] = &[
     handler("pri-on-incon-degr", "8.3", "A primary without a peer lost its disk's consistency"),
     handler("pri-lost-after-sb", "8.3", "This primary loses its changes after a split brain"),
     handler("pri-lost", "8.3", "This primary would have to be resynced"),
@@ -478,7 +490,7 @@ pub const HANDLERS: &[Spec] = &[
 ];
 
 /// Options of DRBD Proxy.
-pub const PROXY: &[Spec] = &[
+pub const PROXY: &[OptionSpec] = &[
     proxy("memlimit"),
     proxy("read-loops"),
     proxy("compression"),
@@ -489,37 +501,37 @@ pub const PROXY: &[Spec] = &[
 ];
 
 /// Obsolete options, which are accepted and ignored.
-pub(super) const GONE: &[Spec] = &[Spec {
+pub(super) const OBSOLETE_OPTIONS: &[OptionSpec] = &[OptionSpec {
     name: "use-bmbv",
-    section: Section::Disk,
+    section: OptionSection::Disk,
     kind: OFF,
     since: "8.3",
     about: "It has no effect since 8.4",
 }];
 
 /// Former option names.
-pub(super) const OLD_NAMES: &[(Section, &str, &str)] = &[
-    (Section::Disk, "rate", "resync-rate"),
-    (Section::Disk, "after", "resync-after"),
-    (Section::Handlers, "outdate-peer", "fence-peer"),
+pub(super) const OLD_NAMES: &[(OptionSection, &str, &str)] = &[
+    (OptionSection::Disk, "rate", "resync-rate"),
+    (OptionSection::Disk, "after", "resync-after"),
+    (OptionSection::Handlers, "outdate-peer", "fence-peer"),
 ];
 
 /// Boolean options that a `no-` prefix disables.
 pub(super) const NEGATED: &[&str] = &["disk-barrier", "disk-flushes", "disk-drain", "md-flushes", "tcp-cork"];
 
 /// The keywords of `syncer`, with their current sections and names.
-pub(super) const SYNCER: &[(&str, Section, &str)] = &[
-    ("rate", Section::Disk, "resync-rate"),
-    ("after", Section::Disk, "resync-after"),
-    ("al-extents", Section::Disk, "al-extents"),
-    ("c-plan-ahead", Section::Disk, "c-plan-ahead"),
-    ("c-delay-target", Section::Disk, "c-delay-target"),
-    ("c-fill-target", Section::Disk, "c-fill-target"),
-    ("c-max-rate", Section::Disk, "c-max-rate"),
-    ("c-min-rate", Section::Disk, "c-min-rate"),
-    ("verify-alg", Section::Net, "verify-alg"),
-    ("csums-alg", Section::Net, "csums-alg"),
-    ("use-rle", Section::Net, "use-rle"),
-    ("cpu-mask", Section::Options, "cpu-mask"),
-    ("on-no-data-accessible", Section::Options, "on-no-data-accessible"),
+pub(super) const SYNCER: &[(&str, OptionSection, &str)] = &[
+    ("rate", OptionSection::Disk, "resync-rate"),
+    ("after", OptionSection::Disk, "resync-after"),
+    ("al-extents", OptionSection::Disk, "al-extents"),
+    ("c-plan-ahead", OptionSection::Disk, "c-plan-ahead"),
+    ("c-delay-target", OptionSection::Disk, "c-delay-target"),
+    ("c-fill-target", OptionSection::Disk, "c-fill-target"),
+    ("c-max-rate", OptionSection::Disk, "c-max-rate"),
+    ("c-min-rate", OptionSection::Disk, "c-min-rate"),
+    ("verify-alg", OptionSection::Net, "verify-alg"),
+    ("csums-alg", OptionSection::Net, "csums-alg"),
+    ("use-rle", OptionSection::Net, "use-rle"),
+    ("cpu-mask", OptionSection::Options, "cpu-mask"),
+    ("on-no-data-accessible", OptionSection::Options, "on-no-data-accessible"),
 ];

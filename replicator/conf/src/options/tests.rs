@@ -1,15 +1,15 @@
-use super::kind::{Value, number};
+use super::value::{OptionValue, number};
 use super::*;
 
 #[test]
 fn the_table_holds_together() {
-    for section in Section::ALL {
+    for section in OptionSection::ALL {
         let names: Vec<_> = section.options().iter().map(|spec| spec.name).collect();
         for spec in section.options() {
             assert_eq!(names.iter().filter(|name| **name == spec.name).count(), 1, "{}", spec.name);
             assert!(spec.section == section && !spec.about.ends_with('.'), "{}", spec.name);
             assert!(matches!(spec.since, "8.3" | "8.4"), "{}", spec.name);
-            if let Kind::Number { min, max, default, .. } = spec.kind {
+            if let OptionKind::Number { min, max, default, .. } = spec.kind {
                 assert!((min..=max).contains(&default), "{}", spec.name);
             }
             assert_eq!(later(Some(section), spec.name), None, "{}", spec.name);
@@ -17,21 +17,23 @@ fn the_table_holds_together() {
     }
     assert!(SYNCER.iter().all(|(word, ..)| of_syncer(word).is_some()));
     assert!(OLD_NAMES.iter().all(|(section, old, _)| section.option(old).is_some()));
-    let sections = [Section::Disk, Section::Net];
+    let sections = [OptionSection::Disk, OptionSection::Net];
     assert!(NEGATED.iter().all(|name| sections.iter().any(|s| negated(*s, &format!("no-{name}")).is_some())));
 }
 
 /// The maximum of every numeric option fits its field, so the value that is set can be read back.
 #[test]
 fn numbers_fit_their_fields() {
-    for spec in [Section::Net, Section::Disk, Section::Startup].iter().flat_map(|s| s.options()) {
-        let Kind::Number { max, .. } = spec.kind else { continue };
+    for spec in
+        [OptionSection::Net, OptionSection::Disk, OptionSection::Startup].iter().flat_map(|s| s.options())
+    {
+        let OptionKind::Number { max, .. } = spec.kind else { continue };
         let (mut net, mut disk, mut startup) =
             (NetOptions::default(), DiskOptions::default(), StartupOptions::default());
         let text = max.to_string();
         match spec.section {
-            Section::Net => net.set(spec.name, &text).unwrap(),
-            Section::Disk => disk.set(spec.name, &text).unwrap(),
+            OptionSection::Net => net.set(spec.name, &text).unwrap(),
+            OptionSection::Disk => disk.set(spec.name, &text).unwrap(),
             _ => startup.set(spec.name, &text).unwrap(),
         }
         let all = format!("{net:?}{disk:?}{startup:?}");
@@ -42,35 +44,38 @@ fn numbers_fit_their_fields() {
 #[test]
 fn values() {
     for (text, unit, expected) in [
-        ("3", Unit::KibPerSecond, Some(3)),
-        ("10M", Unit::KibPerSecond, Some(10 << 10)),
-        ("10m", Unit::One(""), Some(10 << 20)),
-        ("2s", Unit::One("bytes"), Some(1024)),
-        ("1k", Unit::Sectors, Some(2)),
-        ("7s", Unit::Sectors, Some(7)),
-        ("08", Unit::One(""), Some(8)),
-        ("0x8", Unit::One(""), None),
-        ("k", Unit::One(""), None),
-        ("", Unit::One(""), None),
-        ("-1", Unit::One(""), None),
-        ("1.5M", Unit::One(""), None),
-        ("18446744073709551615G", Unit::One(""), None),
-        ("1é", Unit::One(""), None),
+        ("3", OptionUnit::KibPerSecond, Some(3)),
+        ("10M", OptionUnit::KibPerSecond, Some(10 << 10)),
+        ("10m", OptionUnit::One(""), Some(10 << 20)),
+        ("2s", OptionUnit::One("bytes"), Some(1024)),
+        ("1k", OptionUnit::Sectors, Some(2)),
+        ("7s", OptionUnit::Sectors, Some(7)),
+        ("08", OptionUnit::One(""), Some(8)),
+        ("0x8", OptionUnit::One(""), None),
+        ("k", OptionUnit::One(""), None),
+        ("", OptionUnit::One(""), None),
+        ("-1", OptionUnit::One(""), None),
+        ("1.5M", OptionUnit::One(""), None),
+        ("18446744073709551615G", OptionUnit::One(""), None),
+        ("1é", OptionUnit::One(""), None),
     ] {
         assert_eq!(number(text, unit), expected, "{text}");
     }
-    let kind = |section: Section, name: &str| section.option(name).unwrap().kind;
+    let kind = |section: OptionSection, name: &str| section.option(name).unwrap().kind;
     let wrong = |section, name, text: &str| kind(section, name).read(text).unwrap_err().to_string();
     assert_eq!(
-        wrong(Section::Net, "timeout", "601"),
+        wrong(OptionSection::Net, "timeout", "601"),
         "'601'; a number from 1 to 600 (tenths of a second) is right"
     );
     assert_eq!(
-        wrong(Section::Disk, "on-io-error", "pass-on"),
+        wrong(OptionSection::Disk, "on-io-error", "pass-on"),
         "'pass-on'; detach, pass_on or call-local-io-error is right; is it pass_on?"
     );
-    assert_eq!(kind(Section::Net, "protocol").read("b"), Ok(Value::Text("B")));
-    assert_eq!(wrong(Section::Net, "shared-secret", &"x".repeat(65)), "65 bytes long; at most 64 are right");
+    assert_eq!(kind(OptionSection::Net, "protocol").read("b"), Ok(OptionValue::Text("B")));
+    assert_eq!(
+        wrong(OptionSection::Net, "shared-secret", &"x".repeat(65)),
+        "65 bytes long; at most 64 are right"
+    );
 }
 
 #[test]
@@ -90,8 +95,8 @@ fn typed_options_begin_with_the_defaults() {
 #[test]
 fn the_manual_says_what_changes_nothing() {
     let manual = include_str!("../../../../docs/reference/drbd-conf.md");
-    for (names, why) in IDLE {
-        let all = Section::ALL.map(Section::options);
+    for (names, why) in IGNORED_OPTIONS {
+        let all = OptionSection::ALL.map(OptionSection::options);
         let known = |name: &&&str| all.iter().any(|options| options.iter().any(|o| o.name == **name));
         assert_eq!(names.iter().filter(known).count(), names.len(), "{names:?}");
         let row = format!("| `{}` | {why} |", names.join("`, `"));
@@ -104,15 +109,15 @@ fn the_manual_says_what_changes_nothing() {
 fn the_manual_has_all_options() {
     let manual = include_str!("../../../../docs/reference/drbd-conf.md");
     let mut missing = String::new();
-    for spec in Section::ALL.iter().flat_map(|section| section.options()) {
+    for spec in OptionSection::ALL.iter().flat_map(|section| section.options()) {
         let row = match (spec.section, spec.kind.default()) {
-            (Section::Proxy, _) => continue,
-            (Section::Handlers, _) => format!("| `{}` | {} |\n", spec.name, spec.about),
+            (OptionSection::Proxy, _) => continue,
+            (OptionSection::Handlers, _) => format!("| `{}` | {} |\n", spec.name, spec.about),
             (_, default) => {
                 let default = match default {
-                    Value::Switch(on) => if on { "yes" } else { "no" }.to_owned(),
-                    Value::Number(number) => number.to_string(),
-                    Value::Text(text) => text.to_owned(),
+                    OptionValue::Switch(on) => if on { "yes" } else { "no" }.to_owned(),
+                    OptionValue::Number(number) => number.to_string(),
+                    OptionValue::Text(text) => text.to_owned(),
                 };
                 format!("| `{}` | {} | {default} | {} |\n", spec.name, spec.kind, spec.about)
             }

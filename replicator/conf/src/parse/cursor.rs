@@ -1,51 +1,51 @@
 //! A cursor over the words of a statement.
 
-use crate::model::{Address, Family};
-use crate::options::{Unit, number};
-use crate::problem::shown;
-use crate::syntax::{Shape, Statement, Word};
+use crate::diagnostics::shown;
+use crate::model::{HostAddress, TransportFamily};
+use crate::options::{OptionUnit, number};
+use crate::syntax::{Statement, StatementWord, WordKind};
 
 /// An error in a statement, with its line number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Wrong {
+pub(super) struct StatementError {
     pub line: u32,
     pub message: String,
 }
 
-pub(super) type Read<T> = Result<T, Wrong>;
+pub(super) type StatementResult<T> = Result<T, StatementError>;
 
 #[derive(Clone, Debug)]
-pub(super) struct Cursor<'s> {
+pub(super) struct WordCursor<'s> {
     name: &'s str,
-    last: Option<&'s Word>,
-    rest: &'s [Word],
+    last: Option<&'s StatementWord>,
+    rest: &'s [StatementWord],
 }
 
-impl<'s> Cursor<'s> {
+impl<'s> WordCursor<'s> {
     /// Starts after the first word, which names the statement.
-    pub fn new(statement: &'s Statement) -> Cursor<'s> {
-        Cursor { name: statement.name(), last: statement.words.first(), rest: statement.rest() }
+    pub fn new(statement: &'s Statement) -> WordCursor<'s> {
+        WordCursor { name: statement.name(), last: statement.words.first(), rest: statement.rest() }
     }
 
-    pub fn wrong(&self, message: impl Into<String>) -> Wrong {
+    pub fn wrong(&self, message: impl Into<String>) -> StatementError {
         let word = self.rest.first().or(self.last);
-        Wrong { line: word.map_or(0, |word| word.line), message: message.into() }
+        StatementError { line: word.map_or(0, |word| word.line), message: message.into() }
     }
 
-    pub fn peek(&self) -> Option<&'s Word> {
+    pub fn peek(&self) -> Option<&'s StatementWord> {
         self.rest.first()
     }
 
-    pub fn next(&mut self) -> Option<&'s Word> {
+    pub fn next(&mut self) -> Option<&'s StatementWord> {
         let (first, rest) = self.rest.split_first()?;
         (self.last, self.rest) = (Some(first), rest);
         Some(first)
     }
 
     /// Consumes the next word. `what` describes it in error messages.
-    pub fn text(&mut self, what: &str) -> Read<&'s str> {
+    pub fn text(&mut self, what: &str) -> StatementResult<&'s str> {
         match self.peek() {
-            Some(word) if matches!(word.kind, Shape::Plain | Shape::Quoted) => {
+            Some(word) if matches!(word.kind, WordKind::Plain | WordKind::Quoted) => {
                 self.next();
                 Ok(&word.text)
             }
@@ -59,10 +59,11 @@ impl<'s> Cursor<'s> {
     }
 
     /// Consumes an integer.
-    pub fn number(&mut self, what: &str, max: u32) -> Read<u32> {
+    pub fn number(&mut self, what: &str, max: u32) -> StatementResult<u32> {
         let at = self.clone();
         let text = self.text(what)?;
-        let value = number(text, Unit::One("")).and_then(|n| u32::try_from(n).ok()).filter(|n| *n <= max);
+        let value =
+            number(text, OptionUnit::One("")).and_then(|n| u32::try_from(n).ok()).filter(|n| *n <= max);
         value.ok_or_else(|| {
             at.wrong(format!("{} is {}; {what} from 0 to {max} is right", self.name, shown(text)))
         })
@@ -70,7 +71,7 @@ impl<'s> Cursor<'s> {
 
     /// Consumes `word` if it is next.
     pub fn take(&mut self, word: &str) -> bool {
-        let is = self.peek().is_some_and(|next| next.kind == Shape::Plain && next.text == word);
+        let is = self.peek().is_some_and(|next| next.kind == WordKind::Plain && next.text == word);
         if is {
             self.next();
         }
@@ -78,7 +79,7 @@ impl<'s> Cursor<'s> {
     }
 
     /// Consumes a required punctuation mark.
-    pub fn mark(&mut self, mark: &str, what: &str) -> Read<()> {
+    pub fn mark(&mut self, mark: &str, what: &str) -> StatementResult<()> {
         match self.peek() {
             Some(word) if word.is_mark(mark) => {
                 self.next();
@@ -89,24 +90,24 @@ impl<'s> Cursor<'s> {
     }
 
     /// Checks that no words remain.
-    pub fn end(&self) -> Read<()> {
+    pub fn end(&self) -> StatementResult<()> {
         let Some(more) = self.peek() else { return Ok(()) };
         let last = self.last.map_or("", |word| &word.text);
         let line = self.last.map_or(more.line, |word| word.line);
-        Err(Wrong {
+        Err(StatementError {
             line,
             message: format!("a ; is missing after {}, before {}", shown(last), shown(&more.text)),
         })
     }
 
     /// `[FAMILY] ADDRESS:PORT`
-    pub fn address(&mut self) -> Read<Address> {
+    pub fn address(&mut self) -> StatementResult<HostAddress> {
         const RIGHT: &str = "10.1.1.31:7789 or ipv6 [fd00::31]:7789 is right";
         let family = match self.peek().map_or("", |word| &word.text) {
-            "ipv4" => Some(Family::Ipv4),
-            "ipv6" => Some(Family::Ipv6),
-            "ssocks" | "sci" => Some(Family::Ssocks),
-            "sdp" => Some(Family::Sdp),
+            "ipv4" => Some(TransportFamily::Ipv4),
+            "ipv6" => Some(TransportFamily::Ipv6),
+            "ssocks" | "sci" => Some(TransportFamily::Ssocks),
+            "sdp" => Some(TransportFamily::Sdp),
             _ => None,
         };
         if family.is_some() {
@@ -116,14 +117,14 @@ impl<'s> Cursor<'s> {
         let Some(word) = self.next() else {
             return Err(at.wrong(format!("{} has no address; {RIGHT}", self.name)));
         };
-        let is_inet6 = word.kind == Shape::Inet6;
+        let is_inet6 = word.kind == WordKind::Inet6;
         let plain = word.text.split('%').next().unwrap_or_default();
         let good = match is_inet6 {
             true => plain.parse::<std::net::Ipv6Addr>().is_ok(),
             false => plain.parse::<std::net::Ipv4Addr>().is_ok() && plain == word.text,
         };
-        let family = family.unwrap_or(if is_inet6 { Family::Ipv6 } else { Family::Ipv4 });
-        if !good || is_inet6 != (family == Family::Ipv6) {
+        let family = family.unwrap_or(if is_inet6 { TransportFamily::Ipv6 } else { TransportFamily::Ipv4 });
+        if !good || is_inet6 != (family == TransportFamily::Ipv6) {
             return Err(at.wrong(format!("{} is {}; {RIGHT}", self.name, shown(&word.text))));
         }
         self.mark(":", &format!("PORT behind {}; {RIGHT}", word.text))?;
@@ -132,6 +133,6 @@ impl<'s> Cursor<'s> {
         let port = text.parse::<u16>().ok().filter(|port| *port > 0);
         let port =
             port.ok_or_else(|| at.wrong(format!("port {}; one from 1 to 65535 is right", shown(text))))?;
-        Ok(Address { family, ip: word.text.clone(), port })
+        Ok(HostAddress { family, ip: word.text.clone(), port })
     }
 }

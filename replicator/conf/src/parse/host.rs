@@ -1,10 +1,10 @@
 //! `on`, `floating` and `stacked-on-top-of`, and the volumes in them.
 
-use super::cursor::{Cursor, Read, Wrong};
-use super::{Reader, block, no_block};
-use crate::model::{Address, Device, HostProxy, Identity, MetaDisk, Sections, Settings};
-use crate::options::{MINOR_MAX, Section};
-use crate::problem::{Place, shown};
+use super::cursor::{StatementError, StatementResult, WordCursor};
+use super::{ConfigParser, block, no_block};
+use crate::diagnostics::{SourceLocation, shown};
+use crate::model::{DeviceSetting, HostAddress, HostIdentity, HostProxy, MetaDisk, OptionSections, Settings};
+use crate::options::{MINOR_MAX, OptionSection};
 use crate::syntax::Statement;
 
 /// Maximum slot index on a metadata disk.
@@ -12,7 +12,7 @@ const INDEX_MAX: u32 = i32::MAX as u32;
 /// Maximum number of names in one host section.
 const NAMES_MAX: usize = 64;
 
-const HOST: &[&str] = &[
+const HOST_KEYWORDS: &[&str] = &[
     "address",
     "device",
     "disk",
@@ -22,15 +22,15 @@ const HOST: &[&str] = &[
     "proxy",
     "alternate-link-address",
 ];
-const VOLUME: &[&str] = &["device", "disk", "meta-disk", "flexible-meta-disk"];
+const VOLUME_KEYWORDS: &[&str] = &["device", "disk", "meta-disk", "flexible-meta-disk"];
 
 /// A host section as written in the file.
 #[derive(Clone, Debug)]
 pub(super) struct HostDraft {
-    pub identity: Identity,
-    pub place: Place,
-    pub address: Option<Address>,
-    pub alternate_link_address: Option<Address>,
+    pub identity: HostIdentity,
+    pub place: SourceLocation,
+    pub address: Option<HostAddress>,
+    pub alternate_link_address: Option<HostAddress>,
     pub proxy: Option<HostProxy>,
     pub volumes: Vec<VolumeDraft>,
 }
@@ -39,47 +39,50 @@ pub(super) struct HostDraft {
 #[derive(Clone, Debug)]
 pub(super) struct VolumeDraft {
     pub number: u16,
-    pub place: Place,
+    pub place: SourceLocation,
     /// Defined in a `volume` section.
     pub explicit: bool,
-    pub device: Option<Device>,
+    pub device: Option<DeviceSetting>,
     pub disk: Option<String>,
     pub meta_disk: Option<MetaDisk>,
     pub disk_options: Settings,
 }
 
-impl Reader<'_, '_> {
-    pub(super) fn host(&mut self, statement: &Statement) -> Read<HostDraft> {
-        let mut words = Cursor::new(statement);
+impl ConfigParser<'_, '_> {
+    pub(super) fn host(&mut self, statement: &Statement) -> StatementResult<HostDraft> {
+        let mut words = WordCursor::new(statement);
         let mut address = None;
         let identity = match statement.name() {
             "floating" => {
                 address = Some(words.address()?);
-                Identity::Address
+                HostIdentity::Address
             }
-            "on" => Identity::Names(names(&mut words)?),
-            _ => Identity::Stacked { lower: words.text("the resource below")?.to_owned(), names: Vec::new() },
+            "on" => HostIdentity::Names(names(&mut words)?),
+            _ => HostIdentity::Stacked {
+                lower: words.text("the resource below")?.to_owned(),
+                names: Vec::new(),
+            },
         };
         words.end()?;
         let place = self.place(statement.line());
         let (volumes, alternate_link_address, proxy) = (Vec::new(), None, None);
         let mut host = HostDraft { identity, place, address, alternate_link_address, proxy, volumes };
-        if statement.block.is_none() && host.identity == Identity::Address {
+        if statement.block.is_none() && host.identity == HostIdentity::Address {
             return Ok(host);
         }
         for part in block(statement)? {
-            if let Err(Wrong { line, message }) = self.host_part(part, &mut host) {
+            if let Err(StatementError { line, message }) = self.host_part(part, &mut host) {
                 self.problem(line, message);
             }
         }
         Ok(host)
     }
 
-    fn host_part(&mut self, statement: &Statement, host: &mut HostDraft) -> Read<()> {
-        let mut words = Cursor::new(statement);
-        let is_stacked = matches!(host.identity, Identity::Stacked { .. });
+    fn host_part(&mut self, statement: &Statement, host: &mut HostDraft) -> StatementResult<()> {
+        let mut words = WordCursor::new(statement);
+        let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
         match statement.name() {
-            "address" if host.identity == Identity::Address => {
+            "address" if host.identity == HostIdentity::Address => {
                 Err(words.wrong("floating has its address before the block"))
             }
             "address" | "alternate-link-address" => {
@@ -110,12 +113,16 @@ impl Reader<'_, '_> {
             "volume" | "device" | "disk" | "meta-disk" | "flexible-meta-disk" => {
                 self.volume_part(statement, &mut host.volumes)
             }
-            name => self.unknown_part(name, "a host", HOST, statement),
+            name => self.unknown_part(name, "a host", HOST_KEYWORDS, statement),
         }
     }
 
     /// Parses `volume N { ... }`, or a statement of the implicit, unnumbered volume.
-    pub(super) fn volume_part(&mut self, statement: &Statement, volumes: &mut Vec<VolumeDraft>) -> Read<()> {
+    pub(super) fn volume_part(
+        &mut self,
+        statement: &Statement,
+        volumes: &mut Vec<VolumeDraft>,
+    ) -> StatementResult<()> {
         let place = self.place(statement.line());
         let draft = |number, explicit| VolumeDraft {
             number,
@@ -134,7 +141,7 @@ impl Reader<'_, '_> {
             });
             return volumes.get_mut(at).map_or(Ok(()), |volume| self.volume_line(statement, volume));
         }
-        let mut words = Cursor::new(statement);
+        let mut words = WordCursor::new(statement);
         let number = words.number("a volume's number", u32::from(u16::MAX))?;
         words.end()?;
         let mut volume = draft(u16::try_from(number).unwrap_or(u16::MAX), true);
@@ -142,7 +149,7 @@ impl Reader<'_, '_> {
             return Err(words.wrong(format!("volume {number} is there twice")));
         }
         for line in block(statement)? {
-            if let Err(Wrong { line, message }) = self.volume_line(line, &mut volume) {
+            if let Err(StatementError { line, message }) = self.volume_line(line, &mut volume) {
                 self.problem(line, message);
             }
         }
@@ -150,8 +157,8 @@ impl Reader<'_, '_> {
         Ok(())
     }
 
-    fn volume_line(&mut self, statement: &Statement, volume: &mut VolumeDraft) -> Read<()> {
-        let mut words = Cursor::new(statement);
+    fn volume_line(&mut self, statement: &Statement, volume: &mut VolumeDraft) -> StatementResult<()> {
+        let mut words = WordCursor::new(statement);
         let twice = |there: bool| {
             let wrong =
                 || words.wrong(format!("{} is there twice for volume {}", statement.name(), volume.number));
@@ -164,8 +171,8 @@ impl Reader<'_, '_> {
             }
             "disk" if statement.words.len() == 1 => {
                 twice(!volume.disk_options.is_empty())?;
-                let mut sections = Sections::default();
-                self.section(Section::Disk, block(statement)?, &mut sections);
+                let mut sections = OptionSections::default();
+                self.section(OptionSection::Disk, block(statement)?, &mut sections);
                 volume.disk_options = sections.disk;
                 return Ok(());
             }
@@ -177,26 +184,26 @@ impl Reader<'_, '_> {
                 twice(volume.meta_disk.is_some())?;
                 volume.meta_disk = Some(meta_disk(&mut words, statement.name() == "meta-disk")?);
             }
-            name => return self.unknown_part(name, "a volume", VOLUME, statement),
+            name => return self.unknown_part(name, "a volume", VOLUME_KEYWORDS, statement),
         }
         no_block(statement)?;
         words.end()
     }
 
     /// `proxy on NAME... { inside ...; outside ...; }`
-    fn host_proxy(&mut self, statement: &Statement) -> Read<HostProxy> {
-        let mut words = Cursor::new(statement);
+    fn host_proxy(&mut self, statement: &Statement) -> StatementResult<HostProxy> {
+        let mut words = WordCursor::new(statement);
         if !words.take("on") {
             return Err(words.wrong("proxy on NAME { ... } is right"));
         }
         let names = names(&mut words)?;
-        let (mut inside, mut outside, mut sections) = (None, None, Sections::default());
+        let (mut inside, mut outside, mut sections) = (None, None, OptionSections::default());
         for part in block(statement)? {
-            let mut words = Cursor::new(part);
+            let mut words = WordCursor::new(part);
             match part.name() {
                 "inside" => inside = Some(words.address()?),
                 "outside" => outside = Some(words.address()?),
-                "options" => self.section(Section::Proxy, block(part)?, &mut sections),
+                "options" => self.section(OptionSection::Proxy, block(part)?, &mut sections),
                 name => {
                     return Err(
                         words.wrong(format!("{} is there; inside, outside or options is right", shown(name)))
@@ -216,7 +223,7 @@ impl Reader<'_, '_> {
     }
 }
 
-fn names(words: &mut Cursor<'_>) -> Read<Vec<String>> {
+fn names(words: &mut WordCursor<'_>) -> StatementResult<Vec<String>> {
     let mut names = vec![words.text("the name of a machine (uname -n)")?.to_owned()];
     while words.peek().is_some() && names.len() < NAMES_MAX {
         names.push(words.text("the name of a machine")?.to_owned());
@@ -225,7 +232,7 @@ fn names(words: &mut Cursor<'_>) -> Read<Vec<String>> {
     Ok(names)
 }
 
-fn path(words: &mut Cursor<'_>, what: &str) -> Read<String> {
+fn path(words: &mut WordCursor<'_>, what: &str) -> StatementResult<String> {
     let at = words.clone();
     let path = words.text(what)?;
     if path.is_empty() || path.contains(base::text::is_unseen) {
@@ -235,11 +242,11 @@ fn path(words: &mut Cursor<'_>, what: &str) -> Read<String> {
 }
 
 /// `[NAME] [minor N]`
-fn device(words: &mut Cursor<'_>) -> Read<Device> {
+fn device(words: &mut WordCursor<'_>) -> StatementResult<DeviceSetting> {
     const RIGHT: &str = "/dev/drbd3, minor 3, or /dev/drbd_data minor 3 is right";
     let at = words.clone();
     if words.take("minor") {
-        return Ok(Device { name: None, minor: words.number("a minor number", MINOR_MAX)? });
+        return Ok(DeviceSetting { name: None, minor: words.number("a minor number", MINOR_MAX)? });
     }
     let given = path(words, "a device such as /dev/drbd3")?;
     let wrong = |why: &str| at.wrong(format!("device {}: {why}; {RIGHT}", shown(&given)));
@@ -255,15 +262,15 @@ fn device(words: &mut Cursor<'_>) -> Read<Device> {
         (Some(Some(own)), Some(minor)) if own != minor => {
             Err(wrong(&format!("its number is {own}, and minor says {minor}")))
         }
-        (Some(Some(minor)), _) => Ok(Device { name, minor }),
+        (Some(Some(minor)), _) => Ok(DeviceSetting { name, minor }),
         (None, _) if !tail.starts_with('_') => Err(wrong("a number, or _ and a name, follows drbd")),
         (None, None) => Err(wrong("it says no minor number")),
-        (None, Some(minor)) => Ok(Device { name, minor }),
+        (None, Some(minor)) => Ok(DeviceSetting { name, minor }),
     }
 }
 
 /// Parses `internal`, or a disk with an optional index.
-fn meta_disk(words: &mut Cursor<'_>, may_have_index: bool) -> Read<MetaDisk> {
+fn meta_disk(words: &mut WordCursor<'_>, may_have_index: bool) -> StatementResult<MetaDisk> {
     let disk = path(words, "internal or a block device")?;
     if disk == "internal" {
         return Ok(MetaDisk::Internal);

@@ -1,29 +1,30 @@
 //! Lets hosts inherit volumes from their resource, and checks that the result is complete.
 
 use super::host::{HostDraft, VolumeDraft};
-use super::resource::Draft;
-use crate::model::{Device, Host, Identity, MetaDisk, Resource, Volume};
-use crate::problem::{Findings, Place};
+use super::resource::ResourceDraft;
+use crate::diagnostics::{DiagnosticSink, SourceLocation};
+use crate::model::{DeviceSetting, HostIdentity, HostSection, MetaDisk, ResourceSection, VolumeSection};
 use crate::resolve::inherit;
-use crate::rules::host_name;
+use crate::validate::host_name;
 
-pub(super) fn resources(drafts: Vec<Draft>, findings: &mut Findings) -> Vec<Resource> {
+pub(super) fn resources(drafts: Vec<ResourceDraft>, findings: &mut DiagnosticSink) -> Vec<ResourceSection> {
     drafts.into_iter().map(|draft| resource(draft, findings)).collect()
 }
 
-fn resource(draft: Draft, findings: &mut Findings) -> Resource {
-    let Draft { name, place, sections, hosts, volumes } = draft;
-    let hosts: Vec<Host> = hosts.into_iter().filter_map(|h| host(h, &name, &volumes, findings)).collect();
+fn resource(draft: ResourceDraft, findings: &mut DiagnosticSink) -> ResourceSection {
+    let ResourceDraft { name, place, sections, hosts, volumes } = draft;
+    let hosts: Vec<HostSection> =
+        hosts.into_iter().filter_map(|h| host(h, &name, &volumes, findings)).collect();
     same_volumes(&name, &hosts, findings);
-    Resource { name, place, sections, hosts }
+    ResourceSection { name, place, sections, hosts }
 }
 
 fn host(
     draft: HostDraft,
     resource: &str,
     inherited: &[VolumeDraft],
-    findings: &mut Findings,
-) -> Option<Host> {
+    findings: &mut DiagnosticSink,
+) -> Option<HostSection> {
     let HostDraft { identity, place, address, alternate_link_address, proxy, mut volumes } = draft;
     for volume in inherited {
         match volumes.iter_mut().find(|own| own.number == volume.number) {
@@ -43,19 +44,19 @@ fn host(
         findings.problem(&place, format!("{} has no address in resource {resource}", name_of(&identity)));
         return None;
     };
-    let is_stacked = matches!(identity, Identity::Stacked { .. });
+    let is_stacked = matches!(identity, HostIdentity::Stacked { .. });
     let volumes = volumes
         .into_iter()
         .filter_map(|volume| whole(volume, is_stacked, resource, &name_of(&identity), &place, findings))
         .collect();
-    Some(Host { identity, place, address, alternate_link_address, proxy, explicit, volumes })
+    Some(HostSection { identity, place, address, alternate_link_address, proxy, explicit, volumes })
 }
 
-fn name_of(identity: &Identity) -> String {
+fn name_of(identity: &HostIdentity) -> String {
     match identity {
-        Identity::Names(names) => names.join(" "),
-        Identity::Address => "floating".into(),
-        Identity::Stacked { lower, .. } => format!("stacked-on-top-of {lower}"),
+        HostIdentity::Names(names) => names.join(" "),
+        HostIdentity::Address => "floating".into(),
+        HostIdentity::Stacked { lower, .. } => format!("stacked-on-top-of {lower}"),
     }
 }
 
@@ -72,9 +73,9 @@ fn whole(
     is_stacked: bool,
     resource: &str,
     host: &str,
-    place: &Place,
-    findings: &mut Findings,
-) -> Option<Volume> {
+    place: &SourceLocation,
+    findings: &mut DiagnosticSink,
+) -> Option<VolumeSection> {
     let VolumeDraft { number, device, disk, meta_disk, disk_options, .. } = draft;
     let mut need = |missing: bool, what: &str| {
         if missing {
@@ -86,18 +87,18 @@ fn whole(
     if is_stacked {
         // The backing disk is the lower device, which is resolved later.
         let (disk, meta_disk) = (String::new(), MetaDisk::Internal);
-        return Some(Volume { number, disk_options, device: device?, disk, meta_disk });
+        return Some(VolumeSection { number, disk_options, device: device?, disk, meta_disk });
     }
     need(disk.is_none(), "disk");
     need(meta_disk.is_none(), "meta-disk");
-    let device: Device = device?;
-    Some(Volume { number, disk_options, device, disk: disk?, meta_disk: meta_disk? })
+    let device: DeviceSetting = device?;
+    Some(VolumeSection { number, disk_options, device, disk: disk?, meta_disk: meta_disk? })
 }
 
 /// Checks that all hosts have the same volumes.
-fn same_volumes(resource: &str, hosts: &[Host], findings: &mut Findings) {
+fn same_volumes(resource: &str, hosts: &[HostSection], findings: &mut DiagnosticSink) {
     let Some((first, others)) = hosts.split_first() else { return };
-    let numbers = |host: &Host| host.volumes.iter().map(|volume| volume.number).collect::<Vec<_>>();
+    let numbers = |host: &HostSection| host.volumes.iter().map(|volume| volume.number).collect::<Vec<_>>();
     let here = numbers(first);
     for other in others {
         let there = numbers(other);

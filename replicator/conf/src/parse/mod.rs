@@ -9,13 +9,13 @@ mod section;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::cursor::{Cursor, Read, Wrong};
-use self::resource::Draft;
-use crate::model::{Configuration, Global, Sections};
+use self::cursor::{StatementError, StatementResult, WordCursor};
+use self::resource::ResourceDraft;
+use crate::diagnostics::{ConfigDiagnostic, DiagnosticSink, SourceLocation, shown};
+use crate::model::{Configuration, GlobalSection, OptionSections};
 use crate::options::later;
-use crate::problem::{Findings, Place, Problem, shown};
 use crate::syntax::{self, Statement};
-use crate::{rules, stacked};
+use crate::{stacked, validate};
 
 /// Maximum size of one file.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
@@ -28,7 +28,7 @@ const BYTES_MAX: usize = 16 << 20;
 
 /// A file's name and text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct SourceFile {
     /// The full path. It appears in messages, and includes are resolved relative to it.
     pub name: String,
     /// The contents.
@@ -37,28 +37,34 @@ pub struct Source {
 
 /// Resolves an `include`, given its pattern and the including file. Returns the files sorted by name, or the reason why there are
 /// none.
-pub type Include<'a> = dyn FnMut(&str, &str) -> Result<Vec<Source>, String> + 'a;
+pub type IncludeResolver<'a> = dyn FnMut(&str, &str) -> Result<Vec<SourceFile>, String> + 'a;
 
 /// A parsed configuration and its warnings.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Reading {
+pub struct ParsedConfig {
     /// The configuration.
     pub configuration: Configuration,
     /// Warnings about statements that have no effect, in file order.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigDiagnostic>,
 }
 
 /// Parses `main` and its includes. The error lists all problems in file order.
-pub fn read(main: Source, include: &mut Include<'_>) -> Result<Reading, Vec<Problem>> {
+pub fn read(
+    main: SourceFile,
+    include: &mut IncludeResolver<'_>,
+) -> Result<ParsedConfig, Vec<ConfigDiagnostic>> {
     read_all(vec![main], include)
 }
 
 /// Parses several files as one configuration, which is named after the first.
-pub fn read_all(sources: Vec<Source>, include: &mut Include<'_>) -> Result<Reading, Vec<Problem>> {
+pub fn read_all(
+    sources: Vec<SourceFile>,
+    include: &mut IncludeResolver<'_>,
+) -> Result<ParsedConfig, Vec<ConfigDiagnostic>> {
     let file = sources.first().map(|main| main.name.clone()).unwrap_or_default();
-    let mut reader = Reader {
+    let mut reader = ConfigParser {
         include,
-        findings: Findings::default(),
+        findings: DiagnosticSink::default(),
         names: BTreeMap::new(),
         bytes: 0,
         file: file.as_str().into(),
@@ -67,7 +73,7 @@ pub fn read_all(sources: Vec<Source>, include: &mut Include<'_>) -> Result<Readi
         resources: Vec::new(),
     };
     sources.into_iter().for_each(|source| reader.source(source));
-    let Reader { mut findings, global, common, resources, names, .. } = reader;
+    let ConfigParser { mut findings, global, common, resources, names, .. } = reader;
     let resources = inherit::resources(resources, &mut findings);
     let mut configuration = Configuration {
         file,
@@ -76,33 +82,33 @@ pub fn read_all(sources: Vec<Source>, include: &mut Include<'_>) -> Result<Readi
         resources,
     };
     stacked::settle(&mut configuration, "", Some(&mut findings));
-    rules::check(&configuration, &mut findings);
-    let Findings { mut problems, mut warnings } = findings;
-    let order = |problem: &Problem| (names.get(&*problem.place.file).copied(), problem.place.line);
+    validate::check(&configuration, &mut findings);
+    let DiagnosticSink { mut problems, mut warnings } = findings;
+    let order = |problem: &ConfigDiagnostic| (names.get(&*problem.place.file).copied(), problem.place.line);
     problems.sort_by_key(order);
     warnings.sort_by_key(order);
-    if problems.is_empty() { Ok(Reading { configuration, warnings }) } else { Err(problems) }
+    if problems.is_empty() { Ok(ParsedConfig { configuration, warnings }) } else { Err(problems) }
 }
 
-struct Reader<'r, 'i> {
-    include: &'r mut Include<'i>,
-    findings: Findings,
+struct ConfigParser<'r, 'i> {
+    include: &'r mut IncludeResolver<'i>,
+    findings: DiagnosticSink,
     /// The files read so far, with their order. Each is read only once.
     names: BTreeMap<String, usize>,
     bytes: usize,
     /// The current file.
     file: Arc<str>,
-    global: Option<(Place, Global)>,
-    common: Option<(Place, Sections)>,
-    resources: Vec<Draft>,
+    global: Option<(SourceLocation, GlobalSection)>,
+    common: Option<(SourceLocation, OptionSections)>,
+    resources: Vec<ResourceDraft>,
 }
 
 /// Keywords allowed at the top level.
-const TOP: &[&str] = &["global", "common", "resource", "include", "skip"];
+const TOP_LEVEL_KEYWORDS: &[&str] = &["global", "common", "resource", "include", "skip"];
 
-impl Reader<'_, '_> {
-    fn source(&mut self, source: Source) {
-        let Source { name, text } = source;
+impl ConfigParser<'_, '_> {
+    fn source(&mut self, source: SourceFile) {
+        let SourceFile { name, text } = source;
         if self.names.contains_key(&name) {
             return;
         }
@@ -121,7 +127,7 @@ impl Reader<'_, '_> {
                 if self.findings.is_full() {
                     break;
                 }
-                if let Err(Wrong { line, message }) = self.statement(&statement) {
+                if let Err(StatementError { line, message }) = self.statement(&statement) {
                     self.problem(line, message);
                 }
             }
@@ -129,8 +135,8 @@ impl Reader<'_, '_> {
         self.file = outer;
     }
 
-    fn place(&self, line: u32) -> Place {
-        Place { file: self.file.clone(), line }
+    fn place(&self, line: u32) -> SourceLocation {
+        SourceLocation { file: self.file.clone(), line }
     }
 
     fn problem(&mut self, line: u32, message: impl Into<String>) {
@@ -141,8 +147,8 @@ impl Reader<'_, '_> {
         self.findings.warn(&self.place(line), message);
     }
 
-    fn statement(&mut self, statement: &Statement) -> Read<()> {
-        let mut words = Cursor::new(statement);
+    fn statement(&mut self, statement: &Statement) -> StatementResult<()> {
+        let mut words = WordCursor::new(statement);
         match statement.name() {
             "global" => {
                 words.end()?;
@@ -173,53 +179,58 @@ impl Reader<'_, '_> {
         }
     }
 
-    fn unknown(&self, statement: &Statement, name: &str) -> Wrong {
-        let message = if resource::WORDS.contains(&name) {
+    fn unknown(&self, statement: &Statement, name: &str) -> StatementError {
+        let message = if resource::RESOURCE_KEYWORDS.contains(&name) {
             format!("{name} stands in a resource; is there a }} too much before it?")
         } else if let Some(later) = later(None, name) {
             format!("{name} is a word of DRBD 9; here {}", later.instead)
         } else {
-            format!("{} begins nothing{}", shown(name), self.findings.hint(name, TOP.iter().copied()))
+            format!(
+                "{} begins nothing{}",
+                shown(name),
+                self.findings.hint(name, TOP_LEVEL_KEYWORDS.iter().copied())
+            )
         };
-        Wrong { line: statement.line(), message }
+        StatementError { line: statement.line(), message }
     }
 
     fn once<T>(
         &mut self,
         statement: &Statement,
         name: &str,
-        slot: impl Fn(&mut Self) -> &mut Option<(Place, T)>,
+        slot: impl Fn(&mut Self) -> &mut Option<(SourceLocation, T)>,
         value: T,
-    ) -> Read<()> {
+    ) -> StatementResult<()> {
         let place = self.place(statement.line());
         let old = slot(self).get_or_insert((place.clone(), value));
         match old.0.clone() {
             first if first == place => Ok(()),
-            first => {
-                Err(Wrong { line: place.line, message: format!("{name} is there twice, first at {first}") })
-            }
+            first => Err(StatementError {
+                line: place.line,
+                message: format!("{name} is there twice, first at {first}"),
+            }),
         }
     }
 
-    fn included(&mut self, pattern: &str, statement: &Statement) -> Read<()> {
-        let wrong = |message| Wrong { line: statement.line(), message };
+    fn included(&mut self, pattern: &str, statement: &Statement) -> StatementResult<()> {
+        let wrong = |message| StatementError { line: statement.line(), message };
         let sources =
             (self.include)(pattern, &self.file).map_err(|why| wrong(format!("include {pattern}: {why}")))?;
         sources.into_iter().for_each(|source| self.source(source));
         Ok(())
     }
 
-    fn global(&mut self, inside: &[Statement]) -> Global {
-        let mut global = Global::default();
+    fn global(&mut self, inside: &[Statement]) -> GlobalSection {
+        let mut global = GlobalSection::default();
         for statement in inside {
-            if let Err(Wrong { line, message }) = self.global_option(&mut global, statement) {
+            if let Err(StatementError { line, message }) = self.global_option(&mut global, statement) {
                 self.problem(line, message);
             }
         }
         global
     }
 
-    fn global_option(&mut self, global: &mut Global, statement: &Statement) -> Read<()> {
+    fn global_option(&mut self, global: &mut GlobalSection, statement: &Statement) -> StatementResult<()> {
         const WORDS: &[&str] = &[
             "disable-ip-verification",
             "minor-count",
@@ -231,8 +242,8 @@ impl Reader<'_, '_> {
             "cmd-timeout-long",
         ];
         no_block(statement)?;
-        let mut words = Cursor::new(statement);
-        let number = |words: &mut Cursor<'_>, min: u32, max: u32| {
+        let mut words = WordCursor::new(statement);
+        let number = |words: &mut WordCursor<'_>, min: u32, max: u32| {
             let at = words.clone();
             let number = words.number("a number", max)?;
             let wrong = || at.wrong(format!("{} is {number}; at least {min} is right", statement.name()));
@@ -273,20 +284,20 @@ impl Reader<'_, '_> {
 }
 
 /// The statements in a required block.
-fn block(statement: &Statement) -> Read<&[Statement]> {
-    statement.block.as_deref().ok_or_else(|| Wrong {
+fn block(statement: &Statement) -> StatementResult<&[Statement]> {
+    statement.block.as_deref().ok_or_else(|| StatementError {
         line: statement.line(),
         message: format!("{} has no block; {{ ... }} was to come", statement.name()),
     })
 }
 
 /// Checks that the statement has no block.
-fn no_block(statement: &Statement) -> Read<()> {
+fn no_block(statement: &Statement) -> StatementResult<()> {
     if statement.block.is_none() {
         return Ok(());
     }
     let last = statement.words.last().map_or("", |word| &word.text);
-    Err(Wrong {
+    Err(StatementError {
         line: statement.line(),
         message: format!("a ; was to come after {}, and no block", shown(last)),
     })

@@ -1,18 +1,18 @@
 //! `resource NAME { ... }`, and `common`, which has the same sections.
 
-use super::cursor::{Cursor, Read, Wrong};
+use super::cursor::{StatementError, StatementResult, WordCursor};
 use super::host::{HostDraft, VolumeDraft};
-use super::{Reader, block, no_block};
-use crate::model::{Sections, Setting};
-use crate::options::{Later, Section, later};
-use crate::problem::{Place, shown};
+use super::{ConfigParser, block, no_block};
+use crate::diagnostics::{SourceLocation, shown};
+use crate::model::{OptionSections, Setting};
+use crate::options::{Drbd9Keyword, OptionSection, later};
 use crate::syntax::Statement;
 
 /// Maximum length of a resource name.
 pub const NAME_BYTES_MAX: usize = 127;
 
 /// Keywords allowed in a resource.
-pub(super) const WORDS: &[&str] = &[
+pub(super) const RESOURCE_KEYWORDS: &[&str] = &[
     "protocol",
     "on",
     "floating",
@@ -33,16 +33,21 @@ pub(super) const WORDS: &[&str] = &[
 
 /// A resource before inheritance is applied to its hosts.
 #[derive(Clone, Debug)]
-pub(super) struct Draft {
+pub(super) struct ResourceDraft {
     pub name: String,
-    pub place: Place,
-    pub sections: Sections,
+    pub place: SourceLocation,
+    pub sections: OptionSections,
     pub hosts: Vec<HostDraft>,
     pub volumes: Vec<VolumeDraft>,
 }
 
-impl Reader<'_, '_> {
-    pub(super) fn resource(&mut self, name: &str, statement: &Statement, inside: &[Statement]) -> Draft {
+impl ConfigParser<'_, '_> {
+    pub(super) fn resource(
+        &mut self,
+        name: &str,
+        statement: &Statement,
+        inside: &[Statement],
+    ) -> ResourceDraft {
         let place = self.place(statement.line());
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(base::text::is_unseen) {
             let message = format!(
@@ -52,15 +57,21 @@ impl Reader<'_, '_> {
             self.findings.problem(&place, message);
         }
         let (hosts, volumes) = (Vec::new(), Vec::new());
-        let mut draft = Draft { name: name.to_owned(), place, sections: Sections::default(), hosts, volumes };
+        let mut draft = ResourceDraft {
+            name: name.to_owned(),
+            place,
+            sections: OptionSections::default(),
+            hosts,
+            volumes,
+        };
         self.body(inside, &mut draft, false);
         draft
     }
 
-    pub(super) fn common(&mut self, inside: &[Statement]) -> Sections {
+    pub(super) fn common(&mut self, inside: &[Statement]) -> OptionSections {
         let place = self.place(inside.first().map_or(0, Statement::line));
-        let (sections, hosts, volumes) = (Sections::default(), Vec::new(), Vec::new());
-        let mut draft = Draft { name: "common".into(), place, sections, hosts, volumes };
+        let (sections, hosts, volumes) = (OptionSections::default(), Vec::new(), Vec::new());
+        let mut draft = ResourceDraft { name: "common".into(), place, sections, hosts, volumes };
         self.body(inside, &mut draft, true);
         for volume in &draft.volumes {
             self.findings
@@ -69,7 +80,7 @@ impl Reader<'_, '_> {
         draft.sections
     }
 
-    fn body(&mut self, inside: &[Statement], draft: &mut Draft, is_common: bool) {
+    fn body(&mut self, inside: &[Statement], draft: &mut ResourceDraft, is_common: bool) {
         let mut seen: Vec<(&str, u32)> = Vec::new();
         for statement in inside {
             let name = statement.name();
@@ -79,7 +90,7 @@ impl Reader<'_, '_> {
                     || (name == "disk" && statement.words.len() == 1);
             let first = seen.iter().find(|(old, _)| once && *old == name).map(|(_, line)| *line);
             let read = match first {
-                Some(first) => Err(Wrong {
+                Some(first) => Err(StatementError {
                     line: statement.line(),
                     message: format!("{name} is there twice in {}, first in line {first}", draft.name),
                 }),
@@ -88,21 +99,26 @@ impl Reader<'_, '_> {
             if once {
                 seen.push((name, statement.line()));
             }
-            if let Err(Wrong { line, message }) = read {
+            if let Err(StatementError { line, message }) = read {
                 self.problem(line, message);
             }
         }
     }
 
-    fn part(&mut self, statement: &Statement, draft: &mut Draft, is_common: bool) -> Read<()> {
-        let words = Cursor::new(statement);
+    fn part(
+        &mut self,
+        statement: &Statement,
+        draft: &mut ResourceDraft,
+        is_common: bool,
+    ) -> StatementResult<()> {
+        let words = WordCursor::new(statement);
         let section = match statement.name() {
-            "net" => Some(Section::Net),
-            "disk" if statement.words.len() == 1 => Some(Section::Disk),
-            "startup" => Some(Section::Startup),
-            "handlers" => Some(Section::Handlers),
-            "options" => Some(Section::Options),
-            "proxy" => Some(Section::Proxy),
+            "net" => Some(OptionSection::Net),
+            "disk" if statement.words.len() == 1 => Some(OptionSection::Disk),
+            "startup" => Some(OptionSection::Startup),
+            "handlers" => Some(OptionSection::Handlers),
+            "options" => Some(OptionSection::Options),
+            "proxy" => Some(OptionSection::Proxy),
             _ => None,
         };
         if let Some(section) = section {
@@ -112,7 +128,7 @@ impl Reader<'_, '_> {
         }
         match statement.name() {
             "protocol" => {
-                let setting: Option<Setting> = self.option(Section::Net, statement)?;
+                let setting: Option<Setting> = self.option(OptionSection::Net, statement)?;
                 draft.sections.net.extend(setting);
                 Ok(())
             }
@@ -140,7 +156,7 @@ impl Reader<'_, '_> {
             "volume" | "device" | "disk" | "meta-disk" | "flexible-meta-disk" => {
                 self.volume_part(statement, &mut draft.volumes)
             }
-            name => self.unknown_part(name, "a resource", WORDS, statement),
+            name => self.unknown_part(name, "a resource", RESOURCE_KEYWORDS, statement),
         }
     }
 
@@ -151,10 +167,10 @@ impl Reader<'_, '_> {
         of: &str,
         words: &[&str],
         statement: &Statement,
-    ) -> Read<()> {
-        let wrong = |message| Err(Wrong { line: statement.line(), message });
+    ) -> StatementResult<()> {
+        let wrong = |message| Err(StatementError { line: statement.line(), message });
         match later(None, name) {
-            Some(Later { ignored: Some(why), .. }) => {
+            Some(Drbd9Keyword { ignored: Some(why), .. }) => {
                 self.warn(statement.line(), format!("{name} is a word of DRBD 9 and has no effect: {why}"));
                 Ok(())
             }
@@ -166,7 +182,7 @@ impl Reader<'_, '_> {
                 Ok(())
             }
             Some(later) => wrong(format!("{name} is a word of DRBD 9; in 8.4 {}", later.instead)),
-            None => match Section::ALL.into_iter().find(|section| section.option(name).is_some()) {
+            None => match OptionSection::ALL.into_iter().find(|section| section.option(name).is_some()) {
                 Some(section) => wrong(format!("{name} stands in {} {{ ... }}", section.name())),
                 None if matches!(name, "include" | "global" | "common" | "resource") => {
                     wrong(format!("{name} stands outside of all blocks; is a }} missing before it?"))

@@ -1,38 +1,43 @@
 //! Option sections, such as `net { ... }`.
 
-use super::cursor::{Cursor, Read, Wrong};
-use super::{Reader, block, no_block};
-use crate::model::{Sections, Setting};
-use crate::options::{Kind, Later, Section, Spec, later, negated, of_syncer};
-use crate::problem::shown;
-use crate::syntax::{Shape, Statement};
+use super::cursor::{StatementError, StatementResult, WordCursor};
+use super::{ConfigParser, block, no_block};
+use crate::diagnostics::shown;
+use crate::model::{OptionSections, Setting};
+use crate::options::{Drbd9Keyword, OptionKind, OptionSection, OptionSpec, later, negated, of_syncer};
+use crate::syntax::{Statement, WordKind};
 
 /// Keywords of `startup` that are not ordinary options.
-const STARTUP: &[&str] = &["become-primary-on", "stacked-timeouts"];
+const STARTUP_KEYWORDS: &[&str] = &["become-primary-on", "stacked-timeouts"];
 
-impl Reader<'_, '_> {
+impl ConfigParser<'_, '_> {
     /// Reads the statements of a section into `sections`.
-    pub(super) fn section(&mut self, section: Section, inside: &[Statement], sections: &mut Sections) {
+    pub(super) fn section(
+        &mut self,
+        section: OptionSection,
+        inside: &[Statement],
+        sections: &mut OptionSections,
+    ) {
         for statement in inside {
             let read = match (section, statement.name()) {
-                (Section::Startup, "become-primary-on") => become_primary_on(statement, sections),
-                (Section::Startup, "stacked-timeouts") => {
+                (OptionSection::Startup, "become-primary-on") => become_primary_on(statement, sections),
+                (OptionSection::Startup, "stacked-timeouts") => {
                     sections.stacked_timeouts = true;
-                    no_block(statement).and_then(|()| Cursor::new(statement).end())
+                    no_block(statement).and_then(|()| WordCursor::new(statement).end())
                 }
-                (Section::Proxy, "plugin") => block(statement)
-                    .and_then(|lines| lines.iter().map(plugin).collect::<Read<Vec<_>>>())
+                (OptionSection::Proxy, "plugin") => block(statement)
+                    .and_then(|lines| lines.iter().map(plugin).collect::<StatementResult<Vec<_>>>())
                     .map(|lines| sections.plugins.extend(lines)),
                 _ => self.option(section, statement).map(|setting| sections.of_mut(section).extend(setting)),
             };
-            if let Err(Wrong { line, message }) = read {
+            if let Err(StatementError { line, message }) = read {
                 self.problem(line, message);
             }
         }
     }
 
     /// Parses the old `syncer` section, whose options now belong to three other sections.
-    pub(super) fn syncer(&mut self, inside: &[Statement], sections: &mut Sections) {
+    pub(super) fn syncer(&mut self, inside: &[Statement], sections: &mut OptionSections) {
         for statement in inside {
             let read = match of_syncer(statement.name()) {
                 Some(spec) => self.value(spec, statement),
@@ -40,24 +45,28 @@ impl Reader<'_, '_> {
             };
             match read {
                 Ok(setting) => sections.of_mut(setting.option.section).push(setting),
-                Err(Wrong { line, message }) => self.problem(line, message),
+                Err(StatementError { line, message }) => self.problem(line, message),
             }
         }
     }
 
     /// Parses an option of `section`. Warns and returns `None` if the option is ignored.
-    pub(super) fn option(&mut self, section: Section, statement: &Statement) -> Read<Option<Setting>> {
+    pub(super) fn option(
+        &mut self,
+        section: OptionSection,
+        statement: &Statement,
+    ) -> StatementResult<Option<Setting>> {
         let name = statement.name();
         if let Some(spec) = section.option(name) {
             return self.value(spec, statement).map(Some);
         }
         if let Some(option) = negated(section, name) {
             no_block(statement)?;
-            Cursor::new(statement).end()?;
+            WordCursor::new(statement).end()?;
             return Ok(Some(Setting { option, value: "no".into(), place: self.place(statement.line()) }));
         }
         match later(Some(section), name) {
-            Some(Later { ignored: Some(why), .. }) => {
+            Some(Drbd9Keyword { ignored: Some(why), .. }) => {
                 self.warn(
                     statement.line(),
                     format!("{name} is an option of DRBD 9 and has no effect: {why}"),
@@ -68,28 +77,35 @@ impl Reader<'_, '_> {
         }
     }
 
-    fn value(&mut self, option: &'static Spec, statement: &Statement) -> Read<Setting> {
+    fn value(&mut self, option: &'static OptionSpec, statement: &Statement) -> StatementResult<Setting> {
         no_block(statement)?;
-        let mut words = Cursor::new(statement);
+        let mut words = WordCursor::new(statement);
         let value = match option.kind {
-            Kind::Switch { .. } if words.peek().is_none() => "yes",
+            OptionKind::Switch { .. } if words.peek().is_none() => "yes",
             kind => words.text(&kind.to_string())?,
         };
         words.end()?;
         // `discard-node-NAME` is checked later, when the host names are known.
         let names_node = option.name == "after-sb-0pri" && value.starts_with("discard-node-");
         if !names_node {
-            let wrong =
-                |why| Wrong { line: statement.line(), message: format!("{} is {why}", statement.name()) };
+            let wrong = |why| StatementError {
+                line: statement.line(),
+                message: format!("{} is {why}", statement.name()),
+            };
             option.kind.read(value).map_err(wrong)?;
         }
         Ok(Setting { option, value: value.to_owned(), place: self.place(statement.line()) })
     }
 
-    fn unknown_option(&self, of: &str, section: Option<Section>, statement: &Statement) -> Wrong {
+    fn unknown_option(
+        &self,
+        of: &str,
+        section: Option<OptionSection>,
+        statement: &Statement,
+    ) -> StatementError {
         let name = statement.name();
-        let elsewhere = Section::ALL.into_iter().find(|other| {
-            Some(*other) != section && *other != Section::Proxy && other.option(name).is_some()
+        let elsewhere = OptionSection::ALL.into_iter().find(|other| {
+            Some(*other) != section && *other != OptionSection::Proxy && other.option(name).is_some()
         });
         let words = || -> Vec<&str> {
             let names = section.map_or_else(crate::options::syncer_words, |s| {
@@ -97,25 +113,29 @@ impl Reader<'_, '_> {
             });
             names
                 .into_iter()
-                .chain(if section == Some(Section::Startup) { STARTUP } else { &[] }.iter().copied())
+                .chain(
+                    if section == Some(OptionSection::Startup) { STARTUP_KEYWORDS } else { &[] }
+                        .iter()
+                        .copied(),
+                )
                 .collect()
         };
         let message = if let Some(later) = section.and_then(|section| later(Some(section), name)) {
             format!("{name} is an option of DRBD 9; in 8.4 {}", later.instead)
         } else if let Some(other) = elsewhere {
             format!("{name} is an option of {}, not of {of}", other.name())
-        } else if statement.block.is_some() || super::resource::WORDS.contains(&name) {
+        } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {
             format!("{} is no option of {of}; is a }} missing before it?", shown(name))
         } else {
             format!("{} is no option of {of}{}", shown(name), self.findings.hint(name, words().into_iter()))
         };
-        Wrong { line: statement.line(), message }
+        StatementError { line: statement.line(), message }
     }
 }
 
-fn become_primary_on(statement: &Statement, sections: &mut Sections) -> Read<()> {
+fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> StatementResult<()> {
     no_block(statement)?;
-    let mut words = Cursor::new(statement);
+    let mut words = WordCursor::new(statement);
     let mut names = vec![words.text("the name of a node, or both,")?.to_owned()];
     while words.peek().is_some() {
         names.push(words.text("the name of a node")?.to_owned());
@@ -125,10 +145,10 @@ fn become_primary_on(statement: &Statement, sections: &mut Sections) -> Read<()>
 }
 
 /// Parses a `plugin` line without interpreting it.
-fn plugin(statement: &Statement) -> Read<String> {
-    let words = Cursor::new(statement);
+fn plugin(statement: &Statement) -> StatementResult<String> {
+    let words = WordCursor::new(statement);
     no_block(statement)?;
-    if statement.words.iter().any(|word| word.kind != Shape::Plain) {
+    if statement.words.iter().any(|word| word.kind != WordKind::Plain) {
         return Err(words.wrong("a line of plugin has plain words, as in zlib level 9;"));
     }
     Ok(statement.words.iter().map(|word| word.text.as_str()).collect::<Vec<_>>().join(" "))

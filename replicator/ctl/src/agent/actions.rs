@@ -4,30 +4,30 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use control::CallError;
-use replicator_conf::request::Request;
-use replicator_engine::Kept;
-use replicator_engine::api::Resource;
+use replicator_conf::request::ReplicatorRequest;
+use replicator_engine::PersistedConfig;
+use replicator_engine::api::ResourceStatus;
 use replicator_wire::{DiskState, Role};
 use serde_json::{Value, json};
-use tool::ocf::{self, Code, Failed, generic};
-use tool::{SLOW, Terminal};
+use tool::ocf::{self, OcfCode, OcfError, generic};
+use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
-use super::manager::{knows_another_primary, set_score};
-use super::parameters::Parameters;
-use super::score::{Score, score};
-use crate::wait::Wait;
-use crate::{drbdadm, node};
+use super::pacemaker::{knows_another_primary, set_score};
+use super::parameters::AgentParameters;
+use super::score::{PromotionScore, score};
+use crate::wait::PeerWaitOptions;
+use crate::{daemon_client, drbdadm};
 
 /// Delay between retries.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a daemon may take to restart before its resources are considered gone.
-const RESTART: Duration = Duration::from_secs(10);
+const DAEMON_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Exit code of `drbdadm primary` if no up-to-date data is accessible. Retrying does not help.
-const NO_DATA: i32 = 17;
+const EXIT_NO_DATA: i32 = 17;
 
 /// An action in progress.
-pub(super) struct Agent<'a, 't> {
-    p: Parameters,
+pub(super) struct AgentInvocation<'a, 't> {
+    p: AgentParameters,
     t: &'a mut Terminal<'t>,
     until: Instant,
     /// The resource is stacked on another one.
@@ -55,29 +55,37 @@ pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
     (code, String::from_utf8_lossy(&said).trim_end().to_owned())
 }
 
-impl<'a, 't> Agent<'a, 't> {
+impl<'a, 't> AgentInvocation<'a, 't> {
     /// Creates the agent for an action. If a running resource must stop but its configuration is unreadable, takes the resource
     /// down directly and returns `None`. Pacemaker fences the node after a failed stop, and the error may be in another
     /// resource's configuration.
-    pub fn of(action: &str, p: Parameters, t: &'a mut Terminal<'t>) -> Result<Option<Agent<'a, 't>>, Failed> {
-        let runs = |t: &Terminal<'_>| node::view(t).is_ok_and(|all| all.iter().any(|r| r.name == p.resource));
+    pub fn of(
+        action: &str,
+        p: AgentParameters,
+        t: &'a mut Terminal<'t>,
+    ) -> Result<Option<AgentInvocation<'a, 't>>, OcfError> {
+        let runs = |t: &Terminal<'_>| {
+            daemon_client::view(t).is_ok_and(|all| all.iter().any(|r| r.name == p.resource))
+        };
         if action == "stop" && runs(t) {
             let asks = |more: &[&str]| quietly(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
             let is_known = asks(&["sh-dev", &p.resource]) == 0 || asks(&["-S", "sh-dev", &p.resource]) == 0;
-            if !is_known && node::ask(&Request::Down { resource: p.resource.clone() }, t).is_ok() {
+            if !is_known
+                && daemon_client::ask(&ReplicatorRequest::Down { resource: p.resource.clone() }, t).is_ok()
+            {
                 return Ok(None);
             }
         }
-        Agent::new(p, t).map(Some)
+        AgentInvocation::new(p, t).map(Some)
     }
 
     /// Looks up the resource in its configuration file.
-    fn new(p: Parameters, t: &'a mut Terminal<'t>) -> Result<Agent<'a, 't>, Failed> {
+    fn new(p: AgentParameters, t: &'a mut Terminal<'t>) -> Result<AgentInvocation<'a, 't>, OcfError> {
         let limit = ocf::limit(t);
         let is_probe = t.variable("OCF_RESKEY_CRM_meta_interval").is_none_or(|interval| interval == "0");
-        let me = drbdadm::own_name(t).map_err(|stop| Failed(Code::Installed, stop.message))?;
+        let me = drbdadm::own_name(t).map_err(|stop| OcfError(OcfCode::Installed, stop.message))?;
         let mut agent =
-            Agent { p, t, until: Instant::now() + limit, stacked: false, devices: Vec::new(), me };
+            AgentInvocation { p, t, until: Instant::now() + limit, stacked: false, devices: Vec::new(), me };
         let (mut code, mut said) = agent.adm(&["sh-dev"]);
         if code != 0 {
             agent.stacked = true;
@@ -88,9 +96,9 @@ impl<'a, 't> Agent<'a, 't> {
         }
         if code != 0 {
             // Probes also run on nodes that do not have the resource.
-            let code = if is_probe { Code::NotRunning } else { Code::Installed };
+            let code = if is_probe { OcfCode::NotRunning } else { OcfCode::Installed };
             let why = if is_probe { String::new() } else { said };
-            return Err(Failed(code, why));
+            return Err(OcfError(code, why));
         }
         agent.devices = said.lines().map(str::to_owned).collect();
         Ok(agent)
@@ -115,10 +123,10 @@ impl<'a, 't> Agent<'a, 't> {
     }
 
     /// The resource's current state. Waits for a restarting daemon, which restores the same resources.
-    fn look(&mut self) -> Result<Option<Resource>, Failed> {
-        let until = Instant::now() + RESTART;
+    fn look(&mut self) -> Result<Option<ResourceStatus>, OcfError> {
+        let until = Instant::now() + DAEMON_RESTART_TIMEOUT;
         loop {
-            match node::view(self.t) {
+            match daemon_client::view(self.t) {
                 Ok(all) => {
                     let found = all.into_iter().find(|r| r.name == self.p.resource);
                     return Ok(found.filter(|r| !r.volumes.is_empty()));
@@ -126,35 +134,35 @@ impl<'a, 't> Agent<'a, 't> {
                 // The next daemon will not restore the resource.
                 Err(CallError::NoDaemon { .. }) if !self.is_kept() => return Ok(None),
                 Err(e) if Instant::now() >= until => return Err(generic(e.to_string())),
-                Err(_) => std::thread::sleep(PAUSE / 5),
+                Err(_) => std::thread::sleep(RETRY_DELAY / 5),
             }
         }
     }
 
     /// Whether the resource is in the persisted configuration, so that the next daemon restores it.
     fn is_kept(&self) -> bool {
-        let kept = Kept::load(&self.t.root).ok().flatten().unwrap_or_default();
+        let kept = PersistedConfig::load(&self.t.root).ok().flatten().unwrap_or_default();
         kept.resources().any(|(name, _)| name == self.p.resource)
     }
 
     /// Sleeps before a retry. Fails if the retry would exceed Pacemaker's timeout.
-    fn again(&self, what: &str) -> Result<(), Failed> {
-        if Instant::now() + PAUSE >= self.until {
+    fn again(&self, what: &str) -> Result<(), OcfError> {
+        if Instant::now() + RETRY_DELAY >= self.until {
             return Err(generic(format!("{}: {what} in time", self.p.resource)));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_DELAY);
         Ok(())
     }
 
-    fn set_score(&mut self, r: &Resource) {
+    fn set_score(&mut self, r: &ResourceStatus) {
         let peer_is_primary = r.role() == Role::Secondary
             && r.peer_role() == Role::Primary
             && r.volumes.iter().all(|v| v.state.peer_disk == DiskState::UpToDate);
         let yields = peer_is_primary
             && (self.p.yields || (self.p.yields_to_unexpected && !knows_another_primary(self.t, &self.me)));
-        let score = if yields { Score::None } else { score(r, self.p.scores) };
+        let score = if yields { PromotionScore::None } else { score(r, self.p.scores) };
         set_score(self.t, score);
-        let whole = |v: &replicator_engine::api::Volume| {
+        let whole = |v: &replicator_engine::api::VolumeStatus| {
             v.state.disk == DiskState::UpToDate && v.state.peer_disk == DiskState::UpToDate
         };
         if self.p.unfences && r.role() == Role::Primary && r.volumes.iter().all(whole) {
@@ -162,11 +170,11 @@ impl<'a, 't> Agent<'a, 't> {
         }
     }
 
-    pub fn start(&mut self) -> Result<Code, Failed> {
+    pub fn start(&mut self) -> Result<OcfCode, OcfError> {
         if self.p.primaries_max > 1 && !self.allows_two_primaries() {
             let why =
                 format!("promoted-max is 2, but {} has no allow-two-primaries in drbd.conf", self.p.resource);
-            return Err(Failed(Code::Configured, why));
+            return Err(OcfError(OcfCode::Configured, why));
         }
         let mut failures = 0;
         loop {
@@ -196,7 +204,7 @@ impl<'a, 't> Agent<'a, 't> {
         if let Some(r) = self.look()? {
             self.set_score(&r);
         }
-        Ok(Code::Success)
+        Ok(OcfCode::Success)
     }
 
     fn allows_two_primaries(&mut self) -> bool {
@@ -222,8 +230,13 @@ impl<'a, 't> Agent<'a, 't> {
         let minors: Vec<u32> =
             self.look().ok().flatten().map_or(Vec::new(), |r| r.volumes.iter().map(|v| v.minor).collect());
         for minor in minors {
-            let wait =
-                Wait { minor, usual: seconds, degraded: seconds, outdated: seconds, ..Wait::default() };
+            let wait = PeerWaitOptions {
+                minor,
+                usual: seconds,
+                degraded: seconds,
+                outdated: seconds,
+                ..PeerWaitOptions::default()
+            };
             // Continue even without the peer.
             let _ = wait.run(self.t);
         }
@@ -241,7 +254,7 @@ impl<'a, 't> Agent<'a, 't> {
             .map(str::to_owned)
     }
 
-    pub fn stop(&mut self) -> Result<Code, Failed> {
+    pub fn stop(&mut self) -> Result<OcfCode, OcfError> {
         while let Some(r) = self.look()? {
             if r.role() == Role::Primary {
                 self.give_up_devices();
@@ -256,8 +269,8 @@ impl<'a, 't> Agent<'a, 't> {
         if self.p.stop_outdates && self.another_is_primary() {
             self.try_to(&["outdate"]);
         }
-        set_score(self.t, Score::None);
-        Ok(Code::Success)
+        set_score(self.t, PromotionScore::None);
+        Ok(OcfCode::Success)
     }
 
     /// Whether another node is primary, according to Pacemaker's notification variables at the start of this action.
@@ -271,7 +284,7 @@ impl<'a, 't> Agent<'a, 't> {
         primaries.into_iter().any(|name| !name.eq_ignore_ascii_case(&self.me) && !goes(name))
     }
 
-    pub fn promote(&mut self) -> Result<Code, Failed> {
+    pub fn promote(&mut self) -> Result<OcfCode, OcfError> {
         let mut tried = false;
         loop {
             let Some(r) = self.look()? else {
@@ -283,12 +296,14 @@ impl<'a, 't> Agent<'a, 't> {
             let is_rejected =
                 tried && r.peer_role() == Role::Primary && !knows_another_primary(self.t, &self.me);
             if is_rejected && self.p.promotes_once && self.p.primaries_max == 1 {
-                set_score(self.t, Score::None);
+                set_score(self.t, PromotionScore::None);
                 return Err(generic("the peer is primary, and Pacemaker does not know of it"));
             }
             match self.try_to(&["primary"]) {
                 0 => continue,
-                NO_DATA => return Err(generic("no current data can be reached: this node is not promoted")),
+                EXIT_NO_DATA => {
+                    return Err(generic("no current data can be reached: this node is not promoted"));
+                }
                 _ => {}
             }
             tried = true;
@@ -302,14 +317,18 @@ impl<'a, 't> Agent<'a, 't> {
                 self.attach(&device)?;
             }
         }
-        Ok(Code::Success)
+        Ok(OcfCode::Success)
     }
 
     /// Attaches a device as a kernel block device, and links its configured name to it.
-    fn attach(&mut self, device: &str) -> Result<(), Failed> {
+    fn attach(&mut self, device: &str) -> Result<(), OcfError> {
         let made: Value = self
             .t
-            .ask("attach", &json!({ "name": device, "backend": null, "read_only": false }), SLOW)
+            .ask(
+                "attach",
+                &json!({ "name": device, "backend": null, "read_only": false }),
+                LONG_REQUEST_TIMEOUT,
+            )
             .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
         let path = made["path"].as_str().unwrap_or_default();
         let link = self.t.root.join(device);
@@ -319,7 +338,11 @@ impl<'a, 't> Agent<'a, 't> {
     /// Detaches the kernel block devices. Devices that are in use are reported and stay attached.
     fn give_up_devices(&mut self) {
         for device in self.devices.clone() {
-            let gone = self.t.ask::<Value>("detach", &json!({ "name": device, "force": false }), SLOW);
+            let gone = self.t.ask::<Value>(
+                "detach",
+                &json!({ "name": device, "force": false }),
+                LONG_REQUEST_TIMEOUT,
+            );
             let link = self.t.root.join(&device);
             match gone {
                 Ok(_) if link.is_symlink() => {
@@ -337,11 +360,11 @@ impl<'a, 't> Agent<'a, 't> {
         let _ = self.t.err.flush();
     }
 
-    pub fn demote(&mut self) -> Result<Code, Failed> {
+    pub fn demote(&mut self) -> Result<OcfCode, OcfError> {
         loop {
             match self.look()? {
                 None => return Err(generic(format!("{} was not started", self.p.resource))),
-                Some(r) if r.role() == Role::Secondary => return Ok(Code::Success),
+                Some(r) if r.role() == Role::Secondary => return Ok(OcfCode::Success),
                 Some(_) => {
                     self.give_up_devices();
                     if self.try_to(&["secondary"]) != 0 {
@@ -353,15 +376,15 @@ impl<'a, 't> Agent<'a, 't> {
     }
 
     /// Reports whether the resource runs, and in which role. If `tells` is set, also updates the promotion score.
-    pub fn monitor(&mut self, tells: bool) -> Result<Code, Failed> {
-        let Some(r) = self.look()? else { return Ok(Code::NotRunning) };
+    pub fn monitor(&mut self, tells: bool) -> Result<OcfCode, OcfError> {
+        let Some(r) = self.look()? else { return Ok(OcfCode::NotRunning) };
         if tells {
             self.set_score(&r);
         }
-        Ok(if r.role() == Role::Primary { Code::RunningPromoted } else { Code::Success })
+        Ok(if r.role() == Role::Primary { OcfCode::RunningPromoted } else { OcfCode::Success })
     }
 
-    pub fn notify(&mut self) -> Result<Code, Failed> {
+    pub fn notify(&mut self) -> Result<OcfCode, OcfError> {
         let meta = |name: &str| {
             self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{name}")).unwrap_or_default().to_owned()
         };
@@ -377,18 +400,18 @@ impl<'a, 't> Agent<'a, 't> {
             if is_cut_off && self.p.stop_outdates && r.role() == Role::Secondary && self.another_is_primary()
             {
                 self.try_to(&["outdate"]);
-                set_score(self.t, Score::None);
+                set_score(self.t, PromotionScore::None);
             }
         }
-        Ok(Code::Success)
+        Ok(OcfCode::Success)
     }
 
-    pub fn reload(&mut self) -> Result<Code, Failed> {
+    pub fn reload(&mut self) -> Result<OcfCode, OcfError> {
         if let Some(r) = self.look()? {
             self.try_to(&["adjust"]);
             self.set_score(&r);
         }
-        Ok(Code::Success)
+        Ok(OcfCode::Success)
     }
 }
 

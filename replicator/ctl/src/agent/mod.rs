@@ -3,28 +3,28 @@
 //! It has the parameters, scores and return codes of ocf:linbit:drbd. It works through `drbdadm` and the node's status queries.
 
 mod actions;
-pub mod inside;
-mod manager;
+pub mod in_process;
+mod pacemaker;
 mod parameters;
 mod score;
 #[cfg(test)]
 mod tests;
 
 use tool::Terminal;
-use tool::ocf::{Code, Failed};
+use tool::ocf::{OcfCode, OcfError};
 
-use self::actions::Agent;
-use self::parameters::{DESCRIPTION, Parameters};
+use self::actions::AgentInvocation;
+use self::parameters::{AgentParameters, DESCRIPTION};
 
 /// Runs an action and returns its OCF code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     DESCRIPTION.run(args, t, act)
 }
 
-fn act(action: &str, t: &mut Terminal<'_>) -> Result<Code, Failed> {
-    let parameters = Parameters::read(action, t)?;
+fn act(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+    let parameters = AgentParameters::read(action, t)?;
     // `None`: the resource was stopped although its configuration is unreadable.
-    let Some(mut agent) = Agent::of(action, parameters, t)? else { return Ok(Code::Success) };
+    let Some(mut agent) = AgentInvocation::of(action, parameters, t)? else { return Ok(OcfCode::Success) };
     match action {
         "start" => agent.start(),
         "stop" => agent.stop(),
@@ -33,7 +33,7 @@ fn act(action: &str, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         "monitor" | "status" => agent.monitor(action == "monitor"),
         "notify" => agent.notify(),
         "reload" => agent.reload(),
-        "validate-all" => Ok(Code::Success),
-        _ => Err(Failed(Code::Unimplemented, format!("there is no action {action}"))),
+        "validate-all" => Ok(OcfCode::Success),
+        _ => Err(OcfError(OcfCode::Unimplemented, format!("there is no action {action}"))),
     }
 }

@@ -1,7 +1,7 @@
 //! The agent's parameters: their descriptions, parsing and OCF metadata.
 
 use tool::Terminal;
-use tool::ocf::{Code, Description, Failed, Parameter, is_true, meta};
+use tool::ocf::{AgentMetadata, AgentParameter, OcfCode, OcfError, is_true, meta};
 
 const USAGE: &str = "usage: drbd ACTION
 
@@ -17,7 +17,7 @@ brings it to what drbd.conf says.
 validate-all checks the parameters, and meta-data describes them.
 ";
 
-pub(super) const DESCRIPTION: Description = Description {
+pub(super) const DESCRIPTION: AgentMetadata = AgentMetadata {
     name: "drbd",
     short: "A replicated device of Plinth",
     long: "A disk that two nodes mirror, as a promotable clone. To be safe against two nodes that lose each other, drbd.conf needs fencing\n\
@@ -38,58 +38,58 @@ pub(super) const DESCRIPTION: Description = Description {
     ],
 };
 
-const PARAMETERS: &[Parameter] = &[
-    Parameter::required("drbd_resource", "The resource, as drbd.conf calls it.").unique(),
-    Parameter::text("drbdconf", "/etc/drbd.conf", "The configuration file."),
-    Parameter::text(
+const PARAMETERS: &[AgentParameter] = &[
+    AgentParameter::required("drbd_resource", "The resource, as drbd.conf calls it.").unique(),
+    AgentParameter::text("drbdconf", "/etc/drbd.conf", "The configuration file."),
+    AgentParameter::text(
         "adjust_master_score",
         "0 10 1000 10000",
         "Four scores for promotion, none lower than the one before: where only data are there that may be old; where only the peer has current \
          data; where this node has them and does not know about the peer; and where it has them and is primary, or knows about the peer.",
     ),
-    Parameter::flag(
+    AgentParameter::flag(
         "stop_outdates_secondary",
         false,
         "A node that is stopped while another one is primary notes that its data are old.",
     ),
-    Parameter::flag(
+    AgentParameter::flag(
         "ignore_missing_notifications",
         false,
         "Works without the clone's meta attribute notify=true.",
     ),
-    Parameter::number(
+    AgentParameter::number(
         "wfc_timeout",
         "5",
         "Seconds for which a start waits for the connection. Anything else than a number: it does not wait.",
     ),
-    Parameter::text(
+    AgentParameter::text(
         "remove_master_score_if_peer_primary",
         "false",
         "No promotion is proposed while the peer is primary and well. With the word unexpected: only where Pacemaker knows of no primary.",
     ),
-    Parameter::flag(
+    AgentParameter::flag(
         "fail_promote_early_if_peer_primary",
         false,
         "A promotion is tried once where the peer is primary and Pacemaker does not know of it.",
     ),
-    Parameter::flag(
+    AgentParameter::flag(
         "unfence_if_all_uptodate",
         false,
         "Calls the handler unfence-peer whenever a primary finds all disks up to date.",
     ),
-    Parameter::text("unfence_extra_args", "", "For that handler, which finds it in its environment."),
-    Parameter::text(
+    AgentParameter::text("unfence_extra_args", "", "For that handler, which finds it in its environment."),
+    AgentParameter::text(
         "require_drbd_module_version_ge",
         "8.0.0",
         "The least release of DRBD whose ways are expected. This agent has those of 8.4.11.",
     ),
-    Parameter::text(
+    AgentParameter::text(
         "require_drbd_module_version_lt",
         "10.0.0",
         "The first release whose ways are not expected any more.",
     ),
-    Parameter::flag("connect_only_after_promote", false, "Connects only once the resource is promoted."),
-    Parameter::flag(
+    AgentParameter::flag("connect_only_after_promote", false, "Connects only once the resource is promoted."),
+    AgentParameter::flag(
         "attach_devices",
         true,
         "A promoted resource has its devices as block devices of the machine, at the names that drbd.conf gives them: /dev/drbd0. \
@@ -98,11 +98,11 @@ const PARAMETERS: &[Parameter] = &[
 ];
 
 /// The DRBD release whose behavior this agent follows.
-const RELEASE: [u32; 3] = [8, 4, 11];
+const DRBD_RELEASE: [u32; 3] = [8, 4, 11];
 
 /// The validated parameters.
 #[derive(Clone, Debug)]
-pub(super) struct Parameters {
+pub(super) struct AgentParameters {
     pub resource: String,
     pub file: String,
     pub scores: [u32; 4],
@@ -119,10 +119,10 @@ pub(super) struct Parameters {
     pub primaries_max: u32,
 }
 
-impl Parameters {
+impl AgentParameters {
     /// Reads the parameters for `action` from the environment.
-    pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<Parameters, Failed> {
-        let wrong = |why: String| Failed(Code::Configured, why);
+    pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<AgentParameters, OcfError> {
+        let wrong = |why: String| OcfError(OcfCode::Configured, why);
         let given = |name: &str| DESCRIPTION.given(t, name);
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-%+./:=@_".contains(c);
         let (resource, file) = (given("drbd_resource"), given("drbdconf"));
@@ -141,14 +141,14 @@ impl Parameters {
             let asked: [u32; 3] = numbers
                 .try_into()
                 .map_err(|_| wrong(format!("{name} is '{value}'; 8.4.0 would be right")))?;
-            let at = match RELEASE.cmp(&asked) {
+            let at = match DRBD_RELEASE.cmp(&asked) {
                 std::cmp::Ordering::Greater => 0,
                 std::cmp::Ordering::Equal => 1,
                 std::cmp::Ordering::Less => 2,
             };
             if !is_met[at] {
-                return Err(Failed(
-                    Code::Installed,
+                return Err(OcfError(
+                    OcfCode::Installed,
                     format!("{name}={value}, but this node has the ways of 8.4.11"),
                 ));
             }
@@ -172,7 +172,7 @@ impl Parameters {
             t.complain("adjust_master_score: four numbers, none lower than the one before, are right; 0 10 1000 10000 count\n");
         }
         let given = |name: &str| DESCRIPTION.given(t, name);
-        Ok(Parameters {
+        Ok(AgentParameters {
             resource,
             file,
             scores: scores.unwrap_or([0, 10, 1000, 10_000]),

@@ -1,11 +1,11 @@
 //! This node's promotion score.
 
-use replicator_engine::api::Resource;
+use replicator_engine::api::ResourceStatus;
 use replicator_wire::{DiskState as Disk, Role};
 
 /// The promotion score to report to Pacemaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Score {
+pub enum PromotionScore {
     /// The given score.
     Is(u32),
     /// This node must not be promoted.
@@ -15,7 +15,7 @@ pub enum Score {
 }
 
 /// Computes the score from the state of `r`. `scores` holds the values of `adjust_master_score`.
-pub(super) fn score(r: &Resource, scores: [u32; 4]) -> Score {
+pub(super) fn score(r: &ResourceStatus, scores: [u32; 4]) -> PromotionScore {
     let [may_be_old, at_peer, peer_unknown, good] = scores;
     let own = || r.volumes.iter().map(|v| v.state.disk);
     let peers = || r.volumes.iter().map(|v| v.state.peer_disk);
@@ -28,13 +28,13 @@ pub(super) fn score(r: &Resource, scores: [u32; 4]) -> Score {
     } else if peers().all(|disk| disk == Disk::UpToDate) {
         at_peer
     } else if own().any(|disk| matches!(disk, Disk::Attaching | Disk::Negotiating)) {
-        return Score::AsBefore;
+        return PromotionScore::AsBefore;
     } else if own().all(|disk| disk >= Disk::Consistent) {
         may_be_old
     } else {
         0
     };
-    if score == 0 || r.volumes.is_empty() { Score::None } else { Score::Is(score) }
+    if score == 0 || r.volumes.is_empty() { PromotionScore::None } else { PromotionScore::Is(score) }
 }
 
 #[cfg(test)]
@@ -46,19 +46,19 @@ mod tests {
     fn better_data_have_a_higher_score() {
         let of = |words: &str| score(&resource(state(words)), [5, 10, 1000, 10_000]);
         for (words, expected) in [
-            ("Primary/Unknown WFConnection UpToDate/DUnknown", Score::Is(10_000)),
-            ("Secondary/Secondary Connected UpToDate/UpToDate", Score::Is(10_000)),
-            ("Secondary/Secondary SyncSource UpToDate/Inconsistent", Score::Is(10_000)),
-            ("Secondary/Unknown WFConnection UpToDate/DUnknown", Score::Is(1000)),
-            ("Secondary/Primary SyncTarget Inconsistent/UpToDate", Score::Is(10)),
-            ("Secondary/Unknown WFConnection Consistent/DUnknown", Score::Is(5)),
-            ("Secondary/Unknown WFConnection Attaching/DUnknown", Score::AsBefore),
-            ("Secondary/Unknown WFConnection Outdated/DUnknown", Score::None),
-            ("Secondary/Unknown WFConnection Inconsistent/DUnknown", Score::None),
+            ("Primary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(10_000)),
+            ("Secondary/Secondary Connected UpToDate/UpToDate", PromotionScore::Is(10_000)),
+            ("Secondary/Secondary SyncSource UpToDate/Inconsistent", PromotionScore::Is(10_000)),
+            ("Secondary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(1000)),
+            ("Secondary/Primary SyncTarget Inconsistent/UpToDate", PromotionScore::Is(10)),
+            ("Secondary/Unknown WFConnection Consistent/DUnknown", PromotionScore::Is(5)),
+            ("Secondary/Unknown WFConnection Attaching/DUnknown", PromotionScore::AsBefore),
+            ("Secondary/Unknown WFConnection Outdated/DUnknown", PromotionScore::None),
+            ("Secondary/Unknown WFConnection Inconsistent/DUnknown", PromotionScore::None),
         ] {
             assert_eq!(of(words), expected, "{words}");
         }
         let consistent = resource(state("Secondary/Unknown WFConnection Consistent/DUnknown"));
-        assert_eq!(score(&consistent, [0, 10, 1000, 10_000]), Score::None);
+        assert_eq!(score(&consistent, [0, 10, 1000, 10_000]), PromotionScore::None);
     }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use control::{Failure, Handler, Peer, Server};
-use replicator_conf::request::{Action, Answer, OPERATION, Request};
-use replicator_engine::Kept;
-use replicator_engine::api::{self, News, Resource};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
+use replicator_engine::PersistedConfig;
+use replicator_engine::api::{self, EventBatch, ResourceStatus};
 use replicator_wire::{ConnectionState, DiskState, Role};
 use serde_json::{Value, json};
 use testkit::command::write_script;
@@ -15,62 +15,72 @@ use crate::replica::tests::{resource, state};
 
 /// A mock node whose peer is reachable and in sync.
 #[derive(Default)]
-struct Node {
-    resource: Option<Resource>,
-    requests: Vec<Request>,
+struct MockNode {
+    resource: Option<ResourceStatus>,
+    requests: Vec<ReplicatorRequest>,
     attached: bool,
     /// The exit code of a promotion.
     refuses: u8,
 }
 
-struct Play(Mutex<Node>);
+struct MockDaemon(Mutex<MockNode>);
 
-impl Play {
-    fn node(&self) -> MutexGuard<'_, Node> {
+impl MockDaemon {
+    fn node(&self) -> MutexGuard<'_, MockNode> {
         self.0.lock().unwrap()
     }
 }
 
-impl Node {
-    fn ask(&mut self, request: Request) -> Answer {
+impl MockNode {
+    fn ask(&mut self, request: ReplicatorRequest) -> ReplicatorReply {
         let mut code = 0;
         match &request {
-            Request::NewMinor { .. } => {
+            ReplicatorRequest::NewMinor { .. } => {
                 self.resource = Some(resource(state("Secondary/Unknown StandAlone Diskless/DUnknown")));
             }
-            Request::Attach { disk, .. } => {
+            ReplicatorRequest::Attach { disk, .. } => {
                 let volume = &mut self.resource.as_mut().unwrap().volumes[0];
                 (volume.disk, volume.state.disk) = (Some(disk.clone()), DiskState::UpToDate);
             }
-            Request::Connect { .. } => {
+            ReplicatorRequest::Connect { .. } => {
                 let r = self.resource.as_mut().unwrap();
                 r.connection.as_mut().unwrap().state = ConnectionState::Connected;
                 r.volumes[0].state = state("Secondary/Secondary Connected UpToDate/UpToDate");
             }
-            Request::Device { action: Action::Primary { .. }, .. } if self.refuses > 0 => code = self.refuses,
-            Request::Device { action: Action::Primary { .. }, .. } => {
+            ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } if self.refuses > 0 => {
+                code = self.refuses
+            }
+            ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } => {
                 self.resource.as_mut().unwrap().volumes[0].state.role = Role::Primary;
             }
-            Request::Device { action: Action::Secondary, .. } => {
+            ReplicatorRequest::Device { action: DeviceAction::Secondary, .. } => {
                 assert!(!self.attached, "a device in use would be taken from its users");
                 self.resource.as_mut().unwrap().volumes[0].state.role = Role::Secondary;
             }
-            Request::Down { .. } => self.resource = None,
+            ReplicatorRequest::Down { .. } => self.resource = None,
             _ => {}
         }
         self.requests.push(request);
-        Answer { code, said: String::new(), complaint: "refused".into(), absent: false }
+        ReplicatorReply { code, said: String::new(), complaint: "refused".into(), absent: false }
     }
 }
 
-impl Handler for Play {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for MockDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         let mut node = self.node();
         Ok(match op {
             OPERATION => json!(node.ask(serde_json::from_value(body).unwrap())),
             api::VIEW => json!(node.resource.iter().collect::<Vec<_>>()),
-            api::CONFIGURATION => json!(Kept { requests: node.requests.clone(), ..Kept::default() }),
-            api::EVENTS => json!(News::default()),
+            api::CONFIGURATION => {
+                json!(PersistedConfig { requests: node.requests.clone(), ..PersistedConfig::default() })
+            }
+            api::EVENTS => json!(EventBatch::default()),
             "attach" | "detach" => {
                 node.attached = op == "attach";
                 json!({ "path": "/dev/loop9" })
@@ -80,15 +90,15 @@ impl Handler for Play {
     }
 }
 
-struct Stage {
-    folder: world::Folder,
-    play: Arc<Play>,
-    _server: Server,
+struct AgentFixture {
+    folder: world::TestDir,
+    play: Arc<MockDaemon>,
+    _server: ControlServer,
 }
 
-impl Stage {
-    fn new() -> Stage {
-        let folder = world::Folder::new();
+impl AgentFixture {
+    fn new() -> AgentFixture {
+        let folder = world::TestDir::new();
         let disk = folder.path("disk");
         std::fs::File::create(&disk).unwrap().set_len(8 << 20).unwrap();
         let text = format!(
@@ -107,10 +117,10 @@ impl Stage {
         let made =
             Terminal::capture(folder.root(), "", |t| crate::drbdmeta::run(&create.map(str::to_owned), t));
         assert_eq!(made.0, 0, "{}", made.2);
-        let play = Arc::new(Play(Mutex::default()));
-        let handler = Arc::clone(&play) as Arc<dyn Handler>;
-        let server = Server::bind(&folder.path("run/plinth/control"), handler).unwrap();
-        Stage { folder, play, _server: server }
+        let play = Arc::new(MockDaemon(Mutex::default()));
+        let handler = Arc::clone(&play) as Arc<dyn ControlHandler>;
+        let server = ControlServer::bind(&folder.path("run/plinth/control"), handler).unwrap();
+        AgentFixture { folder, play, _server: server }
     }
 
     fn call(&self, action: &str, more: &[(&str, &str)]) -> (i32, String) {
@@ -142,7 +152,7 @@ impl Stage {
 
 #[test]
 fn a_life_in_a_cluster() {
-    let stage = Stage::new();
+    let stage = AgentFixture::new();
     let code = |action| {
         let (code, err) = stage.call(action, &[]);
         assert!(err.lines().all(|line| line.contains("__DRBD_NODE__")), "{action}: {err}");
@@ -164,7 +174,7 @@ fn a_life_in_a_cluster() {
 
 #[test]
 fn a_promotion_that_cannot_be_ends_at_once() {
-    let stage = Stage::new();
+    let stage = AgentFixture::new();
     assert_eq!(stage.call("promote", &[]).0, 1, "it was not started");
     assert_eq!(stage.call("start", &[]).0, 0);
     stage.play.node().refuses = 17;
@@ -177,7 +187,7 @@ fn a_promotion_that_cannot_be_ends_at_once() {
 
 #[test]
 fn a_wrong_configuration_is_named() {
-    let stage = Stage::new();
+    let stage = AgentFixture::new();
     for (action, name, value, code, why) in [
         ("start", "OCF_RESKEY_drbd_resource", "", 6, "drbd_resource is ''"),
         ("start", "OCF_RESKEY_drbd_resource", "r0;reboot", 6, "letters, digits"),

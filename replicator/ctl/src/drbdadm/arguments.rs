@@ -1,12 +1,12 @@
 //! Command-line parsing. Options may precede or follow the command, and some are passed to drbdsetup or drbdmeta.
 
-use replicator_conf::options::{Kind, Section};
+use replicator_conf::options::{OptionKind, OptionSection};
 
 use super::command;
 
 /// The parsed command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Arguments {
+pub(super) struct DrbdadmArguments {
     pub command: Option<String>,
     /// Resources, volumes, or `all`.
     pub names: Vec<String>,
@@ -29,7 +29,7 @@ pub(super) struct Arguments {
 }
 
 /// Options of drbdadm itself.
-pub(super) const GENERAL: &[(&str, char, bool, &str)] = &[
+pub(super) const GENERAL_OPTIONS: &[(&str, char, bool, &str)] = &[
     ("stacked", 'S', false, "Resources that stand on others, in place of all others"),
     ("dry-run", 'd', false, "Only print what would be done"),
     ("verbose", 'v', false, "Print what is done"),
@@ -54,21 +54,21 @@ fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
     let mut all: Vec<(&str, bool)> = Vec::new();
     for command in found {
         all.extend(command.flags.iter().copied());
-        let section = command.section.map_or(&[][..], Section::options);
+        let section = command.section.map_or(&[][..], OptionSection::options);
         let added = section
             .iter()
             .filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
-        all.extend(added.map(|spec| (spec.name, !matches!(spec.kind, Kind::Switch { .. }))));
+        all.extend(added.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Switch { .. }))));
     }
     all.sort_unstable();
     all.dedup();
     all
 }
 
-impl Arguments {
+impl DrbdadmArguments {
     /// Parses `args`, whose first element is the program name.
-    pub fn read(args: &[String]) -> Result<Arguments, String> {
-        let mut given = Arguments::default();
+    pub fn read(args: &[String]) -> Result<DrbdadmArguments, String> {
+        let mut given = DrbdadmArguments::default();
         let all = backend_options(None);
         // Backend options. They are checked at the end, when the command is known.
         let mut passed: Vec<&str> = Vec::new();
@@ -112,7 +112,7 @@ impl Arguments {
     fn cluster(&mut self, cluster: &str, next: &mut dyn FnMut() -> Option<String>) -> Result<(), String> {
         let mut letters = cluster.chars();
         while let Some(letter) = letters.next() {
-            let Some((name, _, takes, _)) = GENERAL.iter().find(|option| option.1 == letter) else {
+            let Some((name, _, takes, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter) else {
                 return Err(format!("there is no option -{letter}; drbdadm help has all"));
             };
             let joined = Some(letters.as_str()).filter(|joined| *takes && !joined.is_empty());
@@ -170,7 +170,8 @@ impl Arguments {
             (Some(found), _) => *found,
             (None, [found]) => **found,
             (None, []) => {
-                let names = known.iter().map(|(name, _)| *name).chain(GENERAL.iter().map(|option| option.0));
+                let names =
+                    known.iter().map(|(name, _)| *name).chain(GENERAL_OPTIONS.iter().map(|option| option.0));
                 let hint =
                     base::nearest(name, names).map_or(String::new(), |near| format!("; is it --{near}?"));
                 return Err(format!("there is no option --{name}{hint}"));
@@ -191,8 +192,8 @@ impl Arguments {
 
 /// Looks up a general option by its name or a unique prefix.
 fn general(name: &str) -> Option<(char, bool)> {
-    let mut begun = GENERAL.iter().filter(|option| option.0.starts_with(name));
-    let exact = GENERAL.iter().find(|option| option.0 == name);
+    let mut begun = GENERAL_OPTIONS.iter().filter(|option| option.0.starts_with(name));
+    let exact = GENERAL_OPTIONS.iter().find(|option| option.0 == name);
     let only = begun.next().filter(|_| begun.next().is_none() && name.len() > 2);
     exact.or(only).map(|option| (option.1, option.2))
 }

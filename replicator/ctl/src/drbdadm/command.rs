@@ -1,10 +1,10 @@
 //! The table of drbdadm commands.
 
-use replicator_conf::options::Section;
+use replicator_conf::options::OptionSection;
 
 /// What a command works on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum CommandScope {
     /// The whole configuration; names are ignored.
     File,
     /// The named resources, or all if none is named.
@@ -19,7 +19,7 @@ pub(super) enum Scope {
 
 /// A command's intended audience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Group {
+pub(super) enum CommandAudience {
     People,
     Scripts,
     Handlers,
@@ -28,70 +28,81 @@ pub(super) enum Group {
 
 /// A command.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Command {
+pub(super) struct DrbdadmCommand {
     pub name: &'static str,
-    pub group: Group,
-    pub scope: Scope,
+    pub group: CommandAudience,
+    pub scope: CommandScope,
     /// The drbd.conf section whose options are passed to the backend.
-    pub section: Option<Section>,
+    pub section: Option<OptionSection>,
     /// Additional backend options, and whether each requires a value.
     pub flags: &'static [(&'static str, bool)],
     pub about: &'static str,
 }
 
-impl Command {
+impl DrbdadmCommand {
     /// Whether the command changes the options of an existing object.
     pub fn is_change(&self) -> bool {
         self.name.ends_with("-options")
     }
 }
 
-const fn people(name: &'static str, scope: Scope, about: &'static str) -> Command {
-    Command { name, group: Group::People, scope, section: None, flags: &[], about }
+const fn people(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
+    DrbdadmCommand { name, group: CommandAudience::People, scope, section: None, flags: &[], about }
 }
 
-const fn scripts(name: &'static str, scope: Scope, about: &'static str) -> Command {
-    Command { group: Group::Scripts, ..people(name, scope, about) }
+const fn scripts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
+    DrbdadmCommand { group: CommandAudience::Scripts, ..people(name, scope, about) }
 }
 
-const fn experts(name: &'static str, scope: Scope, about: &'static str) -> Command {
-    Command { group: Group::Experts, ..people(name, scope, about) }
+const fn experts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
+    DrbdadmCommand { group: CommandAudience::Experts, ..people(name, scope, about) }
 }
 
-const fn handler(name: &'static str, scope: Scope) -> Command {
-    Command { group: Group::Handlers, ..people(name, scope, "Runs this handler as the node would") }
+const fn handler(name: &'static str, scope: CommandScope) -> DrbdadmCommand {
+    DrbdadmCommand {
+        group: CommandAudience::Handlers,
+        ..people(name, scope, "Runs this handler as the node would")
+    }
 }
 
-const fn with(command: Command, section: Option<Section>, flags: &'static [(&'static str, bool)]) -> Command {
-    Command { section, flags, ..command }
+const fn with(
+    command: DrbdadmCommand,
+    section: Option<OptionSection>,
+    flags: &'static [(&'static str, bool)],
+) -> DrbdadmCommand {
+    DrbdadmCommand { section, flags, ..command }
 }
 
 const FORCE: &[(&str, bool)] = &[("force", false)];
 const DEFAULTS: &[(&str, bool)] = &[("set-defaults", false)];
 
-use Scope::{AnyResources, File, OneVolume, Resources, Volumes};
+use CommandScope::{AnyResources, File, OneVolume, Resources, Volumes};
 
 /// All commands.
-pub(super) const COMMANDS: &[Command] = &[
-    with(people("attach", Volumes, "Gives devices their disks"), Some(Section::Disk), &[]),
+pub(super) const COMMANDS: &[DrbdadmCommand] = &[
+    with(people("attach", Volumes, "Gives devices their disks"), Some(OptionSection::Disk), &[]),
     with(
         people("status", AnyResources, "Says how resources are"),
         None,
         &[("verbose", false), ("statistics", false)],
     ),
-    with(people("disk-options", Volumes, "Changes options of disks"), Some(Section::Disk), DEFAULTS),
+    with(people("disk-options", Volumes, "Changes options of disks"), Some(OptionSection::Disk), DEFAULTS),
     with(people("detach", Volumes, "Takes devices their disks"), None, FORCE),
     with(
         people("connect", Resources, "Connects resources to their peers"),
-        Some(Section::Net),
+        Some(OptionSection::Net),
         &[("discard-my-data", false), ("tentative", false)],
     ),
-    with(people("net-options", Resources, "Changes options of connections"), Some(Section::Net), DEFAULTS),
+    with(
+        people("net-options", Resources, "Changes options of connections"),
+        Some(OptionSection::Net),
+        DEFAULTS,
+    ),
     with(people("disconnect", Resources, "Ends connections"), None, FORCE),
     people("up", Volumes, "Makes resources, attaches and connects them"),
     with(
         people("resource-options", Resources, "Changes options of resources"),
-        Some(Section::Options),
+        Some(OptionSection::Options),
         DEFAULTS,
     ),
     people("down", Resources, "Ends all of that"),
@@ -175,6 +186,6 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Looks up a command by name.
-pub(super) fn find(name: &str) -> Option<&'static Command> {
+pub(super) fn find(name: &str) -> Option<&'static DrbdadmCommand> {
     COMMANDS.iter().find(|command| command.name == name)
 }

@@ -2,34 +2,38 @@
 
 use std::process::Command;
 
-use replicator_conf::{Host, Identity};
-use tool::{Stop, Terminal};
+use replicator_conf::{HostIdentity, HostSection};
+use tool::{ExitError, Terminal};
 
-use super::Job;
-use super::command::Scope;
+use super::DrbdadmContext;
+use super::command::CommandScope;
 use super::plan::quoted_for_shell;
-use super::selection::Chosen;
+use super::selection::SelectedResource;
 
 /// The environment variable that marks a call from the node, which must distinguish a handler's exit code from a failure to run
 /// it.
-pub const ASKS: &str = "PLINTH_ASKS_HANDLER";
+pub const NODE_CALLER_VARIABLE: &str = "PLINTH_ASKS_HANDLER";
 /// The exit code for the node if no handler could run, because the configuration is unreadable or lacks the device.
-pub const NOT_RUN: i32 = 233;
+pub const EXIT_HANDLER_NOT_RUN: i32 = 233;
 
 /// The exit code to return to the node.
-pub(super) fn answer(done: Result<i32, Stop>, t: &mut Terminal<'_>) -> i32 {
+pub(super) fn answer(done: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 {
     match done {
-        Ok(NOT_RUN) => 1,
+        Ok(EXIT_HANDLER_NOT_RUN) => 1,
         Ok(code) => code,
         Err(stop) => {
             t.complain(&format!("{}\n", stop.message));
-            NOT_RUN
+            EXIT_HANDLER_NOT_RUN
         }
     }
 }
 
 /// Runs the handler that the command names and returns its exit code. A handler that is not configured is skipped.
-pub(super) fn run(job: &Job<'_>, chosen: &[Chosen<'_>], t: &mut Terminal<'_>) -> Result<i32, Stop> {
+pub(super) fn run(
+    job: &DrbdadmContext<'_>,
+    chosen: &[SelectedResource<'_>],
+    t: &mut Terminal<'_>,
+) -> Result<i32, ExitError> {
     let mut code = 0;
     for one in chosen {
         let Some(line) = job.configuration.handler(one.resource, job.command.name) else { continue };
@@ -41,7 +45,7 @@ pub(super) fn run(job: &Job<'_>, chosen: &[Chosen<'_>], t: &mut Terminal<'_>) ->
         }
         let _ = t.out.flush();
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &line]).envs(environment(job, one)).env_remove(ASKS);
+        shell.args(["-c", &line]).envs(environment(job, one)).env_remove(NODE_CALLER_VARIABLE);
         let status = shell.status().map_err(|e| format!("/bin/sh: {e}"))?;
         code = status.code().unwrap_or(1);
     }
@@ -49,14 +53,17 @@ pub(super) fn run(job: &Job<'_>, chosen: &[Chosen<'_>], t: &mut Terminal<'_>) ->
 }
 
 /// The environment variables that DRBD handler scripts expect.
-pub(super) fn environment(job: &Job<'_>, one: &Chosen<'_>) -> Vec<(&'static str, String)> {
+pub(super) fn environment(
+    job: &DrbdadmContext<'_>,
+    one: &SelectedResource<'_>,
+) -> Vec<(&'static str, String)> {
     let minors: Vec<String> = one.volumes.iter().map(|volume| volume.device.minor.to_string()).collect();
     let mut all = vec![
         ("DRBD_CONF", job.configuration.file.clone()),
         ("DRBD_RESOURCE", one.resource.name.clone()),
         ("DRBD_MINOR", minors.join(" ")),
     ];
-    if let (Scope::OneVolume, Some(volume)) = (job.command.scope, one.volumes.first()) {
+    if let (CommandScope::OneVolume, Some(volume)) = (job.command.scope, one.volumes.first()) {
         all.push(("DRBD_VOLUME", volume.number.to_string()));
         all.push(("DRBD_LL_DISK", volume.disk.clone()));
     }
@@ -70,9 +77,9 @@ pub(super) fn environment(job: &Job<'_>, one: &Chosen<'_>) -> Vec<(&'static str,
     all
 }
 
-pub(super) fn names(host: &Host) -> Vec<String> {
+pub(super) fn names(host: &HostSection) -> Vec<String> {
     match &host.identity {
-        Identity::Names(names) | Identity::Stacked { names, .. } => names.clone(),
-        Identity::Address => Vec::new(),
+        HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => names.clone(),
+        HostIdentity::Address => Vec::new(),
     }
 }

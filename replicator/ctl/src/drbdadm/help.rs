@@ -2,18 +2,18 @@
 
 use std::fmt::Write;
 
-use replicator_conf::options::{Kind, Section};
-use tool::Stop;
+use replicator_conf::options::{OptionKind, OptionSection};
+use tool::ExitError;
 
-use super::arguments::GENERAL;
-use super::command::{self, COMMANDS, Command, Group};
+use super::arguments::GENERAL_OPTIONS;
+use super::command::{self, COMMANDS, CommandAudience, DrbdadmCommand};
 
 /// The DRBD release whose commands and files are emulated. Programs query it to choose between 8.4 and 9.
-const RELEASE: (u8, u8, u8) = (8, 4, 11);
+const DRBD_RELEASE: (u8, u8, u8) = (8, 4, 11);
 
 /// Version variables for a shell to evaluate.
 pub(super) fn version() -> String {
-    let (major, minor, patch) = RELEASE;
+    let (major, minor, patch) = DRBD_RELEASE;
     let code = format!("0x{major:02x}{minor:02x}{patch:02x}");
     format!(
         "DRBDADM_BUILDTAG=plinth\\ {}\nDRBDADM_API_VERSION=1\nDRBD_KERNEL_VERSION_CODE={code}\n\
@@ -23,21 +23,21 @@ pub(super) fn version() -> String {
 }
 
 /// The help for one command, or the overview.
-pub(super) fn text(about: Option<&str>) -> Result<String, Stop> {
+pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
     let command = about.map(|name| command::find(name).ok_or_else(|| unknown(name))).transpose()?;
     let mut out = String::new();
     let Some(command) = command else {
         out.push_str(
             "Usage: drbdadm [OPTION...] COMMAND [OPTION...] {all | RESOURCE[/VOLUME]...}\n\nCommands:\n",
         );
-        list(&mut out, Group::People);
+        list(&mut out, CommandAudience::People);
         general(&mut out);
         out.push_str("\ndrbdadm help COMMAND has the options of a command.\n");
         return Ok(out);
     };
     let _ =
         writeln!(out, "Usage: drbdadm {} [OPTION...] {}\n\n{}.", command.name, names(command), command.about);
-    let section = command.section.map_or(&[][..], Section::options);
+    let section = command.section.map_or(&[][..], OptionSection::options);
     if !command.flags.is_empty() || !section.is_empty() {
         out.push_str("\nOptions of this command:\n");
     }
@@ -46,7 +46,7 @@ pub(super) fn text(about: Option<&str>) -> Result<String, Stop> {
     }
     for spec in section {
         let value = match spec.kind {
-            Kind::Switch { .. } => "[=yes|no]".to_owned(),
+            OptionKind::Switch { .. } => "[=yes|no]".to_owned(),
             _ => "=...".to_owned(),
         };
         let _ = writeln!(out, "  {:<34} {}: {}", format!("--{}{value}", spec.name), spec.about, spec.kind);
@@ -55,8 +55,8 @@ pub(super) fn text(about: Option<&str>) -> Result<String, Stop> {
     Ok(out)
 }
 
-fn names(command: &Command) -> &'static str {
-    use super::command::Scope::{AnyResources, File, OneVolume, Resources, Volumes};
+fn names(command: &DrbdadmCommand) -> &'static str {
+    use super::command::CommandScope::{AnyResources, File, OneVolume, Resources, Volumes};
     match command.scope {
         File => "",
         AnyResources => "[all | RESOURCE...]",
@@ -66,7 +66,7 @@ fn names(command: &Command) -> &'static str {
     }
 }
 
-fn list(out: &mut String, group: Group) {
+fn list(out: &mut String, group: CommandAudience) {
     for command in COMMANDS.iter().filter(|command| command.group == group) {
         let _ = writeln!(out, "  {:<22} {}", command.name, command.about);
     }
@@ -74,7 +74,7 @@ fn list(out: &mut String, group: Group) {
 
 fn general(out: &mut String) {
     out.push_str("\nOptions of all commands:\n");
-    for (name, letter, takes, about) in GENERAL {
+    for (name, letter, takes, about) in GENERAL_OPTIONS {
         let name = format!("-{letter}, --{name}{}", if *takes { "=..." } else { "" });
         let _ = writeln!(out, "  {name:<30} {about}");
     }
@@ -83,8 +83,11 @@ fn general(out: &mut String) {
 /// Lists the commands for scripts, handlers and experts.
 pub(super) fn hidden() -> String {
     let mut out = String::new();
-    let groups =
-        [(Group::Scripts, "For scripts"), (Group::Handlers, "Handlers"), (Group::Experts, "For experts")];
+    let groups = [
+        (CommandAudience::Scripts, "For scripts"),
+        (CommandAudience::Handlers, "Handlers"),
+        (CommandAudience::Experts, "For experts"),
+    ];
     for (group, title) in groups {
         let _ = writeln!(out, "{title}:");
         list(&mut out, group);
@@ -94,8 +97,8 @@ pub(super) fn hidden() -> String {
 }
 
 /// The error for an unknown command.
-pub(super) fn unknown(name: &str) -> Stop {
+pub(super) fn unknown(name: &str) -> ExitError {
     let hint = base::nearest(name, COMMANDS.iter().map(|command| command.name));
     let hint = hint.map_or("drbdadm help has all".to_owned(), |near| format!("is it {near}?"));
-    Stop::new(1, format!("there is no command {name}; {hint}"))
+    ExitError::new(1, format!("there is no command {name}; {hint}"))
 }

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use tool::{Stop, Terminal};
+use tool::{ExitError, Terminal};
 
 /// Runs the built-in drbdmeta with `words`, or the program named on the command line. Returns the exit code.
-pub(super) fn run(program: Option<&str>, words: &[String], t: &mut Terminal<'_>) -> Result<i32, Stop> {
+pub(super) fn run(program: Option<&str>, words: &[String], t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let Some(program) = program else {
         let words: Vec<String> =
             std::iter::once("drbdmeta".to_owned()).chain(words.iter().cloned()).collect();

@@ -7,9 +7,9 @@
 
 mod adjust;
 mod arguments;
-mod backend;
+mod backend_options;
 mod command;
-mod files;
+mod config_files;
 pub mod handler;
 mod help;
 mod meta;
@@ -21,30 +21,30 @@ mod show;
 mod tests;
 
 use base::Root;
-use replicator_conf::{Address, Configuration, Node};
-use tool::{Stop, Terminal};
+use replicator_conf::{Configuration, HostAddress, LocalHost};
+use tool::{ExitError, Terminal};
 
-use self::arguments::Arguments;
-use self::command::Command;
+use self::arguments::DrbdadmArguments;
+use self::command::DrbdadmCommand;
 
 /// Exit code: the configuration is invalid.
-const CONFIGURATION: i32 = 10;
+const EXIT_INVALID_CONFIG: i32 = 10;
 /// Exit code: a file cannot be read.
-const UNREADABLE: i32 = 20;
+const EXIT_UNREADABLE: i32 = 20;
 /// Overrides the host name, as in drbd-utils.
 const NODE_VARIABLE: &str = "__DRBD_NODE__";
 
 /// The context of a command.
-struct Job<'j> {
-    arguments: &'j Arguments,
-    command: &'static Command,
+struct DrbdadmContext<'j> {
+    arguments: &'j DrbdadmArguments,
+    command: &'static DrbdadmCommand,
     configuration: &'j Configuration,
-    node: Node<'j>,
+    node: LocalHost<'j>,
 }
 
 /// See [`crate::host_names`].
-pub(crate) fn host_names(root: &Root, resource: &str, address: &Address) -> [Vec<String>; 2] {
-    let Ok(Ok(reading)) = files::read(root, None, &[]) else { return Default::default() };
+pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<String>; 2] {
+    let Ok(Ok(reading)) = config_files::read(root, None, &[]) else { return Default::default() };
     let resource = reading.configuration.resource(resource);
     let hosts = resource.into_iter().flat_map(|r| &r.hosts);
     let (there, elsewhere): (Vec<_>, Vec<_>) =
@@ -54,10 +54,10 @@ pub(crate) fn host_names(root: &Root, resource: &str, address: &Address) -> [Vec
 
 /// See [`crate::own_disks`].
 pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
-    if !files::is_there(root) {
+    if !config_files::is_there(root) {
         return Ok(Vec::new());
     }
-    let reading = files::read(root, None, &[]).map_err(|stop| stop.message)?;
+    let reading = config_files::read(root, None, &[]).map_err(|stop| stop.message)?;
     let reading =
         reading.map_err(|problems| problems.first().map(ToString::to_string).unwrap_or_default())?;
     let hosts = own_hosts(reading.configuration, std::env::var(NODE_VARIABLE).ok())?;
@@ -71,11 +71,11 @@ pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
 pub fn own_hosts(
     configuration: replicator_conf::Configuration,
     name: Option<String>,
-) -> Result<Vec<(String, replicator_conf::Host)>, String> {
-    let me = name.map_or_else(files::host_name, Ok).map_err(|stop| stop.message)?;
-    let own = files::addresses();
-    let has_address = |address: &str| own.contains(&files::plain(address));
-    let node = Node { name: &me, has_address: &has_address };
+) -> Result<Vec<(String, replicator_conf::HostSection)>, String> {
+    let me = name.map_or_else(config_files::host_name, Ok).map_err(|stop| stop.message)?;
+    let own = config_files::addresses();
+    let has_address = |address: &str| own.contains(&config_files::plain(address));
+    let node = LocalHost { name: &me, has_address: &has_address };
     let resources = configuration.seen_by(&me).resources;
     Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
 }
@@ -84,32 +84,34 @@ pub fn own_hosts(
 ///
 /// # Errors
 /// All problems that were found.
-pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::Reading, Vec<String>> {
-    let read = files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
+pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::ParsedConfig, Vec<String>> {
+    let read =
+        config_files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
     read.map_err(|stop| vec![stop.message])?.map_err(|all| all.iter().map(ToString::to_string).collect())
 }
 
 /// The drbd.conf in effect below `root`.
 pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
-    files::PLACES.iter().map(|place| root.join(place)).find(|path| path.exists())
+    config_files::CONFIG_PATHS.iter().map(|place| root.join(place)).find(|path| path.exists())
 }
 
 /// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done =
-        Arguments::read(args).map_err(|message| Stop::new(1, message)).and_then(|given| work(&given, t));
-    if t.variable(handler::ASKS).is_some() {
+    let done = DrbdadmArguments::read(args)
+        .map_err(|message| ExitError::new(1, message))
+        .and_then(|given| work(&given, t));
+    if t.variable(handler::NODE_CALLER_VARIABLE).is_some() {
         return handler::answer(done, t);
     }
     t.end("drbdadm", done)
 }
 
 /// This host's name in the configuration.
-pub(crate) fn own_name(t: &Terminal<'_>) -> Result<String, Stop> {
-    t.variable(NODE_VARIABLE).map_or_else(files::host_name, |name| Ok(name.to_owned()))
+pub(crate) fn own_name(t: &Terminal<'_>) -> Result<String, ExitError> {
+    t.variable(NODE_VARIABLE).map_or_else(config_files::host_name, |name| Ok(name.to_owned()))
 }
 
-fn work(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if arguments.version {
         t.print(&help::version());
         return Ok(0);
@@ -132,12 +134,15 @@ fn work(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if !arguments.test.is_empty() && !matches!(name, "dump" | "sh-nop") {
         return Err("-t is for dump and sh-nop".into());
     }
-    let arguments = &Arguments { backend: backend::check(command, &arguments.backend)?, ..arguments.clone() };
-    let file = arguments.configuration.clone().or_else(|| files::of_device(&t.root, &arguments.names));
-    let reading = files::read(&t.root, file.as_deref(), &arguments.test)?;
+    let arguments = &DrbdadmArguments {
+        backend: backend_options::check(command, &arguments.backend)?,
+        ..arguments.clone()
+    };
+    let file = arguments.configuration.clone().or_else(|| config_files::of_device(&t.root, &arguments.names));
+    let reading = config_files::read(&t.root, file.as_deref(), &arguments.test)?;
     let reading = reading.map_err(|problems| {
         let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
-        Stop::new(CONFIGURATION, lines.join("\ndrbdadm: "))
+        ExitError::new(EXIT_INVALID_CONFIG, lines.join("\ndrbdadm: "))
     })?;
     // No warnings for `sh-` commands, because scripts call them constantly and parse their output.
     if !name.starts_with("sh-") {
@@ -147,10 +152,10 @@ fn work(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if t.variable(NODE_VARIABLE).is_some() {
         t.complain(&format!("drbdadm: {NODE_VARIABLE} says that this is {me}\n"));
     }
-    let own = files::addresses();
-    let has_address = |address: &str| own.contains(&files::plain(address));
+    let own = config_files::addresses();
+    let has_address = |address: &str| own.contains(&config_files::plain(address));
     let configuration = reading.configuration.seen_by(&me);
-    let node = Node { name: &me, has_address: &has_address };
-    let job = Job { arguments, command, configuration: &configuration, node };
+    let node = LocalHost { name: &me, has_address: &has_address };
+    let job = DrbdadmContext { arguments, command, configuration: &configuration, node };
     run::job(&job, t)
 }

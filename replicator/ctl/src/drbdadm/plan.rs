@@ -1,21 +1,23 @@
 //! Translates a command into drbdsetup and drbdmeta calls, each with its command line and its request to the node.
 
-use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions, Section, WrongValue};
-use replicator_conf::request::{Action, Changes, Request};
-use replicator_conf::{Address, Family, Host, MetaDisk, Resource, Setting, Settings, Volume};
-use tool::Stop;
+use replicator_conf::options::{DiskOptions, InvalidOptionValue, NetOptions, OptionSection, ResourceOptions};
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_conf::{
+    HostAddress, HostSection, MetaDisk, ResourceSection, Setting, Settings, TransportFamily, VolumeSection,
+};
+use tool::ExitError;
 
-use super::Job;
-use super::selection::Chosen;
-use crate::wait::Wait;
+use super::DrbdadmContext;
+use super::selection::SelectedResource;
+use crate::wait::PeerWaitOptions;
 
 /// One step of a command. Steps run in order.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Step {
+pub(super) enum CommandStep {
     /// Sends a request to the node. Has the drbdsetup arguments.
-    Node(Vec<String>, Box<Request>),
+    Node(Vec<String>, Box<ReplicatorRequest>),
     /// Waits for the peer. Has the drbdsetup arguments.
-    Wait(Vec<String>, Wait),
+    Wait(Vec<String>, PeerWaitOptions),
     /// Runs drbdmeta on the disk.
     Meta(Vec<String>),
     /// Records the size of the device's disk. Has the drbdsetup arguments.
@@ -26,26 +28,26 @@ pub(super) enum Step {
     Missing(String),
 }
 
-impl Step {
-    pub fn ask(words: Vec<String>, request: Request) -> Step {
-        Step::Node(words, Box::new(request))
+impl CommandStep {
+    pub fn ask(words: Vec<String>, request: ReplicatorRequest) -> CommandStep {
+        CommandStep::Node(words, Box::new(request))
     }
 }
 
-impl Step {
+impl CommandStep {
     /// Whether no other step depends on this one, which holds for queries and for `down`.
     pub fn stands_alone(&self) -> bool {
-        let Step::Node(_, request) = self else { return false };
+        let CommandStep::Node(_, request) = self else { return false };
         match &**request {
-            Request::Status { .. } | Request::Down { .. } => true,
-            Request::Device { action, .. } => matches!(
+            ReplicatorRequest::Status { .. } | ReplicatorRequest::Down { .. } => true,
+            ReplicatorRequest::Device { action, .. } => matches!(
                 action,
-                Action::Role
-                    | Action::ConnectionState
-                    | Action::DiskState
-                    | Action::ShStatus
-                    | Action::GetGi
-                    | Action::ShowGi
+                DeviceAction::Role
+                    | DeviceAction::ConnectionState
+                    | DeviceAction::DiskState
+                    | DeviceAction::ShStatus
+                    | DeviceAction::GetGi
+                    | DeviceAction::ShowGi
             ),
             _ => false,
         }
@@ -54,14 +56,14 @@ impl Step {
     /// The device that the step affects.
     pub fn minor(&self) -> Option<u32> {
         match self {
-            Step::Meta(words) => words.first()?.parse().ok(),
-            Step::Node(_, request) => match **request {
-                Request::NewMinor { minor, .. }
-                | Request::Attach { minor, .. }
-                | Request::DiskOptions { minor, .. }
-                | Request::Detach { minor, .. }
-                | Request::DelMinor { minor }
-                | Request::Device { minor, .. } => Some(minor),
+            CommandStep::Meta(words) => words.first()?.parse().ok(),
+            CommandStep::Node(_, request) => match **request {
+                ReplicatorRequest::NewMinor { minor, .. }
+                | ReplicatorRequest::Attach { minor, .. }
+                | ReplicatorRequest::DiskOptions { minor, .. }
+                | ReplicatorRequest::Detach { minor, .. }
+                | ReplicatorRequest::DelMinor { minor }
+                | ReplicatorRequest::Device { minor, .. } => Some(minor),
                 _ => None,
             },
             _ => None,
@@ -70,11 +72,11 @@ impl Step {
 
     /// The resource that the step creates, extends or connects.
     pub fn resource(&self) -> Option<&str> {
-        let Step::Node(_, request) = self else { return None };
+        let CommandStep::Node(_, request) = self else { return None };
         match &**request {
-            Request::NewResource { resource, .. }
-            | Request::NewMinor { resource, .. }
-            | Request::Connect { resource, .. } => Some(resource),
+            ReplicatorRequest::NewResource { resource, .. }
+            | ReplicatorRequest::NewMinor { resource, .. }
+            | ReplicatorRequest::Connect { resource, .. } => Some(resource),
             _ => None,
         }
     }
@@ -82,31 +84,32 @@ impl Step {
     /// The arguments of the equivalent program call.
     pub fn words(&self) -> &[String] {
         match self {
-            Step::Node(words, _) | Step::Wait(words, _) | Step::NoteSize(words, _) | Step::Meta(words) => {
-                words
-            }
-            Step::Say(_) | Step::Missing(_) => &[],
+            CommandStep::Node(words, _)
+            | CommandStep::Wait(words, _)
+            | CommandStep::NoteSize(words, _)
+            | CommandStep::Meta(words) => words,
+            CommandStep::Say(_) | CommandStep::Missing(_) => &[],
         }
     }
 }
 
 /// A step, with a fallback in case the node cannot perform it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Planned {
-    pub step: Step,
-    pub otherwise: Option<Step>,
+pub(super) struct PlannedStep {
+    pub step: CommandStep,
+    pub otherwise: Option<CommandStep>,
 }
 
-impl From<Step> for Planned {
-    fn from(step: Step) -> Planned {
-        Planned { step, otherwise: None }
+impl From<CommandStep> for PlannedStep {
+    fn from(step: CommandStep) -> PlannedStep {
+        PlannedStep { step, otherwise: None }
     }
 }
 
-impl Job<'_> {
+impl DrbdadmContext<'_> {
     /// Plans the command's steps for `chosen`.
-    pub fn plan(&self, chosen: &[Chosen<'_>]) -> Result<Vec<Planned>, Stop> {
-        let mut steps: Vec<Planned> = Vec::new();
+    pub fn plan(&self, chosen: &[SelectedResource<'_>]) -> Result<Vec<PlannedStep>, ExitError> {
+        let mut steps: Vec<PlannedStep> = Vec::new();
         match self.command.name {
             "up" | "adjust" | "adjust-with-progress" => {
                 let chosen = || chosen.iter().filter(|one| !one.volumes.is_empty());
@@ -123,14 +126,16 @@ impl Job<'_> {
             }
             "status" => {
                 let words = |name: &str| self.words(["status".to_owned(), name.to_owned()]);
-                let ask =
-                    |name: &String| Step::ask(words(name), Request::Status { resource: Some(name.clone()) });
+                let ask = |name: &String| {
+                    CommandStep::ask(words(name), ReplicatorRequest::Status { resource: Some(name.clone()) })
+                };
                 steps.extend(chosen.iter().map(|one| ask(&one.resource.name).into()));
             }
             "sh-b-pri" => {
                 for one in chosen.iter().filter(|one| self.becomes_primary(one)) {
-                    let action =
-                        |volume: &&Volume| self.device("primary", volume, Action::Primary { force: false });
+                    let action = |volume: &&VolumeSection| {
+                        self.device("primary", volume, DeviceAction::Primary { force: false })
+                    };
                     steps.extend(one.volumes.iter().map(|volume| action(volume).into()));
                 }
             }
@@ -144,7 +149,7 @@ impl Job<'_> {
         Ok(steps)
     }
 
-    fn resource_steps(&self, one: &Chosen<'_>) -> Result<Vec<Planned>, Stop> {
+    fn resource_steps(&self, one: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
         let resource = one.resource.name.clone();
         Ok(match self.command.name {
             "new-resource" => vec![self.new_resource(one.resource)?.into()],
@@ -155,12 +160,12 @@ impl Job<'_> {
             "connect" | "disconnect" | "net-options" => vec![self.connection(one, self.command.name)?.into()],
             "down" => {
                 let words = self.words(["down".to_owned(), resource.clone()]);
-                vec![Step::ask(words, Request::Down { resource }).into()]
+                vec![CommandStep::ask(words, ReplicatorRequest::Down { resource }).into()]
             }
             "resource-options" => {
                 let words = self.words(["resource-options".to_owned(), resource.clone()]);
-                let changes = self.changes(Section::Options)?;
-                vec![Step::ask(words, Request::ResourceOptions { resource, changes }).into()]
+                let changes = self.changes(OptionSection::Options)?;
+                vec![CommandStep::ask(words, ReplicatorRequest::ResourceOptions { resource, changes }).into()]
             }
             _ => {
                 let mut steps = Vec::new();
@@ -173,41 +178,52 @@ impl Job<'_> {
     }
 
     /// Plans the commands that act on a device or its metadata.
-    fn volume_steps(&self, one: &Chosen<'_>, volume: &Volume) -> Result<Vec<Planned>, Stop> {
+    fn volume_steps(
+        &self,
+        one: &SelectedResource<'_>,
+        volume: &VolumeSection,
+    ) -> Result<Vec<PlannedStep>, ExitError> {
         let name = self.command.name;
-        let ask = |action| vec![Planned::from(self.device(name, volume, action))];
+        let ask = |action| vec![PlannedStep::from(self.device(name, volume, action))];
         let or_meta = |action| {
-            let otherwise = Some(Step::Meta(self.meta(volume, name)));
-            vec![Planned { step: self.device(name, volume, action), otherwise }]
+            let otherwise = Some(CommandStep::Meta(self.meta(volume, name)));
+            vec![PlannedStep { step: self.device(name, volume, action), otherwise }]
         };
         Ok(match name {
             "create-md" | "dump-md" | "wipe-md" | "apply-al" | "set-gi" => {
-                vec![Step::Meta(self.meta(volume, name)).into()]
+                vec![CommandStep::Meta(self.meta(volume, name)).into()]
             }
             "detach" => {
                 let words = self.words([name.to_owned(), volume.device.minor.to_string()]);
-                let request = Request::Detach { minor: volume.device.minor, force: self.has("force") };
-                vec![Step::ask(words, request).into()]
+                let request =
+                    ReplicatorRequest::Detach { minor: volume.device.minor, force: self.has("force") };
+                vec![CommandStep::ask(words, request).into()]
             }
             "disk-options" => {
                 let words = self.words([name.to_owned(), volume.device.minor.to_string()]);
-                let changes = self.changes(Section::Disk)?;
-                vec![Step::ask(words, Request::DiskOptions { minor: volume.device.minor, changes }).into()]
+                let changes = self.changes(OptionSection::Disk)?;
+                vec![
+                    CommandStep::ask(
+                        words,
+                        ReplicatorRequest::DiskOptions { minor: volume.device.minor, changes },
+                    )
+                    .into(),
+                ]
             }
             "primary" => {
-                ask(Action::Primary { force: self.has("force") || self.has("overwrite-data-of-peer") })
+                ask(DeviceAction::Primary { force: self.has("force") || self.has("overwrite-data-of-peer") })
             }
-            "secondary" => ask(Action::Secondary),
-            "invalidate" => or_meta(Action::Invalidate),
-            "invalidate-remote" => ask(Action::InvalidateRemote),
-            "outdate" => or_meta(Action::Outdate),
+            "secondary" => ask(DeviceAction::Secondary),
+            "invalidate" => or_meta(DeviceAction::Invalidate),
+            "invalidate-remote" => ask(DeviceAction::InvalidateRemote),
+            "outdate" => or_meta(DeviceAction::Outdate),
             "resize" | "check-resize" => {
-                let me = |resource: &Resource| self.node.host(resource).cloned();
+                let me = |resource: &ResourceSection| self.node.host(resource).cloned();
                 let mut of_file = self.configuration.disk_settings(one.resource, volume, &me);
                 of_file.retain(|setting| setting.option.name == "size");
                 let wanted = self.configuration.disk_options(one.resource, volume, &me).size_sectors;
                 let size_sectors = if self.has("size") { self.sectors("size")? } else { wanted };
-                let resize = Action::Resize {
+                let resize = DeviceAction::Resize {
                     size_sectors,
                     assume_peer_has_space: self.has("assume-peer-has-space"),
                     assume_clean: self.has("assume-clean"),
@@ -216,24 +232,27 @@ impl Job<'_> {
                 let check = vec!["check-resize".to_owned(), minor.to_string()];
                 let words = ["resize".to_owned(), minor.to_string()].into_iter().chain(as_words(&of_file));
                 vec![
-                    Step::ask(self.words(words), Request::Device { minor, action: resize }).into(),
-                    Step::NoteSize(check, volume.device.minor).into(),
+                    CommandStep::ask(self.words(words), ReplicatorRequest::Device { minor, action: resize })
+                        .into(),
+                    CommandStep::NoteSize(check, volume.device.minor).into(),
                 ]
             }
-            "verify" => ask(Action::Verify {
+            "verify" => ask(DeviceAction::Verify {
                 start_sector: self.sectors("start")?,
                 stop_sector: self.sectors("stop")?,
             }),
-            "pause-sync" => ask(Action::PauseSync),
-            "resume-sync" => ask(Action::ResumeSync),
-            "suspend-io" => ask(Action::SuspendIo),
-            "resume-io" => ask(Action::ResumeIo),
-            "new-current-uuid" => ask(Action::NewCurrentUuid { clear_bitmap: self.has("clear-bitmap") }),
-            "role" => ask(Action::Role),
-            "cstate" => ask(Action::ConnectionState),
-            "dstate" => or_meta(Action::DiskState),
-            "show-gi" => or_meta(Action::ShowGi),
-            "get-gi" => or_meta(Action::GetGi),
+            "pause-sync" => ask(DeviceAction::PauseSync),
+            "resume-sync" => ask(DeviceAction::ResumeSync),
+            "suspend-io" => ask(DeviceAction::SuspendIo),
+            "resume-io" => ask(DeviceAction::ResumeIo),
+            "new-current-uuid" => {
+                ask(DeviceAction::NewCurrentUuid { clear_bitmap: self.has("clear-bitmap") })
+            }
+            "role" => ask(DeviceAction::Role),
+            "cstate" => ask(DeviceAction::ConnectionState),
+            "dstate" => or_meta(DeviceAction::DiskState),
+            "show-gi" => or_meta(DeviceAction::ShowGi),
+            "get-gi" => or_meta(DeviceAction::GetGi),
             "wait-connect" | "wait-con-int" => vec![self.wait(one, volume)?.into()],
             _ => {
                 return Err(format!(
@@ -262,15 +281,15 @@ impl Job<'_> {
         self.given(name).is_some_and(|value| value != "no")
     }
 
-    fn sectors(&self, name: &str) -> Result<u64, Stop> {
-        use replicator_conf::options::{Unit, number};
+    fn sectors(&self, name: &str) -> Result<u64, ExitError> {
+        use replicator_conf::options::{OptionUnit, number};
         let Some(text) = self.given(name) else { return Ok(0) };
-        number(text, Unit::Sectors)
+        number(text, OptionUnit::Sectors)
             .ok_or_else(|| format!("--{name}={text}: a size such as 10G is right").into())
     }
 
     /// The command-line options that belong to `section`.
-    fn changes(&self, section: Section) -> Result<Changes, Stop> {
+    fn changes(&self, section: OptionSection) -> Result<OptionChanges, ExitError> {
         let mut settings = Vec::new();
         for word in &self.arguments.backend {
             let Some(option) = word.strip_prefix("--") else { continue };
@@ -281,35 +300,41 @@ impl Job<'_> {
         }
         let mut check = (ResourceOptions::default(), NetOptions::default(), DiskOptions::default());
         set(&settings, |name, value| match section {
-            Section::Options => check.0.set(name, value),
-            Section::Net => check.1.set(name, value),
+            OptionSection::Options => check.0.set(name, value),
+            OptionSection::Net => check.1.set(name, value),
             _ => check.2.set(name, value),
         })?;
-        Ok(Changes { set_defaults: self.has("set-defaults"), settings })
+        Ok(OptionChanges { set_defaults: self.has("set-defaults"), settings })
     }
 
-    fn device(&self, name: &str, volume: &Volume, action: Action) -> Step {
+    fn device(&self, name: &str, volume: &VolumeSection, action: DeviceAction) -> CommandStep {
         let minor = volume.device.minor;
-        Step::ask(self.words([name.to_owned(), minor.to_string()]), Request::Device { minor, action })
+        CommandStep::ask(
+            self.words([name.to_owned(), minor.to_string()]),
+            ReplicatorRequest::Device { minor, action },
+        )
     }
 
-    fn new_resource(&self, resource: &Resource) -> Result<Step, Stop> {
-        let settings = self.configuration.settings(resource, Section::Options);
+    fn new_resource(&self, resource: &ResourceSection) -> Result<CommandStep, ExitError> {
+        let settings = self.configuration.settings(resource, OptionSection::Options);
         let mut options = self.configuration.resource_options(resource);
-        set(&self.changes(Section::Options)?.settings, |name, value| options.set(name, value))?;
+        set(&self.changes(OptionSection::Options)?.settings, |name, value| options.set(name, value))?;
         let head = ["new-resource".to_owned(), resource.name.clone()];
         let words = self.words(head.into_iter().chain(as_words(&settings)));
-        Ok(Step::ask(words, Request::NewResource { resource: resource.name.clone(), options }))
+        Ok(CommandStep::ask(
+            words,
+            ReplicatorRequest::NewResource { resource: resource.name.clone(), options },
+        ))
     }
 
-    fn attach(&self, one: &Chosen<'_>) -> Result<Vec<Planned>, Stop> {
-        let me = |resource: &Resource| self.node.host(resource).cloned();
+    fn attach(&self, one: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
+        let me = |resource: &ResourceSection| self.node.host(resource).cloned();
         let mut steps = Vec::new();
         for volume in &one.volumes {
             let settings = self.configuration.disk_settings(one.resource, volume, &me);
             let mut options = self.configuration.disk_options(one.resource, volume, &me);
-            set(&self.changes(Section::Disk)?.settings, |name, value| options.set(name, value))?;
-            let Volume { disk, meta_disk, .. } = volume;
+            set(&self.changes(OptionSection::Disk)?.settings, |name, value| options.set(name, value))?;
+            let VolumeSection { disk, meta_disk, .. } = volume;
             let minor = volume.device.minor;
             let (meta, index) = match meta_disk {
                 MetaDisk::Internal => (disk, "internal".to_owned()),
@@ -318,16 +343,20 @@ impl Job<'_> {
             };
             let head = ["attach".to_owned(), minor.to_string(), disk.clone(), meta.clone(), index];
             let words = self.words(head.into_iter().chain(as_words(&settings)));
-            let request =
-                Request::Attach { minor, disk: disk.clone(), meta_disk: meta_disk.clone(), options };
-            steps.push(Step::Meta(self.meta(volume, "apply-al")).into());
-            steps.push(Step::ask(words, request).into());
+            let request = ReplicatorRequest::Attach {
+                minor,
+                disk: disk.clone(),
+                meta_disk: meta_disk.clone(),
+                options,
+            };
+            steps.push(CommandStep::Meta(self.meta(volume, "apply-al")).into());
+            steps.push(CommandStep::ask(words, request).into());
         }
         Ok(steps)
     }
 
     /// `MINOR v08 DISK WHERE COMMAND`
-    fn meta(&self, volume: &Volume, command: &str) -> Vec<String> {
+    fn meta(&self, volume: &VolumeSection, command: &str) -> Vec<String> {
         let (disk, index) = match &volume.meta_disk {
             MetaDisk::Internal => (&volume.disk, "internal".to_owned()),
             MetaDisk::Whole(disk) => (disk, "flex-external".to_owned()),
@@ -337,10 +366,10 @@ impl Job<'_> {
         self.words([minor, "v08".to_owned(), disk.clone(), index, command.to_owned()])
     }
 
-    fn connection(&self, one: &Chosen<'_>, name: &str) -> Result<Step, Stop> {
-        let peer: &Host = match self.node.peer(one.resource, self.arguments.peer.as_deref()) {
+    fn connection(&self, one: &SelectedResource<'_>, name: &str) -> Result<CommandStep, ExitError> {
+        let peer: &HostSection = match self.node.peer(one.resource, self.arguments.peer.as_deref()) {
             Ok(peer) => peer,
-            Err(why) => return Ok(Step::Missing(format!("{}: {why}", one.resource.place))),
+            Err(why) => return Ok(CommandStep::Missing(format!("{}: {why}", one.resource.place))),
         };
         let resource = one.resource.name.clone();
         // If a proxy is configured, connect to the proxy instead of the peer.
@@ -351,31 +380,35 @@ impl Job<'_> {
             |words: &[&str]| words.iter().map(|word| (*word).to_owned()).chain(ends).collect::<Vec<_>>();
         Ok(match name {
             "disconnect" => {
-                let request = Request::Disconnect { local, peer, force: self.has("force") };
-                Step::ask(self.words(head(&[name])), request)
+                let request = ReplicatorRequest::Disconnect { local, peer, force: self.has("force") };
+                CommandStep::ask(self.words(head(&[name])), request)
             }
             "net-options" => {
-                let changes = self.changes(Section::Net)?;
-                Step::ask(self.words(head(&[name])), Request::NetOptions { local, peer, changes })
+                let changes = self.changes(OptionSection::Net)?;
+                CommandStep::ask(
+                    self.words(head(&[name])),
+                    ReplicatorRequest::NetOptions { local, peer, changes },
+                )
             }
             _ => {
                 let settings = self.configuration.net_settings(one.resource, one.me);
                 let mut options = self.configuration.net_options(one.resource, one.me);
-                set(&self.changes(Section::Net)?.settings, |name, value| options.set(name, value))?;
+                set(&self.changes(OptionSection::Net)?.settings, |name, value| options.set(name, value))?;
                 let words = head(&["connect", &resource]).into_iter().chain(as_words(&settings));
                 let (discard_my_data, tentative) = (self.has("discard-my-data"), self.has("tentative"));
-                let request = Request::Connect { resource, local, peer, options, discard_my_data, tentative };
-                Step::ask(self.words(words), request)
+                let request =
+                    ReplicatorRequest::Connect { resource, local, peer, options, discard_my_data, tentative };
+                CommandStep::ask(self.words(words), request)
             }
         })
     }
 
-    fn wait(&self, one: &Chosen<'_>, volume: &Volume) -> Result<Step, Stop> {
-        let settings = self.configuration.settings(one.resource, Section::Startup);
+    fn wait(&self, one: &SelectedResource<'_>, volume: &VolumeSection) -> Result<CommandStep, ExitError> {
+        let settings = self.configuration.settings(one.resource, OptionSection::Startup);
         let mut options = self.configuration.startup_options(one.resource);
-        set(&self.changes(Section::Startup)?.settings, |name, value| options.set(name, value))?;
+        set(&self.changes(OptionSection::Startup)?.settings, |name, value| options.set(name, value))?;
         let minor = volume.device.minor;
-        let wait = Wait {
+        let wait = PeerWaitOptions {
             minor,
             sync: false,
             usual: options.wfc_timeout_seconds,
@@ -384,22 +417,22 @@ impl Job<'_> {
             after_split_brain: options.wait_after_sb,
         };
         let head = ["wait-connect".to_owned(), minor.to_string()];
-        Ok(Step::Wait(self.words(head.into_iter().chain(as_words(&settings))), wait))
+        Ok(CommandStep::Wait(self.words(head.into_iter().chain(as_words(&settings))), wait))
     }
 
-    fn becomes_primary(&self, one: &Chosen<'_>) -> bool {
+    fn becomes_primary(&self, one: &SelectedResource<'_>) -> bool {
         let common = self.configuration.common.as_ref().map(|common| &common.become_primary_on);
         let own = &one.resource.sections.become_primary_on;
         let names = if own.is_empty() { common.unwrap_or(own) } else { own };
         names.iter().any(|name| name == "both" || one.me.is_called(name))
     }
 
-    fn sh_status(&self, one: &Chosen<'_>) -> Vec<Planned> {
+    fn sh_status(&self, one: &SelectedResource<'_>) -> Vec<PlannedStep> {
         let place = &one.resource.place;
         let mut text =
             format!("_conf_res_name={}\n_conf_file_line={place}\n\n", quoted_for_shell(&one.resource.name));
         let (lower, device, minor) = match &one.me.identity {
-            replicator_conf::Identity::Stacked { lower, .. } => {
+            replicator_conf::HostIdentity::Stacked { lower, .. } => {
                 let below = self
                     .configuration
                     .resource(lower)
@@ -411,26 +444,26 @@ impl Job<'_> {
             _ => Default::default(),
         };
         text += &format!("_stacked_on={lower}\n_stacked_on_device={device}\n_stacked_on_minor={minor}\n");
-        let mut steps = vec![Step::Say(text).into()];
+        let mut steps = vec![CommandStep::Say(text).into()];
         for volume in &one.volumes {
-            steps.push(Step::Say(format!("_conf_volume={}\n", volume.number)).into());
-            steps.push(self.device("sh-status", volume, Action::ShStatus).into());
+            steps.push(CommandStep::Say(format!("_conf_volume={}\n", volume.number)).into());
+            steps.push(self.device("sh-status", volume, DeviceAction::ShStatus).into());
         }
         steps
     }
 }
 
-fn new_minor(resource: &Resource, volume: &Volume) -> Step {
+fn new_minor(resource: &ResourceSection, volume: &VolumeSection) -> CommandStep {
     let (minor, volume, resource) = (volume.device.minor, volume.number, resource.name.clone());
     let words = vec!["new-minor".to_owned(), resource.clone(), minor.to_string(), volume.to_string()];
-    Step::ask(words, Request::NewMinor { resource, minor, volume })
+    CommandStep::ask(words, ReplicatorRequest::NewMinor { resource, minor, volume })
 }
 
 /// `ipv4:10.0.0.1:7789`
-pub(super) fn end(address: &Address) -> String {
-    let Address { family, ip, port } = address;
+pub(super) fn end(address: &HostAddress) -> String {
+    let HostAddress { family, ip, port } = address;
     match family {
-        Family::Ipv6 => format!("ipv6:[{ip}]:{port}"),
+        TransportFamily::Ipv6 => format!("ipv6:[{ip}]:{port}"),
         _ => format!("{}:{ip}:{port}", family.name()),
     }
 }
@@ -441,8 +474,8 @@ fn as_words(settings: &Settings) -> impl Iterator<Item = String> + '_ {
 
 fn set(
     settings: &[(String, String)],
-    mut set: impl FnMut(&str, &str) -> Result<(), WrongValue>,
-) -> Result<(), Stop> {
+    mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,
+) -> Result<(), ExitError> {
     for (name, value) in settings {
         set(name, value).map_err(|why| format!("--{name} is {why}"))?;
     }

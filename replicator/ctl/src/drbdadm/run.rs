@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use replicator_conf::request::Request;
-use tool::{Stop, Terminal};
+use replicator_conf::request::ReplicatorRequest;
+use tool::{ExitError, Terminal};
 
-use super::adjust::Present;
-use super::command::{Group, Scope};
-use super::plan::{Planned, Step, quoted_for_shell};
-use super::selection::Chosen;
-use super::{Job, files, handler, meta, show};
-use crate::node::{self, Refused};
+use super::adjust::CurrentSetup;
+use super::command::{CommandAudience, CommandScope};
+use super::plan::{CommandStep, PlannedStep, quoted_for_shell};
+use super::selection::SelectedResource;
+use super::{DrbdadmContext, config_files, handler, meta, show};
+use crate::daemon_client::{self, RequestFailure};
 
 /// Runs the command and returns its exit code.
-pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
-    if job.command.scope == Scope::File && !job.arguments.names.is_empty() {
+pub(super) fn job(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    if job.command.scope == CommandScope::File && !job.arguments.names.is_empty() {
         t.complain(&format!("drbdadm: {} is about the whole file: names mean nothing\n", job.command.name));
     }
     if let Some(text) = show::text(job, t)? {
@@ -22,7 +22,7 @@ pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         return Ok(0);
     }
     let chosen = job.chosen()?;
-    if job.command.group == Group::Handlers {
+    if job.command.group == CommandAudience::Handlers {
         return handler::run(job, &chosen, t);
     }
     let mut steps = job.plan(&chosen)?;
@@ -31,7 +31,7 @@ pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     }
     if job.command.name.starts_with("adjust") {
         let present = present(job, t)?;
-        let too_many: Vec<Planned> = chosen.iter().flat_map(|one| present.too_many(job, one)).collect();
+        let too_many: Vec<PlannedStep> = chosen.iter().flat_map(|one| present.too_many(job, one)).collect();
         steps = too_many.into_iter().chain(present.without_what_is_there(steps)).collect();
     }
     if matches!(job.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
@@ -39,32 +39,33 @@ pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     }
     if matches!(job.command.name, "up" | "attach") && !job.arguments.dry_run {
         // The activity log of an attached disk is in use. The node rejects the following attach and gives the reason.
-        let kept = node::kept(t).unwrap_or_default();
-        let is_attached = |step: &Step| step.minor().is_some_and(|minor| kept.disk(minor).is_some());
-        steps.retain(|planned| !(matches!(planned.step, Step::Meta(_)) && is_attached(&planned.step)));
+        let kept = daemon_client::kept(t).unwrap_or_default();
+        let is_attached = |step: &CommandStep| step.minor().is_some_and(|minor| kept.disk(minor).is_some());
+        steps.retain(|planned| !(matches!(planned.step, CommandStep::Meta(_)) && is_attached(&planned.step)));
     }
     carry_out(job, &chosen, &steps, t)
 }
 
 /// What to skip after a failure while bringing resources up. All other resources and devices continue.
 #[derive(Default)]
-struct Skipped<'c> {
+struct SkipList<'c> {
     minors: BTreeSet<u32>,
     resources: BTreeSet<&'c str>,
 }
 
-impl<'c> Skipped<'c> {
-    fn has(&self, step: &Step) -> bool {
+impl<'c> SkipList<'c> {
+    fn has(&self, step: &CommandStep) -> bool {
         step.minor().is_some_and(|minor| self.minors.contains(&minor))
             || step.resource().is_some_and(|name| self.resources.contains(name))
     }
 
     /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's disk. `up` leaves the resource
     /// unconnected, so that the command can be repeated.
-    fn add(&mut self, failed: &Step, job: &Job<'_>, chosen: &[Chosen<'c>]) {
+    fn add(&mut self, failed: &CommandStep, job: &DrbdadmContext<'_>, chosen: &[SelectedResource<'c>]) {
         self.minors.extend(failed.minor());
-        let minors =
-            |one: &Chosen<'c>| one.volumes.iter().map(|volume| volume.device.minor).collect::<Vec<_>>();
+        let minors = |one: &SelectedResource<'c>| {
+            one.volumes.iter().map(|volume| volume.device.minor).collect::<Vec<_>>()
+        };
         for one in chosen {
             if failed.resource() == Some(&one.resource.name) {
                 self.minors.extend(minors(one));
@@ -80,14 +81,14 @@ impl<'c> Skipped<'c> {
 
 /// Runs the steps. The first failure decides the exit code.
 fn carry_out(
-    job: &Job<'_>,
-    chosen: &[Chosen<'_>],
-    steps: &[Planned],
+    job: &DrbdadmContext<'_>,
+    chosen: &[SelectedResource<'_>],
+    steps: &[PlannedStep],
     t: &mut Terminal<'_>,
-) -> Result<i32, Stop> {
+) -> Result<i32, ExitError> {
     let brings_up = matches!(job.command.name, "up" | "adjust" | "adjust-with-progress");
-    let (mut code, mut skipped) = (0, Skipped::default());
-    for Planned { step, otherwise } in steps {
+    let (mut code, mut skipped) = (0, SkipList::default());
+    for PlannedStep { step, otherwise } in steps {
         if skipped.has(step) {
             continue;
         }
@@ -100,7 +101,7 @@ fn carry_out(
         let ended = match done {
             Ok(()) => continue,
             Err(refused) if refused.by_node => {
-                let Stop { code: ended, message } = refused.stop;
+                let ExitError { code: ended, message } = refused.stop;
                 let words = step.words().join(" ");
                 t.complain(&format!(
                     "{message}\nCommand 'drbdsetup {words}' terminated with exit code {ended}\n"
@@ -111,7 +112,8 @@ fn carry_out(
                 ended
             }
             Err(refused)
-                if matches!(step, Step::Missing(_)) || brings_up && matches!(step, Step::Meta(_)) =>
+                if matches!(step, CommandStep::Missing(_))
+                    || brings_up && matches!(step, CommandStep::Meta(_)) =>
             {
                 t.end("drbdadm", Err(refused.stop))
             }
@@ -126,15 +128,16 @@ fn carry_out(
 }
 
 /// The node's current state. With `-d`, an unreachable node is treated as empty.
-fn present(job: &Job<'_>, t: &Terminal<'_>) -> Result<Present, Stop> {
-    let found = node::kept(t).and_then(|kept| Ok(Present { kept, running: node::view(t)? }));
+fn present(job: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
+    let found =
+        daemon_client::kept(t).and_then(|kept| Ok(CurrentSetup { kept, running: daemon_client::view(t)? }));
     match found {
-        Err(_) if job.arguments.dry_run => Ok(Present::default()),
-        found => found.map_err(|e| Refused::from(e).stop),
+        Err(_) if job.arguments.dry_run => Ok(CurrentSetup::default()),
+        found => found.map_err(|e| RequestFailure::from(e).stop),
     }
 }
 
-impl Job<'_> {
+impl DrbdadmContext<'_> {
     /// Strips the backend options if the command attaches disks. They are meant for the node, although they are also printed with
     /// `apply-al`.
     pub(super) fn words_for_drbdmeta<'w>(&self, words: &'w [String]) -> &'w [String] {
@@ -142,16 +145,16 @@ impl Job<'_> {
         &words[..words.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
     }
 
-    fn step(&self, step: &Step, t: &mut Terminal<'_>) -> Result<(), Refused> {
+    fn step(&self, step: &CommandStep, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
         let arguments = self.arguments;
         let words = step.words();
         let program = match step {
-            Step::Meta(_) => arguments.drbdmeta.as_deref().unwrap_or("drbdmeta"),
-            Step::Say(text) => {
+            CommandStep::Meta(_) => arguments.drbdmeta.as_deref().unwrap_or("drbdmeta"),
+            CommandStep::Say(text) => {
                 t.print(text);
                 return Ok(());
             }
-            Step::Missing(what) => return Err(Stop::from(what.as_str()).into()),
+            CommandStep::Missing(what) => return Err(ExitError::from(what.as_str()).into()),
             _ => arguments.drbdsetup.as_deref().unwrap_or("drbdsetup"),
         };
         if arguments.dry_run || arguments.verbose {
@@ -161,18 +164,19 @@ impl Job<'_> {
         match step {
             _ if arguments.dry_run => Ok(()),
             // drbdsetup parses the options that select what is shown.
-            Step::Node(_, request)
-                if matches!(**request, Request::Status { .. }) && !arguments.backend.is_empty() =>
+            CommandStep::Node(_, request)
+                if matches!(**request, ReplicatorRequest::Status { .. }) && !arguments.backend.is_empty() =>
             {
                 match crate::drbdsetup::run(&[&["drbdsetup".to_owned()], words].concat(), t) {
                     0 => Ok(()),
-                    code => Err(Stop::said(code).into()),
+                    code => Err(ExitError::said(code).into()),
                 }
             }
-            Step::Node(_, request) => {
-                node::ask(request, t)?;
-                if let Request::NewMinor { minor, .. } = &**request
-                    && let Err(e) = files::note_device(&t.root, *minor, arguments.configuration.as_deref())
+            CommandStep::Node(_, request) => {
+                daemon_client::ask(request, t)?;
+                if let ReplicatorRequest::NewMinor { minor, .. } = &**request
+                    && let Err(e) =
+                        config_files::note_device(&t.root, *minor, arguments.configuration.as_deref())
                 {
                     t.complain(&format!(
                         "drbdadm: handlers will not find the configuration of minor {minor}: {e}\n"
@@ -180,11 +184,11 @@ impl Job<'_> {
                 }
                 Ok(())
             }
-            Step::Wait(_, wait) => wait.run(t),
-            Step::NoteSize(_, minor) => node::note_size(*minor, t),
+            CommandStep::Wait(_, wait) => wait.run(t),
+            CommandStep::NoteSize(_, minor) => daemon_client::note_size(*minor, t),
             _ => match meta::run(arguments.drbdmeta.as_deref(), self.words_for_drbdmeta(words), t)? {
                 0 => Ok(()),
-                code => Err(Stop::said(code).into()),
+                code => Err(ExitError::said(code).into()),
             },
         }
     }

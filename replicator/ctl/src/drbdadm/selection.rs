@@ -1,37 +1,37 @@
 //! Selects the local resources and volumes that a command acts on.
 
-use replicator_conf::{Host, Resource, Volume};
-use tool::Stop;
+use replicator_conf::{HostSection, ResourceSection, VolumeSection};
+use tool::ExitError;
 
-use super::Job;
-use super::command::Scope;
+use super::DrbdadmContext;
+use super::command::CommandScope;
 
 /// A resource and its selected volumes.
 #[derive(Clone, Debug)]
-pub(super) struct Chosen<'c> {
-    pub resource: &'c Resource,
+pub(super) struct SelectedResource<'c> {
+    pub resource: &'c ResourceSection,
     /// This host's section.
-    pub me: &'c Host,
-    pub volumes: Vec<&'c Volume>,
+    pub me: &'c HostSection,
+    pub volumes: Vec<&'c VolumeSection>,
 }
 
-impl<'j> Job<'j> {
+impl<'j> DrbdadmContext<'j> {
     /// This host's resources: the stacked ones with `-S`, and all others without it.
-    pub fn all(&self) -> Vec<Chosen<'j>> {
+    pub fn all(&self) -> Vec<SelectedResource<'j>> {
         let mine = self.configuration.resources.iter().filter_map(|resource| self.whole(resource));
         mine.filter(|chosen| self.node.is_stacked(chosen.resource) == self.arguments.stacked).collect()
     }
 
-    fn whole(&self, resource: &'j Resource) -> Option<Chosen<'j>> {
+    fn whole(&self, resource: &'j ResourceSection) -> Option<SelectedResource<'j>> {
         let me = self.node.host(resource)?;
-        Some(Chosen { resource, me, volumes: me.volumes.iter().collect() })
+        Some(SelectedResource { resource, me, volumes: me.volumes.iter().collect() })
     }
 
     /// The resources and volumes named on the command line.
-    pub fn chosen(&self) -> Result<Vec<Chosen<'j>>, Stop> {
+    pub fn chosen(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
         let names = &self.arguments.names;
-        if self.command.scope == Scope::File
-            || (self.command.scope == Scope::AnyResources && names.is_empty())
+        if self.command.scope == CommandScope::File
+            || (self.command.scope == CommandScope::AnyResources && names.is_empty())
         {
             return Ok(self.all());
         }
@@ -44,7 +44,7 @@ impl<'j> Job<'j> {
         names.iter().map(|name| self.named(name)).collect()
     }
 
-    fn all_or_why_not(&self) -> Result<Vec<Chosen<'j>>, Stop> {
+    fn all_or_why_not(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
         let all = self.all();
         if !all.is_empty() {
             return Ok(all);
@@ -56,7 +56,7 @@ impl<'j> Job<'j> {
             false => {
                 let hosts = self.configuration.resources.iter().flat_map(|r| &r.hosts).flat_map(|host| {
                     match &host.identity {
-                        replicator_conf::Identity::Names(names) => names.as_slice(),
+                        replicator_conf::HostIdentity::Names(names) => names.as_slice(),
                         _ => &[],
                     }
                 });
@@ -67,7 +67,7 @@ impl<'j> Job<'j> {
         })
     }
 
-    fn named(&self, name: &str) -> Result<Chosen<'j>, Stop> {
+    fn named(&self, name: &str) -> Result<SelectedResource<'j>, ExitError> {
         let command = self.command.name;
         let minor = name.strip_prefix("minor-").and_then(|minor| minor.parse::<u32>().ok());
         let chosen = match minor {
@@ -82,10 +82,10 @@ impl<'j> Job<'j> {
         let Some((chosen, is_volume)) = chosen else { return Err(self.unknown(name)) };
         let resource = &chosen.resource.name;
         match self.command.scope {
-            Scope::Resources | Scope::AnyResources if is_volume => {
+            CommandScope::Resources | CommandScope::AnyResources if is_volume => {
                 return Err(format!("{command} works on whole resources: {resource} is right").into());
             }
-            Scope::OneVolume if !is_volume => {
+            CommandScope::OneVolume if !is_volume => {
                 return Err(format!("{command} works on one volume: {resource}/0 or minor-0 is right").into());
             }
             _ => {}
@@ -101,7 +101,7 @@ impl<'j> Job<'j> {
         Ok(chosen)
     }
 
-    fn by_name(&self, name: &str) -> Option<(Chosen<'j>, bool)> {
+    fn by_name(&self, name: &str) -> Option<(SelectedResource<'j>, bool)> {
         let (resource, number) = self.configuration.volume_name(name)?;
         let mut chosen = self.whole(resource)?;
         if let Some(number) = number {
@@ -110,7 +110,7 @@ impl<'j> Job<'j> {
         (number.is_none() || !chosen.volumes.is_empty()).then_some((chosen, number.is_some()))
     }
 
-    fn unknown(&self, name: &str) -> Stop {
+    fn unknown(&self, name: &str) -> ExitError {
         let me = self.node.name;
         if self
             .configuration

@@ -2,24 +2,26 @@
 
 use std::fmt::Write;
 
-use replicator_conf::{Identity, MetaDisk, Volume, dump, dump_resource, dump_resource_xml, dump_xml, quoted};
-use tool::{Stop, Terminal};
+use replicator_conf::{
+    HostIdentity, MetaDisk, VolumeSection, dump, dump_resource, dump_resource_xml, dump_xml, quoted,
+};
+use tool::{ExitError, Terminal};
 
-use super::selection::Chosen;
-use super::{CONFIGURATION, Job};
+use super::selection::SelectedResource;
+use super::{DrbdadmContext, EXIT_INVALID_CONFIG};
 
 /// The kernel module's `minor_count`: its minimum, and the margin above the number of configured devices.
 const MINORS_MIN: usize = 32;
-const MINORS_MORE: usize = 11;
+const MINORS_MARGIN: usize = 11;
 
 /// The command's output, or `None` if the command needs more than the configuration.
-pub(super) fn text(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<Option<String>, Stop> {
+pub(super) fn text(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<Option<String>, ExitError> {
     let mut out = String::new();
     match job.command.name {
         "sh-nop" => {}
         "sh-mod-parms" => {
             let minors = job.all().iter().map(|chosen| chosen.volumes.len()).sum::<usize>();
-            let usual = MINORS_MIN.max(minors + MINORS_MORE);
+            let usual = MINORS_MIN.max(minors + MINORS_MARGIN);
             let _ = writeln!(
                 out,
                 "minor_count={}",
@@ -39,7 +41,7 @@ pub(super) fn text(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<Option<String>
         "sh-resource" | "sh-lr-of" => {
             for chosen in job.chosen()? {
                 let name = match &chosen.me.identity {
-                    Identity::Stacked { lower, .. } if job.command.name == "sh-lr-of" => lower,
+                    HostIdentity::Stacked { lower, .. } if job.command.name == "sh-lr-of" => lower,
                     _ => &chosen.resource.name,
                 };
                 let _ = writeln!(out, "{}", quoted(name));
@@ -58,7 +60,7 @@ pub(super) fn text(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<Option<String>
     Ok(Some(out))
 }
 
-fn line(job: &Job<'_>, chosen: &Chosen<'_>, volume: &Volume) -> String {
+fn line(job: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
     match job.command.name {
         "sh-dev" => volume.device.path(),
         "sh-minor" => volume.device.minor.to_string(),
@@ -78,7 +80,7 @@ fn line(job: &Job<'_>, chosen: &Chosen<'_>, volume: &Volume) -> String {
 }
 
 /// The variables from which udev creates the links below /dev/drbd.
-fn udev(job: &Job<'_>, chosen: &Chosen<'_>, volume: &Volume) -> String {
+fn udev(job: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
     let numbered = chosen.me.explicit || job.configuration.global.udev_always_use_vnr;
     let number = if numbered { format!("/{}", volume.number) } else { String::new() };
     let path = volume.device.path();
@@ -87,7 +89,7 @@ fn udev(job: &Job<'_>, chosen: &Chosen<'_>, volume: &Volume) -> String {
     format!("RESOURCE={}{number}\nDEVICE={device}\nDISK={disk}", chosen.resource.name)
 }
 
-fn dumped(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<String, Stop> {
+fn dumped(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, ExitError> {
     let names = &job.arguments.names;
     let is_xml = job.command.name == "dump-xml";
     if names.is_empty() || names.iter().any(|name| name == "all") {
@@ -96,17 +98,21 @@ fn dumped(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<String, Stop> {
     }
     let chosen = job.chosen()?;
     job.verify_addresses(&chosen, t)?;
-    let one = |chosen: &Chosen<'_>| match is_xml {
+    let one = |chosen: &SelectedResource<'_>| match is_xml {
         true => dump_resource_xml(chosen.resource),
         false => dump_resource(chosen.resource, &job.node),
     };
     Ok(chosen.iter().map(one).collect())
 }
 
-impl Job<'_> {
+impl DrbdadmContext<'_> {
     /// Checks that each resource listens on an address of this host. A stacked resource only gets a warning, because its address
     /// moves between hosts.
-    pub fn verify_addresses(&self, all: &[Chosen<'_>], t: &mut Terminal<'_>) -> Result<(), Stop> {
+    pub fn verify_addresses(
+        &self,
+        all: &[SelectedResource<'_>],
+        t: &mut Terminal<'_>,
+    ) -> Result<(), ExitError> {
         if self.configuration.global.disable_ip_verification || self.arguments.dry_run {
             return Ok(());
         }
@@ -123,6 +129,6 @@ impl Job<'_> {
             return Ok(());
         }
         wrong.push("disable-ip-verification in global leaves that out".to_owned());
-        Err(Stop::new(CONFIGURATION, wrong.join("\ndrbdadm: ")))
+        Err(ExitError::new(EXIT_INVALID_CONFIG, wrong.join("\ndrbdadm: ")))
     }
 }

@@ -2,18 +2,18 @@
 
 use std::sync::{Arc, Mutex};
 
-use control::{Failure, Handler, Peer, Server};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use replicator_conf::options::Protocol;
-use replicator_conf::request::{Action, Answer, OPERATION, Request};
-use replicator_engine::{Kept, api};
+use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
+use replicator_engine::{PersistedConfig, api};
 use replicator_wire::ConnectionState;
 use serde_json::{Value, json};
 use tool::Terminal;
 
-use super::arguments::Arguments;
+use super::arguments::DrbdadmArguments;
 use super::command::COMMANDS;
 use super::handler;
-use super::plan::{Planned, Step};
+use super::plan::{CommandStep, PlannedStep};
 
 const FILE: &str = "global { disable-ip-verification; }
 common { net { protocol B; } disk { on-io-error detach; } handlers { fence-peer \"echo $DRBD_PEER; exit 4\"; } }
@@ -23,15 +23,21 @@ resource q { device minor 1; disk /dev/c; meta-disk /dev/m2[3]; on alice { addre
 ";
 
 /// A mock daemon that records requests, and gives a fixed reply.
-struct Play {
-    asked: Mutex<Vec<Request>>,
-    answer: Result<Answer, Failure>,
+struct MockDaemon {
+    asked: Mutex<Vec<ReplicatorRequest>>,
+    answer: Result<ReplicatorReply, Failure>,
     /// The daemon's current configuration.
-    kept: Kept,
+    kept: PersistedConfig,
 }
 
-impl Handler for Play {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+impl ControlHandler for MockDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
         match op {
             api::VIEW => return Ok(json!([])),
             api::CONFIGURATION => return Ok(json!(self.kept)),
@@ -42,13 +48,13 @@ impl Handler for Play {
     }
 }
 
-fn folder() -> world::Folder {
-    let folder = world::Folder::new();
+fn folder() -> world::TestDir {
+    let folder = world::TestDir::new();
     folder.put("etc/drbd.conf", FILE);
     folder
 }
 
-fn say(folder: &world::Folder, line: &str) -> (i32, String, String) {
+fn say(folder: &world::TestDir, line: &str) -> (i32, String, String) {
     let args: Vec<String> = std::iter::once("drbdadm").chain(line.split(' ')).map(str::to_owned).collect();
     let (code, out, err) = Terminal::capture(folder.root(), "", |t| {
         t.variables.insert(super::NODE_VARIABLE.into(), "alice".into());
@@ -57,23 +63,31 @@ fn say(folder: &world::Folder, line: &str) -> (i32, String, String) {
     (code, out, err.replace("drbdadm: __DRBD_NODE__ says that this is alice\n", ""))
 }
 
-fn with_node(line: &str, answer: Result<Answer, Failure>) -> ((i32, String, String), Vec<Request>) {
-    with(line, answer, Kept::default())
+fn with_node(
+    line: &str,
+    answer: Result<ReplicatorReply, Failure>,
+) -> ((i32, String, String), Vec<ReplicatorRequest>) {
+    with(line, answer, PersistedConfig::default())
 }
 
-fn with(line: &str, answer: Result<Answer, Failure>, kept: Kept) -> ((i32, String, String), Vec<Request>) {
+fn with(
+    line: &str,
+    answer: Result<ReplicatorReply, Failure>,
+    kept: PersistedConfig,
+) -> ((i32, String, String), Vec<ReplicatorRequest>) {
     let folder = folder();
-    let play = Arc::new(Play { asked: Mutex::default(), answer, kept });
+    let play = Arc::new(MockDaemon { asked: Mutex::default(), answer, kept });
     let server =
-        Server::bind(&folder.path("run/plinth/control"), Arc::clone(&play) as Arc<dyn Handler>).unwrap();
+        ControlServer::bind(&folder.path("run/plinth/control"), Arc::clone(&play) as Arc<dyn ControlHandler>)
+            .unwrap();
     let said = say(&folder, line);
     drop(server);
     let asked = std::mem::take(&mut *play.asked.lock().unwrap());
     (said, asked)
 }
 
-fn done(said: &str) -> Result<Answer, Failure> {
-    Ok(Answer { code: 0, said: said.into(), complaint: String::new(), absent: false })
+fn done(said: &str) -> Result<ReplicatorReply, Failure> {
+    Ok(ReplicatorReply { code: 0, said: said.into(), complaint: String::new(), absent: false })
 }
 
 #[test]
@@ -81,20 +95,22 @@ fn the_node_is_asked_for_each_call() {
     let ((code, out, err), asked) = with_node("-v connect --timeout=30 --discard-my-data r", done("ok\n"));
     let printed = "drbdsetup connect r ipv4:10.0.0.1:1 ipv4:10.0.0.2:1 --protocol=B --timeout=30 --discard-my-data\nok\n";
     assert_eq!((code, out.as_str(), err.as_str()), (0, printed, ""));
-    let [Request::Connect { options, discard_my_data: true, tentative: false, peer, .. }] = asked.as_slice()
+    let [ReplicatorRequest::Connect { options, discard_my_data: true, tentative: false, peer, .. }] =
+        asked.as_slice()
     else {
         panic!("{asked:?}")
     };
     assert_eq!((options.protocol, options.timeout_tenths, peer.ip.as_str()), (Protocol::B, 30, "10.0.0.2"));
     let (said, asked) = with_node("primary --force r/2 q", done(""));
     assert_eq!(said, (0, String::new(), String::new()));
-    let force = |minor| Request::Device { minor, action: Action::Primary { force: true } };
+    let force = |minor| ReplicatorRequest::Device { minor, action: DeviceAction::Primary { force: true } };
     assert_eq!(asked, [force(5), force(1)]);
 }
 
 #[test]
 fn what_the_node_refuses_ends_the_command() {
-    let answer = |absent| Answer { code: 17, said: String::new(), complaint: "no data".into(), absent };
+    let answer =
+        |absent| ReplicatorReply { code: 17, said: String::new(), complaint: "no data".into(), absent };
     let ((code, _, err), asked) = with_node("primary all", Ok(answer(false)));
     let said = "no data\nCommand 'drbdsetup primary 0' terminated with exit code 17\n";
     assert_eq!((code, err.as_str(), asked.len()), (17, said, 1));
@@ -136,7 +152,7 @@ fn plans() {
 }
 
 /// Returns a resource whose connection is in `state`.
-fn running(name: &str, state: ConnectionState) -> api::Resource {
+fn running(name: &str, state: ConnectionState) -> api::ResourceStatus {
     let connection = json!({ "local": "", "peer": "", "protocol": "B", "state": state, "complaint": null });
     serde_json::from_value(json!({ "name": name, "volumes": [], "connection": connection })).unwrap()
 }
@@ -145,9 +161,12 @@ fn running(name: &str, state: ConnectionState) -> api::Resource {
 fn adjust_does_only_what_differs() {
     // Record all requests, as `up` would make them. `true` stands in for drbdmeta.
     let (_, all) = with_node("-m true adjust all", done(""));
-    let plan = |kept: &[Request]| {
-        let ((code, out, err), asked) =
-            with("-d adjust all", done(""), Kept { requests: kept.to_vec(), ..Kept::default() });
+    let plan = |kept: &[ReplicatorRequest]| {
+        let ((code, out, err), asked) = with(
+            "-d adjust all",
+            done(""),
+            PersistedConfig { requests: kept.to_vec(), ..PersistedConfig::default() },
+        );
         assert_eq!((code, err.as_str(), asked.len()), (0, "", 0));
         out
     };
@@ -161,23 +180,23 @@ fn adjust_does_only_what_differs() {
     // `adjust` ends a dual-primary permission that was granted for a migration, even though the file's options match the
     // connection's.
     let loans = json!({ "requests": all, "loans": { "r": { "at": 1, "until": 2, "is_used": false } } });
-    let present = super::adjust::Present {
+    let present = super::adjust::CurrentSetup {
         kept: serde_json::from_value(loans).unwrap(),
         running: vec![running("r", ConnectionState::Connected), running("q", ConnectionState::Connected)],
     };
-    let steps: Vec<Planned> =
-        all.iter().map(|request| Step::ask(Vec::new(), request.clone()).into()).collect();
+    let steps: Vec<PlannedStep> =
+        all.iter().map(|request| CommandStep::ask(Vec::new(), request.clone()).into()).collect();
     let left: Vec<Vec<String>> =
         present.without_what_is_there(steps).iter().map(|planned| planned.step.words().to_vec()).collect();
     let change = ["net-options", "ipv4:10.0.0.1:1", "ipv4:10.0.0.2:1", "--set-defaults", "--protocol=B"];
     assert_eq!(left, [change.map(str::to_owned).to_vec()]);
     // Add a device that is no longer in the file, a different disk, and a changed option.
     let mut other = all.clone();
-    other.push(Request::NewMinor { resource: "q".into(), minor: 9, volume: 4 });
+    other.push(ReplicatorRequest::NewMinor { resource: "q".into(), minor: 9, volume: 4 });
     for request in &mut other {
         match request {
-            Request::Attach { minor: 0, disk, .. } => *disk = "/dev/old".into(),
-            Request::Attach { minor: 5, options, .. } => options.al_extents = 99,
+            ReplicatorRequest::Attach { minor: 0, disk, .. } => *disk = "/dev/old".into(),
+            ReplicatorRequest::Attach { minor: 5, options, .. } => options.al_extents = 99,
             _ => {}
         }
     }
@@ -255,11 +274,11 @@ fn a_handler_knows_its_event_and_answers() {
     assert_eq!(say(&folder(), "fence-peer r"), (4, String::new(), String::new()));
     assert_eq!(say(&folder(), "unfence-peer r").0, 0);
     // The daemon must be able to distinguish a handler's exit code from a handler that did not run.
-    let node_asks = |folder: &world::Folder, line: &str| {
+    let node_asks = |folder: &world::TestDir, line: &str| {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let (code, _, err) = Terminal::capture(folder.root(), "", |t| {
             t.variables.insert(super::NODE_VARIABLE.into(), "alice".into());
-            t.variables.insert(handler::ASKS.into(), "yes".into());
+            t.variables.insert(handler::NODE_CALLER_VARIABLE.into(), "yes".into());
             super::run(&args, t)
         });
         (code, err)
@@ -268,21 +287,21 @@ fn a_handler_knows_its_event_and_answers() {
     let folder = folder();
     folder.put("etc/drbd.conf", "resource r { tpyo; }");
     let (code, err) = node_asks(&folder, "drbdadm before-resync-source minor-1");
-    assert!(code == handler::NOT_RUN && err.contains("drbd.conf:1"), "{code}: {err}");
+    assert!(code == handler::EXIT_HANDLER_NOT_RUN && err.contains("drbd.conf:1"), "{code}: {err}");
     // A device that was created from another configuration file.
     folder.put("etc/other.conf", FILE);
     let other = folder.root().join("etc/other.conf");
-    super::files::note_device(folder.root(), 1, other.to_str()).unwrap();
+    super::config_files::note_device(folder.root(), 1, other.to_str()).unwrap();
     assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, 4);
-    super::files::note_device(folder.root(), 1, None).unwrap();
-    assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, handler::NOT_RUN);
+    super::config_files::note_device(folder.root(), 1, None).unwrap();
+    assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, handler::EXIT_HANDLER_NOT_RUN);
 }
 
 #[test]
 fn command_lines() {
     let read = |line: &str| {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        Arguments::read(&args)
+        DrbdadmArguments::read(&args)
     };
     let given = read("drbdadm -dSc f up a --peer b -W=x -- c").unwrap();
     assert!(given.dry_run && given.stacked && !given.verbose);
@@ -312,9 +331,9 @@ fn failed_disk_leaves_the_other_resources_and_devices() {
         std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         let ((code, ..), asked) = with_node(&format!("-m {} {command} all", program.display()), done(""));
         assert_eq!(code, 1);
-        let name = |request: Request| match request {
-            Request::Attach { minor, .. } => Some(minor.to_string()),
-            Request::Connect { resource, .. } => Some(resource),
+        let name = |request: ReplicatorRequest| match request {
+            ReplicatorRequest::Attach { minor, .. } => Some(minor.to_string()),
+            ReplicatorRequest::Connect { resource, .. } => Some(resource),
             _ => None,
         };
         asked.into_iter().filter_map(name).collect::<Vec<_>>()
@@ -325,35 +344,36 @@ fn failed_disk_leaves_the_other_resources_and_devices() {
 
 #[test]
 fn each_accepted_option_changes_what_is_done() {
-    use replicator_conf::options::{Kind, Section};
+    use replicator_conf::options::{OptionKind, OptionSection};
     let folder = folder();
     let configuration =
-        super::files::read(folder.root(), None, &[]).unwrap().unwrap().configuration.seen_by("alice");
-    let effect = |command: &'static super::command::Command, backend: Vec<String>| {
-        let arguments = &Arguments { names: vec!["q".into()], backend, ..Arguments::default() };
-        let node = replicator_conf::Node { name: "alice", has_address: &|_| true };
-        let job = super::Job { arguments, command, configuration: &configuration, node };
+        super::config_files::read(folder.root(), None, &[]).unwrap().unwrap().configuration.seen_by("alice");
+    let effect = |command: &'static super::command::DrbdadmCommand, backend: Vec<String>| {
+        let arguments = &DrbdadmArguments { names: vec!["q".into()], backend, ..DrbdadmArguments::default() };
+        let node = replicator_conf::LocalHost { name: "alice", has_address: &|_| true };
+        let job = super::DrbdadmContext { arguments, command, configuration: &configuration, node };
         let steps = job.plan(&job.chosen().unwrap()).unwrap();
         // A step's command line repeats every option, so it counts only if drbdmeta or `drbdsetup status` reads it.
-        let effect = |planned: Planned| match planned.step {
-            Step::Node(words, _) if command.name == "status" => words.join(" "),
-            Step::Node(_, request) => format!("{request:?}"),
-            Step::Wait(_, wait) => format!("{wait:?}"),
-            Step::Meta(words) => job.words_for_drbdmeta(&words).join(" "),
+        let effect = |planned: PlannedStep| match planned.step {
+            CommandStep::Node(words, _) if command.name == "status" => words.join(" "),
+            CommandStep::Node(_, request) => format!("{request:?}"),
+            CommandStep::Wait(_, wait) => format!("{wait:?}"),
+            CommandStep::Meta(words) => job.words_for_drbdmeta(&words).join(" "),
             _ => String::new(),
         };
         steps.into_iter().map(effect).collect::<Vec<_>>()
     };
     for command in COMMANDS {
-        for (name, needs_value) in super::backend::options(command) {
-            let kind = Section::ALL.iter().find_map(|section| section.option(name)).map(|spec| spec.kind);
+        for (name, needs_value) in super::backend_options::options(command) {
+            let kind =
+                OptionSection::ALL.iter().find_map(|section| section.option(name)).map(|spec| spec.kind);
             let value = match kind {
-                Some(Kind::Number { max, .. }) => max.to_string(),
-                Some(Kind::Choice(words)) => words[1].to_owned(),
-                Some(Kind::Switch { default: true }) => "no".to_owned(),
+                Some(OptionKind::Number { max, .. }) => max.to_string(),
+                Some(OptionKind::Choice(words)) => words[1].to_owned(),
+                Some(OptionKind::Switch { default: true }) => "no".to_owned(),
                 _ => if needs_value { "7" } else { "yes" }.to_owned(),
             };
-            let backend = super::backend::check(command, &[format!("--{name}={value}")]).unwrap();
+            let backend = super::backend_options::check(command, &[format!("--{name}={value}")]).unwrap();
             assert_ne!(effect(command, backend), effect(command, Vec::new()), "{} --{name}", command.name);
         }
     }

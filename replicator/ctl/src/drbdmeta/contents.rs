@@ -1,11 +1,11 @@
 //! Detects what a device contains before metadata is written to it.
 
 /// How much of the start of the device is examined. This covers the file system signatures.
-pub const LOOKED_AT_BYTES: u64 = 68 << 10;
+pub const PROBE_BYTES: u64 = 68 << 10;
 
 /// The detected contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Contents {
+pub enum DeviceContents {
     /// Only zeroes.
     Nothing,
     /// Unrecognized data.
@@ -25,32 +25,32 @@ fn big<const N: usize>(begin: &[u8], at: usize) -> u64 {
 }
 
 /// Examines the first bytes of a device.
-pub fn look(begin: &[u8]) -> Contents {
+pub fn look(begin: &[u8]) -> DeviceContents {
     let has = |at: usize, magic: &[u8]| begin.get(at..).is_some_and(|rest| rest.starts_with(magic));
     let lvm = (0..4).map(|sector| sector * 512).find(|&at| has(at, b"LABELONE"));
     if has(1080, &[0x53, 0xef]) {
         ext(begin)
     } else if has(0, b"XFSB") {
-        Contents::Known("xfs filesystem", big::<8>(begin, 8).checked_mul(big::<4>(begin, 4)))
+        DeviceContents::Known("xfs filesystem", big::<8>(begin, 8).checked_mul(big::<4>(begin, 4)))
     } else if let Some(at) = [8192, 65536].into_iter().find(|at| has(at + 52, b"ReIsEr")) {
-        Contents::Known("reiser filesystem", Some(number::<4>(begin, at) * number::<2>(begin, at + 44)))
+        DeviceContents::Known("reiser filesystem", Some(number::<4>(begin, at) * number::<2>(begin, at + 44)))
     } else if has(32768, b"JFS1") {
         let size = number::<8>(begin, 32768 + 8).checked_mul(number::<4>(begin, 32768 + 24));
-        Contents::Known("JFS filesystem", size)
+        DeviceContents::Known("JFS filesystem", size)
     } else if has(4086, b"SWAPSPACE2") || has(4086, b"SWAP-SPACE") {
-        Contents::Known("swap space signature", None)
+        DeviceContents::Known("swap space signature", None)
     } else if let Some(at) = lvm {
         // The PV header follows the label. The size follows its 32-byte UUID.
         let header = at + number::<4>(begin, at + 20) as usize;
-        Contents::Known("LVM2 physical volume signature", Some(number::<8>(begin, header + 32)))
+        DeviceContents::Known("LVM2 physical volume signature", Some(number::<8>(begin, header + 32)))
     } else if begin.iter().any(|&byte| byte != 0) {
-        Contents::Data
+        DeviceContents::Data
     } else {
-        Contents::Nothing
+        DeviceContents::Nothing
     }
 }
 
-fn ext(begin: &[u8]) -> Contents {
+fn ext(begin: &[u8]) -> DeviceContents {
     const HAS_JOURNAL: u64 = 4;
     const BLOCKS_OF_64_BITS: u64 = 0x80;
     let has_journal = number::<4>(begin, 1024 + 92) & HAS_JOURNAL != 0;
@@ -58,15 +58,15 @@ fn ext(begin: &[u8]) -> Contents {
     let high = if is_large { number::<4>(begin, 1024 + 0x150) << 32 } else { 0 };
     let block = 1024u64.checked_shl(number::<4>(begin, 1024 + 24) as u32);
     let size = block.and_then(|block| (high | number::<4>(begin, 1024 + 4)).checked_mul(block));
-    Contents::Known(if has_journal { "ext3 filesystem" } else { "ext2 filesystem" }, size)
+    DeviceContents::Known(if has_journal { "ext3 filesystem" } else { "ext2 filesystem" }, size)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn with(parts: &[(usize, &[u8])]) -> Contents {
-        let mut begin = vec![0; LOOKED_AT_BYTES as usize];
+    fn with(parts: &[(usize, &[u8])]) -> DeviceContents {
+        let mut begin = vec![0; PROBE_BYTES as usize];
         parts.iter().for_each(|(at, bytes)| begin[*at..at + bytes.len()].copy_from_slice(bytes));
         look(&begin)
     }
@@ -74,15 +74,15 @@ mod tests {
     #[test]
     fn file_systems_say_how_large_they_are() {
         let ext: [(usize, &[u8]); 3] = [(1080, &[0x53, 0xef]), (1028, &[0, 0x40]), (1116, &[4])];
-        assert_eq!(with(&ext), Contents::Known("ext3 filesystem", Some(16 << 20)));
-        assert_eq!(with(&ext[..2]), Contents::Known("ext2 filesystem", Some(16 << 20)));
+        assert_eq!(with(&ext), DeviceContents::Known("ext3 filesystem", Some(16 << 20)));
+        assert_eq!(with(&ext[..2]), DeviceContents::Known("ext2 filesystem", Some(16 << 20)));
         let xfs: [(usize, &[u8]); 3] = [(0, b"XFSB"), (6, &[0x10, 0]), (14, &[1, 0])];
-        assert_eq!(with(&xfs), Contents::Known("xfs filesystem", Some(1 << 20)));
-        assert_eq!(with(&[(4086, b"SWAPSPACE2")]), Contents::Known("swap space signature", None));
+        assert_eq!(with(&xfs), DeviceContents::Known("xfs filesystem", Some(1 << 20)));
+        assert_eq!(with(&[(4086, b"SWAPSPACE2")]), DeviceContents::Known("swap space signature", None));
         let lvm: [(usize, &[u8]); 3] = [(512, b"LABELONE"), (532, &[32]), (512 + 32 + 32, &[0, 0, 0x40])];
-        assert_eq!(with(&lvm), Contents::Known("LVM2 physical volume signature", Some(4 << 20)));
-        assert_eq!(with(&[(65592, b"_BHRfS_M")]), Contents::Data);
-        assert_eq!(with(&[]), Contents::Nothing);
-        assert_eq!(look(&[]), Contents::Nothing);
+        assert_eq!(with(&lvm), DeviceContents::Known("LVM2 physical volume signature", Some(4 << 20)));
+        assert_eq!(with(&[(65592, b"_BHRfS_M")]), DeviceContents::Data);
+        assert_eq!(with(&[]), DeviceContents::Nothing);
+        assert_eq!(look(&[]), DeviceContents::Nothing);
     }
 }

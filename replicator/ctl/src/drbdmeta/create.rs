@@ -1,37 +1,38 @@
 //! Creates and wipes metadata.
 
 use replicator_ondisk::{
-    BLOCK_BYTES, Layout, LayoutError, Place, SECTOR_BYTES, Stripes, Superblock, SuperblockError, change,
+    BLOCK_BYTES, LayoutError, LogStripes, MetadataLayout, MetadataLocation, SECTOR_BYTES, Superblock,
+    SuperblockError, change,
 };
-use tool::Stop;
+use tool::ExitError;
 
-use super::contents::{Contents, LOOKED_AT_BYTES, look};
-use super::{Found, Work, code, size};
+use super::contents::{DeviceContents, PROBE_BYTES, look};
+use super::{DrbdmetaContext, ExistingMetadata, code, size};
 
 /// The largest request size that a peer can accept.
 const PEER_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The activity log stripes from the command line, with defaults from `usual`.
-pub fn stripes(work: &Work<'_, '_>, usual: Stripes) -> Result<Stripes, Stop> {
+pub fn stripes(work: &DrbdmetaContext<'_, '_>, usual: LogStripes) -> Result<LogStripes, ExitError> {
     let count = work.given.option('s').map(|text| size::parse(text, 1)).transpose()?;
     let bytes = work.given.option('z').map(|text| size::parse(text, 1024)).transpose()?;
     let number = |value: u64| u32::try_from(value).map_err(|_| refused(&LayoutError::LogTooLarge));
     let count = count.map(number).transpose()?.unwrap_or(usual.count());
     let blocks = bytes.map(|bytes| number(bytes / BLOCK_BYTES)).transpose()?.unwrap_or(usual.blocks());
-    Stripes::new(count, blocks).map_err(|e| refused(&e))
+    LogStripes::new(count, blocks).map_err(|e| refused(&e))
 }
 
-pub fn refused(error: &LayoutError) -> Stop {
-    Stop::new(code::VALUE, error.to_string())
+pub fn refused(error: &LayoutError) -> ExitError {
+    ExitError::new(code::VALUE, error.to_string())
 }
 
 /// `create-md`
-pub fn create(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
-    let stripes = stripes(work, Stripes::default())?;
+pub fn create(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    let stripes = stripes(work, LogStripes::default())?;
     let peer = work.given.option('p').map_or(Ok(0), |text| size::parse(text, 1))?;
     if peer > PEER_REQUEST_BYTES_MAX {
         let why = format!("--peer-max-bio-size {peer}: at most {PEER_REQUEST_BYTES_MAX}");
-        return Err(Stop::new(code::VALUE, why));
+        return Err(ExitError::new(code::VALUE, why));
     }
     let layout = layout(work, stripes)?;
     let found = work.find_in(work.device.bytes).ok();
@@ -60,7 +61,7 @@ pub fn create(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
 }
 
 /// Asks for confirmation before overwriting DRBD metadata that Plinth cannot use.
-fn confirm_unusable(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop> {
+fn confirm_unusable(work: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Result<(), ExitError> {
     let block = work.device.read(layout.superblock, BLOCK_BYTES)?;
     let kind = match Superblock::decode(&block, work.place, work.device.bytes) {
         Ok(_) | Err(SuperblockError::Magic(_)) => return Ok(()),
@@ -71,19 +72,23 @@ fn confirm_unusable(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop
     work.confirm(&format!("{path} has {kind} at byte {at}.\nDo you really want to overwrite them?"))
 }
 
-pub fn layout(work: &Work<'_, '_>, stripes: Stripes) -> Result<Layout, Stop> {
-    let layout = Layout::new(work.place, work.device.bytes, stripes);
-    layout.map_err(|e| Stop::new(code::VALUE, format!("{}: {e}", work.device.path)))
+pub fn layout(work: &DrbdmetaContext<'_, '_>, stripes: LogStripes) -> Result<MetadataLayout, ExitError> {
+    let layout = MetadataLayout::new(work.place, work.device.bytes, stripes);
+    layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", work.device.path)))
 }
 
-fn replace(work: &mut Work<'_, '_>, found: &Found, stripes: Stripes) -> Result<(), Stop> {
+fn replace(
+    work: &mut DrbdmetaContext<'_, '_>,
+    found: &ExistingMetadata,
+    stripes: LogStripes,
+) -> Result<(), ExitError> {
     let (path, at) = (work.device.path.clone(), found.layout.superblock);
-    if work.place == Place::Internal && found.layout.stripes != stripes {
+    if work.place == MetadataLocation::Internal && found.layout.stripes != stripes {
         let why = format!(
             "{path} has metadata with another activity log at byte {at}. To change only that: dump-md > FILE, then restore-md \
              with the new --al-stripes and --al-stripe-size-kB, and FILE. For new metadata: wipe-md first"
         );
-        return Err(Stop::new(code::ELSEWHERE, why));
+        return Err(ExitError::new(code::ELSEWHERE, why));
     }
     work.confirm(&format!(
         "{path} has valid metadata already, at byte {at}. New ones forget what is known of its data.\n\
@@ -92,27 +97,27 @@ fn replace(work: &mut Work<'_, '_>, found: &Found, stripes: Stripes) -> Result<(
 }
 
 /// Asks for confirmation before overwriting what looks like data, and refuses if data would certainly be lost.
-pub fn spare_data(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop> {
-    let contents = look(&work.device.read(0, LOOKED_AT_BYTES)?);
-    let Layout { superblock, log, bitmap, .. } = *layout;
-    if contents != Contents::Nothing {
+pub fn spare_data(work: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Result<(), ExitError> {
+    let contents = look(&work.device.read(0, PROBE_BYTES)?);
+    let MetadataLayout { superblock, log, bitmap, .. } = *layout;
+    if contents != DeviceContents::Nothing {
         work.t.print(&format!("md_offset {superblock}\nal_offset {log}\nbm_offset {bitmap}\n\n"));
     }
     let lost = |what, why: &str| {
         let advice = "zero its first part if they are not needed any more";
-        Err(Stop::new(code::DATA, format!("{what} on {}: {why}; {advice}", work.device.path)))
+        Err(ExitError::new(code::DATA, format!("{what} on {}: {why}; {advice}", work.device.path)))
     };
     match contents {
-        Contents::Nothing => Ok(()),
-        Contents::Data => {
+        DeviceContents::Nothing => Ok(()),
+        DeviceContents::Data => {
             work.t.print("Found some data\n\n ==> This might destroy existing data! <==\n");
             work.confirm("Do you want to proceed?")
         }
-        Contents::Known(what, _) if work.place != Place::Internal => {
+        DeviceContents::Known(what, _) if work.place != MetadataLocation::Internal => {
             lost(what, "the metadata would overwrite its data")
         }
-        Contents::Known(what, None) => lost(what, "the metadata would overwrite its end"),
-        Contents::Known(what, Some(used)) => {
+        DeviceContents::Known(what, None) => lost(what, "the metadata would overwrite its end"),
+        DeviceContents::Known(what, Some(used)) => {
             work.t.print(&format!(
                 "Found {what}\n{:12} kB data area apparently used\n{:12} kB left usable by current configuration\n",
                 used / 1024,
@@ -130,7 +135,7 @@ pub fn spare_data(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop> 
 }
 
 /// `wipe-md`
-pub fn wipe(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn wipe(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let Ok(found) = work.find_in(work.device.bytes) else {
         work.t.complain("There are no metadata to wipe out.\n");
         return Ok(0);

@@ -5,55 +5,55 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::{BlockDevice, IoError, Op};
-use reactor::Blocking;
-use replicator_engine::local_disk::{self, Access};
-use replicator_ondisk::change::Step;
-use replicator_ondisk::{BLOCK_BYTES, Place};
-use tool::Stop;
+use reactor::BlockingDevice;
+use replicator_engine::local_disk::{self, DiskAccess};
+use replicator_ondisk::change::MetadataStep;
+use replicator_ondisk::{BLOCK_BYTES, MetadataLocation};
+use tool::ExitError;
 
 use super::code;
 
 /// How long to wait for a just-detached disk to be released. Reader threads close it only after their requests complete.
-const LETTING_GO: Duration = Duration::from_millis(500);
+const DISK_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub struct Device {
+pub struct MetadataDevice {
     pub path: String,
     pub bytes: u64,
-    blocks: Blocking,
-    _closed: Closed,
+    blocks: BlockingDevice,
+    _closed: CloseGuard,
 }
 
 /// Dropped after `blocks`. Waits until a remote disk is closed, so that the next user can open it.
-struct Closed;
+struct CloseGuard;
 
-impl Drop for Closed {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        remote::wait_closed(remote::CLOSE_WAIT);
+        remote::wait_closed(remote::CLOSE_TIMEOUT);
     }
 }
 
-impl Device {
+impl MetadataDevice {
     /// Opens the device, or its slot `place`, exclusively. Fails if it is mounted or in use by a daemon.
-    pub fn open(path: &str, place: Place, write: bool) -> Result<Device, Stop> {
-        Device::open_as(path, place, if write { Access::Write } else { Access::Read })
+    pub fn open(path: &str, place: MetadataLocation, write: bool) -> Result<MetadataDevice, ExitError> {
+        MetadataDevice::open_as(path, place, if write { DiskAccess::Write } else { DiskAccess::Read })
     }
 
     /// Opens the device for reading, even if it is in use.
-    pub fn look_at(path: &str) -> Result<Device, Stop> {
-        Device::open_as(path, Place::Internal, Access::Inspect)
+    pub fn look_at(path: &str) -> Result<MetadataDevice, ExitError> {
+        MetadataDevice::open_as(path, MetadataLocation::Internal, DiskAccess::Inspect)
     }
 
-    fn open_as(path: &str, place: Place, access: Access) -> Result<Device, Stop> {
-        let failed = |why: String| Stop::new(code::USAGE, why);
+    fn open_as(path: &str, place: MetadataLocation, access: DiskAccess) -> Result<MetadataDevice, ExitError> {
+        let failed = |why: String| ExitError::new(code::USAGE, why);
         let (device, file): (Arc<dyn BlockDevice>, _) = if remote::is_name(path) {
             (remote::open(path).map_err(failed)?, None)
         } else {
-            let file = local_disk::open(Path::new(path), place, access, LETTING_GO)
+            let file = local_disk::open(Path::new(path), place, access, DISK_RELEASE_TIMEOUT)
                 .map_err(|e| failed(e.to_string()))?;
             (Arc::new(file.clone()), Some(file))
         };
-        let opened = Device::of(path, Arc::clone(&device))?;
-        if access == Access::Write {
+        let opened = MetadataDevice::of(path, Arc::clone(&device))?;
+        if access == DiskAccess::Write {
             // This may run in the daemon's process, which remembers earlier failures of the disk.
             local_disk::reset_errors(&*device, file.as_ref(), &opened.blocks)
                 .map_err(|e| opened.failed("flush", 0, &e))?;
@@ -61,43 +61,49 @@ impl Device {
         Ok(opened)
     }
 
-    fn of(path: &str, device: Arc<dyn BlockDevice>) -> Result<Device, Stop> {
-        let blocks = Blocking::open(device).map_err(|e| Stop::new(code::USAGE, format!("{path}: {e}")))?;
-        Ok(Device { path: path.to_owned(), bytes: blocks.geometry().size_bytes, blocks, _closed: Closed })
+    fn of(path: &str, device: Arc<dyn BlockDevice>) -> Result<MetadataDevice, ExitError> {
+        let blocks =
+            BlockingDevice::open(device).map_err(|e| ExitError::new(code::USAGE, format!("{path}: {e}")))?;
+        Ok(MetadataDevice {
+            path: path.to_owned(),
+            bytes: blocks.geometry().size_bytes,
+            blocks,
+            _closed: CloseGuard,
+        })
     }
 
-    fn failed(&self, what: &str, offset: u64, error: &IoError) -> Stop {
-        Stop::new(code::USAGE, format!("{}: {what} at byte {offset}: {error}", self.path))
+    fn failed(&self, what: &str, offset: u64, error: &IoError) -> ExitError {
+        ExitError::new(code::USAGE, format!("{}: {what} at byte {offset}: {error}", self.path))
     }
 
-    pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, Stop> {
+    pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, ExitError> {
         let read = self.blocks.read(offset, bytes as usize).map_err(|e| self.failed("read", offset, &e))?;
         Ok(read.to_vec())
     }
 
-    pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
+    pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), ExitError> {
         self.blocks.write(offset, bytes, false).map_err(|e| self.failed("write", offset, &e))
     }
 
-    pub fn flush(&self) -> Result<(), Stop> {
+    pub fn flush(&self) -> Result<(), ExitError> {
         self.blocks.flush().map_err(|e| self.failed("flush", 0, &e))
     }
 
     /// Executes the steps and returns the number of newly set bits.
-    pub fn change(&self, steps: &[Step]) -> Result<u64, Stop> {
+    pub fn change(&self, steps: &[MetadataStep]) -> Result<u64, ExitError> {
         let mut set = 0;
         for step in steps {
             match step {
-                Step::Write { offset, block } => self.write(*offset, &block[..])?,
-                Step::Zero { len: 0, .. } => {}
-                Step::Zero { offset, len } => {
+                MetadataStep::Write { offset, block } => self.write(*offset, &block[..])?,
+                MetadataStep::Zero { len: 0, .. } => {}
+                MetadataStep::Zero { offset, len } => {
                     let zeroes = Op::WriteZeroes { unmap: false };
                     self.blocks
                         .apply(zeroes, *offset, *len)
                         .map_err(|e| self.failed("write", *offset, &e))?;
                 }
-                Step::Copy { from, to, len } => self.write(*to, &self.read(*from, *len)?)?,
-                Step::Fill { offset, len } => {
+                MetadataStep::Copy { from, to, len } => self.write(*to, &self.read(*from, *len)?)?,
+                MetadataStep::Fill { offset, len } => {
                     let (block, within) = (offset - offset % BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
                     let mut bytes = self.read(block, BLOCK_BYTES)?;
                     for byte in bytes.iter_mut().skip(within).take(*len as usize) {
@@ -106,7 +112,7 @@ impl Device {
                     }
                     self.write(block, &bytes)?;
                 }
-                Step::Flush => self.flush()?,
+                MetadataStep::Flush => self.flush()?,
             }
         }
         Ok(set)

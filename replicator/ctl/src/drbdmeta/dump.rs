@@ -1,16 +1,16 @@
 //! `dump-md`
 
-use replicator_ondisk::dump::{Words, head};
-use replicator_ondisk::{Layout, Place, Stripes};
-use tool::{Stop, time};
+use replicator_ondisk::dump::{BitmapPrinter, head};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation};
+use tool::{ExitError, time};
 
-use super::Work;
+use super::DrbdmetaContext;
 
 /// The size of each read.
 const READ_BYTES: u64 = 1 << 20;
 
 /// Prints the metadata. If the device has grown, reads it from the former location.
-pub fn dump(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn dump(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let (found, remark) = match work.find_moved().filter(|_| work.find_in(work.device.bytes).is_err()) {
         Some((found, bytes)) => (found, remark(work, bytes)),
         None => (work.find()?, String::new()),
@@ -26,7 +26,7 @@ pub fn dump(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
         work.line
     ));
     work.t.print(&head(&found.superblock, &found.layout, &remark));
-    let (mut at, mut words) = (found.layout.bitmap, Words::default());
+    let (mut at, mut words) = (found.layout.bitmap, BitmapPrinter::default());
     let end = at + found.layout.bitmap_bytes_of(found.superblock.size_sectors);
     while at < end {
         let bytes = work.device.read(at, READ_BYTES.min(end - at))?;
@@ -38,9 +38,10 @@ pub fn dump(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     Ok(0)
 }
 
-fn remark(work: &Work<'_, '_>, before: u64) -> String {
+fn remark(work: &DrbdmetaContext<'_, '_>, before: u64) -> String {
     let now = work.device.bytes;
-    let belongs = Layout::new(Place::Internal, now, Stripes::default()).map_or(0, |layout| layout.superblock);
+    let belongs = MetadataLayout::new(MetadataLocation::Internal, now, LogStripes::default())
+        .map_or(0, |layout| layout.superblock);
     format!(
         "#\n### The device has grown from {before} to {now} bytes. This is what was at its former end;\n\
          ### check-resize moves it to where it belongs, which is byte {belongs}.\n"

@@ -1,19 +1,19 @@
 //! Commands for the generation identifiers and the disk state.
 
-use replicator_ondisk::{Flags, Superblock};
-use tool::Stop;
+use replicator_ondisk::{Superblock, SuperblockFlags};
+use tool::ExitError;
 
-use super::{Work, code, size};
+use super::{DrbdmetaContext, code, size};
 
 /// `get-gi`
-pub fn get(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn get(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
     work.t.print(&format!("{}\n", found.superblock.generation()));
     Ok(0)
 }
 
 /// `show-gi`
-pub fn show(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn show(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let superblock = work.find()?.superblock;
     let Superblock { size_sectors, peer_request_bytes, .. } = superblock;
     let mut text = superblock.explained().to_string();
@@ -38,10 +38,11 @@ pub fn show(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
 }
 
 /// `set-gi`
-pub fn set(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn set(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
     let text = work.given.operands.get(5).map_or("", String::as_str);
-    let new = found.superblock.with_generation(text).map_err(|e| Stop::new(code::VALUE, e.to_string()))?;
+    let new =
+        found.superblock.with_generation(text).map_err(|e| ExitError::new(code::VALUE, e.to_string()))?;
     let (before, after) = (found.superblock.generation(), new.generation());
     work.t.print(&format!("previously {before}\nset GI to  {after}\n"));
     work.confirm("Write new GI to disk?")?;
@@ -50,48 +51,48 @@ pub fn set(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
 }
 
 /// `read-dev-uuid`
-pub fn read_uuid(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn read_uuid(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
     work.t.print(&format!("{:016X}\n", found.superblock.device_uuid));
     Ok(0)
 }
 
 /// `write-dev-uuid`
-pub fn write_uuid(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn write_uuid(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
     let text = work.given.operands.get(5).map_or("", String::as_str);
     let digits = text.strip_prefix("0x").unwrap_or(text);
     let uuid = u64::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'));
     let device_uuid =
-        uuid.ok_or_else(|| Stop::new(code::VALUE, format!("'{text}' is no hexadecimal number")))?;
+        uuid.ok_or_else(|| ExitError::new(code::VALUE, format!("'{text}' is no hexadecimal number")))?;
     work.replace(&found, Superblock { device_uuid, ..found.superblock })?;
     Ok(0)
 }
 
 /// `dstate`
-pub fn state(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn state(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
     work.t.print(&format!("{}\n", found.superblock.disk_state()));
     Ok(0)
 }
 
 /// `outdate`
-pub fn outdate(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn outdate(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
-    if !found.superblock.flags.has(Flags::CONSISTENT) {
+    if !found.superblock.flags.has(SuperblockFlags::CONSISTENT) {
         work.t.complain("Device is inconsistent.\n");
         return Ok(code::INCONSISTENT);
     }
-    let flags = found.superblock.flags.with(Flags::WAS_UP_TO_DATE, false);
+    let flags = found.superblock.flags.with(SuperblockFlags::WAS_UP_TO_DATE, false);
     work.replace(&found, Superblock { flags, ..found.superblock })?;
     Ok(0)
 }
 
 /// `invalidate`
-pub fn invalidate(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn invalidate(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = work.find()?;
-    let known = Flags(Flags::CONSISTENT.0 | Flags::WAS_UP_TO_DATE.0);
-    let flags = found.superblock.flags.with(known, false).with(Flags::FULL_SYNC, true);
+    let known = SuperblockFlags(SuperblockFlags::CONSISTENT.0 | SuperblockFlags::WAS_UP_TO_DATE.0);
+    let flags = found.superblock.flags.with(known, false).with(SuperblockFlags::FULL_SYNC, true);
     work.replace(&found, Superblock { flags, ..found.superblock })?;
     Ok(0)
 }

@@ -5,19 +5,19 @@ mod create;
 mod device;
 mod dump;
 mod generation;
-mod known;
+mod last_known_size;
 mod recover;
 mod restore;
 mod size;
 #[cfg(test)]
 mod tests;
 
-use replicator_ondisk::{Layout, Place, Stripes, Superblock};
-use tool::getopt::{Grammar, Long};
-use tool::{Given, Stop, Terminal};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
+use tool::getopt::{LongOption, OptionSpec};
+use tool::{ExitError, ParsedArgs, Terminal};
 
-use device::Device;
-pub use known::Minor;
+use device::MetadataDevice;
+pub use last_known_size::Minor;
 
 /// The exit codes of DRBD's drbdmeta.
 mod code {
@@ -35,18 +35,18 @@ mod code {
     pub const DATA: i32 = 40;
 }
 
-const GRAMMAR: Grammar = Grammar {
+const GRAMMAR: OptionSpec = OptionSpec {
     short: "fs:z:p:b:i:",
     long: &[
-        Long::flag("force", 'f'),
-        Long::flag("ignore-sanity-checks", 'I'),
-        Long::value("al-stripes", 's'),
-        Long::value("al-stripe-size-kB", 'z'),
-        Long::value("peer-max-bio-size", 'p'),
-        Long::value("initialize-bitmap", 'b'),
-        Long::value("node-id", 'i'),
+        LongOption::flag("force", 'f'),
+        LongOption::flag("ignore-sanity-checks", 'I'),
+        LongOption::value("al-stripes", 's'),
+        LongOption::value("al-stripe-size-kB", 'z'),
+        LongOption::value("peer-max-bio-size", 'p'),
+        LongOption::value("initialize-bitmap", 'b'),
+        LongOption::value("node-id", 'i'),
     ],
-    whole: &[Long::flag("help", 'h')],
+    whole: &[LongOption::flag("help", 'h')],
 };
 
 const USAGE: &str = "usage: drbdmeta [--force] MINOR v08 DEVICE PLACE COMMAND [ARGUMENT]
@@ -82,63 +82,70 @@ Options:
 ";
 
 /// The context of a command.
-struct Work<'a, 't> {
+struct DrbdmetaContext<'a, 't> {
     t: &'a mut Terminal<'t>,
-    given: &'a Given,
+    given: &'a ParsedArgs,
     /// The command line as typed.
     line: String,
     minor: Minor,
-    device: Device,
-    place: Place,
+    device: MetadataDevice,
+    place: MetadataLocation,
 }
 
 /// Existing metadata.
 #[derive(Clone, Copy, Debug)]
-struct Found {
+struct ExistingMetadata {
     superblock: Superblock,
-    layout: Layout,
+    layout: MetadataLayout,
 }
 
-struct Command {
+struct DrbdmetaCommand {
     name: &'static str,
     /// Writes to the device.
     writes: bool,
     /// Has an argument.
     operand: bool,
-    run: fn(&mut Work<'_, '_>) -> Result<i32, Stop>,
+    run: fn(&mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError>,
 }
 
-const fn reads(name: &'static str, run: fn(&mut Work<'_, '_>) -> Result<i32, Stop>) -> Command {
-    Command { name, writes: false, operand: false, run }
+const fn reads(
+    name: &'static str,
+    run: fn(&mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError>,
+) -> DrbdmetaCommand {
+    DrbdmetaCommand { name, writes: false, operand: false, run }
 }
 
-const fn writes(name: &'static str, run: fn(&mut Work<'_, '_>) -> Result<i32, Stop>) -> Command {
-    Command { name, writes: true, operand: false, run }
+const fn writes(
+    name: &'static str,
+    run: fn(&mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError>,
+) -> DrbdmetaCommand {
+    DrbdmetaCommand { name, writes: true, operand: false, run }
 }
 
-static COMMANDS: &[Command] = &[
+static COMMANDS: &[DrbdmetaCommand] = &[
     writes("create-md", create::create),
     writes("wipe-md", create::wipe),
     reads("dump-md", dump::dump),
-    Command { operand: true, ..writes("restore-md", restore::restore) },
+    DrbdmetaCommand { operand: true, ..writes("restore-md", restore::restore) },
     writes("apply-al", recover::apply),
     writes("check-resize", recover::check_resize),
     reads("get-gi", generation::get),
     reads("show-gi", generation::show),
-    Command { operand: true, ..writes("set-gi", generation::set) },
+    DrbdmetaCommand { operand: true, ..writes("set-gi", generation::set) },
     reads("read-dev-uuid", generation::read_uuid),
-    Command { operand: true, ..writes("write-dev-uuid", generation::write_uuid) },
+    DrbdmetaCommand { operand: true, ..writes("write-dev-uuid", generation::write_uuid) },
     reads("dstate", generation::state),
     writes("outdate", generation::outdate),
     writes("invalidate", generation::invalidate),
 ];
 
 /// Records the size of a device's disk, so that internal metadata can be found after the disk grows. The disk may be in use.
-pub fn remember_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let device = Device::look_at(disk)?;
-    let layout = Layout::new(Place::Internal, device.bytes, Stripes::default());
+pub fn remember_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let device = MetadataDevice::look_at(disk)?;
+    let layout = MetadataLayout::new(MetadataLocation::Internal, device.bytes, LogStripes::default());
     let block = layout.ok().and_then(|layout| device.read(layout.superblock, 4096).ok());
-    let found = block.and_then(|block| Superblock::decode(&block, Place::Internal, device.bytes).ok());
+    let found =
+        block.and_then(|block| Superblock::decode(&block, MetadataLocation::Internal, device.bytes).ok());
     let minor = Minor::from(minor);
     match found {
         Some((superblock, _)) => minor.remember(t, &device, superblock.device_uuid),
@@ -150,7 +157,7 @@ pub fn remember_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(),
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(args, &GRAMMAR, t) else {
+    let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
         t.complain(USAGE);
         return code::USAGE;
     };
@@ -162,8 +169,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("drbdmeta", done)
 }
 
-fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
-    let usage = |message: String| Stop::new(code::USAGE, message);
+fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    let usage = |message: String| ExitError::new(code::USAGE, message);
     let [minor, format, device, place, name, rest @ ..] = &given.operands[..] else {
         return Err(usage(format!("MINOR, v08, DEVICE, PLACE and COMMAND are needed\n{USAGE}")));
     };
@@ -171,7 +178,7 @@ fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, St
         return Err(usage(format!("metadata of format '{format}' are not known, only v08")));
     }
     let minor: Minor = minor.parse().map_err(usage)?;
-    let place: Place = place.parse().map_err(|e| usage(format!("{e}")))?;
+    let place: MetadataLocation = place.parse().map_err(|e| usage(format!("{e}")))?;
     let of_text = name == "verify-dump";
     let Some(command) = COMMANDS.iter().find(|c| c.name == name).or(COMMANDS.first().filter(|_| of_text))
     else {
@@ -193,7 +200,7 @@ fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, St
     }
     let takes = usize::from(command.operand || of_text);
     if rest.len() < takes {
-        return Err(Stop::new(code::VALUE, format!("{name} needs an argument")));
+        return Err(ExitError::new(code::VALUE, format!("{name} needs an argument")));
     }
     if rest.len() > takes {
         t.complain("Ignoring additional arguments\n");
@@ -201,36 +208,37 @@ fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, St
     if of_text {
         return restore::verify(&rest[0], t);
     }
-    let device = Device::open(device, place, command.writes)?;
-    (command.run)(&mut Work { t, given, line: args.join(" "), minor, device, place })
+    let device = MetadataDevice::open(device, place, command.writes)?;
+    (command.run)(&mut DrbdmetaContext { t, given, line: args.join(" "), minor, device, place })
 }
 
-impl Work<'_, '_> {
+impl DrbdmetaContext<'_, '_> {
     /// Reads the metadata at its expected location.
-    fn find(&self) -> Result<Found, Stop> {
-        create::layout(self, Stripes::default())?;
+    fn find(&self) -> Result<ExistingMetadata, ExitError> {
+        create::layout(self, LogStripes::default())?;
         self.find_in(self.device.bytes).map_err(|why| {
             let hint = match self.find_moved() {
                 Some(_) => ". The device has grown since; check-resize moves them to its new end",
                 None => "",
             };
-            Stop::new(code::NO, format!("{}: no valid metadata: {why}{hint}", self.device.path))
+            ExitError::new(code::NO, format!("{}: no valid metadata: {why}{hint}", self.device.path))
         })
     }
 
     /// Reads the metadata as if the device had the size `bytes`.
-    fn find_in(&self, bytes: u64) -> Result<Found, String> {
+    fn find_in(&self, bytes: u64) -> Result<ExistingMetadata, String> {
         // The superblock's offset does not depend on the stripes.
-        let layout = Layout::new(self.place, bytes, Stripes::default()).map_err(|e| e.to_string())?;
+        let layout =
+            MetadataLayout::new(self.place, bytes, LogStripes::default()).map_err(|e| e.to_string())?;
         let block = self.device.read(layout.superblock, 4096).map_err(|stop| stop.message)?;
         let (superblock, layout) =
             Superblock::decode(&block, self.place, bytes).map_err(|e| e.to_string())?;
-        Ok(Found { superblock, layout })
+        Ok(ExistingMetadata { superblock, layout })
     }
 
     /// Looks for internal metadata at the end of the device's last recorded size.
-    fn find_moved(&self) -> Option<(Found, u64)> {
-        if self.place != Place::Internal {
+    fn find_moved(&self) -> Option<(ExistingMetadata, u64)> {
+        if self.place != MetadataLocation::Internal {
             return None;
         }
         let bytes = self.minor.known_size(self.t, &self.device.path).filter(|&b| b < self.device.bytes)?;
@@ -238,7 +246,7 @@ impl Work<'_, '_> {
     }
 
     /// Replaces the superblock.
-    fn replace(&mut self, found: &Found, superblock: Superblock) -> Result<(), Stop> {
+    fn replace(&mut self, found: &ExistingMetadata, superblock: Superblock) -> Result<(), ExitError> {
         self.device.write(found.layout.superblock, &superblock.encode(&found.layout))?;
         self.device.flush()?;
         self.remember(&superblock);
@@ -248,13 +256,13 @@ impl Work<'_, '_> {
     /// Records the device's size, so that its metadata can be found after it grows.
     fn remember(&mut self, superblock: &Superblock) {
         match self.place {
-            Place::Internal => self.minor.remember(self.t, &self.device, superblock.device_uuid),
+            MetadataLocation::Internal => self.minor.remember(self.t, &self.device, superblock.device_uuid),
             _ => self.minor.forget(self.t),
         }
     }
 
     /// Prompts for `yes`, which irreversible operations require.
-    fn confirm(&mut self, question: &str) -> Result<(), Stop> {
+    fn confirm(&mut self, question: &str) -> Result<(), ExitError> {
         self.t.complain(&format!("\n{question}\n"));
         if self.given.has('f') {
             self.t.complain("*** confirmation forced via --force option ***\n");
@@ -263,7 +271,7 @@ impl Work<'_, '_> {
         self.t.complain("[need to type 'yes' to confirm] ");
         match self.t.answer("") {
             Some(answer) if answer == "yes" => Ok(()),
-            _ => Err(Stop::new(code::NO, "nothing was changed")),
+            _ => Err(ExitError::new(code::NO, "nothing was changed")),
         }
     }
 }
@@ -272,9 +280,13 @@ impl Work<'_, '_> {
 ///
 /// # Errors
 /// The disk cannot be read, or is too small.
-pub fn superblock_at(path: &str, place: replicator_ondisk::Place) -> Result<(Vec<u8>, u64), String> {
-    let device = device::Device::look_at(path).map_err(|stop| stop.message)?;
-    let layout = replicator_ondisk::Layout::new(place, device.bytes, replicator_ondisk::Stripes::default());
+pub fn superblock_at(
+    path: &str,
+    place: replicator_ondisk::MetadataLocation,
+) -> Result<(Vec<u8>, u64), String> {
+    let device = device::MetadataDevice::look_at(path).map_err(|stop| stop.message)?;
+    let layout =
+        replicator_ondisk::MetadataLayout::new(place, device.bytes, replicator_ondisk::LogStripes::default());
     let at = layout.map_err(|e| format!("{path}: {e}"))?.superblock;
     Ok((device.read(at, replicator_ondisk::BLOCK_BYTES).map_err(|stop| stop.message)?, device.bytes))
 }

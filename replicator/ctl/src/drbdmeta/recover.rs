@@ -1,14 +1,14 @@
 //! `apply-al` and `check-resize`, which prepare metadata before a device is attached.
 
+use replicator_ondisk::activity_log::replay;
 use replicator_ondisk::change::{recover, relocate};
-use replicator_ondisk::log::replay;
-use replicator_ondisk::{Flags, Place};
-use tool::Stop;
+use replicator_ondisk::{MetadataLocation, SuperblockFlags};
+use tool::ExitError;
 
-use super::{Found, Work, code, size};
+use super::{DrbdmetaContext, ExistingMetadata, code, size};
 
 /// Applies the activity log to the bitmap. If the device has grown, also moves the metadata to its new end.
-pub fn apply(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn apply(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     if let Ok(found) = work.find_in(work.device.bytes) {
         let clean = apply_to(work, &found)?;
         work.remember(&clean.superblock);
@@ -16,15 +16,18 @@ pub fn apply(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     }
     match work.find_moved() {
         Some((found, _)) => move_to_end(work, &found),
-        None => Err(work.find().err().unwrap_or_else(|| Stop::said(code::NO))),
+        None => Err(work.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
     }
 }
 
-fn apply_to(work: &mut Work<'_, '_>, found: &Found) -> Result<Found, Stop> {
+fn apply_to(
+    work: &mut DrbdmetaContext<'_, '_>,
+    found: &ExistingMetadata,
+) -> Result<ExistingMetadata, ExitError> {
     let log = work.device.read(found.layout.log, found.layout.log_bytes())?;
     let replay = replay(log.chunks(4096));
     let recovery = recover(&found.superblock, &found.layout, &replay).map_err(|e| {
-        Stop::new(code::NO, format!("{}: {e}. invalidate has all of it synced", work.device.path))
+        ExitError::new(code::NO, format!("{}: {e}. invalidate has all of it synced", work.device.path))
     })?;
     if replay.damaged > 0 && found.superblock.needs_recovery() {
         work.t.complain(&format!("{} corrupt AL transactions found\n", replay.damaged));
@@ -36,18 +39,18 @@ fn apply_to(work: &mut Work<'_, '_>, found: &Found) -> Result<Found, Stop> {
         return Ok(*found);
     }
     let bits = work.device.change(&recovery.steps)?;
-    if !replay.extents.is_empty() && found.superblock.flags.has(Flags::PRIMARY) {
+    if !replay.extents.is_empty() && found.superblock.flags.has(SuperblockFlags::PRIMARY) {
         work.t.complain(&format!("Marked additional {} as out-of-sync based on AL.\n", size::text(bits * 4)));
-    } else if replay.transactions > 0 && found.superblock.flags.has(Flags::PRIMARY) {
+    } else if replay.transactions > 0 && found.superblock.flags.has(SuperblockFlags::PRIMARY) {
         work.t.complain("Nothing to do.\n");
     }
-    Ok(Found { superblock: recovery.clean, layout: found.layout })
+    Ok(ExistingMetadata { superblock: recovery.clean, layout: found.layout })
 }
 
 /// Moves the internal metadata of a device that has grown to its new end.
-pub fn check_resize(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
-    if work.place != Place::Internal {
-        return Err(Stop::new(code::NO, "only internal metadata have to move when the device grows"));
+pub fn check_resize(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    if work.place != MetadataLocation::Internal {
+        return Err(ExitError::new(code::NO, "only internal metadata have to move when the device grows"));
     }
     if let Ok(found) = work.find_in(work.device.bytes) {
         work.remember(&found.superblock);
@@ -55,15 +58,15 @@ pub fn check_resize(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     }
     match work.find_moved() {
         Some((found, _)) => move_to_end(work, &found),
-        None => Err(work.find().err().unwrap_or_else(|| Stop::said(code::NO))),
+        None => Err(work.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
     }
 }
 
-fn move_to_end(work: &mut Work<'_, '_>, found: &Found) -> Result<i32, Stop> {
+fn move_to_end(work: &mut DrbdmetaContext<'_, '_>, found: &ExistingMetadata) -> Result<i32, ExitError> {
     work.t.complain("Moving the internal meta data to its proper location\n");
     let found = apply_to(work, found)?;
     let moved = relocate(&found.superblock, &found.layout, work.device.bytes);
-    let (_, steps) = moved.map_err(|e| Stop::new(code::DATA, format!("{}: {e}", work.device.path)))?;
+    let (_, steps) = moved.map_err(|e| ExitError::new(code::DATA, format!("{}: {e}", work.device.path)))?;
     work.device.change(&steps)?;
     work.remember(&found.superblock);
     work.t.print("Internal drbd meta data successfully moved.\n");

@@ -3,30 +3,30 @@
 use std::fs::File;
 use std::io::{BufReader, Read, Seek};
 
-use replicator_ondisk::change::{self, Step};
-use replicator_ondisk::dump::{Dump, DumpError};
-use replicator_ondisk::{BLOCK_BYTES, Layout, Place, Superblock};
-use tool::{Stop, Terminal};
+use replicator_ondisk::change::{self, MetadataStep};
+use replicator_ondisk::dump::{DumpError, DumpReader};
+use replicator_ondisk::{BLOCK_BYTES, MetadataLayout, MetadataLocation, Superblock};
+use tool::{ExitError, Terminal};
 
-use super::device::Device;
-use super::{Work, code, create};
+use super::device::MetadataDevice;
+use super::{DrbdmetaContext, code, create};
 
 /// Maximum size of a dump that is not a regular file and must be buffered in memory.
 const PIPED_BYTES_MAX: u64 = 64 << 20;
-const WORDS: u64 = BLOCK_BYTES / 8;
+const WORDS_PER_BLOCK: u64 = BLOCK_BYTES / 8;
 
 /// A dump that can be read twice. The first pass validates it, so that an invalid dump changes nothing.
-enum Text {
+enum DumpSource {
     File(File),
     Memory(Vec<u8>),
 }
 
-impl Text {
-    fn open(path: &str) -> Result<Text, Stop> {
-        let failed = |e: std::io::Error| Stop::new(code::USAGE, format!("{path}: {e}"));
+impl DumpSource {
+    fn open(path: &str) -> Result<DumpSource, ExitError> {
+        let failed = |e: std::io::Error| ExitError::new(code::USAGE, format!("{path}: {e}"));
         let file = File::open(path).map_err(failed)?;
         if file.metadata().map_err(failed)?.is_file() {
-            return Ok(Text::File(file));
+            return Ok(DumpSource::File(file));
         }
         let mut bytes = Vec::new();
         file.take(PIPED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
@@ -34,25 +34,25 @@ impl Text {
             let why = format!(
                 "{path}: more than {PIPED_BYTES_MAX} bytes that are no file: write the dump to a file first"
             );
-            return Err(Stop::new(code::USAGE, why));
+            return Err(ExitError::new(code::USAGE, why));
         }
-        Ok(Text::Memory(bytes))
+        Ok(DumpSource::Memory(bytes))
     }
 
     /// Parses from the start. A read error truncates the input, which makes the dump invalid.
-    fn dump(&mut self) -> Result<Dump<Box<dyn Iterator<Item = u8> + '_>>, Stop> {
+    fn dump(&mut self) -> Result<DumpReader<Box<dyn Iterator<Item = u8> + '_>>, ExitError> {
         let bytes: Box<dyn Iterator<Item = u8> + '_> = match self {
-            Text::Memory(bytes) => Box::new(bytes.iter().copied()),
-            Text::File(file) => {
-                file.rewind().map_err(|e| Stop::new(code::USAGE, e.to_string()))?;
+            DumpSource::Memory(bytes) => Box::new(bytes.iter().copied()),
+            DumpSource::File(file) => {
+                file.rewind().map_err(|e| ExitError::new(code::USAGE, e.to_string()))?;
                 Box::new(BufReader::new(file).bytes().map_while(Result::ok))
             }
         };
-        Dump::new(bytes).map_err(bad)
+        DumpReader::new(bytes).map_err(bad)
     }
 
     /// Validates the whole dump.
-    fn check(&mut self) -> Result<(), Stop> {
+    fn check(&mut self) -> Result<(), ExitError> {
         let mut dump = self.dump()?;
         while dump.next_words().map_err(bad)?.is_some() {}
         Ok(())
@@ -60,21 +60,21 @@ impl Text {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it is what errors are mapped with")]
-fn bad(error: DumpError) -> Stop {
-    Stop::new(code::VALUE, error.to_string())
+fn bad(error: DumpError) -> ExitError {
+    ExitError::new(code::VALUE, error.to_string())
 }
 
 /// `verify-dump`
-pub fn verify(path: &str, t: &mut Terminal<'_>) -> Result<i32, Stop> {
-    Text::open(path)?.check()?;
+pub fn verify(path: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    DumpSource::open(path)?.check()?;
     t.print("input file parsed ok\n");
     Ok(0)
 }
 
 /// `restore-md`
-pub fn restore(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
+pub fn restore(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let path = work.given.operands.get(5).cloned().unwrap_or_default();
-    let mut text = Text::open(&path)?;
+    let mut text = DumpSource::open(&path)?;
     text.check()?;
     let mut dump = text.dump()?;
     let layout = create::layout(work, create::stripes(work, dump.stripes)?)?;
@@ -87,7 +87,8 @@ pub fn restore(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     }
     let (asked, most) = (dump.superblock.size_sectors, layout.data_sectors_max());
     if asked > most {
-        let lost = if work.place == Place::Internal { ": the end of the data would be lost" } else { "" };
+        let lost =
+            if work.place == MetadataLocation::Internal { ": the end of the data would be lost" } else { "" };
         work.confirm(&format!(
             "la-size-sect {asked}: there is room for {most} beside these metadata{lost}. Proceed?"
         ))?;
@@ -110,7 +111,7 @@ pub fn restore(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
 
 /// Writes words into the bitmap, block by block.
 struct BitmapWriter<'a> {
-    device: &'a Device,
+    device: &'a MetadataDevice,
     at: u64,
     end: u64,
     /// The words of the current, incomplete block.
@@ -119,28 +120,28 @@ struct BitmapWriter<'a> {
 }
 
 impl<'a> BitmapWriter<'a> {
-    fn new(device: &'a Device, layout: &Layout, superblock: &Superblock) -> Self {
+    fn new(device: &'a MetadataDevice, layout: &MetadataLayout, superblock: &Superblock) -> Self {
         let end = layout.bitmap + layout.bitmap_bytes_of(superblock.size_sectors);
         BitmapWriter {
             device,
             at: layout.bitmap,
             end,
-            words: Vec::with_capacity(WORDS as usize),
+            words: Vec::with_capacity(WORDS_PER_BLOCK as usize),
             is_cut: false,
         }
     }
 
-    fn put(&mut self, mut count: u64, word: u64) -> Result<(), Stop> {
+    fn put(&mut self, mut count: u64, word: u64) -> Result<(), ExitError> {
         while count > 0 && self.at < self.end {
-            let blocks = (count / WORDS).min((self.end - self.at) / BLOCK_BYTES);
+            let blocks = (count / WORDS_PER_BLOCK).min((self.end - self.at) / BLOCK_BYTES);
             if self.words.is_empty() && word == 0 && blocks > 0 {
                 let len = blocks * BLOCK_BYTES;
-                self.device.change(&[Step::Zero { offset: self.at, len }])?;
+                self.device.change(&[MetadataStep::Zero { offset: self.at, len }])?;
                 self.at += len;
-                count -= blocks * WORDS;
+                count -= blocks * WORDS_PER_BLOCK;
                 continue;
             }
-            let now = count.min(WORDS - self.words.len() as u64);
+            let now = count.min(WORDS_PER_BLOCK - self.words.len() as u64);
             self.words.extend(std::iter::repeat_n(word, now as usize));
             count -= now;
             self.write_full()?;
@@ -149,8 +150,8 @@ impl<'a> BitmapWriter<'a> {
         Ok(())
     }
 
-    fn write_full(&mut self) -> Result<(), Stop> {
-        if self.words.len() as u64 == WORDS {
+    fn write_full(&mut self) -> Result<(), ExitError> {
+        if self.words.len() as u64 == WORDS_PER_BLOCK {
             let bytes: Vec<u8> = self.words.drain(..).flat_map(u64::to_le_bytes).collect();
             self.device.write(self.at, &bytes)?;
             self.at += BLOCK_BYTES;
@@ -159,12 +160,12 @@ impl<'a> BitmapWriter<'a> {
     }
 
     /// Zeroes the rest of the bitmap. Returns whether the dump's bitmap was truncated.
-    fn finish(mut self) -> Result<bool, Stop> {
+    fn finish(mut self) -> Result<bool, ExitError> {
         if !self.words.is_empty() {
-            self.words.resize(WORDS as usize, 0);
+            self.words.resize(WORDS_PER_BLOCK as usize, 0);
             self.write_full()?;
         }
-        self.device.change(&[Step::Zero { offset: self.at, len: self.end - self.at }])?;
+        self.device.change(&[MetadataStep::Zero { offset: self.at, len: self.end - self.at }])?;
         Ok(self.is_cut)
     }
 }

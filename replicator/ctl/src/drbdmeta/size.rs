@@ -1,11 +1,11 @@
 //! Sizes on the command line and in messages.
 
-use tool::Stop;
+use tool::ExitError;
 
 use super::code;
 
 /// Parses a number with the suffix `s` (sectors), `k`, `m`, `g` or `t`. Without a suffix, the number is in units of `unit` bytes.
-pub fn parse(text: &str, unit: u64) -> Result<u64, Stop> {
+pub fn parse(text: &str, unit: u64) -> Result<u64, ExitError> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = match &text[digits.len()..] {
         "" => Some(unit),
@@ -19,7 +19,7 @@ pub fn parse(text: &str, unit: u64) -> Result<u64, Stop> {
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let bytes =
         digits.parse::<u64>().ok().filter(|_| is_number).zip(unit).and_then(|(n, unit)| n.checked_mul(unit));
-    bytes.ok_or_else(|| Stop::new(code::USAGE, format!("'{text}' is no size, such as 64, 64k or 1M")))
+    bytes.ok_or_else(|| ExitError::new(code::USAGE, format!("'{text}' is no size, such as 64, 64k or 1M")))
 }
 
 /// Formats a number of KiB as DRBD does.

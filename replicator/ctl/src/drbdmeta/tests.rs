@@ -5,20 +5,20 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use base::Root;
-use replicator_ondisk::{Flags, Layout, Place, Stripes, Superblock};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 use tool::Terminal;
 
-struct Bench {
+struct ImageFixture {
     dir: tempfile::TempDir,
     disk: PathBuf,
 }
 
-impl Bench {
-    fn new(bytes: u64) -> Bench {
+impl ImageFixture {
+    fn new(bytes: u64) -> ImageFixture {
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("disk");
         File::create(&disk).unwrap().set_len(bytes).unwrap();
-        Bench { dir, disk }
+        ImageFixture { dir, disk }
     }
 
     /// Runs `drbdmeta 0 v08 DISK internal LINE` with `input` on stdin.
@@ -42,7 +42,7 @@ impl Bench {
 
 #[test]
 fn a_file_gets_metadata_and_loses_them_only_with_a_yes() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     assert!(bench.said("create-md").ends_with("New drbd meta data block successfully created.\n"));
     assert_eq!(bench.said("dstate"), "Inconsistent\n");
     assert_eq!(bench.typed("set-gi 5:6:7:8:1:1", "yes\n").0, 0);
@@ -60,9 +60,9 @@ fn a_file_gets_metadata_and_loses_them_only_with_a_yes() {
 
 #[test]
 fn new_metadata_keep_what_ties_a_disk_to_its_kept_versions() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
-    let layout = Layout::new(Place::Internal, 64 << 20, Stripes::default()).unwrap();
+    let layout = MetadataLayout::new(MetadataLocation::Internal, 64 << 20, LogStripes::default()).unwrap();
     let named = Superblock { device_uuid: 0xd, snapshot_uuid: 0x5, ..Superblock::default() };
     let file = File::options().read(true).write(true).open(&bench.disk).unwrap();
     file.write_all_at(&named.encode(&layout), layout.superblock).unwrap();
@@ -72,7 +72,7 @@ fn new_metadata_keep_what_ties_a_disk_to_its_kept_versions() {
         bench.said(line);
         let mut block = [0; 4096];
         file.read_exact_at(&mut block, layout.superblock).unwrap();
-        let (found, _) = Superblock::decode(&block, Place::Internal, 64 << 20).unwrap();
+        let (found, _) = Superblock::decode(&block, MetadataLocation::Internal, 64 << 20).unwrap();
         assert_eq!((found.device_uuid, found.snapshot_uuid), (0xd, 0x5), "{line}");
     }
     let (_, _, asked) = bench.typed("wipe-md", "no\n");
@@ -81,7 +81,7 @@ fn new_metadata_keep_what_ties_a_disk_to_its_kept_versions() {
 
 #[test]
 fn data_are_not_overwritten_unasked() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     fs::OpenOptions::new().write(true).open(&bench.disk).unwrap();
     let mut begin = vec![0; 66000];
     begin.push(1);
@@ -101,7 +101,7 @@ fn data_are_not_overwritten_unasked() {
 
 #[test]
 fn a_device_in_use_is_refused() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
     let user = File::open(&bench.disk).unwrap();
     rustix::fs::flock(&user, rustix::fs::FlockOperation::LockExclusive).unwrap();
@@ -114,7 +114,7 @@ fn a_device_in_use_is_refused() {
 
 #[test]
 fn a_bad_dump_changes_nothing() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
     bench.typed("set-gi 5", "yes\n");
     let dump = bench.dir.path().join("dump");
@@ -139,13 +139,13 @@ fn a_bad_dump_changes_nothing() {
 
 #[test]
 fn a_file_that_grew_is_found_by_its_former_size() {
-    let bench = Bench::new(120 << 20);
+    let bench = ImageFixture::new(120 << 20);
     bench.said("create-md");
     // Write the metadata that a killed node would leave.
-    let layout = Layout::new(Place::Internal, 120 << 20, Stripes::default()).unwrap();
+    let layout = MetadataLayout::new(MetadataLocation::Internal, 120 << 20, LogStripes::default()).unwrap();
     let superblock = Superblock {
         size_sectors: layout.data_sectors_max(),
-        flags: Flags::CONSISTENT,
+        flags: SuperblockFlags::CONSISTENT,
         is_attached: true,
         ..Superblock::default()
     };
@@ -163,7 +163,7 @@ fn a_file_that_grew_is_found_by_its_former_size() {
 
 #[test]
 fn a_file_that_grew_after_a_daemon_had_it_is_found_by_what_that_said() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
     let disk = bench.disk.to_str().unwrap();
     fs::remove_file(bench.dir.path().join("var/lib/drbd/drbd-minor-0.lkbd")).unwrap();
@@ -176,7 +176,7 @@ fn a_file_that_grew_after_a_daemon_had_it_is_found_by_what_that_said() {
 
 #[test]
 fn what_is_wrong_is_said() {
-    let bench = Bench::new(64 << 20);
+    let bench = ImageFixture::new(64 << 20);
     for (line, code, part) in [
         ("crate-md", 20, "did you mean create-md?"),
         ("set-gi", 10, "needs an argument"),

@@ -1,23 +1,23 @@
 //! Command-line parsing: `drbdsetup COMMAND ARGUMENT... OPTION...`, or with the device before the command, as in scripts for 8.3.
 
-use replicator_conf::options::{Kind, Unit, number};
-use replicator_conf::{Address, Family};
+use replicator_conf::options::{OptionKind, OptionUnit, number};
+use replicator_conf::{HostAddress, TransportFamily};
 
-use super::command::{self, Command, Takes};
+use super::command::{self, DrbdsetupCommand, OptionArgument};
 
 /// The parsed command line.
 #[derive(Debug)]
-pub(super) struct Given {
-    pub command: &'static Command,
+pub(super) struct DrbdsetupArguments {
+    pub command: &'static DrbdsetupCommand,
     /// Contains all arguments that the command requires.
     pub arguments: Vec<String>,
     /// Options with their values; `yes` or `no` for a boolean option.
     pub options: Vec<(&'static str, String)>,
 }
 
-impl Given {
+impl DrbdsetupArguments {
     /// Parses `words`, which start with the command.
-    pub fn read(words: &[String]) -> Result<Given, String> {
+    pub fn read(words: &[String]) -> Result<DrbdsetupArguments, String> {
         let [name, rest @ ..] = words else { return Err("there is no command".into()) };
         let (command, mut given) = match (command::find(name), rest) {
             (Some(command), _) => (command, rest.to_vec()),
@@ -51,11 +51,11 @@ impl Given {
         // An omitted optional resource means all resources.
         let optional = matches!(
             command.arguments,
-            [super::command::Argument::ResourceOrAll | super::command::Argument::Any]
+            [super::command::PositionalArgument::ResourceOrAll | super::command::PositionalArgument::Any]
         );
         match command.arguments.get(arguments.len()) {
             Some(missing) if !optional => Err(format!("Missing argument '{}'", super::help::name(*missing))),
-            _ => Ok(Given { command, arguments, options }),
+            _ => Ok(DrbdsetupArguments { command, arguments, options }),
         }
     }
 
@@ -71,7 +71,7 @@ impl Given {
 
     /// An option's value in sectors, or 0 if it is not set.
     pub fn sectors(&self, name: &str) -> u64 {
-        self.option(name).and_then(|text| number(text, Unit::Sectors)).unwrap_or_default()
+        self.option(name).and_then(|text| number(text, OptionUnit::Sectors)).unwrap_or_default()
     }
 
     /// The argument at index `at`.
@@ -102,7 +102,7 @@ pub(super) fn unknown(name: &str) -> String {
 }
 
 fn option(
-    command: &Command,
+    command: &DrbdsetupCommand,
     text: &str,
     next: &mut dyn FnMut() -> Option<String>,
 ) -> Result<(&'static str, String), String> {
@@ -114,7 +114,7 @@ fn option(
         (Some(found), _) => *found,
         (None, [found]) => **found,
         (None, []) if command.name == "primary" && typed == "overwrite-data-of-peer" => {
-            ("force", Takes::Value(Kind::Switch { default: false }))
+            ("force", OptionArgument::Value(OptionKind::Switch { default: false }))
         }
         (None, []) => {
             let hint = base::nearest(typed, all.iter().map(|(name, _)| *name));
@@ -127,14 +127,16 @@ fn option(
         }
     };
     let value = match (takes, value) {
-        (Takes::Nothing, Some(_)) => return Err(format!("--{name} stands alone, without =")),
-        (Takes::Nothing, None) | (Takes::Value(Kind::Switch { .. }), None) => "yes".to_owned(),
+        (OptionArgument::Nothing, Some(_)) => return Err(format!("--{name} stands alone, without =")),
+        (OptionArgument::Nothing, None) | (OptionArgument::Value(OptionKind::Switch { .. }), None) => {
+            "yes".to_owned()
+        }
         // A flag in 8.3, which has taken a value since then.
-        (Takes::Text, None) if name == "wait-after-sb" => "yes".to_owned(),
+        (OptionArgument::Text, None) if name == "wait-after-sb" => "yes".to_owned(),
         (_, Some(value)) => value.to_owned(),
         (_, None) => next().ok_or_else(|| format!("--{name} needs something behind it"))?,
     };
-    if let Takes::Value(kind) = takes {
+    if let OptionArgument::Value(kind) = takes {
         kind.check(&value)
             .map_err(|why| format!("Option --{name}: invalid argument '{value}': it is {why}"))?;
     }
@@ -142,34 +144,35 @@ fn option(
 }
 
 /// Parses `ipv4:10.0.0.1:7789` or `ipv6:[::1]:7789`. The family and the port are optional.
-pub(super) fn address(text: &str) -> Result<Address, String> {
+pub(super) fn address(text: &str) -> Result<HostAddress, String> {
     let wrong = || format!("{text}: an address such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789 is right");
-    let families = [Family::Ipv4, Family::Ipv6, Family::Ssocks, Family::Sdp];
+    let families =
+        [TransportFamily::Ipv4, TransportFamily::Ipv6, TransportFamily::Ssocks, TransportFamily::Sdp];
     let named = families.into_iter().find_map(|f| Some((f, text.strip_prefix(f.name())?.strip_prefix(':')?)));
-    let (family, rest) = named.unwrap_or((Family::Ipv4, text));
+    let (family, rest) = named.unwrap_or((TransportFamily::Ipv4, text));
     let (ip, port) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((ip, port)) => (ip, port.strip_prefix(':')),
         None => rest.rsplit_once(':').map_or((rest, None), |(ip, port)| (ip, Some(port))),
     };
-    let port = port.map_or(Ok(PORT), str::parse).map_err(|_| wrong())?;
+    let port = port.map_or(Ok(DEFAULT_PORT), str::parse).map_err(|_| wrong())?;
     let fits = match ip.parse::<std::net::IpAddr>() {
-        Ok(std::net::IpAddr::V6(_)) => family == Family::Ipv6,
-        Ok(std::net::IpAddr::V4(_)) => family != Family::Ipv6,
+        Ok(std::net::IpAddr::V6(_)) => family == TransportFamily::Ipv6,
+        Ok(std::net::IpAddr::V4(_)) => family != TransportFamily::Ipv6,
         // An IPv6 address with a zone.
-        Err(_) => family == Family::Ipv6 && ip.contains('%'),
+        Err(_) => family == TransportFamily::Ipv6 && ip.contains('%'),
     };
-    fits.then(|| Address { family, ip: ip.to_owned(), port }).ok_or_else(wrong)
+    fits.then(|| HostAddress { family, ip: ip.to_owned(), port }).ok_or_else(wrong)
 }
 
 /// The default port.
-const PORT: u16 = 7788;
+const DEFAULT_PORT: u16 = 7788;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Given, String> {
-        Given::read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    fn read(line: &str) -> Result<DrbdsetupArguments, String> {
+        DrbdsetupArguments::read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The table of drbdsetup commands, with their arguments and descriptions.
 
-use replicator_conf::options::{Kind, Section, Unit};
+use replicator_conf::options::{OptionKind, OptionSection, OptionUnit};
 
 /// A positional argument. If `all` is allowed, it means every resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Argument {
+pub(super) enum PositionalArgument {
     Minor,
     Resource,
     ResourceOrAll,
@@ -19,75 +19,91 @@ pub(super) enum Argument {
 
 /// The kind of value that an option takes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Takes {
+pub(super) enum OptionArgument {
     Nothing,
     /// An address.
     Address,
     /// Any text. The code that uses it validates it.
     Text,
-    Value(Kind),
+    Value(OptionKind),
 }
 
 /// A command.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Command {
+pub(super) struct DrbdsetupCommand {
     pub name: &'static str,
-    pub arguments: &'static [Argument],
+    pub arguments: &'static [PositionalArgument],
     /// Options specific to this command.
-    pub own: &'static [(&'static str, Takes)],
+    pub own: &'static [(&'static str, OptionArgument)],
     /// The drbd.conf section whose options the command also accepts.
-    pub section: Option<Section>,
+    pub section: Option<OptionSection>,
     pub about: &'static str,
 }
 
-impl Command {
+impl DrbdsetupCommand {
     /// Whether the command changes the options of an existing object.
     pub fn is_change(&self) -> bool {
         self.name.ends_with("-options")
     }
 
     /// The command's options, in order.
-    pub fn options(&self) -> impl Iterator<Item = (&'static str, Takes)> + '_ {
-        let section = self.section.map_or(&[][..], Section::options);
+    pub fn options(&self) -> impl Iterator<Item = (&'static str, OptionArgument)> + '_ {
+        let section = self.section.map_or(&[][..], OptionSection::options);
         let changes = self.is_change();
         // These options apply only when the disk is attached.
         let counts = move |name: &str| !(changes && matches!(name, "size" | "max-bio-bvecs"));
         let more = section.iter().filter(move |spec| counts(spec.name));
-        self.own.iter().copied().chain(more.map(|spec| (spec.name, Takes::Value(spec.kind))))
+        self.own.iter().copied().chain(more.map(|spec| (spec.name, OptionArgument::Value(spec.kind))))
     }
 }
 
-const YES_OR_NO: Takes = Takes::Value(Kind::Switch { default: false });
-const SECTORS: Takes = Takes::Value(Kind::Number { min: 0, max: 1 << 41, default: 0, unit: Unit::Sectors });
-const STRIPES: Takes = Takes::Value(Kind::Number { min: 1, max: 1024, default: 1, unit: Unit::One("") });
-const STRIPE_KIB: Takes =
-    Takes::Value(Kind::Number { min: 4, max: 16_777_216, default: 32, unit: Unit::KibPerSecond });
-const FORCE: &[(&str, Takes)] = &[("force", YES_OR_NO)];
-const DEFAULTS: &[(&str, Takes)] = &[("set-defaults", Takes::Nothing)];
-const TIMEOUTS: &[(&str, Takes)] = &[
-    ("wfc-timeout", Takes::Text),
-    ("degr-wfc-timeout", Takes::Text),
-    ("outdated-wfc-timeout", Takes::Text),
-    ("wait-after-sb", Takes::Text),
+const YES_OR_NO: OptionArgument = OptionArgument::Value(OptionKind::Switch { default: false });
+const SECTORS: OptionArgument =
+    OptionArgument::Value(OptionKind::Number { min: 0, max: 1 << 41, default: 0, unit: OptionUnit::Sectors });
+const STRIPES: OptionArgument =
+    OptionArgument::Value(OptionKind::Number { min: 1, max: 1024, default: 1, unit: OptionUnit::One("") });
+const STRIPE_KIB: OptionArgument = OptionArgument::Value(OptionKind::Number {
+    min: 4,
+    max: 16_777_216,
+    default: 32,
+    unit: OptionUnit::KibPerSecond,
+});
+const FORCE: &[(&str, OptionArgument)] = &[("force", YES_OR_NO)];
+const DEFAULTS: &[(&str, OptionArgument)] = &[("set-defaults", OptionArgument::Nothing)];
+const TIMEOUTS: &[(&str, OptionArgument)] = &[
+    ("wfc-timeout", OptionArgument::Text),
+    ("degr-wfc-timeout", OptionArgument::Text),
+    ("outdated-wfc-timeout", OptionArgument::Text),
+    ("wait-after-sb", OptionArgument::Text),
 ];
 
-const fn command(name: &'static str, arguments: &'static [Argument], about: &'static str) -> Command {
-    Command { name, arguments, own: &[], section: None, about }
+const fn command(
+    name: &'static str,
+    arguments: &'static [PositionalArgument],
+    about: &'static str,
+) -> DrbdsetupCommand {
+    DrbdsetupCommand { name, arguments, own: &[], section: None, about }
 }
 
-const fn with(command: Command, own: &'static [(&'static str, Takes)], section: Option<Section>) -> Command {
-    Command { own, section, ..command }
+const fn with(
+    command: DrbdsetupCommand,
+    own: &'static [(&'static str, OptionArgument)],
+    section: Option<OptionSection>,
+) -> DrbdsetupCommand {
+    DrbdsetupCommand { own, section, ..command }
 }
 
-use Argument::{Any, Disk, Local, MetaDisk, MetaIndex, Minor, Remote, Resource, ResourceOrAll, Volume};
+use PositionalArgument::{
+    Any, Disk, Local, MetaDisk, MetaIndex, Minor, Remote, Resource, ResourceOrAll, Volume,
+};
 
 /// All commands.
-pub(super) const COMMANDS: &[Command] = &[
-    with(command("new-resource", &[Resource], "Makes a resource"), &[], Some(Section::Options)),
+pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
+    with(command("new-resource", &[Resource], "Makes a resource"), &[], Some(OptionSection::Options)),
     with(
         command("resource-options", &[Resource], "Changes options of a resource"),
         DEFAULTS,
-        Some(Section::Options),
+        Some(OptionSection::Options),
     ),
     command("del-resource", &[Resource], "Takes a resource away that has no devices"),
     command("new-minor", &[Resource, Minor, Volume], "Makes a device"),
@@ -95,24 +111,24 @@ pub(super) const COMMANDS: &[Command] = &[
     with(
         command("attach", &[Minor, Disk, MetaDisk, MetaIndex], "Gives a device its disk"),
         &[],
-        Some(Section::Disk),
+        Some(OptionSection::Disk),
     ),
-    with(command("disk-options", &[Minor], "Changes options of a disk"), DEFAULTS, Some(Section::Disk)),
+    with(command("disk-options", &[Minor], "Changes options of a disk"), DEFAULTS, Some(OptionSection::Disk)),
     with(command("detach", &[Minor], "Takes a device its disk"), FORCE, None),
     with(
         command("connect", &[Resource, Local, Remote], "Connects a resource to its peer"),
         &[
             ("tentative", YES_OR_NO),
             ("discard-my-data", YES_OR_NO),
-            ("alternate-address", Takes::Address),
-            ("alternate-peer-address", Takes::Address),
+            ("alternate-address", OptionArgument::Address),
+            ("alternate-peer-address", OptionArgument::Address),
         ],
-        Some(Section::Net),
+        Some(OptionSection::Net),
     ),
     with(
         command("net-options", &[Local, Remote], "Changes options of a connection"),
         DEFAULTS,
-        Some(Section::Net),
+        Some(OptionSection::Net),
     ),
     with(command("disconnect", &[Local, Remote], "Ends a connection"), FORCE, None),
     command("down", &[Resource], "Ends a resource with its devices and connection"),
@@ -149,7 +165,11 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
     with(
         command("status", &[ResourceOrAll], "Says how resources are"),
-        &[("verbose", Takes::Nothing), ("statistics", Takes::Nothing), ("color", Takes::Text)],
+        &[
+            ("verbose", OptionArgument::Nothing),
+            ("statistics", OptionArgument::Nothing),
+            ("color", OptionArgument::Text),
+        ],
         None,
     ),
     command("role", &[Minor], "Primary or Secondary, here and there"),
@@ -157,12 +177,20 @@ pub(super) const COMMANDS: &[Command] = &[
     command("cstate", &[Minor], "The connection's state"),
     command("dstate", &[Minor], "The disks' states"),
     command("sh-status", &[Any], "All states, for shells to evaluate"),
-    with(command("show", &[Any], "Prints what was configured"), &[("show-defaults", Takes::Nothing)], None),
+    with(
+        command("show", &[Any], "Prints what was configured"),
+        &[("show-defaults", OptionArgument::Nothing)],
+        None,
+    ),
     command("show-gi", &[Minor], "The generations of the data, explained"),
     command("get-gi", &[Minor], "The same in one line"),
     with(
         command("events2", &[ResourceOrAll], "Tells what there is, and then every change"),
-        &[("timestamps", Takes::Nothing), ("statistics", Takes::Nothing), ("now", Takes::Nothing)],
+        &[
+            ("timestamps", OptionArgument::Nothing),
+            ("statistics", OptionArgument::Nothing),
+            ("now", OptionArgument::Nothing),
+        ],
         None,
     ),
     command("events", &[Any], "The same in an older form"),
@@ -172,6 +200,6 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Looks up a command by name.
-pub(super) fn find(name: &str) -> Option<&'static Command> {
+pub(super) fn find(name: &str) -> Option<&'static DrbdsetupCommand> {
     COMMANDS.iter().find(|command| command.name == name)
 }

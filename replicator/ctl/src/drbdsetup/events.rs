@@ -3,22 +3,22 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use control::CallError;
-use reactor::clock::{Local, local};
-use replicator_engine::api::{Event, News, Resource, Volume};
-use replicator_wire::State;
+use reactor::clock::{LocalTime, local};
+use replicator_engine::api::{EventBatch, EventLine, ResourceStatus, VolumeStatus};
+use replicator_wire::ReplicaState;
 use tool::{Terminal, output};
 
-use super::arguments::{Given, minor};
-use crate::node::{self, Refused};
+use super::arguments::{DrbdsetupArguments, minor};
+use crate::daemon_client::{self, RequestFailure};
 
 /// Delay between attempts to reach a restarting daemon.
-const PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// `events2`
-pub(super) fn run(given: &Given, t: &mut Terminal<'_>) -> Result<(), Refused> {
+pub(super) fn run(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let name = given.arguments.first().filter(|name| *name != "all");
     let (timestamps, statistics) = (given.has("timestamps"), given.has("statistics"));
-    let print = |t: &mut Terminal<'_>, events: &[Event]| {
+    let print = |t: &mut Terminal<'_>, events: &[EventLine]| {
         for event in events.iter().filter(|event| name.is_none_or(|name| event.resource == *name)) {
             let more = if statistics { event.statistics.as_str() } else { "" };
             t.print(&line(event.at_us, timestamps, &format!("{}{more}", event.text)));
@@ -53,7 +53,7 @@ fn line(at_us: u64, timestamps: bool, text: &str) -> String {
 }
 
 /// The Unix time that `t` would be if it were UTC.
-fn as_if_utc(t: &Local) -> i64 {
+fn as_if_utc(t: &LocalTime) -> i64 {
     // Starting the year in March puts the leap day at its end.
     let (month, year) = if t.month > 2 { (t.month - 3, t.year) } else { (t.month + 9, t.year - 1) };
     let days =
@@ -66,9 +66,9 @@ fn as_if_utc(t: &Local) -> i64 {
 fn listen(
     once: bool,
     t: &mut Terminal<'_>,
-    mut heard: impl FnMut(&mut Terminal<'_>, &News) -> Result<(), CallError>,
-) -> Result<(), Refused> {
-    let mut news = node::news(t)?;
+    mut heard: impl FnMut(&mut Terminal<'_>, &EventBatch) -> Result<(), CallError>,
+) -> Result<(), RequestFailure> {
+    let mut news = daemon_client::news(t)?;
     let mut is_away = false;
     loop {
         heard(t, &news)?;
@@ -78,8 +78,8 @@ fn listen(
         }
         let next = news.next;
         news = loop {
-            let found =
-                node::news_since(t, next, None).and_then(|n| if n.anew { node::news(t) } else { Ok(n) });
+            let found = daemon_client::news_since(t, next, None)
+                .and_then(|n| if n.anew { daemon_client::news(t) } else { Ok(n) });
             match found {
                 Ok(news) => break news,
                 Err(e @ CallError::Refused(_)) => return Err(e.into()),
@@ -87,7 +87,7 @@ fn listen(
                     if !std::mem::replace(&mut is_away, true) {
                         t.complain(&format!("drbdsetup: {e}; waiting for it\n"));
                     }
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(RECONNECT_DELAY);
                 }
             }
         };
@@ -96,16 +96,16 @@ fn listen(
 }
 
 /// `events`
-pub(super) fn run_old(given: &Given, t: &mut Terminal<'_>) -> Result<(), Refused> {
+pub(super) fn run_old(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let name = given.arguments.first().filter(|name| *name != "all");
-    let is_meant = |r: &Resource, v: &Volume| {
+    let is_meant = |r: &ResourceStatus, v: &VolumeStatus| {
         name.is_none_or(|name| r.name == *name || minor(name).is_some_and(|minor| minor == v.minor))
     };
-    let mut known: Vec<(u32, State)> = Vec::new();
+    let mut known: Vec<(u32, ReplicaState)> = Vec::new();
     let mut count = 0u32;
     listen(false, t, |t, _| {
         let mut states = Vec::new();
-        for resource in &node::view(t)? {
+        for resource in &daemon_client::view(t)? {
             for v in resource.volumes.iter().filter(|v| is_meant(resource, v)) {
                 states.push((v.minor, v.state));
                 if !known.contains(&(v.minor, v.state)) {
@@ -120,8 +120,8 @@ pub(super) fn run_old(given: &Given, t: &mut Terminal<'_>) -> Result<(), Refused
 }
 
 /// `1 ST 0,r0[0] { cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate r--- }`
-fn old_line(count: u32, resource: &str, v: &Volume) -> String {
-    let State { role, peer, connection, disk, peer_disk, .. } = v.state;
+fn old_line(count: u32, resource: &str, v: &VolumeStatus) -> String {
+    let ReplicaState { role, peer, connection, disk, peer_disk, .. } = v.state;
     let letter = |yes: bool, letter: char| if yes { letter } else { '-' };
     format!(
         "{count} ST {},{resource}[{}] {{ cs:{connection} ro:{role}/{peer} ds:{disk}/{peer_disk} {}{}{}{} }}\n",
@@ -146,7 +146,7 @@ mod tests {
         let (time, rest) = said.split_once(' ').unwrap();
         assert_eq!((rest, time.len()), ("exists -\n", "2026-12-21T14:11:31.188140+00:00".len()));
         assert!(time.contains(":31.188140"), "{time}");
-        let at = |year, month, day| Local { year, month, day, hour: 0, minute: 0, second: 1, weekday: 0 };
+        let at = |year, month, day| LocalTime { year, month, day, hour: 0, minute: 0, second: 1, weekday: 0 };
         let days =
             [at(1970, 1, 1), at(2000, 2, 29), at(2000, 3, 1), at(2026, 12, 21)].map(|at| as_if_utc(&at));
         assert_eq!(days, [1, 951_782_401, 951_868_801, 1_797_811_201]);

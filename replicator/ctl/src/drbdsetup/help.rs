@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
-use replicator_conf::options::{Kind, Unit};
+use replicator_conf::options::{OptionKind, OptionUnit};
 use tool::Terminal;
 
 use super::arguments::unknown;
-use super::command::{self, Argument, COMMANDS, Command, Takes};
-use crate::node::OTHER;
+use super::command::{self, COMMANDS, DrbdsetupCommand, OptionArgument, PositionalArgument};
+use crate::daemon_client::EXIT_OTHER_ERROR;
 
 /// The width of a synopsis.
 const COLUMNS: usize = 80;
@@ -21,11 +21,11 @@ pub(super) fn run(as_xml: bool, about: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         Some((name, None)) => {
             t.complain(&format!("drbdsetup: {}\n", unknown(name)));
-            OTHER
+            EXIT_OTHER_ERROR
         }
         None if as_xml => {
             t.complain(&format!("drbdsetup: xml-help needs a command\n{}", all()));
-            OTHER
+            EXIT_OTHER_ERROR
         }
         None => {
             t.print(&all());
@@ -35,18 +35,18 @@ pub(super) fn run(as_xml: bool, about: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// An argument's name in messages.
-pub(super) fn name(argument: Argument) -> &'static str {
+pub(super) fn name(argument: PositionalArgument) -> &'static str {
     match argument {
-        Argument::Minor => "minor",
-        Argument::Resource => "resource",
-        Argument::ResourceOrAll => "resource|all",
-        Argument::Any => "resource|minor|all",
-        Argument::Volume => "volume",
-        Argument::Disk => "lower_dev",
-        Argument::MetaDisk => "meta_data_dev",
-        Argument::MetaIndex => "meta_data_index",
-        Argument::Local => "local_addr",
-        Argument::Remote => "remote_addr",
+        PositionalArgument::Minor => "minor",
+        PositionalArgument::Resource => "resource",
+        PositionalArgument::ResourceOrAll => "resource|all",
+        PositionalArgument::Any => "resource|minor|all",
+        PositionalArgument::Volume => "volume",
+        PositionalArgument::Disk => "lower_dev",
+        PositionalArgument::MetaDisk => "meta_data_dev",
+        PositionalArgument::MetaIndex => "meta_data_index",
+        PositionalArgument::Local => "local_addr",
+        PositionalArgument::Remote => "remote_addr",
     }
 }
 
@@ -62,16 +62,18 @@ pub(super) fn all() -> String {
     out
 }
 
-fn one(command: &Command) -> String {
+fn one(command: &DrbdsetupCommand) -> String {
     let arguments = command.arguments.iter().map(|argument| match argument {
-        Argument::Local | Argument::Remote => format!("[{{af}}:]{{{}}}[:{{port}}]", name(*argument)),
+        PositionalArgument::Local | PositionalArgument::Remote => {
+            format!("[{{af}}:]{{{}}}[:{{port}}]", name(*argument))
+        }
         _ => format!("{{{}}}", name(*argument)),
     });
     let options = command.options().map(|(name, takes)| match takes {
-        Takes::Nothing => format!("[--{name}]"),
-        Takes::Address => format!("[--{name}=[{{af}}:]{{addr}}[:{{port}}]]"),
-        Takes::Text => format!("[--{name}=...]"),
-        Takes::Value(kind) => format!("[--{name}={}]", values(kind)),
+        OptionArgument::Nothing => format!("[--{name}]"),
+        OptionArgument::Address => format!("[--{name}=[{{af}}:]{{addr}}[:{{port}}]]"),
+        OptionArgument::Text => format!("[--{name}=...]"),
+        OptionArgument::Value(kind) => format!("[--{name}={}]", values(kind)),
     });
     let mut out = String::from("Usage:\n");
     let mut line = format!(" drbdsetup {}", command.name);
@@ -87,17 +89,17 @@ fn one(command: &Command) -> String {
     out
 }
 
-fn values(kind: Kind) -> String {
+fn values(kind: OptionKind) -> String {
     match kind {
-        Kind::Switch { .. } => "{yes|no}".to_owned(),
-        Kind::Number { min, max, .. } => format!("({min} ... {max})"),
-        Kind::Choice(words) => format!("{{{}}}", words.join("|")),
-        Kind::Text(_) => "<str>".to_owned(),
-        Kind::Volume => format!("(-1 ... {})", replicator_conf::options::MINOR_MAX),
+        OptionKind::Switch { .. } => "{yes|no}".to_owned(),
+        OptionKind::Number { min, max, .. } => format!("({min} ... {max})"),
+        OptionKind::Choice(words) => format!("{{{}}}", words.join("|")),
+        OptionKind::Text(_) => "<str>".to_owned(),
+        OptionKind::Volume => format!("(-1 ... {})", replicator_conf::options::MINOR_MAX),
     }
 }
 
-fn xml(command: &Command) -> String {
+fn xml(command: &DrbdsetupCommand) -> String {
     let mut out = format!("<command name=\"{}\">\n", command.name);
     for argument in command.arguments {
         match name(*argument).split_once('|') {
@@ -126,37 +128,37 @@ fn xml(command: &Command) -> String {
 }
 
 /// An option's XML type and limits.
-fn described(name: &str, takes: Takes) -> (&'static str, Vec<(&'static str, String)>) {
+fn described(name: &str, takes: OptionArgument) -> (&'static str, Vec<(&'static str, String)>) {
     let kind = match takes {
-        Takes::Nothing => return ("flag", Vec::new()),
-        Takes::Address => return ("address", Vec::new()),
-        Takes::Text => return ("string", Vec::new()),
-        Takes::Value(kind) => kind,
+        OptionArgument::Nothing => return ("flag", Vec::new()),
+        OptionArgument::Address => return ("address", Vec::new()),
+        OptionArgument::Text => return ("string", Vec::new()),
+        OptionArgument::Value(kind) => kind,
     };
     match kind {
-        Kind::Switch { default } => {
+        OptionKind::Switch { default } => {
             ("boolean", vec![("default", if default { "yes" } else { "no" }.to_owned())])
         }
-        Kind::Choice(words) => {
+        OptionKind::Choice(words) => {
             ("handler", words.iter().map(|word| ("handler", (*word).to_owned())).collect())
         }
-        Kind::Text(_) => ("string", Vec::new()),
-        Kind::Volume => {
+        OptionKind::Text(_) => ("string", Vec::new()),
+        OptionKind::Volume => {
             let limits = [("min", "-1".to_owned()), ("max", replicator_conf::options::MINOR_MAX.to_string())];
             let rest = [("default", "-1".to_owned()), ("unit_prefix", "1".to_owned())];
             ("numeric", limits.into_iter().chain(rest).collect())
         }
-        Kind::Number { min, max, default, unit } => {
+        OptionKind::Number { min, max, default, unit } => {
             let (prefix, unit) = match unit {
                 // Stock drbdsetup prints no unit for these options.
-                Unit::KibPerSecond if name == "al-stripe-size-kB" => ("k", ""),
-                Unit::One(_) if matches!(name, "rs-discard-granularity" | "socket-check-timeout") => {
+                OptionUnit::KibPerSecond if name == "al-stripe-size-kB" => ("k", ""),
+                OptionUnit::One(_) if matches!(name, "rs-discard-granularity" | "socket-check-timeout") => {
                     ("1", "")
                 }
-                Unit::KibPerSecond => ("k", "bytes/second"),
-                Unit::Sectors => ("s", "bytes"),
-                Unit::One("tenths of a second") => ("1", "1/10 seconds"),
-                Unit::One(unit) => ("1", unit),
+                OptionUnit::KibPerSecond => ("k", "bytes/second"),
+                OptionUnit::Sectors => ("s", "bytes"),
+                OptionUnit::One("tenths of a second") => ("1", "1/10 seconds"),
+                OptionUnit::One(unit) => ("1", unit),
             };
             let mut lines = vec![
                 ("min", min.to_string()),

@@ -7,19 +7,19 @@
 //! ```
 
 mod arguments;
-mod change;
+mod build_request;
 mod command;
 mod events;
 mod help;
-mod look;
+mod query;
 #[cfg(test)]
 mod tests;
 
-use tool::{Stop, Terminal};
+use tool::{ExitError, Terminal};
 
-use self::arguments::Given;
-use crate::node::{OTHER, Refused};
-use crate::wait::Wait;
+use self::arguments::DrbdsetupArguments;
+use crate::daemon_client::{EXIT_OTHER_ERROR, RequestFailure};
+use crate::wait::PeerWaitOptions;
 
 /// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -27,18 +27,18 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match words {
         [] => {
             t.complain(&help::all());
-            return OTHER;
+            return EXIT_OTHER_ERROR;
         }
         [first, rest @ ..] if matches!(first.as_str(), "help" | "xml-help" | "--help" | "-h") => {
             return help::run(first == "xml-help", rest, t);
         }
         _ => {}
     }
-    let given = match Given::read(words) {
+    let given = match DrbdsetupArguments::read(words) {
         Ok(given) => given,
         Err(why) => {
             t.complain(&format!("drbdsetup: {why}\n"));
-            return OTHER;
+            return EXIT_OTHER_ERROR;
         }
     };
     match work(&given, t) {
@@ -52,32 +52,32 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// The error for an invalid command line.
-fn usage(why: String) -> Refused {
-    Stop::new(OTHER, why).into()
+fn usage(why: String) -> RequestFailure {
+    ExitError::new(EXIT_OTHER_ERROR, why).into()
 }
 
-fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Refused> {
+fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     match given.command.name {
-        "status" => look::status(given, t),
-        "sh-status" => look::for_shells(given, t),
-        "show" => look::configuration(given, t),
-        "udev" => look::links(given, t),
-        "check-resize" => crate::node::note_size(given.minor(0).map_err(usage)?, t),
+        "status" => query::status(given, t),
+        "sh-status" => query::for_shells(given, t),
+        "show" => query::configuration(given, t),
+        "udev" => query::links(given, t),
+        "check-resize" => crate::daemon_client::note_size(given.minor(0).map_err(usage)?, t),
         "events2" => events::run(given, t),
         "events" => events::run_old(given, t),
         "wait-connect" | "wait-sync" => wait(given)?.run(t),
-        _ => crate::node::ask(&change::request(given, t).map_err(usage)?, t),
+        _ => crate::daemon_client::ask(&build_request::request(given, t).map_err(usage)?, t),
     }
 }
 
-fn wait(given: &Given) -> Result<Wait, Refused> {
+fn wait(given: &DrbdsetupArguments) -> Result<PeerWaitOptions, RequestFailure> {
     let seconds = |name: &str| match given.option(name) {
         None => Ok(0),
         Some(text) => {
             text.parse::<u32>().map_err(|_| usage(format!("--{name}={text}: a number of seconds is right")))
         }
     };
-    Ok(Wait {
+    Ok(PeerWaitOptions {
         minor: given.minor(0).map_err(usage)?,
         sync: given.command.name == "wait-sync",
         usual: seconds("wfc-timeout")?,

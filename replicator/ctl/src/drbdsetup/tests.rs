@@ -2,30 +2,37 @@
 
 use std::sync::{Arc, Mutex};
 
-use control::{Failure, Handler, Peer, Server};
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{Action, Answer, Changes, OPERATION, Request};
-use replicator_conf::{Address, Family, MetaDisk};
-use replicator_engine::Kept;
+use replicator_conf::request::{DeviceAction, OPERATION, OptionChanges, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_engine::PersistedConfig;
 use replicator_engine::api::{
-    self, Connection, Done, Event, News, PeerWas, Pending, Resource, Since, Volume,
+    self, ConnectionStatus, EventBatch, EventLine, EventsRequest, LastPeerState, PendingCounts,
+    ResourceStatus, VolumeCounters, VolumeStatus,
 };
-use replicator_wire::{ConnectionState, DiskState, Role, State};
+use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
 use serde_json::{Value, json};
 use tool::Terminal;
 
 use super::command::COMMANDS;
 
 /// A mock daemon that records requests, and gives a fixed reply.
-struct Play {
-    asked: Mutex<Vec<Request>>,
-    answer: Answer,
-    all: Vec<Resource>,
+struct MockDaemon {
+    asked: Mutex<Vec<ReplicatorRequest>>,
+    answer: ReplicatorReply,
+    all: Vec<ResourceStatus>,
 }
 
-impl Handler for Play {
-    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
-        let event = |text: &str| Event {
+impl ControlHandler for MockDaemon {
+    fn handle(
+        &self,
+        _: PeerCredentials,
+        op: &str,
+        body: Value,
+        _: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
+        let event = |text: &str| EventLine {
             at_us: 0,
             resource: text.rsplit(':').next().unwrap_or_default().into(),
             text: text.into(),
@@ -39,29 +46,37 @@ impl Handler for Play {
             api::VIEW => json!(self.all),
             api::CONFIGURATION => {
                 let options = ResourceOptions::default();
-                json!(Kept {
-                    requests: vec![Request::NewResource { resource: "r0".into(), options }],
-                    ..Kept::default()
+                json!(PersistedConfig {
+                    requests: vec![ReplicatorRequest::NewResource { resource: "r0".into(), options }],
+                    ..PersistedConfig::default()
                 })
             }
             _ => {
-                assert_eq!(serde_json::from_value::<Since>(body).unwrap().next, None, "asked to wait");
-                json!(News { next: 7, anew: true, events: ["a name:r0", "b name:r1"].map(event).into() })
+                assert_eq!(
+                    serde_json::from_value::<EventsRequest>(body).unwrap().next,
+                    None,
+                    "asked to wait"
+                );
+                json!(EventBatch {
+                    next: 7,
+                    anew: true,
+                    events: ["a name:r0", "b name:r1"].map(event).into()
+                })
             }
         })
     }
 }
 
-fn resource(state: ConnectionState) -> Resource {
-    let state = State {
+fn resource(state: ConnectionState) -> ResourceStatus {
+    let state = ReplicaState {
         role: Role::Secondary,
         peer: Role::Unknown,
         connection: state,
         disk: DiskState::UpToDate,
         peer_disk: DiskState::DUnknown,
-        ..replicator_wire::State::unpack(0).unwrap()
+        ..replicator_wire::ReplicaState::unpack(0).unwrap()
     };
-    let volume = Volume {
+    let volume = VolumeStatus {
         number: 0,
         minor: 3,
         device: "/dev/drbd3".into(),
@@ -69,17 +84,17 @@ fn resource(state: ConnectionState) -> Resource {
         size_bytes: 1 << 20,
         state,
         write_ordering: "flush".into(),
-        peer_was: PeerWas::There,
+        peer_was: LastPeerState::There,
         out_of_sync_bytes: Some(0),
-        done: Done::default(),
-        pending: Pending::default(),
+        done: VolumeCounters::default(),
+        pending: PendingCounts::default(),
         progress: None,
         asks_to_return: false,
         suspensions: Vec::new(),
         is_uncompared: false,
         disk_stalled_seconds: None,
     };
-    let connection = Connection {
+    let connection = ConnectionStatus {
         local: String::new(),
         peer: String::new(),
         protocol: "C".into(),
@@ -90,14 +105,23 @@ fn resource(state: ConnectionState) -> Resource {
         epochs: 1,
         two_primaries_lent: None,
     };
-    Resource { name: "r0".into(), volumes: vec![volume], connection: Some(connection), has_fenced: false }
+    ResourceStatus {
+        name: "r0".into(),
+        volumes: vec![volume],
+        connection: Some(connection),
+        has_fenced: false,
+    }
 }
 
-fn say(line: &str, answer: Answer, state: ConnectionState) -> ((i32, String, String), Vec<Request>) {
-    let folder = world::Folder::new();
-    let play = Arc::new(Play { asked: Mutex::default(), answer, all: vec![resource(state)] });
+fn say(
+    line: &str,
+    answer: ReplicatorReply,
+    state: ConnectionState,
+) -> ((i32, String, String), Vec<ReplicatorRequest>) {
+    let folder = world::TestDir::new();
+    let play = Arc::new(MockDaemon { asked: Mutex::default(), answer, all: vec![resource(state)] });
     let socket = folder.path("run/plinth/control");
-    let server = Server::bind(&socket, Arc::clone(&play) as Arc<dyn Handler>).unwrap();
+    let server = ControlServer::bind(&socket, Arc::clone(&play) as Arc<dyn ControlHandler>).unwrap();
     let args: Vec<String> = std::iter::once("drbdsetup").chain(line.split(' ')).map(str::to_owned).collect();
     let said = Terminal::capture(folder.root(), "", |t| super::run(&args, t));
     drop(server);
@@ -105,11 +129,11 @@ fn say(line: &str, answer: Answer, state: ConnectionState) -> ((i32, String, Str
     (said, asked)
 }
 
-fn answer(code: u8, complaint: &str, absent: bool) -> Answer {
-    Answer { code, said: String::new(), complaint: complaint.into(), absent }
+fn answer(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
+    ReplicatorReply { code, said: String::new(), complaint: complaint.into(), absent }
 }
 
-fn asked(line: &str) -> Request {
+fn asked(line: &str) -> ReplicatorRequest {
     let ((code, out, err), mut asked) = say(line, answer(0, "", false), ConnectionState::WFConnection);
     assert_eq!((code, out.as_str(), err.as_str(), asked.len()), (0, "", "", 1), "{line}");
     asked.remove(0)
@@ -118,25 +142,26 @@ fn asked(line: &str) -> Request {
 #[test]
 fn each_call_is_a_request() {
     let resource = "r0".to_owned();
-    let address = |host: u8| Address { family: Family::Ipv4, ip: format!("10.0.0.{host}"), port: 7789 };
+    let address =
+        |host: u8| HostAddress { family: TransportFamily::Ipv4, ip: format!("10.0.0.{host}"), port: 7789 };
     let (local, peer) = (address(1), address(2));
-    let device = |action| Request::Device { minor: 3, action };
-    let changes = |set_defaults, settings: &[(&str, &str)]| Changes {
+    let device = |action| ReplicatorRequest::Device { minor: 3, action };
+    let changes = |set_defaults, settings: &[(&str, &str)]| OptionChanges {
         set_defaults,
         settings: settings.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect(),
     };
     for (line, request) in [
         (
             "new-resource r0 --cpu-mask=3",
-            Request::NewResource {
+            ReplicatorRequest::NewResource {
                 resource: resource.clone(),
                 options: ResourceOptions { cpu_mask: "3".into(), ..ResourceOptions::default() },
             },
         ),
-        ("new-minor r0 3 1", Request::NewMinor { resource: resource.clone(), minor: 3, volume: 1 }),
+        ("new-minor r0 3 1", ReplicatorRequest::NewMinor { resource: resource.clone(), minor: 3, volume: 1 }),
         (
             "attach /dev/drbd3 /dev/a /dev/m 2 --al-extents 67",
-            Request::Attach {
+            ReplicatorRequest::Attach {
                 minor: 3,
                 disk: "/dev/a".into(),
                 meta_disk: MetaDisk::Indexed("/dev/m".into(), 2),
@@ -145,7 +170,7 @@ fn each_call_is_a_request() {
         ),
         (
             "connect r0 ipv4:10.0.0.1:7789 ipv4:10.0.0.2:7789 --ping-int=3 --discard-my-data",
-            Request::Connect {
+            ReplicatorRequest::Connect {
                 resource: resource.clone(),
                 local: local.clone(),
                 peer: peer.clone(),
@@ -156,13 +181,13 @@ fn each_call_is_a_request() {
         ),
         (
             "net-options 10.0.0.1:7789 10.0.0.2:7789 --set-defaults --timeout=30",
-            Request::NetOptions { local, peer, changes: changes(true, &[("timeout", "30")]) },
+            ReplicatorRequest::NetOptions { local, peer, changes: changes(true, &[("timeout", "30")]) },
         ),
-        ("primary 3 --force", device(Action::Primary { force: true })),
-        ("verify 3 --start=1M", device(Action::Verify { start_sector: 2048, stop_sector: 0 })),
-        ("3 role", device(Action::Role)),
-        ("del-minor 3", Request::DelMinor { minor: 3 }),
-        ("down r0", Request::Down { resource }),
+        ("primary 3 --force", device(DeviceAction::Primary { force: true })),
+        ("verify 3 --start=1M", device(DeviceAction::Verify { start_sector: 2048, stop_sector: 0 })),
+        ("3 role", device(DeviceAction::Role)),
+        ("del-minor 3", ReplicatorRequest::DelMinor { minor: 3 }),
+        ("down r0", ReplicatorRequest::Down { resource }),
     ] {
         assert_eq!(asked(line), request, "{line}");
     }
@@ -244,23 +269,26 @@ fn texts_about_the_commands() {
 
 #[test]
 fn each_accepted_option_is_read_or_refused() {
-    use replicator_conf::options::Kind;
+    use replicator_conf::options::OptionKind;
 
-    use super::arguments::Given;
-    use super::command::{Argument, Takes};
+    use super::arguments::DrbdsetupArguments;
+    use super::command::{OptionArgument, PositionalArgument};
     // Commands that make no request read their options by name in these files.
-    let readers = [include_str!("look.rs"), include_str!("events.rs"), include_str!("mod.rs")].concat();
-    let folder = world::Folder::new();
+    let readers = [include_str!("query.rs"), include_str!("events.rs"), include_str!("mod.rs")].concat();
+    let folder = world::TestDir::new();
     for command in COMMANDS {
-        let argument = |argument: &Argument| match argument {
-            Argument::Local | Argument::Remote => "10.0.0.1",
+        let argument = |argument: &PositionalArgument| match argument {
+            PositionalArgument::Local | PositionalArgument::Remote => "10.0.0.1",
             _ => "0",
         };
         let request = |options| {
             let arguments = command.arguments.iter().map(|one| argument(one).to_owned()).collect();
             let mut request = None;
             Terminal::capture(folder.root(), "", |t| {
-                request = Some(super::change::request(&Given { command, arguments, options }, t));
+                request = Some(super::build_request::request(
+                    &DrbdsetupArguments { command, arguments, options },
+                    t,
+                ));
                 0
             });
             request.unwrap()
@@ -268,10 +296,10 @@ fn each_accepted_option_is_read_or_refused() {
         let plain = request(Vec::new());
         for (name, takes) in command.options() {
             let value = match takes {
-                Takes::Value(Kind::Number { max, .. }) => max.to_string(),
-                Takes::Value(Kind::Choice(words)) => words[1].to_owned(),
-                Takes::Value(Kind::Switch { default: true }) => "no".to_owned(),
-                Takes::Value(Kind::Volume) => "7".to_owned(),
+                OptionArgument::Value(OptionKind::Number { max, .. }) => max.to_string(),
+                OptionArgument::Value(OptionKind::Choice(words)) => words[1].to_owned(),
+                OptionArgument::Value(OptionKind::Switch { default: true }) => "no".to_owned(),
+                OptionArgument::Value(OptionKind::Volume) => "7".to_owned(),
                 _ => "yes".to_owned(),
             };
             let is_read = match plain {

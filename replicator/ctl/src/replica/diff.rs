@@ -4,9 +4,9 @@ use std::fmt::Write;
 use std::fs::File;
 use std::io::Read;
 
-use replicator_engine::api::{Bytes, DIFF, Wanted, Written};
+use replicator_engine::api::{DIFF, DeviceRange, DiffRequest, DivergedWrites};
 use serde::Serialize;
-use tool::{SLOW, Stop, Table, Terminal, size};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, size};
 
 /// Maximum size of the other node's list. No node produces a larger one.
 const LIST_BYTES_MAX: u64 = 64 << 20;
@@ -14,64 +14,65 @@ const LIST_BYTES_MAX: u64 = 64 << 20;
 /// Which node wrote a range of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum By {
+enum WrittenBy {
     ThisNode,
     OtherNode,
     Both,
 }
 
-impl By {
-    const ALL: [By; 3] = [By::ThisNode, By::OtherNode, By::Both];
+impl WrittenBy {
+    const ALL: [WrittenBy; 3] = [WrittenBy::ThisNode, WrittenBy::OtherNode, WrittenBy::Both];
 
     const fn words(self) -> &'static str {
         match self {
-            By::ThisNode => "this node",
-            By::OtherNode => "the other node",
-            By::Both => "both",
+            WrittenBy::ThisNode => "this node",
+            WrittenBy::OtherNode => "the other node",
+            WrittenBy::Both => "both",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-struct Part {
+struct DiffRange {
     #[serde(flatten)]
-    bytes: Bytes,
-    by: By,
+    bytes: DeviceRange,
+    by: WrittenBy,
 }
 
 /// What two nodes wrote to a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Compared {
+struct VolumeDiff {
     resource: String,
     volume: u16,
-    /// As for [`Written`].
+    /// As for [`DivergedWrites`].
     parted_from: String,
     listed_to: u64,
     size_bytes: u64,
-    ranges: Vec<Part>,
+    ranges: Vec<DiffRange>,
 }
 
 /// Parses `RESOURCE[/VOLUME]`.
-pub(super) fn wanted(text: &str) -> Result<Wanted, String> {
+pub(super) fn wanted(text: &str) -> Result<DiffRequest, String> {
     if text.starts_with('/') {
         return Err("a resource is named, as r0, or r0/1 for one of its volumes, and no device".to_owned());
     }
     let Some((resource, volume)) = text.split_once('/') else {
-        return Ok(Wanted { resource: text.to_owned(), volume: None });
+        return Ok(DiffRequest { resource: text.to_owned(), volume: None });
     };
     let volume =
         volume.parse().map_err(|_| format!("{volume:?} is no volume: a number from 0 to 65535 would be"))?;
-    Ok(Wanted { resource: resource.to_owned(), volume: Some(volume) })
+    Ok(DiffRequest { resource: resource.to_owned(), volume: Some(volume) })
 }
 
 /// Runs the command.
 pub(super) fn run(
-    wanted: &Wanted,
+    wanted: &DiffRequest,
     with: Option<&str>,
     json: bool,
     t: &mut Terminal<'_>,
-) -> Result<i32, Stop> {
-    let own: Vec<Written> = control::Client::connect_to_view(&t.root)?.call(DIFF, wanted, SLOW)?;
+) -> Result<i32, ExitError> {
+    let own: Vec<DivergedWrites> =
+        control::ControlClient::connect_to_view(&t.root)?.call(DIFF, wanted, LONG_REQUEST_TIMEOUT)?;
     let Some(with) = with else {
         if json {
             t.json(&own)?;
@@ -82,7 +83,7 @@ pub(super) fn run(
     };
     let other = read_list(with, t)?;
     let pairs = own.iter().map(|own| {
-        let is_it = |other: &&Written| (&other.resource, other.volume) == (&own.resource, own.volume);
+        let is_it = |other: &&DivergedWrites| (&other.resource, other.volume) == (&own.resource, own.volume);
         let name = format!("{}/{}", own.resource, own.volume);
         let other = other.iter().find(is_it);
         let other = other.ok_or_else(|| {
@@ -93,7 +94,7 @@ pub(super) fn run(
         })?;
         compare(own, other).map_err(|why| format!("{name}: {why}"))
     });
-    let compared: Vec<Compared> = pairs.collect::<Result<_, _>>()?;
+    let compared: Vec<VolumeDiff> = pairs.collect::<Result<_, _>>()?;
     if json {
         t.json(&compared)?;
     } else {
@@ -103,7 +104,7 @@ pub(super) fn run(
 }
 
 /// Reads the other node's list. `-` means standard input.
-fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<Written>, Stop> {
+fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<DivergedWrites>, ExitError> {
     let mut text = Vec::new();
     let limit = LIST_BYTES_MAX + 1;
     let read = match from {
@@ -122,27 +123,27 @@ fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<Written>, Stop> {
 }
 
 /// Sorts the ranges, clips them at `end`, and merges those that overlap or touch.
-fn tidy(ranges: &[Bytes], end: u64) -> Vec<Bytes> {
+fn tidy(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
     let mut sorted: Vec<(u64, u64)> = ranges
         .iter()
         .map(|range| (range.offset.min(end), range.offset.saturating_add(range.bytes).min(end)))
         .filter(|(from, to)| from < to)
         .collect();
     sorted.sort_unstable();
-    let mut tidy: Vec<Bytes> = Vec::new();
+    let mut tidy: Vec<DeviceRange> = Vec::new();
     for (from, to) in sorted {
         match tidy.last_mut().filter(|last| last.offset + last.bytes >= from) {
             Some(last) => last.bytes = last.bytes.max(to - last.offset),
-            None => tidy.push(Bytes { offset: from, bytes: to - from }),
+            None => tidy.push(DeviceRange { offset: from, bytes: to - from }),
         }
     }
     tidy
 }
 
 /// Determines which node wrote each range.
-fn compare(own: &Written, other: &Written) -> Result<Compared, String> {
+fn compare(own: &DivergedWrites, other: &DivergedWrites) -> Result<VolumeDiff, String> {
     // A node that was never written to while disconnected still has the common generation.
-    let has_parted = |w: &Written| w.parted_from.bytes().any(|digit| digit != b'0');
+    let has_parted = |w: &DivergedWrites| w.parted_from.bytes().any(|digit| digit != b'0');
     // Two nodes never start the same generation.
     if has_parted(own) && own.generation == other.generation {
         return Err(format!(
@@ -160,27 +161,28 @@ fn compare(own: &Written, other: &Written) -> Result<Compared, String> {
     let listed_to = own.listed_to.min(other.listed_to);
     let lists = [&own.ranges, &other.ranges].map(|ranges| tidy(ranges, listed_to));
     // The writer can change only at the start or end of a range.
-    let edges = |(list, who): (&Vec<Bytes>, usize)| {
-        let edge = move |range: &Bytes| [(range.offset, who, true), (range.offset + range.bytes, who, false)];
+    let edges = |(list, who): (&Vec<DeviceRange>, usize)| {
+        let edge =
+            move |range: &DeviceRange| [(range.offset, who, true), (range.offset + range.bytes, who, false)];
         list.iter().flat_map(edge).collect::<Vec<_>>()
     };
     let mut all: Vec<(u64, usize, bool)> = lists.iter().zip(0..).flat_map(edges).collect();
     all.sort_unstable();
     let (mut wrote, mut from) = ([false; 2], 0);
-    let mut ranges: Vec<Part> = Vec::new();
+    let mut ranges: Vec<DiffRange> = Vec::new();
     for (at, who, begins) in all {
         let by = match wrote {
-            [true, true] => Some(By::Both),
-            [true, false] => Some(By::ThisNode),
-            [false, true] => Some(By::OtherNode),
+            [true, true] => Some(WrittenBy::Both),
+            [true, false] => Some(WrittenBy::ThisNode),
+            [false, true] => Some(WrittenBy::OtherNode),
             [false, false] => None,
         };
         if let Some(by) = by.filter(|_| at > from) {
-            ranges.push(Part { bytes: Bytes { offset: from, bytes: at - from }, by });
+            ranges.push(DiffRange { bytes: DeviceRange { offset: from, bytes: at - from }, by });
         }
         (wrote[who], from) = (begins, at);
     }
-    Ok(Compared {
+    Ok(VolumeDiff {
         resource: own.resource.clone(),
         volume: own.volume,
         parted_from: own.parted_from.clone(),
@@ -199,7 +201,7 @@ fn rest(listed_to: u64, size_bytes: u64) -> String {
     )
 }
 
-fn alone(written: &Written) -> String {
+fn alone(written: &DivergedWrites) -> String {
     let name = format!("{}/{} ({})", written.resource, written.volume, written.device);
     if written.ranges.is_empty() {
         return format!("{name}: nothing was written on this node that the peer does not have.\n");
@@ -220,8 +222,8 @@ fn alone(written: &Written) -> String {
     out
 }
 
-fn both(compared: &Compared) -> String {
-    let total = |by: By| {
+fn both(compared: &VolumeDiff) -> String {
+    let total = |by: WrittenBy| {
         let parts = compared.ranges.iter().filter(|part| part.by == by);
         format!("{} by {}", size::text(parts.map(|part| part.bytes.bytes).sum()), by.words())
     };
@@ -230,11 +232,12 @@ fn both(compared: &Compared) -> String {
         "{}/{}: {all} may differ, written since both had the same data: {}\n",
         compared.resource,
         compared.volume,
-        By::ALL.map(total).join(", ")
+        WrittenBy::ALL.map(total).join(", ")
     );
     if !compared.ranges.is_empty() {
         let mut table = Table::new(["OFFSET", "SIZE", "WRITTEN BY"]).right(0).right(1).indent(2);
-        let row = |p: &Part| [p.bytes.offset.to_string(), size::text(p.bytes.bytes), p.by.words().to_owned()];
+        let row =
+            |p: &DiffRange| [p.bytes.offset.to_string(), size::text(p.bytes.bytes), p.by.words().to_owned()];
         table.extend(compared.ranges.iter().map(row));
         out += &table.to_string();
     }
@@ -245,22 +248,22 @@ fn both(compared: &Compared) -> String {
 mod tests {
     use super::*;
 
-    fn written(ranges: &[(u64, u64)]) -> Written {
-        Written {
+    fn written(ranges: &[(u64, u64)]) -> DivergedWrites {
+        DivergedWrites {
             resource: "r0".into(),
             volume: 0,
             device: "/dev/drbd0".into(),
             generation: "FE6A24C104CC8244".into(),
             parted_from: "55A1B82359FE3AE8".into(),
             bytes: ranges.iter().fold(0, |sum, range| sum.saturating_add(range.1)),
-            ranges: ranges.iter().map(|&(offset, bytes)| Bytes { offset, bytes }).collect(),
+            ranges: ranges.iter().map(|&(offset, bytes)| DeviceRange { offset, bytes }).collect(),
             listed_to: 1 << 20,
             size_bytes: 1 << 20,
         }
     }
 
-    fn theirs(ranges: &[(u64, u64)]) -> Written {
-        Written { generation: "0B1E39C5D7A21F60".into(), ..written(ranges) }
+    fn theirs(ranges: &[(u64, u64)]) -> DivergedWrites {
+        DivergedWrites { generation: "0B1E39C5D7A21F60".into(), ..written(ranges) }
     }
 
     #[test]
@@ -268,14 +271,14 @@ mod tests {
         let own = written(&[(0, 8192), (16384, 4096), (65536, 4096)]);
         let other = theirs(&[(4096, 8192), (16384, 4096), (69632, 4096)]);
         let found = compare(&own, &other).unwrap();
-        let part = |offset, bytes, by| Part { bytes: Bytes { offset, bytes }, by };
+        let part = |offset, bytes, by| DiffRange { bytes: DeviceRange { offset, bytes }, by };
         let expected = [
-            part(0, 4096, By::ThisNode),
-            part(4096, 4096, By::Both),
-            part(8192, 4096, By::OtherNode),
-            part(16384, 4096, By::Both),
-            part(65536, 4096, By::ThisNode),
-            part(69632, 4096, By::OtherNode),
+            part(0, 4096, WrittenBy::ThisNode),
+            part(4096, 4096, WrittenBy::Both),
+            part(8192, 4096, WrittenBy::OtherNode),
+            part(16384, 4096, WrittenBy::Both),
+            part(65536, 4096, WrittenBy::ThisNode),
+            part(69632, 4096, WrittenBy::OtherNode),
         ];
         assert_eq!(found.ranges, expected);
         assert!(
@@ -300,32 +303,35 @@ mod tests {
         let ranges = compare(&own, &wild).unwrap().ranges;
         let end = ranges.iter().map(|part| part.bytes.offset + part.bytes.bytes).max();
         assert_eq!((ranges.len(), end), (3, Some(1 << 20)), "{ranges:?}");
-        let old = Written { parted_from: "1".into(), ..wild };
+        let old = DivergedWrites { parted_from: "1".into(), ..wild };
         assert!(compare(&own, &old).unwrap_err().contains("one of them is old"));
     }
 
     #[test]
     fn who_never_wrote_alone_is_compared_by_what_both_had() {
         let own = written(&[(0, 4096)]);
-        let idle =
-            Written { generation: own.parted_from.clone(), parted_from: "0".repeat(16), ..written(&[]) };
+        let idle = DivergedWrites {
+            generation: own.parted_from.clone(),
+            parted_from: "0".repeat(16),
+            ..written(&[])
+        };
         assert_eq!(compare(&own, &idle).unwrap().ranges.len(), 1);
-        let stranger = Written { generation: "1".into(), ..idle };
+        let stranger = DivergedWrites { generation: "1".into(), ..idle };
         assert!(compare(&own, &stranger).is_err());
         assert!(compare(&own, &own).unwrap_err().contains("this node itself"));
     }
 
     #[test]
     fn a_volume_is_named_as_drbdadm_has_it() {
-        assert_eq!(wanted("r0"), Ok(Wanted { resource: "r0".into(), volume: None }));
-        assert_eq!(wanted("r0/1"), Ok(Wanted { resource: "r0".into(), volume: Some(1) }));
+        assert_eq!(wanted("r0"), Ok(DiffRequest { resource: "r0".into(), volume: None }));
+        assert_eq!(wanted("r0/1"), Ok(DiffRequest { resource: "r0".into(), volume: Some(1) }));
         assert!(wanted("r0/x").unwrap_err().contains("from 0 to 65535"));
         assert!(wanted("/dev/drbd0").unwrap_err().contains("a resource is named"));
     }
 
     #[test]
     fn what_is_not_listed_is_said() {
-        let long = Written { listed_to: 8192, ..theirs(&[(0, 4096)]) };
+        let long = DivergedWrites { listed_to: 8192, ..theirs(&[(0, 4096)]) };
         assert!(alone(&long).contains("behind byte 8192 are not listed"));
         let compared = compare(&written(&[(0, 4096), (16384, 4096)]), &long).unwrap();
         assert!(compared.ranges.len() == 1 && both(&compared).contains("behind byte 8192"));

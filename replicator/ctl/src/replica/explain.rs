@@ -1,11 +1,11 @@
 //! Explains in sentences why a device is in its state and what to do about it.
 
-use replicator_engine::api::{PeerWas, Resource, Suspension, Volume};
+use replicator_engine::api::{LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
 use tool::time;
 
 /// Explains a resource: first its connection, then each device.
-pub fn explain(r: &Resource) -> Vec<String> {
+pub fn explain(r: &ResourceStatus) -> Vec<String> {
     let name = &r.name;
     if r.volumes.is_empty() {
         return vec![format!("{name} has no devices. `drbdadm up {name}` makes those of drbd.conf.")];
@@ -43,7 +43,7 @@ pub fn explain(r: &Resource) -> Vec<String> {
 }
 
 /// Explains the devices whose initial sync was skipped.
-fn uncompared(r: &Resource) -> impl Iterator<Item = String> {
+fn uncompared(r: &ResourceStatus) -> impl Iterator<Item = String> {
     r.volumes.iter().filter(|v| v.is_uncompared).map(|v| {
         format!(
             "{}: Both disks were taken as equal without a comparison (new-current-uuid --clear-bitmap). Where they were not, the nodes read \
@@ -54,7 +54,7 @@ fn uncompared(r: &Resource) -> impl Iterator<Item = String> {
 }
 
 /// Explains a temporary allowance for two primaries.
-fn lent(r: &Resource) -> Option<String> {
+fn lent(r: &ResourceStatus) -> Option<String> {
     let (name, loan) = (&r.name, r.connection.as_ref()?.two_primaries_lent?);
     let since = time::iso(loan.since);
     Some(match loan.until {
@@ -73,9 +73,10 @@ fn lent(r: &Resource) -> Option<String> {
 }
 
 /// Disconnect reasons that do not show whether the peer is still running.
-const LOST: [&str; 4] = ["the connection ended", "in time", "Connection refused", "timed out"];
+const INCONCLUSIVE_REASONS: [&str; 4] =
+    ["the connection ended", "in time", "Connection refused", "timed out"];
 
-fn connection(r: &Resource) -> String {
+fn connection(r: &ResourceStatus) -> String {
     let name = &r.name;
     let Some(c) = &r.connection else {
         return format!("{name} has no connection: nobody asked for one. `drbdadm connect {name}` does.");
@@ -94,7 +95,11 @@ fn connection(r: &Resource) -> String {
              `drbdadm connect {name}` on the other one. What goes stays readable there: `plinth replica kept`."
         ),
         // A peer answered, or the cluster's files give a more specific reason.
-        state if state < Conn::Connected && !why.is_empty() && !LOST.iter().any(|words| says(words)) => {
+        state
+            if state < Conn::Connected
+                && !why.is_empty()
+                && !INCONCLUSIVE_REASONS.iter().any(|words| says(words)) =>
+        {
             format!(
                 "{name} waits for its peer at {}; this node listens at {}.{why} It is tried again.",
                 c.peer, c.local
@@ -109,7 +114,7 @@ fn connection(r: &Resource) -> String {
     }
 }
 
-fn device(r: &Resource, v: &Volume) -> Vec<String> {
+fn device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
     let mut said: Vec<String> = Vec::new();
     said.extend(suspended(r, v));
     said.extend(stalled(r, v));
@@ -148,7 +153,7 @@ fn device(r: &Resource, v: &Volume) -> Vec<String> {
     said.into_iter().map(|sentence| format!("{}: {sentence}", v.device)).collect()
 }
 
-fn suspended(r: &Resource, v: &Volume) -> Option<String> {
+fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let s = &v.state;
     let minor = v.minor;
     if s.suspended_fencing {
@@ -170,7 +175,7 @@ fn suspended(r: &Resource, v: &Volume) -> Option<String> {
             r.name
         ));
     }
-    let who = |one: &Suspension| {
+    let who = |one: &SuspensionStatus| {
         format!("{} at {}; it ends by itself at {}", one, time::iso(one.since), time::iso(one.until))
     };
     let who: Vec<String> = v.suspensions.iter().map(who).collect();
@@ -183,7 +188,7 @@ fn suspended(r: &Resource, v: &Volume) -> Option<String> {
     })
 }
 
-fn stalled(r: &Resource, v: &Volume) -> Option<String> {
+fn stalled(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let (seconds, disk, name) = (v.disk_stalled_seconds?, v.disk.as_ref()?, &r.name);
     let advice = if v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::UpToDate {
         format!(
@@ -197,13 +202,13 @@ fn stalled(r: &Resource, v: &Volume) -> Option<String> {
     Some(format!("The disk {disk} has not answered for {seconds} s. {advice}"))
 }
 
-fn peer_disk(r: &Resource, v: &Volume) -> Option<String> {
+fn peer_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     (v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::Diskless).then(|| {
         format!("The peer has no disk. Once its disk works, run `drbdadm attach {}` on the peer.", r.name)
     })
 }
 
-fn disk(r: &Resource, v: &Volume) -> Option<String> {
+fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let name = &r.name;
     let alone = v.state.connection < Conn::Connected;
     Some(match v.state.disk {
@@ -236,8 +241,8 @@ fn disk(r: &Resource, v: &Volume) -> Option<String> {
         }
         Disk::Consistent => {
             let peer = match v.peer_was {
-                PeerWas::Outdated => "the peer had older ones",
-                PeerWas::Away | PeerWas::There => "the peer may have newer ones",
+                LastPeerState::Outdated => "the peer had older ones",
+                LastPeerState::Away | LastPeerState::There => "the peer may have newer ones",
             };
             format!(
                 "Its data are whole, and {peer}: that is known once both have met. If the peer is off and will not come back, \
@@ -248,7 +253,7 @@ fn disk(r: &Resource, v: &Volume) -> Option<String> {
     })
 }
 
-fn sync(v: &Volume) -> Option<String> {
+fn sync(v: &VolumeStatus) -> Option<String> {
     let s = &v.state;
     let why: Vec<&str> = [
         (s.paused_by_user, "somebody on this node asked for it (`drbdadm resume-sync` ends that)"),
@@ -271,27 +276,27 @@ fn sync(v: &Volume) -> Option<String> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use replicator_engine::api::{Connection, Done, Loan, Pending};
-    use replicator_wire::State;
+    use replicator_engine::api::{ConnectionStatus, DualPrimaryStatus, PendingCounts, VolumeCounters};
+    use replicator_wire::ReplicaState;
 
     use super::*;
 
     /// `Primary/Secondary Connected UpToDate/UpToDate`
-    pub fn state(text: &str) -> State {
+    pub fn state(text: &str) -> ReplicaState {
         let words: Vec<&str> = text.split([' ', '/']).collect();
         let [role, peer, connection, disk, peer_disk] = words[..] else { panic!("{text}") };
-        State {
+        ReplicaState {
             role: Role::from_word(role).unwrap(),
             peer: Role::from_word(peer).unwrap(),
             connection: Conn::from_word(connection).unwrap(),
             disk: Disk::from_word(disk).unwrap(),
             peer_disk: Disk::from_word(peer_disk).unwrap(),
-            ..State::unpack(0).unwrap()
+            ..ReplicaState::unpack(0).unwrap()
         }
     }
 
-    pub fn resource(state: State) -> Resource {
-        let volume = Volume {
+    pub fn resource(state: ReplicaState) -> ResourceStatus {
+        let volume = VolumeStatus {
             number: 0,
             minor: 0,
             device: "/dev/drbd0".into(),
@@ -299,17 +304,17 @@ pub(crate) mod tests {
             size_bytes: 8 << 30,
             state,
             write_ordering: "flush".into(),
-            peer_was: PeerWas::There,
+            peer_was: LastPeerState::There,
             out_of_sync_bytes: Some(0),
-            done: Done::default(),
-            pending: Pending::default(),
+            done: VolumeCounters::default(),
+            pending: PendingCounts::default(),
             progress: None,
             asks_to_return: false,
             suspensions: Vec::new(),
             is_uncompared: false,
             disk_stalled_seconds: None,
         };
-        let connection = Connection {
+        let connection = ConnectionStatus {
             local: "10.0.0.1:7789".into(),
             peer: "10.0.0.2:7789".into(),
             protocol: "C".into(),
@@ -320,7 +325,12 @@ pub(crate) mod tests {
             epochs: 1,
             two_primaries_lent: None,
         };
-        Resource { name: "r0".into(), volumes: vec![volume], connection: Some(connection), has_fenced: false }
+        ResourceStatus {
+            name: "r0".into(),
+            volumes: vec![volume],
+            connection: Some(connection),
+            has_fenced: false,
+        }
     }
 
     #[test]
@@ -386,7 +396,7 @@ pub(crate) mod tests {
     fn who_has_requests_wait_is_named_with_the_end_of_it() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].state.suspended = true;
-        let one = |pid| Suspension {
+        let one = |pid| SuspensionStatus {
             command: "drbdadm suspend-io r0".into(),
             pid,
             caller: Some(("backup.sh".into(), 7)),
@@ -414,7 +424,7 @@ pub(crate) mod tests {
     fn what_somebody_left_behind_is_named_though_all_is_well() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].is_uncompared = true;
-        let loan = Loan { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };
+        let loan = DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };
         r0.connection.as_mut().unwrap().two_primaries_lent = Some(loan);
         let all = explain(&r0).join("\n");
         for said in [

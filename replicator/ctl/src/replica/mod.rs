@@ -3,7 +3,7 @@
 
 mod diff;
 mod explain;
-mod kept;
+mod snapshots;
 mod table;
 pub use explain::explain as explain_resource;
 #[cfg(test)]
@@ -12,27 +12,27 @@ pub(crate) use explain::tests;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use replicator_engine::api::{Resource, Wanted};
-use tool::{Stop, Terminal, arguments, output};
+use replicator_engine::api::{DiffRequest, ResourceStatus};
+use tool::{ExitError, Terminal, arguments, output};
 
-use crate::node::{self, Refused};
+use crate::daemon_client::{self, RequestFailure};
 
 /// The exit code if a device is degraded.
-const DEGRADED: i32 = 3;
+const EXIT_DEGRADED: i32 = 3;
 
 /// Shows replicated devices, and says why they are as they are.
 #[derive(Debug, Parser)]
 #[command(name = "plinth replica", version)]
-struct Arguments {
+struct ReplicaArguments {
     /// print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
-    command: Command,
+    command: ReplicaCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ReplicaCommand {
     /// devices, their states, and how far a resync is. Exit code 3: something is not as it should be
     Status {
         /// one resource; all where none is named
@@ -52,7 +52,7 @@ enum Command {
     Diff {
         /// a resource, or one of its volumes
         #[arg(value_name = "RESOURCE[/VOLUME]", value_parser = diff::wanted)]
-        wanted: Wanted,
+        wanted: DiffRequest,
         /// what the other node says with `--json`, to see who wrote what; `-` is standard input
         #[arg(long, value_name = "FILE")]
         with: Option<String>,
@@ -60,29 +60,29 @@ enum Command {
     /// data that this node gave up after a split brain, and keeps until somebody drops them
     Kept {
         #[command(subcommand)]
-        command: Option<kept::Command>,
+        command: Option<snapshots::SnapshotCommand>,
     },
 }
 
 /// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let arguments: Arguments = match arguments(args, t) {
+    let arguments: ReplicaArguments = match arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
     let json = arguments.json;
     let done = match arguments.command {
-        Command::Status { resource } => status(resource.as_deref(), json, t),
-        Command::Watch { resource } => watch(resource.as_deref(), json, t),
-        Command::Explain { resource } => explain(resource.as_deref(), json, t),
-        Command::Diff { wanted, with } => diff::run(&wanted, with.as_deref(), json, t),
-        Command::Kept { command } => kept::run(command.as_ref(), json, t),
+        ReplicaCommand::Status { resource } => status(resource.as_deref(), json, t),
+        ReplicaCommand::Watch { resource } => watch(resource.as_deref(), json, t),
+        ReplicaCommand::Explain { resource } => explain(resource.as_deref(), json, t),
+        ReplicaCommand::Diff { wanted, with } => diff::run(&wanted, with.as_deref(), json, t),
+        ReplicaCommand::Kept { command } => snapshots::run(command.as_ref(), json, t),
     };
     t.end("plinth replica", done)
 }
 
-fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<Resource>, Stop> {
-    let mut all = node::view(t).map_err(|e| Refused::from(e).stop)?;
+fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, ExitError> {
+    let mut all = daemon_client::view(t).map_err(|e| RequestFailure::from(e).stop)?;
     if let Some(name) = name {
         let names: Vec<String> = all.iter().map(|resource| resource.name.clone()).collect();
         all.retain(|resource| resource.name == name);
@@ -95,11 +95,11 @@ fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<Resource>, Stop> {
     Ok(all)
 }
 
-fn code(all: &[Resource]) -> i32 {
-    if all.iter().all(Resource::is_well) { 0 } else { DEGRADED }
+fn code(all: &[ResourceStatus]) -> i32 {
+    if all.iter().all(ResourceStatus::is_well) { 0 } else { EXIT_DEGRADED }
 }
 
-fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let all = find(name, t)?;
     if json {
         t.json(&all)?;
@@ -109,9 +109,9 @@ fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, S
     Ok(code(&all))
 }
 
-fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     loop {
-        let next = node::news(t).map_err(|e| Refused::from(e).stop)?.next;
+        let next = daemon_client::news(t).map_err(|e| RequestFailure::from(e).stop)?.next;
         let all = find(name, t)?;
         if json {
             // One line per update, for programs.
@@ -127,14 +127,16 @@ fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, St
         if output::is_unread() {
             return Ok(code(&all));
         }
-        node::news_since(t, next, Some(Duration::from_secs(1))).map_err(|e| Refused::from(e).stop)?;
+        daemon_client::news_since(t, next, Some(Duration::from_secs(1)))
+            .map_err(|e| RequestFailure::from(e).stop)?;
     }
 }
 
-fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let all = find(name, t)?;
-    let kept = kept::all(t)?;
-    let about = |r: &Resource| explain::explain(r).into_iter().chain(kept::explain(&kept, &r.name));
+    let kept = snapshots::all(t)?;
+    let about =
+        |r: &ResourceStatus| explain::explain(r).into_iter().chain(snapshots::explain(&kept, &r.name));
     let said: Vec<String> = all.iter().flat_map(about).collect();
     if json {
         t.json(&said)?;

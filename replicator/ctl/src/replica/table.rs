@@ -2,15 +2,15 @@
 
 use std::fmt::Write;
 
-use replicator_engine::api::{Progress, Resource, Volume};
+use replicator_engine::api::{ResourceStatus, SyncProgress, VolumeStatus};
 use replicator_wire::ConnectionState as Conn;
 use tool::{Table, size, time};
 
 /// The width of a progress bar.
-const BAR: usize = 24;
+const PROGRESS_BAR_WIDTH: usize = 24;
 
 /// Formats the table and the progress lines.
-pub(super) fn table(all: &[Resource]) -> String {
+pub(super) fn table(all: &[ResourceStatus]) -> String {
     if all.is_empty() {
         return "no replicated devices\n".to_owned();
     }
@@ -52,7 +52,7 @@ pub(super) fn table(all: &[Resource]) -> String {
 }
 
 /// Describes why I/O is suspended.
-fn waiting(r: &Resource, v: &Volume) -> String {
+fn waiting(r: &ResourceStatus, v: &VolumeStatus) -> String {
     let mut out = String::new();
     if v.state.suspended_fencing || v.state.suspended_no_data {
         let _ = writeln!(out, "{}: requests wait: `plinth replica explain {}`", v.device, r.name);
@@ -67,14 +67,14 @@ fn waiting(r: &Resource, v: &Volume) -> String {
     out
 }
 
-fn line(v: &Volume, progress: &Progress) -> String {
+fn line(v: &VolumeStatus, progress: &SyncProgress) -> String {
     let what = match v.state.connection {
         Conn::VerifyS | Conn::VerifyT => "verify",
         Conn::SyncSource => "copies to the peer",
         Conn::SyncTarget => "copies from the peer",
         _ => "paused",
     };
-    let filled = ((progress.ratio() * BAR as f64) as usize).min(BAR);
+    let filled = ((progress.ratio() * PROGRESS_BAR_WIDTH as f64) as usize).min(PROGRESS_BAR_WIDTH);
     let left = match progress.seconds_left() {
         Some(seconds) => format!("{} left", duration(seconds as u64)),
         None => "does not move".to_owned(),
@@ -82,7 +82,7 @@ fn line(v: &Volume, progress: &Progress) -> String {
     format!(
         "{what} [{}{}] {:.1}%, {} of {}, {}/s, {left}",
         "#".repeat(filled),
-        "-".repeat(BAR - filled),
+        "-".repeat(PROGRESS_BAR_WIDTH - filled),
         (progress.ratio() * 100.0).min(99.9),
         size::text(progress.total_bytes.saturating_sub(progress.left_bytes)),
         size::text(progress.total_bytes),
@@ -107,7 +107,7 @@ mod tests {
     fn a_resync_has_a_bar() {
         let mut r0 = resource(state("Primary/Secondary SyncSource UpToDate/Inconsistent"));
         r0.volumes[0].out_of_sync_bytes = Some(3 << 30);
-        r0.volumes[0].progress = Some(Progress {
+        r0.volumes[0].progress = Some(SyncProgress {
             total_bytes: 4 << 30,
             left_bytes: 3 << 30,
             seconds: 10.0,

@@ -2,21 +2,21 @@
 
 use std::fmt::{self, Write as _};
 
-use replicator_conf::options::{Kind, Spec, Unit};
-use replicator_conf::{Address, Family, MetaDisk, quoted};
+use replicator_conf::options::{OptionKind, OptionSpec, OptionUnit};
+use replicator_conf::{HostAddress, MetaDisk, TransportFamily, quoted};
 
-use crate::kept::{Kept, KeptConnection, KeptVolume};
+use crate::persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 
 /// The message for an unknown resource name.
 pub const RESOURCE_UNKNOWN: &str = "No such resource";
 
 #[derive(Default)]
-struct Text {
+struct ShowPrinter {
     text: String,
     indent: usize,
 }
 
-impl Text {
+impl ShowPrinter {
     fn line(&mut self, line: fmt::Arguments<'_>) {
         let _ = writeln!(self.text, "{:width$}{line}", "", width = self.indent);
     }
@@ -29,15 +29,19 @@ impl Text {
         self.line(format_args!("}}"));
     }
 
-    fn settings(&mut self, settings: &[(&'static Spec, String)]) {
+    fn settings(&mut self, settings: &[(&'static OptionSpec, String)]) {
         for (spec, value) in settings {
             let (value, unit) = match spec.kind {
-                Kind::Text(_) => (in_quotes(value), ""),
-                Kind::Number { unit: Unit::Sectors, .. } => (format!("{value}s"), "bytes"),
-                Kind::Number { unit: Unit::KibPerSecond, .. } => (format!("{value}k"), "bytes/second"),
-                Kind::Number { unit: Unit::One("tenths of a second"), .. } => (value.clone(), "1/10 seconds"),
-                Kind::Number { unit: Unit::One(name), .. } => (value.clone(), name),
-                Kind::Volume if value.is_empty() => ("-1".to_owned(), ""),
+                OptionKind::Text(_) => (in_quotes(value), ""),
+                OptionKind::Number { unit: OptionUnit::Sectors, .. } => (format!("{value}s"), "bytes"),
+                OptionKind::Number { unit: OptionUnit::KibPerSecond, .. } => {
+                    (format!("{value}k"), "bytes/second")
+                }
+                OptionKind::Number { unit: OptionUnit::One("tenths of a second"), .. } => {
+                    (value.clone(), "1/10 seconds")
+                }
+                OptionKind::Number { unit: OptionUnit::One(name), .. } => (value.clone(), name),
+                OptionKind::Volume if value.is_empty() => ("-1".to_owned(), ""),
                 _ => (value.clone(), ""),
             };
             let remark = if unit.is_empty() { String::new() } else { format!(" # {unit}") };
@@ -45,7 +49,7 @@ impl Text {
         }
     }
 
-    fn volume(&mut self, volume: &KeptVolume<'_>, defaults: bool) {
+    fn volume(&mut self, volume: &PersistedVolume<'_>, defaults: bool) {
         self.line(format_args!("device\t\t\tminor {};", volume.minor));
         let Some((disk, meta, options)) = volume.disk else { return };
         self.line(format_args!("disk\t\t\t{};", in_quotes(disk)));
@@ -67,18 +71,18 @@ fn in_quotes(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-fn end(address: &Address) -> String {
-    let Address { family, ip, port } = address;
+fn end(address: &HostAddress) -> String {
+    let HostAddress { family, ip, port } = address;
     match family {
-        Family::Ipv6 => format!("ipv6 [{ip}]:{port}"),
+        TransportFamily::Ipv6 => format!("ipv6 [{ip}]:{port}"),
         _ => format!("{} {ip}:{port}", family.name()),
     }
 }
 
 /// Prints one resource or all. `defaults` includes options that have their default values. Returns `None` if the resource does
 /// not exist.
-pub fn configuration(kept: &Kept, name: Option<&str>, defaults: bool) -> Option<String> {
-    let mut out = Text::default();
+pub fn configuration(kept: &PersistedConfig, name: Option<&str>, defaults: bool) -> Option<String> {
+    let mut out = ShowPrinter::default();
     let mut found = name.is_none();
     for (resource, options) in
         kept.resources().filter(|(resource, _)| name.is_none_or(|name| name == *resource))
@@ -88,7 +92,7 @@ pub fn configuration(kept: &Kept, name: Option<&str>, defaults: bool) -> Option<
         let set = if defaults { options.settings() } else { options.beside(&Default::default()) };
         out.block(format_args!("resource {}", quoted(resource)), |out| {
             out.block(format_args!("options"), |out| out.settings(&set));
-            if let Some(KeptConnection { peer, options, .. }) = connection {
+            if let Some(PersistedConnection { peer, options, .. }) = connection {
                 let mut options = options.clone();
                 options.allow_two_primaries |= kept.loans.contains_key(resource);
                 let set = if defaults { options.settings() } else { options.beside(&Default::default()) };

@@ -1,18 +1,18 @@
 //! `drbdsetup events2`: the current state, and the differences between two states.
 
-use crate::api::{Connection, Event, Resource, Volume};
+use crate::api::{ConnectionStatus, EventLine, ResourceStatus, VolumeStatus};
 
 use super::{connection, is_suspended, replication, resync_suspended, suspended};
 
 /// The subject of an event: its kind, identifying keys, properties and counters.
-struct Object {
+struct EventSubject {
     kind: &'static str,
     name: String,
     facts: Vec<(&'static str, String)>,
     statistics: String,
 }
 
-impl Object {
+impl EventSubject {
     fn line(&self, verb: &str, facts: &[&(&'static str, String)]) -> String {
         let facts: String = facts.iter().map(|(key, value)| format!(" {key}:{value}")).collect();
         format!("{verb} {} {}{facts}", self.kind, self.name)
@@ -20,10 +20,10 @@ impl Object {
 }
 
 /// A resource's objects, in the order in which they are reported.
-fn objects(r: &Resource) -> Vec<Object> {
+fn objects(r: &ResourceStatus) -> Vec<EventSubject> {
     let waits = r.volumes.iter().find(|v| is_suspended(&v.state));
     let why = waits.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
-    let mut all = vec![Object {
+    let mut all = vec![EventSubject {
         kind: "resource",
         name: format!("name:{}", r.name),
         facts: vec![("role", r.role().to_string()), ("suspended", why)],
@@ -31,7 +31,7 @@ fn objects(r: &Resource) -> Vec<Object> {
     }];
     let peer = format!("name:{} peer-node-id:0 conn-name:peer", r.name);
     if let Some(line) = &r.connection {
-        all.push(Object {
+        all.push(EventSubject {
             kind: "connection",
             name: peer.clone(),
             facts: vec![
@@ -41,14 +41,14 @@ fn objects(r: &Resource) -> Vec<Object> {
             statistics: connection_statistics(line),
         });
     }
-    all.extend(r.volumes.iter().map(|v| Object {
+    all.extend(r.volumes.iter().map(|v| EventSubject {
         kind: "device",
         name: format!("name:{} volume:{} minor:{}", r.name, v.number, v.minor),
         facts: vec![("disk", v.state.disk.to_string())],
         statistics: device_statistics(v),
     }));
     if r.connection.is_some() {
-        all.extend(r.volumes.iter().map(|v| Object {
+        all.extend(r.volumes.iter().map(|v| EventSubject {
             kind: "peer-device",
             name: format!("{peer} volume:{}", v.number),
             facts: vec![
@@ -62,18 +62,18 @@ fn objects(r: &Resource) -> Vec<Object> {
     all
 }
 
-fn event(resource: &str, at_us: u64, text: String, statistics: String) -> Event {
-    Event { at_us, resource: resource.to_owned(), text, statistics }
+fn event(resource: &str, at_us: u64, text: String, statistics: String) -> EventLine {
+    EventLine { at_us, resource: resource.to_owned(), text, statistics }
 }
 
 /// The `exists` events for a resource's current state.
-pub fn exists(resource: &Resource, at_us: u64) -> Vec<Event> {
+pub fn exists(resource: &ResourceStatus, at_us: u64) -> Vec<EventLine> {
     told(resource, at_us, "exists")
 }
 
-fn told(resource: &Resource, at_us: u64, verb: &str) -> Vec<Event> {
+fn told(resource: &ResourceStatus, at_us: u64, verb: &str) -> Vec<EventLine> {
     let all = objects(resource).into_iter();
-    let line = |o: Object| {
+    let line = |o: EventSubject| {
         let facts: Vec<_> = o.facts.iter().collect();
         event(&resource.name, at_us, o.line(verb, &facts), o.statistics.clone())
     };
@@ -81,11 +81,12 @@ fn told(resource: &Resource, at_us: u64, verb: &str) -> Vec<Event> {
 }
 
 /// The events for a resource that was created, destroyed or changed.
-pub fn changes(old: Option<&Resource>, new: Option<&Resource>, at_us: u64) -> Vec<Event> {
+pub fn changes(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>, at_us: u64) -> Vec<EventLine> {
     let Some(name) = old.or(new).map(|r| r.name.as_str()) else { return Vec::new() };
     let (old, new) = (old.map(objects).unwrap_or_default(), new.map(objects).unwrap_or_default());
-    let is_in =
-        |all: &[Object], o: &Object| all.iter().any(|other| (other.kind, &other.name) == (o.kind, &o.name));
+    let is_in = |all: &[EventSubject], o: &EventSubject| {
+        all.iter().any(|other| (other.kind, &other.name) == (o.kind, &o.name))
+    };
     let mut events = Vec::new();
     // Destroy dependent objects first.
     for kind in ["peer-device", "connection", "device", "resource"] {
@@ -111,7 +112,7 @@ fn helper(verb: &str, resource: &str, v: (u16, u32), name: &str) -> String {
 }
 
 /// The event for calling a handler on a volume, which is given by its number and minor.
-pub(crate) fn call(resource: &str, volume: (u16, u32), name: &str, at_us: u64) -> Event {
+pub(crate) fn call(resource: &str, volume: (u16, u32), name: &str, at_us: u64) -> EventLine {
     event(resource, at_us, helper("call", resource, volume, name), String::new())
 }
 
@@ -122,22 +123,22 @@ pub(crate) fn response(
     name: &str,
     code: Option<i32>,
     at_us: u64,
-) -> Event {
+) -> EventLine {
     let text = format!("{} status:{}", helper("response", resource, volume, name), code.unwrap_or(1));
     event(resource, at_us, text, String::new())
 }
 
 // Counters, each with a leading space.
 
-pub(super) fn resource_statistics(r: &Resource) -> String {
+pub(super) fn resource_statistics(r: &ResourceStatus) -> String {
     format!(" write-ordering:{}", r.volumes.first().map_or("none", |v| v.write_ordering.as_str()))
 }
 
-pub(super) fn connection_statistics(connection: &Connection) -> String {
+pub(super) fn connection_statistics(connection: &ConnectionStatus) -> String {
     format!(" congested:{}", if connection.congested { "yes" } else { "no" })
 }
 
-pub(super) fn device_statistics(v: &Volume) -> String {
+pub(super) fn device_statistics(v: &VolumeStatus) -> String {
     let (done, pending) = (&v.done, &v.pending);
     format!(
         " size:{} read:{} written:{} al-writes:{} bm-writes:{} upper-pending:{} lower-pending:{} al-suspended:no blocked:{}",
@@ -152,7 +153,7 @@ pub(super) fn device_statistics(v: &Volume) -> String {
     )
 }
 
-pub(super) fn peer_device_statistics(v: &Volume) -> String {
+pub(super) fn peer_device_statistics(v: &VolumeStatus) -> String {
     format!(
         " received:{} sent:{} out-of-sync:{} pending:{} unacked:{}",
         v.done.received_bytes / 1024,

@@ -1,16 +1,16 @@
 //! `drbdsetup get-gi` and `show-gi`: the generation identifiers, in the format that `drbdmeta` uses for a detached disk.
 
-use replicator_ondisk::{Flags, Superblock};
-use replicator_wire::{ConnectionState, DiskState, Role, State, Uuids};
+use replicator_ondisk::{Superblock, SuperblockFlags};
+use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role, Uuids};
 
-fn superblock(uuids: &Uuids, state: &State) -> Superblock {
+fn superblock(uuids: &Uuids, state: &ReplicaState) -> Superblock {
     let peer_is_old = (DiskState::Inconsistent..=DiskState::Outdated).contains(&state.peer_disk);
-    let flags = Flags(0)
-        .with(Flags::CONSISTENT, state.disk > DiskState::Inconsistent)
-        .with(Flags::WAS_UP_TO_DATE, state.disk > DiskState::Outdated)
-        .with(Flags::PRIMARY, state.role == Role::Primary)
-        .with(Flags::CONNECTED, state.connection >= ConnectionState::Connected)
-        .with(Flags::PEER_OUTDATED, peer_is_old);
+    let flags = SuperblockFlags(0)
+        .with(SuperblockFlags::CONSISTENT, state.disk > DiskState::Inconsistent)
+        .with(SuperblockFlags::WAS_UP_TO_DATE, state.disk > DiskState::Outdated)
+        .with(SuperblockFlags::PRIMARY, state.role == Role::Primary)
+        .with(SuperblockFlags::CONNECTED, state.connection >= ConnectionState::Connected)
+        .with(SuperblockFlags::PEER_OUTDATED, peer_is_old);
     Superblock {
         current: uuids.current.0,
         bitmap: uuids.bitmap.0,
@@ -21,11 +21,11 @@ fn superblock(uuids: &Uuids, state: &State) -> Superblock {
 }
 
 /// Formats the generation identifiers on one line.
-pub fn generations(uuids: &Uuids, state: &State) -> String {
+pub fn generations(uuids: &Uuids, state: &ReplicaState) -> String {
     format!("{}\n", superblock(uuids, state).generation())
 }
 
 /// Formats the generation identifiers with explanations.
-pub fn generations_explained(uuids: &Uuids, state: &State) -> String {
+pub fn generations_explained(uuids: &Uuids, state: &ReplicaState) -> String {
     superblock(uuids, state).explained().to_string()
 }

@@ -16,15 +16,15 @@ mod proc;
 mod shell;
 mod status;
 
-use replicator_wire::{ConnectionState as Conn, State};
+use replicator_wire::{ConnectionState as Conn, ReplicaState};
 
 pub use configuration::{RESOURCE_UNKNOWN, configuration};
 pub(crate) use events::{call, response};
 pub use events::{changes, exists};
 pub use generations::{generations, generations_explained};
-pub use proc::{VERSION, proc};
+pub use proc::{VERSION_LINE, proc};
 pub use shell::{shell, shell_unconfigured};
-pub use status::{Style, status};
+pub use status::{StatusStyle, status};
 
 /// Formats a time like `2009-02-14 00:31:30`, in the local time zone.
 pub(crate) fn moment(unix: u64) -> String {
@@ -32,7 +32,7 @@ pub(crate) fn moment(unix: u64) -> String {
     format!("{}-{:02}-{:02} {:02}:{:02}:{:02}", t.year, t.month, t.day, t.hour, t.minute, t.second)
 }
 
-pub(crate) fn is_suspended(state: &State) -> bool {
+pub(crate) fn is_suspended(state: &ReplicaState) -> bool {
     state.suspended || state.suspended_no_data || state.suspended_fencing
 }
 
@@ -43,7 +43,7 @@ fn reasons(all: [(bool, &str); 3]) -> String {
 }
 
 /// Why I/O is suspended.
-fn suspended(state: &State) -> String {
+fn suspended(state: &ReplicaState) -> String {
     reasons([
         (state.suspended, "user"),
         (state.suspended_no_data, "no-data"),
@@ -52,7 +52,7 @@ fn suspended(state: &State) -> String {
 }
 
 /// Why a resync is paused.
-fn resync_suspended(state: &State) -> String {
+fn resync_suspended(state: &ReplicaState) -> String {
     reasons([
         (state.paused_by_user, "user"),
         (state.paused_by_peer, "peer"),

@@ -8,26 +8,26 @@ use std::fmt::Write as _;
 use replicator_wire::ConnectionState as Conn;
 
 use super::is_suspended;
-use crate::api::{Progress, Resource, Volume};
+use crate::api::{ResourceStatus, SyncProgress, VolumeStatus};
 
 /// The first line, which programs use to detect the version.
-pub const VERSION: &str = "version: 8.4.11 (api:1/proto:86-101)\n";
+pub const VERSION_LINE: &str = "version: 8.4.11 (api:1/proto:86-101)\n";
 /// The width of a progress bar.
-const BAR: usize = 20;
+const PROGRESS_BAR_WIDTH: usize = 20;
 /// Larger resyncs are reported in MiB.
 const LARGE_BYTES: u64 = 4 << 30;
 
 /// Prints all devices, sorted by minor number.
-pub fn proc(resources: &[Resource]) -> String {
-    let mut volumes: Vec<(&Resource, &Volume)> =
+pub fn proc(resources: &[ResourceStatus]) -> String {
+    let mut volumes: Vec<(&ResourceStatus, &VolumeStatus)> =
         resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).collect();
     volumes.sort_by_key(|(_, v)| v.minor);
-    let mut out = VERSION.to_owned();
+    let mut out = VERSION_LINE.to_owned();
     volumes.into_iter().for_each(|(resource, v)| device(&mut out, resource, v));
     out
 }
 
-fn device(out: &mut String, resource: &Resource, v: &Volume) {
+fn device(out: &mut String, resource: &ResourceStatus, v: &VolumeStatus) {
     let state = &v.state;
     let letter = |yes: bool, letter: char| if yes { letter } else { '-' };
     let protocol = match &resource.connection {
@@ -74,17 +74,17 @@ fn device(out: &mut String, resource: &Resource, v: &Volume) {
     }
 }
 
-fn bar(out: &mut String, progress: &Progress, state: Conn) {
+fn bar(out: &mut String, progress: &SyncProgress, state: Conn) {
     // Per mille, capped at 999 so that an almost finished resync does not look complete.
     let done = ((progress.ratio() * 1000.0) as usize).min(999);
-    let filled = done * BAR / 1000;
+    let filled = done * PROGRESS_BAR_WIDTH / 1000;
     let verifies = matches!(state, Conn::VerifyS | Conn::VerifyT);
     let (shift, unit) = if progress.total_bytes > LARGE_BYTES { (20, 'M') } else { (10, 'K') };
     let _ = writeln!(
         out,
         "\t[{}>{}] {}:{:3}.{}% ({}/{}){unit}",
         "=".repeat(filled.saturating_sub(1)),
-        ".".repeat(BAR - filled),
+        ".".repeat(PROGRESS_BAR_WIDTH - filled),
         if verifies { "verified" } else { "sync'ed" },
         done / 10,
         done % 10,

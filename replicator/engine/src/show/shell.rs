@@ -4,10 +4,10 @@
 use std::fmt::Write as _;
 
 use super::is_suspended;
-use crate::api::Volume;
+use crate::api::VolumeStatus;
 
 /// Prints a volume of the resource `name`.
-pub fn shell(name: &str, v: &Volume) -> String {
+pub fn shell(name: &str, v: &VolumeStatus) -> String {
     let flag = |yes: bool| if yes { "1" } else { "" };
     let state = &v.state;
     let mut out = format!("_minor={}\n_res_name={}\n_volume={}\n", v.minor, quoted(name), v.number);

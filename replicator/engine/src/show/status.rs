@@ -2,14 +2,14 @@
 
 use std::fmt::Write as _;
 
-use replicator_wire::{ConnectionState as Conn, State};
+use replicator_wire::{ConnectionState as Conn, ReplicaState};
 
 use super::{connection, events, is_suspended, moment, replication, resync_suspended, suspended};
-use crate::api::{Resource, Volume};
+use crate::api::{ResourceStatus, VolumeStatus};
 
 /// The level of detail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Style {
+pub struct StatusStyle {
     /// Also print fields that have their usual values.
     pub verbose: bool,
     /// Print the counters.
@@ -17,8 +17,8 @@ pub struct Style {
 }
 
 /// Prints a resource's paragraph, followed by an empty line.
-pub fn status(resource: &Resource, style: Style) -> String {
-    let Style { verbose, statistics } = style;
+pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
+    let StatusStyle { verbose, statistics } = style;
     let mut out = format!("{} role:{}", resource.name, resource.role());
     let waits = resource.volumes.iter().find(|v| is_suspended(&v.state)).or(resource.volumes.first());
     let why = waits.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
@@ -31,7 +31,7 @@ pub fn status(resource: &Resource, style: Style) -> String {
     out.push('\n');
     // A single volume needs no number, unless its number is not 0.
     let is_named = verbose || !matches!(resource.volumes.as_slice(), [only] if only.number == 0);
-    let name = |v: &Volume| if is_named { format!("volume:{} ", v.number) } else { String::new() };
+    let name = |v: &VolumeStatus| if is_named { format!("volume:{} ", v.number) } else { String::new() };
     for v in &resource.volumes {
         let minor = if verbose { format!("minor:{} ", v.minor) } else { String::new() };
         let _ = write!(out, "  {}{minor}disk:{}", name(v), v.state.disk);
@@ -56,8 +56,13 @@ pub fn status(resource: &Resource, style: Style) -> String {
     out
 }
 
-fn peer(out: &mut String, resource: &Resource, style: Style, name: &dyn Fn(&Volume) -> String) {
-    let Style { verbose, statistics } = style;
+fn peer(
+    out: &mut String,
+    resource: &ResourceStatus,
+    style: StatusStyle,
+    name: &dyn Fn(&VolumeStatus) -> String,
+) {
+    let StatusStyle { verbose, statistics } = style;
     let state = resource.connection_state();
     let is_connected = state >= Conn::Connected;
     out.push_str("  peer");
@@ -72,7 +77,7 @@ fn peer(out: &mut String, resource: &Resource, style: Style, name: &dyn Fn(&Volu
     }
     out.push('\n');
     for v in resource.volumes.iter().filter(|_| verbose || is_connected) {
-        let State { connection, peer_disk, .. } = v.state;
+        let ReplicaState { connection, peer_disk, .. } = v.state;
         let _ = write!(out, "    {}replication:{} peer-disk:{peer_disk}", name(v), replication(connection));
         if let Some(progress) = v.progress {
             // Never show 100% before the end.

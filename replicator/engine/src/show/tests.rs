@@ -1,17 +1,20 @@
 //! Compares the output with what stock DRBD 8.4.11 printed for the same states.
 
 use replicator_conf::options::{AfterSb0Pri, DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{Changes, Request};
-use replicator_conf::{Address, Family, MetaDisk};
-use replicator_peer::state::NOTHING;
+use replicator_conf::request::{OptionChanges, ReplicatorRequest};
+use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_peer::state_rules::UNCONFIGURED_STATE;
 use replicator_wire::{DiskState, Role};
 
 use super::*;
-use crate::Kept;
-use crate::api::{Connection, Done, PeerWas, Pending, Progress, Resource, Volume};
+use crate::PersistedConfig;
+use crate::api::{
+    ConnectionStatus, LastPeerState, PendingCounts, ResourceStatus, SyncProgress, VolumeCounters,
+    VolumeStatus,
+};
 
-fn volume(number: u16, state: State) -> Volume {
-    Volume {
+fn volume(number: u16, state: ReplicaState) -> VolumeStatus {
+    VolumeStatus {
         number,
         minor: number.into(),
         device: format!("/dev/drbd{number}"),
@@ -19,10 +22,10 @@ fn volume(number: u16, state: State) -> Volume {
         size_bytes: 16_344 << 10,
         state,
         write_ordering: "flush".into(),
-        peer_was: PeerWas::There,
+        peer_was: LastPeerState::There,
         out_of_sync_bytes: Some(0),
-        done: Done::default(),
-        pending: Pending::default(),
+        done: VolumeCounters::default(),
+        pending: PendingCounts::default(),
         progress: None,
         suspensions: Vec::new(),
         is_uncompared: false,
@@ -31,8 +34,8 @@ fn volume(number: u16, state: State) -> Volume {
     }
 }
 
-fn resource(volumes: Vec<Volume>, state: Option<Conn>) -> Resource {
-    let connection = state.map(|state| Connection {
+fn resource(volumes: Vec<VolumeStatus>, state: Option<Conn>) -> ResourceStatus {
+    let connection = state.map(|state| ConnectionStatus {
         local: "10.9.0.1:7789".into(),
         peer: "10.9.0.2:7789".into(),
         protocol: "C".into(),
@@ -43,19 +46,19 @@ fn resource(volumes: Vec<Volume>, state: Option<Conn>) -> Resource {
         epochs: 1,
         two_primaries_lent: None,
     });
-    Resource { name: "r0".into(), volumes, connection, has_fenced: false }
+    ResourceStatus { name: "r0".into(), volumes, connection, has_fenced: false }
 }
 
-fn state(role: Role, peer: Role, connection: Conn, disk: DiskState, peer_disk: DiskState) -> State {
-    State { role, peer, connection, disk, peer_disk, ..NOTHING }
+fn state(role: Role, peer: Role, connection: Conn, disk: DiskState, peer_disk: DiskState) -> ReplicaState {
+    ReplicaState { role, peer, connection, disk, peer_disk, ..UNCONFIGURED_STATE }
 }
 
-fn syncing() -> Resource {
+fn syncing() -> ResourceStatus {
     let state =
         state(Role::Primary, Role::Secondary, Conn::SyncSource, DiskState::UpToDate, DiskState::Inconsistent);
     let mut volume = volume(0, state);
     volume.out_of_sync_bytes = Some(16_344 << 10);
-    volume.progress = Some(Progress {
+    volume.progress = Some(SyncProgress {
         total_bytes: 16_344 << 10,
         left_bytes: 12_258 << 10,
         seconds: 4.0,
@@ -73,7 +76,7 @@ fn status_of_a_pair() {
     let connected = state(Role::Primary, Role::Secondary, Conn::Connected, whole, whole);
     let r0 = resource(vec![volume(0, connected)], Some(Conn::Connected));
     let said = "r0 role:Primary\n  disk:UpToDate\n  peer role:Secondary\n    replication:Established peer-disk:UpToDate\n\n";
-    assert_eq!(status(&r0, Style::default()), said);
+    assert_eq!(status(&r0, StatusStyle::default()), said);
     let verbose = "r0 role:Primary suspended:no
     write-ordering:flush
   volume:0 minor:0 disk:UpToDate
@@ -83,15 +86,15 @@ fn status_of_a_pair() {
         received:0 sent:0 out-of-sync:0 pending:0 unacked:0
 
 ";
-    assert_eq!(status(&r0, Style { verbose: true, statistics: true }), verbose);
+    assert_eq!(status(&r0, StatusStyle { verbose: true, statistics: true }), verbose);
     let away = state(Role::Secondary, Role::Unknown, Conn::WFConnection, whole, DiskState::DUnknown);
     let r2 = resource(vec![volume(0, away), volume(1, away)], Some(Conn::WFConnection));
     let said = "r0 role:Secondary\n  volume:0 disk:UpToDate\n  volume:1 disk:UpToDate\n  peer connection:Connecting\n\n";
-    assert_eq!(status(&r2, Style::default()), said);
-    let alone = State { connection: Conn::StandAlone, role: Role::Primary, ..away };
+    assert_eq!(status(&r2, StatusStyle::default()), said);
+    let alone = ReplicaState { connection: Conn::StandAlone, role: Role::Primary, ..away };
     let r0 = resource(vec![volume(0, alone)], None);
-    assert_eq!(status(&r0, Style::default()), "r0 role:Primary\n  disk:UpToDate\n\n");
-    let said = status(&syncing(), Style::default());
+    assert_eq!(status(&r0, StatusStyle::default()), "r0 role:Primary\n  disk:UpToDate\n\n");
+    let said = status(&syncing(), StatusStyle::default());
     assert!(said.ends_with("    replication:SyncSource peer-disk:Inconsistent done:25.00\n\n"), "{said}");
 }
 
@@ -107,7 +110,8 @@ fn proc_of_a_resync_and_of_nobody() {
     let mut verify = syncing();
     verify.volumes[0].state.connection = Conn::VerifyS;
     assert!(proc(&[verify]).contains("] verified: 25.0% ("));
-    let mut alone = resource(vec![volume(0, State { connection: Conn::StandAlone, ..NOTHING })], None);
+    let mut alone =
+        resource(vec![volume(0, ReplicaState { connection: Conn::StandAlone, ..UNCONFIGURED_STATE })], None);
     alone.volumes[0].minor = 12;
     let said = "12: cs:StandAlone ro:Secondary/Unknown ds:Diskless/DUnknown   r-----\n";
     assert!(proc(&[syncing(), alone]).contains(said));
@@ -141,18 +145,18 @@ fn words_for_a_shell() {
     assert_eq!(String::from_utf8_lossy(&said.stdout), lines);
 }
 
-fn texts(old: Option<&Resource>, new: Option<&Resource>) -> Vec<String> {
+fn texts(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>) -> Vec<String> {
     changes(old, new, 0).into_iter().map(|event| event.text).collect()
 }
 
 #[test]
 fn events_of_a_life() {
     let one = |state| vec![volume(0, state)];
-    let (made, diskless) = (resource(Vec::new(), None), resource(one(NOTHING), None));
+    let (made, diskless) = (resource(Vec::new(), None), resource(one(UNCONFIGURED_STATE), None));
     assert_eq!(texts(None, Some(&made)), ["create resource name:r0 role:Secondary suspended:no"]);
     assert_eq!(texts(Some(&made), Some(&diskless)), ["create device name:r0 volume:0 minor:0 disk:Diskless"]);
-    let attached = State { disk: DiskState::Inconsistent, ..NOTHING };
-    let waits = State { connection: Conn::WFConnection, ..attached };
+    let attached = ReplicaState { disk: DiskState::Inconsistent, ..UNCONFIGURED_STATE };
+    let waits = ReplicaState { connection: Conn::WFConnection, ..attached };
     let (attached, waits) = (resource(one(attached), None), resource(one(waits), Some(Conn::WFConnection)));
     assert_eq!(
         texts(Some(&attached), Some(&waits)),
@@ -188,14 +192,14 @@ fn events_of_a_life() {
     );
 }
 
-fn address(host: u8) -> Address {
-    Address { family: Family::Ipv4, ip: format!("192.0.2.{host}"), port: 11_000 }
+fn address(host: u8) -> HostAddress {
+    HostAddress { family: TransportFamily::Ipv4, ip: format!("192.0.2.{host}"), port: 11_000 }
 }
 
 /// Uses the configuration from one of Ganeti's tests, and checks the output that Ganeti parses.
 #[test]
 fn what_was_configured() {
-    let mut kept = Kept::default();
+    let mut kept = PersistedConfig::default();
     let options = NetOptions {
         cram_hmac_alg: "md5".into(),
         shared_secret: "shared_\"secret".into(),
@@ -205,12 +209,13 @@ fn what_was_configured() {
     let meta_disk = MetaDisk::Indexed("/dev/xenvg/test.meta".into(), 0);
     let disk = DiskOptions { size_sectors: 2_097_152, ..DiskOptions::default() };
     let resource = || "resource0".to_owned();
-    let changes = Changes { set_defaults: false, settings: vec![("resync-rate".into(), "61440".into())] };
+    let changes =
+        OptionChanges { set_defaults: false, settings: vec![("resync-rate".into(), "61440".into())] };
     for request in [
-        Request::NewResource { resource: resource(), options: ResourceOptions::default() },
-        Request::NewMinor { resource: resource(), minor: 0, volume: 0 },
-        Request::Attach { minor: 0, disk: "/dev/xenvg/test.data".into(), meta_disk, options: disk },
-        Request::Connect {
+        ReplicatorRequest::NewResource { resource: resource(), options: ResourceOptions::default() },
+        ReplicatorRequest::NewMinor { resource: resource(), minor: 0, volume: 0 },
+        ReplicatorRequest::Attach { minor: 0, disk: "/dev/xenvg/test.data".into(), meta_disk, options: disk },
+        ReplicatorRequest::Connect {
             resource: resource(),
             local: address(1),
             peer: address(2),
@@ -218,7 +223,7 @@ fn what_was_configured() {
             discard_my_data: true,
             tentative: false,
         },
-        Request::DiskOptions { minor: 0, changes },
+        ReplicatorRequest::DiskOptions { minor: 0, changes },
     ] {
         kept.note(&request);
     }
@@ -254,8 +259,8 @@ fn what_was_configured() {
         all.contains("timeout         \t60; # 1/10 seconds") && all.contains("resync-after    \t-1;"),
         "{all}"
     );
-    kept.note(&Request::Down { resource: resource() });
-    assert_eq!(kept, Kept::default());
+    kept.note(&ReplicatorRequest::Down { resource: resource() });
+    assert_eq!(kept, PersistedConfig::default());
 }
 
 fn without_tabs(text: &str) -> String {

@@ -5,47 +5,50 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use block::{FencedReads, Gate, GateState, Gated, Op};
+use block::{FencedReads, Gate, GateState, GatedDevice, Op};
 use reactor::{FileDevice, FileOptions};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::{DiskOptions, Fencing, OnIoError};
-use replicator_conf::request::{Action, Answer, Request};
-use testkit::command::Run;
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use testkit::command::TestCommand;
 use testkit::wait::wait_for;
 
 use super::node::create;
-use super::{CALLED, Node, SIZE, ports, synced};
+use super::{HANDLER_CALLS, SIZE, TestNode, ports, synced};
 
 /// Connects both nodes and copies the data of `primary`.
-pub fn join(primary: &Node, secondary: &Node) {
+pub fn join(primary: &TestNode, secondary: &TestNode) {
     let [one, two] = ports();
-    primary.device(Action::Primary { force: true });
+    primary.device(DeviceAction::Primary { force: true });
     primary.connect([one, two], false);
     secondary.connect([two, one], false);
     [primary, secondary].into_iter().for_each(|node| node.wait_for("the first sync", synced));
 }
 
-fn attach(node: &Node, disk: &str) -> Answer {
+fn attach(node: &TestNode, disk: &str) -> ReplicatorReply {
     let (disk, options) = (disk.to_owned(), DiskOptions::default());
-    node.call(&Request::Attach { minor: node.minor, disk, meta_disk: MetaDisk::Internal, options })
+    node.call(&ReplicatorRequest::Attach { minor: node.minor, disk, meta_disk: MetaDisk::Internal, options })
 }
 
-fn sector_bytes(node: &Node) -> u32 {
+fn sector_bytes(node: &TestNode) -> u32 {
     node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry().logical_block_bytes
 }
 
 /// A node whose disk is `/dev/gated`, and the gate that makes it hang or fail.
-fn gated(directory: &Path, minor: u32, options: DiskOptions) -> (Node, Arc<Gate>) {
-    let (node, gate) = (Node::without_resources(directory, minor), Arc::new(Gate::new(FencedReads::Refused)));
+fn gated(directory: &Path, minor: u32, options: DiskOptions) -> (TestNode, Arc<Gate>) {
+    let (node, gate) =
+        (TestNode::without_resources(directory, minor), Arc::new(Gate::new(FencedReads::Refused)));
     assert!(gate.set(GateState::Open { epoch: 1 }));
     let file = FileDevice::open(&node.disk, FileOptions::default()).unwrap();
-    node.registry.insert("/dev/gated", Arc::new(Gated::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
+    node.registry
+        .insert("/dev/gated", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate))))
+        .unwrap();
     (node.attached_to("/dev/gated".into(), options), gate)
 }
 
 /// A node whose disk has sectors of 4096 bytes.
-fn with_large_sectors(directory: &Path, minor: u32) -> Node {
-    let node = Node::without_resources(directory, minor);
+fn with_large_sectors(directory: &Path, minor: u32) -> TestNode {
+    let node = TestNode::without_resources(directory, minor);
     let options = FileOptions { block_bytes: 4096, ..FileOptions::default() };
     let file = FileDevice::take_over(&node.disk, &options, Instant::now()).unwrap();
     node.registry.insert("/dev/4kn", Arc::new(file)).unwrap();
@@ -55,52 +58,52 @@ fn with_large_sectors(directory: &Path, minor: u32) -> Node {
 #[test]
 fn sector_size_follows_the_data_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
+    let (a, b) = (TestNode::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
     wait_for("the device has the sectors of its disk", || sector_bytes(&b) == 4096);
     join(&a, &b);
     a.open().write(512, &[7; 512], true).unwrap();
-    a.device(Action::Secondary);
+    a.device(DeviceAction::Secondary);
     b.wait_for("the peer keeps its disk", synced);
     a.stop();
     b.stop();
     let b = with_large_sectors(directory.path(), 1);
-    b.device(Action::Primary { force: true });
+    b.device(DeviceAction::Primary { force: true });
     assert_eq!(sector_bytes(&b), 512);
     b.open().write(1024, &[8; 512], true).unwrap();
     assert_eq!(b.open().read(512, 1024).unwrap()[..], [[7; 512], [8; 512]].concat());
     // In the other direction, the node with small sectors adopts the large ones.
-    let (c, d) = (with_large_sectors(directory.path(), 2), Node::start(directory.path(), 3));
+    let (c, d) = (with_large_sectors(directory.path(), 2), TestNode::start(directory.path(), 3));
     join(&c, &d);
     assert_eq!(sector_bytes(&d), 4096);
-    [b, c, d].into_iter().for_each(Node::stop);
+    [b, c, d].into_iter().for_each(TestNode::stop);
 }
 
 #[test]
 fn full_resync_replaces_the_sector_size_of_earlier_data() {
     let directory = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
-    for action in [Action::Primary { force: true }, Action::Secondary, Action::Invalidate] {
+    let (a, b) = (TestNode::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
+    for action in [DeviceAction::Primary { force: true }, DeviceAction::Secondary, DeviceAction::Invalidate] {
         b.device(action);
     }
     join(&a, &b);
     assert_eq!(sector_bytes(&b), 512);
-    [a, b].into_iter().for_each(Node::stop);
+    [a, b].into_iter().for_each(TestNode::stop);
 }
 
 #[test]
 fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     let directory = tempfile::tempdir().unwrap();
     let options = DiskOptions { disk_timeout_tenths: 30, ..DiskOptions::default() };
-    let ((a, gate), b) = (gated(directory.path(), 80, options), Node::start(directory.path(), 1));
+    let ((a, gate), b) = (gated(directory.path(), 80, options), TestNode::start(directory.path(), 1));
     join(&a, &b);
     assert!(gate.set(GateState::Frozen { epoch: 2 }));
     // The write waits for the activity log, which is on the hung disk.
     a.open().write(0, &[1; 4096], true).unwrap();
     assert_eq!(
-        (a.device(Action::DiskState).as_str(), b.bytes(0, 4096)),
+        (a.device(DeviceAction::DiskState).as_str(), b.bytes(0, 4096)),
         ("Diskless/UpToDate\n", vec![1; 4096])
     );
-    assert!(!CALLED.lock().unwrap().contains(&("local-io-error".into(), 80)));
+    assert!(!HANDLER_CALLS.lock().unwrap().contains(&("local-io-error".into(), 80)));
     let refused = attach(&a, "/dev/gated");
     assert!(refused.complaint.contains("has not answered the requests of its last use"), "{refused:?}");
     assert!(gate.set(GateState::Open { epoch: 3 }));
@@ -110,7 +113,7 @@ fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     // The only disk is not detached, and its health probe reports the stalled request.
     let options = DiskOptions { disk_timeout_tenths: 1, ..DiskOptions::default() };
     let (alone, gate) = gated(directory.path(), 81, options);
-    alone.device(Action::Primary { force: true });
+    alone.device(DeviceAction::Primary { force: true });
     assert!(gate.set(GateState::Frozen { epoch: 2 }));
     std::thread::scope(|scope| {
         let read = scope.spawn(|| alone.open().read(0, 4096).map(drop));
@@ -118,29 +121,29 @@ fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
             let readings = health::verdict().readings;
             let mut own = readings
                 .iter()
-                .filter(|one| one.subject.scope == health::Scope::Device("/dev/drbd81".into()));
+                .filter(|one| one.subject.scope == health::FailureScope::Device("/dev/drbd81".into()));
             own.any(|one| one.oldest_request.is_some_and(|age| age.as_secs() >= 2))
         });
         assert!(gate.set(GateState::Open { epoch: 3 }));
         read.join().unwrap().unwrap();
     });
-    assert_eq!(alone.device(Action::DiskState), "UpToDate/DUnknown\n");
-    [a, b, alone].into_iter().for_each(Node::stop);
+    assert_eq!(alone.device(DeviceAction::DiskState), "UpToDate/DUnknown\n");
+    [a, b, alone].into_iter().for_each(TestNode::stop);
 }
 
 #[test]
 fn secondary_with_a_failed_disk_runs_its_handler_and_can_be_taken_down() {
     let directory = tempfile::tempdir().unwrap();
     let fencing = DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() };
-    let a = Node::without_resources(directory.path(), 0).attached(fencing.clone());
+    let a = TestNode::without_resources(directory.path(), 0).attached(fencing.clone());
     let (b, gate) =
         gated(directory.path(), 82, DiskOptions { on_io_error: OnIoError::CallLocalIoError, ..fencing });
     join(&a, &b);
     assert!(gate.set(GateState::Fenced { epoch: 2 }));
     a.open().write(0, &[1; 4096], true).unwrap();
-    wait_for("local-io-error", || CALLED.lock().unwrap().contains(&("local-io-error".into(), 82)));
+    wait_for("local-io-error", || HANDLER_CALLS.lock().unwrap().contains(&("local-io-error".into(), 82)));
     a.wait_for("the peer's disk is gone", |status| status.contains("peer-disk:Diskless"));
-    b.ask(&Request::Down { resource: "r0".into() });
+    b.ask(&ReplicatorRequest::Down { resource: "r0".into() });
     a.open().write(0, &[2; 4096], true).unwrap();
     a.stop();
     b.stop();
@@ -149,18 +152,18 @@ fn secondary_with_a_failed_disk_runs_its_handler_and_can_be_taken_down() {
 #[test]
 fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
     let directory = tempfile::tempdir().unwrap();
-    let a = Node::without_resources(directory.path(), 0);
+    let a = TestNode::without_resources(directory.path(), 0);
     a.replicator.record_revisions_in(directory.path().join("revisions")).unwrap();
-    let (a, b) = (a.attached(DiskOptions::default()), Node::start(directory.path(), 1));
+    let (a, b) = (a.attached(DiskOptions::default()), TestNode::start(directory.path(), 1));
     join(&a, &b);
     let (disk, snapshot) = (a.disk.display().to_string(), directory.path().join("snapshot"));
-    let detach = || a.ask(&Request::Detach { minor: 0, force: false });
+    let detach = || a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
     detach();
     assert_eq!(attach(&a, &disk).code, 0, "a disk that was not rolled back");
     a.wait_for("the disk is back", synced);
-    a.device(Action::SuspendIo);
+    a.device(DeviceAction::SuspendIo);
     std::fs::copy(&disk, &snapshot).unwrap();
-    a.device(Action::ResumeIo);
+    a.device(DeviceAction::ResumeIo);
     a.open().write(32 << 20, &[1; 4096], true).unwrap();
     detach();
     std::fs::copy(&snapshot, &disk).unwrap();
@@ -175,19 +178,21 @@ fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
 }
 
 /// A loop device.
-struct Loop(String);
+struct TestLoopDevice(String);
 
-impl Loop {
-    fn on(image: &Path) -> Loop {
-        let made =
-            Run::new("losetup").args(["--find", "--show", "--sector-size", "4096"]).arg(image).success();
-        Loop(made.unwrap().stdout.trim().to_owned())
+impl TestLoopDevice {
+    fn on(image: &Path) -> TestLoopDevice {
+        let made = TestCommand::new("losetup")
+            .args(["--find", "--show", "--sector-size", "4096"])
+            .arg(image)
+            .success();
+        TestLoopDevice(made.unwrap().stdout.trim().to_owned())
     }
 }
 
-impl Drop for Loop {
+impl Drop for TestLoopDevice {
     fn drop(&mut self) {
-        let _ = Run::new("losetup").args(["--detach", &self.0]).output();
+        let _ = TestCommand::new("losetup").args(["--detach", &self.0]).output();
     }
 }
 
@@ -197,10 +202,11 @@ fn block_device_is_used_directly_and_stays_thin_needs_root_needs_losetup() {
     let (directory, memory) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
     let image = memory.path().join("image");
     create(&image);
-    let disk = Loop::on(&image);
-    let _ = Run::new("blkdiscard").args(["--zeroout", "--length", "4096", &disk.0]).output();
-    let a = Node::start(directory.path(), 0);
-    let b = Node::without_resources(directory.path(), 1).attached_to(disk.0.clone(), DiskOptions::default());
+    let disk = TestLoopDevice::on(&image);
+    let _ = TestCommand::new("blkdiscard").args(["--zeroout", "--length", "4096", &disk.0]).output();
+    let a = TestNode::start(directory.path(), 0);
+    let b =
+        TestNode::without_resources(directory.path(), 1).attached_to(disk.0.clone(), DiskOptions::default());
     join(&a, &b);
     let image = std::fs::File::options().read(true).write(true).open(image).unwrap();
     let used = || image.metadata().unwrap().blocks() * 512;
@@ -211,7 +217,7 @@ fn block_device_is_used_directly_and_stays_thin_needs_root_needs_losetup() {
     image.read_exact_at(&mut bytes, 1 << 20).unwrap();
     assert_eq!(bytes, [7; 512], "an acknowledged write is still in the page cache");
     image.write_all_at(b"rot", 1 << 20).unwrap();
-    a.device(Action::Verify { start_sector: 0, stop_sector: 4096 });
+    a.device(DeviceAction::Verify { start_sector: 0, stop_sector: 4096 });
     a.wait_for("the verify", |status| status.contains("replication:Established"));
     assert_eq!(a.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes, Some(4096));
     device.apply(Op::Discard, 0, 16 << 20).unwrap();

@@ -5,27 +5,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 
 use replicator_conf::options::{DiskOptions, Fencing};
-use replicator_conf::request::{Action, Request};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_wire::ConnectionState;
 use testkit::wait::wait_for;
 
 use super::backing_disks::join;
-use super::{Node, ports, synced};
+use super::{TestNode, ports, synced};
 
 #[derive(Default)]
-struct Handlers {
+struct MockHandlers {
     fence_code: AtomicI32,
     unfenced: AtomicUsize,
 }
 
-fn start(directory: &Path, minor: u32, handlers: &Arc<Handlers>) -> Node {
+fn start(directory: &Path, minor: u32, handlers: &Arc<MockHandlers>) -> TestNode {
     let handlers = Arc::clone(handlers);
     let run = move |name: &str, _: u32| {
         handlers.unfenced.fetch_add(usize::from(name == "unfence-peer"), Ordering::SeqCst);
         Some(if name == "fence-peer" { handlers.fence_code.load(Ordering::SeqCst) } else { 0 })
     };
     let options = DiskOptions { fencing: Fencing::ResourceOnly, ..DiskOptions::default() };
-    Node::of_cluster(directory, minor, Arc::new(()), Arc::new(run)).attached(options)
+    TestNode::of_cluster(directory, minor, Arc::new(()), Arc::new(run)).attached(options)
 }
 
 #[test]
@@ -38,19 +38,24 @@ fn exit_code_of_fence_peer_decides_whether_a_consistent_disk_is_promoted() {
         (7, 0, "UpToDate/Outdated\n"),
         (1, 17, "Consistent/DUnknown\n"),
     ] {
-        let (directory, handlers) = (tempfile::tempdir().unwrap(), Arc::<Handlers>::default());
+        let (directory, handlers) = (tempfile::tempdir().unwrap(), Arc::<MockHandlers>::default());
         let (a, b, [one, two]) =
-            (start(directory.path(), 0, &handlers), Node::start(directory.path(), 1), ports());
+            (start(directory.path(), 0, &handlers), TestNode::start(directory.path(), 1), ports());
         a.connect([one, two], false);
         b.connect([two, one], false);
         a.wait_for("both have met", |status| status.contains("peer-disk:Inconsistent"));
-        a.device(Action::NewCurrentUuid { clear_bitmap: true });
+        a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
         a.stop();
         b.stop();
         let a = start(directory.path(), 0, &handlers);
         handlers.fence_code.store(code, Ordering::SeqCst);
-        let answer = a.call(&Request::Device { minor: 0, action: Action::Primary { force: false } });
-        assert_eq!((answer.code, a.device(Action::DiskState).as_str()), (exit, disks), "exit code {code}");
+        let answer =
+            a.call(&ReplicatorRequest::Device { minor: 0, action: DeviceAction::Primary { force: false } });
+        assert_eq!(
+            (answer.code, a.device(DeviceAction::DiskState).as_str()),
+            (exit, disks),
+            "exit code {code}"
+        );
         assert_eq!(a.open().read(0, 512).is_ok(), exit == 0, "only a primary can be read");
         a.stop();
     }
@@ -58,16 +63,16 @@ fn exit_code_of_fence_peer_decides_whether_a_consistent_disk_is_promoted() {
 
 #[test]
 fn peer_is_unfenced_by_the_next_daemon() {
-    let (directory, before) = (tempfile::tempdir().unwrap(), Arc::<Handlers>::default());
+    let (directory, before) = (tempfile::tempdir().unwrap(), Arc::<MockHandlers>::default());
     before.fence_code.store(4, Ordering::SeqCst);
-    let (a, b) = (start(directory.path(), 0, &before), Node::start(directory.path(), 1));
+    let (a, b) = (start(directory.path(), 0, &before), TestNode::start(directory.path(), 1));
     join(&a, &b);
     b.stop();
-    a.wait_for("the peer is fenced", |_| a.device(Action::DiskState) == "UpToDate/Outdated\n");
-    a.device(Action::Secondary);
+    a.wait_for("the peer is fenced", |_| a.device(DeviceAction::DiskState) == "UpToDate/Outdated\n");
+    a.device(DeviceAction::Secondary);
     a.stop();
-    let (after, [one, two]) = (Arc::<Handlers>::default(), ports());
-    let (a, b) = (start(directory.path(), 0, &after), Node::start(directory.path(), 1));
+    let (after, [one, two]) = (Arc::<MockHandlers>::default(), ports());
+    let (a, b) = (start(directory.path(), 0, &after), TestNode::start(directory.path(), 1));
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("the peer is back", synced);
@@ -81,10 +86,10 @@ fn before_resync_source_aborts_the_resync_unless_it_exits_with_0_or_3() {
     for code in [3, 1] {
         let directory = tempfile::tempdir().unwrap();
         let run = move |name: &str, _: u32| Some(if name == "before-resync-source" { code } else { 0 });
-        let a = Node::of_cluster(directory.path(), 0, Arc::new(()), Arc::new(run))
+        let a = TestNode::of_cluster(directory.path(), 0, Arc::new(()), Arc::new(run))
             .attached(DiskOptions::default());
-        let (b, [one, two]) = (Node::start(directory.path(), 1), ports());
-        a.device(Action::Primary { force: true });
+        let (b, [one, two]) = (TestNode::start(directory.path(), 1), ports());
+        a.device(DeviceAction::Primary { force: true });
         a.connect([one, two], false);
         b.connect([two, one], false);
         if code == 3 {

@@ -1,43 +1,43 @@
 //! Tests two replicators on one host, with files as disks and real sockets between them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod admin_leftovers;
 mod backing_disks;
-mod care;
-mod disks;
+mod disk_changes;
+mod divergence_snapshots;
+mod dual_primary;
+mod encryption;
 mod fence_handlers;
-mod given_up;
-mod guarded;
-mod losses;
 mod node;
-mod sealed;
-mod shortcut;
+mod node_failures;
+mod read_fast_path;
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use block::{FencedReads, Gate, GateState, Gated};
-use guarded::courts;
-use node::{CALLED, Node, SIZE, create_at, create_with, handler, ports, synced};
+use block::{FencedReads, Gate, GateState, GatedDevice};
+use dual_primary::courts;
+use node::{HANDLER_CALLS, SIZE, TestNode, create_at, create_with, handler, ports, synced};
 use plinth_replicator_engine::show;
-use reactor::{Blocking, FileDevice, FileOptions};
+use reactor::{BlockingDevice, FileDevice, FileOptions};
 use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
-use replicator_conf::request::{Action, Answer, Request};
-use replicator_conf::{Address, Family, MetaDisk};
-use replicator_ondisk::{Layout, Place, Stripes, Superblock};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
 use testkit::wait::{wait_for, wait_for_state};
 
 #[test]
 fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    assert_eq!(a.device(Action::DiskState), "Inconsistent/Inconsistent\n");
+    assert_eq!(a.device(DeviceAction::DiskState), "Inconsistent/Inconsistent\n");
     // The initial sync copies everything, and preserves holes.
-    a.device(Action::Primary { force: true });
+    a.device(DeviceAction::Primary { force: true });
     a.wait_for("the first sync", synced);
     b.wait_for("the first sync", synced);
     let device = a.open();
@@ -46,7 +46,8 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
     device.flush().unwrap();
     assert_eq!(b.bytes(1 << 20, 8192), [7; 8192]);
     assert!(b.bytes(5 << 20, 3 << 20) == vec![8; 3 << 20]);
-    let refused = b.call(&Request::Device { minor: 1, action: Action::Primary { force: false } });
+    let refused =
+        b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Primary { force: false } });
     assert_eq!(
         (refused.code, refused.complaint.as_str()),
         (11, "1: State change failed: (-1) Multiple primaries not allowed by config\n")
@@ -60,7 +61,7 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
     for block in (0..4000_u64).step_by(2) {
         device.write((16 << 20) + block * 4096, &[block as u8; 4096], false).unwrap();
     }
-    let b = Node::start(folder.path(), 1);
+    let b = TestNode::start(folder.path(), 1);
     b.connect([two, one], false);
     a.wait_for("the second sync", synced);
     b.wait_for("the second sync", synced);
@@ -76,7 +77,7 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
         done.written_bytes == written && done.sent_bytes > written - (1 << 20) && done.log_writes > 0,
         "{done:?}"
     );
-    a.ask(&Request::Down { resource: "r0".into() });
+    a.ask(&ReplicatorRequest::Down { resource: "r0".into() });
     listeners_heard(&a);
     assert!(a.registry.names().is_empty() && a.replicator.kept().requests.is_empty());
     a.stop();
@@ -84,7 +85,7 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
 }
 
 /// Checks that the event log has the expected events in order, from creation to destruction.
-fn listeners_heard(node: &Node) {
+fn listeners_heard(node: &TestNode) {
     // The log still holds all events, and they have the most recent sequence numbers.
     let log = node.replicator.news();
     let first = (0..4096).map(|n| log.next() - n).take_while(|n| !log.read(*n, Duration::ZERO).anew).last();
@@ -115,17 +116,17 @@ fn listeners_heard(node: &Node) {
 #[test]
 fn two_primaries_see_each_others_writes() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], true);
     b.connect([two, one], true);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both count as equal", synced);
-    a.device(Action::Primary { force: false });
-    b.device(Action::Primary { force: false });
-    assert_eq!(b.device(Action::Role), "Primary/Primary\n");
-    let write = |node: &Node, value: u8| {
+    a.device(DeviceAction::Primary { force: false });
+    b.device(DeviceAction::Primary { force: false });
+    assert_eq!(b.device(DeviceAction::Role), "Primary/Primary\n");
+    let write = |node: &TestNode, value: u8| {
         let device = node.open();
         for n in 0..200_u64 {
             device.write(n % 7 * 4096, &[value.wrapping_add(n as u8); 8192], false).unwrap();
@@ -145,46 +146,47 @@ fn two_primaries_see_each_others_writes() {
 #[test]
 fn what_differs_is_found_and_mended_and_who_leaves_says_so() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    a.device(Action::Primary { force: false });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::Primary { force: false });
     a.open().write(0, &vec![1; 40_960], true).unwrap();
     // Write to the secondary's disk directly, bypassing the replicator.
     let file = std::fs::File::options().write(true).open(&b.disk).unwrap();
     file.write_all_at(&[2; 100], 12_288).unwrap();
     file.write_all_at(&[3; 5000], 9 << 20).unwrap();
-    let verify = Action::Verify { start_sector: 0, stop_sector: 0 };
+    let verify = DeviceAction::Verify { start_sector: 0, stop_sector: 0 };
     a.device(verify.clone());
-    let behind = |node: &Node| node.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes;
+    let behind = |node: &TestNode| node.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes;
     a.wait_for("the verify", |s| s.contains("replication:Established"));
     b.wait_for("the verify", |s| s.contains("replication:Established"));
     assert_eq!((behind(&a), behind(&b)), (Some(3 * 4096), Some(3 * 4096)));
-    a.device(Action::InvalidateRemote);
+    a.device(DeviceAction::InvalidateRemote);
     b.wait_for("the resync", synced);
     a.wait_for("the resync", synced);
     assert_eq!((behind(&a), b.bytes(12_288, 4096)), (Some(0), vec![1; 4096]));
     assert_eq!(b.bytes(9 << 20, 8192), [0; 8192]);
-    let refused = b.call(&Request::Device { minor: 1, action: Action::Outdate });
+    let refused = b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Outdate });
     assert_eq!(refused.complaint, "1: State change failed: (-6) Refusing to be Outdated while Connected\n");
-    a.device(Action::SuspendIo);
+    a.device(DeviceAction::SuspendIo);
     assert!(a.replicator.view().unwrap()[0].volumes[0].state.suspended);
-    a.device(Action::ResumeIo);
-    let address = |port| Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port };
-    b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
-    assert_eq!(b.device(Action::ConnectionState), "StandAlone\n");
+    a.device(DeviceAction::ResumeIo);
+    let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    assert_eq!(b.device(DeviceAction::ConnectionState), "StandAlone\n");
     // The node that disconnected reconnects while its peer is between connection attempts.
     b.connect([two, one], false);
     b.wait_for("another connection", synced);
-    b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
-    b.device(Action::Outdate);
-    assert_eq!(b.device(Action::DiskState), "Outdated/DUnknown\n");
-    let refused = b.call(&Request::Device { minor: 1, action: Action::Primary { force: false } });
+    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    b.device(DeviceAction::Outdate);
+    assert_eq!(b.device(DeviceAction::DiskState), "Outdated/DUnknown\n");
+    let refused =
+        b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Primary { force: false } });
     assert_eq!((refused.code, &refused.complaint[..28]), (17, "1: State change failed: (-2)"));
-    let refused = b.call(&Request::Device { minor: 1, action: verify });
+    let refused = b.call(&ReplicatorRequest::Device { minor: 1, action: verify });
     assert!(refused.complaint.contains("Need a connection to start verify or resync"), "{refused:?}");
     a.stop();
     b.stop();
@@ -193,34 +195,40 @@ fn what_differs_is_found_and_mended_and_who_leaves_says_so() {
 #[test]
 fn a_primary_whose_daemon_was_away_asks_before_it_goes_on() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    a.device(Action::Primary { force: false });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::Primary { force: false });
     // The first daemon shuts down cleanly, and the next one crashes.
     let mut kept = a.replicator.kept();
     a.replicator.stand_down(Duration::from_secs(10));
     a.stop();
     for _ in 0..2 {
-        let a = Node::without_resources(folder.path(), 0);
+        let a = TestNode::without_resources(folder.path(), 0);
         assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
         // This write is submitted before or during the handshake with the peer.
         a.open().write(0, &[5; 4096], false).unwrap();
-        assert_eq!((a.device(Action::Role), b.bytes(0, 4096)), ("Primary/Secondary\n".into(), vec![5; 4096]));
+        assert_eq!(
+            (a.device(DeviceAction::Role), b.bytes(0, 4096)),
+            ("Primary/Secondary\n".into(), vec![5; 4096])
+        );
         kept = a.replicator.kept();
         a.stop();
     }
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
-    b.device(Action::Primary { force: false });
+    b.device(DeviceAction::Primary { force: false });
     b.open().write(0, &[6; 4096], false).unwrap();
-    let a = Node::without_resources(folder.path(), 0);
+    let a = TestNode::without_resources(folder.path(), 0);
     assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
     assert!(a.open().write(0, &[7; 4096], false).is_err());
     a.wait_for("the resync", synced);
-    assert_eq!((a.device(Action::Role), a.bytes(0, 4096)), ("Secondary/Primary\n".into(), vec![6; 4096]));
+    assert_eq!(
+        (a.device(DeviceAction::Role), a.bytes(0, 4096)),
+        ("Secondary/Primary\n".into(), vec![6; 4096])
+    );
     a.stop();
     b.stop();
 }
@@ -228,13 +236,13 @@ fn a_primary_whose_daemon_was_away_asks_before_it_goes_on() {
 #[test]
 fn both_disks_grow_while_the_device_is_in_use() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    a.device(Action::Primary { force: false });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::Primary { force: false });
     let device = a.open();
     device.write(60 << 20, &[1; 4096], true).unwrap();
     let size = || a.registry.get("/dev/drbd0").unwrap().geometry().size_bytes;
@@ -245,7 +253,7 @@ fn both_disks_grow_while_the_device_is_in_use() {
         file.set_len(SIZE + (32 << 20)).unwrap();
         file.write_all_at(&[node.minor as u8 + 1; 4096], SIZE + (16 << 20)).unwrap();
     }
-    let resize = Action::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false };
+    let resize = DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false };
     a.device(resize.clone());
     wait_for("the device grows", || size() != before);
     assert!(size() > before + (31 << 20));
@@ -254,7 +262,7 @@ fn both_disks_grow_while_the_device_is_in_use() {
     device.write(SIZE + (20 << 20), &[9; 4096], true).unwrap();
     assert_eq!((a.bytes(60 << 20, 4096), b.bytes(SIZE + (20 << 20), 4096)), (vec![1; 4096], vec![9; 4096]));
     assert_eq!((b.bytes(60 << 20, 4096), b.bytes(SIZE + (16 << 20), 4096)), (vec![1; 4096], vec![1; 4096]));
-    assert_eq!(a.device(Action::Role), "Primary/Secondary\n");
+    assert_eq!(a.device(DeviceAction::Role), "Primary/Secondary\n");
     a.device(resize);
     drop(device);
     a.stop();
@@ -264,17 +272,17 @@ fn both_disks_grow_while_the_device_is_in_use() {
 #[test]
 fn a_resync_keeps_to_the_speed_that_somebody_wants() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     // At this rate, the 63 MiB cannot be copied before the test checks the progress.
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "100k".to_owned())];
-    let slow = replicator_conf::request::Changes { set_defaults: false, settings };
-    b.ask(&Request::DiskOptions { minor: 1, changes: slow });
+    let slow = replicator_conf::request::OptionChanges { set_defaults: false, settings };
+    b.ask(&ReplicatorRequest::DiskOptions { minor: 1, changes: slow });
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::Primary { force: true });
+    a.device(DeviceAction::Primary { force: true });
     let left = || b.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes.unwrap();
     b.wait_for("the resync", |s| s.contains("SyncTarget"));
     let (began, before) = (Instant::now(), left());
@@ -282,8 +290,8 @@ fn a_resync_keeps_to_the_speed_that_somebody_wants() {
     // The bound is a rate, because the sleep can take much longer on a loaded machine.
     let (copied, elapsed) = (before - left(), began.elapsed());
     assert!((copied as f64) < f64::from(16 << 20) * elapsed.as_secs_f64(), "{copied} bytes in {elapsed:?}");
-    let fast = replicator_conf::request::Changes { set_defaults: true, settings: Vec::new() };
-    b.ask(&Request::DiskOptions { minor: 1, changes: fast });
+    let fast = replicator_conf::request::OptionChanges { set_defaults: true, settings: Vec::new() };
+    b.ask(&ReplicatorRequest::DiskOptions { minor: 1, changes: fast });
     b.wait_for("the resync", synced);
     a.stop();
     b.stop();
@@ -292,7 +300,7 @@ fn a_resync_keeps_to_the_speed_that_somebody_wants() {
 #[test]
 fn what_the_process_before_still_holds_is_waited_for() {
     let folder = tempfile::tempdir().unwrap();
-    let (old, new) = (Node::start(folder.path(), 0), Node::without_resources(folder.path(), 0));
+    let (old, new) = (TestNode::start(folder.path(), 0), TestNode::without_resources(folder.path(), 0));
     let kept = old.replicator.kept();
     let end = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(200));
@@ -300,15 +308,15 @@ fn what_the_process_before_still_holds_is_waited_for() {
     });
     assert_eq!(new.replicator.restore(&kept), Vec::<String>::new());
     end.join().unwrap();
-    assert_eq!(new.device(Action::DiskState), "Inconsistent/DUnknown\n");
+    assert_eq!(new.device(DeviceAction::DiskState), "Inconsistent/DUnknown\n");
     new.stop();
 }
 #[test]
 fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     for (node, byte) in [(&a, 1), (&b, 2)] {
-        node.device(Action::Primary { force: true });
+        node.device(DeviceAction::Primary { force: true });
         node.open().write(1 << 20, &[byte; 4096], true).unwrap();
     }
     let file = std::fs::File::options().write(true).open(&b.disk).unwrap();
@@ -318,11 +326,11 @@ fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
     a.connect([one, two], false);
     b.connect([two, one], false);
     for node in [&a, &b] {
-        node.wait_for("nothing is merged", |_| node.device(Action::ConnectionState) == "StandAlone\n");
+        node.wait_for("nothing is merged", |_| node.device(DeviceAction::ConnectionState) == "StandAlone\n");
     }
-    b.device(Action::Secondary);
-    let address = |port| Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port };
-    b.ask(&Request::Connect {
+    b.device(DeviceAction::Secondary);
+    let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+    b.ask(&ReplicatorRequest::Connect {
         resource: "r0".into(),
         local: address(two),
         peer: address(one),
@@ -330,7 +338,7 @@ fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
         discard_my_data: true,
         tentative: false,
     });
-    a.ask(&Request::Connect {
+    a.ask(&ReplicatorRequest::Connect {
         resource: "r0".into(),
         local: address(one),
         peer: address(two),
@@ -341,10 +349,10 @@ fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
     b.wait_for("the resync", synced);
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "both say that they are the same");
     // Two primaries may connect only if dual primary is allowed.
-    b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
-    b.device(Action::Primary { force: false });
+    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    b.device(DeviceAction::Primary { force: false });
     b.connect([two, one], false);
-    a.wait_for("two primaries", |_| a.device(Action::ConnectionState) == "StandAlone\n");
+    a.wait_for("two primaries", |_| a.device(DeviceAction::ConnectionState) == "StandAlone\n");
     a.stop();
     b.stop();
 }
@@ -361,20 +369,20 @@ fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
         }
         code.recv().unwrap_or_default()
     };
-    let a = Node::of_cluster(folder.path(), 0, Arc::new(()), Arc::new(handler));
+    let a = TestNode::of_cluster(folder.path(), 0, Arc::new(()), Arc::new(handler));
     let a = a.attached(DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() });
     let [one, two] = ports();
     a.connect([one, two], false);
     let come = || {
-        let b = Node::start(folder.path(), 1);
+        let b = TestNode::start(folder.path(), 1);
         b.connect([two, one], false);
         b
     };
     let next_run = || runs.recv_timeout(Duration::from_secs(30)).expect("a lost peer is fenced");
     let b = come();
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    a.device(Action::Primary { force: false });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::Primary { force: false });
     // The peer returns before the first run ends, and is then lost again.
     b.stop();
     let first = next_run();
@@ -409,16 +417,16 @@ fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
 fn a_part_of_the_disks_is_used_and_more_of_it_later() {
     let folder = tempfile::tempdir().unwrap();
     let options = DiskOptions { size_sectors: 65536, ..DiskOptions::default() };
-    let a = Node::without_resources(folder.path(), 0).attached(options);
-    let b = Node::start(folder.path(), 1);
-    let sectors = |node: &Node| {
+    let a = TestNode::without_resources(folder.path(), 0).attached(options);
+    let b = TestNode::start(folder.path(), 1);
+    let sectors = |node: &TestNode| {
         let device = node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap();
         device.geometry().size_bytes / 512
     };
-    let limit = |sectors, node: &Node| {
+    let limit = |sectors, node: &TestNode| {
         let action =
-            Action::Resize { size_sectors: sectors, assume_peer_has_space: false, assume_clean: true };
-        node.call(&Request::Device { minor: node.minor, action })
+            DeviceAction::Resize { size_sectors: sectors, assume_peer_has_space: false, assume_clean: true };
+        node.call(&ReplicatorRequest::Device { minor: node.minor, action })
     };
     let [one, two] = ports();
     a.connect([one, two], false);
@@ -428,7 +436,7 @@ fn a_part_of_the_disks_is_used_and_more_of_it_later() {
     };
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
     both_have(&|size| size == 65536);
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     for (wanted, why) in [(1 << 30, "the disk has room for"), (2048, "does not get smaller")] {
         let refused = limit(wanted, &a);
         let complaint = refused.complaint;
@@ -446,17 +454,17 @@ fn a_part_of_the_disks_is_used_and_more_of_it_later() {
 #[test]
 fn resize_with_a_size_grows_the_peer_too() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = Node::two(folder.path());
+    let (a, b, _) = TestNode::two(folder.path());
     for node in [&a, &b] {
         std::fs::File::options().write(true).open(&node.disk).unwrap().set_len(SIZE + (32 << 20)).unwrap();
     }
     let wanted = SIZE + (8 << 20);
-    a.device(Action::Resize {
+    a.device(DeviceAction::Resize {
         size_sectors: wanted / 512,
         assume_peer_has_space: false,
         assume_clean: false,
     });
-    let bytes = |node: &Node| node.replicator.view().unwrap()[0].volumes[0].size_bytes;
+    let bytes = |node: &TestNode| node.replicator.view().unwrap()[0].volumes[0].size_bytes;
     wait_for_state("both have the new size", || [&a, &b].map(bytes), |sizes| *sizes == [wanted; 2]);
     a.stop();
     b.stop();
@@ -466,13 +474,13 @@ fn resize_with_a_size_grows_the_peer_too() {
 fn a_node_that_grew_alone_is_followed() {
     let folder = tempfile::tempdir().unwrap();
     let half = || DiskOptions { size_sectors: 65536, ..DiskOptions::default() };
-    let a = Node::without_resources(folder.path(), 0).attached(half());
-    let b = Node::without_resources(folder.path(), 1).attached(half());
+    let a = TestNode::without_resources(folder.path(), 0).attached(half());
+    let b = TestNode::without_resources(folder.path(), 1).attached(half());
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     for node in [&a, &b] {
         node.wait_for("equal disks", synced);
     }
@@ -482,21 +490,21 @@ fn a_node_that_grew_alone_is_followed() {
     drop(FileDevice::take_over(&disk, &FileOptions::default(), now).unwrap());
     // Simulate a power loss after this node grew, but before its peer did.
     let file = std::fs::File::options().read(true).write(true).open(folder.path().join("disk0")).unwrap();
-    let layout = Layout::new(Place::Internal, SIZE, Stripes::default()).unwrap();
+    let layout = MetadataLayout::new(MetadataLocation::Internal, SIZE, LogStripes::default()).unwrap();
     let mut block = [0; 4096];
     file.read_exact_at(&mut block, layout.superblock).unwrap();
-    let (mut superblock, layout) = Superblock::decode(&block, Place::Internal, SIZE).unwrap();
+    let (mut superblock, layout) = Superblock::decode(&block, MetadataLocation::Internal, SIZE).unwrap();
     assert_eq!(superblock.size_sectors, 65536);
     superblock.size_sectors = 98304;
     file.write_all_at(&superblock.encode(&layout)[..], layout.superblock).unwrap();
     file.write_all_at(&[7; 4096], 40 << 20).unwrap();
-    let a = Node::start(folder.path(), 0);
+    let a = TestNode::start(folder.path(), 0);
     a.connect([one, two], false);
-    a.device(Action::Primary { force: false });
+    a.device(DeviceAction::Primary { force: false });
     for node in [&a, &b] {
         node.wait_for("the resync", synced);
     }
-    let sectors = |node: &Node| {
+    let sectors = |node: &TestNode| {
         node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry().size_bytes / 512
     };
     assert!(sectors(&a) == sectors(&b) && sectors(&a) >= 98304, "{} {}", sectors(&a), sectors(&b));
@@ -508,15 +516,15 @@ fn a_node_that_grew_alone_is_followed() {
 #[test]
 fn a_dry_run_copies_nothing_and_ends() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
-    a.device(Action::Primary { force: true });
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    a.device(DeviceAction::Primary { force: true });
     a.open().write(0, &[1; 4096], true).unwrap();
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect_as([two, one], false, true);
-    wait_for("the end of the dry run", || b.device(Action::ConnectionState) == "StandAlone\n");
+    wait_for("the end of the dry run", || b.device(DeviceAction::ConnectionState) == "StandAlone\n");
     assert_eq!(
-        (b.device(Action::DiskState), b.bytes(0, 4096)),
+        (b.device(DeviceAction::DiskState), b.bytes(0, 4096)),
         ("Inconsistent/DUnknown\n".into(), vec![0; 4096])
     );
     assert_eq!(b.replicator.kept().connection("r0"), None);
@@ -531,27 +539,27 @@ fn a_dry_run_copies_nothing_and_ends() {
 #[test]
 fn a_split_brain_is_told_to_those_whom_the_configuration_names() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Node::start(folder.path(), 6), Node::start(folder.path(), 7));
+    let (a, b) = (TestNode::start(folder.path(), 6), TestNode::start(folder.path(), 7));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    let disconnect = |node: &Node, [local, peer]: [u16; 2]| {
-        let address = |port| Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port };
-        node.ask(&Request::Disconnect { local: address(local), peer: address(peer), force: false });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    let disconnect = |node: &TestNode, [local, peer]: [u16; 2]| {
+        let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+        node.ask(&ReplicatorRequest::Disconnect { local: address(local), peer: address(peer), force: false });
     };
     disconnect(&a, [one, two]);
     disconnect(&b, [two, one]);
     for node in [&a, &b] {
-        node.device(Action::Primary { force: true });
+        node.device(DeviceAction::Primary { force: true });
         node.open().write(0, &[node.minor as u8; 4096], true).unwrap();
-        node.device(Action::Secondary);
+        node.device(DeviceAction::Secondary);
     }
     a.connect([one, two], false);
     b.connect([two, one], false);
-    let told = |node: &Node| {
-        let called = CALLED.lock().unwrap();
+    let told = |node: &TestNode| {
+        let called = HANDLER_CALLS.lock().unwrap();
         let names = called.iter().filter(|(_, minor)| *minor == node.minor).map(|(name, _)| name.clone());
         names.filter(|name| name.contains("split")).collect::<Vec<_>>()
     };
@@ -569,12 +577,12 @@ fn a_split_brain_is_told_to_those_whom_the_configuration_names() {
 #[test]
 fn a_peer_whose_disk_hangs_is_left_behind() {
     let folder = tempfile::tempdir().unwrap();
-    let a = Node::start(folder.path(), 0);
-    let b = Node::without_resources(folder.path(), 1);
+    let a = TestNode::start(folder.path(), 0);
+    let b = TestNode::without_resources(folder.path(), 1);
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     assert!(gate.set(GateState::Open { epoch: 1 }));
     let file = FileDevice::open(&b.disk, FileOptions::default()).unwrap();
-    b.registry.insert("/dev/slow", Arc::new(Gated::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
+    b.registry.insert("/dev/slow", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
     let b = b.attached_to("/dev/slow".into(), DiskOptions::default());
     let [one, two] = ports();
     // The peer is dropped after two timeouts of 0.5 s.
@@ -582,8 +590,8 @@ fn a_peer_whose_disk_hangs_is_left_behind() {
     a.connect_with([one, two], options(), false);
     b.connect_with([two, one], options(), false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    a.device(Action::Primary { force: false });
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::Primary { force: false });
     a.wait_for("equal disks", synced);
     assert!(gate.set(GateState::Frozen { epoch: 2 }));
     a.open().write(0, &[1; 4096], false).unwrap();

@@ -6,22 +6,22 @@ use std::sync::{Arc, Mutex};
 
 use block::Registry;
 use plinth_replicator_engine::Replicator;
-use plinth_replicator_engine::cluster::Cluster;
-use reactor::{Blocking, Home};
+use plinth_replicator_engine::cluster::ClusterInterface;
+use reactor::{BlockingDevice, ReactorThread};
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{Action, Answer, Request};
-use replicator_conf::{Address, Family, MetaDisk};
-use replicator_ondisk::change::{self, Step};
-use replicator_ondisk::{Layout, Place, Stripes, Superblock};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_ondisk::change::{self, MetadataStep};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_state;
 
-use super::losses;
+use super::node_failures;
 
 pub const SIZE: u64 = 64 << 20;
 
-pub struct Node {
-    pub home: Home,
+pub struct TestNode {
+    pub home: ReactorThread,
     pub registry: Arc<Registry>,
     pub replicator: Arc<Replicator>,
     pub disk: PathBuf,
@@ -33,54 +33,54 @@ pub fn create(path: &Path) {
 }
 
 pub fn create_with(path: &Path, bytes: u64) {
-    let layout = Layout::new(Place::Internal, bytes, Stripes::default()).unwrap();
-    create_at(path, bytes, Place::Internal, layout.data_sectors_max());
+    let layout = MetadataLayout::new(MetadataLocation::Internal, bytes, LogStripes::default()).unwrap();
+    create_at(path, bytes, MetadataLocation::Internal, layout.data_sectors_max());
 }
 
 /// Creates a file of `bytes` bytes with metadata at `place`, for `sectors` sectors of data.
-pub fn create_at(path: &Path, bytes: u64, place: Place, sectors: u64) {
+pub fn create_at(path: &Path, bytes: u64, place: MetadataLocation, sectors: u64) {
     let file = std::fs::File::create(path).unwrap();
     file.set_len(bytes).unwrap();
-    let layout = Layout::new(place, bytes, Stripes::default()).unwrap();
+    let layout = MetadataLayout::new(place, bytes, LogStripes::default()).unwrap();
     for step in change::create(&Superblock::default(), &layout, sectors) {
         match step {
-            Step::Write { offset, block } => file.write_all_at(&block[..], offset).unwrap(),
-            Step::Zero { .. } | Step::Flush => {}
+            MetadataStep::Write { offset, block } => file.write_all_at(&block[..], offset).unwrap(),
+            MetadataStep::Zero { .. } | MetadataStep::Flush => {}
             other => panic!("{other:?}"),
         }
     }
 }
 
-pub type Handler = Arc<dyn Fn(&str, u32) -> Option<i32> + Send + Sync>;
+pub type TestHandlerFn = Arc<dyn Fn(&str, u32) -> Option<i32> + Send + Sync>;
 
 /// The handlers that were called, with their minor numbers.
-pub static CALLED: Mutex<Vec<(String, u32)>> = Mutex::new(Vec::new());
+pub static HANDLER_CALLS: Mutex<Vec<(String, u32)>> = Mutex::new(Vec::new());
 
 pub fn handler(name: &str, minor: u32) -> Option<i32> {
-    CALLED.lock().unwrap().push((name.to_owned(), minor));
-    if (name, minor) == ("fence-peer", losses::SLOW_FENCE) {
-        losses::fence_when_told();
+    HANDLER_CALLS.lock().unwrap().push((name.to_owned(), minor));
+    if (name, minor) == ("fence-peer", node_failures::SLOW_FENCE_MINOR) {
+        node_failures::fence_when_told();
     }
     Some(match name {
-        "fence-peer" if minor == losses::NO_FENCE => 1,
+        "fence-peer" if minor == node_failures::FAILING_FENCE_MINOR => 1,
         "fence-peer" => 5,
         _ => 0,
     })
 }
 
-impl Node {
-    pub fn start(folder: &Path, minor: u32) -> Node {
-        Node::start_in(folder, minor, Arc::new(()))
+impl TestNode {
+    pub fn start(folder: &Path, minor: u32) -> TestNode {
+        TestNode::start_in(folder, minor, Arc::new(()))
     }
 
-    pub fn start_in(folder: &Path, minor: u32, cluster: Arc<dyn Cluster>) -> Node {
-        Node::of_cluster(folder, minor, cluster, Arc::new(handler)).attached(DiskOptions::default())
+    pub fn start_in(folder: &Path, minor: u32, cluster: Arc<dyn ClusterInterface>) -> TestNode {
+        TestNode::of_cluster(folder, minor, cluster, Arc::new(handler)).attached(DiskOptions::default())
     }
 
     /// Returns a primary and its peer, connected and in sync, and their ports.
-    pub fn two(folder: &Path) -> (Node, Node, [u16; 2]) {
-        let (a, b, [one, two]) = (Node::start(folder, 0), Node::start(folder, 1), ports());
-        a.device(Action::Primary { force: true });
+    pub fn two(folder: &Path) -> (TestNode, TestNode, [u16; 2]) {
+        let (a, b, [one, two]) = (TestNode::start(folder, 0), TestNode::start(folder, 1), ports());
+        a.device(DeviceAction::Primary { force: true });
         a.connect([one, two], false);
         b.connect([two, one], false);
         [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
@@ -88,60 +88,68 @@ impl Node {
     }
 
     /// Creates the node's resource, and attaches its disk.
-    pub fn attached(self, options: DiskOptions) -> Node {
+    pub fn attached(self, options: DiskOptions) -> TestNode {
         let disk = self.disk.display().to_string();
         self.attached_to(disk, options)
     }
 
-    pub fn attached_to(self, disk: String, options: DiskOptions) -> Node {
+    pub fn attached_to(self, disk: String, options: DiskOptions) -> TestNode {
         self.attached_as(disk, MetaDisk::Internal, options)
     }
 
-    pub fn attached_on(self, disk: String, meta_disk: MetaDisk) -> Node {
+    pub fn attached_on(self, disk: String, meta_disk: MetaDisk) -> TestNode {
         self.attached_as(disk, meta_disk, DiskOptions::default())
     }
 
-    pub fn attached_as(self, disk: String, meta_disk: MetaDisk, options: DiskOptions) -> Node {
+    pub fn attached_as(self, disk: String, meta_disk: MetaDisk, options: DiskOptions) -> TestNode {
         let (minor, node) = (self.minor, self);
         let resource = "r0".to_owned();
-        node.ask(&Request::NewResource { resource: resource.clone(), options: ResourceOptions::default() });
-        node.ask(&Request::NewMinor { resource, minor, volume: 0 });
-        node.ask(&Request::Attach { minor, disk, meta_disk, options });
+        node.ask(&ReplicatorRequest::NewResource {
+            resource: resource.clone(),
+            options: ResourceOptions::default(),
+        });
+        node.ask(&ReplicatorRequest::NewMinor { resource, minor, volume: 0 });
+        node.ask(&ReplicatorRequest::Attach { minor, disk, meta_disk, options });
         node
     }
 
-    pub fn without_resources(folder: &Path, minor: u32) -> Node {
-        Node::of_cluster(folder, minor, Arc::new(()), Arc::new(handler))
+    pub fn without_resources(folder: &Path, minor: u32) -> TestNode {
+        TestNode::of_cluster(folder, minor, Arc::new(()), Arc::new(handler))
     }
 
-    pub fn of_cluster(folder: &Path, minor: u32, cluster: Arc<dyn Cluster>, handler: Handler) -> Node {
+    pub fn of_cluster(
+        folder: &Path,
+        minor: u32,
+        cluster: Arc<dyn ClusterInterface>,
+        handler: TestHandlerFn,
+    ) -> TestNode {
         // The first test installs the subscriber for all tests.
         let _ = tracing_subscriber::fmt().with_test_writer().without_time().try_init();
         let disk = folder.join(format!("disk{minor}"));
         if !disk.exists() {
             create(&disk);
         }
-        let home = Home::start("replica").unwrap();
+        let home = ReactorThread::start("replica").unwrap();
         let registry = Arc::new(Registry::default());
         let replicator = Replicator::start(&home, &registry, handler, cluster);
         let replicator = Arc::new(replicator.unwrap());
         replicator.follow_peers(|| ()).unwrap();
         replicator.keep_in(folder.join(format!("kept{minor}")));
-        Node { home, registry, replicator, disk, minor }
+        TestNode { home, registry, replicator, disk, minor }
     }
 
-    pub fn call(&self, request: &Request) -> Answer {
+    pub fn call(&self, request: &ReplicatorRequest) -> ReplicatorReply {
         self.replicator.call(request)
     }
 
-    pub fn ask(&self, request: &Request) -> String {
+    pub fn ask(&self, request: &ReplicatorRequest) -> String {
         let answer = self.call(request);
         assert_eq!((answer.code, answer.complaint.as_str()), (0, ""), "{request:?}");
         answer.said
     }
 
-    pub fn device(&self, action: Action) -> String {
-        self.ask(&Request::Device { minor: self.minor, action })
+    pub fn device(&self, action: DeviceAction) -> String {
+        self.ask(&ReplicatorRequest::Device { minor: self.minor, action })
     }
 
     pub fn connect(&self, ports: [u16; 2], two_primaries: bool) {
@@ -160,8 +168,8 @@ impl Node {
     }
 
     pub fn connect_with(&self, ports: [u16; 2], options: NetOptions, tentative: bool) {
-        let address = |port| Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port };
-        self.ask(&Request::Connect {
+        let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+        self.ask(&ReplicatorRequest::Connect {
             resource: "r0".into(),
             local: address(ports[0]),
             peer: address(ports[1]),
@@ -172,12 +180,12 @@ impl Node {
     }
 
     pub fn wait_for(&self, what: &str, found: impl Fn(&str) -> bool) {
-        let status = || self.ask(&Request::Status { resource: Some("r0".into()) });
+        let status = || self.ask(&ReplicatorRequest::Status { resource: Some("r0".into()) });
         wait_for_state(what, status, |status| found(status));
     }
 
-    pub fn open(&self) -> Blocking {
-        Blocking::open(self.registry.get(&format!("/dev/drbd{}", self.minor)).unwrap()).unwrap()
+    pub fn open(&self) -> BlockingDevice {
+        BlockingDevice::open(self.registry.get(&format!("/dev/drbd{}", self.minor)).unwrap()).unwrap()
     }
 
     pub fn bytes(&self, offset: u64, len: usize) -> Vec<u8> {

@@ -2,20 +2,20 @@
 
 use std::ops::Range;
 
-use super::machine::{Bitmap, BitmapError};
+use super::cache::{Bitmap, BitmapError};
 use super::page::PAGE_BITS;
 
 /// A position in the bitmap. It pins its current page until it reaches the end or [`Bitmap::close`] is called.
 #[derive(Debug, Default)]
-pub struct Cursor {
+pub struct BitmapCursor {
     next: u64,
     held: Option<u32>,
 }
 
-impl Cursor {
+impl BitmapCursor {
     /// Creates a cursor that starts at `block`.
-    pub fn at(block: u64) -> Cursor {
-        Cursor { next: block, held: None }
+    pub fn at(block: u64) -> BitmapCursor {
+        BitmapCursor { next: block, held: None }
     }
 
     /// The next block to examine.
@@ -26,7 +26,7 @@ impl Cursor {
 
 /// The result of advancing a cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum CursorResult {
     /// Blocks that may differ from the peer's, all within one page.
     Blocks(Range<u64>),
     /// A page must be read or written first. Retry afterwards.
@@ -37,7 +37,7 @@ pub enum Found {
 
 impl Bitmap {
     /// The next blocks that are out of sync.
-    pub fn next_blocks(&mut self, cursor: &mut Cursor) -> Result<Found, BitmapError> {
+    pub fn next_blocks(&mut self, cursor: &mut BitmapCursor) -> Result<CursorResult, BitmapError> {
         while cursor.next < self.blocks() {
             let page = Bitmap::page_of(cursor.next);
             let begin = u64::from(page) * PAGE_BITS;
@@ -48,13 +48,13 @@ impl Bitmap {
                     continue;
                 }
                 match self.hold(page) {
-                    Err(BitmapError::NoRoom) => return Ok(Found::Wait),
+                    Err(BitmapError::NoRoom) => return Ok(CursorResult::Wait),
                     held => held?,
                 };
                 cursor.held = Some(page);
             }
             if !self.is_ready(page) {
-                return Ok(Found::Wait);
+                return Ok(CursorResult::Wait);
             }
             let bits = self.bits(page)?;
             let Some(first) = bits.find(cursor.next - begin, true) else {
@@ -63,14 +63,14 @@ impl Bitmap {
             };
             let end = bits.find(first, false).unwrap_or(PAGE_BITS);
             cursor.next = begin + end;
-            return Ok(Found::Blocks(begin + first..begin + end));
+            return Ok(CursorResult::Blocks(begin + first..begin + end));
         }
         self.close(cursor);
-        Ok(Found::End)
+        Ok(CursorResult::End)
     }
 
     /// Unpins a cursor's page.
-    pub fn close(&mut self, cursor: &mut Cursor) {
+    pub fn close(&mut self, cursor: &mut BitmapCursor) {
         if let Some(page) = cursor.held.take() {
             self.release(page);
         }

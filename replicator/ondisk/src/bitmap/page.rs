@@ -2,31 +2,31 @@
 
 use std::ops::Range;
 
-use crate::superblock::Block;
+use crate::superblock::MetadataBlock;
 
 /// Bits per page.
-pub const PAGE_BITS: u64 = 8 * size_of::<Block>() as u64;
-const WORDS: usize = size_of::<Block>() / 8;
+pub const PAGE_BITS: u64 = 8 * size_of::<MetadataBlock>() as u64;
+const PAGE_WORDS: usize = size_of::<MetadataBlock>() / 8;
 
 /// The bits of a page. Ranges are relative to the page.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Bits(Box<[u64; WORDS]>);
+pub(super) struct PageBits(Box<[u64; PAGE_WORDS]>);
 
-impl Bits {
-    pub fn none() -> Bits {
-        Bits(Box::new([0; WORDS]))
+impl PageBits {
+    pub fn none() -> PageBits {
+        PageBits(Box::new([0; PAGE_WORDS]))
     }
 
-    pub fn decode(block: &Block) -> Bits {
-        let mut bits = Bits::none();
+    pub fn decode(block: &MetadataBlock) -> PageBits {
+        let mut bits = PageBits::none();
         for (word, bytes) in bits.0.iter_mut().zip(block.as_chunks().0) {
             *word = u64::from_le_bytes(*bytes);
         }
         bits
     }
 
-    pub fn encode(&self) -> Box<Block> {
-        let mut block = Box::new([0; size_of::<Block>()]);
+    pub fn encode(&self) -> Box<MetadataBlock> {
+        let mut block = Box::new([0; size_of::<MetadataBlock>()]);
         for (bytes, word) in block.as_chunks_mut().0.iter_mut().zip(self.0.iter()) {
             *bytes = word.to_le_bytes();
         }
@@ -88,19 +88,19 @@ mod tests {
 
     #[test]
     fn bits_lie_as_drbd_has_them() {
-        let mut bits = Bits::none();
+        let mut bits = PageBits::none();
         assert_eq!(bits.set(1024..2048), 1024);
         let block = bits.encode();
         assert!(block[..128].iter().all(|&b| b == 0) && block[128..256].iter().all(|&b| b == 0xff));
         bits.set(3..4);
         assert_eq!(bits.encode()[0], 8);
-        assert_eq!(Bits::decode(&bits.encode()), bits);
+        assert_eq!(PageBits::decode(&bits.encode()), bits);
     }
 
     proptest! {
         #[test]
         fn ranges_are_what_single_bits_would_be(changes in prop::collection::vec((0..300u64, 0..300u64, any::<bool>()), 0..12)) {
-            let (mut bits, mut model) = (Bits::none(), [false; 300]);
+            let (mut bits, mut model) = (PageBits::none(), [false; 300]);
             for (a, b, set) in changes {
                 let range = a.min(b)..a.max(b);
                 let places = &mut model[range.start as usize..range.end as usize];

@@ -1,7 +1,7 @@
 //! Metadata changes, as ordered steps.
 //!
 //! A change may be interrupted at any point, because the new state is on stable storage before the old one becomes invalid. The
-//! caller executes the steps sequentially. It does not matter which of them reach stable storage before the next [`Step::Flush`]
+//! caller executes the steps sequentially. It does not matter which of them reach stable storage before the next [`MetadataStep::Flush`]
 //! completes.
 
 mod create;
@@ -9,26 +9,26 @@ mod recover;
 mod relocate;
 
 pub use create::{begin, create, finish, wipe};
-pub use recover::{LostLog, Recovery, recover};
-pub use relocate::{NoRoom, relocate};
+pub use recover::{LogRecovery, UnreadableLog, recover};
+pub use relocate::{RelocateError, relocate};
 
 use crate::BLOCK_BYTES;
-use crate::log::blank;
-use crate::superblock::Block;
-use crate::{Layout, Superblock};
+use crate::activity_log::blank;
+use crate::superblock::MetadataBlock;
+use crate::{MetadataLayout, Superblock};
 
 /// Maximum size of one copy step.
 const COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// One step of a change. Offsets refer to the device that holds the metadata.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum MetadataStep {
     /// Write the block.
     Write {
         /// The destination.
         offset: u64,
         /// The contents.
-        block: Box<Block>,
+        block: Box<MetadataBlock>,
     },
     /// Write zeroes.
     Zero {
@@ -57,24 +57,26 @@ pub enum Step {
     Flush,
 }
 
-impl std::fmt::Debug for Step {
+impl std::fmt::Debug for MetadataStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Step::Write { offset, .. } => write!(f, "Write({offset})"),
-            Step::Zero { offset, len } => write!(f, "Zero({offset}, {len})"),
-            Step::Copy { from, to, len } => write!(f, "Copy({from} to {to}, {len})"),
-            Step::Fill { offset, len } => write!(f, "Fill({offset}, {len})"),
-            Step::Flush => f.write_str("Flush"),
+            MetadataStep::Write { offset, .. } => write!(f, "Write({offset})"),
+            MetadataStep::Zero { offset, len } => write!(f, "Zero({offset}, {len})"),
+            MetadataStep::Copy { from, to, len } => write!(f, "Copy({from} to {to}, {len})"),
+            MetadataStep::Fill { offset, len } => write!(f, "Fill({offset}, {len})"),
+            MetadataStep::Flush => f.write_str("Flush"),
         }
     }
 }
 
-fn superblock(superblock: &Superblock, layout: &Layout) -> Step {
-    Step::Write { offset: layout.superblock, block: Box::new(superblock.encode(layout)) }
+fn superblock(superblock: &Superblock, layout: &MetadataLayout) -> MetadataStep {
+    MetadataStep::Write { offset: layout.superblock, block: Box::new(superblock.encode(layout)) }
 }
 
-fn blank_log(layout: &Layout) -> impl Iterator<Item = Step> + use<> {
+fn blank_log(layout: &MetadataLayout) -> impl Iterator<Item = MetadataStep> + use<> {
     let (log, end) = (layout.log, layout.log + layout.log_bytes());
     let block = Box::new(blank());
-    (log..end).step_by(BLOCK_BYTES as usize).map(move |offset| Step::Write { offset, block: block.clone() })
+    (log..end)
+        .step_by(BLOCK_BYTES as usize)
+        .map(move |offset| MetadataStep::Write { offset, block: block.clone() })
 }

@@ -2,18 +2,18 @@
 
 use thiserror::Error;
 
-use super::{Step, blank_log, superblock};
-use crate::log::{EXTENT_BLOCKS, Replay};
-use crate::{BLOCK_BYTES, Flags, Layout, Superblock};
+use super::{MetadataStep, blank_log, superblock};
+use crate::activity_log::{EXTENT_BLOCKS, LogReplay};
+use crate::{BLOCK_BYTES, MetadataLayout, Superblock, SuperblockFlags};
 
 /// Bitmap bytes per extent.
 const EXTENT_BITMAP_BYTES: u64 = EXTENT_BLOCKS / 8;
 
 /// The steps of a recovery, and its results.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovery {
+pub struct LogRecovery {
     /// The steps that make the device attachable, with a blank log. Empty if it already is.
-    pub steps: Vec<Step>,
+    pub steps: Vec<MetadataStep>,
     /// The resulting superblock.
     pub clean: Superblock,
     /// The extents that are marked entirely out of sync.
@@ -25,16 +25,24 @@ pub struct Recovery {
 /// A primary's activity log is unreadable, so it is unknown which blocks differ from the peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the activity log of a crashed primary cannot be read: which blocks it wrote last is not known")]
-pub struct LostLog;
+pub struct UnreadableLog;
 
 /// Applies a log to the bitmap. Only a primary's log matters, because only a primary writes ahead of its peer.
-pub fn recover(found: &Superblock, layout: &Layout, log: &Replay) -> Result<Recovery, LostLog> {
-    let was_primary = found.flags.has(Flags::PRIMARY);
+pub fn recover(
+    found: &Superblock,
+    layout: &MetadataLayout,
+    log: &LogReplay,
+) -> Result<LogRecovery, UnreadableLog> {
+    let was_primary = found.flags.has(SuperblockFlags::PRIMARY);
     if was_primary && found.needs_recovery() && log.is_no_log() {
-        return Err(LostLog);
+        return Err(UnreadableLog);
     }
-    let clean = Superblock { flags: found.flags.with(Flags::LOG_CLEAN, true), is_attached: false, ..*found };
-    let mut recovery = Recovery { steps: Vec::new(), clean, marked: Vec::new(), beyond: Vec::new() };
+    let clean = Superblock {
+        flags: found.flags.with(SuperblockFlags::LOG_CLEAN, true),
+        is_attached: false,
+        ..*found
+    };
+    let mut recovery = LogRecovery { steps: Vec::new(), clean, marked: Vec::new(), beyond: Vec::new() };
     if !found.needs_recovery() && log.transactions + log.damaged == 0 {
         return Ok(recovery);
     }
@@ -43,15 +51,17 @@ pub fn recover(found: &Superblock, layout: &Layout, log: &Replay) -> Result<Reco
         let begin = u64::from(extent) * EXTENT_BITMAP_BYTES;
         if begin < bitmap_bytes {
             recovery.marked.push(extent);
-            recovery.steps.push(Step::Fill { offset: layout.bitmap + begin, len: EXTENT_BITMAP_BYTES });
+            recovery
+                .steps
+                .push(MetadataStep::Fill { offset: layout.bitmap + begin, len: EXTENT_BITMAP_BYTES });
         } else {
             recovery.beyond.push(extent);
         }
     }
     const { assert!(BLOCK_BYTES.is_multiple_of(EXTENT_BITMAP_BYTES)) };
     // Once the superblock records that the log was applied, a torn log is harmless.
-    recovery.steps.extend([Step::Flush, superblock(&clean, layout), Step::Flush]);
+    recovery.steps.extend([MetadataStep::Flush, superblock(&clean, layout), MetadataStep::Flush]);
     recovery.steps.extend(blank_log(layout));
-    recovery.steps.push(Step::Flush);
+    recovery.steps.push(MetadataStep::Flush);
     Ok(recovery)
 }

@@ -2,12 +2,12 @@
 
 use thiserror::Error;
 
-use super::{COPY_BYTES_MAX, Step, blank_log, superblock};
-use crate::{BLOCK_BYTES, Flags, Layout, LayoutError, Place, Superblock};
+use super::{COPY_BYTES_MAX, MetadataStep, blank_log, superblock};
+use crate::{BLOCK_BYTES, LayoutError, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
 /// Why metadata cannot be moved to the new end.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum NoRoom {
+pub enum RelocateError {
     /// The data would be truncated.
     #[error(
         "a device of {device_bytes} bytes has room for {most} sectors of data beside its metadata, and they have {sectors}"
@@ -30,11 +30,15 @@ pub enum NoRoom {
 ///
 /// If the old and new locations overlap, there is a moment when neither has the whole bitmap. A superblock therefore first marks
 /// all blocks as out of sync, so that a crash costs a full resync but no data.
-pub fn relocate(found: &Superblock, old: &Layout, device_bytes: u64) -> Result<(Layout, Vec<Step>), NoRoom> {
-    let new = Layout::new(Place::Internal, device_bytes, old.stripes)?;
+pub fn relocate(
+    found: &Superblock,
+    old: &MetadataLayout,
+    device_bytes: u64,
+) -> Result<(MetadataLayout, Vec<MetadataStep>), RelocateError> {
+    let new = MetadataLayout::new(MetadataLocation::Internal, device_bytes, old.stripes)?;
     let most = new.data_sectors_max();
     if new.superblock < old.superblock || most < found.size_sectors {
-        return Err(NoRoom::Data { device_bytes, most, sectors: found.size_sectors });
+        return Err(RelocateError::Data { device_bytes, most, sectors: found.size_sectors });
     }
     if new == *old {
         return Ok((new, Vec::new()));
@@ -42,32 +46,32 @@ pub fn relocate(found: &Superblock, old: &Layout, device_bytes: u64) -> Result<(
     let mut steps = Vec::new();
     let is_apart = new.bitmap > old.superblock;
     if !is_apart {
-        let unsure = Superblock { flags: found.flags.with(Flags::FULL_SYNC, true), ..*found };
-        steps.extend([superblock(&unsure, old), Step::Flush]);
-        let covers_old =
-            |step: &Step| matches!(step, Step::Write { offset, .. } if *offset == old.superblock);
-        let (last, log): (Vec<Step>, Vec<Step>) = blank_log(&new).partition(covers_old);
+        let unsure = Superblock { flags: found.flags.with(SuperblockFlags::FULL_SYNC, true), ..*found };
+        steps.extend([superblock(&unsure, old), MetadataStep::Flush]);
+        let covers_old = |step: &MetadataStep| matches!(step, MetadataStep::Write { offset, .. } if *offset == old.superblock);
+        let (last, log): (Vec<MetadataStep>, Vec<MetadataStep>) = blank_log(&new).partition(covers_old);
         steps.extend(log);
-        steps.extend([Step::Flush, superblock(&unsure, &new), Step::Flush]);
+        steps.extend([MetadataStep::Flush, superblock(&unsure, &new), MetadataStep::Flush]);
         steps.extend(last);
     }
     let len = old.bitmap_bytes.min(new.bitmap_bytes);
     steps.extend(copy(old.bitmap, new.bitmap, len));
-    steps.push(Step::Zero { offset: new.bitmap + len, len: new.bitmap_bytes - len });
+    steps.push(MetadataStep::Zero { offset: new.bitmap + len, len: new.bitmap_bytes - len });
     if is_apart {
         steps.extend(blank_log(&new));
     }
-    steps.extend([Step::Flush, superblock(found, &new), Step::Flush]);
+    steps.extend([MetadataStep::Flush, superblock(found, &new), MetadataStep::Flush]);
     if is_apart {
-        steps.extend([Step::Zero { offset: old.superblock, len: BLOCK_BYTES }, Step::Flush]);
+        steps.extend([MetadataStep::Zero { offset: old.superblock, len: BLOCK_BYTES }, MetadataStep::Flush]);
     }
     Ok((new, steps))
 }
 
 /// Copies in an order that never overwrites a part before it has been read.
-fn copy(from: u64, to: u64, len: u64) -> Vec<Step> {
-    let part = |at: u64| Step::Copy { from: from + at, to: to + at, len: COPY_BYTES_MAX.min(len - at) };
-    let mut parts: Vec<Step> = (0..len).step_by(COPY_BYTES_MAX as usize).map(part).collect();
+fn copy(from: u64, to: u64, len: u64) -> Vec<MetadataStep> {
+    let part =
+        |at: u64| MetadataStep::Copy { from: from + at, to: to + at, len: COPY_BYTES_MAX.min(len - at) };
+    let mut parts: Vec<MetadataStep> = (0..len).step_by(COPY_BYTES_MAX as usize).map(part).collect();
     if to > from {
         parts.reverse();
     }

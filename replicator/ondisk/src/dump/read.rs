@@ -4,9 +4,9 @@ use std::fmt;
 
 use thiserror::Error;
 
-use super::UNCLEAN;
+use super::UNCLEAN_MARKER;
 use super::lexer::{Lexer, Token};
-use crate::{BLOCK_BYTES, Flags, LayoutError, Stripes, Superblock};
+use crate::{BLOCK_BYTES, LayoutError, LogStripes, Superblock, SuperblockFlags};
 
 /// Why a text is not a dump that can be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -61,23 +61,23 @@ impl fmt::Display for Token {
     }
 }
 
-/// A dump that is being parsed. Read its bitmap with [`Dump::next_words`].
+/// A dump that is being parsed. Read its bitmap with [`DumpReader::next_words`].
 #[derive(Debug)]
-pub struct Dump<I: Iterator<Item = u8>> {
+pub struct DumpReader<I: Iterator<Item = u8>> {
     /// The dumped superblock.
     pub superblock: Superblock,
     /// The stripes of the activity log.
-    pub stripes: Stripes,
+    pub stripes: LogStripes,
     lexer: Lexer<I>,
     is_over: bool,
 }
 
-impl<I: Iterator<Item = u8>> Dump<I> {
+impl<I: Iterator<Item = u8>> DumpReader<I> {
     /// Parses everything before the bitmap.
-    pub fn new(text: I) -> Result<Dump<I>, DumpError> {
-        let mut dump = Dump {
+    pub fn new(text: I) -> Result<DumpReader<I>, DumpError> {
+        let mut dump = DumpReader {
             superblock: Superblock::default(),
-            stripes: Stripes::default(),
+            stripes: LogStripes::default(),
             lexer: Lexer::new(text),
             is_over: false,
         };
@@ -108,7 +108,7 @@ impl<I: Iterator<Item = u8>> Dump<I> {
     fn generations(&mut self) -> Result<(), DumpError> {
         match self.lexer.next() {
             Token::Word(word) if word == "uuid" => {}
-            Token::Word(word) if word == UNCLEAN => return Err(DumpError::Unclean(self.lexer.line)),
+            Token::Word(word) if word == UNCLEAN_MARKER => return Err(DumpError::Unclean(self.lexer.line)),
             found => return self.unexpected("keyword 'uuid'", &found),
         }
         self.sign('{')?;
@@ -120,7 +120,7 @@ impl<I: Iterator<Item = u8>> Dump<I> {
         let [current, bitmap, younger, older] = all;
         self.keyword("flags")?;
         let flags = match self.lexer.next() {
-            Token::Hex32(flags) => Flags(flags),
+            Token::Hex32(flags) => SuperblockFlags(flags),
             found => return self.unexpected("an 8-digit hex number", &found),
         };
         self.superblock = Superblock { current, bitmap, history: [younger, older], flags, ..self.superblock };
@@ -144,7 +144,8 @@ impl<I: Iterator<Item = u8>> Dump<I> {
         self.keyword("al-stripe-size-4k")?;
         let blocks = self.small_value()?;
         let line = self.lexer.line;
-        self.stripes = Stripes::new(count, blocks).map_err(|source| DumpError::Stripes { line, source })?;
+        self.stripes =
+            LogStripes::new(count, blocks).map_err(|source| DumpError::Stripes { line, source })?;
         self.keyword("bm")
     }
 

@@ -2,20 +2,22 @@
 
 use std::fmt::Write;
 
-use super::UNCLEAN;
-use crate::{BLOCK_BYTES, Layout, Superblock};
+use super::UNCLEAN_MARKER;
+use crate::{BLOCK_BYTES, MetadataLayout, Superblock};
 
 /// Words per line.
-const LINE: usize = 4;
+const WORDS_PER_LINE: usize = 4;
 /// The interval, in words, between position comments.
-const MARK: u64 = 32;
+const WORDS_PER_COMMENT: u64 = 32;
 /// The KiB of the device that one word covers.
 const WORD_KIB: u64 = 256;
 
 /// Prints everything except the bitmap. `remark` holds comments about the metadata's location.
-pub fn head(found: &Superblock, layout: &Layout, remark: &str) -> String {
+pub fn head(found: &Superblock, layout: &MetadataLayout, remark: &str) -> String {
     let unclean = match found.needs_recovery() {
-        true => format!("{UNCLEAN}\n# You should \"apply-al\" first, if you plan to restore this.\n\n"),
+        true => {
+            format!("{UNCLEAN_MARKER}\n# You should \"apply-al\" first, if you plan to restore this.\n\n")
+        }
         false => String::new(),
     };
     format!(
@@ -44,7 +46,7 @@ pub fn head(found: &Superblock, layout: &Layout, remark: &str) -> String {
 
 /// Prints the bitmap's words, with long runs as repeat counts.
 #[derive(Debug, Default)]
-pub struct Words {
+pub struct BitmapPrinter {
     /// The number of words printed so far.
     at: u64,
     /// The pending run: its word, which is all zeroes or all ones, and its number of lines.
@@ -52,12 +54,12 @@ pub struct Words {
     bits: u64,
 }
 
-impl Words {
+impl BitmapPrinter {
     /// Prints a bitmap block, except for a run that may continue in the next block.
     pub fn block(&mut self, block: &[u8]) -> String {
         let mut text = String::new();
-        for line in block.as_chunks::<{ 8 * LINE }>().0 {
-            let mut words = [0; LINE];
+        for line in block.as_chunks::<{ 8 * WORDS_PER_LINE }>().0 {
+            let mut words = [0; WORDS_PER_LINE];
             for (word, bytes) in words.iter_mut().zip(line.as_chunks().0) {
                 *word = u64::from_le_bytes(*bytes);
             }
@@ -67,9 +69,9 @@ impl Words {
         text
     }
 
-    fn line(&mut self, words: [u64; LINE], text: &mut String) {
+    fn line(&mut self, words: [u64; WORDS_PER_LINE], text: &mut String) {
         let first = words[0];
-        let is_run = (first == 0 || first == u64::MAX) && words == [first; LINE];
+        let is_run = (first == 0 || first == u64::MAX) && words == [first; WORDS_PER_LINE];
         match &mut self.run {
             Some((word, lines)) if is_run && *word == first => {
                 *lines += 1;
@@ -84,20 +86,20 @@ impl Words {
         }
     }
 
-    fn literal(&mut self, words: [u64; LINE], text: &mut String) {
+    fn literal(&mut self, words: [u64; WORDS_PER_LINE], text: &mut String) {
         self.mark(text);
         let all: Vec<String> = words.iter().map(|w| format!("0x{w:016X};")).collect();
         let _ = writeln!(text, "    {}", all.join(" "));
-        self.at += LINE as u64;
+        self.at += WORDS_PER_LINE as u64;
     }
 
     fn end_run(&mut self, text: &mut String) {
         match self.run.take() {
             None => {}
-            Some((word, 1)) => self.literal([word; LINE], text),
+            Some((word, 1)) => self.literal([word; WORDS_PER_LINE], text),
             Some((word, lines)) => {
                 self.mark(text);
-                let count = lines * LINE as u64;
+                let count = lines * WORDS_PER_LINE as u64;
                 let _ = writeln!(text, "    {count} times 0x{word:016X};");
                 self.at += count;
             }
@@ -105,7 +107,7 @@ impl Words {
     }
 
     fn mark(&self, text: &mut String) {
-        if self.at.is_multiple_of(MARK) {
+        if self.at.is_multiple_of(WORDS_PER_COMMENT) {
             let _ = writeln!(text, "   # at {}kB", self.at * WORD_KIB);
         }
     }

@@ -3,14 +3,14 @@
 use base::Entropy;
 use base::random::SeededRandom;
 
-use super::disk::Disk;
-use crate::change::{NoRoom, Step, create, recover, relocate, wipe};
-use crate::log::{Replay, Transaction, replay};
-use crate::{Flags, Layout, Place, Stripes, Superblock};
+use super::disk::VolatileDisk;
+use crate::activity_log::{LogReplay, LogTransaction, replay};
+use crate::change::{MetadataStep, RelocateError, create, recover, relocate, wipe};
+use crate::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
 const MIB: u64 = 1 << 20;
 
-fn random_bitmap(disk: &mut Disk, layout: &Layout, random: &mut SeededRandom) -> Vec<u8> {
+fn random_bitmap(disk: &mut VolatileDisk, layout: &MetadataLayout, random: &mut SeededRandom) -> Vec<u8> {
     for at in (0..layout.bitmap_bytes).step_by(4096) {
         let mut block = [0; 4096];
         random.fill(&mut block);
@@ -20,35 +20,35 @@ fn random_bitmap(disk: &mut Disk, layout: &Layout, random: &mut SeededRandom) ->
     disk.read_all(layout.bitmap, layout.bitmap_bytes)
 }
 
-fn made(device_bytes: u64, stripes: Stripes) -> (Disk, Superblock, Layout) {
-    let layout = Layout::new(Place::Internal, device_bytes, stripes).unwrap();
+fn made(device_bytes: u64, stripes: LogStripes) -> (VolatileDisk, Superblock, MetadataLayout) {
+    let layout = MetadataLayout::new(MetadataLocation::Internal, device_bytes, stripes).unwrap();
     let superblock = Superblock {
         size_sectors: layout.data_sectors_max() - 64,
         current: 0xabcd,
-        flags: Flags::CONSISTENT.with(Flags::LOG_CLEAN, true),
+        flags: SuperblockFlags::CONSISTENT.with(SuperblockFlags::LOG_CLEAN, true),
         ..Superblock::default()
     };
-    let mut disk = Disk::default();
+    let mut disk = VolatileDisk::default();
     create(&superblock, &layout, device_bytes / 512).iter().for_each(|step| disk.apply(step));
     (disk, superblock, layout)
 }
 
-fn find(disk: &Disk, device_bytes: u64) -> Option<(Superblock, Layout)> {
+fn find(disk: &VolatileDisk, device_bytes: u64) -> Option<(Superblock, MetadataLayout)> {
     let at = device_bytes / 4096 * 4096 - 4096;
-    Superblock::decode(&disk.read(at), Place::Internal, device_bytes).ok()
+    Superblock::decode(&disk.read(at), MetadataLocation::Internal, device_bytes).ok()
 }
 
-fn log_of(disk: &Disk, layout: &Layout) -> Replay {
+fn log_of(disk: &VolatileDisk, layout: &MetadataLayout) -> LogReplay {
     replay(disk.read_all(layout.log, layout.log_bytes()).chunks(4096))
 }
 
 #[test]
 fn new_metadata_are_never_mixed_with_old_ones() {
     let mut random = SeededRandom::new(1);
-    for stripes in [Stripes::default(), Stripes::new(3, 5).unwrap()] {
-        let (mut disk, before, old) = made(200 * MIB, Stripes::default());
+    for stripes in [LogStripes::default(), LogStripes::new(3, 5).unwrap()] {
+        let (mut disk, before, old) = made(200 * MIB, LogStripes::default());
         let bits = random_bitmap(&mut disk, &old, &mut random);
-        let layout = Layout::new(Place::Internal, 200 * MIB, stripes).unwrap();
+        let layout = MetadataLayout::new(MetadataLocation::Internal, 200 * MIB, stripes).unwrap();
         let steps = create(&Superblock::default(), &layout, 200 * MIB / 512);
         for cut in 0..=steps.len() {
             let mut disk = disk.clone();
@@ -71,15 +71,15 @@ fn new_metadata_are_never_mixed_with_old_ones() {
 #[test]
 fn recovery_can_be_cut_off_and_begun_again() {
     let mut random = SeededRandom::new(2);
-    let (mut disk, superblock, layout) = made(200 * MIB, Stripes::default());
-    let crashed = Superblock { flags: Flags::PRIMARY, is_attached: true, ..superblock };
+    let (mut disk, superblock, layout) = made(200 * MIB, LogStripes::default());
+    let crashed = Superblock { flags: SuperblockFlags::PRIMARY, is_attached: true, ..superblock };
     disk.write(layout.superblock, &crashed.encode(&layout));
     let updates = vec![(1236, 1), (1235, 3), (1234, 33), (1233, 5000)];
     let context = vec![u32::MAX; 919];
-    let transaction = Transaction { number: 0, updates, slots: 1237, context_start: 0, context };
+    let transaction = LogTransaction { number: 0, updates, slots: 1237, context_start: 0, context };
     disk.write(layout.log, &transaction.encode());
     disk.flush();
-    let plan = |disk: &Disk| {
+    let plan = |disk: &VolatileDisk| {
         let (found, layout) = find(disk, 200 * MIB).unwrap();
         recover(&found, &layout, &log_of(disk, &layout)).unwrap()
     };
@@ -100,11 +100,11 @@ fn recovery_can_be_cut_off_and_begun_again() {
 
 #[test]
 fn only_a_primary_needs_its_log() {
-    let (_, superblock, layout) = made(64 * MIB, Stripes::default());
-    let nothing = Replay { damaged: 8, ..Replay::default() };
+    let (_, superblock, layout) = made(64 * MIB, LogStripes::default());
+    let nothing = LogReplay { damaged: 8, ..LogReplay::default() };
     let with = |flags| recover(&Superblock { flags, ..superblock }, &layout, &nothing);
-    assert!(with(Flags::PRIMARY).is_err());
-    assert!(with(Flags::CONSISTENT).unwrap().marked.is_empty());
+    assert!(with(SuperblockFlags::PRIMARY).is_err());
+    assert!(with(SuperblockFlags::CONSISTENT).unwrap().marked.is_empty());
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_device_that_grows_keeps_its_bitmap() {
         (1000 * MIB, 1024 * MIB + 4096),
         (1024 * MIB, 1024 * MIB + 512),
     ];
-    for stripes in [Stripes::default(), Stripes::new(3, 20).unwrap()] {
+    for stripes in [LogStripes::default(), LogStripes::new(3, 20).unwrap()] {
         for (before, after) in sizes {
             let (mut disk, superblock, old) = made(before, stripes);
             let bits = random_bitmap(&mut disk, &old, &mut random);
@@ -131,7 +131,7 @@ fn a_device_that_grows_keeps_its_bitmap() {
                 let is_done = disk.change(&steps, cut, &mut random);
                 let (found, layout) =
                     find(&disk, after).or_else(|| find(&disk, before)).expect("one of them counts");
-                if found.flags.has(Flags::FULL_SYNC) {
+                if found.flags.has(SuperblockFlags::FULL_SYNC) {
                     assert!(!is_done, "{before} to {after}");
                     continue;
                 }
@@ -153,20 +153,20 @@ fn a_device_that_grows_keeps_its_bitmap() {
 
 #[test]
 fn data_do_not_lose_their_end() {
-    let (_, superblock, layout) = made(64 * MIB, Stripes::default());
+    let (_, superblock, layout) = made(64 * MIB, LogStripes::default());
     assert_eq!(relocate(&superblock, &layout, 64 * MIB + 512).unwrap(), (layout, vec![]));
-    assert!(matches!(relocate(&superblock, &layout, 63 * MIB), Err(NoRoom::Data { .. })));
+    assert!(matches!(relocate(&superblock, &layout, 63 * MIB), Err(RelocateError::Data { .. })));
     // With one more sector, the bitmap needs another block.
-    let (_, mut superblock, layout) = made(128 * MIB, Stripes::default());
+    let (_, mut superblock, layout) = made(128 * MIB, LogStripes::default());
     superblock.size_sectors = layout.data_sectors_max();
-    assert!(matches!(relocate(&superblock, &layout, 128 * MIB + 512), Err(NoRoom::Data { .. })));
+    assert!(matches!(relocate(&superblock, &layout, 128 * MIB + 512), Err(RelocateError::Data { .. })));
 }
 
 #[test]
 fn a_wiped_device_has_none() {
-    let (mut disk, _, layout) = made(64 * MIB, Stripes::default());
+    let (mut disk, _, layout) = made(64 * MIB, LogStripes::default());
     wipe(&layout).iter().for_each(|step| disk.apply(step));
     assert!(find(&disk, 64 * MIB).is_none());
     assert_eq!(format!("{:?}", wipe(&layout)), "[Zero(67104768, 4096), Flush]");
-    assert!(matches!(wipe(&layout)[..], [Step::Zero { .. }, Step::Flush]));
+    assert!(matches!(wipe(&layout)[..], [MetadataStep::Zero { .. }, MetadataStep::Flush]));
 }

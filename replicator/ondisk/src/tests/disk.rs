@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use base::Entropy;
 use base::random::SeededRandom;
 
-use crate::change::Step;
-use crate::superblock::Block;
+use crate::change::MetadataStep;
+use crate::superblock::MetadataBlock;
 
 const BLOCK: u64 = 4096;
 
 /// A simulated disk with a volatile cache. Blocks that were never written read as zeroes.
 #[derive(Clone, Default)]
-pub struct Disk {
-    medium: BTreeMap<u64, Block>,
+pub struct VolatileDisk {
+    medium: BTreeMap<u64, MetadataBlock>,
     /// The writes since the last flush, in order.
-    cache: Vec<(u64, Block)>,
+    cache: Vec<(u64, MetadataBlock)>,
 }
 
-impl Disk {
-    pub fn read(&self, offset: u64) -> Block {
+impl VolatileDisk {
+    pub fn read(&self, offset: u64) -> MetadataBlock {
         assert!(offset.is_multiple_of(BLOCK));
         let cached = self.cache.iter().rev().find(|w| w.0 == offset).map(|w| &w.1);
         *cached.or_else(|| self.medium.get(&offset)).unwrap_or(&[0; BLOCK as usize])
@@ -29,7 +29,7 @@ impl Disk {
         (offset..offset + len).step_by(BLOCK as usize).flat_map(|at| self.read(at)).collect()
     }
 
-    pub fn write(&mut self, offset: u64, block: &Block) {
+    pub fn write(&mut self, offset: u64, block: &MetadataBlock) {
         assert!(offset.is_multiple_of(BLOCK));
         self.cache.push((offset, *block));
     }
@@ -54,31 +54,31 @@ impl Disk {
         }
     }
 
-    pub fn apply(&mut self, step: &Step) {
+    pub fn apply(&mut self, step: &MetadataStep) {
         match step {
-            Step::Write { offset, block } => self.write(*offset, block),
-            Step::Zero { offset, len } => {
+            MetadataStep::Write { offset, block } => self.write(*offset, block),
+            MetadataStep::Zero { offset, len } => {
                 (*offset..offset + len)
                     .step_by(BLOCK as usize)
                     .for_each(|at| self.write(at, &[0; BLOCK as usize]));
             }
-            Step::Copy { from, to, len } => {
-                let all: Vec<Block> =
+            MetadataStep::Copy { from, to, len } => {
+                let all: Vec<MetadataBlock> =
                     (*from..from + len).step_by(BLOCK as usize).map(|at| self.read(at)).collect();
                 (*to..).step_by(BLOCK as usize).zip(&all).for_each(|(at, block)| self.write(at, block));
             }
-            Step::Fill { offset, len } => {
+            MetadataStep::Fill { offset, len } => {
                 let (block, within) = (offset / BLOCK * BLOCK, (offset % BLOCK) as usize);
                 let mut bytes = self.read(block);
                 bytes[within..within + *len as usize].fill(0xff);
                 self.write(block, &bytes);
             }
-            Step::Flush => self.flush(),
+            MetadataStep::Flush => self.flush(),
         }
     }
 
     /// Applies the steps, and cuts the power before step `cut` if there is such a step. Returns whether all steps were applied.
-    pub fn change(&mut self, steps: &[Step], cut: usize, random: &mut SeededRandom) -> bool {
+    pub fn change(&mut self, steps: &[MetadataStep], cut: usize, random: &mut SeededRandom) -> bool {
         steps.iter().take(cut).for_each(|step| self.apply(step));
         if cut < steps.len() {
             self.crash(random);

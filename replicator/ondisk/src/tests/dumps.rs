@@ -2,11 +2,11 @@
 
 use proptest::prelude::*;
 
-use crate::dump::{Dump, DumpError, Words, head};
-use crate::{Flags, Layout, Place, Stripes, Superblock};
+use crate::dump::{BitmapPrinter, DumpError, DumpReader, head};
+use crate::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
 fn words(text: &str) -> Vec<u64> {
-    let mut dump = Dump::new(text.bytes()).unwrap();
+    let mut dump = DumpReader::new(text.bytes()).unwrap();
     let mut all = Vec::new();
     while let Some((count, word)) = dump.next_words().unwrap() {
         all.extend(std::iter::repeat_n(word, count as usize));
@@ -16,23 +16,26 @@ fn words(text: &str) -> Vec<u64> {
 
 fn bitmap(words: &[u64]) -> String {
     let bytes: Vec<u8> = words.iter().flat_map(|w| w.to_le_bytes()).collect();
-    let mut text = Words::default();
+    let mut text = BitmapPrinter::default();
     let mut all: String = bytes.chunks(4096).map(|block| text.block(block)).collect();
     all.push_str(&text.finish());
     all
 }
 
-fn made() -> (Superblock, Layout) {
+fn made() -> (Superblock, MetadataLayout) {
     let superblock = Superblock {
         size_sectors: 32688,
         current: 0xabcd,
         history: [7, 8],
         device_uuid: 0x5566,
-        flags: Flags(0x95),
+        flags: SuperblockFlags(0x95),
         peer_request_bytes: 1 << 20,
         ..Superblock::default()
     };
-    (superblock, Layout::new(Place::Internal, 16 << 20, Stripes::new(2, 8).unwrap()).unwrap())
+    (
+        superblock,
+        MetadataLayout::new(MetadataLocation::Internal, 16 << 20, LogStripes::new(2, 8).unwrap()).unwrap(),
+    )
 }
 
 #[test]
@@ -58,7 +61,7 @@ fn the_bitmap_is_written_as_drbd_does() {
 fn a_dump_is_read_again() {
     let (superblock, layout) = made();
     let text = head(&superblock, &layout, "") + &bitmap(&[3; 512]);
-    let dump = Dump::new(text.bytes()).unwrap();
+    let dump = DumpReader::new(text.bytes()).unwrap();
     assert_eq!((dump.superblock, dump.stripes), (superblock, layout.stripes));
     assert_eq!(words(&text), [3; 512]);
     // The format that DRBD 8.3 wrote.
@@ -67,7 +70,7 @@ fn a_dump_is_read_again() {
         .filter(|l| !l.starts_with("al-") && !l.starts_with("la-peer"))
         .collect::<Vec<_>>()
         .join("\n");
-    assert_eq!(Dump::new(old.bytes()).unwrap().stripes, Stripes::default());
+    assert_eq!(DumpReader::new(old.bytes()).unwrap().stripes, LogStripes::default());
 }
 
 #[test]
@@ -76,7 +79,7 @@ fn what_is_no_dump_is_refused_with_its_line() {
     let text = head(&superblock, &layout, "") + &bitmap(&[0; 512]);
     let refused = |from: &str, to: &str| {
         let changed = text.replacen(from, to, 1);
-        let mut dump = match Dump::new(changed.bytes()) {
+        let mut dump = match DumpReader::new(changed.bytes()) {
             Ok(dump) => dump,
             Err(error) => return error.to_string(),
         };
@@ -102,7 +105,7 @@ fn what_is_no_dump_is_refused_with_its_line() {
     assert!(refused("}\n# bits", "} x\n# bits").contains("end of file expected, not 'x'"));
     assert!(refused("}\n# bits", "# bits").ends_with("but end of file encountered"));
     let attached = head(&Superblock { is_attached: true, ..superblock }, &layout, "");
-    assert_eq!(Dump::new(attached.bytes()).unwrap_err(), DumpError::Unclean(3));
+    assert_eq!(DumpReader::new(attached.bytes()).unwrap_err(), DumpError::Unclean(3));
 }
 
 proptest! {
@@ -117,7 +120,7 @@ proptest! {
 
     #[test]
     fn any_text_is_read_or_refused(text in "(version \"v08\";|uuid|[{};\"#\n ]|0x[0-9A-F]{8}|0x[0-9A-F]{16}|[0-9]{1,25}|bm|[a-z-]{1,90}){0,40}") {
-        if let Ok(mut dump) = Dump::new(text.bytes()) {
+        if let Ok(mut dump) = DumpReader::new(text.bytes()) {
             while let Ok(Some(_)) = dump.next_words() {}
         }
     }

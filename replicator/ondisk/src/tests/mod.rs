@@ -1,7 +1,7 @@
 //! Tests crashes at every step, on a disk that loses and tears unflushed writes.
 
 mod changes;
+mod crash_simulation;
 mod disk;
 mod dumps;
-mod life;
-mod machines;
+mod log_and_bitmap;

@@ -22,10 +22,10 @@
 //! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::room`] bytes from a connection, so
 //! that whatever follows the handshake stays in the socket for the next reader.
 
-mod meeting;
-mod reason;
+mod failure;
+mod negotiation;
 mod settings;
-mod talk;
+mod socket_pairing;
 #[cfg(test)]
 mod tests;
 
@@ -34,24 +34,24 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use replicator_wire::auth::SharedSecret;
-use replicator_wire::hello::Agreed;
+use replicator_wire::hello::NegotiatedFeatures;
 use replicator_wire::packet::ProtocolSettings;
-use replicator_wire::{Algorithm, Dialect, Hello, Offer};
+use replicator_wire::{Algorithm, FeatureOffer, Hello, WireFormat};
 
-use meeting::{Meeting, Pair};
-pub use reason::{Next, Reason};
-pub use settings::Mismatch;
-use talk::{Step, Talk};
+pub use failure::{AfterFailure, HandshakeFailure};
+use negotiation::{Negotiation, NegotiationStep};
+pub use settings::SettingMismatch;
+use socket_pairing::{SocketPair, SocketPairing};
 
 /// The engine's ID for a TCP connection. It is unique within one handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Conn(pub u64);
+pub struct SocketId(pub u64);
 
 /// This node's handshake parameters.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct HandshakeConfig {
     /// The supported versions and features.
-    pub offer: Offer,
+    pub offer: FeatureOffer,
     /// The settings that must match the peer's.
     pub settings: ProtocolSettings,
     /// cram-hmac-alg and shared-secret.
@@ -66,45 +66,45 @@ pub struct Config {
 
 /// An action for the engine to perform, in order. Actions for a connection that has since closed are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum HandshakeAction {
     /// Connect to the peer, then call [`Handshake::handle_connected`] or [`Handshake::handle_connect_failed`].
     Connect,
     /// Send these bytes.
-    Send(Conn, Vec<u8>),
+    Send(SocketId, Vec<u8>),
     /// Close the connection after sending the queued data. The peer must receive that data, so keep reading from it, or the
     /// kernel resets the connection.
-    Close(Conn),
+    Close(SocketId),
     /// The handshake has finished and takes no more input.
-    Done(Outcome),
+    Done(HandshakeOutcome),
 }
 
 /// The result of a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum HandshakeOutcome {
     /// The nodes agree. The connections now belong to the engine.
-    Connected(Box<Connected>),
+    Connected(Box<NegotiatedSockets>),
     /// The handshake failed, and all connections are closed.
     Failed {
         /// The reason.
-        reason: Reason,
+        reason: HandshakeFailure,
         /// What to do next.
-        next: Next,
+        next: AfterFailure,
     },
 }
 
 /// The two connections and their negotiated parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Connected {
+pub struct NegotiatedSockets {
     /// The data socket. SYNC_PARAM, SIZES, UUIDS and STATE of each volume come next.
-    pub data: Conn,
+    pub data: SocketId,
     /// The meta socket.
-    pub meta: Conn,
+    pub meta: SocketId,
     /// Version and features.
-    pub agreed: Agreed,
+    pub agreed: NegotiatedFeatures,
     /// The format of outgoing packets, including their headers.
-    pub sends: Dialect,
+    pub sends: WireFormat,
     /// The format of incoming packets.
-    pub receives: Dialect,
+    pub receives: WireFormat,
     /// This node accepted the meta socket, so it resolves conflicts between concurrent writes.
     pub resolves_conflicts: bool,
     /// The peer's settings, including its flags for this connection.
@@ -112,11 +112,11 @@ pub struct Connected {
 }
 
 #[derive(Debug)]
-enum Stage {
-    Meeting(Meeting),
+enum HandshakeStage {
+    Meeting(SocketPairing),
     Talking {
-        pair: Pair,
-        talk: Talk,
+        pair: SocketPair,
+        talk: Negotiation,
         until: Mono,
         /// The meta socket has closed. The reason may still arrive on the data socket.
         broken: bool,
@@ -127,82 +127,89 @@ enum Stage {
 /// The state machine for one connection attempt.
 #[derive(Debug)]
 pub struct Handshake {
-    config: Config,
+    config: HandshakeConfig,
     integrity: Option<Algorithm>,
-    stage: Stage,
-    actions: VecDeque<Action>,
+    stage: HandshakeStage,
+    actions: VecDeque<HandshakeAction>,
 }
 
 impl Handshake {
     /// Starts a handshake. This node connects immediately.
-    pub fn new(now: Mono, config: Config) -> Handshake {
+    pub fn new(now: Mono, config: HandshakeConfig) -> Handshake {
         let name = config.settings.integrity;
         let integrity = Algorithm::from_name(name.as_str());
-        let mut handshake = Handshake { config, integrity, stage: Stage::Over, actions: VecDeque::new() };
+        let mut handshake =
+            Handshake { config, integrity, stage: HandshakeStage::Over, actions: VecDeque::new() };
         if integrity.is_none() && !name.is_none() {
-            let reason = Reason::Integrity(name.as_str().to_owned());
-            handshake.actions.push_back(Action::Done(Outcome::Failed { reason, next: Next::StandAlone }));
+            let reason = HandshakeFailure::Integrity(name.as_str().to_owned());
+            handshake.actions.push_back(HandshakeAction::Done(HandshakeOutcome::Failed {
+                reason,
+                next: AfterFailure::StandAlone,
+            }));
         } else {
-            handshake.stage = Stage::Meeting(Meeting::new(now, &handshake.config, &mut handshake.actions));
+            handshake.stage =
+                HandshakeStage::Meeting(SocketPairing::new(now, &handshake.config, &mut handshake.actions));
         }
         handshake
     }
 
     /// What the engine has to do next.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    pub fn poll_action(&mut self) -> Option<HandshakeAction> {
         self.actions.pop_front()
     }
 
     /// When to call [`Handshake::handle_deadline`].
     pub fn next_deadline(&self) -> Mono {
         match &self.stage {
-            Stage::Meeting(meeting) => meeting.next_deadline(),
-            Stage::Talking { until, .. } => *until,
-            Stage::Over => Mono::NEVER,
+            HandshakeStage::Meeting(meeting) => meeting.next_deadline(),
+            HandshakeStage::Talking { until, .. } => *until,
+            HandshakeStage::Over => Mono::NEVER,
         }
     }
 
     /// How many bytes to read from a connection now. If it is 0, the engine leaves data in the socket and only watches for the
     /// connection to close.
-    pub fn room(&self, conn: Conn) -> usize {
+    pub fn room(&self, conn: SocketId) -> usize {
         match &self.stage {
-            Stage::Meeting(meeting) => meeting.room(conn),
-            Stage::Talking { pair, talk, .. } if pair.data == conn => talk.room(),
+            HandshakeStage::Meeting(meeting) => meeting.room(conn),
+            HandshakeStage::Talking { pair, talk, .. } if pair.data == conn => talk.room(),
             _ => 0,
         }
     }
 
-    /// The connection that [`Action::Connect`] requested is established.
-    pub fn handle_connected(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: Conn) {
+    /// The connection that [`HandshakeAction::Connect`] requested is established.
+    pub fn handle_connected(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
-            Stage::Meeting(meeting) => meeting.connected(now, entropy, conn, &mut self.actions),
-            _ => self.actions.push_back(Action::Close(conn)),
+            HandshakeStage::Meeting(meeting) => meeting.connected(now, entropy, conn, &mut self.actions),
+            _ => self.actions.push_back(HandshakeAction::Close(conn)),
         }
     }
 
-    /// The connection that [`Action::Connect`] requested has failed.
+    /// The connection that [`HandshakeAction::Connect`] requested has failed.
     pub fn handle_connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
-        if let Stage::Meeting(meeting) = &mut self.stage {
+        if let HandshakeStage::Meeting(meeting) = &mut self.stage {
             meeting.connect_failed(now, entropy);
         }
     }
 
     /// Handles an incoming connection from the peer.
-    pub fn handle_accepted(&mut self, now: Mono, conn: Conn) {
+    pub fn handle_accepted(&mut self, now: Mono, conn: SocketId) {
         match &mut self.stage {
-            Stage::Meeting(meeting) => meeting.accepted(now, conn, &mut self.actions),
-            _ => self.actions.push_back(Action::Close(conn)),
+            HandshakeStage::Meeting(meeting) => meeting.accepted(now, conn, &mut self.actions),
+            _ => self.actions.push_back(HandshakeAction::Close(conn)),
         }
     }
 
     /// Handles received bytes, at most the connection's [`Handshake::room`].
-    pub fn handle_received(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: Conn, bytes: &[u8]) {
+    pub fn handle_received(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId, bytes: &[u8]) {
         debug_assert!(bytes.len() <= self.room(conn), "{} bytes of {conn:?}", bytes.len());
         match &mut self.stage {
-            Stage::Meeting(meeting) => meeting.received(now, entropy, conn, bytes, &mut self.actions),
-            Stage::Talking { pair, talk, until, broken } if pair.data == conn => {
+            HandshakeStage::Meeting(meeting) => {
+                meeting.received(now, entropy, conn, bytes, &mut self.actions)
+            }
+            HandshakeStage::Talking { pair, talk, until, broken } if pair.data == conn => {
                 let step = talk.received(&self.config, entropy, bytes);
-                if !*broken && !matches!(step, Ok(Step::More)) {
+                if !*broken && !matches!(step, Ok(NegotiationStep::More)) {
                     *until = now + self.config.ping_timeout * 4;
                 }
                 self.step(entropy, step);
@@ -212,15 +219,15 @@ impl Handshake {
     }
 
     /// Handles a connection that has closed or failed. Deliver the bytes received before that first, as far as they are wanted.
-    pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: Conn) {
+    pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
-            Stage::Meeting(meeting) => meeting.closed(now, entropy, conn),
-            Stage::Talking { pair, talk, .. } if pair.data == conn => {
-                let reason = Reason::Closed(talk.awaited());
+            HandshakeStage::Meeting(meeting) => meeting.closed(now, entropy, conn),
+            HandshakeStage::Talking { pair, talk, .. } if pair.data == conn => {
+                let reason = HandshakeFailure::Closed(talk.awaited());
                 self.fail(entropy, reason);
-                self.actions.retain(|action| *action != Action::Close(conn));
+                self.actions.retain(|action| *action != HandshakeAction::Close(conn));
             }
-            Stage::Talking { pair, until, broken, .. } if pair.meta == conn => {
+            HandshakeStage::Talking { pair, until, broken, .. } if pair.meta == conn => {
                 *broken = true;
                 *until = now + self.config.ping_timeout;
             }
@@ -231,17 +238,22 @@ impl Handshake {
     /// Call this when [`Handshake::next_deadline`] is reached.
     pub fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.stage {
-            Stage::Meeting(meeting) => {
+            HandshakeStage::Meeting(meeting) => {
                 if let Some(pair) = meeting.deadline(now, &mut self.actions) {
                     let hello = Hello::Features(self.config.offer).encode();
-                    self.actions.push_back(Action::Send(pair.data, hello));
+                    self.actions.push_back(HandshakeAction::Send(pair.data, hello));
                     let until = now + self.config.ping_timeout * 4;
-                    self.stage = Stage::Talking { pair, talk: Talk::new(), until, broken: false };
+                    self.stage =
+                        HandshakeStage::Talking { pair, talk: Negotiation::new(), until, broken: false };
                 }
             }
-            Stage::Talking { talk, until, broken, .. } if *until <= now => {
+            HandshakeStage::Talking { talk, until, broken, .. } if *until <= now => {
                 let awaited = talk.awaited();
-                let reason = if *broken { Reason::Closed(awaited) } else { Reason::Silent(awaited) };
+                let reason = if *broken {
+                    HandshakeFailure::Closed(awaited)
+                } else {
+                    HandshakeFailure::Silent(awaited)
+                };
                 self.fail(entropy, reason);
             }
             _ => {}
@@ -253,18 +265,20 @@ impl Handshake {
         self.close_all();
     }
 
-    fn step(&mut self, entropy: &mut dyn Entropy, step: Result<Step, Reason>) {
-        let Stage::Talking { pair, broken, .. } = &self.stage else { return };
+    fn step(&mut self, entropy: &mut dyn Entropy, step: Result<NegotiationStep, HandshakeFailure>) {
+        let HandshakeStage::Talking { pair, broken, .. } = &self.stage else { return };
         let pair = *pair;
         match step {
-            Ok(Step::Done(..)) if *broken => self.fail(entropy, Reason::Closed("PROTOCOL")),
-            Ok(Step::More) => {}
-            Ok(Step::Send(packets)) => {
-                self.actions.extend(packets.into_iter().map(|bytes| Action::Send(pair.data, bytes)));
+            Ok(NegotiationStep::Done(..)) if *broken => {
+                self.fail(entropy, HandshakeFailure::Closed("PROTOCOL"))
             }
-            Ok(Step::Done(agreed, peer)) => {
-                let dialect = Dialect::new(agreed.version, agreed.features).with_integrity(self.integrity);
-                let connected = Connected {
+            Ok(NegotiationStep::More) => {}
+            Ok(NegotiationStep::Send(packets)) => {
+                self.actions.extend(packets.into_iter().map(|bytes| HandshakeAction::Send(pair.data, bytes)));
+            }
+            Ok(NegotiationStep::Done(agreed, peer)) => {
+                let dialect = WireFormat::new(agreed.version, agreed.features).with_integrity(self.integrity);
+                let connected = NegotiatedSockets {
                     data: pair.data,
                     meta: pair.meta,
                     agreed,
@@ -274,31 +288,32 @@ impl Handshake {
                     resolves_conflicts: pair.meta_accepted,
                     peer,
                 };
-                self.stage = Stage::Over;
-                self.actions.push_back(Action::Done(Outcome::Connected(Box::new(connected))));
+                self.stage = HandshakeStage::Over;
+                self.actions
+                    .push_back(HandshakeAction::Done(HandshakeOutcome::Connected(Box::new(connected))));
             }
             Err(reason) => self.fail(entropy, reason),
         }
     }
 
     fn close_all(&mut self) {
-        let open = match std::mem::replace(&mut self.stage, Stage::Over) {
-            Stage::Meeting(meeting) => meeting.connections(),
-            Stage::Talking { pair, broken: true, .. } => vec![pair.data],
-            Stage::Talking { pair, .. } => vec![pair.data, pair.meta],
-            Stage::Over => vec![],
+        let open = match std::mem::replace(&mut self.stage, HandshakeStage::Over) {
+            HandshakeStage::Meeting(meeting) => meeting.connections(),
+            HandshakeStage::Talking { pair, broken: true, .. } => vec![pair.data],
+            HandshakeStage::Talking { pair, .. } => vec![pair.data, pair.meta],
+            HandshakeStage::Over => vec![],
         };
-        self.actions.extend(open.into_iter().map(Action::Close));
+        self.actions.extend(open.into_iter().map(HandshakeAction::Close));
     }
 
-    fn fail(&mut self, entropy: &mut dyn Entropy, reason: Reason) {
+    fn fail(&mut self, entropy: &mut dyn Entropy, reason: HandshakeFailure) {
         self.close_all();
         let next = if reason.is_final() {
-            Next::StandAlone
+            AfterFailure::StandAlone
         } else {
-            Next::TryAgain(about(self.config.connect_int, entropy))
+            AfterFailure::TryAgain(about(self.config.connect_int, entropy))
         };
-        self.actions.push_back(Action::Done(Outcome::Failed { reason, next }));
+        self.actions.push_back(HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }));
     }
 }
 

@@ -5,7 +5,7 @@ use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
 /// An option that differs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{option} is {ours} here and {theirs} on the peer")]
-pub struct Mismatch {
+pub struct SettingMismatch {
     /// Its name in drbd.conf.
     pub option: &'static str,
     /// Its value on this node.
@@ -19,7 +19,7 @@ fn yes(value: bool) -> &'static str {
 }
 
 /// Reports the first option that differs.
-pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Result<(), Mismatch> {
+pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Result<(), SettingMismatch> {
     // `discard-local` on the peer means `discard-remote` here, and vice versa.
     let after_sb_0pri = theirs.after_sb_0pri.mirrored();
     let discard = |settings: &ProtocolSettings| settings.flags.has(ConnectFlags::DISCARD_MY_DATA);
@@ -33,7 +33,7 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
     ];
     if discard(ours) && discard(theirs) {
         let option = "discard-my-data";
-        return Err(Mismatch { option, ours: yes(true).to_owned(), theirs: "yes as well".to_owned() });
+        return Err(SettingMismatch { option, ours: yes(true).to_owned(), theirs: "yes as well".to_owned() });
     }
     // A node that allows two primaries only for a migration drops that if the other node does not allow them.
     let lends = |one: &ProtocolSettings| one.two_primaries && one.flags.has(ConnectFlags::LENT);
@@ -42,7 +42,7 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
         ours != theirs && (*option != "allow-two-primaries" || !is_lent)
     };
     match options.into_iter().find(differs) {
-        Some((option, ours, theirs)) => Err(Mismatch { option, ours, theirs }),
+        Some((option, ours, theirs)) => Err(SettingMismatch { option, ours, theirs }),
         None => Ok(()),
     }
 }

@@ -3,17 +3,17 @@
 use std::ops::Range;
 
 use base::Mono;
-use replicator_wire::state::StateAnswer;
+use replicator_wire::state::StateChangeReply;
 use replicator_wire::{
-    ConnectionState as Conn, DataPacket, DiskState, Role, State, StateChange, Uuid, UuidFlags, Uuids,
+    ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, StateChange, Uuid, UuidFlags, Uuids,
 };
 
 use super::verify::whole;
-use super::{Env, Volume};
+use super::{ReplicatedVolume, VolumeContext};
 
 /// An administrative action on a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum AdminAction {
     /// Copy all of the peer's data to this node.
     Invalidate,
     /// Copy all of this node's data to the peer.
@@ -45,18 +45,20 @@ pub enum Wish {
     DisksAreEqual,
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// Performs an administrative action. [`Event::Answered`] follows.
-    pub fn wish(&mut self, env: &mut Env<'_, '_>, wish: Wish) {
+    pub fn wish(&mut self, env: &mut VolumeContext<'_, '_>, wish: AdminAction) {
         match wish {
-            Wish::Invalidate => self.invalidate(env),
-            Wish::InvalidatePeer => self.invalidate_peer(env),
-            Wish::Verify(sectors) => self.verify(env, whole(sectors)),
-            Wish::Outdate => {
+            AdminAction::Invalidate => self.invalidate(env),
+            AdminAction::InvalidatePeer => self.invalidate_peer(env),
+            AdminAction::Verify(sectors) => self.verify(env, whole(sectors)),
+            AdminAction::Outdate => {
                 self.want(env, StateChange { disk: Some(DiskState::Outdated), ..StateChange::default() });
             }
-            Wish::PauseSync(paused) => self.set(env, State { paused_by_user: paused, ..self.state }),
-            Wish::SuspendIo(suspended) => {
+            AdminAction::PauseSync(paused) => {
+                self.set(env, ReplicaState { paused_by_user: paused, ..self.state })
+            }
+            AdminAction::SuspendIo(suspended) => {
                 if !suspended && self.state.suspended_fencing {
                     // By resuming, the administrator asserts that the peer is fenced.
                     self.peer_is_harmless(env);
@@ -66,10 +68,10 @@ impl Volume {
                     self.give_up_hope();
                 }
                 self.before_resuming(env, suspended);
-                self.set(env, State { suspended, ..self.state });
+                self.set(env, ReplicaState { suspended, ..self.state });
             }
-            Wish::NewGeneration { clear_bitmap } => {
-                let answer = if self.disk.is_some() { Ok(()) } else { Err(StateAnswer::IS_DISKLESS) };
+            AdminAction::NewGeneration { clear_bitmap } => {
+                let answer = if self.disk.is_some() { Ok(()) } else { Err(StateChangeReply::IS_DISKLESS) };
                 if answer.is_ok() {
                     self.count_from_now(env);
                     if clear_bitmap {
@@ -79,75 +81,75 @@ impl Volume {
                 self.answer_admin(env, answer);
                 self.advance(env);
             }
-            Wish::GrowthIsClean => {
+            AdminAction::GrowthIsClean => {
                 self.growth_is_clean();
                 self.answer_admin(env, Ok(()));
             }
-            Wish::PeerHasSpace => self.grow_alone(env),
-            Wish::LimitSize => self.limit_size(env),
-            Wish::Return(due) => self.return_as_primary(env, due),
-            Wish::DisksAreEqual => self.take_disks_as_equal(env),
+            AdminAction::PeerHasSpace => self.grow_alone(env),
+            AdminAction::LimitSize => self.limit_size(env),
+            AdminAction::Return(due) => self.return_as_primary(env, due),
+            AdminAction::DisksAreEqual => self.take_disks_as_equal(env),
         }
     }
 
     /// Sets or clears the user suspension without a waiting caller, so no `Answered` event follows.
-    pub fn hold(&mut self, env: &mut Env<'_, '_>, suspended: bool) {
+    pub fn hold(&mut self, env: &mut VolumeContext<'_, '_>, suspended: bool) {
         self.before_resuming(env, suspended);
-        self.change(env, State { suspended, ..self.state });
+        self.change(env, ReplicaState { suspended, ..self.state });
         self.thaw(env);
         self.advance(env);
     }
 
     /// A snapshot taken during a suspension must have an older superblock than the writes that follow it.
-    fn before_resuming(&mut self, env: &mut Env<'_, '_>, stays_suspended: bool) {
+    fn before_resuming(&mut self, env: &mut VolumeContext<'_, '_>, stays_suspended: bool) {
         if self.state.suspended && !stays_suspended {
             self.rewrite_superblock(env);
         }
     }
 
     /// The `fence-peer` handler found that the peer is primary. A primary cannot outdate the data that it is using.
-    pub fn outdate_self(&mut self, env: &mut Env<'_, '_>) {
-        let State { connection, role, disk, .. } = self.state;
+    pub fn outdate_self(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let ReplicaState { connection, role, disk, .. } = self.state;
         if connection < Conn::WFReportParams && role == Role::Secondary && disk > DiskState::Outdated {
-            self.change(env, State { disk: DiskState::Outdated, ..self.state });
+            self.change(env, ReplicaState { disk: DiskState::Outdated, ..self.state });
             self.advance(env);
         }
     }
 
     /// Pauses a resync for another device's resync, or resumes it.
-    pub fn pause_after(&mut self, env: &mut Env<'_, '_>, paused: bool) {
-        self.change(env, State { paused_after: paused, ..self.state });
+    pub fn pause_after(&mut self, env: &mut VolumeContext<'_, '_>, paused: bool) {
+        self.change(env, ReplicaState { paused_after: paused, ..self.state });
         self.advance(env);
     }
 
-    fn set(&mut self, env: &mut Env<'_, '_>, new: State) {
+    fn set(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         self.change(env, new);
         self.answer_admin(env, Ok(()));
         self.thaw(env);
         self.advance(env);
     }
 
-    fn invalidate(&mut self, env: &mut Env<'_, '_>) {
+    fn invalidate(&mut self, env: &mut VolumeContext<'_, '_>) {
         let alone = self.state.connection == Conn::StandAlone && self.state.role == Role::Secondary;
         if !alone || self.disk.is_none() {
             return self.ask_for_resync(env, Conn::StartingSyncT);
         }
         self.mark_all();
-        self.set(env, State { disk: DiskState::Inconsistent, ..self.state });
+        self.set(env, ReplicaState { disk: DiskState::Inconsistent, ..self.state });
     }
 
-    fn invalidate_peer(&mut self, env: &mut Env<'_, '_>) {
+    fn invalidate_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
         let alone = self.state.connection == Conn::StandAlone && self.state.role == Role::Primary;
         if !alone || self.disk.is_none() {
             return self.ask_for_resync(env, Conn::StartingSyncS);
         }
         self.mark_all();
-        self.set(env, State { peer_disk: DiskState::Inconsistent, ..self.state });
+        self.set(env, ReplicaState { peer_disk: DiskState::Inconsistent, ..self.state });
     }
 
-    fn take_disks_as_equal(&mut self, env: &mut Env<'_, '_>) {
+    fn take_disks_as_equal(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_none() {
-            return self.answer_admin(env, Err(StateAnswer::IS_DISKLESS));
+            return self.answer_admin(env, Err(StateChangeReply::IS_DISKLESS));
         }
         let uuid = Uuid(env.cx.entropy.next_u64() | 1 << 63);
         self.take_uncompared(env);
@@ -161,6 +163,6 @@ impl Volume {
         }
         self.met.says_equal = self.state.connection >= Conn::Connected;
         let peer_disk = if self.met.says_equal { DiskState::UpToDate } else { self.state.peer_disk };
-        self.set(env, State { disk: DiskState::UpToDate, peer_disk, ..self.state });
+        self.set(env, ReplicaState { disk: DiskState::UpToDate, peer_disk, ..self.state });
     }
 }

@@ -13,19 +13,19 @@ use std::time::Duration;
 
 use base::Mono;
 use replicator_wire::packet::BlockAck;
-use replicator_wire::{ConnectionState as Conn, DiskState, Extent, MetaPacket, Protocol, State};
+use replicator_wire::{ConnectionState as Conn, DiskState, Extent, MetaPacket, Protocol, ReplicaState};
 
-use super::{Env, Volume, Work};
-use crate::api::{HangUp, Output};
-use crate::line::Line;
+use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
+use crate::api::{DisconnectReason, EngineAction};
+use crate::link::LinkState;
 
 /// The initial and the maximum delay before a resync.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(64);
+const RESYNC_BACKOFF_INITIAL: Duration = Duration::from_secs(1);
+const RESYNC_BACKOFF_MAX: Duration = Duration::from_secs(64);
 
 /// The backoff state of Ahead mode.
 #[derive(Debug, Default)]
-pub(super) struct Ahead {
+pub(super) struct AheadBackoff {
     /// When this node last went Ahead. `pause` is the delay that follows.
     since: Option<Mono>,
     pause: Duration,
@@ -34,14 +34,14 @@ pub(super) struct Ahead {
     is_over: bool,
 }
 
-impl Ahead {
+impl AheadBackoff {
     pub(super) fn due(&self) -> Option<Mono> {
         self.due.filter(|_| !self.is_over)
     }
 
     fn begin(&mut self, now: Mono) {
-        let is_again = self.since.is_some_and(|since| now.since(since) < self.pause * 2 + PAUSE_MAX);
-        self.pause = if is_again { (self.pause * 2).min(PAUSE_MAX) } else { PAUSE };
+        let is_again = self.since.is_some_and(|since| now.since(since) < self.pause * 2 + RESYNC_BACKOFF_MAX);
+        self.pause = if is_again { (self.pause * 2).min(RESYNC_BACKOFF_MAX) } else { RESYNC_BACKOFF_INITIAL };
         (self.since, self.due, self.is_over) = (Some(now), None, false);
     }
 
@@ -53,17 +53,17 @@ impl Ahead {
     }
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
     /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
-    pub(super) fn has_to_wait(&self, env: &Env<'_, '_>) -> bool {
-        let is_told = |line: &Line| line.agreed.dialect.has_out_of_sync();
+    pub(super) fn has_to_wait(&self, env: &VolumeContext<'_, '_>) -> bool {
+        let is_told = |line: &LinkState| line.agreed.dialect.has_out_of_sync();
         if self.state.connection == Conn::WFBitMapS && !env.line.as_ref().is_none_or(is_told) {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.
         let most = self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.sent_bytes_max);
-        let is_full = |line: &Line| line.agreed.protocol == Protocol::A && line.sent.bytes() >= most;
+        let is_full = |line: &LinkState| line.agreed.protocol == Protocol::A && line.sent.bytes() >= most;
         self.mirrors() && env.line.as_ref().is_some_and(is_full)
     }
 
@@ -73,7 +73,7 @@ impl Volume {
     }
 
     /// Resumes writes that were waiting for the link. Returns whether there were any.
-    pub(super) fn advance_unsent(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_unsent(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
         while !self.has_to_wait(env)
             && let Some(key) = self.unsent.pop_front()
@@ -85,7 +85,7 @@ impl Volume {
     }
 
     /// Goes Ahead or disconnects if too much is in transit to the peer. Called before each write.
-    pub(super) fn look_at_congestion(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn look_at_congestion(&mut self, env: &mut VolumeContext<'_, '_>) {
         let (Some(rule), Some(line), Some(disk)) =
             (self.config.congestion, env.line.as_ref(), self.disk.as_ref())
         else {
@@ -101,16 +101,16 @@ impl Volume {
             return;
         }
         if rule.disconnects {
-            return env.out.push_back(Output::HangUp(HangUp::Congested));
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::Congested));
         }
         self.ahead.begin(env.cx.now);
         self.bitmaps.restart();
-        self.change(env, State { connection: Conn::Ahead, ..self.state });
+        self.change(env, ReplicaState { connection: Conn::Ahead, ..self.state });
         self.cancel_served(env);
     }
 
     /// Starts the resync of the marked blocks once the link has drained.
-    pub(super) fn advance_ahead(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_ahead(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.state.connection != Conn::Ahead {
             self.ahead.due = None;
             return false;
@@ -123,8 +123,8 @@ impl Volume {
     }
 
     /// Handles a resync request that the peer cancelled because it went Ahead.
-    pub fn take_cancelled(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck) {
-        let is_it = |key: &usize| matches!(self.works.get(*key), Some(Work::Fetch(f)) if f.is_named(ack.id));
+    pub fn take_cancelled(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
+        let is_it = |key: &usize| matches!(self.works.get(*key), Some(VolumeOperation::Fetch(f)) if f.is_named(ack.id));
         match self.find_asked(ack.extent).filter(is_it) {
             Some(key) => self.drop_fetch(key),
             None => {
@@ -138,7 +138,12 @@ impl Volume {
     }
 
     /// Tells the peer that its resync request is cancelled.
-    pub(super) fn call_off(&mut self, env: &mut Env<'_, '_>, extent: Extent, id: replicator_wire::BlockId) {
+    pub(super) fn call_off(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        extent: Extent,
+        id: replicator_wire::BlockId,
+    ) {
         let seq = self.next_seq();
         self.answer(env, MetaPacket::RsCancel(BlockAck { extent, id, seq }));
     }

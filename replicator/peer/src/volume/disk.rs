@@ -4,18 +4,18 @@
 //! detach first persists everything. A failed disk is detached as it is, if the peer has the data.
 
 use block::{IoError, IoErrorKind, Request};
-use replicator_ondisk::{Flags, Metadata, Superblock};
-use replicator_wire::{ConnectionState as Conn, DiskState, Role, State};
+use replicator_ondisk::{AttachedMetadata, Superblock, SuperblockFlags};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use super::debt::{Debt, Marked};
-use super::{BLOCK_SECTORS, Env, Volume, Work, generations};
-use crate::api::{Attachment, Event};
+use super::dirty_metadata::{DirtyMetadata, FullSyncMark};
+use super::{BLOCK_SECTORS, ReplicatedVolume, VolumeContext, VolumeOperation, generations};
+use crate::api::{DiskAttachment, VolumeEvent};
 
 /// This node's disk.
 #[derive(Debug)]
-pub(super) struct Disk {
-    pub attachment: Attachment,
-    pub metadata: Metadata,
+pub(super) struct AttachedDisk {
+    pub attachment: DiskAttachment,
+    pub metadata: AttachedMetadata,
     pub superblock: Superblock,
     /// All blocks count as out of sync regardless of the bitmap, because the bitmap is being written or moved.
     pub all_differ: bool,
@@ -32,13 +32,13 @@ pub(super) struct Disk {
     /// The crash flag was already set when this process attached the disk. That crash may have included the host.
     pub crashed_before: bool,
     /// What must be persisted before the superblock's flags may be cleared.
-    pub debt: Debt,
-    pub marked: Marked,
+    pub debt: DirtyMetadata,
+    pub marked: FullSyncMark,
 }
 
 /// The progress of a detach.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Going {
+pub(super) enum DetachStage {
     #[default]
     No,
     /// No new requests go to the disk.
@@ -48,14 +48,18 @@ pub(super) enum Going {
     Failed,
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// Attaches a disk. Its state follows from its superblock and, if connected, from the peer.
-    pub fn attach(&mut self, env: &mut Env<'_, '_>, attachment: Attachment) -> Result<(), IoError> {
+    pub fn attach(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        attachment: DiskAttachment,
+    ) -> Result<(), IoError> {
         let superblock = attachment.superblock;
         let sectors = self.met.sizes.attached(&attachment, self.config.size_sectors);
         let blocks = sectors.div_ceil(BLOCK_SECTORS);
         let (extents, pages) = (self.config.log_extents, self.config.cached_pages);
-        let metadata = Metadata::new(attachment.layout, blocks, extents, pages);
+        let metadata = AttachedMetadata::new(attachment.layout, blocks, extents, pages);
         let mut metadata = metadata.map_err(|_| IoError::new(IoErrorKind::Unsupported))?;
         metadata.bitmap().count_all();
         let (mut found, peer_disk) = generations::states(&superblock, &self.config.rules);
@@ -64,30 +68,30 @@ impl Volume {
         }
         self.lost_newest = false;
         self.sector_size.attached(&attachment, self.state.role);
-        self.disk = Some(Disk {
+        self.disk = Some(AttachedDisk {
             attachment,
             metadata,
             superblock,
-            all_differ: superblock.flags.has(Flags::FULL_SYNC),
+            all_differ: superblock.flags.has(SuperblockFlags::FULL_SYNC),
             found,
             saves: 0,
             saved: 0,
             is_being_saved: false,
-            was_connected: superblock.flags.has(Flags::CONNECTED),
+            was_connected: superblock.flags.has(SuperblockFlags::CONNECTED),
             crashed_primary: generations::has_crashed(&superblock),
-            crashed_before: superblock.flags.has(Flags::CRASHED_PRIMARY),
-            debt: Debt::None,
-            marked: Marked::Yes,
+            crashed_before: superblock.flags.has(SuperblockFlags::CRASHED_PRIMARY),
+            debt: DirtyMetadata::None,
+            marked: FullSyncMark::Yes,
         });
-        if superblock.flags.has(Flags::FULL_SYNC) {
+        if superblock.flags.has(SuperblockFlags::FULL_SYNC) {
             // A move of its bitmap was interrupted.
             self.mark_all();
         }
         // If the handshake has started, the peer has already been told that this node is diskless.
         let new = if self.state.connection >= Conn::WFReportParams {
-            State { disk: DiskState::Attaching, ..self.state }
+            ReplicaState { disk: DiskState::Attaching, ..self.state }
         } else {
-            State { disk: found, peer_disk, ..self.state }
+            ReplicaState { disk: found, peer_disk, ..self.state }
         };
         self.change(env, new);
         self.advance(env);
@@ -95,14 +99,14 @@ impl Volume {
     }
 
     /// Announces a new disk to the connected peer, once its bits are counted.
-    pub(super) fn advance_joining(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_joining(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let is_due = self.state.disk == DiskState::Attaching && self.state.connection >= Conn::Connected;
         if !is_due || !self.can_meet() {
             return false;
         }
         // The peer replies with its current generations.
         self.met.uuids = None;
-        self.change(env, State { disk: DiskState::Negotiating, ..self.state });
+        self.change(env, ReplicaState { disk: DiskState::Negotiating, ..self.state });
         self.say_sizes(env);
         self.say_uuids(env);
         self.say_state(env);
@@ -117,21 +121,21 @@ impl Volume {
         }
     }
 
-    /// Detaches the disk once everything is persisted. The peer has agreed. [`Event::Detached`] follows.
-    pub(super) fn let_disk_go(&mut self, env: &mut Env<'_, '_>) {
-        if self.disk.is_some() && self.going == Going::No {
+    /// Detaches the disk once everything is persisted. The peer has agreed. [`VolumeEvent::Detached`] follows.
+    pub(super) fn let_disk_go(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.disk.is_some() && self.going == DetachStage::No {
             self.rewrite_superblock(env);
-            self.going = Going::InOrder;
-            self.change(env, State { disk: DiskState::Failed, ..self.state });
+            self.going = DetachStage::InOrder;
+            self.change(env, ReplicaState { disk: DiskState::Failed, ..self.state });
         }
     }
 
     /// Releases the disk as soon as none of its state is only in memory. Returns whether there was progress.
-    pub(super) fn advance_going(&mut self, env: &mut Env<'_, '_>) -> bool {
-        if self.going == Going::No || self.disk_ios > 0 {
+    pub(super) fn advance_going(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        if self.going == DetachStage::No || self.disk_ios > 0 {
             return false;
         }
-        if self.going == Going::Flushed {
+        if self.going == DetachStage::Flushed {
             // Writes that are waiting for the activity log continue without the disk.
             self.end_trail();
             if self.waits_for_log() {
@@ -140,42 +144,47 @@ impl Volume {
         }
         let Some(disk) = &mut self.disk else { return false };
         match self.going {
-            Going::InOrder => {
-                self.going = Going::Flushing;
-                let key = self.works.insert(Work::LastFlush);
+            DetachStage::InOrder => {
+                self.going = DetachStage::Flushing;
+                let key = self.works.insert(VolumeOperation::LastFlush);
                 self.ask_disk(env, key, Request::flush());
                 return true;
             }
-            Going::Flushing => return false,
-            Going::Flushed => {
+            DetachStage::Flushing => return false,
+            DetachStage::Flushed => {
                 disk.metadata.settle();
                 if !disk.metadata.bitmap().is_clean() {
                     return false;
                 }
                 if !disk.debt.is_none() && self.state.role != Role::Primary {
-                    disk.debt = Debt::None;
+                    disk.debt = DirtyMetadata::None;
                     self.save(env, |_| ());
                     return true;
                 }
             }
-            Going::No | Going::Failed => {}
+            DetachStage::No | DetachStage::Failed => {}
         }
-        (self.disk, self.going) = (None, Going::No);
+        (self.disk, self.going) = (None, DetachStage::No);
         self.forget_trail();
         self.leave_log();
-        self.change(env, State { disk: DiskState::Diskless, ..self.state });
-        self.tell(env, Event::Detached);
+        self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
+        self.tell(env, VolumeEvent::Detached);
         if self.drop_marks() {
             self.thaw(env);
         }
         true
     }
 
-    pub(super) fn last_flushed(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
+    pub(super) fn last_flushed(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        result: Result<(), IoError>,
+    ) {
         self.works.try_remove(key);
         match result {
             // The disk may have failed in the meantime.
-            Ok(()) if self.going == Going::Flushing => self.going = Going::Flushed,
+            Ok(()) if self.going == DetachStage::Flushing => self.going = DetachStage::Flushed,
             Ok(()) => {}
             Err(_) => self.fail_disk(env),
         }
@@ -183,30 +192,30 @@ impl Volume {
 
     /// Handles a failed data read or write. The disk is detached if the peer has the data. Otherwise, the request fails, and the
     /// rest of the only copy stays usable.
-    pub(super) fn data_failed(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn data_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
         let state = &self.state;
         let peer_has_data = state.connection >= Conn::Connected && state.peer_disk == DiskState::UpToDate;
         if peer_has_data || state.role != Role::Primary && state.peer != Role::Primary {
             return self.fail_disk(env);
         }
-        self.tell(env, Event::DiskErrs);
+        self.tell(env, VolumeEvent::DiskErrs);
     }
 
     /// Handles a failed read for a resync or verify. No data is lost, so a disk that is newer than the peer's stays attached and
     /// the block stays out of sync.
-    pub(super) fn copy_failed(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn copy_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.state.peer_disk == DiskState::UpToDate {
             return self.fail_disk(env);
         }
-        self.tell(env, Event::DiskErrs);
+        self.tell(env, VolumeEvent::DiskErrs);
     }
 
     /// Detaches a failed disk. I/O continues with the peer's data.
-    pub(super) fn fail_disk(&mut self, env: &mut Env<'_, '_>) {
-        if self.disk.is_none() || self.going == Going::Failed {
+    pub(super) fn fail_disk(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.disk.is_none() || self.going == DetachStage::Failed {
             return;
         }
-        self.going = Going::Failed;
+        self.going = DetachStage::Failed;
         let alone = self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
         // This also applies to a secondary, which may have demoted a moment ago.
         let has_more = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
@@ -217,9 +226,9 @@ impl Volume {
         if self.state.connection >= Conn::Connected && self.state.peer_disk == DiskState::UpToDate {
             self.mark_outdated(env);
         }
-        self.tell(env, Event::DiskFailed);
-        self.change(env, State { disk: DiskState::Failed, ..self.state });
-        self.change(env, State { disk: DiskState::Diskless, ..self.state });
+        self.tell(env, VolumeEvent::DiskFailed);
+        self.change(env, ReplicaState { disk: DiskState::Failed, ..self.state });
+        self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
         self.log_failed(env);
     }
 }

@@ -4,22 +4,22 @@ use block::{Bufs, IoError, IoErrorKind, Request};
 use replicator_wire::{DataPacket, Protocol};
 
 use super::submit::finish;
-use super::{Env, Volume, Work};
-use crate::api::Output;
-use crate::epochs::Epoch;
-use crate::line::Line;
+use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
+use crate::api::EngineAction;
+use crate::epochs::WriteEpoch;
+use crate::link::LinkState;
 
 /// An application's flush.
 #[derive(Debug)]
-pub(super) struct Flush {
+pub(super) struct ApplicationFlush {
     request: Option<Request>,
     covers: u64,
     /// The epoch that must be durable on the peer.
-    epoch: Option<Epoch>,
+    epoch: Option<WriteEpoch>,
     is_lost: bool,
 }
 
-impl Flush {
+impl ApplicationFlush {
     pub(super) fn into_request(self) -> Option<Request> {
         self.request
     }
@@ -30,20 +30,20 @@ impl Flush {
     }
 }
 
-impl Volume {
-    pub(super) fn new_flush(&mut self, env: &mut Env<'_, '_>, request: Request) {
+impl ReplicatedVolume {
+    pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         // Protocols A and B do not wait for the peer's disk.
-        let waits = |line: &&Line| line.agreed.protocol == Protocol::C;
+        let waits = |line: &&LinkState| line.agreed.protocol == Protocol::C;
         let epoch = env.line.as_ref().filter(waits).and_then(|l| l.sent.newest());
         if let Some(barrier) = env.line.as_mut().and_then(|l| l.sent.close()) {
-            env.out.push_back(Output::Data {
+            env.out.push_back(EngineAction::Data {
                 volume: 0,
                 packet: DataPacket::Barrier(barrier),
                 payload: Bufs::new(),
             });
         }
-        let flush = Flush { request: None, covers: self.trail.covers(), epoch, is_lost: false };
-        let key = self.works.insert(Work::Flush(flush));
+        let flush = ApplicationFlush { request: None, covers: self.trail.covers(), epoch, is_lost: false };
+        let key = self.works.insert(VolumeOperation::Flush(flush));
         if self.has_disk() {
             return self.ask_disk(env, key, request);
         }
@@ -52,12 +52,12 @@ impl Volume {
 
     pub(super) fn flush_done(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         key: usize,
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(Work::Flush(flush)) = self.works.get_mut(key) else { return request.abandon() };
+        let Some(VolumeOperation::Flush(flush)) = self.works.get_mut(key) else { return request.abandon() };
         flush.request = Some(request);
         let covers = flush.covers;
         match result {
@@ -68,14 +68,14 @@ impl Volume {
     }
 
     /// Rechecks the waiting flushes after the peer has acknowledged more epochs.
-    pub(super) fn look_at_flushes(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn look_at_flushes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in std::mem::take(&mut self.flushing) {
             self.try_end_flush(env, key);
         }
     }
 
-    pub(super) fn try_end_flush(&mut self, env: &mut Env<'_, '_>, key: usize) {
-        let Some(Work::Flush(flush)) = self.works.get(key) else { return };
+    pub(super) fn try_end_flush(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let Some(VolumeOperation::Flush(flush)) = self.works.get(key) else { return };
         if flush.request.is_none() {
             return;
         }
@@ -94,13 +94,15 @@ impl Volume {
                 return self.unsaved.push_back(key);
             }
         }
-        if let Some(Work::Flush(Flush { request: Some(request), .. })) = self.works.try_remove(key) {
+        if let Some(VolumeOperation::Flush(ApplicationFlush { request: Some(request), .. })) =
+            self.works.try_remove(key)
+        {
             finish(env, request, if is_there { Ok(()) } else { Err(IoErrorKind::Medium.into()) });
         }
     }
 
     /// Handles an epoch that has become durable on the peer.
-    pub fn peer_is_durable(&mut self, env: &mut Env<'_, '_>) {
+    pub fn peer_is_durable(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.look_at_flushes(env);
         self.advance(env);
     }

@@ -1,13 +1,13 @@
 //! This node's data generations, and the superblock that records them.
 
-use replicator_ondisk::{Flags, Superblock};
-use replicator_wire::{DiskState, Role, State, Uuid, UuidFlags, Uuids};
+use replicator_ondisk::{Superblock, SuperblockFlags};
+use replicator_wire::{DiskState, ReplicaState, Role, Uuid, UuidFlags, Uuids};
 
-use super::disk::Going;
-use super::{Disk, Env, Volume};
-use crate::api::{Event, Output};
+use super::disk::DetachStage;
+use super::{AttachedDisk, ReplicatedVolume, VolumeContext};
+use crate::api::{EngineAction, VolumeEvent};
 use crate::generation::RESYNC_STEP;
-use crate::state::{Fencing, Rules};
+use crate::state_rules::{FencingPolicy, StateRules};
 
 /// The generations in a superblock.
 pub(super) fn of(superblock: &Superblock) -> Uuids {
@@ -27,18 +27,19 @@ pub(super) fn put(superblock: &mut Superblock, uuids: &Uuids) {
 
 /// Whether the disk belonged to a primary that did not shut down cleanly.
 pub(super) fn has_crashed(superblock: &Superblock) -> bool {
-    superblock.flags.has(Flags::CRASHED_PRIMARY) || superblock.flags.has(Flags::PRIMARY)
+    superblock.flags.has(SuperblockFlags::CRASHED_PRIMARY) || superblock.flags.has(SuperblockFlags::PRIMARY)
 }
 
 /// The states of the local disk and the peer's disk according to a superblock.
-pub(super) fn states(superblock: &Superblock, rules: &Rules) -> (DiskState, DiskState) {
+pub(super) fn states(superblock: &Superblock, rules: &StateRules) -> (DiskState, DiskState) {
     let flags = superblock.flags;
-    let peer = if flags.has(Flags::PEER_OUTDATED) { DiskState::Outdated } else { DiskState::DUnknown };
-    let own = match (flags.has(Flags::CONSISTENT), flags.has(Flags::WAS_UP_TO_DATE)) {
+    let peer =
+        if flags.has(SuperblockFlags::PEER_OUTDATED) { DiskState::Outdated } else { DiskState::DUnknown };
+    let own = match (flags.has(SuperblockFlags::CONSISTENT), flags.has(SuperblockFlags::WAS_UP_TO_DATE)) {
         (false, _) => DiskState::Inconsistent,
         (true, false) => DiskState::Outdated,
         // With fencing, the disk is only Consistent until the peer connects or is known to have been unable to continue.
-        (true, true) if peer == DiskState::Outdated || rules.fencing == Fencing::DontCare => {
+        (true, true) if peer == DiskState::Outdated || rules.fencing == FencingPolicy::DontCare => {
             DiskState::UpToDate
         }
         (true, true) => DiskState::Consistent,
@@ -51,7 +52,7 @@ fn retire(uuids: &mut Uuids, old: Uuid) {
     uuids.history = [old, uuids.history[0]];
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// The generations that this node reports to its peer.
     pub(super) fn own_uuids(&mut self, discard: bool) -> Option<Uuids> {
         // While a resized bitmap is being recounted, report the previous count.
@@ -62,12 +63,12 @@ impl Volume {
             .with(UuidFlags::DISCARD_MY_DATA, discard)
             .with(UuidFlags::CRASHED_PRIMARY, disk.crashed_primary)
             .with(UuidFlags::INCONSISTENT, self.own_disk() == DiskState::Inconsistent)
-            .with(UuidFlags::FOUND_DIFFERING, disk.superblock.flags.has(Flags::FOUND_DIFFERING));
+            .with(UuidFlags::FOUND_DIFFERING, disk.superblock.flags.has(SuperblockFlags::FOUND_DIFFERING));
         Some(Uuids { bits_set, flags, ..of(&disk.superblock) })
     }
 
     /// Applies `change` to the generations, updates the flags from the state, and writes the superblock.
-    pub(super) fn save(&mut self, env: &mut Env<'_, '_>, change: impl FnOnce(&mut Uuids)) {
+    pub(super) fn save(&mut self, env: &mut VolumeContext<'_, '_>, change: impl FnOnce(&mut Uuids)) {
         let state = self.state;
         let Some(disk) = &mut self.disk else { return };
         let before = disk.superblock;
@@ -80,8 +81,8 @@ impl Volume {
         if state.disk >= DiskState::Inconsistent {
             // A disk that is being attached or detached keeps its recorded state.
             disk.superblock.flags = flags(&state, disk, before.flags);
-        } else if self.going == Going::Flushed {
-            disk.superblock.flags = before.flags.with(Flags::PRIMARY, primary);
+        } else if self.going == DetachStage::Flushed {
+            disk.superblock.flags = before.flags.with(SuperblockFlags::PRIMARY, primary);
         }
         let sector = Some(self.sector_size.bytes())
             .filter(|bytes| *bytes != disk.attachment.geometry.logical_block_bytes);
@@ -95,38 +96,38 @@ impl Volume {
     }
 
     /// Marks a departing disk as outdated, because the others continue without it. If the write fails, nothing waits for it.
-    pub(super) fn mark_outdated(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn mark_outdated(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) = &mut self.disk {
-            disk.superblock.flags = disk.superblock.flags.with(Flags::WAS_UP_TO_DATE, false);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::WAS_UP_TO_DATE, false);
             self.save_superblock(env);
         }
     }
 
     /// Writes the superblock although nothing in it changed, so that it gets a new revision.
-    pub fn rewrite_superblock(&mut self, env: &mut Env<'_, '_>) {
+    pub fn rewrite_superblock(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.has_disk() {
             self.save_superblock(env);
         }
     }
 
-    fn save_superblock(&mut self, env: &mut Env<'_, '_>) {
+    fn save_superblock(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(disk) = &mut self.disk else { return };
         disk.saves += 1;
         self.write_superblock(env);
     }
 
     /// Writes one superblock at a time, because a disk may reorder two writes and leave the older one.
-    pub(super) fn write_superblock(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn write_superblock(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(disk) = self.disk.as_mut().filter(|disk| !disk.is_being_saved) else { return };
         disk.is_being_saved = true;
         self.disk_ios += 1;
         let (number, superblock) = (disk.saves, Box::new(disk.superblock));
-        env.out.push_back(Output::Superblock { volume: self.config.number, number, superblock });
+        env.out.push_back(EngineAction::Superblock { volume: self.config.number, number, superblock });
     }
 
     /// The device UUID and snapshot ID from the metadata. Missing ones are generated, and persisted before any further data is
     /// written.
-    pub fn name_snapshots(&mut self, env: &mut Env<'_, '_>) -> Option<[u64; 2]> {
+    pub fn name_snapshots(&mut self, env: &mut VolumeContext<'_, '_>) -> Option<[u64; 2]> {
         let disk = self.disk.as_mut()?;
         let mut uuids = [disk.superblock.device_uuid, disk.superblock.snapshot_uuid];
         if uuids.contains(&0) {
@@ -138,38 +139,40 @@ impl Volume {
     }
 
     /// Records that the disks were declared identical without a comparison. The flag is written with the next generation.
-    pub(super) fn take_uncompared(&mut self, env: &mut Env<'_, '_>) {
-        self.tell(env, Event::TakenAsEqual);
+    pub(super) fn take_uncompared(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.tell(env, VolumeEvent::TakenAsEqual);
         if let Some(disk) = &mut self.disk {
-            disk.superblock.flags = disk.superblock.flags.with(Flags::UNCOMPARED, true);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, true);
         }
     }
 
     /// Records that blocks differ although no generation shows which side is right.
-    pub(super) fn has_found_differing(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn has_found_differing(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) =
-            self.disk.as_mut().filter(|disk| !disk.superblock.flags.has(Flags::FOUND_DIFFERING))
+            self.disk.as_mut().filter(|disk| !disk.superblock.flags.has(SuperblockFlags::FOUND_DIFFERING))
         {
-            disk.superblock.flags = disk.superblock.flags.with(Flags::FOUND_DIFFERING, true);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::FOUND_DIFFERING, true);
             self.save_superblock(env);
         }
     }
 
     /// Records that both disks were fully compared, or are being fully copied.
-    pub fn has_compared(&mut self, env: &mut Env<'_, '_>) {
-        if let Some(disk) = self.disk.as_mut().filter(|disk| disk.superblock.flags.has(Flags::UNCOMPARED)) {
-            disk.superblock.flags = disk.superblock.flags.with(Flags::UNCOMPARED, false);
+    pub fn has_compared(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if let Some(disk) =
+            self.disk.as_mut().filter(|disk| disk.superblock.flags.has(SuperblockFlags::UNCOMPARED))
+        {
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, false);
             self.save_superblock(env);
         }
     }
 
     /// Whether the disks were declared identical and have not been compared since.
     pub fn is_uncompared(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.superblock.flags.has(Flags::UNCOMPARED))
+        self.disk.as_ref().is_some_and(|disk| disk.superblock.flags.has(SuperblockFlags::UNCOMPARED))
     }
 
     /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
-    pub fn forget_snapshots(&mut self, env: &mut Env<'_, '_>, uuid: u64) {
+    pub fn forget_snapshots(&mut self, env: &mut VolumeContext<'_, '_>, uuid: u64) {
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.superblock.snapshot_uuid == uuid) {
             disk.superblock.snapshot_uuid = 0;
             self.save_superblock(env);
@@ -177,7 +180,7 @@ impl Volume {
     }
 
     /// Starts a new generation because the data changes without the peer. The bitmap becomes relative to the old one.
-    pub(super) fn new_generation(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn new_generation(&mut self, env: &mut VolumeContext<'_, '_>) {
         let new = Uuid(env.cx.entropy.next_u64() | 1 << 63);
         self.is_generation_due = false;
         self.save(env, |uuids| {
@@ -192,13 +195,13 @@ impl Volume {
     }
 
     /// Starts a new generation, and makes the bitmap relative to the one that ends, regardless of its previous base.
-    pub(super) fn count_from_now(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn count_from_now(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.save(env, end_bitmap);
         self.new_generation(env);
     }
 
     /// Starts a new generation if one is due and allowed. Returns false while the caller must wait for it.
-    pub(super) fn has_own_generation(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn has_own_generation(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.gives_up || !self.is_generation_due || self.disk.is_none() {
             return !self.is_saving();
         }
@@ -209,7 +212,7 @@ impl Volume {
     }
 
     /// Prepares a resync from this node, and returns the generation that the target has while it runs.
-    pub(super) fn begin_as_source(&mut self, env: &mut Env<'_, '_>) -> Uuid {
+    pub(super) fn begin_as_source(&mut self, env: &mut VolumeContext<'_, '_>) -> Uuid {
         let random = env.cx.entropy.next_u64();
         let mut new = Uuid::NONE;
         self.save(env, |uuids| {
@@ -225,7 +228,7 @@ impl Volume {
     }
 
     /// Makes the bitmap relative to `theirs`. It must mark everything that this generation may lack.
-    pub(super) fn count_from(&mut self, env: &mut Env<'_, '_>, theirs: Uuid) {
+    pub(super) fn count_from(&mut self, env: &mut VolumeContext<'_, '_>, theirs: Uuid) {
         self.save(env, |uuids| {
             if !uuids.bitmap.is_none() {
                 retire(uuids, uuids.bitmap);
@@ -235,17 +238,17 @@ impl Volume {
     }
 
     /// Records the start of a resync to this node.
-    pub(super) fn begin_as_target(&mut self, env: &mut Env<'_, '_>, uuid: Uuid) {
+    pub(super) fn begin_as_target(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
         self.save(env, |uuids| (uuids.current, uuids.bitmap) = (uuid, Uuid::NONE));
     }
 
     /// Records the end of a resync on the source.
-    pub(super) fn end_as_source(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn end_as_source(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.save(env, end_bitmap);
     }
 
     /// Records the end of a resync on the target, which adopts the peer's generations.
-    pub(super) fn end_as_target(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn end_as_target(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(peer) = self.met.uuids else { return };
         self.save(env, |uuids| {
             let during = uuids.current;
@@ -267,17 +270,20 @@ fn end_bitmap(uuids: &mut Uuids) {
     }
 }
 
-fn flags(state: &State, disk: &Disk, before: Flags) -> Flags {
+fn flags(state: &ReplicaState, disk: &AttachedDisk, before: SuperblockFlags) -> SuperblockFlags {
     use replicator_wire::ConnectionState as Conn;
     let diskless_primary = state.peer_disk < DiskState::Inconsistent && state.peer == Role::Primary;
     let outdated = (DiskState::Inconsistent..=DiskState::Outdated).contains(&state.peer_disk);
     before
-        .with(Flags::FULL_SYNC, disk.all_differ)
-        .with(Flags::CRASHED_PRIMARY, disk.crashed_primary)
-        .with(Flags::PRIMARY, state.role == Role::Primary || diskless_primary || !disk.debt.is_none())
-        .with(Flags::CONNECTED, state.connection > Conn::WFReportParams || disk.was_connected)
-        .with(Flags::CONSISTENT, state.disk > DiskState::Inconsistent)
-        .with(Flags::WAS_UP_TO_DATE, state.disk > DiskState::Outdated)
-        .with(Flags::PEER_OUTDATED, outdated)
-        .with(Flags::LOG_CLEAN, false)
+        .with(SuperblockFlags::FULL_SYNC, disk.all_differ)
+        .with(SuperblockFlags::CRASHED_PRIMARY, disk.crashed_primary)
+        .with(
+            SuperblockFlags::PRIMARY,
+            state.role == Role::Primary || diskless_primary || !disk.debt.is_none(),
+        )
+        .with(SuperblockFlags::CONNECTED, state.connection > Conn::WFReportParams || disk.was_connected)
+        .with(SuperblockFlags::CONSISTENT, state.disk > DiskState::Inconsistent)
+        .with(SuperblockFlags::WAS_UP_TO_DATE, state.disk > DiskState::Outdated)
+        .with(SuperblockFlags::PEER_OUTDATED, outdated)
+        .with(SuperblockFlags::LOG_CLEAN, false)
 }

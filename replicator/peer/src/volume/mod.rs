@@ -8,38 +8,38 @@
 //! Invariants, each checked by a simulation and broken by a mutation:
 //!
 //! 1. A block that may differ from the peer's has its bit set, or is in an extent of the activity log. A write keeps its extent
-//!    until it is durable on both nodes ([`trail`]). A bit is cleared only when the block is durable on both ([`resync`]).
+//!    until it is durable on both nodes ([`unflushed_writes`]). A bit is cleared only when the block is durable on both ([`resync`]).
 //! 2. A write completes when both nodes have it, or when the peer is lost *and* a new generation records that the data changed
-//!    without it. Nothing completes while the peer may still continue on its own ([`lost`]).
-//! 3. Writes to the same blocks reach both disks in the same order, whichever node they come from ([`writes`], [`remote`]).
+//!    without it. Nothing completes while the peer may still continue on its own ([`connection_loss`]).
+//! 3. Writes to the same blocks reach both disks in the same order, whichever node they come from ([`writes`], [`peer_requests`]).
 
 mod admin;
-mod bitmaps;
+mod bitmap_exchange;
 mod congestion;
-mod debt;
-mod differing;
+mod connection_loss;
+mod dirty_metadata;
 mod disk;
-mod displaced;
+mod disk_loss;
+mod displaced_writes;
 mod flushes;
 mod generations;
-mod hope;
-mod losses;
-mod lost;
-mod meet;
-mod pace;
+mod grace_timer;
+mod handshake;
+mod out_of_sync_list;
+mod peer_requests;
 mod pending;
 mod reads;
-mod remote;
-mod replaced;
 mod resync;
-mod returning;
-mod roles;
+mod resync_pacing;
+mod resync_source;
+mod returning_primary;
 mod sector_size;
-mod serve;
 mod sizes;
 mod sparse;
+mod state_changes;
 mod submit;
-mod trail;
+mod superseded_writes;
+mod unflushed_writes;
 mod verify;
 mod writes;
 
@@ -48,25 +48,25 @@ use std::ops::Range;
 
 use base::Mono;
 use block::{Bufs, Features, Geometry, Request};
-use replicator_wire::state::StateAnswer;
+use replicator_wire::state::StateChangeReply;
 use replicator_wire::{
-    ConnectionState as Conn, DataPacket, DiskState, Extent, MetaPacket, Role, Seq, State, Uuids,
+    ConnectionState as Conn, DataPacket, DiskState, Extent, MetaPacket, ReplicaState, Role, Seq, Uuids,
 };
 use slab::Slab;
 
-use crate::api::{Cx, DiskToken, Event, HangUp, Output, VolumeConfig};
-use crate::line::Line;
-use crate::ranges::{Ranges, Token, Use};
-use crate::sequence::Seen;
-use crate::state::{NOTHING, Rules, is_suspended, settle};
+use crate::api::{CallContext, DisconnectReason, DiskToken, EngineAction, VolumeConfig, VolumeEvent};
+use crate::link::LinkState;
+use crate::range_locks::{RangeLockKind, RangeLockToken, RangeLocks};
+use crate::sequence::SeenSequences;
+use crate::state_rules::{StateRules, UNCONFIGURED_STATE, is_suspended, settle};
 
-pub use admin::Wish;
-pub use differing::Differing;
-use disk::Disk;
-pub(crate) use losses::HAS_HEARD;
-use meet::Met;
-pub(crate) use remote::Change;
-pub(crate) use serve::Wants;
+pub use admin::AdminAction;
+use disk::AttachedDisk;
+pub(crate) use disk_loss::DISK_LOSS_PROBE_ID;
+use handshake::VolumeHandshake;
+pub use out_of_sync_list::OutOfSyncBatch;
+pub(crate) use peer_requests::PeerWriteOp;
+pub(crate) use resync_source::SourceRequestKind;
 
 /// Sectors per block. Each block has one bit in the bitmap.
 const BLOCK_SECTORS: u64 = 8;
@@ -74,35 +74,35 @@ const SECTOR_BYTES: u64 = 512;
 const BLOCK_BYTES: u64 = BLOCK_SECTORS * SECTOR_BYTES;
 
 /// The context of a call on a volume.
-pub(crate) struct Env<'a, 'b> {
-    pub cx: &'a mut Cx<'b>,
+pub(crate) struct VolumeContext<'a, 'b> {
+    pub cx: &'a mut CallContext<'b>,
     /// The connection, if it is established.
-    pub line: &'a mut Option<Line>,
-    pub out: &'a mut VecDeque<Output>,
+    pub line: &'a mut Option<LinkState>,
+    pub out: &'a mut VecDeque<EngineAction>,
     /// The volume's number.
     pub volume: u16,
-    /// Application requests fail regardless of their result. See [`Volume::give_up`].
+    /// Application requests fail regardless of their result. See [`ReplicatedVolume::give_up`].
     pub refuses: bool,
 }
 
 /// An operation in flight.
 #[derive(Debug)]
-enum Work {
-    Write(writes::Write),
-    Whole(submit::Whole),
-    Read(reads::Read),
-    Flush(flushes::Flush),
-    PeerWrite(remote::PeerWrite),
-    PeerRead(remote::PeerRead),
+enum VolumeOperation {
+    Write(writes::ApplicationWrite),
+    Whole(submit::SplitWrite),
+    Read(reads::ApplicationRead),
+    Flush(flushes::ApplicationFlush),
+    PeerWrite(peer_requests::PeerWrite),
+    PeerRead(peer_requests::PeerRead),
     /// Resync blocks that come from the peer.
-    Fetch(resync::Fetch),
+    Fetch(resync::ResyncFetch),
     /// Blocks that the peer requested.
-    Serve(serve::Serve),
+    Serve(resync_source::SourceRequest),
     /// Blocks that are compared with the peer's.
-    Check(verify::Check),
+    Check(verify::VerifyRequest),
     ResyncFlush(resync::ResyncFlush),
     /// An internal flush that frees activity log extents.
-    Settle(trail::Settle),
+    Settle(unflushed_writes::InternalFlush),
     /// A flush for one of the peer's epochs.
     EpochFlush,
     /// A flush before a resync from this node.
@@ -114,18 +114,18 @@ enum Work {
 }
 
 /// The state machine of one volume.
-pub(crate) struct Volume {
+pub(crate) struct ReplicatedVolume {
     pub(crate) config: VolumeConfig,
-    state: State,
-    disk: Option<Disk>,
-    met: Met,
+    state: ReplicaState,
+    disk: Option<AttachedDisk>,
+    met: VolumeHandshake,
     sector_size: sector_size::SectorSize,
-    works: Slab<Work>,
-    ranges: Ranges,
+    works: Slab<VolumeOperation>,
+    ranges: RangeLocks,
     /// The peer's sequence numbers seen so far. `next_seq` is this node's counter.
-    seen: Seen,
+    seen: SeenSequences,
     next_seq: Seq,
-    trail: trail::Trail,
+    trail: unflushed_writes::UnflushedWrites,
     /// Requests that arrived while I/O was suspended.
     frozen: VecDeque<Request>,
     /// Requests that were in flight when I/O was suspended.
@@ -133,10 +133,10 @@ pub(crate) struct Volume {
     /// Requests that are waiting for a superblock write.
     unsaved: VecDeque<usize>,
     /// Replies to administrators, held until the superblock is on stable storage.
-    unsaved_answers: Vec<Result<(), StateAnswer>>,
+    unsaved_answers: Vec<Result<(), StateChangeReply>>,
     /// Writes that wait for the activity log.
     log_waiters: usize,
-    displaced: displaced::Displaced,
+    displaced: displaced_writes::DisplacedWrites,
     /// Writes that yielded to the peer's writes.
     yielding: Vec<usize>,
     /// Flushes that wait for the peer.
@@ -144,8 +144,8 @@ pub(crate) struct Volume {
     /// Peer writes that are waiting for the peer's earlier acknowledgements. Those in `later` wait for the end of an epoch.
     early: VecDeque<usize>,
     later: Vec<usize>,
-    marking: remote::Marking,
-    replaced: replaced::Replaced,
+    marking: peer_requests::BitmapWaiters,
+    replaced: superseded_writes::SupersededWrites,
     /// Distinguishes successive requests that reuse the same key.
     serial: u32,
     /// The resync target has reported that it has everything.
@@ -161,24 +161,24 @@ pub(crate) struct Volume {
     /// How many more times to repeat the state, because the source may have missed the end of a resync to this node.
     state_repeats: u8,
     /// The progress of a detach.
-    going: disk::Going,
+    going: disk::DetachStage,
     /// Disk requests in flight, including those for metadata.
     disk_ios: usize,
     /// The data has changed without the peer, and no generation records that yet.
     is_generation_due: bool,
-    bitmaps: bitmaps::Exchange,
+    bitmaps: bitmap_exchange::BitmapExchange,
     resync: Option<resync::Resync>,
-    serving: serve::Serving,
-    verify: Option<verify::Verify>,
+    serving: resync_source::SourceRequests,
+    verify: Option<verify::OnlineVerify>,
     /// Blocks for which the peer has sent a digest, and which this node has not read yet.
     answered: Vec<usize>,
     /// Block requests that the peer has not answered, by first sector.
     asked_for: BTreeMap<u64, usize>,
-    comes_back: returning::Return,
+    comes_back: returning_primary::PrimaryReturn,
     /// The end of the grace period for the only copy of the data to become reachable again.
     hopes: Option<Mono>,
-    spare: returning::Spare,
-    ahead: congestion::Ahead,
+    spare: returning_primary::ResyncSkipState,
+    ahead: congestion::AheadBackoff,
     /// Writes that wait for the link.
     unsent: VecDeque<usize>,
     /// The time of the last application request on either node.
@@ -189,7 +189,7 @@ pub(crate) struct Volume {
     errs_without_data: bool,
     /// One of the nodes has lost its disk during this connection, so replies to aborted requests may still arrive.
     has_lost_disk: bool,
-    loss: losses::Loss,
+    loss: disk_loss::DiskLossNotice,
     /// Data was written while this node was diskless, so the next disk is outdated regardless of its metadata.
     has_missed: bool,
     /// The failed disk held the only copy of the data that applications have seen.
@@ -197,44 +197,44 @@ pub(crate) struct Volume {
     /// The total payload of the peer's writes in flight.
     peer_write_bytes: u64,
     /// A state change that was requested from the peer.
-    asked: Option<roles::Asked>,
-    /// Requests from before [`Volume::give_up`] are still in flight.
+    asked: Option<state_changes::PendingStateChange>,
+    /// Requests from before [`ReplicatedVolume::give_up`] are still in flight.
     pub(crate) gives_up: bool,
 }
 
-impl Volume {
-    pub fn new(config: VolumeConfig) -> Volume {
-        Volume {
+impl ReplicatedVolume {
+    pub fn new(config: VolumeConfig) -> ReplicatedVolume {
+        ReplicatedVolume {
             config,
-            state: NOTHING,
+            state: UNCONFIGURED_STATE,
             disk: None,
-            met: Met::default(),
+            met: VolumeHandshake::default(),
             sector_size: sector_size::SectorSize::default(),
             works: Slab::new(),
-            ranges: Ranges::default(),
-            seen: Seen::default(),
+            ranges: RangeLocks::default(),
+            seen: SeenSequences::default(),
             next_seq: Seq(0),
-            trail: trail::Trail::default(),
+            trail: unflushed_writes::UnflushedWrites::default(),
             frozen: VecDeque::new(),
             unsaved: VecDeque::new(),
             unsaved_answers: Vec::new(),
             is_generation_due: false,
-            bitmaps: bitmaps::Exchange::default(),
+            bitmaps: bitmap_exchange::BitmapExchange::default(),
             resync: None,
-            serving: serve::Serving::default(),
+            serving: resync_source::SourceRequests::default(),
             verify: None,
             answered: Vec::new(),
             asked_for: BTreeMap::new(),
-            comes_back: returning::Return::default(),
+            comes_back: returning_primary::PrimaryReturn::default(),
             hopes: None,
-            spare: returning::Spare::default(),
-            ahead: congestion::Ahead::default(),
+            spare: returning_primary::ResyncSkipState::default(),
+            ahead: congestion::AheadBackoff::default(),
             unsent: VecDeque::new(),
             last_user: None,
             is_thawing: false,
             errs_without_data: false,
             has_lost_disk: false,
-            loss: losses::Loss::default(),
+            loss: disk_loss::DiskLossNotice::default(),
             has_missed: false,
             lost_newest: false,
             peer_write_bytes: 0,
@@ -242,13 +242,13 @@ impl Volume {
             gives_up: false,
             stalled: Vec::new(),
             log_waiters: 0,
-            displaced: displaced::Displaced::default(),
+            displaced: displaced_writes::DisplacedWrites::default(),
             yielding: Vec::new(),
             flushing: Vec::new(),
             early: VecDeque::new(),
             later: Vec::new(),
-            marking: remote::Marking::default(),
-            replaced: replaced::Replaced::default(),
+            marking: peer_requests::BitmapWaiters::default(),
+            replaced: superseded_writes::SupersededWrites::default(),
             serial: 0,
             is_end_due: false,
             is_end_unheard: false,
@@ -256,14 +256,14 @@ impl Volume {
             is_end_to_say: false,
             may_have_ended: false,
             state_repeats: 0,
-            going: disk::Going::default(),
+            going: disk::DetachStage::default(),
             disk_ios: 0,
         }
     }
 
     // Queries.
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> ReplicaState {
         self.state
     }
 
@@ -308,34 +308,34 @@ impl Volume {
 
     // The disk.
 
-    pub fn disk_done(&mut self, env: &mut Env<'_, '_>, token: DiskToken, request: Request) {
+    pub fn disk_done(&mut self, env: &mut VolumeContext<'_, '_>, token: DiskToken, request: Request) {
         self.disk_ios -= 1;
         let key = token.0 as usize;
         let result = request.result;
         match self.works.get(key) {
-            Some(Work::Write(_)) => self.write_done(env, key, request, result),
-            Some(Work::Read(_)) => self.read_done(env, key, request, result),
-            Some(Work::Flush(_)) => self.flush_done(env, key, request, result),
-            Some(Work::PeerWrite(_)) => self.peer_write_done(env, key, result),
-            Some(Work::PeerRead(_)) => self.peer_read_done(env, key, request, result),
-            Some(Work::Fetch(_)) => self.fetch_done(env, key, &request, result),
-            Some(Work::Check(_)) => self.check_read(env, key, &request, result),
-            Some(Work::Serve(_)) => self.serve_read(env, key, request, result),
-            Some(Work::Settle(_)) => self.settled(env, key, result),
-            Some(Work::ResyncFlush(_)) => self.resync_flushed(env, key, result),
-            Some(Work::EpochFlush) => self.epoch_flushed(env, key, result),
-            Some(Work::SourceFlush) => self.source_flushed(env, key, result),
-            Some(Work::ReplacedFlush) => self.replaced_flushed(env, key, result),
-            Some(Work::LastFlush) => self.last_flushed(env, key, result),
-            Some(Work::Whole(_)) | None => {}
+            Some(VolumeOperation::Write(_)) => self.write_done(env, key, request, result),
+            Some(VolumeOperation::Read(_)) => self.read_done(env, key, request, result),
+            Some(VolumeOperation::Flush(_)) => self.flush_done(env, key, request, result),
+            Some(VolumeOperation::PeerWrite(_)) => self.peer_write_done(env, key, result),
+            Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
+            Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
+            Some(VolumeOperation::Check(_)) => self.check_read(env, key, &request, result),
+            Some(VolumeOperation::Serve(_)) => self.serve_read(env, key, request, result),
+            Some(VolumeOperation::Settle(_)) => self.settled(env, key, result),
+            Some(VolumeOperation::ResyncFlush(_)) => self.resync_flushed(env, key, result),
+            Some(VolumeOperation::EpochFlush) => self.epoch_flushed(env, key, result),
+            Some(VolumeOperation::SourceFlush) => self.source_flushed(env, key, result),
+            Some(VolumeOperation::ReplacedFlush) => self.replaced_flushed(env, key, result),
+            Some(VolumeOperation::LastFlush) => self.last_flushed(env, key, result),
+            Some(VolumeOperation::Whole(_)) | None => {}
         }
         self.advance(env);
     }
 
     pub fn metadata_done(
         &mut self,
-        env: &mut Env<'_, '_>,
-        id: replicator_ondisk::IoId,
+        env: &mut VolumeContext<'_, '_>,
+        id: replicator_ondisk::MetadataIoId,
         bytes: Option<&[u8]>,
     ) {
         self.disk_ios -= 1;
@@ -349,7 +349,7 @@ impl Volume {
     }
 
     /// Completes a superblock write.
-    pub fn superblock_saved(&mut self, env: &mut Env<'_, '_>, number: u64, ok: bool) {
+    pub fn superblock_saved(&mut self, env: &mut VolumeContext<'_, '_>, number: u64, ok: bool) {
         self.disk_ios -= 1;
         if let Some(disk) = &mut self.disk {
             disk.is_being_saved = false;
@@ -367,11 +367,11 @@ impl Volume {
     /// Whether the latest superblock is not yet on stable storage. No data is written until it is, because the data may be valid
     /// only with that superblock.
     pub fn is_saving(&self) -> bool {
-        self.going != disk::Going::Failed && self.disk.as_ref().is_some_and(|d| d.saved < d.saves)
+        self.going != disk::DetachStage::Failed && self.disk.as_ref().is_some_and(|d| d.saved < d.saves)
     }
 
     /// Resumes requests that were waiting for a superblock write. Returns whether there were any.
-    fn advance_unsaved(&mut self, env: &mut Env<'_, '_>) -> bool {
+    fn advance_unsaved(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.is_saving() || self.unsaved.is_empty() {
             return false;
         }
@@ -385,7 +385,7 @@ impl Volume {
     // Progress after each event.
 
     /// Makes all progress that has become possible. Call this at the end of each event.
-    pub(crate) fn advance(&mut self, env: &mut Env<'_, '_>) {
+    pub(crate) fn advance(&mut self, env: &mut VolumeContext<'_, '_>) {
         loop {
             let mut moved = self.advance_unsaved(env);
             moved |= self.take_granted(env);
@@ -417,7 +417,7 @@ impl Volume {
             let Some(disk) = &mut self.disk else { break };
             while let Some(io) = disk.metadata.next_io() {
                 self.disk_ios += 1;
-                env.out.push_back(Output::Metadata { volume: self.config.number, io });
+                env.out.push_back(EngineAction::Metadata { volume: self.config.number, io });
             }
             if !moved {
                 break;
@@ -426,22 +426,22 @@ impl Volume {
         self.tell_answers(env);
     }
 
-    fn got_range(&mut self, env: &mut Env<'_, '_>, token: Token) {
+    fn got_range(&mut self, env: &mut VolumeContext<'_, '_>, token: RangeLockToken) {
         let key = token.0 as usize;
         match self.works.get(key) {
-            Some(Work::Write(_)) => self.send_write(env, key),
-            Some(Work::Read(_)) => self.start_read(env, key),
-            Some(Work::PeerWrite(_)) => self.go_on_peer_write(env, key),
-            Some(Work::PeerRead(_)) => self.start_peer_read(env, key),
-            Some(Work::Fetch(_)) => self.ask(env, key),
-            Some(Work::Check(_)) => self.ask_digest(env, key),
-            Some(Work::Serve(_)) => self.start_serving(env, key),
+            Some(VolumeOperation::Write(_)) => self.send_write(env, key),
+            Some(VolumeOperation::Read(_)) => self.start_read(env, key),
+            Some(VolumeOperation::PeerWrite(_)) => self.go_on_peer_write(env, key),
+            Some(VolumeOperation::PeerRead(_)) => self.start_peer_read(env, key),
+            Some(VolumeOperation::Fetch(_)) => self.ask(env, key),
+            Some(VolumeOperation::Check(_)) => self.ask_digest(env, key),
+            Some(VolumeOperation::Serve(_)) => self.start_serving(env, key),
             _ => {}
         }
     }
 
     /// Resumes peer writes and resync data that may be waiting for a released range or for the end of the oldest epoch.
-    pub fn epoch_ended(&mut self, env: &mut Env<'_, '_>) {
+    pub fn epoch_ended(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.start_peer_writes(env);
         self.advance(env);
     }
@@ -449,33 +449,33 @@ impl Volume {
     // Shared helpers.
 
     /// Locks a range for an operation, or queues the operation and returns false.
-    fn take_range(&mut self, key: usize, sectors: Range<u64>, usage: Use) -> bool {
-        self.ranges.take(Token(key as u64), sectors, usage)
+    fn take_range(&mut self, key: usize, sectors: Range<u64>, usage: RangeLockKind) -> bool {
+        self.ranges.take(RangeLockToken(key as u64), sectors, usage)
     }
 
     fn give_back(&mut self, key: usize, sectors: &Range<u64>) {
-        self.ranges.release(Token(key as u64), sectors.start);
+        self.ranges.release(RangeLockToken(key as u64), sectors.start);
     }
 
-    fn ask_disk(&mut self, env: &mut Env<'_, '_>, key: usize, request: Request) {
+    fn ask_disk(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, request: Request) {
         self.disk_ios += 1;
         let token = DiskToken(key as u64);
-        env.out.push_back(Output::Disk { volume: self.config.number, token, request });
+        env.out.push_back(EngineAction::Disk { volume: self.config.number, token, request });
     }
 
-    fn send(&self, env: &mut Env<'_, '_>, packet: DataPacket) {
+    fn send(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket) {
         self.send_with(env, packet, Bufs::new());
     }
 
-    fn send_with(&self, env: &mut Env<'_, '_>, packet: DataPacket, payload: Bufs) {
+    fn send_with(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket, payload: Bufs) {
         if env.line.is_some() {
-            env.out.push_back(Output::Data { volume: self.config.number, packet, payload });
+            env.out.push_back(EngineAction::Data { volume: self.config.number, packet, payload });
         }
     }
 
-    fn answer(&self, env: &mut Env<'_, '_>, packet: MetaPacket) {
+    fn answer(&self, env: &mut VolumeContext<'_, '_>, packet: MetaPacket) {
         if env.line.is_some() {
-            env.out.push_back(Output::Meta { volume: self.config.number, packet });
+            env.out.push_back(EngineAction::Meta { volume: self.config.number, packet });
         }
     }
 
@@ -485,40 +485,40 @@ impl Volume {
     }
 
     /// Replies to an administrative action once its effect is on stable storage.
-    fn answer_admin(&mut self, env: &mut Env<'_, '_>, answer: Result<(), StateAnswer>) {
+    fn answer_admin(&mut self, env: &mut VolumeContext<'_, '_>, answer: Result<(), StateChangeReply>) {
         self.unsaved_answers.push(answer);
         self.tell_answers(env);
     }
 
-    fn tell_answers(&mut self, env: &mut Env<'_, '_>) {
+    fn tell_answers(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.has_disk() && (self.is_saving() || self.bitmaps.is_clearing()) {
             return;
         }
         for answer in std::mem::take(&mut self.unsaved_answers) {
-            self.tell(env, Event::Answered(answer));
+            self.tell(env, VolumeEvent::Answered(answer));
         }
     }
 
-    fn tell(&self, env: &mut Env<'_, '_>, event: Event) {
-        env.out.push_back(Output::Event { volume: self.config.number, event });
+    fn tell(&self, env: &mut VolumeContext<'_, '_>, event: VolumeEvent) {
+        env.out.push_back(EngineAction::Event { volume: self.config.number, event });
     }
 
-    fn break_off(&self, env: &mut Env<'_, '_>, why: String) {
-        env.out.push_back(Output::HangUp(HangUp::Broken(why)));
+    fn break_off(&self, env: &mut VolumeContext<'_, '_>, why: String) {
+        env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
     }
 
     /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
-    fn is_late(&self, env: &mut Env<'_, '_>, why: String) {
+    fn is_late(&self, env: &mut VolumeContext<'_, '_>, why: String) {
         if !self.has_lost_disk {
             self.break_off(env, why);
         }
     }
 
     /// Changes the state and applies the consequences for the disk, the peer and event listeners.
-    fn change(&mut self, env: &mut Env<'_, '_>, new: State) {
+    fn change(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         let old = self.state;
         let suspends = self.config.rules.suspend_without_data && !self.errs_without_data;
-        let new = settle(new, &Rules { suspend_without_data: suspends, ..self.config.rules });
+        let new = settle(new, &StateRules { suspend_without_data: suspends, ..self.config.rules });
         if new == old {
             return;
         }
@@ -529,7 +529,7 @@ impl Volume {
         if new.disk == DiskState::UpToDate || new.peer_disk == DiskState::UpToDate {
             self.errs_without_data = false;
         }
-        self.tell(env, Event::State { old, new });
+        self.tell(env, VolumeEvent::State { old, new });
         self.changed(env, &old, &new);
     }
 
@@ -563,13 +563,13 @@ impl Volume {
     }
 }
 
-impl Drop for Volume {
+impl Drop for ReplicatedVolume {
     fn drop(&mut self) {
         let works = self.works.drain().filter_map(|work| match work {
-            Work::Write(write) => write.into_request(),
-            Work::Read(read) => read.into_request(),
-            Work::Flush(flush) => flush.into_request(),
-            Work::Whole(whole) => Some(whole.into_request()),
+            VolumeOperation::Write(write) => write.into_request(),
+            VolumeOperation::Read(read) => read.into_request(),
+            VolumeOperation::Flush(flush) => flush.into_request(),
+            VolumeOperation::Whole(whole) => Some(whole.into_request()),
             _ => None,
         });
         works.chain(self.frozen.drain(..)).for_each(Request::abandon);

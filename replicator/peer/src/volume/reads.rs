@@ -11,13 +11,13 @@ use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Role};
 
 use super::submit::{finish, id, of_id, packet_bytes};
-use super::{Env, SECTOR_BYTES, Volume, Work, extent};
-use crate::bytes;
-use crate::ranges::{Token, Use};
+use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, extent};
+use crate::buffer_copy;
+use crate::range_locks::{RangeLockKind, RangeLockToken};
 
 /// A read.
 #[derive(Debug)]
-pub(super) struct Read {
+pub(super) struct ApplicationRead {
     request: Option<Request>,
     sectors: Range<u64>,
     /// The bytes received from the peer so far. `is_asked` is set while a request for more is outstanding.
@@ -28,7 +28,7 @@ pub(super) struct Read {
     serial: u32,
 }
 
-impl Read {
+impl ApplicationRead {
     pub(super) fn into_request(self) -> Option<Request> {
         self.request
     }
@@ -48,7 +48,7 @@ impl Read {
     }
 }
 
-impl Volume {
+impl ReplicatedVolume {
     pub fn plainly_readable_bytes(&self) -> u64 {
         // A resync or verify must see application reads in order to pace itself.
         let is_plain = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
@@ -56,10 +56,10 @@ impl Volume {
         if is_plain && !waits && self.has_data() { self.met.size_sectors() * SECTOR_BYTES } else { 0 }
     }
 
-    pub(super) fn new_read(&mut self, env: &mut Env<'_, '_>, request: Request) {
+    pub(super) fn new_read(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         let start = request.offset / SECTOR_BYTES;
         let sectors = start..start + request.len / SECTOR_BYTES;
-        let read = Read {
+        let read = ApplicationRead {
             request: Some(request),
             sectors: sectors.clone(),
             done: 0,
@@ -67,31 +67,31 @@ impl Volume {
             was_there: false,
             serial: 0,
         };
-        let key = self.works.insert(Work::Read(read));
-        if self.take_range(key, sectors, Use::Read) {
+        let key = self.works.insert(VolumeOperation::Read(read));
+        if self.take_range(key, sectors, RangeLockKind::Read) {
             self.start_read(env, key);
         }
     }
 
-    pub(super) fn start_read(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    pub(super) fn start_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         if self.is_frozen() {
             return self.stalled.push(key);
         }
         let has_data = self.has_data();
-        let Some(Work::Read(read)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.works.get(key) else { return };
         let sectors = read.sectors();
         if self.stands_behind(key, &sectors) {
             return self.give_back(key, &sectors);
         }
-        let Some(Work::Read(read)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
         if has_data && std::mem::take(&mut read.was_there) {
             let sectors = read.sectors.clone();
             self.give_back(key, &sectors);
-            if !self.take_range(key, sectors, Use::Read) {
+            if !self.take_range(key, sectors, RangeLockKind::Read) {
                 return;
             }
         }
-        let Some(Work::Read(read)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
         if has_data && let Some(request) = read.request.take() {
             return self.ask_disk(env, key, request);
         }
@@ -102,11 +102,11 @@ impl Volume {
             line.heard.get_or_insert(env.cx.now);
         }
         self.serial = self.serial.wrapping_add(1);
-        let Some(Work::Read(read)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
         let from = read.sectors.start + read.done / SECTOR_BYTES;
         let to = read.sectors.end.min(from + packet_bytes(env) / SECTOR_BYTES);
         (read.is_asked, read.was_there, read.serial) = (true, true, self.serial);
-        self.ranges.change(Token(key as u64), read.sectors.start, Use::ReadThere);
+        self.ranges.change(RangeLockToken(key as u64), read.sectors.start, RangeLockKind::ReadThere);
         let id = id(self.serial, key);
         if let Some(extent) = extent(&(from..to)) {
             self.send(env, DataPacket::DataRequest(BlockRequest { extent, id }));
@@ -115,12 +115,12 @@ impl Volume {
 
     pub(super) fn read_done(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         key: usize,
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(Work::Read(read)) = self.works.get_mut(key) else { return request.abandon() };
+        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return request.abandon() };
         read.request = Some(request);
         if result.is_err() {
             // The peer may have the data.
@@ -133,8 +133,8 @@ impl Volume {
         self.end_read(env, key, Ok(()));
     }
 
-    fn end_read(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
-        let Some(Work::Read(read)) = self.works.try_remove(key) else { return };
+    fn end_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, result: Result<(), IoError>) {
+        let Some(VolumeOperation::Read(read)) = self.works.try_remove(key) else { return };
         self.give_back(key, &read.sectors);
         if let Some(request) = read.request {
             finish(env, request, result);
@@ -142,9 +142,15 @@ impl Volume {
     }
 
     /// Handles the peer's reply to a read. `data` is `None` if the peer could not read it.
-    pub fn data_came(&mut self, env: &mut Env<'_, '_>, at: Extent, id: BlockId, data: Option<&Bufs>) {
+    pub fn data_came(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        at: Extent,
+        id: BlockId,
+        data: Option<&Bufs>,
+    ) {
         let (serial, key) = of_id(id);
-        let Some(Work::Read(read)) = self.works.get_mut(key) else {
+        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else {
             return self.break_off(env, format!("data that nobody asked for: {at:?}"));
         };
         let next = read.sectors.start + read.done / SECTOR_BYTES;
@@ -159,7 +165,7 @@ impl Volume {
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {
             return self.end_read(env, key, Err(IoErrorKind::Medium.into()));
         };
-        bytes::put(&mut request.bufs, read.done, data);
+        buffer_copy::put(&mut request.bufs, read.done, data);
         read.done += u64::from(at.bytes());
         if next + u64::from(at.bytes()) / SECTOR_BYTES == read.sectors.end {
             return self.end_read(env, key, Ok(()));

@@ -13,34 +13,37 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Bufs, IoError, Request};
-use replicator_ondisk::bitmap::{Cursor, Found};
-use replicator_ondisk::{Bitmap, Flags};
+use replicator_ondisk::bitmap::{BitmapCursor, CursorResult};
+use replicator_ondisk::{Bitmap, SuperblockFlags};
 use replicator_wire::packet::{BlockAck, BlockRequest};
 use replicator_wire::{
-    BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Features, MetaPacket, State, Uuid,
+    BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Features, MetaPacket, ReplicaState, Uuid,
 };
 
-use super::bitmaps::Asked;
-use super::pace::Window;
+use super::bitmap_exchange::NotificationState;
+use super::resync_pacing::ResyncWindow;
 use super::submit::{id, packet_bytes};
-use super::{BLOCK_BYTES, BLOCK_SECTORS, Env, SECTOR_BYTES, Volume, Work, extent, sectors, sparse};
-use crate::api::Event;
-use crate::bytes;
-use crate::generation::Rulebook;
-use crate::ranges::{Token, Use};
+use super::{
+    BLOCK_BYTES, BLOCK_SECTORS, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, extent,
+    sectors, sparse,
+};
+use crate::api::VolumeEvent;
+use crate::buffer_copy;
+use crate::generation::ComparisonRules;
+use crate::range_locks::{RangeLockKind, RangeLockToken};
 
 /// How many ping replies are followed by a state packet. The first reply may belong to an earlier ping.
 const STATE_REPEATS: u8 = 2;
 /// The initial and the maximum delay before blocks that the source could not read are retried.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+const READ_RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
 /// The poll interval of a resync that has exceeded its rate limit.
-const PAUSE: Duration = Duration::from_millis(10);
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A resync to this node.
 #[derive(Debug, Default)]
 pub(super) struct Resync {
-    cursor: Cursor,
+    cursor: BitmapCursor,
     /// The number of blocks in flight.
     open: u64,
     /// The peer has gone Ahead, so no more blocks are requested.
@@ -57,15 +60,15 @@ pub(super) struct Resync {
     /// How many passes have ended with unreadable blocks. `again` is the time of the next retry.
     failures: u32,
     again: Option<Mono>,
-    speed: Speed,
-    window: Window,
+    speed: ResyncRateLimiter,
+    window: ResyncWindow,
     is_flushing: bool,
     serial: u32,
 }
 
 /// The token bucket that limits the resync rate.
 #[derive(Debug, Default)]
-struct Speed {
+struct ResyncRateLimiter {
     /// The remaining budget in bytes, which is negative after a large request.
     left: i64,
     since: Option<Mono>,
@@ -73,7 +76,7 @@ struct Speed {
     due: Option<Mono>,
 }
 
-impl Speed {
+impl ResyncRateLimiter {
     /// Whether more may be requested under `limit`, in bytes per second.
     fn allows(&mut self, now: Mono, limit: Option<u64>) -> bool {
         let Some(limit) = limit else { return true };
@@ -82,7 +85,7 @@ impl Speed {
         // The budget accumulates for at most a tenth of a second.
         self.left = (self.left + gained).min((limit / 10) as i64);
         self.since = Some(now);
-        self.due = (self.left < 0).then(|| now + PAUSE);
+        self.due = (self.left < 0).then(|| now + THROTTLE_POLL_INTERVAL);
         self.left >= 0
     }
 }
@@ -96,14 +99,14 @@ pub(super) struct ResyncFlush {
     serial: u32,
 }
 
-impl Fetch {
+impl ResyncFetch {
     pub(super) fn is_named(&self, id: BlockId) -> bool {
         self.id == id
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum FetchStage {
     /// Waiting for its range lock.
     Waits,
     /// Reading the local blocks, so that the source sends only what differs.
@@ -117,13 +120,13 @@ enum Stage {
 
 /// A request for resync blocks from the peer.
 #[derive(Debug)]
-pub(super) struct Fetch {
+pub(super) struct ResyncFetch {
     /// The serial number of the resync, and the request's own ID. Both are needed because keys are reused.
     serial: u32,
     id: BlockId,
     blocks: Range<u64>,
     sectors: Range<u64>,
-    stage: Stage,
+    stage: FetchStage,
     /// The writes to submit. `open` counts those at the disk.
     requests: Vec<Request>,
     open: usize,
@@ -132,11 +135,11 @@ pub(super) struct Fetch {
     is_same: bool,
 }
 
-impl Volume {
+impl ReplicatedVolume {
     // The target.
 
     /// Handles SYNC_UUID, with which the source names the target's generation during the resync.
-    pub fn take_sync_uuid(&mut self, env: &mut Env<'_, '_>, uuid: Uuid) {
+    pub fn take_sync_uuid(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
         // The packet may overtake the reply to the state change request that caused it.
         let asked = self.asked.as_ref().is_some_and(|a| a.is_for(Conn::StartingSyncT));
         if asked || self.state.connection == Conn::StartingSyncT {
@@ -156,31 +159,34 @@ impl Volume {
         self.new_resync();
         // Reset this even if the resync is paused before its first block.
         self.is_end_known = false;
-        self.change(env, State { connection: Conn::SyncTarget, disk: DiskState::Inconsistent, ..self.state });
+        self.change(
+            env,
+            ReplicaState { connection: Conn::SyncTarget, disk: DiskState::Inconsistent, ..self.state },
+        );
         // The disk must be recorded as Inconsistent before anything is written to it.
         self.save(env, |_| ());
-        self.tell(env, Event::ResyncBegins { blocks });
+        self.tell(env, VolumeEvent::ResyncBegins { blocks });
         self.advance(env);
     }
 
     /// Whether the `BeforeResync` notification has been answered. Sends it if necessary.
-    pub(super) fn may_resync(&mut self, env: &mut Env<'_, '_>) -> bool {
-        if !self.config.asks_before_resync || self.bitmaps.asked == Asked::Yes {
+    pub(super) fn may_resync(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        if !self.config.asks_before_resync || self.bitmaps.asked == NotificationState::Yes {
             return true;
         }
-        if self.bitmaps.asked == Asked::No {
-            self.bitmaps.asked = Asked::Open;
-            self.tell(env, Event::BeforeResync);
+        if self.bitmaps.asked == NotificationState::No {
+            self.bitmaps.asked = NotificationState::Open;
+            self.tell(env, VolumeEvent::BeforeResync);
         }
         false
     }
 
     /// Handles the answer to the `BeforeResync` notification.
-    pub fn resync_may_begin(&mut self, env: &mut Env<'_, '_>) {
-        if self.bitmaps.asked != Asked::Open {
+    pub fn resync_may_begin(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.bitmaps.asked != NotificationState::Open {
             return;
         }
-        self.bitmaps.asked = Asked::Yes;
+        self.bitmaps.asked = NotificationState::Yes;
         if let Some(uuid) = self.bitmaps.early_uuid.take() {
             self.take_sync_uuid(env, uuid);
         }
@@ -188,7 +194,7 @@ impl Volume {
     }
 
     /// Runs the due timers. A throttled resync may continue, and a wait for the peer may expire.
-    pub fn tick(&mut self, env: &mut Env<'_, '_>) {
+    pub fn tick(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.look_at_return(env.cx.now);
         self.look_at_hope(env.cx.now);
         if let Some(resync) = &mut self.resync {
@@ -202,7 +208,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// When to call [`Volume::tick`].
+    /// When to call [`ReplicatedVolume::tick`].
     pub fn due(&self) -> Option<Mono> {
         let resync =
             self.resync.iter().flat_map(|resync| [resync.speed.due, resync.window.due(), resync.again]);
@@ -216,7 +222,7 @@ impl Volume {
         let old = self.resync.take();
         if let (Some(mut old), Some(disk)) = (old, &mut self.disk) {
             disk.metadata.bitmap().close(&mut old.cursor);
-            let (cursor, rest) = (Cursor::default(), 0..0);
+            let (cursor, rest) = (BitmapCursor::default(), 0..0);
             self.resync =
                 Some(Resync { cursor, rest, is_through: false, is_called_off: false, failed: 0, ..old });
             return;
@@ -226,13 +232,13 @@ impl Volume {
     }
 
     /// Requests more blocks and finishes completed ones. Returns whether there was progress.
-    pub(super) fn advance_resync(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_resync(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = self.clear_served(env);
         if self.resync.is_none() || !matches!(self.state.connection, Conn::SyncTarget | Conn::Behind) {
             return moved;
         }
         moved |= self.land_what_waits(env);
-        let goes_on = |v: &Volume| {
+        let goes_on = |v: &ReplicatedVolume| {
             v.state.connection == Conn::SyncTarget && v.resync.as_ref().is_some_and(|r| !r.is_called_off)
         };
         while goes_on(self)
@@ -262,7 +268,7 @@ impl Volume {
     }
 
     /// The next blocks to request, if the window and the rate limit allow that.
-    fn next_fetch(&mut self, env: &mut Env<'_, '_>) -> Option<Range<u64>> {
+    fn next_fetch(&mut self, env: &mut VolumeContext<'_, '_>) -> Option<Range<u64>> {
         let (now, others) = (env.cx.now, self.others(env.cx.now));
         let (resync, disk) = (self.resync.as_mut().filter(|r| r.again.is_none())?, self.disk.as_mut()?);
         let request_bytes = resync.window.next(now, others, resync.open * BLOCK_BYTES)?;
@@ -275,9 +281,9 @@ impl Volume {
                 return None;
             }
             match disk.metadata.bitmap().next_blocks(&mut resync.cursor) {
-                Ok(Found::Blocks(blocks)) => resync.rest = blocks,
-                Ok(Found::Wait) => return None,
-                Ok(Found::End) => {
+                Ok(CursorResult::Blocks(blocks)) => resync.rest = blocks,
+                Ok(CursorResult::Wait) => return None,
+                Ok(CursorResult::End) => {
                     resync.is_through = true;
                     return None;
                 }
@@ -300,35 +306,35 @@ impl Volume {
         Some(blocks)
     }
 
-    fn new_fetch(&mut self, env: &mut Env<'_, '_>, blocks: Range<u64>) {
+    fn new_fetch(&mut self, env: &mut VolumeContext<'_, '_>, blocks: Range<u64>) {
         let end = (blocks.end * BLOCK_SECTORS).min(self.met.size_sectors());
         let sectors = blocks.start * BLOCK_SECTORS..end;
         let serial = self.resync.as_ref().map_or(0, |r| r.serial);
-        let fetch = Fetch {
+        let fetch = ResyncFetch {
             serial,
             id: BlockId::SYNCER,
             blocks,
             sectors: sectors.clone(),
-            stage: Stage::Waits,
+            stage: FetchStage::Waits,
             requests: Vec::new(),
             open: 0,
             asked: env.cx.now,
             is_same: false,
         };
-        let key = self.works.insert(Work::Fetch(fetch));
-        if self.take_range(key, sectors, Use::Asked) {
+        let key = self.works.insert(VolumeOperation::Fetch(fetch));
+        if self.take_range(key, sectors, RangeLockKind::Asked) {
             self.ask(env, key);
         }
     }
 
     /// Requests blocks. If digests are compared, first reads the local blocks.
-    pub(super) fn ask(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    pub(super) fn ask(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let agreed = env.line.as_ref().map(|line| line.agreed);
         let compares = self.met.after_crash || !self.config.csums_after_crash_only;
-        let Some(Work::Fetch(fetch)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
         fetch.asked = env.cx.now;
         if compares && agreed.is_some_and(|a| a.csums.is_some()) {
-            (fetch.stage, fetch.open) = (Stage::Reading, 1);
+            (fetch.stage, fetch.open) = (FetchStage::Reading, 1);
             let (start, len) =
                 (fetch.sectors.start, (fetch.sectors.end - fetch.sectors.start) * SECTOR_BYTES);
             let buf = env.cx.pool.get(len as usize);
@@ -342,14 +348,14 @@ impl Volume {
 
     fn ask_with(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         key: usize,
         packet: fn(BlockRequest) -> DataPacket,
         payload: Bufs,
     ) {
         let id = self.name_asked(env, key);
-        let Some(Work::Fetch(fetch)) = self.works.get_mut(key) else { return };
-        (fetch.stage, fetch.id) = (Stage::Asked, id);
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
+        (fetch.stage, fetch.id) = (FetchStage::Asked, id);
         self.asked_for.insert(fetch.sectors.start, key);
         if let Some(extent) = extent(&fetch.sectors) {
             self.send_with(env, packet(BlockRequest { extent, id }), payload);
@@ -357,31 +363,31 @@ impl Volume {
     }
 
     /// Sends the digest of the local blocks to the source.
-    fn ask_for_newer(&mut self, env: &mut Env<'_, '_>, key: usize, data: &Bufs) {
+    fn ask_for_newer(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, data: &Bufs) {
         let Some(algorithm) = env.line.as_ref().and_then(|line| line.agreed.csums) else {
             return self.drop_fetch(key);
         };
-        let digest = bytes::digest(algorithm, data);
+        let digest = buffer_copy::digest(algorithm, data);
         let mut payload = env.cx.pool.get(digest.len());
         payload.copy_from_slice(&digest);
         self.ask_with(env, key, DataPacket::CsumRsRequest, Bufs::from_iter([payload]));
     }
 
     /// Handles the reply that the source has the same data as this node.
-    pub fn take_same(&mut self, env: &mut Env<'_, '_>, at: Extent) {
+    pub fn take_same(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         let Some(key) = self.find_asked(at) else {
             return self.is_late(env, format!("blocks that nobody asked for are the same: {at:?}"));
         };
-        if let Some(Work::Fetch(fetch)) = self.works.get_mut(key) {
+        if let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) {
             // The local data still needs a flush, because it may be only in the disk's cache.
-            (fetch.stage, fetch.is_same) = (Stage::Written, true);
+            (fetch.stage, fetch.is_same) = (FetchStage::Written, true);
         }
         self.is_written(env, key);
         self.advance(env);
     }
 
     /// Handles the reply that the source cannot read some blocks.
-    pub fn take_unreadable(&mut self, env: &mut Env<'_, '_>, at: Extent) {
+    pub fn take_unreadable(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         if self.cannot_compare(env, at) {
             return;
         }
@@ -397,9 +403,9 @@ impl Volume {
 
     /// The ID for a block request. DRBD accepts only one fixed ID in the final acknowledgement. Between two Plinth nodes each
     /// request has its own, so that a late reply is never matched to another request.
-    pub(super) fn name_asked(&mut self, env: &Env<'_, '_>, key: usize) -> BlockId {
+    pub(super) fn name_asked(&mut self, env: &VolumeContext<'_, '_>, key: usize) -> BlockId {
         let rules = env.line.as_ref().map(|line| line.agreed.policies.rules);
-        if !matches!(rules, Some(Rulebook::Plinth { .. })) {
+        if !matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             return BlockId::SYNCER;
         }
         self.serial = self.serial.wrapping_add(1);
@@ -409,13 +415,15 @@ impl Volume {
     pub(super) fn find_asked(&self, at: Extent) -> Option<usize> {
         let key = *self.asked_for.get(&at.sector().get())?;
         match self.works.get(key) {
-            Some(Work::Fetch(f)) if f.stage == Stage::Asked && f.sectors == sectors(at) => Some(key),
+            Some(VolumeOperation::Fetch(f)) if f.stage == FetchStage::Asked && f.sectors == sectors(at) => {
+                Some(key)
+            }
             _ => None,
         }
     }
 
     /// Handles the reply that the requested blocks are all zeroes.
-    pub fn take_hole(&mut self, env: &mut Env<'_, '_>, at: Extent) {
+    pub fn take_hole(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         match self.find_asked(at) {
             Some(key) => self.write_newer(env, key, at, None),
             None => self.is_late(env, format!("a hole that nobody asked for: {at:?}")),
@@ -423,18 +431,25 @@ impl Volume {
     }
 
     /// Handles the data of requested blocks. `None` means all zeroes.
-    pub fn take_resync_data(&mut self, env: &mut Env<'_, '_>, at: Extent, id: BlockId, data: Option<Bufs>) {
-        let is_it = |key: &usize| matches!(self.works.get(*key), Some(Work::Fetch(f)) if f.id == id);
+    pub fn take_resync_data(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        at: Extent,
+        id: BlockId,
+        data: Option<Bufs>,
+    ) {
+        let is_it =
+            |key: &usize| matches!(self.works.get(*key), Some(VolumeOperation::Fetch(f)) if f.id == id);
         match self.find_asked(at).filter(is_it) {
             Some(key) => self.write_newer(env, key, at, data),
             None => self.is_late(env, format!("blocks that nobody asked for: {at:?}")),
         }
     }
 
-    fn write_newer(&mut self, env: &mut Env<'_, '_>, key: usize, at: Extent, data: Option<Bufs>) {
+    fn write_newer(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, at: Extent, data: Option<Bufs>) {
         let discards = self.disk.as_ref().is_some_and(|d| d.attachment.discards);
-        let Some(Work::Fetch(fetch)) = self.works.get_mut(key) else { return };
-        fetch.stage = Stage::Here;
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
+        fetch.stage = FetchStage::Here;
         fetch.requests = match data {
             Some(data) if discards => sparse::requests(env.cx.pool, at.sector().byte(), data),
             Some(data) => vec![Request::write(at.sector().byte(), data, false)],
@@ -450,27 +465,27 @@ impl Volume {
 
     /// Writes received blocks once the peer's writes to them, which are older, have completed. Returns false while they must
     /// wait.
-    fn land(&mut self, env: &mut Env<'_, '_>, key: usize) -> bool {
-        let Some(Work::Fetch(fetch)) = self.works.get(key) else { return true };
+    fn land(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) -> bool {
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.get(key) else { return true };
         let sectors = fetch.sectors.clone();
         if self.awaits_peer_write(&sectors) || self.is_saving() {
             return false;
         }
-        self.ranges.change(Token(key as u64), sectors.start, Use::Resync);
-        let Some(Work::Fetch(fetch)) = self.works.get_mut(key) else { return true };
+        self.ranges.change(RangeLockToken(key as u64), sectors.start, RangeLockKind::Resync);
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return true };
         let requests = std::mem::take(&mut fetch.requests);
-        (fetch.stage, fetch.open) = (Stage::Writing, requests.len());
+        (fetch.stage, fetch.open) = (FetchStage::Writing, requests.len());
         requests.into_iter().for_each(|request| self.ask_disk(env, key, request));
         true
     }
 
     /// Whether an earlier peer write to these sectors has not reached the local disk yet.
     pub(super) fn awaits_peer_write(&self, sectors: &Range<u64>) -> bool {
-        self.ranges.holders(sectors).any(|(_, _, usage)| usage == Use::PeerWrite)
-            || self.ranges.awaits(sectors, Use::PeerWrite)
+        self.ranges.holders(sectors).any(|(_, _, usage)| usage == RangeLockKind::PeerWrite)
+            || self.ranges.awaits(sectors, RangeLockKind::PeerWrite)
     }
 
-    fn land_what_waits(&mut self, env: &mut Env<'_, '_>) -> bool {
+    fn land_what_waits(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let Some(resync) = &mut self.resync else { return false };
         let waiting = std::mem::take(&mut resync.here);
         let before = waiting.len();
@@ -486,7 +501,7 @@ impl Volume {
     /// Completes a disk read or write of resync blocks.
     pub(super) fn fetch_done(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         key: usize,
         request: &Request,
         result: Result<(), IoError>,
@@ -495,7 +510,7 @@ impl Volume {
             self.fail_disk(env);
         }
         let has_disk = self.has_disk();
-        let Some(Work::Fetch(fetch)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
         fetch.open -= 1;
         if fetch.open > 0 {
             return;
@@ -505,16 +520,16 @@ impl Volume {
         if !is_wanted || !has_disk {
             return self.drop_fetch(key);
         }
-        if fetch.stage == Stage::Reading {
+        if fetch.stage == FetchStage::Reading {
             return self.ask_for_newer(env, key, &request.bufs);
         }
-        fetch.stage = Stage::Written;
+        fetch.stage = FetchStage::Written;
         self.is_written(env, key);
     }
 
-    fn is_written(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    fn is_written(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let (now, others) = (env.cx.now, self.others(env.cx.now));
-        if let (Some(resync), Some(Work::Fetch(fetch))) = (&mut self.resync, self.works.get(key)) {
+        if let (Some(resync), Some(VolumeOperation::Fetch(fetch))) = (&mut self.resync, self.works.get(key)) {
             let bytes = (fetch.blocks.end - fetch.blocks.start) * BLOCK_BYTES;
             let took = now.since(fetch.asked);
             resync.window.answered(now, others, bytes, took, self.config.resync_window_bytes);
@@ -526,19 +541,24 @@ impl Volume {
     }
 
     /// Issues one flush for everything written since the last one.
-    fn flush_written(&mut self, env: &mut Env<'_, '_>) {
+    fn flush_written(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(resync) = &mut self.resync else { return };
         if resync.written.is_empty() || resync.is_flushing {
             return;
         }
         resync.is_flushing = true;
         let flush = ResyncFlush { covers: resync.written.len(), began: env.cx.now, serial: resync.serial };
-        let key = self.works.insert(Work::ResyncFlush(flush));
+        let key = self.works.insert(VolumeOperation::ResyncFlush(flush));
         self.ask_disk(env, key, Request::flush());
     }
 
-    pub(super) fn resync_flushed(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
-        let Some(Work::ResyncFlush(flush)) = self.works.try_remove(key) else { return };
+    pub(super) fn resync_flushed(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        result: Result<(), IoError>,
+    ) {
+        let Some(VolumeOperation::ResyncFlush(flush)) = self.works.try_remove(key) else { return };
         if result.is_err() {
             return self.fail_disk(env);
         }
@@ -549,12 +569,12 @@ impl Volume {
         }
     }
 
-    fn written_is_durable(&mut self, env: &mut Env<'_, '_>, count: usize) {
+    fn written_is_durable(&mut self, env: &mut VolumeContext<'_, '_>, count: usize) {
         let Some(resync) = &mut self.resync else { return };
         let count = count.min(resync.written.len());
         let done: Vec<usize> = resync.written.drain(..count).collect();
         for key in done {
-            let Some(Work::Fetch(fetch)) = self.works.get(key) else { continue };
+            let Some(VolumeOperation::Fetch(fetch)) = self.works.get(key) else { continue };
             let (blocks, extent) = (fetch.blocks.clone(), extent(&fetch.sectors).filter(|_| !fetch.is_same));
             let id = fetch.id;
             if let Some(disk) = &mut self.disk {
@@ -570,7 +590,7 @@ impl Volume {
     }
 
     pub(super) fn drop_fetch(&mut self, key: usize) {
-        let Some(Work::Fetch(fetch)) = self.works.try_remove(key) else { return };
+        let Some(VolumeOperation::Fetch(fetch)) = self.works.try_remove(key) else { return };
         self.asked_for.remove(&fetch.sectors.start);
         self.give_back(key, &fetch.sectors);
         if let Some(disk) = &mut self.disk {
@@ -583,25 +603,26 @@ impl Volume {
 
     /// Handles blocks that the source could not read, without which this disk stays inconsistent. They are retried, because many
     /// disk errors are transient. A DRBD source, however, considers the resync finished.
-    fn miss_blocks(&mut self, env: &mut Env<'_, '_>, blocks: u64) {
+    fn miss_blocks(&mut self, env: &mut VolumeContext<'_, '_>, blocks: u64) {
         let rules = env.line.as_ref().map(|line| line.agreed.policies.rules);
-        if matches!(rules, Some(Rulebook::Plinth { .. })) {
+        if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             self.new_resync();
             let failures = self.resync.as_ref().map_or(0, |resync| resync.failures);
-            let pause = AGAIN.0.saturating_mul(2_u32.saturating_pow(failures)).min(AGAIN.1);
+            let pause =
+                READ_RETRY_BACKOFF.0.saturating_mul(2_u32.saturating_pow(failures)).min(READ_RETRY_BACKOFF.1);
             if let Some(resync) = &mut self.resync {
                 (resync.again, resync.failures) = (Some(env.cx.now + pause), failures + 1);
             }
-            return self.tell(env, Event::ResyncFails { blocks, again: Some(pause) });
+            return self.tell(env, VolumeEvent::ResyncFails { blocks, again: Some(pause) });
         }
         self.resync = None;
-        self.tell(env, Event::ResyncFails { blocks, again: None });
-        self.change(env, State { connection: Conn::Connected, ..self.state });
+        self.tell(env, VolumeEvent::ResyncFails { blocks, again: None });
+        self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
         self.say_state(env);
     }
 
     /// Confirms the end of the resync to the target. Returns whether it sent anything.
-    pub(super) fn advance_end(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_end(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if !self.is_end_to_say || self.is_saving() {
             return false;
         }
@@ -611,17 +632,21 @@ impl Volume {
     }
 
     /// Ends a resync because all blocks are in sync. This node reports its new state, from which the peer infers the end.
-    pub(super) fn end_resync(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn end_resync(&mut self, env: &mut VolumeContext<'_, '_>) {
         let as_target = self.state.connection == Conn::SyncTarget;
-        let is_drbd = env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == Rulebook::Drbd);
+        let is_drbd =
+            env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == ComparisonRules::Drbd);
         (self.resync, self.is_end_due) = (None, false);
         self.forget_spare();
         if let Some(disk) = &mut self.disk {
-            disk.superblock.flags = disk.superblock.flags.with(Flags::FOUND_DIFFERING, false);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::FOUND_DIFFERING, false);
         }
         if as_target {
             self.end_as_target(env);
-            self.change(env, State { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state });
+            self.change(
+                env,
+                ReplicaState { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state },
+            );
             self.is_end_unheard = !is_drbd && !self.is_end_known;
             if is_drbd {
                 // A DRBD source notices the end only if it has processed all acknowledgements first, and those travel on the
@@ -633,7 +658,7 @@ impl Volume {
             self.end_as_source(env);
             self.change(
                 env,
-                State { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..self.state },
+                ReplicaState { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..self.state },
             );
             // The target may continue alone once it has the confirmation, so the end must be persisted on this disk first.
             self.is_end_to_say = !is_drbd;
@@ -645,11 +670,11 @@ impl Volume {
             // Persist the cleared bits, or everything would be copied again after a crash.
             disk.metadata.settle();
         }
-        self.tell(env, Event::ResyncEnds { as_target });
+        self.tell(env, VolumeEvent::ResyncEnds { as_target });
     }
 
     /// Handles a ping reply, which shows that the peer has processed everything sent on the meta socket before the ping.
-    pub fn take_ping_ack(&mut self, env: &mut Env<'_, '_>) {
+    pub fn take_ping_ack(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.state_repeats > 0 {
             self.state_repeats -= 1;
             self.say_state(env);
@@ -658,9 +683,13 @@ impl Volume {
 
     /// Stops the resync after a disconnect.
     pub(super) fn stop_resync(&mut self) {
-        let is_idle = |(key, work): (usize, &Work)| match work {
+        let is_idle = |(key, work): (usize, &VolumeOperation)| match work {
             // The other fetches are still at the disk.
-            Work::Fetch(fetch) if !matches!(fetch.stage, Stage::Writing | Stage::Reading) => Some(key),
+            VolumeOperation::Fetch(fetch)
+                if !matches!(fetch.stage, FetchStage::Writing | FetchStage::Reading) =>
+            {
+                Some(key)
+            }
             _ => None,
         };
         let idle: Vec<usize> = self.works.iter().filter_map(is_idle).collect();

@@ -5,12 +5,12 @@
 //! one. The engine emulates smaller sectors on a disk with larger ones. DRBD and older releases cannot do that, so they are
 //! refused if their disk could not accept our writes.
 
-use replicator_ondisk::Flags;
+use replicator_ondisk::SuperblockFlags;
 use replicator_wire::packet::{Sizes, SizesFlags};
-use replicator_wire::{ConnectionState as Conn, DiskState, Role, State};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use super::{BLOCK_BYTES, SECTOR_BYTES, Volume};
-use crate::api::Attachment;
+use super::{BLOCK_BYTES, ReplicatedVolume, SECTOR_BYTES};
+use crate::api::DiskAttachment;
 
 /// What is known about the sector sizes of both nodes, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -33,13 +33,13 @@ impl SectorSize {
     }
 
     /// Takes the sector size of a newly attached disk. A primary keeps the size that its applications know.
-    pub fn attached(&mut self, attachment: &Attachment, role: Role) {
+    pub fn attached(&mut self, attachment: &DiskAttachment, role: Role) {
         if role == Role::Primary && self.is_fixed {
             return;
         }
         let flags = attachment.superblock.flags;
         self.own = flags.sector_bytes().unwrap_or(attachment.geometry.logical_block_bytes);
-        self.is_fixed = flags.has(Flags::CONSISTENT);
+        self.is_fixed = flags.has(SuperblockFlags::CONSISTENT);
     }
 
     /// Takes the peer's sector size, unless this node has data of its own.
@@ -50,7 +50,7 @@ impl SectorSize {
     }
 
     /// Call this with each new state, before the state is saved.
-    pub fn state_changed(&mut self, new: &State) {
+    pub fn state_changed(&mut self, new: &ReplicaState) {
         if new.connection < Conn::WFReportParams {
             self.peer = None;
         }
@@ -64,7 +64,7 @@ impl SectorSize {
     }
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// Records the peer's sector size. An error says why the nodes are incompatible.
     pub(super) fn take_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
         let peer = sizes.limits.logical_block;

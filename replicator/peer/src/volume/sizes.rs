@@ -6,16 +6,16 @@
 //! space.
 
 use replicator_wire::packet::{QueueLimits, Sizes, SizesFlags};
-use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Role, Sector, State};
+use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, Sector};
 
-use super::{BLOCK_SECTORS, Env, Volume};
-use crate::api::{Attachment, Event, HangUp, Output};
-use crate::decide::Direction;
-use crate::generation::Rulebook;
+use super::{BLOCK_SECTORS, ReplicatedVolume, VolumeContext};
+use crate::api::{DisconnectReason, DiskAttachment, EngineAction, VolumeEvent};
+use crate::generation::ComparisonRules;
+use crate::sync_decision::ResyncDirection;
 
 /// The known sizes in sectors. 0 means diskless or not reported.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct KnownSizes {
     /// The capacity of the local disk.
     capacity: u64,
     /// The size limit that an administrator set on either node, or 0 for none.
@@ -32,27 +32,32 @@ pub(super) struct Known {
     /// The peer reported new sizes, which apply once the nodes are connected and not resyncing.
     is_news: bool,
     /// One node grew without the other, so the new space must be resynced.
-    uneven: Option<Grown>,
+    uneven: Option<GrownNode>,
 }
 
 /// The node that grew alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Grown {
+enum GrownNode {
     This,
     Peer,
 }
 
-impl Known {
+impl KnownSizes {
     pub fn device(&self) -> u64 {
         self.device
     }
 
     pub fn lost(&mut self) {
-        *self = Known { capacity: self.capacity, limit: self.limit, device: self.device, ..Known::default() };
+        *self = KnownSizes {
+            capacity: self.capacity,
+            limit: self.limit,
+            device: self.device,
+            ..KnownSizes::default()
+        };
     }
 
     /// Records an attached disk, and returns the device's size for now.
-    pub fn attached(&mut self, attachment: &Attachment, limit: u64) -> u64 {
+    pub fn attached(&mut self, attachment: &DiskAttachment, limit: u64) -> u64 {
         (self.capacity, self.limit) = (attachment.data_sectors, limit);
         let agreed = attachment.superblock.size_sectors;
         if self.device == 0 || agreed > 0 {
@@ -63,14 +68,14 @@ impl Known {
 
     /// The resync direction if one node grew alone and nothing else differs. The source is the primary, or else the node that
     /// grew.
-    pub fn who_grew(&mut self, own: Role, peer: Role) -> Option<Direction> {
+    pub fn who_grew(&mut self, own: Role, peer: Role) -> Option<ResyncDirection> {
         let grown = self.uneven.take()?;
         let is_source = match (own, peer) {
             (Role::Primary, Role::Secondary) => true,
             (Role::Secondary, Role::Primary) => false,
-            _ => grown == Grown::This,
+            _ => grown == GrownNode::This,
         };
-        Some(if is_source { Direction::Source } else { Direction::Target })
+        Some(if is_source { ResyncDirection::Source } else { ResyncDirection::Target })
     }
 
     fn within_limit(&self, sectors: u64) -> u64 {
@@ -93,11 +98,11 @@ fn less(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }
 
-fn is_plinth(env: &Env<'_, '_>) -> bool {
-    env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != Rulebook::Drbd)
+fn is_plinth(env: &VolumeContext<'_, '_>) -> bool {
+    env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != ComparisonRules::Drbd)
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// Whether the nodes have agreed on a size before.
     fn has_size(&self) -> bool {
         self.disk.as_ref().is_some_and(|d| d.superblock.size_sectors > 0)
@@ -107,7 +112,7 @@ impl Volume {
         (DiskState::Outdated..=DiskState::UpToDate).contains(&self.own_disk())
     }
 
-    pub(super) fn say_sizes(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn say_sizes(&mut self, env: &mut VolumeContext<'_, '_>) {
         let (has_data, is_new) = (self.has_whole_data(), !self.has_size());
         let known = &mut self.met.sizes;
         if has_data {
@@ -141,7 +146,7 @@ impl Volume {
     }
 
     /// Reports growth of the local disk since the handshake. Returns whether it sent anything.
-    pub(super) fn advance_size(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_size(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         // The new space is copied from the primary, so wait while a returning primary is still consulting its peer.
         if self.state.connection != Conn::Connected || self.is_returning() {
             return false;
@@ -149,7 +154,7 @@ impl Volume {
         let is_news = std::mem::take(&mut self.met.sizes.is_news);
         let known = self.met.sizes;
         if is_news && known.peer > known.capacity && known.capacity > 0 {
-            self.tell(env, Event::PeerGrew);
+            self.tell(env, VolumeEvent::PeerGrew);
         }
         let has_more = known.told != (known.own(), known.limit) && known.own() > known.device;
         if has_more {
@@ -161,9 +166,9 @@ impl Volume {
         has_more
     }
 
-    pub fn take_sizes(&mut self, env: &mut Env<'_, '_>, sizes: &Sizes) {
+    pub fn take_sizes(&mut self, env: &mut VolumeContext<'_, '_>, sizes: &Sizes) {
         if let Err(why) = self.take_sector_size(sizes) {
-            return env.out.push_back(Output::HangUp(HangUp::TooSmall(why)));
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(why)));
         }
         let meets = self.state.connection < Conn::Connected;
         let peer_device = if is_plinth(env) { sizes.current.get() } else { 0 };
@@ -180,7 +185,7 @@ impl Volume {
         let known = *known;
         if known.limit != limit {
             self.config.size_sectors = known.limit;
-            self.tell(env, Event::Limited { sectors: known.limit });
+            self.tell(env, VolumeEvent::Limited { sectors: known.limit });
         }
         // A diskless node takes the size of the peer's device.
         let current = Some(sizes.current.get()).filter(|current| *current > 0 && self.disk.is_none());
@@ -190,7 +195,7 @@ impl Volume {
                 "The peer's disk size is too small! It has {} sectors, the device {}",
                 known.peer, known.device
             );
-            return env.out.push_back(Output::HangUp(HangUp::TooSmall(why)));
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(why)));
         }
         if env.line.as_ref().is_some_and(|line| line.agreed.tentative) {
             return;
@@ -206,7 +211,7 @@ impl Volume {
     }
 
     /// Handles the case in which only one node has grown.
-    fn follow_growth(&mut self, env: &mut Env<'_, '_>, peer_device: u64) {
+    fn follow_growth(&mut self, env: &mut VolumeContext<'_, '_>, peer_device: u64) {
         let (device, has) = (self.met.sizes.device, self.met.sizes.own());
         if peer_device == device || !self.has_whole_data() {
             return;
@@ -214,14 +219,14 @@ impl Volume {
         if peer_device > has {
             let why =
                 format!("This disk has room for {has} sectors, and the peer's device has {peer_device}");
-            return env.out.push_back(Output::HangUp(HangUp::TooSmall(why)));
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(why)));
         }
         if peer_device > device {
             self.set_size(peer_device);
-            self.tell(env, Event::Grew { sectors: peer_device });
+            self.tell(env, VolumeEvent::Grew { sectors: peer_device });
         }
         self.mark(device.min(peer_device) / BLOCK_SECTORS..device.max(peer_device).div_ceil(BLOCK_SECTORS));
-        self.met.sizes.uneven = Some(if peer_device > device { Grown::Peer } else { Grown::This });
+        self.met.sizes.uneven = Some(if peer_device > device { GrownNode::Peer } else { GrownNode::This });
     }
 
     fn set_size(&mut self, sectors: u64) {
@@ -234,7 +239,7 @@ impl Volume {
 
     /// Grows the device if both disks are larger than it. A diskless node follows the peer's device size instead of its disk
     /// size.
-    fn grow(&mut self, env: &mut Env<'_, '_>) {
+    fn grow(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_none() {
             return;
         }
@@ -244,7 +249,7 @@ impl Volume {
         };
         self.set_size(sectors);
         self.save(env, |_| ());
-        self.tell(env, Event::Grew { sectors });
+        self.tell(env, VolumeEvent::Grew { sectors });
         if known.is_clean {
             return;
         }
@@ -258,11 +263,11 @@ impl Volume {
             if self.state.role == self.state.peer { decides } else { self.state.role == Role::Primary };
         let connection = if is_source { Conn::StartingSyncS } else { Conn::StartingSyncT };
         self.bitmaps.restart();
-        self.change(env, State { connection, ..self.state });
+        self.change(env, ReplicaState { connection, ..self.state });
     }
 
     /// Applies an administrator's size limit. The peer is notified once no resync is running.
-    pub(super) fn limit_size(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn limit_size(&mut self, env: &mut VolumeContext<'_, '_>) {
         // The peer then rechecks its disk, which may have grown since the last report.
         (self.met.sizes.limit, self.met.sizes.told) = (self.config.size_sectors, (0, 0));
         self.answer_admin(env, Ok(()));
@@ -270,7 +275,7 @@ impl Volume {
     }
 
     /// Grows into the local disk's new space without the peer, which follows when it reconnects.
-    pub(super) fn grow_alone(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn grow_alone(&mut self, env: &mut VolumeContext<'_, '_>) {
         let (device, sectors) = (self.met.sizes.device, self.met.sizes.own());
         if self.state.connection >= Conn::Connected || !self.has_whole_data() || sectors <= device {
             return self.answer_admin(env, Ok(()));
@@ -278,7 +283,7 @@ impl Volume {
         self.set_size(sectors);
         self.mark(device / BLOCK_SECTORS..sectors.div_ceil(BLOCK_SECTORS));
         self.save(env, |_| ());
-        self.tell(env, Event::Grew { sectors });
+        self.tell(env, VolumeEvent::Grew { sectors });
         self.answer_admin(env, Ok(()));
         self.advance(env);
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use block::{Bufs, Op, Pool, Request};
 
 use super::BLOCK_BYTES;
-use crate::bytes;
+use crate::buffer_copy;
 
 /// The requests that write `data` to a disk at the offset `start`.
 pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
@@ -17,7 +17,7 @@ pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
         let (at, len) = (start + range.start, range.end - range.start);
         match is_zero {
             true => hole(at, len),
-            false => Request::write(at, bytes::copy(pool, &data, range.start, len), false),
+            false => Request::write(at, buffer_copy::copy(pool, &data, range.start, len), false),
         }
     };
     runs.iter().map(request).collect()
@@ -44,7 +44,7 @@ fn runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
         while !rest.is_empty() {
             let left = (BLOCK_BYTES - at % BLOCK_BYTES).min(rest.len() as u64);
             let (piece, after) = rest.split_at(left as usize);
-            block_is_zero = block_is_zero && bytes::is_zeroes(piece);
+            block_is_zero = block_is_zero && buffer_copy::is_zeroes(piece);
             at += left;
             rest = after;
             if at.is_multiple_of(BLOCK_BYTES) {

@@ -3,9 +3,9 @@
 use block::{IoError, IoErrorKind, Op, Request, check};
 use replicator_wire::{BlockId, Features};
 
-use super::{Env, Volume, Work};
-use crate::api::Output;
-use crate::bytes;
+use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
+use crate::api::EngineAction;
+use crate::buffer_copy;
 
 /// Maximum payload of one packet.
 const PART_BYTES: u64 = 1 << 20;
@@ -14,14 +14,14 @@ const PARTS_MAX: u32 = 16;
 
 /// A write that is too large for one packet.
 #[derive(Debug)]
-pub(super) struct Whole {
+pub(super) struct SplitWrite {
     request: Request,
     next: u64,
     open: u32,
     result: Result<(), IoError>,
 }
 
-impl Whole {
+impl SplitWrite {
     pub(super) fn into_request(self) -> Request {
         self.request
     }
@@ -36,14 +36,14 @@ pub(super) fn of_id(id: BlockId) -> (u32, usize) {
 }
 
 /// The most data that one packet to this peer may carry or request. Old protocol versions allow less.
-pub(super) fn packet_bytes(env: &Env<'_, '_>) -> u64 {
+pub(super) fn packet_bytes(env: &VolumeContext<'_, '_>) -> u64 {
     let agreed = env.line.as_ref().map(|line| line.agreed.dialect.request_bytes_max());
     agreed.map_or(PART_BYTES, |most| PART_BYTES.min(most.into()))
 }
 
-impl Volume {
-    /// Submits an application request. It completes through [`Output::Finish`].
-    pub fn submit(&mut self, env: &mut Env<'_, '_>, request: Request) {
+impl ReplicatedVolume {
+    /// Submits an application request. It completes through [`EngineAction::Finish`].
+    pub fn submit(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         if let Err(error) = self.admit(&request) {
             return finish(env, request, Err(error));
         }
@@ -69,15 +69,15 @@ impl Volume {
         Ok(())
     }
 
-    fn start(&mut self, env: &mut Env<'_, '_>, request: Request) {
+    fn start(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         match request.op {
             Op::Read => self.new_read(env, request),
             Op::Flush => self.new_flush(env, request),
             Op::Map => self.map(env, request),
             Op::Discard if !self.peer_discards(env) => finish(env, request, Ok(())),
             _ if request.len > self.part_bytes(env, request.op) => {
-                let whole = Whole { request, next: 0, open: 0, result: Ok(()) };
-                let key = self.works.insert(Work::Whole(whole));
+                let whole = SplitWrite { request, next: 0, open: 0, result: Ok(()) };
+                let key = self.works.insert(VolumeOperation::Whole(whole));
                 self.next_parts(env, key);
             }
             _ => self.new_write(env, request, None),
@@ -85,7 +85,7 @@ impl Volume {
     }
 
     /// Resumes the requests that were suspended.
-    pub(super) fn thaw(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn thaw(&mut self, env: &mut VolumeContext<'_, '_>) {
         while !self.is_frozen()
             && let Some(request) = self.frozen.pop_front()
         {
@@ -103,22 +103,22 @@ impl Volume {
     }
 
     /// Resumes a waiting operation at the stage that it had reached.
-    pub(super) fn go_on(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    pub(super) fn go_on(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         match self.works.get(key) {
-            Some(Work::Write(write)) if !write.has_begun() => self.begin_write(env, key),
-            Some(Work::Write(_)) => self.try_finish(env, key),
-            Some(Work::Flush(_)) => self.try_end_flush(env, key),
-            Some(Work::Read(_)) => self.start_read(env, key),
-            Some(Work::PeerWrite(_)) => self.go_on_peer_write(env, key),
+            Some(VolumeOperation::Write(write)) if !write.has_begun() => self.begin_write(env, key),
+            Some(VolumeOperation::Write(_)) => self.try_finish(env, key),
+            Some(VolumeOperation::Flush(_)) => self.try_end_flush(env, key),
+            Some(VolumeOperation::Read(_)) => self.start_read(env, key),
+            Some(VolumeOperation::PeerWrite(_)) => self.go_on_peer_write(env, key),
             _ => {}
         }
     }
 
-    fn peer_discards(&self, env: &Env<'_, '_>) -> bool {
+    fn peer_discards(&self, env: &VolumeContext<'_, '_>) -> bool {
         !self.mirrors() || env.line.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::TRIM))
     }
 
-    fn part_bytes(&self, env: &Env<'_, '_>, op: Op) -> u64 {
+    fn part_bytes(&self, env: &VolumeContext<'_, '_>, op: Op) -> u64 {
         let zeroes = env.line.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::WZEROES));
         match op {
             Op::Discard => 4 * PART_BYTES,
@@ -128,39 +128,44 @@ impl Volume {
     }
 
     /// Completes one part of a large request.
-    pub(super) fn part_done(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
-        if let Some(Work::Whole(whole)) = self.works.get_mut(key) {
+    pub(super) fn part_done(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        result: Result<(), IoError>,
+    ) {
+        if let Some(VolumeOperation::Whole(whole)) = self.works.get_mut(key) {
             whole.open -= 1;
             whole.result = whole.result.and(result);
         }
         self.next_parts(env, key);
     }
 
-    fn next_parts(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    fn next_parts(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         loop {
-            let Some(Work::Whole(whole)) = self.works.get(key) else { return };
+            let Some(VolumeOperation::Whole(whole)) = self.works.get(key) else { return };
             let (op, next, len) = (whole.request.op, whole.next, whole.request.len);
             if next == len || whole.open == PARTS_MAX || whole.result.is_err() {
                 break;
             }
             let part = (len - next).min(self.part_bytes(env, op));
-            let Some(Work::Whole(whole)) = self.works.get_mut(key) else { return };
+            let Some(VolumeOperation::Whole(whole)) = self.works.get_mut(key) else { return };
             let offset = whole.request.offset + next;
             let mut request = Request::new(op, offset, part);
             if matches!(op, Op::Write { .. }) {
-                request.bufs = bytes::copy(env.cx.pool, &whole.request.bufs, next, part);
+                request.bufs = buffer_copy::copy(env.cx.pool, &whole.request.bufs, next, part);
             }
             whole.next += part;
             whole.open += 1;
             self.new_write(env, request, Some(key));
         }
-        let over = matches!(self.works.get(key), Some(Work::Whole(w)) if w.open == 0);
-        if over && let Some(Work::Whole(whole)) = self.works.try_remove(key) {
+        let over = matches!(self.works.get(key), Some(VolumeOperation::Whole(w)) if w.open == 0);
+        if over && let Some(VolumeOperation::Whole(whole)) = self.works.try_remove(key) {
             finish(env, whole.request, whole.result);
         }
     }
 
-    fn map(&mut self, env: &mut Env<'_, '_>, mut request: Request) {
+    fn map(&mut self, env: &mut VolumeContext<'_, '_>, mut request: Request) {
         // Report everything as mapped, because allocation is specific to each disk.
         let (offset, len) = (request.offset, request.len);
         request.extents = vec![block::Extent { offset, len, state: block::ExtentState::Mapped }];
@@ -168,7 +173,7 @@ impl Volume {
     }
 }
 
-pub(super) fn finish(env: &mut Env<'_, '_>, request: Request, result: Result<(), IoError>) {
+pub(super) fn finish(env: &mut VolumeContext<'_, '_>, request: Request, result: Result<(), IoError>) {
     let result = if env.refuses { Err(IoErrorKind::Fenced.into()) } else { result };
-    env.out.push_back(Output::Finish { volume: env.volume, request, result });
+    env.out.push_back(EngineAction::Finish { volume: env.volume, request, result });
 }

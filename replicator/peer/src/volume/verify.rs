@@ -15,22 +15,25 @@ use base::Mono;
 use block::{Bufs, IoError, Request};
 use replicator_wire::packet::{BlockRequest, OvResult};
 use replicator_wire::{
-    BlockId, ConnectionState as Conn, DataPacket, Digest, DiskState, Extent, MetaPacket, State,
+    BlockId, ConnectionState as Conn, DataPacket, Digest, DiskState, Extent, MetaPacket, ReplicaState,
 };
 
-use super::pace::{Others, Window};
-use super::{BLOCK_BYTES, BLOCK_SECTORS, Env, SECTOR_BYTES, Volume, Work, extent, sectors};
-use crate::api::Event;
-use crate::bytes;
-use crate::generation::Rulebook;
-use crate::ranges::{Token, Use};
+use super::resync_pacing::{CompetingIo, ResyncWindow};
+use super::{
+    BLOCK_BYTES, BLOCK_SECTORS, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, extent,
+    sectors,
+};
+use crate::api::VolumeEvent;
+use crate::buffer_copy;
+use crate::generation::ComparisonRules;
+use crate::range_locks::{RangeLockKind, RangeLockToken};
 
 /// Blocks per piece.
 const PIECE_BLOCKS: u64 = 32;
 
 /// The state of a running verify.
 #[derive(Debug, Default)]
-pub(super) struct Verify {
+pub(super) struct OnlineVerify {
     /// The blocks that remain to be compared. On the serving node, those that the peer has not requested yet.
     rest: Range<u64>,
     /// Pieces that contain a difference.
@@ -38,7 +41,7 @@ pub(super) struct Verify {
     open: u64,
     /// How many of the `open` blocks the peer has read and this node has not.
     here: u64,
-    pub(super) window: Window,
+    pub(super) window: ResyncWindow,
     /// The number of differing blocks. `run` is the latest contiguous range of them.
     differing: u64,
     run: Range<u64>,
@@ -49,7 +52,7 @@ pub(super) struct Verify {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Stage {
+enum VerifyStage {
     Waits,
     Asked,
     /// The peer's digest has arrived. Earlier peer writes to these blocks must complete first.
@@ -58,11 +61,11 @@ enum Stage {
 
 /// Blocks that are being compared.
 #[derive(Debug)]
-pub(super) struct Check {
+pub(super) struct VerifyRequest {
     id: BlockId,
     blocks: Range<u64>,
     sectors: Range<u64>,
-    stage: Stage,
+    stage: VerifyStage,
     asked: Mono,
     /// The disk is reading the blocks.
     is_out: bool,
@@ -70,7 +73,7 @@ pub(super) struct Check {
     is_wanted: bool,
 }
 
-impl Volume {
+impl ReplicatedVolume {
     /// The number of blocks that remain to be compared.
     pub fn unverified(&self) -> Option<u64> {
         self.verify.as_ref().map(|verify| verify.rest.end - verify.rest.start + verify.open)
@@ -83,7 +86,7 @@ impl Volume {
         let rest = range.start..range.end.max(range.start);
         // If the peer drives the verify, the span is learned from its requests.
         let span = if by_peer { end..0 } else { rest.clone() };
-        self.verify = Some(Verify { rest, span, ..Verify::default() });
+        self.verify = Some(OnlineVerify { rest, span, ..OnlineVerify::default() });
     }
 
     /// Tracks the peer's progress from its digest requests.
@@ -96,12 +99,12 @@ impl Volume {
     }
 
     /// Starts more comparisons and finishes completed ones. Returns whether there was progress.
-    pub(super) fn advance_verify(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn advance_verify(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.state.connection == Conn::VerifyT {
             let is_over = self.serving.is_empty() && self.verify.as_ref().is_some_and(|v| v.peer_is_done);
             if is_over {
                 self.end_verify(env);
-                self.change(env, State { connection: Conn::Connected, ..self.state });
+                self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
             }
             return is_over;
         }
@@ -110,23 +113,23 @@ impl Volume {
         }
         let mut moved = false;
         // DRBD counts each result as one block.
-        let drbd = env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == Rulebook::Drbd);
+        let drbd = env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == ComparisonRules::Drbd);
         let piece = if drbd { 1 } else { PIECE_BLOCKS };
         while let Some(blocks) = self.next_check(env.cx.now, piece) {
             moved = true;
             let end = (blocks.end * BLOCK_SECTORS).min(self.met.size_sectors());
             let sectors = blocks.start * BLOCK_SECTORS..end;
-            let check = Check {
+            let check = VerifyRequest {
                 id: BlockId::SYNCER,
                 blocks,
                 sectors: sectors.clone(),
-                stage: Stage::Waits,
+                stage: VerifyStage::Waits,
                 asked: env.cx.now,
                 is_out: false,
                 is_wanted: true,
             };
-            let key = self.works.insert(Work::Check(check));
-            if self.take_range(key, sectors, Use::Asked) {
+            let key = self.works.insert(VolumeOperation::Check(check));
+            if self.take_range(key, sectors, RangeLockKind::Asked) {
                 self.ask_digest(env, key);
             }
         }
@@ -135,7 +138,7 @@ impl Volume {
             self.verify.as_ref().is_none_or(|v| v.rest.is_empty() && v.pieces.is_empty() && v.open == 0);
         if is_over {
             self.end_verify(env);
-            self.change(env, State { connection: Conn::Connected, ..self.state });
+            self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
             self.say_state(env);
         }
         moved || is_over
@@ -146,7 +149,7 @@ impl Volume {
         let others = self.others(now);
         let verify = self.verify.as_mut()?;
         // Pipeline: the peer works on the next blocks while this node reads.
-        let open = if others == Others::Nobody { verify.open - verify.here } else { verify.open };
+        let open = if others == CompetingIo::Nobody { verify.open - verify.here } else { verify.open };
         if verify.here * BLOCK_BYTES >= self.config.resync_window_bytes {
             return None;
         }
@@ -171,10 +174,10 @@ impl Volume {
         Some(blocks)
     }
 
-    pub(super) fn ask_digest(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    pub(super) fn ask_digest(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let id = self.name_asked(env, key);
-        let Some(Work::Check(check)) = self.works.get_mut(key) else { return };
-        (check.stage, check.id, check.asked) = (Stage::Asked, id, env.cx.now);
+        let Some(VolumeOperation::Check(check)) = self.works.get_mut(key) else { return };
+        (check.stage, check.id, check.asked) = (VerifyStage::Asked, id, env.cx.now);
         self.asked_for.insert(check.sectors.start, key);
         if let Some(extent) = extent(&check.sectors) {
             self.send(env, DataPacket::OvRequest(BlockRequest { extent, id }));
@@ -182,13 +185,13 @@ impl Volume {
     }
 
     /// Handles the peer's digest of some blocks.
-    pub fn take_digest(&mut self, env: &mut Env<'_, '_>, asked: BlockRequest, digest: &Bufs) {
+    pub fn take_digest(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest, digest: &Bufs) {
         let digest = digest.first().and_then(|bytes| Digest::new(bytes));
         let key = self.asked_for.get(&asked.extent.sector().get()).copied().unwrap_or(usize::MAX);
         let check = match self.works.get_mut(key) {
-            Some(Work::Check(c))
+            Some(VolumeOperation::Check(c))
                 if c.id == asked.id
-                    && matches!(c.stage, Stage::Asked)
+                    && matches!(c.stage, VerifyStage::Asked)
                     && c.sectors == sectors(asked.extent) =>
             {
                 c
@@ -196,7 +199,7 @@ impl Volume {
             _ => return self.is_late(env, format!("a digest that nobody asked for: {:?}", asked.extent)),
         };
         let Some(digest) = digest else { return };
-        check.stage = Stage::Answered(digest);
+        check.stage = VerifyStage::Answered(digest);
         if let Some(verify) = &mut self.verify {
             verify.here += check.blocks.end - check.blocks.start;
         }
@@ -206,12 +209,12 @@ impl Volume {
     }
 
     /// Counts verify blocks that the peer cannot read as differing. Returns whether `at` belongs to a verify.
-    pub(super) fn cannot_compare(&mut self, env: &mut Env<'_, '_>, at: Extent) -> bool {
+    pub(super) fn cannot_compare(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) -> bool {
         let Some(&key) = self.asked_for.get(&at.sector().get()) else { return false };
-        if !matches!(self.works.get(key), Some(Work::Check(c)) if c.sectors == sectors(at)) {
+        if !matches!(self.works.get(key), Some(VolumeOperation::Check(c)) if c.sectors == sectors(at)) {
             return false;
         }
-        let Some(Work::Check(check)) = self.works.try_remove(key) else { return false };
+        let Some(VolumeOperation::Check(check)) = self.works.try_remove(key) else { return false };
         self.asked_for.remove(&check.sectors.start);
         self.give_back(key, &check.sectors);
         if let Some(verify) = &mut self.verify {
@@ -222,18 +225,18 @@ impl Volume {
     }
 
     /// Reads the blocks for which the peer has sent a digest.
-    fn read_answered(&mut self, env: &mut Env<'_, '_>) -> bool {
+    fn read_answered(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let answered = std::mem::take(&mut self.answered);
         let before = answered.len();
         for key in answered {
-            let Some(Work::Check(check)) = self.works.get(key) else { continue };
+            let Some(VolumeOperation::Check(check)) = self.works.get(key) else { continue };
             let range = check.sectors.clone();
             if self.awaits_peer_write(&range) {
                 self.answered.push(key);
                 continue;
             }
-            self.ranges.change(Token(key as u64), range.start, Use::Resync);
-            if let Some(Work::Check(check)) = self.works.get_mut(key) {
+            self.ranges.change(RangeLockToken(key as u64), range.start, RangeLockKind::Resync);
+            if let Some(VolumeOperation::Check(check)) = self.works.get_mut(key) {
                 check.is_out = true;
             }
             let buf = env.cx.pool.get(((range.end - range.start) * SECTOR_BYTES) as usize);
@@ -244,18 +247,18 @@ impl Volume {
 
     pub(super) fn check_read(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         key: usize,
         request: &Request,
         result: Result<(), IoError>,
     ) {
-        let Some(Work::Check(check)) = self.works.try_remove(key) else { return };
+        let Some(VolumeOperation::Check(check)) = self.works.try_remove(key) else { return };
         self.give_back(key, &check.sectors);
         if result.is_err() {
             return self.fail_disk(env);
         }
         let algorithm = env.line.as_ref().and_then(|line| line.agreed.verify);
-        let (Stage::Answered(digest), Some(algorithm), Some(extent)) =
+        let (VerifyStage::Answered(digest), Some(algorithm), Some(extent)) =
             (check.stage, algorithm, extent(&check.sectors))
         else {
             return;
@@ -271,7 +274,7 @@ impl Volume {
             let (took, most) = (now.since(check.asked), self.config.resync_window_bytes);
             verify.window.answered(now, others, count * BLOCK_BYTES, took, most);
         }
-        let equal = bytes::digest(algorithm, &request.bufs) == digest;
+        let equal = buffer_copy::digest(algorithm, &request.bufs) == digest;
         let mut told = equal;
         if !equal && count > 1 {
             // This result only ends the request. The differing blocks are reported individually later.
@@ -287,7 +290,7 @@ impl Volume {
     }
 
     /// Records the result of a comparison by either node.
-    pub(super) fn compared(&mut self, env: &mut Env<'_, '_>, blocks: Range<u64>, equal: bool) {
+    pub(super) fn compared(&mut self, env: &mut VolumeContext<'_, '_>, blocks: Range<u64>, equal: bool) {
         if equal {
             return;
         }
@@ -303,25 +306,25 @@ impl Volume {
         self.tell_run(env, &run);
     }
 
-    fn tell_run(&self, env: &mut Env<'_, '_>, run: &Range<u64>) {
+    fn tell_run(&self, env: &mut VolumeContext<'_, '_>, run: &Range<u64>) {
         if !run.is_empty() {
             let sectors = run.start * BLOCK_SECTORS..(run.end * BLOCK_SECTORS).min(self.met.size_sectors());
-            self.tell(env, Event::Differs { sectors });
+            self.tell(env, VolumeEvent::Differs { sectors });
         }
     }
 
     /// Ends a completed verify, on either node.
-    pub(super) fn end_verify(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn end_verify(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(verify) = self.verify.take() else { return };
         self.tell_run(env, &verify.run);
         if verify.span == (0..self.met.size_sectors().div_ceil(BLOCK_SECTORS)) {
             self.has_compared(env);
         }
-        self.tell(env, Event::VerifyEnds { differing: verify.differing });
+        self.tell(env, VolumeEvent::VerifyEnds { differing: verify.differing });
     }
 
     /// Handles a peer state that ends the verify. Returns whether it is one.
-    pub(super) fn peer_ended_verify(&mut self, peer: &State) -> bool {
+    pub(super) fn peer_ended_verify(&mut self, peer: &ReplicaState) -> bool {
         let is_over = self.state.connection == Conn::VerifyT
             && peer.connection == Conn::Connected
             && peer.disk == DiskState::UpToDate;
@@ -332,11 +335,11 @@ impl Volume {
     }
 
     /// Aborts the verify after a disconnect.
-    pub(super) fn stop_verify(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn stop_verify(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.answered.clear();
         let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
         for key in keys {
-            let Some(Work::Check(check)) = self.works.get_mut(key) else { continue };
+            let Some(VolumeOperation::Check(check)) = self.works.get_mut(key) else { continue };
             check.is_wanted = false;
             if !check.is_out {
                 let sectors = check.sectors.clone();
@@ -349,7 +352,7 @@ impl Volume {
             self.tell_run(env, &verify.run);
             self.tell(
                 env,
-                Event::VerifyStops { unverified: verify.rest.end - verify.rest.start + verify.open },
+                VolumeEvent::VerifyStops { unverified: verify.rest.end - verify.rest.start + verify.open },
             );
         }
     }

@@ -3,23 +3,23 @@
 use std::ops::Range;
 
 use block::{Bufs, IoError, IoErrorKind, Op, Request};
-use replicator_ondisk::log::Begun;
-use replicator_wire::packet::{BlockAck, Covering, DataHead};
+use replicator_ondisk::activity_log::BeginResult;
+use replicator_wire::packet::{BlockAck, DataHead, RangeWrite};
 use replicator_wire::{
     BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Features, Protocol, Seq, UuidFlags,
 };
 
 use super::submit::{finish, id, of_id};
-use super::{Env, SECTOR_BYTES, Volume, Work, blocks, extent};
-use crate::api::Output;
-use crate::bytes;
-use crate::epochs::Epoch;
-use crate::generation::Rulebook;
-use crate::ranges::{Token, Use};
+use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, blocks, extent};
+use crate::api::EngineAction;
+use crate::buffer_copy;
+use crate::epochs::WriteEpoch;
+use crate::generation::ComparisonRules;
+use crate::range_locks::{RangeLockKind, RangeLockToken};
 
 /// The status of a write on the local disk or on the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Side {
+enum WriteStatus {
     /// This side is not involved.
     Out,
     Open,
@@ -31,7 +31,7 @@ enum Side {
 
 /// The outcome for a write that lost a conflict with a peer write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Met {
+struct ConflictOutcome {
     /// The write must be retried.
     again: bool,
     /// The peer's write precedes this sequence number.
@@ -40,7 +40,7 @@ struct Met {
 
 /// A write, or a part of one.
 #[derive(Debug)]
-pub(super) struct Write {
+pub(super) struct ApplicationWrite {
     /// `None` while the request is at the disk.
     request: Option<Request>,
     op: Op,
@@ -48,17 +48,17 @@ pub(super) struct Write {
     /// The larger request that this write is part of.
     whole: Option<usize>,
     serial: u32,
-    disk: Side,
-    peer: Side,
-    epoch: Option<Epoch>,
-    met: Option<Met>,
+    disk: WriteStatus,
+    peer: WriteStatus,
+    epoch: Option<WriteEpoch>,
+    met: Option<ConflictOutcome>,
     /// Set if the peer was lost and its applications may have written newer data since. The value is whether the peer had
     /// acknowledged the write.
     is_past: Option<bool>,
     in_log: bool,
 }
 
-impl Write {
+impl ApplicationWrite {
     pub(super) fn into_request(self) -> Option<Request> {
         self.request
     }
@@ -69,69 +69,75 @@ impl Write {
     }
 
     pub(super) fn waits_for_peer(&self) -> bool {
-        self.peer == Side::Open
+        self.peer == WriteStatus::Open
     }
 
     /// Whether the write is at the local disk and has not completed.
     pub(super) fn is_on_its_way(&self) -> bool {
-        self.disk == Side::Open
+        self.disk == WriteStatus::Open
     }
 
     pub(super) fn has_begun(&self) -> bool {
-        self.disk != Side::Out || self.peer != Side::Out
+        self.disk != WriteStatus::Out || self.peer != WriteStatus::Out
     }
 
     /// The write's blocks, if it was sent to the peer.
     pub(super) fn blocks_there(&self) -> Option<Range<u64>> {
-        (self.in_log && matches!(self.peer, Side::Open | Side::Done)).then(|| blocks(&self.sectors))
+        (self.in_log && matches!(self.peer, WriteStatus::Open | WriteStatus::Done))
+            .then(|| blocks(&self.sectors))
     }
 
     /// Whether the peer was lost before it was known to have the write.
     pub(super) fn is_lost(&self) -> bool {
-        self.peer == Side::Lost
+        self.peer == WriteStatus::Lost
     }
 
     /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `has_users` means that the
     /// peer's applications may have seen the write already.
     pub(super) fn lose_peer(&mut self, has_users: bool) -> Option<Range<u64>> {
-        if self.peer == Side::Out {
+        if self.peer == WriteStatus::Out {
             return None;
         }
         // A write that the peer rejected is not on its disk.
         let may_be_there = has_users && !self.met.is_some_and(|met| met.again);
-        if self.peer != Side::Lost {
-            self.is_past = may_be_there.then_some(self.peer == Side::Done);
+        if self.peer != WriteStatus::Lost {
+            self.is_past = may_be_there.then_some(self.peer == WriteStatus::Done);
         }
         // Under protocols A and B, even a completed write may not be on the peer's disk.
-        (self.peer, self.epoch, self.met) = (Side::Lost, None, None);
+        (self.peer, self.epoch, self.met) = (WriteStatus::Lost, None, None);
         self.in_log.then(|| blocks(&self.sectors))
     }
 }
 
-impl Volume {
-    pub(super) fn new_write(&mut self, env: &mut Env<'_, '_>, request: Request, whole: Option<usize>) {
+impl ReplicatedVolume {
+    pub(super) fn new_write(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        request: Request,
+        whole: Option<usize>,
+    ) {
         let (op, start) = (request.op, request.offset / SECTOR_BYTES);
         let sectors = start..start + request.len / SECTOR_BYTES;
         self.serial = self.serial.wrapping_add(1);
-        let write = Write {
+        let write = ApplicationWrite {
             request: Some(request),
             op,
             sectors,
             whole,
             serial: self.serial,
-            disk: Side::Out,
-            peer: Side::Out,
+            disk: WriteStatus::Out,
+            peer: WriteStatus::Out,
             epoch: None,
             met: None,
             is_past: None,
             in_log: false,
         };
-        let key = self.works.insert(Work::Write(write));
+        let key = self.works.insert(VolumeOperation::Write(write));
         self.begin_write(env, key);
     }
 
     /// Starts a write, or resumes it after it waited for a new generation.
-    pub(super) fn begin_write(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    pub(super) fn begin_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         if self.is_frozen() {
             return self.stalled.push(key);
         }
@@ -142,7 +148,7 @@ impl Volume {
         if !self.has_own_generation(env) {
             return self.unsaved.push_back(key);
         }
-        let Some(Work::Write(write)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.works.get(key) else { return };
         let (blocks, sectors, in_log) = (blocks(&write.sectors), write.sectors.clone(), write.in_log);
         if self.stands_behind(key, &sectors) {
             return self.leave_place(key);
@@ -150,21 +156,21 @@ impl Volume {
         let uses_disk = self.has_disk();
         if let Some(disk) = self.disk.as_mut().filter(|_| !in_log && uses_disk) {
             match disk.metadata.begin(key as u64, &blocks) {
-                Ok(Begun::Go) => self.is_logged(key),
-                Ok(Begun::Wait) => {
+                Ok(BeginResult::Go) => self.is_logged(key),
+                Ok(BeginResult::Wait) => {
                     self.log_waiters += 1;
                     return;
                 }
                 Err(_) => self.fail_disk(env),
             }
         }
-        if self.take_range(key, sectors, Use::Write) {
+        if self.take_range(key, sectors, RangeLockKind::Write) {
             self.send_write(env, key);
         }
     }
 
     fn is_logged(&mut self, key: usize) {
-        if let Some(Work::Write(write)) = self.works.get_mut(key) {
+        if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
             write.in_log = true;
         }
     }
@@ -172,7 +178,7 @@ impl Volume {
     /// Detaches all writes from the activity log, which is gone with its disk. The next log does not know them.
     pub(super) fn leave_log(&mut self) {
         for (_, work) in &mut self.works {
-            if let Work::Write(write) = work {
+            if let VolumeOperation::Write(write) = work {
                 write.in_log = false;
             }
         }
@@ -180,7 +186,7 @@ impl Volume {
 
     /// Whether a write was sent to the peer and has not been acknowledged.
     pub(super) fn is_unanswered(&self, key: usize) -> bool {
-        matches!(self.works.get(key), Some(Work::Write(write)) if write.peer == Side::Open)
+        matches!(self.works.get(key), Some(VolumeOperation::Write(write)) if write.peer == WriteStatus::Open)
     }
 
     pub(super) fn waits_for_log(&self) -> bool {
@@ -188,7 +194,7 @@ impl Volume {
     }
 
     /// Resumes the writes whose extents are now in the activity log. Returns whether there were any.
-    pub(super) fn take_granted(&mut self, env: &mut Env<'_, '_>) -> bool {
+    pub(super) fn take_granted(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
         while let Some(granted) = self.disk.as_mut().and_then(|d| d.metadata.next_granted()) {
             self.log_waiters = self.log_waiters.saturating_sub(1);
@@ -200,9 +206,9 @@ impl Volume {
             if granted.result.is_ok() {
                 self.is_logged(key);
             }
-            let Some(Work::Write(write)) = self.works.get(key) else { continue };
+            let Some(VolumeOperation::Write(write)) = self.works.get(key) else { continue };
             let sectors = write.sectors.clone();
-            if self.take_range(key, sectors, Use::Write) {
+            if self.take_range(key, sectors, RangeLockKind::Write) {
                 self.send_write(env, key);
             }
         }
@@ -210,15 +216,15 @@ impl Volume {
     }
 
     /// Resumes the writes that were waiting for the activity log of a failed disk, without a log.
-    pub(super) fn log_failed(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn log_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.forget_trail();
         while self.take_granted(env) {}
     }
 
     /// Submits a write that holds its range to the local disk and the peer.
-    pub(super) fn send_write(&mut self, env: &mut Env<'_, '_>, key: usize) {
+    pub(super) fn send_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let (frozen, waits) = (self.is_frozen(), self.has_to_wait(env) && !self.mirrors());
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         let sectors = write.sectors.clone();
         if self.stands_behind(key, &sectors) {
             self.step_back(key, &sectors);
@@ -235,18 +241,18 @@ impl Volume {
             self.step_back(key, &sectors);
             return self.unsaved.push_back(key);
         }
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         if !write.in_log && self.has_disk() {
             // When the write started, this node had no disk or a different one.
             self.step_back(key, &sectors);
             return self.begin_write(env, key);
         }
         self.displaced.remove(key);
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         let Some(request) = write.request.take() else { return };
         if matches!(write.op, Op::Write { .. }) && request.bufs.is_empty() {
             // The abandoned disk still holds the write's buffers.
-            (write.request, write.disk) = (Some(request), Side::Failed);
+            (write.request, write.disk) = (Some(request), WriteStatus::Failed);
             return self.finish_write(env, key);
         }
         let (op, serial) = (write.op, write.serial);
@@ -255,22 +261,22 @@ impl Volume {
         let peer_is_whole = mirrors && self.state.peer_disk == DiskState::UpToDate;
         if self.state.disk != DiskState::UpToDate && !peer_is_whole {
             // A disk that is still waiting for its resync would lose this write again.
-            if let Some(Work::Write(write)) = self.works.get_mut(key) {
-                (write.request, write.disk) = (Some(request), Side::Failed);
+            if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
+                (write.request, write.disk) = (Some(request), WriteStatus::Failed);
             }
             return self.finish_write(env, key);
         }
-        let (mut peer, mut epoch) = (Side::Out, None);
+        let (mut peer, mut epoch) = (WriteStatus::Out, None);
         if mirrors {
             (peer, epoch) = self.mirror(env, &request, id(serial, key), op);
         } else {
             self.write_alone(env, &sectors);
         }
-        let disk = if self.has_disk() { Side::Open } else { Side::Out };
-        self.has_missed |= disk == Side::Out && peer != Side::Out;
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
+        let disk = if self.has_disk() { WriteStatus::Open } else { WriteStatus::Out };
+        self.has_missed |= disk == WriteStatus::Out && peer != WriteStatus::Out;
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.met) = (disk, peer, epoch, None);
-        if disk == Side::Open {
+        if disk == WriteStatus::Open {
             self.ask_disk(env, key, as_zeroes(request));
         } else {
             write.request = Some(request);
@@ -281,18 +287,18 @@ impl Volume {
     /// Releases a write's range so that it restarts later, whatever its earlier progress. Without a range lock it must not go to
     /// either side.
     fn step_back(&mut self, key: usize, sectors: &Range<u64>) {
-        if let Some(Work::Write(write)) = self.works.get_mut(key) {
+        if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
             if write.has_begun() {
                 self.displaced.add(key, sectors);
             }
-            (write.disk, write.peer) = (Side::Out, Side::Out);
+            (write.disk, write.peer) = (WriteStatus::Out, WriteStatus::Out);
         }
         self.give_back(key, sectors);
     }
 
     /// Releases the activity log extents of a write that waits for an older one, which may need them.
     fn leave_place(&mut self, key: usize) {
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         if std::mem::take(&mut write.in_log)
             && let Some(disk) = &mut self.disk
         {
@@ -303,26 +309,28 @@ impl Volume {
     /// Sends a write to the peer.
     fn mirror(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         request: &Request,
         id: BlockId,
         op: Op,
-    ) -> (Side, Option<Epoch>) {
+    ) -> (WriteStatus, Option<WriteEpoch>) {
         let start = request.offset / SECTOR_BYTES;
         let sectors = start..start + request.len / SECTOR_BYTES;
-        let (seq, Some(extent)) = (self.next_seq(), extent(&sectors)) else { return (Side::Failed, None) };
-        let Some(line) = env.line.as_mut() else { return (Side::Lost, None) };
+        let (seq, Some(extent)) = (self.next_seq(), extent(&sectors)) else {
+            return (WriteStatus::Failed, None);
+        };
+        let Some(line) = env.line.as_mut() else { return (WriteStatus::Lost, None) };
         line.heard.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = line.sent.write(data_bytes);
         let (answer, side) = match line.agreed.protocol {
-            Protocol::A => (DpFlags::NONE, Side::Done),
-            Protocol::B => (DpFlags::SEND_RECEIVE_ACK, Side::Open),
-            Protocol::C => (DpFlags::SEND_WRITE_ACK, Side::Open),
+            Protocol::A => (DpFlags::NONE, WriteStatus::Done),
+            Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::Open),
+            Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::Open),
         };
         let has_zeroes = line.agreed.dialect.features.has(Features::WZEROES);
         let flags = DpFlags::SYNC | answer;
-        let covering = |flags| Covering { extent, id, seq, flags };
+        let covering = |flags| RangeWrite { extent, id, seq, flags };
         match op {
             Op::Discard => self.send(env, DataPacket::Trim(covering(flags | DpFlags::DISCARD))),
             Op::WriteZeroes { unmap } if has_zeroes => {
@@ -331,7 +339,7 @@ impl Volume {
             }
             _ => {
                 let payload = match op {
-                    Op::Write { .. } => bytes::copy(env.cx.pool, &request.bufs, 0, request.len),
+                    Op::Write { .. } => buffer_copy::copy(env.cx.pool, &request.bufs, 0, request.len),
                     _ => Bufs::from_iter([env.cx.pool.get_zeroed(request.len as usize)]),
                 };
                 let flags = flags.with(DpFlags::FUA, op == Op::Write { fua: true });
@@ -342,7 +350,7 @@ impl Volume {
     }
 
     /// Marks the blocks of a write that the peer does not receive now as out of sync.
-    fn write_alone(&mut self, env: &mut Env<'_, '_>, sectors: &Range<u64>) {
+    fn write_alone(&mut self, env: &mut VolumeContext<'_, '_>, sectors: &Range<u64>) {
         if !self.has_disk() {
             return;
         }
@@ -360,15 +368,15 @@ impl Volume {
 
     pub(super) fn write_done(
         &mut self,
-        env: &mut Env<'_, '_>,
+        env: &mut VolumeContext<'_, '_>,
         key: usize,
         mut request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return request.abandon() };
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return request.abandon() };
         request.op = write.op;
         write.request = Some(request);
-        write.disk = if result.is_ok() { Side::Done } else { Side::Failed };
+        write.disk = if result.is_ok() { WriteStatus::Done } else { WriteStatus::Failed };
         if result.is_err() {
             self.data_failed(env);
         }
@@ -376,20 +384,21 @@ impl Volume {
     }
 
     /// Finds the write to which an acknowledgement belongs.
-    fn answered_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut Write)> {
+    fn answered_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut ApplicationWrite)> {
         let (serial, key) = of_id(ack.id);
-        let Some(Work::Write(write)) = self.works.get_mut(key) else { return None };
-        let asked =
-            write.serial == serial && write.peer == Side::Open && extent(&write.sectors) == Some(ack.extent);
+        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return None };
+        let asked = write.serial == serial
+            && write.peer == WriteStatus::Open
+            && extent(&write.sectors) == Some(ack.extent);
         asked.then_some((key, write))
     }
 
     /// Handles the peer's positive or negative acknowledgement of a write.
-    pub fn write_acked(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck, ok: bool) {
+    pub fn write_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, ok: bool) {
         let Some((key, write)) = self.answered_write(ack) else {
             return self.break_off(env, format!("an answer to no write: {ack:?}"));
         };
-        write.peer = if ok { Side::Done } else { Side::Failed };
+        write.peer = if ok { WriteStatus::Done } else { WriteStatus::Failed };
         let blocks = blocks(&write.sectors);
         if !ok && let Some(disk) = &mut self.disk {
             // Cannot fail: the page is in memory, because the activity log has the extent.
@@ -399,34 +408,34 @@ impl Volume {
     }
 
     /// Handles the reply that the peer preferred its own write to the same blocks.
-    pub fn write_yields(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck, again: bool) {
+    pub fn write_yields(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, again: bool) {
         let Some((key, write)) = self.answered_write(ack) else {
             return self.break_off(env, format!("an answer to no write: {ack:?}"));
         };
-        write.peer = Side::Done;
-        write.met = Some(Met { again, seq: ack.seq });
+        write.peer = WriteStatus::Done;
+        write.met = Some(ConflictOutcome { again, seq: ack.seq });
         if let (Some(epoch), Some(line)) = (write.epoch.take(), env.line.as_mut()) {
-            line.sent.taken_back(epoch, line.agreed.policies.rules == Rulebook::Drbd);
+            line.sent.taken_back(epoch, line.agreed.policies.rules == ComparisonRules::Drbd);
         }
         self.try_finish(env, key);
     }
 
     /// Rechecks the writes that have yielded.
-    pub(super) fn look_at_yielding(&mut self, env: &mut Env<'_, '_>) {
+    pub(super) fn look_at_yielding(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in std::mem::take(&mut self.yielding) {
             self.try_finish(env, key);
         }
     }
 
     /// Whether the peer write to which this one yielded has completed locally.
-    fn has_made_way(&self, write: &Write, met: Met) -> bool {
-        let is_it = |work: &Work| matches!(work, Work::PeerWrite(peers) if peers.overlaps(&write.sectors));
+    fn has_made_way(&self, write: &ApplicationWrite, met: ConflictOutcome) -> bool {
+        let is_it = |work: &VolumeOperation| matches!(work, VolumeOperation::PeerWrite(peers) if peers.overlaps(&write.sectors));
         self.seen.has_all_before(met.seq) && !self.works.iter().any(|(_, work)| is_it(work))
     }
 
-    pub(super) fn try_finish(&mut self, env: &mut Env<'_, '_>, key: usize) {
-        let Some(Work::Write(write)) = self.works.get(key) else { return };
-        if write.disk == Side::Open || write.peer == Side::Open {
+    pub(super) fn try_finish(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let Some(VolumeOperation::Write(write)) = self.works.get(key) else { return };
+        if write.disk == WriteStatus::Open || write.peer == WriteStatus::Open {
             return;
         }
         // If the peer has lost its disk, only the order on this disk matters.
@@ -435,19 +444,19 @@ impl Volume {
             let start = write.sectors.start;
             if !self.has_made_way(write, met) {
                 // Yield only now, because this write could have overwritten the peer's while it was at the disk.
-                self.ranges.change(Token(key as u64), start, Use::Yielding);
+                self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Yielding);
                 return self.yielding.push(key);
             }
             if met.again {
-                self.ranges.change(Token(key as u64), start, Use::Write);
+                self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Write);
                 return self.send_write(env, key);
             }
         }
-        if write.peer == Side::Lost {
+        if write.peer == WriteStatus::Lost {
             if self.is_frozen() {
                 return self.stalled.push(key);
             }
-            if self.state.disk != DiskState::UpToDate || write.disk == Side::Out {
+            if self.state.disk != DiskState::UpToDate || write.disk == WriteStatus::Out {
                 // The next resync would undo the write on this disk, or this disk was absent. Send it to the node that has the
                 // data, or fail it.
                 return match write.is_past {
@@ -463,22 +472,23 @@ impl Volume {
     }
 
     /// Finishes a write that must not be resent, because it could overwrite what the peer's applications wrote after reading it.
-    fn end_past_write(&mut self, env: &mut Env<'_, '_>, key: usize, was_answered: bool) {
+    fn end_past_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_answered: bool) {
         let has_crashed = self.met.uuids.is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
         let is_there = was_answered && self.state.peer_disk == DiskState::UpToDate && !has_crashed;
-        if let Some(Work::Write(write)) = self.works.get_mut(key) {
-            (write.disk, write.peer) = (Side::Out, if is_there { Side::Done } else { Side::Failed });
+        if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
+            (write.disk, write.peer) =
+                (WriteStatus::Out, if is_there { WriteStatus::Done } else { WriteStatus::Failed });
         }
         self.finish_write(env, key);
     }
 
-    fn finish_write(&mut self, env: &mut Env<'_, '_>, key: usize) {
-        let Some(Work::Write(write)) = self.works.try_remove(key) else { return };
+    fn finish_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let Some(VolumeOperation::Write(write)) = self.works.try_remove(key) else { return };
         self.give_back(key, &write.sectors);
         self.displaced.remove(key);
         // The only up-to-date disk stays attached despite errors and serves later reads, so a write that only the peer has counts
         // as failed.
-        let stays = write.disk == Side::Failed && self.has_data();
+        let stays = write.disk == WriteStatus::Failed && self.has_data();
         if stays && let Some(disk) = &mut self.disk {
             // Cannot fail: the page is in memory, because the activity log has the extent.
             let _ = disk.metadata.set(blocks(&write.sectors));
@@ -491,8 +501,9 @@ impl Volume {
             }
         }
         // A write that only this disk has also counts as failed if the disk is going to receive the peer's data.
-        let is_overruled = write.peer == Side::Failed && self.state.disk != DiskState::UpToDate;
-        let ok = write.disk == Side::Done && !is_overruled || write.peer == Side::Done && !stays;
+        let is_overruled = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
+        let ok =
+            write.disk == WriteStatus::Done && !is_overruled || write.peer == WriteStatus::Done && !stays;
         let result = if ok {
             Ok(())
         } else {
@@ -504,7 +515,7 @@ impl Volume {
         if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut())
             && let Some(barrier) = line.sent.answered(epoch)
         {
-            env.out.push_back(Output::Data {
+            env.out.push_back(EngineAction::Data {
                 volume: 0,
                 packet: DataPacket::Barrier(barrier),
                 payload: Bufs::new(),

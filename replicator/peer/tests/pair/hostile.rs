@@ -7,25 +7,25 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{Bufs, Request};
-use plinth_replicator_peer::{Event as Told, Output, Wish};
+use plinth_replicator_peer::{AdminAction, EngineAction, VolumeEvent as Told};
 use replicator_wire::packet::{BlockRequest, DataHead};
 use replicator_wire::{
-    BlockId, ConnectionState as Conn, DataPacket, Dialect, DpFlags, Extent, Features, Frame, MetaPacket, Seq,
-    Socket, Version,
+    BlockId, ConnectionState as Conn, DataPacket, DpFlags, Extent, Features, Frame, MetaPacket,
+    ProtocolVersion, Seq, SocketKind, WireFormat,
 };
-use world::{Dice, each_seed};
+use world::{RandomExt, each_seed};
 
-use crate::check::Check;
-use crate::machine::{Collector, Machine};
-use crate::world::{self as pair, Plan, World, us};
+use crate::invariants::Invariant;
+use crate::sim_node::{CompletionCollector, SimNode};
+use crate::simulation::{self as pair, PairSimulation, SimPlan, us};
 
-const DIALECT: Dialect = Dialect::new(Version::MAX, Features::ALL);
+const WIRE_FORMAT: WireFormat = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
 
-struct Hostile {
+struct HostilePeer {
     random: SeededRandom,
     now: Mono,
-    node: Machine,
-    users: Rc<Collector>,
+    node: SimNode,
+    users: Rc<CompletionCollector>,
     /// The number of requests submitted. `answered` counts those that completed.
     asked: u64,
     answered: u64,
@@ -50,7 +50,7 @@ fn fields(random: &mut SeededRandom, len: usize) -> Vec<u8> {
 }
 
 /// Returns a random decodable frame, and the bytes of its fields.
-fn any_packet(random: &mut SeededRandom, socket: Socket) -> (Frame, Vec<u8>) {
+fn any_packet(random: &mut SeededRandom, socket: SocketKind) -> (Frame, Vec<u8>) {
     loop {
         let len = random.pick(&[0, 4, 8, 16, 24, 25, 28, 32, 48, 56, 148, 24 + 4096, 24 + 8192, 100]);
         let code = random.below(0x38) as u16;
@@ -59,24 +59,24 @@ fn any_packet(random: &mut SeededRandom, socket: Socket) -> (Frame, Vec<u8>) {
         header.extend(code.to_be_bytes());
         header.extend((len as u32).to_be_bytes());
         header.extend([0; 4]);
-        if let Ok(frame) = Frame::decode(&DIALECT, socket, &header) {
+        if let Ok(frame) = Frame::decode(&WIRE_FORMAT, socket, &header) {
             return (frame, fields(random, frame.head_len()));
         }
     }
 }
 
-impl Hostile {
-    fn new(seed: u64) -> Hostile {
+impl HostilePeer {
+    fn new(seed: u64) -> HostilePeer {
         let mut random = SeededRandom::new(seed);
-        let mut node = Machine::start(pair::disk(random.next_u64()), pair::config(), seed, Mono::ZERO);
+        let mut node = SimNode::start(pair::disk(random.next_u64()), pair::config(), seed, Mono::ZERO);
         node.drain();
-        Hostile { random, now: Mono::ZERO, node, users: Rc::default(), asked: 0, answered: 0 }
+        HostilePeer { random, now: Mono::ZERO, node, users: Rc::default(), asked: 0, answered: 0 }
     }
 
     fn act(&mut self) {
         match self.random.below(20) {
             0 if !self.node.resource.is_connected() => {
-                let agreed = pair::agreement(self.random.one_in(2), Plan::new(self.random.below(7)));
+                let agreed = pair::agreement(self.random.one_in(2), SimPlan::new(self.random.below(7)));
                 if self.node.resource.can_connect() {
                     self.node.call(self.now, |r, cx| r.connected(cx, agreed));
                 }
@@ -87,14 +87,14 @@ impl Hostile {
             4..=6 => self.pass(us(300)),
             7..=10 => self.echo(),
             11..=13 => {
-                let (frame, head) = any_packet(&mut self.random, Socket::Meta);
+                let (frame, head) = any_packet(&mut self.random, SocketKind::Meta);
                 if let Ok(packet) = MetaPacket::decode(&frame, &head) {
                     self.node.call(self.now, |r, cx| r.answered(cx, 0, &packet));
                 }
             }
             _ => {
-                let (frame, head) = any_packet(&mut self.random, Socket::Data);
-                let Ok(packet) = DataPacket::decode(&DIALECT, &frame, &head) else { return };
+                let (frame, head) = any_packet(&mut self.random, SocketKind::Data);
+                let Ok(packet) = DataPacket::decode(&WIRE_FORMAT, &frame, &head) else { return };
                 self.say(&packet, frame.payload);
             }
         }
@@ -117,7 +117,7 @@ impl Hostile {
         let own = self.node.resource.state(0).unwrap();
         let packet = match (self.random.below(3), self.node.resource.uuids(0)) {
             (0, Some(uuids)) => DataPacket::Uuids(uuids),
-            _ => DataPacket::State(replicator_wire::State {
+            _ => DataPacket::State(replicator_wire::ReplicaState {
                 role: own.peer,
                 peer: own.role,
                 disk: self.random.pick(&[own.disk, own.peer_disk, replicator_wire::DiskState::UpToDate]),
@@ -147,11 +147,11 @@ impl Hostile {
             1 => return self.node.call(self.now, |r, cx| r.promote(cx, 0, false)),
             2 => return self.node.call(self.now, |r, cx| r.part(cx)),
             3 => return self.node.call(self.now, |r, cx| r.detach(cx, 0, false)),
-            4 => Wish::Invalidate,
-            5 => Wish::InvalidatePeer,
-            6 => Wish::Verify(0..0),
-            7 => Wish::DisksAreEqual,
-            _ => Wish::NewGeneration { clear_bitmap: false },
+            4 => AdminAction::Invalidate,
+            5 => AdminAction::InvalidatePeer,
+            6 => AdminAction::Verify(0..0),
+            7 => AdminAction::DisksAreEqual,
+            _ => AdminAction::NewGeneration { clear_bitmap: false },
         };
         self.node.call(self.now, |r, cx| r.wish(cx, 0, wish));
     }
@@ -171,12 +171,12 @@ impl Hostile {
             let is_quiet = outputs.is_empty();
             for output in outputs {
                 match output {
-                    Output::Finish { request, result, .. } => {
+                    EngineAction::Finish { request, result, .. } => {
                         request.complete(result);
                         self.answered += self.users.take().len() as u64;
                     }
-                    Output::HangUp(_) => self.disconnect(),
-                    Output::Event { event: Told::Detached, .. } => self.node.attach(self.now),
+                    EngineAction::HangUp(_) => self.disconnect(),
+                    EngineAction::Event { event: Told::Detached, .. } => self.node.attach(self.now),
                     _ => {}
                 }
             }
@@ -190,7 +190,7 @@ impl Hostile {
 #[test]
 fn whatever_a_peer_says_users_get_their_answers() {
     each_seed(150, |seed| {
-        let mut world = Hostile::new(seed);
+        let mut world = HostilePeer::new(seed);
         (0..600).for_each(|_| world.act());
         world.disconnect();
         world.work();
@@ -200,7 +200,7 @@ fn whatever_a_peer_says_users_get_their_answers() {
             world.work();
         }
         let state = world.node.resource.state(0);
-        Check::AtRest.demand(world.asked == world.answered, || {
+        Invariant::AtRest.demand(world.asked == world.answered, || {
             format!("{seed}: {} of {} requests: {state:?}", world.answered, world.asked)
         });
     });
@@ -208,7 +208,7 @@ fn whatever_a_peer_says_users_get_their_answers() {
 
 #[test]
 fn a_peer_that_asks_without_end_has_to_wait() {
-    let mut world = World::new(Plan::new(1));
+    let mut world = PairSimulation::new(SimPlan::new(1));
     world.begin();
     let now = world.time.now();
     let node = &mut world.nodes[0];
@@ -219,10 +219,11 @@ fn a_peer_that_asks_without_end_has_to_wait() {
         node.call(now, |r, cx| r.received(cx, 0, &packet, Bufs::new()));
         node.drain();
         count += 1;
-        Check::Bounds.demand(count < 25_000, || "the peer asks, and nobody stops it".into());
+        Invariant::Bounds.demand(count < 25_000, || "the peer asks, and nobody stops it".into());
     }
     let read: u64 = node.disk.held().iter().map(|op| op.len).sum();
-    Check::Bounds.demand(read <= 32 << 20, || format!("{read} bytes are read for a peer that takes none"));
+    Invariant::Bounds
+        .demand(read <= 32 << 20, || format!("{read} bytes are read for a peer that takes none"));
     world.start_anew();
     let now = world.time.now();
     let node = &mut world.nodes[0];
@@ -235,7 +236,7 @@ fn a_peer_that_asks_without_end_has_to_wait() {
         node.call(now, |r, cx| r.received(cx, 0, &DataPacket::Data(head), data));
         node.drain();
         bytes += 1 << 20;
-        Check::Bounds.demand(bytes <= 65 << 20, || format!("{bytes} bytes wait for a slow disk"));
+        Invariant::Bounds.demand(bytes <= 65 << 20, || format!("{bytes} bytes wait for a slow disk"));
     }
     // Both nodes become idle once the peer behaves.
     world.start_anew();

@@ -1,7 +1,7 @@
 //! A seeded simulation of two nodes with one replicated device. It has users on both nodes, slow and failing disks, links that
 //! lag and break, power failures, concurrent administrator actions, and a hostile peer.
 //!
-//! The table lists the invariants and what checks them. A capitalized name is a [`check::Check`] of this simulation. Each check
+//! The table lists the invariants and what checks them. A capitalized name is a [`invariants::Invariant`] of this simulation. Each check
 //! except `Words` and `Bounds` has a mutation in [`mutation`], and a test confirms that the check detects it.
 //!
 //! | | invariant | checked by |
@@ -35,82 +35,82 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod check;
 mod hostile;
-mod machine;
+mod invariants;
 mod mutation;
-mod single;
-mod world;
+mod sim_node;
+mod simulation;
+mod single_node;
 
-use ::world::seeds::caught;
-use ::world::{each_seed, each_seed_and};
+use ::simulation::seeds::caught;
+use ::simulation::{each_seed, each_seed_and};
 
-use world::{Plan, equal_at_once, run, split};
+use simulation::{SimPlan, equal_at_once, run, split};
 
 /// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
 
 /// Runs one simulation per seed, configured by `plan`.
-fn each(usual: u64, plan: impl Fn(Plan) -> Plan) {
+fn each(usual: u64, plan: impl Fn(SimPlan) -> SimPlan) {
     each_and(usual, &[], plan);
 }
 
 /// Like `each`, but also runs the regression seeds in `more`.
-fn each_and(usual: u64, more: &[u64], plan: impl Fn(Plan) -> Plan) {
-    each_seed_and(usual, more, |seed| run(plan(Plan::new(seed))));
+fn each_and(usual: u64, more: &[u64], plan: impl Fn(SimPlan) -> SimPlan) {
+    each_seed_and(usual, more, |seed| run(plan(SimPlan::new(seed))));
 }
 
 #[test]
 fn one_primary_over_a_good_link() {
-    each(20, |plan| Plan { discards: plan.seed.is_multiple_of(2), ..plan });
+    each(20, |plan| SimPlan { discards: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn one_primary_over_a_link_that_breaks() {
-    each(25, |plan| Plan { cuts: 4, discards: plan.seed.is_multiple_of(3), ..plan });
+    each(25, |plan| SimPlan { cuts: 4, discards: plan.seed.is_multiple_of(3), ..plan });
 }
 
 #[test]
 fn nodes_that_lose_their_power() {
-    each(25, |plan| Plan { crashes: 3, cuts: 2, ..plan });
+    each(25, |plan| SimPlan { crashes: 3, cuts: 2, ..plan });
 }
 
 #[test]
 fn both_nodes_lose_their_power_at_once() {
     each_and(40, &[91, 170], |plan| {
         let (primaries, crashes) = (1 + plan.seed as usize / 2 % 2, plan.seed as u32 % 2);
-        Plan { primaries, blackouts: 2, cuts: 3, crashes, ..plan }
+        SimPlan { primaries, blackouts: 2, cuts: 3, crashes, ..plan }
     });
 }
 
 #[test]
 fn two_primaries_that_lose_each_other() {
-    each(25, |plan| Plan { primaries: 2, cuts: 2, crashes: 1, ..plan });
+    each(25, |plan| SimPlan { primaries: 2, cuts: 2, crashes: 1, ..plan });
 }
 
 #[test]
 fn two_primaries_of_which_one_gives_up_and_comes_back() {
-    each_and(30, &[65, 144], |plan| Plan { primaries: 2, cuts: 3, crashes: 1, gives_up: true, ..plan });
+    each_and(30, &[65, 144], |plan| SimPlan { primaries: 2, cuts: 3, crashes: 1, gives_up: true, ..plan });
 }
 
 #[test]
 fn two_primaries_write_the_same_blocks() {
-    each_and(25, &[51], |plan| Plan { primaries: 2, discards: plan.seed.is_multiple_of(2), ..plan });
+    each_and(25, &[51], |plan| SimPlan { primaries: 2, discards: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
 fn a_link_breaks_at_any_packet() {
-    each(40, |plan| Plan { primaries: 1 + plan.seed as usize % 2, flaps: 8, repeats: true, ..plan });
+    each(40, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, flaps: 8, repeats: true, ..plan });
 }
 
 #[test]
 fn one_direction_is_slow_and_signs_of_life_are_late() {
-    each(25, |plan| Plan { primaries: 1 + plan.seed as usize % 2, lags: 4, timeouts: 2, cuts: 1, ..plan });
+    each(25, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, lags: 4, timeouts: 2, cuts: 1, ..plan });
 }
 
 #[test]
 fn disks_err_on_either_side() {
-    each_and(25, &[30, 33], |plan| Plan {
+    each_and(25, &[30, 33], |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,
         disk_errors: 3,
         cuts: plan.seed as u32 / 2 % 2,
@@ -120,40 +120,40 @@ fn disks_err_on_either_side() {
 
 #[test]
 fn both_disks_grow_while_everything_breaks() {
-    each(20, |plan| Plan { grows: true, cuts: 2, crashes: plan.seed as u32 % 2, ..plan });
+    each(20, |plan| SimPlan { grows: true, cuts: 2, crashes: plan.seed as u32 % 2, ..plan });
 }
 
 #[test]
 fn disks_are_compared_while_users_write_to_them() {
-    each(20, |plan| Plan { primaries: 1 + plan.seed as usize % 2, verifies: 5, requests: 500, ..plan });
+    each(20, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, verifies: 5, requests: 500, ..plan });
 }
 
 #[test]
 fn an_admin_does_things_while_the_device_is_in_use() {
-    each_and(25, &[143, 432], |plan| Plan { wishes: 4, ..plan });
+    each_and(25, &[143, 432], |plan| SimPlan { wishes: 4, ..plan });
 }
 
 #[test]
 fn an_admin_does_things_while_everything_breaks() {
     each_and(25, &[106], |plan| {
         let (primaries, crashes) = if plan.seed % 2 == 0 { (1, 2) } else { (2, 0) };
-        Plan { primaries, crashes, cuts: 2, wishes: 4, ..plan }
+        SimPlan { primaries, crashes, cuts: 2, wishes: 4, ..plan }
     });
 }
 
 #[test]
 fn what_a_verify_found_is_copied_by_drbds_rules_too() {
-    each(10, |plan| Plan { cuts: 1, drbd: true, ..plan });
+    each(10, |plan| SimPlan { cuts: 1, drbd: true, ..plan });
 }
 
 #[test]
 fn data_that_went_apart_are_not_merged() {
-    each_seed(10, |seed| split(Plan { splits: true, ..Plan::new(seed) }));
+    each_seed(10, |seed| split(SimPlan { splits: true, ..SimPlan::new(seed) }));
 }
 
 #[test]
 fn disks_are_taken_as_equal_while_the_nodes_greet_each_other() {
-    each_seed(40, |seed| equal_at_once(Plan { repeats: true, ..Plan::new(seed) }));
+    each_seed(40, |seed| equal_at_once(SimPlan { repeats: true, ..SimPlan::new(seed) }));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn each_mutation_is_found_by_its_check() {
         let live = if plan.splits { split } else { run };
         let mut said = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let why = caught(|| live(Plan { seed, ..plan })).err().unwrap_or_default();
+            let why = caught(|| live(SimPlan { seed, ..plan })).err().unwrap_or_default();
             let is_it = why.starts_with(&format!("{check:?}: "));
             said.push(why.chars().take(100).collect::<String>());
             is_it
@@ -177,5 +177,5 @@ fn each_mutation_is_found_by_its_check() {
 
 #[test]
 fn a_node_goes_ahead_of_a_slow_link_and_comes_back() {
-    each(25, |plan| Plan { cuts: (plan.seed % 3) as u32, ahead: true, ..plan });
+    each(25, |plan| SimPlan { cuts: (plan.seed % 3) as u32, ahead: true, ..plan });
 }

@@ -6,8 +6,8 @@ use std::fmt;
 use base::Entropy;
 use replicator_wire::{DataPacket, MetaPacket, UuidFlags, Uuids};
 
-use crate::check::Check;
-use crate::world::{Event, Plan, Wire, World, place, us};
+use crate::invariants::Invariant;
+use crate::simulation::{PairSimulation, SimEvent, SimPlan, SimSocket, place, us};
 
 /// One injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,32 +55,32 @@ pub enum Mutation {
 use Mutation::*;
 
 /// Returns each mutation, the check that must detect it, and a plan in which it has an effect.
-pub fn all() -> Vec<(Mutation, Check, Plan)> {
-    let plan = Plan::new(0);
-    let two = Plan { primaries: 2, ..plan };
-    let alone = Plan { cuts: 3, blackouts: 2, ..plan };
-    let of = |mutation, check, plan: Plan| (mutation, check, Plan { mutation: Some(mutation), ..plan });
+pub fn all() -> Vec<(Mutation, Invariant, SimPlan)> {
+    let plan = SimPlan::new(0);
+    let two = SimPlan { primaries: 2, ..plan };
+    let alone = SimPlan { cuts: 3, blackouts: 2, ..plan };
+    let of = |mutation, check, plan: SimPlan| (mutation, check, SimPlan { mutation: Some(mutation), ..plan });
     vec![
-        of(AnswerEarly, Check::OnBoth, plan),
-        of(SkipFlush, Check::Durable, Plan { blackouts: 2, cuts: 2, ..plan }),
-        of(MixEpochs, Check::InOrder, Plan { crashes: 4, ..plan }),
-        of(ForgetRetry, Check::Same, two),
-        of(DropLog, Check::Marked, alone),
-        of(DropBitmap, Check::Marked, Plan { requests: 400, ..alone }),
-        of(ClearEarly, Check::InOrder, Plan { cuts: 5, crashes: 4, ..plan }),
-        of(LandLate, Check::Same, Plan { cuts: 4, ..plan }),
-        of(ServeStale, Check::OneDisk, Plan { cuts: 3, crashes: 2, ..two }),
-        of(HideInconsistent, Check::Whole, alone),
-        of(SayEqual, Check::Met, Plan { cuts: 3, ..plan }),
-        of(SayEqual, Check::Split, Plan { splits: true, ..plan }),
-        of(LoseState, Check::AtRest, Plan { cuts: 2, ..plan }),
-        of(LoseBarrier, Check::AtRest, plan),
-        of(FenceEarly, Check::Alone, Plan { cuts: 3, ..two }),
-        of(ForgetNotice, Check::AtRest, Plan { cuts: 2, ..plan }),
-        of(HideErrors, Check::OnBoth, Plan { disk_errors: 4, ..plan }),
-        of(SkipDiscard, Check::OnBoth, Plan { discards: true, ..plan }),
-        of(WrongDigest, Check::Verified, Plan { verifies: 2, ..plan }),
-        of(PassErrors, Check::NoError, Plan { disk_errors: 4, ..plan }),
+        of(AnswerEarly, Invariant::OnBoth, plan),
+        of(SkipFlush, Invariant::Durable, SimPlan { blackouts: 2, cuts: 2, ..plan }),
+        of(MixEpochs, Invariant::InOrder, SimPlan { crashes: 4, ..plan }),
+        of(ForgetRetry, Invariant::Same, two),
+        of(DropLog, Invariant::Marked, alone),
+        of(DropBitmap, Invariant::Marked, SimPlan { requests: 400, ..alone }),
+        of(ClearEarly, Invariant::InOrder, SimPlan { cuts: 5, crashes: 4, ..plan }),
+        of(LandLate, Invariant::Same, SimPlan { cuts: 4, ..plan }),
+        of(ServeStale, Invariant::OneDisk, SimPlan { cuts: 3, crashes: 2, ..two }),
+        of(HideInconsistent, Invariant::Whole, alone),
+        of(SayEqual, Invariant::Met, SimPlan { cuts: 3, ..plan }),
+        of(SayEqual, Invariant::Split, SimPlan { splits: true, ..plan }),
+        of(LoseState, Invariant::AtRest, SimPlan { cuts: 2, ..plan }),
+        of(LoseBarrier, Invariant::AtRest, plan),
+        of(FenceEarly, Invariant::Alone, SimPlan { cuts: 3, ..two }),
+        of(ForgetNotice, Invariant::AtRest, SimPlan { cuts: 2, ..plan }),
+        of(HideErrors, Invariant::OnBoth, SimPlan { disk_errors: 4, ..plan }),
+        of(SkipDiscard, Invariant::OnBoth, SimPlan { discards: true, ..plan }),
+        of(WrongDigest, Invariant::Verified, SimPlan { verifies: 2, ..plan }),
+        of(PassErrors, Invariant::NoError, SimPlan { disk_errors: 4, ..plan }),
     ]
 }
 
@@ -90,30 +90,32 @@ impl fmt::Display for Mutation {
     }
 }
 
-impl World {
+impl PairSimulation {
     /// Whether `mutation` is currently active.
     pub fn does(&self, mutation: Mutation) -> bool {
         self.lies == Some(mutation)
     }
 
     /// Applies the active mutation to an outgoing packet. Returns `None` if the packet is dropped.
-    pub fn distort(&mut self, to: usize, wire: Wire) -> Option<Wire> {
+    pub fn distort(&mut self, to: usize, wire: SimSocket) -> Option<SimSocket> {
         let Some(lies) = self.lies else { return Some(wire) };
         Some(match (lies, wire) {
-            (LoseState, Wire::Data(DataPacket::State(_), _)) if to == 1 => return None,
-            (LoseBarrier, Wire::Data(DataPacket::Barrier(_), _)) => return None,
-            (ForgetRetry, Wire::Meta(MetaPacket::RetryWrite(ack))) => Wire::Meta(MetaPacket::Superseded(ack)),
-            (SayEqual, Wire::Data(DataPacket::Uuids(said), rest)) => {
+            (LoseState, SimSocket::Data(DataPacket::State(_), _)) if to == 1 => return None,
+            (LoseBarrier, SimSocket::Data(DataPacket::Barrier(_), _)) => return None,
+            (ForgetRetry, SimSocket::Meta(MetaPacket::RetryWrite(ack))) => {
+                SimSocket::Meta(MetaPacket::Superseded(ack))
+            }
+            (SayEqual, SimSocket::Data(DataPacket::Uuids(said), rest)) => {
                 let own = self.nodes[to].resource.uuids(0).unwrap_or(said);
                 let equal = Uuids { bits_set: 0, flags: UuidFlags::NONE, ..own };
-                Wire::Data(DataPacket::Uuids(equal), rest)
+                SimSocket::Data(DataPacket::Uuids(equal), rest)
             }
-            (WrongDigest, Wire::Data(DataPacket::OvReply(asked), mut digest)) => {
+            (WrongDigest, SimSocket::Data(DataPacket::OvReply(asked), mut digest)) => {
                 let sectors = asked.extent.sector().byte()..asked.extent.end().byte();
                 if sectors.contains(&place(5)) {
                     digest[0] ^= 1;
                 }
-                Wire::Data(DataPacket::OvReply(asked), digest)
+                SimSocket::Data(DataPacket::OvReply(asked), digest)
             }
             (_, wire) => wire,
         })
@@ -132,7 +134,7 @@ impl World {
                 let from = head.extent.sector().byte();
                 let met = self.resynced.range(..=from).next_back();
                 if let Some((&at, old)) = met.filter(|(at, old)| **at + old.len() as u64 > from) {
-                    let event = Event::Land { to, at, bytes: old.clone() };
+                    let event = SimEvent::Land { to, at, bytes: old.clone() };
                     let after = us(1000 + self.random.below(3000));
                     self.time.after(after, event);
                 }

@@ -11,8 +11,8 @@ mod receive;
 mod runs;
 mod send;
 
-pub use receive::{BitmapError, Receiver, SetRuns};
-pub use send::Sender;
+pub use receive::{BitmapDecoder, BitmapError, SetRuns};
+pub use send::BitmapEncoder;
 
 #[cfg(test)]
 mod tests;

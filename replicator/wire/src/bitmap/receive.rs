@@ -41,16 +41,16 @@ pub enum BitmapError {
 
 /// Decodes a bitmap's packets, one at a time.
 #[derive(Clone, Debug)]
-pub struct Receiver {
+pub struct BitmapDecoder {
     bits: u64,
     at: u64,
     complete: bool,
 }
 
-impl Receiver {
+impl BitmapDecoder {
     /// Creates a decoder for a bitmap of `bits` bits. `None` if that exceeds the largest device.
-    pub fn new(bits: u64) -> Option<Receiver> {
-        (bits <= BITS_MAX).then_some(Receiver { bits, at: 0, complete: false })
+    pub fn new(bits: u64) -> Option<BitmapDecoder> {
+        (bits <= BITS_MAX).then_some(BitmapDecoder { bits, at: 0, complete: false })
     }
 
     /// Whether the whole bitmap has been received.
@@ -89,7 +89,7 @@ impl Receiver {
             return Err(BitmapError::TooLong { bits: self.bits });
         }
         let end = end.min(self.bits);
-        Ok((SetRuns(Kind::Words { bytes: payload, start, at: 0, end }), end))
+        Ok((SetRuns(RunEncoding::Words { bytes: payload, start, at: 0, end }), end))
     }
 
     fn run_lengths<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
@@ -112,22 +112,22 @@ impl Receiver {
         if at == self.at {
             return Err(BitmapError::Cut { at });
         }
-        Ok((SetRuns(Kind::Lengths { reader, at: self.at, set: first & FIRST_SET != 0 }), at))
+        Ok((SetRuns(RunEncoding::Lengths { reader, at: self.at, set: first & FIRST_SET != 0 }), at))
     }
 }
 
 /// The runs of set bits in one packet.
 #[derive(Clone, Debug)]
-pub struct SetRuns<'a>(Kind<'a>);
+pub struct SetRuns<'a>(RunEncoding<'a>);
 
 #[derive(Clone, Debug)]
-enum Kind<'a> {
+enum RunEncoding<'a> {
     Words { bytes: &'a [u8], start: u64, at: usize, end: u64 },
     Lengths { reader: RunReader<'a>, at: u64, set: bool },
 }
 
 impl SetRuns<'_> {
-    const NONE: SetRuns<'static> = SetRuns(Kind::Words { bytes: &[], start: 0, at: 0, end: 0 });
+    const NONE: SetRuns<'static> = SetRuns(RunEncoding::Words { bytes: &[], start: 0, at: 0, end: 0 });
 }
 
 impl Iterator for SetRuns<'_> {
@@ -135,13 +135,13 @@ impl Iterator for SetRuns<'_> {
 
     fn next(&mut self) -> Option<Range<u64>> {
         match &mut self.0 {
-            Kind::Words { bytes, start, at, end } => {
+            RunEncoding::Words { bytes, start, at, end } => {
                 let run = plain::next_run(bytes, *at)?;
                 *at = run.end;
                 let run = *start + run.start as u64..(*start + run.end as u64).min(*end);
                 (run.start < run.end).then_some(run)
             }
-            Kind::Lengths { reader, at, set } => loop {
+            RunEncoding::Lengths { reader, at, set } => loop {
                 let start = *at;
                 *at += reader.next()?.ok()?;
                 if std::mem::replace(set, !*set) {

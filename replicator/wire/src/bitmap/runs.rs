@@ -2,7 +2,7 @@
 //! bit comes first.
 
 /// A row of the code.
-struct Row {
+struct CodeRow {
     prefix: u64,
     prefix_bits: u32,
     data_bits: u32,
@@ -10,7 +10,7 @@ struct Row {
     from: u64,
 }
 
-const ROWS: [Row; 10] = rows([
+const CODE_ROWS: [CodeRow; 10] = rows([
     (0x00, 1, 1),
     (0x01, 2, 1),
     (0x03, 3, 2),
@@ -24,12 +24,12 @@ const ROWS: [Row; 10] = rows([
 ]);
 
 /// Each row starts where the previous one ends, and the first at 1.
-const fn rows(code: [(u64, u32, u32); 10]) -> [Row; 10] {
-    let mut rows = [const { Row { prefix: 0, prefix_bits: 0, data_bits: 0, from: 1 } }; 10];
+const fn rows(code: [(u64, u32, u32); 10]) -> [CodeRow; 10] {
+    let mut rows = [const { CodeRow { prefix: 0, prefix_bits: 0, data_bits: 0, from: 1 } }; 10];
     let (mut i, mut from) = (0, 1);
     while i < code.len() {
         let (prefix, prefix_bits, data_bits) = code[i];
-        rows[i] = Row { prefix, prefix_bits, data_bits, from };
+        rows[i] = CodeRow { prefix, prefix_bits, data_bits, from };
         from += 1 << data_bits;
         i += 1;
     }
@@ -56,7 +56,7 @@ impl<'a> RunWriter<'a> {
 
     /// Writes a non-zero run length. Returns false if it does not fit.
     pub(super) fn put(&mut self, length: u64) -> bool {
-        let Some(row) = ROWS.iter().rev().find(|row| row.from <= length) else { return false };
+        let Some(row) = CODE_ROWS.iter().rev().find(|row| row.from <= length) else { return false };
         let bits = (row.prefix_bits + row.data_bits) as usize;
         let data = length - row.from;
         if data > ones(row.data_bits) || self.out.len() * 8 - self.at < bits {
@@ -102,7 +102,7 @@ impl<'a> RunReader<'a> {
         let n = rest.len().min(ahead.len());
         ahead[..n].copy_from_slice(&rest[..n]);
         let ahead = (u128::from_le_bytes(ahead) >> (self.at % 8)) as u64;
-        let row = ROWS.iter().find(|row| ahead & ones(row.prefix_bits) == row.prefix)?;
+        let row = CODE_ROWS.iter().find(|row| ahead & ones(row.prefix_bits) == row.prefix)?;
         let bits = (row.prefix_bits + row.data_bits) as usize;
         if bits > self.end - self.at {
             return Some(Err(()));
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn each_length_leads_back_at_the_ends_of_each_row() {
         let mut lengths: Vec<u64> = (1..400).collect();
-        for row in &ROWS {
+        for row in &CODE_ROWS {
             lengths.extend([row.from, row.from + 1, row.from + ones(row.data_bits)]);
         }
         lengths.extend([1 << 38, 1 << 55]);
@@ -134,11 +134,11 @@ mod tests {
 
     #[test]
     fn rows_begin_where_drbds_do() {
-        let from: Vec<u64> = ROWS.iter().map(|row| row.from).collect();
+        let from: Vec<u64> = CODE_ROWS.iter().map(|row| row.from).collect();
         assert_eq!(from[..8], [1, 3, 5, 9, 17, 49, 305, 8497]);
         let mut out = [0; 8];
         let mut writer = RunWriter::new(&mut out);
-        assert!(!writer.put(0) && !writer.put(u64::MAX) && writer.put(ROWS[9].from) && !writer.put(1));
+        assert!(!writer.put(0) && !writer.put(u64::MAX) && writer.put(CODE_ROWS[9].from) && !writer.put(1));
     }
 
     #[test]

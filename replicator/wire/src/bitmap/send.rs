@@ -5,8 +5,8 @@ use std::ops::Range;
 use super::plain;
 use super::runs::RunWriter;
 use crate::block::BITS_MAX;
-use crate::dialect::BITMAP_PACKET_MAX;
-use crate::{DataPacket, Dialect};
+use crate::wire_format::BITMAP_PACKET_MAX;
+use crate::{DataPacket, WireFormat};
 
 /// The only defined run-length encoding. It is stored in the low bits of the first byte.
 pub(super) const RUN_LENGTHS: u8 = 2;
@@ -15,7 +15,7 @@ pub(super) const FIRST_SET: u8 = 0x80;
 
 /// Produces a bitmap's packets, one at a time.
 #[derive(Clone, Debug)]
-pub struct Sender {
+pub struct BitmapEncoder {
     bits: u64,
     at: u64,
     compress: bool,
@@ -24,13 +24,13 @@ pub struct Sender {
     open: bool,
 }
 
-impl Sender {
+impl BitmapEncoder {
     /// Creates an encoder for a bitmap of `bits` bits. `compress` is the option use-rle. `None` if `bits` exceeds the largest
     /// device.
-    pub fn new(dialect: &Dialect, bits: u64, compress: bool) -> Option<Sender> {
+    pub fn new(dialect: &WireFormat, bits: u64, compress: bool) -> Option<BitmapEncoder> {
         let compress = compress && dialect.version.get() >= 90;
         let packet_max = dialect.bitmap_bytes_max();
-        (bits <= BITS_MAX).then_some(Sender { bits, at: 0, compress, packet_max, open: bits == 0 })
+        (bits <= BITS_MAX).then_some(BitmapEncoder { bits, at: 0, compress, packet_max, open: bits == 0 })
     }
 
     /// Runs that end at or before this bit will not be requested again.

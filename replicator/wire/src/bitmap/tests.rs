@@ -7,11 +7,11 @@ use base::Entropy;
 use base::random::SeededRandom;
 
 use super::*;
-use crate::dialect::BITMAP_PACKET_MAX;
-use crate::{DataPacket, Dialect, Features, Version};
+use crate::wire_format::BITMAP_PACKET_MAX;
+use crate::{DataPacket, Features, ProtocolVersion, WireFormat};
 
-fn dialect(version: u32) -> Dialect {
-    Dialect::new(Version::new(version).unwrap(), Features::ALL)
+fn dialect(version: u32) -> WireFormat {
+    WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL)
 }
 
 /// Returns the first run that ends after `from`.
@@ -21,7 +21,7 @@ fn after(runs: &[Range<u64>], from: u64) -> Option<Range<u64>> {
 }
 
 /// Encodes a bitmap whose set bits are `runs` into packets.
-fn packets(mut sender: Sender, runs: &[Range<u64>]) -> Vec<(DataPacket, Vec<u8>)> {
+fn packets(mut sender: BitmapEncoder, runs: &[Range<u64>]) -> Vec<(DataPacket, Vec<u8>)> {
     let mut out = [0xa5; BITMAP_PACKET_MAX];
     let mut packets = Vec::new();
     while let Some(packet) = sender.fill(&mut out, |from| after(runs, from)) {
@@ -32,7 +32,7 @@ fn packets(mut sender: Sender, runs: &[Range<u64>]) -> Vec<(DataPacket, Vec<u8>)
 }
 
 fn received(bits: u64, packets: &[(DataPacket, Vec<u8>)]) -> Vec<Range<u64>> {
-    let mut receiver = Receiver::new(bits).unwrap();
+    let mut receiver = BitmapDecoder::new(bits).unwrap();
     let mut runs: Vec<Range<u64>> = Vec::new();
     for (packet, payload) in packets {
         assert!(!receiver.is_complete());
@@ -58,11 +58,11 @@ fn a_stock_nodes_bitmaps_are_made_and_read() {
         (4096, &[], &[0x32, 0x3f, 0xcf, 0x0e]),
     ];
     for (bits, runs, bytes) in cases {
-        let sent = packets(Sender::new(&dialect(101), bits, true).unwrap(), runs);
+        let sent = packets(BitmapEncoder::new(&dialect(101), bits, true).unwrap(), runs);
         assert_eq!(sent, [(DataPacket::CompressedBitmap(bytes.len() as u32), bytes.to_vec())]);
         assert_eq!(received(bits, &sent), runs);
     }
-    let plain = packets(Sender::new(&dialect(101), 4086, false).unwrap(), &[10..11, 2000..2001]);
+    let plain = packets(BitmapEncoder::new(&dialect(101), 4086, false).unwrap(), &[10..11, 2000..2001]);
     let mut words = vec![0; 512];
     (words[1], words[250]) = (4, 1);
     assert_eq!(plain, [(DataPacket::Bitmap(512), words), (DataPacket::Bitmap(0), vec![])]);
@@ -94,7 +94,7 @@ fn any_bitmap_arrives_as_it_was() {
         let bits = random.below(most);
         let runs = random_runs(&mut random, bits);
         let version = [86, 95, 101][round % 3];
-        let sent = packets(Sender::new(&dialect(version), bits, round % 4 != 0).unwrap(), &runs);
+        let sent = packets(BitmapEncoder::new(&dialect(version), bits, round % 4 != 0).unwrap(), &runs);
         assert_eq!(received(bits, &sent), runs, "round {round}");
         let plain = sent.iter().filter(|p| matches!(p.0, DataPacket::Bitmap(1..))).count();
         assert!(version >= 90 || plain + 1 == sent.len(), "version 86 has no run lengths");
@@ -108,7 +108,7 @@ fn words_and_run_lengths_take_turns() {
     // Alternating bits are smaller as plain words, and a long run is smaller as a run length.
     let alternating = |from: u64| (from..from + 50_000).step_by(2).map(|bit| bit..bit + 1);
     let runs: Vec<_> = alternating(70_001).chain(alternating(1_000_000)).collect();
-    let sent = packets(Sender::new(&dialect(101), 2_000_003, true).unwrap(), &runs);
+    let sent = packets(BitmapEncoder::new(&dialect(101), 2_000_003, true).unwrap(), &runs);
     let kinds: Vec<bool> = sent.iter().map(|p| matches!(p.0, DataPacket::Bitmap(_))).collect();
     assert!(kinds.windows(2).any(|k| k == [false, true]) && kinds.windows(2).any(|k| k == [true, false]));
     assert_eq!(received(2_000_003, &sent), runs);
@@ -118,15 +118,17 @@ fn words_and_run_lengths_take_turns() {
 fn the_largest_bitmap_is_a_few_bytes_if_little_is_set() {
     let bits = crate::block::BITS_MAX;
     let runs = [5..6, bits - 1..bits];
-    let sent = packets(Sender::new(&dialect(101), bits, true).unwrap(), &runs);
+    let sent = packets(BitmapEncoder::new(&dialect(101), bits, true).unwrap(), &runs);
     assert_eq!((sent.len(), received(bits, &sent)), (1, runs.to_vec()));
-    assert!(Sender::new(&dialect(101), bits + 1, true).is_none() && Receiver::new(bits + 1).is_none());
+    assert!(
+        BitmapEncoder::new(&dialect(101), bits + 1, true).is_none() && BitmapDecoder::new(bits + 1).is_none()
+    );
 }
 
 #[test]
 fn bitmaps_that_do_not_fit_are_refused_whole() {
     let take = |bits, packet: &DataPacket, payload: &[u8]| {
-        let mut receiver = Receiver::new(bits).unwrap();
+        let mut receiver = BitmapDecoder::new(bits).unwrap();
         let refused = receiver.take(packet, payload).err();
         assert!(refused.is_none() || receiver.take(packet, &[]).is_err() || bits == 0);
         refused
@@ -143,7 +145,7 @@ fn bitmaps_that_do_not_fit_are_refused_whole() {
     assert_eq!(take(64, &words, &[0xff; 16]), Some(BitmapError::TooLong { bits: 64 }));
     assert_eq!(take(64, &words, &[]), Some(BitmapError::TooShort { at: 0, bits: 64 }));
     assert_eq!(take(64, &DataPacket::UnplugRemote, &[]), Some(BitmapError::Packet));
-    let mut receiver = Receiver::new(3).unwrap();
+    let mut receiver = BitmapDecoder::new(3).unwrap();
     assert_eq!(
         receiver.take(&words, &[0xff; 8]).unwrap().collect::<Vec<_>>(),
         [0..3],

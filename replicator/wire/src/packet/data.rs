@@ -1,13 +1,15 @@
 //! Packets of the data socket.
 
-use super::io::{self, BarrierId, BlockRequest, Covering, DataHead, DelayProbe};
+use super::block_io::{self, BarrierId, BlockRequest, DataHead, DelayProbe, RangeWrite};
 use super::setup::{ProtocolSettings, Sizes, SyncParam};
 use super::{finish, given};
 use crate::auth::Challenge;
-use crate::bytes::{Head, Reader};
-use crate::state::BadState;
+use crate::fields::{FieldReader, PacketHead};
+use crate::state::InvalidStateField;
 use crate::version::SYNC_PARAM89;
-use crate::{Command, Dialect, Digest, Extent, Frame, Socket, State, StateChange, Uuid, Uuids, WireError};
+use crate::{
+    Command, Digest, Extent, Frame, ReplicaState, SocketKind, StateChange, Uuid, Uuids, WireError, WireFormat,
+};
 
 /// A packet of the data socket. Its data or bitmap payload follows it and is not part of the value. Large, rare variants are
 /// boxed, so that the others are cheap to move.
@@ -50,7 +52,7 @@ pub enum DataPacket {
     /// A device's sizes.
     Sizes(Sizes),
     /// A device's state.
-    State(State),
+    State(ReplicaState),
     /// The generation that a resync's target has while the resync runs.
     SyncUuid(Uuid),
     /// An authentication challenge.
@@ -68,18 +70,18 @@ pub enum DataPacket {
     /// The reply to [`DataPacket::RsThinReq`] for an extent that reads as zeroes.
     RsDeallocated(Extent),
     /// A discard.
-    Trim(Covering),
+    Trim(RangeWrite),
     /// Writes zeroes.
-    Zeroes(Covering),
+    Zeroes(RangeWrite),
     /// Fills the extent by repeating one logical block of this size, which follows as the payload.
-    WriteSame(Covering, u32),
+    WriteSame(RangeWrite, u32),
 }
 
-fn bad_state(command: Command, BadState { field, value, expected }: BadState) -> WireError {
+fn bad_state(command: Command, InvalidStateField { field, value, expected }: InvalidStateField) -> WireError {
     WireError::Field { command, field, value: value.into(), expected }
 }
 
-fn change(read: &mut Reader<'_>) -> Result<StateChange, WireError> {
+fn change(read: &mut FieldReader<'_>) -> Result<StateChange, WireError> {
     let (mask, value) = (read.u32()?, read.u32()?);
     StateChange::unpack(mask, value).map_err(|bad| bad_state(read.command, bad))
 }
@@ -90,9 +92,9 @@ impl DataPacket {
     /// # Errors
     /// A field has an invalid value.
     #[inline]
-    pub fn decode(dialect: &Dialect, frame: &Frame, head: &[u8]) -> Result<DataPacket, WireError> {
+    pub fn decode(dialect: &WireFormat, frame: &Frame, head: &[u8]) -> Result<DataPacket, WireError> {
         given(frame, head)?;
-        let read = &mut Reader::new(frame.command, &head[..frame.fixed as usize]);
+        let read = &mut FieldReader::new(frame.command, &head[..frame.fixed as usize]);
         Ok(match frame.command {
             Command::Data => DataPacket::Data(DataHead::decode(read, frame.payload)?),
             Command::DataReply => DataPacket::DataReply(DataHead::decode(read, frame.payload)?),
@@ -107,14 +109,18 @@ impl DataPacket {
             Command::CsumRsRequest => DataPacket::CsumRsRequest(BlockRequest::decode(read, dialect)?),
             Command::OvRequest => DataPacket::OvRequest(BlockRequest::decode(read, dialect)?),
             Command::OvReply => DataPacket::OvReply(BlockRequest::decode(read, dialect)?),
-            Command::Trim => DataPacket::Trim(Covering::decode(read, dialect)?),
-            Command::Zeroes => DataPacket::Zeroes(Covering::decode(read, dialect)?),
-            Command::WriteSame => DataPacket::WriteSame(Covering::decode(read, dialect)?, frame.payload),
+            Command::Trim => DataPacket::Trim(RangeWrite::decode(read, dialect)?),
+            Command::Zeroes => DataPacket::Zeroes(RangeWrite::decode(read, dialect)?),
+            Command::WriteSame => DataPacket::WriteSame(RangeWrite::decode(read, dialect)?, frame.payload),
             _ => return DataPacket::decode_rare(dialect, frame, read),
         })
     }
 
-    fn decode_rare(dialect: &Dialect, frame: &Frame, read: &mut Reader<'_>) -> Result<DataPacket, WireError> {
+    fn decode_rare(
+        dialect: &WireFormat,
+        frame: &Frame,
+        read: &mut FieldReader<'_>,
+    ) -> Result<DataPacket, WireError> {
         let command = frame.command;
         Ok(match command {
             Command::SyncParam | Command::SyncParam89 => {
@@ -127,7 +133,7 @@ impl DataPacket {
             Command::Uuids => DataPacket::Uuids(Uuids::decode(read)?),
             Command::Sizes => DataPacket::Sizes(Sizes::decode(read, dialect)?),
             Command::State => {
-                DataPacket::State(State::unpack(read.u32()?).map_err(|bad| bad_state(command, bad))?)
+                DataPacket::State(ReplicaState::unpack(read.u32()?).map_err(|bad| bad_state(command, bad))?)
             }
             Command::SyncUuid => DataPacket::SyncUuid(Uuid(read.u64()?)),
             Command::AuthChallenge => {
@@ -145,14 +151,14 @@ impl DataPacket {
             Command::StateChgReq => DataPacket::StateChgReq(change(read)?),
             Command::ConnStChgReq => DataPacket::ConnStChgReq(change(read)?),
             Command::DelayProbe => DataPacket::DelayProbe(DelayProbe::decode(read)?),
-            Command::OutOfSync => DataPacket::OutOfSync(io::decode_extent(read)?),
-            Command::RsDeallocated => DataPacket::RsDeallocated(io::decode_extent(read)?),
-            _ => return Err(WireError::Unknown { code: command.code(), socket: Socket::Data }),
+            Command::OutOfSync => DataPacket::OutOfSync(block_io::decode_extent(read)?),
+            Command::RsDeallocated => DataPacket::RsDeallocated(block_io::decode_extent(read)?),
+            _ => return Err(WireError::Unknown { code: command.code(), socket: SocketKind::Data }),
         })
     }
 
     /// The packet type.
-    pub const fn command(&self, dialect: &Dialect) -> Command {
+    pub const fn command(&self, dialect: &WireFormat) -> Command {
         match self {
             DataPacket::Data(_) => Command::Data,
             DataPacket::DataReply(_) => Command::DataReply,
@@ -209,10 +215,10 @@ impl DataPacket {
     #[inline]
     pub fn encode<'h>(
         &self,
-        dialect: &Dialect,
+        dialect: &WireFormat,
         volume: u16,
         digest: &[u8],
-        out: &'h mut Head,
+        out: &'h mut PacketHead,
     ) -> Result<&'h [u8], WireError> {
         out.begin(dialect.header_len());
         match self {
@@ -247,7 +253,7 @@ impl DataPacket {
             }
             DataPacket::DelayProbe(probe) => probe.encode(out),
             DataPacket::OutOfSync(extent) | DataPacket::RsDeallocated(extent) => {
-                io::encode_extent(*extent, out);
+                block_io::encode_extent(*extent, out);
             }
             DataPacket::Trim(write) | DataPacket::Zeroes(write) | DataPacket::WriteSame(write, _) => {
                 write.encode(dialect, out);

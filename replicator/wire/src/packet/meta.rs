@@ -1,10 +1,10 @@
 //! Packets of the meta socket.
 
-use super::io::{BarrierAck, BarrierId, BlockAck, DelayProbe, OvResult};
+use super::block_io::{BarrierAck, BarrierId, BlockAck, DelayProbe, OvResult};
 use super::{finish, given};
-use crate::bytes::{Head, Reader};
-use crate::state::StateAnswer;
-use crate::{Command, Dialect, Frame, Socket, WireError};
+use crate::fields::{FieldReader, PacketHead};
+use crate::state::StateChangeReply;
+use crate::{Command, Frame, SocketKind, WireError, WireFormat};
 
 /// A packet of the meta socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +36,9 @@ pub enum MetaPacket {
     /// The epoch is on stable storage.
     BarrierAck(BarrierAck),
     /// The reply to [`crate::DataPacket::StateChgReq`].
-    StateChgReply(StateAnswer),
+    StateChgReply(StateChangeReply),
     /// The reply to [`crate::DataPacket::ConnStChgReq`].
-    ConnStChgReply(StateAnswer),
+    ConnStChgReply(StateChangeReply),
     /// The result of an online verify comparison.
     OvResult(OvResult),
     /// A latency probe.
@@ -53,7 +53,7 @@ impl MetaPacket {
     #[inline]
     pub fn decode(frame: &Frame, head: &[u8]) -> Result<MetaPacket, WireError> {
         given(frame, head)?;
-        let read = &mut Reader::new(frame.command, head);
+        let read = &mut FieldReader::new(frame.command, head);
         Ok(match frame.command {
             Command::Ping => MetaPacket::Ping,
             Command::PingAck => MetaPacket::PingAck,
@@ -70,12 +70,14 @@ impl MetaPacket {
             Command::BarrierAck => {
                 MetaPacket::BarrierAck(BarrierAck { barrier: BarrierId(read.array()?), writes: read.u32()? })
             }
-            Command::StateChgReply => MetaPacket::StateChgReply(StateAnswer(read.u32()?.cast_signed())),
-            Command::ConnStChgReply => MetaPacket::ConnStChgReply(StateAnswer(read.u32()?.cast_signed())),
+            Command::StateChgReply => MetaPacket::StateChgReply(StateChangeReply(read.u32()?.cast_signed())),
+            Command::ConnStChgReply => {
+                MetaPacket::ConnStChgReply(StateChangeReply(read.u32()?.cast_signed()))
+            }
             Command::OvResult => MetaPacket::OvResult(OvResult::decode(read)?),
             Command::DelayProbe => MetaPacket::DelayProbe(DelayProbe::decode(read)?),
             command => {
-                return Err(WireError::Unknown { code: command.code(), socket: Socket::Meta });
+                return Err(WireError::Unknown { code: command.code(), socket: SocketKind::Meta });
             }
         })
     }
@@ -110,9 +112,9 @@ impl MetaPacket {
     #[inline]
     pub fn encode<'h>(
         &self,
-        dialect: &Dialect,
+        dialect: &WireFormat,
         volume: u16,
-        out: &'h mut Head,
+        out: &'h mut PacketHead,
     ) -> Result<&'h [u8], WireError> {
         out.begin(dialect.header_len());
         match self {
@@ -131,7 +133,8 @@ impl MetaPacket {
                 out.put(&ack.barrier.0);
                 out.u32(ack.writes);
             }
-            MetaPacket::StateChgReply(StateAnswer(code)) | MetaPacket::ConnStChgReply(StateAnswer(code)) => {
+            MetaPacket::StateChgReply(StateChangeReply(code))
+            | MetaPacket::ConnStChgReply(StateChangeReply(code)) => {
                 out.u32(code.cast_unsigned());
             }
             MetaPacket::OvResult(result) => result.encode(out),

@@ -1,21 +1,25 @@
 //! Packets as typed values, with their encoding and decoding.
 
+mod block_io;
 mod data;
-mod io;
 mod meta;
 mod setup;
 #[cfg(test)]
 mod tests;
 
-pub use crate::bytes::{HEAD_BYTES_MAX, Head};
-use crate::dialect::Header;
 use crate::digest::DIGEST_BYTES_MAX;
+pub use crate::fields::{HEAD_BYTES_MAX, PacketHead};
 use crate::frame::check_parts;
-use crate::{Command, Dialect, Frame, WireError};
+use crate::wire_format::RawHeader;
+use crate::{Command, Frame, WireError, WireFormat};
+pub use block_io::{
+    BarrierAck, BarrierId, BlockAck, BlockRequest, DataHead, DelayProbe, OvResult, RangeWrite,
+};
 pub use data::DataPacket;
-pub use io::{BarrierAck, BarrierId, BlockAck, BlockRequest, Covering, DataHead, DelayProbe, OvResult};
 pub use meta::MetaPacket;
-pub use setup::{ConnectFlags, Controller, ProtocolSettings, QueueLimits, Sizes, SizesFlags, SyncParam};
+pub use setup::{
+    ConnectFlags, ProtocolSettings, QueueLimits, ResyncController, Sizes, SizesFlags, SyncParam,
+};
 
 /// Checks that a head has the length that its frame announces.
 fn given(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
@@ -28,8 +32,8 @@ fn given(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
 /// Appends the digest and writes the header.
 #[inline]
 fn finish<'h>(
-    head: &'h mut Head,
-    dialect: &Dialect,
+    head: &'h mut PacketHead,
+    dialect: &WireFormat,
     (volume, command): (u16, Command),
     digest: &[u8],
     payload: u32,
@@ -43,7 +47,7 @@ fn finish<'h>(
     head.put(digest);
     let len = check_parts(command, dialect, (fixed, digest.len() as u32, payload))?;
     if let Some(header) = head.header_mut() {
-        dialect.write_header(Header { volume, code: command.code(), len }, header)?;
+        dialect.write_header(RawHeader { volume, code: command.code(), len }, header)?;
     }
     Ok(head.written())
 }

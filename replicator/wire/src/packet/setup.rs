@@ -1,12 +1,12 @@
 //! The fields of the packets that set up a connection and its devices.
 
-use crate::bytes::{Head, Reader};
+use crate::algorithm_name::{AlgorithmName, NAME_BYTES_MAX};
 use crate::codes::flags;
-use crate::name::{AlgorithmName, NAME_BYTES_MAX};
+use crate::fields::{FieldReader, PacketHead};
 use crate::policy::{AfterSb0pri, AfterSb1pri, AfterSb2pri, Protocol};
 use crate::uuid::{Uuid, UuidFlags, Uuids};
 use crate::version::{BIG_HEADER, INTEGRITY, SYNC_PARAM89};
-use crate::{Dialect, Features, Sector, WireError};
+use crate::{Features, Sector, WireError, WireFormat};
 
 flags! {
     /// Flags that apply only to this connection.
@@ -50,12 +50,12 @@ pub struct SyncParam {
     /// csums-alg; from version 89 on.
     pub csums: AlgorithmName,
     /// The controller; from version 95 on.
-    pub controller: Controller,
+    pub controller: ResyncController,
 }
 
 /// The parameters of the resync controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Controller {
+pub struct ResyncController {
     /// c-plan-ahead, in tenths of a second. 0 disables the controller.
     pub plan_ahead: u32,
     /// c-delay-target, tenths of a second.
@@ -119,7 +119,7 @@ pub struct QueueLimits {
 }
 
 impl ProtocolSettings {
-    pub(super) fn decode(read: &mut Reader<'_>, dialect: &Dialect) -> Result<Self, WireError> {
+    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
         let numbers = [read.u32()?, read.u32()?, read.u32()?, read.u32()?, read.u32()?, read.u32()?];
         let [protocol, sb0, sb1, sb2, flags, two_primaries] = numbers;
         let integrity =
@@ -139,7 +139,7 @@ impl ProtocolSettings {
         })
     }
 
-    pub(super) fn encode(&self, dialect: &Dialect, out: &mut Head) {
+    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
         out.u32(self.protocol.code());
         out.u32(self.after_sb_0pri.code());
         out.u32(self.after_sb_1pri.code());
@@ -152,7 +152,7 @@ impl ProtocolSettings {
     }
 }
 
-fn yes(read: &Reader<'_>, field: &'static str, value: u32) -> Result<bool, WireError> {
+fn yes(read: &FieldReader<'_>, field: &'static str, value: u32) -> Result<bool, WireError> {
     match value {
         0 | 1 => Ok(value == 1),
         _ => Err(read.bad(field, value, "0 or 1")),
@@ -160,7 +160,7 @@ fn yes(read: &Reader<'_>, field: &'static str, value: u32) -> Result<bool, WireE
 }
 
 /// Decodes a name that fills the rest of the packet.
-fn name(read: &mut Reader<'_>, field: &'static str) -> Result<Option<AlgorithmName>, WireError> {
+fn name(read: &mut FieldReader<'_>, field: &'static str) -> Result<Option<AlgorithmName>, WireError> {
     let bytes = read.rest();
     let first = bytes.first().copied().unwrap_or_default();
     let name = AlgorithmName::decode(bytes);
@@ -168,20 +168,20 @@ fn name(read: &mut Reader<'_>, field: &'static str) -> Result<Option<AlgorithmNa
 }
 
 /// Decodes a name in a 64-byte field.
-fn name_field(read: &mut Reader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
+fn name_field(read: &mut FieldReader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
     let bytes: [u8; NAME_BYTES_MAX] = read.array()?;
     let name = AlgorithmName::decode(&bytes);
     name.ok_or_else(|| read.bad(field, bytes[0], "up to 63 printable characters and a zero"))
 }
 
 impl SyncParam {
-    pub(super) fn decode(read: &mut Reader<'_>, dialect: &Dialect) -> Result<Self, WireError> {
+    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
         let version = dialect.version.get();
         let mut param = SyncParam {
             resync_rate: read.u32()?,
             verify: AlgorithmName::NONE,
             csums: AlgorithmName::NONE,
-            controller: Controller::default(),
+            controller: ResyncController::default(),
         };
         if version == 88 {
             param.verify = name(read, "verify-alg")?.unwrap_or(AlgorithmName::NONE);
@@ -191,7 +191,7 @@ impl SyncParam {
             param.csums = name_field(read, "csums-alg")?;
         }
         if version >= BIG_HEADER {
-            param.controller = Controller {
+            param.controller = ResyncController {
                 plan_ahead: read.u32()?,
                 delay_target: read.u32()?,
                 fill_target: read.u32()?,
@@ -201,7 +201,7 @@ impl SyncParam {
         Ok(param)
     }
 
-    pub(super) fn encode(&self, dialect: &Dialect, out: &mut Head) {
+    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
         let version = dialect.version.get();
         out.u32(self.resync_rate);
         if version == 88 {
@@ -212,19 +212,19 @@ impl SyncParam {
             out.put(self.csums.field());
         }
         if version >= BIG_HEADER {
-            let Controller { plan_ahead, delay_target, fill_target, max_rate } = self.controller;
+            let ResyncController { plan_ahead, delay_target, fill_target, max_rate } = self.controller;
             [plan_ahead, delay_target, fill_target, max_rate].into_iter().for_each(|n| out.u32(n));
         }
     }
 }
 
-fn size(read: &mut Reader<'_>, field: &'static str) -> Result<Sector, WireError> {
+fn size(read: &mut FieldReader<'_>, field: &'static str) -> Result<Sector, WireError> {
     let sectors = read.u64()?;
     Sector::new(sectors).ok_or_else(|| read.bad(field, sectors, "sectors up to 1 PiB"))
 }
 
 impl Sizes {
-    pub(super) fn decode(read: &mut Reader<'_>, dialect: &Dialect) -> Result<Self, WireError> {
+    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
         Ok(Sizes {
             disk: size(read, "size of the disk")?,
             user: size(read, "size that the user wants")?,
@@ -240,7 +240,7 @@ impl Sizes {
         })
     }
 
-    pub(super) fn encode(&self, dialect: &Dialect, out: &mut Head) {
+    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
         [self.disk, self.user, self.current].into_iter().for_each(|size| out.u64(size.get()));
         out.u32(self.max_request.min(dialect.request_bytes_max()));
         out.u16(self.queue_order);
@@ -252,7 +252,7 @@ impl Sizes {
 }
 
 impl QueueLimits {
-    fn decode(read: &mut Reader<'_>) -> Result<Self, WireError> {
+    fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
         let numbers = [read.u32()?, read.u32()?, read.u32()?, read.u32()?, read.u32()?];
         let [physical_block, logical_block, alignment, io_min, io_opt] = numbers;
         let [discard, discard_zeroes, write_same, _] = read.array()?.map(|byte: u8| byte != 0);
@@ -268,7 +268,7 @@ impl QueueLimits {
         })
     }
 
-    fn encode(&self, out: &mut Head) {
+    fn encode(&self, out: &mut PacketHead) {
         let numbers = [self.physical_block, self.logical_block, self.alignment, self.io_min, self.io_opt];
         numbers.into_iter().for_each(|n| out.u32(n));
         out.put(&[self.discard, self.discard_zeroes, self.write_same, false].map(u8::from));
@@ -276,7 +276,7 @@ impl QueueLimits {
 }
 
 impl Uuids {
-    pub(super) fn decode(read: &mut Reader<'_>) -> Result<Self, WireError> {
+    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
         Ok(Uuids {
             current: Uuid(read.u64()?),
             bitmap: Uuid(read.u64()?),
@@ -286,7 +286,7 @@ impl Uuids {
         })
     }
 
-    pub(super) fn encode(&self, out: &mut Head) {
+    pub(super) fn encode(&self, out: &mut PacketHead) {
         [self.current, self.bitmap, self.history[0], self.history[1]]
             .into_iter()
             .for_each(|id| out.u64(id.0));

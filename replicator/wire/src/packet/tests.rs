@@ -6,13 +6,13 @@ use base::random::SeededRandom;
 use super::*;
 use crate::auth::Challenge;
 use crate::policy::{AfterSb0pri, AfterSb1pri, AfterSb2pri, Protocol};
-use crate::state::{ConnectionState, DiskState, Role, StateAnswer, StateChange};
+use crate::state::{ConnectionState, DiskState, Role, StateChange, StateChangeReply};
 use crate::{
-    AlgorithmName, BlockId, Digest, DpFlags, Extent, Features, Sector, Seq, Socket, State, Uuid, UuidFlags,
-    Uuids, Version,
+    AlgorithmName, BlockId, Digest, DpFlags, Extent, Features, ProtocolVersion, ReplicaState, Sector, Seq,
+    SocketKind, Uuid, UuidFlags, Uuids,
 };
 
-const NEW: Dialect = Dialect::new(Version::MAX, Features::ALL);
+const NEWEST_FORMAT: WireFormat = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
 
 fn bytes(hex: &str) -> Vec<u8> {
     let digits: Vec<u32> = hex.chars().filter_map(|c| c.to_digit(16)).collect();
@@ -20,22 +20,22 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 /// Decodes a packet without its payload, and checks that it encodes back to the same bytes.
-fn data(dialect: &Dialect, hex: &str) -> (u16, DataPacket, Vec<u8>) {
+fn data(dialect: &WireFormat, hex: &str) -> (u16, DataPacket, Vec<u8>) {
     let all = bytes(hex);
     let (header, head) = all.split_at(dialect.header_len());
-    let frame = Frame::decode(dialect, Socket::Data, header).unwrap();
+    let frame = Frame::decode(dialect, SocketKind::Data, header).unwrap();
     let packet = DataPacket::decode(dialect, &frame, head).unwrap();
     assert_eq!(packet.payload(), frame.payload);
     let digest = frame.digest_of(head);
-    assert_eq!(packet.encode(dialect, frame.volume, digest, &mut Head::default()).unwrap(), all);
+    assert_eq!(packet.encode(dialect, frame.volume, digest, &mut PacketHead::default()).unwrap(), all);
     (frame.volume, packet, digest.to_vec())
 }
 
 fn meta(hex: &str) -> MetaPacket {
     let all = bytes(hex);
-    let frame = Frame::decode(&NEW, Socket::Meta, &all[..16]).unwrap();
+    let frame = Frame::decode(&NEWEST_FORMAT, SocketKind::Meta, &all[..16]).unwrap();
     let packet = MetaPacket::decode(&frame, &all[16..]).unwrap();
-    assert_eq!(packet.encode(&NEW, frame.volume, &mut Head::default()).unwrap(), all);
+    assert_eq!(packet.encode(&NEWEST_FORMAT, frame.volume, &mut PacketHead::default()).unwrap(), all);
     packet
 }
 
@@ -46,21 +46,21 @@ fn writes_and_answers_are_a_stock_nodes() {
     let flags = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
     let write = "8620ec20 0000 0000 00001018 00000000 0000000000000050 40e559d67a8dffff 00000001 00000102";
     let head = DataHead { extent, id, seq: Seq(1), flags };
-    assert_eq!(data(&NEW, write), (0, DataPacket::Data(head), vec![]));
+    assert_eq!(data(&NEWEST_FORMAT, write), (0, DataPacket::Data(head), vec![]));
     let ack = "8620ec20 0000 0016 00000018 00000000 0000000000000050 40e559d67a8dffff 00001000 00000011";
     assert_eq!(meta(ack), MetaPacket::WriteAck(BlockAck { extent, id, seq: Seq(17) }));
     let barrier = "8620ec20 0000 0003 00000008 00000000 0a000000 00000000";
-    assert_eq!(data(&NEW, barrier).1, DataPacket::Barrier(BarrierId([10, 0, 0, 0])));
+    assert_eq!(data(&NEWEST_FORMAT, barrier).1, DataPacket::Barrier(BarrierId([10, 0, 0, 0])));
     let ack = "8620ec20 0000 001c 00000008 00000000 0a000000 00000003";
     let done = BarrierAck { barrier: BarrierId([10, 0, 0, 0]), writes: 3 };
     assert_eq!(meta(ack), MetaPacket::BarrierAck(done));
     let zeroes = "8620ec20 0000 0036 0000001c 00000000 \
         0000000000000060 a0b245d87a8dffff 00000006 00000502 00002000";
-    let DataPacket::Zeroes(write) = data(&NEW, zeroes).1 else { panic!() };
+    let DataPacket::Zeroes(write) = data(&NEWEST_FORMAT, zeroes).1 else { panic!() };
     assert_eq!((write.extent, write.seq), (Extent::new(96, 8192).unwrap(), Seq(6)));
     assert_eq!(write.flags, flags | DpFlags::ZEROES);
     let hole = "8620ec20 0000 0033 00000010 00000000 0000000000000880 00010000 00000000";
-    assert_eq!(data(&NEW, hole).1, DataPacket::RsDeallocated(Extent::new(2176, 65536).unwrap()));
+    assert_eq!(data(&NEWEST_FORMAT, hole).1, DataPacket::RsDeallocated(Extent::new(2176, 65536).unwrap()));
 }
 
 #[test]
@@ -69,12 +69,12 @@ fn resync_and_verify_are_a_stock_nodes() {
         58455c489b43aca90a7985b1db72a952";
     let asked = BlockRequest { extent: Extent::new(80, 4096).unwrap(), id: BlockId::SYNCER };
     let digest = bytes("58455c489b43aca90a7985b1db72a952");
-    assert_eq!(data(&NEW, request), (0, DataPacket::CsumRsRequest(asked), digest));
+    assert_eq!(data(&NEWEST_FORMAT, request), (0, DataPacket::CsumRsRequest(asked), digest));
     let result = "8620ec20 0000 0020 00000018 00000000 0000000000000320 0000000000001268 00001000 00000066";
     let extent = Extent::new(800, 4096).unwrap();
     assert_eq!(meta(result), MetaPacket::OvResult(OvResult { extent, equal: false, seq: Seq(102) }));
     let uuid = "8620ec20 0001 000f 00000008 00000000 4ecf1ee21e0364b5";
-    assert_eq!(data(&NEW, uuid), (1, DataPacket::SyncUuid(Uuid(0x4ecf_1ee2_1e03_64b5)), vec![]));
+    assert_eq!(data(&NEWEST_FORMAT, uuid), (1, DataPacket::SyncUuid(Uuid(0x4ecf_1ee2_1e03_64b5)), vec![]));
 }
 
 #[test]
@@ -90,10 +90,10 @@ fn introductions_are_a_stock_nodes() {
         two_primaries: false,
         integrity: AlgorithmName::NONE,
     };
-    assert_eq!(data(&NEW, protocol).1, DataPacket::Protocol(Box::new(settings)));
+    assert_eq!(data(&NEWEST_FORMAT, protocol).1, DataPacket::Protocol(Box::new(settings)));
     let sizes = "8620ec20 0000 000d 00000038 00000000 0000000000007fb0 0000000000000000 0000000000007fb0 \
         00100000 0000 0000 00000200 00000200 00000000 00000200 00000000 01000000";
-    let DataPacket::Sizes(sizes) = data(&NEW, sizes).1 else { panic!() };
+    let DataPacket::Sizes(sizes) = data(&NEWEST_FORMAT, sizes).1 else { panic!() };
     assert_eq!((sizes.disk.get(), sizes.user, sizes.max_request), (32688, Sector::ZERO, 1 << 20));
     assert!(sizes.limits.discard && !sizes.limits.discard_zeroes && sizes.limits.physical_block == 512);
     let uuids = "8620ec20 0000 000c 00000030 00000000 856912a14d9d072e 0000000000000004 \
@@ -104,25 +104,26 @@ fn introductions_are_a_stock_nodes() {
         flags: UuidFlags::SKIP_INITIAL_SYNC,
         ..Uuids::default()
     };
-    assert_eq!(data(&NEW, uuids).1, DataPacket::Uuids(said));
-    let DataPacket::State(state) = data(&NEW, "8620ec20 0000 000e 00000004 00000000 00010ae6").1 else {
+    assert_eq!(data(&NEWEST_FORMAT, uuids).1, DataPacket::Uuids(said));
+    let DataPacket::State(state) = data(&NEWEST_FORMAT, "8620ec20 0000 000e 00000004 00000000 00010ae6").1
+    else {
         panic!()
     };
     assert_eq!((state.role, state.peer), (Role::Secondary, Role::Primary));
     assert_eq!((state.connection, state.disk), (ConnectionState::WFBitMapT, DiskState::Outdated));
-    let change = data(&NEW, "8620ec20 0000 002a 00000008 00000000 000001f0 00000010").1;
+    let change = data(&NEWEST_FORMAT, "8620ec20 0000 002a 00000008 00000000 000001f0 00000010").1;
     let wanted = StateChange { connection: Some(ConnectionState::Disconnecting), ..StateChange::default() };
     assert_eq!(change, DataPacket::ConnStChgReq(wanted));
     let granted = meta("8620ec20 0000 002b 00000004 00000000 00000001");
-    assert_eq!(granted, MetaPacket::ConnStChgReply(StateAnswer::GRANTED));
+    assert_eq!(granted, MetaPacket::ConnStChgReply(StateChangeReply::GRANTED));
 }
 
 #[test]
 fn fields_that_make_no_sense_are_named() {
     let refused = |hex: &str| {
         let all = bytes(hex);
-        let frame = Frame::decode(&NEW, Socket::Data, &all[..16]).unwrap();
-        DataPacket::decode(&NEW, &frame, &all[16..]).unwrap_err().to_string()
+        let frame = Frame::decode(&NEWEST_FORMAT, SocketKind::Data, &all[..16]).unwrap();
+        DataPacket::decode(&NEWEST_FORMAT, &frame, &all[16..]).unwrap_err().to_string()
     };
     assert_eq!(
         refused("8620ec20 0000 0009 00000018 00000000 0000000000000050 ffffffffffffffff 00100200 00000000"),
@@ -137,7 +138,7 @@ fn fields_that_make_no_sense_are_named() {
         "STATE: role is 0x3; 0 to 2 (Unknown, Primary, Secondary) would be right"
     );
     let short = Frame { command: Command::Uuids, volume: 0, fixed: 48, digest: 0, payload: 0 };
-    let refused = DataPacket::decode(&NEW, &short, &[0; 47]).unwrap_err();
+    let refused = DataPacket::decode(&NEWEST_FORMAT, &short, &[0; 47]).unwrap_err();
     assert_eq!(refused.to_string(), "UUIDS: 47 bytes were given in place of 48");
 }
 
@@ -146,7 +147,7 @@ fn random_extent(random: &mut SeededRandom, max: u32) -> Extent {
     Extent::new(random.below(1 << 40), bytes).unwrap()
 }
 
-fn random_sizes(random: &mut SeededRandom, dialect: &Dialect) -> Sizes {
+fn random_sizes(random: &mut SeededRandom, dialect: &WireFormat) -> Sizes {
     let limits =
         QueueLimits { physical_block: 4096, logical_block: 512, discard: true, ..QueueLimits::default() };
     Sizes {
@@ -161,7 +162,7 @@ fn random_sizes(random: &mut SeededRandom, dialect: &Dialect) -> Sizes {
 }
 
 /// Returns one packet of each kind, with fields that suit the version and features.
-fn one_of_each(random: &mut SeededRandom, dialect: &Dialect) -> Vec<DataPacket> {
+fn one_of_each(random: &mut SeededRandom, dialect: &WireFormat) -> Vec<DataPacket> {
     let max = dialect.request_bytes_max();
     let id = BlockId::from_u64(random.next_u64());
     let name = |name| AlgorithmName::new(name).unwrap();
@@ -171,7 +172,7 @@ fn one_of_each(random: &mut SeededRandom, dialect: &Dialect) -> Vec<DataPacket> 
     let (write, reply, resync) = (head(), head(), head());
     let request = BlockRequest { extent: random_extent(random, max), id };
     let covering = random_extent(random, dialect.discard_bytes_max());
-    let covering = Covering { extent: covering, id, seq, flags };
+    let covering = RangeWrite { extent: covering, id, seq, flags };
     let version = dialect.version.get();
     let settings = ProtocolSettings {
         protocol: Protocol::ALL[random.below(3) as usize],
@@ -182,14 +183,14 @@ fn one_of_each(random: &mut SeededRandom, dialect: &Dialect) -> Vec<DataPacket> 
         two_primaries: random.below(2) == 1,
         integrity: if version >= 87 { name("sha1") } else { AlgorithmName::NONE },
     };
-    let controller = Controller { plan_ahead: 20, delay_target: 10, fill_target: 100, max_rate: 4096 };
+    let controller = ResyncController { plan_ahead: 20, delay_target: 10, fill_target: 100, max_rate: 4096 };
     let param = SyncParam {
         resync_rate: random.next_u64() as u32,
         verify: if version >= 88 { name("md5") } else { AlgorithmName::NONE },
         csums: if version >= 89 { name("crc32c") } else { AlgorithmName::NONE },
-        controller: if version >= 95 { controller } else { Controller::default() },
+        controller: if version >= 95 { controller } else { ResyncController::default() },
     };
-    let state = State::unpack(0x0001_10a9).unwrap();
+    let state = ReplicaState::unpack(0x0001_10a9).unwrap();
     let change =
         StateChange { disk: Some(DiskState::ALL[random.below(9) as usize]), ..StateChange::default() };
     let probe = DelayProbe { number: 1, offset: random.next_u64() as u32 };
@@ -228,7 +229,7 @@ fn one_of_each(random: &mut SeededRandom, dialect: &Dialect) -> Vec<DataPacket> 
 }
 
 /// Returns the length of a packet's digest.
-fn digest_len(packet: &DataPacket, dialect: &Dialect) -> usize {
+fn digest_len(packet: &DataPacket, dialect: &WireFormat) -> usize {
     match packet {
         DataPacket::CsumRsRequest(_) | DataPacket::OvReply(_) => 16,
         DataPacket::Data(_)
@@ -241,10 +242,12 @@ fn digest_len(packet: &DataPacket, dialect: &Dialect) -> usize {
 
 #[test]
 fn every_packet_leads_back_in_every_version_that_has_it() {
-    let (mut random, mut room) = (SeededRandom::new(5), Head::default());
+    let (mut random, mut room) = (SeededRandom::new(5), PacketHead::default());
     for version in 86..=101 {
-        let dialect =
-            Dialect::new(Version::new(version).unwrap(), Features::from_bits(random.below(16) as u32));
+        let dialect = WireFormat::new(
+            ProtocolVersion::new(version).unwrap(),
+            Features::from_bits(random.below(16) as u32),
+        );
         let dialect = dialect.with_integrity(Some(crate::Algorithm::Sha1).filter(|_| version % 2 == 0));
         let volume = if version >= 100 { random.below(65536) as u16 } else { 0 };
         let mut sent = 0;
@@ -256,7 +259,7 @@ fn every_packet_leads_back_in_every_version_that_has_it() {
                 Err(other) => panic!("{packet:?} in {version}: {other}"),
             };
             let (header, rest) = head.split_at(dialect.header_len());
-            let frame = Frame::decode(&dialect, Socket::Data, header).unwrap();
+            let frame = Frame::decode(&dialect, SocketKind::Data, header).unwrap();
             assert_eq!((frame.volume, frame.payload), (volume, packet.payload()));
             assert_eq!(DataPacket::decode(&dialect, &frame, rest), Ok(packet), "version {version}");
             assert_eq!(frame.digest_of(rest), digest);
@@ -268,9 +271,9 @@ fn every_packet_leads_back_in_every_version_that_has_it() {
 
 #[test]
 fn every_answer_leads_back_in_every_version_that_has_it() {
-    let (mut random, mut room) = (SeededRandom::new(6), Head::default());
+    let (mut random, mut room) = (SeededRandom::new(6), PacketHead::default());
     for version in 86..=101 {
-        let dialect = Dialect::new(Version::new(version).unwrap(), Features::ALL);
+        let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
         let extent = random_extent(&mut random, 1 << 20);
         let ack =
             BlockAck { extent, id: BlockId::from_u64(random.next_u64()), seq: Seq(random.next_u64() as u32) };
@@ -285,13 +288,13 @@ fn every_answer_leads_back_in_every_version_that_has_it() {
             MetaPacket::NegDreply(ack),
             MetaPacket::NegRsDreply(ack),
             MetaPacket::BarrierAck(BarrierAck { barrier: BarrierId([9; 4]), writes: 3 }),
-            MetaPacket::StateChgReply(StateAnswer::TWO_PRIMARIES),
+            MetaPacket::StateChgReply(StateChangeReply::TWO_PRIMARIES),
             MetaPacket::OvResult(OvResult { extent, equal: version % 2 == 0, seq: ack.seq }),
             MetaPacket::RsIsInSync(ack),
             MetaPacket::DelayProbe(DelayProbe { number: 7, offset: 8 }),
             MetaPacket::RsCancel(ack),
             MetaPacket::RetryWrite(ack),
-            MetaPacket::ConnStChgReply(StateAnswer::GRANTED),
+            MetaPacket::ConnStChgReply(StateChangeReply::GRANTED),
         ];
         let mut sent = 0;
         for answer in answers {
@@ -300,7 +303,7 @@ fn every_answer_leads_back_in_every_version_that_has_it() {
                 Err(WireError::NotAgreed { .. }) => continue,
                 Err(other) => panic!("{answer:?} in {version}: {other}"),
             };
-            let (frame, head, rest) = Frame::split(&dialect, Socket::Meta, all).unwrap().unwrap();
+            let (frame, head, rest) = Frame::split(&dialect, SocketKind::Meta, all).unwrap().unwrap();
             assert_eq!((MetaPacket::decode(&frame, head), rest), (Ok(answer), &[][..]), "version {version}");
             sent += 1;
         }
@@ -312,16 +315,20 @@ fn every_answer_leads_back_in_every_version_that_has_it() {
 
 #[test]
 fn a_packet_that_cannot_be_is_not_sent() {
-    let room = &mut Head::default();
-    let old = Dialect::new(Version::new(94).unwrap(), Features::NONE);
+    let room = &mut PacketHead::default();
+    let old = WireFormat::new(ProtocolVersion::new(94).unwrap(), Features::NONE);
     let extent = Extent::new(0, 64 * 1024).unwrap();
     let write = DataHead { extent, id: BlockId::SYNCER, seq: Seq(0), flags: DpFlags::NONE };
     let refused = DataPacket::Data(write).encode(&old, 0, &[], room);
     assert!(matches!(refused, Err(WireError::Length { command: Command::Data, len: 65560, .. })));
-    assert!(DataPacket::Data(write).encode(&NEW, 0, &[], room).is_ok());
-    let refused = DataPacket::Data(write).encode(&NEW, 0, &[0; 4], room);
+    assert!(DataPacket::Data(write).encode(&NEWEST_FORMAT, 0, &[], room).is_ok());
+    let refused = DataPacket::Data(write).encode(&NEWEST_FORMAT, 0, &[0; 4], room);
     assert!(matches!(refused, Err(WireError::Length { .. })), "a digest that nobody expects");
-    let refused =
-        DataPacket::OvReply(BlockRequest { extent, id: BlockId::SYNCER }).encode(&NEW, 0, &[], room);
+    let refused = DataPacket::OvReply(BlockRequest { extent, id: BlockId::SYNCER }).encode(
+        &NEWEST_FORMAT,
+        0,
+        &[],
+        room,
+    );
     assert!(matches!(refused, Err(WireError::Length { .. })), "no digest");
 }

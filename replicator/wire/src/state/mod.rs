@@ -1,11 +1,11 @@
 //! Roles, disk states and connection states, the state word that encodes them, and state change requests.
 
-mod answer;
+mod reply;
 mod word;
 
 use crate::codes::codes;
-pub use answer::StateAnswer;
-pub use word::{BadState, State, StateChange};
+pub use reply::StateChangeReply;
+pub use word::{InvalidStateField, ReplicaState, StateChange};
 
 codes! {
     /// A node's role for a device.

@@ -3,30 +3,30 @@
 use super::{ConnectionState, DiskState, Role};
 
 /// A field of the state word: its shift and its mask.
-type Field = (u32, u32);
-const ROLE: Field = (0, 3);
-const PEER: Field = (2, 3);
-const CONNECTION: Field = (4, 31);
-const DISK: Field = (9, 15);
-const PEER_DISK: Field = (13, 15);
-const SUSPENDED: Field = (17, 1);
-const PAUSED_AFTER: Field = (18, 1);
-const PAUSED_BY_PEER: Field = (19, 1);
-const PAUSED_BY_USER: Field = (20, 1);
-const SUSPENDED_NO_DATA: Field = (21, 1);
-const SUSPENDED_FENCING: Field = (22, 1);
+type StateField = (u32, u32);
+const ROLE: StateField = (0, 3);
+const PEER: StateField = (2, 3);
+const CONNECTION: StateField = (4, 31);
+const DISK: StateField = (9, 15);
+const PEER_DISK: StateField = (13, 15);
+const SUSPENDED: StateField = (17, 1);
+const PAUSED_AFTER: StateField = (18, 1);
+const PAUSED_BY_PEER: StateField = (19, 1);
+const PAUSED_BY_USER: StateField = (20, 1);
+const SUSPENDED_NO_DATA: StateField = (21, 1);
+const SUSPENDED_FENCING: StateField = (22, 1);
 
-const fn take(word: u32, (shift, mask): Field) -> u32 {
+const fn take(word: u32, (shift, mask): StateField) -> u32 {
     (word >> shift) & mask
 }
 
-const fn put(value: u32, (shift, _): Field) -> u32 {
+const fn put(value: u32, (shift, _): StateField) -> u32 {
     value << shift
 }
 
 /// An invalid field of a state word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BadState {
+pub struct InvalidStateField {
     /// The field's name.
     pub field: &'static str,
     /// Its value.
@@ -35,32 +35,32 @@ pub struct BadState {
     pub expected: &'static str,
 }
 
-const ROLES: &str = "0 to 2 (Unknown, Primary, Secondary)";
-const DISKS: &str = "0 to 8 (Diskless to UpToDate)";
-const CONNECTIONS: &str = "0 to 23 (StandAlone to Behind)";
+const VALID_ROLES: &str = "0 to 2 (Unknown, Primary, Secondary)";
+const VALID_DISK_STATES: &str = "0 to 8 (Diskless to UpToDate)";
+const VALID_CONNECTION_STATES: &str = "0 to 23 (StandAlone to Behind)";
 
-fn role(word: u32, field: Field, name: &'static str) -> Result<Role, BadState> {
+fn role(word: u32, field: StateField, name: &'static str) -> Result<Role, InvalidStateField> {
     let value = take(word, field);
-    Role::from_code(value).ok_or(BadState { field: name, value, expected: ROLES })
+    Role::from_code(value).ok_or(InvalidStateField { field: name, value, expected: VALID_ROLES })
 }
 
-fn disk(word: u32, field: Field, name: &'static str) -> Result<DiskState, BadState> {
+fn disk(word: u32, field: StateField, name: &'static str) -> Result<DiskState, InvalidStateField> {
     let value = take(word, field);
-    DiskState::from_code(value).ok_or(BadState { field: name, value, expected: DISKS })
+    DiskState::from_code(value).ok_or(InvalidStateField { field: name, value, expected: VALID_DISK_STATES })
 }
 
-fn connection(word: u32) -> Result<ConnectionState, BadState> {
+fn connection(word: u32) -> Result<ConnectionState, InvalidStateField> {
     let value = take(word, CONNECTION);
-    ConnectionState::from_code(value).ok_or(BadState {
+    ConnectionState::from_code(value).ok_or(InvalidStateField {
         field: "connection state",
         value,
-        expected: CONNECTIONS,
+        expected: VALID_CONNECTION_STATES,
     })
 }
 
 /// A device's state from one node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct State {
+pub struct ReplicaState {
     /// Its role.
     pub role: Role,
     /// Its peer's role.
@@ -85,14 +85,14 @@ pub struct State {
     pub suspended_fencing: bool,
 }
 
-impl State {
+impl ReplicaState {
     /// Decodes a state word. Undefined bits are ignored.
     ///
     /// # Errors
     /// The error names the first field with a value that DRBD does not define.
-    pub fn unpack(word: u32) -> Result<State, BadState> {
+    pub fn unpack(word: u32) -> Result<ReplicaState, InvalidStateField> {
         let is = |field| take(word, field) == 1;
-        Ok(State {
+        Ok(ReplicaState {
             role: role(word, ROLE, "role")?,
             peer: role(word, PEER, "the peer's role")?,
             connection: connection(word)?,
@@ -138,22 +138,23 @@ pub struct StateChange {
     pub peer_disk: Option<DiskState>,
 }
 
-const CHANGES: u32 = put(3, ROLE) | put(3, PEER) | put(31, CONNECTION) | put(15, DISK) | put(15, PEER_DISK);
+const CHANGEABLE_MASK: u32 =
+    put(3, ROLE) | put(3, PEER) | put(31, CONNECTION) | put(15, DISK) | put(15, PEER_DISK);
 
 impl StateChange {
     /// Decodes a mask and the values that it selects.
     ///
     /// # Errors
     /// The error names a field that is only partly masked, cannot be requested, or has an invalid value.
-    pub fn unpack(mask: u32, value: u32) -> Result<StateChange, BadState> {
-        if mask & !CHANGES != 0 {
+    pub fn unpack(mask: u32, value: u32) -> Result<StateChange, InvalidStateField> {
+        if mask & !CHANGEABLE_MASK != 0 {
             let expected = "roles, disk states and the connection state alone";
-            return Err(BadState { field: "mask", value: mask, expected });
+            return Err(InvalidStateField { field: "mask", value: mask, expected });
         }
-        let asked = |field: Field| match take(mask, field) {
+        let asked = |field: StateField| match take(mask, field) {
             0 => Ok(false),
             all if all == field.1 => Ok(true),
-            _ => Err(BadState { field: "mask", value: mask, expected: "whole fields" }),
+            _ => Err(InvalidStateField { field: "mask", value: mask, expected: "whole fields" }),
         };
         Ok(StateChange {
             role: asked(ROLE)?.then(|| role(value, ROLE, "role")).transpose()?,
@@ -200,15 +201,15 @@ mod tests {
 
     #[test]
     fn a_word_says_what_a_stock_node_means_by_it() {
-        let state = State::unpack(0x0000_c882).unwrap();
+        let state = ReplicaState::unpack(0x0000_c882).unwrap();
         assert_eq!((state.role, state.peer), (Role::Secondary, Role::Unknown));
         assert_eq!(state.connection, ConnectionState::WFConnection);
         assert_eq!((state.disk, state.peer_disk), (DiskState::Inconsistent, DiskState::DUnknown));
-        let state = State::unpack(0x0000_f0d9).unwrap();
+        let state = ReplicaState::unpack(0x0000_f0d9).unwrap();
         assert_eq!((state.role, state.connection), (Role::Primary, ConnectionState::WFBitMapS));
         assert_eq!((state.disk, state.peer_disk), (DiskState::UpToDate, DiskState::Consistent));
         assert_eq!(state.pack(), 0x0000_f0d9);
-        let all = State::unpack(0x007f_110a | 0xff80_0000).unwrap();
+        let all = ReplicaState::unpack(0x007f_110a | 0xff80_0000).unwrap();
         assert!(all.suspended && all.suspended_fencing && all.paused_by_user);
         assert_eq!(all.pack(), 0x007f_110a, "bits without a meaning are gone");
     }
@@ -222,7 +223,7 @@ mod tests {
             (9 << 9, "disk state"),
             (15 << 13, "the peer's disk state"),
         ] {
-            assert_eq!(State::unpack(word).unwrap_err().field, field);
+            assert_eq!(ReplicaState::unpack(word).unwrap_err().field, field);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Builders for SCSI commands and their data.
 
-use crate::cluster::BLOCK;
+use crate::simulation::BLOCK;
 
 pub type Cmd = (Vec<u8>, Vec<u8>);
 

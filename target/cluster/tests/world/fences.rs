@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use base::Entropy;
-use target_cluster::{Event, FenceChange, Refusal};
-use target_control::admission::Closed;
+use target_cluster::{FenceChange, LedgerError, LedgerEvent};
+use target_control::admission::FencedNode;
 use world::{caught, each_seed};
 
-use crate::cluster::{Mutation, World};
+use crate::simulation::{Mutation, Simulation};
 
 const FOREIGN: &str = "iqn.2004-10.com.example:web1";
 
-fn closed(node: u32, epoch: u64) -> Closed {
-    Closed {
+fn closed(node: u32, epoch: u64) -> FencedNode {
+    FencedNode {
         cluster: "web".into(),
         node,
         last: vec![(1, epoch)],
@@ -22,7 +22,7 @@ fn closed(node: u32, epoch: u64) -> Closed {
     }
 }
 
-fn entry(world: &World, member: usize, node: u32) -> Option<Closed> {
+fn entry(world: &Simulation, member: usize, node: u32) -> Option<FencedNode> {
     let entries = &world.nodes[member].fences.as_ref()?.entries;
     entries.iter().find(|entry| entry.closed.node == node).map(|entry| entry.closed.clone())
 }
@@ -30,7 +30,7 @@ fn entry(world: &World, member: usize, node: u32) -> Option<Closed> {
 /// Returns the number of fences that were confirmed.
 fn run(seed: u64, mutation: Option<Mutation>) -> usize {
     let members = 2 + (seed % 3) as usize;
-    let mut world = World::new(seed, members, mutation);
+    let mut world = Simulation::new(seed, members, mutation);
     // The latest epoch of each fenced node, and the number of confirmations.
     let confirmed = Arc::new(Mutex::new((BTreeMap::<u32, u64>::new(), 0)));
     for step in 0..8000 {
@@ -46,15 +46,17 @@ fn run(seed: u64, mutation: Option<Mutation>) -> usize {
             60..200 => world.open(member, "u", seed % 2 == 1),
             200..230 if world.nodes[member].daemon.is_some() => {
                 let (node, confirmed) = (world.random.below(3) as u32, Arc::clone(&confirmed));
-                let told = move |result: Result<(), Refusal>| {
+                let told = move |result: Result<(), LedgerError>| {
                     let (epochs, count) = &mut *confirmed.lock().unwrap();
                     if result.is_ok() {
                         epochs.entry(node).and_modify(|epoch| *epoch = step.max(*epoch)).or_insert(step);
                         *count += 1;
                     }
                 };
-                world
-                    .post(member, Event::Fence(FenceChange::Close(closed(node, step)), Some(Box::new(told))));
+                world.post(
+                    member,
+                    LedgerEvent::Fence(FenceChange::Close(closed(node, step)), Some(Box::new(told))),
+                );
             }
             _ => {}
         }
@@ -90,27 +92,27 @@ fn fences_that_are_not_stored_or_not_shared_are_detected() {
 
 #[test]
 fn unfence_reaches_a_member_that_was_down() {
-    let mut world = World::new(1, 2, None);
+    let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
     world.settle();
-    world.post(0, Event::Fence(FenceChange::Close(closed(7, 5)), None));
+    world.post(0, LedgerEvent::Fence(FenceChange::Close(closed(7, 5)), None));
     world.settle();
     world.crash(0);
     world.fence(0);
-    world.post(1, Event::Fence(FenceChange::Open("web/7/2/6".parse().unwrap()), None));
+    world.post(1, LedgerEvent::Fence(FenceChange::Open("web/7/2/6".parse().unwrap()), None));
     world.settle();
     world.start(0);
     world.settle();
-    let expected = Closed { initiators: Vec::new(), ..closed(7, 5) };
+    let expected = FencedNode { initiators: Vec::new(), ..closed(7, 5) };
     assert_eq!([entry(&world, 0, 7), entry(&world, 1, 7)], [Some(expected.clone()), Some(expected)]);
 }
 
 #[test]
 fn fences_of_the_previous_release_reach_the_other_members() {
-    let mut world = World::new(1, 2, None);
+    let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
-    world.post(0, Event::TargetStarted(vec![closed(7, 5)]));
-    world.post(1, Event::TargetStarted(vec![closed(7, 9), closed(8, 1)]));
+    world.post(0, LedgerEvent::TargetStarted(vec![closed(7, 5)]));
+    world.post(1, LedgerEvent::TargetStarted(vec![closed(7, 9), closed(8, 1)]));
     world.settle();
     for member in 0..2 {
         assert_eq!(
@@ -122,15 +124,15 @@ fn fences_of_the_previous_release_reach_the_other_members() {
 
 #[test]
 fn starting_target_shares_only_fences_that_follow_the_last_rejoin() {
-    let mut world = World::new(1, 2, None);
+    let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
     world.settle();
-    world.post(0, Event::Fence(FenceChange::Close(closed(7, 5)), None));
-    world.post(0, Event::Fence(FenceChange::Open("web/7/1/6".parse().unwrap()), None));
+    world.post(0, LedgerEvent::Fence(FenceChange::Close(closed(7, 5)), None));
+    world.post(0, LedgerEvent::Fence(FenceChange::Open("web/7/1/6".parse().unwrap()), None));
     world.settle();
     for (epoch, initiators) in [(5, Vec::new()), (6, vec![FOREIGN.to_owned()])] {
-        world.post(0, Event::TargetStarted(vec![closed(7, epoch)]));
+        world.post(0, LedgerEvent::TargetStarted(vec![closed(7, epoch)]));
         world.settle();
-        assert_eq!(entry(&world, 1, 7), Some(Closed { initiators, ..closed(7, epoch) }));
+        assert_eq!(entry(&world, 1, 7), Some(FencedNode { initiators, ..closed(7, epoch) }));
     }
 }

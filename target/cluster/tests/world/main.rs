@@ -1,17 +1,17 @@
 //! Tests the crate's invariants in seeded simulations, and in individual scenarios.
 #![allow(clippy::unwrap_used)]
 
-mod accidents;
 mod cdb;
-mod cluster;
 mod fences;
-mod situations;
+mod random_faults;
+mod scenarios;
+mod simulation;
 
 use std::collections::BTreeMap;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use cluster::Mutation;
+use simulation::Mutation;
 use world::{caught, each_seed};
 
 #[test]
@@ -20,7 +20,10 @@ fn nothing_that_was_answered_is_lost_or_contradicted() {
     let mut seeds = 0;
     each_seed(40, |seed| {
         seeds += 1;
-        accidents::run(seed, None).good.into_iter().for_each(|(kind, n)| *good.entry(kind).or_default() += n);
+        random_faults::run(seed, None)
+            .good
+            .into_iter()
+            .for_each(|(kind, n)| *good.entry(kind).or_default() += n);
     });
     println!("{good:?}");
     let kinds = ["register", "reserve", "preempt", "keys", "swap", "take"];
@@ -42,8 +45,9 @@ fn each_lie_is_found() {
         (Mutation::AbortedWithoutWaiting, 0, "a preempted initiator writes"),
         (Mutation::LockedOnOneNode, 1, "COMPARE AND WRITE is not atomic"),
     ] {
-        let is_found =
-            |seed: &u64| caught(|| accidents::run(*seed, Some(mutation))).is_err_and(|e| e.contains(words));
+        let is_found = |seed: &u64| {
+            caught(|| random_faults::run(*seed, Some(mutation))).is_err_and(|e| e.contains(words))
+        };
         let seed = (first..300).find(is_found);
         println!("{mutation:?}: seed {seed:?}");
         assert!(seed.is_some(), "{mutation:?} is not found");

@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::Files;
+use super::ConfigFileSource;
 
 const ALTERNATIVES_MAX: usize = 256;
 const MATCHES_MAX: usize = 4096;
@@ -14,7 +14,7 @@ pub(super) fn is_pattern(text: &str) -> bool {
 
 /// The files that match a pattern, sorted within each brace alternative. Names that begin with a dot match only a pattern that
 /// begins with one.
-pub(super) fn expand(pattern: &Path, files: &dyn Files) -> Result<Vec<PathBuf>, String> {
+pub(super) fn expand(pattern: &Path, files: &dyn ConfigFileSource) -> Result<Vec<PathBuf>, String> {
     let text = pattern.to_str().ok_or("the pattern is not UTF-8 text")?;
     let mut found = Vec::new();
     for alternative in braces(text)? {
@@ -41,7 +41,7 @@ pub(super) fn expand(pattern: &Path, files: &dyn Files) -> Result<Vec<PathBuf>, 
     Ok(found)
 }
 
-fn step(places: Vec<PathBuf>, name: &str, files: &dyn Files) -> Vec<PathBuf> {
+fn step(places: Vec<PathBuf>, name: &str, files: &dyn ConfigFileSource) -> Vec<PathBuf> {
     if !is_pattern(name) {
         let joined = places.into_iter().map(|p| p.join(name));
         // No existence check: a later pattern lists the directory, or the read reports that the file is missing.

@@ -24,11 +24,11 @@ use nom::{Err, IResult, Parser};
 
 /// An error message that says what is wrong and what was expected. Empty if another rule may match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Wrong(String);
+pub(super) struct SyntaxError(String);
 
-impl<I> ParseError<I> for Wrong {
+impl<I> ParseError<I> for SyntaxError {
     fn from_error_kind(_: I, _: ErrorKind) -> Self {
-        Wrong::default()
+        SyntaxError::default()
     }
 
     fn append(_: I, _: ErrorKind, other: Self) -> Self {
@@ -36,16 +36,16 @@ impl<I> ParseError<I> for Wrong {
     }
 }
 
-type Parsed<'t, T> = IResult<&'t str, T, Wrong>;
+type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
 /// Runs `rule`, and turns a mismatch into a fatal error with the message `what`.
 fn or_say<'t, T>(
-    mut rule: impl Parser<&'t str, Output = T, Error = Wrong>,
+    mut rule: impl Parser<&'t str, Output = T, Error = SyntaxError>,
     what: impl Fn() -> String,
-) -> impl FnMut(&'t str) -> Parsed<'t, T> {
+) -> impl FnMut(&'t str) -> ParseResult<'t, T> {
     move |text| {
         rule.parse(text).map_err(|e| match e {
-            Err::Error(_) => Err::Failure(Wrong(what())),
+            Err::Error(_) => Err::Failure(SyntaxError(what())),
             certain => certain,
         })
     }
@@ -71,13 +71,13 @@ pub(super) fn statement(line: &str) -> Result<Statement<'_>, String> {
     }
 }
 
-fn end(line: &str) -> Parsed<'_, Statement<'_>> {
+fn end(line: &str) -> ParseResult<'_, Statement<'_>> {
     let what = || format!("{line} has no > at its end; the end of a block is like </target>");
     let (after, kind) = preceded(tag("</"), or_say(up_to_bracket, what)).parse(line)?;
     Ok((after, Statement::End(kind.trim())))
 }
 
-fn begin(line: &str) -> Parsed<'_, Statement<'_>> {
+fn begin(line: &str) -> ParseResult<'_, Statement<'_>> {
     let what =
         || format!("{line} has no > at its end; a block begins as in <target iqn.2001-04.com.example:a>");
     let (after, inside) = preceded(char('<'), or_say(up_to_bracket, what)).parse(line)?;
@@ -87,12 +87,12 @@ fn begin(line: &str) -> Parsed<'_, Statement<'_>> {
     let (kind, name) = (unquote(kind), unquote(name.trim_end()));
     if kind.is_empty() {
         let text = "a block has a kind: <target iqn.2001-04.com.example:a>";
-        return Err(Err::Failure(Wrong(text.to_owned())));
+        return Err(Err::Failure(SyntaxError(text.to_owned())));
     }
     Ok((after, Statement::Begin { kind, name, whole }))
 }
 
-fn option(line: &str) -> Parsed<'_, Statement<'_>> {
+fn option(line: &str) -> ParseResult<'_, Statement<'_>> {
     let name = take_till(|c: char| c.is_whitespace() || c == '=');
     let equals = (blanks, opt(char('=')), blanks);
     let (value, name) = terminated(name, equals).parse(line)?;
@@ -102,13 +102,13 @@ fn option(line: &str) -> Parsed<'_, Statement<'_>> {
     Ok((after, Statement::Option { name, value }))
 }
 
-fn blanks(text: &str) -> Parsed<'_, &str> {
+fn blanks(text: &str) -> ParseResult<'_, &str> {
     take_while(char::is_whitespace).parse(text)
 }
 
 /// Takes the text up to the `>` that ends the line. The text may contain other `>` characters.
-fn up_to_bracket(text: &str) -> Parsed<'_, &str> {
-    fn bracket(text: &str) -> Parsed<'_, (char, &str)> {
+fn up_to_bracket(text: &str) -> ParseResult<'_, &str> {
+    fn bracket(text: &str) -> ParseResult<'_, (char, &str)> {
         pair(char('>'), eof).parse(text)
     }
     terminated(recognize(many0_count(preceded(not(bracket), anychar))), bracket).parse(text)
@@ -116,7 +116,7 @@ fn up_to_bracket(text: &str) -> Parsed<'_, &str> {
 
 /// The path of an `include` line.
 pub(super) fn included(line: &str) -> Option<&str> {
-    let path: Parsed<'_, &str> =
+    let path: ParseResult<'_, &str> =
         preceded((tag_no_case("include"), take_while1(char::is_whitespace)), rest).parse(line);
     path.ok().map(|(_, path)| unquote(path.trim_end()))
 }
@@ -124,7 +124,7 @@ pub(super) fn included(line: &str) -> Option<&str> {
 /// The text before the first unescaped `#`.
 pub(super) fn without_comment(line: &str) -> &str {
     let letter = alt((preceded(char('\\'), char('#')), satisfy(|c| c != '#')));
-    let text: Parsed<'_, &str> = recognize(many0_count(letter)).parse(line);
+    let text: ParseResult<'_, &str> = recognize(many0_count(letter)).parse(line);
     text.map_or(line, |(_, text)| text)
 }
 
@@ -133,7 +133,7 @@ pub(super) fn unquote(text: &str) -> &str {
     all_consuming(alt((quoted('"'), quoted('\'')))).parse(text).map_or(text, |(_, inside)| inside)
 }
 
-fn quoted<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = Wrong> {
+fn quoted<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
     let letter = alt((preceded(char('\\'), anychar), satisfy(move |c| c != quote && c != '\\')));
     delimited(char(quote), recognize(many0_count(letter)), char(quote))
 }
@@ -141,7 +141,7 @@ fn quoted<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = Wro
 /// Removes the backslash before `$`, `\`, `"` and `#`.
 pub(super) fn unescape(text: &str) -> String {
     let letter = alt((preceded(char('\\'), one_of("$\\\"#")), anychar));
-    let whole: Parsed<'_, String> = fold_many0(letter, String::new, |mut out: String, c| {
+    let whole: ParseResult<'_, String> = fold_many0(letter, String::new, |mut out: String, c| {
         out.push(c);
         out
     })
@@ -151,11 +151,11 @@ pub(super) fn unescape(text: &str) -> String {
 
 /// Splits at the first whitespace outside quotes into the first word and the rest.
 pub(super) fn first_word(text: &str) -> (&str, &str) {
-    fn between<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = Wrong> {
+    fn between<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
         delimited(char(quote), take_till(move |c: char| c == quote), char(quote))
     }
     let word = pair(opt(alt((between('"'), between('\'')))), take_till(char::is_whitespace));
-    let parts: Parsed<'_, &str> = terminated(recognize(word), blanks).parse(text);
+    let parts: ParseResult<'_, &str> = terminated(recognize(word), blanks).parse(text);
     parts.map_or((text, ""), |(after, word)| (word, after))
 }
 

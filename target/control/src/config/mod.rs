@@ -15,31 +15,31 @@
 //! tgt-admin ignores what it does not know. Here that is an error, and every error names the file and line and says what was
 //! expected.
 
+mod encoding;
 mod glob;
 mod grammar;
 mod model;
+mod normalize;
 mod source;
-mod text;
 mod tree;
-mod words;
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use model::{ALLOW_IN_USE, Login, StoreConf, TargetConf, TargetsConf, Value};
-pub use source::{BYTES_MAX, Files};
+pub use model::{ALLOW_IN_USE, AccountConf, LocatedValue, StoreConf, TargetConf, TargetsConf};
+pub use source::{BYTES_MAX, ConfigFileSource};
 
 /// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct At {
+pub struct SourceLocation {
     /// The file.
     pub file: Arc<Path>,
     /// The line number, from 1.
     pub line: usize,
 }
 
-impl fmt::Display for At {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file.display(), self.line)
     }
@@ -50,20 +50,20 @@ impl fmt::Display for At {
 #[error("{at}: {message}")]
 pub struct ConfigError {
     /// The location of the error.
-    pub at: At,
+    pub at: SourceLocation,
     /// What is wrong, and what was expected.
     pub message: String,
 }
 
 impl ConfigError {
-    pub(crate) fn new(at: &At, message: impl Into<String>) -> Self {
+    pub(crate) fn new(at: &SourceLocation, message: impl Into<String>) -> Self {
         ConfigError { at: at.clone(), message: message.into() }
     }
 }
 
 /// A parsed configuration and its warnings.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The parsed configuration.
     pub conf: TargetsConf,
     /// Warnings, each with its location.
@@ -71,11 +71,11 @@ pub struct Loaded {
 }
 
 /// Reads `path` and everything that it includes.
-pub fn load(path: &Path, files: &dyn Files) -> Result<Loaded, ConfigError> {
+pub fn load(path: &Path, files: &dyn ConfigFileSource) -> Result<LoadedConfig, ConfigError> {
     let (lines, mut warnings) = source::read(path, files)?;
     let (conf, remarks) = model::build(&tree::parse(&lines)?)?;
     warnings.extend(remarks);
-    Ok(Loaded { conf, warnings })
+    Ok(LoadedConfig { conf, warnings })
 }
 
 #[cfg(test)]

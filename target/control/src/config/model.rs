@@ -3,33 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::tree::{Block, Entry, Setting};
-use super::words::{address, addresses, login, number, on_off, size, value, words, yes_no};
-use super::{At, ConfigError};
-use crate::parameters::LUN_DIRECTIVES;
-use crate::reach::{Mapping, OTHERS, Sight};
+use super::normalize::{address, addresses, login, number, on_off, size, value, words, yes_no};
+use super::tree::{ConfigBlock, ConfigEntry, ConfigSetting};
+use super::{ConfigError, SourceLocation};
+use crate::initiator_access::{LunMapping, MappedLun, OTHER_INITIATORS};
+use crate::lun_params::LUN_DIRECTIVES;
 use crate::{
     check_lun_options, check_lun_parameter, check_target_name, check_target_parameter, target_parameters,
 };
 
 /// An option's value and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
+pub struct LocatedValue {
     /// The value.
     pub text: String,
     /// The location in the file.
-    pub at: At,
+    pub at: SourceLocation,
 }
 
 /// A CHAP account.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Login {
+pub struct AccountConf {
     /// CHAP name.
     pub user: String,
     /// CHAP secret.
     pub password: String,
     /// The location in the file.
-    pub at: At,
+    pub at: SourceLocation,
 }
 
 /// The contents of targets.conf and the files that it includes.
@@ -40,15 +40,15 @@ pub struct TargetsConf {
     /// `control-port`
     pub control_port: Option<i16>,
     /// iSNS parameters in the order in which they are set.
-    pub isns: Vec<(String, Value)>,
+    pub isns: Vec<(String, LocatedValue)>,
     /// `incomingdiscoveryuser`
-    pub incoming_discovery: Vec<Login>,
+    pub incoming_discovery: Vec<AccountConf>,
     /// `outgoingdiscoveryuser`
-    pub outgoing_discovery: Option<Login>,
+    pub outgoing_discovery: Option<AccountConf>,
     /// `portal` (a Plinth extension), in the syntax of `--params portal=`.
-    pub portals: Vec<Value>,
+    pub portals: Vec<LocatedValue>,
     /// `account` (a Plinth extension): accounts that need not be bound.
-    pub accounts: Vec<Login>,
+    pub accounts: Vec<AccountConf>,
     /// The targets, sorted by name, which is the order in which tgt-admin creates them.
     pub targets: BTreeMap<String, TargetConf>,
     /// Targets whose configuration is invalid. They are not in [`Self::targets`], and are left unchanged if they are running.
@@ -63,23 +63,23 @@ pub struct TargetConf {
     /// The target's name.
     pub name: String,
     /// The location of the target's block.
-    pub at: At,
+    pub at: SourceLocation,
     /// `controller_tid`
     pub tid: Option<i32>,
     /// The LUNs in creation order, with their numbers assigned.
     pub stores: Vec<StoreConf>,
     /// `initiator-address`. The value `none` sets [`Self::closed`] instead.
-    pub addresses: Vec<Value>,
+    pub addresses: Vec<LocatedValue>,
     /// `initiator-name`
-    pub names: Vec<Value>,
+    pub names: Vec<LocatedValue>,
     /// `initiator-address none` (a Plinth extension): the target has no rules, so nobody may log in.
     pub closed: bool,
     /// `incominguser`
-    pub incoming: Vec<Login>,
+    pub incoming: Vec<AccountConf>,
     /// `outgoinguser`
-    pub outgoing: Option<Login>,
+    pub outgoing: Option<AccountConf>,
     /// Parameters and state, in the form that `--name` and `--value` take.
-    pub keys: BTreeMap<String, Value>,
+    pub keys: BTreeMap<String, LocatedValue>,
 }
 
 /// The configuration of one LUN.
@@ -88,7 +88,7 @@ pub struct StoreConf {
     /// The backing file or device, or empty for none. A relative path is resolved against the configuration file's directory.
     pub path: String,
     /// The location in the file.
-    pub at: At,
+    pub at: SourceLocation,
     /// `direct-store`: unspecified values are read from the device.
     pub direct: bool,
     /// The logical unit number.
@@ -98,23 +98,23 @@ pub struct StoreConf {
     /// `create` (a Plinth extension): if the backing file does not exist, create it as a sparse file of this many bytes.
     pub create: Option<u64>,
     /// `device-type`
-    pub device_type: Option<Value>,
+    pub device_type: Option<LocatedValue>,
     /// `bs-type`
-    pub bs_type: Option<Value>,
+    pub bs_type: Option<LocatedValue>,
     /// `bsopts`
-    pub bsopts: Option<Value>,
+    pub bsopts: Option<LocatedValue>,
     /// `bsoflags`
-    pub bsoflags: Option<Value>,
+    pub bsoflags: Option<LocatedValue>,
     /// `block-size`
-    pub block_size: Option<Value>,
+    pub block_size: Option<LocatedValue>,
     /// `write-cache`
-    pub write_cache: Option<Value>,
+    pub write_cache: Option<LocatedValue>,
     /// `mode_page`
-    pub mode_pages: Vec<Value>,
+    pub mode_pages: Vec<LocatedValue>,
     /// Parameters in the form that `--params` takes, in the order in which they are set.
-    pub parameters: Vec<(&'static str, Value)>,
+    pub parameters: Vec<(&'static str, LocatedValue)>,
     /// `params`: lists of parameters, as given.
-    pub raw: Vec<Value>,
+    pub raw: Vec<LocatedValue>,
 }
 
 /// LUN options other than [`LUN_DIRECTIVES`]. They may also appear in a target, and then apply to all of its LUNs.
@@ -165,24 +165,24 @@ const DRIVER: &str = "iscsi";
 pub const ALLOW_IN_USE: &str = "allow-in-use";
 
 /// Builds the configuration, and returns it with any warnings.
-pub(super) fn build(entries: &[Entry]) -> Result<(TargetsConf, Vec<String>), ConfigError> {
+pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>), ConfigError> {
     let mut conf = TargetsConf::default();
-    let mut blocks: BTreeMap<&str, Vec<&Block>> = BTreeMap::new();
-    let (mut once, mut remarks) = (Once::default(), Vec::new());
+    let mut blocks: BTreeMap<&str, Vec<&ConfigBlock>> = BTreeMap::new();
+    let (mut once, mut remarks) = (DuplicateDetector::default(), Vec::new());
     for entry in entries {
         match entry {
-            Entry::Block(block) if block.kind == "target" => {
+            ConfigEntry::Block(block) if block.kind == "target" => {
                 blocks.entry(&block.name).or_default().push(block);
             }
-            Entry::Block(block) => {
+            ConfigEntry::Block(block) => {
                 let text = format!("<{}> does not stand here; <target NAME> does", block.kind);
                 return Err(ConfigError::new(&block.at, text));
             }
-            Entry::Option(setting) if has_no_effect(&setting.name) => remarks.push(format!(
+            ConfigEntry::Option(setting) if has_no_effect(&setting.name) => remarks.push(format!(
                 "{}: {} has no effect outside of a <target>; it stands between <target NAME> and </target>",
                 setting.at, setting.name
             )),
-            Entry::Option(setting) => global(&mut conf, &mut once, setting)?,
+            ConfigEntry::Option(setting) => global(&mut conf, &mut once, setting)?,
         }
     }
     // tgt-admin sets the server before it enables iSNS.
@@ -208,7 +208,13 @@ fn has_no_effect(name: &str) -> bool {
     let is_known = target_parameters().any(|n| n == name)
         || LUN_OPTIONS.contains(&name)
         || LUN_DIRECTIVES.contains(&name);
-    is_known && !matches!(name, crate::reach::PORTALS | crate::reach::ACCOUNTS | "initiators")
+    is_known
+        && !matches!(
+            name,
+            crate::initiator_access::PORTALS_PARAMETER
+                | crate::initiator_access::ACCOUNTS_PARAMETER
+                | "initiators"
+        )
 }
 
 fn check_tid(conf: &TargetsConf, target: &TargetConf) -> Result<(), ConfigError> {
@@ -224,10 +230,10 @@ fn check_tid(conf: &TargetsConf, target: &TargetConf) -> Result<(), ConfigError>
 
 /// Detects repeats of options that may appear only once.
 #[derive(Default)]
-struct Once(BTreeMap<String, At>);
+struct DuplicateDetector(BTreeMap<String, SourceLocation>);
 
-impl Once {
-    fn check(&mut self, name: &str, at: &At) -> Result<(), ConfigError> {
+impl DuplicateDetector {
+    fn check(&mut self, name: &str, at: &SourceLocation) -> Result<(), ConfigError> {
         match self.0.insert(name.to_owned(), at.clone()) {
             Some(first) => Err(ConfigError::new(at, format!("{name} stands at {first} already"))),
             None => Ok(()),
@@ -237,8 +243,8 @@ impl Once {
 
 /// Fills in the passwords of users that were given without one.
 fn find_passwords<'a>(
-    accounts: &[Login],
-    logins: impl Iterator<Item = &'a mut Login>,
+    accounts: &[AccountConf],
+    logins: impl Iterator<Item = &'a mut AccountConf>,
 ) -> Result<(), ConfigError> {
     for login in logins.filter(|l| l.password.is_empty()) {
         let account = accounts.iter().find(|a| a.user == login.user);
@@ -250,15 +256,19 @@ fn find_passwords<'a>(
     Ok(())
 }
 
-fn unknown(name: &str, at: &At, known: &[&[&str]]) -> ConfigError {
+fn unknown(name: &str, at: &SourceLocation, known: &[&[&str]]) -> ConfigError {
     let near = base::nearest(name, known.iter().flat_map(|k| k.iter().copied()));
     let hint = near.map_or(String::new(), |k| format!("; is it {k}?"));
     ConfigError::new(at, format!("{name} is no option here{hint}"))
 }
 
-fn global(conf: &mut TargetsConf, once: &mut Once, setting: &Setting) -> Result<(), ConfigError> {
+fn global(
+    conf: &mut TargetsConf,
+    once: &mut DuplicateDetector,
+    setting: &ConfigSetting,
+) -> Result<(), ConfigError> {
     let mut v = value(setting)?;
-    let Setting { name, at, .. } = setting;
+    let ConfigSetting { name, at, .. } = setting;
     let Some(option) = GLOBAL_OPTIONS.into_iter().find(|known| known == name) else {
         return Err(match TARGET_OPTIONS.contains(&name.as_str()) {
             true => {
@@ -298,7 +308,7 @@ fn global(conf: &mut TargetsConf, once: &mut Once, setting: &Setting) -> Result<
     Ok(())
 }
 
-fn driver(name: &str, text: &str, at: &At) -> Result<(), ConfigError> {
+fn driver(name: &str, text: &str, at: &SourceLocation) -> Result<(), ConfigError> {
     if text == DRIVER {
         return Ok(());
     }
@@ -306,16 +316,16 @@ fn driver(name: &str, text: &str, at: &At) -> Result<(), ConfigError> {
 }
 
 /// A LUN before the target-wide LUN options are merged into it.
-struct Draft<'a> {
+struct LunDraft<'a> {
     direct: bool,
     path: String,
-    at: &'a At,
-    entries: &'a [Entry],
+    at: &'a SourceLocation,
+    entries: &'a [ConfigEntry],
 }
 
-fn target(name: &str, parts: &[&Block]) -> Result<TargetConf, ConfigError> {
+fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError> {
     let at = parts.first().map(|b| b.at.clone());
-    let at = at.unwrap_or(At { file: std::sync::Arc::from(Path::new("")), line: 0 });
+    let at = at.unwrap_or(SourceLocation { file: std::sync::Arc::from(Path::new("")), line: 0 });
     check_target_name(name).map_err(|r| ConfigError::new(&at, format!("target \"{name}\": {}", r.detail)))?;
     let mut conf = TargetConf {
         name: name.to_owned(),
@@ -329,30 +339,32 @@ fn target(name: &str, parts: &[&Block]) -> Result<TargetConf, ConfigError> {
         outgoing: None,
         keys: BTreeMap::new(),
     };
-    let mut once = Once::default();
+    let mut once = DuplicateDetector::default();
     let mut shared = UnitOptions::default();
     let mut drafts = Vec::new();
     for entry in parts.iter().flat_map(|b| &b.entries) {
         match entry {
-            Entry::Block(Block { kind, name: path, at, entries })
+            ConfigEntry::Block(ConfigBlock { kind, name: path, at, entries })
                 if kind == "backing-store" || kind == "direct-store" =>
             {
-                drafts.push(Draft { direct: kind == "direct-store", path: path.clone(), at, entries });
+                drafts.push(LunDraft { direct: kind == "direct-store", path: path.clone(), at, entries });
             }
-            Entry::Block(block) => {
+            ConfigEntry::Block(block) => {
                 let text = format!("<{}> does not stand in a target; <backing-store PATH> does", block.kind);
                 return Err(ConfigError::new(&block.at, text));
             }
-            Entry::Option(setting) if setting.name == "backing-store" || setting.name == "direct-store" => {
+            ConfigEntry::Option(setting)
+                if setting.name == "backing-store" || setting.name == "direct-store" =>
+            {
                 let path = value(setting)?.text;
-                drafts.push(Draft {
+                drafts.push(LunDraft {
                     direct: setting.name == "direct-store",
                     path,
                     at: &setting.at,
                     entries: &[],
                 });
             }
-            Entry::Option(setting) => {
+            ConfigEntry::Option(setting) => {
                 if !shared.take(setting)? {
                     target_option(&mut conf, &mut once, setting)?;
                 }
@@ -367,9 +379,13 @@ fn target(name: &str, parts: &[&Block]) -> Result<TargetConf, ConfigError> {
     Ok(conf)
 }
 
-fn target_option(conf: &mut TargetConf, once: &mut Once, setting: &Setting) -> Result<(), ConfigError> {
+fn target_option(
+    conf: &mut TargetConf,
+    once: &mut DuplicateDetector,
+    setting: &ConfigSetting,
+) -> Result<(), ConfigError> {
     let v = value(setting)?;
-    let Setting { name, at, .. } = setting;
+    let ConfigSetting { name, at, .. } = setting;
     if !matches!(name.as_str(), "initiator-address" | "initiator-name" | "incominguser") {
         once.check(name, at)?;
     }
@@ -408,14 +424,14 @@ fn target_option(conf: &mut TargetConf, once: &mut Once, setting: &Setting) -> R
 }
 
 /// Parses `initiator-name`. Names may contain spaces, but not commas. tgt's own dump also writes addresses here.
-fn initiator_names(conf: &mut TargetConf, value: &Value) -> Result<(), ConfigError> {
+fn initiator_names(conf: &mut TargetConf, value: &LocatedValue) -> Result<(), ConfigError> {
     let is_list = value.text.contains(',') || words(&value.text).all(|w| address(w).is_ok());
     let rules = match is_list {
         true => words(&value.text).map(str::to_owned).collect(),
         false => vec![value.text.clone()],
     };
     for text in rules {
-        let rule = |text| Value { text, at: value.at.clone() };
+        let rule = |text| LocatedValue { text, at: value.at.clone() };
         match address(&text) {
             Ok(network) if conf.addresses.iter().any(|a| a.text == network) => {}
             Ok(network) => conf.addresses.push(rule(network)),
@@ -425,7 +441,7 @@ fn initiator_names(conf: &mut TargetConf, value: &Value) -> Result<(), ConfigErr
     Ok(())
 }
 
-fn add(list: &mut Vec<Value>, name: &str, rules: Vec<Value>) -> Result<(), ConfigError> {
+fn add(list: &mut Vec<LocatedValue>, name: &str, rules: Vec<LocatedValue>) -> Result<(), ConfigError> {
     for rule in rules {
         if list.iter().any(|r| r.text == rule.text) {
             return Err(there(name, &rule.text, &rule.at));
@@ -435,26 +451,26 @@ fn add(list: &mut Vec<Value>, name: &str, rules: Vec<Value>) -> Result<(), Confi
     Ok(())
 }
 
-fn there(name: &str, text: &str, at: &At) -> ConfigError {
+fn there(name: &str, text: &str, at: &SourceLocation) -> ConfigError {
     ConfigError::new(at, format!("{name} {text} is there twice"))
 }
 
 /// The options for one LUN, or for all LUNs of a target.
 #[derive(Clone, Default)]
 struct UnitOptions {
-    single: BTreeMap<&'static str, Value>,
-    mode_pages: Vec<Value>,
-    raw: Vec<Value>,
+    single: BTreeMap<&'static str, LocatedValue>,
+    mode_pages: Vec<LocatedValue>,
+    raw: Vec<LocatedValue>,
 }
 
 impl UnitOptions {
     /// Validates and records `setting`. Returns false if it is not a LUN option.
-    fn take(&mut self, setting: &Setting) -> Result<bool, ConfigError> {
+    fn take(&mut self, setting: &ConfigSetting) -> Result<bool, ConfigError> {
         let known = LUN_OPTIONS.iter().chain(&*LUN_DIRECTIVES);
         let Some(name) = known.copied().find(|k| *k == setting.name) else { return Ok(false) };
         let v = value(setting)?;
         let (text, at) = (v.text.as_str(), &setting.at);
-        let wrong = |r: crate::error::Refusal| ConfigError::new(at, format!("{name} {text}: {}", r.detail));
+        let wrong = |r: crate::error::MgmtError| ConfigError::new(at, format!("{name} {text}: {}", r.detail));
         let option = |key: &str| check_lun_options(&format!("{key}={text}")).map_err(wrong);
         match name {
             "lun" => {
@@ -510,7 +526,7 @@ impl UnitOptions {
 
 /// Builds the LUNs in tgt-admin's order (backing stores, then direct stores, each sorted by path). As in tgt-admin, a LUN without
 /// an explicit number gets the lowest unused one.
-fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreConf>, ConfigError> {
+fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreConf>, ConfigError> {
     drafts.sort_by(|a, b| (a.direct, &a.path).cmp(&(b.direct, &b.path)));
     for pair in drafts.windows(2) {
         if let [a, b] = pair
@@ -526,19 +542,19 @@ fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreC
         let mut own = UnitOptions::default();
         for entry in draft.entries {
             match entry {
-                Entry::Option(setting) => {
+                ConfigEntry::Option(setting) => {
                     if !own.take(setting)? {
                         return Err(unknown(&setting.name, &setting.at, &[&LUN_OPTIONS, &LUN_DIRECTIVES]));
                     }
                 }
-                Entry::Block(b) => {
+                ConfigEntry::Block(b) => {
                     return Err(ConfigError::new(&b.at, format!("<{}> does not stand in a unit", b.kind)));
                 }
             }
         }
         options.push(own.over(shared));
     }
-    let mut taken: BTreeMap<u64, &At> = BTreeMap::new();
+    let mut taken: BTreeMap<u64, &SourceLocation> = BTreeMap::new();
     for (draft, options) in drafts.iter().zip(&options) {
         if let Some((lun, v)) = options.single.get("lun").and_then(|v| Some((v.text.parse().ok()?, v)))
             && let Some(other) = taken.insert(lun, draft.at)
@@ -565,12 +581,13 @@ fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreC
 
 /// Checks that no initiator sees two LUNs under the same number.
 fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
-    let mapping = |s: &StoreConf| Mapping::parse(s.parameter("initiators").unwrap_or(OTHERS), s.lun);
-    let mappings: Vec<Mapping> = stores.iter().map(|s| mapping(s).unwrap_or_default()).collect();
-    for initiator in mappings.iter().flat_map(Mapping::initiators).collect::<BTreeSet<_>>() {
+    let mapping =
+        |s: &StoreConf| LunMapping::parse(s.parameter("initiators").unwrap_or(OTHER_INITIATORS), s.lun);
+    let mappings: Vec<LunMapping> = stores.iter().map(|s| mapping(s).unwrap_or_default()).collect();
+    for initiator in mappings.iter().flat_map(LunMapping::initiators).collect::<BTreeSet<_>>() {
         let mut taken = BTreeMap::new();
         for (store, mapping) in stores.iter().zip(&mappings) {
-            let Some(Sight { lun, .. }) = mapping.sight(initiator) else { continue };
+            let Some(MappedLun { lun, .. }) = mapping.sight(initiator) else { continue };
             if let Some(other) = taken.insert(lun, &store.at) {
                 let text = format!("{initiator} sees the unit at {other} as LUN {lun} already");
                 return Err(ConfigError::new(&store.at, text));
@@ -581,13 +598,13 @@ fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
 }
 
 /// Whether a backing store is a local file or device, rather than null, a Ceph image or a URI.
-fn is_file(path: &str, bs_type: Option<&Value>) -> bool {
+fn is_file(path: &str, bs_type: Option<&LocatedValue>) -> bool {
     let is_other = bs_type.is_some_and(|v| v.text == "null" || v.text == "rbd");
     !is_other && (path.starts_with('/') || !(path.starts_with("rbd:") || path.contains("://")))
 }
 
 /// Resolves a relative path against the directory of the file that names it.
-fn resolve(draft: &Draft<'_>, is_file: bool) -> Result<String, ConfigError> {
+fn resolve(draft: &LunDraft<'_>, is_file: bool) -> Result<String, ConfigError> {
     if !is_file || draft.path.is_empty() || draft.path.starts_with('/') {
         return Ok(draft.path.clone());
     }
@@ -598,11 +615,11 @@ fn resolve(draft: &Draft<'_>, is_file: bool) -> Result<String, ConfigError> {
     }
 }
 
-fn store(draft: &Draft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreConf, ConfigError> {
+fn store(draft: &LunDraft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreConf, ConfigError> {
     if draft.path.contains(',') {
         return Err(ConfigError::new(draft.at, "a path with a comma cannot be passed to the daemon"));
     }
-    let yes = |v: &Value| v.text == "yes";
+    let yes = |v: &LocatedValue| v.text == "yes";
     let is_file = is_file(&draft.path, options.single.get("bs-type"));
     let parameters =
         LUN_DIRECTIVES.iter().filter_map(|name| Some((*name, options.single.remove(name)?))).collect();
@@ -647,7 +664,7 @@ impl StoreConf {
     /// The options for the request that creates the LUN.
     pub fn options(&self, forced: bool) -> String {
         let path = (!self.path.is_empty()).then(|| format!("path={}", self.path));
-        let option = |key: &str, v: &Option<Value>| v.as_ref().map(|v| format!("{key}={}", v.text));
+        let option = |key: &str, v: &Option<LocatedValue>| v.as_ref().map(|v| format!("{key}={}", v.text));
         let words = [
             path,
             option("bstype", &self.bs_type),

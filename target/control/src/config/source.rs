@@ -5,9 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::encoding::DecodedText;
 use super::grammar::{included, without_comment};
-use super::text::Text;
-use super::{At, ConfigError, glob};
+use super::{ConfigError, SourceLocation, glob};
 
 const INCLUDE_DEPTH_MAX: usize = 16;
 const FILES_MAX: usize = 4096;
@@ -16,7 +16,7 @@ pub const BYTES_MAX: usize = 16 << 20;
 const LINES_MAX: usize = 1 << 20;
 
 /// Access to the configuration files.
-pub trait Files {
+pub trait ConfigFileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Whether `path` is a directory.
@@ -31,32 +31,36 @@ pub trait Files {
 
 /// A line without comments, trimmed and not empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Line {
-    pub at: At,
+pub(super) struct SourceLine {
+    pub at: SourceLocation,
     pub text: String,
 }
 
 /// Returns the lines of `path` and its includes in order, and any warnings.
-pub(super) fn read(path: &Path, files: &dyn Files) -> Result<(Vec<Line>, Vec<String>), ConfigError> {
+pub(super) fn read(
+    path: &Path,
+    files: &dyn ConfigFileSource,
+) -> Result<(Vec<SourceLine>, Vec<String>), ConfigError> {
     let mut reader =
-        Reader { files, lines: Vec::new(), warnings: Vec::new(), seen: BTreeSet::new(), bytes: 0 };
-    let top = At { file: Arc::from(path), line: 0 };
+        SourceReader { files, lines: Vec::new(), warnings: Vec::new(), seen: BTreeSet::new(), bytes: 0 };
+    let top = SourceLocation { file: Arc::from(path), line: 0 };
     reader.file(path, &top, 0)?;
     Ok((reader.lines, reader.warnings))
 }
 
-struct Reader<'a> {
-    files: &'a dyn Files,
-    lines: Vec<Line>,
+struct SourceReader<'a> {
+    files: &'a dyn ConfigFileSource,
+    lines: Vec<SourceLine>,
     warnings: Vec<String>,
     seen: BTreeSet<PathBuf>,
     bytes: usize,
 }
 
-impl Reader<'_> {
-    fn file(&mut self, path: &Path, by: &At, depth: usize) -> Result<(), ConfigError> {
+impl SourceReader<'_> {
+    fn file(&mut self, path: &Path, by: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
         let failed = |why: String| {
-            let at = if by.line == 0 { At { file: Arc::from(path), line: 1 } } else { by.clone() };
+            let at =
+                if by.line == 0 { SourceLocation { file: Arc::from(path), line: 1 } } else { by.clone() };
             let what = if by.line == 0 { String::new() } else { format!("include {}: ", path.display()) };
             ConfigError { at, message: format!("{what}{why}") }
         };
@@ -75,16 +79,16 @@ impl Reader<'_> {
         if self.seen.len() > FILES_MAX || self.bytes > BYTES_MAX {
             return Err(failed(format!("more than {FILES_MAX} files or {BYTES_MAX} bytes in all")));
         }
-        let text = Text::decode(&bytes).map_err(failed)?;
+        let text = DecodedText::decode(&bytes).map_err(failed)?;
         self.text(&Arc::from(path), &text, depth)
     }
 
-    fn text(&mut self, file: &Arc<Path>, text: &Text, depth: usize) -> Result<(), ConfigError> {
+    fn text(&mut self, file: &Arc<Path>, text: &DecodedText, depth: usize) -> Result<(), ConfigError> {
         let mut comment_from: Option<usize> = None;
         let mut joined: Option<(usize, String)> = None;
         for (index, raw) in text.lines().enumerate() {
             let number = index + 1;
-            let at = At { file: file.clone(), line: number };
+            let at = SourceLocation { file: file.clone(), line: number };
             let Some(line) = without_c_comment(raw, number, &mut comment_from, &at)? else { continue };
             let line = without_comment(&line);
             if text.is_foreign(line) {
@@ -103,23 +107,27 @@ impl Reader<'_> {
                 continue;
             }
             self.line(
-                Line { at: At { file: file.clone(), line: begin }, text: whole.trim().to_owned() },
+                SourceLine {
+                    at: SourceLocation { file: file.clone(), line: begin },
+                    text: whole.trim().to_owned(),
+                },
                 depth,
             )?;
         }
         if let Some(line) = comment_from {
-            let at = At { file: file.clone(), line };
+            let at = SourceLocation { file: file.clone(), line };
             return Err(ConfigError::new(&at, "this comment has no end; */ ends it"));
         }
         match joined {
-            Some((line, text)) => {
-                self.line(Line { at: At { file: file.clone(), line }, text: text.trim().to_owned() }, depth)
-            }
+            Some((line, text)) => self.line(
+                SourceLine { at: SourceLocation { file: file.clone(), line }, text: text.trim().to_owned() },
+                depth,
+            ),
             None => Ok(()),
         }
     }
 
-    fn line(&mut self, line: Line, depth: usize) -> Result<(), ConfigError> {
+    fn line(&mut self, line: SourceLine, depth: usize) -> Result<(), ConfigError> {
         if line.text.is_empty() {
             return Ok(());
         }
@@ -135,7 +143,7 @@ impl Reader<'_> {
 
     /// Includes a file, the files of a directory in ASCII order, or the matches of a pattern (possibly none). A relative path is
     /// resolved against the including file's directory.
-    fn include(&mut self, what: &str, at: &At, depth: usize) -> Result<(), ConfigError> {
+    fn include(&mut self, what: &str, at: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
         let base = at.file.parent().unwrap_or(Path::new(""));
         let path = if Path::new(what).is_absolute() {
             self.files.absolute(Path::new(what))
@@ -171,7 +179,7 @@ fn without_c_comment(
     raw: &str,
     number: usize,
     open: &mut Option<usize>,
-    at: &At,
+    at: &SourceLocation,
 ) -> Result<Option<String>, ConfigError> {
     if open.is_some() {
         return Ok(raw.find("*/").map(|end| {

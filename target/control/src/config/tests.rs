@@ -6,17 +6,17 @@ use proptest::prelude::*;
 
 use super::model::{GLOBAL_OPTIONS, LUN_OPTIONS, TARGET_OPTIONS};
 use super::*;
-use crate::parameters::LUN_DIRECTIVES;
+use crate::lun_params::LUN_DIRECTIVES;
 
-struct Memory(BTreeMap<PathBuf, Vec<u8>>);
+struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 
-impl Memory {
+impl MemoryFiles {
     fn new(files: &[(&str, &str)]) -> Self {
-        Memory(files.iter().map(|(n, t)| (PathBuf::from(n), t.as_bytes().to_vec())).collect())
+        MemoryFiles(files.iter().map(|(n, t)| (PathBuf::from(n), t.as_bytes().to_vec())).collect())
     }
 }
 
-impl Files for Memory {
+impl ConfigFileSource for MemoryFiles {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.0.get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -32,7 +32,7 @@ impl Files for Memory {
 }
 
 fn read(text: &str) -> Result<TargetsConf, String> {
-    load(Path::new("/c"), &Memory::new(&[("/c", text)])).map(|l| l.conf).map_err(|e| e.to_string())
+    load(Path::new("/c"), &MemoryFiles::new(&[("/c", text)])).map(|l| l.conf).map_err(|e| e.to_string())
 }
 
 /// Returns the error for the whole file, or for its first rejected target.
@@ -120,7 +120,7 @@ fn a_unit_inherits_and_overrides() {
 
 #[test]
 fn relative_paths_and_files_to_make() {
-    let files = Memory::new(&[(
+    let files = MemoryFiles::new(&[(
         "/etc/tgt/c",
         "<target iqn.a>\n<backing-store disk.img>\ncreate 64M\n</backing-store>\n<backing-store x>\nbs-type null\n</backing-store>\n</target>",
     )]);
@@ -132,7 +132,7 @@ fn relative_paths_and_files_to_make() {
 
 #[test]
 fn includes() {
-    let files = Memory::new(&[
+    let files = MemoryFiles::new(&[
         (
             "/etc/tgt/targets.conf",
             "include conf.d/*.conf\ninclude /more\ninclude conf.d/a.conf\ninclude \"/q/x y\"\n",
@@ -326,14 +326,14 @@ fn rules_as_people_and_tools_write_them() {
     )
     .unwrap();
     let target = &conf.targets["iqn.a"];
-    let texts = |rules: &[Value]| rules.iter().map(|r| r.text.clone()).collect::<Vec<_>>();
+    let texts = |rules: &[LocatedValue]| rules.iter().map(|r| r.text.clone()).collect::<Vec<_>>();
     assert_eq!(texts(&target.addresses), ["10.0.0.1", "10.0.0.2", "10.1.0.0/16", "ALL", "fd00::/16"]);
     assert_eq!(texts(&target.names), ["iqn.2008-11.org.linux-kvm:Windows Server", "iqn.b", "iqn.C"]);
 }
 
 #[test]
 fn options_outside_of_targets_are_passed_over_with_a_word() {
-    let files = Memory::new(&[("/c", "MaxBurstLength 4096\n<target iqn.a>\n</target>")]);
+    let files = MemoryFiles::new(&[("/c", "MaxBurstLength 4096\n<target iqn.a>\n</target>")]);
     let loaded = load(Path::new("/c"), &files).unwrap();
     assert!(loaded.conf.targets.contains_key("iqn.a"));
     assert!(
@@ -346,7 +346,7 @@ fn options_outside_of_targets_are_passed_over_with_a_word() {
 #[test]
 fn letters_of_another_encoding_matter_outside_of_comments_only() {
     let read = |text: &[u8]| {
-        load(Path::new("/c"), &Memory(BTreeMap::from([(PathBuf::from("/c"), text.to_vec())])))
+        load(Path::new("/c"), &MemoryFiles(BTreeMap::from([(PathBuf::from("/c"), text.to_vec())])))
             .map(|l| l.conf.targets.len())
             .map_err(|e| e.to_string())
     };
@@ -357,20 +357,20 @@ fn letters_of_another_encoding_matter_outside_of_comments_only() {
 
 #[test]
 fn include_loops_and_depth_end() {
-    let files = Memory::new(&[("/c", "include /d\n"), ("/d", "include /c\nignore-errors yes")]);
+    let files = MemoryFiles::new(&[("/c", "include /d\n"), ("/d", "include /c\nignore-errors yes")]);
     let loaded = load(Path::new("/c"), &files).unwrap();
     assert!(loaded.conf.ignore_errors && loaded.warnings.len() == 1);
     let chain: Vec<(String, String)> =
         (0..30).map(|n| (format!("/{n}"), format!("include /{}", n + 1))).collect();
     let chain: Vec<_> = chain.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect();
-    let e = load(Path::new("/0"), &Memory::new(&chain)).unwrap_err().to_string();
+    let e = load(Path::new("/0"), &MemoryFiles::new(&chain)).unwrap_err().to_string();
     assert!(e.contains("nested more than"), "{e}");
 }
 
 proptest! {
     #[test]
     fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-        let files = Memory(BTreeMap::from([(PathBuf::from("/c"), bytes)]));
+        let files = MemoryFiles(BTreeMap::from([(PathBuf::from("/c"), bytes)]));
         let _ = load(Path::new("/c"), &files);
     }
 
@@ -379,7 +379,7 @@ proptest! {
         "(</?(target|backing-store)( iqn\\.a| /x)?/?>)|((lun|write-cache|params|bs-type|include|state|zork)[ =](on|1|aio|/c|ready|[*?{\\[\\\\]{0,4}))|(#?/\\*)|(\\*/)|[ a-z\\\\]{0,5}|(backing-store /[ab])",
         0..30,
     )) {
-        if let Err(e) = load(Path::new("/c"), &Memory::new(&[("/c", &lines.join("\n"))])) {
+        if let Err(e) = load(Path::new("/c"), &MemoryFiles::new(&[("/c", &lines.join("\n"))])) {
             prop_assert!(e.at.line >= 1 && e.at.line <= lines.len().max(1));
         }
     }

@@ -1,47 +1,47 @@
 //! Parses lines into a tree of options and nested blocks.
 
 use super::grammar::{Statement, statement, unescape, unquote};
-use super::source::Line;
-use super::{At, ConfigError};
+use super::source::SourceLine;
+use super::{ConfigError, SourceLocation};
 
 const DEPTH_MAX: usize = 8;
 
 /// `option value`, or a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Entry {
-    Option(Setting),
-    Block(Block),
+pub(super) enum ConfigEntry {
+    Option(ConfigSetting),
+    Block(ConfigBlock),
 }
 
 /// `option value`
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Setting {
+pub(super) struct ConfigSetting {
     pub name: String,
     pub value: String,
     /// The value with its backslashes, for options that parse quotes themselves.
     pub raw: String,
-    pub at: At,
+    pub at: SourceLocation,
 }
 
 /// A `<kind name>` block and its contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Block {
+pub(super) struct ConfigBlock {
     pub kind: String,
     pub name: String,
-    pub at: At,
-    pub entries: Vec<Entry>,
+    pub at: SourceLocation,
+    pub entries: Vec<ConfigEntry>,
 }
 
 /// Returns the top-level entries.
-pub(super) fn parse(lines: &[Line]) -> Result<Vec<Entry>, ConfigError> {
-    let mut open: Vec<Block> = Vec::new();
+pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigError> {
+    let mut open: Vec<ConfigBlock> = Vec::new();
     let mut top = Vec::new();
-    for Line { at, text } in lines {
+    for SourceLine { at, text } in lines {
         let entry = match statement(text).map_err(|why| ConfigError::new(at, why))? {
-            Statement::End(kind) => Entry::Block(end(&mut open, kind, at)?),
+            Statement::End(kind) => ConfigEntry::Block(end(&mut open, kind, at)?),
             Statement::Begin { kind, name, whole } => {
                 let (kind, name) = (kind.to_owned(), unescape(name));
-                let block = Block { kind, name, at: at.clone(), entries: Vec::new() };
+                let block = ConfigBlock { kind, name, at: at.clone(), entries: Vec::new() };
                 if !whole {
                     if open.len() >= DEPTH_MAX {
                         let text = format!("blocks are nested more than {DEPTH_MAX} deep");
@@ -50,11 +50,11 @@ pub(super) fn parse(lines: &[Line]) -> Result<Vec<Entry>, ConfigError> {
                     open.push(block);
                     continue;
                 }
-                Entry::Block(block)
+                ConfigEntry::Block(block)
             }
             Statement::Option { name, value } => {
                 let (name, raw) = (name.to_owned(), unquote(value).to_owned());
-                Entry::Option(Setting { name, value: unescape(&raw), raw, at: at.clone() })
+                ConfigEntry::Option(ConfigSetting { name, value: unescape(&raw), raw, at: at.clone() })
             }
         };
         open.last_mut().map_or(&mut top, |b| &mut b.entries).push(entry);
@@ -69,7 +69,7 @@ pub(super) fn parse(lines: &[Line]) -> Result<Vec<Entry>, ConfigError> {
 }
 
 /// Closes and returns the innermost open block.
-fn end(open: &mut Vec<Block>, kind: &str, at: &At) -> Result<Block, ConfigError> {
+fn end(open: &mut Vec<ConfigBlock>, kind: &str, at: &SourceLocation) -> Result<ConfigBlock, ConfigError> {
     let block = open.pop();
     let block =
         block.ok_or_else(|| ConfigError::new(at, format!("</{kind}> ends a block, but none is open")))?;

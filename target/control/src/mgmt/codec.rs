@@ -4,7 +4,7 @@ use base::limits::{MANAGEMENT_BATCH_MAX, MANAGEMENT_PAYLOAD_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{Mode, Op, TID_ALL, device_type};
-use crate::error::{Refusal, TgtError};
+use crate::error::{MgmtError, TgtError};
 
 /// The size of a request header.
 pub const HEADER_BYTES: usize = 120;
@@ -12,20 +12,20 @@ pub const HEADER_BYTES: usize = 120;
 pub const RESPONSE_BYTES: usize = 8;
 
 const LLD_BYTES: usize = 64;
-const LLD_AT: usize = 8;
-const LEN_AT: usize = 72;
-const TID_AT: usize = 76;
-const SID_AT: usize = 80;
-const LUN_AT: usize = 88;
-const CID_AT: usize = 96;
-const HOST_AT: usize = 100;
-const DEVICE_TYPE_AT: usize = 104;
-const AC_DIR_AT: usize = 108;
-const FORCE_AT: usize = 116;
+const LLD_OFFSET: usize = 8;
+const LEN_OFFSET: usize = 72;
+const TID_OFFSET: usize = 76;
+const SID_OFFSET: usize = 80;
+const LUN_OFFSET: usize = 88;
+const CID_OFFSET: usize = 96;
+const HOST_OFFSET: usize = 100;
+const DEVICE_TYPE_OFFSET: usize = 104;
+const AC_DIR_OFFSET: usize = 108;
+const FORCE_OFFSET: usize = 116;
 
 /// A malformed request or response. The connection is closed without a reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum MalformedMessage {
     /// The length field does not even cover the header.
     #[error("length {0} is shorter than the header")]
     TooShort(u32),
@@ -48,14 +48,14 @@ pub enum Malformed {
 /// The fixed part of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
-    fields: Request,
+    fields: MgmtRequest,
     payload_bytes: usize,
 }
 
 /// A management request. In a batch it is encoded as JSON, omitting fields that have their default value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Request {
+pub struct MgmtRequest {
     /// The mode number. See [`Mode::from_wire`].
     pub mode: u32,
     /// The operation number. See [`Op::from_wire`].
@@ -94,16 +94,16 @@ fn says_nothing<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-impl Default for Request {
+impl Default for MgmtRequest {
     fn default() -> Self {
-        Request::new(Mode::System, Op::New)
+        MgmtRequest::new(Mode::System, Op::New)
     }
 }
 
-impl Request {
+impl MgmtRequest {
     /// A request with the given mode and operation, and tgtadm's defaults in all other fields.
     pub fn new(mode: Mode, op: Op) -> Self {
-        Request {
+        MgmtRequest {
             mode: mode.to_wire(),
             op: op.to_wire(),
             lld: String::new(),
@@ -131,17 +131,17 @@ impl Request {
         put(0, &self.mode.to_ne_bytes());
         put(4, &self.op.to_ne_bytes());
         let lld = self.lld.as_bytes();
-        put(LLD_AT, lld.get(..LLD_BYTES).unwrap_or(lld));
+        put(LLD_OFFSET, lld.get(..LLD_BYTES).unwrap_or(lld));
         let len = u32::try_from(HEADER_BYTES + payload_bytes).unwrap_or(u32::MAX);
-        put(LEN_AT, &len.to_ne_bytes());
-        put(TID_AT, &self.tid.to_ne_bytes());
-        put(SID_AT, &self.sid.to_ne_bytes());
-        put(LUN_AT, &self.lun.to_ne_bytes());
-        put(CID_AT, &self.cid.to_ne_bytes());
-        put(HOST_AT, &self.host_no.to_ne_bytes());
-        put(DEVICE_TYPE_AT, &self.device_type.to_ne_bytes());
-        put(AC_DIR_AT, &u32::from(self.outgoing).to_ne_bytes());
-        put(FORCE_AT, &u32::from(self.force).to_ne_bytes());
+        put(LEN_OFFSET, &len.to_ne_bytes());
+        put(TID_OFFSET, &self.tid.to_ne_bytes());
+        put(SID_OFFSET, &self.sid.to_ne_bytes());
+        put(LUN_OFFSET, &self.lun.to_ne_bytes());
+        put(CID_OFFSET, &self.cid.to_ne_bytes());
+        put(HOST_OFFSET, &self.host_no.to_ne_bytes());
+        put(DEVICE_TYPE_OFFSET, &self.device_type.to_ne_bytes());
+        put(AC_DIR_OFFSET, &u32::from(self.outgoing).to_ne_bytes());
+        put(FORCE_OFFSET, &u32::from(self.force).to_ne_bytes());
         if payload_bytes > 0 {
             out.extend_from_slice(self.payload.as_bytes());
             out.push(0);
@@ -152,28 +152,29 @@ impl Request {
 
 impl RequestHeader {
     /// Decodes a request header.
-    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, Malformed> {
-        let len = u32_at(bytes, LEN_AT);
-        let payload_bytes = (len as usize).checked_sub(HEADER_BYTES).ok_or(Malformed::TooShort(len))?;
+    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, MalformedMessage> {
+        let len = u32_at(bytes, LEN_OFFSET);
+        let payload_bytes =
+            (len as usize).checked_sub(HEADER_BYTES).ok_or(MalformedMessage::TooShort(len))?;
         let ours = u32_at(bytes, 0) == Mode::Plinth.to_wire();
         let limit = if ours { MANAGEMENT_BATCH_MAX } else { MANAGEMENT_PAYLOAD_MAX };
         if payload_bytes > limit {
-            return Err(Malformed::TooLong(payload_bytes, limit));
+            return Err(MalformedMessage::TooLong(payload_bytes, limit));
         }
-        let lld = bytes.get(LLD_AT..LLD_AT + LLD_BYTES - 1).unwrap_or_default();
+        let lld = bytes.get(LLD_OFFSET..LLD_OFFSET + LLD_BYTES - 1).unwrap_or_default();
         let lld = lld.split(|b| *b == 0).next().unwrap_or_default();
-        let fields = Request {
+        let fields = MgmtRequest {
             mode: u32_at(bytes, 0),
             op: u32_at(bytes, 4),
             lld: String::from_utf8_lossy(lld).into_owned(),
-            tid: u32_at(bytes, TID_AT).cast_signed(),
-            sid: u64_at(bytes, SID_AT),
-            lun: u64_at(bytes, LUN_AT),
-            cid: u32_at(bytes, CID_AT),
-            host_no: u32_at(bytes, HOST_AT),
-            device_type: u32_at(bytes, DEVICE_TYPE_AT),
-            outgoing: u32_at(bytes, AC_DIR_AT) != 0,
-            force: u32_at(bytes, FORCE_AT) != 0,
+            tid: u32_at(bytes, TID_OFFSET).cast_signed(),
+            sid: u64_at(bytes, SID_OFFSET),
+            lun: u64_at(bytes, LUN_OFFSET),
+            cid: u32_at(bytes, CID_OFFSET),
+            host_no: u32_at(bytes, HOST_OFFSET),
+            device_type: u32_at(bytes, DEVICE_TYPE_OFFSET),
+            outgoing: u32_at(bytes, AC_DIR_OFFSET) != 0,
+            force: u32_at(bytes, FORCE_OFFSET) != 0,
             payload: String::new(),
         };
         Ok(RequestHeader { fields, payload_bytes })
@@ -185,18 +186,18 @@ impl RequestHeader {
     }
 
     /// Completes the request with its payload. The text ends at the first NUL.
-    pub fn with_payload(self, payload: &[u8]) -> Result<Request, Malformed> {
+    pub fn with_payload(self, payload: &[u8]) -> Result<MgmtRequest, MalformedMessage> {
         if payload.len() != self.payload_bytes {
-            return Err(Malformed::Length { got: payload.len(), said: self.payload_bytes });
+            return Err(MalformedMessage::Length { got: payload.len(), said: self.payload_bytes });
         }
         let text = payload.split(|b| *b == 0).next().unwrap_or_default();
-        let text = std::str::from_utf8(text).map_err(|_| Malformed::NotText)?;
-        Ok(Request { payload: text.to_owned(), ..self.fields })
+        let text = std::str::from_utf8(text).map_err(|_| MalformedMessage::NotText)?;
+        Ok(MgmtRequest { payload: text.to_owned(), ..self.fields })
     }
 }
 
 /// A reply: the text to print (possibly empty), or a refusal.
-pub type Response = Result<String, Refusal>;
+pub type MgmtResponse = Result<String, MgmtError>;
 
 /// The fixed part of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,16 +210,16 @@ pub struct ResponseHeader {
 
 impl ResponseHeader {
     /// Decodes a response header.
-    pub fn decode(bytes: &[u8; RESPONSE_BYTES]) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &[u8; RESPONSE_BYTES]) -> Result<Self, MalformedMessage> {
         let len = u32_at(bytes, 4);
-        let text_bytes = (len as usize).checked_sub(RESPONSE_BYTES).ok_or(Malformed::TooShort(len))?;
+        let text_bytes = (len as usize).checked_sub(RESPONSE_BYTES).ok_or(MalformedMessage::TooShort(len))?;
         Ok(ResponseHeader { error: u32_at(bytes, 0), text_bytes })
     }
 }
 
 /// The daemon's reply, as a client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ClientReply {
     /// Success, with the text to print.
     Text(String),
     /// An error number, with the reason if the daemon gives one.
@@ -230,28 +231,28 @@ pub enum Answer {
     },
 }
 
-impl From<Response> for Answer {
-    fn from(response: Response) -> Answer {
+impl From<MgmtResponse> for ClientReply {
+    fn from(response: MgmtResponse) -> ClientReply {
         match response {
-            Ok(text) => Answer::Text(text),
-            Err(Refusal { error, detail }) => Answer::Refused { code: error.code(), detail },
+            Ok(text) => ClientReply::Text(text),
+            Err(MgmtError { error, detail }) => ClientReply::Refused { code: error.code(), detail },
         }
     }
 }
 
-impl From<Answer> for Response {
-    fn from(answer: Answer) -> Response {
+impl From<ClientReply> for MgmtResponse {
+    fn from(answer: ClientReply) -> MgmtResponse {
         match answer {
-            Answer::Text(text) => Ok(text),
-            Answer::Refused { code, detail } => {
-                Err(Refusal::new(TgtError::from_code(code).unwrap_or(TgtError::Unknown), detail))
+            ClientReply::Text(text) => Ok(text),
+            ClientReply::Refused { code, detail } => {
+                Err(MgmtError::new(TgtError::from_code(code).unwrap_or(TgtError::Unknown), detail))
             }
         }
     }
 }
 
 /// Encodes a response.
-pub fn encode_response(response: &Response) -> Vec<u8> {
+pub fn encode_response(response: &MgmtResponse) -> Vec<u8> {
     let (error, text) = match response {
         Ok(text) => (0, text.as_str()),
         Err(refusal) => (refusal.error.code(), refusal.detail.as_str()),
@@ -293,7 +294,7 @@ mod tests {
 
     use super::*;
 
-    fn decode(bytes: &[u8]) -> Result<Request, Malformed> {
+    fn decode(bytes: &[u8]) -> Result<MgmtRequest, MalformedMessage> {
         let (header, payload) = bytes.split_at(HEADER_BYTES);
         RequestHeader::decode(header.try_into().unwrap())?.with_payload(payload)
     }
@@ -301,7 +302,7 @@ mod tests {
     #[test]
     fn layout_is_that_of_a_stock_tgtadm() {
         // Taken from `tgtadm -C 1 -m lu -o new -t 1 -l 2 -b /x` (tgt 1.0.85, little endian).
-        let mut r = Request::new(Mode::Device, Op::New);
+        let mut r = MgmtRequest::new(Mode::Device, Op::New);
         r.tid = 1;
         r.lun = 2;
         r.payload = "path=/x".to_owned();
@@ -318,14 +319,14 @@ mod tests {
 
     #[test]
     fn lengths_that_lie_are_refused() {
-        let mut bytes = Request::new(Mode::System, Op::Show).encode();
-        bytes[LEN_AT..LEN_AT + 4].copy_from_slice(&119u32.to_ne_bytes());
-        assert_eq!(decode(&bytes), Err(Malformed::TooShort(119)));
-        bytes[LEN_AT..LEN_AT + 4].copy_from_slice(&(120 + 8193u32).to_ne_bytes());
-        assert_eq!(decode(&bytes), Err(Malformed::TooLong(8193, 8192)));
-        bytes[LEN_AT..LEN_AT + 4].copy_from_slice(&121u32.to_ne_bytes());
-        assert_eq!(decode(&bytes), Err(Malformed::Length { got: 0, said: 1 }));
-        assert_eq!(ResponseHeader::decode(&[0; 8]), Err(Malformed::TooShort(0)));
+        let mut bytes = MgmtRequest::new(Mode::System, Op::Show).encode();
+        bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&119u32.to_ne_bytes());
+        assert_eq!(decode(&bytes), Err(MalformedMessage::TooShort(119)));
+        bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&(120 + 8193u32).to_ne_bytes());
+        assert_eq!(decode(&bytes), Err(MalformedMessage::TooLong(8193, 8192)));
+        bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&121u32.to_ne_bytes());
+        assert_eq!(decode(&bytes), Err(MalformedMessage::Length { got: 0, said: 1 }));
+        assert_eq!(ResponseHeader::decode(&[0; 8]), Err(MalformedMessage::TooShort(0)));
     }
 
     #[test]
@@ -334,7 +335,7 @@ mod tests {
         let header = ResponseHeader::decode(ok[..8].try_into().unwrap()).unwrap();
         assert_eq!(header, ResponseHeader { error: 0, text_bytes: 3 });
         assert_eq!(encode_response(&Ok(String::new())).len(), 8);
-        let no = encode_response(&Err(Refusal::from(TgtError::NoTarget)));
+        let no = encode_response(&Err(MgmtError::from(TgtError::NoTarget)));
         assert_eq!(no.len(), 8);
         assert_eq!(ResponseHeader::decode(no[..8].try_into().unwrap()).unwrap().error, 4);
     }
@@ -345,7 +346,7 @@ mod tests {
             let mut bytes = bytes;
             let _ = decode(&bytes);
             let len = bytes.len() as u32;
-            bytes[LEN_AT..LEN_AT + 4].copy_from_slice(&len.to_ne_bytes());
+            bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&len.to_ne_bytes());
             if let Ok(request) = decode(&bytes)
                 && !request.lld.contains(char::REPLACEMENT_CHARACTER)
             {

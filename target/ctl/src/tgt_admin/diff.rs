@@ -5,28 +5,28 @@ use std::collections::BTreeMap;
 
 use target_control::backend::LunSpec;
 use target_control::config::ALLOW_IN_USE;
-use target_control::parameters::LUN_PARAMETERS;
-use target_control::params::TargetParams;
-use target_control::{SavedAcl, SavedBindings, SavedLun, SavedTarget, reach};
+use target_control::lun_params::LUN_PARAMETERS;
+use target_control::target_params::TargetParams;
+use target_control::{SavedAcl, SavedBindings, SavedLun, SavedTarget, initiator_access};
 
-use super::step::{Step, Words};
+use super::step::{PlanStep, StepBuilder};
 
 /// The difference between two states of a target.
 #[derive(Debug, Default)]
-pub(super) struct Diff {
+pub(super) struct TargetDiff {
     /// The steps that delete LUNs or change them in place.
-    pub units: Vec<Step>,
+    pub units: Vec<PlanStep>,
     /// The numbers of the LUNs to create: new ones, and those that can only be changed by recreating them.
     pub opened: Vec<u64>,
     /// The steps that control who may log in, and how.
-    pub guards: Vec<Step>,
+    pub guards: Vec<PlanStep>,
     /// Whether initiators lose a LUN.
     pub disturbs: bool,
 }
 
 /// The steps from `old` to `new`, except those that create LUNs.
-pub(super) fn target(words: &Words, old: &SavedTarget, new: &SavedTarget) -> Diff {
-    let mut diff = Diff::default();
+pub(super) fn target(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget) -> TargetDiff {
+    let mut diff = TargetDiff::default();
     let tid = new.tid;
     let unit = |t: &'_ SavedTarget, lun: u64| t.luns.iter().find(|l| l.0.lun == lun).map(|l| l.0.clone());
     let mut changed = Vec::new();
@@ -54,7 +54,13 @@ pub(super) fn target(words: &Words, old: &SavedTarget, new: &SavedTarget) -> Dif
     diff
 }
 
-fn bindings(words: &Words, tid: i32, from: &SavedBindings, to: &SavedBindings, steps: &mut Vec<Step>) {
+fn bindings(
+    words: &StepBuilder,
+    tid: i32,
+    from: &SavedBindings,
+    to: &SavedBindings,
+    steps: &mut Vec<PlanStep>,
+) {
     let tid = Some(tid);
     // Bind the new accounts first, because a target without any account is open to everyone.
     for user in to.incoming.iter().filter(|u| !from.incoming.contains(u)) {
@@ -71,7 +77,7 @@ fn bindings(words: &Words, tid: i32, from: &SavedBindings, to: &SavedBindings, s
 
 /// Adds rules before removing others, so that nobody is locked out in between. Names are added first, because the first rule of a
 /// new kind narrows access.
-fn rules(words: &Words, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Vec<Step>) {
+fn rules(words: &StepBuilder, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Vec<PlanStep>) {
     let kinds = [(true, &old.names, &new.names), (false, &old.addresses, &new.addresses)];
     for (by_name, old, new) in kinds {
         steps.extend(new.iter().filter(|r| !old.contains(r)).map(|r| words.rule(true, by_name, tid, r)));
@@ -82,7 +88,7 @@ fn rules(words: &Words, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Ve
 }
 
 /// Sets the parameters that changed. A parameter that is no longer given reverts to tgt's default.
-fn parameters(words: &Words, old: &SavedTarget, new: &SavedTarget, steps: &mut Vec<Step>) {
+fn parameters(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget, steps: &mut Vec<PlanStep>) {
     let tid = new.tid;
     let mut set = |name: &str, value: &str| steps.push(words.target_parameter(tid, name, value));
     let values = |t: &SavedTarget| {
@@ -103,10 +109,11 @@ fn parameters(words: &Words, old: &SavedTarget, new: &SavedTarget, steps: &mut V
     for (name, value) in wanted.iter().filter(|(name, value)| before.get(name) != Some(value)) {
         set(name, new.params.get(name).unwrap_or(&value));
     }
-    for name in
-        [reach::PORTALS, reach::ACCOUNTS].into_iter().filter(|n| old.params.get(*n) != new.params.get(*n))
+    for name in [initiator_access::PORTALS_PARAMETER, initiator_access::ACCOUNTS_PARAMETER]
+        .into_iter()
+        .filter(|n| old.params.get(*n) != new.params.get(*n))
     {
-        set(name, new.params.get(name).map_or(reach::ANY, String::as_str));
+        set(name, new.params.get(name).map_or(initiator_access::UNRESTRICTED, String::as_str));
     }
     if old.bindings.required != new.bindings.required && new.bindings.incoming.is_empty() {
         set("AuthMethod", if new.bindings.required { "CHAP" } else { "None" });
@@ -159,12 +166,15 @@ fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> 
     out.extend(identities(from, to)?);
     // Start with the parameters that a new LUN takes from its device.
     let plain = LunSpec::new(to.lun, to.device_type);
-    let others = LUN_PARAMETERS.iter().filter(|p| !IDENTITIES.contains(&p.name));
+    let others = LUN_PARAMETERS.iter().filter(|p| !IDENTITY_PARAMETERS.contains(&p.name));
     let (first, rest): (Vec<_>, Vec<_>) = others.partition(|p| p.text(&plain).is_none());
     for parameter in first.into_iter().chain(rest) {
         match (parameter.text(from), parameter.text(to)) {
             (Some(old), None) if parameter.name == "initiators" => {
-                out.extend((old != reach::OTHERS).then(|| (parameter.name, reach::OTHERS.to_owned())));
+                out.extend(
+                    (old != initiator_access::OTHER_INITIATORS)
+                        .then(|| (parameter.name, initiator_access::OTHER_INITIATORS.to_owned())),
+                );
             }
             (Some(_), None) => return None,
             (old, Some(new)) if old.as_ref() != Some(&new) => out.push((parameter.name, new)),
@@ -175,7 +185,7 @@ fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> 
 }
 
 /// Parameters that depend on each other.
-const IDENTITIES: [&str; 2] = ["scsi_id", "scsi_sn"];
+const IDENTITY_PARAMETERS: [&str; 2] = ["scsi_id", "scsi_sn"];
 
 /// The changes that give `from` the serial number and SCSI ID of `to`. A generated value counts as equal to the same explicit
 /// value, unless a change of the serial number would regenerate the ID.

@@ -4,15 +4,15 @@ use std::fmt::Write;
 
 use target_control::backend::{LunSpec, OpenFlags, StoreType};
 use target_control::config::ALLOW_IN_USE;
-use target_control::parameters::{Kind, LUN_PARAMETERS, LunParameter};
+use target_control::lun_params::{LUN_PARAMETERS, LunParameter, ParameterKind};
 use target_control::{SavedLun, SavedState, SavedTarget};
 
-use super::current::{Current, Way};
+use super::daemon_state::{ApplyMode, DaemonState};
 
 /// Builds the file. For a stock daemon it contains only what can be known, with placeholders for passwords.
-pub(super) fn dump(current: &Current) -> String {
+pub(super) fn dump(current: &DaemonState) -> String {
     let mut out = String::from("default-driver iscsi\n\n");
-    let (saved, exact) = (&current.saved, current.way != Way::Stock);
+    let (saved, exact) = (&current.saved, current.way != ApplyMode::Stock);
     if exact {
         globals(&mut out, saved);
     }
@@ -153,11 +153,11 @@ fn unit_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, e
     for parameter in told.into_iter().chain(others.into_iter().filter(|_| exact)) {
         let Some(value) = parameter.text(spec) else { continue };
         match parameter.kind {
-            Kind::Text(_) | Kind::Name(_) => line(parameter.name, &quoted(&value)),
+            ParameterKind::Text(_) | ParameterKind::Name(_) => line(parameter.name, &quoted(&value)),
             // A LUN without a medium cannot be online.
-            Kind::Flag if parameter.name == "online" && spec.path.is_none() => {}
-            Kind::Flag => line(parameter.name, &value),
-            Kind::Number(_) | Kind::Rate | Kind::Bytes => {
+            ParameterKind::Flag if parameter.name == "online" && spec.path.is_none() => {}
+            ParameterKind::Flag => line(parameter.name, &value),
+            ParameterKind::Number(_) | ParameterKind::Rate | ParameterKind::Bytes => {
                 if parameter.text(&plain).as_ref() != Some(&value) {
                     line(parameter.name, &value);
                 }
@@ -172,7 +172,7 @@ fn unit_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, e
 #[cfg(test)]
 mod tests {
     use target_control::backend::DeviceType;
-    use target_control::testing::table_with_one_more;
+    use target_control::fake_backend::table_with_one_more;
 
     use super::*;
 

@@ -5,15 +5,15 @@
 //! reported, and the rest is done. A Plinth daemon applies the whole plan atomically, so no login sees a partial change. An
 //! update applies only the differences.
 
-mod add;
-mod carry_out;
-pub(crate) mod current;
+mod backing_stores;
+pub(crate) mod config_files;
+mod connection;
+mod create_target;
+pub(crate) mod daemon_state;
 mod devices;
 mod diff;
 pub(crate) mod dump;
-pub(crate) mod files;
-mod link;
-mod media;
+mod execute;
 mod options;
 mod plan;
 mod step;
@@ -22,31 +22,31 @@ mod tests;
 
 use std::path::PathBuf;
 
-use target_control::config::{Loaded, TargetsConf, load};
+use target_control::config::{LoadedConfig, TargetsConf, load};
 use target_control::error::TgtError;
-use target_control::mgmt::{Answer, Mode, Op, Request};
+use target_control::mgmt::{ClientReply, MgmtRequest, Mode, Op};
 use target_daemon::tgtd;
 
 use crate::Terminal;
 use crate::tgtadm::{EINVAL, socket_path};
-use add::Forced;
-use current::{Current, NO_UNITS, Way};
-use files::SystemFiles;
-use link::{ControlPlane, Failure, Link};
-use options::{Action, Options, help_of, usage};
-use plan::{Plan, Planner, Scope};
-use step::Words;
+use config_files::SystemFiles;
+use connection::{ConnectionFailure, ControlPlane, SocketClient};
+use create_target::ForcedPaths;
+use daemon_state::{ApplyMode, DaemonState, NO_UNITS};
+use options::{TgtAdminAction, TgtAdminOptions, help_of, usage};
+use plan::{Plan, Planner, UpdateScope};
+use step::StepBuilder;
 
 const CONF: &str = "/etc/tgt/targets.conf";
 /// The configuration file that tgt's service scripts pass to mean "no targets at all".
-const NOTHING: &str = "/dev/null";
+const EMPTY_CONF: &str = "/dev/null";
 /// Maximum number of plans when concurrent changes keep making them stale. Each retry means that another caller made progress.
 const PLANS_MAX: usize = 100;
 
 /// Runs the command line `args`.
 pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
-    let options = match Options::read(args.get(1..).unwrap_or_default()) {
+    let options = match TgtAdminOptions::read(args.get(1..).unwrap_or_default()) {
         Ok(options) => options,
         Err(text) => {
             terminal.complain(&format!("{text}\n"));
@@ -54,12 +54,12 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
         }
     };
     let quick = match &options.action {
-        Action::Help => Some(usage(&conf.display().to_string())),
-        Action::None => Some("No action specified.\n".to_owned()),
-        Action::Delete(what) if what == "help" => Some(help_of("delete")),
-        Action::Offline(what) if what == "help" => Some(help_of("offline")),
-        Action::Ready(what) if what == "help" => Some(help_of("ready")),
-        Action::Update(what) if what == "help" => Some(help_of("update")),
+        TgtAdminAction::Help => Some(usage(&conf.display().to_string())),
+        TgtAdminAction::None => Some("No action specified.\n".to_owned()),
+        TgtAdminAction::Delete(what) if what == "help" => Some(help_of("delete")),
+        TgtAdminAction::Offline(what) if what == "help" => Some(help_of("offline")),
+        TgtAdminAction::Ready(what) if what == "help" => Some(help_of("ready")),
+        TgtAdminAction::Update(what) if what == "help" => Some(help_of("update")),
         _ => None,
     };
     if let Some(text) = quick {
@@ -70,19 +70,19 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
 }
 
 /// Applies targets.conf to a daemon in this process, as `tgt-admin --update ALL` does for any daemon.
-pub fn update(daemon: tgtd::Handle, terminal: &mut Terminal<'_>) -> i32 {
+pub fn update(daemon: tgtd::TargetHandle, terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
-    finish(Options::new(Action::Update("ALL".into())), conf, Some(Box::new(daemon)), terminal)
+    finish(TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())), conf, Some(Box::new(daemon)), terminal)
 }
 
 /// Runs the action. If `link` is `None`, uses the daemon's management socket.
 fn finish(
-    options: Options,
+    options: TgtAdminOptions,
     conf: PathBuf,
     link: Option<Box<dyn ControlPlane>>,
     terminal: &mut Terminal<'_>,
 ) -> i32 {
-    match Run::prepare(options, conf, link, terminal).and_then(|mut run| run.act()) {
+    match Invocation::prepare(options, conf, link, terminal).and_then(|mut run| run.act()) {
         Ok(code) => code,
         Err(stop) => stop.print(terminal),
     }
@@ -90,20 +90,20 @@ fn finish(
 
 /// An early exit: the text for each output stream, and the exit code.
 #[derive(Debug)]
-struct Stop {
+struct EarlyExit {
     out: String,
     err: String,
     code: i32,
 }
 
-impl Stop {
+impl EarlyExit {
     fn err(text: impl Into<String>, code: i32) -> Self {
-        Stop { out: String::new(), err: text.into(), code }
+        EarlyExit { out: String::new(), err: text.into(), code }
     }
 
     /// tgt-admin prints its own errors to standard output.
     fn out(text: impl Into<String>, code: i32) -> Self {
-        Stop { out: text.into(), err: String::new(), code }
+        EarlyExit { out: text.into(), err: String::new(), code }
     }
 
     fn print(self, terminal: &mut Terminal<'_>) -> i32 {
@@ -115,30 +115,30 @@ impl Stop {
     }
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
-        Stop::err(failure.text, failure.code)
+impl From<ConnectionFailure> for EarlyExit {
+    fn from(failure: ConnectionFailure) -> Self {
+        EarlyExit::err(failure.text, failure.code)
     }
 }
 
-struct Run<'a, 'b> {
-    options: Options,
-    words: Words,
+struct Invocation<'a, 'b> {
+    options: TgtAdminOptions,
+    words: StepBuilder,
     link: Box<dyn ControlPlane>,
-    loaded: Option<Loaded>,
+    loaded: Option<LoadedConfig>,
     ignore_errors: bool,
     terminal: &'a mut Terminal<'b>,
 }
 
-impl<'a, 'b> Run<'a, 'b> {
+impl<'a, 'b> Invocation<'a, 'b> {
     /// Reads the configuration if the action needs it. The configuration may name the control port.
     fn prepare(
-        options: Options,
+        options: TgtAdminOptions,
         conf: PathBuf,
         link: Option<Box<dyn ControlPlane>>,
         terminal: &'a mut Terminal<'b>,
-    ) -> Result<Self, Stop> {
-        let needs_conf = matches!(options.action, Action::Execute | Action::Update(_));
+    ) -> Result<Self, EarlyExit> {
+        let needs_conf = matches!(options.action, TgtAdminAction::Execute | TgtAdminAction::Update(_));
         let loaded = needs_conf.then(|| Self::load(&options, conf, terminal)).transpose()?;
         let in_conf = loaded.as_ref().and_then(|l| l.conf.control_port);
         let given = options.control_port.as_deref().filter(|p| *p != "0");
@@ -146,20 +146,25 @@ impl<'a, 'b> Run<'a, 'b> {
             (Some(_), Some(_)) => {
                 let text = "Multiple control-port definitions are not allowed!\n\
                             Check your config file for errors.\n";
-                return Err(Stop::out(text, 1));
+                return Err(EarlyExit::out(text, 1));
             }
             (Some(port), None) => {
-                port.parse().map_err(|_| Stop::err(format!("-C {port}: a number is right"), EINVAL))?
+                port.parse().map_err(|_| EarlyExit::err(format!("-C {port}: a number is right"), EINVAL))?
             }
             (None, port) => port.unwrap_or(0),
         };
-        let link = link.unwrap_or_else(|| Box::new(Link { socket: socket_path(terminal, control_port) }));
+        let link =
+            link.unwrap_or_else(|| Box::new(SocketClient { socket: socket_path(terminal, control_port) }));
         let ignore_errors = options.ignore_errors || loaded.as_ref().is_some_and(|l| l.conf.ignore_errors);
-        let words = Words { control_port: control_port.to_string() };
-        Ok(Run { options, words, link, loaded, ignore_errors, terminal })
+        let words = StepBuilder { control_port: control_port.to_string() };
+        Ok(Invocation { options, words, link, loaded, ignore_errors, terminal })
     }
 
-    fn load(options: &Options, default: PathBuf, terminal: &mut Terminal<'_>) -> Result<Loaded, Stop> {
+    fn load(
+        options: &TgtAdminOptions,
+        default: PathBuf,
+        terminal: &mut Terminal<'_>,
+    ) -> Result<LoadedConfig, EarlyExit> {
         let path = match &options.conf {
             Some(path) => PathBuf::from(path),
             None => default,
@@ -167,54 +172,58 @@ impl<'a, 'b> Run<'a, 'b> {
         let path = std::path::absolute(&path).unwrap_or(path);
         if !path.exists() {
             let shown = options.conf.clone().unwrap_or_else(|| path.display().to_string());
-            return Err(Stop::err(format!("Config file {shown} not found. Exiting..."), 2));
+            return Err(EarlyExit::err(format!("Config file {shown} not found. Exiting..."), 2));
         }
         if let Some(shown) = options.conf.as_ref().filter(|_| options.verbose || options.pretend) {
             terminal.print(&format!("# Using {shown} as configuration file\n\n"));
         }
-        let loaded =
-            load(&path, &SystemFiles(terminal.root.clone())).map_err(|e| Stop::err(e.to_string(), EINVAL))?;
+        let loaded = load(&path, &SystemFiles(terminal.root.clone()))
+            .map_err(|e| EarlyExit::err(e.to_string(), EINVAL))?;
         for warning in &loaded.warnings {
             terminal.complain(&format!("{warning}\n"));
         }
         Ok(loaded)
     }
 
-    fn act(&mut self) -> Result<i32, Stop> {
+    fn act(&mut self) -> Result<i32, EarlyExit> {
         match self.options.action.clone() {
-            Action::Show => self.show(),
-            Action::Dump => self.dump(),
-            Action::Execute => self.execute(),
-            Action::Update(what) => self.update(&what),
-            Action::Delete(what) => self.delete(&what),
-            Action::Offline(what) => self.state("offline", &what),
-            Action::Ready(what) => self.state("ready", &what),
-            Action::Help | Action::None => Ok(0),
+            TgtAdminAction::Show => self.show(),
+            TgtAdminAction::Dump => self.dump(),
+            TgtAdminAction::Execute => self.execute(),
+            TgtAdminAction::Update(what) => self.update(&what),
+            TgtAdminAction::Delete(what) => self.delete(&what),
+            TgtAdminAction::Offline(what) => self.state("offline", &what),
+            TgtAdminAction::Ready(what) => self.state("ready", &what),
+            TgtAdminAction::Help | TgtAdminAction::None => Ok(0),
         }
     }
 
-    fn show(&mut self) -> Result<i32, Stop> {
+    fn show(&mut self) -> Result<i32, EarlyExit> {
         let line = format!("tgtadm -C {} --op show --mode target", self.words.control_port);
         if self.options.pretend {
             self.terminal.print(&format!("{line}\n"));
             return Ok(0);
         }
-        match self.link.ask(&Request::new(Mode::Target, Op::Show)) {
-            Ok(Answer::Text(text)) => {
+        match self.link.ask(&MgmtRequest::new(Mode::Target, Op::Show)) {
+            Ok(ClientReply::Text(text)) => {
                 self.terminal.print(&text);
                 Ok(0)
             }
-            Ok(Answer::Refused { code, .. }) => Err(self.failed(&line, &error_text(code), EINVAL)),
+            Ok(ClientReply::Refused { code, .. }) => Err(self.failed(&line, &error_text(code), EINVAL)),
             Err(failure) => Err(self.failed(&line, &failure.text, failure.code)),
         }
     }
 
-    fn failed(&self, line: &str, why: &str, code: i32) -> Stop {
-        Stop { out: format!("Command:\n\t{line}\nexited with code: {code}.\n"), err: why.to_owned(), code }
+    fn failed(&self, line: &str, why: &str, code: i32) -> EarlyExit {
+        EarlyExit {
+            out: format!("Command:\n\t{line}\nexited with code: {code}.\n"),
+            err: why.to_owned(),
+            code,
+        }
     }
 
-    fn dump(&mut self) -> Result<i32, Stop> {
-        let current = Current::get(&*self.link, None)?;
+    fn dump(&mut self) -> Result<i32, EarlyExit> {
+        let current = DaemonState::get(&*self.link, None)?;
         let stdout = std::io::stdout();
         let is_file = self.terminal.is_stdout
             && rustix::fs::fstat(&stdout)
@@ -222,30 +231,31 @@ impl<'a, 'b> Run<'a, 'b> {
         if is_file {
             // The dump contains passwords.
             rustix::fs::fchmod(&stdout, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR)
-                .map_err(|e| Stop::err(format!("tgt-admin: cannot make the dump private: {e}"), 1))?;
+                .map_err(|e| EarlyExit::err(format!("tgt-admin: cannot make the dump private: {e}"), 1))?;
         }
         self.terminal.print(&dump::dump(&current));
         if is_file {
             // Some file systems report a lack of free space only late.
             let _ = self.terminal.out.flush();
             rustix::fs::fsync(&stdout)
-                .map_err(|e| Stop::err(format!("tgt-admin: the dump is not whole: {e}"), 1))?;
+                .map_err(|e| EarlyExit::err(format!("tgt-admin: the dump is not whole: {e}"), 1))?;
         }
         Ok(0)
     }
 
     /// Plans against the daemon's current state and executes the plan. Retries if the daemon was changed in the meantime.
-    fn bring(&mut self, only: Option<&str>, make: impl Fn(&Planner<'_>) -> Plan) -> Result<i32, Stop> {
+    fn bring(&mut self, only: Option<&str>, make: impl Fn(&Planner<'_>) -> Plan) -> Result<i32, EarlyExit> {
         let conf = self.loaded.as_ref().map_or_else(TargetsConf::default, |l| l.conf.clone());
-        let mut forced = Forced::new();
+        let mut forced = ForcedPaths::new();
         let mut alone = None;
         for _ in 0..PLANS_MAX {
-            let current = Current::get(&*self.link, only)?;
+            let current = DaemonState::get(&*self.link, only)?;
             let (words, force, clears) = (&self.words, self.options.force, self.clears());
             let planner = Planner { words, conf: &conf, current: &current, force, clears, forced: &forced };
             let plan = make(&planner);
             // Another invocation may be about to change the state, or to remove a file that it has just created.
-            let alone_only = current.way != Way::Batch || plan.makes_files() || !plan.problems.is_empty();
+            let alone_only =
+                current.way != ApplyMode::Batch || plan.makes_files() || !plan.problems.is_empty();
             if alone_only && alone.is_none() {
                 alone = Some(self.link.alone()?);
                 continue;
@@ -254,14 +264,14 @@ impl<'a, 'b> Run<'a, 'b> {
                 return Ok(if self.ignore_errors { 0 } else { code });
             }
         }
-        Err(Stop::err("tgt-admin: others change the daemon all the time; nothing more was done", EINVAL))
+        Err(EarlyExit::err("tgt-admin: others change the daemon all the time; nothing more was done", EINVAL))
     }
 
     fn clears(&self) -> bool {
-        self.options.conf.as_deref() == Some(NOTHING)
+        self.options.conf.as_deref() == Some(EMPTY_CONF)
     }
 
-    fn execute(&mut self) -> Result<i32, Stop> {
+    fn execute(&mut self) -> Result<i32, EarlyExit> {
         let code = self.bring(None, |planner| planner.execute())?;
         if code != 0 && self.ends_the_daemon()? {
             let text =
@@ -273,16 +283,16 @@ impl<'a, 'b> Run<'a, 'b> {
     }
 
     /// Whether a non-zero exit code would take targets down. systemd stops a service whose ExecStartPost fails.
-    fn ends_the_daemon(&self) -> Result<bool, Stop> {
+    fn ends_the_daemon(&self) -> Result<bool, EarlyExit> {
         // systemd sets this to the daemon's PID when it runs this command as a step of the service.
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
         let Some(main) = main else { return Ok(false) };
-        let current = Current::get(&*self.link, Some(NO_UNITS))?;
+        let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
         Ok(current.pid == Some(main) && !current.saved.targets.is_empty())
     }
 
-    fn update(&mut self, what: &str) -> Result<i32, Stop> {
-        let current = Current::get(&*self.link, Some(NO_UNITS))?;
+    fn update(&mut self, what: &str) -> Result<i32, EarlyExit> {
+        let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
         if self.clears() && current.persistent && what == "ALL" {
             let text = "tgtd --persist keeps its targets for the next start; --delete ALL removes them";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
@@ -290,32 +300,32 @@ impl<'a, 'b> Run<'a, 'b> {
         }
         let scope = self.scope(what, &current)?;
         let only = match &scope {
-            Scope::All => None,
-            Scope::Name(name) => Some(name.as_str()),
+            UpdateScope::All => None,
+            UpdateScope::Name(name) => Some(name.as_str()),
         };
         self.bring(only, |planner| planner.update(&scope))
     }
 
-    fn scope(&self, what: &str, current: &Current) -> Result<Scope, Stop> {
+    fn scope(&self, what: &str, current: &DaemonState) -> Result<UpdateScope, EarlyExit> {
         if what == "ALL" {
-            return Ok(Scope::All);
+            return Ok(UpdateScope::All);
         }
         if let Some(tid) = what.strip_prefix("tid=") {
             let found = current.saved.targets.iter().find(|t| t.tid.to_string() == tid);
-            let none = || Stop::out(format!("There is no target with tid {tid}, can't continue!\n"), 1);
-            return found.map(|t| Scope::Name(t.name.clone())).ok_or_else(none);
+            let none = || EarlyExit::out(format!("There is no target with tid {tid}, can't continue!\n"), 1);
+            return found.map(|t| UpdateScope::Name(t.name.clone())).ok_or_else(none);
         }
         let in_conf = self.loaded.as_ref().is_some_and(|l| l.conf.targets.contains_key(what));
         if !in_conf && current.saved.target(what).is_none() {
             let text = format!(
                 "Target {what} is currently not configured\nand does not exist in the config file - can't continue!\n"
             );
-            return Err(Stop::out(text, 1));
+            return Err(EarlyExit::out(text, 1));
         }
-        Ok(Scope::Name(what.to_owned()))
+        Ok(UpdateScope::Name(what.to_owned()))
     }
 
-    fn delete(&mut self, what: &str) -> Result<i32, Stop> {
+    fn delete(&mut self, what: &str) -> Result<i32, EarlyExit> {
         self.bring(Some(NO_UNITS), |planner| {
             let mut plan = Plan::default();
             let targets = &planner.current.saved.targets;
@@ -334,15 +344,15 @@ impl<'a, 'b> Run<'a, 'b> {
         })
     }
 
-    fn state(&mut self, state: &str, what: &str) -> Result<i32, Stop> {
-        let current = Current::get(&*self.link, Some(NO_UNITS))?;
+    fn state(&mut self, state: &str, what: &str) -> Result<i32, EarlyExit> {
+        let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
         let number = what.strip_prefix("tid=").map(str::parse::<i32>);
         if let Some(Err(_)) = number {
-            return Err(Stop::err(format!("{what}: a number is right"), EINVAL));
+            return Err(EarlyExit::err(format!("{what}: a number is right"), EINVAL));
         }
         if current.saved.target(what).is_none() && number.is_none() && what != "ALL" {
             let text = format!("There is no target with name \"{what}\", can't {state} it!\n");
-            return Err(Stop::out(text, 1));
+            return Err(EarlyExit::out(text, 1));
         }
         self.bring(Some(NO_UNITS), |planner| {
             let mut plan = Plan::default();

@@ -3,7 +3,7 @@
 
 /// The requested action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum TgtAdminAction {
     Execute,
     Delete(String),
     Offline(String),
@@ -17,8 +17,8 @@ pub(super) enum Action {
 
 /// The parsed command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Options {
-    pub action: Action,
+pub(super) struct TgtAdminOptions {
+    pub action: TgtAdminAction,
     pub control_port: Option<String>,
     pub conf: Option<String>,
     pub ignore_errors: bool,
@@ -40,10 +40,10 @@ const SHORT: [(&str, &str); 8] = [
     ("C", "control-port"),
 ];
 
-impl Options {
+impl TgtAdminOptions {
     /// The given action with no other options.
-    pub fn new(action: Action) -> Self {
-        Options {
+    pub fn new(action: TgtAdminAction) -> Self {
+        TgtAdminOptions {
             action,
             control_port: None,
             conf: None,
@@ -90,25 +90,25 @@ impl Options {
         let has = |name: &str| get(name).is_some();
         // tgt-admin's order of precedence.
         let action = if nothing || has("help") {
-            Action::Help
+            TgtAdminAction::Help
         } else if has("show") {
-            Action::Show
+            TgtAdminAction::Show
         } else if has("execute") {
-            Action::Execute
+            TgtAdminAction::Execute
         } else if let Some(what) = get("delete") {
-            Action::Delete(what)
+            TgtAdminAction::Delete(what)
         } else if let Some(what) = get("update") {
-            Action::Update(what)
+            TgtAdminAction::Update(what)
         } else if has("dump") {
-            Action::Dump
+            TgtAdminAction::Dump
         } else if let Some(what) = get("offline") {
-            Action::Offline(what)
+            TgtAdminAction::Offline(what)
         } else if let Some(what) = get("ready") {
-            Action::Ready(what)
+            TgtAdminAction::Ready(what)
         } else {
-            Action::None
+            TgtAdminAction::None
         };
-        Options {
+        TgtAdminOptions {
             action,
             control_port: get("control-port"),
             conf: get("conf"),
@@ -201,20 +201,20 @@ Example usage:
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Options, String> {
-        Options::read(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+    fn read(line: &str) -> Result<TgtAdminOptions, String> {
+        TgtAdminOptions::read(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
     fn forms() {
         let o = read("-C 5 --conf=/x -e -p --ignore -v -f").unwrap();
-        assert_eq!(o.action, Action::Execute);
+        assert_eq!(o.action, TgtAdminAction::Execute);
         assert_eq!((o.control_port.as_deref(), o.conf.as_deref()), (Some("5"), Some("/x")));
         assert!(o.pretend && o.ignore_errors && o.verbose && o.force);
-        assert_eq!(read("--upd ALL").unwrap().action, Action::Update("ALL".into()));
-        assert_eq!(read("-update tid=3").unwrap().action, Action::Update("tid=3".into()));
-        assert_eq!(read("").unwrap().action, Action::Help);
-        assert_eq!(read("-v").unwrap().action, Action::None);
+        assert_eq!(read("--upd ALL").unwrap().action, TgtAdminAction::Update("ALL".into()));
+        assert_eq!(read("-update tid=3").unwrap().action, TgtAdminAction::Update("tid=3".into()));
+        assert_eq!(read("").unwrap().action, TgtAdminAction::Help);
+        assert_eq!(read("-v").unwrap().action, TgtAdminAction::None);
         assert_eq!(read("--zork"), Err("Unknown option: zork".into()));
         assert_eq!(read("--d x"), Err("Option d is ambiguous (dump, delete)".into()));
         assert_eq!(read("--delete"), Err("Option delete requires an argument".into()));

@@ -4,28 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use target_control::backend::{Portal, Secret};
-use target_control::config::{Login, TargetConf, TargetsConf, Value};
-use target_control::dry::DryBackend;
-use target_control::{Control, SavedBindings, SavedTarget};
+use target_control::config::{AccountConf, LocatedValue, TargetConf, TargetsConf};
+use target_control::dry_run::DryRunBackend;
+use target_control::{ControlState, SavedBindings, SavedTarget};
 
-use super::add::{Forced, Known, account, add};
-use super::current::{Current, Way};
+use super::backing_stores::BackingStoreChecker;
+use super::create_target::{ForcedPaths, KnownAccounts, account, add};
+use super::daemon_state::{ApplyMode, DaemonState};
 use super::diff;
-use super::media::Media;
-use super::step::{Step, Words};
+use super::step::{PlanStep, StepBuilder};
 
 /// Steps that succeed or fail together.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Group {
+pub(super) struct StepGroup {
     /// The subject of the steps, for messages. Empty if it has no name.
     pub what: String,
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlanStep>,
 }
 
 /// The steps to run, and the problems that prevent others.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
-    pub groups: Vec<Group>,
+    pub groups: Vec<StepGroup>,
     /// What cannot be done, and why. The affected objects are left unchanged.
     pub problems: Vec<String>,
     /// Targets that targets.conf names.
@@ -36,29 +36,29 @@ pub(super) struct Plan {
 
 /// The targets that an update applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum UpdateScope {
     All,
     Name(String),
 }
 
-impl Scope {
+impl UpdateScope {
     fn has(&self, name: &str) -> bool {
         match self {
-            Scope::All => true,
-            Scope::Name(one) => one == name,
+            UpdateScope::All => true,
+            UpdateScope::Name(one) => one == name,
         }
     }
 }
 
 impl Plan {
-    pub fn add(&mut self, what: impl Into<String>, steps: Vec<Step>) {
+    pub fn add(&mut self, what: impl Into<String>, steps: Vec<PlanStep>) {
         if !steps.is_empty() {
-            self.groups.push(Group { what: what.into(), steps });
+            self.groups.push(StepGroup { what: what.into(), steps });
         }
     }
 
     pub fn remark(&mut self, text: impl Into<String>) {
-        self.add("", vec![Step::remark(text)]);
+        self.add("", vec![PlanStep::remark(text)]);
     }
 
     pub fn makes_files(&self) -> bool {
@@ -67,28 +67,28 @@ impl Plan {
 }
 
 pub(super) struct Planner<'a> {
-    pub words: &'a Words,
+    pub words: &'a StepBuilder,
     pub conf: &'a TargetsConf,
-    pub current: &'a Current,
+    pub current: &'a DaemonState,
     pub force: bool,
     /// The configuration is /dev/null, which in tgt means "no targets at all".
     pub clears: bool,
     /// The in-use paths found so far that --force opens anyway.
-    pub forced: &'a Forced,
+    pub forced: &'a ForcedPaths,
 }
 
 impl Planner<'_> {
     /// `--execute`: creates what is missing, removes what is no longer configured, and leaves existing targets unchanged.
     pub fn execute(&self) -> Plan {
-        let mut plan = self.begin(&Scope::All);
-        let mut known = Known::of(self.current);
-        self.passwords(&Scope::All, &mut plan);
+        let mut plan = self.begin(&UpdateScope::All);
+        let mut known = KnownAccounts::of(self.current);
+        self.passwords(&UpdateScope::All, &mut plan);
         self.global(&mut known, &mut plan);
         if !self.conf.default_driver_given {
             plan.remark("# default-driver not defined, defaulting to iscsi.\n");
         }
-        let mut media = Media::new(self.current, self.force, self.forced);
-        let mut tids = Tids::new(self);
+        let mut media = BackingStoreChecker::new(self.current, self.force, self.forced);
+        let mut tids = TidAllocator::new(self);
         for target in self.conf.targets.values() {
             if self.current.saved.target(&target.name).is_some() {
                 plan.remark(format!("# Target {} already exists!", target.name));
@@ -100,27 +100,27 @@ impl Planner<'_> {
         plan.remark("");
         // As in tgt, a file without any target leaves the existing targets alone.
         if !(self.conf.targets.is_empty() && self.conf.refused.is_empty()) {
-            self.remove_unnamed(&Scope::All, &mut plan);
+            self.remove_unnamed(&UpdateScope::All, &mut plan);
         }
         plan
     }
 
     /// `--update`: changes only what differs.
-    pub fn update(&self, scope: &Scope) -> Plan {
+    pub fn update(&self, scope: &UpdateScope) -> Plan {
         let mut plan = self.begin(scope);
         plan.ends_excluded = self.force;
-        let mut known = Known::of(self.current);
+        let mut known = KnownAccounts::of(self.current);
         self.passwords(scope, &mut plan);
         self.remove_unnamed(scope, &mut plan);
         self.global(&mut known, &mut plan);
-        let mut media = Media::new(self.current, self.force, self.forced);
-        let mut tids = Tids::new(self);
+        let mut media = BackingStoreChecker::new(self.current, self.force, self.forced);
+        let mut tids = TidAllocator::new(self);
         let mut moved = Vec::new();
         for target in self.conf.targets.values().filter(|t| scope.has(&t.name)) {
             let old = self.current.saved.target(&target.name);
             let steps = match old {
                 None => self.make(target, &mut tids, &mut media, &mut known),
-                Some(old) if self.current.way == Way::Stock => {
+                Some(old) if self.current.way == ApplyMode::Stock => {
                     self.replace(old, target, &mut tids, &mut media, &mut known)
                 }
                 Some(old) if target.tid.is_some_and(|tid| tid != old.tid) => {
@@ -135,7 +135,8 @@ impl Planner<'_> {
             self.take(&target.name, steps, &mut plan);
         }
         // Targets whose IDs change may each need the other's ID, so delete them all first.
-        let (first, then): (Vec<Step>, Vec<Step>) = moved.into_iter().partition(Step::removes_target);
+        let (first, then): (Vec<PlanStep>, Vec<PlanStep>) =
+            moved.into_iter().partition(PlanStep::removes_target);
         plan.add("targets with another controller_tid", first.into_iter().chain(then).collect());
         if plan.groups.is_empty() && plan.problems.is_empty() {
             plan.remark("# Nothing to change.");
@@ -143,7 +144,7 @@ impl Planner<'_> {
         plan
     }
 
-    fn begin(&self, scope: &Scope) -> Plan {
+    fn begin(&self, scope: &UpdateScope) -> Plan {
         let refused = self.conf.refused.iter().filter(|(name, _)| scope.has(name));
         Plan {
             problems: refused.map(|(_, why)| why.to_string()).collect(),
@@ -152,7 +153,7 @@ impl Planner<'_> {
         }
     }
 
-    fn take(&self, name: &str, steps: Result<Vec<Step>, Vec<String>>, plan: &mut Plan) {
+    fn take(&self, name: &str, steps: Result<Vec<PlanStep>, Vec<String>>, plan: &mut Plan) {
         match steps {
             Ok(steps) => plan.add(name, steps),
             Err(problems) => plan.problems.extend(problems),
@@ -163,10 +164,10 @@ impl Planner<'_> {
     fn make(
         &self,
         target: &TargetConf,
-        tids: &mut Tids,
-        media: &mut Media<'_>,
-        known: &mut Known,
-    ) -> Result<Vec<Step>, Vec<String>> {
+        tids: &mut TidAllocator,
+        media: &mut BackingStoreChecker<'_>,
+        known: &mut KnownAccounts,
+    ) -> Result<Vec<PlanStep>, Vec<String>> {
         let mut problems = self.other_passwords(target);
         problems.extend(target.stores.iter().filter_map(|store| media.problem(store)));
         let tid = tids.next(target).map_err(|problem| problems.push(problem)).unwrap_or_default();
@@ -181,10 +182,10 @@ impl Planner<'_> {
         &self,
         old: &SavedTarget,
         target: &TargetConf,
-        tids: &mut Tids,
-        media: &mut Media<'_>,
-        known: &mut Known,
-    ) -> Result<Vec<Step>, Vec<String>> {
+        tids: &mut TidAllocator,
+        media: &mut BackingStoreChecker<'_>,
+        known: &mut KnownAccounts,
+    ) -> Result<Vec<PlanStep>, Vec<String>> {
         let number = target.tid.unwrap_or(old.tid);
         let kept = TargetConf { tid: Some(number), ..target.clone() };
         media.spare(old);
@@ -194,11 +195,11 @@ impl Planner<'_> {
         match made {
             Ok(made) if problems.is_empty() => {
                 let mut steps = vec![
-                    Step::remark(format!("# Removing target: {}", old.name)),
+                    PlanStep::remark(format!("# Removing target: {}", old.name)),
                     self.words.delete_target(old.tid, self.force),
-                    Step::remark(""),
+                    PlanStep::remark(""),
                 ];
-                if self.current.way == Way::Stock {
+                if self.current.way == ApplyMode::Stock {
                     steps.extend(self.unknown_passwords(old, target));
                 }
                 steps.extend(made);
@@ -209,15 +210,15 @@ impl Planner<'_> {
     }
 
     /// A stock daemon does not report passwords, so the accounts that only this target uses are recreated while it is deleted.
-    fn unknown_passwords(&self, old: &SavedTarget, target: &TargetConf) -> Vec<Step> {
+    fn unknown_passwords(&self, old: &SavedTarget, target: &TargetConf) -> Vec<PlanStep> {
         let saved = &self.current.saved;
         let others = saved.targets.iter().filter(|t| t.tid != old.tid).map(|t| &t.bindings);
         let others: Vec<_> = others.chain([&saved.discovery]).collect();
         let has =
             |b: &SavedBindings, user: &String| b.incoming.contains(user) || b.outgoing.as_ref() == Some(user);
-        let own = |l: &&Login| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
+        let own = |l: &&AccountConf| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
         let logins = target.incoming.iter().chain(&target.outgoing).filter(own);
-        let anew = |l: &Login| {
+        let anew = |l: &AccountConf| {
             let made = self.words.new_account(&l.user, &Secret(l.password.clone()));
             [self.words.delete_account(&l.user).at(&l.at), made.at(&l.at)]
         };
@@ -229,10 +230,10 @@ impl Planner<'_> {
         &self,
         old: &SavedTarget,
         target: &TargetConf,
-        media: &mut Media<'_>,
-        known: &mut Known,
-    ) -> Result<Vec<Step>, Vec<String>> {
-        if self.current.way != Way::Batch {
+        media: &mut BackingStoreChecker<'_>,
+        known: &mut KnownAccounts,
+    ) -> Result<Vec<PlanStep>, Vec<String>> {
+        if self.current.way != ApplyMode::Batch {
             media.spare(old);
         }
         let mut problems = self.other_passwords(target);
@@ -252,7 +253,7 @@ impl Planner<'_> {
         }
         let mut steps = diff.units;
         for store in opened {
-            steps.extend(super::add::unit(self.words, store, old.tid, &media.forced));
+            steps.extend(super::create_target::unit(self.words, store, old.tid, &media.forced));
         }
         let logins = target.incoming.iter().chain(&target.outgoing);
         steps.extend(logins.filter_map(|l| known.make(self.words, l)));
@@ -273,11 +274,11 @@ impl Planner<'_> {
     }
 
     /// Removes the targets that the configuration no longer lists. Targets that tgtadm created do not belong to it.
-    fn remove_unnamed(&self, scope: &Scope, plan: &mut Plan) {
+    fn remove_unnamed(&self, scope: &UpdateScope, plan: &mut Plan) {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
         let gone = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
         for target in self.current.saved.targets.iter().filter(gone) {
-            if self.clears || self.is_own(target) || *scope != Scope::All {
+            if self.clears || self.is_own(target) || *scope != UpdateScope::All {
                 self.remove(target, plan);
             } else {
                 plan.remark(format!("# Target {} was made by tgtadm, and stays.", target.name));
@@ -287,7 +288,7 @@ impl Planner<'_> {
 
     /// Whether the target came from a configuration file. This is assumed for a stock daemon, which does not track it.
     fn is_own(&self, target: &SavedTarget) -> bool {
-        target.from_file || self.current.way != Way::Batch
+        target.from_file || self.current.way != ApplyMode::Batch
     }
 
     /// The steps that remove a target, unless it is in use.
@@ -298,15 +299,15 @@ impl Planner<'_> {
             return;
         }
         let steps = vec![
-            Step::remark(format!("# Removing target: {}", target.name)),
+            PlanStep::remark(format!("# Removing target: {}", target.name)),
             self.words.delete_target(target.tid, self.force && self.current.in_use(target.tid)),
-            Step::remark(""),
+            PlanStep::remark(""),
         ];
         plan.add(target.name.clone(), steps);
     }
 
     /// Plans system parameters, portals, unbound accounts and discovery accounts.
-    fn global(&self, known: &mut Known, plan: &mut Plan) {
+    fn global(&self, known: &mut KnownAccounts, plan: &mut Plan) {
         let saved = &self.current.saved;
         for (name, v) in self.conf.isns.iter().filter(|(name, v)| self.isns_differs(name, &v.text)) {
             plan.add(name.clone(), vec![self.words.system(name, &v.text).at(&v.at)]);
@@ -348,7 +349,7 @@ impl Planner<'_> {
     fn isns_differs(&self, name: &str, value: &str) -> bool {
         let system = &self.current.saved.system;
         match name {
-            _ if self.current.way == Way::Stock => true,
+            _ if self.current.way == ApplyMode::Stock => true,
             "iSNS" => value != "Off",
             "iSNSServerIP" => system.isns_server != value,
             "iSNSServerPort" => system.isns_port.to_string() != value,
@@ -356,7 +357,7 @@ impl Planner<'_> {
         }
     }
 
-    fn logins(&self) -> impl Iterator<Item = &Login> {
+    fn logins(&self) -> impl Iterator<Item = &AccountConf> {
         let conf = self.conf;
         let of_targets = conf.targets.values().flat_map(|t| t.incoming.iter().chain(&t.outgoing));
         conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(of_targets)
@@ -375,23 +376,23 @@ impl Planner<'_> {
     }
 
     /// Changes the password of existing accounts, by deleting, recreating and rebinding each in one group.
-    fn passwords(&self, scope: &Scope, plan: &mut Plan) {
+    fn passwords(&self, scope: &UpdateScope, plan: &mut Plan) {
         let conf = self.conf;
         let of_targets = conf.targets.values().filter(|t| scope.has(&t.name));
         let of_targets = of_targets.flat_map(|t| t.incoming.iter().chain(&t.outgoing));
         let global = conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery);
-        let first: BTreeMap<&str, &Login> =
+        let first: BTreeMap<&str, &AccountConf> =
             self.logins().collect::<Vec<_>>().into_iter().rev().map(|l| (l.user.as_str(), l)).collect();
         let users: BTreeSet<&str> = global.chain(of_targets).map(|l| l.user.as_str()).collect();
         for login in users.iter().filter_map(|user| first.get(user)) {
             let old = self.current.saved.accounts.iter().find(|a| a.user == login.user);
-            if old.is_some_and(|a| a.password.0 != login.password) && self.current.way != Way::Stock {
+            if old.is_some_and(|a| a.password.0 != login.password) && self.current.way != ApplyMode::Stock {
                 plan.add(format!("the password of {}", login.user), self.new_password(login));
             }
         }
     }
 
-    fn new_password(&self, login: &Login) -> Vec<Step> {
+    fn new_password(&self, login: &AccountConf) -> Vec<PlanStep> {
         let (words, user) = (self.words, &login.user);
         let saved = &self.current.saved;
         let bound = saved.targets.iter().map(|t| (Some(t), &t.bindings));
@@ -410,7 +411,7 @@ impl Planner<'_> {
                 steps.push(words.account(true, tid, user, true));
             }
         }
-        if self.current.way == Way::Steps {
+        if self.current.way == ApplyMode::Steps {
             // On such a daemon the targets require no password between two steps, so take them offline for that time.
             let state = |to: &'static str| open.iter().map(move |t| words.target_state(t.tid, None, to));
             steps = state("offline").chain(steps).chain(state("ready")).collect();
@@ -420,9 +421,9 @@ impl Planner<'_> {
 
     /// The target as a daemon would store it. Settings that the configuration does not or cannot express keep their old values.
     fn desired(&self, target: &TargetConf, old: &SavedTarget) -> Result<SavedTarget, String> {
-        let mut control = Control::new([0; 16]);
-        let steps = add(self.words, target, old.tid, &mut Known::default(), &Default::default());
-        let mut backend = DryBackend::default();
+        let mut control = ControlState::new([0; 16]);
+        let steps = add(self.words, target, old.tid, &mut KnownAccounts::default(), &Default::default());
+        let mut backend = DryRunBackend::default();
         for step in &steps {
             let Some(request) = &step.request else { continue };
             if let Err(refusal) = control.apply(request, &mut backend).response {
@@ -444,7 +445,7 @@ impl Planner<'_> {
     }
 }
 
-fn portal(v: &Value) -> Option<Portal> {
+fn portal(v: &LocatedValue) -> Option<Portal> {
     let (text, tag) = v.text.split_once(',').unwrap_or((&v.text, "1"));
     let address = text.parse::<SocketAddr>().ok().or_else(|| {
         let ip: IpAddr = text.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
@@ -454,14 +455,14 @@ fn portal(v: &Value) -> Option<Portal> {
 }
 
 /// Allocates target IDs.
-struct Tids {
+struct TidAllocator {
     /// The IDs that stay in use, with their targets' names.
     taken: BTreeMap<i32, String>,
     used: BTreeSet<i32>,
     last: i32,
 }
 
-impl Tids {
+impl TidAllocator {
     fn new(planner: &Planner<'_>) -> Self {
         let there = &planner.current.saved.targets;
         let conf = planner.conf;
@@ -473,7 +474,7 @@ impl Tids {
         let taken = there.iter().filter(stays).map(|t| (t.tid, t.name.clone())).collect();
         let reserved = conf.targets.values().filter_map(|t| t.tid);
         let used = there.iter().map(|t| t.tid).chain(reserved).collect();
-        Tids { taken, used, last: there.iter().map(|t| t.tid).max().unwrap_or(0) }
+        TidAllocator { taken, used, last: there.iter().map(|t| t.tid).max().unwrap_or(0) }
     }
 
     /// The target's configured ID or, as in tgt-admin, the one after the last.

@@ -3,27 +3,27 @@
 use std::borrow::Cow;
 
 use target_control::backend::Secret;
-use target_control::config::At;
-use target_control::mgmt::{Mode, Op, Request, TID_ALL};
+use target_control::config::SourceLocation;
+use target_control::mgmt::{MgmtRequest, Mode, Op, TID_ALL};
 
 /// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct PlanStep {
     /// What --verbose and --pretend print: a command, a comment that begins with `#`, or nothing.
     pub line: String,
     /// The request to send. `None` for a comment.
-    pub request: Option<Request>,
+    pub request: Option<MgmtRequest>,
     /// The location in the configuration that caused this step.
-    pub at: Option<At>,
+    pub at: Option<SourceLocation>,
     /// The path and size of a file to create first, if it does not exist.
     pub create: Option<(String, u64)>,
     /// Another group has the same step. This one is not printed, and does not fail if the work is already done.
     pub again: bool,
 }
 
-impl Step {
+impl PlanStep {
     pub fn remark(text: impl Into<String>) -> Self {
-        Step { line: text.into(), request: None, at: None, create: None, again: false }
+        PlanStep { line: text.into(), request: None, at: None, create: None, again: false }
     }
 
     fn is(&self, mode: Mode, op: Op) -> bool {
@@ -39,7 +39,7 @@ impl Step {
         self.request.as_ref().filter(|_| self.is(Mode::Target, Op::New)).map(|r| r.tid)
     }
 
-    pub fn at(mut self, at: &At) -> Self {
+    pub fn at(mut self, at: &SourceLocation) -> Self {
         self.at = Some(at.clone());
         self
     }
@@ -47,18 +47,18 @@ impl Step {
 
 /// Builds steps with the command lines that tgt-admin prints.
 #[derive(Clone, Debug)]
-pub(super) struct Words {
+pub(super) struct StepBuilder {
     pub control_port: String,
 }
 
-impl Words {
-    fn step(&self, words: &str, mode: Mode, op: Op, payload: &str) -> Step {
-        let mut request = Request::new(mode, op);
+impl StepBuilder {
+    fn step(&self, words: &str, mode: Mode, op: Op, payload: &str) -> PlanStep {
+        let mut request = MgmtRequest::new(mode, op);
         request.payload = payload.to_owned();
         if words.starts_with("--lld iscsi ") {
             request.lld = "iscsi".to_owned();
         }
-        Step {
+        PlanStep {
             line: format!("tgtadm -C {} {words}", self.control_port),
             request: Some(request),
             at: None,
@@ -67,57 +67,57 @@ impl Words {
         }
     }
 
-    fn on_target(&self, words: &str, mode: Mode, op: Op, tid: i32, payload: &str) -> Step {
+    fn on_target(&self, words: &str, mode: Mode, op: Op, tid: i32, payload: &str) -> PlanStep {
         let mut step = self.step(words, mode, op, payload);
         step.request.iter_mut().for_each(|r| r.tid = tid);
         step
     }
 
-    pub fn new_target(&self, tid: i32, name: &str) -> Step {
+    pub fn new_target(&self, tid: i32, name: &str) -> PlanStep {
         let words = format!("--lld iscsi --op new --mode target --tid {tid} -T {name}");
         self.on_target(&words, Mode::Target, Op::New, tid, &format!("targetname={name}"))
     }
 
     /// Deletes a target. With `force`, its sessions are dropped.
-    pub fn delete_target(&self, tid: i32, force: bool) -> Step {
+    pub fn delete_target(&self, tid: i32, force: bool) -> PlanStep {
         let words = format!("--mode target --op delete {}--tid={tid}", if force { "--force " } else { "" });
         let mut step = self.on_target(&words, Mode::Target, Op::Delete, tid, "");
         step.request.iter_mut().for_each(|r| r.force = force);
         step
     }
 
-    pub fn target_parameter(&self, tid: i32, name: &str, value: &str) -> Step {
+    pub fn target_parameter(&self, tid: i32, name: &str, value: &str) -> PlanStep {
         let words =
             format!("--lld iscsi --mode target --op update --tid {tid} --name {name} --value {value}");
         self.on_target(&words, Mode::Target, Op::Update, tid, &format!("{name}={value}"))
     }
 
-    pub fn target_state(&self, tid: i32, name: Option<&str>, state: &str) -> Step {
+    pub fn target_state(&self, tid: i32, name: Option<&str>, state: &str) -> PlanStep {
         let name = name.map_or(String::new(), |n| format!(" --name=\"{n}\""));
         let words = format!("--op update --mode target --tid={tid}{name} -n state -v {state}");
         self.on_target(&words, Mode::Target, Op::Update, tid, &format!("state={state}"))
     }
 
     /// Binds or unbinds an address rule, or a name rule if `by_name` is set.
-    pub fn rule(&self, bind: bool, by_name: bool, tid: i32, rule: &str) -> Step {
+    pub fn rule(&self, bind: bool, by_name: bool, tid: i32, rule: &str) -> PlanStep {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
         let (option, key) = if by_name { ("-Q", "initiator-name") } else { ("-I", "initiator-address") };
         let words = format!("--lld iscsi --op {op} --mode target --tid {tid} {option} {rule}");
         self.on_target(&words, Mode::Target, code, tid, &format!("{key}={rule}"))
     }
 
-    pub fn new_account(&self, user: &str, password: &Secret) -> Step {
+    pub fn new_account(&self, user: &str, password: &Secret) -> PlanStep {
         let words = format!("--lld iscsi --mode account --op new --user={user} --password={}", password.0);
         self.step(&words, Mode::Account, Op::New, &format!("user={user},password={}", password.0))
     }
 
-    pub fn delete_account(&self, user: &str) -> Step {
+    pub fn delete_account(&self, user: &str) -> PlanStep {
         let words = format!("--lld iscsi --mode account --op delete --user={user}");
         self.step(&words, Mode::Account, Op::Delete, &format!("user={user}"))
     }
 
     /// Binds or unbinds an account. If `tid` is `None`, the binding is for discovery.
-    pub fn account(&self, bind: bool, tid: Option<i32>, user: &str, outgoing: bool) -> Step {
+    pub fn account(&self, bind: bool, tid: Option<i32>, user: &str, outgoing: bool) -> PlanStep {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
         let words = match tid {
             Some(tid) => {
@@ -135,18 +135,18 @@ impl Words {
         step
     }
 
-    pub fn system(&self, name: &str, value: &str) -> Step {
+    pub fn system(&self, name: &str, value: &str) -> PlanStep {
         let words = format!("--op update --mode sys --name {name} -v {value}");
         self.step(&words, Mode::System, Op::Update, &format!("{name}={value}"))
     }
 
-    pub fn portal(&self, new: bool, portal: &str) -> Step {
+    pub fn portal(&self, new: bool, portal: &str) -> PlanStep {
         let (op, code) = if new { ("new", Op::New) } else { ("delete", Op::Delete) };
         let words = format!("--lld iscsi --mode portal --op {op} --params portal={portal}");
         self.step(&words, Mode::Portal, code, &format!("portalOps portal={portal},"))
     }
 
-    pub fn new_lun(&self, tid: i32, lun: u64, options: &LunOptions<'_>) -> Step {
+    pub fn new_lun(&self, tid: i32, lun: u64, options: &LunOptions<'_>) -> PlanStep {
         let LunOptions { path, device_type, bs_type, bsopts, bsoflags, block_size } = options;
         let option = |name: &str, value: &Option<&str>| match value {
             Some(v) if v.contains(';') => format!("--{name} \"{}\"", for_shell(v)),
@@ -175,7 +175,7 @@ impl Words {
         step
     }
 
-    pub fn delete_lun(&self, tid: i32, lun: u64) -> Step {
+    pub fn delete_lun(&self, tid: i32, lun: u64) -> PlanStep {
         let words = format!("--lld iscsi --op delete --mode logicalunit --tid {tid} --lun={lun}");
         let mut step = self.on_target(&words, Mode::Device, Op::Delete, tid, "");
         step.request.iter_mut().for_each(|r| r.lun = lun);
@@ -183,7 +183,7 @@ impl Words {
     }
 
     /// `shown` is the parameter as tgt-admin quotes it.
-    fn update_lun(&self, tid: i32, lun: u64, shown: &str, parameter: &str) -> Step {
+    fn update_lun(&self, tid: i32, lun: u64, shown: &str, parameter: &str) -> PlanStep {
         let words =
             format!("--lld iscsi --op update --mode logicalunit --tid {tid} --lun={lun} --params {shown}");
         let payload = format!("targetOps {parameter},");
@@ -192,17 +192,17 @@ impl Words {
         step
     }
 
-    pub fn lun_parameter(&self, tid: i32, lun: u64, name: &str, value: &str) -> Step {
+    pub fn lun_parameter(&self, tid: i32, lun: u64, name: &str, value: &str) -> PlanStep {
         self.update_lun(tid, lun, &format!("{name}=\"{value}\""), &format!("{name}={value}"))
     }
 
     /// Sets several parameters in one step, as `params` lists them.
-    pub fn lun_parameters(&self, tid: i32, lun: u64, text: &str) -> Step {
+    pub fn lun_parameters(&self, tid: i32, lun: u64, text: &str) -> PlanStep {
         self.update_lun(tid, lun, &format!("\"{text}\""), text)
     }
 
     /// tgt-admin's way to switch the write cache off.
-    pub fn write_cache_off(&self, tid: i32, lun: u64) -> Step {
+    pub fn write_cache_off(&self, tid: i32, lun: u64) -> PlanStep {
         let page = "mode_page=8:0:18:0x10:0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0";
         self.update_lun(tid, lun, page, page)
     }

@@ -4,40 +4,43 @@ use std::thread::JoinHandle;
 
 use target_control::backend::{ConnectionView, SessionView};
 use target_control::batch::Batch;
-use target_control::testing::FakeBackend;
-use target_control::{Control, SavedState};
-use target_daemon::socket::{Socket, path};
+use target_control::fake_backend::FakeBackend;
+use target_control::{ControlState, SavedState};
+use target_daemon::mgmt_socket::{MgmtSocket, path};
 
 use super::*;
 
-struct State {
-    control: Control,
+struct TestDaemonState {
+    control: ControlState,
     backend: FakeBackend,
-    log: Vec<Request>,
+    log: Vec<MgmtRequest>,
 }
 
 /// A daemon without an engine, in its own root directory.
-struct Daemon {
-    folder: world::Folder,
-    state: Arc<Mutex<State>>,
+struct TestDaemon {
+    folder: world::TestDir,
+    state: Arc<Mutex<TestDaemonState>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Daemon {
+impl TestDaemon {
     fn new() -> Self {
-        let folder = world::Folder::new();
+        let folder = world::TestDir::new();
         let root = folder.root().clone();
-        let socket = Socket::bind(&path(&root, None, 0)).unwrap();
-        let mut state =
-            State { control: Control::new([9; 16]), backend: FakeBackend::default(), log: Vec::new() };
+        let socket = MgmtSocket::bind(&path(&root, None, 0)).unwrap();
+        let mut state = TestDaemonState {
+            control: ControlState::new([9; 16]),
+            backend: FakeBackend::default(),
+            log: Vec::new(),
+        };
         state.control.runs_as(std::process::id());
         state.control.start_driver_options("portal=127.0.0.1:3260", &mut state.backend).unwrap();
         let state = Arc::new(Mutex::new(state));
         let shared = state.clone();
         let thread = std::thread::spawn(move || {
-            let mut apply = |r: Request| {
+            let mut apply = |r: MgmtRequest| {
                 let mut state = shared.lock().unwrap();
-                let State { control, backend, log } = &mut *state;
+                let TestDaemonState { control, backend, log } = &mut *state;
                 let outcome = control.apply(&r, backend);
                 let batch = r.payload.strip_prefix("batch ").map(serde_json::from_str::<Batch>);
                 match batch {
@@ -49,7 +52,7 @@ impl Daemon {
             };
             while !socket.serve_one(&mut apply).unwrap() {}
         });
-        let daemon = Daemon { folder, state, thread: Some(thread) };
+        let daemon = TestDaemon { folder, state, thread: Some(thread) };
         for name in ["a", "b", "c"] {
             std::fs::write(daemon.file(name), "x").unwrap();
         }
@@ -92,15 +95,15 @@ impl Daemon {
     /// Returns the modifying requests since the last call.
     fn changes(&self) -> Vec<(Option<Mode>, Option<Op>, String)> {
         let log = std::mem::take(&mut self.state.lock().unwrap().log);
-        let asked = |r: &Request| matches!(Op::from_wire(r.op), Some(Op::Show | Op::Plinth));
-        let short = |r: Request| (Mode::from_wire(r.mode), Op::from_wire(r.op), r.payload);
+        let asked = |r: &MgmtRequest| matches!(Op::from_wire(r.op), Some(Op::Show | Op::Plinth));
+        let short = |r: MgmtRequest| (Mode::from_wire(r.mode), Op::from_wire(r.op), r.payload);
         log.into_iter().filter(|r| !asked(r)).map(short).collect()
     }
 
     fn tgtadm(&self, mode: Mode, op: Op, tid: i32, lun: u64, payload: &str) {
-        let link = Link { socket: path(self.folder.root(), None, 0) };
-        let r = Request { tid, lun, payload: payload.into(), ..Request::new(mode, op) };
-        assert!(matches!(link.ask(&r), Ok(Answer::Text(_))), "{payload}");
+        let link = SocketClient { socket: path(self.folder.root(), None, 0) };
+        let r = MgmtRequest { tid, lun, payload: payload.into(), ..MgmtRequest::new(mode, op) };
+        assert!(matches!(link.ask(&r), Ok(ClientReply::Text(_))), "{payload}");
     }
 
     fn names(&self) -> Vec<String> {
@@ -126,10 +129,10 @@ impl Daemon {
     }
 }
 
-impl Drop for Daemon {
+impl Drop for TestDaemon {
     fn drop(&mut self) {
-        let link = Link { socket: path(self.folder.root(), None, 0) };
-        let end = Request { payload: "end".into(), ..Request::new(Mode::Target, Op::Show) };
+        let link = SocketClient { socket: path(self.folder.root(), None, 0) };
+        let end = MgmtRequest { payload: "end".into(), ..MgmtRequest::new(Mode::Target, Op::Show) };
         let _ = link.ask(&end);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -137,7 +140,7 @@ impl Drop for Daemon {
     }
 }
 
-const RICH: &str = "
+const FULL_CONFIG: &str = "
 incomingdiscoveryuser disc dpass
 <target iqn.z>
     backing-store @/b
@@ -167,8 +170,8 @@ incomingdiscoveryuser disc dpass
 
 #[test]
 fn execute_makes_targets_as_tgt_admin_numbers_them() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     let saved = d.saved();
     let (a, z) = (saved.target("iqn.a").unwrap(), saved.target("iqn.z").unwrap());
     assert_eq!((a.tid, z.tid), (5, 6));
@@ -181,13 +184,13 @@ fn execute_makes_targets_as_tgt_admin_numbers_them() {
     assert_eq!(z.bindings.outgoing.as_deref(), Some("u2"));
     assert_eq!(saved.discovery.incoming, ["disc"]);
     d.changes();
-    d.apply(RICH, "-e");
+    d.apply(FULL_CONFIG, "-e");
     assert_eq!(d.changes(), [], "the second time there is nothing to do");
 }
 
 #[test]
 fn a_target_with_names_alone_is_not_open_to_all() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     d.apply(
         "<target iqn.a>\ninitiator-name iqn.i\n</target>\n<target iqn.b>\ninitiator-address none\n</target>",
         "-e",
@@ -198,8 +201,8 @@ fn a_target_with_names_alone_is_not_open_to_all() {
 
 #[test]
 fn pretend_prints_tgt_admins_commands_and_does_nothing() {
-    let d = Daemon::new();
-    d.conf(RICH);
+    let d = TestDaemon::new();
+    d.conf(FULL_CONFIG);
     let (code, out, err) = d.admin("-e -p");
     assert_eq!((code, err.as_str()), (0, ""));
     let wanted = [
@@ -226,22 +229,22 @@ fn pretend_prints_tgt_admins_commands_and_does_nothing() {
 
 #[test]
 fn an_update_touches_only_what_differs() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     d.session(5);
     d.session(6);
     d.changes();
-    d.apply(RICH, "--update ALL");
+    d.apply(FULL_CONFIG, "--update ALL");
     assert_eq!(d.changes(), []);
     let change = |from: &str, to: &str| {
         let before = d.saved();
-        d.conf(&RICH.replace(from, to));
+        d.conf(&FULL_CONFIG.replace(from, to));
         let (code, out, err) = d.admin("--update ALL");
         assert_eq!((code, out.as_str()), (0, ""), "{err}");
         assert!(err.is_empty() || err.contains("its session goes on"), "{err}");
         let steps: Vec<_> = d.changes().into_iter().map(|(_, op, payload)| (op.unwrap(), payload)).collect();
         assert_ne!(d.saved(), before);
-        d.conf(RICH);
+        d.conf(FULL_CONFIG);
         // Reverting needs `--force`, because whatever was added is now in use.
         assert_eq!(d.admin("--update ALL --force").0, 0);
         assert_eq!(d.saved().targets, before.targets);
@@ -276,11 +279,14 @@ fn an_update_touches_only_what_differs() {
 
 #[test]
 fn what_disturbs_a_session_needs_force_and_keeps_nothing_else_waiting() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     d.session(6);
     let before = d.saved();
-    d.conf(&(RICH.replace("    backing-store @/b\n", "") + "<target iqn.new>\nbacking-store @/b\n</target>"));
+    d.conf(
+        &(FULL_CONFIG.replace("    backing-store @/b\n", "")
+            + "<target iqn.new>\nbacking-store @/b\n</target>"),
+    );
     let (code, _, err) = d.admin("--update ALL");
     assert!(code == 1 && err.contains("iqn.z) is in use, it won't be updated"), "{err}");
     assert_eq!(d.saved().target("iqn.z"), before.target("iqn.z"));
@@ -295,10 +301,10 @@ fn what_disturbs_a_session_needs_force_and_keeps_nothing_else_waiting() {
 
 #[test]
 fn whoever_the_file_names_no_more_keeps_his_session_until_force() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     d.session(6);
-    d.conf(&RICH.replace("10.0.0.0/8", "11.0.0.0/8"));
+    d.conf(&FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8"));
     let (code, _, err) = d.admin("--update ALL");
     let says = "tgt-admin: iqn.i at 10.0.0.1 may not log in to iqn.z as it did: its session goes on";
     assert!(code == 0 && err.starts_with(says), "{err}");
@@ -310,20 +316,23 @@ fn whoever_the_file_names_no_more_keeps_his_session_until_force() {
 
 #[test]
 fn what_fails_is_named_and_costs_its_own_target_alone() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     let before = d.saved();
     // Errors that tgt-admin detects in advance: a missing file, a file that another process has open, and conflicting passwords.
     let open = std::fs::File::open(d.file("c")).unwrap();
     let mut holder = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
     let other = "<target iqn.other>\nbacking-store @/a\nallow-in-use yes\n</target>\n";
     for (text, why) in [
-        (RICH.replace("backing-store @/b", "backing-store @/nosuch"), "No such file"),
-        (RICH.replace("backing-store @/b", "backing-store @/b\n backing-store @/a2"), "a2: No such file"),
-        (RICH.replace("outgoinguser u2 p2", "outgoinguser u1 p2"), "u1 has another password at"),
-        (RICH.to_owned() + "<target iqn.n>\nbacking-store @/c\n</target>\n", "is used by"),
+        (FULL_CONFIG.replace("backing-store @/b", "backing-store @/nosuch"), "No such file"),
+        (
+            FULL_CONFIG.replace("backing-store @/b", "backing-store @/b\n backing-store @/a2"),
+            "a2: No such file",
+        ),
+        (FULL_CONFIG.replace("outgoinguser u2 p2", "outgoinguser u1 p2"), "u1 has another password at"),
+        (FULL_CONFIG.to_owned() + "<target iqn.n>\nbacking-store @/c\n</target>\n", "is used by"),
         // An error that only the daemon detects.
-        (RICH.replace("backing-store @/a\n", "backing-store /dev/missing\n"), "/dev/missing"),
+        (FULL_CONFIG.replace("backing-store @/a\n", "backing-store /dev/missing\n"), "/dev/missing"),
     ] {
         d.conf(&(text + other));
         let (code, _, err) = d.admin("--update ALL");
@@ -331,15 +340,18 @@ fn what_fails_is_named_and_costs_its_own_target_alone() {
         assert_eq!(d.names(), ["iqn.a", "iqn.z", "iqn.other"], "{why}");
         assert_eq!(d.saved().targets[..2], before.targets[..], "{why}");
         assert_eq!(d.admin("--update ALL --ignore-errors").0, 0, "{why}");
-        d.apply(RICH, "--update ALL");
+        d.apply(FULL_CONFIG, "--update ALL");
         assert_eq!(d.saved().targets, before.targets);
     }
-    d.apply(&("<target iqn.n>\nbacking-store @/c\n</target>".to_owned() + RICH), "--update iqn.n --force");
+    d.apply(
+        &("<target iqn.n>\nbacking-store @/c\n</target>".to_owned() + FULL_CONFIG),
+        "--update iqn.n --force",
+    );
     assert!(d.changes().iter().any(|(.., payload)| payload.ends_with("bsopts=allow-in-use")));
     holder.kill().unwrap();
     holder.wait().unwrap();
     // An invalid line outside any target may affect all targets.
-    d.conf(&("zork 1\n".to_owned() + RICH));
+    d.conf(&("zork 1\n".to_owned() + FULL_CONFIG));
     d.changes();
     assert!(d.admin("--update ALL").2.contains("zork is no option here"));
     assert_eq!(d.changes(), []);
@@ -347,9 +359,9 @@ fn what_fails_is_named_and_costs_its_own_target_alone() {
 
 #[test]
 fn execute_makes_the_good_targets_and_tells_of_the_bad_ones() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     let bad = "<target iqn.b>\nbacking-store @/nosuch\n</target>\n<target iqn.c>\nbacking-store /dev/missing\n</target>";
-    d.conf(&(RICH.to_owned() + bad));
+    d.conf(&(FULL_CONFIG.to_owned() + bad));
     let (code, out, err) = d.admin("-e");
     assert_eq!(code, 22, "{out}{err}");
     assert!(err.contains("nosuch: No such file") && err.contains("iqn.c: nothing was changed"), "{err}");
@@ -367,7 +379,7 @@ fn execute_makes_the_good_targets_and_tells_of_the_bad_ones() {
 
 #[test]
 fn a_new_target_leaves_the_owner_of_its_number_alone() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     d.tgtadm(Mode::Target, Op::New, 3, 0, "targetname=iqn.hand");
     let text = "<target iqn.a>\nbacking-store @/a\n</target>\n";
     d.apply(text, "-e");
@@ -394,7 +406,7 @@ fn a_new_target_leaves_the_owner_of_its_number_alone() {
 
 #[test]
 fn what_tgtadm_made_is_not_the_files() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     d.tgtadm(Mode::Target, Op::New, 1, 0, "targetname=iqn.hand");
     let one = "<target iqn.a>\n</target>\n";
     d.apply(&(one.to_owned() + "<target iqn.b>\n</target>"), "-e");
@@ -421,7 +433,7 @@ fn what_tgtadm_made_is_not_the_files() {
 
 #[test]
 fn updates_at_once_all_hold() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     let names: Vec<_> = (0..8).map(|n| format!("iqn.{n}")).collect();
     d.conf(
         &names
@@ -443,7 +455,7 @@ fn updates_at_once_all_hold() {
 
 #[test]
 fn updates_at_once_keep_the_files_that_they_create() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     for turn in 0..10 {
         let file = format!("{turn}.img");
         let store = format!("<backing-store made/{file}>\ncreate 1M\n</backing-store>");
@@ -459,7 +471,7 @@ fn updates_at_once_keep_the_files_that_they_create() {
 
 #[test]
 fn an_update_gives_the_serial_numbers_of_the_file() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     let text =
         "<target iqn.a>\n<backing-store @/a>\nscsi_id MYDISK\nscsi_sn ABC123\n</backing-store>\n</target>";
     for _ in 0..2 {
@@ -474,7 +486,7 @@ fn an_update_gives_the_serial_numbers_of_the_file() {
 
 #[test]
 fn one_secret_for_both_sides_is_told() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     d.conf("<target iqn.a>\nincominguser joe secret\noutgoinguser disk secret\n</target>");
     let (code, _, err) = d.admin("-e");
     assert!(code == 0 && err.contains("joe and disk have the same password"), "{err}");
@@ -482,8 +494,8 @@ fn one_secret_for_both_sides_is_told() {
 
 #[test]
 fn a_dump_makes_the_same_state_again() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     let ask = |mode, op, tid, lun, payload: &str| d.tgtadm(mode, op, tid, lun, payload);
     ask(Mode::Account, Op::New, -1, 0, "user=loose,password=with \"quotes\" # and $igns");
     ask(Mode::Account, Op::Bind, 5, 0, "user=loose");
@@ -510,7 +522,7 @@ fn a_dump_makes_the_same_state_again() {
     d.changes();
     assert_eq!(d.admin(&format!("--update ALL -c {}", same.display())).0, 0);
     assert_eq!(d.changes(), [], "where it came from it changes nothing");
-    let other = Daemon::new();
+    let other = TestDaemon::new();
     let file = other.folder.dir().join("dumped.conf");
     std::fs::write(&file, &dump).unwrap();
     let (code, out, err) = other.admin(&format!("-e -c {}", file.display()));
@@ -534,7 +546,7 @@ fn a_dump_makes_the_same_state_again() {
 
 #[test]
 fn a_file_to_make_is_made_once() {
-    let d = Daemon::new();
+    let d = TestDaemon::new();
     let text = "<target iqn.a>\n<backing-store made/disk.img>\ncreate 1M\n</backing-store>\n</target>";
     d.conf(text);
     let made = d.folder.dir().join("etc/tgt/made/disk.img");
@@ -550,8 +562,8 @@ fn a_file_to_make_is_made_once() {
 
 #[test]
 fn states_deletes_and_misuse() {
-    let d = Daemon::new();
-    d.apply(RICH, "-e");
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
     assert_eq!(d.admin("--offline ALL").0, 0);
     assert!(d.saved().targets.iter().all(|t| !t.ready));
     assert_eq!(d.admin("--ready iqn.a").0, 0);
@@ -581,11 +593,11 @@ fn states_deletes_and_misuse() {
 }
 
 /// Calls the control plane directly, without a socket.
-struct Direct(Arc<Mutex<State>>, std::path::PathBuf);
+struct DirectControlPlane(Arc<Mutex<TestDaemonState>>, std::path::PathBuf);
 
-impl ControlPlane for Direct {
-    fn ask(&self, request: &Request) -> Result<Answer, Failure> {
-        let State { control, backend, .. } = &mut *self.0.lock().unwrap();
+impl ControlPlane for DirectControlPlane {
+    fn ask(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
+        let TestDaemonState { control, backend, .. } = &mut *self.0.lock().unwrap();
         Ok(control.apply(request, backend).response.into())
     }
 
@@ -596,11 +608,11 @@ impl ControlPlane for Direct {
 
 #[test]
 fn a_daemon_of_this_process_needs_no_socket() {
-    let d = Daemon::new();
-    d.conf(RICH);
+    let d = TestDaemon::new();
+    d.conf(FULL_CONFIG);
     let root = d.folder.root().clone();
-    let direct = Box::new(Direct(Arc::clone(&d.state), path(&root, None, 0)));
-    let update = Options::new(Action::Update("ALL".into()));
+    let direct = Box::new(DirectControlPlane(Arc::clone(&d.state), path(&root, None, 0)));
+    let update = TgtAdminOptions::new(TgtAdminAction::Update("ALL".into()));
     let done = Terminal::capture(&root, "", |t| finish(update, root.join(CONF), Some(direct), t));
     assert_eq!(done, (0, String::new(), String::new()));
     assert!(d.state.lock().unwrap().log.is_empty(), "nothing came by the socket");

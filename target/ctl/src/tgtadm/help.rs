@@ -1,11 +1,11 @@
 //! What `tgtadm --help` prints: tgt's lines, then the options that Plinth adds.
 
-use target_control::parameters::{Kind, LUN_PARAMETERS, LunParameter, Origin};
+use target_control::lun_params::{LUN_PARAMETERS, LunParameter, ParameterKind, ParameterOrigin};
 
 use crate::version_text;
 
 /// (synopsis, explanation) in tgt's order.
-const USES: &[(&str, &[&str])] = &[
+const USAGES: &[(&str, &[&str])] = &[
     (
         "--lld <driver> --mode target --op new --tid <id> --targetname <name>",
         &["add a new target with <id> and <name>. <id> must not be zero."],
@@ -90,11 +90,11 @@ const USES: &[(&str, &[&str])] = &[
 fn ours(parameters: &[LunParameter]) -> String {
     let (mut words, mut about) = (Vec::new(), Vec::new());
     for parameter in parameters {
-        if let Origin::Plinth { help, .. } = parameter.origin {
+        if let ParameterOrigin::Plinth { help, .. } = parameter.origin {
             let value = match parameter.kind {
-                Kind::Flag => "<on|off>",
-                Kind::Number(_) | Kind::Rate | Kind::Bytes => "<n>",
-                Kind::Text(_) | Kind::Name(_) => "<text>",
+                ParameterKind::Flag => "<on|off>",
+                ParameterKind::Number(_) | ParameterKind::Rate | ParameterKind::Bytes => "<n>",
+                ParameterKind::Text(_) | ParameterKind::Name(_) => "<text>",
             };
             words.push(format!("{}={value}", parameter.name));
             about.push(help);
@@ -122,7 +122,7 @@ pub(super) fn text() -> String {
         "Linux SCSI Target administration utility, version {}\n\nUsage: tgtadm [OPTION]\n",
         version_text()
     );
-    for (synopsis, explanation) in USES {
+    for (synopsis, explanation) in USAGES {
         out.push_str(synopsis);
         out.push('\n');
         for line in *explanation {
@@ -136,7 +136,7 @@ pub(super) fn text() -> String {
 
 #[cfg(test)]
 mod tests {
-    use target_control::testing::table_with_one_more;
+    use target_control::fake_backend::table_with_one_more;
 
     use super::*;
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use target_control::error::TgtError;
-use target_control::mgmt::{Answer, Mode, Op, Request, verb};
-use target_daemon::socket::{ClientError, PATH_VARIABLE, call, path};
+use target_control::mgmt::{ClientReply, MgmtRequest, Mode, Op, verb};
+use target_daemon::mgmt_socket::{ClientError, PATH_VARIABLE, call, path};
 
 use crate::Terminal;
-use options::{Options, Stop};
+use options::{EarlyExit, TgtadmOptions};
 
 /// The exit code for most errors.
 pub(crate) const EINVAL: i32 = 22;
@@ -30,8 +30,8 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     }
 }
 
-fn request(args: &[String], terminal: &mut Terminal<'_>) -> Result<(Options, Request), Stop> {
-    let mut options = Options::read(args)?;
+fn request(args: &[String], terminal: &mut Terminal<'_>) -> Result<(TgtadmOptions, MgmtRequest), EarlyExit> {
+    let mut options = TgtadmOptions::read(args)?;
     let (mode, op) = validate::check(&mut options)?;
     if let Some(root) = &options.root {
         terminal.root = base::Root::new(root);
@@ -40,8 +40,8 @@ fn request(args: &[String], terminal: &mut Terminal<'_>) -> Result<(Options, Req
     Ok((options, request))
 }
 
-fn build(options: &Options, mode: Mode, op: Op) -> Result<Request, Stop> {
-    let mut request = Request::new(mode, op);
+fn build(options: &TgtadmOptions, mode: Mode, op: Op) -> Result<MgmtRequest, EarlyExit> {
+    let mut request = MgmtRequest::new(mode, op);
     request.lld.clone_from(&options.lld);
     request.tid = options.tid;
     request.sid = options.sid;
@@ -58,7 +58,7 @@ fn build(options: &Options, mode: Mode, op: Op) -> Result<Request, Stop> {
             (Op::Show, true) => format!("{} {what} show", verb::JSON),
             (Op::Stats, true) => format!("{} {what} stat", verb::JSON),
             (Op::Stats, false) => format!("{} {what}", verb::STAT_TEXT),
-            _ => return Err(Stop::complaint("--json goes with show and stat, --extended with stat")),
+            _ => return Err(EarlyExit::complaint("--json goes with show and stat, --extended with stat")),
         };
         request.mode = Mode::Plinth.to_wire();
         request.op = Op::Plinth.to_wire();
@@ -81,21 +81,21 @@ fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-fn send(options: &Options, request: &Request, terminal: &mut Terminal<'_>) -> i32 {
+fn send(options: &TgtadmOptions, request: &MgmtRequest, terminal: &mut Terminal<'_>) -> i32 {
     let socket = socket_path(terminal, options.control_port);
     if socket.as_os_str().len() > SOCKET_PATH_MAX {
         terminal.complain(&format!("tgtadm: management path too long: {}\n", socket.display()));
         return not_connected(terminal);
     }
     match call(&socket, request) {
-        Ok(Answer::Text(text)) => {
+        Ok(ClientReply::Text(text)) => {
             if request.mode == Mode::System.to_wire() && request.op == Op::Delete.to_wire() {
                 wait_for_end(&socket);
             }
             terminal.print(&text);
             0
         }
-        Ok(Answer::Refused { code, detail }) => {
+        Ok(ClientReply::Refused { code, detail }) => {
             refused(options, request, code, &detail, terminal);
             EINVAL
         }
@@ -116,7 +116,13 @@ pub(crate) fn socket_path(terminal: &Terminal<'_>, control_port: i16) -> PathBuf
     path(&terminal.root, terminal.variable(PATH_VARIABLE), control_port)
 }
 
-fn refused(options: &Options, request: &Request, code: u32, detail: &str, terminal: &mut Terminal<'_>) {
+fn refused(
+    options: &TgtadmOptions,
+    request: &MgmtRequest,
+    code: u32,
+    detail: &str,
+    terminal: &mut Terminal<'_>,
+) {
     if request.mode == Mode::Plinth.to_wire() && detail.is_empty() && code == TgtError::InvalidRequest.code()
     {
         terminal.complain("tgtadm: this daemon knows neither --json nor --extended\n");
@@ -156,9 +162,9 @@ fn wait_for_end(socket: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use target_control::Control;
-    use target_control::testing::FakeBackend;
-    use target_daemon::socket::Socket;
+    use target_control::ControlState;
+    use target_control::fake_backend::FakeBackend;
+    use target_daemon::mgmt_socket::MgmtSocket;
 
     use super::*;
 
@@ -216,11 +222,11 @@ mod tests {
     fn a_session_with_a_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let root = base::Root::new(dir.path());
-        let socket = Socket::bind(&path(&root, None, 3)).unwrap();
+        let socket = MgmtSocket::bind(&path(&root, None, 3)).unwrap();
         let daemon = std::thread::spawn(move || {
-            let mut control = Control::new([3; 16]);
+            let mut control = ControlState::new([3; 16]);
             let mut backend = FakeBackend::default();
-            let mut apply = |r: Request| {
+            let mut apply = |r: MgmtRequest| {
                 let outcome = control.apply(&r, &mut backend);
                 (outcome.response, outcome.shutdown)
             };

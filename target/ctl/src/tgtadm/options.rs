@@ -1,8 +1,8 @@
 //! tgtadm's options.
 
 use target_control::mgmt::{Mode, Op, TID_ALL, device_type};
-use target_control::number::{accumulate, radix};
-use tool::getopt::{Grammar, Item, Long, Takes, parse};
+use target_control::strtol::{accumulate, radix};
+use tool::getopt::{HasArg, LongOption, OptionSpec, ParsedOption, parse};
 
 use super::{EINVAL, help};
 use crate::{Terminal, version_text};
@@ -14,16 +14,16 @@ pub(super) const EXTENDED: char = '\u{2}';
 /// `--root`
 pub(super) const ROOT: char = '\u{3}';
 
-const fn long(name: &'static str, code: char) -> Long {
-    Long { name, takes: Takes::Argument, code }
+const fn long(name: &'static str, code: char) -> LongOption {
+    LongOption { name, takes: HasArg::Argument, code }
 }
 
-const fn flag(name: &'static str, code: char) -> Long {
-    Long { name, takes: Takes::Nothing, code }
+const fn flag(name: &'static str, code: char) -> LongOption {
+    LongOption { name, takes: HasArg::Nothing, code }
 }
 
 /// In tgt, the short options -F and -O take an argument, but their long forms do not.
-pub(super) const GRAMMAR: Grammar = Grammar {
+pub(super) const GRAMMAR: OptionSpec = OptionSpec {
     short: "dhVL:o:m:t:s:c:l:n:v:b:E:f:y:T:I:Q:u:p:H:F:P:B:Y:O:C:S:",
     long: &[
         flag("debug", 'd'),
@@ -64,7 +64,7 @@ pub(super) const GRAMMAR: Grammar = Grammar {
 
 /// An exit before any request is sent.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum EarlyExit {
     /// Prints to standard output and succeeds.
     Text(String),
     /// Prints to standard error.
@@ -76,23 +76,23 @@ pub(super) enum Stop {
     },
 }
 
-impl Stop {
+impl EarlyExit {
     /// An error that prints `tgtadm: TEXT` and has the usual exit code.
     pub fn complaint(text: impl AsRef<str>) -> Self {
-        Stop::Complaint { text: format!("tgtadm: {}", text.as_ref()), hint: false, code: EINVAL }
+        EarlyExit::Complaint { text: format!("tgtadm: {}", text.as_ref()), hint: false, code: EINVAL }
     }
 
     fn misuse(text: String) -> Self {
-        Stop::Complaint { text, hint: true, code: EINVAL }
+        EarlyExit::Complaint { text, hint: true, code: EINVAL }
     }
 
     pub fn print(self, terminal: &mut Terminal<'_>) -> i32 {
         match self {
-            Stop::Text(text) => {
+            EarlyExit::Text(text) => {
                 terminal.print(&text);
                 0
             }
-            Stop::Complaint { text, hint, code } => {
+            EarlyExit::Complaint { text, hint, code } => {
                 terminal.complain(&format!("{text}\n"));
                 if hint {
                     terminal.complain("Try `tgtadm --help' for more information.\n");
@@ -105,7 +105,7 @@ impl Stop {
 
 /// The parsed options.
 #[derive(Debug)]
-pub(super) struct Options {
+pub(super) struct TgtadmOptions {
     pub op: Option<(Op, String)>,
     pub mode: Option<Mode>,
     pub lld: String,
@@ -131,10 +131,10 @@ pub(super) struct Options {
     pub given: Vec<char>,
 }
 
-impl Options {
-    pub fn read(args: &[String]) -> Result<Self, Stop> {
+impl TgtadmOptions {
+    pub fn read(args: &[String]) -> Result<Self, EarlyExit> {
         let parsed = parse(args, &GRAMMAR);
-        let mut options = Options {
+        let mut options = TgtadmOptions {
             op: None,
             mode: None,
             lld: String::new(),
@@ -159,14 +159,14 @@ impl Options {
         let mut arguments = std::collections::BTreeMap::new();
         for item in parsed.items {
             match item {
-                Item::Bad(message) => return Err(Stop::misuse(message)),
-                Item::Option(c, argument) => {
+                ParsedOption::Bad(message) => return Err(EarlyExit::misuse(message)),
+                ParsedOption::Option(c, argument) => {
                     let argument = argument.unwrap_or_default();
                     // tgt uses the last one and drops the others, such as all but one access rule. Wrappers rely on that for the
                     // control port, the driver, the mode and the operation, which carry no configuration.
                     let differs = *arguments.entry(c).or_insert_with(|| argument.clone()) != argument;
                     if differs && !"CLmo".contains(c) {
-                        return Err(Stop::misuse(format!(
+                        return Err(EarlyExit::misuse(format!(
                             "tgtadm: option '-{c}' is given twice; use one call for each value"
                         )));
                     }
@@ -176,12 +176,12 @@ impl Options {
             }
         }
         if let Some(operand) = parsed.operands.first() {
-            return Err(Stop::misuse(format!("tgtadm: unrecognized option '{operand}'")));
+            return Err(EarlyExit::misuse(format!("tgtadm: unrecognized option '{operand}'")));
         }
         Ok(options)
     }
 
-    fn take(&mut self, c: char, argument: String) -> Result<(), Stop> {
+    fn take(&mut self, c: char, argument: String) -> Result<(), EarlyExit> {
         match c {
             'L' => self.lld = argument,
             'o' => self.op = Some((parse_op(&argument)?, argument)),
@@ -199,8 +199,8 @@ impl Options {
             'F' => self.force = true,
             'O' => self.outgoing = true,
             'd' => self.debug = true,
-            'V' => return Err(Stop::Text(version_text() + "\n")),
-            'h' => return Err(Stop::Text(help::text())),
+            'V' => return Err(EarlyExit::Text(version_text() + "\n")),
+            'h' => return Err(EarlyExit::Text(help::text())),
             JSON => self.json = true,
             EXTENDED => self.extended = true,
             ROOT => self.root = Some(argument),
@@ -251,7 +251,7 @@ impl Options {
     }
 }
 
-fn parse_mode(text: &str) -> Result<Mode, Stop> {
+fn parse_mode(text: &str) -> Result<Mode, EarlyExit> {
     Ok(match text {
         "system" | "sys" => Mode::System,
         "target" | "tgt" => Mode::Target,
@@ -262,7 +262,7 @@ fn parse_mode(text: &str) -> Result<Mode, Stop> {
         "account" => Mode::Account,
         "lld" => Mode::Lld,
         _ => {
-            return Err(Stop::Complaint {
+            return Err(EarlyExit::Complaint {
                 text: format!("tgtadm: unknown mode: {text}"),
                 hint: false,
                 code: 1,
@@ -271,7 +271,7 @@ fn parse_mode(text: &str) -> Result<Mode, Stop> {
     })
 }
 
-fn parse_op(text: &str) -> Result<Op, Stop> {
+fn parse_op(text: &str) -> Result<Op, EarlyExit> {
     Ok(match text {
         "new" => Op::New,
         "delete" => Op::Delete,
@@ -284,12 +284,12 @@ fn parse_op(text: &str) -> Result<Op, Stop> {
         "stop" => Op::Stop,
         _ => {
             let text = format!("tgtadm: unknown operation: {text}");
-            return Err(Stop::Complaint { text, hint: false, code: 1 });
+            return Err(EarlyExit::Complaint { text, hint: false, code: 1 });
         }
     })
 }
 
-fn parse_device_type(text: &str) -> Result<u32, Stop> {
+fn parse_device_type(text: &str) -> Result<u32, EarlyExit> {
     Ok(match text {
         "disk" => device_type::DISK,
         "tape" | "ssc" => device_type::TAPE,
@@ -297,20 +297,20 @@ fn parse_device_type(text: &str) -> Result<u32, Stop> {
         "changer" => device_type::CHANGER,
         "osd" => device_type::OSD,
         "pt" => device_type::PASS_THROUGH,
-        _ => return Err(Stop::complaint(format!("unknown target type: {text}"))),
+        _ => return Err(EarlyExit::complaint(format!("unknown target type: {text}"))),
     })
 }
 
-fn invalid(c: char, text: &str) -> Stop {
-    Stop::misuse(format!("-{c} argument value '{text}' invalid"))
+fn invalid(c: char, text: &str) -> EarlyExit {
+    EarlyExit::misuse(format!("-{c} argument value '{text}' invalid"))
 }
 
-fn out_of_range(c: char, text: &str) -> Stop {
-    Stop::misuse(format!("-{c} argument value '{text}' out of range"))
+fn out_of_range(c: char, text: &str) -> EarlyExit {
+    EarlyExit::misuse(format!("-{c} argument value '{text}' out of range"))
 }
 
 /// strtoull with base 0: a sign wraps around, and the highest number is invalid. Unlike tgt, it refuses text after the digits.
-fn integer(c: char, text: &str) -> Result<u64, Stop> {
+fn integer(c: char, text: &str) -> Result<u64, EarlyExit> {
     let trimmed = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
     let (negative, digits) = match trimmed.strip_prefix('-') {
         Some(digits) => (true, digits),
@@ -329,17 +329,17 @@ fn integer(c: char, text: &str) -> Result<u64, Stop> {
 }
 
 /// Like [`integer`], for a smaller type.
-fn narrow<T: TryFrom<u64>>(c: char, text: &str) -> Result<T, Stop> {
+fn narrow<T: TryFrom<u64>>(c: char, text: &str) -> Result<T, EarlyExit> {
     T::try_from(integer(c, text)?).map_err(|_| out_of_range(c, text))
 }
 
 /// Like [`narrow`]. Negative numbers wrap around, so they are out of range too.
-fn not_negative<T: TryFrom<u64>>(c: char, text: &str) -> Result<T, Stop> {
+fn not_negative<T: TryFrom<u64>>(c: char, text: &str) -> Result<T, EarlyExit> {
     narrow(c, text)
 }
 
 /// Looks up the SCSI host of `bus,device` in /sys/bus.
-fn bus_to_host(text: &str) -> Result<u32, Stop> {
+fn bus_to_host(text: &str) -> Result<u32, EarlyExit> {
     let Some((bus, device)) = text.split_once(',') else {
         // tgt continues with its error number as the host number, which matches no host.
         return Ok((-EINVAL).cast_unsigned());
@@ -349,7 +349,7 @@ fn bus_to_host(text: &str) -> Result<u32, Stop> {
         let names = entries.filter_map(|e| e.ok()?.file_name().into_string().ok());
         names.filter_map(|n| n.strip_prefix("host")?.parse().ok()).last()
     };
-    found().ok_or_else(|| Stop::complaint(format!("can't find bus: {bus}")))
+    found().ok_or_else(|| EarlyExit::complaint(format!("can't find bus: {bus}")))
 }
 
 #[cfg(test)]
@@ -373,7 +373,7 @@ mod tests {
     fn payloads_as_tgts() {
         let payload = |line: &str| {
             let args: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            Options::read(&args).unwrap().payload()
+            TgtadmOptions::read(&args).unwrap().payload()
         };
         assert_eq!(
             payload("t -y 4096 -b /x -E aio -f direct"),

@@ -2,14 +2,14 @@
 
 use target_control::mgmt::{Mode, Op, device_type};
 
-use super::options::{EXTENDED, JSON, Options, ROOT, Stop};
+use super::options::{EXTENDED, EarlyExit, JSON, ROOT, TgtadmOptions};
 
 /// Validates the options, and returns the mode and operation.
-pub(super) fn check(options: &mut Options) -> Result<(Mode, Op), Stop> {
+pub(super) fn check(options: &mut TgtadmOptions) -> Result<(Mode, Op), EarlyExit> {
     let Some((op, name)) = options.op.clone() else {
-        return Err(Stop::complaint("specify the operation type"));
+        return Err(EarlyExit::complaint("specify the operation type"));
     };
-    let Some(mode) = options.mode else { return Err(Stop::complaint("specify the mode")) };
+    let Some(mode) = options.mode else { return Err(EarlyExit::complaint("specify the mode")) };
     match mode {
         Mode::System => system(options, op, &name)?,
         Mode::Target => target(options, op, &name)?,
@@ -25,38 +25,38 @@ pub(super) fn check(options: &mut Options) -> Result<(Mode, Op), Stop> {
 }
 
 /// The first option that is not in `allowed`. Plinth's own options always pass here; their combinations are checked later.
-fn stranger(options: &Options, allowed: &str) -> Option<char> {
+fn stranger(options: &TgtadmOptions, allowed: &str) -> Option<char> {
     let known = |c: char| allowed.contains(c) || matches!(c, 'd' | JSON | EXTENDED | ROOT);
     options.given.iter().copied().find(|c| !known(*c))
 }
 
-fn only(options: &Options, mode: &str, allowed: &str) -> Result<(), Stop> {
+fn only(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
     match stranger(options, allowed) {
-        Some(c) => Err(Stop::complaint(format!("{mode} mode: option '-{c}' is not allowed/supported"))),
+        Some(c) => Err(EarlyExit::complaint(format!("{mode} mode: option '-{c}' is not allowed/supported"))),
         None => Ok(()),
     }
 }
 
 /// Like `only`, with the different wording that tgt uses in two places.
-fn only_in(options: &Options, mode: &str, allowed: &str) -> Result<(), Stop> {
+fn only_in(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
     match stranger(options, allowed) {
-        Some(c) => Err(Stop::complaint(format!("option '-{c}' not supported in {mode} mode"))),
+        Some(c) => Err(EarlyExit::complaint(format!("option '-{c}' not supported in {mode} mode"))),
         None => Ok(()),
     }
 }
 
-fn unsupported(op: &str, mode: &str) -> Stop {
-    Stop::complaint(format!("operation {op} not supported in {mode} mode"))
+fn unsupported(op: &str, mode: &str) -> EarlyExit {
+    EarlyExit::complaint(format!("operation {op} not supported in {mode} mode"))
 }
 
-fn need_name_and_value(options: &Options) -> Result<(), Stop> {
+fn need_name_and_value(options: &TgtadmOptions) -> Result<(), EarlyExit> {
     if options.word('n').is_none() || options.word('v').is_none() {
-        return Err(Stop::complaint("update operation requires 'name' and 'value' options"));
+        return Err(EarlyExit::complaint("update operation requires 'name' and 'value' options"));
     }
     Ok(())
 }
 
-fn system(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
+fn system(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     match op {
         Op::Update => {
             only(options, "system", "LmonvC")?;
@@ -68,19 +68,19 @@ fn system(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
     }
 }
 
-fn target(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
+fn target(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     if options.tid == 0 && op != Op::Show {
-        return Err(Stop::complaint("'tid' cannot be 0"));
+        return Err(EarlyExit::complaint("'tid' cannot be 0"));
     }
     if options.tid < 0 && op != Op::Show {
-        return Err(Stop::complaint("'tid' option is necessary"));
+        return Err(EarlyExit::complaint("'tid' option is necessary"));
     }
     let mode = "target";
     match op {
         Op::New => {
             only(options, mode, "LmotTC")?;
             if options.word('T').is_none() {
-                return Err(Stop::complaint("creating new target requires a name, use --targetname"));
+                return Err(EarlyExit::complaint("creating new target requires a name, use --targetname"));
             }
             Ok(())
         }
@@ -90,7 +90,7 @@ fn target(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
             only(options, mode, "LmotIQBHC")?;
             if options.word('I').is_none() && options.word('Q').is_none() && options.host_no == 0 {
                 let text = format!("{name} operation requires initiator-address, initiator-nameor bus");
-                return Err(Stop::complaint(text));
+                return Err(EarlyExit::complaint(text));
             }
             let has_rule = options.word('I').or(options.word('Q')).is_some();
             only(options, mode, if has_rule { "LmotIQC" } else { "LmotBHC" })
@@ -103,13 +103,13 @@ fn target(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
     }
 }
 
-fn account(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
+fn account(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     let mode = "account";
     match op {
         Op::New => {
             only(options, mode, "LmoupfC")?;
             if options.word('u').is_none() || options.word('p').is_none() {
-                return Err(Stop::complaint("'user' and 'password' options are required"));
+                return Err(EarlyExit::complaint("'user' and 'password' options are required"));
             }
             Ok(())
         }
@@ -118,7 +118,7 @@ fn account(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
         Op::Bind | Op::Unbind => {
             only(options, mode, "LmotuOC")?;
             if options.word('u').is_none() {
-                return Err(Stop::complaint("'user' option is necessary"));
+                return Err(EarlyExit::complaint("'user' option is necessary"));
             }
             Ok(())
         }
@@ -126,16 +126,16 @@ fn account(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
     }
 }
 
-fn logical_unit(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
+fn logical_unit(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     let mode = "logicalunit";
     if options.tid == 0 {
-        return Err(Stop::complaint("'tid' must not be 0"));
+        return Err(EarlyExit::complaint("'tid' must not be 0"));
     }
     if options.tid < 0 {
-        return Err(Stop::complaint("'tid' option is necessary"));
+        return Err(EarlyExit::complaint("'tid' option is necessary"));
     }
     if options.lun == u64::MAX {
-        return Err(Stop::complaint("'lun' option is necessary"));
+        return Err(EarlyExit::complaint("'lun' option is necessary"));
     }
     match op {
         Op::New => {
@@ -143,7 +143,7 @@ fn logical_unit(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
             let medium_later =
                 matches!(options.device_type, device_type::CD | device_type::TAPE | device_type::DISK);
             if options.word('b').is_none() && !medium_later {
-                return Err(Stop::complaint("'backing-store' option is necessary"));
+                return Err(EarlyExit::complaint("'backing-store' option is necessary"));
             }
             Ok(())
         }
@@ -153,12 +153,12 @@ fn logical_unit(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
     }
 }
 
-fn portal(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
+fn portal(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     match op {
         Op::New | Op::Delete => {
             only(options, "portal", "LmoCP")?;
             if options.portal_params.is_none() {
-                return Err(Stop::complaint("you must specify --param portal=<portal>"));
+                return Err(EarlyExit::complaint("you must specify --param portal=<portal>"));
             }
             Ok(())
         }
@@ -167,9 +167,9 @@ fn portal(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
     }
 }
 
-fn driver(options: &Options, op: Op) -> Result<(), Stop> {
+fn driver(options: &TgtadmOptions, op: Op) -> Result<(), EarlyExit> {
     match op {
         Op::Start | Op::Stop | Op::Show => only(options, "lld", "LmoC"),
-        _ => Err(Stop::complaint(format!("option {} not supported in lld mode", op.to_wire()))),
+        _ => Err(EarlyExit::complaint(format!("option {} not supported in lld mode", op.to_wire()))),
     }
 }

@@ -8,51 +8,51 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Features, Geometry, NullDevice};
-use reactor::{Blocking, FileDevice, FileError, FileOptions, TAKEOVER_WAIT, net};
+use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, TAKEOVER_TIMEOUT, net};
 use rustix::io::Errno;
 use scsi::LogicalUnit;
 
 use super::admission::Admission;
 use super::convert;
-use super::counters::Past;
+use super::counters::EndedSessionTotals;
 use super::health::BackingFile;
-use super::mail::{Answer, Mail};
-use super::shared::{Shared, SizeCarrier, Unit};
+use super::message::{ReplySender, WorkerMessage};
+use super::shared::{BackedUnit, EngineShared, ResizeForwarder};
 use super::throttle::Throttle;
 use target_control::backend::{
     Backend, DeviceType, LunChange, LunHandle, LunInfo, LunSpec, NexusStats, SessionView, Snapshot,
     StoreType, Tid, ZERO_COPY,
 };
-use target_control::error::{Refusal, TgtError};
+use target_control::error::{MgmtError, TgtError};
 
 /// How long to wait for a worker's reply. A worker that takes longer is stuck in the kernel.
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
+const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for unflushed writes when closing a backing store, or a series of them.
-const PUT_AWAY_WAIT: Duration = Duration::from_secs(5);
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backing stores that are closed within this time of each other count as one series.
-const PUT_AWAY_GAP: Duration = Duration::from_millis(500);
+const CLOSE_SERIES_GAP: Duration = Duration::from_millis(500);
 /// The size of tgt's null store, in bytes.
 const NULL_BYTES: u64 = 1 << 40;
 
 /// The delay between attempts to bind an address that is in use.
-const TAKEOVER_PAUSE: Duration = Duration::from_millis(50);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Performs the control plane's operations on the engine's workers and LUNs.
 pub struct EngineBackend {
     started: Instant,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<EngineShared>,
     pub(super) listening: Vec<SocketAddr>,
     /// The addresses that it listens on only for cluster services.
     pub(super) for_services: Vec<SocketAddr>,
     /// The addresses of the last opened portal that another program is using.
     taken_portals: Vec<SocketAddr>,
-    carriers: HashMap<LunHandle, Arc<SizeCarrier>>,
+    carriers: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
     putting_away: (Instant, Instant),
 }
 
 impl EngineBackend {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<EngineShared>) -> Self {
         let now = Instant::now();
         EngineBackend {
             started: now,
@@ -69,10 +69,10 @@ impl EngineBackend {
     fn put_away(&mut self, device: &dyn BlockDevice) {
         let now = Instant::now();
         let (since, last) = &mut self.putting_away;
-        if now.duration_since(*last) > PUT_AWAY_GAP {
+        if now.duration_since(*last) > CLOSE_SERIES_GAP {
             *since = now;
         }
-        device.put_away(PUT_AWAY_WAIT.saturating_sub(now.duration_since(*since)));
+        device.put_away(CLOSE_FLUSH_TIMEOUT.saturating_sub(now.duration_since(*since)));
         *last = Instant::now();
     }
 
@@ -90,15 +90,15 @@ impl EngineBackend {
     pub(crate) fn all_stats(&self) -> HashMap<LunHandle, Vec<NexusStats>> {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
         let past = self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.past.view()?)));
-        let present = self.ask(|answer| Mail::AllStats { answer }).into_iter().flatten();
+        let present = self.ask(|answer| WorkerMessage::AllStats { answer }).into_iter().flatten();
         past.chain(present).for_each(|(unit, stats)| all.entry(unit).or_default().push(stats));
         all
     }
 
     /// Sends a request to every worker and collects the replies.
-    pub(super) fn ask<T: Send>(&self, question: impl Fn(Answer<T>) -> Mail) -> Vec<T> {
+    pub(super) fn ask<T: Send>(&self, question: impl Fn(ReplySender<T>) -> WorkerMessage) -> Vec<T> {
         let posts = self.shared.posts();
-        let (answer, answers): (Answer<T>, Receiver<T>) = sync_channel(posts.len().max(1));
+        let (answer, answers): (ReplySender<T>, Receiver<T>) = sync_channel(posts.len().max(1));
         let to_all = self.shared.to_all();
         for post in posts {
             let mut mail = question(answer.clone());
@@ -113,10 +113,10 @@ impl EngineBackend {
         drop((answer, to_all));
         let mut got = Vec::with_capacity(posts.len());
         while got.len() < posts.len() {
-            match answers.recv_timeout(ANSWER_WAIT) {
+            match answers.recv_timeout(WORKER_REPLY_TIMEOUT) {
                 Ok(a) => got.push(a),
                 Err(_) => {
-                    tracing::error!("a reactor gave no answer within {} s", ANSWER_WAIT.as_secs());
+                    tracing::error!("a reactor gave no answer within {} s", WORKER_REPLY_TIMEOUT.as_secs());
                     break;
                 }
             }
@@ -124,7 +124,7 @@ impl EngineBackend {
         got
     }
 
-    fn units_on(&self, name: &str) -> Vec<Arc<Unit>> {
+    fn units_on(&self, name: &str) -> Vec<Arc<BackedUnit>> {
         self.shared.units().into_iter().filter(|unit| self.shared.is_on(unit, name)).collect()
     }
 
@@ -141,13 +141,13 @@ impl EngineBackend {
     pub fn reopen(&self, name: &str) {
         self.follow(name);
         for unit in self.units_on(name) {
-            self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
+            self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
             unit.lu.renewed();
         }
     }
 
     /// Opens a LUN's backing store.
-    fn open_device(&self, spec: &LunSpec) -> Result<Option<Arc<dyn BlockDevice>>, Refusal> {
+    fn open_device(&self, spec: &LunSpec) -> Result<Option<Arc<dyn BlockDevice>>, MgmtError> {
         if spec.device_type == DeviceType::Controller {
             return Ok(None);
         }
@@ -159,7 +159,7 @@ impl EngineBackend {
         let Some(medium) = spec.medium() else { return Ok(None) };
         let path = &*medium;
         let known = match remote::is_name(path) {
-            true => Some(remote::open(path).map_err(|why| Refusal::new(TgtError::Unknown, why))?
+            true => Some(remote::open(path).map_err(|why| MgmtError::new(TgtError::Unknown, why))?
                 as Arc<dyn BlockDevice>),
             false => self.shared.config.registry.get(path),
         };
@@ -167,7 +167,7 @@ impl EngineBackend {
             let own = device.geometry().logical_block_bytes;
             if !spec.block_size.is_multiple_of(own) {
                 let text = format!("{path}: blocks of {} bytes on a device with {own}", spec.block_size);
-                return Err(Refusal::invalid(text));
+                return Err(MgmtError::invalid(text));
             }
             return Ok(Some(device));
         }
@@ -212,11 +212,11 @@ impl EngineBackend {
                 }
                 Ok(Some(Arc::new(device)))
             }
-            Err(e) => Err(Refusal::invalid(e.to_string())),
+            Err(e) => Err(MgmtError::invalid(e.to_string())),
         }
     }
 
-    fn watch_path(&self, unit: &Unit, spec: &LunSpec) {
+    fn watch_path(&self, unit: &BackedUnit, spec: &LunSpec) {
         let is_local = |path: &str| {
             spec.store != StoreType::Null
                 && !remote::is_name(path)
@@ -226,8 +226,8 @@ impl EngineBackend {
         *base::lock(&unit.backing_file) = path.and_then(|path| BackingFile::opened(unit, Path::new(&*path)));
     }
 
-    fn watch_size(&mut self, unit: &Unit, device: &dyn BlockDevice) {
-        let carrier = Arc::new(SizeCarrier(Arc::downgrade(&unit.lu)));
+    fn watch_size(&mut self, unit: &BackedUnit, device: &dyn BlockDevice) {
+        let carrier = Arc::new(ResizeForwarder(Arc::downgrade(&unit.lu)));
         let watcher: Weak<dyn block::ResizeWatcher> = Arc::downgrade(&carrier) as _;
         device.watch(watcher);
         self.carriers.insert(unit.handle, carrier);
@@ -235,13 +235,13 @@ impl EngineBackend {
 
     /// Reopens or replaces the backing store of an offline LUN. The old one is closed first, because a file can have only one
     /// writer.
-    fn replace_medium(&mut self, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
+    fn replace_medium(&mut self, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
         let set = |device| {
             std::mem::replace(&mut *unit.device.lock().unwrap_or_else(PoisonError::into_inner), device)
         };
         let old = set(None);
         *base::lock(&unit.backing_file) = None;
-        self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
+        self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
         old.iter().for_each(|old| self.put_away(&**old));
         drop(old);
         let device =
@@ -255,13 +255,13 @@ impl EngineBackend {
         }
         set(device);
         // The LUN is still offline. Commands that a rate limit has delayed in the meantime were not meant for this medium either.
-        self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
+        self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
         Ok(())
     }
 }
 
 /// Updates a LUN to match its device's state.
-fn follow(unit: &Unit, device: &dyn BlockDevice) {
+fn follow(unit: &BackedUnit, device: &dyn BlockDevice) {
     let mut change = convert::of_device(device);
     if unit.served && change.at_once == Some(false) {
         // Only one node serves the LUN at a time, so its port belongs to the service.
@@ -273,12 +273,12 @@ fn follow(unit: &Unit, device: &dyn BlockDevice) {
 }
 
 /// Flushes the data that was written while the write cache was on.
-fn flush(unit: &Unit) -> Result<(), Refusal> {
+fn flush(unit: &BackedUnit) -> Result<(), MgmtError> {
     let Some(device) = unit.device() else { return Ok(()) };
     let failed = |e: &dyn std::fmt::Display| {
-        Refusal::invalid(format!("the write cache is off, but what was in it could not be flushed: {e}"))
+        MgmtError::invalid(format!("the write cache is off, but what was in it could not be flushed: {e}"))
     };
-    let device = Blocking::open(device).map_err(|e| failed(&e))?;
+    let device = BlockingDevice::open(device).map_err(|e| failed(&e))?;
     device.flush().map_err(|e| failed(&e))
 }
 
@@ -288,9 +288,9 @@ impl Backend for EngineBackend {
         std::path::Path::new("/etc/ceph").is_dir()
     }
 
-    fn open_lun(&mut self, _: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, Refusal> {
+    fn open_lun(&mut self, _: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, MgmtError> {
         let config = convert::lu_config(spec);
-        config.check().map_err(|e| Refusal::invalid(e.to_string()))?;
+        config.check().map_err(|e| MgmtError::invalid(e.to_string()))?;
         let device = self.open_device(spec)?;
         let nothing = Geometry {
             size_bytes: 0,
@@ -306,14 +306,14 @@ impl Backend for EngineBackend {
             Some(other) => LogicalUnit::beside(&other, config, geometry, features),
             None => LogicalUnit::new(config, geometry, features),
         };
-        let unit = Unit {
+        let unit = BackedUnit {
             handle: self.shared.new_handle(),
             lun: spec.lun,
             lu,
             device: Mutex::new(device.clone()),
             backing_file: Mutex::default(),
             throttle: Throttle::default(),
-            past: Past::default(),
+            past: EndedSessionTotals::default(),
             identity: Mutex::default(),
             target: target.to_owned(),
             tied: Mutex::default(),
@@ -333,7 +333,7 @@ impl Backend for EngineBackend {
         Ok(handle)
     }
 
-    fn update_lun(&mut self, handle: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), Refusal> {
+    fn update_lun(&mut self, handle: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
         // After a loss of data, the device is reopened.
         let missed = || unit.device().is_none_or(|device| device.lost().is_some());
@@ -347,7 +347,7 @@ impl Backend for EngineBackend {
             self.shared.identify(&unit, spec)?;
         }
         if let Some(change) = convert::lu_change(change, spec) {
-            unit.lu.update(&change).map_err(|e| Refusal::invalid(e.to_string()))?;
+            unit.lu.update(&change).map_err(|e| MgmtError::invalid(e.to_string()))?;
             if change.write_cache == Some(false) {
                 flush(&unit)?;
             }
@@ -373,12 +373,12 @@ impl Backend for EngineBackend {
     }
 
     fn is_busy(&self, handle: LunHandle) -> bool {
-        self.ask(|answer| Mail::CountTasks { unit: handle, answer }).iter().any(|&n| n > 0)
+        self.ask(|answer| WorkerMessage::CountTasks { unit: handle, answer }).iter().any(|&n| n > 0)
     }
 
-    fn close_lun(&mut self, handle: LunHandle) -> Result<(), Refusal> {
+    fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        self.ask(|answer| Mail::CloseUnit { unit: handle, answer });
+        self.ask(|answer| WorkerMessage::CloseUnit { unit: handle, answer });
         self.shared.forget(&unit);
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.put_away(&**device));
@@ -400,8 +400,11 @@ impl Backend for EngineBackend {
     }
 
     fn lun_stats(&self, handle: LunHandle) -> Vec<NexusStats> {
-        let mut all: Vec<NexusStats> =
-            self.ask(|answer| Mail::UnitStats { unit: handle, answer }).into_iter().flatten().collect();
+        let mut all: Vec<NexusStats> = self
+            .ask(|answer| WorkerMessage::UnitStats { unit: handle, answer })
+            .into_iter()
+            .flatten()
+            .collect();
         all.extend(self.shared.unit(handle).and_then(|unit| unit.past.view()));
         all.sort_by_key(|s| s.sid);
         all
@@ -413,7 +416,7 @@ impl Backend for EngineBackend {
 
     fn sessions(&self, tid: Tid) -> Vec<SessionView> {
         let mut all: Vec<SessionView> =
-            self.ask(|answer| Mail::Sessions { tid, answer }).into_iter().flatten().collect();
+            self.ask(|answer| WorkerMessage::Sessions { tid, answer }).into_iter().flatten().collect();
         all.sort_by_key(|s| std::cmp::Reverse(s.sid));
         all
     }
@@ -422,8 +425,8 @@ impl Backend for EngineBackend {
         self.shared.sessions().counts()
     }
 
-    fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), Refusal> {
-        let answers = self.ask(|answer| Mail::DropConnection { tid, sid, cid, answer });
+    fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError> {
+        let answers = self.ask(|answer| WorkerMessage::DropConnection { tid, sid, cid, answer });
         match answers.iter().find(|(session, _)| *session) {
             None => Err(TgtError::NoSession.into()),
             Some((_, false)) => Err(TgtError::NoConnection.into()),
@@ -432,10 +435,10 @@ impl Backend for EngineBackend {
     }
 
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>) {
-        self.ask(|answer| Mail::DropSessions { tid, sid, answer });
+        self.ask(|answer| WorkerMessage::DropSessions { tid, sid, answer });
     }
 
-    fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, Refusal> {
+    fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError> {
         let wanted: Vec<SocketAddr> = match host {
             None => vec![
                 SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port),
@@ -444,7 +447,7 @@ impl Backend for EngineBackend {
             Some(name) => {
                 let bare = name.trim_start_matches('[').trim_end_matches(']');
                 let found = (bare, port).to_socket_addrs();
-                found.map_err(|e| Refusal::invalid(format!("portal {name}: {e}")))?.collect()
+                found.map_err(|e| MgmtError::invalid(format!("portal {name}: {e}")))?.collect()
             }
         };
         let (mut opened, mut missed) = (Vec::new(), Vec::new());
@@ -462,7 +465,7 @@ impl Backend for EngineBackend {
             }
         }
         if opened.is_empty() {
-            return Err(Refusal::invalid(why));
+            return Err(MgmtError::invalid(why));
         }
         self.taken_portals = missed.iter().map(|(address, _)| *address).collect();
         for (_, why) in missed {
@@ -476,10 +479,10 @@ impl Backend for EngineBackend {
         &self.taken_portals
     }
 
-    fn close_portal(&mut self, address: SocketAddr) -> Result<(), Refusal> {
+    fn close_portal(&mut self, address: SocketAddr) -> Result<(), MgmtError> {
         let at = self.listening.iter().position(|&a| a == address).ok_or(TgtError::InvalidRequest)?;
         self.listening.remove(at);
-        self.ask(|answer| Mail::Unlisten { address, answer });
+        self.ask(|answer| WorkerMessage::Unlisten { address, answer });
         Ok(())
     }
 
@@ -502,9 +505,9 @@ impl EngineBackend {
             match net::listen(address, false) {
                 Err(e)
                     if e.kind() == std::io::ErrorKind::AddrInUse
-                        && self.started.elapsed() < TAKEOVER_WAIT =>
+                        && self.started.elapsed() < TAKEOVER_TIMEOUT =>
                 {
-                    std::thread::sleep(TAKEOVER_PAUSE);
+                    std::thread::sleep(BIND_RETRY_DELAY);
                 }
                 done => return done,
             }
@@ -515,7 +518,7 @@ impl EngineBackend {
     pub(super) fn listen_on_first(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(post) = self.shared.posts().first() else { return };
         let (answer, done) = sync_channel(1);
-        let mut mail = Mail::Listen { socket, address, tag, answer };
+        let mut mail = WorkerMessage::Listen { socket, address, tag, answer };
         while let Err(full) = post.send(mail) {
             if !post.is_open() {
                 break;
@@ -523,7 +526,7 @@ impl EngineBackend {
             mail = full.0;
             std::thread::sleep(Duration::from_millis(1));
         }
-        if done.recv_timeout(ANSWER_WAIT).is_err() {
+        if done.recv_timeout(WORKER_REPLY_TIMEOUT).is_err() {
             tracing::error!("the reactor does not listen on {address}");
         }
     }

@@ -1,4 +1,4 @@
-//! Load balancing: decides which session leaves a busy worker, and where it goes. [`super::moving`] performs the move.
+//! Load balancing: decides which session leaves a busy worker, and where it goes. [`super::session_migration`] performs the move.
 //!
 //! A worker checks its load only while it has input, so an idle worker costs nothing. A busy worker asks the others for their
 //! load, and uses the replies at its next check. A hung worker does not reply, and so receives no sessions.
@@ -6,23 +6,23 @@
 use std::time::Duration;
 
 use base::Mono;
-use target_session::{SessionId, Stats};
+use target_session::{SessionId, SessionStats};
 
-use super::mail::Mail;
+use super::message::WorkerMessage;
 use super::worker::Worker;
 
 /// The interval between load checks.
-const LOOK: Duration = Duration::from_millis(250);
+const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The load at which a worker gives sessions away, in thousandths of its time.
-const BUSY: u64 = 800;
+const BUSY_LOAD_THRESHOLD: u64 = 800;
 /// How much lower the receiving worker's load must be.
-const GAP: u64 = 300;
+const LOAD_GAP_MIN: u64 = 300;
 /// The cost of a command in addition to its data, expressed in bytes.
-const COMMAND_BYTES: u64 = 8192;
+const COMMAND_COST_BYTES: u64 = 8192;
 
 /// A worker's load measurements between checks.
 #[derive(Default)]
-pub(super) struct Balance {
+pub(super) struct LoadTracker {
     looked: Mono,
     waited: Duration,
     busy: u64,
@@ -30,11 +30,11 @@ pub(super) struct Balance {
     least: Option<(u64, u32)>,
 }
 
-impl Balance {
+impl LoadTracker {
     /// Updates `busy`, if enough time has passed since the last check.
     fn look(&mut self, now: Mono, waited: Duration) {
         let passed = now.since(self.looked);
-        if passed < LOOK {
+        if passed < LOAD_CHECK_INTERVAL {
             return;
         }
         let idle = waited.saturating_sub(self.waited).as_nanos() * 1000 / passed.as_nanos();
@@ -47,14 +47,14 @@ impl Balance {
     }
 }
 
-fn work(stats: &Stats) -> u64 {
-    stats.commands * COMMAND_BYTES + stats.bytes_in + stats.bytes_out
+fn work(stats: &SessionStats) -> u64 {
+    stats.commands * COMMAND_COST_BYTES + stats.bytes_in + stats.bytes_out
 }
 
 /// Given two workers' loads and each session's work, returns the sessions whose move would even out the loads, best first.
 fn choose(own: u64, other: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId> {
     let (gap, all) = (own.saturating_sub(other), sessions.iter().map(|(_, work)| work).sum::<u64>());
-    if own < BUSY || gap < GAP || all == 0 {
+    if own < BUSY_LOAD_THRESHOLD || gap < LOAD_GAP_MIN || all == 0 {
         return Vec::new();
     }
     let shares = sessions.iter().map(|&(id, work)| (own * work / all, id));
@@ -67,7 +67,7 @@ impl Worker {
     /// Checks the load if a check is due. Called for each input.
     #[inline]
     pub fn balance(&mut self) {
-        if self.now.since(self.balanced) >= LOOK {
+        if self.now.since(self.balanced) >= LOAD_CHECK_INTERVAL {
             self.look_at_load();
         }
     }
@@ -77,7 +77,7 @@ impl Worker {
         self.balanced = self.now;
         self.load.look(self.now, self.ring.waited());
         let (least, workers) = (self.load.least.take(), self.shared.posts().len() as u32);
-        if self.load.busy < BUSY || workers == 1 || self.leaving.is_some() {
+        if self.load.busy < BUSY_LOAD_THRESHOLD || workers == 1 || self.leaving.is_some() {
             return;
         }
         let mut active = Vec::new();
@@ -91,26 +91,26 @@ impl Worker {
                 choose(self.load.busy, other, &active).into_iter().find(|&id| self.may_leave(id))
         {
             // Send no load requests now, so that the next check moves nothing. It would use loads from before this move.
-            return self.send_away(session, to, self.now + LOOK);
+            return self.send_away(session, to, self.now + LOAD_CHECK_INTERVAL);
         }
         if active.len() > 1 {
             let others = (0..workers).filter(|&to| to != self.index);
-            others.for_each(|to| self.tell(to, Mail::HowBusy { from: self.index }));
+            others.for_each(|to| self.tell(to, WorkerMessage::HowBusy { from: self.index }));
         }
     }
 
     /// Reports this worker's load to worker `from`.
     pub fn tell_load(&mut self, from: u32) {
         // After a long time without input, the average covers a long period and says little about the current load.
-        let is_recent = self.now.since(self.load.looked) < LOOK * 4;
+        let is_recent = self.now.since(self.load.looked) < LOAD_CHECK_INTERVAL * 4;
         self.load.look(self.now, self.ring.waited());
         if is_recent {
-            self.tell(from, Mail::Busy { busy: self.load.busy, from: self.index });
+            self.tell(from, WorkerMessage::Busy { busy: self.load.busy, from: self.index });
         }
     }
 
     /// Sends a message, or drops it if the queue is full. It is not worth waiting for.
-    fn tell(&self, to: u32, mail: Mail) {
+    fn tell(&self, to: u32, mail: WorkerMessage) {
         let _ = self.shared.posts().get(to as usize).map(|post| post.send(mail));
     }
 }
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn busy_is_what_was_not_waited() {
-        let (mut load, ms) = (Balance::default(), Duration::from_millis);
+        let (mut load, ms) = (LoadTracker::default(), Duration::from_millis);
         for (now, waited, busy) in [(1000, 900, 100), (1100, 900, 100), (1500, 950, 900)] {
             load.look(Mono::ZERO + ms(now), ms(waited));
             assert_eq!(load.busy, busy);

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use reactor::{Handle, HomeContext, net};
-use target_session::{ConnId, PeerInfo, RxBatch, Transfer, TxBatch};
+use reactor::{Handle, ReactorContext, net};
+use target_session::{ConnId, ConnectionHandover, PeerInfo, RxBatch, TxBatch};
 
-use super::mail::Mail;
+use super::message::WorkerMessage;
 use super::worker::{Listener, Worker, with_machine};
 
 /// Maximum number of segments in one send.
@@ -19,19 +19,19 @@ const SEGMENTS_MAX: usize = 512;
 const SEND_BYTES_MAX: usize = 1 << 20;
 
 /// How long a listener pauses after a failed accept.
-const ACCEPT_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// The number of bits in an operation's token that hold the connection's slot index.
-const PLACE_BITS: u32 = 24;
-const _: () = assert!(base::limits::CONNECTIONS_MAX < 1 << PLACE_BITS);
+const SLOT_BITS: u32 = 24;
+const _: () = assert!(base::limits::CONNECTIONS_MAX < 1 << SLOT_BITS);
 
 /// The connection that an operation's token names.
 pub(super) fn conn_of(token: u64) -> ConnId {
-    ConnId(token >> PLACE_BITS << 32 | token & ((1 << PLACE_BITS) - 1))
+    ConnId(token >> SLOT_BITS << 32 | token & ((1 << SLOT_BITS) - 1))
 }
 
 /// A connection's socket.
-pub(super) struct Conn {
+pub(super) struct ConnectionSocket {
     pub id: ConnId,
     pub handle: Rc<Handle>,
     pub peer: PeerInfo,
@@ -39,14 +39,14 @@ pub(super) struct Conn {
 
 impl Worker {
     fn token(&self, of: u64) -> u64 {
-        HomeContext::token(self.lane, of)
+        ReactorContext::token(self.lane, of)
     }
 
     fn conn_token(&self, id: ConnId) -> u64 {
-        self.token(id.0 >> 32 << PLACE_BITS | id.index() as u64)
+        self.token(id.0 >> 32 << SLOT_BITS | id.index() as u64)
     }
 
-    pub fn conn(&self, id: ConnId) -> Option<&Conn> {
+    pub fn conn(&self, id: ConnId) -> Option<&ConnectionSocket> {
         self.conns.get(id.index()).and_then(Option::as_ref).filter(|c| c.id == id)
     }
 
@@ -89,7 +89,7 @@ impl Worker {
             Err(e) => {
                 tracing::warn!("{}: cannot accept a connection: {e}", listener.address);
                 // Out of descriptors or memory: retrying immediately would only spin the CPU.
-                self.accept_again.push((self.now + ACCEPT_PAUSE, index));
+                self.accept_again.push((self.now + ACCEPT_RETRY_DELAY, index));
                 return;
             }
         }
@@ -119,7 +119,7 @@ impl Worker {
         if to == self.index {
             self.take_connection(socket, peer);
         } else {
-            self.send(to, Mail::Connection { socket, peer });
+            self.send(to, WorkerMessage::Connection { socket, peer });
         }
     }
 
@@ -130,7 +130,7 @@ impl Worker {
         }
     }
 
-    pub fn adopt(&mut self, socket: Arc<OwnedFd>, peer: PeerInfo, transfer: Transfer) {
+    pub fn adopt(&mut self, socket: Arc<OwnedFd>, peer: PeerInfo, transfer: ConnectionHandover) {
         match with_machine!(self, adopt, peer, transfer) {
             Ok(id) => self.add_conn(id, Handle::new(&self.ring, socket), peer),
             Err(e) => tracing::warn!("{}: connection refused: {e}", peer.peer),
@@ -146,14 +146,14 @@ impl Worker {
         if let Some(other) = self.conns[index].as_ref().map(|c| c.id) {
             self.close(other);
         }
-        self.conns[index] = Some(Conn { id, handle, peer });
+        self.conns[index] = Some(ConnectionSocket { id, handle, peer });
         if let Some(load) = self.shared.load.get(self.index as usize) {
             load.fetch_add(1, Ordering::Relaxed);
         }
         self.rearm.push(id);
     }
 
-    pub fn remove_conn(&mut self, id: ConnId) -> Option<Conn> {
+    pub fn remove_conn(&mut self, id: ConnId) -> Option<ConnectionSocket> {
         self.conn(id)?;
         if let Some(load) = self.shared.load.get(self.index as usize) {
             load.fetch_sub(1, Ordering::Relaxed);
@@ -165,7 +165,7 @@ impl Worker {
     pub fn hand_over(&mut self, id: ConnId, thread: u32) {
         let Some(transfer) = self.machine.extract(id) else { return };
         let Some(conn) = self.remove_conn(id) else { return };
-        self.send(thread, Mail::Adopt { socket: conn.handle.share(), peer: conn.peer, transfer });
+        self.send(thread, WorkerMessage::Adopt { socket: conn.handle.share(), peer: conn.peer, transfer });
     }
 
     /// Shuts down the socket. Operations in flight on it end and are discarded.

@@ -2,19 +2,19 @@
 
 use base::text::shown;
 use block::BlockDevice;
-use iscsi::params::{DigestKind, Settings};
+use iscsi::params::{DigestKind, NegotiationSettings};
 use scsi::{LuChange, LuConfig, LuKind};
 use target_session::SessionInfo;
 
 use target_control::backend::{
     ConnectionStats, ConnectionView, DeviceType, LunChange, LunSpec, ModePage, SessionView,
 };
-use target_control::params::{DIGEST_CRC32C, DIGEST_NONE, Key, TargetParams};
+use target_control::target_params::{DIGEST_CRC32C, DIGEST_NONE, Key, TargetParams};
 
 /// A target's negotiation settings. Keys that the administrator did not set get the best values that this target supports, which
 /// exceed tgt's defaults.
-pub(super) fn negotiation(params: &TargetParams) -> Settings {
-    let mut settings = Settings::default();
+pub(super) fn negotiation(params: &TargetParams) -> NegotiationSettings {
+    let mut settings = NegotiationSettings::default();
     settings.session.error_recovery_level = 2;
     let small = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
     let s = &mut settings.session;
@@ -109,7 +109,7 @@ pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
 /// The configured NAA designator, or else one generated as tgt does it: the IEEE extended format without a company ID, filled
 /// with as many bits of the identity as fit (SPC-4 7.8.6.6.5).
 pub(super) fn naa(spec: &LunSpec) -> [u8; 16] {
-    if let Some(given) = spec.naa.as_deref().and_then(target_control::reach::naa) {
+    if let Some(given) = spec.naa.as_deref().and_then(target_control::initiator_access::naa) {
         return given;
     }
     let mut naa = spec.identity;
@@ -226,19 +226,20 @@ fn negotiated(info: &SessionInfo) -> Vec<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use target_control::Control;
-    use target_control::mgmt::{Mode, Op, Request};
-    use target_control::testing::FakeBackend;
+    use target_control::ControlState;
+    use target_control::fake_backend::FakeBackend;
+    use target_control::mgmt::{MgmtRequest, Mode, Op};
 
     #[test]
     fn a_serial_number_makes_every_designator() {
-        let (mut control, mut backend) = (Control::new([1; 16]), FakeBackend::default());
+        let (mut control, mut backend) = (ControlState::new([1; 16]), FakeBackend::default());
         for (mode, op, payload) in [
             (Mode::Target, Op::New, "targetname=iqn.a"),
             (Mode::Device, Op::New, "path=/a"),
             (Mode::Device, Op::Update, "targetOps scsi_sn=SAME1,"),
         ] {
-            let request = Request { tid: 1, lun: 1, payload: payload.into(), ..Request::new(mode, op) };
+            let request =
+                MgmtRequest { tid: 1, lun: 1, payload: payload.into(), ..MgmtRequest::new(mode, op) };
             control.apply(&request, &mut backend).response.unwrap();
         }
         let spec = control.saved().targets[0].luns[1].0.clone();

@@ -9,7 +9,7 @@ use target_control::backend::{IoStats, NexusStats};
 
 /// Direction of a command's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum IoDirection {
     Read,
     Write,
     Other,
@@ -17,13 +17,13 @@ pub(crate) enum Way {
 
 /// A count over the last whole second.
 #[derive(Debug, Default)]
-struct Rate {
+struct PerSecondRate {
     second: u64,
     current: u64,
     last: u64,
 }
 
-impl Rate {
+impl PerSecondRate {
     fn add(&mut self, now: Mono, amount: u64) {
         self.roll(now);
         self.current += amount;
@@ -40,18 +40,18 @@ impl Rate {
 }
 
 #[derive(Debug, Default)]
-struct Lane {
+struct DirectionCounters {
     submitted: u64,
     submitted_bytes: u64,
     done: u64,
     done_bytes: u64,
-    commands: Rate,
-    bytes: Rate,
+    commands: PerSecondRate,
+    bytes: PerSecondRate,
     latency: Histogram,
 }
 
-impl Lane {
-    fn absorb(&mut self, other: &Lane) {
+impl DirectionCounters {
+    fn absorb(&mut self, other: &DirectionCounters) {
         self.submitted += other.submitted;
         self.submitted_bytes += other.submitted_bytes;
         self.done += other.done;
@@ -62,14 +62,14 @@ impl Lane {
 
 /// The totals of a LUN's ended sessions. Monitoring polls once a minute, and could otherwise miss a short session entirely.
 #[derive(Debug, Default)]
-pub(crate) struct Past(Mutex<Option<Box<Counters>>>);
+pub(crate) struct EndedSessionTotals(Mutex<Option<Box<IoCounters>>>);
 
-impl Past {
+impl EndedSessionTotals {
     /// The name shown in place of an initiator's.
     pub const NAME: &str = "(ended sessions)";
 
     /// Adds the counters of a session that has ended or no longer has the LUN.
-    pub fn add(&self, counters: &Counters) {
+    pub fn add(&self, counters: &IoCounters) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default().absorb(counters);
     }
 
@@ -78,29 +78,35 @@ impl Past {
         let mut past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let past = past.as_mut()?;
         let (read, write) = past.view(Mono::ZERO);
-        Some(NexusStats { sid: 0, initiator: Past::NAME.to_owned(), read, write, errors: past.errors })
+        Some(NexusStats {
+            sid: 0,
+            initiator: EndedSessionTotals::NAME.to_owned(),
+            read,
+            write,
+            errors: past.errors,
+        })
     }
 }
 
 /// The read, write and error counters of one session on one LUN.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
-    read: Lane,
-    write: Lane,
+pub(crate) struct IoCounters {
+    read: DirectionCounters,
+    write: DirectionCounters,
     pub errors: u64,
 }
 
-impl Counters {
-    fn lane(&mut self, way: Way) -> Option<&mut Lane> {
+impl IoCounters {
+    fn lane(&mut self, way: IoDirection) -> Option<&mut DirectionCounters> {
         match way {
-            Way::Read => Some(&mut self.read),
-            Way::Write => Some(&mut self.write),
-            Way::Other => None,
+            IoDirection::Read => Some(&mut self.read),
+            IoDirection::Write => Some(&mut self.write),
+            IoDirection::Other => None,
         }
     }
 
     /// Counts the start of a command that requests `bytes`.
-    pub fn began(&mut self, way: Way, bytes: u64) {
+    pub fn began(&mut self, way: IoDirection, bytes: u64) {
         if let Some(lane) = self.lane(way) {
             lane.submitted += 1;
             lane.submitted_bytes += bytes;
@@ -108,7 +114,7 @@ impl Counters {
     }
 
     /// Counts a command that ended after `took` and transferred `bytes`.
-    pub fn ended(&mut self, now: Mono, way: Way, bytes: u64, took: Duration) {
+    pub fn ended(&mut self, now: Mono, way: IoDirection, bytes: u64, took: Duration) {
         if let Some(lane) = self.lane(way) {
             lane.done += 1;
             lane.done_bytes += bytes;
@@ -119,7 +125,7 @@ impl Counters {
     }
 
     /// Adds the counters of an ended session.
-    fn absorb(&mut self, other: &Counters) {
+    fn absorb(&mut self, other: &IoCounters) {
         self.read.absorb(&other.read);
         self.write.absorb(&other.write);
         self.errors += other.errors;
@@ -131,7 +137,7 @@ impl Counters {
     }
 }
 
-fn view(lane: &mut Lane, now: Mono) -> IoStats {
+fn view(lane: &mut DirectionCounters, now: Mono) -> IoStats {
     lane.commands.roll(now);
     lane.bytes.roll(now);
     IoStats {
@@ -151,12 +157,12 @@ mod tests {
 
     #[test]
     fn what_ended_sessions_did_is_added_up() {
-        let past = Past::default();
+        let past = EndedSessionTotals::default();
         assert!(past.view().is_none());
         for bytes in [512, 1024] {
-            let mut counters = Counters { errors: 1, ..Counters::default() };
-            counters.began(Way::Read, 4096);
-            counters.ended(Mono::from_nanos(5), Way::Read, bytes, Duration::from_micros(7));
+            let mut counters = IoCounters { errors: 1, ..IoCounters::default() };
+            counters.began(IoDirection::Read, 4096);
+            counters.ended(Mono::from_nanos(5), IoDirection::Read, bytes, Duration::from_micros(7));
             past.add(&counters);
         }
         let all = past.view().unwrap();

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use iscsi::chap::Account;
 use target_session::{
-    AuthPolicy, Directory, Fenced, LoginRefusal, PortalAddress, SessionKey, SessionPlace, SessionSlot,
-    TargetListing, TargetLogin, Who,
+    AuthPolicy, FenceScope, LoginDirectory, LoginInitiator, LoginRefusal, PortalAddress, RegisterOutcome,
+    SessionKey, SessionLocation, TargetListing, TargetLogin,
 };
 
 use super::convert;
-use super::shared::Shared;
+use super::shared::EngineShared;
 use target_control::backend::{AuthSnapshot, Portal, Redirect, Snapshot, TargetSnapshot};
-use target_control::reach::group_at;
+use target_control::initiator_access::group_at;
 
 /// The engine's implementation of the session layer's directory.
-pub(crate) struct SharedDirectory(pub Arc<Shared>);
+pub(crate) struct SharedDirectory(pub Arc<EngineShared>);
 
-impl Directory for SharedDirectory {
+impl LoginDirectory for SharedDirectory {
     fn discovery_auth(&self) -> AuthPolicy {
         policy(&self.0.snapshot().discovery)
     }
 
-    fn visible_targets(&self, who: &Who) -> Vec<TargetListing> {
+    fn visible_targets(&self, who: &LoginInitiator) -> Vec<TargetListing> {
         let snapshot = self.0.snapshot();
         if snapshot.discovery.is_closed() {
             return Vec::new();
@@ -36,7 +36,7 @@ impl Directory for SharedDirectory {
         visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, who) }).collect()
     }
 
-    fn login(&self, who: &Who, target: &str) -> Result<TargetLogin, LoginRefusal> {
+    fn login(&self, who: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
         let snapshot = self.0.snapshot();
         if !snapshot.online || snapshot.targets.is_empty() {
             // This happens after a restart, until `tgt-admin -e` has created the targets. Initiators retry after "unavailable",
@@ -88,15 +88,15 @@ impl Directory for SharedDirectory {
         })
     }
 
-    fn admit(&self, who: &Who) -> Result<(), Fenced> {
+    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
         self.0.admission.admits(who)
     }
 
-    fn register_session(&mut self, key: &SessionKey, thread: u32) -> SessionSlot {
+    fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
         self.0.sessions().register(key, thread)
     }
 
-    fn find_session(&self, key: &SessionKey) -> Option<SessionPlace> {
+    fn find_session(&self, key: &SessionKey) -> Option<SessionLocation> {
         self.0.sessions().find(key)
     }
 
@@ -118,7 +118,7 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
 }
 
 /// The portals that `who` can use. A wildcard portal is reported with the connection's local address.
-fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &Who) -> Vec<(PortalAddress, u16)> {
+fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &LoginInitiator) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
     let elsewhere = target.served.iter().flat_map(|served| &served.portals_elsewhere);
     let own: Vec<Portal> = target.portals().iter().chain(elsewhere).copied().collect();

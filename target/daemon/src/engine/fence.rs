@@ -1,17 +1,17 @@
 //! One worker's share of enforcing a fence. See [`crate::engine::admission`].
 
-use target_session::{CloseHow, SessionId};
+use target_session::{CloseMode, SessionId};
 
-use super::admission::{Closing, Swept};
+use super::admission::{FenceParams, FenceProgress};
 use super::worker::{Worker, with_machine};
 
 impl Worker {
     /// Drops the sessions that `closing` matches, and reports what is left of them. Their logins are already refused when this is
     /// called, so no new session can appear. A session exists until its last command has ended, including commands that this
     /// worker has not started yet.
-    pub fn fence(&mut self, closing: &Closing) -> Swept {
+    pub fn fence(&mut self, closing: &FenceParams) -> FenceProgress {
         let mut theirs: Vec<SessionId> = Vec::new();
-        let mut swept = Swept::default();
+        let mut swept = FenceProgress::default();
         for s in
             self.machine.sessions().filter(|s| closing.concerns(s.life.as_ref(), s.key.initiator.as_str()))
         {
@@ -20,7 +20,7 @@ impl Worker {
             swept.commands += s.tasks as usize;
         }
         for &id in &theirs {
-            with_machine!(self, close_session, id, CloseHow::Cut);
+            with_machine!(self, close_session, id, CloseMode::Cut);
         }
         let tasks = self.tasks.iter().filter(|(_, t)| {
             let party = &t.place.party;
@@ -43,7 +43,7 @@ impl Worker {
     pub fn leave(&mut self) -> bool {
         let sessions: Vec<SessionId> = self.machine.sessions().map(|s| s.id).collect();
         for &id in &sessions {
-            with_machine!(self, close_session, id, CloseHow::Cut);
+            with_machine!(self, close_session, id, CloseMode::Cut);
         }
         self.shut();
         let tasks: Vec<usize> = self.tasks.iter().filter(|(_, t)| !t.settles()).map(|(key, _)| key).collect();

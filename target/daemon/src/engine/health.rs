@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::Mono;
-use health::{Probe, Scope, Subject};
+use health::{FailureScope, Probe, ProbeSubject};
 use target_control::backend::LunHandle;
 
-use super::shared::Unit;
+use super::shared::BackedUnit;
 use super::worker::Worker;
 
 /// How often a worker with tasks checks for stalled ones.
@@ -17,10 +17,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The default command timeout of Linux and VMware initiators.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn probe(unit: &Unit) -> Probe {
-    Probe::new(Subject {
+fn probe(unit: &BackedUnit) -> Probe {
+    Probe::new(ProbeSubject {
         name: format!("the backing store of {} LUN {}", unit.target, unit.lun),
-        scope: Scope::Report,
+        scope: FailureScope::Report,
         stall_timeout: STALL_TIMEOUT,
         remedy: "check its disk in `dmesg`, or run `plinth explain` on its device".into(),
     })
@@ -44,7 +44,7 @@ impl Worker {
         if self.now < self.stalls_due() {
             return;
         }
-        let mut oldest = HashMap::<LunHandle, (&Unit, Duration)>::new();
+        let mut oldest = HashMap::<LunHandle, (&BackedUnit, Duration)>::new();
         for (_, task) in &self.tasks {
             if let Some(age) =
                 task.submitted().map(|at| self.now.since(at)).filter(|age| *age >= CHECK_INTERVAL)
@@ -78,7 +78,7 @@ fn identity(path: &Path) -> std::io::Result<(u64, u64)> {
 
 impl BackingFile {
     /// Records the identity of `path`, right after `unit` has opened it.
-    pub fn opened(unit: &Unit, path: &Path) -> Option<BackingFile> {
+    pub fn opened(unit: &BackedUnit, path: &Path) -> Option<BackingFile> {
         Some(BackingFile { path: path.to_owned(), identity: identity(path).ok()?, probe: probe(unit) })
     }
 

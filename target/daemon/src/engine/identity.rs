@@ -25,25 +25,25 @@ use serde_json::{Map, Value};
 use state::Stored;
 
 use super::convert;
-use super::shared::{Shared, Unit};
-use super::state_writer::{Done, StateWriter};
+use super::shared::{BackedUnit, EngineShared};
+use super::state_writer::{StateWriter, WriteCallback};
 use target_control::backend::{DeviceType, LunHandle, LunSpec, StoreType};
-use target_control::error::Refusal;
+use target_control::error::MgmtError;
 
 /// How long the control plane waits for a write.
-const WRITE_WAIT: Duration = Duration::from_secs(10);
+const STATE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The contents of a LUN's state file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct PersistedLunState {
     /// Identifies the backing store, if it can be distinguished from a replacement at the same path.
     medium: Option<String>,
     /// [`LogicalUnit::durable_state`].
     unit: Value,
 }
 
-impl Stored for Kept {
+impl Stored for PersistedLunState {
     const VERSION: u32 = 1;
 
     /// In the unversioned format, the LUN's state was the whole file.
@@ -54,7 +54,7 @@ impl Stored for Kept {
 
 /// A LUN's identity and the name of its state file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct LunIdentity {
     /// The backing store: a canonical file path, or a device in the registry.
     disk: String,
     medium: Option<String>,
@@ -64,41 +64,41 @@ pub(crate) struct Identity {
     file: String,
 }
 
-impl Identity {
+impl LunIdentity {
     /// Whether both are the same disk with the same identifiers.
-    fn is(&self, other: &Identity) -> bool {
+    fn is(&self, other: &LunIdentity) -> bool {
         (&self.disk, &self.medium, self.naa, &self.serial)
             == (&other.disk, &other.medium, other.naa, &other.serial)
     }
 }
 
 /// A LUN that has a backing store.
-struct Member {
+struct IndexedLun {
     handle: LunHandle,
     target: String,
-    identity: Identity,
+    identity: LunIdentity,
     unit: Weak<LogicalUnit>,
 }
 
 /// An index of all LUNs that have a backing store.
 #[derive(Default)]
-pub(crate) struct Identities(Mutex<Index>);
+pub(crate) struct IdentityIndex(Mutex<IdentityMaps>);
 
 #[derive(Default)]
-struct Index {
-    by_disk: HashMap<String, Vec<Member>>,
+struct IdentityMaps {
+    by_disk: HashMap<String, Vec<IndexedLun>>,
     /// The state files in use, and how many LUNs use each.
     files: HashMap<String, usize>,
 }
 
-impl Identities {
-    fn lock(&self) -> MutexGuard<'_, Index> {
+impl IdentityIndex {
+    fn lock(&self) -> MutexGuard<'_, IdentityMaps> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Index {
-    fn remove(&mut self, handle: LunHandle, identity: &Identity) {
+impl IdentityMaps {
+    fn remove(&mut self, handle: LunHandle, identity: &LunIdentity) {
         if let Some(members) = self.by_disk.get_mut(&identity.disk) {
             members.retain(|m| m.handle != handle);
             if members.is_empty() {
@@ -113,9 +113,9 @@ impl Index {
         }
     }
 
-    fn add(&mut self, unit: &Unit, identity: Identity) {
+    fn add(&mut self, unit: &BackedUnit, identity: LunIdentity) {
         *self.files.entry(identity.file.clone()).or_default() += 1;
-        let member = Member {
+        let member = IndexedLun {
             handle: unit.handle,
             target: unit.target.clone(),
             identity: identity.clone(),
@@ -125,8 +125,8 @@ impl Index {
     }
 
     /// Finds a LUN of another target that is the same disk to initiators, and its state file.
-    fn twin(&self, unit: &Unit, own: &Identity) -> Option<(Arc<LogicalUnit>, String)> {
-        let same = |m: &&Member| m.target != unit.target && own.is(&m.identity);
+    fn twin(&self, unit: &BackedUnit, own: &LunIdentity) -> Option<(Arc<LogicalUnit>, String)> {
+        let same = |m: &&IndexedLun| m.target != unit.target && own.is(&m.identity);
         let twin = self.by_disk.get(&own.disk)?.iter().find(same)?;
         Some((twin.unit.upgrade()?, twin.identity.file.clone()))
     }
@@ -171,20 +171,20 @@ fn device_name(meta: &Metadata) -> Option<String> {
     Some(said.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-impl Unit {
-    fn identity(&self) -> MutexGuard<'_, Option<Identity>> {
+impl BackedUnit {
+    fn identity(&self) -> MutexGuard<'_, Option<LunIdentity>> {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether both LUNs are backed by the same disk, whatever identifiers they give it.
-    pub fn is_on_disk_of(&self, other: &Unit) -> bool {
+    pub fn is_on_disk_of(&self, other: &BackedUnit) -> bool {
         let (own, theirs) = (self.identity().clone(), other.identity().clone());
         matches!((own, theirs), (Some(own), Some(theirs)) if own.disk == theirs.disk)
     }
 
     /// Persists the LUN's state, and calls `done` when it is durable.
-    pub fn keep(&self, writer: &StateWriter, done: Done) {
-        let Some(Identity { file, medium, .. }) = self.identity().clone() else {
+    pub fn keep(&self, writer: &StateWriter, done: WriteCallback) {
+        let Some(LunIdentity { file, medium, .. }) = self.identity().clone() else {
             return done(Err(IoErrorKind::Gone.into()));
         };
         let unit = Arc::clone(&self.lu);
@@ -195,10 +195,10 @@ impl Unit {
 fn to_bytes(unit: &LogicalUnit, medium: Option<String>) -> Vec<u8> {
     // Cannot fail: the state was just serialized as JSON.
     let unit = serde_json::from_slice(&unit.durable_state()).unwrap_or_default();
-    state::to_bytes(&Kept { medium, unit }).unwrap_or_default()
+    state::to_bytes(&PersistedLunState { medium, unit }).unwrap_or_default()
 }
 
-impl Shared {
+impl EngineShared {
     /// An existing LUN that is backed by the disk at `path`.
     pub fn on_disk(&self, path: &str) -> Option<Arc<LogicalUnit>> {
         let disk = disk_of(path, &self.config.registry);
@@ -207,13 +207,13 @@ impl Shared {
     }
 
     /// Whether a LUN is backed by the disk at `path`.
-    pub fn is_on(&self, unit: &Unit, path: &str) -> bool {
+    pub fn is_on(&self, unit: &BackedUnit, path: &str) -> bool {
         unit.identity().as_ref().is_some_and(|own| own.disk == disk_of(path, &self.config.registry))
     }
 
     /// Assigns a LUN's identity and loads its persisted state, when the LUN is new or its disk or identifiers have changed. On
     /// failure, the LUN keeps its old identity. Only the control plane may call this, because it makes one change at a time.
-    pub fn identify(&self, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
+    pub fn identify(&self, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
         let disk = match &spec.medium() {
             _ if spec.device_type != DeviceType::Disk => return Ok(()),
             Some(path) => disk_of(path, &self.config.registry),
@@ -221,7 +221,7 @@ impl Shared {
             None if spec.store == StoreType::Null => format!("nothing behind {}", unit.name()),
             None => return Ok(()),
         };
-        let mut now = Identity {
+        let mut now = LunIdentity {
             medium: medium_of(&disk),
             disk,
             naa: convert::naa(spec),
@@ -244,7 +244,7 @@ impl Shared {
         // Under another identity, the disk would appear intact and be read while it is being overwritten.
         if before.as_ref().is_some_and(|before| before.disk == now.disk) && unit.lu.is_being_sanitized() {
             let name = unit.name();
-            return Err(Refusal::invalid(format!(
+            return Err(MgmtError::invalid(format!(
                 "{name} is being sanitized or formatted: scsi_id and scsi_sn can be changed when that has ended"
             )));
         }
@@ -306,7 +306,7 @@ impl Shared {
 
     /// Removes a deleted LUN from the index. Its state file stays, because the LUN may be recreated, as on each run of `tgt-admin
     /// -e`.
-    pub fn forget(&self, unit: &Unit) {
+    pub fn forget(&self, unit: &BackedUnit) {
         let identity = unit.identity().take();
         if let Some(identity) = identity {
             self.identities.lock().remove(unit.handle, &identity);
@@ -315,13 +315,18 @@ impl Shared {
 
     /// Initializes a LUN's state for its new state file, either from its previous identity or from what the previous daemon
     /// persisted.
-    fn take_over(&self, unit: &Unit, before: Option<&Identity>, now: &Identity) -> Result<(), Refusal> {
+    fn take_over(
+        &self,
+        unit: &BackedUnit,
+        before: Option<&LunIdentity>,
+        now: &LunIdentity,
+    ) -> Result<(), MgmtError> {
         if before.is_some_and(|before| before.file == now.file) {
             return Ok(());
         }
         let wrong = |why: &dyn std::fmt::Display| {
             let path = self.writer.path(&now.file);
-            Refusal::invalid(format!(
+            MgmtError::invalid(format!(
                 "reservations in {}: {why}; move the file away to go on without",
                 path.display()
             ))
@@ -330,7 +335,7 @@ impl Shared {
             return self.write(unit, now);
         }
         let Some(bytes) = self.writer.read(&now.file).map_err(|e| wrong(&e))? else { return Ok(()) };
-        let kept: Kept = state::from_bytes(&bytes).map_err(|e| wrong(&e))?;
+        let kept: PersistedLunState = state::from_bytes(&bytes).map_err(|e| wrong(&e))?;
         if kept.medium.is_some() && now.medium.is_some() && kept.medium != now.medium {
             tracing::warn!(
                 "{}: {} is another disk than before: reservations of that one are dropped",
@@ -344,7 +349,7 @@ impl Shared {
     }
 
     /// Writes a LUN's state, and waits a bounded time for it to reach stable storage.
-    fn write(&self, unit: &Unit, identity: &Identity) -> Result<(), Refusal> {
+    fn write(&self, unit: &BackedUnit, identity: &LunIdentity) -> Result<(), MgmtError> {
         let (tell, done) = std::sync::mpsc::sync_channel(1);
         let (lu, medium) = (Arc::clone(&unit.lu), identity.medium.clone());
         let told = move |result: Result<(), IoError>| {
@@ -352,9 +357,10 @@ impl Shared {
             let _ = tell.send(result);
         };
         self.writer.write(&identity.file, Box::new(move || to_bytes(&lu, medium)), Box::new(told));
-        let result = done.recv_timeout(WRITE_WAIT).unwrap_or_else(|_| Err(IoErrorKind::TimedOut.into()));
+        let result =
+            done.recv_timeout(STATE_WRITE_TIMEOUT).unwrap_or_else(|_| Err(IoErrorKind::TimedOut.into()));
         result.map_err(|e| {
-            Refusal::invalid(format!(
+            MgmtError::invalid(format!(
                 "{}: cannot be written: {e}",
                 self.writer.path(&identity.file).display()
             ))
@@ -377,7 +383,7 @@ mod tests {
             r#"{"persistent_reservations":null,"interrupted":{"kind":"Sanitize","may_exit":false}}"#
                 .to_owned(),
         ] {
-            let kept: Kept = state::from_bytes(old.as_bytes()).unwrap();
+            let kept: PersistedLunState = state::from_bytes(old.as_bytes()).unwrap();
             assert_eq!(kept.medium, None);
             let unit = LogicalUnit::new(
                 Default::default(),
@@ -386,7 +392,7 @@ mod tests {
             );
             unit.restore(kept.unit.to_string().as_bytes()).unwrap();
             assert!(unit.keeps_something());
-            let again: Kept = state::from_bytes(&to_bytes(&unit, Some("disk".into()))).unwrap();
+            let again: PersistedLunState = state::from_bytes(&to_bytes(&unit, Some("disk".into()))).unwrap();
             assert_eq!(
                 (again.medium.as_deref(), again.unit.to_string()),
                 (Some("disk"), kept.unit.to_string())

@@ -15,30 +15,30 @@
 //! - A request never waits for another thread, except for task management, reservation commands that abort tasks, and persisting
 //!   a reservation.
 //!
-//! The threads share [`shared::Shared`]: the snapshot that decides logins, the LUN table and the session table.
+//! The threads share [`shared::EngineShared`]: the snapshot that decides logins, the LUN table and the session table.
 
 mod admission;
-mod at_once;
-mod away;
+mod async_logout;
 mod backend;
 mod balance;
+mod clustered_luns;
 mod connections;
 mod convert;
 mod counters;
 mod directory;
+mod fast_path;
 mod fence;
 mod health;
 mod identity;
-mod mail;
-mod manage;
-mod moving;
+mod message;
 mod publish;
-mod served;
+mod service_targets;
+mod session_migration;
 mod shared;
 mod state_writer;
+mod task_management;
 mod tasks;
 mod throttle;
-mod tied;
 mod worker;
 
 use std::io;
@@ -51,16 +51,16 @@ use block::Registry;
 
 pub use admission::Admission;
 pub use backend::EngineBackend;
-use reactor::{AskError, Home, ResidentRef};
-pub use served::{Cluster, Services};
-use shared::Shared;
+use reactor::{HandlerRef, ReactorCallError, ReactorThread};
+pub use service_targets::{ServiceCluster, ServiceTargets};
+use shared::EngineShared;
 use state_writer::StateWriter;
 use worker::Worker;
 
 /// How long a thread may take to start.
-const START_MAX: Duration = Duration::from_secs(60);
+const THREAD_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for polling whether a worker has finished.
-const LEAVE_LOOK: Duration = Duration::from_millis(1);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The engine's configuration.
 #[derive(Clone, Debug)]
@@ -79,11 +79,11 @@ pub struct EngineConfig {
     pub control_port: i16,
     /// The reactor that owns the registry's devices. The first worker runs there, so its sessions reach them without a thread
     /// switch.
-    pub home: Option<Home>,
+    pub home: Option<ReactorThread>,
     /// The store for the state of clustered LUNs.
-    pub keeper: Option<Arc<crate::keeper::Keeper>>,
+    pub keeper: Option<Arc<crate::ledger_driver::LedgerStore>>,
     /// The link to the node's cluster, for targets that are cluster services.
-    pub services: Arc<Services>,
+    pub services: Arc<ServiceTargets>,
 }
 
 impl Default for EngineConfig {
@@ -103,26 +103,26 @@ impl Default for EngineConfig {
 }
 
 /// A running engine.
-pub struct Engine {
-    shared: Arc<Shared>,
+pub struct TargetEngine {
+    shared: Arc<EngineShared>,
     /// One reactor per worker.
-    homes: Vec<Home>,
+    homes: Vec<ReactorThread>,
     /// The worker that runs on a reactor which the engine does not own.
-    guest: Option<ResidentRef<Worker>>,
+    guest: Option<HandlerRef<Worker>>,
 }
 
-impl Engine {
+impl TargetEngine {
     /// Starts the reactors and their supporting threads. Fails if the system lacks io_uring or cannot create more threads.
-    pub fn start(config: EngineConfig) -> io::Result<Engine> {
+    pub fn start(config: EngineConfig) -> io::Result<TargetEngine> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let count = if config.threads == 0 { cores } else { config.threads };
         let home = config.home.clone();
-        let shared = Arc::new(Shared::new(config, count)?);
+        let shared = Arc::new(EngineShared::new(config, count)?);
         let needed = |e: io::Error| io::Error::new(e.kind(), format!("no ring (io_uring is needed): {e}"));
-        let mut engine = Engine { shared, homes: Vec::with_capacity(count), guest: None };
+        let mut engine = TargetEngine { shared, homes: Vec::with_capacity(count), guest: None };
         engine.homes.extend(home);
         for index in engine.homes.len()..count {
-            match Home::start(&format!("reactor-{index}")) {
+            match ReactorThread::start(&format!("reactor-{index}")) {
                 Ok(home) => engine.homes.push(home),
                 Err(e) => {
                     engine.stop();
@@ -145,8 +145,10 @@ impl Engine {
         for (index, home) in self.homes.iter().enumerate() {
             let shared = Arc::clone(&self.shared);
             let make = move |context: &Rc<_>, lane| Ok(Worker::new(index as u32, &shared, context, lane));
-            let worker = home.install(START_MAX, make)?;
-            posts.push(worker.ask(START_MAX, |worker| worker.post.clone()).map_err(io::Error::other)?);
+            let worker = home.install(THREAD_START_TIMEOUT, make)?;
+            posts.push(
+                worker.ask(THREAD_START_TIMEOUT, |worker| worker.post.clone()).map_err(io::Error::other)?,
+            );
             if index == 0 && self.shared.config.home.is_some() {
                 self.guest = Some(worker);
             }
@@ -174,20 +176,23 @@ impl Engine {
     pub fn stop(self) {
         self.shared.stop_watching();
         let own = &self.homes[usize::from(self.shared.config.home.is_some()).min(self.homes.len())..];
-        own.iter().for_each(Home::stop);
+        own.iter().for_each(ReactorThread::stop);
         self.guest.iter().for_each(take_leave);
-        own.iter().for_each(Home::join);
+        own.iter().for_each(ReactorThread::join);
         self.shared.units().iter().for_each(|unit| unit.untie());
         self.shared.admission.let_go();
     }
 }
 
 /// Removes a worker from a reactor that keeps running, once all of the worker's activity has ended.
-fn take_leave(worker: &ResidentRef<Worker>) {
+fn take_leave(worker: &HandlerRef<Worker>) {
     // As when a thread exits, wait for outstanding disk I/O.
-    while matches!(worker.ask(START_MAX, Worker::leave), Ok(false) | Err(AskError::TimedOut)) {
-        std::thread::sleep(LEAVE_LOOK);
+    while matches!(
+        worker.ask(THREAD_START_TIMEOUT, Worker::leave),
+        Ok(false) | Err(ReactorCallError::TimedOut)
+    ) {
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
     // If the thread has exited, there is nothing to remove.
-    let _ = worker.remove(START_MAX);
+    let _ = worker.remove(THREAD_START_TIMEOUT);
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use target_session::{CloseHow, SessionId};
+use target_session::{CloseMode, SessionId};
 
 use super::backend::EngineBackend;
-use super::mail::Mail;
+use super::message::WorkerMessage;
 use super::worker::Worker;
 use target_control::backend::{Portal, Snapshot, TargetSnapshot, Tid};
 
@@ -28,7 +28,7 @@ impl EngineBackend {
         let gone = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
         let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(gone.map(|t| t.tid)).collect();
         if !tids.is_empty() {
-            self.ask(|answer| Mail::Refresh { targets: Arc::clone(&tids), answer });
+            self.ask(|answer| WorkerMessage::Refresh { targets: Arc::clone(&tids), answer });
         }
         for (new, before) in changed {
             if before
@@ -67,7 +67,7 @@ impl Worker {
             let Some(mut state) = self.sessions.remove(&id) else { continue };
             match state.target(&snapshot) {
                 Some(target) => self.update_places(&mut state, target),
-                None => self.end_session(id, state.served, CloseHow::DropNow),
+                None => self.end_session(id, state.served, CloseMode::DropNow),
             }
             self.sessions.insert(id, state);
         }

@@ -7,26 +7,26 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockRea
 use std::time::Duration;
 
 use block::{BlockDevice, Geometry, ResizeWatcher};
-use reactor::Post;
+use reactor::MailboxSender;
 use scsi::LogicalUnit;
-use target_session::{SessionKey, SessionPlace, SessionSlot};
+use target_session::{RegisterOutcome, SessionKey, SessionLocation};
 
 use super::EngineConfig;
-use super::admission::Book;
-use super::counters::Past;
+use super::admission::AdmissionStore;
+use super::counters::EndedSessionTotals;
 use super::health::BackingFile;
-use super::identity::{Identities, Identity};
-use super::mail::Mail;
+use super::identity::{IdentityIndex, LunIdentity};
+use super::message::WorkerMessage;
 use super::state_writer::StateWriter;
 use super::throttle::Throttle;
-use crate::keeper::Tied;
+use crate::ledger_driver::LunRegistration;
 use target_control::backend::{LunHandle, Snapshot};
 
 /// How often the sizes of backing files are checked, so that a LUN grows with its file automatically.
-const SIZE_WATCH: Duration = Duration::from_secs(2);
+const SIZE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A LUN and its backing store.
-pub(crate) struct Unit {
+pub(crate) struct BackedUnit {
     pub handle: LunHandle,
     /// The LUN's number in its target.
     pub lun: u64,
@@ -36,19 +36,19 @@ pub(crate) struct Unit {
     /// `None` unless the device was opened by a local path.
     pub backing_file: Mutex<Option<BackingFile>>,
     pub throttle: Throttle,
-    pub past: Past,
+    pub past: EndedSessionTotals,
     /// Which disk the LUN is to initiators. `None` while it has no backing store.
-    pub identity: Mutex<Option<Identity>>,
+    pub identity: Mutex<Option<LunIdentity>>,
     pub target: String,
     /// Set if the cluster persists the LUN's state.
-    pub tied: Mutex<Option<Tied>>,
+    pub tied: Mutex<Option<LunRegistration>>,
     /// Whether the LUN's target is a cluster service.
     pub served: bool,
     /// Until this time, in nanoseconds, the device is considered taken over by another node.
     pub given_up_until: AtomicU64,
 }
 
-impl Unit {
+impl BackedUnit {
     /// The LUN's name in messages.
     pub fn name(&self) -> String {
         format!("{} lun {}", self.target, self.lun)
@@ -62,9 +62,9 @@ impl Unit {
 /// A LUN's handle, or 0. It has its own cache line, because it is written twice per request.
 #[derive(Default)]
 #[repr(align(64))]
-pub(crate) struct Submits(AtomicU64);
+pub(crate) struct SubmittingLun(AtomicU64);
 
-impl Submits {
+impl SubmittingLun {
     #[inline]
     pub fn set(&self, unit: Option<LunHandle>) {
         self.0.store(unit.map_or(0, |unit| unit.0), Ordering::Relaxed);
@@ -72,9 +72,9 @@ impl Submits {
 }
 
 /// Forwards a device's new size to its LUN.
-pub(crate) struct SizeCarrier(pub std::sync::Weak<LogicalUnit>);
+pub(crate) struct ResizeForwarder(pub std::sync::Weak<LogicalUnit>);
 
-impl ResizeWatcher for SizeCarrier {
+impl ResizeWatcher for ResizeForwarder {
     fn resized(&self, geometry: Geometry) {
         if let Some(lu) = self.0.upgrade() {
             lu.resized(geometry);
@@ -84,18 +84,18 @@ impl ResizeWatcher for SizeCarrier {
 
 #[derive(Default)]
 pub(crate) struct SessionTable {
-    places: HashMap<SessionKey, SessionPlace>,
+    places: HashMap<SessionKey, SessionLocation>,
     used: HashSet<u16>,
     last: u16,
 }
 
 impl SessionTable {
-    pub fn register(&mut self, key: &SessionKey, thread: u32) -> SessionSlot {
+    pub fn register(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
         if let Some(place) = self.places.get(key) {
-            return SessionSlot::OnThread(place.thread);
+            return RegisterOutcome::OnThread(place.thread);
         }
         if self.places.len() >= base::limits::SESSIONS_MAX {
-            return SessionSlot::Full;
+            return RegisterOutcome::Full;
         }
         loop {
             self.last = self.last.wrapping_add(1);
@@ -103,11 +103,11 @@ impl SessionTable {
                 break;
             }
         }
-        self.places.insert(key.clone(), SessionPlace { thread, tsih: self.last });
-        SessionSlot::Registered { tsih: self.last }
+        self.places.insert(key.clone(), SessionLocation { thread, tsih: self.last });
+        RegisterOutcome::Registered { tsih: self.last }
     }
 
-    pub fn find(&self, key: &SessionKey) -> Option<SessionPlace> {
+    pub fn find(&self, key: &SessionKey) -> Option<SessionLocation> {
         self.places.get(key).copied()
     }
 
@@ -134,55 +134,55 @@ impl SessionTable {
 }
 
 /// The configuration and tables that all workers and the control plane share.
-pub(crate) struct Shared {
+pub(crate) struct EngineShared {
     pub config: EngineConfig,
-    posts: OnceLock<Vec<Post<Mail>>>,
+    posts: OnceLock<Vec<MailboxSender<WorkerMessage>>>,
     to_all: RwLock<()>,
     snapshot: RwLock<Arc<Snapshot>>,
-    units: RwLock<HashMap<LunHandle, Arc<Unit>>>,
+    units: RwLock<HashMap<LunHandle, Arc<BackedUnit>>>,
     sessions: Mutex<SessionTable>,
-    pub identities: Identities,
+    pub identities: IdentityIndex,
     /// The number of connections per worker, for placing the next connection.
     pub load: Vec<AtomicUsize>,
     next_nexus: AtomicU64,
     next_handle: AtomicU64,
     pub writer: StateWriter,
     /// The table of fenced nodes.
-    pub admission: Arc<Book>,
+    pub admission: Arc<AdmissionStore>,
     /// For each worker, the LUN to whose device it is submitting a request. A hung backing store can make that take long.
-    pub submits: Vec<Submits>,
+    pub submits: Vec<SubmittingLun>,
     watching: AtomicBool,
 }
 
-impl Shared {
+impl EngineShared {
     pub fn new(config: EngineConfig, threads: usize) -> io::Result<Self> {
         let writer = StateWriter::start(config.root.join("/var/lib/plinth/reservations"))?;
-        let admission = Arc::new(Book::open(&config.root, config.control_port)?);
-        Ok(Shared {
+        let admission = Arc::new(AdmissionStore::open(&config.root, config.control_port)?);
+        Ok(EngineShared {
             config,
             posts: OnceLock::new(),
             to_all: RwLock::default(),
             snapshot: RwLock::default(),
             units: RwLock::default(),
             sessions: Mutex::default(),
-            identities: Identities::default(),
+            identities: IdentityIndex::default(),
             load: (0..threads).map(|_| AtomicUsize::new(0)).collect(),
             next_nexus: AtomicU64::new(1),
             next_handle: AtomicU64::new(1),
             writer,
             admission,
-            submits: (0..threads).map(|_| Submits::default()).collect(),
+            submits: (0..threads).map(|_| SubmittingLun::default()).collect(),
             watching: AtomicBool::new(true),
         })
     }
 
-    pub fn set_posts(&self, posts: Vec<Post<Mail>>) {
+    pub fn set_posts(&self, posts: Vec<MailboxSender<WorkerMessage>>) {
         // Set only once, when the engine starts.
         let _ = self.posts.set(posts);
     }
 
     /// The workers' message queues, by worker number.
-    pub fn posts(&self) -> &[Post<Mail>] {
+    pub fn posts(&self) -> &[MailboxSender<WorkerMessage>] {
         self.posts.get().map_or(&[], Vec::as_slice)
     }
 
@@ -191,7 +191,7 @@ impl Shared {
         self.to_all.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Held while a session moves. `None` if another thread holds [`Shared::to_all`].
+    /// Held while a session moves. `None` if another thread holds [`EngineShared::to_all`].
     pub fn nobody_posts_to_all(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.to_all.try_write().ok()
     }
@@ -204,19 +204,19 @@ impl Shared {
         *self.snapshot.write().unwrap_or_else(PoisonError::into_inner) = snapshot;
     }
 
-    pub fn unit(&self, handle: LunHandle) -> Option<Arc<Unit>> {
+    pub fn unit(&self, handle: LunHandle) -> Option<Arc<BackedUnit>> {
         self.units.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned()
     }
 
-    pub fn units(&self) -> Vec<Arc<Unit>> {
+    pub fn units(&self) -> Vec<Arc<BackedUnit>> {
         self.units.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    pub fn add_unit(&self, unit: Arc<Unit>) {
+    pub fn add_unit(&self, unit: Arc<BackedUnit>) {
         self.units.write().unwrap_or_else(PoisonError::into_inner).insert(unit.handle, unit);
     }
 
-    pub fn remove_unit(&self, handle: LunHandle) -> Option<Arc<Unit>> {
+    pub fn remove_unit(&self, handle: LunHandle) -> Option<Arc<BackedUnit>> {
         self.units.write().unwrap_or_else(PoisonError::into_inner).remove(&handle)
     }
 
@@ -249,7 +249,7 @@ impl Shared {
         let weak = Arc::downgrade(self);
         let body = move || {
             loop {
-                std::thread::sleep(SIZE_WATCH);
+                std::thread::sleep(SIZE_POLL_INTERVAL);
                 let Some(shared) = weak.upgrade() else { return };
                 if !shared.watching.load(Ordering::Acquire) {
                     return;
@@ -291,17 +291,21 @@ mod tests {
     #[test]
     fn a_session_is_registered_once_and_its_handle_is_free_again_after_it() {
         let mut table = SessionTable::default();
-        let SessionSlot::Registered { tsih } = table.register(&key(1), 3) else { panic!("not registered") };
+        let RegisterOutcome::Registered { tsih } = table.register(&key(1), 3) else {
+            panic!("not registered")
+        };
         assert_ne!(tsih, 0);
-        assert_eq!(table.register(&key(1), 0), SessionSlot::OnThread(3));
-        let SessionSlot::Registered { tsih: other } = table.register(&key(2), 0) else { panic!("no second") };
+        assert_eq!(table.register(&key(1), 0), RegisterOutcome::OnThread(3));
+        let RegisterOutcome::Registered { tsih: other } = table.register(&key(2), 0) else {
+            panic!("no second")
+        };
         assert_ne!(tsih, other);
         table.unregister(&key(1), other);
         assert!(table.find(&key(1)).is_some(), "a stale handle ends nothing");
         table.unregister(&key(1), tsih);
         assert_eq!(table.find(&key(1)), None);
         for n in 0..70_000u32 {
-            let SessionSlot::Registered { tsih } = table.register(&key(9), 0) else { panic!("at {n}") };
+            let RegisterOutcome::Registered { tsih } = table.register(&key(9), 0) else { panic!("at {n}") };
             assert!(tsih != 0 && tsih != other);
             table.unregister(&key(9), tsih);
         }

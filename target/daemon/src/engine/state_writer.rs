@@ -11,14 +11,14 @@ use block::{IoError, IoErrorKind};
 const QUEUE_MAX: usize = 256;
 
 /// Callback that receives the result of a write.
-pub(crate) type Done = Box<dyn FnOnce(Result<(), IoError>) + Send>;
+pub(crate) type WriteCallback = Box<dyn FnOnce(Result<(), IoError>) + Send>;
 /// Produces the bytes to write. It is called when the write starts, so that a file's last write has the latest state.
-type State = Box<dyn FnOnce() -> Vec<u8> + Send>;
+type StateSerializer = Box<dyn FnOnce() -> Vec<u8> + Send>;
 
 struct StateWrite {
     name: String,
-    state: State,
-    done: Done,
+    state: StateSerializer,
+    done: WriteCallback,
 }
 
 /// A handle to the thread that writes the state files of one directory.
@@ -55,7 +55,7 @@ impl StateWriter {
     }
 
     /// Writes the output of `state` to the file `name`, and calls `done` when it is on stable storage.
-    pub fn write(&self, name: &str, state: State, done: Done) {
+    pub fn write(&self, name: &str, state: StateSerializer, done: WriteCallback) {
         let write = StateWrite { name: name.to_owned(), state, done };
         if let Err(refused) = self.queue.try_send(write) {
             let (std::sync::mpsc::TrySendError::Full(w) | std::sync::mpsc::TrySendError::Disconnected(w)) =

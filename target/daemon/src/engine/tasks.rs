@@ -7,38 +7,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use block::{Bufs, Channel, ChannelContext, Complete, IoErrorKind, Op, Pool, Request};
+use block::{Bufs, Channel, ChannelContext, CompletionHandler, IoErrorKind, Op, Pool, Request};
 use scsi::{
-    DataIn, Input, Inventory, IoOp, ItNexusLun, LogicalUnit, Nexus, Reply, Step, StepContext, Task, Victims,
+    AbortScope, DataIn, IoOp, ItNexusLun, LogicalUnit, LunInventory, Nexus, ScsiReply, StepContext, Task,
+    TaskInput, TaskStep,
 };
 use target_session::{SessionId, TaskId};
 
-use super::counters::{Counters, Way};
-use super::mail::Mail;
-use super::shared::Unit;
+use super::counters::{IoCounters, IoDirection};
+use super::message::WorkerMessage;
+use super::shared::BackedUnit;
 use super::worker::{Worker, with_machine};
 use target_control::backend::{LunHandle, Snapshot, TargetSnapshot, Tid};
 
 /// The interval between checks for sessions that hold buffers without making progress.
-const RELIEF_PAUSE: Duration = Duration::from_secs(1);
+const BUFFER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The owner of a session. Tasks that outlive the session keep it too.
-pub(super) struct Party {
+pub(super) struct SessionOwner {
     pub initiator: Arc<scsi::InitiatorPort>,
-    pub life: Option<base::Life>,
+    pub life: Option<base::NodeIncarnation>,
 }
 
 /// A LUN as one session sees it.
-pub(super) struct Place {
+pub(super) struct SessionLun {
     pub lun: u64,
-    pub unit: Arc<Unit>,
-    pub party: Rc<Party>,
+    pub unit: Arc<BackedUnit>,
+    pub party: Rc<SessionOwner>,
     pub itl: RefCell<ItNexusLun>,
     /// `None` until the session transfers data, which never happens for most LUNs of most sessions.
-    pub counters: RefCell<Option<Box<Counters>>>,
+    pub counters: RefCell<Option<Box<IoCounters>>>,
 }
 
-impl Place {
+impl SessionLun {
     /// Detaches the session from the LUN, because the session has ended or no longer has the LUN.
     pub fn end(&self, nexus: scsi::NexusId) {
         self.unit.lu.detach(nexus);
@@ -49,20 +50,20 @@ impl Place {
 }
 
 /// The engine's state for a session.
-pub(super) struct SessionState {
+pub(super) struct WorkerSession {
     pub tid: Tid,
     pub nexus: Nexus,
     pub tsih: u16,
     /// Whether the session's target is a cluster service.
     pub served: bool,
-    pub party: Rc<Party>,
+    pub party: Rc<SessionOwner>,
     /// The session's LUNs, sorted by number.
-    pub places: Vec<Rc<Place>>,
+    pub places: Vec<Rc<SessionLun>>,
     /// The session's total work at the last load check of [`super::balance`].
     pub worked: u64,
 }
 
-impl SessionState {
+impl WorkerSession {
     /// The target that the session logged in to. `None` if it was deleted, even if its ID was reused, or if it is a closed
     /// service.
     pub fn target<'a>(&self, snapshot: &'a Snapshot) -> Option<&'a Arc<TargetSnapshot>> {
@@ -70,21 +71,21 @@ impl SessionState {
         target.filter(|target| target.ready || target.served.is_none())
     }
 
-    pub fn place(&self, lun: u64) -> Option<&Rc<Place>> {
+    pub fn place(&self, lun: u64) -> Option<&Rc<SessionLun>> {
         at_lun(&self.places, lun)
     }
 }
 
-fn at_lun(places: &[Rc<Place>], lun: u64) -> Option<&Rc<Place>> {
+fn at_lun(places: &[Rc<SessionLun>], lun: u64) -> Option<&Rc<SessionLun>> {
     // Most targets number their LUNs without gaps.
     let unbroken = places.get(lun as usize).filter(|p| p.lun == lun);
     unbroken.or_else(|| places.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| places.get(i)))
 }
 
 /// The target's LUNs, as the session sees them.
-struct SessionInventory<'a>(&'a [Rc<Place>]);
+struct SessionInventory<'a>(&'a [Rc<SessionLun>]);
 
-impl Inventory for SessionInventory<'_> {
+impl LunInventory for SessionInventory<'_> {
     fn luns(&self) -> Vec<u64> {
         self.0.iter().filter_map(|p| iscsi::lun::encode(u32::try_from(p.lun).ok()?)).collect()
     }
@@ -95,17 +96,17 @@ impl Inventory for SessionInventory<'_> {
 }
 
 /// A running task and its requester.
-pub(super) struct Running {
+pub(super) struct RunningTask {
     /// `None` once the task has replied and continues in the background.
     pub id: Option<TaskId>,
     pub session: SessionId,
-    pub place: Rc<Place>,
+    pub place: Rc<SessionLun>,
     task: Task,
     serial: u64,
     began: Mono,
     /// When the task's outstanding request was submitted to the device.
     submitted: Option<Mono>,
-    way: Way,
+    way: IoDirection,
     bytes: u64,
     /// The initiator gets no reply. The session state machine is notified once nothing is running.
     aborted: bool,
@@ -114,25 +115,25 @@ pub(super) struct Running {
     /// The backing store of one of the task's LUNs has changed since the task arrived, so its I/O must not be submitted.
     outdated: bool,
     /// The other LUN that a copy is currently reading or writing.
-    elsewhere: Option<Arc<Unit>>,
+    elsewhere: Option<Arc<BackedUnit>>,
     cdb: [u8; 16],
 }
 
-impl Running {
+impl RunningTask {
     /// Whether the task was sent to this LUN, or has a request in flight on its device.
     pub fn is_on(&self, unit: LunHandle) -> bool {
         self.place.unit.handle == unit || (self.busy && self.works_on().handle == unit)
     }
 
     /// Whether the task is a copy that was sent to another LUN but names this one.
-    pub fn names(&self, unit: &Unit) -> bool {
+    pub fn names(&self, unit: &BackedUnit) -> bool {
         self.task.names(&unit.lu)
     }
 
     /// Whether the task is a read, write or copy by this session that involves this LUN.
-    pub fn moves_data_of(&self, place: &Place) -> bool {
+    pub fn moves_data_of(&self, place: &SessionLun) -> bool {
         Rc::ptr_eq(&self.place.party, &place.party)
-            && (self.way != Way::Other || self.cdb[0] == 0x83)
+            && (self.way != IoDirection::Other || self.cdb[0] == 0x83)
             && (self.place.unit.handle == place.unit.handle || self.names(&place.unit))
     }
 
@@ -146,7 +147,7 @@ impl Running {
     }
 
     /// The LUN that the task is currently working on.
-    pub fn works_on(&self) -> &Arc<Unit> {
+    pub fn works_on(&self) -> &Arc<BackedUnit> {
         self.elsewhere.as_ref().unwrap_or(&self.place.unit)
     }
 
@@ -158,19 +159,19 @@ impl Running {
 
 /// A task that a rate limit delays.
 #[derive(PartialEq, Eq)]
-pub(super) struct Throttled {
+pub(super) struct ThrottledTask {
     pub at: Mono,
     key: usize,
     serial: u64,
 }
 
-impl PartialOrd for Throttled {
+impl PartialOrd for ThrottledTask {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Throttled {
+impl Ord for ThrottledTask {
     /// Makes the heap yield the earliest task first, with ties in order of arrival.
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (other.at, other.serial).cmp(&(self.at, self.serial))
@@ -193,13 +194,13 @@ impl Worker {
         let n = command.cdb.len().min(16);
         cdb[..n].copy_from_slice(&command.cdb[..n]);
         let task = Task::new(&mut place.itl.borrow_mut(), command, &inventory);
-        if way != Way::Other {
+        if way != IoDirection::Other {
             place.counters.borrow_mut().get_or_insert_default().began(way, bytes);
         }
         self.serial += 1;
-        let throttle = way != Way::Other && place.unit.throttle.is_on();
+        let throttle = way != IoDirection::Other && place.unit.throttle.is_on();
         let start = if throttle { place.unit.throttle.reserve(self.now, bytes) } else { self.now };
-        let key = self.tasks.insert(Running {
+        let key = self.tasks.insert(RunningTask {
             id: Some(id),
             session,
             place,
@@ -221,11 +222,11 @@ impl Worker {
         }
         self.by_task[index] = key;
         if start > self.now {
-            self.throttled.push(Throttled { at: start, key, serial: self.serial });
-        } else if way == Way::Read && self.lacks_memory() {
+            self.throttled.push(ThrottledTask { at: start, key, serial: self.serial });
+        } else if way == IoDirection::Read && self.lacks_memory() {
             self.starved.push_back((key, self.serial));
         } else {
-            self.drive(key, Input::Start);
+            self.drive(key, TaskInput::Start);
         }
     }
 
@@ -236,7 +237,7 @@ impl Worker {
 
     /// When to next check for sessions that hold buffers. Never, unless reads are waiting.
     pub fn relief_at(&self) -> Mono {
-        if self.starved.is_empty() { Mono::NEVER } else { self.relieved + RELIEF_PAUSE }
+        if self.starved.is_empty() { Mono::NEVER } else { self.relieved + BUFFER_CHECK_INTERVAL }
     }
 
     /// Ends sessions that hold buffers without making progress while other reads wait for buffers.
@@ -254,7 +255,7 @@ impl Worker {
         while self.ring.pool().used_bytes() <= base::limits::REACTOR_BUFFER_BYTES_MAX {
             let Some((key, serial)) = self.starved.pop_front() else { return };
             if self.tasks.get(key).is_some_and(|t| t.serial == serial) {
-                self.drive(key, Input::Start);
+                self.drive(key, TaskInput::Start);
             }
         }
     }
@@ -264,14 +265,14 @@ impl Worker {
         while self.throttled.peek().is_some_and(|t| t.at <= self.now) {
             let Some(next) = self.throttled.pop() else { return };
             if self.tasks.get(next.key).is_some_and(|t| t.serial == next.serial) {
-                self.drive(next.key, Input::Woken);
+                self.drive(next.key, TaskInput::Woken);
             }
         }
     }
 
     /// Steps the task at `key` until it waits or finishes.
-    fn drive(&mut self, key: usize, input: Input) {
-        if let Input::Io { result: Err(error), .. } | Input::Persisted(Err(error)) = input
+    fn drive(&mut self, key: usize, input: TaskInput) {
+        if let TaskInput::Io { result: Err(error), .. } | TaskInput::Persisted(Err(error)) = input
             && self.withholds(key, error)
         {
             return;
@@ -284,32 +285,32 @@ impl Worker {
             let waker = || -> scsi::Waker {
                 let post = post.clone();
                 Box::new(move || {
-                    if post.send(Mail::Wake { key, serial }).is_err() {
+                    if post.send(WorkerMessage::Wake { key, serial }).is_err() {
                         tracing::error!("a task could not be woken: the reactor's mailbox is full");
                     }
                 })
             };
             let cx = StepContext { now: self.now, pool: self.ring.pool(), waker: &waker };
             match running.task.step(&cx, input) {
-                Step::Io { on, op } => return self.submit(key, on.as_ref(), op),
-                Step::Abort(victims) => return self.abort_for(key, &victims),
-                Step::Persist => return self.persist(key, serial),
-                Step::Wait => return,
-                Step::Pause(at) => return self.throttled.push(Throttled { at, key, serial }),
-                Step::Reply(reply) => {
+                TaskStep::Io { on, op } => return self.submit(key, on.as_ref(), op),
+                TaskStep::Abort(victims) => return self.abort_for(key, &victims),
+                TaskStep::Persist => return self.persist(key, serial),
+                TaskStep::Wait => return,
+                TaskStep::Pause(at) => return self.throttled.push(ThrottledTask { at, key, serial }),
+                TaskStep::Reply(reply) => {
                     if let Some(id) = running.id.take() {
                         self.deliver(key, id, reply);
                     }
-                    input = Input::Replied;
+                    input = TaskInput::Replied;
                 }
-                Step::Done(reply) => {
+                TaskStep::Done(reply) => {
                     if let Some(id) = running.id.take() {
                         self.deliver(key, id, reply);
                     }
                     self.remove(key);
                     return;
                 }
-                Step::Finished => {
+                TaskStep::Finished => {
                     self.remove(key);
                     return;
                 }
@@ -346,7 +347,7 @@ impl Worker {
         running.busy = true;
         running.submitted = Some(self.now);
         let mut request = request(op, self.ring.pool());
-        request.push_frame(Rc::clone(&self.finished) as Rc<dyn Complete>, key as u64);
+        request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, key as u64);
         let submits = &self.shared.submits[self.index as usize];
         submits.set(Some(handle));
         channel.submit(request);
@@ -368,11 +369,14 @@ impl Worker {
                 tracing::error!("{} lun {}: {:?} failed: {e}", place.unit.target, place.lun, request.op);
             }
         }
-        self.drive(key, Input::Io { result: request.result, bufs: request.bufs, extents: request.extents });
+        self.drive(
+            key,
+            TaskInput::Io { result: request.result, bufs: request.bufs, extents: request.extents },
+        );
     }
 
     /// Resumes a task that waited for something other than the ring.
-    pub fn wake(&mut self, key: usize, serial: u64, input: Input) {
+    pub fn wake(&mut self, key: usize, serial: u64, input: TaskInput) {
         let Some(running) = self.tasks.get_mut(key).filter(|t| t.serial == serial) else { return };
         running.busy = false;
         if running.aborted {
@@ -384,7 +388,7 @@ impl Worker {
 
     /// Resumes a task once the tasks that it asked to abort have ended.
     pub fn aborted_for(&mut self, key: usize, serial: u64) {
-        self.wake(key, serial, Input::Aborted);
+        self.wake(key, serial, TaskInput::Aborted);
     }
 
     fn persist(&mut self, key: usize, serial: u64) {
@@ -393,25 +397,25 @@ impl Worker {
         let unit = Arc::clone(&running.place.unit);
         let post = self.post.clone();
         let done = move |result| {
-            if post.send(Mail::Persisted { key, serial, result }).is_err() {
+            if post.send(WorkerMessage::Persisted { key, serial, result }).is_err() {
                 tracing::error!("a reservation's end got lost: the reactor's mailbox is full");
             }
         };
         unit.keep(&self.shared.writer, Box::new(done));
     }
 
-    fn abort_for(&mut self, key: usize, victims: &Victims) {
+    fn abort_for(&mut self, key: usize, victims: &AbortScope) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = true;
         let (unit, serial, session) = (running.place.unit.handle, running.serial, running.session);
         let nexuses = match victims {
-            Victims::All => None,
-            Victims::Nexuses(list) => Some(list.as_slice().into()),
+            AbortScope::All => None,
+            AbortScope::Nexuses(list) => Some(list.as_slice().into()),
         };
         self.abort_everywhere_for_task(key, serial, session, unit, nexuses);
     }
 
-    fn deliver(&mut self, key: usize, id: TaskId, reply: Reply) {
+    fn deliver(&mut self, key: usize, id: TaskId, reply: ScsiReply) {
         let took = if let Some(running) = self.tasks.get_mut(key) {
             let took = self.now.since(running.began);
             let moved = match &reply.data_in {
@@ -507,22 +511,22 @@ fn request(op: IoOp, pool: &Pool) -> Request {
 
 /// Opens this worker's channel to the LUN's device.
 #[cold]
-fn open(unit: &Unit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
+fn open(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
     let complain = |e: &_| tracing::error!("{}: no channel to its device: {e}", unit.name());
     unit.device()?.open(context).inspect_err(complain).ok()
 }
 
-fn failed(kind: IoErrorKind) -> Input {
-    Input::Io { result: Err(kind.into()), bufs: Bufs::new(), extents: Vec::new() }
+fn failed(kind: IoErrorKind) -> TaskInput {
+    TaskInput::Io { result: Err(kind.into()), bufs: Bufs::new(), extents: Vec::new() }
 }
 
 /// The direction of a command's data, and the transfer length that the initiator expects.
-fn way_of(command: &scsi::Command) -> (Way, u64) {
+fn way_of(command: &scsi::Command) -> (IoDirection, u64) {
     match command.cdb.first() {
-        Some(0x08 | 0x28 | 0xa8 | 0x88) => (Way::Read, u64::from(command.expected_in)),
+        Some(0x08 | 0x28 | 0xa8 | 0x88) => (IoDirection::Read, u64::from(command.expected_in)),
         Some(0x0a | 0x2a | 0xaa | 0x8a | 0x2e | 0xae | 0x8e | 0x9c | 0x89) => {
-            (Way::Write, u64::from(command.expected_out))
+            (IoDirection::Write, u64::from(command.expected_out))
         }
-        _ => (Way::Other, 0),
+        _ => (IoDirection::Other, 0),
     }
 }

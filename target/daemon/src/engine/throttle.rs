@@ -12,17 +12,17 @@ const BURST: Duration = Duration::from_millis(100);
 /// caught up with the clock, less the burst allowance.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    iops: Lane,
-    bytes: Lane,
+    iops: RateLimit,
+    bytes: RateLimit,
 }
 
 #[derive(Debug, Default)]
-struct Lane {
+struct RateLimit {
     per_second: AtomicU64,
     theoretical_ns: AtomicU64,
 }
 
-impl Lane {
+impl RateLimit {
     fn reserve(&self, now: Mono, amount: u64) -> Mono {
         let rate = self.per_second.load(Ordering::Relaxed);
         if rate == 0 || amount == 0 {

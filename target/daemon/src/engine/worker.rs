@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use block::{Channel, ChannelContext, Complete, Request};
-use reactor::{Event, Handle, HomeContext, Mailbox, Post, Resident, Ring, SystemEntropy, clock};
+use block::{Channel, ChannelContext, CompletionHandler, Request};
+use reactor::{Event, Handle, Handler, Mailbox, MailboxSender, ReactorContext, Ring, SystemEntropy, clock};
 use slab::Slab;
-use target_session::{Action, ConnId, IdMap, Machine, MachineConfig, SessionId};
+use target_session::{ConnId, IdMap, MachineConfig, SessionId, SessionMachine, TargetAction};
 
-use super::balance::Balance;
-use super::connections::{Conn, conn_of};
+use super::balance::LoadTracker;
+use super::connections::{ConnectionSocket, conn_of};
 use super::directory::SharedDirectory;
 use super::health::Stalls;
-use super::mail::Mail;
-use super::manage::Jobs;
-use super::moving::Departure;
-use super::shared::Shared;
-use super::tasks::{Running, SessionState, Throttled};
+use super::message::WorkerMessage;
+use super::session_migration::PendingMigration;
+use super::shared::EngineShared;
+use super::task_management::PendingJobs;
+use super::tasks::{RunningTask, ThrottledTask, WorkerSession};
 use target_control::backend::LunHandle;
 
 /// A listening socket of this worker.
@@ -33,9 +33,9 @@ pub(super) struct Listener {
 
 /// Finished block requests with the key of their task.
 #[derive(Default)]
-pub(super) struct Finished(RefCell<Vec<(u64, Request)>>);
+pub(super) struct FinishedRequests(RefCell<Vec<(u64, Request)>>);
 
-impl Complete for Finished {
+impl CompletionHandler for FinishedRequests {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
@@ -46,42 +46,42 @@ pub(super) struct Worker {
     pub index: u32,
     /// The worker's token range on its reactor.
     pub lane: u8,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<EngineShared>,
     pub ring: Rc<Ring>,
     pub context: ChannelContext,
-    pub machine: Machine,
+    pub machine: SessionMachine,
     pub directory: SharedDirectory,
     pub entropy: SystemEntropy,
     pub now: Mono,
-    pub mailbox: Mailbox<Mail>,
-    pub post: Post<Mail>,
+    pub mailbox: Mailbox<WorkerMessage>,
+    pub post: MailboxSender<WorkerMessage>,
     pub listeners: Vec<Listener>,
     /// Listeners that are paused after a failed accept, and until when.
     pub accept_again: Vec<(Mono, usize)>,
-    pub conns: Vec<Option<Conn>>,
+    pub conns: Vec<Option<ConnectionSocket>>,
     /// Connections whose receive may be armed again.
     pub rearm: Vec<ConnId>,
     /// Connections with something to send.
     pub transmit: Vec<ConnId>,
     pub last_received: ConnId,
-    pub sessions: IdMap<SessionId, SessionState>,
+    pub sessions: IdMap<SessionId, WorkerSession>,
     pub channels: IdMap<LunHandle, Rc<dyn Channel>>,
-    pub tasks: Slab<Running>,
+    pub tasks: Slab<RunningTask>,
     /// Keys of tasks by the index of their [`target_session::TaskId`].
     pub by_task: Vec<usize>,
-    pub throttled: std::collections::BinaryHeap<Throttled>,
+    pub throttled: std::collections::BinaryHeap<ThrottledTask>,
     /// Reads that wait for buffers, as task key and serial number.
     pub starved: std::collections::VecDeque<(usize, u64)>,
     /// The time of the last check for sessions that hold buffers.
     pub relieved: Mono,
     pub serial: u64,
-    pub finished: Rc<Finished>,
-    pub jobs: Jobs,
+    pub finished: Rc<FinishedRequests>,
+    pub jobs: PendingJobs,
     pub stalls: Stalls,
-    pub load: Balance,
+    pub load: LoadTracker,
     /// The time of the last check whether a session should move.
     pub balanced: Mono,
-    pub leaving: Option<Departure>,
+    pub leaving: Option<PendingMigration>,
     /// The daemon's lock file, which the ring keeps open. See [`crate::engine::admission`].
     _alive: Rc<Handle>,
     slow_logged: (u64, u32),
@@ -90,7 +90,7 @@ pub(super) struct Worker {
 /// Calls a method of the session state machine with the worker's context.
 macro_rules! with_machine {
     ($self:ident, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = target_session::Cx {
+        let mut cx = target_session::MachineContext {
             now: $self.now,
             pool: $self.ring.pool(),
             entropy: &mut $self.entropy,
@@ -103,13 +103,13 @@ pub(super) use with_machine;
 
 impl Worker {
     /// Creates worker `index` on the reactor `home`.
-    pub fn new(index: u32, shared: &Arc<Shared>, home: &HomeContext, lane: u8) -> Self {
+    pub fn new(index: u32, shared: &Arc<EngineShared>, home: &ReactorContext, lane: u8) -> Self {
         let ring = Rc::clone(home.ring());
         ring.set_spins(shared.config.spin);
         let alive = Handle::new(&ring, shared.admission.alive());
         let mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
         let share = |all: usize| all.div_ceil(shared.load.len()).max(1);
-        let machine = Machine::new(MachineConfig {
+        let machine = SessionMachine::new(MachineConfig {
             thread: index,
             connections_max: share(base::limits::CONNECTIONS_MAX),
             unauthenticated_max: share(base::limits::CONNECTIONS_UNAUTHENTICATED_MAX),
@@ -143,8 +143,8 @@ impl Worker {
             stalls: Stalls::default(),
             serial: 0,
             finished: Rc::default(),
-            jobs: Jobs::default(),
-            load: Balance::default(),
+            jobs: PendingJobs::default(),
+            load: LoadTracker::default(),
             balanced: Mono::ZERO,
             leaving: None,
             _alive: alive,
@@ -173,71 +173,75 @@ impl Worker {
         any
     }
 
-    fn action(&mut self, action: Action) {
+    fn action(&mut self, action: TargetAction) {
         match action {
-            Action::Transmit(conn) => self.transmit.push(conn),
-            Action::Resume(conn) => self.rearm.push(conn),
-            Action::Execute { task, session, lun, command } => self.execute(task, session, lun, command),
-            Action::AbortTask { task } => self.abort_task(task),
-            Action::Manage { tmf, session, lun, function } => self.manage(tmf, session, lun, function),
-            Action::TasksAborted { token } => self.local_part_done(token),
-            Action::SessionUp { session } => self.session_up(session),
-            Action::SessionDown { session, logged_out } => self.session_down(session, logged_out),
-            Action::Handover { conn, thread } => self.hand_over(conn, thread),
-            Action::Close(conn) => self.close(conn),
+            TargetAction::Transmit(conn) => self.transmit.push(conn),
+            TargetAction::Resume(conn) => self.rearm.push(conn),
+            TargetAction::Execute { task, session, lun, command } => {
+                self.execute(task, session, lun, command)
+            }
+            TargetAction::AbortTask { task } => self.abort_task(task),
+            TargetAction::Manage { tmf, session, lun, function } => self.manage(tmf, session, lun, function),
+            TargetAction::TasksAborted { token } => self.local_part_done(token),
+            TargetAction::SessionUp { session } => self.session_up(session),
+            TargetAction::SessionDown { session, logged_out } => self.session_down(session, logged_out),
+            TargetAction::Handover { conn, thread } => self.hand_over(conn, thread),
+            TargetAction::Close(conn) => self.close(conn),
         }
     }
 
-    pub fn mail(&mut self, mail: Mail) {
+    pub fn mail(&mut self, mail: WorkerMessage) {
         match mail {
-            Mail::Connection { socket, peer } => self.take_connection(socket, peer),
-            Mail::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
-            Mail::Session(traveller) => self.move_in(*traveller),
-            Mail::HowBusy { from } => self.tell_load(from),
-            Mail::Busy { busy, from } => self.load.heard(busy, from),
-            Mail::Wake { key, serial } => self.wake(key, serial, scsi::Input::Woken),
-            Mail::Persisted { key, serial, result } => self.wake(key, serial, scsi::Input::Persisted(result)),
-            Mail::Abort(order) => self.abort_part(&order),
-            Mail::AbortDone { job } => self.job_part_done(job),
-            Mail::Elsewhere { job, is_done } => self.done_elsewhere(job, is_done),
-            Mail::Order { unit, order, underway } => self.carry_out(unit, order, underway),
-            Mail::Refresh { targets, answer } => {
+            WorkerMessage::Connection { socket, peer } => self.take_connection(socket, peer),
+            WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
+            WorkerMessage::Session(traveller) => self.move_in(*traveller),
+            WorkerMessage::HowBusy { from } => self.tell_load(from),
+            WorkerMessage::Busy { busy, from } => self.load.heard(busy, from),
+            WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
+            WorkerMessage::Persisted { key, serial, result } => {
+                self.wake(key, serial, scsi::TaskInput::Persisted(result))
+            }
+            WorkerMessage::Abort(order) => self.abort_part(&order),
+            WorkerMessage::AbortDone { job } => self.job_part_done(job),
+            WorkerMessage::Elsewhere { job, is_done } => self.done_elsewhere(job, is_done),
+            WorkerMessage::Order { unit, order, underway } => self.carry_out(unit, order, underway),
+            WorkerMessage::Refresh { targets, answer } => {
                 self.refresh_sessions(&targets);
                 let _ = answer.send(());
             }
-            Mail::Listen { socket, address, tag, answer } => {
+            WorkerMessage::Listen { socket, address, tag, answer } => {
                 self.listen(socket, address, tag);
                 let _ = answer.send(());
             }
-            Mail::Unlisten { address, answer } => {
+            WorkerMessage::Unlisten { address, answer } => {
                 self.unlisten(address);
                 let _ = answer.send(());
             }
-            Mail::CountTasks { unit, answer } => {
+            WorkerMessage::CountTasks { unit, answer } => {
                 let _ = answer.send(self.tasks_for(unit));
             }
-            Mail::CloseUnit { unit, answer } => self.close_unit(unit, answer),
-            Mail::ReopenUnit { unit, answer } => {
+            WorkerMessage::CloseUnit { unit, answer } => self.close_unit(unit, answer),
+            WorkerMessage::ReopenUnit { unit, answer } => {
                 self.reopen_unit(unit);
                 let _ = answer.send(());
             }
-            Mail::UnitStats { unit, answer } => {
+            WorkerMessage::UnitStats { unit, answer } => {
                 let _ = answer.send(self.unit_stats(unit));
             }
-            Mail::AllStats { answer } => {
+            WorkerMessage::AllStats { answer } => {
                 let _ = answer.send(self.all_stats());
             }
-            Mail::Sessions { tid, answer } => {
+            WorkerMessage::Sessions { tid, answer } => {
                 let _ = answer.send(self.session_views(tid));
             }
-            Mail::DropConnection { tid, sid, cid, answer } => {
+            WorkerMessage::DropConnection { tid, sid, cid, answer } => {
                 let _ = answer.send(self.drop_connection(tid, sid, cid));
             }
-            Mail::DropSessions { tid, sid, answer } => self.drop_sessions(tid, sid, answer),
-            Mail::AskAway { connections, answer } => {
+            WorkerMessage::DropSessions { tid, sid, answer } => self.drop_sessions(tid, sid, answer),
+            WorkerMessage::AskAway { connections, answer } => {
                 let _ = answer.send(self.ask_away(&connections));
             }
-            Mail::Fence { closing, index, answer } => {
+            WorkerMessage::Fence { closing, index, answer } => {
                 // The requester may have timed out.
                 let _ = answer.send((index, self.fence(&closing)));
             }
@@ -246,7 +250,7 @@ impl Worker {
 
     /// Sends `mail` to worker `to`, which may be this one. If the queue is full, retries briefly: its owner never waits for this
     /// worker, so it will drain.
-    pub fn send(&self, to: u32, mail: Mail) {
+    pub fn send(&self, to: u32, mail: WorkerMessage) {
         let Some(post) = self.shared.posts().get(to as usize) else { return };
         let mut mail = mail;
         for _ in 0..1000 {
@@ -278,7 +282,7 @@ impl Worker {
     }
 }
 
-impl Resident for Worker {
+impl Handler for Worker {
     fn event(&mut self, now: Mono, event: Event) {
         self.now = now;
         match event {

@@ -3,29 +3,29 @@
 //! A change is on disk before it takes effect, and is refused if it cannot be written ([`store`]). An unreadable file is an
 //! error: the daemon does not start, and does not overwrite the file.
 
-mod instance;
-mod keeper;
+mod instance_id;
 mod store;
+mod writer;
 
 use std::io;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use state::{Damage, StateError};
+use state::{DecodeError, StateError};
 
 use target_control::backend::Backend;
-use target_control::error::{Refusal, TgtError};
-use target_control::mgmt::{Request, Response};
-use target_control::served::Serve;
-use target_control::{Control, RestoreError};
+use target_control::error::{MgmtError, TgtError};
+use target_control::mgmt::{MgmtRequest, MgmtResponse};
+use target_control::service_targets::ServiceTargetOp;
+use target_control::{ControlState, RestoreError};
 
-pub use instance::instance_id;
-use keeper::Keeper;
-pub use store::Store;
+pub use instance_id::instance_id;
+pub use store::ConfigStore;
+use writer::ConfigWriter;
 
 const STATE_DIR: &str = "/var/lib/plinth";
 const ID_BYTES: usize = 16;
-const AS_IT_WAS: &str = "The file was left as it is: repair it, or move it away to start without it";
+const REPAIR_HINT: &str = "The file was left as it is: repair it, or move it away to start without it";
 
 /// An error with a state file.
 #[derive(Debug, thiserror::Error)]
@@ -41,15 +41,15 @@ pub enum PersistError {
         source: io::Error,
     },
     /// The file is corrupt. It was left unchanged.
-    #[error("{}: {damage}. {AS_IT_WAS}", path.display())]
+    #[error("{}: {damage}. {REPAIR_HINT}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        damage: Damage,
+        damage: DecodeError,
     },
     /// The file's contents are invalid. It was left unchanged.
-    #[error("{}: {source}. {AS_IT_WAS}", path.display())]
+    #[error("{}: {source}. {REPAIR_HINT}", path.display())]
     Content {
         /// The file.
         path: PathBuf,
@@ -58,7 +58,7 @@ pub enum PersistError {
     },
     /// A portal given on the command line could not be opened.
     #[error("portal: {0}")]
-    Portal(Refusal),
+    Portal(MgmtError),
 }
 
 impl From<StateError> for PersistError {
@@ -72,21 +72,21 @@ impl From<StateError> for PersistError {
 
 /// The control state and its store, owned by the daemon's control thread.
 #[derive(Debug)]
-pub struct Manager {
-    control: Control,
-    keeper: Option<Keeper>,
+pub struct ConfigManager {
+    control: ControlState,
+    keeper: Option<ConfigWriter>,
 }
 
-impl Manager {
+impl ConfigManager {
     /// Restores the state from `store`, and opens the portals of tgtd's `--iscsi` option (`portal=...`). If the option is empty
     /// and no portal was restored, opens the iSCSI port on all addresses. Also returns warnings to log.
     pub fn start(
         instance: [u8; ID_BYTES],
-        mut store: Option<Store>,
+        mut store: Option<ConfigStore>,
         iscsi: &str,
         backend: &mut dyn Backend,
     ) -> Result<(Self, Vec<String>), PersistError> {
-        let mut control = Control::new(instance);
+        let mut control = ControlState::new(instance);
         control.runs_as(std::process::id());
         control.persists(store.is_some(), first_revision());
         let mut warnings = Vec::new();
@@ -98,29 +98,35 @@ impl Manager {
             warnings.extend(restored.map_err(wrong)?);
         }
         control.start_default_portal(backend).map_err(PersistError::Portal)?;
-        let keeper = store.map(|store| Keeper::start(store, keeper::DISK_WAIT)).transpose()?;
-        Ok((Manager { control, keeper }, warnings))
+        let keeper =
+            store.map(|store| ConfigWriter::start(store, writer::CONFIG_WRITE_TIMEOUT)).transpose()?;
+        Ok((ConfigManager { control, keeper }, warnings))
     }
 
     /// Applies one request, persisting its change before it takes effect. The flag is true if the daemon must exit after
     /// replying.
-    pub fn apply(&mut self, request: &Request, backend: &mut dyn Backend) -> (Response, bool) {
+    pub fn apply(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> (MgmtResponse, bool) {
         let keeper = &mut self.keeper;
         let outcome = self.control.apply_and_keep(request, backend, &mut |change| {
             let kept = keeper.as_mut().map_or(Ok(()), |keeper| keeper.keep(change));
-            kept.map_err(|e| Refusal::new(TgtError::Unknown, format!("{e}; nothing was changed")))
+            kept.map_err(|e| MgmtError::new(TgtError::Unknown, format!("{e}; nothing was changed")))
         });
         self.keeper.iter_mut().for_each(|keeper| keeper.holds(&self.control));
         (outcome.response, outcome.shutdown)
     }
 
     /// Applies an operation to a target that is a cluster service. Nothing is persisted.
-    pub fn serve(&mut self, name: &str, what: &Serve, backend: &mut dyn Backend) -> Result<(), Refusal> {
+    pub fn serve(
+        &mut self,
+        name: &str,
+        what: &ServiceTargetOp,
+        backend: &mut dyn Backend,
+    ) -> Result<(), MgmtError> {
         self.control.serve(name, what, backend)
     }
 
     /// The control state.
-    pub fn control(&self) -> &Control {
+    pub fn control(&self) -> &ControlState {
         &self.control
     }
 
@@ -144,16 +150,17 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use target_control::fake_backend::FakeBackend;
     use target_control::mgmt::{Mode, Op};
-    use target_control::testing::FakeBackend;
 
-    fn request(mode: Mode, op: Op, tid: i32, payload: &str) -> Request {
-        Request { tid, payload: payload.to_owned(), ..Request::new(mode, op) }
+    fn request(mode: Mode, op: Op, tid: i32, payload: &str) -> MgmtRequest {
+        MgmtRequest { tid, payload: payload.to_owned(), ..MgmtRequest::new(mode, op) }
     }
 
-    fn start(path: &Path) -> Result<(Manager, Vec<String>, FakeBackend), PersistError> {
+    fn start(path: &Path) -> Result<(ConfigManager, Vec<String>, FakeBackend), PersistError> {
         let mut backend = FakeBackend::default();
-        let (m, w) = Manager::start([1; 16], Some(Store::new(path)?), "portal=127.0.0.1:1", &mut backend)?;
+        let (m, w) =
+            ConfigManager::start([1; 16], Some(ConfigStore::new(path)?), "portal=127.0.0.1:1", &mut backend)?;
         Ok((m, w, backend))
     }
 
@@ -177,7 +184,7 @@ mod tests {
             request(Mode::Target, Op::Bind, 1, "initiator-address=10.0.0.0/8"),
             request(Mode::Target, Op::Update, 1, "MaxBurstLength=4096"),
             request(Mode::Portal, Op::New, -1, "portalOps portal=127.0.0.1:2,"),
-            Request { lun: 1, ..request(Mode::Device, Op::New, 1, "path=/x") },
+            MgmtRequest { lun: 1, ..request(Mode::Device, Op::New, 1, "path=/x") },
         ] {
             assert_eq!(m.apply(&r, &mut b), (Ok(String::new()), false), "{r:?}");
         }
@@ -197,7 +204,9 @@ mod tests {
         let path = dir.path().join("state.json");
         let (mut m, _, mut b) = start(&path).unwrap();
         m.apply(&request(Mode::Target, Op::New, 1, "targetname=iqn.a"), &mut b).0.unwrap();
-        m.apply(&Request { lun: 1, ..request(Mode::Device, Op::New, 1, "path=/gone") }, &mut b).0.unwrap();
+        m.apply(&MgmtRequest { lun: 1, ..request(Mode::Device, Op::New, 1, "path=/gone") }, &mut b)
+            .0
+            .unwrap();
         m.finish();
         edit(&path, "/gone", "/missing");
         let (mut m, warnings, mut b) = start(&path).unwrap();
@@ -205,7 +214,7 @@ mod tests {
         assert!(warnings[0].contains("/missing"), "{warnings:?}");
         let show = m.apply(&request(Mode::Target, Op::Show, -1, ""), &mut b).0.unwrap();
         assert!(show.contains("Online: No") && show.contains("path: /missing"), "{show}");
-        let lun = |payload: &str| Request { lun: 1, ..request(Mode::Device, Op::Update, 1, payload) };
+        let lun = |payload: &str| MgmtRequest { lun: 1, ..request(Mode::Device, Op::Update, 1, payload) };
         assert!(m.apply(&lun("targetOps online=1,"), &mut b).0.is_err(), "still missing");
         m.apply(&lun("targetOps path=/there,"), &mut b).0.unwrap();
         let show = m.apply(&request(Mode::Target, Op::Show, -1, ""), &mut b).0.unwrap();
@@ -239,7 +248,7 @@ mod tests {
         fs::remove_dir_all(dir.path().join("sub")).unwrap();
         for r in [
             request(Mode::Target, Op::New, 2, "targetname=iqn.b"),
-            Request { lun: 1, ..request(Mode::Device, Op::New, 1, "path=/x") },
+            MgmtRequest { lun: 1, ..request(Mode::Device, Op::New, 1, "path=/x") },
             request(Mode::Target, Op::Delete, 1, ""),
             request(Mode::Portal, Op::New, -1, "portal=127.0.0.1:2"),
         ] {
@@ -260,7 +269,7 @@ mod tests {
         let (mut m, _, mut b) = start(&path).unwrap();
         let offline = |tid| request(Mode::Target, Op::Update, tid, "state=offline");
         let system = |state: &str| request(Mode::System, Op::Update, -1, &format!("State={state}"));
-        let end = Request::new(Mode::System, Op::Delete);
+        let end = MgmtRequest::new(Mode::System, Op::Delete);
         for r in [
             request(Mode::Target, Op::New, 1, "targetname=iqn.a"),
             request(Mode::Target, Op::New, 2, "targetname=iqn.b"),

@@ -17,29 +17,29 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use base::Root;
-use state::{Damage, Stored, checksum};
+use state::{DecodeError, Stored, checksum};
 
-use super::keeper::Write;
+use super::writer::StoreOperation;
 use super::{PersistError, STATE_DIR};
-use target_control::{Change, Control, Delta, SavedState};
+use target_control::{ControlState, PendingChange, SavedState, StateDelta};
 
 const MODE: u32 = 0o600;
 /// Maximum size of a file.
 const BYTES_MAX: u64 = 256 << 20;
 /// The size to which the change log may grow, however small the state is.
-const CHANGES_BYTES_FREE: u64 = 64 << 10;
+const CHANGE_LOG_ALLOWANCE: u64 = 64 << 10;
 
 /// A daemon's state file and change log.
 #[derive(Debug)]
-pub struct Store {
+pub struct ConfigStore {
     path: PathBuf,
     changes_path: PathBuf,
     /// The checksum and size of the state file that the log builds on. `None` if the state file must be written first.
     base: Option<(String, u64)>,
-    changes: Option<Changes>,
+    changes: Option<ChangeLog>,
 }
 
-impl Store {
+impl ConfigStore {
     /// Creates a store with its state file at `path`. The file need not exist yet, and its directory is created.
     pub fn new(path: impl Into<PathBuf>) -> Result<Self, PersistError> {
         let path = path.into();
@@ -48,7 +48,7 @@ impl Store {
             state::make_dir(dir).map_err(|source| PersistError::Io { path: dir.to_owned(), what, source })?;
         }
         let changes_path = path.with_extension("changes");
-        Ok(Store { path, changes_path, base: None, changes: None })
+        Ok(ConfigStore { path, changes_path, base: None, changes: None })
     }
 
     /// The default path of a daemon's state file.
@@ -76,7 +76,7 @@ impl Store {
                         let text = "the last change was cut off when it was written; it is left out";
                         warnings.push(format!("{}: {text}", self.changes_path.display()));
                     }
-                    let open = Changes::open(&self.changes_path, whole);
+                    let open = ChangeLog::open(&self.changes_path, whole);
                     self.changes = Some(open.map_err(|e| refused(&self.changes_path, "open it", e))?);
                 }
                 None => {
@@ -99,8 +99,8 @@ impl Store {
             // A record is two lines: the change and its checksum.
             let record = ends.nth(1).and_then(|end| rest.get(..end));
             let change = match record {
-                Some(record) => state::from_bytes::<Delta>(record),
-                None => Err(Damage::Content("it ends too early".to_owned())),
+                Some(record) => state::from_bytes::<StateDelta>(record),
+                None => Err(DecodeError::Content("it ends too early".to_owned())),
             };
             match change {
                 Ok(change) => change.apply(state),
@@ -115,11 +115,11 @@ impl Store {
     }
 
     /// Prepares the write that makes `change` durable. If the write fails, it leaves the files unchanged.
-    pub(super) fn plan(&self, change: &Change<'_>) -> Write {
+    pub(super) fn plan(&self, change: &PendingChange<'_>) -> StoreOperation {
         let used = self.changes.as_ref().map_or(0, |changes| changes.bytes);
-        let room = self.base.as_ref().map(|(_, bytes)| CHANGES_BYTES_FREE.max(*bytes));
+        let room = self.base.as_ref().map(|(_, bytes)| CHANGE_LOG_ALLOWANCE.max(*bytes));
         let (delta, all) = (change.delta(), room.is_none_or(|room| used > room).then(|| change.state()));
-        Box::new(move |store: &mut Store| match (all, room) {
+        Box::new(move |store: &mut ConfigStore| match (all, room) {
             (Some(state), None) => store.write(&state),
             // If there is no space for the whole state, there may still be space for the change.
             (Some(state), Some(_)) => store.write(&state).or_else(|_| store.add(&delta)),
@@ -128,10 +128,10 @@ impl Store {
     }
 
     /// Prepares the write that compacts the log into the state file. `None` if there is no log.
-    pub(super) fn gathers(&self, control: &Control) -> Option<Write> {
+    pub(super) fn gathers(&self, control: &ControlState) -> Option<StoreOperation> {
         self.changes.as_ref()?;
         let state = control.saved_for_next_start();
-        Some(Box::new(move |store: &mut Store| store.write(&state)))
+        Some(Box::new(move |store: &mut ConfigStore| store.write(&state)))
     }
 
     /// Writes the whole `state`, regardless of what the files contain.
@@ -158,12 +158,12 @@ impl Store {
         Ok(())
     }
 
-    fn add(&mut self, change: &Delta) -> Result<(), PersistError> {
+    fn add(&mut self, change: &StateDelta) -> Result<(), PersistError> {
         let added = state::to_bytes(change).map_err(io::Error::from).and_then(|record| {
             match (&mut self.changes, &self.base) {
                 (Some(changes), _) => changes.add(&record)?,
                 (None, Some((base, _))) => {
-                    self.changes = Some(Changes::begin(&self.changes_path, base, &record)?);
+                    self.changes = Some(ChangeLog::begin(&self.changes_path, base, &record)?);
                 }
                 (None, None) => return Err(io::Error::other("there is no state that it could follow")),
             }
@@ -175,21 +175,21 @@ impl Store {
 
 /// The change log.
 #[derive(Debug)]
-struct Changes {
+struct ChangeLog {
     file: File,
     /// The length of the complete records.
     bytes: u64,
 }
 
-impl Changes {
-    fn begin(path: &Path, base: &str, record: &[u8]) -> io::Result<Changes> {
+impl ChangeLog {
+    fn begin(path: &Path, base: &str, record: &[u8]) -> io::Result<ChangeLog> {
         let bytes = [format!("{base}\n").as_bytes(), record].concat();
         state::write_durably(path, &bytes, MODE)?;
-        Changes::open(path, bytes.len() as u64)
+        ChangeLog::open(path, bytes.len() as u64)
     }
 
-    fn open(path: &Path, bytes: u64) -> io::Result<Changes> {
-        Ok(Changes { file: OpenOptions::new().write(true).open(path)?, bytes })
+    fn open(path: &Path, bytes: u64) -> io::Result<ChangeLog> {
+        Ok(ChangeLog { file: OpenOptions::new().write(true).open(path)?, bytes })
     }
 
     fn add(&mut self, record: &[u8]) -> io::Result<()> {
@@ -222,30 +222,30 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, PersistError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use target_control::mgmt::{Mode, Op, Request};
-    use target_control::testing::FakeBackend;
+    use target_control::fake_backend::FakeBackend;
+    use target_control::mgmt::{MgmtRequest, Mode, Op};
 
     struct Rig {
         dir: tempfile::TempDir,
-        control: Control,
+        control: ControlState,
         backend: FakeBackend,
-        store: Store,
+        store: ConfigStore,
     }
 
     impl Rig {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let store = Store::new(dir.path().join("tgtd.0.json")).unwrap();
-            Rig { dir, control: Control::new([1; 16]), backend: FakeBackend::default(), store }
+            let store = ConfigStore::new(dir.path().join("tgtd.0.json")).unwrap();
+            Rig { dir, control: ControlState::new([1; 16]), backend: FakeBackend::default(), store }
         }
 
         fn target(&mut self, tid: i32) -> Result<(), PersistError> {
             let payload = format!("targetname=iqn.{tid}");
-            let request = Request { tid, payload, ..Request::new(Mode::Target, Op::New) };
+            let request = MgmtRequest { tid, payload, ..MgmtRequest::new(Mode::Target, Op::New) };
             let mut kept = Ok(());
-            let keep = &mut |change: &Change<'_>| {
+            let keep = &mut |change: &PendingChange<'_>| {
                 kept = self.store.plan(change)(&mut self.store);
-                kept.as_ref().map_err(|e| target_control::error::Refusal::invalid(e.to_string())).copied()
+                kept.as_ref().map_err(|e| target_control::error::MgmtError::invalid(e.to_string())).copied()
             };
             assert_eq!(self.control.apply_and_keep(&request, &mut self.backend, keep).changed, kept.is_ok());
             kept
@@ -258,7 +258,7 @@ mod tests {
         /// The state that a new daemon would load, and its warnings.
         fn found(&self) -> Result<(Option<SavedState>, Vec<String>), PersistError> {
             let mut warnings = Vec::new();
-            let state = Store::new(self.dir.path().join("tgtd.0.json"))?.load(&mut warnings)?;
+            let state = ConfigStore::new(self.dir.path().join("tgtd.0.json"))?.load(&mut warnings)?;
             Ok((state, warnings))
         }
     }
@@ -273,7 +273,7 @@ mod tests {
             let after = fs::metadata(rig.store.path()).unwrap().len();
             let changes = fs::metadata(rig.changes()).map_or(0, |m| m.len());
             assert!(before == after || changes == 0, "both were written for target {tid}");
-            assert!(changes < 2 * CHANGES_BYTES_FREE.max(after), "{changes} bytes of changes");
+            assert!(changes < 2 * CHANGE_LOG_ALLOWANCE.max(after), "{changes} bytes of changes");
         }
         assert!(rig.changes().exists());
         assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));
@@ -301,7 +301,7 @@ mod tests {
             assert_eq!(names(rig.found()), (2, 1), "cut at {cut}");
         }
         // The next change replaces the truncated one.
-        let mut store = Store::new(rig.store.path()).unwrap();
+        let mut store = ConfigStore::new(rig.store.path()).unwrap();
         store.load(&mut Vec::new()).unwrap();
         rig.store = store;
         rig.target(4).unwrap();

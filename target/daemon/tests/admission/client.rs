@@ -4,9 +4,9 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use base::Life;
+use base::NodeIncarnation;
 use iscsi::pdu::{
-    BHS_LEN, Bhs, LoginRequest, LoginStage, LoginStatus, Response, ScsiCommand, Tag, TaskAttribute,
+    BHS_LEN, Bhs, LoginRequest, LoginStage, LoginStatus, ResponsePdu, ScsiCommand, Tag, TaskAttribute,
     TmfFunction, TmfRequest, TmfResponse, padding,
 };
 use iscsi::serial::Serial;
@@ -27,18 +27,18 @@ pub struct Client {
 
 /// A rejected login: its status, and the text of the response.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refused(pub LoginStatus, pub String);
+pub struct LoginRejected(pub LoginStatus, pub String);
 
 impl Client {
     pub fn login(
         at: SocketAddr,
         initiator: &str,
-        life: Option<&Life>,
-    ) -> io::Result<Result<Client, Refused>> {
+        life: Option<&NodeIncarnation>,
+    ) -> io::Result<Result<Client, LoginRejected>> {
         let mut client = Client::connect(at)?;
         let mut text = format!("InitiatorName={initiator}\0TargetName={TARGET}\0InitialR2T=Yes\0");
         if let Some(life) = life {
-            text += &format!("{}={life}\0", base::LIFE_KEY);
+            text += &format!("{}={life}\0", base::INCARNATION_KEY);
         }
         let asked = client.log_in((LoginStage::Operational, LoginStage::FullFeature), &text)?;
         Ok(asked.map(|()| client))
@@ -56,7 +56,7 @@ impl Client {
         &mut self,
         (from, to): (LoginStage, LoginStage),
         text: &str,
-    ) -> io::Result<Result<(), Refused>> {
+    ) -> io::Result<Result<(), LoginRejected>> {
         let login = LoginRequest {
             transit: Some(to),
             continues: false,
@@ -74,9 +74,9 @@ impl Client {
         let mut bhs: Bhs = [0; BHS_LEN];
         login.encode(&mut bhs);
         self.send(&bhs, text.as_bytes())?;
-        let (Response::Login(answer), data) = self.receive()? else { panic!("no login response") };
+        let (ResponsePdu::Login(answer), data) = self.receive()? else { panic!("no login response") };
         if answer.status != LoginStatus::Success {
-            return Ok(Err(Refused(answer.status, String::from_utf8(data).unwrap())));
+            return Ok(Err(LoginRejected(answer.status, String::from_utf8(data).unwrap())));
         }
         assert_eq!(answer.transit, Some(to));
         self.stat_sn = answer.sn.stat_sn.next();
@@ -114,7 +114,7 @@ impl Client {
         let answer = self.receive();
         self.stream.set_read_timeout(None)?;
         match answer {
-            Ok((Response::Tmf(answer), _)) => {
+            Ok((ResponsePdu::Tmf(answer), _)) => {
                 self.stat_sn = answer.sn.stat_sn.next();
                 assert_eq!(answer.response, TmfResponse::Complete);
                 Ok(true)
@@ -132,14 +132,14 @@ impl Client {
         self.stream.write_all(&bytes)
     }
 
-    fn receive(&mut self) -> io::Result<(Response, Vec<u8>)> {
+    fn receive(&mut self) -> io::Result<(ResponsePdu, Vec<u8>)> {
         let mut bhs: Bhs = [0; BHS_LEN];
         self.stream.read_exact(&mut bhs)?;
         let len = u32::from_be_bytes([0, bhs[5], bhs[6], bhs[7]]);
         let mut data = vec![0; len as usize + padding(len)];
         self.stream.read_exact(&mut data)?;
         data.truncate(len as usize);
-        Ok((Response::parse(&bhs).unwrap(), data))
+        Ok((ResponsePdu::parse(&bhs).unwrap(), data))
     }
 
     /// Sends a command to LUN 1 that transfers `expected` bytes, with `data` as immediate data.
@@ -204,7 +204,7 @@ impl Client {
         cdb[..begin.len()].copy_from_slice(begin);
         loop {
             self.start(&cdb, false, data.len() as u32, data)?;
-            let (Response::Scsi(end), sense) = self.receive()? else { panic!("no status") };
+            let (ResponsePdu::Scsi(end), sense) = self.receive()? else { panic!("no status") };
             self.stat_sn = end.sn.stat_sn.next();
             // The sense data has a two-byte length, followed by the fixed format.
             match (end.status != 0).then(|| (sense[4] & 0x0f, sense[14])) {
@@ -224,18 +224,18 @@ impl Client {
         loop {
             let (response, _) = self.receive()?;
             match response {
-                Response::Scsi(r) => {
+                ResponsePdu::Scsi(r) => {
                     self.stat_sn = r.sn.stat_sn.next();
                     return Ok(r.status);
                 }
-                Response::DataIn(d) => {
+                ResponsePdu::DataIn(d) => {
                     if let Some(status) = d.status {
                         self.stat_sn = d.sn.stat_sn.next();
                         return Ok(status);
                     }
                 }
                 // Ignore the R2T, so that the data never arrives.
-                Response::R2t(_) => {}
+                ResponsePdu::R2t(_) => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -255,7 +255,7 @@ impl Client {
     pub fn data(&mut self) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
-            let (Response::DataIn(pdu), data) = self.receive()? else { panic!("no data") };
+            let (ResponsePdu::DataIn(pdu), data) = self.receive()? else { panic!("no data") };
             assert_eq!(pdu.offset as usize, all.len());
             all.extend(data);
             if let Some(status) = pdu.status {

@@ -2,10 +2,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod client;
-mod moving;
-mod reach;
-mod served;
-mod units;
+mod initiator_access;
+mod lun_changes;
+mod service_targets;
+mod session_migration;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -14,30 +14,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{Life, Mono, Root};
+use base::{Mono, NodeIncarnation, Root};
 use block::{
     BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, Registry, Request, ResizeWatcher,
 };
 use iscsi::pdu::LoginStatus;
-use reactor::Blocking;
-use service::Ending;
-use target_control::mgmt::{Answer, Mode, Op, Request as Ask};
-use target_daemon::tgtd::{Daemon, Options};
-use target_daemon::{Services, socket};
+use reactor::BlockingDevice;
+use service::ShutdownReceiver;
+use target_control::mgmt::{ClientReply, MgmtRequest as Ask, Mode, Op};
+use target_daemon::tgtd::{TargetDaemon, TgtdOptions};
+use target_daemon::{ServiceTargets, mgmt_socket};
 use testkit::ports::reserve_port;
 use testkit::wait::{wait_for, wait_for_state};
-use world::disk::{Effect, Fault, FaultConfig, FaultDevice, On};
+use world::disk::{Fault, FaultConfig, FaultDevice, FaultEffect, FaultScope};
 
-use client::{BLOCK, Client, Refused};
+use client::{BLOCK, Client, LoginRejected};
 
 const TARGET: &str = "iqn.2001-04.com.example:disk";
 const WEB1: &str = "iqn.2004-10.com.example:web1";
 /// A timeout that is long enough for any host.
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 
 struct Rig {
-    daemon: Daemon,
+    daemon: TargetDaemon,
     at: SocketAddr,
 }
 
@@ -51,9 +51,13 @@ impl Rig {
         Rig::in_cluster(dir, registry, Arc::default())
     }
 
-    fn in_cluster(dir: &Path, registry: &Arc<Registry>, services: Arc<Services>) -> anyhow::Result<Rig> {
+    fn in_cluster(
+        dir: &Path,
+        registry: &Arc<Registry>,
+        services: Arc<ServiceTargets>,
+    ) -> anyhow::Result<Rig> {
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, reserve_port()));
-        let options = Options {
+        let options = TgtdOptions {
             foreground: true,
             control_port: 0,
             threads: 2,
@@ -69,7 +73,7 @@ impl Rig {
             home: None,
             services,
         };
-        Ok(Rig { daemon: Daemon::start(options, Ending::default().teller())?, at })
+        Ok(Rig { daemon: TargetDaemon::start(options, ShutdownReceiver::default().teller())?, at })
     }
 
     /// Creates the default target with LUN 1 on `path`.
@@ -86,21 +90,21 @@ impl Rig {
 
     fn ask(&self, tid: i32, (mode, op): (Mode, Op), lun: u64, payload: &str) {
         let ask = Ask { tid, lun, payload: payload.to_owned(), ..Ask::new(mode, op) };
-        let answer = socket::call(self.daemon.socket_path(), &ask).unwrap();
-        assert!(matches!(answer, Answer::Text(_)), "{payload}: {answer:?}");
+        let answer = mgmt_socket::call(self.daemon.socket_path(), &ask).unwrap();
+        assert!(matches!(answer, ClientReply::Text(_)), "{payload}: {answer:?}");
     }
 
-    fn login(&self, life: &str) -> Result<Client, Refused> {
+    fn login(&self, life: &str) -> Result<Client, LoginRejected> {
         Client::login(self.at, WEB1, Some(&node(life))).unwrap()
     }
 }
 
-fn node(life: &str) -> Life {
+fn node(life: &str) -> NodeIncarnation {
     format!("mycluster/{life}").parse().unwrap()
 }
 
-fn fenced() -> Refused {
-    Refused(LoginStatus::AuthorizationFailure, "X-dev.plinth.life=Fenced\0".into())
+fn fenced() -> LoginRejected {
+    LoginRejected(LoginStatus::AuthorizationFailure, "X-dev.plinth.life=Fenced\0".into())
 }
 
 /// Writes until the connection fails, with 32 commands in flight. Each write contains a different number.
@@ -142,9 +146,9 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
         // Several cluster nodes may request fences concurrently, also for different incarnations.
         for last in ["4/12/17", "4/11/9", "7/1/1"] {
             let admission = admission.clone();
-            s.spawn(move || admission.close(&node(last), &[], LIMIT).unwrap());
+            s.spawn(move || admission.close(&node(last), &[], TEST_TIMEOUT).unwrap());
         }
-        admission.close(&node("4/12/17"), &[], LIMIT).unwrap();
+        admission.close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
         let after = std::fs::read(&disk).unwrap();
         assert!(after.iter().any(|&b| b != 0));
         for life in ["4/12/17", "4/11/3", "4/12/0"] {
@@ -152,7 +156,7 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
         }
         assert_eq!(other.read(0).unwrap(), 0, "others go on");
         assert_eq!(rig.login("4/12/18").unwrap().read(0).unwrap(), 0, "so does a later life");
-        admission.close(&node("4/12/17"), &[], LIMIT).unwrap();
+        admission.close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
         assert!(std::fs::read(&disk).unwrap() == after, "the file has changed");
     });
     assert!(admission.is_closed(&node("4/12/3")).unwrap().contains("node 4 of mycluster is fenced"));
@@ -162,7 +166,7 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
     assert!(admission.refused() >= 3);
     let after = std::fs::read(&disk).unwrap();
     rig.daemon.stop();
-    assert!(admission.close(&node("6/1/1"), &[], LIMIT).unwrap_err().contains("has ended"));
+    assert!(admission.close(&node("6/1/1"), &[], TEST_TIMEOUT).unwrap_err().contains("has ended"));
     // A daemon's management thread runs until the process exits, so the next daemon gets another root directory with the same
     // files.
     let again = tempfile::tempdir().unwrap();
@@ -199,9 +203,9 @@ fn a_foreign_initiator_is_out_until_its_node_is_back() {
     let foreign = || Client::login(rig.at, WEB1, None).unwrap();
     let mut client = foreign().unwrap();
     let admission = rig.daemon.admission();
-    admission.close(&node("4/12/17"), &[WEB1.to_uppercase().replace("IQN", "iqn")], LIMIT).unwrap();
+    admission.close(&node("4/12/17"), &[WEB1.to_uppercase().replace("IQN", "iqn")], TEST_TIMEOUT).unwrap();
     assert!(client.read(0).is_err(), "its session is gone");
-    assert_eq!(foreign().err(), Some(Refused(LoginStatus::ServiceUnavailable, String::new())));
+    assert_eq!(foreign().err(), Some(LoginRejected(LoginStatus::ServiceUnavailable, String::new())));
     admission.open(&node("4/13/18")).unwrap();
     assert_eq!(foreign().unwrap().read(0).unwrap(), 0);
     rig.daemon.stop();
@@ -210,11 +214,11 @@ fn a_foreign_initiator_is_out_until_its_node_is_back() {
 /// A disk that makes progress whenever it receives a request. A request that a fault had stalled thus completes on its own
 /// thread.
 #[derive(Debug)]
-struct Sticky(FaultDevice);
+struct InlineProgressDevice(FaultDevice);
 
-struct StickyChannel(FaultDevice, Rc<dyn Channel>);
+struct InlineProgressChannel(FaultDevice, Rc<dyn Channel>);
 
-impl BlockDevice for Sticky {
+impl BlockDevice for InlineProgressDevice {
     fn geometry(&self) -> Geometry {
         self.0.geometry()
     }
@@ -222,17 +226,17 @@ impl BlockDevice for Sticky {
         self.0.features()
     }
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        Ok(Rc::new(StickyChannel(self.0.clone(), self.0.open(context)?)))
+        Ok(Rc::new(InlineProgressChannel(self.0.clone(), self.0.open(context)?)))
     }
     fn put_away(&self, _: Duration) {
-        Blocking::open(Arc::new(Sticky(self.0.clone()))).unwrap().flush().unwrap();
+        BlockingDevice::open(Arc::new(InlineProgressDevice(self.0.clone()))).unwrap().flush().unwrap();
     }
     fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.0.watch(watcher);
     }
 }
 
-impl Channel for StickyChannel {
+impl Channel for InlineProgressChannel {
     fn submit(&self, request: Request) {
         self.1.submit(request);
         self.0.advance(Mono::from_nanos(1));
@@ -244,11 +248,11 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
     let registry = Arc::new(Registry::default());
-    registry.insert("sticky", Arc::new(Sticky(disk.clone()))).unwrap();
+    registry.insert("sticky", Arc::new(InlineProgressDevice(disk.clone()))).unwrap();
     let rig = Rig::start(dir.path(), &registry);
     rig.configure("sticky");
     let admission = rig.daemon.admission();
-    let stall = disk.inject(Fault::everywhere(On::Writes, Effect::Stall));
+    let stall = disk.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
     let mut client = rig.login("4/12/17").unwrap();
     client.write(0, 4096, &[7; 4096]).unwrap();
     wait_for("a stalled request", || !disk.held().is_empty());
@@ -259,7 +263,7 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
         assert!(e.contains("node 4 of mycluster"), "{e}");
     }
     assert_eq!(rig.login("4/12/17").err(), Some(fenced()), "it is refused all the same");
-    admission.close(&node("5/1/1"), &[], LIMIT).unwrap();
+    admission.close(&node("5/1/1"), &[], TEST_TIMEOUT).unwrap();
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it. Several sessions make every thread submit something.
     let others = (6..10).map(|n| {
@@ -269,7 +273,7 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
         client
     });
     let _others: Vec<Client> = others.collect();
-    admission.close(&node("4/12/17"), &[], LIMIT).unwrap();
+    admission.close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
     assert!(disk.held().is_empty());
     rig.daemon.stop();
 }

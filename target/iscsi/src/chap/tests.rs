@@ -1,7 +1,7 @@
 //! CHAP test vectors, exchanges between both ends, and every failure case.
 
 use super::*;
-use crate::text::{Repeats, Text, TextLimits};
+use crate::text::{DuplicateKeyPolicy, Text, TextLimits};
 use base::random::SeededRandom;
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ fn account(user: &str, secret: &str) -> Account {
 }
 
 fn parse(out: &TextWriter) -> Text {
-    Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap()
+    Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap()
 }
 
 fn keys(text: &Text) -> Vec<(Key, &str)> {
@@ -29,7 +29,7 @@ fn run(initiator: &mut InitiatorAuth, target: &mut TargetAuth, seed: u64) -> Res
         if !to_initiator.is_empty() {
             initiator.step(&keys(&parse(&to_initiator)), &mut theirs, &mut to_target)?;
         }
-        if done == Progress::Done {
+        if done == AuthProgress::Done {
             assert!(target.is_satisfied());
             return Ok(());
         }
@@ -91,8 +91,8 @@ fn without_accounts_nobody_is_asked() {
     assert!(t.is_satisfied());
     let mut random = SeededRandom::new(1);
     let mut out = TextWriter::new();
-    assert_eq!(t.step(&[], &mut random, &mut out), Ok(Progress::Done));
-    assert_eq!(t.step(&[(Key::AuthMethod, "CHAP,None")], &mut random, &mut out), Ok(Progress::Done));
+    assert_eq!(t.step(&[], &mut random, &mut out), Ok(AuthProgress::Done));
+    assert_eq!(t.step(&[(Key::AuthMethod, "CHAP,None")], &mut random, &mut out), Ok(AuthProgress::Done));
     assert_eq!(out.as_bytes(), b"AuthMethod=None\0");
     let mut t = TargetAuth::new(vec![], None, &[]);
     let error = t.step(&[(Key::AuthMethod, "CHAP")], &mut random, &mut out).unwrap_err();
@@ -105,7 +105,7 @@ fn without_accounts_nobody_is_asked() {
 fn with_accounts_everybody_is() {
     let mut random = SeededRandom::new(1);
     let mut t = TargetAuth::new(vec![account("a", "b")], None, &[]);
-    assert_eq!(t.step(&[], &mut random, &mut TextWriter::new()), Ok(Progress::Continue));
+    assert_eq!(t.step(&[], &mut random, &mut TextWriter::new()), Ok(AuthProgress::Continue));
     assert!(!t.is_satisfied());
     let error = run(&mut InitiatorAuth::new(None, None, &[]).unwrap(), &mut t, 1).unwrap_err();
     assert!(matches!(error, AuthError::NoMethod { ours: "CHAP", .. }));
@@ -150,7 +150,7 @@ fn base64_is_taken() {
     let (mut t, sent) = challenged(None);
     let response = right_response(&sent);
     let keys = [(Key::ChapN, "alice"), (Key::ChapR, &response)];
-    assert_eq!(t.step(&keys, &mut SeededRandom::new(1), &mut TextWriter::new()), Ok(Progress::Done));
+    assert_eq!(t.step(&keys, &mut SeededRandom::new(1), &mut TextWriter::new()), Ok(AuthProgress::Done));
 }
 
 #[test]

@@ -16,24 +16,25 @@
 //!   key from the wrong side or in the wrong stage, is an error that ends the login.
 //! * The agreed FirstBurstLength never exceeds MaxBurstLength, whichever order they arrive in.
 
-mod rules;
+mod result_functions;
 #[cfg(test)]
 mod tests;
 
-use base::Life;
+use base::NodeIncarnation;
 use smallvec::SmallVec;
 
 use crate::name::{IscsiName, NAME_BYTES_MAX, NameError};
 use crate::params::{
-    ConnectionParams, Key, LEN_MAX, LEN_MIN, Rule, SessionParams, SessionType, Settings, Use,
+    ConnectionParams, Key, KeyUse, LEN_MAX, LEN_MIN, NegotiationRule, NegotiationSettings, SessionParams,
+    SessionType,
 };
 use crate::pdu::{LoginStage, LoginStatus};
 use crate::text::value::{self, IRRELEVANT, NOT_UNDERSTOOD, REJECT};
 use crate::text::{Text, TextWriter};
-use rules::{Agreed, Combined};
+use result_functions::{NegotiatedValue, ProposalOutcome};
 
 /// Values that answer a proposal without a result (RFC 7143 6.2).
-const CONSTANTS: [&str; 3] = [NOT_UNDERSTOOD, REJECT, IRRELEVANT];
+const RESERVED_VALUES: [&str; 3] = [NOT_UNDERSTOOD, REJECT, IRRELEVANT];
 
 /// Which end this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +46,7 @@ pub enum Role {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum KeyState {
     #[default]
     Idle,
     Proposed,
@@ -140,7 +141,7 @@ impl NegotiationError {
 
 /// What the peer declared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Declared {
+pub struct PeerDeclarations {
     /// InitiatorName.
     pub initiator_name: Option<IscsiName>,
     /// InitiatorAlias.
@@ -156,12 +157,12 @@ pub struct Declared {
     /// SessionType. If none was declared, the session is Normal.
     pub session_type: Option<SessionType>,
     /// The cluster node and incarnation that the initiator belongs to.
-    pub life: Option<Life>,
+    pub life: Option<NodeIncarnation>,
 }
 
 /// The keys of a text that the negotiation leaves to the caller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Received<'t> {
+pub struct UnhandledKeys<'t> {
     /// The authentication keys, in order.
     pub security: SmallVec<[(Key, &'t str); 4]>,
     /// SendTargets: `All`, a target's name, or empty for the target of this session (RFC 7143 appendix C).
@@ -173,35 +174,35 @@ pub struct Received<'t> {
 pub struct Negotiator {
     role: Role,
     leading: bool,
-    settings: Settings,
-    state: [State; Key::ALL.len()],
-    declared: Declared,
+    settings: NegotiationSettings,
+    state: [KeyState; Key::ALL.len()],
+    declared: PeerDeclarations,
     session: SessionParams,
     connection: ConnectionParams,
 }
 
 impl Negotiator {
     /// Creates the negotiation for a session's leading connection.
-    pub fn leading(role: Role, settings: Settings) -> Self {
+    pub fn leading(role: Role, settings: NegotiationSettings) -> Self {
         Negotiator {
             role,
             leading: true,
             settings,
-            state: [State::Idle; Key::ALL.len()],
-            declared: Declared::default(),
+            state: [KeyState::Idle; Key::ALL.len()],
+            declared: PeerDeclarations::default(),
             session: SessionParams::default(),
             connection: ConnectionParams::default(),
         }
     }
 
     /// Creates the negotiation for an additional connection of a session with these parameters.
-    pub fn joining(role: Role, settings: Settings, session: SessionParams) -> Self {
+    pub fn joining(role: Role, settings: NegotiationSettings, session: SessionParams) -> Self {
         Negotiator { leading: false, session, ..Negotiator::leading(role, settings) }
     }
 
     /// Replaces the settings before any operational key is negotiated. A target learns which session a connection is for, and so
     /// which settings apply, only from the first login request.
-    pub fn set_settings(&mut self, settings: Settings) {
+    pub fn set_settings(&mut self, settings: NegotiationSettings) {
         self.settings = settings;
     }
 
@@ -212,7 +213,7 @@ impl Negotiator {
     }
 
     /// What the peer declared.
-    pub fn declared(&self) -> &Declared {
+    pub fn declared(&self) -> &PeerDeclarations {
         &self.declared
     }
 
@@ -239,7 +240,7 @@ impl Negotiator {
 
     /// Whether every proposal of this side that needs an answer has one.
     pub fn is_settled(&self) -> bool {
-        Key::ALL.iter().all(|&key| self.state[key as usize] != State::Proposed || self.decides(key))
+        Key::ALL.iter().all(|&key| self.state[key as usize] != KeyState::Proposed || self.decides(key))
     }
 
     /// Processes a complete text from the peer in `stage`, and writes the answers to `out`.
@@ -248,8 +249,8 @@ impl Negotiator {
         text: &'t Text,
         stage: LoginStage,
         out: &mut TextWriter,
-    ) -> Result<Received<'t>, NegotiationError> {
-        let mut received = Received::default();
+    ) -> Result<UnhandledKeys<'t>, NegotiationError> {
+        let mut received = UnhandledKeys::default();
         // A key's meaning may depend on others in the same text, so handle the session type first and FirstBurstLength last.
         for pass in 0..3 {
             for (name, value) in text.iter() {
@@ -280,7 +281,7 @@ impl Negotiator {
             return Ok(());
         }
         // A target that has not negotiated the key yet will propose a smaller value in `offer`.
-        if self.state[Key::FirstBurstLength as usize] == State::Done {
+        if self.state[Key::FirstBurstLength as usize] == KeyState::Done {
             return Err(NegotiationError::BurstLengths { first, max });
         }
         Ok(())
@@ -289,7 +290,7 @@ impl Negotiator {
     /// Answers an unknown key, including X- keys, with NotUnderstood (RFC 7143 6.2). An answer is not answered, which would loop
     /// forever.
     fn unknown(&self, name: &str, value: &str, out: &mut TextWriter) {
-        if !CONSTANTS.contains(&value) {
+        if !RESERVED_VALUES.contains(&value) {
             out.pair(name, NOT_UNDERSTOOD);
         }
     }
@@ -300,7 +301,7 @@ impl Negotiator {
         value: &'t str,
         stage: LoginStage,
         out: &mut TextWriter,
-        received: &mut Received<'t>,
+        received: &mut UnhandledKeys<'t>,
     ) -> Result<(), NegotiationError> {
         if key == Key::Life && self.role == Role::Initiator {
             // Other targets answer that they do not know the key. A Plinth target uses it to say why it refuses a login.
@@ -308,7 +309,7 @@ impl Negotiator {
         }
         self.check_side(key)?;
         if !stage_allows(key, stage) {
-            let negotiated = !matches!(key.rule(), Rule::Declared | Rule::Security);
+            let negotiated = !matches!(key.rule(), NegotiationRule::Declared | NegotiationRule::Security);
             if stage == LoginStage::FullFeature && negotiated {
                 out.pair(key.name(), REJECT);
                 return Ok(());
@@ -317,26 +318,26 @@ impl Negotiator {
         }
         match key.rule() {
             // The authentication method's state machine enforces the order of its own keys.
-            Rule::Security => {
+            NegotiationRule::Security => {
                 received.security.push((key, value));
                 Ok(())
             }
-            Rule::Request => {
+            NegotiationRule::Request => {
                 received.send_targets = Some(value);
                 Ok(())
             }
-            Rule::Declared => self.declare(key, value, stage),
+            NegotiationRule::Declared => self.declare(key, value, stage),
             _ => match self.state[key as usize] {
-                State::Done => Err(NegotiationError::Repeated(key)),
-                State::Proposed => {
-                    self.state[key as usize] = State::Done;
+                KeyState::Done => Err(NegotiationError::Repeated(key)),
+                KeyState::Proposed => {
+                    self.state[key as usize] = KeyState::Done;
                     self.take_answer(key, value)
                 }
-                State::Idle => {
-                    if let Some(value) = CONSTANTS.into_iter().find(|&constant| constant == value) {
+                KeyState::Idle => {
+                    if let Some(value) = RESERVED_VALUES.into_iter().find(|&constant| constant == value) {
                         return Err(NegotiationError::Unasked { key, value });
                     }
-                    self.state[key as usize] = State::Done;
+                    self.state[key as usize] = KeyState::Done;
                     self.answer(key, value, out)
                 }
             },
@@ -346,8 +347,8 @@ impl Negotiator {
     fn check_side(&self, key: Key) -> Result<(), NegotiationError> {
         let by_initiator = self.role == Role::Target;
         let right = match key.usage() {
-            Use::LoginByInitiator | Use::ByInitiator | Use::FullFeatureByInitiator => by_initiator,
-            Use::ByTarget => !by_initiator,
+            KeyUse::LoginByInitiator | KeyUse::ByInitiator | KeyUse::FullFeatureByInitiator => by_initiator,
+            KeyUse::ByTarget => !by_initiator,
             _ => true,
         };
         if right { Ok(()) } else { Err(NegotiationError::WrongSide(key)) }
@@ -358,8 +359,8 @@ impl Negotiator {
         if stage == LoginStage::FullFeature {
             return self.take_declaration(key, value, stage);
         }
-        if self.state[key as usize] != State::Done {
-            self.state[key as usize] = State::Done;
+        if self.state[key as usize] != KeyState::Done {
+            self.state[key as usize] = KeyState::Done;
             return self.take_declaration(key, value, stage);
         }
         // RFC 7143 6.3 allows each key once per login. libiscsi repeats its names and SessionType in the operational stage if
@@ -421,7 +422,7 @@ impl Negotiator {
     /// Answers a proposal.
     fn answer(&mut self, key: Key, value: &str, out: &mut TextWriter) -> Result<(), NegotiationError> {
         let name = key.name();
-        if key.rule() == Rule::Obsolete {
+        if key.rule() == NegotiationRule::Obsolete {
             // RFC 7143 13.25: a responder should answer Reject, but No and Irrelevant are allowed, and old initiators that
             // propose markers accept those without failing.
             let constant = if matches!(key, Key::IfMarker | Key::OfMarker) { value::NO } else { IRRELEVANT };
@@ -432,17 +433,17 @@ impl Negotiator {
             out.pair(name, IRRELEVANT);
             return Ok(());
         }
-        if key.usage() == Use::Leading && !self.leading {
+        if key.usage() == KeyUse::Leading && !self.leading {
             out.pair(name, REJECT);
             return Ok(());
         }
         match self.combine(key, value) {
-            Combined::Agreed(agreed) => {
+            ProposalOutcome::Agreed(agreed) => {
                 out.pair(name, agreed.text(key.rule()));
                 self.agree(key, agreed);
             }
-            Combined::Inadmissible => out.pair(name, REJECT),
-            Combined::Impossible => {
+            ProposalOutcome::Inadmissible => out.pair(name, REJECT),
+            ProposalOutcome::Impossible => {
                 return Err(NegotiationError::NoCommonValue {
                     key,
                     theirs: value.to_owned(),
@@ -461,7 +462,7 @@ impl Negotiator {
 
     /// Processes the answer to a proposal.
     fn take_answer(&mut self, key: Key, value: &str) -> Result<(), NegotiationError> {
-        if CONSTANTS.contains(&value) {
+        if RESERVED_VALUES.contains(&value) {
             // The value is unchanged, so it must be acceptable to this side.
             return if value == IRRELEVANT || !self.must_propose(key) {
                 Ok(())
@@ -490,10 +491,16 @@ impl Negotiator {
             out.pair(Key::MaxRecvDataSegmentLength.name(), self.settings.recv_len());
         }
         for &key in Key::ALL {
-            let negotiable =
-                matches!(key.rule(), Rule::And | Rule::Or | Rule::Min(..) | Rule::Max(..) | Rule::List);
-            let applies = !self.is_irrelevant(key) && (self.leading || key.usage() != Use::Leading);
-            if !negotiable || !applies || self.state[key as usize] != State::Idle {
+            let negotiable = matches!(
+                key.rule(),
+                NegotiationRule::And
+                    | NegotiationRule::Or
+                    | NegotiationRule::Min(..)
+                    | NegotiationRule::Max(..)
+                    | NegotiationRule::List
+            );
+            let applies = !self.is_irrelevant(key) && (self.leading || key.usage() != KeyUse::Leading);
+            if !negotiable || !applies || self.state[key as usize] != KeyState::Idle {
                 continue;
             }
             let wanted = match self.role {
@@ -506,12 +513,12 @@ impl Negotiator {
             };
             if wanted {
                 out.pair(key.name(), self.proposal(key));
-                self.state[key as usize] = State::Proposed;
+                self.state[key as usize] = KeyState::Proposed;
             }
         }
         for &key in Key::ALL {
-            if self.state[key as usize] == State::Proposed && self.decides(key) {
-                self.agree(key, Agreed::Number(u32::from(key.rule() == Rule::Or)));
+            if self.state[key as usize] == KeyState::Proposed && self.decides(key) {
+                self.agree(key, NegotiatedValue::Number(u32::from(key.rule() == NegotiationRule::Or)));
             }
         }
     }
@@ -531,10 +538,10 @@ fn pass_of(key: Key) -> u8 {
 /// too.
 fn stage_allows(key: Key, stage: LoginStage) -> bool {
     match key.usage() {
-        Use::LoginByInitiator => stage != LoginStage::FullFeature,
-        Use::Always | Use::ByInitiator | Use::ByTarget => true,
-        Use::Operational | Use::Leading => stage == LoginStage::Operational,
-        Use::SecurityStage => stage == LoginStage::Security,
-        Use::FullFeatureByInitiator => stage == LoginStage::FullFeature,
+        KeyUse::LoginByInitiator => stage != LoginStage::FullFeature,
+        KeyUse::Always | KeyUse::ByInitiator | KeyUse::ByTarget => true,
+        KeyUse::Operational | KeyUse::Leading => stage == LoginStage::Operational,
+        KeyUse::SecurityStage => stage == LoginStage::Security,
+        KeyUse::FullFeatureByInitiator => stage == LoginStage::FullFeature,
     }
 }

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::params::{DigestKind, TaskReporting};
-use crate::text::{Repeats, TextLimits};
+use crate::text::{DuplicateKeyPolicy, TextLimits};
 use proptest::prelude::*;
 
 fn text(pairs: &str) -> Text {
     let bytes: String = pairs.split_whitespace().map(|pair| format!("{pair}\0")).collect();
-    Text::parse(bytes.into_bytes(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap()
+    Text::parse(bytes.into_bytes(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap()
 }
 
 fn written(out: &TextWriter) -> String {
@@ -16,7 +16,7 @@ fn written(out: &TextWriter) -> String {
 }
 
 fn target() -> Negotiator {
-    Negotiator::leading(Role::Target, Settings::default())
+    Negotiator::leading(Role::Target, NegotiationSettings::default())
 }
 
 /// Returns the reply of `negotiator` to `pairs` in the operational stage.
@@ -26,8 +26,8 @@ fn answer(negotiator: &mut Negotiator, pairs: &str) -> Result<String, Negotiatio
     Ok(written(&out))
 }
 
-fn with(settings: &[(&str, &str)]) -> Settings {
-    let mut s = Settings::default();
+fn with(settings: &[(&str, &str)]) -> NegotiationSettings {
+    let mut s = NegotiationSettings::default();
     settings.iter().for_each(|(key, value)| s.set(key, value).unwrap());
     s
 }
@@ -200,7 +200,7 @@ fn stages() {
 
 #[test]
 fn a_life_is_declared_in_any_stage_of_a_login() {
-    assert_eq!(Key::parse(base::LIFE_KEY), Some(Key::Life));
+    assert_eq!(Key::parse(base::INCARNATION_KEY), Some(Key::Life));
     let life = text("X-dev.plinth.life=mycluster/4/12/17");
     for stage in [LoginStage::Security, LoginStage::Operational] {
         let (mut n, mut out) = (target(), TextWriter::new());
@@ -210,7 +210,7 @@ fn a_life_is_declared_in_any_stage_of_a_login() {
         assert!(n.receive(&text("X-dev.plinth.life=mycluster/4/12/18"), stage, &mut out).is_err());
     }
     assert!(target().receive(&life, LoginStage::FullFeature, &mut TextWriter::new()).is_err());
-    let mut initiator = Negotiator::leading(Role::Initiator, Settings::default());
+    let mut initiator = Negotiator::leading(Role::Initiator, NegotiationSettings::default());
     for said in ["X-dev.plinth.life=NotUnderstood", "X-dev.plinth.life=Fenced"] {
         let mut out = TextWriter::new();
         initiator.receive(&text(said), LoginStage::Security, &mut out).unwrap();
@@ -330,7 +330,7 @@ fn a_target_proposes_what_it_needs_and_nothing_else() {
 fn another_connection_takes_the_session_as_it_is() {
     let session =
         SessionParams { max_connections: 3, max_burst_len: 1024, first_burst_len: 512, ..Default::default() };
-    let mut n = Negotiator::joining(Role::Target, Settings::default(), session.clone());
+    let mut n = Negotiator::joining(Role::Target, NegotiationSettings::default(), session.clone());
     assert_eq!(
         answer(&mut n, "MaxConnections=8 HeaderDigest=CRC32C MaxBurstLength=65536").unwrap(),
         "MaxConnections=Reject HeaderDigest=CRC32C MaxBurstLength=Reject"
@@ -343,8 +343,8 @@ fn another_connection_takes_the_session_as_it_is() {
 
 /// Runs an initiator against a target until both are settled.
 fn negotiate(
-    initiator: Settings,
-    target: Settings,
+    initiator: NegotiationSettings,
+    target: NegotiationSettings,
     kind: SessionType,
 ) -> Result<(Negotiator, Negotiator), NegotiationError> {
     let mut i = Negotiator::leading(Role::Initiator, initiator);
@@ -357,7 +357,7 @@ fn negotiate(
     for _ in 0..4 {
         let mut to_initiator = TextWriter::new();
         let parse = |w: &TextWriter| {
-            Text::parse(w.as_bytes().to_vec(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap()
+            Text::parse(w.as_bytes().to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap()
         };
         t.receive(&parse(&to_target), LoginStage::Operational, &mut to_initiator)?;
         t.offer(&mut to_initiator);
@@ -420,7 +420,7 @@ fn what_a_proposal_decides_alone_needs_no_answer() {
     assert!(answer(&mut n, "InitialR2T=No").is_err());
 }
 
-fn any_settings() -> impl Strategy<Value = Settings> {
+fn any_settings() -> impl Strategy<Value = NegotiationSettings> {
     let digests = || {
         prop_oneof![
             Just(vec![DigestKind::None]),
@@ -431,7 +431,7 @@ fn any_settings() -> impl Strategy<Value = Settings> {
     let numbers =
         (1u16..20, any::<bool>(), any::<bool>(), 512u32..100_000, 512u32..100_000, 0u16..30, 0u16..30);
     let more = (1u16..9, any::<bool>(), any::<bool>(), 0u8..3, 0u8..3, 512u32..500_000);
-    (numbers, more, digests(), digests()).prop_map(|(a, b, header_digest, data_digest)| Settings {
+    (numbers, more, digests(), digests()).prop_map(|(a, b, header_digest, data_digest)| NegotiationSettings {
         session: SessionParams {
             max_connections: a.0,
             initial_r2t: a.1,
@@ -493,13 +493,13 @@ proptest! {
             bytes.extend_from_slice(format!("{name}={value}\0").as_bytes());
         }
         let role = if initiator { Role::Initiator } else { Role::Target };
-        let mut n = Negotiator::leading(role, Settings::default());
+        let mut n = Negotiator::leading(role, NegotiationSettings::default());
         let mut out = TextWriter::new();
         if initiator {
             n.offer(&mut out);
         }
         let stage = [LoginStage::Security, LoginStage::Operational, LoginStage::FullFeature][usize::from(stage)];
-        if let Ok(text) = Text::parse(bytes, TextLimits::NEGOTIATION, Repeats::Refused)
+        if let Ok(text) = Text::parse(bytes, TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused)
             && n.receive(&text, stage, &mut out).is_ok()
         {
             // A target still has to propose a smaller FirstBurstLength where the default is too large.

@@ -4,8 +4,8 @@
 //!   BHS 48 bytes | AHS 0..1020 | header digest 0/4 | data 0..2^24-1 | padding to 4 | data digest 0/4
 //! ```
 //!
-//! [`Frame`] reads the lengths of any header, even an invalid one, so that the stream stays synchronized. [`Request`] is what an
-//! initiator sends, [`Response`] is what a target sends, and [`Pdu`] is either. Parsing does not allocate. Reserved fields are
+//! [`SegmentLengths`] reads the lengths of any header, even an invalid one, so that the stream stays synchronized. [`RequestPdu`] is what an
+//! initiator sends, [`ResponsePdu`] is what a target sends, and [`Pdu`] is either. Parsing does not allocate. Reserved fields are
 //! ignored, as RFC 7143 11 requires of a receiver, and are written as zero. The session state machine checks the fields that
 //! depend on the session (sequence numbers, tags and negotiated lengths).
 
@@ -23,15 +23,15 @@ pub use codes::{
     SnackType, TaskAttribute, TmfFunction, TmfResponse,
 };
 pub use request::{
-    DataOut, LoginRequest, LogoutRequest, NopOut, Request, ScsiCommand, Snack, TextRequest, TmfRequest,
+    DataOut, LoginRequest, LogoutRequest, NopOut, RequestPdu, ScsiCommand, Snack, TextRequest, TmfRequest,
 };
 pub use response::{
-    AsyncMessage, DataIn, LoginResponse, LogoutResponsePdu, NopIn, R2t, Reject, Residual, Response,
+    AsyncMessage, DataIn, LoginResponse, LogoutResponsePdu, NopIn, R2t, Reject, Residual, ResponsePdu,
     ScsiResponse, TextResponse, TmfResponsePdu,
 };
 
 use crate::serial::Serial;
-use wire::{Reader, u24_at};
+use wire::{BhsReader, u24_at};
 
 /// The size of a basic header segment.
 pub const BHS_LEN: usize = 48;
@@ -169,18 +169,18 @@ impl PduError {
 
 /// The lengths in a header (RFC 7143 11.2.1.5, 11.2.1.6). They can be read even if the header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Frame {
+pub struct SegmentLengths {
     /// Bytes of additional header segments, a multiple of 4.
     pub ahs_len: usize,
     /// DataSegmentLength, without padding.
     pub data_len: u32,
 }
 
-impl Frame {
+impl SegmentLengths {
     /// Reads the lengths from `bhs`.
     #[inline]
-    pub const fn of(bhs: &Bhs) -> Frame {
-        Frame { ahs_len: bhs[4] as usize * 4, data_len: u24_at(bhs, 5) }
+    pub const fn of(bhs: &Bhs) -> SegmentLengths {
+        SegmentLengths { ahs_len: bhs[4] as usize * 4, data_len: u24_at(bhs, 5) }
     }
 
     /// The size of the BHS and AHS, excluding the header digest.
@@ -220,7 +220,7 @@ pub const fn set_data_len(bhs: &mut Bhs, len: u32) {
 
 /// The three sequence numbers in every PDU that a target sends (RFC 7143 11.4.8 to 11.4.10).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TargetNumbers {
+pub struct TargetSequenceNumbers {
     /// StatSN (0 in a Data-In without status).
     pub stat_sn: Serial,
     /// ExpCmdSN.
@@ -229,7 +229,7 @@ pub struct TargetNumbers {
     pub max_cmd_sn: Serial,
 }
 
-impl TargetNumbers {
+impl TargetSequenceNumbers {
     /// Writes the numbers into an already encoded header. They are assigned when a PDU is sent, not when it is built.
     #[inline]
     pub const fn stamp(self, bhs: &mut Bhs) {
@@ -238,8 +238,8 @@ impl TargetNumbers {
         wire::put_u32(bhs, 32, self.max_cmd_sn.0);
     }
 
-    fn read(r: &Reader<'_>) -> Self {
-        TargetNumbers { stat_sn: r.serial(24), exp_cmd_sn: r.serial(28), max_cmd_sn: r.serial(32) }
+    fn read(r: &BhsReader<'_>) -> Self {
+        TargetSequenceNumbers { stat_sn: r.serial(24), exp_cmd_sn: r.serial(28), max_cmd_sn: r.serial(32) }
     }
 }
 
@@ -247,17 +247,17 @@ impl TargetNumbers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pdu {
     /// From an initiator.
-    Request(Request),
+    Request(RequestPdu),
     /// From a target.
-    Response(Response),
+    Response(ResponsePdu),
 }
 
 impl Pdu {
     /// Parses a header.
     pub fn parse(bhs: &Bhs) -> Result<Pdu, PduError> {
         match Opcode::of(bhs[0]) {
-            Some(opcode) if opcode.is_request() => Request::parse(bhs).map(Pdu::Request),
-            Some(_) => Response::parse(bhs).map(Pdu::Response),
+            Some(opcode) if opcode.is_request() => RequestPdu::parse(bhs).map(Pdu::Request),
+            Some(_) => ResponsePdu::parse(bhs).map(Pdu::Response),
             None => Err(PduError::UnknownOpcode(bhs[0] & 0x3f)),
         }
     }

@@ -1,6 +1,6 @@
 //! The PDUs that an initiator sends.
 
-use super::wire::{Reader, Writer};
+use super::wire::{BhsReader, BhsWriter};
 use super::{Bhs, LoginStage, LogoutReason, Opcode, PduError, SnackType, Tag, TaskAttribute, TmfFunction};
 use crate::serial::Serial;
 
@@ -10,7 +10,7 @@ const CONTINUE: u8 = 0x40;
 /// A PDU from an initiator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Request {
+pub enum RequestPdu {
     NopOut(NopOut),
     ScsiCommand(ScsiCommand),
     Tmf(TmfRequest),
@@ -21,23 +21,23 @@ pub enum Request {
     Snack(Snack),
 }
 
-impl Request {
+impl RequestPdu {
     /// Parses a header from an initiator.
     #[inline]
-    pub fn parse(bhs: &Bhs) -> Result<Request, PduError> {
-        let r = Reader::new(bhs)?;
+    pub fn parse(bhs: &Bhs) -> Result<RequestPdu, PduError> {
+        let r = BhsReader::new(bhs)?;
         if r.opcode != Opcode::ScsiCommand && r.opcode.is_request() {
             r.no_ahs()?;
         }
         match r.opcode {
-            Opcode::NopOut => NopOut::read(&r).map(Request::NopOut),
-            Opcode::ScsiCommand => ScsiCommand::read(&r).map(Request::ScsiCommand),
-            Opcode::TmfRequest => TmfRequest::read(&r).map(Request::Tmf),
-            Opcode::LoginRequest => LoginRequest::read(&r).map(Request::Login),
-            Opcode::TextRequest => TextRequest::read(&r).map(Request::Text),
-            Opcode::DataOut => Ok(Request::DataOut(DataOut::read(&r))),
-            Opcode::LogoutRequest => LogoutRequest::read(&r).map(Request::Logout),
-            Opcode::Snack => Snack::read(&r).map(Request::Snack),
+            Opcode::NopOut => NopOut::read(&r).map(RequestPdu::NopOut),
+            Opcode::ScsiCommand => ScsiCommand::read(&r).map(RequestPdu::ScsiCommand),
+            Opcode::TmfRequest => TmfRequest::read(&r).map(RequestPdu::Tmf),
+            Opcode::LoginRequest => LoginRequest::read(&r).map(RequestPdu::Login),
+            Opcode::TextRequest => TextRequest::read(&r).map(RequestPdu::Text),
+            Opcode::DataOut => Ok(RequestPdu::DataOut(DataOut::read(&r))),
+            Opcode::LogoutRequest => LogoutRequest::read(&r).map(RequestPdu::Logout),
+            Opcode::Snack => Snack::read(&r).map(RequestPdu::Snack),
             other => Err(PduError::WrongDirection(other)),
         }
     }
@@ -45,28 +45,28 @@ impl Request {
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         match self {
-            Request::NopOut(p) => p.encode(out),
-            Request::ScsiCommand(p) => p.encode(out),
-            Request::Tmf(p) => p.encode(out),
-            Request::Login(p) => p.encode(out),
-            Request::Text(p) => p.encode(out),
-            Request::DataOut(p) => p.encode(out),
-            Request::Logout(p) => p.encode(out),
-            Request::Snack(p) => p.encode(out),
+            RequestPdu::NopOut(p) => p.encode(out),
+            RequestPdu::ScsiCommand(p) => p.encode(out),
+            RequestPdu::Tmf(p) => p.encode(out),
+            RequestPdu::Login(p) => p.encode(out),
+            RequestPdu::Text(p) => p.encode(out),
+            RequestPdu::DataOut(p) => p.encode(out),
+            RequestPdu::Logout(p) => p.encode(out),
+            RequestPdu::Snack(p) => p.encode(out),
         }
     }
 
     /// The PDU's opcode.
     pub fn opcode(&self) -> Opcode {
         match self {
-            Request::NopOut(_) => Opcode::NopOut,
-            Request::ScsiCommand(_) => Opcode::ScsiCommand,
-            Request::Tmf(_) => Opcode::TmfRequest,
-            Request::Login(_) => Opcode::LoginRequest,
-            Request::Text(_) => Opcode::TextRequest,
-            Request::DataOut(_) => Opcode::DataOut,
-            Request::Logout(_) => Opcode::LogoutRequest,
-            Request::Snack(_) => Opcode::Snack,
+            RequestPdu::NopOut(_) => Opcode::NopOut,
+            RequestPdu::ScsiCommand(_) => Opcode::ScsiCommand,
+            RequestPdu::Tmf(_) => Opcode::TmfRequest,
+            RequestPdu::Login(_) => Opcode::LoginRequest,
+            RequestPdu::Text(_) => Opcode::TextRequest,
+            RequestPdu::DataOut(_) => Opcode::DataOut,
+            RequestPdu::Logout(_) => Opcode::LogoutRequest,
+            RequestPdu::Snack(_) => Opcode::Snack,
         }
     }
 }
@@ -91,7 +91,7 @@ pub struct NopOut {
 }
 
 impl NopOut {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         let itt = r.tag(16);
         if itt.is_reserved() && !r.immediate() {
@@ -110,7 +110,7 @@ impl NopOut {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::NopOut, FINAL)
+        BhsWriter::new(out, Opcode::NopOut, FINAL)
             .immediate(self.immediate)
             .data_len(self.data_len)
             .lun(self.lun)
@@ -156,7 +156,7 @@ pub struct ScsiCommand {
 
 impl ScsiCommand {
     #[inline]
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, read, write) = (r.flag(FINAL), r.flag(0x40), r.flag(0x20));
         let Some(attribute) = TaskAttribute::from_code(r.u8(1) & 0x07) else {
             return r.bad("ATTR must be 0 to 4");
@@ -196,7 +196,7 @@ impl ScsiCommand {
         debug_assert!(self.ahs_len.is_multiple_of(4) && self.ahs_len <= 1020);
         let flags =
             bit(self.final_, FINAL) | bit(self.read, 0x40) | bit(self.write, 0x20) | self.attribute.code();
-        let w = Writer::new(out, Opcode::ScsiCommand, flags)
+        let w = BhsWriter::new(out, Opcode::ScsiCommand, flags)
             .immediate(self.immediate)
             .u8(2, self.priority & 0x0f)
             .u8(4, (self.ahs_len / 4) as u8)
@@ -234,7 +234,7 @@ pub struct TmfRequest {
 }
 
 impl TmfRequest {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         r.no_data()?;
         let itt = r.tag(16);
@@ -256,7 +256,7 @@ impl TmfRequest {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::TmfRequest, FINAL | (self.function.code() & 0x7f))
+        BhsWriter::new(out, Opcode::TmfRequest, FINAL | (self.function.code() & 0x7f))
             .immediate(self.immediate)
             .lun(self.lun)
             .tag(16, self.itt)
@@ -298,7 +298,7 @@ pub struct LoginRequest {
 }
 
 impl LoginRequest {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (stage, transit, continues) = read_stages(r)?;
         Ok(LoginRequest {
             continues,
@@ -318,16 +318,17 @@ impl LoginRequest {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        let w = Writer::new(out, Opcode::LoginRequest, stage_bits(self.stage, self.transit, self.continues))
-            .immediate(true)
-            .u8(2, self.version_max)
-            .u8(3, self.version_min)
-            .data_len(self.data_len)
-            .u16(14, self.tsih)
-            .tag(16, self.itt)
-            .u16(20, self.cid)
-            .serial(24, self.cmd_sn)
-            .serial(28, self.exp_stat_sn);
+        let w =
+            BhsWriter::new(out, Opcode::LoginRequest, stage_bits(self.stage, self.transit, self.continues))
+                .immediate(true)
+                .u8(2, self.version_max)
+                .u8(3, self.version_min)
+                .data_len(self.data_len)
+                .u16(14, self.tsih)
+                .tag(16, self.itt)
+                .u16(20, self.cid)
+                .serial(24, self.cmd_sn)
+                .serial(28, self.exp_stat_sn);
         w.0[8..14].copy_from_slice(&self.isid);
     }
 }
@@ -356,7 +357,7 @@ pub struct TextRequest {
 }
 
 impl TextRequest {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, continues) = (r.flag(FINAL), r.flag(CONTINUE));
         if final_ && continues {
             return r.bad("F and C are both 1: text that goes on is not final");
@@ -380,7 +381,7 @@ impl TextRequest {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::TextRequest, bit(self.final_, FINAL) | bit(self.continues, CONTINUE))
+        BhsWriter::new(out, Opcode::TextRequest, bit(self.final_, FINAL) | bit(self.continues, CONTINUE))
             .immediate(self.immediate)
             .data_len(self.data_len)
             .lun(self.lun)
@@ -414,7 +415,7 @@ pub struct DataOut {
 
 impl DataOut {
     #[inline]
-    fn read(r: &Reader<'_>) -> Self {
+    fn read(r: &BhsReader<'_>) -> Self {
         DataOut {
             final_: r.flag(FINAL),
             lun: r.lun(),
@@ -429,7 +430,7 @@ impl DataOut {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::DataOut, bit(self.final_, FINAL))
+        BhsWriter::new(out, Opcode::DataOut, bit(self.final_, FINAL))
             .data_len(self.data_len)
             .lun(self.lun)
             .tag(16, self.itt)
@@ -458,7 +459,7 @@ pub struct LogoutRequest {
 }
 
 impl LogoutRequest {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         r.no_data()?;
         let itt = r.tag(16);
@@ -477,7 +478,7 @@ impl LogoutRequest {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::LogoutRequest, FINAL | (self.reason.code() & 0x7f))
+        BhsWriter::new(out, Opcode::LogoutRequest, FINAL | (self.reason.code() & 0x7f))
             .immediate(self.immediate)
             .tag(16, self.itt)
             .u16(20, self.cid)
@@ -506,7 +507,7 @@ pub struct Snack {
 }
 
 impl Snack {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         r.no_data()?;
         Ok(Snack {
@@ -522,7 +523,7 @@ impl Snack {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::Snack, FINAL | (self.kind.code() & 0x0f))
+        BhsWriter::new(out, Opcode::Snack, FINAL | (self.kind.code() & 0x0f))
             .lun(self.lun)
             .tag(16, self.itt)
             .tag(20, self.ttt)
@@ -537,14 +538,14 @@ pub(super) fn bit(yes: bool, mask: u8) -> u8 {
     if yes { mask } else { 0 }
 }
 
-pub(super) fn isid(r: &Reader<'_>) -> [u8; 6] {
+pub(super) fn isid(r: &BhsReader<'_>) -> [u8; 6] {
     let mut isid = [0; 6];
     isid.copy_from_slice(&r.bhs[8..14]);
     isid
 }
 
 /// CSG, T with NSG, and C (RFC 7143 11.12.1 to 11.12.3).
-pub(super) fn read_stages(r: &Reader<'_>) -> Result<(LoginStage, Option<LoginStage>, bool), PduError> {
+pub(super) fn read_stages(r: &BhsReader<'_>) -> Result<(LoginStage, Option<LoginStage>, bool), PduError> {
     let continues = r.flag(CONTINUE);
     let stage = match LoginStage::from_code((r.u8(1) >> 2) & 3) {
         Some(stage @ (LoginStage::Security | LoginStage::Operational)) => stage,

@@ -1,10 +1,10 @@
 //! The PDUs that a target sends.
 
 use super::request::{bit, isid, read_stages, stage_bits};
-use super::wire::{Reader, Writer};
+use super::wire::{BhsReader, BhsWriter};
 use super::{
     AsyncEvent, Bhs, LoginStage, LoginStatus, LogoutResponse, Opcode, PduError, RejectReason,
-    ScsiResponseCode, Tag, TargetNumbers, TmfResponse,
+    ScsiResponseCode, Tag, TargetSequenceNumbers, TmfResponse,
 };
 use crate::serial::Serial;
 
@@ -19,7 +19,7 @@ const STATUS: u8 = 0x01;
 /// A PDU from a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Response {
+pub enum ResponsePdu {
     NopIn(NopIn),
     Scsi(ScsiResponse),
     Tmf(TmfResponsePdu),
@@ -32,26 +32,26 @@ pub enum Response {
     Reject(Reject),
 }
 
-impl Response {
+impl ResponsePdu {
     /// Parses a header from a target.
     #[inline]
-    pub fn parse(bhs: &Bhs) -> Result<Response, PduError> {
-        let r = Reader::new(bhs)?;
+    pub fn parse(bhs: &Bhs) -> Result<ResponsePdu, PduError> {
+        let r = BhsReader::new(bhs)?;
         if r.opcode.is_request() {
             return Err(PduError::WrongDirection(r.opcode));
         }
         r.no_ahs()?;
         match r.opcode {
-            Opcode::NopIn => NopIn::read(&r).map(Response::NopIn),
-            Opcode::ScsiResponse => ScsiResponse::read(&r).map(Response::Scsi),
-            Opcode::TmfResponse => TmfResponsePdu::read(&r).map(Response::Tmf),
-            Opcode::LoginResponse => LoginResponse::read(&r).map(Response::Login),
-            Opcode::TextResponse => TextResponse::read(&r).map(Response::Text),
-            Opcode::DataIn => DataIn::read(&r).map(Response::DataIn),
-            Opcode::LogoutResponse => LogoutResponsePdu::read(&r).map(Response::Logout),
-            Opcode::R2t => R2t::read(&r).map(Response::R2t),
-            Opcode::AsyncMessage => AsyncMessage::read(&r).map(Response::Async),
-            Opcode::Reject => Reject::read(&r).map(Response::Reject),
+            Opcode::NopIn => NopIn::read(&r).map(ResponsePdu::NopIn),
+            Opcode::ScsiResponse => ScsiResponse::read(&r).map(ResponsePdu::Scsi),
+            Opcode::TmfResponse => TmfResponsePdu::read(&r).map(ResponsePdu::Tmf),
+            Opcode::LoginResponse => LoginResponse::read(&r).map(ResponsePdu::Login),
+            Opcode::TextResponse => TextResponse::read(&r).map(ResponsePdu::Text),
+            Opcode::DataIn => DataIn::read(&r).map(ResponsePdu::DataIn),
+            Opcode::LogoutResponse => LogoutResponsePdu::read(&r).map(ResponsePdu::Logout),
+            Opcode::R2t => R2t::read(&r).map(ResponsePdu::R2t),
+            Opcode::AsyncMessage => AsyncMessage::read(&r).map(ResponsePdu::Async),
+            Opcode::Reject => Reject::read(&r).map(ResponsePdu::Reject),
             other => Err(PduError::WrongDirection(other)),
         }
     }
@@ -59,32 +59,32 @@ impl Response {
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         match self {
-            Response::NopIn(p) => p.encode(out),
-            Response::Scsi(p) => p.encode(out),
-            Response::Tmf(p) => p.encode(out),
-            Response::Login(p) => p.encode(out),
-            Response::Text(p) => p.encode(out),
-            Response::DataIn(p) => p.encode(out),
-            Response::Logout(p) => p.encode(out),
-            Response::R2t(p) => p.encode(out),
-            Response::Async(p) => p.encode(out),
-            Response::Reject(p) => p.encode(out),
+            ResponsePdu::NopIn(p) => p.encode(out),
+            ResponsePdu::Scsi(p) => p.encode(out),
+            ResponsePdu::Tmf(p) => p.encode(out),
+            ResponsePdu::Login(p) => p.encode(out),
+            ResponsePdu::Text(p) => p.encode(out),
+            ResponsePdu::DataIn(p) => p.encode(out),
+            ResponsePdu::Logout(p) => p.encode(out),
+            ResponsePdu::R2t(p) => p.encode(out),
+            ResponsePdu::Async(p) => p.encode(out),
+            ResponsePdu::Reject(p) => p.encode(out),
         }
     }
 
     /// The PDU's opcode.
     pub fn opcode(&self) -> Opcode {
         match self {
-            Response::NopIn(_) => Opcode::NopIn,
-            Response::Scsi(_) => Opcode::ScsiResponse,
-            Response::Tmf(_) => Opcode::TmfResponse,
-            Response::Login(_) => Opcode::LoginResponse,
-            Response::Text(_) => Opcode::TextResponse,
-            Response::DataIn(_) => Opcode::DataIn,
-            Response::Logout(_) => Opcode::LogoutResponse,
-            Response::R2t(_) => Opcode::R2t,
-            Response::Async(_) => Opcode::AsyncMessage,
-            Response::Reject(_) => Opcode::Reject,
+            ResponsePdu::NopIn(_) => Opcode::NopIn,
+            ResponsePdu::Scsi(_) => Opcode::ScsiResponse,
+            ResponsePdu::Tmf(_) => Opcode::TmfResponse,
+            ResponsePdu::Login(_) => Opcode::LoginResponse,
+            ResponsePdu::Text(_) => Opcode::TextResponse,
+            ResponsePdu::DataIn(_) => Opcode::DataIn,
+            ResponsePdu::Logout(_) => Opcode::LogoutResponse,
+            ResponsePdu::R2t(_) => Opcode::R2t,
+            ResponsePdu::Async(_) => Opcode::AsyncMessage,
+            ResponsePdu::Reject(_) => Opcode::Reject,
         }
     }
 }
@@ -129,7 +129,7 @@ impl Residual {
         }
     }
 
-    fn read(r: &Reader<'_>, overflow: u8, underflow: u8, at: usize) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>, overflow: u8, underflow: u8, at: usize) -> Result<Self, PduError> {
         match (r.flag(overflow), r.flag(underflow)) {
             (false, false) => Ok(Residual::None),
             (true, false) => Ok(Residual::Overflow(r.u32(at))),
@@ -149,26 +149,26 @@ pub struct NopIn {
     /// Target transfer tag. Reserved if no reply is wanted.
     pub ttt: Tag,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// Bytes of ping data.
     pub data_len: u32,
 }
 
 impl NopIn {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         Ok(NopIn {
             lun: r.lun(),
             itt: r.tag(16),
             ttt: r.tag(20),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             data_len: r.data_len(),
         })
     }
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::NopIn, FINAL)
+        BhsWriter::new(out, Opcode::NopIn, FINAL)
             .data_len(self.data_len)
             .lun(self.lun)
             .tag(16, self.itt)
@@ -189,7 +189,7 @@ pub struct ScsiResponse {
     /// SNACK tag, or 0 if the initiator needs none.
     pub snack_tag: u32,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// The number of Data-In and R2T PDUs that were sent for the command.
     pub exp_data_sn: Serial,
     /// Residual of the read of a bidirectional command.
@@ -201,14 +201,14 @@ pub struct ScsiResponse {
 }
 
 impl ScsiResponse {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         Ok(ScsiResponse {
             response: ScsiResponseCode::from_code(r.u8(2)),
             status: r.u8(3),
             itt: r.tag(16),
             snack_tag: r.u32(20),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             exp_data_sn: r.serial(36),
             bidi_residual: Residual::read(r, BIDI_OVERFLOW, BIDI_UNDERFLOW, 40)?,
             residual: Residual::read(r, OVERFLOW, UNDERFLOW, 44)?,
@@ -221,7 +221,7 @@ impl ScsiResponse {
         let flags = FINAL
             | self.bidi_residual.bits(BIDI_OVERFLOW, BIDI_UNDERFLOW)
             | self.residual.bits(OVERFLOW, UNDERFLOW);
-        Writer::new(out, Opcode::ScsiResponse, flags)
+        BhsWriter::new(out, Opcode::ScsiResponse, flags)
             .u8(2, self.response.code())
             .u8(3, self.status)
             .data_len(self.data_len)
@@ -242,23 +242,23 @@ pub struct TmfResponsePdu {
     /// The request's tag.
     pub itt: Tag,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
 }
 
 impl TmfResponsePdu {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         r.no_data()?;
         Ok(TmfResponsePdu {
             response: TmfResponse::from_code(r.u8(2)),
             itt: r.tag(16),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
         })
     }
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::TmfResponse, FINAL)
+        BhsWriter::new(out, Opcode::TmfResponse, FINAL)
             .u8(2, self.response.code())
             .tag(16, self.itt)
             .numbers(self.sn);
@@ -285,7 +285,7 @@ pub struct LoginResponse {
     /// Initiator task tag.
     pub itt: Tag,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// Status class and detail.
     pub status: LoginStatus,
     /// Bytes of text.
@@ -293,7 +293,7 @@ pub struct LoginResponse {
 }
 
 impl LoginResponse {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let status = LoginStatus::from_code(r.u16(36));
         // A refused login has ended, so its stage bits are meaningless (RFC 7143 11.13.5), and targets set them arbitrarily.
         let (stage, transit, continues) = match read_stages(r) {
@@ -309,7 +309,7 @@ impl LoginResponse {
             isid: isid(r),
             tsih: r.u16(14),
             itt: r.tag(16),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             status,
             data_len: r.data_len(),
         })
@@ -317,14 +317,15 @@ impl LoginResponse {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        let w = Writer::new(out, Opcode::LoginResponse, stage_bits(self.stage, self.transit, self.continues))
-            .u8(2, self.version_max)
-            .u8(3, self.version_active)
-            .data_len(self.data_len)
-            .u16(14, self.tsih)
-            .tag(16, self.itt)
-            .numbers(self.sn)
-            .u16(36, self.status.code());
+        let w =
+            BhsWriter::new(out, Opcode::LoginResponse, stage_bits(self.stage, self.transit, self.continues))
+                .u8(2, self.version_max)
+                .u8(3, self.version_active)
+                .data_len(self.data_len)
+                .u16(14, self.tsih)
+                .tag(16, self.itt)
+                .numbers(self.sn)
+                .u16(36, self.status.code());
         w.0[8..14].copy_from_slice(&self.isid);
     }
 }
@@ -343,13 +344,13 @@ pub struct TextResponse {
     /// Reserved in the last response of an exchange.
     pub ttt: Tag,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// Bytes of text.
     pub data_len: u32,
 }
 
 impl TextResponse {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, continues) = (r.flag(FINAL), r.flag(CONTINUE));
         if final_ && continues {
             return r.bad("F and C are both 1: text that goes on is not final");
@@ -364,14 +365,14 @@ impl TextResponse {
             lun: r.lun(),
             itt: r.tag(16),
             ttt,
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             data_len: r.data_len(),
         })
     }
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::TextResponse, bit(self.final_, FINAL) | bit(self.continues, CONTINUE))
+        BhsWriter::new(out, Opcode::TextResponse, bit(self.final_, FINAL) | bit(self.continues, CONTINUE))
             .data_len(self.data_len)
             .lun(self.lun)
             .tag(16, self.itt)
@@ -398,7 +399,7 @@ pub struct DataIn {
     /// Target transfer tag for the DataACK, and otherwise reserved.
     pub ttt: Tag,
     /// Sequence numbers. StatSN is valid only with a status.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// The PDU's number within the command.
     pub data_sn: Serial,
     /// The offset of the data in the command's transfer.
@@ -409,7 +410,7 @@ pub struct DataIn {
 
 impl DataIn {
     #[inline]
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let final_ = r.flag(FINAL);
         let status = r.flag(STATUS).then(|| r.u8(3));
         if status.is_some() && !final_ {
@@ -427,7 +428,7 @@ impl DataIn {
             lun: r.lun(),
             itt: r.tag(16),
             ttt: r.tag(20),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             data_sn: r.serial(36),
             offset: r.u32(40),
             data_len: r.data_len(),
@@ -441,7 +442,7 @@ impl DataIn {
             | bit(self.acknowledge, 0x40)
             | bit(self.status.is_some(), STATUS)
             | self.residual.bits(OVERFLOW, UNDERFLOW);
-        Writer::new(out, Opcode::DataIn, flags)
+        BhsWriter::new(out, Opcode::DataIn, flags)
             .u8(3, self.status.unwrap_or(0))
             .data_len(self.data_len)
             .lun(self.lun)
@@ -462,7 +463,7 @@ pub struct LogoutResponsePdu {
     /// The request's tag.
     pub itt: Tag,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// Seconds to wait before a new login.
     pub time2wait: u16,
     /// Seconds after `time2wait` during which tasks can be reassigned.
@@ -470,13 +471,13 @@ pub struct LogoutResponsePdu {
 }
 
 impl LogoutResponsePdu {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         r.no_data()?;
         Ok(LogoutResponsePdu {
             response: LogoutResponse::from_code(r.u8(2)),
             itt: r.tag(16),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             time2wait: r.u16(40),
             time2retain: r.u16(42),
         })
@@ -484,7 +485,7 @@ impl LogoutResponsePdu {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::LogoutResponse, FINAL)
+        BhsWriter::new(out, Opcode::LogoutResponse, FINAL)
             .u8(2, self.response.code())
             .tag(16, self.itt)
             .numbers(self.sn)
@@ -503,7 +504,7 @@ pub struct R2t {
     /// Target transfer tag, which the Data-Out PDUs must repeat. Never reserved.
     pub ttt: Tag,
     /// Sequence numbers. StatSN is the next value, and is not consumed.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// The R2T's number within the command.
     pub r2t_sn: Serial,
     /// The offset of the first requested byte.
@@ -513,7 +514,7 @@ pub struct R2t {
 }
 
 impl R2t {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         r.no_data()?;
         let (ttt, desired_len) = (r.tag(20), r.u32(44));
@@ -527,7 +528,7 @@ impl R2t {
             lun: r.lun(),
             itt: r.tag(16),
             ttt,
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             r2t_sn: r.serial(36),
             offset: r.u32(40),
             desired_len,
@@ -536,7 +537,7 @@ impl R2t {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::R2t, FINAL)
+        BhsWriter::new(out, Opcode::R2t, FINAL)
             .lun(self.lun)
             .tag(16, self.itt)
             .tag(20, self.ttt)
@@ -557,7 +558,7 @@ pub struct AsyncMessage {
     /// The LUN field, if the event concerns a logical unit.
     pub lun: u64,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// Parameter1: the CID of a connection that is dropped.
     pub parameter1: u16,
     /// Parameter2: Time2Wait of a drop.
@@ -569,13 +570,13 @@ pub struct AsyncMessage {
 }
 
 impl AsyncMessage {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         Ok(AsyncMessage {
             event: AsyncEvent::from_code(r.u8(36)),
             vendor_code: r.u8(37),
             lun: r.lun(),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             parameter1: r.u16(38),
             parameter2: r.u16(40),
             parameter3: r.u16(42),
@@ -585,7 +586,7 @@ impl AsyncMessage {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::AsyncMessage, FINAL)
+        BhsWriter::new(out, Opcode::AsyncMessage, FINAL)
             .data_len(self.data_len)
             .lun(self.lun)
             .tag(16, Tag::RESERVED)
@@ -604,7 +605,7 @@ pub struct Reject {
     /// The reason for the rejection.
     pub reason: RejectReason,
     /// StatSN, ExpCmdSN and MaxCmdSN.
-    pub sn: TargetNumbers,
+    pub sn: TargetSequenceNumbers,
     /// The next Data-In or R2T number, if the rejection is for a data digest error of a running command.
     pub data_sn: Serial,
     /// Bytes of the rejected header.
@@ -612,11 +613,11 @@ pub struct Reject {
 }
 
 impl Reject {
-    fn read(r: &Reader<'_>) -> Result<Self, PduError> {
+    fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         r.must_be_final()?;
         Ok(Reject {
             reason: RejectReason::from_code(r.u8(2)),
-            sn: TargetNumbers::read(r),
+            sn: TargetSequenceNumbers::read(r),
             data_sn: r.serial(36),
             data_len: r.data_len(),
         })
@@ -624,7 +625,7 @@ impl Reject {
 
     /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
-        Writer::new(out, Opcode::Reject, FINAL)
+        BhsWriter::new(out, Opcode::Reject, FINAL)
             .u8(2, self.reason.code())
             .data_len(self.data_len)
             .tag(16, Tag::RESERVED)

@@ -25,7 +25,7 @@ fn whatever_parses_round_trips() {
             let mut out = [0xaa; BHS_LEN];
             pdu.encode(&mut out);
             assert_eq!(Pdu::parse(&out), Ok(pdu), "{bhs:02x?}");
-            assert_eq!(Frame::of(&out), Frame::of(&bhs));
+            assert_eq!(SegmentLengths::of(&out), SegmentLengths::of(&bhs));
         }
     }
     for opcode in Opcode::ALL {
@@ -69,7 +69,7 @@ fn scsi_command_bytes() {
     expected[16..32].copy_from_slice(&[1, 2, 3, 4, 0, 0, 0x10, 0, 0, 0, 0, 7, 0, 0, 0, 9]);
     expected[32..48].copy_from_slice(&command.cdb);
     assert_eq!(out, expected);
-    assert_eq!(Request::parse(&out), Ok(Request::ScsiCommand(command)));
+    assert_eq!(RequestPdu::parse(&out), Ok(RequestPdu::ScsiCommand(command)));
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn login_response_bytes() {
         isid: [0x40, 0, 1, 2, 3, 4],
         tsih: 5,
         itt: Tag(6),
-        sn: TargetNumbers { stat_sn: Serial(1), exp_cmd_sn: Serial(2), max_cmd_sn: Serial(3) },
+        sn: TargetSequenceNumbers { stat_sn: Serial(1), exp_cmd_sn: Serial(2), max_cmd_sn: Serial(3) },
         status: LoginStatus::AuthenticationFailure,
         data_len: 0x01_0203,
     };
@@ -92,7 +92,7 @@ fn login_response_bytes() {
     assert_eq!(out[..2], [0x23, 0x87]);
     assert_eq!(out[5..16], [1, 2, 3, 0x40, 0, 1, 2, 3, 4, 0, 5]);
     assert_eq!(out[24..38], [0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3, 2, 1]);
-    assert_eq!(Response::parse(&out), Ok(Response::Login(login)));
+    assert_eq!(ResponsePdu::parse(&out), Ok(ResponsePdu::Login(login)));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn data_in_with_status_and_residual() {
         lun: 0,
         itt: Tag(1),
         ttt: Tag::RESERVED,
-        sn: TargetNumbers::default(),
+        sn: TargetSequenceNumbers::default(),
         data_sn: Serial(0),
         offset: 0,
         data_len: 4096,
@@ -114,11 +114,11 @@ fn data_in_with_status_and_residual() {
     data.encode(&mut out);
     assert_eq!(out[1], 0x83);
     assert_eq!(out[44..48], 4096u32.to_be_bytes());
-    assert_eq!(Response::parse(&out), Ok(Response::DataIn(data)));
+    assert_eq!(ResponsePdu::parse(&out), Ok(ResponsePdu::DataIn(data)));
     let numbers =
-        TargetNumbers { stat_sn: Serial(0x0a0b_0c0d), exp_cmd_sn: Serial(1), max_cmd_sn: Serial(2) };
+        TargetSequenceNumbers { stat_sn: Serial(0x0a0b_0c0d), exp_cmd_sn: Serial(1), max_cmd_sn: Serial(2) };
     numbers.stamp(&mut out);
-    assert_eq!(Response::parse(&out), Ok(Response::DataIn(DataIn { sn: numbers, ..data })));
+    assert_eq!(ResponsePdu::parse(&out), Ok(ResponsePdu::DataIn(DataIn { sn: numbers, ..data })));
 }
 
 #[test]
@@ -132,34 +132,34 @@ fn residuals() {
 #[test]
 fn frames() {
     let mut bhs = [0u8; BHS_LEN];
-    assert_eq!(Frame::of(&bhs).wire_len(true, true), 52, "no data, no data digest");
+    assert_eq!(SegmentLengths::of(&bhs).wire_len(true, true), 52, "no data, no data digest");
     bhs[4] = 2;
     set_data_len(&mut bhs, 5);
-    let frame = Frame::of(&bhs);
-    assert_eq!(frame, Frame { ahs_len: 8, data_len: 5 });
+    let frame = SegmentLengths::of(&bhs);
+    assert_eq!(frame, SegmentLengths { ahs_len: 8, data_len: 5 });
     assert_eq!(frame.header_len(), 56);
     assert_eq!(frame.padding(), 3);
     assert_eq!(frame.wire_len(false, false), 64);
     assert_eq!(frame.wire_len(true, true), 72);
     bhs[4..8].fill(0xff);
-    assert_eq!(Frame::of(&bhs).wire_len(true, true), 48 + 1020 + 4 + (1 << 24) + 4);
+    assert_eq!(SegmentLengths::of(&bhs).wire_len(true, true), 48 + 1020 + 4 + (1 << 24) + 4);
     assert_eq!([0, 1, 2, 3, 4].map(padding), [0, 3, 2, 1, 0]);
 }
 
-fn request(bytes: &[(usize, u8)]) -> Result<Request, PduError> {
+fn request(bytes: &[(usize, u8)]) -> Result<RequestPdu, PduError> {
     let mut bhs = [0u8; BHS_LEN];
     for &(at, byte) in bytes {
         bhs[at] = byte;
     }
-    Request::parse(&bhs)
+    RequestPdu::parse(&bhs)
 }
 
-fn response(bytes: &[(usize, u8)]) -> Result<Response, PduError> {
+fn response(bytes: &[(usize, u8)]) -> Result<ResponsePdu, PduError> {
     let mut bhs = [0u8; BHS_LEN];
     for &(at, byte) in bytes {
         bhs[at] = byte;
     }
-    Response::parse(&bhs)
+    ResponsePdu::parse(&bhs)
 }
 
 #[test]

@@ -38,16 +38,16 @@ pub(super) const fn put_u32(b: &mut Bhs, at: usize, v: u32) {
 }
 
 /// Reads the fields of one header.
-pub(super) struct Reader<'a> {
+pub(super) struct BhsReader<'a> {
     pub(super) bhs: &'a Bhs,
     pub(super) opcode: Opcode,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> BhsReader<'a> {
     #[inline]
     pub(super) fn new(bhs: &'a Bhs) -> Result<Self, PduError> {
         match Opcode::of(bhs[0]) {
-            Some(opcode) => Ok(Reader { bhs, opcode }),
+            Some(opcode) => Ok(BhsReader { bhs, opcode }),
             None => Err(PduError::UnknownOpcode(bhs[0] & 0x3f)),
         }
     }
@@ -115,15 +115,15 @@ impl<'a> Reader<'a> {
 }
 
 /// Writes the fields of one header.
-pub(super) struct Writer<'a>(pub(super) &'a mut Bhs);
+pub(super) struct BhsWriter<'a>(pub(super) &'a mut Bhs);
 
-impl<'a> Writer<'a> {
+impl<'a> BhsWriter<'a> {
     #[inline]
     pub(super) fn new(out: &'a mut Bhs, opcode: Opcode, flags: u8) -> Self {
         *out = [0; super::BHS_LEN];
         out[0] = opcode as u8;
         out[1] = flags;
-        Writer(out)
+        BhsWriter(out)
     }
 
     pub(super) fn immediate(self, yes: bool) -> Self {
@@ -165,7 +165,7 @@ impl<'a> Writer<'a> {
         self.u32(8, (v >> 32) as u32).u32(12, v as u32)
     }
 
-    pub(super) fn numbers(self, v: super::TargetNumbers) -> Self {
+    pub(super) fn numbers(self, v: super::TargetSequenceNumbers) -> Self {
         v.stamp(self.0);
         self
     }

@@ -43,7 +43,7 @@ impl TextLimits {
 
 /// Whether a key may appear more than once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeats {
+pub enum DuplicateKeyPolicy {
     /// No key may repeat (RFC 7143 6.2: a key is negotiated once).
     Refused,
     /// TargetName and TargetAddress may repeat, as in a SendTargets response and in redirections (RFC 7143 13.8, C).
@@ -97,7 +97,7 @@ pub struct Text {
 
 impl Text {
     /// Parses `bytes`. Zero bytes after the last pair are ignored, because some senders include the padding in the length.
-    pub fn parse(bytes: Vec<u8>, limits: TextLimits, repeats: Repeats) -> Result<Text, TextError> {
+    pub fn parse(bytes: Vec<u8>, limits: TextLimits, repeats: DuplicateKeyPolicy) -> Result<Text, TextError> {
         if bytes.len() > limits.bytes {
             return Err(TextError::TooLong(limits.bytes));
         }
@@ -127,12 +127,12 @@ impl Text {
         Ok(text)
     }
 
-    fn check_repeats(&self, repeats: Repeats) -> Result<(), TextError> {
+    fn check_repeats(&self, repeats: DuplicateKeyPolicy) -> Result<(), TextError> {
         let mut keys: Vec<&str> = self.iter().map(|(key, _)| key).collect();
         keys.sort_unstable();
         for pair in keys.windows(2) {
             let record = matches!(pair[0], "TargetName" | "TargetAddress");
-            if pair[0] == pair[1] && !(record && repeats == Repeats::TargetRecords) {
+            if pair[0] == pair[1] && !(record && repeats == DuplicateKeyPolicy::TargetRecords) {
                 return Err(TextError::Repeated(pair[0].to_owned()));
             }
         }
@@ -194,15 +194,15 @@ fn is_large_binary(value: &[u8]) -> bool {
 
 /// Gathers the data segments of a sequence that is joined by the C bit.
 #[derive(Debug)]
-pub struct Accumulator {
+pub struct TextAccumulator {
     bytes: Vec<u8>,
     limits: TextLimits,
 }
 
-impl Accumulator {
+impl TextAccumulator {
     /// Creates an empty accumulator.
     pub fn new(limits: TextLimits) -> Self {
-        Accumulator { bytes: Vec::new(), limits }
+        TextAccumulator { bytes: Vec::new(), limits }
     }
 
     /// Adds a data segment. Returns `None` if `continues` (C) is set, and otherwise the whole text. After returning a text or an
@@ -211,7 +211,7 @@ impl Accumulator {
         &mut self,
         segment: &[u8],
         continues: bool,
-        repeats: Repeats,
+        repeats: DuplicateKeyPolicy,
     ) -> Result<Option<Text>, TextError> {
         if segment.len() > self.limits.bytes - self.bytes.len() {
             self.clear();
@@ -272,19 +272,19 @@ impl TextWriter {
     }
 
     /// Finishes the text, so that it can be sent in segments.
-    pub fn finish(self) -> Outgoing {
-        Outgoing { bytes: self.bytes, sent: 0 }
+    pub fn finish(self) -> OutgoingText {
+        OutgoingText { bytes: self.bytes, sent: 0 }
     }
 }
 
 /// Outgoing text, split into data segments of limited size.
 #[derive(Clone, Debug, Default)]
-pub struct Outgoing {
+pub struct OutgoingText {
     bytes: Vec<u8>,
     sent: usize,
 }
 
-impl Outgoing {
+impl OutgoingText {
     /// The next data segment, of at most `max` bytes, and whether more follow (C).
     pub fn next_segment(&mut self, max: u32) -> (&[u8], bool) {
         let start = self.sent;

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 const LIMITS: TextLimits = TextLimits { bytes: 20_000, keys: 8 };
 
 fn parse(bytes: &[u8]) -> Result<Text, TextError> {
-    Text::parse(bytes.to_vec(), LIMITS, Repeats::Refused)
+    Text::parse(bytes.to_vec(), LIMITS, DuplicateKeyPolicy::Refused)
 }
 
 #[test]
@@ -58,22 +58,22 @@ fn refuses_malformed() {
 fn target_records_may_repeat() {
     let bytes = b"TargetName=a\0TargetAddress=x\0TargetAddress=y\0TargetName=b\0";
     assert_eq!(parse(bytes), Err(TextError::Repeated("TargetAddress".into())));
-    let text = Text::parse(bytes.to_vec(), LIMITS, Repeats::TargetRecords).unwrap();
+    let text = Text::parse(bytes.to_vec(), LIMITS, DuplicateKeyPolicy::TargetRecords).unwrap();
     assert_eq!(text.len(), 4);
-    assert!(Text::parse(b"A=1\0A=1\0".to_vec(), LIMITS, Repeats::TargetRecords).is_err());
+    assert!(Text::parse(b"A=1\0A=1\0".to_vec(), LIMITS, DuplicateKeyPolicy::TargetRecords).is_err());
 }
 
 #[test]
 fn accumulates_up_to_the_limit() {
-    let mut acc = Accumulator::new(TextLimits { bytes: 8, keys: 8 });
-    assert_eq!(acc.push(b"AB", true, Repeats::Refused), Ok(None));
+    let mut acc = TextAccumulator::new(TextLimits { bytes: 8, keys: 8 });
+    assert_eq!(acc.push(b"AB", true, DuplicateKeyPolicy::Refused), Ok(None));
     assert!(!acc.is_empty());
-    assert_eq!(acc.push(b"", true, Repeats::Refused), Ok(None));
-    let text = acc.push(b"C=123\0", false, Repeats::Refused).unwrap().unwrap();
+    assert_eq!(acc.push(b"", true, DuplicateKeyPolicy::Refused), Ok(None));
+    let text = acc.push(b"C=123\0", false, DuplicateKeyPolicy::Refused).unwrap().unwrap();
     assert_eq!(text.get("ABC"), Some("123"));
     assert!(acc.is_empty());
-    assert_eq!(acc.push(b"12345678", true, Repeats::Refused), Ok(None));
-    assert_eq!(acc.push(b"9", true, Repeats::Refused), Err(TextError::TooLong(8)));
+    assert_eq!(acc.push(b"12345678", true, DuplicateKeyPolicy::Refused), Ok(None));
+    assert_eq!(acc.push(b"9", true, DuplicateKeyPolicy::Refused), Err(TextError::TooLong(8)));
     assert!(acc.is_empty(), "nothing is held after an error");
 }
 
@@ -91,13 +91,13 @@ fn goes_out_in_segments() {
     writer.pair("TargetName", "iqn.2001-04.com.example");
     let whole = writer.as_bytes().to_vec();
     let mut out = writer.finish();
-    let mut acc = Accumulator::new(LIMITS);
+    let mut acc = TextAccumulator::new(LIMITS);
     let mut segments = 0;
     loop {
         let (segment, continues) = out.next_segment(10);
         assert!(segment.len() <= 10);
         segments += 1;
-        if let Some(text) = acc.push(segment, continues, Repeats::Refused).unwrap() {
+        if let Some(text) = acc.push(segment, continues, DuplicateKeyPolicy::Refused).unwrap() {
             assert_eq!(text.get("TargetName"), Some("iqn.2001-04.com.example"));
             break;
         }
@@ -128,12 +128,12 @@ proptest! {
         let bytes = text.as_bytes();
         let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(bytes.len())).collect();
         cuts.sort_unstable();
-        let mut acc = Accumulator::new(LIMITS);
+        let mut acc = TextAccumulator::new(LIMITS);
         let mut start = 0;
         for cut in cuts {
-            prop_assert_eq!(acc.push(&bytes[start..cut], true, Repeats::Refused), Ok(None));
+            prop_assert_eq!(acc.push(&bytes[start..cut], true, DuplicateKeyPolicy::Refused), Ok(None));
             start = cut;
         }
-        prop_assert_eq!(acc.push(&bytes[start..], false, Repeats::Refused).map(|t| t.unwrap()), parse(bytes));
+        prop_assert_eq!(acc.push(&bytes[start..], false, DuplicateKeyPolicy::Refused).map(|t| t.unwrap()), parse(bytes));
     }
 }

@@ -15,17 +15,17 @@ use std::sync::Arc;
 
 use block::{Buf, Bufs, IoErrorKind};
 
-use super::list::{Amount, List, Segment, THIS_UNIT};
-use super::results::RecordId;
+use super::parameter_list::{CopyParameterList, SegmentDescriptor, SegmentLength, THIS_UNIT};
+use super::results::CopyRecordId;
 use super::{SEGMENT_BYTES_MAX, is_disk};
-use crate::nexus::Attached;
-use crate::range_lock::{Range, Ticket};
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Job};
-use crate::{Input, IoOp, LogicalUnit, Step};
+use crate::nexus::AttachedNexus;
+use crate::range_lock::{ByteRange, RangeLockTicket};
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, CommandJob};
+use crate::{IoOp, LogicalUnit, TaskInput, TaskStep};
 
 /// The size of one operation in bytes, a multiple of every block size.
-const PIECE: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 const UNREACHABLE_COPY_TARGET: Asc = Asc(0x0804);
 const THIRD_PARTY_DEVICE_FAILURE: Asc = Asc(0x0d01);
@@ -34,23 +34,23 @@ const INCORRECT_COPY_TARGET_TYPE: Asc = Asc(0x0d03);
 const UNEXPECTED_INEXACT_SEGMENT: Asc = Asc(0x260a);
 
 fn aborted(asc: Asc) -> Sense {
-    Sense::new(Key::CopyAborted, asc)
+    Sense::new(SenseKey::CopyAborted, asc)
 }
 
 /// A range lock, granted or pending. It is released when dropped.
-struct Hold {
+struct CopyRangeGuard {
     unit: Arc<LogicalUnit>,
-    ticket: Ticket,
+    ticket: RangeLockTicket,
 }
 
-impl Drop for Hold {
+impl Drop for CopyRangeGuard {
     fn drop(&mut self) {
         self.unit.ranges.release(self.ticket);
     }
 }
 
 /// A segment with its LUNs resolved, in bytes.
-struct Plan {
+struct ResolvedSegment {
     source: Arc<LogicalUnit>,
     destination: Arc<LogicalUnit>,
     from: u64,
@@ -59,7 +59,7 @@ struct Plan {
     backward: bool,
 }
 
-impl Plan {
+impl ResolvedSegment {
     /// The piece after the first `done` bytes, as its offset in the segment and its length. It covers whole destination blocks if
     /// possible, and otherwise part of one block.
     fn piece(&self, done: u64) -> (u64, u64) {
@@ -71,14 +71,14 @@ impl Plan {
                 let n = into.min(left);
                 return (left - n, n);
             }
-            let n = left.min(PIECE);
+            let n = left.min(CHUNK_BYTES);
             let over = (self.to + left - n) % block;
             let n = if over != 0 && n > block - over { n - (block - over) } else { n };
             return (left - n, n);
         }
         let into = (self.to + done) % block;
         let n = match into {
-            0 if left >= block => left.min(PIECE) / block * block,
+            0 if left >= block => left.min(CHUNK_BYTES) / block * block,
             0 => left,
             _ => left.min(block - into),
         };
@@ -87,7 +87,7 @@ impl Plan {
 }
 
 /// The progress of the current piece.
-enum Phase {
+enum CopyPhase {
     Next,
     /// Waiting for the source's range lock.
     Source,
@@ -100,24 +100,24 @@ enum Phase {
 }
 
 /// A running EXTENDED COPY.
-pub(super) struct Copy {
+pub(super) struct CopyJob {
     home: Arc<LogicalUnit>,
-    list: List,
-    record: RecordId,
+    list: CopyParameterList,
+    record: CopyRecordId,
     /// The index of the current segment.
     at: usize,
-    plan: Option<Plan>,
+    plan: Option<ResolvedSegment>,
     /// Bytes copied in the current segment.
     done: u64,
     /// Bytes copied in all segments.
     total: u64,
     piece: (u64, u64),
-    hold: Option<Hold>,
-    phase: Phase,
+    hold: Option<CopyRangeGuard>,
+    phase: CopyPhase,
     ended: bool,
 }
 
-impl Drop for Copy {
+impl Drop for CopyJob {
     fn drop(&mut self) {
         if !self.ended {
             self.home.lock().copies.forget(self.record);
@@ -125,11 +125,11 @@ impl Drop for Copy {
     }
 }
 
-impl Job for Copy {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
+impl CommandJob for CopyJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         match self.advance(call, input) {
             Ok(step) => {
-                if matches!(step, Step::Done(_)) {
+                if matches!(step, TaskStep::Done(_)) {
                     self.end(None);
                 }
                 Ok(step)
@@ -150,9 +150,9 @@ impl Job for Copy {
     }
 }
 
-impl Copy {
-    pub(super) fn new(home: &Arc<LogicalUnit>, list: List, record: RecordId) -> Copy {
-        Copy {
+impl CopyJob {
+    pub(super) fn new(home: &Arc<LogicalUnit>, list: CopyParameterList, record: CopyRecordId) -> CopyJob {
+        CopyJob {
             home: Arc::clone(home),
             list,
             record,
@@ -162,7 +162,7 @@ impl Copy {
             total: 0,
             piece: (0, 0),
             hold: None,
-            phase: Phase::Next,
+            phase: CopyPhase::Next,
             ended: false,
         }
     }
@@ -174,22 +174,22 @@ impl Copy {
         state.copies.end(self.record, failed);
     }
 
-    fn advance(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Sense> {
-        match std::mem::replace(&mut self.phase, Phase::Next) {
-            Phase::Next => self.next(call),
-            Phase::Source => self.read(call),
-            Phase::Read => {
+    fn advance(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, Sense> {
+        match std::mem::replace(&mut self.phase, CopyPhase::Next) {
+            CopyPhase::Next => self.next(call),
+            CopyPhase::Source => self.read(call),
+            CopyPhase::Read => {
                 let bufs = completed(input)?;
                 self.hold = None;
                 let bufs = self.trim(call, bufs)?;
                 self.hold_destination(call, bufs)
             }
-            Phase::Destination(bufs) => self.write(call, bufs),
-            Phase::Edge(bufs) => {
+            CopyPhase::Destination(bufs) => self.write(call, bufs),
+            CopyPhase::Edge(bufs) => {
                 let block = completed(input)?;
                 self.overlay(call, &bufs, &block)
             }
-            Phase::Write => {
+            CopyPhase::Write => {
                 completed(input)?;
                 self.hold = None;
                 self.done += self.piece.1;
@@ -201,10 +201,10 @@ impl Copy {
     }
 
     /// Starts the next piece, of this segment or a later one.
-    fn next(&mut self, call: &mut Call<'_>) -> Result<Step, Sense> {
+    fn next(&mut self, call: &mut CommandContext<'_>) -> Result<TaskStep, Sense> {
         loop {
             let Some(segment) = self.list.segments.get(self.at).copied() else {
-                return Ok(Step::Done(call.good()));
+                return Ok(TaskStep::Done(call.good()));
             };
             let plan = match self.plan.take() {
                 Some(plan) => plan,
@@ -220,7 +220,7 @@ impl Copy {
                 return if self.hold(call, unit, range, false) {
                     self.read(call)
                 } else {
-                    self.wait(Phase::Source)
+                    self.wait(CopyPhase::Source)
                 };
             }
             self.at += 1;
@@ -228,14 +228,20 @@ impl Copy {
         }
     }
 
-    fn wait(&mut self, phase: Phase) -> Result<Step, Sense> {
+    fn wait(&mut self, phase: CopyPhase) -> Result<TaskStep, Sense> {
         self.phase = phase;
-        Ok(Step::Wait)
+        Ok(TaskStep::Wait)
     }
 
-    fn hold(&mut self, call: &Call<'_>, unit: Arc<LogicalUnit>, range: Range, exclusive: bool) -> bool {
+    fn hold(
+        &mut self,
+        call: &CommandContext<'_>,
+        unit: Arc<LogicalUnit>,
+        range: ByteRange,
+        exclusive: bool,
+    ) -> bool {
         let (ticket, held) = unit.ranges.acquire(range, exclusive, call.cx.waker);
-        self.hold = Some(Hold { unit, ticket });
+        self.hold = Some(CopyRangeGuard { unit, ticket });
         held
     }
 
@@ -243,25 +249,25 @@ impl Copy {
         self.hold.as_ref().is_some_and(|h| h.unit.ranges.granted(h.ticket))
     }
 
-    fn current(&self) -> Result<&Plan, Sense> {
+    fn current(&self) -> Result<&ResolvedSegment, Sense> {
         // Cannot fail: this is called only in phases after `next`, which sets the plan.
-        self.plan.as_ref().ok_or(Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE))
+        self.plan.as_ref().ok_or(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE))
     }
 
-    fn read(&mut self, call: &Call<'_>) -> Result<Step, Sense> {
+    fn read(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, Sense> {
         if !self.granted() {
-            return self.wait(Phase::Source);
+            return self.wait(CopyPhase::Source);
         }
         let plan = self.current()?;
         let range = whole_blocks(&plan.source, plan.from + self.piece.0, self.piece.1);
         let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
         let on = other(call.at, &plan.source);
-        self.phase = Phase::Read;
-        Ok(Step::Io { on, op })
+        self.phase = CopyPhase::Read;
+        Ok(TaskStep::Io { on, op })
     }
 
     /// Extracts the piece from the whole blocks that were read.
-    fn trim(&self, call: &Call<'_>, bufs: Bufs) -> Result<Bufs, Sense> {
+    fn trim(&self, call: &CommandContext<'_>, bufs: Bufs) -> Result<Bufs, Sense> {
         let plan = self.current()?;
         let (place, len) = self.piece;
         let skip = (plan.from + place) % (1u64 << plan.source.shift);
@@ -280,47 +286,47 @@ impl Copy {
     }
 
     /// The range of the destination that the piece changes, and whether it changes a block only in part.
-    fn target(&self) -> Result<(Range, bool), Sense> {
+    fn target(&self) -> Result<(ByteRange, bool), Sense> {
         let plan = self.current()?;
         let (start, len) = (plan.to + self.piece.0, self.piece.1);
         let range = whole_blocks(&plan.destination, start, len);
         Ok((range, range.end - range.start != len))
     }
 
-    fn hold_destination(&mut self, call: &Call<'_>, bufs: Bufs) -> Result<Step, Sense> {
+    fn hold_destination(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
         let (range, partly) = self.target()?;
         let unit = Arc::clone(&self.current()?.destination);
         if self.hold(call, unit, range, partly) {
             self.write(call, bufs)
         } else {
-            self.wait(Phase::Destination(bufs))
+            self.wait(CopyPhase::Destination(bufs))
         }
     }
 
-    fn write(&mut self, call: &Call<'_>, bufs: Bufs) -> Result<Step, Sense> {
+    fn write(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
         if !self.granted() {
-            return self.wait(Phase::Destination(bufs));
+            return self.wait(CopyPhase::Destination(bufs));
         }
         let (range, partly) = self.target()?;
         if partly {
             let on = other(call.at, &self.current()?.destination);
-            self.phase = Phase::Edge(bufs);
+            self.phase = CopyPhase::Edge(bufs);
             let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
-            return Ok(Step::Io { on, op });
+            return Ok(TaskStep::Io { on, op });
         }
         self.write_to(call, range.start, bufs)
     }
 
-    fn write_to(&mut self, call: &Call<'_>, offset: u64, bufs: Bufs) -> Result<Step, Sense> {
+    fn write_to(&mut self, call: &CommandContext<'_>, offset: u64, bufs: Bufs) -> Result<TaskStep, Sense> {
         let destination = &self.current()?.destination;
         let op = IoOp::Write { offset, bufs, fua: destination.write_through() };
         let on = other(call.at, destination);
-        self.phase = Phase::Write;
-        Ok(Step::Io { on, op })
+        self.phase = CopyPhase::Write;
+        Ok(TaskStep::Io { on, op })
     }
 
     /// Merges the piece into the block that was read for it.
-    fn overlay(&mut self, call: &Call<'_>, bufs: &Bufs, block: &Bufs) -> Result<Step, Sense> {
+    fn overlay(&mut self, call: &CommandContext<'_>, bufs: &Bufs, block: &Bufs) -> Result<TaskStep, Sense> {
         let (range, _) = self.target()?;
         let skip = (self.current()?.to + self.piece.0 - range.start) as usize;
         let mut out: Buf = call.cx.pool.get((range.end - range.start) as usize);
@@ -332,12 +338,12 @@ impl Copy {
     }
 
     /// Checks a segment against its LUNs. A failure here ends the copy after the preceding segments (SPC-4 5.16.7.4).
-    fn plan(&self, call: &Call<'_>, s: Segment) -> Result<Plan, Sense> {
+    fn plan(&self, call: &CommandContext<'_>, s: SegmentDescriptor) -> Result<ResolvedSegment, Sense> {
         let source = self.unit(call, s.source)?;
         let destination = self.unit(call, s.destination)?;
         let (from_block, to_block) = (1u64 << source.shift, 1u64 << destination.shift);
         let (from_offset, to_offset, len) = match s.amount {
-            Amount::Blocks { count, of_destination } => {
+            SegmentLength::Blocks { count, of_destination } => {
                 let block = if of_destination { to_block } else { from_block };
                 let len = u64::from(count) * block;
                 if !len.is_multiple_of(from_block) || !len.is_multiple_of(to_block) {
@@ -345,7 +351,7 @@ impl Copy {
                 }
                 (0, 0, len)
             }
-            Amount::Bytes { count, source_offset, destination_offset } => {
+            SegmentLength::Bytes { count, source_offset, destination_offset } => {
                 (u64::from(source_offset), u64::from(destination_offset), u64::from(count))
             }
         };
@@ -355,11 +361,11 @@ impl Copy {
         let from = place(&source, s.source_lba, from_offset, len)?;
         let to = place(&destination, s.destination_lba, to_offset, len)?;
         let backward = Arc::ptr_eq(&source, &destination) && from < to && to < from + len;
-        Ok(Plan { source, destination, from, to, len, backward })
+        Ok(ResolvedSegment { source, destination, from, to, len, backward })
     }
 
     /// The LUN that a CSCD ID names.
-    fn unit(&self, call: &Call<'_>, id: u16) -> Result<Arc<LogicalUnit>, Sense> {
+    fn unit(&self, call: &CommandContext<'_>, id: u16) -> Result<Arc<LogicalUnit>, Sense> {
         if id == THIS_UNIT {
             return Ok(Arc::clone(call.unit()));
         }
@@ -376,25 +382,25 @@ impl Copy {
 }
 
 /// The buffers of a successful operation. A failure ends the copy, with the device's sense code and the key COPY ABORTED.
-fn completed(input: Input) -> Result<Bufs, Sense> {
+fn completed(input: TaskInput) -> Result<Bufs, Sense> {
     match input {
-        Input::Io { result: Ok(()), bufs, .. } => Ok(bufs),
-        Input::Io { result: Err(error), .. } if error.kind == IoErrorKind::Gone => {
+        TaskInput::Io { result: Ok(()), bufs, .. } => Ok(bufs),
+        TaskInput::Io { result: Err(error), .. } if error.kind == IoErrorKind::Gone => {
             Err(aborted(COPY_TARGET_NOT_REACHABLE))
         }
-        Input::Io { result: Err(error), .. } => {
+        TaskInput::Io { result: Err(error), .. } => {
             let sense = Sense::from_io(&error, false, 0);
             let medium = sense.asc == Asc::UNRECOVERED_READ_ERROR;
             Err(aborted(if medium { THIRD_PARTY_DEVICE_FAILURE } else { sense.asc }))
         }
-        _ => Err(Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE)),
+        _ => Err(Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE)),
     }
 }
 
 /// The blocks that `len` bytes at `start` touch.
-fn whole_blocks(unit: &LogicalUnit, start: u64, len: u64) -> Range {
+fn whole_blocks(unit: &LogicalUnit, start: u64, len: u64) -> ByteRange {
     let block = 1u64 << unit.shift;
-    Range { start: start / block * block, end: (start + len).next_multiple_of(block) }
+    ByteRange { start: start / block * block, end: (start + len).next_multiple_of(block) }
 }
 
 /// The byte offset of a segment on a LUN. The whole segment must lie within the LUN.
@@ -409,12 +415,12 @@ fn place(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result<u64, Sen
 }
 
 /// The LUN, unless it is the task's own.
-fn other(at: &Attached, unit: &Arc<LogicalUnit>) -> Option<Arc<LogicalUnit>> {
+fn other(at: &AttachedNexus, unit: &Arc<LogicalUnit>) -> Option<Arc<LogicalUnit>> {
     (!Arc::ptr_eq(unit, &at.unit)).then(|| Arc::clone(unit))
 }
 
 /// Checks that the nexus may still read or write the LUN.
-fn usable(call: &Call<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense> {
+fn usable(call: &CommandContext<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense> {
     let nexus = &call.at.nexus;
     let state = unit.lock();
     // Whatever would stop a READ(10) or WRITE(10) stops the copy.
@@ -422,7 +428,7 @@ fn usable(call: &Call<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense>
     if state.reservations.lock().view(nexus).conflicts(&as_command) {
         return Err(aborted(THIRD_PARTY_DEVICE_FAILURE));
     }
-    let as_copy = |s: Sense| Sense { key: Key::CopyAborted, ..s };
+    let as_copy = |s: Sense| Sense { key: SenseKey::CopyAborted, ..s };
     state.alua.state(nexus.target.portal_group).admit(&as_command).map_err(as_copy)?;
     state.ready().map_err(as_copy)?;
     if write {

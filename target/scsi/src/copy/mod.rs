@@ -1,7 +1,7 @@
 //! Third-party copy (SPC-4 5.16): EXTENDED COPY(LID1), RECEIVE COPY RESULTS, and the vital product data that describe them.
 //!
 //! ```text
-//!  parameter list ──▶ [`list`]: checked, LUNs resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
+//!  parameter list ──▶ [`parameter_list`]: checked, LUNs resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
 //!                                                                  └──▶ [`results`]: what RECEIVE COPY RESULTS reports
 //! ```
 //!
@@ -10,17 +10,17 @@
 //! (reservation, access state, readiness, write protection) stops the copy.
 
 mod job;
-mod list;
+mod parameter_list;
 mod results;
 
 use crate::cdb::be32;
-use crate::opcodes::{Access, Entry, Needs, UNIT};
-use crate::sense::Refusal;
-use crate::task::{Call, Inventory, Outcome, Prepared};
+use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, UNIT};
+use crate::sense::CommandError;
+use crate::task::{CommandContext, HandlerOutcome, InventoryResults, LunInventory};
 use crate::{Command, LogicalUnit};
 
-pub(crate) use list::List;
-pub(crate) use results::Copies;
+pub(crate) use parameter_list::CopyParameterList;
+pub(crate) use results::CopyResults;
 
 /// Maximum number of CSCD descriptors per command.
 const CSCDS_MAX: usize = 16;
@@ -33,24 +33,25 @@ const SEGMENT_BYTES_MAX: u32 = 32 << 20;
 /// Maximum number of concurrent copies per LUN.
 const RUNNING_MAX: usize = 16;
 /// Maximum number of finished copies per LUN whose results are retained.
-const HELD_MAX: usize = 64;
+const RETAINED_RESULTS_MAX: usize = 64;
 /// log2 of DATA SEGMENT GRANULARITY, bytes.
 const GRANULARITY: u8 = 9;
 /// Segment descriptor types, then CSCD descriptor types, in ascending order.
-const DESCRIPTOR_TYPES: [u8; 3] = [list::BLOCK_TO_BLOCK, list::BLOCK_TO_BLOCK_OFFSET, list::IDENTIFICATION];
+const DESCRIPTOR_TYPES: [u8; 3] =
+    [parameter_list::BLOCK_TO_BLOCK, parameter_list::BLOCK_TO_BLOCK_OFFSET, parameter_list::IDENTIFICATION];
 
 /// Only disks support copying.
-const NEEDS: Needs = Needs { any_kind: false, ..UNIT };
+const NEEDS: Preconditions = Preconditions { any_kind: false, ..UNIT };
 
 /// Builds an entry for RECEIVE COPY RESULTS. CDB USAGE DATA contains the service action itself.
 macro_rules! result {
     ($action:literal, $name:literal, $handler:path) => {
-        Entry {
+        CommandEntry {
             opcode: 0x84,
             service_action: Some($action),
             name: $name,
             usage: &[0x84, $action, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-            access: Access::Write,
+            access: MediumAccess::Write,
             needs: NEEDS,
             seconds: 10,
             handler: $handler,
@@ -59,13 +60,13 @@ macro_rules! result {
 }
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    Entry {
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    CommandEntry {
         opcode: 0x83,
         service_action: Some(0x00),
         name: "EXTENDED COPY(LID1)",
         usage: &[0x83, 0x00, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-        access: Access::Write,
+        access: MediumAccess::Write,
         needs: NEEDS,
         seconds: 60,
         handler: extended_copy,
@@ -77,34 +78,34 @@ pub(crate) const COMMANDS: &[Entry] = &[
 ];
 
 /// Parses the parameter list of an EXTENDED COPY and resolves its LUNs. Does nothing for other commands.
-pub(crate) fn prepare(command: &Command, inventory: &dyn Inventory) -> Prepared {
+pub(crate) fn prepare(command: &Command, inventory: &dyn LunInventory) -> InventoryResults {
     if command.cdb.get(1).is_none_or(|b| b & 0x1f != 0) {
-        return Prepared::Nothing;
+        return InventoryResults::Nothing;
     }
     let len = be32(&command.cdb, 10) as usize;
-    Prepared::Copy(Box::new(list::gather(&command.data_out, len).and_then(|bytes| {
+    InventoryResults::Copy(Box::new(parameter_list::gather(&command.data_out, len).and_then(|bytes| {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let mut list = List::parse(&bytes)?;
+        let mut list = CopyParameterList::parse(&bytes)?;
         list.resolve(inventory);
         Ok(Some(list))
     })))
 }
 
 /// SPC-4 6.4.
-fn extended_copy(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn extended_copy(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     call.transfer_len = Some(u64::from(be32(call.cdb(), 10)));
     let prepared = std::mem::take(call.prepared);
-    let Prepared::Copy(list) = prepared else { return Ok(Outcome::Good) };
+    let InventoryResults::Copy(list) = prepared else { return Ok(HandlerOutcome::Good) };
     // No parameter list: nothing to do, which is not an error (SPC-4 6.4).
-    let Some(list) = (*list)? else { return Ok(Outcome::Good) };
+    let Some(list) = (*list)? else { return Ok(HandlerOutcome::Good) };
     let record = call.unit().lock().copies.begin(call.at.nexus.id, list.id, list.discards)?;
-    Ok(Outcome::Job(Box::new(job::Copy::new(call.unit(), list, record))))
+    Ok(HandlerOutcome::Job(Box::new(job::CopyJob::new(call.unit(), list, record))))
 }
 
 /// Third-party copy VPD page, 8Fh, after its header (SPC-4 7.8.17).
-pub(crate) fn vital_product_data(b: &mut crate::cdb::Builder) {
+pub(crate) fn vital_product_data(b: &mut crate::cdb::ParameterDataBuilder) {
     let mut commands: Vec<(u8, Vec<u8>)> = Vec::new();
     for e in COMMANDS {
         let action = e.service_action.unwrap_or(0) as u8;
@@ -129,7 +130,7 @@ pub(crate) fn vital_product_data(b: &mut crate::cdb::Builder) {
     };
     // Supported Commands, Supported Descriptors, Supported CSCD IDs.
     counted(0x0001, &text, 1);
-    let mut parameters = crate::cdb::Builder::default();
+    let mut parameters = crate::cdb::ParameterDataBuilder::default();
     parameters.zeroes(4);
     parameters.u16(CSCDS_MAX as u16);
     parameters.u16(SEGMENTS_MAX as u16);
@@ -138,8 +139,8 @@ pub(crate) fn vital_product_data(b: &mut crate::cdb::Builder) {
     parameters.zeroes(12);
     counted(0x0004, &parameters.0, 0);
     counted(0x0008, &DESCRIPTOR_TYPES, 1);
-    counted(0x000c, &list::THIS_UNIT.to_be_bytes(), 2);
-    let mut general = crate::cdb::Builder::default();
+    counted(0x000c, &parameter_list::THIS_UNIT.to_be_bytes(), 2);
+    let mut general = crate::cdb::ParameterDataBuilder::default();
     general.u32(RUNNING_MAX as u32);
     general.u32(RUNNING_MAX as u32);
     general.u32(SEGMENT_BYTES_MAX);

@@ -1,23 +1,23 @@
 //! The results of copies: RECEIVE COPY RESULTS (SPC-4 6.24 to 6.31, the LID1 formats).
 
 use super::{
-    CSCDS_MAX, DESCRIPTOR_BYTES_MAX, DESCRIPTOR_TYPES, GRANULARITY, HELD_MAX, RUNNING_MAX, SEGMENT_BYTES_MAX,
-    SEGMENTS_MAX,
+    CSCDS_MAX, DESCRIPTOR_BYTES_MAX, DESCRIPTOR_TYPES, GRANULARITY, RETAINED_RESULTS_MAX, RUNNING_MAX,
+    SEGMENT_BYTES_MAX, SEGMENTS_MAX,
 };
 use crate::NexusId;
-use crate::cdb::{Builder, be32, u8_at};
-use crate::sense::{Asc, Refusal, Sense};
-use crate::task::{Call, Outcome};
+use crate::cdb::{ParameterDataBuilder, be32, u8_at};
+use crate::sense::{Asc, CommandError, Sense};
+use crate::task::{CommandContext, HandlerOutcome};
 
 const OPERATION_IN_PROGRESS: Asc = Asc(0x0016);
 const INSUFFICIENT_RESOURCES: Asc = Asc(0x5503);
 
 /// Identifies a copy job's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RecordId(u64);
+pub(crate) struct CopyRecordId(u64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum End {
+enum CopyStatus {
     Running,
     Finished,
     /// With sense data in the fixed format.
@@ -25,53 +25,61 @@ enum End {
 }
 
 #[derive(Debug)]
-struct Record {
-    id: RecordId,
+struct CopyRecord {
+    id: CopyRecordId,
     nexus: NexusId,
     list_id: Option<u8>,
     discards: bool,
     segments: u16,
     bytes: u64,
-    end: End,
+    end: CopyStatus,
 }
 
 /// A LUN's running copies, and the results of finished ones. A result is retained until its list identifier is reused, the nexus
 /// is lost, the LUN is reset, or too many later copies displace it.
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
-    records: Vec<Record>,
+pub(crate) struct CopyResults {
+    records: Vec<CopyRecord>,
     ids: u64,
 }
 
-impl Copies {
+impl CopyResults {
     /// Registers a new copy. A list identifier names only one copy per nexus at a time (SPC-4 5.16.7.2).
     pub(crate) fn begin(
         &mut self,
         nexus: NexusId,
         list_id: Option<u8>,
         discards: bool,
-    ) -> Result<RecordId, Sense> {
-        let same = |r: &Record| list_id.is_some() && r.nexus == nexus && r.list_id == list_id;
-        if self.records.iter().any(|r| same(r) && r.end == End::Running) {
+    ) -> Result<CopyRecordId, Sense> {
+        let same = |r: &CopyRecord| list_id.is_some() && r.nexus == nexus && r.list_id == list_id;
+        if self.records.iter().any(|r| same(r) && r.end == CopyStatus::Running) {
             return Err(Sense::illegal(OPERATION_IN_PROGRESS));
         }
-        if self.records.iter().filter(|r| r.end == End::Running).count() >= RUNNING_MAX {
+        if self.records.iter().filter(|r| r.end == CopyStatus::Running).count() >= RUNNING_MAX {
             return Err(Sense::illegal(INSUFFICIENT_RESOURCES));
         }
         self.records.retain(|r| !same(r));
-        if self.records.len() >= HELD_MAX
-            && let Some(oldest) = self.records.iter().position(|r| r.end != End::Running)
+        if self.records.len() >= RETAINED_RESULTS_MAX
+            && let Some(oldest) = self.records.iter().position(|r| r.end != CopyStatus::Running)
         {
             self.records.remove(oldest);
         }
         self.ids += 1;
-        let id = RecordId(self.ids);
-        self.records.push(Record { id, nexus, list_id, discards, segments: 0, bytes: 0, end: End::Running });
+        let id = CopyRecordId(self.ids);
+        self.records.push(CopyRecord {
+            id,
+            nexus,
+            list_id,
+            discards,
+            segments: 0,
+            bytes: 0,
+            end: CopyStatus::Running,
+        });
         Ok(id)
     }
 
     /// Records a copy's progress.
-    pub(super) fn progress(&mut self, id: RecordId, segments: usize, bytes: u64) {
+    pub(super) fn progress(&mut self, id: CopyRecordId, segments: usize, bytes: u64) {
         if let Some(r) = self.records.iter_mut().find(|r| r.id == id) {
             r.segments = u16::try_from(segments).unwrap_or(u16::MAX);
             r.bytes = bytes;
@@ -79,8 +87,8 @@ impl Copies {
     }
 
     /// Records the end of a copy, with its sense data if it failed.
-    pub(super) fn end(&mut self, id: RecordId, failed: Option<Sense>) {
-        let end = failed.map_or(End::Finished, |s| End::Failed(s.to_bytes(false)));
+    pub(super) fn end(&mut self, id: CopyRecordId, failed: Option<Sense>) {
+        let end = failed.map_or(CopyStatus::Finished, |s| CopyStatus::Failed(s.to_bytes(false)));
         if let Some(r) = self.records.iter_mut().find(|r| r.id == id) {
             r.end = end;
         }
@@ -88,38 +96,38 @@ impl Copies {
     }
 
     /// Removes the record of an aborted copy.
-    pub(super) fn forget(&mut self, id: RecordId) {
+    pub(super) fn forget(&mut self, id: CopyRecordId) {
         self.records.retain(|r| r.id != id);
     }
 
     /// Drops the results of a lost nexus.
     pub(crate) fn detach(&mut self, nexus: NexusId) {
-        self.records.retain(|r| r.nexus != nexus || r.end == End::Running);
+        self.records.retain(|r| r.nexus != nexus || r.end == CopyStatus::Running);
     }
 
     /// Drops all results after a LUN reset.
     pub(crate) fn reset(&mut self) {
-        self.records.retain(|r| r.end == End::Running);
+        self.records.retain(|r| r.end == CopyStatus::Running);
     }
 
-    fn find(&self, nexus: NexusId, list_id: u8) -> Result<&Record, Sense> {
+    fn find(&self, nexus: NexusId, list_id: u8) -> Result<&CopyRecord, Sense> {
         self.records.iter().find(|r| r.nexus == nexus && r.list_id == Some(list_id)).ok_or(Sense::field(2))
     }
 }
 
-fn parameter_data(call: &Call<'_>, mut b: Builder) -> Outcome {
+fn parameter_data(call: &CommandContext<'_>, mut b: ParameterDataBuilder) -> HandlerOutcome {
     b.patch_len32(0);
-    Outcome::Data { bytes: b.0, allocation_len: be32(call.cdb(), 10) }
+    HandlerOutcome::Data { bytes: b.0, allocation_len: be32(call.cdb(), 10) }
 }
 
 /// RECEIVE COPY STATUS(LID1) (SPC-4 6.30).
-pub(super) fn status(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+pub(super) fn status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let state = call.unit().lock();
     let r = state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?;
     let code = match r.end {
-        End::Running => 0x00,
-        End::Finished => 0x01,
-        End::Failed(_) => 0x02,
+        CopyStatus::Running => 0x00,
+        CopyStatus::Finished => 0x01,
+        CopyStatus::Failed(_) => 0x02,
     };
     // The smallest unit in which the count fits: bytes, KiB, MiB ...
     let mut unit = 0;
@@ -128,7 +136,7 @@ pub(super) fn status(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         unit += 1;
         count >>= 10;
     }
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.u32(0);
     b.u8(u8::from(r.discards) << 7 | code);
     b.u16(r.segments);
@@ -139,22 +147,22 @@ pub(super) fn status(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
 }
 
 /// RECEIVE COPY DATA(LID1) (SPC-4 6.25). No supported segment type holds data.
-pub(super) fn data(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+pub(super) fn data(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let running = {
         let state = call.unit().lock();
-        state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.end == End::Running
+        state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.end == CopyStatus::Running
     };
     if running {
         return Err(Sense::field(2).into());
     }
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.u32(0);
     Ok(parameter_data(call, b))
 }
 
 /// RECEIVE COPY OPERATING PARAMETERS (SPC-4 6.28).
-pub(super) fn operating_parameters(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
-    let mut b = Builder::default();
+pub(super) fn operating_parameters(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+    let mut b = ParameterDataBuilder::default();
     b.u32(0);
     b.u8(0x01); // SNLID: lists without an identifier are supported
     b.zeroes(3);
@@ -178,14 +186,14 @@ pub(super) fn operating_parameters(call: &mut Call<'_>) -> Result<Outcome, Refus
 }
 
 /// RECEIVE COPY FAILURE DETAILS(LID1) (SPC-4 6.26).
-pub(super) fn failure_details(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+pub(super) fn failure_details(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let state = call.unit().lock();
-    let mut b = Builder::default();
+    let mut b = ParameterDataBuilder::default();
     b.u32(0);
     match &state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.end {
-        End::Running => return Err(Sense::field(2).into()),
-        End::Finished => {}
-        End::Failed(sense) => {
+        CopyStatus::Running => return Err(Sense::field(2).into()),
+        CopyStatus::Finished => {}
+        CopyStatus::Failed(sense) => {
             b.zeroes(56 - 4);
             b.u8(crate::Status::CheckCondition as u8);
             b.u8(0);
@@ -203,7 +211,7 @@ mod tests {
 
     #[test]
     fn identifiers_are_unique_while_they_run_and_records_are_bounded() {
-        let mut c = Copies::default();
+        let mut c = CopyResults::default();
         let a = c.begin(NexusId(1), Some(7), false).unwrap();
         assert_eq!(c.begin(NexusId(1), Some(7), false).unwrap_err().asc, OPERATION_IN_PROGRESS);
         let b = c.begin(NexusId(2), Some(7), false).unwrap();
@@ -216,7 +224,7 @@ mod tests {
             let id = c.begin(NexusId(100 + n), Some(1), false).unwrap();
             c.end(id, None);
         }
-        assert_eq!(c.records.len(), HELD_MAX);
+        assert_eq!(c.records.len(), RETAINED_RESULTS_MAX);
         let anonymous = c.begin(NexusId(1), None, true).unwrap();
         c.begin(NexusId(1), None, true).unwrap();
         c.end(anonymous, None);

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use block::IoError;
 use serde::{Deserialize, Serialize};
 
-use super::agreed::Agree;
-use super::shared::Shared;
-use super::{Effect, Image, Refusal as Refused, Reservations, TransportId};
+use super::clustered::ProposalJob;
+use super::shared_disk::SharedDiskState;
+use super::{AptplImage, ReservationEffect, ReservationError as Refused, Reservations, TransportId};
 use crate::cdb::{be16, be32};
-use crate::opcodes::{Access, Entry, Needs, UNIT};
-use crate::sanitize::Interrupted;
-use crate::sense::{Asc, Key, Refusal, Sense};
-use crate::task::{Call, Job, Outcome, finish};
-use crate::{ConfigError, Input, LogicalUnit, NexusId, Step, Victims};
+use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, UNIT};
+use crate::sanitize::InterruptedSanitize;
+use crate::sense::{Asc, CommandError, Sense, SenseKey};
+use crate::task::{CommandContext, CommandJob, HandlerOutcome, finish};
+use crate::{AbortScope, ConfigError, LogicalUnit, NexusId, TaskInput, TaskStep};
 
 /// Only disks can be reserved.
-const NEEDS: Needs = Needs { any_kind: false, ..UNIT };
+const NEEDS: Preconditions = Preconditions { any_kind: false, ..UNIT };
 /// The service action.
 const PREEMPT_AND_ABORT: u8 = 0x05;
 /// Maximum size of a PERSISTENT RESERVE OUT parameter list: one TransportID for each possible registration.
@@ -27,9 +27,18 @@ const fn entry(
     service_action: Option<u16>,
     name: &'static str,
     usage: &'static [u8],
-    handler: crate::task::Handler,
-) -> Entry {
-    Entry { opcode, service_action, name, usage, access: Access::Own, needs: NEEDS, seconds: 10, handler }
+    handler: crate::task::CommandHandler,
+) -> CommandEntry {
+    CommandEntry {
+        opcode,
+        service_action,
+        name,
+        usage,
+        access: MediumAccess::Own,
+        needs: NEEDS,
+        seconds: 10,
+        handler,
+    }
 }
 
 /// Builds an entry for PERSISTENT RESERVE IN or OUT. CDB USAGE DATA contains the service action itself.
@@ -55,12 +64,38 @@ macro_rules! persistent {
 }
 
 /// The fields for extent reservations are ignored if EXTENT is 0 (SPC-2 7.21).
-const SHORT: [u8; 4] = [0, 0xff, 0xff, 0xff];
+const EXTENT_FIELDS_MASK: [u8; 4] = [0, 0xff, 0xff, 0xff];
 
 /// This module's commands.
-pub(crate) const COMMANDS: &[Entry] = &[
-    entry(0x16, None, "RESERVE(6)", &[0x16, SHORT[0], SHORT[1], SHORT[2], SHORT[3], 0x04], reserve),
-    entry(0x17, None, "RELEASE(6)", &[0x17, SHORT[0], SHORT[1], SHORT[2], SHORT[3], 0x04], release),
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    entry(
+        0x16,
+        None,
+        "RESERVE(6)",
+        &[
+            0x16,
+            EXTENT_FIELDS_MASK[0],
+            EXTENT_FIELDS_MASK[1],
+            EXTENT_FIELDS_MASK[2],
+            EXTENT_FIELDS_MASK[3],
+            0x04,
+        ],
+        reserve,
+    ),
+    entry(
+        0x17,
+        None,
+        "RELEASE(6)",
+        &[
+            0x17,
+            EXTENT_FIELDS_MASK[0],
+            EXTENT_FIELDS_MASK[1],
+            EXTENT_FIELDS_MASK[2],
+            EXTENT_FIELDS_MASK[3],
+            0x04,
+        ],
+        release,
+    ),
     entry(0x56, None, "RESERVE(10)", &[0x56, 0, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04], reserve),
     entry(0x57, None, "RELEASE(10)", &[0x57, 0, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04], release),
     persistent!(in 0x00, "READ KEYS"),
@@ -77,10 +112,10 @@ pub(crate) const COMMANDS: &[Entry] = &[
     persistent!(out 0x07, "REGISTER AND MOVE"),
 ];
 
-impl From<Refused> for Refusal {
+impl From<Refused> for CommandError {
     fn from(refused: Refused) -> Self {
         let sense = match refused {
-            Refused::Conflict => return Refusal::Status(crate::Status::ReservationConflict),
+            Refused::Conflict => return CommandError::Status(crate::Status::ReservationConflict),
             Refused::InvalidFieldInCdb(byte, None) => Sense::field(usize::from(byte)),
             Refused::InvalidFieldInCdb(byte, Some(bit)) => Sense::field_bit(usize::from(byte), bit),
             Refused::InvalidFieldInParameters(byte, None) => Sense::parameter(usize::from(byte)),
@@ -99,18 +134,18 @@ impl From<Refused> for Refusal {
 /// Changes the reservations, and advances the epoch of each of the disk's LUNs if access rights changed. Returns `None` while
 /// another change is being persisted; the command must wait for it.
 fn change<T>(
-    call: &Call<'_>,
+    call: &CommandContext<'_>,
     f: impl FnOnce(&mut Reservations) -> Result<T, Refused>,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, CommandError> {
     change_of(&reservations(call), call, f)
 }
 
 /// Like `change`, for reservations that the caller has already looked up. A LUN's reservations can be replaced at any time.
 fn change_of<T>(
-    shared: &Shared,
-    call: &Call<'_>,
+    shared: &SharedDiskState,
+    call: &CommandContext<'_>,
     f: impl FnOnce(&mut Reservations) -> Result<T, Refused>,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, CommandError> {
     let mut reservations = shared.lock();
     if reservations.busy(call.cx.waker) {
         return Ok(None);
@@ -125,73 +160,77 @@ fn change_of<T>(
     Ok(Some(result?))
 }
 
-fn reservations(call: &Call<'_>) -> Arc<Shared> {
+fn reservations(call: &CommandContext<'_>) -> Arc<SharedDiskState> {
     Arc::clone(&call.unit().lock().reservations)
 }
 
-fn reserve(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn reserve(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     if call.unit().tie.get().is_some() {
-        return Ok(Agree::job(|r, call, _| r.reserve(&call.at.nexus, call.cdb()), Vec::new()));
+        return Ok(ProposalJob::job(|r, call, _| r.reserve(&call.at.nexus, call.cdb()), Vec::new()));
     }
     let done = change(call, |r| r.reserve(&call.at.nexus, call.cdb()))?;
-    Ok(done.map_or(Outcome::Wait, |()| Outcome::Good))
+    Ok(done.map_or(HandlerOutcome::Wait, |()| HandlerOutcome::Good))
 }
 
-fn release(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn release(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     if call.unit().tie.get().is_some() {
-        return Ok(Agree::job(|r, call, _| r.release(&call.at.nexus, call.cdb()), Vec::new()));
+        return Ok(ProposalJob::job(|r, call, _| r.release(&call.at.nexus, call.cdb()), Vec::new()));
     }
     let done = change(call, |r| r.release(&call.at.nexus, call.cdb()))?;
-    Ok(done.map_or(Outcome::Wait, |()| Outcome::Good))
+    Ok(done.map_or(HandlerOutcome::Wait, |()| HandlerOutcome::Good))
 }
 
-fn persistent_in(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn persistent_in(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let shared = reservations(call);
     let mut reservations = shared.lock();
     if reservations.busy(call.cx.waker) {
-        return Ok(Outcome::Wait);
+        return Ok(HandlerOutcome::Wait);
     }
     let bytes = reservations.persistent_in(&call.at.nexus, call.cdb())?;
     let unwritten = reservations.unwritten();
     drop(reservations);
     let allocation_len = u32::from(be16(call.cdb(), 7));
     match unwritten {
-        None => Ok(Outcome::Data { bytes, allocation_len }),
-        Some(ticket) => Ok(Outcome::Job(Box::new(Tell { shared, bytes, allocation_len, ticket }))),
+        None => Ok(HandlerOutcome::Data { bytes, allocation_len }),
+        Some(ticket) => {
+            Ok(HandlerOutcome::Job(Box::new(DeferredReportJob { shared, bytes, allocation_len, ticket })))
+        }
     }
 }
 
 /// A report made while stable storage may hold a different state. It is sent only once a crash can no longer undo what it
 /// reports.
 #[derive(Debug)]
-struct Tell {
-    shared: Arc<Shared>,
+struct DeferredReportJob {
+    shared: Arc<SharedDiskState>,
     bytes: Vec<u8>,
     allocation_len: u32,
     ticket: u64,
 }
 
-impl Job for Tell {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
-        let Input::Persisted(result) = input else { return Ok(Step::Persist) };
+impl CommandJob for DeferredReportJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
+        let TaskInput::Persisted(result) = input else { return Ok(TaskStep::Persist) };
         result.map_err(not_written)?;
         self.shared.lock().persisted(self.ticket);
-        let outcome =
-            Outcome::Data { bytes: std::mem::take(&mut self.bytes), allocation_len: self.allocation_len };
-        Ok(Step::Done(finish(outcome, call)))
+        let outcome = HandlerOutcome::Data {
+            bytes: std::mem::take(&mut self.bytes),
+            allocation_len: self.allocation_len,
+        };
+        Ok(TaskStep::Done(finish(outcome, call)))
     }
 }
 
-fn not_written(error: IoError) -> Refusal {
+fn not_written(error: IoError) -> CommandError {
     tracing::error!(%error, "persistent reservations could not be made durable");
-    Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE).into()
+    Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE).into()
 }
 
-fn persistent_out(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+fn persistent_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let len = be32(call.cdb(), 5) as usize;
     let data = call.parameter_list(len, PARAMETERS_MAX)?;
     if call.unit().tie.get().is_some() {
-        return Ok(Agree::job(
+        return Ok(ProposalJob::job(
             |r, call, data| r.persistent_out(&call.at.nexus, call.cdb(), data).map(drop),
             data,
         ));
@@ -199,29 +238,34 @@ fn persistent_out(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let (who, cdb) = (&call.at.nexus, call.cdb());
     let shared = reservations(call);
     let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.persistent_out(who, cdb, &data)))? else {
-        return Ok(Outcome::Wait);
+        return Ok(HandlerOutcome::Wait);
     };
     let aborts = cdb.get(1).is_some_and(|b| b & 0x1f == PREEMPT_AND_ABORT);
     if effect.persist.is_none() {
         shared.tell(&effect.attentions);
         if effect.abort.is_empty() {
-            return Ok(Outcome::Good);
+            return Ok(HandlerOutcome::Good);
         }
     }
-    Ok(Outcome::Job(Box::new(Settle { shared, effect, aborts })))
+    Ok(HandlerOutcome::Job(Box::new(CommitJob { shared, effect, aborts })))
 }
 
 /// The steps before GOOD: first the change becomes durable and takes effect, and then the preempted nexuses' tasks are aborted.
 /// They run to completion even if the command is aborted.
 #[derive(Debug)]
-struct Settle {
-    shared: Arc<Shared>,
-    effect: Effect,
+struct CommitJob {
+    shared: Arc<SharedDiskState>,
+    effect: ReservationEffect,
     aborts: bool,
 }
 
-impl Settle {
-    fn persisted(&mut self, ticket: u64, result: Result<(), IoError>, who: NexusId) -> Result<(), Refusal> {
+impl CommitJob {
+    fn persisted(
+        &mut self,
+        ticket: u64,
+        result: Result<(), IoError>,
+        who: NexusId,
+    ) -> Result<(), CommandError> {
         if let Err(error) = result {
             self.shared.give_up();
             return Err(not_written(error));
@@ -236,7 +280,7 @@ impl Settle {
     }
 }
 
-impl Drop for Settle {
+impl Drop for CommitJob {
     fn drop(&mut self) {
         if self.effect.persist.is_some() {
             self.shared.give_up();
@@ -244,20 +288,20 @@ impl Drop for Settle {
     }
 }
 
-impl Job for Settle {
-    fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
-        if let Input::Persisted(result) = input
+impl CommandJob for CommitJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
+        if let TaskInput::Persisted(result) = input
             && let Some(ticket) = self.effect.persist.take()
         {
             self.persisted(ticket, result, call.at.nexus.id)?;
         }
         if self.effect.persist.is_some() {
-            return Ok(Step::Persist);
+            return Ok(TaskStep::Persist);
         }
         if !self.effect.abort.is_empty() {
-            return Ok(Step::Abort(Victims::Nexuses(std::mem::take(&mut self.effect.abort))));
+            return Ok(TaskStep::Abort(AbortScope::Nexuses(std::mem::take(&mut self.effect.abort))));
         }
-        Ok(Step::Done(call.good()))
+        Ok(TaskStep::Done(call.good()))
     }
 
     fn outlives_abort(&self) -> bool {
@@ -272,21 +316,22 @@ impl Job for Settle {
 /// The state of a LUN that survives a restart of the daemon.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Durable {
-    persistent_reservations: Option<Image>,
+struct DurableUnitState {
+    persistent_reservations: Option<AptplImage>,
     /// An unfinished sanitize or format operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    interrupted: Option<Interrupted>,
+    interrupted: Option<InterruptedSanitize>,
 }
 
 impl LogicalUnit {
-    /// The state that must be on stable storage before [`crate::Input::Persisted`]: persistent reservations, if APTPL is set. The
+    /// The state that must be on stable storage before [`crate::TaskInput::Persisted`]: persistent reservations, if APTPL is set. The
     /// caller must write the states in the order in which it took them.
     pub fn durable_state(&self) -> Vec<u8> {
         let shared = Arc::clone(&self.lock().reservations);
         let (image, interrupted) = (shared.lock().image_to_keep(), shared.activity().interrupted());
         // Cannot fail: serde_json accepts strings, numbers and lists.
-        serde_json::to_vec(&Durable { persistent_reservations: image, interrupted }).unwrap_or_default()
+        serde_json::to_vec(&DurableUnitState { persistent_reservations: image, interrupted })
+            .unwrap_or_default()
     }
 
     /// Whether there is anything in [`LogicalUnit::durable_state`].
@@ -297,7 +342,7 @@ impl LogicalUnit {
 
     /// Restores the output of [`LogicalUnit::durable_state`], before the first command.
     pub fn restore(&self, bytes: &[u8]) -> Result<(), ConfigError> {
-        let durable: Durable = serde_json::from_slice(bytes)
+        let durable: DurableUnitState = serde_json::from_slice(bytes)
             .map_err(|e| ConfigError::State(format!("not a unit's state: {e}")))?;
         if let Some(interrupted) = durable.interrupted {
             let shared = Arc::clone(&self.lock().reservations);

@@ -1,7 +1,7 @@
 //! Reservations of one logical unit: SCSI-2 RESERVE and RELEASE (SPC-2 5.5) and persistent reservations (SPC-4 5.12).
 //!
 //! This is a pure state machine. It tracks the present nexuses, the registrations and the holder. A command changes it
-//! immediately, and returns an [`Effect`] that says whom to notify, whose tasks to abort, and whether the change must be durable
+//! immediately, and returns an [`ReservationEffect`] that says whom to notify, whose tasks to abort, and whether the change must be durable
 //! before GOOD.
 //!
 //! ```text
@@ -22,16 +22,16 @@
 //!
 //! A registration belongs to an initiator port (name and ISID) and a target port (target and portal group), not to a session. It
 //! outlives the session, and applies again when the same port reconnects (SPC-4 5.12.4). Several targets may export one disk, and
-//! then share its reservations ([`shared`]).
+//! then share its reservations ([`shared_disk`]).
 
-pub(crate) mod agreed;
+mod aptpl;
+pub(crate) mod clustered;
 mod commands;
-mod image;
-mod out;
+mod conflicts;
 mod pending;
-mod report;
-pub(crate) mod shared;
-mod table;
+mod pr_in;
+mod pr_out;
+pub(crate) mod shared_disk;
 mod transport_id;
 
 #[cfg(test)]
@@ -43,15 +43,15 @@ use base::text::same_name;
 
 use crate::{InitiatorPort, Nexus, NexusId};
 
+pub use aptpl::{AptplImage, ImageError};
 pub(crate) use commands::COMMANDS;
-pub use image::{Image, ImageError};
-pub use table::{RULES, Rule, Selector, conflicts};
+pub use conflicts::{CdbSelector, ConflictRule, RULES, conflicts};
 pub use transport_id::{TransportId, TransportIdError};
 
 /// Persistent reservation type (SPC-4 6.15.3.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Kind {
+pub enum ReservationType {
     /// Others may not write.
     WriteExclusive = 1,
     /// Others may not read or write.
@@ -66,46 +66,49 @@ pub enum Kind {
     ExclusiveAccessAllRegistrants = 8,
 }
 
-impl Kind {
+impl ReservationType {
     /// Every type.
-    pub const ALL: [Kind; 6] = [
-        Kind::WriteExclusive,
-        Kind::ExclusiveAccess,
-        Kind::WriteExclusiveRegistrantsOnly,
-        Kind::ExclusiveAccessRegistrantsOnly,
-        Kind::WriteExclusiveAllRegistrants,
-        Kind::ExclusiveAccessAllRegistrants,
+    pub const ALL: [ReservationType; 6] = [
+        ReservationType::WriteExclusive,
+        ReservationType::ExclusiveAccess,
+        ReservationType::WriteExclusiveRegistrantsOnly,
+        ReservationType::ExclusiveAccessRegistrantsOnly,
+        ReservationType::WriteExclusiveAllRegistrants,
+        ReservationType::ExclusiveAccessAllRegistrants,
     ];
 
     /// The type with this code.
-    pub fn from_code(code: u8) -> Option<Kind> {
-        Kind::ALL.into_iter().find(|&k| k as u8 == code)
+    pub fn from_code(code: u8) -> Option<ReservationType> {
+        ReservationType::ALL.into_iter().find(|&k| k as u8 == code)
     }
 
     /// Whether every registrant is a holder.
     pub fn all_registrants(self) -> bool {
-        matches!(self, Kind::WriteExclusiveAllRegistrants | Kind::ExclusiveAccessAllRegistrants)
+        matches!(
+            self,
+            ReservationType::WriteExclusiveAllRegistrants | ReservationType::ExclusiveAccessAllRegistrants
+        )
     }
 
     /// Whether every registrant has the holder's access (registrants only and all registrants types).
     pub fn registrants_pass(self) -> bool {
-        !matches!(self, Kind::WriteExclusive | Kind::ExclusiveAccess)
+        !matches!(self, ReservationType::WriteExclusive | ReservationType::ExclusiveAccess)
     }
 
     /// Whether the type also excludes reads.
     pub fn excludes_reads(self) -> bool {
         matches!(
             self,
-            Kind::ExclusiveAccess
-                | Kind::ExclusiveAccessRegistrantsOnly
-                | Kind::ExclusiveAccessAllRegistrants
+            ReservationType::ExclusiveAccess
+                | ReservationType::ExclusiveAccessRegistrantsOnly
+                | ReservationType::ExclusiveAccessAllRegistrants
         )
     }
 }
 
 /// A unit attention that a reservation command raises for another nexus (SPC-4 5.12.11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Attention {
+pub enum ReservationAttention {
     /// RESERVATIONS PREEMPTED, 2A/03.
     ReservationsPreempted,
     /// RESERVATIONS RELEASED, 2A/04.
@@ -114,20 +117,20 @@ pub enum Attention {
     RegistrationsPreempted,
 }
 
-impl Attention {
+impl ReservationAttention {
     /// Additional sense code and qualifier.
     pub fn code(self) -> (u8, u8) {
         match self {
-            Attention::ReservationsPreempted => (0x2a, 0x03),
-            Attention::ReservationsReleased => (0x2a, 0x04),
-            Attention::RegistrationsPreempted => (0x2a, 0x05),
+            ReservationAttention::ReservationsPreempted => (0x2a, 0x03),
+            ReservationAttention::ReservationsReleased => (0x2a, 0x04),
+            ReservationAttention::RegistrationsPreempted => (0x2a, 0x05),
         }
     }
 }
 
 /// Why a reservation command was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ReservationError {
     /// Status RESERVATION CONFLICT.
     Conflict,
     /// INVALID FIELD IN CDB, at this byte (and bit).
@@ -144,9 +147,9 @@ pub enum Refusal {
 
 /// The side effects of a successful command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Effect {
+pub struct ReservationEffect {
     /// Unit attentions to raise.
-    pub attentions: Vec<(NexusId, Attention)>,
+    pub attentions: Vec<(NexusId, ReservationAttention)>,
     /// Nexuses whose tasks must be aborted before the status is sent (PREEMPT AND ABORT). Never includes the requesting nexus.
     pub abort: Vec<NexusId>,
     /// Set if the state must be durable before the status is sent. Afterwards, pass the number to [`Reservations::persisted`].
@@ -156,7 +159,7 @@ pub struct Effect {
 /// One nexus's current access: the column of the conflict table that applies to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum View {
+pub enum NexusAccess {
     /// No restriction.
     #[default]
     Free = 0,
@@ -168,27 +171,27 @@ pub enum View {
     ExclusiveAccess = 3,
 }
 
-impl View {
+impl NexusAccess {
     /// Whether the command must end with RESERVATION CONFLICT. Always false for RESERVE, RELEASE and the PERSISTENT RESERVE
     /// commands, which the state machine checks itself.
     pub fn conflicts(self, cdb: &[u8]) -> bool {
-        self != View::Free && conflicts(self, cdb)
+        self != NexusAccess::Free && conflicts(self, cdb)
     }
 
     /// Decodes a view that was stored in an atomic. An unknown number gives the strictest view.
-    pub fn from_number(n: u8) -> View {
+    pub fn from_number(n: u8) -> NexusAccess {
         match n {
-            0 => View::Free,
-            1 => View::Legacy,
-            2 => View::WriteExclusive,
-            _ => View::ExclusiveAccess,
+            0 => NexusAccess::Free,
+            1 => NexusAccess::Legacy,
+            2 => NexusAccess::WriteExclusive,
+            _ => NexusAccess::ExclusiveAccess,
         }
     }
 }
 
 /// A target port: a portal group of one of the targets that export the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Via {
+struct TargetPortId {
     /// An index into [`Reservations::targets`].
     target: usize,
     group: u16,
@@ -198,12 +201,12 @@ struct Via {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Registrant {
     initiator: Arc<InitiatorPort>,
-    via: Via,
+    via: TargetPortId,
     key: u64,
 }
 
 impl Registrant {
-    fn is(&self, initiator: &InitiatorPort, via: Via) -> bool {
+    fn is(&self, initiator: &InitiatorPort, via: TargetPortId) -> bool {
         self.via == via && same_port(&self.initiator, initiator)
     }
 }
@@ -215,19 +218,19 @@ fn same_port(a: &InitiatorPort, b: &InitiatorPort) -> bool {
 
 /// The persistent reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Held {
-    kind: Kind,
+struct PersistentReservation {
+    kind: ReservationType,
     /// The holder's initiator port and target port. For the all registrants types, they name the nexus that reserved, and have no
     /// meaning.
     initiator: Arc<InitiatorPort>,
-    via: Via,
+    via: TargetPortId,
 }
 
 /// The reservation state machine of one disk.
 #[derive(Debug)]
 pub struct Reservations {
     registrants: Vec<Registrant>,
-    held: Option<Held>,
+    held: Option<PersistentReservation>,
     generation: u32,
     aptpl: bool,
     legacy: Option<NexusId>,
@@ -244,9 +247,9 @@ pub struct Reservations {
     durable: u64,
     /// Whether stable storage holds registrations, so that clearing APTPL must be written too.
     medium_holds: bool,
-    pending: pending::Pending,
+    pending: pending::PendingReservation,
     /// Set if the LUN is clustered.
-    tied: Option<agreed::Tied>,
+    tied: Option<clustered::ClusteredState>,
 }
 
 impl Default for Reservations {
@@ -272,7 +275,7 @@ impl Reservations {
             change: 0,
             durable: 0,
             medium_holds: false,
-            pending: pending::Pending::default(),
+            pending: pending::PendingReservation::default(),
             tied: None,
         }
     }
@@ -285,12 +288,12 @@ impl Reservations {
         self.groups = groups;
     }
 
-    fn via(&self, who: &Nexus) -> Via {
+    fn via(&self, who: &Nexus) -> TargetPortId {
         let group = who.target.portal_group;
         match &self.tied {
             // The port number identifies the port, whatever the target is called on this node.
-            Some(tied) => Via { target: 0, group: crate::config::port_number(tied.place, group) },
-            None => Via { target: number_of(&self.targets, &who.target.name), group },
+            Some(tied) => TargetPortId { target: 0, group: crate::config::port_number(tied.place, group) },
+            None => TargetPortId { target: number_of(&self.targets, &who.target.name), group },
         }
     }
 
@@ -317,23 +320,23 @@ impl Reservations {
         }
     }
 
-    /// Changes whenever a [`View`] may have changed.
+    /// Changes whenever a [`NexusAccess`] may have changed.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// What `who` may do.
-    pub fn view(&self, who: &Nexus) -> View {
+    pub fn view(&self, who: &Nexus) -> NexusAccess {
         if let Some(holder) = self.legacy {
-            return if holder == who.id { View::Free } else { View::Legacy };
+            return if holder == who.id { NexusAccess::Free } else { NexusAccess::Legacy };
         }
-        let Some(held) = &self.held else { return View::Free };
+        let Some(held) = &self.held else { return NexusAccess::Free };
         if self.holds(who) || (held.kind.registrants_pass() && self.find(who).is_some()) {
-            View::Free
+            NexusAccess::Free
         } else if held.kind.excludes_reads() {
-            View::ExclusiveAccess
+            NexusAccess::ExclusiveAccess
         } else {
-            View::WriteExclusive
+            NexusAccess::WriteExclusive
         }
     }
 
@@ -343,13 +346,13 @@ impl Reservations {
     }
 
     /// RESERVE(6), RESERVE(10) (SPC-2 7.21, 7.22, with the exceptions of SPC-3 5.6.3).
-    pub fn reserve(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), Refusal> {
+    pub fn reserve(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
-            return if self.legacy_is_void_for(who) { Ok(()) } else { Err(Refusal::Conflict) };
+            return if self.legacy_is_void_for(who) { Ok(()) } else { Err(ReservationError::Conflict) };
         }
         match self.legacy {
-            Some(holder) if holder != who.id => Err(Refusal::Conflict),
+            Some(holder) if holder != who.id => Err(ReservationError::Conflict),
             Some(_) => Ok(()),
             None => {
                 self.legacy = Some(who.id);
@@ -360,10 +363,10 @@ impl Reservations {
     }
 
     /// RELEASE(6), RELEASE(10). Does nothing if there is no reservation or another nexus holds it (SPC-2 7.16, 7.17).
-    pub fn release(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), Refusal> {
+    pub fn release(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
-            return if self.legacy_is_void_for(who) { Ok(()) } else { Err(Refusal::Conflict) };
+            return if self.legacy_is_void_for(who) { Ok(()) } else { Err(ReservationError::Conflict) };
         }
         if self.legacy == Some(who.id) {
             self.legacy = None;
@@ -380,7 +383,7 @@ impl Reservations {
             .is_some_and(|h| self.holds(who) || (h.kind.registrants_pass() && self.find(who).is_some()))
     }
 
-    /// Records that the write requested by an [`Effect::persist`] has succeeded.
+    /// Records that the write requested by an [`ReservationEffect::persist`] has succeeded.
     pub fn persisted(&mut self, ticket: u64) {
         self.durable = self.durable.max(ticket);
         // If there were further changes in the meantime, another write follows and settles this.
@@ -393,7 +396,7 @@ impl Reservations {
     }
 
     /// The persistent reservation's type and, except for all registrants types, its holder.
-    pub fn reservation(&self) -> Option<(Kind, Option<(&InitiatorPort, u16)>)> {
+    pub fn reservation(&self) -> Option<(ReservationType, Option<(&InitiatorPort, u16)>)> {
         self.held
             .as_ref()
             .map(|h| (h.kind, (!h.kind.all_registrants()).then_some((&*h.initiator, h.via.group))))
@@ -425,7 +428,7 @@ impl Reservations {
         Ok(())
     }
 
-    fn position(&self, initiator: &InitiatorPort, via: Via) -> Option<usize> {
+    fn position(&self, initiator: &InitiatorPort, via: TargetPortId) -> Option<usize> {
         self.registrants.iter().position(|r| r.is(initiator, via))
     }
 
@@ -442,11 +445,12 @@ impl Reservations {
     }
 
     /// All known target ports.
-    fn known_vias(&self) -> Vec<Via> {
+    fn known_vias(&self) -> Vec<TargetPortId> {
         let targets = 0..self.targets.len().max(1);
         let groups = self.tied.as_ref().map(|t| &t.ports).filter(|p| !p.is_empty()).unwrap_or(&self.groups);
-        let mut all: Vec<Via> =
-            targets.flat_map(|target| groups.iter().map(move |&group| Via { target, group })).collect();
+        let mut all: Vec<TargetPortId> = targets
+            .flat_map(|target| groups.iter().map(move |&group| TargetPortId { target, group }))
+            .collect();
         all.extend(self.present.iter().map(|n| self.via(n)));
         all.extend(self.registrants.iter().map(|r| r.via));
         all.sort_unstable();
@@ -490,12 +494,12 @@ fn learn(targets: &mut Vec<String>, name: &str) -> usize {
 }
 
 /// Third-party reservations and extents are not supported (SPC-2 7.21: 3RDPTY, LONGID, EXTENT).
-fn check_legacy_cdb(cdb: &[u8]) -> Result<(), Refusal> {
+fn check_legacy_cdb(cdb: &[u8]) -> Result<(), ReservationError> {
     let flags = cdb.get(1).copied().unwrap_or(0);
     // LONGID exists only in the 10-byte commands.
     let long = if matches!(cdb.first(), Some(0x56 | 0x57)) { 0x02 } else { 0 };
     match flags & (0x10 | 0x01 | long) {
         0 => Ok(()),
-        bad => Err(Refusal::InvalidFieldInCdb(1, Some((7 - bad.leading_zeros()) as u8))),
+        bad => Err(ReservationError::InvalidFieldInCdb(1, Some((7 - bad.leading_zeros()) as u8))),
     }
 }

@@ -1,26 +1,28 @@
 //! A change that takes effect only once it is durable. Until then the old state applies, so a change that cannot be written never
 //! happened. Only one change is pending at a time, and other commands wait for it.
 
-use super::{Effect, Held, Image, Refusal, Registrant, Reservations};
+use super::{
+    AptplImage, PersistentReservation, Registrant, ReservationEffect, ReservationError, Reservations,
+};
 use crate::{NexusId, Waker};
 
 /// The part of the state that a change replaces.
 #[derive(Clone, Debug)]
-struct Core {
+struct ReservationSnapshot {
     registrants: Vec<Registrant>,
-    held: Option<Held>,
+    held: Option<PersistentReservation>,
     generation: u32,
     aptpl: bool,
 }
 
 /// The pending change, if any, and the tasks that wait for it.
 #[derive(Default)]
-pub(super) struct Pending {
-    next: Option<Core>,
+pub(super) struct PendingReservation {
+    next: Option<ReservationSnapshot>,
     waiting: Vec<Waker>,
 }
 
-impl std::fmt::Debug for Pending {
+impl std::fmt::Debug for PendingReservation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Pending({:?}, {} wait)", self.next, self.waiting.len())
     }
@@ -31,8 +33,8 @@ impl Reservations {
     /// [`Reservations::give_up`] must follow.
     pub(super) fn propose(
         &mut self,
-        change: impl FnOnce(&mut Self) -> Result<Effect, Refusal>,
-    ) -> Result<Effect, Refusal> {
+        change: impl FnOnce(&mut Self) -> Result<ReservationEffect, ReservationError>,
+    ) -> Result<ReservationEffect, ReservationError> {
         let before = self.core();
         let effect = change(self)?;
         if effect.persist.is_some() {
@@ -69,7 +71,7 @@ impl Reservations {
     }
 
     /// The state to persist, including the pending change.
-    pub(super) fn image_to_keep(&mut self) -> Option<Image> {
+    pub(super) fn image_to_keep(&mut self) -> Option<AptplImage> {
         let Some(next) = self.pending.next.take() else { return self.image() };
         let now = self.exchange(next);
         let image = self.image();
@@ -77,13 +79,13 @@ impl Reservations {
         image
     }
 
-    fn core(&self) -> Core {
+    fn core(&self) -> ReservationSnapshot {
         let (registrants, held) = (self.registrants.clone(), self.held.clone());
-        Core { registrants, held, generation: self.generation, aptpl: self.aptpl }
+        ReservationSnapshot { registrants, held, generation: self.generation, aptpl: self.aptpl }
     }
 
-    fn exchange(&mut self, new: Core) -> Core {
-        Core {
+    fn exchange(&mut self, new: ReservationSnapshot) -> ReservationSnapshot {
+        ReservationSnapshot {
             registrants: std::mem::replace(&mut self.registrants, new.registrants),
             held: std::mem::replace(&mut self.held, new.held),
             generation: std::mem::replace(&mut self.generation, new.generation),

@@ -44,7 +44,7 @@ fn cdb(action: u8, kind: u8, len: usize) -> [u8; 10] {
     c
 }
 
-type Outcome = Result<Effect, Refusal>;
+type Outcome = Result<ReservationEffect, ReservationError>;
 
 fn out(r: &mut Reservations, who: &Nexus, action: u8, kind: u8, key: u64, action_key: u64) -> Outcome {
     let data = basic(key, action_key, 0);
@@ -96,19 +96,19 @@ fn register_follows_table_61() {
     let mut r = Reservations::default();
     let a = nexus(0, 1);
     r.attach(&a);
-    assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 0), Ok(Effect::default()));
+    assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 0), Ok(ReservationEffect::default()));
     assert_eq!(generation(&r, &a), 0, "nothing was done");
-    assert_eq!(out(&mut r, &a, REGISTER, 0, 7, 8), Err(Refusal::Conflict));
+    assert_eq!(out(&mut r, &a, REGISTER, 0, 7, 8), Err(ReservationError::Conflict));
     out(&mut r, &a, REGISTER, 0, 0, 8).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![8], 1));
-    assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 9), Err(Refusal::Conflict));
+    assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 9), Err(ReservationError::Conflict));
     out(&mut r, &a, REGISTER, 0, 8, 9).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![9], 2));
     out(&mut r, &a, IGNORE, 0, 77, 10).unwrap();
     assert_eq!(keys(&r, &a), [10]);
     out(&mut r, &a, REGISTER, 0, 10, 0).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![], 4));
-    assert_eq!(out(&mut r, &a, IGNORE, 0, 1, 0), Ok(Effect::default()));
+    assert_eq!(out(&mut r, &a, IGNORE, 0, 1, 0), Ok(ReservationEffect::default()));
 }
 
 #[test]
@@ -134,12 +134,12 @@ fn types_exclude_whom_they_should() {
         let key = if kind >= 7 { 0 } else { 1 };
         assert_eq!(reserved_as(&r, &stranger), Some((key, kind)));
         // Repeating the reservation has no effect. Another type or another nexus causes a conflict.
-        assert_eq!(out(&mut r, &a, RESERVE, kind, 1, 0), Ok(Effect::default()));
+        assert_eq!(out(&mut r, &a, RESERVE, kind, 1, 0), Ok(ReservationEffect::default()));
         let other = if kind == 1 { 3 } else { 1 };
-        assert_eq!(out(&mut r, &a, RESERVE, other, 1, 0), Err(Refusal::Conflict));
+        assert_eq!(out(&mut r, &a, RESERVE, other, 1, 0), Err(ReservationError::Conflict));
         let again = out(&mut r, &b, RESERVE, kind, 2, 0);
         assert_eq!(again.is_ok(), kind >= 7, "every registrant holds an all registrants reservation");
-        assert_eq!(out(&mut r, &stranger, RESERVE, kind, 0, 0), Err(Refusal::Conflict));
+        assert_eq!(out(&mut r, &stranger, RESERVE, kind, 0, 0), Err(ReservationError::Conflict));
     }
 }
 
@@ -153,13 +153,13 @@ fn unregistering_the_holder_releases() {
         let told: Vec<_> = effect.attentions.iter().map(|x| x.0).collect();
         let expected = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
         assert_eq!(told, expected, "type {kind}");
-        assert!(effect.attentions.iter().all(|x| x.1 == Attention::ReservationsReleased));
+        assert!(effect.attentions.iter().all(|x| x.1 == ReservationAttention::ReservationsReleased));
     }
     for kind in [7, 8] {
         let (mut r, [a, b, c]) = three();
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         for (who, key) in [(&a, 1), (&c, 3)] {
-            assert_eq!(out(&mut r, who, REGISTER, 0, key, 0), Ok(Effect::default()));
+            assert_eq!(out(&mut r, who, REGISTER, 0, key, 0), Ok(ReservationEffect::default()));
             assert_eq!(reserved_as(&r, &a), Some((0, kind)), "others hold it still");
         }
         out(&mut r, &b, REGISTER, 0, 2, 0).unwrap();
@@ -171,15 +171,23 @@ fn unregistering_the_holder_releases() {
 fn release_is_the_holders_with_the_right_type() {
     for kind in [1, 3, 5, 6, 7, 8] {
         let (mut r, [a, b, c]) = three();
-        assert_eq!(out(&mut r, &a, RELEASE, kind, 1, 0), Ok(Effect::default()), "nothing to release");
+        assert_eq!(
+            out(&mut r, &a, RELEASE, kind, 1, 0),
+            Ok(ReservationEffect::default()),
+            "nothing to release"
+        );
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         let before = generation(&r, &a);
-        assert_eq!(out(&mut r, &a, RELEASE, kind, 9, 0), Err(Refusal::Conflict), "wrong key");
+        assert_eq!(out(&mut r, &a, RELEASE, kind, 9, 0), Err(ReservationError::Conflict), "wrong key");
         let wrong = if kind == 1 { 3 } else { 1 };
-        assert_eq!(out(&mut r, &a, RELEASE, wrong, 1, 0), Err(Refusal::InvalidRelease));
-        assert_eq!(out(&mut r, &a, RELEASE, kind | 0x10, 1, 0), Err(Refusal::InvalidRelease), "wrong scope");
+        assert_eq!(out(&mut r, &a, RELEASE, wrong, 1, 0), Err(ReservationError::InvalidRelease));
+        assert_eq!(
+            out(&mut r, &a, RELEASE, kind | 0x10, 1, 0),
+            Err(ReservationError::InvalidRelease),
+            "wrong scope"
+        );
         if kind < 7 {
-            assert_eq!(out(&mut r, &b, RELEASE, kind, 2, 0), Ok(Effect::default()));
+            assert_eq!(out(&mut r, &b, RELEASE, kind, 2, 0), Ok(ReservationEffect::default()));
             assert!(reserved_as(&r, &b).is_some(), "a registrant released what it does not hold");
         }
         let effect = out(&mut r, &a, RELEASE, kind, 1, 0).unwrap();
@@ -194,9 +202,9 @@ fn release_is_the_holders_with_the_right_type() {
 fn clear_tells_every_registrant_but_the_sender() {
     let (mut r, [a, b, c]) = three();
     out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
-    assert_eq!(out(&mut r, &b, CLEAR, 0, 1, 0), Err(Refusal::Conflict));
+    assert_eq!(out(&mut r, &b, CLEAR, 0, 1, 0), Err(ReservationError::Conflict));
     let effect = out(&mut r, &b, CLEAR, 0, 2, 0).unwrap();
-    let raised = Attention::ReservationsPreempted;
+    let raised = ReservationAttention::ReservationsPreempted;
     assert_eq!(effect.attentions, [(a.id, raised), (c.id, raised)]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a), generation(&r, &a)), (vec![], None, 4));
 }
@@ -204,31 +212,34 @@ fn clear_tells_every_registrant_but_the_sender() {
 #[test]
 fn preempt_without_a_reservation_removes_registrations() {
     let (mut r, [a, b, _]) = three();
-    assert_eq!(out(&mut r, &b, PREEMPT, 3, 2, 0), Err(Refusal::InvalidFieldInParameters(8, None)));
-    assert_eq!(out(&mut r, &b, PREEMPT, 3, 2, 99), Err(Refusal::Conflict));
+    assert_eq!(out(&mut r, &b, PREEMPT, 3, 2, 0), Err(ReservationError::InvalidFieldInParameters(8, None)));
+    assert_eq!(out(&mut r, &b, PREEMPT, 3, 2, 99), Err(ReservationError::Conflict));
     let effect = out(&mut r, &b, PREEMPT, 3, 2, 1).unwrap();
-    assert_eq!(effect.attentions, [(a.id, Attention::RegistrationsPreempted)]);
+    assert_eq!(effect.attentions, [(a.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a), generation(&r, &a)), (vec![2, 3], None, 4));
     assert!(effect.abort.is_empty());
-    assert_eq!(out(&mut r, &a, PREEMPT, 3, 1, 2), Err(Refusal::Conflict), "not registered any more");
+    assert_eq!(out(&mut r, &a, PREEMPT, 3, 1, 2), Err(ReservationError::Conflict), "not registered any more");
 }
 
 #[test]
 fn preempt_of_the_holder_takes_the_reservation_over() {
     let (mut r, [a, b, c]) = three();
     out(&mut r, &a, RESERVE, 5, 1, 0).unwrap();
-    assert_eq!(out(&mut r, &b, PREEMPT, 2, 2, 1), Err(Refusal::InvalidFieldInCdb(2, Some(3))));
-    assert_eq!(out(&mut r, &b, PREEMPT, 0x13, 2, 1), Err(Refusal::InvalidFieldInCdb(2, Some(7))));
+    assert_eq!(out(&mut r, &b, PREEMPT, 2, 2, 1), Err(ReservationError::InvalidFieldInCdb(2, Some(3))));
+    assert_eq!(out(&mut r, &b, PREEMPT, 0x13, 2, 1), Err(ReservationError::InvalidFieldInCdb(2, Some(7))));
     let effect = out(&mut r, &b, PREEMPT_AND_ABORT, 6, 2, 1).unwrap();
     assert_eq!(
         effect.attentions,
-        [(a.id, Attention::RegistrationsPreempted), (c.id, Attention::ReservationsReleased)]
+        [
+            (a.id, ReservationAttention::RegistrationsPreempted),
+            (c.id, ReservationAttention::ReservationsReleased)
+        ]
     );
     assert_eq!(effect.abort, [a.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![2, 3], Some((2, 6))));
     // If the type does not change, the remaining registrants are not notified.
     let effect = out(&mut r, &c, PREEMPT, 6, 3, 2).unwrap();
-    assert_eq!(effect.attentions, [(b.id, Attention::RegistrationsPreempted)]);
+    assert_eq!(effect.attentions, [(b.id, ReservationAttention::RegistrationsPreempted)]);
     // The holder may preempt itself to change the type, and stays registered.
     out(&mut r, &c, PREEMPT, 1, 3, 3).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 1))));
@@ -239,10 +250,10 @@ fn preempt_of_an_all_registrants_reservation() {
     let (mut r, [a, b, c]) = three();
     out(&mut r, &a, RESERVE, 7, 1, 0).unwrap();
     let effect = out(&mut r, &a, PREEMPT, 3, 1, 2).unwrap();
-    assert_eq!(effect.attentions, [(b.id, Attention::RegistrationsPreempted)]);
+    assert_eq!(effect.attentions, [(b.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![1, 3], Some((0, 7))), "only a registration went");
     let effect = out(&mut r, &c, PREEMPT_AND_ABORT, 3, 3, 0).unwrap();
-    assert_eq!(effect.attentions, [(a.id, Attention::RegistrationsPreempted)]);
+    assert_eq!(effect.attentions, [(a.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!(effect.abort, [a.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 3))));
 }
@@ -257,7 +268,7 @@ fn several_nexuses_with_one_key_go_together() {
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 1))));
     // A non-holder that preempts its own key loses its registration without a unit attention, and its tasks are not aborted.
     let (mut r, [a, ..]) = three();
-    assert_eq!(out(&mut r, &a, PREEMPT_AND_ABORT, 1, 1, 1), Ok(Effect::default()));
+    assert_eq!(out(&mut r, &a, PREEMPT_AND_ABORT, 1, 1, 1), Ok(ReservationEffect::default()));
     assert_eq!(keys(&r, &a), [2, 3]);
 }
 
@@ -271,34 +282,41 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
     for _ in 0..2 {
         r.reserve(&a, &reserve).unwrap();
     }
-    assert_eq!(r.reserve(&b, &reserve), Err(Refusal::Conflict));
+    assert_eq!(r.reserve(&b, &reserve), Err(ReservationError::Conflict));
     assert_eq!(r.release(&b, &release), Ok(()), "somebody else's: no effect");
-    assert_eq!((r.view(&a), r.view(&b)), (View::Free, View::Legacy));
+    assert_eq!((r.view(&a), r.view(&b)), (NexusAccess::Free, NexusAccess::Legacy));
     for who in [&a, &b] {
-        assert_eq!(out(&mut r, who, IGNORE, 0, 0, 1), Err(Refusal::Conflict));
-        assert_eq!(r.persistent_in(who, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0]), Err(Refusal::Conflict));
+        assert_eq!(out(&mut r, who, IGNORE, 0, 0, 1), Err(ReservationError::Conflict));
+        assert_eq!(r.persistent_in(who, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0]), Err(ReservationError::Conflict));
     }
     r.release(&a, &release).unwrap();
     r.reserve(&b, &reserve).unwrap();
     r.detach(b.id);
-    assert_eq!(r.view(&a), View::Free, "nexus loss ends it");
+    assert_eq!(r.view(&a), NexusAccess::Free, "nexus loss ends it");
     r.reserve(&a, &reserve).unwrap();
     r.reset();
-    assert_eq!(r.view(&b), View::Free, "reset ends it");
+    assert_eq!(r.view(&b), NexusAccess::Free, "reset ends it");
 
     out(&mut r, &a, IGNORE, 0, 0, 1).unwrap();
     for who in [&a, &b] {
-        assert_eq!(r.reserve(who, &reserve), Err(Refusal::Conflict), "registrations, no reservation");
-        assert_eq!(r.release(who, &release), Err(Refusal::Conflict));
+        assert_eq!(
+            r.reserve(who, &reserve),
+            Err(ReservationError::Conflict),
+            "registrations, no reservation"
+        );
+        assert_eq!(r.release(who, &release), Err(ReservationError::Conflict));
     }
     out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
     assert_eq!((r.reserve(&a, &reserve), r.release(&a, &release)), (Ok(()), Ok(())), "CRH");
     assert_eq!(reserved_as(&r, &a), Some((1, 1)), "and nothing changed");
-    assert_eq!(r.reserve(&b, &reserve), Err(Refusal::Conflict));
-    assert_eq!(r.reserve(&a, &[0x16, 0x10, 0, 0, 0, 0]), Err(Refusal::InvalidFieldInCdb(1, Some(4))));
+    assert_eq!(r.reserve(&b, &reserve), Err(ReservationError::Conflict));
+    assert_eq!(
+        r.reserve(&a, &[0x16, 0x10, 0, 0, 0, 0]),
+        Err(ReservationError::InvalidFieldInCdb(1, Some(4)))
+    );
     assert_eq!(
         r.reserve(&a, &[0x56, 0x02, 0, 0, 0, 0, 0, 0, 0, 0]),
-        Err(Refusal::InvalidFieldInCdb(1, Some(1)))
+        Err(ReservationError::InvalidFieldInCdb(1, Some(1)))
     );
 }
 
@@ -308,14 +326,14 @@ fn a_registration_outlives_its_session_and_a_reset() {
     out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
     r.detach(a.id);
     r.reset();
-    assert_eq!(r.view(&b), View::ExclusiveAccess);
+    assert_eq!(r.view(&b), NexusAccess::ExclusiveAccess);
     let back = Nexus { id: NexusId(999), ..a.clone() };
     r.attach(&back);
-    assert_eq!(r.view(&back), View::Free);
+    assert_eq!(r.view(&back), NexusAccess::Free);
     let stranger = nexus(0, 2);
     assert_eq!(
         r.view(&stranger),
-        View::ExclusiveAccess,
+        NexusAccess::ExclusiveAccess,
         "the same initiator through another port is another nexus"
     );
     out(&mut r, &back, RELEASE, 3, 1, 0).unwrap();
@@ -354,7 +372,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
     let unknown = with_ids(5, 0x08, &[device_id("iqn.nobody")]);
     assert!(matches!(
         raw(&mut r, &a, REGISTER, 0, &unknown),
-        Err(Refusal::InvalidFieldInParameters(32, None))
+        Err(ReservationError::InvalidFieldInParameters(32, None))
     ));
     assert!(keys(&r, &a).is_empty(), "nothing was changed");
     // Name one port individually, and both ports of one device. A port that is named twice counts once.
@@ -363,7 +381,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
     let data = with_ids(5, 0x08 | 0x04, &ids);
     assert_eq!(
         raw(&mut r, &a, IGNORE, 0, &data),
-        Err(Refusal::InvalidFieldInParameters(20, Some(3))),
+        Err(ReservationError::InvalidFieldInParameters(20, Some(3))),
         "SPEC_I_PT belongs to REGISTER alone"
     );
     raw(&mut r, &a, REGISTER, 0, &data).unwrap();
@@ -374,7 +392,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
             d[..8].copy_from_slice(&5u64.to_be_bytes());
             d
         }),
-        Err(Refusal::InvalidFieldInCdb(1, Some(4))),
+        Err(ReservationError::InvalidFieldInCdb(1, Some(4))),
         "not from a registered nexus"
     );
     let full = fetch(&r, &a, 3);
@@ -400,7 +418,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
 #[test]
 fn malformed_parameter_lists_are_refused() {
     let (mut r, [a, ..]) = three();
-    let length = Err(Refusal::ParameterListLength);
+    let length = Err(ReservationError::ParameterListLength);
     let good = basic(1, 5, 0);
     assert_eq!(raw(&mut r, &a, REGISTER, 0, &good[..23]), length);
     assert_eq!(raw(&mut r, &a, REGISTER, 0, &[&good[..], &[0]].concat()), length);
@@ -414,12 +432,15 @@ fn malformed_parameter_lists_are_refused() {
     ids[27] += 4;
     assert_eq!(raw(&mut r, &nexus(5, 1), REGISTER, 0, &ids), length, "list longer than the data");
     assert_eq!(raw(&mut r, &a, MOVE, 0, &good[..20]), length);
-    assert_eq!(raw(&mut r, &a, 8, 0, &good), Err(Refusal::InvalidFieldInCdb(1, Some(4))));
-    assert_eq!(raw(&mut r, &a, RESERVE, 4, &basic(1, 0, 0)), Err(Refusal::InvalidFieldInCdb(2, Some(3))));
-    assert_eq!(r.persistent_out(&a, &[0x5f], &[]), Err(Refusal::InvalidFieldInCdb(0, None)));
+    assert_eq!(raw(&mut r, &a, 8, 0, &good), Err(ReservationError::InvalidFieldInCdb(1, Some(4))));
+    assert_eq!(
+        raw(&mut r, &a, RESERVE, 4, &basic(1, 0, 0)),
+        Err(ReservationError::InvalidFieldInCdb(2, Some(3)))
+    );
+    assert_eq!(r.persistent_out(&a, &[0x5f], &[]), Err(ReservationError::InvalidFieldInCdb(0, None)));
     for action in 4..32 {
         let cdb = [0x5e, action, 0, 0, 0, 0, 0, 1, 0, 0];
-        assert_eq!(r.persistent_in(&a, &cdb), Err(Refusal::InvalidFieldInCdb(1, Some(4))));
+        assert_eq!(r.persistent_in(&a, &cdb), Err(ReservationError::InvalidFieldInCdb(1, Some(4))));
     }
 }
 
@@ -429,16 +450,16 @@ fn the_capacity_bounds_registrations() {
     for n in 0..3 {
         out(&mut r, &nexus(n, 1), REGISTER, 0, 0, 1).unwrap();
     }
-    assert_eq!(out(&mut r, &nexus(3, 1), REGISTER, 0, 0, 1), Err(Refusal::NoRegistrationResources));
+    assert_eq!(out(&mut r, &nexus(3, 1), REGISTER, 0, 0, 1), Err(ReservationError::NoRegistrationResources));
     out(&mut r, &nexus(0, 1), REGISTER, 0, 1, 2).unwrap();
     out(&mut r, &nexus(0, 1), REGISTER, 0, 2, 0).unwrap();
     let two = with_ids(7, 0x08, &[port_id(&port(9))]);
-    assert_eq!(raw(&mut r, &nexus(4, 1), REGISTER, 0, &two), Err(Refusal::NoRegistrationResources));
+    assert_eq!(raw(&mut r, &nexus(4, 1), REGISTER, 0, &two), Err(ReservationError::NoRegistrationResources));
     assert_eq!(r.registrations().count(), 2, "all or nothing");
     let many: Vec<_> = (20..60).map(|n| port_id(&port(n))).collect();
     assert_eq!(
         raw(&mut r, &nexus(4, 1), REGISTER, 0, &with_ids(7, 0x08, &many)),
-        Err(Refusal::NoRegistrationResources)
+        Err(ReservationError::NoRegistrationResources)
     );
 }
 
@@ -459,31 +480,37 @@ fn register_and_move_gives_the_reservation_away() {
     let d = nexus(6, 2);
     let to_d = port_id(&d.initiator);
     let good = move_to(1, 44, 0x02, 2, &to_d);
-    assert_eq!(raw(&mut r, &nexus(7, 1), MOVE, 0, &good), Err(Refusal::Conflict), "not registered");
+    assert_eq!(raw(&mut r, &nexus(7, 1), MOVE, 0, &good), Err(ReservationError::Conflict), "not registered");
     assert_eq!(
         raw(&mut r, &a, MOVE, 0, &good),
-        Err(Refusal::InvalidFieldInCdb(1, Some(4))),
+        Err(ReservationError::InvalidFieldInCdb(1, Some(4))),
         "nothing to move"
     );
     out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();
     assert_eq!(
         raw(&mut r, &b, MOVE, 0, &move_to(2, 44, 0, 2, &to_d)),
-        Err(Refusal::InvalidFieldInCdb(1, Some(4)))
+        Err(ReservationError::InvalidFieldInCdb(1, Some(4)))
     );
     let bad = [
-        (move_to(9, 44, 0, 2, &to_d), Refusal::Conflict),
-        (move_to(1, 0, 0, 2, &to_d), Refusal::InvalidFieldInParameters(8, None)),
-        (move_to(1, 44, 0, 3, &to_d), Refusal::InvalidFieldInParameters(18, None)),
-        (move_to(1, 44, 0, 1, &port_id(&a.initiator)), Refusal::InvalidFieldInParameters(24, None)),
-        (move_to(1, 44, 0, 2, &[]), Refusal::InvalidFieldInParameters(24, None)),
-        (move_to(1, 44, 0, 1, &device_id("iqn.2003-01.host:0")), Refusal::InvalidFieldInParameters(24, None)),
+        (move_to(9, 44, 0, 2, &to_d), ReservationError::Conflict),
+        (move_to(1, 0, 0, 2, &to_d), ReservationError::InvalidFieldInParameters(8, None)),
+        (move_to(1, 44, 0, 3, &to_d), ReservationError::InvalidFieldInParameters(18, None)),
+        (move_to(1, 44, 0, 1, &port_id(&a.initiator)), ReservationError::InvalidFieldInParameters(24, None)),
+        (move_to(1, 44, 0, 2, &[]), ReservationError::InvalidFieldInParameters(24, None)),
+        (
+            move_to(1, 44, 0, 1, &device_id("iqn.2003-01.host:0")),
+            ReservationError::InvalidFieldInParameters(24, None),
+        ),
     ];
     for (data, refusal) in bad {
         assert_eq!(raw(&mut r, &a, MOVE, 0, &data), Err(refusal));
     }
     raw(&mut r, &a, MOVE, 0, &good).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![2, 3, 44], Some((44, 6))));
-    assert_eq!((r.view(&a), r.view(&c), r.view(&d)), (View::ExclusiveAccess, View::Free, View::Free));
+    assert_eq!(
+        (r.view(&a), r.view(&c), r.view(&d)),
+        (NexusAccess::ExclusiveAccess, NexusAccess::Free, NexusAccess::Free)
+    );
     // Move to a nexus that is already registered, and keep the sender's registration.
     raw(&mut r, &d, MOVE, 0, &move_to(44, 55, 0, 1, &port_id(&b.initiator))).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![55, 3, 44], Some((55, 6))));
@@ -557,7 +584,7 @@ fn a_damaged_image_is_refused_with_its_place() {
     for (place, value, text) in broken {
         let mut image = good.clone();
         *image.pointer_mut(place).unwrap() = value;
-        let image: Image = serde_json::from_value(image).unwrap();
+        let image: AptplImage = serde_json::from_value(image).unwrap();
         let mut fresh = Reservations::default();
         let error = fresh.restore(&image).unwrap_err().to_string();
         assert!(error.contains(text), "{place}: {error}");
@@ -567,11 +594,11 @@ fn a_damaged_image_is_refused_with_its_place() {
     assert_eq!(small, Err(ImageError::TooMany(3, 2)));
     let mut extra = good;
     extra["more"] = 1.into();
-    assert!(serde_json::from_value::<Image>(extra).is_err());
+    assert!(serde_json::from_value::<AptplImage>(extra).is_err());
 }
 
 #[derive(Clone, Debug)]
-enum Move {
+enum RandomStep {
     Out { who: u8, action: u8, kind: u8, key: u64, action_key: u64, flags: u8, other: u8 },
     Raw { who: u8, cdb: [u8; 10], data: Vec<u8> },
     Reserve(u8),
@@ -581,20 +608,20 @@ enum Move {
     Reset,
 }
 
-fn moves() -> impl Strategy<Value = Move> {
+fn moves() -> impl Strategy<Value = RandomStep> {
     let who = 0..5u8;
     let fields = (0..8u8, prop_oneof![1..9u8, Just(0x11)], 0..4u64, 0..4u64, prop_oneof![0..16u8]);
     prop_oneof![
         12 => (who.clone(), fields, 0..5u8).prop_map(|(who, (action, kind, key, action_key, flags), other)| {
-            Move::Out { who, action, kind, key, action_key, flags, other }
+            RandomStep::Out { who, action, kind, key, action_key, flags, other }
         }),
         2 => (who.clone(), any::<[u8; 10]>(), proptest::collection::vec(any::<u8>(), 0..80))
-            .prop_map(|(who, cdb, data)| Move::Raw { who, cdb, data }),
-        1 => who.clone().prop_map(Move::Reserve),
-        1 => who.clone().prop_map(Move::Release),
-        1 => who.clone().prop_map(Move::Lose),
-        1 => who.prop_map(Move::Return),
-        1 => Just(Move::Reset),
+            .prop_map(|(who, cdb, data)| RandomStep::Raw { who, cdb, data }),
+        1 => who.clone().prop_map(RandomStep::Reserve),
+        1 => who.clone().prop_map(RandomStep::Release),
+        1 => who.clone().prop_map(RandomStep::Lose),
+        1 => who.prop_map(RandomStep::Return),
+        1 => Just(RandomStep::Reset),
     ]
 }
 
@@ -631,19 +658,19 @@ proptest! {
             let epoch = r.epoch();
             let views: Vec<_> = (0..5).map(|n| r.view(&nexus_of(n))).collect();
             let outcome = match m {
-                Move::Out { who, action, kind, key, action_key, flags, other } => {
+                RandomStep::Out { who, action, kind, key, action_key, flags, other } => {
                     let data = list(action, key, action_key, flags, other);
                     Some((nexus_of(who), r.persistent_out(&nexus_of(who), &cdb(action, kind, data.len()), &data)))
                 }
-                Move::Raw { who, cdb, data } => {
+                RandomStep::Raw { who, cdb, data } => {
                     let _ = r.persistent_in(&nexus_of(who), &cdb);
                     Some((nexus_of(who), r.persistent_out(&nexus_of(who), &cdb, &data)))
                 }
-                Move::Reserve(n) => { let _ = r.reserve(&nexus_of(n), &[0x16, 0, 0, 0, 0, 0]); None }
-                Move::Release(n) => { let _ = r.release(&nexus_of(n), &[0x17, 0, 0, 0, 0, 0]); None }
-                Move::Lose(n) => { r.detach(nexus_of(n).id); None }
-                Move::Return(n) => { r.attach(&nexus_of(n)); None }
-                Move::Reset => { r.reset(); None }
+                RandomStep::Reserve(n) => { let _ = r.reserve(&nexus_of(n), &[0x16, 0, 0, 0, 0, 0]); None }
+                RandomStep::Release(n) => { let _ = r.release(&nexus_of(n), &[0x17, 0, 0, 0, 0, 0]); None }
+                RandomStep::Lose(n) => { r.detach(nexus_of(n).id); None }
+                RandomStep::Return(n) => { r.attach(&nexus_of(n)); None }
+                RandomStep::Reset => { r.reset(); None }
             };
             prop_assert_eq!(r.check(), Ok(()));
             match outcome {
@@ -695,9 +722,9 @@ fn views_follow(r: &Reservations) -> Result<(), TestCaseError> {
     let stranger = nexus(40, 9);
     let Ok(full) = r.persistent_in(&stranger, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
         // With a SCSI-2 reservation, only the holder has access.
-        let free = (0..5).filter(|&n| r.view(&nexus_of(n)) == View::Free).count();
+        let free = (0..5).filter(|&n| r.view(&nexus_of(n)) == NexusAccess::Free).count();
         prop_assert_eq!(free, 1);
-        prop_assert_eq!(r.view(&stranger), View::Legacy);
+        prop_assert_eq!(r.view(&stranger), NexusAccess::Legacy);
         return Ok(());
     };
     let mut holders = BTreeMap::new();

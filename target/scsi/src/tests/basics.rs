@@ -185,7 +185,7 @@ fn luns_are_reported() {
     assert_eq!(rig.run(&mut at, &cdb, b"", 512).good(), [0; 8]);
     cdb[2] = 9;
     rig.run(&mut at, &cdb, b"", 512).sense_is(5, 0x2400);
-    let nobody = |cdb: &[u8]| Answer::from(no_such_lun(&Rig::command(cdb, b"", 512), &rig.inventory));
+    let nobody = |cdb: &[u8]| TestReply::from(no_such_lun(&Rig::command(cdb, b"", 512), &rig.inventory));
     assert_eq!(nobody(&[0xa0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0]).good(), all);
     assert_eq!(nobody(&[0x12, 0, 0, 0, 96, 0]).good()[0], 0x7f);
     nobody(&[0, 0, 0, 0, 0, 0]).sense_is(5, 0x2500);

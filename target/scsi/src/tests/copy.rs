@@ -70,21 +70,21 @@ fn results(action: u8, id: u8) -> Vec<u8> {
     vec![0x84, action, id, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0]
 }
 
-fn copy(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> Answer {
+fn copy(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> TestReply {
     rig.run(at, &cdb(list.len()), list, 0)
 }
 
 /// Runs a copy, and sends each operation to the rig of the LUN that it names. The first rig owns the task.
-fn run_over(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> Answer {
+fn run_over(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> TestReply {
     let mut task = rigs[0].task(at, &cdb(list.len()), list, 0);
-    let mut input = Input::Start;
+    let mut input = TaskInput::Start;
     loop {
         input = match rigs[0].step(&mut task, input) {
-            Step::Io { on, op } => {
+            TaskStep::Io { on, op } => {
                 let on = on.unwrap_or_else(|| Arc::clone(&rigs[0].unit));
                 rigs.iter().find(|r| Arc::ptr_eq(&r.unit, &on)).expect("another unit").io(op)
             }
-            Step::Done(reply) => return reply.into(),
+            TaskStep::Done(reply) => return reply.into(),
             other => panic!("unexpected step {other:?}"),
         };
     }
@@ -92,7 +92,9 @@ fn run_over(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> Answer {
 
 fn fill(rig: &Rig, offset: u64, data: &[u8]) {
     let bufs = std::iter::once(Buf::copy_of(data)).collect();
-    let Input::Io { result, .. } = rig.io(IoOp::Write { offset, bufs, fua: false }) else { unreachable!() };
+    let TaskInput::Io { result, .. } = rig.io(IoOp::Write { offset, bufs, fua: false }) else {
+        unreachable!()
+    };
     result.unwrap();
 }
 
@@ -177,7 +179,7 @@ fn a_list_identifier_is_used_once_at_a_time() {
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let l = list(7, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
     let mut task = rig.task(&mut a, &cdb(l.len()), &l, 0);
-    let Step::Io { .. } = rig.step(&mut task, Input::Start) else { panic!("must read") };
+    let TaskStep::Io { .. } = rig.step(&mut task, TaskInput::Start) else { panic!("must read") };
     copy(&rig, &mut a, &l).sense_is(5, 0x0016);
     copy(&rig, &mut b, &l).good();
     assert_eq!(rig.run(&mut a, &results(0, 7), b"", 1024).good()[4..7], [0, 0, 0]);
@@ -285,22 +287,22 @@ fn an_atomic_command_on_the_range_is_waited_for() {
     let rig = rig(1, 512);
     let mut at = rig.attach(1);
     let waker = || -> Waker { Box::new(|| {}) };
-    let range = |start: u64, end: u64| crate::range_lock::Range { start, end };
+    let range = |start: u64, end: u64| crate::range_lock::ByteRange { start, end };
     let l = list(1, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
     let (source, _) = rig.unit.ranges.acquire(range(0, 512), true, &waker);
     let (destination, _) = rig.unit.ranges.acquire(range(9 * 512, 10 * 512), true, &waker);
     let mut task = rig.task(&mut at, &cdb(l.len()), &l, 0);
-    assert!(matches!(rig.step(&mut task, Input::Start), Step::Wait));
-    assert!(matches!(rig.step(&mut task, Input::Woken), Step::Wait), "woken for nothing");
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Wait));
+    assert!(matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Wait), "woken for nothing");
     rig.unit.ranges.release(source);
-    let Step::Io { op, .. } = rig.step(&mut task, Input::Woken) else { panic!("must read") };
+    let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Woken) else { panic!("must read") };
     let read = rig.io(op);
-    assert!(matches!(rig.step(&mut task, read), Step::Wait));
+    assert!(matches!(rig.step(&mut task, read), TaskStep::Wait));
     let (free, held) = rig.unit.ranges.acquire(range(0, 512), true, &waker);
     assert!(held, "the source was let go");
     rig.unit.ranges.release(free);
     rig.unit.ranges.release(destination);
-    let Step::Io { op: IoOp::Write { .. }, .. } = rig.step(&mut task, Input::Woken) else {
+    let TaskStep::Io { op: IoOp::Write { .. }, .. } = rig.step(&mut task, TaskInput::Woken) else {
         panic!("must write")
     };
 }

@@ -69,34 +69,34 @@ fn an_atomic_write_excludes_writes_and_reads_notice_it() {
     fill(&rig, &mut at, 0, 2, 1);
     // COMPARE AND WRITE waits for a range that a write holds.
     let mut write = rig.task(&mut at, &cdb16(0x8a, 0, 1, 1), &[5; 512], 0);
-    let Step::Io { op: write_op, .. } = rig.step(&mut write, Input::Start) else { panic!() };
+    let TaskStep::Io { op: write_op, .. } = rig.step(&mut write, TaskInput::Start) else { panic!() };
     let data = [vec![1; 512], vec![5; 512], vec![8; 1024]].concat();
     let mut swap = rig.task(&mut at, &caw(0, 2), &data, 0);
-    assert!(matches!(rig.step(&mut swap, Input::Start), Step::Wait));
+    assert!(matches!(rig.step(&mut swap, TaskInput::Start), TaskStep::Wait));
     // A read that started earlier continues meanwhile.
     let mut read = rig.task(&mut at, &cdb16(0x88, 0, 0, 2), b"", 1024);
-    let Step::Io { op: read_op, .. } = rig.step(&mut read, Input::Start) else { panic!() };
+    let TaskStep::Io { op: read_op, .. } = rig.step(&mut read, TaskInput::Start) else { panic!() };
     let input = rig.io(write_op);
-    assert!(matches!(rig.step(&mut write, input), Step::Done(_)));
+    assert!(matches!(rig.step(&mut write, input), TaskStep::Done(_)));
     assert_eq!(rig.wakes.load(Ordering::SeqCst), 1);
-    let Step::Io { op, .. } = rig.step(&mut swap, Input::Woken) else { panic!() };
+    let TaskStep::Io { op, .. } = rig.step(&mut swap, TaskInput::Woken) else { panic!() };
     let input = rig.io(op);
-    let Step::Io { op: swap_op, .. } = rig.step(&mut swap, input) else { panic!("did not match") };
+    let TaskStep::Io { op: swap_op, .. } = rig.step(&mut swap, input) else { panic!("did not match") };
     // The read finishes while the atomic write is in flight, so it must wait and read again.
     let stale = rig.io(read_op);
-    assert!(matches!(rig.step(&mut read, stale), Step::Wait));
+    assert!(matches!(rig.step(&mut read, stale), TaskStep::Wait));
     // A write that arrives now must wait too.
     let mut late = rig.task(&mut at, &cdb16(0x8a, 0, 0, 1), &[6; 512], 0);
-    assert!(matches!(rig.step(&mut late, Input::Start), Step::Wait));
+    assert!(matches!(rig.step(&mut late, TaskInput::Start), TaskStep::Wait));
     let input = rig.io(swap_op);
-    assert!(matches!(rig.step(&mut swap, input), Step::Done(Reply { status: Status::Good, .. })));
+    assert!(matches!(rig.step(&mut swap, input), TaskStep::Done(ScsiReply { status: Status::Good, .. })));
     assert_eq!(rig.wakes.load(Ordering::SeqCst), 3);
-    let Step::Io { op, .. } = rig.step(&mut read, Input::Woken) else { panic!() };
+    let TaskStep::Io { op, .. } = rig.step(&mut read, TaskInput::Woken) else { panic!() };
     let input = rig.io(op);
-    let Step::Done(reply) = rig.step(&mut read, input) else { panic!() };
-    assert_eq!(Answer::from(reply).good(), vec![8; 1024]);
+    let TaskStep::Done(reply) = rig.step(&mut read, input) else { panic!() };
+    assert_eq!(TestReply::from(reply).good(), vec![8; 1024]);
     // Aborting a task releases the range that it holds.
-    let Step::Io { .. } = rig.step(&mut late, Input::Woken) else { panic!() };
+    let TaskStep::Io { .. } = rig.step(&mut late, TaskInput::Woken) else { panic!() };
     drop(late);
     rig.run(&mut at, &caw(0, 1), &[vec![8; 512], vec![9; 512]].concat(), 0).good();
     // Later reads are not repeated.
@@ -155,7 +155,7 @@ fn unmap_list(ranges: &[(u64, u32)]) -> Vec<u8> {
     v
 }
 
-fn run_unmap(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> Answer {
+fn run_unmap(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> TestReply {
     rig.run(at, &cdb10(0x42, 0, 0, list.len() as u16), list, 0)
 }
 
@@ -378,14 +378,16 @@ fn sanitize_overwrites_everything() {
     let list = [vec![0x83, 0, 0, 3], b"abc".to_vec()].concat();
     let cdb = overwrite(&list, 0);
     let mut task = rig.task(&mut at, &cdb, &list, 0);
-    assert!(matches!(rig.step(&mut task, Input::Start), Step::Persist));
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
     assert!(String::from_utf8(rig.unit.durable_state()).unwrap().contains("Sanitize"));
-    let Step::Io { op, .. } = rig.step(&mut task, Input::Persisted(Ok(()))) else { panic!() };
+    let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Persisted(Ok(()))) else { panic!() };
     assert!(task.outlives_abort());
     let input = rig.io(op);
     // The task pauses, so that it does not monopolize the disk.
-    assert!(matches!(rig.step(&mut task, input), Step::Pause(at) if at == Mono::from_nanos(1 + 25_000_000)));
-    let Step::Io { op, .. } = rig.step(&mut task, Input::Woken) else { panic!() };
+    assert!(
+        matches!(rig.step(&mut task, input), TaskStep::Pause(at) if at == Mono::from_nanos(1 + 25_000_000))
+    );
+    let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Woken) else { panic!() };
     // Meanwhile, other commands fail with sense data that includes the progress. INQUIRY still works.
     for cdb in [&[0; 6][..], &cdb10(0x28, 0, 0, 1), &[0x1b, 0, 0, 0, 0, 0], &cdb10(0x35, 0, 0, 0)] {
         rig.run(&mut other, cdb, b"", 512).sense_is(2, 0x041b);
@@ -400,13 +402,13 @@ fn sanitize_overwrites_everything() {
     let mut input = rig.io(op);
     loop {
         input = match rig.step(&mut task, input) {
-            Step::Io { op, .. } => rig.io(op),
-            Step::Pause(at) => {
+            TaskStep::Io { op, .. } => rig.io(op),
+            TaskStep::Pause(at) => {
                 assert!(at > Mono::from_nanos(1));
-                Input::Woken
+                TaskInput::Woken
             }
-            Step::Persist => Input::Persisted(Ok(())),
-            Step::Done(reply) => break drop(Answer::from(reply).good()),
+            TaskStep::Persist => TaskInput::Persisted(Ok(())),
+            TaskStep::Done(reply) => break drop(TestReply::from(reply).good()),
             step => panic!("{step:?}"),
         };
     }
@@ -426,7 +428,7 @@ fn work_on_the_whole_disk_is_told_by_every_path_to_it() {
     let list = [1, 0, 0, 1, 9];
     let mut task = rig.task(&mut at, &overwrite(&list, 0), &list, 0);
     assert!(!other.unit.is_being_sanitized());
-    assert!(matches!(rig.step(&mut task, Input::Start), Step::Persist));
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
     assert!(other.unit.is_being_sanitized());
     other.run(&mut by_other, &[0; 6], b"", 0).sense_is(2, 0x041b);
     other.run(&mut by_other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).sense_is(2, 0x041b);

@@ -7,24 +7,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base::Mono;
 use block::{
-    BlockDevice, Buf, Bufs, Channel, ChannelContext, Complete, Geometry, IoError, MemoryDevice, Op, Pool,
-    Request,
+    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, IoError, MemoryDevice, Op,
+    Pool, Request,
 };
 
 use crate::*;
 
-mod at_once;
+mod arbitrary_commands;
 mod basics;
 mod copy;
-mod forcing;
-mod hostile;
+mod fast_path;
+mod flush_errors;
 mod media;
-mod reserve;
+mod reservations;
 
 /// The LUNs of the test target.
 pub(crate) struct TestInventory(pub(crate) Vec<u64>, pub(crate) Vec<Arc<LogicalUnit>>);
 
-impl Inventory for TestInventory {
+impl LunInventory for TestInventory {
     fn luns(&self) -> Vec<u64> {
         self.0.clone()
     }
@@ -34,8 +34,8 @@ impl Inventory for TestInventory {
 }
 
 #[derive(Default)]
-struct Sink(RefCell<Option<Request>>);
-impl Complete for Sink {
+struct CompletionSink(RefCell<Option<Request>>);
+impl CompletionHandler for CompletionSink {
     fn complete(&self, _: u64, request: Request) {
         *self.0.borrow_mut() = Some(request);
     }
@@ -58,25 +58,25 @@ pub(crate) struct Rig {
 
 /// A reply whose data buffers are concatenated.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TestReply {
     pub(crate) status: Status,
     pub(crate) sense: Vec<u8>,
     pub(crate) data: Vec<u8>,
     pub(crate) transfer_len: u64,
 }
 
-impl From<Reply> for Answer {
-    fn from(r: Reply) -> Self {
+impl From<ScsiReply> for TestReply {
+    fn from(r: ScsiReply) -> Self {
         let data = match r.data_in {
             DataIn::None => Vec::new(),
             DataIn::Bytes(b) => b,
             DataIn::Bufs(bufs) => bufs.iter().flat_map(|b| b.iter().copied()).collect(),
         };
-        Answer { status: r.status, sense: r.sense.unwrap_or_default(), data, transfer_len: r.transfer_len }
+        TestReply { status: r.status, sense: r.sense.unwrap_or_default(), data, transfer_len: r.transfer_len }
     }
 }
 
-impl Answer {
+impl TestReply {
     /// Returns the sense key, and the additional sense code with its qualifier, from fixed-format sense data.
     pub(crate) fn fixed(&self) -> (u8, u16) {
         assert_eq!(self.status, Status::CheckCondition, "{self:?}");
@@ -172,7 +172,7 @@ impl Rig {
         Task::new(at, Self::command(cdb, out, expected_in), &self.inventory)
     }
 
-    pub(crate) fn step(&self, task: &mut Task, input: Input) -> Step {
+    pub(crate) fn step(&self, task: &mut Task, input: TaskInput) -> TaskStep {
         let wakes = Arc::clone(&self.wakes);
         let waker = move || -> Waker {
             let wakes = Arc::clone(&wakes);
@@ -185,7 +185,7 @@ impl Rig {
     }
 
     /// Runs an operation on the device.
-    pub(crate) fn io(&self, op: IoOp) -> Input {
+    pub(crate) fn io(&self, op: IoOp) -> TaskInput {
         self.log.borrow_mut().push(match &op {
             IoOp::Write { offset, bufs, fua } => {
                 format!("write {offset}+{} fua={fua}", bufs.iter().map(|b| b.len()).sum::<usize>())
@@ -203,18 +203,18 @@ impl Rig {
             IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
         };
         if let Some(error) = self.fail.borrow_mut().take() {
-            return Input::Io {
+            return TaskInput::Io {
                 result: Err(error),
                 bufs: std::mem::take(&mut request.bufs),
                 extents: Vec::new(),
             };
         }
-        let sink = Rc::new(Sink::default());
-        request.push_frame(Rc::clone(&sink) as Rc<dyn Complete>, 0);
+        let sink = Rc::new(CompletionSink::default());
+        request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);
         self.channel.submit(request);
         assert_eq!(self.context.completions.run(), 1);
         let mut request = sink.0.borrow_mut().take().unwrap();
-        Input::Io {
+        TaskInput::Io {
             result: request.result,
             bufs: std::mem::take(&mut request.bufs),
             extents: std::mem::take(&mut request.extents),
@@ -222,31 +222,31 @@ impl Rig {
     }
 
     /// Runs a task until it replies, and then runs its background work to completion.
-    pub(crate) fn finish(&self, task: &mut Task) -> Answer {
-        let mut input = Input::Start;
+    pub(crate) fn finish(&self, task: &mut Task) -> TestReply {
+        let mut input = TaskInput::Start;
         let mut reply = None;
         for _ in 0..100_000 {
             input = match self.step(task, input) {
-                Step::Io { op, .. } => self.io(op),
-                Step::Abort(_) => Input::Aborted,
-                Step::Persist => {
+                TaskStep::Io { op, .. } => self.io(op),
+                TaskStep::Abort(_) => TaskInput::Aborted,
+                TaskStep::Persist => {
                     *self.persisted.borrow_mut() += 1;
-                    Input::Persisted(Ok(()))
+                    TaskInput::Persisted(Ok(()))
                 }
-                Step::Wait => panic!("{task:?} waits for nobody"),
-                Step::Pause(_) => Input::Woken,
-                Step::Reply(r) => {
+                TaskStep::Wait => panic!("{task:?} waits for nobody"),
+                TaskStep::Pause(_) => TaskInput::Woken,
+                TaskStep::Reply(r) => {
                     reply = Some(r);
-                    Input::Replied
+                    TaskInput::Replied
                 }
-                Step::Done(r) => return r.into(),
-                Step::Finished => return reply.expect("finished without a reply").into(),
+                TaskStep::Done(r) => return r.into(),
+                TaskStep::Finished => return reply.expect("finished without a reply").into(),
             };
         }
         panic!("{task:?} does not end");
     }
 
-    pub(crate) fn run(&self, at: &mut ItNexusLun, cdb: &[u8], out: &[u8], expected_in: u32) -> Answer {
+    pub(crate) fn run(&self, at: &mut ItNexusLun, cdb: &[u8], out: &[u8], expected_in: u32) -> TestReply {
         let mut task = self.task(at, cdb, out, expected_in);
         let answer = self.finish(&mut task);
         assert!(answer.data.len() <= expected_in as usize, "more than the initiator takes: {task:?}");
@@ -256,7 +256,7 @@ impl Rig {
     /// Reads directly from the device.
     pub(crate) fn peek(&self, offset: u64, len: u32) -> Vec<u8> {
         match self.io(IoOp::Read { offset, len }) {
-            Input::Io { bufs, .. } => bufs.iter().flat_map(|b| b.to_vec()).collect(),
+            TaskInput::Io { bufs, .. } => bufs.iter().flat_map(|b| b.to_vec()).collect(),
             _ => unreachable!(),
         }
     }

@@ -3,7 +3,7 @@
 use crate::common::*;
 
 use iscsi::pdu::*;
-use scsi::{DataIn as Din, Reply, Status};
+use scsi::{DataIn as Din, ScsiReply, Status};
 use target_session::*;
 
 #[test]
@@ -29,7 +29,7 @@ fn a_4k_read_reply_is_one_header_and_one_buffer() {
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     let data_in = Din::Bufs(std::iter::once(block::Buf::copy_of(&pattern(4096))).collect());
-    w.m.task_done(cx!(w), task, Reply { status: Status::Good, sense: None, data_in, transfer_len: 4096 });
+    w.m.task_done(cx!(w), task, ScsiReply { status: Status::Good, sense: None, data_in, transfer_len: 4096 });
     let batch = w.m.take_tx(cx!(w), i.conn, 128, 1 << 20).unwrap();
     assert_eq!(
         batch.segments,
@@ -50,7 +50,7 @@ fn long_reads_end_bursts_with_f_and_survive_short_sends() {
     w.good(task, &data, 1_000_000);
     let mut got: Vec<u8> = vec![];
     loop {
-        let (Response::DataIn(p), data) = i.recv(&mut w) else { panic!() };
+        let (ResponsePdu::DataIn(p), data) = i.recv(&mut w) else { panic!() };
         assert_eq!(p.offset as usize, got.len());
         got.extend(&data);
         assert_eq!(p.final_, got.len().is_multiple_of(65536) || got.len() == 1_000_000);
@@ -65,7 +65,7 @@ fn long_reads_end_bursts_with_f_and_survive_short_sends() {
 fn digests_both_ways() {
     let (mut w, mut i, s) = logged_in(&[("HeaderDigest", "CRC32C"), ("DataDigest", "CRC32C")]);
     let write = i.write10(1001);
-    i.send(&mut w, &Request::ScsiCommand(write), &pattern(1001));
+    i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(1001));
     let (task, _, command) = w.executed();
     assert!(bytes_of(&command) == pattern(1001));
     w.good(task, &[], 1001);
@@ -77,7 +77,7 @@ fn digests_both_ways() {
     assert!(i.recv_data(&mut w).0 == pattern(1001));
     // A corrupted header closes the connection, and at error recovery level 0 also the session.
     let read = i.read10(512);
-    let mut bytes = wire(&Request::ScsiCommand(read), &[], &[], true, true);
+    let mut bytes = wire(&RequestPdu::ScsiCommand(read), &[], &[], true, true);
     bytes[20] ^= 1;
     w.send(i.conn, &bytes);
     assert!(w.closed(i.conn) && w.session_down());
@@ -96,7 +96,7 @@ fn immediate_unsolicited_and_solicited_data() {
     let data = pattern(40_000);
     let mut write = i.write10(40_000);
     write.final_ = false;
-    i.send(&mut w, &Request::ScsiCommand(write), &data[..1024]);
+    i.send(&mut w, &RequestPdu::ScsiCommand(write), &data[..1024]);
     assert!(i.silent(&w), "no R2T while unsolicited data is coming");
     i.data_out(&mut w, write.itt, Tag::RESERVED, 0, 1024, &data[1024..3000], false);
     i.data_out(&mut w, write.itt, Tag::RESERVED, 1, 3000, &data[3000..4096], true);
@@ -104,7 +104,7 @@ fn immediate_unsolicited_and_solicited_data() {
     let mut outstanding = std::collections::VecDeque::new();
     let mut sn = 0;
     while at < 40_000 {
-        while let Some((Response::R2t(r), _)) = i.try_recv(&mut w) {
+        while let Some((ResponsePdu::R2t(r), _)) = i.try_recv(&mut w) {
             assert_eq!(r.r2t_sn.0, sn);
             sn += 1;
             outstanding.push_back(r);
@@ -150,14 +150,14 @@ fn large_writes_go_straight_into_their_buffers() {
 
 #[test]
 fn byte_by_byte() {
-    let mut w = World::new();
+    let mut w = Harness::new();
     w.rx_chunk = 1;
     w.tx_chunk = 1;
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[("DataDigest", "CRC32C"), ("HeaderDigest", "CRC32C")]);
     for n in [1, 511, 4096, 5000] {
         let write = i.write10(n);
-        i.send(&mut w, &Request::ScsiCommand(write), &pattern(n as usize));
+        i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(n as usize));
         let (task, _, command) = w.executed();
         assert!(bytes_of(&command) == pattern(n as usize));
         w.good(task, &[], n.into());
@@ -191,7 +191,7 @@ fn residuals() {
             assert_eq!(i.recv_data(&mut w).1.residual, residual);
         }
         let write = i.write10(expected);
-        i.send(&mut w, &Request::ScsiCommand(write), &pattern(expected as usize));
+        i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(expected as usize));
         let (task, ..) = w.executed();
         w.good(task, &[], transfer);
         assert_eq!(i.recv_scsi(&mut w).0.residual, residual);
@@ -215,10 +215,10 @@ fn check_condition_after_data() {
     let data_in = Din::Bytes(pattern(9000));
     w.done(
         task,
-        Reply { status: Status::CheckCondition, sense: Some(sense.clone()), data_in, transfer_len: 9000 },
+        ScsiReply { status: Status::CheckCondition, sense: Some(sense.clone()), data_in, transfer_len: 9000 },
     );
     for _ in 0..2 {
-        let (Response::DataIn(p), _) = i.recv(&mut w) else { panic!() };
+        let (ResponsePdu::DataIn(p), _) = i.recv(&mut w) else { panic!() };
         assert_eq!(p.status, None);
     }
     let (p, data) = i.recv_scsi(&mut w);
@@ -261,7 +261,7 @@ fn data_that_was_not_agreed_fails_the_command() {
     // More immediate data than FirstBurstLength, or than the command expects.
     for (expected, n) in [(4096, 1025), (10, 11)] {
         let write = i.write10(expected);
-        i.send(&mut w, &Request::ScsiCommand(write), &pattern(n));
+        i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(n));
         let (p, data) = i.recv_scsi(&mut w);
         assert_eq!((p.status, data[14], data[15]), (2, 0x0c, 0x0d));
     }
@@ -321,12 +321,12 @@ fn immediate_commands_are_bounded_and_tags_unique() {
         i.start(&mut w, c);
         assert_eq!(w.executes(), (n + 1).min(16));
     }
-    let (Response::Reject(p), header) = i.recv(&mut w) else { panic!() };
+    let (ResponsePdu::Reject(p), header) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.reason, header.len()), (RejectReason::ImmediateCommandReject, 48));
     let mut c = i.read10(512);
     c.itt = Tag(1);
     i.start(&mut w, c);
-    let (Response::Reject(p), _) = i.recv(&mut w) else { panic!() };
+    let (ResponsePdu::Reject(p), _) = i.recv(&mut w) else { panic!() };
     assert_eq!(p.reason, RejectReason::TaskInProgress);
     let c = i.read10(512);
     i.start(&mut w, c);
@@ -341,15 +341,15 @@ fn extended_cdbs() {
     Ahs { cdb_rest: &cdb[16..], bidi_read_len: None }.encode(&mut ahs).unwrap();
     let mut pdu = i.command(&cdb[..16], true, false, 512);
     pdu.ahs_len = ahs.len() as u16;
-    w.send(i.conn, &wire(&Request::ScsiCommand(pdu), &ahs, &[], false, false));
+    w.send(i.conn, &wire(&RequestPdu::ScsiCommand(pdu), &ahs, &[], false, false));
     let (_, _, command) = w.executed();
     assert_eq!(&command.cdb[..], &cdb[..]);
 }
 
 #[test]
 fn writes_wait_for_room() {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[("ImmediateData", "No"), ("MaxBurstLength", "16776704")]);
     let len = 16 * 1024 * 1024u32;
     let mut tags = vec![];
@@ -359,7 +359,7 @@ fn writes_wait_for_room() {
     }
     let mut first = None;
     let mut asked = 0;
-    while let Some((Response::R2t(r), _)) = i.try_recv(&mut w) {
+    while let Some((ResponsePdu::R2t(r), _)) = i.try_recv(&mut w) {
         first.get_or_insert(r);
         asked += 1;
     }
@@ -369,16 +369,16 @@ fn writes_wait_for_room() {
     let next = i.recv(&mut w).0;
     let done = i.recv(&mut w).0;
     let r2t =
-        [&next, &done].into_iter().find_map(|p| if let Response::R2t(r) = p { Some(r.itt) } else { None });
+        [&next, &done].into_iter().find_map(|p| if let ResponsePdu::R2t(r) = p { Some(r.itt) } else { None });
     assert_eq!(r2t, Some(tags[4]));
 }
 
 #[test]
 fn back_pressure() {
-    let dir = Dir::new();
+    let dir = MockDirectory::new();
     let config = MachineConfig { connection_tx_bytes_max: 100_000, ..MachineConfig::default() };
-    let mut w = World::with(dir, config);
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::with(dir, config);
+    let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[]);
     w.tx_chunk = 0;
     let read = i.read10(200_000);
@@ -397,7 +397,7 @@ fn back_pressure() {
     w.m.task_done(
         cx!(w),
         task,
-        Reply { status: Status::Good, sense: None, data_in: Din::None, transfer_len: 0 },
+        ScsiReply { status: Status::Good, sense: None, data_in: Din::None, transfer_len: 0 },
     );
     w.tx_chunk = 0;
     let _batch = w.m.take_tx(cx!(w), i.conn, 128, 1 << 20).unwrap();

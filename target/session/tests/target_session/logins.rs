@@ -2,15 +2,20 @@
 
 use crate::common::*;
 
-use iscsi::chap::{Algorithm, InitiatorAuth, Progress};
+use iscsi::chap::{Algorithm, AuthProgress, InitiatorAuth};
 use iscsi::pdu::*;
-use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, Text, TextLimits, TextWriter};
 use target_session::*;
 
 use LoginStage::{FullFeature, Operational, Security};
 
 /// Logs in with CHAP from the security stage, and returns the last response.
-fn chap(w: &mut World, i: &mut Ini, mut auth: InitiatorAuth, names: &[(&str, &str)]) -> LoginResponse {
+fn chap(
+    w: &mut Harness,
+    i: &mut TestInitiator,
+    mut auth: InitiatorAuth,
+    names: &[(&str, &str)],
+) -> LoginResponse {
     let mut out = TextWriter::new();
     out.pair("InitiatorName", INITIATOR);
     names.iter().for_each(|(k, v)| out.pair(k, v));
@@ -21,27 +26,28 @@ fn chap(w: &mut World, i: &mut Ini, mut auth: InitiatorAuth, names: &[(&str, &st
         if !pdu.status.is_success() || pdu.transit.is_some() {
             return pdu;
         }
-        let text = Text::parse(answer.into_bytes(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap();
+        let text =
+            Text::parse(answer.into_bytes(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap();
         let keys: Vec<_> = text
             .iter()
             .filter_map(|(k, v)| Some((iscsi::params::Key::parse(k)?, v)))
-            .filter(|(k, _)| k.rule() == iscsi::params::Rule::Security)
+            .filter(|(k, _)| k.rule() == iscsi::params::NegotiationRule::Security)
             .collect();
         out = TextWriter::new();
         let progress = auth.step(&keys, &mut w.rng, &mut out).unwrap();
         // The initiator sends its CHAP response with the T bit set.
         transit =
-            (progress == Progress::Done || out.as_bytes().starts_with(b"CHAP_N")).then_some(FullFeature);
+            (progress == AuthProgress::Done || out.as_bytes().starts_with(b"CHAP_N")).then_some(FullFeature);
     }
 }
 
 fn status_of(data: &[u8], stage: LoginStage) -> LoginStatus {
-    let mut w = World::new();
+    let mut w = Harness::new();
     status_in(&mut w, data, stage)
 }
 
-fn status_in(w: &mut World, data: &[u8], stage: LoginStage) -> LoginStatus {
-    let mut i = Ini::new(w);
+fn status_in(w: &mut Harness, data: &[u8], stage: LoginStage) -> LoginStatus {
+    let mut i = TestInitiator::new(w);
     let (pdu, _) = i.login_step(w, stage, Some(FullFeature), data);
     assert_eq!(w.closed(i.conn), !pdu.status.is_success());
     pdu.status
@@ -50,26 +56,26 @@ fn status_in(w: &mut World, data: &[u8], stage: LoginStage) -> LoginStatus {
 const LIFE: &str = "mycluster/4/12/17";
 
 /// Fences the incarnation [`LIFE`].
-fn close_admission(w: &World) {
+fn close_admission(w: &Harness) {
     w.dir.0.borrow_mut().fenced = Box::new(|who| match &who.life {
-        Some(life) if life.to_string() == LIFE => Err(Fenced::Life),
+        Some(life) if life.to_string() == LIFE => Err(FenceScope::Life),
         _ => Ok(()),
     });
 }
 
 #[test]
 fn a_fenced_life_gets_no_session() {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
-    i.login(&mut w, &[(base::LIFE_KEY, LIFE)]);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
+    i.login(&mut w, &[(base::INCARNATION_KEY, LIFE)]);
     let id = w.session_up();
     assert_eq!(w.m.session(id).unwrap().life, Some(LIFE.parse().unwrap()));
     // The incarnation is fenced during its login. It makes no difference whether the first request or a later one names it.
     for first in [true, false] {
         w.dir.0.borrow_mut().fenced = Box::new(|_| Ok(()));
-        let mut i = Ini::new(&mut w);
+        let mut i = TestInitiator::new(&mut w);
         i.isid[5] = 9;
-        let names = [("InitiatorName", INITIATOR), ("TargetName", TARGET), (base::LIFE_KEY, LIFE)];
+        let names = [("InitiatorName", INITIATOR), ("TargetName", TARGET), (base::INCARNATION_KEY, LIFE)];
         let (pdu, _) =
             i.login_step(&mut w, Operational, None, &text(if first { &names } else { &names[..2] }));
         assert!(pdu.status.is_success());
@@ -81,21 +87,21 @@ fn a_fenced_life_gets_no_session() {
         assert!(w.closed(i.conn));
     }
     // Other incarnations are admitted, even of the same node. A fenced third-party initiator is told to retry.
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.isid[5] = 8;
-    i.login(&mut w, &[(base::LIFE_KEY, "mycluster/4/13/0")]);
-    w.dir.0.borrow_mut().fenced = Box::new(|_| Err(Fenced::Initiator));
+    i.login(&mut w, &[(base::INCARNATION_KEY, "mycluster/4/13/0")]);
+    w.dir.0.borrow_mut().fenced = Box::new(|_| Err(FenceScope::Initiator));
     let names = text(&[("InitiatorName", INITIATOR), ("TargetName", TARGET)]);
     assert_eq!(status_in(&mut w, &names, Operational), LoginStatus::ServiceUnavailable);
-    let bad = text(&[("InitiatorName", INITIATOR), ("TargetName", TARGET), (base::LIFE_KEY, "a/b")]);
+    let bad = text(&[("InitiatorName", INITIATOR), ("TargetName", TARGET), (base::INCARNATION_KEY, "a/b")]);
     assert_eq!(status_of(&bad, Operational), LoginStatus::InitiatorError);
 }
 
 #[test]
 fn late_session_type_does_not_bypass_discovery_chap() {
-    let mut w = World::new();
+    let mut w = Harness::new();
     w.dir.0.borrow_mut().discovery.incoming = vec![account("joe", "secret")];
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     let names = text(&[("InitiatorName", INITIATOR), ("TargetName", TARGET)]);
     assert!(i.login_step(&mut w, Operational, None, &names).0.status.is_success());
     let late = text(&[("SessionType", "Discovery")]);
@@ -108,7 +114,7 @@ fn late_session_type_does_not_bypass_discovery_chap() {
 
 #[test]
 fn a_login_is_judged_by_what_holds_at_its_end() {
-    type Change = fn(&mut World);
+    type Change = fn(&mut Harness);
     let changes: [(Change, LoginStatus); 4] = [
         (|w| w.dir.0.borrow_mut().refuse = Some(LoginRefusal::NotFound), LoginStatus::NotFound),
         (
@@ -119,16 +125,16 @@ fn a_login_is_judged_by_what_holds_at_its_end() {
         (|_| {}, LoginStatus::Success),
     ];
     for (change, status) in changes {
-        let mut w = World::new();
-        let mut i = Ini::new(&mut w);
+        let mut w = Harness::new();
+        let mut i = TestInitiator::new(&mut w);
         let names = text(&[("InitiatorName", INITIATOR), ("TargetName", TARGET)]);
         assert!(i.login_step(&mut w, Operational, None, &names).0.status.is_success());
         change(&mut w);
         assert_eq!(i.login_step(&mut w, Operational, Some(FullFeature), &[]).0.status, status);
         assert_eq!(w.closed(i.conn), !status.is_success());
     }
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     let names = text(&[("InitiatorName", INITIATOR), ("SessionType", "Discovery")]);
     assert!(i.login_step(&mut w, Operational, None, &names).0.status.is_success());
     w.dir.0.borrow_mut().discovery.incoming = vec![account("joe", "secret")];
@@ -138,19 +144,19 @@ fn a_login_is_judged_by_what_holds_at_its_end() {
 
 #[test]
 fn a_session_has_one_life() {
-    let mut w = World::new();
+    let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.max_connections = 4;
-    let mut i = Ini::new(&mut w);
-    i.login(&mut w, &[(base::LIFE_KEY, LIFE), ("MaxConnections", "4")]);
+    let mut i = TestInitiator::new(&mut w);
+    i.login(&mut w, &[(base::INCARNATION_KEY, LIFE), ("MaxConnections", "4")]);
     for (life, status) in [
         (Some("mycluster/4/12/18"), LoginStatus::CannotIncludeInSession),
         (None, LoginStatus::CannotIncludeInSession),
         (Some(LIFE), LoginStatus::Success),
     ] {
-        let mut other = Ini::new(&mut w);
+        let mut other = TestInitiator::new(&mut w);
         (other.tsih, other.cid) = (i.tsih, 1);
         let mut names = vec![("InitiatorName", INITIATOR), ("TargetName", TARGET)];
-        names.extend(life.map(|life| (base::LIFE_KEY, life)));
+        names.extend(life.map(|life| (base::INCARNATION_KEY, life)));
         let (pdu, _) = other.login_step(&mut w, Operational, Some(FullFeature), &text(&names));
         assert_eq!(pdu.status, status, "{life:?}");
     }
@@ -158,8 +164,8 @@ fn a_session_has_one_life() {
 
 #[test]
 fn one_request_and_its_answers() {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     let answer =
         i.login(&mut w, &[("MaxBurstLength", "65536"), ("X-com.example.key", "1"), ("IFMarker", "Yes")]);
     for expected in [
@@ -178,7 +184,7 @@ fn one_request_and_its_answers() {
     );
     assert_eq!(s.tsih, i.tsih);
     i.logout(&mut w, LogoutReason::CloseSession, 0);
-    let Response::Logout(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Logout(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
     assert!(w.session_down());
     w.assert_empty();
@@ -186,8 +192,8 @@ fn one_request_and_its_answers() {
 
 #[test]
 fn all_stages() {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     let mut data = text(&NAMES);
     data.extend(text(&[("AuthMethod", "CHAP,None")]));
     let (pdu, answer) = i.login_step(&mut w, Security, Some(Operational), &data);
@@ -218,7 +224,7 @@ fn refusals() {
         (LoginRefusal::Unavailable, LoginStatus::ServiceUnavailable),
         (LoginRefusal::OutOfResources, LoginStatus::OutOfResources),
     ] {
-        let mut w = World::new();
+        let mut w = Harness::new();
         w.dir.0.borrow_mut().refuse = Some(no);
         assert_eq!(status_in(&mut w, &names, Operational), status);
         w.assert_empty();
@@ -229,10 +235,10 @@ fn refusals() {
 fn redirection() {
     for (permanent, status) in [(false, LoginStatus::MovedTemporarily), (true, LoginStatus::MovedPermanently)]
     {
-        let mut w = World::new();
+        let mut w = Harness::new();
         let to = PortalAddress::Socket("[fe80::1]:3261".parse().unwrap());
         w.dir.0.borrow_mut().refuse = Some(LoginRefusal::Redirect { to, permanent });
-        let mut i = Ini::new(&mut w);
+        let mut i = TestInitiator::new(&mut w);
         let (pdu, answer) = i.login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES));
         assert_eq!((pdu.status, answer.as_str()), (status, "TargetAddress=[fe80::1]:3261\0"));
         assert!(w.closed(i.conn));
@@ -241,32 +247,33 @@ fn redirection() {
 
 #[test]
 fn requests_that_are_none() {
-    let mut w = World::new();
+    let mut w = Harness::new();
     // A SCSI command before the login.
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     let c = i.read10(512);
     i.start(&mut w, c);
     let (pdu, _) = i.login_answer(&mut w);
     assert_eq!(pdu.status, LoginStatus::InvalidDuringLogin);
     // An unsupported version, an invalid stage, and fields that change during the login.
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     let mut pdu = i.login_request(Operational, None, false);
     (pdu.version_min, pdu.version_max) = (1, 2);
-    w.send(i.conn, &wire(&Request::Login(pdu), &[], &text(&NAMES), false, false));
+    w.send(i.conn, &wire(&RequestPdu::Login(pdu), &[], &text(&NAMES), false, false));
     assert_eq!(i.login_answer(&mut w).0.status, LoginStatus::UnsupportedVersion);
-    let mut i = Ini::new(&mut w);
-    let mut bytes = wire(&Request::Login(i.login_request(Operational, None, false)), &[], &[], false, false);
+    let mut i = TestInitiator::new(&mut w);
+    let mut bytes =
+        wire(&RequestPdu::Login(i.login_request(Operational, None, false)), &[], &[], false, false);
     bytes[1] = 0x08;
     w.send(i.conn, &bytes);
     assert_eq!(i.login_answer(&mut w).0.status, LoginStatus::InitiatorError);
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.login_step(&mut w, Operational, None, &text(&NAMES));
     i.isid[5] = 9;
     assert_eq!(i.login_step(&mut w, Operational, None, &[]).0.status, LoginStatus::InitiatorError);
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.login_step(&mut w, Operational, None, &text(&NAMES));
     assert_eq!(i.login_step(&mut w, Security, None, &[]).0.status, LoginStatus::InitiatorError);
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.tsih = 77;
     let (pdu, _) = i.login_step(&mut w, Operational, None, &text(&NAMES));
     assert_eq!(pdu.status, LoginStatus::SessionDoesNotExist);
@@ -275,51 +282,51 @@ fn requests_that_are_none() {
 
 #[test]
 fn too_slow_too_long_too_many() {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     i.login_step(&mut w, Operational, None, &text(&NAMES));
     w.wait(14);
     assert!(!w.closed(i.conn));
     w.wait(2);
     assert!(w.closed(i.conn));
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.login_step(&mut w, Operational, None, &text(&NAMES));
     let last =
         (0..70).map(|_| i.login_step(&mut w, Operational, None, &[]).0.status).find(|s| !s.is_success());
     assert_eq!(last, Some(LoginStatus::InitiatorError));
     // Text that never ends.
-    let i = Ini::new(&mut w);
+    let i = TestInitiator::new(&mut w);
     for _ in 0..20 {
         if !w.closed(i.conn) {
-            let pdu = Request::Login(i.login_request(Operational, None, true));
+            let pdu = RequestPdu::Login(i.login_request(Operational, None, true));
             w.send(i.conn, &wire(&pdu, &[], &[b'a'; 8000], false, false));
         }
     }
     assert!(w.closed(i.conn));
     // More than fits into a login segment.
-    let i = Ini::new(&mut w);
-    let pdu = Request::Login(i.login_request(Operational, None, false));
+    let i = TestInitiator::new(&mut w);
+    let pdu = RequestPdu::Login(i.login_request(Operational, None, false));
     w.send(i.conn, &wire(&pdu, &[], &[b'a'; 9000], false, false));
     assert!(w.closed(i.conn));
     let limits = MachineConfig { unauthenticated_max: 2, connections_max: 3, ..MachineConfig::default() };
-    let mut w = World::with(Dir::new(), limits);
-    let mut a = Ini::new(&mut w);
+    let mut w = Harness::with(MockDirectory::new(), limits);
+    let mut a = TestInitiator::new(&mut w);
     w.connect();
     let peer = PeerInfo {
         peer: "10.0.0.9:1".parse().unwrap(),
         local: "10.0.0.1:1".parse().unwrap(),
         portal_group: 1,
     };
-    assert_eq!(w.m.accept(cx!(w), peer), Err(Refused::TooManyUnauthenticated(2)));
+    assert_eq!(w.m.accept(cx!(w), peer), Err(ConnectionRefusal::TooManyUnauthenticated(2)));
     a.login(&mut w, &[]);
     w.connect();
-    assert_eq!(w.m.accept(cx!(w), peer), Err(Refused::TooManyConnections(3)));
+    assert_eq!(w.m.accept(cx!(w), peer), Err(ConnectionRefusal::TooManyConnections(3)));
 }
 
 #[test]
 fn long_text_both_ways() {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     // Each unknown key gets its own reply, so 400 of them produce a response of more than 8192 bytes.
     let keys: Vec<String> = (0..400).map(|n| format!("X-com.example.key{n}")).collect();
     let mut data = text(&NAMES);
@@ -331,7 +338,7 @@ fn long_text_both_ways() {
     for (n, piece) in pieces.iter().enumerate() {
         let last = n + 1 == pieces.len();
         let pdu = i.login_request(Operational, last.then_some(FullFeature), !last);
-        w.send(i.conn, &wire(&Request::Login(pdu), &[], piece, false, false));
+        w.send(i.conn, &wire(&RequestPdu::Login(pdu), &[], piece, false, false));
         let (pdu, data) = i.login_answer(&mut w);
         assert_eq!((pdu.continues, data.is_empty()), (last, !last));
         answer += &data;
@@ -351,7 +358,7 @@ fn long_text_both_ways() {
 #[test]
 fn chap_one_way_and_mutual() {
     for algorithm in Algorithm::ALL {
-        let mut w = World::new();
+        let mut w = Harness::new();
         w.dir.0.borrow_mut().auth = AuthPolicy {
             incoming: vec![account("bob", "secret-of-bob-1"), account("eve", "another-secret")],
             outgoing: Some(account("target", "secret-of-target")),
@@ -359,17 +366,17 @@ fn chap_one_way_and_mutual() {
         };
         let names = &NAMES[1..];
         let user = Some(account("bob", "secret-of-bob-1"));
-        let mut i = Ini::new(&mut w);
+        let mut i = TestInitiator::new(&mut w);
         let auth = InitiatorAuth::new(user.clone(), None, &[algorithm]).unwrap();
         assert_eq!(chap(&mut w, &mut i, auth, names).transit, Some(FullFeature));
         w.session_up();
-        let mut i = Ini::new(&mut w);
+        let mut i = TestInitiator::new(&mut w);
         i.isid[5] = 2;
         let peer = Some(account("target", "secret-of-target"));
         let auth = InitiatorAuth::new(user, peer, &[algorithm]).unwrap();
         assert_eq!(chap(&mut w, &mut i, auth, names).transit, Some(FullFeature));
         w.session_up();
-        let mut i = Ini::new(&mut w);
+        let mut i = TestInitiator::new(&mut w);
         let auth = InitiatorAuth::new(Some(account("bob", "wrong")), None, &[algorithm]).unwrap();
         assert_eq!(chap(&mut w, &mut i, auth, names).status, LoginStatus::AuthenticationFailure);
     }
@@ -378,7 +385,7 @@ fn chap_one_way_and_mutual() {
 #[test]
 fn authentication_cannot_be_gone_around() {
     let required = || {
-        let w = World::new();
+        let w = Harness::new();
         w.dir.0.borrow_mut().auth.incoming = vec![account("bob", "secret-of-bob-1")];
         w
     };
@@ -392,7 +399,7 @@ fn authentication_cannot_be_gone_around() {
     }
     // The target does not grant a stage transition in the middle of CHAP.
     let mut w = required();
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     let mut data = names.clone();
     data.extend(text(&[("AuthMethod", "CHAP")]));
     let (pdu, _) = i.login_step(&mut w, Security, Some(FullFeature), &data);
@@ -406,15 +413,15 @@ fn authentication_cannot_be_gone_around() {
 
 #[test]
 fn discovery() {
-    let mut w = World::new();
+    let mut w = Harness::new();
     w.dir.0.borrow_mut().discovery.incoming = vec![account("disco", "secret-of-disco")];
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     let auth = InitiatorAuth::new(Some(account("disco", "secret-of-disco")), None, &[]).unwrap();
     let pdu = chap(&mut w, &mut i, auth, &[("SessionType", "Discovery")]);
     assert_eq!(pdu.transit, Some(FullFeature));
     assert_ne!(pdu.tsih, 0);
     assert!(w.actions.is_empty(), "a discovery session is no session of a target");
-    let ask = |i: &mut Ini, w: &mut World, what: &str, ttt: Tag| {
+    let ask = |i: &mut TestInitiator, w: &mut Harness, what: &str, ttt: Tag| {
         let pdu = TextRequest {
             immediate: false,
             final_: true,
@@ -428,8 +435,8 @@ fn discovery() {
         };
         i.cmd_sn += 1;
         let data = if what == "-" { vec![] } else { text(&[("SendTargets", what)]) };
-        i.send(w, &Request::Text(pdu), &data);
-        let (Response::Text(p), data) = i.recv(w) else { panic!() };
+        i.send(w, &RequestPdu::Text(pdu), &data);
+        let (ResponsePdu::Text(p), data) = i.recv(w) else { panic!() };
         (p, String::from_utf8(data).unwrap())
     };
     let all = format!("TargetName={TARGET}\0TargetAddress=10.0.0.1:3260,1\0");
@@ -458,7 +465,7 @@ fn discovery() {
     // A discovery session accepts no SCSI commands.
     let c = i.read10(512);
     i.start(&mut w, c);
-    assert!(matches!(i.recv(&mut w).0, Response::Reject(_)) && w.closed(i.conn));
+    assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)) && w.closed(i.conn));
     // A normal session lists only its own target.
     let (mut w, mut i, _) = logged_in(&[]);
     assert_eq!(ask(&mut i, &mut w, "All", Tag::RESERVED).1, "SendTargets=Reject\0");
@@ -471,19 +478,19 @@ fn session_reinstatement_waits_for_the_old_tasks() {
     let read = old.read10(512);
     old.start(&mut w, read);
     let (task, ..) = w.executed();
-    let mut new = Ini::new(&mut w);
+    let mut new = TestInitiator::new(&mut w);
     new.send_login(&mut w, Operational, Some(FullFeature), &text(&NAMES));
     assert!(w.closed(old.conn));
     assert!(new.silent(&w), "the old session's task still runs");
     assert!(
-        matches!(w.action(|a| matches!(a, Action::AbortTask { .. })), Some(Action::AbortTask { task: t }) if t == task)
+        matches!(w.action(|a| matches!(a, TargetAction::AbortTask { .. })), Some(TargetAction::AbortTask { task: t }) if t == task)
     );
     w.m.task_aborted(cx!(w), task);
     w.turn();
     let order: Vec<bool> = w
         .actions
         .iter()
-        .map(|a| matches!(a, Action::SessionDown { session, .. } if *session == first))
+        .map(|a| matches!(a, TargetAction::SessionDown { session, .. } if *session == first))
         .collect();
     assert_eq!(order, [true, false]);
     let mut answer = new.login_answer(&mut w).0;
@@ -497,14 +504,19 @@ fn session_reinstatement_waits_for_the_old_tasks() {
     w.m.task_done(
         cx!(w),
         task,
-        scsi::Reply { status: scsi::Status::Good, sense: None, data_in: scsi::DataIn::None, transfer_len: 0 },
+        scsi::ScsiReply {
+            status: scsi::Status::Good,
+            sense: None,
+            data_in: scsi::DataIn::None,
+            transfer_len: 0,
+        },
     );
     w.turn();
     assert!(new.silent(&w), "a stale id is ignored");
 }
 
-fn second(w: &mut World, i: &Ini, cid: u16) -> Ini {
-    let mut j = Ini::new(w);
+fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
+    let mut j = TestInitiator::new(w);
     (j.tsih, j.cid, j.cmd_sn) = (i.tsih, cid, i.cmd_sn);
     j
 }
@@ -522,7 +534,7 @@ fn several_connections() {
     j.cmd_sn = i.cmd_sn;
     let mut late = j.write10(100);
     late.itt = Tag(1000);
-    j.send(&mut w, &Request::ScsiCommand(late), &pattern(100));
+    j.send(&mut w, &RequestPdu::ScsiCommand(late), &pattern(100));
     assert_eq!(w.executes(), 0, "an earlier command is missing");
     i.start(&mut w, first);
     assert_eq!(w.executes(), 2);
@@ -536,11 +548,11 @@ fn several_connections() {
     i.recv_data(&mut w);
     // Logging out one connection leaves the other open.
     j.logout(&mut w, LogoutReason::CloseConnection, 1);
-    let Response::Logout(p) = j.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Logout(p) = j.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
     assert!(w.closed(j.conn) && !w.closed(i.conn));
     i.logout(&mut w, LogoutReason::CloseConnection, 9);
-    let Response::Logout(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Logout(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::CidNotFound);
 }
 
@@ -582,22 +594,22 @@ fn a_lost_connection_takes_the_session_along_at_level_0() {
 
 #[test]
 fn handover_to_the_thread_of_the_session() {
-    let dir = Dir::new();
-    let mut a = World::with(dir.clone(), MachineConfig { thread: 0, ..MachineConfig::default() });
-    let mut b = World::with(dir, MachineConfig { thread: 1, ..MachineConfig::default() });
-    let mut i = Ini::new(&mut a);
+    let dir = MockDirectory::new();
+    let mut a = Harness::with(dir.clone(), MachineConfig { thread: 0, ..MachineConfig::default() });
+    let mut b = Harness::with(dir, MachineConfig { thread: 1, ..MachineConfig::default() });
+    let mut i = TestInitiator::new(&mut a);
     i.login(&mut a, &[("MaxConnections", "4")]);
     let id = a.session_up();
     // The second connection arrives on the other thread, with its names split across two requests.
     let mut j = second(&mut b, &i, 1);
     let data = text(&NAMES);
     let pdu = j.login_request(Operational, None, true);
-    b.send(j.conn, &wire(&Request::Login(pdu), &[], &data[..30], false, false));
+    b.send(j.conn, &wire(&RequestPdu::Login(pdu), &[], &data[..30], false, false));
     let (first, _) = j.login_answer(&mut b);
     let pdu = j.login_request(Operational, Some(FullFeature), false);
-    b.send(j.conn, &wire(&Request::Login(pdu), &[], &data[30..], false, false));
+    b.send(j.conn, &wire(&RequestPdu::Login(pdu), &[], &data[30..], false, false));
     assert!(j.silent(&b));
-    let Some(Action::Handover { conn, thread }) = b.actions.pop() else { panic!() };
+    let Some(TargetAction::Handover { conn, thread }) = b.actions.pop() else { panic!() };
     assert_eq!((conn, thread), (j.conn, 0));
     let transfer = b.m.extract(conn).unwrap();
     let peer = PeerInfo {
@@ -606,7 +618,7 @@ fn handover_to_the_thread_of_the_session() {
         portal_group: 1,
     };
     let there = a.m.adopt(cx!(a), peer, transfer).unwrap();
-    a.wires.insert(there, Wire::default());
+    a.wires.insert(there, SimulatedLink::default());
     a.turn();
     j.conn = there;
     assert_eq!(j.exp_stat_sn, first.sn.stat_sn.0 + 1);

@@ -1,12 +1,12 @@
 //! The target's session state machine, driven by a scripted initiator.
 #![allow(clippy::unwrap_used)]
 
-mod at_once;
+mod arbitrary_input;
 mod commands;
 mod common;
-mod hostile;
+mod fast_path;
 mod logins;
 mod management;
-mod order;
 mod recovery;
-mod shares;
+mod resource_limits;
+mod task_order;

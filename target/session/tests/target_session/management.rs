@@ -6,19 +6,23 @@ use iscsi::pdu::TmfFunction as F;
 use iscsi::pdu::TmfResponse as R;
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
-use target_session::{Action, AsyncEvent, CloseHow, Cx, MachineConfig, TaskId, TmfFunction, TmfResponse};
+use target_session::{
+    AsyncEvent, CloseMode, MachineConfig, MachineContext, TargetAction, TaskId, TmfFunction, TmfResponse,
+};
 
-fn aborts(w: &mut World) -> Vec<TaskId> {
+fn aborts(w: &mut Harness) -> Vec<TaskId> {
     let mut tasks = vec![];
-    while let Some(Action::AbortTask { task }) = w.action(|a| matches!(a, Action::AbortTask { .. })) {
+    while let Some(TargetAction::AbortTask { task }) =
+        w.action(|a| matches!(a, TargetAction::AbortTask { .. }))
+    {
         tasks.push(task);
     }
     tasks
 }
 
-fn manage(w: &mut World) -> (target_session::TmfId, u64, TmfFunction) {
-    match w.action(|a| matches!(a, Action::Manage { .. })) {
-        Some(Action::Manage { tmf, lun, function, .. }) => (tmf, lun, function),
+fn manage(w: &mut Harness) -> (target_session::TmfId, u64, TmfFunction) {
+    match w.action(|a| matches!(a, TargetAction::Manage { .. })) {
+        Some(TargetAction::Manage { tmf, lun, function, .. }) => (tmf, lun, function),
         _ => panic!("nothing to manage"),
     }
 }
@@ -75,7 +79,7 @@ fn a_cut_session_waits_for_its_tasks_and_not_for_its_peer() {
     i.start(&mut w, write);
     // The peer stops reading.
     w.tx_chunk = 0;
-    w.m.close_session(cx!(w), s, CloseHow::Cut);
+    w.m.close_session(cx!(w), s, CloseMode::Cut);
     w.turn();
     assert!(w.closed(i.conn) && !w.session_down(), "a task is with the engine");
     assert_eq!(aborts(&mut w), [task]);
@@ -144,20 +148,20 @@ fn functions_that_are_refused() {
     }
     assert!(i.silent(&w));
     i.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
-    let Response::Reject(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Reject(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.reason, RejectReason::ImmediateCommandReject);
 }
 
 #[test]
 fn a_reset_waits_for_commands_that_were_sent_before_it() {
     let (mut w, mut i, _) = logged_in(&[("MaxConnections", "2")]);
-    let mut j = Ini::new(&mut w);
+    let mut j = TestInitiator::new(&mut w);
     (j.tsih, j.cid, j.cmd_sn) = (i.tsih, 1, i.cmd_sn);
     j.login(&mut w, &[]);
     let late = i.read10(512);
     j.cmd_sn = i.cmd_sn;
     j.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
-    assert!(!w.actions.iter().any(|a| matches!(a, Action::Manage { .. })));
+    assert!(!w.actions.iter().any(|a| matches!(a, TargetAction::Manage { .. })));
     i.start(&mut w, late);
     let (task, ..) = w.executed();
     assert_eq!(aborts(&mut w), [task]);
@@ -183,7 +187,7 @@ fn aborts_for_other_nexuses() {
     assert_eq!(w.m.abort_tasks(cx!(w), s, Some(1 << 48), Some(asks), 5), 2);
     w.turn();
     assert_eq!(aborts(&mut w), [task]);
-    let over = |w: &mut World| w.action(|a| matches!(a, Action::TasksAborted { token: 5 })).is_some();
+    let over = |w: &mut Harness| w.action(|a| matches!(a, TargetAction::TasksAborted { token: 5 })).is_some();
     assert!(!over(&mut w));
     w.m.task_aborted(cx!(w), task);
     w.turn();
@@ -198,25 +202,25 @@ fn aborts_for_other_nexuses() {
 
 #[test]
 fn nops() {
-    let mut w = World::new();
+    let mut w = Harness::new();
     w.dir.0.borrow_mut().nop = (5, 2);
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[]);
     let mut ping = i.nop(9);
     ping.immediate = false;
     i.cmd_sn += 1;
-    i.send(&mut w, &Request::NopOut(ping), b"are you there");
-    let (Response::NopIn(p), data) = i.recv(&mut w) else { panic!() };
+    i.send(&mut w, &RequestPdu::NopOut(ping), b"are you there");
+    let (ResponsePdu::NopIn(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.itt, p.ttt, &data[..]), (Tag(9), Tag::RESERVED, &b"are you there"[..]));
     assert_eq!(i.exp_cmd_sn, i.cmd_sn);
     // The target pings after 5 seconds of silence, and replies keep the connection open.
     for _ in 0..3 {
         w.wait(5);
-        let (Response::NopIn(p), _) = i.recv(&mut w) else { panic!() };
+        let (ResponsePdu::NopIn(p), _) = i.recv(&mut w) else { panic!() };
         assert!(p.itt.is_reserved() && !p.ttt.is_reserved());
         let mut answer = i.nop(Tag::RESERVED.0);
         answer.ttt = p.ttt;
-        i.send(&mut w, &Request::NopOut(answer), &[]);
+        i.send(&mut w, &RequestPdu::NopOut(answer), &[]);
         assert!(i.silent(&w));
     }
     w.wait(5);
@@ -233,9 +237,9 @@ fn nops() {
 #[test]
 fn sessions_closed_by_management() {
     let (mut w, mut i, s) = logged_in(&[]);
-    w.m.close_session(cx!(w), s, CloseHow::AsyncLogout { seconds: 10 });
+    w.m.close_session(cx!(w), s, CloseMode::AsyncLogout { seconds: 10 });
     w.turn();
-    let Response::Async(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!((p.event, p.parameter3), (iscsi::pdu::AsyncEvent::LogoutRequest, 10));
     w.wait(9);
     assert!(!w.closed(i.conn));
@@ -245,9 +249,9 @@ fn sessions_closed_by_management() {
     let read = i.read10(512);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.m.close_session(cx!(w), s, CloseHow::DropNow);
+    w.m.close_session(cx!(w), s, CloseMode::DropNow);
     w.turn();
-    let Response::Async(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.event, iscsi::pdu::AsyncEvent::SessionDrop);
     assert!(w.closed(i.conn) && !w.session_down(), "its task still runs");
     assert_eq!(aborts(&mut w), [task]);
@@ -258,7 +262,7 @@ fn sessions_closed_by_management() {
     let (mut w, mut i, _) = logged_in(&[]);
     w.m.drop_connection(cx!(w), i.conn);
     w.turn();
-    let Response::Async(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.event, iscsi::pdu::AsyncEvent::ConnectionDrop);
     assert!(w.closed(i.conn) && w.session_down());
 }
@@ -268,7 +272,7 @@ fn scsi_events() {
     let (mut w, mut i, s) = logged_in(&[]);
     w.m.send_async(cx!(w), s, AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; 18] });
     w.turn();
-    let (Response::Async(p), data) = i.recv(&mut w) else { panic!() };
+    let (ResponsePdu::Async(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.lun, &data[..2], data.len()), (1 << 48, &[0, 18][..], 20));
 }
 
@@ -282,7 +286,7 @@ fn logout_with_running_tasks() {
     assert!(i.silent(&w));
     w.m.task_aborted(cx!(w), task);
     w.turn();
-    let Response::Logout(p) = i.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Logout(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
     assert!(w.session_down() && w.closed(i.conn));
     w.assert_empty();
@@ -294,7 +298,7 @@ fn unknown_and_malformed_pdus() {
     let mut bytes = [0u8; 48];
     bytes[0] = 0x1c;
     w.send(i.conn, &bytes);
-    let (Response::Reject(p), header) = i.recv(&mut w) else { panic!() };
+    let (ResponsePdu::Reject(p), header) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.reason, &header[..]), (RejectReason::CommandNotSupported, &bytes[..]));
     assert_eq!(w.m.session(s).unwrap().stats.format_errors, 1);
     // A PDU in the wrong direction, a login, a SNACK at level 0, and a format error.
@@ -303,7 +307,7 @@ fn unknown_and_malformed_pdus() {
         let mut bhs = [0u8; 48];
         bhs[..2].copy_from_slice(&bytes);
         w.send(i.conn, &bhs);
-        assert!(matches!(i.recv(&mut w).0, Response::Reject(_)));
+        assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)));
         assert!(w.closed(i.conn) && w.session_down());
         w.assert_empty();
     }
@@ -311,22 +315,22 @@ fn unknown_and_malformed_pdus() {
     let (mut w, mut i, _) = logged_in(&[]);
     let mut ping = i.nop(1);
     ping.cmd_sn = Serial(i.cmd_sn);
-    i.send(&mut w, &Request::NopOut(ping), &pattern(300_000));
+    i.send(&mut w, &RequestPdu::NopOut(ping), &pattern(300_000));
     assert!(w.closed(i.conn));
 }
 
 #[test]
 fn idle_connections_hold_little() {
-    let mut w = World::with(Dir::new(), MachineConfig::default());
+    let mut w = Harness::with(MockDirectory::new(), MachineConfig::default());
     let mut all = vec![];
     for n in 0..50u8 {
-        let mut i = Ini::new(&mut w);
+        let mut i = TestInitiator::new(&mut w);
         i.isid[5] = n;
         i.login(&mut w, &[]);
         // A burst of large writes, followed by idleness.
         for _ in 0..4 {
             let write = i.write10(200_000);
-            i.send(&mut w, &Request::ScsiCommand(write), &pattern(60_000));
+            i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(60_000));
             let r = i.recv_r2t(&mut w);
             i.data_out(&mut w, write.itt, r.ttt, 0, 60_000, &pattern(140_000), true);
             let (task, ..) = w.executed();
@@ -335,7 +339,7 @@ fn idle_connections_hold_little() {
         }
         for _ in 0..5 {
             let ping = i.nop(Tag::RESERVED.0);
-            i.send(&mut w, &Request::NopOut(ping), &[]);
+            i.send(&mut w, &RequestPdu::NopOut(ping), &[]);
         }
         all.push(i);
     }

@@ -7,10 +7,10 @@ use iscsi::pdu::*;
 use iscsi::serial::Serial;
 use target_session::*;
 
-fn at_level(level: &str) -> (World, Ini, SessionId) {
-    let mut w = World::new();
+fn at_level(level: &str) -> (Harness, TestInitiator, SessionId) {
+    let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.error_recovery_level = 2;
-    let mut i = Ini::new(&mut w);
+    let mut i = TestInitiator::new(&mut w);
     let extra = [
         ("ErrorRecoveryLevel", level),
         ("MaxConnections", "4"),
@@ -26,8 +26,8 @@ fn at_level(level: &str) -> (World, Ini, SessionId) {
     (w, i, s)
 }
 
-fn snack(i: &Ini, kind: SnackType, itt: Tag, begin: u32, run_len: u32) -> Request {
-    Request::Snack(Snack {
+fn snack(i: &TestInitiator, kind: SnackType, itt: Tag, begin: u32, run_len: u32) -> RequestPdu {
+    RequestPdu::Snack(Snack {
         kind,
         lun: 0,
         itt,
@@ -38,14 +38,14 @@ fn snack(i: &Ini, kind: SnackType, itt: Tag, begin: u32, run_len: u32) -> Reques
     })
 }
 
-fn read_done(w: &mut World, i: &mut Ini, len: usize) -> (ScsiCommand, Vec<u8>, DataIn) {
+fn read_done(w: &mut Harness, i: &mut TestInitiator, len: usize) -> (ScsiCommand, Vec<u8>, DataIn) {
     let read = i.read10(len as u32);
     i.start(w, read);
     let (task, ..) = w.executed();
     w.good(task, &pattern(len), len as u64);
     let mut last = None;
     let mut all = vec![];
-    while let Some((Response::DataIn(p), data)) = i.try_recv(w) {
+    while let Some((ResponsePdu::DataIn(p), data)) = i.try_recv(w) {
         all.extend(data);
         last = Some(p);
     }
@@ -65,14 +65,14 @@ fn data_and_status_again() {
     let ask = snack(&i, SnackType::DataOrR2t, read.itt, 2, 3);
     i.send(&mut w, &ask, &[]);
     for n in 2..5u32 {
-        let (Response::DataIn(p), data) = i.recv(&mut w) else { panic!() };
+        let (ResponsePdu::DataIn(p), data) = i.recv(&mut w) else { panic!() };
         // Bursts of 16384 in segments of 8192.
         assert_eq!((p.data_sn.0, p.offset, p.status), (n, n * 8192, None));
         assert!(data == pattern(50_000)[p.offset as usize..][..data.len()]);
     }
     let ask = snack(&i, SnackType::Status, Tag::RESERVED, 0, 0);
     i.send(&mut w, &ask, &[]);
-    let (Response::DataIn(p), data) = i.recv(&mut w) else { panic!() };
+    let (ResponsePdu::DataIn(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.data_sn, p.status, p.sn.stat_sn.0), (last.data_sn, Some(0), before));
     assert!(data == pattern(50_000)[p.offset as usize..]);
     // SNACKs for sequence numbers that were never sent.
@@ -84,20 +84,20 @@ fn data_and_status_again() {
     ] {
         i.exp_stat_sn = 0;
         let mut ask = ask;
-        if let Request::Snack(p) = &mut ask {
+        if let RequestPdu::Snack(p) = &mut ask {
             p.exp_stat_sn = Serial(before);
         }
         i.send(&mut w, &ask, &[]);
-        let Response::Reject(p) = i.recv(&mut w).0 else { panic!() };
+        let ResponsePdu::Reject(p) = i.recv(&mut w).0 else { panic!() };
         assert_eq!(p.reason, RejectReason::SnackReject);
     }
     // Acknowledged data can no longer be requested.
     i.exp_stat_sn = seen;
     let mut ping = i.nop(Tag::RESERVED.0);
     ping.exp_stat_sn = Serial(seen);
-    i.send(&mut w, &Request::NopOut(ping), &[]);
+    i.send(&mut w, &RequestPdu::NopOut(ping), &[]);
     i.exp_stat_sn = 0;
-    let ask = Request::Snack(Snack {
+    let ask = RequestPdu::Snack(Snack {
         kind: SnackType::DataOrR2t,
         lun: 0,
         itt: read.itt,
@@ -107,7 +107,7 @@ fn data_and_status_again() {
         run_len: 1,
     });
     i.send(&mut w, &ask, &[]);
-    assert!(matches!(i.recv(&mut w).0, Response::Reject(_)));
+    assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn damaged_data_is_asked_for_again() {
     i.start(&mut w, write);
     let r = i.recv_r2t(&mut w);
     i.data_out(&mut w, write.itt, r.ttt, 0, 0, &data[..4000], false);
-    let damaged = Request::DataOut(DataOut {
+    let damaged = RequestPdu::DataOut(DataOut {
         final_: true,
         lun: 1 << 48,
         itt: write.itt,
@@ -131,7 +131,7 @@ fn damaged_data_is_asked_for_again() {
     let mut bytes = wire(&damaged, &[], &data[4000..], false, true);
     bytes[100] ^= 1;
     w.send(i.conn, &bytes);
-    let (Response::Reject(p), header) = i.recv(&mut w) else { panic!() };
+    let (ResponsePdu::Reject(p), header) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.reason, &header[..]), (RejectReason::DataDigestError, &bytes[..48]));
     let r = i.recv_r2t(&mut w);
     assert_eq!((r.r2t_sn.0, r.offset, r.desired_len), (1, 4000, 8000));
@@ -155,7 +155,7 @@ fn damaged_data_fails_the_command_at_level_0() {
     let write = i.write10(512);
     i.start(&mut w, write);
     let r = i.recv_r2t(&mut w);
-    let pdu = Request::DataOut(DataOut {
+    let pdu = RequestPdu::DataOut(DataOut {
         final_: true,
         lun: 1 << 48,
         itt: write.itt,
@@ -168,13 +168,13 @@ fn damaged_data_fails_the_command_at_level_0() {
     let mut bytes = wire(&pdu, &[], &pattern(512), false, true);
     bytes[60] ^= 0x80;
     w.send(i.conn, &bytes);
-    assert!(matches!(i.recv(&mut w).0, Response::Reject(_)));
+    assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)));
     let (p, data) = i.recv_scsi(&mut w);
     assert_eq!((p.status, data[14], data[15]), (2, 0x47, 0x05));
 }
 
-fn second(w: &mut World, i: &Ini, cid: u16) -> Ini {
-    let mut j = Ini::new(w);
+fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
+    let mut j = TestInitiator::new(w);
     (j.tsih, j.cid, j.cmd_sn, j.itt) = (i.tsih, cid, i.cmd_sn, i.itt);
     j.login(w, &[]);
     j
@@ -201,9 +201,9 @@ fn tasks_go_on_on_another_connection() {
     w.good(task, &pattern(512), 512);
     let mut j = second(&mut w, &i, 1);
     j.logout(&mut w, LogoutReason::RemoveForRecovery, 0);
-    let Response::Logout(p) = j.recv(&mut w).0 else { panic!() };
+    let ResponsePdu::Logout(p) = j.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
-    let answer = |j: &mut Ini, w: &mut World, itt| {
+    let answer = |j: &mut TestInitiator, w: &mut Harness, itt| {
         j.tmf(w, iscsi::pdu::TmfFunction::TaskReassign, itt, 0);
         j.recv_tmf(w).1
     };
@@ -234,7 +234,7 @@ fn a_failed_session_is_kept_for_a_while() {
     w.wait(21);
     assert!(!w.session_down());
     w.wait(2);
-    assert!(w.action(|a| matches!(a, Action::AbortTask { .. })).is_some());
+    assert!(w.action(|a| matches!(a, TargetAction::AbortTask { .. })).is_some());
     w.m.task_aborted(cx!(w), task);
     w.turn();
     assert!(w.session_down());

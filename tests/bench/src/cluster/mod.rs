@@ -5,23 +5,23 @@
 //! is the time, on this program's clock, until the last survivor reports a new view. The victim rotates, and the time of the kill
 //! varies so that it hits the daemons' timers at different phases.
 
-mod journal;
+mod daemon_log;
 mod nodes;
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::star::Star;
+use interop::star_network::StarNetwork;
 
-use nodes::{Cluster, Kind};
+use nodes::{BenchCluster, ClusterStack};
 
 /// The minimum time between all nodes being healthy and the next kill.
-const REST: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// What is measured.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Wishes {
+pub struct ClusterBenchArgs {
     /// Kills in each cluster
     #[arg(long, default_value_t = 50)]
     runs: u32,
@@ -30,15 +30,15 @@ pub struct Wishes {
     nodes: Vec<u8>,
     /// Whose clusters
     #[arg(long, value_delimiter = ',', default_value = "plinth,corosync")]
-    of: Vec<Kind>,
+    of: Vec<ClusterStack>,
 }
 
 /// Runs the benchmark and prints the table for docs/reference/performance.md.
-pub fn run(wishes: &Wishes, plinth: &Path, dir: &Path) -> Result<()> {
+pub fn run(wishes: &ClusterBenchArgs, plinth: &Path, dir: &Path) -> Result<()> {
     let most = wishes.nodes.iter().copied().max().context("--nodes names no cluster")?;
     ensure!(wishes.nodes.iter().all(|n| (3..=16).contains(n)), "a cluster of --nodes has 3 to 16");
     ensure!(wishes.runs > 0, "--runs is at least 1");
-    let star = Star::make(most)?;
+    let star = StarNetwork::make(most)?;
     let mut table = String::from(
         "| nodes | cluster | crash to new view, median ms | worst ms | what it prints as its limit, ms |\n\
          |---:|---|---:|---:|---:|\n",
@@ -46,11 +46,11 @@ pub fn run(wishes: &Wishes, plinth: &Path, dir: &Path) -> Result<()> {
     for &nodes in &wishes.nodes {
         for &kind in &wishes.of {
             let dir = dir.join(format!("{kind:?}-{nodes}"));
-            let mut cluster = Cluster::start(kind, &star, plinth, &dir, nodes)?;
+            let mut cluster = BenchCluster::start(kind, &star, plinth, &dir, nodes)?;
             let name = cluster.name()?;
             let mut times = Vec::new();
             for run in 0..wishes.runs {
-                std::thread::sleep(REST + moment(run));
+                std::thread::sleep(SETTLE_TIME + moment(run));
                 let victim = (run % u32::from(nodes)) as u8 + 1;
                 let time =
                     cluster.lose(victim).with_context(|| format!("{name}, {nodes} nodes, kill {run}"))?;

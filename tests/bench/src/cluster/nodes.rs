@@ -6,31 +6,31 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use interop::star::{Host, Star};
-use testkit::command::Run;
+use interop::star_network::{Host, StarNetwork};
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
-use super::journal::Journal;
+use super::daemon_log::LoggedDaemon;
 
 /// Timeout for every expected event.
-const PATIENCE: Duration = Duration::from_secs(60);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The program that Plinth is compared with.
 const COROSYNC: &str = "corosync";
 
 /// Whose cluster it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Kind {
+pub enum ClusterStack {
     Plinth,
     Corosync,
 }
 
 /// A running cluster.
-pub struct Cluster<'a> {
-    kind: Kind,
-    star: &'a Star,
+pub struct BenchCluster<'a> {
+    kind: ClusterStack,
+    star: &'a StarNetwork,
     plinth: &'a Path,
     dir: PathBuf,
-    nodes: Vec<Journal>,
+    nodes: Vec<LoggedDaemon>,
 }
 
 /// Returns Debian's /etc/corosync/corosync.conf, adapted to list the nodes and to log to standard error.
@@ -51,10 +51,16 @@ fn corosync_conf(dir: &Path, nodes: u8) -> String {
     text + "}\n"
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> BenchCluster<'a> {
     /// Starts `nodes` nodes with their files in `dir`, and waits until all are healthy.
-    pub fn start(kind: Kind, star: &'a Star, plinth: &'a Path, dir: &Path, nodes: u8) -> Result<Cluster<'a>> {
-        let mut cluster = Cluster { kind, star, plinth, dir: dir.to_owned(), nodes: Vec::new() };
+    pub fn start(
+        kind: ClusterStack,
+        star: &'a StarNetwork,
+        plinth: &'a Path,
+        dir: &Path,
+        nodes: u8,
+    ) -> Result<BenchCluster<'a>> {
+        let mut cluster = BenchCluster { kind, star, plinth, dir: dir.to_owned(), nodes: Vec::new() };
         for id in 1..=nodes {
             cluster.prepare(id, nodes)?;
         }
@@ -73,17 +79,18 @@ impl<'a> Cluster<'a> {
     fn prepare(&self, id: u8, nodes: u8) -> Result<()> {
         let home = self.home(id);
         match self.kind {
-            Kind::Corosync => {
+            ClusterStack::Corosync => {
                 std::fs::create_dir_all(home.join("state"))?;
                 std::fs::create_dir_all(home.join("run"))?;
                 std::fs::write(home.join("corosync.conf"), corosync_conf(&home, nodes))?;
             }
-            Kind::Plinth => {
+            ClusterStack::Plinth => {
                 let etc = home.join("etc/cluster");
                 std::fs::create_dir_all(&etc)?;
                 if id == 1 {
                     let addresses = (1..=nodes).map(|id| Host(id).address().to_string());
-                    let init = Run::new(self.plinth).args(["cluster", "init", "bench"]).args(addresses);
+                    let init =
+                        TestCommand::new(self.plinth).args(["cluster", "init", "bench"]).args(addresses);
                     init.env("PLINTH_ROOT", &home).success()?;
                 } else {
                     for file in ["cluster.conf", "key"] {
@@ -96,40 +103,40 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    fn launch(&self, id: u8) -> Result<Journal> {
+    fn launch(&self, id: u8) -> Result<LoggedDaemon> {
         let home = self.home(id);
         // nsenter execs the program, so the process that is killed is the daemon itself.
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.star.namespace(Host(id))));
         match self.kind {
-            Kind::Plinth => {
+            ClusterStack::Plinth => {
                 command.arg(self.plinth).args(["plinthd", "--foreground", "--root"]).arg(home);
             }
-            Kind::Corosync => {
+            ClusterStack::Corosync => {
                 let own = "mount --bind \"$0/run\" /run && mount -t tmpfs none /dev/shm && exec \"$@\"";
                 command.args(["unshare", "--mount", "sh", "-c", own]).arg(&home);
                 command.args([COROSYNC, "-f", "-c"]).arg(home.join("corosync.conf"));
             }
         }
-        Journal::start(&mut command)
+        LoggedDaemon::start(&mut command)
     }
 
     /// Waits until every node sees all nodes.
     pub fn settle(&self) -> Result<()> {
         (1..).zip(&self.nodes).try_for_each(|(id, node)| {
-            until(PATIENCE, &format!("node {id} of {:?} sees all others", self.kind), || {
+            until(EVENT_TIMEOUT, &format!("node {id} of {:?} sees all others", self.kind), || {
                 Ok(self.is_well(id, node)?.then_some(()))
             })
         })
     }
 
-    fn is_well(&self, id: u8, node: &Journal) -> Result<bool> {
+    fn is_well(&self, id: u8, node: &LoggedDaemon) -> Result<bool> {
         match self.kind {
-            Kind::Plinth => {
-                let status = Run::new(self.plinth).args(["cluster", "status"]);
+            ClusterStack::Plinth => {
+                let status = TestCommand::new(self.plinth).args(["cluster", "status"]);
                 Ok(status.env("PLINTH_ROOT", self.home(id)).output()?.ok())
             }
-            Kind::Corosync => {
+            ClusterStack::Corosync => {
                 let members = node.last(|line| line.contains("[QUORUM] Members["));
                 let all = format!("[QUORUM] Members[{}]:", self.nodes.len());
                 Ok(members.is_some_and(|line| line.contains(&all)))
@@ -144,7 +151,7 @@ impl<'a> Cluster<'a> {
         let killed = self.nodes[index].kill()?;
         let mut last = killed;
         for (_, node) in self.nodes.iter().enumerate().filter(|(n, _)| *n != index) {
-            let seen = node.first(killed, PATIENCE, "a new view", |line| self.tells_of_view(line))?;
+            let seen = node.first(killed, EVENT_TIMEOUT, "a new view", |line| self.tells_of_view(line))?;
             last = last.max(seen);
         }
         // If the budget was exceeded, print the logs to show why.
@@ -160,8 +167,10 @@ impl<'a> Cluster<'a> {
 
     fn tells_of_view(&self, line: &str) -> bool {
         match self.kind {
-            Kind::Plinth => line.contains("[SYNC] This node is within the primary component"),
-            Kind::Corosync => line.contains("[TOTEM ] A new membership") && line.contains("Members left:"),
+            ClusterStack::Plinth => line.contains("[SYNC] This node is within the primary component"),
+            ClusterStack::Corosync => {
+                line.contains("[TOTEM ] A new membership") && line.contains("Members left:")
+            }
         }
     }
 
@@ -172,14 +181,14 @@ impl<'a> Cluster<'a> {
             digits.parse().ok()
         };
         let word = match self.kind {
-            Kind::Plinth => "failover budget: ",
-            Kind::Corosync => "token timed out (",
+            ClusterStack::Plinth => "failover budget: ",
+            ClusterStack::Corosync => "token timed out (",
         };
         let line = self.nodes.iter().find_map(|n| n.last(|line| line.contains(word)));
         let line = line.with_context(|| format!("no node printed {word:?}"))?;
         let ms = match self.kind {
-            Kind::Plinth => number(&line, word),
-            Kind::Corosync => {
+            ClusterStack::Plinth => number(&line, word),
+            ClusterStack::Corosync => {
                 number(&line, word).zip(number(&line, "waiting ")).map(|(token, consensus)| token + consensus)
             }
         };
@@ -189,10 +198,10 @@ impl<'a> Cluster<'a> {
     /// Returns the cluster software's name and version.
     pub fn name(&self) -> Result<String> {
         let (program, first) = match self.kind {
-            Kind::Plinth => (self.plinth, "--version"),
-            Kind::Corosync => (Path::new(COROSYNC), "-v"),
+            ClusterStack::Plinth => (self.plinth, "--version"),
+            ClusterStack::Corosync => (Path::new(COROSYNC), "-v"),
         };
-        let said = Run::new(program).arg(first).success()?.stdout;
+        let said = TestCommand::new(program).arg(first).success()?.stdout;
         let mut words = said.split(|c: char| c.is_whitespace() || c == '\'');
         let version = words.find(|w| w.starts_with(|c: char| c.is_ascii_digit()) && w.contains('.'));
         let version = version.with_context(|| format!("no version in {said:?}"))?;

@@ -5,9 +5,9 @@
 //! For a crash, the result is the time from the kill to the completion of the slowest write. For a move, it is the latency of
 //! that write. The intermediate steps are read from the log of the node that takes over.
 
-mod ours;
-mod peer;
-mod tables;
+mod pacemaker;
+mod plinth_cluster;
+mod report;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -15,22 +15,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use ha_node::api::FailoverBudget;
-use interop::log::{Line, now};
-use interop::star::Star;
-use interop::target::{Kind, Programs};
+use interop::log::{LogLine, now};
+use interop::star_network::StarNetwork;
+use interop::target::{Implementation, Programs};
 
-use ours::Ours;
-use peer::Peer;
-use tables::{STEPS, Took};
-use writer::Writer;
+use pacemaker::PacemakerCluster;
+use plinth_cluster::PlinthCluster;
+use report::{FailoverTiming, STEPS};
+use writer::SyncWriter;
 
 const DISK_BYTES: u64 = 64 << 20;
 /// The session is healthy for this long, plus a varying fraction of it, before each crash or move.
-const REST: Duration = Duration::from_millis(600);
+const SETTLE_TIME: Duration = Duration::from_millis(600);
 
 /// What happens to the node that has the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Accident {
+pub enum FailoverTrigger {
     /// kill -9 of its daemons
     Kill,
     /// Its cable is pulled, too: no reset comes from it
@@ -39,19 +39,19 @@ pub enum Accident {
     Move,
 }
 
-impl Accident {
+impl FailoverTrigger {
     fn name(self) -> &'static str {
         match self {
-            Accident::Kill => "kill -9",
-            Accident::PowerOff => "power off",
-            Accident::Move => "clean move",
+            FailoverTrigger::Kill => "kill -9",
+            FailoverTrigger::PowerOff => "power off",
+            FailoverTrigger::Move => "clean move",
         }
     }
 }
 
 /// Whose cluster it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Whose {
+pub enum FailoverStack {
     /// What `plinth ha init` makes
     Plinth,
     /// corosync, pacemaker and tgt with their default timers
@@ -61,22 +61,22 @@ pub enum Whose {
     Pacemaker1000,
 }
 
-impl Whose {
+impl FailoverStack {
     fn name(self) -> &'static str {
         match self {
-            Whose::Plinth => "Plinth",
-            Whose::Pacemaker => "pacemaker",
-            Whose::Pacemaker1000 => "pacemaker, token=1000",
+            FailoverStack::Plinth => "Plinth",
+            FailoverStack::Pacemaker => "pacemaker",
+            FailoverStack::Pacemaker1000 => "pacemaker, token=1000",
         }
     }
 }
 
 /// What is measured.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Wishes {
+pub struct FailoverBenchArgs {
     /// Whose clusters, one after the other
     #[arg(long, value_delimiter = ',', default_value = "plinth,pacemaker,pacemaker-1000")]
-    of: Vec<Whose>,
+    of: Vec<FailoverStack>,
     /// Accidents of each kind for Plinth
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
@@ -85,14 +85,14 @@ pub struct Wishes {
     peer_runs: u32,
     /// Which
     #[arg(long, value_delimiter = ',', default_value = "kill,power-off,move")]
-    accidents: Vec<Accident>,
+    accidents: Vec<FailoverTrigger>,
     /// More options of `plinth ha init`
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     init: String,
 }
 
 /// A cluster under test: nodes 1 and 2 with a target, and a host with Plinth's initiator.
-trait Subject {
+trait ClusterUnderTest {
     /// Returns the names and versions of the cluster's programs.
     fn versions(&self) -> Result<String>;
     /// Logs the initiator in and returns the block device.
@@ -103,36 +103,36 @@ trait Subject {
     fn victim(&self) -> Result<u8> {
         self.well()
     }
-    fn crash(&mut self, id: u8, accident: Accident) -> Result<()>;
+    fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
     /// Moves the target to node `id` and waits until it runs there.
     fn move_to(&self, id: u8) -> Result<()>;
     /// Waits until node `id` runs the target. Returns the node's log lines after `since`.
-    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<Line>>;
+    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<LogLine>>;
     /// Returns the log text that marks the end of each of [`STEPS`] except the last.
     fn ends_of_steps(&self) -> [&'static str; 4];
     /// Restarts a node after its crash.
-    fn revive(&mut self, id: u8, accident: Accident) -> Result<()>;
+    fn revive(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
     /// Returns the tail of both nodes' logs.
     fn logs(&self) -> String;
 }
 
 /// The results collected so far.
 #[derive(Default)]
-struct Results {
-    runs: Vec<Took>,
+struct FailoverResults {
+    runs: Vec<FailoverTiming>,
     versions: Vec<String>,
     budget: Option<FailoverBudget>,
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md. If one cluster fails, its results so far are kept
 /// and the other clusters still run.
-pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
+pub fn run(wishes: &FailoverBenchArgs, dir: &Path) -> Result<()> {
     testkit::interrupt::catch()?;
-    let programs = Programs::locate(Kind::Ours, dir)?;
-    if wishes.of.iter().any(|whose| *whose != Whose::Plinth) {
-        peer::unpacked()?;
+    let programs = Programs::locate(Implementation::Ours, dir)?;
+    if wishes.of.iter().any(|whose| *whose != FailoverStack::Plinth) {
+        pacemaker::unpacked()?;
     }
-    let (mut results, mut failed) = (Results::default(), Vec::new());
+    let (mut results, mut failed) = (FailoverResults::default(), Vec::new());
     for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !testkit::interrupt::asked()) {
         let began = Instant::now();
         if let Err(error) = subject(whose, wishes, &programs, &dir.join(turn.to_string()), &mut results) {
@@ -142,9 +142,9 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
         eprintln!("{}: ended after {} s", whose.name(), began.elapsed().as_secs());
     }
     results.versions.dedup();
-    println!("{}\n{}", tables::comparison(&results.runs), results.versions.join("; "));
+    println!("{}\n{}", report::comparison(&results.runs), results.versions.join("; "));
     if let Some(budget) = results.budget {
-        print!("\n{}", tables::budget(&results.runs, budget));
+        print!("\n{}", report::budget(&results.runs, budget));
     }
     ensure!(failed.is_empty(), "not all runs were made of: {}", failed.join("; "));
     ensure!(!testkit::interrupt::asked(), "not all runs were made");
@@ -152,25 +152,25 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
 }
 
 fn subject(
-    whose: Whose,
-    wishes: &Wishes,
+    whose: FailoverStack,
+    wishes: &FailoverBenchArgs,
     programs: &Programs,
     dir: &Path,
-    results: &mut Results,
+    results: &mut FailoverResults,
 ) -> Result<()> {
     std::fs::create_dir(dir)?;
-    let star = Star::make(4)?;
-    let (mut subject, runs): (Box<dyn Subject>, u32) = if whose == Whose::Plinth {
-        let ours = Ours::start(&star, programs, dir, &wishes.init)?;
+    let star = StarNetwork::make(4)?;
+    let (mut subject, runs): (Box<dyn ClusterUnderTest>, u32) = if whose == FailoverStack::Plinth {
+        let ours = PlinthCluster::start(&star, programs, dir, &wishes.init)?;
         results.budget = Some(ours.budget()?);
         (Box::new(ours), wishes.runs)
     } else {
-        let token = (whose == Whose::Pacemaker1000).then_some(1000);
-        (Box::new(Peer::start(&star, programs, dir, token)?), wishes.peer_runs)
+        let token = (whose == FailoverStack::Pacemaker1000).then_some(1000);
+        (Box::new(PacemakerCluster::start(&star, programs, dir, token)?), wishes.peer_runs)
     };
     results.versions.push(subject.versions()?);
     subject.well().with_context(|| subject.logs())?;
-    let writer = Writer::start(&subject.log_in()?)?;
+    let writer = SyncWriter::start(&subject.log_in()?)?;
     for &accident in &wishes.accidents {
         for run in 0..runs {
             let took = once(&mut *subject, &writer, accident, run);
@@ -178,7 +178,7 @@ fn subject(
                 took.with_context(|| format!("{}, run {run}\n{}", accident.name(), subject.logs()))?;
             let ms: Vec<u128> = steps.iter().map(Duration::as_millis).collect();
             eprintln!("{}, {}: {} ms {ms:?}", whose.name(), accident.name(), whole.as_millis());
-            results.runs.push(Took { whose, accident, whole, steps });
+            results.runs.push(FailoverTiming { whose, accident, whole, steps });
         }
     }
     writer.end()
@@ -186,18 +186,18 @@ fn subject(
 
 /// Runs one crash or move. Returns the total time and, for a crash, the time of each step.
 fn once(
-    subject: &mut dyn Subject,
-    writer: &Writer,
-    accident: Accident,
+    subject: &mut dyn ClusterUnderTest,
+    writer: &SyncWriter,
+    accident: FailoverTrigger,
     run: u32,
 ) -> Result<(Duration, Vec<Duration>)> {
-    let owner = if accident == Accident::Move { subject.well()? } else { subject.victim()? };
+    let owner = if accident == FailoverTrigger::Move { subject.well()? } else { subject.victim()? };
     let other = 3 - owner;
     // Spread the delay evenly, so that runs hit the daemons' timers at different phases.
-    std::thread::sleep(REST + REST.mul_f64((f64::from(run) * 0.618_033_988_75).fract()));
+    std::thread::sleep(SETTLE_TIME + SETTLE_TIME.mul_f64((f64::from(run) * 0.618_033_988_75).fract()));
     writer.forget()?;
     let began = now();
-    if accident == Accident::Move {
+    if accident == FailoverTrigger::Move {
         subject.move_to(other)?;
         let (from, to) = writer.longest()?;
         return Ok((to - from, Vec::new()));

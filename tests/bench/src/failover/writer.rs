@@ -8,16 +8,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use interop::ha_pair::EVENT_TIMEOUT;
 use interop::log::now;
-use interop::pair::PATIENCE;
 use testkit::wait::until;
 
 const BLOCK: usize = 4096;
 /// The pause between writes, which leaves CPU time for the daemons.
-const PAUSE: Duration = Duration::from_millis(2);
+const WRITE_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
-struct Seen {
+struct WriteStats {
     /// The start and end times of the slowest write.
     longest: (Duration, Duration),
     /// The start time of the last completed write.
@@ -26,20 +26,20 @@ struct Seen {
 }
 
 /// A thread that writes to a block device and tracks the slowest write.
-pub struct Writer {
-    seen: Arc<Mutex<Seen>>,
+pub struct SyncWriter {
+    seen: Arc<Mutex<WriteStats>>,
     thread: JoinHandle<Result<()>>,
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
+fn lock(seen: &Mutex<WriteStats>) -> MutexGuard<'_, WriteStats> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Writer {
-    pub fn start(device: &Path) -> Result<Writer> {
+impl SyncWriter {
+    pub fn start(device: &Path) -> Result<SyncWriter> {
         let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
         let file = OpenOptions::new().write(true).custom_flags(flags).open(device)?;
-        let seen = Arc::<Mutex<Seen>>::default();
+        let seen = Arc::<Mutex<WriteStats>>::default();
         let own = Arc::clone(&seen);
         let thread = std::thread::spawn(move || {
             let room = vec![7; 2 * BLOCK];
@@ -56,17 +56,17 @@ impl Writer {
                     break;
                 }
                 drop(seen);
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(WRITE_INTERVAL);
             }
             Ok(())
         });
-        Ok(Writer { seen, thread })
+        Ok(SyncWriter { seen, thread })
     }
 
     /// Waits until a write that starts after this call has completed.
     fn goes_on(&self) -> Result<()> {
         let asked = now();
-        until(PATIENCE, "a write is acknowledged", || {
+        until(EVENT_TIMEOUT, "a write is acknowledged", || {
             ensure!(!self.thread.is_finished(), "a write has failed");
             Ok((lock(&self.seen).last > asked).then_some(()))
         })

@@ -4,38 +4,40 @@
 //! the director's daemon and of the kernel threads that receive for the director. docs/reference/performance.md describes the
 //! method.
 
-mod connections;
-mod datagrams;
+mod directors;
 mod net;
-mod ours;
-mod programs;
-mod subjects;
+mod plinth_director;
+mod report;
 mod sys;
-mod tables;
+mod tcp_load;
+mod udp_load;
+mod xdp_programs;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use interop::target::{Kind, Programs, our_binary};
+use interop::target::{Implementation, Programs, our_binary};
 
 use crate::cpu;
 use crate::server::CLIENT_CORE;
-use connections::Connections;
-use datagrams::{Datagrams, Flows};
-use net::Net;
-use ours::Ours;
-use subjects::{DataPath, Director, Kit, Rival, Subject, Variant, Way};
-use tables::{Sample, Samples};
-use testkit::command::Run;
+use directors::{
+    DataPath, DirectorKind, DirectorSetup, DirectorVariant, ForwardingMethod, OtherBalancer, RunningDirector,
+};
+use net::BenchNetwork;
+use plinth_director::PlinthDirector;
+use report::{Sample, Samples};
+use tcp_load::TcpLoad;
+use testkit::command::TestCommand;
+use udp_load::{FlowRange, UdpLoad};
 
 const STEADY_FLOWS: u32 = 1000;
 /// The number of XDP test runs per millisecond of the load's duration.
-const RUNS_A_MILLISECOND: u32 = 500;
+const RUNS_PER_MILLISECOND: u32 = 500;
 
 /// What is measured.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Wishes {
+pub struct LvsBenchArgs {
     /// Rounds; each has every director once
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
@@ -44,16 +46,16 @@ pub struct Wishes {
     milliseconds: u32,
     /// The tables
     #[arg(long, value_delimiter = ',', default_value = "steady,apart,tcp,new,million,program,program-new")]
-    loads: Vec<Load>,
+    loads: Vec<LoadKind>,
     /// Our paths; the option alone: none
     #[arg(long, value_delimiter = ',', num_args = 0..=1, default_value = "xdp,tc,packet")]
     paths: Vec<DataPath>,
     /// Our ways to forward
     #[arg(long, value_delimiter = ',', default_value = "nat,dr,tun,full-nat")]
-    ways: Vec<Way>,
+    ways: Vec<ForwardingMethod>,
     /// The others; the option alone: none
     #[arg(long, value_delimiter = ',', num_args = 0..=1, default_value = "bare,dnat,masquerade,fwd,haproxy")]
-    rivals: Vec<Rival>,
+    rivals: Vec<OtherBalancer>,
     /// No rows with a second director
     #[arg(long)]
     without_sync: bool,
@@ -73,7 +75,7 @@ pub struct Wishes {
 
 /// What clients do, in the order in which a director meets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-enum Load {
+enum LoadKind {
     /// UDP of 1,000 flows that the director knows
     Steady,
     /// The same, but the servers' core frees the packets
@@ -92,39 +94,42 @@ enum Load {
 
 /// Counts of packets or connections.
 #[derive(Clone, Copy, Debug)]
-struct Moved {
+struct TrafficCounts {
     offered: u64,
     delivered: u64,
 }
 
-impl Load {
+impl LoadKind {
     /// Returns whether to run this load on `subject`. Some combinations are not worth their time.
-    fn is_for(self, subject: Subject) -> bool {
+    fn is_for(self, subject: DirectorKind) -> bool {
         match (self, subject) {
-            (_, Subject::Rival(Rival::Haproxy)) => self == Load::Tcp,
+            (_, DirectorKind::Rival(OtherBalancer::Haproxy)) => self == LoadKind::Tcp,
             // Each repeated run would prepend another header to the frame, until the headroom runs out.
-            (Load::Program | Load::ProgramNew, _) if subject.way() == Way::Tun => false,
-            (Load::Apart | Load::Program | Load::ProgramNew, Subject::Ours(variant)) => {
+            (LoadKind::Program | LoadKind::ProgramNew, _) if subject.way() == ForwardingMethod::Tun => false,
+            (LoadKind::Apart | LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Ours(variant)) => {
                 variant.path == DataPath::Xdp && !variant.sync
             }
-            (Load::Program | Load::ProgramNew, Subject::Rival(rival)) => rival == Rival::Bare,
-            (Load::Million, Subject::Ours(Variant { path, sync, way })) => {
-                !sync && (way == Way::Nat || (way, path) == (Way::Dr, DataPath::Xdp))
+            (LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Rival(rival)) => {
+                rival == OtherBalancer::Bare
             }
-            (Load::Million, Subject::Rival(_)) => false,
+            (LoadKind::Million, DirectorKind::Ours(DirectorVariant { path, sync, way })) => {
+                !sync
+                    && (way == ForwardingMethod::Nat || (way, path) == (ForwardingMethod::Dr, DataPath::Xdp))
+            }
+            (LoadKind::Million, DirectorKind::Rival(_)) => false,
             _ => true,
         }
     }
 }
 
-impl Wishes {
+impl LvsBenchArgs {
     /// Returns the directors to measure, ordered so that those that are compared are adjacent.
-    fn subjects(&self) -> Vec<Subject> {
-        let mut all: Vec<Subject> = self.rivals.iter().copied().map(Subject::Rival).collect();
+    fn subjects(&self) -> Vec<DirectorKind> {
+        let mut all: Vec<DirectorKind> = self.rivals.iter().copied().map(DirectorKind::Rival).collect();
         for (&path, &way) in self.paths.iter().flat_map(|path| self.ways.iter().map(move |way| (path, way))) {
-            all.push(Subject::Ours(Variant { path, sync: false, way }));
-            if !self.without_sync && (path == DataPath::Xdp || way == Way::Nat) {
-                all.push(Subject::Ours(Variant { path, sync: true, way }));
+            all.push(DirectorKind::Ours(DirectorVariant { path, sync: false, way }));
+            if !self.without_sync && (path == DataPath::Xdp || way == ForwardingMethod::Nat) {
+                all.push(DirectorKind::Ours(DirectorVariant { path, sync: true, way }));
             }
         }
         all.sort_by_key(|subject| (subject.way(), *subject));
@@ -134,32 +139,40 @@ impl Wishes {
 
     /// Returns the directors of a round, each with its loads. The million-connection load gets a separate director and connection
     /// table.
-    fn turns(&self) -> Vec<(Subject, Vec<Load>)> {
+    fn turns(&self) -> Vec<(DirectorKind, Vec<LoadKind>)> {
         let mut turns = Vec::new();
         for subject in self.subjects() {
-            let wanted = |load: &Load| self.loads.contains(load) && load.is_for(subject);
-            let has_million = wanted(&Load::Million);
-            let small = [Load::Steady, Load::Apart, Load::Tcp, Load::New, Load::Program, Load::ProgramNew]
-                .into_iter();
-            let small = small.filter(|load| wanted(load) || (has_million && *load == Load::Steady));
+            let wanted = |load: &LoadKind| self.loads.contains(load) && load.is_for(subject);
+            let has_million = wanted(&LoadKind::Million);
+            let small = [
+                LoadKind::Steady,
+                LoadKind::Apart,
+                LoadKind::Tcp,
+                LoadKind::New,
+                LoadKind::Program,
+                LoadKind::ProgramNew,
+            ]
+            .into_iter();
+            let small = small.filter(|load| wanted(load) || (has_million && *load == LoadKind::Steady));
             turns.push((subject, small.collect()));
-            turns.extend(has_million.then(|| (subject, vec![Load::Million])));
+            turns.extend(has_million.then(|| (subject, vec![LoadKind::Million])));
         }
-        turns.retain(|(_, loads): &(_, Vec<Load>)| !loads.is_empty());
+        turns.retain(|(_, loads): &(_, Vec<LoadKind>)| !loads.is_empty());
         turns
     }
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
+pub fn run(wishes: &LvsBenchArgs, dir: &Path) -> Result<()> {
     testkit::interrupt::catch()?;
-    interop::packages::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
+    interop::apt::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
     let mut turns = wishes.turns();
     ensure!(!turns.is_empty(), "none of these loads is for one of these directors");
-    let has_haproxy = turns.iter().any(|(subject, _)| *subject == Subject::Rival(Rival::Haproxy));
-    let haproxy = has_haproxy.then(subjects::unpack_haproxy).transpose()?;
-    let programs = Programs::locate(Kind::Ours, dir)?;
-    let kit = Kit {
+    let has_haproxy =
+        turns.iter().any(|(subject, _)| *subject == DirectorKind::Rival(OtherBalancer::Haproxy));
+    let haproxy = has_haproxy.then(directors::unpack_haproxy).transpose()?;
+    let programs = Programs::locate(Implementation::Ours, dir)?;
+    let kit = DirectorSetup {
         programs: &programs,
         haproxy: haproxy.as_deref(),
         scheduler: &wishes.scheduler,
@@ -169,7 +182,7 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     let (mut samples, mut failures, began) = (Samples::default(), 0, Instant::now());
     for round in 1..=wishes.rounds {
         for (subject, loads) in turns.iter().take_while(|_| !testkit::interrupt::asked()) {
-            let mut keep = |load: Load, sample: Sample| {
+            let mut keep = |load: LoadKind, sample: Sample| {
                 eprintln!("round {round}: {subject}: {load:?}: {:.0} ns", sample.ns);
                 samples.add(load, *subject, round, sample);
             };
@@ -188,33 +201,35 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn versions(kit: &Kit<'_>) -> Result<String> {
+fn versions(kit: &DirectorSetup<'_>) -> Result<String> {
     let mut all = Vec::new();
-    for run in
-        [Run::new(our_binary()?).arg("--version"), Run::new("uname").arg("-sr"), Run::new("nft").arg("-v")]
-    {
+    for run in [
+        TestCommand::new(our_binary()?).arg("--version"),
+        TestCommand::new("uname").arg("-sr"),
+        TestCommand::new("nft").arg("-v"),
+    ] {
         all.push(run.success()?.stdout.split_whitespace().take(2).collect::<Vec<_>>().join(" "));
     }
-    all.extend(kit.haproxy.map(subjects::haproxy_version).transpose()?);
+    all.extend(kit.haproxy.map(directors::haproxy_version).transpose()?);
     Ok(all.join("; "))
 }
 
 /// Creates a new network and director, and runs `loads` in sequence.
 fn turn(
-    subject: Subject,
-    loads: &[Load],
-    wishes: &Wishes,
-    kit: &Kit<'_>,
+    subject: DirectorKind,
+    loads: &[LoadKind],
+    wishes: &LvsBenchArgs,
+    kit: &DirectorSetup<'_>,
     dir: &Path,
-    keep: &mut dyn FnMut(Load, Sample),
+    keep: &mut dyn FnMut(LoadKind, Sample),
 ) -> Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
-    let net = Net::make(subject.way().bypasses())?;
-    let datagrams = Datagrams::start(&net, subject.way())?;
+    let net = BenchNetwork::make(subject.way().bypasses())?;
+    let datagrams = UdpLoad::start(&net, subject.way())?;
     let room =
-        loads.contains(&Load::Million).then_some(wishes.million + wishes.million / 20 + 2 * STEADY_FLOWS);
-    let director = Director::start(subject, &net, kit, dir.path(), room)?;
-    let stand = Stand { net: &net, director: &director, datagrams: &datagrams, wishes };
+        loads.contains(&LoadKind::Million).then_some(wishes.million + wishes.million / 20 + 2 * STEADY_FLOWS);
+    let director = RunningDirector::start(subject, &net, kit, dir.path(), room)?;
+    let stand = Testbed { net: &net, director: &director, datagrams: &datagrams, wishes };
     for &load in loads {
         let log = || director.ours().map(|ours| format!("; the daemon's log:\n{}\n", ours.log()));
         keep(load, stand.measure(load).with_context(|| format!("{load:?}{}", log().unwrap_or_default()))?);
@@ -223,22 +238,22 @@ fn turn(
 }
 
 /// A director between its clients and servers.
-struct Stand<'a> {
-    net: &'a Net,
-    director: &'a Director,
-    datagrams: &'a Datagrams,
-    wishes: &'a Wishes,
+struct Testbed<'a> {
+    net: &'a BenchNetwork,
+    director: &'a RunningDirector,
+    datagrams: &'a UdpLoad,
+    wishes: &'a LvsBenchArgs,
 }
 
-impl Stand<'_> {
-    fn measure(&self, load: Load) -> Result<Sample> {
+impl Testbed<'_> {
+    fn measure(&self, load: LoadKind) -> Result<Sample> {
         let time = Duration::from_millis(self.wishes.milliseconds.into());
-        self.net.servers_apart(matches!(load, Load::Apart | Load::Tcp))?;
+        self.net.servers_apart(matches!(load, LoadKind::Apart | LoadKind::Tcp))?;
         let threads = self.net.pin()?;
-        let steady = Flows { first: 0, count: STEADY_FLOWS };
-        let more = |count| Flows { first: 2 * STEADY_FLOWS, count };
-        if load == Load::Tcp {
-            let mut connections = Connections::listen(self.net)?;
+        let steady = FlowRange { first: 0, count: STEADY_FLOWS };
+        let more = |count| FlowRange { first: 2 * STEADY_FLOWS, count };
+        if load == LoadKind::Tcp {
+            let mut connections = TcpLoad::listen(self.net)?;
             self.warm(|| connections.make(Duration::ZERO).map(drop))?;
             self.net.coalesce(true)?;
             let sample = self.meter(&threads, true, || connections.make(time))?;
@@ -246,16 +261,16 @@ impl Stand<'_> {
         }
         self.warm(|| self.datagrams.open(steady))?;
         match load {
-            Load::New => self.meter(&threads, true, || self.datagrams.once(more(self.wishes.new_flows))),
-            Load::Million => {
+            LoadKind::New => self.meter(&threads, true, || self.datagrams.once(more(self.wishes.new_flows))),
+            LoadKind::Million => {
                 let flows = more(self.wishes.million);
                 self.datagrams.open(flows)?;
                 let sample = self.meter(&threads, false, || self.datagrams.repeat(flows, time))?;
                 self.check(flows.count.into()).map(|()| sample)
             }
-            Load::Program => self.test_runs(steady, self.wishes.milliseconds * RUNS_A_MILLISECOND),
-            Load::ProgramNew => {
-                let flows = Flows {
+            LoadKind::Program => self.test_runs(steady, self.wishes.milliseconds * RUNS_PER_MILLISECOND),
+            LoadKind::ProgramNew => {
+                let flows = FlowRange {
                     first: 3 * STEADY_FLOWS + self.wishes.new_flows,
                     count: self.wishes.new_flows / 2,
                 };
@@ -273,22 +288,27 @@ impl Stand<'_> {
         ours.warm(work).and_then(|()| ours.settle(1))
     }
 
-    fn test_runs(&self, flows: Flows, packets: u32) -> Result<Sample> {
+    fn test_runs(&self, flows: FlowRange, packets: u32) -> Result<Sample> {
         let ns = self.datagrams.test_runs(self.net, flows, packets)?.into();
-        let moved = Moved { offered: packets.into(), delivered: 0 };
+        let moved = TrafficCounts { offered: packets.into(), delivered: 0 };
         Ok(Sample { ns, process_ns: 0.0, trapped: None, moved, memory: None })
     }
 
     /// Measures the CPU time that the kernel `threads` and the director's process use for `work`. `new` is true if `work` creates
     /// new connections.
-    fn meter(&self, threads: &[u32], new: bool, work: impl FnOnce() -> Result<Moved>) -> Result<Sample> {
+    fn meter(
+        &self,
+        threads: &[u32],
+        new: bool,
+        work: impl FnOnce() -> Result<TrafficCounts>,
+    ) -> Result<Sample> {
         let ours = self.director.ours();
         let process = self.director.pid()?;
         let used = || -> Result<(Duration, Duration)> {
             let kernel = threads.iter().copied().map(cpu::process_time).sum::<Result<Duration>>()?;
             Ok((kernel, process.map(cpu::process_time).transpose()?.unwrap_or_default()))
         };
-        let trapped = ours.map(Ours::trapped).transpose()?;
+        let trapped = ours.map(PlinthDirector::trapped).transpose()?;
         let before = used()?;
         let moved = work()?;
         ours.filter(|_| new).map(|ours| ours.settle(moved.delivered)).transpose()?;
@@ -296,8 +316,9 @@ impl Stand<'_> {
         ensure!(moved.delivered > 0, "nothing of {} was delivered", moved.offered);
         let each = |time: Duration| time.as_nanos() as f64 / moved.delivered as f64;
         let (kernel_ns, process_ns) = (each(after.0 - before.0), each(after.1 - before.1));
-        let trapped = ours.map(Ours::trapped).transpose()?.zip(trapped).map(|(now, then)| now - then);
-        let memory = ours.map(Ours::memory).transpose()?;
+        let trapped =
+            ours.map(PlinthDirector::trapped).transpose()?.zip(trapped).map(|(now, then)| now - then);
+        let memory = ours.map(PlinthDirector::memory).transpose()?;
         self.check(if new { moved.delivered } else { STEADY_FLOWS.into() })?;
         Ok(Sample { ns: kernel_ns + process_ns, process_ns, trapped, moved, memory })
     }

@@ -15,7 +15,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::netns::Namespace;
 
 use crate::cpu;
@@ -25,9 +25,9 @@ use crate::server::{CLIENT_CORE, SERVER_CORE};
 pub const SERVICE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 100), 80);
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 /// The director's client-side address.
-const FRONT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+const DIRECTOR_FRONT_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 /// The director's server-side address.
-pub const BACK: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
+pub const DIRECTOR_BACK_IP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 /// The /24 network of [`servers`].
 pub const SERVERS_NET: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 0);
 /// The number of real servers, chosen so that source NAT does not run out of ports.
@@ -55,7 +55,7 @@ const HOSTS: [Host; 4] = [Host::Client, Host::Director, Host::Servers, Host::Pee
 
 /// An end of a veth pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
+pub enum VethEnd {
     ClientSends,
     ClientRelay,
     Out,
@@ -70,26 +70,30 @@ pub enum Port {
     SyncPeer,
 }
 
-const CABLES: [(Port, Port); 6] = [
-    (Port::ClientSends, Port::ClientRelay),
-    (Port::ServersSend, Port::ServersRelay),
-    (Port::Out, Port::Front),
-    (Port::Back, Port::In),
-    (Port::BypassClient, Port::BypassServers),
-    (Port::SyncDirector, Port::SyncPeer),
+const VETH_PAIRS: [(VethEnd, VethEnd); 6] = [
+    (VethEnd::ClientSends, VethEnd::ClientRelay),
+    (VethEnd::ServersSend, VethEnd::ServersRelay),
+    (VethEnd::Out, VethEnd::Front),
+    (VethEnd::Back, VethEnd::In),
+    (VethEnd::BypassClient, VethEnd::BypassServers),
+    (VethEnd::SyncDirector, VethEnd::SyncPeer),
 ];
 
 /// The ports that receive on their own thread, so that no host is charged for the work of the next hop.
-const THREADED: [Port; 6] =
-    [Port::Out, Port::Front, Port::Back, Port::In, Port::SyncDirector, Port::SyncPeer];
+const THREADED_PORTS: [VethEnd; 6] =
+    [VethEnd::Out, VethEnd::Front, VethEnd::Back, VethEnd::In, VethEnd::SyncDirector, VethEnd::SyncPeer];
 
-impl Port {
+impl VethEnd {
     pub fn host(self) -> Host {
         match self {
-            Port::ClientSends | Port::ClientRelay | Port::Out | Port::BypassClient => Host::Client,
-            Port::Front | Port::Back | Port::SyncDirector => Host::Director,
-            Port::In | Port::ServersRelay | Port::ServersSend | Port::BypassServers => Host::Servers,
-            Port::SyncPeer => Host::Peer,
+            VethEnd::ClientSends | VethEnd::ClientRelay | VethEnd::Out | VethEnd::BypassClient => {
+                Host::Client
+            }
+            VethEnd::Front | VethEnd::Back | VethEnd::SyncDirector => Host::Director,
+            VethEnd::In | VethEnd::ServersRelay | VethEnd::ServersSend | VethEnd::BypassServers => {
+                Host::Servers
+            }
+            VethEnd::SyncPeer => Host::Peer,
         }
     }
 
@@ -99,8 +103,8 @@ impl Port {
 
     pub fn mac(self) -> [u8; 6] {
         match self {
-            Port::ClientSends => Port::Out.mac(),
-            Port::ServersSend => Port::In.mac(),
+            VethEnd::ClientSends => VethEnd::Out.mac(),
+            VethEnd::ServersSend => VethEnd::In.mac(),
             _ => [2, 0, 0, 0, 0, self.index() as u8],
         }
     }
@@ -111,34 +115,36 @@ impl Port {
 
     fn addresses(self) -> Vec<Ipv4Addr> {
         match self {
-            Port::ClientSends | Port::ClientRelay | Port::ServersRelay | Port::ServersSend => Vec::new(),
-            Port::Out => vec![CLIENT],
-            Port::Front => vec![FRONT, *SERVICE.ip()],
-            Port::Back => vec![BACK],
-            Port::In => servers().collect(),
-            Port::BypassClient => vec![Ipv4Addr::new(10, 2, 0, 1)],
-            Port::BypassServers => vec![Ipv4Addr::new(10, 2, 0, 2)],
-            Port::SyncDirector => vec![Ipv4Addr::new(10, 3, 0, 1)],
-            Port::SyncPeer => vec![Ipv4Addr::new(10, 3, 0, 2)],
+            VethEnd::ClientSends | VethEnd::ClientRelay | VethEnd::ServersRelay | VethEnd::ServersSend => {
+                Vec::new()
+            }
+            VethEnd::Out => vec![CLIENT],
+            VethEnd::Front => vec![DIRECTOR_FRONT_IP, *SERVICE.ip()],
+            VethEnd::Back => vec![DIRECTOR_BACK_IP],
+            VethEnd::In => servers().collect(),
+            VethEnd::BypassClient => vec![Ipv4Addr::new(10, 2, 0, 1)],
+            VethEnd::BypassServers => vec![Ipv4Addr::new(10, 2, 0, 2)],
+            VethEnd::SyncDirector => vec![Ipv4Addr::new(10, 3, 0, 1)],
+            VethEnd::SyncPeer => vec![Ipv4Addr::new(10, 3, 0, 2)],
         }
     }
 }
 
 /// The whole network. It is removed on drop.
-pub struct Net {
+pub struct BenchNetwork {
     /// Part of each interface name. It distinguishes the interfaces' threads from all others on the host.
     tag: String,
     /// In the order of [`HOSTS`].
     hosts: Vec<Namespace>,
 }
 
-impl Net {
+impl BenchNetwork {
     /// Creates the network. If replies `bypass` the director, the servers also have the service's address.
-    pub fn make(bypass: bool) -> Result<Net> {
+    pub fn make(bypass: bool) -> Result<BenchNetwork> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed) % 0x1000;
         let hosts = HOSTS.iter().map(|host| Namespace::new(&format!("{host:?}"))).collect::<Result<_>>()?;
-        let net = Net { tag: format!("b{:x}n{serial:x}", std::process::id()), hosts };
+        let net = BenchNetwork { tag: format!("b{:x}n{serial:x}", std::process::id()), hosts };
         for host in HOSTS {
             net.set(host, "ipv4/conf/all/rp_filter", "0")?;
             net.set(host, "ipv4/conf/default/rp_filter", "0")?;
@@ -147,7 +153,7 @@ impl Net {
             net.set(host, "ipv4/ip_forward", if host == Host::Director { "1" } else { "0" })?;
         }
         let mut cables = String::new();
-        for (one, other) in CABLES {
+        for (one, other) in VETH_PAIRS {
             let _ = writeln!(cables, "link add {} type veth peer {}", net.end(one), net.end(other));
         }
         net.host(Host::Client).ip(&cables)?;
@@ -155,7 +161,7 @@ impl Net {
         Ok(net)
     }
 
-    fn end(&self, port: Port) -> String {
+    fn end(&self, port: VethEnd) -> String {
         let (name, namespace) = (self.name(port), self.namespace(port.host()));
         let queues = "numrxqueues 1 numtxqueues 1";
         format!("name {name} index {} address {} {queues} netns {namespace}", port.index(), port.mac_text())
@@ -163,37 +169,39 @@ impl Net {
 
     fn configure(&self, host: Host, bypass: bool) -> Result<()> {
         let mut script = String::from("ip -batch - <<END\n");
-        for port in CABLES.into_iter().flat_map(<[Port; 2]>::from).filter(|port| port.host() == host) {
+        for port in VETH_PAIRS.into_iter().flat_map(<[VethEnd; 2]>::from).filter(|port| port.host() == host) {
             let name = self.name(port);
             for address in port.addresses() {
                 let _ = writeln!(script, "address add {address}/24 dev {name}");
             }
             let _ = writeln!(script, "link set {name} up");
         }
-        let relayed = |port: Port, target: &str, director: Ipv4Addr, its: Port| {
+        let relayed = |port: VethEnd, target: &str, director: Ipv4Addr, its: VethEnd| {
             let (name, mac) = (self.name(port), its.mac_text());
             format!(
                 "neigh add {director} lladdr {mac} dev {name}\nroute add {target} via {director} dev {name} onlink\n"
             )
         };
         script += &match host {
-            Host::Client => relayed(Port::ClientSends, &SERVICE.ip().to_string(), FRONT, Port::Front),
+            Host::Client => {
+                relayed(VethEnd::ClientSends, &SERVICE.ip().to_string(), DIRECTOR_FRONT_IP, VethEnd::Front)
+            }
             Host::Director => format!("route add default via {CLIENT}\n"),
             Host::Servers if bypass => {
                 format!("address add {}/32 dev lo\nroute add default via 10.2.0.1\n", SERVICE.ip())
             }
             Host::Servers => {
-                let route = format!("route add {BACK} dev {}\n", self.name(Port::ServersSend));
-                relayed(Port::ServersSend, "default", BACK, Port::Back) + &route
+                let route = format!("route add {DIRECTOR_BACK_IP} dev {}\n", self.name(VethEnd::ServersSend));
+                relayed(VethEnd::ServersSend, "default", DIRECTOR_BACK_IP, VethEnd::Back) + &route
             }
             Host::Peer => "route add default via 10.3.0.1\n".to_owned(),
         };
         script += "END\n";
-        for name in self.names(host, &[Port::ClientSends, Port::ServersSend]) {
+        for name in self.names(host, &[VethEnd::ClientSends, VethEnd::ServersSend]) {
             // XDP needs complete checksums.
             let _ = writeln!(script, "ethtool -K {name} tx off");
         }
-        for name in self.names(host, &THREADED) {
+        for name in self.names(host, &THREADED_PORTS) {
             // A veth polls like a NIC only if GRO is on, and only for packets from a peer without TSO.
             let _ = writeln!(
                 script,
@@ -203,7 +211,7 @@ impl Net {
         self.shell(host, &script)
     }
 
-    fn names(&self, host: Host, ports: &[Port]) -> Vec<String> {
+    fn names(&self, host: Host, ports: &[VethEnd]) -> Vec<String> {
         ports.iter().filter(|port| port.host() == host).map(|port| self.name(*port)).collect()
     }
 
@@ -219,11 +227,11 @@ impl Net {
         self.host(host).name().to_owned()
     }
 
-    pub fn name(&self, port: Port) -> String {
+    pub fn name(&self, port: VethEnd) -> String {
         format!("{}p{}", self.tag, port as u8)
     }
 
-    pub fn command(&self, host: Host, program: &str) -> Run {
+    pub fn command(&self, host: Host, program: &str) -> TestCommand {
         self.host(host).command(program)
     }
 
@@ -239,7 +247,7 @@ impl Net {
 
     /// Sets whether the servers receive on their own core, or immediately on the director's core as it transmits.
     pub fn servers_apart(&self, apart: bool) -> Result<()> {
-        let file = format!("/sys/class/net/{}/threaded", self.name(Port::In));
+        let file = format!("/sys/class/net/{}/threaded", self.name(VethEnd::In));
         self.shell(Host::Servers, &format!("echo {} >{file}", u8::from(apart)))
     }
 
@@ -249,7 +257,7 @@ impl Net {
         let (polls, ns) = if wanted { (1, COALESCE_NS) } else { (0, 0) };
         [Host::Client, Host::Director, Host::Servers].into_iter().try_for_each(|host| {
             let mut script = String::new();
-            for name in self.names(host, &[Port::Out, Port::Front, Port::Back, Port::In]) {
+            for name in self.names(host, &[VethEnd::Out, VethEnd::Front, VethEnd::Back, VethEnd::In]) {
                 let _ = writeln!(script, "cd /sys/class/net/{name}; echo {polls} >napi_defer_hard_irqs");
                 let _ = writeln!(script, "echo {ns} >gro_flush_timeout");
             }
@@ -263,7 +271,7 @@ impl Net {
         let find = |wanted: &dyn Fn(&str) -> bool| threads.iter().find(|(_, name)| wanted(name)).map(|t| t.0);
         let deferred = find(&|name| name == format!("ksoftirqd/{SERVER_CORE}"));
         let mut directors = vec![deferred.context("the kernel's threads are not seen from here")?];
-        for port in THREADED {
+        for port in THREADED_PORTS {
             let start = format!("napi/{}-", self.name(port));
             let thread = find(&|name| name.starts_with(&start));
             if port.host() == Host::Director {

@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
 use lvs_bpf::asm::Insn;
-use lvs_bpf::sys::{Kind, Map, Program};
+use lvs_bpf::sys::{Map, Program, ProgramType};
 
 const MAP_UPDATE_ELEM: u32 = 2;
 const PROG_LOAD: u32 = 5;
@@ -12,19 +12,19 @@ const PROG_TEST_RUN: u32 = 10;
 const ATTACH_XDP_DEVMAP: u32 = 33;
 
 /// `union bpf_attr`
-struct Attr([u8; 128]);
+struct BpfAttr([u8; 128]);
 
-impl Attr {
-    fn new(first: u32) -> Attr {
-        Attr([0; 128]).number(0, first)
+impl BpfAttr {
+    fn new(first: u32) -> BpfAttr {
+        BpfAttr([0; 128]).number(0, first)
     }
 
-    fn number(mut self, at: usize, value: u32) -> Attr {
+    fn number(mut self, at: usize, value: u32) -> BpfAttr {
         self.0[at..at + 4].copy_from_slice(&value.to_ne_bytes());
         self
     }
 
-    fn pointer<T>(mut self, at: usize, pointer: *const T) -> Attr {
+    fn pointer<T>(mut self, at: usize, pointer: *const T) -> BpfAttr {
         self.0[at..at + 8].copy_from_slice(&(pointer.expose_provenance() as u64).to_ne_bytes());
         self
     }
@@ -41,7 +41,7 @@ impl Attr {
 
 /// Loads a program that runs on frames leaving through an entry of a device map.
 pub fn load_for_devices(code: &[Insn]) -> io::Result<OwnedFd> {
-    let attr = Attr::new(Kind::Xdp as u32).number(4, code.len() as u32).pointer(8, code.as_ptr());
+    let attr = BpfAttr::new(ProgramType::Xdp as u32).number(4, code.len() as u32).pointer(8, code.as_ptr());
     let mut attr = attr.pointer(16, c"Apache-2.0".as_ptr()).number(68, ATTACH_XDP_DEVMAP);
     // SAFETY: the code has the stated length, and the licence is NUL-terminated. The result is a new descriptor.
     unsafe { attr.call(PROG_LOAD).map(|fd| OwnedFd::from_raw_fd(fd)) }
@@ -52,7 +52,7 @@ pub fn put(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
     if (map.shape().key_bytes, map.shape().value_bytes as usize) != (4, size_of_val(value)) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    let mut attr = Attr::new(map.fd() as u32).pointer(8, &raw const index).pointer(16, value.as_ptr());
+    let mut attr = BpfAttr::new(map.fd() as u32).pointer(8, &raw const index).pointer(16, value.as_ptr());
     // SAFETY: key and value have the map's sizes.
     unsafe { attr.call(MAP_UPDATE_ELEM) }.map(drop)
 }
@@ -61,7 +61,7 @@ pub fn put(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
 /// last verdict and the time per run in ns.
 pub fn run_at(program: &Program, link: u32, frame: &[u8], repeat: u32) -> io::Result<[u32; 2]> {
     let xdp_md = [0, frame.len() as u32, 0, link, 0, 0];
-    let attr = Attr::new(program.fd() as u32).number(8, frame.len() as u32).pointer(16, frame.as_ptr());
+    let attr = BpfAttr::new(program.fd() as u32).number(8, frame.len() as u32).pointer(16, frame.as_ptr());
     let mut attr =
         attr.number(32, repeat).number(40, size_of_val(&xdp_md) as u32).pointer(48, xdp_md.as_ptr());
     // SAFETY: the frame and the context have the stated lengths.

@@ -4,32 +4,32 @@
 //! Both nodes and the client share this host's CPUs. All files are in memory, so that the results reflect the software and not a
 //! disk.
 
-mod copies;
 mod pair;
-mod quorum;
+mod qemu_quorum;
+mod resync;
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use interop::star::Star;
+use interop::star_network::StarNetwork;
 use interop::target::sparse_file;
 
-use crate::load::{Load, Outcome, Pattern, Wire};
-use crate::server::Server;
-use crate::wire::Bare;
-use pair::{HERE, MIRRORED, PLAIN, Pair, THERE};
+use crate::load_generator::{IoPattern, LoadGenerator, LoadResult, WireProtocol};
+use crate::protocols::BareProtocol;
+use crate::server::RunningServer;
+use pair::{PEER_HOST, PLAIN_LUN, PRIMARY_HOST, REPLICATED_LUN, ReplicaPair};
 
 const SIZE_BYTES: u64 = 2 << 30;
 const DEPTHS: [u32; 2] = [1, 32];
-const SECOND: &str = "the same by a session on another thread";
+const OTHER_THREAD_LABEL: &str = "the same by a session on another thread";
 /// The maximum time for measuring writes during a resync, which finishes quickly.
-const DURING_RESYNC: Duration = Duration::from_secs(2);
+const RESYNC_MEASURE_TIME: Duration = Duration::from_secs(2);
 
 /// The result of one load.
 #[derive(Clone, Copy, Default)]
-struct Row {
+struct ReplicaResult {
     iops: f64,
     /// The median latency, in microseconds.
     median: f64,
@@ -38,9 +38,9 @@ struct Row {
     cpu: Option<(f64, f64)>,
 }
 
-impl Row {
-    fn print(&self, load: &str, depth: u32, on: &str, first: &Row) {
-        let Row { iops, median, late, cpu } = self;
+impl ReplicaResult {
+    fn print(&self, load: &str, depth: u32, on: &str, first: &ReplicaResult) {
+        let ReplicaResult { iops, median, late, cpu } = self;
         let cpu = cpu.map_or(" | ".to_owned(), |(own, peer)| format!("{own:.1} | {peer:.1}"));
         let part = iops / first.iops;
         println!(
@@ -51,7 +51,7 @@ impl Row {
 
 /// What is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Table {
+pub enum ReplicaBenchmark {
     /// Writes with both nodes there.
     Writes,
     /// Reads.
@@ -71,54 +71,57 @@ pub enum Table {
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[Table]) -> Result<()> {
-    let wanted = |table: Table| only.is_empty() || only.contains(&table);
+pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -> Result<()> {
+    let wanted = |table: ReplicaBenchmark| only.is_empty() || only.contains(&table);
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
     let memory = memory.context("a folder in /dev/shm")?;
-    let (memory, star) = (memory.path(), Star::make(2)?);
-    star.inside(HERE, || {
-        let pair = Pair::start(&star, dir, memory)?;
+    let (memory, star) = (memory.path(), StarNetwork::make(2)?);
+    star.inside(PRIMARY_HOST, || {
+        let pair = ReplicaPair::start(&star, dir, memory)?;
         println!(
             "| 4 KiB at random | on | IOPS | of the first | p50 / p99 us | CPU us, node | CPU us, peer |"
         );
         println!("|---|---|---:|---:|---|---:|---:|");
         for depth in DEPTHS {
-            let writes = Pattern { write: true, random: true, bytes: 4096, depth };
-            if wanted(Table::Writes) {
+            let writes = IoPattern { write: true, random: true, bytes: 4096, depth };
+            if wanted(ReplicaBenchmark::Writes) {
                 mirrored(&star, &pair, memory, writes, (time, rounds))?;
             }
-            if wanted(Table::Resync) {
+            if wanted(ReplicaBenchmark::Resync) {
                 during_resync(&pair, writes, time, rounds)?;
             }
-            if wanted(Table::Alone) {
+            if wanted(ReplicaBenchmark::Alone) {
                 pair.own.run("drbdadm disconnect r0")?;
                 let load = |lun| pair.load(lun, writes, time);
-                let [plain, alone] = in_turns(rounds, [&|| load(PLAIN), &|| load(MIRRORED)])?;
+                let [plain, alone] = in_turns(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN)])?;
                 alone.print("writes", depth, "/dev/drbd0 without its peer", &plain);
                 pair.own.run("drbdadm connect r0")?;
                 pair.settles()?;
             }
-            if wanted(Table::Reads) {
-                reads(&pair, Pattern { write: false, ..writes }, time, rounds)?;
+            if wanted(ReplicaBenchmark::Reads) {
+                reads(&pair, IoPattern { write: false, ..writes }, time, rounds)?;
             }
         }
-        if wanted(Table::Quorum) {
-            quorum::run(&star, memory, time, rounds)?;
+        if wanted(ReplicaBenchmark::Quorum) {
+            qemu_quorum::run(&star, memory, time, rounds)?;
         }
-        if wanted(Table::Copy) {
-            copies::run(&star, &pair, &memory.join("plain.img"), rounds)?;
+        if wanted(ReplicaBenchmark::Copy) {
+            resync::run(&star, &pair, &memory.join("plain.img"), rounds)?;
         }
-        if wanted(Table::Log) {
+        if wanted(ReplicaBenchmark::Log) {
             log_cost(&pair, time, rounds)?;
         }
         drop(pair);
-        if wanted(Table::Memory) { huge(&star, &dir.join("huge"), memory, time) } else { Ok(()) }
+        if wanted(ReplicaBenchmark::Memory) { huge(&star, &dir.join("huge"), memory, time) } else { Ok(()) }
     })
 }
 
 /// Returns the best round of each measurement. The measurements alternate because the host's speed varies.
-fn in_turns<const N: usize>(rounds: u32, measures: [&dyn Fn() -> Result<Row>; N]) -> Result<[Row; N]> {
-    let mut best = [Row::default(); N];
+fn in_turns<const N: usize>(
+    rounds: u32,
+    measures: [&dyn Fn() -> Result<ReplicaResult>; N],
+) -> Result<[ReplicaResult; N]> {
+    let mut best = [ReplicaResult::default(); N];
     for _ in 0..rounds.max(1) {
         for (measure, best) in measures.iter().zip(&mut best) {
             let row = measure()?;
@@ -128,51 +131,66 @@ fn in_turns<const N: usize>(rounds: u32, measures: [&dyn Fn() -> Result<Row>; N]
     Ok(best)
 }
 
-fn reads(pair: &Pair, reads: Pattern, time: Duration, rounds: u32) -> Result<()> {
-    let (load, second) = (|lun| pair.load(lun, reads, time), || pair.second_load(MIRRORED, reads, time));
-    let [plain, mirrored, second] = in_turns(rounds, [&|| load(PLAIN), &|| load(MIRRORED), &second])?;
-    for (on, row) in [("a file", plain), ("/dev/drbd0", mirrored), (SECOND, second)] {
+fn reads(pair: &ReplicaPair, reads: IoPattern, time: Duration, rounds: u32) -> Result<()> {
+    let (load, second) =
+        (|lun| pair.load(lun, reads, time), || pair.second_load(REPLICATED_LUN, reads, time));
+    let [plain, mirrored, second] =
+        in_turns(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second])?;
+    for (on, row) in [("a file", plain), ("/dev/drbd0", mirrored), (OTHER_THREAD_LABEL, second)] {
         row.print("reads", reads.depth, on, &plain);
     }
     Ok(())
 }
 
-fn mirrored(star: &Star, pair: &Pair, memory: &Path, writes: Pattern, how: (Duration, u32)) -> Result<()> {
+fn mirrored(
+    star: &StarNetwork,
+    pair: &ReplicaPair,
+    memory: &Path,
+    writes: IoPattern,
+    how: (Duration, u32),
+) -> Result<()> {
     let ((time, rounds), depth) = (how, writes.depth);
-    let way = || if depth == 1 { bare(star, memory, writes, time) } else { Ok(Row::default()) };
-    let (load, second) = (|lun| pair.load(lun, writes, time), || pair.second_load(MIRRORED, writes, time));
-    let [plain, both, second, way] = in_turns(rounds, [&|| load(PLAIN), &|| load(MIRRORED), &second, &way])?;
+    let way = || if depth == 1 { bare(star, memory, writes, time) } else { Ok(ReplicaResult::default()) };
+    let (load, second) =
+        (|lun| pair.load(lun, writes, time), || pair.second_load(REPLICATED_LUN, writes, time));
+    let [plain, both, second, way] =
+        in_turns(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second, &way])?;
     plain.print("writes", depth, "a file", &plain);
     if depth == 1 {
         // The lower bound: a plain write plus one more round trip to a server that writes.
         let (median, late) = (plain.median + way.median, plain.late.max(way.late));
-        Row { iops: 1e6 / median, median, late, cpu: None }.print("writes", depth, "the floor", &plain);
+        ReplicaResult { iops: 1e6 / median, median, late, cpu: None }.print(
+            "writes",
+            depth,
+            "the floor",
+            &plain,
+        );
     }
     both.print("writes", depth, "/dev/drbd0, protocol C", &plain);
-    second.print("writes", depth, SECOND, &plain);
+    second.print("writes", depth, OTHER_THREAD_LABEL, &plain);
     Ok(())
 }
 
 /// Measures a server on the other host that receives 4 KiB, writes it to a file and replies.
-fn bare(star: &Star, memory: &Path, writes: Pattern, time: Duration) -> Result<Row> {
-    let (file, address) = (memory.join("plain.img"), SocketAddr::from((THERE.address(), 7790)));
-    let start = |command: &mut std::process::Command| star.inside(THERE, || Ok(command.spawn()?));
-    let server = Server::bare_on(address, &file, 1, 50, start).context("start the bare ring")?;
-    let session: (_, Box<dyn Wire>, _) = (server.connect()?, Box::new(Bare), SIZE_BYTES);
-    let load = Load::new(vec![session], writes, Duration::ZERO, server.pid())?;
-    let outcome: Outcome = load.run(Duration::from_millis(300), time)?;
+fn bare(star: &StarNetwork, memory: &Path, writes: IoPattern, time: Duration) -> Result<ReplicaResult> {
+    let (file, address) = (memory.join("plain.img"), SocketAddr::from((PEER_HOST.address(), 7790)));
+    let start = |command: &mut std::process::Command| star.inside(PEER_HOST, || Ok(command.spawn()?));
+    let server = RunningServer::bare_on(address, &file, 1, 50, start).context("start the bare ring")?;
+    let session: (_, Box<dyn WireProtocol>, _) = (server.connect()?, Box::new(BareProtocol), SIZE_BYTES);
+    let load = LoadGenerator::new(vec![session], writes, Duration::ZERO, server.pid())?;
+    let outcome: LoadResult = load.run(Duration::from_millis(300), time)?;
     let [median, late, _] = outcome.latency_us.map(f64::from);
-    Ok(Row { iops: outcome.iops(), median, late, cpu: None })
+    Ok(ReplicaResult { iops: outcome.iops(), median, late, cpu: None })
 }
 
 /// Measures writes during a full resync. Reports the round with the median increase in 99th percentile latency.
-fn during_resync(pair: &Pair, writes: Pattern, time: Duration, rounds: u32) -> Result<()> {
-    let (time, mut all) = (time.min(DURING_RESYNC), Vec::new());
+fn during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: u32) -> Result<()> {
+    let (time, mut all) = (time.min(RESYNC_MEASURE_TIME), Vec::new());
     for _ in 0..rounds.max(1) {
-        let alone = pair.load(MIRRORED, writes, time)?;
+        let alone = pair.load(REPLICATED_LUN, writes, time)?;
         pair.peer.run("drbdadm invalidate r0")?;
         let (before, began) = (pair.peer.out_of_sync()?, Instant::now());
-        let row = pair.load(MIRRORED, writes, time)?;
+        let row = pair.load(REPLICATED_LUN, writes, time)?;
         let (after, took) = (pair.peer.out_of_sync()?, began.elapsed());
         ensure!(after > 0, "the copy was over before the writes were: try fewer --seconds");
         let speed = before.saturating_sub(after) as f64 / 1e6 / took.as_secs_f64();
@@ -188,16 +206,16 @@ fn during_resync(pair: &Pair, writes: Pattern, time: Duration, rounds: u32) -> R
 
 /// Measures the activity log's cost for sequential writes. With few extents, the log is written for every 4 MiB. Once it holds
 /// all extents of the device, it is not written again.
-fn log_cost(pair: &Pair, time: Duration, rounds: u32) -> Result<()> {
-    let with = |extents: u32| -> Result<Row> {
+fn log_cost(pair: &ReplicaPair, time: Duration, rounds: u32) -> Result<()> {
+    let with = |extents: u32| -> Result<ReplicaResult> {
         pair.own.run("drbdadm detach r0")?;
         let disk = pair.own.disk.display();
         pair.own.run(&format!("drbdsetup attach 0 {disk} {disk} internal --al-extents={extents}"))?;
         pair.settles()?;
-        let pattern = Pattern { write: true, random: false, bytes: 64 << 10, depth: 8 };
+        let pattern = IoPattern { write: true, random: false, bytes: 64 << 10, depth: 8 };
         // Write the whole device once.
-        pair.load(MIRRORED, pattern, Duration::from_secs(2))?;
-        pair.load(MIRRORED, pattern, time)
+        pair.load(REPLICATED_LUN, pattern, Duration::from_secs(2))?;
+        pair.load(REPLICATED_LUN, pattern, time)
     };
     let [all, few] = in_turns(rounds, [&|| with(1237), &|| with(67)])?;
     let (speed, cost) = (all.iops * 0.065_536, (1.0 - few.iops / all.iops) * 100.0);
@@ -206,13 +224,13 @@ fn log_cost(pair: &Pair, time: Duration, rounds: u32) -> Result<()> {
 }
 
 /// Measures the daemon's peak memory with a 100 TiB device that receives random writes while it has no peer.
-fn huge(star: &Star, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
+fn huge(star: &StarNetwork, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
     let make = |path: &Path| {
         std::fs::remove_file(path)?;
         sparse_file(path, 100 << 40)
     };
     std::fs::create_dir(dir)?;
-    let pair = Pair::on(star, dir, memory, make)?;
+    let pair = ReplicaPair::on(star, dir, memory, make)?;
     let most = || -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", pair.own.node.pid()?))?;
         let kib = status.split("VmHWM:").nth(1).and_then(|rest| rest.split_whitespace().next());
@@ -223,7 +241,8 @@ fn huge(star: &Star, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
         pair.own.run(&format!("drbdadm {line}"))?;
     }
     pair.serve(memory, make)?;
-    let row = pair.load(MIRRORED, Pattern { write: true, random: true, bytes: 4096, depth: 32 }, time)?;
+    let row =
+        pair.load(REPLICATED_LUN, IoPattern { write: true, random: true, bytes: 4096, depth: 32 }, time)?;
     let (after, iops) = (most()?, row.iops);
     println!(
         "\nA device of 100 TiB, written all over at {iops:.0} IOPS: {after} MiB at most, {before} MiB without it."

@@ -6,35 +6,35 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use interop::node::{Node, Place};
-use interop::star::{Host, Star};
-use interop::target::{Kind as Make, Programs};
+use interop::node::{DaemonEnv, Node};
+use interop::star_network::{Host, StarNetwork};
+use interop::target::{Implementation as Make, Programs};
 use testkit::wait::until;
 
-use super::{Row, SIZE_BYTES};
+use super::{ReplicaResult, SIZE_BYTES};
 use crate::cpu;
-use crate::load::{Load, Outcome, Pattern};
-use crate::wire::Iscsi;
+use crate::load_generator::{IoPattern, LoadGenerator, LoadResult};
+use crate::protocols::IscsiProtocol;
 
-/// The primary's host, which also runs the client. `THERE` is the peer's host.
-pub const HERE: Host = Host(1);
-pub const THERE: Host = Host(2);
+/// The primary's host, which also runs the client. `PEER_HOST` is the peer's host.
+pub const PRIMARY_HOST: Host = Host(1);
+pub const PEER_HOST: Host = Host(2);
 /// The target's LUNs: a plain file and the replicated device.
-pub const PLAIN: u32 = 1;
-pub const MIRRORED: u32 = 2;
+pub const PLAIN_LUN: u32 = 1;
+pub const REPLICATED_LUN: u32 = 2;
 
 const IQN: &str = "iqn.2026-11.org.plinth.bench:replica";
 const PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3261);
-const HOSTS: [(&str, Host); 2] = [("alice", HERE), ("bob", THERE)];
+const HOSTS: [(&str, Host); 2] = [("alice", PRIMARY_HOST), ("bob", PEER_HOST)];
 
 /// One of two nodes.
-pub struct Side {
+pub struct ReplicaNode {
     name: &'static str,
     pub node: Node,
     pub disk: PathBuf,
 }
 
-impl Side {
+impl ReplicaNode {
     pub fn run(&self, line: &str) -> Result<String> {
         let (program, rest) = line.split_once(' ').unwrap_or((line, ""));
         let run = self.node.command(program).env("__DRBD_NODE__", self.name).args(rest.split(' '));
@@ -61,15 +61,15 @@ impl Side {
 }
 
 /// The primary and its peer.
-pub struct Pair {
-    pub own: Side,
-    pub peer: Side,
+pub struct ReplicaPair {
+    pub own: ReplicaNode,
+    pub peer: ReplicaNode,
 }
 
-impl Pair {
+impl ReplicaPair {
     /// Starts both nodes, completes the initial sync and creates the LUNs.
-    pub fn start(star: &Star, dir: &Path, memory: &Path) -> Result<Pair> {
-        let pair = Pair::on(star, dir, memory, fill)?;
+    pub fn start(star: &StarNetwork, dir: &Path, memory: &Path) -> Result<ReplicaPair> {
+        let pair = ReplicaPair::on(star, dir, memory, fill)?;
         for side in [&pair.own, &pair.peer] {
             side.run("drbdadm -- --force create-md r0")?;
             side.run("drbdadm up r0")?;
@@ -82,17 +82,22 @@ impl Pair {
     }
 
     /// Starts only the daemons, with disks created by `make`.
-    pub fn on(star: &Star, dir: &Path, memory: &Path, make: fn(&Path) -> Result<()>) -> Result<Pair> {
+    pub fn on(
+        star: &StarNetwork,
+        dir: &Path,
+        memory: &Path,
+        make: fn(&Path) -> Result<()>,
+    ) -> Result<ReplicaPair> {
         let programs = Programs::locate(Make::Ours, dir)?;
         let disk = |name: &str| memory.join(format!("{name}.img"));
         let on = HOSTS.map(|(name, host)| {
             format!("    on {name} {{ disk {}; address {}:7789; }}\n", disk(name).display(), host.address())
         });
         let text = format!("resource r0 {{\n    device minor 0; meta-disk internal;\n{}}}\n", on.concat());
-        let start = |(name, host): (&'static str, Host)| -> Result<Side> {
+        let start = |(name, host): (&'static str, Host)| -> Result<ReplicaNode> {
             let own = dir.join(name);
             std::fs::create_dir_all(own.join("root/etc/tgt"))?;
-            if host == HERE {
+            if host == PRIMARY_HOST {
                 // This node also runs a target.
                 std::fs::write(own.join("root/etc/tgt/targets.conf"), "")?;
             }
@@ -100,10 +105,10 @@ impl Pair {
             make(&disk(name))?;
             // The daemon's handlers also need the node name.
             let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
-            let place = Place { around, namespace: Some(star.namespace(host)) };
-            Ok(Side { name, node: Node::start_in(&programs, &own, place)?, disk: disk(name) })
+            let place = DaemonEnv { around, namespace: Some(star.namespace(host)) };
+            Ok(ReplicaNode { name, node: Node::start_in(&programs, &own, place)?, disk: disk(name) })
         };
-        Ok(Pair { own: start(HOSTS[0])?, peer: start(HOSTS[1])? })
+        Ok(ReplicaPair { own: start(HOSTS[0])?, peer: start(HOSTS[1])? })
     }
 
     /// Creates the LUNs. `make` creates the plain LUN's file.
@@ -113,8 +118,8 @@ impl Pair {
         for line in [
             format!("--mode portal --op new --param portal={}", SocketAddr::from(PORTAL)),
             format!("--mode target --op new --tid 1 -T {IQN}"),
-            format!("--mode logicalunit --op new --tid 1 --lun {PLAIN} -b {}", file.display()),
-            format!("--mode logicalunit --op new --tid 1 --lun {MIRRORED} -b /dev/drbd0"),
+            format!("--mode logicalunit --op new --tid 1 --lun {PLAIN_LUN} -b {}", file.display()),
+            format!("--mode logicalunit --op new --tid 1 --lun {REPLICATED_LUN} -b /dev/drbd0"),
             "--mode target --op bind --tid 1 -I ALL".to_owned(),
         ] {
             self.own.run(&format!("tgtadm --lld iscsi {line}"))?;
@@ -135,15 +140,15 @@ impl Pair {
     }
 
     /// Measures a load on a LUN after half a second of warm-up. As the only session, it runs on the replicator's thread.
-    pub fn load(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
+    pub fn load(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
         self.has_no_sessions()?;
         self.measure(lun, pattern, time)
     }
 
     /// Measures the same load on a second session, which runs on a different thread.
-    pub fn second_load(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
+    pub fn second_load(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
         self.has_no_sessions()?;
-        let _first = Iscsi::login(PORTAL.into(), IQN, lun, 0)?;
+        let _first = IscsiProtocol::login(PORTAL.into(), IQN, lun, 0)?;
         self.measure(lun, pattern, time)
     }
 
@@ -152,19 +157,19 @@ impl Pair {
         until(Duration::from_secs(10), "no session is left", || Ok(show()?.trim().is_empty().then_some(())))
     }
 
-    fn measure(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
-        let (socket, wire, size) = Iscsi::login(PORTAL.into(), IQN, lun, pattern.depth)?;
+    fn measure(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
+        let (socket, wire, size) = IscsiProtocol::login(PORTAL.into(), IQN, lun, pattern.depth)?;
         let sessions = vec![(socket, Box::new(wire) as _, size)];
-        let load = Load::new(sessions, pattern, Duration::ZERO, self.own.node.pid()?)?;
+        let load = LoadGenerator::new(sessions, pattern, Duration::ZERO, self.own.node.pid()?)?;
         let peer = self.peer.node.pid()?;
         let (before, began) = (cpu::process_time(peer)?, Instant::now());
-        let outcome: Outcome = load.run(Duration::from_millis(500), time)?;
+        let outcome: LoadResult = load.run(Duration::from_millis(500), time)?;
         // The peer's CPU time includes the warm-up, so scale it.
         let share = outcome.wall.as_secs_f64() / began.elapsed().as_secs_f64();
         let used = (cpu::process_time(peer)? - before).as_secs_f64() * share;
         let [median, late, _] = outcome.latency_us.map(f64::from);
         let peer = used * 1e6 / outcome.count.max(1) as f64;
-        Ok(Row { iops: outcome.iops(), median, late, cpu: Some((outcome.cpu_us(), peer)) })
+        Ok(ReplicaResult { iops: outcome.iops(), median, late, cpu: Some((outcome.cpu_us(), peer)) })
     }
 }
 

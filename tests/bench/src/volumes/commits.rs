@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
+use clvm_metadata::assemble::targets;
 use clvm_metadata::commit::text_for;
-use clvm_metadata::survey::targets;
-use clvm_metadata::vg::{Made, Part};
+use clvm_metadata::vg::{CreationInfo, SegmentArea};
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::commit::{Change, commit_group};
-use clvm_store::look;
-use clvm_volume::create::{Create, create};
+use clvm_store::commit::{MetadataChange, commit_group};
+use clvm_store::{look, scanner};
+use clvm_volume::create::{CreateLv, create};
 use clvm_volume::group::tag_group;
-use clvm_volume::{Amount, Occasion};
+use clvm_volume::{ChangeContext, SizeSpec};
 use interop::lvm::Twin;
 
-const COUNTS: [u32; 3] = [100, 1_000, 10_000];
+const LV_COUNTS: [u32; 3] = [100, 1_000, 10_000];
 /// Repetitions per round. The result is the median of all of them.
-const TIMES: u32 = 3;
+const REPETITIONS: u32 = 3;
 /// The goal for the commit time of the largest group.
-const MOST: Duration = Duration::from_millis(20);
+const COMMIT_TIME_GOAL: Duration = Duration::from_millis(20);
 
 /// Prints the table.
 pub fn run(rounds: u32) -> Result<()> {
@@ -31,10 +31,10 @@ pub fn run(rounds: u32) -> Result<()> {
     );
     println!("|---:|---:|---:|---:|---:|");
     let mut last = Duration::ZERO;
-    for count in COUNTS {
+    for count in LV_COUNTS {
         let mut twin = Twin::new(&[2048])?;
         let bytes = fill(&twin, count)?;
-        let times = rounds.max(1) * TIMES;
+        let times = rounds.max(1) * REPETITIONS;
         let (mut report, mut change, mut commits) = ([vec![], vec![]], [vec![], vec![]], vec![]);
         for _ in 0..times {
             for (who, is_ours) in [(0, true), (1, false)] {
@@ -50,8 +50,8 @@ pub fn run(rounds: u32) -> Result<()> {
             .map(|[ours, lvm2]| format!("{:.1}, {:.1} ms", ms(median(ours)), ms(median(lvm2))));
         println!("| {count} | {} | {report} | {change} | {:.1} ms |", bytes >> 10, ms(last));
     }
-    let judged = if last <= MOST { "met" } else { "**missed**" };
-    println!("\nA commit of {} LVs in at most {:.0} ms: {judged}.\n", COUNTS[2], ms(MOST));
+    let judged = if last <= COMMIT_TIME_GOAL { "met" } else { "**missed**" };
+    println!("\nA commit of {} LVs in at most {:.0} ms: {judged}.\n", LV_COUNTS[2], ms(COMMIT_TIME_GOAL));
     Ok(())
 }
 
@@ -80,14 +80,14 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
     }
     let mut random = SeededRandom::new(1);
     let empty = twin.rig.group()?.group;
-    let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
-    let mut group = create(&empty, &Create::linear(&empty, Amount::Extents(1)), &mut occasion)?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut group = create(&empty, &CreateLv::linear(&empty, SizeSpec::Extents(1)), &mut occasion)?;
     let one = group.lvs.remove(0);
     for number in 0..count {
         let mut lv = one.clone();
         (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(occasion.entropy));
         for part in lv.segments.iter_mut().flat_map(|segment| segment.parts_mut()) {
-            if let Part::Pv { extent, .. } = part {
+            if let SegmentArea::Pv { extent, .. } = part {
                 *extent = number * 2;
             }
         }
@@ -101,12 +101,13 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
 /// Times only the commit: the new metadata text is formatted, parsed again, checked, and written with its three flushes.
 fn alone(twin: &Twin) -> Result<Duration> {
     let open = |device: &interop::lvm::Device| clvm_store::open(device.path.as_ref());
-    let looked = look(twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?, look::LIMIT);
+    let looked =
+        look(twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?, scanner::DEVICE_SCAN_TIMEOUT);
     let group: &VolumeGroup = &looked.named("vg").next().context("the group")?.group;
     let next = tag_group(group, &["b"], &[])?;
     let began = Instant::now();
     next.check()?;
-    let text = text_for(&next, &Made::default(), &targets(&next, &looked.found));
-    commit_group(&looked, &Change { uuid: group.uuid, from: group.seqno, text: &text }, Some(&next))?;
+    let text = text_for(&next, &CreationInfo::default(), &targets(&next, &looked.found));
+    commit_group(&looked, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text }, Some(&next))?;
     Ok(began.elapsed())
 }

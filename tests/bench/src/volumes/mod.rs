@@ -1,8 +1,8 @@
 //! Measures volume groups: changing a large group compared with lvm2, the I/O overhead of volumes, and the cost of locks.
 
 mod commits;
-mod locks;
-mod sessions;
+mod dlm;
+mod lock_sessions;
 mod throughput;
 
 use std::path::Path;
@@ -12,24 +12,24 @@ use anyhow::Result;
 
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Wishes {
+pub struct VolumeBenchArgs {
     /// Only these: commits, throughput, locks
     only: Vec<String>,
 }
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
-pub fn run(wishes: &Wishes, dir: &Path, time: Duration, rounds: u32) -> Result<()> {
+pub fn run(wishes: &VolumeBenchArgs, dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let wants =
         |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| name.contains(only.as_str()));
     if wants("commits") {
-        interop::packages::require(&[("lvm2", "lvm"), ("util-linux", "losetup")])?;
+        interop::apt::require(&[("lvm2", "lvm"), ("util-linux", "losetup")])?;
         commits::run(rounds)?;
     }
     if wants("throughput") {
         throughput::run(dir, time, rounds)?;
     }
     if wants("locks") {
-        locks::run(rounds)?;
+        dlm::run(rounds)?;
     }
     Ok(())
 }

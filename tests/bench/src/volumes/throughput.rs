@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use interop::node::Node;
-use interop::target::{Kind, Programs, free_port, sparse_file};
+use interop::target::{Implementation, Programs, free_port, sparse_file};
 
-use crate::load::{Load, Outcome, Pattern};
-use crate::wire::Iscsi;
+use crate::load_generator::{IoPattern, LoadGenerator, LoadResult};
+use crate::protocols::IscsiProtocol;
 
 const IQN: &str = "iqn.2026-11.org.plinth.bench:volumes";
 const SIZE_MIB: u64 = 256;
 
 /// The label and the backing store of each LUN.
-const UNITS: [(&str, &str); 6] = [
+const LUNS: [(&str, &str); 6] = [
     ("a file", "plain.img"),
     ("linear", "/dev/vg/linear"),
     ("striped over two", "/dev/vg/striped"),
@@ -25,11 +25,11 @@ const UNITS: [(&str, &str); 6] = [
     ("thin", "/dev/vg/thin"),
 ];
 
-const PATTERNS: [(&str, Pattern); 4] = [
-    ("4 KiB random reads", Pattern { write: false, random: true, bytes: 4096, depth: 32 }),
-    ("4 KiB random writes", Pattern { write: true, random: true, bytes: 4096, depth: 32 }),
-    ("256 KiB reads in order", Pattern { write: false, random: false, bytes: 256 << 10, depth: 8 }),
-    ("256 KiB writes in order", Pattern { write: true, random: false, bytes: 256 << 10, depth: 8 }),
+const PATTERNS: [(&str, IoPattern); 4] = [
+    ("4 KiB random reads", IoPattern { write: false, random: true, bytes: 4096, depth: 32 }),
+    ("4 KiB random writes", IoPattern { write: true, random: true, bytes: 4096, depth: 32 }),
+    ("256 KiB reads in order", IoPattern { write: false, random: false, bytes: 256 << 10, depth: 8 }),
+    ("256 KiB writes in order", IoPattern { write: true, random: false, bytes: 256 << 10, depth: 8 }),
 ];
 
 /// Prints the table.
@@ -38,14 +38,14 @@ pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let memory = memory.context("a folder in /dev/shm")?;
     let (node, portal) = serve(dir, memory.path())?;
     // Write every LUN first, to allocate the thin volume's blocks and copy the origin's data into the snapshot.
-    for lun in 1..=UNITS.len() as u32 {
+    for lun in 1..=LUNS.len() as u32 {
         once(&node, portal, lun, PATTERNS[3].1, time.max(Duration::from_secs(2)))?;
     }
     println!("| | a unit on | IOPS | MiB/s | of the file | CPU us/IO |");
     println!("|---|---|---:|---:|---:|---:|");
     for (what, pattern) in PATTERNS {
         let mut first = None;
-        for (lun, (on, _)) in (1..).zip(UNITS) {
+        for (lun, (on, _)) in (1..).zip(LUNS) {
             let all = (0..rounds.max(1)).map(|_| once(&node, portal, lun, pattern, time));
             let all = all.collect::<Result<Vec<_>>>()?;
             let best = all.into_iter().max_by(|a, b| a.iops().total_cmp(&b.iops())).context("no round")?;
@@ -59,9 +59,10 @@ pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     Ok(())
 }
 
-fn once(node: &Node, portal: SocketAddr, lun: u32, pattern: Pattern, time: Duration) -> Result<Outcome> {
-    let (socket, wire, size) = Iscsi::login(portal, IQN, lun, pattern.depth)?;
-    let load = Load::new(vec![(socket, Box::new(wire), size)], pattern, Duration::ZERO, node.pid()?)?;
+fn once(node: &Node, portal: SocketAddr, lun: u32, pattern: IoPattern, time: Duration) -> Result<LoadResult> {
+    let (socket, wire, size) = IscsiProtocol::login(portal, IQN, lun, pattern.depth)?;
+    let load =
+        LoadGenerator::new(vec![(socket, Box::new(wire), size)], pattern, Duration::ZERO, node.pid()?)?;
     load.run(Duration::from_millis(300), time)
 }
 
@@ -80,7 +81,7 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
         sparse_file(&memory.join(disk), (6 * SIZE_MIB) << 20)?;
     }
     sparse_file(&memory.join("plain.img"), SIZE_MIB << 20)?;
-    let node = Node::start(&Programs::locate(Kind::Ours, dir)?, dir, None)?;
+    let node = Node::start(&Programs::locate(Implementation::Ours, dir)?, dir, None)?;
     let run = |line: &str| -> Result<()> {
         let (program, rest) = line.split_once(' ').context("a command with arguments")?;
         node.command(program).args(rest.split(' ')).success()?;
@@ -101,7 +102,7 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
     ] {
         run(&line)?;
     }
-    for (lun, (_, on)) in (1..).zip(UNITS) {
+    for (lun, (_, on)) in (1..).zip(LUNS) {
         let on = if on.starts_with('/') { on.into() } else { memory.join(on) };
         run(&format!(
             "tgtadm --lld iscsi --mode logicalunit --op new --tid 1 --lun {lun} -b {}",

@@ -45,12 +45,12 @@ impl Layer {
 
 /// A crate's layer and sublayer. A crate without a sublayer is above all sublayers of its layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct LayerPosition {
     layer: Layer,
     step: u8,
 }
 
-impl Place {
+impl LayerPosition {
     /// Parses `L4` or `L4.1`.
     pub fn parse(text: &str) -> Option<Self> {
         let (layer, step) = match text.split_once('.') {
@@ -61,7 +61,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for LayerPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.step {
             u8::MAX => write!(f, "{:?}", self.layer),
@@ -100,7 +100,7 @@ pub enum Violation {
     /// The crate declares a layer that does not exist.
     UnknownLayer { name: String, layer: String },
     /// The crate depends on a crate that is not below it.
-    Upward { name: String, at: Place, uses: String, uses_at: Place },
+    Upward { name: String, at: LayerPosition, uses: String, uses_at: LayerPosition },
     /// A crate in L1 to L3 depends on a package that performs I/O.
     Io { name: String, layer: Layer, uses: String },
 }
@@ -150,7 +150,7 @@ pub const IO_PACKAGES: &[&str] = &[
     "tokio-util",
 ];
 
-fn may_use(at: Place, uses: Place, dev: bool) -> bool {
+fn may_use(at: LayerPosition, uses: LayerPosition, dev: bool) -> bool {
     match uses.layer {
         Layer::T => at.layer == Layer::T || dev,
         _ => at.layer == Layer::T || uses < at,
@@ -166,7 +166,7 @@ pub fn check(graph: &[Crate]) -> Vec<Violation> {
             violations.push(Violation::NoLayer { name });
             continue;
         };
-        let Some(at) = Place::parse(text) else {
+        let Some(at) = LayerPosition::parse(text) else {
             violations.push(Violation::UnknownLayer { name, layer: text.clone() });
             continue;
         };
@@ -177,13 +177,13 @@ pub fn check(graph: &[Crate]) -> Vec<Violation> {
     violations
 }
 
-fn check_one(graph: &[Crate], name: &str, at: Place, dependency: &Dependency) -> Option<Violation> {
+fn check_one(graph: &[Crate], name: &str, at: LayerPosition, dependency: &Dependency) -> Option<Violation> {
     let (name, uses) = (name.to_owned(), dependency.name.clone());
     if !dependency.workspace {
         let refused = at.layer.sans_io() && !dependency.dev && IO_PACKAGES.contains(&uses.as_str());
         return refused.then_some(Violation::Io { name, layer: at.layer, uses });
     }
-    let uses_at = graph.iter().find(|k| k.name == uses)?.layer.as_deref().and_then(Place::parse)?;
+    let uses_at = graph.iter().find(|k| k.name == uses)?.layer.as_deref().and_then(LayerPosition::parse)?;
     (!may_use(at, uses_at, dependency.dev)).then_some(Violation::Upward { name, at, uses, uses_at })
 }
 

@@ -1,11 +1,11 @@
 //! Project rules that the compiler does not check: layers, import cycles, file lengths, and the layout of test programs.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod file_lengths;
 mod imports;
 mod layers;
-mod layout;
-mod lengths;
 mod sources;
+mod test_layout;
 
 use std::fmt::Display;
 
@@ -14,7 +14,7 @@ use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 use crate::imports::{Module, circles};
 use crate::layers::{Crate, Dependency};
-use crate::sources::Source;
+use crate::sources::SourceFile;
 
 #[test]
 fn crates_use_only_lower_layers() -> Result<()> {
@@ -27,8 +27,8 @@ fn files_are_short_and_have_no_import_cycles() -> Result<()> {
     let (metadata, mut violations) = (metadata()?, Vec::new());
     for package in metadata.workspace_packages() {
         let sources = sources_of(&metadata, package)?;
-        violations.extend(sources.iter().filter_map(lengths::check));
-        let modules = sources.iter().filter_map(Source::module).collect::<Result<Vec<Module>>>()?;
+        violations.extend(sources.iter().filter_map(file_lengths::check));
+        let modules = sources.iter().filter_map(SourceFile::module).collect::<Result<Vec<Module>>>()?;
         violations.extend(circles(&modules).into_iter().map(|cycle| format!("{}: {cycle}", package.name)));
     }
     assert_none(&violations);
@@ -39,7 +39,7 @@ fn files_are_short_and_have_no_import_cycles() -> Result<()> {
 fn every_test_runs_and_no_test_program_is_empty() -> Result<()> {
     let (metadata, mut violations) = (metadata()?, Vec::new());
     for package in metadata.workspace_packages() {
-        violations.extend(layout::check(package, &sources_of(&metadata, package)?));
+        violations.extend(test_layout::check(package, &sources_of(&metadata, package)?));
     }
     assert_none(&violations);
     Ok(())
@@ -56,7 +56,8 @@ fn product_contains_no_test_code() -> Result<()> {
             let features = used.features.iter().filter(|f| ["fuzzing", "testing"].contains(&f.as_str()));
             violations.extend(features.map(|f| format!("{} enables {}/{f}", package.name, used.name)));
         }
-        let entry_points = sources_of(&metadata, package)?.into_iter().filter(layout::has_ungated_fuzz_code);
+        let entry_points =
+            sources_of(&metadata, package)?.into_iter().filter(test_layout::has_ungated_fuzz_code);
         violations
             .extend(entry_points.map(|s| format!("{}: fuzz code without the feature fuzzing", s.shown())));
     }
@@ -74,7 +75,7 @@ fn metadata() -> Result<Metadata> {
     MetadataCommand::new().no_deps().exec().context("cargo metadata failed")
 }
 
-fn sources_of(metadata: &Metadata, package: &Package) -> Result<Vec<Source>> {
+fn sources_of(metadata: &Metadata, package: &Package) -> Result<Vec<SourceFile>> {
     let directory = package.manifest_path.parent().context("the manifest has no directory")?;
     let sources = sources::sources(metadata.workspace_root.as_std_path(), directory.as_std_path())?;
     ensure!(!sources.is_empty(), "{directory}: no source files");

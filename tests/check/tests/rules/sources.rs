@@ -9,7 +9,7 @@ use super::imports::Module;
 
 /// A source file.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct SourceFile {
     /// The crate's directory.
     folder: String,
     /// The path relative to the crate's directory.
@@ -17,7 +17,7 @@ pub struct Source {
     pub text: String,
 }
 
-impl Source {
+impl SourceFile {
     /// Creates the source file `path` of the crate in `folder`.
     pub fn new(folder: &str, path: &str, text: String) -> Self {
         Self { folder: folder.to_owned(), path: path.to_owned(), text }
@@ -50,7 +50,7 @@ impl Source {
 }
 
 /// Returns all source files of the crate in `folder`, sorted by path.
-pub fn sources(root: &Path, folder: &Path) -> Result<Vec<Source>> {
+pub fn sources(root: &Path, folder: &Path) -> Result<Vec<SourceFile>> {
     let shown = folder.strip_prefix(root).unwrap_or(folder).display().to_string();
     let mut sources = Vec::new();
     for part in ["src", "tests", "benches", "examples"] {
@@ -60,7 +60,7 @@ pub fn sources(root: &Path, folder: &Path) -> Result<Vec<Source>> {
     Ok(sources)
 }
 
-fn walk(folder: &Path, below: &str, shown: &str, found: &mut Vec<Source>) -> Result<()> {
+fn walk(folder: &Path, below: &str, shown: &str, found: &mut Vec<SourceFile>) -> Result<()> {
     let at = folder.join(below);
     if !at.is_dir() {
         return Ok(());
@@ -72,7 +72,7 @@ fn walk(folder: &Path, below: &str, shown: &str, found: &mut Vec<Source>) -> Res
             walk(folder, &path, shown, found)?;
         } else if path.ends_with(".rs") {
             let text = fs::read_to_string(entry.path()).with_context(|| path.clone())?;
-            found.push(Source::new(shown, &path, text));
+            found.push(SourceFile::new(shown, &path, text));
         }
     }
     Ok(())

@@ -3,11 +3,11 @@
 use anyhow::{Context, Result, ensure};
 use testkit::wait::until;
 
-use super::World;
-use super::members::has_lines;
-use super::quorum_disk::THREE;
-use super::rig::{Cluster, PATIENCE, Plan};
-use super::storage::Storage;
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
+use super::membership::has_lines;
+use super::quorum_disk::KILL_ORDER;
+use super::storage_server::StorageServer;
 
 /// Asserts that `text` contains all of `words`.
 pub fn has(text: &str, words: &[&str]) -> Result<()> {
@@ -17,14 +17,16 @@ pub fn has(text: &str, words: &[&str]) -> Result<()> {
     })
 }
 
-pub fn stuck(world: &World) -> Result<()> {
-    let mut cluster = world.cluster("stuck", &Plan::nodes(3))?;
+pub fn stuck(world: &ClusterEnv) -> Result<()> {
+    let mut cluster = world.cluster("stuck", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
     cluster.answer(false)?;
     let since = cluster.kill(3)?;
     cluster.go_on(&[1, 2], &since)?;
     // The cluster keeps retrying.
-    until(PATIENCE, "the device was asked three times", || Ok((cluster.asked()?.len() > 2).then_some(())))?;
+    until(WAIT_TIMEOUT, "the device was asked three times", || {
+        Ok((cluster.asked()?.len() > 2).then_some(()))
+    })?;
     let domain = cluster.show(1, "fence_tool ls")?;
     has_lines(&domain, &["member count  2", "victim count  1", "victim now    3", "wait state    fencing"])?;
     has(
@@ -52,22 +54,22 @@ pub fn stuck(world: &World) -> Result<()> {
 }
 
 /// Kills the same nodes as the quorum disk test, but without a quorum disk.
-pub fn too_few(world: &World) -> Result<()> {
+pub fn too_few(world: &ClusterEnv) -> Result<()> {
     let _storage = world.storage("san")?;
-    let plan = Plan { device: Storage::fences(), ..Plan::nodes(4) };
+    let plan = ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(4) };
     // The votes of fenced nodes are no longer expected, so the cluster survives one more failure.
     dies_out(&mut world.cluster("few", &plan)?, 2)?;
-    let mut unfenced = world.cluster("unfenced", &Plan::nodes(4))?;
+    let mut unfenced = world.cluster("unfenced", &ClusterSpec::nodes(4))?;
     unfenced.answer(false)?;
     dies_out(&mut unfenced, 1).context("nobody can be fenced")
 }
 
 /// Kills nodes one by one. After more than `enough` failures, quorum is lost until the nodes return.
-fn dies_out(cluster: &mut Cluster<'_>, enough: usize) -> Result<()> {
+fn dies_out(cluster: &mut TestCluster<'_>, enough: usize) -> Result<()> {
     cluster.settles(&cluster.ids())?;
     let watch = cluster.watch();
     let mut left = cluster.ids();
-    for (n, victim) in THREE.into_iter().enumerate() {
+    for (n, victim) in KILL_ORDER.into_iter().enumerate() {
         left.retain(|&id| id != victim);
         let since = cluster.kill(victim)?;
         if n >= enough {
@@ -81,7 +83,7 @@ fn dies_out(cluster: &mut Cluster<'_>, enough: usize) -> Result<()> {
     }
     let since = cluster.mark("all start again").at;
     cluster.answer(true)?;
-    for id in THREE {
+    for id in KILL_ORDER {
         cluster.launch(id)?;
     }
     cluster.member(left[0]).says(since, &["quorum regained"]).context("all are back")?;
@@ -90,11 +92,11 @@ fn dies_out(cluster: &mut Cluster<'_>, enough: usize) -> Result<()> {
 }
 
 /// Waits until the survivors have lost quorum and report why.
-fn loses(cluster: &Cluster<'_>, survivors: &[u8]) -> Result<()> {
+fn loses(cluster: &TestCluster<'_>, survivors: &[u8]) -> Result<()> {
     let count = format!("There is no quorum: {} of ", survivors.len());
     for member in survivors.iter().map(|&id| cluster.member(id)) {
         let what = format!("{} says {count:?}", member.name());
-        until(PATIENCE, &what, || {
+        until(WAIT_TIMEOUT, &what, || {
             Ok(member.ok("plinth cluster explain")?.starts_with(&count).then_some(()))
         })?;
         let explained = cluster.show(member.id, "plinth cluster explain")?;

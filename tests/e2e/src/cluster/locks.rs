@@ -5,16 +5,16 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use testkit::wait::until;
 
-use super::World;
+use super::ClusterEnv;
 use super::fencing::has;
-use super::members::has_lines;
-use super::rig::{Cluster, PATIENCE, Plan};
+use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
+use super::membership::has_lines;
 
 /// The number of commands per node that compete for the same lock.
 const ROUNDS: u32 = 10;
 
-pub fn taken(world: &World) -> Result<()> {
-    let mut cluster = world.cluster("locks", &Plan::nodes(3))?;
+pub fn taken(world: &ClusterEnv) -> Result<()> {
+    let mut cluster = world.cluster("locks", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
     counted(world, &cluster)?;
     has_lines(
@@ -28,7 +28,7 @@ pub fn taken(world: &World) -> Result<()> {
 }
 
 /// All nodes increment a counter concurrently. Without the lock, some increments would be lost.
-fn counted(world: &World, cluster: &Cluster<'_>) -> Result<()> {
+fn counted(world: &ClusterEnv, cluster: &TestCluster<'_>) -> Result<()> {
     let count = world.scratch.at().join("locks/count");
     std::fs::write(&count, "0")?;
     let script = world.scratch.at().join("locks/count.sh");
@@ -37,7 +37,7 @@ fn counted(world: &World, cluster: &Cluster<'_>) -> Result<()> {
     thread::scope(|scope| {
         let counts = |member| {
             let command = command.as_str();
-            move || (0..ROUNDS).try_for_each(|_| super::rig::Member::ok(member, command).map(drop))
+            move || (0..ROUNDS).try_for_each(|_| super::fixture::Member::ok(member, command).map(drop))
         };
         let all: Vec<_> = cluster.members.iter().map(|member| scope.spawn(counts(member))).collect();
         all.into_iter().try_for_each(|one| one.join().ok().context("a thread panicked")?)
@@ -48,14 +48,14 @@ fn counted(world: &World, cluster: &Cluster<'_>) -> Result<()> {
 }
 
 /// The node that holds a lock dies. The lock is granted again only after that node has been fenced.
-fn outlived(cluster: &mut Cluster<'_>) -> Result<()> {
+fn outlived(cluster: &mut TestCluster<'_>) -> Result<()> {
     cluster.answer(false)?;
     let holder = &cluster.member(3).node;
     let held = holder.plinth(&["lock", "vg", "--", "sleep", "600"])?;
     thread::scope(|scope| {
         let holds = scope.spawn(move || held.output());
         let one = cluster.member(1);
-        until(PATIENCE, "node 3 has the lock", || {
+        until(WAIT_TIMEOUT, "node 3 has the lock", || {
             Ok(one.ok("plinth dlm why vg")?.contains("vg is held").then_some(()))
         })?;
         let busy = one.run("plinth lock -t 0 vg -- true")?;

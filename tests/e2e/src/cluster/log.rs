@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-pub use interop::log::{Line, now, read};
+pub use interop::log::{LogLine, now, read};
 
 /// A view that a node installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct View {
 }
 
 /// Parses a line such as `[TOTEM] view 17.1: nodes 1 2 3, quorate`.
-pub fn view(line: &Line) -> Option<View> {
+pub fn view(line: &LogLine) -> Option<View> {
     let (id, rest) = line.text.strip_prefix("[TOTEM] view ")?.split_once(": nodes ")?;
     let (epoch, proposer) = id.split_once('.')?;
     let (nodes, quorate) = rest.split_once(", ")?;
@@ -27,7 +27,7 @@ pub fn view(line: &Line) -> Option<View> {
 }
 
 /// Returns the node's longest pause between `since` and `until`: the time from entering GATHER to installing a quorate view.
-pub fn longest_pause(lines: &[Line], since: Duration, until: Duration) -> Duration {
+pub fn longest_pause(lines: &[LogLine], since: Duration, until: Duration) -> Duration {
     let (mut longest, mut stopped) = (Duration::ZERO, None);
     for line in lines.iter().filter(|l| l.at >= since && l.at <= until) {
         if line.text == "[TOTEM] entering GATHER state" {
@@ -41,7 +41,7 @@ pub fn longest_pause(lines: &[Line], since: Duration, until: Duration) -> Durati
 
 /// Asserts that there was never more than one quorate partition, and returns the number of quorate views. Each view must be
 /// identical on all nodes, each epoch has at most one quorate view, and consecutive quorate views share a member.
-pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [Line]>) -> Result<usize> {
+pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [LogLine]>) -> Result<usize> {
     let mut all: BTreeMap<(u64, u32), View> = BTreeMap::new();
     for found in logs.into_iter().flatten().filter_map(view) {
         let known = all.entry(found.id).or_insert_with(|| found.clone());
@@ -62,8 +62,8 @@ mod tests {
 
     use super::*;
 
-    fn lines(texts: &[&str]) -> Vec<Line> {
-        texts.iter().map(|t| Line { at: Duration::ZERO, text: format!("[TOTEM] view {t}") }).collect()
+    fn lines(texts: &[&str]) -> Vec<LogLine> {
+        texts.iter().map(|t| LogLine { at: Duration::ZERO, text: format!("[TOTEM] view {t}") }).collect()
     }
 
     #[test]
@@ -82,14 +82,16 @@ mod tests {
 
     #[test]
     fn pauses_are_measured() {
-        let line = |ms, text: &str| Line { at: Duration::from_millis(ms), text: format!("[TOTEM] {text}") };
+        let line =
+            |ms, text: &str| LogLine { at: Duration::from_millis(ms), text: format!("[TOTEM] {text}") };
         let mut lines = vec![
             line(100, "entering GATHER state"),
             line(200, "view 2.1: nodes 1, not quorate"),
             line(210, "entering GATHER state"),
             line(400, "view 3.1: nodes 1 2, quorate"),
         ];
-        let pause = |lines: &[Line]| longest_pause(lines, Duration::ZERO, Duration::from_secs(1)).as_millis();
+        let pause =
+            |lines: &[LogLine]| longest_pause(lines, Duration::ZERO, Duration::from_secs(1)).as_millis();
         assert_eq!(pause(&lines), 300);
         lines.push(line(500, "entering GATHER state"));
         assert_eq!(pause(&lines), 500);

@@ -1,51 +1,51 @@
 //! Tests of clusters of real nodes that are killed, paused and partitioned.
 
 mod agents;
-mod dual;
-mod endures;
-mod failover;
+mod clustered_luns;
+mod dual_primary;
+mod endurance;
 mod fencing;
+mod fixture;
 mod gfs2;
-mod guarded;
-mod holders;
-mod hostile;
-mod lacks;
-mod load;
+mod ha_target_config;
+mod ha_target_failover;
+mod host_failures;
+mod lock_holders;
 mod locks;
 mod log;
-mod members;
+mod membership;
 mod partitions;
-mod pause;
+mod paused_node;
 mod quorum_disk;
-mod rig;
+mod quorum_monitor;
+mod raw_packets;
+mod replicated_volumes;
 mod safety;
+mod scheduling_delay;
 mod services;
-mod storage;
-mod story;
-mod survives;
-mod two;
-mod units;
+mod storage_server;
+mod timeline;
+mod tutorials;
+mod two_nodes;
+mod unauthenticated;
 mod upgrade;
-mod volumes;
-mod walks;
-mod watch;
-mod wire;
+mod volume_failover;
 
 pub use gfs2::own_mounts;
-pub use walks::fits;
+pub use tutorials::fits;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use interop::star::Star;
-use interop::target::{Kind, Programs};
+use interop::star_network::StarNetwork;
+use interop::target::{Implementation, Programs};
 
-use crate::daemon::{Tmpfs, isolate_dev};
-use crate::{LONG_TIMEOUT, Registry};
-use rig::{Cluster, Plan};
-use storage::Storage;
-use story::Story;
+use crate::target_fixture::{Tmpfs, isolate_dev};
+use crate::{CaseRegistry, LONG_TIMEOUT};
+use fixture::{ClusterSpec, TestCluster};
+use storage_server::StorageServer;
+use timeline::Timeline;
 
 /// How the cases of clusters are run.
 #[derive(Clone, Debug, clap::Args)]
@@ -66,7 +66,7 @@ pub struct ClusterOptions {
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
     /// The faults that the four nodes of docs/start/cluster-tutorials.md meet under load: `all`, or beginnings of their names with commas between them
-    #[arg(long, value_delimiter = ',', default_value = walks::USUAL_FAULTS)]
+    #[arg(long, value_delimiter = ',', default_value = tutorials::DEFAULT_FAULTS)]
     pub faults: Vec<String>,
     /// Also upgrades a cluster of this commit or tag, which is built for that
     #[arg(long, value_name = "REVISION")]
@@ -79,67 +79,69 @@ const NODES_MAX: u8 = 5;
 const SCRATCH_MIB: u32 = 512;
 
 /// The hosts and files of one case.
-pub struct World {
-    star: Star,
+pub struct ClusterEnv {
+    star: StarNetwork,
     programs: Programs,
     /// In memory, because a node that waits a second for a busy disk is rightly declared dead.
     scratch: Tmpfs,
     options: ClusterOptions,
-    story: Story,
+    story: Timeline,
 }
 
-impl World {
+impl ClusterEnv {
     /// Starts a storage server with its files in the directory `name`.
-    fn storage(&self, name: &str) -> Result<Storage> {
-        self.storage_of(name, storage::DATA_BYTES)
+    fn storage(&self, name: &str) -> Result<StorageServer> {
+        self.storage_of(name, storage_server::DATA_BYTES)
     }
 
     /// Like `storage`, with a data disk of `bytes` bytes.
-    fn storage_of(&self, name: &str, bytes: u64) -> Result<Storage> {
-        Storage::start(&self.star, &self.programs, &self.scratch.at().join(name), bytes)
+    fn storage_of(&self, name: &str, bytes: u64) -> Result<StorageServer> {
+        StorageServer::start(&self.star, &self.programs, &self.scratch.at().join(name), bytes)
     }
 
     /// Starts a cluster with its files in the directory `name`.
-    fn cluster(&self, name: &str, plan: &Plan) -> Result<Cluster<'_>> {
-        Cluster::start((&self.star, &self.story), &self.programs, &self.scratch.at().join(name), plan)
+    fn cluster(&self, name: &str, plan: &ClusterSpec) -> Result<TestCluster<'_>> {
+        TestCluster::start((&self.star, &self.story), &self.programs, &self.scratch.at().join(name), plan)
     }
 }
 
 /// A case: its name, the number of hosts it needs besides the storage server and the non-member host, and its body.
-type Case = (&'static str, u8, fn(&World) -> Result<()>);
+type Case = (&'static str, u8, fn(&ClusterEnv) -> Result<()>);
 
 const CASES: &[Case] = &[
-    ("e2e::cluster::five_nodes_join_and_leave", 5, members::together),
-    ("e2e::cluster::killed_node_is_fenced", 5, members::killed),
+    ("e2e::cluster::five_nodes_join_and_leave", 5, membership::together),
+    ("e2e::cluster::killed_node_is_fenced", 5, membership::killed),
     ("e2e::cluster::partitions_leave_one_quorate_side", 5, partitions::all),
     ("e2e::cluster::failed_fencing_waits_for_manual_ack", 3, fencing::stuck),
     ("e2e::cluster::survivors_lose_quorum_without_quorum_disk", 4, fencing::too_few),
-    ("e2e::cluster::unauthenticated_traffic_changes_nothing", 3, hostile::strangers),
-    ("e2e::cluster::paused_node_is_fenced_by_storage", 3, pause::stopped),
+    ("e2e::cluster::unauthenticated_traffic_changes_nothing", 3, unauthenticated::strangers),
+    ("e2e::cluster::paused_node_is_fenced_by_storage", 3, paused_node::stopped),
     ("e2e::cluster::quorum_disk_keeps_last_node_quorate", 4, |w| {
-        quorum_disk::three_die(w, quorum_disk::THREE)
+        quorum_disk::three_die(w, quorum_disk::KILL_ORDER)
     }),
     ("e2e::cluster::quorum_disk_master_outlives_all_others", 4, |w| quorum_disk::three_die(w, [4, 3, 2])),
     ("e2e::cluster::quorum_disk_master_dies_three_times", 4, |w| quorum_disk::three_die(w, [1, 2, 3])),
     ("e2e::cluster::quorum_disk_breaks_tie", 4, quorum_disk::halves),
-    ("e2e::cluster::one_of_two_nodes_survives_partition", 2, two::alone),
-    ("e2e::cluster::lone_node_fences_peer_at_startup", 2, two::starts),
+    ("e2e::cluster::one_of_two_nodes_survives_partition", 2, two_nodes::alone),
+    ("e2e::cluster::lone_node_fences_peer_at_startup", 2, two_nodes::starts),
     ("smoke::cluster", 3, locks::taken),
-    ("e2e::cluster::lock_lasts_as_long_as_its_command", 3, holders::all),
-    ("e2e::cluster::node_without_writable_state_drops_out", 3, lacks::room),
-    ("e2e::cluster::waits_for_unresolvable_node_names", 2, lacks::names),
+    ("e2e::cluster::lock_lasts_as_long_as_its_command", 3, lock_holders::all),
+    ("e2e::cluster::node_without_writable_state_drops_out", 3, host_failures::room),
+    ("e2e::cluster::waits_for_unresolvable_node_names", 2, host_failures::names),
     ("e2e::upgrade::rolling_restart_goes_unnoticed", 3, upgrade::restarts),
-    ("e2e::replica::dual_primary_loses_no_writes", 4, dual::lost),
-    ("e2e::ha_target::fails_over_with_witness", 4, |w| survives::with_witness(w, &survives::ACCIDENTS)),
-    ("e2e::ha_target::survives_kills_and_partition", 4, |w| {
-        survives::with_witness(w, &survives::MORE_ACCIDENTS)
+    ("e2e::replica::dual_primary_loses_no_writes", 4, dual_primary::lost),
+    ("e2e::ha_target::fails_over_with_witness", 4, |w| {
+        ha_target_failover::with_witness(w, &ha_target_failover::FAULTS)
     }),
-    ("e2e::ha_target::fails_over_with_quorum_disk", 4, survives::with_quorum_disk),
-    ("e2e::ha_target::keeps_access_rules_on_full_disks", 4, guarded::all),
-    ("e2e::ha_target::reservations_survive_crash_and_pause", 4, units::travel),
-    ("e2e::ha_target::reservations_hold_across_two_nodes", 4, units::shared),
-    ("e2e::volumes::clustered_group_survives_node_death", 2, volumes::shared),
-    ("e2e::volumes::groups_fail_over_and_need_quorum", 3, failover::all),
+    ("e2e::ha_target::survives_kills_and_partition", 4, |w| {
+        ha_target_failover::with_witness(w, &ha_target_failover::MORE_FAULTS)
+    }),
+    ("e2e::ha_target::fails_over_with_quorum_disk", 4, ha_target_failover::with_quorum_disk),
+    ("e2e::ha_target::keeps_access_rules_on_full_disks", 4, ha_target_config::all),
+    ("e2e::ha_target::reservations_survive_crash_and_pause", 4, clustered_luns::travel),
+    ("e2e::ha_target::reservations_hold_across_two_nodes", 4, clustered_luns::shared),
+    ("e2e::volumes::clustered_group_survives_node_death", 2, replicated_volumes::shared),
+    ("e2e::volumes::groups_fail_over_and_need_quorum", 3, volume_failover::all),
 ];
 
 /// The cases that `--release` adds.
@@ -152,10 +154,10 @@ const UPGRADES: &[Case] = &[
 const BUILD_TIMEOUT: Duration = Duration::from_secs(2700);
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let options = &registry.options.clusters;
-    let always = [CASES, services::CASES, agents::CASES, gfs2::CASES, walks::CASES, endures::CASES];
-    let optional = [(options.kernel, endures::KERNEL_CASES), (options.release.is_some(), UPGRADES)];
+    let always = [CASES, services::CASES, agents::CASES, gfs2::CASES, tutorials::CASES, endurance::CASES];
+    let optional = [(options.kernel, endurance::KERNEL_CASES), (options.release.is_some(), UPGRADES)];
     let optional = optional.into_iter().filter_map(|(is_on, cases)| is_on.then_some((cases, BUILD_TIMEOUT)));
     for (cases, timeout) in always.map(|cases| (cases, LONG_TIMEOUT)).into_iter().chain(optional) {
         add(registry, cases, timeout);
@@ -163,8 +165,8 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     safety::register(registry);
 }
 
-/// Registers cases that run in a [`World`].
-fn add(registry: &mut Registry<'_, '_>, cases: &[Case], timeout: Duration) {
+/// Registers cases that run in a [`ClusterEnv`].
+fn add(registry: &mut CaseRegistry<'_, '_>, cases: &[Case], timeout: Duration) {
     let options = &registry.options.clusters;
     for &(name, hosts, body) in cases {
         let case = registry.add(name, move |scratch| run(scratch, options, hosts, body));
@@ -175,14 +177,19 @@ fn add(registry: &mut Registry<'_, '_>, cases: &[Case], timeout: Duration) {
 }
 
 /// Builds the world, runs `body` in it, prints the timeline and saves the daemons' logs.
-fn run(scratch: &Path, options: &ClusterOptions, hosts: u8, body: fn(&World) -> Result<()>) -> Result<()> {
+fn run(
+    scratch: &Path,
+    options: &ClusterOptions,
+    hosts: u8,
+    body: fn(&ClusterEnv) -> Result<()>,
+) -> Result<()> {
     isolate_dev()?;
-    let world = World {
-        programs: Programs::locate(Kind::Ours, scratch)?,
+    let world = ClusterEnv {
+        programs: Programs::locate(Implementation::Ours, scratch)?,
         scratch: Tmpfs::mount(&scratch.join("cluster"), SCRATCH_MIB)?,
-        star: Star::make(hosts)?,
+        star: StarNetwork::make(hosts)?,
         options: options.clone(),
-        story: Story::default(),
+        story: Timeline::default(),
     };
     let result = body(&world);
     let saved = logs(&world).and_then(|logs| {
@@ -193,14 +200,14 @@ fn run(scratch: &Path, options: &ClusterOptions, hosts: u8, body: fn(&World) -> 
 }
 
 /// A daemon's log: the host that wrote it, the cluster name and the path.
-struct Log {
+struct DaemonLog {
     by: String,
     cluster: String,
     path: PathBuf,
 }
 
 /// The logs of the case.
-fn logs(world: &World) -> Result<Vec<Log>> {
+fn logs(world: &ClusterEnv) -> Result<Vec<DaemonLog>> {
     let mut all = Vec::new();
     for cluster in std::fs::read_dir(world.scratch.at())? {
         let cluster = cluster?;
@@ -208,14 +215,14 @@ fn logs(world: &World) -> Result<Vec<Log>> {
         for (dir, by) in nodes.chain([(cluster.path(), "san".to_owned())]) {
             let (cluster, path) =
                 (cluster.file_name().to_string_lossy().into_owned(), dir.join("plinthd.log"));
-            all.extend(path.exists().then_some(Log { by, cluster, path }));
+            all.extend(path.exists().then_some(DaemonLog { by, cluster, path }));
         }
     }
     Ok(all)
 }
 
 /// Saves the logs as `CLUSTER-NODE.log` in the directory `to`.
-fn keep(logs: &[Log], to: &Path) -> Result<()> {
+fn keep(logs: &[DaemonLog], to: &Path) -> Result<()> {
     for log in logs {
         std::fs::copy(&log.path, to.join(format!("{}-{}.log", log.cluster, log.by)))?;
     }

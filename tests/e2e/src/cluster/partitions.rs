@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::World;
-use super::rig::{Cluster, PATIENCE, Plan};
-use interop::star::{Host, between, one_way};
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
+use interop::star_network::{Host, between, one_way};
 use testkit::wait::until;
 
-pub fn all(world: &World) -> Result<()> {
-    let cluster = world.cluster("partitions", &Plan::nodes(5))?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let cluster = world.cluster("partitions", &ClusterSpec::nodes(5))?;
     cluster.settles(&cluster.ids())?;
     let watch = cluster.watch();
     for _ in 0..world.options.runs.max(1) {
@@ -35,7 +35,7 @@ pub fn all(world: &World) -> Result<()> {
 }
 
 /// Heals the network and waits for all nodes. Only nodes in `lost` may appear in the fence requests after the first `since`.
-fn heal(cluster: &Cluster<'_>, lost: &[u8], since: usize) -> Result<()> {
+fn heal(cluster: &TestCluster<'_>, lost: &[u8], since: usize) -> Result<()> {
     cluster.heal()?;
     cluster.settles(&cluster.ids()).context("after it was healed")?;
     let asked = cluster.asked()?.split_off(since);
@@ -48,10 +48,10 @@ fn heal(cluster: &Cluster<'_>, lost: &[u8], since: usize) -> Result<()> {
 }
 
 /// Waits until the nodes report that they have no quorum.
-fn blocked(cluster: &Cluster<'_>, ids: &[u8]) -> Result<()> {
+fn blocked(cluster: &TestCluster<'_>, ids: &[u8]) -> Result<()> {
     for member in ids.iter().map(|&id| cluster.member(id)) {
         let what = format!("{} is not quorate", member.name());
-        until(PATIENCE, &what, || Ok((member.run("clustat -Q")?.code == Some(1)).then_some(())))?;
+        until(WAIT_TIMEOUT, &what, || Ok((member.run("clustat -Q")?.code == Some(1)).then_some(())))?;
         let status = member.ok("cman_tool status")?;
         ensure!(status.contains("Activity blocked"), "{status}");
     }
@@ -60,7 +60,7 @@ fn blocked(cluster: &Cluster<'_>, ids: &[u8]) -> Result<()> {
 }
 
 /// Cuts the links in `pairs`, and asserts that the nodes in `lost` are excluded while the others continue.
-fn without(cluster: &Cluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)]) -> Result<()> {
+fn without(cluster: &TestCluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)]) -> Result<()> {
     let others: Vec<u8> = cluster.ids().into_iter().filter(|id| !lost.contains(id)).collect();
     let asked = cluster.asked()?.len();
     let since = cluster.lose(what, pairs)?;
@@ -73,7 +73,7 @@ fn without(cluster: &Cluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)
 }
 
 /// No partition has a majority.
-fn two_and_two_and_one(cluster: &Cluster<'_>) -> Result<()> {
+fn two_and_two_and_one(cluster: &TestCluster<'_>) -> Result<()> {
     let asked = cluster.asked()?.len();
     let (some, others, last) = ([1, 2].map(Host), [3, 4].map(Host), [Host(5)]);
     let lost = [between(&some, &others), between(&some, &last), between(&others, &last)].concat();
@@ -83,12 +83,12 @@ fn two_and_two_and_one(cluster: &Cluster<'_>) -> Result<()> {
 }
 
 /// Exactly one of web2 and web5 must be excluded, and no other node.
-fn one_of_two(cluster: &Cluster<'_>, what: &str, lost: &[(Host, Host)]) -> Result<()> {
+fn one_of_two(cluster: &TestCluster<'_>, what: &str, lost: &[(Host, Host)]) -> Result<()> {
     let asked = cluster.asked()?.len();
     let since = cluster.lose(what, lost)?;
     let sides = [[1, 2, 3, 4], [1, 3, 4, 5]];
     let as_views = sides.map(|side| side.map(u32::from).into_iter().collect::<BTreeSet<u32>>());
-    let went = until(PATIENCE, "a quorate view without one of the two", || {
+    let went = until(WAIT_TIMEOUT, "a quorate view without one of the two", || {
         let lines = cluster.member(3).log()?;
         let views = lines.iter().filter(|l| l.at >= since.at).filter_map(super::log::view);
         Ok(views.filter(|v| v.quorate).find_map(|v| as_views.iter().position(|side| *side == v.nodes)))
@@ -98,7 +98,7 @@ fn one_of_two(cluster: &Cluster<'_>, what: &str, lost: &[(Host, Host)]) -> Resul
     heal(cluster, &[2, 5], asked)
 }
 
-fn flapping(cluster: &Cluster<'_>) -> Result<()> {
+fn flapping(cluster: &TestCluster<'_>) -> Result<()> {
     let (host, others, asked) = (Host(5), [1, 2, 3, 4], cluster.asked()?.len());
     let since = cluster.mark("web5's cable comes and goes");
     // Outages shorter than, close to and longer than the failure detection time.

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::star::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, between};
 use testkit::wait::until;
 
-use super::World;
-use super::log::Line;
-use super::members::{has_lines, steps};
-use super::rig::{Cluster, PATIENCE, Plan};
-use super::storage::{LABEL, QUORUM, Storage};
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
+use super::log::LogLine;
+use super::membership::{has_lines, steps};
+use super::storage_server::{LABEL, QUORUM_IQN, StorageServer};
 
 /// Waits until `cman_tool status` on a node has these lines.
-fn shows(cluster: &Cluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
+fn shows(cluster: &TestCluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
     let member = cluster.member(id);
     let mut last = String::new();
     let what = format!("{} shows {lines:?}", member.name());
-    let shown = until(PATIENCE, &what, || {
+    let shown = until(WAIT_TIMEOUT, &what, || {
         last = member.ok("cman_tool status")?;
         Ok(has_lines(&last, lines).is_ok().then_some(()))
     });
@@ -25,30 +25,30 @@ fn shows(cluster: &Cluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
 }
 
 /// The nodes to kill, in order.
-pub const THREE: [u8; 3] = [1, 4, 3];
+pub const KILL_ORDER: [u8; 3] = [1, 4, 3];
 
-const WHOLE: [&str; 5] =
+const FULL_CLUSTER_STATUS: [&str; 5] =
     ["Expected votes: 6", "Quorum device votes: 2", "Total votes: 6", "Quorum: 4", "Cluster Id: 56756"];
 
 /// Starts four nodes that all use the quorum disk.
-fn with_disk<'a>(world: &'a World, name: &str) -> Result<(Storage, Cluster<'a>)> {
+fn with_disk<'a>(world: &'a ClusterEnv, name: &str) -> Result<(StorageServer, TestCluster<'a>)> {
     let storage = world.storage(&format!("san-{name}"))?;
     let more = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
-    let plan = Plan { device: Storage::fences(), more, ..Plan::nodes(4) };
+    let plan = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(4) };
     let cluster = world.cluster(name, &plan)?;
     cluster.settles(&cluster.ids())?;
     for member in &cluster.members {
-        Storage::import(member, QUORUM, false)?;
+        StorageServer::import(member, QUORUM_IQN, false)?;
     }
     for id in cluster.ids() {
-        shows(&cluster, id, &WHOLE)?;
+        shows(&cluster, id, &FULL_CLUSTER_STATUS)?;
     }
     cluster.show(4, "cman_tool status")?;
     Ok((storage, cluster))
 }
 
 /// In a two-two split, the quorum disk breaks the tie in favor of a partition that can reach it.
-pub fn halves(world: &World) -> Result<()> {
+pub fn halves(world: &ClusterEnv) -> Result<()> {
     let (_storage, cluster) = with_disk(world, "halves")?;
     let watch = cluster.watch();
     let (low, high) = ([1, 2], [3, 4]);
@@ -70,13 +70,13 @@ pub fn halves(world: &World) -> Result<()> {
         }
         cluster.heal()?;
         cluster.settles(&cluster.ids()).with_context(|| format!("{losers:?} come back"))?;
-        shows(&cluster, losers[0], &WHOLE)?;
+        shows(&cluster, losers[0], &FULL_CLUSTER_STATUS)?;
     }
     cluster.one_side(watch)
 }
 
 /// Kills three of four nodes. The disk's votes are lost with its master until the lowest surviving node takes over.
-pub fn three_die(world: &World, victims: [u8; 3]) -> Result<()> {
+pub fn three_die(world: &ClusterEnv, victims: [u8; 3]) -> Result<()> {
     let (_storage, mut cluster) = with_disk(world, &victims.map(|id| id.to_string()).concat())?;
     let mut left = cluster.ids();
     let watch = cluster.watch();
@@ -93,13 +93,13 @@ pub fn three_die(world: &World, victims: [u8; 3]) -> Result<()> {
     for id in victims {
         cluster.launch(id)?;
     }
-    shows(&cluster, left[0], &WHOLE).context("all are back")?;
+    shows(&cluster, left[0], &FULL_CLUSTER_STATUS).context("all are back")?;
     cluster.settles(&cluster.ids())?;
     cluster.one_side(watch)
 }
 
 /// A node leaves gracefully and rejoins without any fencing.
-fn comes_and_goes(cluster: &Cluster<'_>, id: u8) -> Result<()> {
+fn comes_and_goes(cluster: &TestCluster<'_>, id: u8) -> Result<()> {
     let since = cluster.mark(format!("web{id} leaves")).at;
     cluster.show(id, "cman_tool leave")?;
     let others: Vec<u8> = cluster.ids().into_iter().filter(|&other| other != id).collect();
@@ -107,7 +107,7 @@ fn comes_and_goes(cluster: &Cluster<'_>, id: u8) -> Result<()> {
     shows(cluster, others[0], &["Nodes: 3", "Quorum device votes: 2", "Total votes: 5"])?;
     cluster.show(id, "cman_tool join -w -q -t 60")?;
     cluster.settles(&cluster.ids())?;
-    shows(cluster, id, &WHOLE)?;
+    shows(cluster, id, &FULL_CLUSTER_STATUS)?;
     let lines = cluster.member(others[0]).log()?;
     let fenced = lines.iter().find(|l| l.at >= since && l.text.contains("fencing node"));
     ensure!(fenced.is_none(), "who left was fenced: {fenced:?}");
@@ -115,7 +115,7 @@ fn comes_and_goes(cluster: &Cluster<'_>, id: u8) -> Result<()> {
 }
 
 /// Asserts that the lowest-numbered survivor logged the fencing steps in order, and records their times.
-fn fenced(cluster: &Cluster<'_>, survivors: &[u8], victim: u8, since: Duration) -> Result<()> {
+fn fenced(cluster: &TestCluster<'_>, survivors: &[u8], victim: u8, since: Duration) -> Result<()> {
     let (one, name) = (cluster.member(survivors[0]), cluster.member(victim).name());
     let (last, fencing) =
         (format!("fenced: fence {name:?} success"), format!("fenced: fencing node {name:?}"));
@@ -123,7 +123,7 @@ fn fenced(cluster: &Cluster<'_>, survivors: &[u8], victim: u8, since: Duration) 
     one.says(since, &[&last])?;
     let lines = steps(&one.log()?, since, &["[CLM] Members Left:", &not_there, &fencing, &last])?;
     let evicted = one.says(since, &[&format!("qdiskd: Node {victim} evicted")])?;
-    let after = |line: &Line| line.at.saturating_sub(since).as_millis();
+    let after = |line: &LogLine| line.at.saturating_sub(since).as_millis();
     cluster.story.mark(format!(
         "{name} was out of the view after {} ms, fenced by the target after {} ms, evicted from the quorum disk after {} ms",
         after(&lines[0]),

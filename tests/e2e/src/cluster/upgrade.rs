@@ -4,58 +4,62 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use interop::target::Programs;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
-use super::World;
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
 use super::log::now;
-use super::rig::{Cluster, Member, PATIENCE, Plan};
-use super::storage::{DATA, DATA_BYTES, LABEL, QUORUM, Storage};
-use crate::initiator::load::Load;
+use super::storage_server::{DATA_BYTES, DATA_IQN, LABEL, QUORUM_IQN, StorageServer};
+use crate::initiator::fio_load::FioLoad;
 
 const NODES: [u8; 3] = [1, 2, 3];
 /// The number of MiB of the shared LUN that each node writes to.
-const PART_MIB: u64 = 8;
+const MIB_PER_NODE: u64 = 8;
 /// The size of the load's writes.
 const BLOCK_BYTES: usize = 16 << 10;
 
 /// A host to upgrade.
 #[derive(Clone, Copy)]
-enum Machine {
+enum UpgradeHost {
     Storage,
     Node(u8),
 }
 
 /// A rolling restart with the same release. Even the restart of the quorum disk's master must go unnoticed, and a file system
 /// that was left mounted must lose nothing.
-pub fn restarts(world: &World) -> Result<()> {
+pub fn restarts(world: &ClusterEnv) -> Result<()> {
     let (mut storage, mut cluster) = start(world, &world.programs, "restarts")?;
     let since = now();
-    roll(world, (&mut storage, &mut cluster), &[Machine::Node(1), Machine::Storage, Machine::Node(2)])?;
+    roll(
+        world,
+        (&mut storage, &mut cluster),
+        &[UpgradeHost::Node(1), UpgradeHost::Storage, UpgradeHost::Node(2)],
+    )?;
     let is_felt = |text: &str| ["quorum lost", "fenced: fenc"].iter().any(|words| text.contains(words));
     let felt = cluster.member(3).log()?.into_iter().find(|l| l.at >= since && is_felt(&l.text));
     ensure!(felt.is_none(), "web3 has noticed: {felt:?}");
     left_mounted(world, &mut cluster, &storage.data)
 }
 
-fn left_mounted(world: &World, cluster: &mut Cluster<'_>, data: &Path) -> Result<()> {
+fn left_mounted(world: &ClusterEnv, cluster: &mut TestCluster<'_>, data: &Path) -> Result<()> {
     let (device, at) = (disk(cluster.member(1))?, cluster.member(1).node.root().join("mnt"));
     std::fs::create_dir(&at)?;
-    Run::new("mkfs.ext4").arg("-qF").arg(&device).success()?;
-    Run::new("mount").arg(&device).arg(&at).success()?;
+    TestCommand::new("mkfs.ext4").arg("-qF").arg(&device).success()?;
+    TestCommand::new("mount").arg(&device).arg(&at).success()?;
     std::fs::write(at.join("unsynced"), "nobody asked for a sync")?;
     let restarted = upgrade(world, cluster, 1);
-    Run::new("umount").arg(&at).success()?;
+    TestCommand::new("umount").arg(&at).success()?;
     restarted?;
-    Run::new("e2fsck").arg("-fy").arg(data).output()?;
-    let found = Run::new("debugfs").args(["-R", "cat unsynced"]).arg(data).success()?;
+    TestCommand::new("e2fsck").arg("-fy").arg(data).output()?;
+    let found = TestCommand::new("debugfs").args(["-R", "cat unsynced"]).arg(data).success()?;
     ensure!(found.stdout == "nobody asked for a sync", "the file has {:?}", found.text());
     Ok(())
 }
 
 /// Upgrades in both orders, because the oldest node leads the others and the storage server arbitrates between them.
-pub fn rolling(world: &World) -> Result<()> {
-    use Machine::{Node, Storage};
+pub fn rolling(world: &ClusterEnv) -> Result<()> {
+    use UpgradeHost::{Node, Storage};
     let old = release(world)?;
     for (name, order) in [
         ("storage-first", [Storage, Node(1), Node(2), Node(3)]),
@@ -71,7 +75,7 @@ pub fn rolling(world: &World) -> Result<()> {
 }
 
 /// Nodes of two releases fence each other, and share one configuration.
-pub fn mixed(world: &World) -> Result<()> {
+pub fn mixed(world: &ClusterEnv) -> Result<()> {
     let (_storage, mut cluster) = start(world, &release(world)?, "mixed")?;
     upgrade(world, &mut cluster, 2)?;
     let watch = cluster.watch();
@@ -82,7 +86,7 @@ pub fn mixed(world: &World) -> Result<()> {
         let since = cluster.kill(victim)?.at;
         cluster.settles(&survivors)?;
         let fenced = format!("fence \"web{victim}\" success");
-        until(PATIENCE, &fenced, || {
+        until(WAIT_TIMEOUT, &fenced, || {
             let logs = [cluster.member(survivors[0]).log()?, cluster.member(survivors[1]).log()?];
             Ok(logs.iter().flatten().any(|l| l.at >= since && l.text.contains(&fenced)).then_some(()))
         })?;
@@ -92,36 +96,36 @@ pub fn mixed(world: &World) -> Result<()> {
     cluster.one_side(watch)
 }
 
-fn release(world: &World) -> Result<Programs> {
+fn release(world: &ClusterEnv) -> Result<Programs> {
     let revision = world.options.release.as_deref().context("no --release")?;
     Programs::of(&interop::release::binary(revision)?, &world.scratch.at().join("release"))
 }
 
-fn start<'a>(world: &'a World, old: &Programs, name: &str) -> Result<(Storage, Cluster<'a>)> {
+fn start<'a>(world: &'a ClusterEnv, old: &Programs, name: &str) -> Result<(StorageServer, TestCluster<'a>)> {
     let dir = |name: &str| world.scratch.at().join(name);
-    let storage = Storage::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
+    let storage = StorageServer::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
     let more = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
     let dead_ms = world.options.token.into();
-    let plan = Plan { device: Storage::fences(), more, dead_ms, ..Plan::nodes(3) };
-    let cluster = Cluster::start((&world.star, &world.story), old, &dir(name), &plan)?;
+    let plan = ClusterSpec { device: StorageServer::fences(), more, dead_ms, ..ClusterSpec::nodes(3) };
+    let cluster = TestCluster::start((&world.star, &world.story), old, &dir(name), &plan)?;
     cluster.settles(&NODES)?;
     for member in &cluster.members {
-        Storage::import(member, QUORUM, false)?;
-        Storage::import(member, DATA, true)?;
+        StorageServer::import(member, QUORUM_IQN, false)?;
+        StorageServer::import(member, DATA_IQN, true)?;
     }
     has_all_votes(&cluster)?;
     Ok((storage, cluster))
 }
 
-fn has_all_votes(cluster: &Cluster<'_>) -> Result<()> {
+fn has_all_votes(cluster: &TestCluster<'_>) -> Result<()> {
     cluster.members.iter().try_for_each(|member| {
-        until(PATIENCE, &format!("{} counts the quorum disk", member.name()), || {
+        until(WAIT_TIMEOUT, &format!("{} counts the quorum disk", member.name()), || {
             Ok(member.run("cman_tool status")?.stdout.contains("Total votes: 5").then_some(()))
         })
     })
 }
 
-fn upgrade(world: &World, cluster: &mut Cluster<'_>, id: u8) -> Result<()> {
+fn upgrade(world: &ClusterEnv, cluster: &mut TestCluster<'_>, id: u8) -> Result<()> {
     cluster.mark(format!("web{id} is upgraded"));
     cluster.member_mut(id).node.upgrade(&world.programs)?;
     cluster.settles(&NODES)?;
@@ -129,22 +133,22 @@ fn upgrade(world: &World, cluster: &mut Cluster<'_>, id: u8) -> Result<()> {
 }
 
 fn roll(
-    world: &World,
-    (storage, cluster): (&mut Storage, &mut Cluster<'_>),
-    order: &[Machine],
+    world: &ClusterEnv,
+    (storage, cluster): (&mut StorageServer, &mut TestCluster<'_>),
+    order: &[UpgradeHost],
 ) -> Result<()> {
     let mut loads = cluster.members.iter().map(load).collect::<Result<Vec<_>>>()?;
     let watch = cluster.watch();
     all_write(&storage.data, &mut loads)?;
     for &machine in order {
         match machine {
-            Machine::Node(id) => {
+            UpgradeHost::Node(id) => {
                 let place = usize::from(id) - 1;
                 end(cluster, id, loads.remove(place))?;
                 upgrade(world, cluster, id)?;
                 loads.insert(place, load(cluster.member(id))?);
             }
-            Machine::Storage => {
+            UpgradeHost::Storage => {
                 cluster.mark("the storage is upgraded");
                 storage.node.upgrade(&world.programs)?;
                 has_all_votes(cluster)?;
@@ -159,15 +163,15 @@ fn roll(
 }
 
 fn disk(member: &Member) -> Result<PathBuf> {
-    Ok(super::pause::attached(member)?.device)
+    Ok(super::paused_node::attached(member)?.device)
 }
 
-fn load(member: &Member) -> Result<Load> {
-    let first = u64::from(member.id) * PART_MIB;
-    Load::steady(&disk(member)?, first..first + PART_MIB, member.node.root())
+fn load(member: &Member) -> Result<FioLoad> {
+    let first = u64::from(member.id) * MIB_PER_NODE;
+    FioLoad::steady(&disk(member)?, first..first + MIB_PER_NODE, member.node.root())
 }
 
-fn end(cluster: &Cluster<'_>, id: u8, load: Load) -> Result<()> {
+fn end(cluster: &TestCluster<'_>, id: u8, load: FioLoad) -> Result<()> {
     let slowest = load.end().with_context(|| format!("the load of web{id}"))?.as_millis();
     cluster.story.mark(format!("web{id}: no error, nothing differs; the slowest request took {slowest} ms"));
     Ok(())
@@ -175,12 +179,12 @@ fn end(cluster: &Cluster<'_>, id: u8, load: Load) -> Result<()> {
 
 /// Waits until three quarters of each node's part have changed in the LUN's backing file. By then fio has verified some of the
 /// data.
-fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
+fn all_write(data: &Path, loads: &mut [FioLoad]) -> Result<()> {
     let before = std::fs::read(data)?;
-    until(PATIENCE, "each node writes", || {
-        loads.iter_mut().try_for_each(Load::goes_on)?;
+    until(WAIT_TIMEOUT, "each node writes", || {
+        loads.iter_mut().try_for_each(FioLoad::goes_on)?;
         let now = std::fs::read(data)?;
-        let size = (PART_MIB << 20) as usize;
+        let size = (MIB_PER_NODE << 20) as usize;
         let mut parts = before.chunks(size).zip(now.chunks(size)).skip(1);
         let is_new = |(before, now): (&[u8], &[u8])| {
             let blocks = before.chunks(BLOCK_BYTES).zip(now.chunks(BLOCK_BYTES));
@@ -191,7 +195,7 @@ fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
 }
 
 /// Distributes the next version of cluster.conf from node `id`.
-fn configure(cluster: &Cluster<'_>, id: u8, version: u32) -> Result<()> {
+fn configure(cluster: &TestCluster<'_>, id: u8, version: u32) -> Result<()> {
     let file = |member: &Member| member.node.root().join("etc/cluster/cluster.conf");
     let word = |version: u32| format!("config_version=\"{version}\"");
     let next = std::fs::read_to_string(file(cluster.member(id)))?.replace(&word(version - 1), &word(version));
@@ -199,7 +203,7 @@ fn configure(cluster: &Cluster<'_>, id: u8, version: u32) -> Result<()> {
     std::fs::write(&draft, &next)?;
     cluster.show(id, &format!("ccs_tool update {}", draft.display()))?;
     cluster.members.iter().try_for_each(|member| {
-        until(PATIENCE, &format!("{} has version {version}", member.name()), || {
+        until(WAIT_TIMEOUT, &format!("{} has version {version}", member.name()), || {
             Ok((std::fs::read_to_string(file(member))? == next).then_some(()))
         })
     })

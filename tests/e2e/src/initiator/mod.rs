@@ -1,7 +1,7 @@
 //! Tests Plinth's initiator under storage network faults, with the node daemon in one namespace and the targets in another.
 
-pub mod load;
-pub mod stage;
+pub mod fio_load;
+pub mod fixture;
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -13,27 +13,27 @@ use interop::pattern::Pattern;
 use interop::target::{Lun, Target, sparse_file};
 use testkit::wait::{DEFAULT_TIMEOUT, until};
 
-use crate::Registry;
-use crate::daemon::{IQN, Stopped, World};
-use crate::net::{SIDE, TARGET, portal};
-use load::{KernelLog, Load};
-use stage::{Mounted, check_file_system, comes_back, make_file_system, only, paths};
-use testkit::command::Run;
+use crate::CaseRegistry;
+use crate::net::{TARGET, TARGET_SECOND_LINK, portal};
+use crate::target_fixture::{IQN, PauseGuard, TargetEnv};
+use fio_load::{FioLoad, KernelLog};
+use fixture::{MountGuard, check_file_system, comes_back, make_file_system, only, paths};
+use testkit::command::TestCommand;
 
 const MIB: u64 = 1 << 20;
 /// The target's portal, as written in node records.
 const PORTAL: &str = "10.77.0.1:3260";
-const SIDE_PORTAL: &str = "10.78.0.1:3260";
+const SECOND_LINK_PORTAL: &str = "10.78.0.1:3260";
 /// NOP-Out settings that detect a lost connection within seconds.
-const PINGS: [(&str, &str); 2] =
+const NOP_OUT_SETTINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "2")];
-const REPLACEMENT: &str = "node.session.timeo.replacement_timeout";
+const REPLACEMENT_TIMEOUT_KEY: &str = "node.session.timeo.replacement_timeout";
 /// How long a killed target stays down.
-const AWAY: Duration = Duration::from_secs(2);
+const TARGET_DOWNTIME: Duration = Duration::from_secs(2);
 
 /// How hard the load is.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Hardness {
+pub struct LoadIntensity {
     /// Minimum seconds of verified load in each case that has one
     #[arg(long, default_value_t = 20)]
     pub load_seconds: u64,
@@ -43,7 +43,7 @@ pub struct Hardness {
 }
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let hardness = registry.options.hardness;
     registry.add_on_two_hosts("e2e::initiator::file_system_survives_target_kills", move |world| {
         survives(world, hardness)
@@ -61,20 +61,21 @@ pub fn register(registry: &mut Registry<'_, '_>) {
 }
 
 /// Kills and restarts the target `kills` times, spread evenly over the load's duration.
-fn survives(world: &World, hardness: Hardness) -> Result<()> {
+fn survives(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
     let mut target = world.target("survives", &[portal(TARGET)], 512 * MIB, "")?;
     let node = world.node("survives")?;
-    let disk = world.login(&node, PORTAL, &[&PINGS[..], &[(REPLACEMENT, "120")]].concat())?;
+    let disk =
+        world.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "120")]].concat())?;
     let kernel = KernelLog::new()?;
     make_file_system(&disk.device)?;
-    let mounted = Mounted::new(&disk.device, &world.scratch.join("survives/mnt"))?;
-    let mut load = Load::on_files(&mounted.at)?;
+    let mounted = MountGuard::new(&disk.device, &world.scratch.join("survives/mnt"))?;
+    let mut load = FioLoad::on_files(&mounted.at)?;
     let pause = Duration::from_secs(hardness.load_seconds) / (hardness.kills + 1);
     for _ in 0..hardness.kills {
-        std::thread::sleep(pause.saturating_sub(AWAY));
+        std::thread::sleep(pause.saturating_sub(TARGET_DOWNTIME));
         load.goes_on()?;
         target.kill()?;
-        std::thread::sleep(AWAY);
+        std::thread::sleep(TARGET_DOWNTIME);
         target.restart()?;
     }
     load.end_after(hardness.load_seconds)?;
@@ -87,16 +88,17 @@ fn survives(world: &World, hardness: Hardness) -> Result<()> {
     check_file_system(&world.scratch.join("survives/lun1.img"))
 }
 
-fn gives_up(world: &World) -> Result<()> {
+fn gives_up(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("gives-up", &[portal(TARGET)], 64 * MIB, "")?;
     let node = world.node("gives-up")?;
-    let disk = world.login(&node, PORTAL, &[&PINGS[..], &[(REPLACEMENT, "4")]].concat())?;
+    let disk =
+        world.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "4")]].concat())?;
     let mut pattern = Pattern::new(1);
     pattern.write(&disk.device, 8)?;
     target.kill()?;
     // The read waits for the replacement timeout and then fails.
     ensure!(!readable(&disk.device, Duration::from_secs(40))?, "a disk without a target can be read");
-    let again = Run::new("dd")
+    let again = TestCommand::new("dd")
         .args([
             &format!("if={}", disk.device.display()),
             "of=/dev/null",
@@ -113,12 +115,12 @@ fn gives_up(world: &World) -> Result<()> {
     node.logout(IQN, PORTAL)
 }
 
-fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
-    let _target = world.target("two-paths", &[portal(TARGET), portal(SIDE)], 256 * MIB, "")?;
+fn two_paths(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
+    let _target = world.target("two-paths", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 256 * MIB, "")?;
     let node = world.node("two-paths")?;
-    let values = [&PINGS[..], &[(REPLACEMENT, "3")]].concat();
+    let values = [&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "3")]].concat();
     let disk = world.login(&node, PORTAL, &values)?;
-    world.login(&node, SIDE_PORTAL, &values).context("the second portal")?;
+    world.login(&node, SECOND_LINK_PORTAL, &values).context("the second portal")?;
     let both = |what| {
         until(DEFAULT_TIMEOUT, what, || {
             let paths = paths(&node)?;
@@ -126,7 +128,7 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
         })
     };
     both("two active paths")?;
-    let mut load = Load::on_device(&disk.device, &world.scratch.join("two-paths/load"))?;
+    let mut load = FioLoad::on_device(&disk.device, &world.scratch.join("two-paths/load"))?;
     std::thread::sleep(Duration::from_secs(2));
     world.net.side(false)?;
     let noticed = until(DEFAULT_TIMEOUT, "one failed path", || {
@@ -137,7 +139,7 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
     world.net.side(true)?;
     let cut = noticed?;
     ensure!(
-        cut.iter().all(|p| (p.0 == SIDE_PORTAL) == (p.1 == "failed")),
+        cut.iter().all(|p| (p.0 == SECOND_LINK_PORTAL) == (p.1 == "failed")),
         "the wrong path has failed: {cut:?}"
     );
     let before = both("both paths again")?;
@@ -148,22 +150,22 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
         Ok(now.iter().all(more).then_some(()))
     })?;
     load.end_after(hardness.load_seconds)?;
-    node.logout(IQN, SIDE_PORTAL)?;
+    node.logout(IQN, SECOND_LINK_PORTAL)?;
     ensure!(readable(&disk.device, Duration::from_secs(20))?, "the disk is gone with one of its paths");
     node.logout(IQN, PORTAL)
 }
 
-fn daemon_killed(world: &World, hardness: Hardness) -> Result<()> {
+fn daemon_killed(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
     let _target = world.target("killed", &[portal(TARGET)], 512 * MIB, "")?;
     let mut node = world.node("killed")?;
     let disk = world.login(&node, PORTAL, &[("node.startup", "automatic")])?;
     make_file_system(&disk.device)?;
-    let mounted = Mounted::new(&disk.device, &world.scratch.join("killed/mnt"))?;
-    let mut load = Load::on_files(&mounted.at)?;
+    let mounted = MountGuard::new(&disk.device, &world.scratch.join("killed/mnt"))?;
+    let mut load = FioLoad::on_files(&mounted.at)?;
     std::thread::sleep(Duration::from_secs(hardness.load_seconds) / 3);
     load.goes_on()?;
     node.kill()?;
-    std::thread::sleep(AWAY);
+    std::thread::sleep(TARGET_DOWNTIME);
     node.launch()?;
     let back = comes_back(&node)?;
     ensure!(back.device == disk.device, "{} is {} now", disk.device.display(), back.device.display());
@@ -174,7 +176,7 @@ fn daemon_killed(world: &World, hardness: Hardness) -> Result<()> {
     node.stop()
 }
 
-fn automatic(world: &World) -> Result<()> {
+fn automatic(world: &TargetEnv) -> Result<()> {
     let _target = world.target("automatic", &[portal(TARGET)], 64 * MIB, "")?;
     let mut node = world.node("automatic")?;
     let disk = world.login(&node, PORTAL, &[("node.startup", "automatic")])?;
@@ -206,7 +208,7 @@ fn automatic(world: &World) -> Result<()> {
     Ok(())
 }
 
-fn stuck(world: &World) -> Result<()> {
+fn stuck(world: &TargetEnv) -> Result<()> {
     let target = world.target("stuck", &[portal(TARGET)], 64 * MIB, "")?;
     let node = world.node("stuck")?;
     let times = [
@@ -215,7 +217,7 @@ fn stuck(world: &World) -> Result<()> {
         ("node.session.initial_login_retry_max", "2"),
     ];
     let disk = world.login(&node, PORTAL, &times)?;
-    let stopped = Stopped::new(target.pid()?)?;
+    let stopped = PauseGuard::new(target.pid()?)?;
     // Commands that need no response from the target must succeed, and the others must fail. `iscsiadm` runs with a timeout here.
     for args in [&["-m", "session", "-P", "3"][..], &["-m", "session", "--stats"], &["-m", "node", "-P", "1"]]
     {
@@ -253,7 +255,7 @@ fn put(path: &Path, text: &str) -> Result<()> {
 
 /// A database written by open-iscsi 2.1.8 for a target with mutual CHAP must be found, used to log in at startup, and left
 /// unchanged.
-fn taken_over(world: &World) -> Result<()> {
+fn taken_over(world: &TargetEnv) -> Result<()> {
     const THEIRS: &str = "iqn.2026-11.org.example:disks";
     let (record, found) = (include_str!("../../open-iscsi/node"), include_str!("../../open-iscsi/st_config"));
     let mut target: Target = world.target("taken-over", &[portal(TARGET)], 64 * MIB, "")?;

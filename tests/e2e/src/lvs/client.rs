@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with, sockopt};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use super::net::{Address, Family};
-use super::server::pattern;
+use super::real_server::pattern;
 
 /// The protocol of a virtual service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 /// What a server reports about a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct ServerReply {
     pub server: u8,
     pub peer: SocketAddr,
     pub own: SocketAddr,
@@ -53,8 +53,8 @@ impl Flow {
         let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let kind = if protocol == Protocol::Tcp { SocketType::STREAM } else { SocketType::DGRAM };
         let socket = TcpStream::from(socket_with(family, kind, SocketFlags::CLOEXEC, None)?);
-        socket.set_read_timeout(Some(PATIENCE))?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        socket.set_write_timeout(Some(WAIT_TIMEOUT))?;
         sockopt::set_socket_reuseaddr(&socket, true)?;
         bind(&socket, &from)?;
         let flow = Flow { socket, protocol, from, to };
@@ -81,7 +81,7 @@ impl Flow {
     }
 
     /// Reads the server's report line and the data that follows it.
-    fn hear_with(&self, more: usize) -> Result<(Said, Vec<u8>)> {
+    fn hear_with(&self, more: usize) -> Result<(ServerReply, Vec<u8>)> {
         let mut buffer = vec![0; 256 + more];
         let length = self.told((&self.socket).read(&mut buffer), "wait for the answer")?;
         let line = buffer[..length].split(|byte| *byte == b'\n').next().unwrap_or_default();
@@ -91,22 +91,22 @@ impl Flow {
         };
         let (server, peer, own, client) = (server.parse()?, peer.parse()?, own.parse()?, client.parse().ok());
         Ok((
-            Said { server, peer, own, client },
+            ServerReply { server, peer, own, client },
             buffer.get(line.len() + 1..length).unwrap_or_default().to_vec(),
         ))
     }
 
-    pub fn hear(&self) -> Result<Said> {
+    pub fn hear(&self) -> Result<ServerReply> {
         Ok(self.hear_with(0)?.0)
     }
 
-    pub fn who(&self) -> Result<Said> {
+    pub fn who(&self) -> Result<ServerReply> {
         self.send(b"who\n")?;
         self.hear()
     }
 
     /// Asserts that a datagram of `bytes` bytes is echoed intact.
-    pub fn echo(&self, bytes: usize) -> Result<Said> {
+    pub fn echo(&self, bytes: usize) -> Result<ServerReply> {
         let sent = pattern(bytes);
         self.send(&sent)?;
         let (said, back) = self.hear_with(bytes).with_context(|| format!("a datagram of {bytes} bytes"))?;

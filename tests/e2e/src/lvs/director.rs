@@ -11,9 +11,9 @@ use testkit::command::Output;
 use testkit::netns::inside;
 
 use super::client::Protocol;
+use super::fixture::METRICS_PORT;
 use super::net::{Address, FAMILIES, SERVERS};
-use super::rig::METRICS_PORT;
-use super::{PATIENCE, becomes};
+use super::{WAIT_TIMEOUT, becomes};
 
 /// A director's daemon and network namespace.
 pub struct Director {
@@ -22,9 +22,9 @@ pub struct Director {
 }
 
 /// What `ipvsadm -L -n` prints.
-pub struct Listing(pub String);
+pub struct IpvsadmListing(pub String);
 
-impl Listing {
+impl IpvsadmListing {
     /// Returns one column of a service's rows for each listed server. Column 0 is the first after the address.
     pub fn column(&self, protocol: Protocol, service: SocketAddr, column: usize) -> [Option<u64>; 4] {
         let head = [format!("{protocol:?}").to_uppercase(), service.to_string()];
@@ -39,10 +39,10 @@ impl Listing {
     }
 }
 
-/// Column indexes for [`Listing::column`] in the default output format.
-pub const WEIGHT: usize = 1;
-pub const ACTIVE: usize = 2;
-pub const INACTIVE: usize = 3;
+/// Column indexes for [`IpvsadmListing::column`] in the default output format.
+pub const WEIGHT_COLUMN: usize = 1;
+pub const ACTIVE_COLUMN: usize = 2;
+pub const INACTIVE_COLUMN: usize = 3;
 
 impl Director {
     /// Runs a command and returns its output whatever the exit code.
@@ -78,14 +78,14 @@ impl Director {
         Ok(())
     }
 
-    pub fn list(&self, options: &str) -> Result<Listing> {
-        self.ok(&format!("ipvsadm -L -n {options}")).map(Listing)
+    pub fn list(&self, options: &str) -> Result<IpvsadmListing> {
+        self.ok(&format!("ipvsadm -L -n {options}")).map(IpvsadmListing)
     }
 
     /// Waits until a TCP service lists its servers with these weights. `None` means that a server is not listed.
     pub fn weighs(&self, service: SocketAddr, weights: [Option<u64>; 4]) -> Result<()> {
         becomes(&format!("the weights of {service}"), &weights, || {
-            Ok(self.list("")?.column(Protocol::Tcp, service, WEIGHT))
+            Ok(self.list("")?.column(Protocol::Tcp, service, WEIGHT_COLUMN))
         })
     }
 
@@ -130,7 +130,7 @@ impl Director {
     pub fn metrics(&self) -> Result<String> {
         inside(&self.namespace, || {
             let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, METRICS_PORT))?;
-            server.set_read_timeout(Some(PATIENCE))?;
+            server.set_read_timeout(Some(WAIT_TIMEOUT))?;
             server.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
             let mut text = String::new();
             server.read_to_string(&mut text)?;

@@ -8,14 +8,14 @@ use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
 use super::client::{Flow, spread, visit};
-use super::director::ACTIVE;
-use super::load::{Load, Probe};
-use super::net::{Address, FLOATING, Family, Host, SERVERS, SOURCE, VIP};
-use super::rig::Rig;
-use super::rules::{EVEN, WAYS, Way, service, virtual_server};
+use super::director::ACTIVE_COLUMN;
+use super::fixture::LvsFixture;
+use super::load::{ConnectionLoad, OutageProbe};
+use super::net::{Address, FLOATING_ADDRESSES, FULL_NAT_SOURCE, Family, Host, SERVERS, VIP};
+use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, service, virtual_server};
 use super::{becomes, same, step};
 
-fn address(way: Way) -> SocketAddr {
+fn address(way: ForwardingMethod) -> SocketAddr {
     VIP.at(Family::V4, [53, 80, 443, 8080][way as usize])
 }
 
@@ -26,8 +26,9 @@ fn names() -> SocketAddr {
 
 /// Returns a `vrrp_instance` with all floating addresses.
 pub fn instance(priority: u8, seconds: f32) -> String {
-    let addresses =
-        FLOATING.map(|(address, device)| format!("{}/24 dev {device};", address.ip(Family::V4))).concat();
+    let addresses = FLOATING_ADDRESSES
+        .map(|(address, device)| format!("{}/24 dev {device};", address.ip(Family::V4)))
+        .concat();
     let own = format!(
         "state BACKUP;interface eth0;virtual_router_id 51;priority {priority};version 3;advert_int {seconds}"
     );
@@ -36,13 +37,22 @@ pub fn instance(priority: u8, seconds: f32) -> String {
 
 fn services() -> String {
     // The source address of full NAT also floats.
-    let group = format!("local_address_group moving {{\n{}\n}}\n", SOURCE.ip(Family::V4));
-    let more = |way| if way == Way::FullNat { "laddr_group_name moving" } else { "" };
-    let tcp = WAYS.map(|way| virtual_server(address(way), way, more(way), &SERVERS, "")).concat();
-    group + &tcp + &virtual_server(names(), Way::Route, "protocol UDP;persistence_timeout 3600", &SERVERS, "")
+    let group = format!("local_address_group moving {{\n{}\n}}\n", FULL_NAT_SOURCE.ip(Family::V4));
+    let more = |way| if way == ForwardingMethod::FullNat { "laddr_group_name moving" } else { "" };
+    let tcp =
+        FORWARDING_METHODS.map(|way| virtual_server(address(way), way, more(way), &SERVERS, "")).concat();
+    group
+        + &tcp
+        + &virtual_server(
+            names(),
+            ForwardingMethod::Route,
+            "protocol UDP;persistence_timeout 3600",
+            &SERVERS,
+            "",
+        )
 }
 
-pub fn by_vrrp(rig: &mut Rig) -> Result<()> {
+pub fn by_vrrp(rig: &mut LvsFixture) -> Result<()> {
     // Use a longer interval when other cases run in parallel, because a director may stall for a while.
     let seconds = if rig.world.runs > 1 { 0.2 } else { 0.4 };
     for (id, priority) in [(1, 150), (2, 100)] {
@@ -55,7 +65,7 @@ pub fn by_vrrp(rig: &mut Rig) -> Result<()> {
 }
 
 /// A power switch that only kills the daemon, which is all that the cluster can observe.
-const SWITCH: &str = r#"#!/bin/sh
+const POWER_SWITCH_SCRIPT: &str = r#"#!/bin/sh
 while IFS== read -r key value; do
     case $key in action) action=$value ;; port) root=$(dirname "$0")/$value/root ;; esac
 done
@@ -65,9 +75,9 @@ while grep -qs "$root" "/proc/$pid/environ"; do kill -9 "$pid"; sleep 0.01; done
 "#;
 
 /// Starts both directors as the nodes of a cluster with these services.
-pub fn cluster(rig: &mut Rig, services: &str) -> Result<()> {
+pub fn cluster(rig: &mut LvsFixture, services: &str) -> Result<()> {
     let switch = rig.dir.join("fence_switch");
-    std::fs::write(&switch, SWITCH)?;
+    std::fs::write(&switch, POWER_SWITCH_SCRIPT)?;
     std::fs::set_permissions(&switch, std::fs::Permissions::from_mode(0o755))?;
     let name = |id| Address::director(id).ip(Family::V4);
     let node = |id| {
@@ -96,8 +106,8 @@ pub fn cluster(rig: &mut Rig, services: &str) -> Result<()> {
     Ok(())
 }
 
-pub fn by_cluster(rig: &mut Rig) -> Result<()> {
-    let floating = FLOATING.iter().zip(1..).map(|((address, device), n)| {
+pub fn by_cluster(rig: &mut LvsFixture) -> Result<()> {
+    let floating = FLOATING_ADDRESSES.iter().zip(1..).map(|((address, device), n)| {
         let params = format!("ip=\"{}\" cidr_netmask=\"24\" nic=\"{device}\"", address.ip(Family::V4));
         format!("<primitive id=\"address{n}\" agent=\"ocf:plinth:IPaddr2\"><params {params}/></primitive>\n")
     });
@@ -117,37 +127,40 @@ pub fn by_cluster(rig: &mut Rig) -> Result<()> {
 
 /// Waits until director `id` has the address, no ARP entry points to the other director, and the other (if alive) has released
 /// it.
-fn leads(rig: &Rig, id: u8, other_lives: bool) -> Result<()> {
+fn leads(rig: &LvsFixture, id: u8, other_lives: bool) -> Result<()> {
     becomes(&format!("director {id} has the address, and the other one"), &(true, false), || {
         Ok((rig.net.has_vip(id)?, rig.net.is_sent_to(3 - id)? || (other_lives && rig.net.has_vip(3 - id)?)))
     })
 }
 
 /// Waits until a director counts `count` active connections for each service.
-fn knows(rig: &Rig, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
+fn knows(rig: &LvsFixture, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
     becomes(&format!("active connections of director {id}"), &vec![u64::from(count); services.len()], || {
         let listing = rig.director(id).list("")?;
-        Ok(services.iter().map(|&to| listing.column(Tcp, to, ACTIVE).into_iter().flatten().sum()).collect())
+        Ok(services
+            .iter()
+            .map(|&to| listing.column(Tcp, to, ACTIVE_COLUMN).into_iter().flatten().sum())
+            .collect())
     })
 }
 
-fn accidents(rig: &mut Rig, by: &str) -> Result<()> {
-    let (services, count) = (WAYS.map(address), if rig.world.runs > 1 { 2000 } else { 500 });
-    becomes("all addresses of director 1", &FLOATING.len(), || {
+fn accidents(rig: &mut LvsFixture, by: &str) -> Result<()> {
+    let (services, count) = (FORWARDING_METHODS.map(address), if rig.world.runs > 1 { 2000 } else { 500 });
+    becomes("all addresses of director 1", &FLOATING_ADDRESSES.len(), || {
         let own = rig.net.run(Host::Director(1), "ip -4 address show")?;
-        Ok(FLOATING
+        Ok(FLOATING_ADDRESSES
             .iter()
             .filter(|(address, _)| own.contains(&format!(" {}/", address.ip(Family::V4))))
             .count())
     })?;
     leads(rig, 1, true)?;
-    let (probe, load) = (Probe::start(names())?, Load::start(&services, count)?);
+    let (probe, load) = (OutageProbe::start(names())?, ConnectionLoad::start(&services, count)?);
     let faithful = || (1..=6).map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>();
     let mut theirs = faithful()?;
     theirs.reverse();
     let mut table =
         format!("lvs: {by} on {}, {count} connections each by NAT, DR, TUN and full NAT", rig.path.name());
-    let mut after = |rig: &Rig, what: &str, id: u8, other_lives: bool| {
+    let mut after = |rig: &LvsFixture, what: &str, id: u8, other_lives: bool| {
         leads(rig, id, other_lives)?;
         load.is_whole()?;
         write!(table, "\n       {what:<10} silent for {:>5} ms, 0 lost", probe.silence()?.as_millis())?;
@@ -194,21 +207,21 @@ fn accidents(rig: &mut Rig, by: &str) -> Result<()> {
 }
 
 /// Blocked connection synchronization must be reported immediately, rather than discovered at failover.
-pub fn blocked(rig: &mut Rig) -> Result<()> {
+pub fn blocked(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     rig.start()?;
     let web = VIP.at(Family::V6, 80);
     for (id, role) in [(1, "master"), (2, "backup")] {
-        rig.director(id).restore(&service(Tcp, web, "-s rr", Way::Nat, &EVEN))?;
+        rig.director(id).restore(&service(Tcp, web, "-s rr", ForwardingMethod::Nat, &EQUAL_WEIGHTS))?;
         rig.director(id).ok(&format!("ipvsadm --start-daemon {role} --mcast-interface eth1 --syncid 7"))?;
     }
-    let _before = Load::start(&[web], 10)?;
+    let _before = ConnectionLoad::start(&[web], 10)?;
     knows(rig, 2, &[web], 10)?;
     let first = Address::director(1).ip(Family::V4).to_string();
     super::has(&rig.director(2).status()?, &[&first])?;
     let chain = "chain forward { type filter hook forward priority 0; udp dport 8848 drop; }";
     rig.net.nft(Host::Router, &format!("table bridge block {{\n{chain}\n}}"))?;
-    let _during = Load::start(&[web], 10)?;
+    let _during = ConnectionLoad::start(&[web], 10)?;
     for (id, other) in [(1, 2), (2, 1)] {
         rig.director(id).says(&["WARN", "lvs: ", &Address::director(other).ip(Family::V4).to_string()])?;
     }

@@ -4,17 +4,17 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use interop::packages;
-use testkit::command::Run;
+use interop::apt;
+use testkit::command::TestCommand;
 
 use super::client::Protocol::Tcp;
 use super::client::spread;
+use super::fixture::LvsFixture;
 use super::net::{Family, VIP};
-use super::rig::Rig;
 use super::{becomes, same, step};
 
 /// A wrapper that gives ldirectord private mounts, because its paths for ipvsadm and for its PID file are fixed.
-const AROUND: &str = "mount -t tmpfs tmpfs /run && mount --bind \"$0\" /usr/sbin && exec perl \"$@\"";
+const MOUNT_WRAPPER: &str = "mount -t tmpfs tmpfs /run && mount --bind \"$0\" /usr/sbin && exec perl \"$@\"";
 const PROGRAM: &str = "usr/sbin/ldirectord";
 
 fn modules(root: &Path) -> Result<OsString> {
@@ -26,13 +26,18 @@ fn modules(root: &Path) -> Result<OsString> {
 
 /// Downloads and unpacks ldirectord, and returns the root directory of the package.
 fn unpacked() -> Result<PathBuf> {
-    packages::require(&[("perl", "prove"), ("netbase", "/etc/services")])?;
-    packages::unpacked(&["ldirectord"], |root| {
-        Ok(Run::new("perl").env("PERL5LIB", modules(root)?).arg("-c").arg(root.join(PROGRAM)).output()?.ok())
+    apt::require(&[("perl", "prove"), ("netbase", "/etc/services")])?;
+    apt::unpacked(&["ldirectord"], |root| {
+        Ok(TestCommand::new("perl")
+            .env("PERL5LIB", modules(root)?)
+            .arg("-c")
+            .arg(root.join(PROGRAM))
+            .output()?
+            .ok())
     })
 }
 
-pub fn drives(rig: &mut Rig) -> Result<()> {
+pub fn drives(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let (root, web, log) = (unpacked()?, VIP.at(Family::V4, 80), rig.dir.join("ldirectord.log"));
     let file = |weight: u8| {
@@ -48,7 +53,7 @@ pub fn drives(rig: &mut Rig) -> Result<()> {
         .director(1)
         .node
         .command("unshare")
-        .args(["--mount", "sh", "-c", AROUND])
+        .args(["--mount", "sh", "-c", MOUNT_WRAPPER])
         .arg(&rig.world.programs.dir);
     let run = run.arg(root.join(PROGRAM)).arg(path).arg("start").env("PERL5LIB", modules(&root)?);
     let stock = run.background(&log)?;
@@ -56,14 +61,14 @@ pub fn drives(rig: &mut Rig) -> Result<()> {
         rig.director(1).weighs(web, [Some(2), Some(1), Some(1), None])?;
         same("new connections", &spread(Tcp, 8, web)?, &[4, 2, 2, 0])?;
         rig.director(1).write("stock.cf", &file(5))?;
-        Run::new("kill").args(["-HUP", &stock.pid().to_string()]).success()?;
+        TestCommand::new("kill").args(["-HUP", &stock.pid().to_string()]).success()?;
         step("its file changes", || rig.director(1).weighs(web, [Some(5), Some(1), Some(1), None]))?;
         (1..=3).for_each(|id| rig.kill(id));
         step("all servers die", || rig.director(1).weighs(web, [None, None, None, Some(1)]))?;
         same("new connections", &spread(Tcp, 2, web)?, &[0, 0, 0, 2])?;
         rig.revive(3)?;
         step("one comes back", || rig.director(1).weighs(web, [None, None, Some(1), None]))?;
-        Run::new("kill").arg(stock.pid().to_string()).success()?;
+        TestCommand::new("kill").arg(stock.pid().to_string()).success()?;
         becomes("what its end leaves", &String::new(), || rig.director(1).ok("ipvsadm -S -n"))
     })();
     done.map_err(|error| error.context(format!("its log:\n{}\n", interop::target::tail(&log, 20))))

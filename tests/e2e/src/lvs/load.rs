@@ -8,62 +8,63 @@ use anyhow::{Result, ensure};
 use base::lock;
 
 use super::becomes;
-use super::client::{Flow, Protocol, Said};
+use super::client::{Flow, Protocol, ServerReply};
 use super::net::Address;
-use super::rules::family;
+use super::service_config::family;
 use crate::worker::Worker;
 
 /// The number of connections that send a request at the same time.
 const BATCH: usize = 50;
-const PAUSE: Duration = Duration::from_millis(10);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-struct Tally {
+struct LoadStats {
     answers: usize,
     lost: Vec<String>,
 }
 
 /// TCP connections that each repeatedly ask their server to identify itself.
-pub struct Load {
+pub struct ConnectionLoad {
     count: usize,
-    tally: Arc<Mutex<Tally>>,
-    _worker: Worker<Vec<(Flow, Said)>>,
+    tally: Arc<Mutex<LoadStats>>,
+    _worker: Worker<Vec<(Flow, ServerReply)>>,
 }
 
-impl Load {
+impl ConnectionLoad {
     /// Opens `count` connections to each service.
-    pub fn start(services: &[SocketAddr], count: u16) -> Result<Load> {
+    pub fn start(services: &[SocketAddr], count: u16) -> Result<ConnectionLoad> {
         let open = |(client, &to): (u16, &SocketAddr)| {
             let flow = Flow::open(Protocol::Tcp, client, to)?;
             flow.who().map(|said| (flow, said))
         };
         let all = (1..=count).flat_map(|client| services.iter().map(move |to| (client, to)));
         let (flows, tally) =
-            (all.map(open).collect::<Result<Vec<_>>>()?, Arc::new(Mutex::new(Tally::default())));
+            (all.map(open).collect::<Result<Vec<_>>>()?, Arc::new(Mutex::new(LoadStats::default())));
         let (shared, count, mut at) = (tally.clone(), flows.len(), 0);
         let worker = Worker::start(flows, move |flows| {
             // Stop after the first lost connection, because each costs a full timeout and the case has already failed.
             if lock(&shared).lost.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
                 let asked = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
-                let heard = |(flow, said): &(Flow, Said)| super::same("an answer", &flow.hear()?, said);
+                let heard =
+                    |(flow, said): &(Flow, ServerReply)| super::same("an answer", &flow.hear()?, said);
                 let lost = asked.and_then(|()| batch.iter().try_for_each(heard)).err();
                 at = (at + batch.len()) % flows.len();
                 let mut tally = lock(&shared);
                 tally.lost.extend(lost.map(|error| format!("{error:#}")));
                 tally.answers += batch.len();
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(REQUEST_INTERVAL);
             Ok(())
         });
-        Ok(Load { count, tally, _worker: worker })
+        Ok(ConnectionLoad { count, tally, _worker: worker })
     }
 
     /// Waits until each connection has had a new response from its own server, and asserts that none was ever lost.
     pub fn is_whole(&self) -> Result<()> {
         let enough = lock(&self.tally).answers + self.count + BATCH;
         // Each response has its own timeout, so wait longer than that.
-        testkit::wait::until(2 * super::PATIENCE, "all connections are answered", || {
+        testkit::wait::until(2 * super::WAIT_TIMEOUT, "all connections are answered", || {
             let tally = lock(&self.tally);
             ensure!(tally.lost.is_empty(), "a connection is lost: {}", tally.lost.concat());
             Ok((tally.answers >= enough).then_some(()))
@@ -71,35 +72,36 @@ impl Load {
     }
 }
 
-struct Heard {
+struct ProbeStats {
     last: Instant,
     longest: Duration,
     answers: u64,
 }
 
 /// Sends a datagram every few milliseconds.
-pub struct Probe {
-    heard: Arc<Mutex<Heard>>,
+pub struct OutageProbe {
+    heard: Arc<Mutex<ProbeStats>>,
     _worker: Worker<UdpSocket>,
 }
 
-impl Probe {
-    pub fn start(to: SocketAddr) -> Result<Probe> {
+impl OutageProbe {
+    pub fn start(to: SocketAddr) -> Result<OutageProbe> {
         let socket = UdpSocket::bind(Address::client(9999).at(family(to), 0))?;
         socket.set_nonblocking(true)?;
-        let heard = Arc::new(Mutex::new(Heard { last: Instant::now(), longest: Duration::ZERO, answers: 0 }));
+        let heard =
+            Arc::new(Mutex::new(ProbeStats { last: Instant::now(), longest: Duration::ZERO, answers: 0 }));
         let shared = heard.clone();
         let worker = Worker::start(socket, move |socket| {
             socket.send_to(b"who\n", to)?;
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(REQUEST_INTERVAL);
             while socket.recv(&mut [0; 256]).is_ok() {
                 let mut heard = lock(&shared);
                 let longest = heard.longest.max(heard.last.elapsed());
-                *heard = Heard { last: Instant::now(), longest, answers: heard.answers + 1 };
+                *heard = ProbeStats { last: Instant::now(), longest, answers: heard.answers + 1 };
             }
             Ok(())
         });
-        Ok(Probe { heard, _worker: worker })
+        Ok(OutageProbe { heard, _worker: worker })
     }
 
     /// Waits for responses, and returns the longest silence since the previous call.

@@ -2,55 +2,55 @@
 //!
 //! Each case has its own network ([`net`]), and is registered once for each forwarding path.
 
-mod checks;
 mod client;
+mod config_reload;
 mod director;
 mod failover;
-mod files;
-mod formulas;
+mod fixture;
+mod health_checks;
+mod host_network;
+mod iscsi_drain;
 mod ldirectord;
 mod load;
-mod machine;
 mod net;
 mod packets;
 mod persistence;
+mod real_server;
 mod restarts;
-mod rig;
-mod rules;
+mod scheduler_model;
 mod scheduling;
-mod server;
-mod sessions;
+mod scripting;
+mod service_config;
 mod sys;
-mod tools;
 mod tunnel;
 
 use std::fmt::Debug;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::target::{Kind, Programs};
+use interop::target::{Implementation, Programs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testkit::wait::until;
 
-use crate::Registry;
+use crate::CaseRegistry;
 use crate::cluster::ClusterOptions;
-use crate::daemon::Tmpfs;
-use rig::{Path, Rig};
+use crate::target_fixture::Tmpfs;
+use fixture::{ForwardingPath, LvsFixture};
 
 /// The timeout for anything that must eventually happen. It is not a performance limit.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The programs, files and options of one case.
-pub struct World {
+pub struct LvsEnv {
     programs: Programs,
     scratch: Tmpfs,
     runs: u32,
     token_ms: u32,
 }
 
-type Body = fn(&mut Rig) -> Result<()>;
+type CaseBody = fn(&mut LvsFixture) -> Result<()>;
 
-const CASES: &[(&str, Body)] = &[
+const CASES: &[(&str, CaseBody)] = &[
     ("vrrp_failover_keeps_flows", failover::by_vrrp),
     ("cluster_failover_keeps_flows", failover::by_cluster),
     ("blocked_sync_catches_up", failover::blocked),
@@ -63,31 +63,31 @@ const CASES: &[(&str, Body)] = &[
     ("fragments", packets::fragments),
     ("local_real_servers", packets::local),
     ("restarts_keep_flows", restarts::all),
-    ("host_changes_keep_flows", machine::changes),
-    ("clients_on_director", machine::own_clients),
-    ("full_table_keeps_flows", machine::full),
+    ("host_changes_keep_flows", host_network::changes),
+    ("clients_on_director", host_network::own_clients),
+    ("full_table_keeps_flows", host_network::full),
     ("ldirectord_drives_ipvsadm", ldirectord::drives),
-    ("health_checks_and_drain", checks::lives),
-    ("drain_moves_iscsi_sessions", sessions::drained),
-    ("equal_checks_are_merged", checks::rhythm),
-    ("reload_changes_only_differences", files::reloads),
-    ("manual_changes_last_until_reload", files::hands),
-    ("counters_and_metrics", tools::counters),
-    ("save_and_restore", tools::saved),
-    ("init_scripts", tools::scripts),
-    ("fixture_works_with_nftables", tools::rig_alone),
+    ("health_checks_and_drain", health_checks::lives),
+    ("drain_moves_iscsi_sessions", iscsi_drain::drained),
+    ("equal_checks_are_merged", health_checks::rhythm),
+    ("reload_changes_only_differences", config_reload::reloads),
+    ("manual_changes_last_until_reload", config_reload::hands),
+    ("counters_and_metrics", scripting::counters),
+    ("save_and_restore", scripting::saved),
+    ("init_scripts", scripting::scripts),
+    ("fixture_works_with_nftables", scripting::rig_alone),
 ];
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let options = &registry.options.clusters;
     registry.add("e2e::lvs::unloaded_files_and_signals", move |scratch| {
-        run(scratch, options, Path::Packet, files::unloaded)
+        run(scratch, options, ForwardingPath::Packet, config_reload::unloaded)
     });
     for &(name, body) in CASES {
-        for path in [Path::Xdp, Path::Tc, Path::Packet] {
+        for path in [ForwardingPath::Xdp, ForwardingPath::Tc, ForwardingPath::Packet] {
             let name = match (name, path) {
-                ("health_checks_and_drain", Path::Packet) => "smoke::load_balancer".to_owned(),
+                ("health_checks_and_drain", ForwardingPath::Packet) => "smoke::load_balancer".to_owned(),
                 _ => format!("e2e::lvs::{name}::{}", path.name()),
             };
             registry.add(&name, move |scratch| run(scratch, options, path, body));
@@ -95,17 +95,22 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     }
 }
 
-fn run(scratch: &std::path::Path, options: &ClusterOptions, path: Path, body: Body) -> Result<()> {
-    interop::packages::require(&[("nftables", "nft"), ("ethtool", "ethtool")])?;
+fn run(
+    scratch: &std::path::Path,
+    options: &ClusterOptions,
+    path: ForwardingPath,
+    body: CaseBody,
+) -> Result<()> {
+    interop::apt::require(&[("nftables", "nft"), ("ethtool", "ethtool")])?;
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
-    let world = World {
-        programs: Programs::locate(Kind::Ours, scratch)?,
+    let world = LvsEnv {
+        programs: Programs::locate(Implementation::Ours, scratch)?,
         scratch: Tmpfs::mount(&scratch.join("lvs"), 512)?,
         runs: options.runs,
         token_ms: options.token,
     };
-    let mut rig = Rig::make(&world, path)?;
+    let mut rig = LvsFixture::make(&world, path)?;
     let done = body(&mut rig).map_err(|error| anyhow!("{error:#}{}", rig.account()));
     done.and(rig.keep_logs())
 }
@@ -119,7 +124,7 @@ fn same<T: PartialEq + Debug>(what: &str, found: &T, right: &T) -> Result<()> {
 /// Waits until `look` returns `right`.
 fn becomes<T: PartialEq + Debug>(what: &str, right: &T, mut look: impl FnMut() -> Result<T>) -> Result<()> {
     let mut last = None;
-    let waited = until(PATIENCE, what, || Ok((*last.insert(look()?) == *right).then_some(())));
+    let waited = until(WAIT_TIMEOUT, what, || Ok((*last.insert(look()?) == *right).then_some(())));
     waited.with_context(|| format!("expected {right:?}, last saw {last:?}"))
 }
 

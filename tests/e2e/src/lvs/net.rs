@@ -12,7 +12,7 @@ use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context, Result};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::netns::Namespace;
 
 /// An address family.
@@ -28,28 +28,29 @@ pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address(u8, u16);
 
-const FRONT: u8 = 1;
-const BACK: u8 = 2;
+const FRONT_NETWORK: u8 = 1;
+const BACK_NETWORK: u8 = 2;
 /// The virtual address.
-pub const VIP: Address = Address(FRONT, 100);
+pub const VIP: Address = Address(FRONT_NETWORK, 100);
 /// A virtual address in the servers' own network, for a one-armed director.
-pub const NEAR_VIP: Address = Address(BACK, 100);
+pub const ONE_ARMED_VIP: Address = Address(BACK_NETWORK, 100);
 /// The servers' default gateway, which moves with the virtual address.
-pub const GATEWAY: Address = Address(BACK, 1);
+pub const GATEWAY: Address = Address(BACK_NETWORK, 1);
 /// A source address for full NAT, which also moves with the virtual address.
-pub const SOURCE: Address = Address(BACK, 2);
+pub const FULL_NAT_SOURCE: Address = Address(BACK_NETWORK, 2);
 /// The addresses of the active director, with their interfaces.
-pub const FLOATING: [(Address, &str); 3] = [(VIP, "eth0"), (GATEWAY, "eth1"), (SOURCE, "eth1")];
+pub const FLOATING_ADDRESSES: [(Address, &str); 3] =
+    [(VIP, "eth0"), (GATEWAY, "eth1"), (FULL_NAT_SOURCE, "eth1")];
 pub const SERVERS: [u8; 4] = [1, 2, 3, 4];
 
 impl Address {
     /// The address of director 1 or 2 on the servers' network.
     pub fn director(id: u8) -> Address {
-        Address(BACK, 10 + u16::from(id))
+        Address(BACK_NETWORK, 10 + u16::from(id))
     }
 
     pub fn server(id: u8) -> Address {
-        Address(BACK, 20 + u16::from(id))
+        Address(BACK_NETWORK, 20 + u16::from(id))
     }
 
     /// One of 254 additional virtual addresses, which the router routes to [`VIP`].
@@ -98,14 +99,14 @@ pub enum Host {
 }
 
 /// Sysctls for all hosts, which turn off duplicate address detection, reverse path filtering and ICMP rate limits.
-const EVERYWHERE: &str = "ipv6/conf/all/accept_dad=0 ipv6/conf/default/accept_dad=0 ipv4/conf/all/rp_filter=0 \
+const COMMON_SYSCTLS: &str = "ipv6/conf/all/accept_dad=0 ipv6/conf/default/accept_dad=0 ipv4/conf/all/rp_filter=0 \
                           ipv4/conf/default/rp_filter=0 ipv4/icmp_ratemask=0 ipv6/icmp/ratelimit=0";
-const FORWARDS: &str = "ipv4/ip_forward=1 ipv6/conf/all/forwarding=1";
-pub const ANY_SOURCE: &str = "ipv6/ip_nonlocal_bind=1";
-const POOL_IS_LOCAL: &str = "route add local 10.3.0.0/24 dev lo\nroute add local fd00:3::/64 dev lo\n";
+const FORWARDING_SYSCTLS: &str = "ipv4/ip_forward=1 ipv6/conf/all/forwarding=1";
+pub const NONLOCAL_BIND_SYSCTL: &str = "ipv6/ip_nonlocal_bind=1";
+const LOCAL_POOL_ROUTES: &str = "route add local 10.3.0.0/24 dev lo\nroute add local fd00:3::/64 dev lo\n";
 
 /// The hosts of a case. It starts with one director.
-pub struct Net {
+pub struct LvsNetwork {
     clients: Namespace,
     router: Namespace,
     servers: Vec<Namespace>,
@@ -114,16 +115,16 @@ pub struct Net {
     is_plain: bool,
 }
 
-impl Net {
-    pub fn make(is_plain: bool) -> Result<Net> {
+impl LvsNetwork {
+    pub fn make(is_plain: bool) -> Result<LvsNetwork> {
         let servers = SERVERS.iter().map(|_| Namespace::new("server")).collect::<Result<_>>()?;
         let (clients, router) = (Namespace::new("clients")?, Namespace::new("router")?);
-        let mut net = Net { clients, router, servers, directors: Vec::new(), is_plain };
+        let mut net = LvsNetwork { clients, router, servers, directors: Vec::new(), is_plain };
         for host in [Host::Clients, Host::Router].into_iter().chain(SERVERS.map(Host::Server)) {
-            net.sysctl(host, EVERYWHERE)?;
+            net.sysctl(host, COMMON_SYSCTLS)?;
         }
         net.router()?;
-        net.sysctl(Host::Clients, ANY_SOURCE)?;
+        net.sysctl(Host::Clients, NONLOCAL_BIND_SYSCTL)?;
         let local = "route add local 10.100.0.0/16 dev lo\nroute add local fd00:100::/64 dev lo\n";
         let (own, default) = (Address(0, 2).on("eth0"), Address(0, 1).gateway(""));
         net.ip(Host::Clients, &format!("{own}{default}{local}"))?;
@@ -150,11 +151,11 @@ impl Net {
     fn router(&self) -> Result<()> {
         self.sysctl(
             Host::Router,
-            &format!("{FORWARDS} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"),
+            &format!("{FORWARDING_SYSCTLS} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"),
         )?;
         self.router.connect("far", &self.clients, "eth0", "")?;
         let mut lines = String::new();
-        for (switch, net) in [("front", FRONT), ("back", BACK)] {
+        for (switch, net) in [("front", FRONT_NETWORK), ("back", BACK_NETWORK)] {
             // Set a MAC address, because a bridge otherwise takes a port's address and loses it with that port.
             writeln!(
                 lines,
@@ -188,14 +189,17 @@ impl Net {
 
     fn server(&self, id: u8) -> Result<()> {
         let host = Host::Server(id);
-        self.sysctl(host, &format!("{ANY_SOURCE} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"))?;
+        self.sysctl(
+            host,
+            &format!("{NONLOCAL_BIND_SYSCTL} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"),
+        )?;
         let lines = [
             Address::server(id).on("eth0"),
             VIP.on("lo"),
-            NEAR_VIP.on("lo"),
-            POOL_IS_LOCAL.into(),
+            ONE_ARMED_VIP.on("lo"),
+            LOCAL_POOL_ROUTES.into(),
             // Only traffic from the server's own address is routed through the director.
-            Address(BACK, 254).gateway(""),
+            Address(BACK_NETWORK, 254).gateway(""),
             GATEWAY.gateway("table 7"),
             "route add 10.2.0.0/24 dev eth0 table 7\nroute add fd00:2::/64 dev eth0 table 7\n".into(),
             format!("rule add from {} table 7\n", Address::server(id).ip(Family::V4)),
@@ -207,9 +211,9 @@ impl Net {
 
     fn director(&self, id: u8) -> Result<()> {
         let host = Host::Director(id);
-        self.sysctl(host, &format!("{EVERYWHERE} {FORWARDS}"))?;
+        self.sysctl(host, &format!("{COMMON_SYSCTLS} {FORWARDING_SYSCTLS}"))?;
         let mut own = String::new();
-        for (switch, net, device) in [("front", FRONT, "eth0"), ("back", BACK, "eth1")] {
+        for (switch, net, device) in [("front", FRONT_NETWORK, "eth0"), ("back", BACK_NETWORK, "eth1")] {
             let mac = format!("address 02:00:00:00:0{net}:1{id}");
             self.router.plug(switch, &format!("{switch}{id}"), self.host(host), device, &mac)?;
             own += &Address(net, 10 + u16::from(id)).on(device);
@@ -218,14 +222,15 @@ impl Net {
             // A veth accepts XDP frames from its peer only if GRO is on.
             self.run(Host::Router, &format!("ethtool -K {switch}{id} tx off gro on"))?;
         }
-        self.ip(host, &(own + &Address(FRONT, 254).gateway("")))
+        self.ip(host, &(own + &Address(FRONT_NETWORK, 254).gateway("")))
     }
 
     /// Permanently assigns all virtual addresses to a director.
     pub fn settle(&self, id: u8) -> Result<()> {
-        let lines = FLOATING.map(|(address, device)| address.on(device)).concat() + &NEAR_VIP.on("eth1");
+        let lines = FLOATING_ADDRESSES.map(|(address, device)| address.on(device)).concat()
+            + &ONE_ARMED_VIP.on("eth1");
         // Deprecate the addresses, because IPv6 would otherwise use them as the source of the director's own packets.
-        self.ip(Host::Director(id), &(lines.replace("nodad", "nodad preferred_lft 0") + POOL_IS_LOCAL))
+        self.ip(Host::Director(id), &(lines.replace("nodad", "nodad preferred_lft 0") + LOCAL_POOL_ROUTES))
     }
 
     /// Whether a director has [`VIP`].
@@ -238,7 +243,7 @@ impl Net {
         let leads_there = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let [ip, _, _, mac, ..] = words[..] else { return false };
-            FLOATING.iter().any(|(address, _)| address.ip(Family::V4).to_string() == ip)
+            FLOATING_ADDRESSES.iter().any(|(address, _)| address.ip(Family::V4).to_string() == ip)
                 && mac.ends_with(&format!(":1{id}"))
         };
         for host in SERVERS.map(Host::Server).into_iter().chain([Host::Router]) {
@@ -285,7 +290,7 @@ impl Net {
     fn fed(&self, host: Host, command: &str, input: &str) -> Result<String> {
         self.inside(host, || {
             let mut words = command.split(' ');
-            let run = Run::new(words.next().unwrap_or_default()).args(words).input(input);
+            let run = TestCommand::new(words.next().unwrap_or_default()).args(words).input(input);
             Ok(run.success().with_context(|| format!("on {host:?}, with {input:?}"))?.stdout)
         })
     }

@@ -7,25 +7,28 @@ use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
 use super::client::{Flow, PROTOCOLS, Protocol, knock, visit};
-use super::net::{Address, FAMILIES, Family, Host, NEAR_VIP, VIP};
-use super::rig::Rig;
-use super::rules::{WAYS, Way, named, service};
-use super::tunnel::{GUE_PORT, Wrapping};
-use super::{same, server, step};
+use super::fixture::LvsFixture;
+use super::net::{Address, FAMILIES, Family, Host, ONE_ARMED_VIP, VIP};
+use super::service_config::{FORWARDING_METHODS, ForwardingMethod, named, service};
+use super::tunnel::{Encapsulation, GUE_PORT};
+use super::{real_server, same, step};
 
-const LARGE: usize = 1 << 20;
+const LARGE_BYTES: usize = 1 << 20;
 
 /// Runs `work` with a one-server service for each forwarding method and address family. Each method gets its own client, because
 /// hosts cache the path MTU.
 fn each_way(
-    rig: &Rig,
+    rig: &LvsFixture,
     first: u8,
     protocol: Protocol,
-    work: impl Fn(Way, u16, SocketAddr) -> Result<()>,
+    work: impl Fn(ForwardingMethod, u16, SocketAddr) -> Result<()>,
 ) -> Result<()> {
     let all = || {
         FAMILIES.into_iter().flat_map(|family| {
-            WAYS.into_iter().zip(first..).map(move |(way, n)| (way, n, Address::pool(n).at(family, 80)))
+            FORWARDING_METHODS
+                .into_iter()
+                .zip(first..)
+                .map(move |(way, n)| (way, n, Address::pool(n).at(family, 80)))
         })
     };
     rig.director(1).restore(
@@ -35,19 +38,19 @@ fn each_way(
 }
 
 fn both_directions(client: u16, address: SocketAddr) -> Result<()> {
-    Flow::open(Tcp, client, address)?.download(LARGE)?;
-    Flow::open(Tcp, client, address)?.upload(LARGE)
+    Flow::open(Tcp, client, address)?.download(LARGE_BYTES)?;
+    Flow::open(Tcp, client, address)?.upload(LARGE_BYTES)
 }
 
-pub fn transfers(rig: &mut Rig) -> Result<()> {
+pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     each_way(rig, 1, Tcp, |_, client, address| both_directions(client, address))?;
     let gue = format!("--tun-type gue --tun-port {GUE_PORT}");
     let tunnels = [
-        (String::new(), Wrapping::Ipip),
-        ("--tun-type gre".into(), Wrapping::Gre),
-        ("--tun-type gre --tun-csum".into(), Wrapping::SummedGre),
-        (format!("{gue} --tun-csum"), Wrapping::Gue),
+        (String::new(), Encapsulation::Ipip),
+        ("--tun-type gre".into(), Encapsulation::Gre),
+        ("--tun-type gre --tun-csum".into(), Encapsulation::SummedGre),
+        (format!("{gue} --tun-csum"), Encapsulation::Gue),
     ];
     let mut n = 10;
     for (inner, outer) in FAMILIES.into_iter().flat_map(|inner| FAMILIES.map(|outer| (inner, outer))) {
@@ -58,15 +61,17 @@ pub fn transfers(rig: &mut Rig) -> Result<()> {
                 rig.director(1)
                     .restore(&format!("-A -t {address}\n-a -t {address} -r {server} -i {options}\n"))?;
                 let flow = Flow::open(Tcp, 1, address)?;
-                Way::Tunnel.judge(&flow, flow.who()?)?;
+                ForwardingMethod::Tunnel.judge(&flow, flow.who()?)?;
                 let seen = rig.tunnel(2).seen();
                 ensure!(seen.contains(wrapping), "the server has unwrapped {seen:?}");
                 flow.upload(200_000)
             })?;
         }
     }
-    for (way, port) in [(Way::Route, 80), (Way::Tunnel, 53), (Way::FullNat, 443)] {
-        for address in FAMILIES.map(|family| NEAR_VIP.at(family, port)) {
+    for (way, port) in
+        [(ForwardingMethod::Route, 80), (ForwardingMethod::Tunnel, 53), (ForwardingMethod::FullNat, 443)]
+    {
+        for address in FAMILIES.map(|family| ONE_ARMED_VIP.at(family, port)) {
             rig.director(1).restore(&service(Tcp, address, "-s rr", way, &[1, 1]))?;
             step(format!("{way:?} with one arm"), || both_directions(1, address))?;
         }
@@ -74,7 +79,7 @@ pub fn transfers(rig: &mut Rig) -> Result<()> {
     rig.is_on(rig.path)
 }
 
-pub fn errors(rig: &mut Rig) -> Result<()> {
+pub fn errors(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let towards_clients = |more: &str| {
         let routes = ["10.100.0.0/16 via 10.0.0.2", "fd00:100::/64 via fd00::2"];
@@ -83,13 +88,13 @@ pub fn errors(rig: &mut Rig) -> Result<()> {
     // The router sends its ICMP error to the virtual address, but only the real server can act on it.
     towards_clients("mtu lock 1300")?;
     step("a narrow path to the client", || {
-        each_way(rig, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE))
+        each_way(rig, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE_BYTES))
     })?;
     towards_clients("")?;
     rig.net.ip(Host::Director(1), "link set eth1 mtu 1400\n")?;
     rig.net.ip(Host::Router, "link set back1 mtu 1400\nlink set back mtu 1500\n")?;
     step("a narrow path to the server", || {
-        each_way(rig, 11, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.upload(LARGE))
+        each_way(rig, 11, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.upload(LARGE_BYTES))
     })?;
     rig.kill(1);
     for protocol in PROTOCOLS {
@@ -102,7 +107,7 @@ pub fn errors(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-pub fn fragments(rig: &mut Rig) -> Result<()> {
+pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     each_way(rig, 1, Udp, |way, client, address| {
         // Send fragments both as the first datagram of a flow and as a later one.
@@ -115,7 +120,7 @@ pub fn fragments(rig: &mut Rig) -> Result<()> {
                         .is_some_and(|e| e.raw_os_error() == Some(libc::EMSGSIZE))
                 };
                 let said = match flow.echo(bytes) {
-                    Err(error) if way == Way::Tunnel && is_too_big(&error) => flow.echo(bytes),
+                    Err(error) if way == ForwardingMethod::Tunnel && is_too_big(&error) => flow.echo(bytes),
                     said => said,
                 };
                 way.judge(&flow, said?)?;
@@ -125,11 +130,11 @@ pub fn fragments(rig: &mut Rig) -> Result<()> {
     })
 }
 
-pub fn local(rig: &mut Rig) -> Result<()> {
+pub fn local(rig: &mut LvsFixture) -> Result<()> {
     const OWN: u8 = 9;
     rig.alone()?;
-    rig.net.sysctl(Host::Director(1), super::net::ANY_SOURCE)?;
-    let _server = rig.net.inside(Host::Director(1), || server::start(OWN, Arc::default()))?;
+    rig.net.sysctl(Host::Director(1), super::net::NONLOCAL_BIND_SYSCTL)?;
+    let _server = rig.net.inside(Host::Director(1), || real_server::start(OWN, Arc::default()))?;
     let own = Address::director(1);
     let locals = [
         (own.at(Family::V4, 80), "-g"),
@@ -139,10 +144,10 @@ pub fn local(rig: &mut Rig) -> Result<()> {
         (own.at(Family::V6, 8080), "-m"),
     ];
     for ((local, flag), n) in locals.into_iter().zip(1..) {
-        let address = Address::pool(n).at(super::rules::family(local), 80);
+        let address = Address::pool(n).at(super::service_config::family(local), 80);
         for protocol in PROTOCOLS {
             step(format!("{local} {flag}, {protocol:?}"), || {
-                let rules = service(protocol, address, "-s rr", Way::Route, &[1]);
+                let rules = service(protocol, address, "-s rr", ForwardingMethod::Route, &[1]);
                 rig.director(1)
                     .restore(&format!("{rules}-a {} -r {local} {flag}\n", named(protocol, address)))?;
                 let flow = Flow::open(protocol, 1, address)?;
@@ -156,18 +161,18 @@ pub fn local(rig: &mut Rig) -> Result<()> {
                 if protocol == Udp {
                     return flow.echo(5000).map(drop);
                 }
-                flow.download(LARGE)?;
-                Flow::open(Tcp, 1, address)?.upload(LARGE)
+                flow.download(LARGE_BYTES)?;
+                Flow::open(Tcp, 1, address)?.upload(LARGE_BYTES)
             })?;
         }
     }
     for family in FAMILIES {
         let address = VIP.at(family, 80);
-        rig.director(1).restore(&service(Tcp, address, "-s rr", Way::Nat, &[1]))?;
+        rig.director(1).restore(&service(Tcp, address, "-s rr", ForwardingMethod::Nat, &[1]))?;
         let servers = [visit(Tcp, 1, address)?, visit(Tcp, 1, VIP.at(family, 443))?, visit(Udp, 1, address)?];
         same("a service, another port and another protocol", &servers, &[1, OWN, OWN])?;
         step("a real server by its own address", || {
-            Flow::open(Tcp, 1, Way::Nat.server(1, address))?.download(LARGE)
+            Flow::open(Tcp, 1, ForwardingMethod::Nat.server(1, address))?.download(LARGE_BYTES)
         })?;
         rig.director(1).ok(&format!("ipvsadm -D -t {address}"))?;
         same("a service that is deleted", &visit(Tcp, 1, address)?, &OWN)?;

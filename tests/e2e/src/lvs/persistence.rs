@@ -6,11 +6,11 @@ use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
 use super::client::{Flow, Protocol, visit};
-use super::director::ACTIVE;
-use super::formulas::{bucket, folded};
+use super::director::ACTIVE_COLUMN;
+use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, Host, SERVERS};
-use super::rig::Rig;
-use super::rules::{EVEN, WAYS, Way, service};
+use super::scheduler_model::{bucket, folded};
+use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, service};
 use super::{becomes, has, same, step};
 
 /// Asserts that each connection, from the given client to the given address, reaches the expected server.
@@ -23,14 +23,14 @@ fn visits(all: &[(Protocol, u16, SocketAddr, u8)]) -> Result<()> {
 }
 
 /// Returns the rules of a firewall-mark service whose servers use the port that the client connects to.
-fn marked(mark: u32, family: Family, options: &str, way: Way) -> String {
+fn marked(mark: u32, family: Family, options: &str, way: ForwardingMethod) -> String {
     let name = format!("-f {mark}{}", if family == Family::V6 { " -6" } else { "" });
     let server = |id| format!("-a {name} -r {} {}\n", Address::server(id).at(family, 0), way.flag());
     format!("-A {name} {options}\n{}", SERVERS.map(server).concat())
 }
 
 /// Makes the firewall mark traffic to `ports` on the pool addresses from `first` to `last`.
-fn mark(rig: &Rig, mark: u32, (first, last): (u8, u8), ports: &str) -> Result<()> {
+fn mark(rig: &LvsFixture, mark: u32, (first, last): (u8, u8), ports: &str) -> Result<()> {
     let rule = |(family, word)| {
         let (first, last) = (Address::pool(first).ip(family), Address::pool(last).ip(family));
         format!(
@@ -42,9 +42,9 @@ fn mark(rig: &Rig, mark: u32, (first, last): (u8, u8), ports: &str) -> Result<()
     rig.net.nft(Host::Director(1), &format!("table inet mark{mark} {{\n{chain}\n}}"))
 }
 
-pub fn kinds(rig: &mut Rig) -> Result<()> {
+pub fn kinds(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
-    for way in WAYS {
+    for way in FORWARDING_METHODS {
         let n = way as u8 * 10;
         mark(rig, u32::from(n) + 1, (n + 4, n + 5), "80, 443")?;
         FAMILIES
@@ -55,14 +55,14 @@ pub fn kinds(rig: &mut Rig) -> Result<()> {
     step("the timeout", || ends(rig))
 }
 
-fn each(rig: &Rig, way: Way, family: Family, n: u8) -> Result<()> {
+fn each(rig: &LvsFixture, way: ForwardingMethod, family: Family, n: u8) -> Result<()> {
     let at = |host: u8, port| Address::pool(n + host).at(family, port);
     let mask = if family == Family::V4 { "255.255.255.0" } else { "112" };
     let rules = [
-        service(Tcp, at(1, 80), "-s rr -p 300", way, &EVEN),
-        service(Tcp, at(1, 443), "-s rr -p 300", way, &EVEN),
-        service(Udp, at(2, 53), &format!("-s rr -p 300 -M {mask}"), way, &EVEN),
-        service(Tcp, at(3, 0), "-s rr -p 300", way, &EVEN).replace(":8080", ":0"),
+        service(Tcp, at(1, 80), "-s rr -p 300", way, &EQUAL_WEIGHTS),
+        service(Tcp, at(1, 443), "-s rr -p 300", way, &EQUAL_WEIGHTS),
+        service(Udp, at(2, 53), &format!("-s rr -p 300 -M {mask}"), way, &EQUAL_WEIGHTS),
+        service(Tcp, at(3, 0), "-s rr -p 300", way, &EQUAL_WEIGHTS).replace(":8080", ":0"),
         marked(u32::from(n) + 1, family, "-s rr -p 300", way),
     ];
     rig.director(1).restore(&rules.concat())?;
@@ -95,11 +95,11 @@ fn each(rig: &Rig, way: Way, family: Family, n: u8) -> Result<()> {
 }
 
 /// Clients return to a quiesced server only while they have active connections to it.
-fn quiesced(rig: &Rig) -> Result<()> {
+fn quiesced(rig: &LvsFixture) -> Result<()> {
     let (director, address) = (rig.director(1), Address::pool(100).at(Family::V4, 80));
-    director.restore(&service(Tcp, address, "-s rr -p 10800", Way::Route, &EVEN))?;
+    director.restore(&service(Tcp, address, "-s rr -p 10800", ForwardingMethod::Route, &EQUAL_WEIGHTS))?;
     let (flow, server) = Flow::served(Tcp, 1, address)?;
-    let own = Way::Route.server(server, address);
+    let own = ForwardingMethod::Route.server(server, address);
     director.ok(&format!("ipvsadm -e -t {address} -r {own} -g -w 0"))?;
     visits(&[(Tcp, 1, address, server)])?;
     has(
@@ -107,20 +107,22 @@ fn quiesced(rig: &Rig) -> Result<()> {
         &[&own.to_string(), "ersisten"],
     )?;
     drop(flow);
-    becomes("active connections", &[Some(0); 4], || Ok(director.list("")?.column(Tcp, address, ACTIVE)))?;
+    becomes("active connections", &[Some(0); 4], || {
+        Ok(director.list("")?.column(Tcp, address, ACTIVE_COLUMN))
+    })?;
     visits(&[(Tcp, 1, address, 3), (Tcp, 1, address, 3)])
 }
 
-fn ends(rig: &Rig) -> Result<()> {
+fn ends(rig: &LvsFixture) -> Result<()> {
     let (director, address) = (rig.director(1), Address::pool(101).at(Family::V4, 53));
     // Use one-packet scheduling, because a connection that exists when the template expires extends it by another minute.
-    director.restore(&service(Udp, address, "-s rr -p 1 --ops", Way::Route, &EVEN))?;
+    director.restore(&service(Udp, address, "-s rr -p 1 --ops", ForwardingMethod::Route, &EQUAL_WEIGHTS))?;
     visits(&[(Udp, 1, address, 4)])?;
     becomes("entries are left", &false, || Ok(director.list("-c")?.0.contains(&address.to_string())))?;
     visits(&[(Udp, 1, address, 3)])
 }
 
-pub fn marks(rig: &mut Rig) -> Result<()> {
+pub fn marks(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let director = rig.director(1);
     mark(rig, 7, (1, 40), "80, 53")?;
@@ -129,11 +131,11 @@ pub fn marks(rig: &mut Rig) -> Result<()> {
     for family in FAMILIES {
         let at = |host: u8, port| Address::pool(host).at(family, port);
         let rules = [
-            marked(7, family, "-s dh", Way::Route),
-            marked(8, family, "-s lblc", Way::Nat),
-            service(Tcp, at(1, 443), "-s rr", Way::Nat, &[1]),
-            service(Tcp, at(41, 80), "-s rr", Way::Nat, &[1]),
-            service(Tcp, at(81, 80), "-s rr", Way::Nat, &[1]),
+            marked(7, family, "-s dh", ForwardingMethod::Route),
+            marked(8, family, "-s lblc", ForwardingMethod::Nat),
+            service(Tcp, at(1, 443), "-s rr", ForwardingMethod::Nat, &[1]),
+            service(Tcp, at(41, 80), "-s rr", ForwardingMethod::Nat, &[1]),
+            service(Tcp, at(81, 80), "-s rr", ForwardingMethod::Nat, &[1]),
         ];
         director.restore(&rules.concat())?;
         let hashed = |host| (host, 4 - (bucket(folded(at(host, 0).ip())) % 4) as u8);

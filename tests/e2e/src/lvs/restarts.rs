@@ -4,32 +4,32 @@ use anyhow::Result;
 
 use super::client::Protocol::Tcp;
 use super::client::spread;
-use super::director::ACTIVE;
-use super::load::Load;
+use super::director::ACTIVE_COLUMN;
+use super::fixture::{ForwardingPath, LvsFixture};
+use super::load::ConnectionLoad;
 use super::net::{Address, FAMILIES, Host};
-use super::rig::{Path, Rig};
-use super::rules::{EVEN, WAYS, service};
+use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, service};
 use super::{becomes, same, step};
 
-pub fn all(rig: &mut Rig) -> Result<()> {
+pub fn all(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let all = || {
-        FAMILIES
-            .into_iter()
-            .flat_map(|family| WAYS.map(|way| (way, Address::pool(way as u8 + 1).at(family, 80))))
+        FAMILIES.into_iter().flat_map(|family| {
+            FORWARDING_METHODS.map(|way| (way, Address::pool(way as u8 + 1).at(family, 80)))
+        })
     };
     rig.director(1).restore(
-        &all().map(|(way, address)| service(Tcp, address, "-s rr", way, &EVEN)).collect::<String>(),
+        &all().map(|(way, address)| service(Tcp, address, "-s rr", way, &EQUAL_WEIGHTS)).collect::<String>(),
     )?;
     let services: Vec<_> = all().map(|(_, address)| address).collect();
-    let (saved, load) = (rig.director(1).ok("ipvsadm -S -n")?, Load::start(&services, 20)?);
-    let goes_on = |rig: &Rig| {
+    let (saved, load) = (rig.director(1).ok("ipvsadm -S -n")?, ConnectionLoad::start(&services, 20)?);
+    let goes_on = |rig: &LvsFixture| {
         load.is_whole()?;
         same("the table", &rig.director(1).ok("ipvsadm -S -n")?, &saved)?;
         services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))?;
         becomes("active connections", &vec![[Some(5); 4]; services.len()], || {
             let listing = rig.director(1).list("")?;
-            Ok(services.iter().map(|&address| listing.column(Tcp, address, ACTIVE)).collect())
+            Ok(services.iter().map(|&address| listing.column(Tcp, address, ACTIVE_COLUMN)).collect())
         })
     };
     step("SIGTERM", || {
@@ -38,7 +38,7 @@ pub fn all(rig: &mut Rig) -> Result<()> {
         goes_on(rig)
     })?;
     // The user-space connection table does not survive a killed daemon.
-    if rig.path != Path::Packet {
+    if rig.path != ForwardingPath::Packet {
         step("kill -9 right after a change", || {
             rig.director(1).ok("ipvsadm -A -u 10.3.0.99:53")?;
             rig.daemon(1).kill()?;
@@ -59,7 +59,7 @@ pub fn all(rig: &mut Rig) -> Result<()> {
             goes_on(rig)
         })?;
     }
-    if rig.path == Path::Tc {
+    if rig.path == ForwardingPath::Tc {
         // Change the path before the daemon has noticed the flush on its own.
         step("a change of the path right after a flush", || {
             rig.net.nft(Host::Director(1), "flush ruleset")?;
@@ -74,7 +74,7 @@ pub fn all(rig: &mut Rig) -> Result<()> {
             goes_on(rig)
         })?;
     }
-    let other = if rig.path == Path::Tc { Path::Packet } else { Path::Tc };
+    let other = if rig.path == ForwardingPath::Tc { ForwardingPath::Packet } else { ForwardingPath::Tc };
     for path in [other, rig.path] {
         step(format!("a change to {path:?}"), || {
             let when = if path == other { "before-firewall" } else { "after-firewall" };
@@ -84,7 +84,7 @@ pub fn all(rig: &mut Rig) -> Result<()> {
         })?;
     }
     drop(load);
-    if rig.path == Path::Tc {
+    if rig.path == ForwardingPath::Tc {
         rig.director(1).ok("ipvsadm -C")?;
     } else {
         rig.daemon(1).stop()?;

@@ -5,48 +5,56 @@ use std::net::SocketAddr;
 use anyhow::{Result, ensure};
 
 use super::client::{Flow, PROTOCOLS, Protocol, knock, spread};
-use super::director::{ACTIVE, INACTIVE};
-use super::formulas::{Model, Row, SCHEDULERS, bucket, folded};
+use super::director::{ACTIVE_COLUMN, INACTIVE_COLUMN};
+use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, SERVERS, VIP};
-use super::rig::Rig;
-use super::rules::{EVEN, WAYS, Way, named, service};
+use super::scheduler_model::{ModelServer, SCHEDULERS, SchedulerModel, bucket, folded};
+use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, named, service};
 use super::{becomes, same, step};
 
 /// These weights are unsorted, have a common divisor, and are small enough that lblc and ovf must overflow to a second server.
 const WEIGHTS: [u64; 4] = [6, 2, 4, 10];
 /// The number of connections opened per service in each of two rounds. After each round, a third of that number is closed.
-const HALF: u16 = 15;
+const CONNECTIONS_PER_ROUND: u16 = 15;
 
 /// A service and the model of its ip_vs state.
-struct Cell {
+struct ModeledService {
     name: String,
     protocol: Protocol,
     address: SocketAddr,
-    way: Way,
-    model: Model,
+    way: ForwardingMethod,
+    model: SchedulerModel,
     open: Vec<(Flow, u8)>,
 }
 
-pub fn matrix(rig: &mut Rig) -> Result<()> {
+pub fn matrix(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
-    for (family, way) in FAMILIES.into_iter().flat_map(|family| WAYS.map(|way| (family, way))) {
+    for (family, way) in FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|way| (family, way))) {
         let (mut cells, mut rules) = (Vec::new(), String::new());
         for (scheduler, n) in SCHEDULERS.into_iter().zip(way as u8 * 16 + 1..) {
             let address = Address::pool(n).at(family, 80);
-            let row =
-                |(id, weight)| Row { id, address: way.server(id, address), weight, active: 0, inactive: 0 };
+            let row = |(id, weight)| ModelServer {
+                id,
+                address: way.server(id, address),
+                weight,
+                active: 0,
+                inactive: 0,
+            };
             for protocol in PROTOCOLS {
                 rules += &service(protocol, address, &format!("-s {scheduler}"), way, &WEIGHTS);
-                let model = Model::new(scheduler, SERVERS.into_iter().zip(WEIGHTS).map(row).collect());
+                let model =
+                    SchedulerModel::new(scheduler, SERVERS.into_iter().zip(WEIGHTS).map(row).collect());
                 let name = format!("{scheduler} by {way:?}, {protocol:?} {address}");
-                cells.push(Cell { name, protocol, address, way, model, open: Vec::new() });
+                cells.push(ModeledService { name, protocol, address, way, model, open: Vec::new() });
             }
         }
         rig.director(1).restore(&rules)?;
         let before = SERVERS.map(|id| rig.state(id).clients);
         for half in 0..2 {
-            cells.iter_mut().try_for_each(|cell| step(cell.name.clone(), || cell.connect(half * HALF)))?;
-            cells.iter_mut().for_each(Cell::close_some);
+            cells.iter_mut().try_for_each(|cell| {
+                step(cell.name.clone(), || cell.connect(half * CONNECTIONS_PER_ROUND))
+            })?;
+            cells.iter_mut().for_each(ModeledService::close_some);
             agree(rig, &cells)?;
         }
         let rows = || cells.iter().flat_map(|cell| &cell.model.rows);
@@ -58,9 +66,9 @@ pub fn matrix(rig: &mut Rig) -> Result<()> {
     rig.is_on(rig.path)
 }
 
-impl Cell {
+impl ModeledService {
     fn connect(&mut self, before: u16) -> Result<()> {
-        for n in before..before + HALF {
+        for n in before..before + CONNECTIONS_PER_ROUND {
             let flow = Flow::open(self.protocol, n * 1021 + 7, self.address)?;
             let said = flow.who()?;
             self.way.judge(&flow, said)?;
@@ -77,7 +85,7 @@ impl Cell {
 
     fn close_some(&mut self) {
         let is_tcp = self.protocol == Protocol::Tcp;
-        for (_, server) in self.open.drain(..usize::from(HALF / 3)).filter(|_| is_tcp) {
+        for (_, server) in self.open.drain(..usize::from(CONNECTIONS_PER_ROUND / 3)).filter(|_| is_tcp) {
             for row in self.model.rows.iter_mut().filter(|row| row.id == server) {
                 (row.active, row.inactive) = (row.active - 1, row.inactive + 1);
             }
@@ -86,11 +94,12 @@ impl Cell {
 }
 
 /// Waits until ipvsadm's connection counts match the models.
-fn agree(rig: &Rig, cells: &[Cell]) -> Result<()> {
+fn agree(rig: &LvsFixture, cells: &[ModeledService]) -> Result<()> {
     becomes("services whose active and inactive connections are wrong", &Vec::new(), || {
         let listing = rig.director(1).list("")?;
         let wrong = cells.iter().filter_map(|cell| {
-            let listed = [ACTIVE, INACTIVE].map(|column| listing.column(cell.protocol, cell.address, column));
+            let listed = [ACTIVE_COLUMN, INACTIVE_COLUMN]
+                .map(|column| listing.column(cell.protocol, cell.address, column));
             let rows = SERVERS.map(|id| cell.model.rows.iter().find(|row| row.id == id));
             let right = [rows.map(|row| Some(row?.active)), rows.map(|row| Some(row?.inactive))];
             (listed != right).then(|| format!("{}: {listed:?} for {right:?}", cell.name))
@@ -99,7 +108,7 @@ fn agree(rig: &Rig, cells: &[Cell]) -> Result<()> {
     })
 }
 
-pub fn limits(rig: &mut Rig) -> Result<()> {
+pub fn limits(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     for family in FAMILIES {
         step(format!("thresholds, {family:?}"), || thresholds(rig, Address::pool(1).at(family, 80)))?;
@@ -108,16 +117,22 @@ pub fn limits(rig: &mut Rig) -> Result<()> {
     }
     step("weight 0", || {
         let address = VIP.at(Family::V4, 80);
-        rig.director(1).restore(&service(Protocol::Tcp, address, "-s wrr", Way::Route, &[2, 0, 1, 1]))?;
+        rig.director(1).restore(&service(
+            Protocol::Tcp,
+            address,
+            "-s wrr",
+            ForwardingMethod::Route,
+            &[2, 0, 1, 1],
+        ))?;
         same("1,000 connections", &spread(Protocol::Tcp, 1000, address)?, &[500, 0, 250, 250])
     })
 }
 
 /// A server that reaches its upper threshold gets no connections until it falls below the lower threshold.
-fn thresholds(rig: &Rig, address: SocketAddr) -> Result<()> {
+fn thresholds(rig: &LvsFixture, address: SocketAddr) -> Result<()> {
     let (director, name) = (rig.director(1), named(Protocol::Tcp, address));
-    let first = Way::Route.server(1, address);
-    director.restore(&service(Protocol::Tcp, address, "-s fo", Way::Route, &[2, 1]))?;
+    let first = ForwardingMethod::Route.server(1, address);
+    director.restore(&service(Protocol::Tcp, address, "-s fo", ForwardingMethod::Route, &[2, 1]))?;
     director.restore(&format!("-e {name} -r {first} -g -w 2 -x 8 -y 3\n--set 0 1 0\n"))?;
     let mut open: Vec<(Flow, u8)> =
         (1..=10).map(|n| Flow::served(Protocol::Tcp, n, address)).collect::<Result<_>>()?;
@@ -130,21 +145,22 @@ fn thresholds(rig: &Rig, address: SocketAddr) -> Result<()> {
         open.truncate(left);
         becomes("the connections of the first server", &[Some(left as u64), Some(0)], || {
             let listing = director.list("")?;
-            Ok([ACTIVE, INACTIVE].map(|column| listing.column(Protocol::Tcp, address, column)[0]))
+            Ok([ACTIVE_COLUMN, INACTIVE_COLUMN]
+                .map(|column| listing.column(Protocol::Tcp, address, column)[0]))
         })?;
         same(&format!("the next server, with {left} left"), &knock(Protocol::Tcp, 1, address)?, &Some(next))?;
     }
     director.ok("ipvsadm --set 0 120 0").map(drop)
 }
 
-fn flags(rig: &Rig, family: Family) -> Result<()> {
+fn flags(rig: &LvsFixture, family: Family) -> Result<()> {
     let [by_port, strict, lenient, maglev, each] = [3, 4, 5, 6, 7].map(|n| Address::pool(n).at(family, 53));
     let rules = [
-        service(Protocol::Udp, by_port, "-s sh -b sh-port", Way::Nat, &EVEN),
-        service(Protocol::Udp, strict, "-s sh", Way::Route, &[1, 0, 1, 1]),
-        service(Protocol::Udp, lenient, "-s sh -b sh-fallback", Way::Route, &[1, 0, 1, 1]),
-        service(Protocol::Udp, maglev, "-s mh -b mh-fallback", Way::Tunnel, &EVEN),
-        service(Protocol::Udp, each, "-s rr --ops", Way::Route, &EVEN),
+        service(Protocol::Udp, by_port, "-s sh -b sh-port", ForwardingMethod::Nat, &EQUAL_WEIGHTS),
+        service(Protocol::Udp, strict, "-s sh", ForwardingMethod::Route, &[1, 0, 1, 1]),
+        service(Protocol::Udp, lenient, "-s sh -b sh-fallback", ForwardingMethod::Route, &[1, 0, 1, 1]),
+        service(Protocol::Udp, maglev, "-s mh -b mh-fallback", ForwardingMethod::Tunnel, &EQUAL_WEIGHTS),
+        service(Protocol::Udp, each, "-s rr --ops", ForwardingMethod::Route, &EQUAL_WEIGHTS),
     ];
     rig.director(1).restore(&rules.concat())?;
     let at = |bucket: usize| 4 - (bucket % 4) as u8;
@@ -159,7 +175,7 @@ fn flags(rig: &Rig, family: Family) -> Result<()> {
     }
     let servers = || (1..=40).map(|n| knock(Protocol::Udp, n, maglev)).collect::<Result<Vec<_>>>();
     let before = servers()?;
-    let second = Way::Tunnel.server(2, maglev);
+    let second = ForwardingMethod::Tunnel.server(2, maglev);
     rig.director(1).ok(&format!("ipvsadm -e -u {maglev} -r {second} -i -w 0"))?;
     for (was, is) in before.into_iter().zip(servers()?) {
         ensure!(is.is_some() && (was == is) == (was != Some(2)), "mh moves a client from {was:?} to {is:?}");
@@ -170,10 +186,10 @@ fn flags(rig: &Rig, family: Family) -> Result<()> {
 }
 
 /// A quiesced server keeps its connections, and new clients are refused immediately.
-fn nobody(rig: &Rig, address: SocketAddr) -> Result<()> {
+fn nobody(rig: &LvsFixture, address: SocketAddr) -> Result<()> {
     for protocol in PROTOCOLS {
-        let (name, server) = (named(protocol, address), Way::Nat.server(1, address));
-        rig.director(1).restore(&service(protocol, address, "-s wlc", Way::Nat, &[1]))?;
+        let (name, server) = (named(protocol, address), ForwardingMethod::Nat.server(1, address));
+        rig.director(1).restore(&service(protocol, address, "-s wlc", ForwardingMethod::Nat, &[1]))?;
         let (flow, _) = Flow::served(protocol, 1, address)?;
         rig.director(1).ok(&format!("ipvsadm -e {name} -r {server} -m -w 0"))?;
         same("a new client", &knock(protocol, 2, address)?, &None)?;

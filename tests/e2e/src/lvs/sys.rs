@@ -41,7 +41,7 @@ pub fn tun() -> io::Result<File> {
 
 /// The only control message of a socket with IPV6_RECVPKTINFO.
 #[repr(C)]
-struct Control(libc::cmsghdr, libc::in6_pktinfo);
+struct PktinfoCmsg(libc::cmsghdr, libc::in6_pktinfo);
 
 /// Answers a datagram from the address it was sent to. `reply` gets the datagram, its source address and port, and its
 /// destination address.
@@ -51,7 +51,7 @@ pub fn answer(
 ) -> io::Result<()> {
     let mut buffer = vec![0u8; 1 << 16];
     // SAFETY: all three types consist of integers and pointers for which zero is valid.
-    let (mut message, mut peer, mut control): (libc::msghdr, libc::sockaddr_in6, Control) =
+    let (mut message, mut peer, mut control): (libc::msghdr, libc::sockaddr_in6, PktinfoCmsg) =
         unsafe { std::mem::zeroed() };
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     (message.msg_name, message.msg_namelen) = ((&raw mut peer).cast(), size_of_val(&peer) as _);

@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, recv, socket_with, sockopt};
 use testkit::netns::ip;
 
-use super::server::TICK;
+use super::real_server::STOP_POLL_INTERVAL;
 use super::sys;
 use crate::worker::Worker;
 
@@ -23,7 +23,7 @@ const GRE: u32 = 47;
 
 /// A packet's encapsulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wrapping {
+pub enum Encapsulation {
     Ipip,
     Gre,
     SummedGre,
@@ -32,7 +32,7 @@ pub enum Wrapping {
 
 /// A thread that decapsulates IPIP, GRE and GUE packets.
 pub struct Tunnel {
-    seen: Arc<Mutex<BTreeSet<Wrapping>>>,
+    seen: Arc<Mutex<BTreeSet<Encapsulation>>>,
     _worker: Worker<File>,
 }
 
@@ -42,9 +42,11 @@ impl Tunnel {
         let device = sys::tun()?;
         ip(&["link", "set", "tun0", "up"])?;
         let gue = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, GUE_PORT))?;
-        let mut ends = vec![(OwnedFd::from(gue), Wrapping::Gue, false)];
+        let mut ends = vec![(OwnedFd::from(gue), Encapsulation::Gue, false)];
         for family in [AddressFamily::INET, AddressFamily::INET6] {
-            for (number, wrapping) in [(4, Wrapping::Ipip), (41, Wrapping::Ipip), (GRE, Wrapping::Gre)] {
+            for (number, wrapping) in
+                [(4, Encapsulation::Ipip), (41, Encapsulation::Ipip), (GRE, Encapsulation::Gre)]
+            {
                 let protocol = NonZeroU32::new(number).map(Protocol::from_raw);
                 let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
                 // Only an IPv4 raw socket receives the outer header.
@@ -56,7 +58,7 @@ impl Tunnel {
         let (shared, mut buffer) = (seen.clone(), vec![0; 1 << 16]);
         let worker = Worker::start(device, move |device| {
             let mut waits: Vec<_> = ends.iter().map(|end| PollFd::new(&end.0, PollFlags::IN)).collect();
-            rustix::io::retry_on_intr(|| poll(&mut waits, Some(&TICK)))?;
+            rustix::io::retry_on_intr(|| poll(&mut waits, Some(&STOP_POLL_INTERVAL)))?;
             for (_, (socket, wrapping, has_header)) in
                 waits.iter().zip(&ends).filter(|w| !w.0.revents().is_empty())
             {
@@ -75,21 +77,21 @@ impl Tunnel {
     }
 
     /// Returns the encapsulations seen since the previous call.
-    pub fn seen(&self) -> BTreeSet<Wrapping> {
+    pub fn seen(&self) -> BTreeSet<Encapsulation> {
         std::mem::take(&mut lock(&self.seen))
     }
 }
 
 /// Returns the inner packet, or `None` if the encapsulation is invalid.
-fn unwrapped(wrapping: Wrapping, payload: &[u8]) -> Option<(Wrapping, &[u8])> {
+fn unwrapped(wrapping: Encapsulation, payload: &[u8]) -> Option<(Encapsulation, &[u8])> {
     let (found, length, version) = match (wrapping, payload.first_chunk::<4>()?) {
-        (Wrapping::Ipip, head) => (wrapping, 0, head[0] >> 4),
-        (Wrapping::Gue, [0, 4, 0, 0]) => (wrapping, 4, 4),
-        (Wrapping::Gue, [0, 41, 0, 0]) => (wrapping, 4, 6),
-        (Wrapping::Gre, [0, 0, 8, 0]) => (wrapping, 4, 4),
-        (Wrapping::Gre, [0, 0, 0x86, 0xdd]) => (wrapping, 4, 6),
-        (Wrapping::Gre, [0x80, 0, 8, 0]) if sum(payload) == 0 => (Wrapping::SummedGre, 8, 4),
-        (Wrapping::Gre, [0x80, 0, 0x86, 0xdd]) if sum(payload) == 0 => (Wrapping::SummedGre, 8, 6),
+        (Encapsulation::Ipip, head) => (wrapping, 0, head[0] >> 4),
+        (Encapsulation::Gue, [0, 4, 0, 0]) => (wrapping, 4, 4),
+        (Encapsulation::Gue, [0, 41, 0, 0]) => (wrapping, 4, 6),
+        (Encapsulation::Gre, [0, 0, 8, 0]) => (wrapping, 4, 4),
+        (Encapsulation::Gre, [0, 0, 0x86, 0xdd]) => (wrapping, 4, 6),
+        (Encapsulation::Gre, [0x80, 0, 8, 0]) if sum(payload) == 0 => (Encapsulation::SummedGre, 8, 4),
+        (Encapsulation::Gre, [0x80, 0, 0x86, 0xdd]) if sum(payload) == 0 => (Encapsulation::SummedGre, 8, 6),
         _ => return None,
     };
     let inner = payload.get(length..)?;

@@ -10,17 +10,17 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::tour::Demo;
-use crate::{LONG_TIMEOUT, Registry};
+use crate::{CaseRegistry, LONG_TIMEOUT};
 use prometheus::Prometheus;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
 const DASHBOARD: &str = include_str!("../../../../packaging/grafana/plinth.json");
 const RULES: &str = include_str!("../../../../packaging/prometheus/plinth.rules.yml");
 /// The timeout for anything that must eventually happen. It is not a performance limit.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Panels that are empty in a healthy demo, because it has nothing for them to show.
-const EMPTY: [&str; 6] = [
+const EMPTY_PANELS: [&str; 6] = [
     "Units without their disk",
     "Last failover",
     "Devices without their peer",
@@ -29,12 +29,13 @@ const EMPTY: [&str; 6] = [
     "Failures of resources",
 ];
 /// The alerts that must fire when web2 is dead.
-const DEATH: [&str; 4] = ["PlinthDown", "PlinthNodeMissing", "PlinthReplicaAlone", "PlinthLvsServerDown"];
+const NODE_DOWN_ALERTS: [&str; 4] =
+    ["PlinthDown", "PlinthNodeMissing", "PlinthReplicaAlone", "PlinthLvsServerDown"];
 /// Alerts that may fire in a healthy demo, because they depend on past events or on the host's speed.
-const LASTING: [&str; 2] = ["PlinthSlowFailover", "PlinthSlowDisk"];
+const TOLERATED_ALERTS: [&str; 2] = ["PlinthSlowFailover", "PlinthSlowDisk"];
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add("e2e::monitoring::promtool_accepts_alert_rules", prometheus::check_rules);
     registry.add("e2e::monitoring::prometheus_fills_dashboard_and_alerts", watched).timeout(LONG_TIMEOUT);
     if registry.options.grafana {
@@ -43,13 +44,19 @@ pub fn register(registry: &mut Registry<'_, '_>) {
 }
 
 fn schema(dir: &Path) -> Result<()> {
-    interop::packages::require(&[("npm", "npm")])?;
+    interop::apt::require(&[("npm", "npm")])?;
     std::fs::write(dir.join("plinth.json"), DASHBOARD)?;
     std::fs::write(dir.join("grafana.mjs"), include_str!("grafana.mjs"))?;
     let packages = ["@grafana/schema@13", "ts-json-schema-generator@2", "ajv@8"];
-    let install = Run::online("npm").args(["install", "--prefix", ".", "--ignore-scripts"]).args(packages);
-    install.dir(dir).limit(PATIENCE).success()?;
-    Run::new("node").args(["grafana.mjs", "plinth.json"]).dir(dir).limit(PATIENCE).success().map(drop)
+    let install =
+        TestCommand::online("npm").args(["install", "--prefix", ".", "--ignore-scripts"]).args(packages);
+    install.dir(dir).limit(WAIT_TIMEOUT).success()?;
+    TestCommand::new("node")
+        .args(["grafana.mjs", "plinth.json"])
+        .dir(dir)
+        .limit(WAIT_TIMEOUT)
+        .success()
+        .map(drop)
 }
 
 fn watched(scratch: &Path) -> Result<()> {
@@ -59,10 +66,13 @@ fn watched(scratch: &Path) -> Result<()> {
     all_are_served(&texts.collect::<Result<String>>()?)?;
     let prometheus = Prometheus::start(&demo.desk, &machines)?;
     is_filled(&prometheus)?;
-    let is_quiet = |alerts: &BTreeSet<String>| alerts.iter().all(|alert| LASTING.contains(&alert.as_str()));
+    let is_quiet =
+        |alerts: &BTreeSet<String>| alerts.iter().all(|alert| TOLERATED_ALERTS.contains(&alert.as_str()));
     alerts(&prometheus, "all is well", is_quiet)?;
     demo.verb("kill web2").success()?;
-    alerts(&prometheus, "web2 is missed", |alerts| DEATH.iter().all(|alert| alerts.contains(*alert)))?;
+    alerts(&prometheus, "web2 is missed", |alerts| {
+        NODE_DOWN_ALERTS.iter().all(|alert| alerts.contains(*alert))
+    })?;
     demo.verb("start web2").success()?;
     demo.well()?;
     alerts(&prometheus, "all is well again", is_quiet)
@@ -70,7 +80,7 @@ fn watched(scratch: &Path) -> Result<()> {
 
 fn alerts(prometheus: &Prometheus<'_>, what: &str, fit: impl Fn(&BTreeSet<String>) -> bool) -> Result<()> {
     let mut last = BTreeSet::new();
-    let seen = until(PATIENCE, what, || {
+    let seen = until(WAIT_TIMEOUT, what, || {
         last = prometheus.alerts()?;
         Ok(fit(&last).then_some(()))
     });
@@ -86,8 +96,8 @@ fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
             let query = target["expr"].as_str().context("a target without an expression")?;
             let query =
                 query.replace("$instance", ".*").replace("$target", ".*").replace("$__rate_interval", "1m");
-            until(PATIENCE, &format!("{title:?} shows something of {query}"), || {
-                Ok((!prometheus.query(&query)?.is_empty() || EMPTY.contains(&title)).then_some(()))
+            until(WAIT_TIMEOUT, &format!("{title:?} shows something of {query}"), || {
+                Ok((!prometheus.query(&query)?.is_empty() || EMPTY_PANELS.contains(&title)).then_some(()))
             })?;
         }
     }

@@ -5,20 +5,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use interop::packages;
+use interop::apt;
 use serde_json::{Value, json};
-use testkit::command::{Guard, Run};
+use testkit::command::{ChildGuard, TestCommand};
 use testkit::wait::until;
 
-use super::{PATIENCE, RULES};
-use crate::tour::Desk;
+use super::{RULES, WAIT_TIMEOUT};
+use crate::tour::UserHost;
 
 const ADDRESS: &str = "127.0.0.1:9090";
 /// The file name under which alerts.yml refers to the rules.
 const RULES_FILE: &str = "plinth.rules.yml";
 
 fn program(name: &str) -> Result<PathBuf> {
-    let root = packages::unpacked(&["prometheus"], |root| Ok(root.join("usr/bin/promtool").exists()))?;
+    let root = apt::unpacked(&["prometheus"], |root| Ok(root.join("usr/bin/promtool").exists()))?;
     Ok(root.join("usr/bin").join(name))
 }
 
@@ -27,20 +27,20 @@ pub fn check_rules(dir: &Path) -> Result<()> {
     std::fs::write(dir.join(RULES_FILE), RULES)?;
     std::fs::write(dir.join("alerts.yml"), include_str!("alerts.yml"))?;
     for words in [&["check", "rules", "--lint-fatal", RULES_FILE][..], &["test", "rules", "alerts.yml"]] {
-        Run::new(program("promtool")?).args(words).dir(dir).success()?;
+        TestCommand::new(program("promtool")?).args(words).dir(dir).success()?;
     }
     Ok(())
 }
 
 /// A Prometheus server that is killed on drop.
 pub struct Prometheus<'a> {
-    desk: &'a Desk,
-    _process: Guard,
+    desk: &'a UserHost,
+    _process: ChildGuard,
 }
 
 impl<'a> Prometheus<'a> {
     /// Starts scraping `machines` and evaluating the rules every second. Returns once all hosts have been scraped.
-    pub fn start(desk: &'a Desk, machines: &[SocketAddr]) -> Result<Self> {
+    pub fn start(desk: &'a UserHost, machines: &[SocketAddr]) -> Result<Self> {
         let configuration = json!({
             "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
             "rule_files": [RULES_FILE],
@@ -53,7 +53,7 @@ impl<'a> Prometheus<'a> {
         let log = desk.dir().join("prometheus.log");
         let this =
             Self { desk, _process: run.arg(format!("--web.listen-address={ADDRESS}")).background(&log)? };
-        let scraped = until(PATIENCE, "Prometheus has scraped all machines", || {
+        let scraped = until(WAIT_TIMEOUT, "Prometheus has scraped all machines", || {
             Ok(this.query("up == 1").ok().filter(|up| up.len() == machines.len()))
         });
         scraped

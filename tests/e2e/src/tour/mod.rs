@@ -1,44 +1,46 @@
 //! Tests of `plinth demo --cluster`: the documented tour, the script that the demo prints, and the ways in which it ends.
 
-mod ends;
-mod rig;
-mod text;
+mod cleanup;
+mod fixture;
+mod parser;
 
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::{LONG_TIMEOUT, Registry};
+use crate::{CaseRegistry, LONG_TIMEOUT};
 use anyhow::{Context, Result, ensure};
-pub use rig::{Demo, Desk, Status};
+pub use fixture::{Demo, DemoStatus, UserHost};
 
 const TOUR: &str = include_str!("../../../../docs/start/tour.md");
 /// Separates the output of two commands.
-const MARK: &str = "-- the next command --\n";
+const OUTPUT_SEPARATOR: &str = "-- the next command --\n";
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add("e2e::tour::documented_commands_work", tour).timeout(LONG_TIMEOUT);
     registry.add("e2e::tour::printed_script_builds_san", printed).timeout(LONG_TIMEOUT);
     registry
-        .add("e2e::tour::sigint_at_main_steps_leaves_nothing", |scratch| ends::interrupted(scratch, true))
+        .add("e2e::tour::sigint_at_main_steps_leaves_nothing", |scratch| cleanup::interrupted(scratch, true))
         .timeout(LONG_TIMEOUT);
     registry
-        .add("e2e::tour::sigint_at_other_steps_leaves_nothing", |scratch| ends::interrupted(scratch, false))
+        .add("e2e::tour::sigint_at_other_steps_leaves_nothing", |scratch| {
+            cleanup::interrupted(scratch, false)
+        })
         .timeout(LONG_TIMEOUT);
-    registry.add("e2e::tour::killed_demo_leaves_no_device", ends::killed).timeout(LONG_TIMEOUT);
-    registry.add("e2e::tour::two_demos_run_side_by_side", ends::side_by_side).timeout(LONG_TIMEOUT);
-    registry.add("e2e::tour::invalid_requests_are_refused", ends::refusals).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::killed_demo_leaves_no_device", cleanup::killed).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::two_demos_run_side_by_side", cleanup::side_by_side).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::invalid_requests_are_refused", cleanup::refusals).timeout(LONG_TIMEOUT);
     registry.add("e2e::tour::two_nodes_survive_one_death", two).timeout(LONG_TIMEOUT);
 }
 
 /// Runs all commands in one shell, as a reader would. The shell stops its demo on exit, whatever goes wrong.
 fn tour(scratch: &Path) -> Result<()> {
-    let (desk, all) = (Desk::make(scratch)?, text::typed(TOUR));
+    let (desk, all) = (UserHost::make(scratch)?, parser::typed(TOUR));
     ensure!(all.len() > 20, "the tour has only {} commands", all.len());
     let mut script = "exec 2>&1\ntrap 'plinth demo stop >/dev/null 2>&1' EXIT\n".to_owned();
-    all.iter().try_for_each(|typed| write!(script, "{}\nprintf %s '{MARK}'\n", typed.command))?;
-    let said = desk.command("bash").args(["-c", &script]).limit(3 * rig::PATIENCE).output()?;
-    let mut printed = said.stdout.split(MARK);
+    all.iter().try_for_each(|typed| write!(script, "{}\nprintf %s '{OUTPUT_SEPARATOR}'\n", typed.command))?;
+    let said = desk.command("bash").args(["-c", &script]).limit(3 * fixture::WAIT_TIMEOUT).output()?;
+    let mut printed = said.stdout.split(OUTPUT_SEPARATOR);
     for typed in &all {
         let printed = printed.next().with_context(|| format!("`{}` was not reached", typed.command))?;
         ensure!(
@@ -56,7 +58,7 @@ fn tour(scratch: &Path) -> Result<()> {
 /// Requests the web site until each of `nodes` has responded. Every request must succeed.
 fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
     let mut pages = String::new();
-    testkit::wait::until(rig::PATIENCE, &format!("{nodes:?} answer"), || {
+    testkit::wait::until(fixture::WAIT_TIMEOUT, &format!("{nodes:?} answer"), || {
         pages += &demo.desk.get(&format!("http://{site}/"))?;
         Ok(nodes.iter().all(|node| pages.contains(&format!("Hello from {node}"))).then_some(()))
     })
@@ -64,7 +66,7 @@ fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
 
 /// Runs the printed script with non-default addresses.
 fn printed(scratch: &Path) -> Result<()> {
-    let desk = Desk::make(scratch)?;
+    let desk = UserHost::make(scratch)?;
     desk.command("ip").args("route add blackhole 10.77.0.0/23".split(' ')).success()?;
     desk.command("plinth").args("demo --cluster 3 --print make-san".split(' ')).success()?;
     desk.is_clean("plinth-demo")?;
@@ -83,7 +85,7 @@ fn printed(scratch: &Path) -> Result<()> {
 
 fn two(scratch: &Path) -> Result<()> {
     let demo = Demo::start(scratch, 2)?;
-    let status: Status = demo.status()?;
+    let status: DemoStatus = demo.status()?;
     ensure!(status.directors == ["web1"] && status.problems.is_empty(), "{status:?}");
     ensure!(status.user == "admin" && status.password.len() == 16, "{status:?}");
     for machine in &status.machines {

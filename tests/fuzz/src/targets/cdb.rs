@@ -8,32 +8,35 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::Mono;
-use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, Complete, Geometry, MemoryDevice, Op, Request};
+use block::{
+    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, MemoryDevice, Op, Request,
+};
 use scsi::{
-    Attribute, Command, DataIn, InitiatorPort, Input, Inventory, IoOp, ItNexusLun, LogicalUnit, LuConfig,
-    Nexus, NexusId, Reply, Status, Step, StepContext, TargetPort, Task, Victims, Waker,
+    AbortScope, Attribute, Command, DataIn, InitiatorPort, IoOp, ItNexusLun, LogicalUnit, LuConfig,
+    LunInventory, Nexus, NexusId, ScsiReply, Status, StepContext, TargetPort, Task, TaskInput, TaskStep,
+    Waker,
 };
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The first input byte selects the LUN's configuration. Each command then has one byte each for: the nexus and whether it runs
 /// concurrently with the next commands, the expected data-in length (in units of 64 bytes), the CDB length, and the data-out
 /// length (in units of 8 bytes). The CDB and the data follow.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "cdb",
     about: "SCSI commands with their parameter lists, on units in memory",
     input_bytes_max: 8192,
     run,
 };
 
-const BYTES: u64 = 256 * 1024;
+const LUN_BYTES: u64 = 256 * 1024;
 const NEXUSES: u64 = 3;
 const TASKS_MAX: usize = 4;
 const STEPS_MAX: u32 = 100_000;
 
 struct Luns(Vec<Arc<LogicalUnit>>);
 
-impl Inventory for Luns {
+impl LunInventory for Luns {
     fn luns(&self) -> Vec<u64> {
         (0..self.0.len() as u64).map(|n| n << 48).collect()
     }
@@ -44,20 +47,20 @@ impl Inventory for Luns {
 }
 
 #[derive(Default)]
-struct Sink(RefCell<Option<Request>>);
+struct CompletionSink(RefCell<Option<Request>>);
 
-impl Complete for Sink {
+impl CompletionHandler for CompletionSink {
     fn complete(&self, _: u64, request: Request) {
         *self.0.borrow_mut() = Some(request);
     }
 }
 
-struct Running {
+struct RunningTask {
     task: Task,
     nexus: u64,
     expected_in: u32,
     /// The input to resume the task with, or `None` while it waits.
-    input: Option<Input>,
+    input: Option<TaskInput>,
     woken: Arc<AtomicBool>,
     replied: bool,
 }
@@ -67,7 +70,7 @@ struct Executor {
     channels: Vec<Rc<dyn Channel>>,
     context: ChannelContext,
     paths: Vec<ItNexusLun>,
-    tasks: Vec<Running>,
+    tasks: Vec<RunningTask>,
     now: Mono,
 }
 
@@ -103,7 +106,7 @@ impl Executor {
         };
         for n in 0..2u8 {
             let block_bytes = if choice & 0x40 != 0 { 4096 } else { 512 };
-            let device = MemoryDevice::new(BYTES, block_bytes);
+            let device = MemoryDevice::new(LUN_BYTES, block_bytes);
             let geometry = Geometry { physical_block_bytes: 4096, ..device.geometry() };
             let mut naa = [n + 1; 16];
             naa[0] = 0x60;
@@ -155,11 +158,11 @@ impl Executor {
         };
         let task = Task::new(&mut self.paths[nexus as usize], command, &self.units);
         let woken = Arc::new(AtomicBool::new(false));
-        self.tasks.push(Running {
+        self.tasks.push(RunningTask {
             task,
             nexus,
             expected_in,
-            input: Some(Input::Start),
+            input: Some(TaskInput::Start),
             woken,
             replied: false,
         });
@@ -176,7 +179,7 @@ impl Executor {
             while i < self.tasks.len() {
                 let input = match self.tasks[i].input.take() {
                     Some(input) => input,
-                    None if self.tasks[i].woken.swap(false, Ordering::SeqCst) => Input::Woken,
+                    None if self.tasks[i].woken.swap(false, Ordering::SeqCst) => TaskInput::Woken,
                     None => {
                         i += 1;
                         continue;
@@ -199,7 +202,7 @@ impl Executor {
     }
 
     /// Runs one step of a task. Returns whether the task has finished.
-    fn step(&mut self, i: usize, input: Input) -> bool {
+    fn step(&mut self, i: usize, input: TaskInput) -> bool {
         let running = &mut self.tasks[i];
         let woken = Arc::clone(&running.woken);
         let waker = move || -> Waker {
@@ -209,31 +212,31 @@ impl Executor {
         let cx = StepContext { now: self.now, pool: &self.context.pool, waker: &waker };
         let step = running.task.step(&cx, input);
         let next = match step {
-            Step::Io { on, op } => self.io(on.as_ref(), op),
-            Step::Abort(victims) => {
+            TaskStep::Io { on, op } => self.io(on.as_ref(), op),
+            TaskStep::Abort(victims) => {
                 self.abort(i, &victims);
-                Input::Aborted
+                TaskInput::Aborted
             }
-            Step::Persist => {
+            TaskStep::Persist => {
                 self.durable();
-                Input::Persisted(Ok(()))
+                TaskInput::Persisted(Ok(()))
             }
-            Step::Wait => return false,
-            Step::Pause(at) => {
+            TaskStep::Wait => return false,
+            TaskStep::Pause(at) => {
                 self.now = self.now.max(at);
-                Input::Woken
+                TaskInput::Woken
             }
-            Step::Reply(reply) => {
+            TaskStep::Reply(reply) => {
                 check(&self.tasks[i], &reply);
                 assert!(!std::mem::replace(&mut self.tasks[i].replied, true), "a second reply");
-                Input::Replied
+                TaskInput::Replied
             }
-            Step::Done(reply) => {
+            TaskStep::Done(reply) => {
                 check(&self.tasks[i], &reply);
                 assert!(!self.tasks[i].replied, "a second reply");
                 return true;
             }
-            Step::Finished => {
+            TaskStep::Finished => {
                 assert!(self.tasks[i].replied, "no reply");
                 return true;
             }
@@ -244,13 +247,13 @@ impl Executor {
 
     /// Imitates the engine's handling of PREEMPT AND ABORT, which drops the victims' tasks without a reply. Each is replaced by a
     /// trivial task, so that the caller's indices stay valid.
-    fn abort(&mut self, by: usize, victims: &Victims) {
+    fn abort(&mut self, by: usize, victims: &AbortScope) {
         let id = NexusId(self.tasks[by].nexus);
         for i in 0..self.tasks.len() {
             let nexus = self.tasks[i].nexus;
             let hit = match victims {
-                Victims::All => true,
-                Victims::Nexuses(list) => list.contains(&NexusId(nexus)),
+                AbortScope::All => true,
+                AbortScope::Nexuses(list) => list.contains(&NexusId(nexus)),
             };
             if i == by || !hit {
                 continue;
@@ -258,20 +261,26 @@ impl Executor {
             let command = Command { cdb: [0; 6][..].into(), ..Command::default() };
             let task = Task::new(&mut self.paths[nexus as usize], command, &self.units);
             let woken = Arc::new(AtomicBool::new(false));
-            self.tasks[i] =
-                Running { task, nexus, expected_in: 0, input: Some(Input::Start), woken, replied: false };
+            self.tasks[i] = RunningTask {
+                task,
+                nexus,
+                expected_in: 0,
+                input: Some(TaskInput::Start),
+                woken,
+                replied: false,
+            };
         }
         self.units.0[0].tasks_cleared(id, victims);
     }
 
-    fn io(&self, on: Option<&Arc<LogicalUnit>>, op: IoOp) -> Input {
+    fn io(&self, on: Option<&Arc<LogicalUnit>>, op: IoOp) -> TaskInput {
         let device = match on {
             Some(unit) if Arc::ptr_eq(unit, &self.units.0[1]) => 1,
             _ => 0,
         };
         let mut request = match op {
             IoOp::Read { offset, len } => {
-                assert!(offset + u64::from(len) <= BYTES, "a read beyond the unit");
+                assert!(offset + u64::from(len) <= LUN_BYTES, "a read beyond the unit");
                 Request::read(offset, std::iter::once(self.context.pool.get(len as usize)).collect())
             }
             IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
@@ -280,15 +289,15 @@ impl Executor {
             IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
             IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
         };
-        let sink = Rc::new(Sink::default());
-        request.push_frame(Rc::clone(&sink) as Rc<dyn Complete>, 0);
+        let sink = Rc::new(CompletionSink::default());
+        request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);
         self.channels[device].submit(request);
         assert_eq!(self.context.completions.run(), 1);
         let request = sink.0.borrow_mut().take();
         let Some(mut request) = request else { panic!("the request did not come back") };
         // A task must reject invalid commands before it issues I/O, so the device never fails a request.
         assert!(request.result.is_ok(), "{:?}", request.result);
-        Input::Io {
+        TaskInput::Io {
             result: Ok(()),
             bufs: std::mem::take(&mut request.bufs),
             extents: std::mem::take(&mut request.extents),
@@ -298,7 +307,7 @@ impl Executor {
     /// Checks that the state persisted for APTPL can be restored.
     fn durable(&self) {
         let state = self.units.0[0].durable_state();
-        let device = MemoryDevice::new(BYTES, 512);
+        let device = MemoryDevice::new(LUN_BYTES, 512);
         let again = LogicalUnit::new(self.units.0[0].config(), device.geometry(), device.features());
         let restored = again.restore(&state);
         assert!(restored.is_ok(), "{restored:?}");
@@ -306,7 +315,7 @@ impl Executor {
     }
 }
 
-fn check(running: &Running, reply: &Reply) {
+fn check(running: &RunningTask, reply: &ScsiReply) {
     let task = &running.task;
     let len = match &reply.data_in {
         DataIn::None => 0,

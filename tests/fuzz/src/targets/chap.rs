@@ -4,13 +4,13 @@ use base::random::SeededRandom;
 use iscsi::chap::{Account, Algorithm, InitiatorAuth, TargetAuth};
 use iscsi::params::Key;
 use iscsi::text::value::{self, Hex};
-use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, Text, TextLimits, TextWriter};
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The first input byte selects the role. Texts follow, separated by newlines. The value `$R` is replaced by the correct response
 /// to the state machine's last challenge.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "chap",
     about: "AuthMethod and CHAP, of target and initiator",
     input_bytes_max: 4096,
@@ -18,13 +18,13 @@ pub const TARGET: Target = Target {
 };
 
 const SECRET: &[u8] = b"open sesame 1234";
-const RIGHT: &str = "$R";
+const RESPONSE_PLACEHOLDER: &str = "$R";
 
 fn account(user: &str, secret: &[u8]) -> Account {
     Account { user: user.into(), secret: secret.into() }
 }
 
-enum Side {
+enum ChapRole {
     Target(TargetAuth),
     Initiator(InitiatorAuth),
 }
@@ -37,7 +37,7 @@ fn run(input: &[u8]) {
     let mut random = SeededRandom::new(seed);
     let (ours, theirs) = (account("alice", SECRET), account("target", b"another secret!!"));
     let mut side = match choice & 1 {
-        0 => Side::Target(TargetAuth::new(
+        0 => ChapRole::Target(TargetAuth::new(
             vec![account("bob", b"x"), ours],
             (choice & 2 != 0).then_some(theirs),
             &[],
@@ -45,13 +45,14 @@ fn run(input: &[u8]) {
         _ => {
             let Ok(mut auth) = InitiatorAuth::new(Some(theirs), Some(ours), &[]) else { return };
             auth.start(&mut TextWriter::new());
-            Side::Initiator(auth)
+            ChapRole::Initiator(auth)
         }
     };
     let mut challenge: Option<Text> = None;
     let mut right = false;
     for step in rest.split(|&b| b == b'\n') {
-        let Ok(text) = Text::parse(step.to_vec(), TextLimits::NEGOTIATION, Repeats::Refused) else {
+        let Ok(text) = Text::parse(step.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused)
+        else {
             continue;
         };
         let response = challenge.as_ref().and_then(right_response);
@@ -59,7 +60,7 @@ fn run(input: &[u8]) {
         for (name, value) in text.iter() {
             let Some(key) = Key::parse(name) else { continue };
             match (&response, value) {
-                (Some(response), RIGHT) if key == Key::ChapR => {
+                (Some(response), RESPONSE_PLACEHOLDER) if key == Key::ChapR => {
                     right = true;
                     keys.push((key, response));
                 }
@@ -68,16 +69,16 @@ fn run(input: &[u8]) {
         }
         let mut out = TextWriter::new();
         let done = match &mut side {
-            Side::Target(auth) => {
+            ChapRole::Target(auth) => {
                 let result = auth.step(&keys, &mut random, &mut out);
-                assert_eq!(auth.is_satisfied(), result == Ok(iscsi::chap::Progress::Done));
+                assert_eq!(auth.is_satisfied(), result == Ok(iscsi::chap::AuthProgress::Done));
                 assert!(!auth.is_satisfied() || auth.user() == Some("alice"));
                 result
             }
-            Side::Initiator(auth) => auth.step(&keys, &mut random, &mut out),
+            ChapRole::Initiator(auth) => auth.step(&keys, &mut random, &mut out),
         };
         match done {
-            Ok(iscsi::chap::Progress::Done) => {
+            Ok(iscsi::chap::AuthProgress::Done) => {
                 assert!(right, "in without the right response");
                 return;
             }
@@ -91,7 +92,8 @@ fn run(input: &[u8]) {
                 return;
             }
         }
-        challenge = Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, Repeats::Refused).ok();
+        challenge =
+            Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).ok();
         assert!(challenge.is_some(), "what is sent can be read");
     }
 }

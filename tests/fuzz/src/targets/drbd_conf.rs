@@ -1,14 +1,17 @@
 //! Fuzzes drbd.conf. Any text must be parsed, or rejected at valid line numbers. A parsed configuration must round-trip through
 //! its dump.
 
-use replicator_conf::{Configuration, Node, PROBLEMS_MAX, Problem, Source, dump, dump_xml, read};
+use replicator_conf::{
+    ConfigDiagnostic, Configuration, LocalHost, PROBLEMS_MAX, SourceFile, dump, dump_xml, read,
+};
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is one file. Each include resolves to the including file's own name and to an empty file.
-pub const TARGET: Target = Target { name: "drbd-conf", about: "drbd.conf", input_bytes_max: 8192, run };
+pub const TARGET: FuzzTarget =
+    FuzzTarget { name: "drbd-conf", about: "drbd.conf", input_bytes_max: 8192, run };
 
-const NODE: Node<'_> = Node { name: "alice", has_address: &|address| address == "10.1.1.31" };
+const NODE: LocalHost<'_> = LocalHost { name: "alice", has_address: &|address| address == "10.1.1.31" };
 
 fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
@@ -41,8 +44,8 @@ fn run(input: &[u8]) {
     }
 }
 
-fn parse(text: &str) -> Result<(Configuration, Vec<Problem>), Vec<Problem>> {
-    let source = |name: &str, text: &str| Source { name: name.into(), text: text.into() };
+fn parse(text: &str) -> Result<(Configuration, Vec<ConfigDiagnostic>), Vec<ConfigDiagnostic>> {
+    let source = |name: &str, text: &str| SourceFile { name: name.into(), text: text.into() };
     let mut include = |_: &str, from: &str| Ok(vec![source(from, "x"), source("/empty", "")]);
     read(source("/drbd.conf", text), &mut include).map(|reading| (reading.configuration, reading.warnings))
 }
@@ -55,7 +58,7 @@ fn without_places(text: &str) -> String {
 
 /// Checks that the effective options of every volume can be computed.
 fn every_option(conf: &Configuration) {
-    let me = |resource: &replicator_conf::Resource| NODE.host(resource).cloned();
+    let me = |resource: &replicator_conf::ResourceSection| NODE.host(resource).cloned();
     for resource in &conf.resources {
         let _ = (conf.resource_options(resource), conf.startup_options(resource), NODE.peer(resource, None));
         for host in &resource.hosts {

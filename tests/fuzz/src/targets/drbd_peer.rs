@@ -4,35 +4,46 @@
 use base::Mono;
 use base::random::SeededRandom;
 use block::{Buf, Bufs, Geometry, Pool, Request};
-use replicator_ondisk::{IoKind, Layout, Place, Stripes, Superblock};
-use replicator_peer::{Agreement, Attachment, Cx, Output, Resource, VolumeConfig, Wish};
+use replicator_ondisk::{LogStripes, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock};
+use replicator_peer::{
+    AdminAction, CallContext, ConnectionParameters, DiskAttachment, EngineAction, ReplicatedResource,
+    VolumeConfig,
+};
 use replicator_wire::{
-    ConnectionState, DataPacket, Dialect, Features, Frame, MetaPacket, Protocol, Socket, Version,
+    ConnectionState, DataPacket, Features, Frame, MetaPacket, Protocol, ProtocolVersion, SocketKind,
+    WireFormat,
 };
 
-use crate::Target;
+use crate::FuzzTarget;
 
 const DISK_BYTES: u64 = 16 << 20;
-const DIALECT: Dialect = Dialect::new(Version::MAX, Features::ALL);
+const DIALECT: WireFormat = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
 /// The maximum number of outputs that one step may cause.
 const OUTPUTS_MAX: usize = 100_000;
 
 /// The input is a sequence of steps. Each starts with a byte that selects the action. A packet adds its command, its length in
 /// units of 4 bytes, and its fields.
-pub const TARGET: Target =
-    Target { name: "drbd-peer", about: "what a connected DRBD peer says", input_bytes_max: 2048, run };
+pub const TARGET: FuzzTarget =
+    FuzzTarget { name: "drbd-peer", about: "what a connected DRBD peer says", input_bytes_max: 2048, run };
 
 struct Node {
-    resource: Resource,
+    resource: ReplicatedResource,
     random: SeededRandom,
     pool: Pool,
-    layout: Layout,
+    layout: MetadataLayout,
 }
 
 fn run(input: &[u8]) {
-    let Ok(layout) = Layout::new(Place::Internal, DISK_BYTES, Stripes::default()) else { return };
-    let mut node =
-        Node { resource: Resource::new(), random: SeededRandom::new(1), pool: Pool::default(), layout };
+    let Ok(layout) = MetadataLayout::new(MetadataLocation::Internal, DISK_BYTES, LogStripes::default())
+    else {
+        return;
+    };
+    let mut node = Node {
+        resource: ReplicatedResource::new(),
+        random: SeededRandom::new(1),
+        pool: Pool::default(),
+        layout,
+    };
     node.resource.add(VolumeConfig { log_extents: 7, ..VolumeConfig::default() });
     node.attach();
     let mut rest = input;
@@ -46,13 +57,13 @@ fn run(input: &[u8]) {
 }
 
 impl Node {
-    fn call<T>(&mut self, call: impl FnOnce(&mut Resource, &mut Cx<'_>) -> T) -> T {
-        let mut cx = Cx { now: Mono::ZERO, entropy: &mut self.random, pool: &self.pool };
+    fn call<T>(&mut self, call: impl FnOnce(&mut ReplicatedResource, &mut CallContext<'_>) -> T) -> T {
+        let mut cx = CallContext { now: Mono::ZERO, entropy: &mut self.random, pool: &self.pool };
         call(&mut self.resource, &mut cx)
     }
 
     fn attach(&mut self) {
-        let attachment = Attachment {
+        let attachment = DiskAttachment {
             layout: self.layout,
             superblock: Superblock::default(),
             data_sectors: self.layout.data_sectors_max(),
@@ -73,7 +84,7 @@ impl Node {
     fn step(&mut self, step: u8, rest: &mut &[u8]) {
         match step % 16 {
             0 if self.resource.can_connect() => {
-                let agreed = Agreement {
+                let agreed = ConnectionParameters {
                     dialect: DIALECT,
                     decides: step & 16 == 0,
                     protocol: Protocol::C,
@@ -88,18 +99,18 @@ impl Node {
             }
             0 => self.call(|r, cx| r.disconnected(cx, ConnectionState::WFConnection)),
             1 => self.call(|r, cx| r.promote(cx, 0, true)),
-            2 => self.call(|r, cx| r.wish(cx, 0, Wish::DisksAreEqual)),
+            2 => self.call(|r, cx| r.wish(cx, 0, AdminAction::DisksAreEqual)),
             3 => {
                 let data = Bufs::from_iter([Buf::zeroed(4096)]);
                 self.call(|r, cx| r.submit(cx, 0, Request::write(u64::from(step) * 4096, data, false)));
             }
-            4..=7 => self.hear(Socket::Meta, rest),
-            _ => self.hear(Socket::Data, rest),
+            4..=7 => self.hear(SocketKind::Meta, rest),
+            _ => self.hear(SocketKind::Data, rest),
         }
     }
 
     /// Delivers the next packet of the input, if there is one.
-    fn hear(&mut self, socket: Socket, rest: &mut &[u8]) {
+    fn hear(&mut self, socket: SocketKind, rest: &mut &[u8]) {
         let Some((&[code, words], after)) = rest.split_first_chunk() else { return };
         *rest = after;
         let mut header = [0; 16];
@@ -108,7 +119,7 @@ impl Node {
         let Ok(frame) = Frame::decode(&DIALECT, socket, &header) else { return };
         let Some((head, after)) = rest.split_at_checked(frame.head_len()) else { return };
         *rest = after;
-        if socket == Socket::Meta {
+        if socket == SocketKind::Meta {
             if let Ok(packet) = MetaPacket::decode(&frame, head) {
                 self.call(|r, cx| r.answered(cx, 0, &packet));
             }
@@ -128,24 +139,27 @@ impl Node {
         for _ in 0..OUTPUTS_MAX {
             match self.resource.poll_output() {
                 None => return,
-                Some(Output::Disk { token, mut request, .. }) => {
+                Some(EngineAction::Disk { token, mut request, .. }) => {
                     let end = self.layout.data_sectors_max() * 512;
                     assert!(request.offset + request.len <= end, "{request:?} of {end} bytes");
                     request.result = Ok(());
                     self.call(|r, cx| r.disk_done(cx, 0, token, request));
                 }
-                Some(Output::Metadata { io, .. }) => {
-                    let bytes =
-                        if let IoKind::Read(len) = io.kind { vec![0; len as usize] } else { Vec::new() };
+                Some(EngineAction::Metadata { io, .. }) => {
+                    let bytes = if let MetadataIoKind::Read(len) = io.kind {
+                        vec![0; len as usize]
+                    } else {
+                        Vec::new()
+                    };
                     self.call(|r, cx| r.metadata_done(cx, 0, io.id, Some(&bytes)));
                 }
-                Some(Output::Superblock { number, .. }) => {
+                Some(EngineAction::Superblock { number, .. }) => {
                     self.call(|r, cx| r.superblock_saved(cx, 0, number, true));
                 }
-                Some(Output::HangUp(_)) => {
+                Some(EngineAction::HangUp(_)) => {
                     self.call(|r, cx| r.disconnected(cx, ConnectionState::WFConnection));
                 }
-                Some(Output::Finish { request, .. }) => request.abandon(),
+                Some(EngineAction::Finish { request, .. }) => request.abandon(),
                 Some(_) => {}
             }
         }

@@ -3,16 +3,17 @@
 
 use std::ops::Range;
 
-use replicator_wire::bitmap::{Receiver, Sender};
-use replicator_wire::dialect::BITMAP_PACKET_MAX;
+use replicator_wire::bitmap::{BitmapDecoder, BitmapEncoder};
+use replicator_wire::wire_format::BITMAP_PACKET_MAX;
 use replicator_wire::{
-    Algorithm, DataPacket, Dialect, Features, Frame, Head, Hello, MetaPacket, Socket, Version, WireError,
+    Algorithm, DataPacket, Features, Frame, Hello, MetaPacket, PacketHead, ProtocolVersion, SocketKind,
+    WireError, WireFormat,
 };
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is one byte for the version (4 bits), socket and digests, one byte of features, and then a stream of packets.
-pub const PACKETS: Target = Target {
+pub const PACKETS: FuzzTarget = FuzzTarget {
     name: "drbd-packets",
     about: "packets of DRBD's data and meta socket",
     input_bytes_max: 4096,
@@ -21,8 +22,12 @@ pub const PACKETS: Target = Target {
 
 /// The input is the number of bits (four bytes), followed by packets. Each has a type byte (odd for run-length encoding), a
 /// two-byte length and the payload.
-pub const BITMAPS: Target =
-    Target { name: "drbd-bitmaps", about: "DRBD's bitmaps in packets", input_bytes_max: 8192, run: bitmaps };
+pub const BITMAPS: FuzzTarget = FuzzTarget {
+    name: "drbd-bitmaps",
+    about: "DRBD's bitmaps in packets",
+    input_bytes_max: 8192,
+    run: bitmaps,
+};
 
 fn packets(input: &[u8]) {
     let Some((&[how, features], mut rest)) = input.split_first_chunk() else { return };
@@ -30,9 +35,9 @@ fn packets(input: &[u8]) {
         let again = hello.encode();
         assert_eq!(Hello::decode(&again), Ok(Some((hello, len))));
     }
-    let Some(version) = Version::new(86 + u32::from(how & 15)) else { return };
-    let socket = if how & 16 == 0 { Socket::Data } else { Socket::Meta };
-    let dialect = Dialect::new(version, Features::from_bits(features.into()));
+    let Some(version) = ProtocolVersion::new(86 + u32::from(how & 15)) else { return };
+    let socket = if how & 16 == 0 { SocketKind::Data } else { SocketKind::Meta };
+    let dialect = WireFormat::new(version, Features::from_bits(features.into()));
     let dialect = dialect.with_integrity((how & 32 != 0).then_some(Algorithm::Md5));
     loop {
         let (frame, head, after) = match Frame::split(&dialect, socket, rest) {
@@ -45,28 +50,33 @@ fn packets(input: &[u8]) {
         };
         assert!(frame.payload <= dialect.request_bytes_max() && frame.head_len() <= 148 + 64);
         match socket {
-            Socket::Data => data(&dialect, &frame, head),
-            Socket::Meta => meta(&dialect, &frame, head),
+            SocketKind::Data => data(&dialect, &frame, head),
+            SocketKind::Meta => meta(&dialect, &frame, head),
         }
         rest = after.get(frame.payload as usize..).unwrap_or_default();
     }
 }
 
 /// Splits encoded bytes into the decoded frame and the bytes after the header.
-fn frame<'a>(dialect: &Dialect, socket: Socket, bytes: &'a [u8]) -> Result<(Frame, &'a [u8]), WireError> {
+fn frame<'a>(
+    dialect: &WireFormat,
+    socket: SocketKind,
+    bytes: &'a [u8],
+) -> Result<(Frame, &'a [u8]), WireError> {
     let (header, head) = bytes.split_at(dialect.header_len());
     Ok((Frame::decode(dialect, socket, header)?, head))
 }
 
-fn data(dialect: &Dialect, first: &Frame, head: &[u8]) {
+fn data(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     let Ok(packet) = DataPacket::decode(dialect, first, head) else { return };
     let digest = first.digest_of(head);
     assert_eq!(packet.payload(), first.payload);
-    let (mut room, mut second_room) = (Head::default(), Head::default());
+    let (mut room, mut second_room) = (PacketHead::default(), PacketHead::default());
     let written = packet.encode(dialect, first.volume, digest, &mut room);
     let written = written.unwrap_or_else(|e| panic!("{packet:?} was read and cannot be written: {e}"));
     // The first round trip drops flags that the version does not know. After that, the encoding must be stable.
-    let (second, head) = frame(dialect, Socket::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
+    let (second, head) =
+        frame(dialect, SocketKind::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     let again = DataPacket::decode(dialect, &second, head).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!(
         (second.command, second.volume, second.digest_of(head)),
@@ -75,20 +85,21 @@ fn data(dialect: &Dialect, first: &Frame, head: &[u8]) {
     assert_eq!(again.encode(dialect, first.volume, digest, &mut second_room), Ok(written));
 }
 
-fn meta(dialect: &Dialect, first: &Frame, head: &[u8]) {
+fn meta(dialect: &WireFormat, first: &Frame, head: &[u8]) {
     assert_eq!(first.payload, 0);
     let Ok(packet) = MetaPacket::decode(first, head) else { return };
-    let mut room = Head::default();
+    let mut room = PacketHead::default();
     let written = packet.encode(dialect, first.volume, &mut room);
     let written = written.unwrap_or_else(|e| panic!("{packet:?} was read and cannot be written: {e}"));
-    let (second, head) = frame(dialect, Socket::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
+    let (second, head) =
+        frame(dialect, SocketKind::Meta, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!((second, MetaPacket::decode(&second, head)), (*first, Ok(packet)));
 }
 
 fn bitmaps(input: &[u8]) {
     let Some((&bits, mut rest)) = input.split_first_chunk() else { return };
     let bits = u64::from(u32::from_be_bytes(bits));
-    let Some(mut receiver) = Receiver::new(bits) else { return };
+    let Some(mut receiver) = BitmapDecoder::new(bits) else { return };
     let mut set: Vec<Range<u64>> = Vec::new();
     while let Some((&[kind, l0, l1], after)) = rest.split_first_chunk() {
         let len = usize::from(u16::from_be_bytes([l0, l1])).min(after.len());
@@ -116,8 +127,9 @@ fn bitmaps(input: &[u8]) {
 
 /// Sends the whole bitmap and checks that the receiver gets at least as many set bits.
 fn resend(bits: u64, set: &[Range<u64>]) {
-    let dialect = Dialect::new(Version::MAX, Features::ALL);
-    let (Some(mut sender), Some(mut receiver)) = (Sender::new(&dialect, bits, true), Receiver::new(bits))
+    let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
+    let (Some(mut sender), Some(mut receiver)) =
+        (BitmapEncoder::new(&dialect, bits, true), BitmapDecoder::new(bits))
     else {
         panic!("a bitmap that came has {bits} bits");
     };

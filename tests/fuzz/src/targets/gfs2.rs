@@ -1,22 +1,22 @@
 //! Fuzzes GFS2's on-disk structures and the messages between its nodes.
 
-use crate::Target;
+use crate::FuzzTarget;
 
-pub const BLOCKS: Target = Target {
+pub const BLOCKS: FuzzTarget = FuzzTarget {
     name: "gfs2",
     about: "each kind of block of a GFS2, and changes of those that are right",
     input_bytes_max: 512,
     run: gfs2_ondisk::fuzz,
 };
 
-pub const MOUNT: Target = Target {
+pub const MOUNT: FuzzTarget = FuzzTarget {
     name: "gfs2-mount",
     about: "damaged GFS2 file systems, checked, repaired, or mounted and used",
     input_bytes_max: 128,
     run: gfs2_kit::fuzz,
 };
 
-pub const RANGES: Target = Target {
+pub const RANGES: FuzzTarget = FuzzTarget {
     name: "gfs2-ranges",
     about: "what another node tells of its locks of fcntl and flock",
     input_bytes_max: 256,

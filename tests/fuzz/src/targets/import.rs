@@ -1,9 +1,9 @@
 //! Fuzzes the input of `plinth import`. The daemon must be able to parse whatever the import would write.
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is files separated by lines with a single dot.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "import",
     about: "files of LIO, tgt, heartbeat, corosync and pacemaker",
     input_bytes_max: 4096,

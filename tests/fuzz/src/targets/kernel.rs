@@ -2,36 +2,40 @@
 //! a panic in a parser would take down the host's devices.
 
 use fuse::wire::{HEAD_BYTES, Operation, Request, TRANSFER_BYTES_MAX, is_write, parse};
-use netlink::{Attributes, Fields, Message};
+use netlink::{Attributes, Message, ReceivedAttributes};
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is one request.
-pub const FUSE: Target =
-    Target { name: "fuse", about: "requests of the kernel's FUSE client", input_bytes_max: 4096, run: fuse };
+pub const FUSE: FuzzTarget = FuzzTarget {
+    name: "fuse",
+    about: "requests of the kernel's FUSE client",
+    input_bytes_max: 4096,
+    run: fuse,
+};
 /// The input is the result of one receive.
-pub const NETLINK: Target = Target {
+pub const NETLINK: FuzzTarget = FuzzTarget {
     name: "netlink",
     about: "messages and attributes of netlink",
     input_bytes_max: 4096,
     run: netlink,
 };
 /// The input is the socket's byte stream, without the data of writes.
-pub const NBD: Target = Target {
+pub const NBD: FuzzTarget = FuzzTarget {
     name: "nbd",
     about: "requests of the kernel's NBD client",
     input_bytes_max: 4096,
     run: attach::fuzz_nbd,
 };
 /// The input is everything that a server sends.
-pub const NBD_SERVER: Target = Target {
+pub const NBD_SERVER: FuzzTarget = FuzzTarget {
     name: "nbd-server",
     about: "the handshake and the replies of an NBD server",
     input_bytes_max: 16384,
     run: nbd::fuzz_server,
 };
 /// The input is a URI, or an image name with its options.
-pub const REMOTE_NAME: Target = Target {
+pub const REMOTE_NAME: FuzzTarget = FuzzTarget {
     name: "remote-name",
     about: "names of NBD exports and of Ceph's images",
     input_bytes_max: 512,
@@ -80,18 +84,18 @@ fn netlink(input: &[u8]) {
         [4, 8, 16].iter().for_each(|&header| attributes(message.attributes(header), 0));
     }
     assert!(bytes <= input.len(), "{bytes} bytes of messages in {}", input.len());
-    attributes(Fields::new(input), 0);
+    attributes(ReceivedAttributes::new(input), 0);
 }
 
-fn attributes(fields: Fields<'_>, depth: u32) {
+fn attributes(fields: ReceivedAttributes<'_>, depth: u32) {
     let mut again = Attributes::new();
     for (kind, payload) in fields {
         again = again.bytes(kind, payload);
         assert!(fields.get(kind).is_some());
         let _ = (fields.u16(kind), fields.u32(kind), fields.u64(kind), fields.text(kind));
         if depth < 4 {
-            attributes(Fields::new(payload), depth + 1);
+            attributes(ReceivedAttributes::new(payload), depth + 1);
         }
     }
-    assert!(Fields::new(again.as_bytes()).eq(fields), "written and read again");
+    assert!(ReceivedAttributes::new(again.as_bytes()).eq(fields), "written and read again");
 }

@@ -1,9 +1,9 @@
 //! Fuzzes the packets that a director forwards.
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// Treats arbitrary bytes as packets of every kind of connection.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "lvs-packet",
     about: "packets, fragments and ICMP errors that come to a director",
     input_bytes_max: 4096,

@@ -5,31 +5,31 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::sync::{GROUP, Reach, Settings};
+use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
 use lvs_model::{
-    Connection, Ending, Family, Flows, Forward, Persistence, Plane, Protocol, Scheduler, SchedulerFlags,
-    Seen, Server, Service, ServiceKey, TcpFlags, Tunnel, Tuple, WEIGHT_MAX,
+    Connection, ExpireScope, Family, Flows, ForwardMethod, PacketInfo, Persistence, Plane, Protocol,
+    Scheduler, SchedulerFlags, Server, Service, ServiceKey, TcpFlags, Tunnel, Tuple, WEIGHT_MAX,
 };
-use lvs_sync::Machine;
-use lvs_sync::wire::Wire;
+use lvs_sync::SyncStateMachine;
+use lvs_sync::wire::SyncCodec;
 use lvs_table::{Table, is_active};
 
-use crate::Target;
+use crate::FuzzTarget;
 
-pub const TABLE: Target = Target {
+pub const TABLE: FuzzTarget = FuzzTarget {
     name: "lvs-table",
     about: "changes and packets to a director's table",
     input_bytes_max: 1024,
     run: table,
 };
-pub const SYNC: Target = Target {
+pub const SYNC: FuzzTarget = FuzzTarget {
     name: "lvs-sync",
     about: "datagrams to a director's sync port",
     input_bytes_max: 1024,
     run: sync,
 };
 
-const ROOM: u32 = 24;
+const TABLE_CAPACITY: u32 = 24;
 
 fn key(n: u8) -> ServiceKey {
     let port = |protocol, port| ServiceKey::Port { protocol, address: ([192, 0, 2, 1], port).into() };
@@ -50,25 +50,35 @@ fn service(a: u8, b: u8) -> Service {
 }
 
 fn server(a: u8, b: u8) -> Server {
-    let ways = [Forward::Nat, Forward::Route, Forward::FullNat, Forward::Tunnel(Tunnel::Ipip)];
+    let ways = [
+        ForwardMethod::Nat,
+        ForwardMethod::Route,
+        ForwardMethod::FullNat,
+        ForwardMethod::Tunnel(Tunnel::Ipip),
+    ];
     let address = ([10, 1, 0, a >> 2 & 3], u16::from(a >> 4 & 1) * 80).into();
     let weight = [0, 1, 2, 3, 6, 1000, WEIGHT_MAX - 1, WEIGHT_MAX][usize::from(b & 7)];
     Server { upper: (b >> 5).into(), ..Server::new(address, ways[usize::from(b >> 3 & 3)], weight) }
 }
 
-fn seen(a: u8, b: u8) -> Seen {
+fn seen(a: u8, b: u8) -> PacketInfo {
     let protocol = if a & 1 == 0 { Protocol::Tcp } else { Protocol::Udp };
     let source = ([11, 0, 0, a >> 1 & 3], u16::from(a >> 3 & 3)).into();
     let destination = ([192, 0, 2, 1 + (a >> 5 & 1)], 80 + u16::from(a >> 6 & 1)).into();
     let flags = TcpFlags(if protocol == Protocol::Tcp { b } else { 0 });
-    Seen { tuple: Tuple { protocol, source, destination }, flags, mark: (a >> 7).into(), bytes: u32::MAX }
+    PacketInfo {
+        tuple: Tuple { protocol, source, destination },
+        flags,
+        mark: (a >> 7).into(),
+        bytes: u32::MAX,
+    }
 }
 
 /// Returns all entries, after checking that the counters agree with them.
 fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
     let mut all = Vec::new();
     assert_eq!(table.walk(0, now, &mut all), Ok(None));
-    assert!(all.len() <= ROOM as usize);
+    assert!(all.len() <= TABLE_CAPACITY as usize);
     assert_eq!(all.iter().map(|c| (c.tuple, c.is_template)).collect::<BTreeSet<_>>().len(), all.len());
     for service in table.figures().unwrap_or_default() {
         for f in service.servers {
@@ -84,7 +94,7 @@ fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
 
 /// Each step uses three input bytes.
 fn table(input: &[u8]) {
-    let (mut table, mut now, mut all) = (Table::new(ROOM, 1), Mono::ZERO, Vec::<Connection>::new());
+    let (mut table, mut now, mut all) = (Table::new(TABLE_CAPACITY, 1), Mono::ZERO, Vec::<Connection>::new());
     for &[step, a, b] in input.as_chunks().0 {
         let some = all.get(usize::from(a) % all.len().max(1)).copied();
         // Changes to a service that does not exist are rejected.
@@ -96,7 +106,7 @@ fn table(input: &[u8]) {
             (4, _) => drop(table.end(
                 &key(a),
                 server(a, b).address,
-                if b < 128 { Ending::Unbound } else { Ending::All },
+                if b < 128 { ExpireScope::Unbound } else { ExpireScope::All },
             )),
             (5, _) => now = now + Duration::from_millis(u64::from(a) << (b % 20)),
             (6, _) => drop(table.tend(now)),
@@ -111,7 +121,7 @@ fn table(input: &[u8]) {
                 assert!(table.adopt(&[told], now).is_ok());
             }
             (9, Some(c)) => {
-                _ = table.packet(&Seen { tuple: c.reply().unwrap_or(c.tuple), ..seen(0, b) }, now);
+                _ = table.packet(&PacketInfo { tuple: c.reply().unwrap_or(c.tuple), ..seen(0, b) }, now);
             }
             (10, _) => drop(table.predict(&key(b), &seen(a, b).tuple, now)),
             _ => _ = table.packet(&seen(a, b), now),
@@ -129,10 +139,11 @@ fn table(input: &[u8]) {
 /// The input is a sequence of records: a mode byte, a length, and that many bytes. Each is delivered raw, or as the body of a
 /// sealed status or data message from a director that the receiver knows.
 fn sync(mut input: &[u8]) {
-    let reach = Reach::Group { interface: "eth0".into(), address: GROUP, ttl: 1 };
+    let reach = SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
     let (settings, from, mut now) =
-        (Settings { id: 7, reach, bytes_max: 0 }, SocketAddr::from(([10, 0, 0, 1], 8848)), Mono::ZERO);
-    let mut both = [1, 2].map(|seed| (Machine::new(&settings, None, seed, now), Table::new(ROOM, seed)));
+        (SyncSettings { id: 7, reach, bytes_max: 0 }, SocketAddr::from(([10, 0, 0, 1], 8848)), Mono::ZERO);
+    let mut both = [1, 2]
+        .map(|seed| (SyncStateMachine::new(&settings, None, seed, now), Table::new(TABLE_CAPACITY, seed)));
     for n in 0..4 {
         assert!(
             both[0].1.set_service(&service(n, 4)).is_ok()
@@ -154,14 +165,15 @@ fn sync(mut input: &[u8]) {
         let piece;
         (piece, input) = rest.split_at(rest.len().min((*length).into()));
         head[6] = how & 3;
-        let sealed = Wire::new(7, None).seal([if how & 3 == 3 { &[][..] } else { &head }, piece].concat());
+        let sealed =
+            SyncCodec::new(7, None).seal([if how & 3 == 3 { &[][..] } else { &head }, piece].concat());
         machine.receive(from, if how & 3 == 0 { piece } else { &sealed }, now);
         now = now + Duration::from_millis(u64::from(how >> 2).pow(3));
         machine.work(&mut table, now);
         assert!(std::iter::from_fn(|| machine.transmit(now)).take(1000).count() < 1000);
         assert!(machine.view(now).peers.len() <= lvs_sync::PEERS_MAX);
         for c in checked(&mut table, now) {
-            table.packet(&Seen { tuple: c.tuple, ..seen(0, *length) }, now);
+            table.packet(&PacketInfo { tuple: c.tuple, ..seen(0, *length) }, now);
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Fuzzes management requests: decoding them, applying them to the control state, and saving and restoring that state.
 
-use target_control::mgmt::{HEADER_BYTES, Mode, Op, Request, RequestHeader};
-use target_control::testing::FakeBackend;
-use target_control::{Control, SavedState};
+use target_control::fake_backend::FakeBackend;
+use target_control::mgmt::{HEADER_BYTES, MgmtRequest, Mode, Op, RequestHeader};
+use target_control::{ControlState, SavedState};
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is a sequence of requests. Each has a mode, operation, tid, LUN, flags (1 outgoing, 2 force, 4 names the driver, 8
 /// controller device), payload length and payload. Mode 255 is followed by a complete raw header.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "mgmt",
     about: "requests of tgtadm, and what the daemon saves",
     input_bytes_max: 8192,
@@ -30,7 +30,7 @@ const OPS: [Op; 9] =
     [Op::New, Op::Delete, Op::Show, Op::Bind, Op::Unbind, Op::Update, Op::Stats, Op::Start, Op::Stop];
 
 fn run(input: &[u8]) {
-    let (mut control, mut backend) = (Control::new(INSTANCE), FakeBackend::default());
+    let (mut control, mut backend) = (ControlState::new(INSTANCE), FakeBackend::default());
     let mut rest = input;
     while let [mode, op, tid, lun, flags, len, tail @ ..] = rest {
         if *mode == 255 {
@@ -40,7 +40,7 @@ fn run(input: &[u8]) {
         }
         let (payload, after) = tail.split_at(tail.len().min(usize::from(*len)));
         rest = after;
-        let mut request = Request::new(MODES[usize::from(mode % 8)], OPS[usize::from(op % 9)]);
+        let mut request = MgmtRequest::new(MODES[usize::from(mode % 8)], OPS[usize::from(op % 9)]);
         request.tid = if *tid == 255 { request.tid } else { i32::from(*tid) };
         request.lun = if *lun == 255 { request.lun } else { u64::from(*lun) };
         request.sid = u64::from(*lun);
@@ -63,7 +63,7 @@ fn run(input: &[u8]) {
 }
 
 fn raw<'i>(
-    control: &mut Control,
+    control: &mut ControlState,
     backend: &mut FakeBackend,
     header: &[u8; HEADER_BYTES],
     rest: &'i [u8],
@@ -76,19 +76,19 @@ fn raw<'i>(
     after
 }
 
-fn apply(control: &mut Control, backend: &mut FakeBackend, request: &Request) {
+fn apply(control: &mut ControlState, backend: &mut FakeBackend, request: &MgmtRequest) {
     let outcome = control.apply(request, backend);
     assert!(outcome.response.is_ok() || !outcome.changed, "a request that failed changed something");
 }
 
 /// Checks that the accepted state can be saved and restored unchanged.
-fn saved(control: &Control) {
+fn saved(control: &ControlState) {
     let state = control.saved();
     let json = state.to_json();
     let Ok(json) = json else { panic!("{json:?}") };
     let read = SavedState::from_json(&json);
     let Ok(read) = read else { panic!("{read:?}: {json}") };
-    let (mut again, mut backend) = (Control::new(INSTANCE), FakeBackend::default());
+    let (mut again, mut backend) = (ControlState::new(INSTANCE), FakeBackend::default());
     let restored = again.restore(&read, &mut backend);
     assert!(restored.is_ok(), "{restored:?}: {json}");
     assert_eq!(again.saved().to_json().ok(), Some(json));

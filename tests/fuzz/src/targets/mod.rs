@@ -1,61 +1,61 @@
 //! The fuzz targets.
 
-mod agents;
+mod agent_metadata;
+mod ccs_edits;
 mod cdb;
 mod chap;
-mod cluster;
-mod config;
-mod control;
+mod cluster_conf;
+mod cluster_messages;
+mod control_socket;
+mod divergence_snapshot;
 mod drbd_conf;
+mod drbd_metadata;
 mod drbd_peer;
 mod drbd_wire;
-mod edits;
 mod gfs2;
 mod import;
 mod initiator;
 mod ipvsadm;
-mod kept;
+mod iscsi_text;
 mod kernel;
 mod lvm;
-mod lvs_files;
+mod lvs_config;
 mod lvs_packet;
 mod lvs_table;
-mod managers;
 mod mgmt;
-mod nodes;
+mod node_records;
 mod pcs;
 mod pdu;
 mod qdisk;
-mod records;
-mod replica;
-mod services;
-mod session;
-mod snapshot;
-mod text;
-mod unit;
+mod scsi_replies;
+mod service_config;
+mod service_managers;
+mod target_sessions;
+mod target_state;
+mod targets_conf;
 mod vrrp;
 mod web;
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// Every target.
-pub const TARGETS: &[Target] = &[
+pub const TARGETS: &[FuzzTarget] = &[
     pdu::TARGET,
-    text::TARGET,
+    iscsi_text::TARGET,
     chap::TARGET,
     cdb::TARGET,
-    session::TARGET,
-    config::TARGET,
+    target_sessions::TARGET,
+    targets_conf::TARGET,
     mgmt::TARGET,
-    cluster::TARGET,
-    services::TARGET,
-    agents::TARGET,
-    managers::TARGET,
+    cluster_conf::TARGET,
+    service_config::TARGET,
+    agent_metadata::TARGET,
+    service_managers::TARGET,
     initiator::TARGET,
-    unit::TARGET,
-    records::TARGET,
-    control::TARGET,
-    edits::TARGET,
+    scsi_replies::TARGET,
+    node_records::TARGET,
+    control_socket::TARGET,
+    ccs_edits::TARGET,
     pcs::TARGET,
     import::TARGET,
     ipvsadm::TARGET,
@@ -63,40 +63,40 @@ pub const TARGETS: &[Target] = &[
     vrrp::TARGET,
     web::REQUEST,
     web::REPORT,
-    kept::TARGET,
-    snapshot::TARGET,
+    target_state::TARGET,
+    divergence_snapshot::TARGET,
     kernel::FUSE,
     kernel::NETLINK,
     kernel::NBD,
     kernel::NBD_SERVER,
     kernel::REMOTE_NAME,
-    nodes::LINK,
-    nodes::STREAM,
-    nodes::MEMBERSHIP,
-    nodes::QUORUM,
-    nodes::FENCE,
-    nodes::STATE,
-    nodes::WITNESS,
-    nodes::CONFIGURATION,
-    nodes::QUESTIONS,
-    nodes::LOCKS,
-    nodes::UNITS,
+    cluster_messages::LINK,
+    cluster_messages::STREAM,
+    cluster_messages::MEMBERSHIP,
+    cluster_messages::QUORUM,
+    cluster_messages::FENCE,
+    cluster_messages::STATE,
+    cluster_messages::WITNESS,
+    cluster_messages::CONFIGURATION,
+    cluster_messages::CONTROL_REQUESTS,
+    cluster_messages::LOCKS,
+    cluster_messages::CLUSTERED_LUNS,
     lvm::TARGET,
     lvm::SNAPSHOT,
     lvm::THIN,
     lvm::RAID,
     lvm::RECORD,
     lvm::BACKUP,
-    lvs_files::KEEPALIVED,
-    lvs_files::LDIRECTORD,
-    lvs_files::ANSWERS,
+    lvs_config::KEEPALIVED,
+    lvs_config::LDIRECTORD,
+    lvs_config::CHECK_REPLIES,
     lvs_packet::TARGET,
     lvs_table::TABLE,
     lvs_table::SYNC,
     drbd_wire::PACKETS,
     drbd_wire::BITMAPS,
     drbd_peer::TARGET,
-    replica::TARGET,
+    drbd_metadata::TARGET,
     drbd_conf::TARGET,
     gfs2::BLOCKS,
     gfs2::MOUNT,
@@ -105,7 +105,7 @@ pub const TARGETS: &[Target] = &[
 
 /// A target with a planted bug that a fuzzer finds quickly only with comparison and coverage data. It verifies that the runner
 /// provides both.
-pub const SELF_CHECK: Target = Target {
+pub const SELF_CHECK: FuzzTarget = FuzzTarget {
     name: "self-check",
     about: "a planted bug, which the runner must find",
     input_bytes_max: 64,

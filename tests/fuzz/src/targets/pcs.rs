@@ -4,23 +4,23 @@
 use ha_conf::draft::Draft;
 use ha_pcs::rehearse;
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is an optional file terminated by a line with a single dot, and then one command per line. Without a file, a default
 /// one is used.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pcs",
     about: "command lines of pcs and crm, on a cluster.conf",
     input_bytes_max: 2048,
     run,
 };
 
-const USUAL: &str = r#"<cluster name="c" config_version="1"><!-- kept -->
+const DEFAULT_CONF: &str = r#"<cluster name="c" config_version="1"><!-- kept -->
 <clusternodes><clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/></clusternodes></cluster>"#;
 
 fn run(bytes: &[u8]) {
     let all = String::from_utf8_lossy(bytes);
-    let (first, lines) = all.split_once("\n.\n").unwrap_or((USUAL, &all));
+    let (first, lines) = all.split_once("\n.\n").unwrap_or((DEFAULT_CONF, &all));
     let Ok(draft) = Draft::open(first) else { return };
     assert_eq!(draft.text().as_deref(), Ok(first));
     let (mut text, mut copy) = (first.to_owned(), first.to_owned());
@@ -32,7 +32,7 @@ fn run(bytes: &[u8]) {
             assert!(read.is_ok(), "{line}: {:?}\n{next}", read.err());
             let version = |text| Draft::open(text).map(|draft| draft.version()).ok();
             assert_eq!(version(&next), version(&text).map(|version| version + 1), "{line}\n{next}");
-            assert!(first != USUAL || next.contains("<!-- kept -->"), "{line}\n{next}");
+            assert!(first != DEFAULT_CONF || next.contains("<!-- kept -->"), "{line}\n{next}");
             copy = std::mem::replace(&mut text, next);
         } else if !shown.is_empty() {
             copy = shown;

@@ -2,12 +2,12 @@
 //! must not depend on whether a header parses.
 
 use iscsi::digest;
-use iscsi::pdu::{Ahs, BHS_LEN, Bhs, Frame, Pdu, Request, Response};
+use iscsi::pdu::{Ahs, BHS_LEN, Bhs, Pdu, RequestPdu, ResponsePdu, SegmentLengths};
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is one or more PDUs, as received on a connection without digests.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pdu",
     about: "iSCSI headers, both directions, with additional header segments",
     input_bytes_max: 4096,
@@ -17,7 +17,7 @@ pub const TARGET: Target = Target {
 fn run(input: &[u8]) {
     let mut rest = input;
     while let Some((bhs, after)) = rest.split_first_chunk::<BHS_LEN>() {
-        let frame = Frame::of(bhs);
+        let frame = SegmentLengths::of(bhs);
         header(bhs, frame);
         let ahs = after.get(..frame.ahs_len).unwrap_or(after);
         segments(ahs);
@@ -28,22 +28,22 @@ fn run(input: &[u8]) {
     }
 }
 
-fn header(bhs: &Bhs, frame: Frame) {
+fn header(bhs: &Bhs, frame: SegmentLengths) {
     assert!(frame.wire_len(false, false) <= frame.wire_len(true, true));
     assert_eq!(frame.wire_len(true, true) % 4, 0);
     let parsed = Pdu::parse(bhs);
     match parsed {
         Ok(Pdu::Request(p)) => {
-            assert_eq!(Request::parse(bhs), Ok(p));
-            assert!(Response::parse(bhs).is_err());
+            assert_eq!(RequestPdu::parse(bhs), Ok(p));
+            assert!(ResponsePdu::parse(bhs).is_err());
         }
         Ok(Pdu::Response(p)) => {
-            assert_eq!(Response::parse(bhs), Ok(p));
-            assert!(Request::parse(bhs).is_err());
+            assert_eq!(ResponsePdu::parse(bhs), Ok(p));
+            assert!(RequestPdu::parse(bhs).is_err());
         }
         Err(error) => {
             assert!(!error.to_string().is_empty());
-            assert!(Request::parse(bhs).is_err() && Response::parse(bhs).is_err());
+            assert!(RequestPdu::parse(bhs).is_err() && ResponsePdu::parse(bhs).is_err());
             return;
         }
     }
@@ -51,7 +51,7 @@ fn header(bhs: &Bhs, frame: Frame) {
         let mut again = [0xa5; BHS_LEN];
         pdu.encode(&mut again);
         assert_eq!(Pdu::parse(&again), Ok(pdu));
-        assert_eq!(Frame::of(&again), frame);
+        assert_eq!(SegmentLengths::of(&again), frame);
         let mut stable = [0; BHS_LEN];
         pdu.encode(&mut stable);
         assert_eq!(again, stable, "encoding writes every byte");

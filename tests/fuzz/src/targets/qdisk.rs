@@ -2,15 +2,15 @@
 //! blocks must round-trip. A corrupt block must never count as a heartbeat.
 
 use base::NodeId;
-use ha_conf::qdisk::{Beat, Header, Layout, SLOTS, Status, beat};
+use ha_conf::qdisk::{Header, Layout, SLOTS, SlotLiveness, StatusBlock, beat};
 
-use crate::Target;
+use crate::FuzzTarget;
 
-const SHARED: usize = 32;
+const SHARED_HEADER_BYTES: usize = 32;
 
 /// The input is a mode byte and a block. If the mode is odd, the block's checksums are corrected first.
-pub const TARGET: Target =
-    Target { name: "qdisk", about: "blocks of a quorum disk", input_bytes_max: 1024, run };
+pub const TARGET: FuzzTarget =
+    FuzzTarget { name: "qdisk", about: "blocks of a quorum disk", input_bytes_max: 1024, run };
 
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |sum, &byte| {
@@ -20,7 +20,7 @@ fn crc32(bytes: &[u8]) -> u32 {
 
 /// Corrects the checksums and reduces the length field to fit the block.
 fn seal(block: &mut [u8]) {
-    let Some((shared, data)) = block.split_at_mut_checked(SHARED) else { return };
+    let Some((shared, data)) = block.split_at_mut_checked(SHARED_HEADER_BYTES) else { return };
     let length = u32::from_le_bytes([shared[12], shared[13], 0, 0]) as usize % (data.len() + 1);
     shared[12..16].copy_from_slice(&(length as u32).to_le_bytes());
     shared[..4].copy_from_slice(&0x00de_bb1e_u32.to_le_bytes());
@@ -44,16 +44,16 @@ fn run(input: &[u8]) {
         assert!(!header.listing("/dev/sdb", 512, |s| s.to_string()).contains('\u{1b}'));
     }
     for node in (0..=SLOTS as u32 + 1).map(NodeId) {
-        let Ok(status) = Status::decode(node, &block) else {
-            assert_eq!(beat(None, &Status::decode(node, &block)), Beat::Silent);
+        let Ok(status) = StatusBlock::decode(node, &block) else {
+            assert_eq!(beat(None, &StatusBlock::decode(node, &block)), SlotLiveness::Silent);
             continue;
         };
         assert_eq!(
-            Status::decode(node, &status.encode(layout)),
+            StatusBlock::decode(node, &status.encode(layout)),
             Ok(status.clone()),
             "written and read again"
         );
-        assert_eq!(beat(Some(&status), &Ok(status.clone())), Beat::Silent, "the same block twice");
+        assert_eq!(beat(Some(&status), &Ok(status.clone())), SlotLiveness::Silent, "the same block twice");
         assert!(status.online.iter().chain(status.members.iter()).all(|n| layout.slot(n).is_some()));
         status.listing(|s| s.to_string());
     }

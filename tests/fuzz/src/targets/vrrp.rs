@@ -5,20 +5,20 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::vrrp::{Address, Group, Instance, Setup};
-use lvs_vrrp::{Action, Claim, Link, Machine, Packet, advert};
+use lvs_model::vrrp::{Address, Instance, SyncGroup, VrrpConfig};
+use lvs_vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket, VrrpStateMachine, advert};
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is a sequence of records: a mode byte, a time byte, a length byte, and that many bytes.
-pub const TARGET: Target =
-    Target { name: "vrrp", about: "adverts and claims for virtual routers", input_bytes_max: 1024, run };
+pub const TARGET: FuzzTarget =
+    FuzzTarget { name: "vrrp", about: "adverts and claims for virtual routers", input_bytes_max: 1024, run };
 
 fn ip(is_v6: bool, last: u8) -> IpAddr {
     if is_v6 { Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last.into()).into() } else { [10, 0, 0, last].into() }
 }
 
-fn setup() -> Setup {
+fn setup() -> VrrpConfig {
     let instance = |id: u8| Instance {
         interface: "eth0".into(),
         id,
@@ -28,21 +28,22 @@ fn setup() -> Setup {
         peers: if id == 4 { vec![ip(false, 1)] } else { Vec::new() },
         ..Instance::new(id.to_string(), String::new())
     };
-    let group = Group { name: "both".into(), members: vec!["2".into(), "3".into()], ..Group::default() };
-    Setup { instances: (1..=4).map(instance).collect(), groups: vec![group], ..Setup::default() }
+    let group =
+        SyncGroup { name: "both".into(), members: vec!["2".into(), "3".into()], ..SyncGroup::default() };
+    VrrpConfig { instances: (1..=4).map(instance).collect(), groups: vec![group], ..VrrpConfig::default() }
 }
 
 fn run(mut input: &[u8]) {
-    let (setup, mut machine, mut now) = (setup(), Machine::default(), Mono::ZERO);
-    let link = Link { is_up: true, changes: 0, addresses: vec![ip(false, 2), ip(true, 2)] };
+    let (setup, mut machine, mut now) = (setup(), VrrpStateMachine::default(), Mono::ZERO);
+    let link = TrackedLink { is_up: true, changes: 0, addresses: vec![ip(false, 2), ip(true, 2)] };
     machine.set(&setup, now);
     machine.set_links([("eth0".to_owned(), link)].into());
     machine.set_may_take(true);
-    let turn = |machine: &mut Machine, now| {
+    let turn = |machine: &mut VrrpStateMachine, now| {
         assert!(machine.tick(now) > now, "it would never sleep");
         for (name, action) in machine.actions() {
             let instance = setup.instances.iter().find(|instance| instance.name == name);
-            if let (Some(instance), Action::Send(packet)) = (instance, action) {
+            if let (Some(instance), VrrpAction::Send(packet)) = (instance, action) {
                 assert!(advert::read(instance, &packet).is_ok(), "{packet:?}");
             }
         }
@@ -55,8 +56,10 @@ fn run(mut input: &[u8]) {
         let other = Instance { advert_ms: u32::from(*time) * 160, ..instance.clone() };
         let from = ip(instance.is_v6(), how >> 6);
         let whole = advert::write(if how & 8 == 0 { instance } else { &other }, *length, from, to);
-        machine.hear(&if how & 4 == 0 { whole } else { Packet { bytes: bytes.to_vec(), ..whole } }, now);
-        for claim in [Claim::of_arp(bytes), Claim::of_advertisement(bytes)].into_iter().flatten() {
+        machine.hear(&if how & 4 == 0 { whole } else { VrrpPacket { bytes: bytes.to_vec(), ..whole } }, now);
+        for claim in
+            [AddressClaim::of_arp(bytes), AddressClaim::of_advertisement(bytes)].into_iter().flatten()
+        {
             machine.claimed("eth0", claim, now);
         }
         turn(&mut machine, now);

@@ -1,9 +1,9 @@
 //! Fuzzes the web server's input from browsers and from other hosts.
 
-use crate::Target;
+use crate::FuzzTarget;
 
 /// The input is one header per line, and a body.
-pub const REQUEST: Target = Target {
+pub const REQUEST: FuzzTarget = FuzzTarget {
     name: "web-request",
     about: "a browser's request to the page",
     input_bytes_max: 2048,
@@ -11,7 +11,7 @@ pub const REQUEST: Target = Target {
 };
 
 /// The input is JSON.
-pub const REPORT: Target = Target {
+pub const REPORT: FuzzTarget = FuzzTarget {
     name: "web-report",
     about: "what a machine tells the page of another one",
     input_bytes_max: 8192,

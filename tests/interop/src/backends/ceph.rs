@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use testkit::command::{Guard, Run};
+use testkit::command::{ChildGuard, TestCommand};
 
 use super::put;
-use super::store::{DISK_MIB, Network, Store};
-use crate::packages;
+use super::store::{DISK_MIB, Network, RemoteStore};
+use crate::apt;
 
 const PACKAGES: [&str; 8] = [
     "ceph-osd",
@@ -24,8 +24,8 @@ const OSD: &str = "0b9e4f7a-3c21-4d58-8a6f-51e2c7d90a34";
 pub const POOL: &str = "disks";
 
 pub struct Ceph {
-    osd: Option<Guard>,
-    monitor: Option<Guard>,
+    osd: Option<ChildGuard>,
+    monitor: Option<ChildGuard>,
     root: PathBuf,
     pub conf: String,
     network: Network,
@@ -64,16 +64,17 @@ ms max backoff = 0.5
     )
 }
 
-fn unpacked(root: &Path, run: Run) -> Result<Run> {
+fn unpacked(root: &Path, run: TestCommand) -> Result<TestCommand> {
     let python = root.join("usr/lib/python3/dist-packages");
-    Ok(run.env("LD_LIBRARY_PATH", packages::libraries(root)?).env("PYTHONPATH", python))
+    Ok(run.env("LD_LIBRARY_PATH", apt::libraries(root)?).env("PYTHONPATH", python))
 }
 
 impl Ceph {
     pub fn start(network: Network) -> Result<Ceph> {
-        let root = packages::unpacked(&PACKAGES, |root| {
-            let works =
-                |name| unpacked(root, Run::new(root.join("usr/bin").join(name)))?.arg("--version").output();
+        let root = apt::unpacked(&PACKAGES, |root| {
+            let works = |name| {
+                unpacked(root, TestCommand::new(root.join("usr/bin").join(name)))?.arg("--version").output()
+            };
             Ok(["ceph-osd", "ceph-mon", "rbd", "ceph"]
                 .into_iter()
                 .all(|name| works(name).is_ok_and(|said| said.ok())))
@@ -104,7 +105,7 @@ impl Ceph {
     }
 
     /// Builds a command that runs a Ceph program as client.admin.
-    pub fn tool(&self, name: &str) -> Result<Run> {
+    pub fn tool(&self, name: &str) -> Result<TestCommand> {
         Ok(unpacked(&self.root, self.network.run(self.root.join("usr/bin").join(name)))?
             .env("CEPH_CONF", &self.conf))
     }
@@ -121,7 +122,7 @@ impl Ceph {
     }
 }
 
-impl Store for Ceph {
+impl RemoteStore for Ceph {
     fn network(&self) -> &Network {
         &self.network
     }

@@ -1,10 +1,10 @@
 //! Tests LUNs, replicas and volumes on qemu-nbd exports and on images of a real Ceph cluster, each in its own network namespace.
 //! QEMU's drivers independently verify what the stores contain.
 
+mod benchmark;
 mod ceph;
-mod images;
-mod measure;
 mod qemu_nbd;
+mod rbd_features;
 mod stack;
 mod store;
 
@@ -13,16 +13,16 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use testkit::suite::Suite;
 
-use crate::packages::Need;
-use crate::round::{LONG_TIMEOUT, Round, step};
-use crate::target::{Kind, Programs};
+use crate::apt::RequiredPackage;
+use crate::case_group::{CaseGroup, LONG_TIMEOUT, step};
+use crate::target::{Implementation, Programs};
 use ceph::Ceph;
 use qemu_nbd::QemuNbd;
-use stack::Stack;
-use store::{Network, Store};
+use stack::StackFixture;
+use store::{Network, RemoteStore};
 
 const RBD_DRIVER: &str = "/usr/lib/x86_64-linux-gnu/qemu/block-rbd.so";
-const NEEDS: &[Need<'_>] = &[
+const NEEDS: &[RequiredPackage<'_>] = &[
     ("iproute2", "ip"),
     ("python3", "/usr/bin/python3"),
     ("qemu-utils", "qemu-nbd"),
@@ -40,18 +40,18 @@ pub struct Args {
 
 /// Registers the cases.
 pub fn register(suite: &mut Suite<'_>, args: &Args) {
-    let mut round = Round::new(suite, "backends", NEEDS);
+    let mut round = CaseGroup::new(suite, "backends", NEEDS);
     if args.measure {
-        round.add("measure_nbd_exclusive", || with_nbd(|nbd, programs| measure::run(nbd, programs)));
+        round.add("measure_nbd_exclusive", || with_nbd(|nbd, programs| benchmark::run(nbd, programs)));
         round
-            .add("measure_ceph_exclusive", || with_ceph(|ceph, programs| measure::run(ceph, programs)))
+            .add("measure_ceph_exclusive", || with_ceph(|ceph, programs| benchmark::run(ceph, programs)))
             .timeout(LONG_TIMEOUT);
         return;
     }
     round.add("nbd_errors_are_reported", || with_nbd(QemuNbd::refusals));
     round.add("nbd_backs_luns_replicas_and_volumes", || with_nbd(|nbd, programs| stacked(nbd, programs)));
     let images_and_stack = |ceph: &mut Ceph, programs: &Programs| {
-        images::run(ceph, programs)?;
+        rbd_features::run(ceph, programs)?;
         stacked(ceph, programs)
     };
     round
@@ -62,18 +62,18 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
 fn with_nbd(test: impl FnOnce(&mut QemuNbd, &Programs) -> Result<()>) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let mut nbd = QemuNbd::new(Network::make("nbd", scratch.path())?);
-    test(&mut nbd, &Programs::locate(Kind::Ours, scratch.path())?)
+    test(&mut nbd, &Programs::locate(Implementation::Ours, scratch.path())?)
 }
 
 fn with_ceph(test: impl FnOnce(&mut Ceph, &Programs) -> Result<()>) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let mut ceph = Ceph::start(Network::make("ceph", scratch.path())?).context("cannot start Ceph")?;
-    test(&mut ceph, &Programs::locate(Kind::Ours, scratch.path())?)
+    test(&mut ceph, &Programs::locate(Implementation::Ours, scratch.path())?)
 }
 
 /// Each step continues with the state that the previous one left.
-fn stacked(store: &mut dyn Store, programs: &Programs) -> Result<()> {
-    type Step = fn(&mut Stack<'_>) -> Result<()>;
+fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
+    type Step = fn(&mut StackFixture<'_>) -> Result<()>;
     let all: [(&str, Step); 6] = [
         ("the store has what a LUN, a replica, a volume and an attachment write, and the reverse", |s| {
             s.both_ways()
@@ -85,7 +85,8 @@ fn stacked(store: &mut dyn Store, programs: &Programs) -> Result<()> {
         ("pvmove, and taking all away", |s| s.taken_away()),
     ];
     let name = store.network().name;
-    let mut stack = Stack::build(store, programs).with_context(|| format!("{name}: building on it"))?;
+    let mut stack =
+        StackFixture::build(store, programs).with_context(|| format!("{name}: building on it"))?;
     // An OSD has no cache to lose.
     for (what, run) in all.into_iter().filter(|(what, _)| name == "nbd" || !what.starts_with("a flush")) {
         step(what, || run(&mut stack).with_context(|| stack.logs()))?;

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::{Guard, Run};
+use testkit::command::{ChildGuard, TestCommand};
 use testkit::wait::until;
 
-use super::store::{DISK_MIB, Network, PATIENCE, Store};
+use super::store::{DISK_MIB, Network, RemoteStore, WAIT_TIMEOUT};
 use crate::node::Node;
 use crate::target::Programs;
 
 pub struct QemuNbd {
     /// Each disk's TCP port and server. Port 0 means a Unix socket in the test's directory.
-    servers: BTreeMap<String, (u16, Option<Guard>)>,
+    servers: BTreeMap<String, (u16, Option<ChildGuard>)>,
     network: Network,
 }
 
@@ -52,7 +52,7 @@ impl QemuNbd {
         *server = Some(
             run.args(["--pid-file", &ready, &image]).background(&self.network.dir.join("qemu-nbd.log"))?,
         );
-        until(PATIENCE, "qemu-nbd listens", || Ok(std::fs::exists(&ready)?.then_some(())))
+        until(WAIT_TIMEOUT, "qemu-nbd listens", || Ok(std::fs::exists(&ready)?.then_some(())))
     }
 
     /// Tests invalid names, a read-only export, and an export that returns with a different size.
@@ -70,9 +70,9 @@ impl QemuNbd {
         let devices = node.plinth(&["devices"])?.success()?.stdout;
         ensure!(devices.contains("(read-only)"), "{devices}");
         self.kill();
-        Run::new("qemu-img").args(["resize", &self.file("odd", "qcow2"), "+1M"]).success()?;
+        TestCommand::new("qemu-img").args(["resize", &self.file("odd", "qcow2"), "+1M"]).success()?;
         self.serve("odd", &["--read-only"])?;
-        until(PATIENCE, "another size is refused", || {
+        until(WAIT_TIMEOUT, "another size is refused", || {
             let said = node.plinth(&["explain", &name])?.success()?.stdout;
             Ok(said.contains(&format!("bytes now, and had {}", DISK_MIB << 20)).then_some(()))
         })?;
@@ -81,14 +81,16 @@ impl QemuNbd {
     }
 }
 
-impl Store for QemuNbd {
+impl RemoteStore for QemuNbd {
     fn network(&self) -> &Network {
         &self.network
     }
 
     fn make(&mut self, disk: &str) -> Result<String> {
         let size = format!("{DISK_MIB}M");
-        Run::new("qemu-img").args(["create", "-f", "qcow2", &self.file(disk, "qcow2"), &size]).success()?;
+        TestCommand::new("qemu-img")
+            .args(["create", "-f", "qcow2", &self.file(disk, "qcow2"), &size])
+            .success()?;
         let count = self.servers.len() as u16;
         self.servers.insert(disk.to_owned(), (if count.is_multiple_of(2) { 10809 + count } else { 0 }, None));
         self.serve(disk, &[])?;
@@ -105,7 +107,9 @@ impl Store for QemuNbd {
 
     fn change(&mut self, disk: &str, command: &str) -> Result<()> {
         self.servers.get_mut(disk).context("no such disk")?.1 = None;
-        Run::new("qemu-io").args(["-f", "qcow2", "-c", command, &self.file(disk, "qcow2")]).success()?;
+        TestCommand::new("qemu-io")
+            .args(["-f", "qcow2", "-c", command, &self.file(disk, "qcow2")])
+            .success()?;
         self.serve(disk, &[])
     }
 

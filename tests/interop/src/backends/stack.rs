@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
 use super::put;
-use super::store::{PATIENCE, Store};
+use super::store::{RemoteStore, WAIT_TIMEOUT};
 use crate::node::Node;
 use crate::pattern::Pattern;
 use crate::target::{Programs, tail};
 
 pub const IQN: &str = "iqn.2026-11.org.plinth.backends:stack";
 /// The number of MiB written at the start of each device.
-const MIB: u64 = 4;
+const WRITTEN_MIB: u64 = 4;
 /// The pause between two iterations of a load.
-const BREATH: Duration = Duration::from_millis(50);
+const LOAD_INTERVAL: Duration = Duration::from_millis(50);
 
-struct Front {
+struct ExportedDevice {
     disk: &'static str,
     /// The name of the remote disk.
     name: String,
@@ -33,17 +33,17 @@ struct Front {
     device: PathBuf,
 }
 
-pub struct Stack<'a> {
+pub struct StackFixture<'a> {
     client: Node,
     node: Node,
-    store: &'a mut dyn Store,
-    fronts: Vec<Front>,
+    store: &'a mut dyn RemoteStore,
+    fronts: Vec<ExportedDevice>,
     /// The seed of the pattern that all devices contain.
     seed: u64,
 }
 
 /// Starts a node whose target has a LUN on `disk`. The node scans only its own devices for PVs.
-pub fn node_with_lun(store: &dyn Store, programs: &Programs, disk: &str) -> Result<Node> {
+pub fn node_with_lun(store: &dyn RemoteStore, programs: &Programs, disk: &str) -> Result<Node> {
     let dir = store.network().dir.join("node");
     let etc = dir.join("root/etc");
     put(
@@ -59,11 +59,11 @@ fn attach(node: &Node, name: &str) -> Result<PathBuf> {
 }
 
 fn dd(words: &[String]) -> Result<()> {
-    Run::new("dd").arg("bs=1M").args(words).limit(PATIENCE).success().map(drop)
+    TestCommand::new("dd").arg("bs=1M").args(words).limit(WAIT_TIMEOUT).success().map(drop)
 }
 
-impl<'a> Stack<'a> {
-    pub fn build(store: &'a mut dyn Store, programs: &Programs) -> Result<Stack<'a>> {
+impl<'a> StackFixture<'a> {
+    pub fn build(store: &'a mut dyn RemoteStore, programs: &Programs) -> Result<StackFixture<'a>> {
         let disks = ["lun", "replica", "volume", "plain"];
         let names = disks.iter().map(|disk| store.make(disk)).collect::<Result<Vec<_>>>()?;
         let node = node_with_lun(store, programs, "lun")?;
@@ -72,11 +72,12 @@ impl<'a> Stack<'a> {
             &store.network().dir.join("client"),
             Some(store.network().namespace.name()),
         )?;
-        let mut stack = Stack { client, node, store, fronts: Vec::new(), seed: 1 };
+        let mut stack = StackFixture { client, node, store, fronts: Vec::new(), seed: 1 };
         let devices = stack.devices(&names).with_context(|| stack.logs())?;
         let fronts = disks.into_iter().zip(names).zip(devices).zip([0, 0, 1 << 20, 0]);
-        stack.fronts =
-            fronts.map(|(((disk, name), device), offset)| Front { disk, name, offset, device }).collect();
+        stack.fronts = fronts
+            .map(|(((disk, name), device), offset)| ExportedDevice { disk, name, offset, device })
+            .collect();
         Ok(stack)
     }
 
@@ -123,12 +124,12 @@ impl<'a> Stack<'a> {
     fn wait_until(&self, are_named: bool) -> Result<()> {
         let is_so =
             |degraded: &str| self.fronts.iter().all(|front| degraded.contains(&front.name) == are_named);
-        until(PATIENCE, "the status", || Ok(is_so(&self.degraded()?).then_some(())))
+        until(WAIT_TIMEOUT, "the status", || Ok(is_so(&self.degraded()?).then_some(())))
             .with_context(|| self.degraded().unwrap_or_default())
     }
 
     /// Copies a device's data at offset `mib` directly from the store into a file, and returns the file's path.
-    fn witnessed(&self, front: &Front, mib: u64) -> Result<PathBuf> {
+    fn witnessed(&self, front: &ExportedDevice, mib: u64) -> Result<PathBuf> {
         let ([format, place], network) = (self.store.witness(front.disk), self.store.network());
         let (whole, part) = (network.dir.join("whole.raw"), network.dir.join("part.raw"));
         network
@@ -136,21 +137,21 @@ impl<'a> Stack<'a> {
             .args(["convert", "-U", "-f", &format, "-O", "raw", &place])
             .arg(&whole)
             .success()?;
-        let mut bytes = vec![0; (MIB << 20) as usize];
+        let mut bytes = vec![0; (WRITTEN_MIB << 20) as usize];
         File::open(&whole)?.read_exact_at(&mut bytes, front.offset + (mib << 20))?;
         std::fs::write(&part, bytes)?;
         Ok(part)
     }
 
-    fn store_has_pattern(&self, front: &Front, mib: u64, seed: u64) -> Result<()> {
+    fn store_has_pattern(&self, front: &ExportedDevice, mib: u64, seed: u64) -> Result<()> {
         Pattern::new(seed)
-            .compare(&self.witnessed(front, mib)?, MIB)
+            .compare(&self.witnessed(front, mib)?, WRITTEN_MIB)
             .with_context(|| format!("the store's {}", front.disk))
     }
 
     pub fn both_ways(&mut self) -> Result<()> {
         for front in &self.fronts {
-            Pattern::new(self.seed).write(&front.device, MIB).context(front.disk)?;
+            Pattern::new(self.seed).write(&front.device, WRITTEN_MIB).context(front.disk)?;
             self.store_has_pattern(front, 0, self.seed)?;
             self.store.change(front.disk, &format!("write -P 90 {} 1M", front.offset + (5 << 20)))?;
             let read = self.store.network().dir.join("read.raw");
@@ -194,19 +195,20 @@ impl<'a> Stack<'a> {
         let load = |device: &Path, done: &AtomicU64| {
             while !ends.load(SeqCst) {
                 let mut pattern = Pattern::new(done.load(SeqCst) + 1);
-                let round = pattern.write(device, MIB).and_then(|()| pattern.compare(device, MIB));
+                let round =
+                    pattern.write(device, WRITTEN_MIB).and_then(|()| pattern.compare(device, WRITTEN_MIB));
                 round
                     .inspect_err(|_| ends.store(true, SeqCst))
                     .with_context(|| device.display().to_string())?;
                 done.fetch_add(1, SeqCst);
-                std::thread::sleep(BREATH);
+                std::thread::sleep(LOAD_INTERVAL);
             }
             anyhow::Ok(())
         };
         let go_on = || {
             let before: Vec<u64> = seeds.iter().map(|seed| seed.load(SeqCst)).collect();
             let have = || seeds.iter().zip(&before).all(|(seed, before)| seed.load(SeqCst) >= before + 2);
-            until(PATIENCE, "all loads go on", || Ok((ends.load(SeqCst) || have()).then_some(())))
+            until(WAIT_TIMEOUT, "all loads go on", || Ok((ends.load(SeqCst) || have()).then_some(())))
         };
         std::thread::scope(|scope| {
             let loads: Vec<_> =
@@ -233,9 +235,9 @@ impl<'a> Stack<'a> {
     pub fn unflushed(&mut self) -> Result<()> {
         let source = self.store.network().dir.join("source.raw");
         File::create(&source)?;
-        Pattern::new(1000).write(&source, MIB)?;
+        Pattern::new(1000).write(&source, WRITTEN_MIB)?;
         // Keep the devices open, because the last close flushes a device.
-        let open = |front: &Front| File::options().write(true).open(&front.device);
+        let open = |front: &ExportedDevice| File::options().write(true).open(&front.device);
         let held = self.fronts.iter().map(open).collect::<Result<Vec<_>, _>>()?;
         for front in &self.fronts {
             let places = [format!("if={}", source.display()), format!("of={}", front.device.display())];
@@ -249,28 +251,28 @@ impl<'a> Stack<'a> {
 
     pub fn restarted(&mut self) -> Result<()> {
         self.seed = 2000;
-        self.fronts.iter().try_for_each(|front| Pattern::new(self.seed).write(&front.device, MIB))?;
+        self.fronts.iter().try_for_each(|front| Pattern::new(self.seed).write(&front.device, WRITTEN_MIB))?;
         // Devices that are in use are handed over to the next daemon.
         let _held =
             self.fronts.iter().map(|front| File::open(&front.device)).collect::<Result<Vec<_>, _>>()?;
         self.store.kill();
         let (seed, lun) = (self.seed, self.fronts[0].device.clone());
-        let waits = std::thread::spawn(move || Pattern::new(seed).compare(&lun, MIB));
+        let waits = std::thread::spawn(move || Pattern::new(seed).compare(&lun, WRITTEN_MIB));
         let name = &self.fronts[0].name;
         let noticed =
-            until(PATIENCE, "the LUN's read waits", || Ok(self.degraded()?.contains(name).then_some(())));
+            until(WAIT_TIMEOUT, "the LUN's read waits", || Ok(self.degraded()?.contains(name).then_some(())));
         let restarted = noticed.and_then(|()| self.node.stop()).and_then(|()| self.node.launch());
         self.store.revive().and(restarted)?;
         // The read may fail, because the LUN has no backing store for a while.
         drop(waits.join());
         for front in &self.fronts {
             let mut last = Ok(());
-            let is_back = until(PATIENCE, front.disk, || {
-                last = Pattern::new(seed).compare(&front.device, MIB);
+            let is_back = until(WAIT_TIMEOUT, front.disk, || {
+                last = Pattern::new(seed).compare(&front.device, WRITTEN_MIB);
                 Ok(last.as_ref().ok().copied())
             });
             last.and(is_back).context(front.disk)?;
-            Pattern::new(seed + 1).write(&front.device, MIB).context(front.disk)?;
+            Pattern::new(seed + 1).write(&front.device, WRITTEN_MIB).context(front.disk)?;
             self.store_has_pattern(front, 0, seed + 1)?;
         }
         self.seed += 1;
@@ -278,14 +280,18 @@ impl<'a> Stack<'a> {
     }
 
     pub fn taken_away(&mut self) -> Result<()> {
-        let next =
-            Front { disk: "next", name: self.store.make("next")?, offset: 1 << 20, device: PathBuf::new() };
+        let next = ExportedDevice {
+            disk: "next",
+            name: self.store.make("next")?,
+            offset: 1 << 20,
+            device: PathBuf::new(),
+        };
         let old = &self.fronts[2].name;
         self.run(&format!("vgextend far {}", next.name))?;
         self.run(&format!("pvmove -i 1 {old}"))?;
         self.run(&format!("vgreduce far {old}"))?;
         self.run(&format!("remote remove {old}"))?;
-        Pattern::new(self.seed).compare(&self.fronts[2].device, MIB)?;
+        Pattern::new(self.seed).compare(&self.fronts[2].device, WRITTEN_MIB)?;
         self.store_has_pattern(&next, 0, self.seed)?;
         self.client.logout(IQN, "127.0.0.1:3260")?;
         let (detach, remove) =
@@ -296,7 +302,7 @@ impl<'a> Stack<'a> {
             self.run(words)?;
         }
         let left = || self.run("remote list --json");
-        until(PATIENCE, "nothing is open", || Ok((left()?.trim() == "[]").then_some(())))
+        until(WAIT_TIMEOUT, "nothing is open", || Ok((left()?.trim() == "[]").then_some(())))
             .with_context(|| left().unwrap_or_default())
     }
 }

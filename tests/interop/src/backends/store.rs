@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::netns::Namespace;
 
 /// The size of each disk.
 pub const DISK_MIB: u64 = 64;
 /// The timeout for every wait.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A network namespace with only a loopback interface, and a working directory.
 pub struct Network {
@@ -27,15 +27,15 @@ impl Network {
         Ok(Network { name, namespace: Namespace::new(name)?, dir })
     }
 
-    pub fn run(&self, program: impl AsRef<OsStr>) -> Run {
-        Run::new("nsenter")
+    pub fn run(&self, program: impl AsRef<OsStr>) -> TestCommand {
+        TestCommand::new("nsenter")
             .arg(format!("--net=/run/netns/{}", self.namespace.name()))
             .arg(program)
-            .limit(PATIENCE)
+            .limit(WAIT_TIMEOUT)
     }
 }
 
-pub trait Store {
+pub trait RemoteStore {
     fn network(&self) -> &Network;
     /// Creates a disk and returns the name that Plinth and QEMU use for it.
     fn make(&mut self, disk: &str) -> Result<String>;

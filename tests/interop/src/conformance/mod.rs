@@ -23,7 +23,7 @@
 //! Each suite runs in its own process, because a hook installed by a skipped test would corrupt the commands of later suites. If
 //! a suite hangs or crashes, its remaining tests are run one by one.
 
-pub mod known;
+pub mod known_results;
 pub mod parse;
 pub mod report;
 pub mod run;
@@ -31,8 +31,8 @@ pub mod run;
 use anyhow::{Result, ensure};
 use testkit::suite::Suite;
 
-use crate::round::{LONG_TIMEOUT, Round};
-use crate::target::Kind as TargetKind;
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
+use crate::target::Implementation as TargetKind;
 
 /// A kind of logical unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -112,7 +112,7 @@ const SANITIZE: &str = "Sanitize.";
 
 /// Registers the cases. With any of the round's options, the single case `selection` replaces them.
 pub fn register<'a>(suite: &mut Suite<'a>, target: TargetKind, args: &'a Args) {
-    let mut round = Round::new(suite, "conformance", &[("libiscsi-bin", run::TOOL)]);
+    let mut round = CaseGroup::new(suite, "conformance", &[("libiscsi-bin", run::TOOL)]);
     let check = move |kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool| -> Result<()> {
         let results = run::run(target, kinds, is_wanted)?;
         ensure!(

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// The outcome of one test on one LUN kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum TestOutcome {
     /// The test ran completely and passed.
     Passed,
     /// The test passed, but omitted steps that do not apply to this LUN kind.
@@ -28,14 +28,14 @@ pub enum Outcome {
 }
 
 /// Log messages that show that a test omitted a step and continued.
-const STEPS_LEFT_OUT: &[&str] =
+const OMITTED_STEP_MESSAGES: &[&str] =
     &["[SKIPPING]", "Skipping assert", "No alignment restrictions", "No granularity restrictions"];
 
 /// Parses the log of one run. Returns the outcomes by `Suite.Test`, and the name of any test that started but did not finish.
-pub fn parse(log: &str) -> (BTreeMap<String, Outcome>, Option<String>) {
+pub fn parse(log: &str) -> (BTreeMap<String, TestOutcome>, Option<String>) {
     let mut outcomes = BTreeMap::new();
     let mut suite = String::new();
-    let mut open: Option<Open> = None;
+    let mut open: Option<RunningTest> = None;
     for line in log.lines() {
         if let Some(name) = line.strip_prefix("Suite: ") {
             suite = name.trim().to_owned();
@@ -43,14 +43,14 @@ pub fn parse(log: &str) -> (BTreeMap<String, Outcome>, Option<String>) {
         }
         let mut rest = line;
         if let Some((name, after)) = line.strip_prefix("  Test: ").and_then(|l| l.split_once(" ...")) {
-            open = Some(Open { name: format!("{suite}.{name}"), ..Open::default() });
+            open = Some(RunningTest { name: format!("{suite}.{name}"), ..RunningTest::default() });
             rest = after;
         }
         let Some(test) = &mut open else { continue };
         test.line(rest);
         let verdict = match rest {
             _ if rest.starts_with("passed") => test.outcome(),
-            _ if rest.starts_with("FAILED") => Outcome::Failed(test.why_failed()),
+            _ if rest.starts_with("FAILED") => TestOutcome::Failed(test.why_failed()),
             _ => continue,
         };
         outcomes.insert(test.name.clone(), verdict);
@@ -61,7 +61,7 @@ pub fn parse(log: &str) -> (BTreeMap<String, Outcome>, Option<String>) {
 
 /// A test that has started but has no verdict yet.
 #[derive(Default)]
-struct Open {
+struct RunningTest {
     name: String,
     skipped: Option<String>,
     left_out: Option<String>,
@@ -69,13 +69,13 @@ struct Open {
     last_sent: String,
 }
 
-impl Open {
+impl RunningTest {
     fn line(&mut self, line: &str) {
         let text = line.trim();
         if text.starts_with("Send ") {
             text.clone_into(&mut self.last_sent);
         }
-        if STEPS_LEFT_OUT.iter().any(|s| text.contains(s)) {
+        if OMITTED_STEP_MESSAGES.iter().any(|s| text.contains(s)) {
             self.left_out.get_or_insert_with(|| text.to_owned());
         } else if text.contains("[SKIPPED]") {
             self.skipped.get_or_insert_with(|| text.replace("[SKIPPED] ", ""));
@@ -85,11 +85,11 @@ impl Open {
         }
     }
 
-    fn outcome(&self) -> Outcome {
+    fn outcome(&self) -> TestOutcome {
         match (&self.skipped, &self.left_out) {
-            (Some(why), _) => Outcome::Skipped(why.clone()),
-            (None, Some(what)) => Outcome::InPart(what.clone()),
-            (None, None) => Outcome::Passed,
+            (Some(why), _) => TestOutcome::Skipped(why.clone()),
+            (None, Some(what)) => TestOutcome::InPart(what.clone()),
+            (None, None) => TestOutcome::Passed,
         }
     }
 
@@ -135,11 +135,11 @@ passed
             .iter()
             .map(|(name, outcome)| {
                 let what = match outcome {
-                    Outcome::Passed => "passed",
-                    Outcome::InPart(_) => "in part",
-                    Outcome::Skipped(_) => "skipped",
-                    Outcome::Failed(_) => "failed",
-                    Outcome::NotApplicable(_) => "n/a",
+                    TestOutcome::Passed => "passed",
+                    TestOutcome::InPart(_) => "in part",
+                    TestOutcome::Skipped(_) => "skipped",
+                    TestOutcome::Failed(_) => "failed",
+                    TestOutcome::NotApplicable(_) => "n/a",
                 };
                 (name.as_str(), what)
             })
@@ -159,7 +159,7 @@ passed
     #[test]
     fn a_failure_says_what_was_sent() {
         let (outcomes, _) = parse(LOG);
-        let Some(Outcome::Failed(why)) = outcomes.get("iSCSITMF.Bad") else { panic!("not failed") };
+        let Some(TestOutcome::Failed(why)) = outcomes.get("iSCSITMF.Bad") else { panic!("not failed") };
         assert!(why.contains("status 2") && why.contains("WRITE10 (Expecting SUCCESS) LBA:0"), "{why}");
     }
 

@@ -1,8 +1,8 @@
 //! Prints the table of tests and the overall verdict.
 
 use super::LunKind;
-use super::known;
-use super::parse::Outcome;
+use super::known_results;
+use super::parse::TestOutcome;
 use super::run::Results;
 
 /// A test's result across all LUN kinds.
@@ -15,23 +15,23 @@ enum Verdict {
 
 struct Row<'a> {
     test: &'a str,
-    cells: Vec<(LunKind, Option<&'a Outcome>)>,
+    cells: Vec<(LunKind, Option<&'a TestOutcome>)>,
 }
 
 impl Row<'_> {
     fn excused(&self, kind: LunKind) -> bool {
-        known::contradiction(self.test, kind).is_some()
+        known_results::contradiction(self.test, kind).is_some()
     }
 
     fn verdict(&self) -> Verdict {
-        let fails = |(kind, outcome): &(LunKind, Option<&Outcome>)| match outcome {
-            Some(Outcome::Failed(_)) => !self.excused(*kind),
+        let fails = |(kind, outcome): &(LunKind, Option<&TestOutcome>)| match outcome {
+            Some(TestOutcome::Failed(_)) => !self.excused(*kind),
             None => true,
             _ => false,
         };
         if self.cells.iter().any(fails) {
             Verdict::Fails
-        } else if self.cells.iter().any(|(_, o)| matches!(o, Some(Outcome::Passed))) {
+        } else if self.cells.iter().any(|(_, o)| matches!(o, Some(TestOutcome::Passed))) {
             Verdict::Good
         } else {
             Verdict::NeverWhole
@@ -39,28 +39,30 @@ impl Row<'_> {
     }
 
     /// Returns the explanation of one cell, starting with a keyword such as `FAILED`.
-    fn reason(&self, kind: LunKind, outcome: Option<&Outcome>) -> Option<String> {
+    fn reason(&self, kind: LunKind, outcome: Option<&TestOutcome>) -> Option<String> {
         match outcome {
             None => Some("FAILED it never ran".to_owned()),
-            Some(Outcome::Failed(why)) => Some(match known::contradiction(self.test, kind) {
+            Some(TestOutcome::Failed(why)) => Some(match known_results::contradiction(self.test, kind) {
                 None => format!("FAILED {why}"),
                 Some(c) => format!("AGAINST {}: {}", c.clause, c.why),
             }),
-            Some(Outcome::Skipped(why) | Outcome::InPart(why)) if self.verdict() == Verdict::NeverWhole => {
+            Some(TestOutcome::Skipped(why) | TestOutcome::InPart(why))
+                if self.verdict() == Verdict::NeverWhole =>
+            {
                 Some(format!("SKIPPED {why}"))
             }
             _ => None,
         }
     }
 
-    fn symbol(&self, kind: LunKind, outcome: Option<&Outcome>) -> &'static str {
+    fn symbol(&self, kind: LunKind, outcome: Option<&TestOutcome>) -> &'static str {
         match outcome {
-            Some(Outcome::Passed) => ".",
-            Some(Outcome::InPart(_)) => "p",
-            Some(Outcome::Skipped(_)) => "s",
-            Some(Outcome::Failed(_)) if self.excused(kind) => "C",
-            Some(Outcome::Failed(_)) | None => "F",
-            Some(Outcome::NotApplicable(_)) => "-",
+            Some(TestOutcome::Passed) => ".",
+            Some(TestOutcome::InPart(_)) => "p",
+            Some(TestOutcome::Skipped(_)) => "s",
+            Some(TestOutcome::Failed(_)) if self.excused(kind) => "C",
+            Some(TestOutcome::Failed(_)) | None => "F",
+            Some(TestOutcome::NotApplicable(_)) => "-",
         }
     }
 }
@@ -94,21 +96,21 @@ fn table(rows: &[Row<'_>], results: &Results) {
     for row in rows {
         print!("{:width$} ", row.test);
         row.cells.iter().for_each(|(kind, o)| print!(" {:>9}", row.symbol(*kind, *o)));
-        println!("   {:>9}", known::stock(row.test));
+        println!("   {:>9}", known_results::stock(row.test));
     }
     println!(
         ". passed whole   p passed, with steps left out   s skipped   F failed   C failed against the standard   - not run"
     );
     for (kind, column) in &results.columns {
-        let count = |wanted: fn(&Outcome) -> bool| column.values().filter(|o| wanted(o)).count();
+        let count = |wanted: fn(&TestOutcome) -> bool| column.values().filter(|o| wanted(o)).count();
         println!(
             "{:10} {:3} passed, {:2} in part, {:2} skipped, {:2} failed, {:2} not run",
             kind.name(),
-            count(|o| matches!(o, Outcome::Passed)),
-            count(|o| matches!(o, Outcome::InPart(_))),
-            count(|o| matches!(o, Outcome::Skipped(_))),
-            count(|o| matches!(o, Outcome::Failed(_))),
-            count(|o| matches!(o, Outcome::NotApplicable(_))),
+            count(|o| matches!(o, TestOutcome::Passed)),
+            count(|o| matches!(o, TestOutcome::InPart(_))),
+            count(|o| matches!(o, TestOutcome::Skipped(_))),
+            count(|o| matches!(o, TestOutcome::Failed(_))),
+            count(|o| matches!(o, TestOutcome::NotApplicable(_))),
         );
     }
 }

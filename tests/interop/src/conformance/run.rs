@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
 use super::LunKind;
-use super::known;
-use super::parse::{Outcome, parse};
-use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file, tail};
+use super::known_results;
+use super::parse::{TestOutcome, parse};
+use crate::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file, tail};
 
 /// Large enough for every test, small enough for READ(6): at most 1fffffh blocks.
 const LUN_SIZE_BYTES: u64 = 256 << 20;
@@ -18,21 +18,21 @@ const LUN_SIZE_BYTES: u64 = 256 << 20;
 pub const TOOL: &str = "iscsi-test-cu";
 
 /// The outcomes of one kind, by `Suite.Test`.
-pub type Column = BTreeMap<String, Outcome>;
+pub type KindOutcomes = BTreeMap<String, TestOutcome>;
 
 /// All outcomes.
 pub struct Results {
     /// The tests that were asked for, in the tool's order.
     pub tests: Vec<String>,
     /// One column for each kind.
-    pub columns: Vec<(LunKind, Column)>,
+    pub columns: Vec<(LunKind, KindOutcomes)>,
     /// One entry for each crash of the daemon, naming the suite.
     pub deaths: Vec<String>,
 }
 
 /// All tests of the tool, as `Suite.Test`.
 fn list() -> Result<Vec<String>> {
-    let listed = Run::new(TOOL).arg("-l").output()?;
+    let listed = TestCommand::new(TOOL).arg("-l").output()?;
     let tests: Vec<String> = listed
         .stdout
         .lines()
@@ -47,7 +47,7 @@ fn list() -> Result<Vec<String>> {
 }
 
 /// Runs the wanted tests on each of `kinds`.
-pub fn run(target: Kind, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool) -> Result<Results> {
+pub fn run(target: Implementation, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool) -> Result<Results> {
     let tests: Vec<String> = list()?.into_iter().filter(|test| is_wanted(test)).collect();
     if tests.is_empty() {
         bail!("no test of {TOOL} matches the selection");
@@ -56,7 +56,7 @@ pub fn run(target: Kind, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool) ->
     let programs = Programs::locate(target, scratch.path())?;
     let mut results = Results { tests, columns: Vec::new(), deaths: Vec::new() };
     for &kind in kinds {
-        let mut round = Round::start(&programs, scratch.path(), kind)?;
+        let mut round = KindRun::start(&programs, scratch.path(), kind)?;
         round.run(&results.tests)?;
         results.columns.push((kind, round.column));
         results.deaths.extend(round.deaths);
@@ -65,21 +65,21 @@ pub fn run(target: Kind, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool) ->
 }
 
 /// The run for one LUN kind, against its own daemon.
-struct Round {
+struct KindRun {
     kind: LunKind,
     iqn: String,
     target: Target,
     logs: PathBuf,
-    column: Column,
+    column: KindOutcomes,
     deaths: Vec<String>,
 }
 
-impl Round {
+impl KindRun {
     fn start(programs: &Programs, scratch: &Path, kind: LunKind) -> Result<Self> {
         let dir = scratch.join(kind.name());
         let logs = testkit::suite::logs()?.join(kind.name());
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
-        let mut target = Target::start(programs, &dir, Options::loopback(2)?)?;
+        let mut target = Target::start(programs, &dir, TargetOptions::loopback(2)?)?;
         let file = dir.join("lun.img");
         sparse_file(&file, LUN_SIZE_BYTES)?;
         let iqn = format!("iqn.2026-11.org.plinth.conformance:{}", kind.name());
@@ -87,7 +87,7 @@ impl Round {
         let lun =
             Lun { number: 1, path: file, block_size: kind.block_size(), params: kind.params().to_owned() };
         target.add_lun(1, &lun).with_context(|| format!("cannot make the {} unit", kind.name()))?;
-        Ok(Self { kind, iqn, target, logs, column: Column::new(), deaths: Vec::new() })
+        Ok(Self { kind, iqn, target, logs, column: KindOutcomes::new(), deaths: Vec::new() })
     }
 
     fn run(&mut self, tests: &[String]) -> Result<()> {
@@ -96,8 +96,8 @@ impl Round {
         for suite in suites {
             let mut pending = Vec::new();
             for test in tests.iter().filter(|t| t.split('.').next() == Some(suite)) {
-                match known::not_applicable(test, self.kind) {
-                    Some(why) => drop(self.column.insert(test.clone(), Outcome::NotApplicable(why))),
+                match known_results::not_applicable(test, self.kind) {
+                    Some(why) => drop(self.column.insert(test.clone(), TestOutcome::NotApplicable(why))),
                     None => pending.push(test.clone()),
                 }
             }
@@ -111,14 +111,15 @@ impl Round {
         if pending.is_empty() {
             return Ok(());
         }
-        if !known::one_by_one(suite) {
+        if !known_results::one_by_one(suite) {
             self.process(suite, suite, &mut pending)?;
         }
         while let Some(test) = pending.first().cloned() {
             self.process(suite, &test, &mut pending)?;
             if pending.first() == Some(&test) {
                 pending.remove(0);
-                self.column.insert(test, Outcome::Failed("it gave no verdict, not even alone".to_owned()));
+                self.column
+                    .insert(test, TestOutcome::Failed("it gave no verdict, not even alone".to_owned()));
             }
         }
         Ok(())
@@ -128,8 +129,8 @@ impl Round {
     fn process(&mut self, suite: &str, what: &str, pending: &mut Vec<String>) -> Result<()> {
         let log = self.logs.join(format!("{what}.log"));
         let limit = Duration::from_secs(if suite == "Sanitize" { 600 } else { 150 });
-        let mut run = Run::new(TOOL).limit(limit).args(["-V", "-t", &format!("ALL.{what}")]);
-        if known::data_loss(suite, self.kind) {
+        let mut run = TestCommand::new(TOOL).limit(limit).args(["-V", "-t", &format!("ALL.{what}")]);
+        if known_results::data_loss(suite, self.kind) {
             run = run.args(["--dataloss", "--allow-sanitize"]);
         }
         let urls = [self.target.url(0, &self.iqn, 1), self.target.url(1, &self.iqn, 1)];
@@ -154,7 +155,7 @@ impl Round {
                 (false, false) => format!("the tool ended in the middle of it (exit code {code:?})"),
             };
             pending.retain(|t| *t != test);
-            self.column.insert(test, Outcome::Failed(why));
+            self.column.insert(test, TestOutcome::Failed(why));
         }
         Ok(())
     }

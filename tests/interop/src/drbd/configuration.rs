@@ -6,9 +6,9 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use testkit::command::{Output, Run};
+use testkit::command::{Output, TestCommand};
 
-use crate::round::Round;
+use crate::case_group::CaseGroup;
 use crate::target::our_binary;
 
 /// The drbdadm of DRBD 8.4. /usr/sbin/drbdadm would choose a version according to the kernel.
@@ -51,7 +51,7 @@ struct Case {
 }
 
 /// Registers the cases.
-pub fn register(round: &mut Round<'_, '_>) {
+pub fn register(round: &mut CaseGroup<'_, '_>) {
     let good = || read(include_str!("good.txt"));
     round.add("configurations_are_read_like_stock", move || {
         check_all(&good(), |case, binary| same(case, binary, "\n"))
@@ -115,7 +115,7 @@ fn written(case: &Case, line_end: &str) -> Result<tempfile::TempDir> {
     Ok(dir)
 }
 
-fn ask(program: Run, dir: &Path, command: &str, node: &str) -> Result<Output> {
+fn ask(program: TestCommand, dir: &Path, command: &str, node: &str) -> Result<Output> {
     let main = dir.join("drbd.conf");
     let program =
         program.args(["-s", "/bin/true", "-m", "/bin/true", "-c"]).arg(main).args(command.split(' '));
@@ -123,8 +123,8 @@ fn ask(program: Run, dir: &Path, command: &str, node: &str) -> Result<Output> {
 }
 
 fn both(binary: &Path, dir: &Path, command: &str, node: &str) -> Result<(Output, Output)> {
-    let stock = ask(Run::new(STOCK).args(["-p", "/bin/true"]), dir, command, node)?;
-    Ok((stock, ask(Run::new(binary).arg("drbdadm"), dir, command, node)?))
+    let stock = ask(TestCommand::new(STOCK).args(["-p", "/bin/true"]), dir, command, node)?;
+    Ok((stock, ask(TestCommand::new(binary).arg("drbdadm"), dir, command, node)?))
 }
 
 fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {

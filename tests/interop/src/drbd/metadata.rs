@@ -12,12 +12,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
-use replicator_ondisk::log::{Begun, EXTENT_BLOCKS, Extents, Step};
-use replicator_ondisk::{ActivityLog, Flags, Layout, Place, Stripes, Superblock};
+use replicator_ondisk::activity_log::{BeginResult, EXTENT_BLOCKS, ExtentRange, TransactionStep};
+use replicator_ondisk::{
+    ActivityLog, LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags,
+};
 use rustix::fs::{SeekFrom, seek};
-use testkit::command::{Output, Run};
+use testkit::command::{Output, TestCommand};
 
-use crate::round::Round;
+use crate::case_group::CaseGroup;
 use crate::target::our_binary;
 
 const MIB: u64 = 1 << 20;
@@ -37,7 +39,7 @@ const SIZES: [u64; 12] = [
 ];
 
 /// Both tools, and a directory for their images.
-struct Both<'a> {
+struct DrbdmetaPair<'a> {
     binary: &'a Path,
     dir: tempfile::TempDir,
 }
@@ -50,11 +52,11 @@ enum Tool {
 
 const TOOLS: [Tool; 2] = [Tool::Stock, Tool::Ours];
 
-impl Both<'_> {
-    fn new(binary: &Path) -> Result<Both<'_>> {
+impl DrbdmetaPair<'_> {
+    fn new(binary: &Path) -> Result<DrbdmetaPair<'_>> {
         let dir = tempfile::Builder::new().prefix("plinth-drbdmeta-").tempdir()?;
         std::fs::create_dir_all(dir.path().join("var/lib/drbd"))?;
-        Ok(Both { binary, dir })
+        Ok(DrbdmetaPair { binary, dir })
     }
 
     /// Creates an empty image.
@@ -66,11 +68,17 @@ impl Both<'_> {
 
     fn run(&self, tool: Tool, image: &Path, place: &str, args: &[&str]) -> Result<Output> {
         let run = match tool {
-            Tool::Ours => Run::new(self.binary).arg("drbdmeta").env("PLINTH_ROOT", self.dir.path()),
+            Tool::Ours => TestCommand::new(self.binary).arg("drbdmeta").env("PLINTH_ROOT", self.dir.path()),
             Tool::Stock => {
                 let private = "mount --bind \"$0\" /var/lib/drbd && exec drbdmeta \"$@\"";
-                let run =
-                    Run::new("unshare").args(["--mount", "--propagation", "private", "sh", "-c", private]);
+                let run = TestCommand::new("unshare").args([
+                    "--mount",
+                    "--propagation",
+                    "private",
+                    "sh",
+                    "-c",
+                    private,
+                ]);
                 run.arg(self.dir.path().join("var/lib/drbd"))
             }
         };
@@ -146,16 +154,16 @@ fn facts(dump: &str) -> String {
 }
 
 /// Registers the cases.
-pub fn register(round: &mut Round<'_, '_>) {
-    round.add("metadata_is_created_like_stock", || create(&Both::new(&our_binary()?)?));
-    round.add("metadata_is_changed_like_stock", || change(&Both::new(&our_binary()?)?));
-    round.add("metadata_dumps_are_interchangeable", || restore(&Both::new(&our_binary()?)?));
-    round.add("activity_log_is_applied_like_stock", || crash(&Both::new(&our_binary()?)?));
-    round.add("metadata_follows_a_growing_device", || grow(&Both::new(&our_binary()?)?));
-    round.add("metadata_errors_match_stock", || refuse(&Both::new(&our_binary()?)?));
+pub fn register(round: &mut CaseGroup<'_, '_>) {
+    round.add("metadata_is_created_like_stock", || create(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_is_changed_like_stock", || change(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_dumps_are_interchangeable", || restore(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("activity_log_is_applied_like_stock", || crash(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_follows_a_growing_device", || grow(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_errors_match_stock", || refuse(&DrbdmetaPair::new(&our_binary()?)?));
 }
 
-fn create(both: &Both<'_>) -> Result<()> {
+fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
     let stripes: [&[&str]; 3] = [
         &[],
         &["--al-stripes", "4", "--al-stripe-size-kB", "64"],
@@ -183,7 +191,7 @@ fn create(both: &Both<'_>) -> Result<()> {
     Ok(())
 }
 
-fn change(both: &Both<'_>) -> Result<()> {
+fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
     for place in ["internal", "flex-external"] {
         let images = [both.image("stock", 64 * MIB)?, both.image("ours", 64 * MIB)?];
         for line in [
@@ -217,15 +225,20 @@ fn change(both: &Both<'_>) -> Result<()> {
 }
 
 /// Writes the metadata of a device that has been in use, with a random bitmap.
-fn used(image: &Path, bytes: u64, stripes: Stripes, flags: Flags) -> Result<(Superblock, Layout)> {
-    let layout = Layout::new(Place::Internal, bytes, stripes)?;
+fn used(
+    image: &Path,
+    bytes: u64,
+    stripes: LogStripes,
+    flags: SuperblockFlags,
+) -> Result<(Superblock, MetadataLayout)> {
+    let layout = MetadataLayout::new(MetadataLocation::Internal, bytes, stripes)?;
     let superblock = Superblock {
         size_sectors: layout.data_sectors_max(),
         current: 0x1234_5678_9abc_def0,
         history: [5, 6],
         device_uuid: 77,
         flags,
-        is_attached: !flags.has(Flags::LOG_CLEAN),
+        is_attached: !flags.has(SuperblockFlags::LOG_CLEAN),
         log_extents: 1237,
         ..Superblock::default()
     };
@@ -245,17 +258,17 @@ fn used(image: &Path, bytes: u64, stripes: Stripes, flags: Flags) -> Result<(Sup
         file.write_all_at(&block, layout.bitmap + page * 4096)?;
     }
     for at in (0..layout.log_bytes()).step_by(4096) {
-        file.write_all_at(&replicator_ondisk::log::blank(), layout.log + at)?;
+        file.write_all_at(&replicator_ondisk::activity_log::blank(), layout.log + at)?;
     }
     file.write_all_at(&superblock.encode(&layout), layout.superblock)?;
     Ok((superblock, layout))
 }
 
-fn restore(both: &Both<'_>) -> Result<()> {
-    let flags = Flags::CONSISTENT.with(Flags::LOG_CLEAN, true);
+fn restore(both: &DrbdmetaPair<'_>) -> Result<()> {
+    let flags = SuperblockFlags::CONSISTENT.with(SuperblockFlags::LOG_CLEAN, true);
     for bytes in [4 * MIB + 512, 300 * MIB + 1536, 1024 * MIB, 40 * 1024 * MIB] {
         let original = both.image("original", bytes)?;
-        let (superblock, layout) = used(&original, bytes, Stripes::default(), flags)?;
+        let (superblock, layout) = used(&original, bytes, LogStripes::default(), flags)?;
         let dump = |tool, name: &str| -> Result<PathBuf> {
             let path = both.dir.path().join(name);
             std::fs::write(&path, both.done(tool, &original, "internal", &["dump-md"])?)?;
@@ -266,7 +279,7 @@ fn restore(both: &Both<'_>) -> Result<()> {
         ensure!(facts(&a) == facts(&b), "the dumps of {bytes} bytes differ");
         for tool in TOOLS {
             both.done(tool, &original, "internal", &["verify-dump", &ours.to_string_lossy()])?;
-            for (text, flags) in [(&ours, flags), (&theirs, Flags(0))] {
+            for (text, flags) in [(&ours, flags), (&theirs, SuperblockFlags(0))] {
                 let image = both.image("restored", bytes)?;
                 both.done(tool, &image, "internal", &["restore-md", &text.to_string_lossy()])?;
                 // Adjust the fields that a dump does not contain.
@@ -283,41 +296,47 @@ fn restore(both: &Both<'_>) -> Result<()> {
 }
 
 /// Logs writes to random extents, like a primary that then crashes.
-fn write(image: &Path, layout: &Layout, slots: u16, count: u64, random: &mut SeededRandom) -> Result<()> {
+fn write(
+    image: &Path,
+    layout: &MetadataLayout,
+    slots: u16,
+    count: u64,
+    random: &mut SeededRandom,
+) -> Result<()> {
     let mut log = ActivityLog::new(slots, layout.stripes)?;
     let file = File::options().write(true).open(image)?;
     let extents = layout.bitmap / (EXTENT_BLOCKS * 4096);
     for id in 0..count {
         let first = random.below(extents) * EXTENT_BLOCKS;
-        let touched = Extents::of(&(first..first + 1));
+        let touched = ExtentRange::of(&(first..first + 1));
         let begun = log.begin(id, touched)?;
         while let Some(step) = log.next_step() {
             match step {
-                Step::Prepare { .. } => log.prepared(Ok(())),
-                Step::Write { number, block } => {
+                TransactionStep::Prepare { .. } => log.prepared(Ok(())),
+                TransactionStep::Write { number, block } => {
                     file.write_all_at(&block[..], layout.log_block(number))?;
                     log.written(Ok(()));
                 }
             }
         }
-        ensure!(begun == Begun::Go || log.next_granted().is_some(), "a write waits without a reason");
+        ensure!(begun == BeginResult::Go || log.next_granted().is_some(), "a write waits without a reason");
         log.end(touched);
     }
     Ok(())
 }
 
-fn crash(both: &Both<'_>) -> Result<()> {
+fn crash(both: &DrbdmetaPair<'_>) -> Result<()> {
     let mut random = SeededRandom::new(9);
-    let primary = Flags(Flags::PRIMARY.0 | Flags::CONSISTENT.0);
+    let primary = SuperblockFlags(SuperblockFlags::PRIMARY.0 | SuperblockFlags::CONSISTENT.0);
     for (bytes, stripes, slots, count) in [
-        (64 * MIB, Stripes::default(), 7, 0),
-        (64 * MIB, Stripes::default(), 1237, 1),
-        (1024 * MIB, Stripes::default(), 7, 100),
-        (9000 * MIB + 512, Stripes::default(), 1237, 3000),
-        (9000 * MIB, Stripes::new(4, 16)?, 1237, 1000),
-        (60_000 * MIB, Stripes::new(3, 5)?, 8000, 20_000),
+        (64 * MIB, LogStripes::default(), 7, 0),
+        (64 * MIB, LogStripes::default(), 1237, 1),
+        (1024 * MIB, LogStripes::default(), 7, 100),
+        (9000 * MIB + 512, LogStripes::default(), 1237, 3000),
+        (9000 * MIB, LogStripes::new(4, 16)?, 1237, 1000),
+        (60_000 * MIB, LogStripes::new(3, 5)?, 8000, 20_000),
     ] {
-        for flags in [primary, Flags::CONSISTENT] {
+        for flags in [primary, SuperblockFlags::CONSISTENT] {
             // The stock tool leaves a torn block unchanged if the log has no transactions.
             for torn in [false, true].into_iter().take(if count == 0 { 1 } else { 2 }) {
                 let what = || format!("{bytes} bytes, {slots} slots, {count} writes, {flags:?}, torn {torn}");
@@ -344,14 +363,14 @@ fn crash(both: &Both<'_>) -> Result<()> {
 }
 
 /// Compares the dumped bits instead of the images' bytes, because the stock tool misplaces the bitmap if the new one is larger.
-fn grow(both: &Both<'_>) -> Result<()> {
-    let flags = Flags::CONSISTENT.with(Flags::LOG_CLEAN, true);
+fn grow(both: &DrbdmetaPair<'_>) -> Result<()> {
+    let flags = SuperblockFlags::CONSISTENT.with(SuperblockFlags::LOG_CLEAN, true);
     for (before, after) in
         [(64, 80), (64, 100), (129, 200), (900, 5000)].map(|(before, after)| (before * MIB, after * MIB))
     {
         let images = [both.image("stock", before)?, both.image("ours", before)?];
         for (tool, image) in TOOLS.into_iter().zip(&images) {
-            used(image, before, Stripes::default(), flags)?;
+            used(image, before, LogStripes::default(), flags)?;
             both.done(tool, image, "internal", &["set-gi", "5"])?;
             let bits = |text: &str| text.split_once("\nbm {").map(|parts| parts.1.to_owned());
             let dumped = bits(&both.done(Tool::Ours, image, "internal", &["dump-md"])?);
@@ -372,7 +391,7 @@ fn grow(both: &Both<'_>) -> Result<()> {
     Ok(())
 }
 
-fn refuse(both: &Both<'_>) -> Result<()> {
+fn refuse(both: &DrbdmetaPair<'_>) -> Result<()> {
     let small = both.image("small", 69120)?;
     let empty = both.image("empty", 64 * MIB)?;
     let absent = both.dir.path().join("absent");
@@ -405,7 +424,7 @@ fn refuse(both: &Both<'_>) -> Result<()> {
     }
     for (program, args) in [("mkfs.ext4", &["-q", "-F"][..]), ("mkswap", &[])] {
         let image = both.image("data", 64 * MIB)?;
-        Run::new(program).args(args).arg(&image).success()?;
+        TestCommand::new(program).args(args).arg(&image).success()?;
         let before = blocks(&image)?;
         for tool in TOOLS {
             for place in ["internal", "flex-external"] {

@@ -3,16 +3,16 @@
 
 mod configuration;
 mod metadata;
-mod said;
+mod recorded_output;
 
 use testkit::suite::Suite;
 
-use crate::round::Round;
+use crate::case_group::CaseGroup;
 
 /// Registers the cases.
 pub fn register(suite: &mut Suite<'_>) {
-    let mut round = Round::new(suite, "drbd", &[("drbd-utils", "drbdmeta"), ("xz-utils", "xz")]);
+    let mut round = CaseGroup::new(suite, "drbd", &[("drbd-utils", "drbdmeta"), ("xz-utils", "xz")]);
     configuration::register(&mut round);
     metadata::register(&mut round);
-    said::register(&mut round);
+    recorded_output::register(&mut round);
 }

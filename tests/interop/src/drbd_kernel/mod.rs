@@ -1,15 +1,15 @@
-//! Tests Plinth's replicator with a stock kernel's DRBD as its peer. [`rig`] sets up both nodes, and [`scenarios`] contains the
+//! Tests Plinth's replicator with a stock kernel's DRBD as its peer. [`fixture`] sets up both nodes, and [`scenarios`] contains the
 //! tests.
 
-mod rig;
+mod fixture;
 mod scenarios;
 
 use anyhow::Result;
 use testkit::suite::{Suite, logs};
 
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
 use crate::kernel::image;
-use crate::round::{LONG_TIMEOUT, Round};
-use crate::target::{Kind, Programs};
+use crate::target::{Implementation, Programs};
 
 /// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
@@ -23,7 +23,7 @@ pub struct Args {
 /// Registers the cases.
 pub fn register(suite: &mut Suite<'_>, args: &Args) {
     let deaths = args.deaths;
-    let mut round = Round::new(suite, "drbd_kernel", &[]);
+    let mut round = CaseGroup::new(suite, "drbd_kernel", &[]);
     round
         .add("qemu_replicates_with_kernel_drbd", move || run(deaths))
         .timeout(LONG_TIMEOUT * deaths.saturating_add(1));
@@ -31,8 +31,8 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
 
 fn run(deaths: u32) -> Result<()> {
     let (image, scratch, logs) = (image::prepare()?, tempfile::tempdir()?, logs()?);
-    let programs = Programs::locate(Kind::Ours, scratch.path())?;
-    let rig = rig::Rig::start(&programs, image, scratch.path(), &logs, scenarios::SPECS)?;
+    let programs = Programs::locate(Implementation::Ours, scratch.path())?;
+    let rig = fixture::DrbdFixture::start(&programs, image, scratch.path(), &logs, scenarios::SPECS)?;
     let result = scenarios::run(&rig, deaths);
     // This saves the daemon's log, which is needed most after a failure.
     result.and(rig.finish(&logs))

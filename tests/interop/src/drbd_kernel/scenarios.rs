@@ -4,40 +4,44 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
-use super::rig::{Pair, Rig, Spec};
+use super::fixture::{DrbdFixture, ResourcePair, ResourceSpec};
+use crate::case_group::step;
 use crate::pattern::scatter;
-use crate::round::step;
 
 const MIB: u64 = 1 << 20;
-const PRIMARY: [&str; 2] = ["Primary", "Secondary"];
-const NOBODY: [&str; 2] = ["Secondary"; 2];
+const PRIMARY_SECONDARY: [&str; 2] = ["Primary", "Secondary"];
+const BOTH_SECONDARY: [&str; 2] = ["Secondary"; 2];
 
 /// The resources.
-pub const SPECS: &[Spec] = &[
-    Spec { name: "cut", net: "", bytes: 24 * MIB },
-    Spec { name: "moves", net: "", bytes: 32 * MIB },
-    Spec { name: "both", net: "allow-two-primaries;", bytes: 16 * MIB },
+pub const SPECS: &[ResourceSpec] = &[
+    ResourceSpec { name: "cut", net: "", bytes: 24 * MIB },
+    ResourceSpec { name: "moves", net: "", bytes: 32 * MIB },
+    ResourceSpec { name: "both", net: "allow-two-primaries;", bytes: 16 * MIB },
     // The size is not a multiple of the block size.
-    Spec {
+    ResourceSpec {
         name: "digests",
         net: "protocol B; csums-alg sha1; data-integrity-alg sha1; cram-hmac-alg sha1; shared-secret open;",
         bytes: 16 * MIB + 1536,
     },
     // The size leaves no spare bits in the bitmap.
-    Spec {
+    ResourceSpec {
         name: "behind",
         net: "protocol A; cram-hmac-alg sha256; shared-secret sesame;",
         bytes: 16 * MIB + 40960,
     },
-    Spec { name: "ahead", net: "protocol A; on-congestion pull-ahead; congestion-fill 64;", bytes: 24 * MIB },
+    ResourceSpec {
+        name: "ahead",
+        net: "protocol A; on-congestion pull-ahead; congestion-fill 64;",
+        bytes: 24 * MIB,
+    },
 ];
 
 /// Runs one scenario on each resource concurrently, and then the crash scenarios.
-pub fn run(rig: &Rig, deaths: u32) -> Result<()> {
-    type Scenario = fn(Pair<'_>) -> Result<()>;
+pub fn run(rig: &DrbdFixture, deaths: u32) -> Result<()> {
+    type Scenario = fn(ResourcePair<'_>) -> Result<()>;
     let scenarios: [(&str, &str, Scenario); 6] = [
         ("cut", "the link is cut", cut),
         ("moves", "a file system moves between the nodes", moves),
@@ -55,26 +59,26 @@ pub fn run(rig: &Rig, deaths: u32) -> Result<()> {
         results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
 
-    let killed = || step("our daemon is killed while both write", || deaths_of(rig, Rig::kill));
+    let killed = || step("our daemon is killed while both write", || deaths_of(rig, DrbdFixture::kill));
     killed()?;
     for _ in 0..deaths {
         killed()?;
-        step("our daemon is killed during resyncs", || in_resyncs(rig, Rig::kill))?;
-        step("the kernel loses power while both write", || deaths_of(rig, Rig::cut_power))?;
-        step("the kernel loses power during resyncs", || in_resyncs(rig, Rig::cut_power))?;
-        step("both crash while writing, and swap disks", || deaths_of(rig, Rig::exchange_disks))?;
+        step("our daemon is killed during resyncs", || in_resyncs(rig, DrbdFixture::kill))?;
+        step("the kernel loses power while both write", || deaths_of(rig, DrbdFixture::cut_power))?;
+        step("the kernel loses power during resyncs", || in_resyncs(rig, DrbdFixture::cut_power))?;
+        step("both crash while writing, and swap disks", || deaths_of(rig, DrbdFixture::exchange_disks))?;
     }
     Ok(())
 }
 
 /// The initial sync goes from Plinth to the kernel. The link is then cut while Plinth writes, and only the changed blocks are
 /// resynced.
-fn cut(pair: Pair<'_>) -> Result<()> {
-    pair.both(NOBODY, ["Inconsistent"; 2])?;
+fn cut(pair: ResourcePair<'_>) -> Result<()> {
+    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.ours("primary --force")?;
     let device = pair.attach()?;
     scatter(&device, 1, 60, 5000)?;
-    pair.same(PRIMARY)?;
+    pair.same(PRIMARY_SECONDARY)?;
     std::thread::scope(|scope| -> Result<()> {
         let writer = scope.spawn(|| scatter(&device, 2, 200, 2000));
         std::thread::sleep(Duration::from_millis(300));
@@ -85,22 +89,22 @@ fn cut(pair: Pair<'_>) -> Result<()> {
     scatter(&device, 4, 50, 2000)?;
     let before = pair.states()?[1].received;
     pair.link(true)?;
-    pair.same(PRIMARY)?;
+    pair.same(PRIMARY_SECONDARY)?;
     let copied = pair.states()?[1].received - before;
     ensure!(copied > 0 && copied <= 8000, "{copied} KiB were copied, and 8000 were written to");
     // Repeat, disconnecting with drbdadm instead.
     pair.peer("disconnect")?;
     scatter(&device, 3, 20, 5000)?;
     pair.peer("connect")?;
-    pair.same(PRIMARY)?;
+    pair.same(PRIMARY_SECONDARY)?;
     pair.detach()?;
     pair.ours("secondary")?;
-    pair.same(NOBODY)
+    pair.same(BOTH_SECONDARY)
 }
 
 /// The initial sync comes from the kernel, which creates a file system. Plinth then becomes primary and verifies it.
-fn moves(pair: Pair<'_>) -> Result<()> {
-    pair.both(NOBODY, ["Inconsistent"; 2])?;
+fn moves(pair: ResourcePair<'_>) -> Result<()> {
+    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
     let device = pair.device();
     let sums = pair.rig.peer(&format!(
@@ -111,22 +115,22 @@ fn moves(pair: Pair<'_>) -> Result<()> {
     pair.peer("secondary")?;
     pair.ours("primary")?;
     let device = pair.attach()?;
-    Run::new("e2fsck").args(["-f", "-n"]).arg(&device).limit(Duration::from_secs(60)).success()?;
+    TestCommand::new("e2fsck").args(["-f", "-n"]).arg(&device).limit(Duration::from_secs(60)).success()?;
     for line in sums.lines() {
         let (sum, file) = line.split_once("  ").context("a sum and a name")?;
         let read = format!("debugfs -R 'cat {file}' {} 2>/dev/null | sha256sum", device.display());
-        let found = Run::new("sh").args(["-c", &read]).success()?.stdout;
+        let found = TestCommand::new("sh").args(["-c", &read]).success()?.stdout;
         ensure!(found.starts_with(sum), "{file} has another content here: {found} instead of {sum}");
     }
     pair.detach()?;
-    pair.same(PRIMARY)
+    pair.same(PRIMARY_SECONDARY)
 }
 
 /// Both nodes write, first mostly to different blocks and then to the same blocks.
-fn both_write(pair: Pair<'_>) -> Result<()> {
-    pair.both(NOBODY, ["Inconsistent"; 2])?;
+fn both_write(pair: ResourcePair<'_>) -> Result<()> {
+    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.ours("-- --clear-bitmap new-current-uuid")?;
-    pair.same(NOBODY)?;
+    pair.same(BOTH_SECONDARY)?;
     pair.ours("primary")?;
     pair.peer("primary")?;
     pair.same(["Primary"; 2])?;
@@ -141,18 +145,18 @@ fn both_write(pair: Pair<'_>) -> Result<()> {
 }
 
 /// A verify from either side finds exactly the differing blocks, and a checksum-based resync repairs them.
-fn digests(pair: Pair<'_>) -> Result<()> {
-    pair.both(NOBODY, ["Inconsistent"; 2])?;
+fn digests(pair: ResourcePair<'_>) -> Result<()> {
+    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
     pair.same(["Secondary", "Primary"])?;
     pair.rig.peer(&format!("scatter {} 20 4000", pair.device()))?;
     pair.peer("secondary")?;
-    pair.same(NOBODY)?;
+    pair.same(BOTH_SECONDARY)?;
     // Each node finds the corruption on the other's disk. If there is a primary, DRBD resyncs the blocks from it at the next
     // connection.
     for ours in [true, false] {
         let adm = |on_ours, words| if on_ours { pair.ours(words) } else { pair.peer(words) };
-        let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY };
+        let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY_SECONDARY };
         adm(!ours, "primary")?;
         pair.spoil(ours, &[7, 900, 901, 4000])?;
         adm(!ours, "verify")?;
@@ -164,23 +168,23 @@ fn digests(pair: Pair<'_>) -> Result<()> {
         adm(ours, "connect")?;
         pair.same(roles)?;
         adm(!ours, "secondary")?;
-        pair.same(NOBODY)?;
+        pair.same(BOTH_SECONDARY)?;
     }
     Ok(())
 }
 
 /// Tests a peer that lags behind. At this bitmap size, the kernel module drops the last bits on every attach. Its writes to those
 /// blocks must still reach Plinth.
-fn behind(pair: Pair<'_>) -> Result<()> {
-    pair.both(NOBODY, ["Inconsistent"; 2])?;
+fn behind(pair: ResourcePair<'_>) -> Result<()> {
+    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.ours("primary --force")?;
     let device = pair.attach()?;
-    pair.same(PRIMARY)?;
+    pair.same(PRIMARY_SECONDARY)?;
     scatter(&device, 5, 100, 4096)?;
-    pair.same(PRIMARY)?;
+    pair.same(PRIMARY_SECONDARY)?;
     pair.detach()?;
     pair.ours("secondary")?;
-    pair.same(NOBODY)?;
+    pair.same(BOTH_SECONDARY)?;
     pair.ours("disconnect")?;
     pair.peer("primary")?;
     let last = pair.bytes()? / 4096 - 1;
@@ -192,19 +196,19 @@ fn behind(pair: Pair<'_>) -> Result<()> {
         pair.peer(words)?;
     }
     pair.ours("connect")?;
-    pair.same(NOBODY)
+    pair.same(BOTH_SECONDARY)
 }
 
 /// The writing node pulls ahead of a congested link, and later resyncs the blocks that it only marked in its bitmap.
-fn ahead(pair: Pair<'_>) -> Result<()> {
-    pair.both(NOBODY, ["Inconsistent"; 2])?;
+fn ahead(pair: ResourcePair<'_>) -> Result<()> {
+    pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.ours("-- --clear-bitmap new-current-uuid")?;
-    pair.same(NOBODY)?;
+    pair.same(BOTH_SECONDARY)?;
     pair.ours("primary")?;
     let device = pair.attach()?;
     scatter(&device, 7, 200, 4000)?;
     pair.was(["Ahead", "Behind"])?;
-    pair.same(PRIMARY)?;
+    pair.same(PRIMARY_SECONDARY)?;
     pair.detach()?;
     pair.ours("secondary")?;
     pair.peer("primary")?;
@@ -216,20 +220,20 @@ fn ahead(pair: Pair<'_>) -> Result<()> {
 }
 
 /// Returns two resources that are in sync, regardless of which scenarios ran before.
-fn two(rig: &Rig) -> Result<[Pair<'_>; 2]> {
+fn two(rig: &DrbdFixture) -> Result<[ResourcePair<'_>; 2]> {
     let pairs = [rig.pair("cut")?, rig.pair("moves")?];
     for pair in &pairs {
         if pair.states()?[0].disks[0] == "Inconsistent" {
-            pair.both(NOBODY, ["Inconsistent"; 2])?;
+            pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
             pair.ours("-- --clear-bitmap new-current-uuid")?;
-            pair.same(NOBODY)?;
+            pair.same(BOTH_SECONDARY)?;
         }
     }
     Ok(pairs)
 }
 
 /// A node crashes and restarts while each node writes to a different device. Every acknowledged write must end up on both disks.
-fn deaths_of(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
+fn deaths_of(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
     let [cut, moves] = two(rig)?;
     cut.ours("primary")?;
     moves.ours("secondary")?;
@@ -242,16 +246,16 @@ fn deaths_of(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
         die(rig)?;
         writer.join().ok().context("the writer panicked")?
     })?;
-    cut.same(PRIMARY)?;
+    cut.same(PRIMARY_SECONDARY)?;
     cut.detach()?;
     cut.ours("secondary")?;
     rig.peer("kill ${writer:-} 2>/dev/null; wait; sleep 1")?;
     moves.peer("secondary")?;
-    moves.same(NOBODY)
+    moves.same(BOTH_SECONDARY)
 }
 
 /// A node crashes during full resyncs in both directions.
-fn in_resyncs(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
+fn in_resyncs(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
     let [cut, moves] = two(rig)?;
     cut.ours("primary")?;
     cut.ours("invalidate-remote")?;
@@ -264,10 +268,10 @@ fn in_resyncs(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
         Ok(go_on.then_some(()))
     })?;
     die(rig)?;
-    cut.same(PRIMARY)?;
+    cut.same(PRIMARY_SECONDARY)?;
     cut.ours("secondary")?;
     if moves.states()?[1].roles[0] == "Primary" {
         moves.peer("secondary")?;
     }
-    moves.same(NOBODY)
+    moves.same(BOTH_SECONDARY)
 }

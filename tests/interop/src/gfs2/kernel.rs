@@ -5,16 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::{Run, find_program};
+use testkit::command::{TestCommand, find_program};
 use testkit::wait::until;
 
-use super::served::{FRIEND, LINES, OPTIONS, OWNER, Served};
+use super::daemon_mount::{ACL_UID, DaemonMount, LINES, MOUNT_OPTIONS, OWNER_UID};
 use super::{clean, make};
-use crate::kernel::guest::Machine;
+use crate::kernel::guest::GuestConfig;
 use crate::kernel::image::Image;
-use crate::kernel::shell::Shell;
+use crate::kernel::shell::GuestShell;
 use crate::node::Node;
-use crate::target::{Kind, Programs};
+use crate::target::{Implementation, Programs};
 
 /// The default number of entries in the largest directory.
 pub const ENTRIES: usize = 300;
@@ -22,7 +22,7 @@ pub const ENTRIES: usize = 300;
 /// The script that describes the tree under `.` on both sides. The guest is emulated and its console is slow, so the script reads
 /// only the end of large files and prints a digest of large directories. It omits device numbers, because Linux 6.1 reads them as
 /// 0:0, even those that it wrote.
-const SEEN: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
+const DESCRIBE_TREE_SCRIPT: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
     find . -print0 -name many -prune | xargs -0 stat -c \"$facts\" && \
     find . -name many -prune -o -type f -size -4096k -print0 | xargs -0 md5sum && \
     for f in $(find . -name many -prune -o -type f -size +4095k -print); do echo $f $(tail -c 8192 $f | md5sum); done && \
@@ -33,7 +33,7 @@ const SEEN: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
 
 /// The kernel's workload: files of all sizes, many directory entries with some deleted, extended attributes, and a directory that
 /// inherits an ACL.
-const WORK: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
+const WORKLOAD_SCRIPT: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
     for i in $(seq 400); do echo $i > many/a-rather-long-name-$i; done && \
     rm many/*7 && seq 300000 > large && seq 9 > small && mkdir -p deep/a/b/c && mv large deep/a/b/c && ln small deep/second && \
     ln -s ../small deep/link && echo end | dd of=sparse bs=1 seek=9000000000 2>/dev/null && truncate -s 5000 deep/a/b/c/large && \
@@ -42,13 +42,13 @@ const WORK: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
 
 /// Returns a shell command that succeeds if the ACL and the quota limit that Plinth set are enforced.
 fn rights() -> String {
-    let stranger = FRIEND + 1;
+    let stranger = ACL_UID + 1;
     let write = "dd if=/dev/zero of=ours/special/large bs=256k count=16 conv=fsync";
     format!(
-        "for id in {OWNER} {FRIEND} {stranger}; do echo u$id:x:$id:$id::/:/bin/sh >> /etc/passwd; echo u$id:x:$id: >> /etc/group; done && \
-         su u{FRIEND} -c 'echo friend >> ours/special/owned' && \
+        "for id in {OWNER_UID} {ACL_UID} {stranger}; do echo u$id:x:$id:$id::/:/bin/sh >> /etc/passwd; echo u$id:x:$id: >> /etc/group; done && \
+         su u{ACL_UID} -c 'echo friend >> ours/special/owned' && \
          [[ $(su u{stranger} -c 'cat ours/special/owned' 2>&1) = *denied* ]] && \
-         [[ $(su u{OWNER} -c '{write}' 2>&1) = *'quota exceeded'* ]]"
+         [[ $(su u{OWNER_UID} -c '{write}' 2>&1) = *'quota exceeded'* ]]"
     )
 }
 
@@ -63,7 +63,7 @@ fn same(ours: &str, theirs: &str) -> Result<()> {
 /// Checks that the first `synced` files of a load are intact in `directory`. `run` executes the check on the side under test.
 fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<String>) -> Result<()> {
     let written = format!("for i in $(seq {synced}); do seq $i $((i * {LINES})); done | md5sum");
-    let written = Run::new("sh").args(["-c", &written]).success()?.stdout;
+    let written = TestCommand::new("sh").args(["-c", &written]).success()?.stdout;
     let read = run(&format!("cd {directory} && cat $(seq {synced}) | md5sum"))?;
     ensure!(read == written, "the {synced} files that were synced in {directory} are not what was written");
     Ok(())
@@ -73,7 +73,7 @@ fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<Str
 ///
 /// All files are created beforehand. The kernel allocates, initializes and links an inode in three transactions, so a power cut
 /// during a create can leak the inode, which both checkers would report.
-fn cut_off(mut shell: Shell) -> Result<usize> {
+fn cut_off(mut shell: GuestShell) -> Result<usize> {
     let synced = format!(
         "for i in $(seq 200); do seq $i $((i * {LINES})) > their-load/$i && sync their-load/$i their-load && echo $i >> /tmp/synced; done"
     );
@@ -87,57 +87,60 @@ fn cut_off(mut shell: Shell) -> Result<usize> {
     })
 }
 
-fn boot(image: &Image, logs: &Path, machine: &Machine) -> Result<Shell> {
+fn boot(image: &Image, logs: &Path, machine: &GuestConfig) -> Result<GuestShell> {
     let [get, set] = ["getfattr", "setfattr"].map(|name| find_program(name).context(name));
     let (get, set) = (get?, set?);
     let script = "for m in virtio_blk gfs2; do modprobe $m; done; mkdir /mnt/whole /mnt/cut";
-    Shell::boot_with(image, &[("getfattr", &get), ("setfattr", &set)], logs, &[], script, machine)
+    GuestShell::boot_with(image, &[("getfattr", &get), ("setfattr", &set)], logs, &[], script, machine)
 }
 
 /// Passes two file systems from Plinth to the kernel and back: one unmounted cleanly, and one after a crash.
 pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result<()> {
     let patience = Duration::from_secs(90) + Duration::from_millis(20) * entries.try_into()?;
-    let mut node = Node::start(&Programs::locate(Kind::Ours, scratch)?, &scratch.join("node"), None)?;
+    let mut node =
+        Node::start(&Programs::locate(Implementation::Ours, scratch)?, &scratch.join("node"), None)?;
     let [whole, cut, copy] = ["whole", "cut", "copy"].map(|name| scratch.join(name));
 
     make(&whole, 120 + entries as u64 / 150, 4096, 1)?;
-    let served = Served::mount(&mut node, &whole)?;
+    let served = DaemonMount::mount(&mut node, &whole)?;
     served.fill("ours", entries)?;
-    let written = served.run(SEEN, patience)?;
+    let written = served.run(DESCRIBE_TREE_SCRIPT, patience)?;
     served.has_counted(&[])?;
     served.unmount()?;
     clean(&whole).context("after we wrote to it")?;
 
     make(&cut, 120, 4096, 1)?;
-    let served = Served::mount(&mut node, &cut)?;
+    let served = DaemonMount::mount(&mut node, &cut)?;
     served.fill("ours", ENTRIES)?;
     let ours_synced = served.kill()?;
     // The kernel replays the original's journal, and Plinth replays a copy's.
     std::fs::copy(&cut, &copy)?;
-    let served = Served::mount(&mut node, &copy)?;
-    let replayed = served.run(SEEN, patience)?;
+    let served = DaemonMount::mount(&mut node, &copy)?;
+    let replayed = served.run(DESCRIBE_TREE_SCRIPT, patience)?;
     served.has_counted(&[]).context("after a kill")?;
     served.unmount()?;
 
-    let machine = Machine { kept_disks: vec![whole.clone(), cut.clone()], ..Machine::new(patience * 5) };
+    let machine =
+        GuestConfig { kept_disks: vec![whole.clone(), cut.clone()], ..GuestConfig::new(patience * 5) };
     let mut shell = boot(image, logs, &machine)?;
     for (name, device, ours) in [("whole", "vda", written), ("cut", "vdb", replayed)] {
-        shell.run(&format!("mount -t gfs2 -o {OPTIONS} /dev/{device} /mnt/{name} && cd /mnt/{name}"))?;
-        same(&ours, &shell.run_for(SEEN, patience)?)
+        shell
+            .run(&format!("mount -t gfs2 -o {MOUNT_OPTIONS} /dev/{device} /mnt/{name} && cd /mnt/{name}"))?;
+        same(&ours, &shell.run_for(DESCRIBE_TREE_SCRIPT, patience)?)
             .with_context(|| format!("{name}, as the kernel reads it"))?;
     }
     shell.run("dmesg | grep 'vdb.*Replayed [1-9]'").context("the kernel had nothing to replay")?;
     has_load("load", ours_synced, |line| shell.run(line))?;
-    shell.run(&format!("cd /mnt/whole && {} && {WORK}", rights()))?;
-    let whole_seen = shell.run_for(SEEN, patience)?;
-    shell.run(&format!("cd /mnt/cut && umount /mnt/whole && {WORK}"))?;
-    let of_theirs = format!("cd theirs && {SEEN}");
+    shell.run(&format!("cd /mnt/whole && {} && {WORKLOAD_SCRIPT}", rights()))?;
+    let whole_seen = shell.run_for(DESCRIBE_TREE_SCRIPT, patience)?;
+    shell.run(&format!("cd /mnt/cut && umount /mnt/whole && {WORKLOAD_SCRIPT}"))?;
+    let of_theirs = format!("cd theirs && {DESCRIBE_TREE_SCRIPT}");
     let cut_seen = shell.run(&of_theirs)?;
     let theirs_synced = cut_off(shell)?;
     clean(&whole).context("after the kernel wrote to it")?;
 
-    for (disk, line, theirs) in [(&whole, SEEN, whole_seen), (&cut, &of_theirs, cut_seen)] {
-        let served = Served::mount(&mut node, disk)?;
+    for (disk, line, theirs) in [(&whole, DESCRIBE_TREE_SCRIPT, whole_seen), (&cut, &of_theirs, cut_seen)] {
+        let served = DaemonMount::mount(&mut node, disk)?;
         same(&served.run(line, patience)?, &theirs)
             .with_context(|| format!("{}, as we read it", disk.display()))?;
         if *disk == cut {

@@ -1,21 +1,21 @@
 //! Tests Plinth's GFS2 against fsck.gfs2 and mkfs.gfs2 from gfs2-utils, and against a stock kernel in QEMU.
 
+mod daemon_mount;
 mod kernel;
-mod served;
 mod tools;
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use gfs2_core::{Mount, Options, Quotas, Time};
+use gfs2_core::{BlockingMount, FsOptions, QuotaMode, Timestamp};
 use gfs2_kit::{FileDisk, fill};
-use gfs2_make::Plan;
-use testkit::command::Run;
+use gfs2_make::MkfsPlan;
+use testkit::command::TestCommand;
 use testkit::suite::{Suite, logs};
 
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
 use crate::kernel::image;
-use crate::round::{LONG_TIMEOUT, Round};
 
 /// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
@@ -31,7 +31,7 @@ pub struct Args {
 
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
-    let mut round = Round::new(suite, "gfs2", &[("gfs2-utils", "fsck.gfs2"), ("attr", "getfattr")]);
+    let mut round = CaseGroup::new(suite, "gfs2", &[("gfs2-utils", "fsck.gfs2"), ("attr", "getfattr")]);
     round.add("our_file_systems_pass_stock_fsck", || ours(tempfile::tempdir()?.path()));
     round.add("stock_file_systems_pass_fsck_after_our_writes", || theirs(tempfile::tempdir()?.path()));
     round.add("mkfs_output_matches_stock", || tools::mkfs(tempfile::tempdir()?.path()));
@@ -42,21 +42,26 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
     round.add("qemu_shares_file_systems_with_the_kernel", with_kernel).timeout(LONG_TIMEOUT);
 }
 
-fn now() -> Result<Time> {
+fn now() -> Result<Timestamp> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    Ok(Time(now.as_secs().try_into()?, now.subsec_nanos()))
+    Ok(Timestamp(now.as_secs().try_into()?, now.subsec_nanos()))
 }
 
-fn mounted(image: &Path) -> Result<Mount<FileDisk>> {
-    let options = Options { quotas: Quotas::Account, ..Options::default() };
-    Ok(Mount::open(FileDisk::open(image, true)?, options, now()?)?.0)
+fn mounted(image: &Path) -> Result<BlockingMount<FileDisk>> {
+    let options = FsOptions { quotas: QuotaMode::Account, ..FsOptions::default() };
+    Ok(BlockingMount::open(FileDisk::open(image, true)?, options, now()?)?.0)
 }
 
 fn make(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> Result<()> {
-    let Time(now, _) = now()?;
-    let options =
-        gfs2_make::Options { block_bytes, journals, now, uuid: [7; 16], ..gfs2_make::Options::default() };
-    Plan::new(mib << 20, options)?.write(&mut FileDisk::create(image, mib << 20)?, &mut |_| ())?;
+    let Timestamp(now, _) = now()?;
+    let options = gfs2_make::MkfsOptions {
+        block_bytes,
+        journals,
+        now,
+        uuid: [7; 16],
+        ..gfs2_make::MkfsOptions::default()
+    };
+    MkfsPlan::new(mib << 20, options)?.write(&mut FileDisk::create(image, mib << 20)?, &mut |_| ())?;
     Ok(())
 }
 
@@ -64,7 +69,8 @@ fn make(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> Result<()> {
 fn clean(image: &Path) -> Result<()> {
     let report = gfs2_check::check(&mut FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "our checker: {:#?}", report.faults);
-    let stock = Run::new("fsck.gfs2").arg("-n").arg(image).limit(Duration::from_secs(300)).output()?;
+    let stock =
+        TestCommand::new("fsck.gfs2").arg("-n").arg(image).limit(Duration::from_secs(300)).output()?;
     ensure!(stock.ok(), "fsck.gfs2 -n: {}{}", stock.stdout, stock.stderr);
     Ok(())
 }
@@ -94,7 +100,15 @@ fn theirs(scratch: &Path) -> Result<()> {
     let image = scratch.join("theirs");
     for (block_bytes, journals) in [("512", "1"), ("4096", "3")] {
         FileDisk::create(&image, 200 << 20)?;
-        let make = Run::new("mkfs.gfs2").args(["-O", "-p", "lock_nolock", "-b", block_bytes, "-j", journals]);
+        let make = TestCommand::new("mkfs.gfs2").args([
+            "-O",
+            "-p",
+            "lock_nolock",
+            "-b",
+            block_bytes,
+            "-j",
+            journals,
+        ]);
         make.arg(&image).success()?;
         let mut mount = mounted(&image)?;
         fill(&mut mount, b"ours", 3000)?;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use gfs2_kit::{Damage, FileDisk, Specimen};
-use testkit::command::{Output, Run};
+use gfs2_kit::{CorruptedImage, FileDisk, FsFixture};
+use testkit::command::{Output, TestCommand};
 
 use crate::target::our_binary;
 
@@ -13,7 +13,11 @@ const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 /// Runs a command line in `dir`, with Plinth's tool or the stock one.
 fn run(dir: &Path, is_ours: bool, line: &str) -> Result<Output> {
     let mut words = line.split(' ');
-    let program = if is_ours { Run::new(our_binary()?) } else { Run::new(words.next().unwrap_or_default()) };
+    let program = if is_ours {
+        TestCommand::new(our_binary()?)
+    } else {
+        TestCommand::new(words.next().unwrap_or_default())
+    };
     program.args(words).dir(dir).env("PLINTH_ROOT", dir).input("").output()
 }
 
@@ -109,10 +113,11 @@ pub fn repairs(scratch: &Path, count: u64) -> Result<()> {
     let (image, mut failures) = (scratch.join("repaired"), Vec::new());
     // If there are few seeds, spread them over all kinds of corruption.
     for seed in (0..count).map(|number| {
-        number * (Damage::SORTS / count.max(1)).max(1) + if count < Damage::SORTS { 4 } else { 0 }
+        number * (CorruptedImage::SORTS / count.max(1)).max(1)
+            + if count < CorruptedImage::SORTS { 4 } else { 0 }
     }) {
-        let mut damage = Damage::new(seed);
-        Specimen::export(&mut damage.disk, &image)?;
+        let mut damage = CorruptedImage::new(seed);
+        FsFixture::export(&mut damage.disk, &image)?;
         let what = format!("seed {seed}, {}", damage.name);
         let ours = run(scratch, true, "fsck.gfs2 -y repaired").with_context(|| what.clone())?;
         let stock = run(scratch, false, "fsck.gfs2 -n -q repaired")?;

@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
 use super::{import, sample};
-use crate::kernel::guest::Machine;
+use crate::kernel::guest::GuestConfig;
 use crate::kernel::image;
-use crate::kernel::shell::Shell;
+use crate::kernel::shell::GuestShell;
 use crate::node::Node;
-use crate::star::{Host, Star};
-use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
+use crate::star_network::{Host, StarNetwork};
+use crate::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file};
 
-const LIFE: Duration = Duration::from_secs(1200);
-const LINE: Duration = Duration::from_secs(300);
+const GUEST_LIFETIME: Duration = Duration::from_secs(1200);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 const BYTES: u64 = 8 << 20;
-const EXAMPLE: &str = "iqn.2003-01.org.example";
+const IQN_PREFIX: &str = "iqn.2003-01.org.example";
 const BOB: &str = "authmethod=CHAP username=bob password=SECRET-of-bob";
 const ALICE: &str =
     "authmethod=CHAP username=alice password=SECRET-of-alice username_in=store password_in=SECRET#of-store";
 
 pub fn same() -> Result<()> {
-    let (star, dir, image) = (Star::make(1)?, tempfile::tempdir()?, image::prepare()?);
+    let (star, dir, image) = (StarNetwork::make(1)?, tempfile::tempdir()?, image::prepare()?);
     let (dir, namespace) = (dir.path(), star.namespace(Host(1)));
     let (stock, shown) = tgt(dir, &namespace)?;
     let (name, saved) = sample!("saveconfig.json");
@@ -36,8 +36,9 @@ pub fn same() -> Result<()> {
 
     let script =
         format!("{}\n{}", include_str!("../../guest/import.sh"), configfs(&serde_json::from_str(saved)?));
-    let mut guest =
-        star.inside(Host(1), || Shell::boot(&image, &dir.join("guest"), &[], &script, &Machine::new(LIFE)))?;
+    let mut guest = star.inside(Host(1), || {
+        GuestShell::boot(&image, &dir.join("guest"), &[], &script, &GuestConfig::new(GUEST_LIFETIME))
+    })?;
     // The old portal, the new port, the target, the initiator, its account, and the number of disks that it sees.
     let tgt = format!("10.0.2.2:{}", stock.portals()[0].port());
     let logins = [
@@ -48,14 +49,17 @@ pub fn same() -> Result<()> {
         (&tgt, 3260, "tgt", "eve", "", 2),
     ];
     let mut see = |portal: &str, target: &str, who: &str, account: &str| {
-        guest.run_for(&format!("see {portal} {EXAMPLE}:{target} {EXAMPLE}:{who} {account}"), LINE)
+        guest.run_for(
+            &format!("see {portal} {IQN_PREFIX}:{target} {IQN_PREFIX}:{who} {account}"),
+            COMMAND_TIMEOUT,
+        )
     };
     let before: Vec<String> = logins.iter().map(|l| see(l.0, l.2, l.3, l.4)).collect::<Result<_>>()?;
     drop(stock);
-    let node = Node::start(&Programs::locate(Kind::Ours, dir)?, dir, Some(&namespace))?;
-    until(LINE, "plinthd has the targets", || {
+    let node = Node::start(&Programs::locate(Implementation::Ours, dir)?, dir, Some(&namespace))?;
+    until(COMMAND_TIMEOUT, "plinthd has the targets", || {
         let shown = node.command("tgtadm").args(["--mode", "target", "--op", "show"]).output()?.stdout;
-        Ok((shown.matches(EXAMPLE).count() >= 3).then_some(()))
+        Ok((shown.matches(IQN_PREFIX).count() >= 3).then_some(()))
     })?;
     for ((_, port, target, who, account, disks), before) in logins.into_iter().zip(before) {
         let after = see(&format!("10.0.2.2:{port}"), target, who, account)?;
@@ -73,13 +77,13 @@ pub fn same() -> Result<()> {
 
 /// Starts a stock tgtd with both derived and explicit IDs. Returns it with the output of `tgtadm --op show`.
 fn tgt(dir: &Path, namespace: &str) -> Result<(Target, String)> {
-    let programs = Programs::locate(Kind::Stock, dir)?;
+    let programs = Programs::locate(Implementation::Stock, dir)?;
     let mut stock = Target::start(
         &programs,
         &dir.join("tgt"),
-        Options { namespace: Some(namespace.into()), ..Options::loopback(1)? },
+        TargetOptions { namespace: Some(namespace.into()), ..TargetOptions::loopback(1)? },
     )?;
-    stock.add_target(26, &format!("{EXAMPLE}:tgt"))?;
+    stock.add_target(26, &format!("{IQN_PREFIX}:tgt"))?;
     for (number, block_size, params) in
         [(2, None, "scsi_id=my-Disk.0123456789abcdefFE77xyz9912,readonly=1"), (11, Some(4096), "")]
     {
@@ -87,7 +91,7 @@ fn tgt(dir: &Path, namespace: &str) -> Result<(Target, String)> {
         sparse_file(&path, BYTES)?;
         stock.add_lun(26, &Lun { number, path, block_size, params: params.into() })?;
     }
-    let show = Run::new(programs.dir.join("tgtadm")).args([
+    let show = TestCommand::new(programs.dir.join("tgtadm")).args([
         "-C",
         &stock.control().to_string(),
         "--mode",

@@ -7,10 +7,10 @@ mod nodes;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::suite::Suite;
 
-use crate::round::{LONG_TIMEOUT, Round};
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
 use crate::target::our_binary;
 
 /// The name and text of a sample from the import crate's own tests.
@@ -23,7 +23,7 @@ use sample;
 
 /// Registers the cases.
 pub fn register(suite: &mut Suite<'_>) {
-    let mut round = Round::new(suite, "import", &[]);
+    let mut round = CaseGroup::new(suite, "import", &[]);
     round.add("cluster_conf_service_runs", || nodes::service(&[sample!("cluster.conf")]));
     round.add("heartbeat_group_runs", || nodes::service(&[sample!("ha.cf"), sample!("haresources")]));
     round.add("pacemaker_group_runs", || nodes::service(&[sample!("corosync.conf"), sample!("cib.xml")]));
@@ -34,7 +34,8 @@ pub fn register(suite: &mut Suite<'_>) {
 /// Imports `files`, given as names and texts, into the root under `dir`. Everything in them must be converted.
 fn import(dir: &Path, files: &[(&str, String)]) -> Result<String> {
     std::fs::create_dir_all(dir)?;
-    let mut run = Run::new(our_binary()?).args(["import", "--yes"]).env("PLINTH_ROOT", dir.join("root"));
+    let mut run =
+        TestCommand::new(our_binary()?).args(["import", "--yes"]).env("PLINTH_ROOT", dir.join("root"));
     for (name, text) in files {
         std::fs::write(dir.join(name), text)?;
         run = run.arg(dir.join(name));

@@ -4,18 +4,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::until;
 
 use super::{import, sample};
 use crate::node::Node;
-use crate::star::{Host, Star};
-use crate::target::{Kind, Programs, our_binary, sparse_file, tail};
+use crate::star_network::{Host, StarNetwork};
+use crate::target::{Implementation, Programs, our_binary, sparse_file, tail};
 
 const HOSTS: [Host; 2] = [Host(1), Host(2)];
 /// Replaces the samples' address 192.0.2.200.
 const SERVICE: Host = Host(201);
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Rewrites a sample to use the test network's addresses. Its fence devices point only to the nodes' own loopback interface.
 fn placed(text: &str) -> String {
@@ -30,8 +30,8 @@ fn placed(text: &str) -> String {
     })
 }
 
-fn start(star: &Star, dir: &Path) -> Result<Vec<Node>> {
-    let programs = Programs::locate(Kind::Ours, dir)?;
+fn start(star: &StarNetwork, dir: &Path) -> Result<Vec<Node>> {
+    let programs = Programs::locate(Implementation::Ours, dir)?;
     HOSTS
         .iter()
         .map(|host| Node::start(&programs, &dir.join(host.0.to_string()), Some(&star.namespace(*host))))
@@ -40,10 +40,10 @@ fn start(star: &Star, dir: &Path) -> Result<Vec<Node>> {
 
 /// Checks that the service address in `files` starts on the second node, as the files specify.
 pub fn service(files: &[(&str, &str)]) -> Result<()> {
-    let (star, dir) = (Star::make(2)?, tempfile::tempdir()?);
+    let (star, dir) = (StarNetwork::make(2)?, tempfile::tempdir()?);
     let files: Vec<_> = files.iter().map(|(name, text)| (*name, placed(text))).collect();
     HOSTS.iter().try_for_each(|host| import(&dir.path().join(host.0.to_string()), &files).map(drop))?;
-    Run::new(our_binary()?).arg("keygen").env("PLINTH_ROOT", dir.path().join("1/root")).success()?;
+    TestCommand::new(our_binary()?).arg("keygen").env("PLINTH_ROOT", dir.path().join("1/root")).success()?;
     std::fs::copy(dir.path().join("1/root/etc/cluster/key"), dir.path().join("2/root/etc/cluster/key"))?;
     let nodes = start(&star, dir.path())?;
     let has_it = |node: &Node| -> Result<bool> {
@@ -54,7 +54,7 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
             .stdout
             .contains(&format!(" {}/", SERVICE.address())))
     };
-    let up = until(PATIENCE, "the second node alone has the address", || {
+    let up = until(WAIT_TIMEOUT, "the second node alone has the address", || {
         Ok((has_it(&nodes[1])? && !has_it(&nodes[0])?).then_some(()))
     });
     up.with_context(|| tail(nodes[1].log(), 30))
@@ -62,13 +62,15 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
 
 /// Imports the metadata of two disks that were up to date when DRBD stopped.
 pub fn replica() -> Result<()> {
-    let (star, dir) = (Star::make(2)?, tempfile::tempdir()?);
+    let (star, dir) = (StarNetwork::make(2)?, tempfile::tempdir()?);
     for host in HOSTS {
         let (own, disk) = (dir.path().join(host.0.to_string()), dir.path().join(format!("{}.img", host.0)));
         sparse_file(&disk, 8 << 20)?;
         for words in [&["create-md"][..], &["set-gi", "123456789ABCDEF0:0:0:0:1:1"]] {
-            let meta =
-                Run::new(our_binary()?).args(["drbdmeta", "--force", "43", "v08"]).arg(&disk).arg("internal");
+            let meta = TestCommand::new(our_binary()?)
+                .args(["drbdmeta", "--force", "43", "v08"])
+                .arg(&disk)
+                .arg("internal");
             meta.args(words).env("PLINTH_ROOT", own.join("root")).success()?;
         }
         let (name, text) = sample!("drbd.conf");
@@ -81,7 +83,7 @@ pub fn replica() -> Result<()> {
         Ok::<_, anyhow::Error>(node.command("drbdadm").args([word, "r0"]).success()?.stdout)
     };
     nodes.iter().try_for_each(|node| drbdadm(node, "up").map(drop))?;
-    until(PATIENCE, "both disks are up to date", || {
+    until(WAIT_TIMEOUT, "both disks are up to date", || {
         Ok((drbdadm(&nodes[0], "dstate")?.trim() == "UpToDate/UpToDate").then_some(()))
     })?;
     let generations = drbdadm(&nodes[0], "get-gi")?;

@@ -5,19 +5,19 @@
 //! output and exit codes.
 
 mod peer;
-mod round;
+mod steps;
 
 use anyhow::Result;
 use testkit::suite::{Suite, logs};
 
-use crate::round::{LONG_TIMEOUT, Round, step};
-use crate::target::{Kind, Programs};
+use crate::case_group::{CaseGroup, LONG_TIMEOUT, step};
+use crate::target::{Implementation, Programs};
 
-use peer::Peer;
+use peer::PeerTarget;
 
 /// A target to run against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Against {
+pub enum PeerKind {
     /// Debian's tgt.
     Stock,
     /// Plinth's target.
@@ -37,17 +37,18 @@ pub struct Args {
 
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
-    let mut round = Round::new(suite, "initiator", &[("util-linux", "blkdiscard"), ("fuse3", "fusermount3")]);
-    round.add("works_with_stock_tgtd", || run(Against::Stock, args.mib));
-    round.add("works_with_our_tgtd", || run(Against::Ours, args.mib));
-    round.add("qemu_works_with_lio", || run(Against::Lio, args.mib)).timeout(LONG_TIMEOUT);
+    let mut round =
+        CaseGroup::new(suite, "initiator", &[("util-linux", "blkdiscard"), ("fuse3", "fusermount3")]);
+    round.add("works_with_stock_tgtd", || run(PeerKind::Stock, args.mib));
+    round.add("works_with_our_tgtd", || run(PeerKind::Ours, args.mib));
+    round.add("qemu_works_with_lio", || run(PeerKind::Lio, args.mib)).timeout(LONG_TIMEOUT);
 }
 
-fn run(against: Against, mib: u64) -> Result<()> {
+fn run(against: PeerKind, mib: u64) -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let ours = Programs::locate(Kind::Ours, scratch.path())?;
-    let peer = Peer::start(against, &ours, &scratch.path().join("peer"), &logs()?, mib)?;
-    let mut round = round::Round::start(peer, &ours, &scratch.path().join("node"), mib)?;
+    let ours = Programs::locate(Implementation::Ours, scratch.path())?;
+    let peer = PeerTarget::start(against, &ours, &scratch.path().join("peer"), &logs()?, mib)?;
+    let mut round = steps::PeerFixture::start(peer, &ours, &scratch.path().join("node"), mib)?;
     step("discovery", || round.discovery())?;
     step("wrong secrets are refused, each with its exit code", || round.wrong_secrets())?;
     for digest in ["None", "CRC32C"] {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::Against;
+use super::PeerKind;
 use crate::kernel::image;
-use crate::kernel::lio::{Config, Lio};
-use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
+use crate::kernel::lio::{Lio, LioConfig};
+use crate::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file};
 
 /// The target's name.
 pub const IQN: &str = "iqn.2026-11.org.plinth.initiator:1";
@@ -18,42 +18,44 @@ pub const ACCOUNT: (&str, &str) = ("bob", "the-initiator-says");
 /// The target's account.
 pub const TARGET_ACCOUNT: (&str, &str) = ("carol", "the-target-answers");
 /// The maximum lifetime of a guest.
-const LIFE: Duration = Duration::from_secs(1200);
+const GUEST_LIFETIME: Duration = Duration::from_secs(1200);
 
 /// A running target.
-pub struct Peer {
-    running: Running,
+pub struct PeerTarget {
+    running: PeerProcess,
     /// The portal's address as seen from this host.
     pub portal: String,
     /// The portal's address as reported by discovery.
     pub named: String,
 }
 
-enum Running {
+enum PeerProcess {
     Tgt { target: Target, file: PathBuf, logs: PathBuf },
     Lio(Lio),
 }
 
-impl Peer {
+impl PeerTarget {
     /// Starts the target with a LUN slightly larger than `mib` MiB.
-    pub fn start(against: Against, ours: &Programs, dir: &Path, logs: &Path, mib: u64) -> Result<Self> {
+    pub fn start(against: PeerKind, ours: &Programs, dir: &Path, logs: &Path, mib: u64) -> Result<Self> {
         let size_bytes = (mib + 16) << 20;
         match against {
-            Against::Lio => {
+            PeerKind::Lio => {
                 let config =
-                    Config { iqn: IQN, size_bytes, account: ACCOUNT, target_account: TARGET_ACCOUNT };
-                let lio = Lio::start(&image::prepare()?, logs, &config, LIFE)?;
+                    LioConfig { iqn: IQN, size_bytes, account: ACCOUNT, target_account: TARGET_ACCOUNT };
+                let lio = Lio::start(&image::prepare()?, logs, &config, GUEST_LIFETIME)?;
                 let portal = lio.portal().to_string();
-                Ok(Self { running: Running::Lio(lio), portal, named: Lio::NAMED.to_string() })
+                Ok(Self { running: PeerProcess::Lio(lio), portal, named: Lio::NAMED.to_string() })
             }
-            Against::Ours => Self::tgt(ours, dir, logs, size_bytes),
-            Against::Stock => Self::tgt(&Programs::locate(Kind::Stock, dir)?, dir, logs, size_bytes),
+            PeerKind::Ours => Self::tgt(ours, dir, logs, size_bytes),
+            PeerKind::Stock => {
+                Self::tgt(&Programs::locate(Implementation::Stock, dir)?, dir, logs, size_bytes)
+            }
         }
     }
 
     fn tgt(programs: &Programs, dir: &Path, logs: &Path, size_bytes: u64) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
-        let mut target = Target::start(programs, &dir.join("target"), Options::loopback(1)?)?;
+        let mut target = Target::start(programs, &dir.join("target"), TargetOptions::loopback(1)?)?;
         let file = dir.join("lun.img");
         sparse_file(&file, size_bytes)?;
         target.add_target(1, IQN)?;
@@ -71,7 +73,7 @@ impl Peer {
         target.admin(&[&bind[..], &[TARGET_ACCOUNT.0, "--outgoing"]].concat())?;
         let portal = target.portals().first().context("a portal")?.to_string();
         Ok(Self {
-            running: Running::Tgt { target, file, logs: logs.to_owned() },
+            running: PeerProcess::Tgt { target, file, logs: logs.to_owned() },
             named: portal.clone(),
             portal,
         })
@@ -79,7 +81,7 @@ impl Peer {
 
     /// Checks that at most `mib` MiB of the LUN are allocated, if its backing file is on this host.
     pub fn allocated_at_most(&self, mib: u64) -> Result<()> {
-        if let Running::Tgt { file, .. } = &self.running {
+        if let PeerProcess::Tgt { file, .. } = &self.running {
             let allocated = std::fs::metadata(file)?.blocks() / 2048;
             ensure!(
                 allocated <= mib,
@@ -92,8 +94,8 @@ impl Peer {
     /// Stops the target and checks that it was still running.
     pub fn finish(self) -> Result<()> {
         match self.running {
-            Running::Lio(lio) => lio.finish(),
-            Running::Tgt { mut target, logs, .. } => {
+            PeerProcess::Lio(lio) => lio.finish(),
+            PeerProcess::Tgt { mut target, logs, .. } => {
                 std::fs::copy(target.log(), logs.join("tgtd.log"))?;
                 ensure!(target.runs(), "the target died");
                 Ok(())

@@ -11,20 +11,20 @@
 //! An intended difference specifies Plinth's behaviour, which is checked, and a reason, which is printed. The stock tool then
 //! continues with a copy of Plinth's database.
 
-mod hardship;
-mod played;
+mod database;
+mod mock_daemons;
 mod script;
-mod tree;
+mod stress;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::suite::Suite;
 
-use crate::round::Round;
-use crate::target::{Kind, Options, Programs, Target, our_binary};
+use crate::case_group::CaseGroup;
+use crate::target::{Implementation, Programs, Target, TargetOptions, our_binary};
 
 /// An intended difference.
 #[derive(Clone, Debug)]
@@ -48,34 +48,34 @@ struct Step {
 
 /// The exit code and output of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Said {
+struct CallOutput {
     code: Option<i32>,
     out: String,
     err: String,
 }
 
 /// The number of calls between swaps of the databases.
-const EXCHANGE_EVERY: usize = 20;
+const CALLS_PER_SWAP: usize = 20;
 /// The names of the test's targets.
 const TARGETS: [&str; 2] = ["iqn.2020-01.com.example:disk1", "iqn.2020-01.com.example:disk2"];
 
 /// Registers the cases.
 pub fn register(suite: &mut Suite<'_>, verbose: bool) {
-    let mut round = Round::new(suite, "iscsiadm", &[("open-iscsi", "iscsiadm")]);
+    let mut round = CaseGroup::new(suite, "iscsiadm", &[("open-iscsi", "iscsiadm")]);
     round.add("calls_and_records_match_stock", move || compare(tempfile::tempdir()?.path(), verbose));
     round.add("records_survive_a_full_disk", || {
-        hardship::full_disk(&our_binary()?, &tempfile::tempdir()?.path().join("full"))
+        stress::full_disk(&our_binary()?, &tempfile::tempdir()?.path().join("full"))
     });
 }
 
 fn compare(dir: &Path, verbose: bool) -> Result<()> {
-    let programs = Programs::locate(Kind::Ours, &dir.join("tools"))?;
-    let mut target = Target::start(&programs, &dir.join("target"), Options::loopback(1)?)?;
+    let programs = Programs::locate(Implementation::Ours, &dir.join("tools"))?;
+    let mut target = Target::start(&programs, &dir.join("target"), TargetOptions::loopback(1)?)?;
     for (tid, name) in (1..).zip(TARGETS) {
         target.add_target(tid, name)?;
     }
     let port = target.portals()[0].port();
-    let stage = Stage::set(dir, port)?;
+    let stage = IscsiadmFixture::set(dir, port)?;
     let steps = script::steps();
     let (mut same, mut intended, mut wrong) = (0, 0, 0);
     for (count, step) in (1..).zip(&steps) {
@@ -86,10 +86,10 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
             Some(text) => {
                 wrong += 1;
                 println!("iscsiadm {}: {text}", step.line);
-                tree::replace(&stage.stock.join("etc/iscsi"), &stage.ours.join("etc/iscsi"))?;
+                database::replace(&stage.stock.join("etc/iscsi"), &stage.ours.join("etc/iscsi"))?;
             }
         }
-        if count % EXCHANGE_EVERY == 0 {
+        if count % CALLS_PER_SWAP == 0 {
             stage.exchange()?;
         }
     }
@@ -103,19 +103,19 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
     }
     println!("\n{same} the same, {intended} differ as intended, {wrong} wrong");
     ensure!(wrong == 0, "{wrong} calls differ from stock iscsiadm");
-    hardship::together(&stage.binary).context("concurrent updates of one record")
+    stress::together(&stage.binary).context("concurrent updates of one record")
 }
 
-struct Stage {
+struct IscsiadmFixture {
     stock: PathBuf,
     ours: PathBuf,
     port: u16,
     binary: PathBuf,
-    _plinthd: control::Server,
+    _plinthd: control::ControlServer,
 }
 
-impl Stage {
-    fn set(dir: &Path, port: u16) -> Result<Stage> {
+impl IscsiadmFixture {
+    fn set(dir: &Path, port: u16) -> Result<IscsiadmFixture> {
         let (stock, ours) = (dir.join("stock"), dir.join("ours"));
         for root in [&stock, &ours] {
             for part in ["etc/iscsi", "run/lock"] {
@@ -126,15 +126,15 @@ impl Stage {
             std::fs::write(root.join("etc/iscsi/initiatorname.iscsi"), name)?;
         }
         let sys = stock.join("sys");
-        played::transport(&sys)?;
+        mock_daemons::transport(&sys)?;
         for (from, to) in
             [(stock.join("etc/iscsi"), "/etc/iscsi"), (stock.join("run/lock"), "/run/lock"), (sys, "/sys")]
         {
-            Run::new("mount").arg("--bind").arg(&from).arg(to).success()?;
+            TestCommand::new("mount").arg("--bind").arg(&from).arg(to).success()?;
         }
-        played::iscsid()?;
-        let plinthd = played::plinthd(&ours, port)?;
-        Ok(Stage { stock, ours, port, binary: our_binary()?, _plinthd: plinthd })
+        mock_daemons::iscsid()?;
+        let plinthd = mock_daemons::plinthd(&ours, port)?;
+        Ok(IscsiadmFixture { stock, ours, port, binary: our_binary()?, _plinthd: plinthd })
     }
 
     /// Runs a step and returns a description of any mismatch.
@@ -146,17 +146,17 @@ impl Stage {
             return Ok(None);
         }
         let words: Vec<String> = words(&step.line.replace("$P", &self.port.to_string()));
-        let say = |run: Run| -> Result<Said> {
+        let say = |run: TestCommand| -> Result<CallOutput> {
             let done = run.args(&words).limit(Duration::from_secs(60)).output()?;
             let text = |text: String| if step.sorted { sorted(&text) } else { text };
-            Ok(Said { code: done.code, out: text(done.stdout), err: text(done.stderr) })
+            Ok(CallOutput { code: done.code, out: text(done.stdout), err: text(done.stderr) })
         };
-        let stock = say(Run::new("iscsiadm"))?;
-        let ours = say(Run::new(&self.binary).arg("iscsiadm").env("PLINTH_ROOT", &self.ours))?;
+        let stock = say(TestCommand::new("iscsiadm"))?;
+        let ours = say(TestCommand::new(&self.binary).arg("iscsiadm").env("PLINTH_ROOT", &self.ours))?;
         if verbose {
             println!("$ iscsiadm {}\nstock: {stock:#?}\nours: {ours:#?}", step.line);
         }
-        let trees = tree::difference(&self.stock.join("etc/iscsi"), &self.ours.join("etc/iscsi"))?;
+        let trees = database::difference(&self.stock.join("etc/iscsi"), &self.ours.join("etc/iscsi"))?;
         let Some(difference) = &step.difference else {
             return Ok(match trees {
                 _ if stock != ours => Some(format!("differs\n  stock: {stock:?}\n  ours:  {ours:?}")),
@@ -164,7 +164,7 @@ impl Stage {
                 None => None,
             });
         };
-        tree::replace(&self.ours.join("etc/iscsi"), &self.stock.join("etc/iscsi"))?;
+        database::replace(&self.ours.join("etc/iscsi"), &self.stock.join("etc/iscsi"))?;
         let text = format!("{}{}", ours.out, ours.err);
         Ok(match difference.says.iter().find(|part| !text.contains(**part)) {
             Some(part) => Some(format!("does not say {part:?}\n  ours: {ours:?}")),
@@ -181,9 +181,9 @@ impl Stage {
         let (stock, ours) = (self.stock.join("etc/iscsi"), self.ours.join("etc/iscsi"));
         let spare = self.ours.join("spare");
         std::fs::create_dir_all(&spare)?;
-        tree::replace(&stock, &spare)?;
-        tree::replace(&ours, &stock)?;
-        tree::replace(&spare, &ours)
+        database::replace(&stock, &spare)?;
+        database::replace(&ours, &stock)?;
+        database::replace(&spare, &ours)
     }
 }
 

@@ -2,33 +2,35 @@
 
 use super::{Difference, Step};
 
-const A: &str = "iqn.2020-01.com.example:a";
-const B: &str = "iqn.2020-01.com.example:b";
+const TARGET_A: &str = "iqn.2020-01.com.example:a";
+const TARGET_B: &str = "iqn.2020-01.com.example:b";
 
-const HELP: &str = "--help names the options of Plinth besides";
-const MODE: &str = "a mode that does not exist is named as it was written";
-const KILL: &str = "the daemon has more than iSCSI sessions in it: iscsiadm does not stop it";
-const EMPTY: &str =
+const DIFF_HELP: &str = "--help names the options of Plinth besides";
+const DIFF_UNKNOWN_MODE: &str = "a mode that does not exist is named as it was written";
+const DIFF_KILL_DAEMON: &str = "the daemon has more than iSCSI sessions in it: iscsiadm does not stop it";
+const DIFF_EMPTY_ARGUMENT: &str =
     "an empty --targetname or --portal (a variable that was not set) is refused; open-iscsi takes it for all";
-const PORTAL: &str = "a portal that makes no sense is refused; open-iscsi takes it for none, and so for all";
-const NAMES: &str = "names that leave the database are refused";
-const VALUES: &str =
+const DIFF_INVALID_PORTAL: &str =
+    "a portal that makes no sense is refused; open-iscsi takes it for none, and so for all";
+const DIFF_PATH_ESCAPE: &str = "names that leave the database are refused";
+const DIFF_INVALID_VALUE: &str =
     "a value that its key cannot have is refused with what would be right, not cut off or taken for 0";
-const LETTERS: &str = "capital letters of a value mean nothing";
-const NOTHING: &str = "a record without --targetname or --portal is an error, and not exit code 0";
-const IFACE_CODE: &str = "an interface that is not changed is an error, and not exit code 0";
-const IFACE_TEXT: &str = "that there is no such interface is said without a line of source";
-const IFACE_DELETE: &str =
+const DIFF_VALUE_CASE: &str = "capital letters of a value mean nothing";
+const DIFF_INCOMPLETE_RECORD: &str =
+    "a record without --targetname or --portal is an error, and not exit code 0";
+const DIFF_IFACE_CODE: &str = "an interface that is not changed is an error, and not exit code 0";
+const DIFF_IFACE_TEXT: &str = "that there is no such interface is said without a line of source";
+const DIFF_IFACE_DELETE: &str =
     "the interface that cannot be deleted keeps its nodes; open-iscsi deletes them before it refuses";
-const HARDWARE: &str = "there are no adapters with an iSCSI engine, and no firmware sessions";
-const ISNS: &str = "there is no iSNS discovery";
-const SESSION: &str = "no sysfs is named";
-const FIRST: &str = "the interface that counts is named";
-const BROKEN: &str = "a broken record is named with its line; the others are shown and used";
-const UNKNOWN: &str = "keys of a later open-iscsi are kept, and do not make every record unreadable";
-const REFUSED: &str = "a portal that cannot be reached is told once, with exit code 4";
-const OWN: &str = "node.plinth.* does not exist in open-iscsi";
-const JSON: &str = "--json does not exist in open-iscsi";
+const DIFF_NO_OFFLOAD: &str = "there are no adapters with an iSCSI engine, and no firmware sessions";
+const DIFF_NO_ISNS: &str = "there is no iSNS discovery";
+const DIFF_NO_SYSFS: &str = "no sysfs is named";
+const DIFF_EFFECTIVE_IFACE: &str = "the interface that counts is named";
+const DIFF_BROKEN_RECORD: &str = "a broken record is named with its line; the others are shown and used";
+const DIFF_UNKNOWN_KEY: &str = "keys of a later open-iscsi are kept, and do not make every record unreadable";
+const DIFF_UNREACHABLE_PORTAL: &str = "a portal that cannot be reached is told once, with exit code 4";
+const DIFF_PLINTH_KEYS: &str = "node.plinth.* does not exist in open-iscsi";
+const DIFF_JSON: &str = "--json does not exist in open-iscsi";
 
 fn same(line: impl Into<String>) -> Step {
     Step { line: line.into(), difference: None, sorted: false, text: None }
@@ -116,16 +118,16 @@ fn command_lines() -> Vec<Step> {
     .map(same)
     .into();
     steps.extend([
-        differs("-h", 0, &["--json", "iscsiadm -k priority"], HELP),
-        differs("-k 0", 7, &["sessions are in plinthd"], KILL),
-        differs("-m zork", 7, &["mode 'zork' is not yet supported"], MODE),
-        differs("-m node -T \"\" -o delete", 7, &["--targetname is empty"], EMPTY),
-        differs("-m node -p \"\" -o delete", 7, &["there is no address"], EMPTY),
-        differs("-m node -p [::1 -o delete", 7, &["the bracket is not closed"], PORTAL),
-        differs("-m node -p 10.0.0.1:x", 7, &["no number from 1 to 65535"], PORTAL),
-        differs("-m host -C chap -H 0 -o show", 12, &["and no adapters"], HARDWARE),
-        differs("-m discovery -t isns -p 127.0.0.1", 17, &["iSNS service not supported"], ISNS),
-        differs("-m session -r 7", 22, &["Could not get session info for sid 7"], SESSION),
+        differs("-h", 0, &["--json", "iscsiadm -k priority"], DIFF_HELP),
+        differs("-k 0", 7, &["sessions are in plinthd"], DIFF_KILL_DAEMON),
+        differs("-m zork", 7, &["mode 'zork' is not yet supported"], DIFF_UNKNOWN_MODE),
+        differs("-m node -T \"\" -o delete", 7, &["--targetname is empty"], DIFF_EMPTY_ARGUMENT),
+        differs("-m node -p \"\" -o delete", 7, &["there is no address"], DIFF_EMPTY_ARGUMENT),
+        differs("-m node -p [::1 -o delete", 7, &["the bracket is not closed"], DIFF_INVALID_PORTAL),
+        differs("-m node -p 10.0.0.1:x", 7, &["no number from 1 to 65535"], DIFF_INVALID_PORTAL),
+        differs("-m host -C chap -H 0 -o show", 12, &["and no adapters"], DIFF_NO_OFFLOAD),
+        differs("-m discovery -t isns -p 127.0.0.1", 17, &["iSNS service not supported"], DIFF_NO_ISNS),
+        differs("-m session -r 7", 22, &["Could not get session info for sid 7"], DIFF_NO_SYSFS),
     ]);
     steps
 }
@@ -177,23 +179,23 @@ fn nothing_there() -> Vec<Step> {
 
 fn node_records() -> Vec<Step> {
     let mut steps = vec![
-        same(format!("-m node -o new -T {A} -p 10.0.0.1:3260,1")),
-        same(format!("-m node -o new -T {A} -p 10.0.0.1:3260,1")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.1:3260,1")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.1:3260,1")),
         same("-m node"),
         same("-m node -P 1"),
         same("-m node -S"),
         same("-m node -o show"),
-        same(format!("-m node -T {A}")),
-        same(format!("-m node -T {A} -S")),
-        same(format!("-m node -o new -T {A} -p 10.0.0.2")),
+        same(format!("-m node -T {TARGET_A}")),
+        same(format!("-m node -T {TARGET_A} -S")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.2")),
         same("-m node"),
-        same(format!("-m node -o new -T {A} -p 10.0.0.2,7")),
-        same(format!("-m node -o new -T {A} -p 10.0.0.2:3260,8")),
-        same(format!("-m node -o new -T {B} -p [fe80::1]:3261,2")),
-        same(format!("-m node -o new -T {B} -p fe80::2,2")),
-        same(format!("-m node -o new -T {B} -p fe80::3")),
-        same(format!("-m node -o new -T {B} -p disk.example.com:77,2")),
-        same(format!("-m node -o new -T {B} -p localhost:78,2")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.2,7")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.2:3260,8")),
+        same(format!("-m node -o new -T {TARGET_B} -p [fe80::1]:3261,2")),
+        same(format!("-m node -o new -T {TARGET_B} -p fe80::2,2")),
+        same(format!("-m node -o new -T {TARGET_B} -p fe80::3")),
+        same(format!("-m node -o new -T {TARGET_B} -p disk.example.com:77,2")),
+        same(format!("-m node -o new -T {TARGET_B} -p localhost:78,2")),
         same("-m node -o new -T eui.0123456789abcdef -p 10.0.0.3,1"),
         same("-m node -o new -T naa.0123456789abcdef -p 10.0.0.3,1"),
         same("-m node"),
@@ -206,22 +208,42 @@ fn node_records() -> Vec<Step> {
         same("-m node -p [fe80::1]:3261 -o show"),
         same("-m node -T nothing"),
         same("-m node -I default -T eui.0123456789abcdef"),
-        same(format!("-m node -T {A} -l -u")),
-        same(format!("-m node -T {A} -l -o show")),
-        same(format!("-m node -T {A} -o new -p 10.0.0.1 -o delete")),
-        differs("-m node -o new", 7, &["a new record needs --targetname and --portal"], NOTHING),
+        same(format!("-m node -T {TARGET_A} -l -u")),
+        same(format!("-m node -T {TARGET_A} -l -o show")),
+        same(format!("-m node -T {TARGET_A} -o new -p 10.0.0.1 -o delete")),
+        differs(
+            "-m node -o new",
+            7,
+            &["a new record needs --targetname and --portal"],
+            DIFF_INCOMPLETE_RECORD,
+        ),
         differs(
             "-m node -o new -T iqn.2020-01.com.example:new",
             7,
             &["needs --targetname and --portal"],
-            NOTHING,
+            DIFF_INCOMPLETE_RECORD,
         ),
-        differs("-m node -o new -T ../../up -p 10.0.0.1,1", 7, &["\"../../up\" cannot name a record"], NAMES),
+        differs(
+            "-m node -o new -T ../../up -p 10.0.0.1,1",
+            7,
+            &["\"../../up\" cannot name a record"],
+            DIFF_PATH_ESCAPE,
+        ),
         same("-m node -o new -T x -p 10.0.0.1,1"),
         same("-m node -T x -o delete"),
-        differs(format!("-m node -o new -T {A} -p ../../up,1"), 7, &["there is no address"], NAMES),
-        differs(format!("-m node -T {A} -I default -I iser"), 0, &["Using the first one, default"], FIRST),
-        differs("-m node --json", 0, &["\"startup\": \"manual\""], JSON),
+        differs(
+            format!("-m node -o new -T {TARGET_A} -p ../../up,1"),
+            7,
+            &["there is no address"],
+            DIFF_PATH_ESCAPE,
+        ),
+        differs(
+            format!("-m node -T {TARGET_A} -I default -I iser"),
+            0,
+            &["Using the first one, default"],
+            DIFF_EFFECTIVE_IFACE,
+        ),
+        differs("-m node --json", 0, &["\"startup\": \"manual\""], DIFF_JSON),
     ];
     steps.push(same("-m node -p 10.0.0.2 -o delete"));
     steps.push(sorted("-m discovery -P 1"));
@@ -285,11 +307,11 @@ const NODE_VALUES: &[(&str, &[&str])] = &[
 
 fn node_values() -> Vec<Step> {
     let update = |(key, values): &(&str, &[&str])| -> Vec<Step> {
-        values.iter().map(|v| same(format!("-m node -T {A} -o update -n {key} -v {v}"))).collect()
+        values.iter().map(|v| same(format!("-m node -T {TARGET_A} -o update -n {key} -v {v}"))).collect()
     };
     let mut steps: Vec<Step> = NODE_VALUES.iter().flat_map(update).collect();
-    steps.push(same(format!("-m node -T {A}")));
-    steps.push(same(format!("-m node -T {A} -S")));
+    steps.push(same(format!("-m node -T {TARGET_A}")));
+    steps.push(same(format!("-m node -T {TARGET_A} -S")));
     steps.push(same("-m node -o update -n node.startup -v automatic -n node.leading_login -v Yes"));
     steps.push(same("-m node -o update -v No -n node.leading_login"));
     steps.push(same("-m node -S"));
@@ -310,9 +332,9 @@ fn bad_node_values() -> Vec<Step> {
         "iface.net_ifacename",
         "discovery.startup",
     ]
-    .map(|key| same(format!("-m node -T {A} -o update -n {key} -v 1")))
+    .map(|key| same(format!("-m node -T {TARGET_A} -o update -n {key} -v 1")))
     .into();
-    steps.push(same(format!("-m node -T {A} -o update -n node.startup")));
+    steps.push(same(format!("-m node -T {TARGET_A} -o update -n node.startup")));
     let bad: [(&str, &str, &'static [&'static str]); 7] = [
         ("node.startup", "sometimes", &["manual, automatic or onboot is right"]),
         ("node.session.cmds_max", "many", &["a number from"]),
@@ -323,19 +345,34 @@ fn bad_node_values() -> Vec<Step> {
         ("iface.transport_name", "iser", &["Plinth has software iSCSI, tcp, alone"]),
     ];
     steps.extend(bad.map(|(key, value, says)| {
-        differs(format!("-m node -T {A} -o update -n {key} -v {value}"), 7, says, VALUES)
+        differs(format!("-m node -T {TARGET_A} -o update -n {key} -v {value}"), 7, says, DIFF_INVALID_VALUE)
     }));
     steps.push(differs(
-        format!("-m node -T {A} -o update -n node.session.iscsi.InitialR2T -v no"),
+        format!("-m node -T {TARGET_A} -o update -n node.session.iscsi.InitialR2T -v no"),
         0,
         &[],
-        LETTERS,
+        DIFF_VALUE_CASE,
     ));
-    steps.push(differs(format!("-m node -T {A} -o update -n node.plinth.attach -v No"), 0, &[], OWN));
+    steps.push(differs(
+        format!("-m node -T {TARGET_A} -o update -n node.plinth.attach -v No"),
+        0,
+        &[],
+        DIFF_PLINTH_KEYS,
+    ));
     // Plinth's own keys must not disturb open-iscsi.
     steps.push(same("-m node"));
-    steps.push(differs(format!("-m node -T {A} -p 10.0.0.1"), 0, &["node.plinth.attach = No"], OWN));
-    steps.push(differs(format!("-m node -T {A} -o update -n node.plinth.attach -v Yes"), 0, &[], OWN));
+    steps.push(differs(
+        format!("-m node -T {TARGET_A} -p 10.0.0.1"),
+        0,
+        &["node.plinth.attach = No"],
+        DIFF_PLINTH_KEYS,
+    ));
+    steps.push(differs(
+        format!("-m node -T {TARGET_A} -o update -n node.plinth.attach -v Yes"),
+        0,
+        &[],
+        DIFF_PLINTH_KEYS,
+    ));
     steps
 }
 
@@ -343,7 +380,7 @@ fn logins() -> Vec<Step> {
     let mut steps = vec![
         same("-m node -T eui.0123456789abcdef -l"),
         same("-m node -T eui.0123456789abcdef --login --no_wait"),
-        sorted(format!("-m node -T {B} -l")),
+        sorted(format!("-m node -T {TARGET_B} -l")),
         sorted("-m node -L all"),
         sorted("-m node -L automatic"),
         sorted("-m node -L manual"),
@@ -352,9 +389,9 @@ fn logins() -> Vec<Step> {
         same("-m node -T eui.0123456789abcdef -l"),
     ];
     for code in [4, 5, 8, 11, 19, 24] {
-        steps.push(same(format!("-m node -o new -T {A}:fail-{code} -p 10.0.0.9,1")));
-        steps.push(same(format!("-m node -T {A}:fail-{code} -l")));
-        steps.push(same(format!("-m node -T {A}:fail-{code} -p 10.0.0.9 -o delete")));
+        steps.push(same(format!("-m node -o new -T {TARGET_A}:fail-{code} -p 10.0.0.9,1")));
+        steps.push(same(format!("-m node -T {TARGET_A}:fail-{code} -l")));
+        steps.push(same(format!("-m node -T {TARGET_A}:fail-{code} -p 10.0.0.9 -o delete")));
     }
     steps
 }
@@ -372,8 +409,8 @@ fn interfaces() -> Vec<Step> {
         same("-m iface -I default"),
         same("-m iface -I iser"),
         same("-m iface -I if0 -o show -P 0"),
-        same(format!("-m node -o new -T {A} -p 10.0.0.1,1 -I if0")),
-        same(format!("-m node -o new -T {A} -p 10.0.0.1,1 -I if6.ipv6")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.1,1 -I if0")),
+        same(format!("-m node -o new -T {TARGET_A} -p 10.0.0.1,1 -I if6.ipv6")),
         same("-m node"),
         same("-m node -P 1"),
         same("-m node -I if0"),
@@ -385,18 +422,28 @@ fn interfaces() -> Vec<Step> {
         same("-m iface -I nope -o update -n iface.mtu -v 9"),
         same("-m iface -I nope -o delete"),
         same("-m iface -o delete"),
-        differs("-m iface -I nope", 6, &["There is no iface nope"], IFACE_TEXT),
-        differs("-m iface -I nope -P 1", 6, &["There is no iface nope"], IFACE_TEXT),
-        differs("-m iface -I default -o update -n iface.mtu -v 9", 7, &["cannot be modified"], IFACE_CODE),
-        differs("-m iface -I if0 -o update -n iface.foo -v 9", 7, &["Invalid param name"], IFACE_CODE),
+        differs("-m iface -I nope", 6, &["There is no iface nope"], DIFF_IFACE_TEXT),
+        differs("-m iface -I nope -P 1", 6, &["There is no iface nope"], DIFF_IFACE_TEXT),
+        differs(
+            "-m iface -I default -o update -n iface.mtu -v 9",
+            7,
+            &["cannot be modified"],
+            DIFF_IFACE_CODE,
+        ),
+        differs("-m iface -I if0 -o update -n iface.foo -v 9", 7, &["Invalid param name"], DIFF_IFACE_CODE),
         differs(
             "-m iface -I if0 -o update -n iface.iscsi_ifacename -v x",
             7,
             &["Delete it, and then"],
-            IFACE_CODE,
+            DIFF_IFACE_CODE,
         ),
-        differs("-m iface -I if0 -o update -n iface.mtu -v x", 7, &["a number from 0 to 65535"], VALUES),
-        differs("-m iface -I default -o delete", 7, &["cannot be deleted"], IFACE_DELETE),
+        differs(
+            "-m iface -I if0 -o update -n iface.mtu -v x",
+            7,
+            &["a number from 0 to 65535"],
+            DIFF_INVALID_VALUE,
+        ),
+        differs("-m iface -I default -o delete", 7, &["cannot be deleted"], DIFF_IFACE_DELETE),
         same("-m node -T iqn.2020-01.com.example:a -p 10.0.0.1:3260,1 -o new"),
         same("-m node -T iqn.2020-01.com.example:a -p 10.0.0.1:3260,1 -I if0 -o new"),
     ]
@@ -472,7 +519,7 @@ fn interface_values() -> Vec<Step> {
             "-m iface -I if0 -o update -n iface.hwaddress -v 00:11:22:33:44:55",
             7,
             &["from net_ifacename to hwaddress"],
-            IFACE_CODE,
+            DIFF_IFACE_CODE,
         ),
         same("-m iface -I if6.ipv6 -o delete"),
         same("-m iface -I if0 -o delete"),
@@ -528,7 +575,7 @@ fn discovery_records() -> Vec<Step> {
             format!("{ST} -o update -n discovery.startup -v x"),
             7,
             &["manual, automatic or onboot"],
-            VALUES,
+            DIFF_INVALID_VALUE,
         ),
         same("-m discoverydb -t isns -p 2.2.2.2 -o delete"),
         same("-m discovery -p 1.1.1.1 -o delete"),
@@ -570,7 +617,7 @@ fn discoveries() -> Vec<Step> {
             "-m discovery -t st -p 127.0.0.1:1",
             4,
             &["connection refused", "connection failure"],
-            REFUSED,
+            DIFF_UNREACHABLE_PORTAL,
         ),
         same("-m discoverydb -t st -p 127.0.0.1:$P -o delete"),
         same("-m node"),
@@ -579,25 +626,30 @@ fn discoveries() -> Vec<Step> {
 }
 
 fn broken_records() -> Vec<Step> {
-    let file = format!("nodes/{A}/10.0.0.1,3260,1/default");
+    let file = format!("nodes/{TARGET_A}/10.0.0.1,3260,1/default");
     let record = |line: &str| {
         format!(
-            "# BEGIN RECORD 2.1.8\nnode.name = {A}\nnode.tpgt = 1\n{line}\nnode.conn[0].address = 10.0.0.1\n\
+            "# BEGIN RECORD 2.1.8\nnode.name = {TARGET_A}\nnode.tpgt = 1\n{line}\nnode.conn[0].address = 10.0.0.1\n\
              node.conn[0].port = 3260\n# END RECORD\n"
         )
     };
     vec![
         write(file.clone(), record("# a comment")),
-        same(format!("-m node -T {A} -p 10.0.0.1")),
-        same(format!("-m node -T {A} -p 10.0.0.1 -o update -n node.startup -v manual")),
+        same(format!("-m node -T {TARGET_A} -p 10.0.0.1")),
+        same(format!("-m node -T {TARGET_A} -p 10.0.0.1 -o update -n node.startup -v manual")),
         write(file.clone(), record("node.startup = sometimes")),
-        differs("-m node", 6, &["line 4: node.startup cannot be \"sometimes\"", "eui.0123"], BROKEN),
+        differs(
+            "-m node",
+            6,
+            &["line 4: node.startup cannot be \"sometimes\"", "eui.0123"],
+            DIFF_BROKEN_RECORD,
+        ),
         write(file.clone(), record("what is this")),
-        differs("-m node", 6, &["line 4: \"what is this\" has no `=`", "eui.0123"], BROKEN),
+        differs("-m node", 6, &["line 4: \"what is this\" has no `=`", "eui.0123"], DIFF_BROKEN_RECORD),
         write(file.clone(), record("node.session.sess_reopen_log_freq = 1")),
-        differs("-m node", 0, &[A, "eui.0123"], UNKNOWN),
+        differs("-m node", 0, &[TARGET_A, "eui.0123"], DIFF_UNKNOWN_KEY),
         write(file.clone(), record("node.session.sess_reopen_log_freq = 1")),
-        same(format!("-m node -T {A} -p 10.0.0.1 -o delete")),
+        same(format!("-m node -T {TARGET_A} -p 10.0.0.1 -o delete")),
     ]
 }
 

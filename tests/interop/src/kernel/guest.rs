@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use testkit::command::Guard;
+use testkit::command::ChildGuard;
 use testkit::interrupt;
 
 use super::cpio::Archive;
@@ -20,11 +20,11 @@ use crate::target::tail;
 const LIBRARY: &str = include_str!("../../guest/lib.sh");
 
 /// The interval between checks for an interrupt of the test run.
-const LOOK: Duration = Duration::from_millis(500);
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A guest's configuration, apart from its image and its job.
 #[derive(Clone, Debug)]
-pub struct Machine {
+pub struct GuestConfig {
     /// Memory size in MiB.
     pub memory_mib: u64,
     /// Port forwards, as pairs of a port on the host's 127.0.0.1 and a guest port.
@@ -41,7 +41,7 @@ pub struct Machine {
     pub life: Duration,
 }
 
-impl Machine {
+impl GuestConfig {
     /// Returns the default configuration.
     pub fn new(life: Duration) -> Self {
         Self {
@@ -67,7 +67,7 @@ impl Machine {
 
 /// A running guest.
 pub struct Guest {
-    qemu: Guard,
+    qemu: ChildGuard,
     lines: Receiver<String>,
     console: PathBuf,
     ends: Instant,
@@ -81,7 +81,7 @@ impl Guest {
         dir: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &Machine,
+        machine: &GuestConfig,
     ) -> Result<Self> {
         Self::boot_with(image, &[], dir, values, script, machine)
     }
@@ -93,7 +93,7 @@ impl Guest {
         dir: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &Machine,
+        machine: &GuestConfig,
     ) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let initramfs = dir.join("initramfs");
@@ -139,7 +139,7 @@ impl Guest {
         }
         command.args(["-append", &line]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut qemu = Guard(command.spawn().context("cannot start qemu-system-x86_64")?);
+        let mut qemu = ChildGuard(command.spawn().context("cannot start qemu-system-x86_64")?);
         let (send, lines) = channel();
         let log = std::fs::File::create(&console)?;
         if let Some(out) = qemu.0.stdout.take() {
@@ -156,7 +156,7 @@ impl Guest {
         let until = until.min(self.ends);
         let line = loop {
             let left = until.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left.min(LOOK)) {
+            match self.lines.recv_timeout(left.min(INTERRUPT_POLL_INTERVAL)) {
                 Err(RecvTimeoutError::Timeout) if !left.is_zero() => {
                     ensure!(!interrupt::asked(), "the guest is not waited for: the run is to end");
                 }

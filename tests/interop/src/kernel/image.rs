@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use testkit::command::{Run, find_program};
+use testkit::command::{TestCommand, find_program};
 
 use super::cpio::Archive;
-use crate::{cache, packages};
+use crate::{apt, cache};
 
 /// Increment this when the way images are built changes. The lists of their contents are already hashed into the cache entry's
 /// name.
 const VERSION: u32 = 5;
 
-const PACKAGES: &[packages::Need] = &[
+const PACKAGES: &[apt::RequiredPackage] = &[
     ("qemu-system-x86", "qemu-system-x86_64"),
     ("seabios", "/usr/share/seabios/bios-256k.bin"),
     ("kmod", "modprobe"),
@@ -155,7 +155,7 @@ pub struct Image {
 
 /// Builds the image unless it is already cached.
 pub fn prepare() -> Result<Image> {
-    packages::require(PACKAGES)?;
+    apt::require(PACKAGES)?;
     let mut content = DefaultHasher::new();
     (VERSION, PROGRAMS, MODULES, INIT).hash(&mut content);
     let image = |dir: &Path| Image { kernel: dir.join("vmlinuz"), initramfs: dir.join("initramfs") };
@@ -171,7 +171,7 @@ pub fn prepare() -> Result<Image> {
 /// Downloads and unpacks Debian's kernel. Returns its root directory and version.
 fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
     let depends = || -> Result<Option<String>> {
-        let output = Run::new("apt-cache").args(["depends", "linux-image-amd64"]).output()?;
+        let output = TestCommand::new("apt-cache").args(["depends", "linux-image-amd64"]).output()?;
         let name = output
             .stdout
             .lines()
@@ -181,15 +181,18 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
     let package = match depends()? {
         Some(package) => package,
         None => {
-            packages::update()?;
+            apt::update()?;
             depends()?.context("apt knows no linux-image-amd64; this round needs Debian's kernel")?
         }
     };
     let download = || {
-        Run::online("apt-get").args(["download", "-q", &package]).dir(work).limit(Duration::from_secs(300))
+        TestCommand::online("apt-get")
+            .args(["download", "-q", &package])
+            .dir(work)
+            .limit(Duration::from_secs(300))
     };
     if !download().output()?.ok() {
-        packages::update()?;
+        apt::update()?;
         download().success().with_context(|| format!("cannot download {package}"))?;
     }
     let deb = std::fs::read_dir(work)?
@@ -197,7 +200,7 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
         .find(|p| p.extension().is_some_and(|e| e == "deb"))
         .with_context(|| format!("apt-get download {package} left no file"))?;
     let root = work.join("kernel");
-    Run::new("dpkg").arg("-x").arg(&deb).arg(&root).limit(Duration::from_secs(120)).success()?;
+    TestCommand::new("dpkg").arg("-x").arg(&deb).arg(&root).limit(Duration::from_secs(120)).success()?;
     let mut versions =
         std::fs::read_dir(root.join("lib/modules"))?.filter_map(|e| e.ok()?.file_name().into_string().ok());
     let version = versions.next().context("the kernel's package has no modules")?;
@@ -210,7 +213,7 @@ fn static_busybox() -> Result<PathBuf> {
     let find = |root: &Path| {
         ["usr/bin/busybox", "bin/busybox"].map(|path| root.join(path)).into_iter().find(|p| p.is_file())
     };
-    let root = packages::unpacked(&["busybox-static"], |root| Ok(find(root).is_some()))?;
+    let root = apt::unpacked(&["busybox-static"], |root| Ok(find(root).is_some()))?;
     find(&root).context("the package busybox-static has no busybox")
 }
 
@@ -220,7 +223,7 @@ fn path(path: &Path) -> Result<&str> {
 
 fn run_kmod(name: &str, args: &[&str]) -> Result<String> {
     let program = find_program(name).with_context(|| format!("{name} is not installed"))?;
-    Ok(Run::new(program).args(args).limit(Duration::from_secs(120)).success()?.stdout)
+    Ok(TestCommand::new(program).args(args).limit(Duration::from_secs(120)).success()?.stdout)
 }
 
 fn write_initramfs(kernel: &Path, version: &str, to: &Path) -> Result<()> {
@@ -307,7 +310,7 @@ pub fn add_program<W: std::io::Write>(archive: &mut Archive<W>, program: &Path, 
 
 /// Returns the libraries that ldd lists. A static program has none.
 fn libraries_of(program: &Path) -> Result<Vec<PathBuf>> {
-    let output = Run::new("ldd").arg(program).output()?;
+    let output = TestCommand::new("ldd").arg(program).output()?;
     let words = output.stdout.split_whitespace().filter(|w| w.starts_with('/'));
     Ok(words.map(PathBuf::from).filter(|p| p.is_file()).collect())
 }

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::guest::{Guest, Machine};
+use super::guest::{Guest, GuestConfig};
 use super::image::Image;
 use crate::target::free_port;
 
 /// The boot timeout. An emulated guest needs about ten seconds, and several times that on a busy host.
-const BOOT: Duration = Duration::from_secs(150);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
 const ISCSI_PORT: u16 = 3260;
 
 /// The configuration of the only target.
 #[derive(Clone, Debug)]
-pub struct Config<'a> {
+pub struct LioConfig<'a> {
     /// The target's name.
     pub iqn: &'a str,
     /// The size of LUN 1 in bytes. It is backed by a file in the guest's memory and supports unmapping.
@@ -35,12 +35,12 @@ pub struct Lio {
 
 impl Lio {
     /// Boots a guest, whose console goes to `logs`, and waits until its target listens.
-    pub fn start(image: &Image, logs: &Path, config: &Config<'_>, life: Duration) -> Result<Self> {
+    pub fn start(image: &Image, logs: &Path, config: &LioConfig<'_>, life: Duration) -> Result<Self> {
         let portal = free_port();
-        let machine = Machine {
+        let machine = GuestConfig {
             memory_mib: 640 + (config.size_bytes >> 20) * 5 / 4,
             forwards: vec![(portal.port(), ISCSI_PORT)],
-            ..Machine::new(life)
+            ..GuestConfig::new(life)
         };
         let values = [
             ("iqn", config.iqn.to_owned()),
@@ -51,7 +51,7 @@ impl Lio {
             ("target_secret", config.target_account.1.to_owned()),
         ];
         let mut guest = Guest::boot(image, logs, &values, include_str!("../../guest/lio.sh"), &machine)?;
-        guest.mark("listening", BOOT)?;
+        guest.mark("listening", BOOT_TIMEOUT)?;
         Ok(Self { guest, portal })
     }
 

@@ -15,26 +15,31 @@ pub mod shell;
 use anyhow::Result;
 use testkit::suite::{Suite, logs};
 
-use crate::round::{LONG_TIMEOUT, Round};
-use crate::target::{Kind, Programs};
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
+use crate::target::{Implementation, Programs};
 
 /// Registers the cases.
-pub fn register(suite: &mut Suite<'_>, target: Kind) {
-    let mut round = Round::new(suite, "kernel", &[]);
-    let mut add = |name, scenario: fn(&scenarios::Round) -> Result<()>| {
+pub fn register(suite: &mut Suite<'_>, target: Implementation) {
+    let mut round = CaseGroup::new(suite, "kernel", &[]);
+    let mut add = |name, scenario: fn(&scenarios::ScenarioEnv) -> Result<()>| {
         let case = move || {
             let (image, dir) = (image::prepare()?, tempfile::tempdir()?);
             let programs = Programs::locate(target, dir.path())?;
-            scenario(&scenarios::Round { image, programs, scratch: dir.path().to_owned(), logs: logs()? })
+            scenario(&scenarios::ScenarioEnv {
+                image,
+                programs,
+                scratch: dir.path().to_owned(),
+                logs: logs()?,
+            })
         };
         round.add(name, case).timeout(LONG_TIMEOUT);
     };
-    add("qemu_ext4_survives_a_target_restart", scenarios::Round::recovery);
-    add("qemu_multipath_survives_the_loss_of_each_portal", scenarios::Round::multipath);
+    add("qemu_ext4_survives_a_target_restart", scenarios::ScenarioEnv::recovery);
+    add("qemu_multipath_survives_the_loss_of_each_portal", scenarios::ScenarioEnv::multipath);
     // Stock tgt does not keep reservations across a restart, and cannot attach devices.
-    if target == Kind::Ours {
-        add("qemu_reservations_survive_a_target_restart", scenarios::Round::reservations);
-        add("qemu_attached_devices_survive_a_daemon_restart", scenarios::Round::attach);
-        add("qemu_watchdog_resets_a_frozen_node", scenarios::Round::watchdog);
+    if target == Implementation::Ours {
+        add("qemu_reservations_survive_a_target_restart", scenarios::ScenarioEnv::reservations);
+        add("qemu_attached_devices_survive_a_daemon_restart", scenarios::ScenarioEnv::attach);
+        add("qemu_watchdog_resets_a_frozen_node", scenarios::ScenarioEnv::watchdog);
     }
 }

@@ -18,10 +18,10 @@ pub struct Relay {
     /// A bound socket that never listens. It keeps the port reserved while connections are refused.
     _reserved: OwnedFd,
     open: Arc<Mutex<Vec<TcpStream>>>,
-    listening: Option<Listening>,
+    listening: Option<ListenerThread>,
 }
 
-struct Listening {
+struct ListenerThread {
     ended: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
@@ -65,7 +65,7 @@ impl Relay {
         let ended = Arc::new(AtomicBool::new(false));
         let (to, open, over) = (self.to, Arc::clone(&self.open), Arc::clone(&ended));
         let thread = std::thread::spawn(move || accept(&socket.into(), to, &open, &over));
-        self.listening = Some(Listening { ended, thread });
+        self.listening = Some(ListenerThread { ended, thread });
         Ok(())
     }
 }

@@ -4,23 +4,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
-use super::guest::{Guest, Machine};
+use super::guest::{Guest, GuestConfig};
 use super::image::Image;
 use super::relay::Relay;
-use crate::target::{Lun, Options, Programs, Target, sparse_file};
+use crate::target::{Lun, Programs, Target, TargetOptions, sparse_file};
 
 const IQN: &str = "iqn.2026-11.org.plinth.kernel:1";
 const SIZE_BYTES: u64 = 1 << 30;
 /// The maximum lifetime of a guest. Under emulation, it needs about a minute.
-const LIFE: Duration = Duration::from_secs(400);
+const GUEST_LIFETIME: Duration = Duration::from_secs(400);
 /// The timeout for two passes of the attach tests.
-const ATTACH: Duration = Duration::from_secs(600);
-const STEP: Duration = Duration::from_secs(150);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The resources shared by all scenarios.
-pub struct Round {
+pub struct ScenarioEnv {
     /// The image that guests boot from.
     pub image: Image,
     /// The target's programs.
@@ -32,25 +32,25 @@ pub struct Round {
 }
 
 /// One scenario's target, with one LUN.
-struct Stage {
+struct ScenarioTarget {
     target: Target,
     file: PathBuf,
     logs: PathBuf,
 }
 
-impl Drop for Stage {
+impl Drop for ScenarioTarget {
     fn drop(&mut self) {
         // Save the log to help diagnose failures. It may not exist yet.
         let _ = std::fs::copy(self.target.log(), self.logs.join("tgtd.log"));
     }
 }
 
-impl Round {
-    fn stage(&self, name: &str, portals: usize, params: &str) -> Result<Stage> {
+impl ScenarioEnv {
+    fn stage(&self, name: &str, portals: usize, params: &str) -> Result<ScenarioTarget> {
         let dir = self.scratch.join(name);
         let logs = self.logs.join(name);
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
-        let options = Options { persist: true, ..Options::loopback(portals)? };
+        let options = TargetOptions { persist: true, ..TargetOptions::loopback(portals)? };
         let mut target = Target::start(&self.programs, &dir, options)?;
         let file = dir.join("lun.img");
         sparse_file(&file, SIZE_BYTES)?;
@@ -59,13 +59,13 @@ impl Round {
             1,
             &Lun { number: 1, path: file.clone(), params: params.to_owned(), ..Lun::default() },
         )?;
-        Ok(Stage { target, file, logs })
+        Ok(ScenarioTarget { target, file, logs })
     }
 
-    fn boot(&self, stage: &Stage, script: &str, values: &[(&str, String)]) -> Result<Guest> {
+    fn boot(&self, stage: &ScenarioTarget, script: &str, values: &[(&str, String)]) -> Result<Guest> {
         let mut all = vec![("iqn", IQN.to_owned())];
         all.extend(values.iter().cloned());
-        Guest::boot(&self.image, &stage.logs, &all, script, &Machine::new(LIFE))
+        Guest::boot(&self.image, &stage.logs, &all, script, &GuestConfig::new(GUEST_LIFETIME))
     }
 
     /// Kills and restarts the target while a file system on its LUN is under load.
@@ -87,7 +87,7 @@ impl Round {
         let port = stage.target.portals()[0].port().to_string();
         let mut guest = self.boot(&stage, include_str!("../../guest/recovery.sh"), &[("port", port)])?;
         for cut in ["written 10", "written 30"] {
-            guest.mark(cut, STEP)?;
+            guest.mark(cut, STEP_TIMEOUT)?;
             stage.target.kill()?;
             std::thread::sleep(Duration::from_secs(3));
             stage.target.restart()?;
@@ -102,16 +102,16 @@ impl Round {
         let mut relays = [Relay::start(stage.target.portals()[0])?, Relay::start(stage.target.portals()[1])?];
         let values = [("port1", relays[0].port().to_string()), ("port2", relays[1].port().to_string())];
         let mut guest = self.boot(&stage, include_str!("../../guest/multipath.sh"), &values)?;
-        guest.mark("both paths", STEP)?;
+        guest.mark("both paths", STEP_TIMEOUT)?;
         for relay in &mut relays {
-            guest.mark("wrote", STEP)?;
+            guest.mark("wrote", STEP_TIMEOUT)?;
             relay.cut();
             guest.say("cut")?;
-            guest.mark("one path", STEP)?;
-            guest.mark("wrote", STEP)?;
+            guest.mark("one path", STEP_TIMEOUT)?;
+            guest.mark("wrote", STEP_TIMEOUT)?;
             relay.mend()?;
             guest.say("mended")?;
-            guest.mark("both paths", STEP)?;
+            guest.mark("both paths", STEP_TIMEOUT)?;
         }
         guest.finish()?;
         clean(&stage.file)
@@ -122,7 +122,7 @@ impl Round {
         let mut stage = self.stage("reservations", 1, "")?;
         let port = stage.target.portals()[0].port().to_string();
         let mut guest = self.boot(&stage, include_str!("../../guest/reservations.sh"), &[("port", port)])?;
-        guest.mark("reserved", STEP)?;
+        guest.mark("reserved", STEP_TIMEOUT)?;
         stage.target.kill()?;
         stage.target.restart()?;
         guest.say("restarted")?;
@@ -130,24 +130,25 @@ impl Round {
     }
 }
 
-impl Round {
+impl ScenarioEnv {
     /// Runs the attach crate's tests on a kernel that has NBD, and whose FUSE does not resend requests.
     pub fn attach(&self) -> Result<()> {
         let tests = attach_tests()?;
         let logs = self.logs.join("attach");
         let programs = [("attach-tests", tests.as_path())];
         let script = include_str!("../../guest/attach.sh");
-        Guest::boot_with(&self.image, &programs, &logs, &[], script, &Machine::new(ATTACH))?.finish()
+        Guest::boot_with(&self.image, &programs, &logs, &[], script, &GuestConfig::new(ATTACH_TIMEOUT))?
+            .finish()
     }
 
     /// Checks that softdog resets the guest if the daemon is frozen, but not if it is healthy or has exited cleanly.
     pub fn watchdog(&self) -> Result<()> {
         let (plinth, logs) = (crate::target::our_binary()?, self.logs.join("watchdog"));
-        let machine = Machine { memory_mib: 1024, ..Machine::new(ATTACH) };
+        let machine = GuestConfig { memory_mib: 1024, ..GuestConfig::new(ATTACH_TIMEOUT) };
         let script = include_str!("../../guest/watchdog.sh");
         let mut guest = Guest::boot_with(&self.image, &[("plinth", &plinth)], &logs, &[], script, &machine)?;
-        guest.mark("frozen", ATTACH)?;
-        let until = std::time::Instant::now() + STEP;
+        guest.mark("frozen", ATTACH_TIMEOUT)?;
+        let until = std::time::Instant::now() + STEP_TIMEOUT;
         while let Some(line) = guest.next(until)? {
             if line.contains("softdog: Initiating system reboot") {
                 return Ok(());
@@ -160,7 +161,7 @@ impl Round {
 /// Builds the attach crate's tests and returns the executable's path.
 fn attach_tests() -> Result<PathBuf> {
     let words = ["test", "--no-run", "--workspace", "--test", "attach", "--message-format", "json"];
-    let built = Run::new("cargo").args(words).limit(Duration::from_secs(900)).success()?;
+    let built = TestCommand::new("cargo").args(words).limit(Duration::from_secs(900)).success()?;
     let path = built.stdout.lines().find_map(|line| {
         let (_, rest) = line.split_once("\"executable\":\"")?;
         Some(PathBuf::from(rest.split_once('"')?.0))
@@ -170,7 +171,8 @@ fn attach_tests() -> Result<PathBuf> {
 
 /// Checks the LUN's backing file with the host's e2fsck.
 fn clean(file: &Path) -> Result<()> {
-    let check = Run::new("e2fsck").args(["-f", "-n"]).arg(file).limit(Duration::from_secs(120)).output()?;
+    let check =
+        TestCommand::new("e2fsck").args(["-f", "-n"]).arg(file).limit(Duration::from_secs(120)).output()?;
     ensure!(check.ok(), "e2fsck -fn on the host: exit code {:?}\n{}", check.code, check.text());
     Ok(())
 }

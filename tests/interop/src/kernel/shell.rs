@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::guest::{Guest, Machine};
+use super::guest::{Guest, GuestConfig};
 use super::image::Image;
 
 /// The boot timeout. An emulated guest needs about ten seconds, and twenty times that on a busy host.
-const BOOT: Duration = Duration::from_secs(400);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(400);
 /// The default timeout for a command.
-const LINE: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A guest that is waiting for shell commands.
-pub struct Shell(Guest);
+pub struct GuestShell(Guest);
 
-impl Shell {
+impl GuestShell {
     /// Boots a guest and runs `script` in it. The guest then executes the commands passed to [`Self::run`]. Its console is saved
     /// in `logs`.
     pub fn boot(
@@ -24,7 +24,7 @@ impl Shell {
         logs: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &Machine,
+        machine: &GuestConfig,
     ) -> Result<Self> {
         Self::boot_with(image, &[], logs, values, script, machine)
     }
@@ -36,17 +36,17 @@ impl Shell {
         logs: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &Machine,
+        machine: &GuestConfig,
     ) -> Result<Self> {
         let script = format!("{script}\n{}", include_str!("../../guest/shell.sh"));
         let mut guest = Guest::boot_with(image, programs, logs, values, &script, machine)?;
-        guest.mark("ready", BOOT)?;
+        guest.mark("ready", BOOT_TIMEOUT)?;
         Ok(Self(guest))
     }
 
     /// Runs a command, which must exit with status 0, and returns its output.
     pub fn run(&mut self, line: &str) -> Result<String> {
-        self.run_for(line, LINE)
+        self.run_for(line, COMMAND_TIMEOUT)
     }
 
     /// Like `run`, but with the timeout `limit`.

@@ -5,19 +5,19 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use base::random::SeededRandom;
-use clvm_metadata::label::Plan;
-use testkit::command::{Output, Run};
+use clvm_metadata::label::PvLayout;
+use testkit::command::{Output, TestCommand};
 
-use super::kinds::{every_group, new_pvs};
-use super::lines::{GROUPS, PLACES, PROGRAMS, REPORTS, SITES, VOLUMES};
-use super::rig::Rig;
-use crate::round::Round;
+use super::command_lines::{ALLOCATION, GROUPS, PROGRAMS, REPORTS, SITES, VOLUMES};
+use super::fixture::LvmFixture;
+use super::lv_types::{every_group, new_pvs};
+use crate::case_group::CaseGroup;
 use crate::target::our_binary;
 
 /// Device sizes in MiB.
 const SIZES: [u64; 4] = [64; 4];
 /// Messages that lvm2 prints for any command if the kernel has no device-mapper.
-const OF_KERNEL: [&str; 5] = [
+const NO_DM_MESSAGES: [&str; 5] = [
     "/dev/mapper/control",
     "Failure to communicate",
     "Check that device-mapper",
@@ -25,27 +25,28 @@ const OF_KERNEL: [&str; 5] = [
     "Failed to check for active volumes",
 ];
 /// The report that is compared after each change.
-pub const LEFT: &str = "pvs --segments -o pv_name,pv_attr,pv_size,pv_tags,pe_start,vg_name,vg_attr,vg_tags,max_lv,max_pv,vg_extent_size,\
+pub const STATE_REPORT: &str = "pvs --segments -o pv_name,pv_attr,pv_size,pv_tags,pe_start,vg_name,vg_attr,vg_tags,max_lv,max_pv,vg_extent_size,\
                     vg_autoactivation,lv_count,pvseg_start,pvseg_size,lv_name,lv_attr,lv_tags,lv_read_ahead,lv_minor";
 
 /// Registers the cases.
-pub fn register(round: &mut Round<'_, '_>) {
+pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("volume_commands_match_lvm2", || changes(VOLUMES));
     round.add("pv_and_group_commands_match_lvm2", || changes(GROUPS));
-    round.add("allocation_and_sizes_match_lvm2", || changes(PLACES));
+    round.add("allocation_and_sizes_match_lvm2", || changes(ALLOCATION));
     round.add("site_commands_match_lvm2", || changes(SITES));
     round.add("reports_match_lvm2", || reports(REPORTS));
     round.add("reports_for_programs_match_lvm2", || reports(PROGRAMS));
 }
 
 /// Runs a Plinth command with the rig's settings.
-pub fn ours(rig: &Rig, binary: &Path, words: &[String]) -> Result<Output> {
-    let run = Run::new(binary).args(words).env("LVM_SYSTEM_DIR", rig.dir()).env("PLINTH_ROOT", rig.dir());
+pub fn ours(rig: &LvmFixture, binary: &Path, words: &[String]) -> Result<Output> {
+    let run =
+        TestCommand::new(binary).args(words).env("LVM_SYSTEM_DIR", rig.dir()).env("PLINTH_ROOT", rig.dir());
     run.env("TZ", "UTC").output()
 }
 
 /// Splits a line into words as a shell does, and substitutes the rig's device paths.
-pub fn words(rig: &Rig, line: &str) -> Vec<String> {
+pub fn words(rig: &LvmFixture, line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for letter in line.chars() {
         match (quote, letter) {
@@ -67,7 +68,7 @@ pub fn words(rig: &Rig, line: &str) -> Vec<String> {
 }
 
 /// Normalises output by removing what varies between devices and between calls.
-fn plain(rig: &Rig, text: &str) -> String {
+fn plain(rig: &LvmFixture, text: &str) -> String {
     let mut text = text.replace(&*rig.dir().to_string_lossy(), "DIR");
     // Replace longer names first, because loop1 is a prefix of loop12.
     let mut devices: Vec<(usize, &str)> =
@@ -76,7 +77,7 @@ fn plain(rig: &Rig, text: &str) -> String {
     for (at, path) in devices {
         text = text.replace(path, &format!("/dev/P{at}"));
     }
-    let is_kernel = |line: &&str| !OF_KERNEL.iter().any(|words| line.contains(words));
+    let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|words| line.contains(words));
     let words = |line: &str| {
         let is_uuid = |word: &str| word.len() == 38 && word.split('-').count() == 7;
         let word = |word: &str| if is_uuid(word) { "UUID".to_owned() } else { word.to_owned() };
@@ -85,7 +86,7 @@ fn plain(rig: &Rig, text: &str) -> String {
     text.lines().filter(is_kernel).map(words).collect::<Vec<_>>().join("\n")
 }
 
-fn said(rig: &Rig, output: &Output) -> (Option<i32>, String, String) {
+fn said(rig: &LvmFixture, output: &Output) -> (Option<i32>, String, String) {
     let errors = plain(rig, &output.stderr);
     // Move this warning to the end, because its position depends on when lvm2 releases a group.
     let (last, mut errors): (Vec<&str>, Vec<&str>) =
@@ -95,7 +96,7 @@ fn said(rig: &Rig, output: &Output) -> (Option<i32>, String, String) {
 }
 
 /// Splits a line into words and adds `--driverloaded n`, so that the command ignores which volumes are active.
-fn without_kernel(rig: &Rig, line: &str) -> Vec<String> {
+fn without_kernel(rig: &LvmFixture, line: &str) -> Vec<String> {
     let mut words = words(rig, line);
     words.splice(1..1, ["--driverloaded".to_owned(), "n".to_owned()]);
     words
@@ -104,14 +105,15 @@ fn without_kernel(rig: &Rig, line: &str) -> Vec<String> {
 /// Runs commands that change metadata with both tools, and compares the results.
 fn changes(lines: &str) -> Result<()> {
     let binary = our_binary()?;
-    let (theirs, own) = (Rig::new(&SIZES)?, Rig::new(&SIZES)?);
+    let (theirs, own) = (LvmFixture::new(&SIZES)?, LvmFixture::new(&SIZES)?);
     let mut count = 0;
     for line in lines.lines().filter(|line| !line.is_empty()) {
         let lvm2 = said(&theirs, &theirs.run(&words(&theirs, line))?);
         let plinth = said(&own, &ours(&own, &binary, &without_kernel(&own, line))?);
         ensure!(lvm2 == plinth, "{line}:\nlvm2 {lvm2:#?}\nours {plinth:#?}");
         // Use lvm2 to read the devices of both.
-        let left = [&theirs, &own].map(|rig| Ok::<_, anyhow::Error>(said(rig, &rig.run(&words(rig, LEFT))?)));
+        let left = [&theirs, &own]
+            .map(|rig| Ok::<_, anyhow::Error>(said(rig, &rig.run(&words(rig, STATE_REPORT))?)));
         let [lvm2, plinth] = left;
         let (lvm2, plinth) = (lvm2?, plinth?);
         ensure!(lvm2 == plinth, "{line}: what is left\nlvm2 {lvm2:#?}\nours {plinth:#?}");
@@ -124,9 +126,9 @@ fn changes(lines: &str) -> Result<()> {
 /// Runs report commands with both tools on the same devices.
 fn reports(lines: &str) -> Result<()> {
     let binary = our_binary()?;
-    let rig = Rig::new(&[301, 301, 64])?;
+    let rig = LvmFixture::new(&[301, 301, 64])?;
     let mut random = SeededRandom::new(7);
-    let pvs = new_pvs(&rig, &mut random, &Plan::default())?;
+    let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
     rig.commit(&every_group("vgx", &pvs[..2])?)?;
     let mut count = 0;
     for line in lines.lines().filter(|line| !line.is_empty()) {
@@ -134,7 +136,7 @@ fn reports(lines: &str) -> Result<()> {
         let plinth = ours(&rig, &binary, &without_kernel(&rig, line))?;
         // Compare exactly, including the column widths.
         let kept = |output: &Output| {
-            let is_kernel = |line: &&str| !OF_KERNEL.iter().any(|words| line.contains(words));
+            let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|words| line.contains(words));
             (
                 output.code,
                 output.stdout.clone(),

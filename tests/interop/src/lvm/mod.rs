@@ -4,25 +4,25 @@
 //! lvm2 runs without device-mapper here, so that the tests do not depend on the kernel. It then refuses to create RAID, snapshot
 //! and thin volumes, but still reads them.
 
-mod changes;
+mod client_programs;
+mod command_lines;
 mod commands;
-mod cuts;
-mod kinds;
-mod lines;
-mod many;
-mod programs;
-mod rig;
+mod fixture;
+mod lv_types;
+mod many_lvs;
+mod power_cuts;
+mod random_changes;
 mod sequences;
 mod shell;
 mod twins;
 
-pub use rig::{Device, Rig};
-pub use shell::Said;
+pub use fixture::{Device, LvmFixture};
+pub use shell::LvmOutput;
 pub use twins::Twin;
 
 use testkit::suite::Suite;
 
-use crate::round::Round;
+use crate::case_group::CaseGroup;
 
 /// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
@@ -50,12 +50,12 @@ pub struct Args {
 
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
-    let mut round = Round::new(suite, "lvm", &[("lvm2", "lvm"), ("util-linux", "losetup")]);
-    kinds::register(&mut round);
-    changes::register(&mut round, args);
+    let mut round = CaseGroup::new(suite, "lvm", &[("lvm2", "lvm"), ("util-linux", "losetup")]);
+    lv_types::register(&mut round);
+    random_changes::register(&mut round, args);
     commands::register(&mut round);
-    programs::register(&mut round);
+    client_programs::register(&mut round);
     sequences::register(&mut round, args);
-    many::register(&mut round, args);
-    cuts::register(&mut round);
+    many_lvs::register(&mut round, args);
+    power_cuts::register(&mut round);
 }

@@ -8,22 +8,22 @@ use anyhow::{Result, bail, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
-use clvm_metadata::survey::Survey;
+use clvm_metadata::assemble::AssembledGroups;
 use testkit::interrupt;
 
 use super::Args;
-use super::twins::{Came, Step, Twin, Twins, Who};
-use crate::round::Round;
+use super::twins::{Step, StepOutcome, ToolAssignment, Twin, Twins};
+use crate::case_group::CaseGroup;
 
 /// Device sizes in MiB. They have few extents, so that all kinds of fragmentation occur.
 const SIZES: [u64; 4] = [24, 40, 24, 17];
 /// Concurrent sequences per CPU. The two tools spend time waiting for each other and for their devices.
 const THREADS: usize = 3;
 /// The number of failed sequences after which the rest are skipped.
-const FAULTS_MAX: usize = 12;
+const FAILURES_MAX: usize = 12;
 
 /// Registers the cases.
-pub fn register<'a>(round: &mut Round<'_, 'a>, args: &'a Args) {
+pub fn register<'a>(round: &mut CaseGroup<'_, 'a>, args: &'a Args) {
     round.add("random_command_sequences_match_lvm2", || {
         all(&Vec::from_iter(args.seed..args.seed + args.runs), args)
     });
@@ -47,7 +47,7 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
                 Err(fault) => {
                     let mut faults = faults.lock().unwrap_or_else(PoisonError::into_inner);
                     faults.push(format!("{fault:#}"));
-                    if faults.len() >= FAULTS_MAX {
+                    if faults.len() >= FAILURES_MAX {
                         return Ok(());
                     }
                 }
@@ -77,17 +77,17 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
     let mut random = SeededRandom::new(seed);
     let (mut steps, mut came) = (Vec::new(), Vec::new());
     let fault = loop {
-        let is_apart = came.last() == Some(&Came::Apart);
+        let is_apart = came.last() == Some(&StepOutcome::Apart);
         if steps.len() == lines || is_apart {
             match if is_apart { Ok(()) } else { twins.check() } {
                 Ok(()) => {
-                    let made = came.iter().filter(|came| **came == Came::Made).count();
+                    let made = came.iter().filter(|came| **came == StepOutcome::Made).count();
                     return Ok((made as u64, (came.len() - made) as u64));
                 }
                 Err(fault) => break fault,
             }
         }
-        let step = Scene::of(&twins.0[0])?.step(&mut random, steps.len());
+        let step = ExistingObjects::of(&twins.0[0])?.step(&mut random, steps.len());
         steps.push(step);
         match twins.step(&steps[steps.len() - 1]) {
             Ok(what) => came.push(what),
@@ -130,32 +130,32 @@ fn shorter(twins: &mut Twins, mut steps: Vec<Step>, mut fault: anyhow::Error) ->
 }
 
 /// The existing objects that command lines can refer to.
-struct Scene {
+struct ExistingObjects {
     groups: Vec<VolumeGroup>,
     /// The group of each device, as an index into `groups`.
     owners: Vec<Option<usize>>,
 }
 
-impl Scene {
-    fn of(twin: &Twin) -> Result<Scene> {
+impl ExistingObjects {
+    fn of(twin: &Twin) -> Result<ExistingObjects> {
         let found = twin.rig.scan()?;
         let groups: Vec<VolumeGroup> =
-            Survey::of(&found).groups.into_iter().map(|found| found.group).collect();
+            AssembledGroups::of(&found).groups.into_iter().map(|found| found.group).collect();
         let owner = |found: &Option<clvm_metadata::scan::FoundPv>| {
             let uuid = found.as_ref()?.label.uuid;
             groups.iter().position(|group| group.pvs.iter().any(|pv| pv.uuid == uuid))
         };
         let owners = found.iter().map(owner).collect();
-        Ok(Scene { groups, owners })
+        Ok(ExistingObjects { groups, owners })
     }
 
     fn step(&self, random: &mut SeededRandom, number: usize) -> Step {
-        let who = if random.below(2) == 0 { Who::Lvm2First } else { Who::OursFirst };
+        let who = if random.below(2) == 0 { ToolAssignment::Lvm2First } else { ToolAssignment::OursFirst };
         let size = ["1m", "512k", "2m"][random.below(3) as usize];
         if number == 0 {
             return Step { line: format!("vgcreate -y -s {size} va P0 P1 P2"), who };
         }
-        let mut dice = Dice { scene: self, random };
+        let mut dice = ArgumentPicker { scene: self, random };
         let line = match dice.below(40) {
             0..=9 => dice.create(),
             10..=14 => dice.resize(),
@@ -163,19 +163,19 @@ impl Scene {
             18 => format!("lvrename {} {}", dice.volume(), dice.name()),
             19..=21 => dice.change(),
             22..=31 => dice.group_line(size),
-            _ => return Step { line: dice.of_ours(), who: Who::Ours },
+            _ => return Step { line: dice.of_ours(), who: ToolAssignment::Ours },
         };
         Step { line, who }
     }
 }
 
 /// Chooses random arguments, mostly existing objects and sometimes missing ones.
-struct Dice<'d> {
-    scene: &'d Scene,
+struct ArgumentPicker<'d> {
+    scene: &'d ExistingObjects,
     random: &'d mut SeededRandom,
 }
 
-impl Dice<'_> {
+impl ArgumentPicker<'_> {
     fn below(&mut self, end: u64) -> u64 {
         self.random.below(end)
     }

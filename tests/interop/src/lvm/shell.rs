@@ -9,15 +9,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use testkit::interrupt;
 
-use super::rig::{Rig, USUAL};
+use super::fixture::{IGNORED_WARNINGS, LvmFixture};
 
 /// The timeout for a command.
-const LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// An invalid command. lvm2's error message for it marks the end of the previous command's output.
-const MARK: &str = "=";
+const END_MARKER: &str = "=";
 
 /// A running lvm2 shell.
-pub struct Shell {
+pub struct LvmShell {
     child: Child,
     input: Option<ChildStdin>,
     lines: Receiver<String>,
@@ -25,7 +25,7 @@ pub struct Shell {
 
 /// The result of a command.
 #[derive(Debug, Default)]
-pub struct Said {
+pub struct LvmOutput {
     /// The exit code.
     pub code: i32,
     /// The rows of a report.
@@ -34,27 +34,27 @@ pub struct Said {
     pub trouble: Vec<String>,
 }
 
-impl Said {
+impl LvmOutput {
     /// Whether the command succeeded.
     pub fn ok(&self) -> bool {
         self.code == 0
     }
 }
 
-impl Drop for Shell {
+impl Drop for LvmShell {
     fn drop(&mut self) {
         drop(self.input.take());
         // lvm2 exits when its input closes, unless it hangs.
-        if self.lines.recv_timeout(LIMIT).is_ok() {
+        if self.lines.recv_timeout(COMMAND_TIMEOUT).is_ok() {
             let _ = self.child.kill();
         }
         let _ = self.child.wait();
     }
 }
 
-impl Shell {
+impl LvmShell {
     /// Starts a shell that sees the rig's devices.
-    pub fn new(rig: &Rig) -> Result<Shell> {
+    pub fn new(rig: &LvmFixture) -> Result<LvmShell> {
         let dir = rig.path("shell");
         std::fs::create_dir_all(&dir)?;
         let conf = std::fs::read_to_string(rig.path("lvm.conf"))?;
@@ -78,18 +78,18 @@ impl Shell {
                 }
             }
         });
-        Ok(Shell { child, input, lines })
+        Ok(LvmShell { child, input, lines })
     }
 
     /// Runs a command line with `--driverloaded n`, which ignores active volumes.
-    pub fn run(&mut self, line: &str) -> Result<Said> {
+    pub fn run(&mut self, line: &str) -> Result<LvmOutput> {
         ensure!(!interrupt::asked(), "the run is to end");
         let (command, rest) = line.split_once(' ').unwrap_or((line, ""));
         let input = self.input.as_mut().context("it has ended")?;
-        input.write_all(format!("{command} --driverloaded n {rest}\n{MARK}\n").as_bytes())?;
-        let (mark, mut said) = (format!("No such command '{MARK}'"), Vec::new());
+        input.write_all(format!("{command} --driverloaded n {rest}\n{END_MARKER}\n").as_bytes())?;
+        let (mark, mut said) = (format!("No such command '{END_MARKER}'"), Vec::new());
         loop {
-            let next = self.lines.recv_timeout(LIMIT);
+            let next = self.lines.recv_timeout(COMMAND_TIMEOUT);
             let next = next.with_context(|| format!("{line}: lvm2 says no more after {said:#?}"))?;
             if next.contains(&mark) {
                 break;
@@ -97,7 +97,7 @@ impl Shell {
             said.push(next);
         }
         // Consume the marker's exit code too.
-        self.lines.recv_timeout(LIMIT).context("lvm2 says no more")?;
+        self.lines.recv_timeout(COMMAND_TIMEOUT).context("lvm2 says no more")?;
         // Remove the heading of the marker's log.
         said.truncate(said.len().saturating_sub(3));
         Ok(read(&said))
@@ -105,7 +105,7 @@ impl Shell {
 }
 
 /// Parses an optional report, followed by the command log, whose rows have a type, an exit code and a message.
-fn read(lines: &[String]) -> Said {
+fn read(lines: &[String]) -> LvmOutput {
     let log = lines.iter().rposition(|line| line.trim() == "Command Log").unwrap_or(lines.len());
     let (report, log) = lines.split_at(log);
     // Skip the title and its underline. Some commands print no title.
@@ -113,7 +113,7 @@ fn read(lines: &[String]) -> Said {
     let is_trouble = |line: &&String| line.contains("WARNING") || line.contains("unrecognized option");
     let rows = report[title..].iter().filter(|row| !row.trim().is_empty()).cloned().collect();
     let trouble = report.iter().filter(is_trouble).cloned().collect();
-    let mut said = Said { trouble, rows, ..Said::default() };
+    let mut said = LvmOutput { trouble, rows, ..LvmOutput::default() };
     for row in log.iter().skip(3) {
         let mut words = row.trim().splitn(2, ' ');
         let (kind, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().trim());
@@ -121,7 +121,7 @@ fn read(lines: &[String]) -> Said {
         match kind {
             "status" => said.code = code.parse().map_or(5, |code: i32| if code == 1 { 0 } else { code }),
             "print" => {}
-            _ if USUAL.iter().any(|usual| row.contains(usual)) => {}
+            _ if IGNORED_WARNINGS.iter().any(|usual| row.contains(usual)) => {}
             _ => said.trouble.push(words.trim().to_owned()),
         }
     }
@@ -136,7 +136,7 @@ fn read(lines: &[String]) -> Said {
 mod tests {
     use super::*;
 
-    fn said(text: &str) -> Said {
+    fn said(text: &str) -> LvmOutput {
         read(&text.lines().map(str::to_owned).collect::<Vec<_>>())
     }
 

@@ -2,41 +2,41 @@
 
 use anyhow::{Result, anyhow, bail, ensure};
 use base::Root;
+use clvm_metadata::assemble::AssembledGroups;
 use clvm_metadata::scan::FoundPv;
-use clvm_metadata::survey::Survey;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use rustix::fs::{FallocateFlags, fallocate};
 use tool::Terminal;
 
-use super::commands::{LEFT, words};
-use super::rig::{Rig, USUAL};
-use super::shell::{Said, Shell};
+use super::commands::{STATE_REPORT, words};
+use super::fixture::{IGNORED_WARNINGS, LvmFixture};
+use super::shell::{LvmOutput, LvmShell};
 
 /// The report of each volume's attributes and extents.
-const VOLUMES: &str = "lvs -a --segments -o vg_name,lv_name,lv_attr,lv_size,lv_tags,lv_read_ahead,segtype,stripes,stripe_size,\
+const VOLUME_REPORT: &str = "lvs -a --segments -o vg_name,lv_name,lv_attr,lv_size,lv_tags,lv_read_ahead,segtype,stripes,stripe_size,\
                        seg_start_pe,seg_size_pe,seg_pe_ranges,origin,pool_lv";
 
 /// Words in lvm2's errors that show that a command failed only because the kernel has no device-mapper.
-const NO_KERNEL: [&str; 5] =
+const NO_DM_ERRORS: [&str; 5] =
     ["device-mapper", "driver", "activation", "Cannot activate thin pool", "RAID module"];
 
 /// Errors for operations that lvm2 allows but Plinth rejects on purpose. A snapshot's store is never reduced below its used size,
 /// and counts as full while that size cannot be queried. Like lvm2 2.03.17, Plinth also refuses to reduce a volume that cannot be
 /// checked for a file system.
-const REFUSED: [&str; 2] = ["cannot be reduced below", "must be active to safely reduce"];
+const INTENDED_REJECTIONS: [&str; 2] = ["cannot be reduced below", "must be active to safely reduce"];
 
 /// One of the two sets of devices.
 pub struct Twin {
     /// The devices.
-    pub rig: Rig,
-    shell: Shell,
+    pub rig: LvmFixture,
+    shell: LvmShell,
     /// The PVs as scanned after the last step.
     last: Vec<Option<FoundPv>>,
 }
 
 /// Which tool runs a line on which twin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum ToolAssignment {
     /// lvm2 on the first twin, and Plinth on the second.
     Lvm2First,
     /// Plinth on the first twin, and lvm2 on the second.
@@ -49,12 +49,12 @@ pub enum Who {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub line: String,
-    pub who: Who,
+    pub who: ToolAssignment,
 }
 
 /// The outcome of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Came {
+pub enum StepOutcome {
     /// Both tools succeeded.
     Made,
     /// Both tools rejected the command.
@@ -66,27 +66,27 @@ pub enum Came {
 impl Twin {
     /// Creates a twin with devices of these sizes in MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
-        let rig = Rig::linked(sizes)?;
-        Ok(Twin { shell: Shell::new(&rig)?, rig, last: Vec::new() })
+        let rig = LvmFixture::linked(sizes)?;
+        Ok(Twin { shell: LvmShell::new(&rig)?, rig, last: Vec::new() })
     }
 
     /// Runs a line with lvm2.
-    pub fn lvm2(&mut self, line: &str) -> Result<Said> {
+    pub fn lvm2(&mut self, line: &str) -> Result<LvmOutput> {
         let line = words(&self.rig, line).join(" ");
         self.shell.run(&line)
     }
 
     /// Runs a line with Plinth, in this process.
-    pub fn ours(&self, line: &str) -> Said {
+    pub fn ours(&self, line: &str) -> LvmOutput {
         let words = words(&self.rig, line);
         let dir = self.rig.dir().to_string_lossy().into_owned();
         let (code, out, err) = Terminal::capture(&Root::new(self.rig.dir()), "", |t| {
             t.variables.insert("LVM_SYSTEM_DIR".to_owned(), dir);
             clvm_ctl::run(&words, t)
         });
-        let is_usual = |line: &&str| USUAL.iter().any(|usual| line.contains(usual));
+        let is_usual = |line: &&str| IGNORED_WARNINGS.iter().any(|usual| line.contains(usual));
         let trouble = err.lines().filter(|line| !is_usual(line)).map(|line| line.trim().to_owned()).collect();
-        Said { code, rows: out.lines().map(str::to_owned).collect(), trouble }
+        LvmOutput { code, rows: out.lines().map(str::to_owned).collect(), trouble }
     }
 
     /// Scans the devices and returns whether they changed since the last scan.
@@ -98,7 +98,7 @@ impl Twin {
     /// Returns the groups without the fields that vary between runs.
     fn groups(&self) -> Vec<VolumeGroup> {
         let mut groups: Vec<VolumeGroup> =
-            Survey::of(&self.last).groups.into_iter().map(|found| found.group).collect();
+            AssembledGroups::of(&self.last).groups.into_iter().map(|found| found.group).collect();
         groups.sort_by(|one, other| one.name.cmp(&other.name));
         for group in &mut groups {
             (group.uuid, group.seqno) = (Uuid::NONE, 0);
@@ -155,7 +155,7 @@ impl Twin {
 
     /// Runs all of lvm2's checks on the devices.
     pub fn check(&mut self) -> Result<()> {
-        self.report(&[LEFT, VOLUMES])?;
+        self.report(&[STATE_REPORT, VOLUME_REPORT])?;
         let devices = (0..self.rig.devices.len()).map(|at| format!("P{at}"));
         let found = self.rig.scan()?;
         let dumps = devices.zip(found).filter(|(_, found)| found.is_some()).flat_map(|(device, found)| {
@@ -172,7 +172,7 @@ impl Twin {
                 said.trouble.join("\n")
             );
         }
-        let survey = Survey::of(&self.rig.scan()?);
+        let survey = AssembledGroups::of(&self.rig.scan()?);
         let findings: Vec<_> = survey.groups.iter().flat_map(|group| &group.findings).collect();
         ensure!(findings.is_empty() && survey.lost.is_empty(), "we complain: {findings:?} {:?}", survey.lost);
         Ok(())
@@ -202,13 +202,18 @@ impl Twins {
     }
 
     /// Runs a step and checks that the twins are still identical. The first words of an error give its category.
-    pub fn step(&mut self, step: &Step) -> Result<Came> {
+    pub fn step(&mut self, step: &Step) -> Result<StepOutcome> {
         let [first, second] = &mut self.0;
-        let (theirs, own) = if step.who == Who::OursFirst { (second, first) } else { (first, second) };
+        let (theirs, own) =
+            if step.who == ToolAssignment::OursFirst { (second, first) } else { (first, second) };
         let ours = own.ours(&step.line);
-        let lvm2 = if step.who == Who::Ours { theirs.ours(&step.line) } else { theirs.lvm2(&step.line)? };
-        let is_kernel = |said: &Said| {
-            said.trouble.iter().any(|words| NO_KERNEL.iter().any(|kernel| words.contains(kernel)))
+        let lvm2 = if step.who == ToolAssignment::Ours {
+            theirs.ours(&step.line)
+        } else {
+            theirs.lvm2(&step.line)?
+        };
+        let is_kernel = |said: &LvmOutput| {
+            said.trouble.iter().any(|words| NO_DM_ERRORS.iter().any(|kernel| words.contains(kernel)))
         };
         let lvm2 = if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.ours(&step.line) } else { lvm2 };
         // If a percentage is one extent less than the total of a RAID's images, lvm2 treats it as the size of each image.
@@ -219,11 +224,11 @@ impl Twins {
                 && own.groups().iter().flat_map(|group| &group.lvs).filter(is_named).any(is_raid)
         };
         let is_meant = |words: &String| {
-            REFUSED.iter().any(|refused| words.contains(refused))
+            INTENDED_REJECTIONS.iter().any(|refused| words.contains(refused))
                 || words.contains("matches existing size") && is_share_of_raid()
         };
         if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_meant) {
-            return Ok(Came::Apart);
+            return Ok(StepOutcome::Apart);
         }
         // If there is no space to grow a volume by a percentage, lvm2 reports that it was resized to its current size. The
         // metadata is the same for both tools.
@@ -232,19 +237,19 @@ impl Twins {
         // lvm2 does the same if a snapshot is reduced to more than its maximum size.
         let is_no_less = ours.trouble.iter().any(|words| words.contains("not less than existing size"));
         if lvm2.ok() != ours.ok() && !has_no_room && !is_no_less {
-            let words = |said: &Said| format!("{} {}", said.code, said.trouble.join("\n"));
+            let words = |said: &LvmOutput| format!("{} {}", said.code, said.trouble.join("\n"));
             bail!("one refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
         }
         let [first, second] = &mut self.0;
         // Compare only after a change. A rejected command usually changes nothing.
         if first.is_changed()? | second.is_changed()? {
-            let (one, other) = (first.report(&[VOLUMES])?, second.report(&[VOLUMES])?);
+            let (one, other) = (first.report(&[VOLUME_REPORT])?, second.report(&[VOLUME_REPORT])?);
             ensure!(one == other, "twins differ: {}", difference(&one, &other));
             let (one, other) = (first.groups(), second.groups());
             let lines = |groups| format!("{groups:#?}").lines().map(str::to_owned).collect::<Vec<_>>();
             ensure!(one == other, "groups differ: {}", difference(&lines(&one), &lines(&other)));
         }
-        Ok(if ours.ok() { Came::Made } else { Came::Refused })
+        Ok(if ours.ok() { StepOutcome::Made } else { StepOutcome::Refused })
     }
 
     /// Runs all of lvm2's checks on both twins.
@@ -256,7 +261,7 @@ impl Twins {
     pub fn play(&mut self, steps: &[Step]) -> Result<(), (usize, anyhow::Error)> {
         self.clear().map_err(|error| (0, error))?;
         for (at, step) in steps.iter().enumerate() {
-            if self.step(step).map_err(|error| (at, error))? == Came::Apart {
+            if self.step(step).map_err(|error| (at, error))? == StepOutcome::Apart {
                 return Ok(());
             }
         }

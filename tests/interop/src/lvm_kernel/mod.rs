@@ -1,29 +1,29 @@
-//! Tests Plinth's volume groups against a stock kernel's device-mapper, with the two taking turns on the same disks. [`rig`] sets
-//! up both hosts, [`kinds`] tests each with the other's volumes, and [`deaths`] tests recovery after a power loss.
+//! Tests Plinth's volume groups against a stock kernel's device-mapper, with the two taking turns on the same disks. [`fixture`] sets
+//! up both hosts, [`lv_types`] tests each with the other's volumes, and [`power_loss`] tests recovery after a power loss.
 
-mod deaths;
-mod kinds;
-mod rig;
+mod fixture;
+mod lv_types;
+mod power_loss;
 
 use anyhow::Result;
 use testkit::suite::{Suite, logs};
 
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
 use crate::kernel::image;
-use crate::round::{LONG_TIMEOUT, Round};
-use crate::target::{Kind, Programs};
+use crate::target::{Implementation, Programs};
 
 /// Registers the cases.
 pub fn register(suite: &mut Suite<'_>) {
-    Round::new(suite, "lvm_kernel", &[])
+    CaseGroup::new(suite, "lvm_kernel", &[])
         .add("qemu_shares_volumes_with_device_mapper", run)
         .timeout(LONG_TIMEOUT);
 }
 
 fn run() -> Result<()> {
     let (image, scratch) = (image::prepare()?, tempfile::tempdir()?);
-    let programs = Programs::locate(Kind::Ours, scratch.path())?;
-    let rig = rig::Rig::start(&programs, image, scratch.path(), &logs()?, kinds::SPECS)?;
-    let result = kinds::run(&rig).and_then(|()| deaths::run(&rig));
+    let programs = Programs::locate(Implementation::Ours, scratch.path())?;
+    let rig = fixture::LvmKernelFixture::start(&programs, image, scratch.path(), &logs()?, lv_types::SPECS)?;
+    let result = lv_types::run(&rig).and_then(|()| power_loss::run(&rig));
     // This saves the daemon's log, which is needed most after a failure.
     result.and(rig.finish())
 }

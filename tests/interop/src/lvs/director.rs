@@ -1,20 +1,20 @@
-//! A stock or Plinth director in its own [`Net`], and the comparison of its output.
+//! A stock or Plinth director in its own [`LvsNetwork`], and the comparison of its output.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use testkit::command::{Output, Run};
+use testkit::command::{Output, TestCommand};
 
-use super::net::{Net, PATIENCE};
+use super::net::{COMMAND_TIMEOUT, LvsNetwork};
 use crate::node::Node;
-use crate::target::{Kind, Programs, tail};
+use crate::target::{Implementation, Programs, tail};
 
 /// Pairs of a request and its output.
 pub type Transcript = Vec<(String, String)>;
 
 /// Who forwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Who {
+pub enum Forwarder {
     /// Stock ipvsadm on ip_vs.
     Stock,
     /// Ours, on ip_vs.
@@ -27,7 +27,7 @@ pub enum Who {
     Xdp,
 }
 
-impl Who {
+impl Forwarder {
     /// Returns the name used by `plinth lvs path`.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
@@ -39,22 +39,22 @@ pub struct Director {
     /// Plinth's daemon, or `None` for the stock director.
     pub node: Option<Node>,
     /// The director's network.
-    pub net: Net,
-    who: Who,
+    pub net: LvsNetwork,
+    who: Forwarder,
     _folder: tempfile::TempDir,
 }
 
 impl Director {
     /// Starts a director with an empty table.
-    pub fn start(who: Who) -> Result<Director> {
-        let (net, folder) = (Net::new()?, tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?);
-        if who == Who::Xdp {
+    pub fn start(who: Forwarder) -> Result<Director> {
+        let (net, folder) = (LvsNetwork::new()?, tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?);
+        if who == Forwarder::Xdp {
             net.suit_xdp()?;
         }
         let mut node = None;
-        if who != Who::Stock {
+        if who != Forwarder::Stock {
             let ours = Node::start(
-                &Programs::locate(Kind::Ours, folder.path())?,
+                &Programs::locate(Implementation::Ours, folder.path())?,
                 folder.path(),
                 Some(net.director.name()),
             )?;
@@ -66,7 +66,10 @@ impl Director {
 
     /// Runs a program of the host in the director's namespace.
     pub fn run(&self, program: impl AsRef<Path>, line: &str, input: &str) -> Result<Output> {
-        let run = Run::new(program.as_ref()).args(line.split_whitespace()).input(input).limit(PATIENCE);
+        let run = TestCommand::new(program.as_ref())
+            .args(line.split_whitespace())
+            .input(input)
+            .limit(COMMAND_TIMEOUT);
         self.net.director.inside(|| run.output())
     }
 
@@ -74,9 +77,12 @@ impl Director {
     pub fn call(&self, line: &str, input: &str) -> Result<Output> {
         match &self.node {
             None => self.run("ipvsadm", line, input),
-            Some(node) => {
-                node.command("ipvsadm").args(line.split_whitespace()).input(input).limit(PATIENCE).output()
-            }
+            Some(node) => node
+                .command("ipvsadm")
+                .args(line.split_whitespace())
+                .input(input)
+                .limit(COMMAND_TIMEOUT)
+                .output(),
         }
     }
 
@@ -94,7 +100,8 @@ impl Director {
 
     /// Checks that the client-side interface has its BPF program at the requested hook.
     pub fn check_path(&self) -> Result<()> {
-        let Some(node) = self.node.as_ref().filter(|_| matches!(self.who, Who::Tc | Who::Xdp)) else {
+        let Some(node) = self.node.as_ref().filter(|_| matches!(self.who, Forwarder::Tc | Forwarder::Xdp))
+        else {
             return Ok(());
         };
         let said = node.plinth(&["lvs", "status", "--json"])?.success()?.stdout;

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use testkit::command::{Run, find_program};
+use testkit::command::{TestCommand, find_program};
 
-use super::director::{Director, Transcript, Who};
-use super::{calls, driven, plays};
-use crate::kernel::guest::Machine;
+use super::director::{Director, Forwarder, Transcript};
+use super::{ipvsadm_calls, kernel_ipvs, scenarios};
+use crate::apt;
+use crate::kernel::guest::GuestConfig;
 use crate::kernel::image;
-use crate::kernel::shell::Shell;
-use crate::packages;
+use crate::kernel::shell::GuestShell;
 use crate::target::our_binary;
 
 /// The prefix of each transcript line.
-const SAID: &str = "said ";
+const TRANSCRIPT_PREFIX: &str = "said ";
 /// The name of this test program in the guest.
 const GUEST_PROGRAM: &str = "lvs-guest";
-const LIFE: Duration = Duration::from_secs(1800);
+const GUEST_LIFETIME: Duration = Duration::from_secs(1800);
 const SCRIPT: &str = r"
 export LD_LIBRARY_PATH=/sbin
 printf '127.0.0.1 localhost\n' >/etc/hosts
@@ -30,33 +30,36 @@ modprobe -a veth tun ipip sit ip_gre ip6_gre ip6_tunnel fou fou6
 
 /// What is played.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub enum Part {
-    /// See [`calls`].
+pub enum TestSection {
+    /// See [`ipvsadm_calls`].
     Calls,
-    /// [`plays::SCHEDULERS`]
+    /// [`scenarios::SCHEDULERS`]
     Schedulers,
-    /// [`plays::WAYS`]
+    /// [`scenarios::FORWARDING_METHODS`]
     Ways,
-    /// See [`driven`].
+    /// See [`kernel_ipvs`].
     Driven,
 }
 
 /// Runs `part` against a new director on this host.
-pub fn play(part: Part, who: Who, connections: u16) -> Result<Transcript> {
+pub fn play(part: TestSection, who: Forwarder, connections: u16) -> Result<Transcript> {
     let mut director = Director::start(who)?;
     let done = match part {
-        Part::Calls => calls::play(&director),
-        Part::Schedulers => plays::play(&director, plays::SCHEDULERS, Some(connections)),
-        Part::Ways => director.net.end_tunnels().and_then(|()| plays::play(&director, plays::WAYS, None)),
-        Part::Driven => driven::play(&mut director).map(|()| Transcript::new()),
+        TestSection::Calls => ipvsadm_calls::play(&director),
+        TestSection::Schedulers => scenarios::play(&director, scenarios::SCHEDULERS, Some(connections)),
+        TestSection::Ways => director
+            .net
+            .end_tunnels()
+            .and_then(|()| scenarios::play(&director, scenarios::FORWARDING_METHODS, None)),
+        TestSection::Driven => kernel_ipvs::play(&mut director).map(|()| Transcript::new()),
     };
     director.explained(done)
 }
 
 #[derive(Parser)]
 struct GuestArgs {
-    part: Part,
-    who: Who,
+    part: TestSection,
+    who: Forwarder,
     connections: u16,
 }
 
@@ -68,7 +71,7 @@ pub fn guest_main() -> Option<ExitCode> {
     let GuestArgs { part, who, connections } = GuestArgs::parse();
     let printed = play(part, who, connections).and_then(|transcript| {
         for entry in transcript {
-            println!("{SAID}{}", serde_json::to_string(&entry)?);
+            println!("{TRANSCRIPT_PREFIX}{}", serde_json::to_string(&entry)?);
         }
         Ok(ExitCode::SUCCESS)
     });
@@ -76,11 +79,11 @@ pub fn guest_main() -> Option<ExitCode> {
 }
 
 /// A running guest.
-pub struct Guest(Shell);
+pub struct LvsGuest(GuestShell);
 
-impl Guest {
+impl LvsGuest {
     /// Boots the guest with stock ipvsadm and Plinth's programs.
-    pub fn boot(logs: &Path) -> Result<Guest> {
+    pub fn boot(logs: &Path) -> Result<LvsGuest> {
         let image = image::prepare()?;
         let scratch = tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?;
         let mut programs = stock()?;
@@ -89,21 +92,21 @@ impl Guest {
         }
         for (name, program) in [("plinth", our_binary()?), (GUEST_PROGRAM, std::env::current_exe()?)] {
             let small = scratch.path().join(name);
-            Run::new("strip").arg("-o").arg(&small).arg(program).limit(LIFE).success()?;
+            TestCommand::new("strip").arg("-o").arg(&small).arg(program).limit(GUEST_LIFETIME).success()?;
             programs.push(small);
         }
         let named: Vec<_> =
             programs.iter().filter_map(|p| Some((p.file_name()?.to_str()?, p.as_path()))).collect();
-        let machine = Machine { memory_mib: 1536, ..Machine::new(LIFE) };
-        Shell::boot_with(&image, &named, logs, &[], SCRIPT, &machine).map(Guest)
+        let machine = GuestConfig { memory_mib: 1536, ..GuestConfig::new(GUEST_LIFETIME) };
+        GuestShell::boot_with(&image, &named, logs, &[], SCRIPT, &machine).map(LvsGuest)
     }
 
     /// Runs `part` in the guest and returns its transcript.
-    pub fn play(&mut self, part: Part, who: Who, connections: u16) -> Result<Transcript> {
+    pub fn play(&mut self, part: TestSection, who: Forwarder, connections: u16) -> Result<Transcript> {
         let line = format!("{GUEST_PROGRAM} {part:?} {who:?} {connections}");
-        let said = self.0.run_for(&line.to_lowercase(), LIFE)?;
+        let said = self.0.run_for(&line.to_lowercase(), GUEST_LIFETIME)?;
         said.lines()
-            .filter_map(|line| line.strip_prefix(SAID))
+            .filter_map(|line| line.strip_prefix(TRANSCRIPT_PREFIX))
             .map(|line| Ok(serde_json::from_str(line)?))
             .collect()
     }
@@ -115,10 +118,10 @@ fn stock() -> Result<Vec<PathBuf>> {
         ["sbin", "usr/sbin"].map(|d| root.join(d).join("ipvsadm")).into_iter().find(|p| p.is_file())
     };
     let libraries = |root: &Path| -> Result<String> {
-        let ldd = Run::new("ldd").arg(program(root).context("Debian's ipvsadm has no program")?);
-        Ok(ldd.env("LD_LIBRARY_PATH", packages::libraries(root)?).output()?.stdout)
+        let ldd = TestCommand::new("ldd").arg(program(root).context("Debian's ipvsadm has no program")?);
+        Ok(ldd.env("LD_LIBRARY_PATH", apt::libraries(root)?).output()?.stdout)
     };
-    let root = packages::unpacked(&["ipvsadm"], |root| Ok(!libraries(root)?.contains("not found")))?;
+    let root = apt::unpacked(&["ipvsadm"], |root| Ok(!libraries(root)?.contains("not found")))?;
     let listed = libraries(&root)?;
     ensure!(!listed.contains("not found"), "Debian's ipvsadm lacks a library:\n{listed}");
     let own = listed.split_whitespace().map(PathBuf::from).filter(|path| path.starts_with(&root));

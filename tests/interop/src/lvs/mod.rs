@@ -3,23 +3,23 @@
 //! Stock ipvsadm and ip_vs run each part in a guest. Plinth runs the same part on the host or in the guest, and must produce the
 //! same transcript.
 
-mod calls;
 mod director;
-mod driven;
 mod guest;
+mod ipvsadm_calls;
+mod kernel_ipvs;
 mod net;
-mod plays;
+mod scenarios;
 mod traffic;
 mod vrrp;
 
 use anyhow::Result;
-use director::{Who, compare};
+use director::{Forwarder, compare};
 pub use guest::guest_main;
-use guest::{Guest, Part};
+use guest::{LvsGuest, TestSection};
 use testkit::suite::{Suite, logs};
 
-use crate::packages::Need;
-use crate::round::{LONG_TIMEOUT, Round, step};
+use crate::apt::RequiredPackage;
+use crate::case_group::{CaseGroup, LONG_TIMEOUT, step};
 
 /// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
@@ -33,7 +33,7 @@ pub struct Args {
     everywhere: bool,
 }
 
-const NEEDS: &[Need<'_>] = &[
+const NEEDS: &[RequiredPackage<'_>] = &[
     ("iproute2", "ip"),
     ("nftables", "nft"),
     ("ethtool", "ethtool"),
@@ -43,35 +43,40 @@ const NEEDS: &[Need<'_>] = &[
 
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
-    let mut round = Round::new(suite, "lvs", NEEDS);
+    let mut round = CaseGroup::new(suite, "lvs", NEEDS);
     round.add("qemu_matches_ipvsadm_and_ip_vs", || compare_with_ip_vs(args)).timeout(LONG_TIMEOUT);
     vrrp::register(&mut round);
 }
 
 fn compare_with_ip_vs(args: &Args) -> Result<()> {
-    let mut stock_kernel = Guest::boot(&logs()?)?;
+    let mut stock_kernel = LvsGuest::boot(&logs()?)?;
     let mut in_guest = |part, who| stock_kernel.play(part, who, args.connections);
     let on_host = |part, who| guest::play(part, who, args.connections);
     step("ipvsadm, call by call", || {
-        calls::compare(&in_guest(Part::Calls, Who::Stock)?, &on_host(Part::Calls, Who::Packet)?)
+        ipvsadm_calls::compare(
+            &in_guest(TestSection::Calls, Forwarder::Stock)?,
+            &on_host(TestSection::Calls, Forwarder::Packet)?,
+        )
     })?;
 
-    let stock = in_guest(Part::Schedulers, Who::Stock)?;
-    for who in [Who::Packet, Who::Tc, Who::Xdp] {
-        step(&format!("schedulers, --{}", who.name()), || compare(&stock, &on_host(Part::Schedulers, who)?))?;
+    let stock = in_guest(TestSection::Schedulers, Forwarder::Stock)?;
+    for who in [Forwarder::Packet, Forwarder::Tc, Forwarder::Xdp] {
+        step(&format!("schedulers, --{}", who.name()), || {
+            compare(&stock, &on_host(TestSection::Schedulers, who)?)
+        })?;
     }
-    let paths = [Who::Kernel, Who::Packet, Who::Tc, Who::Xdp];
+    let paths = [Forwarder::Kernel, Forwarder::Packet, Forwarder::Tc, Forwarder::Xdp];
     for who in paths.into_iter().filter(|_| args.everywhere) {
         let name = format!("schedulers on a stock kernel, --{}", who.name());
-        step(&name, || compare(&stock, &in_guest(Part::Schedulers, who)?))?;
+        step(&name, || compare(&stock, &in_guest(TestSection::Schedulers, who)?))?;
     }
 
-    let stock = in_guest(Part::Ways, Who::Stock)?;
-    for who in paths.into_iter().filter(|who| args.everywhere || *who == Who::Tc) {
+    let stock = in_guest(TestSection::Ways, Forwarder::Stock)?;
+    for who in paths.into_iter().filter(|who| args.everywhere || *who == Forwarder::Tc) {
         let name = format!("NAT, direct routing and tunnels on a stock kernel, --{}", who.name());
-        step(&name, || compare(&stock, &in_guest(Part::Ways, who)?))?;
+        step(&name, || compare(&stock, &in_guest(TestSection::Ways, who)?))?;
     }
     step("stock ipvsadm lists what our daemon put into ip_vs", || {
-        in_guest(Part::Driven, Who::Kernel).map(drop)
+        in_guest(TestSection::Driven, Forwarder::Kernel).map(drop)
     })
 }

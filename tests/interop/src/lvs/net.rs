@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::netns::Namespace;
 
 /// The number of real servers, which are numbered from 1.
@@ -19,7 +19,7 @@ pub const SERVERS: u8 = 4;
 /// The port on which the servers receive GUE.
 pub const GUE_PORT: u16 = 6080;
 /// The timeout for a command, long enough for emulation on a busy host.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 const SETTINGS: &[(&str, &str)] = &[
     ("ipv4/ip_forward", "1"),
@@ -50,15 +50,15 @@ fn both(line: &str) -> String {
 }
 
 /// The hosts. Dropping it deletes their namespaces.
-pub struct Net {
+pub struct LvsNetwork {
     pub client: Namespace,
     pub director: Namespace,
     servers: Vec<Namespace>,
 }
 
-impl Net {
+impl LvsNetwork {
     /// Creates and connects the namespaces.
-    pub fn new() -> Result<Net> {
+    pub fn new() -> Result<LvsNetwork> {
         let host = |label: &str| {
             let set = |(path, value): &(&str, &str)| {
                 std::fs::write(format!("/proc/sys/net/{path}"), value).context(path.to_string())
@@ -68,7 +68,7 @@ impl Net {
             Ok(namespace)
         };
         let servers = (1..=SERVERS).map(|n| host(&format!("server{n}"))).collect::<Result<_>>()?;
-        let net = Net { client: host("client")?, director: host("director")?, servers };
+        let net = LvsNetwork { client: host("client")?, director: host("director")?, servers };
         net.director.connect("eth0", &net.client, "eth0", "")?;
         let end = |link: &str, address: String| both(&format!("address add {address}/24 dev {link}"));
         let local = |net: u8| both(&format!("route add local 10.{net}.0.0/16 dev lo"));
@@ -123,14 +123,18 @@ impl Net {
     pub fn send_no_resets(&self) -> Result<()> {
         let table =
             "table inet calm { chain out { type filter hook output priority 0; tcp flags rst drop; }; }";
-        let nft = || Run::new("nft").arg(table).limit(PATIENCE).success();
+        let nft = || TestCommand::new("nft").arg(table).limit(COMMAND_TIMEOUT).success();
         self.endpoints().try_for_each(|host| host.inside(nft).map(drop))
     }
 
     /// Configures the veth peers as XDP requires: with complete checksums, and a queue for redirected frames.
     pub fn suit_xdp(&self) -> Result<()> {
-        let ethtool =
-            || Run::new("ethtool").args(["-K", "eth0", "tx", "off", "gro", "on"]).limit(PATIENCE).success();
+        let ethtool = || {
+            TestCommand::new("ethtool")
+                .args(["-K", "eth0", "tx", "off", "gro", "on"])
+                .limit(COMMAND_TIMEOUT)
+                .success()
+        };
         self.endpoints().try_for_each(|host| host.inside(ethtool).map(drop))
     }
 }

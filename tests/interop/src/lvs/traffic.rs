@@ -11,13 +11,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
 
-use super::net::{Net, SERVERS};
+use super::net::{LvsNetwork, SERVERS};
 
 /// The port of all real servers.
 pub const PORT: u16 = 80;
-const PATIENCE: Duration = Duration::from_secs(20);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// The poll interval. A refusal that arrives during `connect` causes no wakeup.
-const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 
 /// The sockets of the real servers. Clients are created in the calling thread's network namespace.
 pub struct Servers {
@@ -26,7 +26,7 @@ pub struct Servers {
 }
 
 /// Both ends of a connection.
-pub struct Pair {
+pub struct ConnectionEnds {
     /// The number of the server that accepted the connection.
     pub server: u8,
     ends: [TcpStream; 2],
@@ -35,7 +35,7 @@ pub struct Pair {
 /// Polls briefly and returns the index of the first readable socket.
 fn ready(sockets: &[impl AsFd]) -> Result<Option<usize>> {
     let mut all: Vec<PollFd<'_>> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
-    rustix::io::retry_on_intr(|| poll(&mut all, Some(&LOOK)))?;
+    rustix::io::retry_on_intr(|| poll(&mut all, Some(&POLL_INTERVAL)))?;
     Ok(all.iter().position(|one| !one.revents().is_empty()))
 }
 
@@ -44,7 +44,7 @@ fn hearer(
     sockets: &[impl AsFd],
     error: impl Fn() -> std::io::Result<Option<std::io::Error>>,
 ) -> Result<Option<usize>> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + SOCKET_TIMEOUT;
     while Instant::now() < end {
         match error()? {
             Some(e) if e.kind() == ErrorKind::ConnectionRefused => return Ok(None),
@@ -60,7 +60,7 @@ fn hearer(
 
 impl Servers {
     /// Opens the listening sockets of all servers.
-    pub fn start(net: &Net) -> Result<Servers> {
+    pub fn start(net: &LvsNetwork) -> Result<Servers> {
         let any = (Ipv6Addr::UNSPECIFIED, PORT);
         let both = |n| net.server(n).inside(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)));
         let (tcp, udp) = (1..=SERVERS).map(both).collect::<Result<_>>()?;
@@ -68,7 +68,7 @@ impl Servers {
     }
 
     /// Opens a connection. Returns `None` if it is refused.
-    pub fn connect(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<Pair>> {
+    pub fn connect(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<ConnectionEnds>> {
         let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let socket =
             socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
@@ -87,16 +87,16 @@ impl Servers {
         );
         client.set_nonblocking(false)?;
         for end in [&client, &server] {
-            end.set_read_timeout(Some(PATIENCE))?;
+            end.set_read_timeout(Some(SOCKET_TIMEOUT))?;
         }
-        Ok(Some(Pair { server: n as u8 + 1, ends: [client, server] }))
+        Ok(Some(ConnectionEnds { server: n as u8 + 1, ends: [client, server] }))
     }
 
     /// Sends a datagram and its reply. Returns the number of the server, or `None` if the datagram is refused.
     pub fn ask(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<u8>> {
         let (client, mut bytes) = (UdpSocket::bind(from)?, [0; 64]);
         client.connect(to)?;
-        client.set_read_timeout(Some(PATIENCE))?;
+        client.set_read_timeout(Some(SOCKET_TIMEOUT))?;
         client.send(b"question")?;
         let Some(n) = hearer(&self.udp, || client.take_error())? else { return Ok(None) };
         let (_, seen) = self.udp[n].recv_from(&mut bytes)?;
@@ -107,7 +107,7 @@ impl Servers {
     }
 }
 
-impl Pair {
+impl ConnectionEnds {
     /// Sends `bytes` bytes in each direction. They must fit in a socket buffer.
     pub fn exchange(&mut self, bytes: usize) -> Result<()> {
         let sent: Vec<u8> = (0..bytes).map(|n| (n % 251) as u8).collect();

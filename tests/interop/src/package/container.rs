@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use testkit::command::{Guard, Run};
+use testkit::command::{ChildGuard, TestCommand};
 use testkit::wait::until;
 
-use super::LIMIT;
+use super::STEP_TIMEOUT;
+use crate::apt;
 use crate::node::{Node, terminate};
-use crate::packages;
-use crate::star::{Host, STORAGE, STRANGER, Star};
-use crate::target::{Kind, Programs, our_binary, sparse_file, tail};
+use crate::star_network::{Host, NON_MEMBER, STORAGE, StarNetwork};
+use crate::target::{Implementation, Programs, our_binary, sparse_file, tail};
 
 const CONTAINERFILE: &str = include_str!("../../../../packaging/container/Containerfile");
 const DEFAULT_PROFILE: &str = "/usr/share/containers/seccomp.json";
 const IQN: &str = "iqn.2026-11.org.plinth.package:container";
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The image, its storage, and the network namespace that it runs in.
 struct Container {
@@ -29,11 +29,15 @@ struct Container {
 }
 
 impl Container {
-    fn buildah(&self) -> Run {
-        let entered = Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace));
+    fn buildah(&self) -> TestCommand {
+        let entered = TestCommand::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace));
         let buildah =
             entered.args(["buildah", "--storage-driver", "vfs", "--root"]).arg(self.dir.join("storage"));
-        buildah.arg("--runroot").arg(self.dir.join("run")).env("BUILDAH_ISOLATION", "chroot").limit(LIMIT)
+        buildah
+            .arg("--runroot")
+            .arg(self.dir.join("run"))
+            .env("BUILDAH_ISOLATION", "chroot")
+            .limit(STEP_TIMEOUT)
     }
 
     fn build(&mut self, base: &Path, job: &Path) -> Result<()> {
@@ -69,7 +73,7 @@ impl Container {
 
     /// Builds a command that runs in the container `name`, with the volumes from docs/how-to/run-in-container.md and no
     /// capabilities.
-    fn command(&self, name: &str) -> Run {
+    fn command(&self, name: &str) -> TestCommand {
         let volumes = [
             ("state", "/var/lib/plinth"),
             ("disks", "/srv"),
@@ -80,12 +84,12 @@ impl Container {
         self.buildah().args(["run", "--cap-drop=all"]).args(volumes).args([name, "--"])
     }
 
-    fn start(&self) -> Result<Running> {
+    fn start(&self) -> Result<RunningContainer> {
         let log = self.dir.join("container.log");
-        let running = Running(self.command("allowing").args(&self.entrypoint).background(&log)?);
+        let running = RunningContainer(self.command("allowing").args(&self.entrypoint).background(&log)?);
         let served =
             || Ok(self.command("allowing").args(["tgtadm", "-m", "target", "-o", "show"]).output()?.stdout);
-        until(PATIENCE, "the container has its unit", || {
+        until(WAIT_TIMEOUT, "the container has its unit", || {
             served().map(|said: String| said.contains("/srv/disk.img").then_some(()))
         })
         .with_context(|| tail(&log, 20))?;
@@ -94,33 +98,33 @@ impl Container {
 }
 
 /// A running container. It is stopped with SIGTERM, which buildah forwards. Killing buildah would leave the daemon running.
-struct Running(Guard);
+struct RunningContainer(ChildGuard);
 
-impl Drop for Running {
+impl Drop for RunningContainer {
     fn drop(&mut self) {
         if terminate(&self.0).is_ok() {
-            let _ = self.0.wait(PATIENCE);
+            let _ = self.0.wait(WAIT_TIMEOUT);
         }
     }
 }
 
 /// Runs the case on the Debian in `base`, with the package in `job`.
 pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
-    packages::require(&[("buildah", "buildah"), ("golang-github-containers-common", DEFAULT_PROFILE)])?;
-    let (star, dir) = (Star::make(2)?, scratch.join("container"));
+    apt::require(&[("buildah", "buildah"), ("golang-github-containers-common", DEFAULT_PROFILE)])?;
+    let (star, dir) = (StarNetwork::make(2)?, scratch.join("container"));
     for folder in ["state", "disks", "tgt", "keys"] {
         fs::create_dir_all(dir.join(folder))?;
     }
     sparse_file(&dir.join("disks/disk.img"), 4 << 20)?;
     let targets = format!("<target {IQN}>\nbacking-store /srv/disk.img\n</target>\n");
     fs::write(dir.join("tgt/targets.conf"), targets)?;
-    let programs = Programs::locate(Kind::Ours, &dir)?;
+    let programs = Programs::locate(Implementation::Ours, &dir)?;
     let nodes = cluster(&star, &programs, &dir)?;
     let mut container =
         Container { dir: dir.clone(), namespace: star.namespace(STORAGE), entrypoint: Vec::new() };
     container.build(base, job)?;
 
-    let refused = container.command("default").args(&container.entrypoint).limit(PATIENCE).output()?;
+    let refused = container.command("default").args(&container.entrypoint).limit(WAIT_TIMEOUT).output()?;
     ensure!(
         !refused.ok() && refused.text().contains("seccomp filter"),
         "by the default profile: {}",
@@ -130,14 +134,15 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     let _running = container.start()?;
     let (data, sent) = (dir.join("data"), "from outside".repeat(1 << 16));
     fs::write(&data, &sent)?;
-    let outside =
-        Run::new("nsenter").arg(format!("--net=/run/netns/{}", star.namespace(STRANGER))).arg(our_binary()?);
+    let outside = TestCommand::new("nsenter")
+        .arg(format!("--net=/run/netns/{}", star.namespace(NON_MEMBER)))
+        .arg(our_binary()?);
     let copy = outside
         .args(["iscsi", "copy", "--verify", "--initiator", "iqn.2026-11.org.plinth.package:outside"])
         .arg(&data);
     copy.arg(format!("iscsi://{}/{IQN}/1", STORAGE.address()))
         .env("PLINTH_ROOT", &dir)
-        .limit(PATIENCE)
+        .limit(WAIT_TIMEOUT)
         .success()?;
     ensure!(
         fs::read(dir.join("disks/disk.img"))?.starts_with(sent.as_bytes()),
@@ -152,7 +157,7 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
         let said = || stays.command("cman_tool").arg("status").output().map(|said| said.text());
         let has =
             |said: String| said.contains(&format!("Total votes: {votes}\n")) && !said.contains("blocked");
-        until(PATIENCE, &format!("{votes} votes"), || Ok(has(said()?).then_some(())))
+        until(WAIT_TIMEOUT, &format!("{votes} votes"), || Ok(has(said()?).then_some(())))
             .with_context(|| tail(stays.log(), 20))
     };
     has_votes(3)?;
@@ -161,16 +166,17 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
 }
 
 /// Starts two nodes that use the container as their witness, and gives the container their cluster key.
-fn cluster(star: &Star, programs: &Programs, dir: &Path) -> Result<[Node; 2]> {
+fn cluster(star: &StarNetwork, programs: &Programs, dir: &Path) -> Result<[Node; 2]> {
     let [one, two, witness] = [Host(1), Host(2), STORAGE].map(|host| host.address().to_string());
     let made = dir.join("made");
-    let init = Run::new(our_binary()?).args(["cluster", "init", "pair", &one, &two, "--witness", &witness]);
+    let init =
+        TestCommand::new(our_binary()?).args(["cluster", "init", "pair", &one, &two, "--witness", &witness]);
     init.env("PLINTH_ROOT", &made).success()?;
     fs::copy(made.join("etc/cluster/key"), dir.join("keys/pair"))?;
     let start = |number: u8| {
         let place = dir.join(format!("node{number}"));
         fs::create_dir_all(&place)?;
-        Run::new("cp").arg("-a").arg(&made).arg(place.join("root")).success()?;
+        TestCommand::new("cp").arg("-a").arg(&made).arg(place.join("root")).success()?;
         Node::start(programs, &place, Some(&star.namespace(Host(number))))
     };
     Ok([start(1)?, start(2)?])

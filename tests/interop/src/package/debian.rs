@@ -5,19 +5,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
-use crate::{cache, packages};
+use crate::{apt, cache};
 
 /// Increment this when the way the systems are built changes.
 const VERSION: u32 = 4;
 /// The packages that Plinth's package replaces.
-pub const OTHERS: &str =
+pub const REPLACED_PACKAGES: &str =
     "lvm2 drbd-utils gfs2-utils ipvsadm keepalived pacemaker-cli-utils pcs crmsh tgt open-iscsi";
-const WHOLE: &str = "systemd,systemd-sysv,udev,kmod,procps,iproute2,e2fsprogs,bash-completion,rpm";
+const FULL_SYSTEM_PACKAGES: &str =
+    "systemd,systemd-sysv,udev,kmod,procps,iproute2,e2fsprogs,bash-completion,rpm";
 /// The packages that maintainer scripts need.
-const BARE: &str = "bash dash coreutils dpkg grep sed mawk gzip findutils diffutils passwd base-passwd libc-bin init-system-helpers rpm";
-const LONG: Duration = Duration::from_secs(1200);
+const MINIMAL_PACKAGES: &str = "bash dash coreutils dpkg grep sed mawk gzip findutils diffutils passwd base-passwd libc-bin init-system-helpers rpm";
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// Returns the cached system `kind`. If it is missing, `make` builds it from the archive and the release.
 fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf> {
@@ -29,43 +30,59 @@ fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf
     )
 }
 
-/// Returns a bootable system with systemd. Its apt cache contains [`OTHERS`] and their dependencies.
+/// Returns a bootable system with systemd. Its apt cache contains [`REPLACED_PACKAGES`] and their dependencies.
 pub fn whole() -> Result<PathBuf> {
     kept("whole", |root, archive, release| {
-        packages::require(&[("debootstrap", "debootstrap")])?;
-        let words = ["--variant=minbase", &format!("--include={WHOLE}"), release];
-        Run::online("debootstrap").args(words).arg(root).arg(archive).limit(LONG).success()?;
+        apt::require(&[("debootstrap", "debootstrap")])?;
+        let words = ["--variant=minbase", &format!("--include={FULL_SYSTEM_PACKAGES}"), release];
+        TestCommand::online("debootstrap")
+            .args(words)
+            .arg(root)
+            .arg(archive)
+            .limit(BOOTSTRAP_TIMEOUT)
+            .success()?;
         for file in ["etc/resolv.conf", "etc/hosts"] {
             // The guest does not need these files, but apt in the chroot does.
             fs::copy(Path::new("/").join(file), root.join(file)).with_context(|| file.to_owned())?;
         }
         let fetch = "apt-get install -qq -y --no-install-recommends --download-only";
-        let script = format!("apt-get clean; apt-get update -qq; {fetch} {OTHERS}");
-        Run::online("chroot").arg(root).args(["sh", "-ec", &script]).limit(LONG).success().map(drop)
+        let script = format!("apt-get clean; apt-get update -qq; {fetch} {REPLACED_PACKAGES}");
+        TestCommand::online("chroot")
+            .arg(root)
+            .args(["sh", "-ec", &script])
+            .limit(BOOTSTRAP_TIMEOUT)
+            .success()
+            .map(drop)
     })
 }
 
 /// Returns a system that builds in seconds, because a few packages are unpacked and none is configured. Its apt cache contains
-/// the package files of [`OTHERS`], without their dependencies.
+/// the package files of [`REPLACED_PACKAGES`], without their dependencies.
 pub fn bare() -> Result<PathBuf> {
     kept("bare", |root, _, _| {
         let make = || {
-            let script = Run::online("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
-            script.env("root", root).env("bare", BARE).env("others", OTHERS).limit(LONG).success().map(drop)
+            let script = TestCommand::online("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
+            script
+                .env("root", root)
+                .env("bare", MINIMAL_PACKAGES)
+                .env("others", REPLACED_PACKAGES)
+                .limit(BOOTSTRAP_TIMEOUT)
+                .success()
+                .map(drop)
         };
         // The package lists may name files that are no longer in the archive.
-        make().or_else(|_| packages::update().and_then(|()| make()))
+        make().or_else(|_| apt::update().and_then(|()| make()))
     })
 }
 
 /// Creates a file system image `to` with the contents of `dir`.
 pub fn image(dir: &Path, to: &Path, size: &str) -> Result<()> {
-    packages::require(&[("e2fsprogs", "mke2fs")])?;
-    Run::new("mke2fs")
+    apt::require(&[("e2fsprogs", "mke2fs")])?;
+    TestCommand::new("mke2fs")
         .args(["-q", "-t", "ext4", "-d"])
         .args([dir, to])
         .arg(size)
-        .limit(LONG)
+        .limit(BOOTSTRAP_TIMEOUT)
         .success()
         .map(drop)
 }
@@ -79,7 +96,7 @@ fn archive() -> Result<(String, String)> {
         .trim_matches('"');
     let words = ["indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages"];
     let said = || -> Result<Option<String>> {
-        let listed = Run::new("apt-get").args(words).success()?.stdout;
+        let listed = TestCommand::new("apt-get").args(words).success()?.stdout;
         let find =
             |l: &str| l.split_once(' ').filter(|(_, name)| *name == release).map(|(uri, _)| uri.to_owned());
         Ok(listed.lines().find_map(find))
@@ -87,7 +104,7 @@ fn archive() -> Result<(String, String)> {
     let uri = match said()? {
         Some(uri) => uri,
         None => {
-            packages::update()?;
+            apt::update()?;
             said()?.with_context(|| format!("apt has no archive of {release}"))?
         }
     };

@@ -4,27 +4,27 @@
 
 mod container;
 mod debian;
-mod machine;
+mod systemd_guest;
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::suite::{Suite, logs};
 
-use crate::round::{LONG_TIMEOUT, Round};
+use crate::case_group::{CaseGroup, LONG_TIMEOUT};
 use crate::target::{built_program, our_binary, tail};
 
 const LIBRARY: &str =
     concat!(include_str!("../../guest/lib.sh"), include_str!("../../guest/package/common.sh"));
 /// The timeout for steps that take seconds on an idle host.
-const LIMIT: Duration = Duration::from_secs(900);
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Mounts an in-memory overlay of the directory `$1` at `$2`, with the packages of `$3` in /job, and runs the script `$4`
 /// chrooted into it.
-const CHROOT: &str = r#"mount -t tmpfs tmpfs "$2"; cd "$2"; mkdir upper work root
+const CHROOT_SCRIPT: &str = r#"mount -t tmpfs tmpfs "$2"; cd "$2"; mkdir upper work root
 mount -t overlay overlay -o "lowerdir=$1,upperdir=upper,workdir=work" root; cd root
 mkdir -p job; mount --bind -o ro "$3" job; mount -t proc proc proc; mount -t tmpfs tmpfs dev
 mknod -m 666 dev/null c 1 3; mknod -m 666 dev/urandom c 1 9; ln -s /proc/self/fd dev/fd
@@ -35,7 +35,7 @@ exec env -i HOME=/root "$(command -v chroot)" . /bin/bash -c "$4""#;
 pub fn register(suite: &mut Suite<'_>) {
     const NAMES: &str = include_str!("../../guest/package/names.sh");
     const RPM: &str = include_str!("../../guest/package/rpm.sh");
-    let mut round = Round::new(
+    let mut round = CaseGroup::new(
         suite,
         "package",
         &[("rpm", "rpmbuild"), ("binutils", "strip"), ("util-linux", "unshare")],
@@ -55,7 +55,7 @@ pub fn register(suite: &mut Suite<'_>) {
     add("rpm_installs_upgrades_and_erases", |job, dir| in_chroot(false, job, dir, RPM));
     add("container_serves_as_target_and_witness", |job, dir| container::run(&debian::bare()?, job, dir));
     add("qemu_upgrades_under_load_reboots_and_purges", |job, dir| {
-        machine::run(&debian::whole()?, job, dir, &logs()?)
+        systemd_guest::run(&debian::whole()?, job, dir, &logs()?)
     });
 }
 
@@ -64,10 +64,10 @@ fn in_chroot(is_whole: bool, job: &Path, dir: &Path, script: &str) -> Result<()>
     let root = if is_whole { debian::whole()? } else { debian::bare()? };
     let (log, overlay) = (logs()?.join("chroot.log"), dir.join("chroot"));
     fs::create_dir(&overlay)?;
-    let script = format!("{LIBRARY}others='{}' whole={is_whole}\n{script}", debian::OTHERS);
-    let alone = ["--mount", "--net", "--uts", "--pid", "--kill-child", "sh", "-ec", CHROOT, "sh"];
-    let run = Run::new("unshare").args(alone).args([&root, &overlay, job]).arg(script);
-    ensure!(run.limit(LIMIT).to_log(&log)?.0 == Some(0), "{}:\n{}", log.display(), tail(&log, 25));
+    let script = format!("{LIBRARY}others='{}' whole={is_whole}\n{script}", debian::REPLACED_PACKAGES);
+    let alone = ["--mount", "--net", "--uts", "--pid", "--kill-child", "sh", "-ec", CHROOT_SCRIPT, "sh"];
+    let run = TestCommand::new("unshare").args(alone).args([&root, &overlay, job]).arg(script);
+    ensure!(run.limit(STEP_TIMEOUT).to_log(&log)?.0 == Some(0), "{}:\n{}", log.display(), tail(&log, 25));
     Ok(())
 }
 
@@ -75,11 +75,16 @@ fn in_chroot(is_whole: bool, job: &Path, dir: &Path, script: &str) -> Result<()>
 fn pack(dir: &Path, job: &Path) -> Result<()> {
     let packer = built_program("plinth-package")?;
     let program = dir.join("plinth");
-    Run::new("strip").arg("-o").arg(&program).arg(our_binary()?).limit(LIMIT).success()?;
+    TestCommand::new("strip").arg("-o").arg(&program).arg(our_binary()?).limit(STEP_TIMEOUT).success()?;
     let make = |name: &str, revision: &str| -> Result<()> {
         let words = ["--format", "deb,rpm", "--plain", "--revision", revision, "--program"];
-        let made =
-            Run::new(&packer).args(words).arg(&program).arg("--out").arg(job).limit(LIMIT).success()?;
+        let made = TestCommand::new(&packer)
+            .args(words)
+            .arg(&program)
+            .arg("--out")
+            .arg(job)
+            .limit(STEP_TIMEOUT)
+            .success()?;
         made.stdout.lines().map(Path::new).try_for_each(|file| {
             let format = file.extension().context("the packer did not say where the package is")?;
             Ok(fs::rename(file, job.join(name).with_extension(format))?)

@@ -14,16 +14,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::suite::Suite;
 
-use crate::round::Round;
+use crate::case_group::CaseGroup;
 use crate::target::our_binary;
 
 const TRANSCRIPTS: [(&str, &str, usize); 2] =
     [("pcs", include_str!("pcs.txt"), 60), ("crm", include_str!("crm.txt"), 30)];
-const OTHER_WORDS: &str = "# other words: ";
-const OTHER_OUTCOME: &str = "# other outcome: ";
+const WORDING_DIFF_PREFIX: &str = "# other words: ";
+const OUTCOME_DIFF_PREFIX: &str = "# other outcome: ";
 
 const CLUSTER: &str = r#"<cluster name="shop" config_version="1">
   <clusternodes>
@@ -43,7 +43,7 @@ pub struct Args {
 }
 
 /// The exit code, standard output and standard error.
-type Answer = (i32, String, String);
+type CallOutput = (i32, String, String);
 
 struct Call<'a> {
     reason: Option<&'a str>,
@@ -85,7 +85,7 @@ fn calls(text: &str) -> Result<Vec<Call<'_>>> {
 }
 
 /// Formats a result as it appears in a transcript.
-fn written((code, out, err): &Answer) -> String {
+fn written((code, out, err): &CallOutput) -> String {
     let json = serde_json::from_str::<serde_json::Value>(out).ok().filter(serde_json::Value::is_object);
     let out = json.map_or_else(|| out.clone(), |json| json.to_string());
     let lines =
@@ -108,11 +108,11 @@ fn put_agents(root: &Path) -> Result<()> {
 
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
-    let mut round = Round::new(suite, "pcs", &[]);
+    let mut round = CaseGroup::new(suite, "pcs", &[]);
     for (tool, recorded, least) in TRANSCRIPTS {
         round.add(&format!("{tool}_matches_recorded_stock_output"), move || {
             let text = if args.record {
-                record(&stock::Tools::unpack()?, tool, recorded)?
+                record(&stock::StockTools::unpack()?, tool, recorded)?
             } else {
                 recorded.to_owned()
             };
@@ -121,7 +121,7 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
     }
 }
 
-fn record(stock: &stock::Tools, tool: &str, old: &str) -> Result<String> {
+fn record(stock: &stock::StockTools, tool: &str, old: &str) -> Result<String> {
     let (calls, mut text) = (calls(old)?, String::new());
     let answers =
         stock.ask(tool, &calls.iter().map(|call| call.words(tool, stock::CIB)).collect::<Vec<_>>())?;
@@ -140,13 +140,13 @@ fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<
     std::fs::write(root.path().join("copy"), CLUSTER)?;
     let (calls, mut same, mut wrong) = (calls(transcript)?, 0, String::new());
     for call in &calls {
-        let run = Run::new(binary).arg(tool).args(call.words(tool, "copy")).dir(root.path());
+        let run = TestCommand::new(binary).arg(tool).args(call.words(tool, "copy")).dir(root.path());
         let said = run.env(base::root::ROOT_VARIABLE, root.path()).env("CIB_file", "copy").output()?;
         let ours = written(&(said.code.context("a signal has ended it")?, said.stdout, said.stderr));
         let wanted = match (ours == call.answer, ours.lines().next() == call.answer.lines().next()) {
             (true, _) => None,
-            (false, true) => Some(OTHER_WORDS),
-            (false, false) => Some(OTHER_OUTCOME),
+            (false, true) => Some(WORDING_DIFF_PREFIX),
+            (false, false) => Some(OUTCOME_DIFF_PREFIX),
         };
         match (wanted, call.reason) {
             (None, None) => same += 1,

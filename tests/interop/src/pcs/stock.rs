@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
-use super::{Answer, put_agents};
-use crate::packages;
+use super::{CallOutput, put_agents};
+use crate::apt;
 
 pub const CIB: &str = "cib.xml";
 
-const EMPTY: &str = r#"<cib crm_feature_set="3.15.0" validate-with="pacemaker-3.7" epoch="1" num_updates="0" admin_epoch="0" have-quorum="1">
+const EMPTY_CIB: &str = r#"<cib crm_feature_set="3.15.0" validate-with="pacemaker-3.7" epoch="1" num_updates="0" admin_epoch="0" have-quorum="1">
 <configuration><crm_config/><nodes><node id="1" uname="n1"/><node id="2" uname="n2"/></nodes><resources/><constraints/></configuration>
 <status/></cib>"#;
 
-const INSIDE: &str = r#"mount -t overlay stock -o lowerdir=root/usr:/usr /usr
+const OVERLAY_SCRIPT: &str = r#"mount -t overlay stock -o lowerdir=root/usr:/usr /usr
 mount -t tmpfs stock /var/cache
 [ "$1" = pcs ] || export CIB_file=$PWD/cib.xml
 export LD_LIBRARY_PATH=$PWD/root/lib/$(uname -m)-linux-gnu PYTHONPYCACHEPREFIX=$PWD/compiled HOME=$PWD PATH=/usr/sbin:/usr/bin LC_ALL=C
@@ -24,7 +24,7 @@ unset PYTHONDONTWRITEBYTECODE
 exec python3 stock.py "$1""#;
 
 /// Prefixes of lines that Plinth never prints.
-const UNSAID: [&str; 4] = [
+const IGNORED_PREFIXES: [&str; 4] = [
     // Plinth keeps supporting the older syntax.
     "Deprecation Warning: ",
     // A copy of cluster.conf contains the nodes, so Plinth can validate them.
@@ -35,17 +35,17 @@ const UNSAID: [&str; 4] = [
     "WARNING: (unpack_config) ",
 ];
 /// The number of error lines to keep. The rest is a dump of the rejected CIB.
-const COMPLAINTS_MAX: usize = 4;
+const ERROR_LINES_MAX: usize = 4;
 
-pub struct Tools(TempDir);
+pub struct StockTools(TempDir);
 
-impl Tools {
-    pub fn unpack() -> Result<Tools> {
-        packages::require(&[("python3", "/usr/bin/python3"), ("util-linux", "unshare")])?;
-        packages::update()?;
+impl StockTools {
+    pub fn unpack() -> Result<StockTools> {
+        apt::require(&[("python3", "/usr/bin/python3"), ("util-linux", "unshare")])?;
+        apt::update()?;
         let folder = tempfile::tempdir()?;
         let own = ["pcs", "crmsh", "pacemaker", "pacemaker-cli-utils", "pacemaker-common"];
-        let planned = Run::new("apt-get")
+        let planned = TestCommand::new("apt-get")
             .args(["install", "--simulate", "--no-install-recommends"])
             .args(own)
             .success()?
@@ -54,7 +54,7 @@ impl Tools {
         let needed = lacking.filter(|name| {
             (name.starts_with("lib") || name.starts_with("python3")) && !name.contains("ruby")
         });
-        Run::online("apt-get")
+        TestCommand::online("apt-get")
             .args(["download", "-q"])
             .args(own)
             .args(needed)
@@ -62,26 +62,26 @@ impl Tools {
             .limit(Duration::from_secs(300))
             .success()?;
         for deb in std::fs::read_dir(folder.path())?.collect::<Result<Vec<_>, _>>()? {
-            Run::new("dpkg").arg("-x").arg(deb.path()).arg(folder.path().join("root")).success()?;
+            TestCommand::new("dpkg").arg("-x").arg(deb.path()).arg(folder.path().join("root")).success()?;
         }
         put_agents(&folder.path().join("root"))?;
         std::fs::write(folder.path().join("stock.py"), include_str!("stock.py"))?;
-        Ok(Tools(folder))
+        Ok(StockTools(folder))
     }
 
     /// Runs each of `calls` with `tool`, starting from an empty CIB, and returns the results.
-    pub fn ask(&self, tool: &str, calls: &[Vec<String>]) -> Result<Vec<Answer>> {
-        std::fs::write(self.0.path().join(CIB), EMPTY)?;
-        let run = Run::new("unshare")
-            .args(["--mount", "--net", "sh", "-ec", INSIDE, "sh", tool])
+    pub fn ask(&self, tool: &str, calls: &[Vec<String>]) -> Result<Vec<CallOutput>> {
+        std::fs::write(self.0.path().join(CIB), EMPTY_CIB)?;
+        let run = TestCommand::new("unshare")
+            .args(["--mount", "--net", "sh", "-ec", OVERLAY_SCRIPT, "sh", tool])
             .dir(self.0.path());
         let said = run.input(&serde_json::to_string(calls)?).limit(Duration::from_secs(900)).success()?;
-        let answers: Vec<Answer> = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
+        let answers: Vec<CallOutput> = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
         Ok(answers.iter().map(tidied).collect())
     }
 }
 
-fn tidied((code, out, err): &Answer) -> Answer {
+fn tidied((code, out, err): &CallOutput) -> CallOutput {
     let lines = |text: &str| -> Vec<String> {
         let plain = text
             .split('\x1b')
@@ -90,7 +90,7 @@ fn tidied((code, out, err): &Answer) -> Answer {
         let plain: String = plain.collect();
         plain
             .lines()
-            .filter(|line| !UNSAID.iter().any(|unsaid| line.starts_with(unsaid)))
+            .filter(|line| !IGNORED_PREFIXES.iter().any(|unsaid| line.starts_with(unsaid)))
             .map(|line| format!("{line}\n"))
             .collect()
     };
@@ -100,5 +100,5 @@ fn tidied((code, out, err): &Answer) -> Answer {
         lines(out).into_iter().partition(|line| line.starts_with("INFO: ") || line.starts_with("WARNING: "));
     let err =
         lines(err).into_iter().filter(|line| !line.trim_start().starts_with(|c: char| c.is_ascii_digit()));
-    (*code, out.concat(), remarks.into_iter().chain(err.take(COMPLAINTS_MAX)).collect())
+    (*code, out.concat(), remarks.into_iter().chain(err.take(ERROR_LINES_MAX)).collect())
 }

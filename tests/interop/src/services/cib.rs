@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use roxmltree::{Document, Node};
 
 /// The maximum number of instances of a clone in these tests.
-const NUMBERS: usize = 5;
+const CLONE_INSTANCES_MAX: usize = 5;
 
 fn elements<'a, 'i>(node: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
     node.children().filter(Node::is_element)
@@ -81,7 +81,7 @@ pub fn of(text: &str) -> Result<String> {
                             name.replace(':', ".")
                         )
                     };
-                    (0..NUMBERS)
+                    (0..CLONE_INSTANCES_MAX)
                         .map(|number| format!("{id}:{number}"))
                         .chain([(*id).to_owned()])
                         .map(pair)

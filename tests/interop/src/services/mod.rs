@@ -3,21 +3,21 @@
 //! They may differ only in the ways listed in [`differences`]. Each is recognised by its symptoms, not by its seed.
 
 mod cib;
+mod crm_mon;
+mod crm_simulate;
 mod differences;
-mod monitor;
-mod simulator;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use ha_conf::rm::{Rm, Role};
-use ha_kit::services::{Mix, random};
-use ha_services::{State, plan};
+use ha_kit::services::{ServiceMix, random};
+use ha_services::{PlannerState, plan};
 use testkit::suite::Suite;
 
-use self::simulator::{Placement, Simulator};
-use crate::round::Round;
+use self::crm_simulate::{CrmSimulate, Placement};
+use crate::case_group::CaseGroup;
 
 const SAME: &str = "the same";
 const INVALID: &str = "crm_simulate calls its own transition invalid";
@@ -33,13 +33,13 @@ pub struct Args {
 
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
-    let mut round = Round::new(suite, "services", &[]);
+    let mut round = CaseGroup::new(suite, "services", &[]);
     round.add("placements_match_crm_simulate", || placements(args));
     round.add("status_matches_crm_mon", || status(args));
 }
 
 fn placements(args: &Args) -> Result<()> {
-    let (simulator, folder) = (Simulator::prepare()?, tempfile::tempdir()?);
+    let (simulator, folder) = (CrmSimulate::prepare()?, tempfile::tempdir()?);
     let (mut outcomes, mut unknown) = (BTreeMap::<&str, Vec<u64>>::new(), 0);
     for seed in 0..args.configurations {
         match compare(&simulator, seed, &folder.path().join("cib.xml")) {
@@ -61,10 +61,10 @@ fn placements(args: &Args) -> Result<()> {
 }
 
 fn status(args: &Args) -> Result<()> {
-    let (simulator, folder) = (Simulator::prepare()?, tempfile::tempdir()?);
+    let (simulator, folder) = (CrmSimulate::prepare()?, tempfile::tempdir()?);
     let (states, mut compared, mut different) = (args.configurations.div_ceil(5), 0, 0);
     for seed in 0..states {
-        match monitor::compare(&simulator, seed, folder.path()) {
+        match crm_mon::compare(&simulator, seed, folder.path()) {
             Ok(was_there) => compared += u64::from(was_there),
             Err(error) => {
                 println!("seed {seed}: {error:#}");
@@ -77,9 +77,9 @@ fn status(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn compare(simulator: &Simulator, seed: u64, file: &Path) -> Result<&'static str> {
+fn compare(simulator: &CrmSimulate, seed: u64, file: &Path) -> Result<&'static str> {
     let (nodes, services) = (2 + seed as usize % 4, 2 + seed as usize % 5);
-    let text = random(seed, Mix { nodes, services, trees: false, holds: false });
+    let text = random(seed, ServiceMix { nodes, services, trees: false, holds: false });
     let rm = ha_conf::rm::read(&text).map_err(|problems| anyhow!("{problems:?}"))?.rm;
     let ours = placement(&rm);
     std::fs::write(file, cib::of(&text)?)?;
@@ -94,7 +94,7 @@ fn compare(simulator: &Simulator, seed: u64, file: &Path) -> Result<&'static str
 }
 
 fn placement(rm: &Rm) -> Placement {
-    let mut state = State::empty(rm);
+    let mut state = PlannerState::empty(rm);
     state.carry_out(&plan(rm, &state));
     let mut placement = Placement::new();
     for (instance, run) in state.running {

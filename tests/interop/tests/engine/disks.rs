@@ -3,19 +3,19 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use block::{Geometry, IoErrorKind, Op, ResizeWatcher};
-use initiator_engine::Change;
-use reactor::Blocking;
+use initiator_engine::DiskChange;
+use reactor::BlockingDevice;
 use testkit::wait::wait_for;
 
-use crate::rig::{MIB, Rig};
+use crate::rig::{EngineFixture, MIB};
 
 #[test]
 fn a_disk_comes_serves_several_threads_and_goes() {
-    let rig = Rig::new(1);
+    let rig = EngineFixture::new(1);
     let connect = rig.connect(0);
     let sid = rig.initiator.login(&connect).unwrap();
     let told = rig.told.first(1);
-    let Change::Came { device: name, sid: by } = &told[0] else { panic!("{told:?}") };
+    let DiskChange::Came { device: name, sid: by } = &told[0] else { panic!("{told:?}") };
     assert_eq!(*by, sid);
     let device = rig.device(name);
     assert!(name.starts_with("/dev/disk/by-id/scsi-"), "{name}");
@@ -33,7 +33,7 @@ fn a_disk_comes_serves_several_threads_and_goes() {
         for thread in 0..4u64 {
             let device = Arc::clone(&device);
             scope.spawn(move || {
-                let disk = Blocking::open(device).unwrap();
+                let disk = BlockingDevice::open(device).unwrap();
                 let base = thread * 16 * MIB;
                 for round in 0..24u64 {
                     let len = 512usize << (round % 13);
@@ -47,7 +47,7 @@ fn a_disk_comes_serves_several_threads_and_goes() {
             });
         }
     });
-    let disk = Blocking::open(Arc::clone(&device)).unwrap();
+    let disk = BlockingDevice::open(Arc::clone(&device)).unwrap();
     assert_eq!(disk.read(64 * MIB, 512).unwrap_err().kind, IoErrorKind::OutOfRange);
     disk.write(0, &[1; 8192], false).unwrap();
     disk.apply(Op::WriteZeroes { unmap: true }, 4096, 4096).unwrap();
@@ -55,16 +55,18 @@ fn a_disk_comes_serves_several_threads_and_goes() {
     assert!(back[..4096].iter().all(|&b| b == 1) && back[4096..].iter().all(|&b| b == 0));
 
     rig.initiator.logout(sid).unwrap();
-    assert_eq!(rig.told.first(2)[1], Change::Went { device: name.clone(), fenced: false });
+    assert_eq!(rig.told.first(2)[1], DiskChange::Went { device: name.clone(), fenced: false });
     assert!(rig.registry.names().is_empty());
     assert_eq!(disk.read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
-    assert!(Blocking::open(device).and_then(|d| d.read(0, 512).map_err(std::io::Error::other)).is_err());
+    assert!(
+        BlockingDevice::open(device).and_then(|d| d.read(0, 512).map_err(std::io::Error::other)).is_err()
+    );
 }
 
 #[derive(Default)]
-struct Sizes(Mutex<Vec<u64>>);
+struct ResizeRecorder(Mutex<Vec<u64>>);
 
-impl ResizeWatcher for Sizes {
+impl ResizeWatcher for ResizeRecorder {
     fn resized(&self, geometry: Geometry) {
         self.0.lock().unwrap().push(geometry.size_bytes);
     }
@@ -72,11 +74,11 @@ impl ResizeWatcher for Sizes {
 
 #[test]
 fn units_come_grow_and_go_with_a_rescan_and_without() {
-    let mut rig = Rig::new(1);
+    let mut rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let first = rig.only_device();
-    let sizes = Arc::new(Sizes::default());
-    let watcher: Weak<Sizes> = Arc::downgrade(&sizes);
+    let sizes = Arc::new(ResizeRecorder::default());
+    let watcher: Weak<ResizeRecorder> = Arc::downgrade(&sizes);
     first.watch(watcher);
 
     rig.add_lun(2, 8 * MIB);
@@ -84,7 +86,7 @@ fn units_come_grow_and_go_with_a_rescan_and_without() {
     assert_eq!(rig.initiator.disks().unwrap().len(), 2);
 
     // Without a rescan, the target reports a grown or deleted LUN in response to the next command.
-    let disk = Blocking::open(Arc::clone(&first)).unwrap();
+    let disk = BlockingDevice::open(Arc::clone(&first)).unwrap();
     std::fs::OpenOptions::new().write(true).open(rig.file(1)).unwrap().set_len(80 * MIB).unwrap();
     wait_for("the new size", || {
         disk.read(0, 512).unwrap();
@@ -101,10 +103,10 @@ fn units_come_grow_and_go_with_a_rescan_and_without() {
 
 #[test]
 fn another_unit_in_the_same_place_is_another_disk() {
-    let mut rig = Rig::new(1);
+    let mut rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let (old, name) = (rig.only_device(), rig.initiator.disks().unwrap()[0].device.clone());
-    Blocking::open(Arc::clone(&old)).unwrap().write(0, &[1; 512], true).unwrap();
+    BlockingDevice::open(Arc::clone(&old)).unwrap().write(0, &[1; 512], true).unwrap();
     rig.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "1"]).unwrap();
     std::fs::remove_file(rig.file(1)).unwrap();
     rig.add_lun(1, 32 * MIB);
@@ -121,6 +123,6 @@ fn another_unit_in_the_same_place_is_another_disk() {
     assert!(disks.len() == 1 && disks[0].device != name, "{disks:?} after {name}");
     let by_path = &disks[0].aliases[0];
     assert!(Arc::ptr_eq(&rig.device(by_path), &rig.only_device()), "{by_path} is the old one");
-    assert_eq!(Blocking::open(old).unwrap().read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
-    assert!(Blocking::open(rig.only_device()).unwrap().read(0, 512).unwrap().iter().all(|&b| b == 0));
+    assert_eq!(BlockingDevice::open(old).unwrap().read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
+    assert!(BlockingDevice::open(rig.only_device()).unwrap().read(0, 512).unwrap().iter().all(|&b| b == 0));
 }

@@ -2,20 +2,20 @@
 
 use std::net::TcpListener;
 
-use initiator_engine::api::{Account, Connect, ErrorKind, Limits};
+use initiator_engine::api::{Account, ConnectParams, InitiatorErrorKind, SessionLimits};
 use testkit::ports::reserve_port;
 
-use crate::rig::{IQN, Rig};
+use crate::rig::{EngineFixture, IQN};
 
 #[test]
 fn a_session_is_shown_as_it_is_and_cannot_be_made_twice() {
-    let rig = Rig::new(1);
-    let connect = Connect { keys: vec![("HeaderDigest".into(), "CRC32C".into())], ..rig.connect(0) };
+    let rig = EngineFixture::new(1);
+    let connect = ConnectParams { keys: vec![("HeaderDigest".into(), "CRC32C".into())], ..rig.connect(0) };
     let sid = rig.initiator.login(&connect).unwrap();
     assert_eq!(sid, 1);
     let again = rig.initiator.login(&connect).unwrap_err();
-    assert_eq!(again.kind, ErrorKind::SessionExists, "{again}");
-    let other = rig.initiator.login(&Connect { qualifier: 1, ..connect.clone() }).unwrap();
+    assert_eq!(again.kind, InitiatorErrorKind::SessionExists, "{again}");
+    let other = rig.initiator.login(&ConnectParams { qualifier: 1, ..connect.clone() }).unwrap();
 
     let sessions = rig.initiator.sessions().unwrap();
     assert_eq!(sessions.iter().map(|s| s.sid).collect::<Vec<_>>(), [sid, other], "neither ended the other");
@@ -35,14 +35,14 @@ fn a_session_is_shown_as_it_is_and_cannot_be_made_twice() {
     assert_eq!(kinds, [(0, 0x0c, false), (1, 0, true)]);
 
     rig.initiator.logout(sid).unwrap();
-    assert_eq!(rig.initiator.logout(sid).unwrap_err().kind, ErrorKind::NoSession);
+    assert_eq!(rig.initiator.logout(sid).unwrap_err().kind, InitiatorErrorKind::NoSession);
     rig.initiator.logout(other).unwrap();
     assert!(rig.initiator.sessions().unwrap().is_empty());
 }
 
 #[test]
 fn chap_works_both_ways_and_a_wrong_secret_does_not() {
-    let mut rig = Rig::new(1);
+    let mut rig = EngineFixture::new(1);
     fn account<'a>(rest: &[&'a str]) -> Vec<&'a str> {
         [&["--mode", "account"], rest].concat()
     }
@@ -52,7 +52,7 @@ fn chap_works_both_ways_and_a_wrong_secret_does_not() {
     rig.target.admin(&account(&["--op", "bind", "--tid", "1", "--user", "bob"])).unwrap();
     rig.target.admin(&account(&["--op", "bind", "--tid", "1", "--user", "carol", "--outgoing"])).unwrap();
     let of = |user: &str, secret: &str| Some(Account { user: user.into(), secret: secret.into() });
-    let good = Connect {
+    let good = ConnectParams {
         account: of("bob", "to-the-target"),
         target_account: of("carol", "to-the-initiator"),
         ..rig.connect(0)
@@ -63,53 +63,59 @@ fn chap_works_both_ways_and_a_wrong_secret_does_not() {
     rig.initiator.logout(sid).unwrap();
 
     for bad in [
-        Connect { account: None, target_account: None, ..good.clone() },
-        Connect { account: of("bob", "something-else"), ..good.clone() },
-        Connect { account: of("eve", "to-the-target"), ..good.clone() },
+        ConnectParams { account: None, target_account: None, ..good.clone() },
+        ConnectParams { account: of("bob", "something-else"), ..good.clone() },
+        ConnectParams { account: of("eve", "to-the-target"), ..good.clone() },
     ] {
         let error = rig.initiator.login(&bad).unwrap_err();
-        assert_eq!(error.kind, ErrorKind::Authentication, "{error}");
+        assert_eq!(error.kind, InitiatorErrorKind::Authentication, "{error}");
     }
     // The target fails to authenticate itself, which no initiator credentials could fix.
-    let impostor = Connect { target_account: of("carol", "something-else"), ..good.clone() };
-    assert_eq!(rig.initiator.login(&impostor).unwrap_err().kind, ErrorKind::FatalLogin);
+    let impostor = ConnectParams { target_account: of("carol", "something-else"), ..good.clone() };
+    assert_eq!(rig.initiator.login(&impostor).unwrap_err().kind, InitiatorErrorKind::FatalLogin);
     assert!(rig.initiator.sessions().unwrap().is_empty(), "nothing is left of what failed");
 }
 
 #[test]
 fn what_cannot_be_reached_is_said_by_its_kind() {
-    let rig = Rig::new(1);
-    let limits = Limits { login_timeout: 1, initial_login_retry_max: 2, ..Limits::default() };
-    let connect = Connect { limits, ..rig.connect(0) };
-    let kind = |connect: &Connect| rig.initiator.login(connect).unwrap_err().kind;
+    let rig = EngineFixture::new(1);
+    let limits = SessionLimits { login_timeout: 1, initial_login_retry_max: 2, ..SessionLimits::default() };
+    let connect = ConnectParams { limits, ..rig.connect(0) };
+    let kind = |connect: &ConnectParams| rig.initiator.login(connect).unwrap_err().kind;
 
     // An unused port refuses the connection. A listener that never replies makes the login time out.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let free = reserve_port();
-    assert_eq!(kind(&Connect { port: free, ..connect.clone() }), ErrorKind::TransportTimeout);
+    assert_eq!(kind(&ConnectParams { port: free, ..connect.clone() }), InitiatorErrorKind::TransportTimeout);
     let port = silent.local_addr().unwrap().port();
-    assert_eq!(kind(&Connect { port, ..connect.clone() }), ErrorKind::PduTimeout);
-    assert_eq!(kind(&Connect { host: "no-such.invalid".into(), ..connect.clone() }), ErrorKind::HostNotFound);
+    assert_eq!(kind(&ConnectParams { port, ..connect.clone() }), InitiatorErrorKind::PduTimeout);
+    assert_eq!(
+        kind(&ConnectParams { host: "no-such.invalid".into(), ..connect.clone() }),
+        InitiatorErrorKind::HostNotFound
+    );
     let target = Some("iqn.2001-04.com.example:missing".into());
-    assert_eq!(kind(&Connect { target, ..connect.clone() }), ErrorKind::FatalLogin);
-    assert_eq!(kind(&Connect { target: Some("disk".into()), ..connect.clone() }), ErrorKind::FatalLogin);
-    let mismatch = rig.initiator.login(&Connect { group: 7, ..connect.clone() }).unwrap_err();
-    assert_eq!(mismatch.kind, ErrorKind::FatalLogin);
+    assert_eq!(kind(&ConnectParams { target, ..connect.clone() }), InitiatorErrorKind::FatalLogin);
+    assert_eq!(
+        kind(&ConnectParams { target: Some("disk".into()), ..connect.clone() }),
+        InitiatorErrorKind::FatalLogin
+    );
+    let mismatch = rig.initiator.login(&ConnectParams { group: 7, ..connect.clone() }).unwrap_err();
+    assert_eq!(mismatch.kind, InitiatorErrorKind::FatalLogin);
     assert!(mismatch.message.contains("expected 7, received 1"), "{mismatch}");
     let device = Some("no-such-dev".into());
-    assert_eq!(kind(&Connect { device, ..connect.clone() }), ErrorKind::TransportTimeout);
+    assert_eq!(kind(&ConnectParams { device, ..connect.clone() }), InitiatorErrorKind::TransportTimeout);
     assert!(rig.initiator.sessions().unwrap().is_empty());
 
     // Connect by host name, from an explicit source address.
     let source = Some("127.0.0.9".parse().unwrap());
-    let sid = rig.initiator.login(&Connect { host: "localhost".into(), source, ..connect }).unwrap();
+    let sid = rig.initiator.login(&ConnectParams { host: "localhost".into(), source, ..connect }).unwrap();
     assert_eq!(rig.initiator.sessions().unwrap()[0].local, source);
     rig.initiator.logout(sid).unwrap();
 }
 
 #[test]
 fn a_portal_tells_its_targets() {
-    let mut rig = Rig::new(2);
+    let mut rig = EngineFixture::new(2);
     rig.target.add_target(2, "iqn.2001-04.com.example:more").unwrap();
     let connect = rig.connect(0);
     let found = rig.initiator.discover(&connect).unwrap();
@@ -130,7 +136,7 @@ fn a_portal_tells_its_targets() {
 /// Data must arrive intact with digests, multiple connections, small bursts and IPv6.
 #[test]
 fn whatever_is_negotiated_data_stay_whole() {
-    let rig = Rig::with(|options| {
+    let rig = EngineFixture::with(|options| {
         let port = options.portals[0].port();
         options.portals.push(std::net::SocketAddr::new("::1".parse().unwrap(), port));
     });
@@ -148,14 +154,14 @@ fn whatever_is_negotiated_data_stay_whole() {
         (0, 1, keys(&small)),
         (1, 2, keys(&[("MaxConnections", "2")])),
     ] {
-        let connect = Connect { connections, keys, ..rig.connect(portal) };
+        let connect = ConnectParams { connections, keys, ..rig.connect(portal) };
         let sid = rig.initiator.login(&connect).unwrap();
         let device = rig.only_device();
         std::thread::scope(|scope| {
             for thread in 0..4u64 {
                 let device = std::sync::Arc::clone(&device);
                 scope.spawn(move || {
-                    let disk = reactor::Blocking::open(device).unwrap();
+                    let disk = reactor::BlockingDevice::open(device).unwrap();
                     for round in 0..8u64 {
                         let len = 3584 << round;
                         let pattern: Vec<u8> = (0..len).map(|i| (i / 509 + thread + round) as u8).collect();

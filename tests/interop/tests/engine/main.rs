@@ -3,8 +3,8 @@
 //! Needs the plinth binary alongside the test binary (`cargo build -p plinth`), or `$PLINTH_BINARY`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod connection_loss;
 mod disks;
-mod lives;
+mod incarnations;
 mod logins;
-mod losses;
 mod rig;

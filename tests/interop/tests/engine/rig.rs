@@ -5,74 +5,74 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use block::{BlockDevice, Registry};
-use initiator_engine::api::Connect;
-use initiator_engine::{Change, Initiator};
-use interop::target::{Kind, Lun, Options, Programs, Target, sparse_file};
-use reactor::Home;
+use initiator_engine::api::ConnectParams;
+use initiator_engine::{DiskChange, Initiator};
+use interop::target::{Implementation, Lun, Programs, Target, TargetOptions, sparse_file};
+use reactor::ReactorThread;
 
 pub const IQN: &str = "iqn.2001-04.com.example:disks";
 pub const MIB: u64 = 1 << 20;
 
 /// The disk change events that the initiator has reported.
 #[derive(Default)]
-pub struct Told {
-    all: Mutex<Vec<Change>>,
+pub struct DiskEvents {
+    all: Mutex<Vec<DiskChange>>,
     more: Condvar,
 }
 
-impl Told {
-    fn add(&self, change: Change) {
+impl DiskEvents {
+    fn add(&self, change: DiskChange) {
         self.all.lock().unwrap().push(change);
         self.more.notify_all();
     }
 
     /// Waits until at least `count` changes have been reported, and returns all of them.
-    pub fn first(&self, count: usize) -> Vec<Change> {
+    pub fn first(&self, count: usize) -> Vec<DiskChange> {
         let all = self.all.lock().unwrap();
-        let fewer = |all: &mut Vec<Change>| all.len() < count;
+        let fewer = |all: &mut Vec<DiskChange>| all.len() < count;
         let (all, late) = self.more.wait_timeout_while(all, Duration::from_secs(20), fewer).unwrap();
         assert!(!late.timed_out(), "{count} changes were to come; there are {all:?}");
         all.clone()
     }
 }
 
-pub struct Rig {
+pub struct EngineFixture {
     pub dir: tempfile::TempDir,
     pub target: Target,
     pub registry: Arc<Registry>,
-    pub home: Home,
+    pub home: ReactorThread,
     pub initiator: Initiator,
-    pub told: Arc<Told>,
+    pub told: Arc<DiskEvents>,
 }
 
-impl Drop for Rig {
+impl Drop for EngineFixture {
     fn drop(&mut self) {
         self.initiator.stop(Duration::from_secs(10));
         self.home.stop();
     }
 }
 
-impl Rig {
+impl EngineFixture {
     /// Starts a target with `portals` portals and a 64 MiB disk as LUN 1.
-    pub fn new(portals: usize) -> Rig {
-        let more = Options::loopback(portals - 1).unwrap().portals;
-        Rig::with(|options| options.portals.extend(more))
+    pub fn new(portals: usize) -> EngineFixture {
+        let more = TargetOptions::loopback(portals - 1).unwrap().portals;
+        EngineFixture::with(|options| options.portals.extend(more))
     }
 
     /// Like `new`, but with one portal and the options as modified by `change`.
-    pub fn with(change: impl FnOnce(&mut Options)) -> Rig {
+    pub fn with(change: impl FnOnce(&mut TargetOptions)) -> EngineFixture {
         let dir = tempfile::tempdir().unwrap();
-        let programs = Programs::locate(Kind::Ours, dir.path()).unwrap();
-        let mut options = Options { persist: true, ..Options::loopback(1).unwrap() };
+        let programs = Programs::locate(Implementation::Ours, dir.path()).unwrap();
+        let mut options = TargetOptions { persist: true, ..TargetOptions::loopback(1).unwrap() };
         change(&mut options);
         let mut target = Target::start(&programs, dir.path(), options).unwrap();
         target.add_target(1, IQN).unwrap();
-        let (registry, told) = (Arc::new(Registry::default()), Arc::new(Told::default()));
-        let home = Home::start("engine-test").unwrap();
+        let (registry, told) = (Arc::new(Registry::default()), Arc::new(DiskEvents::default()));
+        let home = ReactorThread::start("engine-test").unwrap();
         let watch = Arc::clone(&told);
         let initiator =
             Initiator::start(&home, Arc::clone(&registry), move |change| watch.add(change)).unwrap();
-        let mut rig = Rig { dir, target, registry, home, initiator, told };
+        let mut rig = EngineFixture { dir, target, registry, home, initiator, told };
         rig.add_lun(1, 64 * MIB);
         rig
     }
@@ -88,13 +88,13 @@ impl Rig {
     }
 
     /// Returns the connection parameters for one of the target's portals.
-    pub fn connect(&self, portal: usize) -> Connect {
+    pub fn connect(&self, portal: usize) -> ConnectParams {
         let at = self.target.portals()[portal];
         let initiator = "iqn.1993-08.org.debian:01:engine";
-        Connect {
+        ConnectParams {
             group: 1,
             target: Some(IQN.into()),
-            ..Connect::new(at.ip().to_string(), at.port(), initiator)
+            ..ConnectParams::new(at.ip().to_string(), at.port(), initiator)
         }
     }
 

@@ -5,21 +5,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{Entropy, NodeId};
 use ha_conf::ClusterConf;
-use ha_node::{Addresses, Change, ConfigurationJob, File, Node, Objection, Work};
+use ha_node::{Addresses, ConfChange, ConfJobKind, ConfRejection, ConfigurationJob, Node, StoredConf};
 
-use super::{Cluster, MS, Mutation, What, machine};
+use super::{ClusterEvent, ClusterSim, MS, Mutation, host};
 use crate::{Failure, fail};
 
 /// A host's cluster.conf and the pending writes to it.
 #[derive(Debug)]
-pub(super) struct Files {
-    pub file: File,
+pub(super) struct ConfigFile {
+    pub file: StoredConf,
     jobs: VecDeque<ConfigurationJob>,
 }
 
-impl Files {
-    pub fn new(conf: &ClusterConf) -> Files {
-        Files { file: File::of(conf), jobs: VecDeque::new() }
+impl ConfigFile {
+    pub fn new(conf: &ClusterConf) -> ConfigFile {
+        ConfigFile { file: StoredConf::of(conf), jobs: VecDeque::new() }
     }
 
     pub fn conf(&self) -> ClusterConf {
@@ -28,13 +28,15 @@ impl Files {
 
     fn write(&mut self, job: &ConfigurationJob) {
         match &job.work {
-            Work::Prepare { record, .. } => {
+            ConfJobKind::Prepare { record, .. } => {
                 if let Some(record) = record {
                     self.file.record = record.clone();
                 }
             }
-            Work::Install { text, record } => self.file = File { text: text.clone(), record: record.clone() },
-            Work::Keep(record) => self.file.record = record.clone(),
+            ConfJobKind::Install { text, record } => {
+                self.file = StoredConf { text: text.clone(), record: record.clone() }
+            }
+            ConfJobKind::Keep(record) => self.file.record = record.clone(),
         }
     }
 
@@ -43,7 +45,7 @@ impl Files {
         for job in std::mem::take(&mut self.jobs).iter().take(arrived) {
             let record = self.file.record.clone();
             self.write(job);
-            if arrived.is_multiple_of(2) && matches!(job.work, Work::Install { .. }) {
+            if arrived.is_multiple_of(2) && matches!(job.work, ConfJobKind::Install { .. }) {
                 self.file.record = record;
                 break;
             }
@@ -53,7 +55,7 @@ impl Files {
 
 /// All configuration texts that were accepted or refused.
 #[derive(Debug, Default)]
-pub(super) struct Texts {
+pub(super) struct ConfigHistory {
     valid: BTreeMap<u64, String>,
     refused: BTreeSet<String>,
     /// The version that each node uses.
@@ -63,7 +65,7 @@ pub(super) struct Texts {
     count: u64,
 }
 
-impl Texts {
+impl ConfigHistory {
     fn goes_by(&mut self, id: NodeId, number: u64, text: &str) -> Result<(), Failure> {
         let before = self.present.insert(id, number).unwrap_or(0);
         if number < before {
@@ -87,7 +89,7 @@ impl Texts {
     }
 }
 
-impl Cluster {
+impl ClusterSim {
     /// Makes a node propose a new configuration, and possibly a second node concurrently.
     pub(super) fn change_text(&mut self, node: NodeId, other: u32, dice: u32) {
         self.ask_for_another(node, dice as usize);
@@ -118,7 +120,7 @@ impl Cluster {
 
     pub(super) fn configure(&mut self, id: NodeId, job: ConfigurationJob) {
         let after = self.random.below(5 * MS);
-        if let (Some(Mutation::WriteEarly), Work::Prepare { record: Some(record), .. }) =
+        if let (Some(Mutation::WriteEarly), ConfJobKind::Prepare { record: Some(record), .. }) =
             (self.mutation, &job.work)
             && let Some(prepared) = &record.prepared
         {
@@ -127,7 +129,7 @@ impl Cluster {
         let machine = self.machine(id);
         machine.files.jobs.push_back(job);
         let (incarnation, waiting) = (machine.incarnation, machine.files.jobs.len() as u64);
-        self.push(after + waiting * 5 * MS, What::Configured { node: id, incarnation });
+        self.push(after + waiting * 5 * MS, ClusterEvent::Configured { node: id, incarnation });
     }
 
     /// Completes or fails a host's oldest configuration job.
@@ -139,15 +141,15 @@ impl Cluster {
         } else {
             self.machine(id).files.write(&job);
             Ok(match &job.work {
-                Work::Prepare { conf, .. } => machine::addresses(conf, paths),
-                Work::Install { .. } | Work::Keep(_) => Addresses::new(),
+                ConfJobKind::Prepare { conf, .. } => host::addresses(conf, paths),
+                ConfJobKind::Install { .. } | ConfJobKind::Keep(_) => Addresses::new(),
             })
         };
         self.with(id, |n, cx| n.configured(cx, job.number, result));
     }
 
     /// Checks the result given to a proposer: either all members of its view have the text, or no node ever will.
-    pub(super) fn answered(&mut self, id: NodeId, ticket: u64, result: &Result<Change, Objection>) {
+    pub(super) fn answered(&mut self, id: NodeId, ticket: u64, result: &Result<ConfChange, ConfRejection>) {
         let incarnation = self.machines[&id].incarnation;
         let kind = result.as_ref().map_or_else(|e| e.kind().len() as u64, |change| change.to << 8);
         self.note("answer", &[u64::from(id.0), ticket, kind]);
@@ -157,7 +159,7 @@ impl Cluster {
         let checked = match result {
             Ok(change) if change.later.is_empty() => self.all_have(id, change.to),
             Ok(_) => Ok(()),
-            Err(Objection::Unclear(_)) => Ok(()),
+            Err(ConfRejection::Unclear(_)) => Ok(()),
             Err(_) => self.texts.refuse(text),
         };
         self.check(checked);

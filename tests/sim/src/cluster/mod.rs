@@ -2,19 +2,19 @@
 //! duplicates, delays and partitions, and nodes are fenced by the storage and by power switches.
 //!
 //! The following invariants of the high-availability layer are checked at every step. Each check is known to fail under a
-//! deliberate bug ([`Mutation`]). tests/sim/tests/sim/worlds.rs runs all mutations and checks the failure messages.
+//! deliberate bug ([`Mutation`]). tests/sim/tests/sim/self_tests.rs runs all mutations and checks the failure messages.
 //!
 //! | | invariant | checked in | violated by |
 //! |---|---|---|---|
-//! | I1 | at most one partition is quorate: quorate views form a sequence, and each builds on its predecessor | `checks::viewed` | `ForceQuorum`, `ForgetStored` |
+//! | I1 | at most one partition is quorate: quorate views form a sequence, and each builds on its predecessor | `invariants::viewed` | `ForceQuorum`, `ForgetStored` |
 //! | | in a two-node cluster, a node that starts alone continues only after its peer has stopped | `viewed` | `FalseSwitch` |
 //! | | one node at a time holds the quorum device | `disk` | `LongLease` |
-//! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `devices::is_fenced` | `TimeoutIsSuccess` |
+//! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `fence_devices::is_fenced` | `TimeoutIsSuccess` |
 //! | I4 | a node that discarded its state or was fenced starts a new incarnation only after the old one has stopped writing | `told` | `KeepState` |
-//! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `devices::reached` | `SkipDrain` |
-//! | I7 | all nodes see the same views and the same message order, without gaps | `checks::delivered` | `SwapMessages`, `LoseMessage` |
+//! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `fence_devices::reached` | `SkipDrain` |
+//! | I7 | all nodes see the same views and the same message order, without gaps | `invariants::delivered` | `SwapMessages`, `LoseMessage` |
 //! | | no group client acts on state that was taken over from it | `group` | `ActLate` |
-//! | I8 | nodes do not fence each other until none is left | `devices::affect` | `ShootAtOnce` |
+//! | I8 | nodes do not fence each other until none is left | `fence_devices::affect` | `ShootAtOnce` |
 //! | I10 | all nodes use the same cluster.conf, and an online change applies to all nodes or to none | `configuration` | `WriteEarly` |
 //! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `come_together`, `lose_one` | `SlowStorage` |
 //! | | the last node stays quorate if all others have left permanently | `stories` | `KeepVotes` |
@@ -22,49 +22,49 @@
 //! | | a paused node is not mistaken for one that has exited | `stories` | `RefuseForPaused` |
 //! | I16 | a stale or torn slot of the quorum disk never counts as alive | `disk` | `OldSlots` |
 
-mod accidents;
-mod checks;
 mod configuration;
-mod devices;
-mod disk;
-mod group;
-mod machine;
+mod faults;
+mod fence_devices;
+mod group_client;
+mod host;
+mod invariants;
 mod mutation;
+mod quorum_disk;
 mod replica;
 mod scenario;
 mod schedule;
-mod stories;
+mod scripted_faults;
 mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::random::SeededRandom;
-use base::{Entropy, Incarnation, Life, Mono, NodeId};
+use base::{Entropy, Incarnation, Mono, NodeId, NodeIncarnation};
 use ha_conf::{ClusterConf, Cman, Quorumd, Timers};
-use ha_node::{Cx, Event, Node, Output, Run, Standing, View};
-use world::{Datagrams, Timeline, Trace, Turn, Weather};
+use ha_node::{Cx, FenceRun, MemberStanding, Node, NodeEvent, NodeOutput, View};
+use world::{DatagramNetwork, NetworkConditions, Timeline, TimelineStep, Trace};
 
 pub use mutation::Mutation;
 pub use scenario::{ALL, Scenario};
-pub use schedule::{Accident, Kind, Schedule};
-pub use stories::Story;
+pub use schedule::{FaultKind, Schedule, ScheduledFault};
+pub use scripted_faults::FaultScript;
 
-use crate::run::Summary;
+use crate::run::RunSummary;
 use crate::{Failure, fail};
-use checks::Checks;
-use group::GROUP;
-use machine::Machine;
+use group_client::GROUP;
+use host::SimHost;
+use invariants::InvariantChecker;
 
 const US: u64 = 1000;
 const MS: u64 = 1000 * US;
 const S: u64 = 1000 * MS;
 /// The time allowed for a cluster to converge. A hung fence agent alone may take a minute.
-const PEACE: u64 = 150 * S;
+const CONVERGENCE_TIMEOUT: u64 = 150 * S;
 
 /// A scheduled event.
 #[derive(Debug)]
-enum What {
+enum ClusterEvent {
     Datagram {
         to: NodeId,
         path: usize,
@@ -91,7 +91,7 @@ enum What {
     Effect {
         by: NodeId,
         incarnation: u64,
-        run: Run,
+        run: FenceRun,
         answer: u64,
     },
     /// A fence device's reply arrives.
@@ -102,15 +102,15 @@ enum What {
         result: Result<(), String>,
     },
     /// A write arrives at the storage.
-    Write(Life),
+    Write(NodeIncarnation),
     /// A write reaches stable storage.
-    Reached(Life),
+    Reached(NodeIncarnation),
     /// The node learns that the storage refused it.
     Refused {
         node: NodeId,
         incarnation: u64,
         /// The incarnation that the storage refused.
-        what: Life,
+        what: NodeIncarnation,
     },
     GaveUp {
         node: NodeId,
@@ -128,62 +128,65 @@ enum What {
     },
     Boot(NodeId),
     /// An event for the nodes that have a replicated device.
-    Replica(replica::Event),
+    Replica(replica::ReplicaEvent),
     /// An event for the nodes that share a volume group.
-    Volumes(volumes::Event),
+    Volumes(volumes::VolumeEvent),
     /// An event at the quorum disk.
-    Disk(disk::Event),
+    Disk(quorum_disk::QuorumDiskEvent),
 }
 
-impl What {
+impl ClusterEvent {
     /// Returns the node that must be running to process the event.
     fn needs(&self) -> Option<NodeId> {
         match self {
-            What::Datagram { to, .. } | What::Refusal { to, .. } => Some(*to),
-            What::Persisted { node, .. }
-            | What::Answer { node, .. }
-            | What::GaveUp { node, .. }
-            | What::Leave { node, .. }
-            | What::Part { node, .. }
-            | What::Configured { node, .. }
-            | What::Refused { node, .. } => Some(*node),
-            What::Disk(event) => event.needs(),
-            What::Replica(event) => event.needs(),
-            What::Volumes(event) => event.needs(),
-            What::Effect { .. } | What::Write(_) | What::Reached(_) | What::Boot(_) => None,
+            ClusterEvent::Datagram { to, .. } | ClusterEvent::Refusal { to, .. } => Some(*to),
+            ClusterEvent::Persisted { node, .. }
+            | ClusterEvent::Answer { node, .. }
+            | ClusterEvent::GaveUp { node, .. }
+            | ClusterEvent::Leave { node, .. }
+            | ClusterEvent::Part { node, .. }
+            | ClusterEvent::Configured { node, .. }
+            | ClusterEvent::Refused { node, .. } => Some(*node),
+            ClusterEvent::Disk(event) => event.needs(),
+            ClusterEvent::Replica(event) => event.needs(),
+            ClusterEvent::Volumes(event) => event.needs(),
+            ClusterEvent::Effect { .. }
+            | ClusterEvent::Write(_)
+            | ClusterEvent::Reached(_)
+            | ClusterEvent::Boot(_) => None,
         }
     }
 }
 
 /// A simulated cluster.
-pub struct Cluster {
+pub struct ClusterSim {
     scenario: &'static Scenario,
     mutation: Option<Mutation>,
     schedule: Schedule,
-    time: Timeline<What>,
+    time: Timeline<ClusterEvent>,
     random: SeededRandom,
     /// The initial configuration.
     conf: ClusterConf,
     paths: usize,
-    machines: BTreeMap<NodeId, Machine>,
-    net: Datagrams,
-    devices: devices::Devices,
+    machines: BTreeMap<NodeId, SimHost>,
+    net: DatagramNetwork,
+    devices: fence_devices::FenceDevices,
     /// The quorum disk, if one is configured.
-    disk: Option<disk::SharedDisk>,
+    disk: Option<quorum_disk::SimQuorumDisk>,
     /// A device that two of the nodes replicate.
-    pair: Option<Box<replica::Pair>>,
+    pair: Option<Box<replica::ReplicaSim>>,
     /// A volume group that all nodes share.
-    volumes: Option<Box<volumes::Volumes>>,
-    checks: Checks,
-    texts: configuration::Texts,
+    volumes: Option<Box<volumes::VolumeSim>>,
+    checks: InvariantChecker,
+    texts: configuration::ConfigHistory,
     /// The faulty node, in scenarios where faults affect only one node.
     bad: Option<NodeId>,
     /// The cluster has converged at least once.
     formed: bool,
     messages: u64,
     /// The latest incarnations that were taken over from, and the incarnations that had already left the group.
-    taken: Vec<Life>,
-    parted: Vec<Life>,
+    taken: Vec<NodeIncarnation>,
+    parted: Vec<NodeIncarnation>,
     /// A message that is held back on one node ([`Mutation::SwapMessages`]).
     held: Option<u64>,
     failure: Option<Failure>,
@@ -192,7 +195,7 @@ pub struct Cluster {
     cuts: u64,
 }
 
-impl Cluster {
+impl ClusterSim {
     /// Creates a cluster that is about to boot. Its faults come from `schedule` if one is given, and otherwise from the seed.
     pub fn new(
         scenario: &'static Scenario,
@@ -204,18 +207,18 @@ impl Cluster {
         let mut random = SeededRandom::new(seed);
         let n = scenario.nodes[random.below(scenario.nodes.len() as u64) as usize];
         // A node that starts alone can continue only if it can power its peer off.
-        let power = u64::from(scenario.story == Some(Story::Starts));
-        let mut conf = devices::configuration(n, random.below(3).max(power), mutation);
+        let power = u64::from(scenario.story == Some(FaultScript::Starts));
+        let mut conf = fence_devices::configuration(n, random.below(3).max(power), mutation);
         conf.cman = Cman { two_node: n == 2, ..Cman::default() };
-        if !scenario.budget && scenario.story != Some(Story::Starts) {
-            devices::vary(&mut conf, scenario, &mut random);
+        if !scenario.budget && scenario.story != Some(FaultScript::Starts) {
+            fence_devices::vary(&mut conf, scenario, &mut random);
         }
         if scenario.moments {
             conf.fence_daemon.post_fail_delay = 3;
         }
         let disk = match scenario.disk {
-            scenario::Disk::Some if n <= 5 => random.below(3) == 0,
-            disk => disk == scenario::Disk::Always,
+            scenario::QuorumDiskUse::Some if n <= 5 => random.below(3) == 0,
+            disk => disk == scenario::QuorumDiskUse::Always,
         };
         if disk {
             (conf.cman.two_node, conf.cman.auto_tie_breaker) = (false, false);
@@ -223,34 +226,34 @@ impl Cluster {
             let (label, votes) = (Some("disk".to_owned()), Some(n - 1));
             conf.quorumd = Some(Quorumd { label, votes, ..Quorumd::timed(1, 3 + random.below(2) as u32) });
         }
-        let disk = disk.then(|| disk::SharedDisk::new(512)).flatten();
+        let disk = disk.then(|| quorum_disk::SimQuorumDisk::new(512)).flatten();
         // Slow down the heartbeats of large clusters, because they make up most of the traffic.
         let slower = if n > 8 { 2 } else { 1 };
         let (keepalive, deadtime) = (Some(100 * slower), Some(500 * slower));
         conf.timers = Timers { keepalive, deadtime, ..Timers::default() };
-        if scenario.story == Some(Story::Ended) {
+        if scenario.story == Some(FaultScript::Ended) {
             conf.timers = Timers { keepalive: Some(250), deadtime: Some(10_000), ..Timers::default() };
         }
         let ids = (1..=n).map(NodeId);
         let bad = scenario.one.then(|| NodeId(1 + random.below(u64::from(n)) as u32));
         let paths = 1 + random.below(2) as usize;
         let draw = || schedule::draw(scenario, &mut SeededRandom::new(!seed), n, paths as u32, bad);
-        let mut cluster = Cluster {
+        let mut cluster = ClusterSim {
             scenario,
             mutation,
             schedule: schedule.unwrap_or_else(draw),
             time: Timeline::default(),
             paths,
             random,
-            machines: ids.map(|id| (id, Machine::new(id, seed, &conf))).collect(),
+            machines: ids.map(|id| (id, SimHost::new(id, seed, &conf))).collect(),
             conf,
-            net: Datagrams::new(paths, Weather::CALM),
-            devices: devices::Devices::default(),
+            net: DatagramNetwork::new(paths, NetworkConditions::CALM),
+            devices: fence_devices::FenceDevices::default(),
             disk,
             pair: None,
-            volumes: scenario.volumes.then(|| Box::new(volumes::Volumes::new(seed))),
-            checks: Checks::default(),
-            texts: configuration::Texts::default(),
+            volumes: scenario.volumes.then(|| Box::new(volumes::VolumeSim::new(seed))),
+            checks: InvariantChecker::default(),
+            texts: configuration::ConfigHistory::default(),
             bad,
             formed: false,
             messages: 0,
@@ -262,10 +265,10 @@ impl Cluster {
             crashes: 0,
             cuts: 0,
         };
-        cluster.pair = scenario.replica.then(|| Box::new(replica::Pair::new(&cluster, seed)));
+        cluster.pair = scenario.replica.then(|| Box::new(replica::ReplicaSim::new(&cluster, seed)));
         for id in cluster.ids() {
             let after = cluster.random.below(300 * MS);
-            cluster.push(after, What::Boot(id));
+            cluster.push(after, ClusterEvent::Boot(id));
         }
         cluster
     }
@@ -276,14 +279,14 @@ impl Cluster {
     }
 
     /// Runs the simulation to its end.
-    pub fn run(&mut self) -> Result<Summary, (Failure, Summary)> {
+    pub fn run(&mut self) -> Result<RunSummary, (Failure, RunSummary)> {
         let result = self.live();
-        let summary = Summary {
+        let summary = RunSummary {
             hash: self.trace.hash(),
             events: self.trace.events(),
             crashes: self.crashes,
             cuts: self.cuts,
-            ..Summary::default()
+            ..RunSummary::default()
         };
         result.map(|()| summary).map_err(|failure| (failure, summary))
     }
@@ -318,7 +321,7 @@ impl Cluster {
 
     /// I14: waits until all nodes are usable in one quorate view and no fencing is pending.
     fn come_together(&mut self) -> Result<(), Failure> {
-        let limit = self.now() + PEACE;
+        let limit = self.now() + CONVERGENCE_TIMEOUT;
         while self.now() < limit {
             let pause = 50 * MS;
             self.talk_for(pause)?;
@@ -327,7 +330,7 @@ impl Cluster {
             }
         }
         let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
-        fail!("not together {} s after the last accident: {}", PEACE / S, states.join("; "))
+        fail!("not together {} s after the last accident: {}", CONVERGENCE_TIMEOUT / S, states.join("; "))
     }
 
     /// Describes a node's state for a failure report.
@@ -346,10 +349,10 @@ impl Cluster {
     fn is_together(&mut self) -> bool {
         let n = self.machines.len();
         // A pending fence request may still power a node off.
-        if self.time.planned().any(|what| matches!(what, What::Effect { .. })) {
+        if self.time.planned().any(|what| matches!(what, ClusterEvent::Effect { .. })) {
             return false;
         }
-        let whole = |m: &Machine| {
+        let whole = |m: &SimHost| {
             let node = m.node.as_ref().filter(|n| n.is_active());
             let view = node.and_then(Node::view).filter(|v| v.quorate && v.members.len() == n);
             let takes_part = m.uses.is_some() && m.members.len() == n && m.paused <= self.now();
@@ -394,7 +397,7 @@ impl Cluster {
         self.time.now().as_nanos()
     }
 
-    fn push(&mut self, after: u64, what: What) {
+    fn push(&mut self, after: u64, what: ClusterEvent) {
         self.time.after(Duration::from_nanos(after), what);
     }
 
@@ -432,10 +435,10 @@ impl Cluster {
             let (due, id) = due.unwrap_or((u64::MAX, NodeId(0)));
             let (due, replica_due) = (Mono::from_nanos(due), self.replica_due());
             match self.time.next(due.min(replica_due), Mono::from_nanos(until)) {
-                Turn::Event(what) => self.happen(what),
-                Turn::Deadline if replica_due < due => self.at_replica(None),
-                Turn::Deadline => self.tick(id)?,
-                Turn::Over => return Ok(()),
+                TimelineStep::Event(what) => self.happen(what),
+                TimelineStep::Deadline if replica_due < due => self.at_replica(None),
+                TimelineStep::Deadline => self.tick(id)?,
+                TimelineStep::Over => return Ok(()),
             }
         }
     }
@@ -455,42 +458,42 @@ impl Cluster {
         Ok(())
     }
 
-    fn happen(&mut self, what: What) {
+    fn happen(&mut self, what: ClusterEvent) {
         let sleeps = what.needs().map_or(0, |id| self.machines[&id].paused);
         if sleeps > self.now() {
-            if let (What::Datagram { to, path, from, .. }, Some(Mutation::RefuseForPaused)) =
+            if let (ClusterEvent::Datagram { to, path, from, .. }, Some(Mutation::RefuseForPaused)) =
                 (&what, self.mutation)
             {
                 self.refuse(*to, *path, *from);
             }
             // A socket buffer is limited, so a paused node loses some datagrams.
-            if !matches!(what, What::Datagram { .. }) || self.random.below(4) > 0 {
+            if !matches!(what, ClusterEvent::Datagram { .. }) || self.random.below(4) > 0 {
                 self.push(sleeps - self.now(), what);
             }
             return;
         }
         let is_current = |id: &NodeId, incarnation: u64| self.machines[id].incarnation == incarnation;
         match what {
-            What::Datagram { to, path, from, bytes } => {
+            ClusterEvent::Datagram { to, path, from, bytes } => {
                 let taken = self.with(to, |node, cx| node.handle_datagram(cx, path, from, &bytes));
                 if taken.is_none() && self.machines[&to].ended {
                     self.refuse(to, path, from);
                 }
             }
-            What::Refusal { to, path, at } => {
+            ClusterEvent::Refusal { to, path, at } => {
                 self.with(to, |node, cx| node.unheard(cx, path, at));
             }
-            What::Persisted { node, incarnation, number } if is_current(&node, incarnation) => {
+            ClusterEvent::Persisted { node, incarnation, number } if is_current(&node, incarnation) => {
                 let machine = self.machine(node);
                 if let Some(stored) = machine.writes.pop_front() {
                     machine.stored = stored;
                 }
                 self.with(node, |n, cx| n.persisted(cx, number));
             }
-            What::Answer { node, incarnation, id, result } if is_current(&node, incarnation) => {
+            ClusterEvent::Answer { node, incarnation, id, result } if is_current(&node, incarnation) => {
                 self.with(node, |n, cx| n.device_done(cx, id, result));
             }
-            What::GaveUp { node, incarnation } if is_current(&node, incarnation) => {
+            ClusterEvent::GaveUp { node, incarnation } if is_current(&node, incarnation) => {
                 self.note("gave up", &[u64::from(node.0)]);
                 if self.mutation != Some(Mutation::KeepState) {
                     let machine = self.machine(node);
@@ -512,47 +515,51 @@ impl Cluster {
                     }
                 });
             }
-            What::Refused { node, incarnation, what } if is_current(&node, incarnation) => {
+            ClusterEvent::Refused { node, incarnation, what } if is_current(&node, incarnation) => {
                 // The node may have rejoined since.
                 if self.machines[&node].node.as_ref().is_some_and(|n| n.life().is_within(&what)) {
                     self.note("refused", &[u64::from(node.0)]);
                     self.with(node, |n, cx| n.refused(cx));
                 }
             }
-            What::Configured { node, incarnation } if is_current(&node, incarnation) => self.configured(node),
-            What::Leave { node, incarnation } if is_current(&node, incarnation) => {
+            ClusterEvent::Configured { node, incarnation } if is_current(&node, incarnation) => {
+                self.configured(node)
+            }
+            ClusterEvent::Leave { node, incarnation } if is_current(&node, incarnation) => {
                 self.machine(node).uses = None;
                 self.with(node, |n, cx| n.leave(cx));
             }
-            What::Part { node, incarnation } if is_current(&node, incarnation) => self.part(node),
+            ClusterEvent::Part { node, incarnation } if is_current(&node, incarnation) => self.part(node),
             // Ignore events for a previous incarnation.
-            What::Persisted { .. }
-            | What::Answer { .. }
-            | What::GaveUp { .. }
-            | What::Leave { .. }
-            | What::Part { .. }
-            | What::Configured { .. }
-            | What::Refused { .. } => {}
-            What::Effect { by, incarnation, run, answer } => self.affect(by, incarnation, &run, answer),
-            What::Write(life) => self.written(life),
-            What::Reached(life) => self.reached(&life),
-            What::Boot(id) => self.boot(id),
-            What::Disk(event) => self.at_disk(event),
-            What::Replica(event) => self.at_replica(Some(event)),
-            What::Volumes(event) => self.at_volumes(event),
+            ClusterEvent::Persisted { .. }
+            | ClusterEvent::Answer { .. }
+            | ClusterEvent::GaveUp { .. }
+            | ClusterEvent::Leave { .. }
+            | ClusterEvent::Part { .. }
+            | ClusterEvent::Configured { .. }
+            | ClusterEvent::Refused { .. } => {}
+            ClusterEvent::Effect { by, incarnation, run, answer } => {
+                self.affect(by, incarnation, &run, answer)
+            }
+            ClusterEvent::Write(life) => self.written(life),
+            ClusterEvent::Reached(life) => self.reached(&life),
+            ClusterEvent::Boot(id) => self.boot(id),
+            ClusterEvent::Disk(event) => self.at_disk(event),
+            ClusterEvent::Replica(event) => self.at_replica(Some(event)),
+            ClusterEvent::Volumes(event) => self.at_volumes(event),
         }
     }
 
     /// Makes host `by` report to the sender that nothing listens at its address.
     fn refuse(&mut self, by: NodeId, path: usize, from: std::net::SocketAddr) {
-        let Some(to) = Datagrams::owner(from) else { return };
-        let at = Datagrams::address(by, path);
+        let Some(to) = DatagramNetwork::owner(from) else { return };
+        let at = DatagramNetwork::address(by, path);
         for after in self.net.carry(self.time.now(), by, to, path, &mut self.random) {
-            self.time.after(after, What::Refusal { to, path, at });
+            self.time.after(after, ClusterEvent::Refusal { to, path, at });
         }
     }
 
-    fn machine(&mut self, id: NodeId) -> &mut Machine {
+    fn machine(&mut self, id: NodeId) -> &mut SimHost {
         self.machines.get_mut(&id).unwrap_or_else(|| panic!("node {id} is one of the cluster's"))
     }
 
@@ -597,17 +604,17 @@ impl Cluster {
         let now = self.now();
         let (result, datagrams, outputs) = self.machine(id).call(now, f)?;
         for datagram in datagrams {
-            let Some(to) = Datagrams::owner(datagram.to) else { continue };
+            let Some(to) = DatagramNetwork::owner(datagram.to) else { continue };
             if self.mutation == Some(Mutation::WaitForSlow) {
                 let until = self.machines[&to].paused;
                 let own = &mut self.machine(id).paused;
                 *own = until.max(*own);
             }
             let arrivals = self.net.carry(self.time.now(), id, to, datagram.path, &mut self.random);
-            let from = Datagrams::address(id, datagram.path);
+            let from = DatagramNetwork::address(id, datagram.path);
             for after in arrivals {
                 let (path, bytes) = (datagram.path, datagram.bytes.clone());
-                self.time.after(after, What::Datagram { to, path, from, bytes });
+                self.time.after(after, ClusterEvent::Datagram { to, path, from, bytes });
             }
         }
         outputs.into_iter().for_each(|output| self.obey(id, output));
@@ -615,9 +622,9 @@ impl Cluster {
         Some(result)
     }
 
-    fn obey(&mut self, id: NodeId, output: Output) {
+    fn obey(&mut self, id: NodeId, output: NodeOutput) {
         match output {
-            Output::Persist { number, stored } => {
+            NodeOutput::Persist { number, stored } => {
                 let slow = self.random.below(50) == 0;
                 let slower = self.machines[&id].slow;
                 let usual = self.random.below(slower + if slow { 30 * MS } else { 3 * MS });
@@ -630,30 +637,30 @@ impl Cluster {
                 // Writes complete in order.
                 machine.written = machine.written.max(done);
                 let (incarnation, after) = (machine.incarnation, machine.written - self.now());
-                self.push(after, What::Persisted { node: id, incarnation, number });
+                self.push(after, ClusterEvent::Persisted { node: id, incarnation, number });
             }
-            Output::Mark(mark) => self.machine(id).mark = mark,
-            Output::Remember { number, memory } => {
+            NodeOutput::Mark(mark) => self.machine(id).mark = mark,
+            NodeOutput::Remember { number, memory } => {
                 self.with_disk(id, |disk, cx| disk.remember(cx, number, memory));
             }
-            Output::Run(run) => self.ask_device(id, &run),
-            Output::Configure(job) => self.configure(id, job),
-            Output::Answer { ticket, result } => self.answered(id, ticket, &result),
-            Output::Event(event) => self.told(id, event),
-            Output::Log(text) => self.trace.say(self.time.now(), format_args!("{id}: {text}")),
+            NodeOutput::Run(run) => self.ask_device(id, &run),
+            NodeOutput::Configure(job) => self.configure(id, job),
+            NodeOutput::Answer { ticket, result } => self.answered(id, ticket, &result),
+            NodeOutput::Event(event) => self.told(id, event),
+            NodeOutput::Log(text) => self.trace.say(self.time.now(), format_args!("{id}: {text}")),
         }
     }
 
-    fn told(&mut self, id: NodeId, event: Event) {
+    fn told(&mut self, id: NodeId, event: NodeEvent) {
         match event {
-            Event::View(view) => {
+            NodeEvent::View(view) => {
                 self.viewed(id, &view);
                 self.tell_disk(id);
             }
-            Event::News { group, news } if group == replica::GROUP => self.replica_hears(id, news),
-            Event::News { group, news } if self.volumes_hear(id, &group, &news) => {}
-            Event::News { news, .. } => self.news(id, news),
-            Event::Fenced { node, incarnation, epoch } => {
+            NodeEvent::News { group, news } if group == replica::GROUP => self.replica_hears(id, news),
+            NodeEvent::News { group, news } if self.volumes_hear(id, &group, &news) => {}
+            NodeEvent::News { news, .. } => self.news(id, news),
+            NodeEvent::Fenced { node, incarnation, epoch } => {
                 self.is_fenced(id, node, incarnation, epoch);
                 let by = self.machines[&id].node.as_ref();
                 if by.is_some_and(|n| n.is_over(node, incarnation)) {
@@ -662,7 +669,7 @@ impl Cluster {
                     self.with_disk(id, |disk, cx| disk.fenced(cx, node, incarnation));
                 }
             }
-            Event::Unfenced { node, epoch, .. } if node == id => {
+            NodeEvent::Unfenced { node, epoch, .. } if node == id => {
                 self.note("uses", &[u64::from(id.0), epoch.0]);
                 // I4.
                 if let Some(old) = self.machine(id).uses.replace(epoch).filter(|&old| old != epoch) {
@@ -671,11 +678,11 @@ impl Cluster {
                     self.check(Err(Failure(text)));
                 }
             }
-            Event::Quorum { quorate: false, .. } if self.mutation == Some(Mutation::ForceQuorum) => {
+            NodeEvent::Quorum { quorate: false, .. } if self.mutation == Some(Mutation::ForceQuorum) => {
                 // The result says whether this node's single vote is enough.
                 self.with(id, |n, cx| n.set_expected(cx, 1));
             }
-            Event::Evicted { .. } => {
+            NodeEvent::Evicted { .. } => {
                 self.note("evicted", &[u64::from(id.0)]);
                 if self.scenario.moments {
                     self.check(Err(Failure(format!(
@@ -685,14 +692,14 @@ impl Cluster {
                 self.checks.forget(id);
                 let incarnation = self.machines[&id].incarnation;
                 self.machine(id).stops = true;
-                let after = devices::QUIET + self.random.below(100 * MS);
-                self.push(after, What::GaveUp { node: id, incarnation });
+                let after = fence_devices::WRITE_DRAIN_TIME + self.random.below(100 * MS);
+                self.push(after, ClusterEvent::GaveUp { node: id, incarnation });
             }
-            Event::Left => {
+            NodeEvent::Left => {
                 self.note("left", &[u64::from(id.0)]);
                 self.stop(id);
                 let after = self.machines[&id].rest;
-                self.push(after, What::Boot(id));
+                self.push(after, ClusterEvent::Boot(id));
             }
             _ => {}
         }
@@ -708,7 +715,7 @@ impl Cluster {
         let result = self.checks.viewed(id, view, froze, &lives.collect::<Vec<_>>());
         self.check(result);
         self.begins_alone(id, view);
-        if view.member(id).is_none_or(|m| m.standing != Standing::Continuing) && view.quorate {
+        if view.member(id).is_none_or(|m| m.standing != MemberStanding::Continuing) && view.quorate {
             self.checks.forget(id);
         }
         // I15.
@@ -731,11 +738,11 @@ impl Cluster {
 
     /// I1: in a two-node cluster, a node that was in no quorate view may be quorate alone only if its peer is no longer active.
     fn begins_alone(&mut self, id: NodeId, view: &View) {
-        let fresh = view.members.iter().all(|m| m.standing == Standing::Fresh);
+        let fresh = view.members.iter().all(|m| m.standing == MemberStanding::Fresh);
         if !(view.quorate && fresh && view.members.len() == 1 && self.conf.cman.two_node) {
             return;
         }
-        let goes_on = |m: &&Machine| {
+        let goes_on = |m: &&SimHost| {
             m.id != id && m.paused <= self.now() && m.node.as_ref().is_some_and(Node::is_active)
         };
         if let Some(other) = self.machines.values().find(goes_on).map(|m| m.id) {

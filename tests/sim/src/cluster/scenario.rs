@@ -1,6 +1,6 @@
 //! The scenarios of the cluster simulator.
 
-use super::stories::Story;
+use super::scripted_faults::FaultScript;
 
 /// The features and faults that are enabled in a simulated cluster.
 #[derive(Clone, Copy, Debug)]
@@ -40,16 +40,16 @@ pub struct Scenario {
     /// All nodes use the volumes of one volume group.
     pub volumes: bool,
     /// Whether there is a quorum disk.
-    pub disk: Disk,
+    pub disk: QuorumDiskUse,
     /// All nodes but one die, one after the other.
     pub last: bool,
     /// A scripted story that replaces the random faults.
-    pub story: Option<Story>,
+    pub story: Option<FaultScript>,
 }
 
 /// Whether there is a quorum disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disk {
+pub enum QuorumDiskUse {
     /// Never.
     No,
     /// For some seeds, and then the disk has faults too.
@@ -58,7 +58,7 @@ pub enum Disk {
     Always,
 }
 
-const CALM: Scenario = Scenario {
+const BASELINE: Scenario = Scenario {
     name: "cluster-calm",
     about: "nodes come, talk, leave and come again",
     nodes: &[2, 3, 4, 5],
@@ -76,21 +76,21 @@ const CALM: Scenario = Scenario {
     moments: false,
     replica: false,
     volumes: false,
-    disk: Disk::No,
+    disk: QuorumDiskUse::No,
     last: false,
     story: None,
 };
 
 /// All scenarios.
 pub const ALL: &[Scenario] = &[
-    CALM,
+    BASELINE,
     Scenario {
         name: "cluster-budget",
         about: "nodes crash one at a time, and the others go on in time",
         leaves: false,
         configures: false,
         budget: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-moments",
@@ -99,7 +99,7 @@ pub const ALL: &[Scenario] = &[
         accidents: 8,
         leaves: false,
         moments: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-one",
@@ -112,7 +112,7 @@ pub const ALL: &[Scenario] = &[
         leaves: false,
         configures: false,
         one: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-partitions",
@@ -122,7 +122,7 @@ pub const ALL: &[Scenario] = &[
         partitions: true,
         noise: true,
         leaves: false,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-two",
@@ -134,7 +134,7 @@ pub const ALL: &[Scenario] = &[
         partitions: true,
         noise: true,
         devices: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-disk",
@@ -145,8 +145,8 @@ pub const ALL: &[Scenario] = &[
         pauses: true,
         partitions: true,
         devices: true,
-        disk: Disk::Always,
-        ..CALM
+        disk: QuorumDiskUse::Always,
+        ..BASELINE
     },
     Scenario {
         name: "cluster-last",
@@ -154,39 +154,39 @@ pub const ALL: &[Scenario] = &[
         nodes: &[2, 3, 4],
         accidents: 3,
         leaves: false,
-        disk: Disk::Always,
+        disk: QuorumDiskUse::Always,
         last: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-leavers",
         about: "nodes leave for good until one is left, which goes on",
         nodes: &[3, 4, 5],
-        story: Some(Story::Leavers),
-        ..CALM
+        story: Some(FaultScript::Leavers),
+        ..BASELINE
     },
     Scenario {
         name: "cluster-alone",
         about: "one of two nodes starts while the other one is off, or cut off",
         nodes: &[2],
         accidents: 2,
-        story: Some(Story::Starts),
-        ..CALM
+        story: Some(FaultScript::Starts),
+        ..BASELINE
     },
     Scenario {
         name: "cluster-ended",
         about: "processes end and are missed at once, others only stand still and are not",
         nodes: &[3, 4, 5],
         accidents: 6,
-        story: Some(Story::Ended),
-        ..CALM
+        story: Some(FaultScript::Ended),
+        ..BASELINE
     },
     Scenario {
         name: "cluster-fenced",
         about: "an operator fences a live member, and the others keep or regain quorum",
         nodes: &[2, 2, 2, 3],
-        story: Some(Story::Fenced),
-        ..CALM
+        story: Some(FaultScript::Fenced),
+        ..BASELINE
     },
     Scenario {
         name: "cluster-everything",
@@ -198,8 +198,8 @@ pub const ALL: &[Scenario] = &[
         partitions: true,
         noise: true,
         devices: true,
-        disk: Disk::Some,
-        ..CALM
+        disk: QuorumDiskUse::Some,
+        ..BASELINE
     },
     Scenario {
         name: "cluster-renewal",
@@ -210,7 +210,7 @@ pub const ALL: &[Scenario] = &[
         renewals: true,
         partitions: true,
         leaves: false,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-sixteen",
@@ -222,7 +222,7 @@ pub const ALL: &[Scenario] = &[
         partitions: true,
         noise: true,
         devices: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-replica",
@@ -235,7 +235,7 @@ pub const ALL: &[Scenario] = &[
         leaves: false,
         configures: false,
         replica: true,
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "cluster-volumes",
@@ -248,6 +248,6 @@ pub const ALL: &[Scenario] = &[
         devices: true,
         configures: false,
         volumes: true,
-        ..CALM
+        ..BASELINE
     },
 ];

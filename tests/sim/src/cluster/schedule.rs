@@ -8,12 +8,12 @@ use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 
 use super::Scenario;
-use super::scenario::Disk;
-use super::stories::Story;
+use super::scenario::QuorumDiskUse;
+use super::scripted_faults::FaultScript;
 
 /// The kind of a fault. Each variant explains the meaning of the fault's `what` and `ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FaultKind {
     /// A node loses power and restarts after `ms`.
     Crash,
     /// A node's process exits while its host stays up.
@@ -70,57 +70,57 @@ pub enum Kind {
 }
 
 /// All kinds, with the names used in the text form of a schedule.
-const NAMES: [(Kind, &str); 25] = [
-    (Kind::Crash, "crash"),
-    (Kind::End, "end"),
-    (Kind::Blackout, "blackout"),
-    (Kind::Renew, "renew"),
-    (Kind::Pause, "pause"),
-    (Kind::Freeze, "freeze"),
-    (Kind::Halves, "halves"),
-    (Kind::Pair, "pair"),
-    (Kind::OneWay, "oneway"),
-    (Kind::Deaf, "deaf"),
-    (Kind::Mute, "mute"),
-    (Kind::Path, "path"),
-    (Kind::Flap, "flap"),
-    (Kind::Noise, "noise"),
-    (Kind::Storage, "storage"),
-    (Kind::Power, "power"),
-    (Kind::SlowStore, "slowstore"),
-    (Kind::Calendar, "calendar"),
-    (Kind::DiskCut, "diskcut"),
-    (Kind::DiskTrouble, "disktrouble"),
-    (Kind::Leave, "leave"),
-    (Kind::Configure, "configure"),
-    (Kind::Line, "line"),
-    (Kind::Medium, "medium"),
-    (Kind::Calm, "calm"),
+const FAULT_NAMES: [(FaultKind, &str); 25] = [
+    (FaultKind::Crash, "crash"),
+    (FaultKind::End, "end"),
+    (FaultKind::Blackout, "blackout"),
+    (FaultKind::Renew, "renew"),
+    (FaultKind::Pause, "pause"),
+    (FaultKind::Freeze, "freeze"),
+    (FaultKind::Halves, "halves"),
+    (FaultKind::Pair, "pair"),
+    (FaultKind::OneWay, "oneway"),
+    (FaultKind::Deaf, "deaf"),
+    (FaultKind::Mute, "mute"),
+    (FaultKind::Path, "path"),
+    (FaultKind::Flap, "flap"),
+    (FaultKind::Noise, "noise"),
+    (FaultKind::Storage, "storage"),
+    (FaultKind::Power, "power"),
+    (FaultKind::SlowStore, "slowstore"),
+    (FaultKind::Calendar, "calendar"),
+    (FaultKind::DiskCut, "diskcut"),
+    (FaultKind::DiskTrouble, "disktrouble"),
+    (FaultKind::Leave, "leave"),
+    (FaultKind::Configure, "configure"),
+    (FaultKind::Line, "line"),
+    (FaultKind::Medium, "medium"),
+    (FaultKind::Calm, "calm"),
 ];
 
-impl Kind {
+impl FaultKind {
     fn name(self) -> &'static str {
-        NAMES.iter().find(|k| k.0 == self).map_or("", |k| k.1)
+        FAULT_NAMES.iter().find(|k| k.0 == self).map_or("", |k| k.1)
     }
 }
 
 /// A fault. Its text form is `KIND-NODE-WHAT-MS-AFTER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Accident {
+pub struct ScheduledFault {
     /// The delay since the previous fault, in milliseconds.
     pub after_ms: u32,
     /// The kind of fault.
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// The affected node.
     pub node: NodeId,
-    /// A parameter whose meaning depends on the [`Kind`].
+    /// A parameter whose meaning depends on the [`FaultKind`].
     pub what: u32,
-    /// A time in milliseconds whose meaning depends on the [`Kind`].
+    /// A time in milliseconds whose meaning depends on the [`FaultKind`].
     pub ms: u32,
 }
 
 /// A sequence of faults, which can also be given as a command-line argument.
-pub type Schedule = world::Schedule<Accident>;
+pub type Schedule = world::Schedule<ScheduledFault>;
 
 /// Generates a seed's schedule for `nodes` nodes with `paths` addresses each. If `bad` is set, all faults affect that node.
 pub(super) fn draw(
@@ -130,7 +130,7 @@ pub(super) fn draw(
     paths: u32,
     bad: Option<NodeId>,
 ) -> Schedule {
-    let mut draw = Draw { random, nodes, paths, bad };
+    let mut draw = FaultGenerator { random, nodes, paths, bad };
     let accidents = 0..scenario.accidents;
     if scenario.moments {
         return world::Schedule(accidents.map(|n| draw.moment(n % 2 == 1)).collect());
@@ -138,59 +138,61 @@ pub(super) fn draw(
     if scenario.last {
         let first = draw.below(nodes);
         let node = |n| NodeId(1 + (first + n) % nodes);
-        let crash = |n| Accident { after_ms: 1000, kind: Kind::Crash, node: node(n), what: 0, ms: 0 };
+        let crash =
+            |n| ScheduledFault { after_ms: 1000, kind: FaultKind::Crash, node: node(n), what: 0, ms: 0 };
         return world::Schedule(accidents.take(nodes as usize - 1).map(crash).collect());
     }
     if let Some(story) = scenario.story {
         let first = draw.below(nodes);
-        let all = if story == Story::Leavers { nodes - 1 } else { scenario.accidents };
+        let all = if story == FaultScript::Leavers { nodes - 1 } else { scenario.accidents };
         return world::Schedule((0..all).map(|n| draw.told(story, 1 + (first + n) % nodes)).collect());
     }
     world::Schedule(accidents.map(|_| draw.accident(scenario)).collect())
 }
 
-struct Draw<'a> {
+struct FaultGenerator<'a> {
     random: &'a mut SeededRandom,
     nodes: u32,
     paths: u32,
     bad: Option<NodeId>,
 }
 
-impl Draw<'_> {
+impl FaultGenerator<'_> {
     fn below(&mut self, bound: u32) -> u32 {
         self.random.below(u64::from(bound)) as u32
     }
 
     /// Returns a fault that cuts or restores the link between the first two nodes.
-    fn moment(&mut self, ends: bool) -> Accident {
-        let (kind, after_ms) = if ends { (Kind::Calm, 1 + self.below(1800)) } else { (Kind::Pair, 1500) };
-        Accident { after_ms, kind, node: NodeId(1), what: 2, ms: 0 }
+    fn moment(&mut self, ends: bool) -> ScheduledFault {
+        let (kind, after_ms) =
+            if ends { (FaultKind::Calm, 1 + self.below(1800)) } else { (FaultKind::Pair, 1500) };
+        ScheduledFault { after_ms, kind, node: NodeId(1), what: 2, ms: 0 }
     }
 
     /// Returns the next fault of a story.
-    fn told(&mut self, story: Story, node: u32) -> Accident {
+    fn told(&mut self, story: FaultScript, node: u32) -> ScheduledFault {
         let kinds = match story {
-            Story::Leavers => [Kind::Leave; 3],
-            Story::Starts => [Kind::Crash, Kind::Blackout, Kind::Pair],
-            Story::Ended => [Kind::End, Kind::End, Kind::Pause],
-            Story::Fenced => [Kind::Calm, Kind::Crash, Kind::Pair],
+            FaultScript::Leavers => [FaultKind::Leave; 3],
+            FaultScript::Starts => [FaultKind::Crash, FaultKind::Blackout, FaultKind::Pair],
+            FaultScript::Ended => [FaultKind::End, FaultKind::End, FaultKind::Pause],
+            FaultScript::Fenced => [FaultKind::Calm, FaultKind::Crash, FaultKind::Pair],
         };
         let kind = kinds[self.below(3) as usize];
-        let ms = if kind == Kind::Pause { 500 + self.below(6000) } else { self.below(4000) };
+        let ms = if kind == FaultKind::Pause { 500 + self.below(6000) } else { self.below(4000) };
         // Vary the scale, because broadcasts take about a millisecond and fence devices up to a second.
-        let ms = if story == Story::Fenced { ms >> self.below(13) } else { ms };
-        Accident { after_ms: 1 + self.below(1500), kind, node: NodeId(node), what: 0, ms }
+        let ms = if story == FaultScript::Fenced { ms >> self.below(13) } else { ms };
+        ScheduledFault { after_ms: 1 + self.below(1500), kind, node: NodeId(node), what: 0, ms }
     }
 
-    fn accident(&mut self, s: &Scenario) -> Accident {
-        use Kind::{
+    fn accident(&mut self, s: &Scenario) -> ScheduledFault {
+        use FaultKind::{
             Calendar, Calm, Configure, Crash, Deaf, DiskCut, DiskTrouble, End, Flap, Freeze, Halves, Leave,
             Line, Medium, Mute, Noise, OneWay, Pair, Path, Pause, Power, Renew, SlowStore, Storage,
         };
         let after_ms = 1 + self.below(1500);
         // If a single pair is cut, it is impossible to tell which of the two nodes is faulty.
         let one = self.bad.is_some();
-        let groups: [(bool, &[Kind]); 12] = [
+        let groups: [(bool, &[FaultKind]); 12] = [
             (s.crashes, &[Crash, Crash, End]),
             // A node whose clock was stopped would answer requests without knowing that its lease has expired.
             (s.pauses, if s.replica || s.volumes { &[Pause] } else { &[Pause, Freeze] }),
@@ -205,7 +207,7 @@ impl Draw<'_> {
             (s.renewals, &[Renew]),
             (s.noise, &[Noise]),
             (s.devices, &[Storage, Power, SlowStore, Calendar]),
-            (s.disk != Disk::No, &[DiskCut, DiskTrouble]),
+            (s.disk != QuorumDiskUse::No, &[DiskCut, DiskTrouble]),
             (s.leaves, &[Leave]),
             (s.configures, &[Configure]),
             (s.replica, &[Line, Line, Medium]),
@@ -215,13 +217,13 @@ impl Draw<'_> {
         let on: Vec<_> = groups.into_iter().filter(|g| g.0).map(|g| g.1).collect();
         let group = if s.budget { &[Crash][..] } else { on[self.below(on.len() as u32) as usize] };
         let kind = group[self.below(group.len() as u32) as usize];
-        let kind = if kind == Crash && !one && self.below(12) == 0 { Kind::Blackout } else { kind };
+        let kind = if kind == Crash && !one && self.below(12) == 0 { FaultKind::Blackout } else { kind };
         let node = self.bad.unwrap_or(NodeId(1 + self.below(self.nodes)));
         // Always reinstall the same node. If several lose their state, the cluster cannot know what was agreed.
         let node = if kind == Renew { NodeId(self.nodes) } else { node };
         let other = 1 + (node.0 + self.below(self.nodes - 1)) % self.nodes;
         let (what, ms) = match kind {
-            Crash | End | Renew | Kind::Blackout => (0, self.below(4000)),
+            Crash | End | Renew | FaultKind::Blackout => (0, self.below(4000)),
             Pause if s.replica || s.volumes => (0, self.below(6000)),
             Pause | Freeze | Leave => (0, self.below(2000)),
             Line => (0, self.below(1500)),
@@ -240,77 +242,79 @@ impl Draw<'_> {
             Calendar => (self.below(10_000), self.below(2)),
             Deaf | Mute | DiskCut | Calm => (0, 0),
         };
-        Accident { after_ms, kind, node, what, ms }
+        ScheduledFault { after_ms, kind, node, what, ms }
     }
 }
 
-impl Accident {
+impl ScheduledFault {
     /// Describes the fault in prose.
     pub fn words(&self) -> String {
-        let Accident { after_ms, kind, node, what, ms } = *self;
+        let ScheduledFault { after_ms, kind, node, what, ms } = *self;
         let mood = ["works", "fails", "hangs", "is late"].get(what as usize).copied().unwrap_or("works");
         let side = || {
             let nodes = (0..32).filter(|n| what & 1 << n != 0).map(|n: u32| (n + 1).to_string());
             nodes.collect::<Vec<_>>().join(", ")
         };
         let text = match kind {
-            Kind::Crash => format!("node {node} loses power, and starts again after {ms} ms"),
-            Kind::End => format!("the process of node {node} ends"),
-            Kind::Blackout => format!("all lose power, and start again within {ms} ms"),
-            Kind::Renew => {
+            FaultKind::Crash => format!("node {node} loses power, and starts again after {ms} ms"),
+            FaultKind::End => format!("the process of node {node} ends"),
+            FaultKind::Blackout => format!("all lose power, and start again within {ms} ms"),
+            FaultKind::Renew => {
                 format!("node {node} loses power and its disk, and starts again as new after {ms} ms")
             }
-            Kind::Pause => format!("node {node} does nothing for {ms} ms"),
-            Kind::Freeze => format!("node {node} does nothing for {ms} ms, and its clock stands still"),
-            Kind::Halves => format!("nodes {} and the others do not reach each other", side()),
-            Kind::Pair => format!("nodes {node} and {what} do not reach each other"),
-            Kind::OneWay => format!("node {node} does not reach node {what}"),
-            Kind::Deaf => format!("node {node} hears nobody"),
-            Kind::Mute => format!("nobody hears node {node}"),
-            Kind::Path => format!("address {what} of node {node} is dead"),
-            Kind::Flap if what == 0 => format!("node {node} is cut off and comes back every {ms} ms"),
-            Kind::Flap => format!("nodes {node} and {what} lose and find each other every {ms} ms"),
-            Kind::Noise => format!("{what} of 1000 datagrams are lost, others come late or twice"),
-            Kind::Storage => format!("the storage, asked to fence, {mood}"),
-            Kind::Power => format!("the power switches {mood}"),
-            Kind::SlowStore => format!("writes to the stable storage of node {node} take up to {ms} ms"),
-            Kind::Calendar if ms % 2 == 1 => format!("the calendar of node {node} goes back by {what} hours"),
-            Kind::Calendar => format!("the calendar of node {node} goes on by {what} hours"),
-            Kind::DiskCut => format!("node {node} does not reach the quorum disk"),
-            Kind::DiskTrouble => format!("{what} of 1000 reads and writes of the quorum disk go wrong"),
-            Kind::Leave => format!("node {node} leaves, and comes again after {ms} ms"),
-            Kind::Configure if what == 0 => format!("node {node} changes cluster.conf"),
-            Kind::Configure => format!("nodes {node} and {what} change cluster.conf at the same time"),
-            Kind::Line => format!(
+            FaultKind::Pause => format!("node {node} does nothing for {ms} ms"),
+            FaultKind::Freeze => format!("node {node} does nothing for {ms} ms, and its clock stands still"),
+            FaultKind::Halves => format!("nodes {} and the others do not reach each other", side()),
+            FaultKind::Pair => format!("nodes {node} and {what} do not reach each other"),
+            FaultKind::OneWay => format!("node {node} does not reach node {what}"),
+            FaultKind::Deaf => format!("node {node} hears nobody"),
+            FaultKind::Mute => format!("nobody hears node {node}"),
+            FaultKind::Path => format!("address {what} of node {node} is dead"),
+            FaultKind::Flap if what == 0 => format!("node {node} is cut off and comes back every {ms} ms"),
+            FaultKind::Flap => format!("nodes {node} and {what} lose and find each other every {ms} ms"),
+            FaultKind::Noise => format!("{what} of 1000 datagrams are lost, others come late or twice"),
+            FaultKind::Storage => format!("the storage, asked to fence, {mood}"),
+            FaultKind::Power => format!("the power switches {mood}"),
+            FaultKind::SlowStore => format!("writes to the stable storage of node {node} take up to {ms} ms"),
+            FaultKind::Calendar if ms % 2 == 1 => {
+                format!("the calendar of node {node} goes back by {what} hours")
+            }
+            FaultKind::Calendar => format!("the calendar of node {node} goes on by {what} hours"),
+            FaultKind::DiskCut => format!("node {node} does not reach the quorum disk"),
+            FaultKind::DiskTrouble => format!("{what} of 1000 reads and writes of the quorum disk go wrong"),
+            FaultKind::Leave => format!("node {node} leaves, and comes again after {ms} ms"),
+            FaultKind::Configure if what == 0 => format!("node {node} changes cluster.conf"),
+            FaultKind::Configure => format!("nodes {node} and {what} change cluster.conf at the same time"),
+            FaultKind::Line => format!(
                 "the replicator's connection, or the lock manager's of node {node}, breaks for {ms} ms"
             ),
-            Kind::Medium => {
+            FaultKind::Medium => {
                 let mood =
                     ["errs", "hangs"].get((what as usize).wrapping_sub(1)).copied().unwrap_or("is slow");
                 format!("the replicated disk of node {node} {mood}")
             }
-            Kind::Calm => "everything that lasts is over".to_owned(),
+            FaultKind::Calm => "everything that lasts is over".to_owned(),
         };
         format!("after {after_ms} ms: {text}")
     }
 }
 
-impl fmt::Display for Accident {
+impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{}-{}-{}", self.kind.name(), self.node, self.what, self.ms, self.after_ms)
     }
 }
 
-impl FromStr for Accident {
+impl FromStr for ScheduledFault {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Accident, String> {
+    fn from_str(text: &str) -> Result<ScheduledFault, String> {
         let mut parts = text.split('-');
-        let kind = parts.next().and_then(|name| NAMES.iter().find(|k| k.1 == name)).map(|k| k.0);
+        let kind = parts.next().and_then(|name| FAULT_NAMES.iter().find(|k| k.1 == name)).map(|k| k.0);
         let numbers: Vec<u32> = parts.filter_map(|n| n.parse().ok()).collect();
         match (kind, &numbers[..]) {
             (Some(kind), &[node, what, ms, after_ms]) => {
-                Ok(Accident { after_ms, kind, node: NodeId(node), what, ms })
+                Ok(ScheduledFault { after_ms, kind, node: NodeId(node), what, ms })
             }
             _ => Err(format!("{text:?} is no accident: KIND-NODE-WHAT-MS-AFTER it is")),
         }

@@ -11,9 +11,9 @@
 //! It checks the state machines' contract with their engine: a command completes once, a connection closes once, and an expired
 //! deadline advances. Each [`Mutation`] adds one deliberate bug, to test the simulator itself.
 
+mod luns;
 mod mutation;
 mod sockets;
-mod units;
 
 pub use mutation::Mutation;
 
@@ -25,31 +25,34 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use block::{Complete, Pool, Request};
-use initiator_disk::{Disk, DiskConfig, PathId, Scan};
-use initiator_scsi::{Command, Completed, Outcome};
-use initiator_session::{Action, ConnId, Credentials, End, Purpose, Session, SessionConfig, Timeouts};
+use block::{CompletionHandler, Pool, Request};
+use initiator_disk::{Disk, DiskConfig, LunScan, PathId};
+use initiator_scsi::{Command, CommandOutcome, CompletedCommand};
+use initiator_session::{
+    ChapCredentials, ConnId, Session, SessionAction, SessionConfig, SessionEndReason, SessionPurpose,
+    SessionTimeouts,
+};
 use iscsi::address::{Host as HostName, TargetAddress};
 use iscsi::isid::Isid;
-use iscsi::params::Settings;
+use iscsi::params::NegotiationSettings;
 
 use crate::target::TARGET;
 use crate::{Failure, fail};
-use sockets::{Returning, Socket};
+use sockets::{PendingBuffers, Socket};
 use world::Trace;
-use world::streams::{LinkId, Streams};
+use world::streams::{LinkId, StreamNetwork};
 
 /// Calls a session's state machine with the host's context.
 macro_rules! session {
     ($self:ident, $at:expr, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = initiator_session::Cx { now: $self.now, pool: &$self.pool, entropy: &mut $self.entropy };
+        let mut cx = initiator_session::SessionContext { now: $self.now, pool: &$self.pool, entropy: &mut $self.entropy };
         $self.carriers[$at].session.as_mut().map(|s| s.$method(&mut cx $(, $arg)*))
     }};
 }
 use session;
 
 /// The number of iterations after which one pump is considered an endless loop.
-const TURNS_MAX: u32 = 100_000;
+const ITERATIONS_MAX: u32 = 100_000;
 
 /// The configuration of a host.
 #[derive(Clone, Debug)]
@@ -57,9 +60,9 @@ pub struct HostConfig {
     /// The portals, with one session each.
     pub portals: Vec<SocketAddr>,
     /// The sessions' timeouts.
-    pub timeouts: Timeouts,
+    pub timeouts: SessionTimeouts,
     /// The parameters that the sessions propose.
-    pub settings: Settings,
+    pub settings: NegotiationSettings,
     /// The number of connections per session.
     pub connections: u16,
     /// The maximum number of outstanding commands per session.
@@ -71,13 +74,13 @@ pub struct HostConfig {
 }
 
 /// A session with its scan, paths and connections.
-struct Carrier {
+struct HostSession {
     session: Option<Session>,
     /// When to start a new session if there is none.
     again: Mono,
     up: bool,
     /// The scan in progress.
-    scan: Option<Scan>,
+    scan: Option<LunScan>,
     scanning: bool,
     /// When the next scan is due.
     scan_at: Mono,
@@ -89,14 +92,14 @@ struct Carrier {
 
 /// The issuer of a command.
 #[derive(Clone, Debug)]
-enum Owner {
+enum CommandIssuer {
     Scan,
     Disk { disk: String, token: u64 },
 }
 
 /// A connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Call {
+pub struct ConnectAttempt {
     /// The index of the session, and the connection's ID.
     pub id: (usize, ConnId),
     /// The destination.
@@ -106,9 +109,9 @@ pub struct Call {
 }
 
 #[derive(Default)]
-struct Finished(RefCell<Vec<(u64, Request)>>);
+struct CompletionQueue(RefCell<Vec<(u64, Request)>>);
 
-impl Complete for Finished {
+impl CompletionHandler for CompletionQueue {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
@@ -121,18 +124,18 @@ pub struct Host {
     pool: Pool,
     entropy: SeededRandom,
     random: SeededRandom,
-    carriers: Vec<Carrier>,
+    carriers: Vec<HostSession>,
     disks: BTreeMap<String, Disk>,
     /// The session, LUN field and disk of each path.
     paths: BTreeMap<PathId, (usize, u64, String)>,
-    commands: BTreeMap<(usize, u64), Owner>,
+    commands: BTreeMap<(usize, u64), CommandIssuer>,
     /// The outstanding LUN resets.
-    resets: BTreeMap<(usize, u64), Owner>,
+    resets: BTreeMap<(usize, u64), CommandIssuer>,
     sockets: BTreeMap<LinkId, Socket>,
     links: BTreeMap<(usize, ConnId), LinkId>,
-    calls: Vec<Call>,
-    returning: Vec<Returning>,
-    finished: Rc<Finished>,
+    calls: Vec<ConnectAttempt>,
+    returning: Vec<PendingBuffers>,
+    finished: Rc<CompletionQueue>,
     next: u64,
     /// The host is logging out permanently.
     leaving: bool,
@@ -144,7 +147,7 @@ impl Host {
     /// Starts a host whose randomness comes from `seed`. Its sessions are named after their portals, so they match those of the
     /// previous host.
     pub fn start(now: Mono, config: HostConfig, seed: u64) -> Self {
-        let carriers = config.portals.iter().map(|_| Carrier {
+        let carriers = config.portals.iter().map(|_| HostSession {
             session: None,
             again: now,
             up: false,
@@ -195,7 +198,7 @@ impl Host {
     pub fn next_due(&self) -> Mono {
         let sessions = self.carriers.iter().map(|c| match &c.session {
             Some(s) if !c.up => s.next_deadline(),
-            Some(s) => s.next_deadline().min(c.scan.as_ref().map_or(c.scan_at, Scan::next_deadline)),
+            Some(s) => s.next_deadline().min(c.scan.as_ref().map_or(c.scan_at, LunScan::next_deadline)),
             None if self.leaving => Mono::NEVER,
             None => c.again,
         });
@@ -206,19 +209,19 @@ impl Host {
     }
 
     /// Takes the connection attempts that are due. Answer each with [`Host::answered`], or postpone it with [`Host::put_off`].
-    pub fn due_calls(&mut self, now: Mono) -> Vec<Call> {
+    pub fn due_calls(&mut self, now: Mono) -> Vec<ConnectAttempt> {
         let (due, rest) = self.calls.iter().copied().partition(|c| c.due <= now);
         self.calls = rest;
         due
     }
 
     /// Postpones a connection attempt that has had no answer yet.
-    pub fn put_off(&mut self, call: Call, until: Mono) {
-        self.calls.push(Call { due: until, ..call });
+    pub fn put_off(&mut self, call: ConnectAttempt, until: Mono) {
+        self.calls.push(ConnectAttempt { due: until, ..call });
     }
 
     /// Completes a connection attempt with a link, or as refused.
-    pub fn answered(&mut self, now: Mono, call: Call, link: Option<LinkId>) {
+    pub fn answered(&mut self, now: Mono, call: ConnectAttempt, link: Option<LinkId>) {
         self.now = now;
         let (at, conn) = call.id;
         match link {
@@ -234,10 +237,10 @@ impl Host {
     }
 
     /// Runs until no more progress is possible at this time.
-    pub fn pump(&mut self, now: Mono, net: &mut Streams, trace: &mut Trace) -> Result<(), Failure> {
+    pub fn pump(&mut self, now: Mono, net: &mut StreamNetwork, trace: &mut Trace) -> Result<(), Failure> {
         self.now = now;
         for turn in 0.. {
-            if turn > TURNS_MAX {
+            if turn > ITERATIONS_MAX {
                 fail!("the host is busy for ever at one point in time");
             }
             let mut any = self.tick();
@@ -252,7 +255,7 @@ impl Host {
     }
 
     /// Executes the actions of all state machines until none are left.
-    fn machines(&mut self, net: &mut Streams, trace: &mut Trace) -> Result<bool, Failure> {
+    fn machines(&mut self, net: &mut StreamNetwork, trace: &mut Trace) -> Result<bool, Failure> {
         let mut any = false;
         for at in 0..self.carriers.len() {
             let mut over = None;
@@ -260,8 +263,8 @@ impl Host {
                 any = true;
                 match action {
                     // Defer this action, because completions of commands submitted after the session ended may follow it.
-                    Action::Ended(_) if over.is_some() => fail!("session {at} ended twice"),
-                    Action::Ended(end) => over = Some(end),
+                    SessionAction::Ended(_) if over.is_some() => fail!("session {at} ended twice"),
+                    SessionAction::Ended(end) => over = Some(end),
                     action => self.action(at, action, net, trace)?,
                 }
             }
@@ -289,7 +292,7 @@ impl Host {
                 _ => {}
             }
         }
-        let mut cx = initiator_disk::Cx { now: self.now, pool: &self.pool };
+        let mut cx = initiator_disk::DiskContext { now: self.now, pool: &self.pool };
         for disk in self.disks.values_mut().filter(|d| d.next_deadline() <= self.now) {
             disk.tick(&mut cx);
             any = true;
@@ -301,49 +304,50 @@ impl Host {
         let config = SessionConfig {
             initiator: "iqn.2026-11.plinth.sim:host".to_owned(),
             alias: None,
-            purpose: Purpose::Normal { target: TARGET.to_owned() },
+            purpose: SessionPurpose::Normal { target: TARGET.to_owned() },
             life: None,
             isid: Isid([0x80, 0, 0, 1, 0, at as u8]),
             portal: TargetAddress::of(self.config.portals[at], None),
-            credentials: Credentials::default(),
+            credentials: ChapCredentials::default(),
             settings: self.config.settings.clone(),
             connections: self.config.connections,
             commands_max: self.config.commands_max,
             initial_attempts: 4,
             timeouts: self.config.timeouts,
         };
-        let mut cx = initiator_session::Cx { now: self.now, pool: &self.pool, entropy: &mut self.entropy };
+        let mut cx =
+            initiator_session::SessionContext { now: self.now, pool: &self.pool, entropy: &mut self.entropy };
         self.carriers[at].session = Some(Session::new(&mut cx, config));
     }
 
     fn action(
         &mut self,
         at: usize,
-        action: Action,
-        net: &mut Streams,
+        action: SessionAction,
+        net: &mut StreamNetwork,
         trace: &mut Trace,
     ) -> Result<(), Failure> {
         match action {
-            Action::Connect { conn, to } => {
+            SessionAction::Connect { conn, to } => {
                 let HostName::Ip(ip) = to.host else { fail!("session {at} connects to {to}") };
                 if !self.carriers[at].conns.insert(conn) {
                     fail!("session {at} uses {conn:?} twice");
                 }
                 trace.note(self.now, "call", &[at as u64, u64::from(conn.0)]);
                 let due = self.now + Duration::from_micros(50 + self.random.below(500));
-                self.calls.push(Call { id: (at, conn), to: SocketAddr::new(ip, to.port), due });
+                self.calls.push(ConnectAttempt { id: (at, conn), to: SocketAddr::new(ip, to.port), due });
             }
-            Action::Transmit(conn) => {
+            SessionAction::Transmit(conn) => {
                 if let Some(s) = self.socket(at, conn) {
                     s.transmit = true;
                 }
             }
-            Action::Resume(conn) => {
+            SessionAction::Resume(conn) => {
                 if let Some(s) = self.socket(at, conn) {
                     s.rearm = true;
                 }
             }
-            Action::Close(conn) => {
+            SessionAction::Close(conn) => {
                 if !self.carriers[at].conns.remove(&conn) {
                     fail!("session {at} closes {conn:?}, which is not open");
                 }
@@ -351,30 +355,30 @@ impl Host {
                 self.calls.retain(|c| c.id != (at, conn));
                 self.hang_up(at, conn, net);
             }
-            Action::Completed { token, completed } => self.completed(at, token, completed, trace)?,
-            Action::Managed { token, response } => self.managed(at, token, response, trace)?,
-            Action::Up => self.session_up(at, trace),
-            Action::Down { .. } => {
+            SessionAction::Completed { token, completed } => self.completed(at, token, completed, trace)?,
+            SessionAction::Managed { token, response } => self.managed(at, token, response, trace)?,
+            SessionAction::Up => self.session_up(at, trace),
+            SessionAction::Down { .. } => {
                 trace.note(self.now, "session down", &[at as u64]);
                 self.carriers[at].up = false;
                 if self.config.mutation != Some(Mutation::HideLoss) {
                     self.tell_paths(at, Disk::path_down);
                 }
             }
-            Action::ReplacementTimedOut => {
+            SessionAction::ReplacementTimedOut => {
                 trace.note(self.now, "replacement time over", &[at as u64]);
                 self.lost_paths = true;
                 if self.config.mutation != Some(Mutation::ForgetPathFailed) {
                     self.tell_paths(at, Disk::path_failed);
                 }
             }
-            Action::Discovered(_) => fail!("session {at} is no discovery"),
-            Action::UnitEvent { lun, .. } => {
+            SessionAction::Discovered(_) => fail!("session {at} is no discovery"),
+            SessionAction::UnitEvent { lun, .. } => {
                 if let Some((disk, mut cx)) = self.disk_at(at, lun) {
                     disk.refresh(&mut cx);
                 }
             }
-            Action::Ended(_) => {}
+            SessionAction::Ended(_) => {}
         }
         Ok(())
     }
@@ -393,13 +397,13 @@ impl Host {
         }
     }
 
-    fn session_ended(&mut self, at: usize, end: &End, trace: &mut Trace) -> Result<(), Failure> {
-        trace.note(self.now, "session ended", &[at as u64, u64::from(*end == End::LoggedOut)]);
+    fn session_ended(&mut self, at: usize, end: &SessionEndReason, trace: &mut Trace) -> Result<(), Failure> {
+        trace.note(self.now, "session ended", &[at as u64, u64::from(*end == SessionEndReason::LoggedOut)]);
         let c = &mut self.carriers[at];
         if !c.conns.is_empty() {
             fail!("session {at} ended ({end:?}) and left connections open: {:?}", c.conns);
         }
-        if matches!(end, End::LoggedOut | End::LogoutTimedOut) && !self.leaving {
+        if matches!(end, SessionEndReason::LoggedOut | SessionEndReason::LogoutTimedOut) && !self.leaving {
             fail!("session {at} logged out by itself");
         }
         c.session = None;
@@ -425,13 +429,13 @@ impl Host {
     fn send(
         &mut self,
         at: usize,
-        owner: Owner,
+        owner: CommandIssuer,
         mut command: Command,
         trace: &mut Trace,
     ) -> Result<(), Failure> {
         self.next += 1;
         let token = self.next;
-        let (from, blocks) = units::extent(&command.cdb);
+        let (from, blocks) = luns::extent(&command.cdb);
         let numbers = [at as u64, token, command.lun >> 48, u64::from(command.cdb[0]), from, blocks];
         trace.note(self.now, "command", &numbers);
         self.commands.insert((at, token), owner);
@@ -442,15 +446,15 @@ impl Host {
         if self.carriers[at].session.is_none() || (self.config.mutation == Some(Mutation::SkipFlush) && flush)
         {
             let outcome = if flush && self.carriers[at].session.is_some() {
-                Outcome::Answered {
+                CommandOutcome::Answered {
                     status: initiator_scsi::Status::Good,
                     sense: smallvec::SmallVec::new(),
                     received: 0,
                 }
             } else {
-                Outcome::Lost { sent: false }
+                CommandOutcome::Lost { sent: false }
             };
-            let completed = Completed { outcome, bufs: command.data.into_bufs() };
+            let completed = CompletedCommand { outcome, bufs: command.data.into_bufs() };
             return self.completed(at, token, completed, trace);
         }
         session!(self, at, submit, token, command);
@@ -477,7 +481,7 @@ impl Host {
         self.now = now;
         self.leaving = true;
         let (mut void, mut silence) =
-            (Streams::new(world::streams::StreamConfig::default(), 0), Trace::default());
+            (StreamNetwork::new(world::streams::StreamConfig::default(), 0), Trace::default());
         self.sockets.values_mut().for_each(Socket::fail);
         for at in 0..self.carriers.len() {
             session!(self, at, logout);

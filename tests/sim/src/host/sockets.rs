@@ -7,9 +7,9 @@ use base::{Entropy, Mono};
 use initiator_session::{ConnId, RxBatch, TxBatch};
 
 use super::{Host, Mutation, session};
-use crate::pieces;
+use crate::partial_io;
 use world::Trace;
-use world::streams::{LinkId, Side, Streams};
+use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 /// One end of a link.
 pub(super) struct Socket {
@@ -50,7 +50,7 @@ impl Socket {
 }
 
 /// Buffers of a closed connection that the kernel still holds.
-pub(super) struct Returning {
+pub(super) struct PendingBuffers {
     pub at: Mono,
     id: (usize, ConnId),
     rx: Option<RxBatch>,
@@ -78,13 +78,13 @@ impl Host {
     }
 
     /// Closes a socket. The session's buffers that the kernel holds are returned slightly later.
-    pub(super) fn hang_up(&mut self, at: usize, conn: ConnId, net: &mut Streams) {
+    pub(super) fn hang_up(&mut self, at: usize, conn: ConnId, net: &mut StreamNetwork) {
         let Some(link) = self.links.remove(&(at, conn)) else { return };
-        net.close(self.now, link, Side::Caller);
+        net.close(self.now, link, LinkSide::Caller);
         let Some(socket) = self.sockets.remove(&link) else { return };
         if socket.armed.is_some() || socket.sending.is_some() {
             let at = self.now + Duration::from_micros(self.random.below(3_000));
-            let returning = Returning { at, id: socket.id, rx: socket.armed, tx: socket.sending };
+            let returning = PendingBuffers { at, id: socket.id, rx: socket.armed, tx: socket.sending };
             self.returning.push(returning);
         }
     }
@@ -95,7 +95,7 @@ impl Host {
         let (due, rest): (Vec<_>, Vec<_>) = self.returning.drain(..).partition(|r| r.at <= now);
         self.returning = rest;
         let any = !due.is_empty();
-        for Returning { id: (at, conn), rx, tx, .. } in due {
+        for PendingBuffers { id: (at, conn), rx, tx, .. } in due {
             let keep = self.config.mutation == Some(Mutation::KeepBatches);
             if let Some(batch) = rx.filter(|_| !keep) {
                 session!(self, at, rx_done, conn, batch, 0);
@@ -109,7 +109,7 @@ impl Host {
     }
 
     /// Receives and sends one piece on each socket, if possible.
-    pub(super) fn sockets(&mut self, net: &mut Streams, trace: &mut Trace) -> bool {
+    pub(super) fn sockets(&mut self, net: &mut StreamNetwork, trace: &mut Trace) -> bool {
         let mut any = false;
         let links: Vec<LinkId> = self.sockets.keys().copied().collect();
         for link in links {
@@ -142,14 +142,14 @@ impl Host {
             return false;
         }
         let Some(mut batch) = s.armed.take() else { return false };
-        let n = pieces::fill(&mut batch, &mut s.inbox, &mut self.random);
+        let n = partial_io::fill(&mut batch, &mut s.inbox, &mut self.random);
         s.rearm = n > 0;
         trace.note(self.now, "host rx", &[link.0, n as u64]);
         session!(self, at, rx_done, conn, batch, n);
         true
     }
 
-    fn send_some(&mut self, link: LinkId, net: &mut Streams, trace: &mut Trace) -> bool {
+    fn send_some(&mut self, link: LinkId, net: &mut StreamNetwork, trace: &mut Trace) -> bool {
         let Some(s) = self.sockets.get_mut(&link) else { return false };
         let (at, conn) = s.id;
         if s.sending.is_none() {
@@ -161,13 +161,13 @@ impl Host {
             s.sending = batch;
         }
         let Some(s) = self.sockets.get_mut(&link) else { return true };
-        let room = net.room(link, Side::Caller);
+        let room = net.room(link, LinkSide::Caller);
         if room == 0 {
             return false;
         }
         let Some(batch) = s.sending.take() else { return false };
-        let bytes = pieces::gather(&batch, room, &mut self.random);
-        let n = net.send(self.now, link, Side::Caller, &bytes);
+        let bytes = partial_io::gather(&batch, room, &mut self.random);
+        let n = net.send(self.now, link, LinkSide::Caller, &bytes);
         s.transmit = true;
         trace.note(self.now, "host tx", &[link.0, n as u64]);
         session!(self, at, tx_done, conn, batch, n);

@@ -10,13 +10,13 @@
 //! can no longer execute. That login reinstates the session, and the target terminates the old tasks before it responds (RFC 7143
 //! 6.3.5).
 
-mod answers;
+mod responses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::random::SeededRandom;
-use base::{Entropy, Epoch, Incarnation, LIFE_KEY, Life, Mono, NodeId};
+use base::{Entropy, Epoch, INCARNATION_KEY, Incarnation, Mono, NodeId, NodeIncarnation};
 use iscsi::digest;
 use iscsi::pdu::{
     BHS_LEN, Bhs, DataOut, LoginRequest, LoginStage, LogoutReason, LogoutRequest, ScsiCommand, Tag,
@@ -25,7 +25,7 @@ use iscsi::pdu::{
 use iscsi::serial::Serial;
 
 use crate::target::TARGET;
-use world::streams::{LinkId, Side, Streams};
+use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 /// The time after which a command is aborted.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,7 +34,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a command ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum CommandEnd {
     /// The command completed with a status.
     Status {
         /// SAM status.
@@ -50,7 +50,7 @@ pub enum End {
 
 /// An event that an initiator reports to the simulation.
 #[derive(Debug)]
-pub enum Told {
+pub enum InitiatorEvent {
     /// The initiator has logged in.
     Up,
     /// The connection is gone. Commands may still be in progress at the target.
@@ -62,7 +62,7 @@ pub enum Told {
         /// The command's LUN.
         unit: u32,
         /// The result.
-        end: End,
+        end: CommandEnd,
     },
     /// A task management function was answered with Function Complete.
     Managed {
@@ -75,7 +75,7 @@ pub enum Told {
 
 /// A command to send.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct CommandRequest {
     /// A token that is returned with the result.
     pub token: u64,
     /// The LUN.
@@ -88,8 +88,8 @@ pub struct Ask {
     pub data: Vec<u8>,
 }
 
-struct Pending {
-    ask: Ask,
+struct PendingCommand {
+    ask: CommandRequest,
     cmd_sn: Serial,
     got: Vec<u8>,
     data_sn: u32,
@@ -98,7 +98,7 @@ struct Pending {
     aborting: bool,
 }
 
-struct Managing {
+struct PendingTmf {
     function: TmfFunction,
     unit: u32,
     reference: Option<u32>,
@@ -108,7 +108,7 @@ struct Managing {
 
 /// The negotiated parameters.
 #[derive(Clone, Copy, Debug)]
-struct Settings {
+struct NegotiatedParams {
     header_digest: bool,
     data_digest: bool,
     initial_r2t: bool,
@@ -122,7 +122,7 @@ struct Settings {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum SessionPhase {
     Idle { at: Mono },
     Login { link: LinkId, deadline: Mono },
     Up { link: LinkId },
@@ -135,19 +135,19 @@ pub struct Initiator {
     /// The initiator's index.
     pub index: usize,
     random: SeededRandom,
-    phase: Phase,
+    phase: SessionPhase,
     rx: Vec<u8>,
     out: Vec<u8>,
-    offer: Settings,
-    settings: Settings,
+    offer: NegotiatedParams,
+    settings: NegotiatedParams,
     cmd_sn: Serial,
     exp_stat_sn: Serial,
     max_cmd_sn: Serial,
     next_itt: u32,
-    tasks: BTreeMap<u32, Pending>,
-    managing: BTreeMap<u32, (Managing, Mono)>,
+    tasks: BTreeMap<u32, PendingCommand>,
+    managing: BTreeMap<u32, (PendingTmf, Mono)>,
     limbo: Vec<(u64, u32)>,
-    told: Vec<Told>,
+    told: Vec<InitiatorEvent>,
     /// The LUNs to which the session has sent a command.
     greeted: BTreeSet<u32>,
     leave: bool,
@@ -166,7 +166,7 @@ impl Initiator {
         let offer = offer(&mut random);
         Initiator {
             index,
-            phase: Phase::Idle { at: Mono::from_nanos(random.below(1_000_000)) },
+            phase: SessionPhase::Idle { at: Mono::from_nanos(random.below(1_000_000)) },
             random,
             rx: Vec::new(),
             out: Vec::new(),
@@ -189,25 +189,25 @@ impl Initiator {
     }
 
     /// Takes the pending events.
-    pub fn told(&mut self) -> Vec<Told> {
+    pub fn told(&mut self) -> Vec<InitiatorEvent> {
         std::mem::take(&mut self.told)
     }
 
     /// Whether it is logged in.
     pub fn is_up(&self) -> bool {
-        matches!(self.phase, Phase::Up { .. })
+        matches!(self.phase, SessionPhase::Up { .. })
     }
 
     /// Whether the initiator has logged out permanently.
     pub fn is_gone(&self) -> bool {
-        self.phase == Phase::Gone
+        self.phase == SessionPhase::Gone
     }
 
     /// Returns the initiator's incarnation, if it is a cluster node.
-    pub fn life(&self) -> Option<Life> {
+    pub fn life(&self) -> Option<NodeIncarnation> {
         let node = NodeId(self.index as u32);
         let epoch = Epoch(self.epoch?);
-        Some(Life { cluster: "sim".into(), node, incarnation: Incarnation(1), epoch })
+        Some(NodeIncarnation { cluster: "sim".into(), node, incarnation: Incarnation(1), epoch })
     }
 
     /// Expects the initiator's logins to be refused from now on.
@@ -216,7 +216,7 @@ impl Initiator {
     }
 
     /// Drops the link and resolves all outstanding commands.
-    pub fn give_up(&mut self, now: Mono, net: &mut Streams) {
+    pub fn give_up(&mut self, now: Mono, net: &mut StreamNetwork) {
         if self.link().is_some() {
             self.drop_link(now, net);
         }
@@ -224,7 +224,7 @@ impl Initiator {
     }
 
     /// Restarts the initiator as a new incarnation.
-    pub fn reborn(&mut self, now: Mono, net: &mut Streams) {
+    pub fn reborn(&mut self, now: Mono, net: &mut StreamNetwork) {
         self.give_up(now, net);
         self.epoch = self.epoch.map(|e| e + 1);
         self.fenced = false;
@@ -232,7 +232,7 @@ impl Initiator {
 
     fn resolve(&mut self) {
         for (token, unit) in std::mem::take(&mut self.limbo) {
-            self.told.push(Told::Ended { token, unit, end: End::Resolved });
+            self.told.push(InitiatorEvent::Ended { token, unit, end: CommandEnd::Resolved });
         }
     }
 
@@ -244,8 +244,10 @@ impl Initiator {
     /// Returns the current link.
     pub fn link(&self) -> Option<LinkId> {
         match self.phase {
-            Phase::Login { link, .. } | Phase::Up { link } | Phase::Leaving { link, .. } => Some(link),
-            Phase::Idle { .. } | Phase::Gone => None,
+            SessionPhase::Login { link, .. }
+            | SessionPhase::Up { link }
+            | SessionPhase::Leaving { link, .. } => Some(link),
+            SessionPhase::Idle { .. } | SessionPhase::Gone => None,
         }
     }
 
@@ -272,35 +274,37 @@ impl Initiator {
     /// Returns when the next timer expires.
     pub fn next_due(&self) -> Mono {
         match self.phase {
-            Phase::Idle { at } => at,
-            Phase::Login { deadline, .. } | Phase::Leaving { deadline, .. } => deadline,
-            Phase::Up { .. } => {
+            SessionPhase::Idle { at } => at,
+            SessionPhase::Login { deadline, .. } | SessionPhase::Leaving { deadline, .. } => deadline,
+            SessionPhase::Up { .. } => {
                 let tasks = self.tasks.values().filter(|t| !t.aborting).map(|t| t.deadline);
                 tasks.chain(self.managing.values().map(|m| m.1)).min().unwrap_or(Mono::NEVER)
             }
-            Phase::Gone => Mono::NEVER,
+            SessionPhase::Gone => Mono::NEVER,
         }
     }
 
     /// Handles expired timers. Returns the new link if one was opened.
-    pub fn tick(&mut self, now: Mono, net: &mut Streams) -> Option<LinkId> {
+    pub fn tick(&mut self, now: Mono, net: &mut StreamNetwork) -> Option<LinkId> {
         match self.phase {
-            Phase::Idle { at } if at <= now => {
+            SessionPhase::Idle { at } if at <= now => {
                 let link = net.connect();
-                self.phase = Phase::Login { link, deadline: now + REPLY_TIMEOUT };
+                self.phase = SessionPhase::Login { link, deadline: now + REPLY_TIMEOUT };
                 self.begin_login();
                 self.flush(now, net);
                 return Some(link);
             }
-            Phase::Login { deadline, .. } | Phase::Leaving { deadline, .. } if deadline <= now => {
+            SessionPhase::Login { deadline, .. } | SessionPhase::Leaving { deadline, .. }
+                if deadline <= now =>
+            {
                 self.drop_link(now, net);
             }
-            Phase::Up { .. } => {
+            SessionPhase::Up { .. } => {
                 if self.managing.values().any(|m| m.1 <= now) {
                     self.drop_link(now, net);
                     return None;
                 }
-                let late = |t: &Pending| t.deadline <= now && !t.aborting;
+                let late = |t: &PendingCommand| t.deadline <= now && !t.aborting;
                 let late: Vec<u32> = self.tasks.iter().filter(|(_, t)| late(t)).map(|(&i, _)| i).collect();
                 for itt in late {
                     self.abort(now, itt);
@@ -318,33 +322,33 @@ impl Initiator {
     /// Handles the end of the link.
     pub fn link_over(&mut self, now: Mono) {
         let pause = Duration::from_micros(100 + self.random.below(200_000));
-        let leaving = matches!(self.phase, Phase::Leaving { .. }) && self.in_flight() == 0;
-        self.phase = if leaving { Phase::Gone } else { Phase::Idle { at: now + pause } };
+        let leaving = matches!(self.phase, SessionPhase::Leaving { .. }) && self.in_flight() == 0;
+        self.phase = if leaving { SessionPhase::Gone } else { SessionPhase::Idle { at: now + pause } };
         self.rx.clear();
         self.out.clear();
         let tasks = std::mem::take(&mut self.tasks);
         self.limbo.extend(tasks.into_values().map(|t| (t.ask.token, t.ask.unit)));
         self.managing.clear();
-        self.told.push(Told::Down);
+        self.told.push(InitiatorEvent::Down);
     }
 
-    fn drop_link(&mut self, now: Mono, net: &mut Streams) {
+    fn drop_link(&mut self, now: Mono, net: &mut StreamNetwork) {
         if let Some(link) = self.link() {
-            net.close(now, link, Side::Caller);
+            net.close(now, link, LinkSide::Caller);
         }
         self.link_over(now);
     }
 
     /// Sends as many queued bytes as the link accepts.
-    pub fn flush(&mut self, now: Mono, net: &mut Streams) {
+    pub fn flush(&mut self, now: Mono, net: &mut StreamNetwork) {
         if let Some(link) = self.link() {
-            let n = net.send(now, link, Side::Caller, &self.out);
+            let n = net.send(now, link, LinkSide::Caller, &self.out);
             self.out.drain(..n);
         }
     }
 
     /// Sends a command. Check [`Initiator::may_send`] first.
-    pub fn send(&mut self, now: Mono, net: &mut Streams, ask: Ask) {
+    pub fn send(&mut self, now: Mono, net: &mut StreamNetwork, ask: CommandRequest) {
         let itt = self.itt();
         let s = self.settings;
         let len = ask.data.len() as u32;
@@ -378,7 +382,7 @@ impl Initiator {
         command.encode(&mut bhs);
         let data = ask.data[..immediate as usize].to_vec();
         self.put(&bhs, &data);
-        let pending = Pending {
+        let pending = PendingCommand {
             ask,
             cmd_sn,
             got: Vec::new(),
@@ -395,7 +399,7 @@ impl Initiator {
     }
 
     /// Sends a task management function. ABORT TASK targets a random one of the initiator's commands.
-    pub fn manage(&mut self, now: Mono, net: &mut Streams, function: TmfFunction, unit: u32) {
+    pub fn manage(&mut self, now: Mono, net: &mut StreamNetwork, function: TmfFunction, unit: u32) {
         if function == TmfFunction::AbortTask {
             let candidates: Vec<u32> =
                 self.tasks.iter().filter(|(_, t)| !t.aborting).map(|(&itt, _)| itt).collect();
@@ -432,12 +436,12 @@ impl Initiator {
         let mut bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
         self.put(&bhs, &[]);
-        let managing = Managing { function, unit, reference: reference.map(|r| r.0), before: self.cmd_sn };
+        let managing = PendingTmf { function, unit, reference: reference.map(|r| r.0), before: self.cmd_sn };
         self.managing.insert(itt, (managing, now + REPLY_TIMEOUT));
     }
 
     fn logout(&mut self, now: Mono) {
-        let Phase::Up { link } = self.phase else { return };
+        let SessionPhase::Up { link } = self.phase else { return };
         let request = LogoutRequest {
             immediate: true,
             reason: LogoutReason::CloseSession,
@@ -449,7 +453,7 @@ impl Initiator {
         let mut bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
         self.put(&bhs, &[]);
-        self.phase = Phase::Leaving { link, deadline: now + REPLY_TIMEOUT };
+        self.phase = SessionPhase::Leaving { link, deadline: now + REPLY_TIMEOUT };
     }
 
     fn itt(&mut self) -> u32 {
@@ -526,7 +530,7 @@ impl Initiator {
             "DefaultTime2Retain=0".to_owned(),
             "ErrorRecoveryLevel=0".to_owned(),
         ];
-        let life = self.life().map(|life| format!("{LIFE_KEY}={life}"));
+        let life = self.life().map(|life| format!("{INCARNATION_KEY}={life}"));
         let text: Vec<u8> = text.iter().chain(&life).flat_map(|t| t.bytes().chain([0])).collect();
         let request = LoginRequest {
             continues: false,
@@ -549,8 +553,8 @@ impl Initiator {
 }
 
 /// Returns the parameters that apply during login (RFC 7143 13).
-fn defaults() -> Settings {
-    Settings {
+fn defaults() -> NegotiatedParams {
+    NegotiatedParams {
         header_digest: false,
         data_digest: false,
         initial_r2t: true,
@@ -562,12 +566,12 @@ fn defaults() -> Settings {
     }
 }
 
-fn offer(random: &mut SeededRandom) -> Settings {
+fn offer(random: &mut SeededRandom) -> NegotiatedParams {
     let mut coin = |n| random.below(n) == 0;
     let digests = coin(3);
     let (initial_r2t, immediate) = (coin(2), !coin(3));
     let max_burst = 2048 << random.below(6);
-    Settings {
+    NegotiatedParams {
         header_digest: digests,
         data_digest: digests,
         initial_r2t,

@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::{Entropy, Mono};
-use lvs_model::{Flows, Protocol, Scheduler, Seen, TcpFlags, Tuple, Verdict};
-use world::Dice;
+use lvs_model::{Flows, PacketInfo, PacketVerdict, Protocol, Scheduler, TcpFlags, Tuple};
+use world::RandomExt;
 
-use super::director::{Balance, Director, SERVERS, VIP, server};
+use super::director::{BalancerConfig, Director, SERVERS, VIP, server};
 use crate::{Failure, fail};
 
 const FLOWS_MAX: usize = 60;
 /// On a healthy network, every director has learned of a connection after this time.
-const TOLD: Duration = Duration::from_millis(50);
+const SYNC_DELAY_MAX: Duration = Duration::from_millis(50);
 
 struct Flow {
     tuple: Tuple,
@@ -33,14 +33,15 @@ pub struct Clients {
     pub ends: [u64; 4],
 }
 
-fn send(director: &mut Director, tuple: Tuple, flags: u8, now: Mono) -> Verdict {
-    director.table.packet(&Seen { tuple, flags: TcpFlags(flags), mark: 0, bytes: 60 }, now)
+fn send(director: &mut Director, tuple: Tuple, flags: u8, now: Mono) -> PacketVerdict {
+    director.table.packet(&PacketInfo { tuple, flags: TcpFlags(flags), mark: 0, bytes: 60 }, now)
 }
 
 impl Clients {
     /// Called on a healthy network: every director in `alive` must know the connections that any of them knows.
     pub fn spread(&mut self, alive: u8, now: Mono) {
-        for flow in self.flows.iter_mut().filter(|flow| flow.owed_by != 0 && now > flow.born + TOLD) {
+        for flow in self.flows.iter_mut().filter(|flow| flow.owed_by != 0 && now > flow.born + SYNC_DELAY_MAX)
+        {
             flow.owed_by |= alive;
         }
     }
@@ -68,7 +69,7 @@ impl Clients {
     pub fn act(
         &mut self,
         (at, director): (usize, &mut Director),
-        balance: &Balance,
+        balance: &BalancerConfig,
         random: &mut impl Entropy,
         now: Mono,
     ) -> Result<(), Failure> {
@@ -80,10 +81,10 @@ impl Clients {
         let flags = if closes { TcpFlags::ACK | TcpFlags::FIN } else { TcpFlags::ACK };
         let is_owed = director.is_master() && flow.owed_by & 1 << at != 0;
         let end = match send(director, flow.tuple, flags, now) {
-            Verdict::Forward(found) if found.course.destination == flow.server => 0,
+            PacketVerdict::Forward(found) if found.course.destination == flow.server => 0,
             // Without the address, the director's kernel drops the packet. With it, the kernel resets the connection.
-            Verdict::Pass if !director.is_master() => 3,
-            Verdict::Pass if !is_owed => 2,
+            PacketVerdict::Pass if !director.is_master() => 3,
+            PacketVerdict::Pass if !is_owed => 2,
             other => fail!(
                 "I13: {} was at {}, and director {} says {other:?}",
                 flow.tuple.source,
@@ -102,15 +103,15 @@ impl Clients {
         &mut self,
         at: usize,
         director: &mut Director,
-        balance: &Balance,
+        balance: &BalancerConfig,
         now: Mono,
     ) -> Result<(), Failure> {
         self.opened += 1;
         let source = SocketAddr::from(([192, 0, 2, (self.opened % 200) as u8], 1024 + self.opened as u16));
         let tuple = Tuple { protocol: Protocol::Tcp, source, destination: VIP };
         let found = match send(director, tuple, TcpFlags::SYN, now) {
-            Verdict::Forward(found) => found,
-            Verdict::Refuse if balance.is_closed() => {
+            PacketVerdict::Forward(found) => found,
+            PacketVerdict::Refuse if balance.is_closed() => {
                 self.ends[1] += 1;
                 return Ok(());
             }
@@ -131,7 +132,7 @@ impl Clients {
     }
 }
 
-impl Balance {
+impl BalancerConfig {
     /// Whether a client may be refused. The hashing schedulers refuse the clients of a server with weight 0, and ovf refuses all
     /// clients when every server has as many connections as its weight.
     fn is_closed(&self) -> bool {

@@ -3,12 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use base::{Mono, NodeId};
-use lvs_model::sync::{GROUP, Reach, Settings};
-use lvs_model::vrrp::{Instance, Setup};
-use lvs_model::{Fault, Forward, Plane, Protocol, Scheduler, Server, Service, ServiceKey};
+use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
+use lvs_model::vrrp::{Instance, VrrpConfig};
+use lvs_model::{ForwardMethod, Plane, PlaneError, Protocol, Scheduler, Server, Service, ServiceKey};
 use lvs_table::Table;
-use lvs_vrrp::{Action, Claim, Link, Packet};
-use world::Datagrams;
+use lvs_vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket};
+use world::DatagramNetwork;
 
 use super::Mutation;
 
@@ -16,28 +16,28 @@ pub const INTERFACE: &str = "eth0";
 pub const VIP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100)), 80);
 pub const SERVERS: usize = 4;
 const SERVICE: ServiceKey = ServiceKey::Port { protocol: Protocol::Tcp, address: VIP };
-const ROOM: u32 = 1024;
+const TABLE_CAPACITY: u32 = 1024;
 
 pub fn server(number: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 1, number as u8 + 1], 80))
 }
 
 pub fn address(node: NodeId) -> SocketAddr {
-    Datagrams::address(node, 0)
+    DatagramNetwork::address(node, 0)
 }
 
 /// The service's configuration, which is the same on all directors.
 #[derive(Clone, Copy, Debug)]
-pub struct Balance {
+pub struct BalancerConfig {
     pub scheduler: Scheduler,
-    pub forward: Forward,
+    pub forward: ForwardMethod,
     pub weights: [u32; SERVERS],
 }
 
 /// A network message.
 #[derive(Clone, Debug)]
 pub enum Message {
-    Advert(Packet),
+    Advert(VrrpPacket),
     Announcement,
     /// A sync message and its destination.
     Sync(SocketAddr, Vec<u8>),
@@ -45,8 +45,8 @@ pub enum Message {
 
 pub struct Director {
     pub table: Table,
-    sync: lvs_sync::Machine,
-    vrrp: lvs_vrrp::Machine,
+    sync: lvs_sync::SyncStateMachine,
+    vrrp: lvs_vrrp::VrrpStateMachine,
     node: NodeId,
     mutation: Option<Mutation>,
     has_announced: bool,
@@ -66,14 +66,21 @@ impl Director {
     ) -> Director {
         let peer = |ip: &IpAddr| SocketAddr::new(*ip, address(node).port());
         let reach = match instance.peers.is_empty() {
-            true => Reach::Group { interface: INTERFACE.into(), address: GROUP, ttl: 1 },
-            false => Reach::Peers { own: address(node), others: instance.peers.iter().map(peer).collect() },
+            true => SyncTransport::Group { interface: INTERFACE.into(), address: IPVS_SYNC_GROUP, ttl: 1 },
+            false => {
+                SyncTransport::Peers { own: address(node), others: instance.peers.iter().map(peer).collect() }
+            }
         };
-        let mut vrrp = lvs_vrrp::Machine::default();
-        vrrp.set(&Setup { instances: vec![instance.clone()], ..Setup::default() }, now);
+        let mut vrrp = lvs_vrrp::VrrpStateMachine::default();
+        vrrp.set(&VrrpConfig { instances: vec![instance.clone()], ..VrrpConfig::default() }, now);
         Director {
-            table: Table::new(ROOM, seed),
-            sync: lvs_sync::Machine::new(&Settings { id: 1, reach, bytes_max: 0 }, None, seed, now),
+            table: Table::new(TABLE_CAPACITY, seed),
+            sync: lvs_sync::SyncStateMachine::new(
+                &SyncSettings { id: 1, reach, bytes_max: 0 },
+                None,
+                seed,
+                now,
+            ),
             vrrp,
             node,
             mutation,
@@ -92,7 +99,7 @@ impl Director {
         self.sync.has_left()
     }
 
-    pub fn set(&mut self, balance: &Balance) -> Result<(), Fault> {
+    pub fn set(&mut self, balance: &BalancerConfig) -> Result<(), PlaneError> {
         self.table.set_service(&Service::new(SERVICE, balance.scheduler))?;
         let least = u32::from(self.mutation == Some(Mutation::WeightAtLeastOne));
         balance.weights.iter().enumerate().try_for_each(|(number, weight)| {
@@ -102,14 +109,15 @@ impl Director {
 
     pub fn cable(&mut self, is_up: bool, now: Mono) {
         self.link_changes += 1;
-        let link = Link { is_up, changes: self.link_changes, addresses: vec![address(self.node).ip()] };
+        let link =
+            TrackedLink { is_up, changes: self.link_changes, addresses: vec![address(self.node).ip()] };
         self.vrrp.set_links([(INTERFACE.to_owned(), link)].into());
         self.deadline = now;
     }
 
     /// Shuts down gracefully, as on SIGTERM.
     pub fn leave(&mut self, now: Mono) {
-        self.vrrp.set(&Setup::default(), now);
+        self.vrrp.set(&VrrpConfig::default(), now);
         self.sync.leave(now);
         self.deadline = now;
     }
@@ -120,7 +128,7 @@ impl Director {
             (Message::Sync(..), Some(Mutation::DropSync)) => {}
             (Message::Advert(packet), _) => self.vrrp.hear(packet, now),
             (Message::Announcement, _) => {
-                self.vrrp.claimed(INTERFACE, Claim { ip: VIP.ip(), mac: [from.0 as u8; 6] }, now);
+                self.vrrp.claimed(INTERFACE, AddressClaim { ip: VIP.ip(), mac: [from.0 as u8; 6] }, now);
             }
             (Message::Sync(_, bytes), _) => self.sync.receive(address(from), bytes, now),
         }
@@ -138,14 +146,15 @@ impl Director {
         self.has_announced &= self.is_master();
         for (_, action) in self.vrrp.actions() {
             match action {
-                Action::Send(packet) => sent.push(Message::Advert(packet)),
-                Action::Announce(_) if self.has_announced && self.mutation == Some(Mutation::SilentHeal) => {}
-                Action::Announce(repeat) => {
+                VrrpAction::Send(packet) => sent.push(Message::Advert(packet)),
+                VrrpAction::Announce(_)
+                    if self.has_announced && self.mutation == Some(Mutation::SilentHeal) => {}
+                VrrpAction::Announce(repeat) => {
                     self.has_announced = true;
                     sent.extend((0..repeat).map(|_| Message::Announcement));
                 }
-                Action::Say(words) | Action::Warn(words) => self.said.push(words),
-                Action::Run(_) => {}
+                VrrpAction::Say(words) | VrrpAction::Warn(words) => self.said.push(words),
+                VrrpAction::Run(_) => {}
             }
         }
         sent

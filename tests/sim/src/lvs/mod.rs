@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono, NodeId};
-use lvs_model::vrrp::{Address, Announcements, Instance, OWNER};
-use lvs_model::{Forward, Scheduler};
-use world::{Datagrams, Dice, Timeline, Trace, Turn, Weather};
+use lvs_model::vrrp::{Address, GarpSettings, Instance, OWNER_PRIORITY};
+use lvs_model::{ForwardMethod, Scheduler};
+use world::{DatagramNetwork, NetworkConditions, RandomExt, Timeline, TimelineStep, Trace};
 
 use self::clients::Clients;
-use self::director::{Balance, Director, INTERFACE, Message, SERVERS, VIP, address};
+use self::director::{BalancerConfig, Director, INTERFACE, Message, SERVERS, VIP, address};
 pub use self::mutation::Mutation;
-use crate::run::Summary;
+use crate::run::RunSummary;
 use crate::{Failure, fail};
 
 /// The scenario's name.
@@ -33,10 +33,10 @@ pub const NAME: &str = "lvs";
 pub const ABOUT: &str = "directors with VRRP and sync: crashes, cuts, loss, and weights that change";
 
 const CLIENTS: NodeId = NodeId(9);
-const STORIES: usize = 4;
+const EPISODES: usize = 4;
 const REFRESH_MS: u32 = 5000;
 /// After this long without a fault, connection sync has caught up.
-const CALM_MS: u64 = 2000;
+const SYNC_SETTLE_MS: u64 = 2000;
 
 fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -46,13 +46,13 @@ fn node(at: usize) -> NodeId {
     NodeId(at as u32 + 1)
 }
 
-enum Event {
+enum LvsEvent {
     Arrives { from: usize, to: NodeId, message: Message },
     Client,
 }
 
 /// A director's host.
-struct Place {
+struct DirectorHost {
     instance: Instance,
     director: Option<Director>,
     is_plugged: bool,
@@ -60,18 +60,18 @@ struct Place {
 }
 
 /// A simulation of directors and their clients.
-pub struct Directors {
+pub struct LvsSim {
     random: SeededRandom,
-    time: Timeline<Event>,
-    net: Datagrams,
+    time: Timeline<LvsEvent>,
+    net: DatagramNetwork,
     trace: Trace,
     mutation: Option<Mutation>,
-    places: Vec<Place>,
-    balance: Balance,
+    places: Vec<DirectorHost>,
+    balance: BalancerConfig,
     clients: Clients,
     /// The time from which the network counts as healthy.
     calm_at: Mono,
-    summary: Summary,
+    summary: RunSummary,
 }
 
 fn instances(random: &mut SeededRandom) -> Vec<Instance> {
@@ -82,57 +82,57 @@ fn instances(random: &mut SeededRandom) -> Vec<Instance> {
         id: 51,
         version: 3,
         advert_ms,
-        priority: if at == 0 && has_owner { OWNER } else { random.pick(&[100, 100, 150, 200]) },
+        priority: if at == 0 && has_owner { OWNER_PRIORITY } else { random.pick(&[100, 100, 150, 200]) },
         preempts: !random.one_in(4),
         starts_as_master: random.one_in(4),
         peers: (0..count).filter(|to| is_unicast && *to != at).map(|to| address(node(to)).ip()).collect(),
         addresses: vec![Address::new(VIP.ip())],
-        announcements: Announcements {
+        announcements: GarpSettings {
             repeat: 2,
             delay_ms: 0,
             refresh_ms: REFRESH_MS,
-            ..Announcements::default()
+            ..GarpSettings::default()
         },
         ..Instance::new("V".into(), String::new())
     };
     (0..count).map(instance).collect()
 }
 
-impl Directors {
+impl LvsSim {
     /// Creates the simulation for a seed.
-    pub fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Directors {
+    pub fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> LvsSim {
         let mut random = SeededRandom::new(seed);
-        let place = |instance| Place { instance, director: None, is_plugged: true, is_leaving: false };
+        let place = |instance| DirectorHost { instance, director: None, is_plugged: true, is_leaving: false };
         let places = instances(&mut random).into_iter().map(place).collect();
         let scheduler = random.pick(&Scheduler::ALL).0;
-        let forward = random.pick(&[Forward::Nat, Forward::Route]);
-        Directors {
+        let forward = random.pick(&[ForwardMethod::Nat, ForwardMethod::Route]);
+        LvsSim {
             random,
             time: Timeline::default(),
-            net: Datagrams::new(1, Weather::CALM),
+            net: DatagramNetwork::new(1, NetworkConditions::CALM),
             trace: Trace::new(verbose.into()),
             mutation,
             places,
-            balance: Balance { scheduler, forward, weights: [1; SERVERS] },
+            balance: BalancerConfig { scheduler, forward, weights: [1; SERVERS] },
             clients: Clients::default(),
             calm_at: Mono::NEVER,
-            summary: Summary::default(),
+            summary: RunSummary::default(),
         }
     }
 
     /// Runs the simulation to its end.
-    pub fn run(mut self) -> Result<Summary, (Failure, Summary)> {
+    pub fn run(mut self) -> Result<RunSummary, (Failure, RunSummary)> {
         let ended = self.stories();
         let (hash, events, ends) = (self.trace.hash(), self.trace.events(), self.clients.ends);
-        let summary = Summary { hash, events, ends, ..self.summary };
+        let summary = RunSummary { hash, events, ends, ..self.summary };
         ended.map(|()| summary).map_err(|failure| (failure, summary))
     }
 
     fn stories(&mut self) -> Result<(), Failure> {
-        self.time.after(ms(1), Event::Client);
+        self.time.after(ms(1), LvsEvent::Client);
         self.mend()?;
-        self.settle(CALM_MS + 1000)?;
-        for _ in 0..STORIES {
+        self.settle(SYNC_SETTLE_MS + 1000)?;
+        for _ in 0..EPISODES {
             match self.random.below(4) {
                 0 | 1 => self.failover()?,
                 2 => self.partition()?,
@@ -154,7 +154,7 @@ impl Directors {
             self.settle(1600)?;
         }
         self.mend()?;
-        self.settle(CALM_MS + 1000)
+        self.settle(SYNC_SETTLE_MS + 1000)
     }
 
     /// Cuts one director off from the others, and possibly from the clients, while its link stays up.
@@ -170,11 +170,11 @@ impl Directors {
         self.pass(length)?;
         self.mend()?;
         self.settle(1600)?;
-        self.settle(CALM_MS - 1400)
+        self.settle(SYNC_SETTLE_MS - 1400)
     }
 
     fn storm(&mut self) -> Result<(), Failure> {
-        self.net.weather = Weather::noisy(self.random.pick(&[0, 30, 300]));
+        self.net.weather = NetworkConditions::noisy(self.random.pick(&[0, 30, 300]));
         for _ in 0..2 + self.random.below(7) {
             let [at, to] = [(); 2].map(|()| self.random.below(self.places.len() as u64) as usize);
             self.disturb("storm", at);
@@ -189,7 +189,7 @@ impl Directors {
             self.pass(pause)?;
         }
         self.mend()?;
-        self.settle(u64::from(REFRESH_MS) + CALM_MS)
+        self.settle(u64::from(REFRESH_MS) + SYNC_SETTLE_MS)
     }
 
     fn disturb(&mut self, what: &'static str, at: usize) {
@@ -248,9 +248,9 @@ impl Directors {
     fn mend(&mut self) -> Result<(), Failure> {
         self.trace.note(self.time.now(), "mend", &[]);
         self.net.restore();
-        self.net.weather = Weather::CALM;
+        self.net.weather = NetworkConditions::CALM;
         (0..self.places.len()).try_for_each(|at| self.bring_back(at))?;
-        self.calm_at = self.calm_at.min(self.time.now() + ms(CALM_MS));
+        self.calm_at = self.calm_at.min(self.time.now() + ms(SYNC_SETTLE_MS));
         self.spread();
         Ok(())
     }
@@ -288,15 +288,15 @@ impl Directors {
                 deadlines.filter_map(|(at, place)| Some((place.director.as_ref()?.deadline, at))).min();
             let (deadline, at) = first.unwrap_or((Mono::NEVER, 0));
             match self.time.next(deadline, until) {
-                Turn::Over => return Ok(()),
-                Turn::Deadline => self.turn(at)?,
-                Turn::Event(Event::Client) => self.client()?,
-                Turn::Event(Event::Arrives { from, to: CLIENTS, .. }) => {
+                TimelineStep::Over => return Ok(()),
+                TimelineStep::Deadline => self.turn(at)?,
+                TimelineStep::Event(LvsEvent::Client) => self.client()?,
+                TimelineStep::Event(LvsEvent::Arrives { from, to: CLIENTS, .. }) => {
                     self.trace.note(self.time.now(), "announced", &[node(from).0.into()]);
                     self.clients.neighbour = Some(from);
                 }
-                Turn::Event(Event::Arrives { from, to, message }) => {
-                    if let Place { director: Some(director), is_plugged: true, .. } =
+                TimelineStep::Event(LvsEvent::Arrives { from, to, message }) => {
+                    if let DirectorHost { director: Some(director), is_plugged: true, .. } =
                         &mut self.places[to.0 as usize - 1]
                     {
                         director.receive(node(from), &message, self.time.now());
@@ -327,7 +327,7 @@ impl Directors {
             };
             for to in (0..count).filter(|to| *to != at).map(node).chain([CLIENTS]).filter(is_for) {
                 for delay in self.net.carry(now, node(at), to, 0, &mut self.random) {
-                    self.time.after(delay, Event::Arrives { from: at, to, message: message.clone() });
+                    self.time.after(delay, LvsEvent::Arrives { from: at, to, message: message.clone() });
                 }
             }
         }
@@ -339,7 +339,7 @@ impl Directors {
 
     fn client(&mut self) -> Result<(), Failure> {
         let now = self.time.now();
-        self.time.after(self.random.time(ms(1), ms(40)), Event::Client);
+        self.time.after(self.random.time(ms(1), ms(40)), LvsEvent::Client);
         self.spread();
         if self.random.one_in(30) {
             self.balance.weights[self.random.below(SERVERS as u64) as usize] =
@@ -351,7 +351,7 @@ impl Directors {
         }
         let reached = self.clients.neighbour.filter(|at| self.net.cut_since(CLIENTS, node(*at)).is_none());
         match reached.map(|at| (at, &mut self.places[at])) {
-            Some((at, Place { director: Some(director), is_plugged: true, .. })) => {
+            Some((at, DirectorHost { director: Some(director), is_plugged: true, .. })) => {
                 self.clients.act((at, director), &self.balance, &mut self.random, now)
             }
             _ => {

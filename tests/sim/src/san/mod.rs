@@ -9,13 +9,13 @@
 //! must come back and all requests must complete. All blocks are read, flushed and compared with stable storage. Finally the host
 //! logs out, and neither side may hold any resources.
 
-mod accidents;
-mod health;
-mod load;
+mod faults;
+mod path_history;
 mod requests;
 mod scenario;
+mod workload;
 
-pub use scenario::{ALL, Accident, Scenario};
+pub use scenario::{ALL, FaultKind, Scenario};
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,43 +24,43 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::Op;
-use initiator_disk::{DiskConfig, Selector};
-use initiator_session::Timeouts;
-use iscsi::params::{DigestKind, Settings};
+use initiator_disk::{DiskConfig, PathSelector};
+use initiator_session::SessionTimeouts;
+use iscsi::params::{DigestKind, NegotiationSettings};
 use world::disk::{FaultConfig, FaultDevice, Latency, Timing};
 
 use crate::host::{Host, HostConfig, Mutation};
 use crate::initiator::Initiator;
-use crate::node::Node;
-use crate::run::Summary;
+use crate::run::RunSummary;
 use crate::target::TargetConfig;
+use crate::target_node::TargetNode;
 use crate::{Failure, fail};
-use accidents::{Door, Ending, Portal};
-use health::Health;
-use load::Load;
-use requests::{BLOCK, Requests};
-use world::streams::{Arrival, LinkId, Side, StreamConfig, Streams};
+use faults::{FaultEnd, Portal, PortalMode};
+use path_history::PathHistory;
+use requests::{BLOCK, RequestChecker};
+use workload::LunWorkload;
+use world::streams::{Arrival, LinkId, LinkSide, StreamConfig, StreamNetwork};
 use world::{Timeline, Trace};
 
 /// The number of blocks used per LUN. It is small so that requests collide.
 const BLOCKS: u64 = 96;
 /// The virtual time allowed for recovery after the faults have ended.
-const PEACE_MAX: Duration = Duration::from_secs(600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum number of buffer bytes that the host may have in use.
 const BUFFERS_MAX: usize = 64 << 20;
 /// How long after the replacement timeout an error may be reported.
-const PROMPT: Duration = Duration::from_secs(2);
+const ERROR_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// A simulation of one host and its targets.
-pub struct San {
+pub struct SanSim {
     scenario: Scenario,
     /// The clock, and the scheduled ends of faults.
-    time: Timeline<Ending>,
+    time: Timeline<FaultEnd>,
     random: SeededRandom,
     seed: u64,
     trace: Trace,
-    net: Streams,
-    nodes: Vec<Node>,
+    net: StreamNetwork,
+    nodes: Vec<TargetNode>,
     portals: Vec<Portal>,
     /// The portal of each link.
     routes: BTreeMap<LinkId, usize>,
@@ -71,8 +71,8 @@ pub struct San {
     host_starts: u64,
     /// A second initiator of the first target, which only sends resets.
     other: Option<Initiator>,
-    requests: Requests,
-    loads: Vec<Load>,
+    requests: RequestChecker,
+    loads: Vec<LunWorkload>,
     asked: u64,
     next_accident: Mono,
     /// For each target, since when none of its portals has accepted connections.
@@ -80,10 +80,10 @@ pub struct San {
     /// For each LUN, whether errors have been injected into its disk.
     failing: Vec<bool>,
     peace: bool,
-    summary: Summary,
+    summary: RunSummary,
 }
 
-impl San {
+impl SanSim {
     /// Creates the simulation for a seed.
     pub fn new(
         scenario: &Scenario,
@@ -100,20 +100,20 @@ impl San {
         let portal = |i: usize| Portal {
             address: address(i),
             node: i / scenario.portals,
-            door: Door::Open,
-            health: Health::new(Mono::ZERO),
+            door: PortalMode::Open,
+            health: PathHistory::new(Mono::ZERO),
         };
         let portals: Vec<Portal> = (0..scenario.nodes * scenario.portals).map(portal).collect();
-        let shared = scenario.accidents.contains(&Accident::Power) && random.below(4) == 0;
+        let shared = scenario.accidents.contains(&FaultKind::Power) && random.below(4) == 0;
         let config = host_config(scenario, &portals, shared, mutation, &mut random);
         let units = scenario.nodes * scenario.units;
-        let other = scenario.accidents.contains(&Accident::Reset).then(|| Initiator::new(0, None, seed));
-        let mut world = San {
+        let other = scenario.accidents.contains(&FaultKind::Reset).then(|| Initiator::new(0, None, seed));
+        let mut world = SanSim {
             scenario: *scenario,
             time: Timeline::default(),
             seed,
             trace: Trace::new(verbose.into()),
-            net: Streams::new(StreamConfig::default(), seed),
+            net: StreamNetwork::new(StreamConfig::default(), seed),
             nodes,
             portals,
             routes: BTreeMap::new(),
@@ -122,15 +122,15 @@ impl San {
             host_rests: Mono::NEVER,
             host_starts: 1,
             other,
-            requests: Requests::new(units, shared),
-            loads: (0..units).map(|_| Load::new(&mut random)).collect(),
+            requests: RequestChecker::new(units, shared),
+            loads: (0..units).map(|_| LunWorkload::new(&mut random)).collect(),
             asked: 0,
             next_accident: Mono::NEVER,
             dark: vec![None; scenario.nodes],
             failing: vec![false; units],
             random,
             peace: false,
-            summary: Summary::default(),
+            summary: RunSummary::default(),
         };
         world.trace.note(Mono::ZERO, "shared", &[u64::from(shared)]);
         if !scenario.accidents.is_empty() {
@@ -140,7 +140,7 @@ impl San {
     }
 
     /// Runs to the end.
-    pub fn run(&mut self) -> Result<Summary, (Failure, Summary)> {
+    pub fn run(&mut self) -> Result<RunSummary, (Failure, RunSummary)> {
         let outcome = self.live();
         self.summary.hash = self.trace.hash();
         self.summary.events = self.trace.events();
@@ -158,9 +158,9 @@ impl San {
             self.step()?;
         }
         self.make_peace()?;
-        let limit = self.time.now() + PEACE_MAX + self.config.timeouts.replacement;
+        let limit = self.time.now() + RECOVERY_TIMEOUT + self.config.timeouts.replacement;
         self.until(limit, "requests do not end", |w| w.requests.open() == 0)?;
-        self.until(limit, "paths do not come back", San::all_usable)?;
+        self.until(limit, "paths do not come back", SanSim::all_usable)?;
         self.read_everything();
         self.until(limit, "the last reads do not end", |w| w.requests.open() == 0)?;
         self.flush_everything();
@@ -175,15 +175,15 @@ impl San {
         if let Some(other) = &mut self.other {
             other.leave();
         }
-        let limit = self.time.now() + PEACE_MAX;
+        let limit = self.time.now() + RECOVERY_TIMEOUT;
         self.until(limit, "logouts do not end", |w| {
             w.host.as_ref().is_none_or(Host::has_left) && w.other.as_ref().is_none_or(Initiator::is_gone)
         })?;
         let over = self.time.now() + Duration::from_secs(40);
         self.until(over, "sessions and connections of the target do not end", |w| {
-            w.nodes.iter().all(Node::is_idle)
+            w.nodes.iter().all(TargetNode::is_idle)
         })?;
-        self.nodes.iter().try_for_each(Node::check_over)?;
+        self.nodes.iter().try_for_each(TargetNode::check_over)?;
         self.host.take().map_or(Ok(()), |mut h| h.check_over(0))
     }
 
@@ -191,7 +191,7 @@ impl San {
         &mut self,
         limit: Mono,
         what: &str,
-        mut done: impl FnMut(&mut San) -> bool,
+        mut done: impl FnMut(&mut SanSim) -> bool,
     ) -> Result<(), Failure> {
         while !done(self) {
             if self.time.now() >= limit {
@@ -226,7 +226,7 @@ impl San {
     fn step(&mut self) -> Result<(), Failure> {
         let mut next = self.net.next_due();
         let mut or = |t: Mono| next = next.min(t);
-        self.nodes.iter().map(Node::next_due).for_each(&mut or);
+        self.nodes.iter().map(TargetNode::next_due).for_each(&mut or);
         self.host.iter().map(Host::next_due).for_each(&mut or);
         self.other.iter().map(Initiator::next_due).for_each(&mut or);
         or(self.host_rests);
@@ -272,14 +272,14 @@ impl San {
         Ok(())
     }
 
-    fn arrive(&mut self, link: LinkId, side: Side, arrival: &Arrival) -> Result<(), Failure> {
+    fn arrive(&mut self, link: LinkId, side: LinkSide, arrival: &Arrival) -> Result<(), Failure> {
         let failed = *arrival == Arrival::End && self.random.below(2) == 0;
         let node = self.routes.get(&link).map_or(0, |&p| self.portals[p].node);
         let target = self.nodes[node].target();
         match (side, arrival) {
-            (Side::Callee, Arrival::Bytes(b)) => target.into_iter().for_each(|t| t.receive(link, b)),
-            (Side::Callee, Arrival::End) => target.into_iter().for_each(|t| t.ended(link, failed)),
-            (Side::Caller, _) if self.other.as_ref().is_some_and(|o| o.link() == Some(link)) => {
+            (LinkSide::Callee, Arrival::Bytes(b)) => target.into_iter().for_each(|t| t.receive(link, b)),
+            (LinkSide::Callee, Arrival::End) => target.into_iter().for_each(|t| t.ended(link, failed)),
+            (LinkSide::Caller, _) if self.other.as_ref().is_some_and(|o| o.link() == Some(link)) => {
                 if let Some(other) = &mut self.other {
                     match arrival {
                         Arrival::Bytes(b) => other.receive(self.time.now(), &mut self.net, b)?,
@@ -287,10 +287,10 @@ impl San {
                     }
                 }
             }
-            (Side::Caller, Arrival::Bytes(b)) => {
+            (LinkSide::Caller, Arrival::Bytes(b)) => {
                 self.host.iter_mut().for_each(|h| h.receive(link, b));
             }
-            (Side::Caller, Arrival::End) => self.host.iter_mut().for_each(|h| h.ended(link, failed)),
+            (LinkSide::Caller, Arrival::End) => self.host.iter_mut().for_each(|h| h.ended(link, failed)),
         }
         Ok(())
     }
@@ -336,14 +336,15 @@ fn designator(unit: usize) -> String {
     format!("36{unit:031x}")
 }
 
-fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> Result<Node, Failure> {
+fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> Result<TargetNode, Failure> {
     let disk = |i: usize| {
         let seed = seed ^ ((n * scenario.units + i) as u64) << 32;
         let mut config = FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, seed);
         config.timing = Timing::Timed(Latency { slow_one_in: 200, ..Latency::default() });
         FaultDevice::new(config)
     };
-    let mut params = Settings { max_recv_len: 512 << random.below(8), ..Settings::default() };
+    let mut params =
+        NegotiationSettings { max_recv_len: 512 << random.below(8), ..NegotiationSettings::default() };
     params.session.max_outstanding_r2t = 1 + random.below(4) as u16;
     let config = TargetConfig {
         params,
@@ -353,7 +354,7 @@ fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> 
         mutation: None,
     };
     let disks = (0..scenario.units).map(disk).collect();
-    Node::start(Mono::ZERO, config, disks, seed ^ (n as u64) << 40)
+    TargetNode::start(Mono::ZERO, config, disks, seed ^ (n as u64) << 40)
 }
 
 fn host_config(
@@ -364,7 +365,7 @@ fn host_config(
     random: &mut SeededRandom,
 ) -> HostConfig {
     let mut seconds = |from, to| Duration::from_secs(from + random.below(to - from + 1));
-    let timeouts = Timeouts {
+    let timeouts = SessionTimeouts {
         login: seconds(3, 15),
         logout: seconds(2, 15),
         ping_interval: seconds(1, 5),
@@ -376,7 +377,8 @@ fn host_config(
         retry: (Duration::from_millis(20), seconds(1, 5)),
     };
     let command = seconds(5, 30);
-    let mut settings = Settings { max_recv_len: 512 << random.below(8), ..Settings::default() };
+    let mut settings =
+        NegotiationSettings { max_recv_len: 512 << random.below(8), ..NegotiationSettings::default() };
     settings.session.initial_r2t = random.below(2) == 0;
     settings.session.immediate_data = random.below(3) > 0;
     settings.session.max_burst_len = 2048 << random.below(8);
@@ -385,7 +387,7 @@ fn host_config(
         settings.header_digest = vec![DigestKind::Crc32c, DigestKind::None];
         settings.data_digest = settings.header_digest.clone();
     }
-    let selector = [Selector::RoundRobin, Selector::ServiceTime][random.below(2) as usize];
+    let selector = [PathSelector::RoundRobin, PathSelector::ServiceTime][random.below(2) as usize];
     HostConfig {
         portals: portals.iter().map(|p| p.address).collect(),
         timeouts,

@@ -6,7 +6,7 @@
 //!
 //! Acknowledged writes can be lost without a client crash in only one way: the host cannot replay them, because other hosts also
 //! write or because it has abandoned the LUN. Reads may then return older data, and the next flush must fail unless all the data
-//! is there after all. [`Memory`] checks reads by the first rule and flushes by the second.
+//! is there after all. [`LunModel`] checks reads by the first rule and flushes by the second.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,17 +21,17 @@ use crate::{Failure, fail};
 /// The logical block size in bytes.
 pub const BLOCK: u64 = 512;
 
-enum Work {
+enum RequestKind {
     Read(ReadToken),
     Write(WriteToken),
     Discard(WriteToken),
     Flush(FlushToken),
 }
 
-struct Open {
+struct InFlightRequest {
     unit: usize,
     asked: Mono,
-    work: Work,
+    work: RequestKind,
     op: Op,
     range: (u64, u64),
     /// The addresses and lengths of the request's buffers, which must be returned.
@@ -39,16 +39,16 @@ struct Open {
 }
 
 /// The possible contents of a LUN.
-struct Memory {
+struct LunModel {
     /// The oracle for reads.
     known: Oracle,
-    loss: Option<Loss>,
+    loss: Option<PossibleLoss>,
     /// Flushes issued before this request number may report a medium error.
     tells: u64,
 }
 
 /// Acknowledged writes that may have been lost, tracked until a flush settles the question.
-struct Loss {
+struct PossibleLoss {
     /// The oracle that applies if nothing was lost.
     oracle: Oracle,
     /// The first request issued after the possible loss.
@@ -57,7 +57,7 @@ struct Loss {
     told: u64,
 }
 
-impl Memory {
+impl LunModel {
     /// Applies an operation to both oracles.
     fn both<T>(&mut self, mut what: impl FnMut(&mut Oracle) -> T) -> T {
         if let Some(loss) = &mut self.loss {
@@ -69,7 +69,7 @@ impl Memory {
 
 /// The numbers of successful and failed requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ends {
+pub struct CompletionCounts {
     /// The number of successful requests.
     pub good: u64,
     /// The number of failed requests.
@@ -77,33 +77,33 @@ pub struct Ends {
 }
 
 /// The outstanding requests and the model of each LUN.
-pub struct Requests {
-    units: Vec<Memory>,
-    open: BTreeMap<u64, Open>,
+pub struct RequestChecker {
+    units: Vec<LunModel>,
+    open: BTreeMap<u64, InFlightRequest>,
     next: u64,
     /// Other hosts also write, so this host never replays writes.
     shared: bool,
     /// The counts of completed requests.
-    pub ends: Ends,
+    pub ends: CompletionCounts,
 }
 
-impl Requests {
+impl RequestChecker {
     /// Creates a model of `units` LUNs.
     pub fn new(units: usize, shared: bool) -> Self {
-        Requests {
+        RequestChecker {
             units: (0..units)
-                .map(|_| Memory { known: Oracle::new(BLOCK as usize), loss: None, tells: 0 })
+                .map(|_| LunModel { known: Oracle::new(BLOCK as usize), loss: None, tells: 0 })
                 .collect(),
             open: BTreeMap::new(),
             next: 0,
             shared,
-            ends: Ends::default(),
+            ends: CompletionCounts::default(),
         }
     }
 
-    fn ask(&mut self, now: Mono, unit: usize, work: Work, request: Request) -> (u64, Request) {
+    fn ask(&mut self, now: Mono, unit: usize, work: RequestKind, request: Request) -> (u64, Request) {
         self.next += 1;
-        let open = Open {
+        let open = InFlightRequest {
             unit,
             asked: now,
             work,
@@ -127,7 +127,7 @@ impl Requests {
         let token = self.units[unit].both(|o| o.read(blocks.clone()));
         let bufs = cut(&blocks, pieces).map(|r| pool.get_zeroed(((r.end - r.start) * BLOCK) as usize));
         let request = Request::read(blocks.start * BLOCK, bufs.collect());
-        self.ask(now, unit, Work::Read(token), request)
+        self.ask(now, unit, RequestKind::Read(token), request)
     }
 
     /// A write from `pieces` buffers.
@@ -148,13 +148,13 @@ impl Requests {
             buf
         });
         let request = Request::write(blocks.start * BLOCK, bufs.collect(), fua);
-        self.ask(now, unit, Work::Write(token), request)
+        self.ask(now, unit, RequestKind::Write(token), request)
     }
 
     /// A discard or a write of zeroes.
     pub fn zero(&mut self, now: Mono, unit: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
         let token = self.units[unit].both(|o| o.zero(blocks.clone()));
-        let work = if op == Op::Discard { Work::Discard(token) } else { Work::Write(token) };
+        let work = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
         let request = Request::new(op, blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
         self.ask(now, unit, work, request)
     }
@@ -162,13 +162,13 @@ impl Requests {
     /// A flush.
     pub fn flush(&mut self, now: Mono, unit: usize) -> (u64, Request) {
         let token = self.units[unit].both(Oracle::flush);
-        self.ask(now, unit, Work::Flush(token), Request::flush())
+        self.ask(now, unit, RequestKind::Flush(token), Request::flush())
     }
 
     /// Checks a completed request. Returns its LUN, and whether it is a flush that had a loss to report.
     pub fn ended(&mut self, token: u64, request: &Request) -> Result<(usize, bool), Failure> {
         let Some(open) = self.open.remove(&token) else { fail!("request {token} ended twice") };
-        let Open { unit, work, .. } = open;
+        let InFlightRequest { unit, work, .. } = open;
         if open.op != request.op
             || open.range != (request.offset, request.len)
             || open.bufs != places(request)
@@ -185,17 +185,17 @@ impl Requests {
         let told = request.result.is_err_and(|e| e.kind == IoErrorKind::Medium);
         let tells = request.op == Op::Flush && told && token < memory.tells;
         match work {
-            Work::Read(t) if ok => {
+            RequestKind::Read(t) if ok => {
                 let data = request.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();
                 if let Some(loss) = &mut memory.loss {
                     loss.oracle.read_failed(t);
                 }
                 memory.known.read_done(t, &data).map_err(|v| Failure(format!("unit {unit}: {v}")))?;
             }
-            Work::Read(t) => memory.both(|o| o.read_failed(t)),
-            Work::Write(t) => memory.both(|o| o.write_done(t, ok)),
-            Work::Discard(t) => memory.both(|o| o.discard_done(t)),
-            Work::Flush(t) => {
+            RequestKind::Read(t) => memory.both(|o| o.read_failed(t)),
+            RequestKind::Write(t) => memory.both(|o| o.write_done(t, ok)),
+            RequestKind::Discard(t) => memory.both(|o| o.discard_done(t)),
+            RequestKind::Flush(t) => {
                 memory.both(|o| o.flush_done(t, ok));
                 if ok || told {
                     memory.tells = memory.tells.min(self.next + 1);
@@ -241,7 +241,9 @@ impl Requests {
         let (memory, next) = (&mut self.units[unit], self.next + 1);
         match &mut memory.loss {
             Some(loss) => (loss.since, loss.told) = (next, u64::MAX),
-            None => memory.loss = Some(Loss { oracle: memory.known.clone(), since: next, told: u64::MAX }),
+            None => {
+                memory.loss = Some(PossibleLoss { oracle: memory.known.clone(), since: next, told: u64::MAX })
+            }
         }
         memory.tells = u64::MAX;
         memory.known.doubt();
@@ -252,9 +254,9 @@ impl Requests {
         for (_, open) in std::mem::take(&mut self.open) {
             let oracle = &mut self.units[open.unit].known;
             match open.work {
-                Work::Read(t) => oracle.read_failed(t),
-                Work::Write(t) | Work::Discard(t) => oracle.write_done(t, false),
-                Work::Flush(t) => oracle.flush_lost(t),
+                RequestKind::Read(t) => oracle.read_failed(t),
+                RequestKind::Write(t) | RequestKind::Discard(t) => oracle.write_done(t, false),
+                RequestKind::Flush(t) => oracle.flush_lost(t),
             }
         }
         for memory in &mut self.units {
@@ -276,8 +278,8 @@ impl Requests {
     /// Whether `blocks` overlap an outstanding write on the LUN.
     pub fn is_written(&self, unit: usize, blocks: &Range<u64>) -> bool {
         let (from, to) = (blocks.start * BLOCK, blocks.end * BLOCK);
-        let meets = |o: &Open| o.range.0 < to && from < o.range.0 + o.range.1;
-        self.open.values().any(|o| o.unit == unit && !matches!(o.work, Work::Read(_)) && meets(o))
+        let meets = |o: &InFlightRequest| o.range.0 < to && from < o.range.0 + o.range.1;
+        self.open.values().any(|o| o.unit == unit && !matches!(o.work, RequestKind::Read(_)) && meets(o))
     }
 
     /// Returns the LUN's oldest outstanding request and its age.

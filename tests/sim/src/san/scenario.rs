@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Accident {
+pub enum FaultKind {
     /// A connection breaks at any byte. The target may notice much later.
     Cut,
     /// A connection stops delivering in one or both directions, temporarily or permanently.
@@ -47,10 +47,10 @@ pub struct Scenario {
     /// `node.session.timeo.replacement_timeout`.
     pub replacement: Duration,
     /// The faults to choose from, with equal probability.
-    pub accidents: &'static [Accident],
+    pub accidents: &'static [FaultKind],
 }
 
-const CALM: Scenario = Scenario {
+const BASELINE: Scenario = Scenario {
     name: "host-calm",
     about: "a host, its sessions and disks, and nothing that goes wrong",
     nodes: 1,
@@ -61,17 +61,17 @@ const CALM: Scenario = Scenario {
     accidents: &[],
 };
 
-use Accident::{Blackout, Cut, Fail, Freeze, HostDeath, Kill, LongBlackout, Portal, Power, Reset, Stall};
+use FaultKind::{Blackout, Cut, Fail, Freeze, HostDeath, Kill, LongBlackout, Portal, Power, Reset, Stall};
 
 /// All scenarios.
 pub const ALL: &[Scenario] = &[
-    CALM,
+    BASELINE,
     Scenario {
         name: "host-cuts",
         about: "a host whose connections break, stall and die in one direction",
         portals: 1,
         accidents: &[Cut, Cut, Freeze, Stall, Reset],
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "host-paths",
@@ -80,26 +80,26 @@ pub const ALL: &[Scenario] = &[
         units: 1,
         portals: 3,
         accidents: &[Portal, Portal, Cut, Freeze, Stall, Reset],
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "host-power",
         about: "a host whose target is killed and loses its power",
         accidents: &[Power, Power, Kill, Cut, HostDeath],
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "host-blackout",
         about: "a host that loses all paths, for less than the replacement time",
         accidents: &[Blackout, Blackout, Cut, Kill],
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "host-replacement",
         about: "a host that loses all paths, for longer than the replacement time",
         replacement: Duration::from_secs(20),
         accidents: &[LongBlackout, Blackout, Cut, Power],
-        ..CALM
+        ..BASELINE
     },
     // No power losses here: if a disk fails a write that is replayed after one, older data is correct, but the checker does not
     // know that.
@@ -107,7 +107,7 @@ pub const ALL: &[Scenario] = &[
         name: "host-disk",
         about: "a host whose units fail and stall",
         accidents: &[Fail, Fail, Stall, Reset],
-        ..CALM
+        ..BASELINE
     },
     Scenario {
         name: "host-everything",
@@ -115,6 +115,6 @@ pub const ALL: &[Scenario] = &[
         nodes: 2,
         replacement: Duration::from_secs(60),
         accidents: &[Cut, Freeze, Portal, Blackout, LongBlackout, Kill, Power, Stall, Reset, HostDeath],
-        ..CALM
+        ..BASELINE
     },
 ];

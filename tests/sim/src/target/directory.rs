@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use target_session::{
-    AuthPolicy, Directory, Fenced, LoginRefusal, SessionKey, SessionPlace, SessionSlot, TargetListing,
-    TargetLogin, Who,
+    AuthPolicy, FenceScope, LoginDirectory, LoginInitiator, LoginRefusal, RegisterOutcome, SessionKey,
+    SessionLocation, TargetListing, TargetLogin,
 };
 
 use super::{TARGET, TargetConfig};
@@ -12,22 +12,22 @@ use super::{TARGET, TargetConfig};
 /// The target's configuration, sessions and fenced incarnations, as logins see them.
 pub(super) struct SimDirectory {
     pub config: TargetConfig,
-    pub sessions: BTreeMap<SessionKey, SessionPlace>,
+    pub sessions: BTreeMap<SessionKey, SessionLocation>,
     pub last_tsih: u16,
     /// The latest incarnations that are refused.
-    pub fenced: Vec<base::Life>,
+    pub fenced: Vec<base::NodeIncarnation>,
 }
 
-impl Directory for SimDirectory {
+impl LoginDirectory for SimDirectory {
     fn discovery_auth(&self) -> AuthPolicy {
         AuthPolicy::default()
     }
 
-    fn visible_targets(&self, _: &Who) -> Vec<TargetListing> {
+    fn visible_targets(&self, _: &LoginInitiator) -> Vec<TargetListing> {
         Vec::new()
     }
 
-    fn login(&self, _: &Who, target: &str) -> Result<TargetLogin, LoginRefusal> {
+    fn login(&self, _: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
         if target != TARGET {
             return Err(LoginRefusal::NotFound);
         }
@@ -44,24 +44,24 @@ impl Directory for SimDirectory {
         })
     }
 
-    fn admit(&self, who: &Who) -> Result<(), Fenced> {
+    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
         match &who.life {
-            Some(life) if self.fenced.iter().any(|last| life.is_within(last)) => Err(Fenced::Life),
+            Some(life) if self.fenced.iter().any(|last| life.is_within(last)) => Err(FenceScope::Life),
             _ => Ok(()),
         }
     }
 
-    fn register_session(&mut self, key: &SessionKey, thread: u32) -> SessionSlot {
+    fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
         if let Some(place) = self.sessions.get(key) {
-            return SessionSlot::OnThread(place.thread);
+            return RegisterOutcome::OnThread(place.thread);
         }
         self.last_tsih = self.last_tsih.checked_add(1).unwrap_or(1);
         let tsih = self.last_tsih;
-        self.sessions.insert(key.clone(), SessionPlace { thread, tsih });
-        SessionSlot::Registered { tsih }
+        self.sessions.insert(key.clone(), SessionLocation { thread, tsih });
+        RegisterOutcome::Registered { tsih }
     }
 
-    fn find_session(&self, key: &SessionKey) -> Option<SessionPlace> {
+    fn find_session(&self, key: &SessionKey) -> Option<SessionLocation> {
         self.sessions.get(key).copied()
     }
 

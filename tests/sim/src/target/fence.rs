@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use base::{Entropy, Life};
-use target_session::{CloseHow, SessionId};
+use base::{Entropy, NodeIncarnation};
+use target_session::{CloseMode, SessionId};
 
-use super::{Mutation, Persisting, Target, machine};
+use super::{Mutation, PendingStateWrite, Target, machine};
 
 impl Target {
     /// Refuses an incarnation and all earlier ones, and terminates their sessions and tasks. Call it repeatedly until it returns
     /// true.
-    pub fn fence(&mut self, last: &Life) -> bool {
+    pub fn fence(&mut self, last: &NodeIncarnation) -> bool {
         let fenced = &mut self.directory.fenced;
         if !fenced.iter().any(|l| last.is_within(l)) {
             fenced.retain(|l| !l.is_within(last));
@@ -24,13 +24,13 @@ impl Target {
         if !kept && !self.persisting.iter().any(|p| p.bytes == text) {
             let at = self.now + Duration::from_micros(100 + self.random.below(3000));
             let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
-            self.persisting.push(Persisting { at, key: 0, unit: place, bytes: text });
+            self.persisting.push(PendingStateWrite { at, key: 0, unit: place, bytes: text });
         }
-        let theirs = |life: &Option<Life>| life.as_ref().is_some_and(|l| l.is_within(last));
+        let theirs = |life: &Option<NodeIncarnation>| life.as_ref().is_some_and(|l| l.is_within(last));
         let sessions: Vec<SessionId> =
             self.machine.sessions().filter(|s| theirs(&s.life)).map(|s| s.id).collect();
         for &session in &sessions {
-            machine!(self, close_session, session, CloseHow::Cut);
+            machine!(self, close_session, session, CloseMode::Cut);
         }
         let tasks: Vec<u64> =
             self.tasks.iter().filter(|(_, t)| theirs(&t.life)).map(|(&key, _)| key).collect();
@@ -47,6 +47,6 @@ impl Target {
 }
 
 /// Parses the persisted fence state.
-pub(super) fn restore(kept: &[u8]) -> Vec<Life> {
+pub(super) fn restore(kept: &[u8]) -> Vec<NodeIncarnation> {
     String::from_utf8_lossy(kept).lines().filter_map(|line| line.parse().ok()).collect()
 }

@@ -3,12 +3,12 @@
 //!
 //! Each [`Mutation`] adds one deliberate bug, to test the simulator itself.
 
-mod at_once;
 mod directory;
+mod fast_path;
 mod fence;
-mod manage;
 mod mutation;
 mod sockets;
+mod task_management;
 
 pub use mutation::Mutation;
 
@@ -21,25 +21,25 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
-use block::{BlockDevice, Channel, ChannelContext, Complete, Losses, Op, Pool, Request};
-use iscsi::params::Settings;
+use block::{BlockDevice, Channel, ChannelContext, CompletionHandler, Op, Pool, Request, WriteLossTracker};
+use iscsi::params::NegotiationSettings;
 use scsi::{
-    Command, Input, Inventory, IoOp, ItNexusLun, LogicalUnit, LuConfig, Nexus, NexusId, Reply, Step,
-    StepContext, Task, Victims,
+    AbortScope, Command, IoOp, ItNexusLun, LogicalUnit, LuConfig, LunInventory, Nexus, NexusId, ScsiReply,
+    StepContext, Task, TaskInput, TaskStep,
 };
 use target_session::{
-    Action, ConnId, Machine, MachineConfig, PeerInfo, RxBatch, SessionId, TaskId, TmfId, TxBatch,
+    ConnId, MachineConfig, PeerInfo, RxBatch, SessionId, SessionMachine, TargetAction, TaskId, TmfId, TxBatch,
 };
 
 use directory::SimDirectory;
 
-use world::streams::{LinkId, Side, Streams};
+use world::streams::{LinkId, LinkSide, StreamNetwork};
 use world::{FaultDevice, Trace};
 
 /// Calls the session state machine with the node's context.
 macro_rules! machine {
     ($self:ident, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = target_session::Cx {
+        let mut cx = target_session::MachineContext {
             now: $self.now,
             pool: &$self.pool,
             entropy: &mut $self.entropy,
@@ -59,7 +59,7 @@ const PORTAL_GROUP: u16 = 1;
 #[derive(Clone, Debug)]
 pub struct TargetConfig {
     /// The parameters that the target negotiates.
-    pub params: Settings,
+    pub params: NegotiationSettings,
     /// The NOP-In interval in seconds, or 0 for none.
     pub nop_interval: u32,
     /// The logical block size in bytes.
@@ -70,7 +70,7 @@ pub struct TargetConfig {
     pub mutation: Option<Mutation>,
 }
 
-struct Unit {
+struct SimLun {
     lu: Arc<LogicalUnit>,
     channel: Rc<dyn Channel>,
     disk: FaultDevice,
@@ -78,17 +78,17 @@ struct Unit {
 
 struct Session {
     nexus: Nexus,
-    life: Option<base::Life>,
+    life: Option<base::NodeIncarnation>,
     places: Vec<ItNexusLun>,
 }
 
-struct Running {
+struct RunningTask {
     id: Option<TaskId>,
     unit: usize,
     task: Task,
     aborted: bool,
     busy: bool,
-    life: Option<base::Life>,
+    life: Option<base::NodeIncarnation>,
     /// Used only by mutations.
     session: SessionId,
     retry: Option<Command>,
@@ -107,18 +107,18 @@ struct Conn {
     transmit: bool,
 }
 
-enum After {
+enum AbortCompletion {
     Tmf(TmfId),
     Task(u64),
 }
 
 struct AbortJob {
     open: usize,
-    after: After,
+    after: AbortCompletion,
 }
 
 /// Persistent state in flight to the node's own disk.
-struct Persisting {
+struct PendingStateWrite {
     at: Mono,
     key: u64,
     unit: usize,
@@ -126,9 +126,9 @@ struct Persisting {
 }
 
 #[derive(Default)]
-struct Finished(RefCell<Vec<(u64, Request)>>);
+struct CompletionQueue(RefCell<Vec<(u64, Request)>>);
 
-impl Complete for Finished {
+impl CompletionHandler for CompletionQueue {
     fn complete(&self, token: u64, request: Request) {
         self.0.borrow_mut().push((token, request));
     }
@@ -136,19 +136,19 @@ impl Complete for Finished {
 
 /// A simulated target with its LUNs, sessions and tasks.
 pub struct Target {
-    machine: Machine,
+    machine: SessionMachine,
     directory: SimDirectory,
     entropy: SeededRandom,
     random: SeededRandom,
     pool: Pool,
     context: ChannelContext,
-    finished: Rc<Finished>,
-    units: Vec<Unit>,
+    finished: Rc<CompletionQueue>,
+    units: Vec<SimLun>,
     sessions: BTreeMap<SessionId, Session>,
-    tasks: BTreeMap<u64, Running>,
+    tasks: BTreeMap<u64, RunningTask>,
     by_id: BTreeMap<TaskId, u64>,
     wakes: Arc<Mutex<Vec<u64>>>,
-    persisting: Vec<Persisting>,
+    persisting: Vec<PendingStateWrite>,
     /// The contents of the node's own disk: the state of each LUN, followed by the fenced incarnations.
     durable: Vec<Vec<u8>>,
     /// Paused tasks, with the times at which they resume.
@@ -195,14 +195,18 @@ impl Target {
                 Ok(channel) if config.mutation == Some(Mutation::ForgetLosses) => channel,
                 Ok(channel) => {
                     let (news, volatile) = (disk.clone(), disk.features().volatile_cache);
-                    Arc::new(Losses::default()).guard(channel, volatile, Some(Box::new(move || news.news())))
+                    Arc::new(WriteLossTracker::default()).guard(
+                        channel,
+                        volatile,
+                        Some(Box::new(move || news.news())),
+                    )
                 }
                 Err(e) => crate::fail!("no channel to disk {i}: {e}"),
             };
-            units.push(Unit { lu, channel, disk: disk.clone() });
+            units.push(SimLun { lu, channel, disk: disk.clone() });
         }
         Ok(Target {
-            machine: Machine::new(MachineConfig::default()),
+            machine: SessionMachine::new(MachineConfig::default()),
             directory: SimDirectory {
                 config: config.clone(),
                 sessions: BTreeMap::new(),
@@ -266,7 +270,7 @@ impl Target {
     }
 
     /// Accepts a new connection.
-    pub fn accept(&mut self, now: Mono, link: LinkId, net: &mut Streams) {
+    pub fn accept(&mut self, now: Mono, link: LinkId, net: &mut StreamNetwork) {
         self.now = now;
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let peer = PeerInfo { peer: address(40_000), local: address(3260), portal_group: PORTAL_GROUP };
@@ -285,7 +289,7 @@ impl Target {
                 };
                 self.conns.insert(link, conn);
             }
-            Err(_) => net.close(now, link, Side::Callee),
+            Err(_) => net.close(now, link, LinkSide::Callee),
         }
     }
 
@@ -305,7 +309,12 @@ impl Target {
     }
 
     /// Runs until no more progress is possible at this time.
-    pub fn pump(&mut self, now: Mono, net: &mut Streams, trace: &mut Trace) -> Result<(), crate::Failure> {
+    pub fn pump(
+        &mut self,
+        now: Mono,
+        net: &mut StreamNetwork,
+        trace: &mut Trace,
+    ) -> Result<(), crate::Failure> {
         self.now = now;
         if self.machine.next_deadline() <= now {
             machine!(self, tick);
@@ -319,7 +328,7 @@ impl Target {
             if let Some(at) = self.pauses.iter().position(|p| p.0 <= now) {
                 any = true;
                 let (_, key) = self.pauses.remove(at);
-                self.resume(key, Input::Woken);
+                self.resume(key, TaskInput::Woken);
             }
             while let Some(action) = self.machine.poll_action() {
                 any = true;
@@ -356,7 +365,7 @@ impl Target {
             if self.mutation == Some(Mutation::LoseWakeup) {
                 continue;
             }
-            self.resume(key, Input::Woken);
+            self.resume(key, TaskInput::Woken);
         }
         any
     }
@@ -371,40 +380,40 @@ impl Target {
         if let Some(r) = self.tasks.get_mut(&p.key) {
             r.busy = false;
         }
-        self.resume(p.key, Input::Persisted(Ok(())));
+        self.resume(p.key, TaskInput::Persisted(Ok(())));
         true
     }
 
-    fn action(&mut self, action: Action, net: &mut Streams, trace: &mut Trace) {
+    fn action(&mut self, action: TargetAction, net: &mut StreamNetwork, trace: &mut Trace) {
         match action {
-            Action::Transmit(id) => {
+            TargetAction::Transmit(id) => {
                 if let Some(c) = self.conn(id) {
                     c.transmit = true;
                 }
             }
-            Action::Resume(id) => {
+            TargetAction::Resume(id) => {
                 if let Some(c) = self.conn(id) {
                     c.rearm = true;
                 }
             }
-            Action::Execute { task, session, lun, command } => {
+            TargetAction::Execute { task, session, lun, command } => {
                 trace.note(self.now, "execute", &[task.0, lun, u64::from(command.cdb[0])]);
                 self.execute(task, session, lun, command);
             }
-            Action::AbortTask { task } => {
+            TargetAction::AbortTask { task } => {
                 trace.note(self.now, "abort", &[task.0]);
                 self.abort(task);
             }
-            Action::Manage { tmf, session, lun, function } => {
+            TargetAction::Manage { tmf, session, lun, function } => {
                 trace.note(self.now, "manage", &[tmf.0, lun, function as u64]);
                 self.manage(tmf, session, lun, function);
             }
-            Action::TasksAborted { token } => self.part_done(token),
-            Action::SessionUp { session } => {
+            TargetAction::TasksAborted { token } => self.part_done(token),
+            TargetAction::SessionUp { session } => {
                 trace.note(self.now, "up", &[session.0]);
                 self.session_up(session);
             }
-            Action::SessionDown { session, logged_out } => {
+            TargetAction::SessionDown { session, logged_out } => {
                 trace.note(self.now, "down", &[session.0]);
                 if let Some(s) = self.sessions.remove(&session) {
                     for unit in &self.units {
@@ -416,12 +425,12 @@ impl Target {
                 }
             }
             // There is only one state machine, so no session can be on another.
-            Action::Handover { conn, .. } => machine!(self, drop_connection, conn),
-            Action::Close(id) => {
+            TargetAction::Handover { conn, .. } => machine!(self, drop_connection, conn),
+            TargetAction::Close(id) => {
                 if let Some(link) = self.links.remove(&id) {
                     trace.note(self.now, "close", &[link.0]);
                     self.conns.remove(&link);
-                    net.close(self.now, link, Side::Callee);
+                    net.close(self.now, link, LinkSide::Callee);
                 }
             }
         }
@@ -444,7 +453,7 @@ impl Target {
     }
 
     fn execute(&mut self, id: TaskId, session: SessionId, lun: u64, command: Command) {
-        let inventory = AllUnits(&self.units);
+        let inventory = AllLuns(&self.units);
         let Some(state) = self.sessions.get_mut(&session) else {
             return machine!(self, task_aborted, id);
         };
@@ -460,7 +469,7 @@ impl Target {
         self.next += 1;
         let key = self.next;
         self.by_id.insert(id, key);
-        let running = Running {
+        let running = RunningTask {
             id: Some(id),
             unit,
             task,
@@ -472,10 +481,10 @@ impl Target {
             tried: SessionId(0),
         };
         self.tasks.insert(key, running);
-        self.drive(key, Input::Start);
+        self.drive(key, TaskInput::Start);
     }
 
-    fn resume(&mut self, key: u64, input: Input) {
+    fn resume(&mut self, key: u64, input: TaskInput) {
         let Some(r) = self.tasks.get(&key) else { return };
         if r.aborted {
             self.finish_aborted(key);
@@ -484,7 +493,7 @@ impl Target {
         }
     }
 
-    fn drive(&mut self, key: u64, input: Input) {
+    fn drive(&mut self, key: u64, input: TaskInput) {
         let mut input = input;
         loop {
             let Some(r) = self.tasks.get_mut(&key) else { return };
@@ -495,43 +504,49 @@ impl Target {
             };
             let cx = StepContext { now: self.now, pool: &self.pool, waker: &waker };
             match r.task.step(&cx, input) {
-                Step::Io { on, op } => {
+                TaskStep::Io { on, op } => {
                     let unit = match on {
                         None => Some(r.unit),
                         Some(lu) => self.units.iter().position(|u| Arc::ptr_eq(&u.lu, &lu)),
                     };
                     return self.submit(key, unit.unwrap_or(0), op);
                 }
-                Step::Abort(victims) => {
+                TaskStep::Abort(victims) => {
                     r.busy = true;
                     let (unit, session) = (r.unit, r.session);
                     let spare = self.sessions.get(&session).map(|s| s.nexus.id);
                     let nexuses = match victims {
-                        Victims::All => None,
-                        Victims::Nexuses(list) => Some(list),
+                        AbortScope::All => None,
+                        AbortScope::Nexuses(list) => Some(list),
                     };
-                    return self.start_job(After::Task(key), &[unit], nexuses.as_deref(), spare, false);
+                    return self.start_job(
+                        AbortCompletion::Task(key),
+                        &[unit],
+                        nexuses.as_deref(),
+                        spare,
+                        false,
+                    );
                 }
-                Step::Persist => {
+                TaskStep::Persist => {
                     r.busy = true;
                     let bytes = self.units[r.unit].lu.durable_state();
                     let at = self.now + Duration::from_micros(100 + self.random.below(3000));
                     // Files are written one at a time, as by the daemon's writer.
                     let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
                     let unit = r.unit;
-                    return self.persisting.push(Persisting { at, key, unit, bytes });
+                    return self.persisting.push(PendingStateWrite { at, key, unit, bytes });
                 }
-                Step::Wait => return,
-                Step::Pause(at) => return self.pauses.push((at, key)),
-                Step::Reply(reply) => {
+                TaskStep::Wait => return,
+                TaskStep::Pause(at) => return self.pauses.push((at, key)),
+                TaskStep::Reply(reply) => {
                     if let Some(id) = r.id.take() {
                         self.deliver(key, id, reply);
                     }
-                    input = Input::Replied;
+                    input = TaskInput::Replied;
                 }
-                Step::Done(reply) => {
+                TaskStep::Done(reply) => {
                     if self.retry(key, &reply) {
-                        return self.drive(key, Input::Start);
+                        return self.drive(key, TaskInput::Start);
                     }
                     if let Some(id) = self.tasks.get_mut(&key).and_then(|r| r.id.take()) {
                         self.deliver(key, id, reply);
@@ -539,7 +554,7 @@ impl Target {
                     self.tasks.remove(&key);
                     return;
                 }
-                Step::Finished => {
+                TaskStep::Finished => {
                     self.tasks.remove(&key);
                     return;
                 }
@@ -549,7 +564,7 @@ impl Target {
 
     /// Reruns a command that should have been refused: in its own session for [`Mutation::DropUnitAttention`], and in the next
     /// session for [`Mutation::SkipReservations`].
-    fn retry(&mut self, key: u64, reply: &Reply) -> bool {
+    fn retry(&mut self, key: u64, reply: &ScsiReply) -> bool {
         let attention = reply.sense.as_ref().is_some_and(|s| sense_key(s) == Some(6));
         let conflict = reply.status == scsi::Status::ReservationConflict;
         let Some(r) = self.tasks.get_mut(&key) else { return false };
@@ -566,11 +581,11 @@ impl Target {
         let unit = r.unit;
         let place = session.and_then(|s| self.sessions.get_mut(&s)).and_then(|s| s.places.get_mut(unit));
         let Some(place) = place else { return false };
-        r.task = Task::new(place, command, &AllUnits(&self.units));
+        r.task = Task::new(place, command, &AllLuns(&self.units));
         true
     }
 
-    fn deliver(&mut self, key: u64, id: TaskId, mut reply: Reply) {
+    fn deliver(&mut self, key: u64, id: TaskId, mut reply: ScsiReply) {
         self.by_id.retain(|_, k| *k != key);
         if self.mutation == Some(Mutation::WrongBuffer)
             && let scsi::DataIn::Bufs(bufs) = &mut reply.data_in
@@ -603,21 +618,21 @@ impl Target {
             IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
         };
         if self.mutation == Some(Mutation::LoseWrite) && write && self.random.below(8) == 0 {
-            let input = Input::Io { result: Ok(()), bufs: request.bufs, extents: Vec::new() };
+            let input = TaskInput::Io { result: Ok(()), bufs: request.bufs, extents: Vec::new() };
             return self.drive(key, input);
         }
         let early = (self.mutation == Some(Mutation::AckWriteEarly) && write)
             || (self.mutation == Some(Mutation::AckFlushEarly) && request.op == Op::Flush);
         if early {
-            request.push_frame(Rc::clone(&self.finished) as Rc<dyn Complete>, u64::MAX);
+            request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, u64::MAX);
             self.units[unit].channel.submit(request);
             let bufs = block::Bufs::new();
-            return self.drive(key, Input::Io { result: Ok(()), bufs, extents: Vec::new() });
+            return self.drive(key, TaskInput::Io { result: Ok(()), bufs, extents: Vec::new() });
         }
         if let Some(r) = self.tasks.get_mut(&key) {
             r.busy = true;
         }
-        request.push_frame(Rc::clone(&self.finished) as Rc<dyn Complete>, key);
+        request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, key);
         self.units[unit].channel.submit(request);
     }
 
@@ -633,7 +648,10 @@ impl Target {
         if r.aborted {
             r.task.ended_aborted(request.result);
         }
-        self.resume(key, Input::Io { result: request.result, bufs: request.bufs, extents: request.extents });
+        self.resume(
+            key,
+            TaskInput::Io { result: request.result, bufs: request.bufs, extents: request.extents },
+        );
     }
 
     fn abort(&mut self, id: TaskId) {
@@ -669,9 +687,9 @@ impl Drop for Target {
     }
 }
 
-struct AllUnits<'a>(&'a [Unit]);
+struct AllLuns<'a>(&'a [SimLun]);
 
-impl Inventory for AllUnits<'_> {
+impl LunInventory for AllLuns<'_> {
     fn luns(&self) -> Vec<u64> {
         (0..self.0.len() as u32).filter_map(iscsi::lun::encode).collect()
     }

@@ -1,15 +1,15 @@
 //! The target's sockets, which send and receive in random pieces.
 
-use crate::pieces;
+use crate::partial_io;
 use world::Trace;
-use world::streams::{LinkId, Side, Streams};
+use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 use super::{Mutation, Target, machine};
 use base::Entropy;
 
 impl Target {
     /// Receives and sends one piece on each socket, if possible.
-    pub(super) fn sockets(&mut self, net: &mut Streams, trace: &mut Trace) -> bool {
+    pub(super) fn sockets(&mut self, net: &mut StreamNetwork, trace: &mut Trace) -> bool {
         let mut any = false;
         let links: Vec<LinkId> = self.conns.keys().copied().collect();
         for link in links {
@@ -39,7 +39,7 @@ impl Target {
             machine!(self, conn_failed, id);
             return true;
         }
-        let n = pieces::fill(&mut batch, &mut c.inbox, &mut self.random);
+        let n = partial_io::fill(&mut batch, &mut c.inbox, &mut self.random);
         c.rearm = true;
         trace.note(self.now, "rx", &[link.0, n as u64]);
         machine!(self, rx_put, id, batch, n);
@@ -47,7 +47,7 @@ impl Target {
         true
     }
 
-    fn send_some(&mut self, link: LinkId, net: &mut Streams, trace: &mut Trace) -> bool {
+    fn send_some(&mut self, link: LinkId, net: &mut StreamNetwork, trace: &mut Trace) -> bool {
         let Some(c) = self.conns.get_mut(&link) else { return false };
         let id = c.id;
         if c.sending.is_none() {
@@ -59,15 +59,15 @@ impl Target {
             c.sending = batch;
         }
         let Some(c) = self.conns.get_mut(&link) else { return true };
-        let room = net.room(link, Side::Callee);
+        let room = net.room(link, LinkSide::Callee);
         if room == 0 {
             return false;
         }
         let Some(batch) = c.sending.take() else { return false };
-        let bytes = pieces::gather(&batch, room, &mut self.random);
-        let n = net.send(self.now, link, Side::Callee, &bytes);
+        let bytes = partial_io::gather(&batch, room, &mut self.random);
+        let n = net.send(self.now, link, LinkSide::Callee, &bytes);
         if self.mutation == Some(Mutation::CompleteTwice) && n == batch.total && self.random.below(50) == 0 {
-            net.send(self.now, link, Side::Callee, &bytes);
+            net.send(self.now, link, LinkSide::Callee, &bytes);
         }
         c.transmit = true;
         trace.note(self.now, "tx", &[link.0, n as u64]);

@@ -2,4 +2,4 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod pair;
-mod worlds;
+mod self_tests;

@@ -1,40 +1,45 @@
 //! The modes of the commands that create and change logical volumes.
 
-use super::{ACTIVATION, Ignored, Mode, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode, only};
+use super::{
+    ACTIVATION, CommandMode, IgnoredOptions, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode,
+    only,
+};
 use crate::lv::change::has_changes;
-use crate::lv::kind::VolumeKind::{
+use crate::lv::create_kind::VolumeKind::{
     self, Linear, Pool, PoolAndThin, Raid1, Snapshot, Thin, ThinSnapshot, Virtual,
 };
-use crate::options::Given;
+use crate::options::ParsedArgs;
 
 const NEW_LV: &str = "activate addtag autobackup ignoreactivationskip major minor name persistent readahead setactivationskip setautoactivation";
-const ALLOCATED: &str = "alloc contiguous extents size";
+const ALLOCATION_OPTIONS: &str = "alloc contiguous extents size";
 const NEW_POOL: &str =
     "chunksize discards errorwhenfull poolmetadatasize poolmetadataspare stripes stripesize thinpool zero";
 const PROPERTIES: &str = "addtag alloc autobackup contiguous deltag detachprofile discards errorwhenfull maxrecoveryrate minor \
                           minrecoveryrate permission persistent readahead select setactivationskip setautoactivation zero";
-const RESIZED: &str = "autobackup extents fs fsmode nofsck resizefs size";
-const EXTENDED: &str = "alloc autobackup mirrors stripes stripesize type";
+const RESIZE_OPTIONS: &str = "autobackup extents fs fsmode nofsck resizefs size";
+const EXTEND_OPTIONS: &str = "alloc autobackup mirrors stripes stripesize type";
 
-const NO_MIRROR: Ignored =
+const NO_MIRROR: IgnoredOptions =
     only("mirrors", &["0"], "create the volume first, then add images with lvconvert -m");
-const NO_STRIPES: Ignored = only("stripes", &["1"], "only plain volumes and thin pools can be striped");
-const ONE_STRIPE: Ignored = ignore("stripesize", "there is only one stripe");
-const STARTS_EMPTY: Ignored = ignore("wipesignatures zero", "the volume cannot expose old data");
-const NO_SIGNATURES: Ignored = ignore("wipesignatures", "a new thin volume or pool has no signatures");
-const NO_EXTENTS: Ignored = ignore("alloc contiguous", "no extents are allocated");
-const DYNAMIC_MAJOR: Ignored = ignore("major", "the kernel assigns major numbers, as with lvm2");
-const ALWAYS_SYNCED: Ignored = ignore("nosync", "new raid regions are synchronized, which is only slower");
-const NO_FILE_SYSTEM: Ignored =
+const NO_STRIPES: IgnoredOptions =
+    only("stripes", &["1"], "only plain volumes and thin pools can be striped");
+const ONE_STRIPE: IgnoredOptions = ignore("stripesize", "there is only one stripe");
+const STARTS_EMPTY: IgnoredOptions = ignore("wipesignatures zero", "the volume cannot expose old data");
+const NO_SIGNATURES: IgnoredOptions = ignore("wipesignatures", "a new thin volume or pool has no signatures");
+const NO_EXTENTS: IgnoredOptions = ignore("alloc contiguous", "no extents are allocated");
+const DYNAMIC_MAJOR: IgnoredOptions = ignore("major", "the kernel assigns major numbers, as with lvm2");
+const ALWAYS_SYNCED: IgnoredOptions =
+    ignore("nosync", "new raid regions are synchronized, which is only slower");
+const NO_FILE_SYSTEM: IgnoredOptions =
     ignore("fs fsmode nofsck resizefs", "pools and snapshot stores hold no file system");
-const NO_CHANGE: Ignored = only("permission", &["rw"], "a thin pool is always writable");
+const NO_CHANGE: IgnoredOptions = only("permission", &["rw"], "a thin pool is always writable");
 
-fn is(given: &Given, kind: VolumeKind) -> bool {
+fn is(given: &ParsedArgs, kind: VolumeKind) -> bool {
     VolumeKind::of(given) == Some(kind)
 }
 
 #[rustfmt::skip]
-pub(super) const MODES: &[Mode] = &[
+pub(super) const MODES: &[CommandMode] = &[
     mode("lvchange --resync", &["autobackup select resync"]).when(|given| given.has("resync"))
         .ignoring(&[ignore("activationmode ignoreactivationskip partial", "the raid must be complete and active")]),
     mode("lvchange of properties with activation", &[PROPERTIES, ACTIVATION]).when(|given| has_changes(given) && activates(given))
@@ -48,34 +53,34 @@ pub(super) const MODES: &[Mode] = &[
     mode("lvconvert --repair", &["alloc repair usepolicies"]).when(|given| given.has("repair")),
     mode("lvconvert between linear and raid1", &["alloc mirrors type"]).ignoring(&[NO_STRIPES]),
 
-    mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATED, "permission stripes stripesize type wipesignatures zero"])
+    mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission stripes stripesize type wipesignatures zero"])
         .when(|given| is(given, Linear)).ignoring(&[NO_MIRROR]),
-    mode("lvcreate of a raid1", &[NEW_LV, ALLOCATED, "maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize wipesignatures zero"])
+    mode("lvcreate of a raid1", &[NEW_LV, ALLOCATION_OPTIONS, "maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize wipesignatures zero"])
         .when(|given| is(given, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
-    mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATED, "chunksize permission"])
+    mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATION_OPTIONS, "chunksize permission"])
         .when(|given| is(given, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
     mode("lvcreate of a thin snapshot", &[NEW_LV, "permission thinpool"])
         .when(|given| is(given, ThinSnapshot)).selected_by("snapshot thin type").ignoring(&[NO_EXTENTS, STARTS_EMPTY]),
-    mode("lvcreate of a thin pool with a thin volume", &[NEW_LV, ALLOCATED, NEW_POOL, "permission virtualsize"])
+    mode("lvcreate of a thin pool with a thin volume", &[NEW_LV, ALLOCATION_OPTIONS, NEW_POOL, "permission virtualsize"])
         .when(|given| is(given, PoolAndThin)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES]),
-    mode("lvcreate of a thin pool", &[NEW_LV, ALLOCATED, NEW_POOL])
+    mode("lvcreate of a thin pool", &[NEW_LV, ALLOCATION_OPTIONS, NEW_POOL])
         .when(|given| is(given, Pool)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES, NO_CHANGE]),
     mode("lvcreate of a thin volume", &[NEW_LV, "permission thinpool virtualsize"])
         .when(|given| is(given, Thin)).selected_by("thin type").ignoring(&[NO_EXTENTS, NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
-    mode("lvcreate of a zero or error volume", &[NEW_LV, ALLOCATED, "permission type virtualsize"])
+    mode("lvcreate of a zero or error volume", &[NEW_LV, ALLOCATION_OPTIONS, "permission type virtualsize"])
         .when(|given| is(given, Virtual)).ignoring(&[STARTS_EMPTY]),
     mode("lvcreate of an unsupported type", &["type"]).ignoring(&[
-        ignore(NEW_LV, REFUSED), ignore(ALLOCATED, REFUSED), ignore(NEW_POOL, REFUSED),
-        ignore("maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize snapshot thin virtualsize wipesignatures", REFUSED),
+        ignore(NEW_LV, UNSUPPORTED_TYPE_REASON), ignore(ALLOCATION_OPTIONS, UNSUPPORTED_TYPE_REASON), ignore(NEW_POOL, UNSUPPORTED_TYPE_REASON),
+        ignore("maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize snapshot thin virtualsize wipesignatures", UNSUPPORTED_TYPE_REASON),
     ]),
 
     mode("lvextend --usepolicies", &["alloc autobackup usepolicies"]).when(|given| given.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
-    mode("lvextend", &[RESIZED, EXTENDED, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
-    mode("lvreduce", &[RESIZED]).operands(1),
+    mode("lvextend", &[RESIZE_OPTIONS, EXTEND_OPTIONS, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
+    mode("lvreduce", &[RESIZE_OPTIONS]).operands(1),
     mode("lvresize --usepolicies", &["alloc autobackup usepolicies"]).when(|given| given.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
-    mode("lvresize", &[RESIZED, EXTENDED, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
+    mode("lvresize", &[RESIZE_OPTIONS, EXTEND_OPTIONS, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
     mode("lvremove", &["autobackup select"]),
     mode("lvrename", &["autobackup"]),
 ];
 
-const REFUSED: &str = "the command fails and names the supported types";
+const UNSUPPORTED_TYPE_REASON: &str = "the command fails and names the supported types";

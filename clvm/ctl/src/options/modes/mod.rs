@@ -1,20 +1,20 @@
 //! The modes of each command, and the options that each mode accepts.
 //!
 //! A command such as `lvcreate` does different things depending on its options, and most options apply to only some of them. An option with
-//! [`Support::Read`](super::Support::Read) is accepted only if the selected mode lists it. The test `every_accepted_option_is_read` runs each
+//! [`Support::Read`](super::OptionSupport::Read) is accepted only if the selected mode lists it. The test `every_accepted_option_is_read` runs each
 //! mode with each option that it claims to read, and fails if the command never looked at the option.
 
 mod lv;
 mod others;
 
-use super::Given;
+use super::ParsedArgs;
 
 /// Options that every mode accepts. The session reads them: they select settings, devices, units and the test mode.
 pub const SESSION_OPTIONS: &str = "config devices devicesfile driverloaded help longhelp test units version";
 
 /// Options that a mode accepts without reading them.
 #[derive(Clone, Copy, Debug)]
-pub struct Ignored {
+pub struct IgnoredOptions {
     /// Their keys, separated by spaces.
     pub options: &'static str,
     /// The accepted arguments. Empty: any.
@@ -23,54 +23,58 @@ pub struct Ignored {
     pub reason: &'static str,
 }
 
-const fn ignore(options: &'static str, reason: &'static str) -> Ignored {
-    Ignored { options, values: &[], reason }
+const fn ignore(options: &'static str, reason: &'static str) -> IgnoredOptions {
+    IgnoredOptions { options, values: &[], reason }
 }
 
-const fn only(options: &'static str, values: &'static [&'static str], reason: &'static str) -> Ignored {
-    Ignored { options, values, reason }
+const fn only(
+    options: &'static str,
+    values: &'static [&'static str],
+    reason: &'static str,
+) -> IgnoredOptions {
+    IgnoredOptions { options, values, reason }
 }
 
 /// One form of a command.
 #[derive(Clone, Copy, Debug)]
-pub struct Mode {
+pub struct CommandMode {
     /// The name of the command, followed by a description if the command has several modes.
     pub name: &'static str,
     /// Whether a command line has this form. The first matching mode is selected.
-    matches: fn(&Given) -> bool,
+    matches: fn(&ParsedArgs) -> bool,
     /// Options whose whole meaning is to select this mode.
     selectors: &'static str,
     /// Options that the command reads in this mode, as space-separated lists.
     pub read: &'static [&'static str],
-    ignores: &'static [Ignored],
+    ignores: &'static [IgnoredOptions],
     /// The maximum number of operands. The command would ignore any more.
     pub max_operands: usize,
 }
 
 /// A mode that matches every command line.
-const fn mode(name: &'static str, read: &'static [&'static str]) -> Mode {
-    Mode { name, matches: |_| true, selectors: "", read, ignores: &[], max_operands: usize::MAX }
+const fn mode(name: &'static str, read: &'static [&'static str]) -> CommandMode {
+    CommandMode { name, matches: |_| true, selectors: "", read, ignores: &[], max_operands: usize::MAX }
 }
 
 fn contains(list: &str, key: &str) -> bool {
     list.split_whitespace().any(|listed| listed == key)
 }
 
-impl Mode {
-    const fn when(self, matches: fn(&Given) -> bool) -> Mode {
-        Mode { matches, ..self }
+impl CommandMode {
+    const fn when(self, matches: fn(&ParsedArgs) -> bool) -> CommandMode {
+        CommandMode { matches, ..self }
     }
 
-    const fn selected_by(self, selectors: &'static str) -> Mode {
-        Mode { selectors, ..self }
+    const fn selected_by(self, selectors: &'static str) -> CommandMode {
+        CommandMode { selectors, ..self }
     }
 
-    const fn ignoring(self, ignores: &'static [Ignored]) -> Mode {
-        Mode { ignores, ..self }
+    const fn ignoring(self, ignores: &'static [IgnoredOptions]) -> CommandMode {
+        CommandMode { ignores, ..self }
     }
 
-    const fn operands(self, max_operands: usize) -> Mode {
-        Mode { max_operands, ..self }
+    const fn operands(self, max_operands: usize) -> CommandMode {
+        CommandMode { max_operands, ..self }
     }
 
     /// Whether the command reads the option in this mode.
@@ -79,7 +83,7 @@ impl Mode {
     }
 
     /// The entry that allows this mode to ignore the option.
-    pub fn ignored(&self, key: &str) -> Option<&Ignored> {
+    pub fn ignored(&self, key: &str) -> Option<&IgnoredOptions> {
         self.ignores.iter().find(|ignored| contains(ignored.options, key))
     }
 
@@ -98,22 +102,22 @@ impl Mode {
 }
 
 /// The modes of a command, in the order in which they are tried.
-pub fn of(command: &str) -> impl Iterator<Item = &'static Mode> {
+pub fn of(command: &str) -> impl Iterator<Item = &'static CommandMode> {
     lv::MODES.iter().chain(others::MODES).filter(move |mode| mode.name.split(' ').next() == Some(command))
 }
 
 /// The mode of a command line.
-pub fn select(command: &str, given: &Given) -> Option<&'static Mode> {
+pub fn select(command: &str, given: &ParsedArgs) -> Option<&'static CommandMode> {
     of(command).find(|mode| (mode.matches)(given))
 }
 
-const NO_BACKUP: Ignored = ignore("autobackup", "the metadata is not changed");
-const NO_WRITE: Ignored = ignore("readonly", "the metadata is not changed");
-const NOT_ACTIVATED: Ignored =
+const NO_BACKUP: IgnoredOptions = ignore("autobackup", "the metadata is not changed");
+const NO_WRITE: IgnoredOptions = ignore("readonly", "the metadata is not changed");
+const NOT_ACTIVATED: IgnoredOptions =
     ignore("activationmode ignoreactivationskip partial", "no inactive volume is activated");
 const ACTIVATION: &str = "activate activationmode ignoreactivationskip partial refresh select";
 
 /// Whether `-a` activates volumes.
-fn activates(given: &Given) -> bool {
+fn activates(given: &ParsedArgs) -> bool {
     given.value("activate").is_some_and(|value| !value.ends_with(['n', '0']))
 }

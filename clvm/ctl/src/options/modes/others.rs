@@ -1,32 +1,36 @@
 //! The modes of the reports, and of the commands for VGs, PVs and settings.
 
-use super::{ACTIVATION, Ignored, Mode, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode, only};
-use crate::options::Given;
+use super::{
+    ACTIVATION, CommandMode, IgnoredOptions, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode,
+    only,
+};
+use crate::options::ParsedArgs;
 
 const TABLE: &str = "aligned binary foreign noheadings nosuffix options select separator sort unbuffered";
 const REPORT: &str = "nameprefixes rows unquoted";
 const DISPLAY: &str = "colon foreign nosuffix select";
 const NEW_PV: &str = "dataalignment dataalignmentoffset metadatacopies metadatasize pvmetadatacopies";
 
-const LISTING: Ignored = ignore(
+const LISTING: IgnoredOptions = ignore(
     "partial readonly shared",
     "listings take no lock, write nothing, and include partial and shared groups",
 );
-const NO_TABLE: Ignored =
+const NO_TABLE: IgnoredOptions =
     ignore("aligned binary noheadings separator unbuffered", "the output is not a table");
-const ZEROED: Ignored = only("zero", &["y", "1"], "the first four sectors of a new PV are always zeroed");
-const AREAS_IN_USE: Ignored =
+const ZEROED: IgnoredOptions =
+    only("zero", &["y", "1"], "the first four sectors of a new PV are always zeroed");
+const AREAS_IN_USE: IgnoredOptions =
     only("metadataignore", &["n", "0"], "run pvchange --metadataignore y afterwards");
-const ALL_COPIES: Ignored =
+const ALL_COPIES: IgnoredOptions =
     only("vgmetadatacopies", &["0", "all", "unmanaged"], "all metadata areas are used");
-const NO_CACHE: Ignored = ignore("cache-", "every command reads the devices");
+const NO_CACHE: IgnoredOptions = ignore("cache-", "every command reads the devices");
 
-fn has_columns(given: &Given) -> bool {
+fn has_columns(given: &ParsedArgs) -> bool {
     given.has("columns")
 }
 
 #[rustfmt::skip]
-pub(super) const MODES: &[Mode] = &[
+pub(super) const MODES: &[CommandMode] = &[
     mode("lvs", &[TABLE, REPORT, "all segments"]).ignoring(&[LISTING]),
     mode("pvs", &[TABLE, REPORT, "all segments"]).ignoring(&[LISTING]),
     mode("vgs", &[TABLE, REPORT]).ignoring(&[LISTING, ignore("all", "no group is hidden")]),

@@ -1,101 +1,106 @@
 //! The report fields of LVs.
 
-use clvm_engine::api::Active;
+use clvm_engine::api::ActiveVolume;
 use clvm_metadata::LogicalVolume;
-use clvm_metadata::vg::{Allocation, Flags, Part, SegmentKind};
+use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 
-use super::About::Lv;
+use super::ObjectType::Lv;
 use super::relations::{
     self, ancestors, descendants, layout, modules, origin, part_of, pool, pool_of, roles,
 };
-use crate::daemon::Daemon;
-use crate::report::row::Row;
-use crate::report::value::Value::{self, Blank, Is, List, Named, Number, Percent, Size, Text, Time, Word};
+use crate::daemon::DaemonState;
+use crate::report::row::ReportRow;
+use crate::report::value::FieldValue::{
+    self, Blank, Is, List, Named, Number, Percent, Size, Text, Time, Word,
+};
 
-fn flag(row: &Row<'_>, flag: &Flags, word: &'static str) -> Value {
+fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
     Is(Some(row.lv().is_some_and(|lv| lv.flags.has(flag))), word)
 }
 
 /// Returns the name of a related LV, in brackets if that LV is hidden.
-fn named(row: &Row<'_>, other: Option<&LogicalVolume>) -> Value {
+fn named(row: &ReportRow<'_>, other: Option<&LogicalVolume>) -> FieldValue {
     let shown = |lv: &LogicalVolume| row.view.map(|view| Named(view.shown(&lv.name), lv.name.clone()));
     other.and_then(shown).unwrap_or(Blank)
 }
 
 /// Returns the name of a related LV, without brackets.
-fn plain(other: Option<&LogicalVolume>) -> Value {
-    Value::text(other.map(|lv| &lv.name))
+fn plain(other: Option<&LogicalVolume>) -> FieldValue {
+    FieldValue::text(other.map(|lv| &lv.name))
 }
 
-fn uuid(other: Option<&LogicalVolume>) -> Value {
-    Value::text(other.map(|lv| lv.uuid))
+fn uuid(other: Option<&LogicalVolume>) -> FieldValue {
+    FieldValue::text(other.map(|lv| lv.uuid))
 }
 
 fn other<'v>(
-    row: &Row<'v>,
+    row: &ReportRow<'v>,
     find: impl Fn(&'v clvm_metadata::VolumeGroup, &'v LogicalVolume) -> Option<&'v LogicalVolume>,
 ) -> Option<&'v LogicalVolume> {
     find(row.group()?, row.lv()?)
 }
 
-fn words(row: &Row<'_>, words: impl Fn(&clvm_metadata::VolumeGroup, &LogicalVolume) -> Vec<String>) -> Value {
+fn words(
+    row: &ReportRow<'_>,
+    words: impl Fn(&clvm_metadata::VolumeGroup, &LogicalVolume) -> Vec<String>,
+) -> FieldValue {
     row.group().zip(row.lv()).map_or(Blank, |(group, lv)| List(words(group, lv), ','))
 }
 
-fn active<'v>(row: &Row<'v>) -> Option<&'v Active> {
+fn active<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {
     row.world.states.active(row.lv()?)
 }
 
 /// Whether the LV is active, or `None` if that is unknown.
-fn is_active(row: &Row<'_>) -> Option<bool> {
+fn is_active(row: &ReportRow<'_>) -> Option<bool> {
     let (group, lv) = row.group().zip(row.lv())?;
-    let is_asked = !matches!(row.world.states.daemon, Daemon::Unasked | Daemon::Silent(_));
+    let is_asked = !matches!(row.world.states.daemon, DaemonState::Unasked | DaemonState::Silent(_));
     is_asked.then(|| row.world.states.is_active(group, lv))
 }
 
 /// Returns a yes/no value that is known only for an active LV.
-fn of_active(row: &Row<'_>, word: &'static str, is_so: impl Fn(&Active) -> bool) -> Value {
+fn of_active(row: &ReportRow<'_>, word: &'static str, is_so: impl Fn(&ActiveVolume) -> bool) -> FieldValue {
     Is(active(row).map(is_so), word)
 }
 
-fn percent(row: &Row<'_>, percent: impl Fn(&Active) -> Option<u32>) -> Value {
+fn percent(row: &ReportRow<'_>, percent: impl Fn(&ActiveVolume) -> Option<u32>) -> FieldValue {
     active(row).and_then(percent).map_or(Blank, Percent)
 }
 
-fn attributes(row: &Row<'_>) -> Option<String> {
+fn attributes(row: &ReportRow<'_>) -> Option<String> {
     let (view, lv) = row.view.zip(row.lv())?;
     Some(view.attributes.lv(lv, row.world.states.state(view.group, lv)))
 }
 
 /// Returns the source PV of a pvmove.
-fn moved_from<'v>(row: &Row<'v>) -> Option<&'v clvm_metadata::vg::PhysicalVolume> {
+fn moved_from<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::PhysicalVolume> {
     let lv = row.lv().filter(|lv| lv.flags.has(&Flags::PVMOVE))?;
     match lv.segments.first()?.parts().first()? {
-        Part::Pv { pv, .. } => row.group()?.pvs.get(*pv),
-        Part::Lv { .. } => None,
+        SegmentArea::Pv { pv, .. } => row.group()?.pvs.get(*pv),
+        SegmentArea::Lv { .. } => None,
     }
 }
 
-fn rate(row: &Row<'_>, of: fn(&clvm_metadata::vg::Raid) -> Option<u32>) -> Value {
+fn rate(row: &ReportRow<'_>, of: fn(&clvm_metadata::vg::Raid) -> Option<u32>) -> FieldValue {
     let raid = row.lv().and_then(|lv| lv.segments.first()).and_then(|segment| match &segment.kind {
         SegmentKind::Raid(raid) => of(raid),
         _ => None,
     });
-    Value::text(raid)
+    FieldValue::text(raid)
 }
 
-fn mirror_log<'v>(row: &Row<'v>) -> Option<&'v LogicalVolume> {
+fn mirror_log<'v>(row: &ReportRow<'v>) -> Option<&'v LogicalVolume> {
     match &row.lv()?.segments.first()?.kind {
         SegmentKind::Mirror(mirror) => row.group()?.lv(mirror.log.as_ref()?),
         _ => None,
     }
 }
 
-fn size(row: &Row<'_>, lv: Option<&LogicalVolume>) -> Value {
+fn size(row: &ReportRow<'_>, lv: Option<&LogicalVolume>) -> FieldValue {
     row.view.zip(lv).map_or(Blank, |(view, lv)| Size(view.sectors(lv.extents().into())))
 }
 
-fn path(row: &Row<'_>, prefix: &str, is_mapper: bool) -> Value {
+fn path(row: &ReportRow<'_>, prefix: &str, is_mapper: bool) -> FieldValue {
     let Some((group, lv)) = row.group().zip(row.lv()) else { return Blank };
     let escaped = |name: &str| name.replace('-', "--");
     Text(if is_mapper {
@@ -105,16 +110,16 @@ fn path(row: &Row<'_>, prefix: &str, is_mapper: bool) -> Value {
     })
 }
 
-fn is_visible(row: &Row<'_>) -> bool {
+fn is_visible(row: &ReportRow<'_>) -> bool {
     row.view.zip(row.lv).is_some_and(|(view, lv)| view.visible.get(lv) == Some(&true))
 }
 
-fn is_copied(row: &Row<'_>) -> bool {
+fn is_copied(row: &ReportRow<'_>) -> bool {
     let kind = row.lv().and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
     matches!(kind, Some(SegmentKind::Raid(_) | SegmentKind::Mirror(_)))
 }
 
-fn health(row: &Row<'_>) -> Value {
+fn health(row: &ReportRow<'_>) -> FieldValue {
     Text(
         match attributes(row).and_then(|letters| letters.chars().nth(8)) {
             Some('p') => "partial",
@@ -127,7 +132,7 @@ fn health(row: &Row<'_>) -> Value {
     )
 }
 
-fn read_ahead(row: &Row<'_>) -> Value {
+fn read_ahead(row: &ReportRow<'_>) -> FieldValue {
     match row.lv().map(|lv| lv.read_ahead) {
         Some(None) => Word("auto", -1),
         Some(Some(-1)) => Word("none", 0),
@@ -162,13 +167,13 @@ super::fields! { Lv;
     "lv_converting" "Converting" 10 '>' "an image is being filled"
         |r| Is(Some(is_copied(r) && active(r).is_some_and(|active| active.sync.is_some_and(|sync| sync < 10_000))), "converting");
     "lv_allocation_policy" "AllocPol" 10 '<' "where new extents go"
-        |r| Value::text(Some(r.lv().map_or("unknown", |lv| lv.allocation.unwrap_or(Allocation::Inherit).name())));
+        |r| FieldValue::text(Some(r.lv().map_or("unknown", |lv| lv.allocation.unwrap_or(Allocation::Inherit).name())));
     "lv_allocation_locked" "AllocLock" 10 '>' "extents of it move" |r| flag(r, &Flags::LOCKED, "allocation locked");
     "lv_fixed_minor" "FixMin" 10 '>' "it always has the same device number" |r| flag(r, &Flags::FIXED_MINOR, "fixed minor");
     "lv_skip_activation" "SkipAct" 15 '>' "it is activated only with -K" |r| flag(r, &Flags::ACTIVATION_SKIP, "skip activation");
     "lv_autoactivation" "AutoAct" 0 '>' "it is activated at boot"
         |r| Is(Some(!r.lv().is_some_and(|lv| lv.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
-    "lv_when_full" "WhenFull" 15 '<' "what a pool without room does with writes" |r| Value::text(r.lv().filter(|lv| pool(lv).is_some())
+    "lv_when_full" "WhenFull" 15 '<' "what a pool without room does with writes" |r| FieldValue::text(r.lv().filter(|lv| pool(lv).is_some())
         .map(|lv| if lv.flags.has(&Flags::ERROR_WHEN_FULL) { "error" } else { "queue" }));
     "lv_active" "Active" 0 '<' "whether it is in use" |r| Text(match is_active(r) {
         None => "unknown",
@@ -202,8 +207,8 @@ super::fields! { Lv;
     "raidintegritymode" "IntegMode" 0 '<' "" |_| Blank;
     "raidintegrityblocksize" "IntegBlkSize" 0 '>' "" |_| Number(-1);
     "integritymismatches" "IntegMismatches" 0 '<' "" |_| Blank;
-    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| Value::text(moved_from(r).map(|pv| pv.device.as_str()));
-    "move_pv_uuid" "Move UUID" 38 '<' "the same by its UUID" |r| Value::text(moved_from(r).map(|pv| pv.uuid));
+    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| FieldValue::text(moved_from(r).map(|pv| pv.device.as_str()));
+    "move_pv_uuid" "Move UUID" 38 '<' "the same by its UUID" |r| FieldValue::text(moved_from(r).map(|pv| pv.uuid));
     "convert_lv" "Convert" 0 '<' "" |_| Blank;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;
     "mirror_log" "Log" 0 '<' "the LV with a mirror's log" |r| named(r, mirror_log(r));
@@ -214,12 +219,12 @@ super::fields! { Lv;
     "metadata_lv_uuid" "Meta UUID" 38 '<' "the same by its UUID" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
     "pool_lv" "Pool" 0 '<' "the pool of a thin volume" |r| named(r, other(r, pool_of));
     "pool_lv_uuid" "Pool UUID" 38 '<' "the same by its UUID" |r| uuid(other(r, pool_of));
-    "lv_tags" "LV Tags" 0 '<' "its tags" |r| Value::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));
-    "lv_profile" "LProfile" 0 '<' "its profile" |r| Value::text(r.lv().and_then(|lv| lv.profile.as_ref()));
-    "lv_lockargs" "LLockArgs" 0 '<' "for who locks it" |r| Value::text(r.lv().and_then(|lv| lv.lock_args.as_ref()));
+    "lv_tags" "LV Tags" 0 '<' "its tags" |r| FieldValue::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));
+    "lv_profile" "LProfile" 0 '<' "its profile" |r| FieldValue::text(r.lv().and_then(|lv| lv.profile.as_ref()));
+    "lv_lockargs" "LLockArgs" 0 '<' "for who locks it" |r| FieldValue::text(r.lv().and_then(|lv| lv.lock_args.as_ref()));
     "lv_time" "CTime" 26 '<' "when it was made" |r| r.lv().and_then(|lv| lv.created.as_ref()).map_or(Blank, |(time, _)| Time(*time));
     "lv_time_removed" "RTime" 26 '<' "" |_| Blank;
-    "lv_host" "Host" 10 '<' "where" |r| Value::text(r.lv().and_then(|lv| lv.created.as_ref()).map(|(_, host)| host));
+    "lv_host" "Host" 10 '<' "where" |r| FieldValue::text(r.lv().and_then(|lv| lv.created.as_ref()).map(|(_, host)| host));
     "lv_modules" "Modules" 0 '<' "what device-mapper would need for it" |r| words(r, modules);
     "lv_historical" "Historical" 0 '<' "" |_| Blank;
     "writecache_block_size" "WCacheBlkSize" 0 '>' "" |_| Number(-1);
@@ -271,5 +276,5 @@ super::fields! { Lv;
     "writecache_free_blocks" "WCacheFreeBlocks" 0 '<' "" |_| Blank;
     "writecache_writeback_blocks" "WCacheWritebackBlocks" 0 '<' "" |_| Blank;
     "writecache_error" "WCacheErrors" 0 '<' "" |_| Blank;
-    "lv_attr" "Attr" 0 '<' "ten letters: kind, access, policy, number, state, open, target, zero, health, skip" |r| Value::text(attributes(r));
+    "lv_attr" "Attr" 0 '<' "ten letters: kind, access, policy, number, state, open, target, zero, health, skip" |r| FieldValue::text(attributes(r));
 }

@@ -6,12 +6,12 @@ mod relations;
 mod segment;
 mod vg;
 
-use super::row::Row;
-use super::value::Value;
+use super::row::ReportRow;
+use super::value::FieldValue;
 
 /// The type of object that a field describes. A report has one row for each object of the most specific type among its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum About {
+pub enum ObjectType {
     /// A VG.
     Vg,
     /// An LV.
@@ -24,33 +24,33 @@ pub enum About {
     PvSegment,
 }
 
-impl About {
+impl ObjectType {
     /// Returns the heading in the help text.
     pub fn title(self) -> &'static str {
         match self {
-            About::Vg => "Volume Group Fields",
-            About::Lv => "Logical Volume Fields",
-            About::Segment => "Logical Volume Segment Fields",
-            About::Pv => "Physical Volume Fields",
-            About::PvSegment => "Physical Volume Segment Fields",
+            ObjectType::Vg => "Volume Group Fields",
+            ObjectType::Lv => "Logical Volume Fields",
+            ObjectType::Segment => "Logical Volume Segment Fields",
+            ObjectType::Pv => "Physical Volume Fields",
+            ObjectType::PvSegment => "Physical Volume Segment Fields",
         }
     }
 
     /// Returns the name that selects all fields of this type, such as `vg_all`.
     pub fn all(self) -> &'static str {
         match self {
-            About::Vg => "vg_all",
-            About::Lv => "lv_all",
-            About::Segment => "seg_all",
-            About::Pv => "pv_all",
-            About::PvSegment => "pvseg_all",
+            ObjectType::Vg => "vg_all",
+            ObjectType::Lv => "lv_all",
+            ObjectType::Segment => "seg_all",
+            ObjectType::Pv => "pv_all",
+            ObjectType::PvSegment => "pvseg_all",
         }
     }
 }
 
 /// A report field.
 #[derive(Clone, Copy)]
-pub struct Field {
+pub struct ReportField {
     /// The field's name, such as `lv_name`.
     pub name: &'static str,
     /// The column heading.
@@ -60,16 +60,16 @@ pub struct Field {
     /// Whether the column is right-aligned, as numbers are.
     pub is_right: bool,
     /// The type of object that the field describes.
-    pub about: About,
+    pub about: ObjectType,
     /// The help text.
     pub words: &'static str,
     /// Computes the field's value for a row.
-    pub value: fn(&Row<'_>) -> Value,
+    pub value: fn(&ReportRow<'_>) -> FieldValue,
 }
 
 macro_rules! fields {
     ($about:expr; $($name:literal $heading:literal $width:literal $right:literal $words:literal $value:expr;)*) => {
-        pub const FIELDS: &[crate::report::fields::Field] = &[$(crate::report::fields::Field {
+        pub const FIELDS: &[crate::report::fields::ReportField] = &[$(crate::report::fields::ReportField {
             name: $name,
             heading: $heading,
             width: $width,
@@ -83,12 +83,12 @@ macro_rules! fields {
 use fields;
 
 /// Returns all fields.
-pub fn all() -> impl Iterator<Item = &'static Field> {
+pub fn all() -> impl Iterator<Item = &'static ReportField> {
     [lv::FIELDS, pv::FIELDS, vg::FIELDS, segment::FIELDS, segment::OF_PVS].into_iter().flatten()
 }
 
 /// Looks up a field by name. Underscores are optional, and so is the report's default prefix `usual`.
-pub fn find(name: &str, usual: &str) -> Option<&'static Field> {
+pub fn find(name: &str, usual: &str) -> Option<&'static ReportField> {
     let plain = |name: &str| name.replace('_', "").to_ascii_lowercase();
     let wanted = plain(name);
     let with_prefix = plain(&format!("{usual}{name}"));

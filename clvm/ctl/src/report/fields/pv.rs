@@ -8,55 +8,59 @@ use clvm_metadata::scan::FoundArea;
 use clvm_metadata::vg::Flags;
 use clvm_volume::attributes;
 
-use super::About::Pv;
+use super::ObjectType::Pv;
 use super::vg::{free, is_used};
-use crate::report::row::Row;
-use crate::report::value::Value::{self, Blank, Is, Number, Size, Text};
+use crate::report::row::ReportRow;
+use crate::report::value::FieldValue::{self, Blank, Is, Number, Size, Text};
 
-fn label<'v>(row: &Row<'v>) -> Option<&'v Label> {
+fn label<'v>(row: &ReportRow<'v>) -> Option<&'v Label> {
     row.found().map(|found| &found.label)
 }
 
-fn areas<'v>(row: &Row<'v>) -> &'v [FoundArea] {
+fn areas<'v>(row: &ReportRow<'v>) -> &'v [FoundArea] {
     row.found().map_or(&[], |found| &found.areas)
 }
 
-fn flag(row: &Row<'_>, flag: &Flags, word: &'static str) -> Value {
+fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
     Is(Some(row.pv().is_some_and(|pv| pv.flags.has(flag))), word)
 }
 
-fn extents(row: &Row<'_>, extents: impl Fn(&crate::world::View<'_>, usize) -> u32) -> u64 {
+fn extents(row: &ReportRow<'_>, extents: impl Fn(&crate::inventory::VgView<'_>, usize) -> u32) -> u64 {
     row.view.zip(row.pv).map_or(0, |(view, pv)| extents(view, pv).into())
 }
 
 /// Returns the size of the device in sectors.
-fn device_sectors(row: &Row<'_>) -> u64 {
+fn device_sectors(row: &ReportRow<'_>) -> u64 {
     let device = row.device.and_then(|at| row.world.looked.devices.get(at));
     device.map_or(0, |device| device.size_bytes() / 512)
 }
 
 /// Converts a PV's extent count to a size. An orphan PV has no extents, and gets the size `alone`.
-fn sectors(row: &Row<'_>, count: impl Fn(&crate::world::View<'_>, usize) -> u32, alone: u64) -> Value {
+fn sectors(
+    row: &ReportRow<'_>,
+    count: impl Fn(&crate::inventory::VgView<'_>, usize) -> u32,
+    alone: u64,
+) -> FieldValue {
     match row.view.filter(|_| row.pv.is_some()) {
         Some(view) => Size(view.sectors(extents(row, count))),
         None => Size(alone),
     }
 }
 
-fn number(row: &Row<'_>, number: impl Fn(u64) -> u32) -> Value {
+fn number(row: &ReportRow<'_>, number: impl Fn(u64) -> u32) -> FieldValue {
     let path = row.device.and_then(|at| row.world.looked.devices.get(at)).map(|device| device.name());
     let device = path.and_then(|path| fs::metadata(path).ok()).map(|known| known.rdev());
     // A missing device or a regular file has no device number.
-    Value::text(Some(device.map_or(0, number)))
+    FieldValue::text(Some(device.map_or(0, number)))
 }
 
 super::fields! { Pv;
-    "pv_fmt" "Fmt" 0 '<' "format of the metadata" |r| Value::text((r.pv.is_some() || label(r).is_some()).then_some("lvm2"));
-    "pv_uuid" "PV UUID" 38 '<' "its name for life" |r| Value::text(r.pv().map(|pv| pv.uuid).or(label(r).map(|label| label.uuid)));
+    "pv_fmt" "Fmt" 0 '<' "format of the metadata" |r| FieldValue::text((r.pv.is_some() || label(r).is_some()).then_some("lvm2"));
+    "pv_uuid" "PV UUID" 38 '<' "its name for life" |r| FieldValue::text(r.pv().map(|pv| pv.uuid).or(label(r).map(|label| label.uuid)));
     "dev_size" "DevSize" 0 '>' "of the device" |r| Size(device_sectors(r));
     "pv_name" "PV" 10 '<' "the device" |r| match (r.pv(), r.device) {
         (Some(pv), _) => Text(pv.device.clone()),
-        (None, at) => Value::text(at.and_then(|at| r.world.looked.devices.get(at)).map(|device| device.name())),
+        (None, at) => FieldValue::text(at.and_then(|at| r.world.looked.devices.get(at)).map(|device| device.name())),
     };
     "pv_major" "Maj" 0 '<' "its number, the first part" |r| number(r, rustix::fs::major);
     "pv_minor" "Min" 0 '<' "the second part" |r| number(r, rustix::fs::minor);
@@ -64,9 +68,9 @@ super::fields! { Pv;
     "pv_mda_size" "PMdaSize" 9 '>' "the size of the smallest"
         |r| Size(areas(r).iter().map(|area| area.area.bytes / 512).min().unwrap_or(0));
     "pv_ext_vsn" "PExtVsn" 0 '>' "version of the label's extension"
-        |r| Value::number(label(r).map(|label| label.extension.as_ref().map_or(0, |extension| extension.version)));
+        |r| FieldValue::number(label(r).map(|label| label.extension.as_ref().map_or(0, |extension| extension.version)));
     "pe_start" "1st PE" 7 '>' "where extents begin"
-        |r| Value::size(r.pv().map(|pv| pv.pe_start).or(label(r).map(|label| label.data_area().offset / 512)));
+        |r| FieldValue::size(r.pv().map(|pv| pv.pe_start).or(label(r).map(|label| label.data_area().offset / 512)));
     "pv_size" "PSize" 0 '>' "of its extents" |r| {
         let alone = label(r).map_or(0, |label| label.device_bytes / 512);
         sectors(r, |view, pv| view.group.pvs[pv].pe_count, alone)
@@ -82,7 +86,7 @@ super::fields! { Pv;
     "pv_missing" "Missing" 10 '>' "it was away" |r| flag(r, &Flags::MISSING, "missing");
     "pv_pe_count" "PE" 3 '>' "extents" |r| Number(extents(r, |view, pv| view.group.pvs[pv].pe_count).cast_signed());
     "pv_pe_alloc_count" "Alloc" 0 '>' "those that LVs have" |r| Number(extents(r, |view, pv| view.space.used_count(pv)).cast_signed());
-    "pv_tags" "PV Tags" 0 '<' "its tags" |r| Value::sorted(r.pv().map_or_else(Vec::new, |pv| pv.tags.clone()));
+    "pv_tags" "PV Tags" 0 '<' "its tags" |r| FieldValue::sorted(r.pv().map_or_else(Vec::new, |pv| pv.tags.clone()));
     "pv_mda_count" "#PMda" 0 '>' "metadata areas" |r| Number(areas(r).len() as i64);
     "pv_mda_used_count" "#PMdaUse" 0 '>' "those in use" |r| Number(areas(r).iter().collect::<Vec<_>>().iter().filter(is_used).count() as i64);
     "pv_ba_start" "BA Start" 0 '>' "where room for a bootloader begins" |r| bootloader(r, |area| area.offset);
@@ -90,12 +94,12 @@ super::fields! { Pv;
     "pv_in_use" "PInUse" 0 '>' "it is in a group" |r| Is(Some(r.pv.is_some() || label(r).and_then(Label::is_used) == Some(true)), "used");
     "pv_duplicate" "Duplicate" 0 '>' "another device with its UUID counts" |_| Is(Some(false), "duplicate");
     "pv_device_id" "DeviceID" 0 '<' "how the device is known otherwise"
-        |r| Value::text(r.pv().and_then(|pv| pv.device_id.as_ref()).map(|(_, name)| name));
+        |r| FieldValue::text(r.pv().and_then(|pv| pv.device_id.as_ref()).map(|(_, name)| name));
     "pv_device_id_type" "DeviceIDType" 0 '<' "by which name"
-        |r| Value::text(r.pv().and_then(|pv| pv.device_id.as_ref()).map(|(kind, _)| kind));
+        |r| FieldValue::text(r.pv().and_then(|pv| pv.device_id.as_ref()).map(|(kind, _)| kind));
 }
 
-fn bootloader(row: &Row<'_>, part: impl Fn(&clvm_metadata::label::Area) -> u64) -> Value {
+fn bootloader(row: &ReportRow<'_>, part: impl Fn(&clvm_metadata::label::Area) -> u64) -> FieldValue {
     let areas = label(row)
         .and_then(|label| label.extension.as_ref())
         .map_or(&[][..], |extension| &extension.bootloader);

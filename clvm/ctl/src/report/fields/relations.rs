@@ -1,6 +1,6 @@
 //! Relationships between LVs.
 
-use clvm_metadata::vg::{Flags, Part, SegmentKind, Thin, ThinPool};
+use clvm_metadata::vg::{Flags, SegmentArea, SegmentKind, Thin, ThinPool};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::snapshot;
 
@@ -88,7 +88,8 @@ pub fn part_of<'g>(
             SegmentKind::ThinPool(pool) if pool.metadata == lv.name => Some(["thin,pool", "metadata"]),
             SegmentKind::Mirror(mirror) if mirror.log.as_ref() == Some(&lv.name) => Some(["mirror", "log"]),
             SegmentKind::Mirror(mirror) => {
-                let is_it = |part: &Part| matches!(part, Part::Lv { name, .. } if *name == lv.name);
+                let is_it =
+                    |part: &SegmentArea| matches!(part, SegmentArea::Lv { name, .. } if *name == lv.name);
                 mirror.images.iter().any(is_it).then_some(["mirror", "image"])
             }
             _ => None,
@@ -128,7 +129,7 @@ pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<S
 /// `lv_layout`
 pub fn layout(lv: &LogicalVolume) -> Vec<String> {
     let Some(segment) = lv.segments.first() else { return vec!["unknown".to_owned()] };
-    let words: &[&str] = match (&segment.kind, crate::world::type_name(segment)) {
+    let words: &[&str] = match (&segment.kind, crate::inventory::type_name(segment)) {
         (SegmentKind::Raid(raid), _) => &["raid", raid.level.as_str()],
         (SegmentKind::ThinPool(_), _) => &["thin", "pool"],
         (SegmentKind::Thin(_), _) => &["thin", "sparse"],
@@ -142,7 +143,7 @@ pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let mut words: Vec<&str> = Vec::new();
     for segment in &lv.segments {
         let lies_on_move = segment.parts().iter().any(|part| {
-            matches!(part, Part::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
+            matches!(part, SegmentArea::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
         });
         match &segment.kind {
             SegmentKind::Raid(_) => words.push("raid"),

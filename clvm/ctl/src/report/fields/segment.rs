@@ -1,15 +1,15 @@
 //! The report fields of segments.
 
-use clvm_metadata::vg::{Part, Segment, SegmentKind};
+use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
 
-use super::About::Segment as About;
+use super::ObjectType::Segment as About;
 use super::relations;
-use crate::report::row::Row;
-use crate::report::value::Value::{self, Blank, Is, List, Number, Size, Text};
-use crate::world::type_name;
+use crate::inventory::type_name;
+use crate::report::row::ReportRow;
+use crate::report::value::FieldValue::{self, Blank, Is, List, Number, Size, Text};
 
 /// Returns the areas that a segment maps to: for each, the name, whether it is an LV, the first extent and the extent count.
-fn places(row: &Row<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
+fn places(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
     let (Some(group), Some(segment)) = (row.group(), row.segment()) else { return Vec::new() };
     let lv = |name: &str| {
         (name.to_owned(), true, 0, group.lv(name).map_or(0, clvm_metadata::LogicalVolume::extents))
@@ -26,24 +26,24 @@ fn places(row: &Row<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
             .collect(),
         SegmentKind::ThinPool(pool) => vec![(pool.data.clone(), true, 0, segment.extent_count)],
         _ => {
-            let one = |part: &Part| match part {
-                Part::Pv { pv, extent } => {
+            let one = |part: &SegmentArea| match part {
+                SegmentArea::Pv { pv, extent } => {
                     let name = group.pvs.get(*pv).map_or("[unknown]", |pv| &pv.device);
                     (name.to_owned(), false, *extent, segment.part_extents())
                 }
-                Part::Lv { name, extent } => (name.clone(), true, *extent, segment.part_extents()),
+                SegmentArea::Lv { name, extent } => (name.clone(), true, *extent, segment.part_extents()),
             };
             segment.parts().iter().map(one).collect()
         }
     }
 }
 
-fn devices(row: &Row<'_>, is_metadata: bool) -> Value {
+fn devices(row: &ReportRow<'_>, is_metadata: bool) -> FieldValue {
     let shown = |(name, _, start, _): (String, bool, u32, u32)| format!("{name}({start})");
     List(places(row, is_metadata).into_iter().map(shown).collect(), ',')
 }
 
-fn ranges(row: &Row<'_>, is_metadata: bool, between: char) -> Value {
+fn ranges(row: &ReportRow<'_>, is_metadata: bool, between: char) -> FieldValue {
     let shown = |(name, is_lv, start, count): (String, bool, u32, u32)| {
         let name = match row.view {
             Some(view) if is_lv && between == ',' => view.shown(&name),
@@ -55,7 +55,7 @@ fn ranges(row: &Row<'_>, is_metadata: bool, between: char) -> Value {
 }
 
 /// Returns the pool that the LV is, or the pool that contains it.
-fn pool<'v>(row: &Row<'v>) -> Option<&'v clvm_metadata::vg::ThinPool> {
+fn pool<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::ThinPool> {
     let (group, lv) = row.group().zip(row.lv())?;
     relations::pool(lv).or_else(|| relations::pool(relations::pool_of(group, lv)?))
 }
@@ -68,11 +68,11 @@ fn legs(segment: &Segment) -> usize {
     }
 }
 
-fn sectors(row: &Row<'_>, sectors: impl Fn(&Segment) -> u32) -> Value {
+fn sectors(row: &ReportRow<'_>, sectors: impl Fn(&Segment) -> u32) -> FieldValue {
     Size(row.segment().map_or(0, sectors).into())
 }
 
-fn chunk(row: &Row<'_>) -> Value {
+fn chunk(row: &ReportRow<'_>) -> FieldValue {
     let store =
         row.group().zip(row.lv()).and_then(|(group, lv)| clvm_volume::snapshot::of_store(group, &lv.name));
     let pool = row.lv().and_then(relations::pool).map(|pool| pool.chunk_size);
@@ -80,12 +80,12 @@ fn chunk(row: &Row<'_>) -> Value {
 }
 
 /// Converts extents to a size in sectors.
-fn size(row: &Row<'_>, extents: u32) -> Value {
+fn size(row: &ReportRow<'_>, extents: u32) -> FieldValue {
     row.view.map_or(Blank, |view| Size(view.sectors(extents.into())))
 }
 
 /// Returns the segment's extent count, or the length of a free range on a PV.
-fn count(row: &Row<'_>) -> u32 {
+fn count(row: &ReportRow<'_>) -> u32 {
     let free = row.extents.filter(|_| row.lv.is_none()).map(|(_, count)| count);
     free.or(row.segment().map(|segment| segment.extent_count)).unwrap_or(0)
 }
@@ -121,23 +121,23 @@ super::fields! { About;
         let name = r.lv().filter(|lv| relations::pool(lv).is_some()).map(|lv| &lv.name);
         let lvs = r.group().into_iter().flat_map(|group| &group.lvs);
         let count = |name: &String| lvs.filter(|lv| relations::thin(lv).is_some_and(|thin| thin.pool == *name)).count();
-        Value::number(name.map(|name| count(name) as i64))
+        FieldValue::number(name.map(|name| count(name) as i64))
     };
-    "discards" "Discards" 0 '<' "what a pool does with them" |r| Value::text(pool(r).map(|pool| pool.discards.name()));
+    "discards" "Discards" 0 '<' "what a pool does with them" |r| FieldValue::text(pool(r).map(|pool| pool.discards.name()));
     "cache_metadata_format" "CMFmt" 0 '<' "" |_| Blank;
     "cache_mode" "CacheMode" 0 '<' "" |_| Blank;
     "zero" "Zero" 0 '>' "a pool zeroes new chunks" |r| Is(pool(r).map(|pool| pool.zero_new_blocks), "zero");
-    "transaction_id" "TransId" 0 '>' "of a pool, its changes; of a thin volume, the one that made it" |r| Value::number(match r.segment().map(|segment| &segment.kind) {
+    "transaction_id" "TransId" 0 '>' "of a pool, its changes; of a thin volume, the one that made it" |r| FieldValue::number(match r.segment().map(|segment| &segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => Some(pool.transaction_id.cast_signed()),
         Some(SegmentKind::Thin(thin)) => Some(thin.transaction_id.cast_signed()),
         _ => None,
     });
-    "thin_id" "ThId" 0 '>' "its number in the pool" |r| Value::number(r.lv().and_then(relations::thin).map(|thin| thin.device_id));
+    "thin_id" "ThId" 0 '>' "its number in the pool" |r| FieldValue::number(r.lv().and_then(relations::thin).map(|thin| thin.device_id));
     "seg_start" "Start" 0 '>' "where it begins in the LV" |r| size(r, r.segment().map_or(0, |segment| segment.start_extent));
     "seg_start_pe" "Start" 0 '>' "the same in extents" |r| Number(r.segment().map_or(0, |segment| segment.start_extent).into());
     "seg_size" "SSize" 0 '>' "its size" |r| size(r, count(r));
     "seg_size_pe" "SSize" 0 '>' "the same in extents" |r| Number(count(r).into());
-    "seg_tags" "Seg Tags" 0 '<' "its tags" |r| Value::sorted(r.segment().map_or_else(Vec::new, |segment| segment.tags.clone()));
+    "seg_tags" "Seg Tags" 0 '<' "its tags" |r| FieldValue::sorted(r.segment().map_or_else(Vec::new, |segment| segment.tags.clone()));
     "seg_pe_ranges" "PE Ranges" 0 '<' "where its extents are, as commands take them" |r| ranges(r, false, ' ');
     "seg_le_ranges" "LE Ranges" 0 '<' "the same with commas" |r| ranges(r, false, ',');
     "seg_metadata_le_ranges" "Metadata LE Ranges" 0 '<' "where a raid's states are" |r| ranges(r, true, ',');
@@ -168,8 +168,8 @@ super::fields! { About;
 }
 
 mod of_pvs {
-    use crate::report::fields::About::PvSegment;
-    use crate::report::value::Value::Number;
+    use crate::report::fields::ObjectType::PvSegment;
+    use crate::report::value::FieldValue::Number;
 
     crate::report::fields::fields! { PvSegment;
         "pvseg_start" "Start" 0 '>' "the first extent" |r| Number(r.extents.map_or(0, |(start, _)| start).into());

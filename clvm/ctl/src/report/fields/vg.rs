@@ -5,9 +5,9 @@ use clvm_metadata::scan::FoundArea;
 use clvm_metadata::vg::{Allocation, Flags};
 use clvm_volume::attributes;
 
-use super::About::Vg;
-use crate::report::row::Row;
-use crate::report::value::Value::{self, Is, Number, Size, Text};
+use super::ObjectType::Vg;
+use crate::report::row::ReportRow;
+use crate::report::value::FieldValue::{self, Is, Number, Size, Text};
 
 /// Returns the free space for metadata in a metadata area, in sectors.
 pub fn free(area: &FoundArea) -> u64 {
@@ -16,7 +16,7 @@ pub fn free(area: &FoundArea) -> u64 {
 }
 
 /// Returns the metadata areas of a VG's PVs.
-fn areas<'v>(row: &Row<'v>) -> Vec<&'v FoundArea> {
+fn areas<'v>(row: &ReportRow<'v>) -> Vec<&'v FoundArea> {
     let looked = &row.world.looked;
     let pvs = row.group().into_iter().flat_map(|group| &group.pvs);
     let found = pvs.filter_map(|pv| looked.found.get(looked.place(pv.uuid)?)?.as_ref());
@@ -28,19 +28,19 @@ pub fn is_used(area: &&&FoundArea) -> bool {
     !area.header.as_ref().is_ok_and(|header| header.is_ignored)
 }
 
-fn flag(row: &Row<'_>, flag: &Flags, word: &'static str) -> Value {
+fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
     Is(Some(row.group().is_some_and(|group| group.flags.has(flag))), word)
 }
 
 /// Returns a numeric VG field, which is 0 for an orphan PV.
-fn number(row: &Row<'_>, number: impl Fn(&crate::world::View<'_>) -> u64) -> Value {
+fn number(row: &ReportRow<'_>, number: impl Fn(&crate::inventory::VgView<'_>) -> u64) -> FieldValue {
     Number(row.view.map_or(0, number).cast_signed())
 }
 
 super::fields! { Vg;
     "vg_fmt" "Fmt" 0 '<' "format of the metadata" |_| Text("lvm2".to_owned());
-    "vg_uuid" "VG UUID" 38 '<' "its name for life" |r| Value::text(r.group().map(|g| g.uuid));
-    "vg_name" "VG" 0 '<' "its name" |r| Value::text(r.group().map(|g| &g.name));
+    "vg_uuid" "VG UUID" 38 '<' "its name for life" |r| FieldValue::text(r.group().map(|g| g.uuid));
+    "vg_name" "VG" 0 '<' "its name" |r| FieldValue::text(r.group().map(|g| &g.name));
     "vg_attr" "Attr" 5 '<' "writeable, resizeable, exported, partial, allocation policy, clustered or shared"
         // An orphan PV has no VG, so it is shown as read-only.
         |r| Text(r.group().map_or_else(|| "r-----".to_owned(), attributes::group));
@@ -53,16 +53,16 @@ super::fields! { Vg;
     "vg_partial" "Partial" 10 '>' "PVs are missing"
         |r| Is(Some(r.group().is_some_and(|g| g.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)))), "partial");
     "vg_allocation_policy" "AllocPol" 10 '<' "where new extents go"
-        |r| Value::text(r.group().map(|g| g.allocation.unwrap_or(Allocation::Normal)));
+        |r| FieldValue::text(r.group().map(|g| g.allocation.unwrap_or(Allocation::Normal)));
     "vg_clustered" "Clustered" 10 '>' "clvmd locks it" |r| flag(r, &Flags::CLUSTERED, "clustered");
     "vg_shared" "Shared" 7 '>' "lvmlockd locks it"
         |r| Is(Some(r.group().and_then(|g| g.lock_type.as_deref()).is_some_and(|kind| kind != "none")), "shared");
     "vg_size" "VSize" 0 '>' "of all extents" |r| Size(r.view.map_or(0, |v| v.sectors(v.extents())));
     "vg_free" "VFree" 0 '>' "of the free ones" |r| Size(r.view.map_or(0, |v| v.sectors(v.free())));
-    "vg_sysid" "SYS ID" 0 '<' "the one machine that may use it" |r| Value::text(r.group().and_then(|g| g.system_id.as_ref()));
-    "vg_systemid" "System ID" 0 '<' "the same" |r| Value::text(r.group().and_then(|g| g.system_id.as_ref()));
-    "vg_lock_type" "LockType" 0 '<' "who locks it" |r| Value::text(r.group().and_then(|g| g.lock_type.as_ref()));
-    "vg_lock_args" "VLockArgs" 0 '<' "for that one" |r| Value::text(r.group().and_then(|g| g.lock_args.as_ref()));
+    "vg_sysid" "SYS ID" 0 '<' "the one machine that may use it" |r| FieldValue::text(r.group().and_then(|g| g.system_id.as_ref()));
+    "vg_systemid" "System ID" 0 '<' "the same" |r| FieldValue::text(r.group().and_then(|g| g.system_id.as_ref()));
+    "vg_lock_type" "LockType" 0 '<' "who locks it" |r| FieldValue::text(r.group().and_then(|g| g.lock_type.as_ref()));
+    "vg_lock_args" "VLockArgs" 0 '<' "for that one" |r| FieldValue::text(r.group().and_then(|g| g.lock_args.as_ref()));
     "vg_extent_size" "Ext" 0 '>' "of one extent" |r| Size(r.group().map_or(0, |g| g.extent_size.into()));
     "vg_extent_count" "#Ext" 0 '>' "extents" |r| number(r, |v| v.extents());
     "vg_free_count" "Free" 0 '>' "free extents" |r| number(r, |v| v.free());
@@ -74,15 +74,15 @@ super::fields! { Vg;
     "lv_count" "#LV" 0 '>' "LVs that users see" |r| number(r, |v| v.visible.iter().filter(|is_visible| **is_visible).count() as u64);
     "snap_count" "#SN" 0 '>' "snapshots among them" |r| number(r, |v| clvm_volume::snapshot::all(v.group).count() as u64);
     "vg_seqno" "Seq" 0 '>' "grows with each change" |r| number(r, |v| v.group.seqno.into());
-    "vg_tags" "VG Tags" 0 '<' "its tags" |r| Value::sorted(r.group().map_or_else(Vec::new, |g| g.tags.clone()));
-    "vg_profile" "VProfile" 0 '<' "its profile" |r| Value::text(r.group().and_then(|g| g.profile.as_ref()));
+    "vg_tags" "VG Tags" 0 '<' "its tags" |r| FieldValue::sorted(r.group().map_or_else(Vec::new, |g| g.tags.clone()));
+    "vg_profile" "VProfile" 0 '<' "its profile" |r| FieldValue::text(r.group().and_then(|g| g.profile.as_ref()));
     "vg_mda_count" "#VMda" 0 '>' "metadata areas" |r| Number(areas(r).len() as i64);
     "vg_mda_used_count" "#VMdaUse" 0 '>' "those in use" |r| Number(areas(r).iter().filter(is_used).count() as i64);
     "vg_mda_free" "VMdaFree" 9 '>' "room in the fullest of them"
         |r| Size(areas(r).iter().filter(is_used).map(|area| free(area)).min().unwrap_or(0));
     "vg_mda_size" "VMdaSize" 9 '>' "the size of the smallest" |r| Size(areas(r).iter().map(|area| area.area.bytes / 512).min().unwrap_or(0));
     "vg_mda_copies" "#VMdaCps" 0 '>' "how many are to be in use" |r| match r.group().map_or(0, |g| g.metadata_copies) {
-        0 => Value::Word("unmanaged", 0),
+        0 => FieldValue::Word("unmanaged", 0),
         copies => Number(copies.into()),
     };
 }

@@ -21,14 +21,14 @@ use std::time::{Duration, Instant};
 use base::Entropy;
 use gfs2_ondisk::{Superblock, text};
 use ha_dlm::Mode;
-use ha_locks::api::Party;
+use ha_locks::api::LockParty;
 use reactor::SystemEntropy;
 
 pub use self::session::LossHandler;
-use self::session::{Addressee, ClaimSession, Message, POLL_INTERVAL, Responder};
-pub use self::stamp::Medium;
+use self::session::{Addressee, ClaimMessage, ClaimSession, POLL_INTERVAL, Responder};
+pub use self::stamp::StampDevice;
 use crate::mounts::lockspace::Lockspace;
-use crate::mounts::{ClusterState, Surroundings};
+use crate::mounts::{ClusterState, MountHost};
 
 /// The lockspace for claims on file systems whose lock table does not belong to this cluster.
 const FALLBACK_LOCKSPACE: &str = "gfs2_devices";
@@ -66,14 +66,14 @@ pub enum ClaimError {
     #[error("cannot check whether other nodes have it mounted: this node was evicted from its cluster")]
     Evicted,
     #[error("cannot check whether other nodes have it mounted: {0}")]
-    Locks(#[from] ha_locks::Trouble),
+    Locks(#[from] ha_locks::LockManagerError),
     #[error("cannot check whether other nodes have it mounted: {0}")]
     Io(#[from] std::io::Error),
 }
 
 /// How a claimant uses the device.
 #[derive(Clone)]
-pub enum Usage {
+pub enum ClaimUsage {
     /// A mount that writes, with its glocks in this lockspace.
     Shared(Lockspace),
     /// A mount that never writes, with its glocks in this lockspace.
@@ -93,10 +93,10 @@ pub struct Claim {
 impl Claim {
     /// Claims the device that has `superblock`. While it waits, it reports the reason to `progress` once a second.
     pub fn acquire(
-        around: &dyn Surroundings,
+        around: &dyn MountHost,
         superblock: &Superblock,
-        usage: &Usage,
-        open: &dyn Fn() -> std::io::Result<Medium>,
+        usage: &ClaimUsage,
+        open: &dyn Fn() -> std::io::Result<StampDevice>,
         progress: &mut dyn FnMut(String),
     ) -> Result<Claim, ClaimError> {
         let table = text(&superblock.lock_table);
@@ -109,18 +109,18 @@ impl Claim {
                 (Some(Lockspace { locks, name }), is_clustered && name_in(&cluster).is_some())
             }
             ClusterState::Inquorate { cluster, why }
-                if is_clustered && name_in(&cluster).is_some() && matches!(usage, Usage::Exclusive) =>
+                if is_clustered && name_in(&cluster).is_some() && matches!(usage, ClaimUsage::Exclusive) =>
             {
                 return Err(ClaimError::NoQuorum(why));
             }
             ClusterState::Inquorate { .. } | ClusterState::Outside => (None, false),
         };
         let lockspaces = match usage {
-            Usage::Spectator(own) => vec![own.clone()],
-            Usage::Shared(own) => {
+            ClaimUsage::Spectator(own) => vec![own.clone()],
+            ClaimUsage::Shared(own) => {
                 home.filter(|home| home.name != own.name).into_iter().chain([own.clone()]).collect()
             }
-            Usage::Exclusive => home.into_iter().collect(),
+            ClaimUsage::Exclusive => home.into_iter().collect(),
         };
         let mut claim = Claim { sessions: Vec::new(), is_mandatory };
         for lockspace in lockspaces {
@@ -148,13 +148,13 @@ impl Claim {
 struct Admission {
     lockspace: Lockspace,
     uuid: [u8; 16],
-    usage: Usage,
-    medium: Arc<Medium>,
+    usage: ClaimUsage,
+    medium: Arc<StampDevice>,
     is_abandoned: Arc<AtomicBool>,
 }
 
 /// The result of a challenge.
-struct Proof {
+struct ChallengeResult {
     node: u32,
     is_same_device: bool,
     lockspace: Option<String>,
@@ -164,7 +164,8 @@ impl Admission {
     /// Runs the check on a thread of its own, because joining a lockspace cannot be interrupted.
     fn wait(self, progress: &mut dyn FnMut(String)) -> Result<Option<ClaimSession>, ClaimError> {
         let (lockspace, is_abandoned) = (self.lockspace.clone(), Arc::clone(&self.is_abandoned));
-        let deadline = matches!(self.usage, Usage::Exclusive).then(|| Instant::now() + ADMISSION_TIMEOUT);
+        let deadline =
+            matches!(self.usage, ClaimUsage::Exclusive).then(|| Instant::now() + ADMISSION_TIMEOUT);
         let (sender, result) = sync_channel(1);
         // A result that comes too late is dropped, which releases the claim.
         std::thread::Builder::new()
@@ -196,11 +197,11 @@ impl Admission {
         let (session, go_on) = (ClaimSession::open(&self.lockspace)?, &|| self.go_on());
         let gate = session.lock(&self.lock_name("gate"), Mode::Ex, go_on)?;
         let own = match &self.usage {
-            Usage::Shared(own) | Usage::Spectator(own) => Some(own.name.clone()),
-            Usage::Exclusive => None,
+            ClaimUsage::Shared(own) | ClaimUsage::Spectator(own) => Some(own.name.clone()),
+            ClaimUsage::Exclusive => None,
         };
         let (is_peer, is_spectator) =
-            (own.as_ref() == Some(&self.lockspace.name), matches!(self.usage, Usage::Spectator(_)));
+            (own.as_ref() == Some(&self.lockspace.name), matches!(self.usage, ClaimUsage::Spectator(_)));
         let (peers, others) = (self.lock_name("peer"), self.lock_name("other"));
         for holder in self.holders(&session, &others)?.iter().filter(|_| !is_spectator) {
             let proof = self.challenge(&session, &others, Addressee::Holder(holder.node, holder.lock))?;
@@ -210,8 +211,10 @@ impl Admission {
         }
         // All peers use one device, so the first reply speaks for all of them.
         match self.challenge(&session, &peers, Addressee::Peers)? {
-            Some(Proof { node, is_same_device: false, .. }) if is_peer => return Err(ClaimError::Copy(node)),
-            Some(Proof { node, is_same_device: true, .. }) if !is_peer => {
+            Some(ChallengeResult { node, is_same_device: false, .. }) if is_peer => {
+                return Err(ClaimError::Copy(node));
+            }
+            Some(ChallengeResult { node, is_same_device: true, .. }) if !is_peer => {
                 return Err(ClaimError::InUse(node));
             }
             None if !is_peer => {
@@ -240,7 +243,7 @@ impl Admission {
     }
 
     /// Waits until the list of a lock's holders is certain to be complete.
-    fn holders(&self, session: &ClaimSession, name: &str) -> Result<Vec<Party>, ClaimError> {
+    fn holders(&self, session: &ClaimSession, name: &str) -> Result<Vec<LockParty>, ClaimError> {
         loop {
             self.go_on()?;
             let mut why = self.lockspace.locks.why(&self.lockspace.name, name)?;
@@ -258,21 +261,22 @@ impl Admission {
         session: &ClaimSession,
         name: &str,
         to: Addressee,
-    ) -> Result<Option<Proof>, ClaimError> {
+    ) -> Result<Option<ChallengeResult>, ClaimError> {
         let is_addressed =
-            |holder: &Party| to == Addressee::Peers || to == Addressee::Holder(holder.node, holder.lock);
+            |holder: &LockParty| to == Addressee::Peers || to == Addressee::Holder(holder.node, holder.lock);
         let mut pending = None;
         while let Some(holder) = self.holders(session, name)?.into_iter().find(is_addressed) {
             let (nonce, before) = match pending.take() {
                 Some(pending) => pending,
                 None => (SystemEntropy.below(u64::MAX), self.medium.read()?),
             };
-            let Some(Message::Stamped { lockspace, .. }) = session.challenge(self.uuid, to, nonce)? else {
+            let Some(ClaimMessage::Stamped { lockspace, .. }) = session.challenge(self.uuid, to, nonce)?
+            else {
                 pending = Some((nonce, before));
                 continue;
             };
             if let Some(is_same_device) = stamp::is_same_device(&before, &self.medium.read()?, nonce) {
-                return Ok(Some(Proof { node: holder.node, is_same_device, lockspace }));
+                return Ok(Some(ChallengeResult { node: holder.node, is_same_device, lockspace }));
             }
         }
         Ok(None)

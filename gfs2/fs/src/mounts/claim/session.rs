@@ -5,13 +5,13 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use base::lock;
-use ha_dlm::{Completion, Flags, LockId, Mode, Name, Refusal, Status};
-use ha_locks::session::{Ask, Heard, Session};
+use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockStatus, Mode, ResourceName};
+use ha_locks::session::{LockSessionEvent, LockSessionRequest, Session};
 use serde::{Deserialize, Serialize};
 
 use super::ClaimError;
-use super::stamp::Medium;
-use crate::locks::TAIL;
+use super::stamp::StampDevice;
+use crate::dlm_locks::MASTER_IGNORED_DIGITS;
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 
 /// Mounts of every release read the first four bytes as an empty list of byte-range locks. The last byte is the version.
@@ -28,7 +28,7 @@ pub enum Addressee {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Message {
+pub enum ClaimMessage {
     /// Asks for a new stamp.
     Challenge { uuid: [u8; 16], to: Addressee, nonce: u64 },
     /// The stamp is on the device. `lockspace` is that of the sender's glocks, if it has any.
@@ -40,7 +40,7 @@ pub struct Responder {
     pub uuid: [u8; 16],
     pub address: Addressee,
     pub lockspace: Option<String>,
-    pub medium: Arc<Medium>,
+    pub medium: Arc<StampDevice>,
 }
 
 /// Stops all writes to the device before it returns.
@@ -48,11 +48,11 @@ pub type LossHandler = Arc<dyn Fn() + Send + Sync>;
 
 /// Challenges are serialized by the gate lock, so one slot for each kind of event is enough.
 #[derive(Default)]
-struct Events {
-    done: Option<Result<Completion, Refusal>>,
+struct ClaimEvents {
+    done: Option<Result<Completion, LockRefusal>>,
     challenge: Option<u64>,
     /// The challenge that this claim has sent, and the reply.
-    awaited: (u64, Option<Message>),
+    awaited: (u64, Option<ClaimMessage>),
     responder: Option<Arc<Responder>>,
     on_loss: Option<LossHandler>,
     awaits_fence: bool,
@@ -61,8 +61,8 @@ struct Events {
 }
 
 #[derive(Default)]
-struct Shared {
-    events: Mutex<Events>,
+struct SharedClaimState {
+    events: Mutex<ClaimEvents>,
     changed: Condvar,
     session: Mutex<Option<Session>>,
     is_stamping: AtomicBool,
@@ -70,42 +70,51 @@ struct Shared {
 
 /// A claim's session in one lockspace. Dropping it releases its locks.
 pub struct ClaimSession {
-    shared: Arc<Shared>,
+    shared: Arc<SharedClaimState>,
     _user: LockspaceUser,
 }
 
-impl Events {
-    fn record(&mut self, heard: &Heard) {
+impl ClaimEvents {
+    fn record(&mut self, heard: &LockSessionEvent) {
         match heard {
-            Heard::Lost | Heard::Done(Completion { status: Status::Lost, .. }) => self.is_lost = true,
-            Heard::Done(done) => self.done = Some(Ok(*done)),
-            Heard::Refused { why, .. } => self.done = Some(Err(*why)),
-            Heard::Feared(nodes) => self.awaits_fence = !nodes.is_empty(),
-            Heard::Said(_, bytes) => match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
-                Some(Ok(Message::Challenge { uuid, to, nonce }))
-                    if self.responder.as_ref().is_some_and(|own| (own.uuid, own.address) == (uuid, to)) =>
-                {
-                    self.challenge = Some(nonce);
+            LockSessionEvent::Lost | LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) => {
+                self.is_lost = true
+            }
+            LockSessionEvent::Done(done) => self.done = Some(Ok(*done)),
+            LockSessionEvent::Refused { why, .. } => self.done = Some(Err(*why)),
+            LockSessionEvent::Feared(nodes) => self.awaits_fence = !nodes.is_empty(),
+            LockSessionEvent::Said(_, bytes) => {
+                match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
+                    Some(Ok(ClaimMessage::Challenge { uuid, to, nonce }))
+                        if self
+                            .responder
+                            .as_ref()
+                            .is_some_and(|own| (own.uuid, own.address) == (uuid, to)) =>
+                    {
+                        self.challenge = Some(nonce);
+                    }
+                    Some(Ok(reply @ ClaimMessage::Stamped { nonce, .. })) if nonce == self.awaited.0 => {
+                        self.awaited.1 = Some(reply);
+                    }
+                    _ => {}
                 }
-                Some(Ok(reply @ Message::Stamped { nonce, .. })) if nonce == self.awaited.0 => {
-                    self.awaited.1 = Some(reply);
-                }
-                _ => {}
-            },
-            Heard::Waits { .. } | Heard::Blocks { .. } | Heard::Harmless(_) => {}
+            }
+            LockSessionEvent::Waits { .. }
+            | LockSessionEvent::Blocks { .. }
+            | LockSessionEvent::Harmless(_) => {}
         }
     }
 }
 
-impl Shared {
+impl SharedClaimState {
     fn with_session<T>(
         &self,
-        call: impl FnOnce(&Session) -> Result<T, ha_locks::Trouble>,
+        call: impl FnOnce(&Session) -> Result<T, ha_locks::LockManagerError>,
     ) -> Result<T, ClaimError> {
         Ok(call(lock(&self.session).as_ref().ok_or(ClaimError::Evicted)?)?)
     }
 
-    fn send(&self, message: &Message) -> Result<(), ClaimError> {
+    fn send(&self, message: &ClaimMessage) -> Result<(), ClaimError> {
         let body = serde_json::to_vec(message).map_err(std::io::Error::from)?;
         self.with_session(|session| session.say([PREFIX, &body].concat()))
     }
@@ -113,7 +122,7 @@ impl Shared {
     fn stamp(&self, responder: &Responder, nonce: u64) -> Result<(), ClaimError> {
         if self.with_session(|session| Ok(reactor::clock::now() < session.acts_until()))? {
             responder.medium.write(nonce)?;
-            self.send(&Message::Stamped { nonce, lockspace: responder.lockspace.clone() })?;
+            self.send(&ClaimMessage::Stamped { nonce, lockspace: responder.lockspace.clone() })?;
         }
         Ok(())
     }
@@ -122,7 +131,7 @@ impl Shared {
     /// that is not answered is repeated by its sender.
     fn respond(self: &Arc<Self>) {
         loop {
-            let is_idle = |e: &mut Events| e.challenge.is_none() && !e.is_lost && !e.is_closed;
+            let is_idle = |e: &mut ClaimEvents| e.challenge.is_none() && !e.is_lost && !e.is_closed;
             let events = self.changed.wait_while(lock(&self.events), is_idle);
             let mut events = events.unwrap_or_else(PoisonError::into_inner);
             if events.is_lost || events.is_closed {
@@ -157,7 +166,7 @@ impl ClaimSession {
     pub fn open(lockspace: &Lockspace) -> Result<ClaimSession, ClaimError> {
         let own = ClaimSession { shared: Arc::default(), _user: lockspace.add_user() };
         let listener = Arc::clone(&own.shared);
-        let session = lockspace.locks.open(&lockspace.name, TAIL, move |heard, _| {
+        let session = lockspace.locks.open(&lockspace.name, MASTER_IGNORED_DIGITS, move |heard, _| {
             let mut events = lock(&listener.events);
             heard.iter().for_each(|one| events.record(one));
             listener.changed.notify_all();
@@ -169,9 +178,9 @@ impl ClaimSession {
     }
 
     /// Waits for at most [`POLL_INTERVAL`] until `take` finds something.
-    fn poll<T>(&self, mut take: impl FnMut(&mut Events) -> Option<T>) -> Result<Option<T>, ClaimError> {
+    fn poll<T>(&self, mut take: impl FnMut(&mut ClaimEvents) -> Option<T>) -> Result<Option<T>, ClaimError> {
         let mut found = None;
-        let is_pending = |events: &mut Events| {
+        let is_pending = |events: &mut ClaimEvents| {
             found = take(events);
             found.is_none() && !events.is_lost
         };
@@ -181,16 +190,20 @@ impl ClaimSession {
         if is_lost { Err(ClaimError::Evicted) } else { Ok(found) }
     }
 
-    fn request(&self, ask: Ask, go_on: &dyn Fn() -> Result<(), ClaimError>) -> Result<LockId, ClaimError> {
+    fn request(
+        &self,
+        ask: LockSessionRequest,
+        go_on: &dyn Fn() -> Result<(), ClaimError>,
+    ) -> Result<LockId, ClaimError> {
         self.shared.with_session(|session| session.submit(vec![ask]))?;
         loop {
             go_on()?;
             match self.poll(|events| events.done.take())? {
                 None => {}
-                Some(Ok(Completion { status: Status::Granted | Status::Unlocked, lock, .. })) => {
+                Some(Ok(Completion { status: LockStatus::Granted | LockStatus::Unlocked, lock, .. })) => {
                     return Ok(lock);
                 }
-                Some(Ok(_) | Err(Refusal::NoQuorum | Refusal::Full)) => {
+                Some(Ok(_) | Err(LockRefusal::NoQuorum | LockRefusal::Full)) => {
                     std::thread::sleep(POLL_INTERVAL);
                     self.shared.with_session(|session| session.submit(vec![ask]))?;
                 }
@@ -206,13 +219,14 @@ impl ClaimSession {
         mode: Mode,
         go_on: &dyn Fn() -> Result<(), ClaimError>,
     ) -> Result<LockId, ClaimError> {
-        let too_long = ClaimError::Locks(Refusal::Invalid("the name of the lock is too long").into());
-        let name = Name::new(name.as_bytes()).ok_or(too_long)?;
-        self.request(Ask::Lock { name, mode, flags: Flags::NONE, token: 1 }, go_on)
+        let too_long = ClaimError::Locks(LockRefusal::Invalid("the name of the lock is too long").into());
+        let name = ResourceName::new(name.as_bytes()).ok_or(too_long)?;
+        self.request(LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 1 }, go_on)
     }
 
     pub fn unlock(&self, lock: LockId, go_on: &dyn Fn() -> Result<(), ClaimError>) -> Result<(), ClaimError> {
-        self.request(Ask::Unlock { lock, flags: Flags::NONE, token: 1, value: None }, go_on).map(drop)
+        self.request(LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 1, value: None }, go_on)
+            .map(drop)
     }
 
     /// Sends a challenge. Returns the reply if one comes within [`POLL_INTERVAL`], or has come since the last call with `nonce`.
@@ -221,13 +235,13 @@ impl ClaimSession {
         uuid: [u8; 16],
         to: Addressee,
         nonce: u64,
-    ) -> Result<Option<Message>, ClaimError> {
+    ) -> Result<Option<ClaimMessage>, ClaimError> {
         let mut events = lock(&self.shared.events);
         if events.awaited.0 != nonce {
             events.awaited = (nonce, None);
         }
         drop(events);
-        self.shared.send(&Message::Challenge { uuid, to, nonce })?;
+        self.shared.send(&ClaimMessage::Challenge { uuid, to, nonce })?;
         self.poll(|events| events.awaited.1.take())
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::Entropy;
 use block::{BlockDevice, Buf};
-use reactor::{Blocking, SystemEntropy};
+use reactor::{BlockingDevice, SystemEntropy};
 
 const STAMP_AT: u64 = 56 << 10;
 const STAMP_BYTES: usize = 4096;
@@ -15,25 +15,25 @@ const STAMP_BYTES: usize = 4096;
 const MAGIC: &[u8; 16] = b"plinth stamp v1\0";
 
 /// Access to the stamp that bypasses the page cache of block devices, and takes no file lock.
-pub enum Medium {
+pub enum StampDevice {
     Registry(Arc<dyn BlockDevice>),
     Path(File),
 }
 
-impl Medium {
-    pub fn open(path: &str, is_read_only: bool) -> io::Result<Medium> {
+impl StampDevice {
+    pub fn open(path: &str, is_read_only: bool) -> io::Result<StampDevice> {
         let is_block = std::fs::metadata(path)?.file_type().is_block_device();
         let flags = libc::O_DSYNC | if is_block { libc::O_DIRECT } else { 0 };
-        File::options().read(true).write(!is_read_only).custom_flags(flags).open(path).map(Medium::Path)
+        File::options().read(true).write(!is_read_only).custom_flags(flags).open(path).map(StampDevice::Path)
     }
 
     pub(super) fn read(&self) -> io::Result<Vec<u8>> {
         match self {
-            Medium::Registry(device) => {
-                let read = Blocking::open(Arc::clone(device))?.read(STAMP_AT, STAMP_BYTES);
+            StampDevice::Registry(device) => {
+                let read = BlockingDevice::open(Arc::clone(device))?.read(STAMP_AT, STAMP_BYTES);
                 Ok(read.map_err(io::Error::other)?.to_vec())
             }
-            Medium::Path(file) => {
+            StampDevice::Path(file) => {
                 let mut bytes = Buf::zeroed(STAMP_BYTES);
                 file.read_exact_at(&mut bytes, STAMP_AT).map(|()| bytes.to_vec())
             }
@@ -46,10 +46,10 @@ impl Medium {
         bytes[16..24].copy_from_slice(&nonce.to_be_bytes());
         SystemEntropy.fill(&mut bytes[24..40]);
         match self {
-            Medium::Registry(device) => {
-                Blocking::open(Arc::clone(device))?.write(STAMP_AT, &bytes, true).map_err(io::Error::other)
-            }
-            Medium::Path(file) => file.write_all_at(&bytes, STAMP_AT),
+            StampDevice::Registry(device) => BlockingDevice::open(Arc::clone(device))?
+                .write(STAMP_AT, &bytes, true)
+                .map_err(io::Error::other),
+            StampDevice::Path(file) => file.write_all_at(&bytes, STAMP_AT),
         }
     }
 }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn only_a_fresh_stamp_identifies_the_device() {
-        let medium = Medium::Registry(Arc::new(MemoryDevice::new(1 << 20, 4096)));
+        let medium = StampDevice::Registry(Arc::new(MemoryDevice::new(1 << 20, 4096)));
         medium.write(1).unwrap();
         let before = medium.read().unwrap();
         assert_eq!(is_same_device(&before, &before, 1), Some(false), "a copy has the old stamp");

@@ -13,7 +13,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use super::{Claim, LossHandler};
 
 /// How long the tool may take to connect, and the daemon to release the claim.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TOOL_CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Holds `claim` for the process that connects to `path` after `announce` was called.
 pub(crate) fn hold(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Result<()> {
@@ -21,7 +21,7 @@ pub(crate) fn hold(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Re
     // A killed daemon may have left the socket behind.
     let _ = std::fs::remove_file(path);
     let listener = UnixListener::bind(path)?;
-    set_socket_timeout(&listener, Timeout::Recv, Some(TIMEOUT))?;
+    set_socket_timeout(&listener, Timeout::Recv, Some(TOOL_CLAIM_TIMEOUT))?;
     announce();
     let accepted = listener.accept();
     std::fs::remove_file(path)?;
@@ -48,7 +48,7 @@ impl ToolClaim {
     /// Connects to the socket that the daemon has announced.
     pub fn connect(path: &Path) -> io::Result<ToolClaim> {
         let socket = UnixStream::connect(path)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_read_timeout(Some(TOOL_CLAIM_TIMEOUT))?;
         Ok(ToolClaim(socket))
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use base::{Epoch, Incarnation, Mono, NodeId, ViewId};
 use ha_conf::{ClusterConf, ClusterNode, Method, MethodDevice, Parameters};
-use plinth_ha_fence::{Cx, Fence, Member, Output, Standing, Verb, View};
+use plinth_ha_fence::{Cx, DeviceAction, Fence, FenceOutput, Member, MemberStanding, View};
 
 pub fn parameters(text: &str) -> Parameters {
     let pairs = text.split_whitespace().map(|p| p.split_once('=').unwrap());
@@ -49,12 +49,12 @@ pub fn conf(n: u32, methods: &[&[&str]]) -> ClusterConf {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Run {
+pub struct DeviceRun {
     pub by: u32,
     pub id: u64,
     pub device: String,
     pub parameters: Parameters,
-    pub verb: Verb,
+    pub verb: DeviceAction,
     pub node: u32,
     pub epoch: u64,
     pub power: bool,
@@ -71,13 +71,13 @@ pub struct Cluster {
     pub alone: bool,
     /// Broadcasts are held back.
     pub held: bool,
-    pub runs: Vec<Run>,
-    pub said: Vec<(u32, Output)>,
+    pub runs: Vec<DeviceRun>,
+    pub said: Vec<(u32, FenceOutput)>,
     pub logs: Vec<(u32, String)>,
 }
 
-pub const NEW: Standing = Standing::Fresh;
-pub const ON: Standing = Standing::Continuing;
+pub const FRESH: MemberStanding = MemberStanding::Fresh;
+pub const CONTINUING: MemberStanding = MemberStanding::Continuing;
 
 impl Cluster {
     /// Starts these nodes together.
@@ -98,7 +98,7 @@ impl Cluster {
         for &id in ids {
             cluster.start(id);
         }
-        cluster.view(true, &ids.iter().map(|&id| (id, NEW)).collect::<Vec<_>>());
+        cluster.view(true, &ids.iter().map(|&id| (id, FRESH)).collect::<Vec<_>>());
         cluster
     }
 
@@ -129,13 +129,13 @@ impl Cluster {
         self.nodes.get_mut(&NodeId(id)).unwrap()
     }
 
-    pub fn view(&mut self, quorate: bool, members: &[(u32, Standing)]) {
+    pub fn view(&mut self, quorate: bool, members: &[(u32, MemberStanding)]) {
         self.view_after(quorate, members, &[]);
     }
 
-    pub fn view_after(&mut self, quorate: bool, members: &[(u32, Standing)], cleanly: &[u32]) {
+    pub fn view_after(&mut self, quorate: bool, members: &[(u32, MemberStanding)], cleanly: &[u32]) {
         self.epoch += 1;
-        let member = |&(id, standing): &(u32, Standing)| Member {
+        let member = |&(id, standing): &(u32, MemberStanding)| Member {
             id: NodeId(id),
             incarnation: Incarnation(self.lives[&NodeId(id)]),
             standing,
@@ -166,12 +166,23 @@ impl Cluster {
             for (&id, node) in &mut self.nodes {
                 while let Some(output) = node.poll_output() {
                     match output {
-                        Output::Broadcast(bytes) => self.words.push_back((id, bytes)),
-                        Output::Run { id: run, device, parameters, verb, node, epoch, power, .. } => {
+                        FenceOutput::Broadcast(bytes) => self.words.push_back((id, bytes)),
+                        FenceOutput::Run {
+                            id: run, device, parameters, verb, node, epoch, power, ..
+                        } => {
                             let (by, node, epoch) = (id.0, node.0, epoch.0);
-                            self.runs.push(Run { by, id: run, device, parameters, verb, node, epoch, power });
+                            self.runs.push(DeviceRun {
+                                by,
+                                id: run,
+                                device,
+                                parameters,
+                                verb,
+                                node,
+                                epoch,
+                                power,
+                            });
                         }
-                        Output::Log(text) => self.logs.push((id.0, text)),
+                        FenceOutput::Log(text) => self.logs.push((id.0, text)),
                         other => self.said.push((id.0, other)),
                     }
                 }
@@ -201,12 +212,12 @@ impl Cluster {
     }
 
     /// Takes the pending device request, and asserts that there is exactly one.
-    pub fn run(&mut self) -> Run {
+    pub fn run(&mut self) -> DeviceRun {
         assert_eq!(self.runs.len(), 1, "{:?}", self.runs);
         self.runs.remove(0)
     }
 
-    pub fn answer(&mut self, run: &Run, result: Result<(), &str>) {
+    pub fn answer(&mut self, run: &DeviceRun, result: Result<(), &str>) {
         let cx = self.cx();
         self.at(run.by).device_done(cx, run.id, result.map_err(str::to_owned));
         self.settle();
@@ -216,7 +227,7 @@ impl Cluster {
     pub fn fenced(&mut self) -> Vec<(u32, u32)> {
         let said = std::mem::take(&mut self.said);
         let fenced = |(at, output)| match output {
-            Output::Fenced { node, .. } => Some((at, node.0)),
+            FenceOutput::Fenced { node, .. } => Some((at, node.0)),
             _ => None,
         };
         said.into_iter().filter_map(fenced).collect()

@@ -2,24 +2,24 @@
 
 mod cluster;
 mod operator;
-mod supplies;
-mod two;
+mod power_switches;
+mod two_node;
 
 use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 use ha_conf::Method;
-use plinth_ha_fence::{Check, Output, Proof, Refusal, Slower, Verb};
+use plinth_ha_fence::{DeviceAction, DrillCheck, FenceOutput, FenceProof, FenceRefusal, SlowStartReason};
 
-use cluster::{Cluster, NEW, ON, conf, device};
+use cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
 fn a_lost_member_is_fenced_once_by_the_lowest() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", Verb::Off, 3));
+    assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", DeviceAction::Off, 3));
     let text = format!("{:?}", run.parameters);
     assert_eq!(text, r#"{"agent": "fence_ipmilan", "login": "root", "nodename": "web3"}"#);
     assert!(c.fenced().is_empty() && !c.at(2).is_settled());
@@ -28,7 +28,7 @@ fn a_lost_member_is_fenced_once_by_the_lowest() {
     c.held = true;
     c.answer(&run, Ok(()));
     let on = c.run();
-    assert_eq!(on.verb, Verb::On);
+    assert_eq!(on.verb, DeviceAction::On);
     c.pass(100);
     assert!(c.runs.is_empty() && c.fenced().is_empty());
     c.held = false;
@@ -44,7 +44,7 @@ fn a_lost_member_is_fenced_once_by_the_lowest() {
     assert!(logs.contains(&words[2]));
     assert!(c.logs.contains(&(2, "fencing \"web3\" deferred to \"web1\"".into())));
     let history = c.at(2).history();
-    assert_eq!((history.len(), history[0].success, history[0].proof), (1, true, Proof::Devices));
+    assert_eq!((history.len(), history[0].success, history[0].proof), (1, true, FenceProof::Devices));
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
     let mut c = Cluster::whole(conf(3, &[&["san"]]));
     let until = c.cx().now + Duration::from_secs(2);
     c.at(1).acts(NodeId(3), until);
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(1);
     assert!(c.runs.is_empty());
     c.pass(1);
@@ -62,9 +62,9 @@ fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
 #[test]
 fn methods_come_in_order_and_a_timeout_is_a_failure() {
     let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
-    assert_eq!((first.device.as_str(), first.verb), ("san", Verb::Off));
+    assert_eq!((first.device.as_str(), first.verb), ("san", DeviceAction::Off));
     c.pass(9);
     assert!(c.runs.is_empty());
     c.pass(1);
@@ -90,7 +90,7 @@ fn methods_come_in_order_and_a_timeout_is_a_failure() {
 #[test]
 fn it_is_tried_for_ever_with_pauses() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let mut waited = Vec::new();
     for _ in 0..9 {
         let run = c.run();
@@ -110,8 +110,8 @@ fn it_is_tried_for_ever_with_pauses() {
 fn without_a_method_a_person_says_it() {
     let mut c = Cluster::whole(conf(3, &[]));
     let cx = c.cx();
-    assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(Refusal::NoVictim("web3".into())));
-    c.view(true, &[(1, ON), (2, ON)]);
+    assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(FenceRefusal::NoVictim("web3".into())));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(1000);
     assert!(c.fenced().is_empty() && c.runs.is_empty());
     assert!(c.state(2).contains("fence_ack_manual web3"), "{}", c.state(2));
@@ -125,7 +125,7 @@ fn without_a_method_a_person_says_it() {
 #[test]
 fn another_configuration_is_tried_at_once() {
     let mut c = Cluster::whole(conf(3, &[]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let (cx, better) = (c.cx(), conf(3, &[&["ipmi"]]));
     c.nodes.values_mut().for_each(|n| n.configure(cx, &better));
     c.settle();
@@ -138,9 +138,9 @@ fn who_leaves_cleanly_is_left_alone() {
     let cx = c.cx();
     c.at(4).leave(cx);
     c.settle();
-    assert_eq!(c.said, [(4, Output::Released)]);
-    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
-    c.view_after(true, &[(1, ON), (2, ON)], &[3]);
+    assert_eq!(c.said, [(4, FenceOutput::Released)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
+    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     c.pass(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
     let cx = c.cx();
@@ -150,9 +150,9 @@ fn who_leaves_cleanly_is_left_alone() {
 #[test]
 fn another_goes_on_where_one_dies() {
     let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     assert_eq!((c.run().by, c.epoch), (1, 2));
-    c.view(true, &[(2, ON), (3, ON), (4, ON)]);
+    c.view(true, &[(2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let mut runs: Vec<_> = c.runs.iter().map(|r| (r.by, r.node)).collect();
     runs.sort_unstable();
     assert_eq!(runs, [(2, 1), (2, 5)]);
@@ -161,9 +161,9 @@ fn another_goes_on_where_one_dies() {
 #[test]
 fn a_change_of_views_does_not_fence_twice() {
     let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let run = c.run();
-    c.view_after(true, &[(1, ON), (2, ON), (3, ON)], &[4]);
+    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)], &[4]);
     assert!(c.runs.is_empty());
     c.answer(&run, Ok(()));
     assert_eq!(c.fenced(), [(1, 5), (2, 5), (3, 5)]);
@@ -172,28 +172,28 @@ fn a_change_of_views_does_not_fence_twice() {
 #[test]
 fn nothing_is_begun_without_quorum_and_what_ran_is_unknown() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    c.view(false, &[(1, ON)]);
+    c.view(false, &[(1, CONTINUING)]);
     c.pass(100);
-    assert_eq!(c.run().verb, Verb::On, "what may be off is not left so");
+    assert_eq!(c.run().verb, DeviceAction::On, "what may be off is not left so");
     assert!(c.state(1).contains("waits for quorum"));
     // The device reports success before quorum returns. All members learn of it once quorum is back.
     c.held = true;
     c.answer(&run, Ok(()));
     assert!(c.fenced().is_empty());
     c.start(2);
-    c.view(true, &[(1, ON), (2, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, FRESH)]);
     assert!(c.runs.iter().all(|r| r.node != 3), "{:?}", c.runs);
     c.held = false;
     c.settle();
     assert!(c.fenced().contains(&(1, 3)));
 
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.run();
-    c.view(false, &[(1, ON), (2, ON)]);
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert!(c.runs.is_empty(), "the first time may still hit: {:?}", c.runs);
     c.pass(60);
     assert_eq!(c.run().node, 3, "what is unknown is done again");
@@ -205,19 +205,19 @@ fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
     conf.fence_daemon.post_join_delay = 6;
     let mut c = Cluster::whole(conf);
     // The cluster splits into partitions of two, two and one. Three nodes then reconnect, and more follow shortly after.
-    c.view(false, &[(1, ON), (2, ON)]);
+    c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
     c.start(3);
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     c.pass(5);
     assert!(c.runs.is_empty() && c.state(1).contains("post_join_delay"), "{}", c.state(1));
     c.start(4);
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     assert!(c.at(1).is_usable(NodeId(4)));
     // The wait is bounded, and does not apply to a node that rejoined and then fails.
     c.pass(2);
     assert_eq!(c.run().node, 5);
-    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     assert!(c.runs.iter().any(|r| r.node == 4), "{:?}", c.runs);
 }
 
@@ -226,13 +226,13 @@ fn who_comes_back_in_time_is_spared() {
     let mut conf = conf(3, &[&["ipmi"]]);
     conf.fence_daemon.post_fail_delay = 20;
     let mut c = Cluster::whole(conf);
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(19);
     assert!(c.runs.is_empty() && c.state(1).contains("post_fail_delay"));
     c.start(3);
     // The node is in the view, but has not yet announced its incarnation.
     c.held = true;
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     c.pass(5);
     assert!(c.runs.is_empty());
     c.held = false;
@@ -247,9 +247,9 @@ fn who_comes_back_in_time_is_spared() {
 fn the_storage_refuses_the_old_life_only() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"], &["san"]]));
     c.start(3);
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let run = c.run();
-    assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", Verb::Off, c.epoch - 1));
+    assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", DeviceAction::Off, c.epoch - 1));
     assert!(!c.at(1).is_usable(NodeId(3)), "not before the old one is harmless");
     c.answer(&run, Ok(()));
     assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
@@ -280,7 +280,7 @@ fn nodes_that_may_only_be_slower_are_waited_for_longer() {
         c.at(1).expect(NodeId(4), why);
         c
     };
-    for (why, seconds) in [(Slower::Stopped, 60), (Slower::Boots, 20)] {
+    for (why, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::Boots, 20)] {
         let mut c = start(why);
         c.pass(6);
         c.pass(seconds - 1);
@@ -289,17 +289,17 @@ fn nodes_that_may_only_be_slower_are_waited_for_longer() {
         c.pass(1);
         assert_eq!(c.run().node, 4);
     }
-    let mut c = start(Slower::Stopped);
+    let mut c = start(SlowStartReason::Stopped);
     c.pass(30);
     c.start(4);
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "it came");
 }
 
 #[test]
 fn delays_are_waited_for_here() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi delay=15"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(14);
     assert!(c.runs.is_empty() && c.state(1).contains("before ipmi is asked (delay)"));
     c.pass(1);
@@ -311,9 +311,9 @@ fn what_cannot_work_is_said_and_the_next_is_tried() {
     let wrong: &[&[&str]] =
         &[&["scsi action=reboot"], &["ipmi action=on"], &["none"], &["nothing"], &["ipmi action=melt"]];
     let mut c = Cluster::whole(conf(3, &[wrong, &[&["scsi"]]].concat()));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    assert_eq!((run.device.as_str(), run.verb), ("scsi", Verb::Off));
+    assert_eq!((run.device.as_str(), run.verb), ("scsi", DeviceAction::Off));
     let why: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.why).collect();
     assert_eq!(
         why,
@@ -338,7 +338,7 @@ fn a_node_is_let_in_before_it_is_used() {
     let mut c = Cluster::new(conf, &[1, 2]);
     assert_eq!(c.runs.len(), 2);
     let (one, two) = (c.runs.remove(0), c.runs.remove(0));
-    assert_eq!((one.by, one.node, one.verb, two.by), (1, 1, Verb::On, 2));
+    assert_eq!((one.by, one.node, one.verb, two.by), (1, 1, DeviceAction::On, 2));
     c.answer(&one, Ok(()));
     assert!(c.at(2).is_usable(NodeId(1)) && !c.at(2).is_usable(NodeId(2)));
     c.answer(&two, Err("no such key"));
@@ -359,30 +359,30 @@ fn a_node_is_fenced_by_hand() {
     assert_eq!((run.by, run.node), (1, 2));
     assert!(!c.at(1).is_usable(NodeId(2)));
     c.answer(&run, Ok(()));
-    assert!(c.said.contains(&(2, Output::Evicted)));
+    assert!(c.said.contains(&(2, FenceOutput::Evicted)));
     assert_eq!(c.fenced().len(), 3);
     // The node discards its state and rejoins.
-    c.view(true, &[(1, ON), (2, NEW), (3, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, FRESH), (3, CONTINUING)]);
     assert!(c.runs.is_empty() && c.at(1).is_usable(NodeId(2)));
-    c.view(true, &[(1, ON)]);
+    c.view(true, &[(1, CONTINUING)]);
     c.runs.clear();
     let refused = c.at(1).request(cx, NodeId(1));
-    assert_eq!(refused, Err(Refusal::NobodyLeft("web1".into())));
+    assert_eq!(refused, Err(FenceRefusal::NobodyLeft("web1".into())));
 }
 
 #[test]
 fn a_newcomer_learns_it_all() {
     let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let run = c.run();
     c.answer(&run, Err("no"));
     c.start(3);
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let (cx, history) = (c.cx(), c.at(1).history());
     assert_eq!(c.at(3).history(), history);
     assert_eq!(c.at(3).victims(cx).len(), 1);
     c.runs.clear();
-    c.view(true, &[(3, ON)]);
+    c.view(true, &[(3, CONTINUING)]);
     assert!(c.runs.iter().any(|r| (r.by, r.node) == (3, 4)), "and goes on with it");
 }
 
@@ -394,16 +394,16 @@ fn a_drill_asks_everything_and_hurts_nobody() {
     let mut c = Cluster::whole(conf);
     let cx = c.cx();
     c.at(2).drill(cx).unwrap();
-    assert_eq!(c.at(2).drill(cx), Err(Refusal::Drilling));
+    assert_eq!(c.at(2).drill(cx), Err(FenceRefusal::Drilling));
     c.settle();
     let runs = std::mem::take(&mut c.runs);
     assert_eq!(runs.len(), 3);
-    assert!(runs.iter().all(|r| r.verb == Verb::Status && r.by == 2));
+    assert!(runs.iter().all(|r| r.verb == DeviceAction::Status && r.by == 2));
     c.answer(&runs[0], Ok(()));
     c.answer(&runs[1], Err("login refused"));
     c.pass(20);
-    let Some((2, Output::Drilled(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
-    let found = |c: &Check| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
+    let Some((2, FenceOutput::Drilled(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
+    let found = |c: &DrillCheck| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
     let found: Vec<_> = checks.iter().map(found).collect();
     let expected = [
         (1, "apc1", ""),
@@ -424,9 +424,9 @@ fn messages_are_hostile() {
     for round in 0..300 {
         let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
         c.held = true;
-        c.view(true, &[(1, ON), (2, ON)]);
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         c.start(3);
-        c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
         seen.extend(c.words.iter().map(|w| w.1.clone()).filter(|_| round == 0));
         for _ in 0..50 {
             let mut bytes = seen[random.below(seen.len() as u64) as usize].clone();

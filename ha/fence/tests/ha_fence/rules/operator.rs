@@ -2,9 +2,9 @@
 
 use base::NodeId;
 use ha_conf::{ClusterConf, Quorumd};
-use plinth_ha_fence::{Proof, Refusal, Verb};
+use plinth_ha_fence::{DeviceAction, FenceProof, FenceRefusal};
 
-use super::cluster::{Cluster, NEW, ON, conf, device};
+use super::cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
 fn confirmation_ends_the_wait_at_the_start_only_for_that_node() {
@@ -24,14 +24,16 @@ fn confirmation_ends_the_wait_at_the_start_only_for_that_node() {
 #[test]
 fn stopped_node_is_power_cycled_only_at_an_operators_request() {
     let mut c = Cluster::whole(conf(3, &[&["apc1"], &["ipmi"]]));
-    c.view_after(true, &[(1, ON), (2, ON)], &[3]);
+    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     let cx = c.cx();
-    assert_eq!(c.at(2).request(cx, NodeId(3)), Err(Refusal::NoMember("web3".into())));
+    assert_eq!(c.at(2).request(cx, NodeId(3)), Err(FenceRefusal::NoMember("web3".into())));
     c.at(2).request_by_operator(cx, NodeId(3)).unwrap();
     c.settle();
-    for (name, verb, result) in
-        [("apc1", Verb::Off, Err("no")), ("ipmi", Verb::Off, Ok(())), ("ipmi", Verb::On, Ok(()))]
-    {
+    for (name, verb, result) in [
+        ("apc1", DeviceAction::Off, Err("no")),
+        ("ipmi", DeviceAction::Off, Ok(())),
+        ("ipmi", DeviceAction::On, Ok(())),
+    ] {
         let run = c.run();
         assert_eq!((run.by, run.node, run.device.as_str(), run.verb), (2, 3, name, verb));
         c.answer(&run, result);
@@ -56,7 +58,7 @@ fn members_register_when_reservations_are_added() {
         c.at(id).configure(cx, &with_reservations());
         c.settle();
         let run = c.run();
-        assert_eq!((run.by, run.node, run.verb), (id, id, Verb::On));
+        assert_eq!((run.by, run.node, run.verb), (id, id, DeviceAction::On));
         c.answer(&run, Err("no such disk"));
         assert!(c.at(id).unfence_error().is_some() && c.at(1).is_usable(NodeId(id)));
         c.pass(1);
@@ -65,8 +67,8 @@ fn members_register_when_reservations_are_added() {
         assert_eq!(c.at(id).unfence_error(), None);
     }
     c.pass(100);
-    c.view(true, &[(1, ON), (2, ON)]);
-    assert_eq!(c.run().verb, Verb::Off);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+    assert_eq!(c.run().verb, DeviceAction::Off);
 }
 
 /// Builds a configuration in which node 3 is fenced and unfenced by `scsi`, a device name with its parameters.
@@ -99,7 +101,7 @@ fn reservation_key_cannot_change_until_its_node_is_fenced() {
     for scsi in ["scsi key=b", "scsi", "renamed key=b"] {
         assert_eq!(refused(&mut c, scsi), Some(NodeId(3)), "{scsi}");
     }
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert_eq!(refused(&mut c, "scsi key=b"), Some(NodeId(3)), "it is not fenced yet");
     let run = c.run();
     c.answer(&run, Ok(()));
@@ -150,7 +152,7 @@ fn keys_are_registered_only_with_the_configuration_of_the_cluster() {
     let cx = c.cx();
     c.at(3).set_conf_agreed(cx, true);
     c.settle();
-    assert_eq!(c.run().verb, Verb::On);
+    assert_eq!(c.run().verb, DeviceAction::On);
 }
 
 #[test]
@@ -158,13 +160,13 @@ fn keys_are_removed_only_with_the_configuration_of_the_cluster() {
     let mut c = cluster_registered_by("scsi key=a");
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, false)));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(100);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, true)));
     c.pass(1);
-    assert_eq!(c.run().verb, Verb::Off);
+    assert_eq!(c.run().verb, DeviceAction::Off);
 }
 
 #[test]
@@ -176,13 +178,13 @@ fn fence_waits_for_a_registration_that_could_undo_it() {
     for run in std::mem::take(&mut c.runs).iter().filter(|run| run.by != 3) {
         c.answer(run, Ok(()));
     }
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(9);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     while c.runs.is_empty() {
         c.pass(1);
     }
-    assert_eq!(c.run().verb, Verb::Off);
+    assert_eq!(c.run().verb, DeviceAction::Off);
 }
 
 #[test]
@@ -198,12 +200,12 @@ fn return_is_proof_only_if_the_unreachable_storage_is_just_the_witness() {
             let (cx, run) = (c.cx(), c.run());
             c.at(1).unused_storage_unreachable(cx, run.id, "no route to host".into());
             c.settle();
-            c.at(1).history().last().is_some_and(|record| record.proof == Proof::Returned)
+            c.at(1).history().last().is_some_and(|record| record.proof == FenceProof::Returned)
         };
-        c.view(true, &[(1, ON)]);
+        c.view(true, &[(1, CONTINUING)]);
         assert!(!fail(&mut c), "it is not back yet");
         c.start(2);
-        c.view(true, &[(1, ON), (2, NEW)]);
+        c.view(true, &[(1, CONTINUING), (2, FRESH)]);
         assert_eq!(fail(&mut c), is_proof, "{method}");
     }
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use base::{Epoch, Incarnation, NodeId};
 use ha_conf::{ClusterConf, ClusterNode, Cman, Method, MethodDevice, Parameters};
-use plinth_ha_fence::{Standing, Verb};
-use world::Dice;
+use plinth_ha_fence::{DeviceAction, MemberStanding};
+use world::RandomExt;
 
-use super::{Entry, Fault, MS, S, What, World};
+use super::{InboxEntry, MS, Mutation, S, SimEvent, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mood {
+pub enum DeviceBehavior {
     Works,
     Fails,
     Hangs,
@@ -65,7 +65,7 @@ impl World {
         by: NodeId,
         id: u64,
         device: &str,
-        verb: Verb,
+        verb: DeviceAction,
         node: NodeId,
         epoch: Epoch,
         limit: Duration,
@@ -76,45 +76,45 @@ impl World {
             self.refused.get(&by).is_some_and(|&r| came <= r)
         };
         let on = match verb {
-            Verb::Off => false,
-            Verb::On => true,
-            Verb::Status => {
-                self.time.after(MS, What::Answer { to: by, life, id, result: Ok(()) });
+            DeviceAction::Off => false,
+            DeviceAction::On => true,
+            DeviceAction::Status => {
+                self.time.after(MS, SimEvent::Answer { to: by, life, id, result: Ok(()) });
                 return;
             }
-            Verb::Reboot => panic!("no device has to reboot"),
+            DeviceAction::Reboot => panic!("no device has to reboot"),
         };
-        let mood = self.moods.get(device).copied().unwrap_or(Mood::Works);
+        let mood = self.moods.get(device).copied().unwrap_or(DeviceBehavior::Works);
         let quick = if device == "san" { 20 * MS } else { 3 * S };
         let effect = self.random.time(Duration::ZERO, quick);
         let answer = effect + self.random.time(Duration::ZERO, quick);
-        let lies = self.fault == Fault::TimeoutIsSuccess;
+        let lies = self.fault == Mutation::TimeoutIsSuccess;
         let mut say = |after, result| {
-            self.time.after(after, What::Answer { to: by, life, id, result });
+            self.time.after(after, SimEvent::Answer { to: by, life, id, result });
         };
         match mood {
             _ if refused => say(answer, Err("it is refused itself".to_owned())),
-            Mood::Works => say(answer, Ok(())),
-            Mood::Fails => say(answer, Err("no route to host".to_owned())),
-            Mood::Late => say(limit + answer, Ok(())),
-            Mood::Hangs if lies => say(limit - MS, Ok(())),
-            Mood::Hangs => {}
+            DeviceBehavior::Works => say(answer, Ok(())),
+            DeviceBehavior::Fails => say(answer, Err("no route to host".to_owned())),
+            DeviceBehavior::Late => say(limit + answer, Ok(())),
+            DeviceBehavior::Hangs if lies => say(limit - MS, Ok(())),
+            DeviceBehavior::Hangs => {}
         }
         if refused {
             // The refusal tells the node that the others continued without it, even if none of them is left.
             self.give_up(by, false);
         }
-        if on && device != "san" && mood != Mood::Works {
+        if on && device != "san" && mood != DeviceBehavior::Works {
             self.stuck.insert(node);
         }
-        if !refused && matches!(mood, Mood::Works | Mood::Late) {
+        if !refused && matches!(mood, DeviceBehavior::Works | DeviceBehavior::Late) {
             if !on {
                 self.is_deserved(by, node, device);
                 if device != "san" {
                     self.off.entry(node).or_default().push((by, life));
                 }
             }
-            self.time.after(effect, What::Effect { device: device.to_owned(), node, on, epoch: epoch.0 });
+            self.time.after(effect, SimEvent::Effect { device: device.to_owned(), node, on, epoch: epoch.0 });
         }
     }
 
@@ -123,14 +123,15 @@ impl World {
         self.shots += 1;
         let view = self.nodes[&by].view.as_ref();
         let well = view.and_then(|v| v.members.iter().find(|m| m.id == node));
-        let well =
-            well.is_some_and(|m| m.standing == Standing::Continuing && self.nodes[&node].dangerous.is_some());
-        let back =
-            view.is_some_and(|v| v.members.iter().any(|m| m.id == node && m.standing == Standing::Fresh));
+        let well = well.is_some_and(|m| {
+            m.standing == MemberStanding::Continuing && self.nodes[&node].dangerous.is_some()
+        });
+        let back = view
+            .is_some_and(|v| v.members.iter().any(|m| m.id == node && m.standing == MemberStanding::Fresh));
         let told = self.time.now() > self.formed + S && self.nodes[&by].inbox.is_empty();
         let asked = self.asked.contains(&node);
         assert!(asked || !(back && told && device == "ipmi"), "{by} shoots {node}, which is back");
-        let knows = !self.nodes[&by].inbox.iter().any(|entry| matches!(entry, Entry::View(_)));
+        let knows = !self.nodes[&by].inbox.iter().any(|entry| matches!(entry, InboxEntry::View(_)));
         assert!(!(well && knows) || asked || device == "san", "{by} shoots {node}, which is well");
     }
 
@@ -139,7 +140,7 @@ impl World {
             "san" if !on => {
                 let refused = self.refused.entry(node).or_default();
                 *refused = epoch.max(*refused);
-                self.within(5 * S, What::Write(node));
+                self.within(5 * S, SimEvent::Write(node));
                 return;
             }
             "san" => return,
@@ -149,7 +150,7 @@ impl World {
         }
         if on {
             let after = self.random.time(S, 11 * S);
-            self.time.after(after, What::Boot(node));
+            self.time.after(after, SimEvent::Boot(node));
         } else if !self.nodes[&node].is_powered() && self.nodes[&node].machine.is_some() {
             self.proven.insert((node, self.nodes[&node].life));
             self.crash(node);

@@ -1,8 +1,8 @@
 //! A simulation of members in one ordered group, with devices that work, fail, hang or reply late. It checks that each fence has
 //! proof, is agreed by all members and happens once, and that every node that needs fencing is eventually fenced.
 
-mod accidents;
 mod devices;
+mod faults;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -11,17 +11,17 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Epoch, Mono, NodeId};
 use ha_conf::ClusterConf;
-use plinth_ha_fence::{Cx, Fence, Output, Record, Standing, View};
-use world::{Dice, Timeline, Trace, Turn, caught, each_seed, seeds};
+use plinth_ha_fence::{Cx, Fence, FenceOutput, FenceRecord, MemberStanding, View};
+use world::{RandomExt, Timeline, TimelineStep, Trace, caught, each_seed, seeds};
 
-use devices::{Mood, conf};
+use devices::{DeviceBehavior, conf};
 
 const MS: Duration = Duration::from_millis(1);
 const S: Duration = Duration::from_secs(1);
 
 /// A deliberate fault in the state machine's environment. The simulation must detect each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+enum Mutation {
     None,
     /// A device timeout is treated as success.
     TimeoutIsSuccess,
@@ -36,7 +36,7 @@ enum Fault {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Entry {
+enum InboxEntry {
     Interrupted,
     View(View),
     Group(Vec<NodeId>),
@@ -44,7 +44,7 @@ enum Entry {
     Word(u64, NodeId, Vec<u8>),
 }
 
-enum What {
+enum SimEvent {
     /// A node handles the next entry of its inbox.
     Handle(NodeId, u64),
     /// Views are updated to match reachability.
@@ -79,7 +79,7 @@ struct Node {
     chassis: bool,
     /// The epoch of the quorate view whose state the node holds.
     held: Option<Epoch>,
-    inbox: VecDeque<Entry>,
+    inbox: VecDeque<InboxEntry>,
     /// Broadcasts that are not yet ordered. `None` is a request to join the group.
     pending: VecDeque<Option<Vec<u8>>>,
     side: u32,
@@ -97,21 +97,21 @@ impl Node {
 }
 
 struct World {
-    time: Timeline<What>,
+    time: Timeline<SimEvent>,
     trace: Trace,
     random: SeededRandom,
-    fault: Fault,
+    fault: Mutation,
     conf: ClusterConf,
     nodes: BTreeMap<NodeId, Node>,
     epoch: u64,
     words: u64,
     /// The quorate views, each with the members of its group.
     quorate: BTreeMap<Epoch, (View, BTreeSet<NodeId>)>,
-    moods: BTreeMap<String, Mood>,
+    moods: BTreeMap<String, DeviceBehavior>,
     /// For each node, the epoch of the latest incarnation that the storage refuses.
     refused: BTreeMap<NodeId, u64>,
     /// The state that all members must agree on after each broadcast.
-    known: BTreeMap<u64, (Vec<Record>, Vec<bool>)>,
+    known: BTreeMap<u64, (Vec<FenceRecord>, Vec<bool>)>,
     /// The incarnations that were fenced by a device or confirmed off by an operator.
     proven: BTreeSet<(NodeId, u64)>,
     /// The admitted incarnations, by epoch of admission. Those that end cleanly are removed.
@@ -132,7 +132,7 @@ struct World {
 }
 
 impl World {
-    fn new(n: u32, seed: u64, fault: Fault) -> World {
+    fn new(n: u32, seed: u64, fault: Mutation) -> World {
         let node = |id| {
             let node = Node {
                 machine: None,
@@ -192,7 +192,7 @@ impl World {
     }
 
     /// Schedules an event after a random delay of at most `time`.
-    fn within(&mut self, time: Duration, what: What) {
+    fn within(&mut self, time: Duration, what: SimEvent) {
         self.time.after(self.random.time(Duration::ZERO, time), what);
     }
 
@@ -216,10 +216,10 @@ impl World {
         self.changed();
     }
 
-    fn put(&mut self, id: NodeId, entry: Entry) {
+    fn put(&mut self, id: NodeId, entry: InboxEntry) {
         self.node(id).inbox.push_back(entry);
         let time = if self.random.one_in(20) { 200 * MS } else { 5 * MS };
-        self.within(time, What::Handle(id, self.nodes[&id].life));
+        self.within(time, SimEvent::Handle(id, self.nodes[&id].life));
     }
 
     fn running(&self) -> Vec<NodeId> {
@@ -227,31 +227,31 @@ impl World {
     }
 
     fn handle(&mut self, id: NodeId) {
-        if self.fault == Fault::Disorder && id.0 == 1 {
+        if self.fault == Mutation::Disorder && id.0 == 1 {
             let inbox = &mut self.node(id).inbox;
-            if let (Some(Entry::Word(..)), Some(Entry::Word(..))) = (inbox.front(), inbox.get(1)) {
+            if let (Some(InboxEntry::Word(..)), Some(InboxEntry::Word(..))) = (inbox.front(), inbox.get(1)) {
                 inbox.swap(0, 1);
             }
         }
         let Some(entry) = self.node(id).inbox.pop_front() else { return };
-        if matches!(entry, Entry::View(_) | Entry::Group(_)) {
+        if matches!(entry, InboxEntry::View(_) | InboxEntry::Group(_)) {
             self.trace.say(self.time.now(), format_args!("{id}: {entry:?}"));
         }
         let cx = self.cx();
-        let keeps = self.fault == Fault::KeepsState;
+        let keeps = self.fault == Mutation::KeepsState;
         let node = self.node(id);
         let machine = node.machine.as_mut().unwrap();
         match entry {
-            Entry::Interrupted => machine.interrupted(cx),
-            Entry::View(view) => {
-                let stale = view.members.iter().any(|m| m.id == id && m.standing == Standing::Stale);
+            InboxEntry::Interrupted => machine.interrupted(cx),
+            InboxEntry::View(view) => {
+                let stale = view.members.iter().any(|m| m.id == id && m.standing == MemberStanding::Stale);
                 machine.view(cx, view);
                 if stale {
                     self.give_up(id, keeps);
                 }
             }
-            Entry::Group(members) => machine.group(cx, &members),
-            Entry::Word(number, from, bytes) => {
+            InboxEntry::Group(members) => machine.group(cx, &members),
+            InboxEntry::Word(number, from, bytes) => {
                 machine.delivered(cx, from, &bytes);
                 self.compare(id, number);
             }
@@ -286,29 +286,31 @@ impl World {
 
     fn outputs(&mut self, id: NodeId) {
         while let Some(output) = self.node(id).machine.as_mut().and_then(Fence::poll_output) {
-            if !matches!(output, Output::Broadcast(_)) {
+            if !matches!(output, FenceOutput::Broadcast(_)) {
                 self.trace.say(self.time.now(), format_args!("{id}: {output:?}"));
             }
             match output {
-                Output::Broadcast(bytes) => {
+                FenceOutput::Broadcast(bytes) => {
                     self.node(id).pending.push_back(Some(bytes));
                     let life = self.nodes[&id].life;
-                    self.within(3 * MS, What::Order(id, life));
+                    self.within(3 * MS, SimEvent::Order(id, life));
                 }
-                Output::Run { id: run, device, parameters, verb, node, epoch, limit, .. } => {
+                FenceOutput::Run { id: run, device, parameters, verb, node, epoch, limit, .. } => {
                     assert!(!parameters.contains_key("delay") && !parameters.contains_key("action"));
                     self.run_device(id, run, &device, verb, node, epoch, limit);
                 }
-                Output::Fenced { node, incarnation, epoch } => self.is_fenced(id, node, incarnation, epoch),
-                Output::Released => {
+                FenceOutput::Fenced { node, incarnation, epoch } => {
+                    self.is_fenced(id, node, incarnation, epoch)
+                }
+                FenceOutput::Released => {
                     self.gave_up_all(id);
                     self.crash(id);
                 }
-                Output::Evicted => self.give_up(id, false),
-                Output::Unfenced { node, epoch, .. } if node == id => {
+                FenceOutput::Evicted => self.give_up(id, false),
+                FenceOutput::Unfenced { node, epoch, .. } if node == id => {
                     self.node(id).dangerous = Some(epoch);
                     self.let_in.insert((id, epoch));
-                    self.time.after(S, What::Write(id));
+                    self.time.after(S, SimEvent::Write(id));
                 }
                 _ => {}
             }
@@ -325,9 +327,9 @@ impl World {
         loop {
             let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Fence::next_deadline);
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
-                Turn::Event(what) => self.happen(what),
-                Turn::Deadline => self.tick(),
-                Turn::Over => return,
+                TimelineStep::Event(what) => self.happen(what),
+                TimelineStep::Deadline => self.tick(),
+                TimelineStep::Over => return,
             }
         }
     }
@@ -344,18 +346,22 @@ impl World {
         }
     }
 
-    fn happen(&mut self, what: What) {
+    fn happen(&mut self, what: SimEvent) {
         match what {
-            What::Handle(id, life) if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life => {
+            SimEvent::Handle(id, life)
+                if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life =>
+            {
                 self.handle(id);
             }
-            What::Order(id, life) if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life => {
+            SimEvent::Order(id, life)
+                if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life =>
+            {
                 self.place(id);
             }
-            What::Handle(..) | What::Order(..) => {}
-            What::Reform => self.reform(),
-            What::Effect { device, node, on, epoch } => self.effect(&device, node, on, epoch),
-            What::Answer { to, life, id, result } => {
+            SimEvent::Handle(..) | SimEvent::Order(..) => {}
+            SimEvent::Reform => self.reform(),
+            SimEvent::Effect { device, node, on, epoch } => self.effect(&device, node, on, epoch),
+            SimEvent::Answer { to, life, id, result } => {
                 let cx = self.cx();
                 let node = self.node(to);
                 if node.life == life
@@ -365,8 +371,8 @@ impl World {
                     self.outputs(to);
                 }
             }
-            What::Boot(id) => self.boot(id),
-            What::Write(id) => {
+            SimEvent::Boot(id) => self.boot(id),
+            SimEvent::Write(id) => {
                 let refused = self.refused.get(&id).copied().unwrap_or(0);
                 if self.nodes[&id].dangerous.is_some_and(|came| came.0 <= refused) {
                     self.give_up(id, false);
@@ -376,7 +382,7 @@ impl World {
     }
 }
 
-fn play(n: u32, seed: u64, fault: Fault) -> World {
+fn play(n: u32, seed: u64, fault: Mutation) -> World {
     let mut world = World::new(n, seed, fault);
     for _ in 0..25 {
         let most = if world.random.one_in(3) { 40 * S } else { 2 * S };
@@ -436,7 +442,7 @@ fn clusters_fence_with_proof() {
     let (mut shots, mut fenced) = (0, 0);
     each_seed(300, |seed| {
         for &n in &sizes {
-            let world = play(n, seed, Fault::None);
+            let world = play(n, seed, Mutation::None);
             (shots, fenced) = (shots + world.shots, fenced + world.fenced);
         }
     });
@@ -448,7 +454,7 @@ fn clusters_fence_with_proof() {
 #[test]
 fn of_two_nodes_one_is_left() {
     for seed in 1..200 {
-        let mut world = World::new(2, seed * 3 + 2, Fault::None);
+        let mut world = World::new(2, seed * 3 + 2, Mutation::None);
         world.run(30 * S);
         assert!(world.running().len() == 2 && world.shots == 0);
         world.node(NodeId(2)).side = 1;
@@ -469,14 +475,14 @@ fn broken_wiring_is_found() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let faults = [
-        Fault::TimeoutIsSuccess,
-        Fault::EverybodyQuorate,
-        Fault::Disorder,
-        Fault::KeepsState,
-        Fault::DropsBroadcasts,
+        Mutation::TimeoutIsSuccess,
+        Mutation::EverybodyQuorate,
+        Mutation::Disorder,
+        Mutation::KeepsState,
+        Mutation::DropsBroadcasts,
     ];
     let finds = |fault| (1..1000).any(|seed| caught(|| play(3, seed, fault)).is_err());
-    let missed: Vec<Fault> = faults.into_iter().filter(|&fault| !finds(fault)).collect();
+    let missed: Vec<Mutation> = faults.into_iter().filter(|&fault| !finds(fault)).collect();
     std::panic::set_hook(hook);
     assert!(missed.is_empty(), "not found: {missed:?}");
 }

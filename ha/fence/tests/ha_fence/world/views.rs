@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use base::{Epoch, Incarnation, NodeId, ViewId};
-use plinth_ha_fence::{Member, Standing, View};
-use world::Dice;
+use plinth_ha_fence::{Member, MemberStanding, View};
+use world::RandomExt;
 
-use super::{Entry, Fault, MS, What, World};
+use super::{InboxEntry, MS, Mutation, SimEvent, World};
 
 impl World {
     /// Schedules new views shortly after a node starts or stops, or reachability changes.
     pub fn changed(&mut self) {
         let after = self.random.time(20 * MS, 900 * MS);
-        self.time.after(after, What::Reform);
+        self.time.after(after, SimEvent::Reform);
     }
 
     /// Installs a new view for each partition whose view is out of date.
@@ -24,7 +24,8 @@ impl World {
             let lives: Vec<_> = here.iter().map(|id| (*id, Incarnation(self.nodes[id].life))).collect();
             let fits = |id: &NodeId| {
                 let view = self.nodes[id].view.as_ref();
-                let clean = |m: &Member| m.standing != Standing::Stale || self.nodes[&m.id].held.is_some();
+                let clean =
+                    |m: &Member| m.standing != MemberStanding::Stale || self.nodes[&m.id].held.is_some();
                 view.is_some_and(|v| {
                     v.members.iter().map(|m| (m.id, m.incarnation)).eq(lives.iter().copied())
                         && v.members.iter().all(clean)
@@ -46,7 +47,7 @@ impl World {
         for &id in here {
             let life = self.nodes[&id].life;
             for _ in 0..self.nodes[&id].pending.len() {
-                self.within(5 * MS, What::Order(id, life));
+                self.within(5 * MS, SimEvent::Order(id, life));
             }
         }
     }
@@ -57,39 +58,40 @@ impl World {
         let member = |&id: &NodeId| {
             let node = &self.nodes[&id];
             let standing = match node.held {
-                None => Standing::Fresh,
-                held if held == latest => Standing::Continuing,
-                _ => Standing::Stale,
+                None => MemberStanding::Fresh,
+                held if held == latest => MemberStanding::Continuing,
+                _ => MemberStanding::Stale,
             };
             Member { id, incarnation: Incarnation(node.life), standing }
         };
         let members: Vec<Member> = here.iter().map(member).collect();
         let active: Vec<NodeId> =
-            members.iter().filter(|m| m.standing != Standing::Stale).map(|m| m.id).collect();
+            members.iter().filter(|m| m.standing != MemberStanding::Stale).map(|m| m.id).collect();
         let n = self.nodes.len();
         // A node of a two-node cluster may continue alone, but may not start alone (two_node implies wait_for_all).
-        let goes_on = members.iter().any(|m| m.standing == Standing::Continuing);
+        let goes_on = members.iter().any(|m| m.standing == MemberStanding::Continuing);
         let quorate = active.len() * 2 > n || (n == 2 && goes_on);
         let before = latest.map(|e| self.quorate[&e].clone());
         let gone = |m: &&Member| !members.iter().any(|n| (n.id, n.incarnation) == (m.id, m.incarnation));
-        let was = before.iter().flat_map(|(v, _)| &v.members).filter(|m| m.standing != Standing::Stale);
+        let was = before.iter().flat_map(|(v, _)| &v.members).filter(|m| m.standing != MemberStanding::Stale);
         let left: Vec<_> = was.filter(gone).map(|m| (m.id, m.incarnation)).collect();
         let epoch = Epoch(self.epoch);
         let id = ViewId { epoch, proposer: 1 };
         let view = View { id, quorate, members, left, left_cleanly: Vec::new() };
-        let continues =
-            |id: &NodeId| view.members.iter().any(|m| m.id == *id && m.standing == Standing::Continuing);
+        let continues = |id: &NodeId| {
+            view.members.iter().any(|m| m.id == *id && m.standing == MemberStanding::Continuing)
+        };
         let group: BTreeSet<NodeId> =
             before.map(|(_, group)| group.into_iter().filter(continues).collect()).unwrap_or_default();
         for &id in here {
-            self.put(id, Entry::Interrupted);
+            self.put(id, InboxEntry::Interrupted);
             let mut told = view.clone();
-            told.quorate |= self.fault == Fault::EverybodyQuorate;
-            self.put(id, Entry::View(told));
+            told.quorate |= self.fault == Mutation::EverybodyQuorate;
+            self.put(id, InboxEntry::View(told));
             if quorate && active.contains(&id) {
                 self.node(id).held = Some(epoch);
                 if group.contains(&id) {
-                    self.put(id, Entry::Group(group.iter().copied().collect()));
+                    self.put(id, InboxEntry::Group(group.iter().copied().collect()));
                 }
             }
             self.node(id).view = Some(view.clone());
@@ -125,18 +127,18 @@ impl World {
             group.insert(id);
             let members: Vec<NodeId> = group.iter().copied().collect();
             for &to in &members {
-                self.put(to, Entry::Group(members.clone()));
+                self.put(to, InboxEntry::Group(members.clone()));
             }
             return;
         };
         let members = group.clone();
         self.words += 1;
         let number = self.words;
-        if self.fault == Fault::DropsBroadcasts && self.random.one_in(4) {
+        if self.fault == Mutation::DropsBroadcasts && self.random.one_in(4) {
             return;
         }
         for to in members {
-            self.put(to, Entry::Word(number, id, bytes.clone()));
+            self.put(to, InboxEntry::Word(number, id, bytes.clone()));
         }
     }
 }

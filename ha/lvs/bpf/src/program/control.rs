@@ -4,33 +4,39 @@
 use lvs_model::Scheduling;
 
 use super::entries::{share, stamp};
-use super::track::{Exits, SERVER};
-use super::{OWN, Writer, run, run_with};
-use crate::asm::{Asm, At, Label, Operand, R0, R1, R2, R6, R7, R8, R9};
-use crate::layout::{DESK, Entry, HELD_MS, Plan, TELL_SHIFT, Work, kind, request, verdict, word};
+use super::track::{ExitLabels, SERVER};
+use super::{CodeEmitter, MAIN_CONTEXT, run, run_with};
+use crate::asm::{Asm, Label, MemOperand, Operand, R0, R1, R2, R6, R7, R8, R9};
+use crate::layout::{
+    CONTROL_REQUESTS_MAX, Entry, Plan, SYNC_TIME_SHIFT, TEMPLATE_EXTENSION_MS, Work, kind, request, verdict,
+    word,
+};
 use crate::sys::Map;
 
-const ENTRY: At<Entry> = R7.to();
+const ENTRY: MemOperand<Entry> = R7.to();
 
 /// The request buffer holds the index of the next request, the number of requests, and then the requests.
-pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], desk: &Map) {
+pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], desk: &Map) {
     let (idle, answer) = (a.label(), a.label());
-    a.inside(R6, desk, 0).set(R1, R6.u64(0)).go_if(R1.ge(R6.u64(8)), idle).go_if(R1.ge(DESK), idle);
-    a.add(R6.u64(0), 1).mul(R1, size_of::<Work>()).add(R6, R1).add(R6, 16).copy(OWN, R6.to());
+    a.inside(R6, desk, 0)
+        .set(R1, R6.u64(0))
+        .go_if(R1.ge(R6.u64(8)), idle)
+        .go_if(R1.ge(CONTROL_REQUESTS_MAX), idle);
+    a.add(R6.u64(0), 1).mul(R1, size_of::<Work>()).add(R6, R1).add(R6, 16).copy(MAIN_CONTEXT, R6.to());
     a.either(
-        OWN.flow().key().kind().has(kind::INET6),
+        MAIN_CONTEXT.flow().key().kind().has(kind::INET6),
         |a| writers[1].serve(a, answer),
         |a| writers[0].serve(a, answer),
     );
-    a.place(answer).set(OWN.verdict(), R0).copy(R6.to(), OWN).place(idle).exit(0);
+    a.place(answer).set(MAIN_CONTEXT.verdict(), R0).copy(R6.to(), MAIN_CONTEXT).place(idle).exit(0);
 }
 
-impl Writer<'_> {
+impl CodeEmitter<'_> {
     /// Jumps to `answer` with a verdict in R0.
     fn serve(self, a: &mut Asm, answer: Label) -> &mut Asm {
-        let (flow, exits, again) = (OWN.flow(), Exits::new(a), a.label());
+        let (flow, exits, again) = (MAIN_CONTEXT.flow(), ExitLabels::new(a), a.label());
         let case = |a: &mut Asm, request: u8, body: &dyn Fn(&mut Asm) -> &mut Asm| {
-            a.when(OWN.request().is(request), |a| body(a).go(answer));
+            a.when(MAIN_CONTEXT.request().is(request), |a| body(a).go(answer));
         };
         case(a, request::PACKET, &|a| {
             // The daemon's packets have already passed the firewall.
@@ -38,10 +44,10 @@ impl Writer<'_> {
             self.advance(a, false).set(flow.entry().word(), R9).set(R0, verdict::DONE)
         });
         case(a, request::PREDICT, &|a| {
-            self.service(a, OWN.service(), R8, R7, exits.pass);
+            self.service(a, MAIN_CONTEXT.service(), R8, R7, exits.pass);
             // The schedulers' helpers expect their context in R6.
-            self.prepare_scan(a.set(R9, R6).point(R6, OWN)).set(R6, R9);
-            run_with(a, self.all.schedule, OWN, R7.to::<Plan>())
+            self.prepare_scan(a.set(R9, R6).point(R6, MAIN_CONTEXT)).set(R6, R9);
+            run_with(a, self.all.schedule, MAIN_CONTEXT, R7.to::<Plan>())
         });
         case(a, request::INSERT, &|a| {
             run(stamp(a, flow, flow.entry()), self.own.tie, flow);
@@ -67,17 +73,17 @@ impl Writer<'_> {
         })
     }
 
-    /// Atomically replaces the entry's word, expected in R9, with the word in [`OWN`].
+    /// Atomically replaces the entry's word, expected in R9, with the word in [`MAIN_CONTEXT`].
     fn exchange(a: &mut Asm, again: Label) -> &mut Asm {
-        a.set(R1, OWN.flow().entry().word())
+        a.set(R1, MAIN_CONTEXT.flow().entry().word())
             .set(R0, R9)
             .compare_exchange(ENTRY.word(), R1)
             .go_if(R0.not(R9), again)
     }
 
     fn replace(self, a: &mut Asm, again: Label) -> &mut Asm {
-        let (flow, entry) = (OWN.flow(), OWN.flow().entry());
-        Self::exchange(a.go_if(R9.not(OWN.scan().load()), again), again);
+        let (flow, entry) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry());
+        Self::exchange(a.go_if(R9.not(MAIN_CONTEXT.scan().load()), again), again);
         stamp(a, flow, ENTRY).when(flow.key().kind().lacks(kind::TEMPLATE), |a| {
             share(a, R1, entry.word());
             share(a, R2, R9).sub(R1, R2).atomic_add(SERVER.load(), R1).set(entry.serial(), ENTRY.serial());
@@ -89,7 +95,8 @@ impl Writer<'_> {
     /// Ends an expired entry, extends a template that still has connections, and announces an entry that will outlive the other
     /// directors' copies.
     fn sweep(self, a: &mut Asm, answer: Label, again: Label) -> &mut Asm {
-        let (flow, entry, key) = (OWN.flow(), OWN.flow().entry(), OWN.scan().part(0));
+        let (flow, entry, key) =
+            (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry(), MAIN_CONTEXT.scan().part(0));
         self.copy_entry(a, entry, ENTRY).set(entry.word(), R9);
         a.set(R1, R9).shr(R1, word::EXPIRY_AT).when(R1.le(flow.now()), |a| {
             a.block(|a, held| {
@@ -99,14 +106,17 @@ impl Writer<'_> {
                 });
                 run(a, self.own.end, flow).go(answer)
             });
-            a.set(R1, flow.now()).add(R1, HELD_MS).shl(R1, word::EXPIRY_AT).or(R1, word::PROLONGED);
+            a.set(R1, flow.now())
+                .add(R1, TEMPLATE_EXTENSION_MS)
+                .shl(R1, word::EXPIRY_AT)
+                .or(R1, word::PROLONGED);
             a.set(R2, R9).and(R2, (1 << word::EXPIRY_AT) - 1).or(R1, R2).set(entry.word(), R1);
             Self::exchange(a, again).set(R9, R1)
         });
         a.set(R1, R9)
             .and(R1, word::SHARED | word::ADOPTED | word::PROLONGED)
             .set(R2, flow.now())
-            .shr(R2, TELL_SHIFT);
+            .shr(R2, SYNC_TIME_SHIFT);
         a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.tell_at())], |a| {
             Self::exchange(a.xor(entry.word(), word::PROLONGED), again);
             self.tell(stamp(a, flow, ENTRY), flow)

@@ -1,22 +1,24 @@
 //! Inserts and removes table entries, together with their counters, reply records and template references.
 
-use lvs_model::State;
+use lvs_model::FlowState;
 
-use super::{ANY, BOARD, FLOW, IF_ABSENT, TCP, Writer};
-use crate::asm::{Asm, At, Helper, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK};
-use crate::layout::{Entry, Flow, Key, Plan, Reply, ServerRow, TELL_SHIFT, kind, plan, verdict, way, word};
+use super::{BPF_ANY, BPF_NOEXIST, CodeEmitter, FLOW, GLOBAL_STATE, TCP};
+use crate::asm::{Asm, BpfHelper, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK};
+use crate::layout::{
+    Entry, Flow, Key, Plan, Reply, SYNC_TIME_SHIFT, ServerRow, kind, plan, verdict, way, word,
+};
 use crate::maps::key_bytes;
 
 /// Stack slots in a function, for map keys and values.
-pub(super) const KEY: At<Key> = STACK.at(-48);
-const VALUE: At<Entry> = STACK.at(-96);
-const REPLY: At<Reply> = VALUE.part(0);
+pub(super) const KEY: MemOperand<Key> = STACK.at(-48);
+const VALUE: MemOperand<Entry> = STACK.at(-96);
+const REPLY: MemOperand<Reply> = VALUE.part(0);
 /// BPF_RB_NO_WAKEUP, because the daemon polls.
-const SILENTLY: u32 = 1;
+const BPF_RB_NO_WAKEUP: u32 = 1;
 
 /// `to` = the amount that a connection with `word` adds to [`ServerRow::load`]. Clobbers R5.
 pub(super) fn share(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
-    let active = State::ALL.iter().filter(|(state, _)| lvs_table::is_active(*state));
+    let active = FlowState::ALL.iter().filter(|(state, _)| lvs_table::is_active(*state));
     let active = active.fold(0u32, |all, (state, _)| all | 1 << *state as u32);
     a.set(R5, word).and(R5, word::STATE).set(to, active).shr(to, R5).and(to, 1).shl(to, 5);
     a.set(R5, to).set(to, 1).shl(to, R5)
@@ -24,13 +26,13 @@ pub(super) fn share(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
 
 /// Records in `to` when `flow` must be announced to the other directors again: before half of its lifetime has passed, with a
 /// margin for a late sweep.
-pub(super) fn stamp(a: &mut Asm, flow: At<Flow>, to: At<Entry>) -> &mut Asm {
+pub(super) fn stamp(a: &mut Asm, flow: MemOperand<Flow>, to: MemOperand<Entry>) -> &mut Asm {
     a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_AT).mul(R1, 3);
-    a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + TELL_SHIFT).set(to.tell_at(), R1)
+    a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + SYNC_TIME_SHIFT).set(to.tell_at(), R1)
 }
 
 /// Updates the overload flag in the same way as `lvs_table::is_overloaded`.
-fn weigh(a: &mut Asm, server: At<ServerRow>) -> &mut Asm {
+fn weigh(a: &mut Asm, server: MemOperand<ServerRow>) -> &mut Asm {
     a.set(R3, server.upper()).when(R3.not(0), |a| {
         a.set(R1, server.load()).set(R2, R1).shr(R2, 32).add32(R1, R2);
         a.when(server.is_overloaded().not(0), |a| a.set(R3, server.relief()));
@@ -38,19 +40,19 @@ fn weigh(a: &mut Asm, server: At<ServerRow>) -> &mut Asm {
     })
 }
 
-impl Writer<'_> {
+impl CodeEmitter<'_> {
     /// Queues `flow` as a change, if it is synchronised to other directors.
-    pub(super) fn tell(self, a: &mut Asm, flow: At<Flow>) -> &mut Asm {
+    pub(super) fn tell(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
         a.set(R2, flow.entry().word()).and(R2, word::SHARED | word::ADOPTED);
-        self.board(a, R1, BOARD.is_watched()).all(&[R2.is(word::SHARED), R1.u64(0).not(0)], |a| {
-            a.map(R1, &self.maps.news).point(R2, flow).set(R3, size_of::<Flow>()).set(R4, SILENTLY);
-            a.call(Helper::RingOutput);
-            a.when(R0.not(0), |a| self.board(a, R1, BOARD.has_overflowed()).set(R1.u64(0), 1))
+        self.board(a, R1, GLOBAL_STATE.is_watched()).all(&[R2.is(word::SHARED), R1.u64(0).not(0)], |a| {
+            a.map(R1, &self.maps.news).point(R2, flow).set(R3, size_of::<Flow>()).set(R4, BPF_RB_NO_WAKEUP);
+            a.call(BpfHelper::RingOutput);
+            a.when(R0.not(0), |a| self.board(a, R1, GLOBAL_STATE.has_overflowed()).set(R1.u64(0), 1))
         })
     }
 
     /// Ends `flow` before it expires, here and on the other directors.
-    pub(super) fn finish(self, a: &mut Asm, flow: At<Flow>) -> &mut Asm {
+    pub(super) fn finish(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
         super::run(a, self.own.end, flow).when(R0.is(verdict::DONE), |a| {
             a.and(flow.entry().word(), (1 << word::EXPIRY_AT) - 1);
             self.tell(a, flow).set(R0, verdict::DONE)
@@ -58,19 +60,31 @@ impl Writer<'_> {
     }
 
     /// Sets `key` to the key of a template's reference count.
-    fn users_key(self, a: &mut Asm, key: At<Key>, serial: At<u32>) -> &mut Asm {
+    fn users_key(self, a: &mut Asm, key: MemOperand<Key>, serial: MemOperand<u32>) -> &mut Asm {
         a.clear(key).set(key.ports().part::<u32>(0), serial).set(key.kind(), kind::USERS | self.kind())
     }
 
     /// Points R1 at the reference count of the template with `serial`, or jumps to `missing` if there is no such template.
     /// Clobbers `key`.
-    pub(super) fn users(self, a: &mut Asm, key: At<Key>, serial: At<u32>, missing: super::Label) -> &mut Asm {
+    pub(super) fn users(
+        self,
+        a: &mut Asm,
+        key: MemOperand<Key>,
+        serial: MemOperand<u32>,
+        missing: super::Label,
+    ) -> &mut Asm {
         self.users_key(a, key, serial);
         self.look_up(a, key, R1, missing)
     }
 
     /// Sets `to` to the template key for the client of `of`.
-    pub(super) fn template_key(self, a: &mut Asm, to: At<Key>, of: At<Key>, plan: At<Plan>) -> &mut Asm {
+    pub(super) fn template_key(
+        self,
+        a: &mut Asm,
+        to: MemOperand<Key>,
+        of: MemOperand<Key>,
+        plan: MemOperand<Plan>,
+    ) -> &mut Asm {
         a.each(self.words(), |a, n| {
             a.set(R1, self.source(of).nth(n)).and(R1, plan.mask().nth(n)).set(self.source(to).nth(n), R1)
         });
@@ -81,7 +95,7 @@ impl Writer<'_> {
     }
 
     /// Sets [`KEY`] to the reply tuple of [`FLOW`].
-    fn reply_key(self, a: &mut Asm, server: At<ServerRow>) -> &mut Asm {
+    fn reply_key(self, a: &mut Asm, server: MemOperand<ServerRow>) -> &mut Asm {
         let (key, entry) = (FLOW.key(), FLOW.entry());
         self.copy_address(a, self.source(KEY), server.address()).set(KEY.kind(), key.kind());
         a.set(R1, server.port())
@@ -102,15 +116,15 @@ impl Writer<'_> {
 
     /// Stores [`VALUE`] under [`KEY`]. R0 receives 0 or a 32-bit error number.
     fn store(self, a: &mut Asm, how: u32) -> &mut Asm {
-        self.flows(a).point(R2, KEY).point(R3, VALUE).set(R4, how).call(Helper::MapUpdate).set32(R0, R0)
+        self.flows(a).point(R2, KEY).point(R3, VALUE).set(R4, how).call(BpfHelper::MapUpdate).set32(R0, R0)
     }
 
     fn delete(self, a: &mut Asm) -> &mut Asm {
-        self.flows(a).point(R2, KEY).call(Helper::MapDelete)
+        self.flows(a).point(R2, KEY).call(BpfHelper::MapDelete)
     }
 
     /// Stores a reply record that points to [`FLOW`]. Sets R0 like [`Self::store`].
-    pub(super) fn offer_reply(self, a: &mut Asm, server: At<ServerRow>, how: u32) -> &mut Asm {
+    pub(super) fn offer_reply(self, a: &mut Asm, server: MemOperand<ServerRow>, how: u32) -> &mut Asm {
         self.reply_key(a, server).set(REPLY.word(), word::REPLY);
         self.copy_key(a, REPLY.key(), FLOW.key());
         self.store(a, how)
@@ -118,7 +132,7 @@ impl Writer<'_> {
 
     /// Runs `remove` if a reply record points to [`FLOW`]. In `remove`, [`KEY`] is the reply tuple and R1 points to the record.
     fn unlink(self, a: &mut Asm, remove: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
-        let reply: At<Reply> = R1.to();
+        let reply: MemOperand<Reply> = R1.to();
         a.block(|a, done| {
             self.server(a, FLOW.entry().word(), R8, done);
             self.reply_key(a, R8.to());
@@ -128,13 +142,13 @@ impl Writer<'_> {
     }
 
     /// Adds [`FLOW`] to (`sign` = 1) or subtracts it from (`sign` = -1) the counters of its server and of the table.
-    fn account(self, a: &mut Asm, server: At<ServerRow>, sign: i32) -> &mut Asm {
+    fn account(self, a: &mut Asm, server: MemOperand<ServerRow>, sign: i32) -> &mut Asm {
         a.either(
             FLOW.key().kind().has(kind::TEMPLATE),
             |a| a.atomic_add(server.templates(), sign),
             |a| share(a, R1, FLOW.entry().word()).mul(R1, sign).atomic_add(server.load(), R1),
         );
-        self.board(a, R1, BOARD.entries()).atomic_add(R1.u64(0), sign)
+        self.board(a, R1, GLOBAL_STATE.entries()).atomic_add(R1.u64(0), sign)
     }
 
     /// For a connection, drops its template reference. For a template, deletes its reference count.
@@ -163,7 +177,8 @@ impl Writer<'_> {
 
     /// Makes a connection reference its client's template, if the template has the same server. The caller stores the serial.
     fn tie(self, a: &mut Asm) -> &mut Asm {
-        let (server, plan, template): (At<ServerRow>, At<Plan>, At<Entry>) = (R8.to(), R7.to(), R9.to());
+        let (server, plan, template): (MemOperand<ServerRow>, MemOperand<Plan>, MemOperand<Entry>) =
+            (R8.to(), R7.to(), R9.to());
         let serial = FLOW.entry().serial();
         a.block(|a, done| {
             a.go_if(FLOW.key().kind().has(kind::TEMPLATE), done);
@@ -182,26 +197,26 @@ impl Writer<'_> {
     /// Inserts the entry if its key is free, and assigns a serial to a template. The entry is counted first, so that no counter
     /// ever drops below 0.
     fn insert(self, a: &mut Asm) -> &mut Asm {
-        let server: At<ServerRow> = R8.to();
+        let server: MemOperand<ServerRow> = R8.to();
         a.block(|a, failed| {
             self.server(a, FLOW.entry().word(), R8, failed);
             self.account(a, server, 1);
             a.block(|a, undo| {
                 a.when(FLOW.key().kind().has(kind::TEMPLATE), |a| {
-                    self.board(a, R1, BOARD.serials()).set(R2, 2).fetch_add(R1.u64(0), R2);
+                    self.board(a, R1, GLOBAL_STATE.serials()).set(R2, 2).fetch_add(R1.u64(0), R2);
                     a.or(R2, 1).set(FLOW.entry().serial(), R2).clear(VALUE);
                     self.users_key(a, KEY, FLOW.entry().serial());
-                    self.store(a, ANY).go_if(R0.not(0), undo)
+                    self.store(a, BPF_ANY).go_if(R0.not(0), undo)
                 });
                 self.copy_key(a, KEY, FLOW.key());
                 self.copy_entry(a, VALUE, FLOW.entry());
-                self.store(a, IF_ABSENT).when(R0.is(0), |a| weigh(a, server).exit(verdict::DONE))
+                self.store(a, BPF_NOEXIST).when(R0.is(0), |a| weigh(a, server).exit(verdict::DONE))
             });
             // `untie` may safely delete the new template's reference count, because no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
             self.untie(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
-            self.board(a, R1, BOARD.dropped_full()).atomic_add(R1.u64(0), 1)
+            self.board(a, R1, GLOBAL_STATE.dropped_full()).atomic_add(R1.u64(0), 1)
         })
         .exit(verdict::DROP)
     }
@@ -209,7 +224,7 @@ impl Writer<'_> {
     /// Creates the reply record for a new entry. If a client has reached the same server from the same port through two services,
     /// the newer connection gets the reply record, and the older connection reclaims it with each of its packets.
     fn link(self, a: &mut Asm) -> &mut Asm {
-        let (server, other): (At<ServerRow>, At<Reply>) = (R8.to(), R7.to());
+        let (server, other): (MemOperand<ServerRow>, MemOperand<Reply>) = (R8.to(), R7.to());
         let displace = |a: &mut Asm, done| {
             self.look_up(a, KEY, R1, done).go_if(R1.u64(0).is(word::REPLY), done);
             a.set(R1.to::<Entry>().is_displaced(), 1);
@@ -218,7 +233,7 @@ impl Writer<'_> {
             a.go_if(FLOW.entry().way().gt(way::FULL_NAT), done)
                 .go_if(FLOW.key().kind().has(kind::TEMPLATE), done);
             self.server(a, FLOW.entry().word(), R8, done);
-            self.offer_reply(a, server, IF_ABSENT).go_if(R0.is(0), done);
+            self.offer_reply(a, server, BPF_NOEXIST).go_if(R0.is(0), done);
             a.block(|a, failed| {
                 self.look_up(a, KEY, R7, failed).go_if(other.word().not(word::REPLY), failed);
                 a.block(|a, differs| {
@@ -239,7 +254,7 @@ impl Writer<'_> {
 
     /// Removes the entry if it still has the given word. Its tuple is freed only after all related records are gone.
     fn end(self, a: &mut Asm) -> &mut Asm {
-        let (entry, server): (At<Entry>, At<ServerRow>) = (R7.to(), R8.to());
+        let (entry, server): (MemOperand<Entry>, MemOperand<ServerRow>) = (R7.to(), R8.to());
         a.block(|a, changed| {
             a.set(R9, FLOW.entry().word()).go_if(R9.le(word::DEAD), changed);
             self.server(a, R9, R8, changed);

@@ -6,42 +6,44 @@
 
 use lvs_model::Scheduling;
 
-use super::track::{Exits, SERVER};
-use super::{BOARD, OWN, TCP, UDP, Writer, be, row};
-use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg, STACK};
-use crate::layout::{Board, Hop, LINKS, Link, Prefix, Readers, Route, kind, link, way};
-use crate::sys::Kind;
+use super::track::{ExitLabels, SERVER};
+use super::{CodeEmitter, GLOBAL_STATE, MAIN_CONTEXT, TCP, UDP, be, row};
+use crate::asm::{
+    Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg, STACK,
+};
+use crate::layout::{Board, Hop, LINK_ROWS, Link, Prefix, Readers, Route, kind, link, way};
+use crate::sys::ProgramType;
 
 /// The size of the Ethernet header.
-pub(super) const ETHERNET: i16 = 14;
+pub(super) const ETHERNET_BYTES: i16 = 14;
 /// The maximum size of the headers that are inspected.
 const HEADERS_MAX: i32 = 14 + 40 + 60;
 pub(super) const ETHER_TYPES: [u16; 2] = [0x0800, 0x86dd];
 
-/// The main function's local variables, below [`OWN`].
+/// The main function's local variables, below [`MAIN_CONTEXT`].
 const LOCALS: i16 = -8 - size_of::<crate::layout::Work>() as i16;
-pub(super) const HOP: At<Hop> = STACK.at(LOCALS - 8);
+pub(super) const HOP: MemOperand<Hop> = STACK.at(LOCALS - 8);
 /// The outgoing interface.
-pub(super) const OUT: At<Link> = STACK.at(LOCALS - 24);
-pub(super) const MTU: At<u32> = STACK.at(LOCALS - 28);
+pub(super) const OUT_LINK: MemOperand<Link> = STACK.at(LOCALS - 24);
+pub(super) const MTU: MemOperand<u32> = STACK.at(LOCALS - 28);
 /// The size of the largest resulting packet on the wire. At tc, one frame may represent many packets.
-pub(super) const LARGEST: At<u32> = STACK.at(LOCALS - 32);
+pub(super) const LARGEST_PACKET_BYTES: MemOperand<u32> = STACK.at(LOCALS - 32);
 /// The size of the TCP or UDP header.
-pub(super) const HEADER_BYTES: At<u32> = STACK.at(LOCALS - 36);
+pub(super) const HEADER_BYTES: MemOperand<u32> = STACK.at(LOCALS - 36);
 /// Number of bytes inserted into the packet or added by encapsulation.
-pub(super) const GROWTH: At<u32> = STACK.at(LOCALS - 40);
+pub(super) const ADDED_BYTES: MemOperand<u32> = STACK.at(LOCALS - 40);
 
 /// Fields of `struct __sk_buff`.
-const SKB_LENGTH: At<u32> = R6.at(0);
-const SKB_HAS_VLAN: At<u32> = R6.at(20);
-const SKB_SEGMENT_BYTES: At<u32> = R6.at(176);
+const SKB_LENGTH: MemOperand<u32> = R6.at(0);
+const SKB_HAS_VLAN: MemOperand<u32> = R6.at(20);
+const SKB_SEGMENT_BYTES: MemOperand<u32> = R6.at(176);
 
 /// Emits code for one address family at one hook. R6 points to the hook's context.
 #[derive(Clone, Copy)]
-pub(super) struct Frames<'a> {
-    pub writer: Writer<'a>,
-    pub hook: Kind,
-    pub exits: Exits,
+pub(super) struct FrameEmitter<'a> {
+    pub writer: CodeEmitter<'a>,
+    pub hook: ProgramType,
+    pub exits: ExitLabels,
 }
 
 /// Folds the sum in R4 to 16 bits. Clobbers R5.
@@ -54,26 +56,27 @@ pub(super) fn sum_header(a: &mut Asm, at: i16) -> &mut Asm {
     fold(a.set(R4, R2.u32(at)).each(1..5, |a, n| a.add(R4, R2.u32(at + 4 * n))))
 }
 
-pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], hook: Kind, scheduling: Scheduling) {
-    let exits = Exits::new(a);
-    let [four, six] = writers.map(|writer| Frames { writer, hook, exits });
-    let own: At<Link> = R7.to();
-    a.set(R6, R1).only(hook == Kind::Tc, |a| four.make_linear(a.go_if(SKB_HAS_VLAN.not(0), exits.pass)));
-    row(a.set(R1, four.arrival()).and(R1, LINKS - 1), &writers[0].maps.links.map, R1, R7, exits.pass);
+pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], hook: ProgramType, scheduling: Scheduling) {
+    let exits = ExitLabels::new(a);
+    let [four, six] = writers.map(|writer| FrameEmitter { writer, hook, exits });
+    let own: MemOperand<Link> = R7.to();
+    a.set(R6, R1)
+        .only(hook == ProgramType::Tc, |a| four.make_linear(a.go_if(SKB_HAS_VLAN.not(0), exits.pass)));
+    row(a.set(R1, four.arrival()).and(R1, LINK_ROWS - 1), &writers[0].maps.links.map, R1, R7, exits.pass);
     a.set(R1, own.index()).go_if(R1.not(four.arrival()), exits.pass);
-    four.reach(a, ETHERNET, exits.pass).go_unless_equal(R2.to(), own.mac(), 6, exits.pass);
+    four.reach(a, ETHERNET_BYTES, exits.pass).go_unless_equal(R2.to(), own.mac(), 6, exits.pass);
     for (frames, ether_type) in [four, six].into_iter().zip(ETHER_TYPES) {
         a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a, scheduling));
     }
     // XDP_PASS and XDP_DROP, or TC_ACT_UNSPEC (so that the next filter runs) and TC_ACT_SHOT.
-    let (pass, drop) = if hook == Kind::Xdp { (2, 1) } else { (-1, 2) };
+    let (pass, drop) = if hook == ProgramType::Xdp { (2, 1) } else { (-1, 2) };
     a.place(exits.pass).exit(pass).place(exits.drop).exit(drop);
 }
 
-impl Frames<'_> {
+impl FrameEmitter<'_> {
     /// The index of the incoming interface.
-    fn arrival(self) -> At<u32> {
-        R6.at(if self.hook == Kind::Xdp { 12 } else { 40 })
+    fn arrival(self) -> MemOperand<u32> {
+        R6.at(if self.hook == ProgramType::Xdp { 12 } else { 40 })
     }
 
     /// The size of the IP header.
@@ -83,17 +86,17 @@ impl Frames<'_> {
 
     /// The offset of the TCP or UDP header.
     pub fn transport(self) -> i16 {
-        ETHERNET + self.ip_bytes()
+        ETHERNET_BYTES + self.ip_bytes()
     }
 
     /// The packet's addresses, starting with the source.
-    pub fn addresses(self) -> At<[u32; 8]> {
-        R2.at(ETHERNET + if self.writer.is_inet6() { 8 } else { 12 })
+    pub fn addresses(self) -> MemOperand<[u32; 8]> {
+        R2.at(ETHERNET_BYTES + if self.writer.is_inet6() { 8 } else { 12 })
     }
 
     /// R2 and R3 = the beginning and the end of the frame.
     fn ends(self, a: &mut Asm) -> &mut Asm {
-        let at = if self.hook == Kind::Xdp { 0 } else { 76 };
+        let at = if self.hook == ProgramType::Xdp { 0 } else { 76 };
         a.set(R2, R6.u32(at)).set(R3, R6.u32(at + 4))
     }
 
@@ -109,18 +112,18 @@ impl Frames<'_> {
 
     /// `to` = the frame's length. Call after [`Self::reach`].
     pub fn length(self, a: &mut Asm, to: Reg) -> &mut Asm {
-        if self.hook == Kind::Xdp { a.set(to, R3).sub(to, R2) } else { a.set(to, SKB_LENGTH) }
+        if self.hook == ProgramType::Xdp { a.set(to, R3).sub(to, R2) } else { a.set(to, SKB_LENGTH) }
     }
 
     /// Pulls the headers into the linear area, because at tc they may be in page fragments.
     fn make_linear(self, a: &mut Asm) -> &mut Asm {
         self.ends(a).sub(R3, R2).set(R2, SKB_LENGTH).when(R2.gt(HEADERS_MAX), |a| a.set(R2, HEADERS_MAX));
-        a.when(R3.lt(R2), |a| a.set(R1, R6).call(Helper::SkbPullData))
+        a.when(R3.lt(R2), |a| a.set(R1, R6).call(BpfHelper::SkbPullData))
     }
 
     /// R7 = the protocol, R1 = the packet's length. Passes any packet that a router would not simply forward.
     fn parse_ip(self, a: &mut Asm) -> &mut Asm {
-        let (pass, at) = (self.exits.pass, ETHERNET);
+        let (pass, at) = (self.exits.pass, ETHERNET_BYTES);
         if self.writer.is_inet6() {
             a.set(R1, R2.u8(at)).shr(R1, 4).go_if(R1.not(6), pass).go_if(R2.u8(at + 7).le(1), pass);
             // Pass packets from ::/16, link-local and multicast addresses.
@@ -134,11 +137,14 @@ impl Frames<'_> {
         }
     }
 
-    /// Fills in [`OWN`], [`HEADER_BYTES`] and [`LARGEST`].
+    /// Fills in [`MAIN_CONTEXT`], [`HEADER_BYTES`] and [`LARGEST_PACKET_BYTES`].
     fn parse(self, a: &mut Asm) -> &mut Asm {
-        let (pass, key, at) = (self.exits.pass, OWN.flow().key(), self.transport());
-        self.parse_ip(Self::need(a, at + 8, pass)).clear(OWN).set(OWN.bytes(), R1).set(LARGEST, R1);
-        self.length(a, R4).sub(R4, i32::from(ETHERNET)).go_if(R4.lt(R1), pass);
+        let (pass, key, at) = (self.exits.pass, MAIN_CONTEXT.flow().key(), self.transport());
+        self.parse_ip(Self::need(a, at + 8, pass))
+            .clear(MAIN_CONTEXT)
+            .set(MAIN_CONTEXT.bytes(), R1)
+            .set(LARGEST_PACKET_BYTES, R1);
+        self.length(a, R4).sub(R4, i32::from(ETHERNET_BYTES)).go_if(R4.lt(R1), pass);
         a.go_if(R1.lt(i32::from(self.ip_bytes()) + 8), pass).sub(R1, i32::from(self.ip_bytes()));
         a.either(
             R7.is(UDP),
@@ -150,15 +156,18 @@ impl Frames<'_> {
                     .set(R8, R2.u16(at + 6))
             },
             |a| {
-                Self::need(a.go_if(R7.not(TCP), pass), at + 20, pass).set(OWN.flags(), R2.u8(at + 13));
+                Self::need(a.go_if(R7.not(TCP), pass), at + 20, pass)
+                    .set(MAIN_CONTEXT.flags(), R2.u8(at + 13));
                 a.set(R8, R2.u16(at + 16));
                 a.set(R4, R2.u8(at + 12)).shr(R4, 4).shl(R4, 2).go_if(R4.lt(20), pass).go_if(R4.gt(R1), pass)
             },
         );
         a.set(HEADER_BYTES, R4);
-        if self.hook == Kind::Tc {
+        if self.hook == ProgramType::Tc {
             a.set(R1, SKB_SEGMENT_BYTES);
-            a.when(R1.not(0), |a| a.add(R1, R4).add(R1, i32::from(self.ip_bytes())).set(LARGEST, R1));
+            a.when(R1.not(0), |a| {
+                a.add(R1, R4).add(R1, i32::from(self.ip_bytes())).set(LARGEST_PACKET_BYTES, R1)
+            });
         } else {
             // If a virtual NIC left the checksum incomplete, the field holds the sum of the pseudo header. Only tc can ensure
             // that it gets completed.
@@ -170,46 +179,46 @@ impl Frames<'_> {
         a.copy_first(key.addresses(), self.addresses(), 8 * self.writer.words().len())
     }
 
-    /// Sets [`HOP`], [`OUT`] and [`MTU`].
+    /// Sets [`HOP`], [`OUT_LINK`] and [`MTU`].
     fn find_hop(self, a: &mut Asm) -> &mut Asm {
         let (writer, pass, hop) = (self.writer, self.exits.pass, HOP.part::<u64>(0));
-        let (prefix, route): (At<Prefix>, At<Route>) = (OWN.scan().part(0), R1.to());
+        let (prefix, route): (MemOperand<Prefix>, MemOperand<Route>) = (MAIN_CONTEXT.scan().part(0), R1.to());
         a.either(
-            OWN.is_outbound().is(0),
+            MAIN_CONTEXT.is_outbound().is(0),
             |a| a.set(MTU, SERVER.mtu()).set(R1, SERVER.hop()),
             |a| {
-                writer.copy_address(a, prefix.address(), writer.source(OWN.flow().key()));
+                writer.copy_address(a, prefix.address(), writer.source(MAIN_CONTEXT.flow().key()));
                 a.set(prefix.length(), 32 * writer.words().len())
                     .map(R1, &writer.maps.routes[writer.family as usize]);
-                a.point(R2, prefix).call(Helper::MapLookup).go_if(R0.is(0), pass).set(R1, R0);
+                a.point(R2, prefix).call(BpfHelper::MapLookup).go_if(R0.is(0), pass).set(R1, R0);
                 a.when(route.is_used().is(0), |a| a.set(route.is_used(), 1))
                     .set(MTU, route.mtu())
                     .set(R1, route.hop())
             },
         );
         a.go_if(R1.is(0), pass).set(hop, R1);
-        row(a, &writer.maps.links.map, HOP.link(), R1, pass).copy(OUT, R1.to());
-        a.set(R1, OUT.index()).go_if(R1.is(0), pass).only(self.hook == Kind::Xdp, |a| {
+        row(a, &writer.maps.links.map, HOP.link(), R1, pass).copy(OUT_LINK, R1.to());
+        a.set(R1, OUT_LINK.index()).go_if(R1.is(0), pass).only(self.hook == ProgramType::Xdp, |a| {
             a.either(R1.is(self.arrival()), |a| a.set(R1, link::RETURNS), |a| a.set(R1, link::SENDS));
-            a.go_if(R1.lacks(OUT.flags()), pass)
+            a.go_if(R1.lacks(OUT_LINK.flags()), pass)
         })
     }
 
     /// Adds to this processor's [`Readers::runs`]. The fetching form of the instruction is a full memory barrier.
     fn count_run(self, a: &mut Asm, addend: u64) -> &mut Asm {
-        row(a.call(Helper::Processor).set(R1, R0), &self.writer.maps.readers.map, R1, R1, self.exits.pass);
+        row(a.call(BpfHelper::Processor).set(R1, R0), &self.writer.maps.readers.map, R1, R1, self.exits.pass);
         a.wide(R2, addend).fetch_add(R1.to::<Readers>().runs(), R2)
     }
 
     /// Finds the packet's connection and next hop, and updates the connection. Only this part holds pointers into hash maps.
     fn track(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
-        let (writer, pass, entry) = (self.writer, self.exits.pass, OWN.flow().entry());
+        let (writer, pass, entry) = (self.writer, self.exits.pass, MAIN_CONTEXT.flow().entry());
         writer.find(a, self.exits, scheduling);
-        self.find_hop(a).set(R1, LARGEST).go_if(R1.gt(MTU), pass).set(GROWTH, 0);
+        self.find_hop(a).set(R1, LARGEST_PACKET_BYTES).go_if(R1.gt(MTU), pass).set(ADDED_BYTES, 0);
         a.block(|a, ready| {
-            a.go_if(OWN.is_outbound().not(0), ready);
+            a.go_if(MAIN_CONTEXT.is_outbound().not(0), ready);
             a.when(entry.way().gt(way::ROUTE), |a| self.make_room_around(a).go(ready));
-            a.set(R1, OWN.flow().key().kind()).and(R1, kind::PROTOCOL);
+            a.set(R1, MAIN_CONTEXT.flow().key().kind()).and(R1, kind::PROTOCOL);
             a.all(&[entry.way().is(way::FULL_NAT), R1.is(TCP)], |a| self.make_room_for_client(a))
         });
         writer.advance(a, true)
@@ -218,17 +227,17 @@ impl Frames<'_> {
     fn forward(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
         const ENTER: u64 = 1;
         const LEAVE: u64 = (1 << 32) - 1;
-        let (board, tracking): (At<Board>, _) = (R1.to(), Exits::new(a));
-        self.parse(a).call(Helper::CoarseNow).set(R2, R0);
-        self.writer.board(a, R1, BOARD).div(R2, board.divisor()).add(R2, board.ahead());
-        self.count_run(a.set(OWN.flow().now(), R2), ENTER);
-        Frames { exits: tracking, ..self }.track(a, scheduling);
+        let (board, tracking): (MemOperand<Board>, _) = (R1.to(), ExitLabels::new(a));
+        self.parse(a).call(BpfHelper::CoarseNow).set(R2, R0);
+        self.writer.board(a, R1, GLOBAL_STATE).div(R2, board.divisor()).add(R2, board.ahead());
+        self.count_run(a.set(MAIN_CONTEXT.flow().now(), R2), ENTER);
+        FrameEmitter { exits: tracking, ..self }.track(a, scheduling);
         self.count_run(a, LEAVE);
-        self.rewrite(a).only(self.hook == Kind::Xdp, |a| {
+        self.rewrite(a).only(self.hook == ProgramType::Xdp, |a| {
             const XDP_TX: u32 = 3;
-            a.set(R1, OUT.index()).when(R1.is(self.arrival()), |a| a.exit(XDP_TX))
+            a.set(R1, OUT_LINK.index()).when(R1.is(self.arrival()), |a| a.exit(XDP_TX))
         });
-        a.set(R1, OUT.index()).set(R2, 0).call(Helper::Redirect).exit(R0);
+        a.set(R1, OUT_LINK.index()).set(R2, 0).call(BpfHelper::Redirect).exit(R0);
         a.place(tracking.pass).place(tracking.refuse).place(tracking.expired).place(tracking.replaced);
         self.count_run(a, LEAVE).go(self.exits.pass);
         self.count_run(a.place(tracking.drop), LEAVE).go(self.exits.drop)

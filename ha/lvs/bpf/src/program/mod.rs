@@ -12,40 +12,41 @@
 //! In a function, R6 points to its [`Work`], or to the [`Flow`] at the start of that struct. All stack frames in a call chain
 //! share 512 bytes, and Linux 6.1 accepts map keys and values only from the stack.
 
-mod begin;
 mod control;
 mod entries;
 mod frames;
+mod new_connection;
 mod rewrite;
 mod schedule;
 mod track;
 
 use std::io;
 
-use lvs_model::{Family, Scheduling, State};
+use lvs_model::{Family, FlowState, Scheduling};
 
-use crate::asm::{Asm, At, Code, Helper, Label, Operand, R0, R1, R2, R6, Reg, STACK};
+use crate::asm::{Asm, BpfHelper, Bytecode, Label, MemOperand, Operand, R0, R1, R2, R6, Reg, STACK};
 use crate::layout::{Entry, Flow, Key, ServiceRow, Work, kind, word};
-use crate::maps::{BOARD, FAMILIES, Maps, entry_bytes, key_bytes, words};
-use crate::sys::{Kind, Map};
+use crate::maps::{FAMILIES, GLOBAL_STATE, Maps, entry_bytes, key_bytes, words};
+use crate::sys::{Map, ProgramType};
 
 /// The stack slot for a row's key, in every function.
-const INDEX: At<u32> = STACK.at(-4);
+const INDEX: MemOperand<u32> = STACK.at(-4);
 /// The context of a called function.
-const WORK: At<Work> = R6.to();
-const FLOW: At<Flow> = WORK.flow();
+const CONTEXT: MemOperand<Work> = R6.to();
+const FLOW: MemOperand<Flow> = CONTEXT.flow();
 /// The context of the main function, on its stack.
-const OWN: At<Work> = STACK.at(-8 - size_of::<Work>() as i16);
+const MAIN_CONTEXT: MemOperand<Work> = STACK.at(-8 - size_of::<Work>() as i16);
 
 /// The states of a connection whose handshake has not completed.
-pub(crate) const OPENING: [State; 4] = [State::None, State::SynRecv, State::SynSent, State::SynAck];
+pub(crate) const HANDSHAKE_STATES: [FlowState; 4] =
+    [FlowState::None, FlowState::SynRecv, FlowState::SynSent, FlowState::SynAck];
 
 const TCP: u32 = 6;
 const UDP: u32 = 17;
-const ANY: u32 = 0;
-const IF_ABSENT: u32 = 1;
+const BPF_ANY: u32 = 0;
+const BPF_NOEXIST: u32 = 1;
 /// Maximum number of attempts for an operation that races with other processors.
-const RACES_MAX: usize = 4;
+const RACE_ATTEMPTS_MAX: usize = 4;
 
 macro_rules! functions {
     ($name:ident: $($function:ident)*) => {
@@ -64,7 +65,7 @@ functions!(OfAll: schedule turn probes probe locality first lc wlc sed nq fo ovf
 
 /// Emits code for one address family.
 #[derive(Clone, Copy)]
-struct Writer<'a> {
+struct CodeEmitter<'a> {
     maps: &'a Maps,
     family: Family,
     own: OfFamily,
@@ -76,7 +77,7 @@ const fn be(number: u16) -> u16 {
     number.to_be()
 }
 
-impl Writer<'_> {
+impl CodeEmitter<'_> {
     fn is_inet6(self) -> bool {
         self.family == Family::Inet6
     }
@@ -94,34 +95,34 @@ impl Writer<'_> {
         a.map(R1, &self.maps.flows[self.family as usize])
     }
 
-    fn source(self, key: At<Key>) -> At<[u32; 4]> {
+    fn source(self, key: MemOperand<Key>) -> MemOperand<[u32; 4]> {
         key.addresses().part(0)
     }
 
-    fn destination(self, key: At<Key>) -> At<[u32; 4]> {
+    fn destination(self, key: MemOperand<Key>) -> MemOperand<[u32; 4]> {
         key.addresses().part(4 * words(self.family))
     }
 
-    fn copy_address(self, a: &mut Asm, to: At<[u32; 4]>, from: At<[u32; 4]>) -> &mut Asm {
+    fn copy_address(self, a: &mut Asm, to: MemOperand<[u32; 4]>, from: MemOperand<[u32; 4]>) -> &mut Asm {
         a.copy_first(to, from, 4 * words(self.family))
     }
 
-    fn copy_key(self, a: &mut Asm, to: At<Key>, from: At<Key>) -> &mut Asm {
+    fn copy_key(self, a: &mut Asm, to: MemOperand<Key>, from: MemOperand<Key>) -> &mut Asm {
         a.copy_first(to, from, key_bytes(self.family))
     }
 
-    fn copy_entry(self, a: &mut Asm, to: At<Entry>, from: At<Entry>) -> &mut Asm {
+    fn copy_entry(self, a: &mut Asm, to: MemOperand<Entry>, from: MemOperand<Entry>) -> &mut Asm {
         a.copy_first(to, from, entry_bytes(self.family))
     }
 
-    /// Points `to` at a field of [`BOARD`].
-    fn board<T>(self, a: &mut Asm, to: Reg, part: At<T>) -> &mut Asm {
+    /// Points `to` at a field of [`GLOBAL_STATE`].
+    fn board<T>(self, a: &mut Asm, to: Reg, part: MemOperand<T>) -> &mut Asm {
         a.inside(to, &self.maps.board.map, part.offset())
     }
 
     /// Points `to` at the entry for `key`.
-    fn look_up(self, a: &mut Asm, key: At<Key>, to: Reg, missing: Label) -> &mut Asm {
-        self.flows(a).point(R2, key).call(Helper::MapLookup).go_if(R0.is(0), missing).set(to, R0)
+    fn look_up(self, a: &mut Asm, key: MemOperand<Key>, to: Reg, missing: Label) -> &mut Asm {
+        self.flows(a).point(R2, key).call(BpfHelper::MapLookup).go_if(R0.is(0), missing).set(to, R0)
     }
 
     /// Points `to` at the server row of an entry with `word`.
@@ -150,26 +151,26 @@ fn row<'a>(a: &'a mut Asm, map: &Map, index: impl Operand, to: Reg, missing: Lab
     a.set(INDEX, index)
         .map(R1, map)
         .point(R2, INDEX)
-        .call(Helper::MapLookup)
+        .call(BpfHelper::MapLookup)
         .go_if(R0.is(0), missing)
         .set(to, R0)
 }
 
 /// Calls `function` with one argument.
-fn run<T>(a: &mut Asm, function: Label, first: At<T>) -> &mut Asm {
+fn run<T>(a: &mut Asm, function: Label, first: MemOperand<T>) -> &mut Asm {
     a.point(R1, first).run(function)
 }
 
 /// Calls `function` with two arguments.
-fn run_with<T, U>(a: &mut Asm, function: Label, first: At<T>, second: At<U>) -> &mut Asm {
+fn run_with<T, U>(a: &mut Asm, function: Label, first: MemOperand<T>, second: MemOperand<U>) -> &mut Asm {
     a.point(R2, second).point(R1, first).run(function)
 }
 
 /// Emits `main`, followed by the functions, each before those that it calls.
-fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [Writer<'_>; 2])) -> io::Result<Code> {
+fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [CodeEmitter<'_>; 2])) -> io::Result<Bytecode> {
     let a = &mut Asm::new();
     let all = OfAll::new(a);
-    let writers = FAMILIES.map(|family| Writer { maps, family, own: OfFamily::new(a), all });
+    let writers = FAMILIES.map(|family| CodeEmitter { maps, family, own: OfFamily::new(a), all });
     main(a, writers);
     for writer in writers {
         writer.write_begin(a);
@@ -182,11 +183,11 @@ fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [Writer<'_>; 2])) -> io::Resul
 }
 
 /// The program that forwards frames at `hook`.
-pub(crate) fn for_frames(maps: &Maps, hook: Kind, scheduling: Scheduling) -> io::Result<Code> {
+pub(crate) fn for_frames(maps: &Maps, hook: ProgramType, scheduling: Scheduling) -> io::Result<Bytecode> {
     write(maps, |a, writers| frames::write(a, writers, hook, scheduling))
 }
 
 /// The program that takes the next request from `desk`.
-pub(crate) fn for_control(maps: &Maps, desk: &Map) -> io::Result<Code> {
+pub(crate) fn for_control(maps: &Maps, desk: &Map) -> io::Result<Bytecode> {
     write(maps, |a, writers| control::write(a, writers, desk))
 }

@@ -3,13 +3,14 @@
 use lvs_model::TcpFlags;
 
 use super::frames::{
-    ETHER_TYPES, ETHERNET, Frames, GROWTH, HEADER_BYTES, HOP, LARGEST, MTU, OUT, fold, sum_header,
+    ADDED_BYTES, ETHER_TYPES, ETHERNET_BYTES, FrameEmitter, HEADER_BYTES, HOP, LARGEST_PACKET_BYTES, MTU,
+    OUT_LINK, fold, sum_header,
 };
 use super::track::SERVER;
-use super::{OPENING, OWN, UDP, WORK, be, run};
-use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg};
+use super::{CONTEXT, HANDSHAKE_STATES, MAIN_CONTEXT, UDP, be, run};
+use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg};
 use crate::layout::{Work, kind, way, word};
-use crate::sys::Kind;
+use crate::sys::ProgramType;
 
 /// The TCP option that carries the client's port and address.
 const CLIENT_OPTION: u8 = 254;
@@ -19,32 +20,32 @@ const OPTION_WORDS: i16 = 10;
 /// BPF_F_ADJ_ROOM_ENCAP_L4_* flag.
 const TUNNELS: [(u8, i16, i32); 3] = [(way::IPIP, 0, 0), (way::GRE, 4, 8), (way::GUE, 12, 16)];
 /// For each address family: its header size and its BPF_F_ADJ_ROOM_ENCAP_L3_* flag.
-const OUTER: [(i16, i32); 2] = [(20, 2), (40, 4)];
+const OUTER_HEADERS: [(i16, i32); 2] = [(20, 2), (40, 4)];
 const FIXED_GSO: i32 = 1;
 const ROOM_AT_MAC: i32 = 1;
 const PSEUDO_HEADER: i32 = 0x10;
 const KEEP_ZERO: i32 = 0x20;
 
 /// During NAT, these registers accumulate the checksum deltas of the pseudo header and of the rest.
-const PSEUDO: Reg = R7;
-const REST: Reg = R9;
+const PSEUDO_HEADER_DELTA: Reg = R7;
+const REMAINDER_DELTA: Reg = R9;
 
 /// Sets `place = new` and adds the checksum delta to `sum`. Clobbers R4.
-fn replace<T>(a: &mut Asm, sum: Reg, place: At<T>, new: impl Operand) -> &mut Asm
+fn replace<T>(a: &mut Asm, sum: Reg, place: MemOperand<T>, new: impl Operand) -> &mut Asm
 where
-    At<T>: Operand,
+    MemOperand<T>: Operand,
 {
     a.set(R4, place).xor32(R4, if size_of::<T>() == 2 { 0xffff } else { -1 }).add(sum, R4);
     a.set(R4, new).set(place, R4).add(sum, R4)
 }
 
 /// R4 = `checksum`, updated for the delta `sum` (RFC 1624 section 3).
-fn adjusted(a: &mut Asm, checksum: At<u16>, sum: Reg) -> &mut Asm {
+fn adjusted(a: &mut Asm, checksum: MemOperand<u16>, sum: Reg) -> &mut Asm {
     fold(a.set(R4, checksum).xor(R4, 0xffff).add(R4, sum)).xor(R4, 0xffff)
 }
 
-fn is_udp(a: &mut Asm) -> crate::asm::Test {
-    a.set(R1, OWN.flow().key().kind()).and(R1, kind::PROTOCOL);
+fn is_udp(a: &mut Asm) -> crate::asm::JumpCondition {
+    a.set(R1, MAIN_CONTEXT.flow().key().kind()).and(R1, kind::PROTOCOL);
     R1.is(UDP)
 }
 
@@ -52,14 +53,15 @@ fn is_udp(a: &mut Asm) -> crate::asm::Test {
 /// [`Work::scan`], followed by their length.
 pub(super) fn write_options(a: &mut Asm, label: Label) {
     const BYTES: usize = 4 * OPTION_WORDS as usize;
-    let (length, at): (At<u32>, At<u32>) = (WORK.scan().part(BYTES), WORK.scan().part(BYTES + 4));
+    let (length, at): (MemOperand<u32>, MemOperand<u32>) =
+        (CONTEXT.scan().part(BYTES), CONTEXT.scan().part(BYTES + 4));
     a.function("options", label, &[size_of::<Work>()], |a| {
         let (good, odd) = (a.label(), a.label());
         a.set(at, 0).times(R9, BYTES, |a, _| {
             a.set(R2, at)
                 .go_if(R2.ge(length), good)
                 .go_if(R2.ge(BYTES), good)
-                .point(R1, WORK.scan())
+                .point(R1, CONTEXT.scan())
                 .add(R1, R2);
             a.set(R3, R1.u8(0)).go_if(R3.is(0), good).go_if(R3.is(CLIENT_OPTION), odd);
             a.when(R3.not(1), |a| a.set(R3, R1.u8(1)).go_if(R3.lt(2), odd));
@@ -69,7 +71,7 @@ pub(super) fn write_options(a: &mut Asm, label: Label) {
     });
 }
 
-impl Frames<'_> {
+impl FrameEmitter<'_> {
     /// The size of [`CLIENT_OPTION`].
     fn option_bytes(self) -> i16 {
         4 + 4 * self.writer.words().len() as i16
@@ -81,56 +83,56 @@ impl Frames<'_> {
         let (pass, options, grown) =
             (self.exits.pass, self.transport() + TCP_BYTES, i32::from(self.option_bytes()));
         self.reach(a, options, pass).set(R1, HEADER_BYTES).sub(R1, i32::from(TCP_BYTES));
-        a.set(OWN.scan().part::<u32>(4 * OPTION_WORDS as usize), R1).block(|a, copied| {
+        a.set(MAIN_CONTEXT.scan().part::<u32>(4 * OPTION_WORDS as usize), R1).block(|a, copied| {
             a.each(0..OPTION_WORDS, |a, n| {
                 Self::need(a.go_if(R1.le(i32::from(4 * n)), copied), options + 4 * n + 4, pass);
-                a.set(OWN.scan().part::<u32>(4 * n as usize), R2.u32(options + 4 * n))
+                a.set(MAIN_CONTEXT.scan().part::<u32>(4 * n as usize), R2.u32(options + 4 * n))
             })
         });
-        run(a, self.writer.all.options, OWN).go_if(R0.not(0), pass).block(|a, without| {
-            let opening = OPENING.iter().fold(0u32, |all, state| all | 1 << *state as u32);
+        run(a, self.writer.all.options, MAIN_CONTEXT).go_if(R0.not(0), pass).block(|a, without| {
+            let opening = HANDSHAKE_STATES.iter().fold(0u32, |all, state| all | 1 << *state as u32);
             a.set(R1, R9).and(R1, word::STATE).set(R2, opening).shr(R2, R1).go_if(R2.lacks(1), without);
-            a.go_if(OWN.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
+            a.go_if(MAIN_CONTEXT.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
             a.set(R1, HEADER_BYTES).go_if(R1.gt(60 - grown), without);
             // The payload would have to be moved.
-            a.add(R1, i32::from(self.ip_bytes())).go_if(R1.not(OWN.bytes()), pass);
-            a.add(R1, grown).go_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET));
-            if self.hook == Kind::Xdp {
-                self.length(self.reach(a, ETHERNET, pass), R4).set(R2, R1).sub(R2, R4);
-                a.set(R1, R6).call(Helper::XdpAdjustTail)
+            a.add(R1, i32::from(self.ip_bytes())).go_if(R1.not(MAIN_CONTEXT.bytes()), pass);
+            a.add(R1, grown).go_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET_BYTES));
+            if self.hook == ProgramType::Xdp {
+                self.length(self.reach(a, ETHERNET_BYTES, pass), R4).set(R2, R1).sub(R2, R4);
+                a.set(R1, R6).call(BpfHelper::XdpAdjustTail)
             } else {
-                a.set(R2, R1).set(R1, R6).set(R3, 0).call(Helper::SkbChangeTail)
+                a.set(R2, R1).set(R1, R6).set(R3, 0).call(BpfHelper::SkbChangeTail)
             };
-            a.set32(R0, R0).go_if(R0.not(0), pass).set(GROWTH, grown)
+            a.set32(R0, R0).go_if(R0.not(0), pass).set(ADDED_BYTES, grown)
         })
     }
 
     /// Grows the frame to fit the tunnel headers.
     pub fn make_room_around(self, a: &mut Asm) -> &mut Asm {
-        let (pass, way) = (self.exits.pass, OWN.flow().entry().way());
+        let (pass, way) = (self.exits.pass, MAIN_CONTEXT.flow().entry().way());
         a.go_if(way.gt(way::GUE), pass).go_if(SERVER.source().is(0), pass);
-        let [four, six] = OUTER.map(|(bytes, flag)| (i32::from(bytes), flag | FIXED_GSO));
+        let [four, six] = OUTER_HEADERS.map(|(bytes, flag)| (i32::from(bytes), flag | FIXED_GSO));
         a.set(R2, four.0).set(R4, four.1).when(SERVER.is_inet6().not(0), |a| a.set(R2, six.0).set(R4, six.1));
         a.each(&TUNNELS[1..], |a, (its, bytes, flag)| {
             a.when(way.is(*its), |a| a.add(R2, i32::from(*bytes)).or(R4, *flag))
         });
-        a.set(GROWTH, R2).set(R1, LARGEST).add(R1, R2).go_if(R1.gt(MTU), pass);
-        a.set(R1, OWN.bytes()).add(R1, R2).go_if(R1.gt(0xffff), pass).set(R1, R6);
-        if self.hook == Kind::Xdp {
-            a.mul(R2, -1).call(Helper::XdpAdjustHead)
+        a.set(ADDED_BYTES, R2).set(R1, LARGEST_PACKET_BYTES).add(R1, R2).go_if(R1.gt(MTU), pass);
+        a.set(R1, MAIN_CONTEXT.bytes()).add(R1, R2).go_if(R1.gt(0xffff), pass).set(R1, R6);
+        if self.hook == ProgramType::Xdp {
+            a.mul(R2, -1).call(BpfHelper::XdpAdjustHead)
         } else {
-            a.set(R3, ROOM_AT_MAC).call(Helper::SkbAdjustRoom)
+            a.set(R3, ROOM_AT_MAC).call(BpfHelper::SkbAdjustRoom)
         };
         a.set32(R0, R0).go_if(R0.not(0), pass)
     }
 
     /// Rewrites the frame for transmission. R8 points to the server.
     pub fn rewrite(self, a: &mut Asm) -> &mut Asm {
-        let (drop, way) = (self.exits.drop, OWN.flow().entry().way());
-        self.reach(a, self.transport() + 8, drop).copy(R2.to(), HOP.mac()).copy(R2.at(6), OUT.mac());
+        let (drop, way) = (self.exits.drop, MAIN_CONTEXT.flow().entry().way());
+        self.reach(a, self.transport() + 8, drop).copy(R2.to(), HOP.mac()).copy(R2.at(6), OUT_LINK.mac());
         a.block(|a, done| {
-            a.when(way.le(way::FULL_NAT), |a| self.translate(a).go(done)).set(PSEUDO, 0);
-            a.when(way.is(way::ROUTE), |a| self.count_hop(a, ETHERNET).go(done));
+            a.when(way.le(way::FULL_NAT), |a| self.translate(a).go(done)).set(PSEUDO_HEADER_DELTA, 0);
+            a.when(way.is(way::ROUTE), |a| self.count_hop(a, ETHERNET_BYTES).go(done));
             a.each([false, true], |a, is_inet6| {
                 a.each(TUNNELS, |a, (its, between, _)| {
                     let is_it = [way.is(its), SERVER.is_inet6().is(u8::from(is_inet6))];
@@ -141,34 +143,40 @@ impl Frames<'_> {
         })
     }
 
-    /// Decrements the TTL of the header at `at`. The header checksum is also adjusted by [`PSEUDO`].
+    /// Decrements the TTL of the header at `at`. The header checksum is also adjusted by [`PSEUDO_HEADER_DELTA`].
     fn count_hop(self, a: &mut Asm, at: i16) -> &mut Asm {
         if self.writer.is_inet6() {
             return a.sub(R2.u8(at + 7), 1);
         }
-        a.sub(R2.u8(at + 8), 1).set(R1, PSEUDO).add(R1, !be(0x100));
+        a.sub(R2.u8(at + 8), 1).set(R1, PSEUDO_HEADER_DELTA).add(R1, !be(0x100));
         adjusted(a, R2.u16(at + 10), R1).set(R2.u16(at + 10), R4)
     }
 
     /// Replaces the address and port of the source (`end` = 0) or the destination (`end` = 1).
-    fn replace_end(self, a: &mut Asm, end: usize, address: At<[u32; 4]>, port: impl Operand) -> &mut Asm {
+    fn replace_end(
+        self,
+        a: &mut Asm,
+        end: usize,
+        address: MemOperand<[u32; 4]>,
+        port: impl Operand,
+    ) -> &mut Asm {
         let words = self.writer.words();
         a.each(words.clone(), |a, n| {
-            replace(a, PSEUDO, self.addresses().nth(end * words.len() + n), address.nth(n))
+            replace(a, PSEUDO_HEADER_DELTA, self.addresses().nth(end * words.len() + n), address.nth(n))
         });
-        replace(a, REST, R2.u16(self.transport() + 2 * end as i16), port)
+        replace(a, REMAINDER_DELTA, R2.u16(self.transport() + 2 * end as i16), port)
     }
 
     fn translate(self, a: &mut Asm) -> &mut Asm {
-        let (writer, key, entry) = (self.writer, OWN.flow().key(), OWN.flow().entry());
+        let (writer, key, entry) = (self.writer, MAIN_CONTEXT.flow().key(), MAIN_CONTEXT.flow().entry());
         let is_full = entry.way().is(way::FULL_NAT);
-        a.set(PSEUDO, 0).set(REST, 0).either(
-            OWN.is_outbound().is(0),
+        a.set(PSEUDO_HEADER_DELTA, 0).set(REMAINDER_DELTA, 0).either(
+            MAIN_CONTEXT.is_outbound().is(0),
             |a| {
                 a.set(R1, SERVER.port()).when(R1.is(0), |a| a.set(R1, key.ports().nth(1)));
                 self.replace_end(a, 1, SERVER.address(), R1).when(is_full, |a| {
                     self.replace_end(a, 0, entry.local(), entry.port())
-                        .when(GROWTH.not(0), |a| self.tell_client(a))
+                        .when(ADDED_BYTES.not(0), |a| self.tell_client(a))
                 })
             },
             |a| {
@@ -176,56 +184,71 @@ impl Frames<'_> {
                 a.when(is_full, |a| self.replace_end(a, 1, writer.source(key), key.ports().nth(0)))
             },
         );
-        self.count_hop(a, ETHERNET);
+        self.count_hop(a, ETHERNET_BYTES);
         let (test, udp, tcp) = (is_udp(a), self.transport() + 6, self.transport() + 16);
-        if self.hook == Kind::Tc {
+        if self.hook == ProgramType::Tc {
             // Only the kernel knows whether the checksum is complete.
             a.set(R8, i32::from(tcp)).when(test, |a| a.set(R8, i32::from(udp)));
-            return a.each([(PSEUDO, PSEUDO_HEADER), (REST, 0)], |a, (sum, flags)| {
-                fold(a.set(R4, sum)).set(R5, flags).when(R8.is(i32::from(udp)), |a| a.or(R5, KEEP_ZERO));
-                a.set(R1, R6).set(R2, R8).set(R3, 0).call(Helper::L4CsumReplace)
-            });
+            return a.each(
+                [(PSEUDO_HEADER_DELTA, PSEUDO_HEADER), (REMAINDER_DELTA, 0)],
+                |a, (sum, flags)| {
+                    fold(a.set(R4, sum)).set(R5, flags).when(R8.is(i32::from(udp)), |a| a.or(R5, KEEP_ZERO));
+                    a.set(R1, R6).set(R2, R8).set(R3, 0).call(BpfHelper::L4CsumReplace)
+                },
+            );
         }
-        a.add(REST, PSEUDO).either(
+        a.add(REMAINDER_DELTA, PSEUDO_HEADER_DELTA).either(
             test,
             |a| {
                 a.when(R2.u16(udp).not(0), |a| {
-                    adjusted(a, R2.u16(udp), REST).when(R4.is(0), |a| a.set(R4, 0xffff)).set(R2.u16(udp), R4)
+                    adjusted(a, R2.u16(udp), REMAINDER_DELTA)
+                        .when(R4.is(0), |a| a.set(R4, 0xffff))
+                        .set(R2.u16(udp), R4)
                 })
             },
-            |a| adjusted(Self::need(a, tcp + 2, self.exits.drop), R2.u16(tcp), REST).set(R2.u16(tcp), R4),
+            |a| {
+                adjusted(Self::need(a, tcp + 2, self.exits.drop), R2.u16(tcp), REMAINDER_DELTA)
+                    .set(R2.u16(tcp), R4)
+            },
         )
     }
 
     /// Writes [`CLIENT_OPTION`], followed by the segment's own options.
     fn tell_client(self, a: &mut Asm) -> &mut Asm {
-        let (key, drop, bytes) = (OWN.flow().key(), self.exits.drop, self.option_bytes());
-        let (at, length) =
-            (self.transport() + TCP_BYTES, R2.u16(ETHERNET + if self.writer.is_inet6() { 4 } else { 2 }));
+        let (key, drop, bytes) = (MAIN_CONTEXT.flow().key(), self.exits.drop, self.option_bytes());
+        let (at, length) = (
+            self.transport() + TCP_BYTES,
+            R2.u16(ETHERNET_BYTES + if self.writer.is_inet6() { 4 } else { 2 }),
+        );
         let head = u16::from_ne_bytes([CLIENT_OPTION, bytes as u8]);
         Self::need(a, at + bytes, drop).set(R2.u16(at), head).set(R2.u16(at + 2), key.ports().nth(0));
         self.writer.copy_address(a, R2.at(at + 4), self.writer.source(key));
-        a.each(0..bytes / 4, |a, n| a.add(REST, R2.u32(at + 4 * n)));
+        a.each(0..bytes / 4, |a, n| a.add(REMAINDER_DELTA, R2.u32(at + 4 * n)));
         let offset = R2.u16(self.transport() + 12);
-        replace(a.set(R1, offset).add(R1, be((bytes as u16) << 10)), REST, offset, R1);
-        replace(a.set(R1, length).swap(R1, 16).add(R1, i32::from(bytes)).swap(R1, 16), PSEUDO, length, R1);
+        replace(a.set(R1, offset).add(R1, be((bytes as u16) << 10)), REMAINDER_DELTA, offset, R1);
+        replace(
+            a.set(R1, length).swap(R1, 16).add(R1, i32::from(bytes)).swap(R1, 16),
+            PSEUDO_HEADER_DELTA,
+            length,
+            R1,
+        );
         a.block(|a, copied| {
             a.each(0..OPTION_WORDS - bytes / 4, |a, n| {
                 a.go_if(HEADER_BYTES.le(i32::from(TCP_BYTES + 4 * n)), copied);
                 Self::need(a, at + bytes + 4 * n + 4, drop);
-                a.set(R2.u32(at + bytes + 4 * n), OWN.scan().part::<u32>(4 * n as usize))
+                a.set(R2.u32(at + bytes + 4 * n), MAIN_CONTEXT.scan().part::<u32>(4 * n as usize))
             })
         })
     }
 
     /// Writes the tunnel headers into the space before the packet.
     fn wrap(self, a: &mut Asm, is_inet6: bool, way: u8, between: i16) -> &mut Asm {
-        let (at, is_inner6) = (ETHERNET, self.writer.is_inet6());
-        let behind = at + OUTER[usize::from(is_inet6)].0;
+        let (at, is_inner6) = (ETHERNET_BYTES, self.writer.is_inet6());
+        let behind = at + OUTER_HEADERS[usize::from(is_inet6)].0;
         let inner = behind + between;
         let inner_protocol: u8 = if is_inner6 { 41 } else { 4 };
         let protocol = [inner_protocol, 47, UDP as u8][usize::from(way - way::IPIP)];
-        a.only(!is_inet6, |a| a.call(Helper::Random).set(R9, R0));
+        a.only(!is_inet6, |a| a.call(BpfHelper::Random).set(R9, R0));
         self.count_hop(self.reach(a, inner + self.ip_bytes(), self.exits.drop), inner);
         a.set(R2.u16(12), be(ETHER_TYPES[usize::from(is_inet6)]));
         // R1: the traffic class. Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
@@ -236,8 +259,8 @@ impl Frames<'_> {
         };
         a.set(R4, R1).shr(R4, 1).and(R4, R1).and(R4, 1).xor(R1, R4);
         let ttl = R2.u8(inner + if is_inner6 { 7 } else { 8 });
-        let length = |a: &mut Asm, to: At<u16>, more: i16| {
-            a.set(R4, OWN.bytes()).add(R4, i32::from(more)).swap(R4, 16).set(to, R4);
+        let length = |a: &mut Asm, to: MemOperand<u16>, more: i16| {
+            a.set(R4, MAIN_CONTEXT.bytes()).add(R4, i32::from(more)).swap(R4, 16).set(to, R4);
         };
         let (addresses, bytes) = if is_inet6 {
             a.or(R1, 0x600).shl(R1, 20).swap(R1, 32).set(R2.u32(at), R1);
@@ -260,11 +283,11 @@ impl Frames<'_> {
         });
         a.only(way == way::GUE, |a| {
             // The same source port for all packets of a connection.
-            let key = OWN.flow().key();
+            let key = MAIN_CONTEXT.flow().key();
             a.set(R4, key.ports().part::<u32>(0))
                 .each(self.writer.words(), |a, n| a.add(R4, self.writer.source(key).nth(n)));
             fold(a).swap(R4, 16).mul(R4, 40503).and(R4, 0xffff).shr(R4, 2).or(R4, 0xc000).swap(R4, 16);
-            a.set(R2.u16(behind), R4).set(R2.u16(behind + 2), OWN.flow().entry().port());
+            a.set(R2.u16(behind), R4).set(R2.u16(behind + 2), MAIN_CONTEXT.flow().entry().port());
             length(a, R2.u16(behind + 4), between);
             a.set(R2.u16(behind + 6), 0).set(R2.u32(behind + 8), 0).set(R2.u8(behind + 9), inner_protocol)
         })

@@ -4,44 +4,47 @@
 //! checks every iteration of a loop, but checks a function only once.
 
 use lvs_model::{SERVERS_MAX, Scheduler};
-use lvs_table::{BUCKETS, GOLDEN, MH_BUCKETS, MH_KEY};
+use lvs_table::{BUCKETS, GOLDEN_RATIO_32, MH_BUCKETS, MH_KEY};
 
-use super::{BOARD, FLOW, IF_ABSENT, RACES_MAX, WORK, Writer, row, run_with};
-use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK};
+use super::{BPF_NOEXIST, CONTEXT, CodeEmitter, FLOW, GLOBAL_STATE, RACE_ATTEMPTS_MAX, row, run_with};
+use crate::asm::{
+    Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK,
+};
 use crate::layout::{
-    DAY_MS, List, NOBODY, ORDER, Place, Plan, Scan, ServerRow, ServiceRow, Set, Work, kind, plan, request,
+    HASH_BUCKETS_MAX, LBLC_EXPIRY_MS, List, NO_SERVER, Place, Plan, Scan, ServerRow, ServiceRow, Set, Work,
+    kind, plan, request,
 };
 
-const SCAN: At<Scan> = WORK.scan();
-const PLAN: At<Plan> = R7.to();
-const LIST: At<List> = R7.to();
+const SCAN: MemOperand<Scan> = CONTEXT.scan();
+const PLAN: MemOperand<Plan> = R7.to();
+const LIST: MemOperand<List> = R7.to();
 /// Number of servers, or probes, per call.
-const SERVERS_EACH: usize = 16;
-const PROBES_EACH: usize = 64;
+const SERVERS_PER_CALL: usize = 16;
+const PROBES_PER_CALL: usize = 64;
 /// Returned by a function that need not be called again.
-const OVER: u32 = 1;
+const SCAN_DONE: u32 = 1;
 
 /// In the body of a scan: the server, its weight, and its active and inactive connections. [`super::INDEX`] holds its row and R8
 /// its list index.
-const SERVER: At<ServerRow> = R1.to();
+const SERVER: MemOperand<ServerRow> = R1.to();
 const WEIGHT: Reg = R2;
 const ACTIVE: Reg = R3;
 const INACTIVE: Reg = R4;
 
 /// Runs a scan over `list`, starting at [`Scan::place`]. Clobbers R9.
-fn scan_on(a: &mut Asm, function: Label, list: At<List>) -> &mut Asm {
-    a.set(SCAN.best(), NOBODY);
-    a.times(R9, SERVERS_MAX / SERVERS_EACH, |a, end| {
-        run_with(a, function, WORK, list).go_if(R0.is(OVER), end)
+fn scan_on(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
+    a.set(SCAN.best(), NO_SERVER);
+    a.times(R9, SERVERS_MAX / SERVERS_PER_CALL, |a, end| {
+        run_with(a, function, CONTEXT, list).go_if(R0.is(SCAN_DONE), end)
     })
 }
 
-fn scan(a: &mut Asm, function: Label, list: At<List>) -> &mut Asm {
+fn scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
     scan_on(a.set(SCAN.place(), 0), function, list)
 }
 
 /// Points `to` at `list`, shifted so that its first slot is the slot at index `place`. The index must be below [`SERVERS_MAX`].
-fn shifted(a: &mut Asm, to: Reg, list: At<List>, place: Reg) -> &mut Asm {
+fn shifted(a: &mut Asm, to: Reg, list: MemOperand<List>, place: Reg) -> &mut Asm {
     a.point(to, list).add(to, place).add(to, place)
 }
 
@@ -54,8 +57,8 @@ fn take(a: &mut Asm) -> &mut Asm {
 }
 
 /// Takes the current server unless `is_worse` holds for its load and the best server's load, each relative to its weight.
-fn compare(a: &mut Asm, next: Label, is_worse: fn(Reg, Reg) -> crate::asm::Test) -> &mut Asm {
-    a.when(SCAN.best().not(NOBODY), |a| {
+fn compare(a: &mut Asm, next: Label, is_worse: fn(Reg, Reg) -> crate::asm::JumpCondition) -> &mut Asm {
+    a.when(SCAN.best().not(NO_SERVER), |a| {
         a.set(R4, SCAN.weight())
             .mul(R4, ACTIVE)
             .set(R5, SCAN.load())
@@ -93,11 +96,11 @@ fn siphash(a: &mut Asm) -> &mut Asm {
     a.xor(v0, v1).xor(v0, v2).xor(v0, v3)
 }
 
-impl Writer<'_> {
+impl CodeEmitter<'_> {
     /// Computes the hash input for the schedulers, which are independent of the address family. R7 points to the plan.
     pub(super) fn prepare_scan(self, a: &mut Asm) -> &mut Asm {
         let key = FLOW.key();
-        let fold = |a: &mut Asm, address: At<[u32; 4]>| {
+        let fold = |a: &mut Asm, address: MemOperand<[u32; 4]>| {
             a.set(R1, 0).each(self.words(), |a, n| a.xor(R1, address.nth(n))).swap(R1, 32);
         };
         a.block(|a, done| {
@@ -115,10 +118,10 @@ impl Writer<'_> {
         a.function("turn", all.turn, &with_plan, |a| self.turn(a));
         a.function("locality", all.locality, &with_plan, |a| self.locality(a));
         a.function("probes", all.probes, &with_plan, |a| {
-            a.times(R9, PROBES_EACH, |a, _| {
-                a.set(R1, SCAN.place()).set(R2, PLAN.buckets()).when(R1.ge(R2), |a| a.exit(OVER));
+            a.times(R9, PROBES_PER_CALL, |a, _| {
+                a.set(R1, SCAN.place()).set(R2, PLAN.buckets()).when(R1.ge(R2), |a| a.exit(SCAN_DONE));
                 a.add(SCAN.place(), 1).add(R1, SCAN.first_bucket()).rem(R1, R2).set(SCAN.level(), R1);
-                run_with(a, all.probe, WORK, PLAN).when(SCAN.best().not(NOBODY), |a| a.exit(OVER))
+                run_with(a, all.probe, CONTEXT, PLAN).when(SCAN.best().not(NO_SERVER), |a| a.exit(SCAN_DONE))
             })
             .exit(0)
         });
@@ -138,31 +141,31 @@ impl Writer<'_> {
         let takes_all = label == self.all.crowded;
         a.function(name, label, &[size_of::<Work>(), size_of::<List>()], |a| {
             let over = a.label();
-            a.times(R9, SERVERS_EACH, |a, _| {
+            a.times(R9, SERVERS_PER_CALL, |a, _| {
                 a.block(|a, next| {
                     a.set(R8, SCAN.place()).go_if(R8.ge(LIST.count()), over).go_if(R8.ge(SERVERS_MAX), over);
                     shifted(a.add(SCAN.place(), 1), R1, LIST, R8).set(R1, R1.to::<List>().slots().nth(0));
                     row(a.go_if(R1.is(SCAN.left_out()), next), &self.maps.servers.map, R1, R1, next);
-                    a.set(R2, SERVER.service()).go_if(R2.not(WORK.service()), next);
+                    a.set(R2, SERVER.service()).go_if(R2.not(CONTEXT.service()), next);
                     a.only(!takes_all, |a| a.go_if(SERVER.is_overloaded().not(0), next));
                     a.set(WEIGHT, SERVER.weight()).go_if(WEIGHT.is(0), next);
                     body(a.set(ACTIVE, SERVER.load()).set32(INACTIVE, ACTIVE).shr(ACTIVE, 32), next)
                 })
             });
-            a.exit(0).place(over).exit(OVER)
+            a.exit(0).place(over).exit(SCAN_DONE)
         });
     }
 
     fn write_scans(self, a: &mut Asm) {
         let all = self.all;
         self.write_scan(a, "first", all.first, |a, next| {
-            take(a.go_if(WEIGHT.lt(SCAN.level()), next)).exit(OVER)
+            take(a.go_if(WEIGHT.lt(SCAN.level()), next)).exit(SCAN_DONE)
         });
         self.write_scan(a, "lc", all.lc, |a, next| compare(overhead(a).set(WEIGHT, 1), next, Reg::ge));
         self.write_scan(a, "wlc", all.wlc, |a, next| compare(overhead(a), next, Reg::ge));
         self.write_scan(a, "sed", all.sed, |a, next| compare(a.add(ACTIVE, 1), next, Reg::ge));
         self.write_scan(a, "nq", all.nq, |a, next| {
-            compare(a.when(ACTIVE.is(0), |a| take(a).exit(OVER)).add(ACTIVE, 1), next, Reg::ge)
+            compare(a.when(ACTIVE.is(0), |a| take(a).exit(SCAN_DONE)).add(ACTIVE, 1), next, Reg::ge)
         });
         self.write_scan(a, "fo", all.fo, |a, next| compare(a.set(ACTIVE, 1), next, Reg::ge));
         self.write_scan(a, "ovf", all.ovf, |a, next| {
@@ -172,15 +175,17 @@ impl Writer<'_> {
         self.write_scan(a, "member", all.member, |a, next| compare(overhead(a), next, Reg::gt));
         self.write_scan(a, "crowded", all.crowded, |a, next| compare(overhead(a), next, Reg::lt));
         self.write_scan(a, "idle", all.idle, |a, next| {
-            take(a.add(ACTIVE, ACTIVE).go_if(ACTIVE.ge(WEIGHT), next)).exit(OVER)
+            take(a.add(ACTIVE, ACTIVE).go_if(ACTIVE.ge(WEIGHT), next)).exit(SCAN_DONE)
         });
         self.write_scan(a, "same", all.same, |a, next| {
-            take(a.set(R5, super::INDEX).go_if(R5.not(SCAN.level()), next)).exit(OVER)
+            take(a.set(R5, super::INDEX).go_if(R5.not(SCAN.level()), next)).exit(SCAN_DONE)
         });
         a.function("shift", all.shift, &[size_of::<Work>(), size_of::<List>()], |a| {
             let slots = R1.to::<List>().slots();
-            a.times(R9, SERVERS_EACH, |a, _| {
-                a.set(R8, SCAN.place()).when(R8.ge(SERVERS_MAX - 1), |a| a.exit(OVER)).add(SCAN.place(), 1);
+            a.times(R9, SERVERS_PER_CALL, |a, _| {
+                a.set(R8, SCAN.place())
+                    .when(R8.ge(SERVERS_MAX - 1), |a| a.exit(SCAN_DONE))
+                    .add(SCAN.place(), 1);
                 shifted(a, R1, LIST, R8).set(slots.nth(0), slots.nth(1))
             })
             .exit(0)
@@ -194,26 +199,28 @@ impl Writer<'_> {
             let these = schedulers.iter().fold(0u32, |these, scheduler| these | 1 << *scheduler as u32);
             a.when(R8.has(these), |a| body(a).exit(0));
         };
-        a.set(SCAN.best(), NOBODY).set(SCAN.left_out(), NOBODY).set(R8, 1).shl(R8, PLAN.scheduler());
+        a.set(SCAN.best(), NO_SERVER).set(SCAN.left_out(), NO_SERVER).set(R8, 1).shl(R8, PLAN.scheduler());
         case(a, &[Rr, Wrr], &|a| {
-            a.times(R9, RACES_MAX, |a, end| run_with(a, all.turn, WORK, PLAN).go_if(R0.is(OVER), end))
+            a.times(R9, RACE_ATTEMPTS_MAX, |a, end| {
+                run_with(a, all.turn, CONTEXT, PLAN).go_if(R0.is(SCAN_DONE), end)
+            })
         });
         for (scheduler, function) in
             [(Wlc, all.wlc), (Lc, all.lc), (Sed, all.sed), (Nq, all.nq), (Fo, all.fo), (Ovf, all.ovf)]
         {
             case(a, &[scheduler], &|a| scan(a, function, PLAN.list()));
         }
-        case(a, &[Lblc, Lblcr], &|a| run_with(a, all.locality, WORK, PLAN));
+        case(a, &[Lblc, Lblcr], &|a| run_with(a, all.locality, CONTEXT, PLAN));
         case(a, &[Dh, Sh, Mh], &|a| {
             a.block(|a, done| {
                 a.go_if(PLAN.buckets().is(0), done).set(SCAN.level(), 0);
-                run_with(a, all.probe, WORK, PLAN).go_if(SCAN.best().not(NOBODY), done);
+                run_with(a, all.probe, CONTEXT, PLAN).go_if(SCAN.best().not(NO_SERVER), done);
                 a.go_if(PLAN.scheduler().is(Dh as u8), done).go_if(PLAN.flags().lacks(plan::FALLBACK), done);
                 // If all servers are down, avoid computing thousands of hashes per client.
-                scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NOBODY), done);
-                a.set(SCAN.best(), NOBODY).set(SCAN.place(), 0).set(SCAN.first_bucket(), SCAN.bucket());
-                a.times(R9, ORDER / PROBES_EACH, |a, end| {
-                    run_with(a, all.probes, WORK, PLAN).go_if(R0.is(OVER), end)
+                scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NO_SERVER), done);
+                a.set(SCAN.best(), NO_SERVER).set(SCAN.place(), 0).set(SCAN.first_bucket(), SCAN.bucket());
+                a.times(R9, HASH_BUCKETS_MAX / PROBES_PER_CALL, |a, end| {
+                    run_with(a, all.probes, CONTEXT, PLAN).go_if(R0.is(SCAN_DONE), end)
                 })
             })
         });
@@ -225,9 +232,13 @@ impl Writer<'_> {
         a.set(R5, SCAN.hashed()).either(
             PLAN.scheduler().is(Scheduler::Mh as u8),
             |a| siphash(a.add32(R5, SCAN.level())).set32(R1, R1).rem(R1, MH_BUCKETS),
-            |a| a.set(R1, R5).mul32(R1, GOLDEN).shr(R1, 24).add(R1, SCAN.level()).rem(R1, BUCKETS),
+            |a| a.set(R1, R5).mul32(R1, GOLDEN_RATIO_32).shr(R1, 24).add(R1, SCAN.level()).rem(R1, BUCKETS),
         );
-        a.and(R1, ORDER - 1).set(SCAN.bucket(), R1).point(R2, PLAN.order()).add(R2, R1).set(R2, R2.u8(0));
+        a.and(R1, HASH_BUCKETS_MAX - 1)
+            .set(SCAN.bucket(), R1)
+            .point(R2, PLAN.order())
+            .add(R2, R1)
+            .set(R2, R2.u8(0));
         a.set(R3, R1).shr(R3, 2).point(R4, PLAN.order_high()).add(R4, R3).set(R4, R4.u8(0));
         a.and(R1, 3).shl(R1, 1).shr(R4, R1).and(R4, 3).shl(R4, 8).add(R2, R4);
         shifted(a, R1, PLAN.list(), R2).set(R8, R1.to::<List>().slots().nth(0));
@@ -240,19 +251,19 @@ impl Writer<'_> {
         .exit(0)
     }
 
-    /// Implements rr and wrr. Returns [`OVER`] unless another processor moved the cursor concurrently.
+    /// Implements rr and wrr. Returns [`SCAN_DONE`] unless another processor moved the cursor concurrently.
     fn turn(self, a: &mut Asm) -> &mut Asm {
-        const OLD: At<u64> = STACK.at(-16);
-        let (service, all, level, over): (At<ServiceRow>, _, _, _) =
+        const OLD: MemOperand<u64> = STACK.at(-16);
+        let (service, all, level, over): (MemOperand<ServiceRow>, _, _, _) =
             (R8.to(), self.all, SCAN.level(), a.label());
-        row(a.set(R1, WORK.service()).sub(R1, 1), &self.maps.services.map, R1, R8, over);
+        row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R8, over);
         a.set(R1, service.cursor()).set(OLD, R1).set(level, R1).shr(R1, 32).set(SCAN.place(), R1);
         a.when(PLAN.scheduler().is(Scheduler::Rr as u8), |a| a.set(level, 0));
         a.block(|a, moved| {
-            scan_on(a, all.first, PLAN.list()).when(SCAN.best().is(NOBODY), |a| {
+            scan_on(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
                 a.when(PLAN.scheduler().is(Scheduler::Wrr as u8), |a| {
                     scan(a.go_if(PLAN.top().is(0), over), all.fo, PLAN.list());
-                    a.set(R1, level).set(R2, PLAN.step()).when(SCAN.best().is(NOBODY), |a| {
+                    a.set(R1, level).set(R2, PLAN.step()).when(SCAN.best().is(NO_SERVER), |a| {
                         a.set(R3, OLD).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.go(over));
                         a.set(R1, PLAN.top()).go(moved)
                     });
@@ -260,36 +271,39 @@ impl Writer<'_> {
                     a.set(R3, SCAN.weight()).sub(R3, 1).div(R3, R2).mul(R3, R2).add(R3, 1);
                     a.when(R3.lt(R1), |a| a.set(R1, R3)).set(level, R1)
                 });
-                scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NOBODY), over)
+                scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NO_SERVER), over)
             });
             a.set(R1, SCAN.best_place()).add(R1, 1).shl(R1, 32).or(R1, level)
         });
-        a.go_if(WORK.request().is(request::PREDICT), over);
+        a.go_if(CONTEXT.request().is(request::PREDICT), over);
         a.set(R2, OLD).set(R0, R2).compare_exchange(service.cursor(), R1).when(R0.not(R2), |a| a.exit(0));
-        a.place(over).exit(OVER)
+        a.place(over).exit(SCAN_DONE)
     }
 
     /// Removes the server at [`Scan::place`] from `set`.
-    fn leave_set(self, a: &mut Asm, set: At<Set>) -> &mut Asm {
+    fn leave_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
         a.set(R1, set.list().count()).when(R1.not(0), |a| a.sub(R1, 1).set(set.list().count(), R1));
         scan_on(a, self.all.shift, set.list()).set(set.changed(), FLOW.now())
     }
 
     /// Returns from the function with the least loaded server in `set`, unless that server should share its load.
-    fn ask_set(self, a: &mut Asm, set: At<Set>) -> &mut Asm {
-        let (all, chosen, is_real) = (self.all, SCAN.bucket(), WORK.request().not(request::PREDICT));
+    fn ask_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
+        let (all, chosen, is_real) = (self.all, SCAN.bucket(), CONTEXT.request().not(request::PREDICT));
         a.when(is_real, |a| a.set(set.used(), FLOW.now()));
-        a.set(R1, set.changed()).add(R1, DAY_MS).all(&[R1.lt(FLOW.now()), set.list().count().gt(1)], |a| {
-            scan(a, all.crowded, set.list()).set(SCAN.left_out(), SCAN.best());
-            a.all(&[SCAN.best().not(NOBODY), is_real], |a| {
-                self.leave_set(a.set(SCAN.place(), SCAN.best_place()), set)
-            })
-        });
-        scan(a, all.member, set.list()).set(SCAN.left_out(), NOBODY).set(chosen, SCAN.best());
+        a.set(R1, set.changed()).add(R1, LBLC_EXPIRY_MS).all(
+            &[R1.lt(FLOW.now()), set.list().count().gt(1)],
+            |a| {
+                scan(a, all.crowded, set.list()).set(SCAN.left_out(), SCAN.best());
+                a.all(&[SCAN.best().not(NO_SERVER), is_real], |a| {
+                    self.leave_set(a.set(SCAN.place(), SCAN.best_place()), set)
+                })
+            },
+        );
+        scan(a, all.member, set.list()).set(SCAN.left_out(), NO_SERVER).set(chosen, SCAN.best());
         a.block(|a, shares| {
             row(a, &self.maps.servers.map, chosen, R1, shares);
             a.set(ACTIVE, SERVER.load()).shr(ACTIVE, 32).when(ACTIVE.gt(SERVER.weight()), |a| {
-                scan(a, all.idle, PLAN.list()).go_if(SCAN.best().not(NOBODY), shares)
+                scan(a, all.idle, PLAN.list()).go_if(SCAN.best().not(NO_SERVER), shares)
             });
             a.set(SCAN.best(), chosen).exit(0)
         })
@@ -298,16 +312,17 @@ impl Writer<'_> {
     /// Implements lblc and lblcr. Processors that change a set concurrently may drop one of its servers, which is then chosen
     /// again.
     fn locality(self, a: &mut Asm) -> &mut Asm {
-        const PLACE: At<Place> = STACK.at(-32);
-        let (set, all, chosen, done): (At<Set>, _, _, _) = (R8.to(), self.all, SCAN.level(), a.label());
+        const PLACE: MemOperand<Place> = STACK.at(-32);
+        let (set, all, chosen, done): (MemOperand<Set>, _, _, _) =
+            (R8.to(), self.all, SCAN.level(), a.label());
         let look_up = |a: &mut Asm, missing| {
             a.map(R1, &self.maps.sets)
                 .point(R2, PLACE)
-                .call(Helper::MapLookup)
+                .call(BpfHelper::MapLookup)
                 .go_if(R0.is(0), missing)
                 .set(R8, R0);
         };
-        row(a.set(R1, WORK.service()).sub(R1, 1), &self.maps.services.map, R1, R1, done);
+        row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R1, done);
         a.clear(PLACE).set(PLACE.memory(), R1.to::<ServiceRow>().memory()).either(
             FLOW.key().kind().has(kind::INET6),
             |a| a.copy(PLACE.address(), FLOW.key().addresses().part(16)),
@@ -317,12 +332,12 @@ impl Writer<'_> {
             look_up(a, unknown);
             self.ask_set(a, set)
         });
-        scan(a, all.wlc, PLAN.list()).go_if(SCAN.best().is(NOBODY), done);
-        a.go_if(WORK.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, PLACE);
-        self.board(a, R3, BOARD.blank()).set(R4, IF_ABSENT).call(Helper::MapUpdate);
+        scan(a, all.wlc, PLAN.list()).go_if(SCAN.best().is(NO_SERVER), done);
+        a.go_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, PLACE);
+        self.board(a, R3, GLOBAL_STATE.blank()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
         look_up(a, done);
         a.set(set.used(), FLOW.now()).set(chosen, SCAN.best());
-        scan(a, all.same, set.list()).when(SCAN.best().is(NOBODY), |a| {
+        scan(a, all.same, set.list()).when(SCAN.best().is(NO_SERVER), |a| {
             a.when(PLAN.scheduler().is(Scheduler::Lblc as u8), |a| a.set(set.list().count(), 0));
             a.when(set.list().count().ge(SERVERS_MAX), |a| self.leave_set(a.set(SCAN.place(), 0), set));
             a.set(R2, set.list().count()).and(R2, SERVERS_MAX - 1);

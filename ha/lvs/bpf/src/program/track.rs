@@ -1,20 +1,23 @@
 //! Finds a packet's connection and updates its state.
 
-use lvs_model::{Scheduling, State, TcpFlags};
+use lvs_model::{FlowState, Scheduling, TcpFlags};
 
 use super::entries::{share, stamp};
-use super::{BOARD, FLOW, IF_ABSENT, OWN, RACES_MAX, UDP, WORK, Writer, row, run, run_with};
-use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg};
-use crate::layout::{Entry, Reply, SLOTS, ServerRow, Tally, Work, kind, verdict, way, word};
+use super::{
+    BPF_NOEXIST, CONTEXT, CodeEmitter, FLOW, GLOBAL_STATE, MAIN_CONTEXT, RACE_ATTEMPTS_MAX, UDP, row, run,
+    run_with,
+};
+use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg};
+use crate::layout::{Entry, Reply, SERVER_ROWS, ServerRow, Tally, Work, kind, verdict, way, word};
 use crate::maps::{STRIPES_MAX, entry_bytes};
 
-/// Valid after [`Writer::find`].
-const ENTRY: At<Entry> = R7.to();
-pub(super) const SERVER: At<ServerRow> = R8.to();
+/// Valid after [`CodeEmitter::find`].
+const ENTRY: MemOperand<Entry> = R7.to();
+pub(super) const SERVER: MemOperand<ServerRow> = R8.to();
 
 /// Jump targets for a packet that is not forwarded.
 #[derive(Clone, Copy)]
-pub(super) struct Exits {
+pub(super) struct ExitLabels {
     pub pass: Label,
     pub drop: Label,
     pub refuse: Label,
@@ -24,36 +27,42 @@ pub(super) struct Exits {
     pub replaced: Label,
 }
 
-impl Exits {
-    pub fn new(a: &mut Asm) -> Exits {
-        Exits { pass: a.label(), drop: a.label(), refuse: a.label(), expired: a.label(), replaced: a.label() }
+impl ExitLabels {
+    pub fn new(a: &mut Asm) -> ExitLabels {
+        ExitLabels {
+            pass: a.label(),
+            drop: a.label(),
+            refuse: a.label(),
+            expired: a.label(),
+            replaced: a.label(),
+        }
     }
 }
 
 /// Jumps to `other` unless the packet can open a TCP connection.
 fn expect_syn(a: &mut Asm, other: Label) -> &mut Asm {
-    a.set(R1, OWN.flags()).and(R1, TcpFlags::SYN | TcpFlags::RST).go_if(R1.not(TcpFlags::SYN), other)
+    a.set(R1, MAIN_CONTEXT.flags()).and(R1, TcpFlags::SYN | TcpFlags::RST).go_if(R1.not(TcpFlags::SYN), other)
 }
 
 /// Jumps to `replaced` if a client's packet must be rescheduled, although it matches the connection whose word is in R9.
 fn consider_replacing(a: &mut Asm, replaced: Label) -> &mut Asm {
     a.block(|a, stays| {
         a.set(R2, R9).and(R2, word::STATE);
-        a.when(R2.not(State::Udp as u8), |a| expect_syn(a, stays));
+        a.when(R2.not(FlowState::Udp as u8), |a| expect_syn(a, stays));
         a.go_if(SERVER.service().is(0), replaced);
         // An entry without a state was created for this same packet, by a program that then passed it.
-        a.each([State::Udp, State::None], |a, state| a.go_if(R2.is(state as u8), stays));
-        a.go_if(SERVER.weight().is(0), replaced).go_if(OWN.flow().entry().serial().not(0), stays);
-        a.each([State::TimeWait, State::Close], |a, state| a.go_if(R2.is(state as u8), replaced))
+        a.each([FlowState::Udp, FlowState::None], |a, state| a.go_if(R2.is(state as u8), stays));
+        a.go_if(SERVER.weight().is(0), replaced).go_if(MAIN_CONTEXT.flow().entry().serial().not(0), stays);
+        a.each([FlowState::TimeWait, FlowState::Close], |a, state| a.go_if(R2.is(state as u8), replaced))
     })
 }
 
-impl Writer<'_> {
-    /// Finds or creates the connection for the packet in [`OWN`]. Afterwards, [`OWN`] holds a copy under the client's tuple, R7
+impl CodeEmitter<'_> {
+    /// Finds or creates the connection for the packet in [`MAIN_CONTEXT`]. Afterwards, [`MAIN_CONTEXT`] holds a copy under the client's tuple, R7
     /// points to the entry, R8 points to its server, and R9 holds its word. With [`Scheduling::AfterFirewall`], every packet that
     /// could open a connection is passed.
-    pub(super) fn find(self, a: &mut Asm, exits: Exits, scheduling: Scheduling) -> &mut Asm {
-        let (flow, key) = (OWN.flow(), OWN.flow().key());
+    pub(super) fn find(self, a: &mut Asm, exits: ExitLabels, scheduling: Scheduling) -> &mut Asm {
+        let (flow, key) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().key());
         let take = |a: &mut Asm| {
             self.copy_entry(a, flow.entry(), ENTRY).set(R9, flow.entry().word());
             self.server(a, R9, R8, exits.pass);
@@ -61,12 +70,12 @@ impl Writer<'_> {
         a.block(|a, found| {
             a.block(|a, missing| {
                 self.look_up(a, key, R7, missing).when(ENTRY.word().is(word::REPLY), |a| {
-                    self.copy_key(a, key, R7.to::<Reply>().key()).set(OWN.is_outbound(), 1);
+                    self.copy_key(a, key, R7.to::<Reply>().key()).set(MAIN_CONTEXT.is_outbound(), 1);
                     self.look_up(a, key, R7, exits.pass)
                 });
                 take(a);
                 a.set(R1, R9).shr(R1, word::EXPIRY_AT).go_if(R1.le(flow.now()), exits.expired);
-                a.when(OWN.is_outbound().is(0), |a| {
+                a.when(MAIN_CONTEXT.is_outbound().is(0), |a| {
                     // A SYN that reuses the ports of an old connection must pass the firewall too.
                     a.only(scheduling == Scheduling::AfterFirewall, |a| {
                         a.block(|a, other| expect_syn(a, other).go(exits.pass))
@@ -79,7 +88,7 @@ impl Writer<'_> {
                 return a.go(exits.pass);
             }
             a.set(R1, key.kind()).and(R1, kind::PROTOCOL).when(R1.not(UDP), |a| expect_syn(a, exits.pass));
-            run(a, self.own.begin, OWN).go_if(R0.is(verdict::PASS), exits.pass);
+            run(a, self.own.begin, MAIN_CONTEXT).go_if(R0.is(verdict::PASS), exits.pass);
             a.go_if(R0.is(verdict::DROP), exits.drop).go_if(R0.is(verdict::REFUSE), exits.refuse);
             a.go_if(R0.is(verdict::REPLACED), exits.replaced);
             take(self.look_up(a, key, R7, exits.drop));
@@ -88,23 +97,23 @@ impl Writer<'_> {
     }
 
     /// R3 = the word that results from applying the packet in `work` to the word `old`.
-    fn next_word(self, a: &mut Asm, work: At<Work>, old: Reg) -> &mut Asm {
+    fn next_word(self, a: &mut Asm, work: MemOperand<Work>, old: Reg) -> &mut Asm {
         a.set(R2, work.flags()).and(R2, TcpFlags::FIN | TcpFlags::SYN | TcpFlags::RST | TcpFlags::ACK);
         a.either(
             work.is_outbound().not(0),
             |a| a.add(R2, 64),
             |a| a.when(work.flow().entry().way().le(way::FULL_NAT), |a| a.add(R2, 32)),
         );
-        self.board(a, R1, BOARD.steps()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
+        self.board(a, R1, GLOBAL_STATE.steps()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
         a.set(R2, old).and(R2, word::STATE).shl(R2, 2).shr(R4, R2).and(R4, word::STATE);
-        self.board(a, R1, BOARD.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
+        self.board(a, R1, GLOBAL_STATE.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
         a.set(R3, R1.u64(0)).add(R3, work.flow().now()).shl(R3, word::EXPIRY_AT).or(R3, R4);
         a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONCE).or(R3, R2).or(R3, word::PROLONGED)
     }
 
     /// Points R1 at this processor's counters for the server of `of`.
     pub(super) fn tally(self, a: &mut Asm, of: impl Operand, missing: Label) -> &mut Asm {
-        a.call(Helper::Processor).set(R2, R0).and(R2, STRIPES_MAX - 1).mul(R2, SLOTS);
+        a.call(BpfHelper::Processor).set(R2, R0).and(R2, STRIPES_MAX - 1).mul(R2, SERVER_ROWS);
         a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT).add(R1, R2);
         row(a, &self.maps.tallies.map, R1, R1, missing)
     }
@@ -112,9 +121,11 @@ impl Writer<'_> {
     /// Counts the packet that [`Self::find`] looked up, and updates its connection. `is_alone` means that nothing can interrupt
     /// the program.
     pub(super) fn advance(self, a: &mut Asm, is_alone: bool) -> &mut Asm {
-        let tally: At<Tally> = R1.to();
+        let tally: MemOperand<Tally> = R1.to();
         a.block(|a, counted| {
-            self.tally(a, R9, counted).when(OWN.is_outbound().not(0), |a| a.add(R1, 8)).set(R2, OWN.bytes());
+            self.tally(a, R9, counted)
+                .when(MAIN_CONTEXT.is_outbound().not(0), |a| a.add(R1, 8))
+                .set(R2, MAIN_CONTEXT.bytes());
             let (packets, bytes) = (tally.packets().nth(0), tally.bytes().nth(0));
             if is_alone && self.maps.has_own_stripes {
                 a.add(packets, 1).add(bytes, R2)
@@ -122,9 +133,10 @@ impl Writer<'_> {
                 a.atomic_add(packets, 1).atomic_add(bytes, R2)
             }
         });
-        self.next_word(a, OWN, R9).set(R4, R3).xor(R4, R9);
+        self.next_word(a, MAIN_CONTEXT, R9).set(R4, R3).xor(R4, R9);
         a.block(|a, done| {
-            let is_plain = [R4.lacks(word::STATE | word::ADOPTED), OWN.flow().entry().is_displaced().is(0)];
+            let is_plain =
+                [R4.lacks(word::STATE | word::ADOPTED), MAIN_CONTEXT.flow().entry().is_displaced().is(0)];
             a.all(&is_plain, |a| {
                 // If the exchange fails, the winner has also extended the entry.
                 a.shr(R4, word::EXPIRY_AT)
@@ -133,27 +145,27 @@ impl Writer<'_> {
                     .compare_exchange(ENTRY.word(), R3)
                     .go(done)
             });
-            run_with(a, self.own.step, OWN, ENTRY)
+            run_with(a, self.own.step, MAIN_CONTEXT, ENTRY)
         })
     }
 
     /// Adjusts the server's load after the word of [`FLOW`] has changed from `old`.
-    pub(super) fn recount(self, a: &mut Asm, server: At<ServerRow>, old: Reg) -> &mut Asm {
+    pub(super) fn recount(self, a: &mut Asm, server: MemOperand<ServerRow>, old: Reg) -> &mut Asm {
         share(a, R1, FLOW.entry().word());
         share(a, R2, old).sub(R1, R2).when(R1.not(0), |a| a.atomic_add(server.load(), R1))
     }
 
     /// Emits the function for a packet that does more than extend its connection's lifetime.
     pub(super) fn write_step(self, a: &mut Asm) {
-        let server: At<ServerRow> = R9.to();
+        let server: MemOperand<ServerRow> = R9.to();
         a.function("step", self.own.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {
             let (gone, won) = (a.label(), a.label());
-            a.times(R9, RACES_MAX, |a, _| {
+            a.times(R9, RACE_ATTEMPTS_MAX, |a, _| {
                 a.set(R8, ENTRY.word()).go_if(R8.le(word::DEAD), gone);
                 a.set(R1, R8).xor(R1, FLOW.entry().word()).go_if(R1.has(word::SLOT), gone);
-                self.next_word(a, WORK, R8).set(R5, R3).xor(R5, R8).when(R5.has(word::STATE), |a| {
+                self.next_word(a, CONTEXT, R8).set(R5, R3).xor(R5, R8).when(R5.has(word::STATE), |a| {
                     a.xor(R3, word::PROLONGED)
-                        .when(R4.is(State::Established as u8), |a| a.or(R3, word::SHARED))
+                        .when(R4.is(FlowState::Established as u8), |a| a.or(R3, word::SHARED))
                 });
                 a.set(R0, R8).compare_exchange(ENTRY.word(), R3).go_if(R0.is(R8), won)
             });
@@ -166,10 +178,13 @@ impl Writer<'_> {
             a.set(R1, R8)
                 .xor(R1, FLOW.entry().word())
                 .when(R1.has(word::STATE), |a| self.tell(stamp(a, FLOW, ENTRY), FLOW));
-            self.board(a, R1, BOARD.is_reclaiming())
-                .all(&[R1.u64(0).is(0), ENTRY.is_displaced().not(0)], |a| {
-                    self.offer_reply(a, server, IF_ABSENT).when(R0.is(0), |a| a.set(ENTRY.is_displaced(), 0))
-                });
+            self.board(a, R1, GLOBAL_STATE.is_reclaiming()).all(
+                &[R1.u64(0).is(0), ENTRY.is_displaced().not(0)],
+                |a| {
+                    self.offer_reply(a, server, BPF_NOEXIST)
+                        .when(R0.is(0), |a| a.set(ENTRY.is_displaced(), 0))
+                },
+            );
             a.place(gone).exit(verdict::DONE)
         });
     }

@@ -1,7 +1,7 @@
 //! Tests that assembled programs behave as written.
 
 use plinth_lvs_bpf::asm::{Asm, Operand, R0, R1, R2, R3, R6, STACK};
-use plinth_lvs_bpf::sys::{Kind, Program};
+use plinth_lvs_bpf::sys::{Program, ProgramType};
 
 #[test]
 fn loops_conditions_and_functions_compute_needs_root() {
@@ -12,7 +12,7 @@ fn loops_conditions_and_functions_compute_needs_root() {
         .repeat(|a, again, end| a.add(R2, 1).go_if(R2.gt(9), end).go_if(R2.lacks(1), again).add(R6, R2));
     a.set(STACK.u64(-8), R6).point(R1, STACK.u64(-8)).run(double).exit(R0);
     a.function("double", double, &[8], |a| a.set(R3, R6.u64(0)).add(R3, R3).exit(R3));
-    let program = Program::load(Kind::Tc, "sum", &a.finish().unwrap()).expect("this test needs root");
+    let program = Program::load(ProgramType::Tc, "sum", &a.finish().unwrap()).expect("this test needs root");
     assert_eq!(program.run(&[0; 64], &mut [0; 64], 1).unwrap().verdict, 2 * (1 + 3 + 5 + 7 + 9));
 }
 
@@ -20,6 +20,6 @@ fn loops_conditions_and_functions_compute_needs_root() {
 fn a_refusal_has_the_verifiers_words_needs_root() {
     let mut a = Asm::new();
     a.exit(R3);
-    let refusal = Program::load(Kind::Xdp, "wrong", &a.finish().unwrap()).unwrap_err().to_string();
+    let refusal = Program::load(ProgramType::Xdp, "wrong", &a.finish().unwrap()).unwrap_err().to_string();
     assert!(refusal.contains("R3 !read_ok"), "{refusal}");
 }

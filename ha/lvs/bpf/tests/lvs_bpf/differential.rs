@@ -7,16 +7,18 @@ use std::net::{IpAddr, SocketAddr};
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use lvs_model::{
-    Connection, Ending, Family, Flows, Forward, Persistence, Plane, Protocol, Scheduler, SchedulerFlags,
-    Scheduling, Seen, Server, Service, ServiceKey, State, TcpFlags, Timeouts, Tunnel, TunnelChecksum, Tuple,
-    Verdict,
+    Connection, ExpireScope, Family, FlowState, Flows, ForwardMethod, PacketInfo, PacketVerdict, Persistence,
+    Plane, Protocol, Scheduler, SchedulerFlags, Scheduling, Server, Service, ServiceKey, TcpFlags, Timeouts,
+    Tunnel, TunnelChecksum, Tuple,
 };
-use lvs_packet::{Arrival, Cx, Exit, Forwarder, Output, Way, Ways, build};
+use lvs_packet::{
+    Forwarder, ForwarderContext, OutputPackets, PacketEgress, PacketOrigin, RouteInfo, RouteLookup, build,
+};
 use lvs_table::Table;
-use plinth_lvs_bpf::sys::Kind;
-use plinth_lvs_bpf::{Accelerator, Hook, Settings};
+use plinth_lvs_bpf::sys::ProgramType;
+use plinth_lvs_bpf::{Accelerator, AcceleratorOptions, Hook};
 
-use crate::net::Net;
+use crate::hosts::TestHost;
 
 const STEPS: usize = 2500;
 const ROUTER: [u8; 6] = [2, 0, 0, 0, 0, 0xfe];
@@ -25,8 +27,8 @@ const ACK: u8 = TcpFlags::ACK;
 
 /// Creates a director whose clients are behind a router on `front`. Servers 1 to 8 are on `back`, server 9 never responds there,
 /// and all other servers are routed through server 1.
-pub fn director() -> Net {
-    let net = Net::new();
+pub fn director() -> TestHost {
+    let net = TestHost::new();
     net.sh("for side in front:1 back:2; do name=${side%:*} n=${side#*:}
             ip link add $name address 2:0:0:0:$n:0 type veth peer name $name-peer
             ip address add 10.$n.0.254/24 dev $name; ip address add fd0$n::fe/64 dev $name
@@ -39,12 +41,12 @@ pub fn director() -> Net {
     net
 }
 
-pub fn open(net: &Net, hook: Hook, room: u32) -> Accelerator {
+pub fn open(net: &TestHost, hook: Hook, room: u32) -> Accelerator {
     open_with(net, hook, room, Scheduling::BeforeFirewall)
 }
 
-fn open_with(net: &Net, hook: Hook, room: u32, scheduling: Scheduling) -> Accelerator {
-    let settings = Settings { hook, interfaces: Vec::new(), room, scheduling };
+fn open_with(net: &TestHost, hook: Hook, room: u32, scheduling: Scheduling) -> Accelerator {
+    let settings = AcceleratorOptions { hook, interfaces: Vec::new(), room, scheduling };
     let mut plane = net.within(|| Accelerator::open(&settings).unwrap_or_else(|e| panic!("{e}")));
     plane.tend(Mono::ZERO).unwrap();
     plane
@@ -64,14 +66,14 @@ pub fn frame(packet: &[u8]) -> Vec<u8> {
 
 /// Runs the program on a frame. Returns the forwarded frame, `Err(true)` if it was dropped, or `Err(false)` if it was passed to
 /// the kernel.
-pub fn run(plane: &mut Accelerator, hook: Kind, frame: &[u8], now: Mono) -> Result<Vec<u8>, bool> {
+pub fn run(plane: &mut Accelerator, hook: ProgramType, frame: &[u8], now: Mono) -> Result<Vec<u8>, bool> {
     let mut out = vec![0; 2048];
     let run = plane.rehearse(hook, frame, &mut out, 1, now).unwrap();
     out.truncate(run.bytes);
     match (hook, run.verdict) {
-        (Kind::Xdp, 4) | (Kind::Tc, 7) => Ok(out),
-        (Kind::Xdp, 1) | (Kind::Tc, 2) => Err(true),
-        (Kind::Xdp, 2) | (Kind::Tc, u32::MAX) => {
+        (ProgramType::Xdp, 4) | (ProgramType::Tc, 7) => Ok(out),
+        (ProgramType::Xdp, 1) | (ProgramType::Tc, 2) => Err(true),
+        (ProgramType::Xdp, 2) | (ProgramType::Tc, u32::MAX) => {
             assert_eq!(out, frame, "what is passed is not changed");
             Err(false)
         }
@@ -88,11 +90,11 @@ pub fn walk(plane: &mut dyn Plane, now: Mono) -> Vec<Connection> {
     all
 }
 
-struct Back;
+struct MockRoutes;
 
-impl Ways for Back {
-    fn to(&mut self, to: IpAddr) -> Option<Way> {
-        Some(Way { source: ip(Family::of(to), 2, 254), mtu: 1500, is_local: false })
+impl RouteLookup for MockRoutes {
+    fn to(&mut self, to: IpAddr) -> Option<RouteInfo> {
+        Some(RouteInfo { source: ip(Family::of(to), 2, 254), mtu: 1500, is_local: false })
     }
 }
 
@@ -105,9 +107,9 @@ struct Oracle<'a> {
 }
 
 impl Flows for Oracle<'_> {
-    fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict {
-        let mut verdict = self.table.packet(&Seen { tuple: self.tuple, ..*seen }, now);
-        if let Verdict::Forward(found) = &mut verdict
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
+        let mut verdict = self.table.packet(&PacketInfo { tuple: self.tuple, ..*seen }, now);
+        if let PacketVerdict::Forward(found) = &mut verdict
             && found.course.local.is_some()
         {
             found.course.local = self.plane.find(&seen.tuple, now).unwrap().course.local;
@@ -115,12 +117,12 @@ impl Flows for Oracle<'_> {
         verdict
     }
 
-    fn find(&mut self, _: &Tuple, _: Mono) -> Option<lvs_model::Found> {
+    fn find(&mut self, _: &Tuple, _: Mono) -> Option<lvs_model::FlowMatch> {
         None
     }
 }
 
-struct Pair {
+struct DifferentialPair {
     table: Table,
     plane: Accelerator,
     random: SeededRandom,
@@ -150,7 +152,7 @@ fn without_id(mut packet: Vec<u8>) -> Vec<u8> {
     packet
 }
 
-impl Pair {
+impl DifferentialPair {
     fn below(&mut self, bound: usize) -> usize {
         self.random.below(bound as u64) as usize
     }
@@ -196,19 +198,20 @@ impl Pair {
     /// Returns a random server that no other service shares. If two connections have the same reply tuple, the program serves the
     /// older one only later.
     fn server(&mut self, key: ServiceKey) -> Server {
-        let gue = |checksum| Forward::Tunnel(Tunnel::Gue { port: 6080, checksum });
-        let gre = |checksum| Forward::Tunnel(Tunnel::Gre { checksum });
+        let gue = |checksum| ForwardMethod::Tunnel(Tunnel::Gue { port: 6080, checksum });
+        let gre = |checksum| ForwardMethod::Tunnel(Tunnel::Gre { checksum });
         let tunnels = [
-            Forward::Tunnel(Tunnel::Ipip),
+            ForwardMethod::Tunnel(Tunnel::Ipip),
             gre(false),
             gre(true),
             gue(TunnelChecksum::None),
             gue(TunnelChecksum::Outer),
         ];
-        let full = if key.port() == 53 { Forward::Nat } else { Forward::FullNat };
+        let full = if key.port() == 53 { ForwardMethod::Nat } else { ForwardMethod::FullNat };
         let tunnel = self.pick(&tunnels);
-        let forward = self.pick(&[Forward::Nat, Forward::Nat, full, Forward::Route, tunnel, tunnel]);
-        let crosses = matches!(forward, Forward::Tunnel(_)) && self.one_in(4);
+        let forward =
+            self.pick(&[ForwardMethod::Nat, ForwardMethod::Nat, full, ForwardMethod::Route, tunnel, tunnel]);
+        let crosses = matches!(forward, ForwardMethod::Tunnel(_)) && self.one_in(4);
         let family = if (key.family() == Family::Inet) != crosses { Family::Inet } else { Family::Inet6 };
         let port = if key.port() == 0 {
             0
@@ -234,7 +237,7 @@ impl Pair {
             1..=4 => self.set_service(key),
             5..=7 => drop(self.both("remove_server", |plane| plane.remove_server(&key, server.address))),
             8 | 9 => {
-                let which = self.pick(&[Ending::All, Ending::Unbound]);
+                let which = self.pick(&[ExpireScope::All, ExpireScope::Unbound]);
                 self.both("end", |plane| plane.end(&key, server.address, which)).unwrap();
             }
             10 => drop(self.both("zero", |plane| plane.zero(Some(&key)))),
@@ -257,15 +260,15 @@ impl Pair {
     /// Returns a connection as another director would report it: either a new one, or an update to an existing one.
     fn told(&mut self, service: ServiceKey, server: Server) -> Connection {
         let tuple = self.tuple(service);
-        let state = self.pick(&[State::Established, State::FinWait, State::TimeWait]);
+        let state = self.pick(&[FlowState::Established, FlowState::FinWait, FlowState::TimeWait]);
         let mut told = Connection {
             service,
             tuple,
             server: server.address,
             forward: server.forward,
-            local: (server.forward == Forward::FullNat)
+            local: (server.forward == ForwardMethod::FullNat)
                 .then(|| (ip(service.family(), 2, 99), self.below(60_000) as u16).into()),
-            state: if tuple.protocol == Protocol::Udp { State::Udp } else { state },
+            state: if tuple.protocol == Protocol::Udp { FlowState::Udp } else { state },
             expires_ms: 0,
             is_template: false,
             is_adopted: false,
@@ -274,7 +277,7 @@ impl Pair {
         here.retain(|one| one.local.is_none());
         if !here.is_empty() && self.one_in(2) {
             told = self.pick(&here);
-            told.state = if told.is_template || told.state == State::Udp { told.state } else { state };
+            told.state = if told.is_template || told.state == FlowState::Udp { told.state } else { state };
         }
         Connection { expires_ms: self.pick(&[0, 4000, 100_000]), is_adopted: self.one_in(5), ..told }
     }
@@ -390,15 +393,16 @@ impl Pair {
 
     fn packet(&mut self) {
         let ([tuple, theirs], flags) = self.next_packet();
-        let (packet, now, hook) = (self.build(&tuple, flags), self.now, self.pick(&[Kind::Xdp, Kind::Tc]));
+        let (packet, now, hook) =
+            (self.build(&tuple, flags), self.now, self.pick(&[ProgramType::Xdp, ProgramType::Tc]));
         let is_marked = [Family::Inet, Family::Inet6]
             .iter()
             .any(|f| (100..103).any(|n| tuple.destination.ip() == ip(*f, 9, n)));
-        let arrival = Arrival { mark: if is_marked { 5 } else { 0 }, is_own: false };
+        let arrival = PacketOrigin { mark: if is_marked { 5 } else { 0 }, is_own: false };
         let forward = |flows: &mut dyn Flows| {
-            let mut output = Output::default();
+            let mut output = OutputPackets::default();
             Forwarder::new(0).forward(
-                &mut Cx { now, flows, ways: &mut Back, output: &mut output },
+                &mut ForwarderContext { now, flows, ways: &mut MockRoutes, output: &mut output },
                 &packet,
                 arrival,
             );
@@ -409,7 +413,7 @@ impl Pair {
         let wanted = forward(&mut Oracle { table: &mut self.table, plane: &mut self.plane, tuple: theirs });
         let what = format!("{hook:?} {tuple:?} {flags:#x} {packet:02x?}");
         let Ok(sent) = ran else { return assert_eq!(slowly.unwrap_or_default(), wanted, "{what}") };
-        let [(Exit::To(next), wanted)] = &wanted[..] else { panic!("{what}: {wanted:?}") };
+        let [(PacketEgress::To(next), wanted)] = &wanted[..] else { panic!("{what}: {wanted:?}") };
         // Bytes after the IP packet are link-layer padding, which the program may leave in the frame.
         let padding = packet.len() - lvs_packet::Ip::parse(&packet).unwrap().bytes;
         let sent = &sent[..sent.len() - if sent.len() == 14 + wanted.len() { 0 } else { padding }];
@@ -453,8 +457,8 @@ impl Pair {
                 let key = self.key();
                 let tuple = self.tuple(key);
                 let _ = self.both("predict", |plane| match plane.predict(&key, &tuple, now) {
-                    Ok(lvs_model::Choice::Connection(one)) => {
-                        Ok(lvs_model::Choice::Connection(without_local(vec![one])[0]))
+                    Ok(lvs_model::PredictedServer::Connection(one)) => {
+                        Ok(lvs_model::PredictedServer::Connection(without_local(vec![one])[0]))
                     }
                     other => other,
                 });
@@ -469,7 +473,7 @@ impl Pair {
     }
 }
 
-fn pair(net: &Net, seed: u64) -> Pair {
+fn pair(net: &TestHost, seed: u64) -> DifferentialPair {
     let room = if seed % 4 == 3 { 40 } else { 4096 };
     let mut table = Table::new(room, seed);
     let families = [Family::Inet, Family::Inet6];
@@ -495,7 +499,7 @@ fn pair(net: &Net, seed: u64) -> Pair {
     let (random, scheduler) = (SeededRandom::new(seed), Scheduler::ALL[seed as usize % 13].0);
     let scheduling = if seed % 4 == 1 { Scheduling::AfterFirewall } else { Scheduling::BeforeFirewall };
     let (plane, now) = (open_with(net, Hook::Xdp, room, scheduling), Mono::from_nanos(8_000_000_000));
-    Pair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast: 0 }
+    DifferentialPair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast: 0 }
 }
 
 /// Set `SEEDS=1000` to run more seeds, starting at `FIRST_SEED`.
@@ -526,7 +530,7 @@ fn the_last_of_1024_servers_is_found_by_every_scheduler_needs_root() {
     let mut pair = pair(&net, 0);
     let (key, now) = (pair.keys[0], pair.now);
     let server = |n: usize, weight| {
-        Server::new((ip(Family::Inet, 3, n as u8), 80 + (n >> 8) as u16).into(), Forward::Route, weight)
+        Server::new((ip(Family::Inet, 3, n as u8), 80 + (n >> 8) as u16).into(), ForwardMethod::Route, weight)
     };
     pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
     for (most, port) in [(1, 1000), (3, 2000)] {
@@ -541,7 +545,7 @@ fn the_last_of_1024_servers_is_found_by_every_scheduler_needs_root() {
                 .unwrap();
             for port in port..port + 300 / (4 - most as u16) {
                 let source = (ip(Family::Inet, 7, scheduler as u8), port).into();
-                let seen = Seen {
+                let seen = PacketInfo {
                     tuple: Tuple { source, ..pair.tuple(key) },
                     flags: TcpFlags(SYN),
                     mark: 0,
@@ -551,20 +555,20 @@ fn the_last_of_1024_servers_is_found_by_every_scheduler_needs_root() {
             }
         }
     }
-    let one_more = Server::new((ip(Family::Inet, 2, 1), 80).into(), Forward::Route, 1);
+    let one_more = Server::new((ip(Family::Inet, 2, 1), 80).into(), ForwardMethod::Route, 1);
     pair.both("one more", |plane| plane.set_server(&key, &one_more)).unwrap_err();
 }
 
 /// A NAT service with one server, and a client's TCP segment to it with the given flags.
-fn one_connection(plane: &mut Accelerator) -> (Seen, impl Fn(u8) -> Vec<u8> + use<>) {
+fn one_connection(plane: &mut Accelerator) -> (PacketInfo, impl Fn(u8) -> Vec<u8> + use<>) {
     let [source, address, server] = [7, 9, 2].map(|net| SocketAddr::new(ip(Family::Inet, net, 1), 80));
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
     plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
-    plane.set_server(&key, &Server::new(server, Forward::Nat, 1)).unwrap();
+    plane.set_server(&key, &Server::new(server, ForwardMethod::Nat, 1)).unwrap();
     let tuple = Tuple { protocol: Protocol::Tcp, source, destination: address };
     let segment =
         move |flags| frame(&build::tcp(source, address, &build::Segment { flags, ..Default::default() }));
-    (Seen { tuple, flags: TcpFlags(SYN), mark: 0, bytes: 40 }, segment)
+    (PacketInfo { tuple, flags: TcpFlags(SYN), mark: 0, bytes: 40 }, segment)
 }
 
 #[test]
@@ -572,12 +576,12 @@ fn by_default_programs_pass_every_syn_to_the_kernel_needs_root() {
     let (net, now) = (director(), Mono::from_nanos(8_000_000_000));
     let mut plane = open_with(&net, Hook::Xdp, 100, Scheduling::default());
     let (syn, segment) = one_connection(&mut plane);
-    for hook in [Kind::Xdp, Kind::Tc] {
+    for hook in [ProgramType::Xdp, ProgramType::Tc] {
         assert_eq!(run(&mut plane, hook, &segment(SYN), now), Err(false));
     }
     assert_eq!(plane.path().entries, 0);
-    assert!(matches!(plane.packet(&syn, now), Verdict::Forward(_)));
-    for hook in [Kind::Xdp, Kind::Tc] {
+    assert!(matches!(plane.packet(&syn, now), PacketVerdict::Forward(_)));
+    for hook in [ProgramType::Xdp, ProgramType::Tc] {
         assert!(run(&mut plane, hook, &segment(ACK), now).is_ok());
         assert_eq!(run(&mut plane, hook, &segment(SYN), now), Err(false));
     }
@@ -589,14 +593,14 @@ fn programs_leave_the_deletion_of_entries_to_the_daemon_needs_root() {
     let mut plane = open(&net, Hook::Tc, 100);
     let (syn, segment) = one_connection(&mut plane);
     for flags in [SYN, ACK, TcpFlags::RST] {
-        assert!(run(&mut plane, Kind::Tc, &segment(flags), now).is_ok());
+        assert!(run(&mut plane, ProgramType::Tc, &segment(flags), now).is_ok());
     }
     // The entry is replaced by the first SYN, and has expired at the second one.
     for (flags, seconds) in [(SYN, 9), (ACK, 9000), (SYN, 9000)] {
         let later = Mono::from_nanos(seconds * 1_000_000_000);
-        assert_eq!(run(&mut plane, Kind::Tc, &segment(flags), later), Err(false));
-        assert_eq!(walk(&mut plane, now)[0].state, State::Close);
+        assert_eq!(run(&mut plane, ProgramType::Tc, &segment(flags), later), Err(false));
+        assert_eq!(walk(&mut plane, now)[0].state, FlowState::Close);
     }
-    assert!(matches!(plane.packet(&syn, now), Verdict::Forward(_)));
-    assert_eq!((plane.path().entries, walk(&mut plane, now)[0].state), (1, State::SynRecv));
+    assert!(matches!(plane.packet(&syn, now), PacketVerdict::Forward(_)));
+    assert_eq!((plane.path().entries, walk(&mut plane, now)[0].state), (1, FlowState::SynRecv));
 }

@@ -4,6 +4,6 @@
 
 mod assembler;
 mod differential;
-mod net;
+mod hosts;
 mod plane;
 mod traffic;

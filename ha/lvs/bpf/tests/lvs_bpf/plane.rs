@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use base::Mono;
 use lvs_model::{
-    Connection, Counters, Ending, Family, Forward, Persistence, Plane, Protocol, Scheduler, Server, Service,
-    ServiceKey, State, TcpFlags,
+    Connection, Counters, ExpireScope, Family, FlowState, ForwardMethod, Persistence, Plane, Protocol,
+    Scheduler, Server, Service, ServiceKey, TcpFlags,
 };
 use lvs_packet::build::{self, Segment};
-use lvs_packet::checksum::Sum;
+use lvs_packet::checksum::OnesComplementSum;
 use plinth_lvs_bpf::asm::Asm;
 use plinth_lvs_bpf::hooks::Hooks;
-use plinth_lvs_bpf::sys::{Kind, Program};
-use plinth_lvs_bpf::{Accelerator, Hook, Settings};
+use plinth_lvs_bpf::sys::{Program, ProgramType};
+use plinth_lvs_bpf::{Accelerator, AcceleratorOptions, Hook};
 
 use crate::differential::{director, frame, ip, open, run, walk};
-use crate::net::Net;
+use crate::hosts::TestHost;
 
 fn at(seconds: u64) -> Mono {
     Mono::from_nanos(1_000_000_000) + Duration::from_secs(seconds)
@@ -35,7 +35,7 @@ fn segment(from: SocketAddr, to: SocketAddr, flags: u8) -> Vec<u8> {
 fn serve(plane: &mut Accelerator, protocol: Protocol, persistence: Option<Persistence>) -> ServiceKey {
     let key = ServiceKey::Port { protocol, address: end(9, 1, 80) };
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
-    plane.set_server(&key, &Server::new(end(2, 1, 8080), Forward::Nat, 1)).unwrap();
+    plane.set_server(&key, &Server::new(end(2, 1, 8080), ForwardMethod::Nat, 1)).unwrap();
     plane.tend(at(0)).unwrap();
     key
 }
@@ -75,17 +75,18 @@ fn what_is_odd_is_passed_unchanged_and_uncounted_needs_root() {
         ("another port", segment(client, end(9, 1, 81), TcpFlags::SYN)),
         ("too large", frame(&build::tcp(client, service, &large))),
     ];
-    for hook in [Kind::Xdp, Kind::Tc] {
+    for hook in [ProgramType::Xdp, ProgramType::Tc] {
         for (what, frame) in &odd {
             assert_eq!(run(&mut plane, hook, frame, at(0)), Err(false), "{what} at {hook:?}");
         }
     }
     let mut unfinished = good.clone();
-    unfinished[50..52].copy_from_slice(&Sum::pseudo(client.ip(), service.ip(), 6, 20).folded().to_be_bytes());
-    assert_eq!(run(&mut plane, Kind::Xdp, &unfinished, at(0)), Err(false));
+    unfinished[50..52]
+        .copy_from_slice(&OnesComplementSum::pseudo(client.ip(), service.ip(), 6, 20).folded().to_be_bytes());
+    assert_eq!(run(&mut plane, ProgramType::Xdp, &unfinished, at(0)), Err(false));
     // The oversized packet was assigned a server, which the daemon will look up.
     assert_eq!(plane.figures().unwrap()[0].counters, Counters { connections: 1, ..Counters::default() });
-    assert!(run(&mut plane, Kind::Xdp, &good, at(0)).is_ok());
+    assert!(run(&mut plane, ProgramType::Xdp, &good, at(0)).is_ok());
 }
 
 #[test]
@@ -97,28 +98,33 @@ fn other_directors_hear_what_they_need_needs_root() {
     plane.watch(true).unwrap();
     let mut heard = |flags: &[u8], seconds| {
         for flags in flags {
-            run(&mut plane, Kind::Tc, &segment(end(7, 1, 1000), end(9, 1, 80), *flags), at(seconds)).unwrap();
+            run(&mut plane, ProgramType::Tc, &segment(end(7, 1, 1000), end(9, 1, 80), *flags), at(seconds))
+                .unwrap();
         }
         plane.tend(at(seconds)).unwrap();
         let all = plane.changes(at(seconds)).unwrap().connections;
         all.iter().map(|one| (one.state, one.expires_ms / 1000)).collect::<Vec<_>>()
     };
-    assert_eq!(heard(&[TcpFlags::SYN], 1), [(State::None, 30)], "a template, and no half-open connection");
-    assert_eq!(heard(&[TcpFlags::ACK, TcpFlags::ACK], 2), [(State::Established, 900)]);
+    assert_eq!(
+        heard(&[TcpFlags::SYN], 1),
+        [(FlowState::None, 30)],
+        "a template, and no half-open connection"
+    );
+    assert_eq!(heard(&[TcpFlags::ACK, TcpFlags::ACK], 2), [(FlowState::Established, 900)]);
     assert_eq!(heard(&[TcpFlags::ACK], 20), []);
-    assert_eq!(heard(&[], 40), [(State::None, 60)], "its connection holds the template");
+    assert_eq!(heard(&[], 40), [(FlowState::None, 60)], "its connection holds the template");
     assert_eq!(
         heard(&[], 400),
-        [(State::None, 60), (State::Established, 520)],
+        [(FlowState::None, 60), (FlowState::Established, 520)],
         "it was prolonged, and is idle since"
     );
     assert_eq!(heard(&[], 402), []);
-    assert_eq!(heard(&[TcpFlags::FIN, TcpFlags::RST], 404), [(State::Close, 10)], "only the last of two");
+    assert_eq!(heard(&[TcpFlags::FIN, TcpFlags::RST], 404), [(FlowState::Close, 10)], "only the last of two");
 
-    let told = Connection { state: State::Established, expires_ms: 9000, ..walk(&mut plane, at(404))[1] };
+    let told = Connection { state: FlowState::Established, expires_ms: 9000, ..walk(&mut plane, at(404))[1] };
     let told = Connection { tuple: lvs_model::Tuple { source: end(7, 2, 1), ..told.tuple }, ..told };
     assert_eq!(plane.adopt(&[told], at(404)), Ok(0));
-    plane.end(&key, end(2, 1, 8080), Ending::All).unwrap();
+    plane.end(&key, end(2, 1, 8080), ExpireScope::All).unwrap();
     let ended = plane.changes(at(404)).unwrap().connections;
     assert_eq!(
         ended.iter().map(|one| (one.tuple.source.ip(), one.expires_ms)).collect::<Vec<_>>(),
@@ -139,7 +145,7 @@ fn many_connections_overflow_the_ring_and_are_walked_and_swept_in_pieces_needs_r
         datagram[29] = 1 + (n >> 16) as u8;
         datagram[34..36].copy_from_slice(&(n as u16).to_be_bytes());
         build::seal(&mut datagram[14..]);
-        run(plane, Kind::Tc, &datagram, at(seconds)).map(drop)
+        run(plane, ProgramType::Tc, &datagram, at(seconds)).map(drop)
     };
     (0..COUNT).for_each(|n| send(&mut plane, n, 1).unwrap());
     assert_eq!((send(&mut plane, COUNT, 1), plane.path().dropped_full), (Err(true), 1));
@@ -172,7 +178,7 @@ fn routes_and_neighbours_are_followed_and_no_packet_moves_them_needs_root() {
         net.sh(script);
         plane.tend(at(1)).unwrap();
         let next = [&request, &segment(server, client, TcpFlags::ACK)]
-            .map(|frame| run(&mut plane, Kind::Tc, frame, at(1)));
+            .map(|frame| run(&mut plane, ProgramType::Tc, frame, at(1)));
         (next.map(|sent| sent.ok().map(|frame| [frame[5], frame[10]])), plane.path().problems.len())
     };
     let (there, router) = (Some([1, 2]), Some([0xfe, 1]));
@@ -202,14 +208,14 @@ fn routes_and_neighbours_are_followed_and_no_packet_moves_them_needs_root() {
 
 #[test]
 fn each_interface_gets_what_it_can_have_and_says_why_needs_root() {
-    let net = Net::new();
+    let net = TestHost::new();
     net.sh("for name in plain jumbo taken port bare; do ip link add $name type veth peer name $name-peer; done
         ip link add br0 type bridge; ip link set port master br0; ip link set jumbo mtu 9000; ip link set jumbo-peer mtu 9000
         for name in plain jumbo taken port br0; do ip address add 10.0.0.1/32 dev $name; done");
     let index: u32 = net.sh("ip -o link show taken").split(':').next().unwrap().parse().unwrap();
     let mut a = Asm::new();
     a.exit(2);
-    let other = Program::load(Kind::Xdp, "other", &a.finish().unwrap()).unwrap();
+    let other = Program::load(ProgramType::Xdp, "other", &a.finish().unwrap()).unwrap();
     net.within(|| Hooks::open().unwrap().set_xdp(index, None, Some(&other)).unwrap());
     let has = |plane: &mut Accelerator, wanted: &[(&str, &str, &str)]| {
         let all = plane.path().interfaces;
@@ -234,7 +240,7 @@ fn each_interface_gets_what_it_can_have_and_says_why_needs_root() {
 
     let interfaces = ["plain", "br0", "nosuch"].map(str::to_owned).into();
     let mut second = net.within(|| {
-        Accelerator::open(&Settings {
+        Accelerator::open(&AcceleratorOptions {
             hook: Hook::Auto,
             interfaces,
             room: 100,
@@ -267,13 +273,13 @@ fn replies_that_two_connections_share_go_to_the_newer_and_then_back_needs_root()
     serve(&mut plane, Protocol::Udp, None);
     let other = ServiceKey::Port { protocol: Protocol::Udp, address: end(9, 2, 80) };
     plane.set_service(&Service::new(other, Scheduler::Rr)).unwrap();
-    plane.set_server(&other, &Server::new(server, Forward::Nat, 1)).unwrap();
+    plane.set_server(&other, &Server::new(server, ForwardMethod::Nat, 1)).unwrap();
     let answered_by = |plane: &mut Accelerator, host| {
-        run(plane, Kind::Tc, &frame(&build::udp(client, end(9, host, 80), b"")), at(1)).unwrap();
-        run(plane, Kind::Tc, &frame(&build::udp(server, client, b"")), at(1)).unwrap()[29]
+        run(plane, ProgramType::Tc, &frame(&build::udp(client, end(9, host, 80), b"")), at(1)).unwrap();
+        run(plane, ProgramType::Tc, &frame(&build::udp(server, client, b"")), at(1)).unwrap()[29]
     };
     assert_eq!([1, 2, 1].map(|host| answered_by(&mut plane, host)), [1, 2, 2]);
-    plane.end(&other, server, Ending::All).unwrap();
+    plane.end(&other, server, ExpireScope::All).unwrap();
     assert_eq!(answered_by(&mut plane, 1), 1);
 }
 
@@ -282,14 +288,15 @@ fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
     let key = |port| ServiceKey::Port { protocol: Protocol::Tcp, address: end(9, 1, port) };
-    let server = Server::new(end(2, 1, 80), Forward::Route, 1);
+    let server = Server::new(end(2, 1, 80), ForwardMethod::Route, 1);
     for port in 1..=lvs_model::SERVICES_MAX as u16 {
         plane.set_service(&Service::new(key(port), Scheduler::Wlc)).unwrap();
         plane.set_server(&key(port), &server).unwrap();
     }
     let refusal = plane.set_service(&Service::new(key(0), Scheduler::Rr)).unwrap_err();
     assert!(refusal.0.contains("16384 services"), "{refusal}");
-    run(&mut plane, Kind::Tc, &segment(end(7, 1, 1), end(9, 1, 16_384), TcpFlags::SYN), at(0)).unwrap();
+    run(&mut plane, ProgramType::Tc, &segment(end(7, 1, 1), end(9, 1, 16_384), TcpFlags::SYN), at(0))
+        .unwrap();
 
     // Each connection refers to a different, unknown server.
     let first = walk(&mut plane, at(0))[0];
@@ -307,7 +314,8 @@ fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
     let mut next = open(&net, Hook::Tc, 100_000);
     assert!(next.figures().unwrap() == figures);
     assert_eq!(
-        run(&mut next, Kind::Tc, &segment(end(7, 1, 1), end(9, 1, 1), TcpFlags::SYN), at(100)).unwrap()[5],
+        run(&mut next, ProgramType::Tc, &segment(end(7, 1, 1), end(9, 1, 1), TcpFlags::SYN), at(100))
+            .unwrap()[5],
         2
     );
 }
@@ -318,9 +326,10 @@ fn a_machine_that_leaves_all_services_at_once_costs_no_walk_for_each_needs_root(
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
     let key = |port| ServiceKey::Port { protocol: Protocol::Udp, address: end(9, 1, port) };
-    let [lost, other] = [1, 2].map(|host| Server::new(end(2, host, 80), Forward::Route, 1));
+    let [lost, other] = [1, 2].map(|host| Server::new(end(2, host, 80), ForwardMethod::Route, 1));
     let send = |plane: &mut Accelerator, from, port| {
-        run(plane, Kind::Tc, &frame(&build::udp(end(7, 1, from), end(9, 1, port), b"")), at(1)).unwrap()[5]
+        run(plane, ProgramType::Tc, &frame(&build::udp(end(7, 1, from), end(9, 1, port), b"")), at(1))
+            .unwrap()[5]
     };
     for port in 1..=COUNT {
         plane.set_service(&Service::new(key(port), Scheduler::Rr)).unwrap();
@@ -331,14 +340,14 @@ fn a_machine_that_leaves_all_services_at_once_costs_no_walk_for_each_needs_root(
     }
     assert_eq!(walk(&mut plane, at(1)).len(), 2 * usize::from(COUNT));
     for port in 1..=COUNT {
-        plane.end(&key(port), lost.address, Ending::Unbound).unwrap();
+        plane.end(&key(port), lost.address, ExpireScope::Unbound).unwrap();
     }
     let left = walk(&mut plane, at(1));
     assert!(left.len() == usize::from(COUNT) && left.iter().all(|one| one.server == other.address));
 
     // A server that is added again keeps the connections that it gets afterwards.
-    plane.end(&key(1), other.address, Ending::All).unwrap();
-    plane.end(&key(2), other.address, Ending::All).unwrap();
+    plane.end(&key(1), other.address, ExpireScope::All).unwrap();
+    plane.end(&key(2), other.address, ExpireScope::All).unwrap();
     plane.set_server(&key(2), &other).unwrap();
     assert_eq!(send(&mut plane, 3, 2), 2);
     assert_eq!(plane.path().entries, u64::from(COUNT) - 1);
@@ -351,11 +360,11 @@ fn many_routes_are_read_less_often_and_still_followed_needs_root() {
     let mut plane = open(&net, Hook::Tc, 100);
     serve(&mut plane, Protocol::Tcp, None);
     let (client, server) = (end(7, 1, 1000), end(2, 1, 8080));
-    run(&mut plane, Kind::Tc, &segment(client, end(9, 1, 80), TcpFlags::SYN), at(1)).unwrap();
+    run(&mut plane, ProgramType::Tc, &segment(client, end(9, 1, 80), TcpFlags::SYN), at(1)).unwrap();
     net.sh("ip route add 10.7.0.0/16 via 10.2.0.3");
     let gateways = [(); 3].map(|()| {
         plane.tend(at(1)).unwrap();
-        run(&mut plane, Kind::Tc, &segment(server, client, TcpFlags::ACK), at(1)).unwrap()[5]
+        run(&mut plane, ProgramType::Tc, &segment(server, client, TcpFlags::ACK), at(1)).unwrap()[5]
     });
     assert_eq!(gateways, [0xfe, 0xfe, 3]);
 }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lvs_model::{
-    Ending, Family, Forward, Persistence, Plane, Protocol, Scheduler, Server, Service, ServiceKey, Tunnel,
-    TunnelChecksum,
+    ExpireScope, Family, ForwardMethod, Persistence, Plane, Protocol, Scheduler, Server, Service, ServiceKey,
+    Tunnel, TunnelChecksum,
 };
 use lvs_packet::{Headers, build};
-use plinth_lvs_bpf::sys::Kind;
+use plinth_lvs_bpf::sys::ProgramType;
 use plinth_lvs_bpf::{Accelerator, Hook};
 use reactor::clock::now;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -19,24 +19,25 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use testkit::wait::wait_for;
 
 use crate::differential::{frame, ip, open, run, walk};
-use crate::net::Net;
+use crate::hosts::TestHost;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
 
 /// A test network. The client is .1 in network 1, the server is .1 in network 2, and the director is .254 in both. The server
 /// also has the virtual address 10.9.0.2 and a direct link to the client.
-struct Site {
-    client: Net,
-    director: Net,
-    server: Net,
+struct TestNetwork {
+    client: TestHost,
+    director: TestHost,
+    server: TestHost,
 }
 
-impl Site {
+impl TestNetwork {
     /// Creates the network. Receivers verify checksums, which the director's kernel completes. If `offloads` is set, senders
     /// leave checksums incomplete and send large packets.
-    fn new(offloads: bool) -> Site {
-        let site = Site { client: Net::new(), director: Net::new(), server: Net::new() };
+    fn new(offloads: bool) -> TestNetwork {
+        let site =
+            TestNetwork { client: TestHost::new(), director: TestHost::new(), server: TestHost::new() };
         for (n, net) in [(1, &site.client), (2, &site.server)] {
             site.director.sh(&format!(
                 "ip link add e{n} type veth peer name eth0 netns {}; ethtool -K e{n} tx off
@@ -58,7 +59,7 @@ impl Site {
             site.client.name()
         ));
         site.client.sh("ip link set direct up");
-        [&site.client, &site.director, &site.server].into_iter().for_each(Net::wait_for_addresses);
+        [&site.client, &site.director, &site.server].into_iter().for_each(TestHost::wait_for_addresses);
         site
     }
 
@@ -70,11 +71,11 @@ impl Site {
             let address = SocketAddr::new(ip(family, 9, 9), 9);
             let key = ServiceKey::Port { protocol: Protocol::Udp, address };
             plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
-            plane.set_server(&key, &Server::new(server, Forward::Nat, 1)).unwrap();
+            plane.set_server(&key, &Server::new(server, ForwardMethod::Nat, 1)).unwrap();
             let probes =
                 [(client, address), (server, client)].map(|(from, to)| frame(&build::udp(from, to, b"")));
             wait_for(&format!("a path to {client} and {server}"), || {
-                if probes.iter().all(|probe| run(plane, Kind::Tc, probe, now()).is_ok()) {
+                if probes.iter().all(|probe| run(plane, ProgramType::Tc, probe, now()).is_ok()) {
                     return true;
                 }
                 self.director.within(|| {
@@ -83,7 +84,7 @@ impl Site {
                 plane.tend(now()).unwrap();
                 false
             });
-            plane.end(&key, server, Ending::All).unwrap();
+            plane.end(&key, server, ExpireScope::All).unwrap();
             plane.remove_service(&key).unwrap();
         }
     }
@@ -93,7 +94,7 @@ impl Site {
         &self,
         plane: &mut Accelerator,
         [family, behind]: [Family; 2],
-        forward: Forward,
+        forward: ForwardMethod,
         port: u16,
     ) -> [TcpStream; 2] {
         let address = SocketAddr::new(ip(family, 9, if forward.translates() { 1 } else { 2 }), port);
@@ -108,11 +109,11 @@ impl Site {
         plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Wlc) }).unwrap();
         plane.set_server(&key, &Server { upper: 50, ..Server::new(server, forward, 3) }).unwrap();
         plane.tend(now()).unwrap();
-        let client = self.client.within(|| TcpStream::connect_timeout(&address, PATIENCE).unwrap());
+        let client = self.client.within(|| TcpStream::connect_timeout(&address, TEST_TIMEOUT).unwrap());
         let (server, seen) = listener.accept().unwrap();
         assert_eq!(
             seen.ip(),
-            if forward == Forward::FullNat { ip(family, 2, 254) } else { ip(family, 1, 1) }
+            if forward == ForwardMethod::FullNat { ip(family, 2, 254) } else { ip(family, 1, 1) }
         );
         [client, server]
     }
@@ -123,7 +124,7 @@ fn talk(ends: &[TcpStream; 2], bytes: usize) {
     let data: Vec<u8> = (0..251).collect::<Vec<u8>>().repeat(bytes / 251 + 1);
     for (mut from, mut to) in [(&ends[0], &ends[1]), (&ends[1], &ends[0])] {
         let mut got = vec![0; bytes];
-        from.set_write_timeout(Some(PATIENCE)).and(to.set_read_timeout(Some(PATIENCE))).unwrap();
+        from.set_write_timeout(Some(TEST_TIMEOUT)).and(to.set_read_timeout(Some(TEST_TIMEOUT))).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| from.write_all(&data[..bytes]).unwrap());
             to.read_exact(&mut got).unwrap();
@@ -134,7 +135,7 @@ fn talk(ends: &[TcpStream; 2], bytes: usize) {
 
 /// Tests each forwarding method, and returns the largest mean size of client packets among the services.
 fn all_ways(hook: Hook, offloads: bool) -> u64 {
-    let site = Site::new(offloads);
+    let site = TestNetwork::new(offloads);
     let mut plane = open(&site.director, hook, 1000);
     site.settle(&mut plane);
     if !offloads {
@@ -146,18 +147,20 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
         site.director.sh("nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; }; add rule inet t c meta l4proto tcp drop'");
     }
     for family in FAMILIES {
-        for (forward, port) in [(Forward::Nat, 80), (Forward::FullNat, 81), (Forward::Route, 82)] {
+        for (forward, port) in
+            [(ForwardMethod::Nat, 80), (ForwardMethod::FullNat, 81), (ForwardMethod::Route, 82)]
+        {
             talk(&site.connect(&mut plane, [family; 2], forward, port), 2 << 20);
         }
         let (address, server) =
             (SocketAddr::new(ip(family, 9, 1), 53), SocketAddr::new(ip(family, 2, 1), 53));
         let key = ServiceKey::Port { protocol: Protocol::Udp, address };
-        let gue = Forward::Tunnel(Tunnel::Gue { port: 6080, checksum: TunnelChecksum::None });
+        let gue = ForwardMethod::Tunnel(Tunnel::Gue { port: 6080, checksum: TunnelChecksum::None });
         plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
         plane
             .set_server(
                 &key,
-                &Server::new(server, if family == Family::Inet { gue } else { Forward::Nat }, 1),
+                &Server::new(server, if family == Family::Inet { gue } else { ForwardMethod::Nat }, 1),
             )
             .unwrap();
         let port = if family == Family::Inet { 6080 } else { 53 };
@@ -165,7 +168,7 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
         site.client
             .within(|| UdpSocket::bind((ip(family, 1, 1), 0)).unwrap().send_to(b"query", address).unwrap());
         let mut got = [0; 100];
-        let bytes = socket.set_read_timeout(Some(PATIENCE)).and_then(|()| socket.recv(&mut got)).unwrap();
+        let bytes = socket.set_read_timeout(Some(TEST_TIMEOUT)).and_then(|()| socket.recv(&mut got)).unwrap();
         assert!(got[..bytes].ends_with(b"query"));
         assert!(family == Family::Inet6 || Headers::parse(&got[4..bytes]).unwrap().is_intact(&got[4..bytes]));
     }
@@ -199,7 +202,7 @@ fn tcp_flows_at_tc_in_large_packets_needs_root() {
 
 /// Returns a decapsulator for the server's end of a tunnel, because this kernel may lack support for it. Inner packets are
 /// delivered to the server itself.
-fn unwrap(server: &Net, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> impl FnOnce() + Send {
+fn unwrap(server: &TestHost, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> impl FnOnce() + Send {
     let raw = |family, protocol| {
         let family = if family == Family::Inet { AddressFamily::INET } else { AddressFamily::INET6 };
         let protocol = NonZeroU32::new(protocol).map(rustix::net::Protocol::from_raw);
@@ -226,7 +229,7 @@ fn unwrap(server: &Net, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> 
 
 #[test]
 fn large_packets_go_through_tunnels_at_tc_needs_root() {
-    let site = Site::new(true);
+    let site = TestNetwork::new(true);
     site.server.sh("ethtool -K eth0 gro off");
     // Lower the client's MTU, because nothing would tell it about the tunnel's smaller one.
     site.client.sh("ip link set eth0 mtu 1400");
@@ -245,8 +248,9 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(unwrap(&site.server, tunnel, outer, &is_over));
-            let talking =
-                || talk(&site.connect(&mut plane, [inner, outer], Forward::Tunnel(tunnel), port), 500_000);
+            let talking = || {
+                talk(&site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port), 500_000)
+            };
             let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(talking));
             is_over.store(true, Ordering::Relaxed);
             assert!(done.is_ok(), "{tunnel:?}, {inner:?} in {outer:?}");
@@ -259,17 +263,18 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
 
 #[test]
 fn connections_outlive_the_daemon_and_the_next_one_takes_over_needs_root() {
-    let site = Site::new(false);
+    let site = TestNetwork::new(false);
     let mut first = open(&site.director, Hook::Xdp, 1000);
     site.settle(&mut first);
-    let connections = FAMILIES.map(|family| site.connect(&mut first, [family; 2], Forward::FullNat, 80));
+    let connections =
+        FAMILIES.map(|family| site.connect(&mut first, [family; 2], ForwardMethod::FullNat, 80));
     let marked = Service {
         local_addresses: vec![ip(Family::Inet, 2, 7)],
         ..Service::new(ServiceKey::Mark { mark: 7, family: Family::Inet }, Scheduler::Mh)
     };
     first.set_service(&marked).unwrap();
     let table = |plane: &mut Accelerator| {
-        let servers = |own: &lvs_model::ServiceFigures| {
+        let servers = |own: &lvs_model::ServiceStats| {
             own.servers.iter().map(|s| (s.server, s.active, s.templates)).collect::<Vec<_>>()
         };
         let services: Vec<_> = plane
@@ -316,13 +321,13 @@ fn connections_outlive_the_daemon_and_the_next_one_takes_over_needs_root() {
 
 #[test]
 fn counts_stay_right_while_the_daemon_ends_what_packets_change_needs_root() {
-    let site = Site::new(false);
+    let site = TestNetwork::new(false);
     let mut plane = open(&site.director, Hook::Tc, 1000);
     site.settle(&mut plane);
     let address = SocketAddr::new(ip(Family::Inet, 9, 1), 80);
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
     let servers =
-        [1, 2].map(|port| Server::new(SocketAddr::new(ip(Family::Inet, 2, 1), port), Forward::Nat, 1));
+        [1, 2].map(|port| Server::new(SocketAddr::new(ip(Family::Inet, 2, 1), port), ForwardMethod::Nat, 1));
     let persistence = Some(Persistence { timeout_s: 1, mask: Family::Inet.mask(32) });
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Lc) }).unwrap();
     servers.iter().for_each(|server| plane.set_server(&key, server).unwrap());
@@ -339,14 +344,14 @@ fn counts_stay_right_while_the_daemon_ends_what_packets_change_needs_root() {
                     };
                     let packet =
                         build::tcp(SocketAddr::new(ip(Family::Inet, 1, 1), n % 3), address, &segment);
-                    sender.rehearse(Kind::Tc, &frame(&packet), &mut [0; 64], 1, now()).unwrap();
+                    sender.rehearse(ProgramType::Tc, &frame(&packet), &mut [0; 64], 1, now()).unwrap();
                 }
             })
         });
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
                 let told = walk(&mut plane, now());
-                servers.iter().for_each(|server| plane.end(&key, server.address, Ending::All).unwrap());
+                servers.iter().for_each(|server| plane.end(&key, server.address, ExpireScope::All).unwrap());
                 plane.adopt(&told, now()).unwrap();
             }
         });

@@ -10,21 +10,21 @@ use rustix::net::{SocketType, ipproto};
 use tokio::time::timeout;
 
 use super::{hex, random, xor};
-use crate::failure::{Answer, Failure, fail, said};
-use crate::socket::{self, Datagrams};
-use crate::stream::Stream;
+use crate::failure::{ProbeFailure, ProbeResult, fail, said};
+use crate::socket::{self, DatagramSocket};
+use crate::stream::ProbeStream;
 
 /// The retransmission interval for UDP requests.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PASSWORD_BYTES_MAX: usize = 128;
 
 /// Sends `question`, and resends it after each `pause`, until `judge` accepts a datagram as the reply.
 pub(super) async fn exchange<T>(
-    socket: &Datagrams,
+    socket: &DatagramSocket,
     question: &[u8],
     pause: Option<Duration>,
-    judge: impl Fn(Vec<u8>) -> Option<Answer<T>>,
-) -> Answer<T> {
+    judge: impl Fn(Vec<u8>) -> Option<ProbeResult<T>>,
+) -> ProbeResult<T> {
     loop {
         socket.send(question).await?;
         let listen = async {
@@ -34,14 +34,14 @@ pub(super) async fn exchange<T>(
                 }
             }
         };
-        if let Ok(answer) = timeout(pause.unwrap_or(AGAIN), listen).await {
+        if let Ok(answer) = timeout(pause.unwrap_or(RETRANSMIT_INTERVAL), listen).await {
             return answer;
         }
     }
 }
 
 /// RFC 792, RFC 4443 4.
-pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> Answer {
+pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> ProbeResult {
     let is_v4 = check.address.is_ipv4();
     let (protocol, request, reply) = if is_v4 { (ipproto::ICMP, 8, 0) } else { (ipproto::ICMPV6, 128, 129) };
     // Try a ping socket first. It is limited to the groups in net.ipv4.ping_group_range, which excludes root by default.
@@ -49,7 +49,7 @@ pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> Answer {
         Ok(socket) => (socket, false),
         Err(_) => (socket::open(check, SocketType::RAW, Some(protocol), 0)?, true),
     };
-    let socket = Datagrams::connect(socket, SocketAddr::new(check.address.ip(), 0)).await?;
+    let socket = DatagramSocket::connect(socket, SocketAddr::new(check.address.ip(), 0)).await?;
     let token: [u8; 16] = random()?;
     let mut question = [&[request, 0, 0, 0, token[0], token[1], 0, 1], &token[..]].concat();
     let sum: u32 = question.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
@@ -63,8 +63,8 @@ pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> Answer {
     exchange(&socket, &question, Some(limit / tries.max(1)), judge).await
 }
 
-pub(super) async fn udp(check: &Check, udp: &Udp, limit: Duration) -> Answer {
-    let socket = Datagrams::udp(check).await?;
+pub(super) async fn udp(check: &Check, udp: &Udp, limit: Duration) -> ProbeResult {
+    let socket = DatagramSocket::udp(check).await?;
     socket.send(&udp.payload).await?;
     let (reply, wanted) = match (timeout(limit, socket.receive()).await, &udp.reply) {
         (Ok(reply), Some(wanted)) => (reply?, wanted),
@@ -92,7 +92,7 @@ fn options(user: &str, transport: &str, own: SocketAddr, call: &str) -> String {
 }
 
 /// Returns `None` unless the line is the status line of a final response.
-fn sip_status(line: &[u8]) -> Option<Answer> {
+fn sip_status(line: &[u8]) -> Option<ProbeResult> {
     match line.strip_prefix(b"SIP/2.0 ")? {
         [b'1', ..] => None,
         [b'2', b'0', b'0', ..] => Some(Ok(())),
@@ -100,10 +100,10 @@ fn sip_status(line: &[u8]) -> Option<Answer> {
     }
 }
 
-pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> Answer {
+pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> ProbeResult {
     let call = hex(&random::<8>()?);
     if over_tcp {
-        let mut stream = Stream::connect(check, check.address.port(), None).await?;
+        let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
         stream.send(options(user, "TCP", stream.own_address()?, &call)).await?;
         loop {
             if let Some(answer) = sip_status(&stream.line().await?) {
@@ -111,7 +111,7 @@ pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> Answer {
             }
         }
     }
-    let socket = Datagrams::udp(check).await?;
+    let socket = DatagramSocket::udp(check).await?;
     let question = options(user, "UDP", socket.own_address()?, &call);
     exchange(&socket, question.as_bytes(), None, |answer| {
         sip_status(answer.split(|byte| *byte == b'\r').next()?)
@@ -120,11 +120,11 @@ pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> Answer {
 }
 
 /// RFC 2865 4.1, with the Message-Authenticator of RFC 3579 3.2.
-pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> Answer {
+pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> ProbeResult {
     let (nonce, secret) = (random::<16>()?, secret.as_bytes());
     let mut password = login.password.text.clone().into_bytes();
     if password.len() > PASSWORD_BYTES_MAX || login.user.len() > 253 {
-        return Err(Failure::Own("the login or its password is too long for RADIUS".into()));
+        return Err(ProbeFailure::Own("the login or its password is too long for RADIUS".into()));
     }
     password.resize(password.len().max(1).next_multiple_of(16), 0);
     let mut hidden = nonce.to_vec();
@@ -140,7 +140,8 @@ pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> Answer
     }
     let length = question.len() as u16;
     question[2..4].copy_from_slice(&length.to_be_bytes());
-    let mut proof = Hmac::<Md5>::new_from_slice(secret).map_err(|error| Failure::Own(error.to_string()))?;
+    let mut proof =
+        Hmac::<Md5>::new_from_slice(secret).map_err(|error| ProbeFailure::Own(error.to_string()))?;
     proof.update(&question);
     question[22..38].copy_from_slice(&proof.finalize().into_bytes());
     let judge = |answer: Vec<u8>| {
@@ -155,5 +156,5 @@ pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> Answer
             code => fail(format!("it answers with code {code}, not Access-Accept")),
         })
     };
-    exchange(&Datagrams::udp(check).await?, &question, None, judge).await
+    exchange(&DatagramSocket::udp(check).await?, &question, None, judge).await
 }

@@ -5,23 +5,23 @@ use std::net::IpAddr;
 use lvs_model::check::{Check, Dns};
 
 use super::datagram::exchange;
-use super::{Fields, compile, random};
-use crate::failure::{Answer, Failure, fail, said};
-use crate::socket::Datagrams;
-use crate::stream::Stream;
+use super::{ReplyReader, compile, random};
+use crate::failure::{ProbeFailure, ProbeResult, fail, said};
+use crate::socket::DatagramSocket;
+use crate::stream::ProbeStream;
 
 const LABEL_BYTES_MAX: usize = 63;
 /// Maximum number of labels and pointers in a name.
-const STEPS_MAX: usize = 256;
+const NAME_PARTS_MAX: usize = 256;
 const RECORDS_MAX: usize = 256;
-const CODES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
+const RCODE_NAMES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
 
-pub(super) async fn ask(check: &Check, dns: &Dns) -> Answer {
+pub(super) async fn ask(check: &Check, dns: &Dns) -> ProbeResult {
     let id: [u8; 2] = random()?;
     let mut question = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in dns.name.split('.').filter(|label| !label.is_empty()) {
         if label.len() > LABEL_BYTES_MAX {
-            return Err(Failure::Own(format!("{} is no name of the DNS", dns.name)));
+            return Err(ProbeFailure::Own(format!("{} is no name of the DNS", dns.name)));
         }
         question.push(label.len() as u8);
         question.extend(label.bytes());
@@ -30,7 +30,7 @@ pub(super) async fn ask(check: &Check, dns: &Dns) -> Answer {
     question.extend([dns.kind, 1].iter().flat_map(|field| field.to_be_bytes()));
     let is_answer = |answer: &[u8]| answer.len() >= 12 && answer[..2] == id && answer[2] & 0x80 != 0;
     if !dns.over_tcp {
-        let socket = Datagrams::udp(check).await?;
+        let socket = DatagramSocket::udp(check).await?;
         let answer =
             exchange(&socket, &question, None, |answer| is_answer(&answer).then_some(Ok(answer))).await?;
         let is_truncated = answer[2] & 2 != 0;
@@ -38,21 +38,21 @@ pub(super) async fn ask(check: &Check, dns: &Dns) -> Answer {
             return judge(dns, &answer);
         }
     }
-    let mut stream = Stream::connect(check, check.address.port(), None).await?;
+    let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
     stream.send([&(question.len() as u16).to_be_bytes(), &question[..]].concat()).await?;
     let length = u16::from_be_bytes(stream.array().await?);
     judge(dns, &stream.exactly(length.into()).await?)
 }
 
-fn judge(dns: &Dns, message: &[u8]) -> Answer {
-    let mut rest = Fields(message);
+fn judge(dns: &Dns, message: &[u8]) -> ProbeResult {
+    let mut rest = ReplyReader(message);
     let (_id, flags, questions, answers) =
         (rest.bytes(2)?, rest.number(2)?, rest.number(2)?, rest.number(2)?);
     rest.bytes(4)?;
     match flags & 15 {
         _ if flags & 0x8000 == 0 => return fail("it sends no answer of the DNS"),
         0 => {}
-        code => return fail(CODES.get(code).map_or(format!("RCODE {code}"), |name| (*name).into())),
+        code => return fail(RCODE_NAMES.get(code).map_or(format!("RCODE {code}"), |name| (*name).into())),
     }
     let Some(expect) = &dns.expect else { return Ok(()) };
     let (expect, mut others) = (compile(expect)?, Vec::new());
@@ -67,7 +67,7 @@ fn judge(dns: &Dns, message: &[u8]) -> Answer {
         let value = match (kind, <[u8; 4]>::try_from(data), <[u8; 16]>::try_from(data)) {
             (1, Ok(octets), _) => IpAddr::from(octets).to_string(),
             (28, _, Ok(octets)) => IpAddr::from(octets).to_string(),
-            (12, ..) => name(message, &mut Fields(data))?,
+            (12, ..) => name(message, &mut ReplyReader(data))?,
             _ => continue,
         };
         if expect.is_match(&value) {
@@ -83,15 +83,15 @@ fn judge(dns: &Dns, message: &[u8]) -> Answer {
 }
 
 /// Reads a name, following compression pointers to other parts of the message.
-fn name<'a>(message: &'a [u8], rest: &mut Fields<'a>) -> Answer<String> {
+fn name<'a>(message: &'a [u8], rest: &mut ReplyReader<'a>) -> ProbeResult<String> {
     let (mut labels, mut elsewhere) = (Vec::new(), None);
-    for _ in 0..STEPS_MAX {
+    for _ in 0..NAME_PARTS_MAX {
         let from = elsewhere.as_mut().unwrap_or(&mut *rest);
         match from.number(1)? {
             0 => return Ok(labels.join(".")),
             high @ 0xc0.. => {
                 let at = (high & 0x3f) << 8 | from.number(1)?;
-                elsewhere = Some(Fields(message.get(at..).unwrap_or_default()));
+                elsewhere = Some(ReplyReader(message.get(at..).unwrap_or_default()));
             }
             length => labels.push(String::from_utf8_lossy(from.bytes(length)?)),
         }

@@ -1,11 +1,11 @@
 //! The HTTP probe (RFC 9112).
 
-use lvs_model::check::{Check, Http, Text, Tls};
+use lvs_model::check::{BodyMatch, Check, Http, Tls};
 use md5::{Digest, Md5};
 
 use super::{TEXT_BYTES_MAX, find, hex};
-use crate::failure::{Answer, fail, said};
-use crate::stream::Stream;
+use crate::failure::{ProbeResult, fail, said};
+use crate::stream::ProbeStream;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 256;
@@ -13,7 +13,7 @@ const HEADERS_MAX: usize = 256;
 const REDIRECTIONS_MAX: usize = 7;
 
 /// The page to request, and how to connect to the server.
-struct Page {
+struct HttpTarget {
     host: String,
     path: String,
     port: u16,
@@ -21,7 +21,7 @@ struct Page {
 }
 
 #[derive(Default)]
-struct Head {
+struct ResponseHead {
     status: u16,
     length: Option<usize>,
     is_chunked: bool,
@@ -29,19 +29,20 @@ struct Head {
 }
 
 #[derive(Default)]
-struct Body {
+struct ResponseBody {
     start: Vec<u8>,
     length: usize,
     digest: Md5,
 }
 
-pub(super) async fn ask(check: &Check, http: &Http) -> Answer {
+pub(super) async fn ask(check: &Check, http: &Http) -> ProbeResult {
     let host = http.host.clone().unwrap_or_else(|| check.address.to_string());
-    let mut page = Page { host, path: http.path.clone(), port: check.address.port(), tls: http.tls.clone() };
+    let mut page =
+        HttpTarget { host, path: http.path.clone(), port: check.address.port(), tls: http.tls.clone() };
     for _ in 0..=REDIRECTIONS_MAX {
-        let mut stream = Stream::connect(check, page.port, page.tls.as_ref()).await?;
+        let mut stream = ProbeStream::connect(check, page.port, page.tls.as_ref()).await?;
         let (method, minor) = (if http.is_head { "HEAD" } else { "GET" }, u8::from(http.is_1_1));
-        let Page { host, path, .. } = &page;
+        let HttpTarget { host, path, .. } = &page;
         let rest = "User-Agent: KeepAliveClient (plinth)\r\nConnection: close\r\n\r\n";
         stream.send(format!("{method} {path} HTTP/1.{minor}\r\nHost: {host}\r\n{rest}")).await?;
         let mut head = head(&mut stream).await?;
@@ -58,7 +59,7 @@ pub(super) async fn ask(check: &Check, http: &Http) -> Answer {
     fail(format!("more than {REDIRECTIONS_MAX} redirections"))
 }
 
-async fn head(stream: &mut Stream) -> Answer<Head> {
+async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
     let first = stream.line().await?;
     if !first.starts_with(b"HTTP/") {
         return said("no HTTP", &first);
@@ -84,7 +85,7 @@ async fn head(stream: &mut Stream) -> Answer<Head> {
         let header = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
         Some(String::from_utf8_lossy(header.value).trim().to_owned())
     };
-    Ok(Head {
+    Ok(ResponseHead {
         status: response.code.unwrap_or_default(),
         length: value("content-length").and_then(|length| length.parse().ok()),
         is_chunked: value("transfer-encoding")
@@ -93,12 +94,12 @@ async fn head(stream: &mut Stream) -> Answer<Head> {
     })
 }
 
-async fn judge(http: &Http, head: &Head, stream: &mut Stream) -> Answer {
+async fn judge(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> ProbeResult {
     let good = if http.statuses.is_empty() { &[(200, 299)] } else { &http.statuses[..] };
     if !good.iter().any(|(low, high)| (low..=high).contains(&&head.status)) {
         return fail(format!("status {}", head.status));
     }
-    let mut body = Body::default();
+    let mut body = ResponseBody::default();
     // keepalived's genhash includes the chunk framing in its digest.
     stream.tap = http.digest.map(|_| Md5::new());
     if !http.is_head && !matches!(head.status, 101 | 204 | 304) {
@@ -117,7 +118,7 @@ async fn judge(http: &Http, head: &Head, stream: &mut Stream) -> Answer {
     }
 }
 
-async fn search(text: &Text, body: Body) -> Answer {
+async fn search(text: &BodyMatch, body: ResponseBody) -> ProbeResult {
     let is_whole = body.length <= TEXT_BYTES_MAX || text.to.is_some_and(|to| (to as usize) < TEXT_BYTES_MAX);
     let found = find(&text.pattern, body.start, text.from as usize).await?;
     match (found.is_some_and(|at| text.to.is_none_or(|to| at <= to as usize)), text.is_unwanted) {
@@ -129,8 +130,8 @@ async fn search(text: &Text, body: Body) -> Answer {
     }
 }
 
-impl Body {
-    async fn read(&mut self, http: &Http, head: &Head, stream: &mut Stream) -> Answer {
+impl ResponseBody {
+    async fn read(&mut self, http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> ProbeResult {
         if !head.is_chunked {
             // Neither keepalived nor ldirectord fails a body that is shorter than its declared length.
             return self.take(http, stream, head.length.unwrap_or(usize::MAX)).await.map(drop);
@@ -149,7 +150,7 @@ impl Body {
     }
 
     /// Reads `length` bytes of the body. Returns false if the stream ends first.
-    async fn take(&mut self, http: &Http, stream: &mut Stream, mut length: usize) -> Answer<bool> {
+    async fn take(&mut self, http: &Http, stream: &mut ProbeStream, mut length: usize) -> ProbeResult<bool> {
         while length > 0 {
             let bytes = stream.some(length).await?;
             if bytes.is_empty() {
@@ -176,9 +177,9 @@ fn authority(text: &str) -> (&str, Option<u16>) {
     }
 }
 
-impl Page {
+impl HttpTarget {
     /// Follows a redirect. A check never connects to another server, whatever the redirect says.
-    fn follow(&mut self, check: &Check, location: &str) -> Answer {
+    fn follow(&mut self, check: &Check, location: &str) -> ProbeResult {
         let location = location.split('#').next().unwrap_or_default();
         let refuse = |why| said(why, location.split('?').next().unwrap_or_default().as_bytes());
         if location.bytes().any(|byte| byte <= b' ') {

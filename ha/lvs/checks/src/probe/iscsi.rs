@@ -1,20 +1,20 @@
 //! The iSCSI probe: a login to a target, then a logout (RFC 7143 6.3).
 
 use iscsi::pdu::{
-    BHS_LEN, Frame, LoginRequest, LoginResponse, LoginStage, LoginStatus, LogoutReason, LogoutRequest,
-    Request, Response, Tag, VERSION, padding,
+    BHS_LEN, LoginRequest, LoginResponse, LoginStage, LoginStatus, LogoutReason, LogoutRequest, RequestPdu,
+    ResponsePdu, SegmentLengths, Tag, VERSION, padding,
 };
 use iscsi::serial::Serial;
-use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, Text, TextLimits, TextWriter};
 
 use super::random;
-use crate::failure::{Answer, Failure, fail};
-use crate::stream::Stream;
+use crate::failure::{ProbeFailure, ProbeResult, fail};
+use crate::stream::ProbeStream;
 
 /// Maximum number of PDUs in a login, and before the logout response.
 const PDUS_MAX: usize = 16;
 
-pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&str>) -> Answer {
+pub(super) async fn ask(stream: &mut ProbeStream, initiator: &str, target: Option<&str>) -> ProbeResult {
     let mut text = TextWriter::new();
     text.pair("InitiatorName", initiator);
     text.pair("SessionType", if target.is_some() { "Normal" } else { "Discovery" });
@@ -42,8 +42,8 @@ pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&st
     let mut heard = Vec::new();
     for _ in 0..PDUS_MAX {
         request.data_len = text.as_bytes().len() as u32;
-        send(stream, &Request::Login(request), std::mem::take(&mut text).as_bytes()).await?;
-        let (Response::Login(answer), data) = receive(stream).await? else {
+        send(stream, &RequestPdu::Login(request), std::mem::take(&mut text).as_bytes()).await?;
+        let (ResponsePdu::Login(answer), data) = receive(stream).await? else {
             return fail("it does not answer the login");
         };
         if answer.status != LoginStatus::Success {
@@ -55,8 +55,10 @@ pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&st
             request.transit = None;
             continue;
         }
-        let keys = Text::parse(std::mem::take(&mut heard), TextLimits::NEGOTIATION, Repeats::Refused);
-        let keys = keys.map_err(|error| Failure::Said("its login text".into(), error.to_string().into()))?;
+        let keys =
+            Text::parse(std::mem::take(&mut heard), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
+        let keys =
+            keys.map_err(|error| ProbeFailure::Said("its login text".into(), error.to_string().into()))?;
         if keys.get("AuthMethod") == Some("CHAP") {
             return Ok(());
         }
@@ -70,7 +72,7 @@ pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&st
     fail("the login does not come to an end")
 }
 
-fn refused(answer: &LoginResponse, has_name: bool) -> Answer {
+fn refused(answer: &LoginResponse, has_name: bool) -> ProbeResult {
     match answer.status {
         LoginStatus::AuthenticationFailure | LoginStatus::MovedTemporarily => Ok(()),
         // Without a target name, the check only tests that the portal responds, and it did.
@@ -82,7 +84,7 @@ fn refused(answer: &LoginResponse, has_name: bool) -> Answer {
     }
 }
 
-async fn log_out(stream: &mut Stream, login: &LoginRequest) -> Answer {
+async fn log_out(stream: &mut ProbeStream, login: &LoginRequest) -> ProbeResult {
     let LoginRequest { cid, cmd_sn, exp_stat_sn, .. } = *login;
     let logout = LogoutRequest {
         immediate: true,
@@ -92,25 +94,26 @@ async fn log_out(stream: &mut Stream, login: &LoginRequest) -> Answer {
         cmd_sn,
         exp_stat_sn,
     };
-    send(stream, &Request::Logout(logout), &[]).await?;
+    send(stream, &RequestPdu::Logout(logout), &[]).await?;
     for _ in 0..PDUS_MAX {
-        if let (Response::Logout(_), _) = receive(stream).await? {
+        if let (ResponsePdu::Logout(_), _) = receive(stream).await? {
             return Ok(());
         }
     }
     fail("it does not answer the logout")
 }
 
-async fn send(stream: &mut Stream, request: &Request, data: &[u8]) -> Answer {
+async fn send(stream: &mut ProbeStream, request: &RequestPdu, data: &[u8]) -> ProbeResult {
     let mut header = [0; BHS_LEN];
     request.encode(&mut header);
     stream.send([&header, data, &[0; 3][..padding(data.len() as u32)]].concat()).await
 }
 
-async fn receive(stream: &mut Stream) -> Answer<(Response, Vec<u8>)> {
+async fn receive(stream: &mut ProbeStream) -> ProbeResult<(ResponsePdu, Vec<u8>)> {
     let header = stream.array().await?;
-    let response = Response::parse(&header).map_err(|error| Failure::Server(format!("no iSCSI: {error}")))?;
-    let frame = Frame::of(&header);
+    let response =
+        ResponsePdu::parse(&header).map_err(|error| ProbeFailure::Server(format!("no iSCSI: {error}")))?;
+    let frame = SegmentLengths::of(&header);
     if frame.data_len as usize > TextLimits::NEGOTIATION.bytes {
         return fail(format!("it announces {} bytes in a login", frame.data_len));
     }

@@ -2,44 +2,46 @@
 
 use lvs_model::check::Login;
 
-use super::{Fields, find};
-use crate::failure::{Answer, fail, said};
-use crate::stream::Stream;
+use super::{ReplyReader, find};
+use crate::failure::{ProbeResult, fail, said};
+use crate::stream::ProbeStream;
 
 const SEQUENCE: u8 = 0x30;
 const STRING: u8 = 4;
-const BIND: u8 = 0x60;
-const BOUND: u8 = 0x61;
-const SEARCH: u8 = 0x63;
-const ENTRY: u8 = 0x64;
-const SEARCHED: u8 = 0x65;
-const REFERENCE: u8 = 0x73;
-const UNBIND: u8 = 0x42;
+const BIND_REQUEST: u8 = 0x60;
+const BIND_RESPONSE: u8 = 0x61;
+const SEARCH_REQUEST: u8 = 0x63;
+const SEARCH_RESULT_ENTRY: u8 = 0x64;
+const SEARCH_RESULT_DONE: u8 = 0x65;
+const SEARCH_RESULT_REFERENCE: u8 = 0x73;
+const UNBIND_REQUEST: u8 = 0x42;
 const MESSAGES_MAX: usize = 64;
 
-pub(super) async fn ask(stream: &mut Stream, login: &Login, base: &str, expect: &str) -> Answer {
+pub(super) async fn ask(stream: &mut ProbeStream, login: &Login, base: &str, expect: &str) -> ProbeResult {
     // A name without a password would be an unauthenticated bind, which proves nothing (RFC 4513 5.1.2).
     let is_named = !login.user.is_empty() && !login.password.text.is_empty();
     let (user, password) =
         if is_named { (login.user.as_str(), login.password.text.as_str()) } else { ("", "") };
     let bind = [element(2, &[3]), element(STRING, user.as_bytes()), element(0x80, password.as_bytes())];
-    send(stream, 1, BIND, &bind.concat()).await?;
+    send(stream, 1, BIND_REQUEST, &bind.concat()).await?;
     match receive(stream).await? {
-        (BOUND, result) => succeeded("bind", &result)?,
+        (BIND_RESPONSE, result) => succeeded("bind", &result)?,
         _ => return fail("it does not answer the bind"),
     }
     // Base scope, no alias dereferencing, no limits, with values. Match any object class and request no attributes.
     let how = [10, 1, 0, 10, 1, 0, 2, 1, 0, 2, 1, 0, 1, 1, 0].to_vec();
     let nothing = element(SEQUENCE, &element(STRING, b"1.1"));
     let search = [element(STRING, base.as_bytes()), how, element(0x87, b"objectClass"), nothing];
-    send(stream, 2, SEARCH, &search.concat()).await?;
+    send(stream, 2, SEARCH_REQUEST, &search.concat()).await?;
     let mut names = Vec::new();
     for _ in 0..MESSAGES_MAX {
         match receive(stream).await? {
-            (ENTRY, entry) if names.is_empty() => names.push(next(&mut Fields(&entry))?.1.to_vec()),
-            (REFERENCE, _) => {}
-            (SEARCHED, result) => {
-                let _ = send(stream, 3, UNBIND, &[]).await;
+            (SEARCH_RESULT_ENTRY, entry) if names.is_empty() => {
+                names.push(next(&mut ReplyReader(&entry))?.1.to_vec())
+            }
+            (SEARCH_RESULT_REFERENCE, _) => {}
+            (SEARCH_RESULT_DONE, result) => {
+                let _ = send(stream, 3, UNBIND_REQUEST, &[]).await;
                 succeeded("search", &result)?;
                 let Some(name) = names.pop() else { return fail("it finds no entry") };
                 return find(expect, name.clone(), 0)
@@ -52,8 +54,8 @@ pub(super) async fn ask(stream: &mut Stream, login: &Login, base: &str, expect: 
     fail("it does not answer the search with one entry")
 }
 
-fn succeeded(what: &str, result: &[u8]) -> Answer {
-    let mut rest = Fields(result);
+fn succeeded(what: &str, result: &[u8]) -> ProbeResult {
+    let mut rest = ReplyReader(result);
     let ((_, code), _matched, (_, text)) = (next(&mut rest)?, next(&mut rest)?, next(&mut rest)?);
     if code == [0] { Ok(()) } else { said(&format!("{what}: result {}", code.last().unwrap_or(&0)), text) }
 }
@@ -66,7 +68,7 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Returns how many bytes of a length field follow its first byte.
-fn length_bytes(first: usize) -> Answer<usize> {
+fn length_bytes(first: usize) -> ProbeResult<usize> {
     match first {
         0..=0x7f => Ok(0),
         0x81..=0x84 => Ok(first - 0x80),
@@ -74,22 +76,22 @@ fn length_bytes(first: usize) -> Answer<usize> {
     }
 }
 
-fn next<'a>(rest: &mut Fields<'a>) -> Answer<(u8, &'a [u8])> {
+fn next<'a>(rest: &mut ReplyReader<'a>) -> ProbeResult<(u8, &'a [u8])> {
     let (tag, first) = (rest.number(1)? as u8, rest.number(1)?);
     let length = if first < 0x80 { first } else { rest.number(length_bytes(first)?)? };
     Ok((tag, rest.bytes(length)?))
 }
 
-async fn send(stream: &mut Stream, id: u8, operation: u8, content: &[u8]) -> Answer {
+async fn send(stream: &mut ProbeStream, id: u8, operation: u8, content: &[u8]) -> ProbeResult {
     stream.send(element(SEQUENCE, &[element(2, &[id]), element(operation, content)].concat())).await
 }
 
-async fn receive(stream: &mut Stream) -> Answer<(u8, Vec<u8>)> {
+async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
     let [SEQUENCE, first] = stream.array().await? else { return fail("its answer is not LDAP") };
     let more = stream.exactly(length_bytes(first.into())?).await?;
-    let length = if more.is_empty() { first.into() } else { Fields(&more).number(more.len())? };
+    let length = if more.is_empty() { first.into() } else { ReplyReader(&more).number(more.len())? };
     let message = stream.exactly(length).await?;
-    let mut rest = Fields(&message);
+    let mut rest = ReplyReader(&message);
     let (_id, (operation, content)) = (next(&mut rest)?, next(&mut rest)?);
     Ok((operation, content.into()))
 }

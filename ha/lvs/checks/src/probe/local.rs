@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lvs_model::WEIGHT_MAX;
-use lvs_model::wanted::Script;
+use lvs_model::desired::Script;
 
 use super::aside;
-use crate::failure::{Answer, Failure, fail, own};
+use crate::failure::{ProbeFailure, ProbeResult, fail, own};
 use crate::system_files::read_start;
 
 const NUMBER_BYTES_MAX: usize = 128;
 
-pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) -> Answer<Option<u32>> {
+pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) -> ProbeResult<Option<u32>> {
     // If the check is cancelled, this is dropped and the script is killed.
     let wanted = Arc::new(());
     let (script, witness) = (script.clone(), Arc::downgrade(&wanted));
@@ -25,12 +25,11 @@ pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) 
     }
 }
 
-pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) -> Answer<Option<u32>> {
+pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) -> ProbeResult<Option<u32>> {
     let path = path.to_owned();
     let number = aside(move || match read_start(&path, NUMBER_BYTES_MAX) {
-        Ok(text) => {
-            number(&String::from_utf8_lossy(&text)).ok_or(Failure::Own(format!("{path} has no number in it")))
-        }
+        Ok(text) => number(&String::from_utf8_lossy(&text))
+            .ok_or(ProbeFailure::Own(format!("{path} has no number in it"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(own(&path, error)),
     });
@@ -47,7 +46,7 @@ fn number(text: &str) -> Option<i64> {
     word.strip_prefix("0x").map_or(word.parse(), |digits| i64::from_str_radix(digits, 16)).ok()
 }
 
-pub(super) async fn maintenance(paths: &[String]) -> Answer {
+pub(super) async fn maintenance(paths: &[String]) -> ProbeResult {
     let paths = paths.to_vec();
     aside(move || match paths.iter().find(|path| Path::new(path).exists()) {
         Some(path) => fail(format!("in maintenance: {} is there", base::text::shown(path))),

@@ -5,7 +5,7 @@ mod dns;
 mod http;
 mod iscsi;
 mod ldap;
-mod lines;
+mod line_protocols;
 mod local;
 mod mysql;
 mod pgsql;
@@ -15,34 +15,34 @@ use std::time::Duration;
 use lvs_model::check::{Check, Dialogue, Probe};
 use regex_lite::Regex;
 
-use crate::failure::{Answer, Failure, fail, quote};
-use crate::rhythm::Outcome;
+use crate::failure::{ProbeFailure, ProbeResult, fail, quote};
+use crate::schedule::CheckOutcome;
 use crate::socket;
-use crate::stream::Stream;
+use crate::stream::ProbeStream;
 
 /// Maximum number of bytes searched in a page or a file.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 /// A longer text is searched on another thread.
-const SHORT_BYTES_MAX: usize = 2048;
+const INLINE_SEARCH_BYTES_MAX: usize = 2048;
 
 /// Runs a check that has passed `successes` times in a row.
-pub(crate) async fn run(check: &Check, successes: u32) -> Outcome {
+pub(crate) async fn run(check: &Check, successes: u32) -> CheckOutcome {
     let probe = match &check.probe {
         Probe::Seldom(probe, between) if successes.is_multiple_of(between.saturating_add(1)) => probe,
         Probe::Seldom(..) => &Probe::Tcp,
         probe => probe,
     };
     match ask(check, probe).await {
-        Ok(weight) => Outcome::Passed(weight),
-        Err(Failure::Server(why)) => Outcome::Failed(why),
-        Err(Failure::Said(what, text)) => {
-            Outcome::Failed(format!("{what}: {}", quote(&text, &secrets(probe))))
+        Ok(weight) => CheckOutcome::Passed(weight),
+        Err(ProbeFailure::Server(why)) => CheckOutcome::Failed(why),
+        Err(ProbeFailure::Said(what, text)) => {
+            CheckOutcome::Failed(format!("{what}: {}", quote(&text, &secrets(probe))))
         }
-        Err(Failure::Own(why)) => Outcome::Untried(base::text::shown(&why).into_owned()),
+        Err(ProbeFailure::Own(why)) => CheckOutcome::Untried(base::text::shown(&why).into_owned()),
     }
 }
 
-async fn ask(check: &Check, probe: &Probe) -> Answer<Option<u32>> {
+async fn ask(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
     let limit = Duration::from_millis(check.timeout_ms.into());
     match probe {
         Probe::Script { script, sets_weight } => return local::script(script, *sets_weight, limit).await,
@@ -61,7 +61,7 @@ async fn ask(check: &Check, probe: &Probe) -> Answer<Option<u32>> {
         }
         Probe::Dialogue(dialogue, tls) => {
             let all = async {
-                let mut stream = Stream::connect(check, check.address.port(), tls.as_ref()).await?;
+                let mut stream = ProbeStream::connect(check, check.address.port(), tls.as_ref()).await?;
                 converse(check, dialogue, &mut stream).await?;
                 stream.end().await;
                 Ok(())
@@ -72,16 +72,16 @@ async fn ask(check: &Check, probe: &Probe) -> Answer<Option<u32>> {
     .map(|()| None)
 }
 
-async fn converse(check: &Check, dialogue: &Dialogue, stream: &mut Stream) -> Answer {
+async fn converse(check: &Check, dialogue: &Dialogue, stream: &mut ProbeStream) -> ProbeResult {
     match dialogue {
-        Dialogue::Smtp(name) => lines::smtp(stream, name).await,
-        Dialogue::Pop(login) => lines::pop(stream, login).await,
-        Dialogue::Imap(login) => lines::imap(stream, login).await,
-        Dialogue::Nntp => lines::nntp(stream).await,
+        Dialogue::Smtp(name) => line_protocols::smtp(stream, name).await,
+        Dialogue::Pop(login) => line_protocols::pop(stream, login).await,
+        Dialogue::Imap(login) => line_protocols::imap(stream, login).await,
+        Dialogue::Nntp => line_protocols::nntp(stream).await,
         Dialogue::Ftp { login, path, expect } => {
-            lines::ftp(check, stream, login, path.as_deref(), expect).await
+            line_protocols::ftp(check, stream, login, path.as_deref(), expect).await
         }
-        Dialogue::Plain { send, expect } => lines::plain(stream, &send.text, expect).await,
+        Dialogue::Plain { send, expect } => line_protocols::plain(stream, &send.text, expect).await,
         Dialogue::Ldap { login, base, expect } => ldap::ask(stream, login, base, expect).await,
         Dialogue::Mysql(query) => mysql::ask(stream, query).await,
         Dialogue::Pgsql(query) => pgsql::ask(stream, query).await,
@@ -102,26 +102,28 @@ fn secrets(probe: &Probe) -> Vec<&str> {
     }
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = Answer<T>>) -> Answer<T> {
+async fn within<T>(limit: Duration, work: impl Future<Output = ProbeResult<T>>) -> ProbeResult<T> {
     let late = |_| fail(format!("no answer within {} s", limit.as_secs_f32()));
     tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
 /// Runs blocking or CPU-intensive work on another thread.
-pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Answer<T> + Send + 'static) -> Answer<T> {
+pub(crate) async fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> ProbeResult<T> + Send + 'static,
+) -> ProbeResult<T> {
     // tokio panics if the system cannot create a thread.
     let begun = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tokio::task::spawn_blocking(work)));
-    let task = begun.map_err(|_| Failure::Own("no thread".into()))?;
-    task.await.map_err(|error| Failure::Own(error.to_string()))?
+    let task = begun.map_err(|_| ProbeFailure::Own("no thread".into()))?;
+    task.await.map_err(|error| ProbeFailure::Own(error.to_string()))?
 }
 
-fn compile(pattern: &str) -> Answer<Regex> {
-    Regex::new(pattern).map_err(|error| Failure::Own(error.to_string()))
+fn compile(pattern: &str) -> ProbeResult<Regex> {
+    Regex::new(pattern).map_err(|error| ProbeFailure::Own(error.to_string()))
 }
 
 /// Returns the offset of the first match of `pattern` at or after byte `from`.
-async fn find(pattern: &str, text: Vec<u8>, from: usize) -> Answer<Option<usize>> {
-    let (pattern, is_short) = (compile(pattern)?, text.len() <= SHORT_BYTES_MAX);
+async fn find(pattern: &str, text: Vec<u8>, from: usize) -> ProbeResult<Option<usize>> {
+    let (pattern, is_short) = (compile(pattern)?, text.len() <= INLINE_SEARCH_BYTES_MAX);
     let search = move || {
         let Some(rest) = text.get(from..) else { return Ok(None) };
         Ok(pattern.find(&String::from_utf8_lossy(rest)).map(|found| from + found.start()))
@@ -129,9 +131,9 @@ async fn find(pattern: &str, text: Vec<u8>, from: usize) -> Answer<Option<usize>
     if is_short { search() } else { aside(search).await }
 }
 
-fn random<const N: usize>() -> Answer<[u8; N]> {
+fn random<const N: usize>() -> ProbeResult<[u8; N]> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| Failure::Own(format!("no random bytes: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| ProbeFailure::Own(format!("no random bytes: {error}")))?;
     Ok(bytes)
 }
 
@@ -144,10 +146,10 @@ fn xor(a: &[u8], b: &[u8]) -> Vec<u8> {
 }
 
 /// The unread part of a binary reply.
-struct Fields<'a>(&'a [u8]);
+struct ReplyReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn bytes(&mut self, length: usize) -> Answer<&'a [u8]> {
+impl<'a> ReplyReader<'a> {
+    fn bytes(&mut self, length: usize) -> ProbeResult<&'a [u8]> {
         let Some((first, rest)) = self.0.split_at_checked(length) else {
             return fail("its answer is cut short");
         };
@@ -156,7 +158,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Reads a big-endian number of `length` bytes.
-    fn number(&mut self, length: usize) -> Answer<usize> {
+    fn number(&mut self, length: usize) -> ProbeResult<usize> {
         Ok(self.bytes(length)?.iter().fold(0, |all, byte| all << 8 | usize::from(*byte)))
     }
 

@@ -1,12 +1,12 @@
 //! The MySQL and MariaDB probe: a login, then a query.
 
-use lvs_model::check::{Query, Tls};
+use lvs_model::check::{SqlQuery, Tls};
 use sha1::{Digest, Sha1};
 use sha2::Sha256;
 
-use super::{Fields, xor};
-use crate::failure::{Answer, fail, said};
-use crate::stream::Stream;
+use super::{ReplyReader, xor};
+use crate::failure::{ProbeResult, fail, said};
+use crate::stream::ProbeStream;
 
 const LONG_PASSWORD: u32 = 1;
 const WITH_DATABASE: u32 = 8;
@@ -20,19 +20,19 @@ const SHA2: &[u8] = b"caching_sha2_password";
 const ROUNDS_MAX: usize = 4;
 const NONCE_BYTES: usize = 20;
 
-struct Packets<'a> {
-    stream: &'a mut Stream,
+struct MysqlPacketStream<'a> {
+    stream: &'a mut ProbeStream,
     number: u8,
 }
 
-impl Packets<'_> {
-    async fn send(&mut self, payload: &[u8]) -> Answer {
+impl MysqlPacketStream<'_> {
+    async fn send(&mut self, payload: &[u8]) -> ProbeResult {
         let head = (payload.len() as u32 | u32::from(self.number) << 24).to_le_bytes();
         self.number = self.number.wrapping_add(1);
         self.stream.send([&head, payload].concat()).await
     }
 
-    async fn receive(&mut self) -> Answer<Vec<u8>> {
+    async fn receive(&mut self) -> ProbeResult<Vec<u8>> {
         let [a, b, c, number] = self.stream.array().await?;
         self.number = number.wrapping_add(1);
         let payload = self.stream.exactly(u32::from_le_bytes([a, b, c, 0]) as usize).await?;
@@ -45,14 +45,14 @@ impl Packets<'_> {
         }
     }
 
-    async fn command(&mut self, code: u8, text: &str) -> Answer {
+    async fn command(&mut self, code: u8, text: &str) -> ProbeResult {
         self.number = 0;
         self.send(&[&[code], text.as_bytes()].concat()).await
     }
 }
 
-pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
-    let mut packets = Packets { stream, number: 0 };
+pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
+    let mut packets = MysqlPacketStream { stream, number: 0 };
     log_in(&mut packets, query).await?;
     packets.command(3, &query.text).await?;
     let has_rows = match &packets.receive().await?[..] {
@@ -69,7 +69,7 @@ pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
 }
 
 /// Counts the packets before the next EOF packet.
-async fn count(packets: &mut Packets<'_>) -> Answer<usize> {
+async fn count(packets: &mut MysqlPacketStream<'_>) -> ProbeResult<usize> {
     let mut count = 0;
     loop {
         match &packets.receive().await?[..] {
@@ -80,8 +80,8 @@ async fn count(packets: &mut Packets<'_>) -> Answer<usize> {
 }
 
 /// Parses the server's capabilities, its nonce and its proposed authentication method.
-fn greeting(packet: &[u8]) -> Answer<(u32, Vec<u8>, &[u8])> {
-    let mut rest = Fields(packet);
+fn greeting(packet: &[u8]) -> ProbeResult<(u32, Vec<u8>, &[u8])> {
+    let mut rest = ReplyReader(packet);
     if rest.number(1)? != 10 {
         return fail("its greeting is not MySQL's");
     }
@@ -91,7 +91,7 @@ fn greeting(packet: &[u8]) -> Answer<(u32, Vec<u8>, &[u8])> {
     Ok((u32::from_le_bytes([low[0], low[1], high[0], high[1]]), [first, second].concat(), rest.string()))
 }
 
-fn proof(method: &[u8], password: &str, nonce: &[u8]) -> Answer<Vec<u8>> {
+fn proof(method: &[u8], password: &str, nonce: &[u8]) -> ProbeResult<Vec<u8>> {
     let nonce = &nonce[..nonce.len().min(NONCE_BYTES)];
     match method {
         _ if password.is_empty() => Ok(Vec::new()),
@@ -107,7 +107,7 @@ fn proof(method: &[u8], password: &str, nonce: &[u8]) -> Answer<Vec<u8>> {
     }
 }
 
-async fn log_in(packets: &mut Packets<'_>, query: &Query) -> Answer {
+async fn log_in(packets: &mut MysqlPacketStream<'_>, query: &SqlQuery) -> ProbeResult {
     let (packet, password) = (packets.receive().await?, &query.login.password.text);
     let (offered, nonce, method) = greeting(&packet)?;
     let method = if method == SHA2 { SHA2 } else { NATIVE };
@@ -134,7 +134,7 @@ async fn log_in(packets: &mut Packets<'_>, query: &Query) -> Answer {
         match &packets.receive().await?[..] {
             [0, ..] => return Ok(()),
             [0xfe, switch @ ..] => {
-                let mut rest = Fields(switch);
+                let mut rest = ReplyReader(switch);
                 let method = rest.string();
                 packets.send(&proof(method, password, rest.0)?).await?;
             }

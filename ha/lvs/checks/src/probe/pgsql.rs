@@ -2,13 +2,13 @@
 
 use hmac::{Hmac, KeyInit, Mac};
 use iscsi::text::value::{Base64, binary};
-use lvs_model::check::{Login, Query, Tls};
+use lvs_model::check::{Login, SqlQuery, Tls};
 use md5::{Digest, Md5};
 use sha2::Sha256;
 
-use super::{Fields, aside, hex, random, xor};
-use crate::failure::{Answer, Failure, fail, said};
-use crate::stream::Stream;
+use super::{ReplyReader, aside, hex, random, xor};
+use crate::failure::{ProbeFailure, ProbeResult, fail, said};
+use crate::stream::ProbeStream;
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const SCRAM: &[u8] = b"SCRAM-SHA-256";
@@ -16,7 +16,7 @@ const SCRAM: &[u8] = b"SCRAM-SHA-256";
 const ITERATIONS_MAX: u32 = 100_000;
 const SALT_BYTES_MAX: usize = 256;
 
-pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
+pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
     stream.send(SSL_REQUEST).await?;
     match &stream.array().await? {
         b"S" => stream.secure(&Tls::default()).await?,
@@ -35,7 +35,7 @@ pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
             (b'D', _) => has_rows = true,
             // A command tag such as `UPDATE 3`.
             (b'C', tag) => {
-                let tag = String::from_utf8_lossy(Fields(&tag).string()).into_owned();
+                let tag = String::from_utf8_lossy(ReplyReader(&tag).string()).into_owned();
                 has_rows |=
                     tag.rsplit(' ').next().is_some_and(|rows| rows.parse().is_ok_and(|rows: u64| rows > 0));
             }
@@ -47,11 +47,11 @@ pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
     if has_rows { Ok(()) } else { fail("the query gives no row") }
 }
 
-async fn send(stream: &mut Stream, kind: &[u8], content: &[u8]) -> Answer {
+async fn send(stream: &mut ProbeStream, kind: &[u8], content: &[u8]) -> ProbeResult {
     stream.send([kind, &(content.len() as u32 + 4).to_be_bytes(), content].concat()).await
 }
 
-async fn receive(stream: &mut Stream) -> Answer<(u8, Vec<u8>)> {
+async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
     let [kind, length @ ..] = stream.array::<5>().await?;
     let content = stream.exactly((u32::from_be_bytes(length) as usize).saturating_sub(4)).await?;
     if kind == b'E' {
@@ -62,13 +62,13 @@ async fn receive(stream: &mut Stream) -> Answer<(u8, Vec<u8>)> {
 }
 
 /// Reads the server's next authentication request and its data.
-async fn request(stream: &mut Stream) -> Answer<(usize, Vec<u8>)> {
+async fn request(stream: &mut ProbeStream) -> ProbeResult<(usize, Vec<u8>)> {
     let (b'R', content) = receive(stream).await? else { return fail("it does not answer the login") };
-    let mut rest = Fields(&content);
+    let mut rest = ReplyReader(&content);
     Ok((rest.number(4)?, rest.0.into()))
 }
 
-async fn log_in(stream: &mut Stream, login: &Login) -> Answer {
+async fn log_in(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
     let password = &login.password.text;
     match request(stream).await? {
         (0, _) => return Ok(()),
@@ -88,8 +88,9 @@ async fn log_in(stream: &mut Stream, login: &Login) -> Answer {
     if request(stream).await?.0 == 0 { Ok(()) } else { fail("the login does not come to an end") }
 }
 
-fn hmac(key: &[u8], text: &[u8]) -> Answer<Vec<u8>> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).map_err(|error| Failure::Own(error.to_string()))?;
+fn hmac(key: &[u8], text: &[u8]) -> ProbeResult<Vec<u8>> {
+    let mut mac =
+        Hmac::<Sha256>::new_from_slice(key).map_err(|error| ProbeFailure::Own(error.to_string()))?;
     mac.update(text);
     Ok(mac.finalize().into_bytes().to_vec())
 }
@@ -100,7 +101,7 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 /// RFC 5802 3, RFC 7677.
-async fn scram(stream: &mut Stream, password: &str) -> Answer {
+async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
     let ours = hex(&random::<16>()?);
     let first = format!("n=,r={ours}");
     send(

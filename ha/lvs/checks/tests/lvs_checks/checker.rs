@@ -6,13 +6,13 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use lvs_model::check::{Check, Probe};
-use lvs_model::wanted::Script;
+use lvs_model::desired::Script;
 use plinth_lvs_checks::{Checker, run_script};
 use testkit::wait::wait_for_value;
 
 use crate::{check, verdict};
 
-const LONG: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn local(probe: Probe) -> Check {
     check(([127, 0, 0, 1], 0).into(), probe)
@@ -32,7 +32,7 @@ fn changes_wake_and_a_script_that_nobody_wants_is_killed_with_its_children() {
     let hangs = Check { timeout_ms: 600_000, ..local(Probe::Script { script, sets_weight: false }) };
     let (tell, woken) = channel();
     let checker = Checker::start(Box::new(move || tell.send(()).unwrap())).unwrap();
-    let next = || woken.recv_timeout(LONG).map(|()| checker.health()[&watched].is_up).unwrap();
+    let next = || woken.recv_timeout(TEST_TIMEOUT).map(|()| checker.health()[&watched].is_up).unwrap();
     checker.set(&[watched.clone(), hangs].into());
     assert_eq!(next(), Some(true));
     fs::write(&flag, "").unwrap();
@@ -69,8 +69,8 @@ fn script_runs_as_the_configured_user_needs_root() {
         user: Some(user.into()),
         ..sh("test $(id -un) = $USER -a $HOME = ~nobody -a $(id -G) = 65534")
     };
-    assert_eq!(run_script(&as_user("nobody"), LONG), Ok(0), "this needs root");
-    assert_eq!(run_script(&as_user("no one"), LONG).unwrap_err(), "sh: there is no user no one");
+    assert_eq!(run_script(&as_user("nobody"), TEST_TIMEOUT), Ok(0), "this needs root");
+    assert_eq!(run_script(&as_user("no one"), TEST_TIMEOUT).unwrap_err(), "sh: there is no user no one");
 }
 
 #[test]
@@ -81,7 +81,10 @@ fn a_guarded_script_is_roots_alone_needs_root() {
     symlink("/bin/true", inner.join("program")).unwrap();
     symlink("inner/program", &link).unwrap();
     let run = |is_guarded| {
-        run_script(&Script { words: vec![link.display().to_string()], is_guarded, ..Script::default() }, LONG)
+        run_script(
+            &Script { words: vec![link.display().to_string()], is_guarded, ..Script::default() },
+            TEST_TIMEOUT,
+        )
     };
     assert_eq!(run(true), Ok(0), "this needs root");
     fs::set_permissions(&inner, Permissions::from_mode(0o777)).unwrap();

@@ -3,7 +3,7 @@
 
 mod checker;
 mod network;
-mod rhythm;
+mod schedule;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -11,7 +11,7 @@ use std::thread::{JoinHandle, spawn};
 
 use lvs_model::check::{Check, Probe};
 use plinth_lvs_checks::once;
-use plinth_lvs_checks::rhythm::Outcome;
+use plinth_lvs_checks::schedule::CheckOutcome;
 
 fn check(address: SocketAddr, probe: Probe) -> Check {
     Check { timeout_ms: 60_000, ..Check::new(address, probe) }
@@ -20,10 +20,10 @@ fn check(address: SocketAddr, probe: Probe) -> Check {
 /// Runs the check once, and returns "up" or the reason for failure.
 fn verdict(check: &Check) -> String {
     match once(check) {
-        Outcome::Passed(None) => "up".into(),
-        Outcome::Passed(Some(weight)) => format!("weight {weight}"),
-        Outcome::Failed(why) => why,
-        Outcome::Untried(why) => format!("untried: {why}"),
+        CheckOutcome::Passed(None) => "up".into(),
+        CheckOutcome::Passed(Some(weight)) => format!("weight {weight}"),
+        CheckOutcome::Failed(why) => why,
+        CheckOutcome::Untried(why) => format!("untried: {why}"),
     }
 }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::thread::spawn;
 
-use lvs_model::check::{Check, Dialogue, Dns, Http, Login, Probe, Query, Secret, Text, Tls, Udp};
+use lvs_model::check::{BodyMatch, Check, Dialogue, Dns, Http, Login, Probe, Secret, SqlQuery, Tls, Udp};
 use md5::{Digest, Md5};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -67,7 +67,9 @@ fn pages() {
         "HTTP/1.1 100 Go\r\n\r\nHTTP/1.1 200\r\nTransfer-Encoding: chunked\r\n\r\n5;x\r\nall f\r\n3\r\nine\r\n0\r\n\r\n",
     );
     let text = |pattern: &str, is_unwanted| {
-        page(|http| http.text = Some(Text { pattern: pattern.into(), is_unwanted, ..Text::default() }))
+        page(|http| {
+            http.text = Some(BodyMatch { pattern: pattern.into(), is_unwanted, ..BodyMatch::default() })
+        })
     };
     let digest = |text: &str| page(|http| http.digest = Some(Md5::digest(text).into()));
     let long = format!("HTTP/1.0 200 OK\r\n\r\n{}", "x".repeat(20_000));
@@ -271,7 +273,7 @@ fn directories_and_databases() {
     assert_eq!(against(&ldap, result(0x61, 49)).0, "bind: result 49: ");
     assert!(against(&ldap, b"\x30\x84\xff\xff\xff\xff").0.starts_with("it announces 4294967295 bytes"));
 
-    let query = Query { login: login(), database: "d".into(), text: "SELECT 1".into() };
+    let query = SqlQuery { login: login(), database: "d".into(), text: "SELECT 1".into() };
     let hello = [
         &b"\x0a8\0iiii12345678\0\0\x82\x2d\0\0\x08\0\x15"[..],
         &[0; 10],

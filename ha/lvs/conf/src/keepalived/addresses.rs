@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use lvs_model::vrrp::{Address, Route};
 
-use super::table::Args;
-use crate::problem::{Result, hint, quoted};
-use crate::text;
-use crate::value::{self, Parsed};
+use super::keywords::KeywordArgs;
+use crate::diagnostics::{Result, hint, quoted};
+use crate::encoding;
+use crate::value::{self, ValueResult};
 
 const SCOPES: [(&str, u8); 5] = [("global", 0), ("universe", 0), ("site", 200), ("link", 253), ("host", 254)];
-const OF_ADDRESS: [&str; 15] = [
+const ADDRESS_KEYWORDS: [&str; 15] = [
     "dev",
     "label",
     "brd",
@@ -27,7 +27,7 @@ const OF_ADDRESS: [&str; 15] = [
     "peer",
     "use_vmac",
 ];
-const OF_ROUTE: [&str; 17] = [
+const ROUTE_KEYWORDS: [&str; 17] = [
     "to",
     "via",
     "gw",
@@ -46,23 +46,23 @@ const OF_ROUTE: [&str; 17] = [
     "no_track",
     "protocol",
 ];
-const TABLES: [&str; 2] = ["/etc/iproute2/rt_tables", "/usr/share/iproute2/rt_tables"];
-const BY_SCRIPT: &str =
+const RT_TABLES_PATHS: [&str; 2] = ["/etc/iproute2/rt_tables", "/usr/share/iproute2/rt_tables"];
+const USE_SCRIPT_HINT: &str =
     "set it with `ip` in notify_master, and take it away in notify_backup, notify_fault and notify_stop";
 
-pub(super) fn addresses(into: &mut Vec<Address>, args: &mut Args<'_>) -> Result {
+pub(super) fn addresses(into: &mut Vec<Address>, args: &mut KeywordArgs<'_>) -> Result {
     let mut last = None::<Address>;
     args.list(|entry| {
         if entry.begins_line() {
             into.extend(last.take());
         }
-        match (entry.one_of(&OF_ADDRESS), &mut last) {
+        match (entry.one_of(&ADDRESS_KEYWORDS), &mut last) {
             (Some(word), Some(address)) => return option(word, address, entry),
             (Some(word), None) => return Err(entry.error(format!("the address comes before {word}"))),
             (None, _) => {}
         }
         let wrong = |text: &str, why| {
-            if text.contains(['.', ':']) { why } else { format!("{why}{}", hint(text, OF_ADDRESS)) }
+            if text.contains(['.', ':']) { why } else { format!("{why}{}", hint(text, ADDRESS_KEYWORDS)) }
         };
         let (ip, prefix) = entry.parse(|text| value::network(text).map_err(|why| wrong(text, why)))?;
         into.extend(last.replace(Address { prefix, ..Address::new(ip) }));
@@ -72,7 +72,7 @@ pub(super) fn addresses(into: &mut Vec<Address>, args: &mut Args<'_>) -> Result 
     Ok(())
 }
 
-fn option(word: &str, address: &mut Address, args: &mut Args<'_>) -> Result {
+fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Result {
     match word {
         "dev" => address.interface = Some(args.parse(value::interface)?),
         "label" => address.label = Some(args.parse(value::interface)?),
@@ -90,7 +90,7 @@ fn option(word: &str, address: &mut Address, args: &mut Args<'_>) -> Result {
             });
         }
         "peer" | "use_vmac" | "autojoin" => {
-            return Err(args.error(format!("{word} is not supported: {BY_SCRIPT}")));
+            return Err(args.error(format!("{word} is not supported: {USE_SCRIPT_HINT}")));
         }
         "preferred_lft" => {
             let seconds =
@@ -114,19 +114,19 @@ fn option(word: &str, address: &mut Address, args: &mut Args<'_>) -> Result {
     Ok(())
 }
 
-fn scope(text: &str) -> Parsed<u8> {
+fn scope(text: &str) -> ValueResult<u8> {
     text.parse().or_else(|_| value::choice(text, &SCOPES))
 }
 
 /// Parses one route per line.
-pub(super) fn routes(into: &mut Vec<Route>, args: &mut Args<'_>) -> Result {
+pub(super) fn routes(into: &mut Vec<Route>, args: &mut KeywordArgs<'_>) -> Result {
     args.list(|entry| route(entry).map(|route| into.push(route)))
 }
 
-fn route(args: &mut Args<'_>) -> Result<Route> {
+fn route(args: &mut KeywordArgs<'_>) -> Result<Route> {
     let (mut route, mut to, mut is_v6) = (Route::new(Ipv4Addr::UNSPECIFIED.into(), 0), None, false);
     while args.has_more() {
-        match args.one_of(&OF_ROUTE) {
+        match args.one_of(&ROUTE_KEYWORDS) {
             Some("via" | "gw") => {
                 args.one_of(&["inet", "inet6"]);
                 route.via = Some(args.ip()?);
@@ -146,9 +146,9 @@ fn route(args: &mut Args<'_>) -> Result<Route> {
             None => {
                 let word = args.text()?;
                 return Err(args.error(format!(
-                    "{} is not supported in a route: {BY_SCRIPT}{}",
+                    "{} is not supported in a route: {USE_SCRIPT_HINT}{}",
                     quoted(&word),
-                    hint(&word, OF_ROUTE)
+                    hint(&word, ROUTE_KEYWORDS)
                 )));
             }
         }
@@ -169,7 +169,7 @@ fn route(args: &mut Args<'_>) -> Result<Route> {
 }
 
 /// Returns `None` for the default route of the route's address family.
-fn destination(text: &str) -> Parsed<Option<(IpAddr, u8)>> {
+fn destination(text: &str) -> ValueResult<Option<(IpAddr, u8)>> {
     match text {
         "default" | "any" | "all" => Ok(None),
         "default6" => Ok(Some((Ipv6Addr::UNSPECIFIED.into(), 0))),
@@ -177,7 +177,7 @@ fn destination(text: &str) -> Parsed<Option<(IpAddr, u8)>> {
     }
 }
 
-fn table(args: &mut Args<'_>) -> Result<u32> {
+fn table(args: &mut KeywordArgs<'_>) -> Result<u32> {
     let name = args.text()?;
     let known = || value::choice(&name, &[("default", 253), ("main", 254), ("local", 255)]);
     if let Ok(number) = value::number(&name, 1..=u32::MAX).or_else(|_| known()) {
@@ -189,6 +189,8 @@ fn table(args: &mut Args<'_>) -> Result<u32> {
             _ => None,
         })
     };
-    let number = TABLES.iter().find_map(|path| number_in(text::read(path, args.files).ok()??));
-    number.ok_or_else(|| args.error(format!("{} has no table {}: give its number", TABLES[0], quoted(&name))))
+    let number = RT_TABLES_PATHS.iter().find_map(|path| number_in(encoding::read(path, args.files).ok()??));
+    number.ok_or_else(|| {
+        args.error(format!("{} has no table {}: give its number", RT_TABLES_PATHS[0], quoted(&name)))
+    })
 }

@@ -2,17 +2,17 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lvs_model::check::{Check, Dialogue, Dns, Http, Probe, Text, Tls, Udp, Via};
+use lvs_model::check::{BodyMatch, Check, CheckSocketOptions, Dialogue, Dns, Http, Probe, Tls, Udp};
+use lvs_model::desired::Script;
 use lvs_model::vrrp::Tracked;
-use lvs_model::wanted::Script;
 
-use super::global::LOG;
-use super::table::Do::{Set, Skip};
-use super::table::{Args, Table, Words};
-use super::tracked::{self, Definitions, Named};
-use crate::pattern;
-use crate::problem::{Place, Result, quoted};
-use crate::value::{self, COUNT_MAX, INITIATOR, Parsed};
+use super::global::LOG_NOTICE;
+use super::keywords::KeywordAction::{Set, Skip};
+use super::keywords::{KeywordArgs, KeywordTable, Keywords};
+use super::tracked::{self, TrackerDefinitions, TrackerReference};
+use crate::diagnostics::{Result, SourceLocation, quoted};
+use crate::perl_regex;
+use crate::value::{self, COUNT_MAX, DEFAULT_INITIATOR_NAME, ValueResult};
 
 /// How often a tracked file is read.
 const FILE_INTERVAL_MS: u32 = 500;
@@ -20,7 +20,7 @@ const DATAGRAM_BYTES_MAX: u16 = 65_507;
 
 /// Check settings that a virtual server, a real server and a checker can each specify. The innermost value wins.
 #[derive(Clone, Default)]
-pub(super) struct Rhythm {
+pub(super) struct CheckTiming {
     interval_ms: Option<u32>,
     timeout_ms: Option<u32>,
     retry_ms: Option<u32>,
@@ -30,9 +30,9 @@ pub(super) struct Rhythm {
     host: Option<String>,
 }
 
-impl Rhythm {
-    pub fn or(&self, outer: &Rhythm) -> Rhythm {
-        Rhythm {
+impl CheckTiming {
+    pub fn or(&self, outer: &CheckTiming) -> CheckTiming {
+        CheckTiming {
             interval_ms: self.interval_ms.or(outer.interval_ms),
             timeout_ms: self.timeout_ms.or(outer.timeout_ms),
             retry_ms: self.retry_ms.or(outer.retry_ms),
@@ -44,8 +44,8 @@ impl Rhythm {
     }
 }
 
-pub(super) trait HasRhythm: AsMut<Rhythm> + Sized + 'static {
-    const RHYTHM: Words<Self> = &[
+pub(super) trait HasCheckTiming: AsMut<CheckTiming> + Sized + 'static {
+    const RHYTHM: Keywords<Self> = &[
         ("delay_loop", Set(|t, a| a.seconds(10).map(|ms| t.as_mut().interval_ms = Some(ms)))),
         ("connect_timeout", Set(|t, a| a.seconds(1).map(|ms| t.as_mut().timeout_ms = Some(ms)))),
         ("delay_before_retry", Set(|t, a| a.seconds(0).map(|ms| t.as_mut().retry_ms = Some(ms)))),
@@ -53,20 +53,20 @@ pub(super) trait HasRhythm: AsMut<Rhythm> + Sized + 'static {
         ("rise", Set(|t, a| a.number(1..=COUNT_MAX).map(|n| t.as_mut().rise = Some(n)))),
         ("alpha", Set(|t, a| a.switch().map(|on| t.as_mut().alpha = Some(on)))),
         ("warmup", Skip("a new check is made at once, and its later rounds are spread over the interval")),
-        ("log_all_failures", Skip(LOG)),
+        ("log_all_failures", Skip(LOG_NOTICE)),
     ];
-    const HOST: Words<Self> =
+    const HOST: Keywords<Self> =
         &[("virtualhost", Set(|t, a| a.text().map(|host| t.as_mut().host = Some(host))))];
 }
 
 /// The settings of a checker block of any kind.
 #[derive(Clone, Default)]
-pub(super) struct Draft {
-    pub rhythm: Rhythm,
+pub(super) struct CheckerDraft {
+    pub rhythm: CheckTiming,
     ip: Option<IpAddr>,
     port: Option<u16>,
     source: Option<IpAddr>,
-    via: Via,
+    via: CheckSocketOptions,
     urls: Vec<Http>,
     is_1_1: bool,
     has_sni: bool,
@@ -75,7 +75,7 @@ pub(super) struct Draft {
     initiator: Option<String>,
     question: Option<u16>,
     /// The `host` blocks of the old SMTP_CHECK syntax.
-    hosts: Vec<Draft>,
+    hosts: Vec<CheckerDraft>,
     payload: Option<Vec<u8>>,
     reply: Option<Vec<(u8, u8)>>,
     reply_bytes: (Option<u16>, Option<u16>),
@@ -85,15 +85,15 @@ pub(super) struct Draft {
     weight: Option<(i32, Option<bool>)>,
 }
 
-impl AsMut<Rhythm> for Draft {
-    fn as_mut(&mut self) -> &mut Rhythm {
+impl AsMut<CheckTiming> for CheckerDraft {
+    fn as_mut(&mut self) -> &mut CheckTiming {
         &mut self.rhythm
     }
 }
 
-impl HasRhythm for Draft {}
+impl HasCheckTiming for CheckerDraft {}
 
-const CONNECTION: Words<Draft> = &[
+const CONNECTION: Keywords<CheckerDraft> = &[
     ("connect_ip", Set(|d, a| a.ip().map(|ip| d.ip = Some(ip)))),
     ("connect_port", Set(|d, a| a.number(1..=u16::MAX).map(|port| d.port = Some(port)))),
     ("bindto", Set(|d, a| a.ip().map(|ip| d.source = Some(ip)))),
@@ -102,7 +102,7 @@ const CONNECTION: Words<Draft> = &[
     ("fwmark", Set(|d, a| a.number(0..=u32::MAX).map(|mark| d.via.mark = mark))),
 ];
 
-const HTTP: Words<Draft> = &[
+const HTTP: Keywords<CheckerDraft> = &[
     ("url", Set(url)),
     (
         "http_protocol",
@@ -114,23 +114,23 @@ const HTTP: Words<Draft> = &[
     ("fast_recovery tls_compliant", Set(|_, a| a.switch().map(drop))),
 ];
 
-const NO_PORTS: Words<Draft> = &[("connect_port bind_port", Skip("ICMP has no ports"))];
-const NO_TLS: Words<Draft> = &[("enable_sni sni_name", Skip("HTTP_GET uses no TLS; SSL_GET does"))];
+const NO_PORTS: Keywords<CheckerDraft> = &[("connect_port bind_port", Skip("ICMP has no ports"))];
+const NO_TLS: Keywords<CheckerDraft> = &[("enable_sni sni_name", Skip("HTTP_GET uses no TLS; SSL_GET does"))];
 
-const SMTP: Words<Draft> = &[
+const SMTP: Keywords<CheckerDraft> = &[
     ("helo_name", Set(|d, a| a.text().map(|name| d.name = Some(name)))),
     (
         "host",
         Set(|d, a| {
-            let mut host = Draft::default();
-            a.block(&Table { name: "host", parts: &[CONNECTION, Draft::RHYTHM] }, &mut host)?;
+            let mut host = CheckerDraft::default();
+            a.block(&KeywordTable { name: "host", parts: &[CONNECTION, CheckerDraft::RHYTHM] }, &mut host)?;
             d.hosts.push(host);
             Ok(())
         }),
     ),
 ];
 
-const QUESTIONS: [(&str, u16); 12] = [
+const DNS_QUERY_TYPES: [(&str, u16); 12] = [
     ("A", 1),
     ("NS", 2),
     ("CNAME", 5),
@@ -145,12 +145,12 @@ const QUESTIONS: [(&str, u16); 12] = [
     ("ANY", 255),
 ];
 
-const DNS: Words<Draft> = &[
-    ("type", Set(|d, a| a.choice(&QUESTIONS).map(|kind| d.question = Some(kind)))),
+const DNS: Keywords<CheckerDraft> = &[
+    ("type", Set(|d, a| a.choice(&DNS_QUERY_TYPES).map(|kind| d.question = Some(kind)))),
     ("name", Set(|d, a| a.parse(value::domain).map(|name| d.name = Some(name)))),
 ];
 
-const UDP: Words<Draft> = &[
+const UDP: Keywords<CheckerDraft> = &[
     (
         "payload",
         Set(|d, a| match bytes(a)? {
@@ -168,54 +168,71 @@ const UDP: Words<Draft> = &[
     ("max_reply_length", Set(|d, a| a.number(0..=u16::MAX).map(|n| d.reply_bytes.1 = Some(n)))),
 ];
 
-const MISC: Words<Draft> = &[
+const MISC: Keywords<CheckerDraft> = &[
     ("misc_path", Set(|d, a| tracked::command(a).map(|script| d.script = Some(script)))),
     ("misc_timeout", Set(|d, a| a.seconds(0).map(|ms| d.rhythm.timeout_ms = Some(ms).filter(|ms| *ms > 0)))),
     ("misc_dynamic", Set(|d, a| a.switch().map(|on| d.sets_weight = on))),
     ("user", Set(|d, a| a.user().map(|who| d.user = Some(who)))),
 ];
 
-const FILE: Words<Draft> = &[
+const FILE: Keywords<CheckerDraft> = &[
     ("track_file", Set(|d, a| a.text().map(|name| d.name = Some(name)))),
     ("weight", Set(|d, a| a.weight(i32::MAX).map(|weight| d.weight = Some(weight)))),
     ("dynamic", Skip("a file's number is added to the weight unless the weight of the track_file is 0")),
 ];
 
-const ISCSI: Words<Draft> = &[
+const ISCSI: Keywords<CheckerDraft> = &[
     ("target", Set(|d, a| a.parse(value::iscsi_name).map(|name| d.name = Some(name)))),
     ("initiator", Set(|d, a| a.parse(value::iscsi_name).map(|name| d.initiator = Some(name)))),
 ];
 
 /// Builds the probes for a checker block. It may also apply the defaults that are specific to the checker's kind.
-type Probes = fn(&Checker, &Surroundings<'_>, &mut Check) -> Result<Vec<Probe>>;
+type ProbeBuilder = fn(&CheckerBlock, &CheckerContext<'_>, &mut Check) -> Result<Vec<Probe>>;
 
-pub(super) static KINDS: [(Table<Draft>, Probes); 10] = [
-    (Table { name: "TCP_CHECK", parts: &[CONNECTION, Draft::RHYTHM] }, |_, _, _| Ok(vec![Probe::Tcp])),
-    (Table { name: "PING_CHECK", parts: &[NO_PORTS, CONNECTION, Draft::RHYTHM] }, |_, _, _| {
+pub(super) static CHECKER_KINDS: [(KeywordTable<CheckerDraft>, ProbeBuilder); 10] = [
+    (KeywordTable { name: "TCP_CHECK", parts: &[CONNECTION, CheckerDraft::RHYTHM] }, |_, _, _| {
+        Ok(vec![Probe::Tcp])
+    }),
+    (KeywordTable { name: "PING_CHECK", parts: &[NO_PORTS, CONNECTION, CheckerDraft::RHYTHM] }, |_, _, _| {
         Ok(vec![Probe::Ping(1)])
     }),
     (
-        Table { name: "HTTP_GET", parts: &[NO_TLS, HTTP, CONNECTION, Draft::RHYTHM, Draft::HOST] },
-        Checker::http,
+        KeywordTable {
+            name: "HTTP_GET",
+            parts: &[NO_TLS, HTTP, CONNECTION, CheckerDraft::RHYTHM, CheckerDraft::HOST],
+        },
+        CheckerBlock::http,
     ),
-    (Table { name: "SSL_GET", parts: &[HTTP, CONNECTION, Draft::RHYTHM, Draft::HOST] }, Checker::http),
-    (Table { name: "SMTP_CHECK", parts: &[SMTP, CONNECTION, Draft::RHYTHM] }, Checker::smtp),
-    (Table { name: "DNS_CHECK", parts: &[DNS, CONNECTION, Draft::RHYTHM] }, Checker::dns),
-    (Table { name: "UDP_CHECK", parts: &[UDP, CONNECTION, Draft::RHYTHM] }, Checker::udp),
-    (Table { name: "MISC_CHECK", parts: &[MISC, Draft::RHYTHM] }, Checker::misc),
-    (Table { name: "FILE_CHECK", parts: &[FILE] }, Checker::file),
-    (Table { name: "ISCSI_CHECK", parts: &[ISCSI, CONNECTION, Draft::RHYTHM] }, Checker::iscsi),
+    (
+        KeywordTable {
+            name: "SSL_GET",
+            parts: &[HTTP, CONNECTION, CheckerDraft::RHYTHM, CheckerDraft::HOST],
+        },
+        CheckerBlock::http,
+    ),
+    (
+        KeywordTable { name: "SMTP_CHECK", parts: &[SMTP, CONNECTION, CheckerDraft::RHYTHM] },
+        CheckerBlock::smtp,
+    ),
+    (KeywordTable { name: "DNS_CHECK", parts: &[DNS, CONNECTION, CheckerDraft::RHYTHM] }, CheckerBlock::dns),
+    (KeywordTable { name: "UDP_CHECK", parts: &[UDP, CONNECTION, CheckerDraft::RHYTHM] }, CheckerBlock::udp),
+    (KeywordTable { name: "MISC_CHECK", parts: &[MISC, CheckerDraft::RHYTHM] }, CheckerBlock::misc),
+    (KeywordTable { name: "FILE_CHECK", parts: &[FILE] }, CheckerBlock::file),
+    (
+        KeywordTable { name: "ISCSI_CHECK", parts: &[ISCSI, CONNECTION, CheckerDraft::RHYTHM] },
+        CheckerBlock::iscsi,
+    ),
 ];
 
 #[derive(Default)]
 pub(super) struct Url {
     http: Http,
-    text: Text,
-    pattern: Option<(String, Place)>,
+    text: BodyMatch,
+    pattern: Option<(String, SourceLocation)>,
     flags: String,
 }
 
-pub(super) const URL: Table<Url> = Table {
+pub(super) const URL: KeywordTable<Url> = KeywordTable {
     name: "url",
     parts: &[&[
         ("path", Set(|u, a| a.text().map(|path| u.http.path = value::target(&path)))),
@@ -241,23 +258,23 @@ pub(super) const URL: Table<Url> = Table {
     ]],
 };
 
-fn url(draft: &mut Draft, args: &mut Args<'_>) -> Result {
+fn url(draft: &mut CheckerDraft, args: &mut KeywordArgs<'_>) -> Result {
     let mut url = Url::default();
     args.block(&URL, &mut url)?;
     if url.http.path.is_empty() {
         return Err(args.error("it needs a path"));
     }
     if let Some((perl, place)) = url.pattern {
-        url.text.pattern = pattern::translate(&perl, &url.flags).map_err(|why| place.error(why))?;
+        url.text.pattern = perl_regex::translate(&perl, &url.flags).map_err(|why| place.error(why))?;
         url.http.text = Some(url.text);
-    } else if url.text != Text::default() || !url.flags.is_empty() {
+    } else if url.text != BodyMatch::default() || !url.flags.is_empty() {
         return Err(args.error("it has options of a regex, and no regex"));
     }
     draft.urls.push(url.http);
     Ok(())
 }
 
-fn regex_options(url: &mut Url, args: &mut Args<'_>) -> Result {
+fn regex_options(url: &mut Url, args: &mut KeywordArgs<'_>) -> Result {
     // Options without a flag letter only tune PCRE, and do not change what matches.
     let options = [
         ("caseless", "i"),
@@ -283,25 +300,25 @@ fn regex_options(url: &mut Url, args: &mut Args<'_>) -> Result {
     Ok(())
 }
 
-fn sni(text: &str) -> Parsed<String> {
+fn sni(text: &str) -> ValueResult<String> {
     value::server_name(text).ok_or_else(|| format!("{} is no name of a host", quoted(text)))
 }
 
-fn digest(text: &str) -> Parsed<[u8; 16]> {
+fn digest(text: &str) -> ValueResult<[u8; 16]> {
     let digest = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32 && !text.starts_with('+'));
     digest
         .map(u128::to_be_bytes)
         .ok_or_else(|| format!("{} is not an MD5 sum of 32 hexadecimal digits", quoted(text)))
 }
 
-fn statuses(text: &str) -> Parsed<(u16, u16)> {
+fn statuses(text: &str) -> ValueResult<(u16, u16)> {
     let (low, high) = text.split_once('-').unwrap_or((text, text));
     let low = value::number(low, 100..=599)?;
     Ok((low, value::number(high, low..=599)?))
 }
 
 /// Parses hexadecimal bytes, each with a mask of the digits that are not `x`. An odd last digit of a word is a byte of its own.
-fn bytes(args: &mut Args<'_>) -> Result<Vec<(u8, u8)>> {
+fn bytes(args: &mut KeywordArgs<'_>) -> Result<Vec<(u8, u8)>> {
     let mut bytes = Vec::new();
     while let Some(text) = args.optional() {
         for pair in text.split_whitespace().flat_map(|word| word.as_bytes().chunks(2)) {
@@ -320,29 +337,29 @@ fn bytes(args: &mut Args<'_>) -> Result<Vec<(u8, u8)>> {
 }
 
 /// A parsed checker block.
-pub(super) struct Checker {
-    kind: &'static (Table<Draft>, Probes),
-    place: Place,
-    pub draft: Draft,
+pub(super) struct CheckerBlock {
+    kind: &'static (KeywordTable<CheckerDraft>, ProbeBuilder),
+    place: SourceLocation,
+    pub draft: CheckerDraft,
 }
 
 /// The settings that a checker inherits from the enclosing blocks.
-pub(super) struct Surroundings<'a> {
+pub(super) struct CheckerContext<'a> {
     pub server: SocketAddr,
     pub weight: u32,
-    pub rhythm: Rhythm,
+    pub rhythm: CheckTiming,
     pub tls: &'a Tls,
     pub hostname: &'a str,
-    pub definitions: &'a Definitions,
+    pub definitions: &'a TrackerDefinitions,
 }
 
 /// Parses the checker block that `args` starts with.
-pub(super) fn read(into: &mut Vec<Checker>, args: &mut Args<'_>) -> Result {
-    let kind = KINDS
+pub(super) fn read(into: &mut Vec<CheckerBlock>, args: &mut KeywordArgs<'_>) -> Result {
+    let kind = CHECKER_KINDS
         .iter()
         .find(|(table, _)| table.name == args.word.raw)
         .ok_or_else(|| args.error("it is no checker"))?;
-    let mut draft = Draft::default();
+    let mut draft = CheckerDraft::default();
     if args.has_block() {
         args.block(&kind.0, &mut draft)?;
     }
@@ -355,15 +372,15 @@ pub(super) fn read(into: &mut Vec<Checker>, args: &mut Args<'_>) -> Result {
     let hosts = std::mem::take(&mut draft.hosts);
     let is_one_itself = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();
     for host in hosts {
-        let draft = Draft { rhythm: host.rhythm.or(&draft.rhythm), name: draft.name.clone(), ..host };
-        into.push(Checker { kind, place: args.place(), draft });
+        let draft = CheckerDraft { rhythm: host.rhythm.or(&draft.rhythm), name: draft.name.clone(), ..host };
+        into.push(CheckerBlock { kind, place: args.place(), draft });
     }
-    into.extend(is_one_itself.then(|| Checker { kind, place: args.place(), draft }));
+    into.extend(is_one_itself.then(|| CheckerBlock { kind, place: args.place(), draft }));
     Ok(())
 }
 
-impl Checker {
-    pub fn checks(&self, around: &Surroundings<'_>) -> Result<Vec<Check>> {
+impl CheckerBlock {
+    pub fn checks(&self, around: &CheckerContext<'_>) -> Result<Vec<Check>> {
         let (draft, rhythm) = (&self.draft, self.draft.rhythm.or(&around.rhythm));
         let address = SocketAddr::new(
             draft.ip.unwrap_or(around.server.ip()),
@@ -397,7 +414,7 @@ impl Checker {
         self.place.error(format!("{} needs {what}", self.kind.0.name))
     }
 
-    fn http(&self, around: &Surroundings<'_>, check: &mut Check) -> Result<Vec<Probe>> {
+    fn http(&self, around: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         let draft = &self.draft;
         if draft.urls.is_empty() {
             return Err(self.lacks("a url"));
@@ -413,21 +430,21 @@ impl Checker {
         Ok(draft.urls.iter().map(probe).collect())
     }
 
-    fn smtp(&self, around: &Surroundings<'_>, _: &mut Check) -> Result<Vec<Probe>> {
+    fn smtp(&self, around: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
         Ok(vec![Probe::Dialogue(
             Dialogue::Smtp(self.draft.name.as_deref().unwrap_or(around.hostname).into()),
             None,
         )])
     }
 
-    fn dns(&self, _: &Surroundings<'_>, check: &mut Check) -> Result<Vec<Probe>> {
+    fn dns(&self, _: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.retry_ms) = (4, check.interval_ms);
         let name = self.draft.name.as_deref().unwrap_or(".").into();
         Ok(vec![Probe::Dns(Dns { name, kind: self.draft.question.unwrap_or(6), ..Dns::default() })])
     }
 
-    fn udp(&self, _: &Surroundings<'_>, _: &mut Check) -> Result<Vec<Probe>> {
-        let Draft { payload, reply, reply_bytes: (least, most), .. } = &self.draft;
+    fn udp(&self, _: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
+        let CheckerDraft { payload, reply, reply_bytes: (least, most), .. } = &self.draft;
         let known = reply.as_ref().map_or(0, Vec::len) as u16;
         let reply_bytes = (least.unwrap_or(0), most.unwrap_or(255.max(known).max(least.unwrap_or(0))));
         if reply_bytes.0 > reply_bytes.1 {
@@ -437,17 +454,20 @@ impl Checker {
         Ok(vec![Probe::Udp(Udp { payload, reply: reply.clone(), reply_bytes })])
     }
 
-    fn misc(&self, _: &Surroundings<'_>, check: &mut Check) -> Result<Vec<Probe>> {
+    fn misc(&self, _: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.timeout_ms) = (1, self.draft.rhythm.timeout_ms.unwrap_or(check.interval_ms));
         let script = self.draft.script.clone().ok_or_else(|| self.lacks("a misc_path"))?;
         Ok(vec![Probe::Script { script, sets_weight: self.draft.sets_weight }])
     }
 
-    fn file(&self, around: &Surroundings<'_>, check: &mut Check) -> Result<Vec<Probe>> {
+    fn file(&self, around: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.interval_ms) = (1, FILE_INTERVAL_MS);
         let name = self.draft.name.as_ref().ok_or_else(|| self.lacks("a track_file"))?;
-        let named =
-            Named { what: Tracked::File(name.clone()), weight: self.draft.weight, place: self.place.clone() };
+        let named = TrackerReference {
+            what: Tracked::File(name.clone()),
+            weight: self.draft.weight,
+            place: self.place.clone(),
+        };
         let track = around.definitions.resolve(&named)?;
         let file = around.definitions.files.get(name).ok_or_else(|| self.lacks("a track_file"))?;
         if file.initial.is_some_and(|number| number != 0) || file.overwrites {
@@ -463,8 +483,8 @@ impl Checker {
         }])
     }
 
-    fn iscsi(&self, _: &Surroundings<'_>, _: &mut Check) -> Result<Vec<Probe>> {
-        let initiator = self.draft.initiator.as_deref().unwrap_or(INITIATOR).into();
+    fn iscsi(&self, _: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
+        let initiator = self.draft.initiator.as_deref().unwrap_or(DEFAULT_INITIATOR_NAME).into();
         Ok(vec![Probe::Dialogue(Dialogue::Iscsi { initiator, target: self.draft.name.clone() }, None)])
     }
 }

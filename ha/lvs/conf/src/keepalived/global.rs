@@ -3,33 +3,35 @@
 use std::net::{IpAddr, SocketAddr};
 
 use lvs_model::check::Tls;
-use lvs_model::sync::{GROUP, Reach, Settings};
-use lvs_model::vrrp::Announcements;
+use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
+use lvs_model::vrrp::GarpSettings;
 use lvs_model::{Timeouts, vrrp};
 
-use super::table::Do::{Refuse, Set, Skip};
-use super::table::{Args, Table, Words};
-use crate::problem::{Place, Result};
-use crate::text;
+use super::keywords::KeywordAction::{Refuse, Set, Skip};
+use super::keywords::{KeywordArgs, KeywordTable, Keywords};
+use crate::diagnostics::{Result, SourceLocation};
+use crate::encoding;
 use crate::value::{self, COUNT_MAX, SECONDS_MAX};
 
-pub(super) const MAIL: &str = "no mail is sent; use notify scripts, or alerts on the metrics";
-pub(super) const SNMP: &str = "there is no SNMP or D-Bus; see `plinth lvs status --json` and the metrics";
-pub(super) const PROCESS: &str = "it tunes keepalived's own processes, files and sockets";
-pub(super) const PACING: &str = "announcements go out by garp_master_* and garp_lower_prio_* alone";
-pub(super) const LINKS: &str = "the kernel tells of links, and interfaces may come and go";
-pub(super) const LOG: &str = "each change is logged, and `plinth lvs status` counts the failures";
-pub(super) const FIFO_NEWS: &str = "notify scripts hear of changes of state only";
+pub(super) const MAIL_NOTICE: &str = "no mail is sent; use notify scripts, or alerts on the metrics";
+pub(super) const SNMP_NOTICE: &str =
+    "there is no SNMP or D-Bus; see `plinth lvs status --json` and the metrics";
+pub(super) const PROCESS_NOTICE: &str = "it tunes keepalived's own processes, files and sockets";
+pub(super) const GARP_PACING_NOTICE: &str =
+    "announcements go out by garp_master_* and garp_lower_prio_* alone";
+pub(super) const LINKS_NOTICE: &str = "the kernel tells of links, and interfaces may come and go";
+pub(super) const LOG_NOTICE: &str = "each change is logged, and `plinth lvs status` counts the failures";
+pub(super) const FIFO_NOTICE: &str = "notify scripts hear of changes of state only";
 
 #[derive(Default)]
-pub(super) struct Global {
-    pub vrrp: Defaults,
+pub(super) struct GlobalDefs {
+    pub vrrp: VrrpDefaults,
     pub groups: (Option<IpAddr>, Option<IpAddr>),
     pub startup_delay_ms: u32,
     pub vmac_prefix: Option<String>,
     pub default_interface: Option<String>,
     pub timeouts: Option<Timeouts>,
-    pub sync: Option<Sync>,
+    pub sync: Option<SyncDaemonDraft>,
     /// `nftables_ipvs`
     pub marks_groups: bool,
     pub authority: Option<String>,
@@ -40,8 +42,8 @@ pub(super) struct Global {
 /// Settings that an instance can specify for itself, and that `global_defs` can specify for all instances with the prefix
 /// `vrrp_`.
 #[derive(Clone, Default)]
-pub(super) struct Defaults {
-    pub announcements: Announcements,
+pub(super) struct VrrpDefaults {
+    pub announcements: GarpSettings,
     pub version: Option<u8>,
     pub down_adverts: Option<u8>,
     pub is_strict: bool,
@@ -53,8 +55,8 @@ pub(super) struct Defaults {
 }
 
 /// `lvs_sync_daemon`
-pub(super) struct Sync {
-    pub place: Place,
+pub(super) struct SyncDaemonDraft {
+    pub place: SourceLocation,
     pub interface: String,
     pub instance: Option<String>,
     id: Option<u8>,
@@ -63,15 +65,15 @@ pub(super) struct Sync {
     bytes_max: u16,
 }
 
-impl AsMut<Defaults> for Global {
-    fn as_mut(&mut self) -> &mut Defaults {
+impl AsMut<VrrpDefaults> for GlobalDefs {
+    fn as_mut(&mut self) -> &mut VrrpDefaults {
         &mut self.vrrp
     }
 }
 
 /// Keywords common to `global_defs` and `vrrp_instance`.
-pub(super) trait HasDefaults: AsMut<Defaults> + Sized + 'static {
-    const DEFAULTS: Words<Self> = &[
+pub(super) trait HasVrrpDefaults: AsMut<VrrpDefaults> + Sized + 'static {
+    const DEFAULTS: Keywords<Self> = &[
         ("vrrp_version version", Set(|t, a| a.number(2..=3).map(|n| t.as_mut().version = Some(n)))),
         ("vrrp_strict strict_mode", Set(|t, a| a.switch().map(|on| t.as_mut().is_strict = on))),
         (
@@ -119,30 +121,30 @@ pub(super) trait HasDefaults: AsMut<Defaults> + Sized + 'static {
             "vrrp_garp_lower_prio_repeat garp_lower_prio_repeat",
             Set(|t, a| repeats(a).map(|n| garp(t).lower_repeat = Some(n))),
         ),
-        ("vrrp_garp_extra_if garp_extra_if vrrp_vmac_garp_intvl vmac_garp_intvl", Skip(PACING)),
-        ("vrrp_notify_priority_changes notify_priority_changes", Skip(FIFO_NEWS)),
+        ("vrrp_garp_extra_if garp_extra_if vrrp_vmac_garp_intvl vmac_garp_intvl", Skip(GARP_PACING_NOTICE)),
+        ("vrrp_notify_priority_changes notify_priority_changes", Skip(FIFO_NOTICE)),
         (
             "vrrp_owner_ignore_adverts owner_ignore_adverts",
             Skip("an owner of the addresses never gives way to a lower priority"),
         ),
-        ("linkbeat_use_polling", Skip(LINKS)),
+        ("linkbeat_use_polling", Skip(LINKS_NOTICE)),
     ];
 }
 
-impl HasDefaults for Global {}
+impl HasVrrpDefaults for GlobalDefs {}
 
-fn garp(into: &mut impl AsMut<Defaults>) -> &mut Announcements {
+fn garp(into: &mut impl AsMut<VrrpDefaults>) -> &mut GarpSettings {
     &mut into.as_mut().announcements
 }
 
-fn repeats(args: &mut Args<'_>) -> Result<u32> {
+fn repeats(args: &mut KeywordArgs<'_>) -> Result<u32> {
     args.number(0..=COUNT_MAX / 1000)
 }
 
-pub(super) const TABLE: Table<Global> =
-    Table { name: "global_defs", parts: &[WORDS, Global::DEFAULTS, OTHERS] };
+pub(super) const TABLE: KeywordTable<GlobalDefs> =
+    KeywordTable { name: "global_defs", parts: &[KEYWORDS, GlobalDefs::DEFAULTS, OTHER_KEYWORDS] };
 
-const WORDS: Words<Global> = &[
+const KEYWORDS: Keywords<GlobalDefs> = &[
     // This name is used only for mail and SNMP. Every file has it, so it gets no notice.
     (
         "router_id lvs_id",
@@ -166,11 +168,11 @@ const WORDS: Words<Global> = &[
     ("vmac_prefix", Set(|g, a| a.parse(value::interface).map(|name| g.vmac_prefix = Some(name)))),
     ("default_interface", Set(|g, a| a.parse(value::interface).map(|name| g.default_interface = Some(name)))),
     ("lvs_timeouts", Set(timeouts)),
-    ("lvs_sync_daemon", Set(|g, a| Sync::read(a).map(|sync| g.sync = Some(sync)))),
+    ("lvs_sync_daemon", Set(|g, a| SyncDaemonDraft::read(a).map(|sync| g.sync = Some(sync)))),
     ("nftables_ipvs", Set(marks_groups)),
 ];
 
-const OTHERS: Words<Global> = &[
+const OTHER_KEYWORDS: Keywords<GlobalDefs> = &[
     (
         "startup_script shutdown_script",
         Refuse("run it from ExecStartPre= or ExecStopPost= in a drop-in of the daemon's unit"),
@@ -183,13 +185,13 @@ const OTHERS: Words<Global> = &[
     (
         "notification_email notification_email_from smtp_server smtp_helo_name smtp_connect_timeout smtp_alert smtp_alert_vrrp \
          smtp_alert_checker no_email_faults no_checker_emails",
-        Skip(MAIL),
+        Skip(MAIL_NOTICE),
     ),
     (
         "snmp_socket enable_traps enable_snmp_vrrp enable_snmp_keepalived enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3 \
          enable_snmp_checker snmp_vs_stats_update_interval snmp_rs_stats_update_interval enable_dbus dbus_service_name \
          dbus_no_interface_name",
-        Skip(SNMP),
+        Skip(SNMP_NOTICE),
     ),
     (
         "process_names process_name vrrp_process_name checker_process_name lvs_process_name bfd_process_name use_symlink_paths \
@@ -202,17 +204,17 @@ const OTHERS: Words<Global> = &[
          reload_check_config reload_file config_save_dir tmp_config_directory data_use_instance json_version iproute_usr_dir \
          iproute_etc_dir state_dump_file stats_dump_file json_dump_file state_file_location stats_file_location json_file_location \
          startup_script_timeout shutdown_script_timeout vmac_addr_prefix",
-        Skip(PROCESS),
+        Skip(PROCESS_NOTICE),
     ),
     (
         "vrrp_iptables vrrp_ipsets nftables nftables_priority nftables_counters nftables_ifindex nftables_ipvs_priority \
          nftables_ipvs_start_fwmark disable_local_igmp",
         Skip("VRRP needs no firewall rules here"),
     ),
-    ("vrrp_garp_interval vrrp_gna_interval", Skip(PACING)),
-    ("dynamic_interfaces", Skip(LINKS)),
-    ("checker_log_all_failures log_unknown_vrids", Skip(LOG)),
-    ("fifo_write_vrrp_states_on_reload rs_init_notifies", Skip(FIFO_NEWS)),
+    ("vrrp_garp_interval vrrp_gna_interval", Skip(GARP_PACING_NOTICE)),
+    ("dynamic_interfaces", Skip(LINKS_NOTICE)),
+    ("checker_log_all_failures log_unknown_vrids", Skip(LOG_NOTICE)),
+    ("fifo_write_vrrp_states_on_reload rs_init_notifies", Skip(FIFO_NOTICE)),
     ("set_supplementary_groups", Skip("scripts run without supplementary groups")),
     ("random_seed", Skip("${_RANDOM} follows from the machine's name")),
     (
@@ -221,7 +223,7 @@ const OTHERS: Words<Global> = &[
     ),
 ];
 
-pub(super) fn group(args: &mut Args<'_>, is_v4: bool) -> Result<IpAddr> {
+pub(super) fn group(args: &mut KeywordArgs<'_>, is_v4: bool) -> Result<IpAddr> {
     match args.ip()? {
         ip if ip.is_multicast() && ip.is_ipv4() == is_v4 => Ok(ip),
         ip => Err(args.error(format!("{ip} is no multicast group of IPv{}", if is_v4 { 4 } else { 6 }))),
@@ -229,7 +231,7 @@ pub(super) fn group(args: &mut Args<'_>, is_v4: bool) -> Result<IpAddr> {
 }
 
 /// Only validates the arguments. The keyword already took effect when the lines were read.
-fn include_check(_: &mut Global, args: &mut Args<'_>) -> Result {
+fn include_check(_: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     let kinds = [("readable", ()), ("match", ()), ("wildcard_match", ()), ("brace_match", ())];
     while args.has_more() {
         args.parse(|kind| value::choice(kind.trim_start_matches(['+', '-']), &kinds))?;
@@ -237,7 +239,7 @@ fn include_check(_: &mut Global, args: &mut Args<'_>) -> Result {
     Ok(())
 }
 
-fn delay_after_boot(global: &mut Global, args: &mut Args<'_>) -> Result {
+fn delay_after_boot(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     global.startup_delay_ms = global.startup_delay_ms.max(args.seconds(0)?);
     args.notice(
         "vrrp_delay_after_boot counts from the start of an instance here, as vrrp_startup_delay does",
@@ -245,19 +247,19 @@ fn delay_after_boot(global: &mut Global, args: &mut Args<'_>) -> Result {
     Ok(())
 }
 
-fn min_garp(global: &mut Global, args: &mut Args<'_>) -> Result {
+fn min_garp(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     if args.switch()? {
         (global.vrrp.announcements.repeat, global.vrrp.announcements.delay_ms) = (1, 0);
     }
     Ok(())
 }
 
-fn marks_groups(global: &mut Global, args: &mut Args<'_>) -> Result {
+fn marks_groups(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     global.marks_groups = true;
     args.skip("each address of a virtual_server_group is a service of its own")
 }
 
-fn timeouts(global: &mut Global, args: &mut Args<'_>) -> Result {
+fn timeouts(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     let all = global.timeouts.get_or_insert(Timeouts { tcp: 0, tcp_fin: 0, udp: 0 });
     loop {
         let one = match args.choice(&[("tcp", 0), ("tcpfin", 1), ("udp", 2)])? {
@@ -272,11 +274,18 @@ fn timeouts(global: &mut Global, args: &mut Args<'_>) -> Result {
     }
 }
 
-impl Sync {
-    pub fn read(args: &mut Args<'_>) -> Result<Sync> {
+impl SyncDaemonDraft {
+    pub fn read(args: &mut KeywordArgs<'_>) -> Result<SyncDaemonDraft> {
         let (place, interface) = (args.place(), args.parse(value::interface)?);
-        let mut sync =
-            Sync { place, interface, instance: None, id: None, address: GROUP, ttl: 1, bytes_max: 0 };
+        let mut sync = SyncDaemonDraft {
+            place,
+            interface,
+            instance: None,
+            id: None,
+            address: IPVS_SYNC_GROUP,
+            ttl: 1,
+            bytes_max: 0,
+        };
         while args.has_more() {
             match args.one_of(&["inst", "id", "maxlen", "port", "ttl", "group"]) {
                 Some("maxlen") => sync.bytes_max = args.number(1..=65_507)?,
@@ -295,7 +304,7 @@ impl Sync {
         Ok(sync)
     }
 
-    pub fn settings(self, setup: &vrrp::Setup) -> Result<Settings> {
+    pub fn settings(self, setup: &vrrp::VrrpConfig) -> Result<SyncSettings> {
         let id_of = |name: &String| {
             let instance = setup.instances.iter().find(|instance| instance.name == *name);
             instance
@@ -303,12 +312,12 @@ impl Sync {
                 .ok_or_else(|| self.place.error(format!("there is no vrrp_instance {name}")))
         };
         let id = self.id.or(self.instance.as_ref().map(id_of).transpose()?).unwrap_or(0);
-        let reach = Reach::Group { interface: self.interface, address: self.address, ttl: self.ttl };
-        Ok(Settings { id, reach, bytes_max: self.bytes_max })
+        let reach = SyncTransport::Group { interface: self.interface, address: self.address, ttl: self.ttl };
+        Ok(SyncSettings { id, reach, bytes_max: self.bytes_max })
     }
 }
 
-pub(super) const SSL: Table<Global> = Table {
+pub(super) const SSL: KeywordTable<GlobalDefs> = KeywordTable {
     name: "SSL",
     parts: &[&[
         ("ca", Set(authority)),
@@ -318,7 +327,7 @@ pub(super) const SSL: Table<Global> = Table {
     ]],
 };
 
-fn authority(global: &mut Global, args: &mut Args<'_>) -> Result {
+fn authority(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     global.authority = Some(pem(args, "CERTIFICATE")?);
     args.notice(
         "SSL_GET fails for a server whose certificate this ca has not signed; keepalived does not verify it",
@@ -326,9 +335,9 @@ fn authority(global: &mut Global, args: &mut Args<'_>) -> Result {
     Ok(())
 }
 
-fn pem(args: &mut Args<'_>, what: &str) -> Result<String> {
+fn pem(args: &mut KeywordArgs<'_>, what: &str) -> Result<String> {
     let path = args.text()?;
-    let why = match text::read(&path, args.files) {
+    let why = match encoding::read(&path, args.files) {
         _ if !path.starts_with('/') => "give its whole path".into(),
         Ok(Some(text)) if what != "CERTIFICATE" && text.contains("ENCRYPTED") => {
             "it is encrypted: store it without a password (openssl pkey), readable for root alone".into()
@@ -341,7 +350,7 @@ fn pem(args: &mut Args<'_>, what: &str) -> Result<String> {
     Err(args.error(format!("{path}: {why}")))
 }
 
-impl Global {
+impl GlobalDefs {
     /// Returns the TLS settings from the `SSL` block.
     pub fn tls(&self) -> Tls {
         let identity =

@@ -2,27 +2,29 @@
 
 use std::net::IpAddr;
 
-use lvs_model::vrrp::{Group, Instance, Notify, OWNER, Setup, Track, Tracked};
+use lvs_model::vrrp::{Instance, NotifyScripts, OWNER_PRIORITY, SyncGroup, Track, Tracked, VrrpConfig};
 
 use super::addresses::{addresses, routes};
-use super::global::{Defaults, FIFO_NEWS, Global, HasDefaults, MAIL, PROCESS, Sync};
-use super::table::Do::{Refuse, Set, Skip};
-use super::table::{Args, Table, Words};
-use super::tracked::{self, Definitions, Named};
-use crate::problem::{Notices, Place, Result};
+use super::global::{
+    FIFO_NOTICE, GlobalDefs, HasVrrpDefaults, MAIL_NOTICE, PROCESS_NOTICE, SyncDaemonDraft, VrrpDefaults,
+};
+use super::keywords::KeywordAction::{Refuse, Set, Skip};
+use super::keywords::{KeywordArgs, KeywordTable, Keywords};
+use super::tracked::{self, TrackerDefinitions, TrackerReference};
+use crate::diagnostics::{Notices, Result, SourceLocation};
 use crate::value;
 
-pub(super) const BFD: &str = "let a BFD daemon (FRR's bfdd) keep the session, and ask it from a script";
+pub(super) const BFD_HINT: &str = "let a BFD daemon (FRR's bfdd) keep the session, and ask it from a script";
 
 /// Settings common to instances and sync groups.
 #[derive(Default)]
-pub(super) struct Common {
-    tracks: Vec<Named>,
-    notify: Notify,
+pub(super) struct TrackAndNotify {
+    tracks: Vec<TrackerReference>,
+    notify: NotifyScripts,
 }
 
-trait HasCommon: AsMut<Common> + Sized + 'static {
-    const COMMON: Words<Self> = &[
+trait HasTrackAndNotify: AsMut<TrackAndNotify> + Sized + 'static {
+    const COMMON: Keywords<Self> = &[
         (
             "track_interface track_script track_file track_process",
             Set(|t, a| tracked::list(&mut t.as_mut().tracks, a)),
@@ -32,18 +34,21 @@ trait HasCommon: AsMut<Common> + Sized + 'static {
         ("notify_backup", Set(|t, a| a.script().map(|script| t.as_mut().notify.backup = script))),
         ("notify_fault", Set(|t, a| a.script().map(|script| t.as_mut().notify.fault = script))),
         ("notify_stop", Set(|t, a| a.script().map(|script| t.as_mut().notify.stop = script))),
-        ("notify_deleted", Set(|_, a| if a.has_more() { a.refuse(DELETED) } else { a.skip(DELETED) })),
-        ("track_bfd", Refuse(BFD)),
-        ("smtp_alert", Skip(MAIL)),
+        (
+            "notify_deleted",
+            Set(|_, a| if a.has_more() { a.refuse(DELETED_NOTICE) } else { a.skip(DELETED_NOTICE) }),
+        ),
+        ("track_bfd", Refuse(BFD_HINT)),
+        ("smtp_alert", Skip(MAIL_NOTICE)),
     ];
 }
 
-const DELETED: &str = "an instance that leaves the file runs notify_stop";
+const DELETED_NOTICE: &str = "an instance that leaves the file runs notify_stop";
 
-pub(super) struct Draft {
+pub(super) struct InstanceDraft {
     it: Instance,
-    defaults: Defaults,
-    common: Common,
+    defaults: VrrpDefaults,
+    common: TrackAndNotify,
     is_master: Option<bool>,
     has_password: bool,
     password: Option<String>,
@@ -51,29 +56,31 @@ pub(super) struct Draft {
     has_vmac: bool,
     /// `unicast_fault_no_peer`
     needs_peers: bool,
-    nopreempt: Option<Place>,
-    sync: Option<Sync>,
+    nopreempt: Option<SourceLocation>,
+    sync: Option<SyncDaemonDraft>,
 }
 
-impl AsMut<Defaults> for Draft {
-    fn as_mut(&mut self) -> &mut Defaults {
+impl AsMut<VrrpDefaults> for InstanceDraft {
+    fn as_mut(&mut self) -> &mut VrrpDefaults {
         &mut self.defaults
     }
 }
 
-impl AsMut<Common> for Draft {
-    fn as_mut(&mut self) -> &mut Common {
+impl AsMut<TrackAndNotify> for InstanceDraft {
+    fn as_mut(&mut self) -> &mut TrackAndNotify {
         &mut self.common
     }
 }
 
-impl HasDefaults for Draft {}
-impl HasCommon for Draft {}
+impl HasVrrpDefaults for InstanceDraft {}
+impl HasTrackAndNotify for InstanceDraft {}
 
-pub(super) const TABLE: Table<Draft> =
-    Table { name: "vrrp_instance", parts: &[WORDS, Draft::COMMON, Draft::DEFAULTS] };
+pub(super) const TABLE: KeywordTable<InstanceDraft> = KeywordTable {
+    name: "vrrp_instance",
+    parts: &[KEYWORDS, InstanceDraft::COMMON, InstanceDraft::DEFAULTS],
+};
 
-const WORDS: Words<Draft> = &[
+const KEYWORDS: Keywords<InstanceDraft> = &[
     (
         "state",
         Set(|d, a| {
@@ -101,7 +108,7 @@ const WORDS: Words<Draft> = &[
     ("vmac_xmit_base", Set(|d, a| a.switch().map(|on| d.it.vmac_xmit_base = on))),
     ("dont_track_primary", Set(|d, a| a.switch().map(|on| d.it.tracks_interface = !on))),
     ("notify_master_rx_lower_pri", Set(|d, a| a.script().map(|script| d.common.notify.lower_heard = script))),
-    ("lvs_sync_daemon_interface", Set(|d, a| Sync::read(a).map(|sync| d.sync = Some(sync)))),
+    ("lvs_sync_daemon_interface", Set(|d, a| SyncDaemonDraft::read(a).map(|sync| d.sync = Some(sync)))),
     // This is already the behaviour.
     ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.switch().map(drop))),
     ("no_accept", Refuse("drop the packets to the addresses with a rule of nftables")),
@@ -132,10 +139,10 @@ const WORDS: Words<Draft> = &[
         ),
     ),
     ("promote_secondaries", Skip("a master keeps its addresses there, also when another one is deleted")),
-    ("timer_expired_backup thread_timer_expired kernel_rx_buf_size debug", Skip(PROCESS)),
+    ("timer_expired_backup thread_timer_expired kernel_rx_buf_size debug", Skip(PROCESS_NOTICE)),
 ];
 
-pub(super) const AUTHENTICATION: Table<Draft> = Table {
+pub(super) const AUTHENTICATION: KeywordTable<InstanceDraft> = KeywordTable {
     name: "authentication",
     parts: &[&[
         (
@@ -162,12 +169,12 @@ pub(super) const AUTHENTICATION: Table<Draft> = Table {
     ]],
 };
 
-fn multicast(text: &str) -> value::Parsed<IpAddr> {
+fn multicast(text: &str) -> value::ValueResult<IpAddr> {
     value::ip(text)
         .and_then(|ip| if ip.is_multicast() { Ok(ip) } else { Err(format!("{ip} is no multicast group")) })
 }
 
-fn peer(peers: &mut Vec<IpAddr>, args: &mut Args<'_>) -> Result {
+fn peer(peers: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result {
     let (ip, is_network) = args.parse(|text| value::host(text).map(|ip| (ip, text.contains('/'))))?;
     if is_network {
         args.notice(format!(
@@ -184,7 +191,7 @@ fn peer(peers: &mut Vec<IpAddr>, args: &mut Args<'_>) -> Result {
     }
 }
 
-fn vmac(draft: &mut Draft, args: &mut Args<'_>) -> Result {
+fn vmac(draft: &mut InstanceDraft, args: &mut KeywordArgs<'_>) -> Result {
     draft.has_vmac = true;
     while args.has_more() {
         match args.one_of(&["name", "netlink_notify_msg", "group"]) {
@@ -205,12 +212,16 @@ fn vmac(draft: &mut Draft, args: &mut Args<'_>) -> Result {
     Ok(())
 }
 
-pub(super) fn read(args: &mut Args<'_>, global: &mut Global, definitions: &Definitions) -> Result<Instance> {
+pub(super) fn read(
+    args: &mut KeywordArgs<'_>,
+    global: &mut GlobalDefs,
+    definitions: &TrackerDefinitions,
+) -> Result<Instance> {
     let (place, name) = (args.place(), args.text()?);
-    let mut draft = Draft {
+    let mut draft = InstanceDraft {
         it: Instance::new(name.clone(), place.short()),
         defaults: global.vrrp.clone(),
-        common: Common::default(),
+        common: TrackAndNotify::default(),
         is_master: None,
         has_password: false,
         password: None,
@@ -231,8 +242,8 @@ pub(super) fn read(args: &mut Args<'_>, global: &mut Global, definitions: &Defin
     Ok(draft.it)
 }
 
-impl Common {
-    fn resolve(&self, definitions: &Definitions, notices: &mut Notices) -> Result<Vec<Track>> {
+impl TrackAndNotify {
+    fn resolve(&self, definitions: &TrackerDefinitions, notices: &mut Notices) -> Result<Vec<Track>> {
         let mut tracks = std::collections::BTreeMap::new();
         for (at, named) in self.tracks.iter().enumerate() {
             let track = definitions.resolve(named)?;
@@ -249,9 +260,9 @@ impl Common {
     }
 }
 
-impl Draft {
+impl InstanceDraft {
     /// Fills in the settings that come from other keywords or other blocks.
-    fn settle(&mut self, global: &Global) {
+    fn settle(&mut self, global: &GlobalDefs) {
         let (it, defaults) = (&mut self.it, &self.defaults);
         it.notify = std::mem::take(&mut self.common.notify);
         it.announcements = defaults.announcements;
@@ -261,7 +272,7 @@ impl Draft {
         (it.answers_lower, it.answers_higher) = (!defaults.ignores_lower, defaults.answers_higher);
         it.checksum_as_v2 = defaults.checksum_as_v2;
         it.startup_delay_ms = global.startup_delay_ms;
-        it.starts_as_master = self.is_master.unwrap_or(it.priority == OWNER);
+        it.starts_as_master = self.is_master.unwrap_or(it.priority == OWNER_PRIORITY);
         it.preempts = self.nopreempt.is_none();
         it.group = it.group.or(if it.is_v6() { global.groups.1 } else { global.groups.0 });
         if self.has_vmac && it.vmac.is_none() {
@@ -275,7 +286,7 @@ impl Draft {
     }
 
     /// Adjusts the settings as keepalived does, because the other router may run keepalived with the same file.
-    fn conform(&mut self, args: &mut Args<'_>) -> Result {
+    fn conform(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         let it = &mut self.it;
         if self.needs_peers && it.peers.is_empty() {
             return Err(args.error("it has unicast_fault_no_peer and no unicast_peer"));
@@ -299,7 +310,7 @@ impl Draft {
                 return Err(args.error("vrrp_strict allows no unicast_peer: take one of them out"));
             }
             (it.password, it.preempt_delay_ms, it.answers_higher) = (None, 0, false);
-            it.starts_as_master = it.priority == OWNER;
+            it.starts_as_master = it.priority == OWNER_PRIORITY;
             args.notice(
                 "with vrrp_strict, authentication and preempt_delay are off and only priority 255 starts as MASTER; \
                  packets to the addresses are accepted here, where keepalived drops them",
@@ -308,7 +319,7 @@ impl Draft {
         Ok(())
     }
 
-    fn warn(&self, args: &mut Args<'_>) {
+    fn warn(&self, args: &mut KeywordArgs<'_>) {
         let (name, place) = (&self.it.name, self.nopreempt.as_ref().unwrap_or(&args.word.place));
         if self.it.starts_as_master && (!self.it.preempts || self.it.preempt_delay_ms > 0) {
             let word = if self.it.preempts { "preempt_delay" } else { "nopreempt" };
@@ -323,7 +334,11 @@ impl Draft {
             args.reader.notices.say(&args.word.place, text);
         }
         let Instance { addresses, excluded, routes, notify, .. } = &self.it;
-        if addresses.is_empty() && excluded.is_empty() && routes.is_empty() && *notify == Notify::default() {
+        if addresses.is_empty()
+            && excluded.is_empty()
+            && routes.is_empty()
+            && *notify == NotifyScripts::default()
+        {
             let text = format!("{name} has no virtual_ipaddress, route or notify script");
             args.reader.notices.say(&args.word.place, text);
         }
@@ -331,7 +346,7 @@ impl Draft {
     }
 }
 
-fn warn_of_weights(instance: &Instance, tracks: &[Track], place: &Place, notices: &mut Notices) {
+fn warn_of_weights(instance: &Instance, tracks: &[Track], place: &SourceLocation, notices: &mut Notices) {
     let name = &instance.name;
     // A file's value can cause a fault regardless of its weight.
     let Some(Track { what, .. }) =
@@ -347,19 +362,19 @@ fn warn_of_weights(instance: &Instance, tracks: &[Track], place: &Place, notices
 
 #[derive(Default)]
 pub(super) struct GroupDraft {
-    it: Group,
-    common: Common,
+    it: SyncGroup,
+    common: TrackAndNotify,
 }
 
-impl AsMut<Common> for GroupDraft {
-    fn as_mut(&mut self) -> &mut Common {
+impl AsMut<TrackAndNotify> for GroupDraft {
+    fn as_mut(&mut self) -> &mut TrackAndNotify {
         &mut self.common
     }
 }
 
-impl HasCommon for GroupDraft {}
+impl HasTrackAndNotify for GroupDraft {}
 
-pub(super) const GROUP: Table<GroupDraft> = Table {
+pub(super) const GROUP: KeywordTable<GroupDraft> = KeywordTable {
     name: "vrrp_sync_group",
     parts: &[
         &[
@@ -368,19 +383,24 @@ pub(super) const GROUP: Table<GroupDraft> = Table {
                 "sync_group_tracking_weight global_tracking",
                 Set(|d, a| a.switch().map(|on| d.it.tracks_weights = on)),
             ),
-            ("notify_priority_changes", Skip(FIFO_NEWS)),
+            ("notify_priority_changes", Skip(FIFO_NOTICE)),
         ],
         GroupDraft::COMMON,
     ],
 };
 
 /// Parses a sync group. Must be called after all instances have been parsed.
-pub(super) fn read_group(args: &mut Args<'_>, setup: &Setup, definitions: &Definitions) -> Result<Group> {
+pub(super) fn read_group(
+    args: &mut KeywordArgs<'_>,
+    setup: &VrrpConfig,
+    definitions: &TrackerDefinitions,
+) -> Result<SyncGroup> {
     let (place, name, mut draft) = (args.place(), args.text()?, GroupDraft::default());
     // The oldest files list the members without `group`.
     let is_member = |word: &str| setup.instances.iter().any(|instance| instance.name == word);
     let members = args.block_with_names(&GROUP, &mut draft, is_member)?;
-    let (mut group, notices) = (Group { name, place: place.short(), ..draft.it }, &mut args.reader.notices);
+    let (mut group, notices) =
+        (SyncGroup { name, place: place.short(), ..draft.it }, &mut args.reader.notices);
     group.members.extend(members);
     group.tracks = draft.common.resolve(definitions, notices)?;
     group.notify = draft.common.notify;

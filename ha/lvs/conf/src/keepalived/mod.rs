@@ -1,45 +1,45 @@
 //! Parses keepalived.conf: first into lines, then into words and blocks, and finally by each block's keyword table.
 
 mod addresses;
-mod checker;
 #[cfg(test)]
-mod contexts;
+mod audit_contexts;
+mod checker;
 mod global;
 mod instance;
-mod lines;
-mod scripts;
-mod service;
-mod table;
+mod keywords;
+mod preprocessor;
+mod stop_scripts;
+mod syntax_tree;
 mod tracked;
-mod tree;
+mod virtual_server;
 
-use lvs_model::vrrp::{INSTANCES_MAX, Setup};
-use lvs_model::wanted::{Script, Wanted};
+use lvs_model::desired::{DesiredConfig, Script};
+use lvs_model::vrrp::{INSTANCES_MAX, VrrpConfig};
 
 #[cfg(test)]
-pub(crate) use self::contexts::contexts;
-use self::global::{Global, LINKS, PACING, PROCESS};
-use self::service::{Groups, Rest};
-use self::table::Do::{Refuse, Set, Skip};
-use self::table::{Args, Reader, Table};
-use self::tracked::Definitions;
-use crate::files::Files;
-use crate::problem::{Error, Notices, Place, Result};
-use crate::services::Services;
+pub(crate) use self::audit_contexts::contexts;
+use self::global::{GARP_PACING_NOTICE, GlobalDefs, LINKS_NOTICE, PROCESS_NOTICE};
+use self::keywords::KeywordAction::{Refuse, Set, Skip};
+use self::keywords::{KeywordArgs, KeywordTable, ParserState};
+use self::tracked::TrackerDefinitions;
+use self::virtual_server::{VirtualServerContext, VirtualServerGroups};
+use crate::diagnostics::{Error, Notices, Result, SourceLocation};
+use crate::host_access::HostAccess;
+use crate::services::ServiceCollector;
 
 /// The user that scripts run as, if this user exists and the file names no other.
 const SCRIPT_USER: &str = "keepalived_script";
 
 #[derive(Default)]
-struct File {
-    global: Global,
-    definitions: Definitions,
-    groups: Groups,
-    setup: Setup,
-    services: Services,
+struct KeepalivedFile {
+    global: GlobalDefs,
+    definitions: TrackerDefinitions,
+    groups: VirtualServerGroups,
+    setup: VrrpConfig,
+    services: ServiceCollector,
 }
 
-const TOP: Table<File> = Table {
+const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
     name: "the top level",
     parts: &[&[
         ("global_defs", Set(|f, a| a.block(&global::TABLE, &mut f.global))),
@@ -49,13 +49,13 @@ const TOP: Table<File> = Table {
         ("vrrp_track_process", Set(|f, a| f.definitions.process(a))),
         ("virtual_server_group", Set(|f, a| f.groups.read(a))),
         ("local_address_group", Set(|f, a| f.groups.read_local(a))),
-        ("vrrp_instance", Set(File::instance)),
-        ("vrrp_sync_group", Set(File::group)),
-        ("virtual_server", Set(File::service)),
+        ("vrrp_instance", Set(KeepalivedFile::instance)),
+        ("vrrp_sync_group", Set(KeepalivedFile::group)),
+        ("virtual_server", Set(KeepalivedFile::service)),
         ("static_ipaddress", Set(|f, a| addresses::addresses(&mut f.setup.static_addresses, a))),
         ("static_routes", Set(|f, a| addresses::routes(&mut f.setup.static_routes, a))),
         ("static_rules", Refuse("put them into the machine's network configuration")),
-        ("bfd_instance", Refuse(instance::BFD)),
+        ("bfd_instance", Refuse(instance::BFD_HINT)),
         ("net_namespace net_namespace_ipvs", Refuse("start the daemon in that namespace")),
         (
             "interface_up_down_delays",
@@ -64,14 +64,14 @@ const TOP: Table<File> = Table {
             ),
         ),
         ("track_group", Refuse("track a script that looks for the address")),
-        ("instance use_pid_dir child_wait_time namespace_with_ipsets", Skip(PROCESS)),
-        ("linkbeat_use_polling linkbeat_interfaces", Skip(LINKS)),
-        ("garp_group", Skip(PACING)),
+        ("instance use_pid_dir child_wait_time namespace_with_ipsets", Skip(PROCESS_NOTICE)),
+        ("linkbeat_use_polling linkbeat_interfaces", Skip(LINKS_NOTICE)),
+        ("garp_group", Skip(GARP_PACING_NOTICE)),
     ]],
 };
 
 /// Orders the blocks so that each is parsed after those that it can refer to, regardless of its position in the file.
-fn rank(line: &tree::Line) -> u8 {
+fn rank(line: &syntax_tree::ConfigLine) -> u8 {
     match line.words.first().map_or("", |word| &word.raw) {
         "vrrp_script" => 1,
         "vrrp_instance" | "virtual_server" => 2,
@@ -82,9 +82,9 @@ fn rank(line: &tree::Line) -> u8 {
 
 fn home_of(word: &str) -> Option<&'static str> {
     let homes = [
-        TOP.home_of(word),
-        service::TABLE.home_of(word),
-        service::REAL.home_of(word),
+        TOP_LEVEL.home_of(word),
+        virtual_server::TABLE.home_of(word),
+        virtual_server::REAL_SERVER.home_of(word),
         global::TABLE.home_of(word),
         instance::TABLE.home_of(word),
         instance::AUTHENTICATION.home_of(word),
@@ -96,19 +96,19 @@ fn home_of(word: &str) -> Option<&'static str> {
         .into_iter()
         .flatten()
         .next()
-        .or_else(|| checker::KINDS.iter().find_map(|(table, _)| table.home_of(word)))
+        .or_else(|| checker::CHECKER_KINDS.iter().find_map(|(table, _)| table.home_of(word)))
 }
 
-pub(crate) fn read(path: &str, text: &str, files: &mut dyn Files) -> Result<Wanted> {
+pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig> {
     let mut notices = Notices::default();
-    let mut lines = tree::build(&lines::Lines::read(path, text, files, &mut notices)?)?;
+    let mut lines = syntax_tree::build(&preprocessor::Preprocessor::read(path, text, files, &mut notices)?)?;
     lines.sort_by_key(rank);
     let script =
         Script { user: files.has_user(SCRIPT_USER).then(|| SCRIPT_USER.into()), ..Script::default() };
     let (mut file, mut reader) =
-        (File::default(), Reader { notices, script, scripts: Default::default(), home_of });
-    TOP.read(&lines, &mut file, files, &mut reader)?;
-    let File { global, definitions, mut setup, services, .. } = file;
+        (KeepalivedFile::default(), ParserState { notices, script, scripts: Default::default(), home_of });
+    TOP_LEVEL.read(&lines, &mut file, files, &mut reader)?;
+    let KeepalivedFile { global, definitions, mut setup, services, .. } = file;
     for address in &mut setup.static_addresses {
         address.interface.get_or_insert_with(|| global.default_interface.as_deref().unwrap_or("eth0").into());
     }
@@ -116,34 +116,38 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn Files) -> Result<Want
     setup.check().map_err(|text| placed(path, &text))?;
     let sync = global.sync.map(|sync| sync.settings(&setup)).transpose()?;
     let (timeouts, notices) = (global.timeouts, reader.notices.lines);
-    Ok(Wanted { services: services.all, vrrp: setup, sync, timeouts, reloads_itself: false, notices })
+    Ok(DesiredConfig { services: services.all, vrrp: setup, sync, timeouts, reloads_itself: false, notices })
 }
 
 /// Builds an error from a message that may start with the location of an instance or a group.
 fn placed(path: &str, text: &str) -> Error {
     match text.find(": vrrp_") {
-        Some(at) => Error { place: text[..at].into(), ..Place::whole(path).error(&text[at + 2..]) },
-        None => Place::whole(path).error(text),
+        Some(at) => Error { place: text[..at].into(), ..SourceLocation::whole(path).error(&text[at + 2..]) },
+        None => SourceLocation::whole(path).error(text),
     }
 }
 
-impl File {
-    fn instance(&mut self, args: &mut Args<'_>) -> Result {
+impl KeepalivedFile {
+    fn instance(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         if self.setup.instances.len() >= INSTANCES_MAX {
             return Err(args.error(format!("there is room for {INSTANCES_MAX} instances")));
         }
         instance::read(args, &mut self.global, &self.definitions).map(|one| self.setup.instances.push(one))
     }
 
-    fn group(&mut self, args: &mut Args<'_>) -> Result {
+    fn group(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         if self.setup.groups.len() >= INSTANCES_MAX {
             return Err(args.error(format!("there is room for {INSTANCES_MAX} groups")));
         }
         instance::read_group(args, &self.setup, &self.definitions).map(|one| self.setup.groups.push(one))
     }
 
-    fn service(&mut self, args: &mut Args<'_>) -> Result {
-        let rest = Rest { global: &self.global, groups: &self.groups, definitions: &self.definitions };
-        service::read(args, &rest, &mut self.services)
+    fn service(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+        let rest = VirtualServerContext {
+            global: &self.global,
+            groups: &self.groups,
+            definitions: &self.definitions,
+        };
+        virtual_server::read(args, &rest, &mut self.services)
     }
 }

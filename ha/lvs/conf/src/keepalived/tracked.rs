@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use lvs_model::vrrp::{ArgumentMatch, Setup, Track, Tracked, TrackedFile, TrackedProcess, TrackedScript};
-use lvs_model::wanted::Script;
+use lvs_model::desired::Script;
+use lvs_model::vrrp::{
+    ArgumentMatch, Track, Tracked, TrackedFile, TrackedProcess, TrackedScript, VrrpConfig,
+};
 
-use super::table::Do::Set;
-use super::table::{Args, Table};
-use crate::problem::{Error, Notices, Place, Result, hint};
+use super::keywords::KeywordAction::Set;
+use super::keywords::{KeywordArgs, KeywordTable};
+use crate::diagnostics::{Error, Notices, Result, SourceLocation, hint};
 use crate::value::{self, COUNT_MAX};
 
 /// The maximum weight, which is added to a priority.
@@ -16,9 +18,9 @@ const WEIGHT_MAX: i32 = 254;
 
 /// All definitions, each with its weight and whether that is reversed.
 #[derive(Default)]
-pub(super) struct Definitions {
+pub(super) struct TrackerDefinitions {
     weights: BTreeMap<Tracked, (i32, bool)>,
-    places: BTreeMap<Tracked, Place>,
+    places: BTreeMap<Tracked, SourceLocation>,
     /// Scripts that cannot run. That is an error only if something tracks them.
     unusable: BTreeMap<Tracked, Error>,
     pub scripts: BTreeMap<String, TrackedScript>,
@@ -26,13 +28,13 @@ pub(super) struct Definitions {
     pub processes: BTreeMap<String, TrackedProcess>,
 }
 
-pub(super) struct Draft<T> {
+pub(super) struct TrackerDraft<T> {
     it: T,
     weight: (i32, Option<bool>),
     user: Option<(Option<String>, Option<String>)>,
 }
 
-pub(super) const SCRIPT: Table<Draft<TrackedScript>> = Table {
+pub(super) const SCRIPT: KeywordTable<TrackerDraft<TrackedScript>> = KeywordTable {
     name: "vrrp_script",
     parts: &[&[
         ("script", Set(|d, a| command(a).map(|script| d.it.script = script))),
@@ -47,7 +49,7 @@ pub(super) const SCRIPT: Table<Draft<TrackedScript>> = Table {
 };
 
 /// Parses the value of `script` or `misc_path`.
-pub(super) fn command(args: &mut Args<'_>) -> Result<Script> {
+pub(super) fn command(args: &mut KeywordArgs<'_>) -> Result<Script> {
     let script = args.command()?;
     match args.optional() {
         Some(_) => Err(args.error("put the program and its arguments in quotes, or it runs without them")),
@@ -55,7 +57,7 @@ pub(super) fn command(args: &mut Args<'_>) -> Result<Script> {
     }
 }
 
-pub(super) const FILE: Table<Draft<TrackedFile>> = Table {
+pub(super) const FILE: KeywordTable<TrackerDraft<TrackedFile>> = KeywordTable {
     name: "track_file",
     parts: &[&[
         ("file", Set(|d, a| a.text().map(|path| d.it.path = path))),
@@ -72,7 +74,7 @@ pub(super) const FILE: Table<Draft<TrackedFile>> = Table {
     ]],
 };
 
-pub(super) const PROCESS: Table<Draft<TrackedProcess>> = Table {
+pub(super) const PROCESS: KeywordTable<TrackerDraft<TrackedProcess>> = KeywordTable {
     name: "vrrp_track_process",
     parts: &[&[
         (
@@ -100,28 +102,29 @@ pub(super) const PROCESS: Table<Draft<TrackedProcess>> = Table {
     ]],
 };
 
-impl Definitions {
+impl TrackerDefinitions {
     fn draft<T>(
         &mut self,
-        args: &mut Args<'_>,
+        args: &mut KeywordArgs<'_>,
         kind: fn(String) -> Tracked,
-        table: &Table<Draft<T>>,
+        table: &KeywordTable<TrackerDraft<T>>,
         it: T,
-    ) -> Result<(String, Draft<T>)> {
+    ) -> Result<(String, TrackerDraft<T>)> {
         let name = args.text()?;
         let what = kind(name.clone());
         if self.weights.contains_key(&what) {
             return Err(args.error(format!("the {what} is defined already")));
         }
-        let mut draft = Draft { it, weight: (matches!(what, Tracked::File(_)).into(), None), user: None };
+        let mut draft =
+            TrackerDraft { it, weight: (matches!(what, Tracked::File(_)).into(), None), user: None };
         args.block(table, &mut draft)?;
         self.places.insert(what.clone(), args.place());
         self.weights.insert(what, (draft.weight.0, draft.weight.1.unwrap_or(false)));
         Ok((name, draft))
     }
 
-    pub fn script(&mut self, args: &mut Args<'_>) -> Result {
-        let (name, Draft { mut it, user, .. }) =
+    pub fn script(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+        let (name, TrackerDraft { mut it, user, .. }) =
             self.draft(args, Tracked::Script, &SCRIPT, TrackedScript::new(Script::default()))?;
         if it.script.words.is_empty() {
             return Err(args.error("it needs a script"));
@@ -136,8 +139,9 @@ impl Definitions {
         Ok(())
     }
 
-    pub fn file(&mut self, args: &mut Args<'_>) -> Result {
-        let (name, Draft { it, .. }) = self.draft(args, Tracked::File, &FILE, TrackedFile::default())?;
+    pub fn file(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+        let (name, TrackerDraft { it, .. }) =
+            self.draft(args, Tracked::File, &FILE, TrackedFile::default())?;
         if !it.path.starts_with('/') {
             return Err(args.error("it needs a file, with its whole path"));
         }
@@ -145,8 +149,8 @@ impl Definitions {
         Ok(())
     }
 
-    pub fn process(&mut self, args: &mut Args<'_>) -> Result {
-        let (name, Draft { mut it, .. }) =
+    pub fn process(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+        let (name, TrackerDraft { mut it, .. }) =
             self.draft(args, Tracked::Process, &PROCESS, TrackedProcess::new(Vec::new()))?;
         // `quorum_max 0` means that no such process may run.
         it.quorum = if it.quorum_max == 0 && it.quorum == 1 { 0 } else { it.quorum };
@@ -162,7 +166,7 @@ impl Definitions {
     }
 
     /// Resolves a reference to a definition. If the reference has no weight, the definition's weight applies.
-    pub fn resolve(&self, named: &Named) -> Result<Track> {
+    pub fn resolve(&self, named: &TrackerReference) -> Result<Track> {
         if let Some(error) = self.unusable.get(&named.what) {
             return Err(error.clone());
         }
@@ -185,7 +189,7 @@ impl Definitions {
     }
 
     /// Moves the definitions that its instances and groups track into `setup`.
-    pub fn hand_over(mut self, setup: &mut Setup, notices: &mut Notices) {
+    pub fn hand_over(mut self, setup: &mut VrrpConfig, notices: &mut Notices) {
         let tracks = setup
             .instances
             .iter()
@@ -213,14 +217,14 @@ fn name_of(what: &Tracked) -> &str {
 }
 
 /// An entry of `track_script` or a similar list.
-pub(super) struct Named {
+pub(super) struct TrackerReference {
     pub what: Tracked,
     pub weight: Option<(i32, Option<bool>)>,
-    pub place: Place,
+    pub place: SourceLocation,
 }
 
 /// Reads `track_interface`, `track_script`, `track_file` or `track_process`.
-pub(super) fn list(into: &mut Vec<Named>, args: &mut Args<'_>) -> Result {
+pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>) -> Result {
     args.list(|entry| {
         let what = match &*entry.word.raw {
             "track_interface" => Tracked::Interface(entry.parse(value::interface)?),
@@ -230,7 +234,7 @@ pub(super) fn list(into: &mut Vec<Named>, args: &mut Args<'_>) -> Result {
         };
         let place = entry.last_place();
         let weight = entry.one_of(&["weight"]).map(|_| entry.weight(WEIGHT_MAX)).transpose()?;
-        into.push(Named { what, weight, place });
+        into.push(TrackerReference { what, weight, place });
         Ok(())
     })
 }

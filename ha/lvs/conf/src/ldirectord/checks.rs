@@ -2,16 +2,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lvs_model::check::{Check, Dialogue, Dns, Http, Login, Probe, Query, Secret, Text, Tls};
-use lvs_model::wanted::Script;
+use lvs_model::check::{BodyMatch, Check, Dialogue, Dns, Http, Login, Probe, Secret, SqlQuery, Tls};
+use lvs_model::desired::Script;
 use lvs_model::{Family, Protocol, ServiceKey};
 
-use super::names::{Names, bracketed, split};
-use super::settings::{CheckType, Settings, Value};
-use crate::files::Unfit;
-use crate::pattern;
-use crate::problem::{Notices, Place, Result};
-use crate::value::{self, INITIATOR};
+use super::resolver::{CachingResolver, bracketed, split};
+use super::settings::{CheckType, DeferredValue, LdirectordSettings};
+use crate::diagnostics::{Notices, Result, SourceLocation};
+use crate::host_access::ScriptProblem;
+use crate::perl_regex;
+use crate::value::{self, DEFAULT_INITIATOR_NAME};
 
 /// Service names, each with the port from which it is inferred.
 const SERVICES: [(&str, u16); 22] = [
@@ -40,43 +40,43 @@ const SERVICES: [(&str, u16); 22] = [
 ];
 const ISCSI_PORT: u16 = 3260;
 /// The maximum interval between looks for maintenance files.
-const MAINTENANCE_MS: u32 = 1000;
+const MAINTENANCE_POLL_MS: u32 = 1000;
 
-pub(super) struct Checks<'a> {
-    top: &'a Settings,
-    own: &'a Settings,
+pub(super) struct CheckBuilder<'a> {
+    top: &'a LdirectordSettings,
+    own: &'a LdirectordSettings,
     key: ServiceKey,
-    place: &'a Place,
+    place: &'a SourceLocation,
     service: (&'static str, u16),
     hostname: String,
 }
 
 /// A server's request and expected response, each with its location in the file.
-struct Pair<'a> {
-    request: (&'a str, &'a Place),
-    receive: (&'a str, &'a Place),
+struct RequestAndResponse<'a> {
+    request: (&'a str, &'a SourceLocation),
+    receive: (&'a str, &'a SourceLocation),
     /// Whether the pair comes from the server's own line.
     is_own: bool,
 }
 
-fn text(value: &Option<Value>) -> &str {
+fn text(value: &Option<DeferredValue>) -> &str {
     value.as_ref().map_or("", |value| &value.text)
 }
 
-impl<'a> Checks<'a> {
+impl<'a> CheckBuilder<'a> {
     pub fn new(
-        top: &'a Settings,
-        own: &'a Settings,
+        top: &'a LdirectordSettings,
+        own: &'a LdirectordSettings,
         key: ServiceKey,
-        place: &'a Place,
+        place: &'a SourceLocation,
         hostname: String,
-    ) -> Result<Checks<'a>> {
+    ) -> Result<CheckBuilder<'a>> {
         let service = match &own.service {
             Some(name) => value::choice(&name.text, &SERVICES.map(|one| (one.0, one)))
                 .map_err(|why| name.place.error(format!("service: {why}")))?,
             None => SERVICES.into_iter().find(|(_, port)| *port == key.port()).unwrap_or(("none", 0)),
         };
-        Ok(Checks { top, own, key, place, service, hostname })
+        Ok(CheckBuilder { top, own, key, place, service, hostname })
     }
 
     fn is_udp(&self) -> bool {
@@ -87,8 +87,8 @@ impl<'a> Checks<'a> {
     pub fn of(
         &self,
         server: SocketAddr,
-        pair: Option<(&(String, String), &Place)>,
-        names: &mut Names<'_>,
+        pair: Option<(&(String, String), &SourceLocation)>,
+        names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<Vec<Check>> {
         let (top, own) = (self.top, self.own);
@@ -166,15 +166,19 @@ impl<'a> Checks<'a> {
         Ok(all)
     }
 
-    fn pair<'p>(&'p self, own: Option<(&'p (String, String), &'p Place)>) -> Pair<'p> {
-        let of = |value: &'p Option<Value>| {
+    fn pair<'p>(&'p self, own: Option<(&'p (String, String), &'p SourceLocation)>) -> RequestAndResponse<'p> {
+        let of = |value: &'p Option<DeferredValue>| {
             value.as_ref().map_or(("", self.place), |value| (&*value.text, &value.place))
         };
         match own {
             Some(((request, receive), place)) => {
-                Pair { request: (request, place), receive: (receive, place), is_own: true }
+                RequestAndResponse { request: (request, place), receive: (receive, place), is_own: true }
             }
-            None => Pair { request: of(&self.own.request), receive: of(&self.own.receive), is_own: false },
+            None => RequestAndResponse {
+                request: of(&self.own.request),
+                receive: of(&self.own.receive),
+                is_own: false,
+            },
         }
     }
 
@@ -182,7 +186,7 @@ impl<'a> Checks<'a> {
         &self,
         kind: CheckType,
         server: SocketAddr,
-        names: &mut Names<'_>,
+        names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Probe {
         let (program, place) =
@@ -198,9 +202,9 @@ impl<'a> Checks<'a> {
         let script = Script { words: perl.into_iter().chain(words).collect(), ..Script::default() };
         let program = &script.words[0];
         match names.files.unfit(&script) {
-            Some(Unfit::Missing) => notices
+            Some(ScriptProblem::Missing) => notices
                 .say(place, format!("{program} is missing or not executable: it fails until that is mended")),
-            Some(Unfit::Exposed(why) | Unfit::Refused(why)) => {
+            Some(ScriptProblem::Exposed(why) | ScriptProblem::Refused(why)) => {
                 notices.say(place, format!("{program} runs as root, and {why}"));
             }
             None => {}
@@ -215,9 +219,14 @@ impl<'a> Checks<'a> {
         Login { user: or(&self.own.login, user), password: Secret { text: or(&self.own.password, password) } }
     }
 
-    fn negotiation(&self, pair: &Pair<'_>, address: &mut SocketAddr, names: &mut Names<'_>) -> Result<Probe> {
+    fn negotiation(
+        &self,
+        pair: &RequestAndResponse<'_>,
+        address: &mut SocketAddr,
+        names: &mut CachingResolver<'_>,
+    ) -> Result<Probe> {
         let (service, request) = (self.service.0, pair.request.0.strip_prefix('/').unwrap_or(pair.request.0));
-        let expect = || pattern::translate(pair.receive.0, "").map_err(|why| pair.receive.1.error(why));
+        let expect = || perl_regex::translate(pair.receive.0, "").map_err(|why| pair.receive.1.error(why));
         let (login, me) = (self.login("", ""), format!("ldirectord@{}", self.hostname));
         let place = self.own.service.as_ref().map_or(self.place, |value| &value.place);
         let dialogue = match service {
@@ -241,12 +250,12 @@ impl<'a> Checks<'a> {
                 return Err(place.error(format!("a check of {service} needs a login and a request; checktype=connect needs neither")));
             }
             "mysql" | "pgsql" => {
-                let query = Query { login, database: text(&self.own.database).into(), text: request.into() };
+                let query = SqlQuery { login, database: text(&self.own.database).into(), text: request.into() };
                 if service == "mysql" { Dialogue::Mysql(query) } else { Dialogue::Pgsql(query) }
             }
             "iscsi" => {
                 let target = (!request.is_empty()).then(|| value::iscsi_name(request)).transpose().map_err(|why| pair.request.1.error(why))?;
-                Dialogue::Iscsi { initiator: value::iscsi_name(&self.login(INITIATOR, "").user).map_err(|why| place.error(why))?, target }
+                Dialogue::Iscsi { initiator: value::iscsi_name(&self.login(DEFAULT_INITIATOR_NAME, "").user).map_err(|why| place.error(why))?, target }
             }
             _ => return Err(place.error(format!("a check of {service} is not supported: write checktype=connect, or checktype=external with its client"))),
         };
@@ -255,10 +264,10 @@ impl<'a> Checks<'a> {
 
     fn http(
         &self,
-        pair: &Pair<'_>,
+        pair: &RequestAndResponse<'_>,
         pattern: String,
         address: &mut SocketAddr,
-        names: &mut Names<'_>,
+        names: &mut CachingResolver<'_>,
     ) -> Result<Probe> {
         let (service, (request, place)) = (self.service.0, pair.request);
         let request = request.trim_start_matches('/');
@@ -298,7 +307,7 @@ impl<'a> Checks<'a> {
             is_head: self.own.is_head,
             is_1_1: true,
             follows: true,
-            text: (!pattern.is_empty()).then(|| Text { pattern, ..Text::default() }),
+            text: (!pattern.is_empty()).then(|| BodyMatch { pattern, ..BodyMatch::default() }),
             ..Http::default()
         })))
     }
@@ -312,7 +321,7 @@ pub(super) fn service_name(key: ServiceKey) -> String {
     }
 }
 
-fn dns(request: &str, expect: String, over_tcp: bool) -> value::Parsed<Probe> {
+fn dns(request: &str, expect: String, over_tcp: bool) -> value::ValueResult<Probe> {
     let (name, kind) = match request.parse() {
         Ok(IpAddr::V4(ip)) => (
             ip.octets().iter().rev().map(|octet| format!("{octet}.")).collect::<String>() + "in-addr.arpa",
@@ -331,7 +340,7 @@ fn dns(request: &str, expect: String, over_tcp: bool) -> value::Parsed<Probe> {
     Ok(Probe::Dns(Dns { name, kind, expect: Some(expect), over_tcp }))
 }
 
-fn maintenance(folder: &str, server: SocketAddr, interval_ms: u32, names: &mut Names<'_>) -> Check {
+fn maintenance(folder: &str, server: SocketAddr, interval_ms: u32, names: &mut CachingResolver<'_>) -> Check {
     // The name comes from a name server, and must not escape the directory.
     let name = names.name_of(server.ip()).as_deref().and_then(value::server_name);
     let short = name.as_ref().and_then(|name| name.split_once('.')).map(|(short, _)| short.to_owned());
@@ -341,7 +350,7 @@ fn maintenance(folder: &str, server: SocketAddr, interval_ms: u32, names: &mut N
         .flat_map(|name| [format!("{folder}/{name}:{}", server.port()), format!("{folder}/{name}")])
         .collect();
     Check {
-        interval_ms: interval_ms.min(MAINTENANCE_MS),
+        interval_ms: interval_ms.min(MAINTENANCE_POLL_MS),
         fall: 1,
         ..Check::new(server, Probe::Maintenance(paths))
     }

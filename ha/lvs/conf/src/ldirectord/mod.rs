@@ -1,65 +1,65 @@
 //! Parses ldirectord.cf: `word=value` lines at the top level, and indented in the section of each `virtual=`.
 
 mod checks;
-mod names;
-mod real;
+mod real_server;
+mod resolver;
 mod settings;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use lvs_model::wanted::{Script, Wanted, WantedServer, WantedService};
+use lvs_model::desired::{DesiredConfig, DesiredServer, DesiredService, Script};
 use lvs_model::{Family, Protocol, SERVICES_MAX, Scheduler, Service, ServiceKey};
 
-use self::checks::{Checks, service_name};
-use self::names::Names;
-use self::settings::{CheckType, Do, Settings, Value, WORDS, Where};
-use crate::files::Files;
-use crate::problem::{Notices, Place, Result, hint, quoted};
-use crate::services::{self, Services};
-use crate::{text, value};
+use self::checks::{CheckBuilder, service_name};
+use self::resolver::CachingResolver;
+use self::settings::{CheckType, DeferredValue, KEYWORDS, KeywordScope, LdirectordSettings, SettingAction};
+use crate::diagnostics::{Notices, Result, SourceLocation, hint, quoted};
+use crate::host_access::HostAccess;
+use crate::services::{self, ServiceCollector};
+use crate::{encoding, value};
 
 /// Keywords that may be repeated, and whose values accumulate.
-const LISTS: [&str; 4] = ["real", "real6", "local_address", "schedflags"];
+const REPEATABLE_KEYWORDS: [&str; 4] = ["real", "real6", "local_address", "schedflags"];
 
-struct Section {
+struct VirtualSection {
     family: Family,
     /// The value of `virtual`.
-    value: Value,
-    own: Settings,
+    value: DeferredValue,
+    own: LdirectordSettings,
 }
 
 #[derive(Default)]
-struct File {
-    top: Settings,
-    sections: Vec<Section>,
+struct LdirectordFile {
+    top: LdirectordSettings,
+    sections: Vec<VirtualSection>,
     is_in_section: bool,
     /// The line on which each keyword was set, at the top level or in the section with the given number.
     said: BTreeMap<(Option<usize>, String), usize>,
     notices: Notices,
 }
 
-pub(crate) fn read(path: &str, text: &str, files: &mut dyn Files) -> Result<Wanted> {
-    let (whole, mut file) = (Place::whole(path), File::default());
+pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig> {
+    let (whole, mut file) = (SourceLocation::whole(path), LdirectordFile::default());
     file.notices.if_exposed(path, files);
     for (line, number) in text.lines().zip(1..) {
         let (line, place) = (without_comment(line).trim_end(), whole.at(number, 1));
-        text::check(line, &place)?;
+        encoding::check(line, &place)?;
         if !line.is_empty() {
             file.line(line, &place)?;
         }
     }
-    let (mut names, mut services) = (Names::new(files), Services::default());
-    let File { top, sections, mut notices, .. } = file;
+    let (mut names, mut services) = (CachingResolver::new(files), ServiceCollector::default());
+    let LdirectordFile { top, sections, mut notices, .. } = file;
     for section in &sections {
         let wanted = section.service(&top, &mut names, &mut notices)?;
         services.add(wanted, &section.value.place, &mut notices)?;
     }
-    Ok(Wanted {
+    Ok(DesiredConfig {
         services: services.all,
         reloads_itself: top.reloads_itself,
         notices: notices.lines,
-        ..Wanted::default()
+        ..DesiredConfig::default()
     })
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn Files) -> Result<Want
 /// followed by `#`.
 fn without_comment(line: &str) -> &str {
     let mut quotes = 0usize;
-    for (at, c) in line.char_indices().take(text::LINE_BYTES_MAX) {
+    for (at, c) in line.char_indices().take(encoding::LINE_BYTES_MAX) {
         quotes += usize::from(c == '"');
         if c == '#' {
             let (before, text) = (&line[..at], line[..at].trim_end());
@@ -82,8 +82,8 @@ fn without_comment(line: &str) -> &str {
     line
 }
 
-impl File {
-    fn line(&mut self, line: &str, start: &Place) -> Result {
+impl LdirectordFile {
+    fn line(&mut self, line: &str, start: &SourceLocation) -> Result {
         let statement = line.trim_start();
         let place = start.after(&line[..line.len() - statement.len()]);
         let (word, text) = match statement.split_once('=') {
@@ -97,15 +97,21 @@ impl File {
                 )));
             }
         };
-        let value =
-            Value { text: text.into(), place: start.after(line.strip_suffix(text).unwrap_or_default()) };
+        let value = DeferredValue {
+            text: text.into(),
+            place: start.after(line.strip_suffix(text).unwrap_or_default()),
+        };
         if let Some(family) =
             [("virtual", Family::Inet), ("virtual6", Family::Inet6)].iter().find(|(name, _)| *name == word)
         {
             if self.sections.len() >= SERVICES_MAX {
                 return Err(place.error(format!("there is room for {SERVICES_MAX} services")));
             }
-            self.sections.push(Section { family: family.1, value, own: Settings::default() });
+            self.sections.push(VirtualSection {
+                family: family.1,
+                value,
+                own: LdirectordSettings::default(),
+            });
             self.is_in_section = true;
             return Ok(());
         }
@@ -120,21 +126,22 @@ impl File {
         self.set(word, &place, &value)
     }
 
-    fn set(&mut self, word: &str, place: &Place, value: &Value) -> Result {
+    fn set(&mut self, word: &str, place: &SourceLocation, value: &DeferredValue) -> Result {
         let Some((_, home, action)) =
-            WORDS.iter().find(|(names, ..)| names.split(' ').any(|name| name == word))
+            KEYWORDS.iter().find(|(names, ..)| names.split(' ').any(|name| name == word))
         else {
-            let known = WORDS.iter().flat_map(|(names, ..)| names.split(' ')).chain(["virtual", "virtual6"]);
+            let known =
+                KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).chain(["virtual", "virtual6"]);
             return Err(place.error(format!("unknown word {}{}", quoted(word), hint(word, known))));
         };
         let scope = self.is_in_section.then_some(self.sections.len());
         let into = match (self.sections.last_mut().filter(|_| self.is_in_section), home) {
-            (Some(_), Where::Top) => {
+            (Some(_), KeywordScope::Top) => {
                 return Err(
                     place.error(format!("{word} is for the whole file: write it without indentation"))
                 );
             }
-            (None, Where::Section) => {
+            (None, KeywordScope::Section) => {
                 return Err(
                     place.error(format!("{word} belongs to a virtual=: write it below one, indented"))
                 );
@@ -151,15 +158,19 @@ impl File {
             (None, _) => &mut self.top,
         };
         match action {
-            Do::Set(_) if value.text.is_empty() => {
+            SettingAction::Set(_) if value.text.is_empty() => {
                 return Err(value.place.error(format!("{word}: a value is missing")));
             }
-            Do::Set(set) => set(into, value).map_err(|why| value.place.error(format!("{word}: {why}")))?,
-            Do::Skip(why) => self.notices.no_effect(place, word, why),
-            Do::Refuse(way) => return Err(place.error(format!("{word} is not supported: {way}"))),
+            SettingAction::Set(set) => {
+                set(into, value).map_err(|why| value.place.error(format!("{word}: {why}")))?
+            }
+            SettingAction::Skip(why) => self.notices.no_effect(place, word, why),
+            SettingAction::Refuse(way) => return Err(place.error(format!("{word} is not supported: {way}"))),
         }
-        if let Some(line) =
-            self.said.insert((scope, word.into()), place.line).filter(|_| !LISTS.contains(&word))
+        if let Some(line) = self
+            .said
+            .insert((scope, word.into()), place.line)
+            .filter(|_| !REPEATABLE_KEYWORDS.contains(&word))
         {
             self.notices.say(place, format!("{word} stands in line {line} already: the later one counts"));
         }
@@ -167,11 +178,11 @@ impl File {
     }
 }
 
-impl Section {
-    fn key(&self, names: &mut Names<'_>) -> Result<ServiceKey> {
+impl VirtualSection {
+    fn key(&self, names: &mut CachingResolver<'_>) -> Result<ServiceKey> {
         let (text, family) = (self.value.plain(), self.family);
         let wrong = |why| self.value.place.error(format!("virtual: {why}"));
-        let address = match names::split(text) {
+        let address = match resolver::split(text) {
             (host, Some(port)) => {
                 SocketAddr::new(names.host(host, family).map_err(wrong)?, names.port(port).map_err(wrong)?)
             }
@@ -198,7 +209,12 @@ impl Section {
         Ok(ServiceKey::Port { protocol, address })
     }
 
-    fn service(&self, top: &Settings, names: &mut Names<'_>, notices: &mut Notices) -> Result<WantedService> {
+    fn service(
+        &self,
+        top: &LdirectordSettings,
+        names: &mut CachingResolver<'_>,
+        notices: &mut Notices,
+    ) -> Result<DesiredService> {
         let (own, place, key) = (&self.own, &self.value.place, self.key(names)?);
         let service = Service {
             flags: own.flags,
@@ -213,7 +229,7 @@ impl Section {
         if own.mask.is_some() && own.persistence_s.is_none() {
             notices.no_effect(place, "netmask", "the service is not persistent");
         }
-        let mut wanted = WantedService::new(service, place.short());
+        let mut wanted = DesiredService::new(service, place.short());
         wanted.lists_sorry = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);
         wanted.slow_start_ms = own.slow_start_ms.or(top.slow_start_ms).unwrap_or(0);
         wanted.drain_ms = own.drain_ms.or(top.drain_ms).unwrap_or(wanted.drain_ms);
@@ -229,16 +245,16 @@ impl Section {
 
     fn servers(
         &self,
-        wanted: &mut WantedService,
-        top: &Settings,
-        names: &mut Names<'_>,
+        wanted: &mut DesiredService,
+        top: &LdirectordSettings,
+        names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
         let (key, inhibit) = (wanted.service.key, wanted.lists_sorry);
-        let checks = Checks::new(top, &self.own, key, &self.value.place, names.files.hostname())?;
-        for Value { text, place } in &self.own.servers {
-            let real =
-                real::real(text, self.family, names).map_err(|why| place.error(format!("real: {why}")))?;
+        let checks = CheckBuilder::new(top, &self.own, key, &self.value.place, names.files.hostname())?;
+        for DeferredValue { text, place } in &self.own.servers {
+            let real = real_server::real(text, self.family, names)
+                .map_err(|why| place.error(format!("real: {why}")))?;
             for mut server in real.servers {
                 let checks = checks.of(
                     server.address,
@@ -248,11 +264,11 @@ impl Section {
                 )?;
                 services::fit(&mut server, key, place, notices)?;
                 services::is_new(wanted, &server, place)?;
-                wanted.servers.push(WantedServer {
+                wanted.servers.push(DesiredServer {
                     alpha: !checks.is_empty(),
                     checks,
                     inhibit,
-                    ..WantedServer::new(server)
+                    ..DesiredServer::new(server)
                 });
             }
         }
@@ -261,17 +277,17 @@ impl Section {
 
     fn fallback(
         &self,
-        wanted: &mut WantedService,
-        top: &Settings,
-        names: &mut Names<'_>,
+        wanted: &mut DesiredService,
+        top: &LdirectordSettings,
+        names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
         let key = wanted.service.key;
-        let of_family = |all: &Settings| {
+        let of_family = |all: &LdirectordSettings| {
             if self.family == Family::Inet { all.fallback.clone() } else { all.fallback6.clone() }
         };
-        if let Some(Value { text, place }) = of_family(&self.own).or(of_family(top)) {
-            let mut server = real::fallback(&text, self.family, names)
+        if let Some(DeferredValue { text, place }) = of_family(&self.own).or(of_family(top)) {
+            let mut server = real_server::fallback(&text, self.family, names)
                 .map_err(|why| place.error(format!("fallback: {why}")))?;
             services::fit(&mut server, key, &place, notices)?;
             wanted.sorry = Some(server);
@@ -295,7 +311,7 @@ impl Section {
 
 /// Valid files with each kind of section, for the keyword audit.
 #[cfg(test)]
-pub(crate) fn contexts() -> Vec<crate::audit::Context> {
+pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
     let section =
         |more: &str| format!("virtual=10.0.0.80:80;\treal=10.0.0.1:80 masq;\tpersistent=9;\t{more};");
     let kinds = [
@@ -309,6 +325,6 @@ pub(crate) fn contexts() -> Vec<crate::audit::Context> {
     let six = "virtual6=[fd00::80]:80;";
     let texts = kinds.map(|kind| section(kind) + "\t@@").into_iter();
     let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{six}\t@@")]);
-    let words = || WORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
-    texts.map(|text| crate::audit::Context { path: "/a.cf", text, words: words() }).collect()
+    let words = || KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
+    texts.map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, words: words() }).collect()
 }

@@ -4,36 +4,36 @@ use std::net::IpAddr;
 
 use lvs_model::{LOCAL_ADDRESSES_MAX, Protocol, Scheduler, SchedulerFlags};
 
-use self::Do::{Refuse, Set, Skip};
-use self::Where::{Both, Section, Top};
-use crate::problem::Place;
-use crate::value::{self, COUNT_MAX, Parsed, SECONDS_MAX};
+use self::KeywordScope::{Both, Section, Top};
+use self::SettingAction::{Refuse, Set, Skip};
+use crate::diagnostics::SourceLocation;
+use crate::value::{self, COUNT_MAX, SECONDS_MAX, ValueResult};
 
 /// A value that is interpreted once the rest of its section is known.
 #[derive(Clone, Debug)]
-pub(super) struct Value {
+pub(super) struct DeferredValue {
     pub text: String,
-    pub place: Place,
+    pub place: SourceLocation,
 }
 
-impl Value {
+impl DeferredValue {
     /// The value without its surrounding quotes.
     pub fn plain(&self) -> &str {
         self.text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(&self.text)
     }
 
-    fn unquoted(&self) -> Parsed<Option<Value>> {
+    fn unquoted(&self) -> ValueResult<Option<DeferredValue>> {
         if self.text.starts_with('"') && self.plain().len() == self.text.len() {
             return Err("its quote is not closed at the end of the line".into());
         }
-        Ok(Some(Value { text: self.plain().into(), place: self.place.clone() }))
+        Ok(Some(DeferredValue { text: self.plain().into(), place: self.place.clone() }))
     }
 
-    fn seconds(&self) -> Parsed<Option<u32>> {
+    fn seconds(&self) -> ValueResult<Option<u32>> {
         value::seconds(self.plain(), 10).map(Some)
     }
 
-    fn count(&self) -> Parsed<Option<u32>> {
+    fn count(&self) -> ValueResult<Option<u32>> {
         value::number(self.plain(), 1..=COUNT_MAX).map(Some)
     }
 }
@@ -53,7 +53,7 @@ pub(super) enum CheckType {
 
 /// The settings of the top level, or of one section.
 #[derive(Default)]
-pub(super) struct Settings {
+pub(super) struct LdirectordSettings {
     pub check_timeout_ms: Option<u32>,
     pub negotiate_timeout_ms: Option<u32>,
     pub interval_ms: Option<u32>,
@@ -61,45 +61,45 @@ pub(super) struct Settings {
     pub fall: Option<u32>,
     pub rise: Option<u32>,
     pub is_quiescent: Option<bool>,
-    pub fallback: Option<Value>,
-    pub fallback6: Option<Value>,
-    pub fallback_command: Option<Value>,
+    pub fallback: Option<DeferredValue>,
+    pub fallback6: Option<DeferredValue>,
+    pub fallback_command: Option<DeferredValue>,
     pub slow_start_ms: Option<u32>,
     pub drain_ms: Option<u32>,
     pub reloads_itself: bool,
-    pub maintenance: Option<Value>,
-    pub servers: Vec<Value>,
+    pub maintenance: Option<DeferredValue>,
+    pub servers: Vec<DeferredValue>,
     pub check_type: Option<CheckType>,
     pub check_port: Option<u16>,
-    pub command: Option<Value>,
-    pub service: Option<Value>,
-    pub request: Option<Value>,
-    pub receive: Option<Value>,
+    pub command: Option<DeferredValue>,
+    pub service: Option<DeferredValue>,
+    pub request: Option<DeferredValue>,
+    pub receive: Option<DeferredValue>,
     pub is_head: bool,
-    pub host: Option<Value>,
-    pub login: Option<Value>,
-    pub password: Option<Value>,
-    pub database: Option<Value>,
-    pub secret: Option<Value>,
+    pub host: Option<DeferredValue>,
+    pub login: Option<DeferredValue>,
+    pub password: Option<DeferredValue>,
+    pub database: Option<DeferredValue>,
+    pub secret: Option<DeferredValue>,
     pub scheduler: Option<Scheduler>,
     pub flags: SchedulerFlags,
     pub persistence_s: Option<u32>,
     pub mask: Option<IpAddr>,
     /// An inner `None` means `fwm`.
-    pub protocol: Option<(Option<Protocol>, Place)>,
+    pub protocol: Option<(Option<Protocol>, SourceLocation)>,
     pub one_packet: bool,
     pub local: Vec<IpAddr>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Where {
+pub(super) enum KeywordScope {
     Top,
     Section,
     Both,
 }
 
-pub(super) enum Do {
-    Set(fn(&mut Settings, &Value) -> Parsed<()>),
+pub(super) enum SettingAction {
+    Set(fn(&mut LdirectordSettings, &DeferredValue) -> ValueResult<()>),
     /// The keyword has no effect, for the given reason.
     Skip(&'static str),
     /// The file is rejected, with the given workaround.
@@ -107,7 +107,7 @@ pub(super) enum Do {
 }
 
 /// All keywords. Alternative spellings are separated by spaces.
-pub(super) const WORDS: &[(&str, Where, Do)] = &[
+pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
     ("checktimeout", Both, Set(|s, v| v.seconds().map(|ms| s.check_timeout_ms = ms))),
     ("negotiatetimeout", Both, Set(|s, v| v.seconds().map(|ms| s.negotiate_timeout_ms = ms))),
     ("checkinterval", Both, Set(|s, v| v.seconds().map(|ms| s.interval_ms = ms))),
@@ -196,7 +196,7 @@ pub(super) const WORDS: &[(&str, Where, Do)] = &[
 const PROTOCOLS: [(&str, Option<Protocol>); 3] =
     [("tcp", Some(Protocol::Tcp)), ("udp", Some(Protocol::Udp)), ("fwm", None)];
 
-fn check_type(text: &str) -> Parsed<CheckType> {
+fn check_type(text: &str) -> ValueResult<CheckType> {
     use CheckType::{Combined, Connect, External, Negotiate, Off, On, Perl, Ping};
     let kinds = [
         ("negotiate", Negotiate),

@@ -1,11 +1,11 @@
 //! Tests with realistic configuration files, both valid and invalid.
 #![allow(clippy::unwrap_used)]
 
-mod bad;
-mod good;
+mod invalid_files;
+mod valid_files;
 
-use lvs_model::wanted::Wanted;
-use plinth_lvs_conf::Memory;
+use lvs_model::desired::DesiredConfig;
+use plinth_lvs_conf::InMemoryHost;
 
 macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("files/", $name)))),*] };
@@ -28,8 +28,8 @@ fn text(name: &str) -> &'static str {
 }
 
 /// Parses the first of `files`. The others are available for includes.
-fn read(files: &[(&str, &[u8])]) -> Result<Wanted, String> {
-    let mut machine = Memory { hostname: "lb1.example.net".into(), ..Memory::default() };
+fn read(files: &[(&str, &[u8])]) -> Result<DesiredConfig, String> {
+    let mut machine = InMemoryHost { hostname: "lb1.example.net".into(), ..InMemoryHost::default() };
     machine.hosts = vec![
         ("mail.example.net".into(), [10, 9, 0, 5].into()),
         ("r1.example.net".into(), [10, 9, 1, 1].into()),
@@ -39,7 +39,7 @@ fn read(files: &[(&str, &[u8])]) -> Result<Wanted, String> {
     plinth_lvs_conf::read(&format!("/{}", files[0].0), &mut machine).map_err(|error| error.to_string())
 }
 
-fn changed(name: &str, old: &str, new: &str) -> Result<Wanted, String> {
+fn changed(name: &str, old: &str, new: &str) -> Result<DesiredConfig, String> {
     assert!(text(name).contains(old), "{old}");
     read(&[(name, text(name).replacen(old, new, 1).as_bytes())])
 }

@@ -3,14 +3,14 @@
 use std::cmp::Ordering;
 use std::net::{IpAddr, SocketAddr};
 
-use lvs_model::api::{Role, ServerView, ServiceView};
+use lvs_model::api::{ServerView, ServiceView, SyncDaemonRole};
 use lvs_model::{
-    Connection, Counters, Family, Forward, Persistence, Scheduler, Service, ServiceKey, Tunnel,
+    Connection, Counters, Family, ForwardMethod, Persistence, Scheduler, Service, ServiceKey, Tunnel,
     TunnelChecksum, sync,
 };
 
-use super::names::Names;
 use super::protocol;
+use super::resolver::NameResolver;
 
 /// Scripts skip this line or search for it. Its numbers are the same as for any ip_vs.
 pub(super) const BANNER: &str = "IP Virtual Server version 1.2.1 (size=4096)\n";
@@ -35,7 +35,7 @@ pub enum Columns {
 
 /// The output options of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Layout {
+pub struct ListingOptions {
     /// The columns to show.
     pub columns: Columns,
     /// `-n`
@@ -105,7 +105,7 @@ pub(super) fn title(columns: Columns) -> String {
 }
 
 /// Formats a service and its servers.
-pub(super) fn service(view: &ServiceView, layout: Layout, names: &Names) -> String {
+pub(super) fn service(view: &ServiceView, layout: ListingOptions, names: &NameResolver) -> String {
     let service = &view.service;
     let name = match service.key {
         ServiceKey::Port { protocol, address } => format!("{protocol:<4} {}", cut(address, service, names)),
@@ -124,7 +124,7 @@ pub(super) fn service(view: &ServiceView, layout: Layout, names: &Names) -> Stri
 }
 
 /// Formats an address. An IPv4 name is truncated to fit its column.
-fn cut(address: SocketAddr, service: &Service, names: &Names) -> String {
+fn cut(address: SocketAddr, service: &Service, names: &NameResolver) -> String {
     let shown = names.shown(address, Some(protocol(&service.key)));
     if address.is_ipv4() { format!("{shown:.28}") } else { shown }
 }
@@ -161,7 +161,7 @@ pub(super) fn mask(persistence: Persistence) -> Option<String> {
     }
 }
 
-fn row(view: &ServerView, layout: Layout) -> String {
+fn row(view: &ServerView, layout: ListingOptions) -> String {
     let ServerView { server, active, inactive, templates, counters, rates } = view;
     let (way, weight, connections) =
         (server.forward.word(), server.weight, format!("{active:<10} {inactive:<10}"));
@@ -178,22 +178,28 @@ fn row(view: &ServerView, layout: Layout) -> String {
     }
 }
 
-fn tunnel(forward: Forward) -> String {
+fn tunnel(forward: ForwardMethod) -> String {
     match forward {
-        Forward::Tunnel(Tunnel::Ipip) => "ipip".into(),
-        Forward::Tunnel(Tunnel::Gre { checksum }) => if checksum { "gre:+c" } else { "gre:-c" }.into(),
-        Forward::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::None }) => format!("gue:{port}:-c"),
-        Forward::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Outer }) => format!("gue:{port}:+c"),
-        Forward::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Remote }) => format!("gue:{port}:r+c"),
+        ForwardMethod::Tunnel(Tunnel::Ipip) => "ipip".into(),
+        ForwardMethod::Tunnel(Tunnel::Gre { checksum }) => if checksum { "gre:+c" } else { "gre:-c" }.into(),
+        ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::None }) => {
+            format!("gue:{port}:-c")
+        }
+        ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Outer }) => {
+            format!("gue:{port}:+c")
+        }
+        ForwardMethod::Tunnel(Tunnel::Gue { port, checksum: TunnelChecksum::Remote }) => {
+            format!("gue:{port}:r+c")
+        }
         _ => "n/a".into(),
     }
 }
 
-fn figures(c: Counters, layout: Layout) -> String {
+fn figures(c: Counters, layout: ListingOptions) -> String {
     [c.connections, c.in_packets, c.out_packets, c.in_bytes, c.out_bytes].map(|n| large(n, layout)).concat()
 }
 
-fn large(n: u64, layout: Layout) -> String {
+fn large(n: u64, layout: ListingOptions) -> String {
     let (digits, unit) = match n.checked_ilog10().filter(|_| !layout.is_exact) {
         None | Some(0..8) => return format!(" {n:>8}"),
         Some(8) => (3, 'K'),
@@ -213,7 +219,7 @@ pub(super) fn connections_title(columns: Columns) -> String {
 }
 
 /// Formats a connection or a template.
-pub(super) fn connection(c: &Connection, names: &Names) -> String {
+pub(super) fn connection(c: &Connection, names: &NameResolver) -> String {
     let is_of_any = c.is_template && matches!(c.service, ServiceKey::Mark { .. });
     let protocol = Some(c.tuple.protocol).filter(|_| !is_of_any);
     let [source, service, server] =
@@ -224,11 +230,11 @@ pub(super) fn connection(c: &Connection, names: &Names) -> String {
 }
 
 /// Formats a sync daemon.
-pub(super) fn daemon(role: Role, settings: &sync::Settings) -> String {
-    let role = if role == Role::Master { "master" } else { "backup" };
+pub(super) fn daemon(role: SyncDaemonRole, settings: &sync::SyncSettings) -> String {
+    let role = if role == SyncDaemonRole::Master { "master" } else { "backup" };
     let id = settings.id;
     match &settings.reach {
-        sync::Reach::Group { interface, address, ttl } => {
+        sync::SyncTransport::Group { interface, address, ttl } => {
             let fitting = if address.is_ipv4() { 1472 } else { 1452 };
             let bytes = if settings.bytes_max == 0 { fitting } else { settings.bytes_max };
             let (group, port) = (address.ip(), address.port());
@@ -236,7 +242,7 @@ pub(super) fn daemon(role: Role, settings: &sync::Settings) -> String {
                 "{role} sync daemon (mcast={interface}, syncid={id}, maxlen={bytes}, group={group}, port={port}, ttl={ttl})\n"
             )
         }
-        sync::Reach::Peers { own, others } => {
+        sync::SyncTransport::Peers { own, others } => {
             let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
             format!("{role} sync daemon (own={own}, syncid={id}, peers={})\n", others.join(" "))
         }

@@ -5,30 +5,30 @@
 //!                                       └─ show ─▶ listing │ rules
 //! ```
 
+mod command_line;
 mod listing;
-mod names;
 mod options;
-mod order;
-mod rules;
+mod resolver;
+mod save;
 mod show;
-mod words;
+mod tokenizer;
 
 use std::ffi::OsString;
 use std::io::{BufRead, Read};
 
+pub use command_line::{CommandLineError, IpvsadmAction, ListingKind, read};
 use control::CallError;
-pub use listing::{Columns, Layout};
-use lvs_model::api::{CHANGES_MAX, Change, Refusal, op};
+pub use listing::{Columns, ListingOptions};
+use lvs_model::api::{CHANGES_MAX, TableChange, TableChangeError, op};
 use lvs_model::{Protocol, ServiceKey};
-pub use names::Names;
-pub use order::{Complaint, Order, Subject, read};
-pub use rules::rules;
-use tool::{SLOW, Stop, Terminal};
+pub use resolver::NameResolver;
+pub use save::rules;
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal};
 
 /// The exit code for an invalid command line, or if no director responds.
-const WRONG: i32 = 2;
+const EXIT_USAGE: i32 = 2;
 /// The exit code for a rejected change.
-const REFUSED: i32 = 255;
+const EXIT_REJECTED: i32 = 255;
 /// The maximum length of an input line during a restore.
 const LINE_BYTES_MAX: u64 = 4096;
 
@@ -63,7 +63,7 @@ pub fn ipvsadm_restore(args: &[OsString]) -> i32 {
 /// Runs `ipvsadm` on the given terminal.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let line: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
-    Batch::run(t, |batch| batch.line(if line.is_empty() { &["-L"] } else { &line }, false))
+    CommandBatch::run(t, |batch| batch.line(if line.is_empty() { &["-L"] } else { &line }, false))
 }
 
 /// Runs `ipvsadm-save` on the given terminal.
@@ -71,7 +71,9 @@ pub fn run_save(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let options: Vec<&str> = args.iter().skip(1).map(String::as_str).filter(|a| a.starts_with('-')).collect();
     match options.iter().find(|option| **option != "-n") {
         Some(option) => help(SAVE_HELP, option, t),
-        None => Batch::run(t, |batch| batch.line(&[if options.is_empty() { "-S" } else { "-Sn" }], false)),
+        None => {
+            CommandBatch::run(t, |batch| batch.line(&[if options.is_empty() { "-S" } else { "-Sn" }], false))
+        }
     }
 }
 
@@ -80,8 +82,8 @@ pub fn run_restore(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match args.get(1) {
         // If the user passed a file name, do not clear the table and then wait for keyboard input.
         Some(argument) => help(RESTORE_HELP, argument, t),
-        None => Batch::run(t, |batch| {
-            batch.changes.push(Change::Clear);
+        None => CommandBatch::run(t, |batch| {
+            batch.changes.push(TableChange::Clear);
             batch.restore()
         }),
     }
@@ -98,17 +100,20 @@ fn help(text: &str, argument: &str, t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Executes command lines in order, and sends consecutive changes to the daemon in one request.
-struct Batch<'a, 'b> {
+struct CommandBatch<'a, 'b> {
     t: &'a mut Terminal<'b>,
-    names: Names,
-    changes: Vec<Change>,
+    names: NameResolver,
+    changes: Vec<TableChange>,
     /// The exit code of the last line, as in ipvsadm.
     code: i32,
 }
 
-impl Batch<'_, '_> {
-    fn run(t: &mut Terminal<'_>, work: impl FnOnce(&mut Batch<'_, '_>) -> Result<(), Stop>) -> i32 {
-        let mut batch = Batch { t, names: Names::of_machine(), changes: Vec::new(), code: 0 };
+impl CommandBatch<'_, '_> {
+    fn run(
+        t: &mut Terminal<'_>,
+        work: impl FnOnce(&mut CommandBatch<'_, '_>) -> Result<(), ExitError>,
+    ) -> i32 {
+        let mut batch = CommandBatch { t, names: NameResolver::of_machine(), changes: Vec::new(), code: 0 };
         match work(&mut batch).and_then(|()| batch.send()) {
             Ok(()) => batch.code,
             Err(stop) => {
@@ -118,34 +123,37 @@ impl Batch<'_, '_> {
         }
     }
 
-    fn line(&mut self, line: &[&str], is_restored: bool) -> Result<(), Stop> {
+    fn line(&mut self, line: &[&str], is_restored: bool) -> Result<(), ExitError> {
         let order = read(line, &self.names);
-        if !matches!(order, Ok(Order::Change(_))) || self.changes.len() >= CHANGES_MAX {
+        if !matches!(order, Ok(IpvsadmAction::Change(_))) || self.changes.len() >= CHANGES_MAX {
             self.send()?;
         }
         self.code = 0;
         let version = concat!("ipvsadm v1.31 (Plinth ", env!("CARGO_PKG_VERSION"), ", as IPVS v1.2.1)\n");
         match order {
-            Ok(Order::Change(change)) => self.changes.push(change),
-            Ok(Order::Show(subject, layout)) => show::show(subject, layout, self.t)?,
-            Ok(Order::Help) => self.t.print(include_str!("help.txt")),
-            Ok(Order::Version) => self.t.print(version),
-            Ok(Order::Restore) if !is_restored => self.restore()?,
-            Ok(Order::Restore) | Err(Complaint::NoCommand) => {
-                return Err(Stop::new(REFUSED, "Try `ipvsadm -h' or 'ipvsadm --help' for more information."));
+            Ok(IpvsadmAction::Change(change)) => self.changes.push(change),
+            Ok(IpvsadmAction::Show(subject, layout)) => show::show(subject, layout, self.t)?,
+            Ok(IpvsadmAction::Help) => self.t.print(include_str!("help.txt")),
+            Ok(IpvsadmAction::Version) => self.t.print(version),
+            Ok(IpvsadmAction::Restore) if !is_restored => self.restore()?,
+            Ok(IpvsadmAction::Restore) | Err(CommandLineError::NoCommand) => {
+                return Err(ExitError::new(
+                    EXIT_REJECTED,
+                    "Try `ipvsadm -h' or 'ipvsadm --help' for more information.",
+                ));
             }
-            Err(Complaint::Wrong(text)) => return Err(Stop::new(WRONG, text)),
-            Err(Complaint::Refused(text)) => self.refused(&text),
+            Err(CommandLineError::Wrong(text)) => return Err(ExitError::new(EXIT_USAGE, text)),
+            Err(CommandLineError::Refused(text)) => self.refused(&text),
         }
         Ok(())
     }
 
     fn refused(&mut self, text: &str) {
         self.t.complain(&format!("{text}\n"));
-        self.code = REFUSED;
+        self.code = EXIT_REJECTED;
     }
 
-    fn restore(&mut self) -> Result<(), Stop> {
+    fn restore(&mut self) -> Result<(), ExitError> {
         loop {
             let mut line = Vec::new();
             let read = Read::take(&mut *self.t.input, LINE_BYTES_MAX).read_until(b'\n', &mut line);
@@ -153,7 +161,10 @@ impl Batch<'_, '_> {
                 0 => return Ok(()),
                 LINE_BYTES_MAX if !line.ends_with(b"\n") => {
                     self.send()?;
-                    return Err(Stop::new(WRONG, format!("a line has more than {LINE_BYTES_MAX} bytes")));
+                    return Err(ExitError::new(
+                        EXIT_USAGE,
+                        format!("a line has more than {LINE_BYTES_MAX} bytes"),
+                    ));
                 }
                 _ => {}
             }
@@ -166,16 +177,16 @@ impl Batch<'_, '_> {
         }
     }
 
-    fn send(&mut self) -> Result<(), Stop> {
+    fn send(&mut self) -> Result<(), ExitError> {
         let changes = std::mem::take(&mut self.changes);
         if changes.is_empty() {
             return Ok(());
         }
-        let answers: Vec<Option<Refusal>> =
-            self.t.ask(op::CHANGE, &changes, SLOW).map_err(|e| unanswered(&e))?;
+        let answers: Vec<Option<TableChangeError>> =
+            self.t.ask(op::CHANGE, &changes, LONG_REQUEST_TIMEOUT).map_err(|e| unanswered(&e))?;
         if answers.len() != changes.len() {
             let text = format!("the node daemon has answered {} of {} changes", answers.len(), changes.len());
-            return Err(Stop::new(REFUSED, text));
+            return Err(ExitError::new(EXIT_REJECTED, text));
         }
         for (change, answer) in changes.iter().zip(answers) {
             self.code = 0;
@@ -188,27 +199,27 @@ impl Batch<'_, '_> {
 }
 
 /// Returns ipvsadm's message for a refusal, if it has a suitable one.
-fn refusal_text<'a>(change: &Change, refusal: &'a Refusal) -> &'a str {
-    use Change::*;
+fn refusal_text<'a>(change: &TableChange, refusal: &'a TableChangeError) -> &'a str {
+    use TableChange::*;
     match (refusal, change) {
-        (Refusal::Exists, AddServer(..)) => "Destination already exists",
-        (Refusal::Exists, AddLocalAddress(..)) => "Local address already exists",
-        (Refusal::Exists, StartDaemon(..)) => "Daemon has already run",
-        (Refusal::Exists, _) => "Service already exists",
-        (Refusal::NoService, EditService(_) | DeleteService(_) | Zero(_)) => "No such service",
-        (Refusal::NoService, _) => "Service not defined",
-        (Refusal::NoEntry, StopDaemon(_)) => "No daemon is running",
-        (Refusal::NoEntry, DeleteLocalAddress(..)) => "No such local address",
-        (Refusal::NoEntry, _) => "No such destination",
-        (Refusal::Thresholds, _) => "Numerical result out of range",
-        (Refusal::Invalid(text) | Refusal::Failed(text), _) => text,
+        (TableChangeError::Exists, AddServer(..)) => "Destination already exists",
+        (TableChangeError::Exists, AddLocalAddress(..)) => "Local address already exists",
+        (TableChangeError::Exists, StartDaemon(..)) => "Daemon has already run",
+        (TableChangeError::Exists, _) => "Service already exists",
+        (TableChangeError::NoService, EditService(_) | DeleteService(_) | Zero(_)) => "No such service",
+        (TableChangeError::NoService, _) => "Service not defined",
+        (TableChangeError::NoEntry, StopDaemon(_)) => "No daemon is running",
+        (TableChangeError::NoEntry, DeleteLocalAddress(..)) => "No such local address",
+        (TableChangeError::NoEntry, _) => "No such destination",
+        (TableChangeError::Thresholds, _) => "Numerical result out of range",
+        (TableChangeError::Invalid(text) | TableChangeError::Failed(text), _) => text,
     }
 }
 
-fn unanswered(e: &CallError) -> Stop {
+fn unanswered(e: &CallError) -> ExitError {
     match e {
-        CallError::NoDaemon { .. } => Stop::new(WRONG, format!("Can't initialize ipvs: {e}")),
-        _ => Stop::new(REFUSED, e.to_string()),
+        CallError::NoDaemon { .. } => ExitError::new(EXIT_USAGE, format!("Can't initialize ipvs: {e}")),
+        _ => ExitError::new(EXIT_REJECTED, e.to_string()),
     }
 }
 

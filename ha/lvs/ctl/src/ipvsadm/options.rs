@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use lvs_model::{Family, Forward, Protocol, ServiceKey, Tunnel, WEIGHT_MAX, sync};
+use lvs_model::{Family, ForwardMethod, Protocol, ServiceKey, Tunnel, WEIGHT_MAX, sync};
 
-use super::names::{Names, number};
-use super::words::{Command, Meaning, Topic, Word};
+use super::resolver::{NameResolver, number};
+use super::tokenizer::{ArgToken, IpvsadmCommand, OptionKind, TokenKind};
 
 /// The timeout for `-p` without a value.
-const PERSISTENCE_S: u32 = 360;
+const DEFAULT_PERSISTENCE_S: u32 = 360;
 /// 31 days.
 const TIMEOUT_S_MAX: u32 = 31 * 86_400;
 /// The maximum UDP payload over IPv4.
@@ -17,8 +17,8 @@ const DATAGRAM_BYTES_MAX: u16 = 65_507;
 
 /// The options of a command line, with defaults for those not given.
 #[derive(Debug)]
-pub(super) struct Options<'a> {
-    pub(super) given: BTreeSet<Topic>,
+pub(super) struct IpvsadmOptions<'a> {
+    pub(super) given: BTreeSet<OptionKind>,
     pub(super) key: Option<ServiceKey>,
     pub(super) is_sctp: bool,
     pub(super) scheduler: &'a str,
@@ -27,7 +27,7 @@ pub(super) struct Options<'a> {
     pub(super) persistence_s: Option<u32>,
     pub(super) mask: Option<IpAddr>,
     pub(super) server: Option<SocketAddr>,
-    pub(super) forward: Forward,
+    pub(super) forward: ForwardMethod,
     pub(super) tunnel: &'a str,
     pub(super) tunnel_port: u16,
     pub(super) weight: u32,
@@ -42,48 +42,54 @@ pub(super) struct Options<'a> {
 }
 
 /// The options that are valid with a command or a tunnel type.
-struct Company(
+struct AllowedOptions(
     /// Required options.
-    &'static [Topic],
+    &'static [OptionKind],
     /// Allowed options.
-    &'static [Topic],
+    &'static [OptionKind],
     /// Mutually exclusive options.
-    &'static [Topic],
+    &'static [OptionKind],
 );
 
-fn company(command: Command) -> Company {
-    use Topic::*;
+fn company(command: IpvsadmCommand) -> AllowedOptions {
+    use OptionKind::*;
     match command {
-        Command::AddService | Command::EditService => {
-            Company(&[Service], &[Scheduler, Persistent, Netmask, OnePacket, Engine, Flags], &[])
+        IpvsadmCommand::AddService | IpvsadmCommand::EditService => {
+            AllowedOptions(&[Service], &[Scheduler, Persistent, Netmask, OnePacket, Engine, Flags], &[])
         }
-        Command::DeleteService => Company(&[Service], &[], &[]),
-        Command::List => Company(
+        IpvsadmCommand::DeleteService => AllowedOptions(&[Service], &[], &[]),
+        IpvsadmCommand::List => AllowedOptions(
             &[],
             &[Numeric, Stats, Rate, Thresholds, PersistentConn, NoSort, SyncId, Exact, TunnelInfo, Json],
             &[Connection, Service, Timeout, Daemon],
         ),
-        Command::AddServer | Command::EditServer => Company(
+        IpvsadmCommand::AddServer | IpvsadmCommand::EditServer => AllowedOptions(
             &[Service, Server],
             &[Forward, Weight, Upper, Lower, TunnelType, TunnelPort, NoChecksum, Checksum, RemoteChecksum],
             &[],
         ),
-        Command::DeleteServer => Company(&[Service, Server], &[], &[]),
-        Command::StartDaemon => Company(&[], &[Interface, SyncId, Group, Port, Ttl, Length], &[]),
-        Command::StopDaemon => Company(&[], &[SyncId], &[]),
-        Command::Save => Company(&[], &[Numeric], &[]),
-        Command::Zero => Company(&[], &[Service], &[]),
-        Command::AddLocalAddress | Command::DeleteLocalAddress => Company(&[Service, LocalAddress], &[], &[]),
-        Command::ListLocalAddresses => Company(&[], &[Service, Numeric, Json], &[]),
-        Command::Clear | Command::Set | Command::Restore | Command::Help | Command::Version => {
-            Company(&[], &[], &[])
+        IpvsadmCommand::DeleteServer => AllowedOptions(&[Service, Server], &[], &[]),
+        IpvsadmCommand::StartDaemon => {
+            AllowedOptions(&[], &[Interface, SyncId, Group, Port, Ttl, Length], &[])
         }
+        IpvsadmCommand::StopDaemon => AllowedOptions(&[], &[SyncId], &[]),
+        IpvsadmCommand::Save => AllowedOptions(&[], &[Numeric], &[]),
+        IpvsadmCommand::Zero => AllowedOptions(&[], &[Service], &[]),
+        IpvsadmCommand::AddLocalAddress | IpvsadmCommand::DeleteLocalAddress => {
+            AllowedOptions(&[Service, LocalAddress], &[], &[])
+        }
+        IpvsadmCommand::ListLocalAddresses => AllowedOptions(&[], &[Service, Numeric, Json], &[]),
+        IpvsadmCommand::Clear
+        | IpvsadmCommand::Set
+        | IpvsadmCommand::Restore
+        | IpvsadmCommand::Help
+        | IpvsadmCommand::Version => AllowedOptions(&[], &[], &[]),
     }
 }
 
-impl Company {
-    fn check(&self, given: &BTreeSet<Topic>, whose: &str) -> Result<(), String> {
-        let Company(needs, takes, one_of) = self;
+impl AllowedOptions {
+    fn check(&self, given: &BTreeSet<OptionKind>, whose: &str) -> Result<(), String> {
+        let AllowedOptions(needs, takes, one_of) = self;
         let mut first: Option<&str> = None;
         for topic in given.iter().chain(*needs).collect::<BTreeSet<_>>() {
             let name = topic.name();
@@ -112,9 +118,9 @@ fn illegal(what: &str) -> String {
     format!("illegal {what} specified")
 }
 
-impl<'a> Options<'a> {
-    pub(super) fn new() -> Options<'a> {
-        Options {
+impl<'a> IpvsadmOptions<'a> {
+    pub(super) fn new() -> IpvsadmOptions<'a> {
+        IpvsadmOptions {
             given: BTreeSet::new(),
             key: None,
             is_sctp: false,
@@ -124,7 +130,7 @@ impl<'a> Options<'a> {
             persistence_s: None,
             mask: None,
             server: None,
-            forward: Forward::Route,
+            forward: ForwardMethod::Route,
             tunnel: "ipip",
             tunnel_port: 0,
             weight: 1,
@@ -133,112 +139,112 @@ impl<'a> Options<'a> {
             local_address: None,
             interface: "eth0",
             sync_id: 0,
-            group: sync::GROUP,
+            group: sync::IPVS_SYNC_GROUP,
             ttl: 1,
             bytes_max: 0,
         }
     }
 
-    pub(super) fn has(&self, topic: Topic) -> bool {
+    pub(super) fn has(&self, topic: OptionKind) -> bool {
         self.given.contains(&topic)
     }
 
-    pub(super) fn has_any(&self, topics: &[Topic]) -> bool {
+    pub(super) fn has_any(&self, topics: &[OptionKind]) -> bool {
         topics.iter().any(|topic| self.has(*topic))
     }
 
     /// Applies the next option. Its meaning may depend on a service given earlier on the line.
-    pub(super) fn take(&mut self, word: Word<'a>, names: &Names) -> Result<(), String> {
+    pub(super) fn take(&mut self, word: ArgToken<'a>, names: &NameResolver) -> Result<(), String> {
         match (word.known.meaning, &mut self.key) {
-            (Meaning::Command(_), _) => Err(format!("invalid option `{}'", word.typed)),
-            (Meaning::Sort, _) => Ok(()),
-            (Meaning::Ipv6, Some(ServiceKey::Mark { family, .. })) => {
+            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", word.typed)),
+            (TokenKind::Sort, _) => Ok(()),
+            (TokenKind::Ipv6, Some(ServiceKey::Mark { family, .. })) => {
                 (*family, self.mask) = (Family::Inet6, None);
                 Ok(())
             }
-            (Meaning::Ipv6, _) => Err("-6 used before -f\n".into()),
-            (Meaning::Topic(topic), _) if self.given.insert(topic) => self.value(topic, word, names),
-            (Meaning::Topic(topic), _) => Err(format!("multiple '{}' options specified", topic.name())),
+            (TokenKind::Ipv6, _) => Err("-6 used before -f\n".into()),
+            (TokenKind::Topic(topic), _) if self.given.insert(topic) => self.value(topic, word, names),
+            (TokenKind::Topic(topic), _) => Err(format!("multiple '{}' options specified", topic.name())),
         }
     }
 
-    fn value(&mut self, topic: Topic, word: Word<'a>, names: &Names) -> Result<(), String> {
+    fn value(&mut self, topic: OptionKind, word: ArgToken<'a>, names: &NameResolver) -> Result<(), String> {
         let text = word.value.unwrap_or_default();
         let count = |what| number(text, 0, WEIGHT_MAX).ok_or_else(|| illegal(what));
         let short = |what, most| number(text, 1, most).ok_or_else(|| illegal(what));
         match topic {
-            Topic::Service => self.service(word.known.name, text, names)?,
-            Topic::Scheduler if !text.is_empty() => self.scheduler = text,
-            Topic::Persistent => {
-                self.persistence_s = Some(word.value.map_or(Ok(PERSISTENCE_S), |t| timeout(t, 1))?);
+            OptionKind::Service => self.service(word.known.name, text, names)?,
+            OptionKind::Scheduler if !text.is_empty() => self.scheduler = text,
+            OptionKind::Persistent => {
+                self.persistence_s = Some(word.value.map_or(Ok(DEFAULT_PERSISTENCE_S), |t| timeout(t, 1))?);
             }
-            Topic::Netmask if self.key.is_some_and(|key| key.family() == Family::Inet6) => {
+            OptionKind::Netmask if self.key.is_some_and(|key| key.family() == Family::Inet6) => {
                 self.mask =
                     Some(Family::Inet6.mask(number(text, 1, 128).ok_or_else(|| illegal("ipv6 netmask"))?));
             }
-            Topic::Netmask => {
+            OptionKind::Netmask => {
                 let mask = names.address(text, Family::Inet);
                 self.mask = Some(mask.ok_or_else(|| illegal("virtual server persistent mask"))?);
             }
-            Topic::Server => {
+            OptionKind::Server => {
                 let found = names.endpoint(text, self.key.as_ref().map_or(Protocol::Tcp, super::protocol));
                 let (ip, port) = found.ok_or_else(|| illegal("real server address[:port]"))?;
                 self.server = Some(SocketAddr::new(ip, port.or(self.key.map(|key| key.port())).unwrap_or(0)));
             }
-            Topic::Forward => {
+            OptionKind::Forward => {
                 self.forward = match word.known.name {
-                    "masquerading" => Forward::Nat,
-                    "ipip" => Forward::Tunnel(Tunnel::Ipip),
-                    "fullnat" => Forward::FullNat,
-                    _ => Forward::Route,
+                    "masquerading" => ForwardMethod::Nat,
+                    "ipip" => ForwardMethod::Tunnel(Tunnel::Ipip),
+                    "fullnat" => ForwardMethod::FullNat,
+                    _ => ForwardMethod::Route,
                 };
             }
-            Topic::Weight => self.weight = count("weight")?,
-            Topic::Upper => self.upper = count("u_threshold")?,
-            Topic::Lower => self.lower = count("l_threshold")?,
-            Topic::Interface if !text.is_empty() => self.interface = text,
-            Topic::SyncId => self.sync_id = number(text, 0, u8::MAX).ok_or_else(|| illegal("syncid"))?,
-            Topic::Engine => self.engine = text,
-            Topic::Flags => self.flags = text,
-            Topic::Group => {
+            OptionKind::Weight => self.weight = count("weight")?,
+            OptionKind::Upper => self.upper = count("u_threshold")?,
+            OptionKind::Lower => self.lower = count("l_threshold")?,
+            OptionKind::Interface if !text.is_empty() => self.interface = text,
+            OptionKind::SyncId => self.sync_id = number(text, 0, u8::MAX).ok_or_else(|| illegal("syncid"))?,
+            OptionKind::Engine => self.engine = text,
+            OptionKind::Flags => self.flags = text,
+            OptionKind::Group => {
                 let version = if text.contains(':') { 6 } else { 4 };
                 let group = text.parse().ok().filter(IpAddr::is_multicast);
                 self.group.set_ip(group.ok_or_else(|| format!("invalid IPv{version} mcast-group `{text}'"))?);
             }
-            Topic::Port => self.group.set_port(short("mcast-port", u16::MAX)?),
-            Topic::Ttl => self.ttl = number(text, 1, u8::MAX).ok_or_else(|| illegal("mcast-ttl"))?,
-            Topic::Length => self.bytes_max = short("sync-maxlen", DATAGRAM_BYTES_MAX)?,
-            Topic::TunnelType if ["ipip", "gue", "gre"].contains(&text) => self.tunnel = text,
-            Topic::TunnelType => return Err(illegal("tunnel type")),
-            Topic::TunnelPort => self.tunnel_port = short("tunnel port", u16::MAX)?,
-            Topic::LocalAddress => {
+            OptionKind::Port => self.group.set_port(short("mcast-port", u16::MAX)?),
+            OptionKind::Ttl => self.ttl = number(text, 1, u8::MAX).ok_or_else(|| illegal("mcast-ttl"))?,
+            OptionKind::Length => self.bytes_max = short("sync-maxlen", DATAGRAM_BYTES_MAX)?,
+            OptionKind::TunnelType if ["ipip", "gue", "gre"].contains(&text) => self.tunnel = text,
+            OptionKind::TunnelType => return Err(illegal("tunnel type")),
+            OptionKind::TunnelPort => self.tunnel_port = short("tunnel port", u16::MAX)?,
+            OptionKind::LocalAddress => {
                 let found = names.endpoint(text, Protocol::Tcp).filter(|(_, port)| port.is_none());
                 self.local_address = Some(found.ok_or_else(|| illegal("local address"))?.0);
             }
             // An empty value selects the default, as in ipvsadm.
-            Topic::Scheduler | Topic::Interface => {}
+            OptionKind::Scheduler | OptionKind::Interface => {}
             // These have no value. `order` reads them from `given`.
-            Topic::Numeric
-            | Topic::Connection
-            | Topic::Timeout
-            | Topic::Daemon
-            | Topic::Stats
-            | Topic::Rate
-            | Topic::Thresholds
-            | Topic::PersistentConn
-            | Topic::NoSort
-            | Topic::Exact
-            | Topic::OnePacket
-            | Topic::TunnelInfo
-            | Topic::NoChecksum
-            | Topic::Checksum
-            | Topic::RemoteChecksum
-            | Topic::Json => {}
+            OptionKind::Numeric
+            | OptionKind::Connection
+            | OptionKind::Timeout
+            | OptionKind::Daemon
+            | OptionKind::Stats
+            | OptionKind::Rate
+            | OptionKind::Thresholds
+            | OptionKind::PersistentConn
+            | OptionKind::NoSort
+            | OptionKind::Exact
+            | OptionKind::OnePacket
+            | OptionKind::TunnelInfo
+            | OptionKind::NoChecksum
+            | OptionKind::Checksum
+            | OptionKind::RemoteChecksum
+            | OptionKind::Json => {}
         }
         Ok(())
     }
 
-    fn service(&mut self, option: &str, text: &str, names: &Names) -> Result<(), String> {
+    fn service(&mut self, option: &str, text: &str, names: &NameResolver) -> Result<(), String> {
         if option == "fwmark-service" {
             let mark = number(text, 1, u32::MAX)
                 .ok_or_else(|| format!("invalid fwmark value `{text}' specified"))?;
@@ -255,17 +261,17 @@ impl<'a> Options<'a> {
     }
 
     /// Checks that the options are valid with `command`.
-    pub(super) fn check(&self, command: Command) -> Result<(), String> {
+    pub(super) fn check(&self, command: IpvsadmCommand) -> Result<(), String> {
         company(command).check(&self.given, &format!("'{}' command", command.name()))
     }
 
     /// Checks that the tunnel options are valid with the tunnel type.
     pub(super) fn check_tunnel(&self) -> Result<(), String> {
-        use Topic::{Checksum, NoChecksum, RemoteChecksum, TunnelPort};
+        use OptionKind::{Checksum, NoChecksum, RemoteChecksum, TunnelPort};
         let company = match self.tunnel {
-            "gue" => Company(&[TunnelPort], &[], &[NoChecksum, Checksum, RemoteChecksum]),
-            "gre" => Company(&[], &[], &[NoChecksum, Checksum]),
-            _ => Company(&[], &[], &[]),
+            "gue" => AllowedOptions(&[TunnelPort], &[], &[NoChecksum, Checksum, RemoteChecksum]),
+            "gre" => AllowedOptions(&[], &[], &[NoChecksum, Checksum]),
+            _ => AllowedOptions(&[], &[], &[]),
         };
         let given = self.given.range(TunnelPort..=RemoteChecksum).copied().collect();
         company.check(&given, &format!("'{}' tunnel type", self.tunnel))

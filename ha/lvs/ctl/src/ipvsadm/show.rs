@@ -3,43 +3,47 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use control::Client;
+use control::ControlClient;
 use lvs_model::api::{ServiceView, TableView, op};
 use lvs_model::{Connection, Server, ServiceKey};
 use serde_json::json;
-use tool::{SLOW, Stop, Terminal};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal};
 
-use super::listing::{self, Layout};
-use super::names::Names;
-use super::order::Subject;
-use super::rules::rules;
+use super::command_line::ListingKind;
+use super::listing::{self, ListingOptions};
+use super::resolver::NameResolver;
+use super::save::rules;
 use super::unanswered;
 
 /// Prints `subject`.
-pub(super) fn show(subject: Subject, layout: Layout, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let names = if layout.is_numeric { Names::none() } else { Names::of_machine() };
+pub(super) fn show(
+    subject: ListingKind,
+    layout: ListingOptions,
+    t: &mut Terminal<'_>,
+) -> Result<(), ExitError> {
+    let names = if layout.is_numeric { NameResolver::none() } else { NameResolver::of_machine() };
     match subject {
-        Subject::Connections => connections(layout, &names, t)?,
-        Subject::LocalAddresses(only) => local_addresses(&services(only, layout, t)?, layout, t)?,
-        Subject::Services(only) if layout.is_json => t.json(&services(only, layout, t)?)?,
-        Subject::Services(only) => {
+        ListingKind::Connections => connections(layout, &names, t)?,
+        ListingKind::LocalAddresses(only) => local_addresses(&services(only, layout, t)?, layout, t)?,
+        ListingKind::Services(only) if layout.is_json => t.json(&services(only, layout, t)?)?,
+        ListingKind::Services(only) => {
             let services = services(only, layout, t)?;
             t.print(if only.is_none() { listing::BANNER } else { "" });
             t.print(&listing::title(layout.columns));
             services.iter().for_each(|view| t.print(&listing::service(view, layout, &names)));
         }
-        Subject::Rules => {
+        ListingKind::Rules => {
             for view in services(None, layout, t)? {
                 let servers: Vec<Server> = view.servers.iter().map(|view| view.server).collect();
                 t.print(&rules(&view.service, &servers, &names));
             }
         }
-        Subject::Timeouts if layout.is_json => t.json(&table(None, t)?.timeouts)?,
-        Subject::Timeouts => {
+        ListingKind::Timeouts if layout.is_json => t.json(&table(None, t)?.timeouts)?,
+        ListingKind::Timeouts => {
             let all = table(None, t)?.timeouts;
             t.print(&format!("Timeout (tcp tcpfin udp): {} {} {}\n", all.tcp, all.tcp_fin, all.udp));
         }
-        Subject::Daemons => {
+        ListingKind::Daemons => {
             let daemons: BTreeMap<_, _> = table(None, t)?.daemons.into_iter().collect();
             if layout.is_json {
                 return Ok(t.json(&daemons)?);
@@ -50,12 +54,16 @@ pub(super) fn show(subject: Subject, layout: Layout, t: &mut Terminal<'_>) -> Re
     Ok(())
 }
 
-fn table(only: Option<ServiceKey>, t: &Terminal<'_>) -> Result<TableView, Stop> {
-    crate::pieces::gather(&t.root, op::TABLE, &only, |table: &mut TableView| &mut table.services)
+fn table(only: Option<ServiceKey>, t: &Terminal<'_>) -> Result<TableView, ExitError> {
+    crate::chunked_reply::gather(&t.root, op::TABLE, &only, |table: &mut TableView| &mut table.services)
         .map_err(|e| unanswered(&e))
 }
 
-fn services(only: Option<ServiceKey>, layout: Layout, t: &Terminal<'_>) -> Result<Vec<ServiceView>, Stop> {
+fn services(
+    only: Option<ServiceKey>,
+    layout: ListingOptions,
+    t: &Terminal<'_>,
+) -> Result<Vec<ServiceView>, ExitError> {
     let mut services = table(only, t)?.services;
     services.retain(|view| only.is_none_or(|key| view.service.key == key));
     if only.is_some() && services.is_empty() {
@@ -68,20 +76,20 @@ fn services(only: Option<ServiceKey>, layout: Layout, t: &Terminal<'_>) -> Resul
 }
 
 /// Passes each chunk of connections to `each` as it arrives, because there may be millions.
-fn walk(client: &mut Client, mut each: impl FnMut(Vec<Connection>)) -> Result<(), Stop> {
+fn walk(client: &mut ControlClient, mut each: impl FnMut(Vec<Connection>)) -> Result<(), ExitError> {
     let mut unread = Ok(());
     let take = |piece| match serde_json::from_value(piece) {
         Ok(piece) => each(piece),
         Err(e) => unread = Err(format!("the node daemon's list of connections: {e}").into()),
     };
     client
-        .call_with::<serde::de::IgnoredAny>(op::CONNECTIONS, &(), SLOW, take)
+        .call_with::<serde::de::IgnoredAny>(op::CONNECTIONS, &(), LONG_REQUEST_TIMEOUT, take)
         .map_err(|e| unanswered(&e))?;
     unread
 }
 
-fn connections(layout: Layout, names: &Names, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let mut client = Client::connect_to_view(&t.root).map_err(|e| unanswered(&e))?;
+fn connections(layout: ListingOptions, names: &NameResolver, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let mut client = ControlClient::connect_to_view(&t.root).map_err(|e| unanswered(&e))?;
     if !layout.is_json {
         t.print(&listing::connections_title(layout.columns));
         let rows =
@@ -98,10 +106,14 @@ fn connections(layout: Layout, names: &Names, t: &mut Terminal<'_>) -> Result<()
     Ok(())
 }
 
-fn local_addresses(services: &[ServiceView], layout: Layout, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn local_addresses(
+    services: &[ServiceView],
+    layout: ListingOptions,
+    t: &mut Terminal<'_>,
+) -> Result<(), ExitError> {
     let mut counts = BTreeMap::<(ServiceKey, IpAddr), u64>::new();
     if services.iter().any(|view| !view.service.local_addresses.is_empty()) {
-        walk(&mut Client::connect_to_view(&t.root).map_err(|e| unanswered(&e))?, |piece| {
+        walk(&mut ControlClient::connect_to_view(&t.root).map_err(|e| unanswered(&e))?, |piece| {
             for key in piece.iter().filter_map(|c| Some((c.service, c.local?.ip()))) {
                 *counts.entry(key).or_default() += 1;
             }

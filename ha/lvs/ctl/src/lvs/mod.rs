@@ -10,31 +10,33 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
-use lvs_engine::api::{Drain, DrainWish, Explanation, Loaded, Status, Way, op};
+use lvs_engine::api::{
+    ClientExplanation, DataPathKind, DirectorStatus, DrainRequest, DrainedServer, LoadedFilesSummary, op,
+};
 use lvs_model::Scheduling;
 use serde_json::{Value, json};
-use tool::{PAUSE, Progress, SLOW, Stop, Terminal, arguments};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Progress, Terminal, arguments};
 
 pub use self::text::summary;
 
-/// The exit code when no daemon is running; see [`Stop::code_of`].
-const NO_DAEMON: i32 = 20;
+/// The exit code when no daemon is running; see [`ExitError::code_of`].
+const EXIT_NO_DAEMON: i32 = 20;
 
 /// The load balancer: its files, its real servers, and why a client goes where. ipvsadm changes its table by hand.
 ///
 /// `plinth lvs COMMAND` is the same; without one of these commands it lists logical volumes.
 #[derive(Debug, Parser)]
 #[command(name = "plinth balancer", version)]
-struct Arguments {
+struct LvsArgs {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<LvsCommand>,
     /// print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum LvsCommand {
     /// services, real servers and their checks, the data path, other directors, virtual routers
     Status,
     /// the same, again and again
@@ -52,7 +54,7 @@ enum Command {
         service: String,
         /// ADDRESS or ADDRESS:PORT
         #[arg(value_parser = names::end)]
-        client: Option<Drain>,
+        client: Option<DrainedServer>,
         /// what the client sends to, where the service has a mark or all ports
         #[arg(long, value_name = "ADDRESS:PORT")]
         to: Option<SocketAddr>,
@@ -79,7 +81,7 @@ enum Command {
     Drain {
         /// ADDRESS for all of its ports, or ADDRESS:PORT
         #[arg(value_parser = names::end)]
-        server: Drain,
+        server: DrainedServer,
         /// end with 1 after so many seconds; it stays drained
         #[arg(long, value_name = "SECONDS", conflicts_with = "no_wait")]
         timeout: Option<u64>,
@@ -91,18 +93,18 @@ enum Command {
     Undrain {
         /// as given to `drain`
         #[arg(value_parser = names::end)]
-        server: Drain,
+        server: DrainedServer,
     },
     /// show or choose who forwards; connections are taken along
-    Path(PathWish),
+    Path(DataPathArgs),
     /// after the daemon has ended: take what it left for the next one out of the kernel, with all connections
     Withdraw,
 }
 
 #[derive(Debug, Args)]
-struct PathWish {
+struct DataPathArgs {
     #[command(flatten)]
-    way: WayWish,
+    way: DataPathKindArgs,
     /// put the program on this interface, and on no other one; `all`: on all that need it
     #[arg(long, value_name = "NAME")]
     interface: Vec<String>,
@@ -111,11 +113,11 @@ struct PathWish {
     connections: Option<u32>,
     /// when a new connection is assigned to a real server
     #[arg(long, value_name = "WHEN")]
-    schedule: Option<Schedule>,
+    schedule: Option<SchedulingArg>,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Schedule {
+enum SchedulingArg {
     /// after its first packet has passed PREROUTING, routing and INPUT, as with ip_vs (the default)
     AfterFirewall,
     /// in the XDP or tc program: faster, but the host's firewall does not protect services
@@ -124,7 +126,7 @@ enum Schedule {
 
 #[derive(Debug, Args)]
 #[group(multiple = false)]
-struct WayWish {
+struct DataPathKindArgs {
     /// for each interface the fastest that works (the default)
     #[arg(long)]
     auto: bool,
@@ -145,12 +147,12 @@ struct WayWish {
 /// Whether a command line that starts with `lvs` continues with one of this command's subcommands.
 pub fn is_meant(args: &[OsString]) -> bool {
     let word = args.iter().skip(1).find(|word| *word != "--json").and_then(|word| word.to_str());
-    word.is_some_and(|word| word == "help" || Command::has_subcommand(word))
+    word.is_some_and(|word| word == "help" || LvsCommand::has_subcommand(word))
 }
 
 /// Runs the command and returns its exit code.
 pub fn lvs(args: &[OsString]) -> i32 {
-    Terminal::run("plinth lvs", args, |args, t| match arguments::<Arguments>(args, t) {
+    Terminal::run("plinth lvs", args, |args, t| match arguments::<LvsArgs>(args, t) {
         Ok(arguments) => {
             let done = run(arguments, t);
             t.end("plinth lvs", done.map(|()| 0))
@@ -159,25 +161,25 @@ pub fn lvs(args: &[OsString]) -> i32 {
     })
 }
 
-fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let whole = |file: &PathBuf| {
         let path = std::path::absolute(file).map_err(|e| format!("{}: {e}", file.display()))?;
         path.into_os_string().into_string().map_err(|_| format!("the path {} is no UTF-8", file.display()))
     };
-    let loaded: Loaded = match command.unwrap_or(Command::Status) {
-        Command::Status => {
+    let loaded: LoadedFilesSummary = match command.unwrap_or(LvsCommand::Status) {
+        LvsCommand::Status => {
             let status = asked(t)?;
             return show(&status, json, text::status, t);
         }
-        Command::Watch { interval, count } => return watch(Duration::from_secs(interval), count, json, t),
-        Command::Explain { service, client, to } => return explain(&service, client, to, json, t),
-        Command::Drain { server, timeout, no_wait } => {
-            t.ask::<Value>(op::DRAIN, &DrainWish { server, is_drained: true }, SLOW)?;
+        LvsCommand::Watch { interval, count } => return watch(Duration::from_secs(interval), count, json, t),
+        LvsCommand::Explain { service, client, to } => return explain(&service, client, to, json, t),
+        LvsCommand::Drain { server, timeout, no_wait } => {
+            t.ask::<Value>(op::DRAIN, &DrainRequest { server, is_drained: true }, LONG_REQUEST_TIMEOUT)?;
             let limit = if no_wait { None } else { Some(timeout.map_or(Duration::MAX, Duration::from_secs)) };
             return drained(server, limit, json, t);
         }
-        Command::Undrain { server } => {
-            t.ask::<Value>(op::DRAIN, &DrainWish { server, is_drained: false }, SLOW)?;
+        LvsCommand::Undrain { server } => {
+            t.ask::<Value>(op::DRAIN, &DrainRequest { server, is_drained: false }, LONG_REQUEST_TIMEOUT)?;
             return show(
                 &json!({ "server": server.to_string(), "drained": false }),
                 json,
@@ -185,12 +187,12 @@ fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(
                 t,
             );
         }
-        Command::Path(wish) => return path(wish, json, t),
-        Command::Withdraw => return withdraw(json, t),
-        Command::Use { file } => t.ask(op::USE, &whole(&file)?, SLOW)?,
-        Command::Forget { file } => t.ask(op::FORGET, &whole(&file)?, SLOW)?,
-        Command::Reload => t.ask(op::RELOAD, &(), SLOW)?,
-        Command::Check { files } => {
+        LvsCommand::Path(wish) => return path(wish, json, t),
+        LvsCommand::Withdraw => return withdraw(json, t),
+        LvsCommand::Use { file } => t.ask(op::USE, &whole(&file)?, LONG_REQUEST_TIMEOUT)?,
+        LvsCommand::Forget { file } => t.ask(op::FORGET, &whole(&file)?, LONG_REQUEST_TIMEOUT)?,
+        LvsCommand::Reload => t.ask(op::RELOAD, &(), LONG_REQUEST_TIMEOUT)?,
+        LvsCommand::Check { files } => {
             lvs_engine::check(&files.iter().map(whole).collect::<Result<Vec<_>, _>>()?)?
         }
     };
@@ -200,8 +202,8 @@ fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(
     show(&loaded, json, text::loaded, t)
 }
 
-fn asked(t: &Terminal<'_>) -> Result<Status, control::CallError> {
-    crate::pieces::gather(&t.root, op::STATUS, &(), |status: &mut Status| &mut status.services)
+fn asked(t: &Terminal<'_>) -> Result<DirectorStatus, control::CallError> {
+    crate::chunked_reply::gather(&t.root, op::STATUS, &(), |status: &mut DirectorStatus| &mut status.services)
 }
 
 fn show<T: serde::Serialize>(
@@ -209,7 +211,7 @@ fn show<T: serde::Serialize>(
     json: bool,
     text: fn(&T) -> String,
     t: &mut Terminal<'_>,
-) -> Result<(), Stop> {
+) -> Result<(), ExitError> {
     if json {
         t.json(value)?;
     } else {
@@ -219,7 +221,7 @@ fn show<T: serde::Serialize>(
 }
 
 /// Prints the status repeatedly. With `json`, each status is one line.
-fn watch(interval: Duration, count: Option<u64>, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn watch(interval: Duration, count: Option<u64>, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
     for round in 0..count.unwrap_or(u64::MAX) {
         std::thread::sleep(if round == 0 { Duration::ZERO } else { interval });
@@ -239,23 +241,23 @@ fn watch(interval: Duration, count: Option<u64>, json: bool, t: &mut Terminal<'_
 
 fn explain(
     name: &str,
-    client: Option<Drain>,
+    client: Option<DrainedServer>,
     to: Option<SocketAddr>,
     json: bool,
     t: &mut Terminal<'_>,
-) -> Result<(), Stop> {
+) -> Result<(), ExitError> {
     let status = asked(t)?;
     match (client, status.routers.iter().find(|router| router.name == name)) {
         (None, Some(router)) => show(router, json, text::why, t),
         (None, None) => {
             let key = names::service(name, &status, None)?;
-            Err(Stop::new(2, format!("{key} is a service: give a client's address, too")))
+            Err(ExitError::new(2, format!("{key} is a service: give a client's address, too")))
         }
         (Some(client), _) => {
-            let explanation: Explanation = control::Client::connect_to_view(&t.root)?.call(
+            let explanation: ClientExplanation = control::ControlClient::connect_to_view(&t.root)?.call(
                 op::EXPLAIN,
                 &names::question(name, client, to, &status)?,
-                SLOW,
+                LONG_REQUEST_TIMEOUT,
             )?;
             show(&explanation, json, text::explanation, t)
         }
@@ -263,7 +265,12 @@ fn explain(
 }
 
 /// Waits until the server has no active connections or `limit` has passed. Without a limit, it does not wait.
-fn drained(server: Drain, limit: Option<Duration>, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+fn drained(
+    server: DrainedServer,
+    limit: Option<Duration>,
+    json: bool,
+    t: &mut Terminal<'_>,
+) -> Result<(), ExitError> {
     let (began, progress, mut most) = (Instant::now(), Progress::steps("connections have ended", json), 0);
     let active = loop {
         let status = asked(t)?;
@@ -278,7 +285,7 @@ fn drained(server: Drain, limit: Option<Duration>, json: bool, t: &mut Terminal<
         if active == 0 || limit.is_none_or(|limit| began.elapsed() >= limit) {
             break active;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     };
     progress.done();
     if json {
@@ -294,10 +301,10 @@ fn drained(server: Drain, limit: Option<Duration>, json: bool, t: &mut Terminal<
     Ok(())
 }
 
-fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    match control::Client::connect(&t.root).map_err(Stop::from) {
+fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    match control::ControlClient::connect(&t.root).map_err(ExitError::from) {
         Ok(_) => return Err("plinthd runs: `ipvsadm -C` and `plinth lvs forget FILE` empty its table".into()),
-        Err(stop) if stop.code != NO_DAEMON => return Err(stop),
+        Err(stop) if stop.code != EXIT_NO_DAEMON => return Err(stop),
         Err(_) => {}
     }
     let was_there = lvs_engine::withdraw(&t.root)?;
@@ -309,10 +316,15 @@ fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn path(wish: PathWish, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let WayWish { auto, xdp, tc, packet, kernel } = wish.way;
-    let ways =
-        [(auto, Way::Auto), (xdp, Way::Xdp), (tc, Way::Tc), (packet, Way::Packet), (kernel, Way::Kernel)];
+fn path(wish: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let DataPathKindArgs { auto, xdp, tc, packet, kernel } = wish.way;
+    let ways = [
+        (auto, DataPathKind::Auto),
+        (xdp, DataPathKind::Xdp),
+        (tc, DataPathKind::Tc),
+        (packet, DataPathKind::Packet),
+        (kernel, DataPathKind::Kernel),
+    ];
     let way = ways.into_iter().find_map(|(is_chosen, way)| is_chosen.then_some(way));
     let mut status = asked(t)?;
     if way.is_some() || wish.connections.is_some() || wish.schedule.is_some() || !wish.interface.is_empty() {
@@ -320,8 +332,8 @@ fn path(wish: PathWish, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
         settings.way = way.unwrap_or(settings.way);
         settings.connections = wish.connections.unwrap_or(settings.connections);
         settings.scheduling = match wish.schedule {
-            Some(Schedule::AfterFirewall) => Scheduling::AfterFirewall,
-            Some(Schedule::BeforeFirewall) => Scheduling::BeforeFirewall,
+            Some(SchedulingArg::AfterFirewall) => Scheduling::AfterFirewall,
+            Some(SchedulingArg::BeforeFirewall) => Scheduling::BeforeFirewall,
             None => settings.scheduling,
         };
         match wish.interface.as_slice() {
@@ -329,7 +341,7 @@ fn path(wish: PathWish, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
             [all] if all == "all" => settings.interfaces.clear(),
             _ => settings.interfaces = wish.interface,
         }
-        t.ask::<Value>(op::PATH, &settings, SLOW)?;
+        t.ask::<Value>(op::PATH, &settings, LONG_REQUEST_TIMEOUT)?;
         status = asked(t)?;
     }
     if json {

@@ -2,19 +2,19 @@
 
 use std::net::SocketAddr;
 
-use lvs_engine::api::{Drain, Status, Where};
+use lvs_engine::api::{DirectorStatus, DrainedServer, ExplainClientRequest};
 use lvs_model::{Connection, Family, Protocol, ServiceKey};
 
 /// Parses an address with an optional port.
-pub fn end(text: &str) -> Result<Drain, String> {
-    let with_port = text.parse().map(|at: SocketAddr| Drain { ip: at.ip(), port: Some(at.port()) });
+pub fn end(text: &str) -> Result<DrainedServer, String> {
+    let with_port = text.parse().map(|at: SocketAddr| DrainedServer { ip: at.ip(), port: Some(at.port()) });
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    let found = with_port.or_else(|_| bare.parse().map(|ip| Drain { ip, port: None }));
+    let found = with_port.or_else(|_| bare.parse().map(|ip| DrainedServer { ip, port: None }));
     found.map_err(|_| "an address is right, as 10.0.0.1, 10.0.0.1:80 or [fd00::1]:80".into())
 }
 
 /// Finds the service in `status` that `name` refers to. A firewall mark may exist in both address families.
-pub fn service(name: &str, status: &Status, family: Option<Family>) -> Result<ServiceKey, String> {
+pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> Result<ServiceKey, String> {
     let small = name.to_lowercase();
     let behind = |kind: &str| small.strip_prefix(kind).map(|rest| rest.trim_start_matches([':', ' ']));
     let (protocol, rest) = match (behind("tcp"), behind("udp"), behind("fwm")) {
@@ -42,10 +42,15 @@ pub fn service(name: &str, status: &Status, family: Option<Family>) -> Result<Se
     }
 }
 
-pub fn question(name: &str, client: Drain, to: Option<SocketAddr>, status: &Status) -> Result<Where, String> {
+pub fn question(
+    name: &str,
+    client: DrainedServer,
+    to: Option<SocketAddr>,
+    status: &DirectorStatus,
+) -> Result<ExplainClientRequest, String> {
     let service = service(name, status, Some(Family::of(client.ip)))?;
     let own = Connection::template_tuple(&service, client.ip, client.ip);
     let (client, destination) =
         (SocketAddr::new(client.ip, client.port.unwrap_or(0)), to.unwrap_or(own.destination));
-    Ok(Where { service, protocol: own.protocol, client, destination })
+    Ok(ExplainClientRequest { service, protocol: own.protocol, client, destination })
 }

@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use lvs_engine::api::{Explanation, Loaded, ServerReport, ServiceReport, Standing, Status, Way};
+use lvs_engine::api::{
+    ClientExplanation, DataPathKind, DirectorStatus, LoadedFilesSummary, RealServerState, ServerReport,
+    ServiceReport,
+};
 use lvs_model::{Scheduling, sync, vrrp};
 use tool::{Table, size};
 
@@ -10,7 +13,7 @@ fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-pub fn loaded(loaded: &Loaded) -> String {
+pub fn loaded(loaded: &LoadedFilesSummary) -> String {
     let counts = [
         (loaded.services, "service"),
         (loaded.servers, "real server"),
@@ -25,7 +28,7 @@ pub fn loaded(loaded: &Loaded) -> String {
 }
 
 /// Summarises a director in a few lines, for `plinth status`.
-pub fn summary(status: &Status) -> Vec<String> {
+pub fn summary(status: &DirectorStatus) -> Vec<String> {
     let servers = || status.services.iter().flat_map(|service| &service.servers);
     let services = status.path.iter().map(|path| {
         let (taking, all) = (servers().filter(|s| s.view.server.weight > 0).count(), servers().count());
@@ -36,7 +39,7 @@ pub fn summary(status: &Status) -> Vec<String> {
 }
 
 /// Why some services get no new connections on this host, although that need not be a fault.
-fn admission_notes(status: &Status) -> Vec<String> {
+fn admission_notes(status: &DirectorStatus) -> Vec<String> {
     const SHOWN_MAX: usize = 8;
     let of_routers = |ip: &&IpAddr| status.routers.iter().any(|router| router.addresses.contains(ip));
     let absent: Vec<String> =
@@ -51,7 +54,7 @@ fn admission_notes(status: &Status) -> Vec<String> {
     absent.into_iter().chain(blocked).collect()
 }
 
-pub fn status(status: &Status) -> String {
+pub fn status(status: &DirectorStatus) -> String {
     let mut text = path(status);
     if !status.loaded.files.is_empty() {
         text += &format!("Files: {}\n", base::text::shown(&status.loaded.files.join(", ")));
@@ -73,7 +76,7 @@ pub fn status(status: &Status) -> String {
     text
 }
 
-pub fn path(status: &Status) -> String {
+pub fn path(status: &DirectorStatus) -> String {
     let settings = &status.settings;
     let only = if settings.interfaces.is_empty() {
         String::new()
@@ -85,7 +88,7 @@ pub fn path(status: &Status) -> String {
         return format!("{chosen}, with room for {} connections; not in use\n", settings.connections);
     };
     let view = &path.view;
-    if path.way == Way::Kernel {
+    if path.way == DataPathKind::Kernel {
         return format!("{chosen}; {} entries\n", view.entries);
     }
     let mut text =
@@ -121,7 +124,7 @@ pub fn path(status: &Status) -> String {
     text
 }
 
-fn others(sync: &sync::View) -> String {
+fn others(sync: &sync::SyncView) -> String {
     let whole = if sync.is_whole { "whole" } else { "fetching" };
     let keyed = if sync.is_keyed { "with the cluster's key" } else { "not authenticated" };
     let mut text = format!("Sync: {whole}, {keyed}; {} sent, {} received\n", sync.sent, sync.received);
@@ -133,11 +136,11 @@ fn others(sync: &sync::View) -> String {
     text
 }
 
-pub fn why(view: &vrrp::View) -> String {
+pub fn why(view: &vrrp::VrrpInstanceView) -> String {
     view.why.iter().fold(router(view) + "\n", |text, why| text + "  " + why + "\n")
 }
 
-fn router(router: &vrrp::View) -> String {
+fn router(router: &vrrp::VrrpInstanceView) -> String {
     let addresses: Vec<String> = router.addresses.iter().map(ToString::to_string).collect();
     let state = format!("{:?}", router.state).to_uppercase();
     let (name, interface, id, priority) =
@@ -164,7 +167,7 @@ fn service(report: &ServiceReport) -> String {
     let mut table = (3..7).fold(Table::new(heading).indent(2), Table::right);
     for server in &report.servers {
         let view = &server.view;
-        let mut state = if server.is_overloaded && server.standing == Standing::Up {
+        let mut state = if server.is_overloaded && server.standing == RealServerState::Up {
             "full"
         } else {
             server.standing.word()
@@ -198,7 +201,7 @@ fn checks(server: &ServerReport) -> String {
     if server.checks.is_empty() { "-".into() } else { words.collect::<Vec<_>>().join("; ") }
 }
 
-pub fn explanation(explanation: &Explanation) -> String {
+pub fn explanation(explanation: &ClientExplanation) -> String {
     let mut text = explanation.why.join("\n") + "\n";
     if !explanation.connections.is_empty() {
         let mut table = Table::new(["CLIENT", "SERVER", "STATE", "EXPIRES"]).indent(2).right(3);

@@ -1,13 +1,13 @@
 //! Tests of how health checks, quorum and drains affect a service.
 
-use plinth_lvs_director::Drain;
+use plinth_lvs_director::DrainedServer;
 
 use super::*;
 
 #[test]
 fn a_server_that_is_down_keeps_its_tcp_connections_and_loses_those_of_udp() {
     let dns = key(Protocol::Udp, 53);
-    let mut rig = Rig::new(&[wanted(web(), &[1]), wanted(dns, &[1])]);
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1]), wanted(dns, &[1])]);
     let (port, _) = rig.connect(web());
     assert_eq!(rig.packet(dns, 7, 0), Some(at(1)));
     rig.load(&[wanted(web(), &[1, 2]), wanted(dns, &[1, 2])]);
@@ -22,8 +22,11 @@ fn a_server_that_is_down_keeps_its_tcp_connections_and_loses_those_of_udp() {
 fn no_reload_new_check_or_restart_changes_a_verdict() {
     let mut service = wanted(web(), &[1, 2]);
     service.servers[1].alpha = true;
-    let mut rig = Rig::new(std::slice::from_ref(&service));
-    assert_eq!([rig.standing(1), rig.standing(2)], [Some(Standing::Up), Some(Standing::Unchecked)]);
+    let mut rig = DirectorFixture::new(std::slice::from_ref(&service));
+    assert_eq!(
+        [rig.standing(1), rig.standing(2)],
+        [Some(RealServerState::Up), Some(RealServerState::Unchecked)]
+    );
     rig.verdict(1, false);
     rig.verdict(2, true);
     service.servers.iter_mut().for_each(|server| server.checks[0].interval_ms += 1);
@@ -36,7 +39,7 @@ fn no_reload_new_check_or_restart_changes_a_verdict() {
 
 #[test]
 fn the_sorry_server_stands_in_below_the_quorum_by_its_hysteresis() {
-    let mut service = WantedService {
+    let mut service = DesiredService {
         sorry: Some(server(9, 1)),
         quorum: 3,
         hysteresis: 1,
@@ -46,16 +49,19 @@ fn the_sorry_server_stands_in_below_the_quorum_by_its_hysteresis() {
         ..wanted(web(), &[1, 2, 3, 4])
     };
     (service.servers[0].notify_up, service.servers[0].notify_down) = (script("up"), script("down"));
-    let mut rig = Rig::new(&[service]);
+    let mut rig = DirectorFixture::new(&[service]);
     assert_eq!(rig.scripts(), ["gained"]);
     [1, 2].into_iter().for_each(|host| rig.verdict(host, false));
     assert_eq!((rig.scripts(), rig.listed(web()).unwrap().len()), (vec!["down".into()], 2));
     rig.verdict(3, false);
     assert_eq!((rig.scripts(), rig.listed(web()).unwrap()), (vec!["lost".into()], vec![(at(9), 1)]));
     [2, 3].into_iter().for_each(|host| rig.verdict(host, true));
-    assert_eq!((rig.connect(web()).1, rig.standing(4)), (Some(at(9)), Some(Standing::NoQuorum)));
+    assert_eq!((rig.connect(web()).1, rig.standing(4)), (Some(at(9)), Some(RealServerState::NoQuorum)));
     rig.verdict(1, true);
-    assert_eq!((rig.scripts(), rig.standing(9)), (vec!["up".into(), "gained".into()], Some(Standing::Spare)));
+    assert_eq!(
+        (rig.scripts(), rig.standing(9)),
+        (vec!["up".into(), "gained".into()], Some(RealServerState::Spare))
+    );
     assert!((0..8).all(|_| rig.connect(web()).1 != Some(at(9))));
     rig.director.end();
     assert_eq!(rig.scripts(), ["down", "lost"]);
@@ -63,46 +69,50 @@ fn the_sorry_server_stands_in_below_the_quorum_by_its_hysteresis() {
 
 #[test]
 fn a_server_that_comes_back_gets_a_growing_share_even_of_weight_one() {
-    let mut rig = Rig::new(&[WantedService { slow_start_ms: 9000, ..wanted(web(), &[1, 2]) }]);
-    let share = |rig: &mut Rig| (0..660).filter(|_| rig.connect(web()).1 == Some(at(1))).count();
+    let mut rig = DirectorFixture::new(&[DesiredService { slow_start_ms: 9000, ..wanted(web(), &[1, 2]) }]);
+    let share = |rig: &mut DirectorFixture| (0..660).filter(|_| rig.connect(web()).1 == Some(at(1))).count();
     assert_eq!(share(&mut rig), 330, "who is there from the start begins in full");
     rig.verdict(1, false);
     rig.pass(20);
     rig.verdict(1, true);
     assert_eq!((share(&mut rig), rig.listed(web()).unwrap()), (60, vec![(at(1), 1), (at(2), 1)]));
     rig.pass(4);
-    assert_eq!((share(&mut rig), rig.standing(1)), (220, Some(Standing::Starting)));
+    assert_eq!((share(&mut rig), rig.standing(1)), (220, Some(RealServerState::Starting)));
     rig.pass(5);
-    assert_eq!((share(&mut rig), rig.standing(1)), (330, Some(Standing::Up)));
+    assert_eq!((share(&mut rig), rig.standing(1)), (330, Some(RealServerState::Up)));
 }
 
 #[test]
 fn a_script_sets_the_weight_unless_the_hand_has() {
-    let mut rig = Rig::new(&[wanted(web(), &[1])]);
-    rig.health.insert(check(1), Health { is_up: Some(true), weight: Some(7), ..Health::default() });
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
+    rig.health.insert(check(1), CheckHealth { is_up: Some(true), weight: Some(7), ..CheckHealth::default() });
     rig.round();
     assert_eq!(rig.listed(web()).unwrap(), [(at(1), 7)]);
-    rig.change(&Change::EditServer(web(), server(1, 0))).unwrap();
+    rig.change(&TableChange::EditServer(web(), server(1, 0))).unwrap();
     assert_eq!(rig.listed(web()).unwrap(), [(at(1), 0)]);
 }
 
 #[test]
 fn a_drain_asks_iscsi_sessions_away_once_and_others_not() {
     let iscsi = key(Protocol::Tcp, 3260);
-    let mut rig = Rig::new(&[wanted(web(), &[1]), wanted(iscsi, &[1])]);
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1]), wanted(iscsi, &[1])]);
     let (port, _) = rig.connect(iscsi);
-    rig.director.set_drains(&[Drain { ip: at(1).ip(), port: None }]);
+    rig.director.set_drains(&[DrainedServer { ip: at(1).ip(), port: None }]);
     rig.pass(2);
-    let asked: Vec<_> =
-        rig.director.take_effects().into_iter().filter(|e| matches!(e, Effect::AskAway(..))).collect();
-    assert_eq!(asked, [Effect::AskAway(iscsi, at(1))]);
+    let asked: Vec<_> = rig
+        .director
+        .take_effects()
+        .into_iter()
+        .filter(|e| matches!(e, DirectorEffect::AskAway(..)))
+        .collect();
+    assert_eq!(asked, [DirectorEffect::AskAway(iscsi, at(1))]);
     assert_eq!((rig.packet(iscsi, port, TcpFlags::ACK), rig.connect(iscsi).1), (Some(at(1)), None));
 }
 
 #[test]
 fn rates_come_to_what_is_counted_and_totals_outlive_services() {
     let dns = key(Protocol::Udp, 53);
-    let mut rig = Rig::new(&[wanted(dns, &[1])]);
+    let mut rig = DirectorFixture::new(&[wanted(dns, &[1])]);
     for _ in 0..60 {
         (0..100).for_each(|_| assert!(rig.packet(dns, 7, 0).is_some()));
         rig.pass(1);
@@ -111,20 +121,22 @@ fn rates_come_to_what_is_counted_and_totals_outlive_services() {
     assert_eq!((rates.in_packets, rates.in_bytes.div_ceil(10)), (100, 600));
     rig.pass(120);
     assert_eq!(rig.director.table().services[0].rates, lvs_model::Counters::default());
-    rig.change(&Change::Clear).unwrap();
+    rig.change(&TableChange::Clear).unwrap();
     rig.round();
     assert_eq!(rig.director.total().in_packets, 6000);
 }
 
 /// Counts how many of 240 clients go to each server, or to none.
-fn hashed_clients(rig: &mut Rig) -> std::collections::BTreeMap<Option<std::net::SocketAddr>, usize> {
-    use lvs_model::{Choice, Plane, Protocol, Tuple};
+fn hashed_clients(
+    rig: &mut DirectorFixture,
+) -> std::collections::BTreeMap<Option<std::net::SocketAddr>, usize> {
+    use lvs_model::{Plane, PredictedServer, Protocol, Tuple};
     let mut counts = std::collections::BTreeMap::new();
     for host in 0..240 {
         let (source, destination) = (([10, 9, 0, host], 999).into(), ([10, 0, 0, host], 80).into());
         let choice =
             rig.table.predict(&web(), &Tuple { protocol: Protocol::Tcp, source, destination }, rig.now);
-        let server = if let Ok(Choice::Scheduled(server)) = choice { Some(server) } else { None };
+        let server = if let Ok(PredictedServer::Scheduled(server)) = choice { Some(server) } else { None };
         *counts.entry(server).or_default() += 1;
     }
     counts
@@ -139,7 +151,7 @@ fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
         let mut service = wanted(web(), &[1, 2, 3]);
         (service.service.scheduler, service.sorry) = (scheduler, has_sorry.then(|| server(9, 1)));
         service.servers.iter_mut().for_each(|server| server.inhibit = inhibit);
-        let mut rig = Rig::new(std::slice::from_ref(&service));
+        let mut rig = DirectorFixture::new(std::slice::from_ref(&service));
         let before = hashed_clients(&mut rig);
         assert!(before.len() == 3 && before.values().all(|count| (55..105).contains(count)), "{before:?}");
         rig.verdict(2, false);
@@ -156,7 +168,7 @@ fn fallback_command_runs_for_a_service_that_begins_without_servers() {
     let mut service = wanted(web(), &[1]);
     (service.servers[0].alpha, service.notifies_at_start, service.quorum_down) =
         (true, true, script("start"));
-    let mut rig = Rig::new(&[service]);
+    let mut rig = DirectorFixture::new(&[service]);
     rig.verdict(1, false);
     assert_eq!(rig.scripts(), ["start"]);
 }
@@ -167,7 +179,7 @@ fn hashing_schedulers_serve_all_clients_when_a_check_sets_weight_0() {
     for scheduler in [Sh, Mh, Dh] {
         let mut service = wanted(web(), &[1, 2]);
         service.service.scheduler = scheduler;
-        let mut rig = Rig::new(&[service]);
+        let mut rig = DirectorFixture::new(&[service]);
         rig.health.entry(check(2)).or_default().weight = Some(0);
         rig.verdict(2, true);
         assert_eq!(hashed_clients(&mut rig), [(Some(at(1)), 240)].into(), "{scheduler:?}");
@@ -189,7 +201,7 @@ fn hashing_schedulers_find_the_last_server_among_many_inhibited_ones() {
         };
         (service.service.scheduler, service.servers) = (scheduler, (0..count).map(numbered).collect());
         let last = service.servers[usize::from(survivor)].server.address;
-        let mut rig = Rig::new(&[service]);
+        let mut rig = DirectorFixture::new(&[service]);
         rig.verdict(2, false);
         assert_eq!(hashed_clients(&mut rig), [(Some(last), 240)].into(), "{scheduler:?} {survivor}");
     }

@@ -4,15 +4,15 @@ use super::*;
 
 #[test]
 fn a_server_that_leaves_its_file_goes_with_its_last_connection_or_at_the_limit() {
-    let with = |hosts: &[u8]| [WantedService { drain_ms: 60_000, ..wanted(web(), hosts) }];
-    let mut rig = Rig::new(&with(&[1, 2]));
+    let with = |hosts: &[u8]| [DesiredService { drain_ms: 60_000, ..wanted(web(), hosts) }];
+    let mut rig = DirectorFixture::new(&with(&[1, 2]));
     let mut open = [rig.connect(web()), rig.connect(web())];
     open.sort_by_key(|(_, server)| *server);
     rig.load(&with(&[3]));
     assert_eq!((rig.listed(web()).unwrap(), rig.connect(web()).1), (vec![(at(3), 1)], Some(at(3))));
     assert_eq!(rig.packet(web(), open[0].0, TcpFlags::RST), Some(at(1)));
     rig.pass(59);
-    assert_eq!([rig.standing(1), rig.standing(2)], [None, Some(Standing::Leaving)]);
+    assert_eq!([rig.standing(1), rig.standing(2)], [None, Some(RealServerState::Leaving)]);
     assert_eq!(rig.packet(web(), open[1].0, TcpFlags::ACK), Some(at(2)));
     rig.pass(1);
     assert_eq!((rig.standing(2), rig.packet(web(), open[1].0, TcpFlags::ACK)), (None, None));
@@ -20,7 +20,7 @@ fn a_server_that_leaves_its_file_goes_with_its_last_connection_or_at_the_limit()
 
 #[test]
 fn so_does_a_service() {
-    let mut rig = Rig::new(&[wanted(web(), &[1])]);
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     let (port, _) = rig.connect(web());
     rig.load(&[]);
     assert_eq!((rig.listed(web()), rig.packet(web(), port, TcpFlags::RST)), (None, Some(at(1))));
@@ -31,23 +31,23 @@ fn so_does_a_service() {
 #[test]
 fn the_hand_wins_until_the_file_changes() {
     let services = [wanted(web(), &[1, 2])];
-    let mut rig = Rig::new(&services);
-    rig.change(&Change::DeleteServer(web(), at(1))).unwrap();
-    rig.change(&Change::AddServer(web(), server(5, 3))).unwrap();
+    let mut rig = DirectorFixture::new(&services);
+    rig.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
+    rig.change(&TableChange::AddServer(web(), server(5, 3))).unwrap();
     rig.verdict(1, true);
     rig.restart();
     rig.load(&services);
     assert_eq!(rig.listed(web()).unwrap(), [(at(2), 1), (at(5), 3)]);
-    assert_eq!(rig.standing(1), Some(Standing::Deleted));
+    assert_eq!(rig.standing(1), Some(RealServerState::Deleted));
     rig.load(&[wanted(web(), &[1, 2, 3])]);
     assert_eq!(rig.listed(web()).unwrap(), [(at(1), 1), (at(2), 1), (at(3), 1)]);
 }
 
 #[test]
 fn what_the_hand_puts_back_is_the_files_again() {
-    let mut rig = Rig::new(&[wanted(web(), &[1])]);
-    rig.change(&Change::DeleteServer(web(), at(1))).unwrap();
-    rig.change(&Change::AddServer(web(), server(1, 1))).unwrap();
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
+    rig.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
+    rig.change(&TableChange::AddServer(web(), server(1, 1))).unwrap();
     assert!(!rig.director.report()[0].is_by_hand);
     rig.verdict(1, false);
     assert_eq!(rig.listed(web()).unwrap(), []);
@@ -56,13 +56,13 @@ fn what_the_hand_puts_back_is_the_files_again() {
 #[test]
 fn a_deleted_service_is_back_at_a_reload_with_its_connections() {
     let services = [wanted(web(), &[1])];
-    let mut rig = Rig::new(&services);
+    let mut rig = DirectorFixture::new(&services);
     let (port, _) = rig.connect(web());
-    rig.change(&Change::Clear).unwrap();
+    rig.change(&TableChange::Clear).unwrap();
     rig.pass(3);
     assert_eq!(
-        (rig.listed(web()), rig.change(&Change::DeleteService(web()))),
-        (None, Err(Refusal::NoService))
+        (rig.listed(web()), rig.change(&TableChange::DeleteService(web()))),
+        (None, Err(TableChangeError::NoService))
     );
     rig.load(&services);
     assert_eq!(rig.packet(web(), port, TcpFlags::ACK), Some(at(1)));
@@ -70,13 +70,13 @@ fn a_deleted_service_is_back_at_a_reload_with_its_connections() {
 
 #[test]
 fn a_file_that_cannot_be_read_at_the_start_costs_no_service() {
-    let mut rig = Rig::new(&[wanted(web(), &[1, 2])]);
-    rig.change(&Change::EditServer(web(), server(2, 0))).unwrap();
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1, 2])]);
+    rig.change(&TableChange::EditServer(web(), server(2, 0))).unwrap();
     rig.restart();
     rig.pass(2);
     assert_eq!(rig.listed(web()).unwrap(), [(at(1), 1), (at(2), 0)]);
     let (before, taken_back) = (rig.director.kept(), key(Protocol::Tcp, 443));
-    rig.change(&Change::AddService(Service::new(taken_back, Scheduler::Rr))).unwrap();
+    rig.change(&TableChange::AddService(Service::new(taken_back, Scheduler::Rr))).unwrap();
     rig.director.restore(before);
     rig.round();
     assert_eq!(rig.listed(taken_back), None);
@@ -85,19 +85,19 @@ fn a_file_that_cannot_be_read_at_the_start_costs_no_service() {
 
 #[test]
 fn what_another_program_has_set_stays_and_what_it_spoils_is_mended() {
-    let (mut rig, theirs) = (Rig::new(&[wanted(web(), &[1])]), key(Protocol::Tcp, 443));
+    let (mut rig, theirs) = (DirectorFixture::new(&[wanted(web(), &[1])]), key(Protocol::Tcp, 443));
     rig.table.set_service(&Service::new(theirs, Scheduler::Rr)).unwrap();
     rig.table.set_server(&theirs, &server(7, 1)).unwrap();
     rig.table.remove_service(&web()).unwrap();
     rig.pass(2);
     assert_eq!([rig.listed(web()).unwrap(), rig.listed(theirs).unwrap()], [[(at(1), 1)], [(at(7), 1)]]);
-    rig.change(&Change::AddServer(theirs, server(8, 1))).unwrap();
+    rig.change(&TableChange::AddServer(theirs, server(8, 1))).unwrap();
     assert_eq!(rig.listed(theirs).unwrap(), [(at(7), 1), (at(8), 1)]);
 }
 
 #[test]
 fn wrong_files_change_nothing() {
-    let mut rig = Rig::new(&[wanted(web(), &[1])]);
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     let wrong = [
         vec![wanted(web(), &[1]), wanted(web(), &[2])],
         vec![wanted(web(), &[2, 2])],
@@ -114,13 +114,13 @@ fn wrong_files_change_nothing() {
 
 #[test]
 fn records_of_single_services_add_up_to_the_whole_state() {
-    let (mut rig, other) = (Rig::new(&[wanted(web(), &[1])]), key(Protocol::Udp, 53));
+    let (mut rig, other) = (DirectorFixture::new(&[wanted(web(), &[1])]), key(Protocol::Udp, 53));
     let mut journaled = rig.director.kept();
     for change in [
-        Change::AddService(Service::new(other, Scheduler::Rr)),
-        Change::AddServer(other, server(2, 1)),
-        Change::EditServer(web(), server(1, 5)),
-        Change::DeleteService(other),
+        TableChange::AddService(Service::new(other, Scheduler::Rr)),
+        TableChange::AddServer(other, server(2, 1)),
+        TableChange::EditServer(web(), server(1, 5)),
+        TableChange::DeleteService(other),
     ] {
         rig.change(&change).unwrap();
         journaled.apply(change.service().iter().map(|key| rig.director.record(key)));
@@ -131,9 +131,9 @@ fn records_of_single_services_add_up_to_the_whole_state() {
 #[test]
 fn unreadable_file_at_the_start_leaves_its_services_and_the_other_files_in_force() {
     let other = key(Protocol::Udp, 53);
-    let mut rig = Rig::new(&[wanted(web(), &[1])]);
+    let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     rig.restart();
-    let readable = File { path: "other".into(), ..file(&[wanted(other, &[2])]) };
+    let readable = LoadedConfigFile { path: "other".into(), ..file(&[wanted(other, &[2])]) };
     rig.director.set_some_files(&[readable]).unwrap();
     rig.pass(2);
     assert_eq!([rig.listed(web()), rig.listed(other)], [1, 2].map(|host| Some(vec![(at(host), 1)])));

@@ -11,14 +11,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::api::{Change, Refusal};
-use lvs_model::check::{Check, Health, Probe};
-use lvs_model::wanted::{Script, Wanted, WantedServer, WantedService};
+use lvs_model::api::{TableChange, TableChangeError};
+use lvs_model::check::{Check, CheckHealth, Probe};
+use lvs_model::desired::{DesiredConfig, DesiredServer, DesiredService, Script};
 use lvs_model::{
-    Flows, Forward, Plane, Protocol, Scheduler, Seen, Server, Service, ServiceKey, TcpFlags, Tuple, Verdict,
+    Flows, ForwardMethod, PacketInfo, PacketVerdict, Plane, Protocol, Scheduler, Server, Service, ServiceKey,
+    TcpFlags, Tuple,
 };
 use lvs_table::Table;
-use plinth_lvs_director::{Director, Effect, File, Standing};
+use plinth_lvs_director::{Director, DirectorEffect, LoadedConfigFile, RealServerState};
 
 fn at(host: u8) -> SocketAddr {
     ([10, 0, 1, host], 80).into()
@@ -33,7 +34,7 @@ fn web() -> ServiceKey {
 }
 
 fn server(host: u8, weight: u32) -> Server {
-    Server::new(at(host), Forward::Route, weight)
+    Server::new(at(host), ForwardMethod::Route, weight)
 }
 
 fn check(host: u8) -> Check {
@@ -45,30 +46,35 @@ fn script(word: &str) -> Option<Script> {
 }
 
 /// Builds a service with a server and a check for each of `hosts`.
-fn wanted(key: ServiceKey, hosts: &[u8]) -> WantedService {
-    let one = |&host: &u8| WantedServer { checks: vec![check(host)], ..WantedServer::new(server(host, 1)) };
-    let service = WantedService::new(Service::new(key, Scheduler::Wrr), "file:1".into());
-    WantedService { servers: hosts.iter().map(one).collect(), ..service }
+fn wanted(key: ServiceKey, hosts: &[u8]) -> DesiredService {
+    let one = |&host: &u8| DesiredServer { checks: vec![check(host)], ..DesiredServer::new(server(host, 1)) };
+    let service = DesiredService::new(Service::new(key, Scheduler::Wrr), "file:1".into());
+    DesiredService { servers: hosts.iter().map(one).collect(), ..service }
 }
 
-fn file(services: &[WantedService]) -> File {
+fn file(services: &[DesiredService]) -> LoadedConfigFile {
     let print =
         format!("{services:?}").bytes().fold(0u32, |sum, byte| sum.wrapping_mul(31) ^ u32::from(byte));
-    File { path: "file".into(), print, wanted: Wanted { services: services.to_vec(), ..Wanted::default() } }
+    LoadedConfigFile {
+        path: "file".into(),
+        print,
+        wanted: DesiredConfig { services: services.to_vec(), ..DesiredConfig::default() },
+    }
 }
 
-struct Rig {
+struct DirectorFixture {
     director: Director,
     table: Table,
-    health: BTreeMap<Check, Health>,
+    health: BTreeMap<Check, CheckHealth>,
     now: Mono,
     next_port: u16,
 }
 
-impl Rig {
-    fn new(services: &[WantedService]) -> Rig {
+impl DirectorFixture {
+    fn new(services: &[DesiredService]) -> DirectorFixture {
         let (director, table) = (Director::default(), Table::new(4096, 1));
-        let mut rig = Rig { director, table, health: BTreeMap::new(), now: Mono::ZERO, next_port: 1024 };
+        let mut rig =
+            DirectorFixture { director, table, health: BTreeMap::new(), now: Mono::ZERO, next_port: 1024 };
         rig.load(services);
         rig
     }
@@ -87,7 +93,7 @@ impl Rig {
         }
     }
 
-    fn load(&mut self, services: &[WantedService]) {
+    fn load(&mut self, services: &[DesiredService]) {
         self.director.set_files(&[file(services)]).unwrap();
         self.round();
     }
@@ -104,7 +110,7 @@ impl Rig {
         self.round();
     }
 
-    fn change(&mut self, change: &Change) -> Result<(), Refusal> {
+    fn change(&mut self, change: &TableChange) -> Result<(), TableChangeError> {
         self.director.look(self.table.figures().unwrap(), self.now);
         self.director.change(change, Some(&mut self.table), self.now)
     }
@@ -112,8 +118,8 @@ impl Rig {
     fn packet(&mut self, service: ServiceKey, port: u16, flags: u8) -> Option<SocketAddr> {
         let ServiceKey::Port { protocol, address } = service else { panic!("{service}") };
         let tuple = Tuple { protocol, source: ([10, 9, 0, 1], port).into(), destination: address };
-        match self.table.packet(&Seen { tuple, flags: TcpFlags(flags), mark: 0, bytes: 60 }, self.now) {
-            Verdict::Forward(found) => Some(SocketAddr::new(found.course.destination.ip(), 80)),
+        match self.table.packet(&PacketInfo { tuple, flags: TcpFlags(flags), mark: 0, bytes: 60 }, self.now) {
+            PacketVerdict::Forward(found) => Some(SocketAddr::new(found.course.destination.ip(), 80)),
             _ => None,
         }
     }
@@ -133,7 +139,7 @@ impl Rig {
         Some(servers)
     }
 
-    fn standing(&self, host: u8) -> Option<Standing> {
+    fn standing(&self, host: u8) -> Option<RealServerState> {
         let servers = self.director.report().into_iter().flat_map(|report| report.servers);
         servers
             .into_iter()
@@ -142,8 +148,9 @@ impl Rig {
     }
 
     fn scripts(&mut self) -> Vec<String> {
-        let run =
-            |effect| if let Effect::Run(script) = effect { script.words.first().cloned() } else { None };
+        let run = |effect| {
+            if let DirectorEffect::Run(script) = effect { script.words.first().cloned() } else { None }
+        };
         self.director.take_effects().into_iter().filter_map(run).collect()
     }
 }

@@ -5,46 +5,48 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn change() -> impl Strategy<Value = Change> {
+fn change() -> impl Strategy<Value = TableChange> {
     (0..12, 80u16..83, 1u8..5, 0u32..3).prop_map(|(kind, port, host, weight)| {
         let key = key(Protocol::Tcp, port);
         match kind {
-            0..=2 => Change::AddService(Service::new(key, Scheduler::Rr)),
-            3 => Change::EditService(Service::new(key, Scheduler::Wlc)),
-            4 => Change::DeleteService(key),
-            5..=7 => Change::AddServer(key, server(host, weight)),
-            8 | 9 => Change::EditServer(key, server(host, weight)),
-            10 => Change::DeleteServer(key, at(host)),
-            _ if weight == 0 => Change::Clear,
-            _ => Change::Zero(Some(key)),
+            0..=2 => TableChange::AddService(Service::new(key, Scheduler::Rr)),
+            3 => TableChange::EditService(Service::new(key, Scheduler::Wlc)),
+            4 => TableChange::DeleteService(key),
+            5..=7 => TableChange::AddServer(key, server(host, weight)),
+            8 | 9 => TableChange::EditServer(key, server(host, weight)),
+            10 => TableChange::DeleteServer(key, at(host)),
+            _ if weight == 0 => TableChange::Clear,
+            _ => TableChange::Zero(Some(key)),
         }
     })
 }
 
 type Model = BTreeMap<ServiceKey, (Service, Vec<Server>)>;
 
-fn modelled(model: &mut Model, change: &Change) -> Result<(), Refusal> {
+fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeError> {
     let place = |servers: &[Server], address| servers.iter().position(|server| server.address == address);
     match change {
-        Change::AddService(service) if model.contains_key(&service.key) => return Err(Refusal::Exists),
-        Change::AddService(service) => drop(model.insert(service.key, (service.clone(), Vec::new()))),
-        Change::EditService(service) => {
-            model.get_mut(&service.key).ok_or(Refusal::NoService)?.0 = service.clone();
+        TableChange::AddService(service) if model.contains_key(&service.key) => {
+            return Err(TableChangeError::Exists);
         }
-        Change::DeleteService(key) => drop(model.remove(key).ok_or(Refusal::NoService)?),
-        Change::Zero(Some(key)) => drop(model.get(key).ok_or(Refusal::NoService)?),
-        Change::AddServer(key, server) | Change::EditServer(key, server) => {
-            let servers = &mut model.get_mut(key).ok_or(Refusal::NoService)?.1;
-            match (place(servers, server.address), matches!(change, Change::AddServer(..))) {
-                (Some(_), true) => return Err(Refusal::Exists),
-                (None, false) => return Err(Refusal::NoEntry),
+        TableChange::AddService(service) => drop(model.insert(service.key, (service.clone(), Vec::new()))),
+        TableChange::EditService(service) => {
+            model.get_mut(&service.key).ok_or(TableChangeError::NoService)?.0 = service.clone();
+        }
+        TableChange::DeleteService(key) => drop(model.remove(key).ok_or(TableChangeError::NoService)?),
+        TableChange::Zero(Some(key)) => drop(model.get(key).ok_or(TableChangeError::NoService)?),
+        TableChange::AddServer(key, server) | TableChange::EditServer(key, server) => {
+            let servers = &mut model.get_mut(key).ok_or(TableChangeError::NoService)?.1;
+            match (place(servers, server.address), matches!(change, TableChange::AddServer(..))) {
+                (Some(_), true) => return Err(TableChangeError::Exists),
+                (None, false) => return Err(TableChangeError::NoEntry),
                 (None, true) => servers.insert(0, *server),
                 (Some(at), false) => servers[at] = *server,
             }
         }
-        Change::DeleteServer(key, address) => {
-            let servers = &mut model.get_mut(key).ok_or(Refusal::NoService)?.1;
-            servers.remove(place(servers, *address).ok_or(Refusal::NoEntry)?);
+        TableChange::DeleteServer(key, address) => {
+            let servers = &mut model.get_mut(key).ok_or(TableChangeError::NoService)?.1;
+            servers.remove(place(servers, *address).ok_or(TableChangeError::NoEntry)?);
         }
         _ => model.clear(),
     }
@@ -54,7 +56,7 @@ fn modelled(model: &mut Model, change: &Change) -> Result<(), Refusal> {
 proptest! {
     #[test]
     fn the_hand_alone_makes_the_table_of_ip_vs(steps in prop::collection::vec((change(), 0..8), 0..60)) {
-        let (mut rig, mut model) = (Rig::new(&[]), Model::new());
+        let (mut rig, mut model) = (DirectorFixture::new(&[]), Model::new());
         for (change, then) in steps {
             prop_assert_eq!(rig.change(&change), modelled(&mut model, &change));
             if then < 2 {
@@ -73,12 +75,12 @@ proptest! {
     fn only_who_is_listed_with_a_weight_gets_connections(
         steps in prop::collection::vec((change(), 0..6, prop::collection::btree_set(1u8..5, 0..4), 1u8..5), 0..60),
     ) {
-        let (mut services, mut rig) = (Vec::new(), Rig::new(&[]));
+        let (mut services, mut rig) = (Vec::new(), DirectorFixture::new(&[]));
         for (change, kind, hosts, host) in steps {
             match kind {
                 0 => {
                     let hosts: Vec<u8> = hosts.into_iter().collect();
-                    services = vec![WantedService { sorry: Some(server(4, 1)), ..wanted(web(), &hosts) }];
+                    services = vec![DesiredService { sorry: Some(server(4, 1)), ..wanted(web(), &hosts) }];
                     services.truncate(usize::from(host > 1));
                     rig.load(&services);
                 }

@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use lvs_model::{Forward, Protocol, Tunnel, Verdict};
-use plinth_lvs_packet::{ERRORS_MAX, Exit, build, tunnel_bytes};
+use lvs_model::{ForwardMethod, PacketVerdict, Protocol, Tunnel};
+use plinth_lvs_packet::{ERROR_BURST_MAX, PacketEgress, build, tunnel_bytes};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::bench::{
-    Bench, CLIENT, OWN, ROUTER, SERVER, VIRTUAL, behind, course, host, mended, packet, read, with_extras,
-    with_ttl,
+use crate::fixture::{
+    CLIENT, DIRECTOR, ForwarderFixture, ROUTER, SERVER, VIRTUAL, behind, course, host, mended, packet, read,
+    with_extras, with_ttl,
 };
 use crate::{TUNNELS, bytes, protocols};
 
@@ -27,10 +27,10 @@ proptest! {
     #[test]
     fn errors_follow_their_connection(
         is_v4: bool, has_extras: bool, protocol in protocols(), data in bytes(60), lacking in 0_usize..60,
-        forward in select(&[Forward::Nat, Forward::FullNat, Forward::Route][..]),
+        forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
         let (course, host) = (course(is_v4, protocol, forward), |last| host(is_v4, last));
-        let mut bench = Bench::new(course);
+        let mut bench = ForwarderFixture::new(course);
         let error = |from, tuple: lvs_model::Tuple| {
             let about = if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
             // Quote whole 16-bit words after the ports.
@@ -38,7 +38,7 @@ proptest! {
             too_big(host(from), tuple.source.ip(), 1300, &about[..bytes])
         };
         let sent = bench.one(&error(ROUTER, course.tuple.reversed()), host(SERVER));
-        let from = if forward == Forward::FullNat { OWN } else { ROUTER };
+        let from = if forward == ForwardMethod::FullNat { DIRECTOR } else { ROUTER };
         prop_assert_eq!(read(&sent).rest, 0);
         prop_assert_eq!(sent, with_ttl(error(from, behind(&course).reversed()), 63));
         if forward.translates() {
@@ -50,10 +50,10 @@ proptest! {
 
     #[test]
     fn a_narrow_tunnel_is_told_to_the_client_and_remembered(is_v4: bool, outer_is_v4: bool, tunnel in select(&TUNNELS[..])) {
-        let mut course = course(is_v4, Protocol::Tcp, Forward::Tunnel(tunnel));
-        let (server, own, router) = (host(outer_is_v4, SERVER), host(outer_is_v4, OWN), host(outer_is_v4, ROUTER));
+        let mut course = course(is_v4, Protocol::Tcp, ForwardMethod::Tunnel(tunnel));
+        let (server, own, router) = (host(outer_is_v4, SERVER), host(outer_is_v4, DIRECTOR), host(outer_is_v4, ROUTER));
         course.destination.set_ip(server);
-        let (mut bench, client) = (Bench::new(course), host(is_v4, CLIENT));
+        let (mut bench, client) = (ForwarderFixture::new(course), host(is_v4, CLIENT));
         let (large, room) = (packet(&course.tuple, &[], &[7; 1380]), 1400 - tunnel_bytes(tunnel, server));
         let outer = bench.one(&large, server);
         let told = bench.one(&too_big(router, own, 1400, &outer[..200]), client);
@@ -66,27 +66,30 @@ proptest! {
         let lost = build::icmp(router, own, if outer_is_v4 { [11, 0] } else { [3, 0] }, 0, &outer[..200]);
         prop_assert_eq!(&read(&bench.one(&lost, client)).payload[..2], if is_v4 { [3, 1] } else { [1, 3] });
         bench.flows.course.destination.set_ip(router);
-        prop_assert_eq!(bench.all(&lost), [(Exit::Pass, lost)]);
+        prop_assert_eq!(bench.all(&lost), [(PacketEgress::Pass, lost)]);
     }
 }
 
 #[test]
 fn an_error_for_a_server_behind_a_tunnel_goes_through_it() {
-    let course = course(true, Protocol::Tcp, Forward::Tunnel(Tunnel::Ipip));
+    let course = course(true, Protocol::Tcp, ForwardMethod::Tunnel(Tunnel::Ipip));
     let error =
         too_big(host(true, ROUTER), host(true, VIRTUAL), 1300, &packet(&course.tuple.reversed(), &[], b""));
-    assert_eq!(read(&Bench::new(course).one(&error, host(true, SERVER))).payload, with_ttl(error, 63));
+    assert_eq!(
+        read(&ForwarderFixture::new(course).one(&error, host(true, SERVER))).payload,
+        with_ttl(error, 63)
+    );
 }
 
 #[test]
 fn errors_that_are_harmed_or_misdirected_are_not_ours() {
     for is_v4 in [true, false] {
-        let course = course(is_v4, Protocol::Udp, Forward::Nat);
+        let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let about = packet(&course.tuple.reversed(), &[], b"abc");
         let mut harmed = too_big(host(is_v4, ROUTER), host(is_v4, VIRTUAL), 1300, &about);
         *harmed.last_mut().unwrap() ^= 1;
-        for error in [harmed, too_big(host(is_v4, ROUTER), host(is_v4, OWN), 1300, &about)] {
-            assert_eq!(Bench::new(course).all(&error), [(Exit::Pass, error)]);
+        for error in [harmed, too_big(host(is_v4, ROUTER), host(is_v4, DIRECTOR), 1300, &about)] {
+            assert_eq!(ForwarderFixture::new(course).all(&error), [(PacketEgress::Pass, error)]);
         }
     }
 }
@@ -94,9 +97,9 @@ fn errors_that_are_harmed_or_misdirected_are_not_ours() {
 #[test]
 fn senders_hear_why_their_packet_went_no_further() {
     for is_v4 in [true, false] {
-        let (course, host) = (course(is_v4, Protocol::Tcp, Forward::Nat), |last| host(is_v4, last));
-        let mut bench = Bench::new(course);
-        for (tuple, from) in [(course.tuple, VIRTUAL), (behind(&course).reversed(), OWN)] {
+        let (course, host) = (course(is_v4, Protocol::Tcp, ForwardMethod::Nat), |last| host(is_v4, last));
+        let mut bench = ForwarderFixture::new(course);
+        for (tuple, from) in [(course.tuple, VIRTUAL), (behind(&course).reversed(), DIRECTOR)] {
             let (large, to) = (packet(&tuple, &[], &[7; 1461]), tuple.source.ip());
             assert_eq!(bench.one(&large, to), too_big(host(from), to, 1500, quote(&large)));
             let last = with_ttl(packet(&tuple, &[], b""), 1);
@@ -118,9 +121,9 @@ fn no_error_is_about_an_error_or_concerns_many() {
     for (is_v4, many) in
         [(true, "224.0.0.1"), (true, "255.255.255.255"), (true, "0.0.0.0"), (false, "ff02::1"), (false, "::")]
     {
-        let course = course(is_v4, Protocol::Udp, Forward::Nat);
-        let (mut bench, mut tuple) = (Bench::new(course), course.tuple);
-        bench.flows.otherwise = Verdict::Refuse;
+        let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
+        let (mut bench, mut tuple) = (ForwarderFixture::new(course), course.tuple);
+        bench.flows.otherwise = PacketVerdict::Refuse;
         tuple.source.set_ip(many.parse().unwrap());
         let error = too_big(
             host(is_v4, ROUTER),
@@ -136,16 +139,17 @@ fn no_error_is_about_an_error_or_concerns_many() {
 
 #[test]
 fn refusals_are_limited_and_leave_room_for_the_mtu() {
-    let course = course(true, Protocol::Udp, Forward::Nat);
-    let (mut bench, client) = (Bench::new(course), course.tuple.source);
-    bench.flows.otherwise = Verdict::Refuse;
+    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let (mut bench, client) = (ForwarderFixture::new(course), course.tuple.source);
+    bench.flows.otherwise = PacketVerdict::Refuse;
     let refused = build::udp(client, (host(true, VIRTUAL), 81).into(), b"");
     assert_eq!(
         bench.one(&refused, client.ip()),
         build::icmp(host(true, VIRTUAL), client.ip(), [3, 3], 0, &refused)
     );
-    let flood = |bench: &mut Bench| (0..500).map(|_| bench.all(&refused).len() as u32).sum::<u32>();
-    assert_eq!(flood(&mut bench), ERRORS_MAX - 1);
+    let flood =
+        |bench: &mut ForwarderFixture| (0..500).map(|_| bench.all(&refused).len() as u32).sum::<u32>();
+    assert_eq!(flood(&mut bench), ERROR_BURST_MAX - 1);
     bench.one(&packet(&course.tuple, &[], &[0; 1500]), client.ip());
     bench.now = bench.now + Duration::from_millis(10);
     assert_eq!(flood(&mut bench), 10);

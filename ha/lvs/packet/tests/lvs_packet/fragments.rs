@@ -1,16 +1,16 @@
 //! Tests of reassembly and fragmentation.
 
-use lvs_model::{Forward, Protocol, Tunnel};
-use plinth_lvs_packet::{Exit, FRAGMENT_BYTES_MAX, FRAGMENT_WAIT};
+use lvs_model::{ForwardMethod, Protocol, Tunnel};
+use plinth_lvs_packet::{FRAGMENT_BYTES_MAX, PacketEgress, REASSEMBLY_TIMEOUT};
 use proptest::prelude::*;
 
-use crate::bench::{
-    Bench, CLIENT, SERVER, behind, course, fragment, host, joined, mended, packet, read, with_extras,
-    with_ttl, word,
+use crate::fixture::{
+    CLIENT, ForwarderFixture, SERVER, behind, course, fragment, host, joined, mended, packet, read,
+    with_extras, with_ttl, word,
 };
 use crate::protocols;
 
-fn packets(sent: Vec<(Exit, Vec<u8>)>) -> Vec<Vec<u8>> {
+fn packets(sent: Vec<(PacketEgress, Vec<u8>)>) -> Vec<Vec<u8>> {
     sent.into_iter().map(|(_, packet)| packet).collect()
 }
 
@@ -20,17 +20,17 @@ proptest! {
         is_v4: bool, is_ours: bool, protocol in protocols(), eighths in 1_usize..150, twice in 0_usize..7,
         order in Just(Vec::from_iter(0..8_usize)).prop_shuffle(),
     ) {
-        let (course, piece) = (course(is_v4, protocol, Forward::Nat), eighths * 8);
+        let (course, piece) = (course(is_v4, protocol, ForwardMethod::Nat), eighths * 8);
         let (came, left) = if is_ours { (course.tuple, behind(&course)) } else { (course.tuple.reversed(), course.tuple.reversed()) };
         let data = Vec::from_iter((0..8 * piece - if protocol == Protocol::Tcp { 23 } else { 11 }).map(|n| (n % 251) as u8));
-        let (mut bench, whole) = (Bench::new(course), packet(&came, &[], &data));
+        let (mut bench, whole) = (ForwarderFixture::new(course), packet(&came, &[], &data));
         let mut sent = Vec::new();
         for n in order[..7].iter().chain([&order[twice], &order[7]]) {
             prop_assert_eq!(&sent, &[]);
             bench.arrival.mark = *n as u32 + 1;
             sent = bench.all(&fragment(&whole, 77, n * piece, (n + 1) * piece));
         }
-        let exit = if is_ours { Exit::To(host(is_v4, SERVER)) } else { Exit::Pass };
+        let exit = if is_ours { PacketEgress::To(host(is_v4, SERVER)) } else { PacketEgress::Pass };
         prop_assert!(sent.iter().all(|(own, packet)| *own == exit && packet.len() <= fragment(&whole, 77, 0, piece).len()));
         prop_assert_eq!(joined(&packets(sent)), read(&packet(&left, &[], &data)).payload);
         prop_assert_eq!((bench.flows.seen.len(), bench.flows.seen[0].mark, bench.forwarder.fragment_bytes()), (1, 1, 0));
@@ -40,7 +40,7 @@ proptest! {
 #[test]
 fn fragments_that_contradict_each_other_end_their_datagram() {
     for is_v4 in [true, false] {
-        let course = course(is_v4, Protocol::Udp, Forward::Nat);
+        let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let [whole, longer] = [56, 100].map(|bytes| packet(&course.tuple, &[], &vec![7; bytes]));
         for (bad, from, to) in [
             (&whole, 8, 24),
@@ -50,7 +50,7 @@ fn fragments_that_contradict_each_other_end_their_datagram() {
             (&longer, 64, 72),
             (&longer, 64, 108),
         ] {
-            let mut bench = Bench::new(course);
+            let mut bench = ForwarderFixture::new(course);
             for (of, from, to) in [(&whole, 0, 16), (&whole, 32, 64), (bad, from, to), (&whole, 16, 32)] {
                 assert_eq!(bench.all(&fragment(of, 1, from, to)), [], "{from}..{to}");
             }
@@ -61,8 +61,8 @@ fn fragments_that_contradict_each_other_end_their_datagram() {
 
 #[test]
 fn a_datagram_beyond_64_kib_is_none() {
-    let course = course(true, Protocol::Udp, Forward::Nat);
-    let (mut bench, mut whole) = (Bench::new(course), packet(&course.tuple, &[], b""));
+    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let (mut bench, mut whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b""));
     whole.resize(66_000, 0);
     assert_eq!(
         [(0, 60_000), (60_000, 66_000)].map(|(from, to)| bench.all(&fragment(&whole, 1, from, to))).concat(),
@@ -73,8 +73,8 @@ fn a_datagram_beyond_64_kib_is_none() {
 
 #[test]
 fn fragments_wait_within_a_memory_and_a_time() {
-    let course = course(true, Protocol::Udp, Forward::Nat);
-    let (mut bench, whole) = (Bench::new(course), packet(&course.tuple, &[], &[7; 1500]));
+    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let (mut bench, whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1500]));
     for id in 1..=5000 {
         bench.all(&fragment(&whole, id, 0, 1400));
         assert!(bench.forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
@@ -84,17 +84,17 @@ fn fragments_wait_within_a_memory_and_a_time() {
         [0, 2],
         "the oldest gave way"
     );
-    bench.forwarder.tend(bench.now + FRAGMENT_WAIT);
+    bench.forwarder.tend(bench.now + REASSEMBLY_TIMEOUT);
     assert_eq!(bench.forwarder.fragment_bytes(), 0);
 }
 
 #[test]
 fn what_may_be_cut_is_cut_with_the_options_that_are_copied() {
-    let course = course(true, Protocol::Udp, Forward::Route);
+    let course = course(true, Protocol::Udp, ForwardMethod::Route);
     let mut whole = with_extras(packet(&course.tuple, &[], &[7; 3000]));
     whole[6] = 0;
     let whole = mended(whole);
-    let sent = packets(Bench::new(course).all(&whole));
+    let sent = packets(ForwarderFixture::new(course).all(&whole));
     assert_eq!(sent.iter().map(Vec::len).collect::<Vec<_>>(), [1500, 1500, 92]);
     assert_eq!((&sent[0][20..28], &sent[1][20..28]), (&whole[20..28], &[1, 1, 1, 1, 148, 4, 0, 0][..]));
     assert_eq!(joined(&sent), read(&whole).payload);
@@ -102,8 +102,9 @@ fn what_may_be_cut_is_cut_with_the_options_that_are_copied() {
 
 #[test]
 fn only_its_sender_cuts_ipv6() {
-    let course = course(false, Protocol::Udp, Forward::Route);
-    let (mut bench, whole) = (Bench::new(course), with_extras(packet(&course.tuple, &[], &[7; 3000])));
+    let course = course(false, Protocol::Udp, ForwardMethod::Route);
+    let (mut bench, whole) =
+        (ForwarderFixture::new(course), with_extras(packet(&course.tuple, &[], &[7; 3000])));
     assert_eq!(word(&bench.one(&whole, host(false, CLIENT)), 46), 1500);
     bench.arrival.is_own = true;
     let sent = packets(bench.all(&whole));
@@ -113,8 +114,8 @@ fn only_its_sender_cuts_ipv6() {
 
 #[test]
 fn a_tunnel_too_narrow_for_ipv6_is_cut_itself() {
-    let course = course(false, Protocol::Udp, Forward::Tunnel(Tunnel::Ipip));
-    let (mut bench, least) = (Bench::new(course), packet(&course.tuple, &[], &[7; 1232]));
+    let course = course(false, Protocol::Udp, ForwardMethod::Tunnel(Tunnel::Ipip));
+    let (mut bench, least) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1232]));
     bench.mtu.0 = Some(1280);
     assert_eq!(joined(&packets(bench.all(&least))), with_ttl(least, 63));
     assert_eq!(word(&bench.one(&packet(&course.tuple, &[], &[7; 1233]), host(false, CLIENT)), 46), 1280);

@@ -2,15 +2,16 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod bench;
 mod errors;
+mod fixture;
 mod fragments;
 
-use bench::{
-    Bench, CLIENT, OWN, SERVER, behind, course, host, mended, packet, read, with_extras, with_ttl, word,
+use fixture::{
+    CLIENT, DIRECTOR, ForwarderFixture, SERVER, behind, course, host, mended, packet, read, with_extras,
+    with_ttl, word,
 };
-use lvs_model::{Forward, Protocol, Tunnel, TunnelChecksum, Tuple, Verdict};
-use plinth_lvs_packet::{Exit, Headers, build};
+use lvs_model::{ForwardMethod, PacketVerdict, Protocol, Tunnel, TunnelChecksum, Tuple};
+use plinth_lvs_packet::{Headers, PacketEgress, build};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -51,11 +52,11 @@ proptest! {
     #[test]
     fn a_translated_packet_is_what_its_sender_would_have_made(
         is_v4: bool, has_extras: bool, protocol in protocols(), port in 1_u16.., data in bytes(300),
-        forward in select(&[Forward::Nat, Forward::FullNat, Forward::Route][..]),
+        forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
         let mut course = course(is_v4, protocol, forward);
         course.tuple.source.set_port(port);
-        let mut bench = Bench::new(course);
+        let mut bench = ForwarderFixture::new(course);
         let make = |tuple: Tuple| if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
         let sent = bench.one(&make(course.tuple), host(is_v4, SERVER));
         prop_assert_eq!(read(&sent).rest, 0);
@@ -69,10 +70,10 @@ proptest! {
     #[test]
     fn a_wrong_checksum_stays_wrong(
         is_v4: bool, is_opening: bool, protocol in protocols(), options in bytes(40), data in bytes(99), harm in 1_u8..,
-        forward in select(&[Forward::Nat, Forward::FullNat][..]),
+        forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat][..]),
     ) {
         let course = course(is_v4, protocol, forward);
-        let mut bench = Bench::new(course);
+        let mut bench = ForwarderFixture::new(course);
         bench.flows.is_opening = is_opening;
         let mut harmed = packet(&course.tuple, &options, &[&data[..], b"x"].concat());
         *harmed.last_mut().unwrap() ^= harm;
@@ -85,8 +86,8 @@ proptest! {
         is_v4: bool, is_opening: bool, data in bytes(40), room in 0_usize..40,
         options in vec(select(&[0_u8, 1, 1, 1, 2, 3, 4, 8, 20, 254, 254][..]), 0..=40),
     ) {
-        let course = course(is_v4, Protocol::Tcp, Forward::FullNat);
-        let (mut bench, came) = (Bench::new(course), packet(&course.tuple, &options, &data));
+        let course = course(is_v4, Protocol::Tcp, ForwardMethod::FullNat);
+        let (mut bench, came) = (ForwarderFixture::new(course), packet(&course.tuple, &options, &data));
         (bench.flows.is_opening, bench.mtu.0) = (is_opening, Some(came.len() + room));
         let left = read(&bench.one(&came, host(is_v4, SERVER)));
         let ours: &[u8] = if is_v4 { &[254, 8, 156, 64, 10, 0, 0, 1] } else { &[254, 20, 156, 64, 0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1] };
@@ -101,12 +102,12 @@ proptest! {
     fn tunnels_have_their_headers(
         is_v4: bool, outer_is_v4: bool, protocol in protocols(), data in bytes(300), tunnel in select(&TUNNELS[..]),
     ) {
-        let mut course = course(is_v4, protocol, Forward::Tunnel(tunnel));
+        let mut course = course(is_v4, protocol, ForwardMethod::Tunnel(tunnel));
         course.destination.set_ip(host(outer_is_v4, SERVER));
         let inner = packet(&course.tuple, &[], &data);
-        let sent = Bench::new(course).one(&inner, course.destination.ip());
+        let sent = ForwarderFixture::new(course).one(&inner, course.destination.ip());
         let (outer, (kind, ether)) = (read(&sent), if is_v4 { (4, 0x0800) } else { (41, 0x86dd) });
-        prop_assert_eq!((outer.ends, outer.ttl), ((host(outer_is_v4, OWN), host(outer_is_v4, SERVER)), 63));
+        prop_assert_eq!((outer.ends, outer.ttl), ((host(outer_is_v4, DIRECTOR), host(outer_is_v4, SERVER)), 63));
         prop_assert!(!outer_is_v4 || (sent[6] == 0x40) == is_v4, "DF is the inner packet's");
         let (between, inside) = outer.payload.split_at(outer.payload.len() - inner.len());
         prop_assert_eq!(inside, with_ttl(inner, 63));
@@ -127,13 +128,13 @@ proptest! {
         is_v4: bool, protocol in protocols(), choices: [u8; 2], shape in 0..5, data in bytes(1400),
         harms in vec((0_usize..130, any::<u8>()), 0..4), cut in 0_usize..2000,
     ) {
-        let tuple = course(is_v4, protocol, Forward::Nat).tuple;
+        let tuple = course(is_v4, protocol, ForwardMethod::Nat).tuple;
         let (plain, kind) = (packet(&tuple, &[254, 4, 0, 0], &data), if is_v4 { [3, 4] } else { [2, 0] });
         let mut packets = match shape {
             0 => vec![plain],
             1 => vec![with_extras(plain)],
             2 => vec![build::icmp(tuple.destination.ip(), tuple.source.ip(), kind, 1300, &with_extras(plain))],
-            3 => vec![bench::fragment(&plain, 1, 8, 2000), bench::fragment(&plain, 1, 0, 8)],
+            3 => vec![fixture::fragment(&plain, 1, 8, 2000), fixture::fragment(&plain, 1, 0, 8)],
             _ => vec![data],
         };
         for (at, byte) in harms {
@@ -147,8 +148,8 @@ proptest! {
 
 #[test]
 fn udp_without_a_checksum_gets_none_and_with_one_never_loses_it() {
-    let course = course(true, Protocol::Udp, Forward::Nat);
-    let (mut bench, mut bare) = (Bench::new(course), packet(&course.tuple, &[], b"abc"));
+    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let (mut bench, mut bare) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
     bare[26..28].fill(0);
     assert_eq!(word(&bench.one(&bare, host(true, SERVER)), 26), 0);
     // This payload makes the checksum of the translated packet 0.
@@ -159,24 +160,30 @@ fn udp_without_a_checksum_gets_none_and_with_one_never_loses_it() {
 #[test]
 fn what_is_not_ours_passes_as_it_is_and_nonsense_goes_nowhere() {
     for is_v4 in [true, false] {
-        let course = course(is_v4, Protocol::Tcp, Forward::Nat);
-        let (mut bench, ours) = (Bench::new(course), packet(&course.tuple, &[], b"abc"));
+        let course = course(is_v4, Protocol::Tcp, ForwardMethod::Nat);
+        let (mut bench, ours) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
         let other = with_ttl(packet(&course.tuple.reversed(), &[], b"abc"), 1);
         let short = mended(ours[..ours.len() - 10].to_vec());
-        let echo =
-            build::icmp(host(is_v4, CLIENT), host(is_v4, OWN), [if is_v4 { 8 } else { 128 }, 0], 1, &ours);
+        let echo = build::icmp(
+            host(is_v4, CLIENT),
+            host(is_v4, DIRECTOR),
+            [if is_v4 { 8 } else { 128 }, 0],
+            1,
+            &ours,
+        );
         for packet in [&other, &short, &echo] {
-            assert_eq!(bench.all(&[packet, &[0; 6][..]].concat()), [(Exit::Pass, packet.clone())]);
+            assert_eq!(bench.all(&[packet, &[0; 6][..]].concat()), [(PacketEgress::Pass, packet.clone())]);
         }
-        bench.flows.otherwise = Verdict::Drop;
+        bench.flows.otherwise = PacketVerdict::Drop;
         assert_eq!((bench.all(&other), bench.all(&ours[..ours.len() - 1])), (vec![], vec![]));
         let counts = bench.forwarder.counts();
         assert_eq!((counts.passed, counts.dropped, counts.malformed, counts.forwarded), (3, 1, 1, 0));
     }
-    let mut wrong = packet(&course(true, Protocol::Tcp, Forward::Nat).tuple, &[], b"");
+    let mut wrong = packet(&course(true, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b"");
     wrong[8] -= 1;
     assert_eq!(Headers::parse(&wrong), None);
-    let mut under_way = with_extras(packet(&course(false, Protocol::Tcp, Forward::Nat).tuple, &[], b""));
+    let mut under_way =
+        with_extras(packet(&course(false, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b""));
     under_way[51] = 1;
     assert_eq!(Headers::parse(&under_way), None, "a routing header with a segment left");
 }

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use lvs_model::{
-    Connection, Ending, Family, Forward, Persistence, Plane, Protocol, Scheduler, Server, Service,
-    ServiceKey, State, Tunnel, TunnelChecksum, Tuple,
+    Connection, ExpireScope, Family, FlowState, ForwardMethod, Persistence, Plane, Protocol, Scheduler,
+    Server, Service, ServiceKey, Tunnel, TunnelChecksum, Tuple,
 };
 
-use crate::site::{ACK, SYN, Site, address, id, key, tuple};
+use crate::simulation::{ACK, SYN, SimulatedSite, address, id, key, tuple};
 
 fn at(text: &str) -> SocketAddr {
     text.parse().unwrap()
@@ -20,15 +20,16 @@ fn each_kind_of_entry_arrives_as_it_is() {
     let tunnels = [Tunnel::Ipip, Tunnel::Gre { checksum: false }, Tunnel::Gre { checksum: true }]
         .into_iter()
         .chain(sums.map(gue));
-    let (mut site, mut told) = (Site::pair(None), Vec::new());
+    let (mut site, mut told) = (SimulatedSite::pair(None), Vec::new());
     let families =
         [["11.0.0.1:0", "192.0.2.7:80", "10.1.0.1:8080"], ["[fd01::1]:0", "[fd02::7]:80", "[fd03::1]:8080"]];
-    for forward in
-        [Forward::Nat, Forward::Route, Forward::FullNat].into_iter().chain(tunnels.map(Forward::Tunnel))
+    for forward in [ForwardMethod::Nat, ForwardMethod::Route, ForwardMethod::FullNat]
+        .into_iter()
+        .chain(tunnels.map(ForwardMethod::Tunnel))
     {
         for n in 0..24 {
             let [mut source, destination, _] = families[n % 2].map(at);
-            let server = at(families[(n + usize::from(matches!(forward, Forward::Tunnel(_)))) % 2][2]);
+            let server = at(families[(n + usize::from(matches!(forward, ForwardMethod::Tunnel(_)))) % 2][2]);
             let (protocol, is_template) = ([Protocol::Tcp, Protocol::Udp][n / 2 % 2], n / 4 % 2 == 1);
             let service = [
                 ServiceKey::Port { protocol, address: destination },
@@ -36,8 +37,9 @@ fn each_kind_of_entry_arrives_as_it_is() {
                 ServiceKey::Mark { mark: u32::MAX, family: Family::of(source.ip()) },
             ][n / 8];
             source.set_port(told.len() as u16);
-            let state = if protocol == Protocol::Udp { State::Udp } else { State::ALL[told.len() % 11].0 };
-            let local = (forward == Forward::FullNat && !is_template).then_some(server);
+            let state =
+                if protocol == Protocol::Udp { FlowState::Udp } else { FlowState::ALL[told.len() % 11].0 };
+            let local = (forward == ForwardMethod::FullNat && !is_template).then_some(server);
             let (tuple, expires_ms) = (Tuple { protocol, source, destination }, 5_000_000);
             told.push(Connection {
                 service,
@@ -66,7 +68,7 @@ fn each_kind_of_entry_arrives_as_it_is() {
 
 #[test]
 fn the_layout_is_that_of_version_1_and_ip_vs_drops_it() {
-    let mut site = Site::pair(None);
+    let mut site = SimulatedSite::pair(None);
     site.recorded = Some(Vec::new());
     site.connect(0, tuple(80, 1, 258));
     site.run(10);
@@ -80,7 +82,7 @@ fn the_layout_is_that_of_version_1_and_ip_vs_drops_it() {
 #[test]
 fn another_key_or_none_is_refused_and_named() {
     for (other, words) in [(Some(&b"other"[..]), ["another key"; 2]), (None, ["prove no key", "has none"])] {
-        let mut site = Site::pair(Some(b"secret"));
+        let mut site = SimulatedSite::pair(Some(b"secret"));
         site.connect(0, tuple(80, 1, 1));
         site.key = other;
         site.start(1);
@@ -94,8 +96,8 @@ fn another_key_or_none_is_refused_and_named() {
 }
 
 /// Records everything that a director sends while a connection is established, and then ends the connection.
-fn recording(key_of_both: Option<&'static [u8]>) -> (Site, Vec<Vec<u8>>) {
-    let mut site = Site::pair(key_of_both);
+fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>) {
+    let mut site = SimulatedSite::pair(key_of_both);
     site.recorded = Some(Vec::new());
     site.start(0);
     let server = site.connect(0, tuple(80, 1, 1)).destination;
@@ -109,7 +111,7 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (Site, Vec<Vec<u8>>) {
         .filter(|(node, _)| *node == 0)
         .map(|(_, bytes)| bytes)
         .collect();
-    site.at(0).table.end(&key(80), server, Ending::All).unwrap();
+    site.at(0).table.end(&key(80), server, ExpireScope::All).unwrap();
     site.run(20);
     (site, said)
 }
@@ -135,7 +137,7 @@ fn a_replay_adds_nothing_and_keeps_nobody_alive() {
 #[test]
 fn no_flipped_bit_and_no_cut_gets_through() {
     for key in [None, Some(&b"secret"[..])] {
-        let mut site = Site::pair(key);
+        let mut site = SimulatedSite::pair(key);
         site.net.cut(site.time.now(), id(0), id(1));
         site.recorded = Some(Vec::new());
         site.connect(0, tuple(80, 1, 1));
@@ -162,10 +164,10 @@ fn stock() -> Vec<u8> {
 
 #[test]
 fn connections_of_a_stock_director_go_on_here() {
-    let mut site = Site::pair(None);
+    let mut site = SimulatedSite::pair(None);
     let marked = ServiceKey::Mark { mark: 9, family: Family::Inet6 };
     let persistence = Some(Persistence { timeout_s: 300, mask: Family::Inet6.mask(128) });
-    let gre = Forward::Tunnel(Tunnel::Gre { checksum: true });
+    let gre = ForwardMethod::Tunnel(Tunnel::Gre { checksum: true });
     site.at(0).table.set_service(&Service { persistence, ..Service::new(marked, Scheduler::Rr) }).unwrap();
     site.at(0).table.set_server(&marked, &Server::new(at("[fd03::1]:0"), gre, 1)).unwrap();
     let (from, datagram) = (at("10.0.0.9:40000"), stock());
@@ -181,7 +183,7 @@ fn connections_of_a_stock_director_go_on_here() {
     assert_eq!(servers, ["10.1.0.2:80", "10.1.0.3:53", "10.1.0.4:443"].map(at));
     assert!(site.view(0).problems.iter().any(|problem| problem.contains("10.0.0.9 is a stock ip_vs")));
 
-    let mut site = Site::pair(Some(b"secret"));
+    let mut site = SimulatedSite::pair(Some(b"secret"));
     site.deliver(from, 0, &datagram);
     assert_eq!((site.entries(0), site.view(0).refused), (0, 1));
 }
@@ -190,7 +192,7 @@ fn connections_of_a_stock_director_go_on_here() {
 fn what_cannot_go_on_here_is_left_out_of_a_stock_datagram() {
     // Change the first entry to SCTP, to FTP with shifted sequence numbers, and to an invalid TCP state.
     for (place, byte) in [(9, 132), (14, 6), (17, 11)] {
-        let (mut site, mut datagram) = (Site::pair(None), stock());
+        let (mut site, mut datagram) = (SimulatedSite::pair(None), stock());
         datagram[place] = byte;
         site.deliver(at("10.0.0.9:40000"), 0, &datagram);
         assert_eq!((site.entries(0), site.send(0, tuple(80, 1, 1), ACK)), (5, None));

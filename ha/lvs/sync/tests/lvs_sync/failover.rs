@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use base::{Entropy, Mono};
-use lvs_model::{Course, Plane, TcpFlags};
-use world::{Dice, Weather, each_seed};
+use lvs_model::{ForwardingInfo, Plane, TcpFlags};
+use world::{NetworkConditions, RandomExt, each_seed};
 
-use crate::site::{ACK, PORTS, Site, id, tuple};
+use crate::simulation::{ACK, PORTS, SimulatedSite, id, tuple};
 
 struct Flow {
-    course: Course,
+    course: ForwardingInfo,
     since: Mono,
 }
 
-struct Story {
-    site: Site,
+struct FailoverScenario {
+    site: SimulatedSite,
     nodes: usize,
     /// The director that has the virtual address.
     owner: usize,
@@ -24,7 +24,7 @@ struct Story {
     settled: Duration,
 }
 
-impl Story {
+impl FailoverScenario {
     fn traffic(&mut self, ms: u64) {
         for _ in 0..ms / 50 {
             for _ in 0..self.site.random.pick(&[0, 1, 1, 2, 30]) {
@@ -107,12 +107,12 @@ impl Story {
 fn flows_keep_their_server_through_loss_crashes_and_cuts() {
     each_seed(12, |seed| {
         let (nodes, lost) = (2 + seed as usize % 2, [0, 50, 150][seed as usize % 3]);
-        let mut site = Site::new(seed, nodes, seed % 4 < 2, Weather::noisy(lost));
+        let mut site = SimulatedSite::new(seed, nodes, seed % 4 < 2, NetworkConditions::noisy(lost));
         site.key = site.random.one_in(2).then_some(b"secret");
         site.bytes_max = site.random.pick(&[0, 300]);
         (0..nodes).for_each(|node| site.start(node));
         let settled = Duration::from_millis(if lost == 0 { 11 } else { 700 });
-        let mut story = Story { site, nodes, owner: 0, flows: Vec::new(), ports: 0, settled };
+        let mut story = FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, settled };
         for _ in 0..4 {
             story.traffic(3000);
             story.accident();

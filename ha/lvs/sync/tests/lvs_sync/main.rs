@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod cases;
 mod datagrams;
 mod failover;
-mod site;
+mod scenarios;
+mod simulation;

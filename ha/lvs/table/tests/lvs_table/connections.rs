@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lvs_model::{
-    Direction, Ending, Family, Flows, Forward, Persistence, Plane, Protocol, Scheduler, Server, Service,
-    ServiceKey, State, TcpFlags, Tuple, Verdict,
+    Direction, ExpireScope, Family, FlowState, Flows, ForwardMethod, PacketVerdict, Persistence, Plane,
+    Protocol, Scheduler, Server, Service, ServiceKey, TcpFlags, Tuple,
 };
 use plinth_lvs_table::{FULL_NAT_PORTS, next_state};
 
-use crate::{ACK, FIN, RST, Rig, SYN, address, server};
+use crate::{ACK, FIN, RST, SYN, TableFixture, address, server};
 
 #[test]
 fn states_follow_the_three_tables_of_ip_vs() {
@@ -20,9 +20,11 @@ fn states_follow_the_three_tables_of_ip_vs() {
     ];
     for (direction, sees_replies, rows) in tables {
         for (flags, row) in [SYN | FIN, FIN, ACK, RST | SYN].into_iter().zip(rows) {
-            let next =
-                |(state, _): &(State, _)| next_state(*state, direction, sees_replies, TcpFlags(flags)) as u8;
-            let ours: String = State::ALL[..11].iter().map(|state| format!("{:x}", next(state))).collect();
+            let next = |(state, _): &(FlowState, _)| {
+                next_state(*state, direction, sees_replies, TcpFlags(flags)) as u8
+            };
+            let ours: String =
+                FlowState::ALL[..11].iter().map(|state| format!("{:x}", next(state))).collect();
             assert_eq!(ours, row, "{direction:?} {sees_replies} {flags}");
         }
     }
@@ -30,14 +32,14 @@ fn states_follow_the_three_tables_of_ip_vs() {
 
 #[test]
 fn nat_maps_the_port_and_finds_replies() {
-    let mut rig = Rig::tcp(Scheduler::Rr, &[]);
+    let mut rig = TableFixture::tcp(Scheduler::Rr, &[]);
     let real = address("10.1.0.1:8080");
-    rig.table.set_server(&rig.service.key, &Server::new(real, Forward::Nat, 1)).unwrap();
+    rig.table.set_server(&rig.service.key, &Server::new(real, ForwardMethod::Nat, 1)).unwrap();
     let tuple = rig.tuple(1, 1);
     let reply = Tuple { destination: real, ..tuple }.reversed();
-    assert_eq!([ACK, SYN | RST].map(|flags| rig.packet(tuple, flags)), [Verdict::Pass; 2]);
+    assert_eq!([ACK, SYN | RST].map(|flags| rig.packet(tuple, flags)), [PacketVerdict::Pass; 2]);
     let steps = [(tuple, SYN), (reply, SYN | ACK), (tuple, ACK), (reply, ACK)].map(|(tuple, flags)| {
-        let Verdict::Forward(found) = rig.packet(tuple, flags) else { panic!() };
+        let PacketVerdict::Forward(found) = rig.packet(tuple, flags) else { panic!() };
         assert_eq!(found.course.destination, real);
         (found.direction == Direction::Inbound, found.is_opening)
     });
@@ -51,16 +53,18 @@ fn nat_maps_the_port_and_finds_replies() {
 
 #[test]
 fn a_mark_goes_before_a_port_and_that_before_port_0() {
-    let mut rig = Rig::tcp(Scheduler::Rr, &[1]);
+    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]);
     let persistence = Some(Persistence { timeout_s: 300, mask: Family::Inet.mask(24) });
     let all_ports = ServiceKey::Port { protocol: Protocol::Tcp, address: address("192.0.2.1:0") };
     for (key, first) in [(all_ports, 10), (ServiceKey::Mark { mark: 7, family: Family::Inet }, 20)] {
         rig.table.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
         for n in [first, first + 1] {
-            rig.table.set_server(&key, &Server::new(([10, 1, 0, n], 0).into(), Forward::Nat, 1)).unwrap();
+            rig.table
+                .set_server(&key, &Server::new(([10, 1, 0, n], 0).into(), ForwardMethod::Nat, 1))
+                .unwrap();
         }
     }
-    let to = |rig: &mut Rig, protocol, client, destination| {
+    let to = |rig: &mut TableFixture, protocol, client, destination| {
         rig.course(Tuple { protocol, destination: address(destination), ..rig.tuple(client, 9) }, SYN)
             .destination
     };
@@ -73,8 +77,8 @@ fn a_mark_goes_before_a_port_and_that_before_port_0() {
     assert_eq!(to(&mut rig, Protocol::Udp, 4, "192.0.2.9:53"), address("10.1.0.21:53"));
 }
 
-fn persistent(timeout_s: u32) -> Rig {
-    let mut rig = Rig::tcp(Scheduler::Rr, &[1, 1]);
+fn persistent(timeout_s: u32) -> TableFixture {
+    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     rig.change(|service| service.persistence = Some(Persistence { timeout_s, mask: Family::Inet.mask(32) }));
     rig
 }
@@ -102,20 +106,20 @@ fn a_quiesced_server_keeps_its_clients_only_while_it_has_connections() {
 
 #[test]
 fn connections_of_a_removed_server_wait_for_it_and_udp_goes_elsewhere() {
-    let mut rig = Rig::tcp(Scheduler::Rr, &[1, 1]);
+    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     let tuple = rig.tuple(1, 1);
     assert_eq!([SYN, ACK].map(|flags| rig.to(tuple, flags)), [2, 2]);
     rig.remove(2);
-    assert_eq!(rig.packet(tuple, ACK), Verdict::Drop);
+    assert_eq!(rig.packet(tuple, ACK), PacketVerdict::Drop);
     rig.weigh(2, 0);
     assert_eq!((rig.to(tuple, ACK), rig.figures(2).active), (2, 1));
 
-    let mut rig = Rig::new(Protocol::Udp, Scheduler::Fo, Forward::Route, &[1, 2, 3]);
+    let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Fo, ForwardMethod::Route, &[1, 2, 3]);
     let tuple = rig.tuple(1, 1);
     assert_eq!(rig.to(tuple, 0), 3);
     rig.weigh(3, 0);
     assert_eq!(rig.to(tuple, 0), 3);
-    rig.table.end(&rig.service.key, server(3), Ending::Unbound).unwrap();
+    rig.table.end(&rig.service.key, server(3), ExpireScope::Unbound).unwrap();
     assert_eq!(rig.to(tuple, 0), 2);
     rig.remove(2);
     assert_eq!(rig.to(tuple, 0), 1);
@@ -123,7 +127,7 @@ fn connections_of_a_removed_server_wait_for_it_and_udp_goes_elsewhere() {
 
 #[test]
 fn one_packet_leaves_no_entry() {
-    let mut rig = Rig::new(Protocol::Udp, Scheduler::Rr, Forward::Route, &[1, 1]);
+    let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1, 1]);
     rig.change(|service| service.one_packet = true);
     assert_eq!([0; 3].map(|_| rig.to(rig.tuple(1, 1), 0)), [2, 1, 2]);
     assert_eq!((rig.all().len(), rig.figures(2).counters.connections), (0, 2));
@@ -131,8 +135,8 @@ fn one_packet_leaves_no_entry() {
 
 #[test]
 fn full_nat_takes_each_source_once_for_a_server_and_says_when_it_has_none() {
-    let mut rig = Rig::new(Protocol::Udp, Scheduler::Rr, Forward::FullNat, &[1, 1]);
-    assert_eq!(rig.packet(rig.tuple(0, 1), 0), Verdict::Drop);
+    let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::FullNat, &[1, 1]);
+    assert_eq!(rig.packet(rig.tuple(0, 1), 0), PacketVerdict::Drop);
     assert!(rig.table.path().problems[0].starts_with("full NAT has no source left towards 10.1.0.2:80"));
     let own = address("10.1.0.254:0").ip();
     rig.table.set_sources(BTreeMap::from([1, 2].map(|n| (server(n).ip(), own))));
@@ -160,9 +164,10 @@ fn full_nat_takes_each_source_once_for_a_server_and_says_when_it_has_none() {
 
 #[test]
 fn a_full_table_evicts_nothing_and_makes_room_without_being_tended() {
-    let mut rig = Rig::of(Rig::tcp(Scheduler::Rr, &[]).service, 10, Forward::Route, &[1]);
+    let mut rig =
+        TableFixture::of(TableFixture::tcp(Scheduler::Rr, &[]).service, 10, ForwardMethod::Route, &[1]);
     assert_eq!(rig.next(10), [1; 10]);
-    assert_eq!((rig.packet(rig.tuple(99, 1), SYN), rig.table.path().dropped_full), (Verdict::Drop, 1));
+    assert_eq!((rig.packet(rig.tuple(99, 1), SYN), rig.table.path().dropped_full), (PacketVerdict::Drop, 1));
     assert_eq!(rig.to(rig.tuple(1, 1000), ACK), 1);
     rig.ms += 61_000;
     assert_eq!((rig.next(9), rig.to(rig.tuple(1, 1000), ACK)), (vec![1; 9], 1));
@@ -170,7 +175,7 @@ fn a_full_table_evicts_nothing_and_makes_room_without_being_tended() {
 
 #[test]
 fn expiry_comes_in_pieces() {
-    let mut rig = Rig::tcp(Scheduler::Rr, &[1]);
+    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]);
     rig.next(40_000);
     rig.ms += 3_600_000;
     rig.table.tend(rig.now()).unwrap();

@@ -4,15 +4,15 @@
 
 mod connections;
 mod model;
-mod news;
 mod schedulers;
+mod sync_changes;
 
 use std::net::SocketAddr;
 
 use base::Mono;
 use lvs_model::{
-    Connection, Course, Flows, Forward, Plane, Protocol, Scheduler, Seen, Server, ServerFigures, Service,
-    ServiceKey, TcpFlags, Tuple, Verdict,
+    Connection, Flows, ForwardMethod, ForwardingInfo, PacketInfo, PacketVerdict, Plane, Protocol, Scheduler,
+    Server, ServerStats, Service, ServiceKey, TcpFlags, Tuple,
 };
 use plinth_lvs_table::Table;
 
@@ -34,30 +34,35 @@ fn number(server: SocketAddr) -> u8 {
 }
 
 /// A table with one service, and a clock.
-struct Rig {
+struct TableFixture {
     table: Table,
     service: Service,
-    forward: Forward,
+    forward: ForwardMethod,
     ms: u64,
     clients: u32,
 }
 
-impl Rig {
-    fn new(protocol: Protocol, scheduler: Scheduler, forward: Forward, weights: &[u32]) -> Rig {
+impl TableFixture {
+    fn new(
+        protocol: Protocol,
+        scheduler: Scheduler,
+        forward: ForwardMethod,
+        weights: &[u32],
+    ) -> TableFixture {
         let key = ServiceKey::Port { protocol, address: address("192.0.2.1:80") };
-        Rig::of(Service::new(key, scheduler), 100_000, forward, weights)
+        TableFixture::of(Service::new(key, scheduler), 100_000, forward, weights)
     }
 
     /// Adds servers 1, 2, ... in that order, so the list starts with the last server.
-    fn of(service: Service, room: u32, forward: Forward, weights: &[u32]) -> Rig {
-        let mut rig = Rig { table: Table::new(room, 1), service, forward, ms: 1 << 33, clients: 0 };
+    fn of(service: Service, room: u32, forward: ForwardMethod, weights: &[u32]) -> TableFixture {
+        let mut rig = TableFixture { table: Table::new(room, 1), service, forward, ms: 1 << 33, clients: 0 };
         rig.change(|_| {});
         (1..).zip(weights).for_each(|(n, weight)| rig.weigh(n, *weight));
         rig
     }
 
-    fn tcp(scheduler: Scheduler, weights: &[u32]) -> Rig {
-        Rig::new(Protocol::Tcp, scheduler, Forward::Nat, weights)
+    fn tcp(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
+        TableFixture::new(Protocol::Tcp, scheduler, ForwardMethod::Nat, weights)
     }
 
     fn now(&self) -> Mono {
@@ -91,15 +96,15 @@ impl Rig {
         Tuple { protocol, source, destination: address("192.0.2.1:80") }
     }
 
-    fn packet(&mut self, tuple: Tuple, flags: u8) -> Verdict {
+    fn packet(&mut self, tuple: Tuple, flags: u8) -> PacketVerdict {
         let mark = if let ServiceKey::Mark { mark, .. } = self.service.key { mark } else { 0 };
         let flags = TcpFlags(if tuple.protocol == Protocol::Tcp { flags } else { 0 });
-        self.table.packet(&Seen { tuple, flags, mark, bytes: 100 }, self.now())
+        self.table.packet(&PacketInfo { tuple, flags, mark, bytes: 100 }, self.now())
     }
 
-    fn course(&mut self, tuple: Tuple, flags: u8) -> Course {
+    fn course(&mut self, tuple: Tuple, flags: u8) -> ForwardingInfo {
         match self.packet(tuple, flags) {
-            Verdict::Forward(found) => found.course,
+            PacketVerdict::Forward(found) => found.course,
             other => panic!("{other:?}"),
         }
     }
@@ -107,8 +112,8 @@ impl Rig {
     /// Returns the number of the server that a packet goes to, or 0 if the packet is refused.
     fn to(&mut self, tuple: Tuple, flags: u8) -> u8 {
         match self.packet(tuple, flags) {
-            Verdict::Forward(found) => number(found.course.destination),
-            Verdict::Refuse => 0,
+            PacketVerdict::Forward(found) => number(found.course.destination),
+            PacketVerdict::Refuse => 0,
             other => panic!("{other:?}"),
         }
     }
@@ -122,7 +127,7 @@ impl Rig {
         (0..count).map(&mut one).collect()
     }
 
-    fn figures(&mut self, n: u8) -> ServerFigures {
+    fn figures(&mut self, n: u8) -> ServerStats {
         let servers = self.table.figures().unwrap().into_iter().flat_map(|service| service.servers);
         servers.into_iter().find(|figures| figures.server.address == server(n)).unwrap()
     }

@@ -6,15 +6,15 @@ use std::net::SocketAddr;
 use base::Entropy;
 use base::random::SeededRandom;
 use lvs_model::{
-    Choice, Connection, Direction, Ending, Family, Forward, Persistence, Plane, Protocol, Scheduler, Server,
-    Service, State, TcpFlags, Timeouts, Tuple, Verdict,
+    Connection, Direction, ExpireScope, Family, FlowState, ForwardMethod, PacketVerdict, Persistence, Plane,
+    PredictedServer, Protocol, Scheduler, Server, Service, TcpFlags, Timeouts, Tuple,
 };
 use plinth_lvs_table::{is_active, next_state};
-use world::{Dice, each_seed};
+use world::{RandomExt, each_seed};
 
-use crate::{ACK, FIN, RST, Rig, SYN, server};
+use crate::{ACK, FIN, RST, SYN, TableFixture, server};
 
-struct Kept {
+struct ModelEntry {
     c: Connection,
     until_ms: u64,
     id: u32,
@@ -24,7 +24,7 @@ struct Kept {
 #[derive(Default)]
 struct Model {
     list: Vec<Server>,
-    kept: Vec<Kept>,
+    kept: Vec<ModelEntry>,
     ids: u32,
     /// The server that rr or wrr chose last.
     last: Option<SocketAddr>,
@@ -102,23 +102,23 @@ impl Model {
 
     fn keep(&mut self, c: Connection, template: Option<u32>) -> usize {
         self.ids += 1;
-        self.kept.push(Kept { c, until_ms: 0, id: self.ids, template });
+        self.kept.push(ModelEntry { c, until_ms: 0, id: self.ids, template });
         self.kept.len() - 1
     }
 
-    fn begin(&mut self, rig: &Rig, tuple: Tuple, theirs: Option<SocketAddr>) -> Option<usize> {
+    fn begin(&mut self, rig: &TableFixture, tuple: Tuple, theirs: Option<SocketAddr>) -> Option<usize> {
         let Service { key, persistence, scheduler, .. } = rig.service;
         let known = persistence.map(|p| Connection::template_tuple(&key, tuple.source.ip(), p.mask));
-        let is_its = |k: &Kept| k.c.is_template && Some(k.c.tuple) == known;
+        let is_its = |k: &ModelEntry| k.c.is_template && Some(k.c.tuple) == known;
         let holds =
-            |k: &Kept| self.weight(k.c.server).is_some_and(|w| w > 0 || self.count(k.c.server)[0] > 0);
+            |k: &ModelEntry| self.weight(k.c.server).is_some_and(|w| w > 0 || self.count(k.c.server)[0] > 0);
         let held = self.kept.iter().position(|k| is_its(k) && holds(k));
         if held.is_none() {
             self.kept.retain(|k| !is_its(k));
         }
         let server =
             held.map(|place| self.kept[place].c.server).or_else(|| self.choose(scheduler, theirs))?;
-        let state = if tuple.protocol == Protocol::Udp { State::Udp } else { State::None };
+        let state = if tuple.protocol == Protocol::Udp { FlowState::Udp } else { FlowState::None };
         let (forward, local, is_template, is_adopted) = (rig.forward, None, false, false);
         let c = Connection {
             service: key,
@@ -133,7 +133,7 @@ impl Model {
         };
         let template = known.zip(persistence).map(|(tuple, persistence)| {
             let place = held.unwrap_or_else(|| {
-                self.keep(Connection { tuple, state: State::None, is_template: true, ..c }, None)
+                self.keep(Connection { tuple, state: FlowState::None, is_template: true, ..c }, None)
             });
             self.kept[place].until_ms = rig.ms + u64::from(persistence.timeout_s) * 1000;
             self.kept[place].id
@@ -147,8 +147,8 @@ impl Model {
         direction: Direction,
         flags: u8,
         now_ms: u64,
-    ) -> Result<SocketAddr, Verdict> {
-        self.weight(self.kept[place].c.server).ok_or(Verdict::Drop)?;
+    ) -> Result<SocketAddr, PacketVerdict> {
+        self.weight(self.kept[place].c.server).ok_or(PacketVerdict::Drop)?;
         let k = &mut self.kept[place];
         k.c.state = next_state(k.c.state, direction, k.c.forward.translates(), TcpFlags(flags));
         k.until_ms = now_ms + u64::from(Timeouts::default().of(k.c.state)) * 1000;
@@ -157,15 +157,15 @@ impl Model {
 
     fn inbound(
         &mut self,
-        rig: &Rig,
+        rig: &TableFixture,
         tuple: Tuple,
         flags: u8,
         theirs: Option<SocketAddr>,
-    ) -> Result<SocketAddr, Verdict> {
+    ) -> Result<SocketAddr, PacketVerdict> {
         let (is_udp, is_syn) = (tuple.protocol == Protocol::Udp, flags == SYN);
         if let Some(place) = self.kept.iter().position(|k| !k.c.is_template && k.c.tuple == tuple) {
             let (k, weight) = (&self.kept[place], self.weight(self.kept[place].c.server));
-            let is_over = matches!(k.c.state, State::TimeWait | State::Close) && k.template.is_none();
+            let is_over = matches!(k.c.state, FlowState::TimeWait | FlowState::Close) && k.template.is_none();
             let is_quiesced = weight == Some(0);
             if !if is_udp { weight.is_none() } else { is_syn && (weight.is_none() || is_quiesced || is_over) }
             {
@@ -174,15 +174,15 @@ impl Model {
             self.kept.remove(place);
         }
         if !is_udp && !is_syn {
-            return Err(Verdict::Pass);
+            return Err(PacketVerdict::Pass);
         }
-        let place = self.begin(rig, tuple, theirs).ok_or(Verdict::Refuse)?;
+        let place = self.begin(rig, tuple, theirs).ok_or(PacketVerdict::Refuse)?;
         self.step(place, Direction::Inbound, flags, rig.ms)
     }
 
     /// Expires entries. If a template and its last connection expire together, the table may process either first.
     fn expire(&mut self, now_ms: u64, theirs: &[Connection]) {
-        let held = |kept: &[Kept]| kept.iter().filter_map(|k| k.template).collect::<BTreeSet<u32>>();
+        let held = |kept: &[ModelEntry]| kept.iter().filter_map(|k| k.template).collect::<BTreeSet<u32>>();
         let before = held(&self.kept);
         self.kept.retain(|k| k.c.is_template || k.until_ms > now_ms);
         let after = held(&self.kept);
@@ -196,11 +196,11 @@ impl Model {
     }
 }
 
-fn outcome(verdict: Verdict) -> Result<SocketAddr, Verdict> {
-    if let Verdict::Forward(found) = verdict { Ok(found.course.destination) } else { Err(verdict) }
+fn outcome(verdict: PacketVerdict) -> Result<SocketAddr, PacketVerdict> {
+    if let PacketVerdict::Forward(found) = verdict { Ok(found.course.destination) } else { Err(verdict) }
 }
 
-fn act(rig: &mut Rig, model: &mut Model, random: &mut SeededRandom) {
+fn act(rig: &mut TableFixture, model: &mut Model, random: &mut SeededRandom) {
     let (n, flags) = (1 + random.below(5) as u8, random.pick(&[SYN, SYN, SYN, ACK, ACK, FIN, RST, 0]));
     let place = model.list.iter().position(|s| s.address == server(n));
     match random.below(100) {
@@ -222,9 +222,10 @@ fn act(rig: &mut Rig, model: &mut Model, random: &mut SeededRandom) {
             model.changed(rig.service.scheduler);
         }
         8 => {
-            let which = random.pick(&[Ending::All, Ending::Unbound]);
+            let which = random.pick(&[ExpireScope::All, ExpireScope::Unbound]);
             rig.table.end(&rig.service.key, server(n), which).unwrap();
-            let stays = |c: &Connection| which == Ending::Unbound && !c.is_template && c.state != State::Udp;
+            let stays =
+                |c: &Connection| which == ExpireScope::Unbound && !c.is_template && c.state != FlowState::Udp;
             model.kept.retain(|k| k.c.server != server(n) || stays(&k.c));
         }
         9..14 => {
@@ -249,9 +250,9 @@ fn act(rig: &mut Rig, model: &mut Model, random: &mut SeededRandom) {
             assert_eq!(theirs, model.inbound(rig, tuple, flags, theirs.ok()));
             match foretold {
                 _ if !is_new || flags != SYN => {}
-                Choice::Template(c) => assert_eq!(theirs, Ok(c.server)),
-                Choice::Scheduled(to) => assert!(theirs == Ok(to) && model.weight(to) > Some(0)),
-                other => assert_eq!((other, theirs), (Choice::Nobody, Err(Verdict::Refuse))),
+                PredictedServer::Template(c) => assert_eq!(theirs, Ok(c.server)),
+                PredictedServer::Scheduled(to) => assert!(theirs == Ok(to) && model.weight(to) > Some(0)),
+                other => assert_eq!((other, theirs), (PredictedServer::Nobody, Err(PacketVerdict::Refuse))),
             }
         }
     }
@@ -262,10 +263,10 @@ fn the_table_does_what_the_model_does() {
     each_seed(13 * 8, |seed| {
         let (mut random, mut model) = (SeededRandom::new(seed), Model::default());
         let protocol = random.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp]);
-        let forward = random.pick(&[Forward::Nat, Forward::Route]);
-        let service = Rig::new(protocol, Scheduler::ALL[seed as usize % 13].0, forward, &[]).service;
+        let forward = random.pick(&[ForwardMethod::Nat, ForwardMethod::Route]);
+        let service = TableFixture::new(protocol, Scheduler::ALL[seed as usize % 13].0, forward, &[]).service;
         // A small capacity makes the hash chains long.
-        let mut rig = Rig::of(service, 64, forward, &[]);
+        let mut rig = TableFixture::of(service, 64, forward, &[]);
         let mask = Family::Inet.mask(random.pick(&[30, 32]));
         rig.change(|service| {
             service.persistence = random.one_in(2).then_some(Persistence { timeout_s: 50, mask });

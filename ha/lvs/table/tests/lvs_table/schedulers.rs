@@ -1,13 +1,13 @@
 //! Example-based tests of each scheduler.
 
-use lvs_model::{Family, Forward, Plane, Scheduler, Server, Service, ServiceKey, Tuple, WEIGHT_MAX};
+use lvs_model::{Family, ForwardMethod, Plane, Scheduler, Server, Service, ServiceKey, Tuple, WEIGHT_MAX};
 use plinth_lvs_table::{MH_BUCKETS, Wrr, dh_bucket, mh_bucket, mh_order, sh_bucket, sh_order};
 
-use crate::{Rig, SYN, address, server};
+use crate::{SYN, TableFixture, address, server};
 
 #[test]
 fn rr_stays_behind_the_server_that_it_took_last() {
-    let mut rig = Rig::tcp(Scheduler::Rr, &[1, 9, 1]);
+    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 9, 1]);
     assert_eq!(rig.next(5), [3, 2, 1, 3, 2]);
     rig.weigh(4, 1);
     assert_eq!(rig.next(3), [1, 4, 3]);
@@ -20,14 +20,14 @@ fn rr_stays_behind_the_server_that_it_took_last() {
 fn wrr_goes_through_its_levels_and_keeps_one_over_a_change() {
     let order: Vec<usize> = Wrr::order(&[40, 30, 0, 20]).map(|(_, place)| place).collect();
     assert_eq!(order, [0, 0, 1, 0, 1, 3, 0, 1, 3]);
-    assert_eq!(Rig::tcp(Scheduler::Wrr, &[3, 2, 1]).next(9), [3, 2, 1, 1, 2, 1, 3, 2, 1]);
-    assert_eq!(Rig::tcp(Scheduler::Wrr, &[0, 0]).next(1), [0]);
+    assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[3, 2, 1]).next(9), [3, 2, 1, 1, 2, 1, 3, 2, 1]);
+    assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[0, 0]).next(1), [0]);
 }
 
 #[test]
 fn wrr_does_not_count_down_from_an_overloaded_giant() {
-    let mut rig = Rig::tcp(Scheduler::Wrr, &[1]);
-    let giant = Server { upper: 1, ..Server::new(server(2), Forward::Nat, WEIGHT_MAX) };
+    let mut rig = TableFixture::tcp(Scheduler::Wrr, &[1]);
+    let giant = Server { upper: 1, ..Server::new(server(2), ForwardMethod::Nat, WEIGHT_MAX) };
     rig.table.set_server(&rig.service.key, &giant).unwrap();
     assert_eq!(rig.next(1), [2]);
     assert_eq!(rig.next(1000), [1; 1000]);
@@ -43,15 +43,15 @@ fn those_that_count_give_a_tie_to_the_first_of_the_list() {
         (Scheduler::Fo, [2, 2, 1], [2; 8]),
         (Scheduler::Ovf, [1, 2, 1], [2, 2, 2, 3, 3, 1, 1, 0]),
     ] {
-        assert_eq!(Rig::tcp(scheduler, &weights).next(8), order, "{scheduler:?}");
+        assert_eq!(TableFixture::tcp(scheduler, &weights).next(8), order, "{scheduler:?}");
     }
 }
 
 #[test]
 fn a_server_is_overloaded_from_its_upper_threshold_until_it_is_below_the_lower_one() {
-    let mut rig = Rig::tcp(Scheduler::Fo, &[1]);
+    let mut rig = TableFixture::tcp(Scheduler::Fo, &[1]);
     rig.table
-        .set_server(&rig.service.key, &Server { upper: 4, ..Server::new(server(2), Forward::Nat, 2) })
+        .set_server(&rig.service.key, &Server { upper: 4, ..Server::new(server(2), ForwardMethod::Nat, 2) })
         .unwrap();
     for _ in 0..4 {
         assert_eq!(rig.next(1), [2]);
@@ -79,8 +79,10 @@ fn hashes_and_tables_are_those_of_linux() {
 #[test]
 fn clients_of_a_quiesced_server_are_refused_or_fall_back_and_the_others_stay() {
     for scheduler in [Scheduler::Sh, Scheduler::Mh] {
-        let mut rig = Rig::tcp(scheduler, &[1, 1, 1]);
-        let all = |rig: &mut Rig, port| (0..300).map(|client| rig.to(rig.tuple(client, port), SYN)).collect();
+        let mut rig = TableFixture::tcp(scheduler, &[1, 1, 1]);
+        let all = |rig: &mut TableFixture, port| {
+            (0..300).map(|client| rig.to(rig.tuple(client, port), SYN)).collect()
+        };
         let before: Vec<u8> = all(&mut rig, 1);
         assert_eq!(before, all(&mut rig, 2));
         assert!((1..=3).all(|n| before.iter().filter(|to| **to == n).count() > 60));
@@ -100,17 +102,17 @@ fn clients_of_a_quiesced_server_are_refused_or_fall_back_and_the_others_stay() {
     }
 }
 
-fn marked(scheduler: Scheduler, weights: &[u32]) -> Rig {
-    Rig::of(
+fn marked(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
+    TableFixture::of(
         Service::new(ServiceKey::Mark { mark: 7, family: Family::Inet }, scheduler),
         1000,
-        Forward::Route,
+        ForwardMethod::Route,
         weights,
     )
 }
 
 /// Returns the servers chosen for `count` new clients of one destination.
-fn ask(rig: &mut Rig, destination: u8, count: usize) -> Vec<u8> {
+fn ask(rig: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
     let one = |_| {
         rig.clients += 1;
         rig.to(Tuple { destination: ([8, 8, 8, destination], 80).into(), ..rig.tuple(rig.clients, 1) }, SYN)

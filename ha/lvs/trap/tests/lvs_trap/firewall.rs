@@ -3,23 +3,23 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 
-use lvs_model::{Family, Forward, Plane, Protocol, Server, ServiceKey};
+use lvs_model::{Family, ForwardMethod, Plane, Protocol, Server, ServiceKey};
 use plinth_lvs_trap::{Obstacle, Trap};
 use testkit::wait::{wait_for, wait_for_value};
 
 use crate::FORWARDING;
-use crate::net::{FAMILIES, Machine, Net, any, at, connection, datagram, transfer};
+use crate::hosts::{FAMILIES, TestHost, TestNetwork, any, at, connection, datagram, transfer};
 
-fn entries(net: &Net) -> u64 {
+fn entries(net: &TestNetwork) -> u64 {
     net.table.lock().unwrap().path().entries
 }
 
 #[test]
 fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-        net.serve(service, server, Forward::Nat);
+        net.serve(service, server, ForwardMethod::Nat);
         let (near, far) = connection(&net.client, service, &net.server, server);
         let before = entries(&net);
         for hook in [
@@ -56,12 +56,12 @@ fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
 
 #[test]
 fn packets_for_other_hosts_are_routed_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh(FORWARDING);
     net.director.sh("nft 'table inet admin { chain c { type filter hook prerouting priority mangle; th dport 81 meta mark set 1; }; }'");
     for family in FAMILIES {
-        net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 8081), Forward::Nat)));
-        net.serve(at(family, 1, 2, 82), at(family, 2, 2, 8082), Forward::Nat);
+        net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 8081), ForwardMethod::Nat)));
+        net.serve(at(family, 1, 2, 82), at(family, 2, 2, 8082), ForwardMethod::Nat);
         for elsewhere in [81, 82].map(|port| at(family, 1, 2, port)) {
             let (near, far) = connection(&net.server, elsewhere, &net.client, elsewhere);
             transfer(&near, &far);
@@ -73,8 +73,8 @@ fn packets_for_other_hosts_are_routed_needs_root() {
 
 #[test]
 fn marked_packet_from_a_real_servers_port_passes_input_before_it_is_scheduled_needs_root() {
-    let (mut net, family) = (Net::new(), Family::Inet);
-    net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 0), Forward::FullNat)));
+    let (mut net, family) = (TestNetwork::new(), Family::Inet);
+    net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 0), ForwardMethod::FullNat)));
     net.set();
     net.director.sh("nft 'table inet admin {
         chain marks { type filter hook prerouting priority mangle; th dport { 81, 82 } meta mark set 1; }
@@ -87,14 +87,14 @@ fn marked_packet_from_a_real_servers_port_passes_input_before_it_is_scheduled_ne
 
 #[test]
 fn replies_follow_a_routing_rule_for_their_mark_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh("echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter; ip route add blackhole 10.1.0.2; ip route add blackhole fd00:1::2
         for v in 4 6; do ip -$v route add default dev n1 table 7; ip -$v rule add fwmark 7 lookup 7; done
         ip rule add from 10.1.0.1 lookup 7; ip -6 rule add from fd00:1::1 lookup 7
         nft 'table inet admin { chain c { type filter hook prerouting priority mangle; th sport 8080 meta mark set 7; }; }'");
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-        net.serve(service, server, Forward::Nat);
+        net.serve(service, server, ForwardMethod::Nat);
         let (near, far) = connection(&net.client, service, &net.server, server);
         transfer(&near, &far);
     }
@@ -102,17 +102,17 @@ fn replies_follow_a_routing_rule_for_their_mark_needs_root() {
 
 #[test]
 fn saved_ruleset_loads_on_a_host_without_interfaces_and_is_cleaned_up_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh("for n in 16 32 63; do ip link add b$n index $n type bridge; done");
     for family in FAMILIES {
-        net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), Forward::Nat);
+        net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), ForwardMethod::Nat);
     }
     // The previous release leaves this chain behind.
     net.director.sh("nft 'table netdev plinth_lvs { chain stamp { type filter hook egress device plinth-lvs priority 1000; drop; }; }'");
     net.start();
     net.set();
     connection(&net.client, at(Family::Inet, 9, 1, 80), &net.server, at(Family::Inet, 2, 2, 8080));
-    let (saved, booted) = (net.director.sh("nft list ruleset"), Machine::new());
+    let (saved, booted) = (net.director.sh("nft list ruleset"), TestHost::new());
     assert!(!saved.contains("plinth-lvs"), "{saved}");
     booted.sh(&format!("nft -f - <<'END'\n{saved}\nEND"));
     assert!(!net.director.run(Trap::remove_stale_rules).unwrap());
@@ -122,8 +122,8 @@ fn saved_ruleset_loads_on_a_host_without_interfaces_and_is_cleaned_up_needs_root
 
 #[test]
 fn source_nat_is_named_needs_root() {
-    let mut net = Net::new();
-    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
+    let mut net = TestNetwork::new();
+    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.director
         .sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; masquerade; }; }'");
     net.tend();
@@ -132,18 +132,18 @@ fn source_nat_is_named_needs_root() {
 
 #[test]
 fn added_service_rewrites_no_rule_and_a_closed_one_frees_its_port_needs_root() {
-    let (mut net, family) = (Net::new(), Family::Inet);
-    net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), Forward::Nat);
-    let rules = |net: &Net| net.director.sh("nft --handle list chain ip plinth_lvs incoming");
+    let (mut net, family) = (TestNetwork::new(), Family::Inet);
+    net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), ForwardMethod::Nat);
+    let rules = |net: &TestNetwork| net.director.sh("nft --handle list chain ip plinth_lvs incoming");
     let (before, address, server) = (rules(&net), at(family, 9, 1, 81), at(family, 2, 2, 8081));
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
-    net.add(key, Some((server, Forward::Nat)));
+    net.add(key, Some((server, ForwardMethod::Nat)));
     assert!(net.director.run(|| net.trap.as_mut().unwrap().add(&net.services[2..])).unwrap());
     let (near, far) = connection(&net.client, address, &net.server, server);
     net.set();
     assert_eq!(rules(&net), before);
 
-    net.table.lock().unwrap().set_server(&key, &Server::new(server, Forward::Nat, 0)).unwrap();
+    net.table.lock().unwrap().set_server(&key, &Server::new(server, ForwardMethod::Nat, 0)).unwrap();
     net.trap.as_mut().unwrap().set_closed([key].into());
     let (new, local) = connection(&net.client, address, &net.director, address);
     transfer(&new, &local);
@@ -152,8 +152,8 @@ fn added_service_rewrites_no_rule_and_a_closed_one_frees_its_port_needs_root() {
 
 #[test]
 fn flush_is_noticed_needs_root() {
-    let mut net = Net::new();
-    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
+    let mut net = TestNetwork::new();
+    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     let (watcher, mut is_noticed) = (net.director.run(plinth_lvs_trap::FlushWatcher::open).unwrap(), false);
     net.director.sh("nft flush ruleset");
     wait_for("the event", || {
@@ -164,7 +164,7 @@ fn flush_is_noticed_needs_root() {
 }
 
 /// Sends a datagram to `address`, and returns the report of the only blocked service once it names `obstacle`.
-fn knock(net: &mut Net, address: SocketAddr, obstacle: Obstacle) -> String {
+fn knock(net: &mut TestNetwork, address: SocketAddr, obstacle: Obstacle) -> String {
     net.client.udp(any(Family::of(address.ip()), 0)).send_to(b"x", address).unwrap();
     wait_for_value(&format!("{obstacle:?} for {address}"), || match &net.blocked()[..] {
         [only] if only.obstacle == obstacle => Some(only.message.clone()),
@@ -173,7 +173,7 @@ fn knock(net: &mut Net, address: SocketAddr, obstacle: Obstacle) -> String {
 }
 
 /// Runs the first command that `message` names, after which the service must work.
-fn repair(net: &mut Net, message: &str, address: SocketAddr, server: SocketAddr) {
+fn repair(net: &mut TestNetwork, message: &str, address: SocketAddr, server: SocketAddr) {
     net.director.sh(message.split('`').nth(1).unwrap());
     datagram(&net.client.udp(any(Family::of(address.ip()), 0)), address, &net.server.udp(server), 1);
     assert_eq!(net.blocked(), [], "{message}");
@@ -181,7 +181,7 @@ fn repair(net: &mut Net, message: &str, address: SocketAddr, server: SocketAddr)
 
 #[test]
 fn blocked_service_names_a_command_that_repairs_it_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
         let server = at(family, 2, 2, 8080);
         // A service by port, one for all ports and one by mark, with an address that is not local and behind a closed firewall.
@@ -190,7 +190,7 @@ fn blocked_service_names_a_command_that_repairs_it_needs_root() {
                 protocol: Protocol::Udp,
                 address: at(family, 9, host, port),
             });
-            net.add(key, Some((server, Forward::Nat)));
+            net.add(key, Some((server, ForwardMethod::Nat)));
             net.set();
             let address = at(family, 9, host, port.map_or(81, |_| 80));
             net.director.sh("nft 'table inet admin {
@@ -208,9 +208,9 @@ fn blocked_service_names_a_command_that_repairs_it_needs_root() {
 
 #[test]
 fn prerouting_and_rp_filter_are_named_when_they_block_a_service_needs_root() {
-    let (mut net, family) = (Net::new(), Family::Inet);
+    let (mut net, family) = (TestNetwork::new(), Family::Inet);
     let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-    net.serve(address, server, Forward::Nat);
+    net.serve(address, server, ForwardMethod::Nat);
     net.director.sh("nft 'table ip admin { chain c { type nat hook prerouting priority dstnat; udp dport 80 redirect to :81; }; }'");
     knock(&mut net, address, Obstacle::Prerouting);
     net.director.sh("nft delete table ip admin; ip route add 10.1.0.2 dev n2");
@@ -220,11 +220,11 @@ fn prerouting_and_rp_filter_are_named_when_they_block_a_service_needs_root() {
 
 #[test]
 fn output_rule_that_reroutes_direct_routing_is_named_needs_root() {
-    let mut net = Net::with_way_back();
+    let mut net = TestNetwork::with_way_back();
     for family in FAMILIES {
         let address = at(family, 9, 1, 80);
         net.services.clear();
-        net.serve(address, at(family, 2, 2, 80), Forward::Route);
+        net.serve(address, at(family, 2, 2, 80), ForwardMethod::Route);
         net.director.sh("nft 'table inet admin { chain c { type route hook output priority mangle; udp dport 80 meta mark set 5; }; }'");
         let message = knock(&mut net, address, Obstacle::Output);
         net.director.sh(&format!("nft insert rule inet admin c {}", message.split('`').nth(1).unwrap()));

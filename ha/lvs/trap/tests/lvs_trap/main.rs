@@ -3,18 +3,20 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod firewall;
-mod net;
+mod hosts;
 mod tunnels;
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use hosts::{
+    FAMILIES, PROTOCOLS, TEST_TIMEOUT, TestNetwork, any, at, connection, datagram, exchange, ip, transfer,
+};
 use lvs_model::{
-    ALL_SERVERS_MAX, Ending, Family, Forward, Plane, Protocol, SERVICES_MAX, Scheduler, Scheduling, Server,
-    Service, ServiceKey,
+    ALL_SERVERS_MAX, ExpireScope, Family, ForwardMethod, Plane, Protocol, SERVICES_MAX, Scheduler,
+    Scheduling, Server, Service, ServiceKey,
 };
 use lvs_packet::{Headers, build};
-use net::{BOTH, FAMILIES, Net, PATIENCE, any, at, connection, datagram, exchange, ip, transfer};
 use rustix::net::{RecvFlags, SendFlags, recv, sendto};
 use testkit::wait::wait_for;
 
@@ -29,13 +31,13 @@ fn loopback(family: Family, port: u16) -> SocketAddr {
 
 #[test]
 fn before_the_firewall_nat_maps_ports_whether_or_not_the_address_is_local_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.scheduling = Scheduling::BeforeFirewall;
     net.start();
     for family in FAMILIES {
         for host in [1, 3] {
             let (service, server) = (at(family, 9, host, 80), at(family, 2, 2, 8080 + u16::from(host)));
-            net.serve(service, server, Forward::Nat);
+            net.serve(service, server, ForwardMethod::Nat);
             assert_eq!(exchange(&net.client, service, &net.server, server), ip(family, 1, 2));
         }
     }
@@ -50,11 +52,11 @@ fn before_the_firewall_nat_maps_ports_whether_or_not_the_address_is_local_needs_
 
 #[test]
 fn full_nat_needs_no_route_to_the_client_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.server.sh("ip route del default; ip -6 route del default");
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-        net.serve(service, server, Forward::FullNat);
+        net.serve(service, server, ForwardMethod::FullNat);
         assert_eq!(exchange(&net.client, service, &net.server, server), ip(family, 2, 1));
         assert_eq!(exchange(&net.director, service, &net.server, server), ip(family, 2, 1));
     }
@@ -62,10 +64,10 @@ fn full_nat_needs_no_route_to_the_client_needs_root() {
 
 #[test]
 fn direct_routing_serves_all_ports_of_an_address_needs_root() {
-    let mut net = Net::with_way_back();
+    let mut net = TestNetwork::with_way_back();
     for family in FAMILIES {
-        net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), Forward::Route);
-        net.serve(at(family, 9, 2, 80), at(family, 2, 2, 80), Forward::Route);
+        net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), ForwardMethod::Route);
+        net.serve(at(family, 9, 2, 80), at(family, 2, 2, 80), ForwardMethod::Route);
         for service in [at(family, 9, 1, 443), at(family, 9, 2, 80)] {
             assert_eq!(exchange(&net.client, service, &net.server, service), ip(family, 1, 2));
         }
@@ -74,14 +76,17 @@ fn direct_routing_serves_all_ports_of_an_address_needs_root() {
 
 #[test]
 fn marks_of_the_firewall_choose_the_service_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh("nft 'table inet admin {
         chain marks { type filter hook prerouting priority 0; th dport 81 meta mark set 1; th dport 82 meta mark set 0x80c1f00d; }
         chain own { type route hook output priority mangle; meta l4proto { tcp, udp } th dport 81 meta mark set 1; }
     }'");
     for family in FAMILIES {
-        net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 0), Forward::Nat)));
-        net.add(ServiceKey::Mark { mark: 0x80c1_f00d, family }, Some((at(family, 2, 2, 8082), Forward::Nat)));
+        net.add(ServiceKey::Mark { mark: 1, family }, Some((at(family, 2, 2, 0), ForwardMethod::Nat)));
+        net.add(
+            ServiceKey::Mark { mark: 0x80c1_f00d, family },
+            Some((at(family, 2, 2, 8082), ForwardMethod::Nat)),
+        );
         net.set();
         exchange(&net.client, at(family, 9, 1, 81), &net.server, at(family, 2, 2, 81));
         exchange(&net.client, at(family, 9, 2, 82), &net.server, at(family, 2, 2, 8082));
@@ -92,17 +97,17 @@ fn marks_of_the_firewall_choose_the_service_needs_root() {
 
 #[test]
 fn servers_and_clients_on_the_director_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
         let service = |port| at(family, 9, 1, port);
         for (port, server, forward, listens) in [
-            (80, loopback(family, 80), Forward::Route, service(80)),
-            (81, at(family, 2, 1, 81), Forward::Route, service(81)),
-            (82, at(family, 2, 1, 8082), Forward::Nat, at(family, 2, 1, 8082)),
-            (83, at(family, 2, 1, 83), Forward::Nat, at(family, 2, 1, 83)),
-            (84, service(84), Forward::Nat, service(84)),
-            (85, loopback(family, 8085), Forward::Nat, loopback(family, 8085)),
-            (86, loopback(family, 86), Forward::Nat, loopback(family, 86)),
+            (80, loopback(family, 80), ForwardMethod::Route, service(80)),
+            (81, at(family, 2, 1, 81), ForwardMethod::Route, service(81)),
+            (82, at(family, 2, 1, 8082), ForwardMethod::Nat, at(family, 2, 1, 8082)),
+            (83, at(family, 2, 1, 83), ForwardMethod::Nat, at(family, 2, 1, 83)),
+            (84, service(84), ForwardMethod::Nat, service(84)),
+            (85, loopback(family, 8085), ForwardMethod::Nat, loopback(family, 8085)),
+            (86, loopback(family, 86), ForwardMethod::Nat, loopback(family, 86)),
         ] {
             net.serve(service(port), server, forward);
             assert_eq!(exchange(&net.client, service(port), &net.director, listens), ip(family, 1, 2));
@@ -111,7 +116,7 @@ fn servers_and_clients_on_the_director_needs_root() {
         // Connect directly, as a health check does.
         exchange(&net.director, loopback(family, 8085), &net.director, loopback(family, 8085));
         exchange(&net.client, at(family, 2, 1, 8082), &net.director, at(family, 2, 1, 8082));
-        net.serve(service(87), at(family, 2, 2, 8087), Forward::Nat);
+        net.serve(service(87), at(family, 2, 2, 8087), ForwardMethod::Nat);
         exchange(&net.director, service(87), &net.server, at(family, 2, 2, 8087));
     }
     assert_eq!(net.blocked(), []);
@@ -125,7 +130,7 @@ fn servers_and_clients_on_the_director_needs_root() {
 /// The service covers all ports, so all of the server's packets are trapped.
 #[test]
 fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh(FORWARDING);
     net.director.sh("nft 'table inet admin {
         chain early { type filter hook prerouting priority mangle; ct state invalid drop; }
@@ -135,7 +140,7 @@ fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
         chain masq { type nat hook postrouting priority srcnat; oifname n1 masquerade; }
     }'");
     for family in FAMILIES {
-        net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), Forward::Nat);
+        net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), ForwardMethod::Nat);
         assert_eq!(
             exchange(&net.client, at(family, 9, 1, 80), &net.server, at(family, 2, 2, 80)),
             ip(family, 1, 2)
@@ -157,17 +162,17 @@ fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
 
 #[test]
 fn a_segment_without_a_connection_is_reset_by_the_machine_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
         let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-        net.serve(address, server, Forward::Nat);
+        net.serve(address, server, ForwardMethod::Nat);
         let (mut near, _far) = connection(&net.client, address, &net.server, server);
         net.table
             .lock()
             .unwrap()
-            .end(&ServiceKey::Port { protocol: Protocol::Tcp, address }, server, Ending::All)
+            .end(&ServiceKey::Port { protocol: Protocol::Tcp, address }, server, ExpireScope::All)
             .unwrap();
-        near.set_read_timeout(Some(PATIENCE)).unwrap();
+        near.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         near.write_all(b"x").unwrap();
         assert_eq!(near.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     }
@@ -175,11 +180,11 @@ fn a_segment_without_a_connection_is_reset_by_the_machine_needs_root() {
 
 #[test]
 fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh(FORWARDING);
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-        net.serve(service, server, Forward::Nat);
+        net.serve(service, server, ForwardMethod::Nat);
         let flows =
             [&net.client, &net.director].map(|client| connection(client, service, &net.server, server));
         net.trap = None;
@@ -194,7 +199,7 @@ fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_roo
         net.set();
         for (near, far) in &flows {
             for mut end in [near, far] {
-                end.set_read_timeout(Some(PATIENCE)).unwrap();
+                end.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
                 end.read_exact(&mut [0]).unwrap();
             }
             transfer(near, far);
@@ -204,15 +209,15 @@ fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_roo
 
 #[test]
 fn refusals_reach_the_client_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
-        for protocol in BOTH {
+        for protocol in PROTOCOLS {
             net.add(ServiceKey::Port { protocol, address: at(family, 9, 2, 80) }, None);
         }
         // Nothing listens on these ports.
-        net.serve(at(family, 9, 2, 81), at(family, 2, 2, 8081), Forward::Nat);
-        net.serve(at(family, 9, 2, 82), at(family, 2, 2, 8082), Forward::FullNat);
-        net.serve(at(family, 9, 2, 83), at(family, 2, 1, 8083), Forward::Nat);
+        net.serve(at(family, 9, 2, 81), at(family, 2, 2, 8081), ForwardMethod::Nat);
+        net.serve(at(family, 9, 2, 82), at(family, 2, 2, 8082), ForwardMethod::FullNat);
+        net.serve(at(family, 9, 2, 83), at(family, 2, 1, 8083), ForwardMethod::Nat);
         for service in [80, 81, 82, 83].map(|port| at(family, 9, 2, port)) {
             assert_eq!(
                 net.client.connect(service).unwrap_err().kind(),
@@ -230,20 +235,20 @@ fn refusals_reach_the_client_needs_root() {
 #[test]
 fn both_ends_learn_of_a_narrow_way_needs_root() {
     for narrow in [1, 2] {
-        let mut net = Net::new();
+        let mut net = TestNetwork::new();
         net.director.sh(&format!(
             "ip route add 10.{narrow}.0.2 dev n{narrow} mtu 1300; ip route add fd00:{narrow}::2 dev n{narrow} mtu 1300"
         ));
         for family in FAMILIES {
             let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-            net.serve(service, server, Forward::Nat);
+            net.serve(service, server, ForwardMethod::Nat);
             exchange(&net.client, service, &net.server, server);
             let (sender, to) =
                 if narrow == 1 { (&net.server, ip(family, 1, 2)) } else { (&net.client, service.ip()) };
             assert!(sender.sh(&format!("ip route get {to}")).contains("mtu 1300"));
             exchange(&net.director, service, &net.server, server);
             for (port, here) in [(81, loopback(family, 8081)), (82, at(family, 2, 1, 8082))] {
-                net.serve(at(family, 9, 1, port), here, Forward::Nat);
+                net.serve(at(family, 9, 1, port), here, ForwardMethod::Nat);
                 exchange(&net.client, at(family, 9, 1, port), &net.director, here);
             }
         }
@@ -252,15 +257,16 @@ fn both_ends_learn_of_a_narrow_way_needs_root() {
 
 #[test]
 fn a_clients_error_reaches_the_real_server_needs_root() {
-    for forward in [Forward::Nat, Forward::FullNat, Forward::Route] {
-        let mut net = if forward == Forward::Route { Net::with_way_back() } else { Net::new() };
+    for forward in [ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route] {
+        let mut net =
+            if forward == ForwardMethod::Route { TestNetwork::with_way_back() } else { TestNetwork::new() };
         for family in FAMILIES {
             let service = at(family, 9, 1, 80);
-            let server = at(family, 2, 2, if forward == Forward::Route { 80 } else { 8080 });
+            let server = at(family, 2, 2, if forward == ForwardMethod::Route { 80 } else { 8080 });
             net.serve(service, server, forward);
             let (near, far) = (
                 net.client.udp(any(family, 0)),
-                net.server.udp(if forward == Forward::Route { service } else { server }),
+                net.server.udp(if forward == ForwardMethod::Route { service } else { server }),
             );
             let source = datagram(&near, service, &far, 1);
             drop(near);
@@ -274,10 +280,10 @@ fn a_clients_error_reaches_the_real_server_needs_root() {
 
 #[test]
 fn what_somebody_takes_away_is_made_again_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
-        net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), Forward::Nat);
-        net.serve(at(family, 9, 1, 81), loopback(family, 8081), Forward::Nat);
+        net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), ForwardMethod::Nat);
+        net.serve(at(family, 9, 1, 81), loopback(family, 8081), ForwardMethod::Nat);
     }
     for harm in [
         "nft flush ruleset",
@@ -304,9 +310,9 @@ fn what_somebody_takes_away_is_made_again_needs_root() {
 
 #[test]
 fn a_firewall_that_lets_nothing_out_is_named_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     let (service, server) = (at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080));
-    net.serve(service, server, Forward::Nat);
+    net.serve(service, server, ForwardMethod::Nat);
     net.director
         .sh("nft 'table inet admin { chain outward { type filter hook output priority 0; policy drop; }; }'");
     net.tend();
@@ -319,9 +325,9 @@ fn a_firewall_that_lets_nothing_out_is_named_needs_root() {
 
 #[test]
 fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone_needs_root() {
-    let (mut net, family) = (Net::new(), Family::Inet);
+    let (mut net, family) = (TestNetwork::new(), Family::Inet);
     let (client, service, server) = (at(family, 1, 2, 999), at(family, 9, 1, 80), at(family, 2, 2, 8080));
-    net.serve(service, server, Forward::FullNat);
+    net.serve(service, server, ForwardMethod::FullNat);
     connection(&net.client, service, &net.server, server);
     let (sender, receiver, mut got) = (net.client.raw(family, 255), net.server.raw(family, 6), [0; 2000]);
     for (may_fragment, class) in [(true, 0x28), (false, 0x4b)] {
@@ -345,10 +351,10 @@ fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone_needs_root() {
 
 #[test]
 fn nobody_reaches_a_server_as_the_director_itself_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), loopback(family, 8080));
-        net.serve(service, server, Forward::Nat);
+        net.serve(service, server, ForwardMethod::Nat);
         connection(&net.client, service, &net.director, server);
         let (sender, receiver) = (net.client.raw(family, 255), net.director.udp(server));
         let client = at(family, 1, 2, 999);
@@ -362,14 +368,14 @@ fn nobody_reaches_a_server_as_the_director_itself_needs_root() {
 
 #[test]
 fn the_largest_table_is_caught_needs_root() {
-    let (mut net, family) = (Net::new(), Family::Inet6);
+    let (mut net, family) = (TestNetwork::new(), Family::Inet6);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-    net.serve(service, server, Forward::Nat);
+    net.serve(service, server, ForwardMethod::Nat);
     for port in 100..98 + SERVICES_MAX as u16 {
         let key = ServiceKey::Port { protocol: Protocol::Tcp, address: at(family, 9, 1, port) };
         let address = |n| SocketAddr::new(Ipv6Addr::new(0xfd00, 2, 0, 0, 0, 0, port, n).into(), 80);
-        let servers =
-            (0..ALL_SERVERS_MAX / SERVICES_MAX).map(|n| Server::new(address(n as u16), Forward::Nat, 1));
+        let servers = (0..ALL_SERVERS_MAX / SERVICES_MAX)
+            .map(|n| Server::new(address(n as u16), ForwardMethod::Nat, 1));
         net.services.push((Service::new(key, Scheduler::Rr), servers.collect()));
     }
     net.set();
@@ -378,10 +384,10 @@ fn the_largest_table_is_caught_needs_root() {
 
 #[test]
 fn a_change_to_the_rules_of_others_leaves_ours_alone_needs_root() {
-    let mut net = Net::new();
-    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
+    let mut net = TestNetwork::new();
+    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.tend();
-    let ours = |net: &Net| net.director.sh("nft --handle list chain ip plinth_lvs incoming");
+    let ours = |net: &TestNetwork| net.director.sh("nft --handle list chain ip plinth_lvs incoming");
     let before = ours(&net);
     net.director.sh("nft add table inet admin");
     net.tend();
@@ -390,12 +396,12 @@ fn a_change_to_the_rules_of_others_leaves_ours_alone_needs_root() {
 
 #[test]
 fn a_bridge_is_an_interface_like_any_other_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director
         .sh("ip link add b2 type bridge mcast_snooping 0; ip addr flush dev n2; ip link set n2 master b2
         ip addr add 10.2.0.1/24 dev b2; ip addr add fd00:2::1/64 dev b2 nodad; ip link set b2 up");
     for family in FAMILIES {
-        net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), Forward::Nat);
+        net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), ForwardMethod::Nat);
         exchange(&net.client, at(family, 9, 1, 80), &net.server, at(family, 2, 2, 80));
         exchange(&net.server, at(family, 2, 1, 22), &net.director, at(family, 2, 1, 22));
     }
@@ -403,10 +409,10 @@ fn a_bridge_is_an_interface_like_any_other_needs_root() {
 
 #[test]
 fn input_chains_that_would_have_guarded_a_service_are_named_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.scheduling = Scheduling::BeforeFirewall;
     net.start();
-    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
+    net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.director.sh("nft 'table inet admin {
         chain last { ip daddr 10.9.0.1 drop; }
         chain next { goto last; }
@@ -432,7 +438,7 @@ fn input_chains_that_would_have_guarded_a_service_are_named_needs_root() {
 
 #[test]
 fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh("ip route add unreachable 10.1.0.2; ip route add unreachable fd00:1::2
         ip route add default dev n1 table 7 mtu 1400; ip -6 route add default dev n1 table 7 mtu 1400
         ip rule add from 10.9.0.0/24 lookup 7; ip -6 rule add from fd00:9::/64 lookup 7");
@@ -441,7 +447,7 @@ fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
     for family in FAMILIES {
         for host in [1, 2] {
             let (service, server) = (at(family, 9, host, 80), at(family, 2, 2, 8080 + u16::from(host)));
-            net.serve(service, server, Forward::Nat);
+            net.serve(service, server, ForwardMethod::Nat);
             exchange(&net.client, service, &net.server, server);
         }
         let address = at(family, 9, 2, 81);
@@ -453,9 +459,9 @@ fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
 
 #[test]
 fn connections_outlast_a_table_that_is_cleared_and_restored_needs_root() {
-    let (mut net, family) = (Net::new(), Family::Inet);
+    let (mut net, family) = (TestNetwork::new(), Family::Inet);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
-    net.serve(service, server, Forward::Nat);
+    net.serve(service, server, ForwardMethod::Nat);
     let (near, far) = connection(&net.client, service, &net.server, server);
     for (service, _) in std::mem::take(&mut net.services) {
         net.table.lock().unwrap().remove_service(&service.key).unwrap();
@@ -463,15 +469,15 @@ fn connections_outlast_a_table_that_is_cleared_and_restored_needs_root() {
     net.set();
     (&near).write_all(b"x").unwrap();
     wait_for("the segment is dropped", || net.view().counts.dropped > 0);
-    net.serve(service, server, Forward::Nat);
-    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    net.serve(service, server, ForwardMethod::Nat);
+    far.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     (&far).read_exact(&mut [0]).unwrap();
     transfer(&near, &far);
 }
 
 #[test]
 fn frames_that_are_only_bridged_are_not_served_needs_root() {
-    let mut net = Net::new();
+    let mut net = TestNetwork::new();
     net.director.sh("ip link add br0 address 02:00:00:00:00:01 type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
         for n in 1 2; do ip addr flush dev n$n scope global; ip link set n$n master br0
             ip addr add 10.$n.0.1/24 dev br0; ip addr add fd00:$n::1/64 dev br0 nodad; done
@@ -487,8 +493,8 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
         for family in FAMILIES {
             let [ours, theirs] = [1, 2].map(|host| at(family, 9, host, 80 + mac));
             let server = at(family, 2, 2, 8080 + mac);
-            net.serve(ours, server, Forward::FullNat);
-            net.serve(theirs, server, Forward::FullNat);
+            net.serve(ours, server, ForwardMethod::FullNat);
+            net.serve(theirs, server, ForwardMethod::FullNat);
             for (to, listens, seen) in [(theirs, theirs, ip(family, 1, 2)), (ours, server, ip(family, 2, 1))]
             {
                 let (near, far) = connection(&net.client, to, &net.server, listens);
@@ -502,7 +508,7 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
 
 #[test]
 fn a_daemon_without_rights_is_told_which_it_needs_needs_root() {
-    let net = Net::new();
+    let net = TestNetwork::new();
     let plane = std::sync::Arc::clone(&net.table);
     let refusal = net.client.run(|| {
         let mut rights = rustix::thread::capabilities(None).unwrap();

@@ -5,23 +5,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use lvs_model::{Family, Forward, Tunnel, TunnelChecksum};
+use lvs_model::{Family, ForwardMethod, Tunnel, TunnelChecksum};
 use lvs_packet::Ip;
 use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, recv, sendto};
 
-use crate::net::{FAMILIES, Net, at, exchange, ip};
+use crate::hosts::{FAMILIES, TestNetwork, at, exchange, ip};
 
 /// Stops the thread, even if the test fails.
-struct End<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn through(net: &mut Net, tunnel: Tunnel, inner: Family, outer: Family, port: u16) {
+fn through(net: &mut TestNetwork, tunnel: Tunnel, inner: Family, outer: Family, port: u16) {
     let (from, before) = match tunnel {
         Tunnel::Gue { port, .. } => (net.server.udp(at(outer, 2, 2, port)).into(), 4),
         Tunnel::Gre { .. } => (net.server.raw(outer, 47), 8),
@@ -32,7 +32,7 @@ fn through(net: &mut Net, tunnel: Tunnel, inner: Family, outer: Family, port: u1
     set_socket_timeout(&from, Timeout::Recv, Some(Duration::from_millis(20))).unwrap();
     set_socket_recv_buffer_size_force(&from, 8 << 20).unwrap();
     let (service, has_ended) = (at(inner, 9, 1, port), AtomicBool::new(false));
-    net.serve(service, at(outer, 2, 2, port), Forward::Tunnel(tunnel));
+    net.serve(service, at(outer, 2, 2, port), ForwardMethod::Tunnel(tunnel));
     thread::scope(|scope| {
         scope.spawn(|| {
             let mut buffer = vec![0; 1 << 16];
@@ -43,14 +43,14 @@ fn through(net: &mut Net, tunnel: Tunnel, inner: Family, outer: Family, port: u1
                 sendto(&to, packet, SendFlags::empty(), &SocketAddr::new(destination, 0)).unwrap();
             }
         });
-        let _end = End(&has_ended);
+        let _end = StopGuard(&has_ended);
         assert_eq!(exchange(&net.client, service, &net.server, service), ip(inner, 1, 2));
     });
 }
 
 #[test]
 fn tunnels_carry_either_family_in_either_needs_root() {
-    let mut net = Net::with_way_back();
+    let mut net = TestNetwork::with_way_back();
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer };
     let mut port = 80;
     // Each tunnel has a smaller MTU than the previous one, which the client must discover.

@@ -1,9 +1,9 @@
 use lvs_model::vrrp::{Address, GROUP_V4, Instance};
-use plinth_lvs_vrrp::{Claim, Packet, advert};
+use plinth_lvs_vrrp::{AddressClaim, VrrpPacket, advert};
 
 use crate::lan::{VIP, alone, instance};
 
-fn written(instance: &Instance) -> Packet {
+fn written(instance: &Instance) -> VrrpPacket {
     advert::write(instance, 100, [10, 0, 0, 1].into(), GROUP_V4.into())
 }
 
@@ -20,17 +20,17 @@ fn both_versions_have_the_bytes_of_their_standards() {
 #[test]
 fn each_refusal_has_its_reason() {
     let ours = Instance { password: Some(*b"s3cret\0\0"), ..instance(100) };
-    let word = |packet: Packet| advert::read(&ours, &packet).err().map(|refusal| refusal.word);
+    let word = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.word);
     let good = || written(&ours);
     assert_eq!(word(good()), None);
-    assert_eq!(word(Packet { ttl: 254, ..good() }), Some("ttl"));
-    assert_eq!(word(Packet { destination: VIP, ..good() }), Some("destination"));
+    assert_eq!(word(VrrpPacket { ttl: 254, ..good() }), Some("ttl"));
+    assert_eq!(word(VrrpPacket { destination: VIP, ..good() }), Some("destination"));
     assert_eq!(word(written(&instance(100))), Some("authentication"));
     assert_eq!(word(written(&Instance { password: Some([1; 8]), ..ours.clone() })), Some("password"));
     assert_eq!(word(written(&Instance { version: 3, ..ours.clone() })), Some("version"));
     assert_eq!(word(written(&Instance { advert_ms: 2000, ..ours.clone() })), Some("interval"));
     for at in 0..good().bytes.len() {
-        assert_eq!(word(Packet { bytes: good().bytes[..at].to_vec(), ..good() }), Some("length"));
+        assert_eq!(word(VrrpPacket { bytes: good().bytes[..at].to_vec(), ..good() }), Some("length"));
         let mut flipped = good();
         flipped.bytes[at] ^= 4;
         assert!(word(flipped).is_some(), "byte {at}");
@@ -39,18 +39,18 @@ fn each_refusal_has_its_reason() {
     let other = advert::read(&v3, &written(&Instance { checksum_as_v2: true, ..v3.clone() }));
     assert!(other.is_err_and(|refusal| refusal.why.contains("v3_checksum_as_v2")));
     let strict = Instance { peers: vec![[10, 0, 0, 9].into()], checks_source: true, ..instance(100) };
-    let stranger = advert::read(&strict, &Packet { destination: VIP, ..written(&strict) });
+    let stranger = advert::read(&strict, &VrrpPacket { destination: VIP, ..written(&strict) });
     assert!(stranger.is_err_and(|refusal| refusal.word == "source"));
 }
 
 #[test]
 fn claims_are_read() {
     let arp = [&[0, 1, 8, 0, 6, 4, 0, 2][..], &[7; 6], &[10, 0, 0, 100], &[0; 10]].concat();
-    assert_eq!(Claim::of_arp(&arp), Some(Claim { ip: VIP, mac: [7; 6] }));
+    assert_eq!(AddressClaim::of_arp(&arp), Some(AddressClaim { ip: VIP, mac: [7; 6] }));
     let head = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &[9; 16]].concat();
-    let with = |options: &[u8]| Claim::of_advertisement(&[&head, options].concat());
+    let with = |options: &[u8]| AddressClaim::of_advertisement(&[&head, options].concat());
     let options = [14, 1, 0, 0, 0, 0, 0, 0, 2, 1, 7, 7, 7, 7, 7, 7];
-    assert_eq!(with(&options), Some(Claim { ip: [9; 16].into(), mac: [7; 6] }));
+    assert_eq!(with(&options), Some(AddressClaim { ip: [9; 16].into(), mac: [7; 6] }));
     assert_eq!([with(&[]), with(&[14, 0]), with(&options[..15])], [None; 3]);
 }
 

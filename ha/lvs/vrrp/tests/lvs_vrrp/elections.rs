@@ -1,8 +1,8 @@
 use std::time::Duration;
 
-use lvs_model::vrrp::State::{Backup, Fault, Master};
-use lvs_model::vrrp::{Address, Instance, Setup};
-use plinth_lvs_vrrp::{Action, Claim};
+use lvs_model::vrrp::VrrpState::{Backup, Fault, Master};
+use lvs_model::vrrp::{Address, Instance, VrrpConfig};
+use plinth_lvs_vrrp::{AddressClaim, VrrpAction};
 
 use crate::lan::{Lan, VIP, alone, instance};
 
@@ -36,7 +36,7 @@ fn version_3_learns_the_masters_interval() {
 #[test]
 fn a_master_that_stops_is_replaced_after_the_skew() {
     let mut lan = pair(150, 100);
-    lan.routers[0].set(&Setup::default(), lan.now);
+    lan.routers[0].set(&VrrpConfig::default(), lan.now);
     lan.pass(630);
     assert_eq!(lan.states(), [Master]);
     assert_eq!(lan.why(1), "it took the addresses because the master has given up");
@@ -50,7 +50,7 @@ fn of_equal_masters_the_higher_address_stays_and_an_equal_backup_never_preempts(
     lan.is_split = false;
     lan.pass(2000);
     assert_eq!(lan.states(), [Backup, Master]);
-    lan.start(1, &Setup::default());
+    lan.start(1, &VrrpConfig::default());
     lan.pass(5000);
     lan.start(1, &alone(instance(100)));
     lan.pass(20_000);
@@ -81,7 +81,7 @@ fn a_second_owner_is_named_once_and_answered_ever_more_seldom() {
     lan.pass(70_000);
     assert_eq!((lan.states(), lan.view(0).problems), (vec![Master, Backup], vec![]));
     lan.announcer = None;
-    lan.routers[0].claimed("eth0", Claim { ip: VIP, mac: [9; 6] }, lan.now);
+    lan.routers[0].claimed("eth0", AddressClaim { ip: VIP, mac: [9; 6] }, lan.now);
     lan.pass(60);
     assert_eq!(lan.announcer, Some(0));
 }
@@ -120,8 +120,10 @@ fn announcements_are_repeated_and_follow_the_carrier() {
     let mut lan = pair(150, 100);
     lan.link(0, true, 2);
     lan.pass(40_000);
-    let rounds =
-        lan.done.iter().filter_map(|(_, one)| if let Action::Announce(n) = one { Some(*n) } else { None });
+    let rounds = lan
+        .done
+        .iter()
+        .filter_map(|(_, one)| if let VrrpAction::Announce(n) = one { Some(*n) } else { None });
     assert_eq!(rounds.collect::<Vec<_>>(), [5, 5, 5, 5, 1]);
     lan.link(0, false, 3);
     lan.pass(1000);

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::vrrp::{Address, Instance, Setup, State, View};
-use plinth_lvs_vrrp::{Action, Claim, Link, Machine};
+use lvs_model::vrrp::{Address, Instance, VrrpConfig, VrrpInstanceView, VrrpState};
+use plinth_lvs_vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpStateMachine};
 
 pub const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
 
@@ -14,43 +14,43 @@ pub fn instance(priority: u8) -> Instance {
     Instance { interface, id: 51, priority, addresses, ..Instance::new("V".into(), "file:1".into()) }
 }
 
-pub fn alone(instance: Instance) -> Setup {
-    Setup { instances: vec![instance], ..Setup::default() }
+pub fn alone(instance: Instance) -> VrrpConfig {
+    VrrpConfig { instances: vec![instance], ..VrrpConfig::default() }
 }
 
 #[derive(Default)]
 pub struct Lan {
     pub now: Mono,
-    pub routers: Vec<Machine>,
+    pub routers: Vec<VrrpStateMachine>,
     /// Pairs of sender and receiver between which advertisements are dropped.
     pub deaf: Vec<(usize, usize)>,
     /// The link is partitioned, so announcements are dropped too.
     pub is_split: bool,
-    pub done: Vec<(usize, Action)>,
+    pub done: Vec<(usize, VrrpAction)>,
     /// The router that announced last.
     pub announcer: Option<usize>,
 }
 
 impl Lan {
-    pub fn of(setups: impl IntoIterator<Item = Setup>) -> Lan {
+    pub fn of(setups: impl IntoIterator<Item = VrrpConfig>) -> Lan {
         let mut lan = Lan::default();
         for (at, setup) in setups.into_iter().enumerate() {
-            lan.routers.push(Machine::default());
+            lan.routers.push(VrrpStateMachine::default());
             lan.start(at, &setup);
         }
         lan
     }
 
-    pub fn start(&mut self, at: usize, setup: &Setup) {
+    pub fn start(&mut self, at: usize, setup: &VrrpConfig) {
         assert_eq!(setup.check(), Ok(()));
-        self.routers[at] = Machine::default();
+        self.routers[at] = VrrpStateMachine::default();
         self.routers[at].set(setup, self.now);
         self.routers[at].set_may_take(true);
         self.link(at, true, 0);
     }
 
     pub fn link(&mut self, at: usize, is_up: bool, changes: u64) {
-        let link = Link { is_up, changes, addresses: vec![VIP, [10, 0, 0, at as u8 + 1].into()] };
+        let link = TrackedLink { is_up, changes, addresses: vec![VIP, [10, 0, 0, at as u8 + 1].into()] };
         self.routers[at].set_links([("eth0".to_owned(), link)].into());
     }
 
@@ -67,21 +67,23 @@ impl Lan {
             let others = self.routers.iter_mut().enumerate().filter(|(to, _)| *to != at && !self.is_split);
             for (to, other) in others {
                 match &action {
-                    Action::Send(packet) if !self.deaf.contains(&(at, to)) => other.hear(packet, self.now),
-                    Action::Announce(_) => {
-                        other.claimed("eth0", Claim { ip: VIP, mac: [at as u8; 6] }, self.now);
+                    VrrpAction::Send(packet) if !self.deaf.contains(&(at, to)) => {
+                        other.hear(packet, self.now)
+                    }
+                    VrrpAction::Announce(_) => {
+                        other.claimed("eth0", AddressClaim { ip: VIP, mac: [at as u8; 6] }, self.now);
                     }
                     _ => {}
                 }
             }
-            if matches!(action, Action::Announce(_)) {
+            if matches!(action, VrrpAction::Announce(_)) {
                 self.announcer = Some(at);
             }
             self.done.push((at, action));
         }
     }
 
-    pub fn view(&self, at: usize) -> View {
+    pub fn view(&self, at: usize) -> VrrpInstanceView {
         self.routers[at].views(self.now).remove(0)
     }
 
@@ -89,18 +91,19 @@ impl Lan {
         self.view(at).why.join("; ")
     }
 
-    pub fn states(&self) -> Vec<State> {
+    pub fn states(&self) -> Vec<VrrpState> {
         self.routers.iter().flat_map(|one| one.views(self.now)).map(|view| view.state).collect()
     }
 
     pub fn warnings(&self, of: usize, with: &str) -> usize {
-        let is_it = |action: &Action| matches!(action, Action::Warn(words) if words.contains(with));
+        let is_it = |action: &VrrpAction| matches!(action, VrrpAction::Warn(words) if words.contains(with));
         self.done.iter().filter(|(at, action)| *at == of && is_it(action)).count()
     }
 
     pub fn scripts(&self, of: usize) -> Vec<String> {
-        let words =
-            |action: &Action| if let Action::Run(one) = action { Some(one.words.join(" ")) } else { None };
+        let words = |action: &VrrpAction| {
+            if let VrrpAction::Run(one) = action { Some(one.words.join(" ")) } else { None }
+        };
         self.done.iter().filter(|(at, _)| *at == of).filter_map(|(_, action)| words(action)).collect()
     }
 }

@@ -1,7 +1,9 @@
-use lvs_model::vrrp::State::{Backup, Fault, Init, Master};
-use lvs_model::vrrp::{Group, Instance, Notify, Setup, Track, Tracked, TrackedFile, TrackedScript};
-use lvs_model::wanted::Script;
-use plinth_lvs_vrrp::Reading;
+use lvs_model::desired::Script;
+use lvs_model::vrrp::VrrpState::{Backup, Fault, Init, Master};
+use lvs_model::vrrp::{
+    Instance, NotifyScripts, SyncGroup, Track, Tracked, TrackedFile, TrackedScript, VrrpConfig,
+};
+use plinth_lvs_vrrp::TrackerReading;
 
 use crate::lan::{Lan, alone, instance};
 
@@ -9,9 +11,9 @@ fn script(word: &str) -> Script {
     Script { words: vec![word.into()], ..Script::default() }
 }
 
-fn tracking(mut instance: Instance, weight: i32, how: TrackedScript) -> Setup {
+fn tracking(mut instance: Instance, weight: i32, how: TrackedScript) -> VrrpConfig {
     instance.tracks.push(Track { what: Tracked::Script("api".into()), weight, is_reversed: false });
-    Setup { scripts: [("api".into(), how)].into(), ..alone(instance) }
+    VrrpConfig { scripts: [("api".into(), how)].into(), ..alone(instance) }
 }
 
 fn plain() -> TrackedScript {
@@ -21,7 +23,7 @@ fn plain() -> TrackedScript {
 /// Reports a result of the first router's script, and advances time.
 fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
     let ended = if is_well { Ok(()) } else { Err("status 1".into()) };
-    lan.routers[0].read(&Tracked::Script("api".into()), Reading::Ran(ended), lan.now);
+    lan.routers[0].read(&Tracked::Script("api".into()), TrackerReading::Ran(ended), lan.now);
     lan.pass(ms);
 }
 
@@ -93,8 +95,9 @@ fn a_files_number_is_multiplied_by_the_weight() {
         let what = Tracked::File("f".into());
         let one =
             Instance { tracks: vec![Track { what: what.clone(), weight, is_reversed }], ..instance(100) };
-        let mut lan = Lan::of([Setup { files: [("f".into(), TrackedFile::default())].into(), ..alone(one) }]);
-        lan.routers[0].read(&what, Reading::Number(number), lan.now);
+        let mut lan =
+            Lan::of([VrrpConfig { files: [("f".into(), TrackedFile::default())].into(), ..alone(one) }]);
+        lan.routers[0].read(&what, TrackerReading::Number(number), lan.now);
         lan.pass(10);
         let view = lan.view(0);
         assert_eq!((view.state != Fault).then_some(view.effective_priority), priority, "{weight} {number}");
@@ -103,8 +106,12 @@ fn a_files_number_is_multiplied_by_the_weight() {
 
 #[test]
 fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
-    let group = |mut setup: Setup| {
-        let notify = Notify { master: Some(script("up")), any: Some(script("any")), ..Notify::default() };
+    let group = |mut setup: VrrpConfig| {
+        let notify = NotifyScripts {
+            master: Some(script("up")),
+            any: Some(script("any")),
+            ..NotifyScripts::default()
+        };
         let priority = setup.instances[0].priority;
         setup.instances.push(Instance {
             name: "W".into(),
@@ -113,7 +120,10 @@ fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
             ..instance(priority)
         });
         let members = vec!["V".into(), "W".into()];
-        Setup { groups: vec![Group { name: "G".into(), members, notify, ..Group::default() }], ..setup }
+        VrrpConfig {
+            groups: vec![SyncGroup { name: "G".into(), members, notify, ..SyncGroup::default() }],
+            ..setup
+        }
     };
     let mut lan = Lan::of([group(tracking(instance(150), 0, plain())), group(alone(instance(100)))]);
     ran(&mut lan, true, 10_000);
@@ -121,7 +131,7 @@ fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
     ran(&mut lan, false, 700);
     assert_eq!(lan.states(), [Fault, Fault, Master, Master]);
     assert_eq!(lan.routers[0].views(lan.now)[1].why, ["V: the script api fails (status 1)"]);
-    lan.routers[0].set(&Setup::default(), lan.now);
+    lan.routers[0].set(&VrrpConfig::default(), lan.now);
     lan.pass(10);
     let told = |state| [format!("any INSTANCE W {state} 150"), format!("any GROUP G {state} 0")];
     let master = told("MASTER").map(|any| ["up".to_owned(), any]).concat();

@@ -6,17 +6,17 @@ use std::time::Duration;
 use base::Mono;
 use base::random::SeededRandom;
 use block::{Buf, Pool};
-use initiator_scsi::{Command, Completed, Data};
+use initiator_scsi::{Command, CommandData, CompletedCommand};
 use initiator_session::*;
 use iscsi::address::TargetAddress;
 use iscsi::isid::Isid;
 use iscsi::negotiate::{Negotiator, Role};
-use iscsi::params::Settings;
+use iscsi::params::NegotiationSettings;
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
-use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
+use iscsi::text::{DuplicateKeyPolicy, Text, TextLimits, TextWriter};
 
-pub struct Peer {
+pub struct ScriptedTarget {
     pub s: Session,
     pub pool: Pool,
     pub rng: SeededRandom,
@@ -25,8 +25,8 @@ pub struct Peer {
     pub stat_sn: u32,
     pub cmd_sn: u32,
     pub window: u32,
-    pub actions: Vec<Action>,
-    pub done: Vec<(u64, Completed)>,
+    pub actions: Vec<SessionAction>,
+    pub done: Vec<(u64, CompletedCommand)>,
     /// The maximum number of bytes per receive.
     pub piece: usize,
     pub closed: bool,
@@ -35,7 +35,7 @@ pub struct Peer {
 #[macro_export]
 macro_rules! near {
     ($p:expr, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = initiator_session::Cx { now: $p.now, pool: &$p.pool, entropy: &mut $p.rng };
+        let mut cx = initiator_session::SessionContext { now: $p.now, pool: &$p.pool, entropy: &mut $p.rng };
         $p.s.$method(&mut cx $(, $arg)*)
     }};
 }
@@ -44,21 +44,21 @@ pub fn config() -> SessionConfig {
     SessionConfig {
         initiator: "iqn.2026-11.plinth.test:initiator".into(),
         alias: None,
-        purpose: Purpose::Normal { target: "iqn.2026-11.plinth.test:target".into() },
+        purpose: SessionPurpose::Normal { target: "iqn.2026-11.plinth.test:target".into() },
         life: None,
         isid: Isid([0x80, 1, 2, 3, 0, 1]),
         portal: TargetAddress::parse("10.0.0.1:3260").unwrap(),
-        credentials: Credentials::default(),
-        settings: Settings::default(),
+        credentials: ChapCredentials::default(),
+        settings: NegotiationSettings::default(),
         connections: 1,
         commands_max: 128,
         initial_attempts: 1,
-        timeouts: Timeouts::default(),
+        timeouts: SessionTimeouts::default(),
     }
 }
 
 /// Encodes a PDU and its data, without digests.
-pub fn wire(pdu: &Response, data: &[u8]) -> Vec<u8> {
+pub fn wire(pdu: &ResponsePdu, data: &[u8]) -> Vec<u8> {
     let mut bhs = [0; BHS_LEN];
     pdu.encode(&mut bhs);
     set_data_len(&mut bhs, data.len() as u32);
@@ -68,12 +68,12 @@ pub fn wire(pdu: &Response, data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-impl Peer {
+impl ScriptedTarget {
     /// Returns a connected session whose first Login Request is ready to send.
-    pub fn connected(config: SessionConfig) -> Peer {
+    pub fn connected(config: SessionConfig) -> ScriptedTarget {
         let (pool, mut rng, now) = (Pool::default(), SeededRandom::new(5), Mono::from_nanos(1_000_000_000));
-        let s = Session::new(&mut Cx { now, pool: &pool, entropy: &mut rng }, config);
-        let mut p = Peer {
+        let s = Session::new(&mut SessionContext { now, pool: &pool, entropy: &mut rng }, config);
+        let mut p = ScriptedTarget {
             s,
             pool,
             rng,
@@ -95,7 +95,7 @@ impl Peer {
     pub fn connect(&mut self) {
         let conn = loop {
             match self.s.poll_action().expect("a connection is wanted") {
-                Action::Connect { conn, .. } => break conn,
+                SessionAction::Connect { conn, .. } => break conn,
                 other => self.actions.push(other),
             }
         };
@@ -103,22 +103,22 @@ impl Peer {
         near!(self, connected, conn);
     }
 
-    pub fn up(config: SessionConfig) -> Peer {
-        let mut p = Peer::connected(config);
+    pub fn up(config: SessionConfig) -> ScriptedTarget {
+        let mut p = ScriptedTarget::connected(config);
         p.login();
         p.poll();
-        assert!(matches!(p.actions[..], [Action::Up]), "{:?}", p.actions);
+        assert!(matches!(p.actions[..], [SessionAction::Up]), "{:?}", p.actions);
         p.actions.clear();
         p
     }
 
-    pub fn sn(&mut self) -> TargetNumbers {
+    pub fn sn(&mut self) -> TargetSequenceNumbers {
         self.stat_sn = self.stat_sn.wrapping_add(1);
         self.numbers(self.stat_sn.wrapping_sub(1))
     }
 
-    pub fn numbers(&self, stat_sn: u32) -> TargetNumbers {
-        TargetNumbers {
+    pub fn numbers(&self, stat_sn: u32) -> TargetSequenceNumbers {
+        TargetSequenceNumbers {
             stat_sn: Serial(stat_sn),
             exp_cmd_sn: Serial(self.cmd_sn),
             max_cmd_sn: Serial(self.cmd_sn.wrapping_add(self.window).wrapping_sub(1)),
@@ -127,10 +127,11 @@ impl Peer {
 
     /// Completes the login as a target that agrees to everything.
     pub fn login(&mut self) {
-        let mut negotiator = Negotiator::leading(Role::Target, Settings::default());
+        let mut negotiator = Negotiator::leading(Role::Target, NegotiationSettings::default());
         loop {
-            let [(Request::Login(p), data)] = &self.requests()[..] else { panic!("one Login Request") };
-            let text = Text::parse(data.clone(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap();
+            let [(RequestPdu::Login(p), data)] = &self.requests()[..] else { panic!("one Login Request") };
+            let text =
+                Text::parse(data.clone(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap();
             let mut out = TextWriter::new();
             let security = negotiator.receive(&text, p.stage, &mut out).unwrap().security.len();
             if security > 0 {
@@ -151,7 +152,7 @@ impl Peer {
                 status: LoginStatus::Success,
                 data_len: 0,
             };
-            self.say(&Response::Login(response), out.as_bytes());
+            self.say(&ResponsePdu::Login(response), out.as_bytes());
             if p.transit == Some(LoginStage::FullFeature) {
                 return;
             }
@@ -170,14 +171,14 @@ impl Peer {
     }
 
     /// Returns the initiator's pending output as PDUs with their data.
-    pub fn requests(&mut self) -> Vec<(Request, Vec<u8>)> {
+    pub fn requests(&mut self) -> Vec<(RequestPdu, Vec<u8>)> {
         let bytes = self.sent();
         let (mut at, mut out) = (0, vec![]);
         while at < bytes.len() {
             let bhs: &Bhs = bytes[at..].first_chunk().unwrap();
-            let frame = Frame::of(bhs);
-            let pdu = Request::parse(bhs).unwrap();
-            if let Request::ScsiCommand(c) = &pdu {
+            let frame = SegmentLengths::of(bhs);
+            let pdu = RequestPdu::parse(bhs).unwrap();
+            if let RequestPdu::ScsiCommand(c) = &pdu {
                 assert_eq!(c.cmd_sn.0, self.cmd_sn);
                 self.cmd_sn = self.cmd_sn.wrapping_add(1);
             }
@@ -188,7 +189,7 @@ impl Peer {
         out
     }
 
-    pub fn say(&mut self, pdu: &Response, data: &[u8]) {
+    pub fn say(&mut self, pdu: &ResponsePdu, data: &[u8]) {
         self.feed(&wire(pdu, data));
     }
 
@@ -212,12 +213,12 @@ impl Peer {
     pub fn poll(&mut self) {
         while let Some(action) = self.s.poll_action() {
             match action {
-                Action::Transmit(_) | Action::Resume(_) => {}
-                Action::Close(conn) => {
+                SessionAction::Transmit(_) | SessionAction::Resume(_) => {}
+                SessionAction::Close(conn) => {
                     assert!(!std::mem::replace(&mut self.closed, true));
                     assert_eq!(conn, self.conn);
                 }
-                Action::Completed { token, completed } => self.done.push((token, completed)),
+                SessionAction::Completed { token, completed } => self.done.push((token, completed)),
                 other => self.actions.push(other),
             }
         }
@@ -233,16 +234,16 @@ impl Peer {
         self.poll();
     }
 
-    pub fn submit(&mut self, token: u64, data: Data) {
+    pub fn submit(&mut self, token: u64, data: CommandData) {
         let command = Command { lun: 0, cdb: [0x28; 16], data, timeout: Duration::from_secs(30) };
         near!(self, submit, token, command);
     }
 
     /// Sends a command, and returns its tag.
-    pub fn command(&mut self, token: u64, data: Data) -> Tag {
+    pub fn command(&mut self, token: u64, data: CommandData) -> Tag {
         self.submit(token, data);
         match &self.requests()[..] {
-            [(Request::ScsiCommand(c), _), ..] => c.itt,
+            [(RequestPdu::ScsiCommand(c), _), ..] => c.itt,
             other => panic!("{other:?}"),
         }
     }
@@ -250,23 +251,23 @@ impl Peer {
     /// Returns the reason why the session was lost.
     pub fn why(&mut self) -> String {
         self.poll();
-        let at = self.actions.iter().position(|a| matches!(a, Action::Down { .. }));
+        let at = self.actions.iter().position(|a| matches!(a, SessionAction::Down { .. }));
         match at.map(|at| self.actions.remove(at)) {
-            Some(Action::Down { why }) => why,
+            Some(SessionAction::Down { why }) => why,
             _ => panic!("it is up: {:?}", self.actions),
         }
     }
 }
 
-pub fn room(len: usize) -> Data {
-    Data::In(std::iter::once(Buf::zeroed(len)).collect())
+pub fn room(len: usize) -> CommandData {
+    CommandData::In(std::iter::once(Buf::zeroed(len)).collect())
 }
 
-pub fn content(len: usize) -> Data {
-    Data::Out(std::iter::once(Buf::copy_of(&vec![7; len])).collect())
+pub fn content(len: usize) -> CommandData {
+    CommandData::Out(std::iter::once(Buf::copy_of(&vec![7; len])).collect())
 }
 
-pub fn data_in(itt: Tag, sn: TargetNumbers, data_sn: u32, offset: u32, status: Option<u8>) -> DataIn {
+pub fn data_in(itt: Tag, sn: TargetSequenceNumbers, data_sn: u32, offset: u32, status: Option<u8>) -> DataIn {
     DataIn {
         final_: status.is_some(),
         acknowledge: false,

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::{Epoch, Incarnation, Life};
+use base::{Epoch, Incarnation, NodeIncarnation};
 use block::{IoErrorKind, Registry};
-use initiator_engine::api::Connect;
-use reactor::{Blocking, Home};
+use initiator_engine::api::ConnectParams;
+use reactor::{BlockingDevice, ReactorThread};
 
 use super::*;
-use crate::node::context::Settings;
-use crate::node::daemon::{Daemon, Setup};
+use crate::node::context::NodeSettings;
+use crate::node::daemon::{Daemon, DaemonOptions};
 use crate::node::target::TARGETS_CONF;
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
@@ -29,31 +29,35 @@ fn keys_are_those_of_rhcs() {
 /// A cluster node with its own iSCSI session.
 struct Host {
     id: NodeId,
-    home: Home,
+    home: ReactorThread,
     registry: Arc<Registry>,
     initiator: Initiator,
-    registered: Registered,
+    registered: RegisteredKey,
 }
 
 impl Host {
     fn new(id: u32, port: u16) -> Host {
-        let home = Home::start("host").unwrap();
+        let home = ReactorThread::start("host").unwrap();
         let registry = Arc::new(Registry::default());
         let initiator = Initiator::start(&home, Arc::clone(&registry), |_| {}).unwrap();
-        let connect = Connect {
+        let connect = ConnectParams {
             target: Some(IQN.into()),
             shared: true,
-            ..Connect::new("127.0.0.1", port, format!("iqn.2026-01.com.example:host{id}"))
+            ..ConnectParams::new("127.0.0.1", port, format!("iqn.2026-01.com.example:host{id}"))
         };
         // Two paths, each of which registers separately.
         initiator.login(&connect).unwrap();
-        initiator.login(&Connect { qualifier: 1, ..connect }).unwrap();
-        Host { id: NodeId(id), home, registry, initiator, registered: Registered::default() }
+        initiator.login(&ConnectParams { qualifier: 1, ..connect }).unwrap();
+        Host { id: NodeId(id), home, registry, initiator, registered: RegisteredKey::default() }
     }
 
-    fn run(&self, verb: Verb, node: u32, parameters: &[(&str, &str)]) -> Result<(), NotFenced> {
-        let by =
-            Life { cluster: "mycluster".into(), node: self.id, incarnation: Incarnation(1), epoch: Epoch(1) };
+    fn run(&self, verb: DeviceAction, node: u32, parameters: &[(&str, &str)]) -> Result<(), FenceAgentError> {
+        let by = NodeIncarnation {
+            cluster: "mycluster".into(),
+            node: self.id,
+            incarnation: Incarnation(1),
+            epoch: Epoch(1),
+        };
         let parameters: BTreeMap<_, _> =
             parameters.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let (epoch, incarnation, limit) = (Epoch(1), None, Duration::from_secs(20));
@@ -62,8 +66,8 @@ impl Host {
         let other_keys =
             (1..=3).map(NodeId).filter(|other| *other != node).map(|other| (other, None)).collect();
         let run =
-            Run { id, device, parameters, verb, node, epoch, incarnation, power, by, limit, other_keys };
-        let agent = Agent {
+            FenceRun { id, device, parameters, verb, node, epoch, incarnation, power, by, limit, other_keys };
+        let agent = ScsiFenceAgent {
             initiator: &self.initiator,
             registered: &self.registered,
             name_of: &|name| name.to_owned(),
@@ -73,9 +77,9 @@ impl Host {
         agent.run(&run)
     }
 
-    fn disk(&self) -> Blocking {
+    fn disk(&self) -> BlockingDevice {
         let name = self.initiator.disks().unwrap().remove(0).device;
-        Blocking::open(self.registry.get(&name).unwrap()).unwrap()
+        BlockingDevice::open(self.registry.get(&name).unwrap()).unwrap()
     }
 
     fn write(&self) -> Result<(), IoErrorKind> {
@@ -90,60 +94,67 @@ impl Drop for Host {
     }
 }
 
-fn words(result: Result<(), NotFenced>) -> String {
+fn words(result: Result<(), FenceAgentError>) -> String {
     result.unwrap_err().to_string()
 }
 
 #[test]
 fn a_fenced_node_writes_nothing_and_the_others_go_on() {
-    let folder = world::Folder::new();
+    let folder = world::TestDir::new();
     let image = folder.path("lun");
     std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
     let conf = format!("<target {IQN}>\n backing-store {}\n</target>\n", image.display());
     folder.put(TARGETS_CONF, conf);
     let port = testkit::ports::reserve_port();
-    let setup = Setup {
+    let setup = DaemonOptions {
         root: folder.root().clone(),
         engines: Some(vec!["target".into()]),
-        settings: Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..Settings::default() },
-        ..Setup::default()
+        settings: NodeSettings {
+            iscsi: format!("portal=127.0.0.1:{port}"),
+            threads: 1,
+            ..NodeSettings::default()
+        },
+        ..DaemonOptions::default()
     };
     let target = Daemon::start(setup, None).unwrap();
 
     let hosts = [1, 2, 3].map(|id| Host::new(id, port));
     let [one, two, three] = &hosts;
-    assert!(words(one.run(Verb::Off, 3, &[])).contains("<unfence>"), "who is not registered cannot fence");
+    assert!(
+        words(one.run(DeviceAction::Off, 3, &[])).contains("<unfence>"),
+        "who is not registered cannot fence"
+    );
     for host in &hosts {
-        host.run(Verb::On, host.id.0, &[]).unwrap();
-        host.run(Verb::Status, 3, &[]).unwrap();
+        host.run(DeviceAction::On, host.id.0, &[]).unwrap();
+        host.run(DeviceAction::Status, 3, &[]).unwrap();
     }
     assert!(hosts.iter().all(|h| h.write().is_ok()));
 
-    one.run(Verb::Off, 3, &[]).unwrap();
+    one.run(DeviceAction::Off, 3, &[]).unwrap();
     assert_eq!(three.write(), Err(IoErrorKind::ReservationConflict));
     assert!(three.disk().read(0, 512).is_ok() && one.write().is_ok() && two.write().is_ok());
-    one.run(Verb::Off, 3, &[]).unwrap();
+    one.run(DeviceAction::Off, 3, &[]).unwrap();
     // A fenced node learns that it is fenced when it tries to fence another node, and the attempt has no effect.
-    assert!(matches!(three.run(Verb::Off, 1, &[]), Err(NotFenced::Refused(_))));
+    assert!(matches!(three.run(DeviceAction::Off, 1, &[]), Err(FenceAgentError::Refused(_))));
     assert!(
-        matches!(three.run(Verb::Status, 1, &[]), Err(NotFenced::Failed(_))),
+        matches!(three.run(DeviceAction::Status, 1, &[]), Err(FenceAgentError::Failed(_))),
         "a status request must not evict the node"
     );
     assert!(one.write().is_ok());
-    three.run(Verb::On, 3, &[("aptpl", "0")]).unwrap();
+    three.run(DeviceAction::On, 3, &[("aptpl", "0")]).unwrap();
     assert!(three.write().is_ok());
-    let error = words(one.run(Verb::Off, 3, &[("key", "a3")]));
+    let error = words(one.run(DeviceAction::Off, 3, &[("key", "a3")]));
     assert!(error.contains("0x6c9d0003") && error.contains("fence_ack_manual"), "{error}");
 
     let device = one.initiator.disks().unwrap().remove(0).device;
-    two.run(Verb::Off, 1, &[("devices", &device)]).unwrap();
+    two.run(DeviceAction::Off, 1, &[("devices", &device)]).unwrap();
     assert_eq!((one.write(), two.write()), (Err(IoErrorKind::ReservationConflict), Ok(())));
     for (result, word) in [
-        (two.run(Verb::Off, 3, &[("devices", "/dev/none")]), "/dev/none"),
-        (two.run(Verb::Off, 2, &[]), "itself"),
-        (two.run(Verb::On, 3, &[]), "only the node itself"),
-        (two.run(Verb::Reboot, 3, &[]), "on, off and status"),
-        (two.run(Verb::Off, 3, &[("key", "melon")]), "hexadecimal"),
+        (two.run(DeviceAction::Off, 3, &[("devices", "/dev/none")]), "/dev/none"),
+        (two.run(DeviceAction::Off, 2, &[]), "itself"),
+        (two.run(DeviceAction::On, 3, &[]), "only the node itself"),
+        (two.run(DeviceAction::Reboot, 3, &[]), "on, off and status"),
+        (two.run(DeviceAction::Off, 3, &[("key", "melon")]), "hexadecimal"),
     ] {
         let said = words(result);
         assert!(said.contains(word), "{said}");

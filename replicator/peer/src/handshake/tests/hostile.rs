@@ -6,22 +6,28 @@ use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use replicator_wire::auth::Challenge;
 use replicator_wire::packet::{ProtocolSettings, SyncParam};
-use replicator_wire::{DataPacket, Dialect, Digest, Features, Head, Hello, Offer, Version};
-use world::{Dice, each_seed};
+use replicator_wire::{
+    DataPacket, Digest, FeatureOffer, Features, Hello, PacketHead, ProtocolVersion, WireFormat,
+};
+use world::{RandomExt, each_seed};
 
-use super::super::{Action, Conn, Handshake, Outcome};
+use super::super::{Handshake, HandshakeAction, HandshakeOutcome, SocketId};
 use super::{config, with_secret};
 
 /// Returns a random handshake packet, which may be invalid in context. It uses this node's protocol version if `own` is set, and
 /// otherwise any version.
 fn words(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Vec<u8> {
-    let version = if own { Version::MAX } else { Version::new(86 + random.below(16) as u32).unwrap() };
-    let dialect = Dialect::new(version, Features::ALL);
+    let version =
+        if own { ProtocolVersion::MAX } else { ProtocolVersion::new(86 + random.below(16) as u32).unwrap() };
+    let dialect = WireFormat::new(version, Features::ALL);
     let packet = match random.below(9) {
         0 => return Hello::InitialData.encode(),
         1 => return Hello::InitialMeta.encode(),
-        2 | 3 if own => return Hello::Features(Offer::OURS).encode(),
-        2 | 3 => return Hello::Features(Offer { max: random.below(130) as u32, ..Offer::OURS }).encode(),
+        2 | 3 if own => return Hello::Features(FeatureOffer::OURS).encode(),
+        2 | 3 => {
+            return Hello::Features(FeatureOffer { max: random.below(130) as u32, ..FeatureOffer::OURS })
+                .encode();
+        }
         4 | 5 => DataPacket::Protocol(Box::new(settings)),
         6 => DataPacket::AuthChallenge(Box::new(Challenge::random(random))),
         7 => DataPacket::AuthResponse(Box::new(Digest::new(&[7; 20]).unwrap())),
@@ -36,7 +42,7 @@ fn words(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Ve
             }))
         }
     };
-    packet.encode(&dialect, 0, &[], &mut Head::default()).unwrap().to_vec()
+    packet.encode(&dialect, 0, &[], &mut PacketHead::default()).unwrap().to_vec()
 }
 
 #[test]
@@ -49,30 +55,32 @@ fn whatever_a_peer_does_no_connection_is_forgotten() {
         for _ in 0..200 {
             while let Some(action) = machine.poll_action() {
                 match action {
-                    Action::Connect if random.one_in(3) => machine.handle_connect_failed(now, random),
-                    Action::Connect => {
-                        next += 1;
-                        open.insert(Conn(next));
-                        machine.handle_connected(now, random, Conn(next));
+                    HandshakeAction::Connect if random.one_in(3) => {
+                        machine.handle_connect_failed(now, random)
                     }
-                    Action::Send(conn, _) => assert!(open.contains(&conn)),
-                    Action::Close(conn) => assert!(open.remove(&conn), "{conn:?} is closed once"),
-                    Action::Done(outcome) => {
+                    HandshakeAction::Connect => {
+                        next += 1;
+                        open.insert(SocketId(next));
+                        machine.handle_connected(now, random, SocketId(next));
+                    }
+                    HandshakeAction::Send(conn, _) => assert!(open.contains(&conn)),
+                    HandshakeAction::Close(conn) => assert!(open.remove(&conn), "{conn:?} is closed once"),
+                    HandshakeAction::Done(outcome) => {
                         let left = match &outcome {
-                            Outcome::Connected(both) => BTreeSet::from([both.data, both.meta]),
-                            Outcome::Failed { .. } => BTreeSet::new(),
+                            HandshakeOutcome::Connected(both) => BTreeSet::from([both.data, both.meta]),
+                            HandshakeOutcome::Failed { .. } => BTreeSet::new(),
                         };
                         assert_eq!((&open, machine.next_deadline()), (&left, Mono::NEVER), "{outcome:?}");
                         return;
                     }
                 }
             }
-            let any: Vec<Conn> = open.iter().copied().collect();
+            let any: Vec<SocketId> = open.iter().copied().collect();
             match random.below(12) {
                 0 | 1 => {
                     next += 1;
-                    open.insert(Conn(next));
-                    machine.handle_accepted(now, Conn(next));
+                    open.insert(SocketId(next));
+                    machine.handle_accepted(now, SocketId(next));
                 }
                 2 if !any.is_empty() => {
                     let conn = random.pick(&any);

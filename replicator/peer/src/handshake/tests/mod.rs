@@ -1,22 +1,22 @@
 //! Tests the handshake against recordings of a stock node, and between two nodes over a failing network.
 
 mod hostile;
-mod model;
-mod stock;
-mod world;
+mod recordings;
+mod simulation;
+mod stock_model;
 
 use std::time::Duration;
 
 use replicator_wire::auth::SharedSecret;
 use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
-use replicator_wire::{AfterSb0pri, AfterSb1pri, AfterSb2pri, AlgorithmName, Offer, Protocol};
+use replicator_wire::{AfterSb0pri, AfterSb1pri, AfterSb2pri, AlgorithmName, FeatureOffer, Protocol};
 
-use super::Config;
+use super::HandshakeConfig;
 
 /// DRBD's defaults, with protocol C.
-fn config() -> Config {
-    Config {
-        offer: Offer::OURS,
+fn config() -> HandshakeConfig {
+    HandshakeConfig {
+        offer: FeatureOffer::OURS,
         settings: ProtocolSettings {
             protocol: Protocol::C,
             after_sb_0pri: AfterSb0pri::Disconnect,
@@ -33,6 +33,6 @@ fn config() -> Config {
     }
 }
 
-fn with_secret(secret: &str) -> Config {
-    Config { secret: Some(SharedSecret::new("sha1", secret).unwrap()), ..config() }
+fn with_secret(secret: &str) -> HandshakeConfig {
+    HandshakeConfig { secret: Some(SharedSecret::new("sha1", secret).unwrap()), ..config() }
 }

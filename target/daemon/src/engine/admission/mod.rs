@@ -5,7 +5,7 @@
 //!                                └─▶ sessions are dropped on every thread ─▶ their commands have ended ─▶ Ok
 //! ```
 //!
-//! A node names its incarnation ([`Life`]) in its logins. A fenced incarnation is refused forever, but later incarnations of the
+//! A node names its incarnation ([`NodeIncarnation`]) in its logins. A fenced incarnation is refused forever, but later incarnations of the
 //! same node are not. Initiators that do not name an incarnation are refused by name until the node rejoins the cluster.
 //!
 //! Invariants:
@@ -17,37 +17,37 @@
 //! - If a LUN of this target can move to another node, a fence is confirmed only after all members of the target's cluster
 //!   enforce it too.
 
-mod book;
+mod store;
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use base::Life;
+use base::NodeIncarnation;
 use target_cluster::{FenceChange, FenceEntry};
-use target_control::admission::Closed;
+use target_control::admission::FencedNode;
 
-pub(crate) use book::Book;
-pub(crate) use target_control::admission::Closing;
+pub(crate) use store::AdmissionStore;
+pub(crate) use target_control::admission::FenceParams;
 
-use crate::engine::Shared;
-use crate::engine::mail::Mail;
-use crate::keeper::Keeper;
+use crate::engine::EngineShared;
+use crate::engine::message::WorkerMessage;
+use crate::ledger_driver::LedgerStore;
 
 /// The initial and maximum intervals for polling the commands still in flight.
-const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(10));
+const DRAIN_POLL_BACKOFF: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(10));
 /// The error after shutdown, when it is unknown what the target had in flight.
-const ENDED: &str = "the target has ended";
+const SHUTDOWN_MESSAGE: &str = "the target has ended";
 /// How long one attempt to enforce the cluster's fences waits for commands and for the disk.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unfence waits for the other members, which apply it later if they miss it.
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of LUNs named in an error.
-const NAMED_MAX: usize = 8;
+const REPORTED_LUNS_MAX: usize = 8;
 
 /// One thread's progress in enforcing a fence.
 #[derive(Debug, Default)]
-pub(crate) struct Swept {
+pub(crate) struct FenceProgress {
     /// The number of the fenced node's sessions that were found.
     pub sessions: usize,
     /// The number of those sessions' commands.
@@ -62,12 +62,12 @@ pub(crate) struct Swept {
 /// keeps none of its resources open.
 #[derive(Clone)]
 pub struct Admission {
-    book: Arc<Book>,
-    shared: Weak<Shared>,
+    book: Arc<AdmissionStore>,
+    shared: Weak<EngineShared>,
 }
 
 impl Admission {
-    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: &Arc<EngineShared>) -> Self {
         Admission { book: Arc::clone(&shared.admission), shared: Arc::downgrade(shared) }
     }
 
@@ -83,9 +83,14 @@ impl Admission {
     ///
     /// The node's persistent reservations and registrations are left unchanged. They belong to the nexus, and preempting them is
     /// up to their users (fence_scsi).
-    pub fn close(&self, last: &Life, initiators: &[String], limit: Duration) -> Result<(), String> {
+    pub fn close(
+        &self,
+        last: &NodeIncarnation,
+        initiators: &[String],
+        limit: Duration,
+    ) -> Result<(), String> {
         let began = Instant::now();
-        let mut closing = Closing::new(last, initiators)?;
+        let mut closing = FenceParams::new(last, initiators)?;
         let kept = self.book.close(&mut closing)?;
         let keeper = self.keeper();
         let shared = keeper.as_ref().map(|keeper| keeper.share_fence(FenceChange::Close(closing.entry())));
@@ -109,7 +114,7 @@ impl Admission {
 
     /// Unfences a node that has rejoined the cluster as `back`: initiators that were refused by name are admitted again. Its
     /// fenced incarnations stay refused.
-    pub fn open(&self, back: &Life) -> Result<(), String> {
+    pub fn open(&self, back: &NodeIncarnation) -> Result<(), String> {
         self.book.open_for(back)?;
         if let Some(keeper) = self.keeper()
             && let Some(confirmation) = keeper.share_fence(FenceChange::Open(back.clone()))?
@@ -132,12 +137,12 @@ impl Admission {
         self.book.wait_for_predecessor(until)
     }
 
-    fn keeper(&self) -> Option<Arc<Keeper>> {
+    fn keeper(&self) -> Option<Arc<LedgerStore>> {
         self.shared.upgrade()?.config.keeper.clone()
     }
 
     /// Why logins of this incarnation are refused. `None` if they are not.
-    pub fn is_closed(&self, life: &Life) -> Option<String> {
+    pub fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
         let last = self.book.refuses(life)?;
         let until = if last.incarnation.0 == u64::MAX {
             String::new()
@@ -148,7 +153,7 @@ impl Admission {
     }
 
     /// All nodes that are or were fenced.
-    pub fn closed(&self) -> Vec<Closed> {
+    pub fn closed(&self) -> Vec<FencedNode> {
         self.book.closed()
     }
 
@@ -158,9 +163,9 @@ impl Admission {
     }
 
     /// Ends the fenced node's sessions and commands on all threads, and returns how many there were.
-    fn drain(&self, closing: &Arc<Closing>, until: Instant) -> Result<Swept, String> {
+    fn drain(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, String> {
         let mut first = None;
-        let mut pause = PAUSES.0;
+        let mut pause = DRAIN_POLL_BACKOFF.0;
         loop {
             let swept = self.sweep(closing, until)?;
             if swept.over {
@@ -171,21 +176,23 @@ impl Admission {
             }
             first.get_or_insert(swept);
             std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
-            pause = (pause * 2).min(PAUSES.1);
+            pause = (pause * 2).min(DRAIN_POLL_BACKOFF.1);
         }
     }
 
     /// Sends the fence to every thread once, and collects their progress.
-    fn sweep(&self, closing: &Arc<Closing>, until: Instant) -> Result<Swept, String> {
-        let shared = self.shared.upgrade().ok_or(ENDED)?;
+    fn sweep(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, String> {
+        let shared = self.shared.upgrade().ok_or(SHUTDOWN_MESSAGE)?;
         let posts = shared.posts();
-        let (answer, answers): (SyncSender<(usize, Swept)>, Receiver<_>) = sync_channel(posts.len().max(1));
+        let (answer, answers): (SyncSender<(usize, FenceProgress)>, Receiver<_>) =
+            sync_channel(posts.len().max(1));
         let to_all = shared.to_all();
         for (index, post) in posts.iter().enumerate() {
-            let mut mail = Mail::Fence { closing: Arc::clone(closing), index, answer: answer.clone() };
+            let mut mail =
+                WorkerMessage::Fence { closing: Arc::clone(closing), index, answer: answer.clone() };
             while let Err(full) = post.send(mail) {
                 if !post.is_open() {
-                    return Err(ENDED.into());
+                    return Err(SHUTDOWN_MESSAGE.into());
                 }
                 if Instant::now() >= until {
                     return Err(unfinished(closing, shared.held_by(&[index])));
@@ -196,11 +203,11 @@ impl Admission {
         }
         drop((answer, to_all));
         let mut silent: Vec<usize> = (0..posts.len()).collect();
-        let mut all = Swept { over: true, ..Swept::default() };
+        let mut all = FenceProgress { over: true, ..FenceProgress::default() };
         while !silent.is_empty() {
             // A thread replies within one loop iteration unless a backing store blocks it, so allow a moment even after the
             // deadline.
-            let left = until.saturating_duration_since(Instant::now()).max(PAUSES.1);
+            let left = until.saturating_duration_since(Instant::now()).max(DRAIN_POLL_BACKOFF.1);
             match answers.recv_timeout(left) {
                 Ok((index, part)) => {
                     silent.retain(|&i| i != index);
@@ -220,11 +227,11 @@ impl Admission {
     }
 }
 
-fn unfinished(closing: &Closing, mut units: Vec<String>) -> String {
+fn unfinished(closing: &FenceParams, mut units: Vec<String>) -> String {
     units.sort();
     units.dedup();
-    let more = units.len().saturating_sub(NAMED_MAX);
-    units.truncate(NAMED_MAX);
+    let more = units.len().saturating_sub(REPORTED_LUNS_MAX);
+    units.truncate(REPORTED_LUNS_MAX);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     let what = if units.is_empty() { "sessions".to_owned() } else { units.join(", ") + &more };
     let last = &closing.last;

@@ -1,4 +1,4 @@
-//! A test initiator, and a simulated link that moves bytes to and from a [`Machine`] in place of the engine.
+//! A test initiator, and a simulated link that moves bytes to and from a [`SessionMachine`] in place of the engine.
 #![allow(
     dead_code,
     missing_docs,
@@ -17,39 +17,39 @@ use base::random::SeededRandom;
 use block::{Buf, Pool};
 use iscsi::chap::Account;
 use iscsi::digest::Crc32c;
-use iscsi::params::Settings;
+use iscsi::params::NegotiationSettings;
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
-use scsi::{DataIn as Din, Reply, Status};
+use scsi::{DataIn as Din, ScsiReply, Status};
 use target_session::*;
 
 pub const INITIATOR: &str = "iqn.2004-10.com.example:initiator";
 pub const TARGET: &str = "iqn.2001-04.com.example:disk";
 
 /// Decides which initiators the target rejects as fenced.
-type Refuses = Box<dyn Fn(&Who) -> Result<(), Fenced>>;
+type FenceCheck = Box<dyn Fn(&LoginInitiator) -> Result<(), FenceScope>>;
 
-pub struct DirState {
-    pub params: Settings,
+pub struct MockDirectoryState {
+    pub params: NegotiationSettings,
     pub auth: AuthPolicy,
     pub discovery: AuthPolicy,
     pub refuse: Option<LoginRefusal>,
-    pub fenced: Refuses,
+    pub fenced: FenceCheck,
     pub nop: (u32, u32),
     pub queue: u32,
-    pub sessions: BTreeMap<SessionKey, SessionPlace>,
+    pub sessions: BTreeMap<SessionKey, SessionLocation>,
     pub next_tsih: u16,
     pub listing: Vec<TargetListing>,
 }
 
 #[derive(Clone)]
-pub struct Dir(pub Rc<RefCell<DirState>>);
+pub struct MockDirectory(pub Rc<RefCell<MockDirectoryState>>);
 
-impl Dir {
+impl MockDirectory {
     pub fn new() -> Self {
         let portal = PortalAddress::Socket("10.0.0.1:3260".parse().unwrap());
-        Dir(Rc::new(RefCell::new(DirState {
-            params: Settings::default(),
+        MockDirectory(Rc::new(RefCell::new(MockDirectoryState {
+            params: NegotiationSettings::default(),
             auth: AuthPolicy::default(),
             discovery: AuthPolicy::default(),
             refuse: None,
@@ -63,14 +63,14 @@ impl Dir {
     }
 }
 
-impl Directory for Dir {
+impl LoginDirectory for MockDirectory {
     fn discovery_auth(&self) -> AuthPolicy {
         self.0.borrow().discovery.clone()
     }
-    fn visible_targets(&self, _: &Who) -> Vec<TargetListing> {
+    fn visible_targets(&self, _: &LoginInitiator) -> Vec<TargetListing> {
         self.0.borrow().listing.clone()
     }
-    fn login(&self, _: &Who, target: &str) -> Result<TargetLogin, LoginRefusal> {
+    fn login(&self, _: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
         let d = self.0.borrow();
         if let Some(no) = &d.refuse {
             return Err(no.clone());
@@ -90,20 +90,20 @@ impl Directory for Dir {
             max_queue_cmd: d.queue,
         })
     }
-    fn admit(&self, who: &Who) -> Result<(), Fenced> {
+    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
         (self.0.borrow().fenced)(who)
     }
-    fn register_session(&mut self, key: &SessionKey, thread: u32) -> SessionSlot {
+    fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
         let mut d = self.0.borrow_mut();
         if let Some(place) = d.sessions.get(key) {
-            return SessionSlot::OnThread(place.thread);
+            return RegisterOutcome::OnThread(place.thread);
         }
         let tsih = d.next_tsih;
         d.next_tsih += 1;
-        d.sessions.insert(key.clone(), SessionPlace { thread, tsih });
-        SessionSlot::Registered { tsih }
+        d.sessions.insert(key.clone(), SessionLocation { thread, tsih });
+        RegisterOutcome::Registered { tsih }
     }
-    fn find_session(&self, key: &SessionKey) -> Option<SessionPlace> {
+    fn find_session(&self, key: &SessionKey) -> Option<SessionLocation> {
         self.0.borrow().sessions.get(key).copied()
     }
     fn unregister_session(&mut self, key: &SessionKey, tsih: u16) {
@@ -113,7 +113,7 @@ impl Directory for Dir {
 }
 
 #[derive(Default)]
-pub struct Wire {
+pub struct SimulatedLink {
     /// Bytes from the target.
     pub inbox: Vec<u8>,
     /// Bytes for the target that it has not read yet.
@@ -121,14 +121,14 @@ pub struct Wire {
     pub closed: bool,
 }
 
-pub struct World {
-    pub m: Machine,
+pub struct Harness {
+    pub m: SessionMachine,
     pub pool: Pool,
     pub rng: SeededRandom,
-    pub dir: Dir,
+    pub dir: MockDirectory,
     pub now: Mono,
-    pub actions: Vec<Action>,
-    pub wires: HashMap<ConnId, Wire>,
+    pub actions: Vec<TargetAction>,
+    pub wires: HashMap<ConnId, SimulatedLink>,
     /// The maximum number of bytes per receive.
     pub rx_chunk: usize,
     /// The maximum number of bytes per send. With 0, the socket accepts nothing.
@@ -138,19 +138,19 @@ pub struct World {
 
 macro_rules! cx {
     ($w:expr) => {
-        &mut Cx { now: $w.now, pool: &$w.pool, entropy: &mut $w.rng, directory: &mut $w.dir }
+        &mut MachineContext { now: $w.now, pool: &$w.pool, entropy: &mut $w.rng, directory: &mut $w.dir }
     };
 }
 pub(crate) use cx;
 
-impl World {
+impl Harness {
     pub fn new() -> Self {
-        World::with(Dir::new(), MachineConfig::default())
+        Harness::with(MockDirectory::new(), MachineConfig::default())
     }
 
-    pub fn with(dir: Dir, config: MachineConfig) -> Self {
-        World {
-            m: Machine::new(config),
+    pub fn with(dir: MockDirectory, config: MachineConfig) -> Self {
+        Harness {
+            m: SessionMachine::new(config),
             pool: Pool::default(),
             rng: SeededRandom::new(7),
             dir,
@@ -170,7 +170,7 @@ impl World {
             portal_group: 1,
         };
         let id = self.m.accept(cx!(self), peer).unwrap();
-        self.wires.insert(id, Wire::default());
+        self.wires.insert(id, SimulatedLink::default());
         id
     }
 
@@ -232,9 +232,9 @@ impl World {
             while let Some(action) = self.m.poll_action() {
                 any = true;
                 match action {
-                    Action::Transmit(id) => self.drain_tx(id),
-                    Action::Resume(_) => {}
-                    Action::Close(id) => {
+                    TargetAction::Transmit(id) => self.drain_tx(id),
+                    TargetAction::Resume(_) => {}
+                    TargetAction::Close(id) => {
                         let wire = self.wires.get_mut(&id).unwrap();
                         assert!(!wire.closed, "closed twice");
                         wire.closed = true;
@@ -260,18 +260,19 @@ impl World {
 
     /// Takes the next command that the state machine wants executed.
     pub fn executed(&mut self) -> (TaskId, u64, scsi::Command) {
-        let at = self.actions.iter().position(|a| matches!(a, Action::Execute { .. })).expect("a command");
+        let at =
+            self.actions.iter().position(|a| matches!(a, TargetAction::Execute { .. })).expect("a command");
         match self.actions.remove(at) {
-            Action::Execute { task, lun, command, .. } => (task, lun, command),
+            TargetAction::Execute { task, lun, command, .. } => (task, lun, command),
             _ => unreachable!(),
         }
     }
 
     pub fn executes(&self) -> usize {
-        self.actions.iter().filter(|a| matches!(a, Action::Execute { .. })).count()
+        self.actions.iter().filter(|a| matches!(a, TargetAction::Execute { .. })).count()
     }
 
-    pub fn done(&mut self, task: TaskId, reply: Reply) {
+    pub fn done(&mut self, task: TaskId, reply: ScsiReply) {
         self.m.task_done(cx!(self), task, reply);
         self.turn();
     }
@@ -282,23 +283,23 @@ impl World {
         } else {
             Din::Bufs(data.chunks(100_000).map(Buf::copy_of).collect())
         };
-        self.done(task, Reply { status: Status::Good, sense: None, data_in, transfer_len });
+        self.done(task, ScsiReply { status: Status::Good, sense: None, data_in, transfer_len });
     }
 
-    pub fn action(&mut self, which: impl Fn(&Action) -> bool) -> Option<Action> {
+    pub fn action(&mut self, which: impl Fn(&TargetAction) -> bool) -> Option<TargetAction> {
         let at = self.actions.iter().position(which)?;
         Some(self.actions.remove(at))
     }
 
     pub fn session_up(&mut self) -> SessionId {
-        match self.action(|a| matches!(a, Action::SessionUp { .. })) {
-            Some(Action::SessionUp { session }) => session,
+        match self.action(|a| matches!(a, TargetAction::SessionUp { .. })) {
+            Some(TargetAction::SessionUp { session }) => session,
             _ => panic!("no session came up"),
         }
     }
 
     pub fn session_down(&mut self) -> bool {
-        self.action(|a| matches!(a, Action::SessionDown { .. })).is_some()
+        self.action(|a| matches!(a, TargetAction::SessionDown { .. })).is_some()
     }
 
     /// Asserts that all sessions and connections are closed, and that nothing has leaked.
@@ -310,7 +311,7 @@ impl World {
 }
 
 /// One connection of an initiator.
-pub struct Ini {
+pub struct TestInitiator {
     pub conn: ConnId,
     pub cid: u16,
     pub isid: [u8; 6],
@@ -332,7 +333,13 @@ pub const NAMES: [(&str, &str); 3] =
     [("InitiatorName", INITIATOR), ("TargetName", TARGET), ("SessionType", "Normal")];
 
 /// Encodes a PDU for the wire.
-pub fn wire(request: &Request, ahs: &[u8], data: &[u8], header_digest: bool, data_digest: bool) -> Vec<u8> {
+pub fn wire(
+    request: &RequestPdu,
+    ahs: &[u8],
+    data: &[u8],
+    header_digest: bool,
+    data_digest: bool,
+) -> Vec<u8> {
     let mut bhs = [0; BHS_LEN];
     request.encode(&mut bhs);
     bhs[4] = (ahs.len() / 4) as u8;
@@ -352,13 +359,13 @@ pub fn wire(request: &Request, ahs: &[u8], data: &[u8], header_digest: bool, dat
     out
 }
 
-impl Ini {
-    pub fn new(w: &mut World) -> Self {
-        Ini { conn: w.connect(), ..Ini::unconnected() }
+impl TestInitiator {
+    pub fn new(w: &mut Harness) -> Self {
+        TestInitiator { conn: w.connect(), ..TestInitiator::unconnected() }
     }
 
     pub fn unconnected() -> Self {
-        Ini {
+        TestInitiator {
             conn: ConnId(0),
             cid: 0,
             isid: [0x80, 0, 0, 1, 0, 0],
@@ -395,15 +402,15 @@ impl Ini {
         }
     }
 
-    pub fn send_login(&self, w: &mut World, stage: LoginStage, transit: Option<LoginStage>, data: &[u8]) {
-        let pdu = Request::Login(self.login_request(stage, transit, false));
+    pub fn send_login(&self, w: &mut Harness, stage: LoginStage, transit: Option<LoginStage>, data: &[u8]) {
+        let pdu = RequestPdu::Login(self.login_request(stage, transit, false));
         w.send(self.conn, &wire(&pdu, &[], data, false, false));
     }
 
     /// Sends a Login Request, and returns its response.
     pub fn login_step(
         &mut self,
-        w: &mut World,
+        w: &mut Harness,
         stage: LoginStage,
         transit: Option<LoginStage>,
         data: &[u8],
@@ -412,9 +419,9 @@ impl Ini {
         self.login_answer(w)
     }
 
-    pub fn login_answer(&mut self, w: &mut World) -> (LoginResponse, String) {
+    pub fn login_answer(&mut self, w: &mut Harness) -> (LoginResponse, String) {
         let (pdu, data) = self.recv(w);
-        let Response::Login(pdu) = pdu else { panic!("{pdu:?}") };
+        let ResponsePdu::Login(pdu) = pdu else { panic!("{pdu:?}") };
         if pdu.transit == Some(LoginStage::FullFeature) {
             self.tsih = pdu.tsih;
         }
@@ -422,7 +429,7 @@ impl Ini {
     }
 
     /// Performs a complete login without authentication, in one request.
-    pub fn login(&mut self, w: &mut World, extra: &[(&str, &str)]) -> String {
+    pub fn login(&mut self, w: &mut Harness, extra: &[(&str, &str)]) -> String {
         let mut data = text(&NAMES);
         data.extend(text(extra));
         let (pdu, answer) = self.login_step(w, LoginStage::Operational, Some(LoginStage::FullFeature), &data);
@@ -444,10 +451,10 @@ impl Ini {
     }
 
     /// The next PDU from the target.
-    pub fn try_recv(&mut self, w: &mut World) -> Option<(Response, Vec<u8>)> {
+    pub fn try_recv(&mut self, w: &mut Harness) -> Option<(ResponsePdu, Vec<u8>)> {
         let inbox = &mut w.wires.get_mut(&self.conn).unwrap().inbox;
         let bhs: Bhs = *inbox.first_chunk()?;
-        let frame = Frame::of(&bhs);
+        let frame = SegmentLengths::of(&bhs);
         // Login Responses have no digests.
         let login = bhs[0] & 0x3f == Opcode::LoginResponse as u8;
         let (hd, dd) = (self.header_digest && !login, self.data_digest && !login);
@@ -465,12 +472,12 @@ impl Ini {
             crc.update(&bytes[at..len - 4]);
             assert_eq!(crc.finish(), bytes[len - 4..]);
         }
-        let pdu = Response::parse(&bhs).expect("a PDU that parses");
+        let pdu = ResponsePdu::parse(&bhs).expect("a PDU that parses");
         let sn = u32::from_be_bytes(bhs[24..28].try_into().unwrap());
         let takes = match &pdu {
-            Response::R2t(_) => false,
-            Response::DataIn(d) => d.status.is_some(),
-            Response::NopIn(n) => !n.itt.is_reserved(),
+            ResponsePdu::R2t(_) => false,
+            ResponsePdu::DataIn(d) => d.status.is_some(),
+            ResponsePdu::NopIn(n) => !n.itt.is_reserved(),
             _ => true,
         };
         if takes {
@@ -484,15 +491,15 @@ impl Ini {
         Some((pdu, data))
     }
 
-    pub fn recv(&mut self, w: &mut World) -> (Response, Vec<u8>) {
+    pub fn recv(&mut self, w: &mut Harness) -> (ResponsePdu, Vec<u8>) {
         self.try_recv(w).expect("a PDU")
     }
 
-    pub fn silent(&self, w: &World) -> bool {
+    pub fn silent(&self, w: &Harness) -> bool {
         w.wires[&self.conn].inbox.is_empty()
     }
 
-    pub fn send(&mut self, w: &mut World, request: &Request, data: &[u8]) {
+    pub fn send(&mut self, w: &mut Harness, request: &RequestPdu, data: &[u8]) {
         w.send(self.conn, &wire(request, &[], data, self.header_digest, self.data_digest));
     }
 
@@ -529,14 +536,14 @@ impl Ini {
     }
 
     /// Sends a SCSI command without data.
-    pub fn start(&mut self, w: &mut World, pdu: ScsiCommand) -> Tag {
-        self.send(w, &Request::ScsiCommand(pdu), &[]);
+    pub fn start(&mut self, w: &mut Harness, pdu: ScsiCommand) -> Tag {
+        self.send(w, &RequestPdu::ScsiCommand(pdu), &[]);
         pdu.itt
     }
 
     pub fn tmf(
         &mut self,
-        w: &mut World,
+        w: &mut Harness,
         function: iscsi::pdu::TmfFunction,
         ref_itt: Tag,
         ref_cmd_sn: u32,
@@ -554,36 +561,36 @@ impl Ini {
             ref_cmd_sn: Serial(ref_cmd_sn),
             exp_data_sn: Serial(0),
         };
-        self.send(w, &Request::Tmf(pdu), &[]);
+        self.send(w, &RequestPdu::Tmf(pdu), &[]);
         itt
     }
 
-    pub fn recv_tmf(&mut self, w: &mut World) -> (Tag, iscsi::pdu::TmfResponse) {
+    pub fn recv_tmf(&mut self, w: &mut Harness) -> (Tag, iscsi::pdu::TmfResponse) {
         match self.recv(w).0 {
-            Response::Tmf(p) => (p.itt, p.response),
+            ResponsePdu::Tmf(p) => (p.itt, p.response),
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn recv_scsi(&mut self, w: &mut World) -> (ScsiResponse, Vec<u8>) {
+    pub fn recv_scsi(&mut self, w: &mut Harness) -> (ScsiResponse, Vec<u8>) {
         match self.recv(w) {
-            (Response::Scsi(p), data) => (p, data),
+            (ResponsePdu::Scsi(p), data) => (p, data),
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn recv_r2t(&mut self, w: &mut World) -> R2t {
+    pub fn recv_r2t(&mut self, w: &mut Harness) -> R2t {
         match self.recv(w).0 {
-            Response::R2t(p) => p,
+            ResponsePdu::R2t(p) => p,
             other => panic!("{other:?}"),
         }
     }
 
     /// Receives Data-In PDUs up to the status, and returns the data and the last PDU.
-    pub fn recv_data(&mut self, w: &mut World) -> (Vec<u8>, DataIn) {
+    pub fn recv_data(&mut self, w: &mut Harness) -> (Vec<u8>, DataIn) {
         let mut all = vec![];
         for n in 0.. {
-            let (Response::DataIn(p), data) = self.recv(w) else { panic!("not Data-In") };
+            let (ResponsePdu::DataIn(p), data) = self.recv(w) else { panic!("not Data-In") };
             assert_eq!((p.offset as usize, p.data_sn), (all.len(), Serial(n)));
             all.extend(data);
             if p.status.is_some() {
@@ -595,7 +602,7 @@ impl Ini {
 
     pub fn data_out(
         &mut self,
-        w: &mut World,
+        w: &mut Harness,
         itt: Tag,
         ttt: Tag,
         sn: u32,
@@ -613,10 +620,10 @@ impl Ini {
             offset: at,
             data_len: 0,
         };
-        self.send(w, &Request::DataOut(pdu), data);
+        self.send(w, &RequestPdu::DataOut(pdu), data);
     }
 
-    pub fn logout(&mut self, w: &mut World, reason: LogoutReason, cid: u16) {
+    pub fn logout(&mut self, w: &mut Harness, reason: LogoutReason, cid: u16) {
         let pdu = LogoutRequest {
             immediate: true,
             reason,
@@ -626,7 +633,7 @@ impl Ini {
             exp_stat_sn: Serial(self.exp_stat_sn),
         };
         self.itt += 1;
-        self.send(w, &Request::Logout(pdu), &[]);
+        self.send(w, &RequestPdu::Logout(pdu), &[]);
     }
 
     pub fn nop(&self, data_itt: u32) -> NopOut {
@@ -653,9 +660,9 @@ pub fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 7 / 3 + i / 251) as u8).collect()
 }
 
-pub fn logged_in(extra: &[(&str, &str)]) -> (World, Ini, SessionId) {
-    let mut w = World::new();
-    let mut i = Ini::new(&mut w);
+pub fn logged_in(extra: &[(&str, &str)]) -> (Harness, TestInitiator, SessionId) {
+    let mut w = Harness::new();
+    let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, extra);
     let s = w.session_up();
     (w, i, s)

@@ -6,31 +6,31 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base::Root;
-use ha_agents::{Agents, Call, Code};
+use ha_agents::{AgentCall, Agents, OcfCode};
 use ha_conf::rm::Operation::{self, Monitor, Start, Stop};
-use interop::star::{Host, STRANGER, Star};
-use testkit::command::Run;
+use interop::star_network::{Host, NON_MEMBER, StarNetwork};
+use testkit::command::TestCommand;
 use testkit::wait::{DEFAULT_TIMEOUT, until};
 
-use crate::cluster::World;
-use crate::cluster::rig::PATIENCE;
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::WAIT_TIMEOUT;
 
-const BOTH: [&str; 2] = ["10.79.0.50", "fd79::50"];
-const NOBODY: &str = "02:00:00:00:00:99";
+const SERVICE_ADDRESSES: [&str; 2] = ["10.79.0.50", "fd79::50"];
+const UNUSED_MAC: &str = "02:00:00:00:00:99";
 
-struct Machine<'a> {
-    star: &'a Star,
+struct AgentHost<'a> {
+    star: &'a StarNetwork,
     host: Host,
     agents: Agents,
 }
 
-impl<'a> Machine<'a> {
-    fn new(star: &'a Star, host: Host) -> Machine<'a> {
-        Machine { star, host, agents: Agents::new(&Root::new("/nonexistent"), Vec::new()) }
+impl<'a> AgentHost<'a> {
+    fn new(star: &'a StarNetwork, host: Host) -> AgentHost<'a> {
+        AgentHost { star, host, agents: Agents::new(&Root::new("/nonexistent"), Vec::new()) }
     }
 
     fn ip(&self, words: &str) -> Result<String> {
-        Ok(Run::new("ip")
+        Ok(TestCommand::new("ip")
             .args(["-n", &self.star.namespace(self.host)])
             .args(words.split(' '))
             .success()?
@@ -42,16 +42,16 @@ impl<'a> Machine<'a> {
     }
 
     /// Runs `operation`, asserts `code` and returns the reason. `more` holds space-separated `NAME=VALUE` parameters.
-    fn ends(&self, operation: Operation, ip: &str, more: &str, code: Code) -> Result<String> {
+    fn ends(&self, operation: Operation, ip: &str, more: &str, code: OcfCode) -> Result<String> {
         let parameters =
             [("ip", ip)].into_iter().chain(more.split(' ').filter_map(|word| word.split_once('=')));
-        let call = Call {
+        let call = AgentCall {
             operation,
             resource: ip.into(),
             agent: "ocf:plinth:IPaddr2".into(),
             parameters: parameters.map(|(name, value)| (name.into(), value.into())).collect(),
             meta: Vec::new(),
-            timeout_ms: PATIENCE.as_millis() as u64,
+            timeout_ms: WAIT_TIMEOUT.as_millis() as u64,
             interval_ms: 0,
         };
         let outcome = self.star.inside(self.host, || Ok(self.agents.run(&call)))?;
@@ -60,7 +60,7 @@ impl<'a> Machine<'a> {
     }
 
     fn does(&self, operation: Operation, ip: &str, more: &str) -> Result<()> {
-        self.ends(operation, ip, more, Code::Ok).map(drop)
+        self.ends(operation, ip, more, OcfCode::Ok).map(drop)
     }
 
     /// Renews the leases for `time`, as a running node does.
@@ -73,7 +73,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Renews the leases until the client learns, without sending a request, that the address is on this host.
-    fn tells(&self, client: &Machine<'_>, ip: &str) -> Result<()> {
+    fn tells(&self, client: &AgentHost<'_>, ip: &str) -> Result<()> {
         let link = self.ip("-br link show eth0")?;
         let mac = link.split_whitespace().nth(2).context("no address of the link")?;
         until(DEFAULT_TIMEOUT, &format!("the client knows where {ip} is"), || {
@@ -83,12 +83,12 @@ impl<'a> Machine<'a> {
     }
 
     fn is_misled(&self, ip: &str) -> Result<()> {
-        self.ip(&format!("neigh replace {ip} dev eth0 lladdr {NOBODY} nud stale")).map(drop)
+        self.ip(&format!("neigh replace {ip} dev eth0 lladdr {UNUSED_MAC} nud stale")).map(drop)
     }
 }
 
-fn moves([one, two, client]: &[Machine<'_>; 3], ip: &str) -> Result<()> {
-    one.ends(Monitor, ip, "", Code::NotRunning)?;
+fn moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()> {
+    one.ends(Monitor, ip, "", OcfCode::NotRunning)?;
     [Stop, Start, Start, Monitor].into_iter().try_for_each(|operation| one.does(operation, ip, ""))?;
     // This socket also accepts IPv4.
     let server = one.star.inside(one.host, || Ok(TcpListener::bind("[::]:0")?))?;
@@ -122,21 +122,21 @@ fn moves([one, two, client]: &[Machine<'_>; 3], ip: &str) -> Result<()> {
 }
 
 /// An agent that finds an existing address does not announce it until the cluster has healed or the link has come back.
-fn is_found([one, _, client]: &[Machine<'_>; 3]) -> Result<()> {
-    let (ip, next) = (BOTH[0], Machine::new(one.star, one.host));
-    Machine::new(one.star, one.host).does(Start, ip, "")?;
+fn is_found([one, _, client]: &[AgentHost<'_>; 3]) -> Result<()> {
+    let (ip, next) = (SERVICE_ADDRESSES[0], AgentHost::new(one.star, one.host));
+    AgentHost::new(one.star, one.host).does(Start, ip, "")?;
     client.is_misled(ip)?;
     next.does(Monitor, ip, "")?;
     next.acts(Duration::from_millis(300));
-    ensure!(client.ip("neigh")?.contains(NOBODY), "a probe has announced it");
+    ensure!(client.ip("neigh")?.contains(UNUSED_MAC), "a probe has announced it");
     next.agents.announce();
     next.tells(client, ip)?;
 
-    let next = Machine::new(one.star, one.host);
+    let next = AgentHost::new(one.star, one.host);
     next.does(Monitor, ip, "monitor_link=on")?;
     one.star.cable(one.host, false)?;
     for operation in [Monitor, Start] {
-        ensure!(next.ends(operation, ip, "monitor_link=on", Code::Error)? == "eth0 has no carrier");
+        ensure!(next.ends(operation, ip, "monitor_link=on", OcfCode::Error)? == "eth0 has no carrier");
     }
     client.is_misled(ip)?;
     one.star.cable(one.host, true)?;
@@ -144,30 +144,30 @@ fn is_found([one, _, client]: &[Machine<'_>; 3]) -> Result<()> {
     next.does(Stop, ip, "")
 }
 
-fn is_leased([one, two, _]: &[Machine<'_>; 3]) -> Result<()> {
-    let next = Machine::new(one.star, one.host);
-    for ip in BOTH {
+fn is_leased([one, two, _]: &[AgentHost<'_>; 3]) -> Result<()> {
+    let next = AgentHost::new(one.star, one.host);
+    for ip in SERVICE_ADDRESSES {
         one.does(Start, ip, "lease=1")?;
         next.does(Monitor, ip, "lease=1")?;
     }
     let later = ["10.79.0.51", "fd79::51"];
     later.iter().try_for_each(|ip| two.does(Start, ip, "lease=1"))?;
-    until(PATIENCE, "leases that nobody renews run out", || {
+    until(WAIT_TIMEOUT, "leases that nobody renews run out", || {
         next.acts(Duration::from_millis(100));
         Ok((!two.has(later[0])? && !two.has(later[1])?).then_some(()))
     })?;
     two.acts(Duration::from_millis(200));
-    for (ip, gone) in BOTH.iter().zip(later) {
+    for (ip, gone) in SERVICE_ADDRESSES.iter().zip(later) {
         ensure!(one.has(ip)?, "{ip} was not renewed");
         next.does(Stop, ip, "lease=1")?;
-        two.ends(Monitor, gone, "lease=1", Code::NotRunning)?;
+        two.ends(Monitor, gone, "lease=1", OcfCode::NotRunning)?;
     }
     let routes = [one, two].map(|machine| machine.ip("-6 route show fd79::/64").unwrap_or_default());
     ensure!(routes.iter().all(|route| route.contains("eth0") && !route.contains("expires")), "{routes:?}");
     Ok(())
 }
 
-fn are_many(world: &World, one: &Machine<'_>) -> Result<()> {
+fn are_many(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
     let own = "nic=eth0 cidr_netmask=255.255.255.0 iflabel=san";
     let all: Vec<String> = (1..=21).map(|n| format!("10.80.0.{n}")).collect();
     let at_once = |operation, all: &[String]| {
@@ -199,15 +199,15 @@ fn are_many(world: &World, one: &Machine<'_>) -> Result<()> {
     Ok(())
 }
 
-fn is_refused(one: &Machine<'_>) -> Result<()> {
+fn is_refused(one: &AgentHost<'_>) -> Result<()> {
     for (ip, more, code, words) in [
-        ("10.81.0.1", "", Code::InvalidParameter, "no interface is in the subnet"),
-        (BOTH[0], "nic=eth7", Code::InvalidParameter, "no interface eth7"),
-        (BOTH[0], "cidr_netmask=255.0.255.0", Code::NotConfigured, "prefix"),
-        (BOTH[1], "cidr_netmask=129", Code::NotConfigured, "1 to 128"),
-        (BOTH[0], "lease=maybe", Code::NotConfigured, "true or false"),
-        (BOTH[0], "lvs_support=true", Code::NotConfigured, "ocf:heartbeat:IPaddr2"),
-        (BOTH[0], "iflabel=muchtoolongforit", Code::NotConfigured, "15 bytes"),
+        ("10.81.0.1", "", OcfCode::InvalidParameter, "no interface is in the subnet"),
+        (SERVICE_ADDRESSES[0], "nic=eth7", OcfCode::InvalidParameter, "no interface eth7"),
+        (SERVICE_ADDRESSES[0], "cidr_netmask=255.0.255.0", OcfCode::NotConfigured, "prefix"),
+        (SERVICE_ADDRESSES[1], "cidr_netmask=129", OcfCode::NotConfigured, "1 to 128"),
+        (SERVICE_ADDRESSES[0], "lease=maybe", OcfCode::NotConfigured, "true or false"),
+        (SERVICE_ADDRESSES[0], "lvs_support=true", OcfCode::NotConfigured, "ocf:heartbeat:IPaddr2"),
+        (SERVICE_ADDRESSES[0], "iflabel=muchtoolongforit", OcfCode::NotConfigured, "15 bytes"),
     ] {
         let reason = one.ends(Start, ip, more, code)?;
         ensure!(reason.contains(words) && !one.has(ip)?, "{more}: {reason}");
@@ -217,14 +217,14 @@ fn is_refused(one: &Machine<'_>) -> Result<()> {
 }
 
 /// Runs all checks of the address agent.
-pub fn all(world: &World) -> Result<()> {
-    let machines = [Host(1), Host(2), STRANGER].map(|host| Machine::new(&world.star, host));
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let machines = [Host(1), Host(2), NON_MEMBER].map(|host| AgentHost::new(&world.star, host));
     for machine in &machines {
         world.star.cable(machine.host, true)?;
         machine.ip(&format!("addr replace fd79::1:{}/64 dev eth0 nodad", machine.host.0))?;
     }
     let done = (|| {
-        BOTH.iter().try_for_each(|ip| moves(&machines, ip).context(*ip))?;
+        SERVICE_ADDRESSES.iter().try_for_each(|ip| moves(&machines, ip).context(*ip))?;
         is_found(&machines).context("an address that is found")?;
         is_leased(&machines).context("leases")?;
         are_many(world, &machines[0]).context("many")?;

@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 use ha_conf::rm::Role::Started;
 use testkit::wait::until;
 
-use super::managed::{Managed, NODES};
-use crate::cluster::World;
-use crate::cluster::rig::PATIENCE;
-use crate::cluster::storage::{DATA, Storage};
+use super::fixture::{AgentCluster, NODES};
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::cluster::storage_server::{DATA_IQN, StorageServer};
 
 const SERVICES: &str = r#"
 <failoverdomains><failoverdomain name="pair" ordered="1" nofailback="1">
@@ -35,12 +35,12 @@ const SERVICES: &str = r#"
 </group></clone>
 <order first="everywhere" then="service:files"/>"#;
 
-fn prepare(pair: &Managed<'_>) -> Result<()> {
+fn prepare(pair: &AgentCluster<'_>) -> Result<()> {
     let (one, empty) = (pair.on(1), pair.dir.join("empty"));
     fs::create_dir(&empty)?;
     pair.group("tagged", "--systemid=", &empty)?;
     pair.group("owned", "--systemid=web1", &empty)?;
-    NODES.into_iter().try_for_each(|id| Storage::import(pair.on(id), DATA, false).map(drop))?;
+    NODES.into_iter().try_for_each(|id| StorageServer::import(pair.on(id), DATA_IQN, false).map(drop))?;
     let devices = one.ok("plinth devices")?;
     let lun =
         devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
@@ -57,7 +57,7 @@ fn prepare(pair: &Managed<'_>) -> Result<()> {
     pair.configure(&SERVICES.replace("DIR", &pair.dir.display().to_string()))
 }
 
-fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
+fn is_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
     let name = format!("web{id}");
     pair.has("service:files", Started, &[&name])?;
     pair.has("owned", Started, &[&name])?;
@@ -82,7 +82,7 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
 }
 
 /// Extends the volume group with a disk that only its owner sees, so that a relocation fails.
-fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
+fn lacks_a_disk(pair: &AgentCluster<'_>) -> Result<()> {
     let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
     two.ok(&format!("vgextend tagged {disk}"))?;
     two.ok(&format!("lvcreate -y -L4M -n more tagged {disk}"))?;
@@ -99,9 +99,9 @@ fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
 }
 
 /// A forced detach simulates what a new daemon does to the disks of a crashed daemon.
-fn is_mounted_again(pair: &Managed<'_>) -> Result<()> {
+fn is_mounted_again(pair: &AgentCluster<'_>) -> Result<()> {
     pair.on(2).ok("plinth detach --force /dev/owned/data")?;
-    until(PATIENCE, "the monitor finds the dead disk", || {
+    until(WAIT_TIMEOUT, "the monitor finds the dead disk", || {
         Ok(pair.status()?.failures.into_iter().find(|failure| failure.resource == "owned-fs"))
     })?;
     pair.has("owned-fs", Started, &["web2"])?;
@@ -109,9 +109,9 @@ fn is_mounted_again(pair: &Managed<'_>) -> Result<()> {
 }
 
 /// Runs all checks of the built-in agents.
-pub fn all(world: &World) -> Result<()> {
+pub fn all(world: &ClusterEnv) -> Result<()> {
     let _storage = world.storage_of("san", 56 << 20)?;
-    let mut pair = Managed::start(world, "agents")?;
+    let mut pair = AgentCluster::start(world, "agents")?;
     prepare(&pair)?;
     is_on(&pair, 1)?;
     pair.has("shared-fs", Started, &["web1", "web2"])?;

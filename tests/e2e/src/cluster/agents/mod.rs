@@ -2,7 +2,7 @@
 
 mod addresses;
 mod built_in;
-mod managed;
+mod fixture;
 mod mounts;
 mod stock;
 

@@ -6,41 +6,41 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use testkit::command::{Guard, Run};
+use testkit::command::{ChildGuard, TestCommand};
 use testkit::wait::until;
 
-use crate::cluster::World;
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::WAIT_TIMEOUT;
 use crate::cluster::gfs2::own_mounts;
-use crate::cluster::rig::PATIENCE;
 
-const GENERIC: i32 = 1;
-const INSTALLED: i32 = 5;
-const CONFIGURED: i32 = 6;
-const NOT_RUNNING: i32 = 7;
+const OCF_ERR_GENERIC: i32 = 1;
+const OCF_ERR_INSTALLED: i32 = 5;
+const OCF_ERR_CONFIGURED: i32 = 6;
+const OCF_NOT_RUNNING: i32 = 7;
 
-struct Mount {
+struct MountFixture {
     home: PathBuf,
     device: PathBuf,
     at: PathBuf,
 }
 
-impl Mount {
-    fn ext4(home: &Path, name: &str) -> Result<Mount> {
+impl MountFixture {
+    fn ext4(home: &Path, name: &str) -> Result<MountFixture> {
         let device = home.join(format!("{name}.img"));
-        Run::new("mkfs.ext4").arg("-q").arg(&device).arg("8M").success()?;
-        Ok(Mount { home: home.to_owned(), device, at: home.join(name) })
+        TestCommand::new("mkfs.ext4").arg("-q").arg(&device).arg("8M").success()?;
+        Ok(MountFixture { home: home.to_owned(), device, at: home.join(name) })
     }
 
     /// Builds the agent's command. `more` holds variables without their `OCF_RESKEY_` prefix.
-    fn agent(&self, action: &str, more: &[(&str, &str)]) -> Result<Run> {
-        let run = Run::new(interop::target::our_binary()?)
+    fn agent(&self, action: &str, more: &[(&str, &str)]) -> Result<TestCommand> {
+        let run = TestCommand::new(interop::target::our_binary()?)
             .args(["ocf-filesystem", action])
             .env("PLINTH_ROOT", &self.home);
         let run = run.env("OCF_RESKEY_device", &self.device).env("OCF_RESKEY_directory", &self.at);
         Ok(more
             .iter()
             .fold(run, |run, (name, value)| run.env(&format!("OCF_RESKEY_{name}"), value))
-            .limit(2 * PATIENCE))
+            .limit(2 * WAIT_TIMEOUT))
     }
 
     fn ends(&self, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
@@ -57,34 +57,34 @@ impl Mount {
     /// Stops the resource and asserts that the file system is clean. The loop device disappears with the file system's last user.
     fn stops(&self, more: &[(&str, &str)]) -> Result<()> {
         self.ends("stop", more, 0)?;
-        let state = Run::new("dumpe2fs").arg("-h").arg(&self.device).success()?.stdout;
+        let state = TestCommand::new("dumpe2fs").arg("-h").arg(&self.device).success()?.stdout;
         ensure!(!state.contains("needs_recovery"), "it is stopped, and not closed");
-        self.ends("monitor", &[], NOT_RUNNING).map(drop)
+        self.ends("monitor", &[], OCF_NOT_RUNNING).map(drop)
     }
 
     /// Starts a process that runs `script` with the mount point as `$0` and then sleeps.
-    fn user(&self, script: &str) -> Result<Guard> {
-        let run = Run::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(&self.at);
+    fn user(&self, script: &str) -> Result<ChildGuard> {
+        let run = TestCommand::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(&self.at);
         let user = run.background(&self.home.join("users.log"))?;
-        until(PATIENCE, script, || {
+        until(WAIT_TIMEOUT, script, || {
             Ok((fs::read(format!("/proc/{}/comm", user.pid()))? == b"sleep\n").then_some(()))
         })?;
         Ok(user)
     }
 }
 
-fn is_ended(mut user: Guard, signal: i32) -> Result<()> {
-    let (status, is_late) = user.wait(PATIENCE)?;
+fn is_ended(mut user: ChildGuard, signal: i32) -> Result<()> {
+    let (status, is_late) = user.wait(WAIT_TIMEOUT)?;
     ensure!(!is_late && status.signal() == Some(signal), "a user ended with {status}");
     Ok(())
 }
 
-fn starts(one: &Mount) -> Result<()> {
+fn starts(one: &MountFixture) -> Result<()> {
     one.stops(&[])?;
-    one.ends("start", &[("device", "/dev/vg/none")], INSTALLED)?;
-    one.ends("start", &[("CRM_meta_clone_max", "2")], CONFIGURED)?;
-    one.ends("start", &[("force_unmount", "ture")], CONFIGURED)?;
-    ensure!(one.ends("start", &[("fstype", "xfs")], GENERIC)?.contains("ocf-exit-reason:mount: "));
+    one.ends("start", &[("device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
+    one.ends("start", &[("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
+    one.ends("start", &[("force_unmount", "ture")], OCF_ERR_CONFIGURED)?;
+    ensure!(one.ends("start", &[("fstype", "xfs")], OCF_ERR_GENERIC)?.contains("ocf-exit-reason:mount: "));
     for more in [("run_fsck", "force"), ("fstype", "ext4")] {
         one.ends("start", &[more], 0)?;
     }
@@ -95,10 +95,11 @@ fn starts(one: &Mount) -> Result<()> {
     one.stops(&[])
 }
 
-fn in_use(one: &Mount) -> Result<()> {
+fn in_use(one: &MountFixture) -> Result<()> {
     one.ends("start", &[], 0)?;
     let mut writer = one.user("exec > $0/log; echo unsynced; exec")?;
-    let said = one.ends("stop", &[("force_unmount", "false"), ("CRM_meta_timeout", "400")], GENERIC)?;
+    let said =
+        one.ends("stop", &[("force_unmount", "false"), ("CRM_meta_timeout", "400")], OCF_ERR_GENERIC)?;
     ensure!(writer.runs() && said.contains(&format!("Process {} (sleep)", writer.pid())), "it said: {said}");
     fs::copy("/bin/sleep", one.at.join("sleep"))?;
     let program = one.user("PATH=$0; exec")?;
@@ -108,71 +109,75 @@ fn in_use(one: &Mount) -> Result<()> {
     // This shell does not use the file system itself, but keeps starting readers while the file exists.
     let readers = "while [ -f $0/log ]; do sleep 600 <$0/log & sleep 0.05; done; wait";
     let mut readers =
-        Run::new("sh").args(["-c", readers]).arg(&one.at).background(&one.home.join("users.log"))?;
+        TestCommand::new("sh").args(["-c", readers]).arg(&one.at).background(&one.home.join("users.log"))?;
     one.stops(&[])?;
     [writer, program, elsewhere, below].into_iter().try_for_each(|user| is_ended(user, libc::SIGTERM))?;
-    ensure!(readers.wait(PATIENCE)?.0.success() && bystander.runs(), "a process that used nothing was ended");
+    ensure!(
+        readers.wait(WAIT_TIMEOUT)?.0.success() && bystander.runs(),
+        "a process that used nothing was ended"
+    );
     one.ends("start", &[], 0)?;
     ensure!(fs::read(one.at.join("log"))? == b"unsynced\n", "what a user wrote is lost");
     Ok(())
 }
 
-fn bound(one: &Mount) -> Result<()> {
-    let bind = Mount { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
+fn bound(one: &MountFixture) -> Result<()> {
+    let bind =
+        MountFixture { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
     let options = [("options", "bind"), ("fstype", "none")];
     fs::create_dir(&bind.device)?;
     bind.ends("start", &options, 0)?;
     let (inside, mut beside) = (bind.user("cd $0; exec")?, one.user("cd $0/part; exec")?);
     bind.ends("stop", &options, 0)?;
-    bind.ends("monitor", &options, NOT_RUNNING)?;
+    bind.ends("monitor", &options, OCF_NOT_RUNNING)?;
     is_ended(inside, libc::SIGTERM)?;
     ensure!(beside.runs(), "a user of the file system below was ended");
     one.ends("monitor", &[], 0).map(drop)
 }
 
 /// Kills the agent when the file system has been detached from its mount point but is still in use.
-fn cut_off(one: &Mount) -> Result<()> {
+fn cut_off(one: &MountFixture) -> Result<()> {
     let deaf = one.user("trap '' TERM; cd $0; exec")?;
     let stop = one.agent("stop", &[])?.background(&one.home.join("stop.log"))?;
-    until(PATIENCE, "it leaves its path", || Ok((!one.at.join("log").exists()).then_some(())))?;
+    until(WAIT_TIMEOUT, "it leaves its path", || Ok((!one.at.join("log").exists()).then_some(())))?;
     drop(stop);
-    ensure!(one.ends("monitor", &[], GENERIC)?.contains("still in use"));
+    ensure!(one.ends("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
     one.stops(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
     is_ended(deaf, libc::SIGKILL)
 }
 
 /// Starts a process in another mount namespace that has the file system mounted and its working directory in it.
-fn container(one: &Mount) -> Result<Guard> {
+fn container(one: &MountFixture) -> Result<ChildGuard> {
     one.user("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
 }
 
 /// Checks mounts for which the device name does not identify the mount, or the directory does not identify the device.
-fn estranged(one: &Mount) -> Result<()> {
+fn estranged(one: &MountFixture) -> Result<()> {
     let by_name = [("device", "UUID=0000-none")];
-    Run::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
+    TestCommand::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
     let user = container(one)?;
     one.stops(&by_name)?;
     is_ended(user, libc::SIGTERM)?;
-    one.ends("start", &[by_name[0], ("CRM_meta_clone_max", "2")], CONFIGURED)?;
+    one.ends("start", &[by_name[0], ("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
 
     one.ends("start", &[], 0)?;
     let user = container(one)?;
-    one.ends("monitor", &[("device", "server:/export")], NOT_RUNNING)?;
-    Run::new("umount").arg(&one.at).success()?;
-    ensure!(one.ends("monitor", &[], GENERIC)?.contains("still in use"));
+    one.ends("monitor", &[("device", "server:/export")], OCF_NOT_RUNNING)?;
+    TestCommand::new("umount").arg(&one.at).success()?;
+    ensure!(one.ends("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
     one.stops(&[])?;
     is_ended(user, libc::SIGTERM)
 }
 
 /// Points the device's link at another device, as udev does with a UUID link when a snapshot appears.
 fn renamed(home: &Path) -> Result<()> {
-    let (first, second) = (Mount::ext4(home, "first")?, Mount::ext4(home, "second")?);
-    let link = Mount { home: home.to_owned(), device: home.join("link"), at: home.join("linked") };
+    let (first, second) = (MountFixture::ext4(home, "first")?, MountFixture::ext4(home, "second")?);
+    let link = MountFixture { home: home.to_owned(), device: home.join("link"), at: home.join("linked") };
     // Keep the devices open so that they remain after the unmount.
     let mut disks = Vec::new();
     for mount in [&first, &second] {
         mount.ends("start", &[], 0)?;
-        let device = Run::new("findmnt").args(["-no", "SOURCE"]).arg(&mount.at).success()?.stdout;
+        let device = TestCommand::new("findmnt").args(["-no", "SOURCE"]).arg(&mount.at).success()?.stdout;
         disks.push((fs::File::open(device.trim())?, device));
         mount.ends("stop", &[], 0)?;
     }
@@ -187,13 +192,14 @@ fn renamed(home: &Path) -> Result<()> {
 }
 
 /// A mount below the source of a bind mount also propagates below the bind mount.
-fn echoed(one: &Mount) -> Result<()> {
-    let bind = Mount { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
+fn echoed(one: &MountFixture) -> Result<()> {
+    let bind =
+        MountFixture { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
     let (options, below) = ([("options", "bind")], bind.device.join("below"));
-    Run::new("mount").arg("--make-shared").arg(&one.at).success()?;
+    TestCommand::new("mount").arg("--make-shared").arg(&one.at).success()?;
     bind.ends("start", &options, 0)?;
     fs::create_dir(&below)?;
-    Run::new("mount").args(["-t", "tmpfs", "none"]).arg(&below).success()?;
+    TestCommand::new("mount").args(["-t", "tmpfs", "none"]).arg(&below).success()?;
     fs::write(bind.at.join("below/file"), "")?;
     bind.ends("stop", &options, 0)?;
     ensure!(below.join("file").exists(), "the stop of a bind mount has unmounted another file system");
@@ -201,21 +207,21 @@ fn echoed(one: &Mount) -> Result<()> {
 }
 
 /// Checks a process whose only use of the file system is the path of its socket.
-fn listening(one: &Mount) -> Result<()> {
+fn listening(one: &MountFixture) -> Result<()> {
     one.ends("start", &[], 0)?;
     let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(one.at.join("s"))?);
-    let user = Guard(std::process::Command::new("sleep").arg("600").stdin(socket).spawn()?);
+    let user = ChildGuard(std::process::Command::new("sleep").arg("600").stdin(socket).spawn()?);
     one.stops(&[])?;
     is_ended(user, libc::SIGTERM)
 }
 
-fn ten(world: &World, home: &Path) -> Result<()> {
-    let all = (0..10).map(|n| Mount::ext4(home, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
+fn ten(world: &ClusterEnv, home: &Path) -> Result<()> {
+    let all = (0..10).map(|n| MountFixture::ext4(home, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
     for action in ["start", "stop"] {
         let began = Instant::now();
         let agents = all.iter().map(|mount| mount.agent(action, &[])?.background(&home.join("ten.log")));
         for mut agent in agents.collect::<Result<Vec<_>>>()? {
-            ensure!(agent.wait(PATIENCE)?.0.success(), "{}", fs::read_to_string(home.join("ten.log"))?);
+            ensure!(agent.wait(WAIT_TIMEOUT)?.0.success(), "{}", fs::read_to_string(home.join("ten.log"))?);
         }
         world.story.mark(format!("{action} of 10 file systems: {} ms", began.elapsed().as_millis()));
         ensure!(all.iter().all(|mount| mount.at.join("lost+found").exists() == (action == "start")));
@@ -224,12 +230,12 @@ fn ten(world: &World, home: &Path) -> Result<()> {
 }
 
 /// Runs all checks of the file system agent.
-pub fn all(world: &World) -> Result<()> {
+pub fn all(world: &ClusterEnv) -> Result<()> {
     let home = world.scratch.at().join("mounts");
     fs::create_dir_all(&home)?;
     let work = || {
         own_mounts()?;
-        let one = Mount::ext4(&home, "one")?;
+        let one = MountFixture::ext4(&home, "one")?;
         starts(&one)?;
         in_use(&one).context("in use")?;
         bound(&one).context("a bind mount")?;

@@ -10,13 +10,13 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use base::Root;
 use ha_conf::rm::Role::{Promoted, Started};
-use interop::packages;
-use interop::star::{Host, STRANGER};
-use testkit::command::Run;
+use interop::apt;
+use interop::star_network::{Host, NON_MEMBER};
+use testkit::command::TestCommand;
 
-use super::managed::{Managed, NODES};
-use crate::cluster::World;
-use crate::cluster::rig::PATIENCE;
+use super::fixture::{AgentCluster, NODES};
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::WAIT_TIMEOUT;
 
 const ADDRESS: &str = "10.79.0.60";
 const IQN: &str = "iqn.2026-11.org.plinth.e2e:stock";
@@ -60,7 +60,7 @@ http {
 ";
 
 /// A wrapper script that gives an agent the environment it would have if it were installed.
-const INSTALLED: &str = r#"export PATH="$HA_SBIN_DIR:DIR/bin:OURS:$PATH" HA_BIN=STOCK/usr/libexec/heartbeat
+const AGENT_WRAPPER: &str = r#"export PATH="$HA_SBIN_DIR:DIR/bin:OURS:$PATH" HA_BIN=STOCK/usr/libexec/heartbeat
 export LD_LIBRARY_PATH=STOCK/usr/lib/$(uname -m)-linux-gnu:STOCK/lib/$(uname -m)-linux-gnu:STOCK/usr/lib
 exec STOCK/usr/lib/ocf/resource.d/AGENT "$@""#;
 
@@ -70,7 +70,7 @@ fn script(path: &Path, text: &str) -> Result<()> {
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
-fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
+fn prepare(world: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<()> {
     let places = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &world.programs.dir)];
     let filled = |text: &str| {
         // Replace whole words only, so that `HA_SBIN_DIR` is preserved.
@@ -85,7 +85,7 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
     for id in NODES {
         let ocf = pair.on(id).node.root().join("usr/lib/ocf");
         for agent in AGENTS {
-            script(&ocf.join("resource.d").join(agent), &filled(&INSTALLED.replace("AGENT", agent)))?;
+            script(&ocf.join("resource.d").join(agent), &filled(&AGENT_WRAPPER.replace("AGENT", agent)))?;
         }
         symlink(stock.join("usr/lib/ocf/lib"), ocf.join("lib"))?;
         symlink("../../lib/heartbeat/ocf-shellfuncs", ocf.join("resource.d/heartbeat/.ocf-shellfuncs"))?;
@@ -105,19 +105,24 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
 }
 
 /// Asserts that a client reaches every resource on node `id`, and that nothing is left on the other node.
-fn serves(world: &World, pair: &Managed<'_>, id: u8) -> Result<()> {
+fn serves(world: &ClusterEnv, pair: &AgentCluster<'_>, id: u8) -> Result<()> {
     let status = pair.has("san-", Started, &[&format!("web{id}")])?;
     ensure!(
         status.instances.iter().filter(|one| one.resource.starts_with("san-")).count() == 6,
         "{status:#?}"
     );
-    let page = world.star.inside(STRANGER, || {
+    let page = world.star.inside(NON_MEMBER, || {
         let (mut server, mut page) = (TcpStream::connect((ADDRESS, 8080))?, String::new());
-        server.set_read_timeout(Some(PATIENCE))?;
+        server.set_read_timeout(Some(WAIT_TIMEOUT))?;
         server.write_all(b"GET /page HTTP/1.0\r\n\r\n")?;
         server.read_to_string(&mut page)?;
-        let unit =
-            Run::new("iscsi-inq").args(["-e", "1", "-c", "128", &format!("iscsi://{ADDRESS}/{IQN}/1")]);
+        let unit = TestCommand::new("iscsi-inq").args([
+            "-e",
+            "1",
+            "-c",
+            "128",
+            &format!("iscsi://{ADDRESS}/{IQN}/1"),
+        ]);
         Ok(page + &unit.success()?.stdout)
     })?;
     ensure!(page.contains("from the volume") && page.contains("stock1"), "{page}");
@@ -129,7 +134,7 @@ fn serves(world: &World, pair: &Managed<'_>, id: u8) -> Result<()> {
     Ok(())
 }
 
-fn is_promoted_by_scores(pair: &Managed<'_>) -> Result<()> {
+fn is_promoted_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
     let status = pair.has("state", Started, &["web1", "web2"])?;
     let first =
         status.instances.iter().find(|one| one.role == Some(Promoted)).context("nobody is promoted")?;
@@ -153,20 +158,21 @@ fn is_promoted_by_scores(pair: &Managed<'_>) -> Result<()> {
 }
 
 /// Kills the nginx servers that the nodes started in the test's network namespaces.
-fn end_servers(world: &World) -> Result<()> {
+fn end_servers(world: &ClusterEnv) -> Result<()> {
     for id in NODES {
-        let all = Run::new("ip").args(["netns", "pids", &world.star.namespace(Host(id))]).success()?.stdout;
+        let all =
+            TestCommand::new("ip").args(["netns", "pids", &world.star.namespace(Host(id))]).success()?.stdout;
         for pid in all
             .lines()
             .filter(|pid| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"nginx\n"))
         {
-            Run::new("kill").args(["-9", pid]).output()?;
+            TestCommand::new("kill").args(["-9", pid]).output()?;
         }
     }
     Ok(())
 }
 
-fn story(world: &World, pair: &mut Managed<'_>, stock: &Path) -> Result<()> {
+fn story(world: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -> Result<()> {
     prepare(world, pair, stock)?;
     serves(world, pair, 1)?;
     is_promoted_by_scores(pair).context("a promotable clone")?;
@@ -174,7 +180,7 @@ fn story(world: &World, pair: &mut Managed<'_>, stock: &Path) -> Result<()> {
     serves(world, pair, 2)?;
     pair.nothing_has_failed()?;
     end_servers(world)?;
-    testkit::wait::until(PATIENCE, "a monitor misses nginx", || Ok(pair.status()?.failures.pop()))?;
+    testkit::wait::until(WAIT_TIMEOUT, "a monitor misses nginx", || Ok(pair.status()?.failures.pop()))?;
     serves(world, pair, 2).context("after the death of nginx")?;
     NODES.into_iter().try_for_each(|id| pair.cluster.member_mut(id).node.stop())?;
     ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
@@ -182,15 +188,15 @@ fn story(world: &World, pair: &mut Managed<'_>, stock: &Path) -> Result<()> {
 }
 
 /// Runs all checks of Debian's agents.
-pub fn all(world: &World) -> Result<()> {
-    packages::require(&[("gawk", "gawk"), ("psmisc", "fuser"), ("procps", "pgrep"), ("kmod", "modprobe")])?;
-    let stock = packages::unpacked(&["resource-agents", "pacemaker-resource-agents", "nginx"], |root| {
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    apt::require(&[("gawk", "gawk"), ("psmisc", "fuser"), ("procps", "pgrep"), ("kmod", "modprobe")])?;
+    let stock = apt::unpacked(&["resource-agents", "pacemaker-resource-agents", "nginx"], |root| {
         let programs = ["usr/sbin/nginx", "usr/libexec/heartbeat/send_arp"].map(|program| root.join(program));
         let found =
-            Run::new("ldd").args(programs).env("LD_LIBRARY_PATH", packages::libraries(root)?).output()?;
+            TestCommand::new("ldd").args(programs).env("LD_LIBRARY_PATH", apt::libraries(root)?).output()?;
         Ok(found.ok() && !found.stdout.contains("not found"))
     })?;
-    let mut pair = Managed::start(world, "stock")?;
+    let mut pair = AgentCluster::start(world, "stock")?;
     let done = story(world, &mut pair, &stock);
     // Kill the servers before the nodes stop, because the servers use the nodes' file system.
     done.and(end_servers(world))

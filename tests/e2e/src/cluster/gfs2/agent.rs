@@ -4,19 +4,19 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 
 use anyhow::{Result, ensure};
-use testkit::command::{Guard, Run};
+use testkit::command::{ChildGuard, TestCommand};
 
-use super::rig::{CALM, Shared, comes};
-use crate::cluster::World;
-use crate::cluster::rig::{PATIENCE, Plan};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, comes};
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 
-const GENERIC: i32 = 1;
-const INSTALLED: i32 = 5;
-const CONFIGURED: i32 = 6;
-const NOT_RUNNING: i32 = 7;
+const OCF_ERR_GENERIC: i32 = 1;
+const OCF_ERR_INSTALLED: i32 = 5;
+const OCF_ERR_CONFIGURED: i32 = 6;
+const OCF_NOT_RUNNING: i32 = 7;
 
 /// Asserts that an action exits with `code`, and returns its stderr. `more` holds variables without their `OCF_` prefix.
-fn ends(shared: &Shared<'_>, id: u8, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
+fn ends(shared: &Gfs2Cluster<'_>, id: u8, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
     let run = shared.on(id).node.plinth(&["ocf-filesystem", action])?;
     let run = run.env("OCF_RESKEY_directory", shared.at(id).join(""));
     let usual =
@@ -33,22 +33,22 @@ fn ends(shared: &Shared<'_>, id: u8, action: &str, more: &[(&str, &str)], code: 
     Ok(said.stderr)
 }
 
-fn stops(shared: &Shared<'_>, id: u8, more: &[(&str, &str)]) -> Result<()> {
+fn stops(shared: &Gfs2Cluster<'_>, id: u8, more: &[(&str, &str)]) -> Result<()> {
     ends(shared, id, "stop", more, 0)?;
     ensure!(shared.on(id).ok("gfs2_tool list")?.is_empty(), "it is stopped, and not closed");
-    ends(shared, id, "monitor", &[], NOT_RUNNING).map(drop)
+    ends(shared, id, "monitor", &[], OCF_NOT_RUNNING).map(drop)
 }
 
 /// Starts a process that runs `script` with node 1's mount point as `$0` and then sleeps.
-fn user(shared: &Shared<'_>, script: &str) -> Result<Guard> {
-    let run = Run::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(shared.at(1));
+fn user(shared: &Gfs2Cluster<'_>, script: &str) -> Result<ChildGuard> {
+    let run = TestCommand::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(shared.at(1));
     let user = run.background(&shared.dir.join("users.log"))?;
     comes(script, || Ok(fs::read_to_string(format!("/proc/{}/comm", user.pid()))? == "sleep\n"))?;
     Ok(user)
 }
 
-fn ended_by(mut user: Guard, signals: &[i32]) -> Result<()> {
-    let (status, is_late) = user.wait(PATIENCE)?;
+fn ended_by(mut user: ChildGuard, signals: &[i32]) -> Result<()> {
+    let (status, is_late) = user.wait(WAIT_TIMEOUT)?;
     ensure!(
         !is_late && status.signal().is_some_and(|by| signals.contains(&by)),
         "a user ended with {status}"
@@ -56,10 +56,10 @@ fn ended_by(mut user: Guard, signals: &[i32]) -> Result<()> {
     Ok(())
 }
 
-fn starts(shared: &Shared<'_>) -> Result<()> {
+fn starts(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::remove_dir(shared.at(1))?;
     stops(shared, 1, &[])?;
-    ends(shared, 1, "start", &[("RESKEY_device", "/dev/vg/none")], INSTALLED)?;
+    ends(shared, 1, "start", &[("RESKEY_device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
     for wrong in [
         ("RESKEY_options", "lockproto=lock_nolock"),
         ("RESKEY_options", "acls"),
@@ -67,7 +67,7 @@ fn starts(shared: &Shared<'_>) -> Result<()> {
         ("RESKEY_fstype", "xfs"),
         ("RESKEY_run_fsck", "force"),
     ] {
-        ends(shared, 1, "start", &[wrong], CONFIGURED)?;
+        ends(shared, 1, "start", &[wrong], OCF_ERR_CONFIGURED)?;
     }
     for id in [1, 1, 2] {
         ends(shared, id, "start", &[], 0)?;
@@ -79,11 +79,11 @@ fn starts(shared: &Shared<'_>) -> Result<()> {
     Ok(())
 }
 
-fn in_use(shared: &Shared<'_>) -> Result<()> {
+fn in_use(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::copy("/bin/sleep", shared.at(1).join("sleep"))?;
     let mut writer = user(shared, "exec > $0/log; echo unsynced; exec")?;
     let waits = [("RESKEY_force_unmount", "false"), ("RESKEY_CRM_meta_timeout", "1000")];
-    let said = ends(shared, 1, "stop", &waits, GENERIC)?;
+    let said = ends(shared, 1, "stop", &waits, OCF_ERR_GENERIC)?;
     ensure!(writer.runs() && said.contains(&format!("Process {} (sleep)", writer.pid())), "it said: {said}");
     let (program, deaf) = (user(shared, "PATH=$0; exec")?, user(shared, "trap '' TERM; cd $0; exec")?);
     let below = user(shared, "mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
@@ -99,9 +99,9 @@ fn in_use(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// Stops the resource while another mount namespace, such as a container's, has a copy that the unmount does not remove.
-fn copied(shared: &Shared<'_>) -> Result<()> {
+fn copied(shared: &Gfs2Cluster<'_>) -> Result<()> {
     if !fs::read_to_string("/proc/thread-self/mounts")?.contains(" fusectl ") {
-        Run::new("mount").args(["-t", "fusectl", "none", "/sys/fs/fuse/connections"]).success()?;
+        TestCommand::new("mount").args(["-t", "fusectl", "none", "/sys/fs/fuse/connections"]).success()?;
     }
     ends(shared, 1, "start", &[], 0)?;
     let mut bystander = user(shared, "exec unshare --mount")?;
@@ -110,11 +110,11 @@ fn copied(shared: &Shared<'_>) -> Result<()> {
     Ok(())
 }
 
-fn broken(shared: &mut Shared<'_>) -> Result<()> {
+fn broken(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
     ends(shared, 1, "start", &[], 0)?;
     let inside = user(shared, "cd $0; exec")?;
     shared.ok(1, "gfs2_tool withdraw")?;
-    let said = ends(shared, 1, "monitor", &[], GENERIC)?;
+    let said = ends(shared, 1, "monitor", &[], OCF_ERR_GENERIC)?;
     ensure!(said.starts_with("ocf-exit-reason:") && said.contains("withdrawn"), "it said: {said}");
     stops(shared, 1, &[])?;
     ended_by(inside, &[libc::SIGTERM])?;
@@ -122,15 +122,18 @@ fn broken(shared: &mut Shared<'_>) -> Result<()> {
     ends(shared, 1, "start", &[], 0)?;
     let reader = user(shared, "exec < $0/log; exec")?;
     shared.cluster.member_mut(1).node.stop()?;
-    for (action, code) in [("monitor", GENERIC), ("stop", 0), ("monitor", NOT_RUNNING), ("start", GENERIC)] {
+    for (action, code) in
+        [("monitor", OCF_ERR_GENERIC), ("stop", 0), ("monitor", OCF_NOT_RUNNING), ("start", OCF_ERR_GENERIC)]
+    {
         ends(shared, 1, action, &[], code)?;
     }
     ended_by(reader, &[libc::SIGTERM])
 }
 
 /// Runs all checks of the agent with GFS2.
-pub fn all(world: &World) -> Result<()> {
-    let mut shared = Shared::on_volume(world, Plan { dead_ms: CALM, ..Plan::nodes(3) }, 2)?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let mut shared =
+        Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) }, 2)?;
     starts(&shared)?;
     in_use(&shared)?;
     copied(&shared)?;

@@ -8,23 +8,23 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
-use super::rig::{CALM, DEADLY, MIB, Shared, comes, pattern, refuses};
-use crate::backup::Stream;
-use crate::cluster::World;
-use crate::cluster::rig::{PATIENCE, Plan};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, comes, pattern, refuses};
+use crate::backup::BackupStream;
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 
-const ALL: [u8; 3] = [1, 2, 3];
+const ALL_NODES: [u8; 3] = [1, 2, 3];
 const VOLUME_BYTES: usize = 72 * MIB as usize;
 /// The delay between two files written by a node.
-const PAUSE: Duration = Duration::from_millis(30);
+const WRITE_INTERVAL: Duration = Duration::from_millis(30);
 /// The size of the file that is overwritten after the backup's point in time.
 const LARGE_BYTES: usize = 3 * MIB as usize;
 
 /// Counts the files that each node has synced. Each file records the counts at the time it was created.
 #[derive(Default)]
-struct Load {
+struct SyncedFileCounts {
     synced: [AtomicU64; 3],
     ends: AtomicBool,
 }
@@ -33,7 +33,7 @@ fn content(node: usize, seen: [u64; 3]) -> Vec<u8> {
     [seen.map(u64::to_le_bytes).concat(), pattern(seen[node], 5000)].concat()
 }
 
-impl Load {
+impl SyncedFileCounts {
     fn synced(&self) -> [u64; 3] {
         self.synced.each_ref().map(|count| count.load(SeqCst))
     }
@@ -45,7 +45,7 @@ impl Load {
             file.write_all(&content(node, seen))?;
             file.sync_all()?;
             self.synced[node].fetch_add(1, SeqCst);
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(WRITE_INTERVAL);
         }
         Ok(())
     }
@@ -58,7 +58,7 @@ impl Load {
     }
 
     /// Runs `work` while all nodes write.
-    fn during<T>(&self, shared: &Shared<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn during<T>(&self, shared: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
             let places = shared.places().into_iter().enumerate();
             let threads: Vec<_> =
@@ -106,19 +106,19 @@ fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()>
 fn is_clean(image: &Path) -> Result<()> {
     let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "{report:?}");
-    Run::new("fsck.gfs2").arg("-n").arg(image).limit(PATIENCE).success().map(drop)
+    TestCommand::new("fsck.gfs2").arg("-n").arg(image).limit(WAIT_TIMEOUT).success().map(drop)
 }
 
-fn stream(shared: &Shared<'_>, id: u8, options: &str) -> Result<Stream> {
-    Stream::start(&shared.on(id).node, &shared.dir, &format!("{options} {}", shared.at(id).display()))
+fn stream(shared: &Gfs2Cluster<'_>, id: u8, options: &str) -> Result<BackupStream> {
+    BackupStream::start(&shared.on(id).node, &shared.dir, &format!("{options} {}", shared.at(id).display()))
 }
 
-fn has_room(shared: &Shared<'_>, id: u8) -> Result<bool> {
+fn has_room(shared: &Gfs2Cluster<'_>, id: u8) -> Result<bool> {
     Ok(shared.on(id).ok("lvs")?.contains("backup_"))
 }
 
 /// Each of the nodes writes to every third page of the large file, so that all of them touch every chunk.
-fn overwrite(shared: &Shared<'_>, ids: &[u8]) -> Result<()> {
+fn overwrite(shared: &Gfs2Cluster<'_>, ids: &[u8]) -> Result<()> {
     ids.iter().try_for_each(|id| {
         let file = File::options().write(true).open(shared.at(*id).join("large"))?;
         for at in (u64::from(*id - 1) * 4096..LARGE_BYTES as u64).step_by(3 * 4096) {
@@ -128,15 +128,15 @@ fn overwrite(shared: &Shared<'_>, ids: &[u8]) -> Result<()> {
     })
 }
 
-fn mounted(world: &World, dead_ms: u64) -> Result<Shared<'_>> {
-    let shared = Shared::on_volume(world, Plan { dead_ms, ..Plan::nodes(3) }, 3)?;
-    shared.mount(&ALL, "rw")?;
+fn mounted(world: &ClusterEnv, dead_ms: u64) -> Result<Gfs2Cluster<'_>> {
+    let shared = Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms, ..ClusterSpec::nodes(3) }, 3)?;
+    shared.mount(&ALL_NODES, "rw")?;
     fs::write(shared.at(2).join("large"), pattern(7, LARGE_BYTES))?;
     Ok(shared)
 }
 
-pub fn restored(world: &World) -> Result<()> {
-    let (shared, load) = (mounted(world, CALM)?, Load::default());
+pub fn restored(world: &ClusterEnv) -> Result<()> {
+    let (shared, load) = (mounted(world, LONG_TOKEN_MS)?, SyncedFileCounts::default());
     let (image, about) = (shared.dir.join("backup"), shared.dir.join("backup.json"));
     let (backup, counts) = load.during(&shared, || {
         load.goes_on(3)?;
@@ -151,7 +151,7 @@ pub fn restored(world: &World) -> Result<()> {
         load.goes_on(5)?;
         Ok((backup, (before, after)))
     })?;
-    overwrite(&shared, &ALL)?;
+    overwrite(&shared, &ALL_NODES)?;
     fs::write(&image, backup.image()?)?;
     is_clean(&image)?;
     ensure!(!has_room(&shared, 3)?, "the snapshot's room stays");
@@ -165,7 +165,7 @@ pub fn restored(world: &World) -> Result<()> {
     )?;
     shared.unmount(&[3])?;
     shared.on(1).ok(&restore)?;
-    shared.mount(&ALL, "rw")?;
+    shared.mount(&ALL_NODES, "rw")?;
     is_one_moment(&shared.at(3), counts)?;
     ensure!(
         fs::read(shared.at(2).join("large"))? == pattern(7, LARGE_BYTES),
@@ -186,10 +186,10 @@ pub fn restored(world: &World) -> Result<()> {
     shared.end(&[1, 2])
 }
 
-pub fn killed(world: &World) -> Result<()> {
-    let mut shared = mounted(world, DEADLY)?;
+pub fn killed(world: &ClusterEnv) -> Result<()> {
+    let mut shared = mounted(world, SHORT_TOKEN_MS)?;
     let backup = stream(&shared, 3, "")?.taken()?;
-    overwrite(&shared, &ALL)?;
+    overwrite(&shared, &ALL_NODES)?;
     shared.cluster.kill(3)?;
     backup.fails("node daemon", VOLUME_BYTES).context("its own node dies")?;
     overwrite(&shared, &[1, 2])?;
@@ -204,14 +204,14 @@ pub fn killed(world: &World) -> Result<()> {
     ensure!(!status.contains("backup_") && !has_room(&shared, 3)?, "a room stays: {status}");
 
     let backup = stream(&shared, 1, "")?.taken()?;
-    overwrite(&shared, &ALL)?;
+    overwrite(&shared, &ALL_NODES)?;
     shared.cluster.kill(3)?;
     overwrite(&shared, &[1, 2])?;
     backup.fails("node 3 was lost", VOLUME_BYTES)?;
 
     let image = shared.dir.join("backup");
     shared.on(2).ok(&format!("plinth backup --verify vg/data {}", image.display()))?;
-    Run::new("sha256sum").args(["-c", "backup.sha256"]).dir(&shared.dir).success()?;
+    TestCommand::new("sha256sum").args(["-c", "backup.sha256"]).dir(&shared.dir).success()?;
     is_clean(&image)?;
     ensure!(!has_room(&shared, 1)?, "a room stays");
     shared.end(&[1, 2])

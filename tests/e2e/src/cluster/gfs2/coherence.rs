@@ -15,17 +15,17 @@ use rustix::fs::{FallocateFlags, FlockOperation, IFlags, fallocate, flock, ioctl
 use rustix::io::{ReadWriteFlags, pwritev2};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::calls::within;
-use super::content::{Dice, put, same};
-use super::rig::{CALM, MIB, Shared, at_once, fails, open, pattern};
-use super::sys::Mapping;
-use crate::cluster::World;
+use super::content::{TestRandom, put, same};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, at_once, fails, open, pattern};
+use super::script_runner::within;
+use super::sys::SharedMapping;
+use crate::cluster::ClusterEnv;
 
-const BOTH: [u8; 2] = [1, 2];
+const BOTH_NODES: [u8; 2] = [1, 2];
 /// The number of steps per run.
 const STEPS: u32 = 150;
 /// The file stays below this size.
-const MAPPED: usize = 1 << 20;
+const MAPPED_BYTES: usize = 1 << 20;
 const WRITE_MAX: usize = 6000;
 
 #[derive(Clone, Copy, Debug)]
@@ -74,14 +74,14 @@ struct Descriptors {
     file: File,
     appender: File,
     copy: File,
-    mapping: Mapping,
+    mapping: SharedMapping,
 }
 
 impl Descriptors {
     fn new(mount: &Path, name: &str, id: u8) -> Result<Descriptors> {
         let (file, copy) = (open(&mount.join(name))?, open(&mount.join(format!("{name}.copy{id}")))?);
         let appender = File::options().append(true).open(mount.join(name))?;
-        Ok(Descriptors { mapping: Mapping::new(&file, MAPPED, true)?, file, appender, copy })
+        Ok(Descriptors { mapping: SharedMapping::new(&file, MAPPED_BYTES, true)?, file, appender, copy })
     }
 
     fn step(&mut self, model: &mut Vec<u8>, call: Call, at: usize, bytes: &[u8]) -> Result<()> {
@@ -169,8 +169,8 @@ fn pin() -> Result<()> {
 }
 
 /// Runs `work` at a low priority on a processor that another thread keeps busy, while both nodes stat and touch the file.
-fn under_load(shared: &Shared<'_>, name: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
-    let (is_over, files) = (AtomicBool::new(false), BOTH.map(|id| open(&shared.at(id).join(name))));
+fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    let (is_over, files) = (AtomicBool::new(false), BOTH_NODES.map(|id| open(&shared.at(id).join(name))));
     let running = || std::iter::from_fn(|| (!is_over.load(Ordering::Relaxed)).then_some(()));
     std::thread::scope(|scope| {
         let disturb = |file: Result<File>| {
@@ -197,14 +197,14 @@ fn under_load(shared: &Shared<'_>, name: &str, work: impl FnOnce() -> Result<()>
     })
 }
 
-fn exercise(shared: &Shared<'_>, seed: u64) -> Result<()> {
+fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
     let (name, mounts) = (format!("random{seed}"), shared.places());
     under_load(shared, &name, || {
-        let (mut dice, mut model, mut past) = (Dice::new(seed), Vec::new(), Vec::new());
+        let (mut dice, mut model, mut past) = (TestRandom::new(seed), Vec::new(), Vec::new());
         let mut nodes = [Descriptors::new(&mounts[0], &name, 1)?, Descriptors::new(&mounts[1], &name, 2)?];
         for step in 0..STEPS {
             let (node, call) = (dice.below(2), CALLS[dice.below(CALLS.len())]);
-            let (at, len) = (dice.below(model.len().min(MAPPED / 16) + 100), 1 + dice.below(WRITE_MAX));
+            let (at, len) = (dice.below(model.len().min(MAPPED_BYTES / 16) + 100), 1 + dice.below(WRITE_MAX));
             past.push(format!("{step}: mount {node}: {call:?} {at}+{len} of {}", model.len()));
             let done = nodes[node].step(&mut model, call, at, &pattern(step.into(), len));
             done.with_context(|| {
@@ -216,9 +216,9 @@ fn exercise(shared: &Shared<'_>, seed: u64) -> Result<()> {
 }
 
 /// Both nodes append concurrently, with calls that the kernel splits into several requests.
-fn appends_stay_whole(shared: &Shared<'_>, calls: usize) -> Result<()> {
+fn appends_stay_whole(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
     const PIECES: usize = 600;
-    at_once(BOTH, |id| {
+    at_once(BOTH_NODES, |id| {
         let (plain, piece) = (open(&shared.at(id).join("log"))?, [id; 5]);
         let mut appender = File::options().append(true).open(shared.at(id).join("log"))?;
         let pieces = [IoSlice::new(&piece); PIECES];
@@ -245,7 +245,7 @@ fn appends_stay_whole(shared: &Shared<'_>, calls: usize) -> Result<()> {
 }
 
 /// Checks that a quota limit (reached through a mapping) and the immutable flag both hold against an unprivileged user.
-fn limits_hold(shared: &Shared<'_>) -> Result<()> {
+fn limits_hold(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let (sparse, protected) = (open(&shared.at(1).join("sparse"))?, open(&shared.at(1).join("protected"))?);
     [&sparse, &protected]
         .into_iter()
@@ -259,7 +259,7 @@ fn limits_hold(shared: &Shared<'_>) -> Result<()> {
             ioctl_setflags(File::open("protected")?, IFlags::empty()),
             libc::EPERM,
         )?;
-        let mut mapping = Mapping::new(&open(Path::new("sparse"))?, 4 * MIB as usize, true)?;
+        let mut mapping = SharedMapping::new(&open(Path::new("sparse"))?, 4 * MIB as usize, true)?;
         Ok((0..4 * MIB as usize)
             .step_by(4096)
             .take_while(|at| mapping.write(*at, &[1; 4096]).is_ok())
@@ -274,12 +274,12 @@ fn limits_hold(shared: &Shared<'_>) -> Result<()> {
     Ok(ioctl_setflags(&protected, IFlags::empty())?)
 }
 
-pub fn all(world: &World) -> Result<()> {
-    let (shared, runs) = (Shared::on_file(world, 2, CALM)?, world.options.runs);
-    shared.mount(&BOTH, "quota=on")?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let (shared, runs) = (Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?, world.options.runs);
+    shared.mount(&BOTH_NODES, "quota=on")?;
     (1..=u64::from(runs)).try_for_each(|seed| exercise(&shared, seed))?;
     world.story.mark("the files match their models");
     appends_stay_whole(&shared, 40 * runs as usize).context("concurrent appends")?;
     limits_hold(&shared).context("limits")?;
-    shared.end(&BOTH)
+    shared.end(&BOTH_NODES)
 }

@@ -10,9 +10,9 @@ use base::Entropy;
 use base::random::SeededRandom;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::rig::{Shared, at_once, open, pattern};
-use super::sys::Mapping;
-use crate::cluster::World;
+use super::fixture::{Gfs2Cluster, at_once, open, pattern};
+use super::sys::SharedMapping;
+use crate::cluster::ClusterEnv;
 
 /// The number of steps per run.
 const STEPS: u32 = 280;
@@ -22,11 +22,11 @@ const PAGE: usize = 4096;
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
 
 /// A seeded random number generator.
-pub struct Dice(SeededRandom);
+pub struct TestRandom(SeededRandom);
 
-impl Dice {
-    pub fn new(seed: u64) -> Dice {
-        Dice(SeededRandom::new(seed))
+impl TestRandom {
+    pub fn new(seed: u64) -> TestRandom {
+        TestRandom(SeededRandom::new(seed))
     }
 
     pub fn below(&mut self, end: usize) -> usize {
@@ -35,7 +35,7 @@ impl Dice {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum FileOp {
     Read,
     ReadMapped,
     ReadDirect,
@@ -53,8 +53,8 @@ enum Kind {
     Reopen,
 }
 
-const KINDS: [Kind; 18] = {
-    use Kind::*;
+const FILE_OPS: [FileOp; 18] = {
+    use FileOp::*;
     [
         Read,
         Read,
@@ -78,7 +78,7 @@ const KINDS: [Kind; 18] = {
 };
 
 /// The file as opened on one node.
-struct Open {
+struct OpenFile {
     path: PathBuf,
     file: File,
 }
@@ -101,15 +101,15 @@ pub fn put(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     model[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-impl Open {
+impl OpenFile {
     /// Maps the file after querying its size, as real programs do.
-    fn map(&self, model: &[u8], writes: bool) -> Result<Mapping> {
+    fn map(&self, model: &[u8], writes: bool) -> Result<SharedMapping> {
         let size = self.file.metadata()?.len();
         ensure!(size == model.len() as u64, "its size is {size}, not {}", model.len());
-        Ok(Mapping::new(&self.file, model.len(), writes)?)
+        Ok(SharedMapping::new(&self.file, model.len(), writes)?)
     }
 
-    fn step(&mut self, model: &mut Vec<u8>, kind: Kind, at: usize, bytes: &[u8]) -> Result<()> {
+    fn step(&mut self, model: &mut Vec<u8>, kind: FileOp, at: usize, bytes: &[u8]) -> Result<()> {
         let (len, size) = (bytes.len(), model.len());
         let there = at.min(size)..(at + len).min(size);
         let space = |how| fallocate(&self.file, how, at as u64, len as u64);
@@ -117,44 +117,46 @@ impl Open {
         let skip = room.as_ptr().align_offset(PAGE);
         let room = &mut room[skip..skip + len];
         match kind {
-            Kind::Read | Kind::ReadDirect => {
-                let other = matches!(kind, Kind::ReadDirect).then(|| direct(&self.path)).transpose()?;
+            FileOp::Read | FileOp::ReadDirect => {
+                let other = matches!(kind, FileOp::ReadDirect).then(|| direct(&self.path)).transpose()?;
                 let read = other.as_ref().unwrap_or(&self.file).read_at(room, at as u64)?;
                 same(&room[..read], &model[there], at)?;
             }
-            Kind::ReadMapped | Kind::WriteMapped if there.is_empty() => {}
-            Kind::ReadMapped => same(&self.map(model, false)?.read(at, there.len())?, &model[there], at)?,
-            Kind::ReadAll => same(&std::fs::read(&self.path)?, model, 0)?,
-            Kind::WriteMapped => {
+            FileOp::ReadMapped | FileOp::WriteMapped if there.is_empty() => {}
+            FileOp::ReadMapped => same(&self.map(model, false)?.read(at, there.len())?, &model[there], at)?,
+            FileOp::ReadAll => same(&std::fs::read(&self.path)?, model, 0)?,
+            FileOp::WriteMapped => {
                 self.map(model, true)?.write(at, &bytes[..there.len()])?;
                 put(model, at, &bytes[..there.len()]);
             }
-            Kind::Write | Kind::WriteOnly | Kind::WriteDirect => {
+            FileOp::Write | FileOp::WriteOnly | FileOp::WriteDirect => {
                 let other = match kind {
-                    Kind::Write => None,
-                    Kind::WriteOnly => Some(File::options().write(true).open(&self.path)?),
+                    FileOp::Write => None,
+                    FileOp::WriteOnly => Some(File::options().write(true).open(&self.path)?),
                     _ => Some(direct(&self.path)?),
                 };
                 room.copy_from_slice(bytes);
                 other.as_ref().unwrap_or(&self.file).write_all_at(room, at as u64)?;
                 put(model, at, bytes);
             }
-            Kind::Append => {
+            FileOp::Append => {
                 File::options().append(true).open(&self.path)?.write_all(bytes)?;
                 model.extend(bytes);
             }
-            Kind::Truncate => {
+            FileOp::Truncate => {
                 self.file.set_len(at as u64)?;
                 model.resize(at, 0);
             }
-            Kind::Punch => {
+            FileOp::Punch => {
                 space(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)?;
                 model[there].fill(0);
             }
-            Kind::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, room))?,
-            Kind::Allocate => space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?,
-            Kind::Reserve => space(FallocateFlags::KEEP_SIZE)?,
-            Kind::Reopen => self.file = open(&self.path)?,
+            FileOp::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, room))?,
+            FileOp::Allocate => {
+                space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?
+            }
+            FileOp::Reserve => space(FallocateFlags::KEEP_SIZE)?,
+            FileOp::Reopen => self.file = open(&self.path)?,
         }
         Ok(())
     }
@@ -163,14 +165,14 @@ impl Open {
 /// Runs each step on one of `mounts`. Afterwards the file must match the model on all `readers`.
 fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> Result<()> {
     let (name, mut dice, mut model, mut past) =
-        (format!("file{seed}"), Dice::new(seed), Vec::new(), Vec::new());
-    let opened = |at: &PathBuf| Ok(Open { path: at.join(&name), file: open(&at.join(&name))? });
+        (format!("file{seed}"), TestRandom::new(seed), Vec::new(), Vec::new());
+    let opened = |at: &PathBuf| Ok(OpenFile { path: at.join(&name), file: open(&at.join(&name))? });
     let mut all = mounts.iter().map(opened).collect::<Result<Vec<_>>>()?;
     for step in 0..steps {
-        let (size, kind) = (SIZES[step as usize / 70 % SIZES.len()], KINDS[dice.below(KINDS.len())]);
+        let (size, kind) = (SIZES[step as usize / 70 % SIZES.len()], FILE_OPS[dice.below(FILE_OPS.len())]);
         let (node, mut at, mut len) =
             (dice.below(all.len()), dice.below(size), 1 + dice.below((size / 4).min(150_000)));
-        if matches!(kind, Kind::ReadDirect | Kind::WriteDirect) || dice.below(8) == 0 {
+        if matches!(kind, FileOp::ReadDirect | FileOp::WriteDirect) || dice.below(8) == 0 {
             (at, len) = (at / PAGE * PAGE, len.next_multiple_of(PAGE));
         }
         past.push(format!("{step}: mount {node}: {kind:?} {at}+{len} of {}", model.len()));
@@ -184,8 +186,8 @@ fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> R
         .try_for_each(|at| same(&std::fs::read(at.join(&name))?, &model, 0).context(at.display().to_string()))
 }
 
-pub fn all(world: &World) -> Result<()> {
-    let shared = Shared::of_three(world)?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let shared = Gfs2Cluster::of_three(world)?;
     let (places, steps) = (shared.places(), STEPS * world.options.runs);
     shared.mount(&[1], "lockproto=lock_nolock")?;
     exercise(1, steps, &places[..1], &places[..1]).context("without a cluster")?;

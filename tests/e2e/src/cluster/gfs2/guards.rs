@@ -8,37 +8,37 @@ use anyhow::{Result, ensure};
 use interop::node::Node;
 use interop::target::sparse_file;
 use serde_json::{Value, json};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
-use super::rig::{CALM, MIB, Shared, comes, fails, open, refuses};
-use super::sys::Mapping;
-use crate::cluster::World;
-use crate::cluster::rig::PATIENCE;
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, comes, fails, open, refuses};
+use super::sys::SharedMapping;
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::WAIT_TIMEOUT;
 
-const ALONE: &str = "lockproto=lock_nolock";
+const NOLOCK_OPTION: &str = "lockproto=lock_nolock";
 
 /// A loop device that is detached on drop.
-struct Looped(String);
+struct LoopDevice(String);
 
-impl Looped {
-    fn of(file: &Path, options: &str) -> Result<Looped> {
-        let made = Run::new("losetup").args([options, "--show"]).arg(file).success()?;
-        Ok(Looped(made.stdout.trim().to_owned()))
+impl LoopDevice {
+    fn of(file: &Path, options: &str) -> Result<LoopDevice> {
+        let made = TestCommand::new("losetup").args([options, "--show"]).arg(file).success()?;
+        Ok(LoopDevice(made.stdout.trim().to_owned()))
     }
 }
 
-impl Drop for Looped {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
-        if let Err(e) = Run::new("losetup").args(["-d", &self.0]).success() {
+        if let Err(e) = TestCommand::new("losetup").args(["-d", &self.0]).success() {
             eprintln!("{e:#}");
         }
     }
 }
 
-fn twice(shared: &Shared<'_>) -> Result<()> {
-    let device = Looped::of(&shared.image.0, "-f")?;
-    shared.ok(1, &format!("mount.gfs2 -o {ALONE} {}", device.0))?;
-    for (options, words) in [(ALONE, "in use by another process"), ("rw", "mounted already")] {
+fn twice(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let device = LoopDevice::of(&shared.image.0, "-f")?;
+    shared.ok(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.0))?;
+    for (options, words) in [(NOLOCK_OPTION, "in use by another process"), ("rw", "mounted already")] {
         refuses(&shared.run(2, &format!("mount.gfs2 -o {options} {}", shared.device))?, words)?;
     }
     fs::write(shared.at(1).join("kept"), "kept")?;
@@ -52,24 +52,24 @@ fn twice(shared: &Shared<'_>) -> Result<()> {
     Ok(())
 }
 
-fn protected(shared: &Shared<'_>) -> Result<()> {
-    let device = Looped::of(&shared.image.0, "-rf")?;
-    refuses(&shared.run(1, &format!("mount.gfs2 -o {ALONE} {}", device.0))?, "read-only")?;
-    shared.ok(1, &format!("mount.gfs2 -o ro,{ALONE} {}", device.0))?;
+fn protected(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let device = LoopDevice::of(&shared.image.0, "-rf")?;
+    refuses(&shared.run(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.0))?, "read-only")?;
+    shared.ok(1, &format!("mount.gfs2 -o ro,{NOLOCK_OPTION} {}", device.0))?;
     ensure!(fs::read(shared.at(1).join("kept"))? == b"kept", "the file is not what it was");
     fails("a write", fs::write(shared.at(1).join("more"), ""), libc::EROFS)?;
     shared.unmount(&[1])
 }
 
 /// Checks a second file system with the same lock table, and a freeze whose client exits before it has seen the reply.
-fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
+fn in_the_cluster(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let other = shared.dir.join("other");
     sparse_file(&other, 40 * MIB)?;
     shared.on(2).ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j 2 -J 8 -r 32 {}", other.display()))?;
     shared.mount(&[1], "rw")?;
     let (device, root) = (fs::metadata(shared.at(1))?.dev(), base::Root::new(shared.on(1).node.root()));
     let order = json!({"number": [rustix::fs::major(device), rustix::fs::minor(device)], "order": "freeze"});
-    control::Client::connect(&root)?.call::<Value>("gfs2.order", &order, PATIENCE)?;
+    control::ControlClient::connect(&root)?.call::<Value>("gfs2.order", &order, WAIT_TIMEOUT)?;
     let is_frozen = || anyhow::Ok(shared.on(1).ok("plinth gfs2 status")?.contains("frozen"));
     ensure!(is_frozen()?, "it is not frozen");
     refuses(&shared.run(2, &format!("mount.gfs2 {}", other.display()))?, "another UUID")?;
@@ -79,7 +79,7 @@ fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// Node 1 has the file system mounted. Node 2 may do anything to a copy except mount it in the cluster, and nothing to the original.
-fn copies_and_tools(shared: &Shared<'_>) -> Result<()> {
+fn copies_and_tools(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let copy = shared.dir.join("snapshot").display().to_string();
     // The second mount leaves a stamp on the device, which the copy then has too.
     shared.mount(&[1, 2], "rw")?;
@@ -90,13 +90,13 @@ fn copies_and_tools(shared: &Shared<'_>) -> Result<()> {
     for options in ["rw", "spectator"] {
         refuses(&shared.run(2, &format!("mount.gfs2 -o {options} {copy}"))?, "is a copy")?;
     }
-    shared.ok(2, &format!("mount.gfs2 -o {ALONE} {copy}"))?;
+    shared.ok(2, &format!("mount.gfs2 -o {NOLOCK_OPTION} {copy}"))?;
     shared.unmount(&[1])?;
     shared.mount(&[1], "rw")?;
     shared.unmount(&[2])?;
     shared.on(2).ok(&format!("tunegfs2 -o locktable=mycluster:copy {copy}"))?;
     // The loop device hides node 1's mount from the local checks, as if the mount were on another host.
-    let device = Looped::of(&shared.image.0, "-f")?;
+    let device = LoopDevice::of(&shared.image.0, "-f")?;
     for tool in ["fsck.gfs2 -y", "mkfs.gfs2 -O -p lock_nolock -J 8", "tunegfs2 -L a:b"] {
         refuses(&shared.on(2).run(&format!("{tool} {}", device.0))?, "node 1 has it mounted")?;
     }
@@ -106,7 +106,7 @@ fn copies_and_tools(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// A second mount point, a remount, and what `plinth status` reports.
-fn options_and_health(shared: &Shared<'_>) -> Result<()> {
+fn options_and_health(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let (node, second) = (shared.on(1), shared.at(2));
     shared.mount(&[1], "acl,noatime")?;
     refuses(&shared.run(1, &format!("mount.gfs2 -o remount,noacl {}", shared.device))?, "cannot change")?;
@@ -131,16 +131,16 @@ fn options_and_health(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// `sync` and a forced unmount write modified pages of a mapping to the device.
-fn mapped_pages(shared: &Shared<'_>) -> Result<()> {
+fn mapped_pages(shared: &Gfs2Cluster<'_>) -> Result<()> {
     shared.mount(&[1], "rw")?;
     let path = shared.at(1).join("pages");
     fs::write(&path, [0; 64])?;
-    let mut mapping = Mapping::new(&open(&path)?, 64, true)?;
+    let mut mapping = SharedMapping::new(&open(&path)?, 64, true)?;
     for command in ["gfs2_tool sync", "umount.fuse.gfs2 -f"] {
         let marker = format!("{:-<64}", format!("mapped before {command}"));
         mapping.bytes().copy_from_slice(marker.as_bytes());
         shared.ok(1, command)?;
-        let search = Run::new("grep").args(["-qaF", &marker]).arg(&shared.image.0).output()?;
+        let search = TestCommand::new("grep").args(["-qaF", &marker]).arg(&shared.image.0).output()?;
         ensure!(search.ok(), "{command} did not write a mapped page");
     }
     drop(mapping);
@@ -148,7 +148,7 @@ fn mapped_pages(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// Checks that a mount from another PID namespace is refused, because the daemon could not look up its callers.
-fn other_pid_namespace(shared: &Shared<'_>) -> Result<()> {
+fn other_pid_namespace(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let mount = shared.on(1).node.command("unshare").args(["--pid", "--fork", "--mount-proc"]);
     let mount =
         mount.arg(interop::target::our_binary()?).args(["mount.gfs2", &shared.device]).arg(shared.at(1));
@@ -156,7 +156,7 @@ fn other_pid_namespace(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// Two nodes can use the same device number in turn, but not concurrently on one host.
-fn numbered(shared: &Shared<'_>) -> Result<()> {
+fn numbered(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
     for (id, other) in [(1, 2), (2, 1)] {
         comes("the number is free", || Ok(mount(id)?.ok()))?;
@@ -171,11 +171,11 @@ fn numbered(shared: &Shared<'_>) -> Result<()> {
 }
 
 /// Checks that the inner of two nested file systems is closed first. This test uses a daemon that can see the mounts.
-fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
+fn nested(world: &ClusterEnv, shared: &Gfs2Cluster<'_>) -> Result<()> {
     let mut node = Node::start(&world.programs, &shared.dir.join("alone"), None)?;
     let (outer, inner, file) = (shared.at(1), shared.at(2), shared.at(1).join("inner"));
     let mount = |node: &Node, device: &Path, at: &Path| {
-        node.command("mount.gfs2").args(["-o", ALONE]).args([device, at]).success()
+        node.command("mount.gfs2").args(["-o", NOLOCK_OPTION]).args([device, at]).success()
     };
     let unmount = |node: &Node, at: &Path| {
         // The kernel closes the files of an io_uring shortly after its process has exited.
@@ -187,7 +187,7 @@ fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     mount(&node, &file, &inner)?;
     fs::write(inner.join("late"), "late")?;
     fs::write(inner.join("mapped"), "old")?;
-    let mut mapping = Mapping::new(&open(&inner.join("mapped"))?, 3, true)?;
+    let mut mapping = SharedMapping::new(&open(&inner.join("mapped"))?, 3, true)?;
     mapping.bytes().copy_from_slice(b"new");
     node.stop()?;
     drop(mapping);
@@ -205,8 +205,8 @@ fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
 }
 
 /// Runs all checks of the mount guards.
-pub fn all(world: &World) -> Result<()> {
-    let shared = Shared::on_file(world, 2, CALM)?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let shared = Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?;
     twice(&shared)?;
     protected(&shared)?;
     in_the_cluster(&shared)?;

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use interop::target::sparse_file;
 use rustix::time::{ClockId, clock_gettime};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 
-use super::calls::{Watcher, contents, step};
-use super::content::Dice;
-use super::rig::{MIB, Shared, at_once};
-use super::{scripts, sys};
-use crate::cluster::World;
+use super::content::TestRandom;
+use super::fixture::{Gfs2Cluster, MIB, at_once};
+use super::script_runner::{TimestampTracker, contents, step};
+use super::{posix_scripts, sys};
+use crate::cluster::ClusterEnv;
 
 /// The number of scripts that run concurrently.
 const THREADS: usize = 4;
@@ -20,20 +20,20 @@ const THREADS: usize = 4;
 const STEPS: u32 = 120;
 
 /// A mounted ext4.
-struct Oracle(PathBuf);
+struct ReferenceExt4(PathBuf);
 
-impl Oracle {
-    fn mount(dir: &Path) -> Result<Oracle> {
+impl ReferenceExt4 {
+    fn mount(dir: &Path) -> Result<ReferenceExt4> {
         let (image, at) = (dir.join("ext4.img"), dir.join("ext4"));
         sparse_file(&image, 64 * MIB)?;
         std::fs::create_dir(&at)?;
-        Run::new("mkfs.ext4").args(["-q", "-b", "4096", "-I", "256"]).arg(&image).success()?;
-        Run::new("mount").args(["-o", "loop"]).arg(&image).arg(&at).success()?;
-        Ok(Oracle(at))
+        TestCommand::new("mkfs.ext4").args(["-q", "-b", "4096", "-I", "256"]).arg(&image).success()?;
+        TestCommand::new("mount").args(["-o", "loop"]).arg(&image).arg(&at).success()?;
+        Ok(ReferenceExt4(at))
     }
 }
 
-impl Drop for Oracle {
+impl Drop for ReferenceExt4 {
     fn drop(&mut self) {
         if let Err(error) = sys::tear_off(&self.0) {
             eprintln!("cannot unmount {}: {error}", self.0.display());
@@ -62,7 +62,7 @@ fn follow(
     ticks: bool,
 ) -> Result<Vec<Vec<String>>> {
     make_folder(&turns[0].join(folder))?;
-    let (mut watcher, watched, mut all) = (Watcher::default(), watching.join(folder), Vec::new());
+    let (mut watcher, watched, mut all) = (TimestampTracker::default(), watching.join(folder), Vec::new());
     watcher.look(&watched)?;
     for (line, at) in script.iter().zip(turns.iter().cycle()) {
         if ticks {
@@ -91,9 +91,9 @@ fn difference(script: &[String], ours: &[Vec<String>], right: &[Vec<String>]) ->
     ))
 }
 
-pub fn suite(world: &World) -> Result<()> {
-    let shared = Shared::of_three(world)?;
-    let (oracle, scripts) = (Oracle::mount(&shared.dir)?, scripts::all());
+pub fn suite(world: &ClusterEnv) -> Result<()> {
+    let shared = Gfs2Cluster::of_three(world)?;
+    let (oracle, scripts) = (ReferenceExt4::mount(&shared.dir)?, posix_scripts::all());
     let run = |name: &str, turns: &[PathBuf], watching: &Path| {
         let some = |first: usize| -> Result<Vec<_>> {
             let one = |n: usize| {
@@ -126,7 +126,7 @@ pub fn suite(world: &World) -> Result<()> {
 
 /// Generates random steps over a small set of names that all start with `own`.
 fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
-    let mut dice = Dice::new(seed);
+    let mut dice = TestRandom::new(seed);
     let one = |_| {
         let mut path = || {
             let depth = [1, 1, 2, 2, 2, 3][dice.below(6)];
@@ -153,13 +153,13 @@ fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
 
 /// Runs each step in a randomly chosen one of `folders`.
 fn play(script: &[String], folders: &[PathBuf]) -> Result<Vec<Vec<String>>> {
-    let mut dice = Dice::new(script.len() as u64);
+    let mut dice = TestRandom::new(script.len() as u64);
     script.iter().map(|line| Ok(vec![step(&folders[dice.below(folders.len())], line)?])).collect()
 }
 
-pub fn random(world: &World) -> Result<()> {
-    let shared = Shared::of_three(world)?;
-    let (oracle, places) = (Oracle::mount(&shared.dir)?, shared.places());
+pub fn random(world: &ClusterEnv) -> Result<()> {
+    let shared = Gfs2Cluster::of_three(world)?;
+    let (oracle, places) = (ReferenceExt4::mount(&shared.dir)?, shared.places());
     shared.mount(&[1, 2, 3], "rw")?;
     // Each variant lists the scripts that run concurrently in one directory, with the mounts that each script uses.
     let ways: [(&str, Vec<&[PathBuf]>); 3] =

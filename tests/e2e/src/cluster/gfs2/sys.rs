@@ -14,7 +14,7 @@ use std::ptr::{null, null_mut};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
-use testkit::command::Guard;
+use testkit::command::ChildGuard;
 
 fn checked(result: impl Into<i64>) -> io::Result<i32> {
     i32::try_from(result.into()).ok().filter(|result| *result >= 0).ok_or_else(io::Error::last_os_error)
@@ -55,10 +55,10 @@ pub fn truncate(path: &Path, size: i64) -> io::Result<()> {
 }
 
 /// An fcntl(2) lock: type, start offset and length.
-pub type Lock = (i32, i64, i64);
+pub type FcntlLock = (i32, i64, i64);
 
 /// Runs an fcntl(2) lock command and returns the lock structure as the kernel left it.
-pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): Lock) -> io::Result<Lock> {
+pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): FcntlLock) -> io::Result<FcntlLock> {
     let mut lock = libc::flock { l_type: kind as i16, l_whence: 0, l_start, l_len, l_pid: 0 };
     // SAFETY: these commands read and write one `flock`.
     checked(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) })?;
@@ -66,7 +66,7 @@ pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): Lock) -> io::Res
 }
 
 /// Starts a process that holds both a flock and an fcntl lock on the whole file until it is killed.
-pub fn holder(path: &Path) -> io::Result<Guard> {
+pub fn holder(path: &Path) -> io::Result<ChildGuard> {
     let (path, mut command) = (text(path)?, Command::new("sleep"));
     let take = move || {
         let lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
@@ -79,7 +79,7 @@ pub fn holder(path: &Path) -> io::Result<Guard> {
         }
     };
     // SAFETY: the closure only makes system calls.
-    unsafe { command.pre_exec(take) }.arg("600").spawn().map(Guard)
+    unsafe { command.pre_exec(take) }.arg("600").spawn().map(ChildGuard)
 }
 
 /// Sends a thread of this process a signal whose only effect is to interrupt its system call.
@@ -97,15 +97,16 @@ pub fn interrupt(thread: i32) -> io::Result<()> {
 /// A file handle from name_to_handle_at(2).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
-pub struct Handle {
+pub struct FileHandle {
     len: u32,
     kind: i32,
     bytes: [u8; 32],
 }
 
-impl Handle {
-    pub fn of(path: &Path) -> io::Result<Handle> {
-        let (path, mut handle, mut mount) = (text(path)?, Handle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
+impl FileHandle {
+    pub fn of(path: &Path) -> io::Result<FileHandle> {
+        let (path, mut handle, mut mount) =
+            (text(path)?, FileHandle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
         let call = libc::SYS_name_to_handle_at;
         // SAFETY: the handle's `len` field states its capacity.
         checked(unsafe {
@@ -125,13 +126,16 @@ impl Handle {
 }
 
 /// A shared mapping of the start of a file. Only system calls access it, so a failed page fault is an error rather than SIGBUS.
-pub struct Mapping(*mut libc::c_void, usize);
+pub struct SharedMapping(*mut libc::c_void, usize);
 
-impl Mapping {
-    pub fn new(file: &File, len: usize, writes: bool) -> io::Result<Mapping> {
+impl SharedMapping {
+    pub fn new(file: &File, len: usize, writes: bool) -> io::Result<SharedMapping> {
         let rights = if writes { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         // SAFETY: the kernel chooses an unused address range.
-        Ok(Mapping(unsafe { rustix::mm::mmap(null_mut(), len, rights, MapFlags::SHARED, file, 0) }?, len))
+        Ok(SharedMapping(
+            unsafe { rustix::mm::mmap(null_mut(), len, rights, MapFlags::SHARED, file, 0) }?,
+            len,
+        ))
     }
 
     /// Returns the mapped bytes, for passing to a system call.
@@ -158,7 +162,7 @@ impl Mapping {
     }
 }
 
-impl Drop for Mapping {
+impl Drop for SharedMapping {
     fn drop(&mut self) {
         // SAFETY: nothing borrows the mapping any more. Unmapping a whole mapping cannot fail.
         let _ = unsafe { rustix::mm::munmap(self.0, self.1) };

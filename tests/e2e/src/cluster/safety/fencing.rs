@@ -2,22 +2,22 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::super::rig::Plan;
-use super::super::{Case, World, add};
-use crate::{LONG_TIMEOUT, Registry};
+use super::super::fixture::ClusterSpec;
+use super::super::{Case, ClusterEnv, add};
+use crate::{CaseRegistry, LONG_TIMEOUT};
 
 const CASES: &[Case] =
     &[("e2e::cluster::survivor_of_two_has_quorum_after_fencing_a_member", 2, fence_live_member)];
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     add(registry, CASES, LONG_TIMEOUT);
 }
 
 /// The switch kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
-fn fence_live_member(world: &World) -> Result<()> {
+fn fence_live_member(world: &ClusterEnv) -> Result<()> {
     let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let mut cluster = world.cluster("two", &Plan { more, ..Plan::nodes(2) })?;
+    let mut cluster = world.cluster("two", &ClusterSpec { more, ..ClusterSpec::nodes(2) })?;
     cluster.power()?;
     cluster.settles(&[1, 2])?;
     let watch = cluster.watch();

@@ -5,10 +5,10 @@ mod overlap;
 mod services;
 mod status;
 
-use crate::Registry;
+use crate::CaseRegistry;
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     fencing::register(registry);
     overlap::register(registry);
     services::register(registry);

@@ -3,12 +3,12 @@
 use anyhow::Result;
 use testkit::wait::until;
 
-use crate::cluster::World;
-use crate::cluster::rig::{PATIENCE, Plan};
-use crate::{LONG_TIMEOUT, Registry};
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
+use crate::{CaseRegistry, LONG_TIMEOUT};
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     crate::cluster::add(
         registry,
         &[
@@ -20,11 +20,11 @@ pub fn register(registry: &mut Registry<'_, '_>) {
 }
 
 /// A firewall drops the lock manager's idle connection while the heartbeats continue.
-fn lock_port(world: &World) -> Result<()> {
-    let cluster = world.cluster("locks", &Plan::nodes(2))?;
+fn lock_port(world: &ClusterEnv) -> Result<()> {
+    let cluster = world.cluster("locks", &ClusterSpec::nodes(2))?;
     cluster.settles(&[1, 2])?;
     let all_report = |is_reported: bool| {
-        until(PATIENCE, "the status of both nodes", || {
+        until(WAIT_TIMEOUT, "the status of both nodes", || {
             let statuses = [1, 2].map(|id| cluster.member(id).run("plinth status"));
             let statuses = statuses.into_iter().collect::<Result<Vec<_>>>()?;
             Ok(statuses
@@ -45,13 +45,13 @@ fn lock_port(world: &World) -> Result<()> {
 }
 
 /// The status must report the outage although the cluster has no services whose failure would reveal it.
-fn no_quorum(world: &World) -> Result<()> {
-    let mut cluster = world.cluster("quorum", &Plan::nodes(3))?;
+fn no_quorum(world: &ClusterEnv) -> Result<()> {
+    let mut cluster = world.cluster("quorum", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
     cluster.answer(false)?;
     for (victim, problem) in [(3, "`fence_ack_manual web3`"), (2, "this node has no quorum")] {
         cluster.kill(victim)?;
-        until(PATIENCE, problem, || {
+        until(WAIT_TIMEOUT, problem, || {
             let status = cluster.member(1).run("plinth status")?;
             Ok((status.code == Some(3) && status.stdout.contains(problem)).then_some(()))
         })?;

@@ -1,15 +1,15 @@
 //! Tests of administrative commands and configuration changes.
 
 use anyhow::{Result, ensure};
-use ha_manager::api::{Preview, op};
+use ha_manager::api::{PreviewRequest, op};
 
-use super::site::{Site, domains, prefers, primitive, service};
-use crate::cluster::World;
+use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
+use crate::cluster::ClusterEnv;
 use crate::cluster::fencing::has;
 use crate::cluster::log::now;
 
-pub fn all(world: &World) -> Result<()> {
-    let mut site = Site::start(world, "commands", 3, "")?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let mut site = ServiceFixture::start(world, "commands", 3, "")?;
     site.step("clusvcadm", |site| clusvcadm(site))?;
     site.step("a move that fails leaves nothing behind", |site| failed_move(site))?;
     site.step("what a move has left is said on top, and ends by itself", |site| expiring(site))?;
@@ -19,7 +19,7 @@ pub fn all(world: &World) -> Result<()> {
     site.step("a resource that is not managed holds up no shutdown in silence", unmanaged)
 }
 
-fn clusvcadm(site: &Site) -> Result<()> {
+fn clusvcadm(site: &ServiceFixture) -> Result<()> {
     site.begin(&(domains(&[1, 2]) + &service("web", "domain=\"back\" autostart=\"0\"")))?;
     let (up1, up2, down1, down2) = ("up web 1", "up web 2", "down web 1", "down web 2");
     let calls: [(u8, &str, i32, &str, &[&str]); 20] = [
@@ -51,7 +51,7 @@ fn clusvcadm(site: &Site) -> Result<()> {
     Ok(())
 }
 
-fn failed_move(site: &Site) -> Result<()> {
+fn failed_move(site: &ServiceFixture) -> Result<()> {
     site.begin(
         &(primitive("db", "resource-stickiness=\"100\"", "")
             + &prefers("db", &[1])
@@ -72,7 +72,7 @@ fn failed_move(site: &Site) -> Result<()> {
     site.did(1, &[])
 }
 
-fn expiring(site: &Site) -> Result<()> {
+fn expiring(site: &ServiceFixture) -> Result<()> {
     let with = |more: &str| {
         let left =
             format!("<location id=\"cli-prefer-db\" rsc=\"db\" node=\"web2\" score=\"INFINITY\" {more}/>");
@@ -87,7 +87,7 @@ fn expiring(site: &Site) -> Result<()> {
     site.did(1, &["down db 2", "up db 1"])
 }
 
-fn changes(site: &Site) -> Result<()> {
+fn changes(site: &ServiceFixture) -> Result<()> {
     let member = |id: &str, value: &str| primitive(id, "", &format!("<params value=\"{value}\"/>"));
     let group = |members: &[String]| {
         format!("<group id=\"all\">{}</group>{}", members.concat(), prefers("all", &[2]))
@@ -103,7 +103,7 @@ fn changes(site: &Site) -> Result<()> {
     site.did(1, &["down c 2 x"])
 }
 
-fn interleaving(site: &Site) -> Result<()> {
+fn interleaving(site: &ServiceFixture) -> Result<()> {
     let clones = |interleave: u8, standby: u8| {
         format!(
             "<node name=\"web3\" standby=\"{standby}\"/><clone id=\"lower\">{}</clone>\
@@ -120,7 +120,7 @@ fn interleaving(site: &Site) -> Result<()> {
     let warned = site.cluster.member(1).run(&format!("rg_test test {}", site.draft(&clones(0, 0))?))?;
     has(&warned.stderr, &["upper restarts on all nodes", "interleave=\"1\""])?;
     let steps: Vec<Vec<String>> =
-        site.ask(2, op::PREVIEW, &Preview { text: Some(site.text(&clones(0, 0))), wish: None })?;
+        site.ask(2, op::PREVIEW, &PreviewRequest { text: Some(site.text(&clones(0, 0))), wish: None })?;
     let foreseen = steps
         .concat()
         .iter()
@@ -133,7 +133,7 @@ fn interleaving(site: &Site) -> Result<()> {
     Ok(())
 }
 
-fn frozen(site: &mut Site) -> Result<()> {
+fn frozen(site: &mut ServiceFixture) -> Result<()> {
     site.begin(&(domains(&[3, 2, 1]) + &service("cold", "domain=\"stay\"")))?;
     site.ends(1, "clusvcadm -Z cold", 0)?;
     let since = site.cluster.kill(3)?.at;
@@ -148,7 +148,7 @@ fn frozen(site: &mut Site) -> Result<()> {
     site.did(3, &[])
 }
 
-fn unmanaged(site: &mut Site) -> Result<()> {
+fn unmanaged(site: &mut ServiceFixture) -> Result<()> {
     let group = |managed: u8| {
         let second = primitive("second", &format!("is-managed=\"{managed}\""), "");
         format!(

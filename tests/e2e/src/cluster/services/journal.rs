@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, bail};
 
 /// The name prefix of cloned resources.
-const CLONED: &str = "each-";
+const CLONE_PREFIX: &str = "each-";
 
 /// Journal lines such as `up web 1`, `down web 1`, `off - 1` and `stuck - 1`, optionally followed by the `value` parameter.
-pub type Lines = Vec<String>;
+pub type JournalLines = Vec<String>;
 
 /// Asserts that every resource was known to be down on all other nodes when it began to start.
 pub fn never_twice(lines: &[String]) -> Result<()> {
@@ -17,7 +17,9 @@ pub fn never_twice(lines: &[String]) -> Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
         let &[what, name, node] = words.first_chunk().with_context(|| format!("the journal has {line:?}"))?;
         match what {
-            "up" if !name.starts_with(CLONED) && running.iter().any(|&(r, on)| r == name && on != node) => {
+            "up" if !name.starts_with(CLONE_PREFIX)
+                && running.iter().any(|&(r, on)| r == name && on != node) =>
+            {
                 bail!("{name} runs twice:\n{}", lines[n.saturating_sub(30)..=n].join("\n"))
             }
             "up" => drop(running.insert((name, node))),
@@ -35,7 +37,8 @@ mod tests {
 
     #[test]
     fn a_second_start_is_found() {
-        let judge = |text: &str| never_twice(&text.split(", ").map(str::to_owned).collect::<Lines>()).is_ok();
+        let judge =
+            |text: &str| never_twice(&text.split(", ").map(str::to_owned).collect::<JournalLines>()).is_ok();
         assert!(judge("up a 1, up a 1, down a 1, up a 2, off - 2, up a 3, up each-b 1, up each-b 2"));
         assert!(!judge("up a 1, up a 2"));
         assert!(!judge("up a 1, down a 2, off - 3, stuck - 1, up a 2"));

@@ -5,15 +5,15 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
 
-use super::site::Site;
-use crate::cluster::World;
+use super::fixture::ServiceFixture;
+use crate::cluster::ClusterEnv;
 use crate::cluster::fencing::has;
 
 /// `--force` is needed because the test's agent provides no metadata.
 const AGENT: &str = "ocf:test:Agent --force";
 
-pub fn all(world: &World) -> Result<()> {
-    let mut site = Site::start(world, "pcs", 3, "")?;
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let mut site = ServiceFixture::start(world, "pcs", 3, "")?;
     site.step("a group is made, moved and switched", |site| moves(site))?;
     site.step("cleanup says what has come of it", |site| cleanup(site))?;
     site.step("a node stops and starts", |site| stop_and_start(site))?;
@@ -21,14 +21,14 @@ pub fn all(world: &World) -> Result<()> {
 }
 
 /// Asserts that the command exits with `code`, prints `words`, and returns only after the agents have done exactly `done`.
-fn call(site: &Site, at: u8, command: &str, code: i32, words: &str, done: &[&str]) -> Result<()> {
+fn call(site: &ServiceFixture, at: u8, command: &str, code: i32, words: &str, done: &[&str]) -> Result<()> {
     has(&site.ends(at, command, code)?.text(), &[words])?;
     let news = site.news()?;
     ensure!(news == done, "after `{command}` the agents have done {news:?}, and not {done:?}");
     Ok(())
 }
 
-fn moves(site: &Site) -> Result<()> {
+fn moves(site: &ServiceFixture) -> Result<()> {
     let create = |id: &str| format!("pcs resource create {id} {AGENT} --group g --wait");
     call(site, 1, &create("a"), 0, "resource 'a' is running on node 'web1'", &["up a 1"])?;
     call(site, 2, &create("b"), 0, "resource 'b' is running on node 'web1'", &["up b 1"])?;
@@ -58,7 +58,7 @@ fn moves(site: &Site) -> Result<()> {
         .try_for_each(|(at, command, code, words, done)| call(site, at, command, code, words, done))
 }
 
-fn cleanup(site: &Site) -> Result<()> {
+fn cleanup(site: &ServiceFixture) -> Result<()> {
     site.ends(1, "pcs constraint location g avoids web2 web3", 0)?;
     site.fault("a.1.start", "echo ocf-exit-reason:no disk >&2; exit 1")?;
     let (tried, why) = (&["up a 1", "down a 1"], "start of a has failed on web1: no disk");
@@ -70,7 +70,7 @@ fn cleanup(site: &Site) -> Result<()> {
 }
 
 /// Creates a stand-in for ssh, which works because the nodes' control sockets are files below their root directories.
-fn ssh(site: &Site, binary: &Path) -> Result<String> {
+fn ssh(site: &ServiceFixture, binary: &Path) -> Result<String> {
     let root = site.cluster.member(1).node.root();
     let (path, all) = (root.join("ssh"), root.join("../.."));
     let text = format!(
@@ -83,7 +83,7 @@ fn ssh(site: &Site, binary: &Path) -> Result<String> {
     Ok(path.display().to_string())
 }
 
-fn stop_and_start(site: &Site) -> Result<()> {
+fn stop_and_start(site: &ServiceFixture) -> Result<()> {
     let binary = interop::target::our_binary()?;
     let ssh = ssh(site, &binary)?;
     let by =
@@ -115,7 +115,7 @@ fn stop_and_start(site: &Site) -> Result<()> {
     )
 }
 
-fn at_once(site: &Site) -> Result<()> {
+fn at_once(site: &ServiceFixture) -> Result<()> {
     let ids = site.cluster.ids();
     let names = |id: u8| (0..3).map(move |n| format!("r{id}-{n}"));
     std::thread::scope(|scope| {

@@ -4,13 +4,13 @@
 //! The input is a program of small operations (see [`operate`]). Random bytes would rarely pass a login, so the target can answer
 //! logins correctly, and its PDUs have nearly valid sequence numbers and tags.
 
-mod world;
+mod environment;
 
-use crate::Target;
-use world::{Shape, World};
+use crate::FuzzTarget;
+use environment::{InitiatorEnv, PduShape};
 
 /// The first input byte selects the session's configuration. Operations follow.
-pub const TARGET: Target = Target {
+pub const TARGET: FuzzTarget = FuzzTarget {
     name: "initiator",
     about: "the initiator's session machine: what a hostile target may send",
     input_bytes_max: 8192,
@@ -19,7 +19,7 @@ pub const TARGET: Target = Target {
 
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
-    let mut world = World::new(choice);
+    let mut world = InitiatorEnv::new(choice);
     world.turn();
     while let [op, tail @ ..] = rest {
         rest = operate(&mut world, *op, tail);
@@ -38,14 +38,14 @@ fn fixed<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
 
 /// Performs one operation and returns the remaining input. The low 4 bits of `op` select the operation, and the high 4 bits the
 /// connection.
-fn operate<'i>(world: &mut World, op: u8, rest: &'i [u8]) -> &'i [u8] {
+fn operate<'i>(world: &mut InitiatorEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
     let which = usize::from(op >> 4);
     match op & 15 {
         // Half of all operations send a PDU.
         0..=7 => {
             let ([opcode, flags, response, status, tag, number, a, b, c, len], rest) = fixed(rest);
             let (data, rest) = rest.split_at(rest.len().min(len.into()));
-            let shape = Shape { opcode, flags, response, status, tag, number, words: [a, b, c] };
+            let shape = PduShape { opcode, flags, response, status, tag, number, words: [a, b, c] };
             world.say(which, &shape, data);
             rest
         }

@@ -4,30 +4,30 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::Result;
-use interfaces::Kernel;
+use interfaces::RtnetlinkSocket;
 use testkit::netns::Namespace;
 use testkit::wait::until;
 
 /// A timeout far longer than any step takes.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const PORT: u16 = 7;
 
 /// A router. The value is the last number of its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum RouterKind {
     Ours = 1,
     Stock = 2,
 }
 
-struct Machine {
-    side: Side,
-    kernel: Kernel,
+struct RouterHost {
+    side: RouterKind,
+    kernel: RtnetlinkSocket,
     listener: TcpListener,
     namespace: Namespace,
 }
 
 pub struct Lan {
-    routers: [Machine; 2],
+    routers: [RouterHost; 2],
     client: Namespace,
     switch: Namespace,
 }
@@ -50,14 +50,14 @@ impl Lan {
             ))?;
             Ok(one)
         };
-        let machine = |side: Side| -> Result<Machine> {
+        let machine = |side: RouterKind| -> Result<RouterHost> {
             let namespace = plug(side as u8)?;
             let (kernel, listener) =
-                namespace.inside(|| Ok((Kernel::open()?, TcpListener::bind(("::", PORT))?)))?;
+                namespace.inside(|| Ok((RtnetlinkSocket::open()?, TcpListener::bind(("::", PORT))?)))?;
             listener.set_nonblocking(true)?;
-            Ok(Machine { side, kernel, listener, namespace })
+            Ok(RouterHost { side, kernel, listener, namespace })
         };
-        let (routers, client) = ([machine(Side::Ours)?, machine(Side::Stock)?], plug(3)?);
+        let (routers, client) = ([machine(RouterKind::Ours)?, machine(RouterKind::Stock)?], plug(3)?);
         // The client never revalidates a neighbour, so only an announcement can redirect it.
         let trust =
             |table| format!("ntable change name {table} dev eth0 base_reachable 900000 delay_probe 900000\n");
@@ -65,7 +65,7 @@ impl Lan {
         Ok(Lan { routers, client, switch })
     }
 
-    pub fn namespace(&self, side: Side) -> &str {
+    pub fn namespace(&self, side: RouterKind) -> &str {
         self.routers[side as usize - 1].namespace.name()
     }
 
@@ -79,12 +79,12 @@ impl Lan {
     }
 
     /// Connects or disconnects a router's link.
-    pub fn cable(&self, side: Side, is_plugged: bool) -> Result<()> {
+    pub fn cable(&self, side: RouterKind, is_plugged: bool) -> Result<()> {
         self.switch.set_link(&format!("port{}", side as u8), is_plugged)
     }
 
     /// Returns the routers that have the address.
-    pub fn owners(&self, vip: IpAddr) -> Result<Vec<Side>> {
+    pub fn owners(&self, vip: IpAddr) -> Result<Vec<RouterKind>> {
         let mut owners = Vec::new();
         for router in &self.routers {
             owners.extend(router.kernel.addresses()?.iter().any(|one| one.ip == vip).then_some(router.side));
@@ -92,34 +92,32 @@ impl Lan {
         Ok(owners)
     }
 
-    pub fn until_owners(&self, vip: IpAddr, wanted: &[Side]) -> Result<()> {
-        until(
-            PATIENCE,
-            &format!("{vip} is at {wanted:?}"),
-            || Ok((self.owners(vip)? == wanted).then_some(())),
-        )
+    pub fn until_owners(&self, vip: IpAddr, wanted: &[RouterKind]) -> Result<()> {
+        until(WAIT_TIMEOUT, &format!("{vip} is at {wanted:?}"), || {
+            Ok((self.owners(vip)? == wanted).then_some(()))
+        })
     }
 
     /// Returns the router that the client reaches at the address.
-    pub fn reached(&self, vip: IpAddr, limit: Duration) -> Result<Option<Side>> {
+    pub fn reached(&self, vip: IpAddr, limit: Duration) -> Result<Option<RouterKind>> {
         let connect = || Ok(TcpStream::connect_timeout(&SocketAddr::new(vip, PORT), limit).ok());
         let Some(stream) = self.client.inside(connect)? else { return Ok(None) };
         let port = stream.local_addr()?.port();
-        let has_it = |router: &&Machine| {
+        let has_it = |router: &&RouterHost| {
             std::iter::from_fn(|| router.listener.accept().ok()).any(|(_, from)| from.port() == port)
         };
         // The address may have moved in the middle of the handshake.
         Ok(until(limit, "", || Ok(self.routers.iter().find(has_it).map(|router| router.side))).ok())
     }
 
-    pub fn until_reached(&self, vip: IpAddr, side: Side) -> Result<()> {
-        until(PATIENCE, &format!("the client reaches {side:?}"), || {
+    pub fn until_reached(&self, vip: IpAddr, side: RouterKind) -> Result<()> {
+        until(WAIT_TIMEOUT, &format!("the client reaches {side:?}"), || {
             Ok((self.reached(vip, Duration::from_millis(300))? == Some(side)).then_some(()))
         })
     }
 
     /// Waits until only `side` has the address and the client reaches it.
-    pub fn until_served_by(&self, vip: IpAddr, side: Side) -> Result<()> {
+    pub fn until_served_by(&self, vip: IpAddr, side: RouterKind) -> Result<()> {
         self.until_owners(vip, &[side])?;
         self.until_reached(vip, side)
     }

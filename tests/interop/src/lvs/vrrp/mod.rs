@@ -1,40 +1,40 @@
 //! Tests Plinth's VRRP with Debian's keepalived as the other router. Both use the same configuration format.
 
 mod lan;
-mod pair;
+mod routers;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lvs_model::vrrp::State;
+use lvs_model::vrrp::VrrpState;
 use rustix::process::Signal;
 use testkit::wait::until;
 
-use self::lan::PATIENCE;
-use self::lan::Side::{self, Ours, Stock};
-use self::pair::{Pair, signal};
-use crate::round::Round;
+use self::lan::RouterKind::{self, Ours, Stock};
+use self::lan::WAIT_TIMEOUT;
+use self::routers::{RouterPair, signal};
+use crate::case_group::CaseGroup;
 
 const V4: &str = "10.9.0.100";
 const V6: &str = "fd09::100";
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 100));
 /// Timing for cases that only wait for expected events.
-const FAST: &str = "version 3; advert_int 0.2";
+const FAST_TIMING: &str = "version 3; advert_int 0.2";
 /// Timing for cases in which the address must not move, even on a busy host.
-const STEADY: &str = "version 3; advert_int 1";
+const STEADY_TIMING: &str = "version 3; advert_int 1";
 const PASSWORD: &str = "authentication {; auth_type PASS; auth_pass longer-than-eight; }";
-const ADVERTS: &str = "ip protocol 112";
+const ADVERT_FILTER: &str = "ip protocol 112";
 
-type Case = fn(&mut Pair) -> Result<()>;
+type Case = fn(&mut RouterPair) -> Result<()>;
 
 const CASES: &[(&str, Case)] = &[
     ("v2_with_password_fails_over", |pair| both_ways(pair, V4, PASSWORD)),
-    ("v3_fails_over", |pair| both_ways(pair, V4, FAST)),
-    ("ipv6_fails_over", |pair| both_ways(pair, V6, FAST)),
-    ("unicast_fails_over", |pair| both_ways(pair, V4, &format!("{FAST}; {}", unicast("10.9.0.")))),
-    ("unicast_ipv6_fails_over", |pair| both_ways(pair, V6, &format!("{FAST}; {}", unicast("fd09::")))),
-    ("virtual_mac_fails_over", |pair| both_ways(pair, V4, &format!("{FAST}; use_vmac"))),
+    ("v3_fails_over", |pair| both_ways(pair, V4, FAST_TIMING)),
+    ("ipv6_fails_over", |pair| both_ways(pair, V6, FAST_TIMING)),
+    ("unicast_fails_over", |pair| both_ways(pair, V4, &format!("{FAST_TIMING}; {}", unicast("10.9.0.")))),
+    ("unicast_ipv6_fails_over", |pair| both_ways(pair, V6, &format!("{FAST_TIMING}; {}", unicast("fd09::")))),
+    ("virtual_mac_fails_over", |pair| both_ways(pair, V4, &format!("{FAST_TIMING}; use_vmac"))),
     ("sync_group_follows_a_tracked_file", group),
     ("wrong_password_is_logged_once", wrong_password),
     ("address_moves_after_freeze_kill_or_link_loss", accidents),
@@ -46,10 +46,10 @@ const CASES: &[(&str, Case)] = &[
 ];
 
 /// Registers the cases.
-pub fn register(round: &mut Round<'_, '_>) {
+pub fn register(round: &mut CaseGroup<'_, '_>) {
     for (name, case) in CASES {
         round.add(&format!("vrrp_{name}"), move || {
-            let mut pair = Pair::make(&pair::keepalived()?)?;
+            let mut pair = RouterPair::make(&routers::keepalived()?)?;
             case(&mut pair).with_context(|| pair.logs())
         });
     }
@@ -72,7 +72,7 @@ fn file(priority: u8, more: &str) -> String {
     instance(51, V4, priority, more)
 }
 
-fn both_ways(pair: &mut Pair, vip: &str, more: &str) -> Result<()> {
+fn both_ways(pair: &mut RouterPair, vip: &str, more: &str) -> Result<()> {
     let ours = |priority| instance(51, vip, priority, &more.replace("OWN", "1").replace("PEER", "2"));
     let stock = instance(51, vip, 100, &more.replace("OWN", "2").replace("PEER", "1"));
     let vip = vip.parse()?;
@@ -92,11 +92,11 @@ fn both_ways(pair: &mut Pair, vip: &str, more: &str) -> Result<()> {
     Ok(())
 }
 
-fn group(pair: &mut Pair) -> Result<()> {
+fn group(pair: &mut RouterPair) -> Result<()> {
     let both = |priority, more: &str| {
         "vrrp_sync_group G {\ngroup {\nV51\nV52\n}\n}\n".to_owned()
-            + &instance(51, V4, priority, &format!("{FAST}; {more}"))
-            + &instance(52, V6, priority, FAST)
+            + &instance(51, V4, priority, &format!("{FAST_TIMING}; {more}"))
+            + &instance(52, V6, priority, FAST_TIMING)
     };
     let switch = pair.path("maintenance");
     let tracked = format!("track_file off {{\nfile {}\nweight 0\n}}\n", switch.display());
@@ -110,7 +110,7 @@ fn group(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
-fn wrong_password(pair: &mut Pair) -> Result<()> {
+fn wrong_password(pair: &mut RouterPair) -> Result<()> {
     pair.stock(&file(100, PASSWORD))?;
     pair.ours(&file(150, &PASSWORD.replace("longer", "wrong")))?;
     let view = pair.until("three are refused", |view| view.counters.refused.get("password") >= Some(&3))?;
@@ -119,9 +119,9 @@ fn wrong_password(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
-fn accidents(pair: &mut Pair) -> Result<()> {
-    pair.ours(&file(150, FAST))?;
-    pair.stock(&file(100, FAST))?;
+fn accidents(pair: &mut RouterPair) -> Result<()> {
+    pair.ours(&file(150, FAST_TIMING))?;
+    pair.stock(&file(100, FAST_TIMING))?;
     pair.lan.until_served_by(VIP, Ours)?;
     pair.lan.cable(Ours, false)?;
     pair.lan.until_served_by(VIP, Stock).context("without a cable")?;
@@ -138,19 +138,20 @@ fn accidents(pair: &mut Pair) -> Result<()> {
     pair.lan.until_served_by(VIP, Ours).context("started again")
 }
 
-fn filtered(pair: &mut Pair) -> Result<()> {
-    pair.ours(&file(150, FAST))?;
-    pair.stock(&file(100, FAST))?;
+fn filtered(pair: &mut RouterPair) -> Result<()> {
+    pair.ours(&file(150, FAST_TIMING))?;
+    pair.stock(&file(100, FAST_TIMING))?;
     pair.lan.until_served_by(VIP, Ours)?;
-    pair.lan.lose(&[&format!("iifname port1 {ADVERTS}")])?;
+    pair.lan.lose(&[&format!("iifname port1 {ADVERT_FILTER}")])?;
     pair.lan.until_owners(VIP, &[Ours, Stock])?;
-    let has = |view: &lvs_model::vrrp::View, words| view.problems.iter().any(|one| one.contains(words));
+    let has =
+        |view: &lvs_model::vrrp::VrrpInstanceView, words| view.problems.iter().any(|one| one.contains(words));
     pair.until("the other master is named", |view| has(view, "10.9.0.2 was master too"))?;
     pair.lan.lose(&[])?;
     pair.lan.until_served_by(VIP, Ours)?;
 
-    let before = pair.until("it is master", |view| view.state == State::Master)?.counters.second_owners;
-    pair.lan.lose(&[ADVERTS])?;
+    let before = pair.until("it is master", |view| view.state == VrrpState::Master)?.counters.second_owners;
+    pair.lan.lose(&[ADVERT_FILTER])?;
     let words = "10.9.0.100 has a second owner, 02:00:00:00:00:02 on eth0";
     pair.until("ARP shows it", |view| view.counters.second_owners > before && has(view, words))?;
     ensure!(pair.logged(words)? == 1, "it is not said once");
@@ -158,16 +159,17 @@ fn filtered(pair: &mut Pair) -> Result<()> {
 }
 
 /// Heals a partition in which the losing router announced last, unseen by the winner. Periodic announcements are disabled.
-fn heals(pair: &mut Pair) -> Result<()> {
-    let more = format!("{FAST}; garp_master_delay 0; garp_lower_prio_delay 0; garp_master_refresh 3600");
+fn heals(pair: &mut RouterPair) -> Result<()> {
+    let more =
+        format!("{FAST_TIMING}; garp_master_delay 0; garp_lower_prio_delay 0; garp_master_refresh 3600");
     // Without this option, keepalived steps down without sending an advert.
     pair.stock(&file(100, &format!("{more}; higher_prio_send_advert true")))?;
-    let rounds: [(u8, Side, Side); 2] = [(150, Ours, Stock), (50, Stock, Ours)];
+    let rounds: [(u8, RouterKind, RouterKind); 2] = [(150, Ours, Stock), (50, Stock, Ours)];
     for (priority, winner, loser) in rounds {
         pair.ours(&file(priority, &more))?;
         for _ in 0..2 {
             // A delayed announcement from the winner may arrive after the loser's. In that case, partition again.
-            until(PATIENCE, "the client follows the one that is to lose", || {
+            until(WAIT_TIMEOUT, "the client follows the one that is to lose", || {
                 pair.lan.until_served_by(VIP, winner)?;
                 pair.lan.lose(&["iifname port1 oifname port2", "iifname port2 oifname port1"])?;
                 pair.lan.until_owners(VIP, &[Ours, Stock])?;
@@ -181,8 +183,8 @@ fn heals(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
-fn restarts(pair: &mut Pair) -> Result<()> {
-    let more = format!("{STEADY}; nopreempt");
+fn restarts(pair: &mut RouterPair) -> Result<()> {
+    let more = format!("{STEADY_TIMING}; nopreempt");
     pair.stock(&file(100, &more))?;
     pair.lan.until_served_by(VIP, Stock)?;
     pair.ours(&file(150, &more))?;
@@ -191,15 +193,15 @@ fn restarts(pair: &mut Pair) -> Result<()> {
         pair.node.launch()?;
         let view =
             pair.until("it could have preempted", |view| view.since_ms > 4000 && view.master.is_some())?;
-        ensure!(view.state == State::Backup && view.counters.sent == 0, "{view:?}");
+        ensure!(view.state == VrrpState::Backup && view.counters.sent == 0, "{view:?}");
         ensure!(view.why.concat().contains("nopreempt"), "{view:?}");
     }
     ensure!(pair.logged("V51: MASTER")? == 0 && pair.lan.owners(VIP)? == [Stock], "the address has moved");
     Ok(())
 }
 
-fn weights(pair: &mut Pair) -> Result<()> {
-    let (more, broken) = (format!("{STEADY}; nopreempt"), pair.path("broken"));
+fn weights(pair: &mut RouterPair) -> Result<()> {
+    let (more, broken) = (format!("{STEADY_TIMING}; nopreempt"), pair.path("broken"));
     let with = |weight: i32| {
         let test = format!("script \"/usr/bin/test ! -e {}\"", broken.display());
         format!("vrrp_script api {{\n{test}\ntimeout 60\nweight {weight}\n}}\n")
@@ -216,31 +218,32 @@ fn weights(pair: &mut Pair) -> Result<()> {
     ensure!(pair.lan.owners(VIP)? == [Ours], "the address has moved");
     pair.ours(&with(0))?;
     pair.lan.until_served_by(VIP, Stock)?;
-    pair.until("it is at fault", |view| view.state == State::Fault).map(drop)
+    pair.until("it is at fault", |view| view.state == VrrpState::Fault).map(drop)
 }
 
-fn reload(pair: &mut Pair) -> Result<()> {
+fn reload(pair: &mut RouterPair) -> Result<()> {
     let vip = |id: u8| IpAddr::from([10, 9, 0, 100 + id]);
     let all = |count: u8, priority| -> String {
-        (1..=count).map(|id| instance(id, &format!("{}/24", vip(id)), priority, STEADY)).collect()
+        (1..=count).map(|id| instance(id, &format!("{}/24", vip(id)), priority, STEADY_TIMING)).collect()
     };
     pair.ours(&all(20, 150))?;
     (1..=20).try_for_each(|id| pair.lan.until_served_by(vip(id), Ours))?;
     pair.stock(&all(20, 100))?;
     let seen = pair.path("addresses");
     let _monitor = pair.node.command("ip").args(["-4", "monitor", "address"]).background(&seen)?;
-    until(PATIENCE, "a renewal is seen", || Ok((seen.metadata()?.len() > 0).then_some(())))?;
+    until(WAIT_TIMEOUT, "a renewal is seen", || Ok((seen.metadata()?.len() > 0).then_some(())))?;
     let service = "virtual_server 10.9.0.101 80 {\nlb_algo rr\nlb_kind DR\nprotocol TCP\n\
                    real_server 10.9.0.3 80 {\nweight 1\n}\n}\n";
     pair.ours(&(all(21, 150) + service))?;
     pair.lan.until_served_by(vip(21), Ours)?;
     for id in 1..=20 {
-        ensure!(pair.lan.reached(vip(id), PATIENCE)? == Some(Ours), "{} is not reached", vip(id));
+        ensure!(pair.lan.reached(vip(id), WAIT_TIMEOUT)? == Some(Ours), "{} is not reached", vip(id));
     }
     let (seen, views) = (std::fs::read_to_string(seen)?, pair.views()?);
     ensure!(!seen.contains("Deleted"), "an address has gone:\n{seen}");
-    let is_untouched =
-        |view: &lvs_model::vrrp::View| view.counters.became_master == 1 && view.counters.received == 0;
+    let is_untouched = |view: &lvs_model::vrrp::VrrpInstanceView| {
+        view.counters.became_master == 1 && view.counters.received == 0
+    };
     ensure!(views.len() == 21 && views.iter().all(is_untouched), "{views:?}");
     Ok(())
 }

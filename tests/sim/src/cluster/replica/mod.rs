@@ -16,11 +16,11 @@
 //! | both disks are identical in the end | `checks` | `LoseCopy` |
 //! | both nodes are primary again after the faults have ended | `checks` | `LoseWord` |
 
-mod accidents;
-mod checks;
-mod line;
+mod clients;
+mod connection;
+mod faults;
+mod final_checks;
 mod node;
-mod users;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,13 +28,13 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono, NodeId};
 use ha_node::Node as ClusterNode;
-use ha_node::group::News;
-use world::Dice;
+use ha_node::group::GroupEvent;
+use world::RandomExt;
 
-use super::{Cluster, Mutation, What};
-use line::Line;
-use node::Node;
-use users::Users;
+use super::{ClusterEvent, ClusterSim, Mutation};
+use clients::ReplicaClients;
+use connection::ReplicaConnection;
+use node::ReplicaNode;
 
 /// The group in which the nodes agree on which of them continues.
 pub(super) const GROUP: &str = "replicas";
@@ -43,9 +43,9 @@ const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
 /// A scheduled event. Nodes are identified by their index in [`NODES`].
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum ReplicaEvent {
     /// The group's listener thread gets a message for one incarnation of a node.
-    Mail { node: usize, incarnation: u64, mail: Mail },
+    Mail { node: usize, incarnation: u64, mail: ListenerMessage },
     /// Both nodes try to connect.
     Meet,
     /// A node has finished its part of the handshake.
@@ -62,30 +62,30 @@ pub(super) enum Event {
 
 /// A message to the group's listener thread.
 #[derive(Clone, Debug)]
-pub(super) enum Mail {
-    News(News),
+pub(super) enum ListenerMessage {
+    News(GroupEvent),
     /// The resource is waiting for a verdict.
     Apart,
 }
 
-impl Event {
+impl ReplicaEvent {
     /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
-            Event::Meet => None,
-            Event::Mail { node, .. }
-            | Event::Join { node, .. }
-            | Event::Arrive { to: node, .. }
-            | Event::Closed { node, .. }
-            | Event::User(node)
-            | Event::Attach { node, .. } => Some(NODES[*node]),
+            ReplicaEvent::Meet => None,
+            ReplicaEvent::Mail { node, .. }
+            | ReplicaEvent::Join { node, .. }
+            | ReplicaEvent::Arrive { to: node, .. }
+            | ReplicaEvent::Closed { node, .. }
+            | ReplicaEvent::User(node)
+            | ReplicaEvent::Attach { node, .. } => Some(NODES[*node]),
         }
     }
 }
 
 /// The state that a cluster node shares with the replicator directly, without the listener thread.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Post {
+pub(super) struct ReplicaSharedState {
     /// The group may act while the node's lease is valid.
     acts: bool,
     /// The delivery time of the last queued message.
@@ -93,16 +93,16 @@ pub(super) struct Post {
 }
 
 /// The two replica nodes, with their connections and clients.
-pub(super) struct Pair {
-    nodes: [Node; 2],
+pub(super) struct ReplicaSim {
+    nodes: [ReplicaNode; 2],
     /// The connections that have at least one open end.
-    lines: BTreeMap<u32, Line>,
+    lines: BTreeMap<u32, ReplicaConnection>,
     /// The number of connections so far.
     count: u32,
     is_meeting: bool,
     /// No connection can be made before this time.
     cut_until: Mono,
-    users: Users,
+    users: ReplicaClients,
     /// The disks are new, and nothing has been written yet.
     is_new: bool,
     random: SeededRandom,
@@ -112,30 +112,31 @@ fn us(n: u64) -> Duration {
     Duration::from_micros(n)
 }
 
-impl Pair {
+impl ReplicaSim {
     /// Creates both nodes, powered off and with new disks.
-    pub fn new(cluster: &Cluster, seed: u64) -> Pair {
+    pub fn new(cluster: &ClusterSim, seed: u64) -> ReplicaSim {
         let mut random = SeededRandom::new(seed ^ 0x7265_706c);
         let is_volatile = random.one_in(2);
-        Pair {
-            nodes: NODES.map(|id| Node::new(cluster.machines[&id].clock(), random.next_u64(), is_volatile)),
+        ReplicaSim {
+            nodes: NODES
+                .map(|id| ReplicaNode::new(cluster.machines[&id].clock(), random.next_u64(), is_volatile)),
             lines: BTreeMap::new(),
             count: 0,
             is_meeting: false,
             cut_until: Mono::ZERO,
-            users: Users::new(is_volatile),
+            users: ReplicaClients::new(is_volatile),
             is_new: true,
             random,
         }
     }
 
     /// Whether a node is running and not paused.
-    fn is_awake(&self, cluster: &Cluster, node: usize) -> bool {
+    fn is_awake(&self, cluster: &ClusterSim, node: usize) -> bool {
         self.nodes[node].live.is_some() && cluster.machines[&NODES[node]].paused <= cluster.now()
     }
 
     /// Runs both nodes until neither can make progress.
-    fn work(&mut self, cluster: &mut Cluster) {
+    fn work(&mut self, cluster: &mut ClusterSim) {
         loop {
             let mut moved = false;
             for node in 0..2 {
@@ -151,7 +152,7 @@ impl Pair {
     }
 
     /// Returns when the next timer expires.
-    fn due(&self, cluster: &Cluster) -> Mono {
+    fn due(&self, cluster: &ClusterSim) -> Mono {
         let of = |node: usize| {
             let paused = Mono::from_nanos(cluster.machines[&NODES[node]].paused);
             self.nodes[node].due().max(paused)
@@ -159,19 +160,19 @@ impl Pair {
         of(0).min(of(1))
     }
 
-    fn happen(&mut self, cluster: &mut Cluster, event: Event) {
+    fn happen(&mut self, cluster: &mut ClusterSim, event: ReplicaEvent) {
         match event {
-            Event::Mail { node, incarnation, mail } => {
+            ReplicaEvent::Mail { node, incarnation, mail } => {
                 if cluster.machines[&NODES[node]].incarnation == incarnation {
                     self.open_mail(cluster, node, mail);
                 }
             }
-            Event::Meet => self.meet(cluster),
-            Event::Join { node, line } => self.join(cluster, node, line),
-            Event::Arrive { to, line, data } => self.arrive(cluster, to, line, data),
-            Event::Closed { node, line } => self.closed(cluster, node, line),
-            Event::User(node) => self.ask(cluster, node),
-            Event::Attach { node, incarnation } => {
+            ReplicaEvent::Meet => self.meet(cluster),
+            ReplicaEvent::Join { node, line } => self.join(cluster, node, line),
+            ReplicaEvent::Arrive { to, line, data } => self.arrive(cluster, to, line, data),
+            ReplicaEvent::Closed { node, line } => self.closed(cluster, node, line),
+            ReplicaEvent::User(node) => self.ask(cluster, node),
+            ReplicaEvent::Attach { node, incarnation } => {
                 if cluster.machines[&NODES[node]].incarnation == incarnation {
                     self.nodes[node].attach(cluster.time.now());
                 }
@@ -181,17 +182,17 @@ impl Pair {
     }
 }
 
-impl Cluster {
+impl ClusterSim {
     /// Calls the replica pair, if the scenario has one.
-    fn replicated<T>(&mut self, call: impl FnOnce(&mut Pair, &mut Cluster) -> T) -> Option<T> {
+    fn replicated<T>(&mut self, call: impl FnOnce(&mut ReplicaSim, &mut ClusterSim) -> T) -> Option<T> {
         let mut pair = self.pair.take()?;
         let result = call(&mut pair, self);
         self.pair = Some(pair);
         Some(result)
     }
 
-    fn plan(&mut self, after: Duration, event: Event) {
-        self.time.after(after, What::Replica(event));
+    fn plan(&mut self, after: Duration, event: ReplicaEvent) {
+        self.time.after(after, ClusterEvent::Replica(event));
     }
 
     /// Returns when the pair's next timer expires.
@@ -200,7 +201,7 @@ impl Cluster {
     }
 
     /// Delivers an event to the pair. `None` means that a timer has expired.
-    pub(super) fn at_replica(&mut self, event: Option<Event>) {
+    pub(super) fn at_replica(&mut self, event: Option<ReplicaEvent>) {
         self.replicated(|pair, cluster| match event {
             Some(event) => pair.happen(cluster, event),
             None => pair.work(cluster),
@@ -217,31 +218,31 @@ impl Cluster {
     /// Stops the replicator of a node whose host has lost power.
     pub(super) fn replica_stops(&mut self, id: NodeId) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
-        self.machine(id).post = Post::default();
+        self.machine(id).post = ReplicaSharedState::default();
         self.replicated(|pair, cluster| pair.crash(cluster, node));
     }
 
     /// Handles a group event on a node, and queues it for the listener thread.
-    pub(super) fn replica_hears(&mut self, id: NodeId, news: News) {
+    pub(super) fn replica_hears(&mut self, id: NodeId, news: GroupEvent) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
         match news {
-            News::Active { .. } => self.machine(id).post.acts = true,
-            News::Suspended | News::Evicted { .. } | News::Ended { .. } => {
+            GroupEvent::Active { .. } => self.machine(id).post.acts = true,
+            GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
                 self.machine(id).post.acts = false;
             }
             _ => {}
         }
-        self.post(node, Mail::News(news));
+        self.post(node, ListenerMessage::News(news));
     }
 
     /// Queues a message for a node's listener thread, which processes messages in order.
-    fn post(&mut self, node: usize, mail: Mail) {
+    fn post(&mut self, node: usize, mail: ListenerMessage) {
         let late = self.random.time(us(20), us(3000));
         let now = self.time.now();
         let machine = self.machine(NODES[node]);
         machine.post.last = machine.post.last.max(now + late);
         let (at, incarnation) = (machine.post.last, machine.incarnation);
-        self.time.at(at, What::Replica(Event::Mail { node, incarnation, mail }));
+        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Mail { node, incarnation, mail }));
     }
 
     /// Whether a node may complete client requests now, as in `ha_engine::Group::may_act`.

@@ -4,18 +4,22 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use block::{IoErrorKind, Op, Request};
-use ha_node::group::News;
-use replicator_cluster::{Act, Guard, Referee, Step, Word, waits_for_word};
-use replicator_kit::{Lies, Machine, create};
-use replicator_ondisk::{Layout, Superblock};
-use replicator_peer::state::{Fencing, NOTHING};
-use replicator_peer::{Event as Told, HangUp, Output, Resource, VolumeConfig, Wish};
-use replicator_wire::{ConnectionState as Conn, DiskState, State};
-use world::disk::InFlight;
-use world::{Clock, Dice, FaultConfig, FaultDevice};
+use ha_node::group::GroupEvent;
+use replicator_cluster::{
+    ArbiterAction, ClusterVerdict, GuardStep, ReplicaArbiter, ResourceGuard, waits_for_word,
+};
+use replicator_kit::{InjectedFaults, SimReplica, create};
+use replicator_ondisk::{MetadataLayout, Superblock};
+use replicator_peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
+use replicator_peer::{
+    AdminAction, DisconnectReason, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent as Told,
+};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState};
+use world::disk::InFlightPolicy;
+use world::{FaultConfig, FaultDevice, RandomExt, SkewedClock};
 
-use super::line::Wire;
-use super::{Cluster, Event, GROUP, Mail, Mutation, NODES, Pair, us};
+use super::connection::SocketKind;
+use super::{ClusterSim, GROUP, ListenerMessage, Mutation, NODES, ReplicaEvent, ReplicaSim, us};
 use crate::Failure;
 
 const NAME: &str = "r0";
@@ -23,15 +27,15 @@ const NAME: &str = "r0";
 pub(super) const EXTENTS: u64 = 9;
 pub(super) const EXTENT: u64 = 4 << 20;
 /// The size of a disk's metadata area.
-const REST: u64 = 256 << 10;
+const METADATA_BYTES: u64 = 256 << 10;
 /// The interval for rechecking held completions and devices that should become primary again.
-const LOOK: Duration = Duration::from_millis(20);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A deliberate bug that makes a disk drop data writes.
 pub(super) struct LoseWrites;
 
-impl Lies for LoseWrites {
-    fn skips(&self, _: &Resource, _: &Layout, request: &Request, is_data: bool) -> bool {
+impl InjectedFaults for LoseWrites {
+    fn skips(&self, _: &ReplicatedResource, _: &MetadataLayout, request: &Request, is_data: bool) -> bool {
         is_data && matches!(request.op, Op::Write { .. })
     }
 
@@ -43,10 +47,10 @@ impl Lies for LoseWrites {
 }
 
 /// The state of a running node.
-pub(super) struct Live {
-    pub machine: Machine<LoseWrites>,
-    pub guard: Guard,
-    referee: Referee,
+pub(super) struct RunningReplica {
+    pub machine: SimReplica<LoseWrites>,
+    pub guard: ResourceGuard,
+    referee: ReplicaArbiter,
     /// The established connection, the connection in handshake, and when the peer last replied.
     pub line: Option<u32>,
     pub greets: Option<u32>,
@@ -59,36 +63,36 @@ pub(super) struct Live {
 }
 
 /// A replica node: its clock, its disk and, while it runs, its state.
-pub(super) struct Node {
-    clock: Clock,
+pub(super) struct ReplicaNode {
+    clock: SkewedClock,
     pub disk: FaultDevice,
-    pub live: Option<Live>,
+    pub live: Option<RunningReplica>,
 }
 
 fn config() -> VolumeConfig {
     let mut config = VolumeConfig { log_extents: 7, cached_pages: 1, ..VolumeConfig::default() };
     config.rules.two_primaries = true;
-    config.rules.fencing = Fencing::ResourceAndStonith;
+    config.rules.fencing = FencingPolicy::ResourceAndStonith;
     config
 }
 
-impl Node {
-    pub fn new(clock: Clock, seed: u64, is_volatile: bool) -> Node {
-        let harsh = FaultConfig::harsh(EXTENTS * EXTENT + REST, 512, seed);
+impl ReplicaNode {
+    pub fn new(clock: SkewedClock, seed: u64, is_volatile: bool) -> ReplicaNode {
+        let harsh = FaultConfig::harsh(EXTENTS * EXTENT + METADATA_BYTES, 512, seed);
         let disk = FaultDevice::new(FaultConfig { volatile_cache: is_volatile, ..harsh });
         create(&disk);
-        Node { clock, disk, live: None }
+        ReplicaNode { clock, disk, live: None }
     }
 
-    pub fn state(&self) -> State {
-        self.live.as_ref().and_then(|live| live.machine.resource.state(0)).unwrap_or(NOTHING)
+    pub fn state(&self) -> ReplicaState {
+        self.live.as_ref().and_then(|live| live.machine.resource.state(0)).unwrap_or(UNCONFIGURED_STATE)
     }
 
     /// Returns when the node's next timer expires, in simulation time.
     pub fn due(&self) -> Mono {
         let Some(live) = &self.live else { return Mono::NEVER };
         let own = live.machine.next_due().unwrap_or(Mono::NEVER).min(live.referee.due());
-        let guard = if live.guard.waits() { live.looked + LOOK } else { Mono::NEVER };
+        let guard = if live.guard.waits() { live.looked + RECHECK_INTERVAL } else { Mono::NEVER };
         self.clock.global(own).min(guard).min(live.listens_at())
     }
 
@@ -101,7 +105,11 @@ impl Node {
     }
 
     /// Calls the device's state machine with the node's local time.
-    pub fn call(&mut self, now: Mono, call: impl FnOnce(&mut Resource, &mut replicator_peer::Cx<'_>)) {
+    pub fn call(
+        &mut self,
+        now: Mono,
+        call: impl FnOnce(&mut ReplicatedResource, &mut replicator_peer::CallContext<'_>),
+    ) {
         let now = self.clock.local(now);
         if let Some(live) = &mut self.live {
             live.machine.call(now, call);
@@ -109,18 +117,18 @@ impl Node {
     }
 }
 
-impl Pair {
+impl ReplicaSim {
     /// Starts a node as `Replicator::restore` does: the device is configured as before, and should become primary again.
-    pub fn start(&mut self, cluster: &mut Cluster, node: usize) {
+    pub fn start(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let own = &mut self.nodes[node];
         let local = own.clock.local(now);
         own.disk.clear_all();
-        let machine = Machine::start(own.disk.clone(), config(), self.random.next_u64(), local);
-        let mut live = Live {
+        let machine = SimReplica::start(own.disk.clone(), config(), self.random.next_u64(), local);
+        let mut live = RunningReplica {
             machine,
-            guard: Guard::default(),
-            referee: Referee::default(),
+            guard: ResourceGuard::default(),
+            referee: ReplicaArbiter::default(),
             line: None,
             greets: None,
             heard: now,
@@ -131,15 +139,15 @@ impl Pair {
         live.guard.set_returns(0, true);
         live.machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
         // The node's state from its previous run may be stale.
-        live.machine.call(local, Resource::give_up);
+        live.machine.call(local, ReplicatedResource::give_up);
         let acts = live.referee.know(local, NAME, NODES[1 - node]);
         own.live = Some(live);
         self.carry_out(cluster, node, acts);
         let after = self.random.time(us(100), us(5000));
-        cluster.plan(after, Event::User(node));
+        cluster.plan(after, ReplicaEvent::User(node));
     }
 
-    pub fn crash(&mut self, cluster: &mut Cluster, node: usize) {
+    pub fn crash(&mut self, cluster: &mut ClusterSim, node: usize) {
         let Some(mut live) = self.nodes[node].live.take() else { return };
         live.machine.crash();
         self.nodes[node].disk.clear_all();
@@ -149,7 +157,7 @@ impl Pair {
     }
 
     /// Runs one loop iteration of a node. Returns whether it made progress.
-    pub fn turn(&mut self, cluster: &mut Cluster, node: usize) -> bool {
+    pub fn turn(&mut self, cluster: &mut ClusterSim, node: usize) -> bool {
         let now = cluster.time.now();
         let own = &mut self.nodes[node];
         let local = own.clock.local(now);
@@ -161,7 +169,7 @@ impl Pair {
         let outputs = live.machine.drain();
         let mut acts = Vec::new();
         if live.referee.due() <= local {
-            let state = live.machine.resource.state(0).unwrap_or(NOTHING);
+            let state = live.machine.resource.state(0).unwrap_or(UNCONFIGURED_STATE);
             acts = live.referee.tick(local, |_| waits_for_word(&[(0, state)]));
             moved = true;
         }
@@ -175,12 +183,12 @@ impl Pair {
         moved
     }
 
-    /// Polls the guard every [`LOOK`], as the engine does.
-    fn tend_guard(&mut self, cluster: &mut Cluster, node: usize) {
+    /// Polls the guard every [`RECHECK_INTERVAL`], as the engine does.
+    fn tend_guard(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let state = self.nodes[node].state();
         let Some(live) = &mut self.nodes[node].live else { return };
-        if !live.guard.waits() || now < live.looked + LOOK {
+        if !live.guard.waits() || now < live.looked + RECHECK_INTERVAL {
             return;
         }
         live.looked = now;
@@ -196,34 +204,36 @@ impl Pair {
         }
     }
 
-    fn put(&mut self, cluster: &mut Cluster, node: usize, output: Output) {
+    fn put(&mut self, cluster: &mut ClusterSim, node: usize, output: EngineAction) {
         match output {
-            Output::Data { packet, payload, .. } => self.send(cluster, node, Wire::Data(packet, payload)),
-            Output::Meta { packet, .. } => self.send(cluster, node, Wire::Meta(packet)),
-            Output::Finish { request, result, .. } => {
+            EngineAction::Data { packet, payload, .. } => {
+                self.send(cluster, node, SocketKind::Data(packet, payload))
+            }
+            EngineAction::Meta { packet, .. } => self.send(cluster, node, SocketKind::Meta(packet)),
+            EngineAction::Finish { request, result, .. } => {
                 let may_act = cluster.may_act(node);
                 let Some(live) = &mut self.nodes[node].live else { return request.abandon() };
                 if let Some((request, result)) = live.guard.answer(request, result, may_act) {
                     self.finish(cluster, node, request, result);
                 }
             }
-            Output::HangUp(why) => {
+            EngineAction::HangUp(why) => {
                 cluster.trace.say(cluster.time.now(), format_args!("replica {node}: hangs up: {why:?}"));
-                if !matches!(&why, HangUp::Broken(why) if why.contains("the disk failed")) {
+                if !matches!(&why, DisconnectReason::Broken(why) if why.contains("the disk failed")) {
                     cluster.check(Err(Failure(format!("the nodes refuse each other: {why:?}"))));
                 }
                 self.end_line(cluster, node);
             }
-            Output::Event { event, .. } => self.told(cluster, node, &event),
+            EngineAction::Event { event, .. } => self.told(cluster, node, &event),
             other => unreachable!("{other:?} is for the disk"),
         }
     }
 
-    fn told(&mut self, cluster: &mut Cluster, node: usize, event: &Told) {
+    fn told(&mut self, cluster: &mut ClusterSim, node: usize, event: &Told) {
         let now = cluster.time.now();
         cluster.trace.say(now, format_args!("replica {node}: {event:?}"));
         match event {
-            Told::FencePeer => cluster.post(node, Mail::Apart),
+            Told::FencePeer => cluster.post(node, ListenerMessage::Apart),
             Told::State { new, .. }
                 if self.is_new
                     && node == 0
@@ -232,7 +242,7 @@ impl Pair {
             {
                 // Skip the initial sync as an administrator would, because both disks are new and identical.
                 self.is_new = false;
-                self.nodes[node].call(now, |r, cx| r.wish(cx, 0, Wish::DisksAreEqual));
+                self.nodes[node].call(now, |r, cx| r.wish(cx, 0, AdminAction::DisksAreEqual));
             }
             Told::DiskFailed => {
                 if let Some(live) = &mut self.nodes[node].live {
@@ -244,26 +254,30 @@ impl Pair {
                 own.disk.clear_all();
                 if own.live.as_mut().is_some_and(|live| std::mem::take(&mut live.has_failed)) {
                     // The failed disk does not return unchanged: data that was only in its cache is lost.
-                    own.disk.crash(InFlight::Die);
+                    own.disk.crash(InFlightPolicy::Die);
                 }
                 let incarnation = cluster.machines[&NODES[node]].incarnation;
                 let after = self.random.time(us(100_000), us(2_000_000));
-                cluster.plan(after, Event::Attach { node, incarnation });
+                cluster.plan(after, ReplicaEvent::Attach { node, incarnation });
             }
             _ => {}
         }
     }
 
     /// The group's listener thread processes a message.
-    pub fn open_mail(&mut self, cluster: &mut Cluster, node: usize, mail: Mail) {
+    pub fn open_mail(&mut self, cluster: &mut ClusterSim, node: usize, mail: ListenerMessage) {
         let state = self.nodes[node].state();
         let local = self.nodes[node].clock.local(cluster.time.now());
         let Some(live) = &mut self.nodes[node].live else { return };
         cluster.trace.say(cluster.time.now(), format_args!("replica {node}: hears {mail:?}"));
         let (acts, ends) = match mail {
-            Mail::Apart if waits_for_word(&[(0, state)]) => (live.referee.is_apart(local, NAME), false),
-            Mail::Apart => (Vec::new(), false),
-            Mail::News(news) => (live.referee.hear(local, &news), matches!(news, News::Ended { .. })),
+            ListenerMessage::Apart if waits_for_word(&[(0, state)]) => {
+                (live.referee.is_apart(local, NAME), false)
+            }
+            ListenerMessage::Apart => (Vec::new(), false),
+            ListenerMessage::News(news) => {
+                (live.referee.hear(local, &news), matches!(news, GroupEvent::Ended { .. }))
+            }
         };
         self.carry_out(cluster, node, acts);
         if ends {
@@ -271,15 +285,15 @@ impl Pair {
         }
     }
 
-    fn carry_out(&mut self, cluster: &mut Cluster, node: usize, acts: Vec<Act>) {
+    fn carry_out(&mut self, cluster: &mut ClusterSim, node: usize, acts: Vec<ArbiterAction>) {
         for act in acts {
             match act {
-                Act::Tell(_, word) => self.heed(cluster, node, word),
+                ArbiterAction::Tell(_, word) => self.heed(cluster, node, word),
                 // A message that is not accepted is sent again later.
-                Act::Say(bytes) => {
+                ArbiterAction::Say(bytes) => {
                     cluster.with(NODES[node], |n, cx| n.send(cx, GROUP, &bytes).is_ok());
                 }
-                Act::Release => {
+                ArbiterAction::Release => {
                     cluster.with(NODES[node], |n, cx| n.released(cx, GROUP));
                 }
             }
@@ -287,11 +301,13 @@ impl Pair {
     }
 
     /// Applies a verdict as the engine does before it replies to the listener thread.
-    fn heed(&mut self, cluster: &mut Cluster, node: usize, word: Word) {
+    fn heed(&mut self, cluster: &mut ClusterSim, node: usize, word: ClusterVerdict) {
         let now = cluster.time.now();
         let word = match (word, cluster.mutation) {
-            (Word::Harmless, Some(Mutation::LoseWord)) => return,
-            (Word::GiveUp(_) | Word::Withdraw(_), Some(Mutation::KeepPrimary)) => Word::Harmless,
+            (ClusterVerdict::Harmless, Some(Mutation::LoseWord)) => return,
+            (ClusterVerdict::GiveUp(_) | ClusterVerdict::Withdraw(_), Some(Mutation::KeepPrimary)) => {
+                ClusterVerdict::Harmless
+            }
             (word, _) => word,
         };
         cluster.trace.say(now, format_args!("replica {node}: is told {word:?}"));
@@ -302,14 +318,14 @@ impl Pair {
             let state = self.nodes[node].state();
             let step = self.nodes[node].live.as_mut().and_then(|live| live.guard.step(&[(0, state)]));
             match step {
-                Some(Step::Separate(_)) => self.end_line(cluster, node),
-                Some(Step::GoOn) => self.nodes[node].call(now, Resource::peer_is_harmless),
-                Some(Step::GiveUp(_)) => {
+                Some(GuardStep::Separate(_)) => self.end_line(cluster, node),
+                Some(GuardStep::GoOn) => self.nodes[node].call(now, ReplicatedResource::peer_is_harmless),
+                Some(GuardStep::GiveUp(_)) => {
                     let held = self.nodes[node].live.as_mut().map(|live| live.guard.take_held());
                     for (request, _) in held.into_iter().flatten() {
                         self.finish(cluster, node, request, Err(IoErrorKind::Fenced.into()));
                     }
-                    self.nodes[node].call(now, Resource::give_up);
+                    self.nodes[node].call(now, ReplicatedResource::give_up);
                 }
                 None => return,
             }
@@ -318,7 +334,7 @@ impl Pair {
     }
 
     /// Executes the state machine's outputs until it has none left.
-    fn settle(&mut self, cluster: &mut Cluster, node: usize) {
+    fn settle(&mut self, cluster: &mut ClusterSim, node: usize) {
         loop {
             let outputs = self.nodes[node].live.as_mut().map(|live| live.machine.drain()).unwrap_or_default();
             if outputs.is_empty() {

@@ -3,19 +3,19 @@
 use base::{Entropy, NodeId};
 use clvm_metadata::Uuid;
 use ha_dlm::{Flags, Mode};
-use world::Dice;
+use world::RandomExt;
 
-use super::commands::LOCK;
+use super::commands::VG_LOCK;
 use super::disks::extents;
-use super::locks::Told;
-use super::{Cluster, Event, Mutation, Volumes, Who, us};
+use super::lock_model::ClientEvent;
+use super::{ClientId, ClusterSim, Mutation, VolumeEvent, VolumeSim, us};
 use crate::{Failure, fail};
 
 /// The number of concurrent activations per node.
 pub(super) const ACTIVATIONS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum ActivationStep {
     Locks,
     Reads,
     LocksVolume,
@@ -28,21 +28,27 @@ enum Step {
 
 /// A volume that is active or being activated.
 pub(super) struct Activation {
-    step: Step,
+    step: ActivationStep,
     group: Option<u64>,
     volume: Option<(Uuid, u64)>,
 }
 
-impl Volumes {
-    pub fn go_on_with_activation(&mut self, cluster: &mut Cluster, node: NodeId, at: usize, told: Told) {
-        let who = Who::Activation(at);
+impl VolumeSim {
+    pub fn go_on_with_activation(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        at: usize,
+        told: ClientEvent,
+    ) {
+        let who = ClientId::Activation(at);
         let before = self.nodes.get_mut(&node).and_then(|live| live.activations[at].take());
         let after = match (before, told) {
-            (None, Told::Turn) => {
+            (None, ClientEvent::Turn) => {
                 self.turn(cluster, node, who, 100_000);
                 let wish = (Mode::Pr, Flags::NONE);
-                let lock = if self.rests { None } else { self.lock(cluster, (node, who), LOCK, wish) };
-                lock.map(|lock| Activation { step: Step::Locks, group: Some(lock), volume: None })
+                let lock = if self.rests { None } else { self.lock(cluster, (node, who), VG_LOCK, wish) };
+                lock.map(|lock| Activation { step: ActivationStep::Locks, group: Some(lock), volume: None })
             }
             (None, _) => None,
             (Some(activation), told) => self.step_activation(cluster, (node, who), activation, &told),
@@ -54,18 +60,18 @@ impl Volumes {
 
     fn step_activation(
         &mut self,
-        cluster: &mut Cluster,
-        (node, who): (NodeId, Who),
+        cluster: &mut ClusterSim,
+        (node, who): (NodeId, ClientId),
         mut activation: Activation,
-        told: &Told,
+        told: &ClientEvent,
     ) -> Option<Activation> {
         match (activation.step, told) {
-            (Step::Locks, Told::Granted(..)) => {
-                activation.step = Step::Reads;
+            (ActivationStep::Locks, ClientEvent::Granted(..)) => {
+                activation.step = ActivationStep::Reads;
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
-                cluster.soon(after, Event::Read { node, incarnation: live.incarnation, who });
+                cluster.soon(after, VolumeEvent::Read { node, incarnation: live.incarnation, who });
             }
-            (Step::Reads, Told::Read) => {
+            (ActivationStep::Reads, ClientEvent::Read) => {
                 let found = self.disks.read();
                 let volumes: Vec<Uuid> = found.group.lvs.iter().map(|lv| lv.uuid).collect();
                 let chosen = (!volumes.is_empty()).then(|| self.random.pick(&volumes));
@@ -73,17 +79,19 @@ impl Volumes {
                     let wish = (Mode::Ex, Flags::NOQUEUE);
                     Some((uuid, self.lock(cluster, (node, who), &uuid.to_string(), wish)?))
                 });
-                (activation.step, activation.volume) = (Step::LocksVolume, lock);
+                (activation.step, activation.volume) = (ActivationStep::LocksVolume, lock);
                 if lock.is_none() {
                     self.end_activation(cluster, node, &mut activation);
                 }
             }
             // Recheck the state after acquiring the lock, as the engine does.
-            (Step::LocksVolume, Told::Granted(..)) if self.nodes.get(&node)?.has_ended() => {
+            (ActivationStep::LocksVolume, ClientEvent::Granted(..)) if self.nodes.get(&node)?.has_ended() => {
                 self.end_activation(cluster, node, &mut activation);
             }
-            (Step::LocksVolume, Told::Granted(..)) => self.activate(cluster, (node, who), &mut activation),
-            (Step::LocksVolume, Told::Refused) => {
+            (ActivationStep::LocksVolume, ClientEvent::Granted(..)) => {
+                self.activate(cluster, (node, who), &mut activation)
+            }
+            (ActivationStep::LocksVolume, ClientEvent::Refused) => {
                 if cluster.mutation == Some(Mutation::ActivateBusy) {
                     self.activate(cluster, (node, who), &mut activation);
                 } else {
@@ -91,19 +99,19 @@ impl Volumes {
                     self.end_activation(cluster, node, &mut activation);
                 }
             }
-            (Step::Uses(left), Told::Turn) => {
+            (ActivationStep::Uses(left), ClientEvent::Turn) => {
                 let (volume, _) = activation.volume?;
                 let is_there = self.nodes.get(&node)?.engine.tables.contains_key(&volume);
                 if left == 0 || self.rests || !is_there {
-                    activation.step = Step::Ends;
+                    activation.step = ActivationStep::Ends;
                     self.turn(cluster, node, who, 1000);
                 } else {
-                    activation.step = Step::Uses(left - 1);
+                    activation.step = ActivationStep::Uses(left - 1);
                     self.write_data(cluster, node, volume);
                     self.turn(cluster, node, who, 12_000);
                 }
             }
-            (Step::Ends, Told::Turn) => {
+            (ActivationStep::Ends, ClientEvent::Turn) => {
                 let (volume, _) = activation.volume?;
                 let live = self.nodes.get_mut(&node)?;
                 if live.flying.values().any(|flying| *flying == Some(volume)) {
@@ -113,7 +121,7 @@ impl Volumes {
                     self.end_activation(cluster, node, &mut activation);
                 }
             }
-            (_, Told::Unlocked(lock)) => {
+            (_, ClientEvent::Unlocked(lock)) => {
                 activation.group.take_if(|group| group == lock);
                 activation.volume.take_if(|(_, volume)| volume == lock);
                 if activation.group.is_none() && activation.volume.is_none() {
@@ -127,7 +135,12 @@ impl Volumes {
     }
 
     /// Builds the node's table for the volume from the on-disk metadata, which cannot change while the group's lock is held.
-    fn activate(&mut self, cluster: &mut Cluster, (node, who): (NodeId, Who), activation: &mut Activation) {
+    fn activate(
+        &mut self,
+        cluster: &mut ClusterSim,
+        (node, who): (NodeId, ClientId),
+        activation: &mut Activation,
+    ) {
         let Some((volume, _)) = activation.volume else { return };
         let legal = self.is_active_elsewhere(cluster, node, volume);
         cluster.check(legal);
@@ -137,15 +150,15 @@ impl Volumes {
             live.engine.tables.insert(volume, table);
         }
         self.activations += 1;
-        activation.step = Step::Uses(5 + self.random.below(80));
+        activation.step = ActivationStep::Uses(5 + self.random.below(80));
         self.turn(cluster, node, who, 1000);
         if let Some(group) = activation.group {
             self.unlock(cluster, node, group, None);
         }
     }
 
-    fn is_active_elsewhere(&self, cluster: &Cluster, node: NodeId, volume: Uuid) -> Result<(), Failure> {
-        let is_fenced = |life: &base::Life| cluster.devices.refuses(life);
+    fn is_active_elsewhere(&self, cluster: &ClusterSim, node: NodeId, volume: Uuid) -> Result<(), Failure> {
+        let is_fenced = |life: &base::NodeIncarnation| cluster.devices.refuses(life);
         if self.nodes.get(&node).and_then(|live| live.life.as_ref()).is_some_and(is_fenced) {
             // The node was paused and does not yet know that others hold its locks. None of its writes reach the storage.
             return Ok(());
@@ -159,8 +172,8 @@ impl Volumes {
         Ok(())
     }
 
-    fn end_activation(&mut self, cluster: &mut Cluster, node: NodeId, activation: &mut Activation) {
-        activation.step = Step::Unlocks;
+    fn end_activation(&mut self, cluster: &mut ClusterSim, node: NodeId, activation: &mut Activation) {
+        activation.step = ActivationStep::Unlocks;
         for lock in activation.volume.map(|(_, lock)| lock).into_iter().chain(activation.group) {
             self.unlock(cluster, node, lock, None);
         }

@@ -8,31 +8,31 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use base::{Entropy, NodeId};
-use clvm_cluster::Task;
-use clvm_metadata::commit::{Commit, text_for};
-use clvm_metadata::vg::Made;
+use clvm_cluster::VolumeTask;
+use clvm_metadata::commit::{MetadataCommit, text_for};
+use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_volume::choice::Choice;
-use clvm_volume::create::{Create, Layout, create};
+use clvm_volume::create::{CreateLv, LvLayout, create};
+use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::remove::remove;
-use clvm_volume::resize::{Extend, extend, reduce};
-use clvm_volume::{Amount, Change, Occasion};
+use clvm_volume::resize::{ExtendLv, extend, reduce};
+use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
 use ha_dlm::{Flags, Mode};
-use world::Dice;
+use world::RandomExt;
 
-use super::disks::{Found, extents};
-use super::locks::Told;
-use super::storage::Bytes;
-use super::{Cluster, Event, Mutation, Volumes, Who, us};
+use super::disks::{ParsedMetadata, extents};
+use super::lock_model::ClientEvent;
+use super::write_path::WritePayload;
+use super::{ClientId, ClusterSim, Mutation, VolumeEvent, VolumeSim, us};
 use crate::{Failure, fail};
 
 /// The name that clvmd uses for the volume group's lock.
-pub(super) const LOCK: &str = "V_vg";
+pub(super) const VG_LOCK: &str = "V_vg";
 /// The maximum number of volumes.
-const VOLUMES: usize = 5;
+const VOLUMES_MAX: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum CommandStep {
     Locks,
     Reads,
     /// Locking the volume to be removed, which must not be active.
@@ -45,26 +45,26 @@ enum Step {
 
 /// A command in progress.
 pub(super) struct Command {
-    step: Step,
+    step: CommandStep,
     /// The command's locks, starting with the volume group's.
     locks: Vec<u64>,
     /// The metadata that was read, and the metadata to be written.
-    found: Option<Rc<Found>>,
+    found: Option<Rc<ParsedMetadata>>,
     next: Option<VolumeGroup>,
     /// The last request that was sent to all nodes.
     question: Option<u64>,
-    commit: Option<Commit>,
+    commit: Option<MetadataCommit>,
     /// The writes in flight.
     open: BTreeSet<u64>,
     /// The new metadata has been committed.
     is_made: bool,
 }
 
-impl Volumes {
-    pub fn go_on_with_command(&mut self, cluster: &mut Cluster, node: NodeId, told: Told) {
+impl VolumeSim {
+    pub fn go_on_with_command(&mut self, cluster: &mut ClusterSim, node: NodeId, told: ClientEvent) {
         let command = self.nodes.get_mut(&node).and_then(|live| live.command.take());
         let command = match (command, told) {
-            (None, Told::Turn) => self.begin_command(cluster, node),
+            (None, ClientEvent::Turn) => self.begin_command(cluster, node),
             (None, _) => None,
             (Some(command), told) => self.step_command(cluster, node, command, &told),
         };
@@ -73,14 +73,14 @@ impl Volumes {
         }
     }
 
-    fn begin_command(&mut self, cluster: &mut Cluster, node: NodeId) -> Option<Command> {
-        self.turn(cluster, node, Who::Command, 200_000);
+    fn begin_command(&mut self, cluster: &mut ClusterSim, node: NodeId) -> Option<Command> {
+        self.turn(cluster, node, ClientId::Command, 200_000);
         if self.rests {
             return None;
         }
-        let lock = self.lock(cluster, (node, Who::Command), LOCK, (Mode::Ex, Flags::NONE))?;
+        let lock = self.lock(cluster, (node, ClientId::Command), VG_LOCK, (Mode::Ex, Flags::NONE))?;
         Some(Command {
-            step: Step::Locks,
+            step: CommandStep::Locks,
             locks: vec![lock],
             found: None,
             next: None,
@@ -94,32 +94,37 @@ impl Volumes {
     /// Advances a command on an event. Returns `None` when the command has finished.
     fn step_command(
         &mut self,
-        cluster: &mut Cluster,
+        cluster: &mut ClusterSim,
         node: NodeId,
         mut command: Command,
-        told: &Told,
+        told: &ClientEvent,
     ) -> Option<Command> {
         match (command.step, told) {
-            (Step::Locks, Told::Granted(value)) => {
-                command.step = Step::Reads;
+            (CommandStep::Locks, ClientEvent::Granted(value)) => {
+                command.step = CommandStep::Reads;
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
-                cluster.soon(after, Event::Read { node, incarnation: live.incarnation, who: Who::Command });
+                cluster.soon(
+                    after,
+                    VolumeEvent::Read { node, incarnation: live.incarnation, who: ClientId::Command },
+                );
                 let seqno = self.disks.read().group.seqno;
                 if value.is_some_and(|value| value != u64::from(seqno)) {
                     let text =
-                        format!("the value block of {LOCK} says seqno {value:?}, and the disks {seqno}");
+                        format!("the value block of {VG_LOCK} says seqno {value:?}, and the disks {seqno}");
                     cluster.check(Err(Failure(text)));
                 }
             }
-            (Step::Reads, Told::Read) => {
+            (CommandStep::Reads, ClientEvent::Read) => {
                 let found = self.read_group(cluster, node);
                 let (next, gone) = self.plan(&found.group);
                 (command.next, command.found) = (next, Some(found));
                 match gone {
                     Some(gone) if command.next.is_some() => {
                         let wish = (Mode::Ex, Flags::NOQUEUE);
-                        match self.lock(cluster, (node, Who::Command), &gone, wish) {
-                            Some(lock) => (command.step, _) = (Step::LocksVolume, command.locks.push(lock)),
+                        match self.lock(cluster, (node, ClientId::Command), &gone, wish) {
+                            Some(lock) => {
+                                (command.step, _) = (CommandStep::LocksVolume, command.locks.push(lock))
+                            }
                             None => self.end_command(cluster, node, &mut command),
                         }
                     }
@@ -127,27 +132,31 @@ impl Volumes {
                     _ => self.end_command(cluster, node, &mut command),
                 }
             }
-            (Step::LocksVolume, Told::Granted(..)) => self.suspend(cluster, node, &mut command),
-            (Step::LocksVolume, Told::Refused) => {
+            (CommandStep::LocksVolume, ClientEvent::Granted(..)) => self.suspend(cluster, node, &mut command),
+            (CommandStep::LocksVolume, ClientEvent::Refused) => {
                 command.locks.pop();
                 self.end_command(cluster, node, &mut command);
             }
-            (Step::Suspends, Told::Turn) if command.question.is_none() => {
+            (CommandStep::Suspends, ClientEvent::Turn) if command.question.is_none() => {
                 self.suspend(cluster, node, &mut command);
             }
-            (Step::Suspends, Told::Answered(question, true)) if command.question == Some(*question) => {
+            (CommandStep::Suspends, ClientEvent::Answered(question, true))
+                if command.question == Some(*question) =>
+            {
                 self.commit(cluster, node, &mut command);
             }
-            (Step::Writes, Told::Written(number, true)) => {
+            (CommandStep::Writes, ClientEvent::Written(number, true)) => {
                 command.open.remove(number);
                 if command.open.is_empty() {
                     self.write_more(cluster, node, &mut command);
                 }
             }
-            (Step::Reloads, Told::Turn) if command.question.is_none() => {
+            (CommandStep::Reloads, ClientEvent::Turn) if command.question.is_none() => {
                 self.ask_to_reload(cluster, node, &mut command);
             }
-            (Step::Reloads, Told::Answered(question, true)) if command.question == Some(*question) => {
+            (CommandStep::Reloads, ClientEvent::Answered(question, true))
+                if command.question == Some(*question) =>
+            {
                 if command.is_made {
                     let legal = self.all_have(cluster, &command);
                     cluster.check(legal);
@@ -155,10 +164,10 @@ impl Volumes {
                 }
                 self.end_command(cluster, node, &mut command);
             }
-            (Step::Unlocks, Told::Unlocked(lock)) => {
+            (CommandStep::Unlocks, ClientEvent::Unlocked(lock)) => {
                 command.locks.retain(|other| other != lock);
                 if command.locks.is_empty() {
-                    self.turn(cluster, node, Who::Command, 200_000);
+                    self.turn(cluster, node, ClientId::Command, 200_000);
                     return None;
                 }
             }
@@ -169,7 +178,7 @@ impl Volumes {
     }
 
     /// Reads the volume group from the disks. Under the `KeepGroup` mutation, returns the version that this node read first.
-    fn read_group(&mut self, cluster: &Cluster, node: NodeId) -> Rc<Found> {
+    fn read_group(&mut self, cluster: &ClusterSim, node: NodeId) -> Rc<ParsedMetadata> {
         let found = self.disks.read();
         if cluster.mutation != Some(Mutation::KeepGroup) {
             return found;
@@ -181,22 +190,25 @@ impl Volumes {
     /// Plans a random change. Returns the new volume group if the change is possible, and the lock name of a volume to be
     /// removed.
     fn plan(&mut self, group: &VolumeGroup) -> (Option<VolumeGroup>, Option<String>) {
-        let size = Amount::Extents(1 + self.random.below(4) as u32);
+        let size = SizeSpec::Extents(1 + self.random.below(4) as u32);
         let names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
         let name =
             names.get(self.random.below(names.len().max(1) as u64) as usize).copied().unwrap_or("none");
         let what = self.random.below(10);
-        let mut occasion = Occasion::new(&mut self.random, 1, "web1");
-        let next: Change = match what {
-            _ if names.len() < 2 => create(group, &Create::linear(group, size), &mut occasion),
-            0..3 if names.len() < VOLUMES => {
-                let layout =
-                    if what == 0 { Layout::Striped { stripes: 2, stripe_size: 128 } } else { Layout::LINEAR };
-                create(group, &Create { layout, ..Create::linear(group, size) }, &mut occasion)
+        let mut occasion = ChangeContext::new(&mut self.random, 1, "web1");
+        let next: ChangeResult = match what {
+            _ if names.len() < 2 => create(group, &CreateLv::linear(group, size), &mut occasion),
+            0..3 if names.len() < VOLUMES_MAX => {
+                let layout = if what == 0 {
+                    LvLayout::Striped { stripes: 2, stripe_size: 128 }
+                } else {
+                    LvLayout::LINEAR
+                };
+                create(group, &CreateLv { layout, ..CreateLv::linear(group, size) }, &mut occasion)
             }
             0..6 => {
-                let (is_added, choice) = (true, Choice::all(group));
-                let wish = Extend { name, size, is_added, stripes: None, choice, allocation: None };
+                let (is_added, choice) = (true, PvSelection::all(group));
+                let wish = ExtendLv { name, size, is_added, stripes: None, choice, allocation: None };
                 extend(group, &wish, &mut occasion)
             }
             6..8 => reduce(group, name, 1, None),
@@ -209,17 +221,18 @@ impl Volumes {
     }
 
     /// Asks all nodes to suspend I/O to the volumes that change.
-    fn suspend(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
-        command.step = Step::Suspends;
+    fn suspend(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
+        command.step = CommandStep::Suspends;
         let (Some(found), Some(next)) = (&command.found, &command.next) else { return };
         let is_same = |lv: &&LogicalVolume| next.lvs.iter().any(|other| other == *lv);
         let changed = found.group.lvs.iter().filter(|lv| !is_same(lv));
         let volumes = changed.map(|lv| lv.uuid.to_string()).collect();
-        command.question = self.ask(cluster, node, &Task::Suspend { group: next.uuid.to_string(), volumes });
+        command.question =
+            self.ask(cluster, node, &VolumeTask::Suspend { group: next.uuid.to_string(), volumes });
     }
 
     /// Sends a request to all nodes. Returns `None` if it must be retried shortly.
-    fn ask(&mut self, cluster: &mut Cluster, node: NodeId, task: &Task) -> Option<u64> {
+    fn ask(&mut self, cluster: &mut ClusterSim, node: NodeId, task: &VolumeTask) -> Option<u64> {
         let asked = self.nodes.get_mut(&node)?.everywhere.ask(task);
         match asked {
             Ok((number, act)) => {
@@ -227,22 +240,22 @@ impl Volumes {
                 Some(number)
             }
             Err(_) => {
-                self.turn(cluster, node, Who::Command, 40_000);
+                self.turn(cluster, node, ClientId::Command, 40_000);
                 None
             }
         }
     }
 
-    fn commit(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
+    fn commit(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         let (Some(found), Some(next)) = (&command.found, &command.next) else { return };
-        let text = text_for(next, &Made::default(), &found.targets);
-        match Commit::new(&text, found.targets.clone()) {
+        let text = text_for(next, &CreationInfo::default(), &found.targets);
+        match MetadataCommit::new(&text, found.targets.clone()) {
             Ok(commit) => {
                 self.disks.begins(&text);
                 if cluster.mutation == Some(Mutation::WriteUnlocked) {
                     self.unlock(cluster, node, command.locks[0], None);
                 }
-                (command.step, command.commit) = (Step::Writes, Some(commit));
+                (command.step, command.commit) = (CommandStep::Writes, Some(commit));
                 self.write_more(cluster, node, command);
             }
             Err(_) => self.ask_to_reload(cluster, node, command),
@@ -250,7 +263,7 @@ impl Volumes {
     }
 
     /// Issues all writes of the commit's next step concurrently.
-    fn write_more(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
+    fn write_more(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         let Some(commit) = &mut command.commit else { return };
         let mut writes = commit.next_step();
         if cluster.mutation == Some(Mutation::CommitAtOnce) {
@@ -268,21 +281,22 @@ impl Volumes {
             let (one, other) = write.bytes.split_at(first);
             for (offset, bytes) in [(write.offset, one), (write.offset + first as u64, other)] {
                 if !bytes.is_empty() {
-                    let bytes = Bytes::Text { device: write.device, offset, bytes: bytes.to_vec() };
+                    let bytes = WritePayload::Text { device: write.device, offset, bytes: bytes.to_vec() };
                     command.open.extend(self.write(cluster, node, bytes));
                 }
             }
         }
     }
 
-    fn ask_to_reload(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
-        command.step = Step::Reloads;
+    fn ask_to_reload(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
+        command.step = CommandStep::Reloads;
         let Some(found) = &command.found else { return };
-        command.question = self.ask(cluster, node, &Task::Reload { group: found.group.uuid.to_string() });
+        command.question =
+            self.ask(cluster, node, &VolumeTask::Reload { group: found.group.uuid.to_string() });
     }
 
-    fn end_command(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
-        command.step = Step::Unlocks;
+    fn end_command(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
+        command.step = CommandStep::Unlocks;
         let seqno = command.next.as_ref().filter(|_| command.is_made).map(|next| next.seqno.into());
         for (at, lock) in command.locks.clone().into_iter().enumerate().rev() {
             self.unlock(cluster, node, lock, seqno.filter(|_| at == 0));
@@ -290,7 +304,7 @@ impl Volumes {
     }
 
     /// Checks that every node that can still write has tables that match the on-disk metadata.
-    fn all_have(&self, cluster: &Cluster, command: &Command) -> Result<(), Failure> {
+    fn all_have(&self, cluster: &ClusterSim, command: &Command) -> Result<(), Failure> {
         let group = &self.disks.read().group;
         if command.next.as_ref().is_some_and(|next| next.seqno < group.seqno) {
             // The command's node was paused before reading the replies, and was fenced. The disks hold a later change that is yet

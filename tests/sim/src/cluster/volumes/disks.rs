@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use base::random::SeededRandom;
 use clvm_metadata::area::AreaHeader;
-use clvm_metadata::commit::{Commit, Target, text_for};
-use clvm_metadata::label::{Label, Plan};
-use clvm_metadata::scan::{FoundPv, Scan};
-use clvm_metadata::survey::{Fault, Survey};
-use clvm_metadata::vg::{Made, Part};
+use clvm_metadata::assemble::{AreaFault, AssembledGroups};
+use clvm_metadata::commit::{CommitTarget, MetadataCommit, text_for};
+use clvm_metadata::label::{Label, PvLayout};
+use clvm_metadata::scan::{DeviceScan, FoundPv};
+use clvm_metadata::vg::{CreationInfo, SegmentArea};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Sector, Uuid, VolumeGroup};
-use clvm_volume::Occasion;
+use clvm_volume::ChangeContext;
 use clvm_volume::group::{CreateGroup, NewPv, create_group};
 
 use crate::{Failure, fail};
@@ -30,19 +30,19 @@ const AREA_BYTES: u64 = 32 << 10;
 pub(super) type Extent = (usize, u32);
 
 /// The parsed on-disk metadata.
-pub(super) struct Found {
+pub(super) struct ParsedMetadata {
     pub group: VolumeGroup,
     text: Arc<str>,
     /// The metadata areas to which the next text is written.
-    pub targets: Vec<Target>,
+    pub targets: Vec<CommitTarget>,
     /// The volume that owns each extent.
     owners: BTreeMap<Extent, Uuid>,
 }
 
 /// The shared disks, which check their metadata after every write.
-pub(super) struct Disks {
+pub(super) struct SharedDisks {
     sectors: Vec<BTreeMap<u64, Sector>>,
-    found: Rc<Found>,
+    found: Rc<ParsedMetadata>,
     /// The metadata texts that nodes have started to write.
     begun: Vec<Arc<str>>,
 }
@@ -52,7 +52,7 @@ pub(super) fn extents(volume: &LogicalVolume) -> Vec<Extent> {
     let mut all = Vec::new();
     for segment in &volume.segments {
         for part in segment.parts() {
-            if let Part::Pv { pv, extent } = part {
+            if let SegmentArea::Pv { pv, extent } = part {
                 all.extend((*extent..extent + segment.part_extents()).map(|extent| (*pv, extent)));
             }
         }
@@ -60,10 +60,15 @@ pub(super) fn extents(volume: &LogicalVolume) -> Vec<Extent> {
     all
 }
 
-impl Found {
+impl ParsedMetadata {
     /// Returns a copy with a different volume group.
-    pub fn with(&self, group: VolumeGroup) -> Found {
-        Found { group, text: self.text.clone(), targets: self.targets.clone(), owners: self.owners.clone() }
+    pub fn with(&self, group: VolumeGroup) -> ParsedMetadata {
+        ParsedMetadata {
+            group,
+            text: self.text.clone(),
+            targets: self.targets.clone(),
+            owners: self.owners.clone(),
+        }
     }
 
     /// Returns the volume that owns an extent.
@@ -72,25 +77,25 @@ impl Found {
     }
 }
 
-impl Disks {
+impl SharedDisks {
     /// Creates the disks with a new volume group.
-    pub fn new(random: &mut SeededRandom) -> Disks {
+    pub fn new(random: &mut SeededRandom) -> SharedDisks {
         let (mut sectors, mut pvs, mut targets) = (Vec::new(), Vec::new(), Vec::new());
         for device in 0..PVS {
-            let plan = Plan { metadata_bytes: AREA_BYTES, alignment: 64 << 10, ..Plan::default() };
+            let plan = PvLayout { metadata_bytes: AREA_BYTES, alignment: 64 << 10, ..PvLayout::default() };
             let label = Label::plan(Uuid::random(random), DISK_BYTES, &plan).expect("there is room");
             let mut disk = BTreeMap::from([(label.sector, label.encode())]);
             for &area in &label.metadata {
                 disk.insert(area.offset / SECTOR_BYTES, AreaHeader::default().encode(&area));
-                targets.push(Target { device, area, kept: None });
+                targets.push(CommitTarget { device, area, kept: None });
             }
             pvs.push(NewPv::of(&label, &format!("/dev/disk{device}")));
             sectors.push(disk);
         }
         let wish = CreateGroup { extent_size: EXTENT_SIZE, is_clustered: true, ..CreateGroup::new("vg") };
-        let group = create_group(&wish, &pvs, &mut Occasion::new(random, 1, "web1")).expect("it can be");
-        let text = text_for(&group, &Made::default(), &targets);
-        let mut commit = Commit::new(&text, targets).expect("it fits");
+        let group = create_group(&wish, &pvs, &mut ChangeContext::new(random, 1, "web1")).expect("it can be");
+        let text = text_for(&group, &CreationInfo::default(), &targets);
+        let mut commit = MetadataCommit::new(&text, targets).expect("it fits");
         loop {
             let writes = commit.next_step();
             if writes.is_empty() {
@@ -99,11 +104,11 @@ impl Disks {
             writes.iter().for_each(|write| put(&mut sectors[write.device], write.offset, &write.bytes));
         }
         let found = Rc::new(find(&sectors).unwrap_or_else(|e| panic!("{e}")));
-        Disks { sectors, found, begun: Vec::new() }
+        SharedDisks { sectors, found, begun: Vec::new() }
     }
 
     /// Returns the metadata that a reader would find now.
-    pub fn read(&self) -> Rc<Found> {
+    pub fn read(&self) -> Rc<ParsedMetadata> {
         Rc::clone(&self.found)
     }
 
@@ -139,7 +144,7 @@ fn put(disk: &mut BTreeMap<u64, Sector>, offset: u64, bytes: &[u8]) {
 }
 
 fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
-    let mut scan = Scan::default();
+    let mut scan = DeviceScan::default();
     while let Some(wanted) = scan.wanted() {
         let first = wanted.start / SECTOR_BYTES;
         let zeroes = [0; SECTOR_BYTES as usize];
@@ -153,10 +158,11 @@ fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
 }
 
 /// Parses the disks, and checks that a reader finds exactly one unambiguous volume group.
-fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<Found, Failure> {
+fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<ParsedMetadata, Failure> {
     let devices: Vec<Option<FoundPv>> = sectors.iter().map(scan).collect();
-    let survey = Survey::of(&devices);
-    let is_wrong = |fault: &Fault| !matches!(fault, Fault::Stale { .. } | Fault::Unfinished { .. });
+    let survey = AssembledGroups::of(&devices);
+    let is_wrong =
+        |fault: &AreaFault| !matches!(fault, AreaFault::Stale { .. } | AreaFault::Unfinished { .. });
     let of_groups = survey.groups.iter().flat_map(|group| &group.findings);
     if let Some(wrong) = survey.lost.iter().chain(of_groups).find(|finding| is_wrong(&finding.what)) {
         fail!("who reads the disks finds on disk {}: {}", wrong.at.device, wrong.what);
@@ -167,5 +173,5 @@ fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<Found, Failure> {
     let group = found.group.clone();
     let of_volume = |lv: &LogicalVolume| extents(lv).into_iter().map(|at| (at, lv.uuid)).collect::<Vec<_>>();
     let owners = group.lvs.iter().flat_map(of_volume).collect();
-    Ok(Found { text: found.text.clone(), targets: found.targets(&devices), owners, group })
+    Ok(ParsedMetadata { text: found.text.clone(), targets: found.targets(&devices), owners, group })
 }

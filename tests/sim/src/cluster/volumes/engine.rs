@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use base::{Entropy, NodeId};
-use clvm_cluster::{Asker, Task};
+use clvm_cluster::{BroadcastId, VolumeTask};
 use clvm_metadata::Uuid;
-use world::Dice;
+use world::RandomExt;
 
 use super::disks::{Extent, extents};
-use super::storage::Bytes;
-use super::{Cluster, Event, Mutation, Volumes, us};
+use super::write_path::WritePayload;
+use super::{ClusterSim, Mutation, VolumeEvent, VolumeSim, us};
 
 /// One node's volume tables and task queue.
 #[derive(Default)]
-pub(super) struct Engine {
-    pub tasks: VecDeque<(Option<Asker>, Task)>,
+pub(super) struct VolumeEngine {
+    pub tasks: VecDeque<(Option<BroadcastId>, VolumeTask)>,
     /// The number of the first task, if it has started.
     begun: Option<u64>,
     /// The suspended volumes, and whether all volumes are suspended.
@@ -24,7 +24,7 @@ pub(super) struct Engine {
     pub tables: BTreeMap<Uuid, Vec<Extent>>,
 }
 
-impl Engine {
+impl VolumeEngine {
     pub fn waits(&self, volume: Uuid) -> bool {
         self.all_wait || self.suspended.contains(&volume.to_string())
     }
@@ -35,14 +35,14 @@ impl Engine {
     }
 }
 
-impl Volumes {
+impl VolumeSim {
     /// Advances a node's first task.
-    pub fn work(&mut self, cluster: &mut Cluster, node: NodeId) {
+    pub fn work(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let task = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
         let engine = &mut live.engine;
         let Some((_, first)) = engine.tasks.front() else { return };
-        if let Task::Suspend { volumes, .. } = first {
+        if let VolumeTask::Suspend { volumes, .. } = first {
             let skips = cluster.mutation == Some(Mutation::SkipSuspend);
             if engine.begun.is_none() && !skips {
                 engine.all_wait |= volumes.is_empty();
@@ -56,12 +56,12 @@ impl Volumes {
         } else if engine.begun.is_none() {
             engine.begun = Some(task);
             let after = self.random.time(us(100), us(4000));
-            cluster.soon(after, Event::Reload { node, incarnation: live.incarnation, task });
+            cluster.soon(after, VolumeEvent::Reload { node, incarnation: live.incarnation, task });
         }
     }
 
     /// Reloads a node's tables from the disks.
-    pub fn reload(&mut self, cluster: &mut Cluster, node: NodeId, task: u64) {
+    pub fn reload(&mut self, cluster: &mut ClusterSim, node: NodeId, task: u64) {
         let found = self.disks.read();
         let Some(live) = self.nodes.get_mut(&node).filter(|live| live.engine.begun == Some(task)) else {
             return;
@@ -83,7 +83,7 @@ impl Volumes {
         self.end_task(cluster, node);
     }
 
-    fn end_task(&mut self, cluster: &mut Cluster, node: NodeId) {
+    fn end_task(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         live.engine.begun = None;
         let Some((asker, task)) = live.engine.tasks.pop_front() else { return };
@@ -95,10 +95,10 @@ impl Volumes {
     }
 
     /// Writes to a random extent of a volume, unless the volume is suspended.
-    pub fn write_data(&mut self, cluster: &mut Cluster, node: NodeId, volume: Uuid) {
+    pub fn write_data(&mut self, cluster: &mut ClusterSim, node: NodeId, volume: Uuid) {
         let Some(engine) = self.nodes.get(&node).map(|live| &live.engine) else { return };
         let Some(table) = engine.tables.get(&volume).filter(|_| !engine.waits(volume)) else { return };
         let extent = table[self.random.below(table.len() as u64) as usize];
-        self.write(cluster, node, Bytes::Data { volume, extent });
+        self.write(cluster, node, WritePayload::Data { volume, extent });
     }
 }

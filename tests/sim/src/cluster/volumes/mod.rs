@@ -28,15 +28,15 @@
 //! | after a successful change, all nodes have the new tables | `commands` | `SkipReload` |
 
 mod activation;
-mod checks;
 mod commands;
+mod connection;
 mod disks;
 mod engine;
-mod line;
-mod locks;
-mod manager;
-mod others;
-mod storage;
+mod final_checks;
+mod lock_clients;
+mod lock_manager;
+mod lock_model;
+mod write_path;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -45,42 +45,42 @@ use base::random::SeededRandom;
 use base::{Mono, NodeId};
 use clvm_metadata::VolumeGroup;
 use ha_dlm::group_name;
-use ha_node::group::News;
-use world::Dice;
+use ha_node::group::GroupEvent;
+use world::RandomExt;
 
-use super::{Cluster, Mutation, What};
-use disks::Disks;
-use line::Lines;
-use locks::{Locks, Told};
-use manager::Live;
-use storage::Write;
+use super::{ClusterEvent, ClusterSim, Mutation};
+use connection::DlmConnections;
+use disks::SharedDisks;
+use lock_manager::RunningNode;
+use lock_model::{ClientEvent, LockModel};
+use write_path::InFlightWrite;
 
 /// The lockspace of all locks in this simulation.
 const LOCKSPACE: &str = "clvmd";
 
 /// The threads of a node that receive cluster events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Thread {
+pub(super) enum NodeThread {
     Locks,
     Volumes,
 }
 
-impl Thread {
+impl NodeThread {
     fn group(self) -> String {
         match self {
-            Thread::Locks => group_name(LOCKSPACE),
-            Thread::Volumes => clvm_cluster::GROUP.to_owned(),
+            NodeThread::Locks => group_name(LOCKSPACE),
+            NodeThread::Volumes => clvm_cluster::PROCESS_GROUP.to_owned(),
         }
     }
 
-    fn of(group: &str) -> Option<Thread> {
-        [Thread::Locks, Thread::Volumes].into_iter().find(|thread| thread.group() == group)
+    fn of(group: &str) -> Option<NodeThread> {
+        [NodeThread::Locks, NodeThread::Volumes].into_iter().find(|thread| thread.group() == group)
     }
 }
 
 /// A client on a node. Each does one thing at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Who {
+pub(super) enum ClientId {
     /// A command that changes the volume group.
     Command,
     /// An activation of a volume.
@@ -91,9 +91,9 @@ pub(super) enum Who {
 
 /// A scheduled event. `incarnation` identifies the boot of the node that the event is meant for.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum VolumeEvent {
     /// A thread receives a group event.
-    News { node: NodeId, incarnation: u64, thread: Thread, news: News },
+    News { node: NodeId, incarnation: u64, thread: NodeThread, news: GroupEvent },
     /// The lock manager checks its timers.
     Look { node: NodeId, incarnation: u64 },
     /// Sending to a group is retried.
@@ -107,56 +107,56 @@ pub(super) enum Event {
     /// A node notices that a connection is gone.
     Notice { node: NodeId, peer: NodeId, line: u64 },
     /// A thread has stopped and leaves its group.
-    Part { node: NodeId, incarnation: u64, thread: Thread },
+    Part { node: NodeId, incarnation: u64, thread: NodeThread },
     /// Stops a node that went down while another event was being handled.
     Over { node: NodeId, incarnation: u64 },
     /// A client takes its next step.
-    Turn { node: NodeId, incarnation: u64, who: Who, number: u64 },
+    Turn { node: NodeId, incarnation: u64, who: ClientId, number: u64 },
     /// A client has read the disks.
-    Read { node: NodeId, incarnation: u64, who: Who },
+    Read { node: NodeId, incarnation: u64, who: ClientId },
     /// The node has read the disks in order to rebuild its tables.
     Reload { node: NodeId, incarnation: u64, task: u64 },
     /// A write arrives at the storage.
-    Write(Write),
+    Write(InFlightWrite),
     /// A write reaches stable storage.
-    Land(Write),
+    Land(InFlightWrite),
     /// A node receives the result of a write.
     Written { node: NodeId, incarnation: u64, number: u64, is_good: bool },
 }
 
-impl Event {
+impl VolumeEvent {
     /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
-            Event::Write(_) | Event::Land(_) | Event::Over { .. } => None,
-            Event::News { node, .. }
-            | Event::Look { node, .. }
-            | Event::Say { node, .. }
-            | Event::Part { node, .. }
-            | Event::Call { node, .. }
-            | Event::Accept { node, .. }
-            | Event::Arrive { to: node, .. }
-            | Event::Notice { node, .. }
-            | Event::Turn { node, .. }
-            | Event::Read { node, .. }
-            | Event::Reload { node, .. }
-            | Event::Written { node, .. } => Some(*node),
+            VolumeEvent::Write(_) | VolumeEvent::Land(_) | VolumeEvent::Over { .. } => None,
+            VolumeEvent::News { node, .. }
+            | VolumeEvent::Look { node, .. }
+            | VolumeEvent::Say { node, .. }
+            | VolumeEvent::Part { node, .. }
+            | VolumeEvent::Call { node, .. }
+            | VolumeEvent::Accept { node, .. }
+            | VolumeEvent::Arrive { to: node, .. }
+            | VolumeEvent::Notice { node, .. }
+            | VolumeEvent::Turn { node, .. }
+            | VolumeEvent::Read { node, .. }
+            | VolumeEvent::Reload { node, .. }
+            | VolumeEvent::Written { node, .. } => Some(*node),
         }
     }
 
     /// Returns the incarnation that the event is meant for.
     fn incarnation(&self) -> Option<u64> {
         match self {
-            Event::News { incarnation, .. }
-            | Event::Look { incarnation, .. }
-            | Event::Say { incarnation, .. }
-            | Event::Part { incarnation, .. }
-            | Event::Call { incarnation, .. }
-            | Event::Accept { incarnation, .. }
-            | Event::Turn { incarnation, .. }
-            | Event::Read { incarnation, .. }
-            | Event::Reload { incarnation, .. }
-            | Event::Written { incarnation, .. } => Some(*incarnation),
+            VolumeEvent::News { incarnation, .. }
+            | VolumeEvent::Look { incarnation, .. }
+            | VolumeEvent::Say { incarnation, .. }
+            | VolumeEvent::Part { incarnation, .. }
+            | VolumeEvent::Call { incarnation, .. }
+            | VolumeEvent::Accept { incarnation, .. }
+            | VolumeEvent::Turn { incarnation, .. }
+            | VolumeEvent::Read { incarnation, .. }
+            | VolumeEvent::Reload { incarnation, .. }
+            | VolumeEvent::Written { incarnation, .. } => Some(*incarnation),
             _ => None,
         }
     }
@@ -164,7 +164,7 @@ impl Event {
 
 /// The state that a cluster node shares with both threads directly, without a message.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Post {
+pub(super) struct VolumeSharedState {
     /// Whether the lock manager's group may act while the node's lease is valid.
     acts: bool,
     /// The delivery time of each thread's last queued event.
@@ -172,13 +172,13 @@ pub(super) struct Post {
 }
 
 /// The state of the clustered volume simulation.
-pub(super) struct Volumes {
-    nodes: BTreeMap<NodeId, Live>,
-    lines: Lines,
-    disks: Disks,
-    locks: Locks,
+pub(super) struct VolumeSim {
+    nodes: BTreeMap<NodeId, RunningNode>,
+    lines: DlmConnections,
+    disks: SharedDisks,
+    locks: LockModel,
     /// The events waiting to be delivered to clients.
-    told: VecDeque<(NodeId, Who, Told)>,
+    told: VecDeque<(NodeId, ClientId, ClientEvent)>,
     /// A counter for unique numbers.
     count: u64,
     /// Clients start no new work.
@@ -195,15 +195,15 @@ fn us(n: u64) -> Duration {
     Duration::from_micros(n)
 }
 
-impl Volumes {
+impl VolumeSim {
     /// Creates an empty volume group, with all nodes off.
-    pub fn new(seed: u64) -> Volumes {
+    pub fn new(seed: u64) -> VolumeSim {
         let mut random = SeededRandom::new(seed ^ 0x6c76_6d32);
-        Volumes {
+        VolumeSim {
             nodes: BTreeMap::new(),
-            lines: Lines::new(random.one_in(2)),
-            disks: Disks::new(&mut random),
-            locks: Locks::default(),
+            lines: DlmConnections::new(random.one_in(2)),
+            disks: SharedDisks::new(&mut random),
+            locks: LockModel::default(),
             told: VecDeque::new(),
             count: 0,
             rests: false,
@@ -219,7 +219,7 @@ impl Volumes {
         self.count
     }
 
-    fn happen(&mut self, cluster: &mut Cluster, event: Event) {
+    fn happen(&mut self, cluster: &mut ClusterSim, event: VolumeEvent) {
         let start = event.incarnation();
         if event.needs().is_some_and(|node| {
             self.nodes.get(&node).is_none_or(|live| start.is_some_and(|start| start != live.incarnation))
@@ -227,56 +227,58 @@ impl Volumes {
             return;
         }
         match event {
-            Event::News { node, thread, news, .. } => self.hear(cluster, node, thread, &news),
-            Event::Look { node, .. } => self.look(cluster, node),
-            Event::Say { .. } => {}
-            Event::Part { node, thread, .. } => {
+            VolumeEvent::News { node, thread, news, .. } => self.hear(cluster, node, thread, &news),
+            VolumeEvent::Look { node, .. } => self.look(cluster, node),
+            VolumeEvent::Say { .. } => {}
+            VolumeEvent::Part { node, thread, .. } => {
                 cluster.with(node, |n, cx| n.part(cx, &thread.group()));
             }
-            Event::Over { node, incarnation } => {
+            VolumeEvent::Over { node, incarnation } => {
                 if self.nodes.get(&node).is_some_and(|live| live.incarnation == incarnation) {
                     self.stop(cluster, node);
                 }
             }
-            Event::Call { node, peer, .. } => self.call(cluster, node, peer),
-            Event::Accept { node, peer, line, .. } => self.accept(cluster, node, peer, line),
-            Event::Arrive { to, from, line } => self.arrive(cluster, to, from, line),
-            Event::Notice { node, peer, line } => self.notice(cluster, node, peer, line),
-            Event::Turn { node, who, number, .. } => self.has_turn(node, who, number),
-            Event::Read { node, who, .. } => self.told.push_back((node, who, Told::Read)),
-            Event::Reload { node, task, .. } => self.reload(cluster, node, task),
-            Event::Write(write) => self.comes_to_storage(cluster, write),
-            Event::Land(write) => self.land(cluster, write),
-            Event::Written { node, number, is_good, .. } => self.written(cluster, node, number, is_good),
+            VolumeEvent::Call { node, peer, .. } => self.call(cluster, node, peer),
+            VolumeEvent::Accept { node, peer, line, .. } => self.accept(cluster, node, peer, line),
+            VolumeEvent::Arrive { to, from, line } => self.arrive(cluster, to, from, line),
+            VolumeEvent::Notice { node, peer, line } => self.notice(cluster, node, peer, line),
+            VolumeEvent::Turn { node, who, number, .. } => self.has_turn(node, who, number),
+            VolumeEvent::Read { node, who, .. } => self.told.push_back((node, who, ClientEvent::Read)),
+            VolumeEvent::Reload { node, task, .. } => self.reload(cluster, node, task),
+            VolumeEvent::Write(write) => self.comes_to_storage(cluster, write),
+            VolumeEvent::Land(write) => self.land(cluster, write),
+            VolumeEvent::Written { node, number, is_good, .. } => {
+                self.written(cluster, node, number, is_good)
+            }
         }
         self.settle(cluster);
     }
 
     /// Delivers an event to a client.
-    fn tell(&mut self, cluster: &mut Cluster, node: NodeId, who: Who, told: Told) {
+    fn tell(&mut self, cluster: &mut ClusterSim, node: NodeId, who: ClientId, told: ClientEvent) {
         match who {
-            Who::Command => self.go_on_with_command(cluster, node, told),
-            Who::Activation(at) => self.go_on_with_activation(cluster, node, at, told),
-            Who::Other(at) => self.go_on_with_other(cluster, node, at, told),
+            ClientId::Command => self.go_on_with_command(cluster, node, told),
+            ClientId::Activation(at) => self.go_on_with_activation(cluster, node, at, told),
+            ClientId::Other(at) => self.go_on_with_other(cluster, node, at, told),
         }
     }
 }
 
-impl Cluster {
+impl ClusterSim {
     /// Calls the volume simulation, if the scenario has one.
-    fn clustered<T>(&mut self, call: impl FnOnce(&mut Volumes, &mut Cluster) -> T) -> Option<T> {
+    fn clustered<T>(&mut self, call: impl FnOnce(&mut VolumeSim, &mut ClusterSim) -> T) -> Option<T> {
         let mut volumes = self.volumes.take()?;
         let result = call(&mut volumes, self);
         self.volumes = Some(volumes);
         Some(result)
     }
 
-    fn soon(&mut self, after: Duration, event: Event) {
-        self.time.after(after, What::Volumes(event));
+    fn soon(&mut self, after: Duration, event: VolumeEvent) {
+        self.time.after(after, ClusterEvent::Volumes(event));
     }
 
     /// Delivers an event to the volume simulation.
-    pub(super) fn at_volumes(&mut self, event: Event) {
+    pub(super) fn at_volumes(&mut self, event: VolumeEvent) {
         self.clustered(|volumes, cluster| volumes.happen(cluster, event));
     }
 
@@ -285,7 +287,7 @@ impl Cluster {
         if self.volumes.is_none() {
             return;
         }
-        for thread in [Thread::Locks, Thread::Volumes] {
+        for thread in [NodeThread::Locks, NodeThread::Volumes] {
             self.with(id, |n, cx| n.join(cx, &thread.group()));
         }
         self.clustered(|volumes, cluster| volumes.start(cluster, id));
@@ -293,32 +295,34 @@ impl Cluster {
 
     /// Stops the threads of a node that has lost power or whose process has exited.
     pub(super) fn volumes_stop(&mut self, id: NodeId) {
-        self.machine(id).threads = Post::default();
+        self.machine(id).threads = VolumeSharedState::default();
         if self.scenario.volumes && self.clustered(|volumes, cluster| volumes.stop(cluster, id)).is_none() {
             let incarnation = self.machines[&id].incarnation;
-            self.soon(Duration::ZERO, Event::Over { node: id, incarnation });
+            self.soon(Duration::ZERO, VolumeEvent::Over { node: id, incarnation });
         }
     }
 
     /// Queues a group event for its thread. Returns false if the group belongs to neither thread.
-    pub(super) fn volumes_hear(&mut self, id: NodeId, group: &str, news: &News) -> bool {
-        let Some(thread) = Thread::of(group) else { return false };
+    pub(super) fn volumes_hear(&mut self, id: NodeId, group: &str, news: &GroupEvent) -> bool {
+        let Some(thread) = NodeThread::of(group) else { return false };
         let late = self.random.time(us(20), us(3000));
         let late = if self.random.one_in(30) { late * 20 } else { late };
         let now = self.time.now();
         let machine = self.machine(id);
-        if thread == Thread::Locks {
+        if thread == NodeThread::Locks {
             match news {
-                News::Active { .. } => machine.threads.acts = true,
-                News::Suspended | News::Evicted { .. } | News::Ended { .. } => machine.threads.acts = false,
+                GroupEvent::Active { .. } => machine.threads.acts = true,
+                GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
+                    machine.threads.acts = false
+                }
                 _ => {}
             }
         }
         let last = &mut machine.threads.last[thread as usize];
         *last = (now + late).max(*last);
         let (at, incarnation) = (*last, machine.incarnation);
-        let event = Event::News { node: id, incarnation, thread, news: news.clone() };
-        self.time.at(at, What::Volumes(event));
+        let event = VolumeEvent::News { node: id, incarnation, thread, news: news.clone() };
+        self.time.at(at, ClusterEvent::Volumes(event));
         true
     }
 

@@ -1,6 +1,6 @@
 //! Checks that the initiator's commands match the target's command table.
 
-use initiator_scsi::cdb::{self, Reserve};
+use initiator_scsi::cdb::{self, ReserveAction};
 
 #[test]
 fn the_target_knows_every_command_of_the_initiator_by_its_name() {
@@ -24,10 +24,13 @@ fn the_target_knows_every_command_of_the_initiator_by_its_name() {
         (cdb::write_same(0, 1, true), "WRITE SAME(16)"),
         (cdb::read_keys(8), "PERSISTENT RESERVE IN, READ KEYS"),
         (cdb::read_reservation(8), "PERSISTENT RESERVE IN, READ RESERVATION"),
-        (cdb::persistent_reserve_out(Reserve::Reserve), "PERSISTENT RESERVE OUT, RESERVE"),
-        (cdb::persistent_reserve_out(Reserve::PreemptAndAbort), "PERSISTENT RESERVE OUT, PREEMPT AND ABORT"),
+        (cdb::persistent_reserve_out(ReserveAction::Reserve), "PERSISTENT RESERVE OUT, RESERVE"),
         (
-            cdb::persistent_reserve_out(Reserve::RegisterAndIgnore),
+            cdb::persistent_reserve_out(ReserveAction::PreemptAndAbort),
+            "PERSISTENT RESERVE OUT, PREEMPT AND ABORT",
+        ),
+        (
+            cdb::persistent_reserve_out(ReserveAction::RegisterAndIgnore),
             "PERSISTENT RESERVE OUT, REGISTER AND IGNORE EXISTING KEY",
         ),
     ] {

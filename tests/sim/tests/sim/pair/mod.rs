@@ -1,18 +1,18 @@
 //! Tests the initiator's session state machine against the target's, with real LUNs, over a virtual wire.
 
 mod commands;
-mod far;
-mod losses;
-mod rig;
-mod ways_in;
+mod connection_loss;
+mod fixture;
+mod logins;
+mod target_end;
 
 use std::time::Duration;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use initiator_session::End;
+use initiator_session::SessionEndReason;
 
-use rig::{Rig, config, near};
+use fixture::{PairFixture, config, near};
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
@@ -22,7 +22,7 @@ fn pattern(seed: u64, len: usize) -> Vec<u8> {
 
 #[test]
 fn logs_in_reads_what_it_wrote_and_logs_out() {
-    let mut r = Rig::new(config());
+    let mut r = PairFixture::new(config());
     r.up();
     for (i, len) in [512, 4096, 65536, 300 * 1024, 1 << 20].into_iter().enumerate() {
         let data = pattern(i as u64, len);
@@ -33,14 +33,14 @@ fn logs_in_reads_what_it_wrote_and_logs_out() {
     }
     near!(r, logout);
     r.turn();
-    assert_eq!(r.ended, Some(End::LoggedOut));
+    assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     r.finish();
     assert_eq!(r.far.m.sessions().count(), 0);
 }
 
 #[test]
 fn comes_back_after_a_cut() {
-    let mut r = Rig::new(config());
+    let mut r = PairFixture::new(config());
     r.up();
     r.cut_all();
     r.wait(Duration::from_secs(1));
@@ -67,9 +67,9 @@ fn data_is_whole_whatever_was_agreed() {
             (c.settings.session.first_burst_len, c.settings.session.max_burst_len) = (1536, 5120);
             c.settings.max_recv_len = 1024;
         }
-        let mut far = far::Far::new(2);
+        let mut far = target_end::TargetEnd::new(2);
         far.dir.params.max_recv_len = if small { 2048 } else { 65536 };
-        let mut r = Rig::with(c, far, variant);
+        let mut r = PairFixture::with(c, far, variant);
         r.piece = if small { 3000 } else { 70_000 };
         r.up();
         let info = r.s.info();

@@ -11,12 +11,12 @@ use anyhow::{Context, Result, anyhow, ensure};
 use base::random::SeededRandom;
 use base::{Entropy, lock};
 use block::Bufs;
-use fuse::wire::{Attributes, Opened, Operation, Range, Request, Space};
-use fuse::{FileSystem, Mounted, Reply, Server};
-use reactor::Home;
+use fuse::wire::{Attributes, OpenOut, Operation, Range, Request, StatfsOut};
+use fuse::{DetachedMount, FileSystem, FuseServer, Reply};
+use reactor::ReactorThread;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, move_mount};
-use testkit::command::Run;
+use testkit::command::TestCommand;
 use testkit::wait::DEFAULT_TIMEOUT;
 
 /// The size that the hosts' boot script gives their data disk.
@@ -25,36 +25,36 @@ const SECTOR_BYTES: usize = 512;
 
 /// How a data disk treats requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
+pub enum DiskCondition {
     Working,
     Failing,
     Hung,
 }
 
-struct Cache {
+struct WriteCache {
     /// What reads return.
     visible: Vec<u8>,
     /// What survives a power loss.
     durable: Vec<u8>,
     unflushed: Vec<std::ops::Range<usize>>,
-    condition: Condition,
+    condition: DiskCondition,
     /// Counts power losses. Open files use it as their handle, so requests from before the last power loss fail.
     boot: u64,
 }
 
 #[derive(Clone)]
-struct DiskFile(Arc<(Mutex<Cache>, Condvar)>);
+struct DiskFile(Arc<(Mutex<WriteCache>, Condvar)>);
 
 impl DiskFile {
     /// Waits while the disk is hung, then runs `work` unless the disk is failing.
-    fn request<T>(&self, handle: u64, work: impl FnOnce(&mut Cache) -> Option<T>) -> Option<T> {
-        let is_hung = |cache: &mut Cache| cache.condition == Condition::Hung && cache.boot == handle;
+    fn request<T>(&self, handle: u64, work: impl FnOnce(&mut WriteCache) -> Option<T>) -> Option<T> {
+        let is_hung = |cache: &mut WriteCache| cache.condition == DiskCondition::Hung && cache.boot == handle;
         let mut cache = self.0.1.wait_while(lock(&self.0.0), is_hung).unwrap_or_else(PoisonError::into_inner);
-        (cache.condition == Condition::Working && cache.boot == handle).then(|| work(&mut cache))?
+        (cache.condition == DiskCondition::Working && cache.boot == handle).then(|| work(&mut cache))?
     }
 }
 
-fn flush(cache: &mut Cache) -> Option<()> {
+fn flush(cache: &mut WriteCache) -> Option<()> {
     for bytes in cache.unflushed.drain(..) {
         cache.durable[bytes.clone()].copy_from_slice(&cache.visible[bytes]);
     }
@@ -71,8 +71,8 @@ impl FileSystem for DiskFile {
                 reply.attributes(&attributes, Duration::from_secs(1 << 20));
             }
             Operation::Open { .. } => {
-                let flags = Opened::DIRECT_IO | Opened::NOFLUSH | Opened::PARALLEL_DIRECT_WRITES;
-                reply.opened(&Opened { handle: lock(&self.0.0).boot, flags, backing: 0 });
+                let flags = OpenOut::DIRECT_IO | OpenOut::NOFLUSH | OpenOut::PARALLEL_DIRECT_WRITES;
+                reply.opened(&OpenOut { handle: lock(&self.0.0).boot, flags, backing: 0 });
             }
             Operation::Read(Range { handle, offset, len, .. }) => {
                 let end = DATA_BYTES.min(offset as usize + len as usize);
@@ -87,7 +87,9 @@ impl FileSystem for DiskFile {
                 Some(()) => reply.done(),
                 None => reply.error(libc::EIO),
             },
-            Operation::Statfs => reply.space(&Space { bsize: 4096, frsize: 4096, ..Space::default() }),
+            Operation::Statfs => {
+                reply.space(&StatfsOut { bsize: 4096, frsize: 4096, ..StatfsOut::default() })
+            }
             Operation::Flush { .. } | Operation::Release { .. } => reply.done(),
             _ => reply.error(libc::ENOSYS),
         }
@@ -96,7 +98,7 @@ impl FileSystem for DiskFile {
     fn write(&self, _: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let data = data.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat();
         let bytes = range.offset as usize..range.offset as usize + data.len();
-        let write = |cache: &mut Cache| {
+        let write = |cache: &mut WriteCache| {
             cache.visible.get_mut(bytes.clone())?.copy_from_slice(&data);
             if range.flags & libc::O_DSYNC as u32 == 0 {
                 cache.unflushed.push(bytes);
@@ -115,31 +117,39 @@ impl FileSystem for DiskFile {
 /// A file that behaves like a disk with a volatile write cache, and can fail or hang.
 pub struct DataDisk {
     file: DiskFile,
-    mounted: Mounted,
-    server: Home,
+    mounted: DetachedMount,
+    server: ReactorThread,
 }
 
 impl DataDisk {
     /// Mounts an empty disk at the new file `path`.
     pub fn mount(path: &Path) -> Result<DataDisk> {
         let (visible, durable) = (vec![0; DATA_BYTES], vec![0; DATA_BYTES]);
-        let cache = Cache { visible, durable, unflushed: Vec::new(), condition: Condition::Working, boot: 1 };
+        let cache = WriteCache {
+            visible,
+            durable,
+            unflushed: Vec::new(),
+            condition: DiskCondition::Working,
+            boot: 1,
+        };
         let file = DiskFile(Arc::new((Mutex::new(cache), Condvar::new())));
-        let (server, mounted) =
-            (Home::start("data-disk")?, fuse::mount("disk", libc::S_IFREG | 0o600, &["allow_other"])?);
+        let (server, mounted) = (
+            ReactorThread::start("data-disk")?,
+            fuse::mount("disk", libc::S_IFREG | 0o600, &["allow_other"])?,
+        );
         let (connection, served) = (Arc::clone(&mounted.fuse), file.clone());
-        let add = move |server: &mut Server| {
+        let add = move |server: &mut FuseServer| {
             server
                 .add(connection, false, |_, _| Ok::<_, std::io::Error>(Rc::new(served) as Rc<dyn FileSystem>))
         };
-        let resident = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(Server::new(context, lane)))?;
+        let resident = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))?;
         resident.ask(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
         File::create(path)?;
         move_mount(&*mounted.root, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         Ok(DataDisk { file, mounted, server })
     }
 
-    pub fn set(&self, condition: Condition) {
+    pub fn set(&self, condition: DiskCondition) {
         lock(&self.file.0.0).condition = condition;
         self.file.0.1.notify_all();
     }
@@ -167,7 +177,7 @@ impl DataDisk {
 
 impl Drop for DataDisk {
     fn drop(&mut self) {
-        self.set(Condition::Failing);
+        self.set(DiskCondition::Failing);
         if let Err(error) = self.mounted.abort() {
             eprintln!("cannot unmount a data disk: {error}");
         }
@@ -187,7 +197,7 @@ impl RootDisk {
         let disk = RootDisk { image: at.with_extension("img"), at: at.to_owned() };
         std::fs::create_dir(at)?;
         File::create(&disk.image)?.set_len(48 << 20)?;
-        Run::new("mkfs.ext4").args(["-q", "-m", "0", "-b", "4096"]).arg(&disk.image).success()?;
+        TestCommand::new("mkfs.ext4").args(["-q", "-m", "0", "-b", "4096"]).arg(&disk.image).success()?;
         disk.mount().map(|()| disk)
     }
 
@@ -195,7 +205,7 @@ impl RootDisk {
         // Always use a new loop device, because a booting host may still hold the previous device's file system.
         let script =
             r#"loop=$(losetup -f --show "$0"); mount $loop "$1"; code=$?; losetup -d $loop; exit $code"#;
-        Run::new("sh").args(["-c", script]).args([&self.image, &self.at]).success().map(drop)
+        TestCommand::new("sh").args(["-c", script]).args([&self.image, &self.at]).success().map(drop)
     }
 
     /// Discards what is not in the journal yet. Every later access fails until [`RootDisk::recover`].
@@ -212,7 +222,7 @@ impl RootDisk {
 
     /// Remounts the file system, which replays its journal.
     pub fn recover(&self) -> Result<()> {
-        Run::new("umount").arg("-l").arg(&self.at).success()?;
+        TestCommand::new("umount").arg("-l").arg(&self.at).success()?;
         self.mount()
     }
 }

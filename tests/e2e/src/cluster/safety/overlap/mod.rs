@@ -5,9 +5,9 @@
 //! be lost. The seed determines the faults and their times. The processes are real, so a failing seed may not fail again.
 
 mod disks;
-mod files;
-mod lun;
-mod site;
+mod fixture;
+mod gfs2_stack;
+mod target_stack;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -16,11 +16,11 @@ use anyhow::{Context, Result, bail};
 use base::Entropy;
 use base::random::SeededRandom;
 
-use crate::Registry;
-use crate::cluster::walks::machines::name;
-use crate::cluster::{Case, World};
-use disks::Condition;
-use site::{Fault, NODES, REPLICA_PORT, Site, WITNESS};
+use crate::CaseRegistry;
+use crate::cluster::tutorials::hosts::name;
+use crate::cluster::{Case, ClusterEnv};
+use disks::DiskCondition;
+use fixture::{Fault, NODES, OverlapFixture, REPLICA_PORT, WITNESS};
 
 const LOCK_MANAGER_PORT: u16 = 21064;
 /// How long the cluster gets to recover before the operator steps in, and after each intervention.
@@ -28,7 +28,7 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(15);
 /// How many times the operator checks the cluster before the round fails.
 const OPERATOR_VISITS_MAX: usize = 10;
 /// Prefixes of repair commands. The simulated operator runs such a command if `plinth status` suggests it.
-const REPAIRS: &[&str] = &[
+const REPAIR_COMMANDS: &[&str] = &[
     "drbdadm attach",
     "drbdadm adjust",
     "drbdadm connect",
@@ -41,31 +41,32 @@ const REPAIRS: &[&str] = &[
 ];
 
 const CASES: &[Case] = &[
-    ("e2e::overlap::ha_target_loses_no_write", 2, run::<lun::Lun>),
-    ("e2e::overlap::gfs2_loses_no_write", 2, run::<files::Files>),
+    ("e2e::overlap::ha_target_loses_no_write", 2, run::<target_stack::TargetStack>),
+    ("e2e::overlap::gfs2_loses_no_write", 2, run::<gfs2_stack::Gfs2Stack>),
 ];
 
 /// Registers the cases.
-pub fn register(registry: &mut Registry<'_, '_>) {
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * registry.options.clusters.runs;
     crate::cluster::add(registry, CASES, timeout);
 }
 
 /// The services on top of the replica, and their load.
-trait Stack: Default + Sync {
+trait StackUnderTest: Default + Sync {
     const PRIMARIES: u8;
 
-    fn configure(&self, site: &Site<'_>) -> Result<()>;
+    fn configure(&self, site: &OverlapFixture<'_>) -> Result<()>;
     /// Runs the part of the workload that is in the test process, until `stop` is set.
-    fn load(&self, site: &Site<'_>, stop: &AtomicBool) -> Result<()>;
+    fn load(&self, site: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()>;
     /// The number of acknowledged durable writes of each writer.
-    fn progress(&self, site: &Site<'_>) -> Result<Vec<u64>>;
+    fn progress(&self, site: &OverlapFixture<'_>) -> Result<Vec<u64>>;
     /// Checks that all acknowledged writes are present. Called while the cluster is healthy.
-    fn verify(&self, site: &Site<'_>) -> Result<()>;
+    fn verify(&self, site: &OverlapFixture<'_>) -> Result<()>;
 }
 
-fn run<S: Stack>(world: &World) -> Result<()> {
-    let (site, stack, stop) = (Site::start(world, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
+fn run<S: StackUnderTest>(world: &ClusterEnv) -> Result<()> {
+    let (site, stack, stop) =
+        (OverlapFixture::start(world, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
     stack.configure(&site)?;
     site.sync()?;
     std::thread::scope(|scope| {
@@ -76,7 +77,7 @@ fn run<S: Stack>(world: &World) -> Result<()> {
     })
 }
 
-fn rounds(site: &Site<'_>, stack: &impl Stack) -> Result<()> {
+fn rounds(site: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<()> {
     let options = &site.machines.world.options;
     recover(site, stack).context("before the first round")?;
     let mut repaired = 0;
@@ -97,9 +98,9 @@ fn rounds(site: &Site<'_>, stack: &impl Stack) -> Result<()> {
 }
 
 /// Faults with their start and end times.
-type Schedule = Vec<(Fault, Duration, Duration)>;
+type FaultSchedule = Vec<(Fault, Duration, Duration)>;
 
-fn schedule(random: &mut SeededRandom, token: Duration) -> Schedule {
+fn schedule(random: &mut SeededRandom, token: Duration) -> FaultSchedule {
     let mut begin = Duration::ZERO;
     let faults = (0..2 + random.below(3)).map(|_| {
         let node = NODES[random.below(2) as usize];
@@ -112,8 +113,8 @@ fn schedule(random: &mut SeededRandom, token: Duration) -> Schedule {
             8 => Fault::Partition(node, WITNESS),
             9 => Fault::ClosedPort(REPLICA_PORT),
             10 => Fault::ClosedPort(LOCK_MANAGER_PORT),
-            11 => Fault::Disk(node, Condition::Failing),
-            12 => Fault::Disk(node, Condition::Hung),
+            11 => Fault::Disk(node, DiskCondition::Failing),
+            12 => Fault::Disk(node, DiskCondition::Hung),
             13 | 14 => Fault::DaemonKilled(node),
             _ => Fault::DaemonPaused(node),
         };
@@ -125,7 +126,7 @@ fn schedule(random: &mut SeededRandom, token: Duration) -> Schedule {
     faults.collect()
 }
 
-fn inject(site: &Site<'_>, schedule: &Schedule, random: &mut SeededRandom) -> Result<()> {
+fn inject(site: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut SeededRandom) -> Result<()> {
     let mut events: Vec<_> = schedule
         .iter()
         .flat_map(|&(fault, begin, end)| [(begin, fault, true), (end, fault, false)])
@@ -148,7 +149,7 @@ fn inject(site: &Site<'_>, schedule: &Schedule, random: &mut SeededRandom) -> Re
 }
 
 /// Waits until every writer makes progress and both nodes are healthy and in sync. Returns whether that took a repair.
-fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<bool> {
+fn recover(site: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<bool> {
     const IS_HEALTHY: &str = r#"plinth status && [ "$(drbdadm dstate r0)" = UpToDate/UpToDate ]"#;
     let on_nodes = |line: &str| NODES.map(|host| site.machines.shell(host, line)?.output());
     let mut is_repaired = false;
@@ -175,7 +176,7 @@ fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<bool> {
 }
 
 /// Runs the repair commands that `plinth status` suggests. Returns whether there were any.
-fn intervene(site: &Site<'_>) -> Result<bool> {
+fn intervene(site: &OverlapFixture<'_>) -> Result<bool> {
     let mut has_typed = false;
     for host in NODES {
         let status = site.machines.shell(host, "plinth status --json")?.output()?;
@@ -183,7 +184,7 @@ fn intervene(site: &Site<'_>) -> Result<bool> {
         for problem in status["degraded"].as_array().into_iter().flatten().filter_map(|line| line.as_str()) {
             let mut commands = problem.split('`').skip(1).step_by(2);
             if let Some(command) =
-                commands.find(|command| REPAIRS.iter().any(|repair| command.starts_with(repair)))
+                commands.find(|command| REPAIR_COMMANDS.iter().any(|repair| command.starts_with(repair)))
             {
                 let said = site.machines.shell(host, command)?.output()?;
                 println!("{}: {problem}\n{}# {command}\n{}", name(host), name(host), said.text());

@@ -3,32 +3,32 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use interop::pair::{PATIENCE, Pair, THIRD};
+use interop::ha_pair::{EVENT_TIMEOUT, HaPair, WITNESS_HOST};
 use interop::target::sparse_file;
 use testkit::wait::until;
 
-use crate::cluster::dual::{DISK_MIB, disk};
-use crate::cluster::{World, survives};
+use crate::cluster::dual_primary::{DISK_MIB, disk};
+use crate::cluster::{ClusterEnv, ha_target_failover};
 
-pub fn all(world: &World) -> Result<()> {
-    let (mut pair, dir) = survives::start(world, "repairs")?;
-    let options = format!("--witness {} --token 2000", THIRD.address());
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let (mut pair, dir) = ha_target_failover::start(world, "repairs")?;
+    let options = format!("--witness {} --token 2000", WITNESS_HOST.address());
     pair.made(1, &options)?;
     replace_disk(&pair, &dir, &options).context("a replaced disk")?;
     start_alone(&mut pair).context("one node after a power cut of both")
 }
 
-fn plinth(pair: &Pair<'_>, id: u8, line: &str) -> Result<testkit::command::Output> {
-    pair.node(id).plinth(&line.split(' ').collect::<Vec<_>>())?.limit(PATIENCE).output()
+fn plinth(pair: &HaPair<'_>, id: u8, line: &str) -> Result<testkit::command::Output> {
+    pair.node(id).plinth(&line.split(' ').collect::<Vec<_>>())?.limit(EVENT_TIMEOUT).output()
 }
 
-fn succeeds(pair: &Pair<'_>, id: u8, line: &str) -> Result<()> {
+fn succeeds(pair: &HaPair<'_>, id: u8, line: &str) -> Result<()> {
     let said = plinth(pair, id, line)?;
     ensure!(said.ok(), "`{line}` on node {id}: {}\n{}", said.text(), pair.logs());
     Ok(())
 }
 
-fn replace_disk(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
+fn replace_disk(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
     let standby = 3 - pair.well()?;
     succeeds(pair, standby, "drbdadm detach san")?;
     std::fs::remove_file(disk(dir, standby))?;
@@ -37,14 +37,14 @@ fn replace_disk(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
     pair.well().map(drop)
 }
 
-fn start_alone(pair: &mut Pair<'_>) -> Result<()> {
+fn start_alone(pair: &mut HaPair<'_>) -> Result<()> {
     let owner = pair.well()?;
     // Power off the standby first, so that the owner has the latest data but no time to record that fact.
     pair.power_off(3 - owner)?;
     pair.power_off(owner)?;
     pair.power_on(owner)?;
     let shows = |what: &str, line: &str, is_so: &dyn Fn(&str) -> bool| {
-        until(PATIENCE, what, || Ok(is_so(&plinth(pair, owner, line)?.stdout).then_some(())))
+        until(EVENT_TIMEOUT, what, || Ok(is_so(&plinth(pair, owner, line)?.stdout).then_some(())))
             .with_context(|| pair.logs())
     };
     shows("the replica is up", "drbdadm dstate san", &|state| {

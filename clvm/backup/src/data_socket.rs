@@ -1,0 +1,77 @@
+//! The command's side of the data socket.
+
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use base::Root;
+use control::ControlClient;
+use serde::Serialize;
+
+use crate::api::PROCEED_BYTE;
+
+/// The reply timeout is very long because the daemon limits each of its own waits, and sends nothing while it reads back a large
+/// volume.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The data socket was closed. The daemon's reply gives the reason.
+#[derive(Debug)]
+struct DataSocketClosed(io::Error);
+
+impl std::fmt::Display for DataSocketClosed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the connection to the node daemon: {}", self.0)
+    }
+}
+
+impl std::error::Error for DataSocketClosed {}
+
+/// The data connection to the node daemon.
+pub struct DataConnection(BufReader<UnixStream>);
+
+impl DataConnection {
+    pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        Ok(self.0.get_mut().write_all(bytes).map_err(DataSocketClosed)?)
+    }
+
+    pub fn receive(&mut self, bytes: &mut [u8]) -> Result<()> {
+        Ok(self.0.read_exact(bytes).map_err(DataSocketClosed)?)
+    }
+
+    pub fn said<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
+        let said = control::wire::read_line(&mut self.0).map_err(DataSocketClosed)?;
+        Ok(said.ok_or_else(|| DataSocketClosed(io::ErrorKind::UnexpectedEof.into()))?)
+    }
+
+    pub fn go(&mut self) -> Result<()> {
+        self.send(&[PROCEED_BYTE])
+    }
+
+    pub fn await_go(&mut self) -> Result<()> {
+        self.receive(&mut [0])
+    }
+}
+
+/// Sends the request `op` and runs `work` on its data socket. Returns the result of `work` and the daemon's warnings.
+pub fn converse<T>(
+    root: &Root,
+    op: &str,
+    body: &impl Serialize,
+    work: impl FnOnce(DataConnection) -> Result<T>,
+) -> Result<(T, Vec<String>)> {
+    let (mut work, mut done) = (Some(work), None);
+    let answer = ControlClient::connect(root)?.call_with(op, body, REPLY_TIMEOUT, |socket| {
+        let Some(work) = work.take() else { return };
+        done = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
+            work(DataConnection(BufReader::new(UnixStream::connect(socket).map_err(DataSocketClosed)?)))
+        }));
+    });
+    match (done, answer) {
+        (Some(Err(e)), answer) if answer.is_ok() || !e.is::<DataSocketClosed>() => Err(e),
+        (_, Err(e)) => Err(e.into()),
+        (Some(done), Ok(remarks)) => Ok((done?, remarks)),
+        (None, Ok(_)) => Err(anyhow!("the node daemon has answered `{op}` without a socket")),
+    }
+}

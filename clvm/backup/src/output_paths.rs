@@ -1,0 +1,60 @@
+//! Handling of existing files that have the names of a backup's output files.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::description::{ImageDescription, beside, read_sum};
+
+/// The output paths of a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct OutputPaths<'a> {
+    /// The path of the image, or `None` for standard output.
+    pub image: Option<&'a Path>,
+    /// The path of the description, if it is not stored next to the image.
+    pub description: Option<&'a Path>,
+    /// Whether existing files may be replaced.
+    pub force: bool,
+}
+
+impl OutputPaths<'_> {
+    /// Checks that the paths may be written. Call this before the copy and again after it, because the copy may take hours.
+    ///
+    /// # Errors
+    /// A file that must be kept would be replaced. The checksum and description left over from a deleted image may be replaced.
+    pub fn check(&self) -> Result<()> {
+        let check = |path: &Path, is_left: bool| {
+            let (shown, there) = (path.display(), path.symlink_metadata().ok());
+            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file)
+                && !path.as_os_str().as_bytes().ends_with(b"/");
+            ensure!(is_file, "{shown} is no plain file; - writes the image to standard output");
+            ensure!(
+                there.is_none() || self.force || is_left,
+                "{shown} is there already; --force replaces it"
+            );
+            Ok(())
+        };
+        self.description.iter().chain(&self.image).try_for_each(|path| check(path, false))?;
+        let Some(image) = self.image else { return Ok(()) };
+        let (sum, about) = (beside(image, ".sha256"), beside(image, ".json"));
+        let is_own = self.description.is_none_or(|path| path != image && path != sum);
+        ensure!(is_own, "the description needs a file of its own");
+        check(&sum, sum.is_file() && read_sum(&sum).is_ok())?;
+        if self.description.is_some() { Ok(()) } else { check(&about, is_description(&about)) }
+    }
+
+    /// Removes an earlier image's description if the new description goes elsewhere. A restore would otherwise use the old one.
+    ///
+    /// # Errors
+    /// The file cannot be removed.
+    pub fn remove_outdated(&self) -> Result<()> {
+        let about = self.description.and(self.image).map(|image| beside(image, ".json"));
+        let Some(about) = about.filter(|about| is_description(about)) else { return Ok(()) };
+        std::fs::remove_file(&about).with_context(|| about.display().to_string())
+    }
+}
+
+fn is_description(path: &Path) -> bool {
+    path.is_file() && ImageDescription::read(path).is_ok()
+}

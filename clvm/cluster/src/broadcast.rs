@@ -1,0 +1,227 @@
+//! The state machine that broadcasts requests to all nodes and collects their replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_node::group::{GroupEvent, GroupMembers};
+
+use crate::message::{BroadcastMessage, VolumeTask};
+
+/// The maximum number of outstanding requests from this node.
+pub const PENDING_REQUESTS_MAX: usize = 256;
+/// The maximum length of the error message in a reply.
+const ERROR_CHARACTERS_MAX: usize = 1000;
+
+/// The reason why a request was not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BroadcastError {
+    /// The node has no quorum or is being fenced.
+    #[error("this node may not act: its side of the cluster has no quorum")]
+    Inactive,
+    /// [`PENDING_REQUESTS_MAX`] requests are already outstanding.
+    #[error("{PENDING_REQUESTS_MAX} changes of volume groups are under way on this node already")]
+    TooMany,
+    /// The names do not fit in one message.
+    #[error("so many names do not fit into one message")]
+    TooLong,
+}
+
+/// Identifies the request that a task belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BroadcastId {
+    /// The node that sent the request.
+    pub node: NodeId,
+    start: u64,
+    number: u64,
+}
+
+/// An action for the caller to perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BroadcastAction {
+    /// Send this message to the process group.
+    Send(Vec<u8>),
+    /// Run this task, and then call [`Broadcaster::done`]. If there is no requester, no reply is expected.
+    Do(Option<BroadcastId>, VolumeTask),
+    /// The request with this number has completed. The list holds the nodes that failed, with their error messages.
+    Answered(u64, Vec<(NodeId, String)>),
+    /// Other nodes may now use the volumes without this node. Release all volumes, and then call [`ha_node::Node::released`].
+    GiveUp(String),
+}
+
+#[derive(Debug, Default)]
+struct PendingBroadcast {
+    /// The nodes that have not replied. Empty until the request is delivered in the group's total order.
+    missing: BTreeSet<NodeId>,
+    troubles: Vec<(NodeId, String)>,
+}
+
+/// One node's state in the broadcast protocol: its outstanding requests, the members, and the suspended VGs.
+#[derive(Debug)]
+pub struct Broadcaster {
+    me: NodeId,
+    /// Distinguishes this start of the node from other starts.
+    start: u64,
+    number: u64,
+    is_active: bool,
+    members: BTreeSet<NodeId>,
+    /// Nodes that have left but are not fenced yet, and so may still write.
+    feared: BTreeSet<NodeId>,
+    questions: BTreeMap<u64, PendingBroadcast>,
+    /// The VGs with suspended volumes, and the node that suspended each.
+    suspended: BTreeMap<String, NodeId>,
+}
+
+impl Broadcaster {
+    /// Creates the state of a starting node. `start` must differ on each start.
+    pub fn new(me: NodeId, start: u64) -> Broadcaster {
+        Broadcaster {
+            me,
+            start,
+            number: 0,
+            is_active: false,
+            members: BTreeSet::new(),
+            feared: BTreeSet::new(),
+            questions: BTreeMap::new(),
+            suspended: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the nodes that share the volumes.
+    pub fn members(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().copied()
+    }
+
+    /// Returns the nodes that a request is still waiting for.
+    pub fn missing(&self, number: u64) -> Vec<NodeId> {
+        self.questions.get(&number).map(|q| q.missing.iter().copied().collect()).unwrap_or_default()
+    }
+
+    /// Asks all nodes to run a task. Returns the request number, which [`BroadcastAction::Answered`] reports on completion.
+    ///
+    /// # Errors
+    /// See [`BroadcastError`]. Nothing was sent.
+    pub fn ask(&mut self, task: &VolumeTask) -> Result<(u64, BroadcastAction), BroadcastError> {
+        if !self.is_active {
+            return Err(BroadcastError::Inactive);
+        }
+        if self.questions.len() == PENDING_REQUESTS_MAX {
+            return Err(BroadcastError::TooMany);
+        }
+        let (start, number) = (self.start, self.number + 1);
+        let bytes = BroadcastMessage::Ask { start, number, task: task.encode()? }.encode()?;
+        self.number = number;
+        self.questions.insert(number, PendingBroadcast::default());
+        Ok((number, BroadcastAction::Send(bytes)))
+    }
+
+    /// Builds the reply after this node has run a task, successfully or not.
+    pub fn done(&self, asker: BroadcastId, result: Result<(), String>) -> Option<BroadcastAction> {
+        let BroadcastId { node, start, number } = asker;
+        let trouble = result.err().map(|why| why.chars().take(ERROR_CHARACTERS_MAX).collect());
+        let bytes = BroadcastMessage::Answer { to: node.0, start, number, trouble }.encode().ok()?;
+        self.members.contains(&self.me).then_some(BroadcastAction::Send(bytes))
+    }
+
+    /// Handles an event from the process group, and returns the resulting actions.
+    pub fn hear(&mut self, news: &GroupEvent) -> Vec<BroadcastAction> {
+        match news {
+            GroupEvent::Members(members) => self.met(members),
+            GroupEvent::Active { .. } => {
+                self.is_active = true;
+                Vec::new()
+            }
+            GroupEvent::Suspended => {
+                self.is_active = false;
+                Vec::new()
+            }
+            GroupEvent::Message { from, bytes } => match BroadcastMessage::decode(bytes) {
+                Some(message) => self.heard(*from, message),
+                None => Vec::new(),
+            },
+            GroupEvent::Harmless(life) => self.is_harmless(life.node),
+            GroupEvent::Evicted { why } | GroupEvent::Ended { why } => self.gone(why),
+        }
+    }
+
+    fn met(&mut self, members: &GroupMembers) -> Vec<BroadcastAction> {
+        self.members = members.all.iter().copied().collect();
+        self.feared.extend(&members.left);
+        self.feared.extend(members.feared.iter().map(|life| life.node));
+        Vec::new()
+    }
+
+    fn heard(&mut self, from: NodeId, message: BroadcastMessage) -> Vec<BroadcastAction> {
+        match message {
+            BroadcastMessage::Ask { start, number, task } => {
+                if (from, start) == (self.me, self.start)
+                    && let Some(question) = self.questions.get_mut(&number)
+                {
+                    question.missing = self.members.union(&self.feared).copied().collect();
+                }
+                let asker = BroadcastId { node: from, start, number };
+                let Some(task) = VolumeTask::decode(&task) else {
+                    let unknown = "its release of Plinth does not know how to do that".to_owned();
+                    return self.done(asker, Err(unknown)).into_iter().collect();
+                };
+                match &task {
+                    VolumeTask::Suspend { group, .. } => drop(self.suspended.insert(group.clone(), from)),
+                    VolumeTask::Reload { group } => drop(self.suspended.remove(group)),
+                    _ => {}
+                }
+                vec![BroadcastAction::Do(Some(asker), task)]
+            }
+            BroadcastMessage::Answer { to, start, number, trouble } => {
+                if (to, start) != (self.me.0, self.start) {
+                    return Vec::new();
+                }
+                if let Some(question) = self.questions.get_mut(&number)
+                    && question.missing.contains(&from)
+                {
+                    question.troubles.extend(trouble.map(|why| (from, why)));
+                }
+                self.answered(from, Some(number))
+            }
+        }
+    }
+
+    /// Stops waiting for `node` in the request `only`, or in all requests.
+    fn answered(&mut self, node: NodeId, only: Option<u64>) -> Vec<BroadcastAction> {
+        let mut acts = Vec::new();
+        self.questions.retain(|&number, question| {
+            let is_it = only.is_none_or(|only| only == number);
+            let is_last = is_it && question.missing.remove(&node) && question.missing.is_empty();
+            if is_last {
+                acts.push(BroadcastAction::Answered(number, std::mem::take(&mut question.troubles)));
+            }
+            !is_last
+        });
+        acts
+    }
+
+    /// Handles the fencing of a node.
+    fn is_harmless(&mut self, node: NodeId) -> Vec<BroadcastAction> {
+        self.feared.remove(&node);
+        if self.members.contains(&node) {
+            // This was an earlier incarnation of a member. Its fencing was awaited before the member joined.
+            return Vec::new();
+        }
+        let mut acts = self.answered(node, None);
+        let forsaken = self.suspended.iter().filter(|(_, by)| **by == node).map(|(group, _)| group.clone());
+        for group in forsaken.collect::<Vec<String>>() {
+            self.suspended.remove(&group);
+            acts.push(BroadcastAction::Do(None, VolumeTask::Reload { group }));
+        }
+        acts
+    }
+
+    /// Handles this node's removal from the group. No more replies will arrive.
+    fn gone(&mut self, why: &str) -> Vec<BroadcastAction> {
+        let questions = std::mem::take(&mut self.questions);
+        let lost = |number| BroadcastAction::Answered(number, vec![(self.me, why.to_owned())]);
+        let mut acts: Vec<BroadcastAction> = questions.into_keys().map(lost).collect();
+        (self.is_active, self.members, self.feared) = (false, BTreeSet::new(), BTreeSet::new());
+        self.suspended.clear();
+        acts.push(BroadcastAction::GiveUp(why.to_owned()));
+        acts
+    }
+}

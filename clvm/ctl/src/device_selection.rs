@@ -1,0 +1,246 @@
+//! Decides which devices a command scans, and under which names.
+//!
+//! A command reads a device of the node daemon through the daemon, not through its attachment. It does not read logical volumes
+//! unless `devices/scan_lvs` is set. It keeps no attachment open, because it would count as a user of the volume.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use attach::Attachment;
+use clvm_engine::api::{self, ActiveVolume};
+use clvm_store::discovery::{self, PvCandidate, UnderlyingDevices};
+use clvm_store::filter::DeviceFilter;
+use clvm_store::identity::{AttachedAs, AttachedDevices};
+use clvm_store::scanner::{ScanRules, ScanWarning};
+use clvm_store::{Device, DiskIdentity, ScanResult};
+
+use crate::daemon::{self, DaemonDevice, DaemonState};
+use crate::inventory::{ActivationStates, Inventory};
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+/// The devices to scan, and the names of the skipped devices with the reason for each.
+#[derive(Default)]
+struct DeviceSelection {
+    devices: Vec<Arc<dyn Device>>,
+    passed_over: Vec<(String, String)>,
+}
+
+/// The index of a command's first operand that may name a PV.
+fn first_pv_operand(command: &str) -> Option<usize> {
+    match command {
+        "vgcreate" | "vgextend" | "vgreduce" | "lvextend" | "lvresize" | "lvconvert" => Some(1),
+        "lvcreate" => Some(0),
+        _ => command.starts_with("pv").then_some(0),
+    }
+}
+
+fn attached(attachments: &[Attachment]) -> AttachedDevices {
+    AttachedDevices::new(attachments.iter().map(|one| (one.name.clone(), one.path.clone())))
+}
+
+impl CommandSession<'_, '_> {
+    /// Replaces each operand that is a path to a disk with the name that scans give the disk. Extent ranges are kept.
+    ///
+    /// # Errors
+    /// The settings are invalid.
+    pub fn name_disks(&mut self) -> CommandResult {
+        daemon::name_disks(&self.t.root, &mut self.given.operands);
+        let Some(first) = first_pv_operand(self.command.name) else { return Ok(()) };
+        let is_path = |operand: &str| ["/", "./", "../"].iter().any(|start| operand.starts_with(start));
+        if !self.given.operands.iter().skip(first).any(|operand| is_path(operand)) {
+            return Ok(());
+        }
+        let attached = attached(&attach::left(&self.t.root));
+        let places = discovery::places(&self.conf, &[], &UnderlyingDevices::default())?;
+        let filters = DeviceFilter::of(&self.conf)?;
+        let mut registered: Option<Vec<api::CandidateDevice>> = None;
+        let root = self.t.root.clone();
+        let mut scanned_name = |path: &str| {
+            let identity = DiskIdentity::of(path)?;
+            let place = || places.iter().find(|place| place.identity == identity)?.path.to_str();
+            let Some(AttachedAs::Whole(name)) = attached.presents(identity) else {
+                return place().map(str::to_owned);
+            };
+            // The scan that follows reports an unresponsive daemon.
+            let registered =
+                registered.get_or_insert_with(|| tool::view(&root, api::DEVICES).unwrap_or_default());
+            match registered.iter().any(|device| device.name == name) {
+                true if filters.iter().all(|filter| filter.accepts(&[name])) => Some(name.to_owned()),
+                // The path of a logical volume stays as it is: the operand may mean the volume.
+                false if self.command.name == "lvcreate" && path == name => None,
+                false if !self.conf.is_on("devices/scan_lvs") => None,
+                _ => place().map(str::to_owned),
+            }
+        };
+        for operand in self.given.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
+            // Names in /dev/disk/by-path contain colons too, so use the longest prefix that exists as a path.
+            let mut ends =
+                std::iter::once(operand.len()).chain(operand.rmatch_indices(':').map(|(at, _)| at));
+            if let Some(end) = ends.find(|end| DiskIdentity::of(&operand[..*end]).is_some())
+                && let Some(name) = scanned_name(&operand[..end])
+            {
+                operand.replace_range(..end, &name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Scans the devices, and asks the node daemon which volumes are active.
+    ///
+    /// # Errors
+    /// The settings are invalid, or the command needs the activation state and the daemon does not respond.
+    pub fn look(&mut self) -> CommandResult<Inventory> {
+        self.begin_talk();
+        let asks = self.given.is_yes("driverloaded") != Some(false);
+        if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
+            // Add each remote disk that will become a PV to the node's devices.
+            for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
+                self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE_TIMEOUT)?;
+            }
+        }
+        let (daemon, active, registered) = if asks {
+            DaemonState::find(&self.t.root)?
+        } else {
+            (DaemonState::Unasked, Vec::new(), Vec::new())
+        };
+        if let DaemonState::Silent(why) = &daemon {
+            if crate::inaccessible_vgs::is_leaving(self) {
+                return Err(crate::activate::not_deactivated(why));
+            }
+            self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
+        }
+        let attachments = attach::left(&self.t.root);
+        self.attached = attached(&attachments);
+        self.rules = ScanRules::of(&self.conf, self.given.value("devicesfile"))?;
+        if self.given.has("devices") {
+            // As in lvm2, --devices overrides the devices file.
+            self.rules.devices_file = None;
+        }
+        let DeviceSelection { devices, mut passed_over } = self.select(&daemon, &active, &registered)?;
+        let mut looked = self.read(devices.clone());
+        if !looked.duplicates.is_empty() && !active.is_empty() {
+            // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
+            let open: BTreeMap<String, String> = tool::view(&self.t.root, api::OPEN_PVS).unwrap_or_default();
+            self.rules.in_use =
+                open.into_iter().filter_map(|(pv, name)| Some((pv.parse().ok()?, name))).collect();
+            looked = self.read(devices);
+        }
+        // Use lvm2's order: the VG that was found last comes first.
+        looked.survey.groups.reverse();
+        for remark in &looked.remarks {
+            self.warn(&format!("WARNING: {remark}"));
+            if let ScanWarning::Silent(name, _) = remark
+                && let Some(at) = looked.device(name)
+            {
+                looked.devices[at].leave();
+            }
+        }
+        if let Some(file) = &self.rules.devices_file {
+            let why = |name: &str| {
+                let entry = format!("IDTYPE=devname IDNAME={name} DEVNAME={name} PVID=.");
+                format!("device is not in devices file; add the line \"{entry}\" to {}", file.path.display())
+            };
+            passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), why(name))));
+        }
+        self.tell_smaller(&looked);
+        let left = if daemon.runs() { Vec::new() } else { attachments };
+        Ok(Inventory { looked, states: ActivationStates::of(daemon, active, left), passed_over })
+    }
+
+    fn select(
+        &mut self,
+        daemon: &DaemonState,
+        active: &[ActiveVolume],
+        registered: &[api::CandidateDevice],
+    ) -> CommandResult<DeviceSelection> {
+        let mut only: Vec<String> =
+            self.given.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        daemon::name_disks(&self.t.root, &mut only);
+        let filters = DeviceFilter::of(&self.conf)?;
+        let volumes: HashSet<String> =
+            active.iter().map(|lv| format!("/dev/{}/{}", lv.group, lv.name)).collect();
+        let scans_volumes = self.conf.is_on("devices/scan_lvs");
+        let mut selection = DeviceSelection::default();
+        let mut through_daemon: HashSet<&str> = HashSet::new();
+        for device in registered {
+            let is_meant = only.is_empty() || only.contains(&device.name);
+            let is_admitted = is_meant && filters.iter().all(|filter| filter.accepts(&[&device.name]));
+            if let Some(why) = &device.passed_over {
+                selection.passed_over.push((device.name.clone(), why.clone()));
+            } else if is_admitted && (scans_volumes || !volumes.contains(&device.name)) {
+                through_daemon.insert(&device.name);
+                selection
+                    .devices
+                    .push(Arc::new(DaemonDevice { device: device.clone(), root: self.t.root.clone() }));
+            }
+        }
+        let below = daemon::below(daemon, registered, &self.t.root);
+        for PvCandidate { path, names, identity } in discovery::places(&self.conf, &only, &below)? {
+            let presents = self.attached.presents(identity);
+            let is_read = matches!(presents, Some(AttachedAs::Whole(name)) if through_daemon.contains(name));
+            if is_read || names.iter().any(|name| through_daemon.contains(name.as_str())) {
+                continue;
+            }
+            let why_not =
+                presents.and_then(|(AttachedAs::Whole(name) | AttachedAs::Partition(name))| match daemon {
+                    DaemonState::Absent | DaemonState::Silent(_) => {
+                        Some("its requests wait for the node daemon".to_owned())
+                    }
+                    _ if volumes.contains(name) && !scans_volumes => Some(
+                        "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV".to_owned(),
+                    ),
+                    _ => registered.iter().find(|device| device.name == name)?.passed_over.clone(),
+                });
+            if let Some(why) = why_not {
+                selection.passed_over.push((path.to_string_lossy().into_owned(), why));
+                continue;
+            }
+            match (self.open)(&path) {
+                Ok(device) => selection.devices.push(device),
+                // Skip a drive with no medium inserted.
+                Err(e) if e.raw_os_error() == Some(rustix::io::Errno::NOMEDIUM.raw_os_error()) => {}
+                Err(e) => self.warn(&format!("{}: open failed: {e}", path.display())),
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Closes the attachments that were read. A hung attachment stays open, because closing it could block.
+    pub fn close_attached(&self, looked: &ScanResult) {
+        let hangs = |name: &str| {
+            looked
+                .remarks
+                .iter()
+                .any(|remark| matches!(remark, ScanWarning::Silent(silent, _) if silent == name))
+        };
+        for device in &looked.devices {
+            if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
+                && !hangs(device.name())
+            {
+                device.close();
+            }
+        }
+    }
+
+    /// Refuses a VG with a PV that appears on two disks, unless lvm.conf allows it. `action` names the operation in the message.
+    /// With `accepts_in_use`, a PV that active volumes use is accepted.
+    ///
+    /// # Errors
+    /// The VG has such a PV. The message names the disks and says what to do.
+    pub fn check_duplicates(
+        &self,
+        looked: &ScanResult,
+        group: &clvm_metadata::VolumeGroup,
+        action: &str,
+        accepts_in_use: bool,
+    ) -> CommandResult {
+        let duplicates =
+            looked.duplicates_of(group).filter(|duplicate| !(accepts_in_use && duplicate.is_in_use));
+        let advice: Vec<String> = duplicates.map(clvm_store::scanner::DuplicatePv::advice).collect();
+        if advice.is_empty() || self.conf.is_on("devices/allow_changes_with_duplicate_pvs") {
+            return Ok(());
+        }
+        let refusal = format!("Cannot {action} VG {} while PVs appear on duplicate devices.", group.name);
+        Err(CommandError { code: 5, lines: std::iter::once(refusal).chain(advice).collect() })
+    }
+}

@@ -1,0 +1,39 @@
+//! Deactivates locally active volumes whose VG this host can no longer find or is not allowed to access.
+
+use clvm_engine::api::{self, DeactivateRequest};
+use control::{CallError, Failure};
+
+use crate::activate::ActivateArg;
+use crate::daemon::CHANGE_TIMEOUT;
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+/// Whether the command only deactivates volumes.
+pub fn is_leaving(session: &CommandSession<'_, '_>) -> bool {
+    let changes = match session.command.name {
+        "vgchange" => crate::vg::change::has_changes(&session.given),
+        "lvchange" => crate::lv::change::has_changes(&session.given),
+        _ => true,
+    };
+    !changes && ActivateArg::of(session) == Some(ActivateArg::Inactive) && !session.is_test()
+}
+
+/// Deactivates all volumes of a VG, or only `lv`. Returns `None` if the node daemon has no such volume.
+pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>) -> Option<CommandResult> {
+    if !is_leaving(session) {
+        return None;
+    }
+    let volumes = lv.map(str::to_owned).into_iter().collect();
+    let wish = DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_lost: true };
+    match session.t.ask::<serde_json::Value>(api::DEACTIVATE, &wish, CHANGE_TIMEOUT) {
+        Ok(left) if left.as_array().is_some_and(|left| !left.is_empty()) => {
+            if lv.is_none() {
+                session.say(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
+            }
+            Some(Ok(()))
+        }
+        Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
+            Some(Err(session.say_fail(CommandError::failed(failure.message))))
+        }
+        _ => None,
+    }
+}

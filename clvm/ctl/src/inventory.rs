@@ -1,0 +1,184 @@
+//! A command's view of the host: devices, VGs, and which LVs are active.
+
+use std::collections::{BTreeSet, HashMap};
+
+use attach::Attachment;
+use clvm_engine::api::ActiveVolume;
+use clvm_metadata::vg::{Segment, SegmentKind};
+use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::ScanResult;
+use clvm_store::device_mapper::DeviceMapperLvs;
+use clvm_store::discovery::UnderlyingDevices;
+use clvm_volume::attributes::{LvAttributes, LvRuntimeState};
+use clvm_volume::extent_map::ExtentMap;
+
+use crate::daemon::DaemonState;
+
+/// The result of a scan, together with the activation state.
+pub struct Inventory {
+    /// The scanned devices and VGs.
+    pub looked: ScanResult,
+    /// The activation state of the LVs.
+    pub states: ActivationStates,
+    /// The names of skipped devices, each with the reason.
+    pub passed_over: Vec<(String, String)>,
+}
+
+impl Inventory {
+    /// Explains why a named device was not scanned. Uses lvm2's message if the reason is unknown.
+    pub fn no_device(&self, name: &str) -> String {
+        let is_it = |(other, _): &&(String, String)| UnderlyingDevices::new(vec![other.clone()]).has(name);
+        match self.passed_over.iter().find(is_it) {
+            Some((_, why)) => format!("Cannot use {name}: {why}."),
+            None => format!("No device found for {name}."),
+        }
+    }
+}
+
+/// The activation state of all LVs.
+pub struct ActivationStates {
+    /// The state of the node daemon.
+    pub daemon: DaemonState,
+    /// The daemon's active LVs, by UUID.
+    active: HashMap<String, ActiveVolume>,
+    /// The LVs that another program has activated in device-mapper.
+    pub kernel: DeviceMapperLvs,
+    /// Devices that are attached although no node daemon is running. Their users are waiting for the next daemon.
+    left: Vec<Attachment>,
+}
+
+impl ActivationStates {
+    /// Combines the daemon's replies with the state of device-mapper, which it reads.
+    pub fn of(daemon: DaemonState, active: Vec<ActiveVolume>, left: Vec<Attachment>) -> ActivationStates {
+        let active = active.into_iter().map(|active| (active.uuid.clone(), active)).collect();
+        ActivationStates { daemon, active, kernel: DeviceMapperLvs::read(), left }
+    }
+
+    /// Returns the daemon's status of an LV, if the daemon has activated it.
+    pub fn active(&self, lv: &LogicalVolume) -> Option<&ActiveVolume> {
+        self.active.get(&lv.uuid.to_string())
+    }
+
+    /// Returns the names of the VGs with LVs that are active in the daemon.
+    pub fn groups(&self) -> BTreeSet<String> {
+        self.active.values().map(|active| active.group.clone()).collect()
+    }
+
+    /// Returns an LV's attachment that has outlived its node daemon.
+    pub fn left(&self, group: &VolumeGroup, lv: &LogicalVolume) -> Option<&Attachment> {
+        let name = format!("/dev/{}/{}", group.name, lv.name);
+        self.left.iter().find(|left| left.name == name)
+    }
+
+    /// Whether the LV is active in device-mapper.
+    pub fn is_in_kernel(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
+        self.kernel.has(group.uuid, lv.uuid)
+    }
+
+    /// Whether the LV is active in the daemon or in device-mapper, or is still attached.
+    pub fn is_active(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
+        self.active(lv).is_some() || self.is_in_kernel(group, lv) || self.left(group, lv).is_some()
+    }
+
+    /// Returns the state for the attribute letters of `lvs`.
+    pub fn state(&self, group: &VolumeGroup, lv: &LogicalVolume) -> LvRuntimeState {
+        if matches!(self.daemon, DaemonState::Unasked | DaemonState::Silent(_)) {
+            return LvRuntimeState::UNKNOWN;
+        }
+        let Some(active) = self.active(lv) else {
+            if self.left(group, lv).is_some() {
+                return LvRuntimeState { open: 'o', ..LvRuntimeState::UNKNOWN };
+            }
+            return if self.is_in_kernel(group, lv) {
+                LvRuntimeState::active(false)
+            } else {
+                LvRuntimeState::INACTIVE
+            };
+        };
+        let trouble = active.trouble.as_deref().unwrap_or_default();
+        LvRuntimeState {
+            state: if trouble.contains("invalid") { 'I' } else { 'a' },
+            is_in_sync: active.sync.is_none_or(|sync| sync >= 10_000),
+            health: match trouble {
+                // Problems of a thin volume's pool are shown on the pool.
+                _ if lv.segments.first().is_some_and(|segment| segment.type_name() == "thin") => '-',
+                "" => '-',
+                trouble if trouble.starts_with("it is in use here") => '-',
+                trouble if trouble.contains("full") || trouble.contains("room") => 'D',
+                trouble if trouble.contains("invalid") => '-',
+                _ => 'r',
+            },
+            ..LvRuntimeState::active(self.is_open(group, lv))
+        }
+    }
+
+    /// Whether an LV that is active in the daemon is open. A pool is open if any of its volumes is active.
+    pub fn is_open(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
+        let is_on = |other: &&LogicalVolume| {
+            let kinds = other.segments.iter().map(|segment| &segment.kind);
+            kinds.into_iter().any(|kind| matches!(kind, SegmentKind::Thin(thin) if thin.pool == lv.name))
+        };
+        let is_pool =
+            matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+        self.active(lv).is_some_and(|active| !active.users.is_empty())
+            || is_pool && group.lvs.iter().filter(is_on).any(|other| self.active(other).is_some())
+    }
+}
+
+/// A VG, with data derived from its metadata.
+pub struct VgView<'w> {
+    /// The VG.
+    pub group: &'w VolumeGroup,
+    /// The attribute letters of its LVs.
+    pub attributes: LvAttributes<'w>,
+    /// Whether each of its LVs is visible.
+    pub visible: Vec<bool>,
+    /// The extent allocation map.
+    pub space: ExtentMap,
+}
+
+impl<'w> VgView<'w> {
+    /// Computes the view of a VG.
+    pub fn of(group: &'w VolumeGroup) -> VgView<'w> {
+        let (attributes, visible) = (LvAttributes::of(group), group.visible());
+        VgView { group, attributes, visible, space: ExtentMap::of(group) }
+    }
+
+    /// Sorts LV indices into lvm2's order, in which pools come first, and removes duplicates.
+    pub fn in_order(&self, mut lvs: Vec<usize>) -> Vec<usize> {
+        let is_pool =
+            |lv: usize| self.group.lvs[lv].segments.first().is_some_and(|s| s.type_name() == "thin-pool");
+        lvs.sort_by_key(|lv| (!is_pool(*lv), *lv));
+        lvs.dedup();
+        lvs
+    }
+
+    /// Converts extents to sectors.
+    pub fn sectors(&self, extents: u64) -> u64 {
+        extents * u64::from(self.group.extent_size)
+    }
+
+    /// Returns the number of free extents on all PVs.
+    pub fn free(&self) -> u64 {
+        (0..self.group.pvs.len()).map(|pv| u64::from(self.space.free_count(pv))).sum()
+    }
+
+    /// Returns the number of extents on all PVs.
+    pub fn extents(&self) -> u64 {
+        self.group.pvs.iter().map(|pv| u64::from(pv.pe_count)).sum()
+    }
+
+    /// Returns an LV's name, in brackets if the LV is hidden.
+    pub fn shown(&self, name: &str) -> String {
+        let at = self.group.lvs.iter().position(|lv| lv.name == name);
+        if at.is_some_and(|at| !self.visible[at]) { format!("[{name}]") } else { name.to_owned() }
+    }
+}
+
+/// Returns the segment type as shown to users: a segment with one stripe is `linear`.
+pub fn type_name(segment: &Segment) -> &str {
+    match segment.type_name() {
+        "striped" if segment.parts().len() == 1 => "linear",
+        name => name,
+    }
+}

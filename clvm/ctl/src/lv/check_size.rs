@@ -1,0 +1,189 @@
+//! `--fs checksize`: finds out how much of a volume its contents occupy, so that a reduction cannot cut them off.
+
+use std::io;
+
+use clvm_metadata::vg::{Flags, SegmentArea, SegmentKind};
+use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
+use clvm_store::{Device, signatures};
+
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult};
+use crate::units::Units;
+
+/// Covers every superblock that [`declared_bytes`] reads.
+const HEAD_BYTES: u64 = 68 << 10;
+
+/// Refuses to reduce a volume to `new_bytes` if that would cut off a file system or other recognized contents.
+///
+/// # Errors
+/// The contents are larger, their size is unknown, or the volume cannot be read.
+pub fn check_fits(
+    world: &Inventory,
+    group: &VolumeGroup,
+    lv: &LogicalVolume,
+    new_bytes: u64,
+) -> CommandResult {
+    let path = format!("{}/{}", group.name, lv.name);
+    let active = super::wipe::device(world, group, &lv.name).filter(|_| world.states.active(lv).is_some());
+    let offline = OfflineVolume { world, group, lv };
+    let device: &dyn Device = match &active {
+        Some(device) => device,
+        None => &offline,
+    };
+    let refuse = |lines: Vec<String>| {
+        let hint = format!(
+            "Logical volume {path} NOT reduced. To reduce it regardless of its contents, add --fs ignore."
+        );
+        CommandError { code: 5, lines: lines.into_iter().chain([hint]).collect() }
+    };
+    let mut head = vec![0; HEAD_BYTES.min(device.size_bytes()) as usize];
+    let found = device.read(0, &mut head).and_then(|()| signatures::find(device));
+    let found =
+        found.map_err(|error| refuse(vec![format!("Cannot check {path} for a file system: {error}.")]))?;
+    for signature in found {
+        let (name, size) = (signature.name, |bytes: u64| Units::usual().long(bytes / SECTOR_BYTES));
+        let grown = if name == "xfs" { xfs_secondary_bytes(device, &head) } else { None };
+        match declared_bytes(name, &head).map(|bytes| bytes.max(grown.unwrap_or(0))) {
+            Some(bytes) if bytes <= new_bytes => {}
+            Some(bytes) => {
+                let advice = if name.starts_with("ext") {
+                    "see resize2fs or --resizefs."
+                } else {
+                    "shrink or recreate it first."
+                };
+                return Err(refuse(vec![
+                    format!("File system {name} found on {path}."),
+                    format!(
+                        "File system size ({}) is larger than the requested size ({}).",
+                        size(bytes),
+                        size(new_bytes)
+                    ),
+                    format!("File system reduce is required ({advice})"),
+                ]));
+            }
+            None => {
+                return Err(refuse(vec![format!(
+                    "Found {name} on {path}, and cannot tell how much of the volume it uses."
+                )]));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The size in the superblock of allocation group 1. After `xfs_growfs`, the primary superblock may be current only in the log.
+fn xfs_secondary_bytes(device: &dyn Device, head: &[u8]) -> Option<u64> {
+    // struct xfs_dsb: sb_blocksize, sb_agblocks.
+    let word = |at: usize| Some(u64::from(u32::from_be_bytes(*head.get(at..)?.first_chunk()?)));
+    let mut secondary = vec![0; 4096];
+    device.read(word(4)? * word(84)?, &mut secondary).ok()?;
+    declared_bytes("xfs", &secondary).filter(|_| secondary.starts_with(b"XFSB"))
+}
+
+/// The size that the superblock in `head` declares, for contents with this signature.
+fn declared_bytes(signature: &str, head: &[u8]) -> Option<u64> {
+    let fold = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
+    let little = |at: usize, len: usize| Some(head.get(at..at + len)?.iter().rev().fold(0, fold));
+    let big = |at: usize, len: usize| Some(head.get(at..at + len)?.iter().fold(0, fold));
+    match signature {
+        // struct ext4_super_block: s_blocks_count_lo, s_log_block_size, and s_blocks_count_hi with INCOMPAT_64BIT.
+        "ext2" | "ext3" | "ext4" => {
+            let high = if little(1024 + 0x60, 4)? & 0x80 == 0 { 0 } else { little(1024 + 0x150, 4)? };
+            let shift = little(1024 + 0x18, 4).filter(|shift| *shift <= 6)?;
+            (high << 32 | little(1024 + 4, 4)?).checked_mul(1024 << shift)
+        }
+        // struct xfs_dsb: sb_blocksize, sb_dblocks.
+        "xfs" => big(4, 4)?.checked_mul(big(8, 8)?),
+        // struct btrfs_super_block: dev_item.total_bytes.
+        "btrfs" => little(65536 + 0xc9 + 8, 8),
+        // union swap_header: last_page, with pages of 4 KiB.
+        "swap" if head.get(4086..4096)? == b"SWAPSPACE2" => Some((little(1028, 4)? + 1) * 4096),
+        // The boot sector: bytes per sector, and sectors. NTFS has a backup boot sector after them.
+        "ntfs" => little(11, 2)?.checked_mul(little(40, 8)?.checked_add(1)?),
+        "vfat" => Some(little(11, 2)? * little(19, 2)?.max(little(32, 4)?)),
+        // The four primary partitions: first sector, and sectors.
+        "dos" => (0..4).try_fold(0, |end: u64, entry| {
+            let at = 446 + 16 * entry;
+            Some(end.max((little(at + 8, 4)? + little(at + 12, 4)?) * SECTOR_BYTES))
+        }),
+        _ => None,
+    }
+}
+
+/// An inactive volume, read directly from its PVs.
+struct OfflineVolume<'w> {
+    world: &'w Inventory,
+    group: &'w VolumeGroup,
+    lv: &'w LogicalVolume,
+}
+
+impl OfflineVolume<'_> {
+    fn extent_bytes(&self) -> u64 {
+        u64::from(self.group.extent_size) * SECTOR_BYTES
+    }
+
+    /// The device that holds a byte of `lv`, the offset on it, and the number of bytes that follow contiguously.
+    fn locate(&self, lv: &LogicalVolume, offset: u64) -> Option<(&dyn Device, u64, u64)> {
+        let bytes = |extents: u32| u64::from(extents) * self.extent_bytes();
+        let segment = lv.segments.iter().rfind(|segment| bytes(segment.start_extent) <= offset)?;
+        let within = offset - bytes(segment.start_extent);
+        let remaining = bytes(segment.extent_count).checked_sub(within).filter(|bytes| *bytes > 0)?;
+        match &segment.kind {
+            SegmentKind::Striped(striped) => {
+                let count = striped.stripes.len() as u64;
+                let stripe = if count > 1 { u64::from(striped.stripe_size) * SECTOR_BYTES } else { u64::MAX };
+                let (number, inside) = (within.checked_div(stripe)?, within % stripe);
+                let SegmentArea::Pv { pv, extent } =
+                    striped.stripes.get(number.checked_rem(count)? as usize)?
+                else {
+                    return None;
+                };
+                let pv = self.group.pvs.get(*pv)?;
+                let device = self.world.looked.devices.get(self.world.looked.place(pv.uuid)?)?;
+                let start = pv.pe_start * SECTOR_BYTES + bytes(*extent);
+                Some((&**device, start + number / count * stripe + inside, remaining.min(stripe - inside)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Reads from a linear or striped volume.
+    fn read_from(&self, lv: &LogicalVolume, mut offset: u64, mut bytes: &mut [u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let located = self.locate(lv, offset);
+            let (device, at, contiguous) =
+                located.ok_or_else(|| io::Error::other("the LV must be active to safely reduce it"))?;
+            let len = contiguous.min(bytes.len() as u64);
+            let (piece, rest) = bytes.split_at_mut(len as usize);
+            device.read(at, piece)?;
+            (offset, bytes) = (offset + len, rest);
+        }
+        Ok(())
+    }
+}
+
+impl Device for OfflineVolume<'_> {
+    fn name(&self) -> &str {
+        &self.lv.name
+    }
+
+    fn size_bytes(&self) -> u64 {
+        u64::from(self.lv.extents()) * self.extent_bytes()
+    }
+
+    fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        let images = clvm_volume::convert::images(self.group, &self.lv.name)
+            .into_iter()
+            .filter_map(|name| self.group.lv(name));
+        let mut images = images.filter(|image| !image.flags.has(&Flags::REBUILD));
+        self.read_from(images.next().unwrap_or(self.lv), offset, bytes)
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,50 @@
+//! Which kind of volume an `lvcreate` command line asks for.
+
+use crate::options::ParsedArgs;
+
+/// What `lvcreate` can create.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumeKind {
+    /// Linear or striped.
+    Linear,
+    Raid1,
+    /// A snapshot with its own store.
+    Snapshot,
+    /// A snapshot of a thin volume, in the same pool.
+    ThinSnapshot,
+    /// A thin pool.
+    Pool,
+    /// A thin pool and its first thin volume.
+    PoolAndThin,
+    /// A thin volume in an existing pool.
+    Thin,
+    /// The segment type `zero` or `error`.
+    Virtual,
+}
+
+impl VolumeKind {
+    /// `None` if `--type` names a type that is not supported.
+    pub fn of(given: &ParsedArgs) -> Option<VolumeKind> {
+        let has_size = given.has_any(&["size", "extents"]);
+        let segment_type = match given.value("type") {
+            Some(name) => name,
+            None if given.has("snapshot") => "snapshot",
+            None if given.has("virtualsize") => "thin",
+            None if given.has_any(&["thin", "thinpool"]) => "thin-pool",
+            None if given.value("mirrors").is_some_and(|count| count != "0") => "raid1",
+            None => "linear",
+        };
+        Some(match segment_type {
+            "linear" | "striped" => VolumeKind::Linear,
+            "raid1" => VolumeKind::Raid1,
+            "snapshot" if has_size => VolumeKind::Snapshot,
+            "snapshot" => VolumeKind::ThinSnapshot,
+            "thin-pool" => VolumeKind::Pool,
+            "thin" if !given.has("virtualsize") => VolumeKind::ThinSnapshot,
+            "thin" if has_size => VolumeKind::PoolAndThin,
+            "thin" => VolumeKind::Thin,
+            "zero" | "error" => VolumeKind::Virtual,
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! `--minrecoveryrate` and `--maxrecoveryrate`: limits on the resync rate of raid images, in KiB/s. 0 selects the default.
+
+use clvm_metadata::LogicalVolume;
+use clvm_metadata::vg::SegmentKind;
+
+use crate::options::ParsedArgs;
+use crate::session::{CommandError, CommandResult};
+
+/// Applies the rates to an LV, if they were given. `path` names the LV in messages.
+///
+/// # Errors
+/// The LV is not a raid, or the minimum exceeds the maximum.
+pub fn set(given: &ParsedArgs, lv: &mut LogicalVolume, path: &str) -> CommandResult {
+    let rate = |name: &str| {
+        let sectors = given.sectors(name, 'k');
+        sectors.map(|sectors| u32::try_from(sectors / 2).unwrap_or(u32::MAX))
+    };
+    let (least, most) = (rate("minrecoveryrate"), rate("maxrecoveryrate"));
+    if least.or(most).is_none() {
+        return Ok(());
+    }
+    let mut is_raid = false;
+    for segment in &mut lv.segments {
+        let SegmentKind::Raid(raid) = &mut segment.kind else { continue };
+        is_raid = true;
+        for (rate, place) in [(least, &mut raid.min_recovery_rate), (most, &mut raid.max_recovery_rate)] {
+            if let Some(rate) = rate {
+                *place = Some(rate).filter(|rate| *rate > 0);
+            }
+        }
+        if raid.max_recovery_rate.is_some_and(|most| raid.min_recovery_rate > Some(most)) {
+            return Err(CommandError::failed("Minimum recovery rate cannot be higher than maximum."));
+        }
+    }
+    let words = format!("Unable to change the recovery rate of non-RAID logical volume {path}.");
+    if is_raid { Ok(()) } else { Err(CommandError::failed(words)) }
+}

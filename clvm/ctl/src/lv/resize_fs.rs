@@ -1,0 +1,304 @@
+//! `--resizefs`: resizes the file system along with its volume, by running the file system's own tools on the volume's block
+//! device.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use clvm_engine::api::{self, ActivateRequest, ClusterActivation};
+use clvm_metadata::{LogicalVolume, VolumeGroup};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::inventory::Inventory;
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+/// How long to wait for the kernel to see a volume's new size.
+const NEW_SIZE_TIMEOUT: Duration = Duration::from_secs(20);
+const SIZE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FileSystemKind {
+    Ext,
+    Xfs,
+}
+
+#[derive(Deserialize)]
+struct Attachment {
+    name: String,
+    path: PathBuf,
+}
+
+/// The file system on an active volume. If the block device was attached for the resize, dropping this detaches it.
+pub struct ResizableFs {
+    kind: FileSystemKind,
+    /// The volume's device name in the daemon. `device` is the path of its kernel block device.
+    name: String,
+    device: PathBuf,
+    /// The mount point.
+    mounted: Option<PathBuf>,
+    /// Skip the file system check before resizing.
+    is_unchecked: bool,
+    made_for: Option<base::Root>,
+    /// Kept until the file system's tools have finished.
+    exclusive: Option<ExclusiveActivation>,
+}
+
+/// Exclusive activation of a volume in a shared VG. Dropping it restores shared activation.
+struct ExclusiveActivation {
+    root: base::Root,
+    restore: Option<ActivateRequest>,
+}
+
+impl ExclusiveActivation {
+    /// Fails if another node has the volume active, because that node may have the file system mounted.
+    fn take(
+        session: &CommandSession<'_, '_>,
+        world: &Inventory,
+        group: &VolumeGroup,
+        lv: &LogicalVolume,
+    ) -> CommandResult<Self> {
+        let request =
+            |share| crate::activate::request(session, world, group, std::slice::from_ref(&lv.name), share);
+        world.states.daemon.ask::<Value>(api::ACTIVATE, &request(ClusterActivation::Exclusive)).map_err(
+            |e| {
+                let advice = "Resize it where it is mounted, or deactivate the volume on the other nodes.";
+                CommandError {
+                    code: 5,
+                    lines: vec![format!("Cannot resize the file system: {e}"), advice.to_owned()],
+                }
+            },
+        )?;
+        let was_shared = world.states.active(lv).is_some_and(|active| active.is_shared);
+        Ok(ExclusiveActivation {
+            root: session.t.root.clone(),
+            restore: was_shared.then(|| request(ClusterActivation::Local)),
+        })
+    }
+}
+
+impl Drop for ExclusiveActivation {
+    fn drop(&mut self) {
+        if let Some(request) = &self.restore {
+            // If this fails, the volume stays exclusive, and a node that tries to activate it is told which node has it.
+            let _: Result<Value, _> =
+                tool::ask(&self.root, api::ACTIVATE, request, tool::LONG_REQUEST_TIMEOUT);
+        }
+    }
+}
+
+impl Drop for ResizableFs {
+    fn drop(&mut self) {
+        if let Some(root) = &self.made_for {
+            // If this fails, `plinth status` shows the leftover attachment.
+            let _: Result<Value, _> =
+                tool::ask(root, "detach", &json!({ "name": self.name }), tool::LONG_REQUEST_TIMEOUT);
+        }
+    }
+}
+
+fn failed(what: &str, why: impl Display) -> CommandError {
+    CommandError::failed(format!("{what}: {why}"))
+}
+
+/// Runs a program whose output goes directly to the user. `good` lists the exit codes that mean success.
+fn run(program: &str, arguments: &[&str], good: &[i32]) -> CommandResult {
+    let status = Command::new(program).args(arguments).stdin(Stdio::null()).status();
+    match status {
+        Ok(status) if status.code().is_some_and(|code| good.contains(&code)) => Ok(()),
+        Ok(status) => Err(failed(&format!("{program} {}", arguments.join(" ")), status)),
+        Err(e) => Err(failed(program, format!("{e}: it is needed for this file system"))),
+    }
+}
+
+/// Detects the file system type with blkid(8).
+fn kind(device: &Path, path: &str) -> CommandResult<FileSystemKind> {
+    let found = Command::new("blkid").args(["-p", "-o", "value", "-s", "TYPE"]).arg(device).output();
+    let found = found.map_err(|e| failed("blkid", e))?;
+    match String::from_utf8_lossy(&found.stdout).trim() {
+        "ext2" | "ext3" | "ext4" => Ok(FileSystemKind::Ext),
+        "xfs" => Ok(FileSystemKind::Xfs),
+        "" => Err(CommandError::failed(format!("No file system was found on {path}: leave --resizefs out."))),
+        other => Err(CommandError::failed(format!(
+            "{path} has {other}: only ext2, ext3, ext4 and XFS are resized here."
+        ))),
+    }
+}
+
+/// Finds a device's mount point in text in proc_pid_mounts(5) format.
+fn mounted(mounts: &str, device: &Path) -> Option<PathBuf> {
+    let line =
+        mounts.lines().find(|line| line.split(' ').next().is_some_and(|of| Path::new(of) == device))?;
+    let at = line.split(' ').nth(1)?;
+    Some(at.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into())
+}
+
+impl ResizableFs {
+    /// Finds the file system on a volume. Attaches the volume as a block device if necessary.
+    ///
+    /// # Errors
+    /// The volume has no resizable file system, or is not active.
+    pub fn of(
+        session: &CommandSession<'_, '_>,
+        world: &Inventory,
+        group: &VolumeGroup,
+        lv: &LogicalVolume,
+    ) -> CommandResult<ResizableFs> {
+        let path = format!("{}/{}", group.name, lv.name);
+        if world.states.active(lv).is_none() {
+            return Err(CommandError::failed(format!(
+                "Logical volume {path} must be activated before resizing filesystem."
+            )));
+        }
+        let (t, name) = (&session.t, format!("/dev/{path}"));
+        let all: Vec<Attachment> = t.ask("attachments", &(), tool::SHORT_REQUEST_TIMEOUT)?;
+        let there = all.into_iter().find(|attached| attached.name == name);
+        let is_made = there.is_none();
+        let attached = match there {
+            Some(attached) => attached,
+            None => t.ask("attach", &json!({ "name": name }), tool::LONG_REQUEST_TIMEOUT)?,
+        };
+        let mounts =
+            std::fs::read_to_string("/proc/self/mounts").map_err(|e| failed("/proc/self/mounts", e))?;
+        let mut found = ResizableFs {
+            kind: FileSystemKind::Ext,
+            name,
+            mounted: mounted(&mounts, &attached.path),
+            device: attached.path,
+            is_unchecked: session.given.has("nofsck"),
+            made_for: is_made.then(|| t.root.clone()),
+            exclusive: None,
+        };
+        // e2fsck and an offline resize need exclusive use of the volume. An existing attachment counts as one user.
+        let users = world.states.active(lv).map_or(&[][..], |active| &active.users[..]);
+        if found.mounted.is_none() && users.len() > usize::from(!is_made) {
+            return Err(CommandError::failed(format!(
+                "Cannot resize the file system of {path}, which is in use: {}. Resize it where it is mounted.",
+                users.join(", ")
+            )));
+        }
+        found.kind = kind(&found.device, &path)?;
+        match (session.given.value("fsmode"), &found.mounted) {
+            (Some("offline"), Some(at)) => {
+                return Err(CommandError::failed(format!(
+                    "{path} is mounted at {}. Unmount it to resize it with --fsmode offline.",
+                    at.display()
+                )));
+            }
+            (Some(mode @ ("nochange" | "offline")), None) if found.kind == FileSystemKind::Xfs => {
+                return Err(CommandError::failed(format!(
+                    "XFS on {path} must be mounted to resize it, which --fsmode {mode} does not allow."
+                )));
+            }
+            _ => {}
+        }
+        if found.mounted.is_none() && clvm_engine::is_clustered(group) {
+            found.exclusive = Some(ExclusiveActivation::take(session, world, group, lv)?);
+        }
+        Ok(found)
+    }
+
+    fn device(&self) -> &str {
+        self.device.to_str().unwrap_or_default()
+    }
+
+    /// Runs e2fsck, which an unmounted ext file system needs before a resize.
+    fn check(&self) -> CommandResult {
+        if self.is_unchecked || self.mounted.is_some() {
+            return Ok(());
+        }
+        // Exit code 1 means that errors were corrected.
+        run("e2fsck", &["-f", "-p", self.device()], &[0, 1])
+    }
+
+    /// Checks that the file system can shrink. Call this before changing anything.
+    ///
+    /// # Errors
+    /// The file system is XFS, or is mounted.
+    pub fn check_shrinks(&self) -> CommandResult {
+        match (self.kind, &self.mounted) {
+            (FileSystemKind::Xfs, _) => {
+                Err(CommandError::failed(format!("{}: XFS cannot be made smaller.", self.name)))
+            }
+            (FileSystemKind::Ext, Some(at)) => {
+                let at = at.display();
+                Err(CommandError::failed(format!(
+                    "{} is mounted at {at}: ext is made smaller while it is not mounted.",
+                    self.name
+                )))
+            }
+            (FileSystemKind::Ext, None) => Ok(()),
+        }
+    }
+
+    /// Shrinks the file system to fit in `sectors`.
+    ///
+    /// # Errors
+    /// Its contents do not fit.
+    pub fn shrink(&self, sectors: u64) -> CommandResult {
+        self.check_shrinks()?;
+        self.check()?;
+        run("resize2fs", &[self.device(), &format!("{}K", sectors / 2)], &[0])
+    }
+
+    /// Grows the file system to fill the volume, whose new size is `sectors`.
+    ///
+    /// # Errors
+    /// The volume has grown, but its file system has not.
+    pub fn grow(&self, sectors: u64) -> CommandResult {
+        self.wait_for(sectors)?;
+        match (self.kind, &self.mounted) {
+            (FileSystemKind::Ext, _) => {
+                self.check()?;
+                run("resize2fs", &[self.device()], &[0])
+            }
+            (FileSystemKind::Xfs, Some(at)) => run("xfs_growfs", &[at.to_str().unwrap_or_default()], &[0]),
+            (FileSystemKind::Xfs, None) => self.grow_unmounted(),
+        }
+    }
+
+    /// Mounts an XFS file system temporarily, because XFS can grow only while mounted.
+    fn grow_unmounted(&self) -> CommandResult {
+        let folder = std::env::temp_dir().join(format!("plinth-resize.{}", std::process::id()));
+        std::fs::create_dir(&folder).map_err(|e| failed(&folder.display().to_string(), e))?;
+        let at = folder.to_str().unwrap_or_default();
+        let done = run("mount", &["-t", "xfs", self.device(), at], &[0]).and_then(|()| {
+            let grown = run("xfs_growfs", &[at], &[0]);
+            run("umount", &[at], &[0]).and(grown)
+        });
+        // This fails, leaving the directory, if the file system is still mounted.
+        let _ = std::fs::remove_dir(&folder);
+        done
+    }
+
+    /// Waits for the block device to reach the volume's new size, which takes a moment.
+    fn wait_for(&self, sectors: u64) -> CommandResult {
+        let size =
+            Path::new("/sys/class/block").join(self.device.file_name().unwrap_or_default()).join("size");
+        let until = Instant::now() + NEW_SIZE_TIMEOUT;
+        loop {
+            let text = std::fs::read_to_string(&size).map_err(|e| failed(&size.display().to_string(), e))?;
+            if text.trim().parse::<u64>().is_ok_and(|now| now >= sectors) {
+                return Ok(());
+            }
+            if Instant::now() >= until {
+                return Err(failed(self.device(), "the kernel does not take its new size"));
+            }
+            std::thread::sleep(SIZE_POLL_INTERVAL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mounts_are_found_by_their_device() {
+        let mounts = "/dev/loop1 /a ext4 rw 0 0\n/dev/loop10 /mnt/my\\040disk xfs rw 0 0\n";
+        let of = |device: &str| mounted(mounts, Path::new(device));
+        assert_eq!(of("/dev/loop10"), Some("/mnt/my disk".into()));
+        assert_eq!([of("/dev/loop1"), of("/dev/loop")], [Some("/a".into()), None]);
+    }
+}

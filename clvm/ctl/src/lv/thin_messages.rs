@@ -1,0 +1,97 @@
+//! The messages that lvm2 prints about thin pools when device-mapper is available.
+
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::vg::SegmentKind;
+
+use crate::inventory::VgView;
+use crate::session::CommandSession;
+use crate::units::Units;
+
+/// The maximum number of chunks in a pool: as many as the largest metadata volume can map, at 64 bytes each.
+const CHUNKS_MAX: u64 = 255 * ((1 << 14) - 64) * 4096 / 64;
+
+/// Prints the maximum size of a pool with this chunk size.
+pub fn tell_limit(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, pool: &str) {
+    if let Some(SegmentKind::ThinPool(pool)) = kind(group, pool) {
+        let units = Units::usual();
+        let chunk = u64::from(pool.chunk_size);
+        let (chunk, most) = (units.long(chunk), units.long(chunk * CHUNKS_MAX));
+        session.say(&format!("Thin pool volume with chunk size {chunk} can address at most {most} of data."));
+    }
+}
+
+/// Warns about over-provisioning if `lv` is a thin volume or a pool.
+pub fn tell_promises(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &str) {
+    let own = match kind(group, lv) {
+        Some(SegmentKind::Thin(thin)) => thin.pool.as_str(),
+        Some(SegmentKind::ThinPool(_)) => lv,
+        _ => return,
+    };
+    let extent = u64::from(group.extent_size);
+    let sectors = |lv: &clvm_metadata::LogicalVolume| u64::from(lv.extents()) * extent;
+    // The total size of the selected pools, and the total virtual size of their volumes.
+    let sums = |is_meant: &dyn Fn(&str) -> bool| {
+        let mut sums = (0, 0);
+        for lv in &group.lvs {
+            match lv.segments.first().map(|segment| &segment.kind) {
+                Some(SegmentKind::ThinPool(_)) if is_meant(&lv.name) => sums.0 += sectors(lv),
+                Some(SegmentKind::Thin(thin)) if is_meant(&thin.pool) => sums.1 += sectors(lv),
+                _ => {}
+            }
+        }
+        sums
+    };
+    let (has, promised) = sums(&|pool| pool == own);
+    if promised <= has {
+        return;
+    }
+    let (has, promised) = sums(&|_| true);
+    if promised <= has {
+        return;
+    }
+    let percent = |name: &str, usual: u64| session.conf.text(name).parse().unwrap_or(usual);
+    let is_late = percent("activation/thin_pool_autoextend_threshold", 100) > 99;
+    let is_still = percent("activation/thin_pool_autoextend_percent", 20) == 0;
+    let view = VgView::of(group);
+    let (all, free) = (view.sectors(view.extents()), view.sectors(view.free()));
+    let (also, size) = if all < promised {
+        (" and the size of whole volume group", all)
+    } else if free < promised {
+        (if free == 0 { "" } else { " and the amount of free space in volume group" }, free)
+    } else if is_late || is_still {
+        ("", has)
+    } else {
+        return;
+    };
+    let units = Units::usual();
+    let size = if size == 0 { "no free space in volume group".to_owned() } else { units.long(size) };
+    let is_pool =
+        |lv: &&clvm_metadata::LogicalVolume| matches!(kind(group, &lv.name), Some(SegmentKind::ThinPool(_)));
+    let pools = if group.lvs.iter().filter(is_pool).count() > 1 {
+        "pools".to_owned()
+    } else {
+        format!("pool {}/{own}", group.name)
+    };
+    session.warn(&format!(
+        "WARNING: Sum of all thin volume sizes ({}) exceeds the size of thin {pools}{also} ({size}).",
+        units.long(promised)
+    ));
+    if is_late || is_still {
+        session.say("WARNING: You have not turned on protection against thin pools running out of space.");
+    }
+    if is_late {
+        session.say(
+            "WARNING: Set activation/thin_pool_autoextend_threshold below 100 to trigger automatic extension of thin pools before they get \
+             full.",
+        );
+    }
+    if is_still {
+        session.say(
+            "WARNING: Set activation/thin_pool_autoextend_percent above 0 to specify by how much to extend thin pools reaching the threshold.",
+        );
+    }
+}
+
+fn kind<'g>(group: &'g VolumeGroup, lv: &str) -> Option<&'g SegmentKind> {
+    group.lv(lv)?.segments.first().map(|segment| &segment.kind)
+}

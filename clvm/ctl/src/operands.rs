@@ -1,0 +1,316 @@
+//! Resolves operands (names, paths and tags) to VGs, LVs and PVs. A missing object is reported, and the others are still
+//! processed.
+
+use clvm_metadata::vg::{Flags, PhysicalVolume};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+
+use crate::inaccessible_vgs;
+use crate::inventory::{Inventory, VgView};
+use crate::report::row::ReportRow;
+use crate::report::{self, ReportKind};
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+/// The objects that the operands resolved to.
+pub struct ResolvedOperands<T> {
+    /// The objects, in VG order.
+    pub found: Vec<T>,
+    /// An error if an operand was not found. The error has already been printed.
+    pub done: CommandResult,
+}
+
+/// A VG, or some of its LVs or PVs, that a command selected before it locked the VG.
+pub enum SelectedObjects {
+    /// A VG, by name.
+    Group(String),
+    /// The names of a VG and of its selected LVs.
+    Lvs(String, Vec<String>),
+    /// The name of a VG, and the UUID of one of its PVs.
+    Pv(String, Uuid),
+}
+
+impl SelectedObjects {
+    /// Checks that the tags and `--select` still match, now that the VG is locked.
+    ///
+    /// # Errors
+    /// Another command has changed an object so that it no longer matches.
+    pub fn confirm(&self, session: &CommandSession<'_, '_>, world: &Inventory) -> CommandResult {
+        let operands = &session.given.operands;
+        let tags: Vec<&str> = operands.iter().filter_map(|operand| operand.strip_prefix('@')).collect();
+        if tags.is_empty() && !session.given.has("select") {
+            return Ok(());
+        }
+        let (SelectedObjects::Group(name) | SelectedObjects::Lvs(name, _) | SelectedObjects::Pv(name, _)) =
+            self;
+        let is_meant = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
+        // The caller reports objects that no longer exist.
+        let Some(found) = world.looked.named(name).find(|found| is_meant(&found.group)) else {
+            return Ok(());
+        };
+        let (group, view) = (&found.group, VgView::of(&found.group));
+        let whole = ReportRow::of(world, Some(&view));
+        let (kind, rows) = match self {
+            SelectedObjects::Group(_) => (ReportKind::Vgs, vec![whole]),
+            SelectedObjects::Lvs(_, lvs) => {
+                let chosen = (0..group.lvs.len()).filter(|at| lvs.contains(&group.lvs[*at].name));
+                (ReportKind::Lvs, chosen.map(|at| ReportRow { lv: Some(at), ..whole }).collect())
+            }
+            SelectedObjects::Pv(_, uuid) => {
+                let chosen = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
+                let row = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
+                    pv: Some(at),
+                    device: world.looked.place(pv.uuid),
+                    ..whole
+                };
+                (ReportKind::Pvs, chosen.map(row).collect())
+            }
+        };
+        let is_named = |row: &ReportRow<'_>| {
+            if let Some(pv) = row.pv() {
+                return tags.is_empty()
+                    || pv.tags.iter().any(|tag| tags.contains(&tag.as_str()))
+                    || operands
+                        .iter()
+                        .any(|operand| *operand == pv.device || *operand == pv.uuid.to_string());
+            }
+            let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
+            let names_it = |(vg, lv): (String, Option<String>)| {
+                (vg == *name || vg == group.uuid.to_string())
+                    && lv.is_none_or(|lv| row.lv().is_some_and(|own| own.name == lv))
+            };
+            tags.is_empty()
+                || own_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
+                || operands.iter().filter_map(|operand| split(operand).ok()).any(names_it)
+        };
+        let count = rows.len();
+        if report::chosen(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
+            return Ok(());
+        }
+        Err(CommandError::failed(format!(
+            "VG {name} changed while this command waited for its lock, and no longer matches the selection. Run the command again."
+        )))
+    }
+}
+
+/// Strips the `/dev/` or `/dev/mapper/` prefix from a name, leaving `VG` or `VG/LV`.
+pub fn plain(name: &str) -> String {
+    if let Some(mapped) = name.strip_prefix("/dev/mapper/") {
+        // The form is VG-LV, and each dash within a name is doubled.
+        let marked = mapped.replace("--", "\0");
+        return marked.replacen('-', "/", 1).replace('\0', "-");
+    }
+    name.strip_prefix("/dev/").unwrap_or(name).to_owned()
+}
+
+/// Splits an argument into a VG name and an optional LV name.
+///
+/// # Errors
+/// The argument has more than two components.
+pub fn split(argument: &str) -> CommandResult<(String, Option<String>)> {
+    let name = plain(argument);
+    let parts: Vec<&str> = name.split('/').collect();
+    match parts[..] {
+        [group] => Ok((group.to_owned(), None)),
+        [group, lv] => Ok((group.to_owned(), Some(lv.to_owned()))),
+        _ => Err(CommandError::failed(format!("\"{name}\": Invalid path for Logical Volume."))),
+    }
+}
+
+/// Reports that a VG does not exist or is foreign.
+pub fn no_group(session: &mut CommandSession<'_, '_>, name: &str) -> CommandError {
+    if let Some((_, fail)) = session.foreign.iter().find(|(group, _)| group == name) {
+        let fail = fail.clone();
+        return session.say_fail(fail);
+    }
+    session.warn(&format!("Volume group \"{name}\" not found\nCannot process volume group {name}"));
+    CommandError::said(5)
+}
+
+/// Returns the VGs that the operands name, or all VGs if there are no operands.
+pub fn groups<'v>(
+    session: &mut CommandSession<'_, '_>,
+    views: &'v [VgView<'v>],
+) -> ResolvedOperands<&'v VgView<'v>> {
+    let operands = session.given.operands.clone();
+    if operands.is_empty() {
+        return ResolvedOperands { found: views.iter().collect(), done: Ok(()) };
+    }
+    let (mut found, mut done) = (Vec::<&VgView<'_>>::new(), Ok(()));
+    for operand in &operands {
+        let tag = operand.strip_prefix('@');
+        let name = plain(operand);
+        let is_it = |view: &&VgView<'_>| match tag {
+            Some(tag) => view.group.tags.iter().any(|has| has == tag),
+            None => view.group.name == name || view.group.uuid.to_string() == name,
+        };
+        let these: Vec<&VgView<'_>> = views.iter().filter(is_it).collect();
+        if these.is_empty() && tag.is_none() {
+            let left = inaccessible_vgs::leave(session, &name, None);
+            done = left.unwrap_or_else(|| Err(no_group(session, &name))).and(done);
+        }
+        for view in these {
+            if !found.iter().any(|known| known.group.uuid == view.group.uuid) {
+                found.push(view);
+            }
+        }
+    }
+    ResolvedOperands { found, done }
+}
+
+/// Returns the LVs that the operands name, as indices within each VG, or all visible LVs if there are no operands. `has_hidden`
+/// includes hidden LVs.
+pub fn lvs<'v>(
+    session: &mut CommandSession<'_, '_>,
+    views: &'v [VgView<'v>],
+    has_hidden: bool,
+) -> ResolvedOperands<(&'v VgView<'v>, Vec<usize>)> {
+    let operands = session.given.operands.clone();
+    // The internal LV that links a snapshot to its origin is not a real volume.
+    let is_real = |view: &VgView<'_>, at: usize| {
+        view.group.lvs[at].segments.first().is_none_or(|segment| segment.type_name() != "snapshot")
+    };
+    let is_shown = |view: &VgView<'_>, at: usize| view.visible[at] || (has_hidden && is_real(view, at));
+    let all =
+        |view: &VgView<'_>| (0..view.group.lvs.len()).filter(|at| is_shown(view, *at)).collect::<Vec<_>>();
+    let mut found: Vec<Vec<usize>> = vec![Vec::new(); views.len()];
+    let mut done = Ok(());
+    if operands.is_empty() {
+        for (view, found) in
+            views.iter().zip(&mut found).filter(|(view, _)| !view.group.flags.has(&Flags::EXPORTED))
+        {
+            *found = all(view);
+        }
+    }
+    for operand in &operands {
+        if let Some(tag) = operand.strip_prefix('@') {
+            let has = |tags: &[String]| tags.iter().any(|has| has == tag);
+            for (view, found) in views.iter().zip(&mut found) {
+                let is_meant = |at: &usize| has(&view.group.tags) || has(&view.group.lvs[*at].tags);
+                found.extend(all(view).into_iter().filter(is_meant));
+            }
+            continue;
+        }
+        let (group, lv) = match split(operand) {
+            Ok(names) => names,
+            Err(fail) => {
+                done = Err(session.say_fail(fail));
+                continue;
+            }
+        };
+        let Some(at) = views.iter().position(|view| view.group.name == group) else {
+            let left = inaccessible_vgs::leave(session, &group, lv.as_deref());
+            done = left.unwrap_or_else(|| Err(no_group(session, &group))).and(done);
+            continue;
+        };
+        let view = &views[at];
+        if view.group.flags.has(&Flags::EXPORTED) {
+            done = Err(session.say_fail(CommandError::failed(format!("Volume group {group} is exported"))));
+            continue;
+        }
+        match lv {
+            None => found[at].extend(all(view)),
+            Some(lv) => match view.group.lvs.iter().position(|other| other.name == lv) {
+                Some(lv) => found[at].push(lv),
+                None => {
+                    let missing = format!("Failed to find logical volume \"{group}/{lv}\"");
+                    let left = inaccessible_vgs::leave(session, &group, Some(&lv));
+                    done = left
+                        .unwrap_or_else(|| Err(session.say_fail(CommandError::failed(missing))))
+                        .and(done);
+                }
+            },
+        }
+    }
+    let found = views.iter().zip(found).map(|(view, lvs)| (view, view.in_order(lvs)));
+    ResolvedOperands { found: found.filter(|(_, lvs)| !lvs.is_empty()).collect(), done }
+}
+
+/// Returns a report row for each PV that the operands name, or for all PVs if there are no operands. `has_others` includes
+/// devices that are not PVs.
+pub fn pvs<'v>(
+    session: &mut CommandSession<'_, '_>,
+    world: &'v Inventory,
+    views: &'v [VgView<'v>],
+    has_others: bool,
+) -> ResolvedOperands<ReportRow<'v>> {
+    let operands = session.given.operands.clone();
+    let all = rows_of_pvs(world, views, has_others || !operands.is_empty());
+    if operands.is_empty() {
+        return ResolvedOperands { found: all, done: Ok(()) };
+    }
+    let mut done = Ok(());
+    let mut found: Vec<ReportRow<'v>> = Vec::new();
+    for operand in &operands {
+        let tag = operand.strip_prefix('@');
+        let is_it = |row: &&ReportRow<'_>| match (tag, row.pv()) {
+            (Some(tag), pv) => pv.is_some_and(|pv| pv.tags.iter().any(|has| has == tag)),
+            (None, Some(pv)) => pv.device == *operand || pv.uuid.to_string() == *operand,
+            (None, None) => row.device.is_some_and(|at| world.looked.devices[at].name() == operand),
+        };
+        let these: Vec<ReportRow<'v>> = all.iter().filter(is_it).copied().collect();
+        if tag.is_none() && !these.iter().any(|row| row.pv.is_some() || row.found().is_some()) {
+            let at = world.looked.device(operand).and_then(|at| world.looked.found[at].as_ref());
+            let owner = at.and_then(|found| world.looked.owner(found.label.uuid));
+            let words = if let Some(owner) = owner {
+                format!("Cannot use PV {operand} in foreign VG {}.", owner.name)
+            } else if these.is_empty() {
+                format!("Cannot use {operand}: device not found")
+            } else {
+                format!("Failed to find physical volume \"{operand}\".")
+            };
+            done = Err(session.say_fail(CommandError::failed(words)));
+            continue;
+        }
+        let is_new =
+            |row: &ReportRow<'_>| !found.iter().any(|known| (known.device, known.pv) == (row.device, row.pv));
+        let these: Vec<ReportRow<'v>> = these.into_iter().filter(is_new).collect();
+        found.extend(these);
+    }
+    ResolvedOperands { found, done }
+}
+
+fn rows_of_pvs<'v>(world: &'v Inventory, views: &'v [VgView<'v>], has_others: bool) -> Vec<ReportRow<'v>> {
+    let mut rows = Vec::new();
+    for view in views {
+        let row = ReportRow::of(world, Some(view));
+        let of_pv = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
+            pv: Some(at),
+            device: world.looked.place(pv.uuid),
+            ..row
+        };
+        rows.extend(view.group.pvs.iter().enumerate().map(of_pv));
+    }
+    let known: Vec<Option<usize>> = rows.iter().map(|row| row.device).collect();
+    for (at, pv) in world.looked.found.iter().enumerate() {
+        // A PV of a foreign VG must not be listed as an orphan.
+        let is_owned = pv.as_ref().is_some_and(|pv| world.looked.owner(pv.label.uuid).is_some());
+        if !known.contains(&Some(at)) && !is_owned && (pv.is_some() || has_others) {
+            rows.push(ReportRow { device: Some(at), ..ReportRow::of(world, None) });
+        }
+    }
+    rows
+}
+
+/// Looks up an LV by name.
+///
+/// # Errors
+/// The LV does not exist. The message is lvm2's.
+pub fn lv<'g>(group: &'g VolumeGroup, name: &str) -> CommandResult<&'g LogicalVolume> {
+    group.lv(name).ok_or_else(|| {
+        CommandError::failed(format!("Failed to find logical volume \"{}/{name}\"", group.name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_paths() {
+        let two = |group: &str, lv: &str| (group.to_owned(), Some(lv.to_owned()));
+        assert_eq!(split("vg").unwrap(), ("vg".to_owned(), None));
+        assert_eq!(split("vg/lv").unwrap(), two("vg", "lv"));
+        assert_eq!(split("/dev/vg/lv").unwrap(), two("vg", "lv"));
+        assert_eq!(split("/dev/mapper/my--vg-my--lv").unwrap(), two("my-vg", "my-lv"));
+        assert_eq!(split("a/b/c").unwrap_err().lines, ["\"a/b/c\": Invalid path for Logical Volume."]);
+    }
+}

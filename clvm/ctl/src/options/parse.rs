@@ -1,0 +1,236 @@
+//! Parses arguments into options and operands.
+
+use std::collections::HashMap;
+use std::sync::OnceLock;
+
+use tool::Terminal;
+use tool::getopt::{self, LongOption, OptionSpec, ParsedOption};
+
+use super::{ArgumentType, OPTIONS, Opt, check};
+use crate::commands::{COMMON_OPTIONS, LvmCommand};
+
+/// A parsed command line.
+#[derive(Clone, Debug, Default)]
+pub struct ParsedArgs {
+    options: Vec<(&'static str, String)>,
+    /// The arguments that are not options.
+    pub operands: Vec<String>,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The options that commands on this thread have read. Testing only for the presence of an option that takes a value does not count.
+    pub static READS: std::cell::RefCell<std::collections::BTreeSet<String>> = std::cell::RefCell::default();
+}
+
+#[cfg(test)]
+fn record_read(name: &str, has_read_value: bool) {
+    if has_read_value || OPTIONS.iter().any(|opt| opt.key == name && opt.takes == ArgumentType::Nothing) {
+        READS.with_borrow_mut(|reads| reads.insert(name.to_owned()));
+    }
+}
+
+impl ParsedArgs {
+    /// Every option with its argument, in order.
+    pub(super) fn all(&self) -> &[(&'static str, String)] {
+        &self.options
+    }
+
+    /// Gives an option a value unless the command line has one.
+    pub(super) fn set_default(&mut self, name: &'static str, value: String) {
+        self.options.insert(0, (name, value));
+    }
+
+    /// Returns how many times an option was given.
+    pub fn count(&self, name: &str) -> usize {
+        #[cfg(test)]
+        record_read(name, false);
+        self.options.iter().filter(|(other, _)| *other == name).count()
+    }
+
+    /// Whether the option was given.
+    pub fn has(&self, name: &str) -> bool {
+        self.count(name) > 0
+    }
+
+    /// Returns the option's argument. If the option was repeated, the last one wins.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        #[cfg(test)]
+        record_read(name, true);
+        self.options.iter().rfind(|(other, _)| *other == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns all arguments of a repeated option.
+    pub fn values(&self, name: &str) -> Vec<&str> {
+        #[cfg(test)]
+        record_read(name, true);
+        let all = self.options.iter().filter(|(other, _)| *other == name);
+        all.map(|(_, value)| value.as_str()).collect()
+    }
+
+    /// Returns the value of a `y`/`n` option.
+    pub fn is_yes(&self, name: &str) -> Option<bool> {
+        self.value(name).map(|value| value == "y" || value == "1")
+    }
+
+    /// Returns the option's argument as a size in sectors. `usual` is the default unit.
+    pub fn sectors(&self, name: &str, usual: char) -> Option<u64> {
+        self.value(name).and_then(|text| super::size(text, usual).ok()).map(|(_, sectors)| sectors)
+    }
+
+    /// Returns the option's argument as a number.
+    pub fn number(&self, name: &str) -> Option<u32> {
+        self.value(name)?.parse().ok()
+    }
+
+    /// Whether any of these options was given.
+    pub fn has_any(&self, names: &[&str]) -> bool {
+        self.options.iter().any(|(name, _)| names.contains(name))
+    }
+}
+
+/// The first of the character codes that identify long options.
+const FIRST_LONG_OPTION_CODE: u32 = 0xf0000;
+
+/// A command's options in the form that [`getopt`] needs.
+struct GetoptSpec {
+    short: String,
+    long: Vec<LongOption>,
+    options: Vec<(char, &'static Opt)>,
+}
+
+impl GetoptSpec {
+    fn of(command: &LvmCommand) -> GetoptSpec {
+        let mut built = GetoptSpec { short: String::new(), long: Vec::new(), options: Vec::new() };
+        for opt in command.all_options() {
+            let number = OPTIONS.iter().position(|other| other.key == opt.key).unwrap_or(0) as u32;
+            let code = char::from_u32(FIRST_LONG_OPTION_CODE + number).unwrap_or(' ');
+            built.long.push(match opt.takes {
+                ArgumentType::Nothing => LongOption::flag(opt.name(), code),
+                _ => LongOption::value(opt.name(), code),
+            });
+            built.options.push((code, opt));
+            if let Some(letter) = opt.letter {
+                built.short.push(letter);
+                built.short.push_str(if opt.takes == ArgumentType::Nothing { "" } else { ":" });
+                built.options.push((letter, opt));
+            }
+        }
+        built.long.sort_by_key(|long| long.name);
+        built
+    }
+}
+
+/// Returns a command's grammar. All grammars are built on the first call and kept, because the parser needs static references.
+fn built(command: &LvmCommand) -> Option<&'static GetoptSpec> {
+    static ALL: OnceLock<HashMap<&'static str, GetoptSpec>> = OnceLock::new();
+    let all =
+        ALL.get_or_init(|| crate::commands::COMMANDS.iter().map(|c| (c.name, GetoptSpec::of(c))).collect());
+    all.get(command.name)
+}
+
+/// Parses `args`, which start with the command's name. Prints the error and returns `None` if they are invalid.
+pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Option<ParsedArgs> {
+    let built = built(command)?;
+    let grammar = OptionSpec { short: &built.short, long: &built.long, whole: &[] };
+    let parsed = getopt::parse(&without_hyphens(args), &grammar);
+    let mut given = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
+    for item in parsed.items {
+        match item {
+            ParsedOption::Bad(message) => {
+                t.complain(&format!("{message}\n  Error during parsing of command line.\n"));
+                return None;
+            }
+            ParsedOption::Option(code, value) => {
+                let Some((_, opt)) = built.options.iter().find(|(other, _)| *other == code) else { continue };
+                let value = value.unwrap_or_default();
+                if let Err(why) = check(opt.takes, &value) {
+                    let why: String = why.iter().map(|line| format!("  {line}\n")).collect();
+                    let what = format!("  Invalid argument for --{}: {value}\n", opt.name());
+                    t.complain(&format!("{why}{what}  Error during parsing of command line.\n"));
+                    return None;
+                }
+                given.options.push((opt.key, value));
+            }
+        }
+    }
+    Some(given)
+}
+
+/// Removes hyphens within long options: as in lvm2, `--use-policies` means `--usepolicies`.
+fn without_hyphens(args: &[String]) -> Vec<String> {
+    let mut is_over = false;
+    let one = |arg: &String| {
+        is_over |= arg == "--";
+        let Some(long) = arg.strip_prefix("--").filter(|_| !is_over) else { return arg.clone() };
+        let (name, value) = long.split_at(long.find('=').unwrap_or(long.len()));
+        if OPTIONS.iter().any(|opt| opt.name() == name) {
+            return arg.clone();
+        }
+        format!("--{}{value}", name.replace('-', ""))
+    };
+    args.iter().map(one).collect()
+}
+
+impl LvmCommand {
+    /// Returns the command's own options and the common options.
+    pub fn all_options(&self) -> impl Iterator<ParsedOption = &'static Opt> {
+        let names = self.options.split_whitespace().chain(COMMON_OPTIONS.split_whitespace());
+        names.filter_map(|name| OPTIONS.iter().find(|opt| opt.key == name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::Root;
+
+    use super::*;
+    use crate::commands::{COMMANDS, find};
+
+    fn said(line: &str) -> (Option<ParsedArgs>, String) {
+        let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let mut given = None;
+        let (_, _, err) = Terminal::capture(&Root::default(), "", |t| {
+            given = read(find(&args[0]).unwrap(), &args, t);
+            0
+        });
+        (given, err)
+    }
+
+    #[test]
+    fn options_of_each_command_are_its_own() {
+        let (given, _) = said("lvcreate -an -L4M -l 5 --add-tag a --addtag b -ndata vgx -- -x");
+        let given = given.unwrap();
+        assert_eq!((given.value("activate"), given.sectors("size", 'm')), (Some("n"), Some(8192)));
+        assert_eq!((given.values("addtag"), given.value("name")), (vec!["a", "b"], Some("data")));
+        assert_eq!(given.operands, ["vgx", "-x"]);
+        assert!(said("pvs -a").0.unwrap().has("all"));
+    }
+
+    #[test]
+    fn what_is_wrong_is_said_as_lvm2_does() {
+        let end = "  Error during parsing of command line.\n";
+        for (line, words) in [
+            ("pvs --zork", "pvs: unrecognized option '--zork'\n"),
+            (
+                "pvs --no",
+                "pvs: option '--no' is ambiguous; possibilities: '--noheadings' '--nohints' '--nolocking' '--nosuffix'\n",
+            ),
+            ("lvcreate -L x vgx", "  Size requires number argument.\n  Invalid argument for --size: x\n"),
+            ("vgcreate --addtag a%b vgx", "  Invalid argument for --addtag: a%b\n"),
+        ] {
+            let (given, err) = said(line);
+            assert!(given.is_none());
+            assert_eq!(err, format!("{words}{end}"));
+        }
+    }
+
+    #[test]
+    fn every_name_in_the_table_of_commands_is_an_option() {
+        for command in COMMANDS {
+            let names =
+                command.options.split_whitespace().count() + COMMON_OPTIONS.split_whitespace().count();
+            assert_eq!(command.all_options().count(), names, "{}", command.name);
+        }
+    }
+}

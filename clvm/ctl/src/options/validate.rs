@@ -1,0 +1,133 @@
+//! The check that runs before every command: it rejects each option and setting that the command would otherwise ignore.
+
+use clvm_store::conf;
+
+use super::modes::{self, CommandMode};
+use super::{OPTIONS, Opt, OptionSupport, ParsedArgs};
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+/// Options whose arguments accumulate. For any other option, a second argument would override the first.
+const REPEATABLE: [&str; 6] = ["addtag", "config", "deltag", "devices", "options", "sort"];
+
+/// Pairs of which a command would honor only one.
+const EXCLUSIVE: [(&str, &str); 6] = [
+    ("alloc", "contiguous"),
+    ("exported", "novolumegroup"),
+    ("fs", "resizefs"),
+    ("lockstart", "lockstop"),
+    ("type", "typeconfig"),
+    ("colon", "maps"),
+];
+
+/// Settings that are the default of an option: the setting, the option, and the unit of the setting's value.
+const DEFAULTS: [(&str, &str, &str); 9] = [
+    ("activation/error_when_full", "errorwhenfull", ""),
+    ("activation/mirror_region_size", "regionsize", "k"),
+    ("activation/raid_region_size", "regionsize", "k"),
+    ("activation/polling_interval", "interval", ""),
+    ("devices/default_data_alignment", "dataalignment", "m"),
+    ("devices/data_alignment", "dataalignment", "k"),
+    ("global/activation", "driverloaded", ""),
+    ("metadata/pvmetadatasize", "metadatasize", "s"),
+    ("metadata/stripesize", "stripesize", "k"),
+];
+
+/// Checks the command line and the settings, and applies the defaults of lvm.conf.
+///
+/// # Errors
+/// The command would ignore something that it was asked for.
+pub fn admit(session: &mut CommandSession<'_, '_>) -> CommandResult {
+    #[cfg(test)]
+    let reads = super::READS.take();
+    let mode = modes::select(session.command.name, &session.given);
+    // Choosing the mode does not count as reading an option.
+    #[cfg(test)]
+    super::READS.set(reads);
+    let mode = mode.ok_or_else(|| session.syntax())?;
+    for (key, value) in session.given.all() {
+        let Some(opt) = OPTIONS.iter().find(|opt| opt.key == *key) else { continue };
+        check_option(session, mode, opt, value)?;
+    }
+    if let Some((one, other)) = conflict(&session.given) {
+        return Err(session.usage(format!("Options --{one} and --{other} cannot be used together.")));
+    }
+    if let Some(extra) = session.given.operands.get(mode.max_operands) {
+        return Err(session.usage(format!("Command does not accept argument: {extra}.")));
+    }
+    check_settings(session, mode.name)?;
+    apply_defaults(session, mode)
+}
+
+fn check_option(
+    session: &CommandSession<'_, '_>,
+    mode: &CommandMode,
+    opt: &Opt,
+    value: &str,
+) -> CommandResult {
+    let typed = format!("--{} {value}", opt.name());
+    let typed = typed.trim_end();
+    let is_overridden = |(key, other): &(&str, String)| *key == opt.key && other != value;
+    if !REPEATABLE.contains(&opt.key) && session.given.all().iter().any(is_overridden) {
+        return Err(session.usage(format!("Option --{} may not be repeated.", opt.name())));
+    }
+    match opt.support {
+        OptionSupport::Advisory(_) | OptionSupport::Harmless(_) => Ok(()),
+        OptionSupport::Only(values, _) if values.contains(&value) => Ok(()),
+        OptionSupport::Only(_, hint) | OptionSupport::Unsupported(hint) => {
+            Err(CommandError::failed(format!("Option {typed} is not supported: {hint}.")))
+        }
+        OptionSupport::Read(_) if mode.accepts(opt.key, value) => Ok(()),
+        OptionSupport::Read(_) => {
+            let mut fail = session.usage(format!("Command does not accept option: {typed}."));
+            let detail = match mode.ignored(opt.key) {
+                Some(ignored) => format!(
+                    "Only --{} {} is supported here: {}.",
+                    opt.name(),
+                    ignored.values.join("|"),
+                    ignored.reason
+                ),
+                None => format!("It is not supported for: {}.", mode.name),
+            };
+            fail.lines.insert(1, detail);
+            Err(fail)
+        }
+    }
+}
+
+fn conflict(given: &ParsedArgs) -> Option<(&'static str, &'static str)> {
+    EXCLUSIVE.into_iter().find(|(one, other)| given.has_any(&[one]) && given.has_any(&[other]))
+}
+
+/// Rejects settings that would change the result of the mode with this name, but are not implemented.
+///
+/// # Errors
+/// There is such a setting.
+pub fn check_settings(session: &CommandSession<'_, '_>, mode: &str) -> CommandResult {
+    let is_affected = |modes: &[&str]| modes.iter().any(|prefix| mode.starts_with(prefix));
+    let Some((name, _, hint)) =
+        session.conf.unsupported().into_iter().find(|(_, modes, _)| is_affected(modes))
+    else {
+        return Ok(());
+    };
+    let value = session.conf.list(name).join(", ");
+    Err(CommandError::failed(format!(
+        "Setting {name} = {value} is not supported: {hint}. Remove it from lvm.conf, or override it with --config."
+    )))
+}
+
+fn apply_defaults(session: &mut CommandSession<'_, '_>, mode: &CommandMode) -> CommandResult {
+    // Of two settings for one option, the later one wins.
+    for (setting, key, unit) in DEFAULTS.into_iter().rev() {
+        let Some(opt) = session.command.all_options().find(|opt| opt.key == key) else { continue };
+        let is_read = mode.reads(key) || matches!(opt.support, OptionSupport::Advisory(_));
+        if !is_read || session.conf.get(setting) == conf::default(setting) {
+            continue;
+        }
+        let value = match opt.takes {
+            super::ArgumentType::YesNo => (if session.conf.is_on(setting) { "y" } else { "n" }).to_owned(),
+            _ => format!("{}{unit}", session.conf.number(setting)?.max(0)),
+        };
+        session.given.set_default(opt.key, value);
+    }
+    Ok(())
+}

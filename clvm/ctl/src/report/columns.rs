@@ -1,0 +1,132 @@
+//! Determines the contents of a report from `-o`, `-O`, `-S` and the default columns in lvm.conf.
+
+use super::fields::{ObjectType, ReportField, all, find};
+use super::select::SelectExpr;
+use super::value::FieldValue;
+use super::{ReportKind, ReportSpec};
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+/// The special field that shows whether a row matches the selection. A report with this field shows all rows.
+const SELECTED_FIELD: ReportField = ReportField {
+    name: "selected",
+    heading: "Selected",
+    width: 0,
+    is_right: true,
+    about: ObjectType::Vg,
+    words: "whether the line is one that --select wants; all others are shown, too",
+    value: |_| FieldValue::Blank,
+};
+
+/// Reads the options of a report. Returns `None` if they asked for help, which has been printed.
+///
+/// # Errors
+/// A field name is unknown.
+pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandResult<Option<ReportSpec>> {
+    let mut names: Vec<String> = Vec::new();
+    let verbose = if session.given.has("verbose") { "_verbose" } else { "" };
+    let setting = |what: &str| session.conf.text(&format!("report/{}_{what}", kind.name()));
+    let usual = setting(&format!("cols{verbose}"));
+    let (order, options) = (setting("sort"), session.given.values("options"));
+    let split =
+        |text: &str| text.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect::<Vec<_>>();
+    if options.first().is_none_or(|first| first.starts_with(['+', '-'])) {
+        names = split(&usual);
+    }
+    let mut gone = Vec::new();
+    for option in options {
+        match (option.strip_prefix('+'), option.strip_prefix('-')) {
+            (Some(more), _) => names.extend(split(more)),
+            (_, Some(less)) => gone.extend(split(less)),
+            _ if option.starts_with('#') => {}
+            _ => names.extend(split(option)),
+        }
+    }
+    if names.iter().any(|name| name == "help" || name == "?") {
+        session.t.complain(&help());
+        return Ok(None);
+    }
+    let fields = |names: &[String]| -> CommandResult<Vec<&'static ReportField>> {
+        let found = names.iter().map(|name| columns(name, kind));
+        Ok(found.collect::<CommandResult<Vec<_>>>()?.concat())
+    };
+    let gone = fields(&gone)?;
+    let mut fields = fields(&names)?;
+    fields.retain(|field| !gone.iter().any(|gone| gone.name == field.name));
+    let select = match session.given.value("select") {
+        Some("help" | "?") => {
+            session.t.complain(&format!("{}{}", help(), SELECT_HELP));
+            return Ok(None);
+        }
+        Some(text) => Some(
+            SelectExpr::parse(text, kind.usual(), session.local)
+                .map_err(|lines| CommandError { code: 5, lines })?,
+        ),
+        None => None,
+    };
+    let sort = session.given.values("sort");
+    let order = if sort.is_empty() { order } else { sort.join(",") };
+    let by = |name: &String| -> CommandResult<(&'static ReportField, bool)> {
+        let is_turned = name.starts_with('-');
+        let plain = name.trim_start_matches(['+', '-']);
+        let found = find(plain, kind.usual());
+        found.map(|field| (field, is_turned)).ok_or_else(|| unknown("sort key", plain))
+    };
+    let order = split(&order).iter().map(by).collect::<CommandResult<Vec<_>>>()?;
+    let shows_all = fields.iter().any(|field| field.name == SELECTED_FIELD.name);
+    Ok(Some(ReportSpec { fields, order, select, shows_all }))
+}
+
+fn unknown(what: &str, name: &str) -> CommandError {
+    let known = format!("Unrecognised {what}: {name}");
+    CommandError { code: 5, lines: vec![known, "Use -o help to see all fields.".to_owned()] }
+}
+
+/// Returns the fields that a name selects.
+fn columns(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportField>> {
+    if name == SELECTED_FIELD.name {
+        return Ok(vec![&SELECTED_FIELD]);
+    }
+    let abouts = [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
+    let wanted = if name == "all" { kind.about().all() } else { name };
+    if let Some(about) = abouts.into_iter().find(|about| about.all() == wanted) {
+        return Ok(all().filter(|field| field.about == about).collect());
+    }
+    match find(name, kind.usual()) {
+        Some(field) => Ok(vec![field]),
+        None => Err(unknown("field", name)),
+    }
+}
+
+/// Lists all fields with their descriptions.
+pub fn help() -> String {
+    let mut text = String::new();
+    for about in [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment]
+    {
+        let title = about.title();
+        text.push_str(&format!("  {title}\n  {}\n", "-".repeat(title.len())));
+        text.push_str(&format!("    {:<27} - {}\n", about.all(), "all of these"));
+        for field in all().filter(|field| field.about == about) {
+            let words =
+                if field.words.is_empty() { "of volumes that are not made here" } else { field.words };
+            text.push_str(&format!("    {:<27} - {words}\n", field.name));
+        }
+        text.push_str("   \n");
+    }
+    text.push_str(&format!(
+        "  Special Fields\n  --------------\n    {:<27} - {}\n   \n",
+        SELECTED_FIELD.name, SELECTED_FIELD.words
+    ));
+    text
+}
+
+const SELECT_HELP: &str = "  Selection operators
+  -------------------
+    =  !=            the value, or another one; of a list, one of its words
+    >  >=  <  <=     sizes (with units), numbers, percent and times; also after, since, before, until
+    =~  !~           a regular expression fits, or does not
+    &&  ,            both conditions
+    ||  #            one of them
+    !  ( )           not; what belongs together
+    [a,b]  {a,b}     a list with these words and no others; one with these and maybe others
+   
+";

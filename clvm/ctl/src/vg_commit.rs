@@ -1,0 +1,310 @@
+//! Commits VG changes under the VG lock, through the node daemon if one is running. The metadata is archived before a change and
+//! backed up after it.
+
+use std::collections::BTreeMap;
+
+use clvm_engine::api;
+use clvm_metadata::assemble::targets;
+use clvm_metadata::commit::text_for;
+use clvm_metadata::vg::Segment;
+use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::backup::{BackupCreator, MetadataBackups};
+use clvm_store::commit::{self, MetadataChange, commit_group};
+use clvm_store::zeroing::{new_metadata_volumes, zero_starts};
+use clvm_store::{ScanResult, device_mapper, system_id};
+use control::{CallError, Failure};
+
+use crate::daemon::DaemonState;
+use crate::inventory::{Inventory, VgView};
+use crate::locks::lockspace;
+use crate::session::{CommandError, CommandResult, CommandSession};
+
+impl CommandSession<'_, '_> {
+    /// Looks up a VG by name in order to change it.
+    ///
+    /// # Errors
+    /// No VG has this name, or several do.
+    pub fn group<'w>(&mut self, world: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
+        let named = world.looked.survey.groups.iter().filter(|found| found.group.name == name);
+        let found: Vec<_> = named.collect();
+        let group = match (&found[..], self.meant) {
+            ([], _) => return Err(crate::operands::no_group(self, name)),
+            ([one], _) => *one,
+            (several, meant) => {
+                let is_it =
+                    |found: &&&clvm_metadata::assemble::AssembledGroup| Some(found.group.uuid) == meant;
+                let words = format!(
+                    "Multiple VGs found with the same name: {name}. The UUID of one of them names it, too."
+                );
+                several.iter().find(is_it).copied().ok_or_else(|| CommandError::failed(words))?
+            }
+        };
+        self.tell_missing(&group.group);
+        self.check_owner(&group.group)?;
+        Ok(&group.group)
+    }
+
+    /// Returns the VGs that this host may view. Records why each other VG is hidden, in case the user names it.
+    pub fn views<'w>(&mut self, world: &'w Inventory) -> Vec<VgView<'w>> {
+        let mut views = Vec::new();
+        for found in &world.looked.survey.groups {
+            match self.check_owner(&found.group) {
+                Err(_) if self.given.has("foreign") => views.push(VgView::of(&found.group)),
+                Ok(()) => views.push(VgView::of(&found.group)),
+                Err(fail) => {
+                    let group = &found.group;
+                    self.foreign.push((group.name.clone(), fail));
+                    if group.lvs.iter().any(|lv| world.states.active(lv).is_some()) {
+                        let (name, owner) = (&group.name, group.system_id.as_deref().unwrap_or_default());
+                        self.warn(&format!(
+                            "WARNING: Found LVs active in VG {name} with foreign system ID {owner}.  Possible data corruption."
+                        ));
+                    }
+                }
+            }
+        }
+        views
+    }
+
+    /// Checks that the VG's system ID allows this host to use it.
+    fn check_owner(&self, group: &VolumeGroup) -> CommandResult {
+        let Some(owner) = group.system_id.as_ref().filter(|id| !id.is_empty()) else { return Ok(()) };
+        if system_id::is_own(&self.conf, &self.t.root, owner) {
+            return Ok(());
+        }
+        let own = self
+            .system_id()
+            .map_or("unknown local system ID".to_owned(), |own| format!("local system ID {own}"));
+        Err(CommandError::failed(format!(
+            "Cannot access VG {} with system ID {owner} with {own}.",
+            group.name
+        )))
+    }
+
+    /// Returns this host's system ID.
+    pub fn system_id(&self) -> Option<String> {
+        system_id::system_id(&self.conf, &self.t.root)
+    }
+
+    /// Checks that this host may change the VG now. A command that writes labels before its commit calls this first.
+    ///
+    /// # Errors
+    /// The change is not allowed.
+    pub fn check_change(
+        &mut self,
+        world: &Inventory,
+        old: Option<&VolumeGroup>,
+        next: Option<&VolumeGroup>,
+    ) -> CommandResult {
+        for group in old.into_iter().chain(next) {
+            self.check_duplicates(&world.looked, group, "update", false)?;
+        }
+        if let Some(old) = old
+            && let Some(lv) = world.states.kernel.outdated_by(old, next)
+        {
+            return Err(CommandError::failed(device_mapper::refusal(&old.name, &lv.name)));
+        }
+        let Some(group) = next.or(old).filter(|_| !self.is_test()) else { return Ok(()) };
+        self.check_locking(group)?;
+        check_answers(&world.states.daemon, group)?;
+        old.filter(|_| !world.states.daemon.runs()).map_or(Ok(()), |old| check_left(world, old, next))
+    }
+
+    /// Writes a changed VG to its devices. `old` is `None` for a new VG, and `next` is `None` for a VG that is being removed.
+    ///
+    /// # Errors
+    /// Nothing was changed, or the outcome is unknown.
+    pub fn commit(
+        &mut self,
+        world: &Inventory,
+        old: Option<&VolumeGroup>,
+        next: Option<&VolumeGroup>,
+    ) -> CommandResult {
+        let Some(group) = next.or(old) else { return Ok(()) };
+        self.check_change(world, old, next)?;
+        let backups = MetadataBackups::of(&self.conf)?;
+        // No backup is expected for a VG that is being removed or was restored from a backup.
+        let is_kept = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
+        let has_none = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
+        if is_kept && has_none && self.command.name != "vgcfgrestore" {
+            self.warn_later("WARNING: This metadata update is NOT backed up.");
+        }
+        if self.is_test() {
+            return Ok(());
+        }
+        let made = self.made();
+        let line = self.line.clone();
+        let stamp = BackupCreator { made: &made, local: self.local, command: &line };
+        // With `--autobackup n`, the command works even if there is no space for the archive.
+        if let Some(old) = old.filter(|_| self.given.is_yes("autobackup") != Some(false)) {
+            let kept = backups.before(old, &stamp, &mut reactor::SystemEntropy);
+            kept.map_err(|e| {
+                CommandError::failed(format!("Volume group \"{}\" metadata archive failed: {e}", old.name))
+            })?;
+        }
+        let from = old.map_or(0, |old| old.seqno);
+        // A change of several steps increments the sequence number only once.
+        let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
+        next.iter_mut().for_each(|next| self.note_last_seen(next));
+        let text = next
+            .as_ref()
+            .map_or_else(String::new, |next| text_for(next, &made, &targets(next, &world.looked.found)));
+        let change = MetadataChange { uuid: group.uuid, from, text: &text };
+        // A running daemon must learn of the change, even if the command did not query the activation state.
+        let daemon = match &world.states.daemon {
+            DaemonState::Unasked => DaemonState::find(&self.t.root)?.0,
+            known => known.clone(),
+        };
+        check_answers(&daemon, group)?;
+        // A restored VG already has its metadata volumes.
+        let planned = old.zip(next.as_ref()).filter(|_| self.command.name != "vgcfgrestore");
+        let zero = planned.map_or_else(Vec::new, |(old, next)| new_metadata_volumes(old, next));
+        let devices = devices(&world.looked, old.into_iter().chain(next.as_ref()));
+        let remarks = if daemon.runs() {
+            let commit =
+                api::CommitRequest { group: group.uuid.to_string(), from, text: text.clone(), devices };
+            commit_in_daemon(&daemon, commit, zero)?
+        } else {
+            // Reread the devices: another host may have changed the VG while this command waited at a prompt.
+            let is_used = |device: &&std::sync::Arc<dyn clvm_store::Device>| {
+                devices.values().any(|name| name == device.name())
+            };
+            let now = clvm_store::look(
+                world.looked.devices.iter().filter(is_used).cloned().collect(),
+                clvm_store::scanner::DEVICE_SCAN_TIMEOUT,
+            );
+            let written = commit_directly(&now, &change, next.as_ref(), &zero);
+            written.map_err(|e| CommandError::failed(format!("Failed to write VG {}: {e}", group.name)))?
+        };
+        remarks.iter().for_each(|remark| self.warn(&format!("WARNING: {remark}")));
+        let next_lockspace = next.as_ref().and_then(lockspace);
+        self.stale_lockspaces
+            .extend(old.and_then(lockspace).filter(|old| Some(old) != next_lockspace.as_ref()));
+        let kept = match &next {
+            _ if self.given.is_yes("autobackup") == Some(false) => Ok(()),
+            Some(next) => backups.after(next, &stamp),
+            None => backups.forget(&group.name),
+        };
+        if let Err(e) = kept {
+            self.warn(&format!("WARNING: This metadata update is NOT backed up: {e}"));
+        }
+        Ok(())
+    }
+
+    /// Rereads the devices before a second change by the same command.
+    pub fn again(&mut self, world: Inventory) -> Inventory {
+        if self.is_test() {
+            return world;
+        }
+        Inventory { looked: self.read(world.looked.devices), ..world }
+    }
+}
+
+fn check_answers(daemon: &DaemonState, group: &VolumeGroup) -> CommandResult {
+    let DaemonState::Silent(why) = daemon else { return Ok(()) };
+    Err(CommandError::failed(format!(
+        "VG {} is not changed while its volumes may be in use: {why}",
+        group.name
+    )))
+}
+
+/// Asks the node daemon to write a change. Returns its warnings.
+fn commit_in_daemon(
+    daemon: &DaemonState,
+    commit: api::CommitRequest,
+    zero: Vec<String>,
+) -> CommandResult<Vec<String>> {
+    let answer: Result<serde_json::Value, CallError> = if zero.is_empty() {
+        daemon.ask(api::COMMIT, &commit)
+    } else {
+        daemon.ask(api::COMMIT_ZEROING, &api::ZeroingCommit { commit, zero })
+    };
+    let remarks = answer.map_err(|error| match error {
+        CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => CommandError::failed(
+            "The running node daemon is older than this command, and cannot make this change safely: run `systemctl restart plinthd` first.",
+        ),
+        other => other.into(),
+    })?;
+    Ok(remarks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|remark| Some(remark.as_str()?.to_owned()))
+        .collect())
+}
+
+/// Writes a change without a node daemon. Returns its warnings.
+fn commit_directly(
+    looked: &ScanResult,
+    change: &MetadataChange<'_>,
+    next: Option<&VolumeGroup>,
+    zero: &[String],
+) -> Result<Vec<String>, Box<dyn std::error::Error>> {
+    if let Some(next) = next {
+        next.check()?;
+        commit::check(looked, change, Some(next))?;
+        zero_starts(looked, next, zero)?;
+    }
+    Ok(commit_group(looked, change, next)?)
+}
+
+/// Maps the UUIDs of the VGs' PVs to their device names.
+pub fn devices<'g>(
+    looked: &ScanResult,
+    groups: impl Iterator<Item = &'g VolumeGroup>,
+) -> BTreeMap<String, String> {
+    let place = |pv: &clvm_metadata::vg::PhysicalVolume| {
+        let device = looked.devices.get(looked.place(pv.uuid)?)?;
+        Some((pv.uuid.to_string(), device.name().to_owned()))
+    };
+    groups.flat_map(|group| &group.pvs).filter_map(place).collect()
+}
+
+/// Refuses to remove a volume or any of its extents while its users are waiting for the next node daemon.
+///
+/// # Errors
+/// An affected volume has such users.
+fn check_left(world: &Inventory, old: &VolumeGroup, next: Option<&VolumeGroup>) -> CommandResult {
+    let moved = next.map_or_else(Vec::new, |next| clvm_engine::moved(old, next));
+    // An LV that only grows keeps its existing extents.
+    let grows = |lv: &LogicalVolume| {
+        let new = next.and_then(|next| next.lv(&lv.name)).map_or(&[][..], |new| &new.segments);
+        let has = |(old, new): (&Segment, &Segment)| {
+            let extent_count = old.extent_count.min(new.extent_count);
+            Segment { extent_count, ..new.clone() } == *old
+        };
+        new.len() >= lv.segments.len() && lv.segments.iter().zip(new).all(has)
+    };
+    let stays = |lv: &LogicalVolume| {
+        let is_same = |next: &VolumeGroup| {
+            next.name == old.name && next.lv(&lv.name).is_some_and(|other| other.uuid == lv.uuid)
+        };
+        next.is_some_and(is_same) && (!moved.contains(&lv.uuid) || grows(lv))
+    };
+    let left = |lv: &LogicalVolume| {
+        let left = world.states.left(old, lv).filter(|_| !stays(lv))?;
+        Some((lv.name.clone(), left.path.clone()))
+    };
+    let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };
+    Err(is_left(old, &name, &path))
+}
+
+/// The error for an LV that cannot be changed because it was attached when its daemon exited.
+pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> CommandError {
+    CommandError::failed(format!(
+        "Logical volume {}/{name} is attached as {}, and its users wait for the node daemon: start plinthd first.",
+        group.name,
+        path.display()
+    ))
+}
+
+/// Refuses to take extents from a volume that is active in device-mapper, because the kernel would keep writing to them.
+///
+/// # Errors
+/// Another program has activated the volume.
+pub fn check_kernel(world: &Inventory, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
+    if world.states.is_in_kernel(group, lv) {
+        return Err(CommandError::failed(device_mapper::refusal(&group.name, &lv.name)));
+    }
+    Ok(())
+}

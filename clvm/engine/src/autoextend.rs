@@ -1,0 +1,179 @@
+//! Extends thin pools and snapshot stores automatically as lvm.conf specifies, and logs how full they are.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use base::lock;
+use clvm_metadata::{LogicalVolume, Uuid};
+use clvm_snapshot::StoreValidity;
+use clvm_store::LvmConf;
+use clvm_volume::autoextend::{self, AutoextendPolicy};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::{ChangeContext, VgChangeError};
+
+use crate::error::VolumeError;
+use crate::group::ActiveGroup;
+use crate::thin_pools::of_text;
+use crate::volumes::VolumeEngine;
+
+/// Usage is logged from this level on, and again at each further step. Both are in hundredths of a percent.
+const USAGE_LOG_THRESHOLD: u32 = 8000;
+const USAGE_LOG_STEP: u32 = 500;
+/// The interval for rereading lvm.conf and for retrying a failed extension.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The autoextend policies from lvm.conf.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AutoextendPolicies {
+    pub pools: AutoextendPolicy,
+    stores: AutoextendPolicy,
+}
+
+impl AutoextendPolicies {
+    fn of(conf: &LvmConf) -> AutoextendPolicies {
+        let read = |kind: &str| {
+            let number = |name: &str| {
+                let set = conf.number(&format!("activation/{kind}_autoextend_{name}")).ok()?;
+                u32::try_from(set).ok()
+            };
+            let usual = AutoextendPolicy::default();
+            AutoextendPolicy {
+                threshold: number("threshold").unwrap_or(usual.threshold),
+                percent: number("percent").unwrap_or(usual.percent),
+            }
+        };
+        if conf.is_on("activation/monitoring") {
+            AutoextendPolicies { pools: read("thin_pool"), stores: read("snapshot") }
+        } else {
+            AutoextendPolicies::default()
+        }
+    }
+}
+
+/// The autoextend state between polls.
+#[derive(Debug, Default)]
+pub(crate) struct AutoextendState {
+    read: Option<Instant>,
+    /// `allocation/cling_tag_list`
+    sites: Vec<String>,
+    /// The last recorded usage step of each LV.
+    told: BTreeMap<Uuid, u32>,
+    /// The LVs that could not be extended, with the time of the last attempt.
+    stuck: BTreeMap<Uuid, Instant>,
+}
+
+/// An LV that can fill up.
+struct ExtendableLv<'g> {
+    lv: &'g LogicalVolume,
+    /// The name under which the LV is extended. `extents` is its current size.
+    name: &'g str,
+    extents: u32,
+    full: u32,
+    policy: AutoextendPolicy,
+}
+
+fn share((used, all): (u64, u64)) -> u32 {
+    used.saturating_mul(10_000).checked_div(all).map_or(0, |share| share.min(10_000) as u32)
+}
+
+fn fillings(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<ExtendableLv<'_>> {
+    let text = &group.text;
+    let mut all = Vec::new();
+    for pool in &group.parts.pools {
+        let Some((lv, of)) = of_text(text, pool.lv) else { continue };
+        let figures = pool.pool.figures();
+        for (part, name, figures) in
+            [(&of.data, &lv.name, figures.data), (&of.metadata, &of.metadata, figures.metadata)]
+        {
+            let Some(lv) = text.lv(part) else { continue };
+            let (extents, full) = (lv.extents(), share(figures));
+            all.push(ExtendableLv { lv, name, extents, full, policy: policies.pools });
+        }
+    }
+    for (uuid, store) in &group.parts.stores {
+        let figures = store.figures();
+        let Some(lv) = text.lvs.iter().find(|lv| lv.uuid == *uuid) else { continue };
+        if figures.health == StoreValidity::Valid {
+            let extents = lv.extents();
+            all.push(ExtendableLv {
+                lv,
+                name: &lv.name,
+                extents,
+                full: figures.fill(),
+                policy: policies.stores,
+            });
+        }
+    }
+    all
+}
+
+impl AutoextendState {
+    /// Forgets LVs that no longer belong to an active VG.
+    pub fn tidy(&mut self, groups: &[ActiveGroup]) {
+        let is_there =
+            |uuid: &Uuid| groups.iter().any(|group| group.text.lvs.iter().any(|lv| lv.uuid == *uuid));
+        self.told.retain(|uuid, _| is_there(uuid));
+        self.stuck.retain(|uuid, _| is_there(uuid));
+    }
+}
+
+impl VolumeEngine {
+    /// Extends LVs that are nearly full, at most one per call.
+    pub(crate) fn grow(&self, group: &ActiveGroup, growth: &mut AutoextendState) {
+        if growth.read.is_none_or(|read| read.elapsed() >= RETRY_INTERVAL) {
+            growth.read = Some(Instant::now());
+            match LvmConf::read(&self.root, None, &[]) {
+                Ok(conf) => {
+                    *lock(&self.policies) = AutoextendPolicies::of(&conf);
+                    growth.sites = conf.list("allocation/cling_tag_list");
+                }
+                Err(e) => tracing::error!("{e}: pools grow as they did before"),
+            }
+        }
+        let policies = *lock(&self.policies);
+        for ExtendableLv { lv, name, extents, full, policy } in fillings(group, policies) {
+            let what = format!("{}/{} is {}.{:02}% full", group.text.name, lv.name, full / 100, full % 100);
+            let (step, told) =
+                (full / USAGE_LOG_STEP * USAGE_LOG_STEP, growth.told.entry(lv.uuid).or_default());
+            if step >= USAGE_LOG_THRESHOLD && step > *told {
+                tracing::warn!("{what}");
+            }
+            *told = step;
+            let Some(size) = policy.size(extents, full) else {
+                growth.stuck.remove(&lv.uuid);
+                continue;
+            };
+            if growth.stuck.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
+                continue;
+            }
+            let mut random = reactor::SystemEntropy;
+            let choice = PvSelection::all(&group.text).with_sites(&growth.sites);
+            let next = autoextend::grow(
+                &group.text,
+                name,
+                size,
+                choice,
+                &mut ChangeContext::new(&mut random, 0, ""),
+            );
+            if matches!(next, Err(VgChangeError::LargestStore(_))) {
+                continue;
+            }
+            if self.catch_up(group) {
+                return;
+            }
+            match next.map_err(VolumeError::from).and_then(|next| self.write_next(group, &what, &next)) {
+                Ok(()) => {
+                    tracing::info!("{what}, and has grown from {extents} to {size} extents");
+                    growth.stuck.remove(&lv.uuid);
+                    // Leave the other LVs to the next poll, which sees the new metadata.
+                    return;
+                }
+                Err(e) => {
+                    if growth.stuck.insert(lv.uuid, Instant::now()).is_none() {
+                        tracing::error!("{what}, and cannot grow: {e}");
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Point-in-time backups of volumes that may be in use on any node, and restores.
+//!
+//! ```text
+//!   copying node: Backup                     all nodes: Snapshot
+//!   create the store (an LV) ─ Prepare ────▶ activate the store, or ensure that the volume stays inactive
+//!   suspend the volume everywhere ─ Begin ─▶ resume I/O; a write waits until its chunks are copied (clvm_snapshot::shared)
+//!   read ─ Check (periodic, and last) ─────▶ was all old data preserved? Data already read needs no copy
+//!   End, then remove the store
+//! ```
+//!
+//! The snapshot store (`room` in the code) holds the old contents of overwritten chunks. Any disturbance invalidates the
+//! snapshot: a node joins or leaves, the store fills up, or the volume is activated or reduced. The volume's I/O then continues
+//! immediately, and the next check fails the backup. Nothing needs recovery after a crash, and the only addition to the VG's
+//! metadata is a plain LV.
+
+mod backup;
+mod lock;
+mod participant;
+mod restore;
+mod snapshot;
+
+pub use backup::{BackupCoordinator, MountScope};
+pub use clvm_snapshot::clustered::is_zero;
+pub use lock::RunLvmFn;
+pub(crate) use lock::room_of;
+pub(crate) use participant::BackupTable;
+pub use restore::RestoreCoordinator;

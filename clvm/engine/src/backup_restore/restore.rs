@@ -1,0 +1,92 @@
+//! The coordinator of a restore. It has exclusive use of the volume while it writes.
+
+use std::sync::Arc;
+
+use block::BlockDevice;
+use clvm_cluster::BackupStep;
+use clvm_metadata::VolumeGroup;
+
+use super::lock::{CopyLock, RunLvmFn};
+use crate::api::{ActivateRequest, ClusterActivation};
+use crate::error::VolumeError;
+use crate::volumes::VolumeEngine;
+
+/// A restore in progress. Once [`RestoreCoordinator::borrow`] has been called, [`RestoreCoordinator::end`] must be called, even after a failure.
+pub struct RestoreCoordinator<'a> {
+    turn: CopyLock<'a>,
+    text: VolumeGroup,
+    name: String,
+    /// How the volume was active on this node before the restore.
+    before: Option<ActivateRequest>,
+    /// The volume's device. It is removed from the registry during the restore, so that nothing can open it.
+    hidden: Option<Arc<dyn BlockDevice>>,
+}
+
+impl<'a> RestoreCoordinator<'a> {
+    /// Whether a VG has a volume of that name.
+    ///
+    /// # Errors
+    /// The VG does not exist.
+    pub fn is_there(volumes: &VolumeEngine, (group, name): (&str, &str)) -> Result<bool, VolumeError> {
+        Ok(volumes.text_named(group)?.lv(name).is_some())
+    }
+
+    /// Takes the volume's copy lock for a restore of `bytes` bytes. Nothing is changed yet.
+    ///
+    /// # Errors
+    /// The volume does not exist, is too small, or is in use.
+    pub fn of(
+        volumes: &'a VolumeEngine,
+        (group, name): (&str, &str),
+        bytes: u64,
+    ) -> Result<RestoreCoordinator<'a>, VolumeError> {
+        let text = volumes.text_named(group)?;
+        let turn = CopyLock::of(volumes, &text, name)?;
+        // A snapshot is as large as its origin.
+        let sized = clvm_volume::snapshot::of_store(&text, name).map_or(name, |snapshot| &snapshot.origin);
+        let extents = text.lv(sized).map_or(0, |lv| u64::from(lv.extents()));
+        let size = extents * u64::from(text.extent_size) * 512;
+        if size < bytes {
+            return Err(VolumeError::new(format!(
+                "{group}/{name} has {size} bytes, and the image {bytes}; `lvextend -L {bytes}b {group}/{name}` makes room"
+            )));
+        }
+        turn.everywhere(BackupStep::Unused).map_err(|e| VolumeError::busy(e.words))?;
+        let before = volumes.as_active(turn.lv);
+        Ok(RestoreCoordinator { turn, text, name: name.to_owned(), before, hidden: None })
+    }
+
+    /// Takes the volume out of use on all nodes, and returns its device.
+    ///
+    /// # Errors
+    /// The volume has been opened in the meantime.
+    pub fn borrow(&mut self, lvm: &RunLvmFn<'_>) -> Result<Arc<dyn BlockDevice>, VolumeError> {
+        let (volumes, lv) = (self.turn.volumes, self.turn.lv);
+        self.turn.there(BackupStep::Lend).map_err(|e| VolumeError::busy(e.words))?;
+        self.turn.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
+        let _alone = volumes.changes.lock();
+        let (name, gone) = (self.turn.device_name()?, || VolumeError::new("the volume was deactivated"));
+        let group = volumes.group_using(lv).ok_or_else(gone)?;
+        volumes.check_unused(&group, &[lv])?;
+        self.hidden = volumes.devices.registry().remove(&name);
+        // Check again for a user that opened the device just before its removal.
+        volumes.check_unused(&group, &[lv])?;
+        self.hidden.clone().ok_or_else(gone)
+    }
+
+    /// Reactivates the volume on the nodes that had it active. Returns a warning for each step that failed.
+    pub fn end(self) -> Vec<String> {
+        let (volumes, lv) = (self.turn.volumes, self.turn.lv);
+        let alone = volumes.changes.lock();
+        let name = volumes.group_using(lv).and_then(|group| group.device_name(lv));
+        if let Some((name, device)) = name.zip(self.hidden) {
+            // If the volume was renamed in the meantime, it is already in the registry.
+            drop(volumes.devices.registry().insert(&name, device));
+            volumes.around.came(&name);
+        }
+        drop(alone);
+        let here = self.before.map_or_else(|| self.turn.deactivate(), |before| volumes.activate(&before));
+        let failed = [here, self.turn.there(BackupStep::Return)].into_iter().filter_map(Result::err);
+        failed.map(|e| format!("the volume is not active as it was before: {e}")).collect()
+    }
+}

@@ -1,0 +1,214 @@
+//! One node's part of a backup snapshot. A write to the volume waits until a thread has saved the data that it overwrites.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::lock;
+use block::{BlockDevice, Buf, ChannelNotifier, IoError, IoErrorKind};
+use clvm_map::{MappedVolume, WriteGuard};
+use clvm_metadata::Uuid;
+use clvm_snapshot::StoreRequest;
+use clvm_snapshot::clustered::{BATCH_MAX, CHUNK_BYTES, SavedChunkIndex, SnapshotLayout};
+use reactor::BlockingDevice;
+
+use crate::error::VolumeError;
+
+/// The longest that writes wait for one copy. The store may be on another disk, which could hang.
+const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval between checks for a stalled copy.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A thread's handles to a volume and its snapshot store.
+pub(super) struct SnapshotHandles {
+    volume: BlockingDevice,
+    room: Option<BlockingDevice>,
+}
+
+impl SnapshotHandles {
+    pub fn open(
+        volume: Arc<dyn BlockDevice>,
+        room: Option<Arc<MappedVolume>>,
+    ) -> std::io::Result<SnapshotHandles> {
+        Ok(SnapshotHandles {
+            volume: BlockingDevice::open(volume)?,
+            room: room.map(|room| BlockingDevice::open(room)).transpose()?,
+        })
+    }
+
+    pub fn volume(&self, ask: StoreRequest<'_>) -> Result<Buf, IoError> {
+        carry_out(&self.volume, ask)
+    }
+
+    pub fn room(&self, ask: StoreRequest<'_>) -> Result<Buf, IoError> {
+        carry_out(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, ask)
+    }
+}
+
+fn carry_out(device: &BlockingDevice, ask: StoreRequest<'_>) -> Result<Buf, IoError> {
+    match ask {
+        StoreRequest::Read(at, len) => device.read(at, len),
+        // Use FUA, so that a target that loses its cache cannot lose a record.
+        StoreRequest::Write(at, bytes) => device.write(at, bytes, true).map(|()| Buf::zeroed(0)),
+    }
+}
+
+/// The devices and store area of a node on which the volume is active.
+#[derive(Clone, Debug)]
+pub(super) struct NodeArea {
+    pub volume: Arc<MappedVolume>,
+    pub room: Option<(Uuid, Arc<MappedVolume>)>,
+    pub layout: SnapshotLayout,
+    pub area: u32,
+}
+
+#[derive(Debug, Default)]
+struct SnapshotState {
+    /// `None` if the volume is not active on this node, or the snapshot is invalid.
+    share: Option<NodeArea>,
+    spoiled: Option<String>,
+    /// The chunks that the backup has not read yet.
+    needed: Range<u64>,
+    kept: HashSet<u64>,
+    /// The chunks to save: at most [`BATCH_MAX`] for each waiting write.
+    wanted: BTreeSet<u64>,
+    callers: Vec<ChannelNotifier>,
+    busy_since: Option<Instant>,
+    fill: u32,
+}
+
+/// One node's state of a backup snapshot.
+#[derive(Debug)]
+pub(super) struct BackupSnapshot {
+    pub id: u64,
+    /// Other nodes may use the volume.
+    pub is_clustered: bool,
+    state: Mutex<SnapshotState>,
+    work: Condvar,
+}
+
+impl BackupSnapshot {
+    pub fn new(id: u64, is_clustered: bool) -> Arc<BackupSnapshot> {
+        Arc::new(BackupSnapshot { id, is_clustered, state: Mutex::default(), work: Condvar::new() })
+    }
+
+    pub fn share(&self) -> Option<NodeArea> {
+        lock(&self.state).share.clone()
+    }
+
+    /// Returns how much of the volume has been read and how full this node's area is, in hundredths of a percent.
+    pub fn figures(&self) -> (u32, u32) {
+        let state = lock(&self.state);
+        (base::share(state.needed.start, state.needed.end.max(1)), state.fill)
+    }
+
+    /// Starts the copy thread and the stall watchdog.
+    pub fn prepare(self: &Arc<Self>, share: NodeArea) -> Result<(), VolumeError> {
+        let mut state = lock(&self.state);
+        if let Some(why) = &state.spoiled {
+            return Err(VolumeError::new(why));
+        }
+        state.needed = 0..share.layout.size_bytes.div_ceil(CHUNK_BYTES);
+        state.share = Some(share.clone());
+        let me = Arc::clone(self);
+        let body = move || me.copy(&share).unwrap_or_else(|why| me.spoil(&why));
+        let me = Arc::clone(self);
+        let thread = |name: &str| std::thread::Builder::new().name(name.into());
+        let both = thread("volume-snapshot")
+            .spawn(body)
+            .and_then(|_| thread("volume-stall").spawn(move || me.watch()));
+        both.map(drop).map_err(|e| VolumeError::new(format!("no thread for the snapshot: {e}")))
+    }
+
+    /// Invalidates the snapshot if a copy stalls. This needs its own thread, because the copy thread and the reader may both hang
+    /// on the same disk.
+    fn watch(&self) {
+        while self.check(0).is_ok() {
+            if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > COPY_STALL_TIMEOUT) {
+                self.spoil(&format!(
+                    "a disk has not answered for {} s, and writes waited for it",
+                    COPY_STALL_TIMEOUT.as_secs()
+                ));
+            }
+            std::thread::sleep(STALL_CHECK_INTERVAL);
+        }
+    }
+
+    /// Starts preserving the volume's current contents. The volume must be suspended.
+    pub fn begin(self: &Arc<Self>) -> Result<(), VolumeError> {
+        if let Some(share) = &lock(&self.state).share {
+            share.volume.set_guard(Some(Arc::clone(self) as Arc<dyn WriteGuard>));
+        }
+        self.check(0)
+    }
+
+    /// Checks that the snapshot is still valid, and records that the backup has read `done` bytes.
+    pub fn check(&self, done: u64) -> Result<(), VolumeError> {
+        let mut state = lock(&self.state);
+        state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
+        state.spoiled.as_ref().map_or(Ok(()), |why| Err(VolumeError::new(why)))
+    }
+
+    /// Invalidates the snapshot: stops saving chunks and releases the waiting writes. Only the first reason is kept.
+    pub fn spoil(&self, why: &str) {
+        let mut state = lock(&self.state);
+        if state.spoiled.is_some() {
+            return;
+        }
+        let before = std::mem::replace(
+            &mut *state,
+            SnapshotState { spoiled: Some(why.to_owned()), ..SnapshotState::default() },
+        );
+        if let Some(share) = &before.share {
+            share.volume.set_guard(None);
+        }
+        drop(state);
+        self.work.notify_all();
+        before.callers.iter().for_each(ChannelNotifier::call);
+    }
+
+    fn copy(&self, share: &NodeArea) -> Result<(), String> {
+        let room = share.room.as_ref().map(|(_, room)| Arc::clone(room));
+        let ways = SnapshotHandles::open(share.volume.ungated(), room)
+            .map_err(|e| format!("the volume cannot be opened: {e}"))?;
+        let mut known = SavedChunkIndex::new(share.layout);
+        while let Some(chunks) = self.next() {
+            let kept =
+                known.keep(share.area, &chunks, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
+            kept.map_err(|e| e.to_string())?;
+            let mut state = lock(&self.state);
+            (state.busy_since, state.fill) = (None, known.fill(share.area));
+            chunks.iter().for_each(|chunk| _ = state.wanted.remove(chunk));
+            state.kept.extend(chunks);
+            let callers = std::mem::take(&mut state.callers);
+            drop(state);
+            callers.iter().for_each(ChannelNotifier::call);
+        }
+        Ok(())
+    }
+
+    /// Waits for chunks to save. Returns `None` once the snapshot has ended.
+    fn next(&self) -> Option<Vec<u64>> {
+        let is_idle = |state: &mut SnapshotState| state.spoiled.is_none() && state.wanted.is_empty();
+        let mut state =
+            self.work.wait_while(lock(&self.state), is_idle).unwrap_or_else(PoisonError::into_inner);
+        state.busy_since = state.spoiled.is_none().then(Instant::now);
+        state.spoiled.is_none().then(|| state.wanted.iter().copied().take(BATCH_MAX).collect())
+    }
+}
+
+impl WriteGuard for BackupSnapshot {
+    fn admits(&self, bytes: &mut Range<u64>, caller: &ChannelNotifier) -> bool {
+        let mut state = lock(&self.state);
+        let Range { start, end } = state.needed;
+        let chunks = start.max(bytes.start / CHUNK_BYTES)..end.min(bytes.end.div_ceil(CHUNK_BYTES));
+        let missing: Vec<u64> = chunks.filter(|chunk| !state.kept.contains(chunk)).take(BATCH_MAX).collect();
+        let Some(first) = missing.first() else { return true };
+        bytes.start = bytes.start.max(first * CHUNK_BYTES);
+        state.wanted.extend(missing);
+        state.callers.push(caller.clone());
+        self.work.notify_one();
+        false
+    }
+}

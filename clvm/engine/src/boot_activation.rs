@@ -1,0 +1,169 @@
+//! Activates clustered VGs after a boot. With `global/locking_type = 3`, their volumes are activated automatically, as with
+//! clvmd. This happens once, as soon as the node is a quorate member and has the disks.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use base::lock;
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_store::LvmConf;
+use clvm_store::scanner::ScanWarning;
+use clvm_store::volume_lists::{self, VolumeList};
+use serde::{Deserialize, Serialize};
+use state::Stored;
+
+use crate::api::ActivateRequest;
+use crate::clustered::here;
+use crate::error::VolumeError;
+use crate::group::ActivationMode;
+use crate::persisted::{PersistedGroup, PersistedVolume};
+use crate::volumes::VolumeEngine;
+
+/// The state file. It survives a daemon restart, but not a reboot.
+const STATE_FILE: &str = "/run/plinth/volumes-started.json";
+/// The retry interval after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The UUIDs of the clustered VGs whose activation on this node has been decided.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct BootActivatedGroups {
+    groups: BTreeSet<String>,
+}
+
+impl Stored for BootActivatedGroups {
+    const VERSION: u32 = 1;
+}
+
+impl BootActivatedGroups {
+    pub fn load(root: &base::Root) -> BootActivatedGroups {
+        let read = state::read(&root.join(STATE_FILE));
+        let read = read.inspect_err(|e| {
+            tracing::error!("{e}: clustered groups are activated as after a start of the machine");
+        });
+        read.ok().flatten().unwrap_or_default()
+    }
+}
+
+/// The state of boot activation between polls.
+#[derive(Debug, Default)]
+pub struct BootActivation {
+    /// The node's devices at the last poll.
+    devices: Option<Vec<String>>,
+    /// The time and reason of the last failure, if work remains.
+    failed: Option<(Instant, String)>,
+}
+
+impl VolumeEngine {
+    /// Records that a VG's activation has been decided, so that boot activation skips it.
+    pub(crate) fn note_started(&self, text: &VolumeGroup) {
+        let mut started = lock(&self.started);
+        if text.flags.has(&Flags::CLUSTERED)
+            && started.groups.insert(text.uuid.to_string())
+            && let Err(e) = state::write(&self.root.join(STATE_FILE), &*started, 0o600)
+        {
+            tracing::error!("{e}: the next daemon activates all volumes of VG {}", text.name);
+        }
+    }
+
+    fn is_started(&self, group: Uuid) -> bool {
+        let uuid = group.to_string();
+        lock(&self.started).groups.contains(&uuid) || lock(&self.awaited).iter().any(|kept| kept.uuid == uuid)
+    }
+
+    /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
+    pub fn start_groups(&self, start: &mut BootActivation) -> bool {
+        let usable = self.devices().into_iter().filter(|device| device.passed_over.is_none());
+        let devices = Some(usable.map(|device| device.name).collect());
+        let is_again = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
+        if devices == start.devices && !is_again {
+            return false;
+        }
+        start.devices = devices;
+        let failed = self.start_all().err().map(|e| e.words);
+        if let Some(why) =
+            failed.as_ref().filter(|why| start.failed.as_ref().is_none_or(|(_, old)| old != *why))
+        {
+            tracing::warn!("volumes of the cluster are not active yet: {why}");
+        }
+        start.failed = failed.map(|why| (Instant::now(), why));
+        true
+    }
+
+    fn start_all(&self) -> Result<(), VolumeError> {
+        let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
+        if conf.text("global/locking_type") != "3" {
+            return Ok(());
+        }
+        let looked = self.look_at_all()?;
+        let mut done = looked
+            .remarks
+            .iter()
+            .find(|remark| matches!(remark, ScanWarning::Silent(..)))
+            .map_or(Ok(()), |silent| Err(VolumeError::new(silent.to_string())));
+        for text in looked.survey.groups.iter().map(|found| &found.group) {
+            if text.flags.has(&Flags::CLUSTERED) && !self.is_started(text.uuid) {
+                done = here(&looked, text).and_then(|wish| self.start_group(&conf, text, &wish)).and(done);
+            }
+        }
+        done
+    }
+
+    fn start_group(
+        &self,
+        conf: &LvmConf,
+        seen: &VolumeGroup,
+        wish: &ActivateRequest,
+    ) -> Result<(), VolumeError> {
+        let _locked = self.others_of(seen)?.map(|others| others.lock(seen)).transpose()?;
+        let looked = self.devices.look(wish.devices.values());
+        let Some(text) = looked.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
+        // A command may have changed the VG while this thread waited for the lock.
+        if self.is_started(text.uuid) || text.flags.has(&Flags::EXPORTED) {
+            return Ok(());
+        }
+        let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
+            .map(|setting| VolumeList::of(conf, setting));
+        let is_meant = |(lv, is_visible): &(&LogicalVolume, bool)| {
+            let is_left = text.flags.has(&Flags::NOAUTOACTIVATE)
+                || lv.flags.has(&Flags::NOAUTOACTIVATE)
+                || lv.flags.has(&Flags::ACTIVATION_SKIP);
+            *is_visible && !is_left && lists.iter().all(|list| list.admits(text, lv))
+        };
+        let volumes: Vec<String> =
+            text.lvs.iter().zip(text.visible()).filter(is_meant).map(|(lv, _)| lv.name.clone()).collect();
+        let degraded = conf.text("activation/activation_mode") != "complete";
+        let activate = |volumes: &[String]| {
+            self.activate(&ActivateRequest { volumes: volumes.to_vec(), degraded, ..wish.clone() })
+        };
+        if volumes.is_empty() || activate(&volumes).is_ok() {
+            self.note_started(text);
+            return Ok(());
+        }
+        // Skip volumes that are exclusively active on another node. Retry those that lack a disk later, as after a daemon
+        // restart.
+        let mut waits = PersistedGroup::new(text, wish.devices.clone());
+        for lv in volumes.iter().filter_map(|name| text.lv(name)) {
+            match activate(std::slice::from_ref(&lv.name)) {
+                Ok(()) => {}
+                Err(e) if e.is_busy => tracing::info!("{e}: it is not activated here"),
+                Err(e) => {
+                    let mode = ActivationMode { degraded, ..ActivationMode::default() };
+                    waits.volumes.push(PersistedVolume {
+                        name: lv.name.clone(),
+                        uuid: lv.uuid.to_string(),
+                        mode,
+                    });
+                    waits.why = e.words;
+                }
+            }
+        }
+        if !waits.volumes.is_empty() {
+            tracing::warn!("VG {}: volumes of it are waited for: {}", text.name, waits.why);
+            lock(&self.awaited).push(waits);
+            self.save();
+        }
+        self.note_started(text);
+        Ok(())
+    }
+}

@@ -1,0 +1,679 @@
+//! Clustered VGs, which other nodes use too.
+//!
+//! A change on this node first makes the other nodes suspend the volumes whose extents it moves. The metadata is then written,
+//! and all nodes load it before the request completes ([`PeerNodes`]). A change on another node does the same to this node's volumes
+//! ([`VolumeEngine::hold`], [`VolumeEngine::reload`]).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+use base::lock;
+use clvm_cluster::BackupStep;
+use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_store::discovery::{PvCandidate, UnderlyingDevices};
+use clvm_store::identity::{AttachedAs, AttachedDevices};
+use clvm_store::scanner::ScanRules;
+use clvm_store::volume_lists::{self, VolumeList};
+use clvm_store::{LvmConf, ScanResult};
+use clvm_volume::mapping::{self, LvSnapshotRole};
+
+use crate::api::{ActivateRequest, ClusterActivation, DeactivateRequest};
+use crate::error::VolumeError;
+use crate::group::ActiveGroup;
+use crate::persisted::PersistedGroup;
+use crate::table_swap::{DesiredGroup, SuspendedVolumes};
+use crate::volumes::VolumeEngine;
+
+/// How long I/O to fenced volumes may take to drain before an error is logged.
+pub(crate) const DRAIN_ERROR_DELAY: Duration = Duration::from_secs(10);
+
+/// How long a request waits for this node to join the other nodes of a quorate cluster.
+const CLUSTER_JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
+
+/// The engine's interface to the other nodes.
+pub trait PeerNodes: Send + Sync {
+    /// Suspends I/O to these volumes of a VG on the other nodes until [`PeerNodes::reload`] is called.
+    ///
+    /// # Errors
+    /// A node cannot suspend them, or this node has no quorum or is being fenced.
+    fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError>;
+    /// Makes the other nodes load the on-disk metadata. Returns a message for each node that failed.
+    fn reload(&self, group: Uuid) -> Vec<String>;
+    /// Makes the other nodes activate the named volumes of a VG. Returns a message for each node that failed.
+    fn activate(&self, group: &str, volumes: &[String]) -> Vec<String>;
+    /// Makes the other nodes deactivate the named volumes, or all volumes of the VG. Returns a message for each node that failed.
+    fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String>;
+    /// Makes the other nodes run a step of a volume's backup or restore. Returns a message for each node that failed.
+    fn step(&self, volume: Uuid, step: BackupStep) -> Vec<String>;
+    /// Returns this node's ID and the IDs of all members.
+    fn nodes(&self) -> (u32, Vec<u32>);
+    /// Takes a volume's activation lock in exclusive or shared mode, or converts the lock if it is already held. Returns whether
+    /// it was exclusive before, or `None` if it was not held.
+    ///
+    /// # Errors
+    /// Other nodes are using the volume, and the message names them. The lock is unchanged.
+    fn claim(
+        &self,
+        group: &VolumeGroup,
+        volume: &LogicalVolume,
+        is_exclusive: bool,
+    ) -> Result<Option<bool>, VolumeError>;
+    /// Releases a volume's activation lock.
+    fn release(&self, group: Uuid, volume: Uuid);
+    /// Takes the VG lock for a change that the daemon itself makes. Dropping the result releases it.
+    ///
+    /// # Errors
+    /// A command holds the lock.
+    fn lock(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError>;
+    /// Prevents other nodes from changing the VG until this change has finished, even if the command that holds the VG lock
+    /// exits.
+    ///
+    /// # Errors
+    /// Another node's change takes too long.
+    fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError>;
+}
+
+/// The volumes that are suspended for a change on another node.
+#[derive(Default)]
+pub(crate) struct RemoteSuspension {
+    /// All suspend requests up to this position in the cluster's message order have been processed.
+    heard: u64,
+    /// The positions of later changes that have already finished, by VG.
+    over: BTreeMap<Uuid, u64>,
+    /// The suspended volumes by VG, with the position of the suspend request.
+    volumes: BTreeMap<Uuid, (u64, SuspendedVolumes, health::InFlight)>,
+}
+
+/// The previous state of activation locks: whether each was exclusive, or `None` if it was not held.
+pub(crate) type PreviousLockModes = Vec<(Uuid, Option<bool>)>;
+
+/// The cluster-wide state that a change acquired and must release.
+#[derive(Default)]
+pub(crate) struct ClusterChange {
+    /// The other nodes, or `None` if the VG is not clustered.
+    pub others: Option<Arc<dyn PeerNodes>>,
+    /// The locks of LVs that can no longer be shared. `cut` has those of LVs that are removed or reduced, and `before` is the VG
+    /// before the change.
+    alone: PreviousLockModes,
+    cut: PreviousLockModes,
+    before: Option<VolumeGroup>,
+}
+
+/// Whether several nodes may use a VG.
+pub fn is_clustered(group: &VolumeGroup) -> bool {
+    group.is_shared()
+}
+
+/// Refuses a clustered VG with a PV that only one node may access. `names` holds the device names of its PVs.
+pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
+    let mut names = group.pvs.iter().filter(|_| is_clustered(group)).filter_map(|pv| names.get(&pv.uuid));
+    names.try_for_each(|name| remote::check_shared(name)).map_err(|why| {
+        VolumeError::new(format!("VG {}: a clustered or shared group cannot have this PV: {why}", group.name))
+    })
+}
+
+/// Whether an LV can be active on several nodes concurrently. An LV with its own on-disk state can be active on only one.
+pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
+    let is_plain = |lv: &LogicalVolume| {
+        let mut lies_on_lvs = false;
+        lv.segments.iter().for_each(|segment| segment.for_each_below(|_| lies_on_lvs = true));
+        !lies_on_lvs && lv.segments.iter().all(|segment| matches!(segment.kind, SegmentKind::Striped(_)))
+    };
+    group.lv(name).is_some_and(is_plain)
+        && mapping::volume(group, name).is_ok_and(|volume| volume.role == LvSnapshotRole::Plain)
+}
+
+/// Returns the origins into which a snapshot starts to merge with this change.
+pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+    let goes_back = |group: &VolumeGroup, lv: &LogicalVolume| {
+        clvm_volume::snapshot::all(group).any(|snapshot| snapshot.is_merging && snapshot.origin == lv.name)
+    };
+    let was = |lv: &LogicalVolume| {
+        before.lvs.iter().find(|old| old.uuid == lv.uuid).is_some_and(|old| goes_back(before, old))
+    };
+    let merging: Vec<_> = clvm_volume::snapshot::all(next).filter(|snapshot| snapshot.is_merging).collect();
+    let goes = |lv: &LogicalVolume| merging.iter().any(|snapshot| snapshot.origin == lv.name);
+    next.lvs.iter().filter(|lv| goes(lv) && !was(lv)).map(|lv| lv.uuid).collect()
+}
+
+/// Whether a change alters the VG's locks (their type or the VG's name) or its exported state. Its volumes' users would then hold
+/// the wrong locks, or must not exist.
+pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
+    let has = |flags: &Flags| before.flags.has(flags) != next.flags.has(flags);
+    has(&Flags::CLUSTERED)
+        || has(&Flags::EXPORTED)
+        || before.lock_type != next.lock_type
+        || before.name != next.name
+}
+
+/// Returns the visible LVs that a change removes, reduces, or gives different contents.
+fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
+    let next = next.filter(|next| !is_recast(before, next));
+    let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
+    let after = next.map(VolumeGroup::by_uuid).unwrap_or_default();
+    let stays = |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
+    let back = next.map(|next| gone_back(before, next)).unwrap_or_default();
+    let all = before.lvs.iter().zip(before.visible());
+    all.filter(|(lv, is_visible)| *is_visible && (!stays(lv) || back.contains(&lv.uuid)))
+        .map(|(lv, _)| lv.uuid)
+        .collect()
+}
+
+/// Returns the LVs whose extents are moved or removed in `next`, and all LVs stacked on them.
+pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+    let by_uuid = next.by_uuid();
+    let is_same = |lv: &LogicalVolume| {
+        by_uuid.get(&lv.uuid).is_some_and(|other| {
+            let grew = other.segments.len() >= lv.segments.len();
+            grew && other.segments.iter().zip(&lv.segments).all(|(new, old)| new == old)
+        })
+    };
+    let mut moved: Vec<&str> = old.lvs.iter().filter(|lv| !is_same(lv)).map(|lv| lv.name.as_str()).collect();
+    let mut seen = 0;
+    while let Some(&name) = moved.get(seen) {
+        seen += 1;
+        for lv in &old.lvs {
+            let mut is_on = false;
+            lv.segments.iter().for_each(|segment| segment.for_each_below(|below| is_on |= below == name));
+            if is_on && !moved.contains(&lv.name.as_str()) {
+                moved.push(&lv.name);
+            }
+        }
+    }
+    old.lvs.iter().filter(|lv| moved.contains(&lv.name.as_str())).map(|lv| lv.uuid).collect()
+}
+
+/// Returns a request template for activating volumes of a clustered VG on this node in shared mode.
+///
+/// # Errors
+/// A PV is on two disks, and nothing shows which one is the original.
+pub(crate) fn here(looked: &ScanResult, text: &VolumeGroup) -> Result<ActivateRequest, VolumeError> {
+    if looked.duplicates_of(text).any(|duplicate| !duplicate.is_in_use) {
+        return Err(VolumeError::duplicates(text, looked));
+    }
+    let place =
+        |pv: &Pv| Some((pv.uuid.to_string(), looked.devices[looked.place(pv.uuid)?].name().to_owned()));
+    let devices = text.pvs.iter().filter_map(place).collect();
+    Ok(ActivateRequest {
+        group: text.name.clone(),
+        devices,
+        share: ClusterActivation::Local,
+        ..ActivateRequest::default()
+    })
+}
+
+impl VolumeEngine {
+    /// Sets the interface to the other nodes when this node joins a cluster, and clears it when the node leaves.
+    pub fn set_others(&self, others: Option<Arc<dyn PeerNodes>>) {
+        *lock(&self.others) = others;
+    }
+
+    /// Waits until the other nodes can be reached, and returns them. Returns `None` if this node is not in a cluster.
+    fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn PeerNodes>>, String> {
+        let known = || lock(&self.others).clone();
+        if let Some(others) = known() {
+            return Ok(Some(others));
+        }
+        let is_in = self.around.meet(patience)?;
+        is_in
+            .then(|| known().ok_or_else(|| "this node was put out of its cluster just now".to_owned()))
+            .transpose()
+    }
+
+    /// Handles [`crate::api::AWAIT_CLUSTER`].
+    ///
+    /// # Errors
+    /// The node is in a cluster, but its volume engine has not joined. The message says why.
+    pub fn is_together(&self) -> Result<bool, VolumeError> {
+        self.meet(CLUSTER_JOIN_TIMEOUT).map(|others| others.is_some()).map_err(VolumeError::new)
+    }
+
+    /// Runs a request. If it needs the other nodes just before this node has joined them, waits and retries once. No other change
+    /// is blocked during the wait.
+    pub(crate) fn once_met<T>(&self, request: impl Fn() -> Result<T, VolumeError>) -> Result<T, VolumeError> {
+        match request() {
+            Err(e) if e.is_early => {
+                // If the node does not join, the second refusal says why.
+                drop(self.meet(CLUSTER_JOIN_TIMEOUT));
+                request()
+            }
+            done => done,
+        }
+    }
+
+    /// Returns the other nodes if a VG is clustered.
+    ///
+    /// # Errors
+    /// The VG is clustered, and the other nodes cannot be reached now.
+    pub(crate) fn others_of(&self, group: &VolumeGroup) -> Result<Option<Arc<dyn PeerNodes>>, VolumeError> {
+        if !is_clustered(group) {
+            return Ok(None);
+        }
+        let others = self.meet(Duration::ZERO).and_then(|others| others.ok_or_else(|| NO_CLUSTER.to_owned()));
+        others.map(Some).map_err(|why| VolumeError {
+            is_early: true,
+            ..VolumeError::new(format!("VG {}: it is clustered, and {why}", group.name))
+        })
+    }
+
+    /// Makes the other nodes suspend the volumes that a change moves.
+    pub(crate) fn suspend_there(
+        others: &dyn PeerNodes,
+        old: &VolumeGroup,
+        next: Option<&VolumeGroup>,
+    ) -> Result<(), VolumeError> {
+        let all = || old.lvs.iter().map(|lv| lv.uuid).collect();
+        let moved = next.map_or_else(all, |next| moved(old, next));
+        if moved.is_empty() { Ok(()) } else { others.suspend(old.uuid, moved) }
+    }
+
+    /// Suspends volumes of a VG that another node is changing, or all of its volumes if none is named. `place` is the request's
+    /// position in the cluster's message order.
+    ///
+    /// # Errors
+    /// In-flight requests do not drain.
+    pub fn hold(&self, group: Uuid, volumes: &[Uuid], place: u64) -> Result<(), VolumeError> {
+        let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
+            return Ok(());
+        };
+        self.copies.before_hold(&known, volumes);
+        let mut suspended = SuspendedVolumes::default();
+        for node in known.parts.nodes.iter().rev() {
+            if volumes.is_empty() || volumes.contains(&node.spec.uuid) {
+                suspended.add(&node.outer)?;
+                suspended.add(&node.base)?;
+            }
+        }
+        let mut held = lock(&self.held);
+        // The change may have finished in the meantime.
+        if held.over.get(&group).is_none_or(|over| *over < place) {
+            held.volumes.insert(group, (place, suspended, self.held_probe.begin()));
+        }
+        Ok(())
+    }
+
+    /// Records that all calls of [`VolumeEngine::hold`] for earlier positions have returned.
+    pub fn has_held(&self, place: u64) {
+        let mut held = lock(&self.held);
+        held.heard = held.heard.max(place);
+        held.over.retain(|_, over| *over > place);
+    }
+
+    /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
+    ///
+    /// # Errors
+    /// The disks cannot be read, in which case the volumes stay suspended. Or I/O has resumed, but a volume now uses a PV that is
+    /// missing on this node.
+    pub fn reload(&self, group: Uuid, place: u64) -> Result<(), VolumeError> {
+        {
+            let mut held = lock(&self.held);
+            if place > held.heard {
+                held.over.insert(group, place);
+            }
+        }
+        let _alone = self.changes.lock();
+        let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
+        let lacks = known.map(|known| self.take_over(known)).transpose()?.flatten();
+        let mut held = lock(&self.held);
+        // Do not resume volumes that the next change has already suspended.
+        let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < place);
+        let volumes = if is_its { held.volumes.remove(&group) } else { None };
+        drop(held);
+        drop(volumes);
+        lacks.map_or(Ok(()), |words| Err(VolumeError::new(words)))
+    }
+
+    /// Returns the devices that may be PVs: those in the registry, and the paths that lvm.conf selects. The backing disks of
+    /// replicated devices are excluded even before those are up, because a write to such a disk would not reach the peer.
+    fn candidates(&self) -> Result<[Vec<String>; 2], VolumeError> {
+        let unknown = |why| {
+            VolumeError::new(format!("nobody knows which disks are those of replicated devices: {why}"))
+        };
+        let promised = UnderlyingDevices::new(self.around.promised().map_err(unknown)?);
+        let registered = self.devices();
+        // Skip attachments, because reading one would make this daemon a user of its own device. Scan their partitions, which are
+        // reachable in no other way.
+        let attached = AttachedDevices::new(self.around.attached());
+        let is_scanned = |place: &PvCandidate| match attached.presents(place.identity) {
+            Some(AttachedAs::Whole(_)) => false,
+            Some(AttachedAs::Partition(of)) => {
+                registered.iter().any(|one| one.name == of && one.passed_over.is_none())
+            }
+            None => true,
+        };
+        let places = LvmConf::read(&self.root, None, &[])
+            .and_then(|conf| clvm_store::discovery::places(&conf, &[], &self.devices.below()))
+            .inspect_err(|e| tracing::warn!("{e}: only devices of this daemon are looked at"));
+        let paths = places.into_iter().flatten().filter(is_scanned);
+        let paths = paths.map(|place| place.path.to_string_lossy().into_owned()).collect();
+        let usable = registered.into_iter().filter(|device| device.passed_over.is_none());
+        let mut all: [Vec<String>; 2] = [usable.map(|device| device.name).collect(), paths];
+        all.iter_mut().for_each(|names| names.retain(|name| !promised.has(name)));
+        Ok(all)
+    }
+
+    /// Scans all devices of this host.
+    pub(crate) fn look_at_all(&self) -> Result<ScanResult, VolumeError> {
+        Ok(self.devices.look_with(self.candidates()?.iter().flatten(), &self.scan_rules()?))
+    }
+
+    /// Returns the rules that decide which devices count as PVs in this daemon's scans.
+    pub(crate) fn scan_rules(&self) -> Result<ScanRules, VolumeError> {
+        let rules = LvmConf::read(&self.root, None, &[]).and_then(|conf| ScanRules::of(&conf, None));
+        Ok(ScanRules { in_use: self.open_pvs(), ..rules.map_err(|e| VolumeError::new(e.to_string()))? })
+    }
+
+    /// Returns the rules for devices that a VG's metadata names. Such a name may refer to a copy or to an array member by now.
+    pub(crate) fn known_device_rules(&self) -> ScanRules {
+        // Active volumes must keep working while lvm.conf has an error.
+        let rules = self
+            .scan_rules()
+            .unwrap_or_else(|_| ScanRules { in_use: self.open_pvs(), ..ScanRules::default() });
+        ScanRules { devices_file: None, ..rules }
+    }
+
+    /// Scans the PVs of an active VG, including those that no active volume uses. Other devices are scanned only while a PV is
+    /// still missing: the VG may have gained PVs, and other hosts use different device names.
+    pub(crate) fn look_at(&self, known: &ActiveGroup) -> ScanResult {
+        let is_whole = |looked: &ScanResult| {
+            let mut pvs = looked.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
+            pvs.all(|pv| looked.place(pv.uuid).is_some())
+        };
+        let mut names: Vec<String> = PersistedGroup::of(known).devices.into_values().collect();
+        let mut looked = self.devices.look_with(names.iter(), &self.known_device_rules());
+        if !is_whole(&looked)
+            && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
+                .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name))
+        {
+            for more in candidates {
+                names.extend(more);
+                looked = self.devices.look_with(names.iter(), &rules);
+                if is_whole(&looked) {
+                    break;
+                }
+            }
+        }
+        looked
+    }
+
+    /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `seen` is out
+    /// of date.
+    pub(crate) fn catch_up(&self, seen: &ActiveGroup) -> bool {
+        let _alone = self.changes.lock();
+        let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
+        let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
+        let looked = self.look_at(&known);
+        // Do not load a changed system ID: a takeover by another host is detected by comparison with the old one.
+        let is_other = |found: &VolumeGroup| {
+            let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
+            found.system_id == known.text.system_id
+                && (found.seqno > known.text.seqno
+                    || found.seqno == known.text.seqno
+                        && !found.pvs.iter().map(is_missing).eq(known.text.pvs.iter().map(is_missing)))
+        };
+        if !looked.group(known.text.uuid).is_some_and(|found| is_other(&found.group)) {
+            return false;
+        }
+        let taken = self.take_over(known);
+        taken
+            .inspect_err(|e| {
+                tracing::error!("VG {} has changed, and its volumes have not: {e}", seen.text.name);
+            })
+            .is_ok()
+    }
+
+    /// Switches a VG to its on-disk metadata. Returns a warning if a volume now uses a PV that is missing on this node.
+    fn take_over(&self, known: ActiveGroup) -> Result<Option<String>, VolumeError> {
+        let looked = self.look_at(&known);
+        let Some(text) = looked.group(known.text.uuid).map(|found| found.group.clone()) else {
+            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| looked.place(*pv).is_some()) {
+                // The VG was removed.
+                let wish = DesiredGroup {
+                    text: known.text.clone(),
+                    pvs: known.pvs.clone(),
+                    wanted: BTreeMap::new(),
+                };
+                return self.turn(Some(known), wish, || Ok(None));
+            }
+            return Err(VolumeError::new(format!("VG {}: its devices cannot be read", known.text.name)));
+        };
+        let mut wanted = known.wanted.clone();
+        let visible = text.visible();
+        wanted.retain(|uuid, _| {
+            text.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
+        });
+        let pvs = self.open((&text, Some(&known)), &looked, &wanted)?;
+        let lacks = text.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)).find_map(|lv| {
+            let is_new =
+                |pv: &Uuid| !pvs.contains_key(pv) && !mapping::pvs(&known.text, &lv.name).contains(pv);
+            let pv = mapping::pvs(&text, &lv.name).into_iter().find(is_new)?;
+            Some(format!(
+                "{}/{} lies on PV {pv} now, which is missing here: that part gives errors until it comes",
+                text.name, lv.name
+            ))
+        });
+        self.turn(Some(known), DesiredGroup { text, pvs, wanted }, || Ok(lacks))
+    }
+
+    /// Handles [`crate::api::ACTIVATE`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
+    /// node only or they cannot be shared.
+    ///
+    /// # Errors
+    /// An LV cannot be activated on this node or on another.
+    pub fn activate_together(&self, wish: &ActivateRequest) -> Result<(), VolumeError> {
+        self.once_met(|| self.activate(wish))?;
+        let Some(text) = self.text(&wish.group) else { return Ok(()) };
+        let Some(others) = self.others_of(&text)? else { return Ok(()) };
+        let (shared, alone): (Vec<String>, Vec<String>) =
+            wish.volumes.iter().cloned().partition(|name| can_be_shared(&text, name));
+        match wish.share {
+            ClusterActivation::Exclusive | ClusterActivation::Local | ClusterActivation::Same => {
+                return Ok(());
+            }
+            ClusterActivation::Shared if !alone.is_empty() => {
+                let what = "is active on this node alone: only linear and striped volumes without snapshots can be shared";
+                return Err(VolumeError::new(format!("{}/{} {what}", text.name, alone[0])));
+            }
+            ClusterActivation::Shared | ClusterActivation::Usual => {}
+        }
+        if shared.is_empty() {
+            return Ok(());
+        }
+        others.activate(&text.name, &shared).first().map_or(Ok(()), |why| Err(VolumeError::new(why.clone())))
+    }
+
+    /// Handles [`crate::api::DEACTIVATE`]. Volumes of a clustered VG are deactivated on all nodes, unless the request is for this
+    /// node only.
+    ///
+    /// # Errors
+    /// One of the volumes is in use, or the other nodes cannot be reached.
+    pub fn deactivate_together(&self, wish: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
+        let is_shared = self.text(&wish.group).is_none_or(|text| is_clustered(&text));
+        let left = self.deactivate(wish)?;
+        if !is_shared || wish.is_local {
+            return Ok(left);
+        }
+        let unasked = |why| {
+            VolumeError::new(format!("VG {}: its volumes stay active on other nodes: {why}", wish.group))
+        };
+        let Some(others) = self.meet(CLUSTER_JOIN_TIMEOUT).map_err(unasked)? else { return Ok(left) };
+        let troubles = others.deactivate(&wish.group, &wish.volumes);
+        troubles.first().map_or(Ok(left), |why| Err(VolumeError::busy(why.clone())))
+    }
+
+    /// Returns the metadata of a VG that is active on this node.
+    fn text(&self, group: &str) -> Option<VolumeGroup> {
+        lock(&self.groups).iter().find(|known| known.text.name == group).map(|known| known.text.clone())
+    }
+
+    /// Handles another node's request to activate volumes of a clustered VG on all nodes. A node that does not see the VG ignores
+    /// the request: only two nodes have a replicated device, and other members may have their own VGs with the same name. Volumes
+    /// that lvm.conf excludes are skipped too.
+    ///
+    /// # Errors
+    /// An LV cannot be activated on this node.
+    pub fn activate_too(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
+        let looked = self.look_at_all()?;
+        let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
+            return Ok(());
+        };
+        let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
+        let list = VolumeList::of(&conf, volume_lists::VOLUME_LIST);
+        let is_listed = |name: &&String| text.lv(name).is_none_or(|lv| list.admits(text, lv));
+        let volumes: Vec<String> = volumes.iter().filter(is_listed).cloned().collect();
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        self.activate(&ActivateRequest { volumes, ..here(&looked, text)? })
+    }
+
+    /// Handles another node's request to deactivate volumes on all nodes.
+    ///
+    /// # Errors
+    /// One of the volumes is in use.
+    pub fn deactivate_too(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
+        if self.text(group).is_some_and(|text| !is_clustered(&text)) {
+            return Ok(());
+        }
+        let (group, volumes) = (group.to_owned(), volumes.to_vec());
+        self.deactivate(&DeactivateRequest { group, volumes, is_local: true, is_lost: false }).map(drop)
+    }
+
+    /// Takes the activation locks of LVs, and returns their previous state. If one is refused, none is taken.
+    pub(crate) fn claim(
+        &self,
+        text: &VolumeGroup,
+        lvs: &[Uuid],
+        is_exclusive: bool,
+    ) -> Result<PreviousLockModes, VolumeError> {
+        let mut before = PreviousLockModes::new();
+        let Some(others) = self.others_of(text)? else { return Ok(before) };
+        for lv in text.lvs.iter().filter(|lv| lvs.contains(&lv.uuid)) {
+            let is_alone = is_exclusive || !can_be_shared(text, &lv.name);
+            match others.claim(text, lv, is_alone) {
+                Ok(was) => before.push((lv.uuid, was)),
+                Err(e) => {
+                    self.give_back(text, &before);
+                    return Err(e);
+                }
+            }
+        }
+        Ok(before)
+    }
+
+    /// Restores activation locks to their previous state.
+    pub(crate) fn give_back(&self, text: &VolumeGroup, before: &PreviousLockModes) {
+        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
+        for (uuid, was) in before {
+            let lv = text.lvs.iter().find(|lv| lv.uuid == *uuid);
+            match (was, lv) {
+                (Some(was), Some(lv)) => {
+                    if let Err(e) = others.claim(text, lv, *was) {
+                        tracing::warn!("VG {}: {e}", text.name);
+                    }
+                }
+                _ => others.release(text.uuid, *uuid),
+            }
+        }
+    }
+
+    /// Takes exclusive locks on the LVs that a change removes or reduces, and on those that can no longer be shared afterwards,
+    /// for example because they get a snapshot.
+    pub(crate) fn claim_alone(
+        &self,
+        before: &VolumeGroup,
+        next: Option<&VolumeGroup>,
+        asked: &mut ClusterChange,
+    ) -> Result<(), VolumeError> {
+        asked.before = Some(before.clone());
+        asked.cut = self.claim(before, &cut(before, next), true)?;
+        let Some(next) = next else { return Ok(()) };
+        let turns = |lv: &&LogicalVolume| can_be_shared(before, &lv.name) && !can_be_shared(next, &lv.name);
+        let alone: Vec<Uuid> = next.lvs.iter().filter(turns).map(|lv| lv.uuid).collect();
+        asked.alone = self.claim(next, &alone, true)?;
+        Ok(())
+    }
+
+    /// Finishes a change, whether or not it was committed: restores the locks and makes the other nodes reload. Returns a message
+    /// for each node that failed.
+    pub(crate) fn tell_others(&self, group: Uuid, asked: &ClusterChange, is_made: bool) -> Vec<String> {
+        let Some(others) = &asked.others else { return Vec::new() };
+        let used: Vec<Uuid> = lock(&self.groups)
+            .iter()
+            .filter(|known| known.text.uuid == group)
+            .flat_map(|known| known.wanted.keys().copied())
+            .collect();
+        let stays = |(lv, _): &(Uuid, Option<bool>)| !is_made || used.contains(lv);
+        let (stay, go): (PreviousLockModes, PreviousLockModes) =
+            asked.cut.iter().partition(|right| stays(right));
+        if let Some(before) = &asked.before {
+            if !is_made {
+                self.give_back(before, &asked.alone);
+            }
+            self.give_back(before, &stay);
+        }
+        let go = go.iter().chain(asked.alone.iter().filter(|right| !stays(right)));
+        go.for_each(|(lv, _)| others.release(group, *lv));
+        others.reload(group)
+    }
+
+    /// Releases the activation locks of deactivated LVs.
+    pub(crate) fn release(&self, text: &VolumeGroup, lvs: &[Uuid]) {
+        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
+        lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
+    }
+
+    /// Fences the volumes of all clustered VGs, because other nodes may now use them without this node. Open handles fail
+    /// permanently, and no I/O is in flight when this returns. The volumes are reactivated automatically after the node rejoins
+    /// its cluster.
+    pub fn give_up(&self, why: &str) {
+        self.members_changed(why);
+        let (settles, settled) = channel::<()>();
+        let fence = || {
+            let groups: Vec<ActiveGroup> =
+                lock(&self.groups).iter().filter(|group| is_clustered(&group.text)).cloned().collect();
+            for node in groups.iter().flat_map(|group| &group.parts.nodes) {
+                for volume in [&node.outer, &node.base] {
+                    let one = settles.clone();
+                    volume.fence(move || drop(one));
+                }
+            }
+            groups
+        };
+        // Fence before waiting for a change in progress, because it may be waiting for other nodes. Fence again afterwards,
+        // because it may have activated more volumes.
+        fence();
+        let alone = self.changes.lock();
+        let groups = fence();
+        drop(settles);
+        for group in groups {
+            tracing::error!("VG {}: its volumes are given up: {why}", group.text.name);
+            let kept = PersistedGroup { why: why.to_owned(), ..PersistedGroup::of(&group) };
+            self.forget(&group);
+            lock(&self.awaited).push(kept);
+        }
+        *lock(&self.held) = RemoteSuspension::default();
+        self.save();
+        drop(alone);
+        while settled.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Timeout) {
+            tracing::error!(
+                "volumes were given up, and a disk below them does not answer: this node is no member before that"
+            );
+        }
+    }
+
+    /// Returns the names of the VGs whose volumes are suspended for a change on another node.
+    pub fn held(&self) -> Vec<String> {
+        let held: Vec<Uuid> = lock(&self.held).volumes.keys().copied().collect();
+        let groups = lock(&self.groups);
+        groups
+            .iter()
+            .filter(|group| held.contains(&group.text.uuid))
+            .map(|group| group.text.name.clone())
+            .collect()
+    }
+}

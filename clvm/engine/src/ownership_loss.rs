@@ -1,0 +1,140 @@
+//! Handles active VGs that this host no longer owns, because another host has changed their system ID or reused their disks.
+//! Continuing to use their volumes would overwrite the other host's data.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+
+use base::lock;
+use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_store::{LvmConf, ScanResult, system_id};
+
+use crate::api::ActivateRequest;
+use crate::clustered::DRAIN_ERROR_DELAY;
+use crate::error::VolumeError;
+use crate::group::ActiveGroup;
+use crate::persisted::{PersistedGroup, PersistedVolume};
+use crate::volumes::VolumeEngine;
+
+/// The identity, owner and devices of a VG at the time when its volumes were active.
+struct GroupOwnership<'k> {
+    uuid: Uuid,
+    owner: &'k str,
+    devices: BTreeSet<&'k String>,
+}
+
+/// A previously active volume, and the request that reactivates it.
+pub(crate) type Reactivation = (PersistedVolume, Result<ActivateRequest, VolumeError>);
+
+fn owner_of(group: &VolumeGroup) -> &str {
+    group.system_id.as_deref().unwrap_or_default()
+}
+
+impl VolumeEngine {
+    /// Returns why this host must not use a VG. Returns `None` if it may, or if the disks cannot be read now.
+    fn judge(&self, looked: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
+        let Some(found) = looked.group(known.uuid) else {
+            let is_read = looked.devices.len() == known.devices.len() && looked.remarks.is_empty();
+            let words =
+                "it is not on its disks any more: another machine removed it, or made something else of them";
+            return (is_read && !known.devices.is_empty()).then(|| words.to_owned());
+        };
+        let now = owner_of(&found.group);
+        let is_own = || {
+            LvmConf::read(&self.root, None, &[]).is_ok_and(|conf| system_id::is_own(&conf, &self.root, now))
+        };
+        let is_ours = found.group.is_shared() || now.is_empty() || now == known.owner || is_own();
+        (!is_ours).then(|| format!("its system ID is {now}: that machine has taken it over"))
+    }
+
+    /// Returns why this host must stop using an active VG, if it must.
+    fn why_lost(&self, group: &ActiveGroup) -> Option<String> {
+        let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
+        let looked = self.devices.look(devices.iter().copied());
+        self.judge(&looked, &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices })
+    }
+
+    /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`VolumeEngine::changes`].
+    fn lose(&self, group: &ActiveGroup) {
+        let rights = self.rights_of(group);
+        let (settles, settled) = channel::<()>();
+        for volume in group.parts.nodes.iter().flat_map(|node| [&node.outer, &node.base]) {
+            let one = settles.clone();
+            volume.fence(move || drop(one));
+        }
+        drop(settles);
+        self.forget(group);
+        if settled.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Disconnected) {
+            self.settle(&rights);
+        } else {
+            let name = &group.text.name;
+            tracing::error!(
+                "VG {name}: a disk below its volumes does not answer: nobody else may use them yet"
+            );
+        }
+    }
+
+    /// Stops using VGs that another host has taken over. Their volumes are reactivated if this host gets the VG back.
+    pub(crate) fn watch_owners(&self) {
+        let groups = lock(&self.groups).clone();
+        let is_owned = |group: &&ActiveGroup| !group.text.is_shared() && !owner_of(&group.text).is_empty();
+        for group in groups.iter().filter(is_owned).filter(|group| self.why_lost(group).is_some()) {
+            let _alone = self.changes.lock();
+            // Check again under the lock, because this node itself may have been changing the VG.
+            let now = lock(&self.groups).iter().find(|now| now.text.uuid == group.text.uuid).cloned();
+            let Some((group, why)) = now.and_then(|now| self.why_lost(&now).map(|why| (now, why))) else {
+                continue;
+            };
+            tracing::error!("VG {}: {why}. Whoever uses its volumes here is refused.", group.text.name);
+            let kept = PersistedGroup {
+                why: format!("VG {}: {why}", group.text.name),
+                ..PersistedGroup::of(&group)
+            };
+            self.lose(&group);
+            lock(&self.awaited).push(kept);
+            self.save();
+        }
+    }
+
+    /// Deactivates all volumes of a VG without writing to its disks, if this host no longer owns the VG. Returns whether that was
+    /// the case.
+    ///
+    /// # Errors
+    /// One of the volumes is in use.
+    pub(crate) fn leave_lost(&self, group: &ActiveGroup) -> Result<bool, VolumeError> {
+        let Some(why) = self.why_lost(group) else { return Ok(false) };
+        let all: Vec<Uuid> = group.wanted.keys().copied().collect();
+        self.check_unused(group, &all)?;
+        tracing::info!("VG {}: its volumes are not used any more: {why}", group.text.name);
+        self.lose(group);
+        self.save();
+        Ok(true)
+    }
+
+    /// Returns the requests that reactivate previously active volumes, under their current names.
+    ///
+    /// # Errors
+    /// This host no longer owns the VG.
+    pub(crate) fn find_again(&self, kept: &PersistedGroup) -> Result<Vec<Reactivation>, VolumeError> {
+        let devices: BTreeSet<&String> = kept.devices.values().collect();
+        let looked = self.devices.look(devices.iter().copied());
+        let uuid = kept.uuid.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{}: {e}", kept.uuid)))?;
+        if let Some(why) = self.judge(&looked, &GroupOwnership { uuid, owner: &kept.owner, devices }) {
+            return Err(VolumeError::new(format!("VG {}: {why}", kept.name)));
+        }
+        let found = looked.group(uuid).map(|found| &found.group);
+        let again = |volume: &PersistedVolume| {
+            let wish = kept.activate(volume);
+            // If the VG's disks are not there yet, the activation reports that.
+            let Some(group) = found else { return Ok(wish) };
+            let lv = group.lvs.iter().find(|lv| lv.uuid.to_string() == volume.uuid);
+            let gone = || {
+                VolumeError::new(format!("Failed to find logical volume \"{}/{}\"", group.name, volume.name))
+            };
+            let lv = lv.ok_or_else(gone)?;
+            let volumes = vec![lv.name.clone()];
+            let read_only = volume.mode.read_only.then(|| volumes.clone());
+            Ok(ActivateRequest { group: group.name.clone(), volumes, read_only, ..wish })
+        };
+        Ok(kept.volumes.iter().map(|volume| (volume.clone(), again(volume))).collect())
+    }
+}

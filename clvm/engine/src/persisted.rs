@@ -1,0 +1,151 @@
+//! The state saved for the next daemon: the volumes that were active when this one exited, and the devices of their PVs.
+
+use std::collections::BTreeMap;
+
+use base::Root;
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::vg::Flags;
+use serde::{Deserialize, Serialize};
+use state::{StateError, Stored};
+
+use crate::api::{ActivateRequest, ClusterActivation};
+use crate::group::{ActivationMode, ActiveGroup};
+
+/// The state file. It does not survive a reboot, after which `vgchange -aay` or [`crate::boot_activation`] decides what is activated.
+pub const STATE_FILE: &str = "/run/plinth/volumes.json";
+
+/// The saved state of a VG with active volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PersistedGroup {
+    pub name: String,
+    pub uuid: String,
+    pub volumes: Vec<PersistedVolume>,
+    /// The device names of its PVs, by UUID.
+    pub devices: BTreeMap<String, String>,
+    /// Its system ID.
+    #[serde(default)]
+    pub owner: String,
+    /// Some of its PVs are not in `devices`.
+    #[serde(default)]
+    pub lacks_pvs: bool,
+    /// Why its volumes have not been reactivated yet.
+    #[serde(skip)]
+    pub why: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PersistedVolume {
+    pub name: String,
+    pub uuid: String,
+    pub mode: ActivationMode,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PersistedState {
+    groups: Vec<PersistedGroup>,
+}
+
+impl Stored for PersistedState {
+    const VERSION: u32 = 1;
+}
+
+impl PersistedGroup {
+    /// Creates an entry without volumes.
+    pub fn new(text: &VolumeGroup, devices: BTreeMap<String, String>) -> PersistedGroup {
+        PersistedGroup {
+            name: text.name.clone(),
+            uuid: text.uuid.to_string(),
+            volumes: Vec::new(),
+            lacks_pvs: devices.len() < text.pvs.len(),
+            devices,
+            owner: text.system_id.clone().unwrap_or_default(),
+            why: String::new(),
+        }
+    }
+
+    pub fn of(group: &ActiveGroup) -> PersistedGroup {
+        let by_uuid = group.text.by_uuid();
+        let volume = |(uuid, mode): (&clvm_metadata::Uuid, &ActivationMode)| {
+            let lv = *by_uuid.get(uuid)?;
+            // Skip backup snapshot stores, because no backup outlives the daemon.
+            crate::backup_restore::room_of(lv).is_none().then(|| PersistedVolume {
+                name: lv.name.clone(),
+                uuid: uuid.to_string(),
+                mode: *mode,
+            })
+        };
+        // Include PVs that no active volume uses, because the VG cannot be changed without them.
+        let others =
+            group.text.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING) && !pv.device.is_empty());
+        let mut devices: BTreeMap<String, String> =
+            others.map(|pv| (pv.uuid.to_string(), pv.device.clone())).collect();
+        devices.extend(group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())));
+        PersistedGroup {
+            volumes: group.wanted.iter().filter_map(volume).collect(),
+            ..PersistedGroup::new(&group.text, devices)
+        }
+    }
+
+    /// Returns the request that reactivates one of the volumes.
+    pub fn activate(&self, volume: &PersistedVolume) -> ActivateRequest {
+        ActivateRequest {
+            group: self.name.clone(),
+            volumes: vec![volume.name.clone()],
+            devices: self.devices.clone(),
+            partial: volume.mode.partial,
+            degraded: volume.mode.degraded,
+            share: if volume.mode.exclusive {
+                ClusterActivation::Exclusive
+            } else {
+                ClusterActivation::Local
+            },
+            read_only: volume.mode.read_only.then(|| vec![volume.name.clone()]),
+        }
+    }
+}
+
+pub(crate) fn save(
+    root: &Root,
+    mut groups: Vec<PersistedGroup>,
+    awaited: &[PersistedGroup],
+) -> Result<(), StateError> {
+    for waits in awaited {
+        match groups.iter_mut().find(|group| group.uuid == waits.uuid) {
+            Some(group) => {
+                let is_new =
+                    |volume: &&PersistedVolume| !group.volumes.iter().any(|known| known.uuid == volume.uuid);
+                let more: Vec<PersistedVolume> = waits.volumes.iter().filter(is_new).cloned().collect();
+                group.volumes.extend(more);
+                let devices = waits.devices.iter().map(|(uuid, name)| (uuid.clone(), name.clone()));
+                devices.for_each(|(uuid, name)| _ = group.devices.entry(uuid).or_insert(name));
+            }
+            None => groups.push(waits.clone()),
+        }
+    }
+    let path = root.join(STATE_FILE);
+    if groups.is_empty() && !path.exists() {
+        return Ok(());
+    }
+    state::write(&path, &PersistedState { groups }, 0o600)
+}
+
+pub(crate) fn load(root: &Root) -> Result<Vec<PersistedGroup>, StateError> {
+    Ok(state::read::<PersistedState>(&root.join(STATE_FILE))?.unwrap_or_default().groups)
+}
+
+/// Deactivates volumes while no daemon runs, so that the next daemon does not activate them again.
+///
+/// # Errors
+/// The file of active volumes cannot be read or written.
+pub fn forget_saved(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
+    let uuids: Vec<String> =
+        volumes.iter().filter_map(|name| Some(group.lv(name)?.uuid.to_string())).collect();
+    let saved = load(root)?;
+    let mut groups = saved.clone();
+    for kept in groups.iter_mut().filter(|kept| kept.uuid == group.uuid.to_string()) {
+        kept.volumes.retain(|volume| !uuids.contains(&volume.uuid));
+    }
+    groups.retain(|kept| !kept.volumes.is_empty());
+    if groups == saved { Ok(()) } else { save(root, groups, &[]) }
+}

@@ -1,0 +1,193 @@
+//! Protects non-clustered VGs on disks that other cluster nodes can also access. A volume that is active on one node cannot be
+//! activated on another.
+//!
+//! Only one node at a time may write such a VG's metadata.
+//!
+//! The protection uses cluster-wide reservations ("rights"). Every node derives a reservation's name from the volume and from its
+//! disk, because copies of a disk have the same UUIDs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use base::lock;
+use clvm_metadata::vg::SegmentKind;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_store::ScanResult;
+use clvm_volume::{mapping, snapshot};
+
+use crate::clustered::{is_recast, moved};
+use crate::error::VolumeError;
+use crate::group::ActiveGroup;
+use crate::table_swap::DesiredGroup;
+use crate::volumes::VolumeEngine;
+
+/// How long to wait for another node to finish writing a VG's metadata.
+const METADATA_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Reservation names, each with the volume that it protects.
+pub(crate) type ReservationMap = BTreeMap<String, String>;
+
+/// The reservations that a change needs. On drop, only those of active volumes are kept.
+pub(crate) struct ReservationGuard<'v>(&'v VolumeEngine, ReservationMap);
+
+impl Drop for ReservationGuard<'_> {
+    fn drop(&mut self) {
+        self.0.settle(&self.1);
+    }
+}
+
+/// Returns the LV that represents the unit of exclusive use: a thin volume's pool, a snapshot's origin, or else the LV itself.
+fn unit<'g>(text: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
+    let pool = lv.segments.first().and_then(|segment| match &segment.kind {
+        SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
+        _ => None,
+    });
+    let origin = || snapshot::of_store(text, &lv.name).map(|snapshot| snapshot.origin.as_str());
+    pool.or_else(origin).and_then(|name| text.lv(name)).unwrap_or(lv)
+}
+
+impl VolumeEngine {
+    /// Returns the reservations for LVs of a VG. `device` maps each PV to its device name.
+    fn rights(
+        &self,
+        text: &VolumeGroup,
+        lvs: &[Uuid],
+        device: &dyn Fn(Uuid) -> Option<String>,
+    ) -> ReservationMap {
+        let is_common = |pv: Uuid| device(pv).and_then(|name| self.devices.common_name(&name)).is_some();
+        if text.is_shared() || !text.pvs.iter().any(|pv| is_common(pv.uuid)) {
+            return ReservationMap::new();
+        }
+        let is_meant = |lv: &&LogicalVolume| lvs.contains(&lv.uuid);
+        let right = |lv: &LogicalVolume| {
+            let unit = unit(text, lv);
+            let mut pvs = mapping::pvs(text, &unit.name).into_iter();
+            let disk = pvs.find_map(|pv| self.devices.common_name(&device(pv)?))?;
+            let disk = state::checksum(disk.as_bytes());
+            let disk = disk.rsplit(' ').next().unwrap_or_default();
+            let name = format!("{}-{disk}", unit.uuid.to_string().replace('-', ""));
+            Some((name, format!("{}/{}", text.name, unit.name)))
+        };
+        text.lvs.iter().filter(is_meant).filter_map(right).collect()
+    }
+
+    /// Returns the reservations that an active VG needs.
+    pub(crate) fn rights_of(&self, group: &ActiveGroup) -> ReservationMap {
+        let lvs: Vec<Uuid> = group.wanted.keys().copied().collect();
+        self.rights(&group.text, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
+    }
+
+    /// Takes the reservations of volumes that are being activated. Those of deactivated volumes are released when the result is
+    /// dropped.
+    ///
+    /// # Errors
+    /// Another node is using one of the volumes.
+    pub(crate) fn reserve_new(
+        &self,
+        group: &ActiveGroup,
+        wish: &DesiredGroup,
+    ) -> Result<[ReservationGuard<'_>; 2], VolumeError> {
+        let old = self.rights_of(group);
+        let lvs: Vec<Uuid> = wish.wanted.keys().copied().collect();
+        let mut new = self.rights(&wish.text, &lvs, &|pv| Some(wish.pvs.get(&pv)?.name.clone()));
+        new.retain(|name, _| !old.contains_key(name));
+        Ok([self.reserve(new)?, ReservationGuard(self, old)])
+    }
+
+    /// Takes the reservations of all volumes that a VG change affects.
+    ///
+    /// # Errors
+    /// Another node is using one of the volumes.
+    pub(crate) fn reserve_changed(
+        &self,
+        looked: &ScanResult,
+        before: Option<&VolumeGroup>,
+        next: Option<&VolumeGroup>,
+    ) -> Result<ReservationGuard<'_>, VolumeError> {
+        let Some(before) = before else { return Ok(ReservationGuard(self, ReservationMap::new())) };
+        let lvs = match next.filter(|next| !is_recast(before, next)) {
+            Some(next) => moved(before, next),
+            None => before.lvs.iter().map(|lv| lv.uuid).collect(),
+        };
+        self.reserve(
+            self.rights(before, &lvs, &|pv| Some(looked.devices.get(looked.place(pv)?)?.name().to_owned())),
+        )
+    }
+
+    /// Takes the reservation for writing a VG's metadata, if other nodes could write it concurrently. Otherwise two nodes could
+    /// start from the same seqno, and one change would be lost.
+    ///
+    /// # Errors
+    /// Another node holds the reservation for too long, or the cluster cannot be reached.
+    pub(crate) fn reserve_text(
+        &self,
+        looked: &ScanResult,
+        uuid: Uuid,
+    ) -> Result<Option<ReservationGuard<'_>>, VolumeError> {
+        let is_common =
+            || looked.devices.iter().any(|device| self.devices.common_name(device.name()).is_some());
+        let group = looked.group(uuid).map(|found| &found.group);
+        let Some(group) = group.filter(|group| !group.is_shared() && is_common()) else { return Ok(None) };
+        let name = format!("V_{uuid}");
+        let taken = self.around.reserve(&name, METADATA_WRITE_TIMEOUT);
+        taken.map_err(|who| VolumeError::busy(format!("VG {} is {who}", group.name)))?;
+        Ok(Some(ReservationGuard(self, ReservationMap::from([(name, group.name.clone())]))))
+    }
+
+    /// Takes reservations.
+    ///
+    /// # Errors
+    /// Another node holds one of them. Any that this call acquired are released.
+    pub(crate) fn reserve(&self, rights: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
+        let reserved = ReservationGuard(self, rights);
+        for (name, volume) in &reserved.1 {
+            let taken = self.around.reserve(name, Duration::ZERO);
+            taken.map_err(|who| VolumeError::busy(format!("Logical volume {volume} is {who}")))?;
+        }
+        Ok(reserved)
+    }
+
+    /// Releases those of the reservations that no active volume needs.
+    pub(crate) fn settle(&self, rights: &ReservationMap) {
+        if rights.is_empty() {
+            return;
+        }
+        let groups = lock(&self.groups).clone();
+        let needed: Vec<ReservationMap> = groups.iter().map(|group| self.rights_of(group)).collect();
+        let is_needed = |name: &&String| needed.iter().any(|rights| rights.contains_key(*name));
+        for name in rights.keys().filter(|name| !is_needed(name)) {
+            self.around.give_back(name);
+            lock(&self.contested).remove(name);
+        }
+    }
+
+    /// Takes the reservations of all active volumes, for a node that has joined or rejoined its cluster. This may wait for other
+    /// nodes.
+    pub(crate) fn renew(self: &Arc<Self>, is_renewing: &Arc<AtomicBool>) {
+        let groups = lock(&self.groups).clone();
+        let rights: ReservationMap = groups.iter().flat_map(|group| self.rights_of(group)).collect();
+        if rights.is_empty() || is_renewing.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing));
+        std::thread::spawn(move || {
+            for (name, volume) in &rights {
+                let taken = volumes.around.reserve(name, Duration::ZERO);
+                let mut contested = lock(&volumes.contested);
+                match taken {
+                    Ok(()) => drop(contested.remove(name)),
+                    Err(who) => {
+                        let words = format!("it is in use here, and {who}");
+                        if contested.insert(name.clone(), (volume.clone(), words)).is_none() {
+                            tracing::error!("{volume} is in use here, and {who}: two nodes may write to it");
+                        }
+                    }
+                }
+            }
+            volumes.settle(&rights);
+            is_renewing.store(false, Ordering::Release);
+        });
+    }
+}

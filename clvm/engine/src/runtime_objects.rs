@@ -1,0 +1,207 @@
+//! The runtime objects of volumes besides their tables: mirrored image sets, snapshot stores, and the origin and snapshot devices
+//! on top of those stores.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use block::{BlockDevice, Buf, IoError};
+use clvm_map::mirror::{LOG_BYTES_MAX, MirrorImage, RaidParameters};
+use clvm_map::{DeviceOffset, MappedVolume, MappingTable, MirrorDevice, SegmentTarget, TableSegment};
+use clvm_metadata::Uuid;
+use clvm_snapshot::{CowStore, MergingOrigin, StoreRequest};
+use reactor::BlockingDevice;
+
+use crate::error::VolumeError;
+use crate::resync_thread::{MergeHandle, ResyncHandle, ResyncThread};
+use crate::spec::{CowStoreSpec, RaidSpec, SegmentSpec, SnapshotRole};
+
+/// A set of images that are kept in sync. It backs one segment of an LV.
+#[derive(Debug)]
+pub(crate) struct ImageSet {
+    pub lv: Uuid,
+    /// The segment's offset and length in bytes.
+    pub place: (u64, u64),
+    pub what: SegmentSpec,
+    /// The source and destination devices of a move.
+    pvs: Vec<Arc<dyn BlockDevice>>,
+    pub copies: MirrorDevice,
+    /// `copies` as a block device, for use in tables.
+    pub device: Arc<dyn BlockDevice>,
+    kept: Mutex<Option<Arc<ResyncHandle>>>,
+}
+
+impl ImageSet {
+    pub fn kept(&self) -> Option<Arc<ResyncHandle>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn is_moving(&self) -> bool {
+        matches!(self.what, SegmentSpec::Moving(..))
+    }
+
+    /// Starts the resync worker, unless it is running.
+    pub fn keep(&self, keepers: &ResyncThread) -> Result<(), VolumeError> {
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.is_none() {
+            *kept = Some(keepers.keep(&self.copies)?);
+        }
+        Ok(())
+    }
+
+    /// Whether this image set implements the given segment on these devices, and so can be reused.
+    pub fn is(&self, lv: Uuid, place: (u64, u64), what: &SegmentSpec, pvs: &[Arc<dyn BlockDevice>]) -> bool {
+        let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_map::is_same(one, other);
+        (self.lv, self.place) == (lv, place)
+            && self.what == *what
+            && self.pvs.len() == pvs.len()
+            && self.pvs.iter().zip(pvs).all(is_same)
+    }
+
+    fn new(
+        lv: Uuid,
+        place: (u64, u64),
+        what: SegmentSpec,
+        pvs: Vec<Arc<dyn BlockDevice>>,
+        copies: MirrorDevice,
+    ) -> Arc<ImageSet> {
+        let device = Arc::new(copies.clone());
+        Arc::new(ImageSet { lv, place, what, pvs, copies, device, kept: Mutex::default() })
+    }
+
+    /// Creates the image set for extents that move from the first of `ends` to the second.
+    pub fn moving(
+        lv: Uuid,
+        place: (u64, u64),
+        what: &SegmentSpec,
+        ends: [DeviceOffset; 2],
+    ) -> Result<Arc<ImageSet>, VolumeError> {
+        let SegmentSpec::Moving(region_bytes, _) = what else {
+            return Err(VolumeError::new("no extents move there"));
+        };
+        let pvs = ends.iter().map(|at| Arc::clone(&at.device)).collect();
+        let end = |at: DeviceOffset| {
+            let table =
+                MappingTable::new(&[TableSegment { bytes: place.1, kind: SegmentTarget::Linear(at) }], false);
+            table.map(|table| MappedVolume::new(table) as Arc<dyn BlockDevice>)
+        };
+        let [from, to] = ends.map(end);
+        let wrong = |e: &dyn std::fmt::Display| VolumeError::new(format!("extents that move: {e}"));
+        let (from, to) = (from.map_err(|e| wrong(&e))?, to.map_err(|e| wrong(&e))?);
+        let copies = MirrorDevice::moving(from, to, *region_bytes).map_err(|e| wrong(&e))?;
+        Ok(ImageSet::new(lv, place, what.clone(), pvs, copies))
+    }
+
+    /// Creates the image set of a raid1. `said` holds the contents of the images' metadata volumes.
+    pub fn raid(
+        lv: Uuid,
+        place: (u64, u64),
+        (what, raid): (&SegmentSpec, &RaidSpec),
+        images: Vec<Option<MirrorImage>>,
+        said: &[Option<Vec<u8>>],
+    ) -> Result<Arc<ImageSet>, VolumeError> {
+        let about = RaidParameters {
+            size_bytes: place.1,
+            region_bytes: raid.region_bytes,
+            is_synced: raid.is_synced,
+        };
+        let copies =
+            MirrorDevice::raid1(images, said, about).map_err(|e| VolumeError::new(format!("raid1: {e}")))?;
+        Ok(ImageSet::new(lv, place, what.clone(), Vec::new(), copies))
+    }
+}
+
+/// Reads a raid's metadata volume through its current or pending table.
+pub(crate) fn read_log(table: &MappingTable) -> Result<Vec<u8>, VolumeError> {
+    let failed =
+        |e: &dyn std::fmt::Display| VolumeError::new(format!("the metadata of an image cannot be read: {e}"));
+    let len = table.size_bytes().min(LOG_BYTES_MAX as u64) as usize;
+    let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
+    let mut said = Vec::with_capacity(len);
+    while said.len() < len {
+        let piece = (len - said.len()).min(1 << 20);
+        said.extend_from_slice(&volume.read(said.len() as u64, piece).map_err(|e| failed(&e))?);
+    }
+    Ok(said)
+}
+
+/// Opens the snapshot store on `device`. `table` is the device's current or pending table.
+pub(crate) fn open_store(
+    device: Arc<dyn BlockDevice>,
+    table: &MappingTable,
+    (origin_bytes, of): (u64, CowStoreSpec),
+) -> Result<Arc<CowStore>, VolumeError> {
+    let failed = |e: &dyn std::fmt::Display| VolumeError::new(format!("the store of a snapshot: {e}"));
+    let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
+    let mut io = |ask: StoreRequest<'_>| -> Result<Buf, IoError> {
+        match ask {
+            StoreRequest::Read(at, len) => volume.read(at, len),
+            StoreRequest::Write(at, bytes) => volume.write(at, bytes, true).map(|()| Buf::zeroed(0)),
+        }
+    };
+    CowStore::open(device, origin_bytes, of.chunk_sectors, &mut io).map_err(|e| failed(&e))
+}
+
+/// The user-visible device of a snapshot or an origin.
+#[derive(Clone, Debug)]
+pub(crate) struct SnapshotLayer {
+    pub lv: Uuid,
+    pub view: SnapshotRole,
+    /// The underlying origin device.
+    pub on: Arc<dyn BlockDevice>,
+    pub stores: Vec<Arc<CowStore>>,
+    pub device: Arc<dyn BlockDevice>,
+    /// The merge in progress, if a snapshot is being merged into this origin.
+    pub merge: Option<Arc<ActiveMerge>>,
+}
+
+/// The merge of a snapshot into its origin.
+#[derive(Debug)]
+pub(crate) struct ActiveMerge {
+    /// The UUID of the snapshot's store.
+    pub lv: Uuid,
+    pub merging: Arc<MergingOrigin>,
+    work: Mutex<Option<MergeHandle>>,
+}
+
+impl ActiveMerge {
+    pub fn new(lv: Uuid, merging: Arc<MergingOrigin>) -> Arc<ActiveMerge> {
+        Arc::new(ActiveMerge { lv, merging, work: Mutex::default() })
+    }
+
+    /// Starts the merge unless it is running. Returns its result once it has finished.
+    pub fn go_on(&self, keepers: &ResyncThread) -> Result<Option<Result<(), IoError>>, VolumeError> {
+        let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
+        let merged = match &*work {
+            Some(merged) => merged,
+            None => work.insert(keepers.merge(&self.merging)?),
+        };
+        let told = merged.told();
+        if matches!(told, Some(Err(_))) {
+            // The next call restarts the merge.
+            *work = None;
+        }
+        Ok(told)
+    }
+
+    /// Whether the merge has finished successfully.
+    pub fn is_over(&self) -> bool {
+        let work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
+        work.as_ref().is_some_and(|merged| merged.told() == Some(Ok(())))
+    }
+}
+
+impl SnapshotLayer {
+    /// Whether this device matches the given configuration, and so can be reused.
+    pub fn is(
+        &self,
+        lv: Uuid,
+        view: &SnapshotRole,
+        on: &Arc<dyn BlockDevice>,
+        stores: &[Arc<CowStore>],
+    ) -> bool {
+        self.lv == lv
+            && self.view == *view
+            && clvm_map::is_same(&self.on, on)
+            && self.stores.len() == stores.len()
+            && self.stores.iter().zip(stores).all(|(one, other)| Arc::ptr_eq(one, other))
+    }
+}

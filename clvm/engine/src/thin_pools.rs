@@ -1,0 +1,229 @@
+//! Active thin pools, and the processing of their messages in the VG metadata.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use block::{BlockDevice, Buf, IoError, Op};
+use clvm_map::{DurableThin, MappedVolume};
+use clvm_metadata::vg::{Discards, SegmentKind, Thin, ThinMessage, ThinPool};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_thin::{DeviceDetails, Pool, PoolDevice, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions};
+use reactor::BlockingDevice;
+
+use crate::error::VolumeError;
+
+/// How long writes wait for free space, unless the pool is set to fail them immediately.
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to sleep while another thread is working on the pool.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A pool's configuration from the VG metadata.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PoolSpec {
+    pub metadata: Uuid,
+    pub data: Uuid,
+    pub options: PoolOptions,
+}
+
+impl PoolSpec {
+    pub fn new(pool: &ThinPool, [metadata, data]: [Uuid; 2], refuses_when_full: bool) -> PoolSpec {
+        let options = PoolOptions {
+            chunk_sectors: pool.chunk_size,
+            zero_new_blocks: pool.zero_new_blocks,
+            discard: pool.discards != Discards::Ignore,
+            discard_passdown: pool.discards == Discards::Passdown,
+            no_space_after: if refuses_when_full { Duration::ZERO } else { NO_SPACE_TIMEOUT },
+        };
+        PoolSpec { metadata, data, options }
+    }
+}
+
+/// An active thin pool.
+#[derive(Debug)]
+pub(crate) struct ActivePool {
+    pub lv: Uuid,
+    pub of: PoolSpec,
+    pub pool: Arc<Pool>,
+    /// The metadata volume and the data volume.
+    volumes: [Arc<MappedVolume>; 2],
+    /// A counter of the events that may have unmapped or shared chunks.
+    losses: Arc<AtomicU64>,
+}
+
+/// One thread's blocking access to both volumes of a pool.
+struct PoolHandles {
+    metadata: BlockingDevice,
+    data: BlockingDevice,
+}
+
+impl PoolHandles {
+    fn open(volumes: [Arc<MappedVolume>; 2]) -> Result<PoolHandles, VolumeError> {
+        let [metadata, data] = volumes.map(|volume| BlockingDevice::open(volume as Arc<dyn BlockDevice>));
+        let failed =
+            |e: std::io::Error| VolumeError::new(format!("a volume of a pool cannot be opened: {e}"));
+        Ok(PoolHandles { metadata: metadata.map_err(failed)?, data: data.map_err(failed)? })
+    }
+
+    fn carry_out(&self, ask: PoolIoRequest<'_>) -> Result<Buf, IoError> {
+        match ask {
+            PoolIoRequest::Read(at, len) => return self.metadata.read(at, len),
+            PoolIoRequest::Write(at, bytes) => self.metadata.write(at, bytes, false)?,
+            PoolIoRequest::Flush(PoolDevice::Metadata) => self.metadata.flush()?,
+            PoolIoRequest::Flush(PoolDevice::Data) => self.data.flush()?,
+            PoolIoRequest::Discard(at, len) => drop(self.data.apply(Op::Discard, at, len)?),
+            PoolIoRequest::Pause => std::thread::sleep(BUSY_POLL_INTERVAL),
+        }
+        Ok(Buf::zeroed(0))
+    }
+}
+
+fn failed(failure: impl std::fmt::Display) -> VolumeError {
+    VolumeError::new(format!("a thin pool: {failure}"))
+}
+
+fn beside(volume: &MappedVolume) -> Arc<MappedVolume> {
+    MappedVolume::new((*volume.table()).clone())
+}
+
+impl ActivePool {
+    /// Opens a pool on `volumes`. `now` holds the same volumes with their pending tables.
+    pub fn open(
+        lv: Uuid,
+        of: PoolSpec,
+        volumes: [Arc<MappedVolume>; 2],
+        now: [Arc<MappedVolume>; 2],
+    ) -> Result<Arc<ActivePool>, VolumeError> {
+        let ways = PoolHandles::open(now)?;
+        let [metadata, data] = volumes.clone().map(|volume| volume as Arc<dyn BlockDevice>);
+        let pool = Pool::open(metadata, data, of.options, &mut |ask| ways.carry_out(ask));
+        let pool = pool.map_err(|e| VolumeError::new(format!("the thin pool cannot be used: {e}")))?;
+        Ok(Arc::new(ActivePool { lv, of, pool, volumes, losses: Arc::default() }))
+    }
+
+    fn with_io<T>(
+        &self,
+        work: impl FnOnce(&Pool, &mut clvm_thin::PoolIoFn<'_>) -> Result<T, PoolMessageError>,
+    ) -> Result<T, VolumeError> {
+        let [metadata, data] = &self.volumes;
+        let ways = PoolHandles::open([beside(metadata), beside(data)])?;
+        let done = work(&self.pool, &mut |ask| ways.carry_out(ask));
+        done.map_err(failed)
+    }
+
+    /// Wraps a thin volume so that its completed writes survive this process, for users that outlive it.
+    pub fn anchored(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
+        let chunk_bytes = u64::from(self.of.options.chunk_sectors) * 512;
+        Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.losses)))
+    }
+
+    /// Describes what happens to writes to unallocated chunks when the pool is full.
+    pub fn when_full(&self) -> String {
+        match self.of.options.no_space_after.as_secs() {
+            0 => "writes to new places fail".to_owned(),
+            seconds => format!("writes to new places wait for {seconds} s, and then fail"),
+        }
+    }
+
+    /// Commits the metadata, bypassing the gates of the pool's volumes. The caller must hold `Volumes::changes`, so that their
+    /// tables cannot be replaced meanwhile.
+    pub fn commit(&self) -> Result<(), VolumeError> {
+        self.with_io(Pool::commit)
+    }
+
+    /// Commits the metadata as a user's flush does: a table change waits for each write, and later writes use the new table.
+    pub fn commit_through_gates(&self) -> Result<(), VolumeError> {
+        let ways = PoolHandles::open(self.volumes.clone())?;
+        self.pool.commit(&mut |ask| ways.carry_out(ask)).map_err(failed)
+    }
+
+    /// Lists the pool's thin volumes.
+    pub fn volumes(&self) -> Result<Vec<(u32, DeviceDetails)>, VolumeError> {
+        self.with_io(Pool::volumes)
+    }
+
+    /// Processes the pool's messages in the VG metadata, unless that has already been done.
+    pub fn tell(&self, text: &VolumeGroup) -> Result<(), VolumeError> {
+        let Some((lv, pool)) = of_text(text, self.lv) else { return Ok(()) };
+        // Pick up the current size, so that usage is reported against it.
+        self.with_io(Pool::grow)?;
+        let found = self.pool.figures().transaction_id;
+        let wanted = pool.transaction_id;
+        let is_next = !pool.messages.is_empty() && found + 1 == wanted;
+        if found != wanted && !is_next {
+            return Err(VolumeError::new(format!(
+                "Thin pool {}/{} transaction_id is {found}, while expected {wanted}: it was changed by somebody else, or its metadata are \
+                 of another time.",
+                text.name, lv.name
+            )));
+        }
+        if pool.messages.is_empty() {
+            return Ok(());
+        }
+        self.losses.fetch_add(1, Ordering::SeqCst);
+        let told = self.with_io(|in_use, io| {
+            for message in &pool.messages {
+                let known = in_use.volumes(io)?;
+                let has = |device: u32| known.iter().any(|(volume, _)| *volume == device);
+                match message {
+                    ThinMessage::Delete(device) if has(*device) => {
+                        in_use.tell(PoolMessage::Delete(*device), io)?;
+                    }
+                    ThinMessage::Delete(_) => {}
+                    ThinMessage::Create(name) => {
+                        let Some(thin) = thin(text, name).filter(|thin| !has(thin.device_id)) else {
+                            continue;
+                        };
+                        let volume = thin.device_id;
+                        let origin = thin.origin.as_ref().and_then(|origin| self::thin(text, origin));
+                        let message = match origin {
+                            Some(origin) => PoolMessage::CreateSnap { volume, origin: origin.device_id },
+                            None => PoolMessage::CreateThin(volume),
+                        };
+                        in_use.tell(message, io)?;
+                    }
+                }
+            }
+            if is_next {
+                in_use.tell(PoolMessage::SetTransactionId { old: found, new: wanted }, io)
+            } else {
+                Ok(())
+            }
+        });
+        self.losses.fetch_add(1, Ordering::SeqCst);
+        told
+    }
+
+    /// Whether the pool has processed all of its messages in the VG metadata.
+    pub fn is_told(&self, text: &VolumeGroup) -> bool {
+        let transaction_id = self.pool.figures().transaction_id;
+        of_text(text, self.lv)
+            .is_none_or(|(_, pool)| pool.messages.is_empty() || pool.transaction_id == transaction_id)
+    }
+}
+
+fn thin<'t>(text: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
+    match &text.lv(name)?.segments.first()?.kind {
+        SegmentKind::Thin(thin) => Some(thin),
+        _ => None,
+    }
+}
+
+/// Looks up a pool in a VG's metadata.
+pub(crate) fn of_text(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
+    let lv = text.lvs.iter().find(|other| other.uuid == lv)?;
+    match &lv.segments.first()?.kind {
+        SegmentKind::ThinPool(pool) => Some((lv, pool)),
+        _ => None,
+    }
+}
+
+/// Returns the thin volumes that pending messages will snapshot. They must be suspended while that happens.
+pub(crate) fn origins(text: &VolumeGroup) -> Vec<Uuid> {
+    let pools = text.lvs.iter().filter_map(|lv| of_text(text, lv.uuid));
+    let created = pools.flat_map(|(_, pool)| &pool.messages).filter_map(|message| match message {
+        ThinMessage::Create(name) => thin(text, name)?.origin.as_ref(),
+        ThinMessage::Delete(_) => None,
+    });
+    created.filter_map(|name| Some(text.lv(name)?.uuid)).collect()
+}

@@ -1,0 +1,617 @@
+//! Tests with two nodes that use one group on a shared disk.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use base::random::SeededRandom;
+use block::{BlockDevice, MemoryDevice, Registry};
+use clvm_metadata::label::{Label, PvLayout};
+use clvm_metadata::text::TextFormat;
+use clvm_metadata::vg::{CreationInfo, Flags};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_volume::create::{CreateLv, create};
+use clvm_volume::group::{CreateGroup, NewPv, create_group};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::resize::{ExtendLv, extend};
+use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_volume::{ChangeContext, SizeSpec, remove};
+use plinth_clvm_engine::api::{
+    ActivateRequest, ClusterActivation, CommitRequest, DeactivateRequest, DeviceRange,
+};
+use plinth_clvm_engine::{BootActivation, PeerNodes, VolumeEngine, VolumeError};
+use reactor::BlockingDevice;
+use world::TestDir;
+
+use crate::node::{MIB, MockVolumeHost};
+
+const DISK: &str = "/dev/drbd0";
+
+/// Adapts the shared disk so that a PV can be created on it.
+struct SharedDisk(Arc<dyn BlockDevice>);
+
+impl clvm_store::Device for SharedDisk {
+    fn name(&self) -> &str {
+        DISK
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.0.geometry().size_bytes
+    }
+
+    fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        bytes.copy_from_slice(&BlockingDevice::open(Arc::clone(&self.0))?.read(offset, bytes.len()).unwrap());
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        BlockingDevice::open(Arc::clone(&self.0))?.write(offset, bytes, true).map_err(io::Error::other)
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A mock connection to the other node.
+#[derive(Default)]
+struct MockPeer {
+    other: Mutex<Weak<VolumeEngine>>,
+    place: AtomicU64,
+    is_cut: AtomicBool,
+    /// The volumes that were suspended on the other node.
+    held: Mutex<Vec<Uuid>>,
+    /// The volumes that this node has locked, and whether each lock is exclusive.
+    rights: Mutex<BTreeMap<Uuid, bool>>,
+    /// Runs while this node acquires its next lock.
+    meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+}
+
+impl MockPeer {
+    fn next(&self) -> u64 {
+        self.place.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    fn other(&self) -> Arc<VolumeEngine> {
+        self.other.lock().unwrap().upgrade().unwrap()
+    }
+}
+
+impl PeerNodes for MockPeer {
+    fn step(&self, _: Uuid, step: clvm_cluster::BackupStep) -> Vec<String> {
+        panic!("nothing is copied here: {step:?}")
+    }
+
+    fn nodes(&self) -> (u32, Vec<u32>) {
+        panic!("nothing is copied here")
+    }
+
+    fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
+        self.held.lock().unwrap().extend(&volumes);
+        self.other().hold(group, &volumes, self.next())?;
+        match self.is_cut.load(Ordering::Relaxed) {
+            true => Err(VolumeError::new("node 2 does not answer")),
+            false => Ok(()),
+        }
+    }
+
+    fn reload(&self, group: Uuid) -> Vec<String> {
+        self.other().reload(group, self.next()).err().map(|e| e.words).into_iter().collect()
+    }
+
+    fn claim(
+        &self,
+        _: &VolumeGroup,
+        volume: &LogicalVolume,
+        is_exclusive: bool,
+    ) -> Result<Option<bool>, VolumeError> {
+        let there = self.other().list().iter().any(|active| active.uuid == volume.uuid.to_string());
+        if there && is_exclusive {
+            return Err(VolumeError::busy(format!("{} is in use on the other node", volume.name)));
+        }
+        self.meanwhile.lock().unwrap().take().into_iter().for_each(|happen| happen());
+        Ok(self.rights.lock().unwrap().insert(volume.uuid, is_exclusive))
+    }
+
+    fn release(&self, _: Uuid, volume: Uuid) {
+        self.rights.lock().unwrap().remove(&volume);
+    }
+
+    fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
+        self.other().activate_too(group, volumes).err().map(|e| e.words).into_iter().collect()
+    }
+
+    fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String> {
+        self.other().deactivate_too(group, volumes).err().map(|e| e.words).into_iter().collect()
+    }
+
+    fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+        self.lock(group)
+    }
+
+    fn lock(&self, _: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+        Ok(Box::new(()))
+    }
+}
+
+struct NodePair {
+    nodes: [(Arc<Registry>, Arc<VolumeEngine>, Arc<MockPeer>); 2],
+    around: [Arc<MockVolumeHost>; 2],
+    label: Label,
+    group: VolumeGroup,
+    random: SeededRandom,
+    folders: [TestDir; 2],
+}
+
+impl NodePair {
+    /// Creates two nodes that share a disk with a clustered group on it.
+    fn new() -> NodePair {
+        let disk: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(256 * MIB, 512));
+        let mut random = SeededRandom::new(5);
+        let folders = [TestDir::new(), TestDir::new()];
+        // Do not scan the devices of the host that runs the test.
+        for folder in &folders {
+            folder.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
+        }
+        let around = [(); 2].map(|()| Arc::<MockVolumeHost>::default());
+        let nodes = [0, 1].map(|node| {
+            let folder = &folders[node];
+            let registry = Arc::<Registry>::default();
+            assert!(registry.insert(DISK, Arc::clone(&disk)).is_ok());
+            let around = Arc::clone(&around[node]);
+            let volumes = Arc::new(VolumeEngine::new(folder.root().clone(), Arc::clone(&registry), around));
+            (registry, volumes, Arc::<MockPeer>::default())
+        });
+        for (own, other) in [(0, 1), (1, 0)] {
+            *nodes[own].2.other.lock().unwrap() = Arc::downgrade(&nodes[other].1);
+            nodes[own].1.set_others(Some(Arc::clone(&nodes[own].2) as Arc<dyn PeerNodes>));
+        }
+        let (uuid, device) = (Uuid::random(&mut random), SharedDisk(Arc::clone(&disk)));
+        let label = clvm_store::pv::create(&device, uuid, None, &PvLayout::default()).unwrap();
+        let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+        let wish = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
+        let group = create_group(&wish, &[NewPv::of(&label, DISK)], &mut occasion).unwrap();
+        let mut pair = NodePair { nodes, around, label, group: group.clone(), random, folders };
+        pair.commit(0, 0, group).unwrap();
+        pair
+    }
+
+    fn commit(&mut self, node: usize, from: u32, next: VolumeGroup) -> Result<Vec<String>, VolumeError> {
+        let (text, group) = (next.print(&CreationInfo::default(), TextFormat::Disk), next.uuid.to_string());
+        let remarks =
+            self.nodes[node].1.commit(&CommitRequest { group, from, text, devices: self.devices() })?;
+        self.group = next;
+        Ok(remarks)
+    }
+
+    fn devices(&self) -> BTreeMap<String, String> {
+        BTreeMap::from([(self.label.uuid.to_string(), DISK.to_owned())])
+    }
+
+    fn change(
+        &mut self,
+        node: usize,
+        change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_volume::ChangeResult,
+    ) -> Result<Vec<String>, VolumeError> {
+        let mut occasion = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
+        let next = change(&self.group, &mut occasion).unwrap();
+        self.commit(node, self.group.seqno, next)
+    }
+
+    fn activate(&self, node: usize, name: &str) {
+        let (group, volumes, devices) = ("vg".to_owned(), vec![name.to_owned()], self.devices());
+        let wish = ActivateRequest { group, volumes, devices, ..ActivateRequest::default() };
+        self.nodes[node].1.activate(&wish).unwrap();
+    }
+
+    fn device(&self, node: usize, name: &str) -> Arc<dyn BlockDevice> {
+        self.nodes[node].0.get(&format!("/dev/vg/{name}")).unwrap()
+    }
+}
+
+fn linear(
+    name: &'static str,
+    extents: u32,
+) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_volume::ChangeResult {
+    move |group, occasion| {
+        let wish = CreateLv { name: Some(name), ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
+        create(group, &wish, occasion)
+    }
+}
+
+#[test]
+fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("shared", 4)).unwrap();
+    pair.change(1, linear("between", 1)).unwrap();
+    (0..2).for_each(|node| pair.activate(node, "shared"));
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        // A user on the second node does I/O throughout.
+        let (device, stop) = (pair.device(1, "shared"), &stop);
+        let writes = scope.spawn(move || {
+            let user = BlockingDevice::open(device).unwrap();
+            let mut rounds = 0u32;
+            // Run at least once, however late this thread starts.
+            while rounds == 0 || !stop.load(Ordering::Relaxed) {
+                rounds += 1;
+                user.write(0, &[rounds as u8; 4096], false).unwrap();
+                assert_eq!(user.read(0, 4096).unwrap()[..], [rounds as u8; 4096]);
+            }
+        });
+        for extents in 5..12 {
+            let size = SizeSpec::Extents(extents);
+            let remarks = pair.change(0, |group, occasion| {
+                let (choice, stripes) = (PvSelection::all(group), None);
+                let wish =
+                    ExtendLv { name: "shared", size, is_added: false, stripes, choice, allocation: None };
+                extend(group, &wish, occasion)
+            });
+            assert_eq!(remarks.unwrap(), Vec::<String>::new());
+            let sizes = [0, 1].map(|node| pair.device(node, "shared").geometry().size_bytes);
+            assert_eq!(sizes, [u64::from(extents) * 4 * MIB; 2]);
+            let last = sizes[0] - 4096;
+            BlockingDevice::open(pair.device(0, "shared"))
+                .unwrap()
+                .write(last, &[extents as u8; 4096], true)
+                .unwrap();
+            let there = BlockingDevice::open(pair.device(1, "shared")).unwrap();
+            assert_eq!(there.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
+        }
+        stop.store(true, Ordering::Relaxed);
+        writes.join().unwrap();
+    });
+}
+
+#[test]
+fn a_change_that_somebody_cannot_follow_is_not_made() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.change(0, linear("two", 4)).unwrap();
+    (0..2).for_each(|node| pair.activate(node, "two"));
+    assert!(pair.nodes[0].2.held.lock().unwrap().is_empty(), "nothing moves for a new volume");
+    pair.nodes[0].2.is_cut.store(true, Ordering::Relaxed);
+    let before = pair.group.clone();
+    let gone = pair.change(0, |group, _| remove::remove(group, "one"));
+    assert_eq!(gone.unwrap_err().words, "node 2 does not answer");
+    assert!(pair.nodes[1].1.held().is_empty(), "the other node goes on");
+    pair.nodes[0].2.is_cut.store(false, Ordering::Relaxed);
+    assert_eq!(pair.group, before);
+    pair.change(0, |group, _| remove::remove(group, "one")).unwrap();
+    // Outside a cluster, the node cannot know what the other nodes are doing.
+    pair.nodes[0].1.set_others(None);
+    let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
+    assert!(alone.contains("in no cluster"), "{alone}");
+}
+
+#[test]
+fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
+    let mut pair = NodePair::new();
+    let on_its_way = |pair: &NodePair| {
+        let (_, volumes, line) = pair.nodes[0].clone();
+        volumes.set_others(None);
+        *pair.around[0].absence.lock().unwrap() = Some("this node has no quorum".into());
+        *pair.around[0].meanwhile.lock().unwrap() = Some(Box::new(move || volumes.set_others(Some(line))));
+    };
+    let there = |pair: &NodePair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
+    on_its_way(&pair);
+    pair.change(0, linear("one", 4)).unwrap();
+    on_its_way(&pair);
+    let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
+    pair.nodes[0]
+        .1
+        .activate_together(&ActivateRequest { group, volumes, devices, ..ActivateRequest::default() })
+        .unwrap();
+    assert_eq!(there(&pair), [true; 2]);
+    // A node that fails to join reports why, and does not claim to have notified the others.
+    pair.nodes[0].1.set_others(None);
+    let refused = pair.change(0, linear("two", 1)).unwrap_err();
+    assert_eq!(refused.words, "VG vg: it is clustered, and this node has no quorum");
+    let go = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
+    let refused = pair.nodes[0].1.deactivate_together(&go).unwrap_err();
+    assert_eq!(refused.words, "VG vg: its volumes stay active on other nodes: this node has no quorum");
+    assert_eq!(there(&pair), [false, true]);
+    on_its_way(&pair);
+    pair.nodes[0].1.deactivate_together(&go).unwrap();
+    assert_eq!(there(&pair), [false; 2]);
+}
+
+/// lvm.conf as `lvmconf --enable-cluster` leaves it.
+const CLUSTER_LVM_CONF: &str = "devices { scan = [] }\nglobal { locking_type = 3 }\n";
+
+#[test]
+fn groups_are_activated_once_after_a_start_of_the_machine_and_not_by_the_next_daemon() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
+    let (registry, volumes, line) = pair.nodes[1].clone();
+    volumes.start_groups(&mut BootActivation::default());
+    let left = volumes
+        .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
+        .unwrap();
+    assert_eq!(left, ["/dev/vg/one"]);
+    let next = VolumeEngine::new(pair.folders[1].root().clone(), registry, Arc::<MockVolumeHost>::default());
+    next.set_others(Some(line));
+    next.start_groups(&mut BootActivation::default());
+    assert_eq!(next.list(), []);
+}
+
+#[test]
+fn nothing_is_activated_on_the_disk_of_a_replicated_device_that_is_not_up_yet() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
+    let volumes = &pair.nodes[1].1;
+    for (promised, active) in
+        [(Ok(vec![DISK.to_owned()]), 0), (Err("drbd.conf: line 3".to_owned()), 0), (Ok(Vec::new()), 1)]
+    {
+        let is_known = promised.is_ok();
+        *pair.around[1].promised.lock().unwrap() = Some(promised);
+        volumes.start_groups(&mut BootActivation::default());
+        assert_eq!(volumes.list().len(), active);
+        assert_eq!(volumes.activate_too("vg", &["one".to_owned()]).is_ok(), is_known);
+        assert_eq!(volumes.list().len(), active);
+    }
+}
+
+#[test]
+fn what_only_one_node_can_use_is_not_made_of_what_two_do() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    (0..2).for_each(|node| pair.activate(node, "one"));
+    let snapshot = |group: &VolumeGroup, occasion: &mut ChangeContext<'_>| {
+        let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
+        let (chunk_size, is_read_only) = (8, false);
+        let wish =
+            CreateSnapshot { name: Some("snap"), origin: "one", size, chunk_size, choice, is_read_only };
+        create_snapshot(group, &wish, occasion)
+    };
+    let refused = pair.change(0, snapshot).unwrap_err();
+    assert!(refused.is_busy && refused.words.contains("in use on the other node"), "{refused}");
+    pair.nodes[1]
+        .1
+        .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
+        .unwrap();
+    pair.change(0, snapshot).unwrap();
+}
+
+#[test]
+fn what_another_node_uses_is_not_removed_or_reduced() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.activate(1, "one");
+    let remove = |group: &VolumeGroup, _: &mut ChangeContext<'_>| remove::remove(group, "one");
+    let reduce =
+        |group: &VolumeGroup, _: &mut ChangeContext<'_>| clvm_volume::resize::reduce(group, "one", 1, None);
+    let refused = [pair.change(0, remove).unwrap_err(), pair.change(0, reduce).unwrap_err()];
+    assert!(refused.iter().all(|e| e.is_busy && e.words.contains("in use on the other node")), "{refused:?}");
+    let text = String::new();
+    let (group, from, devices) = (pair.group.uuid.to_string(), pair.group.seqno, pair.devices());
+    let gone = pair.nodes[0].1.commit(&CommitRequest { group, from, text, devices }).unwrap_err();
+    assert!(gone.words.contains("in use on the other node"), "{gone}");
+    assert!(pair.nodes[0].2.rights.lock().unwrap().is_empty(), "nothing is left of that");
+    // The node that uses the volume may reduce and remove it.
+    pair.change(1, reduce).unwrap();
+    let one = pair.group.lvs[0].uuid;
+    assert_eq!(pair.nodes[1].2.rights.lock().unwrap().get(&one), Some(&false), "beside others again");
+    pair.change(1, remove).unwrap();
+    assert!(pair.nodes[1].2.rights.lock().unwrap().is_empty());
+}
+
+#[test]
+fn who_is_refused_one_volume_keeps_the_rights_to_all() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.change(0, linear("two", 4)).unwrap();
+    pair.activate(0, "one");
+    (0..2).for_each(|node| pair.activate(node, "two"));
+    let before = pair.nodes[0].2.rights.lock().unwrap().clone();
+    assert_eq!(before.values().collect::<Vec<_>>(), [&false; 2]);
+    let volumes = vec!["one".to_owned(), "two".to_owned()];
+    let (group, devices, share) = ("vg".to_owned(), pair.devices(), ClusterActivation::Exclusive);
+    let wish = ActivateRequest { group, volumes, devices, share, ..ActivateRequest::default() };
+    assert!(pair.nodes[0].1.activate(&wish).unwrap_err().is_busy);
+    assert_eq!(*pair.nodes[0].2.rights.lock().unwrap(), before);
+    pair.nodes[1]
+        .1
+        .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
+        .unwrap();
+    pair.nodes[0].1.activate(&wish).unwrap();
+    assert_eq!(pair.nodes[0].2.rights.lock().unwrap().values().collect::<Vec<_>>(), [&true; 2]);
+}
+
+#[test]
+fn the_end_of_one_change_is_not_that_of_the_next() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.activate(1, "one");
+    let (volumes, group) = (&pair.nodes[1].1, pair.group.uuid);
+    // A late reload: the cluster may have stopped waiting for its sender, and the next change has already begun.
+    volumes.hold(group, &[], 105).unwrap();
+    volumes.reload(group, 104).unwrap();
+    assert_eq!(volumes.held(), ["vg"]);
+    volumes.reload(group, 106).unwrap();
+    assert_eq!(volumes.held(), Vec::<String>::new());
+    // A suspend request that arrives after its change has finished.
+    volumes.hold(group, &[], 103).unwrap();
+    assert_eq!(volumes.held(), Vec::<String>::new());
+    volumes.has_held(106);
+    volumes.hold(group, &[], 107).unwrap();
+    assert_eq!(volumes.held(), ["vg"]);
+}
+
+#[test]
+fn who_looks_on_reads_what_a_pv_says_and_no_data() {
+    /// A device as a read-only observer sees it.
+    struct View(Arc<VolumeEngine>, &'static str);
+    impl clvm_store::Device for View {
+        fn name(&self) -> &str {
+            self.1
+        }
+        fn size_bytes(&self) -> u64 {
+            256 * MIB
+        }
+        fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+            let (device, len) = (self.1.to_owned(), bytes.len() as u64);
+            let piece = DeviceRange { device, offset, bytes: len, data: String::new() };
+            let data = self.0.read_metadata(&piece).map_err(|e| io::Error::other(e.words))?.data;
+            for (at, byte) in bytes.iter_mut().enumerate() {
+                *byte = u8::from_str_radix(&data[2 * at..2 * at + 2], 16).unwrap();
+            }
+            Ok(())
+        }
+        fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+            Err(io::ErrorKind::PermissionDenied.into())
+        }
+        fn flush(&self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    let plain: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(256 * MIB, 512));
+    BlockingDevice::open(Arc::clone(&plain)).unwrap().write(0, &[7; 4096], true).unwrap();
+    assert!(pair.nodes[0].0.insert("/dev/plain", plain).is_ok());
+    let view = |name| View(Arc::clone(&pair.nodes[0].1), name);
+    let found = clvm_store::look(vec![Arc::new(view(DISK))], clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
+    assert_eq!(found.group(pair.group.uuid).unwrap().group.lvs.len(), 1);
+    let read = |name, offset: u64| {
+        let mut bytes = [1; 512];
+        clvm_store::Device::read(&view(name), offset, &mut bytes).map(|()| bytes)
+    };
+    assert_eq!(read("/dev/plain", 0).unwrap(), [0; 512], "what is no PV is nobody's business");
+    for (name, offset) in [(DISK, 8 * MIB), ("/dev/plain", 8 * MIB)] {
+        let refused = read(name, offset).unwrap_err().to_string();
+        assert!(refused.contains("only metadata of PVs"), "{refused}");
+    }
+}
+
+#[test]
+fn who_is_out_of_the_cluster_does_not_write_any_more() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.activate(1, "one");
+    let user = BlockingDevice::open(pair.device(1, "one")).unwrap();
+    user.write(0, &[1; 4096], true).unwrap();
+    pair.nodes[1].1.give_up("this node was fenced");
+    assert!(user.write(0, &[2; 4096], true).is_err());
+    assert!(pair.nodes[1].0.get("/dev/vg/one").is_none());
+    let awaited = pair.nodes[1].1.awaited();
+    assert_eq!(awaited, [("/dev/vg/one".to_owned(), "this node was fenced".to_owned())]);
+    pair.activate(0, "one");
+    assert_eq!(BlockingDevice::open(pair.device(0, "one")).unwrap().read(0, 4096).unwrap()[..], [1; 4096]);
+}
+
+#[test]
+fn what_becomes_active_while_a_node_gives_up_is_given_up_too() {
+    let mut pair = NodePair::new();
+    for name in ["one", "two"] {
+        pair.change(0, linear(name, 4)).unwrap();
+    }
+    pair.activate(1, "one");
+    let (volumes, first) = (Arc::clone(&pair.nodes[1].1), pair.device(1, "one"));
+    let (tell, told) = std::sync::mpsc::channel();
+    let meanwhile = move || {
+        let user = BlockingDevice::open(first).unwrap();
+        tell.send(std::thread::spawn(move || volumes.give_up("this node was fenced"))).unwrap();
+        while user.write(0, &[1; 4096], true).is_ok() {}
+    };
+    *pair.nodes[1].2.meanwhile.lock().unwrap() = Some(Box::new(meanwhile));
+    pair.activate(1, "two");
+    told.recv().unwrap().join().unwrap();
+    assert!(pair.nodes[1].0.get("/dev/vg/two").is_none() && pair.nodes[1].1.list().is_empty());
+    assert_eq!(pair.nodes[1].1.awaited().len(), 2);
+}
+
+#[test]
+fn what_is_activated_on_one_node_is_there_on_all() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    let wish = |share| {
+        let (group, volumes) = ("vg".to_owned(), vec!["one".to_owned()]);
+        ActivateRequest { group, volumes, devices: pair.devices(), share, ..ActivateRequest::default() }
+    };
+    let there = || [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
+    let go = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
+    for (share, is_there) in [
+        (ClusterActivation::Usual, [true; 2]),
+        (ClusterActivation::Shared, [true; 2]),
+        (ClusterActivation::Exclusive, [true, false]),
+        (ClusterActivation::Local, [true, false]),
+    ] {
+        pair.nodes[0].1.activate_together(&wish(share)).unwrap();
+        assert_eq!(there(), is_there, "{share:?}");
+        pair.nodes[0].1.deactivate_together(&go).unwrap();
+        assert_eq!(there(), [false; 2], "{share:?}");
+    }
+}
+
+impl NodePair {
+    /// Renames the disk on each node to that node's entry in `names`.
+    fn reach_by(&self, names: [&str; 2]) -> [BTreeMap<String, String>; 2] {
+        [0, 1].map(|node| {
+            let registry = &self.nodes[node].0;
+            let disk = registry.remove(DISK).unwrap();
+            assert!(registry.insert(names[node], disk).is_ok());
+            BTreeMap::from([(self.label.uuid.to_string(), names[node].to_owned())])
+        })
+    }
+
+    fn set_clustered(&mut self, devices: &BTreeMap<String, String>, is: bool) -> Result<(), VolumeError> {
+        let mut next = self.group.clone();
+        next.flags.set(&Flags::CLUSTERED, is);
+        next.seqno += 1;
+        let (text, group) = (next.print(&CreationInfo::default(), TextFormat::Disk), next.uuid.to_string());
+        self.nodes[0].1.commit(&CommitRequest {
+            group,
+            from: self.group.seqno,
+            text,
+            devices: devices.clone(),
+        })?;
+        self.group = next;
+        Ok(())
+    }
+
+    fn activate_by(&self, node: usize, devices: &BTreeMap<String, String>) -> Result<(), VolumeError> {
+        let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], devices.clone());
+        self.nodes[node].1.activate(&ActivateRequest {
+            group,
+            volumes,
+            devices,
+            ..ActivateRequest::default()
+        })
+    }
+}
+
+#[test]
+fn an_nbd_export_is_no_pv_of_a_clustered_group() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    let [export, image] = pair.reach_by(["nbd://store1/pv", "rbd:disks/pv"]);
+    let is_refused =
+        |done: Result<(), VolumeError>| done.unwrap_err().words.contains("for one node at a time");
+    assert!(is_refused(pair.activate_by(0, &export)));
+    assert!(is_refused(pair.set_clustered(&export, true)));
+    pair.set_clustered(&export, false).unwrap();
+    assert!(is_refused(pair.set_clustered(&export, true)));
+    pair.activate_by(1, &image).unwrap();
+}
+
+#[test]
+fn a_volume_of_a_plain_group_on_a_remote_disk_is_active_on_one_node_of_a_cluster() {
+    for names in [
+        ["nbd://store1/pv", "nbd://192.0.2.1:10809/pv?x-timeout=9"],
+        ["rbd:disks/pv:id=web1", "rbd:disks/pv:id=web2:conf=/etc/other.conf"],
+    ] {
+        let mut pair = NodePair::new();
+        pair.change(0, linear("one", 4)).unwrap();
+        let [first, second] = pair.reach_by(names);
+        pair.set_clustered(&first, false).unwrap();
+        pair.activate_by(0, &first).unwrap();
+        let right = pair.around[0].rights.lock().unwrap().first().cloned();
+        *pair.around[1].taken.lock().unwrap() = Some(right.expect("the first node has taken a right"));
+        let refused = pair.activate_by(1, &second).unwrap_err();
+        assert_eq!(refused.words, "Logical volume vg/one is in use on node 2");
+    }
+}

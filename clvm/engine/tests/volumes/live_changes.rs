@@ -1,0 +1,204 @@
+//! Tests of changes to a volume group while its volumes are in use.
+
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::scan::FoundPv;
+use clvm_metadata::vg::SegmentArea;
+use clvm_volume::create::{CreateLv, LvLayout, create};
+use clvm_volume::group::tag_group;
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::pvmove::{PvMoveRequest, begin};
+use clvm_volume::resize::{ExtendLv, extend};
+use clvm_volume::{ChangeContext, SizeSpec, remove, rename};
+use plinth_clvm_engine::ReplicatedDevice;
+
+use crate::node::{MIB, TestNode};
+use crate::writer::{BackgroundWriter, is_full_of};
+
+#[test]
+fn a_volume_is_made_and_used_and_goes() {
+    let mut node = TestNode::new(&[24, 24]);
+    let group = node.create("vgx");
+    assert_eq!(node.commit(0, &group).unwrap_err().words.matches("seqno 1").count(), 1);
+    node.change("vgx", |group, occasion| {
+        let layout = LvLayout::Striped { stripes: 2, stripe_size: 128 };
+        create(
+            group,
+            &CreateLv { name: Some("str"), layout, ..CreateLv::linear(group, SizeSpec::Extents(4)) },
+            occasion,
+        )
+    });
+    assert!(node.activate("vgx", &["none"]).unwrap_err().words.contains("Failed to find logical volume"));
+    node.activate("vgx", &["str"]).unwrap();
+    let user = node.open("/dev/vgx/str");
+    user.write(65536 - 512, &[7; 1024], true).unwrap();
+    assert_eq!(node.active("str").users, Vec::<String>::new());
+    // An open volume cannot be deactivated or removed.
+    let refused = node.deactivate("vgx").unwrap_err();
+    assert!(refused.is_busy && refused.words.contains("somebody who has it open"), "{refused}");
+    assert_eq!(user.read(65536 - 512, 1024).unwrap()[..], [7; 1024]);
+    drop(user);
+    node.around.users.lock().unwrap().push(("/dev/vgx/str".into(), "iqn.x LUN 1".into()));
+    assert!(node.deactivate("vgx").unwrap_err().words.contains("iqn.x LUN 1"));
+    let group = node.group("vgx");
+    let gone = remove::remove(&group, "str").unwrap();
+    assert!(node.commit(group.seqno, &gone).unwrap_err().is_busy);
+    assert_eq!(node.group("vgx").seqno, group.seqno, "nothing was written");
+    node.around.users.lock().unwrap().clear();
+    node.commit(group.seqno, &gone).unwrap();
+    assert!(node.registry.names().is_empty() && node.volumes.list().is_empty());
+    assert_eq!(*node.around.heard.lock().unwrap(), ["+/dev/vgx/str", "-/dev/vgx/str"]);
+}
+
+#[test]
+fn what_a_replicated_device_lies_on_is_no_pv() {
+    let mut node = TestNode::new(&[16, 16]);
+    let group = node.create("vgx");
+    // The replicated device refers to the PV by a different name.
+    let link = node.folder.path("link");
+    std::os::unix::fs::symlink(&node.disks[0], &link).unwrap();
+    let below = vec![link.to_str().unwrap().to_owned()];
+    *node.around.stacked.lock().unwrap() =
+        vec![ReplicatedDevice { name: "/dev/drbd0".into(), below: below.clone(), passed_over: None }];
+    let listed = node.volumes.devices();
+    assert_eq!((listed.len(), &listed[0].name, listed[0].is_below), (1, &below[0], true));
+    let next = tag_group(&group, &["x"], &[]).unwrap();
+    node.commit(group.seqno, &next).unwrap();
+    let seqno = |pv: Option<FoundPv>| {
+        let text = pv.unwrap().areas[0].committed.clone().unwrap().unwrap().text;
+        VolumeGroup::parse(&text).unwrap().0.seqno
+    };
+    // The commit skips the backing disk, because the replication peer would not receive writes made directly to it.
+    assert_eq!(node.look().found.into_iter().map(seqno).collect::<Vec<_>>(), [1, 2]);
+}
+
+#[test]
+fn a_pv_in_use_is_locked() {
+    let mut node = TestNode::new(&[16]);
+    node.create("vgx");
+    node.change("vgx", |group, occasion| {
+        create(group, &CreateLv::linear(group, SizeSpec::Extents(1)), occasion)
+    });
+    node.activate("vgx", &["lvol0"]).unwrap();
+    let open =
+        || reactor::FileDevice::open(node.disks[0].as_ref(), reactor::FileOptions::default()).map(drop);
+    assert!(matches!(open(), Err(reactor::FileError::InUse { .. })));
+    node.deactivate("vgx").unwrap();
+    node.until("the PV is free", |_| open().is_ok());
+}
+
+#[test]
+fn users_go_on_while_their_volume_grows_and_moves() {
+    let mut node = TestNode::new(&[40, 40]);
+    node.create("vgx");
+    let choice = |group: &_, pv| PvSelection::all(group).only(&[pv]);
+    node.change("vgx", |group, occasion| {
+        let wish = CreateLv::linear(group, SizeSpec::Extents(2));
+        create(group, &CreateLv { name: Some("lin"), choice: choice(group, 0), ..wish }, occasion)
+    });
+    node.activate("vgx", &["lin"]).unwrap();
+    let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
+    node.change("vgx", |group, occasion| {
+        let (size, choice) = (SizeSpec::Extents(2), choice(group, 1));
+        let wish = ExtendLv { name: "lin", size, is_added: true, stripes: None, choice, allocation: None };
+        extend(group, &wish, occasion)
+    });
+    assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 16 * MIB);
+    node.change("vgx", |group, occasion| {
+        let from = (0, std::iter::once(0..100).collect());
+        begin(
+            group,
+            &PvMoveRequest { from, lv: None, choice: PvSelection::all(group), allocation: None },
+            occasion,
+        )
+    });
+    assert!(node.active("pvmove0").sync.is_some());
+    // Start the background worker only now, because it ends the move as soon as the copy has finished.
+    node.employ();
+    node.until("the move is over", |node| node.group("vgx").lv("pvmove0").is_none());
+    let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
+    let round = writer.end();
+    let is_left = |lv: &clvm_metadata::LogicalVolume| {
+        lv.segments
+            .iter()
+            .flat_map(|segment| segment.parts())
+            .any(|part| matches!(part, SegmentArea::Pv { pv: 0, .. }))
+    };
+    assert!(!group.lvs.iter().any(is_left), "all extents are on the second PV");
+    assert_eq!(node.registry.names(), ["/dev/vgx/other"]);
+    is_full_of(&node, "/dev/vgx/other", 8 * MIB, round);
+    // The old PV is no longer needed.
+    let path = std::path::PathBuf::from(&node.disks[0]);
+    node.deactivate("vgx").unwrap();
+    std::fs::write(&path, vec![0; (40 * MIB) as usize]).unwrap();
+    node.activate("vgx", &["other"]).unwrap();
+    is_full_of(&node, "/dev/vgx/other", 8 * MIB, round);
+}
+
+#[test]
+fn what_fails_changes_nothing() {
+    let mut node = TestNode::new(&[16, 16]);
+    node.create("vgx");
+    node.change("vgx", |group, occasion| {
+        create(
+            group,
+            &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(1)) },
+            occasion,
+        )
+    });
+    node.activate("vgx", &["lin"]).unwrap();
+    node.open("/dev/vgx/lin").write(0, &[5; 4096], true).unwrap();
+    let group = node.group("vgx");
+    let mut next = extended(&group);
+    // The new seqno is not the next one.
+    next.seqno = group.seqno;
+    assert!(node.commit(group.seqno, &next).is_err());
+    let next = extended(&group);
+    assert!(node.commit(group.seqno - 1, &next).unwrap_err().words.contains("read it again"));
+    assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 4 * MIB);
+    node.open("/dev/vgx/lin").write(4096, &[6; 4096], true).unwrap();
+    node.commit(group.seqno, &next).unwrap();
+    assert_eq!(node.open("/dev/vgx/lin").read(0, 4096).unwrap()[..], [5; 4096]);
+    assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 8 * MIB);
+}
+
+fn extended(group: &VolumeGroup) -> VolumeGroup {
+    let mut random = base::random::SeededRandom::new(1);
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
+    let wish = ExtendLv { name: "lin", size, is_added: true, stripes: None, choice, allocation: None };
+    extend(group, &wish, &mut occasion).unwrap()
+}
+
+#[test]
+fn volumes_are_in_use_again_after_a_restart_and_wait_for_their_pvs() {
+    let mut node = TestNode::new(&[16, 16]);
+    node.create("vgx");
+    for (pv, name) in ["one", "two"].into_iter().enumerate() {
+        node.change("vgx", |group, occasion| {
+            let choice = PvSelection::all(group).only(&[pv]);
+            create(
+                group,
+                &CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(1)) },
+                occasion,
+            )
+        });
+    }
+    node.activate("vgx", &["one", "two"]).unwrap();
+    node.open("/dev/vgx/two").write(0, &[2; 512], true).unwrap();
+    node.restart();
+    assert_eq!(node.registry.names(), ["/dev/vgx/one", "/dev/vgx/two"]);
+    let (path, away) = (node.disks[1].clone(), format!("{}.away", node.disks[1]));
+    std::fs::rename(&path, &away).unwrap();
+    node.restart();
+    assert_eq!(node.registry.names(), ["/dev/vgx/one"], "each by its own PVs");
+    let awaited = node.volumes.awaited();
+    assert!(awaited.len() == 1 && awaited[0].0 == "/dev/vgx/two", "{awaited:?}");
+    node.restart();
+    std::fs::rename(&away, &path).unwrap();
+    node.employ();
+    node.until("the second one is back", |node| node.registry.get("/dev/vgx/two").is_some());
+    assert_eq!(node.open("/dev/vgx/two").read(0, 512).unwrap()[..], [2; 512]);
+    node.deactivate("vgx").unwrap();
+    node.restart();
+    assert!(node.registry.names().is_empty());
+}

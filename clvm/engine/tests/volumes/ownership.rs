@@ -1,0 +1,206 @@
+//! Tests of groups that other hosts take over or use concurrently, and of pools that grow automatically.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::text::TextFormat;
+use clvm_metadata::vg::{CreationInfo, Discards};
+use clvm_store::commit::{MetadataChange, commit};
+use clvm_volume::create::{CreateLv, create};
+use clvm_volume::group::{set_system_id, tag_group};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
+use clvm_volume::{SizeSpec, remove};
+use plinth_clvm_engine::api::{ActivateRequest, CommitRequest, DeactivateRequest};
+
+use crate::node::{MIB, TestNode};
+
+const LUN: &str = "/dev/disk/by-id/scsi-3600";
+
+/// Creates a node with a linear volume for each of `names`.
+fn with_volume(names: &[&str]) -> TestNode {
+    let mut node = TestNode::new(&[40]);
+    node.create("vgx");
+    for name in names {
+        node.change("vgx", |group, occasion| {
+            create(
+                group,
+                &CreateLv { name: Some(name), ..CreateLv::linear(group, SizeSpec::Extents(1)) },
+                occasion,
+            )
+        });
+    }
+    node
+}
+
+/// Commits `next` as another host would, bypassing the node daemon.
+pub fn write_elsewhere(node: &TestNode, next: &VolumeGroup) {
+    let (looked, text) = (node.look(), next.print(&CreationInfo::default(), TextFormat::Disk));
+    commit(&looked, &MetadataChange { uuid: next.uuid, from: next.seqno - 1, text: &text }).unwrap();
+}
+
+fn leave(node: &TestNode) -> Vec<String> {
+    let wish = DeactivateRequest { group: "vgx".into(), is_lost: true, ..DeactivateRequest::default() };
+    node.volumes.deactivate(&wish).unwrap()
+}
+
+#[test]
+fn who_was_taken_over_writes_no_more() {
+    let mut node = with_volume(&["one"]);
+    let owned = |group: &VolumeGroup, id| set_system_id(group, Some(id)).unwrap();
+    node.change("vgx", |group, _| Ok(owned(group, "web1")));
+    node.activate("vgx", &["one"]).unwrap();
+    node.employ();
+    let user = node.open("/dev/vgx/one");
+    user.write(0, &[7; 4096], true).unwrap();
+    write_elsewhere(&node, &owned(&node.group("vgx"), "web2"));
+    node.until("the takeover is seen", |node| !node.volumes.awaited().is_empty());
+    assert!(user.write(0, &[8; 4096], true).is_err());
+    assert!(node.volumes.list().is_empty() && node.registry.names().is_empty());
+    assert!(node.volumes.awaited()[0].1.contains("its system ID is web2"), "{:?}", node.volumes.awaited());
+    drop(user);
+    // The next daemon does not activate the volume either.
+    node.restart();
+    assert!(node.registry.names().is_empty() && node.volumes.awaited().len() == 1);
+    write_elsewhere(&node, &owned(&node.group("vgx"), "web1"));
+    node.employ();
+    node.until("the group is back", |node| !node.registry.names().is_empty());
+    assert_eq!(node.open("/dev/vgx/one").read(0, 4096).unwrap()[..], [7; 4096]);
+}
+
+#[test]
+fn what_is_gone_from_its_disks_can_be_deactivated() {
+    let mut node = with_volume(&["one"]);
+    node.activate("vgx", &["one"]).unwrap();
+    // Another host has reinitialized the disk for its own use.
+    let before = std::fs::read(&node.disks[0]).unwrap();
+    let disk = clvm_store::open(Path::new(&node.disks[0])).unwrap();
+    clvm_store::pv::remove(&*disk).unwrap();
+    assert_eq!(leave(&node), ["/dev/vgx/one"]);
+    assert!(node.registry.names().is_empty() && leave(&node).is_empty());
+    std::fs::write(&node.disks[0], before).unwrap();
+    node.activate("vgx", &["one"]).unwrap();
+    // If only the command fails to find the group, the volume is deactivated normally.
+    assert_eq!(leave(&node), ["/dev/vgx/one"]);
+    // A volume that the daemon is waiting for can be deactivated too.
+    node.activate("vgx", &["one"]).unwrap();
+    clvm_store::pv::remove(&*disk).unwrap();
+    node.restart();
+    assert!(
+        node.volumes.awaited()[0].1.contains("not on its disks any more"),
+        "{:?}",
+        node.volumes.awaited()
+    );
+    assert_eq!(leave(&node), ["/dev/vgx/one"]);
+    assert!(node.volumes.awaited().is_empty());
+}
+
+#[test]
+fn what_another_node_uses_on_a_common_disk_is_refused() {
+    let node = with_volume(&["one", "two"]);
+    let group = node.group("vgx");
+    let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
+    node.registry.insert(LUN, Arc::new(disk)).unwrap();
+    let devices = [(group.pvs[0].uuid.to_string(), LUN.to_owned())];
+    let activate = |name: &str| {
+        let (group, volumes) = ("vgx".to_owned(), vec![name.to_owned()]);
+        node.volumes.activate(&ActivateRequest {
+            group,
+            volumes,
+            devices: devices.clone().into(),
+            ..ActivateRequest::default()
+        })
+    };
+    let right = |lv: usize| group.lvs[lv].uuid.to_string().replace('-', "");
+    *node.around.taken.lock().unwrap() = Some(right(1));
+    activate("one").unwrap();
+    let refused = activate("two").unwrap_err();
+    assert!(refused.is_busy && refused.words == "Logical volume vgx/two is in use on node 2", "{refused}");
+    let rights = || node.around.rights.lock().unwrap().iter().cloned().collect::<Vec<_>>();
+    assert!(rights().len() == 1 && rights()[0].starts_with(&right(0)), "{:?}", rights());
+    let gone = remove::remove(&group, "two").unwrap();
+    let commit = || {
+        let (group, from, text) =
+            (gone.uuid.to_string(), group.seqno, gone.print(&CreationInfo::default(), TextFormat::Disk));
+        node.volumes.commit(&CommitRequest { group, from, text, devices: devices.clone().into() })
+    };
+    assert!(commit().unwrap_err().words.contains("in use on node 2"));
+    assert_eq!(node.group("vgx").seqno, group.seqno, "nothing was written");
+    *node.around.taken.lock().unwrap() = None;
+    commit().unwrap();
+    assert_eq!(rights().len(), 1, "only what is in use needs one");
+    node.deactivate("vgx").unwrap();
+    assert!(rights().is_empty());
+}
+
+#[test]
+fn of_two_changes_at_once_on_a_common_disk_none_is_lost() {
+    let node = with_volume(&["one"]);
+    let group = node.group("vgx");
+    let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
+    node.registry.insert(LUN, Arc::new(disk)).unwrap();
+    let tagged = |from: &VolumeGroup, tag| {
+        tag_group(from, &[tag], &[]).unwrap().print(&CreationInfo::default(), TextFormat::Disk)
+    };
+    let change = |from: &VolumeGroup| {
+        let devices = [(from.pvs[0].uuid.to_string(), LUN.to_owned())].into();
+        let (group, text) = (from.uuid.to_string(), tagged(from, "here"));
+        node.volumes.commit(&CommitRequest { group, from: from.seqno, text, devices })
+    };
+    // The other node gets the lock first.
+    let (looked, text, uuid, from) = (node.look(), tagged(&group, "there"), group.uuid, group.seqno);
+    let writes = move || drop(commit(&looked, &MetadataChange { uuid, from, text: &text }).unwrap());
+    *node.around.meanwhile.lock().unwrap() = Some(Box::new(writes));
+    assert!(change(&group).unwrap_err().words.ends_with("read it again"));
+    assert_eq!(node.group("vgx").tags, ["there"]);
+    *node.around.taken.lock().unwrap() = Some(uuid.to_string());
+    assert_eq!(change(&node.group("vgx")).unwrap_err().words, "VG vgx is in use on node 2");
+    *node.around.taken.lock().unwrap() = None;
+    change(&node.group("vgx")).unwrap();
+    assert_eq!(node.group("vgx").tags.len(), 2);
+    assert!(node.around.rights.lock().unwrap().is_empty());
+}
+
+#[test]
+fn a_pool_grows_before_it_is_full() {
+    let mut node = TestNode::new(&[32, 100]);
+    let policy = "activation { thin_pool_autoextend_threshold=70 thin_pool_autoextend_percent=50 }\n";
+    node.folder.put("/etc/lvm/lvm.conf", policy);
+    node.create("vgx");
+    node.change("vgx", |group, occasion| {
+        let wish = CreatePool {
+            name: Some("pool"),
+            size: SizeSpec::Extents(4),
+            metadata_size: None,
+            chunk_size: 128,
+            discards: Discards::Passdown,
+            zero_new_blocks: true,
+            choice: PvSelection::all(group).only(&[0]),
+        };
+        create_pool(group, &wish, occasion)
+    });
+    node.change("vgx", |group, occasion| {
+        let content = ThinSource::New(SizeSpec::Extents(20));
+        create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, occasion)
+    });
+    node.activate("vgx", &["thin"]).unwrap();
+    node.employ();
+    let user = node.open("/dev/vgx/thin");
+    (0..14).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
+    let extents = |node: &TestNode| node.group("vgx").lv("pool").unwrap().extents();
+    node.until("the pool has grown", |node| extents(node) == 6);
+    assert!(node.active("pool").outlook.unwrap().contains("grows by 50% when it is 70% full"));
+    // The worker's metadata reaches one disk before the other. This activation waits until the worker's change has finished.
+    node.activate("vgx", &["thin"]).unwrap();
+    write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
+    // A write that exceeds the pool's capacity waits until the pool has grown.
+    (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
+    node.until("it has grown again", |node| extents(node) >= 13);
+    // The pool grew onto a disk that was not open before.
+    assert_eq!(user.read(39 * MIB, 512).unwrap()[..], [7; 512]);
+    drop(user);
+    node.deactivate("vgx").unwrap();
+    node.restart();
+    assert_eq!(node.look().survey.groups[0].findings, []);
+}

@@ -1,0 +1,138 @@
+//! Test command lines that write to disks, at least one for each command.
+
+use crate::{DiskImage, SimHost};
+
+/// A command line and its setup.
+#[derive(Clone, Copy, Debug)]
+pub struct CommandCase {
+    /// The setup commands that run after [`COMMON_SETUP`].
+    pub before: &'static [&'static str],
+    /// A disk that was missing during the last setup command.
+    pub away: Option<usize>,
+    /// The command that the power failure interrupts.
+    pub line: &'static str,
+    /// The number of valid intermediate states. Only commands that copy data have any.
+    pub between: usize,
+}
+
+impl CommandCase {
+    /// Returns the disks after this case's setup. `first` holds the disks after [`COMMON_SETUP`].
+    pub fn disks(&self, machine: &SimHost, first: &[DiskImage]) -> Vec<DiskImage> {
+        let Some((last, others)) = self.before.split_last() else { return first.to_vec() };
+        let old = machine.after(first.to_vec(), others);
+        let mut disks = machine.after(old.clone(), &[*last]);
+        if let Some(away) = self.away {
+            disks[away] = old[away].clone();
+        }
+        disks
+    }
+}
+
+/// Adds a PV with a second metadata area that is not at the end of its disk.
+const TWO_AREAS: &[&str] =
+    &["pvcreate -y --metadatacopies 2 --setphysicalvolumesize 20m %4", "vgextend vg %4"];
+
+/// The setup of every case. Of five disks, three are in a VG (the third is empty), one is an orphan PV, and one is not a PV.
+pub const COMMON_SETUP: &[&str] = &[
+    "pvcreate %0 %1 %2 %3",
+    "vgcreate -s 64k vg %0 %1 %2",
+    "lvcreate -an -l 4 -n lin vg %0",
+    "lvcreate -an -l 4 -i 2 -n two vg %0 %1",
+    "lvcreate -an -l 4 --type raid1 -n pair vg %0 %1",
+    "lvcreate -an -l 4 -s -n snap vg/lin %1",
+];
+
+/// Creates a thin pool with one thin volume.
+const POOL_SETUP: &[&str] =
+    &["lvcreate -an -l 8 -T vg/pool %0 %1", "lvcreate -an -V 1m --thinpool vg/pool -n thin"];
+
+/// Commands that never write to a disk.
+pub const READ_ONLY_COMMANDS: &[&str] = &[
+    "lvdisplay",
+    "lvmconf",
+    "lvmconfig",
+    "lvmdevices",
+    "lvs",
+    "lvscan",
+    "pvck",
+    "pvdisplay",
+    "pvs",
+    "pvscan",
+    "vgcfgbackup",
+    "vgdisplay",
+    "vgs",
+    "vgscan",
+];
+
+const fn line(line: &'static str) -> CommandCase {
+    after(&[], line)
+}
+
+const fn after(before: &'static [&'static str], line: &'static str) -> CommandCase {
+    CommandCase { before, away: None, line, between: 0 }
+}
+
+/// All test cases.
+pub const COMMAND_CASES: &[CommandCase] = &[
+    line("pvcreate %4"),
+    line("pvcreate -ff -y %3"),
+    line("pvremove %3"),
+    line("pvchange -xn %1"),
+    line("pvchange --addtag fast %0"),
+    line("pvchange --metadataignore y %0"),
+    after(
+        &["pvchange --metadataignore y %0", "vgchange --addtag later vg"],
+        "pvchange --metadataignore n %0",
+    ),
+    line("pvresize -y --setphysicalvolumesize 20m %2"),
+    after(&["pvresize -y --setphysicalvolumesize 20m %2"], "pvresize %2"),
+    line("pvresize -y --setphysicalvolumesize 20m %3"),
+    after(TWO_AREAS, "pvresize -y --setphysicalvolumesize 16m %4"),
+    after(TWO_AREAS, "pvresize %4"),
+    CommandCase { between: 1, ..line("pvmove %0 %2") },
+    after(&["pvmove %0 %2"], "vgreduce vg %0"),
+    line("vgcreate other %3"),
+    line("vgcreate other %3 %4"),
+    line("vgextend vg %3"),
+    line("vgextend vg %3 %4"),
+    line("vgreduce vg %2"),
+    line("vgreduce -a vg"),
+    after(&["pvchange --metadataignore y %0", "pvchange --metadataignore y %1"], "vgreduce vg %2"),
+    line("vgrename vg other"),
+    line("vgchange --addtag now vg"),
+    line("vgchange -s 32k vg"),
+    line("vgexport vg"),
+    after(&["vgexport vg"], "vgimport vg"),
+    line("vgremove -f vg"),
+    CommandCase { away: Some(1), ..after(&["vgchange --addtag now vg"], "vgck --updatemetadata vg") },
+    CommandCase { away: Some(2), ..after(&["vgreduce vg %2"], "vgck --updatemetadata vg") },
+    after(&["vgcfgbackup -f %file vg", "lvremove -f vg/two"], "vgcfgrestore -f %file vg"),
+    after(&["vgcfgbackup -f %file vg", "vgreduce vg %2"], "vgcfgrestore -f %file vg"),
+    after(&["vgcfgbackup -f %file vg", "vgextend vg %3"], "vgcfgrestore -f %file vg"),
+    after(&["vgcfgbackup -f %file vg", "vgremove -f vg"], "vgcfgrestore -f %file vg"),
+    after(&["vgcfgbackup -f %file vg", "vgremove -f vg", "vgcreate vg %0 %1 %2"], "vgcfgrestore -f %file vg"),
+    after(&["vgcfgbackup -f %file vg", "vgremove -f vg", "vgcreate vg %0 %3"], "vgcfgrestore -f %file vg"),
+    line("lvcreate -an -l 3 -n new vg"),
+    line("lvcreate -an -l 4 -i 2 -n new vg"),
+    line("lvcreate -an -l 3 --type raid1 -n new vg"),
+    line("lvcreate -an -l 3 -s -n new vg/two"),
+    line("lvcreate -an -l 8 -T vg/pool"),
+    line("lvcreate -an -l 8 -V 1m -T vg/pool -n thin"),
+    after(POOL_SETUP, "lvcreate -an -V 2m --thinpool vg/pool -n new"),
+    after(POOL_SETUP, "lvcreate -an -s -n new vg/thin"),
+    line("lvextend -l +5 vg/two"),
+    line("lvreduce -f -l -2 vg/two"),
+    line("lvresize -l 9 vg/two"),
+    after(POOL_SETUP, "lvextend -l +5 vg/pool"),
+    line("lvrename vg two three"),
+    line("lvchange -pr vg/two"),
+    line("lvchange --addtag a vg/lin vg/two"),
+    line("lvconvert -y -m1 vg/lin"),
+    after(&["lvconvert -y -m1 vg/lin"], "lvconvert -y -m0 vg/lin"),
+    line("lvconvert --merge vg/snap"),
+    line("lvremove -f vg/two"),
+    line("lvremove -f vg/snap"),
+    line("lvremove -f vg"),
+    after(POOL_SETUP, "lvremove -f vg/thin"),
+    after(POOL_SETUP, "lvremove -f vg/pool"),
+];

@@ -1,0 +1,110 @@
+//! A simulated host that runs each command on the disk images that it is given.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use clvm_metadata::VolumeGroup;
+use clvm_store::scanner::DEVICE_SCAN_TIMEOUT;
+use clvm_store::{Device, ScanResult, look};
+use tool::Terminal;
+use world::TestDir;
+
+use crate::disks::{DiskEvent, DiskImage, DiskSet, RecordingDisk};
+
+/// A simulated host with in-memory disks.
+pub struct SimHost {
+    folder: TestDir,
+    names: Vec<String>,
+    size_bytes: u64,
+}
+
+/// The result of a command.
+#[derive(Debug)]
+pub struct CommandOutcome {
+    /// The exit code.
+    pub code: i32,
+    /// Standard output, followed by standard error.
+    pub said: String,
+    /// The disks afterwards.
+    pub disks: Vec<DiskImage>,
+    /// The writes and flushes that the command issued.
+    pub events: Vec<DiskEvent>,
+}
+
+impl SimHost {
+    /// Creates a host with `disks` disks.
+    pub fn new(disks: usize, size_bytes: u64) -> SimHost {
+        let folder = TestDir::new();
+        let disk = |number| {
+            // The contents are in memory. The files exist only so that scans find the disks.
+            let path = folder.put(&format!("disks/{number}"), "");
+            let file = std::fs::File::options().write(true).open(&path);
+            file.and_then(|file| file.set_len(size_bytes))
+                .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+            path.to_string_lossy().into_owned()
+        };
+        let names = (0..disks).map(disk).collect();
+        let conf = format!(
+            "devices {{ scan = [ \"{}\" ] }}\nbackup {{ backup = 0 archive = 0 }}\n",
+            folder.path("disks").display()
+        );
+        folder.put("/etc/lvm/lvm.conf", conf);
+        SimHost { folder, names, size_bytes }
+    }
+
+    /// Returns empty disks.
+    pub fn blank(&self) -> Vec<DiskImage> {
+        vec![DiskImage::default(); self.names.len()]
+    }
+
+    /// The name of a disk.
+    pub fn name(&self, disk: usize) -> &str {
+        &self.names[disk]
+    }
+
+    fn disk(&self, shelf: &Arc<Mutex<DiskSet>>, place: usize) -> Arc<dyn Device> {
+        let (shelf, name) = (shelf.clone(), self.names[place].clone());
+        Arc::new(RecordingDisk { shelf, place, name, size_bytes: self.size_bytes })
+    }
+
+    /// Runs a command line. `%0` is the first disk, and `%file` is a file that persists between commands.
+    pub fn run(&self, disks: &[DiskImage], line: &str) -> CommandOutcome {
+        let file = self.folder.path("file").to_string_lossy().into_owned();
+        let word = |word: &str| {
+            let named = self.names.iter().enumerate();
+            named.fold(word.replace("%file", &file), |word, (at, name)| word.replace(&format!("%{at}"), name))
+        };
+        let words: Vec<String> = line.split_whitespace().map(word).collect();
+        let shelf = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
+        let all: Vec<Arc<dyn Device>> = (0..self.names.len()).map(|place| self.disk(&shelf, place)).collect();
+        let open = move |path: &std::path::Path| {
+            let known = all.iter().find(|disk| path == std::path::Path::new(disk.name()));
+            known.cloned().ok_or_else(|| std::io::ErrorKind::NotFound.into())
+        };
+        let (code, out, err) =
+            Terminal::capture(self.folder.root(), "", |t| clvm_ctl::run_on(&open, &words, t));
+        let shelf = std::mem::take(&mut *shelf.lock().unwrap_or_else(PoisonError::into_inner));
+        CommandOutcome { code, said: format!("{out}{err}"), disks: shelf.images, events: shelf.events }
+    }
+
+    /// Runs command lines that must all succeed, and returns the resulting disks.
+    pub fn after(&self, disks: Vec<DiskImage>, lines: &[&str]) -> Vec<DiskImage> {
+        lines.iter().fold(disks, |disks, line| {
+            let ran = self.run(&disks, line);
+            assert_eq!(ran.code, 0, "{line}: {}", ran.said);
+            ran.disks
+        })
+    }
+
+    /// Scans the disks.
+    pub fn look(&self, disks: &[DiskImage]) -> ScanResult {
+        let shelf = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
+        look((0..disks.len()).map(|place| self.disk(&shelf, place)).collect(), DEVICE_SCAN_TIMEOUT)
+    }
+}
+
+/// Returns the VGs that a scan found, sorted by name.
+pub fn groups(looked: &ScanResult) -> Vec<VolumeGroup> {
+    let mut groups: Vec<VolumeGroup> = looked.survey.groups.iter().map(|found| found.group.clone()).collect();
+    groups.sort_by(|one, other| (&one.name, one.uuid.as_bytes()).cmp(&(&other.name, other.uuid.as_bytes())));
+    groups
+}

@@ -1,0 +1,103 @@
+//! The disk states that a power failure could leave.
+
+use base::Entropy;
+
+use crate::disks::{DiskEvent, DiskImage};
+
+/// The number of random subsets of the unflushed sectors to try after each write.
+const RANDOM_SUBSETS: usize = 3;
+
+/// Which of the writes since each disk's last flush survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SurvivingWrites {
+    /// None of them.
+    Nothing,
+    /// All of them.
+    Everything,
+    /// Only the last one, because disks reorder writes.
+    Last,
+    /// A random subset of the sectors.
+    Some,
+}
+
+/// Simulates a power failure after each write in `events`. `see` receives the number of the write, which unflushed writes
+/// survived, and the disks.
+pub fn power_cuts(
+    before: &[DiskImage],
+    events: &[DiskEvent],
+    random: &mut dyn Entropy,
+    mut see: impl FnMut(usize, SurvivingWrites, &[DiskImage]),
+) {
+    let mut durable = before.to_vec();
+    let mut loose: Vec<(usize, u64, &std::sync::Arc<[u8]>)> = Vec::new();
+    let mut number = 0;
+    for event in events {
+        let (disk, sectors) = match event {
+            DiskEvent::Write(disk, sectors) => (*disk, sectors),
+            DiskEvent::Flush(disk) => {
+                loose.iter().filter(|one| one.0 == *disk).for_each(|(at, n, b)| durable[*at].put(*n, b));
+                loose.retain(|one| one.0 != *disk);
+                continue;
+            }
+        };
+        let older = loose.len();
+        loose.extend(sectors.iter().map(|(number, bytes)| (disk, *number, bytes)));
+        let mut cut = |left: SurvivingWrites, is_there: &mut dyn FnMut(usize) -> bool| {
+            let mut images = durable.clone();
+            let there = loose.iter().enumerate().filter(|(at, _)| is_there(*at));
+            there.for_each(|(_, (disk, number, bytes))| images[*disk].put(*number, bytes));
+            see(number, left, &images);
+        };
+        cut(SurvivingWrites::Nothing, &mut |_| false);
+        cut(SurvivingWrites::Everything, &mut |_| true);
+        if older > 0 {
+            cut(SurvivingWrites::Last, &mut |at| at >= older);
+        }
+        if loose.len() > 1 {
+            (0..RANDOM_SUBSETS)
+                .for_each(|_| cut(SurvivingWrites::Some, &mut |_| random.next_u64().is_multiple_of(2)));
+        }
+        number += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::random::SeededRandom;
+
+    use super::*;
+    use crate::disks::SECTOR;
+
+    #[test]
+    fn what_was_flushed_stays() {
+        let write = |disk, number, byte: u8| {
+            DiskEvent::Write(disk, vec![(number, vec![byte; SECTOR as usize].into())])
+        };
+        let events = [write(0, 1, 1), write(1, 1, 2), DiskEvent::Flush(0), write(0, 2, 3)];
+        let mut seen = Vec::new();
+        power_cuts(
+            &[DiskImage::default(), DiskImage::default()],
+            &events,
+            &mut SeededRandom::new(1),
+            |at, left, images| {
+                let bytes =
+                    |image: &DiskImage| image.written().map(|(_, bytes)| bytes[0]).collect::<Vec<_>>();
+                if left != SurvivingWrites::Some {
+                    seen.push((at, left, bytes(&images[0]), bytes(&images[1])));
+                }
+            },
+        );
+        use SurvivingWrites::{Everything, Last, Nothing};
+        let expected = [
+            (0, Nothing, vec![], vec![]),
+            (0, Everything, vec![1], vec![]),
+            (1, Nothing, vec![], vec![]),
+            (1, Everything, vec![1], vec![2]),
+            (1, Last, vec![], vec![2]),
+            (2, Nothing, vec![1], vec![]),
+            (2, Everything, vec![1, 3], vec![2]),
+            (2, Last, vec![1, 3], vec![]),
+        ];
+        assert_eq!(seen, expected);
+    }
+}

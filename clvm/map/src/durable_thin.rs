@@ -1,0 +1,197 @@
+//! A wrapper for a thin-provisioned volume whose users outlive this process.
+//!
+//! If a thin volume keeps new mappings in memory until a flush, they are lost when the process dies, together with the data
+//! written there. A mounted file system would continue with the next process and silently lose that data. A write to a chunk that
+//! may have no persisted mapping therefore completes only after a flush. One flush serves all waiting writes, and later writes to
+//! the chunk have no extra cost.
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak as RcWeak};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use block::{
+    BlockDevice, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry, IoError,
+    IoErrorKind, Op, Request, ResizeWatcher,
+};
+
+use crate::mirror::RegionBitmap;
+
+/// A thin-provisioned device whose writes complete only once their mappings are persisted.
+#[derive(Debug)]
+pub struct DurableThin {
+    below: Arc<dyn BlockDevice>,
+    known: Arc<PersistedChunks>,
+}
+
+#[derive(Debug)]
+struct PersistedChunks {
+    chunk_bytes: u64,
+    chunks: u32,
+    /// Incremented whenever chunks may lose their mappings.
+    losses: Arc<AtomicU64>,
+    /// The chunks with persisted mappings, and the value of `losses` for which this is valid.
+    lasting: Mutex<(u64, RegionBitmap)>,
+}
+
+impl DurableThin {
+    /// Wraps `below`, which allocates chunks of `chunk_bytes`. Any code that invalidates its mappings, for example by sharing
+    /// them with a snapshot, must increment `losses` before and after doing so.
+    pub fn new(below: Arc<dyn BlockDevice>, chunk_bytes: u64, losses: Arc<AtomicU64>) -> DurableThin {
+        let chunks = below.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
+        // Every write beyond the tracked chunks is flushed.
+        let chunks = u32::try_from(chunks).unwrap_or(u32::MAX).min(CHUNKS_MAX);
+        let lasting = Mutex::new((losses.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
+        DurableThin {
+            below,
+            known: Arc::new(PersistedChunks { chunk_bytes: chunk_bytes.max(1), chunks, losses, lasting }),
+        }
+    }
+}
+
+/// The maximum number of tracked chunks, which takes a 32 MiB bitmap.
+const CHUNKS_MAX: u32 = 1 << 28;
+
+impl PersistedChunks {
+    fn lasting(&self) -> MutexGuard<'_, (u64, RegionBitmap)> {
+        let mut lasting = self.lasting.lock().unwrap_or_else(PoisonError::into_inner);
+        let losses = self.losses.load(Ordering::SeqCst);
+        if lasting.0 != losses {
+            *lasting = (losses, RegionBitmap::new(self.chunks, false));
+        }
+        lasting
+    }
+
+    fn chunks(&self, request: &Request) -> std::ops::Range<u64> {
+        request.offset / self.chunk_bytes..(request.offset + request.len).div_ceil(self.chunk_bytes)
+    }
+
+    fn is_lasting(&self, request: &Request) -> bool {
+        let lasting = self.lasting();
+        self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| lasting.1.get(chunk)))
+    }
+
+    /// Marks a request's chunks as persisted, unless the counter has changed from `losses`.
+    fn settle(&self, request: &Request, losses: u64) {
+        let mut lasting = self.lasting();
+        if lasting.0 == losses {
+            let chunks = self.chunks(request).filter_map(|chunk| u32::try_from(chunk).ok());
+            chunks.for_each(|chunk| _ = lasting.1.set(chunk, true));
+        }
+    }
+}
+
+impl BlockDevice for DurableThin {
+    fn geometry(&self) -> Geometry {
+        self.below.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.below.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        let below = self.below.open(context)?;
+        Ok(Rc::new(DurableThinChannel(Rc::new_cyclic(|me| Inner {
+            me: RcWeak::clone(me),
+            below,
+            known: Arc::clone(&self.known),
+            completions: context.completions.clone(),
+            waiting: RefCell::default(),
+            flushed: RefCell::default(),
+            is_flushing: Cell::default(),
+        }))))
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.below.watch(watcher);
+    }
+}
+
+struct DurableThinChannel(Rc<Inner>);
+
+struct Inner {
+    me: RcWeak<Inner>,
+    below: Rc<dyn Channel>,
+    known: Arc<PersistedChunks>,
+    completions: CompletionQueue,
+    /// Finished writes that wait for the next flush, each with the value of `losses` at its submission.
+    waiting: RefCell<Vec<(u64, Request)>>,
+    /// The writes that the flush in flight covers.
+    flushed: RefCell<Vec<(u64, Request)>>,
+    is_flushing: Cell<bool>,
+}
+
+/// Special completion tokens. Any other token is a value of `losses`.
+const FLUSH_TOKEN: u64 = u64::MAX;
+const ZEROES_TOKEN: u64 = u64::MAX - 1;
+
+impl Channel for DurableThinChannel {
+    fn submit(&self, mut request: Request) {
+        match request.op {
+            Op::Write { .. } => {
+                let losses = self.0.known.losses.load(Ordering::SeqCst);
+                request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, losses);
+            }
+            // Zeroing may unmap chunks, and the old data must not reappear.
+            Op::WriteZeroes { .. } => {
+                self.0.known.losses.fetch_add(1, Ordering::SeqCst);
+                request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, ZEROES_TOKEN);
+            }
+            // A discard unmaps its chunks.
+            Op::Discard => _ = self.0.known.losses.fetch_add(1, Ordering::SeqCst),
+            Op::Read | Op::Flush | Op::Map => {}
+        }
+        self.0.below.submit(request);
+    }
+}
+
+impl Inner {
+    fn flush(&self) {
+        let Some(me) = self.me.upgrade() else { return };
+        if self.waiting.borrow().is_empty() || self.is_flushing.replace(true) {
+            return;
+        }
+        self.flushed.swap(&self.waiting);
+        let mut flush = Request::flush();
+        flush.push_frame(me, FLUSH_TOKEN);
+        self.below.submit(flush);
+    }
+}
+
+impl CompletionHandler for Inner {
+    fn complete(&self, token: u64, request: Request) {
+        if token == FLUSH_TOKEN {
+            for (losses, write) in self.flushed.take() {
+                if request.result.is_ok() {
+                    self.known.settle(&write, losses);
+                }
+                self.completions.push(write, request.result);
+            }
+            self.is_flushing.set(false);
+            return self.flush();
+        }
+        let result = request.result;
+        let is_durable = request.op == (Op::Write { fua: true });
+        if result.is_err() || is_durable || (token != ZEROES_TOKEN && self.known.is_lasting(&request)) {
+            return request.complete(result);
+        }
+        self.waiting.borrow_mut().push((token, request));
+        self.flush();
+    }
+}
+
+impl Drop for DurableThinChannel {
+    fn drop(&mut self) {
+        for (_, request) in self.0.waiting.take() {
+            self.0.completions.push(request, Err(IoErrorKind::Gone.into()));
+        }
+    }
+}
+
+impl Drop for Inner {
+    /// Abandons the waiting requests, because their thread is exiting and nothing is left to notify.
+    fn drop(&mut self) {
+        self.waiting.take().into_iter().chain(self.flushed.take()).for_each(|(_, request)| request.abandon());
+    }
+}

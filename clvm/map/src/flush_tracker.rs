@@ -1,0 +1,66 @@
+//! Tracks whether a device has writes that no flush has covered.
+//!
+//! Time is counted in flushes. A write records the time at which it finished. A successful flush covers everything recorded up to
+//! the time at which it started. All threads share this state. A write costs only two loads if another write has been recorded
+//! since the last flush.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+/// The unflushed-write state of one device.
+#[derive(Debug)]
+pub(crate) struct FlushTracker {
+    now: AtomicU64,
+    written: AtomicU64,
+    flushed: AtomicU64,
+}
+
+impl Default for FlushTracker {
+    fn default() -> FlushTracker {
+        FlushTracker { now: AtomicU64::new(1), written: AtomicU64::new(0), flushed: AtomicU64::new(0) }
+    }
+}
+
+impl FlushTracker {
+    /// Records a finished write. Call this before completing the write.
+    pub fn written(&self) {
+        let now = self.now.load(SeqCst);
+        if self.written.load(SeqCst) < now {
+            self.written.fetch_max(now, SeqCst);
+        }
+    }
+
+    /// Whether there are unflushed writes.
+    pub fn is_due(&self) -> bool {
+        self.written.load(SeqCst) > self.flushed.load(SeqCst)
+    }
+
+    /// Starts a flush. Returns its start time, or `None` if there is nothing to flush.
+    pub fn begin(&self) -> Option<u64> {
+        let began = self.now.fetch_add(1, SeqCst);
+        self.is_due().then_some(began)
+    }
+
+    /// Records that the flush that started at `began` has succeeded.
+    pub fn flushed(&self, began: u64) {
+        self.flushed.fetch_max(began, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flush_covers_what_was_written_before_it_began() {
+        let marks = FlushTracker::default();
+        assert_eq!(marks.begin(), None);
+        marks.written();
+        let first = marks.begin().unwrap();
+        assert!(marks.begin().is_some(), "the first has not ended");
+        marks.written();
+        marks.flushed(first);
+        let second = marks.begin().unwrap();
+        marks.flushed(second);
+        assert!(!marks.is_due() && marks.begin().is_none());
+    }
+}

@@ -1,0 +1,341 @@
+//! The raid1 log in the metadata volume of each image. It has the kernel's format (`drivers/md`): dm-raid's superblock, followed
+//! by a version 4 write-intent bitmap. Numbers are little-endian.
+//!
+//! ```text
+//!   0     DmRd, features, images, this image's index │ events, failed images │ recovery, resync │ level, layout │ ... │ sizes
+//!   4096  bitm, 4, uuid │ events, events at the last bit clearing │ sectors │ state, region bytes, ... │ 256: one bit per region
+//! ```
+//!
+//! A superblock is one sector. The bitmap is written first, so that its event count is never older than the superblock's. If it
+//! were, the kernel would do a full resync.
+
+use std::collections::BTreeSet;
+
+use thiserror::Error;
+
+use super::bitmap::RegionBitmap;
+use super::state::{IMAGES_MAX, ImageMask, ImageState, MirrorState, images};
+
+/// The offset of the bitmap.
+const BITMAP_AT: usize = 4096;
+/// The offset of the bits within the bitmap.
+const BITS_AT: usize = 256;
+/// The unit in which the bitmap is written.
+const PAGE: usize = 4096;
+/// The maximum number of regions of a device, which takes a 1 MiB bitmap.
+pub const REGIONS_MAX: u64 = 8 << 20;
+/// The maximum size of the log. A metadata volume is read up to here.
+pub const LOG_BYTES_MAX: usize = BITMAP_AT + (BITS_AT + (REGIONS_MAX / 8) as usize).next_multiple_of(PAGE);
+/// The value of a progress offset that means "finished".
+const OFFSET_FINISHED: u64 = u64::MAX;
+const SECTOR: u64 = 512;
+
+/// A raid's parameters from the VG metadata.
+#[derive(Clone, Copy, Debug)]
+pub struct RaidParameters {
+    /// The size of each image.
+    pub size_bytes: u64,
+    /// The region size of the bitmap. A raid that already has a bitmap keeps its own.
+    pub region_bytes: u64,
+    /// Assume that the images are in sync if they have no log yet.
+    pub is_synced: bool,
+}
+
+/// Why a raid cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum RaidError {
+    /// No up-to-date image is present.
+    #[error("no image that is there has all data; the best of them failed before the others")]
+    Outdated,
+    /// There are no images, or more than are supported.
+    #[error("it has {0} images")]
+    Images(usize),
+    /// The kernel has started to reshape the raid.
+    #[error("a reshape of it has begun, which only the kernel can end")]
+    Reshaping,
+    /// The bitmap would not fit, or its region size is invalid.
+    #[error("its bitmap has regions of {0} bytes, which does not fit")]
+    Regions(u64),
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
+}
+
+fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
+    bytes[at..at + value.len()].copy_from_slice(value);
+}
+
+/// The contents of one image's metadata volume.
+struct ImageMetadata<'a> {
+    image: usize,
+    bytes: &'a [u8],
+}
+
+impl ImageMetadata<'_> {
+    fn of(image: usize, bytes: &[u8]) -> Option<ImageMetadata<'_>> {
+        (bytes.len() > BITMAP_AT + BITS_AT && bytes.starts_with(b"DmRd"))
+            .then_some(ImageMetadata { image, bytes })
+    }
+
+    /// The image's position when the superblock was written. Images may have been removed since then.
+    fn number(&self) -> u32 {
+        u32_at(self.bytes, 12)
+    }
+
+    fn events(&self) -> u64 {
+        u64_at(self.bytes, 16)
+    }
+
+    fn says_failed(&self, number: u32) -> bool {
+        number < 64 && u64_at(self.bytes, 24) >> number & 1 == 1
+    }
+
+    fn is_recovering(&self) -> bool {
+        u64_at(self.bytes, 32) != OFFSET_FINISHED
+    }
+
+    fn is_reshaping(&self) -> bool {
+        u32_at(self.bytes, 60) != 0 || u32_at(self.bytes, 84) != 0
+    }
+
+    fn bitmap(&self) -> &[u8] {
+        &self.bytes[BITMAP_AT..]
+    }
+
+    /// Returns the region size, if the bitmap is valid and current.
+    fn region_bytes(&self) -> Option<u64> {
+        let bitmap = self.bitmap();
+        let is_right = bitmap.starts_with(b"bitm")
+            && matches!(u32_at(bitmap, 4), 3 | 4)
+            && u32_at(bitmap, 48) & 3 == 0
+            && u64_at(bitmap, 24) >= self.events();
+        let bytes = u64::from(u32_at(bitmap, 52));
+        (is_right && bytes.is_power_of_two() && bytes >= SECTOR).then_some(bytes)
+    }
+}
+
+/// The in-memory log of an active raid.
+#[derive(Debug)]
+pub(crate) struct RaidLog {
+    /// The newest superblock. Those of the individual images differ in only a few fields.
+    superblock: [u8; SECTOR as usize],
+    /// The bitmap as it is on disk, or is about to be.
+    bitmap: Vec<u8>,
+    changed: BTreeSet<usize>,
+    events: u64,
+    /// Whether the superblocks say that no region is marked.
+    is_clean: bool,
+    pub region_bytes: u64,
+}
+
+/// One update of the on-disk log.
+#[derive(Clone, Debug)]
+pub(crate) struct LogUpdate {
+    /// The changed bitmap pages, with their offsets in the metadata volumes.
+    pub pages: Vec<(u64, Vec<u8>)>,
+    /// One superblock for each image, or none if they are unchanged.
+    pub superblocks: Vec<Vec<u8>>,
+    pub version: u64,
+    marks: Vec<u32>,
+}
+
+/// Derives a raid's state from the logs of its images, and returns it with the log to continue from. A missing image is `None` in
+/// `found`. Images in `are_new` that have no log are rebuilt from the others.
+pub(crate) fn begin(
+    about: RaidParameters,
+    found: &[Option<Vec<u8>>],
+    are_new: &[bool],
+) -> Result<(MirrorState, RaidLog), RaidError> {
+    if found.is_empty() || found.len() > IMAGES_MAX {
+        return Err(RaidError::Images(found.len()));
+    }
+    let there = found.iter().enumerate().filter_map(|(image, bytes)| Some((image, bytes.as_deref()?)));
+    let said: Vec<ImageMetadata<'_>> =
+        there.filter_map(|(image, bytes)| ImageMetadata::of(image, bytes)).collect();
+    let best = said.iter().filter(|one| !one.says_failed(one.number()) && !one.is_recovering());
+    let best = best.max_by_key(|one| (one.events(), std::cmp::Reverse(one.image)));
+    if said.iter().any(ImageMetadata::is_reshaping) {
+        return Err(RaidError::Reshaping);
+    }
+    let Some(best) = best else {
+        if !said.is_empty() || found.iter().all(Option::is_none) {
+            return Err(RaidError::Outdated);
+        }
+        let log = RaidLog::new(about, found.len(), about.region_bytes)?;
+        let regions = log.regions(about.size_bytes);
+        let standing = |(found, is_new): (&Option<Vec<u8>>, &bool)| match (found, is_new) {
+            (None, _) => ImageState::Missing,
+            (Some(_), true) => ImageState::Recovering,
+            (Some(_), false) => ImageState::Counts,
+        };
+        let standings: Vec<ImageState> = found.iter().zip(are_new).map(standing).collect();
+        if !standings.contains(&ImageState::Counts) {
+            return Err(RaidError::Outdated);
+        }
+        let stale = RegionBitmap::new(regions, !about.is_synced);
+        return Ok((MirrorState::new(standings, stale, regions, true), log));
+    };
+    let mut log = RaidLog::new(about, found.len(), best.region_bytes().unwrap_or(about.region_bytes))?;
+    log.superblock.copy_from_slice(&best.bytes[..SECTOR as usize]);
+    log.describe(about, found.len());
+    log.events = best.events();
+    let regions = log.regions(about.size_bytes);
+    let cleared = u64_at(best.bitmap(), 32);
+    let mut is_all_stale = best.region_bytes().is_none();
+    let standing = |(image, bytes): (usize, &Option<Vec<u8>>)| {
+        let Some(bytes) = bytes else { return ImageState::Missing };
+        let Some(one) = ImageMetadata::of(image, bytes) else {
+            // An image without a superblock is new.
+            is_all_stale = true;
+            return ImageState::Recovering;
+        };
+        // Tolerate a difference of one event, because a crash may have come between the superblock writes.
+        let is_behind = one.events() + 1 < best.events();
+        is_all_stale |= one.events() < cleared || one.region_bytes() != Some(log.region_bytes);
+        let lacks = best.says_failed(one.number()) || one.says_failed(one.number()) || one.is_recovering();
+        if is_behind || lacks { ImageState::Recovering } else { ImageState::Counts }
+    };
+    let standings = found.iter().enumerate().map(standing).collect();
+    let mut stale = RegionBitmap::new(regions, is_all_stale);
+    for one in said.iter().filter(|one| one.region_bytes() == Some(log.region_bytes)) {
+        let bits = &one.bitmap()[BITS_AT..];
+        let is_set =
+            |region: &u32| bits.get(*region as usize / 8).is_none_or(|byte| byte >> (region % 8) & 1 == 1);
+        (0..regions).filter(is_set).for_each(|region| _ = stale.set(region, true));
+    }
+    // Regions that were added since the bitmap was written are stale.
+    let known = u64_at(best.bitmap(), 40).saturating_mul(SECTOR) / log.region_bytes;
+    (known.min(u64::from(regions)) as u32..regions).for_each(|region| _ = stale.set(region, true));
+    Ok((MirrorState::new(standings, stale, regions, true), log))
+}
+
+impl RaidLog {
+    fn new(about: RaidParameters, number: usize, region_bytes: u64) -> Result<RaidLog, RaidError> {
+        let is_right = region_bytes.is_power_of_two() && (SECTOR..=1 << 31).contains(&region_bytes);
+        if !is_right || about.size_bytes.div_ceil(region_bytes) > REGIONS_MAX {
+            return Err(RaidError::Regions(region_bytes));
+        }
+        let mut superblock = [0; SECTOR as usize];
+        put(&mut superblock, 0, b"DmRd");
+        put(&mut superblock, 4, &1u32.to_le_bytes());
+        put(&mut superblock, 64, &OFFSET_FINISHED.to_le_bytes());
+        let regions = about.size_bytes.div_ceil(region_bytes);
+        let bytes = (BITS_AT + regions.div_ceil(8) as usize).next_multiple_of(PAGE);
+        let mut log = RaidLog {
+            superblock,
+            bitmap: vec![0; bytes],
+            changed: (0..bytes / PAGE).collect(),
+            events: 0,
+            is_clean: false,
+            region_bytes,
+        };
+        log.describe(about, number);
+        Ok(log)
+    }
+
+    /// Sets the fields that come from the VG metadata.
+    fn describe(&mut self, about: RaidParameters, number: usize) {
+        let sectors = (about.size_bytes / SECTOR).to_le_bytes();
+        put(&mut self.superblock, 8, &(number as u32).to_le_bytes());
+        // The level is raid1, and so is the level after a reshape (none is in progress).
+        put(&mut self.superblock, 48, &1u32.to_le_bytes());
+        put(&mut self.superblock, 72, &1u32.to_le_bytes());
+        put(&mut self.superblock, 88, &sectors);
+        put(&mut self.superblock, 112, &sectors);
+        put(&mut self.bitmap, 0, b"bitm");
+        put(&mut self.bitmap, 4, &4u32.to_le_bytes());
+        put(&mut self.bitmap, 40, &sectors);
+        put(&mut self.bitmap, 52, &(self.region_bytes as u32).to_le_bytes());
+        // The delay in seconds after which the kernel clears bits.
+        put(&mut self.bitmap, 56, &5u32.to_le_bytes());
+    }
+
+    pub fn regions(&self, size_bytes: u64) -> u32 {
+        size_bytes.div_ceil(self.region_bytes) as u32
+    }
+
+    /// Returns the size that the log needs in a metadata volume.
+    pub fn bytes(&self) -> u64 {
+        (BITMAP_AT + self.bitmap.len()) as u64
+    }
+
+    fn mark(&mut self, region: u32, value: bool) {
+        let at = BITS_AT + region as usize / 8;
+        let bit = 1 << (region % 8);
+        if let Some(byte) = self.bitmap.get_mut(at)
+            && (*byte & bit != 0) != value
+        {
+            *byte ^= bit;
+            self.changed.insert(at / PAGE);
+        }
+    }
+
+    /// Clears the marks of regions, so that they count as in sync after a crash.
+    pub fn unmark(&mut self, regions: &[u32]) {
+        regions.iter().for_each(|region| self.mark(*region, false));
+    }
+
+    /// Returns the next update to write, if there is one.
+    pub fn next(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
+        let marks: Vec<u32> = state.asked.iter().collect();
+        marks.iter().for_each(|region| self.mark(*region, true));
+        if state.noted == 0 {
+            state.marked.iter().for_each(|region| self.mark(region, true));
+        }
+        let is_clean = marks.is_empty() && state.marked.count() == 0;
+        let is_new = state.version > state.noted || is_clean != self.is_clean;
+        if !is_new && self.changed.is_empty() {
+            return None;
+        }
+        state.marking = std::mem::replace(&mut state.asked, RegionBitmap::new(state.regions, false));
+        let superblocks = if is_new { self.superblocks(state, is_clean) } else { Vec::new() };
+        let page =
+            |page: usize| ((BITMAP_AT + page * PAGE) as u64, self.bitmap[page * PAGE..][..PAGE].to_vec());
+        let pages = std::mem::take(&mut self.changed).into_iter().map(page).collect();
+        Some(LogUpdate { pages, superblocks, version: state.version, marks })
+    }
+
+    fn superblocks(&mut self, state: &MirrorState, is_clean: bool) -> Vec<Vec<u8>> {
+        self.events += 1;
+        self.is_clean = is_clean;
+        put(&mut self.bitmap, 24, &self.events.to_le_bytes());
+        let away = state.with(ImageState::Failed) | state.with(ImageState::Missing);
+        if away | state.with(ImageState::Recovering) == 0 {
+            put(&mut self.bitmap, 32, &self.events.to_le_bytes());
+        }
+        self.changed.insert(0);
+        let one = |(image, standing): (usize, &ImageState)| {
+            let mut block = self.superblock.to_vec();
+            put(&mut block, 12, &(image as u32).to_le_bytes());
+            put(&mut block, 16, &self.events.to_le_bytes());
+            put(&mut block, 24, &away.to_le_bytes());
+            let recovery = if *standing == ImageState::Recovering { 0 } else { OFFSET_FINISHED };
+            put(&mut block, 32, &recovery.to_le_bytes());
+            put(&mut block, 40, &if is_clean { OFFSET_FINISHED } else { 0 }.to_le_bytes());
+            // Pad with zeroes to a whole number of blocks on any disk.
+            block.resize(BITMAP_AT, 0);
+            block
+        };
+        state.standings.iter().enumerate().map(one).collect()
+    }
+
+    /// Records that an update is on disk, except on the images in `failed`.
+    pub fn done(&mut self, state: &mut MirrorState, round: &LogUpdate, failed: ImageMask) {
+        state.marking = RegionBitmap::new(state.regions, false);
+        let counts = state.with(ImageState::Counts);
+        if counts & !failed == 0 {
+            state.broken = Some(block::IoErrorKind::Medium.into());
+            return;
+        }
+        images(failed).for_each(|image| state.fail(image));
+        round.marks.iter().for_each(|region| _ = state.marked.set(*region, true));
+        if !round.superblocks.is_empty() {
+            state.noted = round.version;
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! A mirrored device, whose images hold the same data. It is either a raid1 with an on-disk log, or moving extents whose second
+//! image is filled while I/O continues.
+//!
+//! ```text
+//!   user threads: channels ─▶ images        State: in-sync images, regions that may differ, I/O in flight
+//!                     │  ▲ wait, resume       ▲
+//!                     ▼  │                    │
+//!   one thread:     Keeper ─ copies regions, writes the log ─▶ images, metadata volumes
+//! ```
+//!
+//! Invariants:
+//! - No write completes before all in-sync images have it.
+//! - An image that missed a write is recorded as failed in the other images' logs before that write completes.
+//! - A region is marked in the log before its images can differ, and stays marked until they are identical on stable storage.
+
+mod bitmap;
+mod channel;
+mod log;
+mod pacing;
+mod resync;
+mod state;
+
+use std::fmt;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use base::{Mono, lock};
+use block::{
+    BlockDevice, Channel, ChannelContext, ChannelNotifier, Features, Geometry, IoError, Notifiable,
+    ResizeWatcher,
+};
+
+pub(crate) use bitmap::RegionBitmap;
+use log::RaidLog;
+pub use log::{LOG_BYTES_MAX, REGIONS_MAX, RaidError, RaidParameters};
+pub use pacing::ResyncRates;
+pub use resync::ResyncWorker;
+pub use state::{IMAGES_MAX, ImageState};
+use state::{ImageMask, MirrorState, WriteRange};
+
+/// An image of a raid1.
+#[derive(Clone, Debug)]
+pub struct MirrorImage {
+    /// The image's data volume.
+    pub data: Arc<dyn BlockDevice>,
+    /// The image's metadata volume, which holds its log.
+    pub metadata: Arc<dyn BlockDevice>,
+    /// The image is new and must be rebuilt from the others. Its own log takes precedence over this flag.
+    pub is_new: bool,
+}
+
+/// The sync status of a mirrored device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MirrorStatus {
+    /// The total number of regions.
+    pub regions: u32,
+    /// The number of regions that remain to be copied.
+    pub stale: u32,
+    /// The number of regions that would be resynced after a crash.
+    pub marked: u32,
+    /// The number of regions that could not be read from any image.
+    pub unreadable: u32,
+    /// The state of each image.
+    pub images: Vec<ImageState>,
+    /// Whether the on-disk log records these states.
+    pub is_noted: bool,
+    /// The log cannot be written, so writes fail.
+    pub is_broken: bool,
+}
+
+impl MirrorStatus {
+    /// Whether all images are present and in sync.
+    pub fn is_done(&self) -> bool {
+        self.stale == 0 && self.images.iter().all(|standing| *standing == ImageState::Counts)
+    }
+
+    /// Returns the sync progress in hundredths of a percent.
+    pub fn share(&self) -> u32 {
+        base::share(u64::from(self.regions - self.stale), self.regions.into())
+    }
+}
+
+/// A mirrored device. It needs a [`ResyncWorker`]: without one, nothing is copied, and writes to a raid1 wait.
+#[derive(Clone, Debug)]
+pub struct MirrorDevice(Arc<SharedMirror>);
+
+#[derive(Debug)]
+struct ImageDevices {
+    data: Arc<dyn BlockDevice>,
+    metadata: Option<Arc<dyn BlockDevice>>,
+}
+
+struct SharedMirror {
+    /// The images. `None` is a missing image.
+    images: Vec<Option<ImageDevices>>,
+    geometry: Geometry,
+    region_bytes: u64,
+    /// The images that can serve reads of any region.
+    readable: AtomicU64,
+    /// Whether the device has had user I/O since the worker last checked.
+    is_used: AtomicBool,
+    rates: Mutex<ResyncRates>,
+    state: Mutex<MirrorState>,
+    log: Mutex<Option<RaidLog>>,
+    /// The threads to notify of state changes.
+    callers: Mutex<Vec<(u64, ChannelNotifier)>>,
+}
+
+impl fmt::Debug for SharedMirror {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} images of {} bytes", self.images.len(), self.geometry.size_bytes)
+    }
+}
+
+impl MirrorDevice {
+    /// Creates a device for moving extents. The data is copied from `from` to `to` in regions of `region_bytes`.
+    ///
+    /// # Errors
+    /// There are more regions than [`REGIONS_MAX`], or the region size is invalid.
+    pub fn moving(
+        from: Arc<dyn BlockDevice>,
+        to: Arc<dyn BlockDevice>,
+        region_bytes: u64,
+    ) -> Result<MirrorDevice, RaidError> {
+        let size = from.geometry().size_bytes.min(to.geometry().size_bytes);
+        let regions = size.checked_div(region_bytes).filter(|_| region_bytes.is_power_of_two());
+        let regions =
+            regions.filter(|regions| *regions < REGIONS_MAX).ok_or(RaidError::Regions(region_bytes))?;
+        let regions = regions as u32 + u32::from(!size.is_multiple_of(region_bytes));
+        let standings = vec![ImageState::Counts, ImageState::Recovering];
+        let state = MirrorState::new(standings, RegionBitmap::new(regions, true), regions, false);
+        let images = [from, to].map(|data| Some(ImageDevices { data, metadata: None }));
+        Ok(MirrorDevice::new(images.into(), size, region_bytes, state, None))
+    }
+
+    /// Creates a raid1. `said` holds the first [`LOG_BYTES_MAX`] bytes of each image's metadata volume (or all of a smaller one),
+    /// and `None` for a missing image.
+    ///
+    /// # Errors
+    /// See [`RaidError`].
+    pub fn raid1(
+        images: Vec<Option<MirrorImage>>,
+        said: &[Option<Vec<u8>>],
+        about: RaidParameters,
+    ) -> Result<MirrorDevice, RaidError> {
+        if images.len() != said.len() {
+            return Err(RaidError::Images(said.len()));
+        }
+        let is_there =
+            |(image, said): (&Option<MirrorImage>, &Option<Vec<u8>>)| image.as_ref().and(said.clone());
+        let said: Vec<Option<Vec<u8>>> = images.iter().zip(said).map(is_there).collect();
+        let is_new = |image: &Option<MirrorImage>| image.as_ref().is_some_and(|image| image.is_new);
+        let (state, log) = log::begin(about, &said, &images.iter().map(is_new).collect::<Vec<_>>())?;
+        let room = images.iter().flatten().map(|image| image.metadata.geometry().size_bytes).min();
+        if room.is_none_or(|room| room < log.bytes()) {
+            return Err(RaidError::Regions(log.region_bytes));
+        }
+        let below = |image: MirrorImage| ImageDevices { data: image.data, metadata: Some(image.metadata) };
+        let images = images.into_iter().map(|image| image.map(below)).collect();
+        let region_bytes = log.region_bytes;
+        Ok(MirrorDevice::new(images, about.size_bytes, region_bytes, state, Some(log)))
+    }
+
+    fn new(
+        images: Vec<Option<ImageDevices>>,
+        size_bytes: u64,
+        region_bytes: u64,
+        state: MirrorState,
+        log: Option<RaidLog>,
+    ) -> MirrorDevice {
+        let all = || images.iter().flatten().map(|image| image.data.geometry());
+        let most = |of: fn(Geometry) -> u32| all().map(of).max().unwrap_or(0);
+        let geometry = Geometry {
+            size_bytes,
+            logical_block_bytes: most(|g| g.logical_block_bytes).max(512),
+            physical_block_bytes: most(|g| g.physical_block_bytes).max(512),
+            optimal_io_bytes: most(|g| g.optimal_io_bytes),
+            discard_granularity_bytes: most(|g| g.discard_granularity_bytes),
+        };
+        let readable = AtomicU64::new(state.readable_everywhere());
+        let (state, log, callers) = (Mutex::new(state), Mutex::new(log), Mutex::default());
+        let (is_used, rates) = (AtomicBool::new(false), Mutex::default());
+        MirrorDevice(Arc::new(SharedMirror {
+            images,
+            geometry,
+            region_bytes,
+            readable,
+            is_used,
+            rates,
+            state,
+            log,
+            callers,
+        }))
+    }
+
+    /// Returns the sync status.
+    pub fn progress(&self) -> MirrorStatus {
+        let state = lock(&self.0.state);
+        MirrorStatus {
+            regions: state.regions,
+            stale: state.stale.count(),
+            marked: state.marked.count(),
+            unreadable: state.unreadable.count(),
+            images: state.standings.clone(),
+            is_noted: state.noted == state.version,
+            is_broken: state.broken.is_some(),
+        }
+    }
+
+    /// Sets the resync rate limits.
+    pub fn set_rates(&self, rates: ResyncRates) {
+        *lock(&self.0.rates) = rates;
+    }
+
+    /// Starts the resync and log worker on the calling thread. Only one may exist at a time. `clock` is its time source.
+    ///
+    /// # Errors
+    /// An image cannot be opened.
+    pub fn keep(&self, context: &ChannelContext, clock: fn() -> Mono) -> Result<Rc<ResyncWorker>, IoError> {
+        ResyncWorker::start(&self.0, context, clock)
+    }
+}
+
+impl SharedMirror {
+    /// Changes the state, and notifies all threads if `change` says that they may be waiting for it.
+    fn change<T>(&self, change: impl FnOnce(&mut MirrorState) -> (T, bool)) -> T {
+        let mut state = lock(&self.state);
+        let (given, is_news) = change(&mut state);
+        self.readable.store(state.readable_everywhere(), Ordering::Release);
+        drop(state);
+        if is_news {
+            let callers: Vec<ChannelNotifier> =
+                lock(&self.callers).iter().map(|(_, caller)| caller.clone()).collect();
+            callers.iter().for_each(ChannelNotifier::call);
+        }
+        given
+    }
+
+    /// Records user I/O, which slows down the resync.
+    fn use_it(&self) {
+        if !self.is_used.load(Ordering::Relaxed) {
+            self.is_used.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a byte range with the regions that it touches.
+    fn place(&self, offset: u64, len: u64) -> WriteRange {
+        let regions = (offset / self.region_bytes) as u32..(offset + len).div_ceil(self.region_bytes) as u32;
+        WriteRange { bytes: offset..offset + len, regions }
+    }
+
+    fn enter(&self, context: &ChannelContext, called: WeakCallback) -> u64 {
+        let mut callers = lock(&self.callers);
+        let id = callers.iter().map(|(id, _)| id + 1).max().unwrap_or(0);
+        callers.push((id, context.calls.caller()));
+        context.calls.add(called);
+        id
+    }
+
+    fn leave(&self, id: u64) {
+        lock(&self.callers).retain(|(other, _)| *other != id);
+    }
+
+    /// Returns the mask of the images that are present.
+    fn there(&self) -> ImageMask {
+        let is_there = |(image, below): (usize, &Option<ImageDevices>)| u64::from(below.is_some()) << image;
+        self.images.iter().enumerate().map(is_there).sum()
+    }
+
+    /// Whether discards can be passed down. All images must read zeroes after a discard, or else they would differ.
+    fn discards(&self) -> bool {
+        self.images.iter().flatten().all(|image| image.data.features().discard_zeroes)
+    }
+}
+
+/// A weak reference to a callback, for use on its own thread.
+type WeakCallback = std::rc::Weak<dyn Notifiable>;
+
+impl BlockDevice for MirrorDevice {
+    fn geometry(&self) -> Geometry {
+        self.0.geometry
+    }
+
+    fn features(&self) -> Features {
+        let all: Vec<Features> = self.0.images.iter().flatten().map(|image| image.data.features()).collect();
+        let any = |has: fn(&Features) -> bool| all.iter().any(has);
+        Features {
+            read_only: any(|f| f.read_only),
+            discard: !any(|f| !f.discard_zeroes),
+            discard_zeroes: !any(|f| !f.discard_zeroes),
+            volatile_cache: any(|f| f.volatile_cache),
+            maps: any(|f| f.maps),
+            rotational: any(|f| f.rotational),
+        }
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        channel::open(&self.0, context)
+    }
+
+    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+}

@@ -1,0 +1,139 @@
+//! Paces the resync: at full speed while the device is idle, and otherwise slowly enough that users hardly wait.
+//!
+//! ```text
+//!   idle:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   several regions concurrently
+//!   busy:  ▮▮······▮▮······▮▮····   one whole region, then a pause that is longer than the copy took
+//! ```
+//!
+//! The resync never pauses within a region, because writes to that region wait until it is copied.
+
+use std::time::Duration;
+
+use base::Mono;
+
+/// The device counts as busy for this long after the last user I/O.
+const IDLE_DELAY: Duration = Duration::from_secs(1);
+/// On a busy device, the pause after a region is this many times as long as its copy took.
+const BUSY_PAUSE_FACTOR: u32 = 3;
+
+/// Resync rate limits, in bytes per second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResyncRates {
+    /// The minimum rate despite user I/O, if the disks can sustain it.
+    pub least: u64,
+    /// The maximum rate, even on an idle device. `None` means no limit.
+    pub most: Option<u64>,
+}
+
+impl Default for ResyncRates {
+    /// The default minimum is the kernel's (md(4), `speed_limit_min`).
+    fn default() -> ResyncRates {
+        ResyncRates { least: 1000 << 10, most: None }
+    }
+}
+
+/// The state of the resync rate limiter.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ResyncPacer {
+    /// The time of the last user I/O.
+    used: Option<Mono>,
+    /// The start time and total size of the current burst of copies.
+    turn: Option<(Mono, u64)>,
+    /// No region starts before this time.
+    rests: Option<Mono>,
+}
+
+impl ResyncPacer {
+    /// Records user I/O.
+    pub fn is_used(&mut self, now: Mono) {
+        self.used = Some(now);
+    }
+
+    /// Checks whether a region of `bytes` may start while `open` others are being copied. If not, returns the time at which it
+    /// may, or `None` if it must wait for the others.
+    pub fn begin(
+        &mut self,
+        now: Mono,
+        rates: ResyncRates,
+        open: usize,
+        bytes: u64,
+    ) -> Result<(), Option<Mono>> {
+        let has_users = self.used.is_some_and(|used| now.since(used) < IDLE_DELAY);
+        if !has_users && rates.most.is_none() {
+            (self.turn, self.rests) = (None, None);
+            return Ok(());
+        }
+        if open > 0 {
+            return Err(None);
+        }
+        if let Some((began, copied)) = self.turn.take() {
+            let took = now.since(began);
+            let rest = |rate: u64| {
+                let whole = Duration::from_micros(copied.saturating_mul(1_000_000) / rate.max(1));
+                whole.saturating_sub(took)
+            };
+            let spares =
+                if has_users { (took * BUSY_PAUSE_FACTOR).min(rest(rates.least)) } else { Duration::ZERO };
+            self.rests = Some(now + spares.max(rates.most.map_or(Duration::ZERO, rest)));
+        }
+        if let Some(until) = self.rests.filter(|until| now < *until) {
+            return Err(Some(until));
+        }
+        (self.turn, self.rests) = (Some((now, bytes)), None);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REGION: u64 = 2 << 20;
+
+    /// Simulates a minute of resync on a disk that transfers `disk` bytes per second. Returns the rate achieved and the fraction
+    /// of time spent copying.
+    fn run(rates: ResyncRates, has_users: bool, disk: u64) -> (u64, f64) {
+        let (mut pace, mut now, end) =
+            (ResyncPacer::default(), Mono::from_nanos(1), Mono::from_nanos(60_000_000_001));
+        let (mut copied, mut busy) = (0, Duration::ZERO);
+        while now < end {
+            if has_users {
+                pace.is_used(now);
+            }
+            match pace.begin(now, rates, 0, REGION) {
+                Ok(()) => {
+                    let took = Duration::from_nanos(REGION * 1_000_000_000 / disk);
+                    (now, copied, busy) = (now + took, copied + REGION, busy + took);
+                }
+                Err(until) => now = until.unwrap(),
+            }
+        }
+        (copied / 60, busy.as_secs_f64() / 60.0)
+    }
+
+    #[test]
+    fn users_have_most_of_the_time_and_limits_hold() {
+        let (disk, usual) = (200 << 20, ResyncRates::default());
+        let (speed, busy) = run(usual, false, disk);
+        assert!(speed > disk * 9 / 10 && busy > 0.9, "{speed}, {busy}");
+        let (speed, busy) = run(usual, true, disk);
+        assert!(speed > disk / 5 && busy < 0.3, "{speed}, {busy}");
+        // This disk is so slow that a quarter of its rate is below the minimum.
+        let (speed, _) = run(usual, true, 2 << 20);
+        assert!(speed > 950 << 10, "{speed}");
+        for has_users in [false, true] {
+            let (speed, _) = run(ResyncRates { most: Some(10 << 20), ..usual }, has_users, disk);
+            assert!((9 << 20..=(10 << 20) + REGION / 60).contains(&speed), "{speed}");
+        }
+    }
+
+    #[test]
+    fn beside_users_one_region_is_copied_at_a_time() {
+        let (mut pace, now) = (ResyncPacer::default(), Mono::from_nanos(1));
+        assert_eq!(pace.begin(now, ResyncRates::default(), 3, REGION), Ok(()));
+        pace.is_used(now);
+        assert_eq!(pace.begin(now, ResyncRates::default(), 3, REGION), Err(None));
+        assert_eq!(pace.begin(now, ResyncRates::default(), 0, REGION), Ok(()));
+        assert_eq!(pace.begin(now + IDLE_DELAY, ResyncRates::default(), 1, REGION), Ok(()), "they have gone");
+    }
+}

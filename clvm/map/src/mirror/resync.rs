@@ -1,0 +1,394 @@
+//! The resync worker. It copies stale regions and writes the log, on one thread for all users of the device.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use base::Mono;
+use block::{
+    Buf, Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Notifiable, Request,
+};
+
+use super::pacing::ResyncPacer;
+use super::state::{ImageMask, images};
+use super::{ImageDevices, SharedMirror, lock};
+
+/// The size of each read and write of a resync.
+const COPY_BYTES_MAX: u64 = 1 << 20;
+
+type ImageChannels = (Rc<dyn Channel>, Option<Rc<dyn Channel>>);
+
+/// The resync and log worker of a mirrored device. It runs when notified, and clears idle dirty marks on request.
+pub struct ResyncWorker {
+    id: Cell<u64>,
+    shared: Arc<SharedMirror>,
+    context: ChannelContext,
+    clock: fn() -> Mono,
+    pace: Cell<ResyncPacer>,
+    /// When the next region may start, if no other event will wake the worker.
+    due: Cell<Option<Mono>>,
+    /// The channels to each image's data and metadata.
+    ways: Vec<Option<ImageChannels>>,
+    is_writing_log: Cell<bool>,
+    /// Regions whose copy is waiting for in-flight writes to finish.
+    copies: RefCell<Vec<u32>>,
+    is_flushing: Cell<bool>,
+    /// The last image failed to flush. The flush is retried after a delay.
+    is_stuck: Cell<bool>,
+    /// The number of requests in flight.
+    out: Cell<usize>,
+    halts: Cell<bool>,
+}
+
+/// The part of an image that a request goes to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ImageArea {
+    Data,
+    Metadata,
+}
+
+type Continuation = Box<dyn FnOnce(&Rc<ResyncWorker>, Vec<(usize, Request)>)>;
+
+/// Parallel requests to several images, and the continuation that runs when all have finished.
+struct RequestBatch {
+    keeper: Rc<ResyncWorker>,
+    left: Cell<usize>,
+    done: RefCell<Vec<(usize, Request)>>,
+    then: RefCell<Option<Continuation>>,
+}
+
+impl CompletionHandler for RequestBatch {
+    fn complete(&self, image: u64, request: Request) {
+        self.done.borrow_mut().push((image as usize, request));
+        self.left.set(self.left.get() - 1);
+        self.keeper.out.set(self.keeper.out.get() - 1);
+        if self.left.get() == 0
+            && let Some(then) = self.then.take()
+        {
+            then(&self.keeper, self.done.take());
+        }
+    }
+}
+
+fn failed(done: &[(usize, Request)]) -> ImageMask {
+    done.iter().filter(|(_, request)| request.result.is_err()).fold(0, |mask, (image, _)| mask | 1 << image)
+}
+
+impl ResyncWorker {
+    pub(super) fn start(
+        shared: &Arc<SharedMirror>,
+        context: &ChannelContext,
+        clock: fn() -> Mono,
+    ) -> Result<Rc<ResyncWorker>, IoError> {
+        let open = |below: &Option<ImageDevices>| {
+            let Some(below) = below else { return Ok(None) };
+            let metadata = below.metadata.as_ref().map(|metadata| metadata.open(context)).transpose()?;
+            Ok(Some((below.data.open(context)?, metadata)))
+        };
+        let keeper = Rc::new(ResyncWorker {
+            id: Cell::default(),
+            shared: Arc::clone(shared),
+            context: context.clone(),
+            clock,
+            pace: Cell::default(),
+            due: Cell::default(),
+            ways: shared.images.iter().map(open).collect::<Result<_, IoError>>()?,
+            is_writing_log: Cell::default(),
+            copies: RefCell::default(),
+            is_flushing: Cell::default(),
+            is_stuck: Cell::default(),
+            out: Cell::default(),
+            halts: Cell::default(),
+        });
+        let called = Rc::downgrade(&keeper);
+        keeper.id.set(shared.enter(context, called));
+        keeper.step();
+        Ok(keeper)
+    }
+
+    /// Pauses the worker. It then only writes the dirty marks that users are waiting for. Once [`ResyncWorker::is_idle`] is true, it
+    /// has no I/O in flight.
+    pub fn halt(&self) {
+        self.halts.set(true);
+        // Release the writes that wait for regions which will not be copied now.
+        let copies = self.copies.take();
+        self.shared.change(|state| {
+            copies.into_iter().for_each(|region| state.leave(region));
+            ((), true)
+        });
+    }
+
+    /// Resumes the worker after [`ResyncWorker::halt`].
+    pub fn go_on(self: &Rc<Self>) {
+        self.halts.set(false);
+        self.step();
+    }
+
+    /// Returns when [`ResyncWorker::turn`] must be called next.
+    pub fn due(&self) -> Option<Mono> {
+        self.due.get()
+    }
+
+    /// Runs the worker when its timer has expired.
+    pub fn turn(self: &Rc<Self>) {
+        self.step();
+    }
+
+    /// Whether the worker has no requests in flight.
+    pub fn is_idle(&self) -> bool {
+        self.out.get() == 0
+    }
+
+    /// Clears the dirty marks of regions that have not been written since the last call. Call this every few seconds and before
+    /// closing the device: regions that are still marked then are resynced at the next start.
+    pub fn tidy(self: &Rc<Self>) {
+        if self.is_stuck.take() {
+            self.step();
+        }
+        // Skip this pass during a flush, whose completion needs the record of the writes made meanwhile.
+        if self.is_flushing.get() {
+            return;
+        }
+        let idle = self.shared.change(|state| (state.idle(), false));
+        if idle.is_empty() {
+            return;
+        }
+        self.is_flushing.set(true);
+        self.flush(move |keeper, is_whole| {
+            if is_whole {
+                let idle = keeper.shared.change(|state| (state.unmark(idle), false));
+                if let Some(log) = &mut *lock(&keeper.shared.log) {
+                    log.unmark(&idle);
+                }
+            }
+            keeper.step();
+        });
+    }
+
+    /// Flushes all live images, and then calls `then` with whether all of them succeeded.
+    fn flush(self: &Rc<Self>, then: impl FnOnce(&Rc<ResyncWorker>, bool) + 'static) {
+        let live = lock(&self.shared.state).live();
+        let then: Continuation = Box::new(move |keeper, done| {
+            keeper.is_flushing.set(false);
+            let failed = failed(&done);
+            let end = |state: &mut super::MirrorState| {
+                (images(failed).for_each(|image| state.fail(image)), failed != 0)
+            };
+            keeper.shared.change(end);
+            then(keeper, failed == 0);
+        });
+        self.each(live, ImageArea::Data, |_| Request::flush(), then);
+    }
+
+    /// Submits a request to each image in `mask`.
+    fn each(
+        self: &Rc<Self>,
+        mask: ImageMask,
+        of: ImageArea,
+        request: impl Fn(usize) -> Request,
+        then: Continuation,
+    ) {
+        let left = Cell::new(mask.count_ones() as usize);
+        let round = Rc::new(RequestBatch {
+            keeper: Rc::clone(self),
+            left,
+            done: RefCell::default(),
+            then: RefCell::new(Some(then)),
+        });
+        if mask == 0 {
+            if let Some(then) = round.then.take() {
+                then(self, Vec::new());
+            }
+            return;
+        }
+        for image in images(mask) {
+            let mut request = request(image);
+            request.push_frame(Rc::clone(&round) as Rc<dyn CompletionHandler>, image as u64);
+            self.out.set(self.out.get() + 1);
+            let ways = self.ways[image].as_ref();
+            match ways.and_then(
+                |(data, metadata)| if of == ImageArea::Data { Some(data) } else { metadata.as_ref() },
+            ) {
+                Some(channel) => channel.submit(request),
+                None => self.context.completions.push(request, Err(IoErrorKind::Gone.into())),
+            }
+        }
+    }
+
+    /// Returns the next region that may be copied now, and locks it against writes.
+    fn next(&self) -> Option<u32> {
+        let (now, mut pace, rates) = ((self.clock)(), self.pace.get(), *lock(&self.shared.rates));
+        if self.shared.is_used.swap(false, Ordering::Relaxed) {
+            pace.is_used(now);
+        }
+        let (region, due) = self.shared.change(|state| {
+            let Some((region, is_urgent)) = state.next_copy() else { return ((None, None), false) };
+            let may_begin = pace.begin(now, rates, state.copying.len(), self.shared.region_bytes);
+            if let (Err(due), false) = (may_begin, is_urgent) {
+                return ((None, due), false);
+            }
+            state.begin_copy(region);
+            ((Some(region), None), false)
+        });
+        self.pace.set(pace);
+        self.due.set(due);
+        region
+    }
+
+    /// Starts all work that is due.
+    fn step(self: &Rc<Self>) {
+        self.write_log();
+        if self.halts.get() {
+            return;
+        }
+        while let Some(region) = self.next() {
+            self.copies.borrow_mut().push(region);
+        }
+        let quiet = {
+            let state = lock(&self.shared.state);
+            let (quiet, rest) = self.copies.take().into_iter().partition(|region| state.is_quiet(*region));
+            *self.copies.borrow_mut() = rest;
+            let quiet: Vec<u32> = quiet;
+            quiet
+        };
+        quiet.into_iter().for_each(|region| self.copy(region, 0));
+        let copies = lock(&self.shared.state).to_flush();
+        if !copies.is_empty() && !self.is_stuck.get() && !self.is_flushing.replace(true) {
+            self.flush(move |keeper, is_done| {
+                if is_done {
+                    keeper.shared.change(|state| (state.flushed(&copies), true));
+                }
+                keeper.step();
+            });
+        }
+        if self.shared.change(|state| (state.promote(), false)) {
+            self.write_log();
+        }
+    }
+
+    /// Copies a region piece by piece, starting at offset `at` within it.
+    fn copy(self: &Rc<Self>, region: u32, at: u64) {
+        let start = u64::from(region) * self.shared.region_bytes;
+        let end = (start + self.shared.region_bytes).min(self.shared.geometry.size_bytes);
+        let offset = start + at;
+        if self.halts.get() {
+            return self.shared.change(|state| (state.leave(region), true));
+        }
+        if offset >= end {
+            self.shared.change(|state| (state.copied(region, true), true));
+            return self.step();
+        }
+        let len = (end - offset).min(COPY_BYTES_MAX);
+        let sources = lock(&self.shared.state).readable(region..region + 1);
+        self.read(region, (offset, len), sources);
+    }
+
+    fn read(self: &Rc<Self>, region: u32, (offset, len): (u64, u64), sources: ImageMask) {
+        let Some(source) = images(sources).next() else {
+            self.shared.change(|state| (state.copied(region, false), true));
+            return self.step();
+        };
+        let buf = RefCell::new(Some(self.context.pool.get(len as usize)));
+        let request = |_| Request::read(offset, buf.take().into_iter().collect());
+        let then: Continuation = Box::new(move |keeper, done| {
+            let Some((_, request)) = done.into_iter().next() else { return };
+            match request.result {
+                Ok(()) => keeper.write(region, source, &request),
+                Err(_) => keeper.read(region, (offset, len), sources & !(1 << source)),
+            }
+        });
+        self.each(1 << source, ImageArea::Data, request, then);
+    }
+
+    fn write(self: &Rc<Self>, region: u32, source: usize, read: &Request) {
+        let others = lock(&self.shared.state).live() & !(1 << source);
+        if others == 0 {
+            return self.shared.change(|state| (state.leave(region), true));
+        }
+        let (offset, len) = (read.offset, read.len);
+        let request =
+            |_| Request::write(offset, read.bufs.iter().map(|buf| Buf::copy_of(buf)).collect(), false);
+        let then: Continuation = Box::new(move |keeper, done| {
+            let failed = failed(&done);
+            keeper.shared.change(|state| (images(failed).for_each(|image| state.fail(image)), failed != 0));
+            keeper.copy(region, offset + len - u64::from(region) * keeper.shared.region_bytes);
+        });
+        self.each(others, ImageArea::Data, request, then);
+    }
+
+    /// Writes the pending log changes, bitmap first.
+    fn write_log(self: &Rc<Self>) {
+        if self.is_writing_log.get() {
+            return;
+        }
+        let (round, live) = {
+            let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
+            let Some(round) = log.as_mut().and_then(|log| log.next(&mut state)) else { return };
+            (Rc::new(round), state.live())
+        };
+        self.is_writing_log.set(true);
+        self.write_page(&round, 0, live, 0);
+    }
+
+    fn write_page(
+        self: &Rc<Self>,
+        round: &Rc<super::log::LogUpdate>,
+        page: usize,
+        live: ImageMask,
+        failed_before: ImageMask,
+    ) {
+        let forced =
+            |offset, bytes: &[u8]| Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), true);
+        if let Some((offset, bytes)) = round.pages.get(page) {
+            let next = Rc::clone(round);
+            let then: Continuation = Box::new(move |keeper, done| {
+                keeper.write_page(&next, page + 1, live, failed_before | failed(&done));
+            });
+            return self.each(live, ImageArea::Metadata, |_| forced(*offset, bytes), then);
+        }
+        let next = Rc::clone(round);
+        let then: Continuation =
+            Box::new(move |keeper, done| keeper.noted(&next, live, failed_before | failed(&done)));
+        let superblocks = if round.superblocks.is_empty() { 0 } else { live };
+        self.each(superblocks, ImageArea::Metadata, |image| forced(0, &round.superblocks[image]), then);
+    }
+
+    fn noted(self: &Rc<Self>, round: &super::log::LogUpdate, went_to: ImageMask, failed: ImageMask) {
+        let away = {
+            let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
+            if let Some(log) = &mut *log {
+                log.done(&mut state, round, failed);
+            }
+            !went_to & self.shared.there()
+        };
+        self.is_writing_log.set(false);
+        self.shared.change(|_| ((), true));
+        if !round.superblocks.is_empty() {
+            // Try to record the failure on a failed image too, because it may be the only image present at the next start.
+            let tell = |image: usize| {
+                Request::write(0, Bufs::from_iter([Buf::copy_of(&round.superblocks[image])]), true)
+            };
+            self.each(away, ImageArea::Metadata, tell, Box::new(|_, _| {}));
+        }
+        self.step();
+    }
+}
+
+impl Notifiable for ResyncWorker {
+    fn called(self: Rc<Self>) {
+        self.step();
+    }
+}
+
+impl Drop for ResyncWorker {
+    fn drop(&mut self) {
+        self.shared.leave(self.id.get());
+    }
+}
+
+impl std::fmt::Debug for ResyncWorker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Keeper({} requests)", self.out.get())
+    }
+}

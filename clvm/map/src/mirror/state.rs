@@ -1,0 +1,331 @@
+//! The state of a mirrored device: which images are in sync, which regions may differ, and which I/O is in flight.
+//!
+//! A region is *stale* if its images may differ. It is *marked* while the on-disk log says that they may: from before the first
+//! write until all images have that write on stable storage. After a crash, only unmarked regions are assumed to be in sync.
+
+use std::ops::Range;
+
+use block::IoError;
+
+use super::bitmap::RegionBitmap;
+
+/// The maximum number of images of a device.
+pub const IMAGES_MAX: usize = 32;
+/// The maximum number of regions that are copied concurrently.
+const CONCURRENT_COPIES_MAX: usize = 4;
+/// The number of copied regions that triggers a flush.
+const UNFLUSHED_MAX: usize = 64;
+
+/// The state of an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImageState {
+    /// The image is in sync: it has all completed writes.
+    Counts,
+    /// The image is being resynced.
+    Recovering,
+    /// The image has missed data, and receives no more writes.
+    Failed,
+    /// The image is not present.
+    Missing,
+}
+
+/// A bit mask of image numbers.
+pub(crate) type ImageMask = u64;
+
+pub(crate) fn images(mask: ImageMask) -> impl Iterator<Item = usize> {
+    (0..IMAGES_MAX).filter(move |image| mask >> image & 1 == 1)
+}
+
+/// The bytes and regions that a write covers. Both are empty for a flush.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WriteRange {
+    pub bytes: Range<u64>,
+    pub regions: Range<u32>,
+}
+
+/// Whether a request may start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IoAdmission {
+    /// Start it on these images.
+    Go(ImageMask),
+    /// Wait, and notify the worker, because the request needs a mark or a copy that has not been requested yet.
+    Mark,
+    Wait,
+    Refused(IoError),
+}
+
+/// How a finished write is completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteCompletion {
+    Told(Result<(), IoError>),
+    /// An image missed the write. Complete it once this version of the log is on disk.
+    Later(u64),
+}
+
+/// The state that all threads of a mirrored device share.
+#[derive(Debug)]
+pub(crate) struct MirrorState {
+    pub standings: Vec<ImageState>,
+    pub regions: u32,
+    pub stale: RegionBitmap,
+    /// The regions that the log marks or is about to mark, if the device has a log.
+    pub marked: RegionBitmap,
+    pub has_log: bool,
+    /// The regions whose marks writes are waiting for. `marking` holds those whose marks are being written.
+    pub asked: RegionBitmap,
+    pub marking: RegionBitmap,
+    /// The regions written since the last check for idle marks.
+    pub touched: RegionBitmap,
+    under_way: Vec<WriteRange>,
+    /// A write is waiting for another write to finish.
+    is_awaited: bool,
+    pub copying: Vec<u32>,
+    /// The regions that are copied but not yet on stable storage in all images.
+    unflushed: Vec<u32>,
+    /// The stale regions that reads are waiting for.
+    pub urgent: RegionBitmap,
+    /// The regions that could not be read from any up-to-date image.
+    pub unreadable: RegionBitmap,
+    /// The current version of the log. `noted` is the version on disk, and `failed` is the version that records the last image
+    /// failure.
+    pub version: u64,
+    pub noted: u64,
+    failed: u64,
+    /// The log cannot be written.
+    pub broken: Option<IoError>,
+}
+
+impl MirrorState {
+    pub fn new(standings: Vec<ImageState>, stale: RegionBitmap, regions: u32, has_log: bool) -> MirrorState {
+        MirrorState {
+            standings,
+            regions,
+            marked: if has_log { stale.clone() } else { RegionBitmap::new(regions, false) },
+            stale,
+            has_log,
+            asked: RegionBitmap::new(regions, false),
+            marking: RegionBitmap::new(regions, false),
+            touched: RegionBitmap::new(regions, false),
+            under_way: Vec::new(),
+            is_awaited: false,
+            copying: Vec::new(),
+            unflushed: Vec::new(),
+            urgent: RegionBitmap::new(regions, false),
+            unreadable: RegionBitmap::new(regions, false),
+            version: u64::from(has_log),
+            noted: 0,
+            failed: 0,
+            broken: None,
+        }
+    }
+
+    pub fn with(&self, standing: ImageState) -> ImageMask {
+        let all = self.standings.iter().enumerate().filter(|(_, s)| **s == standing);
+        all.fold(0, |mask, (image, _)| mask | 1 << image)
+    }
+
+    /// Returns the images that receive writes.
+    pub fn live(&self) -> ImageMask {
+        self.with(ImageState::Counts) | self.with(ImageState::Recovering)
+    }
+
+    /// Returns the images that have the latest data of these regions, best first.
+    pub fn readable(&self, regions: Range<u32>) -> ImageMask {
+        if self.stale.any(regions) { self.with(ImageState::Counts) } else { self.live() }
+    }
+
+    /// Returns the images that can serve reads of any region, or an empty mask if that depends on the region.
+    pub fn readable_everywhere(&self) -> ImageMask {
+        let counts = self.with(ImageState::Counts);
+        match counts.count_ones() {
+            _ if self.stale.count() == 0 => self.live(),
+            1 => counts,
+            _ => 0,
+        }
+    }
+
+    /// Checks whether a read may start. If in-sync images may differ in a region, a write was in flight during a crash. Data that
+    /// a user has read must survive the failure of the image that supplied it, so the region is resynced first.
+    pub fn begin_read(&mut self, place: &WriteRange) -> IoAdmission {
+        if self.with(ImageState::Counts).count_ones() < 2 {
+            return IoAdmission::Go(self.readable(place.regions.clone()));
+        }
+        let (mut waits, mut is_new) = (false, false);
+        for region in place.regions.clone().filter(|region| self.stale.get(*region)) {
+            if !self.unreadable.get(region) {
+                waits = true;
+                is_new |= self.urgent.set(region, true);
+            }
+        }
+        match (waits, is_new) {
+            (false, _) => IoAdmission::Go(self.readable(place.regions.clone())),
+            (_, true) => IoAdmission::Mark,
+            (_, false) => IoAdmission::Wait,
+        }
+    }
+
+    pub fn begin(&mut self, place: &WriteRange) -> IoAdmission {
+        let WriteRange { bytes, regions } = place;
+        if let Some(error) = self.broken {
+            return IoAdmission::Refused(error);
+        }
+        // Serialize overlapping writes, because the images could otherwise apply them in different orders.
+        let meets = |other: &WriteRange| other.bytes.start < bytes.end && bytes.start < other.bytes.end;
+        if self.copying.iter().any(|region| regions.contains(region)) || self.under_way.iter().any(meets) {
+            self.is_awaited = true;
+            return IoAdmission::Wait;
+        }
+        if self.has_log {
+            // Missing images must also be recorded in the log before the first write.
+            let (mut is_marked, mut is_new) = (self.noted > 0, false);
+            for region in regions.clone().filter(|region| !self.marked.get(*region)) {
+                is_marked = false;
+                is_new |= !self.marking.get(region) && self.asked.set(region, true);
+            }
+            if !is_marked {
+                return if is_new { IoAdmission::Mark } else { IoAdmission::Wait };
+            }
+        }
+        regions.clone().for_each(|region| _ = self.touched.set(region, true));
+        self.under_way.push(place.clone());
+        IoAdmission::Go(self.live())
+    }
+
+    /// Records that a write or flush has finished, and failed on the images in `failed`.
+    pub fn end(
+        &mut self,
+        place: &WriteRange,
+        went_to: ImageMask,
+        failed: ImageMask,
+        error: Option<IoError>,
+    ) -> WriteCompletion {
+        let regions = &place.regions;
+        if let Some(at) = self.under_way.iter().position(|other| other == place) {
+            self.under_way.swap_remove(at);
+        }
+        for region in regions.clone() {
+            self.touched.set(region, true);
+            self.unreadable.set(region, false);
+        }
+        if self.with(ImageState::Counts) & went_to & !failed == 0 {
+            // It is unknown which images have the write, so the regions must be resynced.
+            regions.clone().for_each(|region| _ = self.stale.set(region, true));
+            self.unflushed.retain(|region| !regions.contains(region));
+            return WriteCompletion::Told(Err(error.unwrap_or_else(|| block::IoErrorKind::Gone.into())));
+        }
+        images(failed).for_each(|image| self.fail(image));
+        if let Some(error) = self.broken {
+            WriteCompletion::Told(Err(error))
+        } else if self.noted < self.failed {
+            WriteCompletion::Later(self.failed)
+        } else {
+            WriteCompletion::Told(Ok(()))
+        }
+    }
+
+    /// Whether a write or a copy is waiting for a write to finish.
+    pub fn was_awaited(&mut self) -> bool {
+        std::mem::take(&mut self.is_awaited) || !self.copying.is_empty()
+    }
+
+    /// Marks an image as failed, unless it is the last one in sync.
+    pub fn fail(&mut self, image: usize) {
+        let (counts, one) = (self.with(ImageState::Counts), 1 << image);
+        if self.live() & one == 0 || counts == one {
+            return;
+        }
+        self.standings[image] = ImageState::Failed;
+        if self.has_log {
+            self.version += 1;
+            self.failed = self.version;
+        }
+    }
+
+    /// Returns the next region to copy, and whether a read is waiting for it.
+    pub fn next_copy(&self) -> Option<(u32, bool)> {
+        if self.copying.len() >= CONCURRENT_COPIES_MAX || self.live().count_ones() < 2 {
+            return None;
+        }
+        let is_known = |region: &u32| self.copying.contains(region) || self.unflushed.contains(region);
+        let is_next = |region: &u32| !is_known(region) && !self.unreadable.get(*region);
+        let is_stale = |region: &u32| self.stale.get(*region) && is_next(region);
+        let urgent = self.urgent.iter().find(is_stale).map(|region| (region, true));
+        urgent.or_else(|| self.stale.iter().find(is_next).map(|region| (region, false)))
+    }
+
+    /// Starts the copy of a region, which blocks new writes to it.
+    pub fn begin_copy(&mut self, region: u32) {
+        self.copying.push(region);
+    }
+
+    /// Whether a region has no writes in flight.
+    pub fn is_quiet(&self, region: u32) -> bool {
+        !self.under_way.iter().any(|place| place.regions.contains(&region))
+    }
+
+    /// Records that a region has been copied to all images, or could not be read.
+    pub fn copied(&mut self, region: u32, is_read: bool) {
+        self.copying.retain(|other| *other != region);
+        self.touched.set(region, true);
+        if is_read {
+            self.unflushed.push(region);
+        } else {
+            self.unreadable.set(region, true);
+            self.urgent.set(region, false);
+        }
+    }
+
+    /// Returns the copied regions if a flush is due: a read is waiting for one, there are many, or no more copies follow.
+    pub fn to_flush(&self) -> Vec<u32> {
+        let is_urgent = self.unflushed.iter().any(|region| self.urgent.get(*region));
+        let is_last = self.copying.is_empty() && self.next_copy().is_none();
+        let is_due = is_urgent || self.unflushed.len() >= UNFLUSHED_MAX || is_last;
+        if is_due { self.unflushed.clone() } else { Vec::new() }
+    }
+
+    /// Records that these copied regions are on stable storage in all live images.
+    pub fn flushed(&mut self, copies: &[u32]) {
+        for region in copies.iter().filter(|region| self.unflushed.contains(region)) {
+            self.stale.set(*region, false);
+            self.urgent.set(*region, false);
+        }
+        self.unflushed.retain(|region| !copies.contains(region));
+    }
+
+    /// Abandons the copy of a region, which unblocks writes to it.
+    pub fn leave(&mut self, region: u32) {
+        self.copying.retain(|other| *other != region);
+    }
+
+    /// Marks recovering images as in sync once no region is stale. Returns whether any image changed.
+    pub fn promote(&mut self) -> bool {
+        let recovering = self.with(ImageState::Recovering);
+        if self.stale.count() > 0 || recovering == 0 {
+            return false;
+        }
+        images(recovering).for_each(|image| self.standings[image] = ImageState::Counts);
+        self.version += u64::from(self.has_log);
+        true
+    }
+
+    /// Returns the marked regions that have not been written since the last call. Returns none unless all images are in sync,
+    /// because the marks record what an absent image has missed.
+    pub fn idle(&mut self) -> Vec<u32> {
+        let is_whole = self.standings.iter().all(|standing| *standing == ImageState::Counts);
+        let is_idle =
+            |region: &u32| !self.stale.get(*region) && !self.touched.get(*region) && self.is_quiet(*region);
+        let idle = if is_whole { self.marked.iter().filter(is_idle).collect() } else { Vec::new() };
+        self.touched = RegionBitmap::new(self.regions, false);
+        idle
+    }
+
+    /// Clears the marks of regions that all images have on stable storage, unless they were written in the meantime. Returns the
+    /// regions that were cleared.
+    pub fn unmark(&mut self, mut idle: Vec<u32>) -> Vec<u32> {
+        idle.retain(|region| {
+            let is_idle = !self.touched.get(*region) && self.is_quiet(*region) && !self.stale.get(*region);
+            is_idle && self.marked.set(*region, false)
+        });
+        idle
+    }
+}

@@ -1,0 +1,149 @@
+//! Maps the byte range of a request to the underlying devices.
+
+use block::Op;
+
+use crate::table::{IndexedSegment, IndexedTarget, MappingTable};
+
+/// The part of a request that is contiguous on one target. Within the request it may consist of several runs, which are the
+/// chunks of a stripe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TargetRange {
+    pub to: RangeTarget,
+    /// The offset on the target.
+    pub below: u64,
+    pub len: u64,
+    /// The offset of the first run in the request. `first` is its length.
+    at: u64,
+    first: u64,
+    /// The offset of the second run in the request. `chunk` is the length of the later runs, and `stride` the distance between
+    /// their starts.
+    next: u64,
+    chunk: u64,
+    stride: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RangeTarget {
+    Lane(usize),
+    Error,
+    Zero,
+}
+
+/// A range that is contiguous both in the request and on the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ContiguousRun {
+    /// The offset in the request.
+    pub at: u64,
+    /// The offset in the piece.
+    pub within: u64,
+    pub len: u64,
+}
+
+impl TargetRange {
+    fn whole(to: RangeTarget, below: u64, at: u64, len: u64) -> TargetRange {
+        TargetRange { to, below, len, at, first: len, next: 0, chunk: 0, stride: 0 }
+    }
+
+    pub fn runs(self) -> impl Iterator<Item = ContiguousRun> {
+        let mut next = Some(ContiguousRun { at: self.at, within: 0, len: self.first });
+        let mut after = self.next;
+        std::iter::from_fn(move || {
+            let run = next?;
+            let within = run.within + run.len;
+            let len = self.chunk.min(self.len - within);
+            next = (len > 0).then_some(ContiguousRun { at: after, within, len });
+            after += self.stride;
+            Some(run)
+        })
+    }
+}
+
+impl MappingTable {
+    /// Returns the segment that contains `offset`.
+    pub(crate) fn part(&self, offset: u64) -> Option<&IndexedSegment> {
+        let after = self.parts.partition_point(|part| part.start <= offset);
+        self.parts.get(after.checked_sub(1)?).filter(|part| offset - part.start < part.bytes)
+    }
+
+    /// Returns the target and the offset on it, if the whole range is contiguous on one target.
+    pub(crate) fn one_place(&self, offset: u64, len: u64) -> Option<(RangeTarget, u64)> {
+        let part = self.part(offset)?;
+        let within = offset - part.start;
+        if len > part.bytes - within {
+            return None;
+        }
+        match &part.place {
+            IndexedTarget::Linear { lane, offset } => Some((RangeTarget::Lane(*lane), offset + within)),
+            IndexedTarget::Striped { chunk, stripes } => {
+                let (number, in_chunk) = (within / chunk, within % chunk);
+                let (lane, first) = stripes[(number % stripes.len() as u64) as usize];
+                let below = first + number / stripes.len() as u64 * chunk + in_chunk;
+                (len <= chunk - in_chunk).then_some((RangeTarget::Lane(lane), below))
+            }
+            IndexedTarget::Error => Some((RangeTarget::Error, 0)),
+            IndexedTarget::Zero => Some((RangeTarget::Zero, 0)),
+        }
+    }
+
+    /// Splits a range into pieces. The range must be within the volume.
+    pub(crate) fn pieces(&self, offset: u64, len: u64) -> Vec<TargetRange> {
+        let mut pieces = Vec::new();
+        let end = offset + len;
+        let first = self.parts.partition_point(|part| part.start + part.bytes <= offset);
+        for part in self.parts[first..].iter().take_while(|part| part.start < end) {
+            let (from, to) = (offset.max(part.start), end.min(part.start + part.bytes));
+            let (at, within) = (from - offset, from - part.start);
+            match &part.place {
+                IndexedTarget::Linear { lane, offset } => {
+                    pieces.push(TargetRange::whole(RangeTarget::Lane(*lane), offset + within, at, to - from));
+                }
+                IndexedTarget::Striped { chunk, stripes } => {
+                    let range = (within, to - part.start);
+                    let of_stripe =
+                        |(n, stripe): (usize, &_)| stripe_piece(*chunk, stripes.len(), n, *stripe, range, at);
+                    pieces.extend(stripes.iter().enumerate().filter_map(of_stripe));
+                }
+                IndexedTarget::Error => pieces.push(TargetRange::whole(RangeTarget::Error, 0, at, to - from)),
+                IndexedTarget::Zero => pieces.push(TargetRange::whole(RangeTarget::Zero, 0, at, to - from)),
+            }
+        }
+        pieces
+    }
+}
+
+/// Returns the piece of the range `from..to` of a striped segment that is on stripe `number`. The range starts at offset `at` in
+/// the request.
+fn stripe_piece(
+    chunk: u64,
+    stripes: usize,
+    number: usize,
+    (lane, offset): (usize, u64),
+    (from, to): (u64, u64),
+    at: u64,
+) -> Option<TargetRange> {
+    let (stripes, number) = (stripes as u64, number as u64);
+    let (first, last) = (from / chunk, (to - 1) / chunk);
+    let first = first + (number + stripes - first % stripes) % stripes;
+    if first > last {
+        return None;
+    }
+    let last = last - (last % stripes + stripes - number) % stripes;
+    let (start, end) = (from.max(first * chunk), to.min((last + 1) * chunk));
+    let below = |byte: u64, of: u64| offset + of / stripes * chunk + (byte - of * chunk);
+    let run = end.min((first + 1) * chunk) - start;
+    Some(TargetRange {
+        to: RangeTarget::Lane(lane),
+        below: below(start, first),
+        len: below(end, last) - below(start, first),
+        at: at + (start - from),
+        first: run,
+        next: at + ((first + stripes) * chunk).saturating_sub(from),
+        chunk,
+        stride: stripes * chunk,
+    })
+}
+
+/// Whether an operation modifies the device's contents.
+pub(crate) fn changes(op: Op) -> bool {
+    matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. })
+}

@@ -1,0 +1,218 @@
+//! Splits a request that spans several targets into pieces, and completes it once all pieces have finished.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use block::{Bufs, ChannelContext, CompletionHandler, Extent, ExtentState, IoError, Op, Request};
+
+use crate::channel::{TableView, of_nothing};
+use crate::range_mapping::{RangeTarget, TargetRange};
+
+/// Only this much of a split [`Op::Map`] is examined. The rest is reported as mapped.
+const MAP_BYTES_MAX: u64 = 64 << 20;
+
+/// A split request that is waiting for its pieces.
+pub(crate) struct SplitRequest {
+    whole: RefCell<Option<Request>>,
+    pieces: Vec<TargetRange>,
+    left: Cell<usize>,
+    result: Cell<Result<(), IoError>>,
+}
+
+impl SplitRequest {
+    fn new(whole: Request, pieces: Vec<TargetRange>, left: usize) -> Rc<SplitRequest> {
+        let (whole, left) = (RefCell::new(Some(whole)), Cell::new(left));
+        Rc::new(SplitRequest { whole, pieces, left, result: Cell::new(Ok(())) })
+    }
+
+    /// Splits a request and submits its pieces.
+    pub fn split(view: &TableView, context: &ChannelContext, whole: Request) {
+        let (op, offset) = (whole.op, whole.offset);
+        let len = if op == Op::Map { whole.len.min(MAP_BYTES_MAX) } else { whole.len };
+        let pieces = view.table.pieces(offset, len);
+        let join = SplitRequest::new(whole, pieces.clone(), pieces.len());
+        for (number, piece) in pieces.into_iter().enumerate() {
+            let mut request = Request::new(op, piece.below, piece.len);
+            match op {
+                Op::Read => request.bufs = Bufs::from_iter([context.pool.get(piece.len as usize)]),
+                Op::Write { .. } => {
+                    let mut buf = context.pool.get(piece.len as usize);
+                    if let Some(whole) = &*join.whole.borrow() {
+                        between(&whole.bufs, piece, |theirs, ours| buf[ours].copy_from_slice(theirs));
+                    }
+                    request.bufs = Bufs::from_iter([buf]);
+                }
+                _ => {}
+            }
+            request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, number as u64);
+            let result = match piece.to {
+                RangeTarget::Lane(lane) => match view.lane(lane, context) {
+                    Ok(lane) => {
+                        lane.submit(request, piece.below);
+                        continue;
+                    }
+                    Err(e) => Err(e),
+                },
+                to => of_nothing(to, &mut request),
+            };
+            context.completions.push(request, result);
+        }
+    }
+
+    /// Flushes each device that has unflushed writes.
+    pub fn flush(view: &TableView, context: &ChannelContext, whole: Request) {
+        let due = |lane: &usize| view.table.below[*lane].marks.is_due();
+        let lanes: Vec<usize> = (0..view.table.below.len()).filter(due).collect();
+        let completions = &context.completions;
+        match lanes[..] {
+            [] => completions.push(whole, Ok(())),
+            [lane] => match view.lane(lane, context) {
+                Ok(lane) => {
+                    if let Some(done) = lane.flush(whole) {
+                        completions.push(done, Ok(()));
+                    }
+                }
+                Err(e) => completions.push(whole, Err(e)),
+            },
+            _ => {
+                let join = SplitRequest::new(whole, Vec::new(), lanes.len());
+                for lane in lanes {
+                    let mut request = Request::flush();
+                    request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, 0);
+                    match view.lane(lane, context) {
+                        Ok(lane) => {
+                            if let Some(done) = lane.flush(request) {
+                                completions.push(done, Ok(()));
+                            }
+                        }
+                        Err(e) => completions.push(request, Err(e)),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Copies a piece's data or extents into the whole request.
+    fn take(&self, piece: TargetRange, part: &mut Request) {
+        let mut whole = self.whole.borrow_mut();
+        let Some(whole) = &mut *whole else { return };
+        match part.op {
+            Op::Read => {
+                let Some(buf) = part.bufs.first() else { return };
+                between_mut(&mut whole.bufs, piece, |theirs, ours| theirs.copy_from_slice(&buf[ours]));
+            }
+            Op::Map => {
+                let start = whole.offset;
+                whole.extents.extend(found(piece, part).map(|e| Extent { offset: start + e.offset, ..e }));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl CompletionHandler for SplitRequest {
+    fn complete(&self, token: u64, mut part: Request) {
+        match (part.result, self.pieces.get(token as usize)) {
+            (Ok(()), Some(piece)) => self.take(*piece, &mut part),
+            (Ok(()), None) => {}
+            (Err(e), piece) => {
+                let start = self.whole.borrow().as_ref().map(|whole| whole.offset);
+                let at = piece.zip(start).and_then(|(piece, start)| Some(start + piece.runs().next()?.at));
+                if self.result.get().is_ok() {
+                    self.result.set(Err(IoError { offset: at, ..e }));
+                }
+            }
+        }
+        self.left.set(self.left.get() - 1);
+        if self.left.get() > 0 {
+            return;
+        }
+        let Some(mut whole) = self.whole.take() else { return };
+        if whole.op == Op::Map {
+            complete_map(&mut whole);
+        }
+        whole.complete(self.result.get());
+    }
+}
+
+impl Drop for SplitRequest {
+    /// Abandons the request, because its thread is exiting and nothing is left to notify.
+    fn drop(&mut self) {
+        if let Some(whole) = self.whole.take() {
+            whole.abandon();
+        }
+    }
+}
+
+/// Calls `each` for every slice of the whole request's buffers that belongs to `piece`, with the slice's range within the piece.
+fn between(bufs: &Bufs, piece: TargetRange, mut each: impl FnMut(&[u8], std::ops::Range<usize>)) {
+    let (mut number, mut start) = (0, 0);
+    for run in piece.runs() {
+        let (mut at, mut within, end) = (run.at as usize, run.within as usize, (run.at + run.len) as usize);
+        while at < end {
+            let Some(buf) = bufs.get(number) else { return };
+            if at >= start + buf.len() {
+                (number, start) = (number + 1, start + buf.len());
+                continue;
+            }
+            let len = (end - at).min(start + buf.len() - at);
+            each(&buf[at - start..at - start + len], within..within + len);
+            (at, within) = (at + len, within + len);
+        }
+    }
+}
+
+fn between_mut(bufs: &mut Bufs, piece: TargetRange, mut each: impl FnMut(&mut [u8], std::ops::Range<usize>)) {
+    let (mut number, mut start) = (0, 0);
+    for run in piece.runs() {
+        let (mut at, mut within, end) = (run.at as usize, run.within as usize, (run.at + run.len) as usize);
+        while at < end {
+            let Some(buf) = bufs.get_mut(number) else { return };
+            if at >= start + buf.len() {
+                (number, start) = (number + 1, start + buf.len());
+                continue;
+            }
+            let len = (end - at).min(start + buf.len() - at);
+            each(&mut buf[at - start..at - start + len], within..within + len);
+            (at, within) = (at + len, within + len);
+        }
+    }
+}
+
+/// Translates the extents that a piece found to offsets within the whole request.
+fn found(piece: TargetRange, part: &Request) -> impl Iterator<Item = Extent> {
+    let mut extents = part.extents.iter().peekable();
+    let mut all = Vec::new();
+    for run in piece.runs() {
+        let (first, end) = (piece.below + run.within, piece.below + run.within + run.len);
+        while let Some(extent) = extents.peek() {
+            let (from, to) = (extent.offset.max(first), (extent.offset + extent.len).min(end));
+            if from < to {
+                all.push(Extent { offset: run.at + (from - first), len: to - from, state: extent.state });
+            }
+            if extent.offset + extent.len > end {
+                break;
+            }
+            extents.next();
+        }
+    }
+    all.into_iter()
+}
+
+/// Sorts and merges the extents. Gaps are reported as mapped, because they may hold data.
+fn complete_map(whole: &mut Request) {
+    let mut found = std::mem::take(&mut whole.extents);
+    found.sort_unstable_by_key(|extent| extent.offset);
+    let mut at = whole.offset;
+    let mut add = |offset: u64, len: u64, state: ExtentState| match whole.extents.last_mut() {
+        _ if len == 0 => {}
+        Some(last) if last.state == state => last.len += len,
+        _ => whole.extents.push(Extent { offset, len, state }),
+    };
+    for extent in found {
+        add(at, extent.offset.saturating_sub(at), ExtentState::Mapped);
+        add(extent.offset, extent.len, extent.state);
+        at = extent.offset + extent.len;
+    }
+    add(at, (whole.offset + whole.len).saturating_sub(at), ExtentState::Mapped);
+}

@@ -1,0 +1,128 @@
+//! A test client for block devices. Each client has its own context, as if it ran on its own thread.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+
+use block::{
+    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, Op,
+    Request, ResizeWatcher, WriteLossTracker,
+};
+use world::FaultDevice;
+
+#[derive(Default)]
+struct Sink(RefCell<BTreeMap<u64, Request>>);
+
+impl CompletionHandler for Sink {
+    fn complete(&self, token: u64, request: Request) {
+        self.0.borrow_mut().insert(token, request);
+    }
+}
+
+pub struct TestClient {
+    pub context: ChannelContext,
+    channel: Rc<dyn Channel>,
+    sink: Rc<Sink>,
+    next: std::cell::Cell<u64>,
+}
+
+impl TestClient {
+    pub fn of(device: &Arc<dyn BlockDevice>) -> TestClient {
+        let context = ChannelContext::hostless();
+        let channel = device.open(&context).unwrap();
+        TestClient { context, channel, sink: Rc::default(), next: Default::default() }
+    }
+
+    /// Submits a request, and returns its token.
+    pub fn submit(&self, mut request: Request) -> u64 {
+        let number = self.next.get();
+        self.next.set(number + 1);
+        request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, number);
+        self.channel.submit(request);
+        assert!(!self.sink.0.borrow().contains_key(&number), "completed inside submit");
+        number
+    }
+
+    pub fn turn(&self) {
+        self.context.calls.answer();
+        self.context.completions.run();
+    }
+
+    pub fn done(&self, number: u64) -> Option<Request> {
+        self.sink.0.borrow_mut().remove(&number)
+    }
+
+    /// Runs a request on a device that completes everything immediately.
+    pub fn run(&self, request: Request) -> Request {
+        let number = self.submit(request);
+        self.turn();
+        self.done(number).expect("it is done")
+    }
+
+    pub fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, IoError> {
+        let done = self.run(Request::read(offset, bufs(&vec![0xee; len], &[])));
+        done.result.map(|()| bytes(&done))
+    }
+
+    pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), IoError> {
+        self.run(Request::write(offset, bufs(data, &[]), false)).result
+    }
+
+    pub fn apply(&self, op: Op, offset: u64, len: u64) -> Result<(), IoError> {
+        self.run(Request::new(op, offset, len)).result
+    }
+}
+
+/// Copies `data` into buffers whose lengths are given by `cuts`. A last buffer takes the rest.
+pub fn bufs(mut data: &[u8], cuts: &[usize]) -> Bufs {
+    let mut all = Bufs::new();
+    for cut in cuts {
+        let (first, rest) = data.split_at((*cut).min(data.len()));
+        if !first.is_empty() {
+            all.push(Buf::copy_of(first));
+        }
+        data = rest;
+    }
+    if !data.is_empty() || all.is_empty() {
+        all.push(Buf::copy_of(data));
+    }
+    all
+}
+
+pub fn bytes(request: &Request) -> Vec<u8> {
+    request.bufs.iter().flat_map(|buf| buf.iter().copied()).collect()
+}
+
+/// A simulated disk that honors the block device contract: it remembers lost writes.
+#[derive(Debug)]
+pub struct SimDisk {
+    pub fault: FaultDevice,
+    losses: Arc<WriteLossTracker>,
+}
+
+impl SimDisk {
+    pub fn new(fault: FaultDevice) -> Arc<SimDisk> {
+        Arc::new(SimDisk { fault, losses: Arc::default() })
+    }
+}
+
+impl BlockDevice for SimDisk {
+    fn geometry(&self) -> Geometry {
+        self.fault.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.fault.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        let news = self.fault.clone();
+        let below = self.fault.open(context)?;
+        Ok(self.losses.guard(below, true, Some(Box::new(move || news.news()))))
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.fault.watch(watcher);
+    }
+}

@@ -1,0 +1,52 @@
+//! Tests that the first write to a chunk completes only after the chunk's allocation is durable.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use block::{BlockDevice, Op, Request};
+use world::disk::Timing;
+use world::{FaultConfig, FaultDevice};
+
+use super::client::{TestClient, bufs};
+use crate::DurableThin;
+
+#[test]
+fn the_first_write_to_a_chunk_waits_for_a_flush() {
+    let disk = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, 512) });
+    let losses: Arc<AtomicU64> = Arc::default();
+    let device: Arc<dyn BlockDevice> =
+        Arc::new(DurableThin::new(Arc::new(disk.clone()), 65536, Arc::clone(&losses)));
+    let user = TestClient::of(&device);
+    let write = |offset, len: usize| user.submit(Request::write(offset, bufs(&vec![1; len], &[]), false));
+    // Returns the number of disk requests that the request needed.
+    let run = |number| {
+        for asked in 0.. {
+            if user.done(number).is_some_and(|done| done.result.is_ok()) {
+                return asked;
+            }
+            disk.release_all();
+            user.turn();
+        }
+        unreachable!("it is done some time")
+    };
+    let (both, one) = (2, 1);
+    assert_eq!((run(write(0, 512)), run(write(4096, 512)), run(write(0, 65536))), (both, one, one));
+    assert_eq!((run(write(65024, 1024)), run(write(65536, 512))), (both, one), "a chunk more");
+    losses.fetch_add(1, Ordering::SeqCst);
+    assert_eq!((run(write(0, 512)), run(write(0, 512))), (both, one));
+    assert_eq!(run(user.submit(Request::new(Op::Discard, 0, 512))), one);
+    assert_eq!(run(write(0, 512)), both);
+    let zeroes = Op::WriteZeroes { unmap: true };
+    assert_eq!(run(user.submit(Request::new(zeroes, 0, 65536))), both);
+    assert_eq!((run(write(0, 512)), run(write(0, 512))), (both, one), "zeroes have no place");
+    // All waiting writes share one flush. A later write waits for the next flush.
+    let all: Vec<u64> = (4..8).map(|chunk| write(chunk * 65536, 512)).collect();
+    disk.release_all();
+    user.turn();
+    assert_eq!(disk.held().iter().filter(|held| held.op == Op::Flush).count(), 1);
+    (0..4).for_each(|_| {
+        disk.release_all();
+        user.turn();
+    });
+    assert!(all.iter().all(|number| user.done(*number).is_some()));
+}

@@ -1,0 +1,273 @@
+//! Assembles volume groups from the scans of several devices.
+//!
+//! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, wherever it is. A
+//! commit that was interrupted between areas has therefore taken effect if any area has it. A precommitted text is used only if
+//! no area has an intact committed one. Discrepancies are reported as [`AreaFinding`]s. The next commit repairs them, and so does
+//! [`AssembledGroup::repair`] without a change. Removed PVs are handled by [`AssembledGroup::outcasts`].
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+
+use crate::commit::{CommitPlanError, CommitTarget, MetadataCommit};
+use crate::scan::{AreaCorruption, FoundPv, TextCopy};
+use crate::text::TextError;
+use crate::vg::CreationInfo;
+use crate::{Uuid, VolumeGroup};
+
+/// A VG, and the condition of its metadata copies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AssembledGroup {
+    /// The current metadata.
+    pub group: VolumeGroup,
+    /// The creator information of that metadata.
+    pub made: CreationInfo,
+    /// The metadata text as it was read.
+    pub text: Arc<str>,
+    /// The problems with the copies.
+    pub findings: Vec<AreaFinding>,
+}
+
+/// Where a text was found.
+#[derive(Clone, TextCopy, Debug, PartialEq, Eq, Hash)]
+pub struct AreaRef {
+    /// The index of the device among those that were scanned.
+    pub device: usize,
+    /// The zero-based index of the metadata area.
+    pub area: usize,
+}
+
+/// A problem with a metadata area.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AreaFinding {
+    /// The affected area.
+    pub at: AreaRef,
+    /// The problem.
+    pub what: AreaFault,
+}
+
+/// The kind of problem in a [`AreaFinding`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AreaFault {
+    /// The area or its text is unreadable or corrupt.
+    Damaged(AreaCorruption),
+    /// The text has a valid checksum, but invalid contents.
+    Senseless(TextError),
+    /// The PV was missing when the VG was changed.
+    Stale {
+        /// The seqno of this copy.
+        seqno: u32,
+        /// The seqno of the current metadata.
+        newest: u32,
+    },
+    /// A different text has the same seqno, so two writers changed the VG independently.
+    Conflict {
+        /// The seqno of both texts.
+        seqno: u32,
+    },
+    /// A commit was interrupted.
+    Unfinished {
+        /// The seqno that it would have committed.
+        seqno: u32,
+    },
+    /// The PV was removed from the VG while it was missing.
+    Outcast,
+}
+
+impl fmt::Display for AreaFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AreaFault::Damaged(damage) => write!(f, "{damage}"),
+            AreaFault::Senseless(error) => write!(f, "the text cannot be used: {error}"),
+            AreaFault::Stale { seqno, newest } => {
+                write!(f, "the text has seqno {seqno}, the newest one has {newest}")
+            }
+            AreaFault::Conflict { seqno } => write!(f, "another text has the same seqno {seqno}"),
+            AreaFault::Unfinished { seqno } => {
+                write!(f, "a change to seqno {seqno} was begun and never made")
+            }
+            AreaFault::Outcast => f.write_str("the PV was taken out of its group while it was away"),
+        }
+    }
+}
+
+/// The VGs found on a set of devices.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AssembledGroups {
+    /// The VGs, in the order in which they were found.
+    pub groups: Vec<AssembledGroup>,
+    /// Problems with areas whose VG is unknown.
+    pub lost: Vec<AreaFinding>,
+}
+
+type ParsedGroup = Result<(VolumeGroup, CreationInfo), TextError>;
+
+/// A text, and where it was found.
+struct CandidateText {
+    at: AreaRef,
+    text: Arc<str>,
+    /// The index into the parsed texts.
+    parsed: usize,
+    is_committed: bool,
+}
+
+impl AssembledGroups {
+    /// Assembles the VGs from the scans of `devices`. A device that is not a PV is `None`, so that indices are preserved.
+    pub fn of(devices: &[Option<FoundPv>]) -> AssembledGroups {
+        let (candidates, parsed, mut damaged) = gather(devices);
+        let mut by_group: Vec<(Uuid, Vec<&CandidateText>)> = Vec::new();
+        for candidate in &candidates {
+            match &parsed[candidate.parsed] {
+                Ok((group, _)) => match by_group.iter_mut().find(|(uuid, _)| *uuid == group.uuid) {
+                    Some((_, of_group)) => of_group.push(candidate),
+                    None => by_group.push((group.uuid, vec![candidate])),
+                },
+                Err(error) if candidate.is_committed => {
+                    damaged.push(AreaFinding { at: candidate.at, what: AreaFault::Senseless(error.clone()) });
+                }
+                Err(_) => {}
+            }
+        }
+        let chosen: Vec<_> =
+            by_group.iter().filter_map(|(_, of_group)| choose(devices, of_group, &parsed)).collect();
+        let mut parsed: Vec<_> = parsed.into_iter().map(Result::ok).collect();
+        let groups = chosen.into_iter().filter_map(|(newest, findings)| {
+            let (group, made) = parsed[newest.parsed].take()?;
+            Some(AssembledGroup { group, made, text: newest.text.clone(), findings })
+        });
+        let mut survey = AssembledGroups { groups: groups.collect(), lost: Vec::new() };
+        for finding in damaged {
+            let uuid = devices[finding.at.device].as_ref().map(|pv| pv.label.uuid);
+            let owner = survey.groups.iter_mut().find(|g| g.group.pvs.iter().any(|pv| Some(pv.uuid) == uuid));
+            owner.map_or(&mut survey.lost, |owner| &mut owner.findings).push(finding);
+        }
+        survey
+    }
+}
+
+/// Collects all intact texts, parsing each distinct text once, and the corrupt areas.
+fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>, Vec<AreaFinding>) {
+    let (mut candidates, mut parsed, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
+    let mut known: HashMap<(u32, u64), usize> = HashMap::new();
+    let mut take = |at: AreaRef, copy: &TextCopy, is_committed: bool| {
+        let place = copy.place;
+        let text = copy.text.clone();
+        let parsed = *known.entry((place.checksum, place.bytes)).or_insert_with(|| {
+            parsed.push(VolumeGroup::parse(&text));
+            parsed.len() - 1
+        });
+        candidates.push(CandidateText { at, text, parsed, is_committed });
+    };
+    for (device, found) in devices.iter().enumerate() {
+        for (area, found) in found.iter().flat_map(|found| &found.areas).enumerate() {
+            let at = AreaRef { device, area };
+            let mut damage = |damage: &AreaCorruption| {
+                damaged.push(AreaFinding { at, what: AreaFault::Damaged(damage.clone()) })
+            };
+            match &found.header {
+                Ok(header) if header.is_ignored => continue,
+                Ok(_) => {}
+                Err(error) => damage(error),
+            }
+            match &found.committed {
+                Some(Ok(copy)) => take(at, copy, true),
+                Some(Err(error)) => damage(error),
+                None => {}
+            }
+            if let Some(Ok(copy)) = &found.precommitted {
+                take(at, copy, false);
+            }
+        }
+    }
+    (candidates, parsed, damaged)
+}
+
+/// Selects a VG's current text, and reports the problems of the other copies.
+fn choose<'c>(
+    devices: &[Option<FoundPv>],
+    candidates: &[&'c CandidateText],
+    parsed: &[ParsedGroup],
+) -> Option<(&'c CandidateText, Vec<AreaFinding>)> {
+    let seqno =
+        |candidate: &CandidateText| parsed[candidate.parsed].as_ref().map_or(0, |(group, _)| group.seqno);
+    let of_area = |at: AreaRef| devices[at.device].as_ref().and_then(|pv| pv.areas.get(at.area));
+    // A precommitted text in an area without a committed one belongs to a VG whose creation was interrupted, so it does not
+    // count.
+    let stands_in =
+        |c: &CandidateText| of_area(c.at).is_some_and(|area| area.kept().is_some_and(|k| k.text == c.text));
+    let copies =
+        |c: &CandidateText| candidates.iter().filter(|o| o.is_committed && o.parsed == c.parsed).count();
+    let committed = candidates.iter().filter(|c| c.is_committed);
+    let newest = committed.max_by_key(|c| (seqno(c), copies(c), c.parsed));
+    let newest = newest.or_else(|| candidates.iter().filter(|c| stands_in(c)).max_by_key(|c| seqno(c)))?;
+    let (group, _) = parsed[newest.parsed].as_ref().ok()?;
+    let mut findings = Vec::new();
+    for candidate in candidates.iter().filter(|candidate| candidate.parsed != newest.parsed) {
+        let seqno = seqno(candidate);
+        let uuid = devices[candidate.at.device].as_ref().map(|pv| pv.label.uuid);
+        let what = match candidate.is_committed {
+            false if seqno > group.seqno => AreaFault::Unfinished { seqno },
+            false => continue,
+            true if !group.pvs.iter().any(|pv| Some(pv.uuid) == uuid) => AreaFault::Outcast,
+            true if seqno == group.seqno => AreaFault::Conflict { seqno },
+            true => AreaFault::Stale { seqno, newest: group.seqno },
+        };
+        findings.push(AreaFinding { at: candidate.at, what });
+    }
+    Some((newest, findings))
+}
+
+impl AssembledGroup {
+    /// Returns the areas to which this VG's text is written: the areas in use on its present PVs.
+    pub fn targets(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
+        targets(&self.group, devices)
+    }
+
+    /// Returns the areas of PVs that were removed from this VG while they were missing. Wiping them ([`crate::commit::wipe`])
+    /// frees those PVs.
+    pub fn outcasts(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
+        let outcasts = self.findings.iter().filter(|finding| finding.what == AreaFault::Outcast);
+        let area = |finding: &AreaFinding| {
+            let found = devices.get(finding.at.device)?.as_ref()?.areas.get(finding.at.area)?;
+            Some(CommitTarget { device: finding.at.device, area: found.area, kept: None })
+        };
+        outcasts.filter_map(area).collect()
+    }
+
+    /// Plans a commit of the current text to the areas in which it is missing, stale or corrupt.
+    ///
+    /// # Errors
+    /// The text does not fit in one of these areas.
+    pub fn repair(&self, devices: &[Option<FoundPv>]) -> Result<Option<MetadataCommit>, CommitPlanError> {
+        let is_same = |target: &CommitTarget| {
+            let found = devices[target.device]
+                .as_ref()
+                .and_then(|pv| pv.areas.iter().find(|a| a.area == target.area));
+            let committed =
+                found.and_then(|found| found.committed.as_ref()).and_then(|copy| copy.as_ref().ok());
+            let precommitted = found.is_some_and(|found| found.precommitted.is_some());
+            committed.is_some_and(|copy| copy.text == self.text) && !precommitted
+        };
+        let targets: Vec<CommitTarget> =
+            self.targets(devices).into_iter().filter(|target| !is_same(target)).collect();
+        if targets.is_empty() { Ok(None) } else { MetadataCommit::new(&self.text, targets).map(Some) }
+    }
+}
+
+/// Returns the areas in use on the present PVs of `group`.
+pub fn targets(group: &VolumeGroup, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
+    let mut targets = Vec::new();
+    for (device, found) in devices.iter().enumerate() {
+        let Some(found) = found.as_ref().filter(|f| group.pvs.iter().any(|pv| pv.uuid == f.label.uuid))
+        else {
+            continue;
+        };
+        let is_used = |found: &&crate::scan::FoundArea| !found.header.as_ref().is_ok_and(|h| h.is_ignored);
+        targets.extend(found.areas.iter().filter(is_used).map(|found| CommitTarget {
+            device,
+            area: found.area,
+            kept: found.kept().map(|copy| copy.place),
+        }));
+    }
+    targets
+}

@@ -1,0 +1,385 @@
+//! Cuts the power at every write of every commit, and loses any subset of the unflushed sectors. Every PV must always have either
+//! the old or the new metadata.
+
+use base::Entropy;
+use base::random::SeededRandom;
+use world::{each_seed, seeds::caught};
+
+use super::disk::{SimDisk, UnflushedSector, apply, scan_all, sectors};
+use super::samples::{group, made};
+use crate::area::{TextLocation, text_bytes_max};
+use crate::assemble::{AreaFault, AssembledGroups, targets};
+use crate::commit::{
+    CommitPhase, CommitPlanError, CommitTarget, MetadataCommit, fill_percent, text_for, wipe,
+};
+use crate::label::{Area, Label};
+use crate::text::TextFormat;
+use crate::vg::{CreationInfo, Flags, Segment, SegmentArea, SegmentKind, Striped};
+use crate::{LogicalVolume, Uuid, VolumeGroup};
+
+/// Has space for 3,584 bytes of metadata text.
+const SMALL_AREA: Area = Area { offset: 4096, bytes: 17 * 512 };
+const LARGE_AREA: Area = Area { offset: 4096, bytes: 64 * 512 };
+const SECOND_AREA: Area = Area { offset: 1 << 22, bytes: 21 * 512 };
+
+struct CommitSimulation {
+    random: SeededRandom,
+    disks: Vec<SimDisk>,
+    labels: Vec<Label>,
+    /// The last committed group.
+    group: VolumeGroup,
+    /// The text of `group`, and the text of the change in progress.
+    texts: [String; 2],
+    /// Skips all flushes. This is the injected bug that the test must detect.
+    never_flushes: bool,
+    cuts: usize,
+}
+
+impl CommitSimulation {
+    fn new(seed: u64) -> CommitSimulation {
+        let mut random = SeededRandom::new(seed);
+        let areas: [&[Area]; 3] = [&[SMALL_AREA], &[LARGE_AREA, SECOND_AREA], &[]];
+        let group = group(&mut random, areas.len());
+        let disks: Vec<SimDisk> =
+            group.pvs.iter().zip(areas).map(|(pv, areas)| SimDisk::new(pv.uuid, areas)).collect();
+        let labels = scan_all(&disks).into_iter().map(|found| found.expect("a PV").label).collect();
+        let mut world = CommitSimulation {
+            random,
+            disks,
+            labels,
+            group,
+            texts: Default::default(),
+            never_flushes: false,
+            cuts: 0,
+        };
+        let first = world.commit(&world.group);
+        world.run(first.unwrap());
+        world.texts[0] = world.text(&world.group);
+        world
+    }
+
+    fn text(&self, group: &VolumeGroup) -> String {
+        text_for(group, &made(), &targets(group, &scan_all(&self.disks)))
+    }
+
+    fn commit(&self, group: &VolumeGroup) -> Result<MetadataCommit, CommitPlanError> {
+        MetadataCommit::new(&self.text(group), targets(group, &scan_all(&self.disks)))
+    }
+
+    fn run(&mut self, mut commit: MetadataCommit) {
+        while commit.phase() != CommitPhase::Done {
+            apply(&mut self.disks, &sectors(&commit.next_step()));
+        }
+    }
+
+    /// Returns a random change that adds or removes an LV. The caller handles a full metadata area.
+    fn change(&mut self) -> VolumeGroup {
+        let mut next = self.group.clone();
+        next.seqno += 1;
+        if !next.lvs.is_empty() && self.random.below(3) == 0 {
+            next.lvs.remove(self.random.below(next.lvs.len() as u64) as usize);
+            return next;
+        }
+        let mut lv = LogicalVolume::new(format!("lv{}", next.seqno), Uuid::random(&mut self.random));
+        lv.flags = Flags::READ.with(&Flags::VISIBLE);
+        let stripes = vec![SegmentArea::Pv { pv: 0, extent: next.seqno }];
+        lv.segments = vec![Segment::new(0, 1, SegmentKind::Striped(Striped { stripe_size: 0, stripes }))];
+        next.lvs.push(lv);
+        next
+    }
+
+    /// Tests a power cut at every write of a commit, then completes the commit.
+    fn commit_with_cuts(&mut self, next: &VolumeGroup, mut commit: MetadataCommit) {
+        let mut loose: Vec<UnflushedSector> = Vec::new();
+        self.texts[1] = self.text(next);
+        while commit.phase() != CommitPhase::Done {
+            let phase = commit.phase();
+            for write in commit.next_step() {
+                loose.extend(sectors(&[write]));
+                self.cut(next, phase, &loose);
+            }
+            if !self.never_flushes {
+                apply(&mut self.disks, &loose);
+                loose.clear();
+            }
+        }
+        apply(&mut self.disks, &loose);
+        assert_eq!(self.told(&self.disks, next), vec![next.seqno; 3]);
+        self.group = next.clone();
+        self.texts.swap(0, 1);
+    }
+
+    /// Checks the disks with subsets of the unflushed sectors applied. For a few sectors, it tries every subset. For many, it
+    /// tries the nearly full and nearly empty subsets, and random ones.
+    fn cut(&mut self, next: &VolumeGroup, phase: CommitPhase, loose: &[UnflushedSector]) {
+        let len = loose.len();
+        let subsets: Vec<u64> = if len <= 5 {
+            (0..1 << len).collect()
+        } else {
+            let random = (0..8).map(|_| self.random.next_u64());
+            let ones = (0..len).flat_map(|bit| [1 << (bit % 64), !(1 << (bit % 64))]);
+            ones.chain(random).chain([0, u64::MAX]).collect()
+        };
+        for subset in subsets {
+            let mut disks = self.disks.clone();
+            let there = loose.iter().enumerate().filter(|(i, _)| subset & (1 << (i % 64)) != 0);
+            apply(&mut disks, there.map(|(_, sector)| sector));
+            let told = self.told(&disks, next);
+            let newest = told.iter().max().expect("some area");
+            assert!(
+                phase == CommitPhase::Commit || *newest == self.group.seqno,
+                "nobody has the new one before the end"
+            );
+            self.cuts += 1;
+        }
+    }
+
+    /// Checks that the disks are consistent, and returns the seqno in each metadata area.
+    fn told(&self, disks: &[SimDisk], next: &VolumeGroup) -> Vec<u32> {
+        let found = scan_all(disks);
+        let mut told = Vec::new();
+        for (found, label) in found.iter().zip(&self.labels) {
+            let found = found.as_ref().expect("a PV was lost");
+            assert_eq!(found.label, *label, "nobody writes the label");
+            for area in &found.areas {
+                assert!(area.header.is_ok(), "a header was torn");
+                let copy = area.committed.as_ref().expect("an area was emptied").as_ref();
+                let text = &copy.expect("a text was overwritten").text;
+                let which =
+                    self.texts.iter().position(|known| **known == **text).expect("neither old nor new");
+                told.push([self.group.seqno, next.seqno][which]);
+            }
+        }
+        let survey = AssembledGroups::of(&found);
+        let [group] = &survey.groups[..] else { panic!("one group") };
+        let newest = if group.group.seqno == next.seqno { next } else { &self.group };
+        assert_eq!((&group.group, Some(&newest.seqno)), (newest, told.iter().max()));
+        for finding in &group.findings {
+            let is_known = match finding.what {
+                AreaFault::Stale { seqno, newest } => (seqno, newest) == (self.group.seqno, next.seqno),
+                AreaFault::Unfinished { seqno } => seqno == next.seqno && group.group == self.group,
+                _ => false,
+            };
+            assert!(is_known, "{finding:?}");
+        }
+        told
+    }
+}
+
+#[test]
+fn a_cut_leaves_old_or_new() {
+    let (mut cuts, mut refused) = (0, 0);
+    each_seed(2, |seed| {
+        let mut world = CommitSimulation::new(seed);
+        for _ in 0..40 {
+            let next = world.change();
+            match world.commit(&next) {
+                Ok(commit) => world.commit_with_cuts(&next, commit),
+                Err(CommitPlanError::TooLarge { bytes, most, .. }) => {
+                    assert!(bytes > most && next.lvs.len() > world.group.lvs.len(), "what removes fits");
+                    refused += 1;
+                }
+                Err(other) => panic!("{other}"),
+            }
+        }
+        cuts += world.cuts;
+    });
+    assert!(cuts > 5000 && refused > 3, "{cuts} cuts, {refused} times no room");
+}
+
+#[test]
+fn without_flushes_it_is_seen() {
+    let said = (0..10).find_map(|seed| {
+        let mut world = CommitSimulation::new(seed);
+        world.never_flushes = true;
+        let next = world.change();
+        let commit = world.commit(&next).unwrap();
+        caught(|| world.commit_with_cuts(&next, commit)).err()
+    });
+    assert!(said.is_some_and(|said| said.contains("a text was overwritten")), "a header before its text");
+}
+
+#[test]
+fn lives_go_on_from_what_a_cut_left() {
+    each_seed(40, |seed| {
+        let mut world = CommitSimulation::new(seed);
+        for _ in 0..12 {
+            let next = world.change();
+            let Ok(mut commit) = world.commit(&next) else { continue };
+            for _ in 0..world.random.below(3) {
+                apply(&mut world.disks, &sectors(&commit.next_step()));
+            }
+            let cut: Vec<UnflushedSector> = sectors(&commit.next_step());
+            let there: Vec<&UnflushedSector> = cut.iter().filter(|_| world.random.below(2) == 0).collect();
+            apply(&mut world.disks, there);
+            // The next command finds either the old or the new group, and sometimes repairs it first.
+            let found = scan_all(&world.disks);
+            let group = AssembledGroups::of(&found).groups.remove(0);
+            assert!(group.group == world.group || group.group == next);
+            world.group = group.group.clone();
+            if world.random.below(2) == 0 {
+                if let Some(commit) = group.repair(&found).unwrap() {
+                    world.run(commit);
+                }
+                let again = AssembledGroups::of(&scan_all(&world.disks)).groups.remove(0);
+                assert_eq!((again.group, again.findings), (group.group, Vec::new()));
+            }
+        }
+    });
+}
+
+#[test]
+fn damaged_and_stale_copies_are_told_and_repaired() {
+    let mut world = CommitSimulation::new(3);
+    let before = world.disks[0].clone();
+    let next = world.change();
+    let commit = world.commit(&next).unwrap();
+    world.run(commit);
+    // The first PV missed the commit. On the second PV, flip a bit in the first area's text, and later in the second area's
+    // header.
+    world.disks[0] = before;
+    let header = world.disks[1].scan().unwrap().areas[0].header.clone().unwrap();
+    world.disks[1].damage(LARGE_AREA.offset + header.committed.unwrap().offset + 700);
+    let survey = AssembledGroups::of(&scan_all(&world.disks));
+    let seqno = next.seqno - 1;
+    let said = |survey: &AssembledGroups| {
+        survey.groups[0].findings.iter().map(|f| f.what.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(survey.groups[0].group, next, "the second area of the second PV has it");
+    assert_eq!(said(&survey)[0], format!("the text has seqno {seqno}, the newest one has {}", next.seqno));
+    assert!(said(&survey)[1].starts_with("the text at "), "{:?}", said(&survey));
+    world.disks[1].damage(SECOND_AREA.offset + 30);
+    let survey = AssembledGroups::of(&scan_all(&world.disks));
+    assert_eq!(survey.groups[0].group.seqno, seqno, "only the stale one is left");
+    world.disks[1].damage(SECOND_AREA.offset + 30);
+    let found = scan_all(&world.disks);
+    let commit = AssembledGroups::of(&found).groups[0].repair(&found).unwrap().unwrap();
+    world.run(commit);
+    let found = scan_all(&world.disks);
+    let whole = AssembledGroups::of(&found);
+    assert_eq!((&whole.groups[0].group, said(&whole)), (&next, Vec::new()));
+    assert!(whole.groups[0].repair(&found).unwrap().is_none(), "there is nothing left to do");
+}
+
+#[test]
+fn a_commit_can_be_given_up_until_its_last_step() {
+    for steps in 0..4 {
+        let mut world = CommitSimulation::new(4);
+        let next = world.change();
+        let mut commit = world.commit(&next).unwrap();
+        (0..steps).for_each(|_| apply(&mut world.disks, &sectors(&commit.next_step())));
+        let revert = commit.revert();
+        assert_eq!(revert.is_some(), steps < 3);
+        apply(&mut world.disks, &sectors(&revert.unwrap_or_default()));
+        let group = AssembledGroups::of(&scan_all(&world.disks)).groups.remove(0);
+        let expected = if steps < 3 { &world.group } else { &next };
+        assert_eq!((&group.group, group.findings), (expected, Vec::new()));
+    }
+}
+
+#[test]
+fn removing_always_fits() {
+    let target = |kept| CommitTarget { device: 0, area: SMALL_AREA, kept };
+    let mut world = CommitSimulation::new(5);
+    let mut group = world.group.clone();
+    // Fill the area to the last byte, using a short description.
+    let terse = CreationInfo { description: "x".to_owned(), ..CreationInfo::default() };
+    let most = text_bytes_max(SMALL_AREA.bytes) as usize;
+    let mut full = String::new();
+    for number in 0.. {
+        let mut lv = LogicalVolume::new(format!("l{number}"), Uuid::random(&mut world.random));
+        lv.segments = vec![Segment::new(0, 1, SegmentKind::Other("zero".to_owned()))];
+        group.lvs.push(lv);
+        let text = group.print(&terse, TextFormat::Disk);
+        if text.len() >= most {
+            group.lvs.pop();
+            break;
+        }
+        full = text;
+    }
+    group.tags = vec!["t".repeat(most - 1 - full.len() - "tags = [\"\"]\n".len())];
+    full = group.print(&terse, TextFormat::Disk);
+    assert_eq!(full.len() + 1, most);
+    let place = TextLocation::after(None, &SMALL_AREA, (most as u64, 0));
+    assert_eq!(fill_percent(place.bytes, &[target(None)]), 100);
+    // The removal has a longer description, a longer host name and a seqno with more digits.
+    let wordy =
+        CreationInfo { description: "Write from lvremove. ".repeat(90), host: "h".repeat(64), ..made() };
+    let mut fewer = Vec::new();
+    for at in 0..group.lvs.len() {
+        let mut next = group.clone();
+        next.lvs.remove(at);
+        fewer.push(next);
+    }
+    fewer.push(VolumeGroup { tags: Vec::new(), ..group.clone() });
+    for next in fewer {
+        let next = VolumeGroup { seqno: 1_000_000_000, ..next };
+        let targets = vec![target(Some(place))];
+        let commit = MetadataCommit::new(&text_for(&next, &wordy, &targets), targets);
+        assert!(commit.is_ok(), "{commit:?}");
+    }
+    let mut more = group;
+    more.tags.push("t".repeat(400));
+    let targets = vec![target(Some(place))];
+    let refused = MetadataCommit::new(&text_for(&more, &wordy, &targets), targets);
+    assert!(matches!(refused, Err(CommitPlanError::TooLarge { .. })), "{refused:?}");
+}
+
+#[test]
+fn a_group_goes_with_the_last_of_its_areas() {
+    let world = CommitSimulation::new(6);
+    let wiped = sectors(&wipe(&targets(&world.group, &scan_all(&world.disks))));
+    assert_eq!(wiped.len(), 3);
+    for subset in 0..8 {
+        let mut disks = world.disks.clone();
+        apply(
+            &mut disks,
+            wiped.iter().enumerate().filter(|(i, _)| subset & (1 << i) != 0).map(|(_, sector)| sector),
+        );
+        let survey = AssembledGroups::of(&scan_all(&disks));
+        let found: Vec<&VolumeGroup> = survey.groups.iter().map(|group| &group.group).collect();
+        assert_eq!(found, if subset == 7 { vec![] } else { vec![&world.group] });
+        assert!(survey.lost.is_empty() && disks.iter().all(|disk| disk.scan().is_some()));
+    }
+}
+
+#[test]
+fn a_disk_that_fails_is_left_behind() {
+    for failing in 0..3 {
+        let mut world = CommitSimulation::new(7);
+        let next = world.change();
+        let mut commit = world.commit(&next).unwrap();
+        for step in 0..3 {
+            let writes = commit.next_step();
+            if step == failing {
+                commit.lose(0).unwrap();
+            }
+            let taken: Vec<UnflushedSector> =
+                sectors(&writes).into_iter().filter(|w| w.0 != 0 || step < failing).collect();
+            apply(&mut world.disks, &taken);
+        }
+        let survey = AssembledGroups::of(&scan_all(&world.disks));
+        let [group] = &survey.groups[..] else { panic!("one group") };
+        let stale = AreaFault::Stale { seqno: world.group.seqno, newest: next.seqno };
+        assert_eq!((&group.group, &group.findings[0].what), (&next, &stale), "it failed in step {failing}");
+        assert_eq!(commit.lose(1), Err(CommitPlanError::NoArea));
+    }
+}
+
+#[test]
+fn who_was_taken_out_is_told_and_freed() {
+    let mut world = CommitSimulation::new(8);
+    let mut next = world.group.clone();
+    (next.seqno, next.pvs) = (next.seqno + 1, vec![next.pvs[1].clone()]);
+    let commit = world.commit(&next).unwrap();
+    world.run(commit);
+    let found = scan_all(&world.disks);
+    let group = AssembledGroups::of(&found).groups.remove(0);
+    assert_eq!(
+        (&group.group, group.findings.len(), &group.findings[0].what),
+        (&next, 1, &AreaFault::Outcast)
+    );
+    apply(&mut world.disks, &sectors(&wipe(&group.outcasts(&found))));
+    let again = AssembledGroups::of(&scan_all(&world.disks)).groups.remove(0);
+    assert_eq!((again.group, again.findings), (next, Vec::new()));
+}

@@ -1,0 +1,220 @@
+//! A snapshot of a volume that several nodes write to. It is valid only while all of them stay alive.
+//!
+//! ```text
+//!   store: │ node 1: records, slots │ node 2: records, slots │ ...      each area has one writer; all nodes read all areas
+//! ```
+//!
+//! The code calls the store `room`. Nodes need no lock or message per chunk, because they all follow two rules:
+//! 1. A node overwrites a chunk only once it knows that some node's record covers it. A record is written after the data that it
+//!    refers to.
+//! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record covers the chunk, no
+//!    node had started to overwrite it when it was read. Otherwise the record has the old contents.
+//!
+//! Two nodes may both copy a chunk, and both copies are correct. A node that cannot follow the first rule writes anyway, so data
+//! that was read is valid only once all nodes have confirmed that they followed it. The snapshot does not survive a crash.
+
+mod record;
+
+use std::collections::HashMap;
+
+use block::{Buf, IoError};
+
+use crate::{StoreIoFn, StoreRequest};
+#[cfg(feature = "fuzzing")]
+pub use record::fuzz;
+use record::{RECORD_BYTES, RecordId, SavedChunk};
+
+/// The chunk size, which is the unit of copying.
+pub const CHUNK_BYTES: u64 = 64 << 10;
+/// The maximum number of chunks copied at a time.
+pub const BATCH_MAX: usize = 16;
+/// The number of records read at a time.
+const RECORDS_AHEAD: u32 = 8;
+
+/// The parameters of a snapshot, on which all nodes agree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotLayout {
+    /// The snapshot's random ID.
+    pub snapshot: u64,
+    /// The volume's size when the snapshot was taken.
+    pub size_bytes: u64,
+    /// The size of the store.
+    pub room_bytes: u64,
+    /// The number of areas, one for each node.
+    pub areas: u32,
+}
+
+impl SnapshotLayout {
+    /// Returns the number of chunks that an area can hold, which is also its number of records.
+    pub fn slots(&self) -> u32 {
+        let slots = self.room_bytes / u64::from(self.areas.max(1)) / (CHUNK_BYTES + RECORD_BYTES as u64);
+        slots.min(u64::from(u32::MAX - 1)) as u32
+    }
+
+    fn record_at(&self, area: u32, number: u32) -> u64 {
+        let area_bytes = u64::from(self.slots()) * (CHUNK_BYTES + RECORD_BYTES as u64);
+        u64::from(area) * area_bytes + u64::from(number) * RECORD_BYTES as u64
+    }
+
+    fn slot_at(&self, area: u32, slot: u32) -> u64 {
+        self.record_at(area, self.slots()) + u64::from(slot) * CHUNK_BYTES
+    }
+
+    /// Returns the length of a chunk. The last one may be short.
+    fn chunk_len(&self, chunk: u64) -> usize {
+        self.size_bytes.saturating_sub(chunk.saturating_mul(CHUNK_BYTES)).min(CHUNK_BYTES) as usize
+    }
+}
+
+/// Why the snapshot has become invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidationCause {
+    /// This node's area is full.
+    #[error("more was overwritten than the snapshot has room for; `--room` gives it more")]
+    Full,
+    /// The volume cannot be read.
+    #[error("the volume cannot be read: {0}")]
+    Volume(IoError),
+    /// I/O to the store failed.
+    #[error("the snapshot's room: {0}")]
+    Room(IoError),
+    /// The saved chunk for this offset of the volume is corrupt.
+    #[error("somebody has written to the snapshot's room: the copy of byte {0} is damaged")]
+    Damaged(u64),
+}
+
+/// One reader's or writer's index of the saved chunks.
+#[derive(Debug)]
+pub struct SavedChunkIndex {
+    layout: SnapshotLayout,
+    /// The number of records of each area that this instance has read or written.
+    records: Vec<u32>,
+    /// The number of slots that this instance has written.
+    slots: u32,
+    /// The saved chunks, each with its area and entry.
+    chunks: HashMap<u64, (u32, SavedChunk)>,
+}
+
+impl SavedChunkIndex {
+    /// Creates an empty index.
+    pub fn new(layout: SnapshotLayout) -> SavedChunkIndex {
+        SavedChunkIndex { layout, records: vec![0; layout.areas as usize], slots: 0, chunks: HashMap::new() }
+    }
+
+    /// Reads the new records of all areas except `own`.
+    fn catch_up(&mut self, own: Option<u32>, room: &mut StoreIoFn<'_>) -> Result<(), InvalidationCause> {
+        let layout = self.layout;
+        for (area, number) in (0..).zip(&mut self.records).filter(|(area, _)| Some(*area) != own) {
+            'area: while *number < layout.slots() {
+                let len = RECORDS_AHEAD.min(layout.slots() - *number) as usize * RECORD_BYTES;
+                let blocks = room(StoreRequest::Read(layout.record_at(area, *number), len))
+                    .map_err(InvalidationCause::Room)?;
+                for block in blocks.chunks(RECORD_BYTES) {
+                    let name = RecordId { snapshot: layout.snapshot, area, number: *number };
+                    let Some(entries) = record::decode(name, block) else { break 'area };
+                    self.chunks.extend(entries.into_iter().map(|entry| (entry.chunk, (area, entry))));
+                    *number += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves these chunks, so that they may be overwritten. They must be sorted, and at most [`BATCH_MAX`]. `area` is this node's
+    /// area.
+    ///
+    /// # Errors
+    /// The chunks cannot be saved.
+    pub fn keep(
+        &mut self,
+        area: u32,
+        chunks: &[u64],
+        volume: &mut StoreIoFn<'_>,
+        room: &mut StoreIoFn<'_>,
+    ) -> Result<(), InvalidationCause> {
+        let layout = self.layout;
+        let wanted: Vec<u64> =
+            chunks.iter().copied().filter(|chunk| !self.chunks.contains_key(chunk)).collect();
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let mut runs = Vec::new();
+        for run in wanted.chunk_by(|one, next| one + 1 == *next) {
+            let len = run.iter().map(|chunk| layout.chunk_len(*chunk)).sum();
+            runs.push((
+                run[0],
+                volume(StoreRequest::Read(run[0] * CHUNK_BYTES, len)).map_err(InvalidationCause::Volume)?,
+            ));
+        }
+        self.catch_up(Some(area), room)?;
+        let read = runs.iter().flat_map(|(first, bytes)| (*first..).zip(bytes.chunks(CHUNK_BYTES as usize)));
+        let (mut entries, mut content, mut next) = (Vec::new(), Vec::new(), self.slots);
+        for (chunk, bytes) in read.filter(|(chunk, _)| !self.chunks.contains_key(chunk)) {
+            let slot = (!is_zero(bytes)).then_some(next);
+            if slot.is_some() {
+                next += 1;
+                content.extend_from_slice(bytes);
+                content.resize(content.len().next_multiple_of(CHUNK_BYTES as usize), 0);
+            }
+            entries.push(SavedChunk { chunk, slot, crc: crc32c::crc32c(bytes) });
+        }
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let number = self.records[area as usize];
+        if next > layout.slots() || number == layout.slots() {
+            return Err(InvalidationCause::Full);
+        }
+        if !content.is_empty() {
+            room(StoreRequest::Write(layout.slot_at(area, self.slots), &content))
+                .map_err(InvalidationCause::Room)?;
+        }
+        let block = record::encode(RecordId { snapshot: layout.snapshot, area, number }, &entries);
+        room(StoreRequest::Write(layout.record_at(area, number), &block)).map_err(InvalidationCause::Room)?;
+        (self.records[area as usize], self.slots) = (number + 1, next);
+        self.chunks.extend(entries.into_iter().map(|entry| (entry.chunk, (area, entry))));
+        Ok(())
+    }
+
+    /// Returns how full the area that this instance writes is, in hundredths of a percent.
+    pub fn fill(&self, area: u32) -> u32 {
+        base::share(self.slots.max(self.records[area as usize]).into(), self.layout.slots().max(1).into())
+    }
+
+    /// Reads the snapshot's contents. The range must start and end at chunk boundaries.
+    ///
+    /// # Errors
+    /// The data cannot be read.
+    pub fn read(
+        &mut self,
+        at: u64,
+        len: usize,
+        volume: &mut StoreIoFn<'_>,
+        room: &mut StoreIoFn<'_>,
+    ) -> Result<Buf, InvalidationCause> {
+        let mut piece = volume(StoreRequest::Read(at, len)).map_err(InvalidationCause::Volume)?;
+        self.catch_up(None, room)?;
+        for (chunk, bytes) in (at / CHUNK_BYTES..).zip(piece.chunks_mut(CHUNK_BYTES as usize)) {
+            let Some(&(area, entry)) = self.chunks.get(&chunk) else { continue };
+            match entry.slot {
+                Some(slot) => {
+                    let old = room(StoreRequest::Read(self.layout.slot_at(area, slot), CHUNK_BYTES as usize));
+                    bytes.copy_from_slice(&old.map_err(InvalidationCause::Room)?[..bytes.len()]);
+                }
+                None => bytes.fill(0),
+            }
+            if crc32c::crc32c(bytes) != entry.crc {
+                return Err(InvalidationCause::Damaged(chunk * CHUNK_BYTES));
+            }
+        }
+        Ok(piece)
+    }
+}
+
+/// Whether all bytes are zero.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    // Compare the buffer with a shifted copy of itself, because memcmp is faster than a loop.
+    let head = bytes.len().min(16);
+    let (first, rest) = bytes.split_at(head);
+    first.iter().all(|b| *b == 0) && bytes.get(..rest.len()).is_some_and(|shifted| shifted == rest)
+}

@@ -1,0 +1,304 @@
+//! The exception table, which maps origin chunks to store chunks, and its on-disk areas.
+//!
+//! ```text
+//!   chunk 0   1        2 ...        n+1   n+2      n+3 ...
+//!   header    area 0   n chunks           area 1   n chunks          n = chunk bytes / 16
+//! ```
+//!
+//! An area holds pairs of origin and store chunk numbers, terminated by zeroes. A reader continues with the next area after a
+//! full one, so the next area must be written first.
+
+use std::collections::BTreeMap;
+
+use crate::CowStoreError;
+
+const EXCEPTION_BYTES: u64 = 16;
+/// The highest chunk number of an origin: 2^63 bytes in the smallest chunks.
+const CHUNK_MAX: u64 = 1 << 51;
+
+/// The in-memory exception table.
+#[derive(Clone, Debug)]
+pub(crate) struct ExceptionTable {
+    chunk_bytes: u64,
+    /// The runs that are contiguous both on the origin and in the store, by first origin chunk.
+    runs: BTreeMap<u64, ChunkRun>,
+    /// The number of exceptions.
+    count: u64,
+    /// The first free chunk of the store.
+    next_free: u64,
+    /// The contents of the area that receives the next exception.
+    area: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ChunkRun {
+    new: u64,
+    len: u64,
+}
+
+/// Planned exceptions and the writes that they need. None of them has taken effect yet.
+#[derive(Debug)]
+pub(crate) struct ExceptionPlan {
+    /// Pairs of origin and store chunk numbers.
+    pub pairs: Vec<(u64, u64)>,
+    /// The areas that are written along with the data. No reader reaches them yet.
+    pub later: Vec<(u64, Vec<u8>)>,
+    /// The area whose write commits the plan.
+    pub now: (u64, Vec<u8>),
+    next_free: u64,
+}
+
+impl ExceptionTable {
+    pub fn new(chunk_bytes: u64) -> ExceptionTable {
+        let area = vec![0; chunk_bytes as usize];
+        ExceptionTable { chunk_bytes, runs: BTreeMap::new(), count: 0, next_free: 2, area }
+    }
+
+    fn per_area(&self) -> u64 {
+        self.chunk_bytes / EXCEPTION_BYTES
+    }
+
+    /// Returns the store chunk that holds an area.
+    fn location(&self, area: u64) -> u64 {
+        1 + area * (self.per_area() + 1)
+    }
+
+    /// Returns the byte offset of the next area to load.
+    pub fn next_area(&self) -> u64 {
+        self.location(self.count / self.per_area()) * self.chunk_bytes
+    }
+
+    /// Loads the next area of a store of `chunks` chunks. Returns whether another area follows.
+    pub fn load(&mut self, bytes: &[u8], chunks: u64) -> Result<bool, CowStoreError> {
+        if bytes.len() != self.area.len() {
+            return Err(CowStoreError::Io(block::IoErrorKind::Misaligned.into()));
+        }
+        self.area.copy_from_slice(bytes);
+        for at in 0..self.per_area() {
+            let (old, new) = pair(&self.area, at);
+            if new == 0 {
+                // Clear the rest of the area: it may hold the remains of a torn write, which must not reappear.
+                self.area[(at * EXCEPTION_BYTES) as usize..].fill(0);
+                return Ok(false);
+            }
+            let refused = |what| CowStoreError::Exception { index: self.count, old, new, what };
+            if new >= chunks || new < 2 {
+                return Err(refused("outside of the store"));
+            }
+            if new % (self.per_area() + 1) == 1 {
+                return Err(refused("where exceptions are"));
+            }
+            if old > CHUNK_MAX || self.find(old).0.is_some() {
+                return Err(refused("there twice, or beyond all volumes"));
+            }
+            self.insert(old, new);
+            self.count += 1;
+            self.next_free = self.next_free.max(self.after(new));
+        }
+        self.area.fill(0);
+        Ok(true)
+    }
+
+    /// Returns the next data chunk after `new`, skipping areas.
+    fn after(&self, new: u64) -> u64 {
+        let next = new + 1;
+        if next % (self.per_area() + 1) == 1 { next + 1 } else { next }
+    }
+
+    /// Returns the store chunk for an origin chunk, if any, and the end of its run or of the gap that it is in.
+    pub fn find(&self, old: u64) -> (Option<u64>, u64) {
+        if let Some((start, run)) = self.runs.range(..=old).next_back()
+            && old < start + run.len
+        {
+            return (Some(run.new + (old - start)), start + run.len);
+        }
+        let next = self.runs.range(old..).next();
+        (None, next.map_or(u64::MAX, |(start, _)| *start))
+    }
+
+    fn insert(&mut self, old: u64, new: u64) {
+        let (mut start, mut run) = (old, ChunkRun { new, len: 1 });
+        if let Some((&before, &left)) = self.runs.range(..old).next_back()
+            && before + left.len == old
+            && left.new + left.len == new
+        {
+            (start, run) = (before, ChunkRun { new: left.new, len: left.len + 1 });
+        }
+        if let Some(&right) = self.runs.get(&(old + 1))
+            && right.new == new + 1
+        {
+            self.runs.remove(&(old + 1));
+            run.len += right.len;
+        }
+        self.runs.insert(start, run);
+    }
+
+    fn remove(&mut self, old: u64) {
+        let Some((&start, &run)) = self.runs.range(..=old).next_back() else { return };
+        let at = old - start;
+        if at >= run.len {
+            return;
+        }
+        self.runs.remove(&start);
+        if at > 0 {
+            self.runs.insert(start, ChunkRun { new: run.new, len: at });
+        }
+        if at + 1 < run.len {
+            self.runs.insert(old + 1, ChunkRun { new: run.new + at + 1, len: run.len - at - 1 });
+        }
+    }
+
+    /// Allocates store chunks for as many of `olds` as fit in a store of `chunks` chunks. Returns `None` if the store is full.
+    pub fn plan(&self, olds: impl Iterator<Item = u64>, chunks: u64) -> Option<ExceptionPlan> {
+        let first = self.count / self.per_area();
+        let (mut count, mut next_free) = (self.count, self.next_free);
+        let (mut areas, mut pairs) = (vec![self.area.clone()], Vec::new());
+        for old in olds {
+            // A reader expects another area after a full one.
+            let fills = (count + 1).is_multiple_of(self.per_area());
+            let next_area = self.location(count / self.per_area() + 1);
+            if next_free >= chunks || (fills && next_area >= chunks) {
+                break;
+            }
+            let at = (count % self.per_area() * EXCEPTION_BYTES) as usize;
+            if let Some(area) = areas.last_mut() {
+                area[at..at + 8].copy_from_slice(&old.to_le_bytes());
+                area[at + 8..at + 16].copy_from_slice(&next_free.to_le_bytes());
+            }
+            if fills {
+                areas.push(vec![0; self.chunk_bytes as usize]);
+            }
+            pairs.push((old, next_free));
+            count += 1;
+            next_free = self.after(next_free);
+        }
+        if pairs.is_empty() {
+            return None;
+        }
+        let place = |index: usize| self.location(first + index as u64) * self.chunk_bytes;
+        let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (place(index), bytes));
+        let now = areas.next()?;
+        Some(ExceptionPlan { pairs, later: areas.collect(), now, next_free })
+    }
+
+    /// Applies a plan that is now on stable storage.
+    pub fn adopt(&mut self, plan: ExceptionPlan) {
+        plan.pairs.iter().for_each(|&(old, new)| self.insert(old, new));
+        self.count += plan.pairs.len() as u64;
+        self.next_free = plan.next_free;
+        self.area = plan.later.into_iter().next_back().unwrap_or(plan.now).1;
+    }
+
+    /// Returns the bytes in use, and how many of them are metadata.
+    pub fn used(&self) -> (u64, u64) {
+        let areas = self.count / self.per_area() + 1;
+        (self.next_free * self.chunk_bytes, (areas + 1) * self.chunk_bytes)
+    }
+
+    /// Returns the byte offset of the area with the last exception, if that area is not the one in memory.
+    pub fn last_area(&self) -> Option<u64> {
+        let is_before = self.count > 0 && self.count.is_multiple_of(self.per_area());
+        let is_here = pair(&self.area, self.per_area() - 1).1 != 0;
+        (is_before && !is_here).then(|| self.location(self.count / self.per_area() - 1) * self.chunk_bytes)
+    }
+
+    /// Loads the area that [`ExceptionTable::last_area`] asked for. Returns whether it matches the table.
+    pub fn go_back(&mut self, bytes: &[u8]) -> bool {
+        let is_known = |at| {
+            let (old, new) = pair(bytes, at);
+            self.find(old).0 == Some(new)
+        };
+        let is_it = bytes.len() == self.area.len() && (0..self.per_area()).all(is_known);
+        if is_it {
+            self.area.copy_from_slice(bytes);
+        }
+        is_it
+    }
+
+    /// Returns the last contiguous run of at most `most` exceptions: its first origin chunk, first store chunk and length.
+    pub fn last_run(&self, most: u64) -> Option<(u64, u64, u64)> {
+        let in_area = (self.count.checked_sub(1)?) % self.per_area() + 1;
+        let (mut old, mut new) = pair(&self.area, in_area - 1);
+        let mut len = 1;
+        while len < most.min(in_area) {
+            let before = pair(&self.area, in_area - 1 - len);
+            if (before.0.wrapping_add(1), before.1.wrapping_add(1)) != (old, new) {
+                break;
+            }
+            (old, new, len) = (before.0, before.1, len + 1);
+        }
+        Some((old, new, len))
+    }
+
+    /// Returns the offset and contents of the area without the last `len` exceptions.
+    pub fn without(&self, len: u64) -> (u64, Vec<u8>) {
+        let last = self.count.saturating_sub(1);
+        let mut area = self.area.clone();
+        let in_area = last % self.per_area() + 1;
+        area[(in_area.saturating_sub(len) * EXCEPTION_BYTES) as usize..].fill(0);
+        (self.location(last / self.per_area()) * self.chunk_bytes, area)
+    }
+
+    /// Removes the last `len` exceptions, after they have been removed on stable storage.
+    pub fn take_back(&mut self, len: u64) {
+        let Some((old, _, found)) = self.last_run(len) else { return };
+        let area = self.without(found).1;
+        (old..old + found).for_each(|old| self.remove(old));
+        self.count -= found;
+        self.area = area;
+        // This assumes that the exceptions were allocated in order.
+        self.next_free = self.location(self.count / self.per_area()) + self.count % self.per_area() + 1;
+    }
+}
+
+fn pair(area: &[u8], at: u64) -> (u64, u64) {
+    let word = |from: usize| {
+        area.get(from..from + 8).and_then(|word| word.try_into().ok()).map_or(0, u64::from_le_bytes)
+    };
+    let from = (at * EXCEPTION_BYTES) as usize;
+    (word(from), word(from + 8))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_area_is_written_after_the_one_behind_it() {
+        let mut table = ExceptionTable::new(4096);
+        let plan = table.plan(1000..1300, 1000).unwrap();
+        assert_eq!((plan.now.0, plan.later.len(), plan.pairs.len()), (4096, 1, 300));
+        assert_eq!(plan.later[0].0, 258 * 4096);
+        assert_eq!((plan.pairs[255].1, plan.pairs[256].1), (257, 259), "an area lies between them");
+        let (now, later) = (plan.now.1.clone(), plan.later[0].1.clone());
+        table.adopt(plan);
+        assert_eq!(table.runs.len(), 2);
+        assert_eq!(
+            (table.find(1256).0, table.find(999), table.find(1300).0),
+            (Some(259), (None, 1000), None)
+        );
+        let mut again = ExceptionTable::new(4096);
+        assert_eq!(again.load(&now, 1000), Ok(true));
+        assert_eq!(again.next_area(), 258 * 4096);
+        assert_eq!(again.load(&later, 1000), Ok(false));
+        assert_eq!((again.runs.clone(), again.next_free), (table.runs.clone(), table.next_free));
+        // Remove all exceptions again.
+        while let Some((_, _, len)) = table.last_run(100) {
+            table.take_back(len);
+            if let Some(at) = table.last_area() {
+                assert_eq!(at, 4096);
+                assert!(!table.go_back(&later) && table.go_back(&now));
+            }
+        }
+        assert!(table.count == 0 && table.runs.is_empty());
+        assert_eq!(table.used(), (2 * 4096, 2 * 4096));
+    }
+
+    #[test]
+    fn room_ends_where_the_next_area_would_not_fit() {
+        let table = ExceptionTable::new(4096);
+        assert_eq!(table.plan(0..1000, 258).unwrap().pairs.len(), 255);
+        assert_eq!(table.plan(0..1000, 259).unwrap().pairs.len(), 256);
+        assert!(table.plan(0..1000, 2).is_none());
+    }
+}

@@ -1,0 +1,71 @@
+//! Mutual exclusion between a merge and user writes to the range that is being merged.
+
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use block::ChannelNotifier;
+use slab::Slab;
+
+/// The range lock of a merging volume.
+#[derive(Debug, Default)]
+pub(crate) struct MergeRangeLock(Mutex<RangeLockState>);
+
+#[derive(Debug, Default)]
+struct RangeLockState {
+    /// The range that is being merged.
+    held: Range<u64>,
+    /// The user writes in flight.
+    changes: Slab<Range<u64>>,
+    waiting: Vec<ChannelNotifier>,
+}
+
+fn meet(one: &Range<u64>, other: &Range<u64>) -> bool {
+    one.start < other.end && other.start < one.end
+}
+
+impl MergeRangeLock {
+    fn now(&self) -> MutexGuard<'_, RangeLockState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a write. Returns `None` if it overlaps the range being merged, and calls `caller` once that range is released.
+    pub fn enter(&self, bytes: Range<u64>, caller: &ChannelNotifier) -> Option<usize> {
+        let mut now = self.now();
+        if meet(&now.held, &bytes) {
+            now.waiting.push(caller.clone());
+            return None;
+        }
+        Some(now.changes.insert(bytes))
+    }
+
+    /// Unregisters a finished write.
+    pub fn leave(&self, change: usize) {
+        let mut now = self.now();
+        let bytes = now.changes.try_remove(change);
+        let awaited = bytes.is_some_and(|bytes| meet(&now.held, &bytes));
+        let waiting = if awaited { std::mem::take(&mut now.waiting) } else { Vec::new() };
+        drop(now);
+        waiting.iter().for_each(ChannelNotifier::call);
+    }
+
+    /// Locks this range against new writes. Returns whether no write to it is in flight. If one is, `caller` is called when that
+    /// may have changed.
+    pub fn hold(&self, bytes: &Range<u64>, caller: &ChannelNotifier) -> bool {
+        let mut now = self.now();
+        now.held = bytes.clone();
+        let is_free = !now.changes.iter().any(|(_, change)| meet(change, bytes));
+        if !is_free {
+            now.waiting.push(caller.clone());
+        }
+        is_free
+    }
+
+    /// Releases the locked range, and wakes the waiting writes.
+    pub fn let_go(&self) {
+        let mut now = self.now();
+        now.held = 0..0;
+        let waiting = std::mem::take(&mut now.waiting);
+        drop(now);
+        waiting.iter().for_each(ChannelNotifier::call);
+    }
+}

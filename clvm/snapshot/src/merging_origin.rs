@@ -1,0 +1,162 @@
+//! An origin into which a snapshot is being merged (`lvconvert --merge`).
+//!
+//! Users see the snapshot's contents immediately, and can write to them while a [`Merger`] moves the exceptions out of the store.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak as RcWeak};
+use std::sync::{Arc, Weak};
+
+use block::{
+    BlockDevice, Channel, ChannelContext, ChannelNotifier, CompletionHandler, CompletionQueue, Features,
+    Geometry, IoError, IoErrorKind, Notifiable, Op, Request, ResizeWatcher,
+};
+
+use crate::merge_lock::MergeRangeLock;
+use crate::merger::Merger;
+use crate::remap::RemapChannel;
+use crate::store::{CowStore, StoreValidity};
+
+/// The user-visible device of an origin during a merge.
+#[derive(Debug)]
+pub struct MergingOrigin {
+    pub(crate) origin: Arc<dyn BlockDevice>,
+    pub(crate) store: Arc<CowStore>,
+    pub(crate) holds: Arc<MergeRangeLock>,
+}
+
+impl MergingOrigin {
+    /// Creates the device for merging `store` into `origin`, which is an [`crate::OriginDevice`] with the stores of all other
+    /// snapshots.
+    ///
+    /// # Errors
+    /// The snapshot is invalid.
+    pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<CowStore>) -> Result<MergingOrigin, IoError> {
+        match store.health() {
+            StoreValidity::Valid => Ok(MergingOrigin { origin, store, holds: Arc::default() }),
+            StoreValidity::Invalid { why, .. } => Err(why.unwrap_or(IoErrorKind::Medium.into())),
+        }
+    }
+
+    /// Merges on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes a
+    /// stopped merge, and writes to the range that was being merged wait until then. Only one thread may merge at a time.
+    ///
+    /// # Errors
+    /// A device cannot be opened.
+    pub fn start(
+        &self,
+        context: &ChannelContext,
+        tell: impl Fn(Result<(), IoError>) + 'static,
+    ) -> Result<Merger, IoError> {
+        Merger::start(self, context, Box::new(tell))
+    }
+}
+
+impl BlockDevice for MergingOrigin {
+    fn geometry(&self) -> Geometry {
+        self.origin.geometry()
+    }
+
+    fn features(&self) -> Features {
+        let (below, store) = (self.origin.features(), self.store.device.features());
+        let volatile_cache = below.volatile_cache || store.volatile_cache;
+        Features { discard: false, discard_zeroes: false, maps: false, volatile_cache, ..below }
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        let (origin, device) = (self.origin.open(context)?, self.store.device.open(context)?);
+        let ways = (Rc::clone(&origin), Rc::clone(&device));
+        let inner = Rc::new_cyclic(|me| Inner {
+            me: RcWeak::clone(me),
+            pieces: RemapChannel::new(&self.store, ways, context, false),
+            origin,
+            device,
+            holds: Arc::clone(&self.holds),
+            caller: context.calls.caller(),
+            completions: context.completions.clone(),
+            waiting: RefCell::default(),
+        });
+        let called = Rc::downgrade(&inner);
+        context.calls.add(called);
+        Ok(Rc::new(MergingChannel(inner)))
+    }
+
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        self.origin.refresh()
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.origin.watch(watcher);
+    }
+}
+
+struct MergingChannel(Rc<Inner>);
+
+struct Inner {
+    me: RcWeak<Inner>,
+    pieces: Rc<RemapChannel>,
+    origin: Rc<dyn Channel>,
+    device: Rc<dyn Channel>,
+    holds: Arc<MergeRangeLock>,
+    caller: ChannelNotifier,
+    completions: CompletionQueue,
+    waiting: RefCell<VecDeque<Request>>,
+}
+
+/// The completion token of a flush of the store. The origin is flushed next.
+const STORE_FLUSH_TOKEN: u64 = u64::MAX;
+
+impl Channel for MergingChannel {
+    fn submit(&self, mut request: Request) {
+        match request.op {
+            Op::Read => self.0.pieces.submit(request),
+            Op::Write { .. } | Op::WriteZeroes { .. } => self.0.change(request),
+            Op::Flush => {
+                request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, STORE_FLUSH_TOKEN);
+                self.0.device.submit(request);
+            }
+            Op::Map | Op::Discard => self.0.completions.push(request, Err(IoErrorKind::Unsupported.into())),
+        }
+    }
+}
+
+impl Drop for MergingChannel {
+    fn drop(&mut self) {
+        for request in self.0.waiting.take() {
+            self.0.completions.push(request, Err(IoErrorKind::Gone.into()));
+        }
+    }
+}
+
+impl Inner {
+    fn change(&self, mut request: Request) {
+        let (Some(end), Some(me)) = (request.end(), self.me.upgrade()) else {
+            return self.completions.push(request, Err(IoErrorKind::OutOfRange.into()));
+        };
+        match self.holds.enter(request.offset..end, &self.caller) {
+            Some(change) => {
+                request.push_frame(me, change as u64);
+                self.pieces.submit(request);
+            }
+            None => self.waiting.borrow_mut().push_back(request),
+        }
+    }
+}
+
+impl CompletionHandler for Inner {
+    fn complete(&self, token: u64, request: Request) {
+        let result = request.result;
+        if token != STORE_FLUSH_TOKEN {
+            self.holds.leave(token as usize);
+        } else if result.is_ok() {
+            return self.origin.submit(request);
+        }
+        request.complete(result);
+    }
+}
+
+impl Notifiable for Inner {
+    fn called(self: Rc<Self>) {
+        self.waiting.take().into_iter().for_each(|request| self.change(request));
+    }
+}

@@ -1,0 +1,203 @@
+//! Reads and writes of a volume whose data is partly in a store and partly on the origin.
+//!
+//! A request that maps to one contiguous range is passed on as it is. Other requests are split into parts with their own buffers.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use block::{Bufs, Channel, CompletionHandler, CompletionQueue, IoError, IoErrorKind, Op, Pool, Request};
+use slab::Slab;
+
+use crate::store::{CowStore, MappedRange};
+
+/// A completion token holds the request's original offset. The bits below the smallest block size hold one of these tags.
+const FROM_STORE: u64 = 0;
+const FROM_ORIGIN: u64 = 1;
+const TAG_MASK: u64 = 0x1ff;
+
+/// One thread's channel that maps requests to the store and the origin.
+pub(crate) struct RemapChannel {
+    me: Weak<RemapChannel>,
+    store: Arc<CowStore>,
+    origin: Rc<dyn Channel>,
+    device: Rc<dyn Channel>,
+    pool: Pool,
+    completions: CompletionQueue,
+    /// Set for a snapshot, as opposed to a merge: exceptions are only added, so data read from the origin may have been
+    /// overwritten during the read.
+    is_kept: bool,
+    split: RefCell<Slab<SplitRequest>>,
+}
+
+/// A user's request with parts in flight.
+struct SplitRequest {
+    request: Request,
+    open: usize,
+    result: Result<(), IoError>,
+}
+
+/// The completion handler of one part.
+struct PartCompletion {
+    pieces: Rc<RemapChannel>,
+    key: usize,
+    piece: MappedRange,
+}
+
+impl RemapChannel {
+    pub fn new(
+        store: &Arc<CowStore>,
+        (origin, device): (Rc<dyn Channel>, Rc<dyn Channel>),
+        context: &block::ChannelContext,
+        is_kept: bool,
+    ) -> Rc<RemapChannel> {
+        Rc::new_cyclic(|me| RemapChannel {
+            me: Weak::clone(me),
+            store: Arc::clone(store),
+            origin,
+            device,
+            pool: context.pool.clone(),
+            completions: context.completions.clone(),
+            is_kept,
+            split: RefCell::default(),
+        })
+    }
+
+    fn whole(&self, piece: MappedRange, mut request: Request) {
+        let Some(me) = self.me.upgrade() else { return };
+        let kind = if piece.place.is_some() { FROM_STORE } else { FROM_ORIGIN };
+        request.push_frame(me, request.offset | kind);
+        if let Some(place) = piece.place {
+            request.offset = place;
+            return self.device.submit(request);
+        }
+        self.origin.submit(request);
+    }
+
+    fn parts(&self, pieces: &[MappedRange], request: Request) {
+        // Count one extra part, so that the request cannot complete while parts are still being submitted.
+        let key = self.split.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()) });
+        pieces.iter().for_each(|piece| self.part(key, *piece));
+        self.part_done(key, Ok(()));
+    }
+
+    fn part(&self, key: usize, piece: MappedRange) {
+        let Some(pieces) = self.me.upgrade() else { return };
+        let mut split = self.split.borrow_mut();
+        let Some(one) = split.get_mut(key) else { return };
+        one.open += 1;
+        let (op, skip) = (one.request.op, piece.at - one.request.offset);
+        let offset = piece.place.unwrap_or(piece.at);
+        let mut part = Request::new(op, offset, piece.len);
+        if matches!(op, Op::Read | Op::Write { .. }) {
+            let mut buf = self.pool.get(piece.len as usize);
+            if op != Op::Read {
+                copy(&mut one.request.bufs, skip, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
+            }
+            part.bufs = Bufs::from_iter([buf]);
+        }
+        drop(split);
+        part.push_frame(Rc::new(PartCompletion { pieces, key, piece }), 0);
+        if piece.place.is_some() { self.device.submit(part) } else { self.origin.submit(part) }
+    }
+
+    fn part_done(&self, key: usize, result: Result<(), IoError>) {
+        let mut split = self.split.borrow_mut();
+        let Some(one) = split.get_mut(key) else { return };
+        one.open -= 1;
+        one.result = one.result.and(result);
+        if one.open == 0 {
+            let one = split.remove(key);
+            drop(split);
+            self.completions.push(one.request, one.result);
+        }
+    }
+
+    /// Whether this range still maps to the origin, as it did when the read started.
+    fn is_there_still(&self, offset: u64, len: u64) -> bool {
+        let is_there = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.place.is_none());
+        !self.is_kept || self.store.pieces(offset, len).is_ok_and(|pieces| is_there(&pieces))
+    }
+}
+
+/// Calls `each` on corresponding slices of `bufs`, starting at byte `skip`, and of `other`.
+fn copy(bufs: &mut Bufs, skip: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
+    let mut skip = skip as usize;
+    for buf in bufs {
+        let from = skip.min(buf.len());
+        let n = other.len().min(buf.len() - from);
+        let (now, rest) = other.split_at_mut(n);
+        each(&mut buf[from..from + n], now);
+        other = rest;
+        skip -= from;
+    }
+}
+
+/// Replaces the device offset in an error with an offset in the user's volume.
+fn of_user(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
+    result.map_err(|error| IoError { offset: Some(offset), ..error })
+}
+
+impl Channel for RemapChannel {
+    fn submit(&self, request: Request) {
+        match self.store.pieces(request.offset, request.len) {
+            Err(why) => self.completions.push(request, Err(why)),
+            Ok(pieces) => match pieces[..] {
+                [] => self.completions.push(request, Ok(())),
+                _ if self.is_kept
+                    && request.op != Op::Read
+                    && pieces.iter().any(|piece| piece.place.is_none()) =>
+                {
+                    // The caller must have copied these chunks first. A snapshot never writes to the origin.
+                    self.completions.push(request, Err(IoErrorKind::Other.into()));
+                }
+                [piece] => self.whole(piece, request),
+                _ => self.parts(&pieces, request),
+            },
+        }
+    }
+}
+
+impl CompletionHandler for RemapChannel {
+    fn complete(&self, token: u64, mut request: Request) {
+        request.offset = token & !TAG_MASK;
+        if request.op == Op::Read
+            && token & TAG_MASK == FROM_ORIGIN
+            && !self.is_there_still(request.offset, request.len)
+        {
+            return self.submit(request);
+        }
+        let result = of_user(request.result, request.offset);
+        request.complete(result);
+    }
+}
+
+impl CompletionHandler for PartCompletion {
+    fn complete(&self, _: u64, mut request: Request) {
+        let PartCompletion { pieces, key, piece } = self;
+        if request.op == Op::Read {
+            if piece.place.is_none() && !pieces.is_there_still(piece.at, piece.len) {
+                match pieces.store.pieces(piece.at, piece.len) {
+                    Ok(again) => again.iter().for_each(|piece| pieces.part(*key, *piece)),
+                    Err(why) => return pieces.part_done(*key, Err(why)),
+                }
+                return pieces.part_done(*key, Ok(()));
+            }
+            let mut split = pieces.split.borrow_mut();
+            if let (Some(one), Ok(()), Some(buf)) =
+                (split.get_mut(*key), request.result, request.bufs.first_mut())
+            {
+                let skip = piece.at - one.request.offset;
+                copy(&mut one.request.bufs, skip, buf, |theirs, ours| theirs.copy_from_slice(ours));
+            }
+        }
+        pieces.part_done(*key, of_user(request.result, piece.at));
+    }
+}
+
+impl Drop for RemapChannel {
+    /// Abandons the requests, because their thread is exiting and nothing is left to notify.
+    fn drop(&mut self) {
+        self.split.take().drain().for_each(|split| split.request.abandon());
+    }
+}

@@ -1,0 +1,110 @@
+//! Tests nodes that share a snapshot. Any node may perform a whole write between any two steps of another node.
+
+use std::cell::RefCell;
+
+use base::Entropy;
+use base::random::SeededRandom;
+use block::Buf;
+
+use crate::StoreRequest;
+use crate::clustered::{CHUNK_BYTES, InvalidationCause, SavedChunkIndex, SnapshotLayout};
+
+const CHUNK: usize = CHUNK_BYTES as usize;
+const SIZE: usize = 5 * CHUNK + 512;
+
+struct SimCluster {
+    /// The volume and the snapshot's store.
+    disks: [RefCell<Vec<u8>>; 2],
+    nodes: Vec<RefCell<SavedChunkIndex>>,
+    random: RefCell<SeededRandom>,
+    layout: SnapshotLayout,
+}
+
+impl SimCluster {
+    fn new(seed: u64, room_bytes: usize) -> SimCluster {
+        let layout = SnapshotLayout {
+            snapshot: seed,
+            size_bytes: SIZE as u64,
+            room_bytes: room_bytes as u64,
+            areas: 3,
+        };
+        // The first chunk contains zeroes.
+        let mut volume: Vec<u8> = (0..6).flat_map(|chunk| vec![chunk; CHUNK]).collect();
+        volume.truncate(SIZE);
+        SimCluster {
+            disks: [volume, vec![0x77; room_bytes]].map(RefCell::new),
+            nodes: (0..3).map(|_| RefCell::new(SavedChunkIndex::new(layout))).collect(),
+            random: RefCell::new(SeededRandom::new(seed)),
+            layout,
+        }
+    }
+
+    fn below(&self, bound: usize) -> usize {
+        self.random.borrow_mut().below(bound as u64) as usize
+    }
+
+    /// Performs the I/O in two halves. Other nodes may write before each half.
+    fn io(&self, disk: usize, ask: StoreRequest<'_>) -> Buf {
+        let (StoreRequest::Read(at, _) | StoreRequest::Write(at, _)) = ask;
+        let mut buf = match ask {
+            StoreRequest::Read(_, len) => Buf::zeroed(len),
+            StoreRequest::Write(_, bytes) => Buf::copy_of(bytes),
+        };
+        let half = buf.len() / 2;
+        for (at, part) in (at as usize..).step_by(half).zip(buf.chunks_mut(half)) {
+            if self.below(8) == 0 {
+                self.write(self.below(3), self.below(6)).unwrap();
+            }
+            let there = &mut self.disks[disk].borrow_mut()[at..at + half];
+            if let StoreRequest::Read(..) = ask {
+                part.copy_from_slice(there)
+            } else {
+                there.copy_from_slice(part)
+            }
+        }
+        buf
+    }
+
+    fn write(&self, node: usize, chunk: usize) -> Result<(), InvalidationCause> {
+        let Ok(mut known) = self.nodes[node].try_borrow_mut() else { return Ok(()) };
+        let chunks: Vec<u64> = (chunk as u64..6).take(1 + self.below(2)).collect();
+        known.keep(node as u32, &chunks, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))?;
+        self.disks[0].borrow_mut()[chunk * CHUNK..SIZE.min((chunk + chunks.len()) * CHUNK)].fill(0xf0);
+        Ok(())
+    }
+
+    fn read(&self, known: &mut SavedChunkIndex, at: usize) -> Result<Buf, InvalidationCause> {
+        let len = (SIZE - at).min(2 * CHUNK);
+        known.read(at as u64, len, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))
+    }
+}
+
+#[test]
+fn the_reader_sees_one_moment_however_nodes_race_for_a_chunk() {
+    for seed in 0..300 {
+        let site = SimCluster::new(seed, 20 * CHUNK);
+        let (before, mut reader) = (site.disks[0].borrow().clone(), SavedChunkIndex::new(site.layout));
+        site.write(site.below(3), site.below(6)).unwrap();
+        for (at, right) in (0..).step_by(2 * CHUNK).zip(before.chunks(2 * CHUNK)) {
+            assert!(*site.read(&mut reader, at).unwrap() == *right, "seed {seed}, byte {at}");
+        }
+        assert!(*site.disks[0].borrow() != before);
+    }
+}
+
+#[test]
+fn a_full_area_and_a_damaged_copy_are_told_and_an_older_snapshot_is_not_seen() {
+    let site = SimCluster::new(1, 4 * CHUNK);
+    // Keep the other nodes from writing.
+    let _busy: Vec<_> = site.nodes.iter().map(RefCell::borrow_mut).collect();
+    let mut known = SavedChunkIndex::new(site.layout);
+    let mut keep =
+        |chunk| known.keep(0, &[chunk], &mut |ask| Ok(site.io(0, ask)), &mut |ask| Ok(site.io(1, ask)));
+    assert_eq!([keep(1), keep(1), keep(2)], [Ok(()), Ok(()), Err(InvalidationCause::Full)]);
+    site.disks[1].borrow_mut()[CHUNK] ^= 1;
+    assert_eq!(
+        site.read(&mut SavedChunkIndex::new(site.layout), 0).err(),
+        Some(InvalidationCause::Damaged(CHUNK_BYTES))
+    );
+    assert!(site.read(&mut SavedChunkIndex::new(SnapshotLayout { snapshot: 2, ..site.layout }), 0).is_ok());
+}

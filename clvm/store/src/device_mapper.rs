@@ -1,0 +1,118 @@
+//! Logical volumes that lvm2 has active in the kernel's device-mapper. The kernel keeps using its own table, so Plinth must
+//! neither change such a volume nor activate it a second time.
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::Path;
+
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_volume::mapping;
+
+/// Characters of a VG UUID followed by an LV UUID.
+const ID_BYTES: usize = 64;
+
+/// The set of logical volumes that are active in device-mapper.
+#[derive(Clone, Debug, Default)]
+pub struct DeviceMapperLvs(HashSet<Vec<u8>>);
+
+impl DeviceMapperLvs {
+    /// Reads the volumes of this host from sysfs.
+    pub fn read() -> DeviceMapperLvs {
+        DeviceMapperLvs::read_from(Path::new("/sys/block"))
+    }
+
+    fn read_from(block: &Path) -> DeviceMapperLvs {
+        let devices = fs::read_dir(block).into_iter().flatten().flatten();
+        let devices = devices.filter(|device| device.file_name().as_encoded_bytes().starts_with(b"dm-"));
+        // Suffixes such as `-real` and `-tpool` mark layers of the same volume.
+        let id = |device: fs::DirEntry| {
+            let uuid = fs::read(device.path().join("dm/uuid")).ok()?;
+            Some(uuid.strip_prefix(b"LVM-")?.get(..ID_BYTES)?.to_vec())
+        };
+        DeviceMapperLvs(devices.filter_map(id).collect())
+    }
+
+    /// Whether device-mapper has no logical volume at all.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether device-mapper has this volume.
+    pub fn has(&self, group: Uuid, lv: Uuid) -> bool {
+        !self.is_empty() && self.0.contains(&[&group.as_bytes()[..], &lv.as_bytes()[..]].concat())
+    }
+
+    /// Returns a volume in device-mapper whose table or name would be outdated after a change. `next` is `None` if the VG is
+    /// removed.
+    pub fn outdated_by<'g>(
+        &self,
+        old: &'g VolumeGroup,
+        next: Option<&VolumeGroup>,
+    ) -> Option<&'g LogicalVolume> {
+        let stays = |lv: &LogicalVolume| next.is_some_and(|next| is_unchanged(old, next, lv));
+        old.lvs.iter().find(|lv| self.has(old.uuid, lv.uuid) && !stays(lv))
+    }
+}
+
+/// Whether a volume and everything below it has the same name and mapping in `next`.
+fn is_unchanged(old: &VolumeGroup, next: &VolumeGroup, lv: &LogicalVolume) -> bool {
+    let Some(new) = next.lv(&lv.name).filter(|new| new.uuid == lv.uuid) else { return false };
+    let has_same_mapping = match (mapping::volume(old, &lv.name), mapping::volume(next, &lv.name)) {
+        (Ok(before), Ok(after)) => before == after,
+        // Types that Plinth cannot map, such as caches.
+        _ => lv.segments == new.segments,
+    };
+    let mut below = Vec::new();
+    lv.segments.iter().for_each(|segment| segment.for_each_below(|name| below.extend(old.lv(name))));
+    old.name == next.name
+        && has_same_mapping
+        && lv.flags.has(&Flags::WRITE) == new.flags.has(&Flags::WRITE)
+        && below.into_iter().all(|lv| is_unchanged(old, next, lv))
+}
+
+/// Why a volume in device-mapper is refused, and what to do.
+pub fn refusal(group: &str, lv: &str) -> String {
+    format!(
+        "Logical volume {group}/{lv} is active in the kernel's device-mapper; deactivate it there first (lvm2's own lvchange -an)."
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use base::random::SeededRandom;
+    use clvm_volume::create::{CreateLv, create};
+    use clvm_volume::pv_selection::PvSelection;
+    use clvm_volume::{ChangeContext, SizeSpec};
+
+    use super::*;
+    use crate::tests::Disks;
+
+    #[test]
+    fn only_changes_that_outdate_a_kernel_table_are_found() {
+        let disks = Disks::new(&[32, 32]);
+        let mut random = SeededRandom::new(1);
+        let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+        let mut group = disks.new_group("vg", &disks.pvs());
+        for name in ["mapped", "other"] {
+            let request = CreateLv { name: Some(name), ..CreateLv::linear(&group, SizeSpec::Extents(1)) };
+            group = create(&group, &request, &mut occasion).unwrap();
+        }
+        let id = [group.uuid, group.lvs[0].uuid].map(|uuid| uuid.to_string().replace('-', "")).concat();
+        disks.folder.put("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
+        let mapped = DeviceMapperLvs::read_from(&disks.folder.path("block"));
+        let is_outdated = |next: &VolumeGroup| mapped.outdated_by(&group, Some(next)).is_some();
+        for (index, expected) in [(0, true), (1, false)] {
+            let name = &group.lvs[index].name;
+            let mirrored =
+                clvm_volume::convert::add_image(&group, name, &PvSelection::all(&group), &mut occasion);
+            assert_eq!(is_outdated(&mirrored.unwrap()), expected);
+            assert_eq!(is_outdated(&clvm_volume::remove::remove(&group, name).unwrap()), expected);
+            let mut renamed = group.clone();
+            renamed.lvs[index].name = "renamed".into();
+            assert_eq!(is_outdated(&renamed), expected);
+        }
+        assert!(!is_outdated(&clvm_volume::group::tag_lv(&group, "mapped", &["tag"], &[]).unwrap()));
+        assert!(mapped.outdated_by(&group, None).is_some());
+    }
+}

@@ -1,0 +1,219 @@
+//! Finds the files and kernel devices that may be PVs.
+//!
+//! A device that underlies another is represented by the upper one. Examples are a path of a multipath device, a member of an md
+//! array, the backing disk of a replicated device, and the file behind a loop device. Such a device looks like a PV, but a write
+//! to it would bypass the device that is in use.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use crate::DiskIdentity;
+use crate::conf::{ConfError, LvmConf};
+use crate::filter::DeviceFilter;
+
+/// The maximum number of devices and files to scan.
+pub const CANDIDATES_MAX: usize = 16384;
+/// The maximum directory depth.
+const DEPTH_MAX: usize = 8;
+/// The directories under /dev that hold no disks.
+const SKIPPED_DIRECTORIES: [&str; 6] =
+    ["/dev/fd", "/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/hugepages", "/dev/char"];
+
+/// The files and devices that underlie other devices of the node, such as a replica's backing disk. They are never PVs, whatever
+/// they contain.
+#[derive(Clone, Debug, Default)]
+pub struct UnderlyingDevices {
+    names: Vec<String>,
+    keys: Vec<DiskIdentity>,
+}
+
+impl UnderlyingDevices {
+    /// Creates the set from names and paths.
+    pub fn new(names: Vec<String>) -> UnderlyingDevices {
+        let paths = names.iter().map(Path::new);
+        let keys =
+            paths.flat_map(|path| DiskIdentity::of(path).into_iter().chain(backing_file(path))).collect();
+        UnderlyingDevices { names, keys }
+    }
+
+    /// Whether a device or file is in the set, under any of its names.
+    pub fn has(&self, name: &str) -> bool {
+        let is_it = |key: DiskIdentity| self.keys.contains(&key);
+        let path = Path::new(name);
+        self.names.iter().any(|below| below == name)
+            || !self.keys.is_empty()
+                && (DiskIdentity::of(path).is_some_and(is_it) || backing_file(path).is_some_and(is_it))
+    }
+}
+
+/// A file or device that may be a PV.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PvCandidate {
+    /// The preferred name, which users see.
+    pub path: PathBuf,
+    /// All of its names.
+    pub names: Vec<String>,
+    /// The device or file that the names refer to.
+    pub identity: DiskIdentity,
+}
+
+/// Returns the candidates in the `devices/scan` directories that the filters accept: devices by number, then files by name. If
+/// `only` has paths from `--devices`, all others are skipped. So are devices that underlie others, according to their contents,
+/// the kernel or `below`.
+///
+/// # Errors
+/// A filter is invalid.
+pub fn places(
+    conf: &LvmConf,
+    only: &[String],
+    below: &UnderlyingDevices,
+) -> Result<Vec<PvCandidate>, ConfError> {
+    let filters = DeviceFilter::of(conf)?;
+    let preferred =
+        DeviceFilter::new("devices/preferred_names", &as_patterns(&conf.list("devices/preferred_names")))?;
+    let mut found = BTreeMap::new();
+    for dir in conf.list("devices/scan") {
+        gather(Path::new(&dir), dir.starts_with("/dev"), 0, &mut found);
+    }
+    let mut places: Vec<PvCandidate> = Vec::new();
+    let mut found: Vec<(DiskIdentity, Vec<String>)> = found.into_iter().collect();
+    // Sort files by name, because their inode numbers are arbitrary.
+    found.sort_by_cached_key(|(key, names)| match key {
+        DiskIdentity::Block(device) => (false, *device, None),
+        DiskIdentity::File(..) => (true, 0, names.iter().min().cloned()),
+    });
+    let mut backing: Vec<DiskIdentity> = Vec::new();
+    let only_identities: Vec<DiskIdentity> = only.iter().filter_map(DiskIdentity::of).collect();
+    for (key, mut names) in found {
+        let is_meant = only.is_empty() || only_identities.contains(&key);
+        if !is_meant || !filters.iter().all(|filter| filter.accepts(&names)) {
+            continue;
+        }
+        if let Some(dir) = key.sysfs() {
+            backing.extend(backing_file(Path::new(&names[0])));
+            if lies_below(&dir, conf) || is_hidden_volume(key, conf) {
+                continue;
+            }
+        }
+        if below.has(&names[0]) {
+            continue;
+        }
+        let is_preferred = |name: &str| !preferred.is_empty() && preferred.accepts(&[name]);
+        names.sort_by_key(|name| (!is_preferred(name), is_link(name), name.len(), name.clone()));
+        places.push(PvCandidate { path: PathBuf::from(&names[0]), names, identity: key });
+    }
+    places.retain(|place| !backing.contains(&place.identity));
+    Ok(places)
+}
+
+/// Converts `preferred_names`, which are patterns without an accept or reject prefix, to filter patterns.
+fn as_patterns(names: &[String]) -> Vec<String> {
+    let all = names.iter().filter(|name| !name.is_empty()).map(|name| format!("a\u{1}{name}\u{1}"));
+    let mut patterns: Vec<String> = all.collect();
+    if !patterns.is_empty() {
+        patterns.push("r\u{1}.*\u{1}".to_owned());
+    }
+    patterns
+}
+
+fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<DiskIdentity, Vec<String>>) {
+    if depth > DEPTH_MAX || (is_dev && SKIPPED_DIRECTORIES.iter().any(|other| dir == Path::new(other))) {
+        return;
+    }
+    let Ok(entries) = fs::read_dir(dir) else { return };
+    for entry in entries.flatten() {
+        let path = entry.path();
+        let Ok(kind) = entry.file_type() else { continue };
+        if kind.is_dir() {
+            gather(&path, is_dev, depth + 1, found);
+            continue;
+        }
+        let Ok(known) = fs::metadata(&path) else { continue };
+        let key = if known.file_type().is_block_device() {
+            DiskIdentity::Block(known.rdev())
+        } else if known.is_file() && !is_dev && known.len() > 0 {
+            DiskIdentity::File(known.dev(), known.ino())
+        } else {
+            continue;
+        };
+        if found.len() < CANDIDATES_MAX || found.contains_key(&key) {
+            found.entry(key).or_default().push(path.to_string_lossy().into_owned());
+        }
+    }
+}
+
+fn is_link(name: &str) -> bool {
+    // A device-mapper device is known by its link name.
+    !name.starts_with("/dev/mapper/") && fs::symlink_metadata(name).is_ok_and(|m| m.file_type().is_symlink())
+}
+
+/// Whether a device is a logical volume in device-mapper, whose content belongs to its user unless `devices/scan_lvs` is set.
+fn is_hidden_volume(device: DiskIdentity, conf: &LvmConf) -> bool {
+    device.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("LVM-"))
+        && !conf.is_on("devices/scan_lvs")
+}
+
+fn children(dir: &Path) -> impl Iterator<Item = String> {
+    let names = fs::read_dir(dir).into_iter().flatten().flatten();
+    names.map(|entry| entry.file_name().to_string_lossy().into_owned())
+}
+
+/// Whether a device must be skipped because another device is stacked on it, it has partitions, or its size is zero.
+fn lies_below(dir: &Path, conf: &LvmConf) -> bool {
+    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+    if read(dir.join("size")).trim() == "0" {
+        return true;
+    }
+    let is_upper = |holder: String| {
+        let uuid = read(dir.join("holders").join(&holder).join("dm/uuid"));
+        (uuid.starts_with("mpath-") && conf.is_on("devices/multipath_component_detection"))
+            || (holder.starts_with("md") && conf.is_on("devices/md_component_detection"))
+            || holder.starts_with("drbd")
+    };
+    children(&dir.join("holders")).any(is_upper)
+        || children(dir).any(|child| dir.join(child).join("partition").exists())
+}
+
+/// Returns the backing file of a loop device.
+fn backing_file(path: &Path) -> Option<DiskIdentity> {
+    DiskIdentity::of(DiskIdentity::of(path)?.attribute("loop/backing_file")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_a_folder_by_their_names() {
+        let folder = world::TestDir::new();
+        let b = folder.put("disks/b", "x");
+        let a = folder.put("disks/deep/a", "x");
+        folder.put("disks/empty", "");
+        std::os::unix::fs::symlink(&b, folder.path("disks/0")).unwrap();
+        let dir = folder.path("disks");
+        let conf = |more: &str| {
+            let text = format!("devices {{ scan = \"{}\" {more} }}", dir.display());
+            LvmConf::read(folder.root(), None, &[&text]).unwrap()
+        };
+        let paths = |conf: &LvmConf, only: &[String]| -> Vec<PathBuf> {
+            places(conf, only, &UnderlyingDevices::default())
+                .unwrap()
+                .into_iter()
+                .map(|place| place.path)
+                .collect()
+        };
+        assert_eq!(paths(&conf(""), &[]), [b.clone(), a.clone()]);
+        assert_eq!(paths(&conf("filter=[\"r|/a$|\"]"), &[]), std::slice::from_ref(&b));
+        assert_eq!(paths(&conf(""), &[a.to_string_lossy().into_owned()]), std::slice::from_ref(&a));
+        let link = folder.path("disks/0").to_string_lossy().into_owned();
+        let others = places(&conf(""), &[], &UnderlyingDevices::new(vec![link])).unwrap();
+        assert_eq!(
+            others.iter().map(|place| &place.path).collect::<Vec<_>>(),
+            [&a],
+            "another device lies on it"
+        );
+        assert_eq!(paths(&conf("preferred_names=[\"/0$\"]"), &[]).first(), Some(&folder.path("disks/0")));
+    }
+}

@@ -1,0 +1,404 @@
+//! Scans devices for PVs, and assembles their VGs.
+//!
+//! Devices are read on separate threads, each with a timeout. A device that does not respond is reported, and the scan returns
+//! the rest.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::ops::Range;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use clvm_metadata::assemble::{AssembledGroup, AssembledGroups};
+use clvm_metadata::label::{Label, LabelError};
+use clvm_metadata::scan::{DeviceScan, FoundPv};
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{Uuid, VolumeGroup};
+
+use crate::conf::ConfError;
+use crate::devices_file::DevicesFile;
+use crate::signatures::{ArrayChecks, array_member};
+use crate::{Device, DiskIdentity, LvmConf};
+
+/// The timeout for scanning one device.
+pub const DEVICE_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of devices that are read concurrently.
+const CONCURRENT_SCANS_MAX: usize = 32;
+
+/// The result of a scan.
+#[derive(Debug, Default)]
+pub struct ScanResult {
+    /// All scanned devices.
+    pub devices: Vec<Arc<dyn Device>>,
+    /// The PV on each device, by device index. Of several PVs with the same UUID, only the chosen one is included.
+    pub found: Vec<Option<FoundPv>>,
+    /// The VGs. Missing PVs have [`Flags::MISSING`], and all others have their current device names.
+    pub survey: AssembledGroups,
+    /// The problems that the scan found.
+    pub remarks: Vec<ScanWarning>,
+    /// Devices with a PV that another device has too.
+    pub duplicates: Vec<DuplicatePv>,
+    /// The names of devices that the devices file excludes. They are not in `devices`.
+    pub unlisted: Vec<String>,
+}
+
+/// A second disk with the UUID of a PV: a clone, a snapshot of an array, or an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DuplicatePv {
+    /// The label of the ignored device.
+    pub label: Label,
+    /// The name of that device.
+    pub ignored: String,
+    /// The name of the device that represents the PV in reports.
+    pub chosen: String,
+    /// Whether active volumes use the chosen device. Otherwise nothing shows which one is the original.
+    pub is_in_use: bool,
+}
+
+impl DuplicatePv {
+    /// Returns a message that names both devices and says how to remove one.
+    pub fn advice(&self) -> String {
+        let DuplicatePv { label, ignored, chosen, .. } = self;
+        format!(
+            "{chosen} and {ignored} both have PV {}. Disconnect the copy, reject it in devices/filter of lvm.conf, or erase it with `pvremove -ff COPY`.",
+            label.uuid
+        )
+    }
+}
+
+/// The rules that decide which scanned devices count as PVs.
+#[derive(Clone, Debug, Default)]
+pub struct ScanRules {
+    /// The kinds of array members that do not count as PVs.
+    pub arrays: ArrayChecks,
+    /// The devices file. Devices that it does not list do not count as PVs.
+    pub devices_file: Option<DevicesFile>,
+    /// The names of the devices that active volumes use, by PV UUID. A copy never replaces one of them.
+    pub in_use: BTreeMap<Uuid, String>,
+}
+
+impl ScanRules {
+    /// The rules of lvm.conf. `devices_file` is the argument of `--devicesfile`.
+    ///
+    /// # Errors
+    /// The devices file cannot be read.
+    pub fn of(conf: &LvmConf, devices_file: Option<&str>) -> Result<ScanRules, ConfError> {
+        let md_start = conf.is_on("devices/md_component_detection");
+        let arrays = ArrayChecks {
+            md_start,
+            md_end: md_start && conf.text("devices/md_component_checks") != "start",
+            firmware: conf.is_on("devices/fw_raid_component_detection"),
+        };
+        Ok(ScanRules {
+            arrays,
+            devices_file: DevicesFile::read(conf, devices_file)?,
+            in_use: BTreeMap::new(),
+        })
+    }
+}
+
+/// A problem in [`ScanResult::remarks`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScanWarning {
+    /// The device did not respond in time.
+    #[error("Device {0} did not answer within {1} s and is passed over.")]
+    Silent(String, u64),
+    /// The device's first sectors cannot be read.
+    #[error("Device {0} cannot be read: {1}.")]
+    Unreadable(String, String),
+    /// The device has an invalid PV label.
+    #[error("Device {0}: {1}.")]
+    Label(String, LabelError),
+    /// Two devices claim to be the same PV: the ignored device, the UUID, and the chosen device.
+    #[error("Not using device {0} for PV {1}: {2} has the same UUID.")]
+    Twice(String, Uuid, String),
+}
+
+type DeviceScanResult = Result<Result<FoundPv, LabelError>, std::io::Error>;
+
+/// The devices that have not been read yet, with their indices.
+type ScanQueue = Mutex<VecDeque<(usize, Arc<dyn Device>)>>;
+
+enum ScanEvent {
+    Begun(usize),
+    Read(usize, Box<DeviceScanResult>),
+}
+
+/// Scans devices that have already been selected.
+pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> ScanResult {
+    look_with(devices, limit, &ScanRules::default())
+}
+
+/// Scans devices, and applies `rules`. Several names of one device count once.
+pub fn look_with(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &ScanRules) -> ScanResult {
+    let (mut looked, mut seen) = (ScanResult::default(), HashSet::new());
+    devices.retain(|device| device.identity().is_none_or(|identity| seen.insert(identity)));
+    if let Some(file) = &rules.devices_file {
+        let unlisted = devices.extract_if(.., |device| !file.may_list(&**device));
+        looked.unlisted.extend(unlisted.map(|device| device.name().to_owned()));
+    }
+    let answers = read_all(&devices, limit, rules.arrays);
+    let pv =
+        |answer: &Option<DeviceScanResult>| Some(answer.as_ref()?.as_ref().ok()?.as_ref().ok()?.label.uuid);
+    let listed = rules.devices_file.as_ref().map(|file| {
+        file.lists(
+            &devices.iter().zip(&answers).map(|(device, answer)| (&**device, pv(answer))).collect::<Vec<_>>(),
+        )
+    });
+    for (at, (device, answer)) in devices.into_iter().zip(answers).enumerate() {
+        // A device that could not be read may be a listed one.
+        if matches!(answer, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
+            looked.unlisted.push(device.name().to_owned());
+        } else {
+            looked.take(device, answer, limit);
+        }
+    }
+    looked.count_once(&rules.in_use);
+    looked.survey = AssembledGroups::of(&looked.found);
+    looked.place_pvs();
+    looked
+}
+
+/// Returns the result for each device, or `None` if it did not respond in time.
+fn read_all(
+    devices: &[Arc<dyn Device>],
+    limit: Duration,
+    arrays: ArrayChecks,
+) -> Vec<Option<DeviceScanResult>> {
+    let mut answers: Vec<Option<DeviceScanResult>> = devices.iter().map(|_| None).collect();
+    let queue: Arc<ScanQueue> = Arc::new(Mutex::new(devices.iter().cloned().enumerate().collect()));
+    let (tell, hear) = channel();
+    (0..devices.len().min(CONCURRENT_SCANS_MAX)).for_each(|_| reader(&queue, &tell, arrays));
+    let mut open: HashMap<usize, Instant> = HashMap::new();
+    let mut left = devices.len();
+    while left > 0 {
+        let next = open.values().min().map_or(limit, |begun| limit.saturating_sub(begun.elapsed()));
+        match hear.recv_timeout(next) {
+            Ok(ScanEvent::Begun(at)) => drop(open.insert(at, Instant::now())),
+            Ok(ScanEvent::Read(at, answer)) => {
+                // Ignore a late result from a device that has timed out.
+                if open.remove(&at).is_some() {
+                    left -= 1;
+                    answers[at] = Some(*answer);
+                }
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                let late: Vec<usize> =
+                    open.iter().filter(|(_, begun)| begun.elapsed() >= limit).map(|(at, _)| *at).collect();
+                for at in late {
+                    open.remove(&at);
+                    left -= 1;
+                    // Replace the thread, which is stuck on the device.
+                    reader(&queue, &tell, arrays);
+                }
+            }
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+    }
+    answers
+}
+
+fn reader(queue: &Arc<ScanQueue>, tell: &Sender<ScanEvent>, arrays: ArrayChecks) {
+    let (queue, tell) = (queue.clone(), tell.clone());
+    std::thread::spawn(move || {
+        loop {
+            let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+            let Some((at, device)) = next else { return };
+            let was_heard = tell.send(ScanEvent::Begun(at)).and_then(|()| {
+                tell.send(ScanEvent::Read(at, Box::new(scan_unless_member(&*device, arrays))))
+            });
+            if was_heard.is_err() {
+                return;
+            }
+        }
+    });
+}
+
+/// Writing to one member of an array would make the members differ, so its label does not count.
+fn scan_unless_member(device: &dyn Device, arrays: ArrayChecks) -> DeviceScanResult {
+    let found = scan(device)?;
+    // A PV stays usable if its last sectors are bad, or if the user may read only metadata.
+    let is_member = |pv: &FoundPv| array_member(device, &pv.label, arrays).is_ok_and(|name| name.is_some());
+    Ok(if found.as_ref().is_ok_and(is_member) { Err(LabelError::None) } else { found })
+}
+
+/// Scans one device.
+///
+/// # Errors
+/// The first sectors cannot be read. Other read errors are recorded with the affected areas.
+pub fn scan(device: &dyn Device) -> DeviceScanResult {
+    let mut scan = DeviceScan::default();
+    while let Some(Range { start, end }) = scan.wanted() {
+        // A device may be smaller than its label says, or too small for a label.
+        let is_there = end <= device.size_bytes();
+        let mut bytes = vec![0; if is_there { (end - start) as usize } else { 0 }];
+        match device.read(start, &mut bytes) {
+            Err(e) if start == 0 => return Err(e),
+            read => scan.read((is_there && read.is_ok()).then_some(&bytes)),
+        }
+    }
+    Ok(scan.finish())
+}
+
+impl ScanResult {
+    fn take(&mut self, device: Arc<dyn Device>, answer: Option<DeviceScanResult>, limit: Duration) {
+        let (name, mut found) = (|| device.name().to_owned(), None);
+        match answer {
+            Some(Ok(Ok(pv))) => found = Some(pv),
+            Some(Ok(Err(LabelError::None))) => {}
+            Some(Ok(Err(error))) => self.remarks.push(ScanWarning::Label(name(), error)),
+            Some(Err(error)) => self.remarks.push(ScanWarning::Unreadable(name(), error.to_string())),
+            None => self.remarks.push(ScanWarning::Silent(name(), limit.as_secs())),
+        }
+        self.found.push(found);
+        self.devices.push(device);
+    }
+
+    /// Leaves one device for each PV in `found`, and records the others.
+    fn count_once(&mut self, in_use: &BTreeMap<Uuid, String>) {
+        let mut by_pv: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
+        for (at, found) in self.found.iter().enumerate() {
+            found.iter().for_each(|pv| by_pv.entry(pv.label.uuid).or_default().push(at));
+        }
+        for (uuid, mut others) in by_pv.into_iter().filter(|(_, all)| all.len() > 1) {
+            let used = in_use.get(&uuid).and_then(|name| self.device(name));
+            others.sort_by_key(|at| (Some(*at) != used, std::cmp::Reverse(self.devices[*at].layer())));
+            let first = others.remove(0);
+            for at in others {
+                let is_same_disk = self.is_same_disk(first, at);
+                let Some(FoundPv { label, .. }) = self.found[at].take().filter(|_| !is_same_disk) else {
+                    continue;
+                };
+                let [chosen, ignored] = [first, at].map(|at| self.devices[at].name().to_owned());
+                self.remarks.push(ScanWarning::Twice(ignored.clone(), uuid, chosen.clone()));
+                self.duplicates.push(DuplicatePv { label, ignored, chosen, is_in_use: used == Some(first) });
+            }
+        }
+    }
+
+    /// Whether two devices with one PV are paths to the same disk: they have one WWID, or `other` is the backing store of a
+    /// target from which the node daemon has imported `first`.
+    fn is_same_disk(&self, first: usize, other: usize) -> bool {
+        let is_identical = self.found[first] == self.found[other];
+        let (first, other) = (&self.devices[first], &self.devices[other]);
+        let is_path = || first.identity().zip(other.identity()).is_some_and(|(a, b)| a.is_path_to(b));
+        is_identical && (is_path() || first.layer() > other.layer() && other.is_claimed())
+    }
+
+    /// Returns the duplicates of a VG's PVs.
+    pub fn duplicates_of<'l>(&'l self, group: &'l VolumeGroup) -> impl Iterator<Item = &'l DuplicatePv> {
+        self.duplicates.iter().filter(|duplicate| group.pvs.iter().any(|pv| pv.uuid == duplicate.label.uuid))
+    }
+
+    /// The label of a device, even if it is an ignored duplicate.
+    pub fn label(&self, at: usize) -> Option<&Label> {
+        let duplicate =
+            || self.duplicates.iter().find(|duplicate| duplicate.ignored == self.devices[at].name());
+        self.found[at].as_ref().map(|found| &found.label).or_else(|| Some(&duplicate()?.label))
+    }
+
+    fn place_pvs(&mut self) {
+        let place = |(at, pv): (usize, &Option<FoundPv>)| Some((pv.as_ref()?.label.uuid, at));
+        let places: HashMap<Uuid, usize> = self.found.iter().enumerate().filter_map(place).collect();
+        for pv in self.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs) {
+            match places.get(&pv.uuid) {
+                Some(at) => self.devices[*at].name().clone_into(&mut pv.device),
+                None => pv.flags.set(&Flags::MISSING, true),
+            }
+        }
+    }
+
+    /// Returns the VGs with this name. There can be several if disks from two hosts were brought together.
+    pub fn named<'l>(&'l self, name: &'l str) -> impl Iterator<Item = &'l AssembledGroup> {
+        self.survey.groups.iter().filter(move |found| found.group.name == name)
+    }
+
+    /// Returns the VG with this UUID.
+    pub fn group(&self, uuid: Uuid) -> Option<&AssembledGroup> {
+        self.survey.groups.iter().find(|found| found.group.uuid == uuid)
+    }
+
+    /// The index of a device, by any of its names.
+    pub fn device(&self, name: &str) -> Option<usize> {
+        self.devices.iter().position(|device| device.name() == name).or_else(|| {
+            let identity = DiskIdentity::of(name)?;
+            self.devices.iter().position(|device| device.identity() == Some(identity))
+        })
+    }
+
+    /// Returns the index of the device that holds a PV.
+    pub fn place(&self, pv: Uuid) -> Option<usize> {
+        self.found.iter().position(|found| found.as_ref().is_some_and(|found| found.label.uuid == pv))
+    }
+
+    /// Returns the VG that a PV belongs to.
+    pub fn owner(&self, pv: Uuid) -> Option<&VolumeGroup> {
+        let groups = self.survey.groups.iter().map(|found| &found.group);
+        groups.into_iter().find(|group| group.pvs.iter().any(|other| other.uuid == pv))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+    use crate::tests::{Disks, MIB};
+
+    struct Hangs;
+
+    impl Device for Hangs {
+        fn name(&self) -> &str {
+            "/dev/hangs"
+        }
+        fn size_bytes(&self) -> u64 {
+            MIB
+        }
+        fn read(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
+            loop {
+                std::thread::park();
+            }
+        }
+        fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+            Ok(())
+        }
+        fn flush(&self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn one_that_hangs_does_not_keep_the_others() {
+        let disks = Disks::new(&[16, 16]);
+        disks.group("vgx");
+        let mut devices = disks.devices();
+        // Add more hung devices than are read concurrently.
+        for _ in 0..CONCURRENT_SCANS_MAX + 3 {
+            devices.insert(0, Arc::new(Hangs));
+        }
+        let looked = look(devices, Duration::from_millis(300));
+        assert_eq!(looked.remarks.len(), CONCURRENT_SCANS_MAX + 3);
+        assert_eq!(
+            looked.remarks[0].to_string(),
+            "Device /dev/hangs did not answer within 0 s and is passed over."
+        );
+        assert_eq!(looked.named("vgx").count(), 1);
+    }
+
+    #[test]
+    fn a_pv_that_is_there_twice_counts_once_and_one_that_is_away_is_marked() {
+        let disks = Disks::new(&[16, 16]);
+        disks.group("vgx");
+        let copy = disks.folder.path("copy");
+        std::fs::copy(disks.devices()[0].name(), &copy).unwrap();
+        let mut devices = disks.devices();
+        devices.truncate(1);
+        devices.push(crate::open(&copy).unwrap());
+        let looked = look(devices, DEVICE_SCAN_TIMEOUT);
+        assert!(matches!(&looked.remarks[..], [ScanWarning::Twice(name, ..)] if name.ends_with("/copy")));
+        let group = &looked.named("vgx").next().unwrap().group;
+        assert_eq!(group.pvs[0].device, looked.devices[0].name());
+        assert!(!group.pvs[0].flags.has(&Flags::MISSING) && group.pvs[1].flags.has(&Flags::MISSING));
+        assert_eq!(looked.owner(group.pvs[1].uuid).unwrap().name, "vgx");
+    }
+}

@@ -1,0 +1,28 @@
+//! System IDs, which say which host owns a VG.
+
+use base::Root;
+
+use crate::LvmConf;
+
+/// Returns this host's system ID, from the source that `global/system_id_source` selects.
+pub fn system_id(conf: &LvmConf, root: &Root) -> Option<String> {
+    let first = |text: &str| {
+        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        lines.next().unwrap_or_default().to_owned()
+    };
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let id = match conf.text("global/system_id_source").as_str() {
+        "lvmlocal" => conf.text("local/system_id"),
+        "uname" => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        "machineid" => read(root.join("/etc/machine-id")).trim().to_owned(),
+        "file" => first(&read(conf.path("global/system_id_file"))),
+        _ => String::new(),
+    };
+    Some(id).filter(|id| !id.is_empty())
+}
+
+/// Whether this host may use VGs with the system ID `owner`.
+pub fn is_own(conf: &LvmConf, root: &Root, owner: &str) -> bool {
+    let own = system_id(conf, root);
+    own.is_some_and(|own| own == owner || conf.list("local/extra_system_ids").iter().any(|id| id == owner))
+}

@@ -1,0 +1,58 @@
+//! Which volumes a host may activate: the volume lists in lvm.conf, and the host's tags.
+
+use clvm_metadata::{LogicalVolume, VolumeGroup};
+
+use crate::LvmConf;
+
+/// The setting that lists the volumes which may be active on this host.
+pub const VOLUME_LIST: &str = "activation/volume_list";
+/// The setting that lists the volumes which are activated automatically.
+pub const AUTO_ACTIVATION_LIST: &str = "activation/auto_activation_volume_list";
+/// The setting that lists the volumes which are activated read-only.
+const READ_ONLY_LIST: &str = "activation/read_only_volume_list";
+
+/// Returns the host's tags: its name if `tags/hosttags` is set, and each section under `tags` that applies to all hosts or lists
+/// this one.
+pub fn host_tags(conf: &LvmConf) -> Vec<String> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let is_ours = |tag: &&str| {
+        let hosts = format!("tags/{tag}/host_list");
+        conf.get(&hosts).is_none() || conf.list(&hosts).contains(&host)
+    };
+    let sections = conf.sections().iter().filter_map(|section| section.strip_prefix("tags/"));
+    let named = sections.filter(is_ours).map(|tag| tag.trim_start_matches('@').to_owned());
+    conf.is_on("tags/hosttags").then(|| host.clone()).into_iter().chain(named).collect()
+}
+
+/// A volume list from lvm.conf.
+#[derive(Clone, Debug)]
+pub struct VolumeList {
+    /// The entries. `None` admits all volumes.
+    entries: Option<Vec<String>>,
+    host_tags: Vec<String>,
+}
+
+impl VolumeList {
+    /// Reads a list from a setting. A host that has tags but no [`VOLUME_LIST`] activates the volumes that have one of its tags.
+    pub fn of(conf: &LvmConf, setting: &str) -> VolumeList {
+        let host_tags = host_tags(conf);
+        let usual = (setting == VOLUME_LIST && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
+        VolumeList { entries: conf.get(setting).map(|_| conf.list(setting)).or(usual), host_tags }
+    }
+
+    /// Reads the list of volumes that are activated read-only. It is empty if the setting is absent.
+    pub fn read_only(conf: &LvmConf) -> VolumeList {
+        VolumeList { entries: Some(conf.list(READ_ONLY_LIST)), host_tags: host_tags(conf) }
+    }
+
+    /// Whether the list names an LV, its VG, or a tag of either. `@*` stands for the host's tags.
+    pub fn admits(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
+        let has = |tag: &str| group.tags.iter().chain(&lv.tags).any(|has| has == tag);
+        let is_it = |entry: &String| match entry.strip_prefix('@') {
+            Some("*") => self.host_tags.iter().any(|tag| has(tag)),
+            Some(tag) => has(tag),
+            None => *entry == group.name || entry.split_once('/') == Some((&group.name, &lv.name)),
+        };
+        self.entries.as_ref().is_none_or(|entries| entries.iter().any(is_it))
+    }
+}

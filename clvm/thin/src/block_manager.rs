@@ -1,0 +1,364 @@
+//! The metadata block manager: the cache of blocks that were read, the blocks that the current transaction created, and all
+//! reference counts.
+//!
+//! No block that the last commit uses is overwritten before the next commit is on stable storage. A [`MetadataUpdate`] is one step of a
+//! transaction. It overlays its own blocks on the shared ones, and is applied completely or not at all. If a block is not in
+//! memory, the step stops and names it. The caller then reads the block and retries.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use crate::data_space_map::IndexEntry;
+use crate::layout::{BlockBytes, BlockKind, PoolCorruption, Superblock};
+
+/// The number of cached blocks, unless an operation needs more.
+const CACHED_MAX: usize = 16 << 10;
+/// The minimum and maximum number of blocks reserved for commits.
+const COMMIT_RESERVE: (u64, u64) = (16, 4096);
+
+/// Why a step cannot complete.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum MetadataError {
+    /// These blocks are not in memory.
+    Missing(Vec<(u64, BlockKind)>),
+    /// No metadata block is free.
+    Full,
+    /// The metadata is corrupt.
+    Damaged(PoolCorruption),
+}
+
+pub(crate) type MetadataResult<T> = Result<T, MetadataError>;
+
+pub(crate) fn damaged<T>(block: u64, what: &'static str) -> MetadataResult<T> {
+    Err(MetadataError::Damaged(PoolCorruption { block, what }))
+}
+
+/// A source of metadata blocks.
+pub(crate) trait BlockSource {
+    fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes>;
+}
+
+#[derive(Clone, Debug)]
+struct MetadataBlock {
+    kind: BlockKind,
+    bytes: Arc<BlockBytes>,
+}
+
+/// The current in-memory state of the metadata.
+#[derive(Debug)]
+pub(crate) struct BlockManager {
+    pub top: Superblock,
+    /// The superblock as it is on stable storage.
+    saved: Superblock,
+    /// The cache, indexed by block number. It has a slot for every block, and most slots are empty.
+    cached: Vec<Option<MetadataBlock>>,
+    /// The number of cached blocks.
+    cached_count: usize,
+    /// Suspends eviction, because a step needs many blocks at once.
+    pub is_gathering: bool,
+    /// The blocks created since the last commit.
+    fresh: BTreeSet<u64>,
+    /// The reference count of each block.
+    counts: Vec<u32>,
+    /// The counts as of the last commit, for the blocks whose count has changed.
+    before: BTreeMap<u64, u32>,
+    /// The number of blocks that are used neither now nor by the last commit.
+    free: u64,
+    /// The index entries of the metadata space map's bitmaps.
+    pub bitmaps: Vec<IndexEntry>,
+    /// No block before this one is free.
+    cursor: u64,
+}
+
+impl BlockSource for BlockManager {
+    fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
+        match self.cached.get(at as usize) {
+            Some(Some(block)) if block.kind == kind => Ok(&block.bytes),
+            Some(Some(_)) => damaged(at, "it is used as two things"),
+            Some(None) if at > 0 => Err(MetadataError::Missing(vec![(at, kind)])),
+            _ => damaged(at, "it is named and does not exist"),
+        }
+    }
+}
+
+impl BlockManager {
+    pub fn new(top: Superblock, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) -> BlockManager {
+        let free = counts.iter().filter(|count| **count == 0).count() as u64;
+        let (cached, fresh, before) = (vec![None; counts.len()], BTreeSet::new(), BTreeMap::new());
+        BlockManager {
+            saved: top.clone(),
+            top,
+            cached,
+            cached_count: 0,
+            is_gathering: false,
+            fresh,
+            counts,
+            before,
+            free,
+            bitmaps,
+            cursor: 0,
+        }
+    }
+
+    /// Sets the reference counts, once they have been loaded.
+    pub fn count(&mut self, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) {
+        self.free = counts.iter().filter(|count| **count == 0).count() as u64;
+        (self.counts, self.bitmaps) = (counts, bitmaps);
+    }
+
+    /// Validates a block that was read, and adds it to the cache.
+    pub fn load(&mut self, at: u64, kind: BlockKind, bytes: Arc<BlockBytes>) -> Result<(), PoolCorruption> {
+        kind.check(at, &bytes)?;
+        if let Some(place @ None) = self.cached.get_mut(at as usize) {
+            *place = Some(MetadataBlock { kind, bytes });
+            self.cached_count += 1;
+        }
+        if self.cached_count > CACHED_MAX * 2 {
+            self.tidy();
+        }
+        Ok(())
+    }
+
+    pub fn total(&self) -> u64 {
+        self.counts.len() as u64
+    }
+
+    /// Returns the number of blocks in use.
+    pub fn used(&self) -> u64 {
+        self.total() - self.free - self.soon_free()
+    }
+
+    /// Returns the number of blocks that the next commit will free.
+    pub fn soon_free(&self) -> u64 {
+        self.before.iter().filter(|(at, before)| **before > 0 && self.counts[**at as usize] == 0).count()
+            as u64
+    }
+
+    /// Whether a commit would change anything.
+    pub fn is_changed(&self) -> bool {
+        !self.before.is_empty() || !self.fresh.is_empty() || self.top != self.saved
+    }
+
+    /// Returns the number of blocks reserved for commits. The kernel reserves as many, and counts them as used.
+    pub fn reserve(&self) -> u64 {
+        (self.total() / 10).clamp(COMMIT_RESERVE.0, COMMIT_RESERVE.1)
+    }
+
+    /// Extends the metadata to `blocks` blocks after its device has grown.
+    pub fn grow(&mut self, blocks: u64) {
+        let more = blocks.saturating_sub(self.total());
+        for at in self.total()..self.total() + more {
+            // Mark the new blocks as changed, so that their bitmaps are written.
+            self.before.insert(at, 0);
+        }
+        self.counts.resize((self.total() + more) as usize, 0);
+        self.cached.resize(self.counts.len(), None);
+        self.free += more;
+    }
+
+    pub fn change(&mut self) -> MetadataUpdate<'_> {
+        MetadataUpdate {
+            top: self.top.clone(),
+            bitmaps: None,
+            made: HashMap::new(),
+            counts: BTreeMap::new(),
+            freed: Vec::new(),
+            free: self.free,
+            cursor: self.cursor,
+            is_commit: false,
+            base: self,
+        }
+    }
+
+    /// Returns the blocks that must be on stable storage before the superblock is written.
+    pub fn unwritten(&self) -> Vec<(u64, Arc<BlockBytes>)> {
+        let used = self.fresh.iter().filter(|at| self.counts[**at as usize] > 0);
+        let block = |at: &u64| {
+            let block = self.cached.get(*at as usize)?.as_ref()?;
+            let mut bytes = Arc::clone(&block.bytes);
+            block.kind.seal(*at, Arc::make_mut(&mut bytes));
+            Some((*at, bytes))
+        };
+        used.filter_map(block).collect()
+    }
+
+    /// Returns the last committed superblock with the `needs_check` flag set.
+    pub fn doubtful_first(&self) -> Box<BlockBytes> {
+        Superblock { needs_check: true, ..self.saved.clone() }.encode()
+    }
+
+    /// Records that the new blocks and the superblock are on stable storage.
+    pub fn committed(&mut self) {
+        let is_free =
+            |(at, before): (&u64, &u32)| (*before > 0 && self.counts[*at as usize] == 0).then_some(*at);
+        self.cursor = self.before.iter().find_map(is_free).unwrap_or(u64::MAX).min(self.cursor);
+        self.free += self.soon_free();
+        self.fresh.clear();
+        self.before.clear();
+        self.saved = self.top.clone();
+        self.tidy();
+    }
+
+    /// Evicts blocks that can be read again.
+    fn tidy(&mut self) {
+        if self.cached_count <= CACHED_MAX || self.is_gathering {
+            return;
+        }
+        for (at, place) in (0..).zip(&mut self.cached) {
+            if self.cached_count <= CACHED_MAX / 4 * 3 {
+                return;
+            }
+            if place.is_some() && !self.fresh.contains(&at) {
+                *place = None;
+                self.cached_count -= 1;
+            }
+        }
+    }
+}
+
+/// One atomic step of a transaction.
+pub(crate) struct MetadataUpdate<'a> {
+    base: &'a mut BlockManager,
+    pub top: Superblock,
+    /// The new locations of the bitmaps.
+    pub bitmaps: Option<Vec<IndexEntry>>,
+    made: HashMap<u64, MetadataBlock>,
+    counts: BTreeMap<u64, u32>,
+    /// The data blocks that are no longer referenced.
+    pub freed: Vec<u64>,
+    free: u64,
+    cursor: u64,
+    /// This step is part of a commit, and may use the reserve.
+    pub is_commit: bool,
+}
+
+impl BlockSource for MetadataUpdate<'_> {
+    fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
+        match self.made.get(&at) {
+            Some(block) if block.kind == kind => Ok(&block.bytes),
+            Some(_) => damaged(at, "it is used as two things"),
+            None => self.base.block(at, kind),
+        }
+    }
+}
+
+impl MetadataUpdate<'_> {
+    /// Applies the step. Returns the data blocks that are no longer referenced.
+    pub fn finish(self) -> Vec<u64> {
+        let MetadataUpdate { base, top, bitmaps, made, counts, freed, free, cursor, .. } = self;
+        for (at, count) in counts {
+            let old = std::mem::replace(&mut base.counts[at as usize], count);
+            base.before.entry(at).or_insert(old);
+        }
+        for (at, block) in made {
+            base.fresh.insert(at);
+            if let Some(place) = base.cached.get_mut(at as usize) {
+                base.cached_count += usize::from(place.is_none());
+                *place = Some(block);
+            }
+        }
+        (base.top, base.free, base.cursor) = (top, free, cursor);
+        if let Some(bitmaps) = bitmaps {
+            base.bitmaps = bitmaps;
+        }
+        freed
+    }
+
+    /// Returns a block's reference count.
+    pub fn count(&self, at: u64) -> MetadataResult<u32> {
+        match self.counts.get(&at).or_else(|| self.base.counts.get(at as usize)) {
+            Some(count) => Ok(*count),
+            None => damaged(at, "it is named and does not exist"),
+        }
+    }
+
+    /// Returns a block's reference count as of the last commit.
+    fn count_before(&self, at: u64) -> u32 {
+        let now = self.base.counts.get(at as usize).copied().unwrap_or(0);
+        self.base.before.get(&at).copied().unwrap_or(now)
+    }
+
+    fn set_count(&mut self, at: u64, count: u32) -> MetadataResult<()> {
+        let old = self.count(at)?;
+        if self.count_before(at) == 0 {
+            if old > 0 && count == 0 {
+                self.cursor = self.cursor.min(at);
+            }
+            self.free += u64::from(old > 0 && count == 0);
+            self.free -= u64::from(old == 0 && count > 0);
+        }
+        self.counts.insert(at, count);
+        Ok(())
+    }
+
+    /// Increments a block's reference count.
+    pub fn add(&mut self, at: u64) -> MetadataResult<()> {
+        match self.count(at)? {
+            0 => damaged(at, "it is used, and counts as free"),
+            count => self.set_count(at, count.saturating_add(1)),
+        }
+    }
+
+    /// Decrements a block's reference count, and returns the new count.
+    pub fn release(&mut self, at: u64) -> MetadataResult<u32> {
+        match self.count(at)? {
+            0 => damaged(at, "it is used, and counts as free"),
+            count => self.set_count(at, count - 1).map(|()| count - 1),
+        }
+    }
+
+    /// Allocates a block with these contents.
+    pub fn make(&mut self, kind: BlockKind, bytes: Arc<BlockBytes>) -> MetadataResult<u64> {
+        let total = self.base.total();
+        if self.free == 0 || (!self.is_commit && self.free <= self.base.reserve()) {
+            return Err(MetadataError::Full);
+        }
+        for at in self.cursor.max(1)..total {
+            if self.count(at)? == 0 && self.count_before(at) == 0 {
+                self.cursor = at + 1;
+                self.set_count(at, 1)?;
+                self.made.insert(at, MetadataBlock { kind, bytes });
+                return Ok(at);
+            }
+        }
+        Err(MetadataError::Full)
+    }
+
+    /// Whether this transaction created the block and it is not shared, so that it may be modified in place.
+    pub fn is_own(&self, at: u64) -> MetadataResult<bool> {
+        let is_fresh = self.made.contains_key(&at) || self.base.fresh.contains(&at);
+        Ok(is_fresh && self.count(at)? == 1)
+    }
+
+    /// Returns such a block's contents for modification in place.
+    pub fn edit(&mut self, at: u64, kind: BlockKind) -> MetadataResult<&mut BlockBytes> {
+        if !self.made.contains_key(&at) {
+            let bytes = Arc::new(*self.base.block(at, kind)?);
+            self.made.insert(at, MetadataBlock { kind, bytes });
+        }
+        match self.made.get_mut(&at) {
+            Some(block) if block.kind == kind => Ok(Arc::make_mut(&mut block.bytes)),
+            _ => damaged(at, "it is used as two things"),
+        }
+    }
+
+    /// Returns the blocks whose count has changed since the last commit, with their old counts.
+    pub fn changed_counts(&self) -> BTreeMap<u64, u32> {
+        let here = self.counts.keys().map(|at| (*at, self.count_before(*at)));
+        self.base.before.iter().map(|(at, before)| (*at, *before)).chain(here).collect()
+    }
+
+    pub fn total(&self) -> u64 {
+        self.base.total()
+    }
+
+    /// Marks block 0, the superblock, as used.
+    pub fn own_first(&mut self) -> MetadataResult<()> {
+        self.set_count(0, 1)
+    }
+
+    /// Returns the current locations of the bitmaps.
+    pub fn old_bitmaps(&self) -> Vec<IndexEntry> {
+        self.base.bitmaps.clone()
+    }
+}

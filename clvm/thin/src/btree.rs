@@ -1,0 +1,373 @@
+//! Copy-on-write B-trees with 64-bit keys. Snapshots share nodes, and a shared node is copied before it is modified.
+//!
+//! Nodes below the root are kept at least one third full, as other programs expect.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::block_manager::{BlockSource, MetadataError, MetadataResult, MetadataUpdate, damaged};
+use crate::btree_node::{BtreeNode, BtreeNodeMut};
+use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind};
+use crate::{data_space_map, mapping};
+
+/// The maximum depth of a tree. Even with three entries per node, such a tree would have more keys than there are blocks.
+const DEPTH_MAX: usize = 24;
+/// The maximum number of missing blocks that are requested at once.
+const MISSING_MAX: usize = 1024;
+
+/// What a tree's values hold references to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ValueReferences {
+    Nothing,
+    /// Data blocks.
+    Data,
+    /// Roots of [`MAPPING_TREE`].
+    Trees,
+}
+
+/// A kind of tree.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BtreeKind {
+    value_bytes: u8,
+    holds: ValueReferences,
+}
+
+/// One volume's mappings, from block to data block and timestamp.
+pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind { value_bytes: 8, holds: ValueReferences::Data };
+/// The mapping tree of each volume.
+pub(crate) const VOLUMES_TREE: BtreeKind = BtreeKind { value_bytes: 8, holds: ValueReferences::Trees };
+/// The details of each volume.
+pub(crate) const DETAILS_TREE: BtreeKind = BtreeKind { value_bytes: 24, holds: ValueReferences::Nothing };
+/// The index entries of the data space map's bitmaps.
+pub(crate) const BITMAPS_TREE: BtreeKind = BtreeKind { value_bytes: 16, holds: ValueReferences::Nothing };
+/// The reference counts that are larger than two.
+pub(crate) const REFCOUNT_TREE: BtreeKind = BtreeKind { value_bytes: 4, holds: ValueReferences::Nothing };
+
+impl BtreeKind {
+    fn kind(self) -> BlockKind {
+        BlockKind::Node(self.value_bytes)
+    }
+
+    /// Reads a node. An internal node has eight-byte values, whatever size the leaves have.
+    fn node(self, view: &impl BlockSource, at: u64) -> MetadataResult<BtreeNode<'_>> {
+        view.block(at, self.kind()).map(BtreeNode)
+    }
+
+    /// Looks up a key.
+    pub fn find(self, view: &impl BlockSource, root: u64, key: u64) -> MetadataResult<Option<&[u8]>> {
+        let mut at = root;
+        for _ in 0..DEPTH_MAX {
+            let node = self.node(view, at)?;
+            if node.is_leaf() {
+                return Ok(node.search(key).ok().map(|entry| node.value(entry)));
+            }
+            at = node.word(node.child(key));
+        }
+        damaged(root, "its tree has no end")
+    }
+
+    /// Returns the first key in the range, with its value.
+    pub fn next(
+        self,
+        view: &impl BlockSource,
+        root: u64,
+        range: Range<u64>,
+    ) -> MetadataResult<Option<(u64, &[u8])>> {
+        self.next_at(view, root, range, DEPTH_MAX)
+    }
+
+    fn next_at(
+        self,
+        view: &impl BlockSource,
+        at: u64,
+        range: Range<u64>,
+        depth: usize,
+    ) -> MetadataResult<Option<(u64, &[u8])>> {
+        let node = self.node(view, at)?;
+        if node.is_leaf() {
+            let entry = node.search(range.start).unwrap_or_else(|entry| entry);
+            let is_there = entry < node.len() && node.key(entry) < range.end;
+            return Ok(is_there.then(|| (node.key(entry), node.value(entry))));
+        }
+        if depth == 0 {
+            return damaged(at, "its tree has no end");
+        }
+        let first = node.child(range.start);
+        for entry in first..node.len() {
+            if entry > first && node.key(entry) >= range.end {
+                break;
+            }
+            self.check_below(view, node, entry)?;
+            if let Some(found) = self.next_at(view, node.word(entry), range.clone(), depth - 1)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Creates an empty tree.
+    pub fn make(self, change: &mut MetadataUpdate<'_>) -> MetadataResult<u64> {
+        self.make_node(change, true)
+    }
+
+    fn make_node(self, change: &mut MetadataUpdate<'_>, is_leaf: bool) -> MetadataResult<u64> {
+        let mut bytes = Arc::new([0; BLOCK_BYTES]);
+        BtreeNodeMut(Arc::make_mut(&mut bytes)).clear(is_leaf, self.value_bytes.into());
+        change.make(self.kind(), bytes)
+    }
+
+    fn edit<'c>(self, change: &'c mut MetadataUpdate<'_>, at: u64) -> MetadataResult<BtreeNodeMut<'c>> {
+        change.edit(at, self.kind()).map(BtreeNodeMut)
+    }
+
+    /// Returns a node that may be modified, copying it first if necessary.
+    fn own(self, change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
+        if change.is_own(at)? {
+            return Ok(at);
+        }
+        let bytes: BlockBytes = *self.node(change, at)?.0;
+        let copy = change.make(self.kind(), Arc::new(bytes))?;
+        if change.release(at)? > 0 {
+            // The original and the copy now both reference the children.
+            self.each_below(&bytes, &mut |holds, word| match holds {
+                ValueReferences::Data => data_space_map::add(change, word),
+                _ => change.add(word),
+            })?;
+        }
+        Ok(copy)
+    }
+
+    /// Calls `each` for everything that a node references: child nodes, tree roots or data blocks.
+    fn each_below(
+        self,
+        bytes: &BlockBytes,
+        each: &mut dyn FnMut(ValueReferences, u64) -> MetadataResult<()>,
+    ) -> MetadataResult<()> {
+        let node = BtreeNode(bytes);
+        for entry in 0..node.len() {
+            match self.holds {
+                _ if !node.is_leaf() => each(ValueReferences::Nothing, node.word(entry))?,
+                ValueReferences::Nothing => return Ok(()),
+                ValueReferences::Data => each(ValueReferences::Data, mapping::unpack(node.word(entry)).0)?,
+                ValueReferences::Trees => each(ValueReferences::Trees, node.word(entry))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Inserts or replaces a value, and returns the tree's new root. The caller must release whatever the old value referenced.
+    pub fn insert(
+        self,
+        change: &mut MetadataUpdate<'_>,
+        root: u64,
+        key: u64,
+        value: &[u8],
+    ) -> MetadataResult<u64> {
+        let mut root = self.own(change, root)?;
+        let node = self.node(change, root)?;
+        if node.len() == node.max() {
+            let (first, above) = (node.key(0), self.make_node(change, false)?);
+            self.edit(change, above)?.insert(0, first, &root.to_le_bytes());
+            self.split(change, above, 0)?;
+            root = above;
+        }
+        let mut at = root;
+        for _ in 0..DEPTH_MAX {
+            let node = self.node(change, at)?;
+            if node.is_leaf() {
+                let place = node.search(key);
+                let mut node = self.edit(change, at)?;
+                match place {
+                    Ok(entry) => node.set_value(entry, value),
+                    Err(entry) => node.insert(entry, key, value),
+                }
+                return Ok(root);
+            }
+            let mut entry = node.child(key);
+            if key < node.key(entry) {
+                self.edit(change, at)?.set_key(entry, key);
+            }
+            let below = self.own_child(change, at, entry)?;
+            let child = self.node(change, below)?;
+            if child.len() == child.max() {
+                self.split(change, at, entry)?;
+                entry = self.node(change, at)?.child(key);
+            }
+            at = self.node(change, at)?.word(entry);
+        }
+        damaged(root, "its tree has no end")
+    }
+
+    fn own_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
+        let old = self.node(change, at)?.word(entry);
+        let new = self.own(change, old)?;
+        if new != old {
+            self.edit(change, at)?.set_value(entry, &new.to_le_bytes());
+        }
+        Ok(new)
+    }
+
+    /// Splits a full, unshared node whose parent has a free slot.
+    fn split(self, change: &mut MetadataUpdate<'_>, above: u64, entry: usize) -> MetadataResult<()> {
+        let left = self.node(change, above)?.word(entry);
+        let node = self.node(change, left)?;
+        let (half, is_leaf) = (node.len() / 2, node.is_leaf());
+        let right = self.make_node(change, is_leaf)?;
+        self.share(change, left, right, half)?;
+        let first = self.node(change, right)?.key(0);
+        self.edit(change, above)?.insert(entry + 1, first, &right.to_le_bytes());
+        Ok(())
+    }
+
+    /// Redistributes the entries of two unshared siblings, so that the left one has `count` and the right one the rest.
+    fn share(
+        self,
+        change: &mut MetadataUpdate<'_>,
+        left: u64,
+        right: u64,
+        count: usize,
+    ) -> MetadataResult<()> {
+        let mut other: BlockBytes = *self.node(change, right)?.0;
+        self.edit(change, left)?.share(&mut BtreeNodeMut(&mut other), count);
+        *self.edit(change, right)?.0 = other;
+        Ok(())
+    }
+
+    /// Removes an existing key, and returns the tree's new root.
+    pub fn remove(self, change: &mut MetadataUpdate<'_>, root: u64, key: u64) -> MetadataResult<u64> {
+        let mut root = self.own(change, root)?;
+        let mut at = root;
+        for _ in 0..DEPTH_MAX {
+            let node = self.node(change, at)?;
+            if node.is_leaf() {
+                if let Ok(entry) = node.search(key) {
+                    self.edit(change, at)?.remove(entry);
+                }
+                return Ok(root);
+            }
+            let entry = node.child(key);
+            let below = self.own_child(change, at, entry)?;
+            let child = self.node(change, below)?;
+            if child.len() <= child.max() / 3 && self.node(change, at)?.len() > 1 {
+                self.rebalance(change, at, entry)?;
+            }
+            let node = self.node(change, at)?;
+            let below = node.word(node.child(key));
+            if at == root && node.len() == 1 {
+                // A root with a single child is redundant.
+                change.release(root)?;
+                root = below;
+            }
+            at = below;
+        }
+        damaged(root, "its tree has no end")
+    }
+
+    /// Refills a minimally filled child from a sibling, or merges the two.
+    fn rebalance(self, change: &mut MetadataUpdate<'_>, above: u64, entry: usize) -> MetadataResult<()> {
+        let first = entry.saturating_sub(1);
+        let (left, right) =
+            (self.own_child(change, above, first)?, self.own_child(change, above, first + 1)?);
+        let (one, other) = (self.node(change, left)?, self.node(change, right)?);
+        let total = one.len() + other.len();
+        if one.is_leaf() != other.is_leaf() {
+            return damaged(above, "what is below it has several depths");
+        }
+        if total <= one.max() {
+            self.share(change, left, right, total)?;
+            self.edit(change, above)?.remove(first + 1);
+            return change.release(right).map(drop);
+        }
+        self.share(change, left, right, total / 2)?;
+        let key = self.node(change, right)?.key(0);
+        self.edit(change, above)?.set_key(first + 1, key);
+        Ok(())
+    }
+
+    /// Drops one reference to the tree. The last one frees all of it.
+    pub fn release(self, change: &mut MetadataUpdate<'_>, root: u64) -> MetadataResult<()> {
+        let mut missing = HashSet::new();
+        self.gather(change, root, DEPTH_MAX, &mut missing)?;
+        if !missing.is_empty() {
+            return Err(MetadataError::Missing(missing.into_iter().collect()));
+        }
+        self.release_at(change, root, DEPTH_MAX)
+    }
+
+    /// Collects the blocks that must be read before the tree can be freed. They are requested together, because a step restarts
+    /// after each read.
+    fn gather(
+        self,
+        change: &MetadataUpdate<'_>,
+        at: u64,
+        depth: usize,
+        missing: &mut HashSet<(u64, BlockKind)>,
+    ) -> MetadataResult<()> {
+        if change.count(at)? != 1 || missing.len() >= MISSING_MAX {
+            return Ok(());
+        }
+        let mut note = |step| match step {
+            Err(MetadataError::Missing(blocks)) => {
+                missing.extend(blocks);
+                Ok(())
+            }
+            other => other,
+        };
+        let node = match self.node(change, at) {
+            Ok(node) => node,
+            Err(stop) => return note(Err(stop)),
+        };
+        if node.is_leaf() {
+            let is_data = self.holds == ValueReferences::Data;
+            return (0..node.len()).filter(|_| is_data).try_for_each(|entry| {
+                note(
+                    data_space_map::count(change, &change.top.data, mapping::unpack(node.word(entry)).0)
+                        .map(drop),
+                )
+            });
+        }
+        if depth == 0 {
+            return damaged(at, "its tree has no end");
+        }
+        for entry in 0..node.len() {
+            if change.count(node.word(entry))? != 1 {
+                continue;
+            }
+            match self.check_below(change, node, entry) {
+                Err(MetadataError::Missing(blocks)) => missing.extend(blocks),
+                checked => {
+                    checked?;
+                    self.gather(change, node.word(entry), depth - 1, missing)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a child's keys are within its parent entry's range. Without this check, a few corrupt blocks could form a huge
+    /// number of paths.
+    fn check_below(self, view: &impl BlockSource, node: BtreeNode<'_>, entry: usize) -> MetadataResult<()> {
+        let below = self.node(view, node.word(entry))?;
+        let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
+        let is_right =
+            below.len() > 0 && below.key(0) >= node.key(entry) && below.key(below.len() - 1) < until;
+        if is_right { Ok(()) } else { damaged(node.word(entry), "its keys are not those that lead to it") }
+    }
+
+    fn release_at(self, change: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
+        if change.count(at)? > 1 {
+            return change.release(at).map(drop);
+        }
+        if depth == 0 {
+            return damaged(at, "its tree has no end");
+        }
+        let bytes: BlockBytes = *self.node(change, at)?.0;
+        change.release(at)?;
+        self.each_below(&bytes, &mut |holds, word| match holds {
+            ValueReferences::Nothing => self.release_at(change, word, depth - 1),
+            ValueReferences::Data => data_space_map::release(change, word),
+            ValueReferences::Trees => MAPPING_TREE.release(change, word),
+        })
+    }
+}

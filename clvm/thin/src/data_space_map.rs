@@ -1,0 +1,181 @@
+//! The data space map, which holds the reference count of each data block. It consists of a tree of bitmaps, and a tree of the
+//! counts that do not fit in two bits.
+
+use std::sync::Arc;
+
+use crate::block_manager::{BlockSource, MetadataResult, MetadataUpdate, damaged};
+use crate::btree::{BITMAPS_TREE, REFCOUNT_TREE};
+use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, u32_at, u64_at};
+
+/// The size of a bitmap's header.
+const HEADER_BYTES: usize = 16;
+
+/// The index entry of a bitmap.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IndexEntry {
+    pub block: u64,
+    pub free: u32,
+    /// No count before this one is zero.
+    pub first_free: u32,
+}
+
+impl IndexEntry {
+    pub fn decode(bytes: &[u8]) -> IndexEntry {
+        IndexEntry { block: u64_at(bytes, 0), free: u32_at(bytes, 8), first_free: u32_at(bytes, 12) }
+    }
+
+    pub fn encode(self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.block.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.free.to_le_bytes());
+        bytes[12..].copy_from_slice(&self.first_free.to_le_bytes());
+        bytes
+    }
+}
+
+/// Reads a two-bit count, whose higher bit is stored first.
+pub(crate) fn bits(bitmap: &BlockBytes, at: u64) -> u32 {
+    let pair = bitmap[HEADER_BYTES + (at / 4) as usize] >> (at % 4 * 2) & 3;
+    u32::from((pair & 1) << 1 | pair >> 1)
+}
+
+pub(crate) fn set_bits(bitmap: &mut BlockBytes, at: u64, count: u32) {
+    let pair = match count {
+        0 => 0,
+        1 => 2,
+        2 => 1,
+        _ => 3,
+    };
+    let (byte, shift) = (HEADER_BYTES + (at / 4) as usize, at % 4 * 2);
+    bitmap[byte] = bitmap[byte] & !(3 << shift) | pair << shift;
+}
+
+fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
+    match BITMAPS_TREE.find(view, map.bitmaps, bitmap)? {
+        Some(bytes) => Ok(IndexEntry::decode(bytes)),
+        None => damaged(map.bitmaps, "a bitmap of data blocks is missing"),
+    }
+}
+
+/// Returns the reference count of a data block.
+pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> MetadataResult<u32> {
+    if at >= map.blocks {
+        return damaged(map.bitmaps, "a data block is used that does not exist");
+    }
+    let entry = entry(view, map, at / BITMAP_ENTRIES)?;
+    let count = bits(view.block(entry.block, BlockKind::Bitmap)?, at % BITMAP_ENTRIES);
+    if count < 3 {
+        return Ok(count);
+    }
+    match REFCOUNT_TREE.find(view, map.counts, at)? {
+        Some(count) => Ok(u32_at(count, 0)),
+        None => damaged(map.counts, "a count of a data block is missing"),
+    }
+}
+
+/// Returns a bitmap that may be modified, copying it first if necessary.
+fn own(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
+    if change.is_own(at)? {
+        return Ok(at);
+    }
+    let bytes: BlockBytes = *change.block(at, BlockKind::Bitmap)?;
+    change.release(at)?;
+    change.make(BlockKind::Bitmap, Arc::new(bytes))
+}
+
+fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> MetadataResult<()> {
+    let (bitmap, place) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
+    let mut entry = entry(change, &change.top.data, bitmap)?;
+    let block = own(change, entry.block)?;
+    set_bits(change.edit(block, BlockKind::Bitmap)?, place, new);
+    if new > 2 {
+        change.top.data.counts =
+            REFCOUNT_TREE.insert(change, change.top.data.counts, at, &new.to_le_bytes())?;
+    } else if old > 2 {
+        change.top.data.counts = REFCOUNT_TREE.remove(change, change.top.data.counts, at)?;
+    }
+    if old == 0 {
+        entry.free = entry.free.saturating_sub(1);
+        entry.first_free += u32::from(u64::from(entry.first_free) == place);
+        change.top.data.used = change.top.data.used.saturating_add(1);
+    } else if new == 0 {
+        entry.free = entry.free.saturating_add(1);
+        entry.first_free = entry.first_free.min(place as u32);
+        change.top.data.used = change.top.data.used.saturating_sub(1);
+    } else if block == entry.block {
+        return Ok(());
+    }
+    entry.block = block;
+    change.top.data.bitmaps =
+        BITMAPS_TREE.insert(change, change.top.data.bitmaps, bitmap, &entry.encode())?;
+    Ok(())
+}
+
+/// Allocates a free data block.
+pub(crate) fn take(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+    match count(change, &change.top.data, at)? {
+        0 => set(change, at, 0, 1),
+        _ => damaged(change.top.data.bitmaps, "a data block that was free is in use"),
+    }
+}
+
+/// Increments a data block's reference count.
+pub(crate) fn add(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+    match count(change, &change.top.data, at)? {
+        0 => damaged(change.top.data.bitmaps, "a data block is used, and counts as free"),
+        old => set(change, at, old, old.saturating_add(1)),
+    }
+}
+
+/// Decrements a data block's reference count.
+pub(crate) fn release(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+    match count(change, &change.top.data, at)? {
+        0 => damaged(change.top.data.bitmaps, "a data block is used, and counts as free"),
+        old => {
+            if old == 1 {
+                change.freed.push(at);
+            }
+            set(change, at, old, old - 1)
+        }
+    }
+}
+
+/// Finds the first free block from `from` on that `is_taken` does not exclude.
+pub(crate) fn find_free(
+    view: &impl BlockSource,
+    map: &SpaceMap,
+    from: u64,
+    is_taken: impl Fn(u64) -> bool,
+) -> MetadataResult<Option<u64>> {
+    let mut at = from;
+    while at < map.blocks {
+        let (bitmap, place) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
+        let (entry, next) = (entry(view, map, bitmap)?, (bitmap + 1) * BITMAP_ENTRIES);
+        if entry.free == 0 {
+            at = next;
+            continue;
+        }
+        let bytes = view.block(entry.block, BlockKind::Bitmap)?;
+        let start = bitmap * BITMAP_ENTRIES + place.max(entry.first_free.into());
+        if let Some(found) =
+            (start..next.min(map.blocks)).find(|at| bits(bytes, at % BITMAP_ENTRIES) == 0 && !is_taken(*at))
+        {
+            return Ok(Some(found));
+        }
+        at = next;
+    }
+    Ok(None)
+}
+
+/// Extends the space map to `blocks` blocks.
+pub(crate) fn grow(change: &mut MetadataUpdate<'_>, blocks: u64) -> MetadataResult<()> {
+    let known = change.top.data.blocks.div_ceil(BITMAP_ENTRIES);
+    for bitmap in known..blocks.div_ceil(BITMAP_ENTRIES) {
+        let block = change.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
+        let entry = IndexEntry { block, free: BITMAP_ENTRIES as u32, first_free: 0 };
+        change.top.data.bitmaps =
+            BITMAPS_TREE.insert(change, change.top.data.bitmaps, bitmap, &entry.encode())?;
+    }
+    change.top.data.blocks = change.top.data.blocks.max(blocks);
+    Ok(())
+}

@@ -1,0 +1,142 @@
+//! Ends a transaction by writing the metadata space map, whose counts include the space map's own blocks.
+//!
+//! All counts are held in memory. Their tree and bitmaps are written here in an order in which nothing changes twice: first the
+//! tree of large counts, then the locations of all changed bitmaps, and finally the contents of those bitmaps.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, damaged};
+use crate::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE, VOLUMES_TREE};
+use crate::data_space_map::{IndexEntry, bits, set_bits};
+use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, Superblock, u32_at};
+
+/// The size of the header before the entries of an index.
+const INDEX_HEADER_BYTES: usize = 16;
+
+impl MetadataUpdate<'_> {
+    /// Writes the reference counts of all metadata blocks into the metadata space map.
+    pub fn settle(&mut self) -> MetadataResult<()> {
+        self.is_commit = true;
+        for (at, before) in self.changed_counts() {
+            let (now, counts) = (self.count(at)?, self.top.metadata.counts);
+            if now > 2 && now != before {
+                self.top.metadata.counts = REFCOUNT_TREE.insert(self, counts, at, &now.to_le_bytes())?;
+            } else if now <= 2 && before > 2 {
+                self.top.metadata.counts = REFCOUNT_TREE.remove(self, counts, at)?;
+            }
+        }
+        let mut bitmaps = self.old_bitmaps();
+        let mut index = Box::new([0; BLOCK_BYTES]);
+        let old_index = self.top.metadata.bitmaps;
+        if old_index != 0 {
+            self.release(old_index)?;
+        }
+        self.top.metadata.bitmaps = self.make(BlockKind::Index, Arc::new(*index))?;
+        // Relocating a bitmap changes counts, which may change another bitmap.
+        let mut moved = BTreeSet::new();
+        loop {
+            let changed = self.changed_counts().into_keys().map(|at| at / BITMAP_ENTRIES);
+            let Some(next) = changed.into_iter().find(|bitmap| !moved.contains(bitmap)) else { break };
+            moved.insert(next);
+            if bitmaps.len() as u64 <= next {
+                bitmaps.resize(next as usize + 1, IndexEntry { block: 0, free: 0, first_free: 0 });
+            }
+            let place = &mut bitmaps[next as usize].block;
+            if *place != 0 {
+                self.release(*place)?;
+            }
+            *place = self.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
+        }
+        for bitmap in moved {
+            let entry = &mut bitmaps[bitmap as usize];
+            let bytes = self.bitmap(bitmap * BITMAP_ENTRIES, entry)?;
+            *self.edit(entry.block, BlockKind::Bitmap)? = *bytes;
+        }
+        let free: u64 = bitmaps.iter().map(|entry| u64::from(entry.free)).sum();
+        for (entry, out) in bitmaps.iter().zip(index[INDEX_HEADER_BYTES..].chunks_exact_mut(16)) {
+            out.copy_from_slice(&entry.encode());
+        }
+        let place = self.top.metadata.bitmaps;
+        *self.edit(place, BlockKind::Index)? = *index;
+        let counted = bitmaps.len() as u64 * BITMAP_ENTRIES;
+        (self.top.metadata.blocks, self.top.metadata.used) = (self.total(), counted - free);
+        self.bitmaps = Some(bitmaps);
+        Ok(())
+    }
+
+    /// Builds the bitmap of the blocks from `first` on. Blocks beyond the end count as free, but are never allocated.
+    fn bitmap(&self, first: u64, entry: &mut IndexEntry) -> MetadataResult<Box<BlockBytes>> {
+        let (mut bytes, mut first_free) = (Box::new([0; BLOCK_BYTES]), None);
+        entry.free = BITMAP_ENTRIES as u32;
+        for at in first..self.total().min(first + BITMAP_ENTRIES) {
+            let count = self.count(at)?;
+            set_bits(&mut bytes, at - first, count);
+            entry.free -= u32::from(count > 0);
+            if count == 0 {
+                first_free.get_or_insert((at - first) as u32);
+            }
+        }
+        entry.first_free = first_free.unwrap_or((self.total() - first).min(BITMAP_ENTRIES) as u32);
+        Ok(bytes)
+    }
+}
+
+/// Creates the metadata of a new pool.
+pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
+    let top = Superblock {
+        needs_check: false,
+        uuid: [0; 16],
+        time: 0,
+        transaction_id: 0,
+        held_root: 0,
+        data: SpaceMap::default(),
+        metadata: SpaceMap::default(),
+        mappings: 0,
+        details: 0,
+        chunk_sectors,
+        metadata_blocks: total,
+        compatible: 0,
+        read_compatible: 0,
+    };
+    let mut blocks = BlockManager::new(top, vec![0; total as usize], Vec::new());
+    let mut change = blocks.change();
+    change.own_first()?;
+    change.top.data.bitmaps = BITMAPS_TREE.make(&mut change)?;
+    change.top.data.counts = REFCOUNT_TREE.make(&mut change)?;
+    change.top.metadata.counts = REFCOUNT_TREE.make(&mut change)?;
+    change.top.mappings = VOLUMES_TREE.make(&mut change)?;
+    change.top.details = DETAILS_TREE.make(&mut change)?;
+    change.finish();
+    Ok(blocks)
+}
+
+/// Loads the reference counts of all metadata blocks. Like any step, it stops and names the blocks that are not in memory.
+pub(crate) fn load_counts(
+    view: &impl BlockSource,
+    top: &Superblock,
+) -> MetadataResult<(Vec<u32>, Vec<IndexEntry>)> {
+    let total = top.metadata.blocks;
+    let index = view.block(top.metadata.bitmaps, BlockKind::Index)?;
+    let (mut counts, mut bitmaps) = (Vec::with_capacity(total as usize), Vec::new());
+    for bitmap in 0..total.div_ceil(BITMAP_ENTRIES) {
+        let at = INDEX_HEADER_BYTES + bitmap as usize * 16;
+        let entry = IndexEntry::decode(&index[at..at + 16]);
+        let bytes = view.block(entry.block, BlockKind::Bitmap)?;
+        let here = BITMAP_ENTRIES.min(total - bitmap * BITMAP_ENTRIES);
+        counts.extend((0..here).map(|at| bits(bytes, at)));
+        bitmaps.push(entry);
+    }
+    for at in 0..total {
+        if counts[at as usize] == 3 {
+            let Some(count) = REFCOUNT_TREE.find(view, top.metadata.counts, at)? else {
+                return damaged(at, "its count is missing");
+            };
+            counts[at as usize] = u32_at(count, 0);
+        }
+    }
+    if counts.first().is_none_or(|count| *count == 0) {
+        return damaged(0, "the first block counts as free");
+    }
+    Ok((counts, bitmaps))
+}

@@ -1,0 +1,254 @@
+//! The slow path: handles the part of a request that falls within one block.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use block::{Bufs, CompletionHandler, Extent, ExtentState, IoError, IoErrorKind, Notifiable, Op, Request};
+
+use crate::channel::{
+    BlockFill, FAST_PATH_FLAG, Inner, IoPurpose, LOW_BITS, MetadataJob, PHASE_FLAG, RequestPart,
+};
+use crate::layout::{BLOCK_BYTES, BlockBytes};
+use crate::mapping::MappingView;
+use crate::pool::BlockLookup;
+use crate::state::WaitReason;
+
+/// The maximum size of one request that fills a block.
+const PIECE_BYTES: u64 = 1 << 20;
+/// The maximum number of extents in one reply.
+const EXTENTS_MAX: usize = 1024;
+
+impl Inner {
+    fn op(&self, split: usize) -> Op {
+        self.splits.borrow().get(split).map_or(Op::Flush, |split| split.request.op)
+    }
+
+    /// Calls `each` on corresponding slices of the user's buffers, starting at volume offset `at`, and of `other`.
+    fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
+        let mut splits = self.splits.borrow_mut();
+        let Some(split) = splits.get_mut(split) else { return };
+        let mut skip = (at - split.request.offset) as usize;
+        for buf in &mut split.request.bufs {
+            let from = skip.min(buf.len());
+            let n = other.len().min(buf.len() - from);
+            let (now, rest) = other.split_at_mut(n);
+            each(&mut buf[from..from + n], now);
+            other = rest;
+            skip -= from;
+        }
+    }
+
+    pub fn step_part(&self, part: RequestPart) -> Result<(), WaitReason> {
+        let (chunk, op) = (self.pool.chunk_bytes, self.op(part.split));
+        let (block, within) = (part.at / chunk, part.at % chunk);
+        match self.pool.locate(self.volume, block, op != Op::Read, &self.flights)? {
+            BlockLookup::At(data, phase) => self.part(part, phase, op, data + within),
+            BlockLookup::Nowhere if op == Op::Read => {
+                let mut zeroes = vec![0; part.len as usize];
+                self.copy(part.split, part.at, &mut zeroes, |theirs, ours| theirs.copy_from_slice(ours));
+                self.part_done(part.split, Ok(()));
+            }
+            // An unmapped block already reads as zeroes.
+            BlockLookup::Nowhere if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
+            BlockLookup::Nowhere | BlockLookup::Elsewhere => {
+                match self.pool.reserve(self.volume, block, &self.flights)? {
+                    Some((place, phase)) => self.fill(BlockFill { part, place, phase, done: 0 }),
+                    None => self.jobs.borrow_mut().push_back(MetadataJob::Part(part)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn part(&self, part: RequestPart, phase: usize, op: Op, at: u64) {
+        // Drop FUA, because a commit follows in that case.
+        let op = if let Op::Write { .. } = op { Op::Write { fua: false } } else { op };
+        let mut request = Request::new(op, at, part.len);
+        if let Op::Read | Op::Write { .. } = op {
+            let mut buf = self.buffers.get(part.len as usize);
+            if op != Op::Read {
+                self.copy(part.split, part.at, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
+            }
+            request.bufs = Bufs::from_iter([buf]);
+        }
+        self.send(&self.data, IoPurpose::Part(part, phase), request);
+    }
+
+    /// Fills the next piece of a new block, including the user's data.
+    fn fill(&self, fill: BlockFill) {
+        let BlockFill { part, place, done: start, .. } = fill;
+        let chunk = self.pool.chunk_bytes;
+        let end = (start + PIECE_BYTES).min(chunk);
+        let within = part.at % chunk;
+        if place.old.is_none() && !self.pool.options.zero_new_blocks {
+            // Zeroing is disabled, so the rest of the block is left as it is.
+            let mut buf = self.buffers.get(part.len as usize);
+            self.copy(part.split, part.at, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
+            let write = Request::write(place.data * chunk + within, Bufs::from_iter([buf]), false);
+            return self.send(
+                &self.data,
+                IoPurpose::Fill(BlockFill { done: chunk - part.len, ..fill }),
+                write,
+            );
+        }
+        let is_all_new = within <= start && within + part.len >= end;
+        let mut buf = self.buffers.get((end - start) as usize);
+        match place.old {
+            Some(old) if !is_all_new => {
+                let read = Request::read(old * chunk + start, Bufs::from_iter([buf]));
+                return self.send(&self.data, IoPurpose::Fill(fill), read);
+            }
+            _ if !is_all_new => buf.fill(0),
+            _ => {}
+        }
+        self.write_piece(fill, Bufs::from_iter([buf]));
+    }
+
+    fn write_piece(&self, fill: BlockFill, mut bufs: Bufs) {
+        let BlockFill { part, place, done: start, .. } = fill;
+        let chunk = self.pool.chunk_bytes;
+        let len: usize = bufs.iter().map(|buf| buf.len()).sum();
+        let within = part.at % chunk;
+        let (from, to) = (within.max(start), (within + part.len).min(start + len as u64));
+        if let (Some(buf), true) = (bufs.first_mut(), from < to) {
+            let ours = &mut buf[(from - start) as usize..(to - start) as usize];
+            match self.op(part.split) {
+                Op::Write { .. } => {
+                    let at = part.at - within + from;
+                    self.copy(part.split, at, ours, |theirs, ours| ours.copy_from_slice(theirs));
+                }
+                _ => ours.fill(0),
+            }
+        }
+        let write = Request::write(place.data * chunk + start, bufs, false);
+        self.send(&self.data, IoPurpose::Fill(fill), write);
+    }
+
+    fn filled(&self, mut fill: BlockFill, request: Request) {
+        if let Err(why) = request.result {
+            self.pool.landed(&self.flights, fill.phase);
+            self.pool.write().give_back(&fill.place);
+            self.pool.call_all();
+            return self.part_done(fill.part.split, Err(why));
+        }
+        if request.op == Op::Read {
+            return self.write_piece(fill, request.bufs);
+        }
+        fill.done += request.len;
+        if fill.done < self.pool.chunk_bytes {
+            return self.fill(fill);
+        }
+        self.pool.landed(&self.flights, fill.phase);
+        self.jobs.borrow_mut().push_back(MetadataJob::Map(fill));
+    }
+
+    pub fn step_extents(&self, split: usize, from: u64) -> Result<(), WaitReason> {
+        let chunk = self.pool.chunk_bytes;
+        let mut next = from;
+        let mut splits = self.splits.borrow_mut();
+        let Some(Request { offset, len, extents, .. }) =
+            splits.get_mut(split).map(|split| &mut split.request)
+        else {
+            return Ok(());
+        };
+        let end = *offset + *len;
+        extents.clear();
+        let state = self.pool.read();
+        while next < end && extents.len() < EXTENTS_MAX {
+            let found = MappingView::new(&state.blocks, self.volume)
+                .and_then(|look| look.map(|look| look.next(next / chunk..end.div_ceil(chunk))).transpose());
+            let found = state.looked(found)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))?;
+            let start = found.map_or(end, |(block, _)| (block * chunk).max(next));
+            let until = found.map_or(end, |(block, _)| ((block + 1) * chunk).min(end));
+            for (at, to, state) in [(next, start, ExtentState::Hole), (start, until, ExtentState::Mapped)] {
+                match extents.last_mut() {
+                    _ if at == to => {}
+                    Some(last) if last.state == state => last.len += to - at,
+                    _ => extents.push(Extent { offset: at, len: to - at, state }),
+                }
+            }
+            next = until;
+        }
+        drop((state, splits));
+        self.part_done(split, Ok(()));
+        Ok(())
+    }
+
+    /// Fails all waiting jobs, because the channel is closing.
+    pub fn close(&self) {
+        let rested = self.rested.take();
+        for job in self.jobs.take().into_iter().chain(rested) {
+            self.fail(job, IoErrorKind::Gone.into());
+        }
+    }
+}
+
+fn at_user(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
+    result.map_err(|error| IoError { offset: Some(offset), ..error })
+}
+
+impl CompletionHandler for Inner {
+    fn complete(&self, token: u64, mut request: Request) {
+        if token & FAST_PATH_FLAG != 0 {
+            self.pool.landed(&self.flights, (token & PHASE_FLAG) as usize);
+            request.offset = token >> LOW_BITS << LOW_BITS;
+            let result = at_user(request.result, request.offset);
+            return request.complete(result);
+        }
+        let Some(asked) = self.asked.borrow_mut().try_remove((token >> LOW_BITS) as usize) else { return };
+        match asked {
+            IoPurpose::Part(part, phase) => {
+                self.pool.landed(&self.flights, phase);
+                if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
+                {
+                    self.copy(part.split, part.at, buf, |theirs, ours| theirs.copy_from_slice(ours));
+                }
+                self.part_done(part.split, at_user(request.result, part.at));
+            }
+            IoPurpose::Fill(fill) => self.filled(fill, request),
+            IoPurpose::Block { at, kind, generation } => {
+                self.reading.set(self.reading.get() - 1);
+                let bytes: Option<&BlockBytes> =
+                    request.bufs.first().and_then(|buf| buf.first_chunk::<BLOCK_BYTES>());
+                let loaded = match (request.result, bytes) {
+                    (Ok(()), Some(bytes)) => self.pool.load(at, kind, Arc::new(*bytes), generation),
+                    (result, _) => result.and(Err(IoErrorKind::Medium.into())),
+                };
+                if let Err(why) = loaded {
+                    self.unread.set(Some(why));
+                }
+                if self.reading.get() > 0 {
+                    return;
+                }
+            }
+            IoPurpose::Flush { split } => self.part_done(split, request.result),
+            IoPurpose::Commit => self.committer.answered(self, request.result),
+        }
+        self.advance();
+    }
+}
+
+impl Notifiable for Inner {
+    fn called(self: Rc<Self>) {
+        self.is_listening.set(false);
+        let rested = self.rested.take();
+        self.jobs.borrow_mut().extend(rested);
+        self.committer.look(&self);
+        self.advance();
+    }
+}
+
+impl Drop for Inner {
+    /// Abandons this channel's unfinished work when its thread exits, so that other threads can continue.
+    fn drop(&mut self) {
+        for (_, asked) in self.asked.take() {
+            if let IoPurpose::Fill(fill) = asked {
+                self.pool.landed(&self.flights, fill.phase);
+                self.pool.write().forget(&fill.place);
+            }
+        }
+        self.committer.desert(&self.pool);
+        self.pool.call_all();
+        self.splits.take().drain().for_each(|split| split.request.abandon());
+    }
+}

@@ -1,0 +1,79 @@
+//! Runs thin-provisioning-tools on Plinth's metadata, and Plinth on the metadata that those tools write.
+
+// The tools need real files.
+#![allow(clippy::disallowed_methods)]
+
+use std::process::Command;
+
+use base::random::SeededRandom;
+use world::{TestDir, each_seed};
+
+use super::metadata::{BLOCKS, Model, cut_everywhere, step};
+use super::*;
+
+fn run(name: &str, args: &[&str]) -> String {
+    let done = Command::new(name).args(args).output().unwrap();
+    let said = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.success() && said.is_empty(), "{name} {args:?}: {said}");
+    String::from_utf8(done.stdout).unwrap()
+}
+
+/// Returns the output of `thin_dump` without its `flags` attribute and blank lines.
+fn dumped(file: &str) -> String {
+    run("thin_dump", &[file]).replace(r#" flags="0""#, "").replace("\n\n", "\n")
+}
+
+#[test]
+fn others_find_our_metadata_good_and_read_the_same_there_needs_thin_check() {
+    each_seed(12, |seed| {
+        let (mut random, folder) = (SeededRandom::new(seed), TestDir::new());
+        let file = |name: &str| folder.path(name).to_str().unwrap().to_owned();
+        let log = LoggingDevice::new(4096);
+        let mut pool = open(&log, BLOCKS);
+        let (mut model, mut time) = (Model::new(), 0);
+        for round in 0..5 {
+            for _ in 0..60 {
+                step(&pool, &mut io(&log), &mut random, &mut model, &mut time);
+            }
+            pool.commit(&mut io(&log)).unwrap();
+            let ours = file("ours");
+            std::fs::write(&ours, &log.borrow().bytes).unwrap();
+            run("thin_check", &["-q", &ours]);
+            let text = dump(&pool, &mut io(&log));
+            assert_eq!(dumped(&ours), text);
+            if round == 2 {
+                // Both devices grow.
+                let bytes = log.borrow().bytes.len();
+                log.borrow_mut().bytes.resize(bytes * 5, 0);
+                pool = open(&log, BLOCKS * 2);
+            }
+            if round % 2 == 1 {
+                // Continue with the metadata that `thin_restore` builds from the dump.
+                let (xml, theirs) = (file("xml"), file("theirs"));
+                std::fs::write(&xml, &text).unwrap();
+                std::fs::write(&theirs, vec![0; log.borrow().bytes.len()]).unwrap();
+                run("thin_restore", &["-q", "-i", &xml, "-o", &theirs]);
+                log.borrow_mut().bytes = std::fs::read(&theirs).unwrap();
+                pool = open(&log, if round < 2 { BLOCKS } else { BLOCKS * 2 });
+                assert_eq!(dump(&pool, &mut io(&log)), text);
+            }
+        }
+    });
+}
+
+#[test]
+fn others_find_our_metadata_good_whenever_the_power_goes_needs_thin_check() {
+    let (mut random, folder) = (SeededRandom::new(1), TestDir::new());
+    let log = LoggingDevice::new(1024);
+    let pool = open(&log, BLOCKS);
+    let (mut model, mut time) = (Model::new(), 0);
+    for _ in 0..250 {
+        step(&pool, &mut io(&log), &mut random, &mut model, &mut time);
+    }
+    let crashed = folder.path("crashed").to_str().unwrap().to_owned();
+    let checked = cut_everywhere(&log.borrow(), &mut random, |image| {
+        std::fs::write(&crashed, image).unwrap();
+        run("thin_check", &["-q", &crashed]);
+    });
+    assert!(checked > 100, "{checked}");
+}

@@ -1,0 +1,69 @@
+//! The context of a VG change: the time, the host and the source of randomness.
+
+use base::Entropy;
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+
+use crate::VgChangeError;
+
+/// The inputs from the environment that an operation needs, and the notices that it produces.
+pub struct ChangeContext<'a> {
+    /// The source of randomness for UUIDs.
+    pub entropy: &'a mut dyn Entropy,
+    /// Seconds since the Unix epoch.
+    pub time: u64,
+    /// The host name.
+    pub host: &'a str,
+    /// Informational messages for the user.
+    pub notices: Vec<String>,
+}
+
+impl<'a> ChangeContext<'a> {
+    /// Creates a context without notices.
+    pub fn new(entropy: &'a mut dyn Entropy, time: u64, host: &'a str) -> ChangeContext<'a> {
+        ChangeContext { entropy, time, host, notices: Vec::new() }
+    }
+
+    pub(crate) fn say(&mut self, notice: String) {
+        self.notices.push(notice);
+    }
+
+    /// Creates an LV without extents, with a new UUID and this time and host.
+    pub(crate) fn new_lv(&mut self, name: String, flags: Flags) -> LogicalVolume {
+        let mut lv = LogicalVolume::new(name, Uuid::random(self.entropy));
+        lv.flags = flags;
+        lv.created = Some((self.time, self.host.to_owned()));
+        lv
+    }
+}
+
+/// Returns a copy of the VG with the next seqno, if the VG may be changed.
+pub(crate) fn next(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
+    crate::group::check_whole(group)?;
+    next_of_partial(group)
+}
+
+/// Like `next`, but allows missing PVs.
+pub(crate) fn next_of_partial(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
+    if group.flags.has(&Flags::EXPORTED) {
+        return Err(VgChangeError::Exported(group.name.clone()));
+    }
+    next_of_exported(group)
+}
+
+/// Like `next_of_partial`, but also allows an exported VG, which another host may be about to import.
+pub(crate) fn next_of_exported(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
+    if !group.flags.has(&Flags::WRITE) {
+        return Err(VgChangeError::ReadOnly(group.name.clone()));
+    }
+    let mut next = group.clone();
+    next.seqno = group.seqno.checked_add(1).ok_or_else(|| VgChangeError::Seqno(group.name.clone()))?;
+    Ok(next)
+}
+
+/// Validates a changed VG, and sorts its LVs into the order in which they are written and read back.
+pub(crate) fn done(mut group: VolumeGroup) -> crate::ChangeResult {
+    group.put_in_order();
+    group.check()?;
+    Ok(group)
+}

@@ -1,0 +1,101 @@
+//! The allocation map of a VG's PVs: which extents belong to which LV, and which are free.
+
+use std::ops::Range;
+
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::text::{Item, Value};
+use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
+
+/// A range of one PV's extents that belongs to an LV.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UsedExtents {
+    /// The first extent.
+    pub start: u32,
+    /// The number of extents.
+    pub count: u32,
+    /// The LV's index in [`VolumeGroup::lvs`].
+    pub lv: usize,
+    /// The segment's index in the LV.
+    pub segment: usize,
+}
+
+/// The extent allocation map of a VG.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExtentMap {
+    /// The allocated ranges of each PV, by PV index.
+    used: Vec<Vec<UsedExtents>>,
+    counts: Vec<u32>,
+}
+
+impl ExtentMap {
+    /// Computes the map of a VG.
+    pub fn of(group: &VolumeGroup) -> ExtentMap {
+        let mut used = vec![Vec::new(); group.pvs.len()];
+        for (lv, volume) in group.lvs.iter().enumerate() {
+            for (segment, made) in volume.segments.iter().enumerate() {
+                for_each_pv(made, |pv, start, count| {
+                    if let Some(used) = used.get_mut(pv) {
+                        used.push(UsedExtents { start, count, lv, segment });
+                    }
+                });
+            }
+        }
+        used.iter_mut().for_each(|used| used.sort_unstable());
+        ExtentMap { used, counts: group.pvs.iter().map(|pv| pv.pe_count).collect() }
+    }
+
+    /// Returns the allocated ranges of a PV, in order.
+    pub fn used(&self, pv: usize) -> &[UsedExtents] {
+        self.used.get(pv).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the number of allocated extents on a PV.
+    pub fn used_count(&self, pv: usize) -> u32 {
+        self.used(pv).iter().map(|used| used.count).sum()
+    }
+
+    /// Returns the number of free extents on a PV.
+    pub fn free_count(&self, pv: usize) -> u32 {
+        self.counts.get(pv).map_or(0, |count| count.saturating_sub(self.used_count(pv)))
+    }
+
+    /// The free extents of a PV within `range`, in order.
+    pub fn free(&self, pv: usize, range: Range<u32>) -> Vec<Range<u32>> {
+        let end = range.end.min(self.counts.get(pv).copied().unwrap_or(0));
+        let (mut free, mut at) = (Vec::new(), range.start);
+        for used in self.used(pv) {
+            if used.start > at && at < end {
+                free.push(at..used.start.min(end));
+            }
+            at = at.max(used.start.saturating_add(used.count));
+        }
+        if at < end {
+            free.push(at..end);
+        }
+        free
+    }
+}
+
+/// Calls `see` with the PV, the first extent and the extent count of each stripe or image that is on a PV.
+pub(crate) fn for_each_pv(segment: &Segment, mut see: impl FnMut(usize, u32, u32)) {
+    for part in segment.parts() {
+        if let SegmentArea::Pv { pv, extent } = part {
+            see(*pv, *extent, segment.part_extents());
+        }
+    }
+    // In an unrecognized type, a list like ["pv0", 5] also refers to extents. Assume the worst case, the segment's whole length.
+    if !matches!(segment.kind, SegmentKind::Other(_)) {
+        return;
+    }
+    for unknown in &segment.unknown {
+        let Item::List { values, .. } = &unknown.entry.item else { continue };
+        for pair in values.windows(2) {
+            if let [Value::Text(name), Value::Int(extent)] = pair
+                && let Some(pv) = name.strip_prefix("pv").and_then(|number| number.parse().ok())
+                && let Ok(extent) = u32::try_from(*extent)
+            {
+                see(pv, extent, segment.extent_count);
+            }
+        }
+    }
+}

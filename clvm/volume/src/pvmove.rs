@@ -1,0 +1,393 @@
+//! `pvmove`: moves extents to other PVs while their LVs are in use.
+//!
+//! ```text
+//!   begin:  lv ─▶ pv0            becomes  lv ─▶ pvmove0 ─▶ { pv0, pv1 }, mirrors that copy
+//!   moved:                                a piece is fully copied, and its destination is now authoritative
+//!   finish:                               lv ─▶ pv1         once all pieces have moved
+//!   abort:                                lv ─▶ pv1 where a piece was moved, pv0 elsewhere
+//! ```
+//!
+//! Each step is one commit. Between commits, a mirror writes to both the source and the destination, so that either outcome is
+//! correct at any moment. After a crash, the metadata shows which moves were in progress ([`moves`]), and copying restarts at the
+//! first piece that was not moved. lvm2 can continue a move that Plinth started, and vice versa.
+
+use std::ops::Range;
+
+use clvm_metadata::vg::{Allocation, Flags, Mirror, Segment, SegmentArea, SegmentKind};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+
+use crate::allocate::{AllocationRequest, allocate};
+use crate::change_context::{done, next, next_of_partial};
+use crate::create::merge;
+use crate::names::numbered;
+use crate::pv_selection::PvSelection;
+use crate::{ChangeContext, ChangeResult, VgChangeError};
+
+/// The region size of a move in sectors, unless the extents are smaller.
+const REGION_SIZE_MAX: u32 = 4096;
+
+/// A `pvmove` request.
+#[derive(Clone, Debug)]
+pub struct PvMoveRequest<'a> {
+    /// The index of the source PV, and the extents to move.
+    pub from: (usize, Vec<Range<u32>>),
+    /// `-n`: move only the extents of this LV and its sub-LVs.
+    pub lv: Option<&'a str>,
+    /// The destinations. The source PV is a valid destination only with the policy `anywhere`.
+    pub choice: PvSelection,
+    /// The allocation policy, or `None` to use the VG's.
+    pub allocation: Option<Allocation>,
+}
+
+/// A move in progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ActiveMove {
+    /// The name of the move's LV, such as `pvmove0`.
+    pub name: String,
+    /// The source PV.
+    pub from: Uuid,
+    /// The destination PVs.
+    pub to: Vec<Uuid>,
+    /// The total number of extents to move.
+    pub extents: u32,
+    /// The number of extents that have been moved.
+    pub moved: u32,
+}
+
+/// Returns the moves in progress.
+pub fn moves(group: &VolumeGroup) -> Vec<ActiveMove> {
+    let of_lv = |lv: &LogicalVolume| {
+        let image = |number: usize| {
+            let parts = lv.segments.iter().filter_map(move |segment| segment.parts().get(number));
+            let uuid = |part: &SegmentArea| {
+                if let SegmentArea::Pv { pv, .. } = part { Some(group.pvs[*pv].uuid) } else { None }
+            };
+            parts.filter_map(uuid).collect::<Vec<Uuid>>()
+        };
+        let mut to = image(1);
+        to.sort_unstable();
+        to.dedup();
+        let moved =
+            lv.segments.iter().filter(|segment| is_moved(segment)).map(|segment| segment.extent_count).sum();
+        Some(ActiveMove { name: lv.name.clone(), from: *image(0).first()?, to, extents: lv.extents(), moved })
+    };
+    group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(of_lv).collect()
+}
+
+/// Returns the LV that lvm2 leaves behind if it is interrupted between the two commits that end a move. It is hidden, has no
+/// extents, and is not referenced.
+pub fn leftover(group: &VolumeGroup) -> Option<&str> {
+    let is_error = |segment: &Segment| matches!(&segment.kind, SegmentKind::Other(kind) if kind == "error");
+    let is_used = |name: &str| {
+        let mut is_used = false;
+        let segments = group.lvs.iter().flat_map(|lv| &lv.segments);
+        segments.for_each(|segment| segment.for_each_below(|below| is_used |= below == name));
+        is_used
+    };
+    let is_left = |lv: &&LogicalVolume| {
+        lv.name.strip_prefix("pvmove").is_some_and(|number| number.parse::<u32>().is_ok())
+            && !lv.flags.has(&Flags::VISIBLE)
+            && lv.segments.iter().all(is_error)
+            && !is_used(&lv.name)
+    };
+    group.lvs.iter().find(is_left).map(|lv| lv.name.as_str())
+}
+
+/// Removes the VG's [`leftover`].
+///
+/// # Errors
+/// The VG cannot be changed.
+pub fn tidy(group: &VolumeGroup) -> ChangeResult {
+    let mut next = next_of_partial(group)?;
+    next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover(group));
+    done(next)
+}
+
+/// Whether extents of an LV or of its sub-LVs are being moved. The LV cannot be changed until the move has finished.
+pub fn is_moving(group: &VolumeGroup, name: &str) -> bool {
+    let is_locked = |name: &String| group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::LOCKED));
+    with_parts(group, name).iter().any(is_locked)
+}
+
+/// One stripe or image of a segment that is to be moved.
+struct MovedArea {
+    lv: usize,
+    segment: usize,
+    part: usize,
+    extent: u32,
+    count: u32,
+}
+
+/// Starts a move.
+///
+/// # Errors
+/// There is nothing to move, or not enough free space.
+pub fn begin(
+    group: &VolumeGroup,
+    wish: &PvMoveRequest<'_>,
+    occasion: &mut ChangeContext<'_>,
+) -> ChangeResult {
+    let mut next = next(group)?;
+    let (from, ranges) = &wish.from;
+    let only: Option<Vec<String>> = match wish.lv {
+        None => None,
+        Some(name) if group.lv(name).is_none() => {
+            return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone()));
+        }
+        Some(name) => Some(with_parts(group, name)),
+    };
+    let is_meant = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
+    ranges.iter().for_each(|range| split_at_ends(&mut next, *from, range));
+    let policy = wish.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
+    let choice = wish.choice.clone().without(&twins(group, *from));
+    let choice = match policy {
+        Allocation::Anywhere => choice.without_extents(*from, ranges),
+        _ => choice.without(&[*from]),
+    };
+    let name = numbered(group, "pvmove");
+    let given = loop {
+        let pieces = pieces(&next, *from, ranges, is_meant);
+        let extents = pieces.iter().map(|piece| piece.count).sum();
+        if extents == 0 {
+            return Err(VgChangeError::NothingToMove(group.name.clone()));
+        }
+        let wanted = AllocationRequest {
+            name: &name,
+            legs: 1,
+            multiple: 1,
+            extents,
+            policy,
+            before: None,
+            is_at_most: false,
+        };
+        let given = allocate(&next, &choice, &wanted)?;
+        if !split_at_bounds(&mut next, &pieces, given.iter().map(|given| given.count)) {
+            break given;
+        }
+    };
+    let mut free = given.iter().map(|given| (given.at[0], given.count));
+    let mut place = free.next();
+    let region_size = REGION_SIZE_MAX.min(1 << group.extent_size.trailing_zeros());
+    let mut moving = occasion
+        .new_lv(name.clone(), Flags::READ.with(&Flags::WRITE).with(&Flags::PVMOVE).with(&Flags::LOCKED));
+    moving.allocation = Some(Allocation::Contiguous);
+    let mut start = 0;
+    for piece in pieces(&next, *from, ranges, is_meant) {
+        let Some(((pv, extent), left)) = place else { break };
+        let images =
+            vec![SegmentArea::Pv { pv: *from, extent: piece.extent }, SegmentArea::Pv { pv, extent }];
+        let mirror = Mirror { extents_moved: Some(0), log: None, region_size: Some(region_size), images };
+        moving.segments.push(Segment::new(start, piece.count, SegmentKind::Mirror(mirror)));
+        let lv = &mut next.lvs[piece.lv];
+        lv.flags.set(&Flags::LOCKED, true);
+        lv.segments[piece.segment].parts_mut()[piece.part] =
+            SegmentArea::Lv { name: name.clone(), extent: start };
+        start += piece.count;
+        place = if left > piece.count {
+            Some(((pv, extent + piece.count), left - piece.count))
+        } else {
+            free.next()
+        };
+    }
+    next.lvs.push(moving);
+    done(next)
+}
+
+/// Returns an LV and all its sub-LVs.
+fn with_parts(group: &VolumeGroup, name: &str) -> Vec<String> {
+    let mut all = vec![name.to_owned()];
+    let mut at = 0;
+    while let Some(lv) = all.get(at).and_then(|name| group.lv(name)) {
+        at += 1;
+        for segment in lv.segments.iter().filter(|segment| !matches!(segment.kind, SegmentKind::Thin(_))) {
+            segment.for_each_below(|below| {
+                if !all.iter().any(|known| known == below) {
+                    all.push(below.to_owned());
+                }
+            });
+        }
+    }
+    all
+}
+
+/// Returns the PVs that hold the other images of any raid with an image on `from`. They are excluded as destinations, because two
+/// images on one PV would fail together.
+fn twins(group: &VolumeGroup, from: usize) -> Vec<usize> {
+    let on = |name: &str| {
+        let mut pvs = Vec::new();
+        let segments = group.lv(name).into_iter().flat_map(|lv| &lv.segments);
+        segments.for_each(|segment| crate::extent_map::for_each_pv(segment, |pv, _, _| pvs.push(pv)));
+        pvs
+    };
+    let mut twins = Vec::new();
+    for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
+        let images: Vec<Vec<usize>> = match &segment.kind {
+            SegmentKind::Raid(raid) => raid.legs.iter().map(|leg| on(&leg.image)).collect(),
+            SegmentKind::Mirror(mirror) => {
+                let names = mirror.images.iter().filter_map(|part| match part {
+                    SegmentArea::Lv { name, .. } => Some(on(name)),
+                    SegmentArea::Pv { .. } => None,
+                });
+                names.collect()
+            }
+            _ => continue,
+        };
+        if images.iter().any(|image| image.contains(&from)) {
+            twins.extend(images.into_iter().filter(|image| !image.contains(&from)).flatten());
+        }
+    }
+    twins
+}
+
+/// Returns the pieces to move, in LV and segment order. LVs that are part of another move are skipped.
+fn pieces(
+    group: &VolumeGroup,
+    from: usize,
+    ranges: &[Range<u32>],
+    is_meant: impl Fn(&LogicalVolume) -> bool,
+) -> Vec<MovedArea> {
+    let mut pieces = Vec::new();
+    for (at, lv) in
+        group.lvs.iter().enumerate().filter(|(_, lv)| !lv.flags.has(&Flags::LOCKED) && is_meant(lv))
+    {
+        for (segment_at, segment) in lv.segments.iter().enumerate() {
+            for (part, on) in segment.parts().iter().enumerate() {
+                if let SegmentArea::Pv { pv, extent } = on
+                    && *pv == from
+                    && ranges.iter().any(|range| range.contains(extent))
+                {
+                    let (extent, count) = (*extent, segment.part_extents());
+                    pieces.push(MovedArea { lv: at, segment: segment_at, part, extent, count });
+                }
+            }
+        }
+    }
+    pieces
+}
+
+/// Splits a segment so that the first half has `count` extents in each stripe.
+fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
+    let segment = &lv.segments[at];
+    let whole = segment.part_extents();
+    if count == 0 || count >= whole {
+        return;
+    }
+    let (mut first, mut second) = (segment.clone(), segment.clone());
+    first.extent_count = segment.extent_count / whole * count;
+    second.start_extent += first.extent_count;
+    second.extent_count -= first.extent_count;
+    for part in second.parts_mut() {
+        let (SegmentArea::Pv { extent, .. } | SegmentArea::Lv { extent, .. }) = part;
+        *extent += count;
+    }
+    lv.segments.splice(at..=at, [first, second]);
+}
+
+/// Splits the segments on a PV at the boundaries of `range`.
+fn split_at_ends(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
+    for lv in group.lvs.iter_mut().filter(|lv| !lv.flags.has(&Flags::LOCKED)) {
+        let mut at = 0;
+        while let Some(segment) = lv.segments.get(at) {
+            let count = segment.part_extents();
+            let inside = segment.parts().iter().find_map(|part| {
+                let SegmentArea::Pv { pv, extent } = part else { return None };
+                let bound = [range.start, range.end].into_iter().find(|b| extent < b && *b < extent + count);
+                bound.filter(|_| *pv == from).map(|bound| bound - extent)
+            });
+            // Recheck the first half, which may contain another boundary.
+            match inside {
+                Some(count) => split(lv, at, count),
+                None => at += 1,
+            }
+        }
+    }
+}
+
+/// Splits the segments whose pieces would span two destination areas. Returns whether there were any.
+fn split_at_bounds(group: &mut VolumeGroup, pieces: &[MovedArea], counts: impl Iterator<Item = u32>) -> bool {
+    let bounds: Vec<u32> = counts
+        .scan(0, |end, count| {
+            *end += count;
+            Some(*end)
+        })
+        .collect();
+    let mut start = 0;
+    let mut splits = Vec::new();
+    for piece in pieces {
+        let end = start + piece.count;
+        if let Some(bound) = bounds.iter().find(|bound| start < **bound && **bound < end) {
+            splits.push((piece.lv, piece.segment, bound - start));
+        }
+        start = end;
+    }
+    // Split each segment once, last first, so that the other indices stay valid.
+    splits.dedup_by_key(|(lv, segment, _)| (*lv, *segment));
+    splits.iter().rev().for_each(|(lv, segment, count)| split(&mut group.lvs[*lv], *segment, *count));
+    !splits.is_empty()
+}
+
+/// Whether a piece has been moved, so that its destination is authoritative.
+pub(crate) fn is_moved(segment: &Segment) -> bool {
+    matches!(&segment.kind, SegmentKind::Mirror(mirror) if mirror.extents_moved == Some(segment.extent_count))
+}
+
+/// Records that a piece has been copied. `piece` is the index of its segment in the move's LV.
+///
+/// # Errors
+/// The move or the piece does not exist.
+pub fn moved(group: &VolumeGroup, name: &str, piece: usize) -> ChangeResult {
+    let mut next = next_of_partial(group)?;
+    let no_lv = || VgChangeError::NoLv(name.to_owned(), group.name.clone());
+    let segment = next.lv_mut(name).and_then(|lv| lv.segments.get_mut(piece)).ok_or_else(no_lv)?;
+    match &mut segment.kind {
+        SegmentKind::Mirror(mirror) if mirror.extents_moved.is_some() => {
+            mirror.extents_moved = Some(segment.extent_count);
+        }
+        _ => return Err(no_lv()),
+    }
+    done(next)
+}
+
+/// Completes a move whose data has all been copied. The LVs use the new extents, and the old ones are freed.
+///
+/// # Errors
+/// The move does not exist.
+pub fn finish(group: &VolumeGroup, name: &str) -> ChangeResult {
+    end(group, name, |_| 1)
+}
+
+/// Aborts a move, at any time. Pieces that have not been moved stay on the source.
+///
+/// # Errors
+/// The move does not exist.
+pub fn abort(group: &VolumeGroup, name: &str) -> ChangeResult {
+    end(group, name, |segment| usize::from(is_moved(segment)))
+}
+
+fn end(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> ChangeResult {
+    let mut next = next_of_partial(group)?;
+    let at = next.lvs.iter().position(|lv| lv.name == name && lv.flags.has(&Flags::PVMOVE));
+    let moving = next.lvs.remove(at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?);
+    for lv in &mut next.lvs {
+        let mut was_moving = false;
+        for part in lv.segments.iter_mut().flat_map(Segment::parts_mut) {
+            let SegmentArea::Lv { name: on, extent } = part else { continue };
+            if on != name {
+                continue;
+            }
+            was_moving = true;
+            let segment = moving.segments.iter().rfind(|segment| segment.start_extent <= *extent);
+            let Some(segment) = segment else { continue };
+            // In older VGs, lvm2 leaves linear pieces, which have only one part.
+            let place = segment.parts().get(image(segment)).or(segment.parts().first());
+            if let Some(SegmentArea::Pv { pv, extent: first }) = place {
+                *part = SegmentArea::Pv { pv: *pv, extent: first + (*extent - segment.start_extent) };
+            }
+        }
+        if was_moving {
+            lv.flags.set(&Flags::LOCKED, false);
+            merge(lv);
+        }
+    }
+    done(next)
+}

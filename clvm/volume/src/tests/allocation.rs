@@ -1,0 +1,110 @@
+//! Checks that extents are allocated where lvm2 2.03.16 allocated them for the same commands, on a kernel with device-mapper.
+
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::vg::{Discards, SegmentArea};
+
+use super::{group, with};
+use crate::convert::add_image;
+use crate::create::{CreateLv, LvLayout, create};
+use crate::pv_selection::PvSelection;
+use crate::pvmove::{PvMoveRequest, begin};
+use crate::resize::{ExtendLv, extend};
+use crate::snapshot::{CreateSnapshot, create_snapshot};
+use crate::thin::{CreatePool, create_pool};
+use crate::{ChangeContext, ChangeResult, SizeSpec};
+
+/// The ranges that `lvs -o seg_pe_ranges` reported.
+const LVS_OUTPUT: &str = "
+lin_rimage_0 a:0-7
+lin_rimage_1 b:20-27
+lin_rmeta_0 a:44-44
+lin_rmeta_1 b:19-19
+lvol0_pmspare a:18-19
+pool_tdata a:20-31
+pool_tmeta c:0-1
+pvmove0 a:33-38 c:2-7 a:32-32 c:8-8
+r1_rimage_0 a:12-17 a:39-43
+r1_rimage_1 b:1-6 b:14-18
+r1_rmeta_0 a:11-11
+r1_rmeta_1 b:0-0
+r2_rimage_1 b:8-13
+r2_rmeta_1 b:7-7
+snap a:8-10
+";
+
+fn step(group: &mut VolumeGroup, change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult) {
+    *group = with(group, change).unwrap();
+}
+
+fn raid(name: &'static str) -> impl Fn(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult {
+    move |group, occasion| {
+        let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
+        let wish = CreateLv { name: Some(name), layout, ..CreateLv::linear(group, SizeSpec::Extents(6)) };
+        create(group, &wish, occasion)
+    }
+}
+
+#[test]
+fn places_are_those_of_lvm2() {
+    let mut group = group(&[63, 63, 63]);
+    let choice = PvSelection::all(&group);
+    step(&mut group, |group, occasion| {
+        create(
+            group,
+            &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(8)) },
+            occasion,
+        )
+    });
+    let snap = CreateSnapshot {
+        name: Some("snap"),
+        origin: "lin",
+        size: SizeSpec::Extents(3),
+        chunk_size: 8,
+        choice: choice.clone(),
+        is_read_only: false,
+    };
+    step(&mut group, |group, occasion| create_snapshot(group, &snap, occasion));
+    step(&mut group, raid("r1"));
+    let pool = CreatePool {
+        name: Some("pool"),
+        size: SizeSpec::Extents(12),
+        metadata_size: None,
+        chunk_size: 128,
+        discards: Discards::Passdown,
+        zero_new_blocks: true,
+        choice: choice.clone(),
+    };
+    step(&mut group, |group, occasion| create_pool(group, &pool, occasion));
+    step(&mut group, raid("r2"));
+    let more = ExtendLv {
+        name: "r1",
+        size: SizeSpec::Extents(5),
+        is_added: true,
+        stripes: None,
+        choice: choice.clone(),
+        allocation: None,
+    };
+    step(&mut group, |group, occasion| extend(group, &more, occasion));
+    step(&mut group, |group, occasion| add_image(group, "lin", &choice, occasion));
+    let from = (0, std::iter::once(0..63).collect());
+    let away = PvMoveRequest { from, lv: Some("r2"), choice: choice.clone(), allocation: None };
+    step(&mut group, |group, occasion| begin(group, &away, occasion));
+    let mut listed: Vec<String> = group.lvs.iter().map(|lv| format!("{}{}", lv.name, ranges(lv))).collect();
+    listed.retain(|line| line.contains(' '));
+    listed.sort();
+    assert_eq!(listed, LVS_OUTPUT.trim().lines().collect::<Vec<_>>());
+}
+
+fn ranges(lv: &clvm_metadata::LogicalVolume) -> String {
+    let parts = lv
+        .segments
+        .iter()
+        .flat_map(|segment| segment.parts().iter().map(|part| (part, segment.part_extents())));
+    let range = |(part, count): (&SegmentArea, u32)| match part {
+        SegmentArea::Pv { pv, extent } => {
+            format!(" {}:{extent}-{}", ["a", "b", "c"][*pv], extent + count - 1)
+        }
+        SegmentArea::Lv { .. } => String::new(),
+    };
+    parts.map(range).collect()
+}

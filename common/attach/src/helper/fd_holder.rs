@@ -1,0 +1,97 @@
+//! The holder process, which keeps descriptors open for the next daemon. Its packets have the form `VERB KEY` and may carry
+//! descriptors.
+//!
+//! | packet | reply |
+//! |---|---|
+//! | `keep KEY` with descriptors | `ok` |
+//! | `give KEY` | `ok` with copies of the descriptors, or `none` |
+//! | `drop KEY` | `ok` |
+//! | `list` | the keys, one per line |
+//!
+//! The process exits when it holds nothing and no client is connected. While no daemon is connected, it releases devices that are
+//! mounted only in a namespace in which it is the last process. Nobody could unmount them, and `sync` would wait for them
+//! forever.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{SocketFlags, accept_with};
+
+use super::holder_client::{HolderPacket, receive, send};
+
+/// The maximum number of keys whose descriptors are held.
+const KEYS_MAX: usize = 1024;
+/// The maximum number of concurrent connections.
+const CLIENTS_MAX: usize = 16;
+/// How long no daemon has to be connected before each check for orphaned devices.
+const ORPHAN_CHECK_INTERVAL: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
+
+/// Serves the listening socket on standard input. `dir` contains the attachment records.
+pub fn run(dir: &Path) -> i32 {
+    if crate::namespace::pin().is_err() {
+        return 1;
+    }
+    // Terminal signals are meant for the daemon. This fails only if the process already leads its own group.
+    let _ = rustix::process::setsid();
+    let Ok(listener) = rustix::io::dup(std::io::stdin()) else { return 1 };
+    let mut kept: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
+    let mut clients: Vec<OwnedFd> = Vec::new();
+    let mut met = false;
+    while !met || !clients.is_empty() || !kept.is_empty() {
+        let mut waiting: Vec<PollFd<'_>> =
+            std::iter::once(&listener).chain(&clients).map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
+        if clients.len() >= CLIENTS_MAX {
+            waiting[0].clear_revents();
+            waiting.remove(0);
+        }
+        match poll(&mut waiting, (met && clients.is_empty()).then_some(&ORPHAN_CHECK_INTERVAL)) {
+            Ok(0) => crate::namespace::orphaned(dir).iter().for_each(|id| drop(kept.remove(id))),
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(_) => return 1,
+        }
+        let offset = usize::from(clients.len() < CLIENTS_MAX);
+        let ready: Vec<bool> = waiting.iter().map(|w| !w.revents().is_empty()).collect();
+        drop(waiting);
+        let mut index = offset;
+        clients.retain(|client| {
+            index += 1;
+            !ready[index - 1] || serve(client, &mut kept)
+        });
+        if offset == 1
+            && ready[0]
+            && let Ok(client) = accept_with(&listener, SocketFlags::CLOEXEC)
+        {
+            clients.push(client);
+            met = true;
+        }
+    }
+    0
+}
+
+/// Replies to one packet. Returns false if the client has disconnected or sent an invalid packet.
+fn serve(client: &OwnedFd, kept: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
+    let Ok(Some(HolderPacket { text, fds })) = receive(client) else { return false };
+    let none: &[OwnedFd] = &[];
+    let answered = match text.split_once(' ') {
+        Some(("keep", key)) if !fds.is_empty() && (kept.len() < KEYS_MAX || kept.contains_key(key)) => {
+            kept.insert(key.to_owned(), fds);
+            send(client, "ok", none)
+        }
+        Some(("give", key)) => match kept.get(key) {
+            Some(fds) => send(client, "ok", fds),
+            None => send(client, "none", none),
+        },
+        Some(("drop", key)) => {
+            drop(kept.remove(key));
+            send(client, "ok", none)
+        }
+        None if text == "list" => {
+            // The reply is never empty, because an empty packet looks like end of file.
+            send(client, &kept.keys().fold(String::from("\n"), |all, key| all + key + "\n"), none)
+        }
+        _ => return false,
+    };
+    answered.is_ok()
+}

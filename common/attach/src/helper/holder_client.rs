@@ -1,0 +1,228 @@
+//! The daemon's client for the holder process, which keeps descriptors open across restarts.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rustix::io::retry_on_intr;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, recvmsg,
+    sendmsg, socket_with,
+};
+
+use super::COMMAND;
+
+/// The maximum packet size, enough for a list of all keys.
+const PACKET_BYTES_MAX: usize = 64 * 1024;
+/// The maximum number of descriptors in a packet.
+const FDS_MAX: usize = 4;
+/// The timeout for a reply.
+const HOLDER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One message on the socket.
+pub(super) struct HolderPacket {
+    pub text: String,
+    pub fds: Vec<OwnedFd>,
+}
+
+pub(super) fn send(socket: impl AsFd, text: &str, fds: &[impl AsFd]) -> io::Result<()> {
+    let fds: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&fds)) {
+        return Err(io::Error::other("more descriptors than a packet takes"));
+    }
+    sendmsg(socket, &[IoSlice::new(text.as_bytes())], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+/// Receives the next packet. Returns `None` at end of file.
+pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<HolderPacket>> {
+    let mut bytes = vec![0; PACKET_BYTES_MAX];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let got = retry_on_intr(|| {
+        recvmsg(&socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
+    })?;
+    let mut fds = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(rights) = message {
+            fds.extend(rights);
+        }
+    }
+    bytes.truncate(got.bytes);
+    let text = String::from_utf8(bytes).map_err(io::Error::other)?;
+    Ok((got.bytes > 0).then_some(HolderPacket { text, fds }))
+}
+
+/// Keeps descriptors open after the daemon exits. Starts the holder process on demand, and restarts it if it dies.
+#[derive(Clone, Debug)]
+pub struct HolderClient(Arc<HolderClientShared>);
+
+#[derive(Debug)]
+struct HolderClientShared {
+    dir: PathBuf,
+    state: Mutex<HolderClientState>,
+}
+
+#[derive(Debug, Default)]
+struct HolderClientState {
+    socket: Option<OwnedFd>,
+    kept: BTreeMap<String, Vec<Arc<OwnedFd>>>,
+}
+
+impl HolderClient {
+    /// Uses the socket in `dir`, which must exist. Does not start or contact the holder process yet.
+    pub fn new(dir: &Path) -> HolderClient {
+        HolderClient(Arc::new(HolderClientShared { dir: dir.to_owned(), state: Mutex::default() }))
+    }
+
+    /// Returns the descriptors that an earlier daemon left, by key.
+    pub fn inherited(&self) -> io::Result<BTreeMap<String, Vec<Arc<OwnedFd>>>> {
+        let mut state = self.lock();
+        if state.socket.is_none() {
+            // No holder process is running, so nothing was left.
+            let Ok(socket) = self.connect() else { return Ok(BTreeMap::new()) };
+            state.socket = Some(socket);
+            self.watch(None);
+        }
+        let list = state.ask("list", &[])?.text;
+        for key in list.lines().filter(|k| !k.is_empty()) {
+            let fds = state.ask(&format!("give {key}"), &[])?.fds;
+            state.kept.insert(key.to_owned(), fds.into_iter().map(Arc::new).collect());
+        }
+        Ok(state.kept.clone())
+    }
+
+    /// Stores `fds` under `key`.
+    pub fn keep(&self, key: &str, fds: Vec<Arc<OwnedFd>>) -> io::Result<()> {
+        let mut state = self.lock();
+        state.kept.insert(key.to_owned(), fds);
+        if let Err(e) = self.hand_over(&mut state, key) {
+            state.kept.remove(key);
+            return Err(e);
+        }
+        Ok(())
+    }
+
+    /// Releases the descriptors stored under `key`.
+    pub fn forget(&self, key: &str) {
+        let mut state = self.lock();
+        if state.kept.remove(key).is_some() && state.socket.is_some() {
+            // If the holder has exited, its descriptors are closed anyway.
+            if let Err(e) = state.ask(&format!("drop {key}"), &[]) {
+                tracing::warn!("the process that keeps attached devices did not answer: {e}");
+                state.socket = None;
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HolderClientState> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends the descriptors of `key` to the holder. If there is no holder, starts one and sends it all descriptors.
+    fn hand_over(&self, state: &mut HolderClientState, key: &str) -> io::Result<()> {
+        if state.socket.is_some() && state.give(key).is_ok() {
+            return Ok(());
+        }
+        state.socket = None;
+        let socket = match self.connect() {
+            Ok(socket) => {
+                self.watch(None);
+                socket
+            }
+            Err(_) => self.start()?,
+        };
+        state.socket = Some(socket);
+        let all: Vec<String> = state.kept.keys().cloned().collect();
+        all.iter().try_for_each(|key| state.give(key))
+    }
+
+    fn address(&self) -> io::Result<SocketAddrUnix> {
+        Ok(SocketAddrUnix::new(self.0.dir.join("holder"))?)
+    }
+
+    fn connect(&self) -> io::Result<OwnedFd> {
+        let socket = packets()?;
+        connect(&socket, &self.address()?)?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(HOLDER_REPLY_TIMEOUT))?;
+        set_socket_timeout(&socket, Timeout::Send, Some(HOLDER_REPLY_TIMEOUT))?;
+        Ok(socket)
+    }
+
+    fn start(&self) -> io::Result<OwnedFd> {
+        let listener = packets()?;
+        match std::fs::remove_file(self.0.dir.join("holder")) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+        bind(&listener, &self.address()?)?;
+        listen(&listener, 16)?;
+        let child = Command::new("/proc/self/exe")
+            .args([COMMAND, "hold"])
+            .arg(&self.0.dir)
+            .stdin(listener)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .current_dir("/")
+            .spawn()?;
+        let socket = self.connect();
+        self.watch(Some(child));
+        socket
+    }
+
+    /// Watches for the holder's exit, and restarts it if there are descriptors to keep.
+    fn watch(&self, child: Option<std::process::Child>) {
+        let Ok(socket) = self.connect() else { return };
+        let weak = Arc::downgrade(&self.0);
+        let body = move || {
+            // Nothing is ever sent on this connection, so the receive returns only when the connection closes.
+            let forever = set_socket_timeout(&socket, Timeout::Recv, None);
+            let _ = forever.map(|()| receive(&socket));
+            if let Some(mut child) = child {
+                let _ = child.wait();
+            }
+            let Some(shared) = weak.upgrade() else { return };
+            let keeper = HolderClient(shared);
+            let mut state = keeper.lock();
+            let Some(first) = state.kept.keys().next().cloned() else { return };
+            tracing::warn!(
+                "the process that keeps attached devices over a restart has ended; starting another"
+            );
+            if let Err(e) = keeper.hand_over(&mut state, &first) {
+                tracing::error!("attached devices would not outlive this daemon: {e}");
+            }
+        };
+        if let Err(e) = std::thread::Builder::new().name("attach-keeper".into()).spawn(body) {
+            tracing::warn!("the process that keeps attached devices is not watched: {e}");
+        }
+    }
+}
+
+impl HolderClientState {
+    fn ask(&self, text: &str, fds: &[Arc<OwnedFd>]) -> io::Result<HolderPacket> {
+        let socket = self.socket.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+        send(socket, text, fds)?;
+        receive(socket)?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn give(&self, key: &str) -> io::Result<()> {
+        let fds = self.kept.get(key).map_or(&[][..], |fds| fds);
+        match self.ask(&format!("keep {key}"), fds)?.text.as_str() {
+            "ok" => Ok(()),
+            other => Err(io::Error::other(format!("the keeping process answered {other:?}"))),
+        }
+    }
+}
+
+fn packets() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
+}

@@ -1,0 +1,34 @@
+//! Percentages for display.
+
+/// 100%, in hundredths of a percent.
+pub const HUNDRED_PERCENT: u32 = 10_000;
+
+/// Returns `part` as a fraction of `whole` in hundredths of a percent, as LVM2 prints it. The result is rounded, but is 0% or
+/// 100% only if that is exact. If `whole` is 0, the result is 100%.
+pub fn share(part: u64, whole: u64) -> u32 {
+    if part >= whole {
+        return HUNDRED_PERCENT;
+    }
+    if part == 0 {
+        return 0;
+    }
+    // Follow LVM2's steps (dm_make_percent, dm_percent_to_round_float, printf), so that ties round the same way.
+    let millionths = (1e8 * (part as f64 / whole as f64)) as u32;
+    let percent = f64::from(millionths as f32 / 1e6);
+    ((percent * 100.0).round_ties_even() as u32).clamp(1, HUNDRED_PERCENT - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::share;
+
+    #[test]
+    fn rounded_but_at_the_ends() {
+        assert_eq!([share(0, 7), share(7, 7), share(8, 7), share(0, 0)], [0, 10_000, 10_000, 10_000]);
+        assert_eq!([share(2, 3), share(1, 3), share(1, 16)], [6667, 3333, 625]);
+        assert_eq!([share(1, 1 << 40), share((1 << 40) - 1, 1 << 40)], [1, 9999]);
+        // Values that lvm2 printed for snapshot stores and volumes.
+        assert_eq!([share(43, 2560), share(10, 64), share(100, 128)], [168, 1562, 7812]);
+        assert_eq!(share(u64::MAX - 1, u64::MAX), 9999);
+    }
+}

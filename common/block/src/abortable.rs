@@ -1,0 +1,176 @@
+//! A channel that can be abandoned while its device still has requests in flight. Those requests fail immediately, and the device
+//! keeps their buffers for as long as it needs them.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::rc::Rc;
+
+use slab::Slab;
+
+use crate::{Buf, Bufs, Channel, CompletionHandler, CompletionQueue, IoErrorKind, Op, Request};
+
+/// A channel wrapper whose requests can be failed without waiting for the device.
+pub struct AbortableChannel {
+    channel: Rc<dyn Channel>,
+    out: Rc<InFlightRequests>,
+    is_cut: Cell<bool>,
+}
+
+/// The requests in flight. They refer only to this struct, because a reference to the channel would form a cycle.
+struct InFlightRequests {
+    completions: CompletionQueue,
+    /// The original requests, whose buffers the device holds. An entry is `None` if its request has already been failed.
+    requests: RefCell<Slab<Option<Request>>>,
+    /// Keeps an abandoned channel open until the device has completed all requests.
+    stays: RefCell<Option<Rc<dyn Channel>>>,
+}
+
+impl fmt::Debug for AbortableChannel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Tether({} requests)", self.out.requests.borrow().len())
+    }
+}
+
+impl AbortableChannel {
+    /// Wraps `channel`, which belongs to the thread that runs `completions`.
+    pub fn new(channel: Rc<dyn Channel>, completions: CompletionQueue) -> Rc<AbortableChannel> {
+        let out = Rc::new(InFlightRequests {
+            completions,
+            requests: RefCell::default(),
+            stays: RefCell::default(),
+        });
+        Rc::new(AbortableChannel { channel, out, is_cut: Cell::new(false) })
+    }
+
+    /// Abandons the channel: all requests fail, including those in flight. A write in flight comes back without its buffers. The
+    /// device stays open until it has completed its requests.
+    pub fn cut(&self) {
+        self.is_cut.set(true);
+        let mut requests = self.out.requests.borrow_mut();
+        if !requests.is_empty() {
+            *self.out.stays.borrow_mut() = Some(Rc::clone(&self.channel));
+        }
+        for (_, waits) in &mut *requests {
+            let Some(mut request) = waits.take() else { continue };
+            if request.op == Op::Read {
+                request.bufs = Bufs::from_iter([Buf::zeroed(request.len as usize)]);
+            }
+            self.out.completions.push(request, Err(IoErrorKind::Gone.into()));
+        }
+    }
+}
+
+impl Channel for AbortableChannel {
+    fn submit(&self, mut request: Request) {
+        if self.is_cut.get() {
+            return self.out.completions.push(request, Err(IoErrorKind::Gone.into()));
+        }
+        let mut theirs = Request::new(request.op, request.offset, request.len);
+        theirs.bufs = std::mem::take(&mut request.bufs);
+        let key = self.out.requests.borrow_mut().insert(Some(request));
+        theirs.push_frame(Rc::<InFlightRequests>::clone(&self.out), key as u64);
+        self.channel.submit(theirs);
+    }
+}
+
+impl CompletionHandler for InFlightRequests {
+    fn complete(&self, token: u64, theirs: Request) {
+        let (waits, is_last) = {
+            let mut requests = self.requests.borrow_mut();
+            (requests.try_remove(token as usize).flatten(), requests.is_empty())
+        };
+        if is_last {
+            drop(self.stays.take());
+        }
+        if let Some(mut request) = waits {
+            (request.bufs, request.extents) = (theirs.bufs, theirs.extents);
+            self.completions.push(request, theirs.result);
+        }
+    }
+}
+
+impl Drop for AbortableChannel {
+    /// The thread is exiting, so no completion handler is left to run.
+    fn drop(&mut self) {
+        let mut requests = self.out.requests.borrow_mut();
+        if !self.is_cut.get() {
+            requests.drain().flatten().for_each(Request::abandon);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::IoError;
+
+    /// A channel that never completes its requests.
+    #[derive(Default)]
+    struct Stuck(RefCell<Vec<Request>>);
+
+    impl Channel for Stuck {
+        fn submit(&self, request: Request) {
+            self.0.borrow_mut().push(request);
+        }
+    }
+
+    impl Drop for Stuck {
+        fn drop(&mut self) {
+            self.0.take().into_iter().for_each(Request::abandon);
+        }
+    }
+
+    #[derive(Default)]
+    struct Told(RefCell<Vec<Answer>>);
+
+    /// A request's token, the size of its returned buffers, and its result.
+    type Answer = (u64, usize, Result<(), IoError>);
+
+    impl CompletionHandler for Told {
+        fn complete(&self, token: u64, request: Request) {
+            let bytes = request.bufs.iter().map(|buf| buf.len()).sum();
+            self.0.borrow_mut().push((token, bytes, request.result));
+        }
+    }
+
+    #[test]
+    fn nobody_waits_for_a_device_that_was_let_go_of() {
+        let (queue, stuck, told) =
+            (CompletionQueue::default(), Rc::new(Stuck::default()), Rc::new(Told::default()));
+        let tether = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue.clone());
+        let data = || Bufs::from_iter([Buf::copy_of(&[1; 512])]);
+        let submit = |token, mut request: Request| {
+            request.push_frame(Rc::<Told>::clone(&told), token);
+            tether.submit(request);
+        };
+        submit(0, Request::write(0, data(), false));
+        submit(1, Request::write(512, data(), false));
+        submit(2, Request::read(0, data()));
+        stuck.0.borrow_mut().remove(0).complete(Ok(()));
+        queue.run();
+        assert_eq!(told.0.take(), [(0, 512, Ok(()))]);
+        tether.cut();
+        submit(3, Request::flush());
+        queue.run();
+        let gone = || Err(IoErrorKind::Gone.into());
+        assert_eq!(told.0.take(), [(1, 0, gone()), (2, 512, gone()), (3, 0, gone())]);
+        // The device finally completes the requests.
+        let late = stuck.0.take();
+        assert_eq!(late.len(), 2);
+        drop(tether);
+        assert_eq!(Rc::strong_count(&stuck), 2, "the device is open until then");
+        late.into_iter().for_each(|request| request.complete(Ok(())));
+        queue.run();
+        assert!(told.0.take().is_empty() && Rc::strong_count(&stuck) == 1);
+    }
+
+    #[test]
+    fn what_a_device_has_not_answered_does_not_keep_it() {
+        let (queue, stuck) = (CompletionQueue::default(), Rc::new(Stuck::default()));
+        let tether = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue);
+        tether.submit(Request::flush());
+        let device = Rc::downgrade(&stuck);
+        drop((tether, stuck));
+        assert!(device.upgrade().is_none());
+    }
+}

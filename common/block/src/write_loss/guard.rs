@@ -1,0 +1,106 @@
+//! A channel wrapper that enforces the rules of [`WriteLossTracker`].
+
+use std::cell::Cell;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use super::{FlushStart, WriteLossTracker};
+use crate::{Channel, CompletionHandler, FastRead, IoError, IoErrorKind, Op, Request};
+
+/// Asks a device whether a writeback has failed since any channel last asked.
+pub type WritebackErrorCheck = Box<dyn Fn() -> Option<IoError>>;
+
+impl WriteLossTracker {
+    /// Wraps `below`, a channel of the device whose losses are tracked. If `volatile` is false, the device treats every write as
+    /// FUA. Without `news`, only the result of each request reveals a loss.
+    pub fn guard(
+        self: &Arc<Self>,
+        below: Rc<dyn Channel>,
+        volatile: bool,
+        news: Option<WritebackErrorCheck>,
+    ) -> Rc<dyn Channel> {
+        Rc::new_cyclic(|me| LossGuard {
+            me: Weak::clone(me),
+            below,
+            losses: Arc::clone(self),
+            volatile,
+            news,
+            turned: Cell::new(false),
+        })
+    }
+}
+
+struct LossGuard {
+    me: Weak<LossGuard>,
+    below: Rc<dyn Channel>,
+    losses: Arc<WriteLossTracker>,
+    volatile: bool,
+    news: Option<WritebackErrorCheck>,
+    /// Whether this channel's flush that advanced `WriteLossTracker::turn` is in flight.
+    turned: Cell<bool>,
+}
+
+impl Channel for LossGuard {
+    fn submit(&self, mut request: Request) {
+        let token = match request.op {
+            Op::Read | Op::Map => return self.below.submit(request),
+            Op::Flush => {
+                let begun = self.losses.flush_begins();
+                self.turned.set(self.turned.get() || begun.turned);
+                begun.token()
+            }
+            Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => self.losses.epoch(),
+        };
+        if let Some(me) = self.me.upgrade() {
+            request.push_frame(me, token);
+        }
+        self.below.submit(request);
+    }
+
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
+        self.below.read_now(offset, len, lend)
+    }
+
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        let epoch = self.losses.epoch();
+        let is_written = self.volatile && self.below.write_now(offset, data);
+        if is_written {
+            self.losses.written(epoch, offset, data.len() as u64);
+        }
+        is_written
+    }
+}
+
+impl CompletionHandler for LossGuard {
+    fn complete(&self, token: u64, request: Request) {
+        let (offset, len, mut result) = (request.offset, request.len, request.result);
+        let news = || match &self.news {
+            Some(news) => news(),
+            None => result.err().filter(|e| e.kind != IoErrorKind::Unsupported),
+        };
+        match request.op {
+            Op::Flush => {
+                let begun = FlushStart::of(token);
+                self.turned.set(self.turned.get() && !begun.turned);
+                result = self.losses.flush_ended(begun, result, news);
+            }
+            Op::Write { fua } if fua || !self.volatile => {
+                result = self.losses.forced(token, (offset, len), result, news);
+            }
+            Op::Write { .. } | Op::WriteZeroes { .. } if result.is_ok() => {
+                self.losses.written(token, offset, len);
+            }
+            Op::Discard if result.is_ok() => self.losses.discarded(token, offset, len),
+            _ => {}
+        }
+        request.complete(result);
+    }
+}
+
+impl Drop for LossGuard {
+    fn drop(&mut self) {
+        if self.turned.get() {
+            self.losses.flush_dropped();
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Tracks data that a device accepted but failed to write to stable storage.
+//!
+//! The kernel reports a failed writeback once per open file, to the first caller, and then has nothing left to write. Of several
+//! concurrent flushes and FUA writes only one fails, and the next flush succeeds although the data is lost. [`WriteLossTracker`] remembers
+//! the failure. For all channels of a device and for any error, it guarantees:
+//!
+//! * A flush or FUA write fails if a loss was detected while it was in flight.
+//! * Flushes fail until all lost data has been rewritten or discarded.
+//!
+//! The kernel does not report what was lost either, so everything written since the last successful flush counts as lost. If
+//! there were few writes, they are tracked individually ([`unflushed`]). Otherwise the loss spans from the lowest to the highest byte
+//! written. If every write is FUA, there are no unflushed writes, and each writer receives its own error.
+//!
+//! ```text
+//!   write ─▶ device ─▶ record as soft ─▶ epoch unchanged? ─ yes ─▶ complete       no ─▶ the write may have been lost
+//!   flush ─▶ device ─▶ writeback error? ─▶ epoch unchanged, nothing lost? ─ yes ─▶ writes soft at its start are durable
+//! ```
+//!
+//! A write records itself as unflushed ("soft") before it reads the epoch, and a loss increments the epoch before it reads those
+//! records. At least one therefore sees the other, provided that all of these accesses are sequentially consistent.
+
+mod guard;
+mod ranges;
+#[cfg(test)]
+mod tests;
+mod unflushed;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::{IoError, IoErrorKind};
+pub use guard::WritebackErrorCheck;
+use ranges::ByteRangeSet;
+use unflushed::UnflushedLog;
+
+/// Tracks a device's unflushed and lost writes across all of its channels.
+#[derive(Debug, Default)]
+pub struct WriteLossTracker {
+    /// The number of detected losses.
+    epoch: AtomicU64,
+    /// Its parity selects the set in `soft` that records new writes. A flush increments it, and makes the other set's writes
+    /// durable.
+    turn: AtomicU64,
+    soft: [UnflushedLog; 2],
+    /// Whether any data is lost. If so, each write checks whether it replaces lost data.
+    any: AtomicBool,
+    state: Mutex<LossState>,
+}
+
+#[derive(Debug, Default)]
+struct LossState {
+    lost: ByteRangeSet,
+    why: Option<IoError>,
+    /// Whether the flush that incremented `turn` is in flight.
+    flushing: bool,
+}
+
+/// The state at the start of a flush.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FlushStart {
+    epoch: u64,
+    /// Whether no data was lost.
+    clean: bool,
+    /// Whether this flush incremented `turn`.
+    turned: bool,
+}
+
+impl FlushStart {
+    fn token(self) -> u64 {
+        self.epoch << 2 | u64::from(self.clean) << 1 | u64::from(self.turned)
+    }
+
+    fn of(token: u64) -> Self {
+        FlushStart { epoch: token >> 2, clean: token & 2 != 0, turned: token & 1 != 0 }
+    }
+}
+
+impl WriteLossTracker {
+    /// Returns the error with which flushes fail, if lost data has not been rewritten yet.
+    pub fn pending(&self) -> Option<IoError> {
+        let state = self.lock();
+        state.why.filter(|_| !state.lost.is_empty())
+    }
+
+    /// Acknowledges the loss and accepts the current data, so that flushes succeed again.
+    pub fn accept(&self) {
+        let mut state = self.lock();
+        state.lost = ByteRangeSet::default();
+        self.any.store(false, SeqCst);
+    }
+
+    /// Whether there has been no write without FUA since the last flush.
+    pub fn is_flushed(&self) -> bool {
+        self.soft.iter().all(UnflushedLog::is_empty)
+    }
+
+    /// Performs a flush that does not go through a channel. For `news`, see [`WriteLossTracker::guard`].
+    pub fn flush(
+        &self,
+        flush: impl FnOnce() -> Result<(), IoError>,
+        news: impl FnOnce() -> Option<IoError>,
+    ) -> Result<(), IoError> {
+        let begun = self.flush_begins();
+        let result = flush();
+        self.flush_ended(begun, result, news)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LossState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn epoch(&self) -> u64 {
+        self.epoch.load(SeqCst)
+    }
+
+    /// Records that a write that started at `epoch` has reached the device's cache.
+    fn written(&self, epoch: u64, offset: u64, len: u64) {
+        self.soft[(self.turn.load(SeqCst) & 1) as usize].note(offset, len);
+        if self.epoch() != epoch || self.any.load(SeqCst) {
+            self.replaced(epoch, offset, len, true);
+        }
+    }
+
+    /// Records a discard, after which the range's old data no longer matters.
+    fn discarded(&self, epoch: u64, offset: u64, len: u64) {
+        if self.any.load(SeqCst) {
+            self.replaced(epoch, offset, len, false);
+        }
+    }
+
+    /// Records that a range was overwritten or discarded. A write during which a loss was detected may itself be lost.
+    #[cold]
+    fn replaced(&self, epoch: u64, offset: u64, len: u64, soft: bool) {
+        let mut state = self.lock();
+        if self.epoch() == epoch {
+            state.lost.remove(offset, len);
+        } else if soft {
+            state.lost.add(offset, len);
+        }
+        self.any.store(!state.lost.is_empty(), SeqCst);
+    }
+
+    /// Handles the completion of a FUA write. `news` checks whether a writeback has failed.
+    fn forced(
+        &self,
+        epoch: u64,
+        (offset, len): (u64, u64),
+        result: Result<(), IoError>,
+        news: impl FnOnce() -> Option<IoError>,
+    ) -> Result<(), IoError> {
+        let mut state = self.lock();
+        self.notice(&mut state, news());
+        result?;
+        if self.epoch() != epoch {
+            return Err(state.reason());
+        }
+        state.lost.remove(offset, len);
+        self.any.store(!state.lost.is_empty(), SeqCst);
+        Ok(())
+    }
+
+    fn flush_begins(&self) -> FlushStart {
+        let mut state = self.lock();
+        let turned = !std::mem::replace(&mut state.flushing, true);
+        if turned {
+            self.turn.fetch_add(1, SeqCst);
+        }
+        FlushStart { epoch: self.epoch(), clean: state.lost.is_empty(), turned }
+    }
+
+    fn flush_ended(
+        &self,
+        begun: FlushStart,
+        result: Result<(), IoError>,
+        news: impl FnOnce() -> Option<IoError>,
+    ) -> Result<(), IoError> {
+        let mut state = self.lock();
+        if begun.turned {
+            state.flushing = false;
+        }
+        self.notice(&mut state, news());
+        result?;
+        if self.epoch() != begun.epoch {
+            return Err(state.reason());
+        }
+        if begun.turned {
+            self.soft[(self.turn.load(SeqCst) & 1 ^ 1) as usize].clear();
+        }
+        if begun.clean { Ok(()) } else { Err(state.reason()) }
+    }
+
+    /// Abandons a flush whose result will never be known.
+    fn flush_dropped(&self) {
+        self.lock().flushing = false;
+    }
+
+    /// If `news` reports a writeback error, marks all unflushed writes as lost.
+    fn notice(&self, state: &mut LossState, news: Option<IoError>) {
+        let Some(error) = news else { return };
+        self.epoch.fetch_add(1, SeqCst);
+        for soft in &self.soft {
+            soft.each(|offset, len| state.lost.add(offset, len));
+            soft.clear();
+        }
+        self.any.store(!state.lost.is_empty(), SeqCst);
+        state.why = Some(IoError { offset: None, ..error });
+    }
+}
+
+impl LossState {
+    fn reason(&self) -> IoError {
+        self.why.unwrap_or(IoError::new(IoErrorKind::Medium))
+    }
+}

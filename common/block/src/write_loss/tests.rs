@@ -1,0 +1,186 @@
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::*;
+use crate::{Buf, Channel, ChannelContext, CompletionHandler, CompletionQueue, Op, Request};
+
+/// A mock device for which the test decides when and how each request completes.
+#[derive(Default)]
+struct MockDevice {
+    held: RefCell<Vec<Request>>,
+    completions: CompletionQueue,
+    news: Cell<Option<IoError>>,
+    ended: RefCell<Vec<Result<(), IoErrorKind>>>,
+}
+
+impl Channel for MockDevice {
+    fn submit(&self, request: Request) {
+        self.held.borrow_mut().push(request);
+    }
+}
+
+impl CompletionHandler for MockDevice {
+    fn complete(&self, _: u64, request: Request) {
+        self.ended.borrow_mut().push(request.result.map_err(|e| e.kind));
+    }
+}
+
+const NO_SPACE: Result<(), IoErrorKind> = Err(IoErrorKind::NoSpace);
+
+struct Rig {
+    bench: Rc<MockDevice>,
+    channel: Rc<dyn Channel>,
+}
+
+impl Rig {
+    fn of(losses: &Arc<WriteLossTracker>) -> Rig {
+        let bench = Rc::new(MockDevice {
+            completions: ChannelContext::hostless().completions,
+            ..MockDevice::default()
+        });
+        let asked = Rc::clone(&bench);
+        let news: WritebackErrorCheck = Box::new(move || asked.news.take());
+        Rig { channel: losses.guard(Rc::clone(&bench) as _, true, Some(news)), bench }
+    }
+
+    fn submit(&self, mut request: Request) {
+        request.push_frame(Rc::clone(&self.bench) as _, 0);
+        self.channel.submit(request);
+    }
+
+    /// Completes the oldest request.
+    fn end(&self, result: Result<(), IoErrorKind>) -> Result<(), IoErrorKind> {
+        let request = self.bench.held.borrow_mut().remove(0);
+        self.bench.completions.push(request, result.map_err(IoError::new));
+        self.bench.completions.run();
+        self.bench.ended.borrow_mut().pop().unwrap()
+    }
+
+    fn run(&self, request: Request) -> Result<(), IoErrorKind> {
+        self.submit(request);
+        self.end(Ok(()))
+    }
+
+    fn write(&self, sector: u64, fua: bool) -> Result<(), IoErrorKind> {
+        self.run(write(sector, fua))
+    }
+
+    fn flush(&self) -> Result<(), IoErrorKind> {
+        self.run(Request::flush())
+    }
+
+    /// Simulates a writeback failure.
+    fn lose(&self) {
+        self.bench.news.set(Some(IoErrorKind::NoSpace.into()));
+    }
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        self.bench.held.take().into_iter().for_each(Request::abandon);
+    }
+}
+
+fn write(sector: u64, fua: bool) -> Request {
+    Request::write(sector * 512, std::iter::once(Buf::zeroed(512)).collect(), fua)
+}
+
+#[test]
+fn a_flush_fails_until_what_was_lost_is_written_again() {
+    let rig = Rig::of(&Arc::default());
+    assert_eq!((rig.write(1, false), rig.flush()), (Ok(()), Ok(())));
+    assert_eq!((rig.write(5, false), rig.write(9, false)), (Ok(()), Ok(())));
+    rig.lose();
+    assert_eq!([rig.flush(), rig.flush(), rig.flush()], [NO_SPACE; 3]);
+    assert_eq!((rig.write(5, false), rig.write(1, false), rig.flush()), (Ok(()), Ok(()), NO_SPACE));
+    // The rewrite does not help a flush that is already in flight.
+    rig.submit(Request::flush());
+    rig.submit(write(9, false));
+    assert_eq!((rig.end(Ok(())), rig.end(Ok(()))), (NO_SPACE, Ok(())));
+    assert_eq!(rig.flush(), Ok(()));
+}
+
+#[test]
+fn discarded_data_and_forced_ones_are_missed_no_more() {
+    let losses = Arc::default();
+    let rig = Rig::of(&losses);
+    (0..4).for_each(|n| assert_eq!(rig.write(n * 4, false), Ok(())));
+    rig.lose();
+    assert_eq!(rig.flush(), NO_SPACE);
+    assert_eq!(losses.pending().map(|e| e.kind), Some(IoErrorKind::NoSpace));
+    assert_eq!((rig.write(0, true), rig.flush()), (Ok(()), NO_SPACE));
+    assert_eq!((rig.run(Request::new(Op::Discard, 512, 1 << 20)), rig.flush()), (Ok(()), Ok(())));
+    assert_eq!(losses.pending(), None);
+}
+
+#[test]
+fn of_the_forced_requests_that_run_while_one_fails_none_succeeds() {
+    let losses = Arc::default();
+    let (a, b) = (Rig::of(&losses), Rig::of(&losses));
+    [write(1, true), write(2, true), Request::flush()].into_iter().for_each(|r| a.submit(r));
+    b.submit(write(3, true));
+    // The kernel reports the error only to the first caller.
+    a.lose();
+    assert_eq!(
+        (a.end(Ok(())), a.end(Ok(())), b.end(Ok(())), a.end(Ok(()))),
+        (NO_SPACE, NO_SPACE, NO_SPACE, NO_SPACE)
+    );
+    // None of the lost writes had completed successfully, so no loss remains pending.
+    assert_eq!((b.write(3, true), b.flush()), (Ok(()), Ok(())));
+}
+
+#[test]
+fn a_write_that_was_refused_concerns_nobody_else() {
+    let rig = Rig::of(&Arc::default());
+    assert_eq!(rig.write(1, false), Ok(()));
+    rig.submit(write(2, true));
+    rig.submit(write(3, false));
+    assert_eq!((rig.end(NO_SPACE), rig.end(NO_SPACE)), (NO_SPACE, NO_SPACE));
+    assert_eq!(rig.flush(), Ok(()));
+}
+
+#[test]
+fn a_write_under_way_may_be_among_the_lost() {
+    let rig = Rig::of(&Arc::default());
+    rig.submit(write(1, false));
+    rig.submit(write(2, true));
+    rig.lose();
+    rig.bench.held.borrow_mut().swap(0, 1);
+    assert_eq!((rig.end(Ok(())), rig.end(Ok(()))), (NO_SPACE, Ok(())));
+    assert_eq!((rig.flush(), rig.write(1, false), rig.flush()), (NO_SPACE, Ok(()), Ok(())));
+}
+
+#[test]
+fn a_flush_that_nobody_waits_for_is_in_nobodys_way() {
+    let losses = Arc::default();
+    let (a, b) = (Rig::of(&losses), Rig::of(&losses));
+    a.submit(Request::flush());
+    drop(a);
+    assert_eq!((b.write(1, false), b.flush(), b.write(2, false)), (Ok(()), Ok(()), Ok(())));
+    b.lose();
+    assert_eq!((b.flush(), b.write(2, false), b.flush()), (NO_SPACE, Ok(()), Ok(())));
+}
+
+/// Threads write while a loss is detected. Each of their writes must count as lost, and nothing else.
+#[test]
+fn threads_never_miss_a_loss() {
+    for round in 0..200 {
+        let losses = WriteLossTracker::default();
+        std::thread::scope(|scope| {
+            for n in 0..2 {
+                let losses = &losses;
+                scope.spawn(move || (0..20).for_each(|i| losses.written(0, (n * 20 + i) * 1024, 512)));
+            }
+            let begun = losses.flush_begins();
+            assert!(losses.flush_ended(begun, Ok(()), || Some(IoErrorKind::Medium.into())).is_err());
+        });
+        for n in 0..40 {
+            assert!(losses.pending().is_some(), "round {round}: a write is not missed");
+            losses.discarded(1, (round + n) % 40 * 1024, 512);
+        }
+        assert_eq!(losses.pending(), None);
+        let begun = losses.flush_begins();
+        assert_eq!(losses.flush_ended(begun, Ok(()), || None), Ok(()));
+    }
+}

@@ -1,0 +1,177 @@
+//! Records the writes without FUA since a flush. Many threads can record without a lock. Writes are tracked individually as long
+//! as there are few.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+
+/// The maximum number of individually recorded writes. Beyond it, only the range that encloses all writes is known.
+pub(super) const WRITE_RECORDS_MAX: usize = 256 * 1024;
+/// The initial capacity for records. It doubles whenever it is full.
+const WRITE_RECORDS_INITIAL: usize = 1024;
+const GROWTH_STEPS: usize = (WRITE_RECORDS_MAX / WRITE_RECORDS_INITIAL).ilog2() as usize + 1;
+/// A record has the sector count in its low bits, and the first sector above them.
+const SECTOR: u64 = 512;
+const COUNT_BITS: u32 = 21;
+
+#[derive(Debug)]
+pub(super) struct UnflushedLog {
+    /// `start` and `end` delimit the range that encloses all writes.
+    start: AtomicU64,
+    end: AtomicU64,
+    /// The number of records. It exceeds [`WRITE_RECORDS_MAX`] if some did not fit.
+    count: AtomicUsize,
+    notes: WriteRecords,
+}
+
+/// Storage for records, which grows without moving them.
+#[derive(Debug, Default)]
+struct WriteRecords([OnceLock<Box<[AtomicU64]>>; GROWTH_STEPS]);
+
+impl WriteRecords {
+    /// Returns the slot of record `at`, or `None` beyond [`WRITE_RECORDS_MAX`].
+    #[inline]
+    fn get(&self, at: usize) -> Option<&AtomicU64> {
+        let growth = (at / WRITE_RECORDS_INITIAL).checked_ilog2().map_or(0, |n| n as usize + 1);
+        let before = if growth == 0 { 0 } else { WRITE_RECORDS_INITIAL << (growth - 1) };
+        let len = before.max(WRITE_RECORDS_INITIAL);
+        let part = self.0.get(growth)?.get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
+        part.get(at - before)
+    }
+}
+
+impl Default for UnflushedLog {
+    fn default() -> Self {
+        UnflushedLog {
+            start: AtomicU64::new(u64::MAX),
+            end: AtomicU64::new(0),
+            count: AtomicUsize::new(0),
+            notes: WriteRecords::default(),
+        }
+    }
+}
+
+impl UnflushedLog {
+    pub fn note(&self, offset: u64, len: u64) {
+        let end = offset.saturating_add(len);
+        if offset < self.start.load(SeqCst) {
+            self.start.fetch_min(offset, SeqCst);
+        }
+        if end > self.end.load(SeqCst) {
+            self.end.fetch_max(end, SeqCst);
+        }
+        let count = self.count.load(SeqCst);
+        if count > WRITE_RECORDS_MAX {
+            return;
+        }
+        let Some(note) = pack(offset, len) else { return self.count.store(WRITE_RECORDS_MAX + 1, SeqCst) };
+        // A write that continues or repeats the previous write needs no record of its own.
+        if let Some(last) = count.checked_sub(1).and_then(|at| self.notes.get(at)) {
+            let old = last.load(SeqCst);
+            if let Some(joined) = join(old, note)
+                && (joined == old || last.compare_exchange(old, joined, SeqCst, SeqCst).is_ok())
+            {
+                return;
+            }
+        }
+        if let Some(new) = self.notes.get(self.count.fetch_add(1, SeqCst)) {
+            new.store(note, SeqCst);
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.end.load(SeqCst) == 0
+    }
+
+    pub fn each(&self, mut tell: impl FnMut(u64, u64)) {
+        let (start, end) = (self.start.load(SeqCst), self.end.load(SeqCst));
+        let count = self.count.load(SeqCst);
+        if count <= WRITE_RECORDS_MAX {
+            for note in (0..count).filter_map(|at| self.notes.get(at)) {
+                let (offset, len) = unpack(note.load(SeqCst));
+                tell(offset, len);
+            }
+        } else if start < end {
+            tell(start, end - start);
+        }
+    }
+
+    pub fn clear(&self) {
+        self.count.store(0, SeqCst);
+        self.start.store(u64::MAX, SeqCst);
+        self.end.store(0, SeqCst);
+    }
+}
+
+fn pack(offset: u64, len: u64) -> Option<u64> {
+    let (first, count) = (offset / SECTOR, len / SECTOR);
+    let fits = first >> (64 - COUNT_BITS) == 0 && count >> COUNT_BITS == 0;
+    (fits && offset.is_multiple_of(SECTOR) && len.is_multiple_of(SECTOR))
+        .then_some(first << COUNT_BITS | count)
+}
+
+fn unpack(note: u64) -> (u64, u64) {
+    ((note >> COUNT_BITS) * SECTOR, (note & ((1 << COUNT_BITS) - 1)) * SECTOR)
+}
+
+/// Merges two records, if `next` starts within `last` or at its end.
+fn join(last: u64, next: u64) -> Option<u64> {
+    let ((a, a_len), (b, b_len)) = (unpack(last), unpack(next));
+    if b < a || b > a + a_len {
+        return None;
+    }
+    pack(a, (b + b_len - a).max(a_len))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(soft: &UnflushedLog) -> Vec<(u64, u64)> {
+        let mut all = Vec::new();
+        soft.each(|offset, len| all.push((offset / SECTOR, len / SECTOR)));
+        all
+    }
+
+    fn note(soft: &UnflushedLog, first: u64, count: u64) {
+        soft.note(first * SECTOR, count * SECTOR);
+    }
+
+    #[test]
+    fn few_writes_are_known_one_by_one() {
+        let soft = UnflushedLog::default();
+        assert!(of(&soft).is_empty() && soft.is_empty());
+        for (first, count) in [(8, 8), (16, 8), (16, 4), (100, 1), (0, 1)] {
+            note(&soft, first, count);
+        }
+        assert_eq!(of(&soft), [(8, 16), (100, 1), (0, 1)]);
+        assert!(!soft.is_empty());
+        soft.clear();
+        assert_eq!(of(&soft), []);
+        note(&soft, 7, 1);
+        assert_eq!(of(&soft), [(7, 1)]);
+    }
+
+    #[test]
+    fn memory_for_notes_grows_to_the_last() {
+        let soft = UnflushedLog::default();
+        let places: Vec<*const AtomicU64> =
+            (0..WRITE_RECORDS_MAX).map(|at| std::ptr::from_ref(soft.notes.get(at).unwrap())).collect();
+        assert!(soft.notes.get(WRITE_RECORDS_MAX).is_none());
+        let different: std::collections::HashSet<_> = places.iter().collect();
+        assert_eq!(different.len(), WRITE_RECORDS_MAX);
+    }
+
+    #[test]
+    fn many_writes_and_odd_ones_are_known_by_their_hull() {
+        let soft = UnflushedLog::default();
+        (0..WRITE_RECORDS_MAX as u64).for_each(|n| note(&soft, 10 + n * 2, 1));
+        assert_eq!(of(&soft).len(), WRITE_RECORDS_MAX);
+        note(&soft, 5, 1);
+        assert_eq!(of(&soft), [(5, 5 + WRITE_RECORDS_MAX as u64 * 2 - 1)]);
+        soft.clear();
+        note(&soft, 1, 1 << COUNT_BITS);
+        assert_eq!(of(&soft), [(1, 1 << COUNT_BITS)]);
+        note(&soft, 0, 1);
+        assert_eq!(of(&soft), [(0, (1 << COUNT_BITS) + 1)]);
+    }
+}

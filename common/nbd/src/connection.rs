@@ -1,0 +1,306 @@
+//! Drives a [`NbdClient`] with a socket and timers, as the only handler on its reactor.
+
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base::Mono;
+use block::{Buf, RxBatch, TxBatch, WriteLossTracker};
+use reactor::{
+    DeviceInbox, Event, Handle, HandlerRef, LocalChannel, ReactorContext, Ring, ServedDevice, clock, net,
+};
+
+use crate::wire::{self, NbdCommand, RequestHeader};
+use crate::{Export, ExportAddress, NbdClient, handshake};
+
+const RECEIVE_BYTES: usize = 256 << 10;
+/// The interval at which the client's timers are checked, while it has any.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay between connection attempts.
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// The reply delay after which the server is reported as unresponsive.
+const SLOW_REPLY_THRESHOLD: Duration = Duration::from_secs(10);
+/// The timeout for the final flush.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The status that is published to other threads.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionStatus {
+    /// Why there is no connection.
+    pub trouble: Option<String>,
+    pub has_given_up: bool,
+    pub is_slow: bool,
+    pub overtaken: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ConnectionShared {
+    pub name: String,
+    pub address: ExportAddress,
+    pub losses: Arc<WriteLossTracker>,
+    pub condition: Mutex<ConnectionStatus>,
+}
+
+impl ConnectionShared {
+    pub fn condition(&self) -> MutexGuard<'_, ConnectionStatus> {
+        self.condition.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) struct ConnectionDriver {
+    shared: Arc<ConnectionShared>,
+    me: HandlerRef<ConnectionDriver>,
+    lane: u8,
+    ring: Rc<Ring>,
+    inbox: Rc<DeviceInbox>,
+    port: Rc<LocalChannel>,
+    client: NbdClient,
+    socket: Option<Rc<Handle>>,
+    /// Numbers the connections, so that events from an earlier one are ignored.
+    epoch: u64,
+    /// `None` while a send is in flight.
+    batch: Option<TxBatch>,
+    tick_at: Mono,
+    /// The time of the next connection attempt. `NEVER` while connected or connecting.
+    call_at: Mono,
+    close_by: Mono,
+    has_said_goodbye: bool,
+    /// Local copies of the values published in `ConnectionStatus`.
+    overtaken: Option<u64>,
+    is_slow: bool,
+    _life: Box<dyn Send>,
+}
+
+impl ConnectionDriver {
+    pub fn new(
+        (context, lane): (&ReactorContext, u8),
+        (shared, served): (Arc<ConnectionShared>, &ServedDevice),
+        (socket, export): (OwnedFd, Export),
+        life: Box<dyn Send>,
+    ) -> ConnectionDriver {
+        let (ring, inbox) = (Rc::clone(context.ring()), Rc::<DeviceInbox>::default());
+        ring.set_spins(false);
+        let mut link = ConnectionDriver {
+            me: context.resident_ref(lane),
+            lane,
+            port: LocalChannel::open(served, 0, &inbox, &ring),
+            client: NbdClient::new(export, shared.address.timeout, ring.completions().clone()),
+            shared,
+            ring,
+            inbox,
+            socket: None,
+            epoch: 0,
+            batch: None,
+            tick_at: Mono::ZERO,
+            call_at: Mono::NEVER,
+            close_by: Mono::NEVER,
+            has_said_goodbye: false,
+            overtaken: None,
+            is_slow: false,
+            _life: life,
+        };
+        link.take(socket);
+        link
+    }
+
+    fn token(&self) -> u64 {
+        ReactorContext::token(self.lane, self.epoch)
+    }
+
+    fn take(&mut self, socket: OwnedFd) {
+        let socket = Handle::new(&self.ring, socket);
+        self.ring.receive(
+            &socket,
+            self.token(),
+            RxBatch { direct: None, staging: Buf::zeroed(RECEIVE_BYTES) },
+        );
+        (self.socket, self.batch) = (Some(socket), Some(TxBatch::default()));
+    }
+
+    fn hang_up(&mut self) {
+        if let Some(socket) = self.socket.take() {
+            net::cut(&*socket);
+            self.ring.cancel(&socket);
+        }
+        (self.epoch, self.batch) = (self.epoch + 1, None);
+    }
+
+    fn broke(&mut self, now: Mono, why: String) {
+        self.hang_up();
+        self.client.broke(now);
+        if !self.has_said_goodbye {
+            self.call_again(now, why);
+        }
+    }
+
+    fn call_again(&mut self, now: Mono, why: String) {
+        self.call_at = now + RECONNECT_DELAY;
+        if self.shared.condition().trouble.as_ref() != Some(&why) {
+            tracing::warn!("{}: {why}; connecting again", self.shared.name);
+        }
+        self.shared.condition().trouble = Some(why);
+    }
+
+    fn call(&mut self, now: Mono) {
+        self.call_at = Mono::NEVER;
+        let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
+        let body = move || {
+            let called = handshake::connect(&shared.address).map_err(|e| e.to_string());
+            // The message is not delivered if the device has been closed in the meantime.
+            let _ = me.tell(|link| link.called(called));
+        };
+        if let Err(e) = std::thread::Builder::new().name("nbd-call".into()).spawn(body) {
+            self.call_again(now, e.to_string());
+        }
+    }
+
+    fn called(&mut self, called: Result<(OwnedFd, Export), String>) {
+        let now = clock::now();
+        match called.and_then(|(socket, export)| self.client.connected(now, &export).map(|()| socket)) {
+            Ok(socket) => {
+                self.take(socket);
+                let mut condition = self.shared.condition();
+                (condition.trouble, condition.has_given_up) = (None, false);
+                tracing::info!("{}: connected again", self.shared.name);
+            }
+            Err(why) => self.call_again(now, why),
+        }
+        self.publish();
+    }
+
+    /// Publishes any data loss. This must happen before requests complete.
+    fn publish(&mut self) {
+        let name = &self.shared.name;
+        if let Some(why) = self.client.take_loss() {
+            tracing::error!(
+                "{name}: the server has not flushed what it took: {why}. What was written since the last flush may be lost; \
+                 flushes fail until it is written again, or the loss is accepted"
+            );
+            // `WriteLossTracker` learns of a loss through a failed flush.
+            let _ = self.shared.losses.flush(|| Err(why), || Some(why));
+        }
+        let overtaken = self.client.overtaken();
+        if overtaken != self.overtaken {
+            if let (None, Some(at)) = (self.overtaken, overtaken) {
+                tracing::error!(
+                    "{name}: the server made a write of a broken connection after a newer one, at byte {at}"
+                );
+            }
+            self.overtaken = overtaken;
+            self.shared.condition().overtaken = overtaken;
+        }
+    }
+
+    pub fn accept_overtaken(&mut self) {
+        self.client.accept_overtaken();
+        self.publish();
+    }
+
+    /// Flushes, disconnects gracefully and stops the thread.
+    pub fn close(&mut self) {
+        self.port.close();
+        self.close_by = self.close_by.min(clock::now() + FINAL_FLUSH_TIMEOUT);
+    }
+
+    fn send(&mut self, now: Mono) {
+        let is_closing = self.close_by != Mono::NEVER;
+        let is_settled = is_closing && self.client.settle();
+        let token = self.token();
+        let (Some(socket), Some(batch)) = (&self.socket, &mut self.batch) else { return };
+        if self.has_said_goodbye {
+            return;
+        }
+        if is_settled {
+            self.has_said_goodbye = true;
+            batch.put(&wire::request(RequestHeader {
+                cookie: u64::MAX,
+                kind: NbdCommand::Disconnect,
+                offset: 0,
+                len: 0,
+            }));
+        } else {
+            self.client.fill(now, batch);
+        }
+        if let Some(batch) = self.batch.take_if(|batch| batch.total > 0) {
+            self.ring.send(socket, token, batch);
+        }
+    }
+
+    fn happened(&mut self, now: Mono, event: Event) -> Result<(), String> {
+        let Some(socket) = self.socket.clone() else { return Ok(()) };
+        match event {
+            Event::Received { token, batch, result } if token == self.epoch => {
+                let bytes = result.map_err(|e| e.to_string())?;
+                if bytes == 0 {
+                    return Err("the server ended the connection".into());
+                }
+                self.client.received(now, &batch.staging[..bytes])?;
+                self.ring.receive(&socket, self.token(), batch);
+            }
+            Event::Sent { token, mut batch, result } if token == self.epoch => {
+                batch.cut(result.map_err(|e| e.to_string())?);
+                if batch.total > 0 {
+                    self.ring.send(&socket, self.token(), batch);
+                } else {
+                    // Keep the batch's memory for the next send.
+                    batch.headers.clear();
+                    self.batch = Some(batch);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl reactor::Handler for ConnectionDriver {
+    fn event(&mut self, now: Mono, event: Event) {
+        if let Err(why) = self.happened(now, event) {
+            self.broke(now, why);
+        }
+        self.publish();
+    }
+
+    fn turn(&mut self, now: Mono) -> bool {
+        self.inbox.refresh.borrow_mut().clear();
+        for (_, request) in self.inbox.requests.borrow_mut().drain(..) {
+            self.client.submit(now, request);
+        }
+        if now >= self.tick_at {
+            self.tick_at = now + TICK_INTERVAL;
+            if let Err(why) = self.client.tick(now) {
+                self.broke(now, why);
+            }
+            self.is_slow = self.client.waited(now) >= SLOW_REPLY_THRESHOLD;
+            let mut condition = self.shared.condition();
+            (condition.has_given_up, condition.is_slow) = (self.client.has_given_up(now), self.is_slow);
+            drop(condition);
+            self.publish();
+        }
+        self.send(now);
+        if self.close_by != Mono::NEVER && (now >= self.close_by || self.socket.is_none()) {
+            (self.close_by, self.call_at) = (Mono::NEVER, Mono::NEVER);
+            self.me.home().stop();
+        } else if now >= self.call_at {
+            self.call(now);
+        }
+        !self.ring.completions().is_empty()
+    }
+
+    fn deadline(&self) -> Mono {
+        let is_idle = self.socket.is_some() && !self.client.is_busy() && !self.is_slow;
+        if is_idle { self.close_by } else { self.tick_at }
+    }
+}
+
+impl Drop for ConnectionDriver {
+    fn drop(&mut self) {
+        let now = clock::now();
+        self.port.close();
+        self.hang_up();
+        self.inbox.requests.borrow_mut().drain(..).for_each(|(_, request)| self.client.submit(now, request));
+        self.client.end(now);
+        self.publish();
+    }
+}

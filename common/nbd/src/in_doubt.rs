@@ -1,0 +1,110 @@
+//! In-doubt writes: those that were in flight when a connection broke. The server may still execute them after newer writes from
+//! the next connection, and the protocol cannot cancel them. The client therefore monitors the sectors that have since received
+//! different data. If such a sector contains the old write's data again, it was overtaken, and returns errors until it is
+//! rewritten.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::change::{ChangeContent, DataChange};
+
+pub(crate) const SECTOR: u64 = 512;
+/// The memory limit for in-doubt writes. Beyond it, the oldest are no longer monitored.
+const IN_DOUBT_BYTES_MAX: u64 = 128 << 20;
+const IN_DOUBT_WRITES_MAX: usize = 1024;
+
+struct InDoubtWrite {
+    old: DataChange,
+    /// Maps the offset of each sector with newer data to the cookie of the first read that must see that data.
+    newer: BTreeMap<u64, u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct InDoubtWrites {
+    all: VecDeque<InDoubtWrite>,
+    /// The offsets of the sectors that a stale write has overwritten.
+    overtaken: BTreeSet<u64>,
+}
+
+/// Returns the data that a change leaves in a sector. Servers zero trimmed ranges.
+fn sector(content: &ChangeContent, at: u64) -> &[u8] {
+    content.data(at, at + SECTOR).unwrap_or(&[0; SECTOR as usize])
+}
+
+impl InDoubtWrites {
+    pub fn add(&mut self, old: DataChange) {
+        self.all.push_back(InDoubtWrite { old, newer: BTreeMap::new() });
+        let cost = |all: &VecDeque<InDoubtWrite>| all.iter().map(|d| d.old.end - d.old.start).sum::<u64>();
+        while self.all.len() > IN_DOUBT_WRITES_MAX || cost(&self.all) > IN_DOUBT_BYTES_MAX {
+            self.all.pop_front();
+        }
+    }
+
+    /// Stops monitoring a range, because its content is undefined while a change is in flight.
+    pub fn begins(&mut self, start: u64, end: u64) {
+        for doubt in &mut self.all {
+            while let Some((&at, _)) = doubt.newer.range(start..end).next() {
+                doubt.newer.remove(&at);
+            }
+        }
+    }
+
+    /// Records a completed change, which reads from `cookie` on must see.
+    pub fn made(&mut self, change: &DataChange, cookie: u64) {
+        self.overtaken.retain(|at| !(change.start..change.end).contains(at));
+        for InDoubtWrite { old, newer } in &mut self.all {
+            for at in (old.start.max(change.start)..old.end.min(change.end)).step_by(SECTOR as usize) {
+                if matches!(change.content, ChangeContent::Trim)
+                    || sector(&change.content, at) == sector(&old.content, at)
+                {
+                    newer.remove(&at);
+                } else {
+                    newer.insert(at, cookie);
+                }
+            }
+        }
+    }
+
+    /// Whether data read from this range must be checked.
+    pub fn watches(&self, start: u64, end: u64) -> bool {
+        self.overtaken.range(start..end).next().is_some()
+            || self.all.iter().any(|doubt| doubt.newer.range(start..end).next().is_some())
+    }
+
+    /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overtaken sector.
+    pub fn judge(&mut self, start: u64, bytes: &[u8], cookie: u64) -> Option<u64> {
+        let end = start + bytes.len() as u64;
+        for InDoubtWrite { old, newer } in &self.all {
+            let is_old = |at: u64| bytes[(at - start) as usize..].starts_with(sector(&old.content, at));
+            let found = newer.range(start..end).filter(|(at, since)| cookie >= **since && is_old(**at));
+            self.overtaken.extend(found.map(|(at, _)| *at));
+        }
+        self.overtaken.range(start..end).next().copied()
+    }
+
+    /// Returns the first monitored range at or after `from`, at most `bytes` long.
+    pub fn next_watched(&self, from: u64, bytes: u64) -> Option<(u64, u64)> {
+        let firsts = self.all.iter().filter_map(|doubt| doubt.newer.range(from..).next());
+        let start = *firsts.min()?.0;
+        let lasts = self.all.iter().filter_map(|doubt| doubt.newer.range(start..start + bytes).next_back());
+        Some((start, lasts.max()?.0 + SECTOR))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Stops monitoring, because no more writes from old connections are expected.
+    pub fn end(&mut self) {
+        self.all.clear();
+    }
+
+    pub fn overtaken(&self) -> Option<u64> {
+        self.overtaken.first().copied()
+    }
+
+    /// Accepts the current content of the overtaken sectors.
+    pub fn accept(&mut self) {
+        let overtaken = std::mem::take(&mut self.overtaken);
+        self.all.iter_mut().for_each(|doubt| doubt.newer.retain(|at, _| !overtaken.contains(at)));
+    }
+}

@@ -1,0 +1,374 @@
+//! A reactor thread that several engines share, so that a request passes between them without a thread switch.
+//!
+//! ```text
+//!            ┌─────────────────────── Home: one thread, one ring ───────────────────────┐
+//!   sockets ─┤ event in lane n ──▶ handler n                                            │
+//!   files   ─┤ completed block requests ──▶ their frames                                │
+//!   jobs    ─┤ Home::run, ResidentRef::tell/ask ──▶ run on this thread                  │
+//!            │ then each handler's `turn`, in installation order, until all are idle    │
+//!            └──────────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Each engine installs a handler (a `Handler`), which tags its ring operations with its own token range (a lane, see
+//! [`ReactorContext::token`]). Its events come back with that tag removed. Handlers communicate only through block channels and
+//! shared inboxes, so no handler is borrowed while another one runs.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::io;
+use std::marker::PhantomData;
+use std::rc::Rc;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{JoinHandle, ThreadId};
+use std::time::Duration;
+
+use base::Mono;
+
+use crate::relay::{RelayMessage, RelayTable};
+use crate::{Event, Mailbox, MailboxSender, Ring, clock};
+
+/// The number of low token bits that a handler may use freely.
+const TOKEN_RANGE_SHIFT: u32 = 56;
+/// The maximum number of handlers per reactor.
+const HANDLERS_MAX: usize = 255;
+/// The longest time that an idle reactor sleeps.
+const SLEEP_MAX: Duration = Duration::from_secs(3600);
+
+/// An engine's event handler, which runs on a reactor ([`ReactorThread`]).
+pub trait Handler: Any {
+    /// Handles an event of one of the handler's operations, or [`Event::Woken`], which tells all handlers that messages may be
+    /// waiting.
+    fn event(&mut self, now: Mono, event: Event);
+    /// Does pending work, after all events have been delivered. Returns true if there was any.
+    fn turn(&mut self, now: Mono) -> bool;
+    /// Returns the latest time at which `turn` must be called again.
+    fn deadline(&self) -> Mono;
+}
+
+type ReactorJob = Box<dyn FnOnce(&Rc<ReactorContext>) + Send>;
+type HandlerSlot = Option<Rc<RefCell<dyn Handler>>>;
+
+/// A handle to a reactor thread. Clones refer to the same thread.
+#[derive(Clone)]
+pub struct ReactorThread {
+    jobs: MailboxSender<ReactorJob>,
+    carried: MailboxSender<RelayMessage>,
+    thread: ThreadId,
+    name: Arc<str>,
+    /// The thread's join handle, until a caller takes it.
+    ends: SharedJoinHandle,
+}
+
+type SharedJoinHandle = Arc<Mutex<Option<JoinHandle<()>>>>;
+
+impl fmt::Debug for ReactorThread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Home({})", self.name)
+    }
+}
+
+/// The reactor's resources, available to handlers and jobs on its thread.
+pub struct ReactorContext {
+    home: ReactorThread,
+    ring: Rc<Ring>,
+    residents: RefCell<Vec<HandlerSlot>>,
+    pub(crate) doors: RelayTable,
+    /// Whether messages may be waiting.
+    mail: Cell<bool>,
+    stopping: Cell<bool>,
+}
+
+/// The reason why a request to a reactor got no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReactorCallError {
+    /// The thread has exited, or the handler has been removed.
+    #[error("the engine has ended")]
+    Gone,
+    /// The thread did not reply in time.
+    #[error("the engine did not answer in time")]
+    TimedOut,
+}
+
+impl ReactorThread {
+    /// Starts a reactor thread called `name`. Fails if io_uring is unavailable.
+    pub fn start(name: &str) -> io::Result<ReactorThread> {
+        let (tell, told) = sync_channel(1);
+        let given: Arc<str> = name.into();
+        let ends = SharedJoinHandle::default();
+        let theirs = Arc::clone(&ends);
+        let body = move || match make(given, theirs) {
+            Ok((context, jobs, carried)) => {
+                let _ = tell.send(Ok(context.home.clone()));
+                context.work(&jobs, &carried);
+            }
+            Err(e) => drop(tell.send(Err(e))),
+        };
+        let thread = std::thread::Builder::new().name(name.into()).spawn(body)?;
+        *ends.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
+        told.recv().map_err(|_| io::Error::other("the thread ended at its start"))?
+    }
+
+    /// Queues `job` to run on the reactor. Returns false if the thread has exited or its mailbox is full.
+    #[must_use]
+    pub fn run(&self, job: impl FnOnce(&Rc<ReactorContext>) + Send + 'static) -> bool {
+        self.jobs.send(Box::new(job)).is_ok()
+    }
+
+    /// Runs `job` on the reactor and waits up to `limit` for its result. The reactor's own thread must not call this.
+    pub fn ask<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        job: impl FnOnce(&Rc<ReactorContext>) -> T + Send + 'static,
+    ) -> Result<T, ReactorCallError> {
+        debug_assert!(!self.is_here(), "a thread that asks itself waits for ever");
+        let (answer, answered) = sync_channel(1);
+        if !self.run(move |context| drop(answer.send(job(context)))) {
+            return Err(ReactorCallError::Gone);
+        }
+        answered.recv_timeout(limit).map_err(|e| match e {
+            RecvTimeoutError::Timeout => ReactorCallError::TimedOut,
+            RecvTimeoutError::Disconnected => ReactorCallError::Gone,
+        })
+    }
+
+    /// Creates a handler on the reactor. `make` receives the reactor's context and the handler's token range.
+    pub fn install<R: Handler>(
+        &self,
+        limit: Duration,
+        make: impl FnOnce(&Rc<ReactorContext>, u8) -> io::Result<R> + Send + 'static,
+    ) -> io::Result<HandlerRef<R>> {
+        let home = self.clone();
+        let made = self.ask(limit, move |context| {
+            let lane = context.free_lane()?;
+            let resident = Rc::new(RefCell::new(make(context, lane)?));
+            context.residents.borrow_mut()[usize::from(lane)] = Some(resident);
+            io::Result::Ok(lane)
+        });
+        let lane = made.map_err(io::Error::other)??;
+        Ok(HandlerRef { home, lane, of: PhantomData })
+    }
+
+    /// Whether the caller is running on the reactor's thread.
+    pub fn is_here(&self) -> bool {
+        std::thread::current().id() == self.thread
+    }
+
+    /// Stops the reactor after its current loop iteration. The handlers are dropped on its thread.
+    pub fn stop(&self) {
+        // If the thread has exited, it is already stopped.
+        let _ = self.run(|context| context.stopping.set(true));
+    }
+
+    /// Waits until the stopped thread has exited and the kernel has finished its operations. The reactor's own thread must not
+    /// call this.
+    pub fn join(&self) {
+        let thread = self.ends.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if thread.is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("{}: the thread panicked", self.name);
+        }
+    }
+
+    pub(crate) fn carried(&self) -> &MailboxSender<RelayMessage> {
+        &self.carried
+    }
+}
+
+type ReactorParts = (Rc<ReactorContext>, Mailbox<ReactorJob>, Mailbox<RelayMessage>);
+
+fn make(name: Arc<str>, ends: SharedJoinHandle) -> io::Result<ReactorParts> {
+    let ring = Ring::new()?;
+    let jobs = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
+    let carried = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
+    let thread = std::thread::current().id();
+    let home = ReactorThread { jobs: jobs.post(), carried: carried.post(), thread, name, ends };
+    let context = ReactorContext {
+        home,
+        ring,
+        residents: RefCell::default(),
+        doors: RelayTable::default(),
+        mail: Cell::new(false),
+        stopping: Cell::new(false),
+    };
+    Ok((Rc::new(context), jobs, carried))
+}
+
+impl ReactorContext {
+    /// The thread's ring.
+    pub fn ring(&self) -> &Rc<Ring> {
+        &self.ring
+    }
+
+    /// Returns a handle to this reactor.
+    pub fn home(&self) -> &ReactorThread {
+        &self.home
+    }
+
+    /// Tags `token`, which must be below 2^56, with the token range `lane`.
+    pub fn token(lane: u8, token: u64) -> u64 {
+        debug_assert!(token >> TOKEN_RANGE_SHIFT == 0, "the token reaches into the lane");
+        u64::from(lane) << TOKEN_RANGE_SHIFT | token
+    }
+
+    /// Returns a reference to the handler of `lane`, which must be an `R`. A handler passes this to the threads that it starts.
+    pub fn resident_ref<R: Handler>(&self, lane: u8) -> HandlerRef<R> {
+        HandlerRef { home: self.home.clone(), lane, of: PhantomData }
+    }
+
+    fn free_lane(&self) -> io::Result<u8> {
+        let mut residents = self.residents.borrow_mut();
+        // Operations of a removed handler may still complete, so token ranges are reused as late as possible.
+        if residents.len() < HANDLERS_MAX {
+            residents.push(None);
+            return Ok(residents.len() as u8 - 1);
+        }
+        let free = residents.iter().position(Option::is_none);
+        free.map(|lane| lane as u8)
+            .ok_or_else(|| io::Error::other("the thread has no room for another engine"))
+    }
+
+    fn resident(&self, lane: usize) -> Option<Rc<RefCell<dyn Handler>>> {
+        self.residents.borrow().get(lane).cloned().flatten()
+    }
+
+    fn work(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, carried: &Mailbox<RelayMessage>) {
+        let mut now = clock::now();
+        while !self.stopping.get() {
+            if let Err(e) = self.ring.turn(self.deadline(now)) {
+                tracing::error!("{}: the ring failed: {e}", self.home.name);
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            now = clock::now();
+            while self.progress(now, jobs, carried) {}
+        }
+        // The ring may still have requests of these channels in flight. It waits for them when it is dropped.
+        self.doors.clear();
+        self.residents.borrow_mut().clear();
+        // Complete the requests that the handlers failed while being dropped.
+        self.ring.completions().run();
+    }
+
+    fn deadline(&self, now: Mono) -> Mono {
+        let latest = now + SLEEP_MAX;
+        let residents = self.residents.borrow();
+        residents.iter().flatten().map(|r| r.borrow().deadline()).fold(latest, Mono::min)
+    }
+
+    fn progress(
+        self: &Rc<Self>,
+        now: Mono,
+        jobs: &Mailbox<ReactorJob>,
+        carried: &Mailbox<RelayMessage>,
+    ) -> bool {
+        let mut any = false;
+        while let Some(event) = self.ring.next_event() {
+            any = true;
+            self.event(now, event);
+        }
+        if self.mail.take() {
+            while let Some(job) = jobs.take() {
+                any = true;
+                job(self);
+            }
+            while let Some(mail) = carried.take() {
+                any = true;
+                self.doors.carry(self, mail);
+            }
+        }
+        any |= self.ring.complete() > 0;
+        self.each_resident(|resident| any |= resident.turn(now));
+        any
+    }
+
+    fn each_resident(&self, mut visit: impl FnMut(&mut dyn Handler)) {
+        let count = self.residents.borrow().len();
+        for lane in 0..count {
+            if let Some(resident) = self.resident(lane) {
+                visit(&mut *resident.borrow_mut());
+            }
+        }
+    }
+
+    fn event(&self, now: Mono, mut event: Event) {
+        let lane = match &mut event {
+            Event::Accepted { token, .. }
+            | Event::Received { token, .. }
+            | Event::Sent { token, .. }
+            | Event::Connected { token, .. }
+            | Event::Ready { token } => {
+                let lane = *token >> TOKEN_RANGE_SHIFT;
+                *token &= (1 << TOKEN_RANGE_SHIFT) - 1;
+                lane as usize
+            }
+            Event::Woken => {
+                self.mail.set(true);
+                return self.each_resident(|resident| resident.event(now, Event::Woken));
+            }
+        };
+        if let Some(resident) = self.resident(lane) {
+            resident.borrow_mut().event(now, event);
+        }
+    }
+}
+
+/// A reference to a handler, usable from any thread.
+pub struct HandlerRef<R> {
+    home: ReactorThread,
+    lane: u8,
+    of: PhantomData<fn(R)>,
+}
+
+impl<R> Clone for HandlerRef<R> {
+    fn clone(&self) -> Self {
+        HandlerRef { home: self.home.clone(), lane: self.lane, of: PhantomData }
+    }
+}
+
+impl<R> fmt::Debug for HandlerRef<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ResidentRef({:?}, lane {})", self.home, self.lane)
+    }
+}
+
+impl<R: Handler> HandlerRef<R> {
+    /// Returns the handler's reactor.
+    pub fn home(&self) -> &ReactorThread {
+        &self.home
+    }
+
+    /// Queues `job` to run with the handler. Returns false if the thread has exited or its mailbox is full.
+    #[must_use]
+    pub fn tell(&self, job: impl FnOnce(&mut R) + Send + 'static) -> bool {
+        let lane = self.lane;
+        self.home.run(move |context| {
+            with(context, lane, job);
+        })
+    }
+
+    /// Runs `job` with the handler and waits up to `limit` for its result.
+    pub fn ask<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        job: impl FnOnce(&mut R) -> T + Send + 'static,
+    ) -> Result<T, ReactorCallError> {
+        let lane = self.lane;
+        self.home.ask(limit, move |context| with(context, lane, job))?.ok_or(ReactorCallError::Gone)
+    }
+
+    /// Removes the handler and drops it on its reactor's thread.
+    pub fn remove(&self, limit: Duration) -> Result<(), ReactorCallError> {
+        let lane = usize::from(self.lane);
+        self.home.ask(limit, move |context| {
+            let gone = context.residents.borrow_mut().get_mut(lane).and_then(Option::take);
+            drop(gone);
+        })
+    }
+}
+
+fn with<R: Handler, T>(context: &ReactorContext, lane: u8, job: impl FnOnce(&mut R) -> T) -> Option<T> {
+    let resident = context.resident(usize::from(lane))?;
+    let mut resident = resident.borrow_mut();
+    let any: &mut dyn Any = &mut *resident;
+    any.downcast_mut::<R>().map(job)
+}

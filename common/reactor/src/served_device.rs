@@ -1,0 +1,171 @@
+//! A [`BlockDevice`] whose requests a handler on a reactor serves.
+//!
+//! ```text
+//!   on the reactor's thread  Port::submit ───────────────────────▶ Inbox ─▶ the handler's `turn`
+//!   on any other thread      relay ══message══▶ Port::submit ────▶   │             │
+//!                                             CompletionQueue ◀──────┴─────────────┘
+//! ```
+//!
+//! The device is shared between threads. Its [`LocalChannel`] belongs to the reactor's thread, which looks it up by the device's number.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+
+use crate::{ReactorThread, Ring, relay};
+use block::{
+    BlockDevice, Channel, ChannelContext, CompletionQueue, Features, Geometry, IoError, IoErrorKind, Request,
+    ResizeWatcher, ResizeWatchers,
+};
+
+/// Pending work from the devices' users. The handler checks it in every loop iteration.
+#[derive(Default)]
+pub struct DeviceInbox {
+    /// Requests with the key of their device.
+    pub requests: RefCell<VecDeque<(u32, Request)>>,
+    /// The keys of the devices whose size must be reread.
+    pub refresh: RefCell<Vec<u32>>,
+}
+
+/// A served device's channel for users on the reactor's thread.
+pub struct LocalChannel {
+    number: u64,
+    key: u32,
+    inbox: Rc<DeviceInbox>,
+    completions: CompletionQueue,
+    gone: Cell<bool>,
+}
+
+thread_local! {
+    /// The ports of this thread's handlers, by device number.
+    static PORTS: RefCell<HashMap<u64, Rc<LocalChannel>>> = RefCell::default();
+}
+
+impl LocalChannel {
+    /// Opens the port of `device`, which queues its requests in `inbox` under `key`.
+    pub fn open(device: &ServedDevice, key: u32, inbox: &Rc<DeviceInbox>, ring: &Ring) -> Rc<LocalChannel> {
+        let port = Rc::new(LocalChannel {
+            number: device.number,
+            key,
+            inbox: Rc::clone(inbox),
+            completions: ring.completions().clone(),
+            gone: Cell::new(false),
+        });
+        PORTS.with_borrow_mut(|ports| ports.insert(device.number, Rc::clone(&port)));
+        port
+    }
+
+    /// Closes the port, so that later requests fail.
+    pub fn close(&self) {
+        self.gone.set(true);
+        // An exiting thread may already have dropped its ports.
+        let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&self.number));
+    }
+}
+
+impl Channel for LocalChannel {
+    fn submit(&self, request: Request) {
+        if self.gone.get() {
+            self.completions.push(request, Err(IoErrorKind::Gone.into()));
+        } else {
+            self.inbox.requests.borrow_mut().push_back((self.key, request));
+        }
+    }
+}
+
+/// A block device that queues its requests for a reactor's handler, from any thread.
+pub struct ServedDevice {
+    me: Weak<ServedDevice>,
+    number: u64,
+    name: String,
+    home: ReactorThread,
+    facts: RwLock<(Geometry, Features)>,
+    watchers: ResizeWatchers,
+}
+
+impl fmt::Debug for ServedDevice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ServedDevice({})", self.name)
+    }
+}
+
+impl ServedDevice {
+    /// Creates a device that `home` serves once a [`LocalChannel`] has been opened there.
+    pub fn new(
+        name: &str,
+        home: &ReactorThread,
+        geometry: Geometry,
+        features: Features,
+    ) -> Arc<ServedDevice> {
+        static NUMBERS: AtomicU64 = AtomicU64::new(1);
+        Arc::new_cyclic(|me| ServedDevice {
+            me: Weak::clone(me),
+            number: NUMBERS.fetch_add(1, Ordering::Relaxed),
+            name: name.to_owned(),
+            home: home.clone(),
+            facts: RwLock::new((geometry, features)),
+            watchers: ResizeWatchers::default(),
+        })
+    }
+
+    /// The name in the registry.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Stores the current geometry and features, and notifies the watchers if the geometry has changed.
+    pub fn update(&self, geometry: Geometry, features: Features) {
+        let mut facts = self.facts.write().unwrap_or_else(PoisonError::into_inner);
+        let old = std::mem::replace(&mut *facts, (geometry, features));
+        drop(facts);
+        if old.0 != geometry {
+            tracing::info!("{}: {} bytes, were {}", self.name, geometry.size_bytes, old.0.size_bytes);
+            self.watchers.notify(geometry);
+        }
+    }
+
+    fn facts(&self) -> (Geometry, Features) {
+        *self.facts.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn port(number: u64) -> Option<Rc<LocalChannel>> {
+        PORTS.with_borrow(|ports| ports.get(&number).cloned())
+    }
+}
+
+impl BlockDevice for ServedDevice {
+    fn geometry(&self) -> Geometry {
+        self.facts().0
+    }
+
+    fn features(&self) -> Features {
+        self.facts().1
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        if !self.home.is_here() {
+            let me = self.me.upgrade().ok_or(IoErrorKind::Gone)?;
+            return relay(me, &self.home, context);
+        }
+        let port = ServedDevice::port(self.number).ok_or(IoErrorKind::Gone)?;
+        Ok(port)
+    }
+
+    /// Asks the handler to reread the size, and returns the last known geometry. The watchers receive the result.
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        let number = self.number;
+        let asked = self.home.run(move |_| {
+            if let Some(port) = ServedDevice::port(number) {
+                port.inbox.refresh.borrow_mut().push(port.key);
+            }
+        });
+        if asked { Ok(self.geometry()) } else { Err(IoErrorKind::Gone.into()) }
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.watchers.add(watcher);
+    }
+}

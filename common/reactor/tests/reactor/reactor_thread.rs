@@ -1,0 +1,107 @@
+//! Tests a device that belongs to one reactor thread, and is used from other threads.
+
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::Mono;
+use block::{
+    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, MemoryDevice, Op,
+    ResizeWatcher,
+};
+use plinth_reactor::{BlockingDevice, Event, Handler, ReactorCallError, ReactorThread, relay};
+use testkit::wait::wait_for;
+
+#[derive(Debug)]
+struct ReactorBoundDevice {
+    home: ReactorThread,
+    memory: MemoryDevice,
+}
+
+impl BlockDevice for ReactorBoundDevice {
+    fn geometry(&self) -> Geometry {
+        self.memory.geometry()
+    }
+    fn features(&self) -> Features {
+        self.memory.features()
+    }
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        if self.home.is_here() {
+            return self.memory.open(context);
+        }
+        let there = ReactorBoundDevice { home: self.home.clone(), memory: self.memory.clone() };
+        relay(Arc::new(there), &self.home, context)
+    }
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.memory.watch(watcher);
+    }
+}
+
+#[test]
+fn requests_go_to_the_home_and_come_back() {
+    let home = ReactorThread::start("home").unwrap();
+    let device: Arc<dyn BlockDevice> =
+        Arc::new(ReactorBoundDevice { home: home.clone(), memory: MemoryDevice::new(1 << 20, 512) });
+    std::thread::scope(|scope| {
+        for n in 0..3u8 {
+            let device = Arc::clone(&device);
+            scope.spawn(move || {
+                let blocking = BlockingDevice::open(device).unwrap();
+                let at = u64::from(n) * 65536;
+                for round in 0..50u8 {
+                    blocking.write(at, &[n * 50 + round; 8192], false).unwrap();
+                    assert_eq!(&*blocking.read(at, 8192).unwrap(), &[n * 50 + round; 8192][..]);
+                }
+                let beyond = blocking.read(1 << 20, 512).unwrap_err();
+                assert_eq!(beyond.kind, IoErrorKind::OutOfRange);
+            });
+        }
+    });
+    let blocking = BlockingDevice::open(device).unwrap();
+    home.stop();
+    home.join();
+    assert!(!home.run(|_| ()));
+    assert_eq!(blocking.apply(Op::Flush, 0, 0).unwrap_err().kind, IoErrorKind::Gone);
+}
+
+struct Counter {
+    heard: Mono,
+    woken: u32,
+    due: Mono,
+}
+
+impl Handler for Counter {
+    fn event(&mut self, now: Mono, _: Event) {
+        self.heard = now;
+    }
+    fn turn(&mut self, now: Mono) -> bool {
+        if now < self.due {
+            return false;
+        }
+        self.due = Mono::NEVER;
+        self.woken += 1;
+        true
+    }
+    fn deadline(&self) -> Mono {
+        self.due
+    }
+}
+
+#[test]
+fn residents_are_asked_told_and_woken_in_time() {
+    let limit = Duration::from_secs(10);
+    let home = ReactorThread::start("home").unwrap();
+    let make = |_: &Rc<_>, _| Ok(Counter { heard: Mono::ZERO, woken: 0, due: Mono::NEVER });
+    let counter = home.install(limit, make).unwrap();
+    assert!(counter.tell(|c| c.due = plinth_reactor::clock::now() + Duration::from_millis(20)));
+    let woken = || counter.ask(limit, |c| c.woken);
+    wait_for("the wakeup", || woken() != Ok(0));
+    assert_eq!(woken(), Ok(1));
+    // An event after a sleep must not get a timestamp from before the sleep.
+    std::thread::sleep(Duration::from_millis(50));
+    let now = plinth_reactor::clock::now();
+    assert!(counter.ask(limit, |c| c.heard).unwrap() >= now);
+    counter.remove(limit).unwrap();
+    assert_eq!(woken(), Err(ReactorCallError::Gone));
+    home.stop();
+}

@@ -1,0 +1,133 @@
+//! Non-blocking log output: a queue of lines, and a thread that writes them.
+//!
+//! ```text
+//!   any thread ── Lines::push, never blocks ──▶ queue ──▶ thread "log" ──▶ Out (may block indefinitely)
+//!                     └ queue full: the line is dropped and counted; the next line that fits reports the count
+//! ```
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::time::{Duration, Instant};
+
+/// The maximum number and total size of queued lines.
+const LINES_MAX: usize = 4096;
+const BYTES_MAX: usize = 1 << 20;
+
+/// A destination for log lines. Only one thread calls it, and it may block.
+pub(crate) trait LogSink: Send + 'static {
+    /// Writes one event, including its newline. If the write fails, the event is lost.
+    fn write(&mut self, line: &[u8]);
+}
+
+#[derive(Debug, Default)]
+struct QueueCounts {
+    /// The number of bytes that are not written yet.
+    waiting: AtomicUsize,
+    /// The number of lines dropped since the last line that was queued.
+    dropped: AtomicU64,
+}
+
+struct LogLine {
+    text: Vec<u8>,
+    /// The number of lines dropped before this one.
+    dropped: u64,
+}
+
+/// A handle to the log queue.
+#[derive(Clone, Debug)]
+pub(crate) struct LogQueue {
+    counts: Arc<QueueCounts>,
+    queue: SyncSender<LogLine>,
+}
+
+impl LogQueue {
+    /// Starts the thread that writes to `out`.
+    pub fn start(out: impl LogSink) -> io::Result<LogQueue> {
+        let (queue, lines) = sync_channel(LINES_MAX);
+        let counts = Arc::<QueueCounts>::default();
+        let theirs = Arc::clone(&counts);
+        std::thread::Builder::new().name("log".into()).spawn(move || write_all(&lines, &theirs, out))?;
+        Ok(LogQueue { counts, queue })
+    }
+
+    /// Queues a line. If the queue is full, drops and counts the line.
+    pub fn push(&self, text: Vec<u8>) {
+        let QueueCounts { waiting, dropped } = &*self.counts;
+        let bytes = text.len();
+        let fits = waiting.fetch_add(bytes, Ordering::AcqRel) + bytes <= BYTES_MAX;
+        let before = dropped.swap(0, Ordering::AcqRel);
+        if !fits || self.queue.try_send(LogLine { text, dropped: before }).is_err() {
+            waiting.fetch_sub(bytes, Ordering::AcqRel);
+            dropped.fetch_add(before + 1, Ordering::AcqRel);
+        }
+    }
+
+    /// Waits until all lines are written, but not longer than `limit`.
+    pub fn flush(&self, limit: Duration) {
+        let until = Instant::now() + limit;
+        while self.counts.waiting.load(Ordering::Acquire) > 0 && Instant::now() < until {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut out: impl LogSink) {
+    let missing =
+        |n: u64| format!("{n} lines of this log were dropped here: nobody took them\n").into_bytes();
+    loop {
+        let next = match lines.try_recv() {
+            Err(TryRecvError::Empty) => {
+                let dropped = counts.dropped.swap(0, Ordering::AcqRel);
+                if dropped > 0 {
+                    out.write(&missing(dropped));
+                }
+                lines.recv().ok()
+            }
+            next => next.ok(),
+        };
+        let Some(LogLine { text, dropped }) = next else { return };
+        if dropped > 0 {
+            out.write(&missing(dropped));
+        }
+        out.write(&text);
+        counts.waiting.fetch_sub(text.len(), Ordering::AcqRel);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes one line per permit.
+    struct Slow(Receiver<()>, SyncSender<String>);
+
+    impl LogSink for Slow {
+        fn write(&mut self, line: &[u8]) {
+            let _ = self.0.recv();
+            let _ = self.1.send(String::from_utf8_lossy(line).into_owned());
+        }
+    }
+
+    #[test]
+    fn nobody_waits_for_a_reader_that_stands_still_and_what_it_missed_is_counted() {
+        let (permit, permits) = sync_channel(2 * LINES_MAX);
+        let (tell, told) = sync_channel(2 * LINES_MAX);
+        let lines = LogQueue::start(Slow(permits, tell)).unwrap();
+        // The first line is either with the writer thread or still in the queue.
+        let all = LINES_MAX + 100;
+        (0..all).for_each(|n| lines.push(format!("{n}\n").into_bytes()));
+        lines.push(vec![b'x'; BYTES_MAX + 1]);
+        lines.flush(Duration::ZERO);
+        drop(permit);
+        lines.flush(Duration::from_secs(60));
+        lines.push(b"last\n".to_vec());
+        lines.flush(Duration::from_secs(60));
+        let said: Vec<String> = told.try_iter().collect();
+        let kept = said.iter().take_while(|line| line.trim_end().parse::<usize>().is_ok()).count();
+        assert!((LINES_MAX..=LINES_MAX + 1).contains(&kept), "{kept}");
+        let missing = format!("{} lines of this log were dropped here: nobody took them\n", all + 1 - kept);
+        assert_eq!(said[kept..], [missing, "last\n".into()]);
+    }
+}

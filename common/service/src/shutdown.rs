@@ -1,0 +1,94 @@
+//! Shutdown requests for a daemon.
+
+use std::io;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use anyhow::{Result, bail};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::iterator::Signals;
+
+/// The reason for a shutdown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShutdownReason {
+    /// An administrator requested it.
+    Request,
+    /// A signal, by its number.
+    Signal(i32),
+    /// An essential component failed.
+    Failed(String),
+}
+
+/// The receiver for a daemon's shutdown requests.
+#[derive(Debug)]
+pub struct ShutdownReceiver {
+    tell: SyncSender<ShutdownReason>,
+    told: Receiver<ShutdownReason>,
+}
+
+/// A handle for requesting a shutdown.
+#[derive(Clone, Debug)]
+pub struct ShutdownSender(SyncSender<ShutdownReason>);
+
+impl ShutdownSender {
+    /// Requests a shutdown. If there are several requests, the first one counts.
+    pub fn end(&self, why: ShutdownReason) {
+        // If the queue is full, the daemon is already shutting down.
+        let _ = self.0.try_send(why);
+    }
+}
+
+impl Default for ShutdownReceiver {
+    fn default() -> Self {
+        let (tell, told) = sync_channel(8);
+        ShutdownReceiver { tell, told }
+    }
+}
+
+impl ShutdownReceiver {
+    /// Returns a handle with which a subsystem can shut the daemon down.
+    pub fn teller(&self) -> ShutdownSender {
+        ShutdownSender(self.tell.clone())
+    }
+
+    /// Waits for a shutdown request. Returns an error if the cause is a failure.
+    pub fn wait(&self) -> Result<()> {
+        match self.told.recv() {
+            Ok(ShutdownReason::Request) => tracing::info!("asked to end"),
+            Ok(ShutdownReason::Signal(n)) => tracing::info!("signal {n}"),
+            Ok(ShutdownReason::Failed(why)) => bail!(why),
+            Err(_) => bail!("nobody is left who could end the daemon"),
+        }
+        Ok(())
+    }
+
+    /// Handles signals on a new thread. SIGTERM and SIGINT shut the daemon down, and a second one exits immediately. SIGHUP calls
+    /// `reread`. The signals that make keepalived dump its state are logged and ignored.
+    pub fn serve_signals(&self, mut reread: impl FnMut() + Send + 'static) -> io::Result<()> {
+        let ignored = [SIGUSR1, SIGUSR2].into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMIN() + 4);
+        let mut signals = Signals::new(ignored.chain([SIGTERM, SIGINT, SIGHUP]))?;
+        let teller = self.teller();
+        let body = move || {
+            let mut ending = false;
+            for number in signals.forever() {
+                if number == SIGHUP {
+                    reread();
+                    continue;
+                }
+                if ![SIGTERM, SIGINT].contains(&number) {
+                    tracing::info!(
+                        "ignoring signal {number}; `plinth status --json` shows the daemon's state"
+                    );
+                    continue;
+                }
+                if ending {
+                    tracing::warn!("signal {number} again: ending at once");
+                    crate::logging::flush();
+                    std::process::exit(128 + number);
+                }
+                ending = true;
+                teller.end(ShutdownReason::Signal(number));
+            }
+        };
+        std::thread::Builder::new().name("signals".into()).spawn(body).map(drop)
+    }
+}

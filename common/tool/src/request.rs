@@ -1,0 +1,30 @@
+//! Requests to the node daemon.
+
+use std::time::Duration;
+
+use base::Root;
+use control::{CallError, ControlClient};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The timeout for a request that the daemon can answer from its own state.
+pub const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a request that involves the kernel or other hosts.
+pub const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The polling interval for repeated requests.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Sends `op` with `body` to the daemon of `root`, and waits at most `limit`.
+pub fn ask<T: DeserializeOwned>(
+    root: &Root,
+    op: &str,
+    body: &impl Serialize,
+    limit: Duration,
+) -> Result<T, CallError> {
+    ControlClient::connect(root)?.call(op, body, limit)
+}
+
+/// Like `ask`, for a read-only request, which users with view-only access may also send.
+pub fn view<T: DeserializeOwned>(root: &Root, op: &str) -> Result<T, CallError> {
+    ControlClient::connect_to_view(root)?.call(op, &(), SHORT_REQUEST_TIMEOUT)
+}

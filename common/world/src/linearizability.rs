@@ -1,0 +1,195 @@
+//! Checks that all users of a block saw a single disk: each block is a register whose history must be linearizable.
+//!
+//! All written values are distinct, so it is enough to check zones (Gibbons and Korach, "Testing shared memories"). A value's
+//! zone extends from the earliest end to the latest start of the operations that wrote or read it. Two forward zones must not
+//! overlap, and no backward zone may lie within a forward zone. All discards produce the same zeroes, so a read of zeroes is
+//! rejected only if it is certainly wrong.
+
+use std::collections::BTreeMap;
+
+/// The history of one block. Time is an event counter.
+#[derive(Clone, Debug)]
+pub struct BlockRegister {
+    values: BTreeMap<u64, RegisterValue>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RegisterValue {
+    written_from: u64,
+    /// The earliest end of an operation that wrote or read the value. An unacknowledged write has none, and may take effect at
+    /// any later time.
+    first_end: u64,
+    last_begin: u64,
+    /// The time at which the write was acknowledged.
+    answered: u64,
+    is_seen: bool,
+    /// Whether the write is durable, for example because a later flush has completed.
+    is_durable: bool,
+    /// Whether the value reads as zeroes.
+    is_hole: bool,
+}
+
+/// The block's value before the first write.
+const INITIAL_VALUE: RegisterValue = RegisterValue {
+    written_from: 0,
+    first_end: 0,
+    last_begin: 0,
+    answered: 0,
+    is_seen: true,
+    is_durable: true,
+    is_hole: false,
+};
+
+impl Default for BlockRegister {
+    fn default() -> Self {
+        BlockRegister::holding(0)
+    }
+}
+
+impl BlockRegister {
+    /// Creates a register with the initial value `content` and no earlier history.
+    pub fn holding(content: u64) -> BlockRegister {
+        BlockRegister { values: BTreeMap::from([(content, INITIAL_VALUE)]) }
+    }
+
+    /// Records the start of a write of `value`. With `is_hole`, it is a discard, which `value` identifies but which reads as 0.
+    pub fn write_begins(&mut self, value: u64, now: u64, is_hole: bool) {
+        let (first_end, answered) = (u64::MAX, u64::MAX);
+        let value_of = RegisterValue {
+            written_from: now,
+            last_begin: now,
+            first_end,
+            answered,
+            is_hole,
+            ..INITIAL_VALUE
+        };
+        self.values.insert(value, RegisterValue { is_seen: false, is_durable: false, ..value_of });
+    }
+
+    /// Records that the write of `value` succeeded, and whether it is already durable.
+    pub fn write_ends(&mut self, value: u64, now: u64, is_durable: bool) {
+        if let Some(value) = self.values.get_mut(&value) {
+            value.first_end = value.first_end.min(now);
+            value.answered = value.answered.min(now);
+            value.is_seen = true;
+            value.is_durable |= is_durable;
+        }
+    }
+
+    /// Records the success of a flush that started at `began`.
+    pub fn flushed(&mut self, began: u64) {
+        self.values.values_mut().for_each(|value| value.is_durable |= value.answered < began);
+    }
+
+    /// Returns the writes that may have produced `content`.
+    fn origins(&self, content: u64) -> impl Iterator<Item = &RegisterValue> {
+        let is_it =
+            move |name: u64, of: &RegisterValue| if of.is_hole { content == 0 } else { name == content };
+        self.values.iter().filter(move |(name, of)| is_it(**name, of)).map(|(_, of)| of)
+    }
+
+    /// Records and checks a read that ran from `begin` to `now` and returned `content`.
+    pub fn read(&mut self, content: u64, begin: u64, now: u64) -> Result<(), String> {
+        let later = |of: &RegisterValue| {
+            self.values.values().any(|w| of.first_end < w.written_from && w.answered < begin)
+        };
+        let Some(from) = self.origins(content).map(|of| of.written_from).min() else {
+            return Err(format!("{content} was never written"));
+        };
+        if now < from {
+            return Err(format!("{content} was read before it was written"));
+        }
+        if self.origins(content).all(later) {
+            return Err(format!("{content} was read after something newer was written"));
+        }
+        if self.origins(content).count() == 1
+            && let Some(of) = self.values.get_mut(&content)
+        {
+            of.first_end = of.first_end.min(now);
+            of.last_begin = of.last_begin.max(begin);
+            of.is_seen = true;
+        }
+        Ok(())
+    }
+
+    /// Checks that a single order explains all recorded operations.
+    pub fn check(&self) -> Result<(), String> {
+        let seen: Vec<_> = self.values.iter().filter(|(_, v)| v.is_seen && !v.is_hole).collect();
+        for (name, a) in &seen {
+            if a.first_end >= a.last_begin {
+                continue;
+            }
+            for (other, b) in seen.iter().filter(|(other, _)| other != name) {
+                if a.first_end < b.last_begin && b.first_end < a.last_begin {
+                    return Err(format!("{name} {a:?} and {other} {b:?} cannot be in one order"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a disk that contains `content` has certainly not received the write of `value`.
+    pub fn is_older(&self, content: u64, value: u64) -> bool {
+        let Some(new) = self.values.get(&value) else { return false };
+        self.origins(content).all(|of| of.first_end < new.written_from)
+    }
+
+    /// Checks that `content` is legal after all disks have lost power: it must be the last flushed write, or a newer one.
+    pub fn survives(&self, content: u64) -> Result<(), String> {
+        let lost =
+            |of: &RegisterValue| self.values.values().any(|w| w.is_durable && of.first_end < w.written_from);
+        match self.origins(content).all(lost) {
+            true => Err(format!("{content} is there, and something newer was flushed: {:?}", self.values)),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the start of the write that produced `content`, and the first acknowledgment of a write that is certainly newer.
+    pub fn span(&self, content: u64) -> (u64, u64) {
+        let newer = |of: &RegisterValue| {
+            let after = self.values.values().filter(|w| of.first_end < w.written_from);
+            after.map(|w| w.answered).min().unwrap_or(u64::MAX)
+        };
+        let begin = self.origins(content).map(|of| of.written_from).min().unwrap_or(u64::MAX);
+        (begin, self.origins(content).map(newer).max().unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_value_after_a_new_one_is_found() {
+        let mut block = BlockRegister::default();
+        block.write_begins(1, 1, false);
+        block.write_ends(1, 2, false);
+        block.write_begins(2, 3, false);
+        block.read(2, 4, 5).unwrap();
+        assert_eq!(block.check(), Ok(()));
+        let mut good = block.clone();
+        good.read(1, 4, 6).unwrap();
+        assert_eq!(good.check(), Ok(()), "both reads were under way at a time");
+        block.read(1, 6, 7).unwrap();
+        assert!(block.check().is_err());
+        assert!(BlockRegister::default().read(7, 1, 2).is_err());
+    }
+
+    #[test]
+    fn what_was_flushed_or_discarded_is_not_forgotten() {
+        let mut block = BlockRegister::default();
+        block.write_begins(1, 1, false);
+        block.write_ends(1, 2, false);
+        assert_eq!((block.survives(0), block.is_older(0, 1)), (Ok(()), true));
+        block.flushed(3);
+        assert!(block.survives(0).is_err() && block.survives(1).is_ok());
+        block.write_begins(4, 4, true);
+        assert_eq!(
+            (block.read(1, 5, 6), block.read(0, 5, 6), block.span(1)),
+            (Ok(()), Ok(()), (1, u64::MAX))
+        );
+        block.write_ends(4, 7, true);
+        assert!(block.read(1, 8, 9).is_err() && block.read(0, 8, 9).is_ok() && block.survives(1).is_err());
+        assert_eq!((block.span(1), block.span(0).0), ((1, 7), 0));
+    }
+}

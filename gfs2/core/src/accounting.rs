@@ -1,0 +1,182 @@
+//! This node's pending statfs and quota changes, and the per-node files that record them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, MetaType, Owner, QuotaChange, StatfsChange};
+
+/// Capacity of [`LocalAccounting::unlimited`].
+const UNLIMITED_MAX: usize = 1 << 16;
+
+/// The quota mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum QuotaMode {
+    /// Usage is not tracked.
+    #[default]
+    Off,
+    /// Usage is tracked, but limits are not enforced.
+    Account,
+    /// Usage is tracked, and limits are enforced.
+    On,
+}
+
+/// The statfs and quota changes that this node has not yet merged into the shared files.
+#[derive(Debug)]
+pub struct LocalAccounting {
+    local: StatfsChange,
+    /// The value recorded in the node's `statfs_change` file.
+    noted: StatfsChange,
+    /// The address and content of that file's dinode block.
+    statfs: (u64, Arc<[u8]>),
+    /// Each owner's slot in `quota_change`, and its change in blocks.
+    quotas: HashMap<Owner, (usize, i64)>,
+    /// Free slots. All slots from `unused` on are free too.
+    free: BTreeSet<usize>,
+    unused: usize,
+    blocks: Vec<u64>,
+    each: usize,
+    /// Blocks of `quota_change` that are out of date.
+    touched: BTreeSet<usize>,
+    /// Owners that had no limit when the quota file was last read for them.
+    pub unlimited: BTreeSet<Owner>,
+    /// The glock of the quota file is overdue, so [`LocalAccounting::unlimited`] is used instead of the file.
+    pub is_quota_file_overdue: bool,
+}
+
+/// The changes recorded in one block of a node's `quota_change` file, with their slots in the block.
+pub fn noted_changes(block: &[u8]) -> impl Iterator<Item = (usize, QuotaChange)> {
+    let all = &block[HEADER_BYTES..];
+    // Nearly all blocks contain only zeroes.
+    let is_empty = all[0] == 0 && all[1..] == all[..all.len() - 1];
+    let records = if is_empty { &[] } else { all }.chunks_exact(QuotaChange::BYTES);
+    records.map(QuotaChange::read).enumerate().filter(|(_, record)| record.change != 0)
+}
+
+impl LocalAccounting {
+    /// Loads the changes from the dinode of `statfs_change` and the blocks of `quota_change`.
+    pub fn new(geometry: Geometry, statfs: (u64, Arc<[u8]>), changes: &[(u64, Vec<u8>)]) -> Self {
+        let local = StatfsChange::read(&statfs.1[Dinode::BYTES..]);
+        let each = (geometry.block_bytes - HEADER_BYTES) / QuotaChange::BYTES;
+        let mut accounts = LocalAccounting {
+            local,
+            noted: local,
+            statfs,
+            quotas: HashMap::new(),
+            free: BTreeSet::new(),
+            unused: 0,
+            blocks: changes.iter().map(|(at, _)| *at).collect(),
+            each,
+            touched: BTreeSet::new(),
+            unlimited: BTreeSet::new(),
+            is_quota_file_overdue: false,
+        };
+        let all = changes.iter().enumerate().flat_map(|(number, (_, block))| {
+            noted_changes(block).map(move |(place, record)| (number * each + place, record))
+        });
+        for (place, record) in all {
+            accounts.free.extend(accounts.unused..place);
+            accounts.unused = place + 1;
+            // If an owner has two records, merge them into the first.
+            match accounts.quotas.get_mut(&record.owner()) {
+                Some((first, change)) => {
+                    *change = change.saturating_add(record.change);
+                    accounts.touched.extend([*first / each, place / each]);
+                }
+                None => {
+                    accounts.quotas.insert(record.owner(), (place, record.change));
+                    continue;
+                }
+            }
+            accounts.free.insert(place);
+        }
+        accounts
+    }
+
+    pub fn local(&self) -> StatfsChange {
+        self.local
+    }
+
+    pub fn quota(&self, owner: Owner) -> i64 {
+        self.quotas.get(&owner).map_or(0, |(_, change)| *change)
+    }
+
+    /// Remembers whether the quota file has a limit for `owner`.
+    pub fn note_limit(&mut self, owner: Owner, limit: u64) {
+        if limit > 0 {
+            self.unlimited.remove(&owner);
+        } else if self.unlimited.insert(owner) && self.unlimited.len() > UNLIMITED_MAX {
+            self.unlimited = BTreeSet::from([owner]);
+        }
+    }
+
+    pub fn has_quotas(&self) -> bool {
+        !self.quotas.is_empty()
+    }
+
+    /// All changes that have not been merged into the quota file.
+    pub fn quotas(&self) -> Vec<(Owner, i64)> {
+        let mut all: Vec<_> = self.quotas.iter().map(|(owner, (_, change))| (*owner, *change)).collect();
+        all.sort_unstable();
+        all
+    }
+
+    /// Whether `quota_change` has a slot for each of these owners.
+    pub fn have_room(&self, quotas: &BTreeMap<Owner, i64>) -> bool {
+        let free = self.free.len() + (self.blocks.len() * self.each).saturating_sub(self.unused);
+        quotas.keys().filter(|owner| !self.quotas.contains_key(owner)).count() <= free
+    }
+
+    /// Adds the changes of one operation.
+    pub fn count(&mut self, totals: StatfsChange, quotas: BTreeMap<Owner, i64>) {
+        self.local = self.local.plus(totals);
+        for (owner, blocks) in quotas {
+            let place = match self.quotas.get(&owner) {
+                Some((place, _)) => *place,
+                None if blocks == 0 => continue,
+                None => self.free.pop_first().unwrap_or_else(|| {
+                    self.unused += 1;
+                    self.unused - 1
+                }),
+            };
+            let change = self.quota(owner).saturating_add(blocks);
+            self.touched.insert(place / self.each);
+            if change == 0 {
+                self.quotas.remove(&owner);
+                self.free.insert(place);
+            } else {
+                self.quotas.insert(owner, (place, change));
+            }
+        }
+    }
+
+    /// The number of blocks that [`LocalAccounting::blocks`] will return.
+    pub fn unwritten(&self) -> usize {
+        self.touched.len() + usize::from(self.noted != self.local)
+    }
+
+    /// Returns new content for the blocks that are out of date.
+    pub fn blocks(&mut self, geometry: Geometry) -> Vec<(u64, Arc<[u8]>)> {
+        let mut out = Vec::new();
+        if self.noted != self.local {
+            self.noted = self.local;
+            let (at, block) = &mut self.statfs;
+            self.local.write(&mut Arc::make_mut(block)[Dinode::BYTES..]);
+            out.push((*at, Arc::clone(block)));
+        }
+        let touched = std::mem::take(&mut self.touched);
+        let mut blocks: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
+        for number in &touched {
+            let mut block = vec![0; geometry.block_bytes];
+            MetaType::QuotaChange.begin(&mut block);
+            blocks.insert(*number, block);
+        }
+        for (owner, (place, change)) in &self.quotas {
+            if let Some(block) = blocks.get_mut(&(place / self.each)) {
+                let at = HEADER_BYTES + place % self.each * QuotaChange::BYTES;
+                QuotaChange::of(*owner, *change).write(&mut block[at..]);
+            }
+        }
+        out.extend(blocks.into_iter().map(|(number, block)| (self.blocks[number], block.into())));
+        out
+    }
+}

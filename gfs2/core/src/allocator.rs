@@ -1,0 +1,451 @@
+//! The block allocator.
+//!
+//! Files stay near their directory, and data stays near its inode. Subdirectories of the root, and of directories marked as top
+//! directories, go to groups with free space. To avoid contention, each node has its own share of the resource groups. Beyond
+//! that share, a node prefers groups whose glock it already holds, then groups that no other node has taken from it, and finally
+//! the group that it lost longest ago.
+//!
+//! A few free blocks of a group are *spare*: they are reserved for the next inodes, and hold data only if no other space is left.
+//! This allows their glocks to be prefetched in batches, and inodes that are listed together to be read in one request.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use gfs2_ondisk::resource_group::{self, BlockState, Group, Index};
+use gfs2_ondisk::{Dinode, DinodeFlags, MetaType};
+
+use crate::change::{FsChange, WriteSource};
+use crate::error::{OpError, OpResult, UserError};
+use crate::glock::{Glock, GlockMode};
+use crate::view::{BlockView, damaged};
+
+/// What is known about a resource group without reading its blocks.
+#[derive(Clone, Debug)]
+struct GroupSummary {
+    index: Index,
+    /// The number of free blocks according to the header, or `None` if unknown.
+    free: Option<u32>,
+    /// How many of the free blocks become usable only after the next commit.
+    held: u32,
+    /// The value of the loss counter when another node took the group. 0 if no node has taken it since this node acquired it.
+    lost: u64,
+    spare: BTreeSet<u64>,
+    /// The size of the last batch of spare blocks.
+    spared: u32,
+}
+
+impl GroupSummary {
+    fn new(index: Index) -> GroupSummary {
+        GroupSummary { index, free: None, held: 0, lost: 0, spare: BTreeSet::new(), spared: 0 }
+    }
+}
+
+/// The kind of allocation.
+#[derive(Clone, Copy, Debug)]
+enum AllocationKind {
+    Inode,
+    /// Up to this many contiguous blocks.
+    Blocks(u32),
+}
+
+/// All resource groups, sorted by address.
+#[derive(Clone, Debug)]
+pub struct ResourceGroups {
+    list: Vec<GroupSummary>,
+    /// The group at which the search starts for the next directory that may be placed anywhere.
+    next: usize,
+    /// This node's share of the groups.
+    own: Range<usize>,
+    losses: u64,
+    /// New spare blocks whose glocks have not been requested yet.
+    pub ahead: Vec<u64>,
+}
+
+/// The size of the first batch of spare blocks. Each further batch is twice as large.
+const SPARE_BATCH_MIN: u32 = 4;
+const SPARE_BATCH_MAX: u32 = 128;
+/// The maximum number of free runs that one trim step discards.
+const TRIMMED_MAX: usize = 64;
+
+impl ResourceGroups {
+    pub fn new(groups: &[Index], jid: usize, journals: usize) -> Self {
+        let list: Vec<_> = groups.iter().copied().map(GroupSummary::new).collect();
+        // The first groups hold the journals and are full.
+        let first = if list.len() >= 2 * journals { journals } else { 0 };
+        let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
+        let own = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
+        ResourceGroups { next: own.start, own, losses: 0, list, ahead: Vec::new() }
+    }
+
+    /// Appends a group.
+    pub fn push(&mut self, index: Index) {
+        self.list.push(GroupSummary::new(index));
+    }
+
+    pub fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    pub fn index(&self, number: usize) -> Option<&Index> {
+        self.list.get(number).map(|known| &known.index)
+    }
+
+    /// The group that contains a block, or else the group before the block.
+    fn number(&self, at: u64) -> usize {
+        self.list.partition_point(|known| known.index.addr <= at).saturating_sub(1)
+    }
+
+    fn of(&mut self, at: u64) -> Option<&mut GroupSummary> {
+        let number = self.number(at);
+        self.list.get_mut(number).filter(|known| at < known.index.end())
+    }
+
+    pub fn hold(&mut self, at: u64) {
+        if let Some(known) = self.of(at) {
+            known.held += 1;
+        }
+    }
+
+    pub fn release(&mut self, at: u64) {
+        if let Some(known) = self.of(at) {
+            known.held = known.held.saturating_sub(1);
+        }
+    }
+
+    /// Records the free count from a modified group header.
+    pub fn look(&mut self, at: u64, block: &Arc<[u8]>) {
+        if let Some(known) = self.of(at).filter(|known| known.index.addr == at) {
+            known.free = Some(Group::read(block).free);
+        }
+    }
+
+    /// The group whose data area contains the block.
+    pub fn around(&self, at: u64) -> Option<Index> {
+        self.index(self.number(at)).filter(|index| (index.data0..index.end()).contains(&at)).copied()
+    }
+
+    /// Records that this node has been granted a group's glock.
+    pub fn granted(&mut self, at: u64) {
+        self.of(at).into_iter().for_each(|known| (known.free, known.lost) = (None, 0));
+    }
+
+    /// Records that another node wants a group's glock.
+    pub fn lost(&mut self, at: u64) {
+        self.losses += 1;
+        let losses = self.losses;
+        self.of(at).into_iter().for_each(|known| {
+            (known.lost, known.spared) = (losses, 0);
+            known.spare.clear();
+        });
+    }
+
+    /// Forgets which groups are full, because another node may have freed blocks in them.
+    pub fn doubt(&mut self) {
+        self.list.iter_mut().for_each(|known| known.free = None);
+    }
+}
+
+impl FsChange<'_> {
+    fn group(&self, at: u64) -> OpResult<Index> {
+        let index = self.fs.groups.around(at);
+        index.ok_or_else(|| damaged(at, "a pointer", at, "has to name a block of a resource group"))
+    }
+
+    fn is_held(&self, at: u64) -> bool {
+        self.freed.contains(&at) || self.fs.store.held.contains_key(&at)
+    }
+
+    /// The order in which groups are tried if the goal's group has no space.
+    fn order(&self, first: usize) -> Vec<usize> {
+        let (groups, count) = (&self.fs.groups, self.fs.groups.len());
+        let is_shared = self.fs.options.is_shared;
+        let from = if is_shared && !groups.own.contains(&first) { groups.own.start } else { first };
+        let mut all: Vec<usize> = (from..from + count).map(|number| number % count).collect();
+        all.retain(|number| groups.list[*number].free != Some(0));
+        if is_shared {
+            all.sort_by_key(|number| (!self.is_ours(*number), groups.list[*number].lost));
+        }
+        all
+    }
+
+    /// Whether this node can allocate from a group without contending with another node, as far as it knows.
+    fn is_ours(&self, number: usize) -> bool {
+        self.fs.groups.list.get(number).is_some_and(|known| {
+            self.fs.right(Glock::Group(known.index.addr)) == Some(GlockMode::Exclusive)
+                || known.lost == 0 && self.fs.groups.own.contains(&number)
+        })
+    }
+
+    /// Finds free blocks as close after `goal` as possible.
+    fn find(&mut self, goal: u64, want: AllocationKind) -> OpResult<(Index, u64, u32)> {
+        let first = self.fs.groups.number(goal);
+        let mut is_waiting = false;
+        if self.is_ours(first)
+            && let Some(found) = self.find_in(first, goal, want, &mut is_waiting)?
+        {
+            return Ok(found);
+        }
+        for number in self.order(first) {
+            if let Some(found) = self.find_in(number, goal, want, &mut is_waiting)? {
+                return Ok(found);
+            }
+        }
+        Err(if is_waiting { OpError::Commit } else { UserError::NoSpace.into() })
+    }
+
+    fn find_in(
+        &mut self,
+        number: usize,
+        goal: u64,
+        want: AllocationKind,
+        is_waiting: &mut bool,
+    ) -> OpResult<Option<(Index, u64, u32)>> {
+        let GroupSummary { index, free, held, .. } = self.fs.groups.list[number];
+        if free == Some(0) {
+            return Ok(None);
+        }
+        let header = Group::read(self.metadata(index.addr, index.addr, MetaType::Group)?);
+        let is_closed = header.flags & resource_group::NO_ALLOCATION != 0;
+        if (header.free == 0 || is_closed) && !self.has(index.addr) {
+            self.fs.groups.list[number].free = Some(0);
+        }
+        let held = held + self.freed.range(index.data0..index.end()).count() as u32;
+        *is_waiting |= held > 0;
+        if header.free <= held || is_closed {
+            return Ok(None);
+        }
+        let from = if (index.data0..index.end()).contains(&goal) { goal } else { index.data0 };
+        let found = match want {
+            AllocationKind::Inode => {
+                self.spare_more(number, from)?;
+                None
+            }
+            AllocationKind::Blocks(want) => self.search_around(number, from, want)?,
+        };
+        let found = match found {
+            None => self.first_spare(number, from)?.map(|at| (at, 1)),
+            found => found,
+        };
+        let right = "has to be as many as the bitmap has";
+        let (at, count) = found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), right))?;
+        Ok(Some((index, at, count)))
+    }
+
+    /// Finds free blocks that are not spare.
+    fn search_around(&self, number: usize, from: u64, want: u32) -> OpResult<Option<(u64, u32)>> {
+        let GroupSummary { index, spare, .. } = &self.fs.groups.list[number];
+        match self.search(index, from..index.end(), want, spare)? {
+            None => self.search(index, index.data0..from, want, spare),
+            found => Ok(found),
+        }
+    }
+
+    /// Reserves more spare blocks once half of the last batch is used.
+    fn spare_more(&mut self, number: usize, mut from: u64) -> OpResult<()> {
+        let GroupSummary { spare, spared, .. } = &self.fs.groups.list[number];
+        if spare.len() > *spared as usize / 2 {
+            return Ok(());
+        }
+        let mut left = (spared * 2).clamp(SPARE_BATCH_MIN, SPARE_BATCH_MAX);
+        self.fs.groups.list[number].spared = left;
+        while left > 0
+            && let Some((at, count)) = self.search_around(number, from, left)?
+        {
+            (from, left) = (at + u64::from(count), left - count);
+            self.fs.groups.list[number].spare.extend(at..from);
+            self.fs.groups.ahead.extend((at..from).filter(|_| self.fs.options.is_shared));
+        }
+        Ok(())
+    }
+
+    /// The first spare block that is still free. File data or this change may have taken some.
+    fn first_spare(&mut self, number: usize, from: u64) -> OpResult<Option<u64>> {
+        let index = self.fs.groups.list[number].index;
+        while let Some(&at) = self.fs.groups.list[number].spare.first() {
+            if self.search(&index, at..at + 1, 1, &BTreeSet::new())?.is_some() {
+                return Ok(Some(at));
+            }
+            self.fs.groups.list[number].spare.remove(&at);
+        }
+        Ok(self.search_around(number, from, 1)?.map(|(at, _)| at))
+    }
+
+    /// Allocates up to `want` contiguous blocks.
+    pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: BlockState) -> OpResult<(u64, u32)> {
+        let (index, at, count) = self.find(goal, AllocationKind::Blocks(want))?;
+        self.take(&index, at, count, state)?;
+        Ok((at, count))
+    }
+
+    fn search(
+        &self,
+        index: &Index,
+        among: Range<u64>,
+        want: u32,
+        but: &BTreeSet<u64>,
+    ) -> OpResult<Option<(u64, u32)>> {
+        let geometry = self.geometry();
+        let Range { start: mut at, end: to } = among;
+        while let Some((block, place)) = index.place(geometry, at).filter(|_| at < to) {
+            let part = (block - index.addr) as u32;
+            let kind = if part == 0 { MetaType::Group } else { MetaType::Bitmap };
+            let (first, count) = index.part(geometry, part);
+            let bitmap = resource_group::bitmap(self.metadata(index.addr, block, kind)?, part == 0);
+            let end = u64::from(count).min(to - first) as u32;
+            let mut place = place;
+            while let Some(free) = resource_group::find_free(bitmap, place, end) {
+                let is_ours = |place: &u32| {
+                    let at = first + u64::from(*place);
+                    resource_group::state(bitmap, *place) == BlockState::Free
+                        && !self.is_held(at)
+                        && !but.contains(&at)
+                };
+                let count = (free..end.min(free.saturating_add(want))).take_while(is_ours).count() as u32;
+                if count > 0 {
+                    return Ok(Some((first + u64::from(free), count)));
+                }
+                place = free + 1;
+            }
+            at = first + u64::from(count);
+        }
+        Ok(None)
+    }
+
+    /// Sets the state of contiguous blocks within one group, and returns the previous state from the bitmap.
+    fn mark(
+        &mut self,
+        index: &Index,
+        at: u64,
+        count: u32,
+        state: BlockState,
+    ) -> OpResult<Option<BlockState>> {
+        let geometry = self.geometry();
+        let mut before = None;
+        let (mut at, end) = (at, at + u64::from(count));
+        while let Some((block, first)) = index.place(geometry, at).filter(|_| at < end) {
+            let is_first = block == index.addr;
+            let kind = if is_first { MetaType::Group } else { MetaType::Bitmap };
+            let (_, places) = index.part(geometry, (block - index.addr) as u32);
+            let last = u64::from(places).min(u64::from(first) + end - at) as u32;
+            let bitmap = resource_group::bitmap_mut(self.edit_metadata(index.addr, block, kind)?, is_first);
+            before = Some(resource_group::state(bitmap, first));
+            (first..last).for_each(|place| resource_group::set_state(bitmap, place, state));
+            at += u64::from(last.saturating_sub(first).max(1));
+        }
+        Ok(before)
+    }
+
+    fn take(&mut self, index: &Index, at: u64, count: u32, state: BlockState) -> OpResult<()> {
+        self.mark(index, at, count, state)?;
+        let is_inode = state == BlockState::Dinode;
+        let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
+        let mut header = Group::read(block);
+        header.free = header.free.saturating_sub(count);
+        header.dinodes = header.dinodes.saturating_add(is_inode.into());
+        header.seal(block);
+        self.totals.free -= i64::from(count);
+        self.totals.dinodes += i64::from(is_inode);
+        Ok(())
+    }
+
+    /// Frees a block. It is not reused until this change has been committed to the journal.
+    pub(crate) fn free(&mut self, at: u64) -> OpResult<()> {
+        let index = self.group(at)?;
+        let before = self.mark(&index, at, 1, BlockState::Free)?;
+        let is_inode = matches!(before, Some(BlockState::Dinode | BlockState::Unlinked));
+        if before == Some(BlockState::Free) {
+            return Err(damaged(
+                at,
+                "the state in the bitmap",
+                0,
+                "has to be another one: the block is in use",
+            ));
+        }
+        let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
+        let mut header = Group::read(block);
+        header.free = header.free.saturating_add(1);
+        header.dinodes = header.dinodes.saturating_sub(is_inode.into());
+        header.flags &= !resource_group::TRIMMED;
+        header.seal(block);
+        self.totals.free += 1;
+        self.totals.dinodes -= i64::from(is_inode);
+        self.freed.insert(at);
+        Ok(())
+    }
+
+    /// Discards runs of at least `least` free blocks between `from` and `end`, within one group. Returns the number of blocks
+    /// discarded and the block at which to continue.
+    pub fn trim(&mut self, from: u64, end: u64, least: u64) -> OpResult<(u64, Option<u64>)> {
+        let number = self.fs.groups.number(from);
+        let Some(index) = self.fs.groups.index(number).copied() else { return Ok((0, None)) };
+        self.own(Glock::Group(index.addr))?;
+        let (mut at, last, bytes) = (from.max(index.data0), end.min(index.end()), self.geometry().bytes());
+        let mut runs: Vec<Range<u64>> = Vec::new();
+        while runs.len() < TRIMMED_MAX
+            && let Some((first, count)) = self.search(&index, at..last, u32::MAX, &BTreeSet::new())?
+        {
+            at = first + u64::from(count);
+            match runs.last_mut().filter(|run| run.end == first) {
+                Some(run) => run.end = at,
+                None => runs.push(first..at),
+            }
+        }
+        let next = match runs.len() {
+            TRIMMED_MAX => runs.pop().map(|run| run.start),
+            _ => self.fs.groups.index(number + 1).map(|next| next.addr).filter(|next| *next < end),
+        };
+        runs.retain(|run| run.end - run.start >= least);
+        runs.iter()
+            .for_each(|run| self.put(run.start * bytes, WriteSource::Nothing((run.end - run.start) * bytes)));
+        Ok((runs.iter().map(|run| run.end - run.start).sum(), next))
+    }
+
+    /// Marks an inode as unlinked in the bitmap.
+    pub(crate) fn mark_unlinked(&mut self, at: u64) -> OpResult<()> {
+        let index = self.group(at)?;
+        self.mark(&index, at, 1, BlockState::Unlinked).map(drop)
+    }
+
+    /// Allocates a block for a new inode in `parent`. Returns the block and the inode's generation.
+    pub(crate) fn allocate_inode(&mut self, parent: &Dinode, is_directory: bool) -> OpResult<(u64, u64)> {
+        let root = self.fs.system.superblock.root.addr;
+        let is_top = parent.inum.addr == root || parent.has(DinodeFlags::TOP_DIRECTORY);
+        let goal = if is_directory && is_top {
+            self.spread(parent)?
+        } else {
+            parent.goal_data.max(parent.inum.addr)
+        };
+        let (index, at, _) = self.find(goal, AllocationKind::Inode)?;
+        self.fs.require(Glock::Inode(at), GlockMode::Exclusive, GlockMode::Exclusive)?;
+        self.take(&index, at, 1, BlockState::Dinode)?;
+        let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
+        let mut header = Group::read(block);
+        let generation = header.generation.max(1);
+        header.generation = generation.wrapping_add(1);
+        header.seal(block);
+        Ok((at, generation))
+    }
+
+    /// Samples a few groups, and returns the first data block of the one with the most free space.
+    fn spread(&mut self, parent: &Dinode) -> OpResult<u64> {
+        const TRIED: usize = 4;
+        let count = self.fs.groups.len();
+        if self.fs.options.is_shared {
+            // Comparing groups would require their glocks. The choice must also stay the same when the operation is retried.
+            let own = self.fs.groups.own.clone();
+            let number = own.start + parent.entries as usize % own.len();
+            return Ok(self.fs.groups.index(number % count.max(1)).map_or(0, |index| index.data0));
+        }
+        let (mut best, next) = ((0, 0), self.fs.groups.next);
+        for number in (next..next + TRIED.min(count)).map(|number| number % count) {
+            let Some(index) = self.fs.groups.index(number).copied() else { continue };
+            let header = Group::read(self.metadata(index.addr, index.addr, MetaType::Group)?);
+            if header.free > best.0 {
+                best = (header.free, index.data0);
+                self.fs.groups.next = (number + 1) % count;
+            }
+        }
+        Ok(best.1)
+    }
+}

@@ -1,0 +1,270 @@
+//! Block mapping: the pointer trees that locate an inode's data.
+
+use std::ops::Range;
+
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, HEIGHT_MAX, MetaType};
+
+use crate::block_cache::BlockClass;
+use crate::change::{FsChange, WriteSource};
+use crate::error::{OpResult, UserError};
+use crate::view::{BlockView, damaged, gather};
+
+/// The number of indirect blocks that are read together.
+const INDIRECT_READ_BATCH: usize = 32;
+
+/// A run of data blocks that are contiguous on the disk, or a hole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    /// The first block, or `None` for a hole.
+    pub block: Option<u64>,
+    /// The length in blocks.
+    pub count: u64,
+}
+
+impl Extent {
+    /// A hole that never ends.
+    pub const ENDLESS: Extent = Extent { block: None, count: u64::MAX };
+}
+
+/// How an inode's data is journaled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JournalingMode {
+    /// Written in place, without the journal.
+    Plain,
+    /// Written through the journal.
+    Journaled,
+    /// A directory's hash table, whose blocks are metadata with headers.
+    Table,
+}
+
+impl JournalingMode {
+    pub fn of(inode: &Dinode) -> JournalingMode {
+        match inode.has(gfs2_ondisk::DinodeFlags::JDATA) {
+            _ if inode.is_directory() => JournalingMode::Table,
+            true => JournalingMode::Journaled,
+            false => JournalingMode::Plain,
+        }
+    }
+
+    /// The number of data bytes in one block.
+    pub fn bytes(self, geometry: Geometry) -> u64 {
+        if self == JournalingMode::Table { geometry.headed_bytes() } else { geometry.bytes() }
+    }
+}
+
+fn pointer(block: &[u8], at: usize) -> u64 {
+    block.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+fn set_pointer(block: &mut [u8], at: usize, to: u64) {
+    block[at..at + 8].copy_from_slice(&to.to_be_bytes());
+}
+
+/// The number of data blocks that one pointer covers if it has `level` levels below it.
+fn span(geometry: Geometry, level: u16) -> u64 {
+    (0..level).fold(1, |span: u64, _| span.saturating_mul(geometry.pointers() as u64))
+}
+
+/// The byte offset of the pointer at `level` on the path to data block `index`.
+fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
+    let place = index / span(geometry, level);
+    let is_top = level + 1 == inode.height;
+    let place = if is_top { place } else { place % geometry.pointers() as u64 };
+    place as usize * 8 + if is_top { Dinode::BYTES } else { HEADER_BYTES }
+}
+
+/// Maps data block `index` of an inode that is not stuffed.
+pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent> {
+    let geometry = view.geometry();
+    if index >= geometry.reach(inode.height) {
+        return Ok(Extent { block: None, count: u64::MAX - index });
+    }
+    let mut at = inode.inum.addr;
+    for level in (0..inode.height).rev() {
+        let kind = if level + 1 == inode.height { MetaType::Dinode } else { MetaType::Indirect };
+        let block = view.metadata(inode.inum.addr, at, kind)?;
+        let place = place(geometry, inode, level, index);
+        at = pointer(block, place);
+        let run = |next: &dyn Fn(u64) -> u64| {
+            let more = (place..block.len() - 7).step_by(8).zip(0..);
+            more.take_while(|(place, number)| pointer(block, *place) == next(*number)).count() as u64
+        };
+        let span = span(geometry, level);
+        if at == 0 {
+            return Ok(Extent {
+                block: None,
+                count: (run(&|_| 0) * span).saturating_sub(index % span).max(1),
+            });
+        }
+        let blocks = view.file_system().system.blocks;
+        if at >= blocks {
+            return Err(damaged(at, "a pointer", at, "has to name a block of the file system"));
+        }
+        if level == 0 {
+            return Ok(Extent {
+                block: Some(at),
+                count: run(&|number| at.wrapping_add(number)).min(blocks - at),
+            });
+        }
+    }
+    Ok(Extent { block: None, count: 1 })
+}
+
+/// A run of blocks that was found or allocated for data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MappedRun {
+    pub block: u64,
+    pub count: u64,
+    /// The blocks are newly allocated and may hold another file's old data.
+    pub is_new: bool,
+}
+
+impl FsChange<'_> {
+    /// Allocates blocks for an inode, near its existing blocks.
+    fn provide(&mut self, inode: &mut Dinode, want: u32) -> OpResult<(u64, u32)> {
+        let (at, count) = self.allocate(inode.goal_data.max(inode.inum.addr), want, BlockState::Used)?;
+        let last = at + u64::from(count) - 1;
+        (inode.goal_meta, inode.goal_data) = (last, last);
+        inode.blocks = inode.blocks.saturating_add(count.into());
+        self.charge(inode, count.into())?;
+        Ok((at, count))
+    }
+
+    /// Allocates one metadata block for an inode.
+    pub(crate) fn provide_metadata(&mut self, inode: &mut Dinode, kind: MetaType) -> OpResult<u64> {
+        let (at, _) = self.provide(inode, 1)?;
+        self.make(inode.inum.addr, at, kind)?;
+        Ok(at)
+    }
+
+    /// Moves stuffed data from the dinode to a block of its own.
+    pub(crate) fn unstuff(&mut self, inode: &mut Dinode) -> OpResult<()> {
+        let (addr, size) = (inode.inum.addr, inode.size as usize);
+        let content = self.metadata(addr, addr, MetaType::Dinode)?[Dinode::BYTES..].to_vec();
+        self.edit(addr, addr, BlockClass::Metadata)?[Dinode::BYTES..].fill(0);
+        inode.height = 1;
+        if size == 0 {
+            return Ok(());
+        }
+        let mut bytes = vec![0; self.geometry().block_bytes];
+        bytes[..size].copy_from_slice(&content[..size]);
+        let (at, _) = self.provide(inode, 1)?;
+        match JournalingMode::of(inode) {
+            JournalingMode::Plain => self.put(at * self.geometry().bytes(), WriteSource::Bytes(bytes)),
+            JournalingMode::Journaled => self.make_with(addr, at, bytes, BlockClass::Content)?,
+            JournalingMode::Table => {
+                let len = size.min(bytes.len() - HEADER_BYTES);
+                self.make(addr, at, MetaType::Table)?[HEADER_BYTES..HEADER_BYTES + len]
+                    .copy_from_slice(&content[..len]);
+            }
+        }
+        set_pointer(self.edit(addr, addr, BlockClass::Metadata)?, Dinode::BYTES, at);
+        Ok(())
+    }
+
+    /// Adds one level to the pointer tree.
+    fn grow(&mut self, inode: &mut Dinode) -> OpResult<()> {
+        if inode.height >= HEIGHT_MAX {
+            return Err(UserError::TooLarge.into());
+        }
+        let addr = inode.inum.addr;
+        let pointers = self.metadata(addr, addr, MetaType::Dinode)?[Dinode::BYTES..].to_vec();
+        if pointers.iter().any(|byte| *byte != 0) {
+            let below = self.provide_metadata(inode, MetaType::Indirect)?;
+            let len = self.geometry().dinode_pointers() * 8;
+            self.edit_headed(addr, below, MetaType::Indirect)?[..len].copy_from_slice(&pointers[..len]);
+            let block = self.edit(addr, addr, BlockClass::Metadata)?;
+            block[Dinode::BYTES..].fill(0);
+            set_pointer(block, Dinode::BYTES, below);
+        }
+        inode.height += 1;
+        Ok(())
+    }
+
+    /// Maps up to `want` data blocks from `index` on, and allocates blocks if they are a hole. The inode must not be stuffed.
+    pub(crate) fn ensure(&mut self, inode: &mut Dinode, index: u64, want: u32) -> OpResult<MappedRun> {
+        let geometry = self.geometry();
+        while index >= geometry.reach(inode.height) {
+            self.grow(inode)?;
+        }
+        let mut at = inode.inum.addr;
+        for level in (1..inode.height).rev() {
+            let place = place(geometry, inode, level, index);
+            let next = pointer(self.block(inode.inum.addr, at)?, place);
+            if next != 0 {
+                self.metadata(inode.inum.addr, next, MetaType::Indirect)?;
+                at = next;
+                continue;
+            }
+            let new = self.provide_metadata(inode, MetaType::Indirect)?;
+            set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, place, new);
+            at = new;
+        }
+        let found = find(self, inode, index)?;
+        let want = found.count.min(want.into());
+        if let Some(block) = found.block {
+            return Ok(MappedRun { block, count: want, is_new: false });
+        }
+        let (block, count) = self.provide(inode, want as u32)?;
+        let place = place(geometry, inode, 0, index);
+        let pointers = self.edit(inode.inum.addr, at, BlockClass::Metadata)?;
+        for number in 0..count as usize {
+            set_pointer(pointers, place + number * 8, block + number as u64);
+        }
+        Ok(MappedRun { block, count: count.into(), is_new: true })
+    }
+
+    /// Frees the data blocks in `range` and any indirect blocks that become empty, at most `left` blocks in all. Returns true
+    /// when finished.
+    pub(crate) fn prune(&mut self, inode: &mut Dinode, range: &Range<u64>, left: &mut u32) -> OpResult<bool> {
+        if inode.height > 0 && !range.is_empty() {
+            self.prune_below(inode, (inode.inum.addr, inode.height - 1, 0), range, left)?;
+        }
+        Ok(*left > 0)
+    }
+
+    /// Prunes below one block of pointers, whose first pointer leads to data block `first`. Returns true if the block is now
+    /// empty.
+    fn prune_below(
+        &mut self,
+        inode: &mut Dinode,
+        (at, level, first): (u64, u16, u64),
+        range: &Range<u64>,
+        left: &mut u32,
+    ) -> OpResult<bool> {
+        let geometry = self.geometry();
+        let is_top = level + 1 == inode.height;
+        let (kind, start) =
+            if is_top { (MetaType::Dinode, Dinode::BYTES) } else { (MetaType::Indirect, HEADER_BYTES) };
+        let span = span(geometry, level);
+        let pointers: Vec<u64> = self.metadata(inode.inum.addr, at, kind)?[start..]
+            .chunks_exact(8)
+            .map(|p| pointer(p, 0))
+            .collect();
+        let from = (range.start.saturating_sub(first) / span).min(pointers.len() as u64) as usize;
+        let to = range.end.saturating_sub(first).div_ceil(span).min(pointers.len() as u64) as usize;
+        if level > 0 {
+            let there = pointers[from..to.max(from)].iter().copied().filter(|to| *to != 0);
+            gather(self, inode.inum.addr, &there.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
+        }
+        let mut rest = pointers.iter().filter(|to| **to != 0).count();
+        for (place, below) in
+            pointers.iter().enumerate().take(to).skip(from).filter(|(_, below)| **below != 0)
+        {
+            if *left == 0 || self.is_large() {
+                *left = 0;
+                return Ok(false);
+            }
+            let next = first.saturating_add(span.saturating_mul(place as u64));
+            if level > 0 && !self.prune_below(inode, (*below, level - 1, next), range, left)? {
+                continue;
+            }
+            self.give_back(inode, *below)?;
+            set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, start + place * 8, 0);
+            *left = left.saturating_sub(1);
+            rest -= 1;
+        }
+        Ok(rest == 0)
+    }
+}

@@ -1,0 +1,261 @@
+//! Extended attributes, including POSIX ACLs.
+
+use gfs2_ondisk::xattr::{self, NAME_BYTES_MAX, VALUE_BYTES_MAX, XattrEntry, XattrNamespace, XattrStorage};
+use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, MetaType};
+
+use crate::block_cache::BlockClass;
+use crate::change::FsChange;
+use crate::error::{OpResult, UserError};
+use crate::view::{BlockView, damaged, gather};
+
+/// The precondition of a `setxattr` call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum XattrPrecondition {
+    /// The attribute may or may not exist.
+    Any,
+    /// The attribute must not exist.
+    None,
+    /// The attribute must exist.
+    Some,
+}
+
+fn format(view: &dyn BlockView) -> u32 {
+    view.file_system().system.superblock.format
+}
+
+/// Splits a name into its namespace and the rest.
+fn split<'n>(view: &dyn BlockView, name: &'n [u8]) -> OpResult<(XattrNamespace, &'n [u8])> {
+    let found = XattrNamespace::ALL
+        .into_iter()
+        .find_map(|space| name.strip_prefix(space.prefix().as_bytes()).map(|rest| (space, rest)));
+    match found {
+        Some((_, rest)) if rest.len() > NAME_BYTES_MAX => Err(UserError::NameTooLong.into()),
+        Some((_, [])) => Err(UserError::Invalid.into()),
+        Some((space, rest)) if space.is_in(format(view)) => Ok((space, rest)),
+        _ => Err(UserError::Unsupported.into()),
+    }
+}
+
+/// The blocks that hold an inode's attributes.
+fn blocks(view: &dyn BlockView, inode: &Dinode) -> OpResult<Vec<u64>> {
+    match inode.attributes {
+        0 => Ok(Vec::new()),
+        first if !inode.has(DinodeFlags::EA_INDIRECT) => Ok(vec![first]),
+        first => {
+            let pointers = &view.metadata(inode.inum.addr, first, MetaType::Indirect)?[HEADER_BYTES..];
+            let pointers = pointers.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer));
+            Ok(pointers.filter(|block| *block != 0).collect())
+        }
+    }
+}
+
+/// Calls `each` for every attribute until it returns a value.
+fn search<T>(
+    view: &dyn BlockView,
+    inode: &Dinode,
+    mut each: impl FnMut(u64, XattrNamespace, &XattrEntry<'_>) -> OpResult<Option<T>>,
+) -> OpResult<Option<T>> {
+    for block in blocks(view, inode)? {
+        for entry in
+            xattr::entries(block, view.metadata(inode.inum.addr, block, MetaType::Attributes)?, format(view))
+        {
+            let entry = entry?;
+            let Some(space) = entry.space else { continue };
+            let found = each(block, space, &entry)?;
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -> OpResult<Vec<u8>> {
+    if let Some(value) = entry.value() {
+        return Ok(value.to_vec());
+    }
+    let length = entry.attribute.value_len as usize;
+    if length > VALUE_BYTES_MAX {
+        return Err(damaged(block, "ea_data_len", length as u64, "can be up to 65536"));
+    }
+    gather(view, inode, &entry.blocks().collect::<Vec<_>>())?;
+    let mut value = Vec::with_capacity(length);
+    for at in entry.blocks() {
+        value.extend_from_slice(&view.metadata(inode, at, MetaType::AttributeData)?[HEADER_BYTES..]);
+    }
+    if value.len() < length {
+        return Err(damaged(
+            block,
+            "ea_num_ptrs",
+            entry.attribute.pointers.into(),
+            "has to be enough for the value",
+        ));
+    }
+    value.truncate(length);
+    Ok(value)
+}
+
+/// The value of an attribute.
+pub fn get(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Vec<u8>> {
+    let (space, name) = split(view, name)?;
+    let found = search(view, &view.inode(at)?, |block, found, entry| {
+        let is_it = found == space && entry.name == name;
+        if is_it { value(view, at, block, entry).map(Some) } else { Ok(None) }
+    })?;
+    found.ok_or_else(|| UserError::NoAttribute.into())
+}
+
+/// The names of all attributes.
+pub fn list(view: &dyn BlockView, at: u64) -> OpResult<Vec<Vec<u8>>> {
+    let mut names = Vec::new();
+    search(view, &view.inode(at)?, |_, space, entry| {
+        names.push([space.prefix().as_bytes(), entry.name].concat());
+        Ok(None::<()>)
+    })?;
+    Ok(names)
+}
+
+/// Removes an attribute and frees the blocks of its value. Returns whether the attribute existed.
+fn take(change: &mut FsChange<'_>, inode: &mut Dinode, space: XattrNamespace, name: &[u8]) -> OpResult<bool> {
+    let found = search(change, inode, |block, found, entry| {
+        let is_it = found == space && entry.name == name;
+        Ok(is_it.then(|| (block, entry.at, entry.blocks().collect::<Vec<u64>>())))
+    })?;
+    let Some((block, at, values)) = found else { return Ok(false) };
+    for value in values.into_iter().filter(|value| *value != 0) {
+        change.give_back(inode, value)?;
+    }
+    let format = format(change);
+    xattr::remove(change.edit_metadata(inode.inum.addr, block, MetaType::Attributes)?, format, at);
+    Ok(true)
+}
+
+fn touch(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<()> {
+    (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
+    change.put_inode(inode)
+}
+
+/// Removes an attribute.
+pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8]) -> OpResult<()> {
+    let (space, name) = split(change, name)?;
+    let mut inode = changeable(change, at)?;
+    if !take(change, &mut inode, space, name)? {
+        return Err(UserError::NoAttribute.into());
+    }
+    touch(change, &mut inode)
+}
+
+fn changeable(view: &dyn BlockView, at: u64) -> OpResult<Dinode> {
+    let inode = view.inode(at)?;
+    let is_fixed = inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY);
+    if is_fixed { Err(UserError::Immutable.into()) } else { Ok(inode) }
+}
+
+/// Sets the value of an attribute.
+pub fn set(
+    change: &mut FsChange<'_>,
+    at: u64,
+    name: &[u8],
+    value: &[u8],
+    expect: XattrPrecondition,
+) -> OpResult<()> {
+    let (space, name) = split(change, name)?;
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(UserError::ValueTooLarge.into());
+    }
+    let mut inode = changeable(change, at)?;
+    match (take(change, &mut inode, space, name)?, expect) {
+        (true, XattrPrecondition::None) => return Err(UserError::Exists.into()),
+        (false, XattrPrecondition::Some) => return Err(UserError::NoAttribute.into()),
+        _ => {}
+    }
+    let geometry = change.geometry();
+    let each = geometry.headed_bytes() as usize;
+    let mut values = Vec::new();
+    if xattr::value_blocks(geometry, name.len(), value.len()) > 0 {
+        for part in value.chunks(each) {
+            let block = change.provide_metadata(&mut inode, MetaType::AttributeData)?;
+            change.edit_headed(inode.inum.addr, block, MetaType::AttributeData)?[..part.len()]
+                .copy_from_slice(part);
+            values.push(block);
+        }
+    }
+    let content = match values.is_empty() {
+        true => XattrStorage::Stuffed(value),
+        false => XattrStorage::Blocks(value.len() as u32, &values),
+    };
+    place(change, &mut inode, space, name, content)?;
+    touch(change, &mut inode)
+}
+
+/// Inserts an attribute, allocating a new block if necessary.
+fn place(
+    change: &mut FsChange<'_>,
+    inode: &mut Dinode,
+    space: XattrNamespace,
+    name: &[u8],
+    content: XattrStorage<'_>,
+) -> OpResult<()> {
+    let format = format(change);
+    for block in blocks(change, inode)? {
+        let mut bytes = change.metadata(inode.inum.addr, block, MetaType::Attributes)?.to_vec();
+        if xattr::insert(&mut bytes, format, space, name, content) {
+            change.edit(inode.inum.addr, block, BlockClass::Metadata)?.copy_from_slice(&bytes);
+            return Ok(());
+        }
+    }
+    let block = change.provide_metadata(inode, MetaType::Attributes)?;
+    let bytes = change.edit_metadata(inode.inum.addr, block, MetaType::Attributes)?;
+    xattr::clear(bytes);
+    // The pointers to a value must fit in one block.
+    if !xattr::insert(bytes, format, space, name, content) {
+        return Err(UserError::ValueTooLarge.into());
+    }
+    if inode.attributes == 0 {
+        inode.attributes = block;
+        return Ok(());
+    }
+    if !inode.has(DinodeFlags::EA_INDIRECT) {
+        let pointers = change.provide_metadata(inode, MetaType::Indirect)?;
+        change.edit_headed(inode.inum.addr, pointers, MetaType::Indirect)?[..8]
+            .copy_from_slice(&inode.attributes.to_be_bytes());
+        inode.attributes = pointers;
+        inode.flags |= DinodeFlags::EA_INDIRECT;
+    }
+    let pointers = change.edit_headed(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
+    let free = pointers.chunks_exact_mut(8).find(|pointer| pointer.iter().all(|byte| *byte == 0));
+    free.ok_or(UserError::NoSpace)?.copy_from_slice(&block.to_be_bytes());
+    Ok(())
+}
+
+/// Frees the last attribute block of an unlinked inode, and the values in it. Returns true if no attribute blocks remain.
+pub(crate) fn free_some(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<bool> {
+    let blocks = blocks(change, inode)?;
+    if let Some(last) = blocks.last().copied() {
+        let format = format(change);
+        let mut values = Vec::new();
+        for entry in
+            xattr::entries(last, change.metadata(inode.inum.addr, last, MetaType::Attributes)?, format)
+        {
+            values.extend(entry?.blocks().filter(|value| *value != 0));
+        }
+        for value in values {
+            change.give_back(inode, value)?;
+        }
+        change.give_back(inode, last)?;
+        if inode.has(DinodeFlags::EA_INDIRECT) {
+            let pointers = change.edit_headed(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
+            let place = pointers.chunks_exact_mut(8).find(|pointer| **pointer == last.to_be_bytes());
+            place.into_iter().for_each(|pointer| pointer.fill(0));
+        }
+    }
+    if blocks.len() > 1 {
+        return Ok(false);
+    }
+    if inode.has(DinodeFlags::EA_INDIRECT) {
+        change.give_back(inode, inode.attributes)?;
+        inode.flags &= !DinodeFlags::EA_INDIRECT;
+    }
+    inode.attributes = 0;
+    Ok(true)
+}

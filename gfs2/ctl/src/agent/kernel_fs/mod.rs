@@ -1,0 +1,198 @@
+//! File systems that the kernel mounts, which means all except GFS2. mount(8) handles their options and helpers.
+
+mod disk;
+pub mod mount_copies;
+mod stop;
+
+use std::fs;
+use std::io::Read;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use gfs2_fs::api::DeviceNumber;
+use tool::Terminal;
+use tool::ocf::{OcfCode, OcfError, generic};
+
+use self::disk::MountedDisk;
+pub use self::stop::stop;
+use super::helpers::{FSCK_UNCORRECTED, hides_nothing, places, program, write_and_read};
+use super::parameters::{Parameters, wrong};
+use crate::mounts::MountEntry;
+
+/// Types that several nodes may mount concurrently from a shared disk.
+const CLUSTER_FS_TYPES: &[&str] = &["ocfs2", "cvfs"];
+const BTRFS: &str = "btrfs";
+/// Types without a journal, which `run_fsck=auto` checks.
+const UNJOURNALED_FS_TYPES: &[&str] = &["ext2", "vfat", "minix"];
+
+fn number_of(device: &Path) -> Option<DeviceNumber> {
+    let number = fs::metadata(device).ok().filter(|file| file.file_type().is_block_device())?.rdev();
+    Some((rustix::fs::major(number), rustix::fs::minor(number)))
+}
+
+/// Whether the file system is on a disk or in a file of this host.
+fn is_local(p: &Parameters) -> bool {
+    p.device.starts_with('/') && !p.device.starts_with("//") && !p.is_bind()
+}
+
+/// Whether a mount is on `disk`. A btrfs mount reports a device number that differs from its disk's.
+fn is_on(place: &MountEntry, disk: DeviceNumber) -> bool {
+    place.number == disk || (place.kind == BTRFS && number_of(&place.source) == Some(disk))
+}
+
+/// The mount at the resource's directory, unless it is a mount of another disk.
+fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfError> {
+    let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
+    let is_served = !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
+    let fits = |place: &MountEntry| match wanted {
+        Some(disk) => {
+            place.number == disk || number_of(&place.source) == wanted || MountedDisk::is_noted(place, p, t)
+        }
+        // Only file systems without a disk get major number 0.
+        None => !is_served || (place.number.0 == 0 && place.kind != BTRFS),
+    };
+    Ok(places()?.into_iter().rfind(|place| place.at == p.directory && fits(place)))
+}
+
+/// Whether the resource owns the whole file system, rather than one additional mount of it. Each btrfs subvolume may be a
+/// separate resource.
+fn is_whole(own: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
+    let mut rivals = all.iter().take_while(|place| *place != own || own.kind == BTRFS);
+    is_local(p) && rivals.all(|place| place == own || place.number != own.number)
+}
+
+/// Records the disk of a mount. Skips btrfs, because another resource may come to hold the same disk.
+fn note(own: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), OcfError> {
+    if own.kind != BTRFS
+        && is_whole(own, &places()?, p)
+        && !MountedDisk::is_noted(own, p, t)
+        && let Some(disk) = MountedDisk::of(own, p)
+    {
+        disk.note(t);
+    }
+    Ok(())
+}
+
+pub fn validate(p: &Parameters) -> Result<(), OcfError> {
+    if p.device.is_empty() {
+        return Err(wrong("device is not given".into()));
+    }
+    if p.is_shared && is_local(p) && !p.only_reads() && !CLUSTER_FS_TYPES.contains(&p.kind.as_str()) {
+        return Err(wrong(format!(
+            "a clone would destroy {}: several nodes cannot write to its file system",
+            p.device
+        )));
+    }
+    Ok(())
+}
+
+/// The source argument for mount(8). A device of the node daemon, such as a logical volume, is attached first.
+fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
+    if !is_local(p) || Path::new(&p.device).exists() {
+        return Ok(PathBuf::from(&p.device));
+    }
+    let absent = |why: String| OcfError(OcfCode::Installed, format!("there is no {}: {why}", p.device));
+    let attached: serde_json::Value = t
+        .ask("attach", &serde_json::json!({ "name": p.device }), tool::LONG_REQUEST_TIMEOUT)
+        .map_err(|e| absent(e.to_string()))?;
+    attached["path"]
+        .as_str()
+        .map(PathBuf::from)
+        .ok_or_else(|| absent("the daemon names no block device".into()))
+}
+
+pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+    validate(p)?;
+    if let Some(own) = mounted(p, t)? {
+        check_attachment(&own, p, t)?;
+        return note(&own, p, t).map(|()| OcfCode::Success);
+    }
+    hides_nothing(&p.directory)?;
+    let source = source(p, t)?;
+    let number = is_local(p).then(|| number_of(&source)).flatten();
+    if let Some(other) = places()?.iter().find(|place| Some(place.number) == number) {
+        return Err(generic(format!("{} is mounted at {} already", p.device, other.at.display())));
+    }
+    let kind = Some(p.kind.as_str()).filter(|kind| !["", "auto"].contains(kind)).map(|kind| ["-t", kind]);
+    let checks =
+        p.run_fsck == "force" || (p.run_fsck != "no" && UNJOURNALED_FS_TYPES.contains(&p.kind.as_str()));
+    if checks && is_local(p) && MountedDisk::held(p, t).is_none() {
+        t.complain(&program(
+            "fsck",
+            Command::new("fsck").args(kind.iter().flatten()).arg("-p").arg(&source),
+            FSCK_UNCORRECTED,
+        )?);
+    }
+    if !p.directory.exists() {
+        fs::create_dir_all(&p.directory)
+            .map_err(|e| OcfError(OcfCode::Installed, format!("{}: {e}", p.directory.display())))?;
+    }
+    let mut mount = Command::new("mount");
+    mount
+        .args(kind.iter().flatten())
+        .args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
+    t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
+    // With `nofail` or `bg`, mount(8) can succeed without mounting anything.
+    let own = mounted(p, t)?;
+    let own = own.ok_or_else(|| generic(format!("mount has left nothing at {}", p.directory.display())))?;
+    MountedDisk::forget(p, t)?;
+    note(&own, p, t).map(|()| OcfCode::Success)
+}
+
+pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+    let Some(place) = mounted(p, t)? else {
+        return match MountedDisk::held(p, t) {
+            Some(_) => {
+                Err(generic(format!("{} has left {}, and is still in use", p.device, p.directory.display())))
+            }
+            None => MountedDisk::forget(p, t).map(|()| OcfCode::NotRunning),
+        };
+    };
+    note(&place, p, t)?;
+    check_attachment(&place, p, t)?;
+    match p.depth()? {
+        10 if number_of(&place.source).is_some() => {
+            read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
+        }
+        20 => write_and_read(&p.status_file)?,
+        _ => {}
+    }
+    Ok(OcfCode::Success)
+}
+
+/// Fails if the mount is on a block device that the daemon has detached by force, as it does after a crash or an eviction. The mount
+/// stays in the kernel's table, but all I/O fails until the file system is mounted again.
+fn check_attachment(place: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Result<(), OcfError> {
+    let source = place.source.to_string_lossy();
+    if !["/dev/loop", "/dev/nbd"].iter().any(|kind| source.starts_with(kind)) {
+        return Ok(());
+    }
+    // Without a daemon, requests to its devices wait for the next one, and so would the read below.
+    let Ok(attached) = tool::view::<Vec<serde_json::Value>>(&t.root, "attachments") else { return Ok(()) };
+    let is_device_or_partition =
+        |path: &str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('p'));
+    if attached.iter().filter_map(|one| one["path"].as_str()).any(is_device_or_partition) {
+        return Ok(());
+    }
+    // The device may also be another program's loop or NBD device, which is readable. A forced detach may have removed the device
+    // node too.
+    read(&place.source).map_err(|e| {
+        let directory = p.directory.display();
+        generic(format!(
+            "{directory} is mounted from {source}, which is no longer connected to {}: {e}",
+            p.device
+        ))
+    })
+}
+
+/// Reads the first block from the disk itself, bypassing the page cache.
+fn read(device: &Path) -> std::io::Result<()> {
+    use rustix::fs::{Mode, OFlags};
+    const BLOCK: usize = 4096;
+
+    let file = rustix::fs::open(device, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?;
+    let mut room = vec![0; 2 * BLOCK];
+    let at = room.as_ptr().align_offset(BLOCK);
+    fs::File::from(file).read_exact(&mut room[at..at + BLOCK])
+}

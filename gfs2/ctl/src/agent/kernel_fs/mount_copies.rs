@@ -1,0 +1,81 @@
+//! Other mounts of a file system that is being stopped: bind mounts, and copies that containers and other mount namespaces
+//! inherited.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use gfs2_fs::api::DeviceNumber;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
+use rustix::mount::UnmountFlags;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use users::Process;
+
+use crate::agent::helpers::command;
+use crate::mounts::MountEntry;
+
+/// The action with which the agent runs itself as a child process, because entering a namespace cannot be undone.
+pub const ACTION: &str = "unmount-copies";
+
+/// One process from each namespace in which a disk is mounted, with those mounts.
+pub struct MountCopies(Vec<(Process, Vec<MountEntry>)>);
+
+impl MountCopies {
+    pub fn of(disk: DeviceNumber) -> MountCopies {
+        let mut seen = BTreeSet::new();
+        // A process's mount table shows only the mounts below its root.
+        let view = |process: &Process| {
+            ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok())
+        };
+        let holder = |process: Process| {
+            let mut all = service::mounts::of_process(&process.folder()).ok()?;
+            all.retain(|place| super::is_on(place, disk));
+            (!all.is_empty()).then_some((process, all))
+        };
+        MountCopies(Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect())
+    }
+
+    pub fn places(&self) -> Vec<MountEntry> {
+        self.0.iter().flat_map(|(_, all)| all).cloned().collect()
+    }
+
+    /// Describes which processes have a copy. If `takes` is set, also unmounts the copies.
+    pub fn tell(&self, takes: bool) -> String {
+        let mut said = String::new();
+        for (process, all) in &self.0 {
+            let MountEntry { at, number: (major, minor), .. } = &all[0];
+            said.push_str(&format!(" Process {process} has it mounted at {}.", at.display()));
+            let (pid, number) = (process.0.to_string(), format!("{major}:{minor}"));
+            if let Some(Err(failed)) = takes.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
+                said.push_str(&format!(" {}.", failed.1));
+            }
+        }
+        said
+    }
+}
+
+/// Implements [`ACTION`]: unmounts the copies in the namespace of process `pid`.
+pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
+    let pid = pid.parse().map_err(io::Error::other)?;
+    // The other namespace's /proc may not show this process.
+    let (own, namespace) = (File::open("/proc/self")?, File::open(Process(pid).folder().join("ns/mnt"))?);
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+    let mut table = Vec::new();
+    File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?)
+        .read_to_end(&mut table)?;
+    for place in service::mounts::places(&table).iter().rev() {
+        if format!("{}:{}", place.number.0, place.number.1) != number || place.at == Path::new("/") {
+            continue;
+        }
+        // Another mount may hide this one at the same path.
+        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
+        if rustix::fs::statx(CWD, &place.at, flags, StatxFlags::empty())
+            .is_ok_and(|top| top.stx_mnt_id == place.id)
+        {
+            rustix::mount::unmount(&place.at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+        }
+    }
+    Ok(())
+}

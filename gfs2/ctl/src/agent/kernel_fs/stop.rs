@@ -1,0 +1,110 @@
+//! The stop action, which finishes when another node can safely use the device. It terminates the users of the whole file system,
+//! in any namespace. For a bind mount, a network file system or a tmpfs, it terminates only the users of that one mount.
+
+use std::path::Path;
+
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
+use tool::ocf::{OcfCode, OcfError, generic};
+use tool::{POLL_INTERVAL, Terminal};
+
+use super::disk::MountedDisk;
+use super::mount_copies::MountCopies;
+use super::{BTRFS, is_local, is_whole, mounted};
+use crate::agent::helpers::places;
+use crate::agent::kill_users::UserTermination;
+use crate::agent::parameters::Parameters;
+use crate::mounts::MountEntry;
+
+pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+    // The start action never mounts the root directory.
+    if p.directory == Path::new("/") {
+        return Ok(OcfCode::Success);
+    }
+    let mut eviction = UserTermination::begin(p, t);
+    let mut held = MountedDisk::held(p, t);
+    while let Some(own) = mounted(p, t)? {
+        let all = places()?;
+        let later = all.iter().skip_while(|place| **place != own).skip(1);
+        let below: Vec<&MountEntry> = later.filter(|place| place.at.starts_with(&own.at)).collect();
+        let is_whole = is_whole(&own, &all, p);
+        if !is_whole
+            && !below.is_empty()
+            && all.iter().any(|place| *place != own && place.number == own.number)
+        {
+            // These submounts may have propagated from the file system's other mounts, and unmounting them would propagate back.
+            mount_change(&own.at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+                .map_err(|e| generic(format!("{}: {}", own.at.display(), std::io::Error::from(e))))?;
+        }
+        for place in below.into_iter().rev() {
+            take_away(place, true, p, &mut eviction, t)?;
+        }
+        match is_whole.then(|| MountedDisk::of(&own, p)).flatten() {
+            Some(disk) => {
+                disk.note(t);
+                held = Some(disk);
+                // Detach the mount first, so that no new users arrive while the old ones exit. Not for btrfs, whose users can be
+                // found only through its mounts.
+                if !p.ends_users || own.kind == BTRFS || unmount(&own.at, UnmountFlags::DETACH).is_err() {
+                    take_away(&own, false, p, &mut eviction, t)?;
+                }
+            }
+            // If several subvolumes are stopped concurrently, the last stop waits for the disk.
+            None if own.kind == BTRFS && is_local(p) => {
+                take_away(&own, false, p, &mut eviction, t)?;
+                if places()?.iter().all(|place| place.number != own.number) {
+                    held = MountedDisk::of(&own, p);
+                }
+            }
+            // If the disk cannot be opened, there is no way to tell when it is free, so a whole file system is not detached
+            // lazily.
+            None => take_away(&own, !is_whole, p, &mut eviction, t)?,
+        }
+    }
+    while let Some(disk) = held.as_ref().filter(|disk| disk.is_held()) {
+        let copies = MountCopies::of(disk.number);
+        let users = users::of_mounts(Some(disk.number), &copies.places());
+        let takes =
+            p.ends_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
+        let mut why = format!("{} is still in use.{}", p.device, copies.tell(takes));
+        if users.is_empty() {
+            why += " No process uses it; a loop device, swap or an NFS export may.";
+        }
+        let why = eviction.evict(&users, why, t);
+        if eviction.is_out_of_time() {
+            return Err(generic(why));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    MountedDisk::forget(p, t).map(|()| OcfCode::Success)
+}
+
+/// Unmounts one mount. With `may_linger`, detaches it lazily if its users do not exit or new ones keep arriving.
+fn take_away(
+    place: &MountEntry,
+    may_linger: bool,
+    p: &Parameters,
+    eviction: &mut UserTermination,
+    t: &mut Terminal<'_>,
+) -> Result<(), OcfError> {
+    let (one, may_linger) = (std::slice::from_ref(place), may_linger && p.ends_users);
+    let mut first = None;
+    while places()?.contains(place) {
+        let Err(e) = unmount(&place.at, UnmountFlags::empty()) else { continue };
+        let users = users::of_mounts(None, one);
+        let first = first.get_or_insert_with(|| users.clone());
+        let have_gone = users.iter().all(|user| !first.contains(user) || !eviction.may_end(user));
+        let why = eviction.evict(&users, format!("{}: {}.", place.at.display(), std::io::Error::from(e)), t);
+        if may_linger && (have_gone || eviction.is_out_of_patience()) {
+            // A forced unmount aborts requests that wait for a server, through all mounts of the file system.
+            let force = if have_gone || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };
+            if unmount(&place.at, UnmountFlags::DETACH | force).is_ok() {
+                continue;
+            }
+        }
+        if eviction.is_out_of_time() {
+            return Err(generic(why));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! Terminates the users of a mount during a stop: SIGTERM first, and SIGKILL after half of the grace period.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tool::{Terminal, ocf};
+use users::Process;
+
+use super::parameters::Parameters;
+
+const PID_FILE: &str = "/run/plinth/plinthd.pid";
+/// The grace period with `fast_stop`.
+const FAST_STOP_GRACE_PERIOD: Duration = Duration::from_secs(6);
+
+pub struct UserTermination {
+    directory: PathBuf,
+    ends_users: bool,
+    began: Instant,
+    limit: Duration,
+    patience: Duration,
+    /// Processes that are never signalled: init, the daemon, the agent and its ancestors.
+    spared: Vec<Process>,
+    told: BTreeSet<(Process, &'static str)>,
+}
+
+impl UserTermination {
+    pub fn begin(p: &Parameters, t: &Terminal<'_>) -> UserTermination {
+        let limit = ocf::limit(t);
+        let daemon =
+            std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
+        UserTermination {
+            directory: p.directory.clone(),
+            ends_users: p.ends_users,
+            began: Instant::now(),
+            limit,
+            // Leave the rest of the timeout for the file system's writeback.
+            patience: if p.stops_fast { FAST_STOP_GRACE_PERIOD.min(limit * 3 / 4) } else { limit * 3 / 4 },
+            spared: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
+            told: BTreeSet::new(),
+        }
+    }
+
+    pub fn is_out_of_patience(&self) -> bool {
+        self.began.elapsed() > self.patience
+    }
+
+    pub fn is_out_of_time(&self) -> bool {
+        self.began.elapsed() > self.limit
+    }
+
+    pub fn may_end(&self, user: &Process) -> bool {
+        !self.spared.contains(user)
+    }
+
+    /// Signals the users that have not received the current signal yet. Returns `why` with the names of all users appended.
+    pub fn evict(&mut self, users: &[Process], why: String, t: &mut Terminal<'_>) -> String {
+        let why = users.iter().fold(why, |why, user| format!("{why} Process {user} uses it."));
+        let is_early = self.began.elapsed() < self.patience / 2;
+        let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
+        for user in users {
+            if self.ends_users && self.may_end(user) && self.told.insert((*user, name)) {
+                t.complain(&format!("{}: sending SIG{name} to process {user}\n", self.directory.display()));
+                user.signal(signal);
+            }
+        }
+        why
+    }
+}

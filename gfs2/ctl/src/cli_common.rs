@@ -1,0 +1,120 @@
+//! Parsing and output that several commands share.
+
+use std::fmt::Write as _;
+
+use gfs2_ondisk::LOCK_PROTOCOLS;
+use tool::getopt::OptionSpec;
+
+const CLUSTER_BYTES_MAX: usize = 32;
+const NAME_BYTES_MAX: usize = 30;
+
+/// What `-V` prints.
+pub fn version(name: &str) -> String {
+    format!("{name} {} (Plinth; as gfs2-utils 3.5.0)\n", env!("CARGO_PKG_VERSION"))
+}
+
+pub fn uuid_text(uuid: &[u8; 16]) -> String {
+    let mut text = String::new();
+    for (place, byte) in uuid.iter().enumerate() {
+        let dash = if [4, 6, 8, 10].contains(&place) { "-" } else { "" };
+        _ = write!(text, "{dash}{byte:02x}");
+    }
+    text
+}
+
+pub fn uuid(text: &str) -> Result<[u8; 16], String> {
+    let digits = text.replace('-', "");
+    let is_shaped = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_shaped && !digits.starts_with('+'));
+    number.map(u128::to_be_bytes).ok_or_else(|| {
+        format!("{text:?} is no UUID; one has 8-4-4-4-12 hexadecimal digits, with these dashes between them")
+    })
+}
+
+/// Encodes a text field of the superblock. Validated text always fits.
+pub fn field(text: &str) -> [u8; 64] {
+    let mut field = [0; 64];
+    field.iter_mut().take(63).zip(text.bytes()).for_each(|(place, byte)| *place = byte);
+    field
+}
+
+pub fn check_protocol(protocol: &str) -> Result<(), String> {
+    if LOCK_PROTOCOLS.contains(&protocol) {
+        return Ok(());
+    }
+    Err(format!(
+        "Invalid lock protocol: {protocol}\nThere are lock_dlm, for a cluster, and lock_nolock, for one node."
+    ))
+}
+
+pub fn check_table(table: &str) -> Result<(), String> {
+    let odd = table.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_:".contains(*c));
+    let why = match (odd, table.split_once(':')) {
+        (Some(odd), _) => format!("invalid character '{odd}'"),
+        _ if table.len() > CLUSTER_BYTES_MAX + 1 + NAME_BYTES_MAX => "too long".into(),
+        (_, None) => "missing colon".into(),
+        (_, Some(("", _))) => "cluster name is missing".into(),
+        (_, Some((cluster, _))) if cluster.len() > CLUSTER_BYTES_MAX => "cluster name is too long".into(),
+        (_, Some((_, name))) if name.contains(':') => "contains more than one colon".into(),
+        (_, Some((_, ""))) => "file system name is missing".into(),
+        (_, Some((_, name))) if name.len() > NAME_BYTES_MAX => "file system name is too long".into(),
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "Invalid lock table: {why}\nIt is CLUSTER:NAME, of letters, digits, - and _: up to {CLUSTER_BYTES_MAX} for the cluster, up to \
+         {NAME_BYTES_MAX} for the name."
+    ))
+}
+
+/// The grammar of a command that has no JSON output, and so rejects `--json`.
+pub const fn without_json(letters: &'static str) -> OptionSpec {
+    OptionSpec { whole: &[], ..OptionSpec::short(letters) }
+}
+
+/// A size in MiB, with an optional unit such as `M` or `G`.
+pub fn megabytes(text: &str) -> Option<u64> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let factor = match unit.to_ascii_lowercase().as_str() {
+        "" | "m" | "mb" | "mib" => 1,
+        "g" | "gb" | "gib" => 1024,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(factor)
+}
+
+/// Replaces `--help` and `--version` with `-h` and `-V`, the only forms that the stock tools know.
+pub fn with_letters(args: &[String]) -> Vec<String> {
+    let letter = |arg: &String| match arg.as_str() {
+        "--help" => "-h".to_owned(),
+        "--version" => "-V".to_owned(),
+        _ => arg.clone(),
+    };
+    args.iter().map(letter).collect()
+}
+
+/// Ends a command like gfs2-utils does: prints the error message without the command's name in front.
+pub fn end(t: &mut tool::Terminal<'_>, done: Result<i32, tool::ExitError>) -> i32 {
+    done.unwrap_or_else(|stop| {
+        if !stop.message.is_empty() {
+            t.complain(&format!("{}\n", stop.message));
+        }
+        stop.code
+    })
+}
+
+/// Asks until the answer is yes or no. Returns `None` at the end of input.
+pub fn is_sure(t: &mut tool::Terminal<'_>, question: &str) -> Option<bool> {
+    loop {
+        t.print(question);
+        _ = t.out.flush();
+        if t.input.fill_buf().map_or(true, <[u8]>::is_empty) {
+            t.print("\n");
+            return None;
+        }
+        match t.answer("")?.to_ascii_lowercase().as_str() {
+            "y" | "yes" => return Some(true),
+            "n" | "no" => return Some(false),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Finds the mount that contains a path without querying the file system, which may be blocked or withdrawn.
+
+use std::path::{Component, Path};
+
+use control::ControlClient;
+use gfs2_fs::api::{self, AdminCommand, AdminRequest};
+use serde::de::DeserializeOwned;
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal};
+
+use crate::mounts::{self, TYPE, all};
+
+/// A GFS2 mount that Plinth serves.
+pub struct Gfs2MountPoint(pub mounts::MountEntry);
+
+impl std::ops::Deref for Gfs2MountPoint {
+    type Target = mounts::MountEntry;
+
+    fn deref(&self) -> &mounts::MountEntry {
+        &self.0
+    }
+}
+
+/// Finds the mount that contains `path`, or whose device is `path`. Also returns the path's components below the file system's
+/// root.
+fn within(all: &[mounts::MountEntry], path: &Path) -> Option<(Gfs2MountPoint, Vec<String>)> {
+    if let Some(place) = all.iter().rfind(|place| place.kind == TYPE && place.source == path) {
+        return Some((Gfs2MountPoint(place.clone()), Vec::new()));
+    }
+    let above = all.iter().filter(|place| path.starts_with(&place.at));
+    let place = above.max_by_key(|place| place.at.components().count()).filter(|place| place.kind == TYPE)?;
+    let inside = place.root.join(path.strip_prefix(&place.at).ok()?);
+    let names = inside.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    Some((
+        Gfs2MountPoint(place.clone()),
+        names.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect(),
+    ))
+}
+
+impl Gfs2MountPoint {
+    /// Like [`within`], using the current mount table.
+    pub fn of(path: &str) -> Result<(Gfs2MountPoint, Vec<String>), ExitError> {
+        let all = all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
+        let plain = std::path::absolute(path).ok().and_then(|path| within(&all, &path));
+        let found = plain.or_else(|| within(&all, &std::fs::canonicalize(path).ok()?));
+        found.ok_or_else(|| format!("{} is not a mounted gfs2 file system", base::text::shown(path)).into())
+    }
+
+    /// Sends a request for this mount to the daemon. `tell` receives progress reports.
+    pub fn order_with<T: DeserializeOwned>(
+        &self,
+        t: &Terminal<'_>,
+        order: AdminCommand,
+        tell: impl Fn(u64),
+    ) -> Result<T, ExitError> {
+        let ordered = AdminRequest { number: self.number, order };
+        let progress = |done: serde_json::Value| done.as_u64().into_iter().for_each(&tell);
+        let done = ControlClient::connect(&t.root).and_then(|mut client| {
+            client.call_with(api::ADMINISTER, &ordered, LONG_REQUEST_TIMEOUT, progress)
+        });
+        done.map_err(|e| format!("{}: {e}", self.at.display()).into())
+    }
+
+    pub fn order<T: DeserializeOwned>(&self, t: &Terminal<'_>, order: AdminCommand) -> Result<T, ExitError> {
+        self.order_with(t, order, |_| ())
+    }
+
+    /// The daemon's status of this mount.
+    pub fn mount(&self, t: &Terminal<'_>) -> Result<api::MountStatus, ExitError> {
+        let all: Vec<api::MountStatus> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
+        let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
+        let found = all.into_iter().rfind(|mount| mount.number == Some(self.number));
+        found.ok_or_else(|| format!("{}: {gone}", self.at.display()).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use service::mounts::places;
+
+    use super::*;
+
+    #[test]
+    fn a_path_is_of_the_mount_that_lies_uppermost() {
+        let all = places(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:51 / /mnt/a\\040b rw shared:4 - fuse.gfs2 /dev/vg/lv rw\n\
+              3 2 0:9 / /mnt/a\\040b/tmp rw - tmpfs tmpfs rw\n\
+              4 1 0:51 /www /srv rw - fuse.gfs2 /dev/vg/lv rw\n",
+        );
+        let found =
+            |path: &str| within(&all, Path::new(path)).map(|(place, names)| (place.number, names.join("/")));
+        assert_eq!(found("/mnt/a b/x/y"), Some(((0, 51), "x/y".into())));
+        assert_eq!(found("/srv/index"), Some(((0, 51), "www/index".into())));
+        assert_eq!(found("/dev/vg/lv"), Some(((0, 51), String::new())));
+        assert_eq!([found("/mnt/a b/tmp/x"), found("/mnt/a"), found("/srvx")], [None, None, None]);
+    }
+}

@@ -1,0 +1,216 @@
+//! Carries out administrative requests on a mount.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use gfs2_node::{Atime, FileId, GlockMode, GlockView, Node, NodeError, UserError};
+use gfs2_ondisk::dirents;
+use serde_json::{Value, json};
+
+use crate::api::{self, AdminCommand};
+use crate::lifecycle::{MountHandle, MountPhase, atime, quotas};
+
+/// The maximum number of glocks in a listing.
+const GLOCKS_MAX: usize = 50_000;
+/// How long to resolve a path before reporting the component at which resolution is blocked.
+const PATH_WALK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time within which the FUSE connection ends after an unmount, unless the file system is also mounted elsewhere.
+const FUSE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a freeze lasts if its command does not confirm it.
+const FREEZE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn owner(owner: api::QuotaOwner) -> gfs2_ondisk::Owner {
+    match owner {
+        api::QuotaOwner::User(id) => gfs2_ondisk::Owner::User(id),
+        api::QuotaOwner::Group(id) => gfs2_ondisk::Owner::Group(id),
+    }
+}
+
+fn told(owner: gfs2_ondisk::Owner) -> api::QuotaOwner {
+    match owner {
+        gfs2_ondisk::Owner::User(id) => api::QuotaOwner::User(id),
+        gfs2_ondisk::Owner::Group(id) => api::QuotaOwner::Group(id),
+    }
+}
+
+fn quota((owner, quota): (gfs2_ondisk::Owner, gfs2_ondisk::Quota)) -> api::QuotaInfo {
+    api::QuotaInfo { owner: told(owner), limit: quota.limit, warn: quota.warn, value: quota.value }
+}
+
+fn glock(view: &GlockView) -> api::GlockInfo {
+    let name = |mode: GlockMode| if mode == GlockMode::Shared { "SH" } else { "EX" }.to_owned();
+    api::GlockInfo {
+        name: view.glock.to_string(),
+        state: view.held.map_or_else(|| "UN".into(), |(mode, _)| name(mode)),
+        seconds: view.asked.or(view.held).map_or(0.0, |(_, since)| since.as_secs_f64()),
+        target: view.asked.map(|(mode, _)| name(mode)),
+        demote: view.wanted.map(name),
+        waiters: view.waiters,
+        moves: view.moves,
+    }
+}
+
+/// Resolves a path from the root without taking the last component's glock. Records its progress in `at`.
+async fn walk(node: &Node, names: Vec<String>, at: Arc<Mutex<(usize, FileId)>>) -> Result<(), NodeError> {
+    let mut file = node.root();
+    for (place, name) in names.iter().enumerate() {
+        let near = node.list(file, u64::from(dirents::hash(name.as_bytes())) << 16, 1, false).await?;
+        let (named, _) =
+            near.iter().find(|(named, _)| named.name == name.as_bytes()).ok_or(UserError::NotFound)?;
+        file = FileId::of(named.inum);
+        *at.lock().unwrap_or_else(PoisonError::into_inner) = (place + 1, file);
+    }
+    Ok(())
+}
+
+fn why(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, String> {
+    let at = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
+    let (theirs, way) = (Arc::clone(&at), names.to_vec());
+    if let Ok(Err(e)) =
+        mounted.begin(async move |node| walk(node, way, theirs).await).recv_timeout(PATH_WALK_TIMEOUT)
+    {
+        return Err(format!("{}: {e}", base::text::shown(&names.join("/"))));
+    }
+    let (count, file) = *at.lock().unwrap_or_else(PoisonError::into_inner);
+    let (own, waits_for) =
+        mounted.look(move |node| (node.glocks(|view| view.glock == file.glock()), node.waits_for()))?;
+    let unknown =
+        || api::GlockInfo { name: file.glock().to_string(), state: "UN".into(), ..api::GlockInfo::default() };
+    let cluster = mounted.lockspace.as_ref().map(|space| space.locks.why(&space.name, &file.glock().name()));
+    Ok(api::PathLockInfo {
+        path: format!("/{}", names[..count].join("/")),
+        glock: own.first().map_or_else(unknown, glock),
+        cluster: cluster.transpose().map_err(|e| e.to_string())?,
+        waits_for,
+    })
+}
+
+fn grow(mounted: &MountHandle, tell: &mut dyn FnMut(u64)) -> Result<(u64, u64), String> {
+    let device = mounted.device().ok_or("it is not mounted any more")?;
+    let size = device.refresh().map_err(|e| e.to_string())?.size_bytes;
+    let bytes = mounted.look(|node| node.system(|system| system.geometry.bytes()))?;
+    let done = Arc::new(AtomicU64::new(0));
+    let theirs = Arc::clone(&done);
+    let mut beat = || tell(done.load(Ordering::Relaxed) * bytes);
+    mounted.run(&mut beat, async move |node| {
+        node.grow(size / bytes, |end| theirs.store(end, Ordering::Relaxed)).await
+    })
+}
+
+fn await_end(mounted: &MountHandle, beat: &mut dyn FnMut()) -> Result<(), String> {
+    loop {
+        match mounted.await_end(FUSE_CLOSE_TIMEOUT) {
+            Some(ended) => return ended,
+            // The file system is also mounted at another path or in another namespace.
+            None if mounted.state().phase == MountPhase::Mounted => {
+                return mounted.run(beat, async |node| node.commit().await);
+            }
+            None => beat(),
+        }
+    }
+}
+
+async fn write_back_unless_frozen(node: &Node) -> Result<(), NodeError> {
+    if node.status().is_frozen { Ok(()) } else { node.write_back_mappings().await }
+}
+
+fn freeze(mounted: &Arc<MountHandle>, beat: &mut dyn FnMut()) -> Result<(), String> {
+    mounted.run(beat, async |node| {
+        write_back_unless_frozen(node).await?;
+        node.freeze().await
+    })?;
+    mounted.state().freezes += 1;
+    let (count, mounted) = (mounted.state().freezes, Arc::clone(mounted));
+    let body = move || {
+        std::thread::sleep(FREEZE_CONFIRM_TIMEOUT);
+        let is_unheard = mounted.state().freezes == count;
+        if is_unheard && mounted.look(Node::thaw) == Ok(true) {
+            tracing::warn!("GFS2: {} is thawed: who froze it has gone", mounted.wish.path);
+        }
+    };
+    std::thread::Builder::new().name("gfs2-freeze".into()).spawn(body).map(drop).map_err(|e| e.to_string())
+}
+
+pub fn carry_out(
+    mounted: &Arc<MountHandle>,
+    order: AdminCommand,
+    tell: &mut dyn FnMut(u64),
+) -> Result<Value, String> {
+    if order == AdminCommand::Grow {
+        return grow(mounted, tell).map(|ends| json!(ends));
+    }
+    let beat = &mut || tell(0);
+    match order {
+        AdminCommand::Freeze => freeze(mounted, beat).map(|()| Value::Null),
+        AdminCommand::StayFrozen => {
+            mounted.state().freezes += 1;
+            let is_frozen = mounted.look(|node| node.status().is_frozen)?;
+            if is_frozen { Ok(Value::Null) } else { Err("it was thawed meanwhile".into()) }
+        }
+        AdminCommand::Measure => {
+            let device = mounted.device().ok_or("it is not mounted any more")?;
+            device.refresh().map(|_| Value::Null).map_err(|e| e.to_string())
+        }
+        AdminCommand::SetAccessTimes { times, is_read_only } => {
+            let atime = if is_read_only { Atime::Never } else { atime(times.noatime, times.strictatime) };
+            mounted.look(move |node| node.set_atime(atime, times.nodiratime))?;
+            mounted.state().access_times = Some(times);
+            Ok(Value::Null)
+        }
+        AdminCommand::Await => await_end(mounted, beat).map(|()| Value::Null),
+        AdminCommand::Why(names) => why(mounted, &names).map(|why| json!(why)),
+        order => mounted.run(beat, async move |node| on_node(node, order).await),
+    }
+}
+
+async fn on_node(node: &Node, order: AdminCommand) -> Result<Value, NodeError> {
+    match order {
+        AdminCommand::Thaw => return Ok(json!(node.thaw())),
+        AdminCommand::Withdraw => {
+            // If the commit fails, the changes are lost either way.
+            let _ = node.commit().await;
+            node.withdraw("withdrawing from cluster at user's request");
+            node.left().await;
+        }
+        AdminCommand::Sync => {
+            write_back_unless_frozen(node).await?;
+            node.commit().await?;
+            if !node.status().is_frozen {
+                node.fold_sums().await?;
+                node.commit().await?;
+            }
+        }
+        AdminCommand::Totals => {
+            return node.statfs().await.map(|all| json!([all.total, all.free, all.dinodes]));
+        }
+        AdminCommand::AddJournal(mib) => return node.add_journal(mib << 20).await.map(|jid| json!(jid)),
+        AdminCommand::Journals => return node.journals().await.map(|bytes| json!(bytes)),
+        AdminCommand::Quotas => {
+            return Ok(json!(node.quotas().await?.into_iter().map(quota).collect::<Vec<_>>()));
+        }
+        AdminCommand::Quota(of) => return Ok(json!(quota((owner(of), node.quota(owner(of)).await?)))),
+        AdminCommand::SetQuota(of, numbers) => node.set_quota(owner(of), numbers).await?,
+        AdminCommand::Usage => {
+            return Ok(json!(
+                node.usage().await?.into_iter().map(|(of, has)| (told(of), has)).collect::<Vec<_>>()
+            ));
+        }
+        AdminCommand::SetQuotas(given) => node.set_quotas(quotas(given)),
+        AdminCommand::Glocks => {
+            let mut all = node.glocks(|view| view.held.is_some() || view.asked.is_some());
+            all.sort_by_key(|view| view.asked.is_none() && view.wanted.is_none());
+            return Ok(json!(all.iter().take(GLOCKS_MAX).map(glock).collect::<Vec<_>>()));
+        }
+        AdminCommand::Grow
+        | AdminCommand::Await
+        | AdminCommand::Why(_)
+        | AdminCommand::Freeze
+        | AdminCommand::StayFrozen
+        | AdminCommand::Measure
+        | AdminCommand::SetAccessTimes { .. } => {
+            return Err(UserError::Invalid.into());
+        }
+    }
+    Ok(Value::Null)
+}

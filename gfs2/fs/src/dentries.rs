@@ -1,0 +1,97 @@
+//! Tracks the kernel's cached location of directories that another node may move.
+//!
+//! The kernel keeps one dentry per directory, and cannot move it to another parent while any rename is in progress. A lookup of
+//! the new name then fails with ESTALE, and does so every time if the lookup belongs to that rename. The old dentry is therefore
+//! invalidated before the kernel learns the new name.
+//!
+//! The invalidation needs the old parent's lock. A rename that holds this lock fails once, and the kernel retries it. During the
+//! retry, the kernel sends a request about that parent without holding the lock, and the reply is delayed until the old dentry is
+//! gone.
+
+use std::collections::BTreeMap;
+
+use gfs2_node::FileId;
+
+/// A parent directory and a name in it.
+pub type DentryLocation = (FileId, Vec<u8>);
+
+#[derive(Debug, Default)]
+pub struct DentryTracker {
+    of: BTreeMap<FileId, DentryLocation>,
+    at: BTreeMap<DentryLocation, FileId>,
+    /// Directories whose old dentry is being invalidated, each with the number of that call and its old parent.
+    leaving: BTreeMap<FileId, (u64, FileId)>,
+}
+
+impl DentryTracker {
+    /// Records where the kernel now has a directory.
+    pub fn put(&mut self, file: FileId, place: DentryLocation) {
+        self.remove(file);
+        if let Some(other) = self.at.insert(place.clone(), file) {
+            self.of.remove(&other);
+        }
+        self.of.insert(file, place);
+    }
+
+    pub fn remove(&mut self, file: FileId) -> Option<DentryLocation> {
+        self.of.remove(&file).inspect(|place| _ = self.at.remove(place))
+    }
+
+    /// Records a rename that this node's kernel performed.
+    pub fn renamed(&mut self, from: DentryLocation, to: DentryLocation, is_exchange: bool) {
+        let [moved, other] = [&from, &to].map(|place| self.at.get(place).copied());
+        for (file, place) in [(other, is_exchange.then_some(from)), (moved, Some(to))] {
+            match (file, place) {
+                (Some(file), Some(place)) => self.put(file, place),
+                (Some(file), None) => _ = self.remove(file),
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether the kernel may have the directory under a parent other than `parent`.
+    pub fn is_elsewhere(&self, file: FileId, parent: FileId) -> bool {
+        self.of.get(&file).is_some_and(|place| place.0 != parent) || self.leaves(file).is_some()
+    }
+
+    /// Starts invalidation call `number`, and returns the dentry to invalidate. Returns `None` if an invalidation is already in
+    /// flight.
+    pub fn leave(&mut self, file: FileId, number: u64) -> Option<DentryLocation> {
+        self.remove(file).inspect(|place| _ = self.leaving.insert(file, (number, place.0)))
+    }
+
+    /// The old parent of a directory whose dentry is being invalidated.
+    pub fn leaves(&self, file: FileId) -> Option<FileId> {
+        self.leaving.get(&file).map(|(_, parent)| *parent)
+    }
+
+    /// Whether a dentry in directory `parent` is being invalidated.
+    pub fn loses_a_name(&self, parent: FileId) -> bool {
+        self.leaving.values().any(|(_, own)| *own == parent)
+    }
+
+    pub fn left(&mut self, number: u64) {
+        self.leaving.retain(|_, (own, _)| *own != number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_name_that_still_is_the_directory_s_is_taken() {
+        let [a, b, x, y] = [1, 2, 3, 4].map(FileId);
+        let (mut places, name) = (DentryTracker::default(), |parent| (parent, b"name".to_vec()));
+        places.put(x, name(a));
+        places.put(y, name(b));
+        places.renamed(name(a), name(b), true);
+        assert!(places.is_elsewhere(x, a) && !places.is_elsewhere(x, b) && !places.is_elsewhere(y, a));
+        places.put(y, name(b));
+        assert_eq!(places.leave(x, 7), None);
+        assert_eq!(places.leave(y, 8), Some(name(b)));
+        assert!(places.is_elsewhere(y, a));
+        places.left(8);
+        assert!(!places.is_elsewhere(y, a));
+    }
+}

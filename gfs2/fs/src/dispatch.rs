@@ -1,0 +1,407 @@
+//! Runs each FUSE request as a task of the node, and handles the namespace requests.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::Histogram;
+use block::Bufs;
+use fuse::Reply;
+use fuse::wire::{
+    Attributes, DirentBuffer, Entry, KernelOffer, Operation, Range, Request, StatfsOut, feature,
+};
+use gfs2_core::IntMap;
+use gfs2_core::namespace::{NewInode, RenameMode};
+use gfs2_node::{AccessMask, CreateRequest, FileId, LookupResult, Node, NodeError, NodeHost as _};
+use gfs2_ondisk::Dinode;
+use reactor::clock;
+
+use crate::caller::CallingProcess;
+use crate::convert::{self, AttrConverter, LONG_CACHE_TIMEOUT, errno};
+use crate::dentries::DentryTracker;
+use crate::host::ReactorHost;
+
+/// The maximum number of requests in flight. It is high because each is a blocked process, and some depend on later requests.
+const IN_FLIGHT_MAX: u32 = 1 << 16;
+/// The size of a readdir entry with a short name, without and with attributes.
+const ENTRY_BYTES: [u32; 2] = [32, 160];
+/// How long a request waits for the kernel to forget a moved directory's old name. `NEW_NAME_TIMEOUT` applies to a lookup of the new
+/// name, and `OLD_PARENT_TIMEOUT` to a request about the old parent. `DENTRY_POLL_INTERVAL` is the poll interval.
+const NEW_NAME_TIMEOUT: Duration = Duration::from_millis(200);
+const OLD_PARENT_TIMEOUT: Duration = Duration::from_secs(2);
+const DENTRY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How often to check whether a signalled process has been killed. The kernel reports only the first signal.
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state that all request tasks share.
+pub struct Dispatcher {
+    pub node: Rc<Node>,
+    pub host: Rc<ReactorHost>,
+    pub numbers: AttrConverter,
+    /// The cluster handles fcntl(2) and flock(2) locks, instead of the kernel.
+    pub has_locks: bool,
+    pub can_discard: bool,
+    /// The ID and thread of the request being dispatched, if it may be cancelled when that thread is killed.
+    pub asker: Cell<Option<(u64, CallingProcess)>>,
+    /// The cancellable requests that are waiting, each with its task and thread.
+    pub waiting: RefCell<IntMap<u64, (u64, CallingProcess)>>,
+    /// A counter for file handles.
+    pub handles: Cell<u64>,
+    pub times: RefCell<Histogram>,
+}
+
+/// The file system as the FUSE server sees it, with a callback that runs when the server drops it.
+pub struct FuseAdapter(pub Rc<Dispatcher>, pub Option<Box<dyn FnOnce()>>);
+
+impl Drop for FuseAdapter {
+    fn drop(&mut self) {
+        self.1.take().into_iter().for_each(|end| end());
+    }
+}
+
+/// Calls `answer` on success, and replies with the errno on failure.
+pub fn end<T>(reply: Reply, result: Result<T, NodeError>, answer: impl FnOnce(Reply, T)) {
+    match result {
+        Ok(value) => answer(reply, value),
+        Err(e) => reply.error(errno(&e)),
+    }
+}
+
+pub fn done<T>(reply: Reply, result: Result<T, NodeError>) {
+    end(reply, result, |reply, _| reply.done());
+}
+
+impl Dispatcher {
+    pub fn is_shared(&self) -> bool {
+        self.node.settings().node.is_some()
+    }
+
+    /// Spawns a task for a request, and runs it until it blocks.
+    pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Dispatcher) + 'static) {
+        let (calls, began, asker) = (Rc::clone(self), clock::now(), self.asker.take());
+        let number = self.node.spawn(async move {
+            let _counted = calls.host.requests.enter();
+            task(&calls).await;
+            asker.map(|(unique, _)| calls.waiting.borrow_mut().remove(&unique));
+            calls.times.borrow_mut().record(clock::now().since(began));
+        });
+        self.node.run();
+        if let Some((unique, process)) = asker.filter(|_| self.node.has_task(number)) {
+            self.waiting.borrow_mut().insert(unique, (number, process));
+        }
+    }
+
+    /// Cancels an interrupted request only if its process is killed, because programs do not expect EINTR from a file system.
+    async fn watch(&self, unique: u64) {
+        while let Some((task, process)) = { self.waiting.borrow().get(&unique).copied() } {
+            if process.is_killed() {
+                return self.node.kill(task);
+            }
+            if self.node.sleep(SIGNAL_POLL_INTERVAL).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn make(
+        self: &Rc<Self>,
+        request: &Request<'_>,
+        name: &[u8],
+        (new, umask): (NewInode, u32),
+        reply: Reply,
+    ) {
+        let (directory, name) = (self.numbers.file(request.node), name.to_vec());
+        let making = CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
+        self.task(async move |c| {
+            end(reply, c.node.create(directory, &name, &making).await, |r, found| {
+                r.entry(&c.entry(directory, &name, &found));
+            });
+        });
+    }
+
+    /// Whether this entry names a directory that another node could move while the kernel caches its location.
+    fn is_place(&self, name: &[u8], found: &LookupResult) -> bool {
+        found.inode.is_directory() && self.is_shared() && name != b"." && name != b".."
+    }
+
+    fn is_elsewhere(&self, directory: FileId, name: &[u8], found: &LookupResult) -> bool {
+        self.is_place(name, found)
+            && self.host.places.borrow().is_elsewhere(FileId::of(found.inode.inum), directory)
+    }
+
+    /// Builds the entry for a reply, and records the location of a directory.
+    fn entry(&self, directory: FileId, name: &[u8], found: &LookupResult) -> Entry {
+        if self.is_place(name, found) {
+            self.host.places.borrow_mut().put(FileId::of(found.inode.inum), (directory, name.to_vec()));
+        }
+        self.plain_entry(found)
+    }
+
+    pub fn plain_entry(&self, found: &LookupResult) -> Entry {
+        self.numbers.entry(found, self.host.attribute_timeout())
+    }
+
+    fn forget(&self, file: FileId, lookups: u64) {
+        self.node.forget(file, lookups);
+        if self.is_shared() && !self.node.is_known(file) {
+            self.host.places.borrow_mut().remove(file);
+        }
+    }
+
+    async fn wait_while(
+        &self,
+        limit: Duration,
+        waits: impl Fn(&DentryTracker) -> bool,
+    ) -> Result<(), NodeError> {
+        let end = clock::now() + limit;
+        while waits(&self.host.places.borrow()) && clock::now() < end {
+            self.node.sleep(DENTRY_POLL_INTERVAL).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
+        if self.host.places.borrow().loses_a_name(file) {
+            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.loses_a_name(file)).await?;
+        }
+        self.node.getattr(file, thread).await
+    }
+
+    async fn find(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
+        let Some(found) = self.node.lookup(directory, name).await? else { return Ok(None) };
+        let file = FileId::of(found.inode.inum);
+        if self.is_elsewhere(directory, name, &found) {
+            self.host.forget_place(file);
+            self.forget(file, 1);
+            self.wait_while(NEW_NAME_TIMEOUT, |places| places.leaves(file).is_some()).await?;
+            if let Some(parent) = self.host.places.borrow().leaves(file) {
+                self.host.forget_attributes(parent);
+            }
+        } else if self.host.places.borrow().loses_a_name(file) {
+            self.forget(file, 1);
+            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.loses_a_name(file)).await?;
+        } else {
+            return Ok(Some(found));
+        }
+        self.node.lookup(directory, name).await
+    }
+
+    async fn lookup(&self, directory: FileId, name: &[u8], reply: Reply) {
+        end(reply, self.find(directory, name).await, |reply, found| match found {
+            Some(found) => reply.entry(&self.entry(directory, name, &found)),
+            None if self.is_shared() => reply.error(libc::ENOENT),
+            None => reply.entry(&Entry { valid: LONG_CACHE_TIMEOUT, ..Entry::default() }),
+        });
+    }
+
+    async fn list(&self, directory: FileId, range: Range, plus: bool, reply: Reply) {
+        let wanted = (range.len / ENTRY_BYTES[usize::from(plus)]).max(1) as usize;
+        end(reply, self.node.list(directory, range.offset, wanted, plus).await, |reply, names| {
+            if range.flags & libc::O_NOATIME as u32 == 0 {
+                self.node.accessed(directory);
+            }
+            let mut folder = DirentBuffer::new(range.len, plus);
+            for (named, inode) in names {
+                let attributes = Attributes {
+                    ino: named.inum.addr,
+                    mode: (named.kind as u32) << 12,
+                    ..Attributes::default()
+                };
+                let found = inode.map(|inode| self.node.listed(directory, inode));
+                let told = found.filter(|found| !self.is_elsewhere(directory, &named.name, found));
+                let entry =
+                    told.map_or(Entry { attributes, ..Entry::default() }, |told| self.plain_entry(&told));
+                let fits = folder.push(&named.name, named.cookie, &entry);
+                match (found, told) {
+                    (_, Some(told)) if fits => _ = self.entry(directory, &named.name, &told),
+                    (Some(found), _) => self.forget(FileId::of(found.inode.inum), 1),
+                    _ => {}
+                }
+                if !fits {
+                    break;
+                }
+            }
+            reply.folder(&folder);
+        });
+    }
+
+    pub async fn statfs(&self, reply: Reply) {
+        end(reply, self.node.statfs().await, |reply, totals| {
+            let [blocks, inodes] = [totals.total, totals.dinodes].map(|count| count.max(0) as u64);
+            let (free, bytes) = ((totals.free.max(0) as u64).min(blocks), self.numbers.block_bytes);
+            let space = StatfsOut {
+                blocks,
+                bfree: free,
+                bavail: free,
+                files: inodes + free,
+                ffree: free,
+                ..StatfsOut::default()
+            };
+            reply.space(&StatfsOut { bsize: bytes, frsize: bytes, namelen: 255, ..space });
+        });
+    }
+
+    /// Repeats the permission check that the kernel made before it sent a request.
+    fn recheck_access(&self, request: &Request<'_>) -> Result<(), NodeError> {
+        /// __FMODE_EXEC
+        const EXECUTES: u32 = 0x20;
+        let check = |node, wanted| {
+            self.node.recheck_access(self.numbers.file(node), &CallingProcess::of(request), wanted)
+        };
+        let wanted = match request.operation {
+            Operation::Open { flags } if flags & EXECUTES != 0 => AccessMask::EXECUTE,
+            Operation::Open { flags } | Operation::Opendir { flags } => {
+                match flags as i32 & libc::O_ACCMODE {
+                    libc::O_RDONLY => AccessMask::READ,
+                    libc::O_WRONLY => AccessMask::WRITE,
+                    _ => AccessMask::READ_WRITE,
+                }
+            }
+            // The kernel looks these two up only to resolve file handles.
+            Operation::Lookup { name } if name != b"." && name != b".." => AccessMask::EXECUTE,
+            Operation::Rename { to, .. } => {
+                check(to, AccessMask::MODIFY_DIRECTORY).map(|()| AccessMask::MODIFY_DIRECTORY)?
+            }
+            Operation::Create { .. }
+            | Operation::Mknod { .. }
+            | Operation::Mkdir { .. }
+            | Operation::Symlink { .. }
+            | Operation::Link { .. }
+            | Operation::Unlink { .. }
+            | Operation::Rmdir { .. } => AccessMask::MODIFY_DIRECTORY,
+            Operation::Setattr(changes) if changes.size.is_some() && changes.handle.is_none() => {
+                AccessMask::WRITE
+            }
+            Operation::Getxattr { name, .. } if name.starts_with(b"user.") => AccessMask::READ,
+            Operation::Setxattr { name, .. } | Operation::Removexattr { name }
+                if name.starts_with(b"user.") =>
+            {
+                AccessMask::WRITE
+            }
+            _ => return Ok(()),
+        };
+        check(request.node, wanted)
+    }
+
+    fn of_names(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+        let (file, uid) = (self.numbers.file(request.node), request.uid);
+        match request.operation {
+            Operation::Lookup { name } => {
+                let name = name.to_vec();
+                self.task(async move |c| c.lookup(file, &name, reply).await);
+            }
+            Operation::Symlink { name, target } => {
+                let new =
+                    NewInode { mode: libc::S_IFLNK | 0o777, target: target.to_vec(), ..NewInode::default() };
+                self.make(request, name, (new, 0), reply);
+            }
+            Operation::Mknod { name, mode, rdev, umask } => {
+                self.make(
+                    request,
+                    name,
+                    (NewInode { mode, device: convert::device(rdev), ..NewInode::default() }, umask),
+                    reply,
+                );
+            }
+            Operation::Mkdir { name, mode, umask } => {
+                self.make(
+                    request,
+                    name,
+                    (NewInode { mode: libc::S_IFDIR | mode & 0o7777, ..NewInode::default() }, umask),
+                    reply,
+                );
+            }
+            Operation::Unlink { name } | Operation::Rmdir { name } => {
+                let (name, is_directory) =
+                    (name.to_vec(), matches!(request.operation, Operation::Rmdir { .. }));
+                self.task(async move |c| done(reply, c.node.remove(file, &name, is_directory).await));
+            }
+            Operation::Rename { name, to, new_name, flags } => {
+                let taken = match flags {
+                    0 => RenameMode::Replace,
+                    libc::RENAME_NOREPLACE => RenameMode::Refuse,
+                    libc::RENAME_EXCHANGE => RenameMode::Exchange,
+                    _ => return reply.error(libc::EINVAL),
+                };
+                let (old, to, new) = (name.to_vec(), self.numbers.file(to), new_name.to_vec());
+                self.task(async move |c| {
+                    let renamed = c.node.rename((file, &old), (to, &new), taken, uid).await;
+                    if renamed.is_ok() {
+                        c.host.places.borrow_mut().renamed(
+                            (file, old),
+                            (to, new),
+                            flags == libc::RENAME_EXCHANGE,
+                        );
+                    }
+                    done(reply, renamed);
+                });
+            }
+            Operation::Link { of, name } => {
+                let (of, name) = (self.numbers.file(of), name.to_vec());
+                self.task(async move |c| {
+                    end(reply, c.node.link(file, &name, of, uid).await, |r, found| {
+                        r.entry(&c.plain_entry(&found));
+                    });
+                });
+            }
+            Operation::Readdir { range, plus } => {
+                self.task(async move |c| c.list(file, range, plus, reply).await);
+            }
+            _ => self.of_attributes(request, reply),
+        }
+    }
+}
+
+impl fuse::FileSystem for FuseAdapter {
+    fn features(&self) -> u64 {
+        use feature::*;
+        let always =
+            EXPORT_SUPPORT | DONT_MASK | READDIRPLUS | READDIRPLUS_AUTO | PARALLEL_DIROPS | CACHE_SYMLINKS;
+        let more = [
+            (true, HANDLE_KILLPRIV_V2),
+            (self.0.is_shared(), AUTO_INVAL_DATA | DIRECT_IO_ALLOW_MMAP),
+            (self.0.has_locks, POSIX_LOCKS | FLOCK_LOCKS),
+            (self.0.node.settings().has_acls, POSIX_ACL),
+        ];
+        more.into_iter().filter(|(is_wanted, _)| *is_wanted).fold(always, |all, (_, more)| all | more)
+    }
+
+    fn begun(&self, offer: &KernelOffer) {
+        let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
+        self.0.host.can_map_uncached.set(can_map && self.0.is_shared());
+        if self.0.is_shared() && !can_map {
+            let line = "this kernel cannot map uncached files, so reads use the page cache and can return zeros \
+                        while another node changes a file's size; use Linux 6.6 or newer";
+            self.0.host.log(gfs2_node::LogLevel::Warning, line);
+        }
+    }
+
+    fn in_flight_max(&self) -> u32 {
+        IN_FLIGHT_MAX
+    }
+
+    fn call(&self, request: &Request<'_>, reply: Reply) {
+        if let Err(e) = self.0.recheck_access(request) {
+            return reply.error(errno(&e));
+        }
+        let gives_up = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
+        self.0.asker.set((!gives_up).then_some((request.unique, CallingProcess::of(request))));
+        self.0.of_names(request, reply);
+    }
+
+    fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
+        let (node, thread) = (request.node, request.pid);
+        self.0.asker.set(Some((request.unique, CallingProcess::of(request))));
+        self.0.task(async move |c| c.write(c.numbers.file(node), range, data, thread, reply).await);
+    }
+
+    fn forget(&self, node: u64, lookups: u64) {
+        self.0.forget(self.0.numbers.file(node), lookups);
+    }
+
+    fn interrupt(&self, unique: u64) {
+        let calls = Rc::clone(&self.0);
+        calls.node.interrupt(unique);
+        self.0.node.spawn(async move { calls.watch(unique).await });
+    }
+}

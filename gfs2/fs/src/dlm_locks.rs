@@ -1,0 +1,309 @@
+//! Maps glocks to locks of the lock manager.
+//!
+//! A node waits for a glock with a new lock, not with a conversion. The lock manager serves conversions first, so two nodes that
+//! passed a glock back and forth by conversion would starve a third. A released glock stays as an NL lock until the new lock is
+//! granted, which preserves its value block.
+//!
+//! The exception is an upgrade from shared to exclusive, which waits with a conversion to keep the node's cache. That conversion
+//! is cancelled as soon as it blocks another node.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::Mono;
+use gfs2_core::IntMap;
+use gfs2_node::{Glock, GlockMode, GlockRequest, NodeEvent};
+use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockStatus, ResourceName};
+use ha_locks::session::{LockSessionEvent, LockSessionRequest, TOKEN_MAX};
+
+/// The delay before a temporarily refused request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The number of trailing hex digits of a glock's number that are ignored when its master is chosen. Blocks within about one
+/// resource group thus share a master.
+pub const MASTER_IGNORED_DIGITS: u8 = 4;
+
+fn mode(mode: Option<GlockMode>) -> ha_dlm::Mode {
+    match mode {
+        None => ha_dlm::Mode::Nl,
+        Some(GlockMode::Shared) => ha_dlm::Mode::Pr,
+        Some(GlockMode::Exclusive) => ha_dlm::Mode::Ex,
+    }
+}
+
+/// What to report when a request completes.
+#[derive(Clone, Copy, Debug)]
+enum OnCompletion {
+    Granted(Glock, GlockMode),
+    Gone(Glock),
+    Nothing,
+}
+
+#[derive(Debug, Default)]
+pub struct DlmGlocks {
+    /// Each glock's lock, and whether its mode is higher than NL.
+    locks: IntMap<Glock, (LockId, bool)>,
+    /// The reverse of `locks`.
+    glocks: IntMap<LockId, Glock>,
+    /// Requests that have not completed, by token.
+    open: IntMap<u64, (LockSessionRequest, OnCompletion)>,
+    /// Locks with a request in flight, each with the requests queued behind it.
+    busy: IntMap<LockId, VecDeque<LockSessionRequest>>,
+    /// Locks that are being upgraded, and whether each has blocked another node since the upgrade began.
+    upgrades: IntMap<LockId, bool>,
+    token: u64,
+    again: Vec<LockSessionRequest>,
+    again_at: Mono,
+    asks: Vec<LockSessionRequest>,
+}
+
+fn is_kept(glock: Glock) -> bool {
+    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners)
+}
+
+fn lock_of(ask: &LockSessionRequest) -> Option<LockId> {
+    match *ask {
+        LockSessionRequest::Convert { lock, .. } | LockSessionRequest::Unlock { lock, .. } => Some(lock),
+        _ => None,
+    }
+}
+
+impl DlmGlocks {
+    fn begin(&mut self, then: OnCompletion, make: impl FnOnce(u64) -> LockSessionRequest) {
+        self.token = self.token % TOKEN_MAX + 1;
+        let ask = make(self.token);
+        self.open.insert(self.token, (ask, then));
+        match lock_of(&ask).map(|lock| (lock, self.busy.get_mut(&lock))) {
+            Some((_, Some(waiting))) => return waiting.push_back(ask),
+            Some((lock, None)) => _ = self.busy.insert(lock, VecDeque::new()),
+            None => {}
+        }
+        self.asks.push(ask);
+    }
+
+    fn unlock(&mut self, lock: LockId, then: OnCompletion) {
+        self.glocks.remove(&lock);
+        self.begin(then, |token| LockSessionRequest::Unlock { lock, flags: Flags::NONE, token, value: None });
+    }
+
+    /// Handles a request from the node. Returns an event if the result is known immediately.
+    pub fn wish(&mut self, wish: GlockRequest) -> Option<NodeEvent> {
+        match wish {
+            GlockRequest::Get(glock, wanted) | GlockRequest::Try(glock, wanted) => {
+                let flags = if matches!(wish, GlockRequest::Try(..)) {
+                    Flags::VALBLK | Flags::NOQUEUE
+                } else {
+                    Flags::VALBLK
+                };
+                let (then, mode) = (OnCompletion::Granted(glock, wanted), mode(Some(wanted)));
+                if let Some(&(lock, true)) = self.locks.get(&glock) {
+                    let flags = if is_kept(glock) { Flags::VALBLK } else { flags };
+                    self.upgrades.insert(lock, false);
+                    self.begin(then, |token| LockSessionRequest::Convert {
+                        lock,
+                        mode,
+                        flags,
+                        token,
+                        value: None,
+                    });
+                } else {
+                    let name = ResourceName::new(glock.name().as_bytes())?;
+                    self.begin(then, |token| LockSessionRequest::Lock { name, mode, flags, token });
+                }
+            }
+            GlockRequest::Lower(glock, to, value) => {
+                let (lock, is_held) = self.locks.get_mut(&glock)?;
+                *is_held = to.is_some();
+                let (lock, flags) = (*lock, Flags::VALBLK);
+                self.begin(OnCompletion::Nothing, |token| LockSessionRequest::Convert {
+                    lock,
+                    mode: mode(to),
+                    flags,
+                    token,
+                    value,
+                });
+            }
+            GlockRequest::Drop(glock) => match self.locks.remove(&glock) {
+                Some((lock, _)) => self.unlock(lock, OnCompletion::Gone(glock)),
+                None => return Some(NodeEvent::Gone(glock)),
+            },
+        }
+        None
+    }
+
+    /// Handles an event from the lock manager.
+    pub fn hear(&mut self, now: Mono, heard: LockSessionEvent) -> Option<NodeEvent> {
+        match heard {
+            LockSessionEvent::Waits { .. } => None,
+            LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) | LockSessionEvent::Lost => {
+                Some(NodeEvent::Lost)
+            }
+            LockSessionEvent::Done(
+                done @ Completion { status: LockStatus::Deadlock | LockStatus::Cancelled, lock, .. },
+            ) if self.upgrades.contains_key(&lock) => {
+                self.end(&Completion { status: LockStatus::Again, ..done })
+            }
+            LockSessionEvent::Refused { token, why: LockRefusal::NoQuorum | LockRefusal::Full }
+            | LockSessionEvent::Done(Completion {
+                token,
+                status: LockStatus::Full | LockStatus::Deadlock | LockStatus::Cancelled,
+                ..
+            }) => {
+                self.again.extend(self.open.get(&token).map(|(ask, _)| *ask));
+                self.again_at = now + RETRY_DELAY;
+                None
+            }
+            LockSessionEvent::Refused { why, .. } => {
+                if why != LockRefusal::NoMember {
+                    tracing::error!("the lock manager refuses a glock: {why}");
+                }
+                Some(NodeEvent::Lost)
+            }
+            LockSessionEvent::Done(done) => self.end(&done),
+            LockSessionEvent::Blocks { lock, mode, .. } => {
+                let glock = *self.glocks.get(&lock)?;
+                if let Some(is_in_the_way) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex)
+                {
+                    *is_in_the_way = true;
+                    // This has no effect if the upgrade is still queued behind an earlier request.
+                    self.asks.push(LockSessionRequest::Cancel { lock });
+                }
+                let wanted = if mode == ha_dlm::Mode::Pr { GlockMode::Shared } else { GlockMode::Exclusive };
+                (self.locks.get(&glock) == Some(&(lock, true))).then_some(NodeEvent::Wanted(glock, wanted))
+            }
+            LockSessionEvent::Feared(nodes) => Some(NodeEvent::Feared(nodes)),
+            LockSessionEvent::Harmless(node) => Some(NodeEvent::Harmless(node)),
+            LockSessionEvent::Said(node, bytes) => Some(NodeEvent::Said(node, bytes)),
+        }
+    }
+
+    fn end(&mut self, done: &Completion) -> Option<NodeEvent> {
+        let (ask, then) = self.open.remove(&done.token)?;
+        if let Some(lock) = lock_of(&ask) {
+            match self.busy.get_mut(&lock).and_then(VecDeque::pop_front) {
+                Some(next) => self.asks.push(next),
+                None => _ = self.busy.remove(&lock),
+            }
+        }
+        if matches!(then, OnCompletion::Granted(..)) {
+            self.upgrades.remove(&done.lock);
+        }
+        match then {
+            OnCompletion::Granted(glock, _) if done.status == LockStatus::Again => {
+                Some(NodeEvent::Busy(glock))
+            }
+            OnCompletion::Granted(glock, mode) => {
+                self.glocks.insert(done.lock, glock);
+                if let Some((old, _)) =
+                    self.locks.insert(glock, (done.lock, true)).filter(|old| old.0 != done.lock)
+                {
+                    self.unlock(old, OnCompletion::Nothing);
+                }
+                Some(NodeEvent::Granted(glock, mode, done.value.filter(|_| !done.is_value_lost)))
+            }
+            OnCompletion::Gone(glock) => Some(NodeEvent::Gone(glock)),
+            OnCompletion::Nothing => None,
+        }
+    }
+
+    /// Takes the requests that must be sent to the lock manager now.
+    pub fn take(&mut self, now: Mono) -> Vec<LockSessionRequest> {
+        if self.deadline() <= now {
+            self.asks.append(&mut self.again);
+        }
+        for ask in &mut self.asks {
+            match ask {
+                LockSessionRequest::Convert { lock, mode: ha_dlm::Mode::Ex, flags, .. }
+                    if self.upgrades.get(lock) == Some(&true) =>
+                {
+                    *flags = *flags | Flags::NOQUEUE;
+                }
+                _ => {}
+            }
+        }
+        std::mem::take(&mut self.asks)
+    }
+
+    pub fn deadline(&self) -> Mono {
+        if self.again.is_empty() { Mono::NEVER } else { self.again_at }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GLOCK: Glock = Glock::Inode(0x8117);
+    const NOW: Mono = Mono::ZERO;
+
+    fn end(locks: &mut DlmGlocks, ask: LockSessionRequest, id: u64, status: LockStatus) -> Option<NodeEvent> {
+        let (LockSessionRequest::Lock { token, .. }
+        | LockSessionRequest::Convert { token, .. }
+        | LockSessionRequest::Unlock { token, .. }) = ask
+        else {
+            panic!()
+        };
+        let (lock, value) = (LockId(id), Some([7; 32]));
+        let [is_demoted, is_other_mode, is_value_lost] = [false; 3];
+        let done =
+            Completion { lock, token, status, mode: None, is_demoted, is_other_mode, is_value_lost, value };
+        locks.hear(NOW, LockSessionEvent::Done(done))
+    }
+
+    fn only(locks: &mut DlmGlocks, now: Mono) -> LockSessionRequest {
+        let asks = locks.take(now);
+        assert_eq!(asks.len(), 1, "{asks:?}");
+        asks[0]
+    }
+
+    #[test]
+    fn who_waits_does_so_with_a_new_lock_and_keeps_the_value_meanwhile() {
+        let mut locks = DlmGlocks::default();
+        locks.wish(GlockRequest::Get(GLOCK, GlockMode::Exclusive));
+        let first = only(&mut locks, NOW);
+        assert!(
+            matches!(first, LockSessionRequest::Lock { name, .. } if name.as_bytes() == b"       2            8117")
+        );
+        assert_eq!(
+            end(&mut locks, first, 1, LockStatus::Granted),
+            Some(NodeEvent::Granted(GLOCK, GlockMode::Exclusive, Some([7; 32])))
+        );
+        let blocks = || LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex };
+        assert_eq!(locks.hear(NOW, blocks()), Some(NodeEvent::Wanted(GLOCK, GlockMode::Exclusive)));
+        locks.wish(GlockRequest::Lower(GLOCK, None, None));
+        let lower = only(&mut locks, NOW);
+        assert_eq!(locks.hear(NOW, blocks()), None, "it was on its way");
+        locks.wish(GlockRequest::Get(GLOCK, GlockMode::Shared));
+        let second = only(&mut locks, NOW);
+        assert!(matches!(second, LockSessionRequest::Lock { .. }));
+        end(&mut locks, second, 2, LockStatus::Granted);
+        assert!(locks.take(NOW).is_empty(), "the old one is still busy");
+        assert_eq!(end(&mut locks, lower, 1, LockStatus::Granted), None);
+        assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Unlock { lock: LockId(1), .. }));
+    }
+
+    #[test]
+    fn who_wants_more_waits_until_it_is_in_the_way() {
+        let mut locks = DlmGlocks::default();
+        locks.wish(GlockRequest::Get(GLOCK, GlockMode::Shared));
+        let first = only(&mut locks, NOW);
+        end(&mut locks, first, 1, LockStatus::Granted);
+        locks.wish(GlockRequest::Try(GLOCK, GlockMode::Exclusive));
+        let more = only(&mut locks, NOW);
+        assert!(matches!(more, LockSessionRequest::Convert { flags: Flags::VALBLK, .. }));
+        locks.hear(NOW, LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex });
+        assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Cancel { lock: LockId(1) }));
+        assert_eq!(end(&mut locks, more, 1, LockStatus::Cancelled), Some(NodeEvent::Busy(GLOCK)));
+    }
+
+    #[test]
+    fn what_is_refused_without_quorum_is_asked_for_again() {
+        let mut locks = DlmGlocks::default();
+        locks.wish(GlockRequest::Try(GLOCK, GlockMode::Shared));
+        only(&mut locks, NOW);
+        assert_eq!(locks.hear(NOW, LockSessionEvent::Refused { token: 1, why: LockRefusal::NoQuorum }), None);
+        assert!(locks.take(NOW).is_empty());
+        let again = only(&mut locks, NOW + RETRY_DELAY);
+        assert_eq!(end(&mut locks, again, 1, LockStatus::Again), Some(NodeEvent::Busy(GLOCK)));
+        assert_eq!(locks.wish(GlockRequest::Drop(GLOCK)), Some(NodeEvent::Gone(GLOCK)));
+    }
+}

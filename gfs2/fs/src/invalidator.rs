@@ -1,0 +1,227 @@
+//! The helper process that invalidates the kernel's cached pages. It is the daemon's own binary, run as [`COMMAND`].
+//!
+//! The invalidation call waits for FUSE requests, and no signal interrupts it. Inside the daemon it would survive kill -9, and
+//! would keep open the very connection whose end it waits for. The helper aborts the connection when the daemon dies, even if a
+//! daemon thread is still blocked on a file of its own mount. Both processes are the same build, so their protocol has no
+//! version.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::io::{self, stdin, stdout};
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+use rustix::io::{Errno, retry_on_intr};
+use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType, send, socketpair};
+
+use crate::api::DeviceNumber;
+use crate::resize;
+use crate::writeback::Registration;
+
+/// The helper's command name in the binary.
+pub const COMMAND: &str = "gfs2-helper";
+/// The maximum number of concurrent calls. Further calls are queued.
+const THREADS_MAX: usize = 1024;
+/// How often the helper checks whether the daemon was killed.
+const DAEMON_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
+/// The maximum number of words in a packet: its number, the node ID, and two per range.
+const WORDS_MAX: usize = 8192;
+/// A packet whose number has this bit invalidates a directory entry of the node, and carries one word per byte of the name.
+pub(crate) const INVALIDATE_ENTRY_BIT: u64 = 1 << 63;
+/// A packet whose number has this bit raises the node's size to its next word.
+pub(crate) const GROW_BIT: u64 = 1 << 62;
+/// A packet whose number has this bit names an inode instead of a node, and a thread through which its size is reloaded.
+pub(crate) const RELOAD_BIT: u64 = 1 << 61;
+/// Set in the reply to a `GROW_BIT` or `RELOAD_BIT` packet that had no effect.
+pub(crate) const FAILED_BIT: u64 = 1 << 60;
+
+fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
+    let len = retry_on_intr(|| rustix::io::read(&socket, &mut *bytes)).ok().filter(|len| *len > 0)?;
+    Some(bytes[..len].as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect())
+}
+
+fn say(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
+    let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
+    retry_on_intr(|| send(&socket, &bytes, SendFlags::NOSIGNAL))?;
+    Ok(())
+}
+
+/// The daemon's handle to the helper. Dropping it ends the process.
+pub(crate) struct Invalidator(Arc<OwnedFd>);
+
+impl Invalidator {
+    /// Starts the helper. A separate thread calls `hear` with the number of each finished call, and with `None` when the process
+    /// has gone.
+    pub fn start(
+        fuse: &OwnedFd,
+        number: DeviceNumber,
+        hear: impl Fn(Option<u64>) + Send + 'static,
+    ) -> io::Result<Self> {
+        let (ours, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .args([COMMAND, &number.0.to_string(), &number.1.to_string()])
+            .current_dir("/")
+            .process_group(0);
+        let mut child = command.stdin(theirs).stdout(fuse.try_clone()?).spawn()?;
+        let ours = Arc::new(ours);
+        let (socket, registration) = (Arc::clone(&ours), Registration::new(number));
+        std::thread::Builder::new().name("gfs2-pages".into()).spawn(move || {
+            while let Some(words) = receive(&socket, &mut [0; 8]) {
+                hear(words.first().copied());
+            }
+            drop(registration);
+            hear(None);
+            // Reap the process. Its exit status adds nothing.
+            let _ = child.wait();
+        })?;
+        Ok(Invalidator(ours))
+    }
+
+    pub fn forget(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
+        let mut words = vec![number, node];
+        words.extend(ranges.iter().flat_map(|range| [range.start, range.end]));
+        if words.len() > WORDS_MAX {
+            // Invalidate too much rather than too little.
+            words.truncate(WORDS_MAX);
+            words[WORDS_MAX - 1] = u64::MAX;
+        }
+        say(&self.0, &words)
+    }
+
+    pub fn grow(&self, number: u64, node: u64, size: u64) -> io::Result<()> {
+        say(&self.0, &[number | GROW_BIT, node, size])
+    }
+
+    pub fn reload(&self, number: u64, inode: u64, thread: u32) -> io::Result<()> {
+        say(&self.0, &[number | RELOAD_BIT, inode, thread.into()])
+    }
+
+    pub fn forget_name(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
+        say(
+            &self.0,
+            &[number, node].into_iter().chain(name.iter().copied().map(u64::from)).collect::<Vec<_>>(),
+        )
+    }
+}
+
+impl Drop for Invalidator {
+    fn drop(&mut self) {
+        // This can fail only if the process has already gone.
+        let _ = rustix::net::shutdown(&self.0, Shutdown::Write);
+    }
+}
+
+#[derive(Default)]
+struct InvalidationQueue {
+    waiting: VecDeque<Vec<u64>>,
+    threads: usize,
+    busy: usize,
+}
+
+/// Invalidates pages. On failure it shuts down the reply socket, which withdraws the mount, because stale pages could otherwise
+/// be read after their glock is released.
+fn forget_pages(node: u64, bytes: &Range<u64>) {
+    match fuse::notify::forget_pages(stdout(), node, bytes) {
+        // Kernels return these errors for a connection that has ended, and therefore has no pages.
+        Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
+        Err(e) => {
+            eprintln!("{COMMAND}: the kernel does not forget pages: {e}");
+            // This reaches the daemon even if a thread here is still waiting for one of its replies.
+            let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
+        }
+    }
+}
+
+fn perform(device: DeviceNumber, number: u64, node: u64, what: &[u64]) {
+    // If the daemon has gone, the main thread ends the process.
+    let answer = |is_done: bool| _ = say(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
+    match *what {
+        [size] if number & GROW_BIT != 0 => resize::grow(node, size, answer),
+        [thread] if number & RELOAD_BIT != 0 => answer(resize::reload(device, node, thread as u32)),
+        _ if number & INVALIDATE_ENTRY_BIT != 0 => {
+            let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
+            // If this fails, the stale entry only makes a rename retry once.
+            let _ = fuse::notify::forget_name(stdout(), node, &name);
+            answer(true);
+        }
+        _ => {
+            for [start, end] in what.as_chunks().0 {
+                forget_pages(node, &(*start..*end));
+            }
+            answer(true);
+        }
+    }
+}
+
+fn work((calls, more): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
+    loop {
+        let all = calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all =
+            more.wait_while(all, |all| all.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
+        let words = all.waiting.pop_front().unwrap_or_default();
+        all.busy += 1;
+        drop(all);
+        if let [number, node, what @ ..] = &words[..] {
+            perform(device, *number, *node, what);
+        }
+        calls.lock().unwrap_or_else(PoisonError::into_inner).busy -= 1;
+    }
+}
+
+/// Aborts the connection if the daemon is a zombie. A process whose main thread has exited keeps its files open until its last
+/// thread exits.
+fn watch(daemon: u32, number: DeviceNumber) {
+    let state = || {
+        Some(
+            std::fs::read_to_string(format!("/proc/{daemon}/stat"))
+                .ok()?
+                .rsplit_once(") ")?
+                .1
+                .starts_with('Z'),
+        )
+    };
+    while state() == Some(false) {
+        std::thread::sleep(DAEMON_CHECK_INTERVAL);
+    }
+    // A daemon that exits completely closes its socket, which ends this process first.
+    std::thread::sleep(DAEMON_CHECK_INTERVAL);
+    if let Some(Err(e)) = (state() == Some(true)).then(|| fuse::abort(number)) {
+        eprintln!("{COMMAND}: {e}");
+    }
+}
+
+/// The helper's entry point, for the binary's main function. Takes the arguments, starting with the command name, and returns the
+/// exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    let numbers: Option<Vec<u32>> =
+        arguments.iter().skip(1).map(|word| word.to_str()?.parse().ok()).collect();
+    let Some(&[major, minor]) = numbers.as_deref() else {
+        eprintln!("{COMMAND}: the node daemon runs this for a mounted GFS2; it is of no use by hand");
+        return 2;
+    };
+    let daemon = std::os::unix::process::parent_id();
+    std::thread::spawn(move || watch(daemon, (major, minor)));
+    let shared = Arc::new((Mutex::<InvalidationQueue>::default(), Condvar::new()));
+    let mut bytes = vec![0; WORDS_MAX * 8];
+    while let Some(words) = receive(stdin(), &mut bytes) {
+        let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+        calls.waiting.push_back(words);
+        if calls.busy + calls.waiting.len() > calls.threads && calls.threads < THREADS_MAX {
+            let theirs = Arc::clone(&shared);
+            let thread = std::thread::Builder::new()
+                .stack_size(128 << 10)
+                .spawn(move || work(&theirs, (major, minor)));
+            calls.threads += usize::from(thread.is_ok());
+        }
+        shared.1.notify_one();
+    }
+    let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+    calls.waiting.clear();
+    // A call in flight keeps the file system alive, so the device number is still its own.
+    i32::from(calls.busy > 0 && fuse::abort((major, minor)).is_err())
+}

@@ -1,0 +1,511 @@
+//! The life cycle of one mount, controlled from any thread.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use block::BlockDevice;
+use gfs2_core::FileSystem;
+use gfs2_node::{Atime, FileId, Node, NodeError, NodeEvent, NodeOptions};
+use gfs2_ondisk::text;
+use reactor::{HandlerRef, ReactorThread};
+
+use crate::api::{self, DeviceNumber, MountRequest};
+use crate::convert::AttrConverter;
+use crate::device::BlockingDisk;
+use crate::dispatch::{Dispatcher, FuseAdapter};
+use crate::dlm_locks::MASTER_IGNORED_DIGITS;
+use crate::host::{Inbox, KernelHandles, NodeMessage, NodeRunner, ReactorHost};
+use crate::invalidator::Invalidator;
+use crate::mounts::claim::{Claim, LossHandler};
+use crate::mounts::lockspace::{Lockspace, LockspaceUser};
+use crate::mounts::probes::{self, DeviceCheck, MountProbes};
+
+/// The timeout for work on the mount's thread that needs no disk I/O.
+const REACTOR_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between progress reports to a waiting caller.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a status request waits for the number of free blocks, which needs a glock.
+const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
+/// Only one in this many health checks examines all glocks.
+const GLOCK_SCAN_PERIOD: u64 = 5;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum MountPhase {
+    #[default]
+    Mounting,
+    Mounted,
+    Unmounting,
+    /// Closed, with the error from closing, if any.
+    Over(Option<String>),
+}
+
+#[derive(Default)]
+pub struct LifecycleState {
+    pub phase: MountPhase,
+    pub number: Option<DeviceNumber>,
+    /// Counts freezes and their confirmations.
+    pub freezes: u64,
+    /// Set by a remount.
+    pub access_times: Option<api::AccessTimes>,
+    fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>,
+    /// The device, and the lock on its file.
+    device: Option<(Arc<dyn BlockDevice>, Option<File>)>,
+    claim: Option<Claim>,
+    lockspace_user: Option<LockspaceUser>,
+    /// The last known number of free blocks, and the request for a newer one.
+    free_blocks: (Option<u64>, Option<Receiver<Option<u64>>>),
+}
+
+impl LifecycleState {
+    /// Whether the mount relies on its node's membership in the cluster, although it may have no glocks.
+    pub fn has_mandatory_claim(&self) -> bool {
+        self.claim.as_ref().is_some_and(|claim| claim.is_mandatory)
+    }
+}
+
+pub struct MountHandle {
+    /// The mount options, with the effective lock protocol and lock table.
+    pub wish: MountRequest,
+    /// The lock manager and the mount's lockspace.
+    pub lockspace: Option<Lockspace>,
+    runner: HandlerRef<NodeRunner>,
+    state: Mutex<LifecycleState>,
+    ended: Condvar,
+}
+
+pub fn quotas(quotas: api::QuotaOption) -> gfs2_node::QuotaMode {
+    match quotas {
+        api::QuotaOption::Off => gfs2_node::QuotaMode::Off,
+        api::QuotaOption::Account => gfs2_node::QuotaMode::Account,
+        api::QuotaOption::On => gfs2_node::QuotaMode::On,
+    }
+}
+
+pub fn atime(noatime: bool, strictatime: bool) -> Atime {
+    match (noatime, strictatime) {
+        (true, _) => Atime::Never,
+        (_, true) => Atime::Always,
+        _ => Atime::Relative,
+    }
+}
+
+fn settings(wish: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
+    // No `..`: a new option does not compile until it is read. The first five have selected the device and the kind of locks.
+    let MountRequest {
+        device: _,
+        path: _,
+        lockproto: _,
+        locktable: _,
+        localflocks: _,
+        // The kernel applies these.
+        selinux: _,
+        // Checked before the mount starts.
+        pid_namespace: _,
+        jid,
+        ro,
+        spectator,
+        acl,
+        suiddir,
+        sync,
+        dirsync,
+        discard,
+        pagecache,
+        noatime,
+        strictatime,
+        nodiratime,
+        quota,
+        commit,
+        statfs_quantum,
+        quota_quantum,
+    } = *wish;
+    let usual = NodeOptions::default();
+    let seconds = |given: Option<u32>, usual| given.map_or(usual, |given| Duration::from_secs(given.into()));
+    NodeOptions {
+        node,
+        jid,
+        is_read_only: ro || spectator,
+        is_spectator: spectator,
+        has_acls: acl,
+        is_suiddir: suiddir,
+        is_dirsync: dirsync || sync,
+        discards: discard,
+        uses_page_cache: pagecache,
+        quotas: quotas(quota),
+        atime: atime(noatime, strictatime),
+        skips_directory_atime: nodiratime,
+        commit: seconds(commit.filter(|seconds| *seconds > 0), usual.commit),
+        statfs_quantum: seconds(statfs_quantum, usual.statfs_quantum),
+        quota_quantum: seconds(quota_quantum, usual.quota_quantum),
+        ..usual
+    }
+}
+
+impl MountHandle {
+    /// Starts the mount's thread and joins its lockspace.
+    pub fn start(
+        wish: MountRequest,
+        (device, lock): (Arc<dyn BlockDevice>, Option<File>),
+        (lockspace, lockspace_user): (Option<Lockspace>, Option<LockspaceUser>),
+        (claim, is_same_device): (Claim, DeviceCheck),
+    ) -> Result<Arc<MountHandle>, String> {
+        let mut disk = BlockingDisk::open(Arc::clone(&device), || None).map_err(|e| e.to_string())?;
+        let system = FileSystem::find(&mut disk).map_err(|e| e.to_string())?;
+        let (sector, block_bytes) = (device.geometry().logical_block_bytes, system.superblock.block_bytes);
+        if sector > block_bytes {
+            return Err(format!(
+                "its blocks have {block_bytes} bytes, and the device cannot write less than {sector}"
+            ));
+        }
+        let home = ReactorThread::start("gfs2").map_err(|e| format!("its thread cannot be started: {e}"))?;
+        let (inbox, own) = (Inbox::new(home.clone()), Arc::clone(&device));
+        let open = |Lockspace { locks, name }: &Lockspace| {
+            let inbox = inbox.clone();
+            locks
+                .open(name, MASTER_IGNORED_DIGITS, move |heard, _| inbox.hear(heard))
+                .map_err(|e| format!("lockspace {name}: {e}"))
+        };
+        let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| home.stop())?;
+        let mut settings = settings(&wish, lockspace.as_ref().map(|lockspace| lockspace.locks.me()));
+        let can_discard = device.features().discard;
+        let table = wish.locktable.as_deref().filter(|table| !table.is_empty());
+        let name = format!("GFS2: fsid={}", table.unwrap_or(&wish.device));
+        if settings.discards && !can_discard {
+            tracing::warn!("{name}: discard has no effect: the device does not take that");
+            settings.discards = false;
+        }
+        let has_locks = session.is_some() && !wish.localflocks;
+        let probes = MountProbes::new(&wish);
+        let disk_probe = probes.disk.clone();
+        let runner = home.install(REACTOR_CALL_TIMEOUT, move |context, _| {
+            let numbers = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
+            let channel = own.open(&context.ring().channel_context()).map_err(io::Error::other)?;
+            let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
+            let host = Rc::new(ReactorHost::new(name, own, numbers, inbox, session));
+            let node =
+                Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
+            let (handles, times, asker, waiting) = Default::default();
+            let calls = Rc::new(Dispatcher {
+                node: Rc::clone(&node),
+                host: Rc::clone(&host),
+                numbers,
+                has_locks,
+                can_discard,
+                handles,
+                times,
+                asker,
+                waiting,
+            });
+            Ok(NodeRunner { node, host, calls })
+        });
+        let runner = runner.map_err(|e| e.to_string()).inspect_err(|_| home.stop())?;
+        let state = Mutex::new(LifecycleState {
+            device: Some((device, lock)),
+            lockspace_user,
+            ..LifecycleState::default()
+        });
+        let mounted = Arc::new(MountHandle { wish, lockspace, runner, state, ended: Condvar::new() });
+        if let Err(e) = mounted.supervise(claim, probes, is_same_device) {
+            mounted.close();
+            mounted.await_end(REACTOR_CALL_TIMEOUT);
+            return Err(e.to_string());
+        }
+        Ok(mounted)
+    }
+
+    /// Ties the mount to its claim, and starts its health checks.
+    fn supervise(
+        self: &Arc<Self>,
+        claim: Claim,
+        probes: MountProbes,
+        is_same_device: DeviceCheck,
+    ) -> io::Result<()> {
+        let weak = Arc::downgrade(self);
+        let on_loss: LossHandler = Arc::new(move || {
+            let withdraw = async |node: &Node| {
+                node.withdraw("this node was evicted from its cluster, so other nodes may use the device");
+                node.left().await;
+            };
+            // If the thread has gone, it cannot write either.
+            let _ = weak.upgrade().map(|mounted| mounted.begin(withdraw).recv());
+        });
+        // A mount with glocks learns of the loss from its own session.
+        if self.lockspace.is_none() {
+            claim.on_loss(&on_loss).map_err(io::Error::other)?;
+        }
+        self.state().claim = Some(claim);
+        // A withdrawn mount may be unable to answer challenges, which would keep all other nodes from mounting.
+        let (me, left) = (Arc::clone(self), self.begin(async |node| node.left().await));
+        std::thread::Builder::new().name("gfs2-release".into()).spawn(move || {
+            let has_left = left.recv().is_ok();
+            let mut state = me.state();
+            let claim = (has_left && state.phase == MountPhase::Mounted).then(|| state.claim.take());
+            drop(state);
+            drop(claim);
+        })?;
+        let me = Arc::clone(self);
+        let body = move || {
+            for round in (0..).take_while(|_| me.await_end(PROGRESS_INTERVAL).is_none()) {
+                me.check_health(&probes, &is_same_device, round % GLOCK_SCAN_PERIOD == 0);
+            }
+        };
+        std::thread::Builder::new().name("gfs2-health".into()).spawn(body).map(drop)
+    }
+
+    fn check_health(&self, probes: &MountProbes, is_same_device: &DeviceCheck, scans_glocks: bool) {
+        if self.state().phase != MountPhase::Mounted {
+            probes.mount.set_failure(None);
+            return probes.glocks.set_oldest(None);
+        }
+        let check =
+            async move |node: &Node| (node.withdrawn(), scans_glocks.then(|| node.longest_glock_wait()));
+        let unanswered = probes.mount.begin();
+        let Ok((withdrawn, longest_wait)) = self.begin(check).recv() else {
+            let is_mounted = self.state().phase == MountPhase::Mounted;
+            let failure = is_mounted.then(|| probes::withdrawn(&self.wish, "its thread has ended"));
+            return probes.mount.set_failure(failure);
+        };
+        drop(unanswered);
+        if let Some(wait) = longest_wait {
+            probes.glocks.set_oldest(wait.and_then(|wait| Instant::now().checked_sub(wait)));
+        }
+        let withdrawn = withdrawn.map(|why| probes::withdrawn(&self.wish, &why));
+        probes
+            .mount
+            .set_failure(withdrawn.or_else(|| (!is_same_device()).then(|| probes::replaced(&self.wish))));
+    }
+
+    /// Makes the kernel write back the dirty pages of shared mappings. Returns false if that does not finish within `limit`.
+    pub fn write_back_mappings(&self, limit: Duration) -> bool {
+        let write_back = async |node: &Node| {
+            node.thaw();
+            node.write_back_mappings().await
+        };
+        self.state().phase != MountPhase::Mounted || self.begin(write_back).recv_timeout(limit).is_ok()
+    }
+
+    fn free_blocks(&self) -> Option<u64> {
+        let mut state = self.state();
+        if state.phase != MountPhase::Mounted {
+            return None;
+        }
+        let pending = state.free_blocks.1.take();
+        drop(state);
+        let request = pending.unwrap_or_else(|| {
+            self.begin(async |node| node.statfs().await.ok().map(|totals| totals.free.max(0) as u64))
+        });
+        let result = request.recv_timeout(STATFS_TIMEOUT);
+        let known = &mut self.state().free_blocks;
+        match result {
+            Ok(free) => known.0 = free,
+            Err(RecvTimeoutError::Timeout) => known.1 = Some(request),
+            Err(RecvTimeoutError::Disconnected) => {}
+        }
+        known.0
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, LifecycleState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn device(&self) -> Option<Arc<dyn BlockDevice>> {
+        self.state().device.as_ref().map(|(device, _)| Arc::clone(device))
+    }
+
+    /// Runs `work` as a task of the node. Returns the channel that receives the result.
+    pub fn begin<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
+    ) -> Receiver<T> {
+        let (tell, told) = sync_channel(1);
+        // If the thread has gone, the sender is dropped, which the receiver sees.
+        let _ = self.runner.tell(move |runner| {
+            let node = Rc::clone(&runner.node);
+            // The caller may have stopped waiting.
+            runner.node.spawn(async move { _ = tell.try_send(work(&node).await) });
+        });
+        told
+    }
+
+    /// Like `begin`, but waits for the result. Calls `beat` periodically while it waits.
+    pub fn run<T: Send + 'static>(
+        &self,
+        beat: &mut dyn FnMut(),
+        work: impl AsyncFnOnce(&Node) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<T, String> {
+        let told = self.begin(work);
+        loop {
+            match told.recv_timeout(PROGRESS_INTERVAL) {
+                Ok(done) => return done.map_err(|e| e.to_string()),
+                Err(RecvTimeoutError::Timeout) => beat(),
+                Err(RecvTimeoutError::Disconnected) => return Err("it is not mounted any more".into()),
+            }
+        }
+    }
+
+    /// Runs `look` on the node's thread, and returns its result.
+    pub fn look<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Result<T, String> {
+        self.runner.ask(REACTOR_CALL_TIMEOUT, move |runner| look(&runner.node)).map_err(|e| e.to_string())
+    }
+
+    /// Serves FUSE requests until the kernel ends the connection.
+    pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: DeviceNumber) -> io::Result<()> {
+        let (fuse, me) = (Arc::new(fuse), Arc::clone(self));
+        let inbox = self
+            .runner
+            .ask(REACTOR_CALL_TIMEOUT, |runner| runner.host.inbox.clone())
+            .map_err(io::Error::other)?;
+        let hear = move |number: Option<u64>| {
+            let gone =
+                || NodeMessage::Broken("the process that has the kernel forget pages has ended".into());
+            inbox.put([number.map_or_else(gone, |number| NodeMessage::Told(NodeEvent::Forgotten(number)))]);
+        };
+        let forgetter = Invalidator::start(&fuse, number, hear)?;
+        let server = self
+            .runner
+            .home()
+            .install(REACTOR_CALL_TIMEOUT, |context, lane| Ok(fuse::FuseServer::new(context, lane)))?;
+        let mut state = self.state();
+        (state.phase, state.number, state.fuse) =
+            (MountPhase::Mounted, Some(number), Some((Arc::clone(&fuse), server.clone())));
+        drop(state);
+        let add = move |runner: &mut NodeRunner| {
+            runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), forgetter }));
+            DOOR.set(Some(FuseAdapter(Rc::clone(&runner.calls), Some(Box::new(move || me.close())))));
+            server.tell(move |server| {
+                if let Some(door) = DOOR.take() {
+                    let Ok(()) =
+                        server.add::<std::convert::Infallible>(fuse, false, |_, _| Ok(Rc::new(door)));
+                }
+            })
+        };
+        let is_added = self.runner.ask(REACTOR_CALL_TIMEOUT, add).map_err(io::Error::other)?;
+        if is_added { Ok(()) } else { Err(io::Error::other("its thread does not answer")) }
+    }
+
+    /// Closes the file system on a separate thread. Remaining users of the mount get errors from now on.
+    pub fn close(self: &Arc<Self>) {
+        let mut state = self.state();
+        if matches!(state.phase, MountPhase::Unmounting | MountPhase::Over(_)) {
+            return;
+        }
+        state.phase = MountPhase::Unmounting;
+        let (fuse, me) = (state.fuse.take(), Arc::clone(self));
+        drop(state);
+        if let Err(e) = std::thread::Builder::new().name("gfs2-unmount".into()).spawn(move || me.end(fuse)) {
+            tracing::error!("{}: it is not closed: {e}", self.wish.device);
+        }
+    }
+
+    fn end(&self, fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>) {
+        if let Some((fuse, server)) = fuse {
+            // If the thread has gone, it no longer reads requests anyway.
+            let _ = server.ask(REACTOR_CALL_TIMEOUT, move |server| server.retire(&fuse));
+        }
+        let was_withdrawn = self.look(|node| node.status().withdrawn.is_some()).unwrap_or(true);
+        let closed = self.run(&mut || (), async |node| node.close().await);
+        self.runner.home().stop();
+        self.runner.home().join();
+        let mut state = self.state();
+        let memberships = (state.claim.take(), state.lockspace_user.take());
+        drop(state);
+        drop(memberships);
+        let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
+        drop(device);
+        tracing::info!("GFS2: {} is not mounted any more", self.wish.device);
+        self.state().phase = MountPhase::Over(failed);
+        self.ended.notify_all();
+    }
+
+    /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
+    pub fn await_end(&self, limit: Duration) -> Option<Result<(), String>> {
+        let is_there = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Over(_));
+        let (state, _) = self
+            .ended
+            .wait_timeout_while(self.state(), limit, is_there)
+            .unwrap_or_else(PoisonError::into_inner);
+        let MountPhase::Over(failed) = &state.phase else { return None };
+        Some(failed.clone().map_or(Ok(()), Err))
+    }
+
+    /// The mount's current status.
+    pub fn view(&self) -> api::MountStatus {
+        let seen = self.runner.ask(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.calls));
+        let free_blocks = self.free_blocks();
+        let (state, mut view) = (self.state(), api::MountStatus { free_blocks, ..seen.unwrap_or_default() });
+        let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
+        view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
+        (view.options, view.number) =
+            (MountRequest { quota: view.options.quota, ..self.wish.clone() }, state.number);
+        if let Some(api::AccessTimes { noatime, strictatime, nodiratime }) = state.access_times {
+            view.options = MountRequest { noatime, strictatime, nodiratime, ..view.options };
+        }
+        match state.phase {
+            MountPhase::Mounting => view.state = "mounting".into(),
+            MountPhase::Mounted => {}
+            _ => view.state = "unmounting".into(),
+        }
+        view
+    }
+}
+
+thread_local! {
+    /// Passes the file system from the node's handler to the FUSE server's handler on the same reactor thread.
+    static DOOR: std::cell::RefCell<Option<FuseAdapter>> = const { std::cell::RefCell::new(None) };
+}
+
+fn view(node: &Node, calls: &Dispatcher) -> api::MountStatus {
+    let (status, times) = (node.status(), calls.times.borrow());
+    let (own, usual) =
+        (&status.counts, |times: &base::Histogram| (times.quantile_us(0.5), times.quantile_us(0.99)));
+    let counts = api::MountStatistics {
+        requests: times.count(),
+        request_us: usual(&times),
+        blocks_read: own.blocks_read,
+        commits: own.commits,
+        checkpoints: own.checkpoints,
+        lock_requests: own.requests,
+        lock_waits: own.waits.count(),
+        lock_wait_us: usual(&own.waits),
+        lock_moves: own.moves,
+        replays: own.replays,
+    };
+    let state = match (&status.withdrawn, status.is_frozen) {
+        (Some(_), _) => "withdrawn",
+        (_, true) => "frozen",
+        _ => "mounted",
+    };
+    let quota = [api::QuotaOption::Account, api::QuotaOption::On]
+        .into_iter()
+        .find(|quota| quotas(*quota) == status.quotas);
+    node.system(|system| api::MountStatus {
+        options: MountRequest { quota: quota.unwrap_or_default(), ..MountRequest::default() },
+        state: state.into(),
+        why: status.withdrawn.clone(),
+        waits_for: status.waits_for.clone(),
+        superblock: api::SuperblockInfo {
+            lockproto: text(&system.superblock.lock_protocol),
+            locktable: text(&system.superblock.lock_table),
+            format: system.superblock.format,
+            block_bytes: system.superblock.block_bytes,
+        },
+        jid: status.jid,
+        journals: system.journals.len(),
+        groups: system.groups.len(),
+        end: system.groups.last().map_or(0, |last| last.end()),
+        journal_blocks: status.journal,
+        glocks: status.glocks,
+        cached_blocks: status.cached,
+        inodes: status.files.0,
+        open_files: status.files.1,
+        counts,
+        ..api::MountStatus::default()
+    })
+}

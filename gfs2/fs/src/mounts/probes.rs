@@ -1,0 +1,168 @@
+//! The health of mounts: stalled requests, withdrawals, replaced devices, and mounts that no daemon serves.
+
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base::Root;
+use base::text::shown;
+use health::{FailureScope, Probe, ProbeSubject};
+use service::mounts::MountEntry;
+
+use crate::api::{DeviceNumber, MountRequest};
+
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// util-linux's list of mounts, in which mount.gfs2 records each mount point.
+pub const UTAB: &str = "/run/mount/utab";
+/// The file system type of Plinth's mounts in the kernel's mount table.
+pub const MOUNT_TYPE: &str = "fuse.gfs2";
+
+/// Returns whether the name of a mount's device still refers to the device that was opened.
+pub type DeviceCheck = Box<dyn Fn() -> bool + Send + Sync>;
+
+/// The probes of one mount.
+pub struct MountProbes {
+    /// Watches the mount's thread and state.
+    pub mount: Probe,
+    /// Watches requests to the device.
+    pub disk: Probe,
+    /// Watches requests that wait for a glock. Only reported, because the cause is usually on another node.
+    pub glocks: Probe,
+}
+
+impl MountProbes {
+    pub fn new(wish: &MountRequest) -> MountProbes {
+        let (path, device) = (shown(&wish.path), shown(&wish.device));
+        let probe = |name, scope, remedy| {
+            Probe::new(ProbeSubject { name, scope, stall_timeout: STALL_TIMEOUT, remedy })
+        };
+        let scope = || FailureScope::Device(wish.path.clone());
+        MountProbes {
+            mount: probe(subject(wish), scope(), "restart the daemon with `plinth restart`".into()),
+            disk: probe(
+                format!("the device {device} of the GFS2 at {path}"),
+                scope(),
+                format!("repair the device (`plinth devices`), or give up the mount with `umount -f {path}`"),
+            ),
+            glocks: probe(
+                format!("the lock manager of the GFS2 at {path}"),
+                FailureScope::Report,
+                format!("`gfs2_tool lockdump {path}` and `plinth dlm explain` show who holds the glock"),
+            ),
+        }
+    }
+}
+
+/// The name of a mount in messages.
+pub fn subject(wish: &MountRequest) -> String {
+    format!("the GFS2 at {}", shown(&wish.path))
+}
+
+fn remount_advice(device: &str, path: &str) -> String {
+    let (device, path) = (shown(device), shown(path));
+    format!("run `umount {path}`, then `mount -t gfs2 {device} {path}` with its options")
+}
+
+/// The failure of a withdrawn mount.
+pub fn withdrawn(wish: &MountRequest, why: &str) -> String {
+    format!("it is withdrawn: {why}; {}", remount_advice(&wish.device, &wish.path))
+}
+
+/// The failure of a mount whose [`DeviceCheck`] fails.
+pub fn replaced(wish: &MountRequest) -> String {
+    let advice = remount_advice(&wish.device, &wish.path);
+    format!(
+        "{} was removed or replaced after it was mounted; copy the files that you need, {advice}",
+        shown(&wish.device)
+    )
+}
+
+/// A block device is known by its number and the kernel's count of media changes, and a file by its inode.
+fn identity(path: &Path) -> Option<(u64, u64)> {
+    let known = std::fs::metadata(path).ok()?;
+    if !known.file_type().is_block_device() {
+        return Some((known.dev(), known.ino()));
+    }
+    let (major, minor) = (rustix::fs::major(known.rdev()), rustix::fs::minor(known.rdev()));
+    let sequence = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/diskseq"));
+    Some((known.rdev(), sequence.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)))
+}
+
+/// The check for a file or a block device of the kernel.
+pub fn check_path(path: &str) -> DeviceCheck {
+    let path = PathBuf::from(path);
+    let opened = identity(&path);
+    Box::new(move || identity(&path) == opened)
+}
+
+/// Escapes a path for utab.
+pub fn utab_escaped(path: &Path) -> Vec<u8> {
+    let one = |byte: &u8| {
+        if b" \t\n\\".contains(byte) { format!("\\{byte:03o}").into_bytes() } else { vec![*byte] }
+    };
+    path.as_os_str().as_encoded_bytes().iter().flat_map(one).collect()
+}
+
+/// The mounts that were made for this node according to `utab`, and their bind mounts, that are not among those it serves.
+fn unserved(utab: &[u8], mut places: Vec<MountEntry>, served: &[DeviceNumber]) -> Vec<MountEntry> {
+    places.retain(|place| place.kind == MOUNT_TYPE && !served.contains(&place.number));
+    let is_own = |place: &&MountEntry| {
+        let target = [b"TARGET=", &utab_escaped(&place.at)[..]].concat();
+        utab.split(|byte| b" \n".contains(byte)).any(|word| word == target)
+    };
+    let own: Vec<DeviceNumber> = places.iter().filter(is_own).map(|place| place.number).collect();
+    places.retain(|place| own.contains(&place.number));
+    places
+}
+
+/// One problem for each mount that an earlier daemon served, or whose connection was aborted. It does not touch the mounts.
+pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<String> {
+    let Ok(utab) = std::fs::read(root.join(UTAB)) else { return Vec::new() };
+    let table = || service::mounts::all().unwrap_or_default();
+    let mut dead = unserved(&utab, table(), &served());
+    if !dead.is_empty() {
+        // A mount may have been unmounted and closed between the two lists.
+        let now = table();
+        dead.retain(|place| now.contains(place));
+    }
+    let problem = |place: &MountEntry| {
+        let path = place.at.to_string_lossy();
+        let advice = remount_advice(&place.source.to_string_lossy(), &path);
+        format!(
+            "the GFS2 at {} is dead: the daemon was restarted, or the connection was aborted; {advice}",
+            shown(&path)
+        )
+    };
+    dead.iter().map(problem).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use block::{BlockDevice, Channel, ChannelContext, MemoryDevice, Request};
+    use health::ProbedChannel;
+
+    use super::*;
+
+    #[test]
+    fn dead_mounts_exclude_live_ones_and_those_of_other_daemons() {
+        let places = service::mounts::places(
+            b"1 0 0:51 / /a\\040b rw - fuse.gfs2 /img rw\n2 0 0:51 /www /srv rw - fuse.gfs2 /img rw\n\
+              3 0 0:52 / /live rw - fuse.gfs2 /img2 rw\n4 0 0:53 / /a rw - fuse.gfs2 /img rw\n",
+        );
+        let utab = b"SRC=/img TARGET=/a\\040b ROOT=/\nSRC=/img2 TARGET=/live ROOT=/\n";
+        let dead: Vec<u64> = unserved(utab, places, &[(0, 52)]).iter().map(|place| place.id).collect();
+        assert_eq!(dead, [1, 2]);
+    }
+
+    #[test]
+    fn disk_request_is_unanswered_until_it_completes() {
+        let (probe, context) = (MountProbes::new(&MountRequest::default()).disk, ChannelContext::hostless());
+        let channel = MemoryDevice::new(1 << 20, 512).open(&context).unwrap();
+        ProbedChannel(channel, probe.clone()).submit(Request::flush());
+        assert!(!probe.read(Instant::now() + 2 * STALL_TIMEOUT).is_healthy());
+        context.completions.run();
+        assert!(probe.read(Instant::now() + 2 * STALL_TIMEOUT).is_healthy());
+    }
+}

@@ -1,0 +1,220 @@
+//! FUSE requests for open files and file locks.
+
+use std::rc::Rc;
+
+use fuse::Reply;
+use fuse::wire::{Lock, OpenOut, Operation, Request};
+use gfs2_core::namespace::NewInode;
+use gfs2_node::{
+    CreateRequest, FileId, FileLockHolder, NodeError, NodeHost as _, Root, SetattrRequest, UserError,
+};
+use gfs2_ondisk::DinodeFlags;
+
+use crate::dispatch::{Dispatcher, done, end};
+
+/// Bits in a file handle. `HANDLE_MAPPABLE`: the file can be mapped for writing. `HANDLE_PRIVILEGED`: root opened it.
+pub const HANDLE_MAPPABLE: u64 = 1;
+pub const HANDLE_PRIVILEGED: u64 = 1 << 1;
+const HANDLE_BITS: u32 = 2;
+
+pub fn has(flags: u32, flag: i32) -> bool {
+    flags & flag as u32 != 0
+}
+
+fn range(lock: &Lock) -> gfs2_node::RangeLock {
+    let holder =
+        FileLockHolder { owner: lock.owner, handle: lock.handle, pid: lock.pid, is_flock: lock.whole_file };
+    gfs2_node::RangeLock {
+        holder,
+        start: lock.start,
+        end: lock.end,
+        is_exclusive: lock.kind == libc::F_WRLCK as u32,
+    }
+}
+
+impl Dispatcher {
+    /// Whether a file that is opened with these flags bypasses the page cache.
+    ///
+    /// On a cluster mount, files bypass it by default. A cached read takes the page first and the size afterwards, so it can
+    /// return zeros if another node has just appended or truncated, and splice does not ask for the size at all.
+    fn is_uncached(&self, flags: u32) -> bool {
+        let wants_pages = match flags as i32 & libc::O_ACCMODE {
+            libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
+            libc::O_RDWR => !self.host.can_map_uncached.get() && !has(flags, libc::O_APPEND),
+            _ => false,
+        };
+        has(flags, libc::O_DIRECT) || self.is_shared() && !wants_pages
+    }
+
+    fn opening(&self, flags: u32, uid: u32) -> OpenOut {
+        let is_uncached = self.is_uncached(flags);
+        let maps = flags as i32 & libc::O_ACCMODE == libc::O_RDWR
+            && (!is_uncached || self.host.can_map_uncached.get());
+        self.handles.set(self.handles.get() + 1);
+        let bits = [(maps, HANDLE_MAPPABLE), (uid == 0, HANDLE_PRIVILEGED)];
+        let handle =
+            bits.iter().filter(|bit| bit.0).fold(self.handles.get() << HANDLE_BITS, |all, bit| all | bit.1);
+        // Without a flush, close(2) does not report a failed writeback.
+        let more = [
+            (is_uncached, OpenOut::DIRECT_IO | OpenOut::PARALLEL_DIRECT_WRITES),
+            (!self.has_locks && !maps, OpenOut::NOFLUSH),
+        ];
+        let flags = more.iter().filter(|more| more.0).fold(OpenOut::KEEP_CACHE, |all, more| all | more.1);
+        OpenOut { handle, flags, backing: 0 }
+    }
+
+    async fn open(
+        &self,
+        file: FileId,
+        flags: u32,
+        opened: OpenOut,
+        thread: u32,
+    ) -> Result<OpenOut, NodeError> {
+        let maps = opened.handle & HANDLE_MAPPABLE != 0;
+        let inode = self.node.open(file, maps).await?;
+        let writes = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+        if writes
+            && (inode.has(DinodeFlags::IMMUTABLE)
+                || inode.has(DinodeFlags::APPEND_ONLY) && !has(flags, libc::O_APPEND))
+        {
+            self.node.release(file, maps);
+            return Err(UserError::Immutable.into());
+        }
+        self.node.note_user(file, thread);
+        self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, maps))?;
+        Ok(opened)
+    }
+
+    async fn create(
+        &self,
+        directory: FileId,
+        name: &[u8],
+        making: &CreateRequest,
+        (flags, thread): (u32, u32),
+        reply: Reply,
+    ) {
+        let made = self.node.create(directory, name, making).await.map_err(|e| match e {
+            // Another node created the file first. ESTALE makes the kernel repeat the lookup and check permissions on that file.
+            NodeError::Refused(UserError::Exists) if !has(flags, libc::O_EXCL) => UserError::Stale.into(),
+            e => e,
+        });
+        end(reply, made, |reply, found| {
+            let opened = self.opening(flags, making.new.uid);
+            self.node.opened(FileId::of(found.inode.inum), opened.handle & HANDLE_MAPPABLE != 0);
+            self.node.note_user(FileId::of(found.inode.inum), thread);
+            reply.created(&self.plain_entry(&found), &opened);
+        });
+    }
+
+    async fn fallocate(
+        &self,
+        file: FileId,
+        (offset, len): (u64, u64),
+        mode: u32,
+        uid: u32,
+    ) -> Result<(), NodeError> {
+        let keeps_size = has(mode, libc::FALLOC_FL_KEEP_SIZE);
+        // The kernel leaves clearing setuid and setgid to the file system, and does not flag the request as it does for a write.
+        if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
+            self.node
+                .set(file, &SetattrRequest { takes_privileges: true, ..SetattrRequest::default() }, &Root)
+                .await?;
+            self.host.forget_attributes(file);
+        }
+        match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {
+            0 => {}
+            libc::FALLOC_FL_PUNCH_HOLE => return self.node.punch(file, offset, len).await,
+            libc::FALLOC_FL_ZERO_RANGE => self.node.punch(file, offset, len).await?,
+            _ => return Err(UserError::Unsupported.into()),
+        }
+        self.node.allocate(file, (offset, len), keeps_size, uid).await
+    }
+
+    async fn lock(&self, file: FileId, lock: Lock, waits: Option<u64>, thread: u32) -> Result<(), NodeError> {
+        if lock.kind as i32 == libc::F_UNLCK {
+            return self.node.unlock(file, &range(&lock)).await;
+        }
+        self.node.lock(file, &range(&lock), waits).await?;
+        // The new holder must see the size that the previous one left, also in calls that never ask for it.
+        self.node.sync_size(file, thread).await
+    }
+
+    pub fn of_files(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+        let (file, Request { uid, gid, pid, unique, .. }) = (self.numbers.file(request.node), *request);
+        match request.operation {
+            Operation::Open { flags } => self.task(async move |c| {
+                end(reply, c.open(file, flags, c.opening(flags, uid), pid).await, |reply, opened| {
+                    reply.opened(&opened);
+                });
+            }),
+            Operation::Create { name, flags, mode, umask } => {
+                let (name, making) = (
+                    name.to_vec(),
+                    CreateRequest { new: NewInode { mode, uid, gid, ..NewInode::default() }, umask },
+                );
+                self.task(async move |c| c.create(file, &name, &making, (flags, pid), reply).await);
+            }
+            // A single-node mount replies ENOSYS instead. The kernel then opens directories without a request, and caches their
+            // listings.
+            Operation::Opendir { .. } if self.is_shared() => reply.opened(&OpenOut::default()),
+            Operation::Releasedir { .. } => reply.done(),
+            Operation::Read(range) => self.task(async move |c| c.read(file, range, pid, reply).await),
+            Operation::Flush { owner, .. } if self.has_locks => self.task(async move |c| {
+                let all = gfs2_node::RangeLock {
+                    holder: FileLockHolder { owner, ..FileLockHolder::default() },
+                    start: 0,
+                    end: u64::MAX,
+                    is_exclusive: false,
+                };
+                done(reply, c.node.unlock(file, &all).await);
+            }),
+            Operation::Release { handle, .. } => self.task(async move |c| {
+                c.node.release(file, handle & HANDLE_MAPPABLE != 0);
+                done(reply, c.node.unlock_handle(file, handle).await);
+            }),
+            Operation::Fsync { data, .. } => {
+                self.task(async move |c| done(reply, c.node.sync(file, data).await));
+            }
+            Operation::Fsyncdir { .. } => self.task(async move |c| done(reply, c.node.commit().await)),
+            Operation::Fallocate { offset, len, mode, .. } => {
+                self.task(async move |c| {
+                    let allocated = c.fallocate(file, (offset, len), mode, uid).await;
+                    // The kernel assumes that a failed call has changed nothing.
+                    if allocated.is_err() {
+                        c.host.forget_attributes(file);
+                    }
+                    done(reply, allocated);
+                });
+            }
+            Operation::Lseek { offset, whence, .. } => self.task(async move |c| {
+                end(
+                    reply,
+                    c.node.seek(file, offset, whence as i32 == libc::SEEK_DATA).await,
+                    |reply, found| match found {
+                        Some(offset) => reply.offset(offset),
+                        None => reply.error(libc::ENXIO),
+                    },
+                );
+            }),
+            Operation::Getlk(lock) => self.task(async move |c| {
+                end(reply, c.node.test_lock(file, &range(&lock)).await, |reply, found| {
+                    let kind = found.map_or(libc::F_UNLCK, |found| {
+                        if found.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }
+                    });
+                    let found = found.unwrap_or_else(|| range(&lock));
+                    reply.lock(&Lock {
+                        start: found.start,
+                        end: found.end,
+                        kind: kind as u32,
+                        pid: found.holder.pid,
+                        ..lock
+                    });
+                });
+            }),
+            Operation::Setlk { lock, wait } => {
+                self.task(async move |c| done(reply, c.lock(file, lock, wait.then_some(unique), pid).await));
+            }
+            _ => reply.error(libc::ENOSYS),
+        }
+    }
+}

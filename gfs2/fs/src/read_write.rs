@@ -1,0 +1,174 @@
+//! The kernel's READ and WRITE requests.
+
+use base::Mono;
+use block::Bufs;
+use fuse::Reply;
+use fuse::wire::Range;
+use gfs2_node::{FileId, NodeError, PageFault, Placement, ReadChunk, UserError, WriteCall, WriteOptions};
+use reactor::clock;
+
+use crate::dispatch::{Dispatcher, end};
+use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, has};
+use crate::read_buffer::{self, ReadDestination, UncachedRead};
+use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, SYNC_BLOCK_TIMEOUT, in_background};
+use crate::writeback;
+
+/// The maximum number of buffers in one reply. A system call accepts 1024.
+const REPLY_BUFFERS_MAX: usize = 512;
+
+fn concatenate(chunks: &[ReadChunk]) -> Vec<u8> {
+    chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat()
+}
+
+impl Dispatcher {
+    pub async fn read(&self, file: FileId, range: Range, thread: u32, reply: Reply) {
+        let arrival = clock::now();
+        let read = match range.how & Range::DIRECT {
+            0 => self.read_pages(file, range, thread).await,
+            _ => self.read_direct(file, range, thread).await,
+        };
+        self.note_completion(arrival);
+        if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
+            self.node.accessed(file);
+        }
+        end(reply, read, |reply, chunks| match chunks.len() {
+            ..=REPLY_BUFFERS_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
+            _ => reply.bytes(&concatenate(&chunks)),
+        });
+    }
+
+    fn note_completion(&self, arrival: Mono) {
+        self.host.writeback.borrow_mut().note_request(arrival, clock::now(), self.host.requests.count());
+    }
+
+    async fn read_pages(&self, file: FileId, range: Range, thread: u32) -> Result<Vec<ReadChunk>, NodeError> {
+        let (offset, len) = (range.offset, range.len.into());
+        if range.handle & HANDLE_MAPPABLE != 0 {
+            let is_read_call = async || {
+                in_background(&self.node, move || syscall_inspect::is_reading(thread, file.block())).await
+                    == Some(true)
+            };
+            let fault = PageFault { offset, len, is_privileged: range.handle & HANDLE_PRIVILEGED != 0 };
+            self.node.admit_fault(file, fault, is_read_call).await?;
+        }
+        self.node.read(file, offset, len, true).await
+    }
+
+    async fn read_direct(
+        &self,
+        file: FileId,
+        range: Range,
+        thread: u32,
+    ) -> Result<Vec<ReadChunk>, NodeError> {
+        let arrival = clock::now();
+        let queued = self.host.writeback.borrow().queued_since(arrival);
+        let chunks = self.node.read(file, range.offset, range.len.into(), false).await?;
+        self.node.catch_up_size(file).await?;
+        if chunks.is_empty() {
+            return Ok(chunks);
+        }
+        let is_at_risk = self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
+        if is_at_risk || !writeback::evicted_inodes(queued).is_empty() {
+            let len: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+            let (bytes, is_direct) = (range.offset..range.offset + len, has(range.flags, libc::O_DIRECT));
+            let read = UncachedRead { thread, inode: file.block(), bytes, is_direct };
+            self.protect_buffer(read, queued, &chunks).await?;
+        }
+        Ok(chunks)
+    }
+
+    /// Keeps the data of a read from being lost if its buffer is a shared mapping. See [`writeback`].
+    async fn protect_buffer(
+        &self,
+        read: UncachedRead,
+        queued: Mono,
+        chunks: &[ReadChunk],
+    ) -> Result<(), NodeError> {
+        let thread = read.thread;
+        // Evictions during the inspection count too.
+        let refuse_if_evicted = |is_mapped: &dyn Fn(&u64) -> bool| {
+            let Some(inode) = writeback::evicted_inodes(queued).into_iter().find(is_mapped) else {
+                return Ok(());
+            };
+            self.host.writeback.borrow_mut().log_refusal(&self.host.name, thread, inode, clock::now());
+            Err(UserError::Stale.into())
+        };
+        let find = move || read_buffer::destination(&read, &writeback::devices());
+        let Some(destination) =
+            syscall_inspect::inspect_read(&self.node, &self.host.read_inspections, find).await
+        else {
+            return refuse_if_evicted(&|_| true);
+        };
+        match destination {
+            None | Some(ReadDestination::Safe) => Ok(()),
+            Some(ReadDestination::Unknown { mapped_inodes }) => {
+                refuse_if_evicted(&|inode| mapped_inodes.contains(inode))
+            }
+            Some(ReadDestination::Mapped(buffer)) => {
+                let data = concatenate(chunks);
+                // The caller must stay blocked until the store has finished, so this has no timeout.
+                let stored = syscall_inspect::start(move || buffer.store(&data));
+                match syscall_inspect::finish(&self.node, &stored, Mono::NEVER).await {
+                    Some(Ok(())) => Ok(()),
+                    _ => Err(NodeError::Other("cannot store data in a shared mapping".into())),
+                }
+            }
+        }
+    }
+
+    async fn write_call(&self, thread: u32, may_be_asynchronous: bool) -> Option<WriteCall> {
+        if may_be_asynchronous {
+            in_background(&self.node, move || syscall_inspect::write_call(thread)).await.flatten()
+        } else {
+            syscall_inspect::write_call(thread)
+        }
+    }
+
+    pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
+        let arrival = clock::now();
+        let (is_mapped, appends) = (range.how & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
+        let mut how = WriteOptions {
+            appends: appends && !is_mapped && self.is_shared(),
+            is_cached: range.how & Range::DIRECT == 0,
+            is_mapped,
+            takes_privileges: range.how & Range::TAKES_PRIVILEGES != 0,
+            is_privileged: range.handle & HANDLE_PRIVILEGED != 0,
+            call: None,
+        };
+        if is_mapped {
+            writeback::note_writeback(file, clock::now());
+            if self.node.is_evicting_pages(file) {
+                writeback::note_eviction(file);
+            }
+        } else {
+            self.node.note_user(file, thread);
+        }
+        let may_be_asynchronous = has(range.flags, libc::O_DIRECT) && !how.is_cached;
+        if self.node.needs_write_call(file, (range.offset, range.len.into()), &how) {
+            how.call = self.write_call(thread, may_be_asynchronous).await;
+        }
+        let timeout = if may_be_asynchronous { ASYNC_BLOCK_TIMEOUT } else { SYNC_BLOCK_TIMEOUT };
+        let placement = async || {
+            let placement =
+                in_background(&self.node, move || syscall_inspect::placement(thread, appends, timeout)).await;
+            placement.unwrap_or(Placement::Unknown)
+        };
+        let written = async {
+            let written = self.node.write_asking(file, range.offset, data, how, placement).await?;
+            // The kernel sends FSYNC itself only after a write through the page cache.
+            if !how.is_cached && has(range.flags, libc::O_DSYNC) {
+                self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
+            }
+            Ok(written)
+        };
+        let written = written.await;
+        self.note_completion(arrival);
+        match &written {
+            // The withdraw is reported separately.
+            Err(NodeError::Refused(UserError::Withdrawn)) => {}
+            Err(e) if is_mapped => self.host.report_lost_writeback(file, e),
+            _ => {}
+        }
+        end(reply, written, |reply, written| reply.written(written as u32));
+    }
+}

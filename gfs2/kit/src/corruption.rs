@@ -1,0 +1,410 @@
+//! Injects each kind of corruption into a [`FsFixture`], at locations that a seed chooses.
+
+use base::Entropy;
+use base::random::SeededRandom;
+use gfs2_journal::JournalLocation;
+use gfs2_ondisk::dirents::{self, Dirent};
+use gfs2_ondisk::log::LogHeader;
+use gfs2_ondisk::resource_group::{self, BlockState, Group, Index};
+use gfs2_ondisk::{
+    Dinode, DinodeFlags, Disk, Field, HEADER_BYTES, Inum, Leaf, MetaType, Overlay, Owner, SUPERBLOCK_AT,
+    Superblock,
+};
+
+use crate::fixture::{FsFixture, OwnedBlock};
+
+/// A corrupted specimen.
+pub struct CorruptedImage {
+    /// The kind of corruption.
+    pub name: &'static str,
+    /// The original file system.
+    pub specimen: &'static FsFixture,
+    /// The corrupted disk.
+    pub disk: Overlay<&'static FsFixture>,
+    /// Inodes that a repair may change or remove.
+    pub(crate) touched: Vec<u64>,
+    /// Inodes that a repair may move to another path, with their descendants.
+    pub(crate) renamed: Vec<u64>,
+    random: SeededRandom,
+}
+
+type CorruptionKind = (&'static str, fn(&mut CorruptedImage));
+
+/// The list starts with the cases that stock fsck.gfs2 finds, misses or crashes on.
+#[rustfmt::skip]
+const CORRUPTION_KINDS: &[CorruptionKind] = &[
+    ("rg_free", |d| d.group(true, |g| g.free ^= 5)),
+    ("rg_dinodes", |d| d.group(true, |g| g.dinodes += 3)),
+    ("bitmap: used as free", |d| { let at = d.owned(None).at; d.state(at, BlockState::Free) }),
+    ("bitmap: inode as free", |d| { let at = d.inode(|_| true); d.state(at, BlockState::Free) }),
+    ("bitmap: free as anything", |d| { let state = d.pick(&[BlockState::Used, BlockState::Unlinked, BlockState::Dinode]); let at = d.specimen.system.groups.last().map_or(0, Index::end) - 9; d.state(at, state) }),
+    ("statfs totals", |d| { let at = d.inside(d.specimen.system.statfs) + 8 * d.random.below(3); d.put(at, &77u64.to_be_bytes()) }),
+    ("di_nlink", |d| { let links = d.pick(&[0, 77]); d.dinode(|_| true, |i| i.links = links); }),
+    ("di_blocks", |d| { d.dinode(|_| true, |i| i.blocks += 9); }),
+    ("di_entries", |d| { d.dinode(Dinode::is_directory, |i| i.entries += 1); }),
+    ("di_goal_meta", |d| { d.dinode(|_| true, |i| i.goal_meta = 1 << 50); }),
+    ("di_num.no_formal_ino", |d| { d.dinode(|i| i.generation > 0, |i| i.inum.formal += 1000); }),
+    ("de_inum.no_formal_ino", |d| { d.dirent(|e| e.inum.formal += 1); }),
+    ("de_hash", |d| { d.dirent(|e| e.hash ^= 0x8000_0001); }),
+    ("de_type", |d| { d.dirent(|e| e.kind ^= 3); }),
+    ("de_rec_len", |d| { let length = d.pick(&[0, 3, 0xfff8]); d.dirent(|e| e.record_len = length); }),
+    ("lh_sequence, a dozen times", |d| (0..12).for_each(|n| d.header(Some(100 + n * 3), true, |h| h.sequence = 0))),
+    ("a dirty journal", |d| d.header(None, true, |h| h.flags = 2)),
+    ("lh_hash", |d| d.header(Some(900), false, |h| h.hash ^= 1)),
+    ("lh_crc", |d| d.header(None, false, |h| h.crc ^= 1)),
+    ("lh_blkno", |d| d.header(Some(901), true, |h| h.blkno += 1)),
+    ("garbage at the journal's head", |d| { let at = d.journal().1.addr; d.garbage(at) }),
+    ("rg_crc of 0", |d| d.group(false, |g| g.crc = 0)),
+    ("rg_skip", |d| d.group(true, |g| g.skip += 7)),
+    ("a group's copies of the index", |d| match d.random.below(3) { 0 => d.group(true, |g| g.data0 += 1), 1 => d.group(true, |g| g.data -= 4), _ => d.group(true, |g| g.bitmap_bytes += 1) }),
+    ("rg_flags", |d| d.group(true, |g| g.flags = 0x4000)),
+    ("rg_igeneration", |d| { let at = d.inode(|i| i.generation > 1); let index = d.group_of(at); d.change_group(index, true, |g| g.generation = 1) }),
+    ("inum too low", |d| d.put(d.inside(d.specimen.system.inum), &3u64.to_be_bytes())),
+    ("di_size of a directory", |d| { d.dinode(Dinode::is_directory, |i| i.size += 8); }),
+    ("di_payload_format", |d| { d.dinode(|_| true, |i| i.payload_format = 77); }),
+    ("di_goal_data", |d| { d.dinode(|_| true, |i| i.goal_data = 0); }),
+    ("mh_format", |d| d.any_header(16)),
+    ("sb_multihost_format", |d| d.superblock(|s| s.multihost_format = 1901)),
+    ("sb_lockproto", |d| d.superblock(|s| s.lock_protocol[2] = b'?')),
+    ("rg_crc", |d| d.group(false, |g| g.crc ^= 0x100)),
+    ("sb_fs_format", |d| d.superblock(|s| s.format = 1799)),
+
+    ("a check that was cut off", |d| d.superblock(|s| s.lock_protocol[..4].copy_from_slice(b"fsck"))),
+    ("sb_bsize", |d| { let bytes = d.pick(&[0, 2048, 77]); d.superblock(|s| s.block_bytes = bytes) }),
+    ("sb_master_dir and sb_root_dir", |d| { let at = d.inode(|i| i.is_directory() && i.generation > 0); d.superblock(|s| (s.master.addr, s.root.addr) = (5, at)) }),
+    ("no superblock", |d| { d.zero(d.specimen.system.superblock.block()); d.put(SUPERBLOCK_AT + 96, b"lock_nolock") }),
+    ("mh_magic", |d| d.any_header(0)),
+    ("mh_type", |d| d.any_header(4)),
+    ("a field of the index", |d| { let number = d.random.below(d.specimen.system.groups.len() as u64); let field = d.pick(Index::FIELDS); d.flip(d.inside(d.specimen.system.rindex) + number * 96, field) }),
+    ("every third header of a group", CorruptedImage::third_headers),
+    ("no index", CorruptedImage::no_index),
+    ("every third header, and no index", |d| { d.third_headers(); d.no_index() }),
+    ("a lost system file", |d| { let s = &d.specimen.system; let at = d.pick(&[s.inum, s.statfs, s.rindex, s.quota, s.nodes[0].inum_range, s.nodes[0].statfs_change, s.nodes[0].quota_change]).addr; d.zero(at) }),
+    ("a lost journal", |d| d.zero(d.specimen.system.journals[0].addr)),
+    ("a hole in a journal", |d| { let (at, _) = d.specimen.pointers(d.specimen.system.journals[0].addr, Dinode::BYTES)[1]; d.put(at, &[0; 8]) }),
+    ("a lost master directory", |d| d.zero(d.specimen.system.superblock.master.addr)),
+    ("a lost root", |d| { let at = d.specimen.system.superblock.root.addr; d.zero(at); d.lose(at) }),
+    ("a block of quota changes", |d| { let at = d.specimen.system.nodes[0].quota_change.addr + 40; d.zero(at) }),
+    ("qu_value", CorruptedImage::quota),
+    ("ir_start", |d| d.put(d.inside(d.specimen.system.nodes[0].inum_range), &[2u64.to_be_bytes(), 50u64.to_be_bytes()].concat())),
+    ("a lost inode", |d| { let at = d.inode(|i| i.generation > 0); d.garbage(at); d.lose(at) }),
+    ("a lost hashed directory", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.zero(at); d.lose(at) }),
+    ("di_mode", |d| { d.dinode(|_| true, |i| i.mode &= 0o7777); }),
+    ("di_num.no_addr", |d| { d.dinode(|i| i.generation > 0, |i| i.inum.addr += 1); }),
+    ("di_height", |d| { let more = d.pick(&[1, 40]); d.dinode(|i| i.height > 0 && !i.is_directory(), |i| i.height += more); }),
+    ("di_depth", |d| { d.dinode(|i| i.has(DinodeFlags::EXHASH), |i| i.depth += 1); }),
+    ("di_flags", |d| { d.dinode(|_| true, |i| i.flags ^= DinodeFlags::EXHASH); }),
+    ("a pointer to nowhere", |d| { let kind = d.pick(&[None, Some(MetaType::Indirect)]); let block = d.owned(kind); let to = d.pick(&[3, u64::MAX]); d.point(block, to) }),
+    ("a lost block of pointers", |d| { let block = d.owned(Some(MetaType::Indirect)); d.garbage(block.at); d.touched.push(block.inode) }),
+    ("content that two claim", |d| d.share(None, None)),
+    ("pointers that two claim", |d| d.share(Some(MetaType::Indirect), Some(MetaType::Indirect))),
+    ("content that is metadata", |d| { let kind = d.pick(&[MetaType::Indirect, MetaType::Leaf, MetaType::Attributes]); d.share(None, Some(kind)) }),
+    ("content that is an inode", |d| { let (block, to) = (d.owned(None), d.inode(|_| true)); d.point(block, to) }),
+    ("a pointer of a table", |d| { let (leaf, to) = (d.owned(Some(MetaType::Leaf)), d.pick(&[0, 5, 1 << 40])); d.put(leaf.pointer, &u64::to_be_bytes(to)) }),
+    ("a pointer to another directory's leaf", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &other.at.to_be_bytes()) }),
+    ("a broken table, and another's leaf as free", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &[0xee; 8]); d.state(other.at, BlockState::Free) }),
+    ("a lost table", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.put(d.inside(Inum { formal: 0, addr: at }), &[0; 512]) }),
+    ("a lost leaf", |d| { let leaf = d.owned(Some(MetaType::Leaf)); d.garbage(leaf.at); d.renamed.push(leaf.inode) }),
+    ("a field of a leaf", |d| { let (leaf, field) = (d.owned(Some(MetaType::Leaf)), d.pick(&Leaf::FIELDS[..4])); d.flip(leaf.at * d.bytes(), field) }),
+    ("de_name_len", |d| { let length = d.pick(&[0, 250]); d.dirent(|e| e.name_len = length); }),
+    ("de_inum.no_addr", |d| { let at = d.dirent(|e| e.inum.addr = 1 << 33); d.renamed.push(at) }),
+    ("a wrong ..", |d| { let (at, to) = (d.named("all/deep/level-0"), d.named("top-1")); d.rename(at, b"..", to) }),
+    ("a circle", CorruptedImage::circle),
+    ("di_eattr", |d| { let at = d.dinode(|i| !i.is_directory(), |i| i.attributes = 17); d.touched.push(at) }),
+    ("a record of attributes", |d| { let block = d.owned(Some(MetaType::Attributes)); d.put(block.at * d.bytes() + HEADER_BYTES as u64, &[0xff; 4]); d.touched.push(block.inode) }),
+    ("a lost value", |d| { let block = d.owned(Some(MetaType::AttributeData)); d.zero(block.at); d.touched.push(block.inode) }),
+    ("an unlinked inode", CorruptedImage::unlinked),
+    ("a truncate that was cut off", |d| { let size = d.pick(&[0, 5000]); let at = d.dinode(|i| i.blocks > 50 && !i.is_directory(), |i| (i.size, i.flags) = (size, i.flags | DinodeFlags::TRUNCATING)); d.touched.push(at) }),
+];
+
+impl CorruptedImage {
+    /// The number of kinds of corruption. Consecutive seeds cycle through them.
+    pub const SORTS: u64 = CORRUPTION_KINDS.len() as u64;
+
+    /// Creates the corruption that `seed` selects.
+    pub fn new(seed: u64) -> CorruptedImage {
+        let (sort, round) = (seed % CorruptedImage::SORTS, seed / CorruptedImage::SORTS);
+        CorruptedImage::of(CORRUPTION_KINDS[sort as usize], (sort + round).is_multiple_of(2), seed)
+    }
+
+    /// Creates a corruption of the named kind.
+    ///
+    /// # Panics
+    /// If no kind has that name.
+    pub fn by_name(name: &str, is_small: bool, seed: u64) -> CorruptedImage {
+        CorruptedImage::of(
+            *CORRUPTION_KINDS.iter().find(|sort| sort.0 == name).expect("a sort of damage"),
+            is_small,
+            seed,
+        )
+    }
+
+    fn of((name, work): CorruptionKind, is_small: bool, seed: u64) -> CorruptedImage {
+        let specimen = FsFixture::get(is_small);
+        let (touched, renamed, random) = (Vec::new(), Vec::new(), SeededRandom::new(seed));
+        let mut damage =
+            CorruptedImage { name, specimen, disk: Overlay::new(specimen), touched, renamed, random };
+        work(&mut damage);
+        damage
+    }
+
+    fn bytes(&self) -> u64 {
+        self.specimen.system.geometry.bytes()
+    }
+
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.random.below(all.len() as u64) as usize]
+    }
+
+    fn put(&mut self, at: u64, bytes: &[u8]) {
+        self.disk.write(at, bytes).expect("memory can be written");
+    }
+
+    fn edit(&mut self, at: u64, change: impl FnOnce(&mut [u8])) {
+        let mut block = vec![0; self.bytes() as usize];
+        self.disk.read(at * self.bytes(), &mut block).expect("memory can be read");
+        change(&mut block);
+        self.put(at * self.bytes(), &block);
+    }
+
+    fn zero(&mut self, at: u64) {
+        self.edit(at, |block| block.fill(0));
+    }
+
+    fn garbage(&mut self, at: u64) {
+        let mut random = self.random.clone();
+        self.edit(at, |block| random.fill(block));
+    }
+
+    /// Flips one bit in a field of the structure at byte `at`.
+    fn flip(&mut self, at: u64, field: Field) {
+        let (byte, bytes) = (at + (field.at + field.bytes - 1) as u64, self.bytes());
+        let bit = 1 << self.random.below(8);
+        self.edit(byte / bytes, |block| block[(byte % bytes) as usize] ^= bit);
+    }
+
+    /// The disk offset of the first byte after an inode's fields.
+    fn inside(&self, inum: Inum) -> u64 {
+        inum.addr * self.bytes() + Dinode::BYTES as u64
+    }
+
+    fn lose(&mut self, at: u64) {
+        self.touched.push(at);
+        self.renamed.push(at);
+    }
+
+    fn inode(&mut self, is_it: impl Fn(&Dinode) -> bool) -> u64 {
+        // Skip most of the many small files, which would otherwise always be chosen.
+        let lines = self.specimen.lines.iter().enumerate().filter(|(number, line)| {
+            !line.path.contains("many/") && !line.path.contains("top-0/") || number % 30 == 0
+        });
+        let all: Vec<u64> =
+            lines.filter(|(_, line)| is_it(&line.inode)).map(|(_, line)| line.inode.inum.addr).collect();
+        self.pick(&all)
+    }
+
+    fn named(&self, path: &str) -> u64 {
+        self.specimen
+            .lines
+            .iter()
+            .find(|line| line.path == path)
+            .expect("a path of the specimen")
+            .inode
+            .inum
+            .addr
+    }
+
+    fn dinode(&mut self, is_it: impl Fn(&Dinode) -> bool, change: impl FnOnce(&mut Dinode)) -> u64 {
+        let at = self.inode(is_it);
+        self.edit(at, |block| {
+            let mut dinode = Dinode::read(block);
+            change(&mut dinode);
+            dinode.write(block);
+        });
+        at
+    }
+
+    fn owned(&mut self, kind: Option<MetaType>) -> OwnedBlock {
+        let all: Vec<OwnedBlock> =
+            self.specimen.owned.iter().filter(|block| block.kind == kind).copied().collect();
+        let is_table = |block: &OwnedBlock| {
+            self.specimen
+                .owned
+                .iter()
+                .any(|other| other.inode == block.inode && other.kind == Some(MetaType::Leaf))
+        };
+        let all: Vec<OwnedBlock> =
+            all.into_iter().filter(|block| kind != Some(MetaType::Indirect) || !is_table(block)).collect();
+        self.pick(&all)
+    }
+
+    /// Picks two blocks that belong to different inodes.
+    fn two(&mut self, first: Option<MetaType>, second: Option<MetaType>) -> (OwnedBlock, OwnedBlock) {
+        loop {
+            let pair = (self.owned(first), self.owned(second));
+            if pair.0.inode != pair.1.inode {
+                return pair;
+            }
+        }
+    }
+
+    fn point(&mut self, block: OwnedBlock, to: u64) {
+        self.put(block.pointer, &to.to_be_bytes());
+        self.touched.push(block.inode);
+    }
+
+    fn share(&mut self, instead: Option<MetaType>, kind: Option<MetaType>) {
+        let (block, other) = self.two(instead, kind);
+        self.point(block, other.at);
+    }
+
+    fn any_header(&mut self, at: usize) {
+        let kind = self.pick(&[
+            MetaType::Dinode,
+            MetaType::Indirect,
+            MetaType::Leaf,
+            MetaType::Attributes,
+            MetaType::AttributeData,
+            MetaType::Group,
+        ]);
+        let block = match kind {
+            MetaType::Dinode => self.inode(|_| true),
+            MetaType::Group => self.pick(&self.specimen.system.groups).data0 - 1,
+            _ => self.owned(Some(kind)).at,
+        };
+        self.flip(block * self.bytes(), Field { name: "", at, bytes: 4 });
+    }
+
+    fn superblock(&mut self, change: impl FnOnce(&mut Superblock)) {
+        let mut superblock = self.specimen.system.superblock;
+        change(&mut superblock);
+        self.edit(SUPERBLOCK_AT / self.bytes(), |block| superblock.write(block));
+    }
+
+    fn group_of(&self, at: u64) -> Index {
+        *self.specimen.system.groups.iter().find(|index| at < index.end()).expect("a block of a group")
+    }
+
+    fn group(&mut self, is_sealed: bool, change: impl FnOnce(&mut Group)) {
+        let index = self.pick(&self.specimen.system.groups);
+        self.change_group(index, is_sealed, change);
+    }
+
+    fn change_group(&mut self, index: Index, is_sealed: bool, change: impl FnOnce(&mut Group)) {
+        self.edit(index.addr, |block| {
+            let mut header = Group::read(block);
+            change(&mut header);
+            if is_sealed { header.seal(block) } else { header.write(block) }
+        });
+    }
+
+    fn state(&mut self, at: u64, state: BlockState) {
+        let index = self.group_of(at);
+        let (part, place) = index.place(self.specimen.system.geometry, at).expect("a block of its group");
+        self.edit(part, |block| {
+            resource_group::set_state(resource_group::bitmap_mut(block, part == index.addr), place, state)
+        });
+    }
+
+    fn third_headers(&mut self) {
+        let first = self.random.below(3) as usize;
+        self.specimen.system.groups.iter().skip(first).step_by(3).for_each(|index| self.zero(index.addr));
+    }
+
+    fn no_index(&mut self) {
+        self.edit(self.specimen.system.rindex.addr, |block| block[Dinode::BYTES..].fill(0));
+    }
+
+    fn journal(&self) -> (JournalLocation, LogHeader) {
+        let (mut disk, system) = (self.specimen, &self.specimen.system);
+        let journal =
+            JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr).expect("a journal");
+        let head = journal.head(&mut disk, system.geometry).expect("its head");
+        (journal, head)
+    }
+
+    /// Changes the head of the first journal, or the header that `before` selects, counting back from the journal's end.
+    fn header(&mut self, before: Option<usize>, is_sealed: bool, change: impl FnOnce(&mut LogHeader)) {
+        let (journal, head) = self.journal();
+        let headers =
+            journal.blocks.iter().rev().filter(|at| MetaType::LogHeader.is(&self.specimen.block(**at)));
+        let at =
+            before.and_then(|before| headers.copied().nth(before / 8 + before % 8 * 2)).unwrap_or(head.addr);
+        self.edit(at, |block| {
+            let mut header = LogHeader::read(block);
+            change(&mut header);
+            if is_sealed { header.seal(block) } else { header.write(block) }
+        });
+    }
+
+    /// Changes a directory entry other than `.` and `..`. Returns the inode that it referred to.
+    fn dirent(&mut self, change: impl FnOnce(&mut Dirent)) -> u64 {
+        loop {
+            let (at, start) = match self.random.below(2) {
+                0 => (
+                    self.inode(|inode| inode.is_directory() && !inode.has(DinodeFlags::EXHASH)),
+                    Dinode::BYTES,
+                ),
+                _ => (self.owned(Some(MetaType::Leaf)).at, Leaf::BYTES),
+            };
+            let block = self.specimen.block(at);
+            let names = dirents::entries(at, &block, start)
+                .flatten()
+                .filter(|entry| entry.is_used() && entry.name[0] != b'.');
+            let names: Vec<_> = names.collect();
+            if !names.is_empty() {
+                let mut entry = self.pick(&names);
+                let named = entry.dirent.inum.addr;
+                change(&mut entry.dirent);
+                self.edit(at, |block| entry.dirent.write(&mut block[entry.at..]));
+                return named;
+            }
+        }
+    }
+
+    /// Points an entry of a linear directory at directory `to`, or removes the entry if `to` is 0.
+    fn rename(&mut self, directory: u64, name: &[u8], to: u64) {
+        let inum = Dinode::read(&self.specimen.block(to)).inum;
+        self.edit(directory, |block| {
+            let mut entries = dirents::entries(0, block, Dinode::BYTES).flatten();
+            let at = entries.find(|entry| entry.name == name).expect("a name of the specimen").at;
+            match to {
+                0 => dirents::remove(block, Dinode::BYTES, at),
+                _ => dirents::replace(block, at, inum, gfs2_ondisk::InodeType::Directory),
+            }
+        });
+    }
+
+    /// Creates a cycle: a directory whose only entry is in one of its descendants.
+    fn circle(&mut self) {
+        let [deep, top, below, bottom] = ["", "/level-0", "/level-0/level-1", "/level-0/level-1/level-2"]
+            .map(|path| self.named(&format!("all/deep{path}")));
+        self.rename(deep, b"level-0", 0);
+        self.rename(top, b"..", below);
+        self.rename(below, b"level-2", top);
+        self.renamed.extend([top, bottom]);
+    }
+
+    fn unlinked(&mut self) {
+        let (directory, at) = (self.named("all/sizes"), self.named("all/sizes/size-3000000"));
+        self.rename(directory, b"size-3000000", 0);
+        self.edit(directory, |block| {
+            Dinode { entries: Dinode::read(block).entries - 1, ..Dinode::read(block) }.write(block);
+        });
+        self.dinode(|inode| inode.inum.addr == at, |inode| inode.links = 0);
+        self.state(at, BlockState::Unlinked);
+        self.touched.push(at);
+    }
+
+    fn quota(&mut self) {
+        let (mut disk, system) = (self.specimen, &self.specimen.system);
+        let mut files = gfs2_journal::FileReader { disk: &mut disk, geometry: system.geometry };
+        let (dinode, block) = files.dinode(system.quota.addr).expect("the quota file");
+        let blocks = files.blocks(&dinode, &block, self.bytes()).expect("its blocks");
+        let byte = Owner::User(1000).place() + 16;
+        self.put(
+            blocks[(byte / self.bytes()) as usize] * self.bytes() + byte % self.bytes(),
+            &4999u64.to_be_bytes(),
+        );
+    }
+}

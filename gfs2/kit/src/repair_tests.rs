@@ -1,0 +1,265 @@
+//! Tests gfs2/repair against corruption, power failures and random changes. `SEEDS=1000` runs more seeds, and `SEED=7` runs one.
+
+use anyhow::{Context, Result, ensure};
+use base::Entropy;
+use base::random::SeededRandom;
+use block::IoError;
+use gfs2_core::{BlockingMount, FsOptions, Timestamp};
+use gfs2_ondisk::resource_group::{Group, NO_ALLOCATION};
+use gfs2_ondisk::{Disk, MetaType, Overlay, SUPERBLOCK_AT};
+use gfs2_repair::RepairError;
+
+use crate::{CorruptedImage, FsFixture, mend};
+
+fn seeds(usual: u64) -> std::ops::Range<u64> {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    number("SEED").map_or(0..number("SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
+}
+
+fn repaired(mut damage: CorruptedImage, is_rehearsed: bool) -> Result<()> {
+    let held = damage.disk.held_bytes();
+    let rehearsed =
+        is_rehearsed.then(|| mend(&mut RecordingDisk::new(&mut damage.disk, true), true)).transpose()?;
+    ensure!(damage.disk.held_bytes() == held, "a dry run wrote");
+    let (outcome, findings) = mend(&mut damage.disk, false)?;
+    ensure!(outcome.repaired > 0 && outcome.left == 0 && !outcome.is_marked, "{outcome:?} {findings:#?}");
+    ensure!(rehearsed.is_none_or(|(dry, _)| dry.left == outcome.repaired), "a dry run finds something else");
+    let mut disk = std::mem::replace(&mut damage.disk, Overlay::new(damage.specimen));
+    damage
+        .specimen
+        .judge(&mut disk, &damage)
+        .with_context(|| format!("after {:#?}", &findings[..findings.len().min(4)]))
+}
+
+#[test]
+fn what_is_right_is_left_alone() {
+    for is_small in [false, true] {
+        // A specimen refuses writes.
+        assert_eq!(mend(&mut FsFixture::get(is_small), false).unwrap().1, []);
+    }
+}
+
+#[test]
+fn each_damage_is_found_and_repaired() {
+    let failed = |seed| {
+        let damage = CorruptedImage::new(seed);
+        let name = damage.name;
+        repaired(damage, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
+    };
+    let failures: Vec<String> = seeds(200).filter_map(failed).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn a_repair_takes_no_block_that_only_the_bitmap_calls_free() {
+    for seed in 0..2 {
+        let mut damage =
+            CorruptedImage::by_name("a broken table, and another's leaf as free", seed == 0, seed);
+        // Clear the bitmaps, so that the leaves look like free blocks to the allocator.
+        for index in &damage.specimen.system.groups {
+            let bytes = damage.specimen.system.geometry.bytes();
+            damage.disk.write(index.addr * bytes + 128, &vec![0; bytes as usize - 128]).unwrap();
+        }
+        let (outcome, _) = mend(&mut damage.disk, false).unwrap();
+        assert_eq!(outcome.left, 0);
+        let mut before = damage.specimen;
+        let mut changed = 0;
+        for leaf in damage.specimen.owned.iter().filter(|block| block.kind == Some(MetaType::Leaf)) {
+            let bytes = damage.specimen.system.geometry.bytes();
+            let (mut old, mut new) = (vec![0; bytes as usize], vec![0; bytes as usize]);
+            before.read(leaf.at * bytes, &mut old).unwrap();
+            damage.disk.read(leaf.at * bytes, &mut new).unwrap();
+            changed += u32::from(old != new);
+        }
+        assert!(changed <= 1, "{changed} leaves were overwritten; one was named by nothing");
+    }
+}
+
+#[test]
+fn groups_are_found_whichever_headers_are_gone_with_the_index() {
+    for is_small in [false, true] {
+        let specimen = FsFixture::get(is_small);
+        let (groups, bytes) = (&specimen.system.groups, specimen.system.geometry.bytes());
+        for (first, step) in
+            [(0, 3), (1, 3), (2, 3), (0, 1)].into_iter().filter(|(_, step)| is_small || *step > 1)
+        {
+            let mut damage = CorruptedImage::by_name("no index", is_small, 0);
+            for index in groups.iter().skip(first).step_by(step) {
+                damage.disk.write(index.addr * bytes, &vec![0; bytes as usize]).unwrap();
+            }
+            repaired(damage, false)
+                .unwrap_or_else(|error| panic!("{bytes}: from {first} by {step}: {error:#}"));
+        }
+    }
+}
+
+#[test]
+fn a_device_that_lost_its_end_is_refused() {
+    struct Short(&'static FsFixture);
+    impl Disk for Short {
+        fn size_bytes(&self) -> u64 {
+            self.0.size_bytes() - (1 << 20)
+        }
+        fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+            self.0.read(at, bytes)
+        }
+        fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
+            self.0.write(at, bytes)
+        }
+        fn flush(&mut self) -> Result<(), IoError> {
+            Ok(())
+        }
+    }
+    let failure = mend(&mut Short(FsFixture::get(false)), false).unwrap_err();
+    assert!(matches!(&failure, RepairError::Hopeless(fault) if fault.right.contains("smaller")), "{failure}");
+}
+
+#[test]
+fn without_room_it_says_so_and_leaves_a_file_system_that_can_be_mounted() {
+    let mut damage = CorruptedImage::by_name("de_inum.no_addr", false, 1);
+    for index in &damage.specimen.system.groups {
+        let mut block = damage.specimen.block(index.addr);
+        Group { flags: NO_ALLOCATION, ..Group::read(&block) }.seal(&mut block);
+        damage.disk.write(index.addr * 4096, &block).unwrap();
+    }
+    let (outcome, findings) = mend(&mut damage.disk, false).unwrap();
+    assert_eq!((outcome.left, outcome.is_marked), (1, false));
+    assert!(findings.iter().any(|finding| finding.remedy.starts_with("Remove files")), "{findings:#?}");
+    let faults = gfs2_check::check(&mut damage.disk).unwrap().faults;
+    assert!(
+        faults.iter().all(|fault| ["names of the inode", "di_nlink"].contains(&fault.field)),
+        "{faults:#?}"
+    );
+}
+
+#[test]
+fn what_a_journal_has_is_replayed_first() {
+    let options = FsOptions { quotas: gfs2_core::QuotaMode::Account, ..FsOptions::default() };
+    let (mut mount, _) =
+        BlockingMount::open(Overlay::new(FsFixture::get(false)), options, Timestamp(11, 0)).unwrap();
+    crate::fill(&mut mount, b"later", 30).unwrap();
+    mount.sync().unwrap();
+    let before = crate::tree(&mut mount).unwrap();
+    let mut disk = mount.abandon();
+    for is_dry in [true, false] {
+        let (_, findings) = mend(&mut disk, is_dry).unwrap();
+        assert_eq!(findings.iter().map(|finding| finding.remedy).collect::<Vec<_>>(), ["Replay it"]);
+    }
+    let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(12, 0)).unwrap();
+    assert_eq!(crate::tree(&mut mount).unwrap(), before);
+}
+
+/// Records each write with the number of flushes before it.
+struct RecordingDisk<D> {
+    disk: Overlay<D>,
+    writes: Vec<(u64, Vec<u8>, usize)>,
+    flushes: usize,
+    is_read_only: bool,
+}
+
+impl<D: Disk> RecordingDisk<D> {
+    fn new(disk: D, is_read_only: bool) -> Self {
+        RecordingDisk { disk: Overlay::new(disk), writes: Vec::new(), flushes: 0, is_read_only }
+    }
+}
+
+impl<D: Disk> Disk for RecordingDisk<D> {
+    fn size_bytes(&self) -> u64 {
+        self.disk.size_bytes()
+    }
+
+    fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        self.disk.read(at, bytes)
+    }
+
+    fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
+        assert!(!self.is_read_only, "a write at byte {at}");
+        self.writes.push((at, bytes.to_vec(), self.flushes));
+        self.disk.write(at, bytes)
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        self.flushes += 1;
+        Ok(())
+    }
+}
+
+/// Of the unflushed writes, the last one survives, along with a random subset of the others.
+#[test]
+fn a_power_cut_at_each_write() {
+    let sorts = [
+        "a lost table",
+        "content that two claim",
+        "a circle",
+        "every third header, and no index",
+        "a lost master directory",
+    ];
+    for seed in seeds(sorts.len() as u64) {
+        let mut damage = sorts
+            .get(seed as usize)
+            .map_or_else(|| CorruptedImage::new(seed), |name| CorruptedImage::by_name(name, false, seed));
+        let mut broken = std::mem::replace(&mut damage.disk, Overlay::new(damage.specimen));
+        let mut recorder = RecordingDisk::new(&mut broken, false);
+        mend(&mut recorder, false).unwrap();
+        let (writes, mut random) = (recorder.writes, SeededRandom::new(seed));
+        for last in 0..writes.len() - 1 {
+            let what = format!("seed {seed}, {}: write {last} of {}", damage.name, writes.len());
+            let mut disk = Overlay::new(&mut broken);
+            for (number, (at, bytes, flushes)) in writes[..=last].iter().enumerate() {
+                if number == last || *flushes < writes[last].2 || random.below(2) == 0 {
+                    disk.write(*at, bytes).unwrap();
+                }
+            }
+            let mut protocol = [0; 5];
+            disk.read(SUPERBLOCK_AT + 96, &mut protocol).unwrap();
+            assert_eq!(&protocol, b"fsck_", "{what}");
+            let (outcome, findings) = mend(&mut disk, false).unwrap();
+            assert_eq!(outcome.left, 0, "{what}: {findings:#?}");
+            damage.specimen.judge(&mut disk, &damage).unwrap_or_else(|error| panic!("{what}: {error:#}"));
+        }
+    }
+}
+
+/// Corrupts several random words of metadata. One repair run must make the file system consistent, even if data is lost.
+#[test]
+fn one_run_is_enough_for_any_damage() {
+    let failed = |seed: u64| {
+        let (mut random, specimen) = (SeededRandom::new(seed), FsFixture::get(seed.is_multiple_of(4)));
+        let (system, mut disk) = (&specimen.system, Overlay::new(specimen));
+        let mut blocks: Vec<u64> =
+            specimen.owned.iter().filter(|block| block.kind.is_some()).map(|block| block.at).collect();
+        blocks.extend(
+            specimen.lines.iter().filter(|line| line.inode.size > 100).map(|line| line.inode.inum.addr),
+        );
+        let mut own =
+            vec![system.superblock.block(), system.journals[0].addr, system.nodes[0].quota_change.addr];
+        own.extend(system.groups.iter().map(|index| index.addr));
+        own.extend(
+            (system.superblock.master.addr..).take(5).chain(system.inum.addr..=system.superblock.root.addr),
+        );
+        for _ in 0..=random.below(12) {
+            let from = if random.below(3) == 0 { &own } else { &blocks };
+            let (block, reach) =
+                (from[random.below(from.len() as u64) as usize], [40, 128][random.below(2) as usize]);
+            let word =
+                [0, random.below(20), blocks[random.below(blocks.len() as u64) as usize], random.next_u64()]
+                    [random.below(4) as usize];
+            disk.write(
+                block * system.geometry.bytes() + random.below(reach) * 4,
+                &(word as u32).to_be_bytes(),
+            )
+            .unwrap();
+        }
+        let done = mend(&mut disk, false)
+            .and_then(|(first, findings)| Ok((first, findings, mend(&mut disk, true)?.1)));
+        match done {
+            Ok((first, _, again)) if first.left == 0 && again.is_empty() => None,
+            Ok((first, findings, again)) => {
+                Some(format!("seed {seed}: {first:?} {:?}, then {:?}", findings.last(), again.first()))
+            }
+            Err(failure) => Some(format!("seed {seed}: {failure}")),
+        }
+    };
+    let failures: Vec<String> = seeds(30).filter_map(failed).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}

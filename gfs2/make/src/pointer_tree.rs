@@ -1,0 +1,69 @@
+//! Pointer trees for files without holes that occupy one run of blocks.
+
+use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, MetaType};
+
+/// A run of blocks: the dinode, the levels of indirect blocks from the top, and the data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PointerTree {
+    pub first: u64,
+    /// The number of blocks at each level. The last level is the data.
+    levels: Vec<u64>,
+}
+
+impl PointerTree {
+    /// Lays out a file of `content` data blocks, starting at block `first`.
+    pub fn new(geometry: Geometry, first: u64, content: u64) -> PointerTree {
+        let mut levels = vec![content];
+        while levels[0] > geometry.dinode_pointers() as u64 {
+            levels.insert(0, levels[0].div_ceil(geometry.pointers() as u64));
+        }
+        PointerTree { first, levels }
+    }
+
+    pub fn height(&self) -> u16 {
+        self.levels.len() as u16
+    }
+
+    /// The total number of blocks, including the dinode.
+    pub fn blocks(&self) -> u64 {
+        1 + self.levels.iter().sum::<u64>()
+    }
+
+    /// The first data block.
+    pub fn content(&self) -> u64 {
+        self.first + self.blocks() - self.levels.last().copied().unwrap_or(0)
+    }
+
+    /// The last indirect block, or the dinode if there is none.
+    pub fn last_pointers(&self) -> u64 {
+        self.content() - 1
+    }
+
+    /// Writes the pointers of the dinode into its block.
+    pub fn point(&self, dinode: &mut [u8]) {
+        let count = self.levels.first().copied().unwrap_or(0);
+        list(&mut dinode[Dinode::BYTES..], self.first + 1, count);
+    }
+
+    /// The indirect blocks, in order.
+    pub fn pointers(&self, geometry: Geometry) -> impl Iterator<Item = Vec<u8>> {
+        let (mut at, each) = (self.first + 1, geometry.pointers() as u64);
+        let mut parts = Vec::new();
+        for pair in self.levels.windows(2) {
+            at += pair[0];
+            parts.extend((0..pair[0]).map(|index| (at + index * each, (pair[1] - index * each).min(each))));
+        }
+        parts.into_iter().map(move |(first, count)| {
+            let mut block = vec![0; geometry.block_bytes];
+            MetaType::Indirect.begin(&mut block);
+            list(&mut block[HEADER_BYTES..], first, count);
+            block
+        })
+    }
+}
+
+fn list(place: &mut [u8], first: u64, count: u64) {
+    for (place, at) in place.chunks_exact_mut(8).zip(first..first + count) {
+        place.copy_from_slice(&at.to_be_bytes());
+    }
+}

@@ -1,0 +1,132 @@
+//! Merges this node's statfs and quota changes into the shared files, and logs quota warnings.
+
+use std::time::Duration;
+
+use gfs2_core::{FileSystem, Glock, OpError, QuotaMode, UserError, quota};
+use gfs2_ondisk::Owner;
+
+use crate::executor::WaitTopic;
+use crate::host::LogLevel;
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+
+/// How often to check for unmerged statfs and quota changes.
+const MERGE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check whether recovery blocks a glock that a freeze needs.
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum interval between two log lines about the same quota, and the maximum number of quota lines in that interval.
+const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const QUOTA_WARNINGS_MAX: usize = 64;
+
+impl Node {
+    pub(crate) async fn fold_quotas(&self) -> Result<(), NodeError> {
+        self.until_done(OpContext::OWN, quota::fold).await
+    }
+
+    /// Logs an exceeded warning level or limit. Called after each attempt of a change.
+    pub(crate) fn warn_of_quota(&self, stop: Option<&OpError>) {
+        let is_over = matches!(stop, None | Some(OpError::Refused(UserError::Quota)));
+        let Some((owner, is_refused)) = self.fs.borrow_mut().take_beyond().filter(|_| is_over) else {
+            return;
+        };
+        let (now, mut warned) = (self.host.now(), self.warned.borrow_mut());
+        warned.retain(|_, when| now.since(*when) < QUOTA_WARNING_INTERVAL);
+        if warned.len() < QUOTA_WARNINGS_MAX && !warned.contains_key(&(owner, is_refused)) {
+            warned.insert((owner, is_refused), now);
+            let what = if is_refused { "exceeded" } else { "warning" };
+            let (kind, id) = match owner {
+                Owner::User(id) => ("user", id),
+                Owner::Group(id) => ("group", id),
+            };
+            self.log(LogLevel::Warning, format!("quota {what} for {kind} {id}"));
+        }
+    }
+
+    /// The background task that merges this node's statfs and quota changes.
+    pub(crate) async fn keep_sums(&self) -> Result<(), NodeError> {
+        let mut fails = [false; 2];
+        let mut tell = |which: usize, folded: Result<(), NodeError>| {
+            if let (false, Err(e), Ok(())) =
+                (std::mem::replace(&mut fails[which], folded.is_err()), folded, self.alive())
+            {
+                let what = ["quotas", "totals"][which];
+                self.log(
+                    LogLevel::Warning,
+                    format!("other nodes do not hear of this one's changes of {what}: {e}"),
+                );
+            }
+        };
+        let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
+        loop {
+            self.sleep(MERGE_INTERVAL).await?;
+            // An upgrade of the shared files' glocks would block users' read access to them until the failed node is fenced.
+            self.until(WaitTopic::State, || self.recovery.borrow().feared.is_empty()).await?;
+            let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
+            let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
+            if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
+                quotas_at = now;
+                tell(0, self.fold_quotas().await);
+            }
+            if totals && now.since(totals_at) >= self.settings.statfs_quantum {
+                totals_at = now;
+                tell(1, self.change(OpContext::OWN, quota::fold_totals).await);
+            }
+        }
+    }
+
+    /// Merges the statfs changes as the last change before another node's freeze, after all other changes have stopped. fsck.gfs2
+    /// ignores the per-node totals, so it would treat a copy with unmerged changes as corrupt.
+    pub(crate) async fn fold_before_freeze(&self) -> Result<(), NodeError> {
+        self.entry(Glock::Freeze, |entry| entry.launders = true);
+        let folded = self.fold_unless_barred().await;
+        self.entry(Glock::Freeze, |entry| entry.launders = false);
+        if let Err(e) = folded {
+            self.alive()?;
+            self.log(LogLevel::Warning, format!("this node's sums stay in its files: {e}"));
+        }
+        Ok(())
+    }
+
+    /// Gives up if new grants are blocked. The node that blocks them may be waiting for the freeze to end, while the freeze waits
+    /// for this merge.
+    async fn fold_unless_barred(&self) -> Result<(), NodeError> {
+        // Returns the glock that the merge lacks, if any.
+        let once = |fs: &mut FileSystem| {
+            // A node that is freezing or unmounting itself has already made its last change.
+            if !fs.has_sums().0 || self.is_frozen.get() {
+                return Ok(None);
+            }
+            match fs.change(self.host.time(), quota::fold_totals) {
+                Err(OpError::Lock(glock, mode)) => Ok(Some((glock, mode))),
+                folded => folded.map(|_| None),
+            }
+        };
+        while let Some((glock, mode)) =
+            self.attempt(OpContext { launders: Some(Glock::Freeze), ..OpContext::OWN }, once).await?
+        {
+            while !self
+                .before(WaitTopic::Glock(glock), self.host.now() + RECOVERY_POLL_INTERVAL, || {
+                    self.request(glock, mode)
+                })
+                .await?
+            {
+                if self.recovery.borrow().bars() {
+                    return Ok(());
+                }
+            }
+        }
+        self.changed();
+        Ok(())
+    }
+
+    /// Merges the quota and statfs changes immediately.
+    pub async fn fold_sums(&self) -> Result<(), NodeError> {
+        if self.fs.borrow().has_sums().1 {
+            self.fold_quotas().await?;
+        }
+        if self.fs.borrow().has_sums().0 {
+            self.change(OpContext::OWN, quota::fold_totals).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,248 @@
+//! Reads and writes file data. Overlapping I/O reaches the disk in the order in which its operations ran.
+
+use std::collections::BTreeMap;
+use std::ops::{Deref, Range};
+use std::sync::Arc;
+
+use block::{Buf, Bufs, Op, Request};
+use gfs2_core::file_data::{DataLocation as Place, DataRange};
+use gfs2_core::{DataWrite, WriteSource};
+
+use crate::executor::WaitTopic;
+use crate::node::{Node, NodeError};
+
+/// The longest run of zeroes that is merged into one request with adjacent data.
+const ZEROES_MAX: u64 = 64 << 10;
+
+/// A piece of the result of a read.
+#[derive(Debug)]
+pub enum ReadChunk {
+    /// Data from the disk, or the zeroes of a hole.
+    Read(Buf),
+    /// A range of a cached block.
+    Cached(Arc<[u8]>, Range<usize>),
+}
+
+impl Deref for ReadChunk {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            ReadChunk::Read(buf) => buf,
+            ReadChunk::Cached(block, range) => &block[range.clone()],
+        }
+    }
+}
+
+/// The disk ranges of the I/O in flight, by sequence number, and whether each is a write.
+#[derive(Debug, Default)]
+pub(crate) struct InFlightRanges {
+    next: u64,
+    all: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
+}
+
+impl InFlightRanges {
+    fn is_free(&self, turn: u64) -> bool {
+        let Some((own, writes)) = self.all.get(&turn) else { return true };
+        let meets = |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
+        !self.all.range(..turn).any(|(_, (other, also))| (*writes || *also) && other.iter().any(meets))
+    }
+}
+
+/// The whole sectors that one request writes, and the writes that fill them, in order.
+struct WriteRun {
+    span: Range<u64>,
+    puts: Vec<DataWrite>,
+}
+
+fn len(put: &DataWrite) -> u64 {
+    match &put.source {
+        WriteSource::Given(range) => range.len() as u64,
+        WriteSource::Zeroes(len) | WriteSource::Nothing(len) => *len,
+        WriteSource::Bytes(bytes) => bytes.len() as u64,
+    }
+}
+
+/// Fills `to` from a sequence of buffers, starting at byte `from`.
+pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
+    for buf in bufs {
+        let there = buf.get(from..).unwrap_or_default();
+        let (now, rest) = to.split_at_mut(there.len().min(to.len()));
+        now.copy_from_slice(&there[..now.len()]);
+        (from, to) = (from.saturating_sub(buf.len()), rest);
+    }
+}
+
+impl WriteRun {
+    /// Whether the writes overwrite the whole sector.
+    fn covers(&self, sector: &Range<u64>) -> bool {
+        let mut spans: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
+        spans.sort_by_key(|span| span.start);
+        let reach =
+            spans.iter().fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
+        reach >= sector.end
+    }
+}
+
+impl Node {
+    fn sectors(&self, at: u64, len: u64) -> Range<u64> {
+        at / self.sector * self.sector..(at + len).next_multiple_of(self.sector)
+    }
+
+    /// Runs `work` once all earlier conflicting I/O on these ranges has finished.
+    async fn in_turn<T>(&self, spans: Vec<Range<u64>>, writes: bool, work: impl Future<Output = T>) -> T {
+        let turn = {
+            let all = &mut *self.spans.borrow_mut();
+            all.next += 1;
+            all.all.insert(all.next, (spans, writes));
+            all.next
+        };
+        self.wait(WaitTopic::Content, || self.spans.borrow().is_free(turn)).await;
+        let value = work.await;
+        self.spans.borrow_mut().all.remove(&turn);
+        self.tasks.wake(WaitTopic::Content);
+        value
+    }
+
+    /// Returns when the data I/O of all operations so far has completed.
+    pub(crate) async fn content_done(&self) -> Result<(), NodeError> {
+        let last = self.spans.borrow().next;
+        self.until(WaitTopic::Content, || self.spans.borrow().all.range(..=last).next().is_none()).await
+    }
+
+    /// Reads the data that `pieces` locate.
+    pub(crate) async fn fetch(&self, pieces: Vec<DataRange>) -> Result<Vec<ReadChunk>, NodeError> {
+        let on_disk = |piece: &DataRange| match piece.from {
+            Place::Disk(at) => Some(self.sectors(at, piece.len)),
+            _ => None,
+        };
+        let spans: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
+        let mut read = Vec::new();
+        if !spans.is_empty() {
+            let requests =
+                spans.iter().map(|span| self.read_request(span.start, (span.end - span.start) as usize));
+            let requests = requests.collect();
+            let work = async {
+                let read = self.perform(requests).await?;
+                // If the lease expired in the meantime, the blocks may now belong to another file.
+                self.acting().await.map(|()| read)
+            };
+            read = self.in_turn(spans, false, work).await?;
+        }
+        let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
+        let chunk = |DataRange { len, from }| match from {
+            Place::Zeroes => Some(ReadChunk::Read(self.pool.get_zeroed(len as usize))),
+            Place::Memory(block, from) => Some(ReadChunk::Cached(block, from..from + len as usize)),
+            Place::Disk(at) => read.next().map(|mut buf| {
+                let within = (at % self.sector) as usize;
+                buf.narrow(within..within + len as usize);
+                ReadChunk::Read(buf)
+            }),
+        };
+        Ok(pieces.into_iter().filter_map(chunk).collect())
+    }
+
+    fn runs(&self, puts: Vec<DataWrite>) -> Vec<WriteRun> {
+        let mut puts: Vec<(usize, DataWrite)> = puts.into_iter().enumerate().collect();
+        puts.sort_by_key(|(_, put)| put.at);
+        let mut runs: Vec<(Range<u64>, Vec<_>)> = Vec::new();
+        for (order, put) in puts {
+            let span = self.sectors(put.at, len(&put));
+            // Long runs of zeroes get their own request, so that they need no buffer.
+            let is_apart =
+                |put: &DataWrite| matches!(put.source, WriteSource::Zeroes(len) if len > ZEROES_MAX);
+            let joins = |(last, puts): &&mut (Range<u64>, Vec<(usize, DataWrite)>)| {
+                let has_many = || is_apart(&put) || puts.last().is_some_and(|(_, put)| is_apart(put));
+                span.start < last.end || span.start == last.end && !has_many()
+            };
+            match runs.last_mut().filter(joins) {
+                Some((last, puts)) => {
+                    last.end = last.end.max(span.end);
+                    puts.push((order, put));
+                }
+                None => runs.push((span, vec![(order, put)])),
+            }
+        }
+        let run = |(span, mut puts): (Range<u64>, Vec<(usize, DataWrite)>)| {
+            puts.sort_by_key(|(order, _)| *order);
+            WriteRun { span, puts: puts.into_iter().map(|(_, put)| put).collect() }
+        };
+        runs.into_iter().map(run).collect()
+    }
+
+    /// Performs the data writes of a change. Takes `given` if all of it goes into one request. `is_new` means that the file did
+    /// not have these bytes before.
+    pub(crate) async fn put(
+        &self,
+        puts: Vec<DataWrite>,
+        given: &mut Bufs,
+        is_new: bool,
+    ) -> Result<(), NodeError> {
+        if puts.is_empty() {
+            return Ok(());
+        }
+        let runs = self.runs(puts);
+        let spans = runs.iter().map(|run| run.span.clone()).collect();
+        let work = async {
+            let written = self.write_runs(runs, given).await;
+            if let (Err(NodeError::Io(e)), true) = (&written, is_new) {
+                // Withdraw, because a commit would expose another file's old data.
+                self.withdraw(&format!("new content cannot be written: {e}"));
+            }
+            written
+        };
+        self.in_turn(spans, true, work).await
+    }
+
+    async fn write_runs(&self, runs: Vec<WriteRun>, given: &mut Bufs) -> Result<(), NodeError> {
+        let all: usize = given.iter().map(|buf| buf.len()).sum();
+        let is_aligned = given.iter().all(|buf| (buf.view().start | buf.len()) % self.sector as usize == 0);
+        let (mut requests, is_one) = (Vec::new(), runs.len() == 1);
+        for run in runs {
+            let (at, bytes) = (run.span.start, run.span.end - run.span.start);
+            requests.push(match &run.puts[..] {
+                [DataWrite { source: WriteSource::Zeroes(len), .. }] if *len == bytes => {
+                    Request::new(Op::WriteZeroes { unmap: false }, at, bytes)
+                }
+                [DataWrite { source: WriteSource::Nothing(_), .. }] => Request::new(Op::Discard, at, bytes),
+                [DataWrite { source: WriteSource::Given(range), .. }]
+                    if is_one && is_aligned && range.len() == all && all as u64 == bytes =>
+                {
+                    Request::write(at, std::mem::take(given), false)
+                }
+                _ => Request::write(at, std::iter::once(self.compose(&run, given).await?).collect(), false),
+            });
+        }
+        self.perform(requests).await.map(drop)
+    }
+
+    /// Builds the buffer of a run. Reads the sectors that its writes cover only in part.
+    async fn compose(&self, run: &WriteRun, given: &Bufs) -> Result<Buf, NodeError> {
+        let mut buf = self.pool.get((run.span.end - run.span.start) as usize);
+        let ends = run.puts.iter().flat_map(|put| [put.at, put.at + len(put)]);
+        let mut edges: Vec<_> =
+            ends.filter(|at| at % self.sector != 0).map(|at| self.sectors(at, 1)).collect();
+        edges.sort_by_key(|edge| edge.start);
+        edges.dedup();
+        edges.retain(|edge| !run.covers(edge));
+        if !edges.is_empty() {
+            let requests = edges.iter().map(|edge| self.read_request(edge.start, self.sector as usize));
+            for read in self.perform(requests.collect()).await? {
+                copy_out(
+                    &read.bufs,
+                    0,
+                    &mut buf[(read.offset - run.span.start) as usize..][..read.len as usize],
+                );
+            }
+        }
+        for put in &run.puts {
+            let to = &mut buf[(put.at - run.span.start) as usize..][..len(put) as usize];
+            match &put.source {
+                WriteSource::Given(range) => copy_out(given, range.start, to),
+                WriteSource::Zeroes(_) | WriteSource::Nothing(_) => to.fill(0),
+                WriteSource::Bytes(bytes) => to.copy_from_slice(bytes),
+            }
+        }
+        Ok(buf)
+    }
+}

@@ -1,0 +1,196 @@
+//! Demotes a glock for another node.
+//!
+//! ```text
+//!   wanted ─▶ minimum hold time ─▶ drain operations ─▶ block further use ─▶ kernel caches ─▶ journal ─▶ lock manager
+//! ```
+
+use std::time::Duration;
+
+use gfs2_core::{Glock, GlockMode};
+
+use crate::executor::WaitTopic;
+use crate::glocks::{GlockEntry, is_cached};
+use crate::inode_table::FileId;
+use crate::invalidate::DENTRY_EXPIRY;
+use crate::node::{Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
+
+/// A glock that is unused for this long counts as idle.
+const GLOCK_IDLE_TIME: Duration = Duration::from_micros(500);
+/// Limits how much of its own wait a node adds to its hold time. Otherwise two busy nodes would hold the glock for longer and
+/// longer.
+const WAIT_CREDIT_MAX: Duration = Duration::from_millis(20);
+/// The upper limit of the hold time that prevents ping-pong.
+const HOLD_TIME_MAX: Duration = Duration::from_millis(200);
+/// How long a demotion waits for operations that have pinned the glock.
+const PIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of glocks that are dropped concurrently when there are too many.
+const CONCURRENT_DROPS_MAX: usize = 1024;
+
+impl Node {
+    /// Starts a demotion, because another node is waiting for the glock.
+    pub(crate) fn wanted(&self, glock: Glock, mode: GlockMode) {
+        if !self.peek(glock, |entry| entry.held.is_some_and(|held| held.max(mode) == GlockMode::Exclusive)) {
+            return;
+        }
+        let has_task = self.entry(glock, |entry| {
+            // No new directory entry is cached from now on.
+            entry.leased = entry.leased.min(self.host.now() + DENTRY_EXPIRY);
+            entry.wanted = entry.wanted.max(Some(mode));
+            let needs_one = is_cached(glock) || glock == Glock::Live;
+            std::mem::replace(&mut entry.has_task, needs_one) || !needs_one
+        });
+        if has_task {
+            return self.tasks.wake(WaitTopic::Glock(glock));
+        }
+        self.start(async move |node| {
+            // This fails only if the mount has ended, which releases all glocks.
+            let _ =
+                if glock == Glock::Live { node.answer_roll_call().await } else { node.lower(glock).await };
+            node.entry(glock, |entry| entry.has_task = false);
+            node.tasks.wake(WaitTopic::Glock(glock));
+        });
+    }
+
+    /// Releases a glock as if another node wanted it.
+    pub(crate) async fn let_go(&self, glock: Glock) -> Result<(), NodeError> {
+        self.wanted(glock, GlockMode::Exclusive);
+        self.until(WaitTopic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
+    }
+
+    /// Lets operations keep using a wanted glock until it is idle or its hold time expires, and at least until its cached
+    /// directory entries expire.
+    async fn finish_turn(&self, glock: Glock) -> Result<(), NodeError> {
+        let (topic, is_due) = (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
+        let GlockEntry { since, hold, waited, wanted, leased, .. } = self.peek(glock, GlockEntry::clone);
+        if wanted == Some(GlockMode::Exclusive) {
+            self.before(topic, leased, is_due).await?;
+        }
+        let (end, mut seen) = (since + hold.max(waited.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME), None);
+        loop {
+            let uses = Some(self.fs.borrow().uses(glock));
+            let is_idle =
+                std::mem::replace(&mut seen, uses) == uses && self.peek(glock, |entry| entry.pins == 0);
+            if is_idle
+                || self.host.now() >= end
+                || self.before(topic, end.min(self.host.now() + GLOCK_IDLE_TIME), is_due).await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn lower(&self, glock: Glock) -> Result<(), NodeError> {
+        let topic = WaitTopic::Glock(glock);
+        while self.peek(glock, |entry| entry.wanted.is_some()) {
+            self.until(topic, || !self.peek(glock, |entry| entry.is_kept)).await?;
+            // A glock that is waiting for a replay has not been used yet, so give it a chance.
+            let is_usable = || self.peek(glock, |entry| entry.is_usable);
+            self.before(topic, self.host.now() + HOLD_TIME_MAX, is_usable).await?;
+            self.finish_turn(glock).await?;
+            self.entry(glock, |entry| entry.is_due = true);
+            self.before(topic, self.host.now() + PIN_TIMEOUT, || self.peek(glock, |e| e.pins == 0)).await?;
+            self.await_release(glock).await?;
+            let began = self.host.now();
+            let to = self.peek(glock, |entry| {
+                entry.wanted.filter(|mode| *mode == GlockMode::Shared && entry.is_usable)
+            });
+            self.fs.borrow_mut().restrict(glock, to);
+            if self.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
+                self.write_out(glock, to).await?;
+            }
+            let (now, leased) = (self.host.now(), self.peek(glock, |entry| entry.leased));
+            if to.is_none() {
+                self.before(WaitTopic::Time, leased, || false).await?;
+                if holds(SafetyRule::ForgetBlocks) {
+                    self.fs.borrow_mut().give_up(glock);
+                }
+            }
+            let value = self.new_value();
+            self.entry(glock, |entry| {
+                if entry.held == Some(GlockMode::Exclusive) {
+                    entry.value.get_or_insert(value);
+                }
+                (entry.is_due, entry.moves) = (false, (entry.moves.0.saturating_add(1), now));
+                entry.hold = (now.since(began) * 2).min(HOLD_TIME_MAX);
+            });
+            self.give(glock, to);
+            if let (Glock::Inode(at), None) = (glock, to) {
+                self.watch_size(at);
+            }
+            self.counts.borrow_mut().moves += 1;
+            self.tasks.wake(topic);
+        }
+        Ok(())
+    }
+
+    /// Returns at a moment when nothing prevents the release of a glock whose hold time has expired.
+    async fn await_release(&self, glock: Glock) -> Result<(), NodeError> {
+        let is_free = || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept);
+        loop {
+            self.until(WaitTopic::Glock(glock), is_free).await?;
+            if !self.await_glock_holds(glock).await? {
+                return self.until(WaitTopic::Glock(glock), is_free).await;
+            }
+            if is_free() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Flushes everything in memory that needs a higher mode of the glock than `to`.
+    async fn write_out(&self, glock: Glock, to: Option<GlockMode>) -> Result<(), NodeError> {
+        match glock {
+            // After a thaw, this node continues to make changes.
+            Glock::Freeze if to.is_some() => return Ok(()),
+            Glock::Freeze if holds(SafetyRule::FreezeAll) => {
+                self.fold_before_freeze().await?;
+                return self.clean_journal().await;
+            }
+            Glock::Ranges(file) => return self.publish_before_moving(FileId(file)).await,
+            Glock::Inode(at) => {
+                self.content_done().await?;
+                self.empty_kernel(at, to).await?;
+                if to.is_none() {
+                    self.say_open(at).await?;
+                }
+            }
+            // A discard of the group's free blocks may be in flight.
+            Glock::Group(_) => self.content_done().await?,
+            _ => {}
+        }
+        let dirtied = self.fs.borrow().dirtied(glock);
+        if holds(SafetyRule::WriteBack) { self.settle(dirtied).await } else { self.commit().await }
+    }
+
+    /// Drops the oldest glocks if there are too many.
+    pub(crate) fn shrink(&self) {
+        let glocks = &mut *self.glocks.borrow_mut();
+        if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.shrinks, true) {
+            return;
+        }
+        let of_files =
+            glocks.all.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
+        let mut all: Vec<_> = of_files.map(|(glock, entry)| (entry.since, *glock)).collect();
+        all.sort_unstable();
+        all.truncate(glocks.all.len() - self.settings.glocks / 8 * 7);
+        self.start(async move |node| {
+            for some in all.chunks(CONCURRENT_DROPS_MAX) {
+                some.iter().for_each(|(_, glock)| node.wanted(*glock, GlockMode::Exclusive));
+                for (_, glock) in some {
+                    if node
+                        .until(WaitTopic::Glock(*glock), || !node.peek(*glock, |e| e.has_task))
+                        .await
+                        .is_err()
+                    {
+                        return;
+                    }
+                    if node.peek(*glock, |e: &GlockEntry| e.held.is_none() && e.asked.is_none()) {
+                        node.drop_glock(*glock);
+                    }
+                }
+            }
+            node.glocks.borrow_mut().shrinks = false;
+        });
+    }
+}

@@ -1,0 +1,144 @@
+//! A single-threaded executor whose futures wait for conditions. Code that changes a condition wakes its topic, and the waiting
+//! tasks check again, oldest first.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use base::Mono;
+use gfs2_core::{Glock, IntMap};
+
+/// The subject of a condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WaitTopic {
+    /// Only a timer ends the wait.
+    Time,
+    /// A disk request, a job or a notification to the kernel, by number.
+    Number(u64),
+    Block(u64),
+    Glock(Glock),
+    Content,
+    Journal,
+    /// There is work for the journal's background task.
+    Chores,
+    Orphans,
+    Ranges(u64),
+    Words,
+    /// The state of the mount as a whole.
+    State,
+}
+
+/// Whether a task may be cancelled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CancelState {
+    #[default]
+    Open,
+    /// The task was cancelled, because its caller has gone.
+    Killed,
+    /// The task has changed something, and must run to completion.
+    Bound,
+}
+
+type Task = (Pin<Box<dyn Future<Output = ()>>>, CancelState);
+
+#[derive(Default)]
+pub(crate) struct Executor {
+    all: RefCell<IntMap<u64, Task>>,
+    count: Cell<u64>,
+    current: Cell<u64>,
+    /// The fate of the task that is running.
+    pub fate: Cell<CancelState>,
+    ready: RefCell<VecDeque<u64>>,
+    waiting: RefCell<BTreeSet<(WaitTopic, u64)>>,
+    timers: RefCell<BTreeSet<(Mono, u64)>>,
+}
+
+impl Executor {
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> u64 {
+        let number = self.count.get() + 1;
+        self.count.set(number);
+        self.all.borrow_mut().insert(number, (Box::pin(task), CancelState::Open));
+        self.ready.borrow_mut().push_back(number);
+        number
+    }
+
+    pub fn is_there(&self, number: u64) -> bool {
+        self.all.borrow().contains_key(&number)
+    }
+
+    pub fn kill(&self, number: u64) {
+        if let Some((_, fate @ CancelState::Open)) = self.all.borrow_mut().get_mut(&number) {
+            *fate = CancelState::Killed;
+            self.ready.borrow_mut().push_back(number);
+        }
+    }
+
+    /// Runs all tasks that are ready. Returns whether there were any.
+    pub fn run(&self, now: Mono) -> bool {
+        let mut any = false;
+        while self.deadline() <= now {
+            let due = self.timers.borrow_mut().pop_first();
+            self.ready.borrow_mut().extend(due.map(|(_, number)| number));
+        }
+        loop {
+            let Some(number) = self.ready.borrow_mut().pop_front() else { return any };
+            let Some((mut task, fate)) = self.all.borrow_mut().remove(&number) else { continue };
+            any = true;
+            self.current.set(number);
+            self.fate.set(fate);
+            if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                self.all.borrow_mut().insert(number, (task, self.fate.get()));
+            }
+        }
+    }
+
+    pub fn deadline(&self) -> Mono {
+        self.timers.borrow().first().map_or(Mono::NEVER, |(at, _)| *at)
+    }
+
+    pub fn wake(&self, topic: WaitTopic) {
+        let (mut waiting, mut ready) = (self.waiting.borrow_mut(), self.ready.borrow_mut());
+        while let Some(&(_, number)) = waiting.range((topic, 0)..=(topic, u64::MAX)).next() {
+            waiting.remove(&(topic, number));
+            ready.push_back(number);
+        }
+    }
+
+    pub fn wake_all(&self) {
+        self.ready.borrow_mut().extend(self.waiting.take().into_iter().map(|(_, number)| number));
+    }
+
+    /// Drops all tasks, in whatever state they are.
+    pub fn clear(&self) {
+        drop(self.all.take());
+    }
+
+    /// Waits until `holds` returns true or the clock `now` reaches `limit`. Returns whether the condition holds.
+    pub async fn until(
+        &self,
+        topic: WaitTopic,
+        (limit, now): (Mono, impl Fn() -> Mono),
+        mut holds: impl FnMut() -> bool,
+    ) -> bool {
+        let (me, is_timed, mut has_waited) = (self.current.get(), limit != Mono::NEVER, false);
+        poll_fn(|_| {
+            let holds = holds();
+            if holds || is_timed && now() >= limit {
+                if has_waited {
+                    self.waiting.borrow_mut().remove(&(topic, me));
+                    self.timers.borrow_mut().remove(&(limit, me));
+                }
+                return Poll::Ready(holds);
+            }
+            has_waited = true;
+            self.waiting.borrow_mut().insert((topic, me));
+            if is_timed {
+                self.timers.borrow_mut().insert((limit, me));
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}

@@ -1,0 +1,484 @@
+//! Cluster-wide fcntl(2) and flock(2) locks.
+//!
+//! Each node stores its own locks and those that other nodes have published. The holder of a file's [`Glock::Ranges`] grants
+//! locks without sending any message, and publishes its locks before it releases that glock. The release of a published lock is
+//! broadcast immediately, for the sake of waiters. A node's locks end when the node leaves or is fenced.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::{Mono, NodeId};
+use gfs2_core::{Glock, GlockMode, OpError};
+use serde::{Deserialize, Serialize};
+
+use crate::executor::WaitTopic;
+use crate::host::LogLevel;
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+use crate::safety_rules::{SafetyRule, holds};
+
+/// The first byte of every message.
+const VERSION: u8 = 1;
+/// The maximum number of locks that one node holds on one file.
+const RANGES_MAX: usize = 1 << 16;
+/// The maximum number of one file's locks in a message, and the count at which no more files are added. A message has space for
+/// twice as many.
+const MESSAGE_RANGES_MAX: usize = 1024;
+
+/// The holder of a lock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileLockHolder {
+    /// The kernel's lock owner. Locks of the same owner do not conflict.
+    pub owner: u64,
+    /// The open file through which the lock was taken.
+    pub handle: u64,
+    /// The process ID, or 0 for a process on another node.
+    pub pid: u32,
+    /// The lock is a flock(2) lock. These never conflict with fcntl(2) locks.
+    pub is_flock: bool,
+}
+
+/// A byte-range lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeLock {
+    /// The holder.
+    pub holder: FileLockHolder,
+    /// The first byte.
+    pub start: u64,
+    /// The last byte, inclusive.
+    pub end: u64,
+    /// The lock is a write lock, which excludes all other holders.
+    pub is_exclusive: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum FileLockMessage {
+    /// All of the sender's locks on these files.
+    Has(u64, Vec<(u64, Vec<RangeLock>)>),
+    /// The sender no longer holds any locks.
+    Leaves,
+    /// The sender has unmounted, and has left unmerged statfs or quota changes, or orphans.
+    Chores,
+}
+
+/// The next part of a file's long list. It follows an empty [`FileLockMessage::Has`] in the same message, where older releases ignore it.
+///
+/// Every part but the last ends with [`placeholders`] for the rest, which the next part replaces. So a node that knows only the
+/// first parts refuses too many locks, and never too few.
+#[derive(Debug, Serialize, Deserialize)]
+struct Continuation {
+    file: u64,
+    /// How many locks the earlier parts had, without placeholders.
+    offset: usize,
+    ranges: Vec<RangeLock>,
+}
+
+/// For fcntl and for flock, one lock that conflicts with everything that `ranges` conflict with.
+fn placeholders(ranges: &[RangeLock]) -> impl Iterator<Item = RangeLock> {
+    let join = |all: RangeLock, next: RangeLock| RangeLock {
+        start: all.start.min(next.start),
+        end: all.end.max(next.end),
+        is_exclusive: all.is_exclusive || next.is_exclusive,
+        ..all
+    };
+    let of_kind =
+        move |is_flock| ranges.iter().filter(|range| range.holder.is_flock == is_flock).copied().reduce(join);
+    [false, true].into_iter().filter_map(of_kind)
+}
+
+/// The part of `ranges` that begins at `offset`.
+fn part(ranges: &[RangeLock], offset: usize) -> Vec<RangeLock> {
+    let (part, rest) = ranges[offset..].split_at(MESSAGE_RANGES_MAX.min(ranges.len() - offset));
+    part.iter().copied().chain(placeholders(rest)).collect()
+}
+
+#[derive(Debug, Default)]
+struct FileLocks {
+    own: Vec<RangeLock>,
+    /// This node's locks as last published.
+    told: Vec<RangeLock>,
+    others: BTreeMap<NodeId, Vec<RangeLock>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct FileLockTable {
+    files: BTreeMap<FileId, FileLocks>,
+    /// Files whose locks have yet to be published.
+    untold: BTreeSet<FileId>,
+    /// The number of this node's last message, and of the last one that was delivered back to it.
+    said: u64,
+    heard: u64,
+    /// Waiting requests, each with whether it was interrupted.
+    waiting: BTreeMap<u64, (FileId, bool)>,
+}
+
+impl RangeLock {
+    fn is_of(&self, holder: &FileLockHolder) -> bool {
+        (self.holder.owner, self.holder.is_flock) == (holder.owner, holder.is_flock)
+    }
+
+    fn excludes(&self, other: &RangeLock) -> bool {
+        let meets = self.start <= other.end && other.start <= self.end;
+        meets && self.holder.is_flock == other.holder.is_flock && (self.is_exclusive || other.is_exclusive)
+    }
+}
+
+impl FileLocks {
+    fn conflict(&self, wanted: &RangeLock) -> Option<RangeLock> {
+        let own = self.own.iter().find(|own| !own.is_of(&wanted.holder) && own.excludes(wanted)).copied();
+        let other = || self.others.values().flatten().find(|other| other.excludes(wanted));
+        own.or_else(|| {
+            other().map(|other| RangeLock { holder: FileLockHolder { pid: 0, ..other.holder }, ..*other })
+        })
+    }
+
+    /// This node's locks after the holder has unlocked `range` or, if `takes` is set, has locked it.
+    fn after(&self, range: &RangeLock, takes: bool) -> Vec<RangeLock> {
+        let (mut all, mut new) = (Vec::new(), *range);
+        for old in &self.own {
+            let touches =
+                old.start <= range.end.saturating_add(1) && range.start <= old.end.saturating_add(1);
+            if !old.is_of(&range.holder) || !touches {
+                all.push(*old);
+            } else if takes && old.is_exclusive == range.is_exclusive {
+                (new.start, new.end) = (new.start.min(old.start), new.end.max(old.end));
+            } else {
+                all.extend(
+                    (old.start < range.start)
+                        .then(|| RangeLock { end: old.end.min(range.start - 1), ..*old }),
+                );
+                all.extend(
+                    (old.end > range.end).then(|| RangeLock { start: old.start.max(range.end + 1), ..*old }),
+                );
+            }
+        }
+        all.extend(takes.then_some(new));
+        all
+    }
+}
+
+impl FileLockTable {
+    /// The messages for some of the unpublished files, with their numbers. `said` counts all of them immediately.
+    fn next_messages(&mut self) -> Vec<(u64, Vec<u8>)> {
+        let (mut files, mut continuations, mut count) = (Vec::new(), Vec::new(), 0);
+        while let Some(file) = (count < MESSAGE_RANGES_MAX).then(|| self.untold.pop_first()).flatten() {
+            let locks = self.files.entry(file).or_default();
+            locks.told.clone_from(&locks.own);
+            count += locks.own.len() + 1;
+            files.push((file.0, part(&locks.own, 0)));
+            let offsets = (0..locks.own.len()).step_by(MESSAGE_RANGES_MAX).skip(1);
+            continuations.extend(offsets.map(|offset| Continuation {
+                file: file.0,
+                offset,
+                ranges: part(&locks.own, offset),
+            }));
+            self.tidy(file);
+        }
+        self.said += 1;
+        let mut messages = vec![(self.said, encode(&FileLockMessage::Has(self.said, files)))];
+        for continuation in continuations {
+            self.said += 1;
+            messages.push((
+                self.said,
+                [encode(&FileLockMessage::Has(self.said, Vec::new())), encode(&continuation)].concat(),
+            ));
+        }
+        messages
+    }
+
+    /// Records what another node has published.
+    fn receive(
+        &mut self,
+        from: NodeId,
+        files: Vec<(u64, Vec<RangeLock>)>,
+        continuation: Option<Continuation>,
+    ) {
+        for (file, locks) in files {
+            let others = &mut self.files.entry(FileId(file)).or_default().others;
+            if locks.is_empty() {
+                others.remove(&from)
+            } else {
+                others.insert(from, locks)
+            };
+            self.tidy(FileId(file));
+        }
+        // A node that missed the first part gets the whole list again at its roll call.
+        if let Some(Continuation { file, offset, ranges }) = continuation
+            && let Some(known) =
+                self.files.get_mut(&FileId(file)).and_then(|locks| locks.others.get_mut(&from))
+            && offset <= known.len().min(RANGES_MAX)
+        {
+            known.truncate(offset);
+            known.extend(ranges);
+        }
+    }
+
+    fn tidy(&mut self, file: FileId) {
+        if self.files.get(&file).is_some_and(|l| l.own.is_empty() && l.told.is_empty() && l.others.is_empty())
+        {
+            self.files.remove(&file);
+        }
+    }
+
+    fn conflict(&self, file: FileId, wanted: &RangeLock) -> Option<RangeLock> {
+        self.files.get(&file)?.conflict(wanted)
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<(FileLockMessage, Option<Continuation>)> {
+    let (word, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
+    Some((word, rest.strip_prefix(&[VERSION]).and_then(|rest| postcard::from_bytes(rest).ok())))
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, vec![VERSION]).unwrap_or_default()
+}
+
+/// A fuzz target that decodes another node's message.
+#[cfg(feature = "fuzzing")]
+pub fn fuzz(bytes: &[u8]) {
+    if let Some((FileLockMessage::Has(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
+        for (_, own) in files {
+            let locks = FileLocks { own, ..FileLocks::default() };
+            locks.own.iter().take(8).for_each(|range| _ = (locks.conflict(range), locks.after(range, true)));
+        }
+    }
+}
+
+impl Node {
+    /// Returns at a moment when this node holds the glock that lets it decide a file's locks.
+    async fn deciding(&self, file: FileId) -> Result<(), NodeError> {
+        let glock = Glock::Ranges(file.0);
+        let lacks = || OpError::Lock(glock, GlockMode::Exclusive);
+        self.attempt(OpContext::default(), |fs| {
+            fs.right(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(lacks)
+        })
+        .await
+        .map(drop)
+    }
+
+    fn set_own(
+        &self,
+        file: FileId,
+        change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
+    ) -> Result<(), NodeError> {
+        let ranges = &mut *self.ranges.borrow_mut();
+        let locks = ranges.files.entry(file).or_default();
+        let own = change(locks);
+        let fits = own.len() <= RANGES_MAX;
+        // Locks keep their order, so this finds every published lock that was released or changed.
+        let mut remaining = own.iter();
+        let has_released = fits && !locks.told.iter().all(|told| remaining.any(|own| own == told));
+        if fits {
+            locks.own = own;
+        }
+        if has_released {
+            ranges.untold.insert(file);
+            self.tasks.wake(WaitTopic::Words);
+        }
+        ranges.tidy(file);
+        self.tasks.wake(WaitTopic::Ranges(file.0));
+        if fits { Ok(()) } else { Err(NodeError::TooManyLocks) }
+    }
+
+    /// Returns a lock that conflicts with `wanted`, if any.
+    pub async fn test_lock(&self, file: FileId, wanted: &RangeLock) -> Result<Option<RangeLock>, NodeError> {
+        self.deciding(file).await?;
+        Ok(self.ranges.borrow().conflict(file, wanted))
+    }
+
+    /// Takes a lock. If `waits` is set, waits for the lock until [`Node::interrupt`] is called with that number.
+    pub async fn lock(&self, file: FileId, wanted: &RangeLock, waits: Option<u64>) -> Result<(), NodeError> {
+        waits.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
+        let taken = self.lock_in_turn(file, wanted, waits).await;
+        waits.map(|number| self.ranges.borrow_mut().waiting.remove(&number));
+        taken
+    }
+
+    async fn lock_in_turn(
+        &self,
+        file: FileId,
+        wanted: &RangeLock,
+        waits: Option<u64>,
+    ) -> Result<(), NodeError> {
+        let is_free = || self.ranges.borrow().conflict(file, wanted).is_none();
+        loop {
+            self.deciding(file).await?;
+            if is_free() {
+                return self.set_own(file, |locks| locks.after(wanted, true));
+            }
+            if wanted.holder.is_flock {
+                // Release the old lock first, as the kernel does. Otherwise two holders that both upgrade would deadlock.
+                self.set_own(file, |locks| locks.after(wanted, false))?;
+            }
+            let number = waits.ok_or(NodeError::Busy)?;
+            // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
+            self.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
+            let ends = || self.ranges.borrow().waiting.get(&number).is_none_or(|(_, ends)| *ends);
+            self.until(WaitTopic::Ranges(file.0), || ends() || is_free()).await?;
+            if ends() {
+                return Err(NodeError::Interrupted);
+            }
+        }
+    }
+
+    /// Cancels the wait of the lock request with this number.
+    pub fn interrupt(&self, number: u64) {
+        if let Some((file, ends)) = self.ranges.borrow_mut().waiting.get_mut(&number) {
+            *ends = true;
+            self.tasks.wake(WaitTopic::Ranges(file.0));
+        }
+    }
+
+    /// Releases a holder's locks in a range.
+    pub async fn unlock(&self, file: FileId, range: &RangeLock) -> Result<(), NodeError> {
+        self.give_up_ranges(file, |own| own.is_of(&range.holder), |locks| locks.after(range, false)).await
+    }
+
+    /// Releases all locks that were taken through an open file.
+    pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), NodeError> {
+        let is_it = |own: &RangeLock| own.holder.handle == handle;
+        self.give_up_ranges(file, is_it, |locks| {
+            locks.own.iter().filter(|own| !is_it(own)).copied().collect()
+        })
+        .await
+    }
+
+    async fn give_up_ranges(
+        &self,
+        file: FileId,
+        concerns: impl Fn(&RangeLock) -> bool,
+        change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
+    ) -> Result<(), NodeError> {
+        if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own.iter().any(concerns)) {
+            return Ok(());
+        }
+        // Take the glock, so that any later requester learns of the release first.
+        self.deciding(file).await?;
+        self.set_own(file, change)
+    }
+
+    /// Publishes the locks on these files. Returns when all nodes are certain to receive them before any later grant.
+    async fn publish(&self, files: &[FileId]) -> Result<(), NodeError> {
+        self.ranges.borrow_mut().untold.extend(files);
+        self.tasks.wake(WaitTopic::Words);
+        self.until(WaitTopic::Words, || !files.iter().any(|file| self.ranges.borrow().untold.contains(file)))
+            .await?;
+        let said = self.ranges.borrow().said;
+        self.until(WaitTopic::Words, || self.ranges.borrow().heard >= said).await
+    }
+
+    pub(crate) async fn publish_before_moving(&self, file: FileId) -> Result<(), NodeError> {
+        let differs = self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own != locks.told);
+        self.publish(differs.then_some(file).filter(|_| holds(SafetyRule::Publish)).as_slice()).await
+    }
+
+    /// Publishes all locks again, for a node that has just joined.
+    pub(crate) async fn publish_again(&self) -> Result<(), NodeError> {
+        let told = |(file, locks): (&FileId, &FileLocks)| (!locks.told.is_empty()).then_some(*file);
+        let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(told).collect();
+        self.publish(&files).await
+    }
+
+    /// The background task that publishes locks, one message at a time.
+    pub(crate) async fn keep_telling(&self) -> Result<(), NodeError> {
+        loop {
+            self.until(WaitTopic::Words, || !self.ranges.borrow().untold.is_empty()).await?;
+            let messages = self.ranges.borrow_mut().next_messages();
+            self.tasks.wake(WaitTopic::Words);
+            for (number, bytes) in messages {
+                self.host.say(bytes);
+                self.until(WaitTopic::Words, || self.ranges.borrow().heard >= number).await?;
+            }
+        }
+    }
+
+    fn say(&self, word: &FileLockMessage) {
+        self.host.say(encode(word));
+    }
+
+    /// Announces that this node's locks have ended.
+    pub(crate) fn say_leaving(&self) {
+        if self.ranges.borrow().said > 0 {
+            self.say(&FileLockMessage::Leaves);
+        }
+    }
+
+    pub(crate) fn say_chores(&self) {
+        self.say(&FileLockMessage::Chores);
+    }
+
+    pub(crate) fn heard(&self, from: NodeId, bytes: &[u8]) {
+        match decode(bytes) {
+            // Other sessions of the lockspace begin their messages this way.
+            Some((FileLockMessage::Has(0, _), _)) => {}
+            Some((FileLockMessage::Has(number, _), _)) if Some(from) == self.settings.node => {
+                self.ranges.borrow_mut().heard = number;
+                self.tasks.wake(WaitTopic::Words);
+            }
+            Some((FileLockMessage::Has(_, files), continuation)) => {
+                let changed =
+                    files.iter().map(|(file, _)| *file).chain(continuation.as_ref().map(|more| more.file));
+                changed.for_each(|file| self.tasks.wake(WaitTopic::Ranges(file)));
+                self.ranges.borrow_mut().receive(from, files, continuation);
+            }
+            Some((FileLockMessage::Leaves, _)) => self.forget_ranges_of(from),
+            Some((FileLockMessage::Chores, _)) => self.inherit_chores(),
+            None => {
+                self.log(
+                    LogLevel::Error,
+                    format!("node {from} tells of locks in a form that is not known here"),
+                );
+            }
+        }
+    }
+
+    pub(crate) fn forget_ranges_of(&self, node: NodeId) {
+        let ranges = &mut *self.ranges.borrow_mut();
+        let had = |(file, locks): (&FileId, &mut FileLocks)| locks.others.remove(&node).map(|_| *file);
+        for file in ranges.files.iter_mut().filter_map(had).collect::<Vec<_>>() {
+            ranges.tidy(file);
+            self.tasks.wake(WaitTopic::Ranges(file.0));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: FileId = FileId(7);
+
+    fn record(number: u64) -> RangeLock {
+        let holder = FileLockHolder { owner: u64::MAX, handle: u64::MAX, pid: u32::MAX, is_flock: false };
+        RangeLock {
+            holder,
+            start: (1 << 62) + number * 128,
+            end: (1 << 62) + number * 128 + 63,
+            is_exclusive: true,
+        }
+    }
+
+    #[test]
+    fn long_list_is_published_in_parts_that_never_hide_a_lock() {
+        let (mut sender, mut receiver) = (FileLockTable::default(), FileLockTable::default());
+        let own: Vec<RangeLock> = (0..5000).map(record).collect();
+        sender.files.entry(FILE).or_default().own.clone_from(&own);
+        sender.untold.insert(FILE);
+        for (_, bytes) in sender.next_messages() {
+            assert!(bytes.len() < 64 << 10);
+            assert!(
+                matches!(postcard::from_bytes(&bytes[1..]), Ok(FileLockMessage::Has(..))),
+                "older releases cannot read it"
+            );
+            let Some((FileLockMessage::Has(_, files), continuation)) = decode(&bytes) else {
+                panic!("not a list of locks")
+            };
+            receiver.receive(NodeId(1), files, continuation);
+            assert!(
+                [0, 1023, 1024, 3000, 4999].iter().all(|n| receiver.conflict(FILE, &record(*n)).is_some())
+            );
+        }
+        assert!(receiver.files[&FILE].others[&NodeId(1)] == own);
+    }
+}

@@ -1,0 +1,199 @@
+//! The files that the kernel references. Their IDs derive from the disk, and the kernel keeps using an ID after another node has
+//! freed the file.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use base::Mono;
+use gfs2_core::{BlockView, Glock, OpError, OpResult, SharedModeView, UserError, orphans};
+use gfs2_ondisk::{Dinode, DinodeFlags, Inum};
+
+use crate::access_recheck::ReportedAccess;
+use crate::append::OpenCall;
+use crate::executor::WaitTopic;
+use crate::host::LogLevel;
+use crate::kernel_size::KernelSize;
+use crate::node::Node;
+use crate::retry::OpContext;
+
+/// Identifies a file on all nodes and across mounts: its dinode's block, and 16 bits of its formal number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FileId(pub u64);
+
+impl FileId {
+    /// The ID of an inode.
+    pub fn of(inum: Inum) -> FileId {
+        FileId(inum.addr << 16 | inum.formal & 0xffff)
+    }
+
+    /// The block of the file's dinode.
+    pub fn block(self) -> u64 {
+        self.0 >> 16
+    }
+
+    /// The glock of the file's inode.
+    pub fn glock(self) -> Glock {
+        Glock::Inode(self.block())
+    }
+}
+
+/// The result of a lookup. It adds one kernel reference to the file, until [`Node::forget`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LookupResult {
+    /// The inode, which is valid until the kernel's attributes are invalidated.
+    pub inode: Dinode,
+    /// How long the kernel may cache the directory entry. `None` means forever.
+    pub lease: Option<Duration>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ReferencedInode {
+    pub lookups: u64,
+    /// The era of its glock in which the file was last verified to exist.
+    pub checked: Option<u64>,
+    /// The file has been freed.
+    pub is_gone: bool,
+    /// The file may be unlinked.
+    pub is_orphan: bool,
+    /// This node removed the last link and has held the glock since, so no node has started to free the file.
+    pub may_reopen: bool,
+    /// No other node can have the file open, because this node created it and has held its glock since.
+    pub is_private: bool,
+    /// The glock of the directory whose entry for this file the kernel last cached, and when it did.
+    pub lent: Option<(Glock, Mono)>,
+    pub opens: u32,
+    /// How many of the opens allow writable mappings.
+    pub mappers: u32,
+    /// The kernel may have cached pages of the file.
+    pub has_pages: bool,
+    /// Pages that the kernel has locked for requests, by request number.
+    pub held: Vec<(u64, Range<u64>)>,
+    /// Bytes that uncached writes have changed while the kernel may still have older pages of them, by request number.
+    pub bypassed: Vec<(u64, Range<u64>)>,
+    pub size: KernelSize,
+    pub access: ReportedAccess,
+    /// Requests that keep the glock on this node.
+    pub holds: u32,
+    pub open_call: Option<OpenCall>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct InodeTable {
+    pub known: BTreeMap<FileId, ReferencedInode>,
+    /// Page invalidations in flight, by number, each with its file.
+    pub passes: BTreeMap<u64, FileId>,
+    /// Size notifications in flight, by number, with their outcome once it is known.
+    pub resizes: BTreeMap<u64, Option<bool>>,
+    /// Blocks of holes that the kernel has cached and that a mapping may have dirtied.
+    pub unbacked: BTreeMap<FileId, u64>,
+}
+
+impl InodeTable {
+    /// All known files whose dinode is, or was, in block `at`.
+    pub fn at(&self, at: u64) -> Vec<FileId> {
+        self.known.range(FileId(at << 16)..=FileId(at << 16 | 0xffff)).map(|(file, _)| *file).collect()
+    }
+}
+
+impl Node {
+    /// The root directory, which is always known.
+    pub fn root(&self) -> FileId {
+        FileId::of(self.fs.borrow().system().superblock.root)
+    }
+
+    /// Modifies the state of a file, if the kernel references it.
+    pub(crate) fn known<T>(&self, file: FileId, change: impl FnOnce(&mut ReferencedInode) -> T) -> Option<T> {
+        self.files.borrow_mut().known.get_mut(&file).map(change)
+    }
+
+    pub(crate) fn files_where(&self, is_wanted: impl Fn(&ReferencedInode) -> bool) -> Vec<FileId> {
+        self.files
+            .borrow()
+            .known
+            .iter()
+            .filter(|(_, known)| is_wanted(known))
+            .map(|(file, _)| *file)
+            .collect()
+    }
+
+    /// Reads a file's inode after checking that the file still exists. Every operation calls this first, because a freed dinode
+    /// looks unchanged.
+    pub(crate) fn inode(&self, view: &dyn BlockView, file: FileId) -> OpResult<Dinode> {
+        let (fs, at) = (view.file_system(), file.block());
+        let stale = OpError::Refused(UserError::Stale);
+        let (checked, is_gone) = self.known(file, |known| (known.checked, known.is_gone)).unwrap_or_default();
+        if is_gone || checked.is_none() && at >= fs.system().blocks {
+            return Err(stale);
+        }
+        if fs.right(file.glock()).is_none() {
+            return Err(OpError::Lock(file.glock(), view.wants()));
+        }
+        let era = fs.era(file.glock());
+        if checked == Some(era) || file == FileId::of(fs.system().superblock.root) {
+            return view.inode(at);
+        }
+        let inode = if orphans::is_inode(&SharedModeView(view), at)? { Some(view.inode(at)?) } else { None };
+        let inode = inode.filter(|inode| FileId::of(inode.inum) == file && !inode.has(DinodeFlags::SYSTEM));
+        self.known(file, |known| (known.checked, known.is_gone) = (Some(era), inode.is_none()));
+        inode.ok_or(stale)
+    }
+
+    /// Adds a kernel reference to an inode that is about to be sent in a reply. This node must hold its glock.
+    pub(crate) fn meet(&self, inode: Dinode, lease: Option<Duration>) -> LookupResult {
+        let file = FileId::of(inode.inum);
+        let era = self.fs.borrow().era(file.glock());
+        let mut files = self.files.borrow_mut();
+        let known = files.known.entry(file).or_insert_with(|| {
+            let mut known =
+                ReferencedInode { size: KernelSize::new(inode.size), ..ReferencedInode::default() };
+            known.access.set(&inode);
+            known
+        });
+        if inode.has(DinodeFlags::TRUNCATING) && known.checked != Some(era) && !self.settings.is_read_only {
+            self.resume_truncate(file);
+        }
+        (known.lookups, known.checked, known.is_gone) = (known.lookups + 1, Some(era), false);
+        drop(files);
+        self.report(&inode);
+        LookupResult { inode, lease }
+    }
+
+    /// Finishes a truncate that a crash interrupted, in the background. An unmount waits for it, as for orphans.
+    fn resume_truncate(&self, file: FileId) {
+        let freeing = &self.orphans.freeing;
+        freeing.set(freeing.get() + 1);
+        self.start(async move |node| {
+            let step = |change: &mut gfs2_core::FsChange<'_>| match node.inode(change, file) {
+                Err(OpError::Refused(UserError::Stale)) => Ok(true),
+                inode => inode.and_then(|_| gfs2_core::file_data::go_on(change, file.block())),
+            };
+            let finished = node.until_done(OpContext { is_heir: true, ..OpContext::OWN }, step).await;
+            if let (Err(e), Ok(())) = (finished, node.alive()) {
+                node.log(LogLevel::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
+            }
+            node.orphans.freeing.set(node.orphans.freeing.get() - 1);
+            node.tasks.wake(WaitTopic::Orphans);
+        });
+    }
+
+    /// Whether the kernel references a file.
+    pub fn is_known(&self, file: FileId) -> bool {
+        self.known(file, |_| ()).is_some()
+    }
+
+    /// Drops `lookups` of the kernel's references to a file.
+    pub fn forget(&self, file: FileId, lookups: u64) {
+        let is_over = self.known(file, |known| {
+            known.lookups = known.lookups.saturating_sub(lookups);
+            known.lookups == 0
+        });
+        if is_over != Some(true) || file == self.root() {
+            return;
+        }
+        let known = self.files.borrow_mut().known.remove(&file);
+        if let Some(known) = known.filter(|known| known.is_orphan && !known.is_gone) {
+            self.orphan(file, known.is_private);
+        }
+    }
+}

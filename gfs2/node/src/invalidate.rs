@@ -1,0 +1,218 @@
+//! Invalidates the kernel's caches of files and directory entries before a glock is released.
+//!
+//! Attributes are invalidated immediately. Page invalidation waits for each locked page, and a page stays locked while its
+//! request waits for the glock's next grant. Such a page holds no stale data, so a second call invalidates the ranges around it.
+//!
+//! Invalidating a directory entry needs the kernel's lock on the directory, which a process may hold while it waits for the
+//! directory's glock. Entries are therefore cached only for a short time, and the node waits for them to expire.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use gfs2_core::{Glock, GlockMode};
+use gfs2_ondisk::Dinode;
+
+use crate::executor::WaitTopic;
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
+
+/// How long the kernel may cache a directory entry.
+const DENTRY_LEASE: Duration = Duration::from_millis(25);
+/// The time after a call has returned by which its cached entries have expired. It is longer than `DENTRY_LEASE` because the kernel
+/// counts in ticks.
+pub(crate) const DENTRY_EXPIRY: Duration = Duration::from_millis(50);
+/// The kernel starts an entry's timeout only when the calling process runs again, which may be this much later.
+const DENTRY_START_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The delay before an invalidation is repeated around the locked pages.
+const INVALIDATE_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// How often to retry if the kernel does not yet know a file that was reported to it.
+const UNKNOWN_FILE_RETRIES_MAX: u32 = 500;
+const PAGE: u64 = 4096;
+const WHOLE_FILE: Range<u64> = 0..u64::MAX;
+
+/// The parts of `bytes` outside of these ranges.
+fn around(bytes: &Range<u64>, mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    held.sort_by_key(|range| range.start);
+    let (mut free, mut next) = (Vec::new(), bytes.start);
+    for range in held {
+        free.push(next..range.start.min(bytes.end));
+        next = next.max(range.end);
+    }
+    free.push(next..bytes.end);
+    free.retain(|range| !range.is_empty());
+    free
+}
+
+/// The whole pages that contain these bytes.
+fn pages_of(bytes: Range<u64>) -> Range<u64> {
+    bytes.start / PAGE * PAGE..bytes.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX)
+}
+
+impl Node {
+    /// How long the kernel may cache an entry that was just found in `directory`.
+    ///
+    /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without a
+    /// request. For a directory, its own glock protects that owner. A file's glock does not, because every writer would then have
+    /// to wait after another node's lookup. See [`Node::owner_is_known`].
+    pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
+        let now = self.is_shared().then(|| self.host.now())?;
+        let of_owner = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
+        let glocks = [directory.glock(), of_owner];
+        if glocks.into_iter().any(|glock| self.is_contended(glock, now))
+            || !self.request(of_owner, GlockMode::Shared)
+        {
+            return Some(Duration::ZERO);
+        }
+        glocks
+            .into_iter()
+            .for_each(|glock| self.entry(glock, |entry| entry.leased = now + DENTRY_START_DELAY_MAX));
+        Some(DENTRY_LEASE)
+    }
+
+    /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
+    /// with its timeout.
+    pub(crate) fn move_leases(&self, from: FileId, to: FileId) {
+        if self.is_shared() {
+            let (leased, soon) =
+                (self.peek(from.glock(), |entry| entry.leased), self.host.now() + DENTRY_EXPIRY);
+            self.entry(to.glock(), |entry| {
+                entry.leased =
+                    entry.leased.max(if entry.wanted.is_some() { leased.min(soon) } else { leased });
+            });
+        }
+    }
+
+    /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's
+    /// timeout started late because its process was not scheduled. Returns true only once, and not for a later lookup, whose
+    /// result is not cached.
+    pub(crate) fn may_be_misnamed(&self, file: FileId) -> bool {
+        let Some(Some((directory, since))) = self.known(file, |known| known.lent) else { return false };
+        let has_moved = self.peek(directory, |entry| entry.moves.0 > 0 && entry.moves.1 >= since);
+        let may_be = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
+        self.known(file, |known| known.lent.take_if(|_| may_be));
+        may_be
+    }
+
+    /// Returns when no other node's kernel can still use a file's previous owner. That is the case once the entries cached before
+    /// this node got the glock have expired, or once no other node caches entries. So only the first of many changes waits,
+    /// briefly, and none waits for a failed node.
+    pub(crate) async fn owner_is_known(&self, file: FileId) -> Result<(), NodeError> {
+        let is_private = self.known(file, |known| known.is_private) == Some(true);
+        let over = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
+        if self.is_shared() && !is_private && self.host.now() < over && holds(SafetyRule::AwaitOwner) {
+            self.before(WaitTopic::Glock(Glock::Owners), over, || {
+                self.request(Glock::Owners, GlockMode::Exclusive)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a request for which the kernel may have locked the pages of `bytes`.
+    pub(crate) async fn with_pages<T>(
+        &self,
+        file: FileId,
+        bytes: Range<u64>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let (number, pages) = (self.number(), pages_of(bytes));
+        self.known(file, |known| known.held.push((number, pages)));
+        let value = work.await;
+        self.known(file, |known| {
+            known.held.retain(|(other, _)| *other != number);
+            known.has_pages = true;
+        });
+        value
+    }
+
+    /// Starts a page invalidation, and returns the number with which its completion is reported.
+    pub(crate) fn pass(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
+        let number = self.number();
+        self.files.borrow_mut().passes.insert(number, file);
+        self.host.forget_pages(number, file, ranges);
+        number
+    }
+
+    /// Starts an invalidation of all pages of a file, without waiting for it.
+    pub(crate) fn pass_all(&self, file: FileId) -> u64 {
+        self.pass(file, std::iter::once(WHOLE_FILE).collect())
+    }
+
+    pub(crate) fn forgotten(&self, number: u64) {
+        if let Some(file) = self.files.borrow_mut().passes.remove(&number) {
+            self.tasks.wake(WaitTopic::Glock(file.glock()));
+        }
+    }
+
+    /// Invalidates everything that the kernel caches of the inode at `at` and that needs a higher mode than `to`.
+    pub(crate) async fn empty_kernel(&self, at: u64, to: Option<GlockMode>) -> Result<(), NodeError> {
+        let glock = Glock::Inode(at);
+        let files = self.files.borrow().at(at);
+        for file in files.into_iter().filter(|_| holds(SafetyRule::ForgetPages)) {
+            self.known(file, |known| known.is_private = false);
+            // A mapped page can become dirty without any request to the file system.
+            let may_be_dirty = self.known(file, |known| known.mappers > 0) == Some(true);
+            if to.is_none() || may_be_dirty {
+                self.entry(glock, |entry| entry.launders = entry.held == Some(GlockMode::Exclusive));
+                self.tasks.wake(WaitTopic::Glock(glock));
+                let emptied = self.empty_pages(file).await;
+                self.entry(glock, |entry| entry.launders = false);
+                emptied?;
+                self.content_done().await?;
+            }
+            // The reply that introduces the file to the kernel may not have reached the calling process yet.
+            for _ in (0..UNKNOWN_FILE_RETRIES_MAX).filter(|_| to.is_none()) {
+                if self.known(file, |_| ()).is_none() || self.host.forget_attributes(file) {
+                    break;
+                }
+                self.sleep(INVALIDATE_RETRY_DELAY).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn empty_pages(&self, file: FileId) -> Result<(), NodeError> {
+        if self.known(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
+            return Ok(());
+        }
+        self.files.borrow_mut().unbacked.remove(&file);
+        self.drop_pages(file).await
+    }
+
+    /// The node's lease has expired, so another node may soon write without asking for glocks. The kernel drops its pages; a read or a
+    /// fault then waits as every request does. Attributes need nothing, because they are never valid beyond the lease.
+    pub fn lease_expired(&self) {
+        for file in self.files_where(|known| known.has_pages) {
+            // This fails only if the mount ends, which drops the pages too.
+            self.start(async move |node| _ = node.drop_pages(file).await);
+        }
+    }
+
+    /// Makes the kernel write back and drop all pages of a file, except those that it has locked for requests.
+    pub(crate) async fn drop_pages(&self, file: FileId) -> Result<(), NodeError> {
+        self.drop_range(file, WHOLE_FILE).await
+    }
+
+    /// Like `drop_pages`, for the pages that contain `bytes`.
+    pub(crate) async fn drop_range(&self, file: FileId, bytes: Range<u64>) -> Result<(), NodeError> {
+        let bytes = pages_of(bytes);
+        let (mut passes, mut passed) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());
+        loop {
+            let is_over = || passes.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
+            if self
+                .before(WaitTopic::Glock(file.glock()), self.host.now() + INVALIDATE_RETRY_DELAY, is_over)
+                .await?
+            {
+                return Ok(());
+            }
+            let held = self.known(file, |known| known.held.clone()).unwrap_or_default();
+            if held.iter().any(|one| !passed.contains(one)) && holds(SafetyRule::PassHeldPages) {
+                passes.push(
+                    self.pass(file, around(&bytes, held.iter().map(|(_, pages)| pages.clone()).collect())),
+                );
+                passed = held;
+            }
+        }
+    }
+}

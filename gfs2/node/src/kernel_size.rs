@@ -1,0 +1,268 @@
+//! Keeps the kernel's copy of a file's size (`i_size`) current on a cluster mount.
+//!
+//! Invalidating attributes is not enough, for two reasons:
+//! - `fuse_change_attributes` discards a GETATTR reply if an invalidation, a write or another reply reached the inode after the request
+//!   was built. The caller, such as `lseek(SEEK_END)`, then continues with the old size.
+//! - Page faults, writeback, splice, `copy_file_range`, AIO, append offsets and `SEEK_END` locks use `i_size` without asking.
+//!
+//! So the node tracks bounds of `i_size` and pushes the size itself: before it answers a request for an open file, and shortly after
+//! another node took the glock of an open file.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::Mono;
+use gfs2_core::{BlockView, OpResult};
+use gfs2_ondisk::{Dinode, InodeType};
+
+use crate::executor::WaitTopic;
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::safety_rules::{SafetyRule, holds};
+
+/// How long after losing the glock of an open file the node fetches the size again. Each fetch costs the writer a journal flush.
+const REFRESH_DELAY: Duration = Duration::from_millis(25);
+/// How long a write may take from reading `i_size` to arriving at the node.
+const REQUEST_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Earlier sizes that are remembered for one file.
+const FORMER_SIZES_MAX: usize = 256;
+
+/// What the node knows about the kernel's `i_size` of one file.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KernelSize {
+    /// `i_size` is at least this.
+    pub low: u64,
+    /// `i_size` is at most this.
+    high: u64,
+    /// The file's size when the node last held its glock.
+    actual: u64,
+    /// Counts the times that `actual` decreased.
+    shrinks: u64,
+    /// If the next write may carry an outdated `i_size` as its offset: the lowest such offset.
+    stale_floor: Option<u64>,
+    /// Earlier sizes that the kernel may have had, and until when a write may carry them as its offset.
+    former: VecDeque<(u64, Mono)>,
+    is_refresh_scheduled: bool,
+    /// A thread that recently had a descriptor of the file.
+    user: u32,
+}
+
+impl KernelSize {
+    pub fn new(size: u64) -> KernelSize {
+        KernelSize { low: size, high: size, actual: size, ..KernelSize::default() }
+    }
+
+    /// The node read this size under the glock.
+    pub fn observe(&mut self, size: u64) {
+        if size != self.actual {
+            self.stale_floor = Some(self.stale_floor.unwrap_or(size).min(self.low).min(size));
+            self.shrinks += u64::from(size < self.actual);
+            self.remember(self.actual);
+            self.actual = size;
+        }
+    }
+
+    fn remember(&mut self, size: u64) {
+        self.former.retain(|(other, _)| *other != size);
+        self.former.truncate(FORMER_SIZES_MAX - 1);
+        self.former.push_front((size, Mono::NEVER));
+    }
+
+    /// The kernel has applied this size. Only writes that are already in flight can carry a smaller one.
+    fn confirm(&mut self, size: u64, now: Mono) {
+        self.remember(self.low);
+        self.low = self.low.max(size);
+        self.former.retain_mut(|(former, until)| {
+            if *former < size {
+                *until = (*until).min(now + REQUEST_DELAY_MAX);
+            }
+            now < *until
+        });
+    }
+
+    /// A reply carries this size. The kernel may apply or discard it.
+    pub fn report(&mut self, size: u64) {
+        self.observe(size);
+        (self.low, self.high) = (self.low.min(size), self.high.max(size));
+    }
+
+    /// A truncate reply carries this size. The kernel applies it while it holds the inode lock.
+    pub fn truncate(&mut self, size: u64) {
+        self.observe(size);
+        (self.low, self.high, self.stale_floor) = (size, size, None);
+        self.former.clear();
+    }
+
+    /// The kernel believes that a write ended at `end`, and the file now has `size` bytes.
+    pub fn extend(&mut self, end: u64, size: u64) {
+        (self.low, self.high, self.actual) = (self.low.max(end), self.high.max(end), size);
+        let is_exact = self.low == size && self.high == size;
+        self.stale_floor = (!is_exact).then_some(self.low.min(size));
+        if is_exact {
+            self.former.clear();
+        }
+    }
+
+    /// The rest of a misplaced append arrives with offsets from `next` on.
+    pub fn expect_stale_offset(&mut self, next: u64) {
+        self.stale_floor = Some(self.stale_floor.map_or(next, |floor| floor.min(next)));
+    }
+
+    /// Whether `i_size` may have been exactly `offset` when the kernel built a write that arrives `now`.
+    pub fn may_have_been(&self, offset: u64, now: Mono) -> bool {
+        [self.low, self.high, self.actual].contains(&offset)
+            || self.former.iter().any(|(former, until)| *former == offset && now < *until)
+    }
+
+    /// Whether the kernel may have taken this offset from an outdated `i_size`.
+    pub fn may_be_stale_end(&self, offset: u64) -> bool {
+        self.stale_floor.is_some_and(|floor| offset >= floor)
+    }
+}
+
+impl Node {
+    pub(crate) fn kernel_size<T>(
+        &self,
+        file: FileId,
+        change: impl FnOnce(&mut KernelSize) -> T,
+    ) -> Option<T> {
+        self.known(file, |known| change(&mut known.size))
+    }
+
+    /// Records a thread that has a descriptor of the file. The host needs one to reduce the kernel's size.
+    pub fn note_user(&self, file: FileId, thread: u32) {
+        self.kernel_size(file, |size| size.user = thread);
+    }
+
+    /// The attributes for a GETATTR reply to `thread`, and whether the kernel may cache them.
+    ///
+    /// If the file is open, the kernel has its size when this returns, even if it discards the reply.
+    pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
+        let inode = self.stat(file).await?;
+        self.report(&inode);
+        let is_open = self.known(file, |known| known.opens > 0) == Some(true);
+        let has_waited = is_open && holds(SafetyRule::PushSize) && self.push_size(&inode, thread).await?;
+        Ok((inode, !has_waited))
+    }
+
+    /// Returns when the kernel has a size that the file had during this call. `thread` has a descriptor of the file.
+    pub async fn sync_size(&self, file: FileId, thread: u32) -> Result<(), NodeError> {
+        if self.is_shared() {
+            self.push_size(&self.stat(file).await?, thread).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises the kernel's size if a request has found the file to be larger. A program that has read new data can then map them.
+    pub async fn catch_up_size(&self, file: FileId) -> Result<(), NodeError> {
+        if self.is_shared() && self.kernel_size(file, |size| size.low < size.actual) == Some(true) {
+            self.grow_kernel_size(&self.stat(file).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether it had to wait. The caller has just read `inode`.
+    async fn push_size(&self, inode: &Dinode, thread: u32) -> Result<bool, NodeError> {
+        let file = FileId::of(inode.inum);
+        let has_grown = self.grow_kernel_size(inode).await?;
+        let is_file = self.is_shared() && inode.kind() == Some(InodeType::File);
+        let too_large =
+            self.kernel_size(file, |size| (size.high > size.actual).then_some((size.shrinks, size.high)));
+        let Some(before) = too_large.flatten().filter(|_| is_file) else { return Ok(has_grown) };
+        if self.notify(file, |number| self.host.reload_size(number, file, thread)).await? {
+            self.kernel_size(file, |size| {
+                // A write or a truncate in the meantime makes the result inconclusive.
+                if (size.shrinks, size.high) == before {
+                    size.high = size.actual.min(size.high).max(size.low);
+                }
+            });
+        }
+        Ok(true)
+    }
+
+    /// Raises the kernel's size to that of `inode`, which the caller has just read. The glock stays on this node meanwhile.
+    /// Returns whether it had to wait.
+    pub(crate) async fn grow_kernel_size(&self, inode: &Dinode) -> Result<bool, NodeError> {
+        if !self.is_shared() || inode.kind() != Some(InodeType::File) {
+            return Ok(false);
+        }
+        let file = FileId::of(inode.inum);
+        let lags = |size: &mut KernelSize| {
+            size.observe(inode.size);
+            size.high = size.high.max(inode.size);
+            (size.low < inode.size).then_some(size.shrinks)
+        };
+        let Some(shrinks) = self.kernel_size(file, lags).flatten() else { return Ok(false) };
+        // The invalidation keeps a reply that is still in flight from restoring an older size.
+        if !self.host.forget_attributes(file) {
+            return Ok(false);
+        }
+        let _hold = self.hold_glock(file);
+        let is_done = self.notify(file, |number| self.host.grow_size(number, file, inode.size)).await?;
+        self.kernel_size(file, |size| {
+            size.high = size.high.max(inode.size);
+            if is_done && size.shrinks == shrinks {
+                size.confirm(inode.size, self.host.now());
+            }
+        });
+        Ok(is_done)
+    }
+
+    /// Runs `look` at a moment at which the kernel's size is not below the file's. Writeback stops at `i_size`, so the kernel must not
+    /// get a page before that.
+    pub(crate) async fn with_kernel_size<T>(
+        &self,
+        look: impl Fn(&dyn BlockView) -> OpResult<(Dinode, T)>,
+    ) -> Result<(Dinode, T), NodeError> {
+        loop {
+            let (inode, value) = self.look(&look).await?;
+            if !holds(SafetyRule::SizeBeforePages) || !self.grow_kernel_size(&inode).await? {
+                return Ok((inode, value));
+            }
+        }
+    }
+
+    /// Sends a notification and waits for it; returns whether it took effect.
+    async fn notify(&self, file: FileId, send: impl FnOnce(u64)) -> Result<bool, NodeError> {
+        let number = self.number();
+        self.files.borrow_mut().resizes.insert(number, None);
+        send(number);
+        let outcome = || self.files.borrow().resizes.get(&number).copied().flatten();
+        let waited = self.until(WaitTopic::Number(number), || outcome().is_some()).await;
+        let outcome = self.files.borrow_mut().resizes.remove(&number).flatten();
+        waited.map(|()| outcome == Some(true) && self.is_known(file))
+    }
+
+    pub(crate) fn resized(&self, number: u64, is_done: bool) {
+        if let Some(outcome) = self.files.borrow_mut().resizes.get_mut(&number) {
+            *outcome = Some(is_done);
+            self.tasks.wake(WaitTopic::Number(number));
+        }
+    }
+
+    /// Schedules a size update for the open files in that block, whose glock has just gone to another node.
+    pub(crate) fn watch_size(&self, at: u64) {
+        let files = self.files.borrow().at(at);
+        for file in files.into_iter().filter(|_| holds(SafetyRule::WatchSize)) {
+            let is_needed = self.known(file, |known| {
+                known.opens > 0 && !std::mem::replace(&mut known.size.is_refresh_scheduled, true)
+            });
+            if is_needed == Some(true) {
+                // No request waits for the result. The next one for this file meets the same error and reports it.
+                self.start(async move |node| _ = node.refresh_size(file).await);
+            }
+        }
+    }
+
+    async fn refresh_size(&self, file: FileId) -> Result<(), NodeError> {
+        self.sleep(REFRESH_DELAY).await?;
+        let user = self.known(file, |known| {
+            known.size.is_refresh_scheduled = false;
+            (known.opens > 0).then_some(known.size.user)
+        });
+        match user.flatten() {
+            Some(thread) => self.sync_size(file, thread).await,
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Space for shared writable mappings.
+//!
+//! FUSE does not tell the file system when a program dirties a mapped page, and writeback cannot signal that program. The only moment
+//! to refuse is the page fault that reads a hole. The node counts the holes that it has handed out. If they might not fit any more, it
+//! has the kernel write those pages, and fails the fault (SIGBUS) if the new pages still do not fit.
+
+use gfs2_core::file_data::{self, DataLocation as Place};
+use gfs2_core::{BlockView, FsChange, OpResult, QuotaMode, UserError, quota};
+use gfs2_ondisk::{Dinode, Owner};
+
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+
+/// Indirect blocks need at most one block for this many data blocks, plus [`INDIRECT_SPARE`].
+const BLOCKS_PER_INDIRECT: u64 = 32;
+const INDIRECT_SPARE: u64 = 16;
+
+/// A page fault, or a read that the kernel caches, through a descriptor that can be mapped for writing.
+#[derive(Clone, Copy, Debug)]
+pub struct PageFault {
+    /// The first byte.
+    pub offset: u64,
+    /// The number of bytes.
+    pub len: u64,
+    /// Quota limits do not apply.
+    pub is_privileged: bool,
+}
+
+impl Node {
+    /// The blocks that the owner of `inode` can still allocate, as far as this node knows.
+    fn available_blocks(&self, view: &dyn BlockView, inode: &Dinode, is_privileged: bool) -> OpResult<u64> {
+        let mut available = quota::statfs(view)?.free.max(0) as u64;
+        let fs = view.file_system();
+        if fs.options().quotas == QuotaMode::On && !is_privileged && !fs.is_quota_file_overdue() {
+            for owner in [Owner::User(inode.uid), Owner::Group(inode.gid)] {
+                let quota = quota::of(view, owner)?;
+                if quota.limit > 0 {
+                    available = available.min(quota.limit.saturating_sub(quota.value.max(0) as u64));
+                }
+            }
+        }
+        Ok(available)
+    }
+
+    /// Fails if the holes that a fault reads could not be allocated at writeback. It allocates nothing, because the program may only
+    /// read them. `is_read_call` is asked before a refusal: a read(2) of holes needs no space.
+    pub async fn admit_fault(
+        &self,
+        file: FileId,
+        fault: PageFault,
+        is_read_call: impl AsyncFnOnce() -> bool,
+    ) -> Result<(), NodeError> {
+        self.with_pages(file, fault.offset..fault.offset.saturating_add(fault.len), async {
+            let (holes, available) = self.look(|view| self.holes_and_space(view, file, fault)).await?;
+            if holes == 0 {
+                return Ok(());
+            }
+            let needed = holes + self.files.borrow().unbacked.values().sum::<u64>();
+            if needed + needed / BLOCKS_PER_INDIRECT + INDIRECT_SPARE > available {
+                if is_read_call().await {
+                    return Ok(());
+                }
+                self.probe_space(file, fault).await?;
+            }
+            *self.files.borrow_mut().unbacked.entry(file).or_default() += holes;
+            Ok(())
+        })
+        .await
+    }
+
+    fn holes_and_space(&self, view: &dyn BlockView, file: FileId, fault: PageFault) -> OpResult<(u64, u64)> {
+        self.mapped(view, file)?;
+        let (inode, block) = (self.inode(view, file)?, view.geometry().bytes());
+        let pieces = file_data::read(view, file.block(), fault.offset, fault.len)?;
+        let holes = pieces.iter().filter(|piece| piece.from == Place::Zeroes);
+        match holes.map(|piece| piece.len.div_ceil(block)).sum() {
+            0 => Ok((0, 0)),
+            holes => Ok((holes, self.available_blocks(view, &inode, fault.is_privileged)?)),
+        }
+    }
+
+    /// Makes the kernel write back the pages that were counted so far, and then tries the allocation without keeping it.
+    async fn probe_space(&self, file: FileId, fault: PageFault) -> Result<(), NodeError> {
+        let counted: Vec<FileId> = self.files.borrow().unbacked.keys().copied().collect();
+        for file in counted {
+            self.drop_pages(file).await?;
+            self.files.borrow_mut().unbacked.remove(&file);
+        }
+        let try_allocate = |change: &mut FsChange<'_>| -> OpResult<()> {
+            let len = fault.len.min(self.inode(change, file)?.size.saturating_sub(fault.offset));
+            file_data::allocate(change, file.block(), fault.offset, len, true)?;
+            // Fail on purpose, so that the change is discarded.
+            Err(UserError::Exists.into())
+        };
+        match self
+            .change(OpContext { is_privileged: fault.is_privileged, ..OpContext::default() }, try_allocate)
+            .await
+        {
+            Err(NodeError::Refused(UserError::Exists | UserError::Immutable)) => Ok(()),
+            result => result,
+        }
+    }
+}

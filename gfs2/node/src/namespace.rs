@@ -1,0 +1,272 @@
+//! User operations on directory entries.
+
+use std::time::Duration;
+
+use base::Mono;
+use gfs2_core::directory::{self, DirEntry};
+use gfs2_core::namespace::{self, NewInode, RenameMode};
+use gfs2_core::{BlockView, FsChange, Glock, GlockMode, OpError, OpResult, UserError, acl};
+use gfs2_ondisk::{Dinode, FieldFault, InodeType, Inum, dirents};
+
+use crate::executor::WaitTopic;
+use crate::inode_table::{FileId, LookupResult};
+use crate::node::{Node, NodeError};
+use crate::retry::OpContext;
+use crate::safety_rules::{SafetyRule, holds};
+
+/// How long a listing waits for the glocks of its files. The attributes of a file whose glock is late need a separate request.
+const READDIR_GLOCK_TIMEOUT: Duration = Duration::from_millis(20);
+const SETUID: u32 = 0o4000;
+/// `REMOVAL_STREAK_MIN` removals, each within `REMOVAL_STREAK_GAP` of the last, are taken as a sign that a whole directory is being emptied.
+const REMOVAL_STREAK_GAP: Duration = Duration::from_millis(100);
+const REMOVAL_STREAK_MIN: usize = 8;
+/// The maximum number of glocks that are prefetched for upcoming removals.
+const PREFETCH_MAX: usize = 1024;
+
+/// The number of consecutive removals, and the time of the last one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RemovalStreak(usize, Mono);
+
+/// A request to create an inode.
+#[derive(Clone, Debug, Default)]
+pub struct CreateRequest {
+    /// The attributes of the new inode. Its owner is the caller.
+    pub new: NewInode,
+    /// The permission bits to clear, unless a default ACL applies.
+    pub umask: u32,
+}
+
+/// A directory entry, with its inode if that was available.
+pub type ReaddirEntry = (DirEntry, Option<Dinode>);
+
+/// Reads the inode that a directory entry refers to, and checks its formal number.
+fn named(view: &dyn BlockView, directory: u64, inum: Inum) -> OpResult<Dinode> {
+    let inode = view.inode(inum.addr)?;
+    let (field, right) = ("de_inum.no_formal_ino", "has to be that of the inode");
+    let fault = || FieldFault { block: directory, field, found: inum.formal, right: right.into() };
+    if inode.inum == inum { Ok(inode) } else { Err(fault().into()) }
+}
+
+fn by(uid: u32) -> OpContext {
+    OpContext { is_privileged: uid == 0, ..OpContext::default() }
+}
+
+impl Node {
+    /// Looks up a name. `.` finds a file by its ID alone, as NFS file handles require.
+    pub async fn lookup(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
+        let found = self.look(|view| {
+            let parent = self.inode(view, directory)?;
+            if name == b"." {
+                let is_known = self.known(directory, |_| ()).is_some();
+                return if parent.links > 0 || is_known {
+                    Ok(Some(parent))
+                } else {
+                    Err(UserError::Stale.into())
+                };
+            }
+            let found = directory::lookup(view, directory.block(), name)?;
+            found.map(|(inum, _)| named(view, directory.block(), inum)).transpose()
+        });
+        Ok(found.await?.map(|inode| self.listed(directory, inode)))
+    }
+
+    /// Creates a file, a directory, a symbolic link or a special file.
+    pub async fn create(
+        &self,
+        directory: FileId,
+        name: &[u8],
+        making: &CreateRequest,
+    ) -> Result<LookupResult, NodeError> {
+        let made = self.change(by(making.new.uid), |change| {
+            let (parent, mut new) = (self.inode(change, directory)?, making.new.clone());
+            if self.settings.is_suiddir && parent.mode & SETUID != 0 && parent.uid != 0 {
+                let is_directory =
+                    gfs2_ondisk::InodeType::of(new.mode) == Some(gfs2_ondisk::InodeType::Directory);
+                let loses = if parent.uid == new.uid { 0 } else { 0o7111 };
+                new.mode = if is_directory { new.mode | SETUID } else { new.mode & !loses };
+                new.uid = parent.uid;
+            }
+            if self.settings.has_acls {
+                return acl::create(change, directory.block(), name, &new, making.umask);
+            }
+            namespace::create(
+                change,
+                directory.block(),
+                name,
+                &NewInode { mode: new.mode & !making.umask, ..new },
+            )
+        });
+        let found = self.listed(directory, made.await?);
+        self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
+        self.answer_with(found).await
+    }
+
+    /// Creates a hard link.
+    pub async fn link(
+        &self,
+        directory: FileId,
+        name: &[u8],
+        file: FileId,
+        uid: u32,
+    ) -> Result<LookupResult, NodeError> {
+        let linked = self.change(by(uid), |change| {
+            self.inode(change, directory)?;
+            self.inode(change, file)?;
+            namespace::link(change, directory.block(), name, file.block())
+        });
+        self.answer_with(self.listed(directory, linked.await?)).await
+    }
+
+    /// Commits after a directory change if the mount has `dirsync`.
+    async fn named_for_good(&self) -> Result<(), NodeError> {
+        if self.settings.is_dirsync { self.commit().await } else { Ok(()) }
+    }
+
+    /// Like `named_for_good`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
+    /// the entry is not cached.
+    async fn answer_with(&self, found: LookupResult) -> Result<LookupResult, NodeError> {
+        if !self.settings.is_dirsync {
+            return Ok(found);
+        }
+        let file = FileId::of(found.inode.inum);
+        let inode = async { self.commit().await.and(self.stat(file).await) };
+        let inode = inode.await.inspect_err(|_| self.forget(file, 1))?;
+        self.report(&inode);
+        Ok(LookupResult { inode, lease: found.lease.map(|_| Duration::ZERO) })
+    }
+
+    /// Runs an operation that may remove an inode's last link.
+    async fn unname(
+        &self,
+        uid: u32,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
+    ) -> Result<(), NodeError> {
+        self.room_for_orphans().await?;
+        let gone = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+        if let Some(file) = gone.await?.map(|inode| FileId::of(inode.inum))
+            && self.known(file, |known| (known.is_orphan, known.may_reopen) = (true, true)).is_none()
+        {
+            self.orphan(file, false);
+        }
+        self.named_for_good().await
+    }
+
+    /// Removes a non-directory or, if `is_directory` is set, an empty directory.
+    pub async fn remove(&self, directory: FileId, name: &[u8], is_directory: bool) -> Result<(), NodeError> {
+        let remove = |change: &mut FsChange<'_>| {
+            self.inode(change, directory)?;
+            namespace::remove(change, directory.block(), name, is_directory)
+        };
+        let (RemovalStreak(count, last), began) = (self.streak.get(), self.host.now());
+        let (count, requests) = (
+            if began.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 },
+            self.counts.borrow().requests,
+        );
+        self.unname(0, remove).await?;
+        self.streak.set(RemovalStreak(count, self.host.now()));
+        if count >= REMOVAL_STREAK_MIN && self.counts.borrow().requests != requests {
+            self.ask_ahead(directory, name, count.min(PREFETCH_MAX));
+        }
+        Ok(())
+    }
+
+    /// Prefetches the glocks of `count` files that are likely to be removed next: those listed after `name`, and then those
+    /// before it.
+    fn ask_ahead(&self, directory: FileId, name: &[u8], count: usize) {
+        let read =
+            |cookie| self.fs.borrow().look(|view| directory::read(view, directory.block(), cookie, count));
+        // Skip directory blocks that are not cached.
+        let mut names = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
+        if names.len() < count {
+            names.extend(read(0).unwrap_or_default());
+        }
+        let (now, files) = (self.host.now(), names.iter().filter(|one| one.kind != InodeType::Directory));
+        for glock in files.take(count).map(|one| Glock::Inode(one.inum.addr)) {
+            if !self.is_contended(glock, now) {
+                self.request(glock, GlockMode::Exclusive);
+            }
+        }
+        self.shrink();
+    }
+
+    /// Renames an entry, atomically for all nodes.
+    pub async fn rename(
+        &self,
+        (from, old): (FileId, &[u8]),
+        (to, new): (FileId, &[u8]),
+        taken: RenameMode,
+        uid: u32,
+    ) -> Result<(), NodeError> {
+        let rename = |change: &mut FsChange<'_>| {
+            self.inode(change, from)?;
+            self.inode(change, to)?;
+            let gone = namespace::rename(change, (from.block(), old), (to.block(), new), taken)?;
+            if holds(SafetyRule::MoveLeases) {
+                self.move_leases(from, to);
+            }
+            if taken == RenameMode::Exchange {
+                self.move_leases(to, from);
+            }
+            Ok(gone)
+        };
+        self.unname(uid, rename).await
+    }
+
+    /// Reads the entries after `cookie`: `wanted` or a few more, and fewer at the end. With `plus`, fetches the glocks and blocks
+    /// of their inodes in one batch. A caller that passes one of these inodes to the kernel must call [`Node::listed`]
+    /// immediately.
+    pub async fn list(
+        &self,
+        directory: FileId,
+        cookie: u64,
+        wanted: usize,
+        plus: bool,
+    ) -> Result<Vec<ReaddirEntry>, NodeError> {
+        let read = |view: &dyn BlockView| {
+            self.inode(view, directory)?;
+            directory::read(view, directory.block(), cookie, wanted)
+        };
+        let mut names = self.look(read).await?;
+        if plus && self.gather(&names).await? {
+            names = self.look(read).await?;
+        }
+        let fs = self.fs.borrow();
+        let inode = |one: &DirEntry| fs.look(|view| named(view, directory.block(), one.inum)).ok();
+        let is_own = |one: &DirEntry| plus && one.name != b"." && one.name != b"..";
+        Ok(names
+            .into_iter()
+            .map(|one| (is_own(&one).then(|| inode(&one)).flatten(), one))
+            .map(|(i, n)| (n, i))
+            .collect())
+    }
+
+    /// Records that the kernel is about to receive an inode through an entry of `directory`.
+    pub fn listed(&self, directory: FileId, inode: Dinode) -> LookupResult {
+        let found = self.meet(inode, self.lease(directory, &inode));
+        let lent = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
+        self.known(FileId::of(inode.inum), |known| known.lent = lent);
+        found
+    }
+
+    /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
+    async fn gather(&self, names: &[DirEntry]) -> Result<bool, NodeError> {
+        let inodes = || names.iter().filter(|one| one.name != b"..").map(|one| one.inum.addr);
+        let lacks = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();
+        let asked: Vec<Glock> = inodes().filter(lacks).map(Glock::Inode).collect();
+        asked.iter().for_each(|glock| _ = self.request(*glock, GlockMode::Shared));
+        let limit = self.host.now() + READDIR_GLOCK_TIMEOUT;
+        for glock in &asked {
+            self.before(WaitTopic::Glock(*glock), limit, || self.peek(*glock, |entry| entry.is_usable))
+                .await?;
+        }
+        self.shrink();
+        let missing =
+            inodes().filter_map(|at| match self.fs.borrow().look(|view| view.block(at, at).map(drop)) {
+                Err(OpError::Missing(blocks)) => Some(blocks),
+                _ => None,
+            });
+        let missing: Vec<_> = missing.flatten().collect();
+        self.load(&missing).await?;
+        Ok(!(asked.is_empty() && missing.is_empty()))
+    }
+}

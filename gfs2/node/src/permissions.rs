@@ -1,0 +1,117 @@
+//! Permission checks that depend on a file's owner or group. The kernel has checked them against its cached attributes, but
+//! another node may have changed those before this node got the glock. The checks are therefore repeated atomically with the
+//! change.
+
+use gfs2_core::file_data::InodeAttributes;
+use gfs2_core::{OpResult, UserError};
+use gfs2_ondisk::{Dinode, DinodeFlags};
+
+use crate::files::SetattrRequest;
+use crate::node::Node;
+
+pub(crate) const SETGID: u32 = 0o2000;
+/// If neither of these bits is set, only the owner may write, whatever an ACL says.
+const OTHERS_WRITE: u32 = 0o022;
+
+/// Capabilities, with their numbers from capabilities(7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the kernel's names")]
+pub enum Capability {
+    Chown = 0,
+    DacOverride = 1,
+    DacReadSearch = 2,
+    Fowner = 3,
+    Fsetid = 4,
+    LinuxImmutable = 9,
+}
+
+/// The credentials of the process that requests a change.
+pub trait Caller {
+    /// The user ID. Root's changes are not checked again, and root is exempt from quota limits.
+    fn uid(&self) -> u32;
+    /// Whether the caller is a member of a group.
+    fn is_member(&self, gid: u32) -> bool;
+    /// Whether the caller has a capability over this file.
+    fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool;
+}
+
+/// The superuser.
+#[derive(Clone, Copy, Debug)]
+pub struct Root;
+
+impl Caller for Root {
+    fn uid(&self) -> u32 {
+        0
+    }
+
+    fn is_member(&self, _: u32) -> bool {
+        true
+    }
+
+    fn is_capable(&self, _: Capability, _: &Dinode) -> bool {
+        true
+    }
+}
+
+/// Whether a file with group `gid` may keep its setgid bit when the caller changes its mode.
+pub(crate) fn keeps_group(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {
+    caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
+}
+
+fn demand(is_so: bool) -> OpResult<()> {
+    if is_so { Ok(()) } else { Err(UserError::NotOwner.into()) }
+}
+
+impl Node {
+    fn is_judged(&self, caller: &dyn Caller) -> bool {
+        caller.uid() == 0 || !self.is_shared()
+    }
+
+    /// Refuses a caller that lacks the owner's rights.
+    pub(crate) fn as_owner(&self, caller: &dyn Caller, inode: &Dinode) -> OpResult<()> {
+        demand(
+            self.is_judged(caller)
+                || caller.uid() == inode.uid
+                || caller.is_capable(Capability::Fowner, inode),
+        )
+    }
+
+    /// Refuses new flags that the caller may not set. Root needs the capability too, as on other file systems.
+    pub(crate) fn judge_flags(&self, caller: &dyn Caller, inode: &Dinode, flags: u32) -> OpResult<()> {
+        self.as_owner(caller, inode)?;
+        let changes_protection =
+            (inode.flags ^ flags) & (DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) != 0;
+        demand(!changes_protection || caller.is_capable(Capability::LinuxImmutable, inode))
+    }
+
+    /// Checks `changes` by the rules of chown(2), chmod(2) and utimensat(2), and returns the settings to apply.
+    pub(crate) fn judge(
+        &self,
+        caller: &dyn Caller,
+        inode: &Dinode,
+        changes: &SetattrRequest,
+    ) -> OpResult<InodeAttributes> {
+        let InodeAttributes { mode, uid, gid, atime, .. } = changes.settings;
+        if self.is_judged(caller) {
+            return Ok(changes.settings);
+        }
+        if uid.is_some() || gid.is_some() {
+            let stays = caller.uid() == inode.uid && uid.is_none_or(|uid| uid == inode.uid);
+            let is_own = stays && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
+            demand(is_own || caller.is_capable(Capability::Chown, inode))?;
+        }
+        let may_touch =
+            || inode.mode & OTHERS_WRITE != 0 || caller.is_capable(Capability::DacOverride, inode);
+        if mode.is_some()
+            || changes.names_times
+            || atime.is_some() && caller.uid() != inode.uid && !may_touch()
+        {
+            self.as_owner(caller, inode)?;
+        }
+        let loses = |mode: u32| mode & SETGID != 0 && !keeps_group(caller, gid.unwrap_or(inode.gid), inode);
+        Ok(InodeAttributes {
+            mode: mode.map(|mode| if loses(mode) { mode & !SETGID } else { mode }),
+            ..changes.settings
+        })
+    }
+}

@@ -1,0 +1,248 @@
+//! The retry loop that fetches whatever an operation of gfs2/core lacks, and then runs the operation again.
+
+use std::time::Duration;
+
+use gfs2_core::{
+    BlockView, DataWrite, FileSystem, FsChange, Glock, GlockMode, OpError, OpResult, UserError, file_data,
+};
+use gfs2_ondisk::FieldFault;
+
+use crate::executor::{CancelState, WaitTopic};
+use crate::glocks::PinnedGlocks;
+use crate::host::LogLevel;
+use crate::node::{LEASE_POLL_INTERVAL, Node, NodeError};
+
+/// How often an operation may find no journal or disk space, despite a checkpoint each time, before it fails with ENOSPC.
+const NO_SPACE_RETRIES_MAX: u32 = 16;
+/// How often one operation may be retried for missing blocks. On a corrupt disk, two inodes that share a block could evict it
+/// from each other forever.
+const READS_MAX: u32 = 1 << 17;
+/// How long an owner without a limit waits for the quota file, whose glock may be held by a node that is not fenced yet.
+const QUOTA_FILE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// On whose behalf an operation runs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OpContext {
+    /// The caller is exempt from quota limits.
+    pub is_privileged: bool,
+    /// The node runs the operation for itself, and other tasks may be waiting for it.
+    pub is_own: bool,
+    /// The kernel is writing back pages of this glock's file, possibly because the glock is about to be released.
+    pub launders: Option<Glock>,
+    pub is_change: bool,
+    /// The operation cleans up after another node. Corruption that made that node withdraw must not withdraw all others too.
+    pub is_heir: bool,
+}
+
+impl OpContext {
+    pub const OWN: OpContext =
+        OpContext { is_privileged: true, is_own: true, launders: None, is_change: true, is_heir: false };
+}
+
+/// The state of one operation across its retries.
+struct RetryState<'a> {
+    doer: OpContext,
+    pins: PinnedGlocks<'a>,
+    room_tries: u32,
+    reads: u32,
+    /// The operation has already waited for space that is about to be freed.
+    has_looked: bool,
+}
+
+impl Node {
+    /// Retries an operation until it lacks nothing. No other task runs between the last attempt and the caller's next step.
+    pub(crate) async fn attempt<T>(
+        &self,
+        doer: OpContext,
+        mut once: impl FnMut(&mut FileSystem) -> OpResult<T>,
+    ) -> Result<T, NodeError> {
+        let mut attempt = RetryState {
+            doer,
+            pins: PinnedGlocks::new(self),
+            room_tries: 0,
+            reads: 0,
+            has_looked: doer.is_own,
+        };
+        loop {
+            self.alive()?;
+            if self.is_killed() {
+                return Err(NodeError::Interrupted);
+            }
+            let mut stop = None;
+            if !self.is_suspended() {
+                let done = self.laundering(doer.launders, &mut once);
+                if doer.is_change {
+                    self.ask_for_spares();
+                    self.warn_of_quota(done.as_ref().err());
+                }
+                match done {
+                    Ok(value) => {
+                        self.fs.borrow_mut().tidy();
+                        return Ok(value);
+                    }
+                    Err(OpError::Refused(refused))
+                        if !matches!(refused, UserError::Frozen | UserError::NoSpace | UserError::Quota) =>
+                    {
+                        return Err(refused.into());
+                    }
+                    Err(why) => stop = Some(why),
+                }
+            }
+            // Box the slow path. Most operations lack nothing, so their futures stay small.
+            Box::pin(self.heed(&mut attempt, stop)).await?;
+        }
+    }
+
+    /// Fetches what an operation lacks. `None` means that the node has no valid lease.
+    async fn heed(&self, attempt: &mut RetryState<'_>, stop: Option<OpError>) -> Result<(), NodeError> {
+        let (doer, pins) = (attempt.doer, &mut attempt.pins);
+        let Some(stop) = stop else { return self.sleep(LEASE_POLL_INTERVAL).await };
+        match stop {
+            OpError::Missing(blocks) if attempt.reads >= READS_MAX => {
+                let (block, right) = (blocks.first().map_or(0, |b| b.1), "has to be one inode's alone");
+                Err(self.damaged(
+                    doer,
+                    FieldFault { block, field: "a pointer", found: block, right: right.into() },
+                ))
+            }
+            OpError::Missing(blocks) => {
+                attempt.reads += 1;
+                blocks.first().into_iter().for_each(|(owner, _)| pins.add(*owner));
+                self.load(&blocks).await
+            }
+            OpError::Lock(glock, _)
+                if doer.is_change && !doer.is_own && self.is_timely_quota_glock(glock) =>
+            {
+                self.await_quota_file(pins, glock).await
+            }
+            OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, doer.launders).await,
+            OpError::Commit if attempt.room_tries >= NO_SPACE_RETRIES_MAX => Err(UserError::NoSpace.into()),
+            OpError::Commit => {
+                attempt.room_tries += 1;
+                self.settle_all().await
+            }
+            OpError::Truncating(at) => self.go_on(doer, at, None).await,
+            OpError::Gap(at, until) => self.go_on(doer, at, Some(until)).await,
+            OpError::Quotas => self.fold_quotas().await,
+            OpError::Refused(UserError::Frozen) => {
+                pins.clear();
+                self.until(WaitTopic::State, || !self.is_frozen.get() || self.is_killed()).await
+            }
+            // Removed files may be about to free space, on this node or on another.
+            OpError::Refused(UserError::NoSpace | UserError::Quota) if !attempt.has_looked => {
+                attempt.has_looked = true;
+                pins.clear();
+                self.reaped().await?;
+                self.fs.borrow_mut().doubt_full_groups();
+                Ok(())
+            }
+            OpError::Refused(refused) => Err(refused.into()),
+            OpError::Damaged(fault) => Err(self.damaged(doer, fault)),
+        }
+    }
+
+    fn is_timely_quota_glock(&self, glock: Glock) -> bool {
+        let fs = self.fs.borrow();
+        glock == fs.quota_glock() && !fs.is_quota_file_overdue()
+    }
+
+    /// Waits for the quota file. After [`QUOTA_FILE_TIMEOUT`], owners that had no limit continue without it until it is granted.
+    async fn await_quota_file(&self, pins: &mut PinnedGlocks<'_>, glock: Glock) -> Result<(), NodeError> {
+        let deadline = self.host.now() + QUOTA_FILE_TIMEOUT;
+        if self.before(WaitTopic::Glock(glock), deadline, || self.request(glock, GlockMode::Shared)).await? {
+            pins.add(glock);
+        } else if self.is_timely_quota_glock(glock) {
+            self.fs.borrow_mut().set_quota_file_overdue(true);
+            self.start(async move |node| {
+                if node.acquire(&mut PinnedGlocks::new(node), glock, GlockMode::Shared, None).await.is_ok() {
+                    node.fs.borrow_mut().set_quota_file_overdue(false);
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Handles corruption. A read only fails, but a change that would build on the corrupt structure withdraws the mount.
+    fn damaged(&self, doer: OpContext, fault: FieldFault) -> NodeError {
+        if doer.is_change && !doer.is_heir {
+            let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
+            self.start(async move |node| {
+                // Commit first, because the changes of other operations are valid and need not be lost.
+                let _ = node.commit().await;
+                node.withdraw(&why);
+            });
+        } else {
+            self.log(LogLevel::Error, format!("fatal: invalid metadata block: {fault}; run fsck.gfs2"));
+        }
+        fault.into()
+    }
+
+    /// Runs a read-only operation.
+    pub(crate) async fn look<T>(
+        &self,
+        operation: impl Fn(&dyn BlockView) -> OpResult<T>,
+    ) -> Result<T, NodeError> {
+        self.attempt(OpContext::default(), |fs| fs.look(&operation)).await
+    }
+
+    /// Runs a modifying operation. Also returns the data writes to perform, and whether blocks were allocated or freed.
+    pub(crate) async fn begin<T>(
+        &self,
+        doer: OpContext,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
+    ) -> Result<(T, Vec<DataWrite>, bool), NodeError> {
+        if self.settings.is_read_only && !doer.is_own {
+            return Err(UserError::ReadOnly.into());
+        }
+        let once = |fs: &mut FileSystem| {
+            fs.change(self.host.time(), |change| {
+                change.is_privileged = doer.is_privileged;
+                Ok((operation(change)?, change.moves_blocks()))
+            })
+        };
+        let ((value, moves), puts) = self.attempt(OpContext { is_change: true, ..doer }, once).await?;
+        self.tasks.fate.set(CancelState::Bound);
+        self.changed();
+        Ok((value, puts, moves))
+    }
+
+    /// Runs a modifying operation that takes no user data, and performs its writes.
+    pub(crate) async fn change<T>(
+        &self,
+        doer: OpContext,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
+    ) -> Result<T, NodeError> {
+        let (value, puts, _) = self.begin(doer, operation).await?;
+        self.reshaped();
+        self.put(puts, &mut block::Bufs::new(), true).await?;
+        Ok(value)
+    }
+
+    /// Repeats an operation until it returns true.
+    pub(crate) async fn until_done(
+        &self,
+        doer: OpContext,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<bool>,
+    ) -> Result<(), NodeError> {
+        while !self.change(doer, &operation).await? {
+            // Yield to other tasks.
+            self.sleep(Duration::from_micros(1)).await?;
+        }
+        Ok(())
+    }
+
+    /// Finishes a file's truncation or, with `gap`, zeroes its gap up to that offset. Stops if the file is freed in the meantime.
+    pub(crate) async fn go_on(&self, doer: OpContext, at: u64, gap: Option<u64>) -> Result<(), NodeError> {
+        let era = self.fs.borrow().era(Glock::Inode(at));
+        self.until_done(doer, |change| {
+            change.own(Glock::Inode(at))?;
+            let is_sure = change.file_system().era(Glock::Inode(at)) == era;
+            match gap {
+                _ if !is_sure && !gfs2_core::orphans::is_inode(change, at)? => Ok(true),
+                Some(until) => file_data::zero_gap(change, at, until),
+                None => file_data::go_on(change, at),
+            }
+        })
+        .await
+    }
+}

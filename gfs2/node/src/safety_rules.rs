@@ -1,0 +1,74 @@
+//! The safety rules of a node. Tests disable one at a time to prove that the simulations notice. Production builds cannot disable
+//! any.
+
+/// A safety rule that tests can disable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SafetyRule {
+    /// A glock is released only after its blocks have been written in place.
+    WriteBack,
+    /// A glock is released only after the journal's tail has passed its blocks.
+    MoveTail,
+    /// The cached blocks of a released glock are dropped.
+    ForgetBlocks,
+    /// The kernel's attributes and pages are invalidated too.
+    ForgetPages,
+    /// Invalidation skips the pages of requests that are waiting for the glock.
+    PassHeldPages,
+    /// Grants wait for the replay of journals.
+    Barrier,
+    /// A journal that appears taken is tried again if its lock's master may have been waiting for a fence.
+    AwaitFence,
+    /// A commit waits for file data.
+    ContentFirst,
+    /// A commit flushes before it writes its header.
+    FlushFirst,
+    /// A node without a valid lease writes nothing.
+    Lease,
+    /// A node that has a file open takes `Glock::Open` before it releases the inode's glock.
+    SayOpen,
+    /// A node that frees an inode signals that to nodes that may still reference it.
+    SayFreed,
+    /// The statfs and quota changes of a departed node are merged.
+    FoldSums,
+    /// A node that withdraws makes the others replay its journal.
+    RollCall,
+    /// A freeze reaches all nodes.
+    FreezeAll,
+    /// Another node's request is not lost while a glock is being demoted.
+    KeepWish,
+    /// Byte-range locks are published before their glock is released.
+    Publish,
+    /// A change of a file's owner does not complete while another node's kernel can still use the old owner.
+    AwaitOwner,
+    /// A cached directory entry keeps its expiry time in the directory that it is moved to.
+    MoveLeases,
+    /// GETATTR for an open file sets the kernel's size, because the kernel may discard the reply.
+    PushSize,
+    /// The kernel has a file's size before it gets a page of it.
+    SizeBeforePages,
+    /// The size of an open file follows other nodes' writes without a request.
+    WatchSize,
+    /// The glock stays until the system call of an append has returned.
+    HoldAppend,
+    /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
+    AskPlacement,
+    /// Requests are checked against a mode that the kernel may have discarded.
+    RecheckAccess,
+    /// The writeback of an older page does not undo an uncached write.
+    MaskWriteback,
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static BROKEN: std::cell::Cell<Option<SafetyRule>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(test)]
+pub(crate) fn holds(rule: SafetyRule) -> bool {
+    BROKEN.get() != Some(rule)
+}
+
+#[cfg(not(test))]
+pub(crate) const fn holds(_: SafetyRule) -> bool {
+    true
+}

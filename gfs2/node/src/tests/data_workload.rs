@@ -1,0 +1,306 @@
+//! Simulated user operations on file data, both through the kernel's cache and bypassing it.
+
+use std::collections::BTreeSet;
+
+use block::{Buf, Bufs};
+use gfs2_core::file_data::InodeAttributes;
+use gfs2_ondisk::DinodeFlags;
+
+use super::kernel::{PAGE, USER};
+use super::oracle::{Bytes, Edit};
+use super::workload::{Abandoned, FILE, SimUser, UserResult};
+use crate::{FileId, NodeError, Root, SetattrRequest, UserError, WriteOptions};
+
+/// A length that exceeds the size of every file.
+const WHOLE_FILE_BYTES: usize = 1 << 22;
+/// The size of a record in the shared log file. No sector is smaller, so a full disk never truncates a record.
+const RECORD: usize = 104;
+
+pub fn bufs(bytes: &[u8]) -> Bufs {
+    std::iter::once(Buf::copy_of(bytes)).collect()
+}
+
+impl SimUser<'_> {
+    async fn fetch(&self, file: FileId, (at, len): (usize, usize), is_cached: bool) -> UserResult<Vec<u8>> {
+        let chunks = self.judge(self.node.read(file, at as u64, len as u64, is_cached).await, &[])?;
+        self.node.accessed(file);
+        Ok(chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat())
+    }
+
+    pub async fn read(&self, file: FileId, range: (usize, usize)) -> UserResult<Vec<u8>> {
+        let watch = self.oracle()?.watch(file);
+        let bytes = self.fetch(file, range, false).await?;
+        self.oracle()?.read(self.who, watch, range, &bytes);
+        Ok(bytes)
+    }
+
+    async fn read_page(&self, file: FileId, page: usize) -> UserResult {
+        let (watch, range) = (self.oracle()?.watch(file), (page * PAGE, PAGE));
+        self.life.lock_page(file, page).await;
+        let (cached, changes) =
+            self.life.inode(file, |inode| (inode.pages.get(&page).cloned(), inode.changes));
+        let bytes = match cached {
+            Some(bytes) => Ok(bytes),
+            None => self.fetch(file, range, true).await,
+        };
+        self.life.inode(file, |inode| {
+            inode
+                .pages
+                .extend(bytes.iter().filter(|_| inode.changes == changes).map(|bytes| (page, bytes.clone())));
+        });
+        self.life.unlock_page(file, page);
+        let bytes = bytes?;
+        self.oracle()?.read(self.who, watch, range, &bytes);
+        Ok(())
+    }
+
+    async fn stat(&self, file: FileId) -> UserResult {
+        if self.life.inode(file, |inode| inode.size.is_none()) {
+            self.judge(self.life.getattr(file, USER, 2000).await, &[])?;
+        }
+        if let Some(size) = self.life.inode(file, |inode| inode.size) {
+            self.oracle()?.size(self.who, file, size);
+        }
+        Ok(())
+    }
+
+    pub async fn content(&mut self) -> UserResult {
+        let (key, maps) = (self.key(false).await?, self.world.one_in(4));
+        let file = self.provide(&key, FILE).await?;
+        match self.node.open(file, maps).await {
+            // The kernel would look the name up again.
+            Err(NodeError::Refused(UserError::Stale)) => {
+                self.judge(self.node.open(file, maps).await, &[file])?
+            }
+            opened => self.judge(opened, &[file])?,
+        };
+        self.world.note(self.who, format_args!("opens {file:?}"));
+        for _ in 0..=self.world.below(6) {
+            let _ = match self.world.below(20) {
+                0..2 => self.read(file, (self.place(), self.length())).await.map(drop),
+                2..6 => self.read_page(file, self.world.below(3) as usize).await,
+                6 => self.stat(file).await,
+                7 | 8 => self.sync(file).await,
+                9 => self.remove(&key, false).await,
+                10 => self.rest(self.world.pick(&[1000, 200_000])).await,
+                _ => self.change(file, maps).await,
+            };
+            drop(self.oracle()?);
+        }
+        self.world.note(self.who, format_args!("closes {file:?}"));
+        self.node.release(file, maps);
+        Ok(())
+    }
+
+    pub async fn sync(&self, file: FileId) -> UserResult {
+        let turn = self.oracle()?.turn();
+        self.judge(self.node.sync(file, self.world.one_in(2)).await, &[])?;
+        self.oracle()?.synced(self.who, turn, Some(file));
+        Ok(())
+    }
+
+    fn place(&self) -> usize {
+        let most = if self.world.one_in(40) { 150_000 } else { self.world.pick(&[1, 300, 5000, 12_000]) };
+        let unit = self.world.pick(&[1, 1, 512, PAGE]);
+        self.world.below(most) as usize / unit * unit
+    }
+
+    fn length(&self) -> usize {
+        (1 + self.place()).next_multiple_of(self.world.pick(&[1, 1, 512, PAGE]))
+    }
+
+    fn bytes(&self, len: usize) -> Vec<u8> {
+        let (first, step) = (self.world.below(255) as usize, self.world.below(250) as usize);
+        let round: Vec<u8> = (0..251).map(|place| 1 + ((first + place * step) % 255) as u8).collect();
+        round.repeat(len / 251 + 1)[..len].to_vec()
+    }
+
+    async fn change(&self, file: FileId, maps: bool) -> UserResult {
+        if !self.oracle()?.claim(self.who, file) {
+            return Ok(());
+        }
+        let changed = self.change_claimed(file, maps).await;
+        self.oracle()?.unclaim(file);
+        changed
+    }
+
+    async fn change_claimed(&self, file: FileId, maps: bool) -> UserResult {
+        let (choice, at, len) = (self.world.below(20), self.place(), self.length());
+        // The offset of an append depends on what survived a crash.
+        if self.oracle()?.certain(file).is_none() || choice < 2 {
+            let bytes = self.read(file, (0, WHOLE_FILE_BYTES)).await?;
+            self.oracle()?.resolve(file, bytes);
+        }
+        let old = self.oracle()?.certain(file).ok_or(Abandoned)?;
+        let size = SetattrRequest { size: Some(at as u64), ..SetattrRequest::default() };
+        match choice {
+            0 | 1 => self.write(file, old.len(), self.bytes(len), true).await,
+            2..12 if maps => self.write_mapped(file, &old).await,
+            2..12 => self.write(file, at, self.bytes(len), false).await,
+            12..15 => {
+                self.edit(file, Edit::Size(at), async {
+                    self.node.set(file, &size, &Root).await.map(|_| true)
+                })
+                .await
+            }
+            15 | 16 => {
+                let punch = async { self.node.punch(file, at as u64, len as u64).await.map(|()| true) };
+                self.edit(file, Edit::Punch(at, at + len), punch).await
+            }
+            17 => {
+                let keeps = self.world.one_in(2);
+                let len = if keeps && self.world.one_in(2) { 200 * self.world.block() as usize } else { len };
+                let work = async {
+                    self.node.allocate(file, (at as u64, len as u64), keeps, 1).await.map(|()| true)
+                };
+                self.edit(file, Edit::AtLeast(if keeps { 0 } else { at + len }), work).await
+            }
+            18 => {
+                match self
+                    .node
+                    .set_flags(file, self.world.pick(&[DinodeFlags::JDATA, DinodeFlags::SYNC]), &Root)
+                    .await
+                {
+                    Err(NodeError::Refused(UserError::Invalid)) => Ok(()),
+                    set => self.judge(set, &[]),
+                }
+            }
+            _ => self.give_away(file, self.world.below(3) as u32).await,
+        }
+    }
+
+    pub async fn give_away(&self, file: FileId, uid: u32) -> UserResult {
+        let old = self.judge(self.node.stat(file).await, &[])?.uid;
+        let settings = InodeAttributes { uid: Some(uid), mode: Some(0o640), ..InodeAttributes::default() };
+        self.judge(
+            self.node.set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await,
+            &[],
+        )?;
+        for life in self.world.running().iter().filter(|life| life.who != self.who && !life.is_over.get()) {
+            let owner = life.kernel.borrow().inodes.get(&file).and_then(|inode| inode.owner);
+            let is_wrong = |(told, until)| old != uid && told != uid && until > self.world.now();
+            assert!(!owner.is_some_and(is_wrong), "{} goes by the old owner of {file:?}", life.who);
+        }
+        Ok(())
+    }
+
+    /// Applies an edit and records it in the oracle. `work` returns whether it applied the whole edit.
+    pub async fn edit(
+        &self,
+        file: FileId,
+        edit: Edit,
+        work: impl Future<Output = Result<bool, NodeError>>,
+    ) -> UserResult {
+        match &edit {
+            Edit::Write(at, bytes) => {
+                self.world.note(self.who, format_args!("{file:?}: Write({at}, {})", bytes.len()));
+            }
+            edit => self.world.note(self.who, format_args!("{file:?}: {edit:?}")),
+        }
+        self.oracle()?.begin(file, edit);
+        let done = work.await;
+        self.world.note(self.who, format_args!("{file:?}: {done:?}"));
+        self.life.inode(file, |inode| {
+            inode.invalidate();
+            inode.changes += 1;
+            inode.pages.clear();
+        });
+        self.oracle()?.finish(self.who, file, done == Ok(true));
+        self.judge(done, &[]).map(drop)
+    }
+
+    pub async fn write(&self, file: FileId, at: usize, bytes: Vec<u8>, appends: bool) -> UserResult {
+        let how = WriteOptions { appends, is_cached: self.world.one_in(2), ..WriteOptions::default() };
+        let (data, len, last) = (bufs(&bytes), bytes.len(), (at + bytes.len() - 1) / PAGE);
+        let work = async { self.node.write(file, at as u64, data, how).await.map(|written| written == len) };
+        if !how.is_cached {
+            return self.edit(file, Edit::Write(at, bytes), work).await;
+        }
+        self.life.lock_page(file, last).await;
+        let done = self.edit(file, Edit::Write(at, bytes), work).await;
+        if let (Ok(()), Some(all)) = (&done, self.oracle().ok().and_then(|mut oracle| oracle.certain(file))) {
+            let page = all.chunks(PAGE).nth(last).map(|page| (last, page.to_vec()));
+            self.life.inode(file, |inode| inode.pages.extend(page));
+        }
+        self.life.unlock_page(file, last);
+        done
+    }
+
+    async fn write_mapped(&self, file: FileId, old: &Bytes) -> UserResult {
+        let page = self.world.below(old.len().div_ceil(PAGE).clamp(1, 3) as u64) as usize;
+        self.read_page(file, page).await?;
+        self.rest(300).await?;
+        let bytes = self.life.inode(file, |inode| {
+            let there = inode
+                .pages
+                .get_mut(&page)
+                .filter(|there| !there.is_empty() && !inode.locked.contains(&page))?;
+            *there = self.bytes(there.len());
+            inode.dirty.insert(page);
+            Some(there.clone())
+        });
+        let work = async {
+            let _ = self.rest(self.world.pick(&[1000, 30_000])).await;
+            self.life.lock_page(file, page).await;
+            self.life.launder(file, page).await;
+            Ok(!self.life.inode(file, |inode| std::mem::take(&mut inode.has_failed)))
+        };
+        self.edit(file, Edit::Write(page * PAGE, bytes.ok_or(Abandoned)?), work).await
+    }
+
+    /// Appends to or reads the log file, which all users share concurrently.
+    pub async fn log(&mut self) -> UserResult {
+        let file = self.provide(&(self.node.root(), b"log".to_vec()), FILE).await?;
+        if self.world.one_in(5) { self.read_log(file).await.map(drop) } else { self.append(file).await }
+    }
+
+    pub async fn append(&self, file: FileId) -> UserResult {
+        let (tag, how) = (self.oracle()?.turn(), WriteOptions { appends: true, ..WriteOptions::default() });
+        let written = self.node.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), how).await;
+        assert_eq!(self.judge(written, &[])?, RECORD);
+        let mut oracle = self.oracle()?;
+        let turn = oracle.turn();
+        oracle.records.insert(tag, (Some(self.who), turn));
+        Ok(())
+    }
+
+    /// Verifies the log file and returns its number of records.
+    pub async fn read_log(&self, file: FileId) -> UserResult<usize> {
+        let turn = self.oracle()?.turn();
+        let (bytes, mut tags) = (self.fetch(file, (0, WHOLE_FILE_BYTES), false).await?, BTreeSet::new());
+        for record in bytes.chunks(RECORD) {
+            let tag = u64::from_be_bytes(*record.first_chunk().unwrap());
+            assert!(
+                tag != 0 && record == tag.to_be_bytes().repeat(RECORD / 8),
+                "an append is not whole: {record:?}"
+            );
+            assert!(tags.insert(tag), "an append is there twice");
+        }
+        for (tag, (by, _)) in self.oracle()?.records.iter_mut().filter(|(_, (_, since))| *since < turn) {
+            assert!(tags.contains(tag), "{} misses append {tag}", self.who);
+            by.take_if(|by| *by != self.who);
+        }
+        Ok(tags.len())
+    }
+
+    /// Reads and verifies the whole file system. No changes may run concurrently.
+    pub async fn survey(&mut self) -> UserResult {
+        let mut directories = vec![self.node.root()];
+        while let Some(at) = directories.pop() {
+            for name in self.list(at).await? {
+                let file = self.lookup(&(at, name.clone())).await?.unwrap();
+                let attributes = self.oracle()?.keys(file, true);
+                for name in attributes {
+                    self.attribute(&(file, name)).await?;
+                }
+                match name[0] {
+                    b'd' => directories.push(file),
+                    b'l' => drop(self.read_log(file).await?),
+                    _ => drop(self.read(file, (0, WHOLE_FILE_BYTES)).await?),
+                }
+            }
+        }
+        self.put_all();
+        Ok(())
+    }
+}

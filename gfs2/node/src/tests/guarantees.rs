@@ -1,0 +1,362 @@
+//! Short scenarios for the manual's guarantees other than those about file data.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::NodeId;
+use block::BlockDevice;
+use gfs2_core::FileSystem;
+use gfs2_core::file_data::InodeAttributes as Inode;
+use gfs2_core::namespace::RenameMode;
+use gfs2_ondisk::{Dinode, Owner};
+
+use super::cluster::{SimCluster, SimEvent};
+use super::data_workload::bufs;
+use super::image::FsLayout;
+use super::scenarios::{BLOCK, SECOND, by, fill, free, key, pair, remove};
+use super::sim_mount::SimMount;
+use super::simulations::{DEFAULT_WORKLOAD, conclude};
+use super::workload::{DIRECTORY, FILE};
+use crate::{
+    Caller, Capability, FileId, Glock, NodeError, NodeOptions, Root, SetattrRequest, Timestamp, UserError,
+    WriteOptions,
+};
+
+fn alone(settings: NodeOptions) -> (Rc<SimCluster>, Rc<SimMount>) {
+    let world = SimCluster::new(1, FsLayout { block_bytes: BLOCK as u32, journals: 2, groups: 6 }, settings);
+    let life = world.mount(1);
+    (world, life)
+}
+
+fn made(life: &Rc<SimMount>, name: &'static str, blocks: usize) -> FileId {
+    life.world().on(life, async move |life| fill(life, name, blocks).await).0.unwrap()
+}
+
+fn lookup(life: &Rc<SimMount>, name: &'static str) -> Option<crate::LookupResult> {
+    life.world().on(life, async |life| life.node().lookup(life.node().root(), name.as_bytes()).await).unwrap()
+}
+
+/// Changes a file's owner, including while a node with cached directory entries has failed and is not fenced.
+pub fn a_file_is_given_away(seed: u64) {
+    let (world, a, b) = pair(seed);
+    let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    by(&b, async |user| user.lookup(&key(user, "f")).await);
+    world.pass(6 * SECOND);
+    assert!(lookup(&b, "f").unwrap().lease > Some(Duration::ZERO));
+    b.inode(file, |inode| inode.owner = Some((3, world.now() + Duration::from_millis(25))));
+    by(&a, async move |user| user.give_away(file, 7).await);
+    assert_eq!(lookup(&b, "f").unwrap().lease, Some(Duration::ZERO));
+    world.pass(6 * SECOND);
+    lookup(&b, "f");
+    by(&a, async move |user| user.give_away(file, 7).await);
+    world.kill(&b, None);
+    by(&a, async move |user| user.give_away(file, 8).await);
+}
+
+#[test]
+fn no_kernel_goes_by_an_old_owner() {
+    world::each_seed(3, a_file_is_given_away);
+}
+
+/// Renames a file as mail delivery and retrieval do.
+pub fn a_lent_name_is_moved(seed: u64) {
+    let (world, a, b) = pair(seed);
+    let [from, to] =
+        ["d0", "d1"].map(|name| by(&a, async |user| user.provide(&key(user, name), DIRECTORY).await));
+    by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    world.pass(6 * SECOND);
+    let key = |at, name: &str| (at, name.as_bytes().to_vec());
+    by(&a, async move |user| {
+        user.provide(&key(from, "f"), FILE).await?;
+        user.rename_to(&key(from, "f"), key(to, "f"), RenameMode::Replace, false).await
+    });
+    by(&b, async move |user| user.rename_to(&key(to, "f"), key(to, "f1"), RenameMode::Replace, false).await);
+}
+
+#[test]
+fn no_kernel_goes_by_a_name_that_it_has_moved_and_another_node_changed() {
+    world::each_seed(3, a_lent_name_is_moved);
+}
+
+#[test]
+fn a_file_is_not_opened_by_a_name_that_a_starved_process_has_kept_good() {
+    let (world, a, b) = pair(1);
+    let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    world.pass(6 * SECOND);
+    assert!(lookup(&a, "f").unwrap().lease > Some(Duration::ZERO));
+    let open = || world.on(&a, async move |life| life.node().open(file, false).await.map(drop));
+    assert_eq!(open(), Ok(()));
+    by(&b, async |user| user.rename_to(&key(user, "f"), key(user, "f1"), RenameMode::Replace, false).await);
+    assert_eq!([open(), open()], [Err(UserError::Stale.into()), Ok(())]);
+}
+
+#[test]
+fn a_frozen_disk_has_the_totals_of_all_nodes_in_one_place() {
+    world::each_seed(20, |seed| {
+        let (world, a, b) = pair(seed);
+        for (life, name) in [(&a, "a"), (&b, "b")] {
+            made(life, name, 3);
+        }
+        world.begin(&a, async |life| fill(life, "c", 2).await);
+        world.begin(&b, async |life| fill(life, "d", 2).await);
+        world.on(&a, async |life| life.node().freeze().await).unwrap();
+        assert_eq!([&a, &b].map(|life| life.node().fs.borrow().has_sums().0), [false; 2]);
+        super::image::checked(&world.device, false);
+    });
+}
+
+#[test]
+fn what_is_committed_right_after_a_thaw_outlives_the_power() {
+    world::each_seed(20, |seed| {
+        let (world, a, b) = pair(seed);
+        let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+        world.on(&a, async |life| life.node().freeze().await).unwrap();
+        world.begin(&b, async |life| fill(life, "waits", 0).await);
+        a.node().thaw();
+        for _ in 0..3 {
+            world.begin(&a, async move |life| {
+                let user = super::workload::SimUser::new(life, DEFAULT_WORKLOAD);
+                while user.append(file).await.and(user.commit().await).is_ok() {}
+            });
+        }
+        world.reach("the glock's move", || b.node().fs.borrow().right(Glock::Freeze).is_some());
+        world.cut_power();
+        by(&world.mount(1), async move |user| user.read_log(file).await);
+    });
+}
+
+#[test]
+fn it_is_mounted_again_where_the_power_went_in_the_checkpoint_of_new_groups_or_a_new_journal() {
+    for (seed, adds_journal) in (0..16).map(|seed| (seed, seed % 4 == 0)) {
+        let world = SimCluster::new(
+            seed,
+            FsLayout { block_bytes: 512, journals: 1, groups: 4 },
+            NodeOptions::default(),
+        );
+        let life = world.mount(1);
+        let grow = async |life: &SimMount| {
+            super::workload::SimUser::new(life, DEFAULT_WORKLOAD).grow(60_000).await.is_ok()
+        };
+        if adds_journal {
+            assert!(world.on(&life, grow));
+            world.begin(&life, async |life| life.node().add_journal(8 << 20).await);
+        } else {
+            world.begin(&life, grow);
+        }
+        let node = life.node();
+        let is_committed = || node.fs.borrow().newest() == node.fs.borrow().done();
+        let is_written = || node.fs.borrow().settled() < node.fs.borrow().done();
+        world.reach("its beginning", || node.recovery.borrow().grows);
+        world.reach("its last commit", || !node.recovery.borrow().grows || is_committed() && is_written());
+        world.pass(world.below(200));
+        world.cut_power();
+        conclude(&world);
+    }
+}
+
+/// User 1, who is a member of group 1 only and has the given capability.
+pub struct TestCaller(pub Option<Capability>);
+
+impl Caller for TestCaller {
+    fn uid(&self) -> u32 {
+        1
+    }
+
+    fn is_member(&self, gid: u32) -> bool {
+        gid == 1
+    }
+
+    fn is_capable(&self, capability: Capability, _: &Dinode) -> bool {
+        self.0 == Some(capability)
+    }
+}
+
+#[test]
+fn a_change_is_judged_by_the_owner_and_the_group_that_a_file_has_now() {
+    let (world, a, b) = pair(1);
+    let (file, same) = (made(&a, "f", 0), Inode::default());
+    let [chmod, chown, chgrp] = [
+        Inode { mode: Some(0o6755), ..same },
+        Inode { uid: Some(1), ..same },
+        Inode { gid: Some(1), ..same },
+    ];
+    let touch = Inode { atime: Some(Timestamp(5, 0)), mtime: Some(Timestamp(5, 0)), ..same };
+    let cases = [
+        ((1, 1), chmod, None, Some(0o6755)),
+        ((0, 1), chmod, None, None),
+        ((0, 1), chmod, Some(Capability::Fowner), Some(0o6755)),
+        ((1, 42), chmod, None, Some(0o4755)),
+        ((1, 42), chmod, Some(Capability::Fsetid), Some(0o6755)),
+        ((0, 1), chown, None, None),
+        ((0, 1), chown, Some(Capability::Chown), Some(0o644)),
+        ((1, 42), chgrp, None, Some(0o644)),
+        ((1, 43), Inode { gid: Some(42), ..same }, None, None),
+        ((0, 1), touch, None, None),
+        ((0, 1), touch, Some(Capability::DacOverride), Some(0o644)),
+    ];
+    for ((uid, gid), settings, capability, right) in cases {
+        let given = SetattrRequest {
+            settings: Inode { uid: Some(uid), gid: Some(gid), mode: Some(0o644), ..same },
+            ..SetattrRequest::default()
+        };
+        world.on(&b, async move |life| life.node().set(file, &given, &Root).await).unwrap();
+        let changes = SetattrRequest { settings, ..SetattrRequest::default() };
+        let set =
+            world.on(&a, async move |life| life.node().set(file, &changes, &TestCaller(capability)).await);
+        assert_eq!(
+            set.map(|inode| inode.mode & 0o7777),
+            right.ok_or(UserError::NotOwner.into()),
+            "{uid}:{gid} {settings:?}"
+        );
+    }
+}
+
+#[test]
+fn who_is_killed_waits_neither_for_a_fence_nor_for_a_thaw_nor_for_quorum() {
+    let (world, a, b) = pair(1);
+    let (theirs, own) = (made(&a, "theirs", 1), made(&b, "own", 1));
+    let is_let_go = |file| {
+        let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
+        let place = Rc::clone(&result);
+        let write = async move {
+            _ = place.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await))
+        };
+        let task = b.node().spawn(write);
+        world.pass(SECOND);
+        assert!(b.node().has_task(task));
+        b.node().kill(task);
+        assert_eq!(world.finish(&result), Err(NodeError::Interrupted));
+    };
+    world.on(&b, async |life| life.node().freeze().await).unwrap();
+    is_let_go(own);
+    b.node().thaw();
+    b.has_lease.set(false);
+    is_let_go(own);
+    b.has_lease.set(true);
+    world.on(&a, async move |life| life.node().set(theirs, &SetattrRequest::default(), &Root).await).unwrap();
+    world.kill(&a, None);
+    is_let_go(theirs);
+    world.after(0, SimEvent::Fence(a.who));
+    for file in [theirs, own] {
+        assert_eq!(
+            world.on(&b, async move |life| life.node().read(file, 0, 1, false).await).unwrap()[0][..],
+            [7]
+        );
+    }
+}
+
+#[test]
+fn a_write_that_a_crash_took_does_not_show_in_a_gap() {
+    const PIECES: u64 = 100;
+    let (world, a, b) = pair(1);
+    let (file, block) = (made(&a, "f", 1), BLOCK as u64);
+    world.on(&b, async move |life| {
+        for piece in 1..=PIECES {
+            life.node().allocate(file, (2 * piece * block, block), true, 0).await.unwrap();
+        }
+    });
+    world.on(&a, async move |life| {
+        life.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
+        for piece in 1..=PIECES {
+            life.node()
+                .write(file, 2 * piece * block, bufs(&[9; BLOCK]), WriteOptions::default())
+                .await
+                .unwrap();
+        }
+    });
+    world.kill(&a, Some(0));
+    let read = world.on(&b, async move |life| {
+        assert_eq!(life.node().stat(file).await.unwrap().size, block);
+        life.node().write(file, 2 * PIECES * block + 100, bufs(&[0]), WriteOptions::default()).await.unwrap();
+        life.node().read(file, block, 2 * PIECES * block, false).await.unwrap()
+    });
+    assert!(read.len() > PIECES as usize && read.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)));
+}
+
+/// Counts the disk blocks that hold the pattern written by [`fill`]. Discarded blocks are excluded, because the disk may retain
+/// their data.
+fn filled(life: &SimMount) -> usize {
+    let world = life.world();
+    let is_filled = |at: &u64| {
+        let mut block = [0; BLOCK];
+        world.device.visible(*at, &mut block);
+        block == [7; BLOCK] && !life.discarded.borrow().iter().any(|bytes| bytes.contains(at))
+    };
+    (0..world.device.geometry().size_bytes).step_by(BLOCK).filter(is_filled).count()
+}
+
+#[test]
+fn the_disk_is_told_of_free_blocks_at_once_or_when_asked() {
+    for discards in [true, false] {
+        let (world, life) = alone(NodeOptions { discards, ..NodeOptions::default() });
+        for (name, blocks) in [("stays", 30), ("goes", 300)] {
+            made(&life, name, blocks);
+        }
+        world.on(&life, async |life| remove(life, "goes").await).unwrap();
+        world.pass(20 * SECOND);
+        assert_eq!(filled(&life), if discards { 30 } else { 330 });
+        let trim = |least| world.on(&life, async move |life| life.node().trim(0..u64::MAX, least).await);
+        assert_eq!(trim(u64::MAX), Ok(0));
+        assert_eq!(trim(0), Ok(free(&life) as u64 * BLOCK as u64));
+        assert_eq!(filled(&life), 30);
+    }
+}
+
+#[test]
+fn with_dirsync_names_outlive_the_power() {
+    let (world, life) = alone(NodeOptions { is_dirsync: true, ..NodeOptions::default() });
+    made(&life, "f", 0);
+    world.cut_power();
+    let life = world.mount(1);
+    assert!(lookup(&life, "f").is_some());
+    world.on(&life, async |life| remove(life, "f").await).unwrap();
+    world.cut_power();
+    assert!(lookup(&world.mount(1), "f").is_none());
+}
+
+#[test]
+fn the_log_tells_once_of_an_owner_beyond_the_warning() {
+    let (world, a, _b) = pair(1);
+    world.on(&a, async |life| life.node().set_quota(Owner::Group(1), [None, Some(20), None]).await).unwrap();
+    let warnings = || a.lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
+    made(&a, "f", 19);
+    assert_eq!(warnings(), 0);
+    made(&a, "g", 19);
+    assert_eq!(warnings(), 1);
+}
+
+#[test]
+fn another_file_system_does_not_get_into_the_lockspace() {
+    let (world, a) = alone(NodeOptions { node: Some(NodeId(0)), ..NodeOptions::default() });
+    let mount_another = || {
+        let life = world.boot(2);
+        let (mut system, options) = (life.node().system(Clone::clone), life.node().settings().options(0));
+        system.superblock.uuid[3] ^= 2;
+        life.node().fs.replace(FileSystem::watch(system, options));
+        world.on(&life, async |life| life.mount().await)
+    };
+    assert!(mount_another().unwrap_err().to_string().contains("the same lock table and another UUID"));
+    world.unmount(&a);
+    assert_eq!(mount_another(), Ok(()));
+}
+
+#[test]
+fn few_of_many_new_files_and_few_of_many_removals_wait_for_a_glock() {
+    const FILES: u64 = 600;
+    let (world, a, b) = pair(1);
+    let waits = |life: &SimMount| life.node().status().counts.waits.count();
+    world.on(&a, async |life| {
+        for number in 0..FILES {
+            assert_eq!(fill(life, &format!("f{number}"), 0).await.1, None);
+            life.node().sleep(Duration::from_micros(100)).await.unwrap();
+        }
+    });
+    world.on(&b, async |life| {
+        for number in 0..FILES {
+            remove(life, &format!("f{number}")).await.unwrap();
+        }
+    });
+    assert!(waits(&a) < FILES / 10 && waits(&b) < FILES / 4, "{} and {}", waits(&a), waits(&b));
+    conclude(&world);
+}

@@ -1,0 +1,187 @@
+//! A model lock manager that follows the rules of ha/dlm. It has no notion of time; the simulation delivers its messages.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use base::random::SeededRandom;
+use world::RandomExt;
+
+use crate::{Glock, GlockMode, GlockRequest, GlockValue, NodeEvent};
+
+/// The index of one mount on one node.
+pub type MountIndex = usize;
+
+#[derive(Debug, Default)]
+struct LockResource {
+    /// For each holder, the granted mode and the highest blocked mode that it has been notified of since the grant.
+    holders: BTreeMap<MountIndex, (Option<GlockMode>, Option<GlockMode>)>,
+    queue: VecDeque<(MountIndex, GlockMode)>,
+    /// A shared holder that waits, ahead of the queue, to convert to exclusive. The conversion fails as soon as another node also
+    /// requests exclusive mode.
+    upgrade: Option<MountIndex>,
+    is_spoilt: bool,
+    value: GlockValue,
+}
+
+fn excludes(held: Option<GlockMode>, wanted: GlockMode) -> bool {
+    held.is_some_and(|held| held.max(wanted) == GlockMode::Exclusive)
+}
+
+impl LockResource {
+    fn is_free(&self, who: MountIndex, mode: GlockMode) -> bool {
+        !self.holders.iter().any(|(other, (held, _))| *other != who && excludes(*held, mode))
+    }
+
+    fn waits_no_more(&mut self, who: MountIndex) {
+        self.queue.retain(|(other, _)| *other != who);
+        self.upgrade.take_if(|other| *other == who);
+    }
+
+    fn grant(&mut self, who: MountIndex, glock: Glock, mode: GlockMode) -> (MountIndex, Glock, NodeEvent) {
+        self.holders.insert(who, (Some(mode), None));
+        (who, glock, NodeEvent::Granted(glock, mode, Some(self.value).filter(|_| !self.is_spoilt)))
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct ModelLockManager {
+    resources: BTreeMap<Glock, LockResource>,
+    pub feared: BTreeSet<MountIndex>,
+    /// One bit for each shard of glocks whose master has failed and is not yet fenced.
+    stalled: u8,
+    pub out: Vec<(MountIndex, Glock, NodeEvent)>,
+}
+
+impl ModelLockManager {
+    fn is_stalled(&self, glock: Glock) -> bool {
+        self.stalled & family(glock) != 0
+    }
+
+    pub fn take(&mut self, who: MountIndex, wish: GlockRequest, random: &mut SeededRandom) {
+        let glock = about(wish);
+        let is_stalled = self.is_stalled(glock);
+        let resource = self.resources.entry(glock).or_default();
+        let held = resource.holders.get(&who).and_then(|(held, _)| *held);
+        assert!(resource.queue.iter().all(|(other, _)| *other != who), "{who}: {wish:?} while it waits");
+        assert_ne!(resource.upgrade, Some(who), "{wish:?} while it waits");
+        match wish {
+            GlockRequest::Get(_, mode) => {
+                assert_eq!(held, None, "{who}: {wish:?}");
+                resource.queue.push_back((who, mode));
+            }
+            GlockRequest::Try(..) if held.is_some() && resource.upgrade.is_none() && !random.one_in(3) => {
+                resource.upgrade = Some(who);
+            }
+            GlockRequest::Try(_, mode) => {
+                let is_next = resource.queue.is_empty() || held.is_some() && random.one_in(2);
+                let is_free =
+                    !is_stalled && is_next && resource.upgrade.is_none() && resource.is_free(who, mode);
+                self.out.push(if is_free {
+                    resource.grant(who, glock, mode)
+                } else {
+                    (who, glock, NodeEvent::Busy(glock))
+                });
+            }
+            GlockRequest::Lower(_, to, value) => {
+                assert!(held.is_some() && to <= held, "{who}: {wish:?} with {held:?}");
+                if let Some(value) = value {
+                    assert_eq!(held, Some(GlockMode::Exclusive), "{who}: {wish:?}");
+                    (resource.value, resource.is_spoilt) = (value, false);
+                }
+                resource.holders.entry(who).and_modify(|(held, _)| *held = to);
+            }
+            GlockRequest::Drop(_) => {
+                resource.holders.remove(&who);
+                self.out.push((who, glock, NodeEvent::Gone(glock)));
+            }
+        }
+        self.settle(glock, random);
+    }
+
+    fn settle(&mut self, glock: Glock, random: &mut SeededRandom) {
+        if self.is_stalled(glock) {
+            return;
+        }
+        let resource = self.resources.entry(glock).or_default();
+        if let Some(who) = resource.upgrade.take() {
+            if resource.is_free(who, GlockMode::Exclusive) {
+                self.out.push(resource.grant(who, glock, GlockMode::Exclusive));
+            } else if resource.queue.iter().any(|(_, mode)| *mode == GlockMode::Exclusive) {
+                self.out.push((who, glock, NodeEvent::Busy(glock)));
+            } else {
+                resource.upgrade = Some(who);
+            }
+        }
+        while let Some((who, mode)) = resource
+            .queue
+            .front()
+            .copied()
+            .filter(|(who, mode)| resource.upgrade.is_none() && resource.is_free(*who, *mode))
+        {
+            resource.queue.pop_front();
+            self.out.push(resource.grant(who, glock, mode));
+        }
+        let upgrade = resource.upgrade.map(|who| (who, GlockMode::Exclusive));
+        for (asker, mode) in upgrade.iter().chain(&resource.queue) {
+            for (who, (held, told)) in &mut resource.holders {
+                if who != asker && excludes(*held, *mode) && *told < Some(*mode) {
+                    *told = Some(*mode);
+                    self.out.push((*who, glock, NodeEvent::Wanted(glock, *mode)));
+                }
+            }
+        }
+        if resource.holders.is_empty() && resource.queue.is_empty() && random.one_in(2) {
+            self.resources.remove(&glock);
+        }
+    }
+
+    /// Handles the failure of a node that was the master of the shards in `families`.
+    pub fn fear(&mut self, who: MountIndex, families: u8, random: &mut SeededRandom) {
+        self.feared.insert(who);
+        self.stalled |= families;
+        self.resources.values_mut().for_each(|resource| resource.waits_no_more(who));
+        self.settle_all(random);
+    }
+
+    /// Releases the locks of a node that has left or has been fenced.
+    pub fn free(&mut self, who: MountIndex, random: &mut SeededRandom) {
+        self.feared.remove(&who);
+        if self.feared.is_empty() {
+            self.stalled = 0;
+        }
+        for resource in self.resources.values_mut() {
+            resource.waits_no_more(who);
+            let had = resource.holders.remove(&who);
+            resource.is_spoilt |= matches!(had, Some((Some(GlockMode::Exclusive), _)));
+        }
+        self.settle_all(random);
+    }
+
+    fn settle_all(&mut self, random: &mut SeededRandom) {
+        self.resources
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|glock| self.settle(glock, random));
+    }
+
+    /// Describes the waiters and holders of each contended glock.
+    pub fn waits(&self) -> String {
+        let waited = self.resources.iter().filter(|(_, resource)| !resource.queue.is_empty());
+        waited.map(|(glock, r)| format!("{glock:?}: {:?} wait for {:?}\n", r.queue, r.holders)).collect()
+    }
+}
+
+/// Returns the bit of the glock's shard. Glocks in the same shard have the same master.
+pub fn family(glock: Glock) -> u8 {
+    let (kind, number) = glock.numbers();
+    1 << ((u64::from(kind) + number) % 8)
+}
+
+pub fn about(wish: GlockRequest) -> Glock {
+    let (GlockRequest::Get(glock, _)
+    | GlockRequest::Try(glock, _)
+    | GlockRequest::Lower(glock, ..)
+    | GlockRequest::Drop(glock)) = wish;
+    glock
+}

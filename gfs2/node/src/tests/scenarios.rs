@@ -1,0 +1,544 @@
+//! Short scenarios based on problems that GFS2 users have encountered.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::NodeId;
+use block::{BlockDevice, Buf, Request};
+use gfs2_core::namespace::NewInode;
+use gfs2_ondisk::{Dinode, DinodeFlags, Owner};
+use world::disk::{Fault, FaultEffect, FaultScope};
+
+use super::cluster::{DISK_DRAIN_MICROS, SimCluster, SimEvent};
+use super::data_workload::bufs;
+use super::image::{FsLayout, checked};
+use super::lock_manager::family;
+use super::sim_mount::SimMount;
+use super::simulations::{DEFAULT_WORKLOAD, conclude};
+use super::workload::{DIRECTORY, FILE, SimUser, UserResult};
+use crate::{CreateRequest, FileId, Glock, NodeError, NodeOptions, QuotaMode, Root, UserError, WriteOptions};
+
+pub const BLOCK: usize = 4096;
+pub const SECOND: u64 = 1_000_000;
+
+fn cluster(seed: u64, journals: u32) -> Rc<SimCluster> {
+    let settings = NodeOptions {
+        node: Some(NodeId(0)),
+        has_acls: true,
+        quotas: QuotaMode::On,
+        ..NodeOptions::default()
+    };
+    SimCluster::new(seed, FsLayout { block_bytes: BLOCK as u32, journals, groups: 6 }, settings)
+}
+
+pub fn pair(seed: u64) -> (Rc<SimCluster>, Rc<SimMount>, Rc<SimMount>) {
+    let world = cluster(seed, 2);
+    let (a, b) = (world.mount(1), world.mount(2));
+    (world, a, b)
+}
+
+/// Runs `work` as a simulated user and expects it to succeed.
+pub fn by<T: 'static>(
+    life: &Rc<SimMount>,
+    work: impl AsyncFnOnce(&mut SimUser<'_>) -> UserResult<T> + 'static,
+) -> T {
+    let done = life.world().on(life, async |life| {
+        let mut user = SimUser::new(life, DEFAULT_WORKLOAD);
+        let done = work(&mut user).await;
+        user.put_all();
+        done.ok()
+    });
+    done.expect("it was given up")
+}
+
+pub fn key(user: &SimUser<'_>, name: &str) -> (FileId, Vec<u8>) {
+    (user.node.root(), name.into())
+}
+
+/// Creates a file owned by user 1, bypassing the oracle, and writes up to `blocks` blocks to it. Returns the file and the error,
+/// if any, that stopped the writes.
+pub async fn fill(life: &SimMount, name: &str, blocks: usize) -> (Option<FileId>, Option<NodeError>) {
+    let (node, new) = (life.node(), NewInode { mode: FILE, uid: 1, gid: 1, ..NewInode::default() });
+    let file = match node.create(node.root(), name.as_bytes(), &CreateRequest { new, umask: 0 }).await {
+        Ok(found) => FileId::of(found.inode.inum),
+        Err(e) => return (None, Some(e)),
+    };
+    let mut refusal = None;
+    for index in 0..blocks {
+        refusal =
+            node.write(file, (index * BLOCK) as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await.err();
+        if refusal.is_some() {
+            break;
+        }
+    }
+    node.forget(file, 1);
+    (Some(file), refusal)
+}
+
+pub async fn remove(life: &SimMount, name: &str) -> Result<(), NodeError> {
+    life.node().remove(life.node().root(), name.as_bytes(), false).await
+}
+
+pub fn free(life: &Rc<SimMount>) -> i64 {
+    let totals = async |life: &SimMount| life.node().fold_sums().await.and(life.node().statfs().await);
+    life.world().on(life, totals).unwrap().free
+}
+
+#[test]
+fn a_reader_has_its_turn_beside_a_busy_writer() {
+    let (world, a, b) = pair(2);
+    let (rounds, ends) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+    let (counted, ended) = (Rc::clone(&rounds), Rc::clone(&ends));
+    world.begin(&a, async move |life| {
+        while !ended.get() {
+            assert_eq!((fill(life, "f", 0).await.1, remove(life, "f").await), (None, Ok(())));
+            counted.set(counted.get() + 1);
+            life.node().sleep(Duration::from_micros(300)).await.unwrap();
+        }
+    });
+    for _ in 0..20 {
+        world.pass(5000);
+        let began = world.now();
+        world.on(&b, async |life| life.node().list(life.node().root(), 0, 100, true).await).unwrap();
+        assert!(world.now() - began < Duration::from_secs(1));
+    }
+    assert!(rounds.get() >= 10, "the writer has made {} names", rounds.get());
+    ends.set(true);
+    world.pass(SECOND);
+}
+
+#[test]
+fn the_first_node_after_a_power_cut_replays_all_journals() {
+    let world = cluster(8, 3);
+    for life in [1, 2, 3].map(|id| world.mount(id)) {
+        world.begin(&life, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(1000).await);
+    }
+    world.pass(SECOND);
+    let is_live = |life: &Rc<SimMount>| {
+        let (node, status) = (life.node(), life.node().status());
+        let fs = node.fs.borrow();
+        fs.done() > fs.settled() && !status.is_frozen
+    };
+    world.reach("three journals with something to replay", || world.running().iter().all(is_live));
+    world.cut_power();
+    let first = world.mount(2);
+    assert!(first.node().status().counts.replays == 3);
+    world.on(&first, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(200).await);
+    conclude(&world);
+}
+
+#[test]
+fn a_wrong_count_of_blocks_takes_one_mount_away_and_no_more() {
+    let (world, a, b) = pair(9);
+    let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
+    world.unmount(&b);
+    let (mut block, at) = (vec![0; BLOCK], file.block() * BLOCK as u64);
+    world.device.visible(at, &mut block);
+    Dinode { blocks: 9, ..Dinode::read(&block) }.write(&mut block);
+    let channel = world.device.open(&block::ChannelContext::hostless()).unwrap();
+    channel.submit(Request::write(at, std::iter::once(Buf::copy_of(&block)).collect(), true));
+    world.pass(SECOND);
+    let b = world.mount(2);
+    a.is_hurt.set(true);
+    b.is_hurt.set(true);
+    world.on(&a, async |life| remove(life, "bad").await).unwrap();
+    world.reach("the withdrawal", || a.is_out.get());
+    let words = a.node().status().withdrawn.unwrap();
+    assert!(
+        [&format!("block {}", file.block()), "di_blocks", "fsck.gfs2"]
+            .iter()
+            .all(|word| words.contains(word)),
+        "{words}"
+    );
+    world.pass(SECOND);
+    let a = world.boot(1);
+    a.is_hurt.set(true);
+    world.on(&a, async |life| life.mount().await).unwrap();
+    for (life, name) in [(b, "b"), (a, "a")] {
+        world.pass(SECOND);
+        assert_eq!(world.on(&life, async |life| fill(life, name, 2).await).1, None);
+    }
+}
+
+#[test]
+fn a_fence_that_fails_holds_up_only_what_the_lost_node_had() {
+    let (world, a, b) = pair(12);
+    let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(life, name)| {
+        by(life, async move |user| {
+            let at = user.provide(&key(user, name), DIRECTORY).await?;
+            let file = user.provide(&(at, b"f".into()), FILE).await?;
+            user.write(file, 0, vec![1; 9000], false).await?;
+            user.commit().await.map(|()| (at, file))
+        })
+    });
+    world.kill(&a, None);
+    world.pass(SECOND);
+    let held_up = world.begin(&b, async move |life| life.node().stat(theirs.1).await);
+    by(&b, async move |user| {
+        let file = user.provide(&(own.0, b"f2".into()), FILE).await?;
+        user.write(file, 0, vec![2; 9000], false).await?;
+        user.sync(file).await
+    });
+    world.pass(11 * SECOND);
+    assert!(held_up.borrow().is_none());
+    assert!(b.node().waits_for().unwrap().starts_with("the fencing of node 1, lost 1"));
+    assert!(
+        b.lines.borrow().iter().any(|line| line.contains("has been waited for 10 s: the fencing of node 1"))
+    );
+    world.after(0, SimEvent::Fence(a.who));
+    assert_eq!(world.finish(&held_up).unwrap().size, 9000);
+    conclude(&world);
+}
+
+/// Each node accesses a file once, at about the same time, and then stays idle, so that no later request can mask a lost glock
+/// request.
+pub fn wishes_cross(seed: u64) {
+    let world = cluster(seed, 3);
+    let lives = [1, 2, 3].map(|id| world.mount(id));
+    let file = by(&lives[0], async |user| user.provide(&key(user, "log"), FILE).await);
+    for _ in 0..100 {
+        let once = async move |life: &SimMount| {
+            let user = SimUser::new(life, DEFAULT_WORKLOAD);
+            user.rest(1500).await?;
+            if user.world.one_in(2) { user.append(file).await } else { user.read_log(file).await.map(drop) }
+        };
+        let all = lives.each_ref().map(|life| world.begin(life, once));
+        assert!(all.iter().all(|one| world.finish(one).is_ok()));
+    }
+    conclude(&world);
+}
+
+#[test]
+fn no_wish_for_a_glock_is_lost_in_any_order() {
+    world::each_seed(5, wishes_cross);
+}
+
+/// One node is fenced while the master of its journal's glock is still unfenced.
+pub fn two_are_lost(seed: u64) {
+    let world = cluster(seed, 3);
+    let [a, b, c] = [1, 2, 3].map(|id| world.mount(id));
+    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    by(&c, async move |user| user.read_log(file).await);
+    by(&a, async move |user| user.append(file).await.and(user.commit().await));
+    world.after(0, SimEvent::Fear(b.who, family(Glock::Journal(0))));
+    world.pass(1);
+    world.kill(&b, Some(2 * SECOND));
+    world.kill(&a, None);
+    world.after(DISK_DRAIN_MICROS, SimEvent::Fence(a.who));
+    assert_eq!(by(&c, async move |user| user.read_log(file).await), 1);
+    conclude(&world);
+}
+
+#[test]
+fn a_journal_is_replayed_although_its_glock_was_refused() {
+    two_are_lost(0);
+}
+
+/// The disk stalls an append while a commit is requested, and then power is cut.
+pub fn content_is_late(seed: u64) {
+    let world = cluster(seed, 2);
+    let life = world.mount(1);
+    let file = by(&life, async |user| {
+        let file = user.provide(&key(user, "log"), FILE).await?;
+        for _ in 0..50 {
+            user.append(file).await?;
+        }
+        user.commit().await.map(|()| file)
+    });
+    world.device.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
+    world.begin(&life, async move |life| SimUser::new(life, DEFAULT_WORKLOAD).append(file).await);
+    world.pass(DISK_DRAIN_MICROS);
+    world.begin(&life, async |life| life.node().commit().await);
+    world.pass(SECOND);
+    world.cut_power();
+    assert_eq!(by(&world.mount(2), async move |user| user.read_log(file).await), 50);
+}
+
+#[test]
+fn a_commit_waits_for_the_content_that_it_speaks_of() {
+    world::each_seed(3, content_is_late);
+}
+
+#[test]
+fn nodes_keep_to_their_own_groups_of_a_disk_that_fills() {
+    let (world, a, b) = pair(14);
+    let before = free(&a) as usize;
+    let fills = [(&a, "a"), (&b, "b")]
+        .map(|(life, name)| world.begin(life, async move |life| fill(life, name, before * 485 / 1000).await));
+    assert_eq!(fills.map(|fill| world.finish(&fill).1), [None, None]);
+    let moves = |life: &Rc<SimMount>| {
+        life.node()
+            .glocks(|view| matches!(view.glock, Glock::Group(_)))
+            .iter()
+            .map(|view| view.moves)
+            .sum::<u32>()
+    };
+    assert!(moves(&a) + moves(&b) < before as u32 / 20, "groups moved {} and {} times", moves(&a), moves(&b));
+}
+
+#[test]
+fn the_last_free_block_can_be_used() {
+    let (world, a, b) = pair(15);
+    world.on(&a, async |life| {
+        let mut count = 0;
+        while fill(life, &format!("f{count}"), 1).await.1.is_none() {
+            count += 1;
+        }
+        for number in (0..count).step_by(2) {
+            remove(life, &format!("f{number}")).await.unwrap();
+        }
+    });
+    world.pass(SECOND);
+    assert_eq!(
+        world.on(&b, async |life| fill(life, "large", usize::MAX).await).1,
+        Some(UserError::NoSpace.into())
+    );
+    free(&a);
+    assert!(free(&b) <= 1);
+}
+
+#[test]
+fn totals_are_right_after_a_crash() {
+    let (world, a, b) = pair(16);
+    let before = free(&b);
+    world.on(&a, async |life| fill(life, "f", 300).await);
+    assert!(free(&a) < before - 300);
+    world.on(&a, async |life| remove(life, "f").await).unwrap();
+    world.pass(SECOND / 2);
+    world.on(&a, async |life| life.node().commit().await).unwrap();
+    world.kill(&a, Some(0));
+    world.pass(SECOND);
+    assert_eq!(free(&b), before);
+}
+
+#[test]
+fn a_file_that_a_dead_node_had_open_is_freed_once() {
+    let (world, a, b) = pair(17);
+    let before = free(&b);
+    world.on(&a, async |life| fill(life, "f", 300).await);
+    let file = world.on(&a, async |life| {
+        let found = life.node().lookup(life.node().root(), b"f").await.unwrap().unwrap();
+        FileId::of(life.node().open(FileId::of(found.inode.inum), false).await.unwrap().inum)
+    });
+    world.on(&b, async |life| remove(life, "f").await).unwrap();
+    world.pass(2 * SECOND);
+    assert_eq!(
+        world.on(&a, async move |life| life.node().read(file, 0, 1, false).await).unwrap()[0][..],
+        [7]
+    );
+    world.kill(&a, Some(0));
+    world.pass(SECOND);
+    assert_eq!(free(&b), before);
+    conclude(&world);
+}
+
+#[test]
+fn two_nodes_pass_a_quota_by_a_quarter_at_most() {
+    let (world, a, b) = pair(18);
+    world.on(&a, async |life| life.node().set_quota(Owner::User(1), [Some(400), None, None]).await).unwrap();
+    let fills = [(&a, "a"), (&b, "b")]
+        .map(|(life, name)| world.begin(life, async move |life| fill(life, name, usize::MAX).await));
+    assert_eq!(
+        fills.map(|fill| world.finish(&fill).1),
+        [Some(UserError::Quota.into()), Some(UserError::Quota.into())]
+    );
+    for life in [&a, &b] {
+        assert_eq!(life.lines.borrow().iter().filter(|line| *line == "quota exceeded for user 1").count(), 1);
+    }
+    world.unmount(&b);
+    let counted = world.on(&a, async |life| life.node().quota(Owner::User(1)).await).unwrap().value;
+    world.unmount(&a);
+    assert_eq!(checked(&world.device, false).usage[&Owner::User(1)], counted as u64);
+    assert!((399..=500).contains(&counted), "{counted}");
+}
+
+#[test]
+fn owner_without_a_limit_does_not_wait_for_the_quota_file_of_an_unfenced_node() {
+    let (world, a, b) = pair(18);
+    let file = world.on(&a, async |life| fill(life, "a", 4).await).0.unwrap();
+    world.on(&a, async |life| life.node().lookup(life.node().root(), b"a").await).unwrap();
+    world.pass(3 * SECOND);
+    world.on(&b, async |life| life.node().set_quota(Owner::User(2), [Some(400), None, None]).await).unwrap();
+    world.kill(&b, None);
+    let append = async move |life: &SimMount| {
+        life.node().write(file, 4 * BLOCK as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await
+    };
+    world.on(&a, append).unwrap();
+}
+
+#[test]
+fn lookup_finishes_an_interrupted_truncate() {
+    let world = SimCluster::new(
+        1,
+        FsLayout { block_bytes: BLOCK as u32, journals: 1, groups: 6 },
+        NodeOptions::default(),
+    );
+    let life = world.mount(1);
+    by(&life, async |user| user.grow(6000).await);
+    let file = world.on(&life, async |life| fill(life, "f", 4200).await).0.unwrap();
+    let first_step =
+        move |change: &mut gfs2_core::FsChange<'_>| gfs2_core::file_data::truncate(change, file.block(), 0);
+    let is_done =
+        world.on(&life, async move |life| life.node().change(crate::retry::OpContext::OWN, first_step).await);
+    assert_eq!(is_done, Ok(false));
+    world.on(&life, async |life| life.node().lookup(life.node().root(), b"f").await).unwrap();
+    world.pass(SECOND);
+    let inode = world.on(&life, async move |life| life.node().stat(file).await).unwrap();
+    assert_eq!((inode.blocks, inode.has(DinodeFlags::TRUNCATING)), (1, false));
+}
+
+#[test]
+fn a_node_without_a_journal_gets_one_once_the_disk_has_grown() {
+    let (world, a, b) = pair(19);
+    assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
+    let add = || world.on(&a, async |life| life.node().add_journal(8 << 20).await);
+    assert_eq!(add(), Err(UserError::NoSpace.into()));
+    by(&b, async |user| user.grow(2048).await);
+    assert_eq!(add(), Ok(2));
+    let c = world.mount(3);
+    assert_eq!(c.node().status().jid, Some(2));
+    world.on(&c, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(30).await);
+    world.kill(&c, Some(0));
+    conclude(&world);
+}
+
+#[test]
+fn a_journal_without_room_gives_back_all_that_it_took() {
+    let world =
+        SimCluster::new(19, FsLayout { block_bytes: 512, journals: 1, groups: 1 }, NodeOptions::default());
+    let life = world.mount(1);
+    by(&life, async |user| user.grow(6000).await);
+    let before = free(&life);
+    assert_eq!(
+        world.on(&life, async |life| life.node().add_journal(8 << 20).await),
+        Err(UserError::NoSpace.into())
+    );
+    assert_eq!(free(&life), before);
+    conclude(&world);
+}
+
+#[test]
+fn appends_of_two_nodes_are_all_there_and_whole() {
+    let (world, a, b) = pair(21);
+    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let appends = [&a, &a, &b, &b].map(|life| {
+        world.begin(life, async move |life| {
+            for _ in 0..250 {
+                assert!(SimUser::new(life, DEFAULT_WORKLOAD).append(file).await.is_ok());
+            }
+        })
+    });
+    appends.iter().for_each(|append| world.finish(append));
+    assert_eq!(by(&b, async move |user| user.read_log(file).await), 1000);
+}
+
+#[test]
+fn content_that_goes_through_the_journal_fills_it_many_times() {
+    world::each_seed(3, |seed| {
+        let (world, a, _b) = pair(seed);
+        for name in ["f0", "f1", "f2", "f3", "f4"] {
+            world.begin(&a, async move |life| {
+                let mut user = SimUser::new(life, DEFAULT_WORKLOAD);
+                let file = user.provide(&key(&user, name), FILE).await?;
+                user.judge(user.node.set_flags(file, DinodeFlags::JDATA, &Root).await, &[])?;
+                assert!(user.oracle()?.claim(user.who, file));
+                for byte in 1..=12 {
+                    user.write(file, 0, vec![byte; 700_000], false).await?;
+                    user.sync(file).await?;
+                }
+                UserResult::Ok(())
+            });
+        }
+        world.reach("three checkpoints", || a.node().status().counts.checkpoints >= 3);
+        world.pass(world.below(3000));
+        world.cut_power();
+        conclude(&world);
+    });
+}
+
+#[test]
+fn a_spectator_sees_what_others_write_and_writes_nothing() {
+    let (world, a, b) = pair(3);
+    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let spectator =
+        world.boot_with(3, &NodeOptions { is_spectator: true, is_read_only: true, ..world.settings.clone() });
+    world.on(&spectator, async |life| life.mount().await).unwrap();
+    for (count, life) in [(1, &b), (2, &a)] {
+        by(life, async move |user| user.append(file).await.and(user.commit().await));
+        world.kill(life, Some(0));
+        world.pass(SECOND);
+        let read = world.begin(&spectator, async move |life| {
+            SimUser::new(life, DEFAULT_WORKLOAD).read_log(file).await.ok()
+        });
+        if count == 2 {
+            world.pass(5 * SECOND);
+            assert!(read.borrow().is_none(), "nobody has replayed the journal");
+            world.mount(1);
+        }
+        assert_eq!(world.finish(&read), Some(count));
+    }
+    assert_eq!(
+        world.on(&spectator, async |life| fill(life, "f", 1).await).1,
+        Some(UserError::ReadOnly.into())
+    );
+}
+
+/// The workload of one of two nodes that contend for a directory and a file.
+async fn short_story(mut user: SimUser<'_>) -> UserResult {
+    let (name, byte) = (key(&user, "f"), user.who as u8 + 1);
+    let own = user.provide(&key(&user, &format!("f{byte}")), FILE).await?;
+    assert!(user.oracle()?.claim(user.who, own));
+    user.write(own, 100, vec![byte; 9000], false).await?;
+    user.sync(own).await?;
+    user.provide(&name, FILE).await?;
+    user.write(own, 8000, vec![byte + 2; 5000], false).await?;
+    user.remove(&name, false).await?;
+    user.commit().await
+}
+
+/// Crashes one node, or all nodes, at the given write, and crashes the node that replays the journal at a later write. Returns
+/// whether the workload reached that write.
+fn crash_at(write: u64, is_total: bool) -> bool {
+    let (world, a, b) = pair(4);
+    for life in [&a, &b] {
+        world.begin(life, async |life| short_story(SimUser::new(life, DEFAULT_WORKLOAD)).await.is_ok());
+    }
+    let until = |more: u64| {
+        let last = world.writes.get() + more;
+        world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last)
+    };
+    let is_cut = until(write);
+    if is_total {
+        world.cut_power();
+        world.begin(&world.boot(1), async |life| life.mount().await);
+    } else {
+        world.kill(&a, Some(0));
+    }
+    until(1 + write % 9);
+    world.cut_power();
+    conclude(&world);
+    is_cut
+}
+
+#[test]
+fn a_crash_at_each_write_loses_nothing_that_was_synced_or_seen() {
+    let writes = (1..).take_while(|write| crash_at(*write, true) & crash_at(*write, false)).count();
+    assert!(writes > 10, "{writes}");
+}
+
+#[test]
+fn a_replay_can_be_cut_off_at_each_of_its_writes() {
+    let cut_at = |write: u64| {
+        let (world, a, _) = pair(5);
+        assert!(world.on(&a, async |life| short_story(SimUser::new(life, DEFAULT_WORKLOAD)).await.is_ok()));
+        world.cut_power();
+        let last = world.writes.get() + write;
+        world.begin(&world.boot(2), async |life| life.mount().await);
+        let is_cut = world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last);
+        world.cut_power();
+        conclude(&world);
+        is_cut
+    };
+    assert!((1..).take_while(|write| cut_at(*write)).count() > 2);
+}

@@ -1,0 +1,439 @@
+//! Random namespace and administrative operations by simulated users, checked by the oracle.
+
+use std::cell::RefMut;
+use std::rc::Rc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use gfs2_core::acl;
+use gfs2_core::namespace::{NewInode, RenameMode};
+use gfs2_core::xattr::XattrPrecondition;
+use gfs2_ondisk::Owner;
+
+use super::cluster::SimCluster;
+use super::image::{GROUP, checked};
+use super::lock_manager::MountIndex;
+use super::oracle::{Key, Oracle};
+use super::sim_mount::SimMount;
+use crate::{
+    CreateRequest, FileId, FileLockHolder, LookupResult, Node, NodeError, RangeLock, Root, UserError,
+};
+
+pub const FILE: u32 = 0o100_644;
+pub const DIRECTORY: u32 = 0o40_755;
+
+/// The workload of a simulation's users.
+#[derive(Clone, Copy, Debug)]
+pub struct Workload {
+    /// The number of distinct file names in a directory.
+    pub names: u64,
+    /// The relative frequencies of operations on names, file data, the log file and locks, and of administrative operations.
+    pub weights: [u64; 5],
+    /// The maximum pause between two operations, in microseconds.
+    pub pause: u64,
+    /// The average number of operations for which the kernel caches an unused inode.
+    pub memory: u64,
+}
+
+pub struct SimUser<'a> {
+    pub life: &'a SimMount,
+    pub who: MountIndex,
+    pub world: Rc<SimCluster>,
+    pub node: Rc<Node>,
+    pub habits: Workload,
+    /// The inodes that the kernel holds for this user's current operation.
+    held: Vec<FileId>,
+}
+
+/// The operation was abandoned.
+pub struct Abandoned;
+pub type UserResult<T = ()> = Result<T, Abandoned>;
+
+impl<'a> SimUser<'a> {
+    pub fn new(life: &'a SimMount, habits: Workload) -> Self {
+        SimUser { life, who: life.who, world: life.world(), node: life.node(), habits, held: Vec::new() }
+    }
+
+    /// Returns the oracle, or `Abandoned` if this mount has ended.
+    pub fn oracle(&self) -> UserResult<RefMut<'_, Oracle>> {
+        if self.life.is_over.get() || self.node.alive().is_err() {
+            Err(Abandoned)
+        } else {
+            Ok(self.world.oracle.borrow_mut())
+        }
+    }
+
+    /// Abandons the operation on an expected error, and panics on any other error. Only `files` may have been deleted.
+    pub fn judge<T>(&self, result: Result<T, NodeError>, files: &[FileId]) -> UserResult<T> {
+        let oracle = self.oracle()?;
+        let may_be_gone = || files.iter().any(|file| *file != self.node.root() && !oracle.has_name(*file));
+        match result {
+            Ok(value) => return Ok(value),
+            Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)) => {}
+            Err(NodeError::Refused(UserError::Stale | UserError::NotFound)) if may_be_gone() => {}
+            Err(NodeError::Io(_)) if self.life.is_hurt.get() => {}
+            Err(e) => panic!("{} is told {e:?} about {files:?}", self.who),
+        }
+        Err(Abandoned)
+    }
+
+    pub async fn rest(&self, most: u64) -> UserResult {
+        self.node.sleep(Duration::from_micros(self.world.below(most + 1))).await.map_err(|_| Abandoned)
+    }
+
+    pub async fn work(&mut self, operations: u64) {
+        for _ in 0..operations {
+            let mut choice = self.world.below(self.habits.weights.iter().sum());
+            let kind = self
+                .habits
+                .weights
+                .iter()
+                .position(|weight| choice.checked_sub(*weight).map(|rest| choice = rest).is_none());
+            let _ = match kind {
+                Some(0) => self.names().await,
+                Some(1) => self.content().await,
+                Some(2) => self.log().await,
+                Some(3) => self.locks().await,
+                _ => self.admin().await,
+            };
+            self.put_all();
+            if self.rest(self.habits.pause).await.is_err() || self.oracle().is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Releases this user's inodes, and lets the kernel forget some unused inodes.
+    pub fn put_all(&mut self) {
+        self.held.drain(..).for_each(|file| self.life.inode(file, |inode| inode.users -= 1));
+        self.forget(|| self.world.one_in(self.habits.memory));
+    }
+
+    pub fn forget(&self, mut chooses: impl FnMut() -> bool) {
+        let kernel = &mut *self.life.kernel.borrow_mut();
+        kernel.inodes.retain(|file, inode| {
+            let goes = inode.users == 0 && chooses();
+            if goes {
+                self.node.forget(*file, inode.lookups);
+            }
+            !goes
+        });
+    }
+
+    fn meet(&mut self, key: &Key, found: &LookupResult) -> UserResult<FileId> {
+        let file = FileId::of(found.inode.inum);
+        self.life.inode(file, |inode| {
+            (inode.lookups, inode.users) = (inode.lookups + 1, inode.users + 1);
+            inode.apply(&found.inode, true);
+        });
+        self.held.push(file);
+        if let Some(lease) = found.lease {
+            self.life.inode(file, |inode| inode.owner = Some((found.inode.uid, self.world.now() + lease)));
+            self.oracle()?.leases.insert((key.clone(), self.who), self.world.now() + lease);
+        }
+        Ok(file)
+    }
+
+    pub async fn lookup(&mut self, key: &Key) -> UserResult<Option<FileId>> {
+        let found = self.judge(self.node.lookup(key.0, &key.1).await, &[key.0])?;
+        let file = found.map(|found| self.meet(key, &found)).transpose()?;
+        self.oracle()?.found(self.who, key, |value| value == file.map(|file| file.0));
+        Ok(file)
+    }
+
+    fn set(&self, key: &Key, values: Vec<Option<u64>>) -> UserResult {
+        self.world.note(
+            self.who,
+            format_args!("{:.6} of {:?} is {values:?}", String::from_utf8_lossy(&key.1), key.0),
+        );
+        self.oracle()?.set(self.who, key, values, self.world.now());
+        Ok(())
+    }
+
+    fn expect(&self, key: &Key, is_there: bool) -> UserResult<Vec<Option<u64>>> {
+        Ok(self.oracle()?.found(self.who, key, |value| value.is_some() == is_there))
+    }
+
+    /// Looks up a name, and creates it if it does not exist.
+    pub async fn provide(&mut self, key: &Key, mode: u32) -> UserResult<FileId> {
+        if let Some(file) = self.lookup(key).await? {
+            return Ok(file);
+        }
+        let owner = self.world.below(3) as u32;
+        let making = CreateRequest {
+            new: NewInode { mode, uid: owner, gid: owner, ..NewInode::default() },
+            umask: 0o22,
+        };
+        let found = match self.node.create(key.0, &key.1, &making).await {
+            Err(NodeError::Refused(UserError::Exists)) => return self.expect(key, true).and(Err(Abandoned)),
+            made => self.judge(made, &[key.0])?,
+        };
+        self.expect(key, false)?;
+        let file = FileId::of(found.inode.inum);
+        self.oracle()?.made(file);
+        self.set(key, vec![Some(file.0)])?;
+        self.meet(key, &found)
+    }
+
+    async fn directory(&mut self) -> UserResult<FileId> {
+        let mut at = self.node.root();
+        for _ in 0..self.world.pick(&[0, 0, 0, 1, 1, 2]) {
+            at = self.provide(&(at, self.name(true)), DIRECTORY).await?;
+        }
+        Ok(at)
+    }
+
+    fn name(&self, is_directory: bool) -> Vec<u8> {
+        let number = self.world.below(if is_directory { 2 } else { self.habits.names });
+        // Long names make the directory grow.
+        format!("{}{number}{}", if is_directory { 'd' } else { 'f' }, "-".repeat(number as usize % 3 * 110))
+            .into_bytes()
+    }
+
+    pub async fn key(&mut self, is_directory: bool) -> UserResult<Key> {
+        Ok((self.directory().await?, self.name(is_directory)))
+    }
+
+    async fn names(&mut self) -> UserResult {
+        let is_directory = self.world.one_in(5);
+        let key = self.key(is_directory).await?;
+        match self.world.below(12) {
+            10 | 11 => self.handle().await,
+            0..3 => self.remove(&key, is_directory).await,
+            3..5 => self.rename(&key, is_directory).await,
+            5 if !is_directory => self.link(&key).await,
+            6 => self.list(key.0).await.map(drop),
+            7 | 8 => self.attributes(&key, is_directory).await,
+            _ => self.provide(&key, if is_directory { DIRECTORY } else { FILE }).await.map(drop),
+        }
+    }
+
+    /// Accesses an inode that the kernel still caches by its number, whatever has happened to the file since.
+    async fn handle(&mut self) -> UserResult {
+        let file = self.world.pick(&self.life.kernel.borrow().inodes.keys().copied().collect::<Vec<_>>());
+        self.life.inode(file, |inode| inode.users += 1);
+        self.held.push(file);
+        let inode = self.judge(self.node.stat(file).await, &[file])?;
+        assert_eq!(FileId::of(inode.inum), file, "{} is given another file", self.who);
+        let name = (file, b"user.0".to_vec());
+        self.judge(
+            self.node.set_attribute(file, (&name.1, &value(0)), XattrPrecondition::Any, &Root).await,
+            &[file],
+        )?;
+        self.set(&name, vec![Some(0)])
+    }
+
+    pub async fn remove(&mut self, key: &Key, is_directory: bool) -> UserResult {
+        self.lookup(key).await?.ok_or(Abandoned)?;
+        match self.node.remove(key.0, &key.1, is_directory).await {
+            Err(NodeError::Refused(UserError::NotFound)) => return self.expect(key, false).map(drop),
+            Err(NodeError::Refused(UserError::NotEmpty)) => return self.expect(key, true).map(drop),
+            removed => self.judge(removed, &[key.0])?,
+        }
+        if let [Some(gone)] = self.expect(key, true)?[..] {
+            let names = self.oracle()?.keys(FileId(gone), false);
+            names.into_iter().try_for_each(|name| self.expect(&(FileId(gone), name), false).map(drop))?;
+        }
+        self.set(key, vec![None])
+    }
+
+    async fn rename(&mut self, from: &Key, is_directory: bool) -> UserResult {
+        let to = self.key(is_directory).await?;
+        self.lookup(from).await?.ok_or(Abandoned)?;
+        self.lookup(&to).await?;
+        let taken = self.world.pick(&[
+            RenameMode::Replace,
+            RenameMode::Replace,
+            RenameMode::Refuse,
+            RenameMode::Exchange,
+        ]);
+        self.rename_to(from, to, taken, is_directory).await
+    }
+
+    pub async fn rename_to(
+        &mut self,
+        from: &Key,
+        to: Key,
+        taken: RenameMode,
+        is_directory: bool,
+    ) -> UserResult {
+        match self.node.rename((from.0, &from.1), (to.0, &to.1), taken, 1).await {
+            Err(NodeError::Refused(UserError::Exists)) => return self.expect(&to, true).map(drop),
+            Err(NodeError::Refused(UserError::NotFound)) => return Ok(()),
+            Err(NodeError::Refused(UserError::NotEmpty | UserError::Invalid)) if is_directory => {
+                return Ok(());
+            }
+            renamed => self.judge(renamed, &[from.0, to.0])?,
+        }
+        let moved = self.expect(from, true)?;
+        let there =
+            self.oracle()?.found(self.who, &to, |there| taken != RenameMode::Refuse || there.is_none());
+        // A rename between two links to the same file does nothing.
+        let same: Vec<_> = moved.iter().copied().filter(|one| there.contains(one)).collect();
+        if same.len() == 1 && moved.len() + there.len() == 2 {
+            return Ok(());
+        }
+        let lent = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.who)).copied());
+        let leases = [(&to, lent(from)?), (from, lent(&to)?.filter(|_| taken == RenameMode::Exchange))];
+        self.set(from, if taken == RenameMode::Exchange { there } else { [same, vec![None]].concat() })?;
+        self.set(&to, moved)?;
+        for (key, until) in leases {
+            self.oracle()?.leases.extend(until.map(|until| ((key.clone(), self.who), until)));
+        }
+        Ok(())
+    }
+
+    async fn link(&mut self, from: &Key) -> UserResult {
+        let (file, to) = (self.provide(from, FILE).await?, self.key(false).await?);
+        let found = match self.node.link(to.0, &to.1, file, 1).await {
+            Err(NodeError::Refused(UserError::Exists)) => return self.expect(&to, true).map(drop),
+            linked => self.judge(linked, &[to.0, file])?,
+        };
+        self.expect(&to, false)?;
+        self.set(&to, vec![Some(file.0)])?;
+        self.meet(&to, &found).map(drop)
+    }
+
+    pub async fn list(&mut self, at: FileId) -> UserResult<Vec<Vec<u8>>> {
+        let mut listed = self.judge(self.node.list(at, 0, 1000, self.world.one_in(2)).await, &[at])?;
+        self.node.accessed(at);
+        listed.retain(|(named, _)| named.name[0] != b'.');
+        let mut names = self.oracle()?.keys(at, false);
+        names.extend(listed.iter().map(|(named, _)| named.name.clone()));
+        for name in names {
+            let (one, key) = (listed.iter().find(|(named, _)| named.name == name), (at, name));
+            self.oracle()?
+                .found(self.who, &key, |value| value == one.map(|(named, _)| FileId::of(named.inum).0));
+            if let Some((_, Some(inode))) = one {
+                self.meet(&key, &self.node.listed(at, *inode))?;
+            }
+        }
+        Ok(listed.into_iter().map(|(named, _)| named.name).collect())
+    }
+
+    pub async fn attribute(&self, key: &Key) -> UserResult {
+        let found = match self.node.attribute(key.0, &key.1).await {
+            Err(NodeError::Refused(UserError::NoAttribute)) => None,
+            found => Some(self.judge(found, &[key.0])?),
+        };
+        self.oracle()?.found(self.who, key, |tag| tag.map(value) == found);
+        Ok(())
+    }
+
+    async fn attributes(&mut self, of: &Key, is_directory: bool) -> UserResult {
+        let file = self.provide(of, if is_directory { DIRECTORY } else { FILE }).await?;
+        let key = (file, format!("user.{}", self.world.below(3)).into_bytes());
+        let set = async |name: &[u8], value: &[u8]| {
+            self.judge(
+                self.node.set_attribute(file, (name, value), XattrPrecondition::Any, &Root).await,
+                &[file],
+            )
+        };
+        match self.world.below(6) {
+            0 | 1 => self.attribute(&key).await,
+            2 => match self.node.remove_attribute(file, &key.1, &Root).await {
+                Err(NodeError::Refused(UserError::NoAttribute)) => self.expect(&key, false).map(drop),
+                removed => self.judge(removed, &[file]).and_then(|()| self.set(&key, vec![None])),
+            },
+            3 => {
+                let entries = [1u8, 2, 4, 0x10, 0x20].map(|tag| [tag, 0, 7, 0, 1, 0, 0, 0]);
+                let name = if is_directory { acl::DEFAULT_ACL } else { acl::ACCESS_ACL };
+                set(name, &[&[2, 0, 0, 0], entries.as_flattened()].concat()).await
+            }
+            _ => {
+                let tag = self.oracle()?.turn();
+                set(&key.1, &value(tag)).await?;
+                self.set(&key, vec![Some(tag)])
+            }
+        }
+    }
+
+    async fn locks(&mut self) -> UserResult {
+        let (file, owner) = (FileId(self.world.below(2)), self.oracle()?.turn());
+        let (start, is_exclusive) = (self.world.below(6), !self.world.one_in(3));
+        let holder = FileLockHolder { owner, handle: owner, pid: 1, is_flock: self.world.one_in(4) };
+        let range = RangeLock { holder, start, end: start + self.world.below(6), is_exclusive };
+        let waits = self.world.one_in(2).then_some(owner);
+        if self.world.one_in(3) {
+            let time = Duration::from_micros(self.world.below(5000));
+            self.node.start(async move |node| {
+                node.sleep(time).await.into_iter().for_each(|()| node.interrupt(owner));
+            });
+        }
+        match self.node.lock(file, &range, waits).await {
+            Err(NodeError::Busy) if waits.is_none() => return Ok(()),
+            Err(NodeError::Interrupted) => return Ok(()),
+            locked => self.judge(locked, &[])?,
+        }
+        for (who, _, other) in self.oracle()?.locks.iter().filter(|(_, of, _)| *of == file) {
+            let meets =
+                other.start <= range.end && start <= other.end && other.holder.is_flock == holder.is_flock;
+            assert!(
+                !meets || !(is_exclusive || other.is_exclusive),
+                "{} has {range:?}, and {who} {other:?}",
+                self.who
+            );
+        }
+        self.oracle()?.locks.push((self.who, file, range));
+        self.rest(self.world.pick(&[100, 5000, 60_000])).await?;
+        self.oracle()?.locks.retain(|(.., other)| *other != range);
+        match self.world.one_in(2) {
+            true => self.judge(self.node.unlock(file, &range).await, &[]),
+            false => self.judge(self.node.unlock_handle(file, owner).await, &[]),
+        }
+    }
+
+    pub async fn commit(&self) -> UserResult {
+        let turn = self.oracle()?.turn();
+        self.judge(self.node.commit().await, &[])?;
+        self.oracle()?.synced(self.who, turn, None);
+        Ok(())
+    }
+
+    async fn admin(&mut self) -> UserResult {
+        let (world, node) = (&self.world, &self.node);
+        match world.below(200) {
+            0..70 => self.commit().await,
+            70..80 => self.judge(node.trim(0..u64::MAX, world.pick(&[0, 1 << 16])).await, &[]).map(drop),
+            80..110 => self.judge(node.statfs().await, &[]).map(drop),
+            110..140 => {
+                let limits = [Some(world.pick(&[0, 20, 100])), None, None];
+                self.judge(node.set_quota(Owner::User(1 + world.below(2) as u32), limits).await, &[])
+            }
+            140..150 => self.judge(node.usage().await, &[]).map(drop),
+            150..180 => self.freeze().await,
+            199 if world.one_in(4) => {
+                self.grow((10 << 20) / world.block()).await?;
+                self.judge(node.add_journal(8 << 20).await, &[]).map(drop)
+            }
+            _ => self.grow(GROUP + 8).await,
+        }
+    }
+
+    pub async fn grow(&self, blocks: u64) -> UserResult {
+        let size = self.world.device.geometry().size_bytes + blocks * self.world.block();
+        self.world.device.resize(size);
+        self.judge(self.node.grow(size / self.world.block(), |_| ()).await, &[]).map(drop)
+    }
+
+    async fn freeze(&self) -> UserResult {
+        match self.node.freeze().await {
+            Err(NodeError::Other(_)) => return Ok(()),
+            frozen => self.judge(frozen, &[])?,
+        }
+        self.world.note(self.who, format_args!("has frozen it"));
+        assert_eq!(self.world.frozen.replace(Some(self.who)), None, "it is frozen twice");
+        if self.world.one_in(4) {
+            checked(&self.world.device, false);
+        }
+        self.rest(self.world.pick(&[1000, 200_000])).await?;
+        drop(self.oracle()?);
+        self.world.frozen.set(None);
+        assert!(self.node.thaw());
+        Ok(())
+    }
+}
+
+fn value(tag: u64) -> Vec<u8> {
+    tag.to_be_bytes().repeat([1, 30, 700][tag as usize % 3])
+}

@@ -1,0 +1,97 @@
+//! User operations on extended attributes.
+
+use gfs2_core::xattr::{self, XattrPrecondition};
+use gfs2_core::{BlockView, FsChange, OpResult, UserError, acl};
+use gfs2_ondisk::Dinode;
+
+use crate::inode_table::FileId;
+use crate::node::{Node, NodeError};
+use crate::permissions::{Caller, SETGID, keeps_group};
+use crate::retry::OpContext;
+
+/// The name prefix of ACLs.
+const ACL_PREFIX: &[u8] = b"system.";
+
+impl Node {
+    fn is_offered(&self, name: &[u8]) -> bool {
+        !name.starts_with(ACL_PREFIX)
+            || self.settings.has_acls && [acl::ACCESS_ACL, acl::DEFAULT_ACL].contains(&name)
+    }
+
+    fn offered(&self, name: &[u8]) -> Result<(), NodeError> {
+        if self.is_offered(name) { Ok(()) } else { Err(UserError::Unsupported.into()) }
+    }
+
+    /// The value of an attribute.
+    pub async fn attribute(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>, NodeError> {
+        self.offered(name)?;
+        let get =
+            |view: &dyn BlockView| self.inode(view, file).and_then(|_| xattr::get(view, file.block(), name));
+        let value = self.look(get).await;
+        if name == acl::ACCESS_ACL {
+            self.known(file, |known| known.access.has_acl = value.is_ok());
+        }
+        value
+    }
+
+    /// The names of all attributes of a file.
+    pub async fn attributes(&self, file: FileId) -> Result<Vec<Vec<u8>>, NodeError> {
+        let names = self.look(|view| self.inode(view, file).and_then(|_| xattr::list(view, file.block())));
+        Ok(names.await?.into_iter().filter(|name| self.is_offered(name)).collect())
+    }
+
+    /// Reads the inode whose attribute is to change. Only the owner may change an ACL.
+    fn with_attribute(
+        &self,
+        view: &dyn BlockView,
+        file: FileId,
+        name: &[u8],
+        caller: &dyn Caller,
+    ) -> OpResult<Dinode> {
+        let inode = self.inode(view, file)?;
+        if name.starts_with(ACL_PREFIX) {
+            self.as_owner(caller, &inode)?;
+        }
+        Ok(inode)
+    }
+
+    /// Sets an attribute. Setting the access ACL also changes the mode.
+    pub async fn set_attribute(
+        &self,
+        file: FileId,
+        (name, value): (&[u8], &[u8]),
+        expect: XattrPrecondition,
+        caller: &dyn Caller,
+    ) -> Result<(), NodeError> {
+        self.offered(name)?;
+        let set = |change: &mut FsChange<'_>| {
+            let inode = self.with_attribute(change, file, name, caller)?;
+            let is_stranger = inode.mode & SETGID != 0 && !keeps_group(caller, inode.gid, &inode);
+            match name {
+                acl::ACCESS_ACL => {
+                    acl::set_access(change, file.block(), value, if is_stranger { SETGID } else { 0 })
+                }
+                _ => xattr::set(change, file.block(), name, value, expect),
+            }
+        };
+        self.change(OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() }, set).await
+    }
+
+    /// Removes an attribute.
+    pub async fn remove_attribute(
+        &self,
+        file: FileId,
+        name: &[u8],
+        caller: &dyn Caller,
+    ) -> Result<(), NodeError> {
+        self.offered(name)?;
+        let remove = |change: &mut FsChange<'_>| {
+            self.with_attribute(change, file, name, caller)?;
+            xattr::remove(change, file.block(), name)
+        };
+        match self.change(OpContext::default(), remove).await {
+            Err(NodeError::Refused(UserError::NoAttribute)) if name.starts_with(ACL_PREFIX) => Ok(()),
+            removed => removed,
+        }
+    }
+}

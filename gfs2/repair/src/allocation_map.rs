@@ -1,0 +1,130 @@
+//! Three bitmaps per group: the one on disk, the blocks that the survey saw, and the blocks that remain in use.
+
+use std::ops::Range;
+
+use gfs2_ondisk::resource_group::{self, BlockState, Index};
+
+use crate::RepairError;
+
+pub struct GroupBitmaps {
+    pub index: Index,
+    /// Neither the group's header nor the rindex gave its location.
+    pub is_guessed: bool,
+    /// The next generation, if the header is intact.
+    pub generation: Option<u64>,
+    pub takes_more: bool,
+    /// Blocks whose bitmap block is lost. They count as free in `found`.
+    pub unknown: Vec<Range<u64>>,
+    pub found: Vec<u8>,
+    pub seen: Vec<u8>,
+    pub kept: Vec<u8>,
+}
+
+#[derive(Default)]
+pub struct AllocationMap {
+    pub parts: Vec<GroupBitmaps>,
+    /// Where the next allocation starts: the round, the group, and the index in it.
+    cursor: (u8, usize, u32),
+    /// A referenced block that lies where a group's header was guessed to be.
+    pub misplaced: Option<u64>,
+}
+
+impl AllocationMap {
+    fn place(&self, at: u64) -> Option<(usize, u32)> {
+        let number = self.parts.partition_point(|part| part.index.data0 <= at).checked_sub(1)?;
+        let index = &self.parts[number].index;
+        (at < index.end()).then(|| (number, (at - index.data0) as u32))
+    }
+
+    pub fn part(&self, at: u64) -> Option<&GroupBitmaps> {
+        self.place(at).map(|(number, _)| &self.parts[number])
+    }
+
+    /// Whether a referenced block lies in a group's data area.
+    pub fn holds(&mut self, at: u64) -> bool {
+        let is_held = self.place(at).is_some();
+        if !is_held {
+            let next = self.parts.get(self.parts.partition_point(|part| part.index.data0 <= at));
+            if next.is_some_and(|part| part.is_guessed && part.index.addr <= at) {
+                self.misplaced = Some(at);
+            }
+        }
+        is_held
+    }
+
+    pub fn found(&self, at: u64) -> Option<BlockState> {
+        self.place(at).map(|(number, place)| resource_group::state(&self.parts[number].found, place))
+    }
+
+    pub fn is_seen(&self, at: u64) -> bool {
+        self.place(at).is_some_and(|(number, place)| {
+            resource_group::state(&self.parts[number].seen, place) != BlockState::Free
+        })
+    }
+
+    pub fn is_kept(&self, at: u64) -> bool {
+        self.place(at).is_some_and(|(number, place)| {
+            resource_group::state(&self.parts[number].kept, place) != BlockState::Free
+        })
+    }
+
+    /// Claims a block. Returns whether this is its first claim.
+    pub fn see(&mut self, at: u64) -> bool {
+        let Some((number, place)) = self.place(at) else { return true };
+        let seen = &mut self.parts[number].seen;
+        let is_new = resource_group::state(seen, place) == BlockState::Free;
+        resource_group::set_state(seen, place, BlockState::Used);
+        is_new
+    }
+
+    pub fn keep(&mut self, at: u64, state: BlockState) {
+        if let Some((number, place)) = self.place(at) {
+            resource_group::set_state(&mut self.parts[number].kept, place, state);
+        }
+    }
+
+    /// The unclaimed blocks of a group whose on-disk state is one of `states`.
+    pub fn unseen(&self, number: usize, states: &[BlockState]) -> Vec<u64> {
+        let GroupBitmaps { index, found, seen, .. } = &self.parts[number];
+        let bytes = (0u32..).zip(found).filter(|(_, byte)| **byte != 0);
+        let places = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
+        let is_it = |place: &u32| {
+            states.contains(&resource_group::state(found, *place))
+                && resource_group::state(seen, *place) == BlockState::Free
+        };
+        places.filter(is_it).map(|place| index.data0 + u64::from(place)).collect()
+    }
+
+    /// Allocates `count` unclaimed blocks, or none at all. Prefers blocks that the on-disk bitmap marks as free.
+    pub fn allocate(&mut self, count: u64) -> Result<Vec<u64>, RepairError> {
+        let before = self.cursor;
+        let mut taken = Vec::new();
+        while (taken.len() as u64) < count {
+            let (round, number, from) = self.cursor;
+            let Some(part) = self.parts.get_mut(number) else {
+                if round == 0 {
+                    self.cursor = (1, 0, 0);
+                    continue;
+                }
+                for (number, place) in taken.iter().filter_map(|at| self.place(*at)).collect::<Vec<_>>() {
+                    resource_group::set_state(&mut self.parts[number].seen, place, BlockState::Free);
+                }
+                self.cursor = before;
+                return Err(RepairError::Full(count));
+            };
+            let Some(place) =
+                resource_group::find_free(&part.seen, from, part.index.data).filter(|_| part.takes_more)
+            else {
+                self.cursor = (round, number + 1, 0);
+                continue;
+            };
+            self.cursor.2 = place + 1;
+            if round > 0 || resource_group::state(&part.found, place) == BlockState::Free {
+                resource_group::set_state(&mut part.seen, place, BlockState::Used);
+                taken.push(part.index.data0 + u64::from(place));
+            }
+        }
+        taken.iter().for_each(|at| self.keep(*at, BlockState::Used));
+        Ok(taken)
+    }
+}

@@ -1,0 +1,107 @@
+//! Directs writes to the disk or to memory, and enforces their order.
+
+use block::{IoError, IoErrorKind};
+use gfs2_ondisk::{Disk, Geometry, Overlay, SUPERBLOCK_AT};
+
+use crate::OVERLAY_BYTES_MAX;
+
+/// The offset of the lock protocol in the superblock.
+const PROTOCOL_AT: usize = 96;
+pub const LOCK_PREFIX: &[u8] = b"lock_";
+pub const FSCK_PREFIX: &[u8] = b"fsck_";
+
+pub struct RepairDisk<'a> {
+    disk: Overlay<&'a mut dyn Disk>,
+    pub geometry: Geometry,
+    /// Writes stay in memory.
+    pub is_dry: bool,
+    /// Some new blocks may not be on stable storage yet.
+    has_new: bool,
+    /// The disk has new blocks that no bitmap records yet.
+    pub is_half_done: bool,
+    is_unflushed: bool,
+}
+
+impl<'a> RepairDisk<'a> {
+    pub fn new(disk: &'a mut dyn Disk, geometry: Geometry, is_dry: bool) -> Self {
+        RepairDisk {
+            disk: Overlay::new(disk),
+            geometry,
+            is_dry,
+            has_new: false,
+            is_half_done: false,
+            is_unflushed: false,
+        }
+    }
+
+    pub fn is_overfull(&self) -> bool {
+        self.disk.held_bytes() > OVERLAY_BYTES_MAX
+    }
+
+    pub fn empty(&self) -> Vec<u8> {
+        vec![0; self.geometry.block_bytes]
+    }
+
+    pub fn block(&mut self, at: u64) -> Result<Vec<u8>, IoError> {
+        let mut block = self.empty();
+        self.read(at.saturating_mul(self.geometry.bytes()), &mut block)?;
+        Ok(block)
+    }
+
+    /// Writes blocks that nothing on the disk points to yet.
+    pub fn put_new(&mut self, at: u64, blocks: &[u8]) -> Result<(), IoError> {
+        self.has_new = true;
+        self.is_half_done |= !self.is_dry;
+        self.write(at * self.geometry.bytes(), blocks)
+    }
+
+    /// Writes a block that is in use, and may point to new ones.
+    pub fn put(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
+        if self.has_new {
+            self.flush()?;
+        }
+        self.write(at * self.geometry.bytes(), block)
+    }
+
+    /// Replaces the lock protocol's prefix `from` with `to`, always on the real disk.
+    pub fn mark(&mut self, from: &[u8], to: &[u8]) -> Result<(), IoError> {
+        let mut sector = [0; 512];
+        self.disk.below().read(SUPERBLOCK_AT, &mut sector)?;
+        if sector[PROTOCOL_AT..].starts_with(from) {
+            sector[PROTOCOL_AT..PROTOCOL_AT + to.len()].copy_from_slice(to);
+            self.flush()?;
+            self.disk.below().write(SUPERBLOCK_AT, &sector)?;
+            self.disk.below().flush()?;
+        }
+        Ok(())
+    }
+}
+
+impl Disk for RepairDisk<'_> {
+    fn size_bytes(&self) -> u64 {
+        self.disk.size_bytes()
+    }
+
+    fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        self.disk.read(at, bytes)
+    }
+
+    fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
+        match self.is_dry {
+            true if self.is_overfull() => Err(IoError::at(IoErrorKind::NoSpace, at)),
+            true => self.disk.write(at, bytes),
+            false => {
+                self.is_unflushed = true;
+                self.disk.below().write(at, bytes)
+            }
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        if self.is_unflushed {
+            self.disk.below().flush()?;
+        }
+        (self.has_new, self.is_unflushed) = (false, false);
+        Ok(())
+    }
+}

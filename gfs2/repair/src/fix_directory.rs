@@ -1,0 +1,218 @@
+//! Repairs directories: decides which entries are kept, and corrects them.
+
+use std::collections::HashMap;
+
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{InodeType, Inum, dirents};
+
+use crate::read_directory::{RecoveredDirectory, RecoveredEntry};
+use crate::run::{RepairResult, RepairRun, fault};
+use crate::{RepairError, RepairPass};
+
+fn shown(name: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(name))
+}
+
+impl RepairRun<'_> {
+    pub fn inum(&self, addr: u64) -> Inum {
+        Inum { formal: self.inodes.get(&addr).map_or(0, |known| known.formal), addr }
+    }
+
+    /// Rereads a directory that the survey found.
+    pub fn directory(&mut self, at: u64) -> RepairResult<RecoveredDirectory> {
+        let known = self.inodes.get(&at).copied();
+        let known = known.ok_or_else(|| {
+            RepairError::Hopeless(fault(at, "mh_type", 0u64, "has to be that of a directory's inode"))
+        })?;
+        let inode = self.inode(at, known)?;
+        self.read_directory(inode)
+    }
+
+    fn directories(&self) -> Vec<u64> {
+        self.inodes
+            .iter()
+            .filter(|(_, known)| known.kind == InodeType::Directory)
+            .map(|(at, _)| *at)
+            .collect()
+    }
+
+    /// Lets each intact directory keep its blocks that another inode also claims.
+    pub fn hold_directories(&mut self) -> RepairResult {
+        if self.shared.0.is_empty() {
+            return Ok(());
+        }
+        for at in self.directories() {
+            let directory = self.directory(at)?;
+            for block in directory.blocks.iter().filter(|_| !directory.is_broken) {
+                if self.shared.0.contains(block) && !self.held.contains_key(block) {
+                    self.held.insert(*block, at);
+                    self.map.keep(*block, BlockState::Used);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn mend_directories(&mut self) -> RepairResult {
+        let all = self.directories();
+        for (number, at) in all.iter().enumerate() {
+            self.progress(RepairPass::Directories, number, all.len());
+            let done = self.mend_directory(*at);
+            self.unless_full(*at, done)?;
+        }
+        Ok(())
+    }
+
+    fn mend_directory(&mut self, at: u64) -> RepairResult {
+        let mut directory = self.directory(at)?;
+        let before = self.outcome;
+        for block in directory.blocks.clone() {
+            if self.is_own(at, block) {
+                self.map.keep(block, BlockState::Used);
+            } else if !directory.is_broken {
+                directory.broken(fault(at, "a pointer", block, "has to name a block that nobody else has"));
+            }
+        }
+        for wrong in std::mem::take(&mut directory.faults) {
+            match directory.is_broken {
+                true => self.risk(wrong, "Build the directory anew, from the names that can be found")?,
+                false => self.settle(wrong, "Write the block's names anew")?,
+            }
+        }
+        let mut taken: HashMap<Vec<u8>, Inum> = HashMap::new();
+        let mut names = std::mem::take(&mut directory.names);
+        names.sort_by_key(|name| name.is_salvaged);
+        for mut name in names {
+            let said = (name.inum, name.kind);
+            let stays = match taken.get(&name.name) {
+                Some(first) if *first == name.inum && name.is_salvaged => false,
+                Some(_) => {
+                    let right = format!("has to be the only one of {} in its directory", shown(&name.name));
+                    self.risk(fault(name.home, "de_inum.no_addr", name.inum.addr, right), "Remove the name")?;
+                    false
+                }
+                None => self.mend_name(at, &mut name)?,
+            };
+            if !stays || said != (name.inum, name.kind) {
+                directory.dirty.insert(name.home);
+            }
+            if stays {
+                taken.insert(name.name.clone(), name.inum);
+                directory.names.push(name);
+            }
+        }
+        for dots in [&b"."[..], b".."].into_iter().filter(|dots| !taken.contains_key(*dots)) {
+            self.settle(
+                fault(at, "the number of its names", 0u64, format!("has to be 1 for {}", shown(dots))),
+                "Add it",
+            )?;
+            directory.add(dots, self.dots(at, dots).unwrap_or(self.inum(at)), InodeType::Directory);
+        }
+        let (entries, blocks) =
+            (directory.names.len() as u64, self.overhead(at) + directory.blocks.len() as u64);
+        if self.outcome == before {
+            for (field, found, right) in [
+                ("di_entries", directory.dinode.entries.into(), entries),
+                ("di_blocks", directory.dinode.blocks, blocks),
+            ] {
+                if found != right {
+                    self.settle(fault(at, field, found, format!("has to be {right}")), "Set it")?;
+                }
+            }
+        }
+        if self.outcome != before { self.write_directory(directory) } else { Ok(()) }
+    }
+
+    /// The correct target of `.` or `..`. Returns `None` for the parent of a lost directory, which is not known yet.
+    fn dots(&self, at: u64, name: &[u8]) -> Option<Inum> {
+        let parent = if name == b"." || self.is_top(at) { at } else { self.inodes.get(&at)?.parent.0 };
+        (parent != 0).then(|| self.inum(parent))
+    }
+
+    /// Corrects a directory entry. Returns whether it is kept.
+    fn mend_name(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
+        let (home, at, text) = (name.home, name.inum.addr, shown(&name.name));
+        let (inum, kind) = if name.name == b"." || name.name == b".." {
+            (self.dots(directory, &name.name).unwrap_or(name.inum), InodeType::Directory)
+        } else {
+            let known = self.inodes.get(&at).copied();
+            let why = match known {
+                None => Some("has to name an inode"),
+                Some(known) if known.kind == InodeType::Directory => {
+                    let is_it = known.parent == (directory, dirents::hash(&name.name)) && known.names == 0;
+                    (!is_it).then_some("can name no directory that has another name, or is above it")
+                }
+                Some(known) if known.formal == name.inum.formal && !name.is_salvaged => None,
+                Some(known) => {
+                    let is_missed =
+                        known.sure < known.links && (!name.is_salvaged || known.formal == name.inum.formal);
+                    (!is_missed).then_some("has to name an inode that has this number and misses a name")
+                }
+            };
+            let Some(known) = known.filter(|_| why.is_none()) else {
+                let right =
+                    format!("{} ({text} in the directory at block {directory})", why.unwrap_or_default());
+                return self
+                    .risk(fault(home, "de_inum.no_addr", at, right), "Remove the name")
+                    .map(|()| false);
+            };
+            self.change_known(at, |known| known.names = known.names.saturating_add(1));
+            (self.inum(at), known.kind)
+        };
+        for (field, found, right) in [
+            ("de_inum.no_addr", at, inum.addr),
+            (
+                "de_inum.no_formal_ino",
+                if at == inum.addr { name.inum.formal } else { inum.formal },
+                inum.formal,
+            ),
+            ("de_type", name.kind.into(), kind as u64),
+        ] {
+            if found != right {
+                let right = format!("has to be {right} for {text} in the directory at block {directory}");
+                self.settle(fault(home, field, found, right), "Set it")?;
+            }
+        }
+        (name.inum, name.kind) = (inum, kind as u16);
+        Ok(true)
+    }
+
+    /// Adds entries to a directory that has already been repaired.
+    pub fn link(&mut self, at: u64, new: &[(Vec<u8>, u64)]) -> RepairResult {
+        let mut directory = self.directory(at)?;
+        for (name, inode) in new {
+            directory.add(
+                name,
+                self.inum(*inode),
+                self.inodes.get(inode).map_or(InodeType::File, |known| known.kind),
+            );
+        }
+        self.write_directory(directory)?;
+        for (name, inode) in new {
+            self.change_known(*inode, |known| {
+                (known.names, known.parent) = (known.names + 1, (at, dirents::hash(name)));
+            });
+            if self.inodes.get(inode).is_some_and(|known| known.kind == InodeType::Directory) {
+                let (mut below, parent) = (self.directory(*inode)?, self.inum(at));
+                if below.find(b"..") != Some(parent) {
+                    below.remove(b"..");
+                    below.add(b"..", parent, InodeType::Directory);
+                    self.write_directory(below)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an entry from a directory that has already been repaired.
+    pub fn unlink(&mut self, at: u64, name: &[u8]) -> RepairResult {
+        let mut directory = self.directory(at)?;
+        let Some(inum) = directory.find(name) else { return Ok(()) };
+        directory.remove(name);
+        self.write_directory(directory)?;
+        self.change_known(inum.addr, |known| {
+            (known.names, known.parent) = (known.names.saturating_sub(1), (0, 0));
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,126 @@
+//! Handles inodes without a directory entry. Unlinked inodes are freed, and the others are moved to lost+found.
+
+use std::collections::HashSet;
+
+use gfs2_ondisk::resource_group::{BlockState, Index};
+use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, MetaType, Owner, StatfsChange};
+
+use crate::inode::RINDEX_FORMAT;
+use crate::run::{RepairResult, RepairRun, fault};
+
+impl RepairRun<'_> {
+    /// Reports the unlinked inodes. The survey did not claim their blocks, so the new bitmaps will mark those as free.
+    pub fn free_unlinked(&mut self) -> RepairResult {
+        for number in 0..self.map.parts.len() {
+            for at in self.map.unseen(number, &[BlockState::Dinode, BlockState::Unlinked]) {
+                let block = self.store.block(at)?;
+                let dinode = Dinode::read(&block);
+                if MetaType::Dinode.is(&block) && dinode.inum.addr == at {
+                    let right =
+                        "says that the inode was unlinked while it was open, and its blocks are still in use";
+                    self.settle(fault(at, "di_nlink", dinode.links, right), "Free them")?;
+                    self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Inodes that should have a directory entry, but have none.
+    pub fn lost(&self) -> Vec<u64> {
+        self.inodes
+            .iter()
+            .filter(|(at, known)| known.names == 0 && !self.is_top(**at))
+            .map(|(at, _)| *at)
+            .collect()
+    }
+
+    /// Frees a lost system file whose content can be recomputed. Returns whether the inode was such a file.
+    fn discard(&mut self, at: u64) -> RepairResult<bool> {
+        let block = self.store.block(at)?;
+        let dinode = Dinode::read(&block);
+        let is_index = dinode.payload_format == RINDEX_FORMAT
+            || dinode.size == (self.map.parts.len() * Index::BYTES) as u64;
+        let is_computed = dinode.size <= StatfsChange::BYTES as u64 || is_index;
+        if !dinode.has(DinodeFlags::SYSTEM) || dinode.is_directory() || dinode.attributes != 0 || !is_computed
+        {
+            return Ok(false);
+        }
+        self.settle(
+            fault(at, "the number of its names", 0u64, "has to be 1 for a file of the file system's own"),
+            "Free it",
+        )?;
+        let walk = self.list(&dinode, &block)?;
+        let content = walk.content.iter().map(|(_, to)| to);
+        content.chain(&walk.indirect).chain([&at]).for_each(|gone| self.map.keep(*gone, BlockState::Free));
+        self.put_inode(&Dinode { links: 0, ..dinode }, block)?;
+        self.inodes.remove(&at);
+        Ok(true)
+    }
+
+    pub fn adopt_lost(&mut self) -> RepairResult {
+        let mut lost = Vec::new();
+        for at in self.lost() {
+            if !self.discard(at)? {
+                self.settle(
+                    fault(at, "the number of its names", 0u64, "has to be 1 or more"),
+                    "Give it one in lost+found",
+                )?;
+                lost.push(at);
+            }
+        }
+        let Some(first) = lost.first().copied() else { return Ok(()) };
+        let done = self.adopt(&lost);
+        self.unless_full(first, done).map(drop)
+    }
+
+    /// Finds or creates lost+found in the root. If a non-directory has that name, appends a number.
+    fn lost_and_found(&mut self) -> RepairResult<u64> {
+        let root = self.superblock.root.addr;
+        let directory = self.directory(root)?;
+        let mut name = b"lost+found".to_vec();
+        for number in 1u64.. {
+            let Some(inum) = directory.find(&name) else { break };
+            if self.inodes.get(&inum.addr).is_some_and(|known| known.kind == InodeType::Directory) {
+                return Ok(inum.addr);
+            }
+            name = format!("lost+found.{number}").into_bytes();
+        }
+        let at = self.create(0o40_700, DinodeFlags::JDATA, root)?.addr;
+        self.link(root, &[(name, at)])?;
+        Ok(at)
+    }
+
+    fn adopt(&mut self, lost: &[u64]) -> RepairResult {
+        let home = self.lost_and_found()?;
+        let taken: HashSet<Vec<u8>> = self.directory(home)?.names.into_iter().map(|name| name.name).collect();
+        let mut names = Vec::new();
+        for (at, known) in lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()
+        {
+            if known.is_system {
+                self.change_dinode(at, |dinode, _| {
+                    dinode.flags &= !DinodeFlags::SYSTEM;
+                    dinode.payload_format = if dinode.is_directory() { dinode.payload_format } else { 0 };
+                })?;
+            }
+            let kind = match known.kind {
+                InodeType::Directory => "dir",
+                InodeType::File => "file",
+                InodeType::Link => "link",
+                InodeType::Block => "blkdev",
+                InodeType::Character => "chrdev",
+                InodeType::Fifo => "fifo",
+                InodeType::Socket => "socket",
+            };
+            let mut name = format!("lost_{kind}_{at}").into_bytes();
+            for number in 1..=taken.len() {
+                if !taken.contains(&name) {
+                    break;
+                }
+                name = format!("lost_{kind}_{at}.{number}").into_bytes();
+            }
+            names.push((name, at));
+        }
+        self.link(home, &names)
+    }
+}

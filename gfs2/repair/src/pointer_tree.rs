@@ -1,0 +1,236 @@
+//! One walk over an inode's pointer tree, used for counting, for the survey and for the repair.
+
+use std::collections::HashSet;
+
+use gfs2_ondisk::resource_group::BlockState;
+use gfs2_ondisk::{Dinode, FieldFault, HEADER_BYTES, MetaType};
+
+use crate::run::{RepairResult, RepairRun, fault, resembles};
+use crate::{DUPLICATE_CLAIMS_MAX, RepairError};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalkMode {
+    Count,
+    /// Also records the addresses of the blocks.
+    List,
+    /// Claims the blocks.
+    Survey,
+    /// Asks about faults, writes repairs, and marks the blocks as kept.
+    Mend,
+}
+
+pub struct TreeWalk {
+    pub mode: WalkMode,
+    /// Data from this logical block on is discarded.
+    pub end: Option<u64>,
+    /// The metadata blocks visited so far. None may be reachable twice.
+    visited: HashSet<u64>,
+    pub blocks: u64,
+    /// The logical block after the last mapped one.
+    pub reached: u64,
+    /// The walk had to skip something.
+    pub is_flawed: bool,
+    /// For [`WalkMode::List`]: the data blocks with their logical positions, and the indirect blocks.
+    pub content: Vec<(u64, u64)>,
+    pub indirect: Vec<u64>,
+}
+
+impl TreeWalk {
+    pub fn new(mode: WalkMode) -> TreeWalk {
+        let (content, indirect) = (Vec::new(), Vec::new());
+        TreeWalk {
+            mode,
+            end: None,
+            visited: HashSet::new(),
+            blocks: 0,
+            reached: 0,
+            is_flawed: false,
+            content,
+            indirect,
+        }
+    }
+
+    /// The number of data blocks before the first hole.
+    pub fn unbroken(&self) -> usize {
+        (0..).zip(&self.content).take_while(|(wanted, (place, _))| wanted == place).count()
+    }
+}
+
+impl RepairRun<'_> {
+    /// Skips a faulty part of a walk.
+    pub fn leave_out(
+        &mut self,
+        walk: &mut TreeWalk,
+        wrong: FieldFault,
+        remedy: &'static str,
+    ) -> RepairResult {
+        walk.is_flawed = true;
+        if walk.mode == WalkMode::Mend { self.risk(wrong, remedy) } else { Ok(()) }
+    }
+
+    pub fn see(&mut self, at: u64) -> RepairResult {
+        if !self.map.see(at) {
+            self.shared.0.insert(at);
+            self.shared.1 += 1;
+        }
+        if self.shared.1 > DUPLICATE_CLAIMS_MAX {
+            let right = format!("can be up to {DUPLICATE_CLAIMS_MAX}: nobody can tell whose all these are");
+            return Err(RepairError::Hopeless(fault(
+                at,
+                "the number of second claims of blocks",
+                self.shared.1 as u64,
+                right,
+            )));
+        }
+        Ok(())
+    }
+
+    /// Reads the block that a pointer refers to, and returns it with whether its header had to be corrected. If it is not a valid
+    /// block of this kind, returns a description of what was expected.
+    pub fn metadata(
+        &mut self,
+        walk: &mut TreeWalk,
+        to: u64,
+        kind: MetaType,
+    ) -> RepairResult<Result<(Vec<u8>, bool), String>> {
+        if !self.is_inside(to) {
+            return Ok(Err("has to name a block of a resource group".into()));
+        }
+        let mut block = self.store.block(to)?;
+        if !resembles(kind, &block) {
+            return Ok(Err(format!("has to name a block whose mh_type is {}", kind as u32)));
+        }
+        if !walk.visited.insert(to) {
+            return Ok(Err("has to name a block that its inode does not have already".into()));
+        }
+        let faults = kind.check(to, &block).list();
+        let is_changed = !faults.is_empty();
+        if is_changed {
+            kind.begin(&mut block);
+            walk.is_flawed = true;
+            if walk.mode == WalkMode::Mend {
+                self.settle_all(faults)?;
+            }
+        }
+        Ok(Ok((block, is_changed)))
+    }
+
+    /// Claims block `at`, which block `from` points to, for the inode. `changed` is the corrected content, if it differs. Returns
+    /// the block's new address, or 0 if it is discarded.
+    pub fn take(
+        &mut self,
+        walk: &mut TreeWalk,
+        from: u64,
+        at: u64,
+        changed: Option<&[u8]>,
+    ) -> RepairResult<u64> {
+        walk.blocks += 1;
+        match walk.mode {
+            WalkMode::Count | WalkMode::List => return Ok(at),
+            WalkMode::Survey => return self.see(at).map(|()| at),
+            WalkMode::Mend => {}
+        }
+        let is_taken = self.map.is_kept(at);
+        if !is_taken && (changed.is_none() || !self.shared.0.contains(&at)) {
+            self.map.keep(at, BlockState::Used);
+            changed.map_or(Ok(()), |block| self.store.put(at, block))?;
+            return Ok(at);
+        }
+        let wrong = fault(from, "a pointer", at, "has to name a block that nobody else has");
+        let Ok(new) = self.map.allocate(1) else {
+            walk.blocks -= 1;
+            return self.leave_out(walk, wrong, "Clear it, since there is no room for a copy").map(|()| 0);
+        };
+        self.risk(wrong, "Give it a copy; one of the two inodes has what is not its own")?;
+        let block = changed.map_or_else(|| self.store.block(at), |block| Ok(block.to_vec()))?;
+        self.store.put_new(new[0], &block)?;
+        Ok(new[0])
+    }
+
+    /// Walks the pointer tree of the inode in `block`, which is block `at`.
+    pub fn content(&mut self, walk: &mut TreeWalk, at: u64, height: u16, block: &mut [u8]) -> RepairResult {
+        if height > 0 {
+            self.branches(walk, at, &mut block[Dinode::BYTES..], height - 1, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Lists the blocks of an inode.
+    pub fn list(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult<TreeWalk> {
+        let mut walk = TreeWalk::new(WalkMode::List);
+        self.content(&mut walk, dinode.inum.addr, dinode.height, &mut block.to_vec())?;
+        Ok(walk)
+    }
+
+    /// Walks pointers that have `below` more levels under them and map the data from block `first` on. Returns whether any
+    /// pointer changed.
+    fn branches(
+        &mut self,
+        walk: &mut TreeWalk,
+        from: u64,
+        pointers: &mut [u8],
+        below: u16,
+        first: u64,
+    ) -> RepairResult<bool> {
+        let span = (self.geometry.pointers() as u64).saturating_pow(below.into());
+        let mut is_changed = false;
+        for (number, pointer) in (0u64..).zip(pointers.as_chunks_mut::<8>().0) {
+            let to = u64::from_be_bytes(*pointer);
+            if to == 0 {
+                continue;
+            }
+            let place = first.saturating_add(number.saturating_mul(span));
+            let new = match below {
+                _ if walk.end.is_some_and(|end| place >= end) => 0,
+                0 => self.leaf_of_tree(walk, from, to, place)?,
+                _ => self.branch(walk, from, to, below - 1, place)?,
+            };
+            is_changed |= new != to;
+            *pointer = new.to_be_bytes();
+        }
+        Ok(is_changed)
+    }
+
+    fn branch(
+        &mut self,
+        walk: &mut TreeWalk,
+        from: u64,
+        to: u64,
+        below: u16,
+        place: u64,
+    ) -> RepairResult<u64> {
+        let (mut block, mut is_changed) = match self.metadata(walk, to, MetaType::Indirect)? {
+            Ok(found) => found,
+            Err(right) => {
+                let remedy = "Clear it; what was below it reads as zeroes";
+                return self.leave_out(walk, fault(from, "a pointer", to, right), remedy).map(|()| 0);
+            }
+        };
+        is_changed |= self.branches(walk, to, &mut block[HEADER_BYTES..], below, place)?;
+        if walk.mode == WalkMode::List {
+            walk.indirect.push(to);
+        }
+        self.take(walk, from, to, is_changed.then_some(&block))
+    }
+
+    fn leaf_of_tree(&mut self, walk: &mut TreeWalk, from: u64, to: u64, place: u64) -> RepairResult<u64> {
+        let is_others = walk.mode == WalkMode::Mend
+            && self.shared.0.contains(&to)
+            && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
+        if is_others || !self.is_inside(to) {
+            let right = if is_others {
+                "can name no inode and no block of a directory"
+            } else {
+                "has to name a block of a resource group"
+            };
+            return self
+                .leave_out(walk, fault(from, "a pointer", to, right), "Clear it; the block reads as zeroes")
+                .map(|()| 0);
+        }
+        walk.reached = place.saturating_add(1);
+        if walk.mode == WalkMode::List {
+            walk.content.push((place, to));
+        }
+        self.take(walk, from, to, None)
+    }
+}

@@ -1,0 +1,359 @@
+//! Reads a directory, however corrupt, and returns all recoverable entries and the faults.
+
+use std::collections::{BTreeSet, HashSet};
+
+use gfs2_ondisk::dirents::{self, Dirent, NAME_BYTES_MAX};
+use gfs2_ondisk::{
+    Dinode, DinodeFlags, FieldFault, HEADER_BYTES, HEIGHT_MAX, InodeType, Inum, Leaf, MetaType,
+};
+
+use crate::inode::LoadedInode;
+use crate::run::{RepairResult, RepairRun, fault, pointers, resembles};
+
+/// The maximum number of hash bits that index a table.
+pub const DEPTH_MAX: u16 = 17;
+/// The maximum number of faults reported per directory. One repair fixes all of them.
+const FAULTS_MAX: usize = 20;
+
+#[derive(Clone, Debug)]
+pub struct RecoveredEntry {
+    pub name: Vec<u8>,
+    pub inum: Inum,
+    pub kind: u16,
+    /// The block that holds the entry, or 0 for a new entry.
+    pub home: u64,
+    /// No record chain led to the entry, so it may be one that was removed.
+    pub is_salvaged: bool,
+}
+
+pub struct RecoveredDirectory {
+    pub dinode: Dinode,
+    pub block: Vec<u8>,
+    pub names: Vec<RecoveredEntry>,
+    /// The blocks of the hash table and the leaves.
+    pub blocks: Vec<u64>,
+    /// Each leaf with its hash prefix and the number of bits in that prefix.
+    pub leaves: Vec<(u64, u32, u16)>,
+    pub faults: Vec<FieldFault>,
+    /// Blocks whose entries must be rewritten.
+    pub dirty: BTreeSet<u64>,
+    /// The directory must be rebuilt.
+    pub is_broken: bool,
+}
+
+pub fn prefix(hash: u32, bits: u16) -> u32 {
+    hash.checked_shr(32 - u32::from(bits)).unwrap_or(0)
+}
+
+/// The name that matches the hash in the record at byte `at`. With `tries_all`, tries every length instead of trusting the
+/// record's.
+fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
+    let dirent = Dirent::read(&block[at..]);
+    let rest = block.get(at + Dirent::BYTES..).filter(|_| dirent.inum.addr != 0)?;
+    let lengths =
+        std::iter::once(dirent.name_len.into()).chain(1..=if tries_all { NAME_BYTES_MAX } else { 0 });
+    let mut names = lengths
+        .filter(|length| (1..=NAME_BYTES_MAX).contains(length))
+        .filter_map(|length| rest.get(..length));
+    names.find(|name| dirents::hash(name) == dirent.hash)
+}
+
+/// Finds records from byte `from` on whose hashes match their names. With `follows`, trusts plausible record lengths.
+fn salvage(block: &[u8], from: usize, doubted: Option<usize>, follows: bool) -> Vec<(usize, &[u8])> {
+    let (mut found, mut at) = (Vec::new(), from);
+    while at + Dirent::BYTES < block.len() {
+        let Some(name) = hashed_name(block, at, doubted == Some(at)) else {
+            at += 8;
+            continue;
+        };
+        found.push((at, name));
+        let (least, said) = (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
+        at += if follows && said.is_multiple_of(8) && (least..=block.len() - at).contains(&said) {
+            said
+        } else {
+            least
+        };
+    }
+    found
+}
+
+impl RecoveredDirectory {
+    pub fn at(&self) -> u64 {
+        self.dinode.inum.addr
+    }
+
+    pub fn find(&self, name: &[u8]) -> Option<Inum> {
+        self.names.iter().find(|found| found.name == name).map(|found| found.inum)
+    }
+
+    pub fn remove(&mut self, name: &[u8]) {
+        self.dirty.extend(self.names.iter().filter(|found| found.name == name).map(|found| found.home));
+        self.names.retain(|found| found.name != name);
+    }
+
+    pub fn add(&mut self, name: &[u8], inum: Inum, kind: InodeType) {
+        self.names.push(RecoveredEntry {
+            name: name.to_vec(),
+            inum,
+            kind: kind as u16,
+            home: 0,
+            is_salvaged: false,
+        });
+    }
+
+    fn note(&mut self, home: u64, wrong: FieldFault) {
+        self.dirty.insert(home);
+        if self.faults.len() < FAULTS_MAX {
+            self.faults.push(wrong);
+        }
+    }
+
+    pub fn broken(&mut self, wrong: FieldFault) {
+        self.is_broken = true;
+        self.note(self.at(), wrong);
+    }
+
+    /// Collects the entries of block `home` from byte `start` on, and returns their number. `expected` is the count that the
+    /// block claims.
+    pub fn records(&mut self, home: u64, block: &[u8], start: usize, expected: usize) -> usize {
+        let (mut chained, mut next, mut doubted) = (Vec::new(), start, None);
+        for entry in dirents::entries(home, block, start) {
+            let entry = match entry {
+                Ok(entry) => entry,
+                Err(wrong) => {
+                    self.note(home, wrong);
+                    doubted = Some(next);
+                    break;
+                }
+            };
+            next = entry.at + usize::from(entry.dirent.record_len);
+            if !entry.is_used() {
+                continue;
+            }
+            let mut name = &entry.name[..entry.name.len().min(NAME_BYTES_MAX)];
+            let hash = dirents::hash(name);
+            if hash != entry.dirent.hash || name != entry.name {
+                self.note(
+                    home,
+                    fault(
+                        home,
+                        "de_hash",
+                        entry.dirent.hash,
+                        format!("has to be {hash} (record at byte {})", entry.at),
+                    ),
+                );
+                name = hashed_name(block, entry.at, true).unwrap_or(name);
+            }
+            chained.push((entry.at, name));
+        }
+        let mut more = Vec::new();
+        if doubted.is_some() || chained.len() < expected {
+            more = salvage(block, start, doubted, false);
+            more.retain(|(at, _)| chained.iter().all(|(other, _)| at != other));
+            if chained.len() + more.len() != expected {
+                more = doubted.map_or_else(Vec::new, |at| salvage(block, at, doubted, true));
+            } else if let Some((at, _)) = more.first().filter(|_| doubted.is_none()) {
+                self.note(
+                    home,
+                    fault(
+                        home,
+                        "the place of a name that no record leads to",
+                        *at as u64,
+                        "has to be in the chain",
+                    ),
+                );
+            }
+        }
+        let count = chained.len() + more.len();
+        let all = chained
+            .into_iter()
+            .map(|found| (found, false))
+            .chain(more.into_iter().map(|found| (found, true)));
+        for ((at, name), is_salvaged) in all {
+            let dirent = Dirent::read(&block[at..]);
+            let plain: Vec<u8> =
+                name.iter().map(|byte| if [b'/', 0].contains(byte) { b'_' } else { *byte }).collect();
+            if plain != name {
+                self.note(
+                    home,
+                    fault(home, "a name", dirent.hash, "can have no / and no byte 0, and gets _ for them"),
+                );
+            }
+            self.names.push(RecoveredEntry {
+                name: plain,
+                inum: dirent.inum,
+                kind: dirent.kind,
+                home,
+                is_salvaged,
+            });
+        }
+        count
+    }
+}
+
+impl RepairRun<'_> {
+    /// Reads the directory at `at`, if there is one, whether or not the survey has visited it.
+    pub fn peek_directory(&mut self, at: u64) -> RepairResult<Option<RecoveredDirectory>> {
+        let formal = if self.is_inside(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
+        let inode = self.inode_at(at, Some((formal, InodeType::Directory as u16)))?;
+        inode
+            .filter(|inode| inode.known.kind == InodeType::Directory)
+            .map(|inode| self.read_directory(inode))
+            .transpose()
+    }
+
+    pub fn read_directory(
+        &mut self,
+        LoadedInode { dinode, block, .. }: LoadedInode,
+    ) -> RepairResult<RecoveredDirectory> {
+        let at = dinode.inum.addr;
+        let (names, blocks, leaves, faults) = Default::default();
+        let mut directory = RecoveredDirectory {
+            dinode,
+            block,
+            names,
+            blocks,
+            leaves,
+            faults,
+            dirty: BTreeSet::new(),
+            is_broken: false,
+        };
+        if !dinode.has(DinodeFlags::EXHASH) {
+            let block = directory.block.clone();
+            directory.records(at, &block, Dinode::BYTES, dinode.entries as usize);
+            return Ok(directory);
+        }
+        let table = self.table(&mut directory)?;
+        let (mut visited, mut place) = (HashSet::new(), 0);
+        for run in table.chunk_by(|a, b| a == b) {
+            let (mut from, mut next) = (at, run[0]);
+            while next != 0 || from == at {
+                let Some(head) = self.leaf(&mut directory, from, next, (place, run.len()), &mut visited)?
+                else {
+                    break;
+                };
+                (from, next) = (next, head.next);
+            }
+            place += run.len();
+        }
+        if directory.is_broken {
+            for leaf in self.strays.get(&at).cloned().unwrap_or_default() {
+                self.stray(&mut directory, leaf)?;
+            }
+        }
+        Ok(directory)
+    }
+
+    /// Collects the entries of a leaf that no hash table points to.
+    pub fn stray(&mut self, directory: &mut RecoveredDirectory, leaf: u64) -> RepairResult {
+        let block = self.store.block(leaf)?;
+        let before = directory.names.len();
+        directory.records(leaf, &block, Leaf::BYTES, Leaf::read(&block).entries.into());
+        directory.names[before..].iter_mut().for_each(|name| name.is_salvaged = true);
+        Ok(())
+    }
+
+    /// The pointers of a hash table. If the table does not match its inode, returns everything that could be a pointer.
+    fn table(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<Vec<u64>> {
+        let (at, dinode) = (directory.at(), directory.dinode);
+        for wrong in dinode.check_shape(at, &directory.block, self.geometry).list() {
+            if wrong.field.starts_with("di_") {
+                directory.broken(wrong);
+            }
+        }
+        let mut table: Vec<u64> = Vec::new();
+        if dinode.is_stuffed() || dinode.height > HEIGHT_MAX {
+            table.extend(pointers(&directory.block[Dinode::BYTES..]));
+        } else {
+            let walk = self.list(&dinode, &directory.block)?;
+            let each = self.geometry.headed_bytes();
+            let count = walk.content.len();
+            if walk.is_flawed || walk.unbroken() != count || count as u64 != dinode.size.div_ceil(each) {
+                let right = format!(
+                    "has to be {}, without holes and with pointers that are right",
+                    dinode.size.div_ceil(each)
+                );
+                directory.broken(fault(at, "the number of blocks of its table", count as u64, right));
+            }
+            directory.blocks.extend(walk.indirect);
+            for (_, part) in walk.content.into_iter().take((8u64 << DEPTH_MAX).div_ceil(each) as usize) {
+                let block = self.store.block(part)?;
+                MetaType::Table
+                    .check(part, &block)
+                    .list()
+                    .into_iter()
+                    .take(1)
+                    .for_each(|wrong| directory.broken(wrong));
+                if resembles(MetaType::Table, &block) {
+                    directory.blocks.push(part);
+                    table.extend(pointers(&block[HEADER_BYTES..]));
+                } else if MetaType::Leaf.is(&block) {
+                    table.push(part);
+                }
+            }
+        }
+        if !directory.is_broken {
+            table.truncate(1 << dinode.depth);
+        }
+        Ok(table)
+    }
+
+    /// Reads the leaf at `at`, which block `from` points to and which covers `count` table slots from `place` on.
+    fn leaf(
+        &mut self,
+        directory: &mut RecoveredDirectory,
+        from: u64,
+        at: u64,
+        (place, count): (usize, usize),
+        visited: &mut HashSet<u64>,
+    ) -> RepairResult<Option<Leaf>> {
+        let is_new = self.is_inside(at) && visited.insert(at);
+        let block = if is_new { self.store.block(at)? } else { self.store.empty() };
+        let head = Leaf::read(&block);
+        if !resembles(MetaType::Leaf, &block) || self.is_foreign(&head, directory.at())? {
+            let field = if from == directory.at() { "a pointer to a leaf" } else { "lf_next" };
+            if !directory.is_broken {
+                directory.broken(fault(
+                    from,
+                    field,
+                    at,
+                    "has to name a leaf of this directory that has no other place in it",
+                ));
+            }
+            return Ok(None);
+        }
+        let depth = directory.dinode.depth.min(DEPTH_MAX);
+        let bits = head.depth.min(depth);
+        let wanted = 1 << (depth - bits);
+        if !directory.is_broken && (head.depth > depth || count != wanted || place % wanted != 0) {
+            directory.broken(fault(
+                at,
+                "lf_depth",
+                head.depth,
+                format!("has to fit its {count} places in the table, from {place} on"),
+            ));
+        }
+        head.check(at, &block, u16::MAX, u64::MAX)
+            .list()
+            .into_iter()
+            .for_each(|wrong| directory.note(at, wrong));
+        let (before, first) = (directory.names.len(), (place / wanted) as u32);
+        let here = directory.records(at, &block, Leaf::BYTES, head.entries.into());
+        if here != usize::from(head.entries) {
+            directory.note(at, fault(at, "lf_entries", head.entries, format!("has to be {here}")));
+        }
+        let mut hashes = directory.names[before..].iter().map(|name| dirents::hash(&name.name));
+        if let Some(hash) = hashes.find(|hash| prefix(*hash, bits) != first).filter(|_| !directory.is_broken)
+        {
+            directory.broken(fault(
+                at,
+                "the hash of a name",
+                hash,
+                format!("has to begin with the {bits} bits of its leaf, {first:#x}"),
+            ));
+        }
+        directory.blocks.push(at);
+        directory.leaves.push((at, first, bits));
+        Ok(Some(head))
+    }
+}

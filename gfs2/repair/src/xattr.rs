@@ -1,0 +1,168 @@
+//! Repairs the extended attributes of an inode, keeping those that are intact.
+
+use gfs2_ondisk::xattr::{self, VALUE_BYTES_MAX, XattrEntry, XattrStorage};
+use gfs2_ondisk::{Dinode, DinodeFlags, FORMAT_OLD, FORMAT_XATTR, FieldFault, HEADER_BYTES, MetaType};
+
+use crate::pointer_tree::{TreeWalk, WalkMode};
+use crate::run::{RepairResult, RepairRun, fault, resembles};
+
+impl RepairRun<'_> {
+    pub fn attributes(&mut self, walk: &mut TreeWalk, at: u64, dinode: &mut Dinode) -> RepairResult {
+        let first = dinode.attributes;
+        let mut is_indirect =
+            first != 0 && self.is_inside(first) && resembles(MetaType::Indirect, &self.store.block(first)?);
+        if is_indirect {
+            // Make sure that the block points to attributes, and not to file data.
+            let block = self.store.block(first)?;
+            let next = crate::run::pointers(&block[HEADER_BYTES..]).next().unwrap_or(0);
+            is_indirect = dinode.has(DinodeFlags::EA_INDIRECT)
+                || self.is_inside(next) && MetaType::Attributes.is(&self.store.block(next)?);
+        }
+        if first != 0 {
+            dinode.attributes = match is_indirect {
+                true => self.attribute_pointers(walk, at, first)?,
+                false => self.attribute_block(walk, (at, "di_eattr"), first)?,
+            };
+        }
+        let flags = dinode.flags & !DinodeFlags::EA_INDIRECT
+            | if is_indirect && dinode.attributes != 0 { DinodeFlags::EA_INDIRECT } else { 0 };
+        if flags != dinode.flags && dinode.attributes == first && walk.mode == WalkMode::Mend {
+            self.settle(
+                fault(at, "di_flags", dinode.flags, format!("has to be {flags}, by what di_eattr names")),
+                "Set it",
+            )?;
+        }
+        dinode.flags = flags;
+        Ok(())
+    }
+
+    fn attribute_pointers(&mut self, walk: &mut TreeWalk, from: u64, at: u64) -> RepairResult<u64> {
+        let (mut block, mut is_changed) = match self.metadata(walk, at, MetaType::Indirect)? {
+            Ok(found) => found,
+            Err(right) => {
+                return self
+                    .leave_out(walk, fault(from, "di_eattr", at, right), "Give its attributes up")
+                    .map(|()| 0);
+            }
+        };
+        let old: Vec<u64> = crate::run::pointers(&block[HEADER_BYTES..]).collect();
+        let mut new = Vec::new();
+        for to in old.iter().filter(|to| **to != 0) {
+            new.push(self.attribute_block(walk, (at, "a pointer"), *to)?);
+        }
+        // Readers stop at the first 0.
+        new.retain(|to| *to != 0);
+        let gap = old.iter().position(|to| *to == 0).filter(|gap| old[*gap..].iter().any(|to| *to != 0));
+        if gap.is_some() && walk.mode == WalkMode::Mend {
+            self.settle(fault(at, "a pointer", 0u64, "can be 0 behind the last one alone"), "Close the gap")?;
+        }
+        if new.is_empty() && old.iter().any(|to| *to != 0) {
+            return Ok(0);
+        }
+        new.resize(old.len(), 0);
+        is_changed |= new != old;
+        block[HEADER_BYTES..]
+            .copy_from_slice(&new.iter().flat_map(|to| to.to_be_bytes()).collect::<Vec<_>>());
+        self.take(walk, from, at, is_changed.then_some(&block))
+    }
+
+    fn attribute_block(
+        &mut self,
+        walk: &mut TreeWalk,
+        (from, field): (u64, &'static str),
+        at: u64,
+    ) -> RepairResult<u64> {
+        let (block, mut is_changed) = match self.metadata(walk, at, MetaType::Attributes)? {
+            Ok(found) => found,
+            Err(right) => {
+                return self
+                    .leave_out(walk, fault(from, field, at, right), "Give these attributes up")
+                    .map(|()| 0);
+            }
+        };
+        let mut new = block.clone();
+        xattr::clear(&mut new);
+        for entry in xattr::entries(at, &block, FORMAT_XATTR) {
+            let entry = match entry {
+                Ok(entry) => entry,
+                Err(wrong) => {
+                    self.leave_out(walk, wrong, "Give up the attributes of the block from there on")?;
+                    is_changed = true;
+                    break;
+                }
+            };
+            let Some(space) = entry.space else {
+                if entry.attribute.pointers == 0 {
+                    continue;
+                }
+                let wrong = fault(
+                    at,
+                    "ea_num_ptrs",
+                    entry.attribute.pointers,
+                    "has to be 0 in a record without an attribute",
+                );
+                self.leave_out(walk, wrong, "Clear the record")?;
+                is_changed = true;
+                continue;
+            };
+            let blocks = match self.value(walk, at, &entry)? {
+                Ok(blocks) => blocks,
+                Err(wrong) => {
+                    self.leave_out(walk, wrong, "Give the attribute up")?;
+                    is_changed = true;
+                    continue;
+                }
+            };
+            is_changed |= !entry.blocks().eq(blocks.iter().copied());
+            let content = entry
+                .value()
+                .map_or(XattrStorage::Blocks(entry.attribute.value_len, &blocks), XattrStorage::Stuffed);
+            if !blocks.contains(&0) {
+                xattr::insert(&mut new, FORMAT_XATTR, space, entry.name, content);
+            }
+        }
+        self.take(walk, from, at, is_changed.then_some(&new))
+    }
+
+    /// Claims the blocks of a value, if the value is complete.
+    fn value(
+        &mut self,
+        walk: &mut TreeWalk,
+        at: u64,
+        entry: &XattrEntry<'_>,
+    ) -> RepairResult<Result<Vec<u64>, FieldFault>> {
+        let (length, count) = (u64::from(entry.attribute.value_len), entry.blocks().count() as u64);
+        let needed = length.div_ceil(self.geometry.headed_bytes());
+        if self.superblock.format == FORMAT_OLD && entry.space.is_some_and(|space| !space.is_in(FORMAT_OLD)) {
+            return Ok(Err(fault(
+                at,
+                "ea_type",
+                entry.attribute.kind,
+                "can be 0 to 3 in format 1801; tunegfs2 -r 1802 keeps it",
+            )));
+        }
+        if entry.name.is_empty() {
+            return Ok(Err(fault(at, "ea_name_len", 0u64, "has to be above 0")));
+        }
+        if length > VALUE_BYTES_MAX as u64 || count > 0 && count != needed {
+            return Ok(Err(fault(
+                at,
+                "ea_data_len",
+                length,
+                format!("has to fit its {count} blocks, and be up to {VALUE_BYTES_MAX}"),
+            )));
+        }
+        let mut found = Vec::new();
+        for to in entry.blocks() {
+            match self.metadata(walk, to, MetaType::AttributeData)? {
+                Ok((block, is_changed)) => found.push((to, is_changed.then_some(block))),
+                Err(right) => return Ok(Err(fault(at, "a pointer", to, right))),
+            }
+        }
+        found
+            .into_iter()
+            .map(|(to, block)| self.take(walk, at, to, block.as_deref()))
+            .collect::<RepairResult<_>>()
+            .map(Ok)
+    }
+}

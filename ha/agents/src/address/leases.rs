@@ -1,0 +1,162 @@
+//! The service addresses that this node holds, with their leases and announcement schedules.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use interfaces::{Address, Announcer, INFINITE_LIFETIME, Link, RtnetlinkSocket};
+
+use super::spec::AddressSpec;
+
+/// The kernel checks for expiry once a second, so an address may last one second longer.
+const LEASE_S: u32 = 3;
+/// The interval between renewals. Each renewal sends an event to every program that watches addresses.
+const RENEW_INTERVAL: Duration = Duration::from_millis(400);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
+/// An announcement that is due within this time is sent now instead of in the next round.
+const ANNOUNCE_SLACK: Duration = Duration::from_millis(50);
+
+struct HeldAddress {
+    wanted: AddressSpec,
+    link: u32,
+    renewed: Instant,
+    /// The link's carrier change count at the last check, or `None` if it had no carrier then.
+    carrier_changes: Option<u32>,
+    /// When announcements are due, in reverse order: the next one is last.
+    due: Vec<Instant>,
+    has_complained: bool,
+}
+
+#[derive(Default)]
+pub struct HeldAddresses {
+    all: BTreeMap<IpAddr, HeldAddress>,
+    announcer: Announcer,
+}
+
+impl HeldAddress {
+    fn begin_anew(&mut self) {
+        let now = Instant::now();
+        self.due = self.wanted.announcements.iter().rev().map(|after| now + *after).collect();
+    }
+
+    fn announce_if_due(&mut self, link: &Link, announcer: &mut Announcer) {
+        let carried =
+            std::mem::replace(&mut self.carrier_changes, link.carries.then_some(link.carrier_changes));
+        if !link.carries {
+            return;
+        }
+        if carried != self.carrier_changes {
+            self.begin_anew();
+        }
+        let now = Instant::now();
+        if self.due.last().is_some_and(|due| *due > now + ANNOUNCE_SLACK) {
+            return;
+        }
+        match announce(announcer, link, self.wanted.ip) {
+            Ok(()) => {
+                self.due.pop();
+                self.has_complained = false;
+                if self.due.is_empty() {
+                    self.due.push(now + ANNOUNCE_INTERVAL);
+                }
+            }
+            Err(_) if self.has_complained => {}
+            Err(e) => {
+                tracing::warn!("{} cannot be announced on {}: {e}", self.wanted.ip, link.name);
+                self.has_complained = true;
+            }
+        }
+    }
+}
+
+/// Announces `ip` to all neighbours, and to the default gateway if that is on `link`.
+fn announce(announcer: &mut Announcer, link: &Link, ip: IpAddr) -> io::Result<()> {
+    announcer.send(link, ip)?;
+    // Only the default route covers a documentation address (RFC 5737, RFC 3849). Nothing is sent to it.
+    let remote: IpAddr = match ip {
+        IpAddr::V4(_) => [198, 51, 100, 1].into(),
+        IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
+    };
+    // The lookup fails on a host without a default route.
+    let route = RtnetlinkSocket::open()?.route(remote).ok().filter(|route| route.link == link.index);
+    route.and_then(|route| route.gateway).map_or(Ok(()), |gateway| announcer.solicit(link, ip, gateway))
+}
+
+pub fn put(kernel: &RtnetlinkSocket, address: &Address, wanted: &AddressSpec) -> io::Result<()> {
+    kernel.put(address, if wanted.is_leased { LEASE_S } else { INFINITE_LIFETIME }, wanted.preferred_s)
+}
+
+impl HeldAddresses {
+    pub fn has(&self, ip: IpAddr) -> bool {
+        self.all.contains_key(&ip)
+    }
+
+    /// Tracks an address that was already configured. It is not announced immediately, because another node may also have it.
+    pub fn adopt(&mut self, wanted: AddressSpec, link: &Link) {
+        let now = Instant::now();
+        let (carrier_changes, due) =
+            (link.carries.then_some(link.carrier_changes), vec![now + ANNOUNCE_INTERVAL]);
+        let one = HeldAddress {
+            wanted,
+            link: link.index,
+            renewed: now,
+            carrier_changes,
+            due,
+            has_complained: false,
+        };
+        self.all.insert(one.wanted.ip, one);
+    }
+
+    pub fn started(&mut self, wanted: AddressSpec, link: &Link) {
+        let ip = wanted.ip;
+        self.adopt(wanted, link);
+        if let Some(one) = self.all.get_mut(&ip) {
+            one.begin_anew();
+            one.announce_if_due(link, &mut self.announcer);
+        }
+    }
+
+    pub fn forget(&mut self, ip: IpAddr) {
+        self.all.remove(&ip);
+    }
+
+    pub fn begin_anew(&mut self) {
+        self.all.values_mut().for_each(HeldAddress::begin_anew);
+    }
+
+    /// Renews and announces the addresses while `may` returns true. A missing address is never added again, because its service
+    /// may have moved.
+    pub fn tend(&mut self, may: impl Fn() -> bool) -> io::Result<()> {
+        if self.all.is_empty() {
+            return Ok(());
+        }
+        let kernel = RtnetlinkSocket::open()?;
+        let (present, mut links) = (kernel.addresses()?, BTreeMap::new());
+        let mut done = Ok(());
+        self.all.retain(|ip, one| {
+            let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == one.link) else {
+                let why = if one.wanted.is_leased {
+                    "its lease has run out, or it was removed"
+                } else {
+                    "it was removed"
+                };
+                tracing::warn!("the address {ip} is gone: {why}");
+                return false;
+            };
+            if one.wanted.is_leased && one.renewed.elapsed() >= RENEW_INTERVAL && may() {
+                match put(&kernel, address, &one.wanted) {
+                    Ok(()) => one.renewed = Instant::now(),
+                    failed => done = failed,
+                }
+            }
+            // If the interface has just been removed, the address was removed with it.
+            if let (Ok(link), true) = (links.entry(one.link).or_insert_with(|| kernel.link(one.link)), may())
+            {
+                one.announce_if_due(link, &mut self.announcer);
+            }
+            true
+        });
+        done
+    }
+}

@@ -1,0 +1,31 @@
+//! Relates an address to this host's interfaces, for checks that run before a service holds the address.
+
+use std::io;
+use std::net::IpAddr;
+
+use interfaces::RtnetlinkSocket;
+
+/// How an address relates to this host's interfaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressLocality {
+    /// An interface has the address.
+    Own,
+    /// The address is in the subnet of an interface.
+    Near,
+    /// The address is in no interface's subnet.
+    Far,
+}
+
+impl AddressLocality {
+    /// Classifies `ip` by querying the kernel.
+    pub fn of(ip: IpAddr) -> io::Result<AddressLocality> {
+        let all = RtnetlinkSocket::open()?.addresses()?;
+        Ok(if ip.is_loopback() || all.iter().any(|own| own.ip == ip) {
+            AddressLocality::Own
+        } else if all.iter().any(|own| own.covers(ip)) {
+            AddressLocality::Near
+        } else {
+            AddressLocality::Far
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! Parses the parameters of an address, as named by IPaddr2 or by rgmanager's `ip`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use ha_manager::agent::AgentCall;
+use interfaces::bits;
+
+use crate::parameters::{StepResult, flag, given, meta, number, required, wrong};
+
+/// IPaddr2 parameters for features that are not implemented.
+const UNSUPPORTED_PARAMETERS: &[&str] =
+    &["lvs_support", "lvs_ipv6_addrlabel", "mac", "network_namespace", "run_arping"];
+const ARP_COUNT_MAX: u32 = 100;
+
+#[derive(Clone, Debug)]
+pub struct AddressSpec {
+    pub ip: IpAddr,
+    pub prefix: Option<u8>,
+    pub nic: Option<String>,
+    /// The preferred interface if several are in the subnet.
+    pub better_nic: Option<String>,
+    pub broadcast: Option<Ipv4Addr>,
+    pub label: Option<String>,
+    pub is_leased: bool,
+    pub needs_carrier: bool,
+    pub brings_route: bool,
+    pub preferred_s: u32,
+    /// When to announce the address, relative to its start, in ascending order.
+    pub announcements: Vec<Duration>,
+}
+
+/// Parses the address and the prefix that follows it. A stop needs no other parameters.
+pub fn address(call: &AgentCall) -> StepResult<(IpAddr, Option<&str>)> {
+    let name = if call.agent == "ip" { "address" } else { "ip" };
+    let text = required(call, name)?;
+    let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
+    let ip = ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_multicast());
+    let ip =
+        ip.ok_or_else(|| wrong(format!("{name} is '{text}'; the IPv4 or IPv6 address of a host is right")))?;
+    let is_counted = flag(call, "unique_clone_address", false)?;
+    let more: u32 = meta(call, "clone").filter(|_| is_counted).and_then(|n| n.parse().ok()).unwrap_or(0);
+    let counted = match ip {
+        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits().saturating_add(more)).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits().saturating_add(more.into())).into(),
+    };
+    Ok((counted, prefix))
+}
+
+fn prefix(ip: IpAddr, text: &str) -> StepResult<u8> {
+    let mask = text.parse::<Ipv4Addr>().ok().filter(|_| ip.is_ipv4()).map(Ipv4Addr::to_bits);
+    let ones =
+        mask.filter(|mask| mask.leading_ones() == mask.count_ones()).map(|mask| mask.count_ones() as u8);
+    let found = ones.or(text.parse().ok()).filter(|prefix| (1..=bits(ip)).contains(prefix));
+    found.ok_or_else(|| {
+        wrong(format!("the prefix of {ip} is '{text}'; 1 to {}, or a netmask, is right", bits(ip)))
+    })
+}
+
+fn announcements(call: &AgentCall) -> StepResult<Vec<Duration>> {
+    let interval = Duration::from_millis(number::<u32>(call, "arp_interval", 200)?.into());
+    let first = (0..number(call, "arp_count", 5)?.clamp(1, ARP_COUNT_MAX)).map(|n| interval * n);
+    let mut all: Vec<Duration> = first.chain([1, 5].map(Duration::from_secs)).collect();
+    all.sort();
+    Ok(all)
+}
+
+impl AddressSpec {
+    pub fn of(call: &AgentCall) -> StepResult<AddressSpec> {
+        let (ip, written) = address(call)?;
+        let is_asked =
+            |name: &&&str| given(call, name).is_some_and(|value| base::switch(value) != Some(false));
+        if let Some(name) = UNSUPPORTED_PARAMETERS.iter().find(is_asked) {
+            return Err(wrong(format!("{name} is for ocf:heartbeat:IPaddr2")));
+        }
+        let text = |name| given(call, name).map(str::to_owned);
+        let is_clone = meta(call, "clone_max").is_some_and(|most| !["0", "1"].contains(&most));
+        let is_promotable = ["promoted_max", "master_max"].iter().any(|name| meta(call, name).is_some());
+        if (is_clone || is_promotable)
+            && !flag(call, "unique_clone_address", false)?
+            && given(call, "nic") != Some("lo")
+        {
+            return Err(wrong(format!(
+                "several nodes would have {ip}; a clone needs unique_clone_address, or nic=lo"
+            )));
+        }
+        let broadcast = given(call, "broadcast").filter(|word| *word != "+").map(|word| {
+            word.parse().map_err(|_| wrong(format!("broadcast is '{word}'; an IPv4 address or + is right")))
+        });
+        let is_forever = given(call, "preferred_lft") == Some("forever");
+        Ok(AddressSpec {
+            ip,
+            prefix: written.or(given(call, "cidr_netmask")).map(|text| prefix(ip, text)).transpose()?,
+            nic: text("nic"),
+            better_nic: text("prefer_interface"),
+            broadcast: broadcast.transpose()?,
+            label: text("iflabel"),
+            is_leased: flag(call, "lease", false)?,
+            needs_carrier: flag(call, "monitor_link", call.agent == "ip")?,
+            brings_route: !flag(call, "noprefixroute", false)?,
+            preferred_s: if is_forever { u32::MAX } else { number(call, "preferred_lft", u32::MAX)? },
+            announcements: announcements(call)?,
+        })
+    }
+}

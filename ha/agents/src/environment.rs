@@ -1,0 +1,204 @@
+//! Sets up the environment of an agent program, and interprets its exit status.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+use std::{env, fs, io};
+
+use base::Root;
+use base::root::ROOT_VARIABLE;
+use ha_conf::rm::Operation;
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+
+use crate::kind::OCF_ROOT;
+use crate::parameters::{StepResult, error, instance};
+use crate::process::{self, ProcessEffect, ProcessResult};
+
+/// The directory in which agents find Plinth's versions of the Pacemaker commands, and a `dmsetup` that knows Plinth's volumes.
+/// They take precedence over the host's own.
+const SHIM_DIR: &str = "/run/plinth/agents/bin";
+const SHIM_COMMANDS: &[&str] = &["crm_attribute", "crm_master", "crm_mon", "crm_node", "dmsetup"];
+const SCRATCH_DIR: &str = "/run/resource-agents";
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The feature set of Pacemaker 2.1.5. Agents use it to choose their commands.
+const FEATURE_SET: &str = "3.16.2";
+/// Prefixes of environment variables that are meant only for the daemon.
+const DAEMON_ENV_PREFIXES: &[&str] = &[
+    "OCF_",
+    "NOTIFY_SOCKET",
+    "WATCHDOG_",
+    "LISTEN_",
+    "INVOCATION_ID",
+    "JOURNAL_STREAM",
+    "PLINTH_BACKGROUND",
+];
+const EXIT_REASON_PREFIX: &str = "ocf-exit-reason:";
+/// The maximum number of output lines that are logged per call.
+const LOGGED_LINES: usize = 20;
+const LOGGED_CHARS: usize = 400;
+
+pub struct AgentEnvironment {
+    pub root: Root,
+    /// The path of the daemon's executable. After an upgrade, it names a different file.
+    program: io::Result<PathBuf>,
+    is_prepared: Mutex<bool>,
+}
+
+/// The result of a program that exited normally.
+pub struct ProgramExit {
+    pub code: i32,
+    pub out: String,
+    pub err: String,
+}
+
+impl AgentEnvironment {
+    pub fn new(root: &Root) -> AgentEnvironment {
+        // Agents run in `/`, so the path must be absolute.
+        let root = std::path::absolute(root.dir()).map_or_else(|_| root.clone(), Root::new);
+        AgentEnvironment { root, program: env::current_exe(), is_prepared: Mutex::new(false) }
+    }
+
+    /// Creates the directories that OCF agents expect.
+    pub fn prepare(&self) -> StepResult<()> {
+        let mut is_prepared = self.is_prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        if *is_prepared {
+            return Ok(());
+        }
+        let program = self.program.as_ref().map_err(|e| error(format!("the daemon's own file: {e}")))?;
+        let failed = |path: &Path, e: io::Error| error(format!("{}: {e}", path.display()));
+        for folder in [SHIM_DIR, SCRATCH_DIR].map(|folder| self.root.join(folder)) {
+            fs::create_dir_all(&folder).map_err(|e| failed(&folder, e))?;
+        }
+        for link in SHIM_COMMANDS.iter().map(|name| self.root.join(SHIM_DIR).join(name)) {
+            // If the old link cannot be removed, creating the new one reports the error.
+            let _ = fs::remove_file(&link);
+            std::os::unix::fs::symlink(program, &link).map_err(|e| failed(&link, e))?;
+        }
+        *is_prepared = true;
+        Ok(())
+    }
+
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        let is_own = |name: &OsString| {
+            DAEMON_ENV_PREFIXES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()))
+        };
+        for (name, _) in env::vars_os().filter(|(name, _)| is_own(name)) {
+            command.env_remove(name);
+        }
+        let mut path = self.root.join(SHIM_DIR).into_os_string();
+        path.extend([":".into(), env::var_os("PATH").unwrap_or_else(|| PATH.into())]);
+        command.env("PATH", path);
+        if !self.root.is_system() {
+            command.env(ROOT_VARIABLE, self.root.dir());
+        }
+        command
+    }
+
+    /// Builds a command that runs a subcommand of this executable.
+    pub fn own(&self, name: &str) -> Command {
+        let mut command = self.command("/proc/self/exe");
+        command.arg0("plinth").arg(name);
+        command
+    }
+
+    /// Sets the variables that an OCF agent always receives, even for `meta-data`.
+    pub fn tell_of_ocf(&self, command: &mut Command, agent: &str) {
+        let mut words = agent.rsplit(':');
+        command.env("OCF_RESOURCE_TYPE", words.next().unwrap_or_default());
+        command.envs(words.next().map(|provider| ("OCF_RESOURCE_PROVIDER", provider)));
+        command.env("OCF_ROOT", self.root.join(OCF_ROOT));
+        command.envs([("OCF_RA_VERSION_MAJOR", "1"), ("OCF_RA_VERSION_MINOR", "1")]);
+        command.envs([
+            ("OCF_EXIT_REASON_PREFIX", EXIT_REASON_PREFIX),
+            ("OCF_RESKEY_crm_feature_set", FEATURE_SET),
+        ]);
+        command.envs([("HA_cluster_type", "corosync"), ("HA_quorum_type", "corosync")]);
+        for (name, folder) in [("HA_SBIN_DIR", SHIM_DIR), ("HA_RSCTMP", SCRATCH_DIR), ("HA_VARRUN", "/run")] {
+            command.env(name, self.root.join(folder));
+        }
+    }
+
+    pub fn tell(&self, command: &mut Command, call: &AgentCall) {
+        self.tell_of_ocf(command, &call.agent);
+        let own = [
+            ("globally_unique", "false".to_owned()),
+            ("name", call.operation.word().to_owned()),
+            ("timeout", call.timeout_ms.to_string()),
+            ("interval", call.interval_ms.to_string()),
+        ];
+        for (name, value) in own.iter().map(|(n, v)| (*n, v)).chain(call.meta.iter().map(|(n, v)| (&**n, v)))
+        {
+            command.env(format!("OCF_RESKEY_CRM_meta_{}", name.replace('-', "_")), value);
+        }
+        for (name, value) in &call.parameters {
+            let prefix = if name == "OCF_CHECK_LEVEL" { "" } else { "OCF_RESKEY_" };
+            command.env(format!("{prefix}{name}"), value);
+        }
+        command.env("OCF_RESOURCE_INSTANCE", instance(call));
+    }
+}
+
+/// Runs a program for `call`.
+pub fn exit_of(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
+    let work = if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
+    let ProcessResult { status, out, err } = process::run(command, until, work).map_err(|e| {
+        let code = match e.kind() {
+            io::ErrorKind::NotFound => OcfCode::NotInstalled,
+            io::ErrorKind::PermissionDenied => OcfCode::NoPermission,
+            _ => OcfCode::Error,
+        };
+        AgentOutcome::because(code, &format!("{}: {e}", command.get_program().display()))
+    })?;
+    let exit = ProgramExit { code: status.and_then(|status| status.code()).unwrap_or(-1), out, err };
+    let early = match status.map(|status| status.signal()) {
+        Some(None) => return Ok(exit),
+        Some(Some(signal)) => {
+            AgentOutcome::because(OcfCode::Killed, &format!("signal {signal} has ended its agent"))
+        }
+        None => AgentOutcome::because(OcfCode::Late, exit.reason().unwrap_or_default()),
+    };
+    exit.log(call, true);
+    Err(early)
+}
+
+impl ProgramExit {
+    fn reason(&self) -> Option<&str> {
+        self.err.lines().rev().find_map(|line| line.strip_prefix(EXIT_REASON_PREFIX))
+    }
+
+    /// The last non-empty line of stderr, or else of stdout.
+    pub fn last_words(&self) -> &str {
+        self.out.lines().chain(self.err.lines()).rfind(|line| !line.trim().is_empty()).unwrap_or_default()
+    }
+
+    /// Builds the outcome with the agent's exit reason. A failure without a reason uses the last line of output.
+    pub fn outcome(&self, call: &AgentCall, code: OcfCode) -> AgentOutcome {
+        let is_state =
+            call.operation == Operation::Monitor && matches!(code, OcfCode::NotRunning | OcfCode::Promoted);
+        let has_failed = code != OcfCode::Ok && !is_state;
+        self.log(call, has_failed);
+        let reason = self.reason().or(has_failed.then(|| self.last_words()));
+        AgentOutcome::because(code, reason.filter(|_| code != OcfCode::Ok).unwrap_or_default())
+    }
+
+    fn log(&self, call: &AgentCall, has_failed: bool) {
+        let lines = self.out.lines().chain(self.err.lines()).filter(|line| !line.trim().is_empty());
+        let last: Vec<&str> = lines.rev().take(LOGGED_LINES).collect();
+        for line in last.into_iter().rev() {
+            let line: String = line.chars().take(LOGGED_CHARS).collect();
+            let line =
+                format!("{} of {}: {}", call.operation.word(), call.resource, base::text::shown(&line));
+            if has_failed {
+                tracing::warn!("{line}");
+            } else if call.operation == Operation::Monitor {
+                tracing::debug!("{line}");
+            } else {
+                tracing::info!("{line}");
+            }
+        }
+    }
+}

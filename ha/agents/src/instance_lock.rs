@@ -1,0 +1,30 @@
+//! Serializes the calls for each instance.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+#[derive(Default)]
+pub struct InstanceLocks {
+    taken: Mutex<BTreeSet<String>>,
+    given_back: Condvar,
+}
+
+/// An instance's lock, which is released on drop.
+pub struct InstanceGuard(Arc<InstanceLocks>, String);
+
+impl InstanceLocks {
+    pub fn take(self: &Arc<Self>, instance: String, limit: Duration) -> Option<InstanceGuard> {
+        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.given_back.wait_timeout_while(taken, limit, |taken| taken.contains(&instance));
+        let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        taken.insert(instance.clone()).then(|| InstanceGuard(self.clone(), instance))
+    }
+}
+
+impl Drop for InstanceGuard {
+    fn drop(&mut self) {
+        self.0.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.given_back.notify_all();
+    }
+}

@@ -1,0 +1,55 @@
+//! Records which instances may be running on this node, for agents that cannot tell. Each has an empty marker file, which lasts
+//! until reboot.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use base::Root;
+use ha_manager::agent::AgentCall;
+
+use crate::parameters::{StepResult, error, instance};
+
+/// The suffix is the version of the directory's format.
+const MARKER_DIR: &str = "/run/plinth/agents/started.1";
+/// Longer file names are split into several path components.
+const PATH_COMPONENT_BYTES: usize = 200;
+
+/// The marker file of one instance.
+pub struct StartMarker(PathBuf);
+
+impl StartMarker {
+    /// The marker for the instance that `call` addresses.
+    pub fn of(root: &Root, call: &AgentCall) -> StartMarker {
+        let (mut path, mut piece) = (root.join(MARKER_DIR), String::new());
+        for byte in instance(call).bytes() {
+            if piece.len() > PATH_COMPONENT_BYTES {
+                path.push(std::mem::take(&mut piece) + "+");
+            }
+            match byte {
+                b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b':' | b'-' | b'_' => piece.push(byte.into()),
+                _ => piece.push_str(&format!("%{byte:02x}")),
+            }
+        }
+        StartMarker(path.join(piece))
+    }
+
+    /// Whether the instance was started and has not been stopped since.
+    pub fn is(&self) -> bool {
+        self.0.exists()
+    }
+
+    /// Marks the instance as started or stopped.
+    pub fn set(&self, is: bool) -> StepResult<()> {
+        let done = match (is, self.is()) {
+            (true, false) => self.make(),
+            (false, true) => fs::remove_file(&self.0),
+            _ => Ok(()),
+        };
+        done.map_err(|e| error(format!("{}: {e}", self.0.display())))
+    }
+
+    fn make(&self) -> io::Result<()> {
+        self.0.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(&self.0, "")
+    }
+}

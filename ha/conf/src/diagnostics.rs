@@ -1,0 +1,208 @@
+//! Collects the diagnostics for a configuration: all its errors, notes on settings without effect, and warnings about settings
+//! that cannot work.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use base::nearest;
+use roxmltree::Node;
+use serde::Serialize;
+
+/// The maximum number of problems that are reported.
+pub const PROBLEMS_MAX: usize = 100;
+/// The maximum number of characters of an invalid value that a message quotes.
+const QUOTED_CHARS_MAX: usize = 40;
+
+/// A diagnostic for a position in cluster.conf.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, thiserror::Error)]
+#[error("line {line}, column {column}: {message}")]
+pub struct Diagnostic {
+    /// The line number, starting at 1.
+    pub line: u32,
+    /// The column number, starting at 1.
+    pub column: u32,
+    /// What is wrong, and what is expected instead.
+    pub message: String,
+}
+
+impl Diagnostic {
+    /// Creates a problem at byte `offset` of `text`.
+    pub(crate) fn at(text: &str, offset: usize, message: String) -> Diagnostic {
+        let before = text.get(..offset).unwrap_or(text);
+        let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
+        let line = before.rfind('\n').map_or(0, |i| i + 1);
+        let column = before.get(line..).map_or(0, |l| l.chars().count());
+        Diagnostic { line: number(before.matches('\n').count()), column: number(column), message }
+    }
+}
+
+/// Accumulates problems, notes and warnings.
+#[derive(Default)]
+pub(crate) struct Diagnostics {
+    problems: Vec<(usize, String)>,
+    more: bool,
+    notes: Vec<(usize, String)>,
+    warnings: Vec<(usize, String)>,
+    /// The names of attributes that have an invalid number somewhere in the file.
+    spoiled: BTreeSet<String>,
+}
+
+impl Diagnostics {
+    /// Whether any of these numeric attributes is invalid somewhere. If so, checks that combine their values are meaningless.
+    pub fn spoiled(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.spoiled.contains(*name))
+    }
+
+    /// Records an error at byte offset `at`.
+    pub fn problem(&mut self, at: usize, message: impl Into<String>) {
+        self.more |= self.problems.len() >= PROBLEMS_MAX;
+        if !self.more {
+            self.problems.push((at, message.into()));
+        }
+    }
+
+    /// Returns a hint such as `; is it votes?` if a known word is similar to `name`. Skips the search once the limit on problems
+    /// is reached.
+    pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
+        let near = if self.problems.len() < PROBLEMS_MAX { nearest(name, known) } else { None };
+        near.map_or(String::new(), |k| format!("; is it {k}?"))
+    }
+
+    /// Notes that the setting at byte offset `at` has no effect.
+    pub fn note(&mut self, at: usize, message: impl Into<String>) {
+        if self.notes.len() < PROBLEMS_MAX {
+            self.notes.push((at, message.into()));
+        }
+    }
+
+    pub fn has_room_for_warning(&self) -> bool {
+        self.warnings.len() < PROBLEMS_MAX
+    }
+
+    /// Warns that the setting at byte offset `at` is accepted but does not serve its purpose.
+    pub fn warn(&mut self, at: usize, message: impl Into<String>) {
+        if self.has_room_for_warning() {
+            self.warnings.push((at, message.into()));
+        }
+    }
+
+    /// Returns the notes and warnings, or the problems if there are any, in file order.
+    pub fn finish(mut self, text: &str) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Vec<Diagnostic>> {
+        let place = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
+            found.sort();
+            found.dedup();
+            found.into_iter().map(|(at, message)| Diagnostic::at(text, at, message)).collect()
+        };
+        if self.problems.is_empty() {
+            return Ok((place(self.notes), place(self.warnings)));
+        }
+        if self.more {
+            self.problems.push((text.len(), "there are more problems, which are not told".into()));
+        }
+        Err(place(self.problems))
+    }
+
+    /// Reads an attribute that must be present and non-empty.
+    pub fn required<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+        let value = self.text(node, name);
+        if node.attribute(name).is_none() {
+            self.problem(start(node), format!("{} needs {name}=\"...\"", node.tag_name().name()));
+        }
+        value
+    }
+
+    /// Reads an optional attribute. An empty one counts as absent.
+    pub fn optional<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+        if node.attribute(name)?.trim().is_empty() {
+            self.note(place(node, name), format!("{name} has no effect: it is empty"));
+            return None;
+        }
+        self.text(node, name)
+    }
+
+    /// Reads an attribute which, if present, must be a single non-empty line.
+    fn text<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+        let value = node.attribute(name)?;
+        if value.trim().is_empty() {
+            self.problem(place(node, name), format!("{name} is empty"));
+            return None;
+        }
+        if value.chars().any(char::is_control) {
+            self.problem(place(node, name), format!("{name} has line ends or control characters in it"));
+            return None;
+        }
+        Some(value)
+    }
+
+    /// Reads an optional integer attribute within the range `right`.
+    pub fn number(&mut self, node: Node, name: &str, right: RangeInclusive<u32>) -> Option<u32> {
+        let value = node.attribute(name)?;
+        let number = digits(value.trim()).filter(|n| right.contains(n));
+        if number.is_none() {
+            self.spoiled.insert(name.to_owned());
+            let (from, to) = right.into_inner();
+            let message = format!("{name} is {}; a number from {from} to {to} is right", shown(value));
+            self.problem(place(node, name), message);
+        }
+        number
+    }
+
+    /// Reads an optional boolean attribute in any of its spellings.
+    pub fn flag(&mut self, node: Node, name: &str) -> Option<bool> {
+        let value = node.attribute(name)?;
+        let flag = match value.trim().to_ascii_lowercase().as_str() {
+            "1" | "yes" | "on" | "true" => Some(true),
+            "0" | "no" | "off" | "false" => Some(false),
+            _ => None,
+        };
+        if flag.is_none() {
+            self.problem(place(node, name), format!("{name} is {}; 1 or 0 is right", shown(value)));
+        }
+        flag
+    }
+
+    /// Reads an optional duration in Heartbeat's syntax: seconds, or a number with a unit. Returns milliseconds.
+    pub fn time(&mut self, node: Node, name: &str) -> Option<u32> {
+        let value = node.attribute(name)?;
+        let word = value.trim();
+        let unit = word.find(|c: char| !c.is_ascii_digit()).unwrap_or(word.len());
+        let (number, unit) = word.split_at(unit);
+        let factor = match unit {
+            "" | "s" | "sec" => Some(1000),
+            "ms" | "msec" => Some(1),
+            "m" | "min" => Some(60_000),
+            _ => None,
+        };
+        let ms = digits(number).zip(factor).and_then(|(n, f)| n.checked_mul(f)).filter(|ms| *ms > 0);
+        if ms.is_none() {
+            let message =
+                format!("{name} is {}; seconds (\"30\") or milliseconds (\"500ms\") are right", shown(value));
+            self.problem(place(node, name), message);
+        }
+        ms
+    }
+}
+
+/// Parses a number that consists only of digits, so `+1` is rejected.
+fn digits(word: &str) -> Option<u32> {
+    word.bytes().all(|b| b.is_ascii_digit()).then(|| word.parse().ok()).flatten()
+}
+
+/// Returns an element's byte offset.
+pub(crate) fn start(node: Node) -> usize {
+    node.range().start
+}
+
+/// Returns an attribute's byte offset, or its element's if the attribute is absent.
+pub(crate) fn place(node: Node, name: &str) -> usize {
+    node.attribute_node(name).map_or_else(|| start(node), |a| a.range().start)
+}
+
+/// Quotes and truncates a value for a message.
+pub(crate) fn shown(value: &str) -> String {
+    if value.chars().nth(QUOTED_CHARS_MAX).is_none() {
+        return format!("{value:?}");
+    }
+    let head: String = value.chars().take(QUOTED_CHARS_MAX).collect();
+    format!("{:?}", head + "...")
+}

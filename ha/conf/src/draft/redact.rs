@@ -1,0 +1,48 @@
+//! A redacted cluster.conf for read-only users. Any agent parameter could be a password, so only attributes known to be safe are
+//! included.
+
+use super::{Draft, Element};
+use crate::rm::{ELEMENTS, ResourceType};
+
+fn with(element: &Element, stays: impl Fn(&str) -> bool) -> Element {
+    let attributes = element.attributes().filter(|(name, _)| stays(name));
+    attributes.fold(Element::new(element.tag()), |new, (name, value)| new.with(name, value))
+}
+
+/// Redacts an rgmanager resource, whose attributes are its parameters.
+fn resource(element: &Element) -> Element {
+    let (kind, service) = (ResourceType::of(element.tag()), ResourceType::of("service"));
+    let stays = |name: &str| match element.tag() {
+        "action" => true,
+        "service" | "vm" if service.attributes().any(|known| known == name) => true,
+        _ => {
+            name == kind.primary() || kind.required.contains(&name) || name == "ref" || name.starts_with("__")
+        }
+    };
+    element.children().map(resource).fold(with(element, stays), Element::around)
+}
+
+fn part(element: &Element) -> Element {
+    let children = element.children().filter(|child| child.tag() != "params");
+    match element.tag() {
+        "resources" | "service" | "vm" => resource(element),
+        // The attributes of a third-party agent's element are parameters. A file with other unknown elements is invalid anyway.
+        tag if !ELEMENTS.contains(&tag)
+            && !["rm", "op", "failoverdomain", "failoverdomainnode"].contains(&tag) =>
+        {
+            Element::new(tag).with("name", element.text("name"))
+        }
+        _ => children.map(part).fold(with(element, |_| true), Element::around),
+    }
+}
+
+impl Draft {
+    /// Returns a cluster.conf that contains only the nodes' names and the services without their parameters.
+    pub fn outline(&self) -> Result<String, String> {
+        let node = |node| with(node, |name| matches!(name, "name" | "nodeid" | "votes"));
+        let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::around);
+        let cluster = with(&self.cluster, |name| matches!(name, "name" | "config_version")).around(nodes);
+        let cluster = self.cluster.named("rm").map(part).fold(cluster, Element::around);
+        Draft { head: String::new(), cluster, tail: String::new(), ..self.clone() }.text()
+    }
+}

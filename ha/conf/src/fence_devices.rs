@@ -1,0 +1,222 @@
+//! Validates the fence devices in cluster.conf, against both the rest of the file and their agents' metadata.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roxmltree::Node as Xml;
+
+use crate::diagnostics::{Diagnostics, place, shown, start};
+use crate::fence_agent::{FenceAgentMetadata, FenceAgentParameter};
+use crate::fence_request::{BUILT_IN, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off};
+use crate::xml::{named, open};
+use crate::{ClusterConf, ClusterNode, Diagnostic, MethodDevice, Parameters, read};
+
+/// Attributes that are either not passed to agents or passed to every agent.
+const GENERIC_ATTRIBUTES: [&str; 7] = ["name", "agent", "action", "option", "delay", "nodename", "timeout"];
+/// Parameter names of RHEL 5 agents, and their current equivalents.
+const LEGACY_PARAMETER_NAMES: [(&str, &str); 4] =
+    [("hostname", "ipaddr"), ("ipaddress", "ipaddr"), ("domain", "port"), ("user", "login")];
+
+/// The result of probing an agent on this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AgentProbe {
+    /// The agent returned this metadata.
+    Told(FenceAgentMetadata),
+    /// The agent exists, but its metadata is unavailable.
+    Silent,
+    /// The agent cannot be run, for this reason.
+    Missing(String),
+}
+
+/// Checks a node's fence methods and unfence devices.
+pub(crate) fn node(found: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
+    let mut names = BTreeSet::new();
+    let methods = named(xml, "fence").flat_map(|f| named(f, "method"));
+    for (method, read) in methods.zip(&node.methods) {
+        let name = method.attribute("name").unwrap_or_default();
+        if !names.insert(name) {
+            found.problem(place(method, "name"), format!("a second method {} of this node", shown(name)));
+        }
+        let devices: Vec<Xml> = named(method, "device").collect();
+        if devices.is_empty() {
+            found.warn(start(method), "a method without a device never fences");
+        } else if devices.iter().all(|d| action(*d, conf).is_some_and(|a| harmless(&a))) {
+            found.problem(start(method), "nothing in this method switches the node off");
+        }
+        devices.iter().zip(&read.devices).for_each(|(xml, read)| device(found, *xml, read, conf));
+    }
+    let letting_in = named(xml, "unfence").flat_map(|u| named(u, "device"));
+    letting_in.zip(&node.unfence).for_each(|(xml, read)| device(found, xml, read, conf));
+    for device in node.methods.iter().flat_map(|method| &method.devices) {
+        if let Err(why) = conf.check_key(node, device) {
+            found.warn(start(xml), format!("this never fences: {why}"));
+        }
+    }
+    shut_out(found, xml, node, |d| {
+        let agent = conf.parameters(d).map(|p| agent_name(&p).to_owned()).ok()?;
+        (cuts_off(&agent) && agent != STORAGE_AGENT).then_some(agent)
+    });
+}
+
+/// Warns about devices that cut the node off but are missing from its `<unfence>` section. `cuts` returns the agent's name for a
+/// device that cuts nodes off.
+fn shut_out(
+    found: &mut Diagnostics,
+    xml: Xml,
+    node: &ClusterNode,
+    cuts: impl Fn(&MethodDevice) -> Option<String>,
+) {
+    let mut told = BTreeSet::new();
+    for device in node.methods.iter().flat_map(|m| &m.devices) {
+        let lets_in = node.unfence.iter().any(|d| d.name == device.name);
+        let Some(agent) = cuts(device).filter(|_| !lets_in && told.insert(&device.name)) else { continue };
+        let then = match agent.as_str() {
+            SCSI_AGENT => "it never registers, and cannot write to the disks",
+            _ => "once it was fenced, it stays cut off",
+        };
+        let message =
+            format!("{} is fenced by {agent}, and has no <unfence> with that device: {then}", node.name);
+        found.warn(start(xml), message);
+    }
+}
+
+/// Returns the action that is configured for the device, if any.
+fn action(device: Xml, conf: &ClusterConf) -> Option<String> {
+    let own = device.attribute("action").or_else(|| device.attribute("option"));
+    let of_device = || conf.devices.get(device.attribute("name")?)?.get("action").map(String::as_str);
+    own.or_else(of_device).map(str::to_ascii_lowercase)
+}
+
+/// Whether `action` leaves the node's power and storage access intact.
+fn harmless(action: &str) -> bool {
+    matches!(
+        action,
+        "on" | "enable" | "status" | "monitor" | "list" | "list-status" | "metadata" | "validate-all"
+    )
+}
+
+fn device(found: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: &ClusterConf) {
+    if conf.devices.contains_key(&device.name) {
+        if let Err(why) = conf.request(device) {
+            found.warn(start(xml), format!("this never fences: {why}"));
+        }
+    } else if let Some(name) = xml.attribute("name") {
+        let hint = found.hint(name, conf.devices.keys().map(String::as_str));
+        found.problem(place(xml, "name"), format!("there is no fencedevice {}{hint}", shown(name)));
+    }
+}
+
+/// Reports fence devices that no node uses.
+pub(crate) fn unused(found: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
+    let of_methods =
+        conf.nodes.iter().flat_map(|n| n.methods.iter().flat_map(|m| &m.devices).chain(&n.unfence));
+    let used: BTreeSet<&str> = of_methods.map(|d| d.name.as_str()).collect();
+    for device in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
+        let name = device.attribute("name").unwrap_or_default();
+        if !used.contains(name) {
+            found.note(start(device), format!("fencedevice {} has no effect: no node uses it", shown(name)));
+        }
+    }
+}
+
+impl ClusterConf {
+    /// Whether this method fences without an operator's confirmation.
+    pub fn is_automatic(&self, method: &crate::Method) -> bool {
+        let person = |d| self.parameters(d).is_ok_and(|p| agent_name(&p) == MANUAL_AGENT);
+        !method.devices.is_empty() && !method.devices.iter().any(person)
+    }
+}
+
+/// Warns about nodes that can only be fenced manually.
+pub(crate) fn lost(found: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
+    let by_hand = conf.nodes.iter().filter(|n| !n.methods.iter().any(|m| conf.is_automatic(m)));
+    let names: Vec<&str> = by_hand.map(|n| n.name.as_str()).collect();
+    if !names.is_empty() && conf.nodes.len() > 1 {
+        let message = format!(
+            "no device fences {}: when such a node is lost, the cluster waits until a person says that it is off (fence_ack_manual)",
+            names.join(", ")
+        );
+        found.warn(start(section), message);
+    }
+}
+
+/// Checks the fence parameters in `text` against the agents' metadata, and reports unknown and missing ones. Calls `know` once
+/// for each fence device.
+pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
+    let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
+    let (conf, root, mut found) = (reading.conf, document.root_element(), Diagnostics::default());
+    let mut devices: BTreeMap<String, AgentProbe> = BTreeMap::new();
+    for xml in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
+        let device = MethodDevice {
+            name: xml.attribute("name").unwrap_or_default().into(),
+            parameters: Parameters::new(),
+        };
+        // Any error here has already been reported.
+        let Ok(parameters) = conf.parameters(&device) else { continue };
+        match devices.entry(device.name).or_insert_with(|| know(&parameters)) {
+            AgentProbe::Missing(why) => {
+                found.warn(place(xml, "agent"), format!("this device never fences: {why}"));
+            }
+            AgentProbe::Told(metadata) => strangers(&mut found, xml, agent_name(&parameters), metadata),
+            AgentProbe::Silent => {}
+        }
+    }
+    let nodes = named(root, "clusternodes").flat_map(|s| named(s, "clusternode"));
+    for (xml, node) in nodes.zip(&conf.nodes) {
+        shut_out(&mut found, xml, node, |device| {
+            let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { return None };
+            let agent = conf.parameters(device).map(|p| agent_name(&p).to_owned()).ok()?;
+            // Agents that are recognized by name have already been reported.
+            (metadata.is_fabric() && !cuts_off(&agent)).then_some(agent)
+        });
+        let methods = named(xml, "fence").flat_map(|f| named(f, "method")).flat_map(|m| named(m, "device"));
+        let all = methods.zip(node.methods.iter().flat_map(|m| &m.devices));
+        let letting_in = named(xml, "unfence").flat_map(|u| named(u, "device")).zip(&node.unfence);
+        for (xml, device) in all.chain(letting_in) {
+            let Ok(parameters) = conf.parameters(device) else { continue };
+            let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { continue };
+            strangers(&mut found, xml, agent_name(&parameters), metadata);
+            let missing = metadata.missing(&parameters);
+            if !missing.is_empty() {
+                let message =
+                    format!("{} needs {} for {}", agent_name(&parameters), missing.join(" and "), node.name);
+                found.warn(start(xml), message);
+            }
+        }
+    }
+    found.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
+}
+
+/// Warns about attributes of an element that its agent does not accept.
+fn strangers(found: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
+    // The fence agent library accepts both `-` and `_`.
+    let same = |p: &FenceAgentParameter, name: &str| p.name.replace('-', "_") == name.replace('-', "_");
+    let knows = |name: &str| agent.parameters.iter().any(|p| same(p, name));
+    for a in xml.attributes().filter(|a| !GENERIC_ATTRIBUTES.contains(&a.name()) && !knows(a.name())) {
+        let today = LEGACY_PARAMETER_NAMES
+            .iter()
+            .find(|(old, new)| *old == a.name() && knows(new))
+            .map(|(_, new)| new);
+        let hint = match today {
+            Some(new) => format!("; today it is {new}"),
+            None => found.hint(a.name(), agent.parameters.iter().map(|p| p.name.as_str())),
+        };
+        found.warn(a.range().start, format!("{name} does not know {}{hint}", shown(a.name())));
+    }
+}
+
+impl FenceAgentMetadata {
+    /// Returns the metadata of an agent that is built into the daemon, or `None` for an external agent.
+    pub fn of_built_in(agent: &str) -> Option<FenceAgentMetadata> {
+        let parameter = |(name, required): &(&str, bool)| FenceAgentParameter {
+            name: (*name).to_owned(),
+            required: *required,
+            ..FenceAgentParameter::default()
+        };
+        let parameters: &[(&str, bool)] = match agent {
+            MANUAL_AGENT => &[("ipaddr", false), ("port", false)],
+            _ => BUILT_IN.iter().find(|built_in| built_in.name == agent)?.parameters,
+        };
+        let parameters = parameters.iter().map(parameter).collect();
+        Some(FenceAgentMetadata { name: agent.to_owned(), parameters, ..FenceAgentMetadata::default() })
+    }
+}

@@ -1,0 +1,201 @@
+//! Builds the request for a fence device from the device's parameters and the node-specific ones.
+
+use std::time::Duration;
+
+use crate::diagnostics::shown;
+use crate::fence_agent::FenceAction;
+use crate::{ClusterConf, ClusterNode, Method, MethodDevice, Parameters};
+
+/// The directories that are searched, in order, for an agent that is given without a path.
+pub const AGENT_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
+/// The agent for Plinth storage. It blocks one incarnation of a node and does not affect the next.
+pub const STORAGE_AGENT: &str = "fence_plinth";
+/// The agent that uses SCSI persistent reservations.
+pub const SCSI_AGENT: &str = "fence_scsi";
+/// Manual fencing: an operator confirms with `fence_ack_manual` that a node is off.
+pub const MANUAL_AGENT: &str = "fence_manual";
+
+/// An agent that is part of the daemon.
+pub(crate) struct BuiltInFenceAgent {
+    pub(crate) name: &'static str,
+    /// Whether the agent cuts off a node's storage access instead of its power.
+    cuts_off: bool,
+    /// The agent's parameters, and whether each is required.
+    pub(crate) parameters: &'static [(&'static str, bool)],
+}
+
+/// The agents that are built into the daemon.
+pub(crate) const BUILT_IN: [BuiltInFenceAgent; 2] = [
+    BuiltInFenceAgent {
+        name: STORAGE_AGENT,
+        cuts_off: true,
+        parameters: &[("ipaddr", true), ("initiator", false)],
+    },
+    // Includes the parameters of the RHCS program, which is run for kernel disks.
+    BuiltInFenceAgent {
+        name: SCSI_AGENT,
+        cuts_off: true,
+        parameters: &[
+            ("devices", false),
+            ("key", false),
+            ("aptpl", false),
+            ("logfile", false),
+            ("port", false),
+        ],
+    },
+];
+
+/// External agents that cut off a node's storage access and cannot reboot it (FenceAgentAPI.md: "Fabric fencing must never have a
+/// reboot operation").
+const FABRIC_AGENTS: [&str; 8] = [
+    "fence_mpath",
+    "fence_brocade",
+    "fence_cisco_mds",
+    "fence_ifmib",
+    "fence_mcdata",
+    "fence_sanbox2",
+    "fence_vixel",
+    "fence_gnbd",
+];
+/// The default timeout for an external agent, the same as pcmk_off_timeout's.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for fencing at Plinth storage.
+const STORAGE_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Agent parameters, in seconds, whose values are added to [`AGENT_TIMEOUT`].
+const TIMEOUT_PARAMETERS: [&str; 5] =
+    ["timeout", "power_wait", "power_timeout", "login_timeout", "shell_timeout"];
+/// The cap on that extra time, which is more than any device needs.
+const EXTRA_TIMEOUT_MAX_S: u32 = 3600;
+
+/// A request to a fence device, with its parameters resolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FenceDeviceRequest {
+    /// The agent's parameters, including `agent` but excluding the action and the delay.
+    pub parameters: Parameters,
+    /// `off`, `on` or `reboot`, if configured.
+    pub action: Option<FenceAction>,
+    /// How long to wait before running the agent.
+    pub delay: Duration,
+    /// The agent's timeout.
+    pub limit: Duration,
+    /// The part of the timeout that comes from parameters in cluster.conf.
+    pub more: Duration,
+}
+
+/// Returns the agent's name without any directory.
+pub fn agent_name(parameters: &Parameters) -> &str {
+    let agent = parameters.get("agent").map_or("", String::as_str);
+    agent.rsplit('/').next().unwrap_or(agent)
+}
+
+/// Whether `agent` is a plain name or an absolute path.
+pub fn is_agent(agent: &str) -> bool {
+    let name = agent.rsplit('/').next().unwrap_or_default();
+    let plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    plain && !name.starts_with('.') && (name == agent || agent.starts_with('/')) && !agent.contains("/../")
+}
+
+/// Whether `agent` cuts off a node's storage access instead of its power.
+pub fn cuts_off(agent: &str) -> bool {
+    FABRIC_AGENTS.contains(&agent)
+        || BUILT_IN.iter().any(|built_in| built_in.cuts_off && built_in.name == agent)
+}
+
+/// Whether `agent` is a standard path, as in an RHCS file, of an agent that is built into the daemon.
+fn is_built_in(agent: &str) -> bool {
+    let Some((folder, name)) = agent.rsplit_once('/') else { return false };
+    AGENT_DIRS.contains(&folder) && BUILT_IN.iter().any(|built_in| built_in.name == name)
+}
+
+fn seconds(text: &str) -> Option<u32> {
+    text.trim().trim_end_matches('s').parse::<u32>().ok()
+}
+
+impl ClusterConf {
+    /// Whether a node is always powered off before its peer takes over. With `two_node`, a node gains quorum only by fencing the
+    /// other one. If every method powers off its victim, a node that is still running has not been taken over, so it need not
+    /// stop anything. Storage, fabric and manual fencing may leave the victim running.
+    ///
+    /// This check uses only the agents' names. Before a node fences, it verifies that the agent's metadata does not describe a
+    /// fabric agent.
+    pub fn is_turned_off_before_takeover(&self) -> bool {
+        let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+        self.cman.two_node
+            && self.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
+            && devices.all(|device| self.assumed_switch(device).is_some())
+    }
+
+    /// Returns the agents that power off `node`, if each of its methods has one. The result is based on their names, so their
+    /// metadata must confirm it.
+    pub fn assumed_switches(&self, node: &ClusterNode) -> Option<Vec<String>> {
+        let of_method = |method: &Method| -> Vec<String> {
+            method.devices.iter().filter_map(|device| self.assumed_switch(device)).collect()
+        };
+        let methods: Vec<Vec<String>> = node.methods.iter().map(of_method).collect();
+        let has_switches = !methods.is_empty() && methods.iter().all(|agents| !agents.is_empty());
+        (has_switches && node.unfence.is_empty()).then(|| methods.concat())
+    }
+
+    /// The agent of `device`, unless its name shows that it does not control power.
+    fn assumed_switch(&self, device: &MethodDevice) -> Option<String> {
+        let mut parameters = self.parameters(device).ok()?;
+        let name = agent_name(&parameters);
+        if cuts_off(name) || name == MANUAL_AGENT { None } else { parameters.remove("agent") }
+    }
+
+    /// Merges a fence device's parameters with the node-specific ones, which take precedence.
+    pub fn parameters(&self, device: &MethodDevice) -> Result<Parameters, String> {
+        let known = self.devices.get(&device.name);
+        let mut all =
+            known.ok_or_else(|| format!("no fence device {:?} is configured", device.name))?.clone();
+        all.extend(device.parameters.clone());
+        let agent = all.get("agent").map_or("", String::as_str);
+        if agent.is_empty() {
+            return Err(format!("fence device {:?} has no agent", device.name));
+        }
+        if !is_agent(agent) {
+            return Err(format!(
+                "agent {}: a name such as fence_apc, or a whole path is right",
+                shown(agent)
+            ));
+        }
+        if is_built_in(agent) {
+            all.insert("agent".into(), agent_name(&all).to_owned());
+        }
+        Ok(all)
+    }
+
+    /// Builds the request for `device`, or explains why the device can never work.
+    pub fn request(&self, device: &MethodDevice) -> Result<FenceDeviceRequest, String> {
+        let mut parameters = self.parameters(device)?;
+        let name = &device.name;
+        let option = parameters.remove("option");
+        let given = parameters.remove("action").or(option).map(|a| a.trim().to_ascii_lowercase());
+        let action = match given.as_deref() {
+            None | Some("") => None,
+            Some("off" | "disable") => Some(FenceAction::Off),
+            Some("on" | "enable") => Some(FenceAction::On),
+            Some("reboot") if cuts_off(agent_name(&parameters)) => {
+                return Err(format!("{name} cuts off from storage and has no reboot: use off"));
+            }
+            Some("reboot") => Some(FenceAction::Reboot),
+            Some(other) => return Err(format!("action {} of {name}: off, on or reboot it is", shown(other))),
+        };
+        let delay = match parameters.remove("delay") {
+            None => 0,
+            Some(text) => {
+                seconds(&text).ok_or_else(|| format!("delay {} of {name}: seconds", shown(&text)))?
+            }
+        };
+        // Leave non-numeric values for the agent to reject.
+        let times = TIMEOUT_PARAMETERS.iter().filter_map(|time| seconds(parameters.get(*time)?));
+        let more = times.fold(0, u32::saturating_add).min(EXTRA_TIMEOUT_MAX_S);
+        let more = Duration::from_secs(more.into());
+        let limit = if agent_name(&parameters) == STORAGE_AGENT {
+            STORAGE_FENCE_TIMEOUT
+        } else {
+            AGENT_TIMEOUT + more
+        };
+        Ok(FenceDeviceRequest { parameters, action, delay: Duration::from_secs(delay.into()), limit, more })
+    }
+}

@@ -1,0 +1,109 @@
+//! Cluster state that is stored on the quorum disk. This Plinth extension uses the part of each slot's block that qdiskd does not
+//! touch.
+//!
+//! ```text
+//! a slot's block   0        512                2304               4096
+//!                  │ status │ first record     │ second record    │
+//! ```
+//!
+//! A block write may be torn between sectors. Each slot therefore holds two records ("memories"), and a new record overwrites the
+//! older one, which leaves the other intact. The current state is the record with the highest `order` among all slots.
+
+use base::crc32::crc32;
+
+/// The maximum payload of a record, in bytes.
+pub const RECORD_PAYLOAD_MAX: usize = RECORD_BYTES - HEADER_BYTES;
+/// The number of bytes in a block that the status and both records occupy.
+pub const BLOCK_BYTES: usize = FIRST_RECORD_OFFSET + 2 * RECORD_BYTES;
+
+const FIRST_RECORD_OFFSET: usize = 512;
+const RECORD_BYTES: usize = 1792;
+const HEADER_BYTES: usize = 28;
+const MAGIC: u32 = 0x504c_4d31;
+
+/// One record of cluster state on the quorum disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QdiskRecord {
+    /// The creation time from the disk's header. Records left over from before the disk was formatted are ignored.
+    pub made_s: u64,
+    /// A sequence number that increases with each new record.
+    pub order: u64,
+    /// The payload, of at most [`RECORD_PAYLOAD_MAX`] bytes.
+    pub bytes: Vec<u8>,
+}
+
+impl QdiskRecord {
+    /// Writes the record to the first or second position in a slot's block. Does nothing if the block is too small or the payload
+    /// is too large.
+    pub fn put(&self, block: &mut [u8], second: bool) {
+        let mut tail = Vec::with_capacity(RECORD_BYTES);
+        tail.extend(self.made_s.to_le_bytes());
+        tail.extend(self.order.to_le_bytes());
+        tail.extend(u32::try_from(self.bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
+        tail.extend(&self.bytes);
+        let start = FIRST_RECORD_OFFSET + usize::from(second) * RECORD_BYTES;
+        let place =
+            block.get_mut(start..start + RECORD_BYTES).filter(|_| self.bytes.len() <= RECORD_PAYLOAD_MAX);
+        if let Some((head, rest)) = place.and_then(|p| p.split_at_mut_checked(8)) {
+            head[..4].copy_from_slice(&MAGIC.to_le_bytes());
+            head[4..].copy_from_slice(&crc32(&tail).to_le_bytes());
+            rest.fill(0);
+            rest[..tail.len()].copy_from_slice(&tail);
+        }
+    }
+
+    /// Returns the newer record in a slot's block, and whether it is in the second position. Considers only records for the disk
+    /// created at `made_s`.
+    pub fn find(block: &[u8], made_s: u64) -> Option<(QdiskRecord, bool)> {
+        let read = |second: bool| {
+            let start = FIRST_RECORD_OFFSET + usize::from(second) * RECORD_BYTES;
+            let memory = QdiskRecord::read(block.get(start..start + RECORD_BYTES)?)?;
+            (memory.made_s == made_s).then_some((memory, second))
+        };
+        [read(false), read(true)].into_iter().flatten().max_by_key(|(m, _)| m.order)
+    }
+
+    fn read(place: &[u8]) -> Option<QdiskRecord> {
+        let (magic, rest) = place.split_first_chunk::<4>()?;
+        let (sum, tail) = rest.split_first_chunk::<4>()?;
+        let (made_s, rest) = tail.split_first_chunk::<8>()?;
+        let (order, rest) = rest.split_first_chunk::<8>()?;
+        let (length, rest) = rest.split_first_chunk::<4>()?;
+        let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
+        let (bytes, _) = rest.split_at_checked(length)?;
+        let whole = crc32(tail.get(..20 + length)?) == u32::from_le_bytes(*sum);
+        let (made_s, order) = (u64::from_le_bytes(*made_s), u64::from_le_bytes(*order));
+        (whole && *magic == MAGIC.to_le_bytes()).then(|| QdiskRecord { made_s, order, bytes: bytes.to_vec() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn memory(order: u64) -> QdiskRecord {
+        QdiskRecord { made_s: 7, order, bytes: vec![order as u8; 100] }
+    }
+
+    #[test]
+    fn the_newer_of_two_counts_and_a_torn_one_does_not() {
+        let mut block = vec![0; BLOCK_BYTES];
+        assert_eq!(QdiskRecord::find(&block, 7), None);
+        memory(1).put(&mut block, false);
+        memory(2).put(&mut block, true);
+        assert_eq!(QdiskRecord::find(&block, 7), Some((memory(2), true)));
+        assert_eq!(QdiskRecord::find(&block, 8), None, "of another disk");
+        block[2304 + 50] ^= 1;
+        assert_eq!(QdiskRecord::find(&block, 7), Some((memory(1), false)));
+        let mut longest = QdiskRecord { bytes: vec![9; RECORD_PAYLOAD_MAX], ..memory(3) };
+        longest.put(&mut block, true);
+        assert_eq!(QdiskRecord::find(&block, 7), Some((longest.clone(), true)));
+        longest.bytes.push(9);
+        longest.order = 4;
+        longest.put(&mut block, false);
+        assert_eq!(QdiskRecord::find(&block, 7).unwrap().0.order, 3, "one that is too long is not written");
+        for length in 0..600 {
+            assert_eq!(QdiskRecord::find(&vec![0xff; length], 7), None);
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Detects cycles among constraints. No member of a cycle could be placed or started first.
+
+use super::Role;
+use super::reader::RmReader;
+
+/// `to` comes after `from`, because of the constraint on `line` or the order within a service.
+struct Edge {
+    from: usize,
+    to: usize,
+    line: Option<u32>,
+}
+
+/// Rejects cycles, and records the order of start and promote events.
+pub(super) fn check(reader: &mut RmReader) {
+    let rm = &reader.rm;
+    let service = |resource: usize| rm.resources[resource].service;
+    let beside: Vec<Edge> = rm
+        .colocations
+        .iter()
+        .map(|c| Edge { from: service(c.with), to: service(c.resource), line: Some(c.line) })
+        .collect();
+    let event = |resource: usize, role: Role| 2 * resource + usize::from(role == Role::Promoted);
+    let mut after = Vec::new();
+    for (index, resource) in rm.resources.iter().enumerate() {
+        after.push(Edge { from: event(index, Role::Started), to: event(index, Role::Promoted), line: None });
+        if resource.needs.is_some() {
+            let edge = |role| Edge { from: event(index - 1, role), to: event(index, role), line: None };
+            after.extend([Role::Started, Role::Promoted].map(edge));
+        }
+    }
+    after.extend(rm.orders.iter().map(|order| Edge {
+        from: event(order.first.end - 1, order.first_role),
+        to: event(order.then.start, order.then_role),
+        line: Some(order.line),
+    }));
+    let (services, events) = (sorted(rm.services.len(), &beside), sorted(2 * rm.resources.len(), &after));
+    if let Err(lines) = services {
+        refuse(reader, &lines, "colocations", "no service of it can choose its node first");
+    }
+    match events {
+        Err(lines) => refuse(reader, &lines, "orders", "nothing of it can start first"),
+        Ok(events) => {
+            let role = |event: usize| if event.is_multiple_of(2) { Role::Started } else { Role::Promoted };
+            reader.rm.events = events.into_iter().map(|event| (event / 2, role(event))).collect();
+        }
+    }
+}
+
+fn refuse(reader: &mut RmReader, lines: &[u32], what: &str, why: &str) {
+    const TOLD_MAX: usize = 10;
+    let told: Vec<String> = lines.iter().take(TOLD_MAX).map(u32::to_string).collect();
+    let at = lines.last().map_or(0, |line| reader.begin(*line));
+    let message = format!("a circle of {what} (line {}): {why}; take one of them out", told.join(", "));
+    reader.found.problem(at, message);
+}
+
+/// Sorts `0..count` topologically, or returns the line numbers of one cycle.
+fn sorted(count: usize, edges: &[Edge]) -> Result<Vec<usize>, Vec<u32>> {
+    let (mut waits, mut next) = (vec![0usize; count], vec![Vec::new(); count]);
+    for edge in edges {
+        waits[edge.to] += 1;
+        next[edge.from].push(edge.to);
+    }
+    let mut done: Vec<usize> = (0..count).filter(|&vertex| waits[vertex] == 0).collect();
+    let mut at = 0;
+    while let Some(&vertex) = done.get(at) {
+        for &to in &next[vertex] {
+            waits[to] -= 1;
+            if waits[to] == 0 {
+                done.push(to);
+            }
+        }
+        at += 1;
+    }
+    let Some(mut vertex) = waits.iter().position(|&left| left > 0) else { return Ok(done) };
+    // Each remaining vertex has a remaining predecessor, so walking backwards from any of them reaches a cycle.
+    let mut back: Vec<Option<&Edge>> = vec![None; count];
+    edges.iter().filter(|edge| waits[edge.from] > 0).for_each(|edge| back[edge.to] = Some(edge));
+    let mut way: Vec<&Edge> = Vec::new();
+    while let Some(edge) = back[vertex].take() {
+        way.push(edge);
+        vertex = edge.from;
+    }
+    let mut lines: Vec<u32> =
+        way.iter().skip_while(|edge| edge.to != vertex).filter_map(|edge| edge.line).collect();
+    lines.sort_unstable();
+    lines.dedup();
+    Err(lines)
+}

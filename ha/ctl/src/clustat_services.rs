@@ -1,0 +1,140 @@
+//! Formats services for `clustat`. rgmanager's XML calls them groups.
+
+use std::fmt::Write;
+
+use base::text::shown;
+use ha_manager::api::{ServiceState, ServiceStatus};
+use tool::time;
+
+use crate::mon::ServiceSnapshot;
+use crate::xml_builder::Element;
+
+/// The minimum width of the name and owner columns. rgmanager truncates longer values, but here the column grows.
+const NAME_WIDTH_MIN: usize = 30;
+const STATE_WIDTH: usize = 14;
+
+/// rgmanager's numeric code for a state.
+fn number(state: ServiceState) -> i32 {
+    match state {
+        ServiceState::Stopped => 110,
+        ServiceState::Starting => 111,
+        ServiceState::Started => 112,
+        ServiceState::Stopping => 113,
+        ServiceState::Failed => 114,
+        ServiceState::Recoverable => 117,
+        ServiceState::Recovering => 118,
+        ServiceState::Disabled => 119,
+    }
+}
+
+/// One line of the service list.
+pub struct ClustatServiceRow<'a> {
+    told: &'a ServiceStatus,
+    /// The bit, letter and name of each flag that is set.
+    flags: Vec<(u8, char, &'static str)>,
+}
+
+impl<'a> ClustatServiceRow<'a> {
+    pub fn of(seen: &ServiceSnapshot, told: &'a ServiceStatus) -> ClustatServiceRow<'a> {
+        let frozen = told.frozen.then_some((1, 'Z', "frozen"));
+        let partial = seen.is_partial(told).then_some((2, 'P', "partial"));
+        ClustatServiceRow { told, flags: frozen.into_iter().chain(partial).collect() }
+    }
+
+    /// The exit code of `clustat -s`.
+    pub fn exit_code(&self) -> i32 {
+        match self.told.state {
+            ServiceState::Starting | ServiceState::Started | ServiceState::Stopping => 0,
+            other => number(other),
+        }
+    }
+
+    /// Whether no node is currently running the service.
+    fn is_idle(&self) -> bool {
+        use ServiceState::{Disabled, Failed, Recoverable, Stopped};
+        matches!(self.told.state, Stopped | Disabled | Recoverable | Failed)
+    }
+
+    fn owner(&self) -> String {
+        let is_owned = !self.is_idle() && !self.told.owners.is_empty();
+        if is_owned { shown(&self.told.owners.join(",")).into_owned() } else { "none".into() }
+    }
+
+    fn last_owner(&self) -> String {
+        // An idle service that still has owners failed on those nodes, or was lost with them.
+        let left = (self.is_idle() && !self.told.owners.is_empty()).then(|| self.told.owners.join(","));
+        shown(left.as_deref().or(self.told.last_owner.as_deref()).unwrap_or("none")).into_owned()
+    }
+
+    fn bits(&self) -> u8 {
+        self.flags.iter().map(|flag| flag.0).sum()
+    }
+
+    fn words(&self, between: &str) -> String {
+        self.flags.iter().map(|flag| flag.2).collect::<Vec<_>>().join(between)
+    }
+
+    fn cells(&self) -> [String; 3] {
+        let owner = if self.is_idle() { format!("({})", self.last_owner()) } else { self.owner() };
+        let letters: String = self.flags.iter().map(|flag| flag.1).collect();
+        let flags = if letters.is_empty() { letters } else { format!("[{letters}]") };
+        let (word, w) = (self.told.state.word(), STATE_WIDTH - flags.len());
+        [shown(&self.told.name).into_owned(), owner, format!("{word:w$}{flags}")]
+    }
+}
+
+/// Formats the service table.
+pub fn list(groups: &[ClustatServiceRow]) -> String {
+    let heading = [["Service Name", "Owner (Last)", "State"], ["------- ----", "----- ------", "-----"]];
+    let rows: Vec<[String; 3]> = heading
+        .map(|row| row.map(str::to_owned))
+        .into_iter()
+        .chain(groups.iter().map(ClustatServiceRow::cells))
+        .collect();
+    let [names, owners] =
+        [0, 1].map(|n| rows.iter().map(|row| row[n].chars().count()).fold(NAME_WIDTH_MIN, usize::max));
+    let line =
+        |[name, owner, state]: &[String; 3]| format!(" {name:names$} {owner:owners$} {state:STATE_WIDTH$}\n");
+    rows.iter().map(line).collect()
+}
+
+/// Formats the services for `-l`.
+pub fn long(groups: &[ClustatServiceRow]) -> String {
+    let mut text = String::from("Service Information\n------- -----------\n\n");
+    for group in groups {
+        let (number, word) = (number(group.told.state), group.told.state.word());
+        let flags = if group.flags.is_empty() { "none".into() } else { group.words(", ") };
+        let _ = writeln!(text, "Service Name      : {}", shown(&group.told.name));
+        for (what, value) in [
+            ("Current State", format!("{word} ({number})")),
+            ("Flags", format!("{flags} ({})", group.bits())),
+            ("Owner", group.owner()),
+            ("Last Owner", group.last_owner()),
+            ("Last Transition", time::ctime(group.told.changed_unix)),
+        ] {
+            let _ = writeln!(text, "  {what:15} : {value}");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Formats the services for `-x`.
+pub fn xml(groups: &[ClustatServiceRow]) -> String {
+    let line = |group: &ClustatServiceRow| {
+        let (number, word) = (number(group.told.state), group.told.state.word());
+        let element = Element::new("group")
+            .with("name", &group.told.name)
+            .with("state", number)
+            .with("state_str", word)
+            .with("flags", group.bits())
+            .with("flags_str", group.words(" "))
+            .with("owner", group.owner())
+            .with("last_owner", group.last_owner())
+            .with("restarts", group.told.restarts)
+            .with("last_transition", group.told.changed_unix)
+            .with("last_transition_str", time::ctime(group.told.changed_unix));
+        format!("    {element}")
+    };
+    format!("  <groups>\n{}  </groups>\n", groups.iter().map(line).collect::<String>())
+}

@@ -1,0 +1,151 @@
+//! Checks a cluster.conf for errors and for fencing setups that can never work. Used by `plinth cluster check`, by RHCS's
+//! `ccs_config_validate`, and by `ccs_tool update` before it distributes a file.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ha_conf::{ClusterConf, Diagnostic};
+use ha_engine::check_agents;
+use ha_node::Timing;
+use serde_json::json;
+use tool::getopt::OptionSpec;
+use tool::{ExitError, ParsedArgs, Terminal};
+
+use crate::ccs_tool::{CONFIG_PATH, read};
+use crate::cluster::EXIT_DEGRADED;
+
+/// A valid configuration file, with its notes and warnings.
+pub struct ValidatedConfig {
+    /// The parsed configuration.
+    pub conf: ClusterConf,
+    /// Settings that have no effect, or a different effect than expected.
+    pub notes: Vec<Diagnostic>,
+    /// Fencing settings that can never work.
+    pub warnings: Vec<Diagnostic>,
+}
+
+/// Parses `text` and checks it against this host's fence agents. If it is invalid, returns all of its problems.
+pub fn examine(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>> {
+    let ha_conf::ParsedConf { conf, notes, mut warnings } = ha_conf::read(text)?;
+    warnings.extend(check_agents(text));
+    warnings.sort();
+    Ok(ValidatedConfig { conf, notes, warnings })
+}
+
+impl ValidatedConfig {
+    /// Prints the notes and warnings for the file at `path`, in file order.
+    pub fn tell(&self, path: &Path, t: &mut Terminal<'_>) {
+        let mut all: Vec<&Diagnostic> = self.notes.iter().chain(&self.warnings).collect();
+        all.sort();
+        all.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+    }
+}
+
+/// Runs `plinth cluster check` and returns its exit code.
+pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    let path = file.unwrap_or_else(|| t.root.join(CONFIG_PATH));
+    let text = read(&path)?;
+    let examined = examine(&text);
+    let code = match &examined {
+        Err(_) => 1,
+        Ok(e) if e.warnings.is_empty() => 0,
+        Ok(_) => EXIT_DEGRADED,
+    };
+    if as_json {
+        let all = match &examined {
+            Err(problems) => json!({ "problems": problems, "notes": [], "warnings": [] }),
+            Ok(e) => json!({ "problems": [], "notes": e.notes, "warnings": e.warnings }),
+        };
+        return Ok(t.json(&all).map(|()| code)?);
+    }
+    match examined {
+        Err(problems) => {
+            problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+        }
+        Ok(examined) => {
+            examined.tell(&path, t);
+            t.print(&summary(&path, &examined.conf));
+        }
+    }
+    Ok(code)
+}
+
+fn summary(path: &Path, conf: &ClusterConf) -> String {
+    let seconds = |time: Duration| format!("{} s", time.as_secs_f64());
+    let (nodes, silence) = (conf.nodes.len(), Timing::of(conf).timers.deadtime);
+    let s = if nodes == 1 { "" } else { "s" };
+    format!(
+        "{}: cluster {}, version {}, {nodes} node{s}; one that is silent for {} (token) is lost, and fenced\n",
+        path.display(),
+        conf.name,
+        conf.version,
+        seconds(silence)
+    )
+}
+
+const USAGE: &str = "Usage:
+
+ccs_config_validate [options]
+
+Options:
+  -h               Print this help, then exit
+  -V               Print program version information, then exit
+  -v               Produce verbose output
+  -q               Be very quiet
+
+Validating XML configuraton files:
+  -f configfile    Validate an alternate config file
+  -l configfile    The same
+  -R version       Ensure that the config is newer than the specified version
+";
+/// xmllint's exit code for an invalid file.
+const EXIT_INVALID: i32 = 3;
+/// The exit codes for an unusable command line or file, and for a version that is not newer.
+const EXIT_UNUSABLE: i32 = 255;
+const EXIT_OLD_VERSION: i32 = 254;
+
+/// Runs `ccs_config_validate` and returns its exit code.
+pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    if args.get(1).is_some_and(|argument| argument == "--help") {
+        t.print(USAGE);
+        return 0;
+    }
+    let Some(given) = ParsedArgs::read(args, &OptionSpec::short("t:hVnC:f:l:rR:ovqu"), t) else {
+        t.complain(USAGE);
+        return EXIT_UNUSABLE;
+    };
+    if given.has('h') || given.has('V') {
+        let version = format!("ccs_config_validate (plinth {})\n", env!("CARGO_PKG_VERSION"));
+        t.print(if given.has('h') { USAGE } else { &version });
+        return 0;
+    }
+    let quiet = given.has('q');
+    let path =
+        given.option('f').or(given.option('l')).map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
+    let text = match read(&path) {
+        Ok(text) => text,
+        Err(why) => {
+            t.complain(&format!("{why}\nUnable to get the configuration\n"));
+            return EXIT_UNUSABLE;
+        }
+    };
+    match examine(&text) {
+        Err(problems) => {
+            problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+            t.print("Configuration fails to validate\n");
+            EXIT_INVALID
+        }
+        Ok(examined) => {
+            let old = given.option('R').and_then(|v| v.parse::<u64>().ok()).unwrap_or(0);
+            if old > 0 && examined.conf.version <= old {
+                t.complain("Error: Configuration version is older than running config!\n");
+                return EXIT_OLD_VERSION;
+            }
+            if !quiet {
+                examined.tell(&path, t);
+                t.print("Configuration validates\n");
+            }
+            0
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! `plinth fence --drill`: tests every fence device of every node, without fencing any node.
+
+use std::time::Duration;
+
+use clap::Parser;
+use control::ControlClient;
+use ha_node::api::{ClusterStatus, DrillCheck, DrillProgress};
+use serde_json::json;
+use tool::{ExitError, Progress, Table, Terminal, arguments};
+
+use crate::cluster::{EXIT_DEGRADED, failed};
+use crate::daemon_client::cluster;
+
+/// The timeout between progress reports. plinthd sends them far more often.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Proves that nodes can be fenced, without fencing one.
+#[derive(Debug, Parser)]
+#[command(name = "plinth fence", version, after_help = "Exit code 3: a way to fence a node does not work.")]
+struct FenceDrillArgs {
+    /// ask each fence device of each node, from this node, whether it works
+    #[arg(long)]
+    drill: bool,
+    /// print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command and returns its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let arguments: FenceDrillArgs = match arguments(args, t) {
+        Ok(arguments) => arguments,
+        Err(code) => return code,
+    };
+    if !arguments.drill {
+        t.complain("plinth fence: say --drill to try all fence devices; `fence_node NODE` fences a node\n");
+        return 2;
+    }
+    let done = drill(arguments.json, t);
+    t.end("plinth fence", done)
+}
+
+fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    let now = cluster(&t.root).map_err(|e| failed(&e))?;
+    let bar = Progress::steps("devices asked", as_json);
+    let follow = |value| {
+        // Ignore progress reports that cannot be parsed.
+        if let Ok(DrillProgress { done, total }) = serde_json::from_value(value) {
+            bar.of(total as u64);
+            bar.at(done as u64);
+        }
+    };
+    let checks: Result<Vec<DrillCheck>, _> = ControlClient::connect(&t.root)
+        .and_then(|mut c| c.call_with("fence.drill", &json!({}), PROGRESS_TIMEOUT, follow));
+    bar.done();
+    let checks = checks.map_err(|e| failed(&e))?;
+    if as_json {
+        t.json(&checks)?;
+    } else {
+        t.print(&text(&now, &checks));
+    }
+    Ok(if checks.iter().all(|c| c.problem.is_none()) { 0 } else { EXIT_DEGRADED })
+}
+
+/// Formats one line per device, and a summary of which nodes can be fenced.
+fn text(now: &ClusterStatus, checks: &[DrillCheck]) -> String {
+    let name = |c: &DrillCheck| {
+        now.nodes
+            .iter()
+            .find(|n| n.id == c.node)
+            .map_or_else(|| format!("node {}", c.node), |n| n.name.clone())
+    };
+    let or_none = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
+    let mut table = Table::new(["NODE", "METHOD", "DEVICE", "TOOK", "RESULT"]);
+    table.extend(checks.iter().map(|c| {
+        let result = c.problem.as_ref().map_or_else(|| "works".to_owned(), |why| format!("FAILED: {why}"));
+        [name(c), or_none(&c.method), or_none(&c.device), format!("{} ms", c.took_ms), result]
+    }));
+    let mut text = table.to_string();
+    // A node can be fenced if all devices of one of its methods work.
+    let works = |c: &&DrillCheck| {
+        let method = |other: &&DrillCheck| other.node == c.node && other.method == c.method;
+        !c.method.is_empty() && checks.iter().filter(method).all(|other| other.problem.is_none())
+    };
+    let mut nodes: Vec<_> = checks.iter().map(|c| c.node).collect();
+    nodes.dedup();
+    let lost: Vec<String> = nodes
+        .iter()
+        .filter(|&&node| !checks.iter().filter(|c| c.node == node).any(|c| works(&c)))
+        .filter_map(|&node| checks.iter().find(|c| c.node == node).map(name))
+        .collect();
+    text.push_str(&match lost.as_slice() {
+        [] => "\nEach node can be fenced from here.\n".to_owned(),
+        lost => format!("\nNot to be fenced from here: {}.\n", lost.join(", ")),
+    });
+    text
+}

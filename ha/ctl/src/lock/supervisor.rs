@@ -1,0 +1,136 @@
+//! Supervises the command that runs under a lock: forwards signals, and terminates it if the lock is lost.
+
+use std::io::{self, PipeReader, PipeWriter};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
+
+use ha_locks::api::{self, HeldLockRef};
+use ha_locks::process_tree::ProcessTree;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::iterator::Signals;
+use tool::SHORT_REQUEST_TIMEOUT;
+
+/// The result of a command that held its lock until it exited.
+pub(super) struct CommandExit {
+    /// The exit code, as a shell reports it.
+    pub code: i32,
+    /// Whether processes that the command started are still running and hold the lock.
+    pub is_used: bool,
+}
+
+/// A pipe whose write end child processes inherit.
+pub(super) struct InheritedPipe {
+    pub reads: PipeReader,
+    writes: PipeWriter,
+}
+
+impl InheritedPipe {
+    pub fn new() -> io::Result<InheritedPipe> {
+        let (reads, writes) = io::pipe()?;
+        fcntl_setfd(&writes, FdFlags::empty())?;
+        Ok(InheritedPipe { reads, writes })
+    }
+}
+
+pub(super) struct SupervisedCommand {
+    child: Child,
+    heirs: PipeReader,
+    is_lost: Arc<AtomicBool>,
+    watch: JoinHandle<()>,
+}
+
+/// Catches the signals that would terminate this process but are meant for the command. Ignored signals stay ignored in both, as
+/// nohup(1) intends.
+fn signals() -> io::Result<Signals> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    Signals::new(
+        [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(|signal| ignored >> (signal - 1) & 1 == 0),
+    )
+}
+
+/// Forwards HUP and TERM. The terminal delivers INT and QUIT to the command directly.
+fn pass_on(mut signals: Signals, process: &OwnedFd) {
+    for signal in signals.forever() {
+        let signal = match signal {
+            SIGHUP => Signal::HUP,
+            SIGTERM => Signal::TERM,
+            _ => continue,
+        };
+        // The process may have exited already.
+        let _ = pidfd_send_signal(process, signal);
+    }
+}
+
+impl SupervisedCommand {
+    /// Starts the command. Every process that inherits the pipe counts as part of it.
+    pub fn start(
+        command: &mut Command,
+        root: &base::Root,
+        gives: &HeldLockRef,
+        InheritedPipe { reads: heirs, writes }: InheritedPipe,
+    ) -> io::Result<SupervisedCommand> {
+        let (family, signals) = (ProcessTree::of(&writes, Some(std::process::id()))?, signals()?);
+        let mut child = command.spawn()?;
+        drop(writes);
+        let is_lost = Arc::new(AtomicBool::new(false));
+        let (root, gives, told) = (root.clone(), gives.clone(), Arc::clone(&is_lost));
+        let watched = || {
+            let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
+            let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
+            Builder::new().name("lock-signals".into()).spawn(move || pass_on(signals, &process))?;
+            Builder::new().name("lock-watch".into()).spawn(move || {
+                watch(&root, &gives);
+                told.store(true, Ordering::Release);
+                let left = family.end();
+                if !left.is_empty() {
+                    eprintln!("plinth lock: some of what the command had started does not end: {left:?}");
+                }
+            })
+        };
+        match watched() {
+            Ok(watch) => Ok(SupervisedCommand { child, heirs, is_lost, watch }),
+            Err(e) => {
+                // Without the watcher thread, nothing would terminate the command if the lock were lost.
+                child.kill()?;
+                child.wait()?;
+                Err(e)
+            }
+        }
+    }
+
+    /// Waits for the command. Returns `None` if the lock was lost and all of the command's processes were terminated.
+    pub fn wait(mut self) -> Result<Option<CommandExit>, String> {
+        let status = self.child.wait().map_err(|e| e.to_string())?;
+        if self.is_lost.load(Ordering::Acquire) {
+            self.watch.join().map_err(|_| "what the command had started may still run")?;
+            return Ok(None);
+        }
+        let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
+        // The pipe reports a hangup once no process holds its write end.
+        let mut fds = [PollFd::new(&self.heirs, PollFlags::empty())];
+        let is_over = poll(&mut fds, Some(&Timespec::default())).map_err(|e| e.to_string())? > 0;
+        Ok(Some(CommandExit { code, is_used: !is_over }))
+    }
+}
+
+/// Blocks until the lock is lost or its state can no longer be confirmed.
+fn watch(root: &base::Root, gives: &HeldLockRef) {
+    let limit = Duration::from_millis(api::LONG_POLL_MS) + SHORT_REQUEST_TIMEOUT;
+    loop {
+        let asked = std::time::Instant::now();
+        if !matches!(tool::ask::<bool>(root, api::WATCH, gives, limit), Ok(false)) {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(api::POLL_INTERVAL_MS).saturating_sub(asked.elapsed()));
+    }
+}

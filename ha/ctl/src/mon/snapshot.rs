@@ -1,0 +1,150 @@
+//! The service status from the daemon, combined with the configuration to which it refers.
+
+use std::collections::BTreeSet;
+
+use base::Root;
+use base::text::shown;
+use control::CallError;
+use ha_conf::rm::{Location, Rm, Role, Score};
+use ha_manager::api::{ManagerStatus, NodeStatus, ServiceState, ServiceStatus, op};
+use serde_json::json;
+use tool::{ExitError, SHORT_REQUEST_TIMEOUT, time};
+
+use crate::daemon_client;
+
+/// Pacemaker's exit code if no cluster can be reached.
+pub const EXIT_NOT_CONNECTED: i32 = 102;
+/// How many times to fetch the status and configuration if the configuration changes between the two requests.
+const FETCH_ATTEMPTS_MAX: usize = 3;
+
+/// A snapshot of the services.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceSnapshot {
+    /// The configured services.
+    pub rm: Rm,
+    /// Their actual state.
+    pub status: ManagerStatus,
+    /// The time of the snapshot, as a Unix timestamp.
+    pub now_unix: u64,
+    /// The `@id` of each entry in [`Rm::locations`], or an empty string if it has none.
+    pub location_ids: Vec<String>,
+    /// The IDs of the elements that themselves set `target-role="Stopped"`. [`Rm`] records this only on their primitives.
+    pub stopped_ids: BTreeSet<String>,
+    /// Whether `stop-all-resources` is set. [`Rm`] also records this only on the primitives.
+    pub stops_all: bool,
+}
+
+impl ServiceSnapshot {
+    /// Queries the daemon. Fails with [`EXIT_NOT_CONNECTED`] if no daemon is running services.
+    pub fn ask(root: &Root) -> Result<ServiceSnapshot, ExitError> {
+        ServiceSnapshot::call(root).map_err(|e| {
+            let code = if daemon_client::is_absent(&e) { EXIT_NOT_CONNECTED } else { 1 };
+            ExitError::new(code, format!("Connection to cluster failed: {}", shown(&e.to_string())))
+        })
+    }
+
+    pub(crate) fn call(root: &Root) -> Result<ServiceSnapshot, CallError> {
+        let mut tries = 1;
+        loop {
+            let status: ManagerStatus = tool::view(root, op::STATUS)?;
+            let text: String = match tool::ask(root, op::CONFIGURATION, &json!({}), SHORT_REQUEST_TIMEOUT) {
+                // Read-only users get an outline of the configuration, without its passwords.
+                Err(CallError::NoDaemon { .. }) => tool::view(root, op::OUTLINE)?,
+                text => text?,
+            };
+            let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);
+            if !differs || tries == FETCH_ATTEMPTS_MAX {
+                return Ok(ServiceSnapshot::of(&text, status));
+            }
+            tries += 1;
+        }
+    }
+
+    /// Builds a snapshot at the current time from the cluster.conf `text`. If `text` is invalid, the snapshot has no resources,
+    /// and a notice explains why.
+    pub fn of(text: &str, mut status: ManagerStatus) -> ServiceSnapshot {
+        let now_unix = time::now();
+        match ha_conf::rm::read(text) {
+            Ok(reading) => {
+                let (location_ids, stopped_ids, stops_all) = ids(text).unwrap_or_default();
+                ServiceSnapshot { rm: reading.rm, status, now_unix, location_ids, stopped_ids, stops_all }
+            }
+            Err(problems) => {
+                let first = problems.first().map(ToString::to_string).unwrap_or_default();
+                status.notices.push(format!("The services of cluster.conf cannot be listed: {first}"));
+                ServiceSnapshot { status, now_unix, ..ServiceSnapshot::default() }
+            }
+        }
+    }
+
+    /// What an administrator should read first: the daemon's notices, and constraints left by moves. Each is a single line.
+    pub fn notices(&self) -> Vec<String> {
+        let is_of_a_move = |(id, location): &(&str, &Location)| {
+            location.expires_unix.is_some() || id.starts_with("cli-prefer-") || id.starts_with("cli-ban-")
+        };
+        let moves = self.locations().filter(is_of_a_move).map(|(id, location)| self.left(id, location));
+        self.status.notices.iter().cloned().chain(moves).map(|text| shown(&text).into_owned()).collect()
+    }
+
+    /// The location constraints that have not expired, with their IDs.
+    pub(super) fn locations(&self) -> impl Iterator<Item = (&str, &Location)> {
+        let id = |n: usize| self.location_ids.get(n).map_or("", String::as_str);
+        let all = self.rm.locations.iter().enumerate().map(move |(n, location)| (id(n), location));
+        all.filter(|(_, location)| location.expires_unix.is_none_or(|end| end > self.now_unix))
+    }
+
+    /// The name by which a constraint refers to `resource`: the service's name if it is the service's first resource.
+    pub(super) fn subject(&self, resource: usize) -> &str {
+        let service = self.rm.service_of(resource);
+        if service.resources.start == resource { &service.name } else { &self.rm.resources[resource].name }
+    }
+
+    fn left(&self, id: &str, location: &Location) -> String {
+        let (name, node) = (self.subject(location.resource), &self.rm.hosts[location.host].name);
+        let what = if location.role == Role::Promoted {
+            format!("The promoted role of {name}")
+        } else {
+            name.into()
+        };
+        let how = if location.score < Score::ZERO { "away from" } else { "on" };
+        let by = if id.is_empty() { format!("the location in line {}", location.line) } else { id.into() };
+        match location.expires_unix {
+            Some(end) => format!("{what} is kept {how} {node} by {by} until {}", time::ctime(end)),
+            None => format!(
+                "{what} is kept {how} {node} by {by}, left by a move; `pcs resource clear {name}` ends that"
+            ),
+        }
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Option<&NodeStatus> {
+        self.status.nodes.iter().find(|node| node.name == name)
+    }
+
+    /// The service that is named `name` or contains a resource of that name.
+    pub(crate) fn service(&self, name: &str) -> Option<&ServiceStatus> {
+        let find = |name: &str| self.status.services.iter().find(|service| service.name == name);
+        let whole = ["", "service:", "vm:"].iter().find_map(|kind| find(&format!("{kind}{name}")));
+        whole.or_else(|| find(&self.rm.service_of(self.rm.named(name)?.start).name))
+    }
+
+    /// Whether a service is started although some of its enabled resources are not running.
+    pub(crate) fn is_partial(&self, service: &ServiceStatus) -> bool {
+        let runs = |name: &str| self.status.instances.iter().any(|instance| instance.resource == name);
+        let all = self.rm.named(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);
+        let mut wanted = all.iter().take_while(|resource| !resource.meta.stopped);
+        service.state == ServiceState::Started && wanted.any(|resource| !runs(&resource.name))
+    }
+}
+
+fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>, bool)> {
+    let document = roxmltree::Document::parse(text).ok()?;
+    let rm = document.root_element().children().find(|node| node.has_tag_name("rm"))?;
+    let id = |node: roxmltree::Node| node.attribute("id").unwrap_or_default().to_owned();
+    let is_stopped = |node: &roxmltree::Node| {
+        node.attribute("target-role").is_some_and(|role| role.trim().eq_ignore_ascii_case("stopped"))
+    };
+    let locations = rm.children().filter(|node| node.has_tag_name("location"));
+    let stops_all =
+        rm.attribute("stop-all-resources").and_then(|word| base::switch(word.trim())) == Some(true);
+    Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect(), stops_all))
+}

@@ -1,0 +1,168 @@
+//! Tests of `clusvcadm`.
+
+use ha_conf::rm::Role;
+use ha_manager::api::ServiceState::{Disabled, Failed, Started, Stopped};
+use ha_manager::api::{AdminRefusal, ManagerStatus, op};
+use serde_json::{Value, json};
+
+use super::service_status::{TREES, failure, idle, instance, machine, service, web};
+use super::{CommandOutput, TestHost, ok};
+use crate::clusvcadm;
+
+/// Returns the command's output and the requests that it sent.
+fn call(before: &ManagerStatus, line: &str, after: &ManagerStatus) -> (CommandOutput, Vec<Value>) {
+    let machine = machine(TREES, before);
+    machine.answer(op::WISH, json!(after));
+    (run(&machine, line), machine.asked().into_iter().map(|(_, wish)| wish).collect())
+}
+
+fn run(machine: &TestHost, line: &str) -> CommandOutput {
+    machine.run(clusvcadm::run, format!("clusvcadm {line}").trim_end())
+}
+
+#[test]
+fn each_command_is_a_wish() {
+    let (off, on1, on2) = (web(Disabled, &[]), web(Started, &["web1"]), web(Started, &["web2"]));
+    let (stopped, mut frozen) = (web(Stopped, &[]), on1.clone());
+    frozen.services[0].frozen = true;
+    let s = "service:web";
+    let at = |node: &str| format!("{s} is now running on {node}\n");
+    let enable = |node: Option<&str>| json!({ "enable": { "service": s, "node": node } });
+    let relocate = |node: Option<&str>| json!({ "move": { "service": s, "node": node } });
+    let plain = |wish: &str| json!({ wish: { "service": s } });
+    for (before, line, after, begin, end, wish) in [
+        (&off, "-e web", &on1, "Local machine trying to enable %", at("web1"), enable(Some("web1"))),
+        (&off, "-e web -F", &on2, "Local machine trying to enable %", at("web2"), enable(None)),
+        (&off, "-e web -m WEB2", &on2, "Member web2 trying to enable %", at("web2"), enable(Some("web2"))),
+        (&on1, "-r service:web", &on2, "Trying to relocate %", at("web2"), relocate(None)),
+        (&on1, "-r web -n web2", &on2, "Trying to relocate % to web2", at("web2"), relocate(Some("web2"))),
+        (&on1, "-d web", &off, "Local machine disabling %", String::new(), plain("disable")),
+        (&on1, "-s web", &stopped, "Local machine stopping %", String::new(), plain("stop")),
+        (&on1, "-Z web", &frozen, "Local machine freezing %", String::new(), plain("freeze")),
+        (&frozen, "-U web", &on1, "Local machine unfreezing %", String::new(), plain("unfreeze")),
+        (
+            &on1,
+            "-R web",
+            &on1,
+            "Local machine trying to restart %",
+            String::new(),
+            json!({ "restart": { "resource": s } }),
+        ),
+        (
+            &on1,
+            "-c web",
+            &on1,
+            "Local machine convalescing %",
+            String::new(),
+            json!({ "cleanup": { "resource": s, "node": null } }),
+        ),
+    ] {
+        let text = format!("{}...Success\n{end}", begin.replace('%', s));
+        assert_eq!(call(before, line, after), (ok(&text), vec![wish]), "{line}");
+    }
+    assert_eq!(call(&on1, "-q -d web", &off).0, ok(""));
+    let all: Value = serde_json::from_str(&call(&on1, "--json -r web", &on2).0.1).unwrap();
+    assert_eq!((&all["result"], &all["service"]["owners"]), (&json!("Success"), &json!(["web2"])));
+}
+
+#[test]
+fn success_is_what_the_status_shows() {
+    let (on1, mut back) = (web(Started, &["web1"]), web(Started, &["web1"]));
+    back.failures.push(failure("service:web/script:log", "web2", "no\x1b[2J disk"));
+    let (code, text, err) = call(&on1, "-r web -m web2", &back).0;
+    assert!(code == 239 && text.ends_with("...Failed; service running on original owner\n"), "{text}");
+    assert!(err.contains("script:log start on web2 returned 'error' (no\\u{1b}[2J disk)"), "{err}");
+    let (code, text, _) = call(&on1, "-r web -m web2", &web(Started, &["web3"])).0;
+    assert!(code == 0 && text.ends_with("Success\nWarning: service:web is now running on web3\n"), "{text}");
+    let mut partial = on1.clone();
+    partial.instances.pop();
+    for (line, after, wanted) in [
+        ("-e web", &web(Stopped, &[]), 255),
+        ("-d web", &web(Failed, &["web1"]), 254),
+        ("-d web", &web(Disabled, &["web1"]), 255),
+        ("-s web", &on1, 255),
+        ("-Z web", &on1, 255),
+        ("-c web", &partial, 255),
+    ] {
+        let (code, _, err) = call(&on1, line, after).0;
+        assert!(code == wanted && err.contains("plinth service explain service:web"), "{line}: {code} {err}");
+    }
+}
+
+#[test]
+fn a_promotable_clone_is_where_it_is_promoted() {
+    let status = |promoted: usize| {
+        let mut instances = vec![instance("r0", "web1"), instance("r0", "web2")];
+        instances[promoted].role = Some(Role::Promoted);
+        ManagerStatus { services: vec![service("disk", Started, &["web1", "web2"])], instances, ..idle() }
+    };
+    let machine = machine(r#"<master id="disk"><primitive id="r0" agent="ocf:a:b"/></master>"#, &status(0));
+    machine.answer(op::WISH, json!(status(1)));
+    assert_eq!(
+        run(&machine, "-r r0"),
+        ok("Trying to relocate disk...Success\ndisk is now running on web2\n")
+    );
+}
+
+#[test]
+fn refusals_have_the_words_and_codes_of_rgmanager() {
+    for (refusal, code, words) in [
+        (AdminRefusal::NoQuorum, 247, "Operation requires quorum"),
+        (AdminRefusal::UnknownService, 252, "Service does not exist"),
+        (AdminRefusal::UnknownNode, 244, "Target node dead / nonexistent"),
+        (AdminRefusal::Running, 0, "Service is already running"),
+        (AdminRefusal::NotRunning, 255, "Failure"),
+        (AdminRefusal::Frozen, 245, "Failure: Service is frozen"),
+        (AdminRefusal::Locked, 255, "Failure"),
+        (AdminRefusal::Impossible, 241, "Service not runnable"),
+        (AdminRefusal::Pending, 243, "Fencing operation pending; try again later"),
+    ] {
+        let machine = machine(TREES, &web(Started, &["web1"]));
+        machine.refuse(op::WISH, refusal.kind(), "the\nreason");
+        let err = if code == 0 { "" } else { "clusvcadm: the\\nreason\n" };
+        assert_eq!(
+            run(&machine, "-r web"),
+            (code, format!("Trying to relocate service:web...{words}\n"), err.into())
+        );
+    }
+    let machine = machine(TREES, &web(Disabled, &[]));
+    machine.refuse(op::WISH, AdminRefusal::Impossible.kind(), "web1 is not in its domain");
+    machine.answer(op::WISH, json!(web(Started, &["web2"])));
+    assert!(run(&machine, "-e web").1.ends_with("Success\nservice:web is now running on web2\n"));
+}
+
+#[test]
+fn the_lock() {
+    let locked = ManagerStatus { locked: true, ..idle() };
+    assert_eq!(call(&idle(), "-l", &locked), (ok("Resource groups locked\n"), vec![json!("lock")]));
+    assert_eq!(call(&locked, "-u", &idle()), (ok("Resource groups unlocked\n"), vec![json!("unlock")]));
+    assert_eq!(call(&locked, "-S", &idle()), (ok("Resource groups locked\n"), vec![]));
+    assert_eq!(call(&idle(), "-l", &idle()).0.0, 1);
+}
+
+#[test]
+fn nothing_is_wished_for_by_a_wrong_line() {
+    let on = web(Started, &["web1"]);
+    for (line, wanted, words) in [
+        ("", 1, "usage"),
+        ("-d web -e web", 1, "one command at a time"),
+        ("-r web web2", 1, "a node follows -m"),
+        ("-e web -F -m web2", 1, "Cannot use '-F'"),
+        ("-r web -m web9", 1, "No matches for 'web9' found"),
+        ("-r web -m web", 1, "More than one possible match for 'web' found"),
+        ("-M guest -m web2", 248, "Invalid operation for resource"),
+    ] {
+        let ((code, text, err), wishes) = call(&on, line, &on);
+        assert!(code == wanted && wishes.is_empty() && (text + &err).contains(words), "{line}: {code} {err}");
+    }
+    let text = call(&on, "-r web -m web2.example.org", &web(Started, &["web2"])).0.1;
+    assert!(
+        text.contains("Closest match: 'web2'\nTrying to relocate service:web to web2...Success"),
+        "{text}"
+    );
+    let (code, text, err) = run(&TestHost::quiet(), "-e web");
+    assert!(
+        code == 1 && text == "Could not connect to cluster service\n" && err.contains("plinthd"),
+        "{err}"
+    );
+}

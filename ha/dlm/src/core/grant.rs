@@ -1,0 +1,470 @@
+//! A master's grant rules. They are those of VMS, as the kernel's DLM implements them.
+//!
+//! | request | when it is granted |
+//! |---|---|
+//! | new request | if no granted mode conflicts and no lock is waiting |
+//! | conversion | if no granted mode conflicts; with QUECVT, only if no other conversion is waiting |
+//! | down-conversion | always |
+//! | waiting conversion | when it is first in its queue and no granted mode conflicts |
+//! | waiting request | when no conversion is waiting, it is first in its queue, and no granted mode conflicts |
+//!
+//! NOORDER ignores the queue order, and EXPEDITE ignores everything. A conversion deadlock, in which each of two locks holds what
+//! the other waits for, is detected when the second conversion arrives.
+
+use base::Mono;
+
+use super::{
+    ALTMODE, CANCELLED, DEMOTED, GrantGate, HolderNotification, Lock, LockQueue, LockTable, ORPHANED,
+    PendingOp, RequestDone, VALUE_SEQUENCE_MAX, ValueBlock,
+};
+use crate::LockStatus;
+use crate::mode::{Flags, Mode, ValueBlockEffect};
+
+fn is_middle(mode: Mode) -> bool {
+    matches!(mode, Mode::Cw | Mode::Pr)
+}
+
+/// Whether a conversion may go from PR to CW or back. During such a conversion, the holder may have either mode.
+pub(crate) fn is_between(mode: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
+    let other = flags.other_mode(wanted);
+    let ends = [Some(wanted), other].into_iter().flatten().any(|end| is_middle(end) && mode != Some(end));
+    mode.is_some_and(is_middle) && ends
+}
+
+impl Lock {
+    /// The alternate mode that the lock accepts. An up-conversion never ends in a weaker mode than the lock already holds.
+    fn other_mode(&self) -> Option<Mode> {
+        let is_less = |other: &Mode| self.mode.is_some_and(|held| held.gives_up(*other) && held != *other);
+        self.flags.other_mode(self.wanted).filter(|other| !is_less(other))
+    }
+}
+
+impl LockTable {
+    /// Whether another lock holds a mode that conflicts with `wanted`.
+    fn is_blocked(&self, lock: &Lock, wanted: Mode) -> bool {
+        let held = &self.resource(lock.resource).held;
+        let own = |mode: Mode| lock.queue != LockQueue::Nowhere && lock.mode == Some(mode);
+        let blocks = |mode: &Mode| held[*mode as usize] > u32::from(own(*mode));
+        Mode::ALL.iter().filter(|mode| !wanted.is_compatible(**mode)).any(blocks)
+    }
+
+    fn may_have(&self, l: u32, wanted: Mode, is_new: bool) -> bool {
+        let lock = self.lock(l);
+        let [_, converting, waiting] = self.resource(lock.resource).lists;
+        if lock.flags.has(Flags::EXPEDITE) {
+            return true;
+        }
+        if self.is_blocked(lock, wanted) {
+            return false;
+        }
+        match (lock.mode.is_some(), is_new) {
+            (true, true) => !lock.flags.has(Flags::QUECVT) || converting.is_empty(),
+            _ if lock.flags.has(Flags::NOORDER) => true,
+            (true, false) => converting.head == l,
+            (false, true) => converting.is_empty() && waiting.is_empty(),
+            (false, false) => converting.is_empty() && waiting.head == l,
+        }
+    }
+
+    /// The mode that can be granted now: the requested mode, or else the alternate mode.
+    fn obtainable(&self, l: u32, is_new: bool) -> Option<Mode> {
+        let lock = self.lock(l);
+        let mut modes = [Some(lock.wanted), lock.other_mode()].into_iter().flatten();
+        modes.find(|mode| self.may_have(l, *mode, is_new))
+    }
+
+    /// Whether this conversion would wait for another conversion that waits for it.
+    fn is_deadlock(&self, l: u32) -> bool {
+        let Some(held) = self.lock(l).mode else { return false };
+        let r = self.lock(l).resource;
+        self.queued(r, LockQueue::Converting).any(|other| other != l && self.holds_up(held, other))
+    }
+
+    /// Whether another lock's mode `held` blocks lock `waits`, in both its requested and its alternate mode.
+    pub fn holds_up(&self, held: Mode, waits: u32) -> bool {
+        let lock = self.lock(waits);
+        !held.is_compatible(lock.wanted) && lock.other_mode().is_none_or(|other| !held.is_compatible(other))
+    }
+
+    /// Completes a lock's request. The lock must already be in its final queue.
+    pub fn done(&mut self, l: u32, status: LockStatus, reads: bool) {
+        let lock = &mut self.locks[l as usize];
+        let resource = &self.resources[lock.resource as usize];
+        let mut value = resource.value;
+        // Unless grants are allowed, another node may know a newer value.
+        value.valid &= !reads || self.door == GrantGate::Open;
+        let done = RequestDone {
+            who: lock.who,
+            id: lock.id,
+            token: lock.token,
+            family: resource.family,
+            op: lock.op,
+            status,
+            mode: lock.mode,
+            marks: lock.marks,
+            reads,
+            value,
+        };
+        lock.marks &= ORPHANED;
+        lock.pending = PendingOp::Nothing;
+        self.effects.push(HolderNotification::Done(done));
+    }
+
+    /// Grants `mode` to a lock.
+    pub fn grant(&mut self, now: Mono, l: u32, mode: Mode) {
+        self.take(l);
+        let lock = self.lock_mut(l);
+        let reads =
+            Mode::value_use(lock.mode, mode) == ValueBlockEffect::Read && lock.flags.has(Flags::VALBLK);
+        if mode != lock.wanted {
+            lock.marks |= ALTMODE;
+        }
+        (lock.mode, lock.told, lock.since) = (Some(mode), None, now);
+        self.put(l, LockQueue::Granted, false);
+        self.done(l, LockStatus::Granted, reads);
+    }
+
+    /// Refuses a request. An existing lock keeps its mode, and a new lock is freed.
+    pub fn refuse(&mut self, now: Mono, l: u32, status: LockStatus) {
+        self.take(l);
+        let held = self.lock(l).mode.is_some();
+        if held {
+            self.lock_mut(l).since = now;
+            self.put(l, LockQueue::Granted, false);
+        }
+        self.done(l, status, false);
+        if !held {
+            self.free(l);
+        }
+    }
+
+    /// Processes the request of a new lock that is in no queue yet.
+    pub fn request(&mut self, now: Mono, l: u32) {
+        let r = self.lock(l).resource;
+        if self.is_idle(r) && self.resource(r).value.number == 0 {
+            // During a rebuild, start from 0, because holders may still report lower sequence numbers.
+            let is_whole = matches!(self.door, GrantGate::Open | GrantGate::Shut);
+            let (number, valid) = (if is_whole { self.forgotten } else { 0 }, !self.is_doubtful);
+            let value = &mut self.resource_mut(r).value;
+            *value = ValueBlock { number, valid, ..*value };
+        }
+        if self.door != GrantGate::Open {
+            self.put_off(now, l, LockQueue::Waiting);
+        } else if let Some(mode) = self.obtainable(l, true) {
+            self.grant(now, l, mode);
+            self.tell_holders(r);
+        } else {
+            self.wait(now, l, LockQueue::Waiting);
+            self.tell_holders(r);
+        }
+        self.rest(now, r);
+    }
+
+    /// Queues a request, or refuses it if it has NOQUEUE.
+    fn wait(&mut self, now: Mono, l: u32, queue: LockQueue) {
+        let Lock { flags, resource, .. } = *self.lock(l);
+        if !flags.has(Flags::NOQUEUE) {
+            self.queue(l, queue);
+            return;
+        }
+        if flags.has(Flags::NOQUEUEBAST) {
+            // Queue the lock only briefly, so that the blocking holders are notified. It blocks nothing itself.
+            self.queue(l, queue);
+            self.tell_holders(resource);
+        }
+        self.refuse(now, l, LockStatus::Again);
+    }
+
+    /// Defers a request while grants are not allowed.
+    fn put_off(&mut self, now: Mono, l: u32, queue: LockQueue) {
+        if self.is_refused(l) {
+            self.refuse(now, l, LockStatus::Again);
+        } else {
+            self.queue(l, queue);
+            self.stall(self.lock(l).resource);
+        }
+    }
+
+    /// Whether a NOQUEUE request is refused before the rebuild has finished. That happens only if the rebuild waits for fencing,
+    /// and not if the previous master may have granted the request. Callers take a refusal as proof that another holder has the
+    /// lock or may have it.
+    pub fn is_refused(&self, l: u32) -> bool {
+        let Lock { mode, wanted, flags, .. } = *self.lock(l);
+        flags.has(Flags::NOQUEUE) && self.door == GrantGate::Fenced && !is_between(mode, wanted, flags)
+    }
+
+    /// Marks a resource for reexamination once grants are allowed.
+    fn stall(&mut self, r: u32) {
+        if !std::mem::replace(&mut self.resource_mut(r).stalled, true) {
+            self.stalled.push(r);
+        }
+    }
+
+    /// Queues a lock: at the head if it has HEADQUE, and otherwise at the tail.
+    pub fn queue(&mut self, l: u32, queue: LockQueue) {
+        self.take(l);
+        let first = self.lock(l).flags.has(Flags::HEADQUE);
+        self.put(l, queue, first);
+    }
+
+    /// Processes a conversion of a granted lock.
+    pub fn convert(&mut self, now: Mono, l: u32) {
+        let Lock { resource: r, wanted, flags, mode, .. } = *self.lock(l);
+        if mode.is_some_and(|mode| mode.gives_up(wanted)) {
+            self.grant(now, l, wanted);
+        } else if self.door != GrantGate::Open {
+            self.put_off(now, l, LockQueue::Converting);
+        } else if let Some(mode) = self.obtainable(l, true) {
+            self.grant(now, l, mode);
+        } else if !flags.has(Flags::NOQUEUE) && self.is_deadlock(l) {
+            if !flags.has(Flags::CONVDEADLK) {
+                self.refuse(now, l, LockStatus::Deadlock);
+                return;
+            }
+            self.demote(l);
+            self.grant_converting(now, r, false);
+            match self.obtainable(l, true) {
+                Some(mode) => self.grant(now, l, mode),
+                None => self.queue(l, LockQueue::Converting),
+            }
+        } else {
+            self.wait(now, l, LockQueue::Converting);
+        }
+        self.grant_waiting(now, r);
+    }
+
+    /// Demotes a converting lock to NL.
+    pub fn demote(&mut self, l: u32) {
+        let Lock { queue, who, id, resource, .. } = *self.lock(l);
+        let family = self.resource(resource).family;
+        self.effects.push(HolderNotification::Demoted { who, id, family });
+        self.take(l);
+        let lock = self.lock_mut(l);
+        (lock.mode, lock.marks) = (Some(Mode::Nl), lock.marks | DEMOTED);
+        if queue != LockQueue::Nowhere {
+            self.put(l, queue, false);
+        }
+    }
+
+    /// Removes a lock.
+    pub fn unlock(&mut self, now: Mono, l: u32) {
+        let r = self.lock(l).resource;
+        self.remove(l, LockStatus::Unlocked);
+        self.grant_waiting(now, r);
+        self.rest(now, r);
+    }
+
+    fn remove(&mut self, l: u32, status: LockStatus) {
+        self.take(l);
+        self.lock_mut(l).mode = None;
+        self.done(l, status, false);
+        self.free(l);
+    }
+
+    /// Cancels a lock's request, unless it has already been granted.
+    pub fn cancel(&mut self, now: Mono, l: u32, status: LockStatus) {
+        let Lock { queue, resource: r, mode, wanted, flags, .. } = *self.lock(l);
+        let is_rebuilt = matches!(self.door, GrantGate::Rebuilt | GrantGate::Fenced);
+        if queue == LockQueue::Converting && is_rebuilt && is_between(mode, wanted, flags) {
+            self.lock_mut(l).marks |= CANCELLED;
+        } else if matches!(queue, LockQueue::Waiting | LockQueue::Converting) {
+            self.refuse(now, l, status);
+            self.grant_waiting(now, r);
+            self.rest(now, r);
+        }
+    }
+
+    /// Adopts `value` if it is newer. A report of the same value can still mark it as invalid.
+    pub fn learn(&mut self, r: u32, value: ValueBlock) {
+        let known = &mut self.resource_mut(r).value;
+        if value.number > known.number && value.number < VALUE_SEQUENCE_MAX {
+            *known = value;
+        } else if value.number == known.number {
+            known.valid &= value.valid;
+        }
+    }
+
+    /// Invalidates the value, because a holder that could write it has gone and may have meant to.
+    pub fn invalidate(&mut self, r: u32) {
+        let value = &mut self.resource_mut(r).value;
+        (value.number, value.valid) = (value.number.saturating_add(1), false);
+    }
+
+    /// Grants everything that can be granted now, and notifies the holders that block the rest.
+    pub fn grant_waiting(&mut self, now: Mono, r: u32) {
+        let [_, converting, waiting] = self.resource(r).lists;
+        if converting.is_empty() && waiting.is_empty() {
+            return;
+        }
+        if self.door != GrantGate::Open {
+            self.stall(r);
+            return;
+        }
+        self.grant_queues(now, r, false);
+        self.tell_holders(r);
+    }
+
+    fn grant_queues(&mut self, now: Mono, r: u32, rebuilt: bool) {
+        self.grant_converting(now, r, rebuilt);
+        for l in self.queued(r, LockQueue::Waiting).collect::<Vec<_>>() {
+            if let Some(mode) = self.obtainable(l, false) {
+                self.grant(now, l, mode);
+            }
+        }
+    }
+
+    /// Grants waiting conversions. In `rebuilt` queues the order is ignored, because the original order is lost: a conversion
+    /// behind an earlier one that waits for it would wait forever.
+    fn grant_converting(&mut self, now: Mono, r: u32, rebuilt: bool) {
+        loop {
+            let free = |l: &u32| {
+                let lock = self.lock(*l);
+                let may = rebuilt && !self.is_blocked(lock, lock.wanted);
+                if may { Some(lock.wanted) } else { self.obtainable(*l, false) }
+            };
+            let next = self.queued(r, LockQueue::Converting).find_map(|l| free(&l).map(|mode| (l, mode)));
+            let Some((l, mode)) = next else { return };
+            self.grant(now, l, mode);
+        }
+    }
+
+    /// Notifies each holder once of the strongest mode that it blocks.
+    fn tell_holders(&mut self, r: u32) {
+        let mut wanted = [0u32; 6];
+        for queue in [LockQueue::Converting, LockQueue::Waiting] {
+            self.queued(r, queue).for_each(|l| wanted[self.lock(l).wanted as usize] += 1);
+        }
+        if wanted == [0; 6] {
+            return;
+        }
+        for queue in [LockQueue::Granted, LockQueue::Converting] {
+            let mut next = self.resource(r).lists[queue as usize].head;
+            while next != super::NONE {
+                let l = next;
+                next = self.lock(l).next;
+                self.tell_holder(l, &wanted);
+            }
+        }
+    }
+
+    fn tell_holder(&mut self, l: u32, wanted: &[u32; 6]) {
+        let family = self.resource(self.lock(l).resource).family;
+        let lock = self.lock_mut(l);
+        let Some(held) = lock.mode else { return };
+        let own = |mode: Mode| u32::from(lock.queue == LockQueue::Converting && lock.wanted == mode);
+        let blocks = |mode: &&Mode| !held.is_compatible(**mode) && wanted[**mode as usize] > own(**mode);
+        let Some(&mode) = Mode::ALL.iter().rfind(blocks) else { return };
+        if lock.told.is_none_or(|told| told < mode) {
+            lock.told = Some(mode);
+            let Lock { who, id, token, .. } = *lock;
+            self.effects.push(HolderNotification::Blocks { who, id, token, family, mode });
+        }
+    }
+
+    /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. Grants
+    /// that their holders never received are lost. `moved` means that another node was master and knew the value.
+    pub fn settle(&mut self, now: Mono, r: u32, moved: bool) {
+        self.settle_demoted(r);
+        self.settle_middle(now, r);
+        if moved {
+            self.settle_value(r);
+        }
+        self.sort(r, LockQueue::Converting);
+        self.sort(r, LockQueue::Waiting);
+        self.grant_queues(now, r, true);
+        self.end_put_off(now, r);
+        self.break_rebuilt(now, r);
+        self.tell_holders(r);
+        self.rest(now, r);
+    }
+
+    /// Completes the cancelled and NOQUEUE requests that were queued only because grants were not allowed.
+    pub fn end_put_off(&mut self, now: Mono, r: u32) {
+        for queue in [LockQueue::Converting, LockQueue::Waiting] {
+            for l in self.queued(r, queue).collect::<Vec<_>>() {
+                let Lock { marks, flags, .. } = *self.lock(l);
+                if marks & CANCELLED != 0 {
+                    self.cancel(now, l, LockStatus::Cancelled);
+                } else if flags.has(Flags::NOQUEUE) {
+                    self.cancel(now, l, LockStatus::Again);
+                }
+            }
+        }
+    }
+
+    /// Decides whether the value is still valid. A holder above CR excludes writers and has read the last value. If there is no
+    /// such holder and the previous master has gone, a newer value may have been lost.
+    fn settle_value(&mut self, r: u32) {
+        let resource = self.resource_mut(r);
+        let held = |mode: &Mode| resource.held[*mode as usize] > 0;
+        let reads = Mode::ALL[Mode::Cw as usize..].iter().any(held);
+        resource.value.valid &= resource.known || reads;
+        resource.known = true;
+    }
+
+    /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so its holder
+    /// is told of a demotion even if none happened.
+    fn settle_demoted(&mut self, r: u32) {
+        for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
+            let lock = self.lock(l);
+            if lock.flags.has(Flags::CONVDEADLK) && lock.mode != Some(Mode::Nl) {
+                self.demote(l);
+            }
+        }
+    }
+
+    /// PR and CW conflict, and each can be converted to the other. If both are held, the previous master had granted a conversion
+    /// whose reply did not arrive, so it is granted again.
+    fn settle_middle(&mut self, now: Mono, r: u32) {
+        let held = self.resource(r).held;
+        if held[Mode::Cw as usize] == 0 || held[Mode::Pr as usize] == 0 {
+            return;
+        }
+        let middle = |mode: Option<Mode>| mode.filter(|mode| is_middle(*mode));
+        let firm = self.queued(r, LockQueue::Granted).find_map(|l| middle(self.lock(l).mode));
+        let any = || self.queued(r, LockQueue::Converting).find_map(|l| middle(self.lock(l).mode));
+        let Some(right) = firm.or_else(any) else { return };
+        for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
+            let Lock { mode, wanted, flags, .. } = *self.lock(l);
+            let becomes = wanted == right || flags.other_mode(wanted) == Some(right);
+            if middle(mode).is_some_and(|mode| mode != right) && becomes {
+                self.grant(now, l, right);
+            }
+        }
+    }
+
+    /// Breaks conversion deadlocks that appear only now because the queue order was lost. The later conversion is the victim.
+    fn break_rebuilt(&mut self, now: Mono, r: u32) {
+        for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>().into_iter().rev() {
+            let held = self.lock(l).mode.unwrap_or(Mode::Nl);
+            let before = self.queued(r, LockQueue::Converting).take_while(|other| *other != l);
+            let is_free = !{ before }.any(|other| self.holds_up(held, other));
+            if self.lock(l).queue != LockQueue::Converting || is_free {
+                continue;
+            }
+            if self.lock(l).flags.has(Flags::CONVDEADLK) {
+                self.demote(l);
+                self.grant_queues(now, r, true);
+            } else {
+                self.cancel(now, l, LockStatus::Deadlock);
+            }
+        }
+    }
+
+    /// Sorts a queue by waiting time.
+    fn sort(&mut self, r: u32, queue: LockQueue) {
+        let mut all: Vec<u32> = self.queued(r, queue).collect();
+        if all.len() < 2 {
+            return;
+        }
+        let key = |l: &u32| {
+            let lock = self.lock(*l);
+            (!lock.flags.has(Flags::HEADQUE), lock.since, lock.who, lock.id)
+        };
+        all.sort_by_key(key);
+        for l in all {
+            self.take(l);
+            self.put(l, queue, false);
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! Detects deadlocks between processes, across resources and nodes.
+//!
+//! A resource's master detects a conversion deadlock immediately (`core::rules`). Any other deadlock is searched for only after a
+//! long wait. The first member collects the wait-for graph from all members three times, and keeps the edges that were in every
+//! round.
+//!
+//! *Every reported deadlock is real.* An edge is identified by the waiting request and by the blocking lock's last request. If it
+//! appears in two replies, it therefore existed for the whole time between them. Each round starts only after all replies to the
+//! previous one have arrived, so all remaining edges existed at one moment, and a cycle of waits never resolves itself. A lock
+//! that its holder has released, without its master knowing yet, is part of no cycle: either the holder's reply says so, or the
+//! master learns of it before the next round.
+//!
+//! *Each deadlock has one victim.* The next search starts only after the victim's master has confirmed the cancellation. Only the
+//! first member chooses victims, and a master obeys only the node that it considers first when the message arrives. A successor
+//! searches only after all members have learned that it is first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+
+use super::Lockspace;
+use crate::core::{LOCAL_HOLDER, Lock, LockQueue, PendingOp};
+use crate::mode::Flags;
+use crate::name::family;
+use crate::types::{LockEvent, LockStatus};
+use crate::wire::{LockVersion, Message, Process, WaitEdge};
+
+/// A wait this long may be part of a deadlock.
+const DEADLOCK_SEARCH_DELAY: Duration = Duration::from_millis(1500);
+/// The number of rounds in a search.
+const SEARCH_ROUNDS: u8 = 3;
+/// The maximum number of waits or released locks in one message.
+const WAITS_PER_MESSAGE: usize = 256;
+/// The maximum number of waits in one node's reply. Further waits are omitted, so finding a deadlock may then take several
+/// searches.
+pub const WAITS_MAX: usize = 16 * 1024;
+
+type WaitGraph = BTreeMap<(LockVersion, LockVersion), (Vec<u8>, u64)>;
+
+#[derive(Debug, Default)]
+pub(super) struct DeadlockSearch {
+    /// The number of the current request.
+    number: u64,
+    /// How many rounds all members have answered. 0 if no search is running.
+    round: u8,
+    /// The members that have not replied yet.
+    asked: BTreeSet<NodeId>,
+    /// The edges that were in every round so far, and the results of the current round.
+    believed: Option<WaitGraph>,
+    heard: WaitGraph,
+    gone: BTreeSet<(NodeId, u64)>,
+    /// The master of a victim, until it confirms the cancellation.
+    judges: Option<NodeId>,
+    /// This node was the victim's master itself, and another search follows.
+    is_due: bool,
+}
+
+impl Lockspace {
+    fn first(&self) -> Option<NodeId> {
+        self.members.knowing().first().copied()
+    }
+
+    pub(super) fn look_for_long_waits(&mut self, now: Mono) {
+        if self.core.waiting_count == 0 {
+            return;
+        }
+        let long = |l: u32| {
+            let lock = self.core.lock(l);
+            let waits = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
+            waits && now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && may_wait(lock)
+        };
+        if self.core.all().any(long) {
+            match self.first() {
+                Some(first) if first == self.me => self.suspect(now),
+                Some(first) => self.tell(first, &Message::Suspect),
+                None => {}
+            }
+        }
+    }
+
+    /// Starts a search, unless one is running.
+    pub(super) fn suspect(&mut self, now: Mono) {
+        while self.first() == Some(self.me) && self.search.asked.is_empty() && self.search.judges.is_none() {
+            let number = self.search.number;
+            self.search = DeadlockSearch { number, ..DeadlockSearch::default() };
+            self.ask_all(now);
+            if !self.search.is_due {
+                return;
+            }
+        }
+    }
+
+    /// Starts the next search if one is due, because a member's reply may have ended the last one.
+    pub(super) fn search_on(&mut self, now: Mono) {
+        if std::mem::take(&mut self.search.is_due) {
+            self.suspect(now);
+        }
+    }
+
+    fn ask_all(&mut self, now: Mono) {
+        // Keep the numbers distinct from those of all earlier searches, including abandoned ones.
+        self.search.number = (self.search.number + 1).max(self.epoch << 16);
+        let number = self.search.number;
+        let all = self.members.knowing();
+        self.search.asked = all.iter().copied().collect();
+        for node in all {
+            // `tell` skips this node itself.
+            self.tell(node, &Message::Search { number });
+        }
+        let answer = self.waits(now);
+        self.hear_waits(now, self.me, number, true, answer);
+    }
+
+    pub(super) fn tell_waits(&mut self, now: Mono, to: NodeId, number: u64) {
+        let (waits, gone) = self.waits(now);
+        for waits in waits.chunks(WAITS_PER_MESSAGE) {
+            let waits = waits.to_vec();
+            self.tell(to, &Message::Waits { number, is_last: false, waits, gone: Vec::new() });
+        }
+        for gone in gone.chunks(WAITS_PER_MESSAGE) {
+            let gone = gone.to_vec();
+            self.tell(to, &Message::Waits { number, is_last: false, waits: Vec::new(), gone });
+        }
+        self.tell(to, &Message::Waits { number, is_last: true, waits: Vec::new(), gone: Vec::new() });
+    }
+
+    /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
+    fn waits(&self, now: Mono) -> (Vec<WaitEdge>, Vec<u64>) {
+        let mut waits = Vec::new();
+        let mut gone = Vec::new();
+        for l in self.core.all() {
+            let lock = self.core.lock(l);
+            if matches!(lock.pending, PendingOp::Release | PendingOp::Unlock) {
+                gone.push(lock.id);
+            }
+            let resource = self.core.resource(lock.resource);
+            let is_queued = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
+            if !is_queued || !may_wait(lock) || !self.is_master(resource.family) || waits.len() >= WAITS_MAX {
+                continue;
+            }
+            let age_ms = now.since(lock.since).as_millis() as u64;
+            let name = resource.name.as_bytes();
+            let claims = self.in_the_way(l).into_iter();
+            let wait = |holds| WaitEdge { waits: self.claim(lock), holds, name: name.to_vec(), age_ms };
+            waits.extend(claims.map(wait).take(WAITS_MAX));
+        }
+        (waits, gone)
+    }
+
+    fn claim(&self, lock: &Lock) -> LockVersion {
+        let node = self.members.get(lock.who).map_or(self.me, |m| m.node);
+        let mode =
+            if lock.queue == LockQueue::Granted { lock.mode.unwrap_or(lock.wanted) } else { lock.wanted };
+        LockVersion { process: Process { node, pid: lock.pid }, id: lock.id, op: lock.op, mode }
+    }
+
+    /// The locks that block a request: the holders that conflict with every mode it accepts, and the request queued before it.
+    fn in_the_way(&self, l: u32) -> Vec<LockVersion> {
+        let lock = self.core.lock(l);
+        let blocks = |o: &u32| self.core.lock(*o).mode.is_some_and(|held| self.core.holds_up(held, l));
+        let queues = [LockQueue::Granted, LockQueue::Converting].into_iter();
+        let holders = queues.flat_map(|queue| self.core.queued(lock.resource, queue));
+        let mut all: Vec<u32> = holders.filter(|o| *o != l).filter(blocks).collect();
+        if !lock.flags.has(Flags::NOORDER) {
+            let before = Some(lock.previous).filter(|o| *o != crate::core::NONE);
+            let last = || self.core.queued(lock.resource, LockQueue::Converting).last();
+            let converting = if lock.queue == LockQueue::Waiting { last() } else { None };
+            all.extend(before.or(converting));
+        }
+        let may_block = |lock: &&Lock| lock.pid != 0 && !lock.flags.has(Flags::NODLCKBLK);
+        all.into_iter().map(|o| self.core.lock(o)).filter(may_block).map(|o| self.claim(o)).collect()
+    }
+
+    pub(super) fn hear_waits(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        number: u64,
+        is_last: bool,
+        (waits, gone): (Vec<WaitEdge>, Vec<u64>),
+    ) {
+        let search = &mut self.search;
+        if number != search.number || !search.asked.contains(&from) {
+            return;
+        }
+        let room = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.heard.len());
+        let waits = waits.into_iter().take(room);
+        search.heard.extend(waits.map(|wait| ((wait.waits, wait.holds), (wait.name, wait.age_ms))));
+        search.gone.extend(gone.into_iter().take(room).map(|id| (from, id)));
+        if !is_last {
+            return;
+        }
+        search.asked.remove(&from);
+        if !search.asked.is_empty() {
+            return;
+        }
+        let mut heard = std::mem::take(&mut search.heard);
+        if let Some(believed) = &search.believed {
+            heard.retain(|wait, _| believed.contains_key(wait));
+        }
+        search.round += 1;
+        if search.round < SEARCH_ROUNDS && !heard.is_empty() {
+            search.believed = Some(heard);
+            return self.ask_all(now);
+        }
+        let gone = std::mem::take(&mut search.gone);
+        heard.retain(|(_, holds), _| !gone.contains(&(holds.process.node, holds.id)));
+        self.decide(now, &heard);
+    }
+
+    /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
+    fn decide(&mut self, now: Mono, waits: &WaitGraph) {
+        let Some(mut cycle) = cycle(waits) else { return };
+        let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waits));
+        cycle.rotate_left(youngest.unwrap_or_default());
+        let WaitEdge { name, waits, .. } = cycle[0].clone();
+        self.events.push_back(LockEvent::Deadlock(cycle));
+        let master = self.families[usize::from(family(&name, self.tail))].master;
+        if master == self.me {
+            let waiting = self.core.waiting_count;
+            self.judge(now, &name, waits);
+            // A victim may have to stay until its shard is rebuilt. A lone node would find it again immediately, in an endless
+            // loop.
+            self.search.is_due = self.core.waiting_count < waiting || self.members.knowing().len() > 1;
+        } else {
+            self.search.judges = Some(master);
+            self.tell(master, &Message::Victim { name: &name, waits });
+        }
+    }
+
+    pub(super) fn hear_victim(&mut self, now: Mono, from: NodeId, name: &[u8], waits: LockVersion) {
+        if self.first() == Some(from) {
+            self.judge(now, name, waits);
+            self.tell(from, &Message::Judged);
+        }
+    }
+
+    fn judge(&mut self, now: Mono, name: &[u8], waits: LockVersion) {
+        let Some(who) = self.members.find(waits.process.node) else { return };
+        let l = if who == LOCAL_HOLDER {
+            self.core.own(waits.id)
+        } else {
+            self.core.copies.get(&(who, waits.id)).copied()
+        };
+        let Some(l) = l else { return };
+        let lock = self.core.lock(l);
+        let resource = self.core.resource(lock.resource);
+        let family = resource.family;
+        if lock.op == waits.op && resource.name.as_bytes() == name && self.is_master(family) {
+            self.face(now, family);
+            self.core.cancel(now, l, LockStatus::Deadlock);
+            self.carry_out(None);
+        }
+    }
+
+    /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
+    pub(super) fn judged(&mut self, now: Mono, by: NodeId) {
+        if self.search.judges.take_if(|judge| *judge == by).is_some() {
+            self.suspect(now);
+        }
+    }
+}
+
+fn may_wait(lock: &Lock) -> bool {
+    lock.pid != 0 && !lock.flags.has(Flags::NODLCKWT)
+}
+
+/// Finds a cycle of waits in which each waits for the process of the next.
+fn cycle(waits: &WaitGraph) -> Option<Vec<WaitEdge>> {
+    let mut of: BTreeMap<Process, Vec<(&LockVersion, &LockVersion)>> = BTreeMap::new();
+    for (waits, holds) in waits.keys() {
+        of.entry(waits.process).or_default().push((waits, holds));
+    }
+    // Visit each process once. If no cycle was reachable from it, no other path finds one through it.
+    let mut seen = BTreeSet::new();
+    for start in of.keys() {
+        let mut way: Vec<(Process, usize)> = vec![(*start, 0)];
+        while let Some((process, next)) = way.last_mut() {
+            let wait = of.get(process).and_then(|all| all.get(*next));
+            let Some((_, holds)) = wait.filter(|_| !seen.contains(process)) else {
+                seen.insert(*process);
+                way.pop();
+                continue;
+            };
+            *next += 1;
+            let to = holds.process;
+            if let Some(first) = way.iter().position(|(process, _)| *process == to) {
+                let wait = |(process, next): &(Process, usize)| {
+                    let (claim, holds) = of[process][next - 1];
+                    let (name, age_ms) = waits[&(*claim, *holds)].clone();
+                    WaitEdge { waits: *claim, holds: *holds, name, age_ms }
+                };
+                return Some(way[first..].iter().map(wait).collect());
+            }
+            way.push((to, 0));
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mode::Mode;
+
+    fn claim(pid: u32, id: u64) -> LockVersion {
+        LockVersion { process: Process { node: NodeId(1), pid }, id, op: 1, mode: Mode::Ex }
+    }
+
+    fn found(pairs: &[(u32, u32)]) -> Option<Vec<u32>> {
+        let wait = |(n, (waits, holds)): (usize, &(u32, u32))| {
+            ((claim(*waits, n as u64), claim(*holds, 99)), (b"r".to_vec(), 5))
+        };
+        let waits: WaitGraph = pairs.iter().enumerate().map(wait).collect();
+        Some(cycle(&waits)?.iter().map(|wait| wait.waits.process.pid).collect())
+    }
+
+    #[test]
+    fn only_circles_are_found() {
+        assert_eq!(found(&[(1, 2), (1, 3), (2, 4), (3, 4), (4, 5)]), None);
+        assert_eq!(found(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
+        assert_eq!(found(&[(9, 1), (1, 2), (2, 1)]), Some(vec![1, 2]), "not who only waits for it");
+        assert_eq!(found(&[(3, 3)]), Some(vec![3]), "one that waits for itself");
+        // Each process is visited once, however many paths there are.
+        let ladder: Vec<(u32, u32)> = (1..200).flat_map(|n| [(n, n + 1), (n, n + 2)]).collect();
+        assert_eq!(found(&ladder), None);
+    }
+}

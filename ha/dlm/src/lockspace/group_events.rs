@@ -1,0 +1,430 @@
+//! Handles group events, which all members receive in the same order.
+//!
+//! Each event starts an epoch. A joining node requests the current epoch and the masters of all shards. The reply describes the
+//! state at the time of its request, and the node applies all later events itself, as the other members did. If all earlier
+//! members have gone, there is no one to ask. The node then starts afresh, and waits for the fencing of all nodes that may still
+//! hold locks.
+
+use std::collections::BTreeSet;
+
+use base::{Mono, NodeId, NodeIncarnation};
+use ha_node::group::{GroupEvent, GroupMembers as Group};
+
+use super::recovery::choose;
+use super::{JoinState, Lockspace};
+use crate::core::{LOCAL_HOLDER, LockQueue};
+use crate::members::{Member, MemberTable};
+use crate::name::SHARDS;
+use crate::types::{Completion, LockEvent, LockId, LockStatus};
+use crate::wire::{LockspaceBroadcast, MemberEntry, Message};
+
+/// The maximum number of events that are buffered while this node waits for the state.
+const BACKLOG_MAX: usize = 4096;
+
+/// The number of low epoch bits that count events within one position of the group's order. This allows more events than one
+/// position can produce.
+const EVENT_COUNTER_BITS: u32 = 20;
+
+/// The state of a node that has just joined the group.
+#[derive(Debug, Default)]
+pub(super) struct PendingJoin {
+    /// The group's members, and the failed nodes that are not fenced yet.
+    all: Vec<NodeId>,
+    feared: Vec<NodeIncarnation>,
+    /// The position in the group's order.
+    place: u64,
+    /// The current members that may have the state.
+    before: BTreeSet<NodeId>,
+    /// There has been such a member.
+    has_met: bool,
+    /// The number of this node's last state request.
+    asked: u64,
+    /// The last state request that the group delivered, and the unfenced nodes at that time.
+    heard: Option<(u64, Vec<NodeIncarnation>)>,
+    later: Vec<GroupEvent>,
+}
+
+impl PendingJoin {
+    fn is_answered(&self, me: NodeId, word: &LockspaceBroadcast) -> bool {
+        let asked = self.heard.as_ref().map(|(number, _)| *number);
+        matches!(word, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == asked)
+    }
+}
+
+impl Lockspace {
+    /// Handles a group event.
+    pub fn handle_news(&mut self, now: Mono, news: &GroupEvent) {
+        match news {
+            GroupEvent::Active { .. } => {
+                self.is_active = true;
+                self.go_on(now);
+            }
+            GroupEvent::Suspended => self.is_active = false,
+            GroupEvent::Evicted { why } => {
+                let is_in = matches!(self.standing, JoinState::In);
+                self.lose(why);
+                if !is_in {
+                    // Report the loss even if there were no locks, because the node rejoins only after all of its groups have
+                    // confirmed their release.
+                    self.events.push_back(LockEvent::Lost { why: why.clone() });
+                }
+            }
+            GroupEvent::Ended { why } => self.lose(why),
+            GroupEvent::Members(group) if group.joined.iter().any(|life| life.node == self.me) => {
+                self.come(now, group);
+            }
+            _ => match &mut self.standing {
+                JoinState::Out => {}
+                JoinState::Comes(_) => self.learn(now, news),
+                JoinState::In => {
+                    self.apply(now, news);
+                    self.read_ahead(now);
+                }
+            },
+        }
+    }
+
+    /// Drops all of this node's locks and state.
+    fn lose(&mut self, why: &str) {
+        for l in self.core.all().collect::<Vec<_>>() {
+            self.core.take(l);
+            let lock = self.core.lock_mut(l);
+            lock.mode = None;
+            if lock.who == LOCAL_HOLDER && lock.pending != crate::core::PendingOp::Nothing {
+                let (lock, token) = (LockId(lock.id), lock.token);
+                self.events.push_back(LockEvent::Done(Completion::lost(lock, token)));
+            }
+            self.core.free(l);
+        }
+        for family in 0..SHARDS as u16 {
+            self.core.of_family(family).into_iter().for_each(|r| self.core.drop_resource(r));
+        }
+        self.core.effects.clear();
+        self.core.stalled.clear();
+        if matches!(self.standing, JoinState::In) {
+            self.events.push_back(LockEvent::Lost { why: why.to_owned() });
+        }
+        self.last = self.last.max(self.epoch);
+        (self.standing, self.is_active, self.epoch) = (JoinState::Out, false, 0);
+        self.gathers.clear();
+        self.words.clear();
+        self.dying.clear();
+        (self.retires, self.is_departing, self.spreads) = (false, false, false);
+        let links = std::mem::take(&mut self.members.links);
+        self.members = MemberTable { links, ..MemberTable::new(self.me) };
+        self.members.links.values_mut().for_each(crate::members::PeerChannel::close);
+    }
+
+    fn come(&mut self, now: Mono, group: &Group) {
+        if !matches!(self.standing, JoinState::Out) {
+            self.lose("this node came to its group anew");
+        }
+        self.count_change(group);
+        let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
+        let (all, feared, place) = (group.all.clone(), group.feared.clone(), group.place);
+        // A reply to an earlier join of this node may still arrive. It has another number, because each join has its own position
+        // in the group's order.
+        let asked = place << EVENT_COUNTER_BITS;
+        self.standing =
+            JoinState::Comes(PendingJoin { all, feared, place, before, asked, ..PendingJoin::default() });
+        self.ask_or_begin(now);
+    }
+
+    fn ask_or_begin(&mut self, now: Mono) {
+        let JoinState::Comes(comes) = &mut self.standing else { return };
+        if comes.before.is_empty() {
+            let PendingJoin { all, feared, place, has_met, .. } = std::mem::take(comes);
+            // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
+            self.epoch = (place << EVENT_COUNTER_BITS)
+                .max(((self.last >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
+            self.begin(now, &all, &feared, !has_met && feared.is_empty());
+        } else {
+            comes.has_met = true;
+            comes.asked += 1;
+            let number = comes.asked;
+            self.say(&LockspaceBroadcast::Ask { number });
+        }
+    }
+
+    /// Starts afresh, because no member has the state. `is_first` means that there was no earlier state.
+    fn begin(&mut self, now: Mono, all: &[NodeId], feared: &[NodeIncarnation], is_first: bool) {
+        let present = |id: &NodeId| MemberEntry { node: *id, knows: *id == self.me, leaves: false, asked: 0 };
+        let others = all.iter().map(present).collect::<Vec<_>>();
+        self.meet(&others, feared);
+        self.enter(now);
+        let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|family| (family, self.me)).collect();
+        self.transfer(now, &moves, !is_first);
+    }
+
+    /// Adds the current members, and the failed nodes that are not among them.
+    fn meet(&mut self, all: &[MemberEntry], feared: &[NodeIncarnation]) {
+        self.feared = feared.to_vec();
+        for &MemberEntry { node, knows, leaves, asked } in all {
+            let member = Member { knows, leaves, asked, ..Member::new(node) };
+            if node == self.me {
+                self.members.all[usize::from(LOCAL_HOLDER)] = Some(member);
+            } else {
+                self.members.add(member);
+            }
+        }
+        for life in feared.iter().filter(|life| all.iter().all(|m| m.node != life.node)) {
+            let lost = Member { life: Some(life.clone()), is_lost: true, ..Member::new(life.node) };
+            self.members.add(lost);
+        }
+    }
+
+    fn enter(&mut self, now: Mono) {
+        (self.standing, self.looked) = (JoinState::In, now);
+        self.events.push_back(LockEvent::Joined);
+    }
+
+    /// Handles a group event while this node is still waiting for the state.
+    fn learn(&mut self, now: Mono, news: &GroupEvent) {
+        let JoinState::Comes(comes) = &mut self.standing else { return };
+        match news {
+            GroupEvent::Members(group) => {
+                self.count_change(group);
+                let JoinState::Comes(comes) = &mut self.standing else { return };
+                comes.all.clone_from(&group.all);
+                comes.feared.clone_from(&group.feared);
+                comes.place = group.place;
+                group.left.iter().for_each(|id| {
+                    comes.before.remove(id);
+                });
+                if !group.left.is_empty() {
+                    // Ask again, because the departed member may have been about to reply.
+                    self.ask_or_begin(now);
+                }
+            }
+            GroupEvent::Harmless(life) => comes.feared.retain(|feared| !feared.is_within(life)),
+            GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
+                Some(LockspaceBroadcast::Ask { number }) if *from == self.me => {
+                    comes.heard = Some((number, comes.feared.clone()));
+                    comes.later.clear();
+                    return;
+                }
+                Some(word @ LockspaceBroadcast::State { .. }) if comes.is_answered(self.me, &word) => {
+                    self.know(now, &word, news);
+                    return;
+                }
+                Some(LockspaceBroadcast::State { to, .. }) if to != self.me => {
+                    comes.before.insert(to);
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+        let JoinState::Comes(comes) = &mut self.standing else { return };
+        if comes.heard.is_some() {
+            comes.later.push(news.clone());
+        }
+        if comes.later.len() > BACKLOG_MAX {
+            (comes.heard, comes.later) = (None, Vec::new());
+            self.ask_or_begin(now);
+        }
+    }
+
+    /// Adopts the state as of this node's request, and then applies the events since.
+    fn know(&mut self, now: Mono, state: &LockspaceBroadcast, news: &GroupEvent) {
+        let LockspaceBroadcast::State { epoch, tail, members, masters, .. } = state else { return };
+        let JoinState::Comes(comes) = &mut self.standing else { return };
+        let Some((_, feared)) = comes.heard.take() else { return };
+        let later = std::mem::take(&mut comes.later);
+        (self.epoch, self.tail) = (*epoch, *tail);
+        self.meet(members, &feared);
+        let each = masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
+        for (family, master) in self.families.iter_mut().zip(each) {
+            (family.master, family.since) = (master, *epoch);
+            (family.rebuilds, family.moved) = (0, false);
+            (family.is_short, family.is_doubtful) = (false, false);
+        }
+        self.standing = JoinState::In;
+        for earlier in &later {
+            self.apply(now, earlier);
+        }
+        self.apply(now, news);
+        self.enter(now);
+        self.read_ahead(now);
+    }
+
+    /// Applies a group event to the shared state.
+    fn apply(&mut self, now: Mono, news: &GroupEvent) {
+        self.epoch = self.epoch.saturating_add(1);
+        // Abandon the deadlock search, whose replies may never arrive.
+        self.search = super::deadlock::DeadlockSearch::default();
+        match news {
+            GroupEvent::Members(group) => self.regroup(now, group),
+            GroupEvent::Harmless(life) => self.release(now, life),
+            GroupEvent::Message { from, bytes } => {
+                if let Some(word) = LockspaceBroadcast::decode(bytes) {
+                    self.hear_word(now, *from, &word);
+                }
+            }
+            _ => {}
+        }
+        self.progress(now);
+    }
+
+    fn hear_word(&mut self, now: Mono, from: NodeId, word: &LockspaceBroadcast) {
+        match word {
+            LockspaceBroadcast::Ask { number } => {
+                let Some(member) = self.members.find_mut(from) else { return };
+                member.asked = *number;
+                if self.members.knowing().first() == Some(&self.me) {
+                    self.tell_state(from, *number);
+                }
+            }
+            LockspaceBroadcast::State { to, number, .. } => self.greet(*to, *number),
+            LockspaceBroadcast::Move { to, families } => {
+                let knows = self.members.knowing().contains(to);
+                let is_its = |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
+                let moves: Vec<_> = families.iter().filter(is_its).map(|family| (*family, *to)).collect();
+                // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
+                // fenced.
+                if knows && *to != from && self.feared.is_empty() {
+                    self.transfer(now, &moves, false);
+                    self.go_on_leaving(now);
+                }
+            }
+            LockspaceBroadcast::Leave => {
+                self.members.find_mut(from).into_iter().for_each(|m| m.leaves = true);
+                self.go_on_leaving(now);
+            }
+            LockspaceBroadcast::Broken { peer, since } => {
+                let other = if from == self.me { *peer } else { from };
+                if from == self.me || *peer == self.me {
+                    self.mend(now, other, *since);
+                }
+            }
+        }
+    }
+
+    fn tell_state(&mut self, to: NodeId, number: u64) {
+        let mut masters: Vec<(NodeId, u16)> = Vec::new();
+        for family in &self.families {
+            match masters.last_mut() {
+                Some((master, count)) if *master == family.master => *count += 1,
+                _ => masters.push((family.master, 1)),
+            }
+        }
+        let present = self.members.iter().filter(|(_, m)| !m.is_lost);
+        let members = present.map(|(_, m)| {
+            let Member { node, knows, leaves, asked, .. } = *m;
+            MemberEntry { node, knows, leaves, asked }
+        });
+        let members = members.collect();
+        let (epoch, tail) = (self.epoch, self.tail);
+        self.say(&LockspaceBroadcast::State { to, number, epoch, tail, members, masters });
+    }
+
+    /// Records that a member has received the state. From now on, all members exchange frames with it.
+    fn greet(&mut self, to: NodeId, number: u64) {
+        let Some(member) = self.members.find_mut(to).filter(|m| m.asked == number && !m.knows) else {
+            return;
+        };
+        member.knows = true;
+        let others = if to == self.me { self.members.knowing() } else { vec![to] };
+        for other in others.into_iter().filter(|id| *id != self.me) {
+            self.members.link(other).open(self.epoch);
+        }
+        self.spreads = true;
+    }
+
+    /// Handles a membership change.
+    fn regroup(&mut self, now: Mono, group: &Group) {
+        self.feared.clone_from(&group.feared);
+        let mut touched = Vec::new();
+        for node in &group.left {
+            let Some(who) = self.members.find(*node) else { continue };
+            if let Some(member) = self.members.find_mut(*node) {
+                member.is_lost = true;
+                member.life = group.feared.iter().find(|life| life.node == *node).cloned();
+            }
+            self.members.link(*node).close();
+            touched.extend(self.stop_waiting(now, who));
+        }
+        for life in &group.joined {
+            self.members.add(Member::new(life.node));
+        }
+        self.count_change(group);
+        let masters = self.members.lasting();
+        let orphaned = |f: &(usize, &super::Shard)| group.left.contains(&f.1.master);
+        let families = self.families.iter().enumerate().filter(orphaned).map(|(family, _)| family as u16);
+        let moves: Vec<_> = families.filter_map(|f| Some((f, choose(f, &masters)?))).collect();
+        if !moves.is_empty() {
+            self.transfer(now, &moves, true);
+        }
+        self.grant_again(now, touched);
+    }
+
+    /// Cancels the waiting requests of a failed node. Its granted locks remain.
+    fn stop_waiting(&mut self, now: Mono, who: u8) -> Vec<u32> {
+        let waits = |l: &u32| {
+            let lock = self.core.lock(*l);
+            lock.who == who && matches!(lock.queue, LockQueue::Waiting | LockQueue::Converting)
+        };
+        let all: Vec<u32> = self.core.all().filter(waits).collect();
+        let touched = all.iter().map(|l| self.core.lock(*l).resource).collect();
+        // The failed node does not receive these completions.
+        all.into_iter().for_each(|l| self.core.refuse(now, l, LockStatus::Cancelled));
+        self.carry_out(None);
+        touched
+    }
+
+    /// Grants whatever has become grantable on these resources.
+    fn grant_again(&mut self, now: Mono, mut touched: Vec<u32>) {
+        touched.sort_unstable();
+        touched.dedup();
+        for r in touched {
+            let family = self.core.resource(r).family;
+            if self.is_master(family) {
+                self.face(now, family);
+                self.core.grant_waiting(now, r);
+                self.core.rest(now, r);
+            }
+        }
+        self.carry_out(None);
+    }
+
+    /// Frees the locks of an incarnation that has been fenced or has left.
+    fn release(&mut self, now: Mono, life: &NodeIncarnation) {
+        self.feared.retain(|feared| !feared.is_within(life));
+        let is_it = |m: &Member| {
+            m.is_lost && m.node == life.node && m.life.as_ref().is_none_or(|lost| lost.is_within(life))
+        };
+        let over: Vec<u8> = self.members.iter().filter(|(_, m)| is_it(m)).map(|(who, _)| who).collect();
+        for who in over {
+            let (touched, writers) = self.strike(who);
+            self.members.all[usize::from(who)] = None;
+            self.bury_writer(who, writers);
+            self.grant_again(now, touched);
+        }
+    }
+
+    /// Recovers from lost messages between this node and another member. Each reports its locks to the other again.
+    fn mend(&mut self, now: Mono, other: NodeId, since: u64) {
+        let Some(who) = self.members.find(other) else { return };
+        let link = self.members.link(other);
+        if link.since != Some(since) {
+            // The loss happened before the link was last reopened.
+            return;
+        }
+        link.open(self.epoch);
+        let (touched, mut writers) = self.strike(who);
+        writers.extend(self.wait_no_more(who));
+        let (mut own, mut its) = (Vec::new(), Vec::new());
+        for (family, known) in self.families.iter().enumerate() {
+            if known.master == self.me {
+                own.push(family as u16);
+            } else if known.master == other {
+                its.push(family as u16);
+            }
+        }
+        its.into_iter().for_each(|family| self.tell_family(now, family));
+        self.tell(other, &Message::Told { epoch: self.epoch });
+        if !own.is_empty() {
+            self.gather(now, own, 1 << who, writers);
+        }
+        self.grant_again(now, touched);
+    }
+}

@@ -1,0 +1,136 @@
+//! The holder's side: handles messages from masters, and reports this node's locks to them.
+
+use base::{Mono, NodeId};
+
+use super::Lockspace;
+use super::master::MessageOrigin;
+use crate::LockStatus;
+use crate::core::{
+    ALTMODE, CANCELLED, DEMOTED, GrantGate, LOCAL_HOLDER, Lock, LockQueue, LockTable, ORPHANED, PendingOp,
+    VALUE_SEQUENCE_MAX, ValueBlock, WROTE,
+};
+use crate::mode::{Flags, Mode, ValueBlockEffect};
+use crate::types::{LockEvent, LockId};
+use crate::wire::Message;
+
+impl Lockspace {
+    /// Whether the sender is the shard's master, and already was when it sent the message.
+    fn decides(&self, (_, node, epoch): MessageOrigin, family: u16) -> bool {
+        let known = self.families.get(usize::from(family));
+        known.is_some_and(|known| known.master == node && known.since <= epoch)
+    }
+
+    pub(super) fn hear_done(
+        &mut self,
+        now: Mono,
+        from: MessageOrigin,
+        (family, id, op): (u16, u64, u32),
+        (status, mode, marks): (LockStatus, Option<Mode>, u8),
+        value: Option<ValueBlock>,
+    ) {
+        let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
+        let Lock { pending, op: asked, resource: r, mode: held, wanted, flags, .. } = *self.core.lock(l);
+        if pending == PendingOp::Nothing || asked != op || self.core.resource(r).family != family {
+            return;
+        }
+        if let Some(value) =
+            value.filter(|value| value.number < VALUE_SEQUENCE_MAX && !self.wrote_since(r, value))
+        {
+            self.core.resource_mut(r).value = value;
+        }
+        self.core.take(l);
+        let lock = self.core.lock_mut(l);
+        let is_kept = pending != PendingOp::Unlock && mode.is_some();
+        let used = if pending == PendingOp::Release {
+            ValueBlockEffect::Nothing
+        } else {
+            Mode::value_use(held, wanted)
+        };
+        let reads =
+            status == LockStatus::Granted && flags.has(Flags::VALBLK) && used == ValueBlockEffect::Read;
+        lock.marks = lock.marks & (ORPHANED | DEMOTED) | marks & (DEMOTED | ALTMODE);
+        lock.since = now;
+        // The value is as the master reported it, so the local grant state must not invalidate it.
+        self.core.door = GrantGate::Open;
+        let lock = self.core.lock_mut(l);
+        if is_kept {
+            lock.mode = mode;
+            self.core.put(l, LockQueue::Granted, false);
+            self.core.done(l, status, reads);
+        } else {
+            lock.mode = None;
+            self.core.done(l, status, false);
+            self.core.free(l);
+            self.core.forget(r);
+        }
+        self.carry_out(None);
+    }
+
+    /// Whether this node has written a newer value that has not reached the master yet. If that message is lost, only this node
+    /// has the value.
+    fn wrote_since(&self, r: u32, value: &ValueBlock) -> bool {
+        let is_on_its_way = |l: u32| {
+            let lock = self.core.lock(l);
+            lock.who == LOCAL_HOLDER && lock.pending != PendingOp::Nothing && lock.marks & WROTE != 0
+        };
+        value.number < self.core.resource(r).value.number
+            && self.core.locks_of(r).into_iter().any(is_on_its_way)
+    }
+
+    pub(super) fn hear_blocks(&mut self, from: MessageOrigin, family: u16, id: u64, mode: Mode) {
+        let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
+        let lock = self.core.lock(l);
+        if lock.mode.is_some_and(|held| !held.is_compatible(mode)) && lock.pending != PendingOp::Unlock {
+            self.events.push_back(LockEvent::Blocks { lock: LockId(id), token: lock.token, mode });
+        }
+    }
+
+    pub(super) fn hear_demoted(&mut self, from: MessageOrigin, family: u16, id: u64) {
+        let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
+        if self.core.lock(l).pending == PendingOp::Convert {
+            self.core.take(l);
+            let lock = self.core.lock_mut(l);
+            (lock.mode, lock.marks) = (Some(Mode::Nl), lock.marks | DEMOTED);
+            self.core.put(l, LockQueue::Granted, false);
+        }
+    }
+
+    /// Reports one of this node's locks to its master: the granted mode and any request in flight.
+    pub(super) fn tell_lock(&mut self, now: Mono, l: u32) {
+        let lock = self.core.lock(l);
+        let Lock { id, op, mode, wanted, flags, pid, pending, marks, since, .. } = *lock;
+        let resource = self.core.resource(lock.resource);
+        let (family, name) = (resource.family, resource.name);
+        let known = Some(resource.value).filter(|v| v.number > 0 || !v.valid);
+        let to: NodeId = self.families[usize::from(family)].master;
+        let name = name.as_bytes();
+        let age_us = now.since(since).as_micros() as u64;
+        if pending == PendingOp::Unlock {
+            let value = known.filter(|_| marks & WROTE != 0);
+            self.tell(to, &Message::Gone { name, id, op, value });
+            return;
+        }
+        let asks = lock.asks();
+        let value = known.filter(|_| mode.is_some());
+        let wanted = Some(wanted).filter(|_| asks);
+        self.tell(to, &Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value });
+        if let (PendingOp::Release, Some(wanted)) = (pending, mode) {
+            self.tell(to, &Message::Convert { family, id, op, wanted, flags, value: None });
+        }
+        if asks && marks & CANCELLED != 0 {
+            self.tell(to, &Message::Cancel { family, id, op });
+        }
+    }
+}
+
+impl LockTable {
+    /// Trims a resource that another node masters. The resource is kept while this node has a lock on it. The value is kept only
+    /// while a lock is granted, because the master may drop it afterwards.
+    pub fn forget(&mut self, r: u32) {
+        if self.is_idle(r) {
+            self.drop_resource(r);
+        } else if self.queued(r, LockQueue::Granted).next().is_none() {
+            self.resource_mut(r).value = ValueBlock { valid: true, ..ValueBlock::default() };
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! Handles the requests of this node's users.
+//!
+//! A lock has at most one request in flight. If this node is the master, the request completes immediately or waits in the
+//! resource's queue. Otherwise it is sent to the master and recorded in `pending`, so that it can be resent to a new master.
+//!
+//! A down-conversion or unlock takes effect locally as soon as the user requests it, without waiting for the master. A master
+//! that is rebuilt from the holders' reports therefore never sees a mode that is no longer in use.
+
+use base::{Mono, NodeId};
+
+use super::{JoinState, LOCAL_LOCKS_MAX, Lockspace};
+use crate::core::{
+    CANCELLED, LOCAL_HOLDER, Lock, LockQueue, ORPHANED, PendingOp, VALUE_BYTES, ValueBlock, WROTE,
+};
+use crate::mode::{Flags, Mode, ValueBlockEffect};
+use crate::name::{ResourceName, family};
+use crate::types::{Completion, LockId, LockRefusal, LockReply, LockRequest, LockStatus};
+use crate::wire::Message;
+
+/// The flags that a lock keeps across conversions.
+const RETAINED_FLAGS: u32 = Flags::PERSISTENT.0;
+
+impl Lockspace {
+    fn may_ask(&self, now: Mono) -> Result<(), LockRefusal> {
+        match self.standing {
+            JoinState::In if self.acts(now) => Ok(()),
+            JoinState::In => Err(LockRefusal::NoQuorum),
+            _ => Err(LockRefusal::NoMember),
+        }
+    }
+
+    /// Requests a new lock.
+    pub fn lock(&mut self, now: Mono, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
+        self.may_ask(now)?;
+        if self.is_departing {
+            return Err(LockRefusal::NoMember);
+        }
+        let LockRequest { mode, flags, pid, token, .. } = *request;
+        check(flags, mode, true)?;
+        let name = ResourceName::new(request.name).ok_or(LockRefusal::Invalid("a name has 1 to 64 bytes"))?;
+        if flags.has(Flags::ORPHAN) {
+            return self.adopt_orphan(request);
+        }
+        if self.core.own_count >= LOCAL_LOCKS_MAX {
+            return Err(LockRefusal::Full);
+        }
+        let family = family(request.name, self.tail);
+        let r = self.core.find_or_make(&name, family);
+        let l = self.core.make_lock(r, LOCAL_HOLDER, 0);
+        let lock = self.core.lock_mut(l);
+        (lock.wanted, lock.flags, lock.pid, lock.token) = (mode, flags, pid, token);
+        (lock.since, lock.op, lock.pending) = (now, 1, PendingOp::Request);
+        let id = lock.id;
+        if self.is_master(family) {
+            self.face(now, family);
+            self.vote(family, LOCAL_HOLDER);
+            self.core.request(now, l);
+        } else {
+            self.core.put(l, LockQueue::Waiting, false);
+            self.tell_lock(now, l);
+        }
+        Ok(self.reply(id))
+    }
+
+    /// Takes over a lock whose process has exited.
+    fn adopt_orphan(&mut self, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
+        let r = self.core.find(request.name).ok_or(LockRefusal::NoOrphan)?;
+        let orphan =
+            |l: &u32| self.core.lock(*l).who == LOCAL_HOLDER && self.core.lock(*l).marks & ORPHANED != 0;
+        let orphans: Vec<u32> = self.core.queued(r, LockQueue::Granted).filter(orphan).collect();
+        if orphans.is_empty() {
+            return Err(LockRefusal::NoOrphan);
+        }
+        let same = |l: &u32| self.core.lock(*l).mode == Some(request.mode);
+        let l = orphans.into_iter().find(same).ok_or(LockRefusal::OtherMode)?;
+        if self.core.lock(l).pending != PendingOp::Nothing {
+            return Err(LockRefusal::Busy);
+        }
+        let value = self.core.resource(r).value;
+        let lock = self.core.lock_mut(l);
+        lock.marks &= !ORPHANED;
+        (lock.pid, lock.token) = (request.pid, request.token);
+        let reads = request.flags.has(Flags::VALBLK);
+        Ok(LockReply::Done(Completion {
+            lock: LockId(lock.id),
+            token: request.token,
+            status: LockStatus::Granted,
+            mode: lock.mode,
+            is_demoted: false,
+            is_other_mode: false,
+            is_value_lost: reads && !value.valid,
+            value: reads.then_some(value.bytes),
+        }))
+    }
+
+    fn idle_lock(&self, lock: LockId) -> Result<u32, LockRefusal> {
+        let l = self.core.own(lock.0).ok_or(LockRefusal::Unknown)?;
+        if self.core.lock(l).pending == PendingOp::Nothing { Ok(l) } else { Err(LockRefusal::Busy) }
+    }
+
+    /// Converts a lock to another mode. Writes `value` if the old mode allows it and the flags include VALBLK.
+    pub fn convert(
+        &mut self,
+        now: Mono,
+        lock: LockId,
+        (mode, flags): (Mode, Flags),
+        token: u64,
+        value: Option<&[u8; VALUE_BYTES]>,
+    ) -> Result<LockReply, LockRefusal> {
+        let l = self.idle_lock(lock)?;
+        let Lock { resource: r, mode: held, .. } = *self.core.lock(l);
+        let held = held.ok_or(LockRefusal::Busy)?;
+        let gives_up = held.gives_up(mode);
+        if !gives_up {
+            self.may_ask(now)?;
+        }
+        check(flags, mode, false)?;
+        let writes = Mode::value_use(Some(held), mode) == ValueBlockEffect::Write;
+        let written = if writes { self.write(r, flags, value) } else { None };
+        let place = self.core.lock_mut(l);
+        (place.token, place.wanted, place.op) = (token, mode, place.op.wrapping_add(1));
+        place.flags = Flags(flags.0 | place.flags.0 & RETAINED_FLAGS);
+        place.pending = if gives_up { PendingOp::Release } else { PendingOp::Convert };
+        let op = place.op;
+        let family = self.core.resource(r).family;
+        if self.is_master(family) {
+            self.face(now, family);
+            self.vote(family, LOCAL_HOLDER);
+            self.core.convert(now, l);
+        } else {
+            place_mark(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
+            self.core.lock_mut(l).since = now;
+            if gives_up {
+                self.core.take(l);
+                self.core.lock_mut(l).mode = Some(mode);
+                self.core.put(l, LockQueue::Granted, false);
+            }
+            let master = self.families[usize::from(family)].master;
+            let message = Message::Convert { family, id: lock.0, op, wanted: mode, flags, value: written };
+            self.tell(master, &message);
+        }
+        Ok(self.reply(lock.0))
+    }
+
+    /// Releases a lock. Writes `value` if the mode allows it and the flags include VALBLK. With FORCEUNLOCK, a pending request is
+    /// cancelled first.
+    pub fn unlock(
+        &mut self,
+        now: Mono,
+        lock: LockId,
+        flags: Flags,
+        token: u64,
+        value: Option<&[u8; VALUE_BYTES]>,
+    ) -> Result<LockReply, LockRefusal> {
+        let l = self.core.own(lock.0).ok_or(LockRefusal::Unknown)?;
+        let Lock { resource: r, mode: held, pending, .. } = *self.core.lock(l);
+        match pending {
+            PendingOp::Nothing => {}
+            // A down-conversion or unlock waits for no other holder, so it completes soon.
+            PendingOp::Unlock | PendingOp::Release => return Err(LockRefusal::Busy),
+            _ if flags.has(Flags::FORCEUNLOCK) => {
+                self.core.done(l, LockStatus::Cancelled, false);
+                self.carry_out(None);
+            }
+            _ => return Err(LockRefusal::Busy),
+        }
+        let writes = held.is_some_and(Mode::writes);
+        let written = if writes { self.write(r, flags, value) } else { None };
+        let place = self.core.lock_mut(l);
+        (place.token, place.op, place.pending) = (token, place.op.wrapping_add(1), PendingOp::Unlock);
+        let op = place.op;
+        let family = self.core.resource(r).family;
+        if self.is_master(family) {
+            self.face(now, family);
+            self.vote(family, LOCAL_HOLDER);
+            self.core.unlock(now, l);
+        } else {
+            place_mark(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
+            let master = self.families[usize::from(family)].master;
+            self.tell(master, &Message::Unlock { family, id: lock.0, op, value: written });
+        }
+        Ok(self.reply(lock.0))
+    }
+
+    /// Cancels a lock's pending request. The request completes with [`LockStatus::Cancelled`], or with its normal result if that is
+    /// already on its way.
+    pub fn cancel(&mut self, now: Mono, lock: LockId) -> Result<(), LockRefusal> {
+        let l = self.core.own(lock.0).ok_or(LockRefusal::Unknown)?;
+        let Lock { resource: r, pending, op, .. } = *self.core.lock(l);
+        if !matches!(pending, PendingOp::Request | PendingOp::Convert) {
+            return Err(LockRefusal::Idle);
+        }
+        let family = self.core.resource(r).family;
+        if self.is_master(family) {
+            self.face(now, family);
+            self.core.cancel(now, l, LockStatus::Cancelled);
+            self.carry_out(None);
+        } else {
+            self.core.lock_mut(l).marks |= CANCELLED;
+            let master = self.families[usize::from(family)].master;
+            self.tell(master, &Message::Cancel { family, id: lock.0, op });
+        }
+        Ok(())
+    }
+
+    /// Writes or invalidates the value block for a holder of PW or EX.
+    fn write(&mut self, r: u32, flags: Flags, value: Option<&[u8; VALUE_BYTES]>) -> Option<ValueBlock> {
+        let old = self.core.resource(r).value;
+        let number = old.number.saturating_add(1);
+        let new = match value {
+            _ if flags.has(Flags::IVVALBLK) => ValueBlock { number, valid: false, ..old },
+            Some(bytes) if flags.has(Flags::VALBLK) => ValueBlock { number, valid: true, bytes: *bytes },
+            _ => return None,
+        };
+        self.core.learn(r, new);
+        Some(new)
+    }
+
+    /// Releases the locks of a process that has exited. PERSISTENT locks become orphans instead.
+    pub fn exit(&mut self, now: Mono, pid: u32) {
+        self.abandon(now, |process, _| process == pid);
+    }
+
+    /// Like `exit`, for the locks that `is_left` selects by process ID and by the token of their last request.
+    pub fn abandon(&mut self, now: Mono, is_left: impl Fn(u32, u64) -> bool) {
+        let is_its = |l: &u32| {
+            let lock = self.core.lock(*l);
+            lock.who == LOCAL_HOLDER && is_left(lock.pid, lock.token) && lock.marks & ORPHANED == 0
+        };
+        for l in self.core.all().filter(is_its).collect::<Vec<_>>() {
+            let lock = self.core.lock_mut(l);
+            let stays = lock.flags.has(Flags::PERSISTENT) && lock.mode.is_some();
+            let id = LockId(lock.id);
+            if stays {
+                lock.marks |= ORPHANED;
+                // Cancel a waiting conversion, whose requester has gone.
+                let _ = self.cancel(now, id);
+            } else {
+                self.give_up(now, id);
+            }
+        }
+    }
+
+    /// Releases a lock of an exited process, and invalidates a value that the process may have been writing.
+    fn give_up(&mut self, now: Mono, id: LockId) {
+        let Some(l) = self.core.own(id.0) else { return };
+        let writes = self.core.lock(l).flags.has(Flags::VALBLK);
+        let flags = if writes { Flags::FORCEUNLOCK | Flags::IVVALBLK } else { Flags::FORCEUNLOCK };
+        if self.unlock(now, id, flags, 0, None) == Err(LockRefusal::Busy) {
+            self.dying.push(id);
+        }
+    }
+
+    /// Retries the release of exited processes' locks that were busy.
+    pub(super) fn bury(&mut self, now: Mono) {
+        std::mem::take(&mut self.dying).into_iter().for_each(|id| self.give_up(now, id));
+    }
+
+    /// Releases the orphans of process `pid` on `node`, or all of that node's orphans if `pid` is 0.
+    pub fn purge(&mut self, now: Mono, node: NodeId, pid: u32) {
+        if node != self.me {
+            self.tell(node, &Message::Purge { pid });
+            return;
+        }
+        let is_it = |l: &u32| {
+            let lock = self.core.lock(*l);
+            lock.who == LOCAL_HOLDER && lock.marks & ORPHANED != 0 && (pid == 0 || lock.pid == pid)
+        };
+        for l in self.core.all().filter(is_it).collect::<Vec<_>>() {
+            self.give_up(now, LockId(self.core.lock(l).id));
+        }
+    }
+}
+
+fn place_mark(marks: &mut u8, mark: u8, is_set: bool) {
+    *marks = if is_set { *marks | mark } else { *marks & !mark };
+}
+
+/// Rejects the flag combinations that VMS and the kernel also reject.
+pub(super) fn check(flags: Flags, mode: Mode, is_new: bool) -> Result<(), LockRefusal> {
+    let no = |text| Err(LockRefusal::Invalid(text));
+    if flags.has(Flags::EXPEDITE) && !(is_new && mode == Mode::Nl) {
+        return no("EXPEDITE is for new NL locks");
+    }
+    if flags.has(Flags::EXPEDITE) && flags.has(Flags::NOQUEUE) {
+        return no("EXPEDITE never waits: NOQUEUE has no meaning beside it");
+    }
+    if is_new && flags.has(Flags::QUECVT) {
+        return no("QUECVT is for conversions");
+    }
+    if is_new && flags.has(Flags::CONVDEADLK) {
+        return no("CONVDEADLK is for conversions");
+    }
+    if flags.has(Flags::CONVDEADLK) && flags.has(Flags::NOQUEUE) {
+        return no("CONVDEADLK is for conversions that wait");
+    }
+    if flags.has(Flags::ALTPR) && flags.has(Flags::ALTCW) {
+        return no("there is one other mode: ALTPR or ALTCW");
+    }
+    if flags.has(Flags::NOQUEUEBAST) && !flags.has(Flags::NOQUEUE) {
+        return no("NOQUEUEBAST goes with NOQUEUE");
+    }
+    Ok(())
+}

@@ -1,0 +1,230 @@
+//! The master's side: handles requests from other members. Each message concerns a shard, and takes effect only if it was sent in
+//! or after the epoch in which this node became that shard's master.
+
+use base::{Mono, NodeId};
+
+use super::local_requests::check;
+use super::{IDLE_RESOURCE_TTL, LOCKS_MAX, Lockspace};
+use crate::LockStatus;
+use crate::core::{Lock, LockQueue, PendingOp, ValueBlock};
+use crate::mode::{Flags, Mode};
+use crate::name::{ResourceName, family};
+use crate::wire::Message;
+
+/// The sender of a message: its holder number, its node ID and its epoch.
+pub(super) type MessageOrigin = (u8, NodeId, u64);
+
+/// A lock as its holder reports it.
+struct ReportedLock<'a> {
+    name: &'a [u8],
+    id: u64,
+    op: u32,
+    mode: Option<Mode>,
+    wanted: Option<Mode>,
+    flags: Flags,
+    pid: u32,
+    since: Mono,
+    value: Option<ValueBlock>,
+}
+
+impl Lockspace {
+    pub(super) fn handle_message(&mut self, now: Mono, from: MessageOrigin, message: Message<'_>) {
+        match message {
+            Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value } => {
+                let since = Mono::from_nanos(now.as_nanos().saturating_sub(age_us.saturating_mul(1000)));
+                let told = ReportedLock { name, id, op, mode, wanted, flags, pid, since, value };
+                self.hear_lock(now, from, &told);
+            }
+            Message::Convert { family, id, op, wanted, flags, value } => {
+                self.hear_convert(now, from, (family, id, op), (wanted, flags), value);
+            }
+            Message::Unlock { family, id, op, value } => {
+                self.hear_unlock(now, from, (family, id, op), value);
+            }
+            Message::Gone { name, id, op, value } => self.hear_gone(now, from, name, (id, op), value),
+            Message::Cancel { family, id, op } => self.hear_cancel(now, from, (family, id, op)),
+            Message::Done { family, id, op, status, mode, marks, value } => {
+                self.hear_done(now, from, (family, id, op), (status, mode, marks), value);
+            }
+            Message::Blocks { family, id, mode } => self.hear_blocks(from, family, id, mode),
+            Message::Demoted { family, id } => self.hear_demoted(from, family, id),
+            Message::Value { name, value } => self.hear_value(from, name, value),
+            Message::Doubtful { family } => self.hear_doubtful(now, from, family),
+            Message::Told { epoch } => self.hear_told(now, from.0, epoch),
+            Message::Purge { pid } => self.purge(now, self.me, pid),
+            Message::Suspect => self.suspect(now),
+            Message::Search { number } => self.tell_waits(now, from.1, number),
+            Message::Waits { number, is_last, waits, gone } => {
+                self.hear_waits(now, from.1, number, is_last, (waits, gone));
+                self.search_on(now);
+            }
+            Message::Victim { name, waits } => self.hear_victim(now, from.1, name, waits),
+            Message::Judged => self.judged(now, from.1),
+        }
+    }
+
+    /// Whether this node is the master that the sender addressed.
+    fn is_meant(&self, (_, _, epoch): MessageOrigin, family: u16) -> bool {
+        let known = self.families.get(usize::from(family));
+        known.is_some_and(|known| known.master == self.me && known.since <= epoch)
+    }
+
+    fn hear_lock(&mut self, now: Mono, from: MessageOrigin, told: &ReportedLock<'_>) {
+        let Some(name) = ResourceName::new(told.name) else { return };
+        let family = family(told.name, self.tail);
+        let who = from.0;
+        if !self.is_meant(from, family) || self.core.copies.contains_key(&(who, told.id)) {
+            return;
+        }
+        let is_new = told.mode.is_none();
+        if told.wanted.is_some_and(|wanted| check(told.flags, wanted, is_new).is_err()) {
+            return;
+        }
+        // Granted locks are accepted only while their shard is being rebuilt.
+        if is_new && told.wanted.is_none() || !is_new && !self.is_awaited(family, who) {
+            return;
+        }
+        if is_new && self.core.lock_count >= LOCKS_MAX {
+            let ReportedLock { id, op, .. } = *told;
+            let (status, mode) = (LockStatus::Full, None);
+            self.tell(from.1, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
+            return;
+        }
+        let r = self.core.find_or_make(&name, family);
+        if let Some(value) = told.value.filter(|_| !is_new) {
+            self.core.learn(r, value);
+        }
+        let l = self.core.make_lock(r, who, told.id);
+        let lock = self.core.lock_mut(l);
+        (lock.op, lock.pid, lock.flags, lock.since) = (told.op, told.pid, told.flags, told.since);
+        (lock.mode, lock.wanted) = (told.mode, told.wanted.or(told.mode).unwrap_or(Mode::Nl));
+        self.face(now, family);
+        if is_new {
+            self.vote(family, who);
+            self.core.request(now, l);
+        } else if told.wanted.is_none() {
+            self.core.put(l, LockQueue::Granted, false);
+        } else if self.core.is_refused(l) {
+            self.core.refuse(now, l, LockStatus::Again);
+        } else {
+            self.core.put(l, LockQueue::Converting, false);
+        }
+        self.carry_out(None);
+    }
+
+    /// Finds another member's lock. It may be gone, if both sides ended it at the same time.
+    fn copy(&self, from: MessageOrigin, (family, id, _): (u16, u64, u32)) -> Option<u32> {
+        let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_meant(from, family))?;
+        (self.core.resource(self.core.lock(l).resource).family == family).then_some(l)
+    }
+
+    fn hear_convert(
+        &mut self,
+        now: Mono,
+        from: MessageOrigin,
+        key: (u16, u64, u32),
+        (wanted, flags): (Mode, Flags),
+        value: Option<ValueBlock>,
+    ) {
+        let Some(l) = self.copy(from, key) else { return };
+        let Lock { queue, resource: r, .. } = *self.core.lock(l);
+        if queue != LockQueue::Granted || check(flags, wanted, false).is_err() {
+            return;
+        }
+        if let Some(value) = value {
+            self.core.learn(r, value);
+        }
+        let lock = self.core.lock_mut(l);
+        (lock.op, lock.wanted, lock.flags, lock.since) = (key.2, wanted, flags, now);
+        self.face(now, key.0);
+        self.vote(key.0, from.0);
+        self.core.convert(now, l);
+        self.carry_out(None);
+    }
+
+    fn hear_unlock(
+        &mut self,
+        now: Mono,
+        from: MessageOrigin,
+        key: (u16, u64, u32),
+        value: Option<ValueBlock>,
+    ) {
+        if !self.is_meant(from, key.0) {
+            return;
+        }
+        let Some(l) = self.copy(from, key) else {
+            // The request was refused while its holder was unlocking it.
+            self.unlocked(from.1, key);
+            return;
+        };
+        if let Some(value) = value {
+            self.core.learn(self.core.lock(l).resource, value);
+        }
+        self.core.lock_mut(l).op = key.2;
+        self.face(now, key.0);
+        self.vote(key.0, from.0);
+        self.core.unlock(now, l);
+        self.carry_out(None);
+    }
+
+    fn unlocked(&mut self, to: NodeId, (family, id, op): (u16, u64, u32)) {
+        let (status, mode) = (LockStatus::Unlocked, None);
+        self.tell(to, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
+    }
+
+    /// Handles a resent unlock, which the previous master may or may not have received. Its value counts unless a newer one was
+    /// written.
+    fn hear_gone(
+        &mut self,
+        now: Mono,
+        from: MessageOrigin,
+        name: &[u8],
+        (id, op): (u64, u32),
+        value: Option<ValueBlock>,
+    ) {
+        let Some(whole) = ResourceName::new(name) else { return };
+        let family = family(name, self.tail);
+        if !self.is_meant(from, family) {
+            return;
+        }
+        if let Some(value) = value {
+            let r = self.core.find_or_make(&whole, family);
+            self.core.learn(r, value);
+            self.core.rest(now, r);
+        }
+        self.unlocked(from.1, (family, id, op));
+    }
+
+    fn hear_cancel(&mut self, now: Mono, from: MessageOrigin, key: (u16, u64, u32)) {
+        let Some(l) = self.copy(from, key).filter(|l| self.core.lock(*l).op == key.2) else { return };
+        self.face(now, key.0);
+        self.core.cancel(now, l, LockStatus::Cancelled);
+        self.carry_out(None);
+    }
+
+    /// Handles the previous master's report of a value block.
+    fn hear_value(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
+        let Some(whole) = ResourceName::new(name) else { return };
+        let family = family(name, self.tail);
+        if !self.is_meant(from, family) || !self.is_awaited(family, from.0) {
+            return;
+        }
+        let r = self.core.find_or_make(&whole, family);
+        self.core.learn(r, value);
+        self.core.resource_mut(r).known = true;
+    }
+
+    fn hear_doubtful(&mut self, now: Mono, from: MessageOrigin, family: u16) {
+        if self.is_meant(from, family) && self.is_awaited(family, from.0) {
+            self.families[usize::from(family)].is_doubtful = true;
+            self.doubtful_until = now + IDLE_RESOURCE_TTL;
+        }
+    }
+}
+
+impl Lock {
+    /// Whether this node's lock has a request or conversion that awaits a grant.
+    pub fn asks(&self) -> bool {
+        matches!(self.pending, PendingOp::Request | PendingOp::Convert)
+    }
+}

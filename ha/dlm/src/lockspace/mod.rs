@@ -1,0 +1,393 @@
+//! One lockspace on one node. The crate documentation describes the protocol.
+
+mod deadlock;
+mod group_events;
+mod holder;
+mod local_requests;
+mod master;
+mod rebalance;
+mod recovery;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::{Mono, NodeId, NodeIncarnation};
+
+use crate::core::{DEMOTED, GrantGate, HolderNotification, LOCAL_HOLDER, LockTable, RequestDone, ValueBlock};
+use crate::members::MemberTable;
+use crate::name::SHARDS;
+use crate::types::{Completion, LockEvent, LockId, LockReply, LockStatus, MembershipChange};
+use crate::wire::{self, FrameError, LockspaceBroadcast, Message};
+use deadlock::DeadlockSearch;
+use group_events::PendingJoin;
+use recovery::ShardRebuild;
+
+/// The maximum number of this node's locks in a lockspace.
+pub const LOCAL_LOCKS_MAX: usize = 4 << 20;
+/// The total number of locks up to which a master accepts new ones. Locks that others already hold are always accepted, because a
+/// new master must know about them.
+pub const LOCKS_MAX: usize = 16 << 20;
+/// How long a resource without locks is retained, with its value block.
+const IDLE_RESOURCE_TTL: Duration = Duration::from_secs(10);
+/// The interval of a lockspace's periodic maintenance.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The configuration of a lockspace on this node.
+#[derive(Clone, Copy, Debug)]
+pub struct LockspaceConfig {
+    /// This node.
+    pub me: NodeId,
+    /// The ID that identifies the lockspace in frames: [`crate::lockspace_id`].
+    pub id: u32,
+    /// The number of bytes at the end of a name that are ignored when its shard is chosen. Neighbouring names then share a
+    /// master, so the first lock on a new one need not wait. The node that creates the lockspace sets this value for all members.
+    pub tail: u8,
+}
+
+/// A shard: a set of resources that have the same master.
+#[derive(Clone, Copy, Debug)]
+struct Shard {
+    master: NodeId,
+    /// The epoch in which that node became master. Earlier messages were meant for another master, and have no effect.
+    since: u64,
+    /// The number of rebuilds that include this shard. Nothing is granted until all have finished.
+    rebuilds: u16,
+    /// The shard has moved here from another master, and its rebuild has not finished.
+    moved: bool,
+    /// A holder was fenced before it reported to this master, so the values that it could write are unknown.
+    is_short: bool,
+    /// The previous master has failed, and the values of its idle resources are lost. For as long as it would have retained them,
+    /// a resource that looks new may be an old one.
+    is_doubtful: bool,
+    /// The shard's most frequent user, that user's lead over all others, and the total number of uses.
+    favourite: u8,
+    votes: u32,
+    uses: u32,
+}
+
+#[derive(Debug)]
+enum JoinState {
+    /// This node is not a member.
+    Out,
+    /// This node has joined the group, and is waiting to learn the master of each shard.
+    Comes(PendingJoin),
+    In,
+}
+
+/// The state machine of one lockspace on one node. It acts as the holder of this node's locks, and as the master of some shards.
+#[derive(Debug)]
+pub struct Lockspace {
+    me: NodeId,
+    id: u32,
+    tail: u8,
+    core: LockTable,
+    standing: JoinState,
+    /// Counts the group events, identically on all members.
+    epoch: u64,
+    /// The epoch that this node had reached when it last left the lockspace.
+    last: u64,
+    members: MemberTable,
+    /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
+    feared: Vec<NodeIncarnation>,
+    /// When the `is_doubtful` marks of the shards expire.
+    doubtful_until: Mono,
+    families: Vec<Shard>,
+    gathers: Vec<ShardRebuild>,
+    is_active: bool,
+    acts_until: Mono,
+    /// A member has joined, and may be given some of the unused shards.
+    spreads: bool,
+    /// A shard has been used often enough to check who its main user is.
+    has_votes: bool,
+    retires: bool,
+    /// `retire` was called in this membership. The driver may leave the group at any time, so a new lock would be unprotected.
+    is_departing: bool,
+    looked: Mono,
+    change: MembershipChange,
+    dying: Vec<LockId>,
+    search: DeadlockSearch,
+    words: VecDeque<Vec<u8>>,
+    events: VecDeque<LockEvent>,
+}
+
+impl Lockspace {
+    /// Creates a lockspace that has not joined its group yet.
+    pub fn new(config: LockspaceConfig) -> Lockspace {
+        let LockspaceConfig { me, id, tail } = config;
+        let family = Shard {
+            master: me,
+            since: 0,
+            rebuilds: 0,
+            moved: false,
+            is_short: false,
+            is_doubtful: false,
+            favourite: LOCAL_HOLDER,
+            votes: 0,
+            uses: 0,
+        };
+        Lockspace {
+            me,
+            id,
+            tail,
+            core: LockTable::new(),
+            standing: JoinState::Out,
+            epoch: 0,
+            last: 0,
+            members: MemberTable::new(me),
+            feared: Vec::new(),
+            doubtful_until: Mono::NEVER,
+            families: vec![family; SHARDS],
+            gathers: Vec::new(),
+            is_active: false,
+            acts_until: Mono::ZERO,
+            spreads: false,
+            has_votes: false,
+            retires: false,
+            is_departing: false,
+            looked: Mono::ZERO,
+            change: MembershipChange::default(),
+            dying: Vec::new(),
+            search: DeadlockSearch::default(),
+            words: VecDeque::new(),
+            events: VecDeque::new(),
+        }
+    }
+
+    /// This node.
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Sets the end of this node's lease, from `ha_node::Node::acts_until`. Nothing is granted after that time.
+    pub fn handle_lease(&mut self, now: Mono, until: Mono) {
+        let acted = self.acts(now);
+        self.acts_until = until;
+        if !acted && self.acts(now) {
+            self.go_on(now);
+        }
+    }
+
+    fn acts(&self, now: Mono) -> bool {
+        self.is_active && now < self.acts_until
+    }
+
+    /// When to call [`Lockspace::tick`].
+    pub fn next_deadline(&self) -> Mono {
+        if matches!(self.standing, JoinState::In) { self.looked + MAINTENANCE_INTERVAL } else { Mono::NEVER }
+    }
+
+    /// Drops expired idle resources, and moves shards to the nodes that use them.
+    pub fn tick(&mut self, now: Mono) {
+        if now < self.next_deadline() {
+            return;
+        }
+        self.looked = now;
+        while let Some((r, since)) = self.core.longest_idle()
+            && now.since(since) >= IDLE_RESOURCE_TTL
+        {
+            self.core.drop_resource(r);
+        }
+        if now >= self.doubtful_until {
+            self.doubtful_until = Mono::NEVER;
+            self.families.iter_mut().for_each(|family| family.is_doubtful = false);
+        }
+        self.go_on(now);
+        self.bury(now);
+        self.spread(now);
+        self.look_for_long_waits(now);
+    }
+
+    /// Handles the next frame from a member. After an error, the caller must close the connection and call
+    /// [`Lockspace::handle_end`].
+    pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), FrameError> {
+        let epoch = wire::epoch(frame)?;
+        if matches!(self.standing, JoinState::Out) {
+            return Ok(());
+        }
+        let link = self.members.link(from);
+        if !matches!(self.standing, JoinState::In) || link.is_ahead() || epoch > self.epoch {
+            return link.keep(frame);
+        }
+        if !link.hears(epoch) {
+            return Ok(());
+        }
+        self.read(now, from, epoch, frame)
+    }
+
+    /// Whether more frames from a node can be accepted. While the node is in a later epoch than this one, its connection is not
+    /// read.
+    pub fn takes_frames(&self, from: NodeId) -> bool {
+        !self.members.links.get(&from).is_some_and(crate::members::PeerChannel::is_ahead)
+    }
+
+    fn read(&mut self, now: Mono, from: NodeId, epoch: u64, frame: &[u8]) -> Result<(), FrameError> {
+        let Some(who) = self.members.find(from) else { return Ok(()) };
+        for message in wire::messages(frame) {
+            self.handle_message(now, (who, from, epoch), message?);
+        }
+        Ok(())
+    }
+
+    /// Processes the buffered frames whose epoch this node has now reached.
+    fn read_ahead(&mut self, now: Mono) {
+        let nodes: Vec<NodeId> = self.members.links.keys().copied().collect();
+        for node in nodes {
+            while let Some(frame) = self.members.link(node).take_ahead(self.epoch) {
+                let epoch = wire::epoch(&frame).unwrap_or_default();
+                if self.read(now, node, epoch, &frame).is_err() {
+                    self.handle_end(now, node);
+                }
+            }
+        }
+    }
+
+    /// Handles the end of the connection to a node, which may have lost frames in flight. Call it before anything is sent or
+    /// received on the next connection.
+    pub fn handle_end(&mut self, _now: Mono, peer: NodeId) {
+        let link = self.members.link(peer);
+        let (since, was_broken) = (link.since, link.is_broken);
+        link.end();
+        if let Some(since) = since.filter(|_| !was_broken) {
+            self.say(&LockspaceBroadcast::Broken { peer, since });
+        }
+    }
+
+    /// The next frame to send, with its recipient.
+    pub fn poll_frame(&mut self) -> Option<(NodeId, Vec<u8>)> {
+        self.members.links.iter_mut().find_map(|(node, link)| Some((*node, link.take()?)))
+    }
+
+    /// The next message to broadcast to the group.
+    pub fn poll_word(&mut self) -> Option<Vec<u8>> {
+        self.words.pop_front()
+    }
+
+    /// The next event for users.
+    pub fn poll_event(&mut self) -> Option<LockEvent> {
+        self.events.pop_front()
+    }
+
+    fn say(&mut self, word: &LockspaceBroadcast) {
+        self.words.push_back(word.encode());
+    }
+
+    fn tell(&mut self, to: NodeId, message: &Message<'_>) {
+        self.members.link(to).send((self.id, self.epoch), message);
+    }
+
+    /// The grant state of a shard that this node masters.
+    fn door(&self, now: Mono, family: u16) -> GrantGate {
+        if self.families[usize::from(family)].rebuilds == 0 {
+            return if self.acts(now) { GrantGate::Open } else { GrantGate::Shut };
+        }
+        let present = self.members.bits(|m| !m.is_lost);
+        let its = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
+        match its.fold(0, |all, g| all | g.awaits) {
+            // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
+            awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilt,
+            _ => GrantGate::Fenced,
+        }
+    }
+
+    /// Prepares the core to process a shard that this node masters.
+    fn face(&mut self, now: Mono, family: u16) {
+        self.core.door = self.door(now, family);
+        self.core.is_doubtful = self.families[usize::from(family)].is_doubtful;
+    }
+
+    /// Grants the requests that were deferred while grants were not allowed.
+    fn go_on(&mut self, now: Mono) {
+        self.finish(now);
+        if !self.acts(now) || self.core.stalled.is_empty() {
+            return;
+        }
+        for r in std::mem::take(&mut self.core.stalled) {
+            let resource = self.core.resource_mut(r);
+            if std::mem::take(&mut resource.stalled) && self.is_master(self.core.resource(r).family) {
+                self.face(now, self.core.resource(r).family);
+                if self.core.door == GrantGate::Open {
+                    self.core.grant_waiting(now, r);
+                    self.core.end_put_off(now, r);
+                }
+            }
+        }
+        self.carry_out(None);
+    }
+
+    fn is_master(&self, family: u16) -> bool {
+        self.families[usize::from(family)].master == self.me
+    }
+
+    /// Notifies holders of the core's decisions. The completion of this node's lock `asked` is returned instead.
+    fn carry_out(&mut self, asked: Option<u64>) -> Option<Completion> {
+        let mut reply = None;
+        let mut effects = std::mem::take(&mut self.core.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                HolderNotification::Done(done) if done.who == LOCAL_HOLDER => {
+                    let completion = completion(&done);
+                    if asked == Some(done.id) && reply.is_none() {
+                        reply = Some(completion);
+                    } else {
+                        self.events.push_back(LockEvent::Done(completion));
+                    }
+                }
+                HolderNotification::Done(done) => self.answer(&done),
+                HolderNotification::Blocks { who: LOCAL_HOLDER, id, token, mode, .. } => {
+                    self.events.push_back(LockEvent::Blocks { lock: LockId(id), token, mode });
+                }
+                HolderNotification::Blocks { who, id, family, mode, .. } => {
+                    self.tell_holder(who, &Message::Blocks { family, id, mode });
+                }
+                HolderNotification::Demoted { who: LOCAL_HOLDER, .. } => {}
+                HolderNotification::Demoted { who, id, family } => {
+                    self.tell_holder(who, &Message::Demoted { family, id });
+                }
+            }
+        }
+        self.core.effects = effects;
+        reply
+    }
+
+    fn tell_holder(&mut self, who: u8, message: &Message<'_>) {
+        if let Some(to) = self.members.get(who).filter(|m| !m.is_lost).map(|m| m.node) {
+            self.tell(to, message);
+        }
+    }
+
+    fn answer(&mut self, done: &RequestDone) {
+        let RequestDone { family, id, op, status, mode, marks, .. } = *done;
+        let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
+        self.tell_holder(done.who, &Message::Done { family, id, op, status, mode, marks, value });
+    }
+
+    fn reply(&mut self, id: u64) -> LockReply {
+        self.carry_out(Some(id)).map_or(LockReply::Waits(LockId(id)), LockReply::Done)
+    }
+}
+
+impl Completion {
+    fn lost(lock: LockId, token: u64) -> Completion {
+        let (is_demoted, is_other_mode, is_value_lost) = (false, false, false);
+        let (status, mode, value) = (LockStatus::Lost, None, None);
+        Completion { lock, token, status, mode, is_demoted, is_other_mode, is_value_lost, value }
+    }
+}
+
+fn completion(done: &RequestDone) -> Completion {
+    let ValueBlock { valid, bytes, .. } = done.value;
+    let granted = done.status == LockStatus::Granted;
+    Completion {
+        lock: LockId(done.id),
+        token: done.token,
+        status: done.status,
+        mode: done.mode,
+        is_demoted: done.marks & DEMOTED != 0,
+        is_other_mode: done.marks & crate::core::ALTMODE != 0,
+        is_value_lost: granted && done.reads && !valid,
+        value: (granted && done.reads).then_some(bytes),
+    }
+}

@@ -1,0 +1,122 @@
+//! Distributes shards among masters: first by hash, and then to the nodes that use them.
+//!
+//! A master hands over a shard with a group message, and keeps serving it until that message is delivered. It does so if another
+//! member has used the shard much more often than all others together, or if the shard is unused when a member joins. No shard
+//! moves while a node awaits fencing, because only the current master knows what the failed node holds.
+
+use std::collections::BTreeMap;
+
+use base::{Mono, NodeId};
+
+use super::recovery::choose;
+use super::{JoinState, Lockspace};
+use crate::core::LOCAL_HOLDER;
+use crate::name::SHARDS;
+use crate::types::LockEvent;
+use crate::wire::LockspaceBroadcast;
+
+/// The number of uses after which a master checks who uses a shard.
+const REBALANCE_USES: u32 = 128;
+
+impl Lockspace {
+    /// Counts a use of a shard in a majority vote. If one user has more than half of the uses, it ends up as the favourite.
+    pub(super) fn vote(&mut self, family: u16, who: u8) {
+        let family = &mut self.families[usize::from(family)];
+        family.uses = family.uses.saturating_add(1);
+        self.has_votes |= family.uses >= REBALANCE_USES;
+        if family.favourite == who {
+            family.votes = family.votes.saturating_add(1);
+        } else if family.votes == 0 {
+            (family.favourite, family.votes) = (who, 1);
+        } else {
+            family.votes -= 1;
+        }
+    }
+
+    /// Hands shards over to the nodes that should master them.
+    pub(super) fn spread(&mut self, now: Mono) {
+        if !self.feared.is_empty() || !self.acts(now) {
+            return;
+        }
+        let masters = self.members.lasting();
+        let others: Vec<NodeId> = masters.iter().copied().filter(|id| *id != self.me).collect();
+        if others.is_empty() || masters.contains(&self.me) && self.retires {
+            // Either no other member stays, or the group has not yet delivered this node's announcement that it is leaving.
+            return self.retired();
+        }
+        let spreads = std::mem::take(&mut self.spreads);
+        if !std::mem::take(&mut self.has_votes) && !spreads && !self.retires {
+            return;
+        }
+        let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
+        for family in 0..SHARDS as u16 {
+            let known = self.families[usize::from(family)];
+            if known.master != self.me || known.rebuilds > 0 {
+                self.has_votes |= known.uses >= REBALANCE_USES;
+                continue;
+            }
+            let to = if self.retires {
+                choose(family, &others)
+            } else if known.uses >= REBALANCE_USES {
+                self.favourite(family)
+            } else if spreads && self.core.is_unused(family) {
+                choose(family, &masters)
+            } else {
+                None
+            };
+            if let Some(to) = to.filter(|to| *to != self.me) {
+                moves.entry(to).or_default().push(family);
+            }
+        }
+        if moves.is_empty() {
+            self.retired();
+        }
+        for (to, families) in moves {
+            self.say(&LockspaceBroadcast::Move { to, families });
+        }
+    }
+
+    /// The node that had three quarters of the shard's uses since the last check, if any.
+    fn favourite(&mut self, family: u16) -> Option<NodeId> {
+        let known = &mut self.families[usize::from(family)];
+        let (votes, uses) = (std::mem::take(&mut known.votes), std::mem::take(&mut known.uses));
+        let member = self.members.get(known.favourite).filter(|m| !m.leaves && !m.is_lost);
+        member.map(|m| m.node).filter(|_| votes >= uses / 2)
+    }
+
+    /// Hands this node's shards and their value blocks to other members before it leaves. The node must have released its locks.
+    /// [`LockEvent::Retired`] follows. Leaving without this call loses only value blocks.
+    pub fn retire(&mut self, now: Mono) {
+        self.is_departing = true;
+        if !matches!(self.standing, JoinState::In) {
+            // There is nothing to hand over.
+            self.events.push_back(LockEvent::Retired);
+            return;
+        }
+        self.retires = true;
+        self.say(&LockspaceBroadcast::Leave);
+        self.spread(now);
+    }
+
+    pub(super) fn go_on_leaving(&mut self, now: Mono) {
+        if self.retires {
+            self.spread(now);
+        }
+    }
+
+    fn leaves(&self) -> bool {
+        self.members.get(LOCAL_HOLDER).is_some_and(|m| m.leaves)
+    }
+
+    fn retired(&mut self) {
+        if !self.retires {
+            return;
+        }
+        let is_over = self.families.iter().all(|family| family.master != self.me);
+        let is_last = self.members.lasting() == self.members.knowing() && self.leaves();
+        if is_over || is_last {
+            self.retires = false;
+            self.events.push_back(LockEvent::Retired);
+        }
+    }
+}

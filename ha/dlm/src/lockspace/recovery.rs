@@ -1,0 +1,287 @@
+//! Rebuilds shards on a new master, or on the same master after messages were lost.
+//!
+//! ```text
+//!   event: master failed │ shards moved │ messages lost
+//!            ▼
+//!   each member: Lock, Lock, ... Told ─▶ new master: restores the queues ─▶ settle, grant
+//!                                              │ waits for each member's Told, and until nodes that cannot send it are fenced
+//! ```
+//!
+//! A shard's master is agreed state. It changes only through group events, at the same position in the group's order on all
+//! members. From then on, each holder reports its granted and waiting locks to the new master. Late messages from the previous
+//! master have no effect, because they carry an earlier epoch.
+//!
+//! There is therefore one master at a time, and a rebuild needs no coordinator. If another event interrupts a rebuild, only the
+//! shards that it affects start over. A shard whose master stays keeps the reports that it has received.
+//!
+//! A [`ShardRebuild`] is one rebuild as its master sees it: the shards, and the incarnations whose locks are not known yet. A member is
+//! removed from it by its `Told` message, and a failed node by its fencing. Nothing else ends a rebuild, so nothing is granted
+//! that another node may still hold. Shards whose master is alive are not rebuilt. They keep granting, and a failed node's locks
+//! in them remain until it is fenced.
+
+use base::{Mono, NodeId};
+
+use super::{IDLE_RESOURCE_TTL, Lockspace};
+use crate::LockStatus;
+use crate::core::{GrantGate, LOCAL_HOLDER, LockQueue, NONE, PendingOp};
+use crate::name::{ResourceName, hash};
+use crate::wire::Message;
+
+#[derive(Debug)]
+pub(super) struct ShardRebuild {
+    /// The epoch in which the rebuild began.
+    pub epoch: u64,
+    /// The shards, sorted.
+    pub families: Vec<u16>,
+    /// A bitmask of the incarnations whose locks this node does not know yet.
+    pub awaits: u64,
+    /// Some of those incarnations are current members.
+    asks: bool,
+    /// The resources whose value blocks the awaited holders could write. A holder that fails before it has reported may have
+    /// meant to write them.
+    writers: Vec<(u8, ResourceName)>,
+}
+
+/// The default master of a shard, by rendezvous hashing. All members get the same result, and shards are spread evenly.
+pub(super) fn choose(family: u16, of: &[NodeId]) -> Option<NodeId> {
+    let weight = |node: &&NodeId| hash(&(u64::from(node.0) << 16 | u64::from(family)).to_le_bytes()[..6]);
+    of.iter().max_by_key(weight).copied()
+}
+
+impl Lockspace {
+    /// Moves shards to new masters in the current epoch. `is_lost` means that the previous master will send nothing more.
+    pub(super) fn transfer(&mut self, now: Mono, moves: &[(u16, NodeId)], is_lost: bool) {
+        let mut gained = Vec::new();
+        let mut masters = Vec::new();
+        for &(family, to) in moves {
+            let known = &mut self.families[usize::from(family)];
+            let from = std::mem::replace(&mut known.master, to);
+            let was_whole = !known.moved;
+            (known.since, known.rebuilds) = (self.epoch, 0);
+            (known.moved, known.is_short) = (to == self.me, false);
+            let was_doubtful = std::mem::replace(&mut known.is_doubtful, is_lost && to == self.me);
+            (known.favourite, known.votes, known.uses) = (LOCAL_HOLDER, 0, 0);
+            if to != self.me && !masters.contains(&to) {
+                masters.push(to);
+            }
+            if from == self.me && from != to {
+                self.gathers.iter_mut().for_each(|g| g.families.retain(|f| *f != family));
+                self.dismiss(family, to, was_whole);
+                if was_doubtful {
+                    self.tell(to, &Message::Doubtful { family });
+                }
+            }
+            if to == self.me {
+                gained.push(family);
+            } else {
+                self.tell_family(now, family);
+            }
+        }
+        masters.sort_unstable();
+        for to in masters {
+            self.tell(to, &Message::Told { epoch: self.epoch });
+        }
+        if gained.is_empty() {
+            return;
+        }
+        gained.sort_unstable();
+        gained.iter().for_each(|family| self.adopt(now, *family));
+        let awaits = self.members.bits(|m| m.is_lost || m.knows) & !(1 << LOCAL_HOLDER);
+        self.gather(now, gained, awaits, Vec::new());
+    }
+
+    /// Starts a rebuild that waits for the incarnations in `awaits` to report their locks.
+    pub(super) fn gather(
+        &mut self,
+        now: Mono,
+        families: Vec<u16>,
+        awaits: u64,
+        writers: Vec<(u8, ResourceName)>,
+    ) {
+        families.iter().for_each(|family| self.families[usize::from(*family)].rebuilds += 1);
+        self.gathers.push(ShardRebuild { epoch: self.epoch, families, awaits, asks: true, writers });
+        self.progress(now);
+    }
+
+    /// Stops mastering a shard. Only this node's own locks remain, as any holder would store them. `is_whole` means that this
+    /// node knew all values.
+    fn dismiss(&mut self, family: u16, to: NodeId, is_whole: bool) {
+        for r in self.core.of_family(family) {
+            let resource = self.core.resource(r);
+            let (name, value) = (resource.name, resource.value);
+            if is_whole || resource.known {
+                self.tell(to, &Message::Value { name: name.as_bytes(), value });
+            }
+            for l in self.core.locks_of(r) {
+                if self.core.lock(l).who != LOCAL_HOLDER {
+                    self.core.take(l);
+                    self.core.free(l);
+                } else if self.core.lock(l).queue == LockQueue::Converting {
+                    self.core.take(l);
+                    self.core.put(l, LockQueue::Granted, false);
+                }
+            }
+            self.core.forget(r);
+        }
+    }
+
+    /// Starts mastering a shard, beginning with this node's own locks.
+    fn adopt(&mut self, now: Mono, family: u16) {
+        for r in self.core.of_family(family) {
+            self.core.resource_mut(r).known = false;
+            for l in self.core.locks_of(r) {
+                self.core.lock_mut(l).told = None;
+                match self.core.lock(l).pending {
+                    PendingOp::Nothing | PendingOp::Request => {}
+                    PendingOp::Convert => {
+                        self.core.take(l);
+                        self.core.put(l, LockQueue::Converting, false);
+                    }
+                    // The down-conversion took effect when it was requested.
+                    PendingOp::Release => self.core.done(l, LockStatus::Granted, false),
+                    PendingOp::Unlock => {
+                        self.core.take(l);
+                        self.core.lock_mut(l).mode = None;
+                        self.core.done(l, LockStatus::Unlocked, false);
+                        self.core.free(l);
+                    }
+                }
+            }
+            self.core.rest(now, r);
+        }
+        self.carry_out(None);
+    }
+
+    /// Reports all of this node's locks in a shard to its master.
+    pub(super) fn tell_family(&mut self, now: Mono, family: u16) {
+        if self.core.is_unused(family) {
+            return;
+        }
+        for r in self.core.of_family(family) {
+            self.core.locks_of(r).into_iter().for_each(|l| self.tell_lock(now, l));
+        }
+    }
+
+    /// Whether a shard is being rebuilt and is waiting for the report of holder `who`.
+    pub(super) fn is_awaited(&self, family: u16, who: u8) -> bool {
+        self.gathers.iter().any(|g| g.awaits & 1 << who != 0 && g.families.binary_search(&family).is_ok())
+    }
+
+    pub(super) fn hear_told(&mut self, now: Mono, who: u8, epoch: u64) {
+        for gather in self.gathers.iter_mut().filter(|g| g.epoch == epoch) {
+            gather.awaits &= !(1 << who);
+        }
+        self.progress(now);
+    }
+
+    /// Stops waiting for an incarnation that will not report, or that will report again from the start. It may have been the
+    /// previous master and known the values of idle resources. Returns the resources whose values it could write, as far as they
+    /// are known.
+    pub(super) fn wait_no_more(&mut self, who: u8) -> Vec<(u8, ResourceName)> {
+        let mut writers = Vec::new();
+        for gather in self.gathers.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
+            gather.awaits &= !(1 << who);
+            writers.extend(gather.writers.extract_if(.., |writer| writer.0 == who));
+            for family in &gather.families {
+                self.families[usize::from(*family)].is_doubtful = true;
+            }
+        }
+        writers
+    }
+
+    /// Invalidates the values that an ended incarnation could write. This includes those that it had yet to report, either again
+    /// to this node or to a new master that knows none of its locks.
+    pub(super) fn bury_writer(&mut self, who: u8, mut writers: Vec<(u8, ResourceName)>) {
+        for gather in self.gathers.iter().filter(|g| g.awaits & 1 << who != 0) {
+            for family in &gather.families {
+                self.families[usize::from(*family)].is_short = true;
+            }
+        }
+        writers.extend(self.wait_no_more(who));
+        for (_, name) in writers {
+            if let Some(r) = self.core.find(name.as_bytes()) {
+                self.core.invalidate(r);
+            }
+        }
+    }
+
+    /// Checks whether a rebuild has finished, or is now waiting only for fencing.
+    pub(super) fn progress(&mut self, now: Mono) {
+        let present = self.members.bits(|m| !m.is_lost);
+        let mut families: Vec<u16> = Vec::new();
+        for gather in self.gathers.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
+            gather.asks = false;
+            families.extend(&gather.families);
+        }
+        families.retain(|family| !self.core.is_unused(*family));
+        for family in families {
+            self.face(now, family);
+            if self.core.door == GrantGate::Fenced {
+                self.refuse_tries(now, family);
+            }
+        }
+        self.carry_out(None);
+        self.finish(now);
+    }
+
+    /// Refuses NOQUEUE requests, which must not wait for fencing.
+    fn refuse_tries(&mut self, now: Mono, family: u16) {
+        for r in self.core.of_family(family) {
+            let queues = [LockQueue::Converting, LockQueue::Waiting];
+            let all = queues.into_iter().flat_map(|queue| self.core.queued(r, queue));
+            for l in all.filter(|l| self.core.is_refused(*l)).collect::<Vec<_>>() {
+                self.core.refuse(now, l, LockStatus::Again);
+            }
+            self.core.rest(now, r);
+        }
+    }
+
+    /// Finishes the rebuilds that have all reports, and resumes granting in their shards.
+    pub(super) fn finish(&mut self, now: Mono) {
+        if !self.acts(now) {
+            return;
+        }
+        let is_over = |g: &mut ShardRebuild| g.awaits == 0;
+        for gather in self.gathers.extract_if(.., is_over).collect::<Vec<_>>() {
+            for family in gather.families {
+                let known = &mut self.families[usize::from(family)];
+                known.rebuilds -= 1;
+                if known.rebuilds > 0 {
+                    continue;
+                }
+                let (moved, is_short) =
+                    (std::mem::take(&mut known.moved), std::mem::take(&mut known.is_short));
+                if known.is_doubtful {
+                    self.doubtful_until = now + IDLE_RESOURCE_TTL;
+                }
+                self.core.door = GrantGate::Open;
+                for r in self.core.of_family(family) {
+                    self.core.resource_mut(r).known &= !(moved && is_short);
+                    self.core.settle(now, r, moved);
+                }
+            }
+        }
+        self.carry_out(None);
+    }
+
+    /// Removes all locks of a member that will report them again or has been fenced. Returns the resources on which it had locks,
+    /// and those whose value blocks it could write.
+    pub(super) fn strike(&mut self, who: u8) -> (Vec<u32>, Vec<(u8, ResourceName)>) {
+        let (mut touched, mut writers) = (Vec::new(), Vec::new());
+        for l in 0..self.core.locks.len() as u32 {
+            let lock = self.core.lock(l);
+            if lock.who != who || lock.resource == NONE {
+                continue;
+            }
+            let r = lock.resource;
+            let wrote = lock.flags.has(crate::Flags::VALBLK) && lock.mode.is_some_and(crate::Mode::writes);
+            if wrote {
+                writers.push((who, self.core.resource(r).name));
+            }
+            self.core.take(l);
+            self.core.free(l);
+            touched.push(r);
+        }
+        (touched, writers)
+    }
+}

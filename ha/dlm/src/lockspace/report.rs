@@ -1,0 +1,133 @@
+//! Status reports of a lockspace, as plain values for `plinth dlm why`, `dlm_tool` and metrics.
+
+use std::collections::BTreeSet;
+
+use base::{Mono, NodeId};
+use ha_node::group::GroupMembers as Group;
+
+use super::Lockspace;
+use crate::core::{LOCAL_HOLDER, LockQueue, ORPHANED, PendingOp};
+use crate::name::{ResourceName, family};
+use crate::types::{ContentionReport, GrantBlocker, Holder, LockId, MembershipChange};
+
+impl Lockspace {
+    /// The holders and waiters of a resource, and what blocks grants. If another node is its master, only this node's locks are
+    /// listed, so ask the master.
+    pub fn why(&self, now: Mono, name: &[u8]) -> ContentionReport {
+        let family = family(name, self.tail);
+        let mut why = ContentionReport {
+            master: self.families[usize::from(family)].master,
+            holders: Vec::new(),
+            waiters: Vec::new(),
+            waits_for: self.obstacles(now, Some(family)),
+        };
+        if let Some(r) = self.core.find(name) {
+            for queue in [LockQueue::Converting, LockQueue::Waiting, LockQueue::Granted] {
+                for l in self.core.queued(r, queue) {
+                    let holder = self.holder(now, l);
+                    if holder.wanted.is_some() {
+                        why.waiters.push(holder.clone());
+                    }
+                    if holder.mode.is_some() {
+                        why.holders.push(holder);
+                    }
+                }
+            }
+        }
+        why
+    }
+
+    fn holder(&self, now: Mono, l: u32) -> Holder {
+        let lock = self.core.lock(l);
+        let member = self.members.get(lock.who);
+        let waits = lock.queue != LockQueue::Granted || lock.pending == PendingOp::Convert;
+        Holder {
+            node: member.map_or(self.me, |m| m.node),
+            pid: lock.pid,
+            lock: lock.id,
+            mode: lock.mode,
+            wanted: waits.then_some(lock.wanted),
+            age: now.since(lock.since),
+            is_lost: member.is_some_and(|m| m.is_lost),
+            is_orphan: lock.who == LOCAL_HOLDER && lock.marks & ORPHANED != 0,
+        }
+    }
+
+    /// What this node must wait for before it can grant locks on some of the resources that it masters.
+    pub fn waits_for(&self, now: Mono) -> Vec<GrantBlocker> {
+        self.obstacles(now, None)
+    }
+
+    /// The resources with waiters that this node masters, longest wait first.
+    pub fn contended(&self) -> Vec<ResourceName> {
+        let waiting =
+            self.core.all().map(|l| self.core.lock(l)).filter(|lock| lock.queue != LockQueue::Granted);
+        let mut waits: Vec<(Mono, u32)> = waiting.map(|lock| (lock.since, lock.resource)).collect();
+        waits.sort_unstable();
+        let mut seen = BTreeSet::new();
+        let resources =
+            waits.into_iter().filter(|(_, r)| seen.insert(*r)).map(|(_, r)| self.core.resource(r));
+        resources.filter(|resource| self.is_master(resource.family)).map(|resource| resource.name).collect()
+    }
+
+    fn obstacles(&self, now: Mono, family: Option<u16>) -> Vec<GrantBlocker> {
+        let mut all = Vec::new();
+        if !self.acts(now) {
+            all.push(GrantBlocker::Quorum);
+        }
+        let its = self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
+        let awaits = its.fold(0, |bits, g| bits | g.awaits);
+        for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
+            let (lost, node) = (member.is_lost, member.node);
+            all.push(if lost { GrantBlocker::Fencing(node) } else { GrantBlocker::Answer(node) });
+        }
+        all.sort();
+        all
+    }
+
+    /// The last membership change.
+    pub fn change(&self) -> MembershipChange {
+        let fencing = self.members.iter().filter(|(_, m)| m.is_lost).map(|(_, m)| m.node).collect();
+        let mut change = MembershipChange { fencing, ..self.change.clone() };
+        change.sequence.1 = change.sequence.0 - u64::from(!self.gathers.is_empty());
+        change
+    }
+
+    pub(super) fn count_change(&mut self, group: &Group) {
+        let failed = group.left.iter().filter(|id| group.feared.iter().any(|life| life.node == **id));
+        self.change = MembershipChange {
+            members: group.all.clone(),
+            joined: group.joined.len(),
+            removed: group.left.len(),
+            failed: failed.count(),
+            sequence: (self.change.sequence.0 + 1, 0),
+            fencing: Vec::new(),
+        };
+    }
+
+    /// The numbers of known locks, of this node's own locks, and of resources.
+    pub fn counts(&self) -> (usize, usize, usize) {
+        (self.core.lock_count, self.core.own_count, self.core.resource_count)
+    }
+
+    /// Whether this node holds or is waiting for this lock.
+    pub fn has(&self, lock: LockId) -> bool {
+        self.core.own(lock.0).is_some()
+    }
+
+    /// Every lock that this node knows of, with the name of its resource, for `dlm_tool lockdump`.
+    pub fn dump(&self, now: Mono) -> impl Iterator<Item = (ResourceName, Holder)> + '_ {
+        let name = |l: u32| self.core.resource(self.core.lock(l).resource).name;
+        self.core.all().map(move |l| (name(l), self.holder(now, l)))
+    }
+
+    /// The epoch that this node has reached.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// The master of a resource in this node's current epoch.
+    pub fn master(&self, name: &[u8]) -> NodeId {
+        self.families[usize::from(family(name, self.tail))].master
+    }
+}

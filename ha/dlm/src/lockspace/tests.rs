@@ -1,0 +1,471 @@
+//! Tests of user-visible behavior, with instant message delivery. tests/world covers delays, loss and reordering.
+
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
+use ha_node::group::{GroupEvent, GroupMembers};
+
+use crate::{
+    Completion, Flags, GrantBlocker, LockEvent, LockId, LockRefusal, LockReply, LockRequest, LockStatus,
+    Lockspace, LockspaceConfig, Mode, VALUE_BYTES,
+};
+
+struct Nodes {
+    all: Vec<Option<Lockspace>>,
+    now: Mono,
+    place: u64,
+    frames: usize,
+    heard: Vec<(usize, LockEvent)>,
+}
+
+fn life(node: usize) -> NodeIncarnation {
+    let (node, incarnation, epoch) = (NodeId(node as u32 + 1), Incarnation(1), Epoch(1));
+    NodeIncarnation { cluster: "c".into(), node, incarnation, epoch }
+}
+
+impl Nodes {
+    fn new(count: usize, tail: u8) -> Nodes {
+        let (now, heard) = (Mono::from_nanos(1_000_000_000), Vec::new());
+        let mut nodes = Nodes { all: Vec::new(), now, place: 0, frames: 0, heard };
+        (0..count).for_each(|_| nodes.come(tail));
+        nodes.wait(2);
+        nodes
+    }
+
+    fn come(&mut self, tail: u8) {
+        let node = self.all.len();
+        self.all.push(Some(Lockspace::new(LockspaceConfig { me: life(node).node, id: 1, tail })));
+        self.members(vec![life(node)], &[]);
+        let now = self.now;
+        self.node(node).handle_news(now, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+        self.node(node).handle_lease(now, Mono::NEVER);
+        self.carry();
+        assert!(self.heard.contains(&(node, LockEvent::Joined)));
+    }
+
+    fn node(&mut self, node: usize) -> &mut Lockspace {
+        self.all[node].as_mut().unwrap()
+    }
+
+    fn hear(&mut self, news: &GroupEvent) {
+        let now = self.now;
+        self.all.iter_mut().flatten().for_each(|machine| machine.handle_news(now, news));
+        self.carry();
+    }
+
+    fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
+        self.place += 1;
+        let all = self.all.iter().flatten().map(Lockspace::me).collect();
+        let feared = left.iter().map(|n| life(*n)).collect();
+        let left = left.iter().map(|n| life(*n).node).collect();
+        self.hear(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
+    }
+
+    fn lose(&mut self, node: usize) {
+        self.all[node] = None;
+        self.members(Vec::new(), &[node]);
+    }
+
+    fn carry(&mut self) {
+        let mut moved = true;
+        while std::mem::take(&mut moved) {
+            for n in 0..self.all.len() {
+                let now = self.now;
+                let Some(machine) = self.all[n].as_mut() else { continue };
+                let me = machine.me();
+                let (frame, word) = (machine.poll_frame(), machine.poll_word());
+                self.heard.extend(std::iter::from_fn(|| machine.poll_event()).map(|event| (n, event)));
+                moved |= frame.is_some() || word.is_some();
+                if let Some((to, frame)) = frame {
+                    self.frames += 1;
+                    if let Some(to) = self.all[to.0 as usize - 1].as_mut() {
+                        to.handle_frame(now, me, &frame).unwrap();
+                    }
+                }
+                if let Some(word) = word {
+                    let news = GroupEvent::Message { from: me, bytes: word.into() };
+                    self.all.iter_mut().flatten().for_each(|m| m.handle_news(now, &news));
+                }
+            }
+        }
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now = self.now + Duration::from_secs(1);
+            let now = self.now;
+            self.all.iter_mut().flatten().for_each(|machine| machine.tick(now));
+            self.carry();
+        }
+    }
+
+    /// Returns the completion of a request, if it has completed.
+    fn result(&mut self, node: usize, reply: Result<LockReply, LockRefusal>) -> Option<Completion> {
+        self.carry();
+        match reply.unwrap() {
+            LockReply::Done(done) => Some(done),
+            LockReply::Waits(id) => self.heard.iter().rev().find_map(|(n, event)| match event {
+                LockEvent::Done(done) if *n == node && done.lock == id => Some(*done),
+                _ => None,
+            }),
+        }
+    }
+
+    fn lock(&mut self, node: usize, name: &str, mode: Mode, flags: Flags) -> Option<Completion> {
+        let (now, token) = (self.now, 7);
+        let request = LockRequest { name: name.as_bytes(), mode, flags, pid: 1, token };
+        let reply = self.node(node).lock(now, &request);
+        self.result(node, reply)
+    }
+
+    fn has(&mut self, node: usize, name: &str, mode: Mode) -> LockId {
+        let done = self.lock(node, name, mode, Flags::VALBLK).unwrap();
+        assert_eq!((done.status, done.mode), (LockStatus::Granted, Some(mode)));
+        done.lock
+    }
+
+    fn unlock(&mut self, node: usize, lock: LockId, flags: Flags, value: u8) -> Option<Completion> {
+        let now = self.now;
+        let reply = self.node(node).unlock(now, lock, flags, 8, Some(&[value; VALUE_BYTES]));
+        self.result(node, reply)
+    }
+
+    /// Returns a resource name that this node masters.
+    fn name_of(&mut self, master: usize) -> String {
+        let is_its = |name: &String| self.node(master).master(name.as_bytes()) == life(master).node;
+        (0..).map(|n| format!("name{n}")).find(is_its).unwrap()
+    }
+}
+
+#[test]
+fn masters_are_spread_and_known_to_all() {
+    let mut nodes = Nodes::new(3, 0);
+    for name in (0..100).map(|n| format!("{n}")) {
+        let masters = [0, 1, 2].map(|n| nodes.node(n).master(name.as_bytes()));
+        assert!(masters[0] == masters[1] && masters[1] == masters[2], "{masters:?}");
+    }
+    (0..3).for_each(|n| drop(nodes.name_of(n)));
+    // A node that joins later also knows the masters, and locks the resources that it masters without sending messages.
+    nodes.come(0);
+    nodes.wait(2);
+    let name = nodes.name_of(3);
+    let frames = nodes.frames;
+    nodes.has(3, &name, Mode::Ex);
+    assert_eq!(nodes.frames, frames);
+    let refused = nodes.lock(0, &name, Mode::Cr, Flags::NOQUEUE).unwrap();
+    assert_eq!((refused.status, refused.mode), (LockStatus::Again, None));
+}
+
+#[test]
+fn neighbours_are_locked_without_a_word() {
+    let mut nodes = Nodes::new(2, 3);
+    let name = |n: u32| format!("       2{:>16x}", 0x10_0000 + n);
+    // After using some of the names, the node becomes master of all of them.
+    for round in 0..100 {
+        let id = nodes.has(1, &name(round % 5), Mode::Ex);
+        nodes.unlock(1, id, Flags::NONE, 0).unwrap();
+    }
+    nodes.wait(2);
+    let frames = nodes.frames;
+    for n in 1000..1100 {
+        nodes.has(1, &name(n), Mode::Ex);
+    }
+    assert_eq!(nodes.frames, frames, "names that nobody had used");
+}
+
+#[test]
+fn value_blocks_go_with_locks_and_masters() {
+    let mut nodes = Nodes::new(3, 0);
+    let name = nodes.name_of(0);
+    let writer = nodes.has(1, &name, Mode::Ex);
+    nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
+    let read = nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap();
+    assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
+    // The value survives when the master retires voluntarily.
+    let now = nodes.now;
+    nodes.node(0).retire(now);
+    nodes.wait(2);
+    assert!(nodes.heard.contains(&(0, LockEvent::Retired)));
+    assert_ne!(nodes.node(1).master(name.as_bytes()), NodeId(1));
+    let late = LockRequest { name: b"late", mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 99 };
+    let now = nodes.now;
+    assert!(
+        matches!(nodes.node(0).lock(now, &late), Err(LockRefusal::NoMember)),
+        "a departing node takes no lock"
+    );
+    let read = nodes.lock(1, &name, Mode::Cr, Flags::VALBLK).unwrap();
+    assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
+    // A writer invalidates the value.
+    let reader = only_lock(&mut nodes, 2);
+    nodes.unlock(2, reader, Flags::NONE, 0).unwrap();
+    let writer = nodes.has(1, &name, Mode::Pw);
+    nodes.unlock(1, writer, Flags::IVVALBLK, 0).unwrap();
+    assert!(nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap().is_value_lost);
+}
+
+/// A node releases the lock that wrote the value block while the reply to another request is in flight. The connection then
+/// breaks before the master receives the unlock.
+#[test]
+fn a_value_that_only_its_writer_has_is_not_replaced_by_an_older_one() {
+    let mut nodes = Nodes::new(2, 0);
+    let (name, now) = (nodes.name_of(0), nodes.now);
+    let first = nodes.has(1, &name, Mode::Ex);
+    nodes.unlock(1, first, Flags::VALBLK, 5).unwrap();
+    let writes = nodes.has(1, &name, Mode::Ex);
+    let (mode, flags) = (Mode::Nl, Flags::VALBLK);
+    let request = LockRequest { name: name.as_bytes(), mode, flags, pid: 1, token: 7 };
+    nodes.node(1).lock(now, &request).unwrap();
+    let (_, asks) = nodes.node(1).poll_frame().unwrap();
+    nodes.node(0).handle_frame(now, life(1).node, &asks).unwrap();
+    let (_, answer) = nodes.node(0).poll_frame().unwrap();
+    nodes.node(1).unlock(now, writes, Flags::VALBLK, 8, Some(&[9; VALUE_BYTES])).unwrap();
+    drop(nodes.node(1).poll_frame().unwrap());
+    nodes.node(1).handle_frame(now, life(0).node, &answer).unwrap();
+    nodes.node(0).handle_end(now, life(1).node);
+    nodes.node(1).handle_end(now, life(0).node);
+    let read = nodes.lock(0, &name, Mode::Pr, Flags::VALBLK).unwrap();
+    assert_eq!((read.value, read.is_value_lost), (Some([9; VALUE_BYTES]), false));
+}
+
+fn only_lock(nodes: &mut Nodes, node: usize) -> LockId {
+    let (now, me) = (nodes.now, life(node).node);
+    LockId(nodes.node(node).dump(now).find(|(_, lock)| lock.node == me).unwrap().1.lock)
+}
+
+#[test]
+fn what_a_lost_node_holds_stays_until_it_is_harmless() {
+    let mut nodes = Nodes::new(3, 0);
+    let (kept, orphaned, free) = (nodes.name_of(1), nodes.name_of(0), nodes.name_of(2));
+    nodes.has(0, &kept, Mode::Ex);
+    nodes.has(1, &orphaned, Mode::Pr);
+    nodes.lose(0);
+    nodes.has(1, &free, Mode::Ex);
+    assert_eq!(nodes.lock(2, &kept, Mode::Cr, Flags::VALBLK), None, "it is held");
+    assert_eq!(nodes.lock(2, &orphaned, Mode::Pr, Flags::NONE), None, "nobody knows who else has it");
+    let tried = nodes.lock(2, &orphaned, Mode::Cr, Flags::NOQUEUE).unwrap();
+    assert_eq!(tried.status, LockStatus::Again, "who does not wait hears so");
+    let now = nodes.now;
+    let why = nodes.node(1).why(now, kept.as_bytes());
+    assert!(why.holders[0].is_lost && why.waiters.len() == 1 && why.waits_for.is_empty(), "{why:?}");
+    let master = nodes.node(1).master(orphaned.as_bytes()).0 as usize - 1;
+    let why = nodes.node(master).why(now, orphaned.as_bytes());
+    assert_eq!(why.waits_for, [GrantBlocker::Fencing(NodeId(1))]);
+    nodes.heard.clear();
+    nodes.hear(&GroupEvent::Harmless(life(0)));
+    let done = |event: &(usize, LockEvent)| match event {
+        (2, LockEvent::Done(done)) => Some((done.status, done.is_value_lost)),
+        _ => None,
+    };
+    let done: Vec<_> = nodes.heard.iter().filter_map(done).collect();
+    assert_eq!(done.len(), 2);
+    assert!(done.contains(&(LockStatus::Granted, true)), "it may have been writing: {done:?}");
+}
+
+#[test]
+fn orphans_outlive_their_process() {
+    let mut nodes = Nodes::new(2, 0);
+    for master in [0, 1] {
+        let name = nodes.name_of(master);
+        let kept = nodes.lock(0, &name, Mode::Ex, Flags::PERSISTENT).unwrap();
+        let now = nodes.now;
+        nodes.node(0).exit(now, 1);
+        assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, LockStatus::Again);
+        let ask = |mode| LockRequest { name: name.as_bytes(), mode, flags: Flags::ORPHAN, pid: 2, token: 9 };
+        assert_eq!(nodes.node(0).lock(now, &ask(Mode::Pr)), Err(LockRefusal::OtherMode));
+        assert_eq!(nodes.node(1).lock(now, &ask(Mode::Ex)), Err(LockRefusal::NoOrphan));
+        let adopted = nodes.node(0).lock(now, &ask(Mode::Ex));
+        assert!(matches!(adopted, Ok(LockReply::Done(done)) if done.lock == kept.lock && done.token == 9));
+        assert_eq!(
+            nodes.node(0).lock(now, &ask(Mode::Ex)),
+            Err(LockRefusal::NoOrphan),
+            "it is nobody's no more"
+        );
+        // A purge from another node releases only the orphans of the given process.
+        for (process, expected) in [(3, LockStatus::Again), (2, LockStatus::Granted)] {
+            nodes.node(0).exit(now, 2);
+            nodes.node(1).purge(now, NodeId(1), process);
+            nodes.carry();
+            assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, expected);
+        }
+    }
+}
+
+#[test]
+fn without_quorum_nothing_is_granted_and_said_so() {
+    let mut nodes = Nodes::new(2, 0);
+    let name = nodes.name_of(0);
+    let held = nodes.has(0, &name, Mode::Ex);
+    assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
+    let now = nodes.now;
+    for way in [true, false] {
+        match way {
+            true => nodes.node(0).handle_news(now, &GroupEvent::Suspended),
+            false => nodes.node(0).handle_lease(now, now),
+        }
+        let request = LockRequest { name: b"new", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
+        assert_eq!(nodes.node(0).lock(now, &request), Err(LockRefusal::NoQuorum));
+        let why = nodes.node(0).why(now, name.as_bytes());
+        assert_eq!(why.waits_for, [GrantBlocker::Quorum]);
+        nodes.node(0).handle_news(now, &GroupEvent::Active { life: life(0), epoch: Epoch(2) });
+    }
+    nodes.heard.clear();
+    assert_eq!(nodes.unlock(0, held, Flags::NONE, 0).unwrap().status, LockStatus::Unlocked);
+    assert!(nodes.heard.is_empty(), "the next one waits");
+    nodes.node(0).handle_lease(now, Mono::NEVER);
+    nodes.carry();
+    assert!(matches!(nodes.heard[..], [(1, LockEvent::Done(done))] if done.status == LockStatus::Granted));
+}
+
+/// Every fence is followed by a new view, which briefly suspends all nodes. If a journal's lock is refused, GFS2 assumes that the
+/// journal belongs to a live node.
+#[test]
+fn a_master_that_may_not_act_refuses_no_lock_that_is_free() {
+    for (was_master, is_free) in [(0, true), (0, false), (2, true), (2, false)] {
+        let mut nodes = Nodes::new(3, 0);
+        let name = nodes.name_of(was_master);
+        nodes.has(if is_free { 2 } else { 0 }, &name, Mode::Ex);
+        nodes.lose(2);
+        let now = nodes.now;
+        let master = (0..2).find(|n| nodes.node(*n).master(name.as_bytes()) == life(*n).node).unwrap();
+        nodes.node(master).handle_news(now, &GroupEvent::Suspended);
+        nodes.hear(&GroupEvent::Harmless(life(2)));
+        nodes.heard.clear();
+        assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
+        nodes.node(master).handle_news(now, &GroupEvent::Active { life: life(master), epoch: Epoch(2) });
+        nodes.carry();
+        let ends = nodes.heard.iter().filter_map(|(node, event)| match event {
+            LockEvent::Done(done) => Some((*node, done.status)),
+            _ => None,
+        });
+        let right = if is_free { LockStatus::Granted } else { LockStatus::Again };
+        assert_eq!(ends.collect::<Vec<_>>(), [(1 - master, right)], "{was_master} was master");
+    }
+}
+
+#[test]
+fn what_is_asked_ends_once_whatever_its_user_does() {
+    let mut nodes = Nodes::new(2, 0);
+    let name = nodes.name_of(0);
+    let held = nodes.has(0, &name, Mode::Pr);
+    let now = nodes.now;
+    let request = LockRequest { name: name.as_bytes(), mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 1 };
+    for forced in [false, true] {
+        let Ok(LockReply::Waits(id)) = nodes.node(1).lock(now, &request) else { panic!("it waits") };
+        nodes.carry();
+        nodes.heard.clear();
+        assert_eq!(nodes.node(1).unlock(now, id, Flags::NONE, 2, None), Err(LockRefusal::Busy));
+        if forced {
+            assert_eq!(nodes.node(1).unlock(now, id, Flags::FORCEUNLOCK, 2, None), Ok(LockReply::Waits(id)));
+        } else {
+            assert_eq!(nodes.node(1).cancel(now, id), Ok(()));
+        }
+        nodes.carry();
+        let ends = nodes.heard.iter().filter_map(|(_, event)| match event {
+            LockEvent::Done(done) => Some((done.token, done.status)),
+            _ => None,
+        });
+        let expected = [(1, LockStatus::Cancelled), (2, LockStatus::Unlocked)];
+        assert_eq!(ends.collect::<Vec<_>>(), expected[..1 + usize::from(forced)]);
+        assert_eq!(nodes.node(1).cancel(now, id), Err(LockRefusal::Unknown));
+    }
+    assert_eq!(nodes.node(0).cancel(now, held), Err(LockRefusal::Idle));
+    assert_eq!((nodes.node(0).counts().0, nodes.node(1).counts()), (1, (0, 0, 0)));
+}
+
+#[test]
+fn many_conversions_go_in_one_frame() {
+    let mut nodes = Nodes::new(2, 0);
+    let masters: Vec<String> = (0..400).map(|n| format!("r{n}")).collect();
+    let its = |nodes: &mut Nodes, name: &String| nodes.node(1).master(name.as_bytes()) == NodeId(1);
+    let names: Vec<String> = masters.into_iter().filter(|name| its(&mut nodes, name)).collect();
+    let ids: Vec<LockId> = names.iter().map(|name| nodes.has(1, name, Mode::Pr)).collect();
+    let (now, frames) = (nodes.now, nodes.frames);
+    assert!(ids.len() > 100);
+    for id in &ids {
+        let reply = nodes.node(1).convert(now, *id, (Mode::Ex, Flags::NONE), 3, None);
+        assert_eq!(reply, Ok(LockReply::Waits(*id)));
+    }
+    nodes.carry();
+    assert_eq!(nodes.frames, frames + 2, "there and back");
+}
+
+#[test]
+fn who_lost_its_membership_hears_what_it_lost() {
+    let mut nodes = Nodes::new(2, 0);
+    let name = nodes.name_of(0);
+    nodes.has(0, &name, Mode::Ex);
+    assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
+    nodes.heard.clear();
+    let now = nodes.now;
+    nodes.node(1).handle_news(now, &GroupEvent::Evicted { why: "it was fenced".into() });
+    nodes.carry();
+    let Some((_, LockEvent::Done(done))) = nodes.heard.first() else { panic!("{:?}", nodes.heard) };
+    assert_eq!((done.status, done.mode), (LockStatus::Lost, None));
+    assert_eq!(nodes.heard[1], (1, LockEvent::Lost { why: "it was fenced".into() }));
+    let request = LockRequest { name: b"r", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
+    assert_eq!(nodes.node(1).lock(now, &request), Err(LockRefusal::NoMember));
+}
+
+#[test]
+fn unused_names_are_forgotten() {
+    let mut nodes = Nodes::new(1, 0);
+    for n in 0..100 {
+        let id = nodes.has(0, &format!("{n}"), Mode::Ex);
+        nodes.unlock(0, id, Flags::VALBLK, 9).unwrap();
+    }
+    nodes.wait(8);
+    let read = nodes.lock(0, "5", Mode::Cr, Flags::VALBLK).unwrap();
+    assert_eq!(read.value, Some([9; VALUE_BYTES]));
+    nodes.wait(8);
+    assert_eq!(nodes.node(0).counts(), (1, 1, 1));
+}
+
+#[test]
+fn who_is_evicted_before_it_can_have_locks_hears_of_it_too() {
+    let (now, why) = (Mono::from_nanos(1), "others went on without it".to_owned());
+    let evicted = GroupEvent::Evicted { why: why.clone() };
+    let mut machine = Lockspace::new(LockspaceConfig { me: life(1).node, id: 1, tail: 0 });
+    let all = vec![life(0).node, life(1).node];
+    let comes =
+        GroupEvent::Members(GroupMembers { place: 1, all, joined: vec![life(1)], ..GroupMembers::default() });
+    // The node never learns the masters. It cannot become a member again until all lockspaces have released their locks.
+    for news in [None, Some(comes)] {
+        news.iter().for_each(|news| machine.handle_news(now, news));
+        machine.handle_news(now, &evicted);
+        assert_eq!(
+            [machine.poll_event(), machine.poll_event()],
+            [Some(LockEvent::Lost { why: why.clone() }), None]
+        );
+    }
+}
+
+#[test]
+fn who_is_lost_after_its_connection_may_have_been_writing_too() {
+    for moves in [false, true] {
+        let mut nodes = Nodes::new(3, 0);
+        let its = |name: &String| nodes.node(0).master(name.as_bytes()) == life(0).node;
+        let names: Vec<String> = (0..30).map(|n| format!("name{n}")).filter(its).collect();
+        for name in &names {
+            let writer = nodes.has(1, name, Mode::Ex);
+            nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
+            nodes.has(1, name, Mode::Ex);
+        }
+        // The node never resends its locks, either to the current master or to the next one.
+        nodes.all[1] = None;
+        let now = nodes.now;
+        if moves {
+            nodes.node(0).retire(now);
+        } else {
+            nodes.node(0).handle_end(now, life(1).node);
+        }
+        nodes.carry();
+        let went = names.iter().filter(|name| nodes.node(2).master(name.as_bytes()) == life(2).node).count();
+        assert_eq!(went > 0, moves);
+        nodes.members(Vec::new(), &[1]);
+        nodes.hear(&GroupEvent::Harmless(life(1)));
+        for name in &names {
+            let read = nodes.lock(2, name, Mode::Pr, Flags::VALBLK).unwrap();
+            assert!(read.is_value_lost, "{moves}: {name}: {read:?}");
+        }
+    }
+}

@@ -1,0 +1,477 @@
+//! The simulation: its nodes, its event loop, and the checks that run when it is idle.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::Mono;
+use base::random::SeededRandom;
+use plinth_ha_dlm::{LockId, Lockspace, LockspaceConfig};
+use world::trace::Trace;
+use world::{RandomExt, Timeline, TimelineStep};
+
+use crate::cluster::{Cluster, id};
+use crate::invariants::Invariant;
+use crate::mutation::Mutation;
+use crate::network::SimNetwork;
+use crate::users::{RequestKind, Users, is_between};
+
+/// The lock modes that users request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Modes {
+    #[default]
+    Any,
+    /// Mostly PR and CW.
+    Middle,
+    Exclusive,
+}
+
+/// The parameters of a simulation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimParameters {
+    pub seed: u64,
+    pub nodes: usize,
+    pub processes: usize,
+    pub locks_each: usize,
+    pub resources: u64,
+    /// The number of requests that users make.
+    pub asks: u32,
+    pub modes: Modes,
+    /// Users cancel requests that are waiting.
+    pub cancels: bool,
+    /// Users keep their locks while they wait for more.
+    pub deadlocks: bool,
+    /// How long a holder takes to release its lock after a blocking notification.
+    pub keeps: Duration,
+    /// The number of node power failures.
+    pub crashes: u32,
+    /// The number of times that a node is partitioned from the network.
+    pub cuts: u32,
+    /// The number of times that a node is paused.
+    pub pauses: u32,
+    /// The number of times that a connection between healthy nodes breaks.
+    pub flaps: u32,
+    /// The number of times that a node leaves cleanly.
+    pub leaves: u32,
+    pub mutation: Option<Mutation>,
+}
+
+impl SimParameters {
+    pub fn new(seed: u64) -> SimParameters {
+        SimParameters {
+            seed,
+            nodes: 2 + seed as usize % 4,
+            processes: 4,
+            locks_each: 2,
+            resources: 6,
+            asks: 1200,
+            ..SimParameters::default()
+        }
+    }
+
+    /// Returns whether the plan has no failures or departures.
+    pub fn is_calm(&self) -> bool {
+        self.crashes + self.cuts + self.pauses + self.flaps + self.leaves == 0
+    }
+
+    /// Returns whether users make requests without optional flags.
+    pub fn is_plain(&self) -> bool {
+        self.deadlocks || self.modes == Modes::Exclusive
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// The nodes form the cluster.
+    Begin,
+    /// Users make requests, and failures are injected.
+    Busy,
+    /// Users are idle.
+    Still,
+    /// Users release their locks.
+    Drain,
+}
+
+#[derive(Debug)]
+pub enum SimEvent {
+    Beat,
+    Hear(usize, u64),
+    Word(usize, u64, Vec<u8>),
+    Frame(usize, usize, u64),
+    Late(usize, usize, Vec<u8>),
+    Notice(usize, usize, u64),
+    Connect(usize, usize),
+    User(usize, usize, u64),
+    GiveWay(usize, u64, LockId),
+    Join(usize, u64),
+    Declare(usize, u64),
+    Fence(usize, u64),
+    Part(usize, u64),
+    Crash,
+    Start(usize),
+    Cut,
+    Heal(usize),
+    Pause,
+    Resume(usize, u64),
+    Flap,
+    Leave,
+}
+
+pub struct Node {
+    pub machine: Option<Lockspace>,
+    /// The incarnation, which counts the node's starts.
+    pub life: u64,
+    pub is_cut: bool,
+    pub is_paused: bool,
+    /// The node is leaving, so its users make no more requests.
+    pub is_leaving: bool,
+    /// When the node's lease expires.
+    pub lease: Mono,
+    /// When the node last became unreachable. `back` is when it last returned.
+    pub gone: Mono,
+    pub back: Mono,
+    /// When the node's latest broadcast will be ordered.
+    pub words: Mono,
+}
+
+pub struct World {
+    pub plan: SimParameters,
+    pub phase: Phase,
+    pub time: Timeline<SimEvent>,
+    pub random: SeededRandom,
+    pub nodes: Vec<Node>,
+    pub cluster: Cluster,
+    pub wires: SimNetwork,
+    pub users: Users,
+    pub lies: Option<Mutation>,
+    pub trace: Trace,
+}
+
+pub fn us(n: u64) -> Duration {
+    Duration::from_micros(n)
+}
+
+pub fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+macro_rules! say {
+    ($self:ident, $($what:tt)*) => { $self.trace.say($self.time.now(), format_args!($($what)*)) };
+}
+pub(crate) use say;
+
+/// Runs a simulation to completion and returns the hash of its trace.
+pub fn run(plan: SimParameters) -> u64 {
+    let mut world = World::new(plan);
+    world.live();
+    world.trace.hash()
+}
+
+impl World {
+    pub fn new(plan: SimParameters) -> World {
+        let node = |_| Node {
+            machine: None,
+            life: 0,
+            is_cut: false,
+            is_paused: false,
+            is_leaving: false,
+            lease: Mono::ZERO,
+            gone: Mono::ZERO,
+            back: Mono::ZERO,
+            words: Mono::ZERO,
+        };
+        World {
+            plan,
+            phase: Phase::Begin,
+            time: Timeline::starting(Mono::from_nanos(1_000_000_000)),
+            random: SeededRandom::new(plan.seed),
+            nodes: (0..plan.nodes).map(node).collect(),
+            cluster: Cluster::new(plan.nodes),
+            wires: SimNetwork::default(),
+            users: Users::default(),
+            lies: None,
+            trace: Trace::as_asked(),
+        }
+    }
+
+    fn live(&mut self) {
+        self.time.after(ms(1), SimEvent::Beat);
+        for node in 0..self.plan.nodes {
+            self.start(node);
+        }
+        self.run_for(ms(500));
+        (self.phase, self.lies) = (Phase::Busy, self.plan.mutation);
+        self.plan_accidents();
+        let asks = self.plan.asks;
+        let is_over = |w: &World| w.users.asked >= asks && w.is_whole();
+        self.run_until(Duration::from_secs(100), is_over);
+        // If a mutation is active, leave the failure to a more specific check.
+        Invariant::AtRest
+            .demand(is_over(self) || self.lies.is_some(), || "the busy time never ends".to_owned());
+        self.phase = Phase::Still;
+        self.run_for(Duration::from_secs(3));
+        self.run_until(Duration::from_secs(1), World::is_still);
+        self.look_at_members();
+        self.look_at_copies();
+        self.look_at_waits();
+        self.phase = Phase::Drain;
+        self.run_until(Duration::from_secs(60), |w| w.users.locks.is_empty());
+        self.look_at_rest();
+        self.run_for(Duration::from_secs(25));
+        for (n, node) in self.nodes.iter().enumerate() {
+            let counts = node.machine.as_ref().map(Lockspace::counts);
+            let is_empty = counts.is_none_or(|counts| counts == (0, 0, 0));
+            Invariant::NoLeak.demand(is_empty, || format!("{n} still has {counts:?}"));
+        }
+    }
+
+    fn plan_accidents(&mut self) {
+        let plan = self.plan;
+        let all: [(u32, fn() -> SimEvent); 5] = [
+            (plan.crashes, || SimEvent::Crash),
+            (plan.cuts, || SimEvent::Cut),
+            (plan.pauses, || SimEvent::Pause),
+            (plan.flaps, || SimEvent::Flap),
+            (plan.leaves, || SimEvent::Leave),
+        ];
+        for (count, event) in all {
+            for _ in 0..count {
+                let at = self.random.time(ms(1), ms(2000));
+                self.time.after(at, event());
+            }
+        }
+    }
+
+    /// Returns whether all nodes are members and no failure is scheduled.
+    fn is_whole(&self) -> bool {
+        let accident = |event: &SimEvent| {
+            use SimEvent::*;
+            matches!(event, Crash | Start(_) | Cut | Heal(_) | Pause | Resume(..) | Flap | Leave | Part(..))
+        };
+        self.cluster.group.len() == self.nodes.len()
+            && !(0..self.nodes.len()).any(|node| self.is_away(node) || self.nodes[node].is_leaving)
+            && !self.time.planned().any(accident)
+    }
+
+    /// Returns whether no message is in flight.
+    fn is_still(&self) -> bool {
+        !self
+            .time
+            .planned()
+            .any(|e| matches!(e, SimEvent::Hear(..) | SimEvent::Word(..) | SimEvent::Frame(..)))
+    }
+
+    fn run_for(&mut self, time: Duration) {
+        self.run_until(time, |_| false);
+    }
+
+    fn run_until(&mut self, most: Duration, is_over: impl Fn(&World) -> bool) {
+        let end = self.time.now() + most;
+        while !is_over(self) {
+            let on = self.nodes.iter().filter(|n| !n.is_paused).filter_map(|n| n.machine.as_ref());
+            let skips = self.does(Mutation::SkipTicks);
+            let due = on.map(Lockspace::next_deadline).min().filter(|_| !skips).unwrap_or(Mono::NEVER);
+            match self.time.next(due, end) {
+                TimelineStep::Event(event) => self.happen(event),
+                TimelineStep::Deadline => {
+                    for node in
+                        (0..self.nodes.len()).filter(|n| !self.nodes[*n].is_paused).collect::<Vec<_>>()
+                    {
+                        self.call(node, |machine, now| machine.tick(now));
+                    }
+                }
+                TimelineStep::Over => return,
+            }
+        }
+    }
+
+    /// Calls a node's state machine and dispatches its output.
+    pub fn call(&mut self, node: usize, f: impl FnOnce(&mut Lockspace, Mono)) {
+        let now = self.time.now();
+        let Some(machine) = &mut self.nodes[node].machine else { return };
+        f(machine, now);
+        self.drain(node);
+    }
+
+    fn happen(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Beat => self.beat(),
+            SimEvent::Hear(node, life) => self.hear(node, life),
+            SimEvent::Word(node, life, word) => self.hear_word(node, life, word),
+            SimEvent::Frame(from, to, number) => self.arrive(from, to, number),
+            SimEvent::Late(from, to, frame) => self.arrive_late(from, to, frame),
+            SimEvent::Notice(node, peer, number) => self.notice(node, peer, number),
+            SimEvent::Connect(a, b) => self.connect(a, b),
+            SimEvent::User(node, process, life) => self.turn(node, process, life),
+            SimEvent::GiveWay(node, life, lock) => self.give_way(node, life, lock),
+            SimEvent::Join(node, life) if self.nodes[node].life == life => self.join(node),
+            SimEvent::Join(..) => {}
+            SimEvent::Declare(node, life) => self.declare(node, life),
+            SimEvent::Fence(node, life) => self.fence(node, life),
+            SimEvent::Part(node, life) => self.part(node, life),
+            SimEvent::Start(node) => self.start(node),
+            SimEvent::Flap => self.flap(),
+            SimEvent::Heal(node) => {
+                say!(self, "{node} is connected again");
+                self.nodes[node].is_cut = false;
+                self.nodes[node].back = self.time.now();
+                self.come_back(node);
+            }
+            SimEvent::Resume(node, life) if self.nodes[node].life == life => {
+                say!(self, "{node} goes on");
+                self.nodes[node].is_paused = false;
+                self.nodes[node].back = self.time.now();
+                self.come_back(node);
+            }
+            SimEvent::Resume(..) => {}
+            SimEvent::Crash | SimEvent::Cut | SimEvent::Pause | SimEvent::Leave => self.accident(&event),
+        }
+    }
+
+    fn accident(&mut self, event: &SimEvent) {
+        let is_member = |node: &usize| {
+            self.cluster.group.get(node).is_some_and(|life| life.incarnation.0 == self.nodes[*node].life)
+        };
+        let well = |node: &usize| !self.is_away(*node) && is_member(node);
+        let all: Vec<usize> = (0..self.nodes.len()).filter(well).collect();
+        if all.is_empty() {
+            return;
+        }
+        let node = self.random.pick(&all);
+        self.trace.note(self.time.now(), "accident", &[node as u64]);
+        say!(self, "{node}: {event:?}");
+        match event {
+            SimEvent::Crash => self.turn_off(node),
+            SimEvent::Cut => {
+                self.nodes[node].is_cut = true;
+                self.miss(node);
+                let after = self.random.time(ms(10), ms(3000));
+                self.time.after(after, SimEvent::Heal(node));
+                for other in (0..self.nodes.len()).filter(|other| *other != node).collect::<Vec<_>>() {
+                    if self.random.one_in(2) {
+                        self.break_wire(node, other);
+                    }
+                }
+            }
+            SimEvent::Pause => {
+                self.nodes[node].is_paused = true;
+                self.miss(node);
+                let after = self.random.time(ms(10), ms(2000));
+                self.time.after(after, SimEvent::Resume(node, self.nodes[node].life));
+            }
+            _ => {
+                let life = self.nodes[node].life;
+                let own = |o: &crate::users::UserLock| (o.node, o.life) == (node, life);
+                let tokens: Vec<u64> =
+                    self.users.locks.iter().filter(|(_, o)| own(o)).map(|(token, _)| *token).collect();
+                for token in tokens {
+                    self.unlock(node, token, plinth_ha_dlm::Flags::FORCEUNLOCK);
+                }
+                self.nodes[node].is_leaving = true;
+                self.call(node, |machine, now| machine.retire(now));
+            }
+        }
+    }
+
+    pub fn turn_off(&mut self, node: usize) {
+        say!(self, "{node} is off");
+        self.nodes[node].machine = None;
+        self.nodes[node].is_paused = false;
+        self.cut_off(node);
+        self.miss(node);
+        let after = self.random.time(ms(10), ms(3000));
+        self.time.after(after, SimEvent::Start(node));
+    }
+
+    fn start(&mut self, node: usize) {
+        let n = &mut self.nodes[node];
+        n.life += 1;
+        (n.lease, n.back, n.is_leaving) = (Mono::ZERO, self.time.now(), false);
+        n.machine = Some(Lockspace::new(LockspaceConfig { me: id(node), id: 1, tail: 0 }));
+        let life = n.life;
+        say!(self, "{node} starts, for the {life}. time");
+        self.time.after(ms(1), SimEvent::Join(node, life));
+        for process in 0..self.plan.processes {
+            let after = self.random.time(ms(10), ms(30));
+            self.time.after(after, SimEvent::User(node, process, life));
+        }
+        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+            self.time.after(us(500), SimEvent::Connect(node, other));
+        }
+    }
+
+    /// Checks that all members agree and that no recovery is in progress.
+    fn look_at_members(&self) {
+        self.look_at_masters();
+        for (n, machine) in self.machines() {
+            let change = machine.change();
+            let over = change.sequence.0 == change.sequence.1 && change.fencing.is_empty();
+            Invariant::Recovered.demand(over && change.members.len() == self.nodes.len(), || {
+                format!("{n}: {change:?}, {:?}", machine.why(self.time.now(), &crate::users::name(0)))
+            });
+        }
+    }
+
+    fn look_at_masters(&self) {
+        let mut masters: BTreeMap<(u64, usize), _> = BTreeMap::new();
+        for (_, machine) in self.machines() {
+            for resource in 0..self.plan.resources as usize {
+                let master = machine.master(&crate::users::name(resource));
+                let known = *masters.entry((machine.epoch(), resource)).or_insert(master);
+                Invariant::OneMaster.demand(known == master, || format!("{resource}: {known} and {master}"));
+            }
+        }
+        let epochs = masters.keys().map(|(epoch, _)| *epoch).collect::<std::collections::BTreeSet<_>>();
+        Invariant::OneMaster.demand(epochs.len() == 1, || format!("they heard different news: {epochs:?}"));
+    }
+
+    fn machines(&self) -> impl Iterator<Item = (usize, &Lockspace)> {
+        self.nodes.iter().enumerate().filter_map(|(n, node)| Some((n, node.machine.as_ref()?)))
+    }
+
+    /// Checks that the master and the holder agree on the state of each lock.
+    fn look_at_copies(&self) {
+        let now = self.time.now();
+        let mut said: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (n, machine) in self.machines() {
+            for (name, lock) in machine.dump(now) {
+                let is_master = machine.master(name.as_bytes()) == id(n);
+                Invariant::Agree
+                    .demand(is_master || lock.node == id(n), || format!("{n} has {name} {lock:?}"));
+                let key = (name.to_string(), lock.node, lock.lock);
+                said.entry(key).or_default().push((is_master, lock.mode, lock.wanted));
+            }
+        }
+        for ((name, node, lock), said) in said {
+            let own_master = said.len() == 1
+                && said[0].0
+                && self.machines().any(|(n, m)| id(n) == node && m.master(name.as_bytes()) == node);
+            let same = said.len() == 2 && (said[0].1, said[0].2) == (said[1].1, said[1].2);
+            Invariant::Agree.demand(own_master || same, || format!("{name} {node} {lock}: {said:?}"));
+        }
+    }
+
+    /// Checks that no request is still waiting after users have released their locks.
+    fn look_at_rest(&self) {
+        let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.under.is_some()) else { return };
+        let Some(under) = own.under else { return };
+        let middle = under.ask == RequestKind::Convert && is_between(own.held, under.mode, under.flags);
+        let holders: Vec<_> = self.users.locks.values().filter(|o| o.resource == own.resource).collect();
+        let untold = holders.iter().any(|o| o.under.is_none() && !o.told);
+        let check = if self.plan.deadlocks {
+            Invariant::Deadlock
+        } else if middle {
+            Invariant::Middle
+        } else if untold {
+            Invariant::Told
+        } else {
+            Invariant::AtRest
+        };
+        let why = |(n, machine): (usize, &Lockspace)| {
+            format!("{n}: {:?}", machine.why(self.time.now(), &crate::users::name(own.resource)))
+        };
+        check.demand(false, || {
+            let all: Vec<String> = self.machines().map(why).collect();
+            format!("{token} waits: {own:?}, beside {holders:?}\n{}", all.join("\n"))
+        });
+    }
+}

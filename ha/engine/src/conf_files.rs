@@ -1,0 +1,124 @@
+//! Handles cluster.conf changes at run time. A dedicated thread resolves names and writes files, one job at a time.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use base::NodeId;
+use ha_node::{Addresses, ConfJobKind, ConfigurationJob, ConfigurationRecord};
+use rustix::fs::{FlockOperation, flock};
+use state::write_durably;
+
+use super::node_addresses::NodeAddresses;
+use super::versioned_file::VersionedFile;
+
+/// The path, below the root, of the record that accompanies cluster.conf.
+pub(super) const RECORD_PATH: &str = "/var/lib/plinth/cluster/configuration";
+/// The file mode. Both cluster.conf and a prepared configuration contain fence device passwords.
+const FILE_MODE: u32 = 0o640;
+/// The maximum number of jobs that can queue behind a slow disk or name server.
+const QUEUED_JOBS_MAX: usize = 64;
+
+/// The paths of cluster.conf and its record.
+#[derive(Clone, Debug)]
+pub(super) struct ConfFiles {
+    pub conf: PathBuf,
+    pub record: PathBuf,
+    /// The local node.
+    pub me: NodeId,
+}
+
+impl ConfFiles {
+    /// Reads the persisted record. An unparsable file is an error, because it may hold the configuration that the other nodes
+    /// use.
+    pub fn read_record(path: &Path) -> io::Result<ConfigurationRecord> {
+        let VersionedFile(record) = state::read(path)?.unwrap_or_default();
+        Ok(record)
+    }
+
+    fn keep(&self, record: &ConfigurationRecord) -> Result<(), String> {
+        state::write_reserved(&self.record, &VersionedFile(record.clone()), FILE_MODE)
+            .map_err(|e| e.to_string())
+    }
+
+    /// Replaces cluster.conf with `text`. The previous file is saved as `cluster.conf.old`, including any `ccs_tool` edits that
+    /// were never applied to the cluster.
+    fn install(&self, text: &str) -> io::Result<()> {
+        let dir = File::open(self.conf.parent().unwrap_or(Path::new("/")))?;
+        flock(&dir, FlockOperation::LockExclusive)?;
+        let before = match std::fs::read(&self.conf) {
+            Ok(before) if before == text.as_bytes() => return Ok(()),
+            Ok(before) => before,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(e) => return Err(e),
+        };
+        if !before.is_empty() {
+            let mut old = self.conf.clone().into_os_string();
+            old.push(".old");
+            write_durably(Path::new(&old), &before, FILE_MODE)?;
+        }
+        write_durably(&self.conf, text.as_bytes(), FILE_MODE)?;
+        super::fence_agents::look_over(text);
+        Ok(())
+    }
+
+    fn work(&self, work: ConfJobKind) -> Result<Addresses, String> {
+        match work {
+            ConfJobKind::Prepare { conf, record, is_new } => {
+                let places = NodeAddresses::find(&conf, Some(self.me));
+                // A configuration that other nodes already use is accepted regardless, and its names are resolved again later.
+                if let Some(problem) = places.problems.first().filter(|_| is_new) {
+                    return Err(problem.to_string());
+                }
+                record.map_or(Ok(()), |record| self.keep(&record))?;
+                Ok(places.addresses)
+            }
+            ConfJobKind::Install { text, record } => {
+                self.install(&text).map_err(|e| format!("{}: {e}", self.conf.display()))?;
+                self.keep(&record).map(|()| Addresses::new())
+            }
+            ConfJobKind::Keep(record) => self.keep(&record).map(|()| Addresses::new()),
+        }
+    }
+
+    /// Starts the thread, which calls `done` after each job.
+    pub fn start(
+        self,
+        done: impl Fn(u64, Result<Addresses, String>) + Send + 'static,
+    ) -> io::Result<SyncSender<ConfigurationJob>> {
+        let (give, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
+        let body = move || jobs.into_iter().for_each(|job| done(job.number, self.work(job.work)));
+        std::thread::Builder::new().name("cluster-conf".into()).spawn(body)?;
+        Ok(give)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_before_stays_and_the_record_is_there_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (conf, record) = (dir.path().join("cluster.conf"), dir.path().join("record"));
+        let files = ConfFiles { conf, record, me: NodeId(1) };
+        let record = || ConfFiles::read_record(&files.record);
+        assert_eq!(record().unwrap(), ConfigurationRecord::default());
+        std::fs::write(&files.conf, "one").unwrap();
+        let kept = ConfigurationRecord { settled: base::Epoch(7), prepared: None };
+        let install =
+            |text: &str| files.work(ConfJobKind::Install { text: text.into(), record: kept.clone() });
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+        for (text, old) in [("two", "one"), ("two", "one"), ("three", "two")] {
+            assert_eq!(install(text), Ok(Addresses::new()));
+            assert_eq!((read("cluster.conf").as_str(), read("cluster.conf.old").as_str()), (text, old));
+        }
+        assert_eq!(record().unwrap(), kept);
+        std::fs::write(&files.record, "{").unwrap();
+        assert!(record().is_err());
+        // The format of the previous release.
+        std::fs::write(&files.record, r#"{"settled":7,"prepared":null}"#).unwrap();
+        assert_eq!(record().unwrap(), kept);
+    }
+}

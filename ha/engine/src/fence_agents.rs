@@ -1,0 +1,360 @@
+//! Runs external fence agents, which read `key=value` lines from standard input (see `ha_conf::agent`). Only exit code 0 within
+//! the timeout counts as success.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, plain};
+use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, Parameters, SCSI_AGENT, agent_name};
+use ha_node::{DeviceAction, FenceRun};
+use service::program::{Program, ProgramOutput};
+
+/// The number of bytes of a failed agent's output that are reported.
+const REPORTED_BYTES_MAX: usize = 1000;
+/// An agent that prints more than this is killed, because its output is held in memory.
+const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The timeout for one agent's metadata, followed by the total timeout for all agents in a file.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+const TOTAL_METADATA_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of bytes of a program that are searched for evidence that it supports the metadata action.
+const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Finds an agent's executable by name or absolute path.
+pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
+    let runs = |path: &Path| {
+        std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
+    };
+    if agent.starts_with('/') {
+        let path = PathBuf::from(agent);
+        return if runs(&path) { Ok(path) } else { Err(format!("there is no program {agent} on this node")) };
+    }
+    let found = AGENT_DIRS.iter().map(|dir| Path::new(dir).join(agent)).find(|path| runs(path));
+    found.ok_or_else(|| {
+        format!(
+            "there is no fence agent {agent} in {} of this node (Debian's package fence-agents has many)",
+            AGENT_DIRS.join(", ")
+        )
+    })
+}
+
+/// Returns the node's key as RHCS's fence_scsi would compute it, because that program cannot ask cman here. The key is in
+/// lowercase without leading zeros, because the program compares it as text with the keys that the disks list.
+fn reservation_key(run: &FenceRun, cluster_id: u16) -> Result<String, String> {
+    let Some(given) = run.parameters.get("key") else {
+        let id = u16::try_from(run.node.0);
+        let id = id.map_err(|_| format!("node {}: an id above 65535 needs a `key` of its own", run.node))?;
+        return Ok(format!("{:x}", u32::from(cluster_id) << 16 | u32::from(id)));
+    };
+    let digits = given.trim().trim_start_matches("0x");
+    let key = u64::from_str_radix(digits, 16).ok().filter(|&key| key != 0);
+    key.map(|key| format!("{key:x}"))
+        .ok_or_else(|| format!("key {given:?}: 1 to 16 hexadecimal digits are right, and not 0"))
+}
+
+/// Whether to skip an `on` action because the fenced node must unfence itself when it returns. This applies if the node is only
+/// cut off from storage and may still be running. For an agent without metadata, `unfences` decides: it says whether the node
+/// unfences with the same device.
+///
+/// If the metadata query does not finish, this fails, because wrongly turning access back on would let a failed node write.
+fn stays_off(run: &FenceRun, unfences: bool) -> Result<bool, String> {
+    if run.verb != DeviceAction::On || run.node == run.by.node {
+        return Ok(false);
+    }
+    Ok(match ask(&run.parameters, run.limit)? {
+        AgentProbe::Told(agent) => agent.cuts_off(),
+        AgentProbe::Silent => unfences,
+        AgentProbe::Missing(_) => false,
+    })
+}
+
+/// Fails if the victim must be powered off but this agent only cuts it off. The victim might still be running services that its
+/// peer in a two-node cluster would start.
+fn only_cuts_off(run: &FenceRun, name: &str, unfences: bool) -> Result<(), String> {
+    if !run.power || !matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
+        return Ok(());
+    }
+    let cuts_off = match ask(&run.parameters, run.limit)? {
+        AgentProbe::Told(agent) => agent.is_fabric(),
+        AgentProbe::Silent => unfences,
+        AgentProbe::Missing(why) => return Err(why),
+    };
+    if cuts_off {
+        let agent = agent_name(&run.parameters);
+        return Err(format!(
+            "{agent} only cuts {name} off, which may run: make sure that it is off, then say so: fence_ack_manual {name}"
+        ));
+    }
+    Ok(())
+}
+
+/// Runs a device's agent to completion. `name` is the victim's name, `unfences` says whether the victim also unfences with this
+/// device, and `cluster_id` is cman's cluster ID.
+pub(super) fn run(run: &FenceRun, name: &str, unfences: bool, cluster_id: u16) -> Result<(), String> {
+    if stays_off(run, unfences)? {
+        tracing::info!("{}: {name} stays cut off until it is back", run.device);
+        return Ok(());
+    }
+    only_cuts_off(run, name, unfences)?;
+    let path = program(run.parameters.get("agent").map_or("", String::as_str))?;
+    let action = match run.verb {
+        DeviceAction::Off => FenceAction::Off,
+        DeviceAction::On => FenceAction::On,
+        DeviceAction::Reboot => FenceAction::Reboot,
+        DeviceAction::Status => FenceAction::Status,
+    };
+    let mut parameters = run.parameters.clone();
+    if agent_name(&parameters) == SCSI_AGENT {
+        parameters.insert("key".into(), reservation_key(run, cluster_id)?);
+    }
+    parameters.remove("agent");
+    let text = input(&parameters, action, name).map_err(|e| e.to_string())?;
+    let ended = execute(&path, &[], &text, run.limit)?;
+    let code = ended.status.code();
+    match outcome(action, code) {
+        FenceOutcome::Done => Ok(()),
+        // A status check only needs the device to respond.
+        FenceOutcome::Off if run.verb == DeviceAction::Status => Ok(()),
+        FenceOutcome::Off | FenceOutcome::Failed => {
+            let code = code.map_or_else(|| "was killed".to_owned(), |c| format!("ended with {c}"));
+            let said = last_words(&ended);
+            let said = if said.is_empty() { ", without a word".to_owned() } else { format!(": {said}") };
+            Err(format!("{} {code}{said}", path.display()))
+        }
+    }
+}
+
+/// Runs an agent with `text` on its standard input.
+fn execute(path: &Path, arguments: &[&str], text: &str, limit: Duration) -> Result<ProgramOutput, String> {
+    let program =
+        Program { path, arguments, variables: &[], input: text, limit, output_bytes_max: OUTPUT_BYTES_MAX };
+    program.run().map_err(|e| e.to_string())
+}
+
+fn last_words(ended: &ProgramOutput) -> String {
+    plain(&ended.last(REPORTED_BYTES_MAX))
+}
+
+/// Whether it is safe to ask a program for its metadata. Some home-grown agents ignore their input and fence whenever they run.
+/// Those contain neither the word "metadata" nor an import of the library that all of Debian's agents use.
+fn answers(path: &Path) -> bool {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|f| f.take(PROGRAM_BYTES_MAX).read_to_end(&mut bytes));
+    let has = |word: &[u8]| bytes.windows(word.len()).any(|w| w == word);
+    read.is_ok() && (has(b"metadata") || has(b"import fencing") || has(b"from fencing import"))
+}
+
+/// Queries an agent's metadata. An agent that does not respond counts as having none.
+fn know(parameters: &Parameters, limit: Duration) -> AgentProbe {
+    if limit.is_zero() { AgentProbe::Silent } else { ask(parameters, limit).unwrap_or(AgentProbe::Silent) }
+}
+
+/// Queries an agent's metadata (FenceAgentAPI.md: `-o metadata`, or `action=metadata`). Fails if the agent does not run to
+/// completion.
+fn ask(parameters: &Parameters, limit: Duration) -> Result<AgentProbe, String> {
+    let agent = parameters.get("agent").map_or("", String::as_str);
+    if let Some(metadata) = FenceAgentMetadata::of_built_in(agent) {
+        return Ok(AgentProbe::Told(metadata));
+    }
+    let path = match program(agent) {
+        Ok(path) => path,
+        Err(why) => return Ok(AgentProbe::Missing(why)),
+    };
+    if !answers(&path) {
+        return Ok(AgentProbe::Silent);
+    }
+    let ended = execute(&path, &["-o", "metadata"], "action=metadata\n", limit.min(METADATA_TIMEOUT))?;
+    let text = ended.first(ha_conf::BYTES_MAX);
+    // Any output before the XML comes from the agent's libraries.
+    let told = text
+        .find("<?xml")
+        .or_else(|| text.find("<resource-agent"))
+        .and_then(|at| FenceAgentMetadata::parse(text.get(at..)?).ok());
+    Ok(told.map_or(AgentProbe::Silent, AgentProbe::Told))
+}
+
+/// Queries the metadata of the fence agent called `agent`.
+pub fn describe_agent(agent: &str) -> AgentProbe {
+    know(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_TIMEOUT)
+}
+
+/// Checks that the metadata of `agent`, if it has any, describes a power switch.
+///
+/// # Errors
+/// The agent is a fabric agent, is not installed, or timed out.
+pub fn check_power_switch(agent: &str) -> Result<(), String> {
+    match ask(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_TIMEOUT)? {
+        AgentProbe::Told(told) if told.is_fabric() => {
+            Err(format!("{agent} is a fabric fence agent, so a node that it has fenced may still be running"))
+        }
+        AgentProbe::Told(_) | AgentProbe::Silent => Ok(()),
+        AgentProbe::Missing(why) => Err(why),
+    }
+}
+
+/// Reports the fence devices in a cluster.conf that can never work, according to the agents on this node.
+pub fn check_agents(text: &str) -> Vec<Diagnostic> {
+    let end = Instant::now() + TOTAL_METADATA_TIMEOUT;
+    let mut known: BTreeMap<String, AgentProbe> = BTreeMap::new();
+    ha_conf::check_agents(text, |parameters| {
+        let agent = parameters.get("agent").cloned().unwrap_or_default();
+        let ask = |_: &String| know(parameters, end.saturating_duration_since(Instant::now()));
+        known.entry(agent).or_insert_with_key(ask).clone()
+    })
+}
+
+/// Logs the fence devices in a cluster.conf that can never work. The agents are queried on a separate thread.
+pub(super) fn look_over(text: &str) {
+    let text = text.to_owned();
+    let body = move || {
+        let warnings = ha_conf::read(&text).map(|r| r.warnings).unwrap_or_default();
+        for warning in warnings.into_iter().chain(check_agents(&text)) {
+            tracing::warn!("{}: {warning}", super::CONF_PATH);
+        }
+    };
+    if let Err(e) = std::thread::Builder::new().name("cluster-check".into()).spawn(body) {
+        tracing::error!("no thread looks at the fence agents: {e}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
+
+    use super::*;
+
+    /// A directory of test agents. All cases are in one test, because a newly written program may be busy while another thread
+    /// forks.
+    struct Agents(world::TestDir);
+
+    impl Agents {
+        fn script(&self, text: &str, limit: Duration) -> Result<(Option<i32>, String), String> {
+            let done = execute(&self.0.program("agent", text), &[], "port=7\naction=off\n", limit);
+            done.map(|ended| (ended.status.code(), last_words(&ended)))
+        }
+
+        /// Probes an agent that is configured by its path.
+        fn known(&self, text: &str) -> AgentProbe {
+            let path = self.0.program("fence_case", text).display().to_string();
+            know(&Parameters::from([("agent".to_owned(), path)]), METADATA_TIMEOUT)
+        }
+    }
+
+    #[test]
+    fn agents_are_programs_and_only_an_exit_code_in_time_counts() {
+        let folder = Agents(world::TestDir::new());
+        let long = Duration::from_secs(60);
+        assert_eq!(folder.script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
+        assert_eq!(folder.script("exit 0", long), Ok((Some(0), String::new())));
+        assert_eq!(folder.script("kill -9 $$", long), Ok((None, String::new())));
+        let colours = folder.script("printf '\\033[31mred\\033]0;title\\007\\r\\n\\nend'", long);
+        assert_eq!(colours, Ok((Some(0), "red]0;title; end".into())));
+        let why = folder.script("sleep 600", Duration::from_millis(50)).unwrap_err();
+        assert!(why.contains("no end within"), "{why}");
+        let why = folder.script("exec cat /dev/zero", long).unwrap_err();
+        assert!(why.contains("said more than"), "{why}");
+
+        let says = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
+                    </parameters><actions><action name='metadata'/></actions></resource-agent>\nX";
+        let AgentProbe::Told(told) = folder.known(says) else { panic!("it says what it knows") };
+        assert_eq!((told.name.as_str(), told.parameters.len()), ("fence_case", 1));
+        let mark = folder.0.path("mark");
+        assert_eq!(folder.known(&format!("touch {}", mark.display())), AgentProbe::Silent);
+        assert!(!mark.exists(), "who does not know the question may fence instead of an answer");
+        // Storage switch ports stay off until their node returns and turns them on itself.
+        let port = |actions: &str| {
+            format!(
+                "case \"$1$(cat)\" in *metadata*) echo \"<?xml version='1.0'?><resource-agent name='p'><actions>{actions}\
+                 </actions></resource-agent>\";; *) exit 7;; esac"
+            )
+        };
+        let (off, reboot) = ("<action name='off'/><action name='on'/>", "<action name='reboot'/>");
+        let refused = |text: &str, by: u32, unfences: bool| {
+            let path = folder.0.program("fence_port", text).display().to_string();
+            let order = order(3, by, Parameters::from([("agent".to_owned(), path)]));
+            run(&order, "web3", unfences, 1).is_err()
+        };
+        assert!(!refused(&port(off), 1, false), "it is not asked to turn on what others fenced");
+        assert!(refused(&port(off), 3, true), "the node lets itself in");
+        assert!(refused(&port(&format!("{off}{reboot}")), 1, true), "power comes back");
+        assert!(!refused("exit 7", 1, true) && refused("exit 7", 1, false));
+        // In a two-node cluster, a node that starts alone must know that its peer is powered off.
+        let turned_off = |actions: &str, power: bool| {
+            let text = port(actions).replace("exit 7", "exit 0");
+            let path = folder.0.program("fence_port", &text).display().to_string();
+            let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
+            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", false, 1)
+        };
+        let why = turned_off(off, true).unwrap_err();
+        assert_eq!(
+            why,
+            "fence_port only cuts web3 off, which may run: make sure that it is off, then say so: fence_ack_manual web3"
+        );
+        assert_eq!(turned_off(off, false), Ok(()));
+        assert_eq!(turned_off(&format!("{off}{reboot}"), true), Ok(()));
+        let check =
+            |text: &str| check_power_switch(&folder.0.program("fence_port", text).display().to_string());
+        assert_eq!(check(&port(&format!("{off}{reboot}"))), Ok(()));
+        assert!(check(&port(off)).is_err());
+        assert!(
+            check(&port(off).replace("<?xml version='1.0'?>", "")).is_err(),
+            "the declaration is optional"
+        );
+        assert!(check_power_switch("fence_nobody_has").is_err());
+        let path = folder
+            .0
+            .program("fence_slow", "case \"$*\" in *metadata*) sleep 600;; esac")
+            .display()
+            .to_string();
+        let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
+        slow.limit = Duration::from_millis(100);
+        let why = run(&slow, "web3", false, 1).unwrap_err();
+        assert!(why.contains("no end within"), "it may have to stay off: {why}");
+        assert_eq!(folder.known("echo no metadata"), AgentProbe::Silent);
+        let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);
+        assert!(
+            matches!(know(&missing, METADATA_TIMEOUT), AgentProbe::Missing(why) if why.contains("fence-agents has many"))
+        );
+    }
+
+    /// Builds a request for node `by` to turn on `node`.
+    fn order(node: u32, by: u32, parameters: Parameters) -> FenceRun {
+        let by = NodeIncarnation {
+            cluster: "mycluster".into(),
+            node: NodeId(by),
+            incarnation: Incarnation(1),
+            epoch: Epoch(1),
+        };
+        FenceRun {
+            id: 1,
+            device: "lun".into(),
+            parameters,
+            verb: DeviceAction::On,
+            node: NodeId(node),
+            epoch: Epoch(1),
+            incarnation: None,
+            power: false,
+            limit: METADATA_TIMEOUT,
+            other_keys: Vec::new(),
+            by,
+        }
+    }
+
+    #[test]
+    fn the_key_of_a_node_is_that_of_rhcs() {
+        let run = |node, key: Option<&str>| {
+            order(node, 1, key.map(|key| ("key".to_owned(), key.to_owned())).into_iter().collect())
+        };
+        // cman's cluster ID for "mycluster" is 56756, or 0xddb4.
+        assert_eq!(reservation_key(&run(3, None), 56756), Ok("ddb40003".into()));
+        assert_eq!(reservation_key(&run(3, None), 0xbc), Ok("bc0003".into()), "as disks show it");
+        assert_eq!(reservation_key(&run(3, Some("0x00AB1")), 1), Ok("ab1".into()));
+        assert!(
+            reservation_key(&run(3, Some("0")), 1).is_err()
+                && reservation_key(&run(70_000, None), 1).is_err()
+        );
+    }
+}

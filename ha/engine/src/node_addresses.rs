@@ -1,0 +1,196 @@
+//! Resolves the nodes' names to addresses, and reports problems with them.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use base::NodeId;
+use ha_conf::ClusterConf;
+use ha_node::Addresses;
+
+use super::resolver;
+
+/// Corosync's port.
+const PORT: u16 = 5405;
+/// The total timeout for resolving all names.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a node cannot be reached by its name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressProblem {
+    /// The name does not resolve.
+    #[error("node {name}: {why}; its name has to be in /etc/hosts or the DNS, or be an address")]
+    Unknown {
+        /// The node that has the name.
+        node: NodeId,
+        /// The host name.
+        name: String,
+        /// The resolver's error message.
+        why: String,
+    },
+    /// The name resolves to a loopback address, although other nodes have external addresses.
+    #[error(
+        "node {name} has the address {address} here, where no other machine reaches it: /etc/hosts has to have the one that the \
+         other nodes know"
+    )]
+    Loopback {
+        /// The node that has the name.
+        node: NodeId,
+        /// The host name.
+        name: String,
+        /// The loopback address.
+        address: IpAddr,
+    },
+}
+
+impl AddressProblem {
+    fn node(&self) -> NodeId {
+        match self {
+            AddressProblem::Unknown { node, .. } | AddressProblem::Loopback { node, .. } => *node,
+        }
+    }
+}
+
+/// The resolved addresses of all nodes, and any problems with them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NodeAddresses {
+    /// Each node's addresses in the order of its names, up to the first name that does not resolve.
+    pub addresses: Addresses,
+    pub problems: Vec<AddressProblem>,
+}
+
+impl NodeAddresses {
+    /// Resolves all names. `me` is the local node, if that is already known.
+    pub fn find(conf: &ClusterConf, me: Option<NodeId>) -> NodeAddresses {
+        let port = conf.cman.port.unwrap_or(PORT);
+        let until = Instant::now() + RESOLVE_TIMEOUT;
+        resolver::ask(conf.nodes.iter().flat_map(all_names));
+        let find = |name: &str| {
+            let all = resolver::find(name, port, until.saturating_duration_since(Instant::now()))?;
+            all.first().copied().ok_or_else(|| "the name has no address".to_owned())
+        };
+        let mut places = NodeAddresses::default();
+        for node in &conf.nodes {
+            let mut addresses = Vec::new();
+            for name in all_names(node) {
+                match find(name) {
+                    Ok(address) => addresses.push(address),
+                    Err(why) => {
+                        places.problems.push(AddressProblem::Unknown {
+                            node: node.id,
+                            name: name.clone(),
+                            why,
+                        });
+                        break;
+                    }
+                }
+            }
+            places.addresses.insert(node.id, addresses);
+        }
+        if let Some(me) = me {
+            places.look_outside(conf, me, facing);
+        }
+        places
+    }
+
+    /// Replaces this node's loopback address with the address that faces the other nodes. Debian's installer maps the host name
+    /// to 127.0.1.1, which can neither reach other hosts nor be reached by them.
+    fn look_outside(
+        &mut self,
+        conf: &ClusterConf,
+        me: NodeId,
+        facing: impl Fn(SocketAddr) -> Option<IpAddr>,
+    ) {
+        let is_outside = |a: &SocketAddr| !a.ip().is_loopback();
+        for node in &conf.nodes {
+            let all = self.addresses.get(&node.id).cloned().unwrap_or_default();
+            for (path, (address, name)) in all.iter().zip(all_names(node)).enumerate() {
+                let others = || self.addresses.iter().filter(|(id, _)| **id != node.id).map(|(_, all)| all);
+                let peer = others().filter_map(|all| all.get(path)).copied().find(is_outside);
+                let Some(peer) = peer.filter(|_| !is_outside(address)) else { continue };
+                let taken = |ip: &IpAddr| others().flatten().any(|a| a.ip() == *ip);
+                let own = facing(peer).filter(|ip| node.id == me && !ip.is_loopback() && !taken(ip));
+                let ip = address.ip();
+                let Some(all) = self.addresses.get_mut(&node.id) else { continue };
+                if let Some(own) = own {
+                    tracing::warn!(
+                        "{name} is {ip} in /etc/hosts; {own} is taken, which faces the other nodes"
+                    );
+                    all[path].set_ip(own);
+                } else {
+                    all.truncate(path);
+                    self.problems.push(AddressProblem::Loopback {
+                        node: node.id,
+                        name: name.clone(),
+                        address: ip,
+                    });
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns the reason why this node cannot listen at the address that the others expect.
+    pub fn own_problem(&self, me: NodeId) -> Option<&AddressProblem> {
+        self.problems.iter().find(|p| p.node() == me)
+    }
+
+    /// Returns the node whose addresses are all local to this host, if there is exactly one.
+    pub fn only_here(&self) -> Option<NodeId> {
+        let ours = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
+        let mut here = self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(ours));
+        here.next().filter(|_| here.next().is_none()).map(|(&id, _)| id)
+    }
+}
+
+fn all_names(node: &ha_conf::ClusterNode) -> impl Iterator<Item = &String> {
+    std::iter::once(&node.name).chain(&node.alternatives)
+}
+
+/// Returns this host's source address for the route to `peer`. Sends nothing.
+fn facing(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    socket.local_addr().ok().map(|a| a.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn conf(names: &[&str]) -> ClusterConf {
+        let nodes = (1..).zip(names).map(|(id, name)| ha_conf::ClusterNode::new(id, name)).collect();
+        ClusterConf { name: "mycluster".into(), nodes, ..ClusterConf::default() }
+    }
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn places(conf: &ClusterConf, facing: &str) -> NodeAddresses {
+        let mut places = NodeAddresses::find(conf, None);
+        places.look_outside(conf, NodeId(1), |_| Some(ip(facing)));
+        places
+    }
+
+    #[test]
+    fn an_address_that_nobody_else_reaches_is_replaced_or_told() {
+        let conf = conf(&["127.0.1.1", "192.168.7.2", "192.168.7.3"]);
+        let found = places(&conf, "192.168.7.1");
+        assert_eq!((found.addresses[&NodeId(1)][0].ip(), found.problems.len()), (ip("192.168.7.1"), 0));
+        for no_use in ["192.168.7.2", "127.0.0.1"] {
+            let found = places(&conf, no_use);
+            let told = found.own_problem(NodeId(1)).unwrap().to_string();
+            assert!(found.addresses[&NodeId(1)].is_empty() && told.contains("127.0.1.1"), "{told}");
+        }
+    }
+
+    #[test]
+    fn another_node_on_this_machine_is_told_where_not_all_are_here() {
+        let found = places(&conf(&["192.168.7.1", "127.0.1.1"]), "192.168.7.1");
+        assert!(found.own_problem(NodeId(1)).is_none() && found.own_problem(NodeId(2)).is_some());
+        let all = ["127.0.0.1", "127.0.0.2"];
+        assert!(places(&conf(&all), "127.0.0.1").problems.is_empty(), "a cluster on one machine");
+    }
+}

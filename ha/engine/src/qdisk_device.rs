@@ -1,0 +1,200 @@
+//! Block access to a quorum disk, which is a registry device, a kernel block device or a file.
+
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use base::Root;
+use block::BlockDevice;
+use ha_conf::qdisk::{BlockError, Header, Layout};
+use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
+
+/// The sector size of most devices.
+const SECTOR: u32 = 512;
+
+/// Returns the registry name of the device that this daemon has attached under a device number.
+pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
+
+/// Why a device has no quorum disk header.
+#[derive(Debug, thiserror::Error)]
+pub enum HeaderError {
+    /// The read failed, so the device may still be a quorum disk.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The device holds something else.
+    #[error("{0}")]
+    Invalid(BlockError),
+}
+
+/// The part of a whole disk that a kernel block device covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskExtent {
+    /// The device number of the whole disk.
+    pub disk: u64,
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+impl DiskExtent {
+    /// Returns `None` unless `path` is a block device that sysfs describes.
+    pub fn of(path: &Path) -> Option<DiskExtent> {
+        let number = std::fs::metadata(path).ok().filter(|m| m.file_type().is_block_device())?.rdev();
+        let dir = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        DiskExtent::read(Path::new(&dir))
+    }
+
+    fn read(dir: &Path) -> Option<DiskExtent> {
+        let text = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
+        // sysfs counts in units of 512 bytes, whatever the sector size is.
+        let bytes = |name: &str| text(name)?.trim().parse::<u64>().ok()?.checked_mul(512);
+        let (disk, offset) = if dir.join("partition").exists() {
+            (text("../dev")?, bytes("start")?)
+        } else {
+            (text("dev")?, 0)
+        };
+        let (major, minor) = disk.trim().split_once(':')?;
+        let disk = rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?);
+        Some(DiskExtent { disk, offset, bytes: bytes("size")? })
+    }
+}
+
+/// An open quorum disk and its layout. Use it only on the thread that opened it.
+pub struct QuorumDevice {
+    /// The blocking handle to the device.
+    pub blocks: BlockingDevice,
+    /// The sector size in bytes.
+    pub sector: u32,
+    /// The on-disk layout.
+    pub layout: Layout,
+    /// The partition of `blocks` that holds the quorum disk.
+    extent: Option<DiskExtent>,
+}
+
+impl QuorumDevice {
+    /// Opens a block device or a file. A block device bypasses the page cache, because other hosts write to it. With `exclusive`,
+    /// the device must not be in use elsewhere.
+    pub fn open(path: &Path, write: bool, exclusive: bool) -> Result<QuorumDevice, String> {
+        let is_file = std::fs::metadata(path).map_err(|e| format!("{}: {e}", path.display()))?.is_file();
+        let options = |block_bytes| FileOptions {
+            direct: !is_file,
+            sync: write,
+            read_only: !write,
+            block_bytes,
+            exclusive,
+            lends: false,
+        };
+        let (device, sector) = match FileDevice::open(path, options(SECTOR)) {
+            Err(FileError::BlockSize { own, .. }) => (FileDevice::open(path, options(own)), own),
+            opened => (opened, SECTOR),
+        };
+        let device = device.map_err(|e| e.to_string())?;
+        let mut disk = QuorumDevice::of(&path.display().to_string(), Arc::new(device), sector)?;
+        // For a file, use the sector size that it was formatted for.
+        if let Some(own) = disk.header().ok().filter(|_| is_file).and_then(|h| h.sector)
+            && let Some(layout) = Layout::new(own)
+        {
+            (disk.sector, disk.layout) = (own, layout);
+        }
+        Ok(disk)
+    }
+
+    /// Opens the registry device called `name`.
+    pub fn registered(name: &str, device: Arc<dyn BlockDevice>) -> Result<QuorumDevice, String> {
+        let sector = device.geometry().logical_block_bytes;
+        QuorumDevice::of(name, device, sector)
+    }
+
+    fn of(name: &str, device: Arc<dyn BlockDevice>, sector: u32) -> Result<QuorumDevice, String> {
+        let blocks = BlockingDevice::open(device).map_err(|e| format!("{name}: {e}"))?;
+        let layout = Layout::new(sector)
+            .ok_or_else(|| format!("{name}: no quorum disk has sectors of {sector} bytes"))?;
+        Ok(QuorumDevice { blocks, sector, layout, extent: None })
+    }
+
+    /// Restricts access to a partition.
+    pub(crate) fn within(self, extent: DiskExtent) -> QuorumDevice {
+        QuorumDevice { extent: Some(extent), ..self }
+    }
+
+    /// Returns the size in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        self.extent.map_or_else(|| self.blocks.geometry().size_bytes, |extent| extent.bytes)
+    }
+
+    /// Translates a range of the quorum disk to an offset on `blocks`.
+    fn locate(&self, offset: u64, bytes: usize) -> Result<u64, String> {
+        match self.extent {
+            None => Ok(offset),
+            Some(extent) if offset.saturating_add(bytes as u64) <= extent.bytes => Ok(extent.offset + offset),
+            Some(_) => Err(format!("offset {offset} is beyond the end of the partition")),
+        }
+    }
+
+    /// Reads whole sectors.
+    pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, String> {
+        let block = self.blocks.read(self.locate(offset, bytes)?, bytes);
+        block.map(|b| b.to_vec()).map_err(|e| format!("read at {offset}: {e}"))
+    }
+
+    /// Writes whole sectors to stable storage.
+    pub fn write(&self, offset: u64, block: &[u8]) -> Result<(), String> {
+        self.blocks
+            .write(self.locate(offset, block.len())?, block, true)
+            .map_err(|e| format!("write at {offset}: {e}"))
+    }
+
+    /// Reads the disk header.
+    pub fn header(&self) -> Result<Header, HeaderError> {
+        let (offset, bytes) = (self.layout.header(), self.layout.sector());
+        if self.size() < offset + bytes as u64 {
+            return Err(HeaderError::Invalid(BlockError::Short));
+        }
+        Header::decode(&self.read(offset, bytes).map_err(HeaderError::Unreadable)?)
+            .map_err(HeaderError::Invalid)
+    }
+}
+
+/// Returns the host's block devices that have no holders, sorted by name. If `root` has no /sys, the host's real root is used.
+pub fn block_devices(root: &Root) -> Vec<PathBuf> {
+    let machine = Root::default();
+    let root = if root.join("/sys").exists() { root } else { &machine };
+    let Ok(entries) = std::fs::read_dir(root.join("/sys/class/block")) else { return Vec::new() };
+    let free =
+        |dir: &Path| std::fs::read_dir(dir.join("holders")).map_or(true, |mut all| all.next().is_none());
+    let mut found: Vec<PathBuf> = entries
+        .flatten()
+        .filter(|e| free(&e.path()))
+        .map(|e| root.join("/dev").join(e.file_name().to_string_lossy().replace('!', "/")))
+        .collect();
+    found.sort();
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_to_a_partition_stays_inside_it() {
+        let folder = world::TestDir::new();
+        for (name, text) in
+            [("dev", "7:3"), ("size", "64"), ("p1/partition", "1"), ("p1/start", "8"), ("p1/size", "2")]
+        {
+            folder.put(&format!("/loop3/{name}"), format!("{text}\n"));
+        }
+        let disk = rustix::fs::makedev(7, 3);
+        assert_eq!(
+            DiskExtent::read(&folder.path("/loop3")),
+            Some(DiskExtent { disk, offset: 0, bytes: 32768 })
+        );
+        let extent = DiskExtent::read(&folder.path("/loop3/p1")).unwrap();
+        assert_eq!(extent, DiskExtent { disk, offset: 4096, bytes: 1024 });
+
+        let path = folder.put("/lun", vec![0; 32768]);
+        let partition = QuorumDevice::open(&path, true, false).unwrap().within(extent);
+        partition.write(512, &[7; 512]).unwrap();
+        assert!(partition.write(1024, &[7; 512]).is_err());
+        assert_eq!(partition.read(512, 512).unwrap(), [7; 512]);
+        assert_eq!(std::fs::read(&path).unwrap().iter().position(|&byte| byte == 7), Some(4608));
+    }
+}

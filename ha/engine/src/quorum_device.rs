@@ -1,0 +1,60 @@
+//! The interface to the quorum device, which is a disk or a witness. A dedicated thread tries to hold the device for this node.
+//!
+//! The cluster thread sends the device the state that it needs. The device replies by queueing work in the node's inbox: `recall`
+//! and `set_device` while it is held, and `remembered` once it has persisted a record.
+
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+
+use base::{Incarnation, NodeId, NodeIncarnation, Root};
+use block::Registry;
+use ha_node::api::QuorumDeviceStatus;
+use ha_node::{ClusterKey, Node};
+use ha_quorum::disk::LocalPartition;
+
+use super::driver::Inbox;
+use super::liveness::Liveness;
+use super::qdisk::QuorumDiskThread;
+use super::qdisk_device::AttachedAs;
+use super::witness::vote::WitnessThread;
+
+/// The cluster thread's handle to a quorum device. Only `stop` may block, and only briefly.
+pub(super) trait QuorumDevice: Send {
+    /// Reports this node's partition and incarnation.
+    fn side(&self, side: LocalPartition, life: NodeIncarnation);
+    /// Asks the device to persist `memory` while this node holds it. The device confirms with `remembered` and the same number. A
+    /// newer request supersedes older ones.
+    fn remember(&self, number: u64, memory: Vec<u8>);
+    /// Reports that `node` is fenced up to `incarnation`. `None` means all its incarnations so far.
+    fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
+    /// Returns the device's status for display.
+    fn status(&self) -> QuorumDeviceStatus;
+    /// Returns the members that have not been writing to the device, although this node can.
+    fn absent_members(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+    /// Prepares for this node to leave. If the others would then have to wait for the device, hands it over to one of them now.
+    /// Drops `done` afterwards.
+    fn give_way(&self, _done: SyncSender<()>) {}
+    /// Releases the device. The node no longer holds it, and continues without it.
+    fn stop(self: Box<Self>);
+}
+
+/// The context that a quorum device is started with.
+pub(super) struct QuorumDeviceContext {
+    pub root: Root,
+    pub key: ClusterKey,
+    pub registry: Arc<Registry>,
+    pub attached_as: AttachedAs,
+    pub liveness: Arc<Liveness>,
+    pub inbox: Arc<Inbox>,
+}
+
+/// Starts the quorum device in the node's configuration, if there is one.
+pub(super) fn start(node: &Node, around: &QuorumDeviceContext) -> Option<Box<dyn QuorumDevice>> {
+    let settings = node.conf().quorumd.as_ref()?;
+    match &settings.witness {
+        Some(server) => Some(Box::new(WitnessThread::start(server, node, around))),
+        None => Some(Box::new(QuorumDiskThread::start(settings, node, around))),
+    }
+}

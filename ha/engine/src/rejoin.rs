@@ -1,0 +1,80 @@
+//! Notifies the storage servers that can fence this node (`fence_plinth`) when it has rejoined the cluster. A server refuses
+//! fenced incarnations forever, but it readmits the initiators that it knows only by name.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use ha_conf::Parameters;
+use ha_node::{DeviceAction, FenceRun, Node};
+
+use super::BuiltInFencer;
+
+/// The agent whose devices are notified.
+const AGENT: &str = "fence_plinth";
+/// The timeout for one storage server.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The initial and the maximum retry delay.
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// The epoch of the incarnation that is being announced. Storing a later epoch ends the retries for earlier ones.
+pub(super) type AnnouncedEpoch = Arc<AtomicU64>;
+
+/// Returns the storage devices that can fence this node, without duplicates.
+fn devices(node: &Node) -> Vec<(String, Parameters)> {
+    let conf = node.conf();
+    let mut all = Vec::new();
+    let own = conf.node(node.me()).into_iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
+    for device in own {
+        let mut parameters = conf.devices.get(&device.name).cloned().unwrap_or_default();
+        parameters.extend(device.parameters.clone());
+        let known = all.iter().any(|(name, _)| *name == device.name);
+        if !known && parameters.get("agent").is_some_and(|a| a == AGENT) {
+            all.push((device.name.clone(), parameters));
+        }
+    }
+    all
+}
+
+/// Notifies each device from its own thread, which retries until it succeeds.
+pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
+    let by = node.life();
+    told.store(by.epoch.0, Ordering::Release);
+    for (device, parameters) in devices(node) {
+        let run = FenceRun {
+            id: 0,
+            device,
+            parameters,
+            verb: DeviceAction::On,
+            node: by.node,
+            epoch: by.epoch,
+            incarnation: Some(by.incarnation),
+            power: false,
+            by: by.clone(),
+            limit: SERVER_TIMEOUT,
+            other_keys: Vec::new(),
+        };
+        let (agent, told) = (Arc::clone(agent), Arc::clone(told));
+        let thread = std::thread::Builder::new().name("fence-back".into());
+        if let Err(e) = thread.spawn(move || persist(&run, &agent, &told)) {
+            tracing::error!("no thread tells the storage that this node is back: {e}");
+        }
+    }
+}
+
+/// Stops the notifications, because the node has left the cluster.
+pub(super) fn forget(told: &AnnouncedEpoch) {
+    told.store(0, Ordering::Release);
+}
+
+fn persist(run: &FenceRun, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
+    let mut pause = RETRY_DELAY_RANGE.0;
+    while told.load(Ordering::Acquire) == run.epoch.0 {
+        let Some(Err(why)) = agent(run, "") else { return };
+        if pause == RETRY_DELAY_RANGE.0 {
+            tracing::warn!("{}: it is not told yet that this node is back: {why}", run.device);
+        }
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(RETRY_DELAY_RANGE.1);
+    }
+}

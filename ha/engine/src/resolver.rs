@@ -1,0 +1,159 @@
+//! Resolves host names. The system resolver may be slow or hang, so each name is resolved on its own thread, and the previous
+//! result is used until a new one arrives.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The maximum number of cached names, which is more than cluster.conf can contain.
+const NAMES_MAX: usize = 1024;
+
+/// The cache entry for a name.
+#[derive(Clone, Debug, Default)]
+struct ResolverEntry {
+    /// The unique number of the lookup that is in flight, if any.
+    asking: Option<u64>,
+    /// The most recent addresses, with port 0.
+    addresses: Vec<SocketAddr>,
+    /// Why the last lookup returned no address.
+    trouble: Option<String>,
+}
+
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+
+/// A resolver with a cache and timeouts.
+pub(crate) struct CachingResolver {
+    ask: Arc<LookupFn>,
+    known: Mutex<(BTreeMap<String, ResolverEntry>, u64)>,
+    answered: Condvar,
+}
+
+/// The instance that uses the system resolver.
+static SYSTEM_RESOLVER: LazyLock<Arc<CachingResolver>> =
+    LazyLock::new(|| CachingResolver::new(|name| Ok((name, 0).to_socket_addrs()?.collect())));
+
+/// Resolves a name, waiting at most `patience`. IPv4 addresses come before IPv6, and loopback addresses come last.
+pub fn find(name: &str, port: u16, patience: Duration) -> Result<Vec<SocketAddr>, String> {
+    let mut all = SYSTEM_RESOLVER.find(name, patience)?;
+    all.iter_mut().for_each(|address| address.set_port(port));
+    Ok(all)
+}
+
+/// Starts concurrent lookups of all these names, so that the following calls to [`find`] do not wait one after another.
+pub(crate) fn ask<'a>(names: impl Iterator<Item = &'a String>) {
+    for name in names.filter(|name| name.parse::<IpAddr>().is_err()) {
+        // Any error recurs when the result is needed.
+        let _ = SYSTEM_RESOLVER.question(name);
+    }
+}
+
+impl CachingResolver {
+    fn new(
+        ask: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+    ) -> Arc<CachingResolver> {
+        Arc::new(CachingResolver { ask: Arc::new(ask), known: Mutex::default(), answered: Condvar::new() })
+    }
+
+    fn known(&self) -> MutexGuard<'_, (BTreeMap<String, ResolverEntry>, u64)> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn find(self: &Arc<Self>, name: &str, patience: Duration) -> Result<Vec<SocketAddr>, String> {
+        if let Ok(address) = name.parse::<IpAddr>() {
+            return Ok(vec![(address, 0).into()]);
+        }
+        let until = Instant::now() + patience;
+        let question = self.question(name)?;
+        let mut known = self.known();
+        loop {
+            let left = until.saturating_duration_since(Instant::now());
+            let now = known.0.get(name).cloned().unwrap_or_default();
+            let waits = now.asking == Some(question);
+            if waits && !left.is_zero() {
+                known = self.answered.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
+                continue;
+            }
+            let silent = || format!("the name service has not answered for {} s", patience.as_secs_f32());
+            let trouble = if waits { Some(silent()) } else { now.trouble };
+            return match trouble {
+                Some(why) if now.addresses.is_empty() => Err(why),
+                _ => Ok(now.addresses),
+            };
+        }
+    }
+
+    /// Starts a lookup unless one is in flight, and returns its number.
+    fn question(self: &Arc<Self>, name: &str) -> Result<u64, String> {
+        let mut known = self.known();
+        if let Some(question) = known.0.get(name).and_then(|k| k.asking) {
+            return Ok(question);
+        }
+        if known.0.len() >= NAMES_MAX && !known.0.contains_key(name) {
+            known.0.retain(|_, k| k.asking.is_some());
+        }
+        known.1 += 1;
+        let question = known.1;
+        let (names, asked) = (Arc::clone(self), name.to_owned());
+        let body = move || names.answer(&asked, (names.ask)(&asked));
+        let thread = std::thread::Builder::new().name("name".into()).spawn(body);
+        thread.map_err(|e| format!("no thread asks the name service: {e}"))?;
+        known.0.entry(name.to_owned()).or_default().asking = Some(question);
+        Ok(question)
+    }
+
+    fn answer(&self, name: &str, answer: io::Result<Vec<SocketAddr>>) {
+        let mut known = self.known();
+        let known = known.0.entry(name.to_owned()).or_default();
+        known.asking = None;
+        known.trouble = match answer {
+            Ok(found) if found.is_empty() => Some("the name has no address".into()),
+            Ok(mut found) => {
+                found.sort_by_key(|a| (a.ip().is_loopback(), a.is_ipv6()));
+                found.dedup();
+                known.addresses = found;
+                None
+            }
+            Err(e) => Some(e.to_string()),
+        };
+        self.answered.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::sync_channel;
+
+    use super::*;
+
+    const SHORT: Duration = Duration::from_millis(10);
+
+    #[test]
+    fn a_silent_name_service_costs_the_patience_and_no_address_that_was_known() {
+        let (tell, told) = sync_channel::<io::Result<Vec<SocketAddr>>>(1);
+        let told = Mutex::new(told);
+        let names = CachingResolver::new(move |name| match name {
+            "web1" => told.lock().unwrap().recv().unwrap(),
+            _ => Err(io::Error::other("no such name")),
+        });
+        let addresses = |all: [&str; 3]| all.map(|text| (text.parse::<IpAddr>().unwrap(), 0).into()).to_vec();
+        assert_eq!(names.find("10.0.0.1", Duration::ZERO).unwrap().len(), 1);
+        assert_eq!(names.find("web2", Duration::from_secs(60)), Err("no such name".into()));
+        let why = names.find("web1", SHORT).unwrap_err();
+        assert!(why.contains("has not answered"), "{why}");
+        let questions = names.known().1;
+        assert!(names.find("web1", SHORT).is_err());
+        assert_eq!(names.known().1, questions, "one at a time");
+
+        tell.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
+        let found = addresses(["10.0.0.1", "fe80::1", "127.0.1.1"]);
+        while names.find("web1", SHORT).is_err() {}
+        assert_eq!(names.find("web1", SHORT), Ok(found.clone()), "nobody answers any more");
+        tell.send(Err(io::Error::other("no such name"))).unwrap();
+        while names.known().0["web1"].trouble.is_none() {
+            std::thread::sleep(SHORT);
+        }
+        assert_eq!(names.find("web1", SHORT), Ok(found), "it was there once");
+    }
+}

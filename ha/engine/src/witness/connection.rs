@@ -1,0 +1,132 @@
+//! A client connection to the witness server.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, TcpStream};
+use std::time::Duration;
+
+use base::Mono;
+use ha_witness::channel::{ChannelCipher, ChannelError, ClusterKeys, FrameBuffer, accept, first};
+use ha_witness::{WitnessReply, WitnessRequest};
+use reactor::SystemEntropy;
+
+/// The timeout from the first packet to the first request.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout between requests, and for the client to read a reply.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of bytes read from one connection before moving to the next.
+const READ_BYTES_MAX: usize = 4096;
+
+/// The server's state for one connection.
+pub(super) struct ClientConnection {
+    pub socket: TcpStream,
+    pub from: IpAddr,
+    /// The time at which the connection is closed unless a request arrives.
+    pub deadline: Mono,
+    /// Whether a request is in progress. Nothing is read until it has finished.
+    pub busy: bool,
+    /// Whether the client has authenticated by sending a request encrypted with this connection's keys.
+    pub proven: bool,
+    frames: FrameBuffer,
+    sealed: Option<(String, ChannelCipher)>,
+    output: Vec<u8>,
+}
+
+/// The result of processing a connection.
+pub(super) enum PollOutcome {
+    /// The connection is waiting for I/O.
+    Waits,
+    /// A request for the named cluster has arrived.
+    Asks(String, WitnessRequest),
+    /// The connection has ended, with the reason if that is worth logging.
+    Over(Option<ChannelError>),
+}
+
+impl ClientConnection {
+    pub fn new(socket: TcpStream, from: IpAddr, now: Mono) -> io::Result<ClientConnection> {
+        socket.set_nonblocking(true)?;
+        socket.set_nodelay(true)?;
+        let deadline = now + HANDSHAKE_TIMEOUT;
+        let (frames, sealed, output) = (FrameBuffer::default(), None, Vec::new());
+        Ok(ClientConnection { socket, from, deadline, busy: false, proven: false, frames, sealed, output })
+    }
+
+    pub fn wants_to_read(&self) -> bool {
+        !self.busy && self.output.is_empty()
+    }
+
+    pub fn wants_to_write(&self) -> bool {
+        !self.output.is_empty()
+    }
+
+    /// Handles a readiness event on the socket.
+    pub fn turn(&mut self, keys: &ClusterKeys) -> PollOutcome {
+        if !self.flush() {
+            return PollOutcome::Over(None);
+        }
+        if !self.wants_to_read() {
+            return PollOutcome::Waits;
+        }
+        let mut piece = [0; READ_BYTES_MAX];
+        match self.socket.read(&mut piece) {
+            Ok(0) => return PollOutcome::Over(None),
+            Ok(n) => self.frames.put(&piece[..n]),
+            Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(_) => return PollOutcome::Over(None),
+        }
+        match self.hear(keys) {
+            Ok(None) => PollOutcome::Waits,
+            Ok(Some((cluster, request))) => {
+                (self.busy, self.proven, self.deadline) = (true, true, Mono::NEVER);
+                PollOutcome::Asks(cluster, request)
+            }
+            Err(fault) => {
+                // The error message is only a hint for administrators, so drop whatever the socket does not accept now.
+                self.output = fault.farewell().unwrap_or_default();
+                self.flush();
+                PollOutcome::Over(Some(fault))
+            }
+        }
+    }
+
+    fn hear(&mut self, keys: &ClusterKeys) -> Result<Option<(String, WitnessRequest)>, ChannelError> {
+        if self.sealed.is_none() {
+            let Some(first) = first(&mut self.frames)? else { return Ok(None) };
+            let (cluster, sealed, answer) = accept(&first, keys, &mut SystemEntropy)?;
+            self.sealed = Some((cluster, sealed));
+            self.output.extend(answer);
+            self.flush();
+        }
+        let Some((cluster, sealed)) = &mut self.sealed else { return Ok(None) };
+        let Some(message) = sealed.open(&mut self.frames)? else { return Ok(None) };
+        // A client must wait for the reply before it sends another request.
+        let request = WitnessRequest::decode(&message)
+            .filter(|_| self.frames.is_empty())
+            .ok_or(ChannelError::Malformed)?;
+        Ok(Some((cluster.clone(), request)))
+    }
+
+    /// Sends the reply to the current request.
+    pub fn answer(&mut self, now: Mono, answer: &WitnessReply) -> PollOutcome {
+        let Some((_, sealed)) = &mut self.sealed else { return PollOutcome::Over(None) };
+        match sealed.seal(&answer.encode()) {
+            Ok(frame) => self.output.extend(frame),
+            Err(fault) => return PollOutcome::Over(Some(fault)),
+        }
+        (self.busy, self.deadline) = (false, now + IDLE_TIMEOUT);
+        if self.flush() { PollOutcome::Waits } else { PollOutcome::Over(None) }
+    }
+
+    /// Sends as much as the socket accepts. Returns false if the connection is broken.
+    fn flush(&mut self) -> bool {
+        while !self.output.is_empty() {
+            match self.socket.write(&self.output) {
+                Ok(0) => return false,
+                Ok(n) => drop(self.output.drain(..n)),
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return true,
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(_) => return false,
+            }
+        }
+        true
+    }
+}

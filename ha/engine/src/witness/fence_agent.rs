@@ -1,0 +1,88 @@
+//! The `fence_plinth` agent, which makes storage servers refuse a node.
+
+use std::time::{Duration, Instant};
+
+use ha_link::ClusterKey;
+use ha_node::{DeviceAction, FenceRun};
+use ha_witness::{INITIATOR_BYTES_MAX, INITIATORS_MAX, IncarnationId, WitnessReply, WitnessRequest};
+
+use super::client::{WitnessClient, WitnessClientError};
+use crate::FenceAgentError;
+
+/// The maximum number of storage servers in one fence device.
+const SERVERS_MAX: usize = 16;
+/// The time that is deducted from the server's timeout, so that its reply can arrive.
+const REPLY_MARGIN: Duration = Duration::from_millis(500);
+/// The timeout for connecting and authenticating.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Splits a comma-separated parameter.
+fn list<'a>(run: &'a FenceRun, name: &str, most: usize) -> Result<Vec<&'a str>, String> {
+    let text = run.parameters.get(name).map_or("", String::as_str);
+    let parts: Vec<&str> = text.split(',').map(str::trim).filter(|p| !p.is_empty()).collect();
+    if parts.len() > most {
+        return Err(format!("{name} names {} of {most} that are possible at most", parts.len()));
+    }
+    Ok(parts)
+}
+
+/// Sends the request to each of the device's storage servers. All of them must confirm.
+///
+/// The servers are contacted in the order of cluster.conf, each after the previous one has confirmed. If two nodes fence each
+/// other concurrently, the first server picks the winner and the loser gets no further, so the remaining servers never refuse
+/// both.
+pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentError> {
+    let until = Instant::now() + run.limit;
+    let servers = list(run, "ipaddr", SERVERS_MAX)?;
+    if servers.is_empty() {
+        let why =
+            "fence_plinth needs ipaddr=\"HOST\": the storage server, or several with commas between them";
+        return Err(why.to_owned().into());
+    }
+    let initiators = list(run, "initiator", INITIATORS_MAX)?;
+    if let Some(name) = initiators.iter().find(|n| n.len() > INITIATOR_BYTES_MAX) {
+        return Err(format!("initiator {name:?} is longer than an iSCSI name may be").into());
+    }
+    for server in servers {
+        ask(run, key, server, &initiators, until)?;
+    }
+    Ok(())
+}
+
+fn ask(
+    run: &FenceRun,
+    key: &ClusterKey,
+    server: &str,
+    initiators: &[&str],
+    until: Instant,
+) -> Result<(), FenceAgentError> {
+    let left = || until.saturating_duration_since(Instant::now());
+    let failed = |e: WitnessClientError| FenceAgentError::Failed(e.to_string());
+    let mut channel = WitnessClient::open(server, &run.by.cluster, key, left().min(CONNECT_TIMEOUT))
+        .map_err(|e| match e {
+            WitnessClientError::Name(..)
+            | WitnessClientError::Unreachable(..)
+            | WitnessClientError::Late(_) => FenceAgentError::Unreachable(e.to_string()),
+            WitnessClientError::Key(_) | WitnessClientError::Broken(..) => failed(e),
+        })?;
+    let limit = left();
+    let request = WitnessRequest::Fence {
+        by: IncarnationId::from(&run.by),
+        verb: run.verb,
+        last: IncarnationId::from(&run.last()),
+        initiators: initiators.iter().map(|&i| i.to_owned()).collect(),
+        limit_ms: limit.saturating_sub(REPLY_MARGIN).as_millis().try_into().unwrap_or(u32::MAX),
+    };
+    match channel.ask(&request, limit).map_err(failed)? {
+        WitnessReply::Done => Ok(()),
+        WitnessReply::Refused(why) if run.verb != DeviceAction::Status => {
+            Err(FenceAgentError::Refused(format!("{server}: {why}")))
+        }
+        WitnessReply::Refused(why) | WitnessReply::Failed(why) => {
+            Err(FenceAgentError::Failed(format!("{server}: {why}")))
+        }
+        WitnessReply::Yours { .. } | WitnessReply::Taken { .. } => {
+            Err(FenceAgentError::Failed(format!("{server} gave an answer to another question")))
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Handles requests from nodes that have authenticated with their cluster's key.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base::{Mono, NodeId, NodeIncarnation, lock};
+use ha_fence::DeviceAction;
+use ha_witness::fenced::FencedIncarnations;
+use ha_witness::lease::VoteLease;
+use ha_witness::{VoteRequest, WitnessReply, WitnessRequest};
+
+use super::vote_files;
+use crate::hurry;
+
+/// The cap on a fence request's timeout, regardless of what the client asks for.
+const FENCE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The interface through which this host's storage refuses nodes. All methods may block, because they are called on worker
+/// threads.
+pub trait Admission: Send + Sync {
+    /// Permanently refuses `last` and all earlier incarnations, as well as the named initiators if they do not identify their
+    /// node. Returns `Ok` only once none of their I/O is in flight.
+    fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String>;
+    /// Readmits the node's initiators, because it has rejoined its cluster as incarnation `back`.
+    fn open(&self, back: &NodeIncarnation) -> Result<(), String>;
+    /// Returns the reason if this incarnation is refused.
+    fn is_closed(&self, life: &NodeIncarnation) -> Option<String>;
+    /// Checks that there is storage on which a node could be fenced.
+    fn check(&self) -> Result<(), String>;
+}
+
+/// The result of handling a request.
+pub(super) enum HandlerResult {
+    Now(WitnessReply),
+    /// Work that may wait for a disk, and so runs on a worker thread.
+    Later(Box<dyn FnOnce() -> WitnessReply + Send>),
+}
+
+/// The request handler for fencing and votes.
+pub(super) struct RequestHandler {
+    admission: Arc<dyn Admission>,
+    fenced: Arc<Mutex<FencedIncarnations>>,
+    votes: Arc<VoteTable>,
+}
+
+impl RequestHandler {
+    pub fn new(admission: Arc<dyn Admission>, state: PathBuf) -> RequestHandler {
+        let votes = VoteTable { dir: state, leases: Mutex::default(), writing: Mutex::default() };
+        RequestHandler { admission, fenced: Arc::default(), votes: Arc::new(votes) }
+    }
+
+    /// Starts serving these clusters, and loads their persisted state.
+    pub fn serve<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
+        self.votes.load(now, clusters);
+    }
+
+    /// Returns the node that holds each cluster's vote.
+    pub fn holders(&self, now: Mono) -> BTreeMap<String, Option<NodeId>> {
+        let leases = lock(&self.votes.leases);
+        leases.iter().map(|(name, l)| (name.clone(), l.as_ref().ok().and_then(|l| l.holder(now)))).collect()
+    }
+
+    pub fn handle(&self, now: Mono, cluster: &str, request: WitnessRequest) -> HandlerResult {
+        match request {
+            WitnessRequest::Fence { by, verb, last, initiators, limit_ms } => {
+                let (admission, fenced) = (Arc::clone(&self.admission), Arc::clone(&self.fenced));
+                let (by, last) = (by.life(cluster), last.life(cluster));
+                let limit = Duration::from_millis(limit_ms.into()).min(FENCE_TIMEOUT_MAX);
+                HandlerResult::Later(Box::new(move || {
+                    fence(&*admission, &fenced, &by, verb, &last, &initiators, limit)
+                }))
+            }
+            WitnessRequest::Vote(claim) => match lock(&self.fenced).refusal(&claim.by.life(cluster)) {
+                Some(why) => HandlerResult::Now(WitnessReply::Refused(why)),
+                None => self.votes.claim(now, cluster, &claim),
+            },
+            WitnessRequest::LetGo { by, number } => HandlerResult::Now(self.votes.with(cluster, |lease| {
+                lease.let_go(now, by, number);
+                WitnessReply::Done
+            })),
+            WitnessRequest::Remember { by, number, memory } => {
+                self.votes.remember(now, cluster, |lease| lease.remember(now, by, number, memory))
+            }
+        }
+    }
+}
+
+fn fence(
+    admission: &dyn Admission,
+    fenced: &Mutex<FencedIncarnations>,
+    by: &NodeIncarnation,
+    verb: DeviceAction,
+    last: &NodeIncarnation,
+    initiators: &[String],
+    limit: Duration,
+) -> WitnessReply {
+    let off = matches!(verb, DeviceAction::Off | DeviceAction::Reboot);
+    let refused = |why: String| WitnessReply::Refused(format!("the storage refuses {by}: {why}"));
+    if let Some(why) = admission.is_closed(by) {
+        return refused(why);
+    }
+    {
+        // Do not block while holding this lock, because vote requests take it too.
+        let mut fenced = lock(fenced);
+        if let Some(why) = fenced.refusal(by) {
+            return refused(why);
+        }
+        if off {
+            fenced.closes(last);
+        }
+    }
+    let result = match verb {
+        DeviceAction::Off | DeviceAction::Reboot => admission.close(last, initiators, limit),
+        DeviceAction::On => admission.open(last),
+        DeviceAction::Status => admission.check(),
+    };
+    if off {
+        lock(fenced).closed(last, result.is_ok());
+    }
+    match (&result, verb) {
+        // Nodes check their devices periodically, and report a failure themselves.
+        (_, DeviceAction::Status) => {}
+        (Ok(()), _) => tracing::info!("{verb:?} of {last} for {by}: done"),
+        (Err(why), _) => tracing::error!("{verb:?} of {last} for {by}: {why}"),
+    }
+    result.map_or_else(WitnessReply::Failed, |()| WitnessReply::Done)
+}
+
+/// The votes of all clusters, and their files.
+struct VoteTable {
+    dir: PathBuf,
+    /// Each cluster's lease, or the reason why it could not be loaded.
+    leases: Mutex<BTreeMap<String, Result<VoteLease, String>>>,
+    /// Held while a file is written.
+    writing: Mutex<()>,
+}
+
+impl VoteTable {
+    fn load<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
+        for name in clusters {
+            // A loaded lease is more current than its file.
+            if matches!(lock(&self.leases).get(name), Some(Ok(_))) {
+                continue;
+            }
+            let lease = vote_files::read(&self.dir, name).map(|kept| VoteLease::new(now, kept));
+            if let Err(why) = &lease {
+                tracing::error!("{why}");
+            }
+            lock(&self.leases).insert(name.clone(), lease);
+        }
+    }
+
+    fn with(&self, cluster: &str, f: impl FnOnce(&mut VoteLease) -> WitnessReply) -> WitnessReply {
+        match lock(&self.leases).get_mut(cluster) {
+            Some(Ok(lease)) => f(lease),
+            Some(Err(why)) => WitnessReply::Failed(why.clone()),
+            None => WitnessReply::Failed(format!("cluster {cluster} is not served here any more")),
+        }
+    }
+
+    fn claim(self: &Arc<Self>, now: Mono, cluster: &str, claim: &VoteRequest) -> HandlerResult {
+        let mut writes = false;
+        let answer = self.with(cluster, |lease| match lease.claim(now, claim) {
+            Ok(first) => {
+                writes = first;
+                // The current holder already has the record.
+                let memory = if claim.holds { Vec::new() } else { lease.kept().memory.clone() };
+                WitnessReply::Yours { memory }
+            }
+            Err(busy) => {
+                let left_ms = busy.left.as_millis().try_into().unwrap_or(u32::MAX);
+                WitnessReply::Taken { by: busy.by, left_ms }
+            }
+        });
+        if writes { self.written(cluster, answer) } else { HandlerResult::Now(answer) }
+    }
+
+    fn remember(
+        self: &Arc<Self>,
+        now: Mono,
+        cluster: &str,
+        is_taken: impl FnOnce(&mut VoteLease) -> bool,
+    ) -> HandlerResult {
+        let answer = self.with(cluster, |lease| {
+            if is_taken(lease) {
+                WitnessReply::Done
+            } else {
+                WitnessReply::Taken { by: lease.holder(now), left_ms: 0 }
+            }
+        });
+        if answer == WitnessReply::Done { self.written(cluster, answer) } else { HandlerResult::Now(answer) }
+    }
+
+    /// Returns work that persists the current state and then replies with `answer`.
+    fn written(self: &Arc<Self>, cluster: &str, answer: WitnessReply) -> HandlerResult {
+        let (votes, cluster) = (Arc::clone(self), cluster.to_owned());
+        HandlerResult::Later(Box::new(move || {
+            hurry();
+            match votes.write(&cluster) {
+                Ok(()) => answer,
+                Err(why) => {
+                    tracing::error!("{why}");
+                    WitnessReply::Failed(why)
+                }
+            }
+        }))
+    }
+
+    fn write(&self, cluster: &str) -> Result<(), String> {
+        let _alone = lock(&self.writing);
+        let kept = match lock(&self.leases).get(cluster) {
+            Some(Ok(lease)) => lease.kept().clone(),
+            _ => return Err(format!("cluster {cluster} is not served here any more")),
+        };
+        let written = vote_files::write(&self.dir, cluster, &kept);
+        written.map_err(|e| format!("{e}: the witness gives no vote before it can write that"))?;
+        if let Some(Ok(lease)) = lock(&self.leases).get_mut(cluster) {
+            lease.stored(&kept);
+        }
+        Ok(())
+    }
+}

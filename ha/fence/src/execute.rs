@@ -1,0 +1,612 @@
+//! The work of the member that fences a victim (its carrier), and of each node that unfences itself.
+
+use std::time::Duration;
+
+use base::{Epoch, Mono, NodeId};
+use ha_conf::FenceDaemon;
+
+use crate::job::{AbandonedRequest, DelayReason, FenceJob, JobStage, PowerOffRequest};
+use crate::plan::{self, MethodPlan};
+use crate::state::{FenceBroadcast, FenceCause, FenceVictim, MemberIncarnation};
+use crate::{Cx, DeviceAction, Fence, FenceOutput, FenceProof, FenceRecord, LoneStartPolicy, MemberStanding};
+
+/// The maximum number of abandoned device requests whose late result is still awaited. The oldest is dropped first.
+const ABANDONED_REQUESTS_MAX: usize = 64;
+/// The maximum length of a device's error message.
+const ERROR_CHARS_MAX: usize = 300;
+
+impl Fence {
+    /// Sends the broadcasts that the lowest eligible member makes on behalf of all.
+    pub(crate) fn lead(&mut self, cx: Cx) {
+        let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return };
+        let able = shared.able(view);
+        if able.first() != Some(&self.me) {
+            return;
+        }
+        let mut words = Vec::new();
+        let here = |id: NodeId, incarnation| {
+            let member = view.member(id).filter(|m| m.standing != MemberStanding::Stale);
+            member.is_some_and(|m| m.incarnation == incarnation)
+        };
+        let told = |id: NodeId, life| {
+            self.flight.iter().any(
+                |w| matches!(w, FenceBroadcast::Lost { lives, .. } if lives.iter().any(|l| (l.0, l.1) == (id, life))),
+            )
+        };
+        let gone =
+            shared.members.iter().filter(|(id, k)| !here(**id, k.life.incarnation) && !told(**id, k.life));
+        let mut lives: Vec<_> =
+            gone.map(|(&id, k)| (id, k.life, self.clean.contains(&(id, k.life)))).collect();
+        lives.extend(self.strangers());
+        if !lives.is_empty() {
+            words.push(FenceBroadcast::Lost { epoch: view.id.epoch, lives, race: self.is_in_race() });
+        }
+        let orphans = shared.victims.iter().filter(|(id, v)| {
+            (**id != self.me || v.back)
+                && !v.carrier.is_some_and(|c| able.contains(&c))
+                && !self.is_proven(**id)
+        });
+        words.extend(orphans.map(|(&node, v)| FenceBroadcast::Begin { node, life: v.life }));
+        let asleep = shared.asleep.iter().filter(|(_, a)| !able.contains(&a.carrier));
+        words.extend(asleep.map(|(&node, _)| FenceBroadcast::Wake(node)));
+        let unseen = shared.victims.iter().filter(|(_, victim)| victim.life.is_none() && !victim.back);
+        let confirmed = unseen.filter_map(|(node, _)| self.confirmed_off.get(node).cloned());
+        words.extend(confirmed.map(|record| FenceBroadcast::Done { life: None, record, wake: None }));
+        if !shared.screened && cx.now >= self.screening() {
+            let missing = self.conf.nodes.iter().map(|n| n.id).filter(|id| !shared.seen.contains(id));
+            let missing = missing.filter(|_| !self.conf.fence_daemon.clean_start || self.alone.is_some());
+            words.push(FenceBroadcast::Unseen(missing.collect()));
+        }
+        for word in words {
+            self.say(word);
+        }
+    }
+
+    /// In a fence race, returns the nodes that were lost before they had sent their hello.
+    fn strangers(&self) -> Vec<(NodeId, MemberIncarnation, bool)> {
+        let (Some(race), Some(shared), Some(view)) = (&self.race, &self.shared, &self.view) else {
+            return Vec::new();
+        };
+        let since = race.since();
+        let left = view.left.iter().filter(|(id, incarnation)| {
+            let known = shared.members.get(id).map(|k| k.life.incarnation);
+            let victim = shared.victims.get(id).and_then(|v| v.life).map(|l| l.incarnation);
+            let latest = known.max(victim).max(self.ended.get(id).copied());
+            latest < Some(*incarnation) && !view.left_cleanly.contains(id)
+        });
+        left.map(|&(id, incarnation)| (id, MemberIncarnation { incarnation, since }, false)).collect()
+    }
+
+    /// Returns the deadline for nodes that were absent at cluster startup to join.
+    fn screening(&self) -> Mono {
+        let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.seen.contains(id));
+        let all_here =
+            self.conf.nodes.iter().all(|n| is_seen(&n.id) || self.confirmed_off.contains_key(&n.id));
+        let delay = self.conf.fence_daemon.post_join_delay;
+        // An operator may want to confirm that a node is off, even though no member will fence it.
+        let waits_for_ever = self.alone.is_some() && delay == FenceDaemon::FOREVER;
+        if all_here || self.conf.fence_daemon.clean_start || waits_for_ever {
+            return self.synced;
+        }
+        self.synced + Duration::from_secs(delay.into())
+    }
+
+    /// Whether this node's broadcast that `node` is fenced is still in flight.
+    fn is_proven(&self, node: NodeId) -> bool {
+        self.flight.iter().any(|w| matches!(w, FenceBroadcast::Done { record, .. } if record.node == node))
+    }
+
+    /// Starts and drops jobs to match the shared state.
+    pub(crate) fn reconcile(&mut self, cx: Cx) {
+        let Some(shared) = &self.shared else { return };
+        let (members, victims, asleep) =
+            (shared.members.clone(), shared.victims.clone(), shared.asleep.clone());
+        let me = self.me;
+        let own = |v: &FenceVictim| v.carrier == Some(me);
+        let left =
+            |node: &NodeId, job: &FenceJob| !victims.contains_key(node) && !job.unfences && job.is_touching();
+        let left: Vec<NodeId> = self.jobs.iter().filter(|(n, job)| left(n, job)).map(|(&n, _)| n).collect();
+        left.into_iter().for_each(|node| self.keep_late(node));
+        let wakes = |node: &NodeId| asleep.get(node).is_some_and(|a| a.carrier == me);
+        let unfences =
+            members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
+        let off = &mut self.off;
+        self.jobs.retain(|node, job| {
+            let wanted = match victims.get(node) {
+                _ if job.unfences => unfences.is_some_and(|known| Some(known.life) == job.life),
+                Some(v) if own(v) && job.proven => !job.undone && v.life <= job.life,
+                Some(v) if own(v) => job.is_touching() || job.back == v.back,
+                Some(_) => false,
+                // Only the steps that power the node on again remain.
+                None if !job.proven && job.is_touching() => job.undo(cx.now),
+                None => job.proven,
+            };
+            let told = !victims.contains_key(node) && !wakes(node);
+            let stays = wanted && !(job.stage == JobStage::Over && told);
+            off.extend(job.leaves_off().filter(|_| !stays).map(|method| (*node, method)));
+            stays
+        });
+        for (&node, victim) in victims.iter().filter(|(_, v)| own(v)) {
+            if !self.jobs.contains_key(&node) && !self.is_proven(node) {
+                self.take_on(cx, node, victim, 0);
+            }
+        }
+        for (&node, left) in asleep.iter().filter(|(node, _)| wakes(node)) {
+            if !self.jobs.contains_key(&node) {
+                self.wake(cx, node, &left.method);
+            }
+        }
+        self.mind_off(cx);
+        // A node does not start using storage while it is only running a fence race.
+        if let Some(known) = unfences.filter(|known| known.synced && !self.is_in_race()) {
+            self.unfence(cx, known.life);
+        }
+    }
+
+    /// Reports the nodes that this node powered off and that nobody is powering on again. The victim may have been fenced in the
+    /// end by a method that does not control power.
+    fn mind_off(&mut self, cx: Cx) {
+        let Some(shared) = &self.shared else { return };
+        let busy = |node: &NodeId| {
+            shared.victims.contains_key(node)
+                || shared.asleep.contains_key(node)
+                || self.jobs.contains_key(node)
+                || self.called(cx, *node).is_some()
+        };
+        let off = self.off.iter().filter(|(node, _)| !busy(node));
+        let word =
+            |(node, method): &(NodeId, String)| FenceBroadcast::Off { node: *node, method: method.clone() };
+        let words: Vec<FenceBroadcast> = off.map(word).collect();
+        words.into_iter().for_each(|word| self.say(word));
+    }
+
+    fn take_on(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
+        let mut ways = plan::fencing(&self.conf, node, victim.back);
+        if let Some(until) = self.called(cx, node).filter(|_| ways.is_empty() && victim.back) {
+            let stage = JobStage::Pause(until, DelayReason::Asked);
+            self.jobs.insert(node, FenceJob::new(victim.life, true, ways, rounds, stage));
+            return;
+        }
+        if ways.is_empty() && victim.back {
+            let by = "it is back without state".to_owned();
+            let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
+            self.say(FenceBroadcast::Done { life: victim.life, record, wake: None });
+            return;
+        }
+        let patience = self.alone.map(|alone| self.patience(alone));
+        if patience.is_some() {
+            // The peer in a two-node cluster may be quorate until it is powered off.
+            let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
+            ways.retain(|way| patience.flatten().is_some() && way.turns_off(unfence));
+        }
+        self.reject_doubtful_keys(&mut ways);
+        let learned = self.learned.get(&node).copied().unwrap_or(cx.now);
+        if let Some(life) = victim.life {
+            self.outwait_unfencing(cx, (node, life), learned, &mut ways);
+        }
+        let post_fail = Duration::from_secs(self.conf.fence_daemon.post_fail_delay.into());
+        let stage = match victim.cause {
+            _ if ways.is_empty() => {
+                let name = self.name(node);
+                let why = match patience {
+                    None => format!("fence {name:?} has no method"),
+                    Some(None) => format!("{name} is not here, and may be running: it is waited for"),
+                    Some(_) => format!("{name} is not here, and has no method that turns it off"),
+                };
+                self.log(format!("{why}: make sure that it is off, then say so: fence_ack_manual {name}"));
+                JobStage::Pause(Mono::NEVER, DelayReason::Manual)
+            }
+            FenceCause::Unseen => match patience {
+                Some(patience) => {
+                    JobStage::Pause(cx.now + patience.unwrap_or_default(), DelayReason::PostJoin)
+                }
+                None => self.wait_for_slower(cx, node, learned, victim.back),
+            },
+            FenceCause::Lost(_) => {
+                let acts = self.acting.get(&node).copied().unwrap_or_default();
+                let begin = acts.max(learned + post_fail);
+                match self.may_come_until(node).filter(|&until| until > begin) {
+                    Some(until) if !victim.back => JobStage::Pause(until, DelayReason::PostJoin),
+                    _ => JobStage::Pause(begin, DelayReason::PostFail),
+                }
+            }
+            FenceCause::Requested(_) => JobStage::Pause(cx.now, DelayReason::PostFail),
+        };
+        if !matches!(victim.cause, FenceCause::Requested(_)) {
+            let stood_still = self.woke.is_some_and(|woke| cx.now.since(woke) < plan::RACE_HEAD_START);
+            // The other node may be turning this one off right now.
+            let is_wanted = self.shared.as_ref().is_some_and(|shared| shared.is_wanted(self.me));
+            let head_start = plan::race(&self.conf, self.me, node, stood_still || is_wanted);
+            for step in ways.iter_mut().filter_map(|w| w.steps.first_mut()) {
+                step.delay += head_start;
+            }
+        }
+        self.jobs.insert(node, FenceJob::new(victim.life, victim.back, ways, rounds, stage));
+    }
+
+    /// Returns how long a node that starts alone waits for its peer in addition to `post_join_delay`.
+    fn patience(&self, alone: LoneStartPolicy) -> Option<Duration> {
+        let daemon = self.conf.fence_daemon;
+        alone.patience.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
+    }
+
+    /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
+    fn wait_for_slower(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
+        let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
+        let Some(&slower) = self.slower.get(&node).filter(|why| waits && since + why.patience() > cx.now)
+        else {
+            return JobStage::Pause(cx.now, DelayReason::PostJoin);
+        };
+        let (name, why, seconds) = (self.name(node), slower.why(), slower.patience().as_secs());
+        self.log(format!(
+            "{name} may only be slower, since {why}: it has {seconds} s more; if it is off, say so: fence_ack_manual {name}"
+        ));
+        JobStage::Pause(since + slower.patience(), DelayReason::PostJoin)
+    }
+
+    /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
+    fn may_come_until(&self, node: NodeId) -> Option<Mono> {
+        let (since, _) = self.awaited.as_ref().filter(|(_, missing)| missing.contains(&node))?;
+        Some(*since + Duration::from_secs(self.conf.fence_daemon.post_join_delay.into()))
+    }
+
+    /// Powers a fenced node on again, if another member left that unfinished or there was no quorum to do it.
+    fn wake(&mut self, cx: Cx, node: NodeId, method: &str) {
+        let way = plan::fencing(&self.conf, node, false).into_iter().find(|w| w.name == method);
+        match way.filter(|w| w.proof < w.steps.len()) {
+            Some(way) => {
+                let mut job = FenceJob::new(None, false, vec![way], 0, JobStage::Ready);
+                (job.step, job.begun) = (job.ways[0].proof, cx.now);
+                (job.proven, job.undone) = (true, true);
+                self.jobs.insert(node, job);
+            }
+            None => {
+                self.off.remove(&(node, method.to_owned()));
+                self.say(FenceBroadcast::Awake(node));
+            }
+        }
+    }
+
+    fn success(&self, cx: Cx, node: NodeId, proof: FenceProof, by: String, took_ms: u64) -> FenceRecord {
+        FenceRecord { node, master: self.me, unix: cx.unix, proof, by, success: true, why: None, took_ms }
+    }
+
+    /// Runs a job's next step, if it is due.
+    pub(crate) fn advance(&mut self, cx: Cx, node: NodeId) {
+        let now = cx.now;
+        // The loop is bounded, because each iteration starts a method, ends a delay, or skips a method that cannot work.
+        while let Some(job) = self.jobs.get_mut(&node) {
+            match job.stage {
+                JobStage::Pause(until, _) if now < until => return,
+                JobStage::Pause(_, DelayReason::Delay | DelayReason::Waking) => job.stage = JobStage::Ready,
+                JobStage::Pause(_, DelayReason::Asked) if !job.ways.is_empty() => job.stage = JobStage::Ready,
+                JobStage::Pause(_, pause @ (DelayReason::PostFail | DelayReason::PostJoin)) => {
+                    job.begun = now;
+                    job.arrive(now);
+                    self.announce(node, pause);
+                }
+                JobStage::Pause(_, DelayReason::Retry | DelayReason::Manual | DelayReason::Asked) => {
+                    let rounds = job.rounds;
+                    self.jobs.remove(&node);
+                    self.reconcile(cx);
+                    if let Some(job) = self.jobs.get_mut(&node) {
+                        job.rounds = rounds;
+                    }
+                }
+                JobStage::Ready => {
+                    let untouched = job.step == 0 && !job.proven;
+                    if untouched && !job.unfences && self.is_proven(node) {
+                        return;
+                    }
+                    let called = self.called(cx, node);
+                    let Some(job) = self.jobs.get_mut(&node) else { return };
+                    let several = job.current().is_some_and(|w| w.proof > 1);
+                    let patience = job.ways.iter().map(MethodPlan::patience).max().unwrap_or_default();
+                    let woken = self.woken.get(&node).map_or(now, |&last| last + patience);
+                    if let Some(until) = called.filter(|_| untouched && !job.unfences) {
+                        job.stage = JobStage::Pause(until, DelayReason::Asked);
+                    } else if untouched && several && !job.unfences && now < woken {
+                        job.stage = JobStage::Pause(woken, DelayReason::Waking);
+                    } else if !(untouched && self.is_returning(node)) {
+                        self.ask(cx, node);
+                    }
+                    return;
+                }
+                JobStage::Over => match job.current().and_then(|w| w.fault.clone()) {
+                    Some(fault) => self.failed(cx, node, &fault),
+                    None if job.unfences => return,
+                    None => {
+                        let asleep = self.shared.as_ref().is_some_and(|s| s.asleep.contains_key(&node));
+                        if asleep {
+                            self.say(FenceBroadcast::Awake(node));
+                        }
+                        return;
+                    }
+                },
+                JobStage::Asked { .. } => return,
+            }
+        }
+    }
+
+    /// Returns the time until which an earlier device request may still power off the node.
+    fn called(&self, cx: Cx, node: NodeId) -> Option<Mono> {
+        self.calls.values().filter(|c| c.node == node && cx.now < c.until).map(|c| c.until).max()
+    }
+
+    /// Whether a victim is back in the view but has not announced its incarnation yet. It is not fenced in the meantime.
+    fn is_returning(&self, node: NodeId) -> bool {
+        let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return true };
+        view.active_members().any(|m| m.id == node) && !shared.is_here(view, node)
+    }
+
+    fn announce(&mut self, node: NodeId, pause: DelayReason) {
+        let name = self.name(node);
+        let Some(victim) = self.shared.as_ref().and_then(|s| s.victims.get(&node)) else { return };
+        let (post_fail, post_join) =
+            (self.conf.fence_daemon.post_fail_delay, self.conf.fence_daemon.post_join_delay);
+        let why = match victim.cause {
+            FenceCause::Requested(by) => format!("{name} is fenced by hand, on {}", self.name(by)),
+            FenceCause::Lost(_) if pause == DelayReason::PostFail => {
+                format!("{name} not a cluster member after {post_fail} sec post_fail_delay")
+            }
+            _ => format!("{name} not a cluster member after {post_join} sec post_join_delay"),
+        };
+        self.log(why);
+        self.log(format!("fencing node {name:?}"));
+    }
+
+    fn ask(&mut self, cx: Cx, node: NodeId) {
+        let victim = self.shared.as_ref().and_then(|s| s.victims.get(&node));
+        let known = self.shared.as_ref().and_then(|s| s.members.get(&node));
+        let life = victim.map(|v| v.life);
+        let present = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
+        let epoch = match (victim, known) {
+            (Some(v), Some(new)) if v.back => Epoch(new.life.since.0.saturating_sub(1)),
+            (None, Some(known)) => known.life.since,
+            _ => present,
+        };
+        let incarnation = match victim {
+            Some(v) => v.life.map(|life| life.incarnation),
+            None => known.map(|k| k.life.incarnation),
+        };
+        let Some(job) = self.jobs.get_mut(&node) else { return };
+        let Some(step) = job.next_step().cloned() else { return };
+        if job.step == 0 {
+            job.life = life.unwrap_or(job.life);
+        }
+        if step.verb == DeviceAction::On && !job.unfences {
+            self.woken.insert(node, cx.now);
+            let method = job.current().map(|way| way.name.clone()).unwrap_or_default();
+            self.off.remove(&(node, method));
+        }
+        self.last_id += 1;
+        let id = self.last_id;
+        let until = cx.now + step.limit;
+        job.stage = JobStage::Asked { id, until };
+        if step.is_blunt() {
+            let wake = job.current().and_then(MethodPlan::wakes);
+            self.calls.insert(id, PowerOffRequest { node, until, wake });
+        }
+        // In these cases the victim may keep its services running, so fabric fencing is not enough.
+        let must_be_off = self.alone.is_some() || self.conf.is_turned_off_before_takeover();
+        let power = must_be_off && matches!(step.verb, DeviceAction::Off | DeviceAction::Reboot);
+        let (device, parameters, verb, limit) = (step.device, step.parameters, step.verb, step.limit);
+        let run = FenceOutput::Run { id, device, parameters, verb, node, epoch, incarnation, power, limit };
+        self.outputs.push_back(run);
+    }
+
+    /// Like a failure in [`Fence::device_done`], for the case that the storage server is unreachable and this node uses no iSCSI
+    /// disk.
+    ///
+    /// If the victim has rejoined, the storage is only asked to discard its old writes that are still in flight. If that storage
+    /// is just the witness of two nodes, no such write can interfere with a takeover, and the victim's return is proof enough, as
+    /// with power fencing.
+    pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, why: String) {
+        let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
+            let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
+            let is_back = job.back && victim.is_some_and(|victim| victim.back && victim.life == job.life);
+            job.waits_for(id) && is_back && plan::is_only_the_witness(&self.conf, &job.ways)
+        };
+        let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.life));
+        if let Some((node, life)) = moot.filter(|_| self.flows() && !self.is_in_race()) {
+            self.jobs.remove(&node);
+            let by = "it is back without state, and the witness is unreachable".to_owned();
+            let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
+            self.say(FenceBroadcast::Done { life, record, wake: None });
+        }
+        self.device_done(cx, id, Err(why));
+    }
+
+    /// Reports the result of an [`FenceOutput::Run`]. Pass `Ok` only if the device reported success. An agent that was killed after a
+    /// timeout has failed.
+    pub fn device_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
+        self.offline_device_done(cx, id, &result);
+        if let Some(call) = self.calls.remove(&id) {
+            if let Some(job) = self.jobs.get_mut(&call.node)
+                && matches!(job.stage, JobStage::Pause(_, DelayReason::Asked))
+            {
+                job.stage = JobStage::Pause(cx.now, DelayReason::Asked);
+            }
+            let goes_on = self.jobs.get(&call.node).is_some_and(|job| job.waits_for(id));
+            if result.is_ok() && !goes_on {
+                self.turned_off(call);
+            }
+        }
+        let late = self.late.remove(&id).filter(|_| result.is_ok());
+        if let Some(late) = &late {
+            self.came_late(cx, late);
+        }
+        let job = self.jobs.iter().find(|(_, j)| matches!(j.stage, JobStage::Asked { id: i, .. } if i == id));
+        let node = job.map(|(&node, _)| node);
+        match (node, result) {
+            (Some(node), Ok(())) => self.succeeded(cx, node),
+            (Some(node), Err(why)) => self.failed(cx, node, &why),
+            (None, result) => self.drilled(cx, id, result),
+        }
+        self.tell_late(cx);
+        self.work(cx);
+    }
+
+    /// Cancels all attempts to power the node on, because an operator has confirmed that it is off and may be working on it.
+    pub(crate) fn leave_off(&mut self, node: NodeId) {
+        self.jobs.remove(&node);
+        self.off.retain(|(off, _)| *off != node);
+        self.calls.values_mut().filter(|c| c.node == node).for_each(|call| call.wake = None);
+        let late = self.late.values_mut().chain(self.proofs.values_mut());
+        late.filter(|l| l.node == node).for_each(|late| late.wake = None);
+    }
+
+    /// Records that a power switch has turned the node off, or may have.
+    fn turned_off(&mut self, call: PowerOffRequest) {
+        self.off.extend(call.wake.map(|method| (call.node, method)));
+    }
+
+    fn tell_late(&mut self, cx: Cx) {
+        for (_, late) in std::mem::take(&mut self.proofs) {
+            self.came_late(cx, &late);
+        }
+    }
+
+    /// Reports a late success, but only once no switch can still power off the node. Otherwise the node could rejoin and be
+    /// admitted before that happens.
+    fn came_late(&mut self, cx: Cx, late: &AbandonedRequest) {
+        if self.called(cx, late.node).is_some() {
+            self.proofs.insert(late.node, late.clone());
+            return;
+        }
+        self.off.extend(late.wake.clone().map(|method| (late.node, method)));
+        let took = u64::try_from(cx.now.since(late.begun).as_millis()).unwrap_or(u64::MAX);
+        let record = self.success(cx, late.node, FenceProof::Devices, format!("{}, late", late.by), took);
+        self.say(FenceBroadcast::Done { life: late.life, record, wake: late.wake.clone() });
+    }
+
+    fn succeeded(&mut self, cx: Cx, node: NodeId) {
+        let by = self.by(node);
+        let Some(job) = self.jobs.get_mut(&node) else { return };
+        if !job.succeed(cx.now) {
+            return;
+        }
+        let unfences = job.unfences;
+        let (life, begun, wake) = (job.life, job.begun, job.current().and_then(MethodPlan::wakes));
+        if unfences {
+            if let Some(life) = life {
+                self.report_unfenced(life);
+            }
+            return;
+        }
+        let took = u64::try_from(cx.now.since(begun).as_millis()).unwrap_or(u64::MAX);
+        let record = self.success(cx, node, FenceProof::Devices, by, took);
+        self.say(FenceBroadcast::Done { life, record, wake });
+    }
+
+    /// Describes the fencing node, and the job's current method and devices.
+    pub(crate) fn by(&self, node: NodeId) -> String {
+        let way = self.jobs.get(&node).and_then(FenceJob::current);
+        way.map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices())).unwrap_or_default()
+    }
+
+    fn failed(&mut self, cx: Cx, node: NodeId, why: &str) {
+        let by = self.by(node);
+        let name = self.name(node);
+        let Some(job) = self.jobs.get_mut(&node) else { return };
+        let device = job.next_step().map(|s| format!("{}: ", s.device)).unwrap_or_default();
+        let why: String = format!("{device}{why}").chars().take(ERROR_CHARS_MAX).collect();
+        if job.proven {
+            // The node is fenced but stays off, which an operator has to investigate.
+            let stays_off = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
+            job.succeed(cx.now);
+            if stays_off {
+                self.log(format!("{name:?} may be without power: it could not be turned on again: {why}"));
+            }
+            return;
+        }
+        let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
+        let (life, unfences) = (job.life, job.unfences);
+        self.off.extend(job.leaves_off().map(|method| (node, method)));
+        job.fail(cx.now);
+        if unfences {
+            self.log(format!("unfence {name:?} failed: {why}"));
+            self.unfencing.error = Some(why);
+            return;
+        }
+        let record = FenceRecord {
+            node,
+            master: self.me,
+            unix: cx.unix,
+            proof: FenceProof::Devices,
+            by,
+            success: false,
+            why: Some(why),
+            took_ms,
+        };
+        self.say(FenceBroadcast::Failed { life, record });
+    }
+
+    /// Times out overdue device requests. A timeout is a failure, whatever the device does later.
+    pub(crate) fn expire(&mut self, cx: Cx) {
+        let over: Vec<u64> =
+            self.calls.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
+        for id in over {
+            if let Some(call) = self.calls.remove(&id) {
+                self.turned_off(call);
+            }
+        }
+        self.tell_late(cx);
+        let late = self
+            .jobs
+            .iter()
+            .filter(|(_, j)| matches!(j.stage, JobStage::Asked { until, .. } if until <= cx.now));
+        for node in late.map(|(&node, _)| node).collect::<Vec<_>>() {
+            self.keep_late(node);
+            let limit = self.jobs.get(&node).and_then(FenceJob::next_step).map_or(0, |s| s.limit.as_secs());
+            self.failed(cx, node, &format!("no answer within {limit} s"));
+        }
+    }
+
+    fn keep_late(&mut self, node: NodeId) {
+        let by = self.by(node);
+        let late = self.jobs.get(&node).and_then(|j| j.awaited(node, by));
+        if let Some((id, late)) = late {
+            self.late.insert(id, late);
+            while self.late.len() > ABANDONED_REQUESTS_MAX {
+                self.late.pop_first();
+            }
+        }
+    }
+
+    /// Abandons the jobs after loss of quorum. The outcome of a running request is unknown until it reports.
+    pub(crate) fn abandon(&mut self, cx: Cx) {
+        for node in self.jobs.keys().copied().collect::<Vec<_>>() {
+            self.keep_late(node);
+        }
+        self.jobs.retain(|_, job| !job.unfences && (job.proven || job.is_touching()));
+        let off = &mut self.off;
+        self.jobs.retain(|node, job| {
+            let goes_on = job.proven || job.undo(cx.now);
+            off.extend(job.leaves_off().filter(|_| !goes_on).map(|method| (*node, method)));
+            goes_on
+        });
+    }
+
+    /// Returns the latest time at which [`Fence::tick`] must be called.
+    pub fn next_deadline(&self) -> Mono {
+        let flows = self.flows();
+        let jobs = self.jobs.values().map(|job| match job.stage {
+            JobStage::Asked { until, .. } => until,
+            JobStage::Pause(until, _) if flows => until,
+            _ => Mono::NEVER,
+        });
+        let screened = self.shared.as_ref().is_none_or(|s| s.screened);
+        let said = self.flight.iter().any(|w| matches!(w, FenceBroadcast::Unseen(_)));
+        let leads = |s: &crate::state::AgreedFenceState| {
+            self.view.as_ref().is_some_and(|v| s.able(v).first() == Some(&self.me))
+        };
+        let screens = flows && !screened && !said && self.shared.as_ref().is_some_and(leads);
+        let screening = if screens { self.screening() } else { Mono::NEVER };
+        let calls = self.calls.values().map(|c| c.until);
+        jobs.chain(calls)
+            .chain([screening, self.drill_deadline(), self.offline.next_deadline()])
+            .min()
+            .unwrap_or(Mono::NEVER)
+    }
+}

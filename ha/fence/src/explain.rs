@@ -1,0 +1,260 @@
+//! Queries and human-readable explanations of the fencing state.
+
+use std::collections::BTreeMap;
+
+use base::{Epoch, Mono, NodeId, NodeIncarnation};
+use ha_conf::fence_agent::plain;
+
+use crate::job::{DelayReason, JobStage};
+use crate::state::{FenceBroadcast, FenceCause, FenceVictim};
+use crate::{Cx, Fence, FenceProof, FenceRecord, VictimStatus, plan};
+
+impl FenceBroadcast {
+    /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain
+    /// anything that a switch returned.
+    pub fn readable(mut self) -> FenceBroadcast {
+        let clean = |record: &mut FenceRecord| {
+            record.by = plain(&record.by);
+            record.why = record.why.as_deref().map(plain);
+        };
+        match &mut self {
+            FenceBroadcast::Failed { record, .. } | FenceBroadcast::Done { record, .. } => clean(record),
+            FenceBroadcast::State { shared, .. } => {
+                shared.history.iter_mut().for_each(clean);
+                shared.victims.values_mut().for_each(|v| v.last = v.last.as_deref().map(plain));
+            }
+            _ => {}
+        }
+        self
+    }
+}
+
+impl Fence {
+    /// Returns the nodes that still have to be fenced.
+    pub fn victims(&self, cx: Cx) -> Vec<VictimStatus> {
+        let victims = self.shared.iter().flat_map(|s| &s.victims);
+        victims
+            .map(|(&node, v)| VictimStatus { node, state: self.state(cx, node, v), attempts: v.failed })
+            .collect()
+    }
+
+    /// Returns the bounded fence history, oldest first.
+    pub fn history(&self) -> Vec<FenceRecord> {
+        self.shared.iter().flat_map(|s| &s.history).chain(self.offline.results.values()).cloned().collect()
+    }
+
+    /// Whether the members know of no node that could still cause damage: every node that was absent at startup or was lost has
+    /// joined or has been fenced.
+    pub fn is_settled(&self) -> bool {
+        self.shared.as_ref().is_some_and(|s| s.screened && s.victims.is_empty())
+    }
+
+    /// Whether `node` has been a member since the cluster started. True while the agreed state is unknown.
+    pub fn has_seen(&self, node: NodeId) -> bool {
+        self.agreed().is_none_or(|(shared, _)| shared.seen.contains(&node))
+    }
+
+    /// Whether the node may be used: it has been unfenced and is not a victim.
+    pub fn is_usable(&self, node: NodeId) -> bool {
+        let usable = |s: &crate::state::AgreedFenceState| {
+            s.members.get(&node).is_some_and(|k| k.usable) && !s.victims.contains_key(&node)
+        };
+        self.shared.as_ref().is_some_and(usable)
+    }
+
+    /// Returns a member's current incarnation, if all members know it and it has not been fenced. This and [`Fence::feared`]
+    /// change only with delivered messages and quorate views, so all members get the same result at the same position in the
+    /// total order.
+    pub fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
+        let (shared, view) = self.agreed()?;
+        let known = shared.members.get(&node).filter(|_| shared.is_here(view, node))?;
+        Some(self.named(node, known.life))
+    }
+
+    /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still cause
+    /// damage.
+    pub fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
+        let Some((shared, view)) = self.agreed() else { return BTreeMap::new() };
+        let lost = shared.members.iter().filter(|(id, known)| known.usable && !shared.is_here(view, **id));
+        let lost = lost.map(|(&id, known)| (id, known.life));
+        let victims = shared.victims.iter().filter_map(|(&id, victim)| Some((id, victim.life?)));
+        let mut feared = BTreeMap::new();
+        for (id, life) in lost.chain(victims) {
+            let last = feared.entry(id).or_insert(life);
+            *last = life.max(*last);
+        }
+        feared.into_iter().map(|(id, life)| (id, self.named(id, life))).collect()
+    }
+
+    /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
+    /// cluster started.
+    pub fn is_begun(&self) -> bool {
+        let begun =
+            |s: &crate::state::AgreedFenceState| s.screened && s.victims.values().all(|v| v.life.is_some());
+        self.shared.as_ref().is_some_and(begun)
+    }
+
+    /// Converts an incarnation to the form that storage uses.
+    fn named(&self, node: NodeId, life: crate::state::MemberIncarnation) -> NodeIncarnation {
+        let crate::state::MemberIncarnation { incarnation, since: epoch } = life;
+        NodeIncarnation { cluster: self.conf.name.clone(), node, incarnation, epoch }
+    }
+
+    /// Returns the epoch at which a known member's incarnation joined, which is the epoch that it presents to storage.
+    pub fn since(&self, node: NodeId) -> Option<Epoch> {
+        Some(self.shared.as_ref()?.members.get(&node)?.life.since)
+    }
+
+    fn state(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
+        let doing = self.doing(cx, node, victim);
+        match &victim.last {
+            Some(last) => format!("{doing}; the last failure: {last}"),
+            None => doing,
+        }
+    }
+
+    fn doing(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
+        let name = self.name(node);
+        if !self.flows() {
+            return "waits for quorum: fencing runs only in a quorate view".into();
+        }
+        if plan::fencing(&self.conf, node, victim.back).is_empty() && !victim.back {
+            return format!(
+                "waits for a person: no method is configured; when it is off, fence_ack_manual {name}"
+            );
+        }
+        let Some(carrier) = victim.carrier else { return "waits for a member to begin".into() };
+        let Some(job) = self.jobs.get(&node) else { return format!("{} fences it", self.name(carrier)) };
+        let left = |until: Mono| until.since(cx.now).as_secs_f32().ceil();
+        match job.stage {
+            JobStage::Pause(until, DelayReason::PostFail) => {
+                format!("may come back by itself for {} s more (post_fail_delay)", left(until))
+            }
+            JobStage::Pause(until, DelayReason::PostJoin) if self.alone.is_some() => {
+                format!("may still come, for {} s more", left(until))
+            }
+            JobStage::Pause(until, DelayReason::PostJoin) if victim.cause == FenceCause::Unseen => {
+                format!("may still come, for {} s more; if it is off, fence_ack_manual {name}", left(until))
+            }
+            JobStage::Pause(until, DelayReason::PostJoin) => {
+                format!("others just came back, and it has {} s more for that (post_join_delay)", left(until))
+            }
+            JobStage::Pause(until, DelayReason::Delay) => {
+                let device = job.next_step().map_or("", |s| &s.device);
+                format!("waits {} s more before {device} is asked (delay)", left(until))
+            }
+            JobStage::Pause(until, DelayReason::Asked) => {
+                format!("waits for the answer of a device that was asked before, {} s at most", left(until))
+            }
+            JobStage::Pause(until, DelayReason::Waking) => {
+                format!("waits {} s: it may still be being turned on after the last time", left(until))
+            }
+            JobStage::Pause(_, DelayReason::Manual) => {
+                format!("waits for a person: when it is off, fence_ack_manual {name}")
+            }
+            JobStage::Pause(until, DelayReason::Retry) => {
+                format!("all methods failed: again in {} s", left(until))
+            }
+            JobStage::Asked { until, .. } => {
+                let device = job.next_step().map_or("", |s| &s.device);
+                format!("waits for {device}, {} s at most: {}", left(until), self.by(node))
+            }
+            JobStage::Ready | JobStage::Over => format!("{} fences it", self.name(carrier)),
+        }
+    }
+
+    /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.
+    pub fn explain(&self, cx: Cx, node: NodeId) -> Vec<String> {
+        let name = self.name(node);
+        let Some(shared) = &self.shared else {
+            return vec![format!(
+                "This node is in no quorate view and does not know whether {name} was fenced."
+            )];
+        };
+        let mut said = Vec::new();
+        let member = shared.members.get(&node);
+        match shared.victims.get(&node) {
+            Some(victim) => {
+                said.push(match victim.cause {
+                    FenceCause::Lost(epoch) => format!(
+                        "{name} was lost without a clean leave (it is missing since epoch {epoch}), and may still write."
+                    ),
+                    FenceCause::Unseen => format!(
+                        "{name} was never seen since the cluster started, and may still run from before."
+                    ),
+                    FenceCause::Requested(by) => format!("Somebody on {} asked for {name} to be fenced.", self.name(by)),
+                });
+                if victim.back {
+                    said.push(
+                        "It is back in another life: only the storage is asked to refuse the old one.".into(),
+                    );
+                }
+                said.push(format!("It is not proven harmless yet: {}.", self.state(cx, node, victim)));
+            }
+            None if member.is_some_and(|k| k.usable) => {
+                said.push(format!("{name} is a member and in use: there is no reason to fence it."));
+            }
+            None if member.is_some() => {
+                said.push(format!("{name} is a member, and waits to be let in by its devices (unfencing)."));
+            }
+            None if !shared.seen.contains(&node) && self.conf.fence_daemon.clean_start => {
+                said.push(format!("{name} was never seen, and is taken to be off (clean_start)."));
+            }
+            None if !shared.seen.contains(&node) && !shared.screened => {
+                let delay = self.conf.fence_daemon.post_join_delay;
+                said.push(format!("{name} was not seen yet; it has {delay} s to come (post_join_delay)."));
+                said.push(format!("If it is off, `fence_ack_manual {name}` ends the wait."));
+            }
+            None => said.push(format!("{name} is not a member, and nothing of it is left to fence.")),
+        }
+        match self.history().iter().rfind(|r| r.node == node) {
+            Some(r) if r.success && r.proof == FenceProof::Returned => {
+                said.push(format!("The last time it was not fenced: {}.", r.by));
+            }
+            Some(r) if r.success => {
+                said.push(format!("It was fenced last by {}, in {} ms.", r.by, r.took_ms));
+            }
+            Some(r) => {
+                let why = r.why.as_deref().unwrap_or("no reason given");
+                said.push(format!("The last attempt, by {}, failed: {why}.", r.by));
+            }
+            None if member.is_none() && !shared.victims.contains_key(&node) => {
+                said.push("It was not fenced: it left cleanly, or never was let in.".into());
+            }
+            None => {}
+        }
+        said
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+    use crate::state::AgreedFenceState;
+
+    /// Switch output also arrives from other members, which may run a release that does not sanitize it.
+    #[test]
+    fn what_others_say_is_readable() {
+        let why = |text: &str| FenceRecord {
+            node: NodeId(2),
+            master: NodeId(3),
+            unix: 1,
+            proof: FenceProof::Devices,
+            by: "web3, power (apc)".into(),
+            success: false,
+            why: Some(text.into()),
+            took_ms: 1,
+        };
+        let (bad, good) = (why("\u{1b}[2Jred\u{7}\nfence web2 success"), why("red; fence web2 success"));
+        let failed = |record| FenceBroadcast::Failed { life: None, record };
+        assert_eq!(FenceBroadcast::decode(&failed(bad.clone()).encode()), Some(failed(good.clone())));
+        let state = |record| {
+            let shared =
+                AgreedFenceState { history: VecDeque::from([record]), ..AgreedFenceState::default() };
+            FenceBroadcast::State { epoch: Epoch(1), to: NodeId(1), shared: Box::new(shared) }
+        };
+        assert_eq!(FenceBroadcast::decode(&state(bad).encode()), Some(state(good)));
+    }
+}

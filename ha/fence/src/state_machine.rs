@@ -1,0 +1,595 @@
+//! The fencing state machine: its inputs, and how a node obtains the shared state. The execution of fencing is in
+//! [`crate::execute`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use base::{Epoch, Incarnation, Mono, NodeId};
+use ha_conf::ClusterConf;
+
+use crate::drill::Drill;
+use crate::job::{AbandonedRequest, FenceJob, PowerOffRequest};
+use crate::offline::OfflineFencing;
+use crate::state::{AgreedFenceState, FenceBroadcast, FenceEffect, Hello, MemberIncarnation};
+use crate::unfence::Unfencing;
+use crate::{
+    Cx, FenceOutput, FenceProof, FenceRecord, FenceRefusal, LoneStartPolicy, MemberStanding, SlowStartReason,
+    View,
+};
+
+/// The maximum number of messages that a joining node buffers until it has the shared state.
+const BACKLOG_MAX: usize = 4096;
+
+/// The join progress of a node that does not have the shared state yet.
+#[derive(Debug, Default)]
+pub(crate) struct JoinProgress {
+    /// Whether this node has sent its hello in this view.
+    said: bool,
+    /// The hellos received in this view.
+    heard: BTreeMap<NodeId, Hello>,
+    /// The messages delivered since this node's own hello.
+    backlog: Option<Vec<(NodeId, FenceBroadcast)>>,
+    /// The nodes that have left uncleanly since this node joined.
+    gone: BTreeSet<(NodeId, Incarnation)>,
+}
+
+/// A fence race, in which this node of a two-node cluster continues alone to fence its peer. Holds the state that both had agreed
+/// on before.
+#[derive(Debug)]
+pub(crate) struct FenceRace {
+    shared: Option<AgreedFenceState>,
+    agreed: Option<View>,
+    /// Messages that were sent before the nodes lost contact, and are delivered when they reconnect.
+    heard: Vec<(NodeId, Vec<u8>)>,
+}
+
+impl FenceRace {
+    /// Returns the epoch of the last view that contained both nodes.
+    pub fn since(&self) -> Epoch {
+        self.agreed.as_ref().map(|view| view.id.epoch).unwrap_or_default()
+    }
+}
+
+/// One node's fencing state machine. See the crate documentation for its invariants.
+#[derive(Debug)]
+pub struct Fence {
+    pub(crate) me: NodeId,
+    pub(crate) conf: ClusterConf,
+    pub(crate) view: Option<View>,
+    /// The last quorate view. Messages belong to it until the next quorate view, regardless of any views in between.
+    agreed: Option<View>,
+    pub(crate) race: Option<FenceRace>,
+    /// Set if the fence race began because this node started alone.
+    pub(crate) alone: Option<LoneStartPolicy>,
+    /// When this node last resumed after a stall.
+    pub(crate) woke: Option<Mono>,
+    /// The last fenced incarnation of each node, for use in a fence race.
+    pub(crate) ended: BTreeMap<NodeId, Incarnation>,
+    /// Whether the view is about to be replaced, so that no new work may start.
+    pub(crate) interrupted: bool,
+    group: BTreeSet<NodeId>,
+    greeting: JoinProgress,
+    /// The state that all members share. `None` until this node has received it.
+    pub(crate) shared: Option<AgreedFenceState>,
+    /// When this node received the shared state.
+    pub(crate) synced: Mono,
+    /// This node's broadcasts that have not been delivered yet.
+    pub(crate) flight: Vec<FenceBroadcast>,
+    /// When this node learned of each victim.
+    pub(crate) learned: BTreeMap<NodeId, Mono>,
+    /// The lease expiry of each lost node, which may not know that it was lost.
+    pub(crate) acting: BTreeMap<NodeId, Mono>,
+    /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
+    /// return too.
+    pub(crate) awaited: Option<(Mono, BTreeSet<NodeId>)>,
+    /// The nodes that may merely be slow if they are missing at cluster startup.
+    pub(crate) slower: BTreeMap<NodeId, SlowStartReason>,
+    /// When each node was last known to be in the process of being powered on.
+    pub(crate) woken: BTreeMap<NodeId, Mono>,
+    /// The members that announced a clean leave.
+    pub(crate) clean: BTreeSet<(NodeId, MemberIncarnation)>,
+    pub(crate) jobs: BTreeMap<NodeId, FenceJob>,
+    pub(crate) late: BTreeMap<u64, AbandonedRequest>,
+    /// The outstanding device requests that may still power off a node.
+    pub(crate) calls: BTreeMap<u64, PowerOffRequest>,
+    /// Late successes of abandoned requests, held back while another request may still power off the node.
+    pub(crate) proofs: BTreeMap<NodeId, AbandonedRequest>,
+    /// The nodes that an abandoned method powered off, or cut one of several supplies of, with the method's name. That method
+    /// powers them on again, regardless of who fences them in the end, or how.
+    pub(crate) off: BTreeSet<(NodeId, String)>,
+    /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
+    pub(crate) confirmed_off: BTreeMap<NodeId, FenceRecord>,
+    pub(crate) unfencing: Unfencing,
+    pub(crate) offline: OfflineFencing,
+    pub(crate) drill: Option<Drill>,
+    pub(crate) last_id: u64,
+    pub(crate) outputs: VecDeque<FenceOutput>,
+}
+
+impl Fence {
+    /// Creates the state machine for a node that has just started. By taking part, the node asserts that nothing of its earlier
+    /// incarnations remains: no service, no mount and no write in flight.
+    pub fn new(_cx: Cx, me: NodeId, conf: &ClusterConf) -> Self {
+        Fence {
+            me,
+            conf: conf.clone(),
+            view: None,
+            agreed: None,
+            race: None,
+            alone: None,
+            woke: None,
+            ended: BTreeMap::new(),
+            interrupted: true,
+            group: BTreeSet::new(),
+            greeting: JoinProgress::default(),
+            shared: None,
+            synced: Mono::ZERO,
+            flight: Vec::new(),
+            learned: BTreeMap::new(),
+            acting: BTreeMap::new(),
+            awaited: None,
+            slower: BTreeMap::new(),
+            woken: BTreeMap::new(),
+            clean: BTreeSet::new(),
+            jobs: BTreeMap::new(),
+            late: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            proofs: BTreeMap::new(),
+            off: BTreeSet::new(),
+            confirmed_off: BTreeMap::new(),
+            unfencing: Unfencing::default(),
+            offline: OfflineFencing::default(),
+            drill: None,
+            last_id: 0,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Reports that the current view is about to be replaced. Running device requests continue, but no new work starts.
+    pub fn interrupted(&mut self, _cx: Cx) {
+        self.interrupted = true;
+    }
+
+    /// Reports that this node has resumed after a stall of at least [`crate::STALL_THRESHOLD`].
+    pub fn stood_still(&mut self, cx: Cx) {
+        self.woke = Some(cx.now);
+    }
+
+    /// Starts a fence race: one of two nodes is alone, and must fence its peer before it may continue. `view` counts as quorate
+    /// for that purpose, and the node's broadcasts reach only itself ([`Fence::said_alone`]). If the nodes reconnect before a
+    /// device has been run, the previous state is restored. `alone` is set if the node has just started and has no state.
+    pub fn race(&mut self, cx: Cx, mut view: View, alone: Option<LoneStartPolicy>) {
+        if alone.is_some() {
+            self.group = BTreeSet::from([self.me]);
+            self.go_on_alone(&mut view);
+        }
+        self.alone = alone;
+        let mut proofs = Vec::new();
+        if self.race.is_none() {
+            self.ended.clear();
+            proofs = self.abandon_broadcasts();
+        }
+        let before =
+            || FenceRace { shared: self.shared.clone(), agreed: self.agreed.clone(), heard: Vec::new() };
+        let race = self.race.take().unwrap_or_else(before);
+        self.race = Some(race);
+        self.enter(cx, view);
+        // A node that had to discard its state has no proofs either.
+        proofs.retain(|proof| self.flight.contains(proof));
+        self.repeat_proofs(&proofs);
+    }
+
+    pub(crate) fn is_in_race(&self) -> bool {
+        self.race.is_some()
+    }
+
+    /// Returns the agreed state and its view. This excludes what the node has learned in a fence race, which it may have to
+    /// discard.
+    pub(crate) fn agreed(&self) -> Option<(&AgreedFenceState, &View)> {
+        let (shared, view) = match &self.race {
+            Some(race) => (&race.shared, &race.agreed),
+            None => (&self.shared, &self.agreed),
+        };
+        shared.as_ref().zip(view.as_ref())
+    }
+
+    /// Marks this node as continuing, so that it keeps the state that it has built since it started alone.
+    fn go_on_alone(&mut self, view: &mut View) {
+        let before = self.alone.take();
+        if let ([own], true) = (&mut view.members[..], before.is_some() && self.shared.is_some()) {
+            own.standing = MemberStanding::Continuing;
+        }
+    }
+
+    /// Reports that a view has been installed.
+    pub fn view(&mut self, cx: Cx, mut view: View) {
+        self.go_on_alone(&mut view);
+        if view.quorate
+            && let Some(race) = self.race.take()
+        {
+            let mut others = view.active_members().filter(|m| m.id != self.me);
+            if others.any(|m| m.standing == MemberStanding::Continuing) {
+                (self.shared, self.agreed) = (race.shared, race.agreed);
+            }
+            for (from, bytes) in race.heard {
+                self.hear(cx, from, &bytes);
+            }
+        }
+        self.enter(cx, view);
+    }
+
+    fn enter(&mut self, cx: Cx, view: View) {
+        let standing = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
+        if standing != MemberStanding::Continuing {
+            self.forget(cx);
+        }
+        self.wait_for_others(cx, &view);
+        let clean = |id: &NodeId| view.left_cleanly.contains(id);
+        if view.quorate {
+            if let Some(shared) = &self.shared {
+                let left = shared.members.iter().filter(|(id, _)| clean(id));
+                self.clean.extend(left.map(|(&id, known)| (id, known.life)));
+            } else {
+                self.greeting.gone.extend(view.left.iter().filter(|(id, _)| !clean(id)));
+            }
+        } else {
+            self.abandon(cx);
+        }
+        if view.quorate || standing != MemberStanding::Continuing {
+            let gone = std::mem::take(&mut self.greeting.gone);
+            self.greeting = JoinProgress { gone, ..JoinProgress::default() };
+        }
+        // A fresh member is not in the group yet, even if an earlier incarnation was. Groups change only with quorate views.
+        if view.quorate && self.race.is_none() {
+            self.group
+                .retain(|&id| view.member(id).is_some_and(|m| m.standing == MemberStanding::Continuing));
+        }
+        self.interrupted = false;
+        if view.quorate {
+            self.agreed = Some(view.clone());
+        }
+        self.view = Some(view);
+        self.work(cx);
+    }
+
+    /// Tracks the former members that are still missing when quorum returns. A healing network does not reconnect all nodes at
+    /// the same moment, and the first ones may already form a quorum.
+    fn wait_for_others(&mut self, cx: Cx, view: &View) {
+        let (Some(before), Some(shared)) = (&self.view, &self.shared) else { return };
+        let came = view.members.iter().any(|m| before.member(m.id).is_none());
+        if view.quorate && !before.quorate && came {
+            self.awaited = Some((cx.now, shared.members.keys().copied().collect()));
+        }
+        if let Some((_, missing)) = &mut self.awaited {
+            missing.retain(|&id| view.member(id).is_none());
+        }
+    }
+
+    /// Reports that a node that is about to be lost was heard recently, and holds a lease until `until`. No device is run against
+    /// it before then.
+    pub fn acts(&mut self, node: NodeId, until: Mono) {
+        self.acting.insert(node, until);
+    }
+
+    /// Extends the wait for `node` if it is missing at cluster startup.
+    pub fn expect(&mut self, node: NodeId, why: SlowStartReason) {
+        self.slower.entry(node).and_modify(|known| *known = why.max(*known)).or_insert(why);
+    }
+
+    /// Reports a change in the members of the group `fence`.
+    pub fn group(&mut self, cx: Cx, members: &[NodeId]) {
+        self.group = members.iter().copied().collect();
+        self.work(cx);
+    }
+
+    /// Discards this node's state, which is no longer valid.
+    fn forget(&mut self, cx: Cx) {
+        if self.shared.take().is_some() {
+            self.greeting.gone.clear();
+        }
+        self.flight.clear();
+        self.confirmed_off.clear();
+        self.learned.clear();
+        self.awaited = None;
+        self.clean.clear();
+        self.abandon(cx);
+        self.late.clear();
+        self.proofs.clear();
+    }
+
+    /// Sends the hello once all members can receive it. A node that is in the view but not yet in the group would miss it.
+    fn greet(&mut self) {
+        let Some(view) = self.view.as_ref().filter(|v| v.quorate && !self.interrupted) else { return };
+        let all = view.active_members().all(|m| self.group.contains(&m.id));
+        let me = view.active_members().find(|m| m.id == self.me);
+        if let (Some(me), true, false, None) = (me, all, self.greeting.said, &self.shared) {
+            let gone = self.greeting.gone.iter().copied().collect();
+            let word = FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, gone };
+            self.greeting.said = true;
+            self.say(word);
+        }
+    }
+
+    /// Broadcasts a message, unless an identical one is in flight.
+    pub(crate) fn say(&mut self, word: FenceBroadcast) {
+        if !self.flight.contains(&word) {
+            self.outputs.push_back(FenceOutput::Broadcast(word.encode()));
+            self.flight.push(word);
+        }
+    }
+
+    /// Delivers a broadcast of the group `fence`, in total order.
+    pub fn delivered(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
+        match &mut self.race {
+            Some(race) => race.heard.push((from, bytes.to_vec())),
+            None => {
+                self.hear(cx, from, bytes);
+                self.work(cx);
+            }
+        }
+    }
+
+    /// Delivers this node's own broadcast during a fence race, when no other node receives it.
+    pub fn said_alone(&mut self, cx: Cx, bytes: &[u8]) {
+        self.hear(cx, self.me, bytes);
+        self.work(cx);
+    }
+
+    fn hear(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
+        let (Some(mut word), Some(view)) = (FenceBroadcast::decode(bytes), self.agreed.clone()) else {
+            self.log(format!("a message of {} is not understood: another version?", self.name(from)));
+            return;
+        };
+        if from == self.me
+            && let Some(n) = self.flight.iter().position(|w| *w == word)
+        {
+            self.flight.remove(n);
+        }
+        if let FenceBroadcast::Lost { race, .. } = &mut word {
+            // The flag is valid only during the race, when no other node receives the message.
+            *race &= self.is_in_race();
+        }
+        if self.shared.is_some() {
+            self.apply(cx, &view, from, word);
+        } else {
+            self.listen(cx, &view, from, word);
+        }
+    }
+
+    /// Applies a message to the shared state, and sends that state to joining nodes.
+    fn apply(&mut self, cx: Cx, view: &View, from: NodeId, word: FenceBroadcast) {
+        let Some(shared) = &mut self.shared else { return };
+        self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
+        let asks = matches!(word, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
+        match &word {
+            FenceBroadcast::Unfenced { life, config_version } => {
+                self.unfencing.report(from, *life, *config_version)
+            }
+            FenceBroadcast::Done { life: None, record, .. }
+                if record.proof == FenceProof::Acknowledged && !shared.screened =>
+            {
+                self.confirmed_off.insert(record.node, record.clone());
+            }
+            _ => {}
+        }
+        let events = shared.apply(view, from, word);
+        let known = shared.members.get(&from).is_some_and(|k| k.synced);
+        if asks && !known && shared.able(view).first() == Some(&self.me) {
+            let shared = Box::new(shared.clone());
+            self.say(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
+        }
+        for event in events {
+            self.happened(cx, event);
+        }
+    }
+
+    /// Handles a message while this node does not have the shared state yet.
+    fn listen(&mut self, cx: Cx, view: &View, from: NodeId, word: FenceBroadcast) {
+        match word {
+            FenceBroadcast::Hello { epoch, incarnation, ref gone } if epoch == view.id.epoch => {
+                let life = MemberIncarnation { incarnation, since: epoch };
+                self.greeting.heard.insert(from, (life, gone.clone()));
+                if from == self.me {
+                    self.greeting.backlog = Some(Vec::new());
+                } else if let Some(backlog) = &mut self.greeting.backlog {
+                    backlog.push((from, word));
+                }
+                // Every member has sent a hello, so none of them has existing state.
+                if view.active_members().all(|m| self.greeting.heard.contains_key(&m.id)) {
+                    let shared = AgreedFenceState::genesis(&self.greeting.heard, epoch);
+                    self.know(cx, shared);
+                }
+            }
+            FenceBroadcast::State { epoch, to, shared } if (epoch, to) == (view.id.epoch, self.me) => {
+                let Some(backlog) = self.greeting.backlog.take() else { return };
+                self.know(cx, *shared);
+                for (from, word) in backlog {
+                    self.apply(cx, view, from, word);
+                }
+                self.apply(cx, view, from, FenceBroadcast::State { epoch, to, shared: Box::default() });
+            }
+            word => {
+                if let Some(backlog) = &mut self.greeting.backlog {
+                    backlog.push((from, word));
+                }
+            }
+        }
+        if self.greeting.backlog.as_ref().is_some_and(|b| b.len() > BACKLOG_MAX) {
+            self.greeting.backlog = None;
+            self.log("nobody answers, and too much is said: waits for the next view".into());
+        }
+    }
+
+    fn know(&mut self, cx: Cx, shared: AgreedFenceState) {
+        self.greeting.gone.clear();
+        self.synced = cx.now;
+        self.learned = shared.victims.keys().map(|&id| (id, cx.now)).collect();
+        for (&node, known) in shared.members.iter().filter(|(_, known)| known.usable) {
+            self.outputs.push_back(FenceOutput::Unfenced {
+                node,
+                incarnation: known.life.incarnation,
+                epoch: known.life.since,
+            });
+        }
+        self.woken = shared.asleep.keys().map(|&id| (id, cx.now)).collect();
+        self.shared = Some(shared);
+    }
+
+    fn happened(&mut self, cx: Cx, event: FenceEffect) {
+        match event {
+            FenceEffect::Victim(node) => {
+                self.learned.insert(node, cx.now);
+            }
+            FenceEffect::Begun(node, by) if by != self.me => {
+                self.log(format!("fencing {:?} deferred to {:?}", self.name(node), self.name(by)));
+            }
+            FenceEffect::Begun(..) => {}
+            FenceEffect::Failed(record) => {
+                self.offline.results.remove(&record.node);
+                let (name, why) = (self.name(record.node), record.why.unwrap_or_default());
+                self.log(format!("fence {name:?} failed: {}: {why}", record.by));
+            }
+            FenceEffect::Fenced(life, record) => {
+                let node = record.node;
+                self.learned.remove(&node);
+                self.confirmed_off.remove(&node);
+                self.offline.results.remove(&node);
+                if record.proof == FenceProof::Acknowledged {
+                    self.leave_off(node);
+                }
+                let name = self.name(node);
+                self.log(match record.proof {
+                    FenceProof::Devices => format!("fence {name:?} success"),
+                    FenceProof::Acknowledged => {
+                        format!("fence {name:?} overridden by administrator intervention: {}", record.by)
+                    }
+                    FenceProof::Returned => format!("averting fence of node {name:?}: {}", record.by),
+                });
+                let (incarnation, epoch) = (life.map(|l| l.incarnation), life.map(|l| l.since));
+                self.ended.extend(incarnation.map(|i| (node, i)));
+                self.outputs.push_back(FenceOutput::Fenced {
+                    node,
+                    incarnation,
+                    epoch: epoch.unwrap_or_default(),
+                });
+                let here = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
+                if node == self.me && !here {
+                    self.outputs.push_back(FenceOutput::Evicted);
+                }
+            }
+            FenceEffect::Unfenced(node, MemberIncarnation { incarnation, since: epoch }) => {
+                self.log(format!("unfence {:?} success", self.name(node)));
+                self.outputs.push_back(FenceOutput::Unfenced { node, incarnation, epoch });
+            }
+            FenceEffect::Released(node) if node == self.me => self.outputs.push_back(FenceOutput::Released),
+            FenceEffect::Released(_) => {}
+        }
+    }
+
+    /// Implements `fence_ack_manual`: an operator confirms that the node is off.
+    pub fn acknowledge(&mut self, cx: Cx, node: NodeId) -> Result<(), FenceRefusal> {
+        let shared = self.shared.as_ref().ok_or(FenceRefusal::NotThere)?;
+        let life = match shared.victims.get(&node) {
+            Some(victim) => victim.life,
+            None if !shared.screened && !shared.seen.contains(&node) => None,
+            None => return Err(FenceRefusal::NoVictim(self.name(node))),
+        };
+        let record = FenceRecord {
+            node,
+            master: self.me,
+            unix: cx.unix,
+            proof: FenceProof::Acknowledged,
+            by: format!("fence_ack_manual on {}", self.name(self.me)),
+            success: true,
+            why: None,
+            took_ms: self.waited_ms(cx, node),
+        };
+        self.say(FenceBroadcast::Done { life, record, wake: None });
+        Ok(())
+    }
+
+    /// Implements `fence_node`: fences the node now, whatever its state.
+    pub fn request(&mut self, cx: Cx, node: NodeId) -> Result<(), FenceRefusal> {
+        let (true, Some(shared), Some(view)) = (self.flows(), &self.shared, &self.view) else {
+            return Err(FenceRefusal::NotThere);
+        };
+        if shared.victims.get(&node).is_some_and(|v| !v.back) {
+            return Ok(());
+        }
+        let known = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.name(node)))?;
+        if !shared.able(view).iter().any(|&id| id != node) {
+            return Err(FenceRefusal::NobodyLeft(self.name(node)));
+        }
+        let life = known.life;
+        self.say(FenceBroadcast::Request { node, life });
+        self.work(cx);
+        Ok(())
+    }
+
+    /// Announces a clean leave, after this node has released everything that could cause damage. [`FenceOutput::Released`] follows.
+    pub fn leave(&mut self, _cx: Cx) {
+        let own = self.shared.as_ref().and_then(|s| s.members.get(&self.me)).map(|k| k.life);
+        match own {
+            Some(life) => self.say(FenceBroadcast::Leave(life)),
+            None => self.outputs.push_back(FenceOutput::Released),
+        }
+    }
+
+    /// Applies a new configuration.
+    pub fn configure(&mut self, cx: Cx, conf: &ClusterConf) {
+        self.note_unfence_changes(conf);
+        self.conf = conf.clone();
+        self.replan(cx);
+    }
+
+    /// Plans waiting jobs again. Jobs that have started finish first.
+    pub(crate) fn replan(&mut self, cx: Cx) {
+        self.jobs.retain(|_, job| job.is_touching() || job.proven);
+        self.work(cx);
+    }
+
+    /// Handles expired timers.
+    pub fn tick(&mut self, cx: Cx) {
+        self.work(cx);
+    }
+
+    /// Returns the next action for the node to perform.
+    pub fn poll_output(&mut self) -> Option<FenceOutput> {
+        self.outputs.pop_front()
+    }
+
+    /// Performs all work that is due.
+    pub(crate) fn work(&mut self, cx: Cx) {
+        self.expire(cx);
+        self.go_on_drilling(cx);
+        self.advance_offline(cx);
+        self.greet();
+        if self.flows() {
+            self.lead(cx);
+            self.reconcile(cx);
+        }
+        let flows = self.flows();
+        let ready = self.jobs.iter().filter(|(_, job)| flows || job.proven);
+        for node in ready.map(|(&node, _)| node).collect::<Vec<_>>() {
+            self.advance(cx, node);
+        }
+    }
+
+    /// Whether new work may start: the view is quorate, and this node takes part in it and has not been fenced.
+    pub(crate) fn flows(&self) -> bool {
+        let known = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
+        known && !self.interrupted && self.view.as_ref().is_some_and(|v| v.quorate)
+    }
+
+    pub(crate) fn waited_ms(&self, cx: Cx, node: NodeId) -> u64 {
+        let since = self.learned.get(&node).copied().unwrap_or(cx.now);
+        u64::try_from(cx.now.since(since).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn log(&mut self, text: String) {
+        self.outputs.push_back(FenceOutput::Log(text));
+    }
+
+    pub(crate) fn name(&self, node: NodeId) -> String {
+        self.conf.node(node).map_or_else(|| format!("node {node}"), |n| n.name.clone())
+    }
+}

@@ -1,0 +1,188 @@
+//! Tests of power switches, including switches that act late.
+
+use base::NodeId;
+use plinth_ha_fence::DeviceAction;
+
+use super::cluster::{CONTINUING, Cluster, FRESH, conf};
+
+/// Without the wait, the node could return and be admitted before the switch turns it off.
+#[test]
+fn a_late_success_waits_for_the_switch_that_was_asked_since() {
+    for answers in [true, false] {
+        let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+        let storage = c.run();
+        c.pass(10);
+        let power = c.run();
+        c.answer(&storage, Ok(()));
+        assert!(c.fenced().is_empty());
+        if answers {
+            c.answer(&power, Err("no route to host"));
+        } else {
+            c.pass(100);
+        }
+        assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    }
+}
+
+#[test]
+fn two_supplies_go_off_before_one_comes_on() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+    for (device, verb) in
+        [("apc1", DeviceAction::Off), ("apc2", DeviceAction::Off), ("apc1", DeviceAction::On)]
+    {
+        assert!(c.fenced().is_empty());
+        let run = c.run();
+        assert_eq!((run.device.as_str(), run.verb), (device, verb));
+        let fails = verb == DeviceAction::On;
+        c.answer(&run, if fails { Err("no") } else { Ok(()) });
+        if device == "apc2" {
+            assert_eq!(c.fenced(), [(1, 3), (2, 3)], "harmless once both are off");
+        }
+    }
+    let run = c.run();
+    assert_eq!((run.device.as_str(), run.verb), ("apc2", DeviceAction::On));
+    // If the fencing node dies, another node turns the victim back on.
+    c.view(true, &[(2, CONTINUING), (3, FRESH)]);
+    let runs: Vec<_> = c.runs.drain(..).map(|r| (r.by, r.device, r.verb, r.node)).collect();
+    assert!(runs.contains(&(2, "apc1".into(), DeviceAction::On, 3)), "{runs:?}");
+}
+
+/// Other nodes may be fencing the same victim. If the first supply came back on just as the second went off, the victim would
+/// keep running but count as fenced.
+#[test]
+fn without_quorum_no_supply_of_several_comes_on() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+    let first = c.run();
+    c.answer(&first, Ok(()));
+    let second = c.run();
+    c.view(false, &[(1, CONTINUING)]);
+    c.answer(&second, Ok(()));
+    c.pass(100);
+    assert!(c.runs.is_empty(), "{:?}", c.runs);
+    // The other nodes have fenced the victim and have rejoined.
+    c.start(2);
+    c.start(3);
+    c.view(true, &[(1, CONTINUING), (2, FRESH), (3, FRESH)]);
+    for device in ["apc1", "apc2"] {
+        let run = c.run();
+        assert_eq!((run.device.as_str(), run.verb, run.node), (device, DeviceAction::On, 3));
+        c.answer(&run, Ok(()));
+    }
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(1).is_settled());
+}
+
+#[test]
+fn a_supply_that_went_off_in_vain_comes_on_again() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"], &["san"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+    for (device, result) in [("apc1", Ok(())), ("apc2", Err("no route to host")), ("san", Ok(()))] {
+        let run = c.run();
+        assert_eq!((run.device.as_str(), run.verb), (device, DeviceAction::Off));
+        c.answer(&run, result);
+    }
+    let run = c.run();
+    assert_eq!((run.device.as_str(), run.verb), ("apc1", DeviceAction::On));
+}
+
+#[test]
+fn what_a_person_has_turned_off_stays_off() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+    let run = c.run();
+    let cx = c.cx();
+    c.at(2).acknowledge(cx, NodeId(3)).unwrap();
+    c.settle();
+    c.answer(&run, Ok(()));
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
+}
+
+#[test]
+fn a_supply_that_fails_is_no_proof() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1", "apc2"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+    let run = c.run();
+    c.answer(&run, Ok(()));
+    let run = c.run();
+    c.answer(&run, Err("no"));
+    assert!(c.fenced().is_empty());
+    c.pass(1);
+    assert_eq!(c.run().device, "apc1");
+}
+
+#[test]
+fn who_comes_back_is_not_let_in_while_a_switch_may_still_turn_it_off() {
+    for answers in [true, false] {
+        let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
+        let run = c.run();
+        // Quorum is lost briefly, and the victim returns without state in the meantime.
+        c.start(3);
+        c.view(false, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
+        c.pass(5);
+        assert!(c.fenced().is_empty() && !c.at(3).is_usable(NodeId(3)));
+        assert!(c.state(1).contains("was asked before"), "{}", c.state(1));
+        if answers {
+            c.answer(&run, Err("no route to host"));
+        } else {
+            c.pass(60);
+        }
+        assert_eq!(c.fenced().len(), 3);
+        assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
+    }
+}
+
+/// A node that was powered off is powered on again, even if a third node completes the fencing.
+#[test]
+fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
+    let mut c = Cluster::whole(conf(4, &[&["san"], &["ipmi"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
+    let san = c.run();
+    c.answer(&san, Err("no route to host"));
+    let power = c.run();
+    assert_eq!((power.by, power.device.as_str()), (1, "ipmi"));
+    // Node 1 fails too, and both nodes return as new incarnations.
+    let asker = c.nodes.remove(&NodeId(1)).unwrap();
+    c.view(true, &[(2, CONTINUING), (3, CONTINUING)]);
+    for _ in 0..2 {
+        let san = c.runs.remove(0);
+        assert_eq!((san.by, san.device.as_str()), (2, "san"));
+        c.answer(&san, Ok(()));
+    }
+    c.nodes.insert(NodeId(1), asker);
+    c.start(4);
+    c.view(true, &[(1, FRESH), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
+    assert!(c.at(2).is_usable(NodeId(4)) && c.runs.is_empty(), "{:?}", c.runs);
+    // The switch acts only now, and the lowest remaining node sees that node 4 is gone.
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
+    c.answer(&power, Ok(()));
+    while let Some(run) = c.runs.pop() {
+        if run.verb == DeviceAction::On {
+            return;
+        }
+        c.answer(&run, Ok(()));
+    }
+    panic!("node 4 stays off");
+}
+
+#[test]
+fn who_is_turned_on_again_and_does_not_come_is_fenced() {
+    let mut c = Cluster::whole(conf(4, &[&["apc1", "apc2"]]));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
+    let off = c.run();
+    // All members have lost their state.
+    c.start(2);
+    c.start(3);
+    c.view(true, &[(1, FRESH), (2, FRESH), (3, FRESH)]);
+    c.answer(&off, Ok(()));
+    let on = c.run();
+    assert_eq!((on.verb, on.node), (DeviceAction::On, 4));
+    c.pass(70);
+    // The node may have booted into a partition that the others cannot see.
+    assert!(c.runs.iter().any(|run| (run.verb, run.node) == (DeviceAction::Off, 4)), "{:?}", c.runs);
+}

@@ -1,0 +1,239 @@
+//! Tests of a two-node cluster in which one node is alone.
+
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, NodeId, ViewId};
+use ha_conf::ClusterConf;
+use plinth_ha_fence::{DeviceAction, FenceOutput, LoneStartPolicy, Member, MemberStanding, View};
+
+use super::cluster::{CONTINUING, Cluster, DeviceRun, FRESH, conf, device};
+
+/// Processes node 1's output while it is alone.
+fn alone(c: &mut Cluster) {
+    let cx = c.cx();
+    while let Some(output) = c.at(1).poll_output() {
+        match output {
+            FenceOutput::Broadcast(bytes) => c.at(1).said_alone(cx, &bytes),
+            FenceOutput::Run { id, device, parameters, verb, node, epoch, power, .. } => {
+                let (by, node, epoch) = (1, node.0, epoch.0);
+                c.runs.push(DeviceRun { by, id, device, parameters, verb, node, epoch, power });
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Starts a fence race: node 1 has lost contact with incarnation `life` of node 2.
+fn race(c: &mut Cluster, life: u64) {
+    c.epoch += 1;
+    let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: CONTINUING };
+    let (epoch, left) = (Epoch(c.epoch), vec![(NodeId(2), Incarnation(life))]);
+    let view = View {
+        id: ViewId { epoch, proposer: 1 },
+        quorate: true,
+        members: vec![member],
+        left,
+        left_cleanly: Vec::new(),
+    };
+    let cx = c.cx();
+    c.at(1).race(cx, view, None);
+    alone(c);
+}
+
+fn answer_alone(c: &mut Cluster, run: &DeviceRun, result: Result<(), &str>) {
+    let cx = c.cx();
+    c.at(1).device_done(cx, run.id, result.map_err(str::to_owned));
+    alone(c);
+}
+
+/// Node 2 of two is turned off by a switch request that predates its return, and is then fenced by the storage.
+fn turned_off_too_late(restarts: bool) {
+    let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
+    race(&mut c, 1);
+    let san = c.run();
+    answer_alone(&mut c, &san, Err("no route to host"));
+    let power = c.run();
+    assert_eq!((power.device.as_str(), power.verb), ("ipmi", DeviceAction::Off));
+    // The nodes reconnect, node 2 without state, before the switch acts.
+    c.view(true, &[(1, CONTINUING), (2, if restarts { CONTINUING } else { MemberStanding::Stale })]);
+    if restarts {
+        c.start(2);
+    }
+    c.view(true, &[(1, CONTINUING), (2, FRESH)]);
+    race(&mut c, 1 + u64::from(restarts));
+    c.runs.clear();
+    answer_alone(&mut c, &power, Ok(()));
+    c.runs.retain(|run| run.verb == DeviceAction::Off);
+    let san = c.run();
+    assert_eq!(san.device, "san");
+    answer_alone(&mut c, &san, Ok(()));
+    assert!(c.runs.iter().any(|run| run.verb == DeviceAction::On), "{:?}", c.runs);
+}
+
+#[test]
+fn who_was_turned_off_too_late_comes_on_again_however_it_is_fenced() {
+    turned_off_too_late(true);
+    turned_off_too_late(false);
+}
+
+/// Like the previous test, but the node that sent the switch request was itself fenced in the meantime, and returns without
+/// state.
+#[test]
+fn who_gave_up_its_state_still_turns_on_what_it_had_turned_off() {
+    let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
+    race(&mut c, 1);
+    let san = c.run();
+    answer_alone(&mut c, &san, Err("no route to host"));
+    let power = c.run();
+    c.view(true, &[(1, FRESH), (2, CONTINUING)]);
+    let old = c.run();
+    assert_eq!((old.by, old.device.as_str(), old.node), (2, "san", 1));
+    c.answer(&old, Ok(()));
+    assert!(c.at(2).is_usable(NodeId(1)) && c.runs.is_empty());
+    race(&mut c, 1);
+    answer_alone(&mut c, &power, Ok(()));
+    let san = c.runs.pop().unwrap();
+    assert_eq!((san.device.as_str(), san.verb), ("san", DeviceAction::Off));
+    answer_alone(&mut c, &san, Ok(()));
+    assert!(c.runs.iter().any(|run| run.verb == DeviceAction::On), "{:?}", c.runs);
+}
+
+#[test]
+fn of_two_nodes_the_higher_one_waits() {
+    let waits = |two: bool, methods: &[&[&str]], me: u32| {
+        let mut conf = conf(2, methods);
+        conf.cman.two_node = two;
+        let mut c = Cluster::whole(conf);
+        c.view(true, &[(me, CONTINUING)]);
+        c.pass(4);
+        let waits = c.runs.is_empty();
+        c.pass(1);
+        c.run();
+        waits
+    };
+    assert!(!waits(true, &[&["ipmi"]], 1) && waits(true, &[&["ipmi"]], 2));
+    assert!(!waits(true, &[&["ipmi delay=0"]], 2), "a delay that is configured decides");
+    assert!(!waits(true, &[&["san"]], 2), "the storage refuses whom it refused");
+    assert!(!waits(false, &[&["ipmi"]], 2));
+}
+
+#[test]
+fn who_stood_still_lets_the_other_one_go_first() {
+    let waits = |me: u32, since_then: u64| {
+        let mut conf = conf(2, &[&["ipmi"]]);
+        conf.cman.two_node = true;
+        let mut c = Cluster::whole(conf);
+        let cx = c.cx();
+        c.at(me).stood_still(cx);
+        c.pass(since_then);
+        c.view(true, &[(me, CONTINUING)]);
+        (0..20).find(|_| {
+            let is_asked = !c.runs.is_empty();
+            c.pass(1);
+            is_asked
+        })
+    };
+    // However long both nodes were paused, one of them goes first.
+    assert_eq!([waits(1, 0), waits(2, 0)], [Some(5), Some(10)]);
+    assert_eq!([waits(1, 6), waits(2, 6)], [Some(0), Some(5)], "it has been awake for long");
+}
+
+/// Tells node 1 that it has not seen node 2 since startup.
+fn see_nobody(c: &mut Cluster, patience: Option<u64>) {
+    c.epoch += 1;
+    let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: FRESH };
+    let (epoch, members) = (Epoch(c.epoch), vec![member]);
+    let view = View {
+        id: ViewId { epoch, proposer: 1 },
+        quorate: true,
+        members,
+        left: Vec::new(),
+        left_cleanly: Vec::new(),
+    };
+    let cx = c.cx();
+    c.at(1).race(cx, view, Some(LoneStartPolicy { patience: patience.map(Duration::from_secs) }));
+    c.settle();
+}
+
+fn start_alone(methods: &[&[&str]], patience: Option<u64>) -> Cluster {
+    start_alone_by(conf(2, methods), patience)
+}
+
+fn start_alone_by(conf: ClusterConf, patience: Option<u64>) -> Cluster {
+    let mut c = Cluster::new(conf, &[]);
+    c.start(1);
+    c.alone = true;
+    see_nobody(&mut c, patience);
+    c
+}
+
+#[test]
+fn who_starts_alone_turns_the_other_one_off_once() {
+    // Storage fencing would cut node 2 off, but would leave it quorate.
+    let mut c = start_alone(&[&["san"], &["ipmi"]], Some(20));
+    c.pass(10);
+    see_nobody(&mut c, Some(20));
+    c.pass(15);
+    assert!(c.runs.is_empty() && c.state(1).contains("may still come"), "{}", c.state(1));
+    c.pass(2);
+    let off = c.run();
+    assert_eq!((off.device.as_str(), off.verb, off.node), ("ipmi", DeviceAction::Off, 2));
+    assert!(off.power && !c.at(1).is_usable(NodeId(1)));
+    c.answer(&off, Ok(()));
+    assert_eq!(c.fenced(), [(1, 2)]);
+    let on = c.run();
+    assert!(on.verb == DeviceAction::On && !on.power);
+    c.answer(&on, Ok(()));
+    c.alone = false;
+    c.view(true, &[(1, FRESH)]);
+    c.pass(600);
+    assert!(c.at(1).is_usable(NodeId(1)) && c.runs.is_empty(), "{:?}", c.runs);
+}
+
+#[test]
+fn a_person_lets_it_go_on_where_it_may_not_fence() {
+    let cases = [
+        (None, &["ipmi"], "may be running"),
+        (Some(0), &["san"], "no method that turns it off"),
+        (Some(0), &["apc2"], "no method that turns it off"),
+    ];
+    for (patience, method, why) in cases {
+        let mut conf = conf(2, &[method]);
+        // This device is a network switch port, which unfences the node again.
+        conf.nodes[1].unfence = vec![device("apc2")];
+        let mut c = start_alone_by(conf, patience);
+        c.pass(600);
+        assert!(c.runs.is_empty());
+        assert!(
+            c.logs.iter().any(|l| l.1.contains(why) && l.1.ends_with("fence_ack_manual web2")),
+            "{:?}",
+            c.logs
+        );
+        let cx = c.cx();
+        c.at(1).acknowledge(cx, NodeId(2)).unwrap();
+        c.settle();
+        assert_eq!(c.fenced(), [(1, 2)]);
+    }
+}
+
+#[test]
+fn where_the_other_one_comes_in_time_nobody_is_fenced() {
+    let mut c = start_alone(&[&["ipmi"]], Some(20));
+    c.pass(20);
+    c.start(2);
+    c.alone = false;
+    c.view(true, &[(1, FRESH), (2, FRESH)]);
+    c.pass(600);
+    assert!(c.runs.is_empty() && c.at(2).is_usable(NodeId(1)) && c.at(1).is_usable(NodeId(2)));
+}
+
+#[test]
+fn a_device_that_counts_as_a_power_switch_has_to_be_one() {
+    for (methods, must_turn_off) in [(&[&["ipmi"][..]][..], true), (&[&["ipmi"], &["san"]], false)] {
+        let mut two_nodes = conf(2, methods);
+        two_nodes.cman.two_node = true;
+        let mut c = Cluster::whole(two_nodes);
+        race(&mut c, 1);
+        assert_eq!(c.run().power, must_turn_off, "{methods:?}");
+    }
+}

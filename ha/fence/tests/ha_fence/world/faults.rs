@@ -1,0 +1,77 @@
+//! Random failures and operator actions.
+
+use base::{Entropy, NodeId};
+use world::RandomExt;
+
+use super::World;
+use super::devices::DeviceBehavior;
+
+impl World {
+    pub fn accident(&mut self) {
+        let ids = self.ids();
+        let one = self.random.pick(&ids);
+        let running = self.running();
+        let other = running.get(self.random.below(5) as usize).copied();
+        match self.random.below(12) {
+            0..=2 if self.nodes[&one].machine.is_some() => self.crash(one),
+            0..=2 => self.boot(one),
+            3 | 4 => {
+                for id in ids {
+                    self.node(id).side = self.random.below(2) as u32;
+                }
+                self.changed();
+            }
+            5 => self.heal(),
+            6 => {
+                let moods = [
+                    DeviceBehavior::Works,
+                    DeviceBehavior::Fails,
+                    DeviceBehavior::Hangs,
+                    DeviceBehavior::Late,
+                ];
+                for device in ["san", "apc-a", "apc-b", "ipmi"] {
+                    let mood = self.random.pick(&moods);
+                    self.moods.insert(device.into(), mood);
+                }
+            }
+            7 | 8 => self.moods.clear(),
+            _ => self.person(other, one),
+        }
+    }
+
+    /// Runs a random operator action on node `at` that concerns `node`.
+    fn person(&mut self, at: Option<NodeId>, node: NodeId) {
+        let (cx, off) = (self.cx(), self.nodes[&node].machine.is_none());
+        let choice = self.random.below(4);
+        let Some(at) = at else { return };
+        let machine = self.node(at).machine.as_mut().unwrap();
+        let _refusal = match choice {
+            0 if off => machine.acknowledge(cx, node),
+            1 => machine.drill(cx),
+            2 => {
+                machine.leave(cx);
+                Ok(())
+            }
+            3 => machine.request(cx, node),
+            _ => Ok(()),
+        };
+        if choice == 3 {
+            self.asked.insert(node);
+        }
+        if choice == 0 && off {
+            self.stuck.insert(node);
+        }
+        if choice == 2 {
+            // The node has released everything, whether or not it survives to see the others' acknowledgement.
+            self.gave_up_all(at);
+        }
+        self.outputs(at);
+    }
+
+    pub fn heal(&mut self) {
+        for id in self.ids() {
+            self.node(id).side = 0;
+        }
+        self.changed();
+    }
+}

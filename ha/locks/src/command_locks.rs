@@ -1,0 +1,192 @@
+//! Locks for commands that poll for the result. Pipes determine each lock's lifetime: as with flock(1), it lasts as long as any
+//! process has inherited one.
+
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::Mono;
+use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, LockStatus};
+
+use crate::api::{LONG_POLL_MS, LockPoll, PolledLockRequest, PolledLockState};
+use crate::driver::{Driver, DriverInput};
+use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, LockManagerError, held};
+use crate::processes;
+
+/// A command's lock request.
+pub(crate) struct CommandLock {
+    lockspace: String,
+    /// The resource's name.
+    pub name: String,
+    pub lock: LockId,
+    /// The requesting process, and the process that stands for it in deadlock detection.
+    pid: u32,
+    party: u32,
+    writes: bool,
+    /// The request waits for other holders, and not only for its master's reply.
+    queues: bool,
+    /// Set when the lock's users must be terminated. They have all exited once this is the only reference.
+    is_lost: Arc<AtomicBool>,
+    done: Option<Completion>,
+    /// Wakes the caller that is currently waiting for the result.
+    tell: Option<SyncSender<()>>,
+}
+
+pub(crate) type CommandLocks = HashMap<u64, CommandLock>;
+
+impl Driver {
+    /// Requests a lock that is released when the write ends of both `pipes` are closed everywhere. Returns its ticket.
+    pub fn claim(
+        &mut self,
+        now: Mono,
+        asks: &PolledLockRequest,
+        pipes: [OwnedFd; 2],
+    ) -> Result<u64, LockManagerError> {
+        let (wanted, ticket) = (&asks.wanted, self.number());
+        // If the process in `within` no longer has a claim, the caller stands for itself.
+        let party_of = |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.party);
+        let (pid, party) = (wanted.pid, asks.within.and_then(party_of).unwrap_or(wanted.pid));
+        let tries = if wanted.patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let request = LockRequest {
+            name: wanted.name.as_bytes(),
+            mode: wanted.mode,
+            flags: Flags::VALBLK.with(tries),
+            pid: party,
+            token: ticket,
+        };
+        let space = self.dlm.lockspace(&wanted.lockspace).ok_or(LockRefusal::NoMember)?;
+        let (lock, done) = match space.lock(now, &request)? {
+            LockReply::Done(done) => (done.lock, Some(done)),
+            LockReply::Waits(lock) => (lock, None),
+        };
+        let (lockspace, name) = (wanted.lockspace.clone(), wanted.name.clone());
+        let (writes, queues) = (asks.writes, wanted.patience_ms > 0);
+        let (is_lost, tell) = (Arc::new(AtomicBool::new(false)), None);
+        let watched = Arc::clone(&is_lost);
+        let claim = CommandLock { lockspace, name, lock, pid, party, writes, queues, is_lost, done, tell };
+        self.claims.insert(ticket, claim);
+        let inbox = self.inbox.clone();
+        if let Err(e) =
+            processes::watch_pipes(pipes, watched, move || drop(inbox.send(DriverInput::Left(ticket))))
+        {
+            self.let_go(now, ticket);
+            return Err(LockManagerError::Failed(format!("process {} cannot be watched: {e}", wanted.pid)));
+        }
+        Ok(ticket)
+    }
+
+    /// Records the completion of a claim's request.
+    pub fn claim_done(&mut self, done: Completion) {
+        if let Some(claim) = self.claims.get_mut(&done.token) {
+            claim.done = Some(done);
+            claim.tell = None;
+        }
+    }
+
+    /// The resource's name and the request's completion. Returns `None` if the request is pending, and drops `tell` when it
+    /// completes. Fails if the ticket is no longer known.
+    pub fn hear_claim(
+        &mut self,
+        ticket: u64,
+        tell: Option<SyncSender<()>>,
+    ) -> Result<Option<(String, Completion)>, LockManagerError> {
+        let lost = || LockManagerError::Lost("what it waited for".into());
+        let claim = self.claims.get_mut(&ticket).ok_or_else(lost)?;
+        let Some(done) = claim.done else {
+            claim.tell = tell;
+            return Ok(None);
+        };
+        let name = claim.name.clone();
+        if done.status != LockStatus::Granted {
+            self.claims.remove(&ticket);
+        }
+        Ok(Some((name, done)))
+    }
+
+    /// Cancels a claim's wait. The lock may have been granted just now.
+    pub fn cancel_claim(&mut self, now: Mono, ticket: u64) {
+        if let Some(claim) = self.claims.get(&ticket).filter(|claim| claim.queues)
+            && let Some(space) = self.dlm.lockspace(&claim.lockspace)
+        {
+            // A granted lock has nothing to cancel.
+            let _ = space.cancel(now, claim.lock);
+        }
+    }
+
+    /// Releases a claim's lock, because all of its users have gone.
+    pub fn let_go(&mut self, now: Mono, ticket: u64) {
+        let Some(claim) = self.claims.remove(&ticket) else { return };
+        if let Some(space) = self.dlm.lockspace(&claim.lockspace) {
+            let spoils = if claim.writes { Flags::IVVALBLK } else { Flags::NONE };
+            // This fails if the lock was already released normally, or its unlock is in flight.
+            let _ = space.unlock(now, claim.lock, Flags::FORCEUNLOCK.with(spoils), 0, None);
+        }
+    }
+
+    /// Tells all commands with a lock in this lockspace to terminate.
+    pub fn end_users(&mut self, lockspace: &str) {
+        let all = self.claims.values().filter(|claim| claim.lockspace == lockspace);
+        all.for_each(|claim| claim.is_lost.store(true, Ordering::Release));
+    }
+
+    /// Drops all claims in a lockspace. Returns references that stay alive for as long as users of the granted locks exist.
+    pub fn drop_claims(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
+        let gone = self.claims.extract_if(|_, claim| claim.lockspace == lockspace);
+        let has_it = |claim: &CommandLock| claim.done.is_some_and(|done| done.status == LockStatus::Granted);
+        gone.filter(|(_, claim)| has_it(claim)).map(|(_, claim)| Arc::downgrade(&claim.is_lost)).collect()
+    }
+}
+
+impl LockManager {
+    /// Requests a lock for a command that polls for the result.
+    pub fn claim(&self, asks: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
+        let wanted = &asks.wanted;
+        if !self.enter(&wanted.lockspace, 0)? {
+            let why = format!("lockspace {}: its members have not said yet what they have", wanted.lockspace);
+            return Ok(PolledLockState::Later(why));
+        }
+        let open = |number| processes::pipe(wanted.pid, number).map_err(LockManagerError::Failed);
+        let pipes = [open(asks.pipes[0])?, open(asks.pipes[1])?];
+        let (patience_ms, asks) = (wanted.patience_ms, asks.clone());
+        let ticket = self.ask(move |driver, now| driver.claim(now, &asks, pipes))??;
+        self.hear(LockPoll { ticket, patience_ms })
+    }
+
+    /// Polls for a request's result. Blocks for it unless too many callers already do.
+    pub fn hear(
+        &self,
+        LockPoll { ticket, patience_ms }: LockPoll,
+    ) -> Result<PolledLockState, LockManagerError> {
+        let place = self.hears.take();
+        let limit = if place.is_some() { patience_ms.min(LONG_POLL_MS) } else { 0 };
+        let mut done = self.hear_within(ticket, Duration::from_millis(limit))?;
+        if done.is_none() && limit >= patience_ms {
+            self.ask(move |driver, now| driver.cancel_claim(now, ticket))?;
+            // A cancelled or NOQUEUE request completes as soon as its master receives it.
+            done = self.hear_within(ticket, DRIVER_REPLY_TIMEOUT)?;
+            if done.is_none() {
+                return Err(LockManagerError::Failed("the master of this lock does not answer".into()));
+            }
+        }
+        let Some((name, done)) = done else { return Ok(PolledLockState::Waits(ticket)) };
+        held(&name, &done).map(PolledLockState::Held)
+    }
+
+    fn hear_within(
+        &self,
+        ticket: u64,
+        limit: Duration,
+    ) -> Result<Option<(String, Completion)>, LockManagerError> {
+        let (tell, told) = sync_channel(0);
+        let done = self.ask(move |driver, _| driver.hear_claim(ticket, Some(tell)))??;
+        if done.is_some() || limit.is_zero() {
+            return Ok(done);
+        }
+        // Nothing is ever sent. The channel is disconnected when the result is ready.
+        let _: Result<(), _> = told.recv_timeout(limit);
+        self.ask(move |driver, _| driver.hear_claim(ticket, None))?
+    }
+}

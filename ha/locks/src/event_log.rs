@@ -1,0 +1,93 @@
+//! The lock manager's recent events, for `dlm_tool dump` and for the deadlocks in `plinth dlm explain`.
+
+use std::collections::VecDeque;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ha_dlm::wire::{LockVersion, WaitEdge};
+
+use crate::api::EventLogEntry;
+
+/// The maximum number of lines retained.
+const LINES_MAX: usize = 1000;
+/// The maximum number of deadlocks reported.
+const DEADLOCKS_MAX: usize = 5;
+/// The maximum number of waits listed for one deadlock.
+const WAITS_MAX: usize = 16;
+const DEADLOCK_PREFIX: &str = "deadlock: ";
+
+#[derive(Default)]
+pub(crate) struct LockEventLog(VecDeque<EventLogEntry>);
+
+impl LockEventLog {
+    /// Adds a line. An empty `lockspace` means that it concerns all lockspaces.
+    pub fn note(&mut self, lockspace: &str, text: String) {
+        if self.0.len() == LINES_MAX {
+            self.0.pop_front();
+        }
+        let unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
+        self.0.push_back(EventLogEntry { unix, lockspace: lockspace.to_owned(), text });
+    }
+
+    pub fn lines(&self) -> Vec<EventLogEntry> {
+        self.0.iter().cloned().collect()
+    }
+
+    /// The most recent deadlocks that this node found in a lockspace, newest first.
+    pub fn deadlocks(&self, lockspace: &str) -> Vec<EventLogEntry> {
+        let is_one =
+            |line: &&EventLogEntry| line.lockspace == lockspace && line.text.starts_with(DEADLOCK_PREFIX);
+        self.0.iter().rev().filter(is_one).take(DEADLOCKS_MAX).cloned().collect()
+    }
+}
+
+/// Describes a cycle of waits. The first wait is the victim.
+pub(crate) fn deadlock(circle: &[WaitEdge]) -> String {
+    let who = |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
+    let one = |WaitEdge { waits, holds, name, .. }: &WaitEdge| {
+        let name = String::from_utf8_lossy(name);
+        format!("{} wants {name} as {} and waits for {}", who(waits), waits.mode.name(), who(holds))
+    };
+    let mut all: Vec<String> = circle.iter().take(WAITS_MAX).map(one).collect();
+    if circle.len() > WAITS_MAX {
+        all.push(format!("{} more wait", circle.len() - WAITS_MAX));
+    }
+    all.extend(circle.first().map(|first| format!("{} gives way", who(&first.waits))));
+    format!("{DEADLOCK_PREFIX}{}", all.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use base::NodeId;
+    use ha_dlm::Mode;
+    use ha_dlm::wire::Process;
+
+    use super::*;
+
+    #[test]
+    fn a_deadlock_is_named_and_kept_until_much_else_has_happened() {
+        let claim = |node| LockVersion {
+            process: Process { node: NodeId(node), pid: 7 },
+            id: 1,
+            op: 1,
+            mode: Mode::Ex,
+        };
+        let wait = |waits, holds, name: &str| WaitEdge {
+            waits: claim(waits),
+            holds: claim(holds),
+            name: name.into(),
+            age_ms: 1,
+        };
+        let text = deadlock(&[wait(1, 2, "left"), wait(2, 1, "right")]);
+        assert_eq!(
+            text,
+            "deadlock: process 7 on node 1 wants left as EX and waits for process 7 on node 2; \
+             process 7 on node 2 wants right as EX and waits for process 7 on node 1; process 7 on node 1 gives way"
+        );
+        let mut diary = LockEventLog::default();
+        diary.note("a", text);
+        diary.note("a", "joined".into());
+        assert_eq!([diary.deadlocks("a").len(), diary.deadlocks("b").len()], [1, 0]);
+        (1..LINES_MAX).for_each(|_| diary.note("", "connected".into()));
+        assert!(diary.deadlocks("a").is_empty() && diary.lines().len() == LINES_MAX);
+    }
+}

@@ -1,0 +1,254 @@
+//! This node's lockspaces, each with its group and the threads that receive from and send to that group.
+
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_node::group::GroupEvent;
+
+use crate::cluster::GroupMember;
+use crate::driver::{Driver, DriverInput};
+
+/// The maximum number of queued messages to a group.
+const QUEUED_BROADCASTS_MAX: usize = 4096;
+/// How often to check whether this node has left a group.
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Members agree on a new view faster than this, even with a slow disk.
+const SUSPENDED_MAX: Duration = Duration::from_secs(3);
+/// How long processes get to stop using lost locks, if nothing else shows when they have.
+const LOST_LOCK_GRACE: Duration = Duration::from_secs(2);
+/// The number of checks, about ten seconds' worth, after which lingering users are logged.
+const POLLS_BEFORE_WARNING: u32 = 100;
+
+/// A lockspace of this node.
+pub(crate) struct LockspaceEntry {
+    pub member: Arc<dyn GroupMember>,
+    pub words: SyncSender<Vec<u8>>,
+    pub is_joined: bool,
+    /// The group has been activated on this node. That is a separate event after the join, and requests are refused until then.
+    was_active: bool,
+    /// The failed incarnations that await fencing and may still hold locks.
+    pub feared: Vec<base::NodeIncarnation>,
+    /// Since when this node has been suspended.
+    suspended: Option<Mono>,
+    /// When the membership change that is still being recovered began.
+    recovers: Option<Mono>,
+    /// The node is not suspended, or not for long enough to count as a loss of quorum.
+    pub is_quorate: bool,
+    /// The callers that wait until the lockspace is usable, and those that wait until it is left.
+    pub joins: Vec<SyncSender<()>>,
+    pub leaves: Vec<SyncSender<()>>,
+}
+
+impl LockspaceEntry {
+    /// Whether joining is complete, so that a first request is not refused for lack of quorum.
+    pub fn is_ready(&self) -> bool {
+        self.is_joined && self.was_active
+    }
+
+    /// Wakes the callers that wait for [`Self::is_ready`].
+    pub fn complete_joins(&mut self) {
+        if self.is_ready() {
+            tell_all(&mut self.joins);
+        }
+    }
+}
+
+/// A caller that waits for the loss of a lockspace. It expires when the caller stops waiting.
+pub(crate) struct LossWatcher {
+    pub lockspace: String,
+    pub tell: SyncSender<()>,
+    pub is_awaited: Weak<()>,
+}
+
+impl Driver {
+    /// Records since when this node has been suspended, or with `None` that it is active.
+    pub fn act(&mut self, name: &str, suspended: Option<Mono>) {
+        if let Some(space) = self.spaces.get_mut(name) {
+            (space.suspended, space.is_quorate) = (suspended, suspended.is_none() || space.is_quorate);
+            space.was_active |= suspended.is_none();
+            space.complete_joins();
+        }
+    }
+
+    /// Logs a membership change or the fencing of a failed member.
+    pub fn note_news(&mut self, now: Mono, name: &str, news: &GroupEvent) {
+        let list = |nodes: &mut dyn Iterator<Item = NodeId>| {
+            nodes.map(|node| format!(" {node}")).collect::<String>()
+        };
+        match news {
+            GroupEvent::Members(group) => {
+                let (all, left) =
+                    (list(&mut group.all.iter().copied()), list(&mut group.left.iter().copied()));
+                let [joined, feared] =
+                    [&group.joined, &group.feared].map(|lives| list(&mut lives.iter().map(|life| life.node)));
+                self.diary
+                    .note(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
+                self.spaces.get_mut(name).map(|space| space.recovers.get_or_insert(now));
+            }
+            GroupEvent::Harmless(life) => {
+                self.diary.note(name, format!("node {} is harmless: its locks are free", life.node));
+            }
+            _ => {}
+        }
+    }
+
+    pub fn note_recoveries(&mut self, now: Mono) {
+        for (name, space) in self.spaces.iter_mut().filter(|(_, space)| space.is_joined) {
+            let Some(since) = space.recovers else { continue };
+            let Some(locks) = self.dlm.lockspace(name) else { continue };
+            let change = locks.change();
+            if change.sequence.0 == change.sequence.1 && change.fencing.is_empty() {
+                space.recovers = None;
+                let (ms, (count, ..)) = (now.since(since).as_millis(), locks.counts());
+                self.diary.note(
+                    name,
+                    format!("change {} is over after {ms} ms, with {count} locks", change.sequence.0),
+                );
+            }
+        }
+    }
+
+    /// Detects a loss of quorum. Every membership change suspends all members briefly, but a longer suspension means that quorum
+    /// is lost. It is unknown how long the other nodes will wait, so processes must stop using their locks.
+    pub fn look_at_quorum(&mut self, now: Mono) {
+        let is_over = |space: &LockspaceEntry| {
+            space.is_quorate && space.suspended.is_some_and(|since| now.since(since) >= SUSPENDED_MAX)
+        };
+        let lost = self.spaces.iter_mut().filter(|(_, space)| is_over(space));
+        let lost: Vec<String> = lost
+            .map(|(name, space)| {
+                space.is_quorate = false;
+                name.clone()
+            })
+            .collect();
+        for name in lost {
+            tracing::warn!("lockspace {name}: there is no quorum: commands with locks are ended");
+            self.diary.note(&name, "no quorum: commands with locks are ended".into());
+            self.alarm(&name);
+        }
+    }
+
+    /// Handles the loss of all of this node's locks in a lockspace. The other nodes are told once nothing here uses them any
+    /// more.
+    pub fn lose(&mut self, name: &str) {
+        self.alarm(name);
+        // The unsent frames belong to a membership that has ended.
+        for peer in std::mem::take(&mut self.unsent).into_keys() {
+            self.dlm.handle_end(reactor::clock::now(), peer);
+        }
+        let mut users = self.drop_claims(name);
+        users.extend(self.sessions.lose(name));
+        users.extend(self.relying.iter().cloned());
+        let grace = if self.processes.is_empty() { Duration::ZERO } else { LOST_LOCK_GRACE };
+        let Some(space) = self.spaces.get_mut(name) else { return };
+        (space.is_joined, space.was_active) = (false, false);
+        let (member, name) = (Arc::clone(&space.member), name.to_owned());
+        let body = move || {
+            std::thread::sleep(grace);
+            for look in 0u32.. {
+                if users.iter().all(|user| user.strong_count() == 0) {
+                    break;
+                }
+                if look == POLLS_BEFORE_WARNING {
+                    tracing::error!(
+                        "lockspace {name}: commands whose locks are lost do not end; it is not left before they do"
+                    );
+                }
+                std::thread::sleep(GROUP_POLL_INTERVAL);
+            }
+            member.released();
+        };
+        if let Err(e) = std::thread::Builder::new().name("lock-release".into()).spawn(body) {
+            tracing::error!("a lockspace is lost: {e}: this node is no member before it restarts");
+        }
+    }
+
+    fn alarm(&mut self, name: &str) {
+        self.end_users(name);
+        for watcher in self.watchers.extract_if(.., |watcher| watcher.lockspace == name) {
+            // The watcher may have stopped waiting.
+            let _ = watcher.tell.try_send(());
+        }
+    }
+
+    /// Removes a lockspace that this node is no longer a member of.
+    pub fn part(&mut self, name: &str) {
+        // The state machine may not have reported the loss of its locks yet.
+        if self.spaces.get(name).is_some_and(|space| space.is_joined) {
+            self.lose(name);
+        }
+        self.retire(name);
+    }
+
+    /// Like `part`, if this node has no locks in the lockspace.
+    pub fn retire(&mut self, name: &str) {
+        self.alarm(name);
+        self.drop_claims(name);
+        self.sessions.lose(name);
+        self.dlm.part(name);
+        if let Some(mut space) = self.spaces.remove(name) {
+            self.diary.note(name, "left".into());
+            tell_all(&mut space.leaves);
+        }
+    }
+
+    /// Adds a lockspace. This node is a member as soon as the group confirms it.
+    pub fn come(&mut self, name: &str, tail: u8, member: &Arc<dyn GroupMember>) -> Result<(), String> {
+        self.dlm.join(name, tail).map_err(|e| e.to_string())?;
+        let (words, said) = sync_channel::<Vec<u8>>(QUEUED_BROADCASTS_MAX);
+        let thread = |body: Box<dyn FnOnce() + Send>| {
+            std::thread::Builder::new().name("lock-group".into()).spawn(body).map_err(|e| e.to_string())
+        };
+        let (of, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
+        thread(Box::new(move || {
+            for word in said {
+                let Some(member) = of.upgrade() else { return };
+                if let Err(why) = member.send(&word) {
+                    let _ = inbox.send(DriverInput::Parted(group, why));
+                    return;
+                }
+            }
+        }))?;
+        let (of, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
+        thread(Box::new(move || {
+            loop {
+                // Hold only a weak reference, because the node leaves the group when the last strong one is dropped.
+                let Some(member) = of.upgrade() else { return };
+                let Some(news) = member.next(GROUP_POLL_INTERVAL) else { continue };
+                let is_last = matches!(news, GroupEvent::Ended { .. });
+                if inbox.send(DriverInput::News(group.clone(), news)).is_err() {
+                    return;
+                }
+                if is_last {
+                    break;
+                }
+            }
+            let _ = inbox.send(DriverInput::Parted(group, "this node has left the cluster".into()));
+        }))?;
+        let (joins, leaves) = (Vec::new(), Vec::new());
+        let member = Arc::clone(member);
+        let space = LockspaceEntry {
+            member,
+            words,
+            is_joined: false,
+            was_active: false,
+            feared: Vec::new(),
+            suspended: None,
+            recovers: None,
+            is_quorate: true,
+            joins,
+            leaves,
+        };
+        self.spaces.insert(name.to_owned(), space);
+        Ok(())
+    }
+}
+
+pub(crate) fn tell_all(waiting: &mut Vec<SyncSender<()>>) {
+    for waits in waiting.drain(..) {
+        // The caller may have stopped waiting.
+        let _ = waits.try_send(());
+    }
+}

@@ -1,0 +1,373 @@
+//! The blocking interface to the lock manager.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::{Mono, NodeId};
+use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, LockStatus, Mode, group_name};
+
+use crate::api::{GrantedLock, HeldLockRef, TakeLockRequest};
+use crate::cluster::Cluster;
+use crate::driver::{Driver, DriverInput};
+use crate::links;
+use crate::lockspaces::LossWatcher;
+
+/// The capacity of the thread's input queue. Further senders block.
+const INPUTS_MAX: usize = 8192;
+/// The timeout for a reply from the lock manager's thread.
+pub(crate) const DRIVER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for joining a lockspace.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum numbers of callers that block concurrently for a lock, and for the loss of a lock.
+const BLOCKED_POLLS_MAX: usize = 32;
+const BLOCKED_WATCHES_MAX: usize = 8;
+
+/// The reason why a lock request or a query failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LockManagerError {
+    /// Others hold the lock, and did not release it in time.
+    #[error("{0} is in use")]
+    Busy(String),
+    /// The request was chosen as a deadlock victim.
+    #[error("{0} and others wait for each other: this request gives way; `plinth dlm explain` names them")]
+    Deadlock(String),
+    /// The state machine refused the request.
+    #[error("{0}")]
+    Refused(#[from] LockRefusal),
+    /// This node has lost the lockspace in the meantime, with all of its locks there.
+    #[error("{0}: this node has lost the lockspace")]
+    Lost(String),
+    /// Any other failure, such as a missing lockspace or cluster.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl LockManagerError {
+    pub(crate) fn silent() -> LockManagerError {
+        LockManagerError::Failed("the lock manager does not answer".into())
+    }
+}
+
+/// Runs `call` on the lock manager's thread, and waits for its result.
+pub(crate) fn call<T: Send + 'static>(
+    inbox: &SyncSender<DriverInput>,
+    call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
+) -> Result<T, LockManagerError> {
+    let (tell, told) = sync_channel(1);
+    let call = DriverInput::Call(Box::new(move |driver, now| drop(tell.try_send(call(driver, now)))));
+    inbox.send(call).map_err(|_| LockManagerError::silent())?;
+    told.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockManagerError::silent())
+}
+
+/// The lock manager of this node. Its threads end with the process.
+pub struct LockManager {
+    pub(crate) inbox: SyncSender<DriverInput>,
+    pub(crate) cluster: Arc<dyn Cluster>,
+    me: NodeId,
+    /// Serializes joining and leaving lockspaces.
+    doors: Mutex<()>,
+    pub(crate) hears: BlockingPermits,
+    watches: BlockingPermits,
+}
+
+/// A guard that delays the handover of lost locks until it is dropped. See [`LockManager::rely`].
+#[derive(Debug)]
+pub struct HandoverGuard(#[allow(dead_code, reason = "that it is there is all")] Arc<AtomicBool>);
+
+/// Permits for callers that block concurrently. They are limited because the node's control connections also serve other
+/// requests.
+pub(crate) struct BlockingPermits {
+    taken: AtomicUsize,
+    max: usize,
+}
+
+pub(crate) struct BlockingPermit<'a>(&'a AtomicUsize);
+
+impl BlockingPermits {
+    fn new(max: usize) -> BlockingPermits {
+        BlockingPermits { taken: AtomicUsize::new(0), max }
+    }
+
+    pub fn take(&self) -> Option<BlockingPermit<'_>> {
+        let another = |taken: usize| (taken < self.max).then_some(taken + 1);
+        let place = self.taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, another);
+        place.ok().map(|_| BlockingPermit(&self.taken))
+    }
+}
+
+impl Drop for BlockingPermit<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl LockManager {
+    /// Starts the lock manager, and listens on this node's addresses.
+    pub fn start(cluster: Arc<dyn Cluster>) -> Result<LockManager, String> {
+        let me = cluster.me()?;
+        let (inbox, inputs) = sync_channel(INPUTS_MAX);
+        let callers = inbox.clone();
+        links::listen(&cluster, move |made| callers.send(DriverInput::Made(made)).is_ok())?;
+        let driver = Driver::new(me, Arc::clone(&cluster), inbox.clone());
+        let thread = std::thread::Builder::new().name("locks".into());
+        thread.spawn(move || driver.run(&inputs)).map_err(|e| e.to_string())?;
+        let (hears, watches) =
+            (BlockingPermits::new(BLOCKED_POLLS_MAX), BlockingPermits::new(BLOCKED_WATCHES_MAX));
+        Ok(LockManager { inbox, cluster, me, doors: Mutex::default(), hears, watches })
+    }
+
+    pub(crate) fn ask<T: Send + 'static>(
+        &self,
+        what: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
+    ) -> Result<T, LockManagerError> {
+        call(&self.inbox, what)
+    }
+
+    /// Joins a lockspace, and waits until it is usable.
+    pub fn join(&self, lockspace: &str) -> Result<(), LockManagerError> {
+        self.join_with(lockspace, 0)
+    }
+
+    pub(crate) fn join_with(&self, lockspace: &str, tail: u8) -> Result<(), LockManagerError> {
+        if self.enter(lockspace, tail)? { Ok(()) } else { self.joined(lockspace) }
+    }
+
+    /// Starts joining a lockspace if necessary. Returns whether it is already usable.
+    pub(crate) fn enter(&self, lockspace: &str, tail: u8) -> Result<bool, LockManagerError> {
+        let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
+        let name = lockspace.to_owned();
+        if let Some(is_ready) = self.ask(move |driver, _| Some(driver.spaces.get(&name)?.is_ready()))? {
+            return Ok(is_ready);
+        }
+        let member = self.cluster.join(&group_name(lockspace)).map_err(LockManagerError::Failed)?;
+        let name = lockspace.to_owned();
+        self.ask(move |driver, _| driver.come(&name, tail, &member))?.map_err(LockManagerError::Failed)?;
+        Ok(false)
+    }
+
+    fn joined(&self, lockspace: &str) -> Result<(), LockManagerError> {
+        let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
+        self.ask(move |driver, _| match driver.spaces.get_mut(&name) {
+            Some(space) if !space.is_ready() => space.joins.push(tell),
+            Some(_) => drop(tell.try_send(())),
+            None => {}
+        })?;
+        told.recv_timeout(JOIN_TIMEOUT).map_err(|e| {
+            let why = match e {
+                RecvTimeoutError::Timeout => "timed out joining it: the cluster has no quorum, or its members have not reported their locks",
+                RecvTimeoutError::Disconnected => "this node is not in it any more",
+            };
+            LockManagerError::Failed(format!("lockspace {lockspace}: {why}"))
+        })
+    }
+
+    /// Leaves a lockspace in which no process of this node has locks.
+    pub fn leave(&self, lockspace: &str) -> Result<(), LockManagerError> {
+        let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
+        let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
+        let missing = format!("this node is not in lockspace {lockspace}");
+        let member = self.ask(move |driver, now| {
+            let locks = driver.dlm.lockspace(&name).ok_or_else(|| missing.clone())?;
+            check_unused(&name, locks)?;
+            locks.retire(now);
+            let space = driver.spaces.get_mut(&name).ok_or(missing)?;
+            space.leaves.push(tell);
+            Ok(Arc::downgrade(&space.member))
+        })?;
+        let member = member.map_err(LockManagerError::Failed)?;
+        // Leave even if the others do not reply, which loses only value blocks.
+        if told.recv_timeout(DRIVER_REPLY_TIMEOUT).is_err() {
+            let name = lockspace.to_owned();
+            let left = self.ask(move |driver, _| {
+                // The node may have lost the lockspace meanwhile, joined it again and granted new locks.
+                driver
+                    .dlm
+                    .lockspace(&name)
+                    .map_or(Ok(()), |locks| check_unused(&name, locks))
+                    .map(|()| driver.retire(&name))
+            });
+            left?.map_err(LockManagerError::Failed)?;
+        }
+        // Wait until the last reference to the membership is dropped. Only then has the node left the group, and can it rejoin.
+        let until = Instant::now() + DRIVER_REPLY_TIMEOUT;
+        while member.strong_count() > 0 && Instant::now() < until {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    /// This node.
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Declares that a part of this daemon relies on locks. If they are lost, other nodes do not get them until the returned
+    /// guard is dropped.
+    pub fn rely(&self) -> Result<HandoverGuard, LockManagerError> {
+        let relies = Arc::default();
+        let relying = Arc::downgrade(&relies);
+        self.ask(move |driver, _| {
+            driver.relying.retain(|other| other.strong_count() > 0);
+            driver.relying.push(relying);
+        })?;
+        Ok(HandoverGuard(relies))
+    }
+
+    /// Takes a lock for a process.
+    pub fn lock(&self, wanted: &TakeLockRequest) -> Result<GrantedLock, LockManagerError> {
+        let TakeLockRequest { lockspace, name, patience_ms, pid, .. } = wanted;
+        self.join(lockspace)?;
+        let (pid, mine) = (*pid, wanted.clone());
+        let tries = if *patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let done =
+            self.end_of((lockspace, name), Duration::from_millis(*patience_ms), move |driver, now| {
+                if let Err(e) = driver.watch(pid) {
+                    return Err(LockManagerError::Failed(format!("process {pid} cannot be watched: {e}")));
+                }
+                let token = driver.number();
+                let flags = Flags::VALBLK.with(tries);
+                let request = LockRequest { name: mine.name.as_bytes(), mode: mine.mode, flags, pid, token };
+                let space = driver.dlm.lockspace(&mine.lockspace).ok_or(LockRefusal::NoMember)?;
+                Ok((token, space.lock(now, &request)?))
+            })?;
+        held(name, &done)
+    }
+
+    /// Converts a lock that a process of this node holds. If others block the conversion, the lock keeps its mode. `name` is the
+    /// resource's name.
+    pub fn convert(
+        &self,
+        (lockspace, lock): (&str, u64),
+        name: &str,
+        mode: Mode,
+        patience: Duration,
+    ) -> Result<(), LockManagerError> {
+        let space = lockspace.to_owned();
+        let flags = if patience.is_zero() { Flags::NOQUEUE } else { Flags::NONE };
+        let done = self.end_of((lockspace, name), patience, move |driver, now| {
+            let token = driver.number();
+            let space = driver.dlm.lockspace(&space).ok_or(LockRefusal::NoMember)?;
+            Ok((token, space.convert(now, LockId(lock), (mode, flags), token, None)?))
+        })?;
+        held(name, &done).map(drop)
+    }
+
+    /// Starts a request that may wait for other holders, and returns its completion. Cancels it after `patience`.
+    fn end_of(
+        &self,
+        (lockspace, name): (&str, &str),
+        patience: Duration,
+        begin: impl FnOnce(&mut Driver, Mono) -> Result<(u64, LockReply), LockManagerError> + Send + 'static,
+    ) -> Result<Completion, LockManagerError> {
+        let (until, (tell, told)) = (Instant::now() + patience, sync_channel(1));
+        let reply = self.ask(move |driver, now| {
+            let (token, reply) = begin(driver, now)?;
+            if matches!(reply, LockReply::Waits(_)) {
+                driver.waiting.insert(token, tell);
+            }
+            Ok::<LockReply, LockManagerError>(reply)
+        })??;
+        let lock = match reply {
+            LockReply::Done(done) => return Ok(done),
+            LockReply::Waits(lock) => lock,
+        };
+        // A NOQUEUE request completes as soon as its master receives it.
+        let left = until.saturating_duration_since(Instant::now());
+        if let Ok(done) = told.recv_timeout(if patience.is_zero() { DRIVER_REPLY_TIMEOUT } else { left }) {
+            return Ok(done);
+        }
+        let space = lockspace.to_owned();
+        // The lock may have been granted just now, so wait for the actual result.
+        self.ask(move |driver, now| driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock)))?;
+        told.recv_timeout(DRIVER_REPLY_TIMEOUT)
+            .map_err(|_| LockManagerError::Failed(format!("{name}: its master does not answer")))
+    }
+
+    /// Releases a lock.
+    pub fn unlock(&self, gives: &HeldLockRef) -> Result<(), LockManagerError> {
+        let (gives, (tell, told)) = (gives.clone(), sync_channel(1));
+        let waits = self.ask(move |driver, now| {
+            let value = gives.value.as_ref().map(|value| {
+                let mut block = [0; ha_dlm::VALUE_BYTES];
+                block.iter_mut().zip(value).for_each(|(to, from)| *to = *from);
+                block
+            });
+            let flags = if value.is_some() { Flags::VALBLK } else { Flags::NONE };
+            let token = driver.number();
+            let space = driver.dlm.lockspace(&gives.lockspace).ok_or(LockRefusal::NoMember)?;
+            let reply = space.unlock(now, LockId(gives.lock), flags, token, value.as_ref())?;
+            let waits = matches!(reply, LockReply::Waits(_));
+            if waits {
+                driver.waiting.insert(token, tell);
+            }
+            Ok::<bool, LockRefusal>(waits)
+        })??;
+        if waits {
+            // The lock is already released locally, however long the master takes to reply.
+            let _ = told.recv_timeout(DRIVER_REPLY_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    /// Waits until this node loses quorum, or loses the lockspace with all of its locks. Returns whether that happened. If many
+    /// callers are waiting, returns the current state immediately.
+    pub fn wait_for_loss(&self, gives: &HeldLockRef, limit: Duration) -> Result<bool, LockManagerError> {
+        let (name, lock, (tell, told)) = (gives.lockspace.clone(), gives.lock, sync_channel(1));
+        let waits = Arc::new(());
+        let is_awaited = Arc::downgrade(&waits);
+        let place = self.watches.take();
+        let limit = if place.is_some() { limit } else { Duration::ZERO };
+        let is_there = self.ask(move |driver, _| {
+            let may_act = driver.spaces.get(&name).is_some_and(|space| space.is_quorate);
+            let space = driver.dlm.lockspace(&name);
+            let is_there = may_act && space.is_some_and(|space| space.has(LockId(lock)));
+            if is_there {
+                driver.watchers.retain(|watcher| watcher.is_awaited.strong_count() > 0);
+                driver.watchers.push(LossWatcher { lockspace: name, tell, is_awaited });
+            }
+            is_there
+        })?;
+        let is_lost = !is_there || told.recv_timeout(limit).is_ok();
+        drop(waits);
+        Ok(is_lost)
+    }
+}
+
+fn check_unused(name: &str, locks: &ha_dlm::Lockspace) -> Result<(), String> {
+    match locks.counts() {
+        (_, 0, _) => Ok(()),
+        (_, own, _) => Err(format!("lockspace {name}: processes of this node have {own} locks there")),
+    }
+}
+
+pub(crate) fn held(name: &str, done: &Completion) -> Result<GrantedLock, LockManagerError> {
+    match done.status {
+        LockStatus::Granted => Ok(GrantedLock {
+            lock: done.lock.0,
+            value: done.value.map(|value| value.to_vec()),
+            is_value_lost: done.is_value_lost,
+        }),
+        LockStatus::Again | LockStatus::Cancelled => Err(LockManagerError::Busy(name.to_owned())),
+        LockStatus::Deadlock => Err(LockManagerError::Deadlock(name.to_owned())),
+        LockStatus::Full => {
+            Err(LockManagerError::Failed(format!("{name}: its master has no room for another lock")))
+        }
+        LockStatus::Unlocked | LockStatus::Lost => Err(LockManagerError::Lost(name.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_finds_no_place_does_not_wait() {
+        let places = BlockingPermits::new(2);
+        let taken = [places.take(), places.take()];
+        assert!(taken.iter().all(Option::is_some) && places.take().is_none());
+        drop(taken);
+        assert!(places.take().is_some());
+    }
+}

@@ -1,0 +1,129 @@
+//! Diagnostic queries between lock managers. Only a master knows all locks of a resource, and only a process's own node knows its
+//! name.
+
+use base::{Mono, NodeId};
+use ha_dlm::{GrantBlocker, Holder};
+use serde::{Deserialize, Serialize};
+
+use crate::api::{LockParty, LockspaceStatus, LockspaceWaits, ResourceContention};
+use crate::driver::Driver;
+use crate::processes;
+
+/// The maximum number of processes in one query.
+const PROCESSES_MAX: usize = 1000;
+/// The maximum number of holders, and of waiters, listed for one resource, so that a reply fits in one message.
+const PARTIES_MAX: usize = 200;
+/// The maximum number of resources that a member explains, and of holders and waiters that it lists for each.
+const CONTENDED_MAX: usize = 20;
+const CONTENDERS_MAX: usize = 10;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum PeerQuery {
+    /// The holders and waiters of a resource, as far as the queried node knows.
+    Why { lockspace: String, name: String },
+    /// The names of these processes.
+    Commands(Vec<u32>),
+    /// The waits on all resources that the queried node masters.
+    Explain { lockspace: String },
+    /// The lockspaces that the queried node has joined.
+    Spaces,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum PeerReply {
+    Why(Option<ResourceContention>),
+    Commands(Vec<String>),
+    Explain(Option<LockspaceWaits>),
+    Spaces(Vec<LockspaceStatus>),
+}
+
+impl Driver {
+    /// Answers a query from this node's local state.
+    pub fn answer(&mut self, now: Mono, question: PeerQuery) -> PeerReply {
+        match question {
+            PeerQuery::Why { lockspace, name } => PeerReply::Why(self.why(now, &lockspace, &name)),
+            PeerQuery::Commands(pids) => {
+                PeerReply::Commands(pids.into_iter().take(PROCESSES_MAX).map(processes::command).collect())
+            }
+            PeerQuery::Explain { lockspace } => PeerReply::Explain(self.explain(now, lockspace)),
+            PeerQuery::Spaces => PeerReply::Spaces(self.lockspaces()),
+        }
+    }
+
+    /// The status of this node's lockspaces.
+    pub fn lockspaces(&mut self) -> Vec<LockspaceStatus> {
+        let all: Vec<(String, u32, ha_dlm::MembershipChange)> =
+            self.dlm.list().into_iter().map(|(name, id, change)| (name.to_owned(), id, change)).collect();
+        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u32>>();
+        let one = |(name, id, change): (String, u32, ha_dlm::MembershipChange)| {
+            let counts = self.dlm.lockspace(&name).map_or((0, 0, 0), |space| space.counts());
+            LockspaceStatus {
+                is_joined: self.spaces.get(&name).is_some_and(|space| space.is_joined),
+                is_quorate: self.spaces.get(&name).is_some_and(|space| space.is_quorate),
+                name,
+                id,
+                members: ids(&change.members),
+                joined: change.joined,
+                removed: change.removed,
+                failed: change.failed,
+                changes: change.sequence,
+                fencing: ids(&change.fencing),
+                locks: counts.0,
+                own_locks: counts.1,
+                resources: counts.2,
+            }
+        };
+        all.into_iter().map(one).collect()
+    }
+
+    /// What this node knows about a resource, or `None` if it has not joined the lockspace.
+    pub fn why(&mut self, now: Mono, lockspace: &str, name: &str) -> Option<ResourceContention> {
+        Some(told(&self.dlm.lockspace(lockspace)?.why(now, name.as_bytes()), PARTIES_MAX))
+    }
+
+    fn explain(&mut self, now: Mono, lockspace: String) -> Option<LockspaceWaits> {
+        let space = self.dlm.lockspace(&lockspace)?;
+        let names = space.contended();
+        let one = |name: &ha_dlm::ResourceName| {
+            (name.to_string(), told(&space.why(now, name.as_bytes()), CONTENDERS_MAX))
+        };
+        let mut obstacles = space.waits_for(now);
+        obstacles.extend(space.change().fencing.into_iter().map(GrantBlocker::Fencing));
+        Some(LockspaceWaits {
+            waits_for: obstacles.iter().map(obstacle).collect(),
+            contended: names.iter().take(CONTENDED_MAX).map(one).collect(),
+            more: names.len().saturating_sub(CONTENDED_MAX),
+            deadlocks: self.diary.deadlocks(&lockspace),
+            silent: Vec::new(),
+            lockspace,
+        })
+    }
+}
+
+fn obstacle(obstacle: &GrantBlocker) -> String {
+    match obstacle {
+        GrantBlocker::Quorum => "quorum: this side of the cluster may not act".to_owned(),
+        GrantBlocker::Answer(node) => format!("node {node}, which has not said yet what it holds"),
+        GrantBlocker::Fencing(node) => format!(
+            "the fencing of node {node}, which is lost and may hold it; `fence_ack_manual` confirms that it is off"
+        ),
+    }
+}
+
+fn told(why: &ha_dlm::ContentionReport, most: usize) -> ResourceContention {
+    ResourceContention {
+        master: why.master.0,
+        holders: why.holders.iter().take(most).map(party).collect(),
+        waiters: why.waiters.iter().take(most).map(party).collect(),
+        waits_for: why.waits_for.iter().map(obstacle).collect(),
+        is_partial: false,
+        more: why.holders.len().saturating_sub(most) + why.waiters.len().saturating_sub(most),
+    }
+}
+
+/// Converts a holder for a report. The process name is left empty.
+pub(crate) fn party(holder: &Holder) -> LockParty {
+    let &Holder { node: NodeId(node), pid, lock, mode, wanted, age, is_lost, is_orphan } = holder;
+    let (command, seconds) = (String::new(), age.as_secs_f64());
+    LockParty { node, pid, command, lock, mode, wanted, seconds, is_lost, is_orphan }
+}

@@ -1,0 +1,371 @@
+//! Decides which programs are attached to which interface.
+//!
+//! Every served interface has the tc program. If XDP is safe on the interface, it also has the XDP program, which passes frames
+//! that it cannot forward on to tc.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use interfaces::{Link, RtnetlinkSocket};
+use lvs_model::Scheduling;
+use zerocopy::{FromZeros, transmute};
+
+use crate::asm::R0;
+use crate::hooks::{Hooks, InterfaceInfo};
+use crate::layout::{self, LINK_ROWS, link};
+use crate::maps::Maps;
+use crate::sys::{Program, ProgramType};
+use crate::{AcceleratorOptions, Hook, program};
+
+/// The name of the attached programs.
+const PROGRAM_NAME: &str = "plinth_lvs";
+/// The trap's device.
+const TRAP_DEVICE: &str = "plinth-lvs";
+/// Number of calls between two full checks while the interfaces appear unchanged.
+const FULL_CHECK_PERIOD: u32 = 4;
+
+/// An interface that is served.
+#[derive(Default)]
+struct ServedInterface {
+    name: String,
+    has_xdp: bool,
+    has_tc: bool,
+    /// Why the interface does not use a faster hook.
+    why: Option<String>,
+    /// The MTU at which the driver refused XDP, and the error. Retrying may briefly interrupt the link.
+    refusal: Option<(u32, String)>,
+}
+
+pub(crate) struct ProgramAttachments {
+    hooks: Hooks,
+    hook: Hook,
+    scheduling: Scheduling,
+    names: Vec<String>,
+    tc: Program,
+    /// The ids of an earlier daemon's programs.
+    inherited: Vec<u32>,
+    /// Loaded on demand.
+    xdp: Option<Program>,
+    places: BTreeMap<u32, ServedInterface>,
+    /// The flags of each interface that has a row.
+    flags: BTreeMap<u32, u16>,
+    /// The current contents of the rows.
+    rows: BTreeMap<usize, layout::Link>,
+    /// The index and MTU of each interface at the last check.
+    seen: Vec<(u32, u32)>,
+    pause: u32,
+}
+
+fn load(maps: &Maps, kind: ProgramType, scheduling: Scheduling) -> io::Result<Program> {
+    let program = Program::load(kind, PROGRAM_NAME, &program::for_frames(maps, kind, scheduling)?)?;
+    maps.all().try_for_each(|map| program.keep(map))?;
+    Ok(program)
+}
+
+/// The owner of a hook.
+enum HookOwner {
+    Nobody,
+    /// This daemon or an earlier one.
+    Plinth(Program),
+    Other(String),
+}
+
+impl HookOwner {
+    fn of(id: Option<u32>) -> HookOwner {
+        match id.map(|id| (id, Program::by_id(id))) {
+            None => HookOwner::Nobody,
+            Some((_, Ok(program))) if program.name == PROGRAM_NAME => HookOwner::Plinth(program),
+            Some((id, Ok(program))) if !program.name.is_empty() => {
+                HookOwner::Other(format!("{id} ({})", program.name))
+            }
+            Some((id, _)) => HookOwner::Other(id.to_string()),
+        }
+    }
+}
+
+/// Returns the programs that an earlier daemon left attached.
+pub(crate) fn left(hooks: &Hooks) -> io::Result<Vec<Program>> {
+    let mut ids = BTreeSet::new();
+    for device in hooks.devices()? {
+        ids.extend(device.xdp.into_iter().chain(hooks.tc(device.index)?));
+    }
+    let ours =
+        |id| if let HookOwner::Plinth(program) = HookOwner::of(Some(id)) { Some(program) } else { None };
+    Ok(ids.into_iter().rev().filter_map(ours).collect())
+}
+
+/// Detaches those of our programs whose ID matches `goes`.
+fn detach(hooks: &Hooks, device: &InterfaceInfo, goes: impl Fn(u32) -> bool) -> io::Result<()> {
+    let ours = |id: Option<u32>| {
+        if let HookOwner::Plinth(program) = HookOwner::of(id.filter(|id| goes(*id))) {
+            Some(program)
+        } else {
+            None
+        }
+    };
+    let xdp = ours(device.xdp).map_or(Ok(()), |program| hooks.set_xdp(device.index, Some(&program), None));
+    let tc = hooks.tc(device.index).and_then(|id| ours(id).map_or(Ok(()), |_| hooks.clear_tc(device.index)));
+    match xdp.and(tc) {
+        Err(e) if e.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+        done => done,
+    }
+}
+
+fn detach_all(hooks: &Hooks, goes: impl Fn(u32) -> bool) -> io::Result<()> {
+    // A failure on one interface does not stop the others from being detached.
+    let done: Vec<_> = hooks.devices()?.iter().map(|device| detach(hooks, device, &goes)).collect();
+    done.into_iter().collect()
+}
+
+/// Detaches the programs of any daemon from all interfaces, which also frees their table. For use by a daemon that forwards by
+/// another method.
+pub fn withdraw() -> io::Result<()> {
+    detach_all(&Hooks::open()?, |_| true)
+}
+
+/// Returns the reason not to try XDP on this device, if any.
+fn objection(hook: Hook, device: &InterfaceInfo) -> Option<String> {
+    match (hook, device.kind.as_deref(), device.bus.as_deref()) {
+        (Hook::Tc, ..) => Some("tc was asked for".to_owned()),
+        (Hook::Xdp, ..) | (Hook::Auto, None, Some("pci")) => None,
+        (Hook::Auto, Some("veth"), _) => {
+            Some("a veth: XDP would cut large packets, and needs a peer that is set up for it".to_owned())
+        }
+        (Hook::Auto, Some(kind), _) => Some(format!("a {kind} device: XDP is for cards")),
+        (Hook::Auto, None, bus) => {
+            Some(format!("a card on {}: XDP may lose what it offloads", bus.unwrap_or("no bus")))
+        }
+    }
+}
+
+fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
+impl ProgramAttachments {
+    pub fn new(hooks: Hooks, settings: &AcceleratorOptions, maps: &Maps) -> io::Result<ProgramAttachments> {
+        let rows = (0..LINK_ROWS)
+            .map(|row| (row, maps.links.get(row)))
+            .filter(|(_, link)| link.index != 0)
+            .collect();
+        let (hook, scheduling, names) = (settings.hook, settings.scheduling, settings.interfaces.clone());
+        let tc = load(maps, ProgramType::Tc, scheduling)?;
+        let (places, flags, seen) = Default::default();
+        let inherited = left(&hooks)?.iter().map(|program| program.id).collect();
+        Ok(ProgramAttachments {
+            hooks,
+            inherited,
+            hook,
+            scheduling,
+            names,
+            tc,
+            xdp: None,
+            places,
+            flags,
+            rows,
+            seen,
+            pause: 0,
+        })
+    }
+
+    pub fn program(&mut self, maps: &Maps, kind: ProgramType) -> io::Result<&Program> {
+        Ok(match (kind, &mut self.xdp) {
+            (ProgramType::Tc, _) => &self.tc,
+            (ProgramType::Xdp, Some(loaded)) => loaded,
+            (ProgramType::Xdp, none) => none.insert(load(maps, kind, self.scheduling)?),
+        })
+    }
+
+    /// Assigns rows to the interfaces and, if `attaches` is set, attaches their programs. Returns the interfaces that have a row.
+    pub fn tend(&mut self, kernel: &RtnetlinkSocket, maps: &Maps, attaches: bool) -> io::Result<Vec<Link>> {
+        let mut all = kernel.links()?;
+        all.retain(|link| (link.mac.is_some() || link.is_loopback) && link.name != TRAP_DEVICE);
+        all.sort_by_key(|link| link.index);
+        let mut taken = BTreeSet::new();
+        let links: Vec<Link> =
+            all.iter().filter(|link| taken.insert(link.index as usize % LINK_ROWS)).cloned().collect();
+        let seen: Vec<_> = all.iter().map(|link| (link.index, link.mtu)).collect();
+        self.pause = self.pause.saturating_sub(1);
+        if attaches && (self.pause == 0 || seen != self.seen) {
+            (self.pause, self.seen) = (FULL_CHECK_PERIOD, seen);
+            self.attach(kernel, maps, &all, &links)?;
+        }
+        let row = |link: &Link| {
+            let (mac, flags) =
+                (link.mac.unwrap_or_default(), self.flags.get(&link.index).copied().unwrap_or(0));
+            (
+                link.index as usize % LINK_ROWS,
+                layout::Link { mac: transmute!(mac), flags, index: link.index.into() },
+            )
+        };
+        let rows: BTreeMap<_, _> = links.iter().map(row).collect();
+        for (at, new) in rows.iter().filter(|(at, new)| self.rows.get(at) != Some(new)) {
+            maps.links.put(*at, R0.to(), new);
+        }
+        for at in self.rows.keys().filter(|at| !rows.contains_key(at)) {
+            maps.links.put(*at, R0.to(), &layout::Link::new_zeroed());
+        }
+        self.rows = rows;
+        Ok(links)
+    }
+
+    fn attach(
+        &mut self,
+        kernel: &RtnetlinkSocket,
+        maps: &Maps,
+        all: &[Link],
+        with_row: &[Link],
+    ) -> io::Result<()> {
+        let addresses = kernel.addresses()?.into_iter().filter(|address| !is_link_local(address.ip));
+        let addressed: BTreeSet<u32> = addresses.map(|address| address.link).collect();
+        let devices: BTreeMap<u32, InterfaceInfo> =
+            self.hooks.devices()?.into_iter().map(|one| (one.index, one)).collect();
+        let mut before = std::mem::take(&mut self.places);
+        for link in all.iter().filter(|link| !link.is_loopback) {
+            let (Some(device), old) = (devices.get(&link.index), before.remove(&link.index)) else {
+                continue;
+            };
+            let is_needed = !device.has_master && (old.is_some() || addressed.contains(&link.index));
+            if !(self.names.contains(&link.name) || self.names.is_empty() && is_needed) {
+                detach(&self.hooks, device, |_| true)?;
+                continue;
+            }
+            let was = old.as_ref().map(ServedInterface::view);
+            let mut place = ServedInterface { name: link.name.clone(), ..old.unwrap_or_default() };
+            if with_row.iter().any(|other| other.index == link.index) {
+                self.serve(maps, &mut place, link, device);
+            } else {
+                place.why = Some(format!("another interface has the same index, modulo {LINK_ROWS}"));
+            }
+            if was != Some(place.view()) {
+                let (name, way, why) = place.view();
+                tracing::info!(
+                    "lvs: {name} forwards by {way}{}",
+                    why.map_or(String::new(), |why| format!(": {why}"))
+                );
+            }
+            self.places.insert(link.index, place);
+        }
+        self.flags.clear();
+        if self.xdp.is_some() {
+            let senders = self.hooks.xdp_senders()?;
+            self.flags.extend(
+                devices
+                    .values()
+                    .map(|device| (device.index, self.flags_of(device, senders.as_deref())))
+                    .collect::<Vec<_>>(),
+            );
+        }
+        Ok(())
+    }
+
+    /// A NIC has XDP transmit queues while it has a program. A veth has them while its peer has a program or has GRO enabled.
+    fn flags_of(&self, device: &InterfaceInfo, senders: Option<&[u32]>) -> u16 {
+        let has_xdp = self.places.get(&device.index).is_some_and(|place| place.has_xdp);
+        let says_so = senders.map_or(has_xdp && self.hook == Hook::Xdp, |all| all.contains(&device.index));
+        let (returns, sends) = if device.kind.as_deref() == Some("veth") {
+            (says_so, says_so)
+        } else {
+            (has_xdp, has_xdp && says_so)
+        };
+        (if returns { link::RETURNS } else { 0 }) | if sends { link::SENDS } else { 0 }
+    }
+
+    fn serve(&mut self, maps: &Maps, place: &mut ServedInterface, link: &Link, device: &InterfaceInfo) {
+        let tc = self.serve_tc(link.index);
+        let xdp = self.serve_xdp(maps, place, link, device);
+        (place.has_tc, place.has_xdp) = (tc.is_ok(), xdp.is_ok());
+        place.why = xdp.err().map(|why| tc.err().map_or(why.clone(), |too| format!("{why}; {too}")));
+    }
+
+    fn serve_tc(&self, link: u32) -> Result<(), String> {
+        let failed = |e| format!("tc does not take the program: {e}");
+        let id = self.hooks.tc(link).map_err(failed)?;
+        if id == Some(self.tc.id) {
+            return Ok(());
+        }
+        match HookOwner::of(id) {
+            HookOwner::Other(other) => Err(format!("program {other} has our place at tc")),
+            _ => self.hooks.set_tc(link, &self.tc).map_err(failed),
+        }
+    }
+
+    fn serve_xdp(
+        &mut self,
+        maps: &Maps,
+        place: &mut ServedInterface,
+        link: &Link,
+        device: &InterfaceInfo,
+    ) -> Result<(), String> {
+        if device.xdp.is_some() && device.xdp == self.xdp.as_ref().map(|program| program.id) {
+            return Ok(());
+        }
+        let holder = HookOwner::of(device.xdp);
+        let old = if let HookOwner::Plinth(program) = &holder { Some(program) } else { None };
+        let refusal = place.refusal.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, why)| why);
+        let why = match (objection(self.hook, device).or(refusal), &holder) {
+            (Some(why), _) => why,
+            (None, HookOwner::Other(other)) => format!("XDP is taken by program {other}"),
+            (None, _) => {
+                let loaded = self.program(maps, ProgramType::Xdp).map(drop);
+                let why = match loaded.and_then(|()| self.hooks.set_xdp(link.index, old, self.xdp.as_ref())) {
+                    Ok(()) => return Ok(()),
+                    Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                        "its driver has no XDP".to_owned()
+                    }
+                    Err(e) => format!("its driver refuses XDP, with an MTU of {}: {e}", link.mtu),
+                };
+                place.refusal.insert((link.mtu, why)).1.clone()
+            }
+        };
+        // Otherwise the old program would keep forwarding with a table that no daemon maintains.
+        match old.map(|old| self.hooks.set_xdp(link.index, Some(old), None)) {
+            Some(Err(e)) => Err(format!("{why}; an earlier program stays at XDP: {e}")),
+            _ => Err(why),
+        }
+    }
+
+    /// Detaches this daemon's programs and those it inherited, but not programs that another daemon has attached in their place.
+    pub fn close(&mut self) -> io::Result<()> {
+        let own = [Some(&self.tc), self.xdp.as_ref()].map(|program| program.map(|program| program.id));
+        detach_all(&self.hooks, |id| own.contains(&Some(id)) || self.inherited.contains(&id))?;
+        self.places.clear();
+        Ok(())
+    }
+
+    pub fn views(&self) -> Vec<(String, String, Option<String>)> {
+        self.places.values().map(ServedInterface::view).collect()
+    }
+
+    pub fn problems(&self) -> Vec<String> {
+        let lacking = self
+            .names
+            .iter()
+            .filter(|name| !self.seen.is_empty() && self.places.values().all(|place| place.name != **name));
+        let mut problems: Vec<_> =
+            lacking.map(|name| format!("there is no Ethernet interface {name}")).collect();
+        for (index, place) in &self.places {
+            if place.has_xdp && self.flags.get(index).is_none_or(|flags| *flags == 0) {
+                problems.push(format!(
+                    "{} sends nothing by XDP, so tc does that: its peer needs `ethtool -K PEER gro on`",
+                    place.name
+                ));
+            }
+        }
+        problems
+    }
+}
+
+impl ServedInterface {
+    fn view(&self) -> (String, String, Option<String>) {
+        let way = if self.has_xdp {
+            "xdp"
+        } else if self.has_tc {
+            "tc"
+        } else {
+            "packet"
+        };
+        (self.name.clone(), way.to_owned(), self.why.clone())
+    }
+}

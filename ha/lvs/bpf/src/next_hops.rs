@@ -1,0 +1,275 @@
+//! Keeps the next hops in the maps, towards both servers and clients, in sync with the kernel's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use interfaces::{Link, Neighbour, RtnetlinkSocket, bits};
+use lvs_model::Family;
+use netlink::{Protocol, Socket};
+use zerocopy::{FromZeros, IntoBytes, transmute};
+
+use crate::conversions::{address, ip};
+use crate::layout::{self, Hop, LINK_ROWS, Route};
+use crate::maps::{FAMILIES, Maps, PREFIXES_MAX, SERVER, padded, words};
+use crate::routes::{ClientRoutes, Prefix, RouteNextHop};
+use crate::services::{ServiceIndex, weigh};
+
+/// Maximum number of server routes, and of client neighbours, that one call queries.
+const QUERIES_PER_CALL_MAX: usize = 64;
+/// Number of calls between reads of a large routing table.
+const LARGE_TABLE_READ_PERIOD: u32 = 1200;
+/// A smaller table is skipped for one call per this many routes, because reading it is most of an idle director's work.
+const ROUTES_PER_SKIPPED_CALL: usize = 2048;
+
+/// A host that runs one or more real servers.
+#[derive(Default)]
+struct ServerHost {
+    route: Option<interfaces::Route>,
+    slots: BTreeSet<usize>,
+}
+
+/// The copy of the routes to the clients of one address family.
+#[derive(Default)]
+struct RouteMirror {
+    /// The trie's contents: a hop and an MTU per prefix.
+    written: BTreeMap<Prefix, (u64, u32)>,
+    problem: Option<String>,
+    pause: u32,
+    /// The position in the list of unconfirmed neighbours at which the last batch started.
+    asked: usize,
+}
+
+/// The interfaces that have a row, and the neighbours.
+#[derive(Default)]
+struct LinksAndNeighbours {
+    links: BTreeMap<u32, Link>,
+    neighbours: BTreeMap<(u32, IpAddr), Neighbour>,
+}
+
+pub(crate) struct NextHopTracker {
+    pub kernel: RtnetlinkSocket,
+    socket: Socket,
+    near: LinksAndNeighbours,
+    machines: BTreeMap<IpAddr, ServerHost>,
+    /// The last host whose route was queried.
+    asked: Option<IpAddr>,
+    mirrors: [RouteMirror; 2],
+}
+
+fn key(family: Family, (ip, length): Prefix) -> Vec<u8> {
+    layout::Prefix { length: length.into(), address: address(ip) }.as_bytes()[..4 + 4 * words(family)]
+        .to_vec()
+}
+
+impl LinksAndNeighbours {
+    /// Returns a [`Hop`] and an MTU, or zeros if there is no known next hop.
+    fn hop(&self, next: Option<RouteNextHop>, to: IpAddr) -> (u64, u32) {
+        let known = next.and_then(|next| {
+            let link = self.links.get(&next.link).filter(|link| link.carries && link.mac.is_some())?;
+            let mac = self
+                .neighbours
+                .get(&(next.link, next.gateway.unwrap_or(to)))?
+                .mac
+                .filter(|mac| *mac != [0; 6])?;
+            let hop = Hop { mac: transmute!(mac), link: (next.link as usize % LINK_ROWS) as u16 };
+            Some((transmute!(hop), next.mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu))))
+        });
+        known.unwrap_or_default()
+    }
+
+    fn is_confirmed(&self, link: u32, ip: IpAddr) -> bool {
+        self.neighbours.get(&(link, ip)).is_some_and(|neighbour| neighbour.is_confirmed)
+    }
+}
+
+impl ServerHost {
+    fn next(&self) -> Option<RouteNextHop> {
+        let route = self.route.filter(|route| !route.is_local)?;
+        Some(RouteNextHop { link: route.link, gateway: route.gateway, mtu: Some(route.mtu) })
+    }
+
+    /// Looks up the host's route and has the kernel confirm the neighbour. The kernel would otherwise forget the neighbour,
+    /// because it sends nothing there itself.
+    fn ask(&mut self, kernel: &RtnetlinkSocket, near: &mut LinksAndNeighbours, ip: IpAddr) {
+        self.route = kernel.route(ip).ok();
+        let Some((link, next)) = self.next().map(|next| (next.link, next.gateway.unwrap_or(ip))) else {
+            return;
+        };
+        if !near.is_confirmed(link, next) && near.links.contains_key(&link) {
+            // If the neighbour does not reply, packets for it go to the daemon.
+            let _ = kernel.solicit(link, next);
+            near.neighbours
+                .extend(kernel.neighbour(link, next).ok().flatten().map(|known| ((link, next), known)));
+        }
+    }
+
+    fn write(&self, maps: &Maps, near: &LinksAndNeighbours, ip: IpAddr) {
+        let (hop, mtu) = near.hop(self.next(), ip);
+        let source = self.route.and_then(|route| route.source).map(address);
+        for &slot in &self.slots {
+            let row = maps.servers.get(slot);
+            let bank = row.source as usize;
+            if source != bank.checked_sub(1).and_then(|bank| row.sources.get(bank)).copied() {
+                source.inspect(|source| maps.servers.put(slot, SERVER.sources().nth(bank % 2), source));
+                maps.servers.store(slot, SERVER.source(), source.map_or(0, |_| bank as u64 % 2 + 1));
+            }
+            if (row.hop, row.mtu) != (hop, mtu.into()) {
+                maps.servers.store(slot, SERVER.mtu(), mtu.into());
+                maps.servers.store(slot, SERVER.hop(), hop);
+            }
+        }
+    }
+}
+
+impl RouteMirror {
+    fn write(
+        &mut self,
+        maps: &Maps,
+        family: Family,
+        wanted: &BTreeMap<Prefix, (u64, u32)>,
+    ) -> io::Result<()> {
+        let trie = &maps.routes[family as usize];
+        for (prefix, &(hop, mtu)) in wanted {
+            if self.written.get(prefix) != Some(&(hop, mtu)) {
+                trie.put(&key(family, *prefix), Route { hop, mtu, is_used: 0 }.as_bytes())?;
+                self.written.insert(*prefix, (hop, mtu));
+            }
+        }
+        for prefix in self.written.keys().filter(|prefix| !wanted.contains_key(prefix)) {
+            trie.delete(&key(family, *prefix))?;
+        }
+        self.written.retain(|prefix, _| wanted.contains_key(prefix));
+        Ok(())
+    }
+}
+
+impl NextHopTracker {
+    pub fn open(maps: &Maps) -> io::Result<NextHopTracker> {
+        let mut mirrors: [RouteMirror; 2] = Default::default();
+        for (family, mirror) in FAMILIES.into_iter().zip(&mut mirrors) {
+            for prefix in maps.routes[family as usize].keys()?.iter().map(|key| padded::<layout::Prefix>(key))
+            {
+                // This value matches no real hop, so the prefix is rewritten.
+                mirror.written.insert((ip(family, &prefix.address), prefix.length as u8), (0, u32::MAX));
+            }
+        }
+        let (kernel, socket) = (RtnetlinkSocket::open()?, Socket::open(Protocol::Route)?);
+        Ok(NextHopTracker {
+            kernel,
+            socket,
+            near: LinksAndNeighbours::default(),
+            machines: BTreeMap::new(),
+            asked: None,
+            mirrors,
+        })
+    }
+
+    /// Refreshes the neighbours and the affected hops. `links` are the interfaces that have a row.
+    pub fn look_around(&mut self, maps: &Maps, links: Vec<Link>) -> io::Result<()> {
+        let links = links.into_iter().map(|link| (link.index, link)).collect();
+        let neighbours = self.kernel.neighbours()?.into_iter().map(|one| ((one.link, one.ip), one)).collect();
+        let old = std::mem::replace(&mut self.near, LinksAndNeighbours { links, neighbours });
+        for (ip, machine) in &self.machines {
+            if old.hop(machine.next(), *ip) != self.near.hop(machine.next(), *ip) {
+                machine.write(maps, &self.near, *ip);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts keeping the next hop in a server's row up to date.
+    pub fn follow(&mut self, maps: &Maps, slot: usize, ip: IpAddr) {
+        let machine = self.machines.entry(ip).or_default();
+        if machine.slots.is_empty() {
+            machine.ask(&self.kernel, &mut self.near, ip);
+        }
+        if machine.slots.insert(slot) {
+            ServerHost { route: machine.route, slots: [slot].into() }.write(maps, &self.near, ip);
+        }
+    }
+
+    pub fn leave(&mut self, slot: usize, ip: IpAddr) {
+        if self
+            .machines
+            .get_mut(&ip)
+            .is_some_and(|machine| machine.slots.remove(&slot) && machine.slots.is_empty())
+        {
+            self.machines.remove(&ip);
+        }
+    }
+
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        let problem = |(mirror, name): (&RouteMirror, &str)| {
+            Some(format!(
+                "{name} replies of NAT take the slow way through the daemon: {}",
+                mirror.problem.as_ref()?
+            ))
+        };
+        self.mirrors.iter().zip(["IPv4", "IPv6"]).filter_map(problem)
+    }
+
+    pub fn tend(&mut self, maps: &Maps, services: &ServiceIndex) -> io::Result<()> {
+        let from = self.asked.take().map_or(Unbounded, Excluded);
+        for (count, (ip, machine)) in
+            (1..=QUERIES_PER_CALL_MAX).zip(self.machines.range_mut((from, Unbounded)))
+        {
+            machine.ask(&self.kernel, &mut self.near, *ip);
+            machine.write(maps, &self.near, *ip);
+            // Processors that start and end connections concurrently may leave the overload flag wrong.
+            machine.slots.iter().for_each(|slot| weigh(maps, *slot));
+            self.asked = (count == QUERIES_PER_CALL_MAX).then_some(*ip);
+        }
+        FAMILIES.into_iter().try_for_each(|family| self.mirror(maps, family, &services.addresses(family)))
+    }
+
+    fn mirror(&mut self, maps: &Maps, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<()> {
+        let (mirror, near) = (&mut self.mirrors[family as usize], &self.near);
+        mirror.pause = mirror.pause.saturating_sub(1);
+        if mirror.pause > 0 {
+            return Ok(());
+        }
+        let routes = if sources.is_empty() {
+            ClientRoutes::default()
+        } else {
+            ClientRoutes::read(&self.socket, family, sources)?
+        };
+        let mut nexts = routes.all.clone();
+        // Replace each route without a gateway with host routes to its known neighbours.
+        nexts.values_mut().for_each(|next| *next = next.filter(|next| next.gateway.is_some()));
+        let neighbours =
+            near.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(|&(link, ip)| {
+                let next = routes.to(ip).filter(|next| next.link == link && next.gateway.is_none())?;
+                Some(((ip, bits(ip)), Some(next)))
+            });
+        nexts.extend(neighbours.take(PREFIXES_MAX as usize / 4));
+        let wanted = nexts.iter().map(|(prefix, next)| (*prefix, near.hop(*next, prefix.0))).collect();
+        mirror.write(maps, family, &wanted)?;
+        mirror.pause = if routes.is_large {
+            LARGE_TABLE_READ_PERIOD
+        } else {
+            1 + (routes.all.len() / ROUTES_PER_SKIPPED_CALL) as u32
+        };
+        mirror.problem = routes.problem;
+
+        let hops = nexts.iter().filter_map(|(prefix, next)| {
+            next.map(|next| (prefix, next.link, next.gateway.unwrap_or(prefix.0)))
+        });
+        let unsure: Vec<_> = hops.filter(|(_, link, ip)| !near.is_confirmed(*link, *ip)).collect();
+        mirror.asked =
+            Some(mirror.asked + QUERIES_PER_CALL_MAX).filter(|asked| *asked < unsure.len()).unwrap_or(0);
+        for (prefix, link, ip) in unsure.into_iter().skip(mirror.asked).take(QUERIES_PER_CALL_MAX) {
+            let (trie, key, mut route) =
+                (&maps.routes[family as usize], key(family, *prefix), Route::new_zeroed());
+            // The kernel does not see the program's traffic, so it would never revalidate the neighbour.
+            if trie.get(&key, route.as_mut_bytes())?
+                && route.is_used != 0
+                && self.kernel.solicit(link, ip).is_ok()
+            {
+                mirror.written.insert(*prefix, (0, u32::MAX));
+            }
+        }
+        Ok(())
+    }
+}

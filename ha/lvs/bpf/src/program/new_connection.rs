@@ -1,0 +1,199 @@
+//! Creates a new connection: finds its service, its template and, for full NAT, its source.
+
+use lvs_model::{FlowState, LOCAL_ADDRESSES_MAX};
+use lvs_table::FULL_NAT_PORTS;
+
+use super::entries::stamp;
+use super::{
+    BPF_NOEXIST, CONTEXT, CodeEmitter, FLOW, GLOBAL_STATE, RACE_ATTEMPTS_MAX, UDP, row, run, run_with,
+};
+use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R7, R8, R9, STACK};
+use crate::layout::{
+    Board, Entry, Flow, Key, NO_SERVER, Name, Plan, ServerRow, Tally, Work, kind, plan, verdict, way, word,
+};
+
+const PLAN: MemOperand<Plan> = R7.to();
+const SERVER: MemOperand<ServerRow> = R8.to();
+/// The square of this value is the number of sources tried per connection, which is enough until 97% of them are in use.
+const SOURCE_ATTEMPTS_SQRT: usize = 16;
+
+/// Gives `entry` the forwarding method of [`SERVER`].
+fn take_way(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
+    a.clear(entry).set(R1, SERVER.way()).set(entry.way(), R1).shr(R1, 8).set(entry.port(), R1)
+}
+
+/// Builds the word of `entry` from the timeout in R2, the scheduler's choice, and the state and flags in R3.
+fn make_word(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
+    a.add(R2, FLOW.now()).shl(R2, word::EXPIRY_AT).set(R1, CONTEXT.scan().best()).shl(R1, word::SLOT_AT);
+    a.or(R2, R1).or(R2, R3).set(entry.word(), R2)
+}
+
+/// Runs `then` if the packet is UDP.
+fn if_udp(a: &mut Asm, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
+    a.set(R1, FLOW.key().kind()).and(R1, kind::PROTOCOL).when(R1.is(UDP), then)
+}
+
+impl CodeEmitter<'_> {
+    pub(super) fn write_begin(self, a: &mut Asm) {
+        let both = [size_of::<Work>(), size_of::<Plan>()];
+        a.function("begin", self.own.begin, &both[..1], |a| self.begin(a));
+        a.function("choose", self.own.choose, &both, |a| self.choose(a));
+        a.function("claim", self.own.claim, &both, |a| self.claim(a));
+    }
+
+    /// Sets [`Work::service`].
+    fn name_service(self, a: &mut Asm, pass: Label) -> &mut Asm {
+        const NAME: MemOperand<Name> = STACK.at(-32);
+        let (key, found) = (FLOW.key(), a.label());
+        let ask = |a: &mut Asm| {
+            a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).go_if(R0.not(0), found);
+        };
+        // The firewall runs after this program, and a mark that it sets would take precedence over any address.
+        self.board(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
+        a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.go(pass));
+        a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));
+        a.set(R1, CONTEXT.mark()).when(R1.not(0), |a| {
+            ask(a.swap(R1, 32).set(NAME.address().nth(0), R1));
+            a
+        });
+        self.copy_address(a, NAME.address(), self.destination(key)).set(NAME.protocol(), key.kind());
+        ask(a.set(NAME.port(), key.ports().nth(1)));
+        ask(a.set(NAME.port(), 0));
+        a.go(pass).place(found).set(R1, R0.u32(0)).set(CONTEXT.service(), R1)
+    }
+
+    fn begin(self, a: &mut Asm) -> &mut Asm {
+        let (entry, pass, drop) = (FLOW.entry(), a.label(), a.label());
+        self.name_service(a, pass);
+        self.service(a, CONTEXT.service(), R8, R7, pass);
+        a.when(CONTEXT.request().is(0), |a| {
+            self.board(a, R1, GLOBAL_STATE.is_reclaiming()).go_if(R1.u64(0).not(0), pass);
+            // The entry of one-packet scheduling is deleted immediately, which only the daemon may do.
+            if_udp(a, |a| a.go_if(PLAN.flags().has(plan::ONE_PACKET), pass))
+        });
+        a.times(R9, RACE_ATTEMPTS_MAX, |a, chosen| {
+            run_with(a, self.own.choose, CONTEXT, PLAN).go_if(R0.not(verdict::AGAIN), chosen)
+        });
+        a.go_if(R0.is(verdict::AGAIN), drop).when(R0.not(verdict::DONE), |a| a.exit(R0));
+        take_way(row(a, &self.maps.servers.map, CONTEXT.scan().best(), R8, drop), entry);
+        let timeout = |state| GLOBAL_STATE.timeouts().nth(state as usize);
+        self.board(a, R2, timeout(FlowState::None)).set(R2, R2.u64(0)).set(R3, FlowState::None as u8);
+        if_udp(a, |a| {
+            a.set(R3, FlowState::Udp as u64 | word::ONCE).when(PLAN.flags().lacks(plan::ONE_PACKET), |a| {
+                self.board(a, R2, timeout(FlowState::Udp))
+                    .set(R2, R2.u64(0))
+                    .set(R3, FlowState::Udp as u64 | word::SHARED)
+            })
+        });
+        stamp(make_word(a, entry), FLOW, entry);
+        a.when(entry.way().is(way::FULL_NAT), |a| {
+            a.block(|a, claimed| {
+                a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
+                    run_with(a, self.own.claim, CONTEXT, PLAN).go_if(R0.is(verdict::DONE), claimed)
+                });
+                self.board(a, R1, GLOBAL_STATE.sourceless())
+                    .set(R2, CONTEXT.scan().best())
+                    .add(R2, 1)
+                    .set(R1.u64(0), R2)
+                    .go(drop)
+            })
+        });
+        a.when(PLAN.flags().has(plan::PERSISTENT), |a| run(a, self.own.tie, FLOW));
+        run(a, self.own.insert, FLOW).when(R0.not(verdict::DONE), |a| {
+            a.set(R9, R0).when(entry.way().is(way::FULL_NAT), |a| run(a, self.own.abandon, FLOW));
+            a.exit(R9)
+        });
+        a.all(&[entry.way().is(way::NAT), entry.word().lacks(word::ONCE)], |a| run(a, self.own.link, FLOW));
+        a.block(|a, counted| {
+            self.tally(a, entry.word(), counted).atomic_add(R1.to::<Tally>().connections(), 1)
+        });
+        self.tell(a, FLOW).exit(verdict::DONE);
+        a.place(pass).exit(verdict::PASS).place(drop).exit(verdict::DROP)
+    }
+
+    /// Sets [`crate::layout::Scan::best`] from the client's template or from the scheduler, if the table has space.
+    fn choose(self, a: &mut Asm) -> &mut Asm {
+        const TEMPLATE: MemOperand<Flow> = STACK.at(-104);
+        let (key, entry, best): (MemOperand<Key>, _, _) =
+            (TEMPLATE.key(), TEMPLATE.entry(), CONTEXT.scan().best());
+        let board: MemOperand<Board> = R1.to();
+        // R9: the number of entries that the connection needs.
+        a.clear(TEMPLATE).set(TEMPLATE.now(), FLOW.now()).set(best, NO_SERVER).set(R9, 1);
+        if_udp(a, |a| a.when(PLAN.flags().has(plan::ONE_PACKET), |a| a.set(R9, 0)));
+        a.when(PLAN.flags().has(plan::PERSISTENT), |a| {
+            a.block(|a, looked| {
+                a.block(|a, lacks| {
+                    self.template_key(a, key, FLOW.key(), PLAN);
+                    self.look_up(a, key, R8, lacks);
+                    self.copy_entry(a, entry, R8.to());
+                    a.set(R1, entry.word()).shr(R1, word::EXPIRY_AT).when(R1.le(FLOW.now()), |a| {
+                        self.users(a.go_if(R1.is(0), lacks), key, entry.serial(), lacks)
+                            .go_if(R1.u64(0).is(0), lacks)
+                    });
+                    self.server(a, entry.word(), R8, looked);
+                    a.set(R1, SERVER.service()).go_if(R1.not(CONTEXT.service()), looked);
+                    a.set(R1, SERVER.load()).shr(R1, 32).or(R1, SERVER.weight()).go_if(R1.is(0), looked);
+                    a.set(R1, entry.word())
+                        .and(R1, word::SLOT)
+                        .shr(R1, word::SLOT_AT)
+                        .set(best, R1)
+                        .go(looked)
+                });
+                a.add(R9, 1)
+            });
+            self.template_key(a, key, FLOW.key(), PLAN)
+        });
+        self.board(a, R1, GLOBAL_STATE).add(R9, board.entries());
+        a.when(R9.gt(board.room()), |a| a.atomic_add(board.dropped_full(), 1).exit(verdict::DROP));
+        let again = a.label();
+        a.when(best.not(NO_SERVER), |a| {
+            self.look_up(a, key, R8, again).set(R9, entry.word());
+            a.set(R2, PLAN.timeout_ms())
+                .set(R3, R9)
+                .and(R3, word::STATE)
+                .or(R3, word::SHARED | word::PROLONGED);
+            make_word(a, entry)
+                .set(R0, R9)
+                .compare_exchange(R8.to::<Entry>().word(), R2)
+                .go_if(R0.is(word::DEAD), again);
+            a.exit(verdict::DONE)
+        });
+        a.when(entry.word().gt(word::DEAD), |a| a.copy(FLOW, TEMPLATE).exit(verdict::REPLACED));
+        self.prepare_scan(a);
+        run_with(a, self.all.schedule, CONTEXT, PLAN).when(best.is(NO_SERVER), |a| a.exit(verdict::REFUSE));
+        a.when(PLAN.flags().lacks(plan::PERSISTENT), |a| a.exit(verdict::DONE));
+        take_way(row(a, &self.maps.servers.map, best, R8, again), entry);
+        a.set(R2, PLAN.timeout_ms()).set(R3, FlowState::None as u64 | word::SHARED);
+        stamp(make_word(a, entry), TEMPLATE, entry);
+        // A client's first two connections may arrive concurrently. The connection that loses the race to insert its template
+        // uses the other's template.
+        run(a, self.own.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
+        self.tell(a, TEMPLATE).exit(verdict::DONE).place(again).exit(verdict::AGAIN)
+    }
+
+    /// Tries several sources for a full NAT connection, and reserves the reply tuple of the first free source.
+    fn claim(self, a: &mut Asm) -> &mut Asm {
+        let (entry, none) = (FLOW.entry(), a.label());
+        self.server(a, entry.word(), R8, none);
+        a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
+            a.call(BpfHelper::Random).set32(R2, R0).set(R3, R2).rem(R3, FULL_NAT_PORTS.count());
+            a.add(R3, *FULL_NAT_PORTS.start()).swap(R3, 16).set(entry.port(), R3);
+            a.set(R3, PLAN.local_count()).either(
+                R3.is(0),
+                |a| {
+                    a.set(R2, SERVER.source()).go_if(R2.is(0), none).sub(R2, 1).and(R2, 1);
+                    a.point(R1, SERVER.sources())
+                },
+                |a| {
+                    a.div(R2, FULL_NAT_PORTS.count())
+                        .rem(R2, R3)
+                        .and(R2, LOCAL_ADDRESSES_MAX - 1)
+                        .point(R1, PLAN.locals())
+                },
+            );
+            self.copy_address(a.shl(R2, 4).add(R1, R2), entry.local(), R1.to());
+            self.offer_reply(a, SERVER, BPF_NOEXIST).when(R0.is(0), |a| a.exit(verdict::DONE))
+        });
+        a.place(none).exit(verdict::DROP)
+    }
+}

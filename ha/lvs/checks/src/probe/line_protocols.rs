@@ -1,0 +1,151 @@
+//! Probes for line-based protocols: mail, news and FTP.
+
+use lvs_model::check::{Check, Login};
+
+use super::{TEXT_BYTES_MAX, compile, find};
+use crate::failure::{ProbeResult, fail, said};
+use crate::stream::ProbeStream;
+
+/// Maximum number of lines in one reply.
+const LINES_MAX: usize = 1000;
+
+/// Reads a reply with a status code, and returns its last line (RFC 5321 4.2.1, RFC 959 4.2).
+async fn reply(stream: &mut ProbeStream) -> ProbeResult<Vec<u8>> {
+    let first = stream.line().await?;
+    if first.get(3) != Some(&b'-') {
+        return Ok(first);
+    }
+    for _ in 0..LINES_MAX {
+        let line = stream.line().await?;
+        if line.starts_with(&first[..3]) && line.get(3) != Some(&b'-') {
+            return Ok(line);
+        }
+    }
+    fail(format!("its reply has more than {LINES_MAX} lines"))
+}
+
+async fn command(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
+    stream.send(format!("{line}\r\n")).await?;
+    reply(stream).await
+}
+
+fn begins(what: &str, reply: &[u8], good: &str) -> ProbeResult {
+    if reply.starts_with(good.as_bytes()) { Ok(()) } else { said(what, reply) }
+}
+
+/// Sends QUIT. The server's response does not affect the verdict.
+async fn quit(stream: &mut ProbeStream) -> ProbeResult {
+    let _ = command(stream, "QUIT").await;
+    Ok(())
+}
+
+pub(super) async fn smtp(stream: &mut ProbeStream, name: &str) -> ProbeResult {
+    begins("its greeting", &reply(stream).await?, "220")?;
+    begins("HELO", &command(stream, &format!("HELO {name}")).await?, "250")?;
+    quit(stream).await
+}
+
+/// RFC 3977 5.1.
+pub(super) async fn nntp(stream: &mut ProbeStream) -> ProbeResult {
+    begins("its greeting", &stream.line().await?, "2")?;
+    let _ = stream.send("QUIT\r\n").await;
+    Ok(())
+}
+
+/// RFC 1939 7.
+pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
+    begins("its greeting", &stream.line().await?, "+OK")?;
+    if !login.user.is_empty() {
+        for (word, value) in [("USER", &login.user), ("PASS", &login.password.text)] {
+            stream.send(format!("{word} {value}\r\n")).await?;
+            begins(word, &stream.line().await?, "+OK")?;
+        }
+    }
+    quit(stream).await
+}
+
+/// RFC 9051 6.2.3.
+pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
+    let greeting = stream.line().await?;
+    if !greeting.starts_with(b"* PREAUTH") {
+        begins("its greeting", &greeting, "* OK")?;
+        if !login.user.is_empty() {
+            let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
+            let line = format!("LOGIN \"{}\" \"{}\"", quoted(&login.user), quoted(&login.password.text));
+            let answer = tagged(stream, &line).await?;
+            // Quote only the status, because the server may echo the password in its escaped form.
+            begins("LOGIN", answer.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
+        }
+    }
+    let _ = tagged(stream, "LOGOUT").await;
+    Ok(())
+}
+
+async fn tagged(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
+    stream.send(format!("a {line}\r\n")).await?;
+    for _ in 0..LINES_MAX {
+        if let Some(answer) = stream.line().await?.strip_prefix(b"a ") {
+            return Ok(answer.into());
+        }
+    }
+    fail(format!("its reply has more than {LINES_MAX} lines"))
+}
+
+pub(super) async fn ftp(
+    check: &Check,
+    stream: &mut ProbeStream,
+    login: &Login,
+    path: Option<&str>,
+    expect: &str,
+) -> ProbeResult {
+    begins("its greeting", &reply(stream).await?, "220")?;
+    let mut answer = command(stream, &format!("USER {}", login.user)).await?;
+    if answer.starts_with(b"331") {
+        answer = command(stream, &format!("PASS {}", login.password.text)).await?;
+    }
+    begins("the login", &answer, "2")?;
+    let Some(path) = path else { return quit(stream).await };
+    begins("TYPE", &command(stream, "TYPE I").await?, "2")?;
+    let answer = command(stream, if check.address.is_ipv4() { "PASV" } else { "EPSV" }).await?;
+    let Some(port) = data_port(&String::from_utf8_lossy(&answer)) else {
+        return said("passive mode", &answer);
+    };
+    // Connect to the real server and ignore the address in its reply, which is usually the virtual address.
+    let mut data = ProbeStream::connect(check, port, None).await?;
+    begins("RETR", &command(stream, &format!("RETR {path}")).await?, "1")?;
+    let mut file = Vec::new();
+    loop {
+        let bytes = data.some(TEXT_BYTES_MAX).await?;
+        if bytes.is_empty() {
+            break;
+        }
+        file.extend_from_slice(&bytes[..bytes.len().min(TEXT_BYTES_MAX - file.len())]);
+    }
+    drop(data);
+    begins("RETR", &reply(stream).await?, "2")?;
+    quit(stream).await?;
+    find(expect, file, 0).await?.map_or_else(|| fail("the file lacks the text"), |_| Ok(()))
+}
+
+/// RFC 959 4.1.2, RFC 2428 3.
+fn data_port(answer: &str) -> Option<u16> {
+    let mut numbers = answer.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
+    match numbers.next()? {
+        "229" => numbers.next()?.parse().ok(),
+        "227" => Some(u16::from_be_bytes([numbers.nth(4)?.parse().ok()?, numbers.next()?.parse().ok()?])),
+        _ => None,
+    }
+}
+
+pub(super) async fn plain(stream: &mut ProbeStream, send: &str, expect: &str) -> ProbeResult {
+    let (expect, mut bytes) = (compile(expect)?, 0);
+    stream.send(send).await?;
+    stream.end().await;
+    while let Some(line) = stream.next_line().await?.filter(|_| bytes < TEXT_BYTES_MAX) {
+        if expect.is_match(&String::from_utf8_lossy(&line)) {
+            return Ok(());
+        }
+        bytes += line.len() + 1;
+    }
+    fail("its answer lacks the text")
+}

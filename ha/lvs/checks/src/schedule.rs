@@ -1,0 +1,226 @@
+//! Schedules the checks and turns their results into verdicts. It performs no I/O and reads no clock.
+//!
+//! - A new check is due immediately, and its first result is its verdict. Its later runs have their own phase within the
+//!   interval.
+//! - A check that goes down soon after coming up needs more successes each time. The penalty decays while its results are stable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::check::{Check, CheckHealth, Probe};
+
+/// Maximum number of checks in flight.
+pub const IN_FLIGHT_MAX: usize = 256;
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// One fall is forgotten after this long without a change in results, or after [`FLAP_DECAY_INTERVALS`] intervals if that is longer.
+const FLAP_DECAY_TIME: Duration = Duration::from_secs(60);
+const FLAP_DECAY_INTERVALS: u32 = 20;
+/// Successes required in addition to `rise`, indexed by the number of remembered falls.
+const FLAP_PENALTIES: [u32; 6] = [0, 0, 2, 6, 14, 30];
+/// The maximum time that the additional successes may take, unless two intervals are longer.
+const FLAP_PENALTY_MAX_MS: u32 = 300_000;
+
+/// The result of one run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckOutcome {
+    /// The server is healthy, and may have requested a weight.
+    Passed(Option<u32>),
+    /// The server failed the check.
+    Failed(String),
+    /// The director could not run the check.
+    Untried(String),
+}
+
+/// A check that is due to run now.
+#[derive(Clone, Debug)]
+pub struct DueCheck {
+    /// The ID to pass to [`CheckSchedule::done`].
+    pub id: u64,
+    /// The check to run.
+    pub check: Arc<Check>,
+    /// Number of successes since the check's last failure.
+    pub successes: u32,
+}
+
+struct ScheduledCheck {
+    check: Arc<Check>,
+    health: CheckHealth,
+    /// The time of the last or next regular run. `None` until the first run has finished.
+    beat: Option<Mono>,
+    successes: u32,
+    failures: u32,
+    falls: usize,
+    calm_since: Mono,
+}
+
+/// The schedule and state of all checks.
+#[derive(Default)]
+pub struct CheckSchedule {
+    ids: BTreeMap<Arc<Check>, u64>,
+    entries: BTreeMap<u64, ScheduledCheck>,
+    waiting: BTreeSet<(Mono, u64)>,
+    under_way: BTreeSet<u64>,
+    last_id: u64,
+}
+
+impl CheckSchedule {
+    /// Replaces the set of checks. Existing checks keep their state and schedule.
+    pub fn set(&mut self, checks: &BTreeSet<Check>, now: Mono) {
+        self.ids.retain(|check, _| checks.contains(&**check));
+        self.entries.retain(|_, entry| checks.contains(&*entry.check));
+        self.waiting.retain(|(_, id)| self.entries.contains_key(id));
+        self.under_way.retain(|id| self.entries.contains_key(id));
+        for check in checks {
+            if !self.ids.contains_key(check) {
+                self.last_id += 1;
+                let (check, health) = (Arc::new(check.clone()), CheckHealth::default());
+                self.ids.insert(check.clone(), self.last_id);
+                let entry = ScheduledCheck {
+                    check,
+                    health,
+                    beat: None,
+                    successes: 0,
+                    failures: 0,
+                    falls: 0,
+                    calm_since: now,
+                };
+                self.entries.insert(self.last_id, entry);
+                // Queue the new check ahead of all checks that are waiting for a free slot.
+                self.waiting.insert((Mono::from_nanos(0), self.last_id));
+            }
+        }
+    }
+
+    /// Takes the next check that is due, if a slot is free.
+    pub fn take(&mut self, now: Mono) -> Option<DueCheck> {
+        self.due().filter(|due| *due <= now)?;
+        let (_, id) = self.waiting.pop_first()?;
+        let entry = self.entries.get(&id)?;
+        self.under_way.insert(id);
+        Some(DueCheck { id, check: entry.check.clone(), successes: entry.successes })
+    }
+
+    /// When [`CheckSchedule::take`] will next return a check, unless a run finishes first.
+    pub fn due(&self) -> Option<Mono> {
+        self.waiting.first().map(|(due, _)| *due).filter(|_| self.under_way.len() < IN_FLIGHT_MAX)
+    }
+
+    /// Whether the run is in flight and its result is still wanted.
+    pub fn is_under_way(&self, id: u64) -> bool {
+        self.under_way.contains(&id)
+    }
+
+    /// Records the result of a run. Returns whether the verdict or the weight changed.
+    pub fn done(&mut self, id: u64, outcome: CheckOutcome, now: Mono) -> bool {
+        let Some(entry) = self.entries.get_mut(&id).filter(|_| self.under_way.remove(&id)) else {
+            return false;
+        };
+        let before = (entry.health.is_up, entry.health.weight);
+        let is_open = entry.count(outcome, now);
+        let round = entry.next_round(id, now);
+        let retry = now + Duration::from_millis(entry.check.retry_ms.into()).max(INTERVAL_MIN);
+        self.waiting.insert((if is_open { retry } else { round }, id));
+        before != (entry.health.is_up, entry.health.weight)
+    }
+
+    /// Returns the current state of each check.
+    pub fn health(&self) -> BTreeMap<Check, CheckHealth> {
+        self.entries.values().map(|entry| ((*entry.check).clone(), entry.health.clone())).collect()
+    }
+}
+
+impl ScheduledCheck {
+    fn interval(&self) -> Duration {
+        Duration::from_millis(self.check.interval_ms.into()).max(INTERVAL_MIN)
+    }
+
+    /// Records an outcome. Returns whether the check should be retried soon.
+    fn count(&mut self, outcome: CheckOutcome, now: Mono) -> bool {
+        self.forget(now);
+        match outcome {
+            CheckOutcome::Untried(why) => {
+                self.health.why = Some(format!("not checked: {why}"));
+                true
+            }
+            CheckOutcome::Passed(weight) => {
+                self.passed(weight, now);
+                false
+            }
+            CheckOutcome::Failed(why) => {
+                self.failed(why, now);
+                self.health.is_up == Some(true)
+            }
+        }
+    }
+
+    fn passed(&mut self, weight: Option<u32>, now: Mono) {
+        if self.failures > 0 {
+            self.calm_since = now;
+        }
+        (self.successes, self.failures) = (self.successes.saturating_add(1), 0);
+        self.health.runs += 1;
+        self.health.weight = weight;
+        let (has, wanted) = (self.successes, self.check.rise.saturating_add(self.penalty()));
+        if self.health.is_up != Some(false) || has >= wanted {
+            self.judge(true);
+            self.health.why = None;
+        } else {
+            let flaps = if self.penalty() > 0 { "it flaps: " } else { "" };
+            self.health.why = Some(format!("{flaps}{has} of {wanted} successes in a row so far"));
+        }
+    }
+
+    fn failed(&mut self, why: String, now: Mono) {
+        if self.successes > 0 {
+            self.calm_since = now;
+        }
+        (self.successes, self.failures) = (0, self.failures.saturating_add(1));
+        self.health.runs += 1;
+        self.health.failures += 1;
+        self.health.why = Some(why);
+        if self.health.is_up != Some(true) {
+            self.judge(false);
+        } else if self.failures >= self.check.fall {
+            self.falls = (self.falls + 1).min(FLAP_PENALTIES.len() - 1);
+            self.judge(false);
+        }
+    }
+
+    fn judge(&mut self, is_up: bool) {
+        self.health.changes += u64::from(self.health.is_up == Some(!is_up));
+        self.health.is_up = Some(is_up);
+    }
+
+    fn penalty(&self) -> u32 {
+        // An administrator's changes to a file do not count as flapping.
+        if matches!(self.check.probe, Probe::File { .. } | Probe::Maintenance(_)) {
+            return 0;
+        }
+        FLAP_PENALTIES[self.falls].min((FLAP_PENALTY_MAX_MS / self.check.interval_ms.max(1)).max(2))
+    }
+
+    fn forget(&mut self, now: Mono) {
+        let calm = FLAP_DECAY_TIME.max(self.interval() * FLAP_DECAY_INTERVALS);
+        while self.falls > 0 && now.since(self.calm_since) >= calm {
+            self.falls -= 1;
+            self.calm_since = self.calm_since + calm;
+        }
+    }
+
+    /// Returns the time of the next regular run. Missed runs are skipped, so that the check keeps its phase.
+    fn next_round(&mut self, id: u64, now: Mono) -> Mono {
+        let interval = self.interval().as_nanos() as u64;
+        let beat = match self.beat {
+            // Multiples of the golden ratio are evenly spread for any number of checks.
+            None => {
+                let share = (u128::from(id.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(interval)) >> 64;
+                now + Duration::from_nanos(interval - share as u64)
+            }
+            Some(beat) if beat > now => beat,
+            Some(beat) => now + Duration::from_nanos(interval - now.since(beat).as_nanos() as u64 % interval),
+        };
+        *self.beat.insert(beat)
+    }
+}

@@ -1,0 +1,95 @@
+//! Tests of check scheduling, and of how results become verdicts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::check::{Check, CheckHealth, Probe};
+use plinth_lvs_checks::schedule::{CheckOutcome, CheckSchedule, IN_FLIGHT_MAX};
+
+const START: Mono = Mono::from_nanos(1);
+
+fn checks(count: u16, fall: u32, rise: u32) -> BTreeSet<Check> {
+    let one = |port| Check::new(([10, 0, 0, 1], port).into(), Probe::Tcp);
+    (1..=count).map(|port| Check { interval_ms: 1000, retry_ms: 100, fall, rise, ..one(port) }).collect()
+}
+
+fn begin(checks: &BTreeSet<Check>) -> CheckSchedule {
+    let mut rhythm = CheckSchedule::default();
+    rhythm.set(checks, START);
+    rhythm
+}
+
+fn health(rhythm: &CheckSchedule) -> CheckHealth {
+    rhythm.health().into_values().next().unwrap()
+}
+
+/// Feeds in results (`+` passed, `-` failed, `?` not attempted), and returns the verdict after each (`U` up, `D` down, `.`
+/// unknown).
+fn play(rhythm: &mut CheckSchedule, results: &str) -> String {
+    let step = |result| {
+        let now = rhythm.due().unwrap().max(START);
+        let outcome = match result {
+            '+' => CheckOutcome::Passed(None),
+            '-' => CheckOutcome::Failed("no".into()),
+            _ => CheckOutcome::Untried("no descriptor".into()),
+        };
+        let (id, before) = (rhythm.take(now).unwrap().id, health(rhythm).is_up);
+        assert_eq!(rhythm.done(id, outcome, now), before != health(rhythm).is_up);
+        health(rhythm).is_up.map_or('.', |is_up| if is_up { 'U' } else { 'D' })
+    };
+    results.chars().map(step).collect()
+}
+
+#[test]
+fn fall_and_rise() {
+    assert_eq!(play(&mut begin(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
+    assert_eq!(play(&mut begin(&checks(1, 3, 1)), "-+"), "DU", "the first result is a verdict");
+    assert_eq!(play(&mut begin(&checks(1, 1, 1)), "?+??-?"), ".UUUDD", "the director's own failure is none");
+}
+
+#[test]
+fn one_that_fails_every_third_time_comes_to_rest() {
+    let mut patient = begin(&checks(1, 2, 1));
+    play(&mut patient, &"++-".repeat(100));
+    assert_eq!(health(&patient).changes, 0);
+    let mut strict = begin(&checks(1, 1, 1));
+    play(&mut strict, &"++-".repeat(100));
+    assert_eq!((health(&strict).changes, health(&strict).is_up), (3, Some(false)));
+    assert_eq!(play(&mut strict, "++"), "DD");
+    assert_eq!(health(&strict).why.unwrap(), "it flaps: 2 of 3 successes in a row so far");
+    play(&mut strict, &"+".repeat(300));
+    assert_eq!(play(&mut strict, "-+"), "DU", "it is forgotten");
+}
+
+#[test]
+fn what_is_known_survives_a_reload_and_a_late_result_is_dropped() {
+    let mut rhythm = begin(&checks(1, 1, 1));
+    play(&mut rhythm, "+-");
+    let (known, due) = (health(&rhythm), rhythm.due());
+    rhythm.set(&checks(2, 1, 1), START);
+    let new = rhythm.take(START).unwrap();
+    assert_eq!((new.check.address.port(), health(&rhythm), rhythm.due()), (2, known, due));
+    rhythm.set(&checks(1, 1, 1), START);
+    rhythm.set(&checks(2, 1, 1), START);
+    assert!(!rhythm.done(new.id, CheckOutcome::Passed(None), START));
+    assert_eq!(rhythm.health().values().last().unwrap().runs, 0);
+}
+
+#[test]
+fn rounds_are_bounded_and_spread() {
+    let mut rhythm = begin(&checks(1000, 1, 1));
+    for wanted in [IN_FLIGHT_MAX, IN_FLIGHT_MAX, IN_FLIGHT_MAX, 1000 - 3 * IN_FLIGHT_MAX] {
+        let runs: Vec<_> = std::iter::from_fn(|| rhythm.take(START)).collect();
+        assert_eq!(runs.len(), wanted);
+        assert!(runs.iter().all(|run| rhythm.done(run.id, CheckOutcome::Passed(None), START)));
+    }
+    for tenth in 1..=30 {
+        let (now, mut count) = (START + Duration::from_millis(100 * tenth), 0);
+        while let Some(run) = rhythm.take(now) {
+            rhythm.done(run.id, CheckOutcome::Passed(None), now);
+            count += 1;
+        }
+        assert!((95..=105).contains(&count), "{count} in tenth {tenth}");
+    }
+}

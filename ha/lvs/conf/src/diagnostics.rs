@@ -1,0 +1,102 @@
+//! Errors and notices, with their locations.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use base::text::shown;
+
+use crate::host_access::HostAccess;
+
+const NOTICES_MAX: usize = 200;
+/// Maximum number of characters quoted from a word.
+const QUOTE_MAX: usize = 60;
+
+pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
+
+/// Why a file is rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {message}")]
+pub struct Error {
+    /// `FILE:LINE:COLUMN`, or as much of it as is known.
+    pub place: String,
+    /// What is wrong, on one line.
+    pub message: String,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct SourceLocation {
+    pub file: Rc<str>,
+    /// Counted from 1. 0 means the whole file.
+    pub line: usize,
+    pub column: usize,
+}
+
+impl SourceLocation {
+    pub fn whole(file: &str) -> SourceLocation {
+        SourceLocation { file: shown(file).into(), line: 0, column: 0 }
+    }
+
+    pub fn at(&self, line: usize, column: usize) -> SourceLocation {
+        SourceLocation { file: self.file.clone(), line, column }
+    }
+
+    /// The location after `text`, which starts at this location.
+    pub fn after(&self, text: &str) -> SourceLocation {
+        self.at(self.line, self.column + text.chars().count())
+    }
+
+    /// `FILE:LINE`
+    pub fn short(&self) -> String {
+        format!("{}:{}", self.file, self.line)
+    }
+
+    pub fn error(&self, message: impl AsRef<str>) -> Error {
+        let place =
+            if self.line == 0 { self.file.to_string() } else { format!("{}:{}", self.short(), self.column) };
+        Error { place, message: shown(message.as_ref()).into_owned() }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Notices {
+    said: BTreeSet<String>,
+    pub lines: Vec<String>,
+}
+
+impl Notices {
+    /// Records a notice. A repeated notice is reported only at its first location.
+    pub fn say(&mut self, place: &SourceLocation, text: impl Into<String>) {
+        let text = text.into();
+        if self.lines.len() <= NOTICES_MAX && self.said.insert(text.clone()) {
+            let text = if self.lines.len() == NOTICES_MAX { "further notices are left out" } else { &text };
+            self.lines.push(format!("{}: {}", place.short(), shown(text)));
+        }
+    }
+
+    /// Warns if users other than root can write the file, because they could add a script to it.
+    pub fn if_exposed(&mut self, path: &str, files: &mut dyn HostAccess) {
+        if files.is_exposed(path) {
+            self.say(
+                &SourceLocation::whole(path).at(1, 1),
+                format!("others than root may write {path}, and so run programs as root"),
+            );
+        }
+    }
+
+    /// Reports a keyword that has no effect. Only the first keyword for each reason is reported.
+    pub fn no_effect(&mut self, place: &SourceLocation, word: &str, why: &str) {
+        if self.said.insert(why.into()) {
+            self.say(place, format!("{word} has no effect: {why}"));
+        }
+    }
+}
+
+pub(crate) fn quoted(word: &str) -> String {
+    let more = if word.chars().nth(QUOTE_MAX).is_some() { "..." } else { "" };
+    format!("\"{}{more}\"", word.chars().take(QUOTE_MAX).collect::<String>())
+}
+
+/// Returns a "did you mean" suffix for an error about a word that is not in `known`.
+pub(crate) fn hint<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+    base::nearest(word, known).map(|near| format!("; did you mean {near}?")).unwrap_or_default()
+}

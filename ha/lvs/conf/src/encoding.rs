@@ -1,0 +1,50 @@
+//! Decodes a file into text, whatever encoding and line endings an editor used.
+
+use crate::diagnostics::{Result, SourceLocation};
+use crate::host_access::{FILE_BYTES_MAX, HostAccess};
+
+/// The maximum length of a line, without its comment and after variable substitution.
+pub(crate) const LINE_BYTES_MAX: usize = 8192;
+
+/// Reads a file and normalises its line endings to `\n`. Invalid UTF-8 becomes U+FFFD, because comments may be in any encoding.
+pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Result<Option<String>, String> {
+    let Some(bytes) = files.read(path)? else { return Ok(None) };
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20));
+    }
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect::<Vec<_>>())
+    };
+    let text = match bytes[..] {
+        [0xff, 0xfe, ..] | [1..=255, 0, 1..=255, 0, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] | [0, 1..=255, 0, 1..=255, ..] => utf16(u16::from_be_bytes),
+        _ => String::from_utf8_lossy(&bytes).into_owned(),
+    };
+    // Concatenated files can have a byte order mark in the middle, and DOS ended files with ^Z.
+    let text = text.trim_end_matches('\x1a').replace('\u{feff}', "");
+    Ok(Some(text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n")))
+}
+
+/// Rejects characters that cannot be intended. `line` must not include its comment.
+pub(crate) fn check(line: &str, place: &SourceLocation) -> Result {
+    if line.len() > LINE_BYTES_MAX {
+        return Err(place.error(format!("the line has more than {LINE_BYTES_MAX} bytes")));
+    }
+    let mut is_quoted = false;
+    for (at, c) in line.char_indices() {
+        is_quoted ^= c == '"';
+        let why = match c {
+            '\u{fffd}' => "this is not UTF-8: save the file in that encoding".into(),
+            '“' | '”' | '„' | '‘' | '’' if !is_quoted => {
+                format!("{c} is a typographic quote: write \"")
+            }
+            '\t' | '\x0c' => continue,
+            c if base::text::is_unseen(c) || c == '\u{200b}' => {
+                format!("an invisible character, U+{:04X}: delete it", u32::from(c))
+            }
+            _ => continue,
+        };
+        return Err(place.after(&line[..at]).error(why));
+    }
+    Ok(())
+}

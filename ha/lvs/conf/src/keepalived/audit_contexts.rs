@@ -1,0 +1,83 @@
+//! A valid file around each kind of block, for the keyword audit.
+
+use super::keywords::KeywordTable;
+use super::{TOP_LEVEL, checker, global, instance, tracked, virtual_server};
+use crate::keyword_audit::AuditContext;
+
+/// Definitions that the blocks can refer to.
+const DEFINITIONS: &str = "vrrp_script other {;script /bin/false;};vrrp_track_file other {;file /other;};\
+    vrrp_track_process other {;process x;};local_address_group other {;10.0.0.9;};";
+/// Blocks whose meaning depends on the global defaults and on the definitions named `used`.
+const DEPENDENT_BLOCKS: &str = "static_ipaddress {;10.0.0.8;};virtual_server_group web {;10.0.9.1 443;};\
+    vrrp_instance other {;interface eth1;virtual_router_id 8;use_vmac;preempt_delay 1;notify /bin/false;\
+    virtual_ipaddress {;10.0.1.80;};track_script {;used;};track_file {;used;};track_process {;used;};};\
+    vrrp_instance six {;interface eth1;virtual_router_id 6;virtual_ipaddress {;fe80::80;};};\
+    virtual_server group web {;protocol TCP;real_server 10.0.9.2 443 {;SSL_GET {;url {;path /;};};};};";
+const SCRIPT: &str = "vrrp_script used {;script /bin/false;";
+const FILE: &str = "track_file used {;file /used;";
+const PROCESS: &str = "vrrp_track_process used {;process x y;";
+const INSTANCE: &str =
+    "vrrp_instance V {;interface eth0;virtual_router_id 9;virtual_ipaddress {;10.0.0.80;};";
+const PASSWORD: &str = "authentication {;auth_type PASS;auth_pass x;";
+const SERVICE: &str = "virtual_server 10.0.0.80 80 {;protocol TCP;sorry_server 10.0.0.3 80;quorum 3;";
+const SERVER: &str = "real_server 10.0.0.1 80 {;";
+const HEAVY_SERVER: &str = "real_server 10.0.0.2 80 {;weight 9;};";
+const GET: &str = "HTTP_GET {;url {;path /;};};";
+
+/// Builds contexts that try the keywords of `table` at the end of each of the unclosed `blocks`.
+fn within<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
+    let context = |parts: &&[&str]| {
+        let open = parts.concat();
+        let closing = "};".repeat(open.matches('{').count() - open.matches('}').count());
+        let others = [SCRIPT, FILE, PROCESS].into_iter().filter(|block| !open.starts_with(&block[..15]));
+        let mut others: String = others.flat_map(|block| [block, "};"]).chain([DEPENDENT_BLOCKS]).collect();
+        // Instances and services show the effect of their keywords themselves, and a short file is parsed faster.
+        if open.starts_with(INSTANCE) || open.starts_with("virtual_server") {
+            others = format!("{FILE}}};");
+        }
+        AuditContext {
+            path: "/a.conf",
+            text: format!("{DEFINITIONS}{others};{open}@@;{closing}"),
+            words: table.words().collect(),
+        }
+    };
+    blocks.iter().map(context).collect()
+}
+
+/// For each table of keywords, the files in which to try them.
+pub(crate) fn contexts() -> Vec<Vec<AuditContext>> {
+    let by_mark = "virtual_server fwmark 1 {;lvs_method TUN;";
+    let mut all = vec![
+        within(&global::TABLE, &[&["global_defs {;"]]),
+        within(&global::SSL, &[&["SSL {;"], &["SSL {;certificate /certificate;"]]),
+        within(&tracked::SCRIPT, &[&[SCRIPT]]),
+        within(&tracked::FILE, &[&[FILE]]),
+        within(&tracked::PROCESS, &[&[PROCESS], &["vrrp_track_process used {;process x;"]]),
+        within(&instance::TABLE, &[&[INSTANCE, PASSWORD, "};"], &[INSTANCE, "nopreempt;use_vmac;"]]),
+        within(&instance::AUTHENTICATION, &[&[INSTANCE, PASSWORD]]),
+        within(&instance::GROUP, &[&["vrrp_sync_group G {;group {;six;};"]]),
+        within(
+            &virtual_server::TABLE,
+            &[&[SERVICE, HEAVY_SERVER, SERVER, GET, "};"], &[by_mark, SERVER, "};"]],
+        ),
+        within(&virtual_server::REAL_SERVER, &[&[SERVICE, SERVER, "uthreshold 99;", GET]]),
+        within(&checker::URL, &[&[SERVICE, SERVER, "SSL_GET {;url {;path /;regex a;"]]),
+    ];
+    for (table, _) in &checker::CHECKER_KINDS {
+        let needed = match table.name {
+            "HTTP_GET" | "SSL_GET" => "virtualhost www;url {;path /;};",
+            "UDP_CHECK" => "require_reply 00;",
+            "MISC_CHECK" => "misc_path /bin/false;",
+            "FILE_CHECK" => "track_file used;",
+            _ => "",
+        };
+        all.push(within(table, &[&[SERVICE, SERVER, table.name, " {;", needed]]));
+    }
+    // The keywords that open the blocks above have been tried with them.
+    let mut top = within(&TOP_LEVEL, &[&[]]);
+    top[0]
+        .words
+        .retain(|word| !all.iter().flatten().any(|context| context.text.contains(&format!(";{word} "))));
+    all.push(top);
+    all
+}

@@ -1,0 +1,387 @@
+//! Keyword tables, and the parser that applies a table to the lines of a block.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use lvs_model::desired::Script;
+
+use super::stop_scripts::StopScriptDetector;
+use super::syntax_tree::{self, ConfigLine, ConfigToken};
+use crate::diagnostics::{Error, Notices, Result, SourceLocation, hint, quoted};
+use crate::host_access::{HostAccess, ScriptProblem};
+use crate::value::{self, ValueResult};
+
+/// How a keyword is handled.
+pub(super) enum KeywordAction<T> {
+    /// The function parses the keyword's values.
+    Set(fn(&mut T, &mut KeywordArgs<'_>) -> Result),
+    /// The keyword has no effect, for the given reason.
+    Skip(&'static str),
+    /// The file is rejected, with the given workaround.
+    Refuse(&'static str),
+}
+
+/// Pairs of space-separated spellings and their handling.
+pub(super) type Keywords<T> = &'static [(&'static str, KeywordAction<T>)];
+
+/// The keywords of one kind of block.
+pub(super) struct KeywordTable<T: 'static> {
+    pub name: &'static str,
+    pub parts: &'static [Keywords<T>],
+}
+
+impl<T> KeywordTable<T> {
+    pub fn words(&self) -> impl Iterator<Item = &'static str> + use<T> {
+        self.parts.iter().copied().flatten().flat_map(|(names, _)| names.split(' '))
+    }
+
+    /// Returns the table's name if it contains `word`.
+    pub fn home_of(&self, word: &str) -> Option<&'static str> {
+        self.find(word).map(|_| self.name)
+    }
+
+    fn find(&self, word: &str) -> Option<&'static KeywordAction<T>> {
+        let has = |names: &str| names.contains(word) && names.split(' ').any(|name| name == word);
+        self.parts.iter().copied().flatten().find(|(names, _)| has(names)).map(|(_, action)| action)
+    }
+
+    /// Parses `lines`. A line may contain several statements.
+    pub fn read<'l>(
+        &self,
+        lines: impl IntoIterator<Item = &'l ConfigLine>,
+        into: &mut T,
+        files: &mut dyn HostAccess,
+        reader: &mut ParserState,
+    ) -> Result {
+        let is_word = |word: &str| self.find(word).is_some();
+        for line in lines {
+            let (mut rest, mut block) = (&line.words[..], line.block.as_deref());
+            while let Some((word, after)) =
+                rest.split_first().filter(|(word, _)| !word.is_remark() || block.is_some())
+            {
+                let action = self.find(&word.raw).ok_or_else(|| self.unknown(word, reader))?;
+                let mut args =
+                    KeywordArgs { word, last: word, rest: after, block, is_word: &is_word, files, reader };
+                args.apply(action, into)?;
+                match args.rest.first() {
+                    Some(next) if is_word(&next.raw) => {
+                        let text =
+                            "keepalived reads only the first statement of a line; here all of them count";
+                        args.reader.notices.say(&next.place, text);
+                    }
+                    Some(next) if next.is_remark() && args.block.is_none() => break,
+                    _ => args.end()?,
+                }
+                (rest, block) = (&after[after.len() - args.rest.len()..], args.block.and(block));
+            }
+        }
+        Ok(())
+    }
+
+    fn unknown(&self, word: &ConfigToken, reader: &ParserState) -> Error {
+        word.place.error(match (reader.home_of)(&word.raw) {
+            Some(home) => {
+                format!("{} belongs in {home}, not in {}: look at the braces before it", word.raw, self.name)
+            }
+            None => format!(
+                "unknown word {} in {}{}",
+                quoted(&word.raw),
+                self.name,
+                hint(&word.raw, self.words())
+            ),
+        })
+    }
+}
+
+/// Parser state shared by all blocks of a file.
+pub(super) struct ParserState {
+    pub notices: Notices,
+    /// The default user and security settings for scripts.
+    pub script: Script,
+    pub scripts: StopScriptDetector,
+    /// Returns the block in which a keyword is valid.
+    pub home_of: fn(&str) -> Option<&'static str>,
+}
+
+/// The arguments and block that follow a keyword.
+pub(super) struct KeywordArgs<'a> {
+    pub word: &'a ConfigToken,
+    /// The most recently consumed value.
+    last: &'a ConfigToken,
+    rest: &'a [ConfigToken],
+    block: Option<&'a [ConfigLine]>,
+    is_word: &'a dyn Fn(&str) -> bool,
+    pub files: &'a mut dyn HostAccess,
+    pub reader: &'a mut ParserState,
+}
+
+impl<'a> KeywordArgs<'a> {
+    fn apply<T>(&mut self, action: &KeywordAction<T>, into: &mut T) -> Result {
+        match action {
+            KeywordAction::Set(set) => set(into, self),
+            KeywordAction::Skip(why) => self.skip(why),
+            KeywordAction::Refuse(way) => self.refuse(way),
+        }
+    }
+
+    fn end(&self) -> Result {
+        match (self.rest.first(), self.block) {
+            (Some(more), _) => Err(more.place.error(format!(
+                "{}: {} is one word too many",
+                self.word.raw,
+                quoted(&more.raw)
+            ))),
+            (None, Some(_)) => Err(self.word.place.error(format!("{} takes no block", self.word.raw))),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Skips the statement, with a notice that it has no effect.
+    pub fn skip(&mut self, why: &str) -> Result {
+        self.reader.notices.no_effect(&self.word.place, &self.word.raw, why);
+        self.drop_rest();
+        // A missing `}` must not cause the rest of the file to be skipped.
+        let mut inside = self
+            .block
+            .take_if(|_| self.rest.is_empty())
+            .into_iter()
+            .flatten()
+            .filter_map(|line| line.words.first());
+        match inside.find(|word| matches!(&*word.raw, "vrrp_instance" | "virtual_server" | "real_server")) {
+            Some(word) => Err(word.place.error(format!("{} does not belong in {}", word.raw, self.word.raw))),
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects an unsupported statement. An empty block is accepted, because it requests nothing.
+    pub fn refuse(&mut self, way: &str) -> Result {
+        match self.block.take_if(|lines| lines.is_empty() && self.rest.is_empty()) {
+            Some(_) => Ok(()),
+            None => Err(self.word.place.error(format!("{} is not supported: {way}", self.word.raw))),
+        }
+    }
+
+    /// Discards the remaining values, and returns whether there were any.
+    pub fn drop_rest(&mut self) -> bool {
+        std::iter::from_fn(|| self.optional()).count() > 0
+    }
+
+    /// Builds an error located at the most recently consumed value.
+    pub fn error(&self, why: impl Display) -> Error {
+        self.last.place.error(format!("{}: {why}", self.word.raw))
+    }
+
+    pub fn notice(&mut self, text: impl Into<String>) {
+        self.reader.notices.say(&self.word.place, text);
+    }
+
+    pub fn place(&self) -> SourceLocation {
+        self.word.place.clone()
+    }
+
+    fn take(&mut self) -> Result<&'a ConfigToken> {
+        let (word, rest) = self.rest.split_first().ok_or_else(|| self.error("a value is missing"))?;
+        (self.last, self.rest) = (word, rest);
+        Ok(word)
+    }
+
+    /// Whether the next word is a value rather than the next statement.
+    pub fn has_more(&self) -> bool {
+        self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw) && !word.is_remark())
+    }
+
+    pub fn optional(&mut self) -> Option<String> {
+        self.has_more().then(|| self.text().ok())?
+    }
+
+    /// Consumes the next value if it is one of `names`.
+    pub fn one_of(&mut self, names: &[&'static str]) -> Option<&'static str> {
+        let name = names.iter().find(|name| self.rest.first().is_some_and(|word| word.raw == **name))?;
+        self.take().ok().map(|_| *name)
+    }
+
+    /// Consumes the next value if `parse` accepts it.
+    pub fn maybe<T>(&mut self, parse: impl FnOnce(&str) -> ValueResult<T>) -> Option<T> {
+        let value = parse(&self.rest.first()?.text()).ok()?;
+        self.take().ok().map(|_| value)
+    }
+
+    pub fn text(&mut self) -> Result<String> {
+        self.take().map(ConfigToken::text)
+    }
+
+    pub fn parse<T>(&mut self, parse: impl FnOnce(&str) -> ValueResult<T>) -> Result<T> {
+        parse(&self.text()?).map_err(|why| self.error(why))
+    }
+
+    pub fn number<T: FromStr + PartialOrd + Display>(&mut self, range: RangeInclusive<T>) -> Result<T> {
+        self.parse(|text| value::number(text, range))
+    }
+
+    /// Parses seconds and returns milliseconds.
+    pub fn seconds(&mut self, least_ms: u32) -> Result<u32> {
+        self.parse(|text| value::seconds(text, least_ms))
+    }
+
+    pub fn choice<T: Copy>(&mut self, choices: &[(&str, T)]) -> Result<T> {
+        self.parse(|text| value::choice(text, choices))
+    }
+
+    /// Consumes the next value if it differs from one of `names` only in case. keepalived does not recognise such a value, so the
+    /// file has been working without the statement.
+    pub fn is_miscased(&mut self, names: &[&str]) -> bool {
+        let of = |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
+        let Some(name) = self.maybe(|text| of(text).ok_or_else(String::new)) else { return false };
+        let statement = format!("{} {}", self.word.raw, self.last.raw);
+        self.notice(format!("{statement} has no effect, as in keepalived: write {name} if that is meant"));
+        self.drop_rest();
+        true
+    }
+
+    /// In a list, whether no value of the current line has been consumed yet.
+    pub fn begins_line(&self) -> bool {
+        std::ptr::eq(self.last, self.word)
+    }
+
+    pub fn ip(&mut self) -> Result<IpAddr> {
+        self.parse(value::host)
+    }
+
+    /// Parses an optional port, and returns 0 if there is none.
+    pub fn port(&mut self) -> Result<u16> {
+        if self.has_more() { self.number(0..=u16::MAX) } else { Ok(0) }
+    }
+
+    /// Parses an optional boolean, which defaults to on.
+    pub fn switch(&mut self) -> Result<bool> {
+        if self.has_more() { self.parse(value::switch) } else { Ok(true) }
+    }
+
+    /// Parses `WEIGHT [reverse|noreverse]`.
+    pub fn weight(&mut self, most: i32) -> Result<(i32, Option<bool>)> {
+        Ok((self.number(-most..=most)?, self.one_of(&["reverse", "noreverse"]).map(|word| word == "reverse")))
+    }
+
+    /// Parses one value as a program and its arguments.
+    pub fn command(&mut self) -> Result<Script> {
+        let command =
+            syntax_tree::split(&self.take()?.raw).and_then(|words| syntax_tree::split(&words.join(" ")));
+        match command.ok_or_else(|| self.error("a quote is not closed"))? {
+            words if words.is_empty() => Err(self.error("it names no program")),
+            words => Ok(Script { words, ..self.reader.script.clone() }),
+        }
+    }
+
+    /// Parses `USER [[:]GROUP]`.
+    pub fn user(&mut self) -> Result<(Option<String>, Option<String>)> {
+        let (user, group) = (self.text()?, self.optional().unwrap_or_default());
+        if group.starts_with(':') {
+            self.notice("scripts run without supplementary groups");
+        }
+        Ok((Some(user), Some(group.trim_start_matches(':').to_owned()).filter(|group| !group.is_empty())))
+    }
+
+    /// Parses `COMMAND [USER [GROUP]]`.
+    pub fn script(&mut self) -> Result<Option<Script>> {
+        let mut script = self.command()?;
+        if self.has_more() {
+            (script.user, script.group) = self.user()?;
+        }
+        self.vet(&script).map(|()| Some(script))
+    }
+
+    /// Reports any problems with a script, as an error or as notices.
+    pub fn vet(&mut self, script: &Script) -> Result {
+        let program = script.words.first().map_or("", String::as_str);
+        let is_operator = |word: &String| {
+            matches!(&**word, "|" | "||" | "&&" | ";")
+                || word.starts_with(['<', '>'])
+                || word.starts_with("2>")
+        };
+        let wants_shell = script.words.iter().any(is_operator);
+        let way = "no shell reads the command: put it into a file, or write \"/bin/bash -c '...'\"";
+        match self.files.unfit(script) {
+            Some(ScriptProblem::Refused(why)) => return Err(self.error(format!("{program}: {why}"))),
+            Some(ScriptProblem::Missing) if wants_shell => {
+                return Err(self.error(format!("{program} is no program, and {way}")));
+            }
+            Some(ScriptProblem::Missing) => {
+                self.notice(format!("{program} is missing or not executable: it fails until that is mended"));
+            }
+            Some(ScriptProblem::Exposed(why)) => self.notice(format!("{program} runs as root, and {why}")),
+            None if wants_shell => {
+                self.notice(format!("{program} gets |, && and > as arguments, as from keepalived 2; {way}"));
+            }
+            None => {}
+        }
+        if self.reader.scripts.ends_keepalived(script, self.files) {
+            self.notice(format!(
+                "{program} seems to stop keepalived, which moves no address here: let a vrrp_script without weight exit with 1 instead"
+            ));
+        }
+        Ok(())
+    }
+
+    fn lines(&mut self) -> Result<&'a [ConfigLine]> {
+        match self.rest.first() {
+            Some(_) => self.end().map(|()| &[][..]),
+            None => self
+                .block
+                .take()
+                .ok_or_else(|| self.word.place.error(format!("{} needs a block in {{ }}", self.word.raw))),
+        }
+    }
+
+    pub fn has_block(&self) -> bool {
+        self.block.is_some() && self.rest.is_empty()
+    }
+
+    /// Parses the keyword's block.
+    pub fn block<T>(&mut self, table: &KeywordTable<T>, into: &mut T) -> Result {
+        table.read(self.lines()?, into, self.files, self.reader)
+    }
+
+    /// Like `block`, but a line may also consist of names that `is_name` accepts. Returns those names.
+    pub fn block_with_names<T>(
+        &mut self,
+        table: &KeywordTable<T>,
+        into: &mut T,
+        is_name: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>> {
+        let are_names =
+            |line: &&ConfigLine| line.block.is_none() && line.words.iter().all(|word| is_name(&word.raw));
+        let (names, others): (Vec<_>, Vec<_>) = self.lines()?.iter().partition(are_names);
+        table.read(others, into, self.files, self.reader)?;
+        Ok(names.iter().flat_map(|line| &line.words).map(ConfigToken::text).collect())
+    }
+
+    /// Parses a block that is a list. `entry` consumes the words of one entry, and a line may hold several entries.
+    pub fn list(&mut self, mut entry: impl FnMut(&mut KeywordArgs<'_>) -> Result) -> Result {
+        for line in self.lines()? {
+            let (word, rest, block) = (self.word, &line.words[..], line.block.as_deref());
+            let mut args = KeywordArgs {
+                word,
+                last: word,
+                rest,
+                block,
+                is_word: &|_| false,
+                files: self.files,
+                reader: self.reader,
+            };
+            while args.has_more() {
+                entry(&mut args)?;
+            }
+            if args.block.is_some() {
+                return Err(args.error("an entry takes no block: look at the braces before it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The location of the most recently consumed value.
+    pub fn last_place(&self) -> SourceLocation {
+        self.last.place.clone()
+    }
+}

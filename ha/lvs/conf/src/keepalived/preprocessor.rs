@@ -1,0 +1,372 @@
+//! The preprocessor: strips comments, and expands includes, conditions, variables and loops.
+
+use std::collections::BTreeMap;
+
+use base::Entropy;
+use base::random::SeededRandom;
+
+use crate::diagnostics::{Notices, Result, SourceLocation, quoted};
+use crate::host_access::HostAccess;
+use crate::{encoding, glob};
+
+/// Maximum nesting depth of includes, loops and multi-line variables.
+const DEPTH_MAX: usize = 32;
+/// Maximum number of files requested.
+const FILES_MAX: usize = 8192;
+/// Maximum number of substitutions in one line.
+const SUBSTITUTIONS_MAX: usize = 512;
+/// Maximum total number of bytes processed. Each line counts as [`LINE_COST`] additional bytes.
+const PROCESSED_BYTES_MAX: usize = 32 << 20;
+const LINE_COST: usize = 32;
+const LOOP_ITERATIONS_MAX: i64 = 65_536;
+
+pub(super) struct Preprocessor<'a> {
+    files: &'a mut dyn HostAccess,
+    notices: &'a mut Notices,
+    /// The name that `@` conditions compare with, unless the file sets `$_INSTANCE`.
+    host: String,
+    /// The location of the first `@` condition, and whether any condition has named this host.
+    conditions: Option<(SourceLocation, bool)>,
+    variables: BTreeMap<String, String>,
+    random: SeededRandom,
+    /// The files that are being read, the innermost last.
+    open: Vec<String>,
+    asked: usize,
+    work: usize,
+    /// `include_check wildcard_match`
+    wants_matches: bool,
+    out: Vec<(String, SourceLocation)>,
+}
+
+impl Preprocessor<'_> {
+    pub fn read(
+        path: &str,
+        text: &str,
+        files: &mut dyn HostAccess,
+        notices: &mut Notices,
+    ) -> Result<Vec<(String, SourceLocation)>> {
+        let host = files.hostname().split('.').next().unwrap_or_default().to_owned();
+        // `${_RANDOM}` differs between hosts, but is stable across reloads.
+        let random =
+            SeededRandom::new(host.bytes().fold(0, |all: u64, byte| all.wrapping_mul(257) ^ u64::from(byte)));
+        let (conditions, variables, open, out) = Default::default();
+        let mut lines = Preprocessor {
+            files,
+            notices,
+            host,
+            conditions,
+            variables,
+            random,
+            open,
+            asked: 0,
+            work: 0,
+            wants_matches: false,
+            out,
+        };
+        lines.file(path, text, 0)?;
+        if let Some((place, false)) = &lines.conditions {
+            let host = lines.variables.get("_INSTANCE").unwrap_or(&lines.host);
+            lines.notices.say(
+                place,
+                format!(
+                    "no @ names this machine, {host}: for keepalived's -i NAME write $_INSTANCE=NAME first"
+                ),
+            );
+        }
+        Ok(lines.out)
+    }
+
+    fn file(&mut self, path: &str, text: &str, depth: usize) -> Result {
+        self.open.push(path.into());
+        self.notices.if_exposed(path, self.files);
+        let (whole, wanted_matches) = (SourceLocation::whole(path), self.wants_matches);
+        self.spend(text.len(), &whole)?;
+        let mut lines = text.lines().zip(1..);
+        while let Some((first, number)) = lines.next() {
+            let place = whole.at(number, 1);
+            let mut line = without_comment(first);
+            encoding::check(&line, &place)?;
+            let is_definition = line.split_whitespace().any(|word| definition(word).is_some());
+            while line.ends_with('\\') {
+                line.pop();
+                let Some((next, number)) = lines.next() else { break };
+                let next = without_comment(next);
+                encoding::check(&next, &whole.at(number, 1))?;
+                line.extend([if is_definition { "\n" } else { " " }, next.trim_start()]);
+            }
+            self.line(&line, place, depth)?;
+        }
+        self.open.pop();
+        self.wants_matches = wanted_matches;
+        Ok(())
+    }
+
+    fn spend(&mut self, bytes: usize, place: &SourceLocation) -> Result {
+        self.work += bytes + LINE_COST;
+        if self.work > PROCESSED_BYTES_MAX {
+            return Err(place.error(format!(
+                "includes, loops and variables make more than {} MiB of text",
+                PROCESSED_BYTES_MAX >> 20
+            )));
+        }
+        Ok(())
+    }
+
+    fn line(&mut self, text: &str, mut place: SourceLocation, depth: usize) -> Result {
+        if depth > DEPTH_MAX {
+            return Err(place.error(format!(
+                "includes, loops and variables are more than {DEPTH_MAX} deep in each other"
+            )));
+        }
+        let mut text = text.to_owned();
+        for _ in 0..SUBSTITUTIONS_MAX {
+            self.spend(text.len(), &place)?;
+            let line = text.trim_start();
+            place = place.after(&text[..text.len() - line.len()]);
+            let (first, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+            if let Some(name) = first.strip_prefix('@').filter(|name| !name.contains('$')) {
+                if !self.holds(name, &place) {
+                    return Ok(());
+                }
+                place = place.after(&line[..line.len() - rest.len()]);
+                text = rest.into();
+            } else if let Some((name, value)) = definition(line) {
+                self.variables.insert(name.into(), value.trim().into());
+                return Ok(());
+            } else if line.starts_with('~') {
+                return self.repeat(line, &place, depth);
+            } else if line.len() > encoding::LINE_BYTES_MAX {
+                return encoding::check(line, &place);
+            } else if let Some(replaced) = self.replace_one(line, &place)? {
+                if replaced.contains('\n') {
+                    return replaced
+                        .split('\n')
+                        .try_for_each(|part| self.line(part, place.clone(), depth + 1));
+                }
+                text = replaced;
+            } else {
+                return self.statement(first, rest.trim(), line, place, depth);
+            }
+        }
+        Err(place.error("a variable has itself in its value"))
+    }
+
+    /// Evaluates `@NAME` or `@^NAME`.
+    fn holds(&mut self, condition: &str, place: &SourceLocation) -> bool {
+        let name = condition.trim_start_matches('^');
+        let is_own = name == self.variables.get("_INSTANCE").unwrap_or(&self.host);
+        self.conditions.get_or_insert_with(|| (place.clone(), false)).1 |= is_own;
+        is_own == (name == condition)
+    }
+
+    fn statement(
+        &mut self,
+        first: &str,
+        rest: &str,
+        line: &str,
+        place: SourceLocation,
+        depth: usize,
+    ) -> Result {
+        encoding::check(line, &place)?;
+        if first == "include_check" && (rest.is_empty() || rest.contains("wildcard_match")) {
+            self.wants_matches = !rest.contains("-wildcard_match");
+        }
+        if let Some(kind @ ("" | "r" | "m" | "w" | "b" | "a")) = first.strip_prefix("include") {
+            return self.include(kind, rest.trim_matches('"'), &place, depth);
+        }
+        if !line.is_empty() {
+            self.out.push((line.into(), place));
+        }
+        Ok(())
+    }
+
+    fn folder(&self) -> &str {
+        self.open.last().and_then(|path| path.rsplit_once('/')).map_or(".", |(folder, _)| folder)
+    }
+
+    fn include(&mut self, kind: &str, name: &str, place: &SourceLocation, depth: usize) -> Result {
+        let refuse = |why: String| place.error(format!("include {}: {why}", quoted(name)));
+        if name.is_empty() {
+            return Err(place.error("include needs the name of a file"));
+        }
+        let (patterns, mut found) = (glob::alternatives(name).map_err(refuse)?, 0);
+        for pattern in &patterns {
+            let is_pattern = glob::is_pattern(pattern);
+            let relative = pattern.trim_start_matches("./");
+            let path = if pattern.starts_with('/') {
+                pattern.clone()
+            } else {
+                format!("{}/{relative}", self.folder())
+            };
+            let paths = if is_pattern { glob::find(&path, self.files).map_err(refuse)? } else { vec![path] };
+            self.asked += paths.len() + 1;
+            if self.asked > FILES_MAX {
+                return Err(refuse(format!("more than {FILES_MAX} files are asked for")));
+            }
+            let before = found;
+            for path in paths {
+                if self.open.contains(&path) {
+                    return Err(refuse(format!("{path} includes itself")));
+                }
+                if let Some(text) =
+                    encoding::read(&path, self.files).map_err(|why| refuse(format!("{path}: {why}")))?
+                {
+                    found += 1;
+                    self.file(&path, &text, depth + 1)?;
+                }
+            }
+            if found == before && matches!(kind, "b" | "a") {
+                return Err(refuse(format!("no file is called {pattern}")));
+            }
+        }
+        if found == 0 {
+            let may_lack = kind == "r" || (kind != "w" && (patterns.len() > 1 || glob::is_pattern(name)));
+            if self.wants_matches || !may_lack {
+                return Err(refuse("there is no such file (includer takes one that may be missing)".into()));
+            }
+            self.notices.say(place, format!("include {} finds no file", quoted(name)));
+        }
+        Ok(())
+    }
+
+    /// Returns the line with its first known variable substituted.
+    fn replace_one(&mut self, line: &str, place: &SourceLocation) -> Result<Option<String>> {
+        for (at, _) in line.match_indices('$') {
+            let after = &line[at + 1..];
+            let (name, rest) = match after.strip_prefix('{') {
+                Some(inside) => inside.split_once('}').unwrap_or(("", "")),
+                None => after.split_at(after.find(char::is_whitespace).unwrap_or(after.len())),
+            };
+            self.spend(name.len(), place)?;
+            if let Some(value) = self.value(name, place)? {
+                return Ok(Some(format!("{}{value}{rest}", &line[..at])));
+            }
+        }
+        Ok(None)
+    }
+
+    fn value(&mut self, name: &str, place: &SourceLocation) -> Result<Option<String>> {
+        if let Some(value) = self.variables.get(name) {
+            return Ok(Some(value.clone()));
+        }
+        let mut random = |least: &str, most: &str| match (least.parse::<u32>(), most.parse::<u32>()) {
+            (Ok(least), Ok(most)) if least <= most => {
+                Ok((u64::from(least) + self.random.below(u64::from(most - least) + 1)).to_string())
+            }
+            _ => Err(place.error("write ${_RANDOM MIN MAX}")),
+        };
+        Ok(Some(match name.split_whitespace().collect::<Vec<_>>()[..] {
+            _ if name.contains('$') => return Ok(None),
+            ["_RANDOM"] => random("0", "32767")?,
+            ["_RANDOM", least] => random(least, "32767")?,
+            ["_RANDOM", least, most] => random(least, most)?,
+            ["_PWD"] => self.folder().into(),
+            ["_INSTANCE"] => self.host.clone(),
+            ["_HASH"] => "#".into(),
+            ["_BANG"] => "!".into(),
+            ["_ENV", name] => self
+                .files
+                .variable(name)
+                .ok_or_else(|| place.error(format!("the environment has no {name}")))?,
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Expands `~SEQ(..) LINE`, `~SEQx(..) LINE` or `~LST(..) LINE`.
+    fn repeat(&mut self, line: &str, place: &SourceLocation, depth: usize) -> Result {
+        let wrong = || {
+            place
+                .error("write ~SEQ(NAME, [FIRST, [STEP,]] LAST) or ~LST(NAME, VALUE, ...), and then the line")
+        };
+        let (head, rest) = line.split_once(')').ok_or_else(wrong)?;
+        let (kind, inside) = head.split_once('(').ok_or_else(wrong)?;
+        let mut inside = inside.to_owned();
+        while let Some(replaced) = self.replace_one(&inside, place)? {
+            self.spend(replaced.len(), place)?;
+            inside = replaced;
+        }
+        let rows = match kind {
+            "~SEQ" | "~SEQx" => sequence(&inside, kind == "~SEQx"),
+            "~LST" => Some(list(&inside)),
+            _ => None,
+        };
+        let rows = rows
+            .filter(|rows| rows.len() > 1 && rows.iter().all(|row| row.len() <= rows[0].len()))
+            .ok_or_else(wrong)?;
+        let names = rows.first().filter(|names| names.iter().all(|name| is_name(name))).ok_or_else(wrong)?;
+        let before: Vec<_> = names.iter().map(|name| self.variables.remove(name)).collect();
+        for row in &rows[1..] {
+            self.spend(names.len() * LINE_COST, place)?;
+            for (at, name) in names.iter().enumerate() {
+                self.variables.insert(name.clone(), row.get(at).cloned().unwrap_or_default());
+            }
+            self.line(rest, place.after(&line[..=head.len()]), depth + 1)?;
+        }
+        for (name, value) in names.iter().zip(before) {
+            self.variables.remove(name);
+            self.variables.extend(value.map(|value| (name.clone(), value)));
+        }
+        Ok(())
+    }
+}
+
+fn without_comment(line: &str) -> String {
+    let (mut out, mut is_quoted, mut chars) = (String::new(), false, line.chars());
+    while let Some(c) = chars.next() {
+        match c {
+            '#' | '!' if !is_quoted => break,
+            '\\' => match chars.next() {
+                Some(next @ ('#' | '!')) if !is_quoted => out.push(next),
+                next => out.extend([c].into_iter().chain(next)),
+            },
+            c => {
+                is_quoted ^= c == '"';
+                out.push(c);
+            }
+        }
+    }
+    out.truncate(out.trim_end().len());
+    out
+}
+
+fn is_name(name: &str) -> bool {
+    name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+}
+
+/// Parses `$NAME=VALUE`.
+fn definition(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix('$')?.split_once('=').filter(|(name, _)| is_name(name))
+}
+
+/// Returns a row with the variable's name, followed by a row for each value.
+fn sequence(inside: &str, is_hex: bool) -> Option<Vec<Vec<String>>> {
+    let mut parts = inside.split(',').map(str::trim);
+    let name = parts.next()?;
+    let number = |text: &str| {
+        text.strip_prefix("0x").map_or(text.parse(), |hex| i32::from_str_radix(hex, 16)).ok().map(i64::from)
+    };
+    let (first, step, last) = match parts.map(number).collect::<Option<Vec<_>>>()?[..] {
+        [last] => (if last < 0 { -1 } else { 1 }, None, last),
+        [first, last] => (first, None, last),
+        [first, step, last] => (first, Some(step), last),
+        _ => return None,
+    };
+    let step = step.unwrap_or(if last < first { -1 } else { 1 });
+    let rounds =
+        (last - first).checked_div(step).filter(|rounds| (0..LOOP_ITERATIONS_MAX).contains(rounds))?;
+    let values = (0..=rounds)
+        .map(|round| first + round * step)
+        .map(|n| if is_hex { format!("{n:x}") } else { n.to_string() });
+    Some([name.to_owned()].into_iter().chain(values).map(|one| vec![one]).collect())
+}
+
+/// Returns a row of variable names, followed by the rows of their values.
+fn list(inside: &str) -> Vec<Vec<String>> {
+    let cells = |row: &str| row.split(',').map(|cell| cell.trim().to_owned()).collect::<Vec<_>>();
+    if inside.trim_start().starts_with('{') {
+        inside.split('{').skip(1).map(|row| cells(row.split('}').next().unwrap_or_default())).collect()
+    } else {
+        cells(inside).into_iter().map(|cell| vec![cell]).collect()
+    }
+}

@@ -1,0 +1,43 @@
+//! Detects scripts that trigger a failover by stopping keepalived, as many guides recommend. Without keepalived, such scripts
+//! have no effect.
+
+use std::collections::BTreeMap;
+
+use lvs_model::desired::Script;
+
+use crate::host_access::HostAccess;
+
+/// Maximum number of files inspected.
+const FILES_MAX: usize = 64;
+const TEXT_BYTES_MAX: usize = 64 << 10;
+
+/// The cached result for each file.
+#[derive(Default)]
+pub(super) struct StopScriptDetector(BTreeMap<String, bool>);
+
+impl StopScriptDetector {
+    /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
+    pub fn ends_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
+        let mut paths = script.words.iter().take(2).filter(|word| word.starts_with('/'));
+        is_ending(&script.words.join(" ")) || paths.any(|path| self.of_file(path, files))
+    }
+
+    fn of_file(&mut self, path: &str, files: &mut dyn HostAccess) -> bool {
+        if !self.0.contains_key(path) && self.0.len() < FILES_MAX {
+            let bytes = files.read(path).ok().flatten().unwrap_or_default();
+            let is_text = bytes.len() <= TEXT_BYTES_MAX && !bytes.contains(&0);
+            self.0.insert(path.into(), is_text && String::from_utf8_lossy(&bytes).lines().any(is_ending));
+        }
+        self.0.get(path) == Some(&true)
+    }
+}
+
+fn is_ending(line: &str) -> bool {
+    let code = line.split('#').next().unwrap_or_default();
+    let words = code.split(|c: char| c.is_whitespace() || ";|&`()'\"".contains(c));
+    let has =
+        |names: &[&str]| words.clone().any(|word| names.contains(&word.rsplit('/').next().unwrap_or(word)));
+    has(&["keepalived", "keepalived.service", "keepalived.pid"])
+        && has(&["stop", "kill", "killall", "pkill"])
+        && !has(&["-0", "echo", "logger"])
+}

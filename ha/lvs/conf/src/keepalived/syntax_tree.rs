@@ -1,0 +1,189 @@
+//! Splits lines into words, and groups them into blocks by their braces.
+
+use crate::diagnostics::{Result, SourceLocation};
+
+const DEPTH_MAX: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct ConfigToken {
+    /// The word exactly as written.
+    pub raw: String,
+    pub place: SourceLocation,
+}
+
+impl ConfigToken {
+    /// Whether it begins a `//` remark. keepalived has no such comments, but ignores the words after a statement's values.
+    pub fn is_remark(&self) -> bool {
+        self.raw.starts_with("//")
+    }
+
+    /// Returns the word without double quotes. Single quotes and backslashes are special only in scripts.
+    pub fn text(&self) -> String {
+        let mut is_escaped = false;
+        let stays = |c: &char| {
+            let stays = *c != '"' || is_escaped;
+            is_escaped = *c == '\\' && !is_escaped;
+            stays
+        };
+        self.raw.chars().filter(stays).collect()
+    }
+}
+
+/// The words of a line up to a brace. There is at least one word.
+#[derive(Debug)]
+pub(super) struct ConfigLine {
+    pub words: Vec<ConfigToken>,
+    pub block: Option<Vec<ConfigLine>>,
+}
+
+#[derive(Default)]
+struct SyntaxTreeBuilder {
+    /// The lines of the innermost block.
+    lines: Vec<ConfigLine>,
+    /// The enclosing blocks, each with the location of its `{` and the indentation of that line.
+    outer: Vec<(Vec<ConfigLine>, SourceLocation, usize)>,
+    /// The first `{` whose `}` is indented less, and the first `}` that is indented more than its `{`. These locate the likely
+    /// mistake, because unbalanced braces are detected much later.
+    unclosed: Option<SourceLocation>,
+    surplus: Option<SourceLocation>,
+}
+
+pub(super) fn build(lines: &[(String, SourceLocation)]) -> Result<Vec<ConfigLine>> {
+    let mut tree = SyntaxTreeBuilder::default();
+    for (text, place) in lines {
+        let mut begins = true;
+        for word in words(text, place)? {
+            let is_brace = matches!(&*word.raw, "{" | "}");
+            match (&*word.raw, tree.lines.last_mut()) {
+                ("{", _) => tree.open(word.place, place.column)?,
+                ("}", _) => tree.close(word.place, place.column)?,
+                (_, Some(line)) if !begins => line.words.push(word),
+                _ => tree.lines.push(ConfigLine { words: vec![word], block: None }),
+            }
+            begins = is_brace;
+        }
+    }
+    match tree.outer.pop() {
+        Some((_, last, _)) => Err(tree.unclosed.unwrap_or(last).error("this { has no }")),
+        None => Ok(tree.lines),
+    }
+}
+
+impl SyntaxTreeBuilder {
+    fn open(&mut self, place: SourceLocation, indent: usize) -> Result {
+        if self.lines.last().is_none_or(|line| line.block.is_some()) {
+            return Err(place.error("this { follows no word"));
+        }
+        if self.outer.len() >= DEPTH_MAX {
+            return Err(self
+                .unclosed
+                .take()
+                .unwrap_or(place)
+                .error("this { has no }, or blocks are too deep in each other"));
+        }
+        self.outer.push((std::mem::take(&mut self.lines), place, indent));
+        Ok(())
+    }
+
+    fn close(&mut self, place: SourceLocation, indent: usize) -> Result {
+        let Some((outer, opened, wanted)) = self.outer.pop() else {
+            let earlier = self
+                .surplus
+                .as_ref()
+                .map(|at| format!("; by its indentation, the one at {} is one too many", at.short()));
+            return Err(place.error(format!("this }} closes nothing{}", earlier.unwrap_or_default())));
+        };
+        if indent < wanted {
+            self.unclosed.get_or_insert(opened);
+        } else if indent > wanted {
+            self.surplus.get_or_insert(place);
+        }
+        let inner = std::mem::replace(&mut self.lines, outer);
+        if let Some(line) = self.lines.last_mut() {
+            line.block = Some(inner);
+        }
+        Ok(())
+    }
+}
+
+fn words(line: &str, start: &SourceLocation) -> Result<Vec<ConfigToken>> {
+    let (mut words, mut rest, mut place) = (Vec::new(), line, start.clone());
+    loop {
+        let text = rest.trim_start();
+        place = place.after(&rest[..rest.len() - text.len()]);
+        if text.is_empty() {
+            return Ok(words);
+        }
+        let length = word_length(text).ok_or_else(|| place.error("a quote is not closed"))?;
+        words.push(ConfigToken { raw: text[..length].into(), place: place.clone() });
+        (place, rest) = (place.after(&text[..length]), &text[length..]);
+    }
+}
+
+/// Returns the length of the first word. A brace is a separate word even without a space before it, except in `a{2}` or
+/// `${NAME}`.
+fn word_length(text: &str) -> Option<usize> {
+    if text.starts_with(['{', '}']) {
+        return Some(1);
+    }
+    let has_single = text.strip_prefix('\'').is_some_and(|rest| rest.contains('\''));
+    let (mut quote, mut chars, mut length) = (None, text.char_indices(), text.len());
+    while let Some((at, c)) = chars.next() {
+        match c {
+            '\\' => drop(chars.next()),
+            c if quote == Some(c) => quote = None,
+            _ if quote.is_some() => {}
+            '"' => quote = Some(c),
+            '\'' if has_single => quote = Some(c),
+            c if c.is_whitespace() => {
+                length = at;
+                break;
+            }
+            _ => {}
+        }
+    }
+    let word = &text[..length];
+    let bare = word.strip_suffix("{}").or(word.strip_suffix('{'));
+    let closed = word.ends_with('}') && word.matches('}').count() > word.matches('{').count();
+    quote.is_none().then_some(bare.map_or(length - usize::from(closed), str::len))
+}
+
+/// Splits a command into words as keepalived does, with both kinds of quotes and C escapes. Returns `None` if a quote is not
+/// closed.
+pub(super) fn split(text: &str) -> Option<Vec<String>> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => word.get_or_insert_default().push(escaped(&mut chars)?),
+            c if quote == Some(c) => quote = None,
+            '"' | '\'' if quote.is_none() => {
+                quote = Some(c);
+                word.get_or_insert_default();
+            }
+            c if c.is_whitespace() && quote.is_none() => words.extend(word.take()),
+            c => word.get_or_insert_default().push(c),
+        }
+    }
+    words.extend(word);
+    quote.is_none().then_some(words)
+}
+
+fn escaped(chars: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<char> {
+    let (radix, mut code) = match chars.next()? {
+        'x' if chars.peek().is_some_and(char::is_ascii_hexdigit) => (16, 0),
+        digit @ '0'..='7' => (8, digit.to_digit(8)?),
+        'c' if chars.peek().is_some() => return char::from_u32(u32::from(chars.next()?) & 0x1f),
+        c => {
+            let control =
+                "abEfnrtv".chars().zip("\x07\x08\x1b\x0c\n\r\t\x0b".chars()).find(|(name, _)| *name == c);
+            return Some(control.map_or(c, |(_, control)| control));
+        }
+    };
+    for _ in 0..2 {
+        if let Some(digit) = chars.next_if(|c| c.is_digit(radix)) {
+            code = code * radix + digit.to_digit(radix)?;
+        }
+    }
+    char::from_u32(code)
+}

@@ -1,0 +1,493 @@
+//! Parses `virtual_server` blocks with their real servers, and the groups that they refer to.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use lvs_model::desired::{DesiredServer, DesiredService, Script};
+use lvs_model::{
+    Family, ForwardMethod, LOCAL_ADDRESSES_MAX, Protocol, SERVICES_MAX, Scheduler, SchedulerFlags, Server,
+    Service, ServiceKey, Tunnel, TunnelChecksum, WEIGHT_MAX,
+};
+
+use super::checker::{self, CheckTiming, CheckerBlock, CheckerContext, HasCheckTiming};
+use super::global::{GlobalDefs, MAIL_NOTICE, SNMP_NOTICE};
+use super::instance::BFD_HINT;
+use super::keywords::KeywordAction::{Refuse, Set, Skip};
+use super::keywords::{KeywordArgs, KeywordTable, Keywords};
+use super::tracked::TrackerDefinitions;
+use crate::diagnostics::{Notices, Result, SourceLocation, hint};
+use crate::services::{self, DEFAULT_PERSISTENCE_S, ServiceCollector};
+use crate::value::{self, SECONDS_MAX};
+
+/// Maximum number of checks per real server.
+const CHECKS_MAX: usize = 64;
+const FAMILIES: [(&str, Family); 2] = [("inet", Family::Inet), ("inet6", Family::Inet6)];
+
+/// The address or firewall mark of a virtual server, before its protocol is known.
+#[derive(Clone, Copy)]
+enum VirtualAddressOrMark {
+    Address(SocketAddr),
+    Mark(u32, Option<Family>),
+}
+
+#[derive(Default)]
+pub(super) struct VirtualServerGroups {
+    entries: BTreeMap<String, Vec<VirtualAddressOrMark>>,
+    local: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl VirtualServerGroups {
+    /// Parses a `virtual_server_group` block.
+    pub fn read(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+        let (name, mut entries) = (args.text()?, Vec::new());
+        args.list(|args| {
+            if args.one_of(&["fwmark"]).is_some() {
+                entries.push(VirtualAddressOrMark::Mark(
+                    args.number(1..=u32::MAX)?,
+                    args.maybe(|text| value::choice(text, &FAMILIES)),
+                ));
+                return Ok(());
+            }
+            let range = args.parse(|text| value::range(text, SERVICES_MAX.saturating_sub(entries.len())))?;
+            let port = args.maybe(|text| value::number(text, 0..=u16::MAX)).unwrap_or(0);
+            entries
+                .extend(range.into_iter().map(|ip| VirtualAddressOrMark::Address(SocketAddr::new(ip, port))));
+            Ok(())
+        })?;
+        if entries.is_empty() || self.entries.values().map(Vec::len).sum::<usize>() > 4 * SERVICES_MAX {
+            return Err(
+                args.error(format!("a group needs an entry, and there is room for {SERVICES_MAX} services"))
+            );
+        }
+        self.entries.insert(name, entries).map_or(Ok(()), |_| Err(args.error("that name is taken")))
+    }
+
+    /// Parses a `local_address_group` block, as in the keepalived variants that support full NAT.
+    pub fn read_local(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+        let (name, mut all) = (args.text()?, Vec::new());
+        args.list(|entry| local_addresses(&mut all, entry))?;
+        self.local.insert(name, all).map_or(Ok(()), |_| Err(args.error("that name is taken")))
+    }
+}
+
+fn local_addresses(into: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result {
+    loop {
+        for ip in args.parse(|text| value::range(text, LOCAL_ADDRESSES_MAX))? {
+            if !into.contains(&ip) {
+                into.push(ip);
+            }
+        }
+        if into.len() > LOCAL_ADDRESSES_MAX {
+            return Err(args.error(format!("there is room for {LOCAL_ADDRESSES_MAX} local addresses")));
+        }
+        if !args.has_more() {
+            return Ok(());
+        }
+    }
+}
+
+fn named<'a, T>(
+    all: &'a BTreeMap<String, T>,
+    name: &str,
+    what: &str,
+    place: &SourceLocation,
+) -> Result<&'a T> {
+    all.get(name).ok_or_else(|| {
+        place.error(format!("there is no {what} {name}{}", hint(name, all.keys().map(String::as_str))))
+    })
+}
+
+/// Settings that a virtual server provides for its real servers, and that each real server can override.
+#[derive(Default)]
+pub(super) struct InheritedSettings {
+    rhythm: CheckTiming,
+    forward: Option<ForwardMethod>,
+    weight: Option<u32>,
+    inhibit: Option<bool>,
+}
+
+trait HasInheritedSettings: Sized + 'static {
+    fn own(&mut self) -> &mut InheritedSettings;
+
+    const INHERITED: Keywords<Self> = &[
+        ("lvs_method lb_kind", Set(|t, a| forward(a).map(|way| t.own().forward = way))),
+        ("weight", Set(|t, a| a.number(0..=WEIGHT_MAX).map(|n| t.own().weight = Some(n)))),
+        ("inhibit_on_failure", Set(|t, a| a.switch().map(|on| t.own().inhibit = Some(on)))),
+        ("smtp_alert", Skip(MAIL_NOTICE)),
+        ("snmp_name", Skip(SNMP_NOTICE)),
+    ];
+}
+
+#[derive(Default)]
+pub(super) struct VirtualServerDraft {
+    own: InheritedSettings,
+    scheduler: Option<Scheduler>,
+    flags: SchedulerFlags,
+    one_packet: bool,
+    persistence_s: Option<u32>,
+    mask: Option<IpAddr>,
+    protocol: Option<Protocol>,
+    family: Option<Family>,
+    omega: bool,
+    quorum: Option<u32>,
+    hysteresis: u32,
+    quorum_up: Option<Script>,
+    quorum_down: Option<Script>,
+    sorry: Option<(SocketAddr, SourceLocation)>,
+    sorry_forward: Option<ForwardMethod>,
+    lists_sorry: bool,
+    slow_start_ms: u32,
+    drain_ms: Option<u32>,
+    local: Vec<IpAddr>,
+    local_group: Option<(String, SourceLocation)>,
+    servers: Vec<(SocketAddr, SourceLocation, RealServerDraft)>,
+}
+
+#[derive(Default)]
+pub(super) struct RealServerDraft {
+    own: InheritedSettings,
+    upper: u32,
+    lower: u32,
+    notify_up: Option<Script>,
+    notify_down: Option<Script>,
+    checkers: Vec<CheckerBlock>,
+}
+
+impl HasInheritedSettings for VirtualServerDraft {
+    fn own(&mut self) -> &mut InheritedSettings {
+        &mut self.own
+    }
+}
+
+impl HasInheritedSettings for RealServerDraft {
+    fn own(&mut self) -> &mut InheritedSettings {
+        &mut self.own
+    }
+}
+
+impl AsMut<CheckTiming> for VirtualServerDraft {
+    fn as_mut(&mut self) -> &mut CheckTiming {
+        &mut self.own.rhythm
+    }
+}
+
+impl AsMut<CheckTiming> for RealServerDraft {
+    fn as_mut(&mut self) -> &mut CheckTiming {
+        &mut self.own.rhythm
+    }
+}
+
+impl HasCheckTiming for VirtualServerDraft {}
+impl HasCheckTiming for RealServerDraft {}
+
+pub(super) const TABLE: KeywordTable<VirtualServerDraft> = KeywordTable {
+    name: "virtual_server",
+    parts: &[KEYWORDS, VirtualServerDraft::INHERITED, VirtualServerDraft::RHYTHM, VirtualServerDraft::HOST],
+};
+
+const KEYWORDS: Keywords<VirtualServerDraft> = &[
+    ("real_server", Set(real_server)),
+    ("lvs_sched lb_algo", Set(|v, a| a.parse(value::scheduler).map(|one| v.scheduler = Some(one)))),
+    (
+        "flag-1 flag-2 flag-3 sh-port sh-fallback mh-port mh-fallback",
+        Set(|v, a| value::scheduler_flag(&a.word.raw, &mut v.flags).map_err(|why| a.error(why))),
+    ),
+    ("ops", Set(|v, a| a.switch().map(|on| v.one_packet = on))),
+    (
+        "protocol",
+        Set(|v, a| {
+            a.choice(&[("TCP", Protocol::Tcp), ("UDP", Protocol::Udp)]).map(|one| v.protocol = Some(one))
+        }),
+    ),
+    ("ip_family", Set(|v, a| a.choice(&FAMILIES).map(|family| v.family = Some(family)))),
+    (
+        "persistence_timeout",
+        Set(|v, a| {
+            v.persistence_s =
+                Some(if a.has_more() { a.number(0..=SECONDS_MAX)? } else { DEFAULT_PERSISTENCE_S });
+            Ok(())
+        }),
+    ),
+    ("persistence_granularity", Set(|v, a| a.parse(value::mask).map(|mask| v.mask = Some(mask)))),
+    ("omega", Set(|v, a| a.switch().map(|on| v.omega = on))),
+    ("quorum", Set(|v, a| a.number(0..=u32::MAX).map(|n| v.quorum = Some(n.max(1))))),
+    ("hysteresis", Set(|v, a| a.number(0..=u32::MAX).map(|n| v.hysteresis = n))),
+    ("quorum_up", Set(|v, a| a.script().map(|script| v.quorum_up = script))),
+    ("quorum_down", Set(|v, a| a.script().map(|script| v.quorum_down = script))),
+    ("sorry_server", Set(sorry_server)),
+    ("sorry_server_inhibit", Set(|v, a| a.switch().map(|on| v.lists_sorry = on))),
+    ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|way| v.sorry_forward = way))),
+    ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
+    ("drain_timeout", Set(|v, a| a.seconds(0).map(|ms| v.drain_ms = Some(ms)))),
+    ("local_address", Set(|v, a| local_addresses(&mut v.local, a))),
+    ("laddr_group_name", Set(|v, a| a.text().map(|name| v.local_group = Some((name, a.last_place()))))),
+    (
+        "persistence_engine",
+        Refuse("persistence goes by the client's address; for SIP's Call-ID put a SIP proxy in front"),
+    ),
+    ("ha_suspend", Skip("a backup checks, too, so that it knows its servers when it takes over")),
+    ("nat_mask hashed", Skip("it has none in keepalived 2 either")),
+];
+
+pub(super) const REAL_SERVER: KeywordTable<RealServerDraft> = KeywordTable {
+    name: "real_server",
+    parts: &[
+        &[
+            (
+                "TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK UDP_CHECK PING_CHECK MISC_CHECK FILE_CHECK ISCSI_CHECK",
+                Set(|r, a| checker::read(&mut r.checkers, a)),
+            ),
+            ("uthreshold", Set(|r, a| a.number(0..=WEIGHT_MAX).map(|n| r.upper = n))),
+            ("lthreshold", Set(|r, a| a.number(0..=WEIGHT_MAX).map(|n| r.lower = n))),
+            ("notify_up", Set(|r, a| a.script().map(|script| r.notify_up = script))),
+            ("notify_down", Set(|r, a| a.script().map(|script| r.notify_down = script))),
+            ("BFD_CHECK", Refuse(BFD_HINT)),
+        ],
+        RealServerDraft::INHERITED,
+        RealServerDraft::RHYTHM,
+        RealServerDraft::HOST,
+    ],
+};
+
+fn address(args: &mut KeywordArgs<'_>) -> Result<SocketAddr> {
+    let apart = |text: &str| match text.parse::<SocketAddr>() {
+        Ok(both) => Err(format!("write {} {}, with a space", both.ip(), both.port())),
+        Err(_) => value::host(text),
+    };
+    Ok(SocketAddr::new(args.parse(apart)?, args.port()?))
+}
+
+fn sorry_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Result {
+    if let Some((first, _)) = into.sorry.replace((address(args)?, args.place())) {
+        args.notice(format!(
+            "sorry_server {first} has no effect: a service has only one, and the last one counts"
+        ));
+    }
+    Ok(())
+}
+
+fn real_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Result {
+    let (address, mut real) = (address(args)?, RealServerDraft::default());
+    if args.has_block() {
+        args.block(&REAL_SERVER, &mut real)?;
+    }
+    into.servers.push((address, args.place(), real));
+    Ok(())
+}
+
+fn forward(args: &mut KeywordArgs<'_>) -> Result<Option<ForwardMethod>> {
+    if args.is_miscased(&["NAT", "DR", "TUN"]) {
+        return Ok(None);
+    }
+    let tunnel = ForwardMethod::Tunnel(Tunnel::Ipip);
+    let ways = [
+        ("NAT", ForwardMethod::Nat),
+        ("DR", ForwardMethod::Route),
+        ("TUN", tunnel),
+        ("FNAT", ForwardMethod::FullNat),
+        ("FULLNAT", ForwardMethod::FullNat),
+    ];
+    match args.choice(&ways)? {
+        ForwardMethod::Tunnel(_) => {}
+        way => return Ok(Some(way)),
+    }
+    let (mut kind, mut port, mut checksum) = ("ipip", None, TunnelChecksum::None);
+    while let Some(word) = args.one_of(&["type", "port", "nocsum", "csum", "remcsum"]) {
+        match word {
+            "type" => kind = args.choice(&["ipip", "gue", "gre"].map(|kind| (kind, kind)))?,
+            "port" => port = Some(args.number(1..=u16::MAX)?),
+            "csum" => checksum = TunnelChecksum::Outer,
+            "remcsum" => checksum = TunnelChecksum::Remote,
+            _ => checksum = TunnelChecksum::None,
+        }
+    }
+    Ok(Some(ForwardMethod::Tunnel(match (kind, port, checksum) {
+        ("ipip", None, TunnelChecksum::None) => Tunnel::Ipip,
+        ("gue", Some(port), checksum) => Tunnel::Gue { port, checksum },
+        ("gre", None, TunnelChecksum::None | TunnelChecksum::Outer) => {
+            Tunnel::Gre { checksum: checksum == TunnelChecksum::Outer }
+        }
+        _ => {
+            return Err(
+                args.error("a tunnel is `type ipip`, `type gre [csum]` or `type gue port N [csum|remcsum]`")
+            );
+        }
+    })))
+}
+
+/// The settings that a virtual server takes from the rest of the file.
+pub(super) struct VirtualServerContext<'a> {
+    pub global: &'a GlobalDefs,
+    pub groups: &'a VirtualServerGroups,
+    pub definitions: &'a TrackerDefinitions,
+}
+
+pub(super) fn read(
+    args: &mut KeywordArgs<'_>,
+    rest: &VirtualServerContext<'_>,
+    services: &mut ServiceCollector,
+) -> Result {
+    let (place, mut draft) = (args.place(), VirtualServerDraft::default());
+    let entries = match args.one_of(&["fwmark", "group"]) {
+        Some("fwmark") => vec![VirtualAddressOrMark::Mark(args.number(1..=u32::MAX)?, None)],
+        Some(_) => {
+            named(&rest.groups.entries, &args.text()?, "virtual_server_group", &args.last_place())?.clone()
+        }
+        None => vec![VirtualAddressOrMark::Address(address(args)?)],
+    };
+    args.block(&TABLE, &mut draft)?;
+    let (hostname, notices) = (args.files.hostname(), &mut args.reader.notices);
+    if draft.servers.is_empty() {
+        notices.say(
+            &place,
+            format!("the virtual_server of line {} has no real_server, and is left out", place.line),
+        );
+        return Ok(());
+    }
+    if let Some((name, place)) = &draft.local_group {
+        draft.local.extend(named(&rest.groups.local, name, "local_address_group", place)?);
+    }
+    if rest.global.marks_groups && entries.len() > 1 && draft.persistence_s.is_some_and(|seconds| seconds > 0)
+    {
+        return Err(place.error(
+            "persistence over a whole group (nftables_ipvs) is not supported: mark its packets with nftables, and write `virtual_server fwmark`",
+        ));
+    }
+    for entry in entries {
+        let key = draft.key(entry, &place, notices);
+        let mut wanted = draft.service(key, &place, notices)?;
+        for (address, place, real) in &draft.servers {
+            let server = draft.server(key, (*address, place, real), (rest, &hostname), notices)?;
+            services::is_new(&wanted, &server.server, place)?;
+            wanted.servers.push(server);
+        }
+        reachable_quorum(&mut wanted, &place, notices);
+        services.add(wanted, &place, notices)?;
+    }
+    Ok(())
+}
+
+fn reachable_quorum(wanted: &mut DesiredService, place: &SourceLocation, notices: &mut Notices) {
+    let all = wanted.servers.iter().fold(0u32, |all, one| all.saturating_add(one.server.weight)).max(1);
+    if wanted.quorum > all {
+        notices.say(
+            place,
+            format!("quorum {} is more than all weights together, and counts as {all}", wanted.quorum),
+        );
+        wanted.quorum = all;
+    }
+    if wanted.hysteresis >= wanted.quorum {
+        notices.say(
+            place,
+            format!(
+                "hysteresis {} is not below the quorum, and counts as {}",
+                wanted.hysteresis,
+                wanted.quorum - 1
+            ),
+        );
+        wanted.hysteresis = wanted.quorum - 1;
+    }
+}
+
+impl VirtualServerDraft {
+    fn key(&self, entry: VirtualAddressOrMark, place: &SourceLocation, notices: &mut Notices) -> ServiceKey {
+        match entry {
+            VirtualAddressOrMark::Address(address) => {
+                if self.protocol.is_none() {
+                    notices.say(place, format!("the virtual_server of line {} names no protocol, and so is for UDP, as in keepalived", place.line));
+                }
+                if self.family.is_some_and(|family| family != Family::of(address.ip())) {
+                    notices.no_effect(place, "ip_family", "the virtual address decides the family");
+                }
+                ServiceKey::Port { protocol: self.protocol.unwrap_or(Protocol::Udp), address }
+            }
+            VirtualAddressOrMark::Mark(mark, family) => {
+                let are_v6 = self.servers.iter().all(|(address, ..)| address.is_ipv6());
+                let of_servers = if are_v6 { Family::Inet6 } else { Family::Inet };
+                ServiceKey::Mark {
+                    mark,
+                    family: family.or(self.family).or(self.mask.map(Family::of)).unwrap_or(of_servers),
+                }
+            }
+        }
+    }
+
+    /// Builds the service without its real servers.
+    fn service(
+        &self,
+        key: ServiceKey,
+        place: &SourceLocation,
+        notices: &mut Notices,
+    ) -> Result<DesiredService> {
+        let mut timeout_s =
+            self.persistence_s.or(self.mask.map(|_| DEFAULT_PERSISTENCE_S)).filter(|seconds| *seconds > 0);
+        if timeout_s.is_none() && matches!(key, ServiceKey::Port { address, .. } if address.port() == 0) {
+            notices.say(place, format!("a service for all ports is persistent: for {DEFAULT_PERSISTENCE_S} s, unless persistence_timeout says otherwise"));
+            timeout_s = Some(DEFAULT_PERSISTENCE_S);
+        }
+        if timeout_s.is_none() && self.mask.is_some() {
+            notices.no_effect(place, "persistence_granularity", "the service is not persistent");
+        }
+        let service = Service {
+            flags: self.flags,
+            persistence: timeout_s
+                .map(|seconds| services::persistence(key, seconds, self.mask, place))
+                .transpose()?,
+            one_packet: self.one_packet,
+            local_addresses: self.local.clone(),
+            ..Service::new(key, self.scheduler.unwrap_or(Scheduler::Wlc))
+        };
+        let mut wanted = DesiredService::new(service, place.short());
+        if let Some((address, place)) = &self.sorry {
+            let forward = self.sorry_forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
+            wanted.sorry = Some(fit(Server::new(*address, forward, 1), key, place, notices)?);
+        }
+        (wanted.lists_sorry, wanted.omega) = (self.lists_sorry, self.omega);
+        (wanted.quorum, wanted.hysteresis) = (self.quorum.unwrap_or(1), self.hysteresis);
+        (wanted.quorum_up, wanted.quorum_down) = (self.quorum_up.clone(), self.quorum_down.clone());
+        (wanted.slow_start_ms, wanted.drain_ms) =
+            (self.slow_start_ms, self.drain_ms.unwrap_or(wanted.drain_ms));
+        Ok(wanted)
+    }
+
+    fn server(
+        &self,
+        key: ServiceKey,
+        (address, place, real): (SocketAddr, &SourceLocation, &RealServerDraft),
+        (rest, hostname): (&VirtualServerContext<'_>, &str),
+        notices: &mut Notices,
+    ) -> Result<DesiredServer> {
+        let forward = real.own.forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
+        let weight = real.own.weight.or(self.own.weight).unwrap_or(1);
+        let server = fit(
+            Server { address, forward, weight, upper: real.upper, lower: real.lower },
+            key,
+            place,
+            notices,
+        )?;
+        // Checks use the configured port, even if packets go to a different port.
+        let checked = if address.port() == 0 { server.address } else { address };
+        let (rhythm, tls) = (real.own.rhythm.or(&self.own.rhythm), &rest.global.tls());
+        let around =
+            CheckerContext { server: checked, weight, rhythm, tls, hostname, definitions: rest.definitions };
+        let mut wanted = DesiredServer::new(server);
+        for checker in &real.checkers {
+            wanted.checks.extend(checker.checks(&around)?);
+            wanted.alpha |= checker.draft.rhythm.alpha.or(around.rhythm.alpha).unwrap_or(false);
+            if wanted.checks.len() > CHECKS_MAX {
+                return Err(place.error(format!("there is room for {CHECKS_MAX} checks of a real server")));
+            }
+        }
+        wanted.inhibit = real.own.inhibit.or(self.own.inhibit).unwrap_or(false);
+        (wanted.notify_up, wanted.notify_down) = (real.notify_up.clone(), real.notify_down.clone());
+        Ok(wanted)
+    }
+}
+
+fn fit(mut server: Server, key: ServiceKey, place: &SourceLocation, notices: &mut Notices) -> Result<Server> {
+    services::fit(&mut server, key, place, notices)?;
+    if matches!(key, ServiceKey::Mark { .. }) && !server.forward.translates() {
+        server.address.set_port(0);
+    }
+    Ok(server)
+}

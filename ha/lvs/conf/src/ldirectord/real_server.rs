@@ -1,0 +1,95 @@
+//! Parses `real=` and `fallback=`.
+
+use std::net::SocketAddr;
+
+use lvs_model::{Family, ForwardMethod, SERVERS_MAX, Server, Tunnel, WEIGHT_MAX};
+
+use super::resolver::{CachingResolver, split};
+use crate::diagnostics::quoted;
+use crate::value::{self, ValueResult};
+
+const FORWARDING_METHODS: [(&str, ForwardMethod); 5] = [
+    ("gate", ForwardMethod::Route),
+    ("masq", ForwardMethod::Nat),
+    ("ipip", ForwardMethod::Tunnel(Tunnel::Ipip)),
+    ("fnat", ForwardMethod::FullNat),
+    ("fullnat", ForwardMethod::FullNat),
+];
+
+/// A parsed `real=` line.
+pub(super) struct RealServerLine {
+    /// The servers, with their ports as written.
+    pub servers: Vec<Server>,
+    /// The line's own request and expected response.
+    pub pair: Option<(String, String)>,
+}
+
+fn word<'a>(rest: &mut &'a str) -> &'a str {
+    let (word, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    *rest = after.trim_start();
+    word
+}
+
+/// Parses `HOST[->HOST][:PORT] WAY [WEIGHT] ["REQUEST", "RECEIVE"] [l:N] [u:N]`.
+pub(super) fn real(
+    mut rest: &str,
+    family: Family,
+    names: &mut CachingResolver<'_>,
+) -> ValueResult<RealServerLine> {
+    let (hosts, port) = split(word(&mut rest));
+    let (first, last) = hosts.split_once("->").unwrap_or((hosts, hosts));
+    let all = value::between(names.host(first, family)?, names.host(last, family)?, SERVERS_MAX)?;
+    let port = port.map_or(Ok(0), |port| names.port(port))?;
+    if rest.is_empty() {
+        return Err("gate, masq or ipip must follow the address".into());
+    }
+    let mut server = Server::new(
+        SocketAddr::new(family.mask(0), port),
+        value::choice(word(&mut rest), &FORWARDING_METHODS)?,
+        1,
+    );
+    // ldirectord ignores a `-w` here, so some guides include it.
+    rest = rest.strip_prefix("-w").map_or(rest, str::trim_start);
+    if rest.starts_with(|c: char| c.is_ascii_digit() || c == '-') {
+        server.weight = value::number(word(&mut rest), 0..=WEIGHT_MAX)?;
+    }
+    // ldirectord's manual shows thresholds in quotes and angle brackets, but the program expects them without.
+    loop {
+        let (before, last) = rest.rsplit_once(char::is_whitespace).unwrap_or(("", rest));
+        let is_whole = last.starts_with('"') == last.ends_with('"') && !before.trim_end().ends_with(',');
+        match last.trim_matches(['"', '<', '>']).split_once(':').filter(|_| is_whole) {
+            Some(("l", count)) => server.lower = value::number(count, 0..=WEIGHT_MAX)?,
+            Some(("u", count)) => server.upper = value::number(count, 0..=WEIGHT_MAX)?,
+            _ => break,
+        }
+        rest = before.trim_end();
+    }
+    let wrong =
+        || format!("{} is neither a weight, nor \"REQUEST\", \"RECEIVE\", nor l:N or u:N", quoted(rest));
+    let pair = if rest.is_empty() { None } else { Some(pair(rest).ok_or_else(wrong)?) };
+    Ok(RealServerLine {
+        servers: all.into_iter().map(|ip| Server { address: SocketAddr::new(ip, port), ..server }).collect(),
+        pair,
+    })
+}
+
+fn pair(text: &str) -> Option<(String, String)> {
+    let (request, rest) = text.strip_prefix('"')?.split_once('"')?;
+    let receive = rest.trim_start_matches([',', ' ', '\t']).strip_prefix('"')?.strip_suffix('"')?;
+    Some((request.into(), receive.into()))
+}
+
+/// Parses `HOST[:PORT] [WAY]`.
+pub(super) fn fallback(
+    mut rest: &str,
+    family: Family,
+    names: &mut CachingResolver<'_>,
+) -> ValueResult<Server> {
+    let (host, port) = split(word(&mut rest));
+    let address = SocketAddr::new(names.host(host, family)?, port.map_or(Ok(0), |port| names.port(port))?);
+    Ok(Server::new(
+        address,
+        if rest.is_empty() { ForwardMethod::Route } else { value::choice(rest, &FORWARDING_METHODS)? },
+        1,
+    ))
+}

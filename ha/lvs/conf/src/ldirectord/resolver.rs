@@ -1,0 +1,76 @@
+//! Resolves hosts and ports that are given by name or by number.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use lvs_model::Family;
+
+use crate::diagnostics::quoted;
+use crate::encoding;
+use crate::host_access::HostAccess;
+use crate::value::{self, ValueResult};
+
+/// A caching resolver. Each name is looked up only once, because a name server may be slow.
+pub(super) struct CachingResolver<'a> {
+    pub files: &'a mut dyn HostAccess,
+    hosts: BTreeMap<String, Vec<IpAddr>>,
+    reverse: BTreeMap<IpAddr, Option<String>>,
+    services: Option<String>,
+}
+
+/// Splits `HOST[:PORT]`. An IPv6 address is in brackets.
+pub(super) fn split(text: &str) -> (&str, Option<&str>) {
+    text.rsplit_once(':')
+        .filter(|(_, port)| !port.contains(']'))
+        .map_or((text, None), |(host, port)| (host, Some(port)))
+}
+
+/// Formats an address as it is written before a port.
+pub(super) fn bracketed(ip: IpAddr) -> String {
+    if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
+}
+
+impl<'a> CachingResolver<'a> {
+    pub fn new(files: &'a mut dyn HostAccess) -> CachingResolver<'a> {
+        CachingResolver { files, hosts: BTreeMap::new(), reverse: BTreeMap::new(), services: None }
+    }
+
+    pub fn host(&mut self, text: &str, family: Family) -> ValueResult<IpAddr> {
+        let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let all = match bare {
+            Some(bare) => vec![value::ip(bare)?],
+            None if text.contains(':') => {
+                return Err(format!("{}: an IPv6 address stands in brackets", quoted(text)));
+            }
+            // The resolver would accept 10.1 or 010.0.0.1 as an address.
+            None if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') => vec![value::ip(text)?],
+            None => self.hosts.entry(text.into()).or_insert_with(|| self.files.addresses(text)).clone(),
+        };
+        // Use the lowest address, so that a name with several addresses resolves the same way after a reload.
+        all.iter().copied().filter(|ip| Family::of(*ip) == family).min().ok_or_else(|| {
+            match (all.is_empty(), family) {
+                (true, _) => format!("no address is known for the host {}", quoted(text)),
+                (_, Family::Inet) => format!("{text} is not of IPv4: IPv6 has virtual6, real6 and fallback6"),
+                (_, Family::Inet6) => format!("{text} is not of IPv6: IPv4 has virtual, real and fallback"),
+            }
+        })
+    }
+
+    pub fn name_of(&mut self, ip: IpAddr) -> Option<String> {
+        self.reverse.entry(ip).or_insert_with(|| self.files.name_of(ip)).clone()
+    }
+
+    pub fn port(&mut self, name: &str) -> ValueResult<u16> {
+        if name.bytes().all(|byte| byte.is_ascii_digit()) {
+            return value::number(name, 0..=u16::MAX);
+        }
+        let list = self.services.get_or_insert_with(|| {
+            encoding::read("/etc/services", self.files).ok().flatten().unwrap_or_default()
+        });
+        let port = list.lines().find_map(|line| {
+            let words: Vec<&str> = line.split('#').next()?.split_whitespace().collect();
+            words.get(1).filter(|_| words.contains(&name))?.split('/').next()?.parse().ok()
+        });
+        port.ok_or_else(|| format!("/etc/services has no port {}: give its number", quoted(name)))
+    }
+}

@@ -1,0 +1,94 @@
+//! Translates Perl regular expressions for the checks' regex engine, which runs in linear time and so supports neither
+//! look-around nor back-references.
+
+use regex_lite::Regex;
+
+/// Perl's `$` also matches before a final newline.
+const END_ANCHOR: &str = r"(?:\n?\z)";
+
+/// Translates `perl`. `flags` are letters from `(?imsxU)`.
+pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, String> {
+    let mut out = if flags.is_empty() { String::new() } else { format!("(?{flags})") };
+    let is_multiline = flags.contains('m')
+        || perl
+            .split("(?")
+            .skip(1)
+            .any(|rest| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'm'));
+    let mut rest = perl;
+    while let Some(c) = take(&mut rest) {
+        match c {
+            '\\' => escape(&mut rest, &mut out, false)?,
+            '[' => set(&mut rest, &mut out)?,
+            '{' if !out.is_empty() && is_count(rest) => out.push(c),
+            '{' => out += r"\{",
+            '$' if !is_multiline => out += END_ANCHOR,
+            c => out.push(c),
+        }
+    }
+    match Regex::new(&out) {
+        Ok(_) => Ok(out),
+        Err(error) => Err(format!(
+            "the regular expression cannot be used ({error}): write it otherwise, or check with a script"
+        )),
+    }
+}
+
+fn take(rest: &mut &str) -> Option<char> {
+    let mut chars = rest.chars();
+    let c = chars.next();
+    *rest = chars.as_str();
+    c
+}
+
+/// Whether a `{` before `rest` starts a repetition count. In Perl, any other `{` is a literal.
+fn is_count(rest: &str) -> bool {
+    rest.split_once('}').is_some_and(|(count, _)| {
+        count.starts_with(|c: char| c.is_ascii_digit())
+            && count.chars().all(|c| c.is_ascii_digit() || c == ',')
+    })
+}
+
+fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), String> {
+    match take(rest).ok_or("the regular expression ends in a backslash")? {
+        'Q' => {
+            let (plain, after) = rest.split_once(r"\E").unwrap_or((rest, ""));
+            *out += &regex_lite::escape(plain);
+            *rest = after;
+        }
+        'Z' if !in_set => *out += END_ANCHOR,
+        'h' => *out += if in_set { r"\x20\t" } else { r"[\x20\t]" },
+        'e' => *out += r"\x1b",
+        'x' if rest.starts_with('{') => {
+            take(rest);
+            *out += r"\x{";
+        }
+        c if c.is_ascii_alphanumeric() => out.extend(['\\', c]),
+        c => *out += &format!(r"\x{{{:x}}}", u32::from(c)),
+    }
+    Ok(())
+}
+
+fn set(rest: &mut &str, out: &mut String) -> Result<(), String> {
+    out.push('[');
+    if rest.starts_with('^') {
+        out.extend(take(rest));
+    }
+    let start = out.len();
+    loop {
+        match take(rest).ok_or("the regular expression has a [ without its ]")? {
+            ']' if out.len() > start => break,
+            '\\' => escape(rest, out, true)?,
+            '[' if rest.starts_with(':') && rest.contains(":]") => {
+                let (name, after) = rest.split_once(":]").unwrap_or_default();
+                *out += &format!("[{name}:]");
+                *rest = after;
+            }
+            // Next to a class, as in `[\w-.]`, a hyphen does not form a range.
+            '-' if [r"\w", r"\d", r"\s"].iter().any(|class| out.ends_with(class)) => *out += r"\-",
+            c @ ('[' | ']' | '&' | '~' | ' ' | '#') => *out += &format!(r"\x{{{:x}}}", u32::from(c)),
+            c => out.push(c),
+        }
+    }
+    out.push(']');
+    Ok(())
+}

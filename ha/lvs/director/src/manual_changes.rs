@@ -1,0 +1,284 @@
+//! Applies the manual changes made with ipvsadm.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use base::Mono;
+use lvs_model::api::{SyncDaemonRole, TableChange, TableChangeError};
+use lvs_model::desired::DesiredService;
+use lvs_model::{ALL_SERVERS_MAX, Plane, PlaneError, SERVICES_MAX, Server, Service, ServiceKey, sync};
+
+use crate::retained_state::ManualChanges;
+use crate::{Director, DirectorEffect, over, validate};
+
+/// The longest timeout, as in ip_vs at 1000 ticks per second.
+const TIMEOUT_S_MAX: u32 = i32::MAX as u32 / 1000;
+
+fn failed(fault: PlaneError) -> TableChangeError {
+    TableChangeError::Failed(fault.0)
+}
+
+/// A service as defined by its file and the manual changes together, before health checks are applied.
+pub(crate) struct MergedService<'a> {
+    pub service: &'a Service,
+    pub file: Option<&'a DesiredService>,
+    /// Oldest first.
+    pub servers: Vec<Server>,
+}
+
+impl Director {
+    /// The sync daemons that were started with ipvsadm.
+    pub fn daemons(&self) -> &BTreeMap<SyncDaemonRole, sync::SyncSettings> {
+        &self.kept.daemons
+    }
+
+    pub(crate) fn agreed(&self, key: &ServiceKey) -> Option<MergedService<'_>> {
+        let hand = self.hand.get(key);
+        let file = self.wanted.get(key).map(|(_, wanted)| wanted);
+        if file.is_none() && hand.is_some_and(|hand| hand.over.is_some()) {
+            return None;
+        }
+        let file = file.filter(|_| !hand.is_some_and(|hand| hand.is_deleted));
+        let service = hand.and_then(|hand| hand.service.as_ref()).or(file.map(|file| &file.service))?;
+        let mut servers: Vec<Server> = file.iter().flat_map(|f| &f.servers).map(|s| s.server).collect();
+        for (address, server) in hand.iter().flat_map(|hand| &hand.servers) {
+            // Skip the search for a service without a file: it may have many servers, and none can appear twice.
+            match (file.and_then(|_| servers.iter().position(|s| s.address == *address)), server) {
+                (Some(at), Some(server)) => servers[at] = *server,
+                (Some(at), None) => drop(servers.remove(at)),
+                (None, server) => servers.extend(server),
+            }
+        }
+        Some(MergedService { service, file, servers })
+    }
+
+    /// Whether `change` requires a plane.
+    pub fn needs_plane(change: &TableChange) -> bool {
+        matches!(change, TableChange::AddService(_))
+    }
+
+    /// Applies a change, or leaves everything unchanged on error. `plane` is `None` while there is no service.
+    pub fn change(
+        &mut self,
+        change: &TableChange,
+        plane: Option<&mut dyn Plane>,
+        now: Mono,
+    ) -> Result<(), TableChangeError> {
+        match (change, plane) {
+            (TableChange::StartDaemon(role, _), _) if self.kept.daemons.contains_key(role) => {
+                Err(TableChangeError::Exists)
+            }
+            (TableChange::StartDaemon(role, settings), _) => {
+                self.kept.daemons.insert(*role, settings.clone());
+                Ok(())
+            }
+            (TableChange::StopDaemon(role), _) => {
+                self.kept.daemons.remove(role).map(drop).ok_or(TableChangeError::NoEntry)
+            }
+            (TableChange::SetTimeouts(said), plane) => {
+                if said.tcp.max(said.tcp_fin).max(said.udp) > TIMEOUT_S_MAX {
+                    return Err(TableChangeError::Invalid(format!("a timeout is {TIMEOUT_S_MAX} s at most")));
+                }
+                let timeouts = over(*said, self.timeouts());
+                plane.map_or(Ok(()), |plane| plane.set_timeouts(timeouts)).map_err(failed)?;
+                self.kept.timeouts = Some(timeouts);
+                Ok(())
+            }
+            (TableChange::Clear | TableChange::Zero(None), None) => Ok(()),
+            (_, None) => Err(TableChangeError::NoService),
+            (TableChange::Zero(Some(key)), _) if !self.is_listed(key) => Err(TableChangeError::NoService),
+            (TableChange::Zero(key), Some(plane)) => {
+                plane.zero(key.as_ref()).map_err(failed)?;
+                self.rates.zero(key.as_ref());
+                Ok(())
+            }
+            (TableChange::Clear, Some(plane)) => {
+                let all: Vec<ServiceKey> = self.actual.keys().chain(self.wanted.keys()).copied().collect();
+                all.iter().try_for_each(|key| self.delete(key, plane))
+            }
+            (TableChange::DeleteService(key), _) if !self.is_listed(key) => Err(TableChangeError::NoService),
+            (TableChange::DeleteService(key), Some(plane)) => self.delete(key, plane),
+            (
+                TableChange::AddService(Service { key, .. }) | TableChange::EditService(Service { key, .. }),
+                Some(plane),
+            )
+            | (
+                TableChange::AddServer(key, _)
+                | TableChange::EditServer(key, _)
+                | TableChange::DeleteServer(key, _),
+                Some(plane),
+            )
+            | (TableChange::AddLocalAddress(key, _) | TableChange::DeleteLocalAddress(key, _), Some(plane)) => {
+                self.change_service(key, change, plane, now)
+            }
+        }
+    }
+
+    pub(crate) fn is_listed(&self, key: &ServiceKey) -> bool {
+        match self.plans.get(key) {
+            Some(plan) => !plan.is_leaving,
+            None => self.actual.contains_key(key),
+        }
+    }
+
+    fn delete(&mut self, key: &ServiceKey, plane: &mut dyn Plane) -> Result<(), TableChangeError> {
+        plane.remove_service(key).map_err(failed)?;
+        self.forget(key);
+        match self.wanted.get(key) {
+            Some((path, _)) => {
+                let hand =
+                    ManualChanges { over: Some(path.clone()), is_deleted: true, ..ManualChanges::default() };
+                if self.hand.insert(*key, hand.clone()) != Some(hand) {
+                    let words =
+                        format!("{key} of {path} is deleted by hand; `plinth lvs reload` brings it back");
+                    self.effects.push(DirectorEffect::Warning(words));
+                }
+            }
+            None => drop(self.hand.remove(key)),
+        }
+        Ok(())
+    }
+
+    fn change_service(
+        &mut self,
+        key: &ServiceKey,
+        change: &TableChange,
+        plane: &mut dyn Plane,
+        now: Mono,
+    ) -> Result<(), TableChangeError> {
+        let before = self.hand.get(key).cloned();
+        let hand = self.changed(key, change)?;
+        let (was_owned, was_there) = (self.kept.owned.contains(key), self.actual.contains_key(key));
+        self.set_hand(key, hand);
+        let mut done = Ok(());
+        if let TableChange::DeleteServer(_, address) = change {
+            done = self.remove_server(key, *address, plane);
+        }
+        let Err(fault) = done.and_then(|()| self.direct_service(key, plane, now)) else { return Ok(()) };
+        self.set_hand(key, before);
+        if was_there && !was_owned {
+            self.kept.owned.remove(key);
+        }
+        // If the rollback fails, the next round reports the fault.
+        let _ = self.direct_service(key, plane, now);
+        Err(failed(fault))
+    }
+
+    fn set_hand(&mut self, key: &ServiceKey, hand: Option<ManualChanges>) {
+        match hand {
+            Some(hand) => self.hand.insert(*key, hand),
+            None => self.hand.remove(key),
+        };
+    }
+
+    /// Returns the manual changes to a service. For a service that another program created, returns the changes that would adopt
+    /// it.
+    fn hand_of(&self, key: &ServiceKey) -> ManualChanges {
+        let over = self.wanted.get(key).map(|(path, _)| path.clone());
+        let stranger = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
+        match (stranger, self.hand.get(key)) {
+            (Some(figures), _) => ManualChanges {
+                service: Some(figures.service.clone()),
+                servers: figures.servers.iter().rev().map(|s| (s.server.address, Some(s.server))).collect(),
+                ..ManualChanges::default()
+            },
+            (None, Some(hand)) => hand.clone(),
+            (None, None) => ManualChanges { over, ..ManualChanges::default() },
+        }
+    }
+
+    /// Returns the manual changes to a service after `change`, or `None` if the service then matches its file.
+    fn changed(
+        &self,
+        key: &ServiceKey,
+        change: &TableChange,
+    ) -> Result<Option<ManualChanges>, TableChangeError> {
+        let mut hand = self.hand_of(key);
+        let file = self.wanted.get(key).map(|(_, file)| file).filter(|_| !hand.is_deleted);
+        let old = hand.service.clone().or(file.map(|file| file.service.clone()));
+        let new = match (change, old) {
+            (TableChange::AddService(_), Some(_)) => return Err(TableChangeError::Exists),
+            (TableChange::AddService(_), None) if self.actual.len() >= SERVICES_MAX => {
+                return Err(TableChangeError::Invalid(format!(
+                    "a director has {SERVICES_MAX} services at most"
+                )));
+            }
+            (TableChange::AddService(new), None) => new.clone(),
+            (_, None) => return Err(TableChangeError::NoService),
+            (TableChange::EditService(new), Some(old)) => {
+                Service { local_addresses: old.local_addresses, ..new.clone() }
+            }
+            (TableChange::AddLocalAddress(_, ip), Some(old)) if old.local_addresses.contains(ip) => {
+                return Err(TableChangeError::Exists);
+            }
+            (TableChange::AddLocalAddress(_, ip), Some(mut service)) => {
+                service.local_addresses.push(*ip);
+                service
+            }
+            (TableChange::DeleteLocalAddress(_, ip), Some(mut service)) => {
+                let at = service
+                    .local_addresses
+                    .iter()
+                    .position(|own| own == ip)
+                    .ok_or(TableChangeError::NoEntry)?;
+                service.local_addresses.remove(at);
+                service
+            }
+            (_, Some(old)) => {
+                self.change_server(key, change, &mut hand, file)?;
+                old
+            }
+        };
+        validate::service(&new)?;
+        hand.service = file.is_none_or(|file| file.service != new).then_some(new);
+        Ok((hand.service.is_some() || !hand.servers.is_empty()).then_some(hand))
+    }
+
+    fn change_server(
+        &self,
+        key: &ServiceKey,
+        change: &TableChange,
+        hand: &mut ManualChanges,
+        file: Option<&DesiredService>,
+    ) -> Result<(), TableChangeError> {
+        let (address, new): (SocketAddr, _) = match change {
+            TableChange::AddServer(_, server) | TableChange::EditServer(_, server) => {
+                (server.address, Some(*server))
+            }
+            TableChange::DeleteServer(_, address) => (*address, None),
+            _ => return Ok(()),
+        };
+        new.iter().try_for_each(|server| validate::server(key, server))?;
+        let of_file =
+            file.and_then(|file| file.servers.iter().map(|s| s.server).find(|s| s.address == address));
+        let at = hand.servers.iter().position(|(own, _)| *own == address);
+        let is_there = at.map_or(of_file.is_some(), |at| hand.servers[at].1.is_some());
+        let is_sorry = file.and_then(|file| file.sorry).is_some_and(|sorry| sorry.address == address);
+        match (matches!(change, TableChange::AddServer(..)), is_there, file) {
+            (_, false, Some(file)) if is_sorry => {
+                return Err(TableChangeError::Invalid(format!(
+                    "{address} is the sorry server of {}; change it there",
+                    file.place
+                )));
+            }
+            (true, true, _) => return Err(TableChangeError::Exists),
+            (false, false, _) => return Err(TableChangeError::NoEntry),
+            (true, false, _) => {
+                validate::servers(self.actual.get(key).map_or(0, |actual| actual.servers.len()) + 1)?;
+                if self.server_count >= ALL_SERVERS_MAX {
+                    return Err(TableChangeError::Invalid(format!(
+                        "a director has {ALL_SERVERS_MAX} real servers at most"
+                    )));
+                }
+            }
+            (false, true, _) => {}
+        }
+        match at {
+            Some(at) if new == of_file => drop(hand.servers.remove(at)),
+            Some(at) => hand.servers[at].1 = new,
+            None if new == of_file => {}
+            None => hand.servers.push((address, new)),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,241 @@
+//! Reconciles a plane with the planned state, using the fewest changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use base::Mono;
+use lvs_model::{
+    Counters, ExpireScope, Plane, PlaneError, Server, ServerStats, Service, ServiceKey, ServiceStats,
+};
+
+use crate::server_state::{PlanInputs, RealServerState, ServicePlan};
+use crate::{Director, DirectorEffect};
+
+impl Director {
+    /// Corrects every difference between the desired state and the state from the last [`Self::look`].
+    pub fn direct(&mut self, plane: &mut dyn Plane, now: Mono) {
+        let mut faults = BTreeMap::new();
+        let timeouts = self.timeouts();
+        if self.actual_timeouts != Some(timeouts) {
+            match plane.set_timeouts(timeouts) {
+                Ok(()) => self.actual_timeouts = Some(timeouts),
+                Err(fault) => drop(faults.insert(None, format!("the timeouts are not set: {fault}"))),
+            }
+        }
+        let keys = self.kept.owned.iter().chain(self.wanted.keys()).chain(self.hand.keys());
+        for key in keys.copied().collect::<BTreeSet<_>>() {
+            if let Err(fault) = self.direct_service(&key, plane, now) {
+                faults.insert(Some(key), format!("{key} is not as it should be: {fault}"));
+            }
+        }
+        let new = faults.iter().filter(|(key, words)| self.faults.get(key) != Some(words));
+        self.effects.extend(new.map(|(_, words)| DirectorEffect::Warning(words.clone())));
+        self.faults = faults;
+    }
+
+    /// Takes ownership of all services in the plane, regardless of who created them.
+    pub fn own_all(&mut self) {
+        let new = self.actual.keys().filter(|key| self.kept.owned.insert(**key));
+        new.for_each(|key| self.held.iter_mut().for_each(|held| held.extend([*key])));
+    }
+
+    /// The services in the plane, with their servers.
+    pub fn services(&self) -> Vec<(Service, Vec<Server>)> {
+        self.actual.values().map(with_servers).collect()
+    }
+
+    /// One service with its servers, if ipvsadm lists it.
+    pub fn listed_service(&self, key: &ServiceKey) -> Option<(Service, Vec<Server>)> {
+        self.actual.get(key).filter(|_| self.is_listed(key)).map(with_servers)
+    }
+
+    /// The services that were removed from their file and are only finishing their connections.
+    pub fn closed_services(&self) -> BTreeSet<ServiceKey> {
+        self.plans.iter().filter(|(_, plan)| plan.is_leaving).map(|(key, _)| *key).collect()
+    }
+
+    /// The services that this director created.
+    pub fn owned(&self) -> impl Iterator<Item = &ServiceKey> {
+        self.kept.owned.iter()
+    }
+
+    fn is_held(&self, key: &ServiceKey) -> bool {
+        self.held.as_ref().is_some_and(|held| held.contains(key))
+    }
+
+    pub(crate) fn forget(&mut self, key: &ServiceKey) {
+        self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
+        self.plans.remove(key);
+        self.held.iter_mut().for_each(|held| _ = held.remove(key));
+        self.kept.owned.remove(key);
+        if !self.wanted.contains_key(key) {
+            self.memories.remove(key);
+        }
+    }
+
+    pub(crate) fn remove_server(
+        &mut self,
+        key: &ServiceKey,
+        server: SocketAddr,
+        plane: &mut dyn Plane,
+    ) -> Result<(), PlaneError> {
+        let Some(actual) = self.actual.get_mut(key) else { return Ok(()) };
+        if let Some(at) = actual.servers.iter().position(|figures| figures.server.address == server) {
+            plane.remove_server(key, server)?;
+            actual.servers.remove(at);
+            self.server_count -= 1;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the service needs no action.
+    fn plan(&mut self, key: &ServiceKey, now: Mono) -> Option<ServicePlan> {
+        let mut memory = self.memories.remove(key).unwrap_or_default();
+        let (mut effects, known) =
+            (Vec::new(), PlanInputs { health: &self.health, drains: &self.drains, now });
+        let is_ours = self.kept.owned.contains(key) && !self.is_held(key);
+        let plan = match (self.agreed(key), self.actual.get(key)) {
+            (Some(agreed), _) => Some(memory.plan(&agreed, &known, &mut effects)),
+            (None, Some(actual)) if is_ours => Some(ServicePlan {
+                service: actual.service.clone(),
+                is_leaving: true,
+                has_quorum: true,
+                servers: Vec::new(),
+            }),
+            (None, _) => None,
+        };
+        self.effects.append(&mut effects);
+        self.memories.insert(*key, memory);
+        plan
+    }
+
+    pub(crate) fn direct_service(
+        &mut self,
+        key: &ServiceKey,
+        plane: &mut dyn Plane,
+        now: Mono,
+    ) -> Result<(), PlaneError> {
+        let Some(mut plan) = self.plan(key, now) else {
+            self.plans.remove(key);
+            if !self.actual.contains_key(key) && !self.is_held(key) {
+                self.forget(key);
+            }
+            return Ok(());
+        };
+        self.kept.owned.insert(*key);
+        if !self.actual.contains_key(key) {
+            self.set_service(&plan.service, plane)?;
+        }
+        let (Some(actual), Some(memory)) = (self.actual.get(key), self.memories.get_mut(key)) else {
+            return Ok(());
+        };
+        let (gone, old_flags) = (memory.keep_leaving(&mut plan, actual, now), actual.service.flags);
+        memory.trim(&plan);
+        let old = self.plans.insert(*key, plan.clone());
+        for (server, is_cut) in gone {
+            if is_cut {
+                let words =
+                    format!("{key}: {server} is removed with its connections: its time to drain is over");
+                self.effects.push(DirectorEffect::Warning(words));
+            }
+            plane.end(key, server, ExpireScope::All)?;
+            self.remove_server(key, server, plane)?;
+        }
+        if plan.is_leaving && plan.servers.is_empty() {
+            plane.remove_service(key)?;
+            self.forget(key);
+            return Ok(());
+        }
+        // While weights change, the service has both its old and its new flags, so that no client is refused in between.
+        let service = plan.effective_service();
+        let mut interim = service.clone();
+        interim.flags.fallback |= old_flags.fallback;
+        interim.flags.third |= old_flags.third;
+        self.set_service(&interim, plane)?;
+        let done = self.set_servers(&plan, plane).and(self.set_service(&service, plane));
+        done.and(self.let_go(&plan, old.as_ref(), plane))
+    }
+
+    fn set_service(&mut self, service: &Service, plane: &mut dyn Plane) -> Result<(), PlaneError> {
+        if self.actual.get(&service.key).is_none_or(|actual| actual.service != *service) {
+            plane.set_service(service)?;
+            let new = || ServiceStats {
+                service: service.clone(),
+                counters: Counters::default(),
+                servers: Vec::new(),
+            };
+            self.actual.entry(service.key).or_insert_with(new).service = service.clone();
+        }
+        Ok(())
+    }
+
+    /// Applies the planned servers. If the plane rejects one server, the others still get their weights.
+    fn set_servers(&mut self, plan: &ServicePlan, plane: &mut dyn Plane) -> Result<(), PlaneError> {
+        let Some(actual) = self.actual.get_mut(&plan.service.key) else { return Ok(()) };
+        let has: BTreeMap<SocketAddr, Server> =
+            actual.servers.iter().map(|s| (s.server.address, s.server)).collect();
+        let mut changed: Vec<Server> = plan.servers.iter().map(|planned| planned.server).collect();
+        changed.retain(|server| has.get(&server.address) != Some(server));
+        // Enable the replacement servers before disabling the others. New servers keep their order.
+        changed.sort_by_key(|server| server.weight == 0 && has.contains_key(&server.address));
+        let mut done = Ok(());
+        for server in changed {
+            if let Err(fault) = plane.set_server(&plan.service.key, &server) {
+                done = done.and(Err(PlaneError(format!("{}: {fault}", server.address))));
+                continue;
+            }
+            match actual.servers.iter_mut().find(|figures| figures.server.address == server.address) {
+                Some(figures) => figures.server = server,
+                None => {
+                    actual.servers.insert(0, unused(server));
+                    self.server_count += 1;
+                }
+            }
+        }
+        done
+    }
+
+    /// Releases the clients of servers that have just been taken out.
+    fn let_go(
+        &mut self,
+        plan: &ServicePlan,
+        old: Option<&ServicePlan>,
+        plane: &mut dyn Plane,
+    ) -> Result<(), PlaneError> {
+        let key = &plan.service.key;
+        for planned in plan.servers.iter().filter(|planned| planned.standing.lets_go()) {
+            let address = planned.server.address;
+            let was = old.and_then(|old| old.servers.iter().find(|old| old.server.address == address));
+            if was.is_some_and(|was| was.standing == planned.standing) {
+                continue;
+            }
+            let figures =
+                self.actual.get(key).and_then(|a| a.servers.iter().find(|s| s.server.address == address));
+            if matches!(planned.standing, RealServerState::Leaving | RealServerState::Drained) {
+                let (word, active) = (planned.standing.word(), figures.map_or(0, |figures| figures.active));
+                self.effects.push(DirectorEffect::Note(format!(
+                    "{key}: {address} is {word}; active connections: {active}"
+                )));
+                if self.memories.get(key).is_some_and(|memory| memory.is_iscsi(key, address)) {
+                    self.effects.push(DirectorEffect::AskAway(*key, address));
+                }
+            }
+            // A drained server keeps its persistent clients as long as it has active connections.
+            let is_bound =
+                planned.standing == RealServerState::Drained && figures.is_some_and(|f| f.active > 0);
+            if !is_bound {
+                plane.end(key, address, ExpireScope::Unbound)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn with_servers(figures: &ServiceStats) -> (Service, Vec<Server>) {
+    (figures.service.clone(), figures.servers.iter().map(|s| s.server).collect())
+}
+
+pub(crate) fn unused(server: Server) -> ServerStats {
+    let counters = Counters::default();
+    ServerStats { server, active: 0, inactive: 0, templates: 0, is_overloaded: false, counters }
+}

@@ -1,0 +1,83 @@
+//! The state that a director passes to the next daemon.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use lvs_model::api::SyncDaemonRole;
+use lvs_model::{Server, Service, ServiceKey, Timeouts, sync};
+use serde::{Deserialize, Serialize};
+
+/// The director's retained state. Like the table of ip_vs, it lasts until the host shuts down.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetainedState {
+    pub(crate) hand: Vec<(ServiceKey, ManualChanges)>,
+    pub(crate) timeouts: Option<Timeouts>,
+    pub(crate) daemons: BTreeMap<SyncDaemonRole, sync::SyncSettings>,
+    /// Checksums of the files that the manual changes were applied on top of.
+    pub(crate) prints: BTreeMap<String, u32>,
+    /// The services in the plane that this director created.
+    pub(crate) owned: BTreeSet<ServiceKey>,
+    /// Whether each server from a file was up. The verdict stands until the server's checks change it.
+    pub(crate) verdicts: Vec<(ServiceKey, SocketAddr, bool)>,
+}
+
+/// The part of [`RetainedState`] that a change to one service can alter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRecord {
+    pub(crate) key: ServiceKey,
+    pub(crate) hand: Option<ManualChanges>,
+    pub(crate) is_owned: bool,
+}
+
+impl RetainedState {
+    /// Applies later records, oldest first.
+    pub fn apply(&mut self, records: impl Iterator<Item = ServiceRecord>) {
+        let mut hands: BTreeMap<ServiceKey, ManualChanges> =
+            std::mem::take(&mut self.hand).into_iter().collect();
+        for ServiceRecord { key, hand, is_owned } in records {
+            hands.remove(&key);
+            hands.extend(hand.map(|hand| (key, hand)));
+            self.owned.remove(&key);
+            self.owned.extend(is_owned.then_some(key));
+        }
+        self.hand = hands.into_iter().collect();
+    }
+}
+
+/// The manual changes that ipvsadm made to a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ManualChanges {
+    /// The file that defines the changed service, or `None` if ipvsadm created the service.
+    pub over: Option<String>,
+    /// ipvsadm deleted the file's service. A service added since then inherits nothing from the file.
+    pub is_deleted: bool,
+    pub service: Option<Service>,
+    /// Oldest first. `None` marks a deleted server.
+    pub servers: Vec<(SocketAddr, Option<Server>)>,
+}
+
+/// A real server that an administrator has drained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainedServer {
+    /// The server's address.
+    pub ip: IpAddr,
+    /// The server's port, or `None` for all ports.
+    pub port: Option<u16>,
+}
+
+impl DrainedServer {
+    /// Whether this drain applies to `server`.
+    pub fn covers(&self, server: SocketAddr) -> bool {
+        self.ip == server.ip() && self.port.is_none_or(|port| port == server.port())
+    }
+}
+
+impl fmt::Display for DrainedServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.port {
+            Some(port) => SocketAddr::new(self.ip, port).fmt(f),
+            None => self.ip.fmt(f),
+        }
+    }
+}

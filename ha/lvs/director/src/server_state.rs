@@ -1,0 +1,410 @@
+//! Derives the state of each server in a service from its checks, the quorum and the time.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::check::{Check, CheckHealth, Dialogue, Probe};
+use lvs_model::desired::{DesiredServer, DesiredService};
+use lvs_model::{Scheduler, Server, Service, ServiceKey, ServiceStats, WEIGHT_MAX};
+use serde::{Deserialize, Serialize};
+
+use crate::DirectorEffect;
+use crate::manual_changes::MergedService;
+use crate::retained_state::DrainedServer;
+
+/// Number of steps in a slow start. Meanwhile, all weights are multiplied by this number, because a weight of 1 could not
+/// otherwise ramp up.
+const SLOW_START_STEPS: u32 = 10;
+/// How long a removed server keeps its connections if no file specifies a drain timeout any more.
+const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(900);
+/// Number of sh buckets. They are assigned to the first servers in the list.
+const SH_BUCKETS: usize = 256;
+/// If more than this many servers are out for each server in use, mh may give no bucket to the servers in use.
+const OUT_PER_USED_MAX: usize = 7;
+const ISCSI_PORT: u16 = 3260;
+
+/// A server's state, which determines whether it gets new connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RealServerState {
+    /// The server accepts new connections.
+    Up,
+    /// The server has recovered, and its weight is ramping up.
+    Starting,
+    /// The server's weight is 0.
+    Quiesced,
+    /// The server is waiting for its first check.
+    Unchecked,
+    /// A check is failing.
+    Down,
+    /// The server was drained with `plinth lvs drain`.
+    Drained,
+    /// The server was removed from its file, but still has connections.
+    Leaving,
+    /// The server is up, but too few other servers are.
+    NoQuorum,
+    /// The sorry server, while it replaces the other servers.
+    Sorry,
+    /// The sorry server, while it is not needed.
+    Spare,
+    /// The server is in its file, but was deleted with ipvsadm.
+    Deleted,
+}
+
+impl RealServerState {
+    /// The state's name for display.
+    pub fn word(self) -> &'static str {
+        match self {
+            RealServerState::Up => "up",
+            RealServerState::Starting => "starting",
+            RealServerState::Quiesced => "quiesced",
+            RealServerState::Unchecked => "unchecked",
+            RealServerState::Down => "down",
+            RealServerState::Drained => "drained",
+            RealServerState::Leaving => "leaving",
+            RealServerState::NoQuorum => "no-quorum",
+            RealServerState::Sorry => "sorry",
+            RealServerState::Spare => "spare",
+            RealServerState::Deleted => "deleted",
+        }
+    }
+
+    /// Whether clients that only the director binds to the server (through templates or UDP entries) move elsewhere immediately.
+    pub(crate) fn lets_go(self) -> bool {
+        matches!(
+            self,
+            RealServerState::Down
+                | RealServerState::Leaving
+                | RealServerState::Spare
+                | RealServerState::Drained
+        )
+    }
+}
+
+/// The desired state of a service in the plane.
+#[derive(Clone, Debug)]
+pub(crate) struct ServicePlan {
+    pub service: Service,
+    /// The service is no longer configured.
+    pub is_leaving: bool,
+    pub has_quorum: bool,
+    /// Oldest first.
+    pub servers: Vec<PlannedServer>,
+}
+
+impl ServicePlan {
+    /// The service with the flags that keep sh, mh and dh from refusing the clients of servers that the director has taken out.
+    ///
+    /// Such a server stays in the plane with weight 0, so that its connections survive. If keepalived would have removed it, it gets
+    /// no hash bucket. If it is still listed, only its own clients move, unless such servers could fill all buckets. A weight that was configured as 0 behaves as in ip_vs.
+    pub fn effective_service(&self) -> Service {
+        let mut service = self.service.clone();
+        if matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh | Scheduler::Dh) {
+            let used = self.servers.iter().filter(|p| p.server.weight > 0).count();
+            let unused = self.servers.len() - used;
+            let is_crowded = unused >= SH_BUCKETS || unused > OUT_PER_USED_MAX * used.max(1);
+            for out in self.servers.iter().filter(|p| p.is_taken_out) {
+                service.flags.fallback = true;
+                service.flags.third |= is_crowded
+                    || out.listed.is_none()
+                    || out.standing == RealServerState::Spare
+                    || service.scheduler == Scheduler::Dh;
+            }
+        }
+        service
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlannedServer {
+    pub server: Server,
+    pub standing: RealServerState,
+    /// The weight that ipvsadm lists, or `None` if it does not list the server.
+    pub listed: Option<u32>,
+    /// The weight is 0 because of a check or the director, not because the administrator set it.
+    pub is_taken_out: bool,
+}
+
+impl PlannedServer {
+    fn out(server: Server, standing: RealServerState, is_listed: bool) -> PlannedServer {
+        PlannedServer {
+            server: Server { weight: 0, ..server },
+            standing,
+            listed: is_listed.then_some(0),
+            is_taken_out: true,
+        }
+    }
+}
+
+/// The history of a service, as far as it affects the plan.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceHistory {
+    servers: BTreeMap<SocketAddr, ServerHistory>,
+    has_quorum: Option<bool>,
+    drain: Option<Duration>,
+}
+
+#[derive(Debug, Default)]
+struct ServerHistory {
+    /// `None` if the server does not come from a file, or has not been evaluated yet.
+    is_up: Option<bool>,
+    came_back: Option<Mono>,
+    left: Option<Mono>,
+    is_iscsi: bool,
+}
+
+/// The inputs to a plan at one moment.
+pub(crate) struct PlanInputs<'a> {
+    pub health: &'a BTreeMap<Check, CheckHealth>,
+    pub drains: &'a [DrainedServer],
+    pub now: Mono,
+}
+
+impl ServiceHistory {
+    pub fn recall(&mut self, server: SocketAddr, is_up: bool) {
+        self.servers.entry(server).or_default().is_up = Some(is_up);
+    }
+
+    pub fn verdicts(&self) -> impl Iterator<Item = (SocketAddr, bool)> {
+        self.servers.iter().filter_map(|(address, past)| Some((*address, past.is_up?)))
+    }
+
+    pub fn is_iscsi(&self, key: &ServiceKey, server: SocketAddr) -> bool {
+        [key.port(), server.port()].contains(&ISCSI_PORT)
+            || self.servers.get(&server).is_some_and(|p| p.is_iscsi)
+    }
+
+    /// Implements keepalived's `omega`.
+    pub fn end(&mut self, wanted: &DesiredService, effects: &mut Vec<DirectorEffect>) {
+        let had_quorum = self.has_quorum.take() == Some(true);
+        if wanted.omega {
+            let is_up = |s: &&DesiredServer| {
+                self.servers.get(&s.server.address).is_some_and(|p| p.is_up == Some(true))
+            };
+            let scripts = wanted.servers.iter().filter(is_up).filter_map(|server| server.notify_down.clone());
+            effects.extend(
+                scripts.chain(wanted.quorum_down.clone().filter(|_| had_quorum)).map(DirectorEffect::Run),
+            );
+        }
+    }
+
+    pub fn plan(
+        &mut self,
+        agreed: &MergedService<'_>,
+        known: &PlanInputs<'_>,
+        effects: &mut Vec<DirectorEffect>,
+    ) -> ServicePlan {
+        let key = agreed.service.key;
+        let of_file: BTreeMap<SocketAddr, &DesiredServer> =
+            agreed.file.iter().flat_map(|file| &file.servers).map(|s| (s.server.address, s)).collect();
+        let mut servers: Vec<PlannedServer> = (agreed.servers.iter())
+            .map(|server| self.stand(&key, *server, of_file.get(&server.address).copied(), known, effects))
+            .collect();
+        let mut has_quorum = true;
+        if let Some(file) = agreed.file {
+            self.drain = Some(Duration::from_millis(file.drain_ms.into()));
+            has_quorum = self.count(file, &servers, effects);
+            self.start_slowly(agreed.service.scheduler, file.slow_start_ms, &mut servers, known.now);
+            if let Some(sorry) = file.sorry {
+                place_sorry(sorry, has_quorum, file, &of_file, &mut servers);
+            }
+        }
+        ServicePlan { service: agreed.service.clone(), is_leaving: false, has_quorum, servers }
+    }
+
+    fn stand(
+        &mut self,
+        key: &ServiceKey,
+        mut server: Server,
+        wanted: Option<&DesiredServer>,
+        known: &PlanInputs<'_>,
+        effects: &mut Vec<DirectorEffect>,
+    ) -> PlannedServer {
+        let past = self.servers.entry(server.address).or_default();
+        past.left = None;
+        let configured_weight = server.weight;
+        let is_drained = known.drains.iter().any(|drain| drain.covers(server.address));
+        if let Some(wanted) = wanted {
+            let health = || wanted.checks.iter().map(|check| (check, known.health.get(check)));
+            let failing =
+                health().find_map(|(check, h)| h.filter(|h| h.is_up == Some(false)).map(|h| (check, h)));
+            let all_pass = health().all(|(_, health)| health.is_some_and(|h| h.is_up == Some(true)));
+            let was_up = past.is_up.unwrap_or(!wanted.alpha || wanted.checks.is_empty());
+            // A new check has no effect until its first verdict.
+            let is_up = all_pass || (was_up && failing.is_none());
+            let name = format!("{key}: {}", server.address);
+            if let Some((check, health)) = failing.filter(|_| was_up) {
+                let why = health.why.as_deref().unwrap_or("it fails");
+                effects.push(DirectorEffect::Warning(format!("{name} is down: {}: {why}", check.words())));
+                effects.extend(wanted.notify_down.clone().map(DirectorEffect::Run));
+            } else if is_up && !was_up {
+                effects.push(DirectorEffect::Note(format!("{name} is up")));
+                effects.extend(wanted.notify_up.clone().map(DirectorEffect::Run));
+            }
+            past.is_up = Some(is_up);
+            past.is_iscsi = wanted
+                .checks
+                .iter()
+                .any(|check| matches!(check.probe, Probe::Dialogue(Dialogue::Iscsi { .. }, _)));
+            if !is_up {
+                past.came_back = Some(Mono::NEVER);
+                let standing =
+                    if failing.is_some() { RealServerState::Down } else { RealServerState::Unchecked };
+                return PlannedServer::out(server, standing, wanted.inhibit);
+            }
+            // A weight set with ipvsadm overrides the weights that checks request.
+            if server.weight == wanted.server.weight {
+                let asked = health().filter_map(|(_, health)| health?.weight).min();
+                server.weight = asked.unwrap_or(server.weight).min(WEIGHT_MAX);
+            }
+        } else {
+            past.is_up = None;
+        }
+        if is_drained {
+            past.came_back = Some(Mono::NEVER);
+            return PlannedServer::out(server, RealServerState::Drained, true);
+        }
+        past.came_back = past.came_back.map(|at| at.min(known.now));
+        let standing = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
+        let is_taken_out = server.weight == 0 && configured_weight > 0;
+        PlannedServer { server, standing, listed: Some(server.weight), is_taken_out }
+    }
+
+    fn count(
+        &mut self,
+        file: &DesiredService,
+        servers: &[PlannedServer],
+        effects: &mut Vec<DirectorEffect>,
+    ) -> bool {
+        let sum: u64 = servers.iter().map(|planned| u64::from(planned.server.weight)).sum();
+        let (quorum, hysteresis) = (u64::from(file.quorum), u64::from(file.hysteresis));
+        let had = self.has_quorum.unwrap_or(!file.servers.iter().any(|server| server.alpha));
+        let needed = if had { quorum.saturating_sub(hysteresis) } else { quorum + hysteresis }.max(1);
+        let (has, key) = (sum >= needed, file.service.key);
+        // Name the real servers, because in a cluster "quorum" alone would be mistaken for the cluster's quorum.
+        let (lacks, has_enough) = match file.quorum {
+            0 | 1 => ("has no real server", "has a real server again"),
+            _ => ("has lost its quorum of real servers", "has its quorum of real servers"),
+        };
+        let weights = format!("its servers weigh {sum}, and {needed} are needed");
+        match (self.has_quorum.replace(has), has) {
+            (Some(true), false) => {
+                let sorry = file.sorry.map(|sorry| format!("; {} takes their place", sorry.address));
+                effects.push(DirectorEffect::Warning(format!(
+                    "{key} {lacks}: {weights}{}",
+                    sorry.unwrap_or_default()
+                )));
+                effects.extend(file.quorum_down.clone().map(DirectorEffect::Run));
+            }
+            (was @ (None | Some(false)), true) => {
+                effects.extend(was.map(|_| DirectorEffect::Note(format!("{key} {has_enough}: {weights}"))));
+                effects.extend(file.quorum_up.clone().map(DirectorEffect::Run));
+            }
+            (None, false) if file.notifies_at_start => {
+                effects.extend(file.quorum_down.clone().map(DirectorEffect::Run));
+            }
+            _ => {}
+        }
+        has
+    }
+
+    fn start_slowly(
+        &mut self,
+        scheduler: Scheduler,
+        lasts_ms: u32,
+        servers: &mut [PlannedServer],
+        now: Mono,
+    ) {
+        // For the other schedulers, a weight is a limit, a rank or a share of a hash table, or is ignored.
+        let shares = matches!(scheduler, Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sed | Scheduler::Nq);
+        let mut step_of = |planned: &PlannedServer| {
+            let past = self
+                .servers
+                .get_mut(&planned.server.address)
+                .filter(|_| planned.standing == RealServerState::Up)?;
+            let age_ms = now.since(past.came_back?).as_millis();
+            if !shares || age_ms >= lasts_ms.into() {
+                past.came_back = None;
+                return None;
+            }
+            Some(1 + (age_ms * u128::from(SLOW_START_STEPS - 1) / u128::from(lasts_ms)) as u32)
+        };
+        let steps: Vec<Option<u32>> = servers.iter().map(&mut step_of).collect();
+        if steps.iter().all(Option::is_none) {
+            return;
+        }
+        for (planned, step) in servers.iter_mut().zip(steps) {
+            planned.server.weight =
+                planned.server.weight.saturating_mul(step.unwrap_or(SLOW_START_STEPS)).min(WEIGHT_MAX);
+            if step.is_some() {
+                planned.standing = RealServerState::Starting;
+                planned.listed = Some(planned.server.weight.div_ceil(SLOW_START_STEPS));
+            }
+        }
+    }
+
+    /// Adds to `plan` the servers in `actual` that are no longer configured but keep their connections. Returns the other
+    /// unconfigured servers, each with whether its drain timeout cuts off active connections.
+    pub fn keep_leaving(
+        &mut self,
+        plan: &mut ServicePlan,
+        actual: &ServiceStats,
+        now: Mono,
+    ) -> Vec<(SocketAddr, bool)> {
+        let (mut gone, limit) = (Vec::new(), self.drain.unwrap_or(DEFAULT_DRAIN_TIMEOUT));
+        let wanted: std::collections::BTreeSet<SocketAddr> =
+            plan.servers.iter().map(|p| p.server.address).collect();
+        for figures in actual.servers.iter().filter(|figures| !wanted.contains(&figures.server.address)) {
+            let past = self.servers.entry(figures.server.address).or_default();
+            past.is_up = None;
+            // The counts were read before the weight became 0, so a connection may have started since.
+            let is_new = past.left.is_none() && figures.server.weight != 0;
+            let is_late = now.since(*past.left.get_or_insert(now)) >= limit;
+            if is_late || (!is_new && figures.active + figures.inactive == 0) {
+                gone.push((figures.server.address, figures.active > 0));
+            } else {
+                plan.servers.push(PlannedServer::out(figures.server, RealServerState::Leaving, false));
+            }
+        }
+        gone
+    }
+
+    /// Forgets the servers that are not in `plan`.
+    pub fn trim(&mut self, plan: &ServicePlan) {
+        if self.servers.len() > plan.servers.len() {
+            self.servers.retain(|address, _| plan.servers.iter().any(|p| p.server.address == *address));
+        }
+    }
+}
+
+fn place_sorry(
+    sorry: Server,
+    has_quorum: bool,
+    file: &DesiredService,
+    of_file: &BTreeMap<SocketAddr, &DesiredServer>,
+    servers: &mut Vec<PlannedServer>,
+) {
+    let same = servers.iter().position(|planned| planned.server.address == sorry.address);
+    if has_quorum {
+        servers.extend(
+            same.is_none().then(|| PlannedServer::out(sorry, RealServerState::Spare, file.lists_sorry)),
+        );
+        return;
+    }
+    for planned in servers.iter_mut().filter(|planned| planned.server.weight > 0) {
+        let is_listed = of_file.get(&planned.server.address).is_none_or(|wanted| wanted.inhibit);
+        *planned = PlannedServer::out(planned.server, RealServerState::NoQuorum, is_listed);
+    }
+    let planned = PlannedServer {
+        server: sorry,
+        standing: RealServerState::Sorry,
+        listed: Some(sorry.weight),
+        is_taken_out: false,
+    };
+    match same {
+        Some(at) => servers[at] = planned,
+        None => servers.push(planned),
+    }
+}

@@ -1,0 +1,232 @@
+//! The director's configuration files: the entries of one directory, which are mostly symbolic links.
+//!
+//! The default locations of keepalived and ldirectord are not read automatically, because those programs may still be running on
+//! this host.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use base::Root;
+use lvs_checks::SystemFiles;
+use lvs_director::{Director, LoadedConfigFile};
+use lvs_model::desired::DesiredConfig;
+use lvs_model::{sync, vrrp};
+
+use crate::api::LoadedFilesSummary;
+
+/// The directory, relative to the root.
+pub const CONFIG_DIR: &str = "/etc/plinth/lvs";
+const FILES_MAX: usize = 256;
+const FILE_EXTENSIONS: [&str; 2] = ["conf", "cf"];
+
+/// The combined contents of all files.
+#[derive(Default)]
+pub struct CombinedConfig {
+    pub files: Vec<LoadedConfigFile>,
+    pub vrrp: vrrp::VrrpConfig,
+    pub sync: Option<sync::SyncSettings>,
+    pub loaded: LoadedFilesSummary,
+    /// Why a file was skipped; see [`read_at_start`].
+    pub first_error: Option<String>,
+}
+
+/// The metadata that reveals a change to a file: inode, size and ctime.
+type FileStamp = Option<(u64, u64, i64, i64)>;
+
+/// Files that are reloaded automatically when they change.
+#[derive(Default)]
+pub struct WatchedFiles {
+    paths: Vec<PathBuf>,
+    read: Vec<FileStamp>,
+    seen: Vec<FileStamp>,
+    /// The files that are only read at a reload.
+    in_force: Vec<AppliedFile>,
+    /// The files that could not be read at the start, and have not been loaded since.
+    unread: Vec<String>,
+}
+
+/// A file as it was loaded, to notice edits that wait for a reload.
+struct AppliedFile {
+    path: String,
+    wanted: DesiredConfig,
+    /// The file, and all others that were opened to read it.
+    parts: Vec<PathBuf>,
+    stamps: Vec<FileStamp>,
+    differs: bool,
+}
+
+impl AppliedFile {
+    /// Parses the file only after a part has changed. A renewed certificate is such a change, but needs no reload.
+    fn differs(&mut self) -> bool {
+        let now = stamps(&self.parts);
+        if now != self.stamps {
+            let is_same = |new: DesiredConfig| {
+                DesiredConfig { notices: self.wanted.notices.clone(), ..new } == self.wanted
+            };
+            self.differs = !lvs_conf::read(&self.path, &mut SystemFiles::default()).is_ok_and(is_same);
+            self.stamps = now;
+        }
+        self.differs
+    }
+}
+
+fn stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
+    let stamp = |path: &PathBuf| path.metadata().ok().map(|m| (m.ino(), m.size(), m.ctime(), m.ctime_nsec()));
+    paths.iter().map(stamp).collect()
+}
+
+impl WatchedFiles {
+    /// Reports a change only once the files are unchanged since the previous call, because an editor may be halfway through
+    /// writing them.
+    pub fn has_changed(&mut self) -> bool {
+        let now = stamps(&self.paths);
+        std::mem::replace(&mut self.seen, now) == self.seen && self.seen != self.read
+    }
+
+    /// Returns the first file whose text no longer matches the loaded configuration.
+    pub fn edited(&mut self) -> Option<String> {
+        self.in_force.iter_mut().find_map(|file| file.differs().then(|| file.path.clone()))
+    }
+
+    /// Whether the files that could not be read at the start can be read now.
+    pub fn has_become_readable(&self) -> bool {
+        !self.unread.is_empty()
+            && self.unread.iter().all(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok())
+    }
+}
+
+fn entries(root: &Root) -> Result<Vec<PathBuf>, String> {
+    let folder = root.join(CONFIG_DIR);
+    let found = std::fs::read_dir(&folder).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    let mut all: Vec<PathBuf> = match found {
+        Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
+        found => found.map_err(|e| format!("{}: {e}", folder.display()))?,
+    };
+    let is_hidden =
+        |path: &PathBuf| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    all.retain(|path| {
+        !is_hidden(path) && path.extension().is_some_and(|e| FILE_EXTENSIONS.iter().any(|own| e == *own))
+    });
+    if all.len() > FILES_MAX {
+        return Err(format!(
+            "{} has more than {FILES_MAX} files; let one include the others",
+            folder.display()
+        ));
+    }
+    all.sort();
+    Ok(all)
+}
+
+/// Resolves a directory entry to its target. Includes are resolved relative to the target.
+fn target(entry: &Path) -> PathBuf {
+    entry.read_link().map_or_else(|_| entry.to_owned(), |to| entry.with_file_name("").join(to))
+}
+
+/// Lists the paths of all the director's files.
+pub fn listed(root: &Root) -> Result<Vec<String>, String> {
+    Ok(entries(root)?.iter().map(|entry| target(entry).display().to_string()).collect())
+}
+
+/// Creates a link to `path` and returns it. Returns `None` if `path` is already one of the director's files.
+pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, String> {
+    if listed(root)?.iter().any(|own| own == path) {
+        return Ok(None);
+    }
+    let (folder, to) = (root.join(CONFIG_DIR), Path::new(path));
+    let stem = to
+        .file_stem()
+        .filter(|_| to.is_absolute())
+        .ok_or_else(|| format!("{path} is no whole path of a file"))?;
+    let stem = stem.to_string_lossy();
+    let (stem, ending) = (stem.trim_start_matches('.'), if path.ends_with(".cf") { "cf" } else { "conf" });
+    let name = |n: usize| {
+        folder.join(if n == 1 { format!("{stem}.{ending}") } else { format!("{stem}-{n}.{ending}") })
+    };
+    let link = (1..=FILES_MAX).map(name).find(|link| link.symlink_metadata().is_err());
+    let link = link.ok_or_else(|| format!("{} is full", folder.display()))?;
+    let made = state::make_dir(&folder).and_then(|()| std::os::unix::fs::symlink(to, &link));
+    made.and_then(|()| std::fs::File::open(&folder)?.sync_all())
+        .map_err(|e| format!("{}: {e}", link.display()))?;
+    Ok(Some(link))
+}
+
+/// Finds the link that points to `path`.
+pub fn link_to(root: &Root, path: &str) -> Result<PathBuf, String> {
+    let found =
+        entries(root)?.into_iter().find(|entry| entry == Path::new(path) || target(entry) == Path::new(path));
+    match found {
+        Some(link) if link.is_symlink() => Ok(link),
+        Some(file) => {
+            Err(format!("{} is no link; move it elsewhere, then `plinth lvs reload`", file.display()))
+        }
+        None => Err(format!("{path} is none of the director's files; `plinth lvs status` lists them")),
+    }
+}
+
+pub fn unlink(link: &Path) -> Result<(), String> {
+    let removed =
+        std::fs::remove_file(link).and_then(|()| std::fs::File::open(link.with_file_name(""))?.sync_all());
+    removed.map_err(|e| format!("{}: {e}", link.display()))
+}
+
+/// Summarises these files, if they can be used together.
+pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, String> {
+    read(paths, &mut WatchedFiles::default()).map(|read| read.loaded)
+}
+
+/// Like [`read`], but leaves out the files that cannot be read, such as one with a host name that does not resolve yet.
+pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, String> {
+    read(paths, watched).or_else(|why| {
+        let (readable, unread): (Vec<_>, Vec<_>) =
+            paths.iter().cloned().partition(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok());
+        tracing::error!("lvs: {why}");
+        let read = read(&readable, watched);
+        let first_error = (!unread.is_empty()).then_some(why);
+        watched.unread = unread;
+        read.map(|read| CombinedConfig { first_error, ..read })
+    })
+}
+
+pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, String> {
+    // An invalid file is retried when it next changes.
+    watched.read = stamps(&watched.paths);
+    let (mut all, mut to_watch, mut in_force) = (CombinedConfig::default(), Vec::new(), Vec::new());
+    for path in paths {
+        let mut system = SystemFiles::default();
+        let wanted = lvs_conf::read(path, &mut system).map_err(|e| e.to_string())?;
+        let texts = system.seen.iter().filter_map(|path| std::fs::read(path).ok());
+        let print = texts.fold(0, |sum, text| crc32c::crc32c_append(sum, &text));
+        all.vrrp.merge(wanted.vrrp.clone())?;
+        if let (Some(old), Some(new)) = (&all.sync, &wanted.sync)
+            && old != new
+        {
+            return Err(format!("{path}: another file has another lvs_sync_daemon; a director has one"));
+        }
+        all.sync = all.sync.or(wanted.sync.clone());
+        let parts = Vec::from_iter(system.seen);
+        if wanted.reloads_itself {
+            to_watch.extend(parts);
+        } else {
+            let (path, wanted) = (path.clone(), wanted.clone());
+            in_force.push(AppliedFile { path, wanted, stamps: stamps(&parts), parts, differs: false });
+        }
+        all.files.push(LoadedConfigFile { path: path.clone(), print, wanted });
+    }
+    Director::check_files(&all.files)?;
+    if to_watch != watched.paths {
+        *watched = WatchedFiles { read: stamps(&to_watch), paths: to_watch, ..WatchedFiles::default() };
+    }
+    (watched.in_force, watched.unread) = (in_force, Vec::new());
+    let services = || all.files.iter().flat_map(|file| &file.wanted.services);
+    let servers = || services().flat_map(|service| &service.servers);
+    all.loaded = LoadedFilesSummary {
+        files: paths.to_vec(),
+        services: services().count(),
+        servers: servers().count(),
+        checks: servers().flat_map(|s| &s.checks).collect::<std::collections::BTreeSet<_>>().len(),
+        routers: all.vrrp.instances.len(),
+        notices: all.files.iter().flat_map(|file| file.wanted.notices.iter().cloned()).collect(),
+    };
+    Ok(all)
+}

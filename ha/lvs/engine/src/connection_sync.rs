@@ -1,0 +1,97 @@
+//! Decides which directors this director syncs connections with, and tracks whether it has received theirs.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lvs_handover::Handover;
+use lvs_model::{SharedPlane, Timeouts, sync};
+
+use crate::DirectorHost;
+
+/// How long a director that lacks some connections refrains from taking the virtual address.
+const TAKEOVER_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The node's information about other directors.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SyncPeers {
+    key: Result<Option<Vec<u8>>, String>,
+    peers: Result<Option<sync::SyncSettings>, String>,
+}
+
+impl SyncPeers {
+    pub fn of(node: &dyn DirectorHost) -> SyncPeers {
+        SyncPeers { key: node.key(), peers: node.peers() }
+    }
+
+    /// Keeps the previous peers if the lookup failed, so that a brief name service outage does not stop the sync.
+    pub fn or(self, old: Option<SyncPeers>) -> SyncPeers {
+        match old.map(|old| old.peers) {
+            Some(peers @ Ok(_)) if self.peers.is_err() => SyncPeers { peers, ..self },
+            _ => self,
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct ConnectionSync {
+    running: Option<(Handover, sync::SyncSettings, Option<Vec<u8>>)>,
+    /// When the wait for the other directors' connections began.
+    since: Option<Instant>,
+    has_given_up: bool,
+}
+
+impl ConnectionSync {
+    /// Syncs with the directors that the administrator has `chosen`, or otherwise with the cluster's nodes.
+    pub fn set(
+        &mut self,
+        chosen: Option<&sync::SyncSettings>,
+        others: &SyncPeers,
+        plane: &SharedPlane,
+    ) -> Result<(), String> {
+        let wanted = || -> Result<_, String> {
+            let settings = chosen.map_or_else(|| others.peers.clone(), |chosen| Ok(Some(chosen.clone())))?;
+            settings.map(|settings| Ok((settings, others.key.clone()?))).transpose()
+        };
+        let wanted = wanted();
+        if self.running.as_ref().map(|(_, s, key)| (s.clone(), key.clone())) == wanted.clone().unwrap_or(None)
+        {
+            return wanted.map(drop);
+        }
+        let had_key = self.running.take().is_some_and(|(.., key)| key.is_some());
+        if had_key && matches!(wanted, Ok(Some((_, None)))) {
+            tracing::warn!(
+                "lvs: the key is gone: whoever is on the directors' network can put connections into the table"
+            );
+        }
+        let Some((settings, key)) = wanted? else { return Ok(()) };
+        let handover =
+            Handover::start(&settings, key.clone(), Arc::clone(plane)).map_err(|e| e.to_string())?;
+        self.running = Some((handover, settings, key));
+        Ok(())
+    }
+
+    pub fn view(&self) -> Option<sync::SyncView> {
+        self.running.as_ref().map(|(handover, ..)| handover.view())
+    }
+
+    pub fn set_timeouts(&self, timeouts: Timeouts) {
+        self.running.iter().for_each(|(handover, ..)| handover.set_timeouts(timeouts));
+    }
+
+    /// Whether the wait for the other directors' connections is over.
+    pub fn is_done(&mut self) -> bool {
+        let Some(view) = self.view().filter(|view| !view.is_whole) else {
+            (self.since, self.has_given_up) = (None, false);
+            return true;
+        };
+        if !self.has_given_up && self.since.get_or_insert_with(Instant::now).elapsed() > TAKEOVER_SYNC_TIMEOUT
+        {
+            let (limit, got) = (TAKEOVER_SYNC_TIMEOUT.as_secs(), view.received);
+            tracing::warn!(
+                "lvs: the other directors' connections have not all come in {limit} s; going on with {got}"
+            );
+            self.has_given_up = true;
+        }
+        self.has_given_up
+    }
+}

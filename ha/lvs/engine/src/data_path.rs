@@ -1,0 +1,241 @@
+//! The data path: a plane and its trap.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use lvs_bpf::{Accelerator, Hook};
+use lvs_kernel::Ipvs;
+use lvs_model::{Connection, ForwardMethod, Scheduling, Server, Service, ServiceKey, SharedPlane};
+use lvs_table::Table;
+use lvs_trap::{BlockedService, Trap};
+
+use crate::api::{DataPathKind, PathSettings, PathStatus};
+use crate::lock;
+
+/// Number of connections loaded into a plane per lock acquisition, because packets wait meanwhile.
+const CONNECTIONS_PER_BATCH: usize = 2048;
+
+pub struct DataPath {
+    pub plane: SharedPlane,
+    /// The same plane, if it is the daemon's own table.
+    pub table: Option<Arc<Mutex<Table>>>,
+    /// The same plane, if it is ip_vs.
+    pub kernel: Option<Arc<Mutex<Ipvs>>>,
+    way: DataPathKind,
+    scheduling: Scheduling,
+    why: Option<String>,
+    trap: Option<Trap>,
+}
+
+impl DataPath {
+    /// Opens a data path when none existed before. If the host cannot support a trap, nothing else is set up either.
+    pub fn first(settings: &PathSettings) -> Result<DataPath, String> {
+        if settings.way == DataPathKind::Kernel {
+            return DataPath::open(settings);
+        }
+        let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)
+            .map_err(|e| e.to_string())?;
+        DataPath::open(settings).map_err(|why| match trial.close() {
+            Ok(()) => why,
+            Err(e) => format!("{why}; {e}"),
+        })
+    }
+
+    /// Opens the plane. The trap starts with [`Self::catch`]: until then, an earlier daemon's trap keeps packets away from the
+    /// kernel.
+    pub fn open(settings: &PathSettings) -> Result<DataPath, String> {
+        let scheduling = settings.scheduling;
+        let of = |plane: SharedPlane, way| DataPath {
+            plane,
+            table: None,
+            kernel: None,
+            way,
+            scheduling,
+            why: None,
+            trap: None,
+        };
+        let own = |why| {
+            let table =
+                Arc::new(Mutex::new(Table::new(settings.connections, RandomState::new().hash_one(0))));
+            DataPath { table: Some(Arc::clone(&table)), why, ..of(table, DataPathKind::Packet) }
+        };
+        let hook = match settings.way {
+            DataPathKind::Auto => Hook::Auto,
+            DataPathKind::Xdp => Hook::Xdp,
+            DataPathKind::Tc => Hook::Tc,
+            DataPathKind::Packet => return Ok(own(None)),
+            DataPathKind::Kernel => {
+                let kernel =
+                    Arc::new(Mutex::new(Ipvs::open().map_err(|e| format!("the kernel's ip_vs: {e}"))?));
+                return Ok(DataPath {
+                    kernel: Some(Arc::clone(&kernel)),
+                    ..of(kernel, DataPathKind::Kernel)
+                });
+            }
+        };
+        let wanted = lvs_bpf::AcceleratorOptions {
+            hook,
+            interfaces: settings.interfaces.clone(),
+            room: settings.connections,
+            scheduling,
+        };
+        match Accelerator::open(&wanted) {
+            Ok(accelerator) => Ok(of(Arc::new(Mutex::new(accelerator)), settings.way)),
+            Err(e) if settings.way == DataPathKind::Auto => {
+                tracing::warn!("lvs: the daemon forwards all packets itself, which is slower: {e}");
+                Ok(own(Some(e.to_string())))
+            }
+            Err(e) => Err(format!("{}: {e}", settings.way.word())),
+        }
+    }
+
+    /// Diverts packets for these services to the daemon when they reach the kernel's stack.
+    pub fn catch(
+        &mut self,
+        services: &[(Service, Vec<Server>)],
+        closed: BTreeSet<ServiceKey>,
+    ) -> Result<(), String> {
+        if self.kernel.is_some() {
+            return Ok(());
+        }
+        if let Some(table) = &self.table {
+            let sources = sources(services)?;
+            lock(table).set_sources(sources);
+        }
+        let trap = match &mut self.trap {
+            Some(trap) => trap,
+            none => {
+                none.insert(Trap::start(Arc::clone(&self.plane), self.scheduling).map_err(|e| e.to_string())?)
+            }
+        };
+        trap.set_closed(closed);
+        trap.set(services).map_err(|e| e.to_string())
+    }
+
+    /// Captures these services' packets in addition to the others. Returns false if [`Self::catch`] must be called first.
+    pub fn catch_more(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, String> {
+        if let Some(table) = &self.table {
+            let sources = sources(services)?;
+            lock(table).add_sources(sources);
+        }
+        self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(|e| e.to_string())
+    }
+
+    /// See [`Trap::is_flushed`].
+    pub fn is_flushed(&self) -> bool {
+        self.trap.as_ref().is_some_and(Trap::is_flushed)
+    }
+
+    /// See [`Trap::blocked`].
+    pub fn blocked(
+        &mut self,
+        services: impl Iterator<Item = ServiceKey>,
+    ) -> std::io::Result<Vec<BlockedService>> {
+        self.trap.as_mut().map_or(Ok(Vec::new()), |trap| trap.blocked(services))
+    }
+
+    /// Returns the virtual addresses that routing does not deliver to the `input` hook. Only the first 256 addresses are looked
+    /// up.
+    pub fn absent_addresses(
+        &self,
+        services: impl Iterator<Item = ServiceKey>,
+    ) -> Result<Vec<IpAddr>, String> {
+        const LOOKUPS_MAX: usize = 256;
+        if self.kernel.is_none() && self.scheduling == Scheduling::BeforeFirewall {
+            return Ok(Vec::new());
+        }
+        let address =
+            |key| if let ServiceKey::Port { address, .. } = key { Some(address.ip()) } else { None };
+        let addresses: BTreeSet<IpAddr> = services.filter_map(address).collect();
+        let kernel = interfaces::RtnetlinkSocket::open()
+            .map_err(|e| format!("cannot look up the virtual addresses: {e}"))?;
+        let is_absent = |ip: &IpAddr| !kernel.route(*ip).is_ok_and(|route| route.is_local);
+        Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_absent).collect())
+    }
+
+    /// Stops the daemon's forwarding. From now on, the rules drop the packets that the daemon would have received.
+    pub fn stand_still(&mut self) {
+        self.trap = None;
+    }
+
+    pub fn tend_trap(&mut self) {
+        self.trap.iter_mut().for_each(|trap| trap.tend());
+    }
+
+    pub fn status(&self) -> PathStatus {
+        let view = lock(&self.plane).path();
+        PathStatus { way: self.way, why: self.why.clone(), view, daemon: self.trap.as_ref().map(Trap::view) }
+    }
+
+    /// Activates this data path's programs, and removes those of any earlier daemon.
+    pub fn attach(&self) -> Result<(), String> {
+        if self.table.is_some() || self.kernel.is_some() {
+            return withdraw_programs();
+        }
+        lock(&self.plane).tend(reactor::clock::now()).map_err(|fault| fault.0)
+    }
+
+    /// Loads connections into the plane, and returns how many did not fit.
+    pub fn adopt(&self, connections: &[Connection]) -> Result<usize, String> {
+        let adopt = |piece| lock(&self.plane).adopt(piece, reactor::clock::now()).map_err(|fault| fault.0);
+        connections.chunks(CONNECTIONS_PER_BATCH).map(adopt).sum()
+    }
+
+    /// Removes the data path from the kernel. With `trap_stays`, the trap drops the services' packets until the next data path is
+    /// ready.
+    pub fn close(mut self, owned: &[ServiceKey], trap_stays: bool) -> Result<(), String> {
+        if self.kernel.is_some() {
+            let mut plane = lock(&self.plane);
+            let removed = owned.iter().try_for_each(|key| plane.remove_service(key));
+            return removed.and(plane.close()).map_err(|fault| fault.0);
+        }
+        let mut untrapped = Ok(());
+        if !trap_stays {
+            // This also removes an earlier daemon's trap.
+            let trap =
+                self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
+            untrapped = trap.and_then(|trap| trap.close()).map_err(|e| e.to_string());
+        }
+        drop(self.trap.take());
+        let closed = lock(&self.plane).close().map_err(|fault| fault.0);
+        closed.and(untrapped).and(if self.table.is_some() { withdraw_programs() } else { Ok(()) })
+    }
+}
+
+fn withdraw_programs() -> Result<(), String> {
+    lvs_bpf::withdraw().map_err(|e| format!("the programs of an earlier daemon: {e}"))
+}
+
+pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, String> {
+    let mut all = Vec::new();
+    walk(plane, &mut |piece| all.extend_from_slice(piece))?;
+    Ok(all)
+}
+
+/// Returns this host's source address for each full NAT server that it has a route to.
+fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, String> {
+    let servers =
+        services.iter().flat_map(|(_, servers)| servers).filter(|s| s.forward == ForwardMethod::FullNat);
+    let servers: BTreeSet<IpAddr> = servers.map(|server| server.address.ip()).collect();
+    if servers.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let kernel =
+        interfaces::RtnetlinkSocket::open().map_err(|e| format!("the routes to real servers: {e}"))?;
+    Ok(servers.into_iter().filter_map(|ip| Some((ip, kernel.route(ip).ok()?.source?))).collect())
+}
+
+/// Passes all connections to `piece` in chunks, without holding the plane's lock during the callback.
+pub fn walk(plane: &SharedPlane, piece: &mut dyn FnMut(&[Connection])) -> Result<(), String> {
+    let (mut from, mut found) = (Some(0), Vec::new());
+    while let Some(at) = from {
+        found.clear();
+        from = lock(plane).walk(at, reactor::clock::now(), &mut found).map_err(|fault| fault.0)?;
+        if !found.is_empty() {
+            piece(&found);
+        }
+    }
+    Ok(())
+}

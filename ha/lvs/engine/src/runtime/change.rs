@@ -1,0 +1,122 @@
+//! Applies ipvsadm's changes. A change to one service reads, traps and records only that service.
+
+use std::collections::BTreeSet;
+
+use lvs_director::{Director, RetainedState, ServiceRecord};
+use lvs_model::api::{CHANGES_MAX, TableChange, TableChangeError};
+use lvs_model::{Plane, ServiceKey};
+use reactor::clock::now;
+
+use super::{DirectorRuntime, switch_path};
+use crate::api::DataPathKind;
+use crate::{journal, lock};
+
+/// The state before a batch of changes.
+enum UndoRecord {
+    Services(Vec<ServiceRecord>),
+    Table(RetainedState),
+}
+
+impl DirectorRuntime {
+    /// Applies a batch of changes. A refused change leaves no trace. Every other change is in the kernel and recorded for the
+    /// next daemon.
+    pub fn change(&mut self, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
+        let all = |why: String| vec![Some(TableChangeError::Failed(why)); changes.len()];
+        if self.has_ended || changes.len() > CHANGES_MAX {
+            return all(format!("the daemon is ending, or these are more than {CHANGES_MAX} changes"));
+        }
+        // None if a change concerns the whole table, or if there is no table yet.
+        let keys: Option<BTreeSet<ServiceKey>> = changes.iter().map(TableChange::service).collect();
+        let keys = keys.filter(|_| self.path.is_some());
+        // ip_vs may have the services of another program.
+        let is_kernel = self.settings.path.way == DataPathKind::Kernel;
+        let looked = match &keys {
+            Some(keys) if !is_kernel => keys.iter().try_for_each(|key| self.look_at(key)),
+            _ if is_kernel || self.needs_path() || changes.iter().any(Director::needs_plane) => {
+                self.open().and_then(|()| self.look())
+            }
+            _ => Ok(()),
+        };
+        if let Err(why) = looked {
+            return all(why);
+        }
+        let undo = keys.as_ref().map_or_else(
+            || UndoRecord::Table(self.director.kept()),
+            |keys| UndoRecord::Services(self.records(keys)),
+        );
+        let plane = self.plane();
+        let mut one = |change: &TableChange| {
+            switch_path::check_daemon(change)?;
+            let mut plane = plane.as_ref().map(|plane| lock(plane));
+            self.director.change(change, plane.as_mut().map(|plane| &mut **plane as &mut dyn Plane), now())
+        };
+        let refusals: Vec<Option<TableChangeError>> =
+            changes.iter().map(|change| one(change).err()).collect();
+        self.carry_out();
+        let done = match &keys {
+            Some(keys) => self.catch_services(keys).and(self.record(keys)),
+            None => self.commit_table(changes),
+        };
+        self.judge();
+        let Err(why) = done else { return refusals };
+        let adds = |change: &TableChange| {
+            !matches!(
+                change,
+                TableChange::Clear | TableChange::DeleteService(_) | TableChange::DeleteServer(..)
+            )
+        };
+        let why = if changes.iter().any(adds) {
+            self.undo(undo);
+            why
+        } else {
+            format!("it is gone, but may be back with the next daemon: {why}")
+        };
+        refusals.into_iter().map(|own| own.or_else(|| Some(TableChangeError::Failed(why.clone())))).collect()
+    }
+
+    fn commit_table(&mut self, changes: &[TableChange]) -> Result<(), String> {
+        let starts = changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..)));
+        let shared = self.share();
+        self.catch().and(self.save()).and(shared.or_else(|why| if starts { Err(why) } else { Ok(()) }))
+    }
+
+    fn undo(&mut self, undo: UndoRecord) {
+        match undo {
+            UndoRecord::Services(records) => self.director.restore_services(records),
+            UndoRecord::Table(kept) => self.director.restore(kept),
+        }
+        // The first round sets the weight of the new servers to 0, and the second removes them.
+        self.round();
+        self.round();
+    }
+
+    pub(super) fn look_at(&mut self, key: &ServiceKey) -> Result<(), String> {
+        let figures = self.plane().map_or(Ok(None), |plane| lock(&plane).figures_of(key));
+        self.director.look_at(key, figures.map_err(|fault| fault.0)?);
+        Ok(())
+    }
+
+    fn records(&self, keys: &BTreeSet<ServiceKey>) -> Vec<ServiceRecord> {
+        keys.iter().map(|key| self.director.record(key)).collect()
+    }
+
+    /// The trap keeps the rules of deleted services for a while, so only additions are urgent.
+    fn catch_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
+        let services: Vec<_> = keys.iter().filter_map(|key| self.director.listed_service(key)).collect();
+        let path = self.path.as_mut().filter(|_| self.fetches.is_none());
+        if path.map_or(Ok(false), |path| path.catch_more(&services))? { Ok(()) } else { self.catch() }
+    }
+
+    fn record(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
+        let has_base =
+            self.left.is_open && self.left.generation != 0 && !self.complaints.contains_key("save");
+        if has_base && self.journal_entries < journal::ENTRIES_MAX {
+            self.journal_entries += 1;
+            // If the disk is full, `save` has blocks in reserve. It also reports any other error.
+            if journal::append(&self.root, self.left.generation, self.records(keys)).is_ok() {
+                return Ok(());
+            }
+        }
+        self.save()
+    }
+}

@@ -1,0 +1,461 @@
+//! The director and all components that it drives, behind one lock.
+
+mod change;
+mod status;
+mod switch_path;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use base::Root;
+use lvs_checks::Checker;
+use lvs_director::{Director, DirectorEffect};
+use lvs_model::api::SyncDaemonRole;
+use lvs_model::{ALL_SERVERS_MAX, FlowState, ServiceKey, SharedPlane, sync};
+use lvs_router::Routers;
+use reactor::clock::now;
+
+use crate::api::{DrainRequest, LoadedFilesSummary};
+use crate::config_files::CombinedConfig;
+use crate::connection_sync::{ConnectionSync, SyncPeers};
+use crate::data_path::{self, DataPath};
+use crate::script_queue::ScriptQueue;
+use crate::shared_flags::SharedFlags;
+use crate::state_files::{
+    PersistedSettings, RESTART_STATE_PATH, RestartState, SETTINGS_PATH, STATE_FILE_MODE,
+};
+use crate::{DirectorHost, journal, lock};
+
+/// The interval between reconciliation rounds.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// With a large table, rounds take at most 1/`RECONCILE_TIME_DIVISOR` of the time.
+const RECONCILE_TIME_DIVISOR: u32 = 20;
+/// How long an empty table keeps its connections, because `ipvsadm -C` is usually followed by `ipvsadm -R`.
+const EMPTY_TABLE_GRACE: Duration = Duration::from_secs(10);
+/// How long a daemon that has lost its table waits for the other directors' connections before it handles packets.
+const INITIAL_SYNC_WAIT: Duration = Duration::from_secs(5);
+/// The topic of the error that nothing is forwarded.
+const TOPIC_DATA_PATH: &str = "path";
+/// The topic of the error that a file has changed and needs a reload.
+pub const TOPIC_FILE_EDITED: &str = "edited";
+
+pub struct DirectorRuntime {
+    root: Root,
+    node: Arc<dyn DirectorHost>,
+    signs: Arc<SharedFlags>,
+    settings: PersistedSettings,
+    /// The state as last written to its file.
+    left: RestartState,
+    /// The number of entries in the journal.
+    journal_entries: usize,
+    director: Director,
+    loaded: LoadedFilesSummary,
+    file_sync: Option<sync::SyncSettings>,
+    path: Option<DataPath>,
+    /// When fetching the previous daemon's connections began. The trap is not started meanwhile.
+    fetches: Option<Instant>,
+    empty_since: Option<Instant>,
+    /// The number of connections dropped because the table was full, and the time of the last drop.
+    dropped: (u64, Option<Instant>),
+    others: Option<SyncPeers>,
+    sharing: ConnectionSync,
+    /// The sync daemons that ip_vs was told to run.
+    kernel_daemons: Vec<(SyncDaemonRole, sync::SyncSettings)>,
+    checker: Option<Checker>,
+    routers: Option<Routers>,
+    scripts: ScriptQueue,
+    /// When the last round ended, and how long it took.
+    last_round: (Instant, Duration),
+    last_mended: Instant,
+    complaints: BTreeMap<&'static str, String>,
+    has_ended: bool,
+}
+
+fn stored<T: state::Stored + Default>(root: &Root, path: &str) -> (T, Option<String>) {
+    match state::read(&root.join(path)) {
+        Ok(found) => (found.unwrap_or_default(), None),
+        Err(e) => (T::default(), Some(format!("{e}; what it said is lost"))),
+    }
+}
+
+impl DirectorRuntime {
+    pub fn new(root: &Root, node: Arc<dyn DirectorHost>, signs: Arc<SharedFlags>) -> DirectorRuntime {
+        let (settings, unset) = stored::<PersistedSettings>(root, SETTINGS_PATH);
+        let ((left, journal_entries), lost) = match journal::read(root) {
+            Ok(found) => (found, None),
+            Err(e) => (Default::default(), Some(format!("{e}; what it said is lost"))),
+        };
+        let mut director = Director::new(left.director.clone());
+        director.set_drains(&settings.drains);
+        let mut running = DirectorRuntime {
+            root: root.clone(),
+            node,
+            signs,
+            settings,
+            left,
+            journal_entries,
+            director,
+            loaded: LoadedFilesSummary::default(),
+            file_sync: None,
+            path: None,
+            fetches: None,
+            empty_since: None,
+            dropped: (0, None),
+            others: None,
+            sharing: ConnectionSync::default(),
+            kernel_daemons: Vec::new(),
+            checker: None,
+            routers: None,
+            scripts: ScriptQueue::default(),
+            last_round: (Instant::now(), Duration::ZERO),
+            last_mended: Instant::now(),
+            complaints: BTreeMap::new(),
+            has_ended: false,
+        };
+        running.complain("settings", unset);
+        running.complain("left", lost);
+        running
+    }
+
+    /// Records an error under `topic` and logs it once. `None` clears the error.
+    pub fn complain(&mut self, topic: &'static str, words: Option<String>) {
+        match words {
+            Some(words) if self.complaints.get(topic) == Some(&words) => {}
+            Some(words) => {
+                tracing::error!("lvs: {words}");
+                self.complaints.insert(topic, words);
+            }
+            None => drop(self.complaints.remove(topic)),
+        }
+    }
+
+    pub fn is_at_work(&self) -> bool {
+        let has_files = !self.loaded.files.is_empty() || self.complaints.contains_key("files");
+        !self.has_ended && (self.path.is_some() || self.needs_path() || has_files)
+    }
+
+    fn needs_path(&self) -> bool {
+        self.director.has_services() || self.left.is_open
+    }
+
+    pub fn plane(&self) -> Option<SharedPlane> {
+        self.path.as_ref().map(|path| Arc::clone(&path.plane))
+    }
+
+    pub fn set_others(&mut self, others: Option<SyncPeers>) {
+        self.others = others.map(|others| others.or(self.others.take()));
+    }
+
+    pub fn load(&mut self, read: Result<CombinedConfig, String>) -> Result<LoadedFilesSummary, String> {
+        let unread = read.as_ref().ok().and_then(|read| read.first_error.clone());
+        let loaded = read.and_then(|read| self.take_files(read));
+        if loaded.is_ok() {
+            self.complaints.remove(TOPIC_FILE_EDITED);
+        }
+        match loaded.as_ref().err().or(unread.as_ref()) {
+            None => self.complaints.remove("files"),
+            Some(why) => {
+                self.complaints.insert("files", format!("the table is not what its files say: {why}"))
+            }
+        };
+        self.judge();
+        let loaded = loaded?;
+        let fault = self.complaints.get(TOPIC_DATA_PATH).or(self.director.faults().next());
+        fault.map_or(Ok(loaded), |fault| Err(format!("the files are read, and {fault}")))
+    }
+
+    fn take_files(&mut self, read: CombinedConfig) -> Result<LoadedFilesSummary, String> {
+        if self.has_ended {
+            return Err("the daemon is ending".into());
+        }
+        if self.checker.is_none() && read.loaded.checks > 0 {
+            let signs = Arc::clone(&self.signs);
+            let checker = Checker::start(Box::new(move || signs.tell_of_verdict()));
+            self.checker = Some(checker.map_err(|e| format!("no health check can be made: {e}"))?);
+        }
+        if self.routers.is_none() && read.vrrp != lvs_model::vrrp::VrrpConfig::default() {
+            let signs = Arc::clone(&self.signs);
+            let routers = Routers::start(Arc::new(move || signs.is_ready.load(Ordering::Acquire)));
+            self.routers = Some(routers.map_err(|e| format!("VRRP cannot be spoken: {e}"))?);
+        }
+        if read.first_error.is_some() {
+            self.director.set_some_files(&read.files)?;
+        } else {
+            self.director.set_files(&read.files)?;
+        }
+        for notice in read.loaded.notices.iter().filter(|notice| !self.loaded.notices.contains(notice)) {
+            tracing::warn!("lvs: {notice}");
+        }
+        if !(read.files.is_empty() && self.loaded.files.is_empty()) {
+            let LoadedFilesSummary { services, servers, checks, routers, .. } = read.loaded;
+            tracing::info!(
+                "lvs: the files are read; services: {services}, real servers: {servers}, checks: {checks}, virtual routers: {routers}"
+            );
+        }
+        (self.loaded, self.file_sync) = (read.loaded, read.sync);
+        self.checker.iter_mut().for_each(|checker| checker.set(&self.director.checks()));
+        self.round();
+        self.routers.iter().for_each(|routers| routers.set(&read.vrrp));
+        Ok(self.loaded.clone())
+    }
+
+    pub fn drain(&mut self, wish: &DrainRequest) -> Result<(), String> {
+        let (mut settings, server) = (self.settings.clone(), wish.server);
+        if wish.is_drained {
+            let servers = self.director.services().into_iter().flat_map(|(_, servers)| servers);
+            if !servers.into_iter().any(|own| server.covers(own.address))
+                || settings.drains.len() >= ALL_SERVERS_MAX
+            {
+                return Err(format!("{server} is no real server here; `plinth lvs status` lists them"));
+            }
+            settings.drains.extend((!settings.drains.contains(&server)).then_some(server));
+        } else {
+            settings
+                .drains
+                .retain(|own| own.ip != server.ip || server.port.is_some_and(|port| own.port != Some(port)));
+            if let Some(whole) = settings.drains.iter().find(|own| own.ip == server.ip && own.port.is_none())
+            {
+                return Err(format!(
+                    "all ports of {whole} are drained: `plinth lvs undrain {whole}` ends that"
+                ));
+            }
+            if settings == self.settings {
+                return Err(format!("{server} is not drained"));
+            }
+            tracing::info!("lvs: {server} is not drained any more");
+        }
+        self.store(settings)?;
+        self.director.set_drains(&self.settings.drains);
+        self.round();
+        self.director.faults().next().map_or(Ok(()), |fault| Err(fault.clone()))
+    }
+
+    fn store(&mut self, settings: PersistedSettings) -> Result<(), String> {
+        state::write(&self.root.join(SETTINGS_PATH), &settings, STATE_FILE_MODE)
+            .map_err(|e| e.to_string())?;
+        self.settings = settings;
+        self.complain("settings", None);
+        Ok(())
+    }
+
+    /// Performs one housekeeping step. Returns whether more will follow.
+    pub fn tend(&mut self) -> bool {
+        if !self.is_at_work() {
+            return false;
+        }
+        let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).tend(now()));
+        self.complain("tend", tended.err().map(|fault| fault.0));
+        if self.last_mended.elapsed() >= RECONCILE_INTERVAL
+            || self.path.as_ref().is_some_and(DataPath::is_flushed)
+        {
+            self.path.iter_mut().for_each(DataPath::tend_trap);
+            self.mind_room();
+            self.last_mended = Instant::now();
+        }
+        let (passed, took) = (self.last_round.0.elapsed(), self.last_round.1);
+        let is_urgent = || self.fetches.is_some() || self.signs.has_verdict.swap(false, Ordering::AcqRel);
+        if passed >= RECONCILE_INTERVAL.max(took * RECONCILE_TIME_DIVISOR) || (passed >= took && is_urgent())
+        {
+            self.round();
+        }
+        self.judge();
+        true
+    }
+
+    pub fn round(&mut self) {
+        let (began, mut forwards) = (Instant::now(), Ok(()));
+        if self.needs_path() || self.path.is_some() {
+            forwards = self.open().and_then(|()| self.direct());
+            let shared = self.share();
+            self.complain(
+                "sync",
+                shared.err().map(|why| format!("no other director hears of connections: {why}")),
+            );
+            forwards = forwards.and_then(|()| self.catch());
+            self.carry_out();
+            self.close_if_empty();
+        }
+        self.complain(TOPIC_DATA_PATH, forwards.err().map(|why| format!("packets are not forwarded: {why}")));
+        let saved = self.save();
+        self.complain(
+            "save",
+            saved.err().map(|why| format!("the next daemon will not know the table: {why}")),
+        );
+        self.judge();
+        self.last_round = (Instant::now(), began.elapsed());
+    }
+
+    fn look(&mut self) -> Result<(), String> {
+        let figures = self.plane().map_or(Ok(Vec::new()), |plane| lock(&plane).figures());
+        self.director.look(figures.map_err(|fault| fault.0)?, now());
+        Ok(())
+    }
+
+    fn direct(&mut self) -> Result<(), String> {
+        self.look()?;
+        self.director.set_health(self.checker.as_ref().map(Checker::health).unwrap_or_default());
+        if let Some(path) = &self.path {
+            if path.kernel.is_none() {
+                self.director.own_all();
+            }
+            self.director.direct(&mut *lock(&path.plane), now());
+        }
+        Ok(())
+    }
+
+    fn catch(&mut self) -> Result<(), String> {
+        if self.fetches.is_some_and(|since| since.elapsed() < INITIAL_SYNC_WAIT) && !self.sharing.is_done() {
+            return Ok(());
+        }
+        self.fetches = None;
+        self.path
+            .as_mut()
+            .map_or(Ok(()), |path| path.catch(&self.director.services(), self.director.closed_services()))
+    }
+
+    fn share(&mut self) -> Result<(), String> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let by_hand = self.director.daemons();
+        if let Some(kernel) = &path.kernel {
+            let mut wanted: Vec<_> =
+                by_hand.iter().map(|(role, settings)| (*role, settings.clone())).collect();
+            if let Some(settings) = self.file_sync.as_ref().filter(|_| wanted.is_empty()) {
+                wanted = vec![
+                    (SyncDaemonRole::Master, settings.clone()),
+                    (SyncDaemonRole::Backup, settings.clone()),
+                ];
+            }
+            if wanted != self.kernel_daemons {
+                lock(kernel).set_daemons(&wanted).map_err(|e| e.to_string())?;
+                self.kernel_daemons = wanted;
+            }
+            return Ok(());
+        }
+        let others = self.others.get_or_insert_with(|| SyncPeers::of(self.node.as_ref()));
+        self.sharing.set(by_hand.values().next().or(self.file_sync.as_ref()), others, &path.plane)?;
+        self.sharing.set_timeouts(self.director.timeouts());
+        Ok(())
+    }
+
+    fn judge(&mut self) {
+        let is_ready =
+            !self.has_ended && !self.complaints.contains_key(TOPIC_DATA_PATH) && self.sharing.is_done();
+        *lock(&self.signs.unfit) = self.unfit();
+        self.signs.is_ready.store(is_ready && self.fetches.is_none(), Ordering::Release);
+    }
+
+    fn save(&mut self) -> Result<(), String> {
+        self.leave(self.path.is_some() || (self.left.is_open && self.empty_since.is_none()))
+    }
+
+    fn leave(&mut self, is_open: bool) -> Result<(), String> {
+        let mut left =
+            RestartState { is_open, director: self.director.kept(), generation: self.left.generation };
+        if left != self.left || self.journal_entries > 0 {
+            left.generation += 1;
+            state::write_reserved(&self.root.join(RESTART_STATE_PATH), &left, STATE_FILE_MODE)
+                .map_err(|e| e.to_string())?;
+            (self.left, self.journal_entries) = (left, 0);
+            if let Err(e) = journal::remove(&self.root) {
+                tracing::warn!("lvs: cannot remove the obsolete journal: {e}");
+            }
+            self.complain("left", None);
+        }
+        Ok(())
+    }
+
+    fn close_if_empty(&mut self) {
+        let Some(path) = self.path.as_ref().filter(|_| !self.director.has_services()) else {
+            self.empty_since = None;
+            return;
+        };
+        let since = *self.empty_since.get_or_insert_with(Instant::now);
+        let has_daemons = path.kernel.is_some() && !self.kernel_daemons.is_empty();
+        if !has_daemons
+            && (since.elapsed() >= EMPTY_TABLE_GRACE
+                || self.has_ended
+                || lock(&path.plane).path().entries == 0)
+        {
+            let closed = self.close(false);
+            self.complain(
+                "close",
+                closed.err().map(|why| format!("the data path is not taken away whole: {why}")),
+            );
+        }
+    }
+
+    fn carry_out(&mut self) {
+        for effect in self.director.take_effects() {
+            match effect {
+                DirectorEffect::Note(words) => tracing::info!("lvs: {words}"),
+                DirectorEffect::Warning(words) => tracing::warn!("lvs: {words}"),
+                DirectorEffect::Run(script) => self.scripts.run(script),
+                DirectorEffect::AskAway(service, server) => {
+                    let (Some(plane), node) = (self.plane(), Arc::clone(&self.node)) else { continue };
+                    self.scripts.later("a request to log out", move || {
+                        if let Err(why) = ask_away(&plane, node.as_ref(), service, server) {
+                            tracing::warn!("lvs: {service}: the iSCSI sessions of {server} are not asked to log out: {why}");
+                        }
+                    });
+                }
+            }
+        }
+    }
+
+    pub fn hand_over(&mut self) {
+        if let Some(routers) = self.routers.take() {
+            routers.stop();
+        }
+    }
+
+    pub fn stop(&mut self, limit: Duration) {
+        self.hand_over();
+        self.has_ended = true;
+        self.judge();
+        self.checker = None;
+        // The next daemon would reset any connection that started after the last sync to the other directors, or after the table
+        // is saved.
+        self.path.iter_mut().for_each(DataPath::stand_still);
+        self.sharing = ConnectionSync::default();
+        if self.path.is_some() {
+            self.director.end();
+            self.carry_out();
+            self.close_if_empty();
+            if let Err(why) = self.save().and(self.leave_connections()) {
+                tracing::error!("lvs: {why}");
+            }
+        }
+        self.path = None;
+        self.scripts.finish(limit);
+    }
+}
+
+fn ask_away(
+    plane: &SharedPlane,
+    node: &dyn DirectorHost,
+    service: ServiceKey,
+    server: SocketAddr,
+) -> Result<(), String> {
+    let mut ends = Vec::new();
+    data_path::walk(plane, &mut |piece| {
+        let theirs = piece
+            .iter()
+            .filter(|c| (c.service, c.server, c.state) == (service, server, FlowState::Established));
+        ends.extend(
+            theirs.map(|c| {
+                c.reply().map_or((c.tuple.destination, c.tuple.source), |r| (r.source, r.destination))
+            }),
+        );
+    })?;
+    if !ends.is_empty() {
+        node.ask_away(&ends)?;
+        tracing::info!(
+            "lvs: {service}: the cluster's targets are told to send away the {} iSCSI connections of {server}",
+            ends.len()
+        );
+    }
+    Ok(())
+}

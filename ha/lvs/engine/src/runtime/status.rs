@@ -1,0 +1,137 @@
+//! The director's status reporting.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use lvs_model::api::TableView;
+use lvs_model::{ServiceKey, vrrp};
+use lvs_trap::{BlockedService, Obstacle};
+
+use super::{DirectorRuntime, TOPIC_DATA_PATH};
+use crate::api::{DirectorStatus, RealServerState, ServiceReport};
+use crate::data_path::DataPath;
+
+/// How long a connection dropped by a full table is reported as a problem.
+const TABLE_FULL_REPORT_TIME: Duration = Duration::from_secs(60);
+
+impl DirectorRuntime {
+    /// Warns when the table is full or nearly full. ip_vs has no such limit, so administrators do not expect one.
+    pub(super) fn mind_room(&mut self) {
+        let view = self.plane().map(|plane| crate::lock(&plane).path()).unwrap_or_default();
+        let last = if view.dropped_full > self.dropped.0 { Some(Instant::now()) } else { self.dropped.1 };
+        self.dropped = (view.dropped_full, last.filter(|last| last.elapsed() < TABLE_FULL_REPORT_TIME));
+        let percent = if self.complaints.contains_key("room") { 80 } else { 90 };
+        let state = match self.dropped.1 {
+            Some(_) => Some("full, and new connections are dropped"),
+            None => (view.room > 0 && view.entries * 100 >= view.room * percent).then_some("nearly full"),
+        };
+        let room = self.settings.path.connections;
+        let advice = format!("`plinth lvs path --connections N` makes room for more than {room}");
+        self.complain("room", state.map(|state| format!("the table is {state}: {advice}")));
+    }
+
+    pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, String> {
+        if let Some(key) = only.filter(|_| self.path.is_some()) {
+            self.look_at(&key)?;
+            return Ok(self.director.table_with(&key));
+        }
+        if self.path.is_none() && self.settings.path.way == crate::api::DataPathKind::Kernel {
+            // ip_vs may have the services of another program.
+            let path = DataPath::open(&self.settings.path)?;
+            let figures = crate::lock(&path.plane).figures();
+            path.close(&[], true)?;
+            self.director.look(figures.map_err(|fault| fault.0)?, reactor::clock::now());
+            return Ok(self.director.table());
+        }
+        self.look()?;
+        Ok(self.director.table())
+    }
+
+    pub(super) fn unfit(&self) -> Option<String> {
+        let empty =
+            || "this director has no service: `plinth lvs use FILE` or ipvsadm gives it some".to_owned();
+        let has_none = self.director.lists_nothing();
+        let wrong_file = self.complaints.get("files").filter(|_| has_none);
+        self.complaints.get(TOPIC_DATA_PATH).or(wrong_file).cloned().or_else(|| has_none.then(empty))
+    }
+
+    pub fn status(&mut self) -> DirectorStatus {
+        let unseen = self.look().err();
+        let mut status = DirectorStatus {
+            settings: self.settings.path.clone(),
+            path: self.path.as_ref().map(DataPath::status),
+            is_ready: self.signs.is_ready.load(Ordering::Acquire),
+            loaded: self.loaded.clone(),
+            services: self.director.report(),
+            total: self.director.total(),
+            drains: self.settings.drains.clone(),
+            sync: self.sharing.view(),
+            absent_addresses: Vec::new(),
+            blocked: Vec::new(),
+            routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),
+            problems: self.complaints.values().chain(self.director.faults()).cloned().chain(unseen).collect(),
+        };
+        let keys = status.services.iter().map(|report| report.service.key);
+        match self.path.as_ref().map_or(Ok(Vec::new()), |path| path.absent_addresses(keys)) {
+            Ok(absent) => status.absent_addresses = absent,
+            Err(why) => status.problems.push(why),
+        }
+        self.report_blocked(&mut status);
+        if let Some(path) = &status.path {
+            status.problems.extend(path.view.problems.iter().cloned());
+            status.problems.extend(path.daemon.iter().flat_map(|trap| &trap.problems).cloned());
+        }
+        status.problems.extend(status.sync.iter().flat_map(|sync| &sync.problems).cloned());
+        for router in &status.routers {
+            status
+                .problems
+                .extend(router.problems.iter().map(|problem| format!("{}: {problem}", router.name)));
+        }
+        status.problems.extend(status.services.iter().filter_map(trouble));
+        status
+    }
+
+    /// A firewall that rejects only unwanted clients looks the same as one that blocks all clients. A blocked service is
+    /// therefore a problem only if it has never scheduled a connection, as after an upgrade or a boot with the wrong rules.
+    fn report_blocked(&mut self, status: &mut DirectorStatus) {
+        let Some(path) = &mut self.path else { return };
+        let keys = |is_unused| {
+            let services = status.services.iter();
+            services
+                .filter(move |report| (report.counters.connections == 0) == is_unused)
+                .map(|report| report.service.key)
+        };
+        let unused: BTreeSet<ServiceKey> = keys(true).collect();
+        let blocked = match path.blocked(keys(true).chain(keys(false))) {
+            Ok(blocked) => blocked,
+            Err(e) => {
+                return status
+                    .problems
+                    .push(format!("cannot check whether the firewall blocks services: {e}"));
+            }
+        };
+        // A backup routes the packets for virtual addresses to the master.
+        let is_backup = status.routers.iter().any(|router| router.state != vrrp::VrrpState::Master);
+        for BlockedService { service, obstacle, message } in blocked {
+            let is_problem = match obstacle {
+                Obstacle::Output => true,
+                Obstacle::Routing if is_backup => false,
+                Obstacle::Prerouting | Obstacle::Routing | Obstacle::Input => unused.contains(&service),
+            };
+            if is_problem { &mut status.problems } else { &mut status.blocked }.push(message);
+        }
+    }
+}
+
+/// Describes the problem of a service whose checks fail, or that does not match its file.
+fn trouble(report: &ServiceReport) -> Option<String> {
+    let key = report.service.key;
+    if let Some(remark) = report.remark.as_ref().filter(|_| report.place.is_some()) {
+        return Some(format!("{key}: {remark}"));
+    }
+    let down = report.servers.iter().filter(|server| server.standing == RealServerState::Down);
+    let down: Vec<String> = down.map(|server| server.view.server.address.to_string()).collect();
+    let quorum = if report.has_quorum { "" } else { " has too few real servers" };
+    (!down.is_empty()).then(|| format!("{key}{quorum}: down: {}", down.join(", ")))
+}

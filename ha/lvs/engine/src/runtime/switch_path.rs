@@ -1,0 +1,188 @@
+//! Opens, closes and switches the data path, and carries connections over from one path to the next.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Instant;
+
+use base::Mono;
+use lvs_model::api::{TableChange, TableChangeError};
+use lvs_model::sync::SyncTransport;
+use lvs_model::{CONNECTIONS_MAX, Connection, ServiceKey};
+use reactor::clock::now;
+
+use super::DirectorRuntime;
+use crate::api::{DataPathKind, PathSettings};
+use crate::connection_sync::ConnectionSync;
+use crate::data_path::{self, DataPath};
+use crate::state_files::{CONNECTIONS_PATH, PersistedSettings, STATE_FILE_MODE, SavedConnections};
+
+const CONNECTIONS_MIN: u32 = 16;
+/// The maximum number of connections that fit into a `state` file.
+const SAVED_CONNECTIONS_MAX: usize = 300_000;
+
+fn has_interface(name: &str) -> Result<(), String> {
+    let links =
+        interfaces::RtnetlinkSocket::open().and_then(|kernel| kernel.links()).map_err(|e| e.to_string())?;
+    if links.iter().any(|link| link.name == name) {
+        return Ok(());
+    }
+    Err(format!("there is no interface {}", base::text::shown(name)))
+}
+
+/// A sync daemon starts only with the first service, so errors that can be detected earlier are rejected here.
+pub fn check_daemon(change: &TableChange) -> Result<(), TableChangeError> {
+    match change {
+        TableChange::StartDaemon(_, settings) => match &settings.reach {
+            SyncTransport::Group { interface, .. } => {
+                has_interface(interface).map_err(TableChangeError::Invalid)
+            }
+            SyncTransport::Peers { .. } => Ok(()),
+        },
+        _ => Ok(()),
+    }
+}
+
+impl DirectorRuntime {
+    pub(super) fn open(&mut self) -> Result<(), String> {
+        if self.path.is_some() {
+            return Ok(());
+        }
+        let was_open = self.left.is_open;
+        let path = if was_open {
+            DataPath::open(&self.settings.path)
+        } else {
+            DataPath::first(&self.settings.path)
+        }?;
+        // A table that survived the daemon is more current than the connections that the daemon saved.
+        let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
+        self.fetches = is_lost.then(Instant::now);
+        let begun = self.begin(path, &if is_lost { self.connections_left() } else { Vec::new() });
+        self.remove_left();
+        begun
+    }
+
+    /// Loads the connections before attaching the program, because their clients would otherwise be rescheduled.
+    fn begin(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), String> {
+        self.director.look(Vec::new(), now());
+        self.path = Some(path);
+        self.direct()?;
+        let Some(path) = &self.path else { return Ok(()) };
+        if !connections.is_empty() {
+            let lost = if path.kernel.is_some() { connections.len() } else { path.adopt(connections)? };
+            tracing::info!("lvs: {} connections are taken over", connections.len() - lost);
+            if lost > 0 {
+                tracing::warn!("lvs: {lost} connections are lost: the new table does not take them");
+            }
+        }
+        path.attach()
+    }
+
+    pub(super) fn close(&mut self, trap_stays: bool) -> Result<(), String> {
+        (self.sharing, self.fetches) = (ConnectionSync::default(), None);
+        let owned: Vec<ServiceKey> = self.director.owned().copied().collect();
+        self.director.look(Vec::new(), now());
+        self.kernel_daemons.clear();
+        self.path.take().map_or(Ok(()), |path| path.close(&owned, trap_stays))
+    }
+
+    /// Switches the data path. If the new path does not work, the old path is restored.
+    pub fn set_path(&mut self, path: PathSettings) -> Result<(), String> {
+        if !(CONNECTIONS_MIN..=CONNECTIONS_MAX).contains(&path.connections) {
+            return Err(format!("room for {CONNECTIONS_MIN} to {CONNECTIONS_MAX} connections is right"));
+        }
+        path.interfaces.iter().try_for_each(|name| has_interface(name))?;
+        if path == self.settings.path && self.path.as_ref().is_none_or(|open| open.status().why.is_none()) {
+            return Ok(());
+        }
+        let (old, new) = (self.settings.path.clone(), PersistedSettings { path, ..self.settings.clone() });
+        let Some(open) = &self.path else {
+            // Test the path now, so that the administrator does not learn of a failure only when the first service is added.
+            if !matches!(new.path.way, DataPathKind::Auto | DataPathKind::Packet) {
+                DataPath::open(&new.path)?.close(&[], true)?;
+            }
+            return self.store(new).map(|()| self.round());
+        };
+        let entries = open.status().view.entries;
+        if entries > new.path.connections.into() {
+            return Err(format!(
+                "the table has {entries} entries now, which is more than {}",
+                new.path.connections
+            ));
+        }
+        // The old path keeps forwarding during this test.
+        if new.path.way == DataPathKind::Kernel {
+            DataPath::open(&new.path)?.close(&[], true)?;
+        }
+        // During the switch, only the rules keep the kernel from resetting connections, and only the file survives a crash.
+        self.path.iter_mut().for_each(DataPath::tend_trap);
+        if let Err(why) = self.leave_connections() {
+            tracing::warn!("lvs: a crash during this change would lose all connections: {why}");
+        }
+        let mut connections = Vec::new();
+        let done = self.switch(&new.path, &mut connections).and_then(|()| self.store(new));
+        if done.is_err()
+            && let Err(why) = self.switch(&old, &mut connections)
+        {
+            tracing::error!("lvs: the data path of before is not back: {why}");
+        }
+        self.remove_left();
+        self.round();
+        done.inspect(|()| tracing::info!("lvs: the data path is {} now", self.settings.path.way.word()))
+    }
+
+    /// If `connections` is empty, it is filled from the old path.
+    fn switch(&mut self, to: &PathSettings, connections: &mut Vec<Connection>) -> Result<(), String> {
+        let ipvs = self.path.take_if(|path| path.kernel.is_some() && to.way != DataPathKind::Kernel);
+        // The old path's connections are read once no packet can change them. ip_vs must keep running until the trap is in front
+        // of it.
+        let old = ipvs.as_ref().or(self.path.as_ref()).map(|path| Arc::clone(&path.plane));
+        self.close(to.way != DataPathKind::Kernel)?;
+        if let Some(old) = old.filter(|_| connections.is_empty()) {
+            *connections = data_path::connections(&old)?;
+        }
+        self.begin(DataPath::open(to)?, connections)?;
+        self.director.faults().next().map_or(Ok(()), |fault| Err(fault.clone()))?;
+        self.catch()?;
+        let (Some(ipvs), Some(new)) = (ipvs, &self.path) else { return Ok(()) };
+        let mut late = data_path::connections(&ipvs.plane)?;
+        late.iter_mut().for_each(|connection| connection.is_adopted = true);
+        new.adopt(&late)?;
+        ipvs.close(&self.director.owned().copied().collect::<Vec<_>>(), false)
+    }
+
+    /// Saves the connections for the next daemon. This includes those in BPF maps, because the maps disappear with their last
+    /// interface, and the next release may use a different layout.
+    pub(super) fn leave_connections(&self) -> Result<(), String> {
+        let Some(path) = self.path.as_ref().filter(|path| path.kernel.is_none()) else { return Ok(()) };
+        let mut connections = data_path::connections(&path.plane)?;
+        connections.sort_by_key(|connection| std::cmp::Reverse(connection.expires_ms));
+        if connections.len() > SAVED_CONNECTIONS_MAX {
+            tracing::warn!(
+                "lvs: of {} connections {SAVED_CONNECTIONS_MAX} are left to the next daemon",
+                connections.len()
+            );
+            connections.truncate(SAVED_CONNECTIONS_MAX);
+        }
+        let left = SavedConnections { at_ns: now().as_nanos(), connections };
+        state::write(&self.root.join(CONNECTIONS_PATH), &left, STATE_FILE_MODE).map_err(|e| e.to_string())
+    }
+
+    fn remove_left(&self) {
+        let path = self.root.join(CONNECTIONS_PATH);
+        if let Some(e) = std::fs::remove_file(&path).err().filter(|e| e.kind() != ErrorKind::NotFound) {
+            tracing::warn!("lvs: {}: {e}", path.display());
+        }
+    }
+
+    fn connections_left(&self) -> Vec<Connection> {
+        let left = state::read::<SavedConnections>(&self.root.join(CONNECTIONS_PATH))
+            .inspect_err(|e| tracing::warn!("lvs: {e}"));
+        let Ok(Some(SavedConnections { at_ns, mut connections })) = left else { return Vec::new() };
+        let passed_ms = u32::try_from(now().since(Mono::from_nanos(at_ns)).as_millis()).unwrap_or(u32::MAX);
+        connections.retain_mut(|connection| {
+            connection.expires_ms = connection.expires_ms.saturating_sub(passed_ms);
+            connection.expires_ms > 0
+        });
+        connections
+    }
+}

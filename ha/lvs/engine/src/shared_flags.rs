@@ -1,0 +1,36 @@
+//! State that threads share without the director's lock, which can be held for seconds if the table is large.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::SyncSender;
+
+pub struct SharedFlags {
+    /// Whether the director is ready to take the virtual addresses.
+    pub is_ready: AtomicBool,
+    /// Why the director is not forwarding.
+    pub unfit: Mutex<Option<String>>,
+    /// A check has a verdict that the table may not reflect yet.
+    pub has_verdict: AtomicBool,
+    wake: SyncSender<()>,
+}
+
+impl SharedFlags {
+    pub fn new(wake: SyncSender<()>) -> SharedFlags {
+        SharedFlags {
+            is_ready: AtomicBool::default(),
+            unfit: Mutex::default(),
+            has_verdict: AtomicBool::default(),
+            wake,
+        }
+    }
+
+    /// Wakes the director's thread. If a wakeup is already pending, it has the same effect.
+    pub fn wake(&self) {
+        let _ = self.wake.try_send(());
+    }
+
+    pub fn tell_of_verdict(&self) {
+        self.has_verdict.store(true, Ordering::Release);
+        self.wake();
+    }
+}

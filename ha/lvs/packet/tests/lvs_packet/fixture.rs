@@ -1,0 +1,234 @@
+//! A forwarder with one connection, and a packet parser that shares no code with it.
+
+use std::net::{IpAddr, SocketAddr};
+
+use base::Mono;
+use lvs_model::{
+    Direction, FlowMatch, Flows, ForwardMethod, ForwardingInfo, PacketInfo, PacketVerdict, Protocol, Tuple,
+};
+use plinth_lvs_packet::build::{self, Segment};
+use plinth_lvs_packet::{
+    Forwarder, ForwarderContext, OutputPackets, PacketEgress, PacketOrigin, RouteInfo, RouteLookup,
+};
+
+pub fn host(is_v4: bool, last: u8) -> IpAddr {
+    if is_v4 { format!("10.0.0.{last}") } else { format!("fd00::{last}") }.parse().unwrap()
+}
+
+pub const CLIENT: u8 = 1;
+pub const VIRTUAL: u8 = 2;
+pub const DIRECTOR: u8 = 3;
+pub const SERVER: u8 = 4;
+pub const ROUTER: u8 = 5;
+
+pub fn course(is_v4: bool, protocol: Protocol, forward: ForwardMethod) -> ForwardingInfo {
+    let at = |last, port| SocketAddr::new(host(is_v4, last), port);
+    ForwardingInfo {
+        tuple: Tuple { protocol, source: at(CLIENT, 40_000), destination: at(VIRTUAL, 80) },
+        destination: at(SERVER, if forward.translates() { 8080 } else { 80 }),
+        forward,
+        local: (forward == ForwardMethod::FullNat).then(|| at(DIRECTOR, 1025)),
+    }
+}
+
+/// Returns the connection's tuple as the server sees it.
+pub fn behind(course: &ForwardingInfo) -> Tuple {
+    let translated = Tuple {
+        source: course.local.unwrap_or(course.tuple.source),
+        destination: course.destination,
+        ..course.tuple
+    };
+    if course.forward.translates() { translated } else { course.tuple }
+}
+
+pub fn packet(tuple: &Tuple, options: &[u8], data: &[u8]) -> Vec<u8> {
+    match tuple.protocol {
+        Protocol::Udp => build::udp(tuple.source, tuple.destination, data),
+        Protocol::Tcp => {
+            let segment = Segment { flags: 16, sequence: 7, acknowledged: 9, options, data };
+            build::tcp(tuple.source, tuple.destination, &segment)
+        }
+    }
+}
+
+pub struct SingleFlow {
+    pub course: ForwardingInfo,
+    pub is_opening: bool,
+    pub otherwise: PacketVerdict,
+    pub seen: Vec<PacketInfo>,
+}
+
+impl Flows for SingleFlow {
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
+        self.seen.push(*seen);
+        self.find(&seen.tuple, now).map_or(self.otherwise, PacketVerdict::Forward)
+    }
+
+    fn find(&mut self, tuple: &Tuple, _: Mono) -> Option<FlowMatch> {
+        let is_reply = self.course.forward.translates() && *tuple == behind(&self.course).reversed();
+        let direction = if is_reply { Direction::Outbound } else { Direction::Inbound };
+        (is_reply || *tuple == self.course.tuple).then_some(FlowMatch {
+            direction,
+            course: self.course,
+            is_opening: self.is_opening,
+        })
+    }
+}
+
+/// The MTU of all routes, or `None` if there is no route.
+pub struct Mtu(pub Option<usize>);
+
+impl RouteLookup for Mtu {
+    fn to(&mut self, ip: IpAddr) -> Option<RouteInfo> {
+        Some(RouteInfo { source: host(ip.is_ipv4(), DIRECTOR), mtu: self.0?, is_local: false })
+    }
+}
+
+pub struct ForwarderFixture {
+    pub forwarder: Forwarder,
+    pub flows: SingleFlow,
+    pub mtu: Mtu,
+    pub now: Mono,
+    pub arrival: PacketOrigin,
+}
+
+impl ForwarderFixture {
+    pub fn new(course: ForwardingInfo) -> ForwarderFixture {
+        let flows =
+            SingleFlow { course, is_opening: false, otherwise: PacketVerdict::Pass, seen: Vec::new() };
+        ForwarderFixture {
+            forwarder: Forwarder::new(1),
+            flows,
+            mtu: Mtu(Some(1500)),
+            now: Mono::ZERO,
+            arrival: PacketOrigin::default(),
+        }
+    }
+
+    pub fn all(&mut self, packet: &[u8]) -> Vec<(PacketEgress, Vec<u8>)> {
+        let mut output = OutputPackets::default();
+        let mut cx = ForwarderContext {
+            now: self.now,
+            flows: &mut self.flows,
+            ways: &mut self.mtu,
+            output: &mut output,
+        };
+        self.forwarder.forward(&mut cx, packet, self.arrival);
+        output.iter().map(|(exit, packet)| (exit, packet.to_vec())).collect()
+    }
+
+    /// Forwards a packet and returns the single resulting packet, which must go to `to`.
+    pub fn one(&mut self, packet: &[u8], to: IpAddr) -> Vec<u8> {
+        let mut all = self.all(packet);
+        assert_eq!(all.iter().map(|(exit, _)| *exit).collect::<Vec<_>>(), [PacketEgress::To(to)]);
+        all.remove(0).1
+    }
+}
+
+pub fn word(bytes: &[u8], at: usize) -> usize {
+    usize::from(bytes[at]) * 256 + usize::from(bytes[at + 1])
+}
+
+/// Returns the ones' complement sum, which is 0 if the checksum is correct.
+pub fn rest(bytes: &[u8]) -> usize {
+    bytes.iter().enumerate().map(|(at, byte)| usize::from(*byte) * [256, 1][at % 2]).sum::<usize>() % 0xffff
+}
+
+/// A parsed packet whose length and header checksum have been verified.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ParsedPacket {
+    pub ends: (IpAddr, IpAddr),
+    pub ttl: u8,
+    pub protocol: u8,
+    pub payload: Vec<u8>,
+    /// [`rest`] of the payload, including the pseudo-header if the protocol has one.
+    pub rest: usize,
+}
+
+pub fn read(packet: &[u8]) -> ParsedPacket {
+    let (addresses, ttl, mut protocol, mut at) = if packet[0] >> 4 == 4 {
+        let at = usize::from(packet[0] & 15) * 4;
+        assert_eq!((word(packet, 2), rest(&packet[..at])), (packet.len(), 0));
+        (&packet[12..20], packet[8], packet[9], at)
+    } else {
+        assert_eq!(word(packet, 4) + 40, packet.len());
+        (&packet[8..40], packet[7], packet[6], 40)
+    };
+    while [0, 43, 60].contains(&protocol) {
+        (protocol, at) = (packet[at], at + 8 + 8 * usize::from(packet[at + 1]));
+    }
+    let payload = packet[at..].to_vec();
+    let pseudo =
+        if [1, 47].contains(&protocol) { 0 } else { rest(addresses) + usize::from(protocol) + payload.len() };
+    let ip = |bytes: &[u8]| {
+        <[u8; 4]>::try_from(bytes).map_or_else(|_| <[u8; 16]>::try_from(bytes).unwrap().into(), IpAddr::from)
+    };
+    let (source, destination) = addresses.split_at(addresses.len() / 2);
+    ParsedPacket {
+        ends: (ip(source), ip(destination)),
+        ttl,
+        protocol,
+        rest: (pseudo + rest(&payload)) % 0xffff,
+        payload,
+    }
+}
+
+/// Fixes the length field and header checksum after a change to the header or the length.
+pub fn mended(mut packet: Vec<u8>) -> Vec<u8> {
+    let (at, bytes) = if packet[0] >> 4 == 4 { (2, packet.len()) } else { (4, packet.len() - 40) };
+    packet[at..at + 2].copy_from_slice(&(bytes as u16).to_be_bytes());
+    build::seal(&mut packet);
+    packet
+}
+
+pub fn with_ttl(mut packet: Vec<u8>, ttl: u8) -> Vec<u8> {
+    let at = if packet[0] >> 4 == 4 { 8 } else { 7 };
+    packet[at] = ttl;
+    mended(packet)
+}
+
+/// Adds a timestamp option and an option that is copied into fragments (IPv4), or hop-by-hop, routing and destination headers
+/// (IPv6).
+pub fn with_extras(mut packet: Vec<u8>) -> Vec<u8> {
+    if packet[0] >> 4 == 4 {
+        packet[0] = 0x47;
+        packet.splice(20..20, [68, 4, 5, 0, 148, 4, 0, 0]);
+    } else {
+        let last = std::mem::replace(&mut packet[6], 0);
+        packet.splice(
+            40..40,
+            [[43, 0, 1, 4, 0, 0, 0, 0], [60, 0, 4, 0, 0, 0, 0, 0], [last, 0, 1, 4, 0, 0, 0, 0]].concat(),
+        );
+    }
+    mended(packet)
+}
+
+/// Builds the fragment with payload bytes `from..to`. The packet must have no options or extension headers.
+pub fn fragment(packet: &[u8], id: u16, from: usize, to: usize) -> Vec<u8> {
+    let (head, payload) = packet.split_at(if packet[0] >> 4 == 4 { 20 } else { 40 });
+    let (mut head, more) = (head.to_vec(), u16::from(to < payload.len()));
+    if head.len() == 20 {
+        head[4..8].copy_from_slice(&[id, more << 13 | (from as u16 / 8)].map(u16::to_be_bytes).concat());
+    } else {
+        let next = std::mem::replace(&mut head[6], 44);
+        head.extend([u16::from(next) << 8, from as u16 | more, 0, id].map(u16::to_be_bytes).concat());
+    }
+    mended([&head, &payload[from..to.min(payload.len())]].concat())
+}
+
+/// Reassembles the payload of fragments, which must be in order and belong to one datagram.
+pub fn joined(fragments: &[Vec<u8>]) -> Vec<u8> {
+    let (mut whole, mut ids) = (Vec::new(), Vec::new());
+    for (n, fragment) in fragments.iter().enumerate() {
+        let payload = read(fragment).payload;
+        let (offset, more, id, data) = match fragment[0] >> 4 {
+            4 => (word(fragment, 6) % 0x2000 * 8, fragment[6] & 0x20 != 0, word(fragment, 4), &payload[..]),
+            _ => (word(&payload, 2) & !7, payload[3] & 1 != 0, word(&payload, 6), &payload[8..]),
+        };
+        assert_eq!((offset, more), (whole.len(), n + 1 < fragments.len()));
+        whole.extend(data);
+        ids.push(id);
+    }
+    assert!(ids.iter().all(|id| *id == ids[0] && *id != 0), "{ids:?}");
+    whole
+}

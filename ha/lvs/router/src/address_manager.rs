@@ -1,0 +1,369 @@
+//! Keeps the addresses, routes and macvlans of master instances on the host, and those of other instances off it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use interfaces::{Announcer, INFINITE_LIFETIME, Link, RtnetlinkSocket};
+use lvs_model::vrrp::{Address, Instance, OWNER_PRIORITY, Route, VrrpConfig};
+
+use crate::rtnetlink::RtnetlinkClient;
+
+/// A kernel object that a master holds. Objects are created in this order and removed in reverse order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum KernelObject {
+    Macvlan {
+        name: String,
+        below: String,
+        mac: [u8; 6],
+    },
+    /// An address owner's address may be the interface's own. Such an address is neither leased nor removed.
+    Address {
+        link: String,
+        address: Address,
+        is_owners: bool,
+    },
+    /// Routes with a gateway sort last, because the gateway is reached through the other routes.
+    Route {
+        has_gateway: bool,
+        route: Route,
+    },
+}
+
+/// An operation that failed for an instance.
+pub struct InstanceFailure {
+    pub instance: String,
+    pub why: String,
+    /// The failure prevents the instance from being master.
+    pub is_fault: bool,
+}
+
+pub struct AddressManager {
+    kernel: RtnetlinkSocket,
+    requests: RtnetlinkClient,
+    announcer: Announcer,
+    links: Vec<Link>,
+    addresses: Vec<interfaces::Address>,
+    /// The objects of all instances.
+    known: BTreeSet<KernelObject>,
+    /// The objects that may exist on the host, each with its instance and whether this daemon created it.
+    held: BTreeMap<KernelObject, (String, bool)>,
+    /// The objects that belong to no instance, each with whether a failure to add it has been logged.
+    statics: BTreeMap<KernelObject, bool>,
+}
+
+fn link_of<'a>(instance: &'a Instance, address: &'a Address) -> &'a String {
+    let other = address.interface.as_ref().filter(|name| **name != instance.interface);
+    other.or(instance.vmac.as_ref()).unwrap_or(&instance.interface)
+}
+
+fn things(instance: &Instance) -> impl Iterator<Item = KernelObject> {
+    // RFC 9568 7.3
+    let mac = [0, 0, 0x5e, 0, 1 + u8::from(instance.is_v6()), instance.id];
+    let macvlan = instance.vmac.clone().map(|name| KernelObject::Macvlan {
+        name,
+        below: instance.interface.clone(),
+        mac,
+    });
+    let addresses =
+        instance.addresses.iter().chain(&instance.excluded).map(|address| KernelObject::Address {
+            link: link_of(instance, address).clone(),
+            address: Address { interface: None, ..address.clone() },
+            is_owners: instance.priority == OWNER_PRIORITY,
+        });
+    macvlan.into_iter().chain(addresses).chain(instance.routes.iter().map(KernelObject::route))
+}
+
+impl KernelObject {
+    fn route(route: &Route) -> KernelObject {
+        KernelObject::Route { has_gateway: route.via.is_some(), route: route.clone() }
+    }
+}
+
+impl std::fmt::Display for KernelObject {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            KernelObject::Macvlan { name, below, .. } => write!(f, "the interface {name} on {below}"),
+            KernelObject::Address { link, address, .. } => {
+                write!(f, "{}/{} on {link}", address.ip, address.prefix)
+            }
+            KernelObject::Route { route, .. } => write!(f, "the route to {}/{}", route.to, route.prefix),
+        }
+    }
+}
+
+impl AddressManager {
+    pub fn open() -> io::Result<AddressManager> {
+        Ok(AddressManager {
+            kernel: RtnetlinkSocket::open()?,
+            requests: RtnetlinkClient::open()?,
+            announcer: Announcer::default(),
+            links: Vec::new(),
+            addresses: Vec::new(),
+            known: BTreeSet::new(),
+            held: BTreeMap::new(),
+            statics: BTreeMap::new(),
+        })
+    }
+
+    /// Sets the instances. Any object that is new to this daemon may have been left on the host by an earlier daemon.
+    pub fn set(&mut self, instances: &[Instance]) {
+        let before = std::mem::take(&mut self.known);
+        for instance in instances {
+            for thing in things(instance) {
+                if !before.contains(&thing) {
+                    self.held.entry(thing.clone()).or_insert((instance.name.clone(), false));
+                }
+                self.known.insert(thing);
+            }
+        }
+    }
+
+    /// Adds the static addresses and routes that are missing, and removes those that are no longer configured.
+    pub fn keep_statics(&mut self, setup: &VrrpConfig) {
+        let addresses = setup.static_addresses.iter().filter_map(|one| {
+            Some(KernelObject::Address {
+                link: one.interface.clone()?,
+                address: one.clone(),
+                is_owners: false,
+            })
+        });
+        let wanted: BTreeSet<KernelObject> =
+            addresses.chain(setup.static_routes.iter().map(KernelObject::route)).collect();
+        let before = std::mem::take(&mut self.statics);
+        for thing in before.keys().rev().filter(|thing| !wanted.contains(thing)) {
+            if let Err(e) = self.remove(thing) {
+                tracing::warn!("vrrp: {thing} cannot be removed: {e}");
+            }
+        }
+        for thing in wanted {
+            let failure = self.put_static(&thing).err();
+            if let Some(e) = failure.as_ref().filter(|_| before.get(&thing) != Some(&true)) {
+                tracing::warn!("vrrp: {thing} cannot be added, and is tried again: {e}");
+            }
+            self.statics.insert(thing, failure.is_some());
+        }
+    }
+
+    fn put_static(&mut self, thing: &KernelObject) -> io::Result<()> {
+        match thing {
+            KernelObject::Address { link, address, .. } => {
+                let link = self.link(link)?.index;
+                let is_there = self.addresses.iter().any(|one| one.link == link && one.ip == address.ip);
+                if is_there { Ok(()) } else { self.lease(link, address, false, INFINITE_LIFETIME) }
+            }
+            KernelObject::Route { route, .. } => self.requests.add_route(route, self.route_link(route)?),
+            KernelObject::Macvlan { .. } => Ok(()),
+        }
+    }
+
+    /// Reads the current links and addresses from the kernel.
+    pub fn look(&mut self) -> io::Result<()> {
+        (self.links, self.addresses) = (self.kernel.links()?, self.kernel.addresses()?);
+        Ok(())
+    }
+
+    pub fn links(&self) -> &[Link] {
+        &self.links
+    }
+
+    pub fn link(&self, name: &str) -> io::Result<&Link> {
+        let found = self.links.iter().find(|link| link.name == name);
+        found.ok_or_else(|| io::Error::other(format!("there is no interface {name}")))
+    }
+
+    /// The links, in the form that the VRRP state machine needs.
+    pub fn facts(&self) -> BTreeMap<String, lvs_vrrp::TrackedLink> {
+        let fact = |link: &Link| lvs_vrrp::TrackedLink {
+            is_up: link.carries,
+            changes: u64::from(link.index) << 32 | u64::from(link.carrier_changes),
+            addresses: self.addresses.iter().filter(|one| one.link == link.index).map(|one| one.ip).collect(),
+        };
+        self.links.iter().map(|link| (link.name.clone(), fact(link))).collect()
+    }
+
+    /// Removes the objects that do not belong to `masters`, and adds those that are missing. With `renews`, it also renews the
+    /// leases and restores the routes.
+    pub fn put_right<'a>(
+        &mut self,
+        masters: impl Iterator<Item = &'a Instance>,
+        renews: bool,
+    ) -> Vec<InstanceFailure> {
+        let wanted: BTreeMap<KernelObject, &Instance> =
+            masters.flat_map(|instance| things(instance).map(move |thing| (thing, instance))).collect();
+        let unwanted: Vec<KernelObject> =
+            self.held.keys().rev().filter(|one| !wanted.contains_key(one)).cloned().collect();
+        let mut failures = Vec::new();
+        for thing in &unwanted {
+            let (instance, is_ours) = self.held[thing].clone();
+            match self.remove(thing) {
+                Ok(was_there) => {
+                    self.held.remove(thing);
+                    if was_there && !is_ours {
+                        tracing::info!("vrrp: {instance}: {thing} was left over, and is removed");
+                    }
+                }
+                Err(e) => {
+                    failures.push(InstanceFailure {
+                        instance,
+                        why: format!("{thing} cannot be removed: {e}"),
+                        is_fault: false,
+                    });
+                }
+            }
+        }
+        // Removing an address can also remove other addresses in its subnet, and routes.
+        let renews = renews || !unwanted.is_empty();
+        for (thing, instance) in wanted {
+            let was_ours = self.held.get(&thing).is_some_and(|(_, is_ours)| *is_ours);
+            if let Err(e) = self.put(&thing, instance, was_ours, renews) {
+                let (why, is_fault) =
+                    (format!("{thing} cannot be added: {e}"), !matches!(thing, KernelObject::Route { .. }));
+                // A link that has just disappeared is a separate fault, which clears as soon as the link returns.
+                let is_gone = matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENETDOWN));
+                failures.push(InstanceFailure {
+                    instance: instance.name.clone(),
+                    why,
+                    is_fault: is_fault && !is_gone,
+                });
+            }
+            self.held.insert(thing, (instance.name.clone(), true));
+        }
+        failures
+    }
+
+    fn route_link(&self, route: &Route) -> io::Result<Option<u32>> {
+        route.interface.as_ref().map(|name| self.link(name).map(|link| link.index)).transpose()
+    }
+
+    /// Removes an object, and returns whether it is known to have existed.
+    fn remove(&mut self, thing: &KernelObject) -> io::Result<bool> {
+        match thing {
+            KernelObject::Route { route, .. } => match self.route_link(route) {
+                Ok(link) => self.requests.remove_route(route, link).map(|()| false),
+                Err(_) => Ok(false),
+            },
+            KernelObject::Address { link, address, is_owners } => {
+                let Ok(link) = self.link(link).map(|link| link.index) else { return Ok(false) };
+                let is_it = |one: &interfaces::Address| one.link == link && one.ip == address.ip;
+                if !self.addresses.iter().any(is_it)
+                    || (*is_owners && self.requests.is_permanent(link, address.ip)?)
+                {
+                    return Ok(false);
+                }
+                self.addresses.iter().filter(|one| is_it(one)).try_for_each(|one| self.kernel.remove(one))?;
+                self.addresses.retain(|one| !is_it(one));
+                Ok(true)
+            }
+            KernelObject::Macvlan { name, mac, .. } => match self.link(name) {
+                Ok(link) if link.mac == Some(*mac) => {
+                    self.requests.remove_link(link.index)?;
+                    self.look().map(|()| true)
+                }
+                _ => Ok(false),
+            },
+        }
+    }
+
+    fn put(
+        &mut self,
+        thing: &KernelObject,
+        instance: &Instance,
+        was_ours: bool,
+        renews: bool,
+    ) -> io::Result<()> {
+        match thing {
+            KernelObject::Route { .. } if was_ours && !renews => Ok(()),
+            KernelObject::Route { route, .. } => self.requests.add_route(route, self.route_link(route)?),
+            KernelObject::Macvlan { name, mac, .. }
+                if self.link(name).is_ok_and(|link| link.mac == Some(*mac)) =>
+            {
+                if self.link(name)?.carries {
+                    Ok(())
+                } else {
+                    self.requests.set_up(name)
+                }
+            }
+            KernelObject::Macvlan { name, below, mac } => {
+                self.requests.add_macvlan(name, self.link(below)?.index, *mac)?;
+                keep_apart(name, below)?;
+                self.requests.set_up(name)?;
+                self.look()
+            }
+            KernelObject::Address { link, address, is_owners } => {
+                let link = self.link(link)?.clone();
+                let is_there =
+                    self.addresses.iter().any(|one| one.link == link.index && one.ip == address.ip);
+                if is_there
+                    && (was_ours && !renews
+                        || *is_owners && self.requests.is_permanent(link.index, address.ip)?)
+                {
+                    return Ok(());
+                }
+                self.lease(link.index, address, is_there, lvs_vrrp::lease(instance).as_secs() as u32)?;
+                if was_ours && !is_there {
+                    tracing::warn!("vrrp: {}: {thing} was gone, and is put back", instance.name);
+                    // If this send fails, the next announcement reports the error.
+                    let _ = self.announcer.send(&link, address.ip);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn lease(&mut self, link: u32, address: &Address, is_there: bool, lease_s: u32) -> io::Result<()> {
+        let Address { ip, prefix, broadcast, scope, .. } = *address;
+        let label = address.label.clone().filter(|_| ip.is_ipv4());
+        let one = interfaces::Address {
+            link,
+            ip,
+            prefix,
+            brings_route: !address.no_prefix_route,
+            broadcast,
+            label,
+        };
+        if !is_there && ip.is_ipv4() && scope != 0 {
+            self.requests.add_scoped(&one, scope, lease_s)?;
+        }
+        // The host's own connections must not use an address that can move as their source.
+        let is_deprecated = address.is_deprecated || (prefix == 128 && lease_s != INFINITE_LIFETIME);
+        self.kernel.put(&one, lease_s, if is_deprecated { 0 } else { INFINITE_LIFETIME })?;
+        if !is_there {
+            self.addresses.push(one);
+        }
+        Ok(())
+    }
+
+    /// Announces each address to the neighbours once.
+    pub fn announce(&mut self, instance: &Instance) -> io::Result<()> {
+        let mut done = Ok(());
+        for address in instance.addresses.iter().chain(&instance.excluded) {
+            let link = self.link(link_of(instance, address)).cloned();
+            done = done.and(link.and_then(|link| self.announcer.send(&link, address.ip)));
+        }
+        done
+    }
+}
+
+/// Makes each of the two interfaces use ARP only for its own addresses, and makes the macvlan accept packets whose replies leave
+/// through the base interface.
+fn keep_apart(name: &str, below: &str) -> io::Result<()> {
+    let settings = [
+        ("ipv4", name, "arp_ignore", "1"),
+        ("ipv4", name, "rp_filter", "2"),
+        ("ipv4", below, "arp_ignore", "1"),
+        ("ipv4", below, "arp_announce", "2"),
+        // Otherwise all routers would derive the same address from the same MAC address.
+        ("ipv6", name, "addr_gen_mode", "1"),
+        ("ipv6", name, "accept_ra", "0"),
+    ];
+    for (family, link, setting, value) in settings {
+        let path = format!("/proc/sys/net/{family}/conf/{link}/{setting}");
+        let done = match std::fs::read_to_string(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound && family == "ipv6" => Ok(()),
+            Ok(now) if now.trim() == value || (link == below && now.trim() > value) => Ok(()),
+            _ => std::fs::write(&path, value),
+        };
+        done.map_err(|e| io::Error::other(format!("{path}: {e}")))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! The rtnetlink(7) requests that virtual routers need beyond those in common/interfaces.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+
+use interfaces::{Address, octets};
+use lvs_model::vrrp::Route;
+use netlink::{Attributes, Protocol, Socket, flag};
+use rustix::io::Errno;
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
+
+/// Marks the routes of virtual routers (RTPROT_KEEPALIVED). No other route is ever removed.
+const ROUTE_PROTOCOL: u8 = 18;
+const RTNH_F_ONLINK: u32 = 4;
+const IFLA_ADDRESS: u16 = 1;
+const IFLA_IFNAME: u16 = 3;
+const IFLA_LINK: u16 = 5;
+const IFLA_LINKINFO: u16 = 18;
+const IFLA_INFO_KIND: u16 = 1;
+const IFLA_INFO_DATA: u16 = 2;
+const IFLA_MACVLAN_MODE: u16 = 1;
+/// In private mode, another master's adverts, which have the same MAC address, would not reach the base interface.
+const MACVLAN_MODE_VEPA: u32 = 2;
+const EVENTS_MAX: usize = 4096;
+
+fn family(ip: IpAddr) -> u8 {
+    (if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 }) as u8
+}
+
+/// Builds a `struct ifinfomsg`.
+fn link_header(index: u32, flags: u32) -> Vec<u8> {
+    [0, index, flags, flags].map(u32::to_ne_bytes).concat()
+}
+
+fn unless(done: io::Result<Vec<netlink::Message>>, harmless: &[i32]) -> io::Result<()> {
+    match done {
+        Err(e) if e.raw_os_error().is_some_and(|code| harmless.contains(&code)) => Ok(()),
+        done => done.map(drop),
+    }
+}
+
+pub struct RtnetlinkClient(Socket);
+
+impl RtnetlinkClient {
+    pub fn open() -> io::Result<RtnetlinkClient> {
+        Socket::open(Protocol::Route).map(RtnetlinkClient)
+    }
+
+    /// Whether the link has this address without a lifetime.
+    pub fn is_permanent(&self, link: u32, ip: IpAddr) -> io::Result<bool> {
+        Ok(self.0.dump(libc::RTM_GETADDR, &[family(ip), 0, 0, 0, 0, 0, 0, 0])?.iter().any(|message| {
+            message.body.get(4..8) == Some(&link.to_ne_bytes())
+                && message.attributes(8).get(libc::IFA_ADDRESS) == Some(&octets(ip))
+                && u32::from(message.body[2]) & libc::IFA_F_PERMANENT != 0
+        }))
+    }
+
+    /// Adds an IPv4 address with a scope. Renewals leave the scope unchanged.
+    pub fn add_scoped(&self, address: &Address, scope: u8, lease_s: u32) -> io::Result<()> {
+        let mut more = Attributes::new()
+            .bytes(libc::IFA_LOCAL, &octets(address.ip))
+            .u32(libc::IFA_FLAGS, if address.brings_route { 0 } else { libc::IFA_F_NOPREFIXROUTE })
+            .bytes(libc::IFA_CACHEINFO, &[lease_s, lease_s, 0, 0].map(u32::to_ne_bytes).concat());
+        if let Some(broadcast) = address.broadcast {
+            more = more.bytes(libc::IFA_BROADCAST, &broadcast.octets());
+        }
+        if let Some(label) = &address.label {
+            more = more.text(libc::IFA_LABEL, label);
+        }
+        let header = [family(address.ip), address.prefix, 0, scope];
+        let body = [&header, &address.link.to_ne_bytes(), more.as_bytes()].concat();
+        unless(self.0.ask(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
+    }
+
+    /// Adds the route unless it exists.
+    pub fn add_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
+        unless(self.0.ask(libc::RTM_NEWROUTE, flag::CREATE, &route_body(route, link)), &[libc::EEXIST])
+    }
+
+    /// Removes the route if it exists.
+    pub fn remove_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
+        unless(self.0.ask(libc::RTM_DELROUTE, 0, &route_body(route, link)), &[libc::ESRCH, libc::ENODEV])
+    }
+
+    /// Creates a macvlan, which is initially down.
+    pub fn add_macvlan(&self, name: &str, below: u32, mac: [u8; 6]) -> io::Result<()> {
+        let data = Attributes::new().u32(IFLA_MACVLAN_MODE, MACVLAN_MODE_VEPA);
+        let info = Attributes::new().text(IFLA_INFO_KIND, "macvlan").nested(IFLA_INFO_DATA, &data);
+        let more = Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_LINK, below).bytes(IFLA_ADDRESS, &mac);
+        let body = [&link_header(0, 0), more.nested(IFLA_LINKINFO, &info).as_bytes()].concat();
+        self.0.ask(libc::RTM_NEWLINK, flag::CREATE | flag::EXCL, &body).map(drop)
+    }
+
+    pub fn set_up(&self, name: &str) -> io::Result<()> {
+        let name = Attributes::new().text(IFLA_IFNAME, name);
+        self.0
+            .ask(libc::RTM_NEWLINK, 0, &[&link_header(0, libc::IFF_UP as u32), name.as_bytes()].concat())
+            .map(drop)
+    }
+
+    pub fn remove_link(&self, index: u32) -> io::Result<()> {
+        unless(self.0.ask(libc::RTM_DELLINK, 0, &link_header(index, 0)), &[libc::ENODEV])
+    }
+}
+
+/// Builds a `struct rtmsg` and its attributes.
+fn route_body(route: &Route, link: Option<u32>) -> Vec<u8> {
+    let is_direct = route.via.is_none() && !route.is_blackhole;
+    let scope = route.scope.unwrap_or(if is_direct { libc::RT_SCOPE_LINK } else { libc::RT_SCOPE_UNIVERSE });
+    let kind = if route.is_blackhole { libc::RTN_BLACKHOLE } else { libc::RTN_UNICAST };
+    let mut more =
+        Attributes::new().bytes(libc::RTA_DST, &octets(route.to)).u32(libc::RTA_TABLE, route.table);
+    for (kind, ip) in [(libc::RTA_GATEWAY, route.via), (libc::RTA_PREFSRC, route.source)] {
+        more = ip.into_iter().fold(more, |more, ip| more.bytes(kind, &octets(ip)));
+    }
+    for (kind, number) in [(libc::RTA_OIF, link), (libc::RTA_PRIORITY, route.metric)] {
+        more = number.into_iter().fold(more, |more, number| more.u32(kind, number));
+    }
+    let header = [family(route.to), route.prefix, 0, 0, 0, ROUTE_PROTOCOL, scope, kind];
+    let flags = if route.is_onlink { RTNH_F_ONLINK } else { 0 };
+    [&header[..], &flags.to_ne_bytes(), more.as_bytes()].concat()
+}
+
+/// Becomes readable when a link or an address changes.
+pub struct LinkEvents(pub OwnedFd);
+
+impl LinkEvents {
+    pub fn open() -> io::Result<LinkEvents> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
+        let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+        bind(&socket, &SocketAddrNetlink::new(0, groups as u32))?;
+        Ok(LinkEvents(socket))
+    }
+
+    /// Drains the events, and returns whether there were any. Their contents are ignored because the caller rereads all state, so
+    /// lost events do no harm.
+    pub fn take(&self) -> bool {
+        let is_one = |_: &usize| {
+            matches!(recv(&self.0, &mut [0u8; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS))
+        };
+        (0..EVENTS_MAX).take_while(is_one).count() > 0
+    }
+}

@@ -1,0 +1,138 @@
+//! Parses version 1 of the ip_vs sync protocol. It is never sent, and is accepted only if there is no key. A director that
+//! replaces a stock director thus keeps the connections that the stock director announced: every connection with traffic, from
+//! its third packet on.
+//!
+//! ```text
+//! datagram  0, sync id: u8, length: u16, count: u8, 1, 0 0, ENTRY.. (each padded to a multiple of four bytes)
+//! ENTRY     IPv6: u8, protocol: u8, length: u16, flags: u32, state: u16, ports of client, service and server: 3 u16, mark: u32,
+//!           seconds: u32, addresses of client, service and server, options (kind: u8, length: u8, bytes)
+//! ```
+
+use std::net::{IpAddr, SocketAddr};
+
+use lvs_model::{Connection, Family, FlowState, ForwardMethod, Protocol, ServiceKey, Tunnel, Tuple};
+
+use crate::codec::DatagramReader;
+use crate::record::is_sound;
+use crate::services::ServiceCache;
+
+const FORWARD_METHOD_MASK: u32 = 7;
+const TEMPLATE: u32 = 0x1000;
+/// Flags of connections that cannot continue here: sequence numbers shifted for FTP, an unknown client port, and one-packet
+/// scheduling.
+const UNSUPPORTED_FLAGS: u32 = 0x0600 | 0x0800 | 0x2000;
+/// The port of an invalidated template.
+const INVALIDATED_PORT: u16 = 0xffff;
+const FTP_PORT: u16 = 21;
+
+/// An ip_vs sync entry, which does not identify its service.
+pub(crate) struct IpvsSyncEntry {
+    protocol: u8,
+    flags: u32,
+    state: u16,
+    mark: u32,
+    seconds: u32,
+    client: SocketAddr,
+    service: SocketAddr,
+    server: SocketAddr,
+}
+
+/// Returns the sync ID and the entries. Entries with options, which only the FTP and SIP helpers create, are skipped.
+pub(crate) fn parse(bytes: &[u8]) -> Option<(u8, Vec<IpvsSyncEntry>)> {
+    let mut r = DatagramReader(bytes);
+    let [0, id, high, low, count, 1, 0, 0] = r.array()? else { return None };
+    if usize::from(u16::from_be_bytes([high, low])) != bytes.len() {
+        return None;
+    }
+    let mut entries = Vec::new();
+    for _ in 0..count {
+        let ([family @ 0..=1, protocol], length @ 4..0x1000) = (r.array()?, r.u16()?) else { return None };
+        let mut e = DatagramReader(r.take(usize::from(length) - 4)?);
+        r.take(usize::from(length.next_multiple_of(4) - length).min(r.0.len()))?;
+        let (flags, state, ports) = (e.u32()?, e.u16()?, [e.u16()?, e.u16()?, e.u16()?]);
+        let (mark, seconds) = (e.u32()?, e.u32()?);
+        let [client, service, server] = ports.map(|port| Some(SocketAddr::new(e.ip(family == 1)?, port)));
+        let entry = IpvsSyncEntry {
+            protocol,
+            flags,
+            state,
+            mark,
+            seconds,
+            client: client?,
+            service: service?,
+            server: server?,
+        };
+        entries.extend(e.0.is_empty().then_some(entry));
+    }
+    Some((id, entries))
+}
+
+impl IpvsSyncEntry {
+    fn service_key(&self, protocol: Protocol, services: &ServiceCache) -> ServiceKey {
+        let (ip, port) = (self.service.ip(), self.service.port());
+        let by_mark = |mark| ServiceKey::Mark { mark, family: Family::of(ip) };
+        let by_port = |port| ServiceKey::Port { protocol, address: SocketAddr::new(ip, port) };
+        let keys = match ip {
+            // A firewall mark's template has the mark as its address, and no protocol.
+            IpAddr::V4(ip) if self.protocol == 0 => return by_mark(ip.to_bits()),
+            IpAddr::V6(ip) if self.protocol == 0 => return by_mark((ip.to_bits() >> 96) as u32),
+            _ if self.flags & TEMPLATE != 0 => {
+                [by_port(port), by_port(if port == 0 { FTP_PORT } else { port }), by_port(port)]
+            }
+            _ => [by_mark(self.mark), by_port(port), by_port(0)],
+        };
+        keys.into_iter().find(|key| services.by_key.contains_key(key)).unwrap_or(by_port(port))
+    }
+
+    /// Converts the entry to a connection of one of the local `services`, or of a service that may be added later.
+    pub fn connection(&self, services: &ServiceCache) -> Option<Connection> {
+        let is_template = self.flags & TEMPLATE != 0;
+        if self.flags & UNSUPPORTED_FLAGS != 0 || is_template && self.service.port() == INVALIDATED_PORT {
+            return None;
+        }
+        let protocol =
+            if is_template && self.protocol == 0 { Protocol::Tcp } else { Protocol::of(self.protocol)? };
+        let service = self.service_key(protocol, services);
+        let servers =
+            services.by_key.get(&service).into_iter().flat_map(|own| &own.servers).map(|own| own.server);
+        let there = servers.filter(|own| own.address.ip() == self.server.ip());
+        let any_port = is_template || self.flags & FORWARD_METHOD_MASK != 0;
+        let own = (there.clone().find(|own| own.address == self.server))
+            .or_else(|| there.clone().find(|own| any_port || own.address.port() == 0));
+        let forward = match (self.flags & FORWARD_METHOD_MASK, own.map(|own| own.forward)) {
+            (0, _) => ForwardMethod::Nat,
+            (1 | 3, _) => ForwardMethod::Route,
+            (2, Some(tunnel @ ForwardMethod::Tunnel(_))) => tunnel,
+            (2, _) => ForwardMethod::Tunnel(Tunnel::Ipip),
+            _ => return None,
+        };
+        let (tuple, state) = match protocol {
+            _ if is_template => {
+                let ones = Family::of(self.client.ip()).mask(128);
+                (Connection::template_tuple(&service, self.client.ip(), ones), FlowState::None)
+            }
+            Protocol::Udp => {
+                (Tuple { protocol, source: self.client, destination: self.service }, FlowState::Udp)
+            }
+            Protocol::Tcp => {
+                let state = FlowState::of(self.state.try_into().ok()?)?;
+                (Tuple { protocol, source: self.client, destination: self.service }, state)
+            }
+        };
+        let seconds = if self.seconds == 0 { services.timeouts.of(state) } else { self.seconds };
+        let (server, expires_ms) = (own.map_or(self.server, |own| own.address), seconds.saturating_mul(1000));
+        let (local, is_adopted) = (None, false);
+        Some(Connection {
+            service,
+            tuple,
+            server,
+            forward,
+            local,
+            state,
+            expires_ms,
+            is_template,
+            is_adopted,
+        })
+        .filter(is_sound)
+    }
+}

@@ -1,0 +1,122 @@
+//! Tracks whether a director has received the other directors' tables, and reports problems.
+
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::sync::{SyncPeerView, SyncTransport, SyncView};
+
+use super::{DISCOVERY_TIME, JOIN_TIMEOUT, SyncStateMachine};
+use crate::peer::Peer;
+
+/// How long to wait for a live peer whose table makes no progress. The absence of any peer is reported after the same time.
+const JOIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stock director is remembered. It sends only while it has traffic.
+const IPVS_PEER_EXPIRY: Duration = Duration::from_secs(900);
+
+impl SyncStateMachine {
+    /// See [`SyncView::is_whole`].
+    pub fn is_whole(&self) -> bool {
+        self.joining_since.is_none() && !self.peers.values().any(|peer| peer.is_ahead)
+    }
+
+    /// The peers, excluding those that have left and earlier runs of current peers.
+    fn present(&self) -> impl Iterator<Item = &Peer> {
+        let rank = |peer: &Peer| (peer.session.is_proven, peer.heard_at);
+        let is_outlived = move |peer: &Peer| {
+            let mut others = self.peers.values().filter(|other| other.address == peer.address);
+            others.any(|other| rank(other) > rank(peer))
+        };
+        self.peers.values().filter(move |peer| !peer.has_left && !is_outlived(peer))
+    }
+
+    pub(super) fn join(&mut self, now: Mono) {
+        for peer in self.peers.values_mut() {
+            peer.is_ahead &= peer.is_alive(now) && now.since(peer.advanced_at) < JOIN_STALL_TIMEOUT;
+        }
+        let Some(since) = self.joining_since else { return };
+        let lacking = || self.present().filter(|peer| !peer.session.is_complete);
+        let comes = |peer: &Peer| {
+            peer.session.inbound.deadline() != Mono::NEVER
+                || peer.is_alive(now) && now.since(peer.advanced_at) < JOIN_STALL_TIMEOUT
+        };
+        let has_asked_all = match &self.settings.reach {
+            _ if now.since(self.started_at) >= DISCOVERY_TIME => true,
+            SyncTransport::Peers { others, .. } => {
+                others.iter().all(|to| self.present().any(|peer| peer.address == *to))
+            }
+            SyncTransport::Group { .. } => false,
+        };
+        if now.since(since) < JOIN_TIMEOUT && (!has_asked_all || lacking().any(comes)) {
+            return;
+        }
+        let (is_warning, text) = match lacking().next() {
+            Some(Peer { address, session, entries, .. }) => {
+                let (got, from) = (session.received, address.ip());
+                (
+                    true,
+                    format!(
+                        "going on with {got} of the {entries} entries of the director at {from}: no more came in time"
+                    ),
+                )
+            }
+            None if self.has_joined => {
+                (false, format!("the table is whole: {} entries came", self.report.received))
+            }
+            None => (false, "no other director answers: going on with the table as it is".to_owned()),
+        };
+        self.report.say(is_warning, text);
+        self.joining_since = None;
+    }
+
+    /// Lists the current problems. The text of a problem stays the same for as long as it lasts.
+    pub(super) fn problems(&self, now: Mono) -> Vec<String> {
+        let mut problems: Vec<String> = self.report.mishaps(now).collect();
+        for peer in self.present() {
+            let ip = peer.address.ip();
+            if !peer.is_alive(now) {
+                problems.push(format!(
+                    "the director at {ip} is silent: it is down, or its datagrams do not get here"
+                ));
+            } else if !peer.hears_us(now) && now.since(peer.met_at) >= JOIN_STALL_TIMEOUT {
+                problems.push(format!(
+                    "the director at {ip} does not hear this one: no connections pass between them"
+                ));
+            }
+        }
+        if let Some((from, _)) = self.stock_heard.filter(|(_, at)| now.since(*at) < IPVS_PEER_EXPIRY) {
+            let ip = from.ip();
+            problems.push(format!(
+                "the director at {ip} is a stock ip_vs: its connections are adopted, but it gets none"
+            ));
+        } else if self.present().next().is_none() && now.since(self.company_at) >= JOIN_STALL_TIMEOUT {
+            let place = match &self.settings.reach {
+                SyncTransport::Group { interface, address, .. } => format!("{address} on {interface}"),
+                SyncTransport::Peers { own, .. } => own.to_string(),
+            };
+            let id = self.settings.id;
+            problems.push(format!("no other director is heard (UDP {place}, sync id {id}): a failover would break all connections"));
+        }
+        problems
+    }
+
+    /// The current sync status.
+    pub fn view(&self, now: Mono) -> SyncView {
+        let peer = |peer: &Peer| SyncPeerView {
+            address: peer.address,
+            entries: peer.entries,
+            age_ms: now.since(peer.heard_at).as_millis() as u64,
+            hears_us: peer.hears_us(now),
+        };
+        let mut peers: Vec<SyncPeerView> = self.present().map(peer).collect();
+        peers.sort_by_key(|peer| peer.address);
+        SyncView {
+            is_whole: self.is_whole(),
+            is_keyed: self.wire.is_keyed(),
+            peers,
+            sent: self.report.sent,
+            received: self.report.received,
+            refused: self.report.refused,
+            problems: self.problems(now),
+        }
+    }
+}

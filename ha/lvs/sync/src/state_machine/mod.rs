@@ -1,0 +1,336 @@
+//! The sync state machine of one director: what it receives and sends.
+
+mod joining;
+mod plane_updates;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use lvs_model::Timeouts;
+use lvs_model::sync::{SyncSettings, SyncTransport};
+
+use crate::ipvs_protocol;
+use crate::peer::{Peer, PeerSession, TableWalk};
+use crate::report::{IncidentKind, Notice, SyncReport};
+use crate::services::ServiceCache;
+use crate::wire::{
+    DATA_OVERHEAD_BYTES, Data, DatagramBody, DatagramEndpoints, DatagramError, Status, SyncCodec,
+};
+
+/// Maximum number of other directors, including their earlier runs that are still remembered.
+pub const PEERS_MAX: usize = 64;
+/// How long a starting director looks for peers.
+pub const DISCOVERY_TIME: Duration = Duration::from_secs(1);
+/// The longest wait for the other directors' tables, even if they are still arriving.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest that a leaving director waits for the others to receive everything.
+pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const HELLO_INTERVAL: Duration = Duration::from_millis(250);
+const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of goodbyes sent, because some may be lost.
+const GOODBYES: usize = 3;
+/// Fits into a packet on any IPv6 link.
+const DATAGRAM_BYTES_DEFAULT: usize = 1232;
+const DATAGRAM_BYTES_MIN: usize = 256;
+const DATAGRAM_BYTES_MAX: usize = 8952;
+/// Maximum number of entries from a stock director that are queued for the plane.
+const IPVS_QUEUE_MAX: usize = 65_536;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RunPhase {
+    Runs,
+    /// Leaving, with the deadline for doing so.
+    Leaves(Mono),
+    Left,
+}
+
+/// The state machine that syncs one director's connections with its peers.
+pub struct SyncStateMachine {
+    settings: SyncSettings,
+    wire: SyncCodec,
+    random: SeededRandom,
+    own: u64,
+    counter: u64,
+    entries: u64,
+    life: RunPhase,
+    peers: BTreeMap<u64, Peer>,
+    hellos: VecDeque<(SocketAddr, Vec<u8>)>,
+    started_at: Mono,
+    /// When another director was last heard from, or this director started.
+    company_at: Mono,
+    /// When the wait for the peers' tables began, or `None` if this director's table is complete.
+    joining_since: Option<Mono>,
+    /// Another director's whole table has been received.
+    has_joined: bool,
+    is_watching: bool,
+    hello_at: Mono,
+    changes_at: Mono,
+    /// When the next walk step may run. Walks are paced, so that packets also get the plane's lock.
+    walk_at: Mono,
+    /// The end of the back-off after a plane error.
+    rests_until: Mono,
+    /// The cursor of the walk that extends adopted entries.
+    prolonging: Option<u64>,
+    services: ServiceCache,
+    stock: Vec<ipvs_protocol::IpvsSyncEntry>,
+    stock_heard: Option<(SocketAddr, Mono)>,
+    report: SyncReport,
+}
+
+impl SyncStateMachine {
+    /// Creates a state machine that starts at `now`. `seed` must differ for each director and each of its runs.
+    pub fn new(settings: &SyncSettings, key: Option<&[u8]>, seed: u64, now: Mono) -> SyncStateMachine {
+        let mut random = SeededRandom::new(seed);
+        SyncStateMachine {
+            settings: settings.clone(),
+            wire: SyncCodec::new(settings.id, key),
+            own: random.next_u64().max(1),
+            random,
+            counter: 0,
+            entries: 0,
+            life: RunPhase::Runs,
+            peers: BTreeMap::new(),
+            hellos: VecDeque::new(),
+            started_at: now,
+            company_at: now,
+            joining_since: Some(now),
+            has_joined: false,
+            is_watching: false,
+            hello_at: now,
+            changes_at: now,
+            walk_at: now,
+            rests_until: now,
+            prolonging: None,
+            services: ServiceCache::default(),
+            stock: Vec::new(),
+            stock_heard: None,
+            report: SyncReport::default(),
+        }
+    }
+
+    /// Sets the plane's timeouts, which a dead director's connections are given.
+    pub fn set_timeouts(&mut self, timeouts: Timeouts) {
+        self.services.timeouts = timeouts;
+    }
+
+    /// Starts leaving: sends the remaining changes to the peers, and then a goodbye.
+    pub fn leave(&mut self, now: Mono) {
+        if self.life == RunPhase::Runs {
+            (self.life, self.changes_at) = (RunPhase::Leaves(now + LEAVE_TIMEOUT), now);
+        }
+    }
+
+    /// Whether the only thing left to do is to [`Self::transmit`] the goodbye.
+    pub fn has_left(&self) -> bool {
+        self.life == RunPhase::Left
+    }
+
+    /// Takes the next line for the log.
+    pub fn notice(&mut self) -> Option<Notice> {
+        self.report.notices.pop_front()
+    }
+
+    /// When `work` and `transmit` should next be called. The time may be in the past.
+    pub fn deadline(&self) -> Mono {
+        if self.has_left() {
+            return Mono::NEVER;
+        }
+        let walks = self.prolonging.is_some() || self.peers.values().any(Peer::wants_walk);
+        let work = (self.peers.values().map(|peer| peer.session.inbound.deadline()))
+            .chain([self.changes_at, if walks { self.walk_at } else { Mono::NEVER }])
+            .fold(Mono::NEVER, Mono::min);
+        (self.peers.values().filter(|peer| peer.takes_data()).map(|peer| peer.session.outbound.deadline()))
+            .fold(self.hello_at.min(work.max(self.rests_until)), Mono::min)
+    }
+
+    /// Processes a received datagram.
+    pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
+        let from = match &self.settings.reach {
+            SyncTransport::Group { .. } => SocketAddr::new(from.ip(), from.port()),
+            SyncTransport::Peers { others, .. } => {
+                let mut there = others.iter().filter(|other| other.ip() == from.ip());
+                let Some(other) = there.clone().find(|other| other.port() == from.port()).or(there.next())
+                else {
+                    self.report.refused += 1;
+                    let text = format!("datagrams from {} are refused: it is not among the peers", from.ip());
+                    return self.report.happened(IncidentKind::Refused, text, now);
+                };
+                *other
+            }
+        };
+        match self.wire.open(bytes, self.own) {
+            Ok(Some((ends, DatagramBody::Status(status)))) => self.status(from, ends, &status, now),
+            Ok(Some((ends, DatagramBody::Data(data)))) => self.data(ends, data, now),
+            Ok(None) => {}
+            Err(DatagramError::Foreign) => self.foreign(from, bytes, now),
+            Err(why) => self.report.refuse(from, why, now),
+        }
+    }
+
+    fn foreign(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
+        match ipvs_protocol::parse(bytes) {
+            None => self.report.refuse(from, DatagramError::Foreign, now),
+            // In ip_vs, sync ID 0 accepts all IDs.
+            Some((id, _)) if ![0, id].contains(&self.settings.id) => {}
+            Some(_) if self.wire.is_keyed() => self.report.refuse(from, DatagramError::Unkeyed, now),
+            Some((_, entries)) => {
+                self.stock.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.stock.len()));
+                let is_other = self
+                    .stock_heard
+                    .is_some_and(|(old, at)| old != from && now.since(at) < 10 * DISCOVERY_TIME);
+                if !is_other {
+                    self.stock_heard = Some((from, now));
+                }
+            }
+        }
+    }
+
+    fn status(&mut self, from: SocketAddr, ends: DatagramEndpoints, status: &Status, now: Mono) {
+        if !self.peers.contains_key(&ends.sender) && !self.make_room(now) {
+            let text = format!("more than {PEERS_MAX} directors speak: further ones are not heard");
+            return self.report.happened(IncidentKind::Crowd, text, now);
+        }
+        let new = || Peer::new(from, self.random.next_u64().max(1), now);
+        let peer = self.peers.entry(ends.sender).or_insert_with(new);
+        if status.counter <= peer.counter || peer.has_left {
+            return;
+        }
+        if peer.session.is_proven && !peer.is_alive(now) {
+            self.report.say(false, format!("the director at {} is heard again", from.ip()));
+            peer.session.outbound.hasten();
+            (peer.is_ahead, peer.advanced_at) = (true, now);
+        }
+        (peer.address, peer.counter, peer.heard_at, self.company_at) = (from, status.counter, now, now);
+        (peer.entries, peer.is_whole, peer.has_left) = (status.entries, status.is_whole, status.leaves);
+        if status.leaves && peer.session.is_proven {
+            self.report.say(false, format!("the director at {} has left", from.ip()));
+        }
+        if ends.receiver == 0 || ends.token == 0 {
+            return;
+        }
+        if ends.token != peer.session.echo {
+            (peer.session, peer.is_owed) = (PeerSession { echo: ends.token, ..PeerSession::default() }, true);
+        }
+        if ends.echo == peer.token {
+            peer.session.outbound.acknowledged(status.next, status.held, now);
+            if status.hears_you {
+                peer.hears_at = Some(now);
+                peer.is_ahead &= status.lags;
+            }
+            self.proven(ends.sender, now);
+        }
+    }
+
+    fn data(&mut self, ends: DatagramEndpoints, data: Data, now: Mono) {
+        let peer = self.peers.get_mut(&ends.sender).filter(|peer| ends.token != 0 && !peer.has_left);
+        let Some(peer) = peer.filter(|peer| (peer.token, peer.session.echo) == (ends.echo, ends.token))
+        else {
+            self.report.refused += 1;
+            return;
+        };
+        peer.is_owed = true;
+        if peer.session.inbound.put(data, now) {
+            peer.advanced_at = now;
+            self.proven(ends.sender, now);
+        }
+    }
+
+    /// Called when a peer has echoed our token.
+    fn proven(&mut self, sender: u64, now: Mono) {
+        let Some(peer) = self.peers.get_mut(&sender).filter(|peer| !peer.session.is_proven) else { return };
+        peer.session.walk = Some(TableWalk { from: 0, is_first: true, is_stale: false });
+        (peer.session.is_proven, peer.is_owed, peer.met_at, peer.advanced_at) = (true, true, now, now);
+        self.changes_at = now;
+        self.report.say(
+            false,
+            format!("the director at {} answers; it has {} entries", peer.address.ip(), peer.entries),
+        );
+        // This director may have found no peer only because its network was not up yet, so resume waiting for the table.
+        if !self.has_joined && peer.is_whole && peer.entries > 0 {
+            self.joining_since.get_or_insert(now);
+        }
+    }
+
+    fn make_room(&mut self, now: Mono) -> bool {
+        if self.peers.len() >= PEERS_MAX {
+            let spare = self.peers.iter().filter(|(_, peer)| !peer.session.is_proven || !peer.is_alive(now));
+            if let Some((&id, _)) =
+                spare.filter(|(_, peer)| !peer.has_forwarded).min_by_key(|(_, peer)| peer.heard_at)
+            {
+                self.peers.remove(&id);
+            }
+        }
+        self.peers.len() < PEERS_MAX
+    }
+
+    fn own_status(&mut self) -> Status {
+        self.counter += 1;
+        let (counter, entries, is_whole, leaves) =
+            (self.counter, self.entries, self.joining_since.is_none(), self.has_left());
+        Status { counter, entries, is_whole, leaves, ..Status::default() }
+    }
+
+    fn say_hello(&mut self, now: Mono) {
+        let status = self.own_status();
+        let hello =
+            self.wire.status(DatagramEndpoints { sender: self.own, ..DatagramEndpoints::default() }, &status);
+        let all = match &self.settings.reach {
+            SyncTransport::Group { address, .. } => std::slice::from_ref(address),
+            SyncTransport::Peers { others, .. } => others,
+        };
+        let times = if self.has_left() { GOODBYES } else { 1 };
+        self.hellos = all.iter().cycle().take(times * all.len()).map(|to| (*to, hello.clone())).collect();
+        self.peers.values_mut().for_each(|peer| peer.is_owed = true);
+        self.hello_at = now
+            + if now.since(self.started_at) < DISCOVERY_TIME {
+                INITIAL_HELLO_INTERVAL
+            } else {
+                HELLO_INTERVAL
+            };
+    }
+
+    /// Returns the next datagram and its destination. With multicast, the destination is always the group, so that a firewall
+    /// that admits ip_vs sync needs no change.
+    pub fn transmit(&mut self, now: Mono) -> Option<(SocketAddr, Vec<u8>)> {
+        if !self.hellos.is_empty() || self.has_left() {
+            return self.hellos.pop_front();
+        }
+        let status = self.own_status();
+        for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.has_left) {
+            let ends = DatagramEndpoints {
+                sender: self.own,
+                receiver: *id,
+                token: peer.token,
+                echo: peer.session.echo,
+            };
+            let to = if let SyncTransport::Group { address, .. } = self.settings.reach {
+                address
+            } else {
+                peer.address
+            };
+            if std::mem::take(&mut peer.is_owed) {
+                let (next, held) = (peer.session.inbound.next, peer.session.inbound.held());
+                let lags = peer.session.walk.is_some() || peer.session.outbound.lags(now);
+                let status = Status { next, held, lags, hears_you: peer.is_alive(now), ..status };
+                return Some((to, self.wire.status(ends, &status)));
+            }
+            if let Some((number, piece)) = peer.session.outbound.transmit(now) {
+                let age_ms = now.since(piece.made_at).as_millis().try_into().unwrap_or(u32::MAX);
+                return Some((to, self.wire.data(ends, number, age_ms, piece.completes, &piece.records)));
+            }
+        }
+        None
+    }
+
+    fn record_bytes_max(&self) -> usize {
+        let asked = usize::from(self.settings.bytes_max);
+        (if asked == 0 {
+            DATAGRAM_BYTES_DEFAULT
+        } else {
+            asked.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX)
+        }) - DATA_OVERHEAD_BYTES
+    }
+}

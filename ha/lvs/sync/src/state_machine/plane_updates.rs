@@ -1,0 +1,193 @@
+//! The operations that need the plane.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::{Connection, Plane, PlaneError};
+
+use super::{RunPhase, SyncStateMachine};
+use crate::peer::{Peer, TableWalk};
+use crate::record::pack;
+use crate::report::{IncidentKind, SyncReport};
+use crate::services::is_let_go;
+
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Without a peer, changes are fetched only so that they are not stale when a peer appears.
+const IDLE_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WALK_INTERVAL: Duration = Duration::from_millis(1);
+const PLANE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A peer that is silent for this long is treated as new when it returns.
+const PEER_EXPIRY: Duration = Duration::from_secs(60);
+/// The approximate maximum number of entries from one peer that one call adopts.
+const ADOPT_MAX: usize = 2048;
+
+fn adopt(
+    plane: &mut dyn Plane,
+    told: &[Connection],
+    report: &mut SyncReport,
+    now: Mono,
+) -> Result<(), PlaneError> {
+    if !told.is_empty() && plane.adopt(told, now)? > 0 {
+        let text = "the table has no room for all connections of the other directors: these would break in a failover";
+        report.happened(IncidentKind::Full, text.to_owned(), now);
+    }
+    Ok(())
+}
+
+impl SyncStateMachine {
+    /// Applies received entries to the plane and collects entries to send. Both amounts are bounded.
+    pub fn work(&mut self, plane: &mut dyn Plane, now: Mono) {
+        if self.has_left() {
+            return;
+        }
+        if now >= self.rests_until
+            && let Err(fault) = self.exchange(plane, now)
+        {
+            self.report.happened(IncidentKind::Plane, format!("connections are not exchanged: {fault}"), now);
+            self.rests_until = now + PLANE_RETRY_DELAY;
+        }
+        for peer in self.peers.values_mut().filter(|peer| !peer.is_alive(now)) {
+            if peer.session.inbound.deadline() == Mono::NEVER && std::mem::take(&mut peer.has_forwarded) {
+                self.prolonging = Some(0);
+            }
+        }
+        self.peers.retain(|_, peer| now.since(peer.heard_at) < PEER_EXPIRY || peer.has_forwarded);
+        self.join(now);
+        if let RunPhase::Leaves(until) = self.life {
+            let waits = |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
+            if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && waits(peer)) {
+                (self.life, self.hello_at) = (RunPhase::Left, now);
+                if let Err(fault) = plane.watch(false) {
+                    self.report.say(true, format!("changes are still gathered: {fault}"));
+                }
+            }
+        }
+        if now >= self.hello_at {
+            self.entries = plane.path().entries;
+            self.say_hello(now);
+            self.report.log(self.problems(now));
+        }
+    }
+
+    fn exchange(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+        if !self.is_watching {
+            plane.watch(true)?;
+            self.is_watching = true;
+        }
+        if now >= self.changes_at {
+            let has_company = self.peers.values().any(Peer::takes_data);
+            self.changes_at =
+                now + if has_company { CHANGE_POLL_INTERVAL } else { IDLE_CHANGE_POLL_INTERVAL };
+            self.tell_changes(plane, now)?;
+        }
+        self.adopt_streams(plane, now)?;
+        if !self.stock.is_empty() {
+            self.services.refresh(plane, now)?;
+            let told: Vec<_> =
+                self.stock.drain(..).filter_map(|entry| entry.connection(&self.services)).collect();
+            self.report.received += told.len() as u64;
+            adopt(plane, &told, &mut self.report, now)?;
+        }
+        if now >= self.walk_at {
+            self.walk_at = now + WALK_INTERVAL;
+            self.walk(plane, now)?;
+            self.prolong(plane, now)?;
+        }
+        Ok(())
+    }
+
+    fn tell_changes(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+        let changes = plane.changes(now);
+        let is_partial = changes.as_ref().map_or(true, |changes| changes.overflowed);
+        let pieces = changes
+            .as_ref()
+            .map_or(Vec::new(), |changes| pack(&changes.connections, self.record_bytes_max()));
+        let mut is_told = false;
+        for peer in self.peers.values_mut().filter(|peer| peer.takes_data()) {
+            let fits = peer.session.outbound.has_room(pieces.len());
+            if fits {
+                pieces
+                    .iter()
+                    .for_each(|(records, _)| peer.session.outbound.push(records.clone(), false, now));
+                is_told = true;
+            }
+            if is_partial || !fits && !pieces.is_empty() {
+                peer.missed();
+            }
+        }
+        if is_told {
+            self.report.sent += pieces.iter().map(|(_, count)| *count as u64).sum::<u64>();
+        }
+        changes.map(drop)
+    }
+
+    fn adopt_streams(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+        for peer in self.peers.values_mut() {
+            let mut count = 0;
+            while let Some(data) = peer.session.inbound.ready(now).filter(|_| count < ADOPT_MAX) {
+                let (number, mut told) = (data.number, data.connections.clone());
+                // The director that forwarded these connections may be dead without the peer knowing it yet.
+                for hearsay in told.iter_mut().filter(|c| c.is_adopted) {
+                    self.services.refresh(plane, now)?;
+                    self.services.prolong(hearsay);
+                }
+                let came = told.len();
+                if told.iter().any(is_let_go) {
+                    self.services.refresh(plane, now)?;
+                    told.retain(|c| !self.services.is_let_go_too_early(c));
+                }
+                adopt(plane, &told, &mut self.report, now)?;
+                peer.has_forwarded |= told.iter().any(|c| !c.is_adopted);
+                count += came.max(1);
+                let Some(data) = peer.session.inbound.used(number) else { continue };
+                peer.is_owed = true;
+                peer.session.received += came as u64;
+                self.report.received += came as u64;
+                if data.completes && !std::mem::replace(&mut peer.session.is_complete, true) {
+                    let (entries, from, ms) =
+                        (peer.session.received, peer.address.ip(), now.since(peer.met_at).as_millis());
+                    self.report
+                        .say(false, format!("{entries} entries came from the director at {from} in {ms} ms"));
+                    self.has_joined = true;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn walk(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+        let bytes_max = self.record_bytes_max();
+        for session in self.peers.values_mut().filter(|peer| peer.wants_walk()).map(|peer| &mut peer.session)
+        {
+            let Some(walk) = session.walk else { continue };
+            let mut found = Vec::new();
+            let next = plane.walk(walk.from, now, &mut found)?;
+            found.retain(|c| c.expires_ms > 0 && (walk.is_first || !c.is_adopted));
+            self.report.sent += found.len() as u64;
+            pack(&found, bytes_max)
+                .into_iter()
+                .for_each(|(records, _)| session.outbound.push(records, false, now));
+            session.walk = match next {
+                Some(from) => Some(TableWalk { from, ..walk }),
+                None if walk.is_stale => Some(TableWalk { from: 0, is_first: false, is_stale: false }),
+                None => {
+                    session.outbound.push(Arc::default(), true, now);
+                    None
+                }
+            };
+        }
+        Ok(())
+    }
+
+    fn prolong(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+        let Some(from) = self.prolonging else { return Ok(()) };
+        self.services.refresh(plane, now)?;
+        let mut found = Vec::new();
+        let next = plane.walk(from, now, &mut found)?;
+        found.retain_mut(|c| std::mem::take(&mut c.is_adopted) && self.services.prolong(c));
+        adopt(plane, &found, &mut self.report, now)?;
+        self.prolonging = next;
+        Ok(())
+    }
+}

@@ -1,0 +1,258 @@
+//! Tests of joining, repair, silent peers, and the state that a survivor retains.
+
+use std::time::Duration;
+
+use lvs_model::{ExpireScope, FlowState, Plane, Server, TcpFlags, Timeouts};
+use world::NetworkConditions;
+
+use crate::simulation::{ACK, PERSISTENCE_S, SYN, SimulatedSite, id, key, tuple};
+
+#[test]
+fn a_change_and_an_end_are_there_within_eleven_milliseconds() {
+    let mut site = SimulatedSite::pair(None);
+    let course = site.connect(1, tuple(80, 1, 1));
+    site.run(11);
+    assert_eq!(site.all(0)[0].server, course.destination);
+    site.at(1).table.end(&key(80), course.destination, ExpireScope::All).unwrap();
+    site.run(11);
+    assert_eq!((site.entries(0), site.view(0).received, site.view(1).sent), (0, 2, 2));
+}
+
+/// Set `ENTRIES=1000000` to test a large table.
+#[test]
+#[allow(clippy::disallowed_methods, reason = "an option of the test")]
+fn who_joins_gets_all_without_being_flooded_also_from_one_that_only_adopted_it() {
+    let count: u32 = std::env::var("ENTRIES").map_or(50_000, |count| count.parse().unwrap());
+    let mut site = SimulatedSite::new(1, 3, true, NetworkConditions::noisy(30));
+    site.room = count;
+    site.start(0);
+    (0..count).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
+    site.run(1100);
+    site.start(1);
+    site.until_whole(1);
+    assert_eq!(site.entries(1), u64::from(count));
+    assert!(site.under_way_most < 1500, "{}", site.under_way_most);
+    assert!(site.has_logged(1, false, &format!("{count} entries came from the director at 10.0.0.1")));
+    let servers =
+        |site: &mut SimulatedSite, node| site.all(node).iter().map(|c| c.server).collect::<Vec<_>>();
+    let first = servers(&mut site, 0);
+    site.directors.remove(&0);
+    site.start(2);
+    site.until_whole(2);
+    assert!(servers(&mut site, 2) == first);
+}
+
+#[test]
+fn more_changes_than_are_kept_are_made_up_for_by_a_walk() {
+    let mut site = SimulatedSite::new(1, 2, false, NetworkConditions::CALM);
+    (site.room, site.bytes_max) = (1 << 17, 256);
+    (0..2).for_each(|node| site.start(node));
+    assert!(site.until_whole(1) < 10);
+    // First overflow the table's queue, and then the stream.
+    for (clients, is_cut) in [(0..70_000, false), (70_000..110_000, true)] {
+        if is_cut {
+            site.net.cut(site.time.now(), id(0), id(1));
+        }
+        for client in clients.clone() {
+            site.send(0, tuple(53, client, 1), 0);
+            site.run(u64::from(is_cut && client % 100 == 0));
+        }
+        site.net.restore();
+        site.run(1500);
+        assert_eq!(site.entries(1), u64::from(clients.end));
+    }
+}
+
+#[test]
+fn alone_it_goes_on_after_a_second_and_warns_once() {
+    let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::CALM);
+    site.start(0);
+    assert!((1000..1100).contains(&site.until_whole(0)));
+    site.run(30_000);
+    let warning = "no other director is heard (UDP 224.0.0.81:8848 on eth0, sync id 7)";
+    assert!(site.view(0).problems[0].starts_with(warning) && site.has_logged(0, true, warning));
+    assert_eq!(site.at(0).log.len(), 2);
+    site.start(1);
+    site.run(10);
+    assert_eq!((site.view(0).problems.len(), site.view(0).is_whole), (0, true));
+}
+
+#[test]
+fn one_whose_network_comes_late_waits_for_the_table_after_all() {
+    let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::CALM);
+    (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
+    (0..2).for_each(|node| site.start(node));
+    (0..10_000).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
+    site.run(2000);
+    site.net.restore();
+    while site.entries(1) == 0 {
+        site.run(1);
+    }
+    assert_eq!([0, 1].map(|node| site.view(node).is_whole), [true, false]);
+    site.until_whole(1);
+    assert_eq!(site.entries(1), 10_000);
+}
+
+#[test]
+fn one_whose_cable_was_pulled_is_not_whole_before_it_has_what_it_missed() {
+    let mut site = SimulatedSite::pair(None);
+    (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
+    site.run(3000);
+    (0..10_000).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
+    site.run(1000);
+    site.net.restore();
+    while site.view(1).peers[0].age_ms > 1000 {
+        site.run(1);
+    }
+    assert!(!site.view(1).is_whole);
+    site.until_whole(1);
+    assert_eq!(site.entries(1), 10_000);
+    site.run(1000);
+    assert!(site.view(0).is_whole && site.view(1).is_whole);
+}
+
+#[test]
+fn a_port_that_is_blocked_one_way_is_named_on_both_sides() {
+    let mut site = SimulatedSite::pair(None);
+    site.connect(0, tuple(80, 1, 1));
+    site.run(300);
+    let peer = &site.view(1).peers[0];
+    assert!(peer.entries == 1 && peer.hears_us && peer.age_ms < 250);
+    site.net.cut(site.time.now(), id(0), id(1));
+    site.run(6000);
+    assert!(
+        site.has_logged(1, true, "10.0.0.1 is silent")
+            && site.has_logged(0, true, "10.0.0.2 does not hear this one")
+    );
+    assert!(site.view(1).peers[0].age_ms >= 6000 && !site.view(0).peers[0].hears_us);
+    site.net.restore();
+    site.run(600);
+    assert!(site.has_logged(1, false, "10.0.0.1 is heard again"));
+    assert_eq!([0, 1].map(|node| site.view(node).problems.len()), [0, 0]);
+}
+
+#[test]
+fn the_wait_for_one_that_does_not_hear_has_a_limit() {
+    let mut site = SimulatedSite::pair(None);
+    site.connect(0, tuple(80, 1, 1));
+    site.net.cut(site.time.now(), id(1), id(0));
+    site.start(1);
+    assert!((5000..5600).contains(&site.until_whole(1)));
+    assert!(site.has_logged(1, true, "going on with 0 of the 1 entries of the director at 10.0.0.1"));
+}
+
+#[test]
+fn a_table_without_room_is_a_problem() {
+    let mut site = SimulatedSite::pair(None);
+    (0..20).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
+    site.room = 10;
+    site.start(1);
+    site.until_whole(1);
+    assert!(site.view(1).problems[0].starts_with("the table has no room"));
+}
+
+#[test]
+fn what_came_behind_a_gap_is_used_when_the_sender_dies() {
+    let mut site = SimulatedSite::pair(None);
+    site.net.cut(site.time.now(), id(0), id(1));
+    site.connect(0, tuple(80, 1, 1));
+    site.run(10);
+    site.net.restore();
+    site.net.cut(site.time.now(), id(1), id(0));
+    site.connect(0, tuple(80, 2, 1));
+    site.run(10);
+    site.directors.remove(&0);
+    site.run(150);
+    assert_eq!(site.all(1).iter().map(|c| c.tuple).collect::<Vec<_>>(), [tuple(80, 2, 1)]);
+}
+
+/// Both directors took the address while partitioned, and they assigned the same client to different servers.
+#[test]
+fn what_waited_in_a_stream_does_not_replace_what_is_newer() {
+    let mut site = SimulatedSite::pair(None);
+    (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
+    let old = site.connect(0, tuple(53, 1, 1));
+    site.run(5000);
+    let new = [2, 1].map(|client| site.connect(1, tuple(53, client, 1)))[1];
+    site.run(5000);
+    site.net.restore();
+    site.run(1000);
+    assert_ne!(old, new);
+    assert_eq!([0, 1].map(|node| site.send(node, new.tuple, 0)), [Some(new); 2]);
+}
+
+/// A connection's last packet arrives before the next update to the other directors is due. Then its director dies.
+#[test]
+fn nothing_expires_early_at_a_survivor_or_at_one_that_joins_it_at_once() {
+    let mut site = SimulatedSite::pair(None);
+    let timeouts = Timeouts { tcp: 30, ..Timeouts::default() };
+    let set = |site: &mut SimulatedSite, node| {
+        site.at(node).table.set_timeouts(timeouts).unwrap();
+        site.at(node).machine.set_timeouts(timeouts);
+    };
+    (0..2).for_each(|node| set(&mut site, node));
+    let course = site.connect(0, tuple(80, 1, 1));
+    site.send(0, tuple(443, 1, 1), SYN);
+    let kept = site.send(0, tuple(443, 2, 1), SYN).unwrap().destination;
+    site.run(7000);
+    site.send(0, course.tuple, ACK);
+    site.send(0, tuple(443, 2, 2), SYN);
+    let last = site.time.now();
+    site.start(0);
+    set(&mut site, 0);
+    site.run(u64::from(PERSISTENCE_S) * 1000 - 100);
+    assert_eq!(
+        [0, 1].map(|node| site.all(node).iter().find(|c| c.tuple == tuple(443, 2, 0)).unwrap().server),
+        [kept; 2]
+    );
+    site.run((Duration::from_millis(29_900) - site.time.now().since(last)).as_millis() as u64);
+    assert_eq!([0, 1].map(|node| site.send(node, course.tuple, ACK)), [Some(course); 2]);
+}
+
+/// Covers the usual cause of a failover: the director has lost its link to the servers, so its checks report them all as down.
+#[test]
+fn the_verdicts_of_one_director_free_clients_only_where_the_other_agrees() {
+    let mut site = SimulatedSite::pair(None);
+    let [udp, tcp] = [53, 443].map(|port| [1, 2].map(|client| site.connect(0, tuple(port, client, 1)))[1]);
+    site.run(1000);
+    for (port, course) in [(53, udp), (443, tcp)] {
+        site.at(0).table.end(&key(port), course.destination, ExpireScope::Unbound).unwrap();
+    }
+    site.run(1000);
+    assert_eq!(site.send(1, udp.tuple, 0), Some(udp));
+    assert_eq!(site.connect(1, tuple(443, 2, 2)).destination, tcp.destination);
+
+    site.at(1).table.set_server(&key(53), &Server::new(udp.destination, udp.forward, 0)).unwrap();
+    site.at(1).table.end(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
+    let late = [3, 4, 5, 6, 7].map(|client| site.connect(0, tuple(53, client, 1)))[4];
+    assert_eq!(late.destination, udp.destination);
+    let is_there = |site: &mut SimulatedSite| site.all(1).iter().any(|c| c.tuple == late.tuple);
+    site.run(1000);
+    assert!(is_there(&mut site));
+    site.at(0).table.end(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
+    site.run(11);
+    assert!(!is_there(&mut site));
+}
+
+/// The kernel's table outlives the daemon, and holds connections that have since ended on the other director.
+#[test]
+fn who_comes_back_with_an_old_table_revives_nothing_and_takes_what_is_newer() {
+    let mut site = SimulatedSite::pair(None);
+    let [closed, reused] = [1, 2].map(|client| site.connect(0, tuple(80, client, 1)));
+    site.run(1000);
+    let old = site.directors.remove(&0).unwrap().table;
+    site.run(3000);
+    for course in [closed, reused] {
+        site.send(1, course.tuple, TcpFlags::RST);
+    }
+    let new = site.connect(1, reused.tuple);
+    assert_ne!(new, reused);
+    site.run(1000);
+    site.start(0);
+    site.at(0).table = old;
+    site.run(1100);
+    for node in 0..2 {
+        let all: Vec<_> = site.all(node).iter().map(|c| (c.state, c.server)).collect();
+        assert_eq!(all, [(FlowState::Close, closed.destination), (FlowState::Established, new.destination)]);
+    }
+}

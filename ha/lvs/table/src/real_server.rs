@@ -1,0 +1,88 @@
+//! A real server and its load.
+
+use lvs_model::{Counters, Server, ServerStats, ServiceKey};
+use slab::Slab;
+
+/// The load of a server, as lc, wlc, lblc and lblcr measure it.
+pub fn overhead(active: u32, inactive: u32) -> u64 {
+    u64::from(active) * 257 + u64::from(inactive)
+}
+
+/// Whether `server` is overloaded with this many `connections`, active or inactive. `was` is its previous overload state.
+pub fn is_overloaded(server: &Server, was: bool, connections: u32) -> bool {
+    let lower = if server.lower == 0 { server.upper - server.upper / 4 } else { server.lower };
+    server.upper != 0 && connections >= if was { lower } else { server.upper }
+}
+
+/// A real server. It is retained after its removal for as long as entries refer to it.
+pub(crate) struct RealServer {
+    pub key: ServiceKey,
+    /// The server's service, or `None` once the server is removed.
+    pub service: Option<usize>,
+    pub figures: ServerStats,
+    /// The last nonzero weight, for mh.
+    pub last_weight: u32,
+}
+
+impl RealServer {
+    pub fn removed(key: ServiceKey, server: Server) -> RealServer {
+        let counters = Counters::default();
+        let figures =
+            ServerStats { server, active: 0, inactive: 0, templates: 0, is_overloaded: false, counters };
+        RealServer { key, service: None, figures, last_weight: 0 }
+    }
+
+    pub fn weigh(&mut self) {
+        let f = &mut self.figures;
+        f.is_overloaded = is_overloaded(&f.server, f.is_overloaded, f.active + f.inactive);
+    }
+
+    pub fn is_unused(&self) -> bool {
+        let f = &self.figures;
+        self.service.is_none() && f.active == 0 && f.inactive == 0 && f.templates == 0
+    }
+
+    /// Whether clients with a template are still sent to the server.
+    pub fn holds_templates(&self) -> bool {
+        self.service.is_some() && (self.figures.server.weight > 0 || self.figures.active > 0)
+    }
+}
+
+/// The servers of a service, addressed by their index in its list.
+#[derive(Clone, Copy)]
+pub(crate) struct ServerPool<'a> {
+    pub list: &'a [usize],
+    pub reals: &'a Slab<RealServer>,
+}
+
+impl ServerPool<'_> {
+    pub fn at(&self, place: usize) -> &ServerStats {
+        &self.reals[self.list[place]].figures
+    }
+
+    /// The server's weight, or 0 if it accepts no new connections.
+    pub fn weight(&self, place: usize) -> u32 {
+        let f = self.at(place);
+        if f.is_overloaded { 0 } else { f.server.weight }
+    }
+
+    pub fn overhead(&self, place: usize) -> u64 {
+        overhead(self.at(place).active, self.at(place).inactive)
+    }
+
+    /// The servers that accept new connections.
+    pub fn open(&self) -> impl Iterator<Item = usize> {
+        (0..self.list.len()).filter(|place| self.weight(*place) > 0)
+    }
+
+    /// The first server in `places` with the least `load` relative to its weight.
+    pub fn least(&self, places: impl Iterator<Item = usize>, load: impl Fn(usize) -> u64) -> Option<usize> {
+        let cross = |a, b| u128::from(load(a)) * u128::from(self.at(b).server.weight);
+        places.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
+    }
+
+    /// The server that wlc chooses.
+    pub fn least_loaded(&self) -> Option<usize> {
+        self.least(self.open(), |place| self.overhead(place))
+    }
+}

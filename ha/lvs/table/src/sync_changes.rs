@@ -1,0 +1,175 @@
+//! The changes that this table sends to other directors, and the entries that it adopts from them.
+
+use lvs_model::{Connection, ConnectionChanges, FlowState, Server, Timeouts};
+
+use crate::entries::{Entry, EntryHandle};
+use crate::table::Table;
+
+/// Maximum number of changes waiting to be fetched.
+pub const CHANGES_MAX: usize = 65_536;
+
+/// Whether the local entry `here` takes precedence over the entry `told` that another director sent for the same tuple.
+///
+/// The director that saw the connection's packets most recently wins, and the remaining timeout shows when that was. A table that
+/// outlived its daemon, or a delayed stream, therefore cannot revive old state.
+pub fn stays(here: &Connection, told: &Connection, timeouts: &Timeouts) -> bool {
+    let is_same_server = (here.service, here.server) == (told.service, told.server);
+    let idle_ms = |c: &Connection| i64::from(timeouts.of(c.state)) * 1000 - i64::from(c.expires_ms);
+    match told.expires_ms {
+        _ if told.is_adopted => true,
+        0 => !is_same_server,
+        _ if here.is_adopted => false,
+        left_ms if here.is_template => here.expires_ms > left_ms,
+        // If in doubt, do not break the established connection. This includes the case that the other director has longer
+        // timeouts.
+        _ if here.state == FlowState::Established && !is_same_server => {
+            !(0..idle_ms(here)).contains(&idle_ms(told))
+        }
+        _ => idle_ms(here) < idle_ms(told),
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct PendingChanges {
+    changed: Vec<EntryHandle>,
+    ended: Vec<Connection>,
+    overflowed: bool,
+}
+
+impl PendingChanges {
+    fn has_room(&mut self) -> bool {
+        let has_room = self.changed.len() + self.ended.len() < CHANGES_MAX;
+        self.overflowed |= !has_room;
+        has_room
+    }
+}
+
+impl Entry {
+    /// Records that the other directors have the entry's current state.
+    fn told(&mut self, now_ms: u64) {
+        self.told_until_ms = self.expires_ms;
+        // Before half of the lifetime has passed, with a margin for a late timer.
+        self.tell_at_ms = now_ms + self.expires_ms.saturating_sub(now_ms) * 3 / 8;
+    }
+}
+
+impl Table {
+    pub(crate) fn set_watched(&mut self, wanted: bool) {
+        if wanted {
+            self.news.get_or_insert_default();
+        } else if let Some(news) = self.news.take() {
+            for handle in news.changed {
+                if let Some(number) = self.entries.resolve(handle) {
+                    self.entries[number].is_queued = false;
+                }
+            }
+        }
+    }
+
+    /// Queues an entry as a change, if it is synchronised to other directors.
+    pub(crate) fn tell(&mut self, number: usize) {
+        let (entry, Some(news)) = (&self.entries[number], &mut self.news) else { return };
+        if !entry.is_shared || entry.is_adopted || entry.is_queued {
+            return;
+        }
+        if news.has_room() {
+            news.changed.push(self.entries.handle(number));
+            self.entries[number].is_queued = true;
+        } else {
+            // A walk will announce the entry, with a lifetime that is not known here.
+            self.entries[number].told_until_ms = 0;
+            self.entries[number].tell_at_ms = 0;
+        }
+    }
+
+    /// Announces an entry that will outlive the other directors' copies, if that is due. Returns when the entry must be examined
+    /// again.
+    pub(crate) fn share(&mut self, number: usize, now_ms: u64) -> u64 {
+        let Entry { expires_ms, told_until_ms, tell_at_ms, is_shared, is_adopted, .. } = self.entries[number];
+        if self.news.is_some() && is_shared && !is_adopted && expires_ms > told_until_ms {
+            if tell_at_ms > now_ms {
+                return tell_at_ms.min(expires_ms);
+            }
+            self.tell(number);
+        }
+        expires_ms
+    }
+
+    pub(crate) fn set_timer(&mut self, number: usize, now_ms: u64) {
+        let due_ms = self.share(number, now_ms);
+        self.entries.hasten(number, due_ms);
+    }
+
+    /// Removes an entry before it expires, here and on the other directors.
+    pub(crate) fn finish(&mut self, number: usize) {
+        if self.entries[number].is_shared && !self.entries[number].is_adopted {
+            let ended = Connection { expires_ms: 0, ..self.connection(number, 0) };
+            if let Some(news) = &mut self.news
+                && news.has_room()
+            {
+                news.ended.push(ended);
+            }
+        }
+        self.remove(number);
+    }
+
+    /// Removes an expired entry. The other directors know its expiry time, unless a change is still queued for them.
+    pub(crate) fn forget(&mut self, number: usize) {
+        if self.entries[number].is_queued { self.finish(number) } else { self.remove(number) }
+    }
+
+    pub(crate) fn take_news(&mut self, now_ms: u64) -> ConnectionChanges {
+        let Some(news) = &mut self.news else { return ConnectionChanges::default() };
+        let overflowed = std::mem::take(&mut news.overflowed);
+        let (mut connections, mut changed) =
+            (std::mem::take(&mut news.ended), std::mem::take(&mut news.changed));
+        for handle in changed.drain(..) {
+            let Some(number) = self.entries.resolve(handle) else { continue };
+            self.entries[number].is_queued = false;
+            if !self.entries[number].is_adopted {
+                self.entries[number].told(now_ms);
+                connections.push(self.connection(number, now_ms));
+            }
+        }
+        // Reuse the queue's memory, so that packets do not have to allocate it again.
+        self.news = Some(PendingChanges { changed, ..PendingChanges::default() });
+        ConnectionChanges { connections, overflowed }
+    }
+
+    /// Adopts a connection from another director. Returns false if the table has no space for it.
+    pub(crate) fn take(&mut self, told: &Connection, now_ms: u64) -> bool {
+        let expires_ms = now_ms + u64::from(told.expires_ms);
+        if let Some(number) = self.entries.find(&told.tuple, told.is_template) {
+            let here = self.connection(number, now_ms);
+            if !self.entries[number].has_lapsed(now_ms) && stays(&here, told, &self.timeouts) {
+                return true;
+            }
+            let way = |c: &Connection| (c.service, c.server, c.forward, c.local);
+            if told.expires_ms > 0 && way(&here) == way(told) {
+                self.set_state(number, told.state);
+                self.entries[number].expires_ms = expires_ms;
+                self.adopted(number, now_ms);
+                return true;
+            }
+            self.remove(number);
+        }
+        if told.expires_ms == 0 {
+            return true;
+        }
+        if !self.has_room(1, now_ms) {
+            return false;
+        }
+        let real = self.real_for(told.service, Server::new(told.server, told.forward, 0));
+        let number = self.insert(Entry::of(told, real, now_ms));
+        self.adopted(number, now_ms);
+        true
+    }
+
+    fn adopted(&mut self, number: usize, now_ms: u64) {
+        let entry = &mut self.entries[number];
+        (entry.is_adopted, entry.is_shared) = (true, true);
+        entry.told(now_ms);
+        self.tie(number);
+        self.set_timer(number, now_ms);
+    }
+}

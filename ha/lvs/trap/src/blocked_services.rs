@@ -1,0 +1,185 @@
+//! Finds the services whose new connections reach this host but not the scheduler, and explains how to repair that.
+//!
+//! At each [`Checkpoint`], the rules add the service of a first packet to a set whose elements expire. The last checkpoint that
+//! has seen a service shows which part of the host stops its packets.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use lvs_model::{Family, Protocol, ServiceKey};
+
+use crate::nft::Nft;
+
+/// How long a checkpoint remembers a service.
+pub const CHECKPOINT_EXPIRY_S: u32 = 60;
+/// The sets that select services. Each checkpoint has a set with the same key for each of them.
+pub const SELECTOR_SETS: [&str; 3] = ["services", "services_all_ports", "marks"];
+
+/// The places that a first packet passes, in order.
+#[derive(Clone, Copy)]
+pub enum Checkpoint {
+    /// The start of `prerouting`.
+    Arrived,
+    /// The end of `prerouting`.
+    Prerouted,
+    /// The start of `input`.
+    Routed,
+    /// The end of `input`.
+    Admitted,
+    /// The packet came back through `lo` instead of going to the daemon or a real server.
+    Returned,
+}
+
+impl Checkpoint {
+    pub const ALL: [Checkpoint; 5] =
+        [Self::Arrived, Self::Prerouted, Self::Routed, Self::Admitted, Self::Returned];
+
+    /// The name of its chain, and the prefix of its sets.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Arrived => "seen_arrived",
+            Self::Prerouted => "seen_prerouted",
+            Self::Routed => "seen_routed",
+            Self::Admitted => "seen_admitted",
+            Self::Returned => "seen_returned",
+        }
+    }
+
+    /// What stopped a packet that was last seen here.
+    fn obstacle(self) -> Option<Obstacle> {
+        match self {
+            Self::Arrived => Some(Obstacle::Prerouting),
+            Self::Prerouted => Some(Obstacle::Routing),
+            Self::Routed => Some(Obstacle::Input),
+            Self::Admitted => None,
+            Self::Returned => Some(Obstacle::Output),
+        }
+    }
+}
+
+/// The part of the host that stops the new connections of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// A `prerouting` chain drops or redirects them.
+    Prerouting,
+    /// Routing drops them, or forwards them to another host.
+    Routing,
+    /// An `input` chain drops them.
+    Input,
+    /// An `output` or `postrouting` chain changes the mark or priority that steers them.
+    Output,
+}
+
+/// A service that has recently lost its new connections to the host's firewall or routing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockedService {
+    /// The service.
+    pub service: ServiceKey,
+    /// What stops its connections.
+    pub obstacle: Obstacle,
+    /// The cause and the repair, for the administrator.
+    pub message: String,
+}
+
+/// Each field of a concatenation is padded to four bytes.
+fn service_of(key: &[u8], family: Family) -> Option<ServiceKey> {
+    if let Ok(mark) = key.try_into() {
+        return Some(ServiceKey::Mark { mark: u32::from_ne_bytes(mark), family });
+    }
+    let (ip, rest): (IpAddr, _) = match family {
+        Family::Inet => key.split_first_chunk::<4>().map(|(ip, rest)| ((*ip).into(), rest))?,
+        Family::Inet6 => key.split_first_chunk::<16>().map(|(ip, rest)| ((*ip).into(), rest))?,
+    };
+    let port = rest.get(4..)?.first_chunk().map_or(0, |port| u16::from_be_bytes(*port));
+    Some(ServiceKey::Port { protocol: Protocol::of(*rest.first()?)?, address: SocketAddr::new(ip, port) })
+}
+
+/// Reads the checkpoints in the order of a packet's path, so that a packet in flight is found at a later one too.
+pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, Obstacle>> {
+    let mut found = BTreeMap::new();
+    for checkpoint in Checkpoint::ALL {
+        for selector in SELECTOR_SETS {
+            let keys = nft.set_keys(family, &format!("{}_{selector}", checkpoint.name()))?;
+            for service in keys.iter().filter_map(|key| service_of(key, family)) {
+                match checkpoint.obstacle() {
+                    Some(obstacle) => found.insert(service, obstacle),
+                    None => found.remove(&service),
+                };
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The command that makes `chain`, as [`crate::bypassed_chains`] names it, accept the service. None if the chain is for the other family.
+fn accept_command(service: ServiceKey, chain: &str) -> Option<String> {
+    let (ip, other) = if service.family() == Family::Inet { ("ip", "ip6") } else { ("ip6", "ip") };
+    let (iptables, nft) = match service {
+        ServiceKey::Mark { mark, .. } => (format!("-m mark --mark {mark}"), format!("meta mark {mark}")),
+        ServiceKey::Port { protocol, address } => {
+            let (host, protocol) = (address.ip(), protocol.to_string().to_lowercase());
+            let ports = if address.port() == 0 { "0-65535".into() } else { address.port().to_string() };
+            if chain.starts_with("inet firewalld ") {
+                return Some(format!("firewall-cmd --add-port={ports}/{protocol}"));
+            }
+            (
+                format!("-d {host} -p {protocol} --dport {}", ports.replace('-', ":")),
+                format!("{ip} daddr {host} {protocol} dport {ports}"),
+            )
+        }
+    };
+    match chain.splitn(3, ' ').collect::<Vec<_>>()[..] {
+        [family, ..] if family == other || family == format!("{other}tables-legacy") => None,
+        [tool, ..] if tool.ends_with("-legacy") => Some(format!("{tool} -I INPUT {iptables} -j ACCEPT")),
+        [family, table @ ("filter" | "mangle" | "security"), "INPUT"] if family == ip => {
+            Some(format!("{ip}tables -t {table} -I INPUT {iptables} -j ACCEPT"))
+        }
+        _ => Some(format!("nft insert rule {chain} {nft} accept")),
+    }
+}
+
+impl BlockedService {
+    /// `input_chains` are the administrator's `input` chains that can drop. `is_local` says whether an address belongs to this host.
+    pub(crate) fn new(
+        service: ServiceKey,
+        obstacle: Obstacle,
+        input_chains: &[String],
+        is_local: impl FnOnce(IpAddr) -> bool,
+    ) -> BlockedService {
+        let cause = match (obstacle, service) {
+            (Obstacle::Prerouting, _) => "a prerouting rule drops or redirects them: find it with \
+                `nft list ruleset` or `iptables-save`, and exempt the service from it"
+                .to_owned(),
+            (Obstacle::Routing, ServiceKey::Mark { mark, family }) => {
+                let ip = if family == Family::Inet { "ip" } else { "ip -6" };
+                format!(
+                    "routing does not deliver them to this host: if their destination is not local, run \
+                     `{ip} route add local default dev lo table 100 && {ip} rule add fwmark {mark} lookup 100`"
+                )
+            }
+            (Obstacle::Routing, ServiceKey::Port { address, .. }) if !is_local(address.ip()) => {
+                format!("its address is not local: run `ip address add {} dev lo`", address.ip())
+            }
+            (Obstacle::Routing, _) => "routing drops them: add a route back to the clients, and if it uses \
+                another interface, run `sysctl net.ipv4.conf.all.rp_filter=2`"
+                .to_owned(),
+            (Obstacle::Input, _) => {
+                let commands = input_chains.iter().filter_map(|chain| accept_command(service, chain));
+                match Vec::from_iter(commands).join(" && ") {
+                    none if none.is_empty() => "the firewall's input chain drops them: accept the service there".into(),
+                    commands => format!(
+                        "the firewall's input chain drops them: to admit all clients, run `{commands}` and save the rule"
+                    ),
+                }
+            }
+            (Obstacle::Output, _) => "an output or postrouting rule changes their mark or priority: begin \
+                its chain with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)"
+                .to_owned(),
+        };
+        let message = format!(
+            "{service}: new connections of the last {CHECKPOINT_EXPIRY_S} s were not forwarded, because {cause}"
+        );
+        BlockedService { service, obstacle, message }
+    }
+}

@@ -1,0 +1,131 @@
+//! Determines which packets are diverted to the daemon.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::{ALL_SERVERS_MAX, Family, Protocol, Server, Service, ServiceKey};
+
+/// How long a server's replies are still captured after it has left the table. A client would reset an untranslated reply.
+const SERVER_LINGER: Duration = Duration::from_secs(900);
+/// The same for a service's packets, which the kernel would reset. A reload with `ipvsadm -C` and `-R` briefly removes all
+/// services.
+const SERVICE_LINGER: Duration = Duration::from_secs(60);
+const LINGERING_MAX: usize = 4 * ALL_SERVERS_MAX;
+
+/// A protocol and an address. Port 0 matches all ports.
+pub type CaptureEndpoint = (Protocol, SocketAddr);
+
+/// The parts of a table that matter to the trap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CaptureSet {
+    pub services: BTreeSet<CaptureEndpoint>,
+    pub marks: BTreeSet<(Family, u32)>,
+    /// The servers whose replies pass through the director.
+    pub servers: BTreeSet<CaptureEndpoint>,
+    /// The address families of the services and servers.
+    pub families: BTreeSet<Family>,
+}
+
+/// The members of a set that have left the table, and when they left.
+struct LingeringMembers<T>(BTreeMap<T, Mono>);
+
+impl<T> Default for LingeringMembers<T> {
+    fn default() -> LingeringMembers<T> {
+        LingeringMembers(BTreeMap::new())
+    }
+}
+
+impl<T: Copy + Ord> LingeringMembers<T> {
+    /// Adds to `new` the members that only `old` has, so that they linger.
+    fn keep(&mut self, old: &BTreeSet<T>, new: &mut BTreeSet<T>, now: Mono) {
+        self.0.retain(|one, _| !new.contains(one));
+        for one in old.difference(new) {
+            if self.0.len() < LINGERING_MAX {
+                self.0.entry(*one).or_insert(now);
+            }
+        }
+        new.extend(self.0.keys());
+    }
+
+    /// Adds `new` to `set`, and leaves in `new` only what `set` did not have.
+    fn add(&mut self, set: &mut BTreeSet<T>, new: &mut BTreeSet<T>) {
+        new.retain(|one| {
+            self.0.remove(one);
+            set.insert(*one)
+        });
+    }
+
+    /// Removes expired members from `set`, and returns whether there were any.
+    fn expire(&mut self, set: &mut BTreeSet<T>, linger: Duration, now: Mono) -> bool {
+        let before = set.len();
+        self.0.retain(|one, since| now.since(*since) < linger || !set.remove(one));
+        set.len() != before
+    }
+}
+
+/// Tracks which packets to capture as a table changes.
+#[derive(Default)]
+pub struct CaptureTracker {
+    pub catch: CaptureSet,
+    services: LingeringMembers<CaptureEndpoint>,
+    marks: LingeringMembers<(Family, u32)>,
+    servers: LingeringMembers<CaptureEndpoint>,
+}
+
+impl CaptureTracker {
+    fn needed_for(&self, table: &[(Service, Vec<Server>)]) -> CaptureSet {
+        let mut new = CaptureSet::default();
+        for (service, servers) in table {
+            new.families.insert(service.key.family());
+            let protocols = match service.key {
+                ServiceKey::Port { protocol, address } => {
+                    new.services.insert((protocol, address));
+                    vec![protocol]
+                }
+                ServiceKey::Mark { mark, family } => {
+                    new.marks.insert((family, mark));
+                    vec![Protocol::Tcp, Protocol::Udp]
+                }
+            };
+            for Server { address, forward, .. } in servers {
+                new.families.insert(Family::of(address.ip()));
+                let port = if address.port() == 0 { service.key.port() } else { address.port() };
+                let ends = protocols.iter().map(|protocol| (*protocol, SocketAddr::new(address.ip(), port)));
+                // Existing connections keep their original forwarding method.
+                new.servers
+                    .extend(ends.filter(|end| forward.translates() || self.catch.servers.contains(end)));
+            }
+        }
+        new
+    }
+
+    /// Adds these services, and returns what was not captured before. The cost does not depend on the size of the table.
+    pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> CaptureSet {
+        let mut new = self.needed_for(services);
+        self.services.add(&mut self.catch.services, &mut new.services);
+        self.marks.add(&mut self.catch.marks, &mut new.marks);
+        self.servers.add(&mut self.catch.servers, &mut new.servers);
+        new.families.retain(|family| self.catch.families.insert(*family));
+        new
+    }
+
+    /// Sets the whole table. Returns whether the set of captured packets has changed.
+    pub fn set(&mut self, table: &[(Service, Vec<Server>)], now: Mono) -> bool {
+        let mut new = self.needed_for(table);
+        self.services.keep(&self.catch.services, &mut new.services, now);
+        self.marks.keep(&self.catch.marks, &mut new.marks, now);
+        self.servers.keep(&self.catch.servers, &mut new.servers, now);
+        new.families.extend(new.services.iter().chain(&new.servers).map(|(_, end)| Family::of(end.ip())));
+        new.families.extend(new.marks.iter().map(|(family, _)| *family));
+        std::mem::replace(&mut self.catch, new) != self.catch
+    }
+
+    /// Expires lingering members. Returns whether the set of captured packets has changed.
+    pub fn tend(&mut self, now: Mono) -> bool {
+        self.services.expire(&mut self.catch.services, SERVICE_LINGER, now)
+            | self.marks.expire(&mut self.catch.marks, SERVICE_LINGER, now)
+            | self.servers.expire(&mut self.catch.servers, SERVER_LINGER, now)
+    }
+}

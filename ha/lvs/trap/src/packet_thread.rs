@@ -1,0 +1,257 @@
+//! The thread that reads packets from the device, passes them through the forwarder, and sends them out.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use base::Mono;
+use lvs_model::{Family, FlowMatch, Flows, PacketInfo, PacketVerdict, ServiceKey, SharedPlane, Tuple};
+use lvs_packet::{
+    Forwarder, ForwarderContext, ForwarderCounters, Ip, OutputPackets, PacketEgress, PacketOrigin,
+};
+use reactor::clock;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::io::Errno;
+
+use crate::raw_output::{RawSockets, RouteCache};
+use crate::reinject::Reinjector;
+use crate::stamp::{self, ETHERNET_BYTES, PacketStamp};
+use crate::sys::OutgoingPacket;
+use crate::tap_device::TapDevice;
+
+/// Maximum number of packets per acquisition of the plane's lock.
+const BATCH_MAX: usize = 64;
+const FRAME_BYTES_MAX: usize = ETHERNET_BYTES + 0xffff;
+const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
+/// How often the route cache is cleared.
+const ROUTE_CACHE_EXPIRY: Duration = Duration::from_secs(1);
+
+/// The services that take no new connections; see [`crate::Trap::set_closed`].
+pub type ClosedServices = Arc<Mutex<BTreeSet<ServiceKey>>>;
+
+/// A plane's connections, except that the host gets the packets that a closed service would refuse.
+struct FlowsWithClosed<'a>(&'a mut dyn Flows, &'a BTreeSet<ServiceKey>);
+
+impl Flows for FlowsWithClosed<'_> {
+    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
+        let Tuple { protocol, destination, .. } = seen.tuple;
+        let by_port = |port| ServiceKey::Port { protocol, address: SocketAddr::new(destination.ip(), port) };
+        let by_mark = ServiceKey::Mark { mark: seen.mark, family: Family::of(destination.ip()) };
+        let is_closed =
+            || [by_mark, by_port(destination.port()), by_port(0)].iter().any(|key| self.1.contains(key));
+        match self.0.packet(seen, now) {
+            PacketVerdict::Refuse if is_closed() => PacketVerdict::Pass,
+            verdict => verdict,
+        }
+    }
+
+    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
+        self.0.find(tuple, now)
+    }
+}
+
+/// A pump's counters.
+#[derive(Debug, Default)]
+pub struct PacketThreadCounters {
+    pub received: u64,
+    pub unsent: u64,
+    /// The most recent send error, and its time.
+    pub failure: Option<(io::Error, Mono)>,
+    pub counts: ForwarderCounters,
+}
+
+struct PacketThreadShared {
+    tally: Mutex<PacketThreadCounters>,
+    has_ended: AtomicBool,
+    bell: OwnedFd,
+}
+
+impl PacketThreadShared {
+    fn tally(&self) -> MutexGuard<'_, PacketThreadCounters> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The packet thread. It stops when this value is dropped.
+pub struct PacketThread {
+    common: Arc<PacketThreadShared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl PacketThread {
+    pub fn start(device: &TapDevice, plane: SharedPlane, closed: ClosedServices) -> io::Result<PacketThread> {
+        let bell = eventfd(0, EventfdFlags::CLOEXEC)?;
+        let common =
+            Arc::new(PacketThreadShared { tally: Mutex::default(), has_ended: AtomicBool::new(false), bell });
+        let mut seed = [0; 4];
+        rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
+        let work = PacketWorker {
+            common: Arc::clone(&common),
+            tap: Arc::clone(&device.tap),
+            plane,
+            closed,
+            forwarder: Forwarder::new(u32::from_ne_bytes(seed)),
+            routes: RouteCache::open()?,
+            out: RawSockets::open()?,
+            back: Reinjector::open(device)?,
+            buffer: vec![0; BUFFER_BYTES],
+            frames: Vec::new(),
+            output: OutputPackets::default(),
+            stamps: Vec::new(),
+        };
+        let thread = thread::Builder::new().name("lvs-packets".into()).spawn(move || work.run())?;
+        Ok(PacketThread { common, thread: Some(thread) })
+    }
+
+    pub fn tally(&self) -> MutexGuard<'_, PacketThreadCounters> {
+        self.common.tally()
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+}
+
+impl Drop for PacketThread {
+    fn drop(&mut self) {
+        self.common.has_ended.store(true, Ordering::Relaxed);
+        // If the wakeup fails, the thread notices within a second. The panic hook has already reported any panic.
+        let _ = rustix::io::write(&self.common.bell, &1_u64.to_ne_bytes());
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+struct PacketWorker {
+    common: Arc<PacketThreadShared>,
+    tap: Arc<OwnedFd>,
+    plane: SharedPlane,
+    closed: ClosedServices,
+    forwarder: Forwarder,
+    routes: RouteCache,
+    out: RawSockets,
+    back: Reinjector,
+    buffer: Vec<u8>,
+    frames: Vec<Range<usize>>,
+    output: OutputPackets,
+    /// For each output packet, the stamp of the packet that caused it.
+    stamps: Vec<PacketStamp>,
+}
+
+impl PacketWorker {
+    fn run(mut self) {
+        let mut tended = clock::now();
+        let probe = health::Probe::new(health::ProbeSubject {
+            name: "the load balancer's packet thread".into(),
+            scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
+            stall_timeout: lvs_model::STALL_TIMEOUT,
+            remedy: "new connections are dropped; run `systemctl restart plinthd`".into(),
+        });
+        probe.set_oldest(Some(Instant::now()));
+        while !self.common.has_ended.load(Ordering::Relaxed) {
+            if let Err(e) = self.read() {
+                tracing::warn!("lvs: no more packets come from {}: {e}", crate::DEVICE);
+                return;
+            }
+            let now = clock::now();
+            if now.since(tended) >= ROUTE_CACHE_EXPIRY {
+                tended = now;
+                probe.set_oldest(Some(Instant::now()));
+                self.routes.forget();
+                self.forwarder.tend(now);
+            }
+            let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
+            // Count before sending, so that any packet that has been seen to arrive is already counted.
+            let mut tally = self.common.tally();
+            (tally.received, tally.counts) = (tally.received + received, self.forwarder.counts());
+            drop(tally);
+            self.send(now);
+        }
+    }
+
+    /// Reads the available frames. If there are none, waits and returns with no frames.
+    fn read(&mut self) -> io::Result<()> {
+        self.frames.clear();
+        let mut at = 0;
+        while self.frames.len() < BATCH_MAX && at + FRAME_BYTES_MAX <= self.buffer.len() {
+            match rustix::io::read(&self.tap, &mut self.buffer[at..]) {
+                Ok(bytes) => {
+                    self.frames.push(at..at + bytes);
+                    at += bytes;
+                }
+                Err(Errno::AGAIN | Errno::INTR) => break,
+                Err(e) => return Err(e.into()),
+            }
+        }
+        if self.frames.is_empty() {
+            let mut both =
+                [PollFd::new(&self.tap, PollFlags::IN), PollFd::new(&self.common.bell, PollFlags::IN)];
+            match poll(&mut both, Some(&Timespec { tv_sec: ROUTE_CACHE_EXPIRY.as_secs() as _, tv_nsec: 0 })) {
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(e) => return Err(e.into()),
+            }
+            // A device that is down reports an error continuously.
+            if both[0].revents().contains(PollFlags::ERR) {
+                thread::sleep(ROUTE_CACHE_EXPIRY / 20);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how many of the frames came from the rules.
+    fn forward(&mut self, now: Mono) -> u64 {
+        let mut plane = self.plane.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(flows) = plane.flows() else { return 0 };
+        let (closed, mut received) = (base::lock(&self.closed), 0);
+        let flows = &mut FlowsWithClosed(flows, &closed);
+        let mut cx = ForwarderContext { now, flows, ways: &mut self.routes, output: &mut self.output };
+        for frame in &self.frames {
+            let Some((stamp, packet)) = stamp::open(&mut self.buffer[frame.clone()]) else { continue };
+            let mark = if stamp.is_reply { 0 } else { stamp.mark };
+            cx.ways.set_mark(stamp.mark);
+            self.forwarder.forward(&mut cx, packet, PacketOrigin { mark, is_own: stamp.link.is_none() });
+            self.stamps.resize(cx.output.iter().len(), stamp);
+            received += 1;
+        }
+        received
+    }
+
+    fn send(&mut self, now: Mono) {
+        let failed = &mut |e: io::Error| {
+            let mut tally = self.common.tally();
+            tally.unsent += 1;
+            tally.failure = Some((e, now));
+        };
+        let mut leaving: Vec<OutgoingPacket<'_>> = Vec::with_capacity(self.stamps.len());
+        for (((exit, packet), from), stamp) in self.output.iter().zip(self.output.sources()).zip(&self.stamps)
+        {
+            match (exit, stamp.link) {
+                (PacketEgress::Pass, _) if stamp.is_copy => {}
+                (PacketEgress::To(to), _) => leaving.push(OutgoingPacket {
+                    from,
+                    to,
+                    packet,
+                    mark: if from.is_some() { stamp.mark } else { 0 },
+                }),
+                (_, Some(link)) => {
+                    let may_begin = exit == PacketEgress::Pass && stamp.is_reply;
+                    self.back.give(link, packet, may_begin, now).unwrap_or_else(&mut *failed);
+                }
+                (_, None) => leaving.extend(Ip::quoted(packet).map(|ip| OutgoingPacket {
+                    from: Some(ip.source),
+                    to: ip.destination,
+                    packet,
+                    mark: 0,
+                })),
+            }
+        }
+        self.out.send(&leaving, failed);
+        self.output.clear();
+        self.stamps.clear();
+    }
+}

@@ -1,0 +1,152 @@
+//! The output path: raw sockets, whose packets the kernel routes to the given address regardless of their header.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
+
+use interfaces::RtnetlinkSocket;
+use lvs_model::Family;
+use lvs_packet::build::Header;
+use lvs_packet::{RouteInfo, RouteLookup};
+use rustix::io::Errno;
+use rustix::net::{
+    AddressFamily, SendFlags, SocketFlags, SocketType, bind, connect, ipproto, sendto, socket_with, sockopt,
+};
+
+use crate::stamp::SENT;
+use crate::sys::OutgoingPacket;
+use crate::tap_device::gateway;
+use crate::{about, sys};
+
+/// Packets that wait for a dead neighbour count against the buffer, and must leave space for other packets.
+const SEND_BUFFER_BYTES: usize = 32 << 20;
+/// Maximum number of cached routes.
+const CACHED_ROUTES_MAX: usize = 8192;
+const DISCARD_PORT: u16 = 9;
+/// A protocol number reserved for experiments (RFC 3692).
+const PROBE_PROTOCOL: u8 = 253;
+
+fn raw(family: Family) -> io::Result<OwnedFd> {
+    let domain = if family == Family::Inet { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket_with(
+        domain,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+        Some(ipproto::RAW),
+    )?;
+    sys::set_option(&socket, libc::SOL_SOCKET, libc::SO_PRIORITY, SENT)?;
+    if family == Family::Inet {
+        sys::set_option(&socket, libc::IPPROTO_IP, libc::IP_NODEFRAG, 1)?;
+    } else {
+        sys::set_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_FREEBIND, 1)?;
+    }
+    // Root in a container is limited to what the host allows any user.
+    sockopt::set_socket_send_buffer_size_force(&socket, SEND_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES))?;
+    Ok(socket)
+}
+
+/// Whether the firewall's output chain drops packets that are sent to the device `link`.
+pub fn is_blocked(family: Family, link: u32) -> io::Result<bool> {
+    let (socket, to) = (raw(family)?, gateway(family));
+    sys::set_option(&socket, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, link)?;
+    let probe = Header::new(to, to, PROBE_PROTOCOL).packet(&[]);
+    Ok(sendto(&socket, &probe, SendFlags::empty(), &SocketAddr::new(to, 0)) == Err(Errno::PERM))
+}
+
+pub struct RawSockets {
+    v4: OwnedFd,
+    /// `None` on a host without IPv6.
+    v6: Option<OwnedFd>,
+}
+
+impl RawSockets {
+    pub fn open() -> io::Result<RawSockets> {
+        let v6 = match raw(Family::Inet6) {
+            Err(e) if e.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
+            socket => Some(socket.map_err(about("a raw socket of IPv6"))?),
+        };
+        Ok(RawSockets { v4: raw(Family::Inet).map_err(about("a raw socket"))?, v6 })
+    }
+
+    /// Sends each packet along the route to its address, and calls `failed` for each packet that the kernel rejects.
+    pub fn send(&self, packets: &[OutgoingPacket<'_>], failed: &mut dyn FnMut(io::Error)) {
+        for run in packets.chunk_by(|a, b| a.to.is_ipv4() == b.to.is_ipv4()) {
+            match if run[0].to.is_ipv4() { Some(&self.v4) } else { self.v6.as_ref() } {
+                Some(socket) => sys::send_all(socket, run, failed),
+                None => run.iter().for_each(|_| failed(Errno::AFNOSUPPORT.into())),
+            }
+        }
+    }
+}
+
+/// Netlink cannot look up a route from an address that the host does not have, so this uses a socket that sends nothing.
+fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
+    let (domain, level, name) = match from {
+        IpAddr::V4(_) => (AddressFamily::INET, libc::IPPROTO_IP, libc::IP_TRANSPARENT),
+        IpAddr::V6(_) => (AddressFamily::INET6, libc::IPPROTO_IPV6, libc::IPV6_TRANSPARENT),
+    };
+    let socket = socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    sys::set_option(&socket, level, name, 1)?;
+    sys::set_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
+    bind(&socket, &SocketAddr::new(from, 0))?;
+    connect(&socket, &SocketAddr::new(to, DISCARD_PORT))?;
+    Ok(if from.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?)
+}
+
+/// A cache of the kernel's routes.
+pub struct RouteCache {
+    kernel: RtnetlinkSocket,
+    /// Keyed by source and mark, which only replies have, and by destination.
+    known: HashMap<(Option<(IpAddr, u32)>, IpAddr), RouteInfo>,
+    mark: u32,
+}
+
+impl RouteCache {
+    pub fn open() -> io::Result<RouteCache> {
+        Ok(RouteCache { kernel: RtnetlinkSocket::open()?, known: HashMap::new(), mark: 0 })
+    }
+
+    pub fn forget(&mut self) {
+        self.known.clear();
+    }
+
+    fn remembered(
+        &mut self,
+        ends: (Option<(IpAddr, u32)>, IpAddr),
+        ask: impl FnOnce(&RtnetlinkSocket) -> Option<RouteInfo>,
+    ) -> Option<RouteInfo> {
+        if let Some(way) = self.known.get(&ends) {
+            return Some(*way);
+        }
+        let way = ask(&self.kernel)?;
+        if self.known.len() >= CACHED_ROUTES_MAX {
+            self.forget();
+        }
+        self.known.insert(ends, way);
+        Some(way)
+    }
+}
+
+impl RouteLookup for RouteCache {
+    fn to(&mut self, ip: IpAddr) -> Option<RouteInfo> {
+        self.remembered((None, ip), |kernel| {
+            let route = kernel.route(ip).ok()?;
+            Some(RouteInfo { source: route.source?, mtu: route.mtu as usize, is_local: route.is_local })
+        })
+    }
+
+    fn back(&mut self, source: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
+        // A client on this host is reached like any other client.
+        let mark = self.mark;
+        let ask = |_: &RtnetlinkSocket| {
+            Some(RouteInfo { source, mtu: mtu_between(source, ip, mark).ok()? as usize, is_local: false })
+        };
+        self.remembered((Some((source, mark)), ip), ask)
+    }
+
+    fn set_mark(&mut self, mark: u32) {
+        self.mark = mark;
+    }
+}

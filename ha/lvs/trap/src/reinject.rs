@@ -1,0 +1,102 @@
+//! Reinjects packets into the kernel as if they had arrived on their original interface again, so that the firewall, connection
+//! tracking and rp_filter see what they would normally have seen. The daemon writes a frame to the TAP device, and tc(8)'s mirred
+//! redirects it.
+
+use std::collections::BTreeSet;
+use std::io::{self, IoSlice};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use netlink::{Attributes, Protocol, Socket, flag};
+
+use crate::divert::{TCA_INGRESS_REDIR, TCA_KIND, redirect};
+use crate::stamp::ETHERNET_BYTES;
+use crate::tap_device::TapDevice;
+use crate::{about, unless};
+
+/// Maximum number of filters at a time. There is one per interface.
+const FILTERS_MAX: usize = 256;
+/// The filters are recreated after this time, because they or their interface may have been removed.
+const FILTER_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+const INGRESS: u32 = 0xffff_0000;
+const TC_H_INGRESS: u32 = 0xffff_fff1;
+/// The offset of the frame's source address from the IP header. The address starts with the interface index.
+const LINK_INDEX_OFFSET: i32 = -8;
+
+pub struct Reinjector {
+    tap: Arc<OwnedFd>,
+    index: u32,
+    mac: [u8; 6],
+    socket: Socket,
+    filters: BTreeSet<u32>,
+    until: Mono,
+}
+
+impl Reinjector {
+    pub fn open(device: &TapDevice) -> io::Result<Reinjector> {
+        let (tap, socket) = (Arc::clone(&device.tap), Socket::open(Protocol::Route)?);
+        let mut back = Reinjector {
+            tap,
+            index: device.index,
+            mac: device.mac,
+            socket,
+            filters: BTreeSet::new(),
+            until: Mono::ZERO,
+        };
+        // Detect a kernel without the required features now.
+        back.prepare(device.index, Mono::ZERO).map_err(about("tc's ingress, u32 and mirred"))?;
+        back.until = Mono::ZERO;
+        Ok(back)
+    }
+
+    /// Sends a request with a `struct tcmsg` that holds a handle, its parent and the info field.
+    fn ask(
+        &self,
+        kind: u16,
+        flags: u16,
+        [handle, parent, info]: [u32; 3],
+        attributes: &Attributes,
+    ) -> io::Result<()> {
+        let header = [0, self.index, handle, parent, info].map(u32::to_ne_bytes).concat();
+        self.socket.ask(kind, flags, &[&header, attributes.as_bytes()].concat()).map(drop)
+    }
+
+    fn prepare(&mut self, link: u32, now: Mono) -> io::Result<()> {
+        let new = flag::CREATE | flag::EXCL;
+        if now >= self.until || self.filters.len() >= FILTERS_MAX {
+            let ingress = Attributes::new().text(TCA_KIND, "ingress");
+            unless(libc::EEXIST, self.ask(libc::RTM_NEWQDISC, new, [INGRESS, TC_H_INGRESS, 0], &ingress))?;
+            unless(libc::ENOENT, self.ask(libc::RTM_DELTFILTER, 0, [0, INGRESS, 0], &Attributes::new()))?;
+            (self.filters, self.until) = (BTreeSet::new(), now + FILTER_REFRESH_INTERVAL);
+        }
+        if self.filters.contains(&link) {
+            return Ok(());
+        }
+        let filter = redirect(LINK_INDEX_OFFSET, u32::MAX, link, TCA_INGRESS_REDIR, link);
+        let first_of_all = 1 << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+        self.ask(libc::RTM_NEWTFILTER, new, [0, INGRESS, first_of_all], &filter)?;
+        self.filters.insert(link);
+        Ok(())
+    }
+
+    /// Reinjects `packet` as arriving on `link`. If it `may_begin` a connection, the rules capture it again after it has passed
+    /// the `input` hook.
+    pub fn give(&mut self, link: u32, packet: &[u8], may_begin: bool, now: Mono) -> io::Result<()> {
+        self.prepare(link, now)?;
+        let kind = if packet.first().is_some_and(|first| first >> 4 == 4) {
+            libc::ETH_P_IP
+        } else {
+            libc::ETH_P_IPV6
+        };
+        let mut header = [0; ETHERNET_BYTES];
+        header[..6].copy_from_slice(&self.mac);
+        header[6..10].copy_from_slice(&link.to_be_bytes());
+        header[11] = may_begin.into();
+        header[12..].copy_from_slice(&(kind as u16).to_be_bytes());
+        rustix::io::writev(&self.tap, &[IoSlice::new(&header), IoSlice::new(packet)])?;
+        Ok(())
+    }
+}

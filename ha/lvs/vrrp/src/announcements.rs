@@ -1,0 +1,80 @@
+//! Schedules a master's address announcements.
+
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::vrrp::GarpSettings;
+
+use crate::ms;
+
+/// The refresh interval if the file configures none. It repairs the neighbours' caches after a partition that healed unnoticed.
+const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// The delay before answering a claim, because a new master's advert may arrive just after its announcement.
+const CLAIM_REPLY_DELAY: Duration = Duration::from_millis(50);
+/// The initial pause between answers. Two owners of an address answer each other with increasing pauses.
+const CLAIM_REPLY_BACKOFF: Duration = Duration::from_secs(1);
+const CLAIM_REPLY_BACKOFF_MAX: Duration = Duration::from_secs(16);
+const REPEAT_MAX: u32 = 32;
+
+/// The scheduled bursts, each with its time and its number of announcements.
+#[derive(Debug, Default)]
+pub struct AnnouncementSchedule {
+    first: Option<(Mono, u32)>,
+    again: Option<(Mono, u32)>,
+    refresh: Option<(Mono, u32)>,
+    /// The time of the last answer to another owner, and the pause after it.
+    answered: Option<(Mono, Duration)>,
+}
+
+impl AnnouncementSchedule {
+    /// Called when the addresses are new on this host, or their link has changed.
+    pub fn begin(&mut self, how: &GarpSettings, now: Mono) {
+        self.plan(now, how.repeat, how.delay_ms);
+    }
+
+    /// Called when another master is heard and this router remains master.
+    pub fn outlast(&mut self, how: &GarpSettings, now: Mono) {
+        // Rate-limit the bursts, so that many adverts cannot cause a storm.
+        let at = self.answered.map_or(now, |(last, _)| now.max(last + CLAIM_REPLY_BACKOFF / 4));
+        if self.first.is_none_or(|(first, _)| first > at) {
+            self.answered = Some((at, CLAIM_REPLY_BACKOFF / 4));
+            self.plan(at, how.lower_repeat.unwrap_or(how.repeat), how.lower_delay_ms.unwrap_or(how.delay_ms));
+        }
+    }
+
+    /// Called when another host has claimed an address.
+    pub fn answer(&mut self, now: Mono) {
+        if self.first.is_some() {
+            return;
+        }
+        let soon = now + CLAIM_REPLY_DELAY;
+        let (at, pause) = match self.answered.filter(|(last, pause)| now < *last + *pause * 4) {
+            Some((last, pause)) => (soon.max(last + pause), CLAIM_REPLY_BACKOFF_MAX.min(pause * 2)),
+            None => (soon, CLAIM_REPLY_BACKOFF),
+        };
+        (self.first, self.answered) = (Some((at, 1)), Some((at, pause)));
+    }
+
+    fn plan(&mut self, at: Mono, repeat: u32, delay_ms: u32) {
+        self.first = Some((at, repeat));
+        self.again = (delay_ms > 0).then_some((at + ms(delay_ms), repeat));
+    }
+
+    /// Takes the number of announcements that are due.
+    pub fn take(&mut self, how: &GarpSettings, now: Mono) -> u32 {
+        let rounds = [&mut self.first, &mut self.again, &mut self.refresh];
+        let due = rounds.into_iter().filter_map(|round| round.take_if(|(at, _)| *at <= now));
+        let Some(repeat) = due.map(|(_, repeat)| repeat).max() else { return 0 };
+        let pause = if how.refresh_ms == 0 { DEFAULT_REFRESH_INTERVAL } else { ms(how.refresh_ms) };
+        self.refresh = Some((now + pause, how.refresh_repeat));
+        repeat.min(REPEAT_MAX)
+    }
+
+    pub fn deadline(&self) -> Mono {
+        [self.first, self.again, self.refresh]
+            .iter()
+            .flatten()
+            .map(|(at, _)| *at)
+            .fold(Mono::NEVER, Mono::min)
+    }
+}

@@ -1,0 +1,321 @@
+//! The state machine for all instances of a host.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::Mono;
+use lvs_model::vrrp::{
+    Instance, OWNER_PRIORITY, SyncGroup, Track, Tracked, VrrpConfig, VrrpInstanceView, VrrpState,
+};
+
+use crate::router::{Outbox, Router, notify};
+use crate::tracking::HostFacts;
+use crate::{AddressClaim, TrackedLink, TrackerReading, VrrpAction, VrrpPacket, lease, ms, view};
+
+/// How long an instance stays in FAULT after the kernel refused its addresses.
+const FAULT_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Instances that change state together: a sync group, or a single instance.
+#[derive(Debug)]
+struct InstanceGroup {
+    group: Option<SyncGroup>,
+    /// The state last reported to the group's scripts.
+    state: VrrpState,
+    routers: Vec<Router>,
+}
+
+/// The VRRP state machine for all instances of a host.
+#[derive(Debug, Default)]
+pub struct VrrpStateMachine {
+    setup: VrrpConfig,
+    facts: HostFacts,
+    teams: Vec<InstanceGroup>,
+    may_take: bool,
+    /// The facts have changed since the standings were computed from them.
+    is_stale: bool,
+    out: Outbox,
+}
+
+/// Whether other routers see both instances as the same virtual router.
+fn is_same_router(a: &Instance, b: &Instance) -> bool {
+    (&a.interface, a.id, a.is_v6()) == (&b.interface, b.id, b.is_v6())
+}
+
+/// Returns the tracks that apply to an instance. Weights are dropped if they could make a group's instances disagree, and for an
+/// address owner, whose priority is fixed.
+fn tracks(instance: &Instance, group: Option<&SyncGroup>) -> Vec<Track> {
+    let has_weights =
+        instance.priority != OWNER_PRIORITY && group.is_none_or(|g| g.tracks_weights || g.members.len() < 2);
+    let of_group = group.into_iter().flat_map(|group| &group.tracks);
+    let of_group = of_group.filter(|track| instance.tracks.iter().all(|own| own.what != track.what));
+    let counted = |track: &Track| match track.what {
+        _ if has_weights || track.weight == 0 => Some(track.clone()),
+        Tracked::Interface(_) => Some(Track { weight: 0, ..track.clone() }),
+        _ => None,
+    };
+    instance.tracks.iter().chain(of_group).filter_map(counted).collect()
+}
+
+impl VrrpStateMachine {
+    /// Applies a setup that has passed [`VrrpConfig::check`]. An instance with the same interface, ID and address family as an earlier
+    /// instance continues in that instance's state.
+    pub fn set(&mut self, setup: &VrrpConfig, now: Mono) {
+        let (mut old, mut groups) = (Vec::new(), Vec::new());
+        for team in std::mem::take(&mut self.teams) {
+            groups.extend(team.group.map(|group| (group, team.state)));
+            old.extend(team.routers);
+        }
+        for instance in &setup.instances {
+            let group = setup.groups.iter().find(|group| group.members.contains(&instance.name));
+            let mut router = self.carry_over(&mut old, setup, instance, now);
+            router.tracks = tracks(instance, group);
+            match self.teams.iter_mut().find(|team| group.is_some() && team.group.as_ref() == group) {
+                Some(team) => team.routers.push(router),
+                None => {
+                    let earlier = groups.iter().find(|(one, _)| Some(&one.name) == group.map(|g| &g.name));
+                    let state = earlier.map_or(VrrpState::Init, |(_, state)| *state);
+                    self.teams.push(InstanceGroup { group: group.cloned(), state, routers: vec![router] });
+                }
+            }
+        }
+        for mut router in old {
+            router.enter(VrrpState::Stop, "stop", "it has ended", now, &mut self.out);
+        }
+        for (group, _) in groups.iter().filter(|(one, _)| setup.groups.iter().all(|g| g.name != one.name)) {
+            notify(&group.notify, "GROUP", &group.name, VrrpState::Stop, 0, &mut self.out);
+        }
+        self.facts.set(setup);
+        (self.setup, self.is_stale) = (setup.clone(), true);
+    }
+
+    fn carry_over(
+        &mut self,
+        old: &mut Vec<Router>,
+        setup: &VrrpConfig,
+        instance: &Instance,
+        now: Mono,
+    ) -> Router {
+        let is_left =
+            |name: &str| name == instance.name || setup.instances.iter().all(|one| one.name != name);
+        let is_it = |one: &Router| is_same_router(&one.instance, instance) && is_left(&one.instance.name);
+        let Some(at) = old.iter().position(is_it) else { return Router::new(instance.clone(), now) };
+        let mut router = old.swap_remove(at);
+        let before = std::mem::replace(&mut router.instance, instance.clone());
+        if before != *instance {
+            router.broken = None;
+        }
+        let held = |one: &Instance| (one.addresses.clone(), one.excluded.clone(), one.vmac.clone());
+        if router.state == VrrpState::Master && held(&before) != held(instance) {
+            router.announcing.begin(&instance.announcements, now);
+        }
+        if router.state == VrrpState::Master && before.advert_ms != instance.advert_ms {
+            router.advertise(now, &mut self.out);
+        }
+        router
+    }
+
+    /// Sets the state of all interfaces, by name.
+    pub fn set_links(&mut self, links: BTreeMap<String, TrackedLink>) {
+        self.is_stale |= self.facts.links != links;
+        self.facts.links = links;
+    }
+
+    /// While this is false, no instance becomes master.
+    pub fn set_may_take(&mut self, may_take: bool) {
+        self.may_take = may_take;
+    }
+
+    /// Reports a reading. Call this after each run of a script, and after each poll of a file or process.
+    pub fn read(&mut self, what: &Tracked, reading: TrackerReading, now: Mono) {
+        if self.facts.read(&self.setup, what, reading, now) {
+            self.assess(now);
+        }
+    }
+
+    /// Processes a received packet.
+    pub fn hear(&mut self, packet: &VrrpPacket, now: Mono) {
+        let is_meant = |one: &Instance| {
+            let is_family = one.is_v6() == packet.source.is_ipv6();
+            packet.bytes.get(1) == Some(&one.id) && one.interface == packet.interface && is_family
+        };
+        let fits = |one: &Instance| match packet.destination.is_multicast() {
+            true => one.peers.is_empty() && one.multicast_group() == packet.destination,
+            false => one.peers.contains(&packet.source),
+        };
+        let all = self.teams.iter().enumerate().flat_map(|(team, one)| {
+            one.routers.iter().enumerate().map(move |(at, router)| (team, at, &router.instance))
+        });
+        if let Some((team, at, _)) = all.filter(|one| is_meant(one.2)).min_by_key(|one| !fits(one.2)) {
+            self.teams[team].hear(at, packet, self.may_take, now, &mut self.out);
+        }
+    }
+
+    /// Reports that another host has claimed an address.
+    pub fn claimed(&mut self, interface: &str, claim: AddressClaim, now: Mono) {
+        for router in self.teams.iter_mut().flat_map(|team| &mut team.routers) {
+            router.claimed(interface, claim, now, &mut self.out);
+        }
+    }
+
+    /// Reports that a master's addresses could not be configured. The instance enters FAULT for a while, and its pending actions
+    /// are cancelled.
+    pub fn break_down(&mut self, name: &str, why: String, now: Mono) {
+        let is_it = |router: &Router| router.instance.name == name;
+        let Some(team) = self.teams.iter_mut().find(|team| team.routers.iter().any(is_it)) else { return };
+        let group = team.group.iter().map(|group| &group.name);
+        let names: Vec<&String> = team.routers.iter().map(|one| &one.instance.name).chain(group).collect();
+        if team.state == VrrpState::Master {
+            self.out
+                .retain(|(whose, action)| matches!(action, VrrpAction::Warn(_)) || !names.contains(&whose));
+        }
+        if let Some(router) = team.routers.iter_mut().find(|router| is_it(router)) {
+            router.broken = Some((why, now + FAULT_RETRY_DELAY));
+        }
+        team.settle(self.may_take, now, &mut self.out);
+    }
+
+    /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
+    pub fn complain(&mut self, name: &str, kind: &'static str, words: String, now: Mono) {
+        let mut all = self.teams.iter_mut().flat_map(|team| &mut team.routers);
+        if let Some(router) = all.find(|router| router.instance.name == name) {
+            router.complain(kind, words, now, &mut self.out);
+        }
+    }
+
+    fn assess(&mut self, now: Mono) {
+        self.is_stale = false;
+        for router in self.teams.iter_mut().flat_map(|team| &mut team.routers) {
+            let standing = self.facts.standing(&router.instance, &router.tracks);
+            router.probation.follow(&self.setup, &router.standing, &standing, now);
+            let before = std::mem::replace(&mut router.standing, standing);
+            if router.state == VrrpState::Master && before.link_changes != router.standing.link_changes {
+                router.announcing.begin(&router.instance.announcements, now);
+            }
+            if router.state != VrrpState::Init && before.priority != router.standing.priority {
+                let why = router.standing.weights.iter().flat_map(|words| ["; ", words]).collect::<String>();
+                let words =
+                    format!("its priority is {}, was {}{why}", router.standing.priority, before.priority);
+                router.act(VrrpAction::Say(words), &mut self.out);
+            }
+        }
+    }
+
+    /// Acts on all input so far and on due timers. Returns the time of the next tick.
+    pub fn tick(&mut self, now: Mono) -> Mono {
+        if self.is_stale {
+            self.assess(now);
+        }
+        let mut deadline = Mono::NEVER;
+        for team in &mut self.teams {
+            team.settle(self.may_take, now, &mut self.out);
+            for router in &mut team.routers {
+                router.speak(now, &mut self.out);
+                deadline = deadline.min(router.deadline(now));
+            }
+        }
+        deadline
+    }
+
+    /// The instances whose addresses belong on this host.
+    pub fn masters(&self) -> impl Iterator<Item = &Instance> {
+        let all = self.teams.iter().flat_map(|team| &team.routers);
+        all.filter(|router| router.state == VrrpState::Master).map(|router| &router.instance)
+    }
+
+    /// Takes the pending actions, in order, each with the name of its instance or group.
+    pub fn actions(&mut self) -> Vec<(String, VrrpAction)> {
+        std::mem::take(&mut self.out)
+    }
+
+    /// The status of each instance.
+    pub fn views(&self, now: Mono) -> Vec<VrrpInstanceView> {
+        let of_team = |team: &InstanceGroup| -> Vec<VrrpInstanceView> {
+            let group = team.group.as_ref().map(|group| group.name.as_str());
+            team.routers.iter().map(|one| view::of(one, group, &team.routers, self.may_take, now)).collect()
+        };
+        self.teams.iter().flat_map(of_team).collect()
+    }
+}
+
+impl InstanceGroup {
+    fn hear(&mut self, at: usize, packet: &VrrpPacket, may_take: bool, now: Mono, out: &mut Outbox) {
+        self.notice_stall(now, out);
+        let (router, from) = (&mut self.routers[at], packet.source);
+        let Some(advert) = router.read(packet, now, out) else { return };
+        if router.state != VrrpState::Master {
+            router.listen(from, &advert, may_take, now);
+        } else if router.is_outranked(from, advert.priority) {
+            if router.instance.answers_higher {
+                router.advertise(now, out);
+            }
+            router.listen(from, &advert, may_take, now);
+            let (theirs, ours) = (advert.priority, router.standing.priority);
+            let tie = if theirs == ours { ", and the higher address" } else { "" };
+            let cause = format!("{from} has priority {theirs} against {ours}{tie}");
+            self.enter(VrrpState::Backup, Some(at), "outranked", &cause, now, out);
+        } else {
+            router.outlast(from, advert.priority, now, out);
+            // Announce even if the other master is stepping down, because it has held the addresses.
+            for router in self.routers.iter_mut().filter(|router| router.state == VrrpState::Master) {
+                router.announcing.outlast(&router.instance.announcements, now);
+            }
+        }
+    }
+
+    /// If a master's address leases have expired, it listens first, like a starting router.
+    fn notice_stall(&mut self, now: Mono, out: &mut Outbox) {
+        let has_lapsed = |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
+        if self.routers.iter().any(|one| one.state == VrrpState::Master && has_lapsed(one)) {
+            let cause = "this daemon stood still, and another router may have taken over";
+            self.enter(VrrpState::Backup, None, "stalled", cause, now, out);
+        }
+    }
+
+    fn settle(&mut self, may_take: bool, now: Mono, out: &mut Outbox) {
+        self.notice_stall(now, out);
+        for router in &mut self.routers {
+            router.broken.take_if(|(_, until)| *until <= now);
+        }
+        let any = |team: &InstanceGroup, state| team.routers.iter().any(|router| router.state == state);
+        let waits = |one: &Router| {
+            one.state == VrrpState::Init && (now < one.starts_at || !one.standing.unknown.is_empty())
+        };
+        let fault = self.routers.iter().enumerate().find_map(|(at, one)| Some((at, one.fault()?)));
+        if let Some((at, cause)) = fault {
+            if self.state != VrrpState::Fault
+                || self.routers.iter().any(|router| router.state != VrrpState::Fault)
+            {
+                self.enter(VrrpState::Fault, Some(at), "fault", &cause.clone(), now, out);
+            }
+        } else if any(self, VrrpState::Master) {
+            self.enter(VrrpState::Master, None, "", "its sync group is master", now, out);
+        } else if !self.routers.iter().any(waits) {
+            let cause = if any(self, VrrpState::Fault) { "its fault is over" } else { "it has started" };
+            self.enter(VrrpState::Backup, None, "", cause, now, out);
+            if may_take && self.routers.iter().all(|router| router.down_at <= now) {
+                self.enter(VrrpState::Master, None, "", &view::why_it_takes(&self.routers[0], now), now, out);
+            }
+        }
+    }
+
+    /// Moves all instances that are not in `state` into it. `because_of` is the instance that `cause` refers to.
+    fn enter(
+        &mut self,
+        state: VrrpState,
+        because_of: Option<usize>,
+        word: &str,
+        cause: &str,
+        now: Mono,
+        out: &mut Outbox,
+    ) {
+        let blamed = because_of
+            .map(|at| (at, format!("{} of its sync group: {cause}", self.routers[at].instance.name)));
+        for (at, router) in self.routers.iter_mut().enumerate().filter(|(_, router)| router.state != state) {
+            let of_other = blamed.as_ref().filter(|(blamed, _)| *blamed != at);
+            router.enter(state, word, of_other.map_or(cause, |(_, words)| words), now, out);
+        }
+        if let (Some(group), true) = (&self.group, std::mem::replace(&mut self.state, state) != state) {
+            notify(&group.notify, "GROUP", &group.name, state, 0, out);
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Validates administrative requests and converts them to group messages.
+
+use std::collections::BTreeSet;
+
+use base::NodeId;
+use ha_conf::rm::{Role, Score, Service};
+use ha_services::{Candidate, Instance, MoveTarget, NodePresence, PlannerState, explain, plan};
+
+use crate::actions::RefusedRequest;
+use crate::api::{AdminRefusal, AdminRequest, no_node, no_service};
+use crate::catalog::Catalog;
+use crate::planner_input::{ClockReadings, NodeConditions, PlannerInput};
+use crate::replicated_state::{Absence, ReplicatedState};
+use crate::wire::{AdminChange, BATCH_BYTES_MAX, ManagerMessage};
+
+pub(crate) struct RequestValidator<'a> {
+    pub agreed: &'a ReplicatedState,
+    pub catalog: &'a Catalog,
+    pub signs: &'a NodeConditions,
+    pub at: ClockReadings,
+}
+
+fn no<T>(refusal: AdminRefusal, words: String) -> Result<T, RefusedRequest> {
+    Err(RefusedRequest { refusal, words })
+}
+
+impl Catalog {
+    /// Returns the resources that `name` refers to.
+    pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, RefusedRequest> {
+        let direct = self.resource(name).map(|at| at..at + 1);
+        self.rm.named(name).or(direct).ok_or_else(|| {
+            let why = self.mistake.iter().map(|mistake| format!("; cluster.conf has a mistake: {mistake}"));
+            RefusedRequest {
+                refusal: AdminRefusal::UnknownService,
+                words: no_service(&self.rm, name) + &why.collect::<String>(),
+            }
+        })
+    }
+
+    pub(crate) fn service_named(&self, name: &str) -> Result<usize, RefusedRequest> {
+        Ok(self.rm.resources[self.named(name)?.start].service)
+    }
+
+    pub(crate) fn node_named(&self, name: &str) -> Result<NodeId, RefusedRequest> {
+        let id = self.rm.host(name).map(|host| self.rm.hosts[host].id);
+        id.ok_or_else(|| RefusedRequest {
+            refusal: AdminRefusal::UnknownNode,
+            words: no_node(&self.rm, name),
+        })
+    }
+}
+
+impl RequestValidator<'_> {
+    /// Validates a request, and returns the change and the service that it affects.
+    pub fn change(&self, wish: &AdminRequest) -> Result<(AdminChange, Option<usize>), RefusedRequest> {
+        let catalog = self.catalog;
+        let name = match wish {
+            AdminRequest::Enable { service, .. }
+            | AdminRequest::Disable { service }
+            | AdminRequest::Stop { service }
+            | AdminRequest::Move { service, .. }
+            | AdminRequest::Restart { resource: service }
+            | AdminRequest::Freeze { service }
+            | AdminRequest::Unfreeze { service } => service,
+            AdminRequest::Cleanup { resource, node } => {
+                let resources = resource.as_ref().map(|name| catalog.named(name)).transpose()?;
+                let service = resources.as_ref().map(|all| catalog.rm.resources[all.start].service);
+                let node = node.as_ref().map(|name| catalog.node_named(name)).transpose()?;
+                return Ok((
+                    AdminChange::Cleanup { resources: resources.map(|all| self.names(all)), node },
+                    service,
+                ));
+            }
+            AdminRequest::Lock | AdminRequest::Unlock => {
+                return Ok((AdminChange::Lock(*wish == AdminRequest::Lock), None));
+            }
+            AdminRequest::Halt | AdminRequest::Resume => {
+                return Ok((AdminChange::Halt(*wish == AdminRequest::Halt), None));
+            }
+            AdminRequest::Release { node: name } => {
+                let node = catalog.node_named(name)?;
+                if !matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) {
+                    return no(AdminRefusal::Impossible, format!("{name} is not detached"));
+                }
+                return Ok((AdminChange::Release(node), None));
+            }
+        };
+        let index = catalog.service_named(name)?;
+        Ok((self.of_service(wish, index)?, Some(index)))
+    }
+
+    fn names(&self, resources: std::ops::Range<usize>) -> Vec<String> {
+        self.catalog.rm.resources[resources].iter().map(|resource| resource.name.clone()).collect()
+    }
+
+    fn of_service(&self, wish: &AdminRequest, index: usize) -> Result<AdminChange, RefusedRequest> {
+        let (kept, of) = (&self.agreed.kept, &self.catalog.rm.services[index]);
+        let (service, resources) = (of.name.clone(), self.names(of.resources.clone()));
+        let is_new = !kept.enabled.contains_key(&service) && !kept.frozen.contains(&service);
+        let bytes: usize = kept.enabled.keys().chain(&kept.frozen).map(|name| name.len() + 4).sum();
+        if is_new && bytes > BATCH_BYTES_MAX {
+            let words =
+                "too many services are enabled, disabled or frozen by hand: use autostart or target-role";
+            return no(AdminRefusal::Impossible, words.into());
+        }
+        if let AdminRequest::Freeze { .. } | AdminRequest::Unfreeze { .. } = wish {
+            return Ok(AdminChange::Freeze {
+                service,
+                is_frozen: matches!(wish, AdminRequest::Freeze { .. }),
+            });
+        }
+        if kept.frozen.contains(&service) {
+            return no(AdminRefusal::Frozen, format!("{service} is frozen; `clusvcadm -U` ends that"));
+        }
+        match wish {
+            AdminRequest::Disable { .. } => return Ok(AdminChange::Disable { service }),
+            AdminRequest::Stop { .. } => return Ok(AdminChange::Stop { service }),
+            _ if kept.locked => {
+                return no(AdminRefusal::Locked, "services are locked; `clusvcadm -u` ends that".into());
+            }
+            _ if self.agreed.members.iter().all(|member| member.is_halted) => {
+                return no(
+                    AdminRefusal::Locked,
+                    "services are halted; `plinth service resume` ends that".into(),
+                );
+            }
+            _ => {}
+        }
+        let view = PlannerInput::of(self.agreed, self.catalog, self.signs, self.at);
+        if let Some((&node, _)) = view.state.nodes.iter().find(|(_, is)| **is == NodePresence::Lost) {
+            return no(AdminRefusal::Pending, format!("{} is not fenced yet", self.catalog.node_name(node)));
+        }
+        let owners = self.owners(of, &view.state);
+        match wish {
+            AdminRequest::Enable { node, .. } => {
+                let is_off =
+                    kept.enabled.get(&service) == Some(&false) || view.state.stopped.contains(&service);
+                let is_whole = resources.iter().all(|name| {
+                    view.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none())
+                });
+                if is_whole && !is_off {
+                    return no(AdminRefusal::Running, format!("{service} is already running"));
+                }
+                Ok(AdminChange::Enable { service, resources, to: self.member(node.as_deref())? })
+            }
+            AdminRequest::Move { node, .. } => {
+                self.journey(index, &owners, self.member(node.as_deref())?, &view.state)
+            }
+            AdminRequest::Restart { resource } if !owners.is_empty() => {
+                let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
+                let is_held = |one: &Instance| {
+                    one.resource == resource
+                        && (self.catalog.is_unmanaged(&resource, one.node)
+                            || self.agreed.member(one.node).is_none())
+                };
+                if view.state.running.keys().any(is_held) {
+                    return no(
+                        AdminRefusal::Impossible,
+                        format!("{resource} is unmanaged, in maintenance, or on a node that is detached"),
+                    );
+                }
+                let stays = owners.first().copied().filter(|_| owners.len() == 1);
+                Ok(AdminChange::Restart { service, resource, stays })
+            }
+            _ => no(AdminRefusal::NotRunning, format!("{service} is not currently running")),
+        }
+    }
+
+    fn member(&self, name: Option<&str>) -> Result<Option<NodeId>, RefusedRequest> {
+        let Some(name) = name else { return Ok(None) };
+        let node = self.catalog.node_named(name)?;
+        match self.agreed.member(node) {
+            Some(_) => Ok(Some(node)),
+            None => no(AdminRefusal::UnknownNode, format!("{name} is not in the cluster")),
+        }
+    }
+
+    /// Returns the nodes on which the service runs or, if it is promotable, is promoted.
+    fn owners(&self, service: &Service, state: &PlannerState) -> BTreeSet<NodeId> {
+        let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
+        let (root, role) = (
+            &self.catalog.rm.resources[service.resources.start].name,
+            if is_promotable { Role::Promoted } else { Role::Started },
+        );
+        state
+            .running
+            .iter()
+            .filter(|(one, run)| one.resource == *root && run.role >= role)
+            .map(|(one, _)| one.node)
+            .collect()
+    }
+
+    /// Validates a move by simulating it, so that nothing is stopped for a move that cannot succeed.
+    fn journey(
+        &self,
+        index: usize,
+        owners: &BTreeSet<NodeId>,
+        to: Option<NodeId>,
+        state: &PlannerState,
+    ) -> Result<AdminChange, RefusedRequest> {
+        let (catalog, service) = (self.catalog, &self.catalog.rm.services[index]);
+        let name = &service.name;
+        if let Some(to) = to.filter(|to| owners.contains(to)) {
+            return no(
+                AdminRefusal::Running,
+                format!("{name} is already running on {}", catalog.node_name(to)),
+            );
+        }
+        if owners.is_empty() && !state.stopped.contains(name) {
+            return no(AdminRefusal::NotRunning, format!("{name} is not currently running"));
+        }
+        if owners.len() > 1 {
+            return no(
+                AdminRefusal::Impossible,
+                format!("{name} is on {} nodes: ban it from the one that it is to leave", owners.len()),
+            );
+        }
+        let change = AdminChange::Move {
+            service: name.clone(),
+            wish: MoveTarget { to, from: owners.iter().copied().collect() },
+        };
+        let after = with(self.agreed, &change);
+        let PlannerInput { rm, mut state, .. } = PlannerInput::of(&after, catalog, self.signs, self.at);
+        let told = explain(&rm, &state, index);
+        state.carry_out(&plan(&rm, &state));
+        let reached = self.owners(service, &state);
+        if to.map_or_else(|| reached.difference(owners).next().is_some(), |to| reached.contains(&to)) {
+            state.moves.remove(name);
+            state.carry_out(&plan(&rm, &state));
+            if service.tree.is_none() && self.owners(service, &state) == *owners {
+                let words = format!(
+                    "{name} would come back at once, by its scores (`plinth service explain {name}`): ban it, or give it more stickiness"
+                );
+                return no(AdminRefusal::Impossible, words);
+            }
+            return Ok(change);
+        }
+        let is_meant = |node: &str| match to {
+            Some(to) => catalog.node_name(to) == node,
+            None => owners.iter().all(|&owner| catalog.node_name(owner) != node),
+        };
+        let promoting = told.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
+        let candidates =
+            told.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&told.promotion);
+        let why = |one: &Candidate| {
+            let against = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
+            format!("; {}: {}", one.node, against.map_or(&one.verdict, |term| &term.why))
+        };
+        let whys = candidates.filter(|one| is_meant(&one.node)).map(why);
+        no(
+            AdminRefusal::Impossible,
+            format!("{name} cannot move, and is left where it is{}", whys.collect::<String>()),
+        )
+    }
+}
+
+/// Returns the state after `change`, assuming that the probes that it triggers find nothing new.
+pub(crate) fn with(agreed: &ReplicatedState, change: &AdminChange) -> ReplicatedState {
+    let mut after = agreed.clone();
+    if let Some(from) = agreed.coordinator() {
+        after.hear(from, 0, &ManagerMessage::Wish { ticket: 0, change: change.clone() });
+    }
+    after.members.clone_from(&agreed.members);
+    after
+}

@@ -1,0 +1,94 @@
+//! Stops a node's services without orders from the coordinator, because the node has no quorum, was evicted, or is shutting down.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::rm::{NoQuorum, OnFail, Operation};
+use ha_services::{NodePresence, PlannerState, plan};
+
+use crate::actions::ManagerOutbox;
+use crate::catalog::Catalog;
+use crate::plan_progress::PlanProgress;
+use crate::wire::InstanceKey;
+use crate::worker::{PendingOrder, Worker};
+
+/// The delay before a failed stop is retried.
+const STOP_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LocalStopReason {
+    /// Follow `no-quorum-policy`.
+    NoQuorum,
+    /// Stop everything that is not left to administrators.
+    Ends,
+    /// Also stop the resources of a node in maintenance, because the other nodes take them over.
+    Evicted,
+}
+
+#[derive(Default)]
+pub(crate) struct LocalStop {
+    course: PlanProgress,
+    /// The earliest time for a new plan.
+    pub rests_until: Mono,
+}
+
+impl LocalStop {
+    pub fn ended(&mut self, key: &InstanceKey, me: NodeId, is_success: bool, now: Mono) {
+        self.course.ended(&key.on(me), is_success);
+        if !is_success {
+            self.rests_until = now + STOP_RETRY_DELAY;
+        }
+    }
+
+    /// Cancels the remaining steps.
+    pub fn end(&mut self) {
+        *self = LocalStop::default();
+    }
+
+    /// Issues the next orders. Returns whether there is nothing left to do.
+    pub fn turn(
+        &mut self,
+        reason: LocalStopReason,
+        at: (NodeId, Mono),
+        sides: (&Catalog, &BTreeSet<String>),
+        worker: &mut Worker,
+        out: &mut ManagerOutbox,
+    ) -> bool {
+        let ((me, now), (catalog, frozen)) = (at, sides);
+        worker.decline(out);
+        if self.course.is_over() {
+            if now < self.rests_until {
+                return false;
+            }
+            let mut rm = catalog.rm.clone();
+            rm.policy.no_quorum = match (reason, rm.policy.no_quorum) {
+                (LocalStopReason::NoQuorum, _) if catalog.outlasts_quorum => NoQuorum::Freeze,
+                // Nothing starts without the group.
+                (LocalStopReason::NoQuorum, NoQuorum::Freeze | NoQuorum::Ignore) => NoQuorum::Freeze,
+                (LocalStopReason::NoQuorum, NoQuorum::Demote) => NoQuorum::Demote,
+                _ => NoQuorum::Stop,
+            };
+            rm.hosts.iter_mut().for_each(|host| host.maintenance &= reason != LocalStopReason::Evicted);
+            // There is no cluster to fence this node, and no other policy may block a stop.
+            rm.resources
+                .iter_mut()
+                .flat_map(|resource| &mut resource.ops)
+                .for_each(|op| op.on_fail = Some(OnFail::Restart));
+            let state = PlannerState {
+                nodes: [(me, NodePresence::Online)].into(),
+                running: worker.runs().map(|(key, run)| (key.on(me), run)).collect(),
+                promotion: Default::default(),
+                frozen: frozen.clone(),
+                ..PlannerState::default()
+            };
+            self.course = PlanProgress::new(&plan(&rm, &state), |operation, _| {
+                matches!(operation, Operation::Demote | Operation::Stop)
+            });
+        }
+        while let Some((operation, instance)) = self.course.next() {
+            worker.order(InstanceKey::of(&instance), PendingOrder { operation, version: None }, out);
+        }
+        self.course.is_over() && worker.is_idle()
+    }
+}

@@ -1,0 +1,68 @@
+//! Tracks the execution of a plan, and determines which steps may start.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use ha_conf::rm::Operation;
+use ha_services::{Action, Instance, Plan};
+
+#[derive(Default)]
+pub(crate) struct PlanProgress {
+    /// For each step: its action, the number of steps that it still waits for, and the steps that wait for it.
+    steps: Vec<(Action, usize, Vec<usize>)>,
+    ready: VecDeque<usize>,
+    begun: BTreeMap<Instance, usize>,
+}
+
+impl PlanProgress {
+    /// Prepares a plan for execution. Steps that are not `allowed` never start, nor do those that depend on them. Probes and
+    /// fences are never allowed, because their completion leads to a new plan.
+    pub fn new(plan: &Plan, allowed: impl Fn(Operation, &Instance) -> bool) -> PlanProgress {
+        let mut course = PlanProgress::default();
+        for step in &plan.steps {
+            let is_allowed = match &step.action {
+                Action::Agent(operation, instance) => allowed(*operation, instance),
+                other => *other == Action::Barrier,
+            };
+            course.steps.push((step.action.clone(), step.after.len() + usize::from(!is_allowed), Vec::new()));
+        }
+        for (index, step) in plan.steps.iter().enumerate() {
+            step.after.iter().for_each(|&before| course.steps[before].2.push(index));
+        }
+        course.ready = (0..course.steps.len()).filter(|&step| course.steps[step].1 == 0).collect();
+        course
+    }
+
+    /// Returns a step that is ready, and marks it as started.
+    pub fn next(&mut self) -> Option<(Operation, Instance)> {
+        loop {
+            let step = self.ready.pop_front()?;
+            if let Action::Agent(operation, instance) = &self.steps[step].0 {
+                self.begun.insert(instance.clone(), step);
+                return Some((*operation, instance.clone()));
+            }
+            self.finish(step);
+        }
+    }
+
+    /// Records that the step for `instance` has finished, and returns whether it belonged to this plan. A failed step does not
+    /// release its dependents.
+    pub fn ended(&mut self, instance: &Instance, is_success: bool) -> bool {
+        let step = self.begun.remove(instance);
+        step.filter(|_| is_success).into_iter().for_each(|step| self.finish(step));
+        step.is_some()
+    }
+
+    fn finish(&mut self, step: usize) {
+        for later in std::mem::take(&mut self.steps[step].2) {
+            self.steps[later].1 -= 1;
+            if self.steps[later].1 == 0 {
+                self.ready.push_back(later);
+            }
+        }
+    }
+
+    /// Whether no step is running or can start.
+    pub fn is_over(&self) -> bool {
+        self.ready.is_empty() && self.begun.is_empty()
+    }
+}

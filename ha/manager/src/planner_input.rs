@@ -1,0 +1,252 @@
+//! Builds the planner's input from the agreed state, this node's configuration, and its view of the nodes outside the group.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::rm::Rm;
+use ha_services::{Action, Instance, NodePresence, Plan, PlannerState, RunningInstance, StopReason, plan};
+
+use crate::catalog::Catalog;
+use crate::plan_progress::PlanProgress;
+use crate::replicated_state::{Absence, ReplicatedState};
+
+/// How long to wait for a cluster member to join the group. A node that runs an earlier release never joins.
+pub const GROUP_JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A node's state in the cluster, whether or not it is in the group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeCondition {
+    /// The node is a member, and is about to report what runs on it.
+    Member,
+    /// The node knows that it was evicted, and is stopping its services.
+    Stale,
+    /// The node is being fenced.
+    Victim,
+    /// Fencing powered off the node when the cluster started, and it has not been a member since.
+    PoweredOff,
+}
+
+/// Each node's [`NodeCondition`], and the time since which it has applied.
+#[derive(Default)]
+pub(crate) struct NodeConditions(BTreeMap<NodeId, (NodeCondition, Mono)>);
+
+impl NodeConditions {
+    /// Replaces the signs, and returns whether they have changed.
+    pub fn set(&mut self, now: Mono, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
+        let since =
+            |node, sign| self.0.get(&node).filter(|(old, _)| *old == sign).map_or(now, |(_, since)| *since);
+        let new = signs.iter().map(|(&node, &sign)| (node, (sign, since(node, sign)))).collect();
+        std::mem::replace(&mut self.0, new) != self.0
+    }
+
+    pub fn is_powered_off(&self, node: NodeId) -> bool {
+        matches!(self.0.get(&node), Some((NodeCondition::PoweredOff, _)))
+    }
+
+    /// Returns the deadline for waiting for cluster members that do not have the state yet.
+    pub fn awaited(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
+        let is_new = |node| !agreed.member(node).is_some_and(|member| member.is_informed);
+        let new = self.0.iter().filter(|(node, (sign, _))| *sign == NodeCondition::Member && is_new(**node));
+        new.map(|(_, (_, since))| *since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now).max()
+    }
+}
+
+/// The current time by each clock.
+#[derive(Clone, Copy)]
+pub(crate) struct ClockReadings {
+    pub mono: Mono,
+    pub unix_ms: u64,
+    /// The time on the clock of [`PlannerState::now_ms`].
+    pub agreed_ms: u64,
+}
+
+pub(crate) struct PlannerInput<'a> {
+    pub rm: Cow<'a, Rm>,
+    pub state: PlannerState,
+    /// The fenced nodes from which no further report is expected.
+    pub vacant: Vec<NodeId>,
+    /// The time at which the view changes even without an event.
+    pub until: Mono,
+}
+
+impl<'a> PlannerInput<'a> {
+    pub fn of(
+        agreed: &ReplicatedState,
+        catalog: &'a Catalog,
+        signs: &NodeConditions,
+        at: ClockReadings,
+    ) -> PlannerInput<'a> {
+        let kept = agreed.kept.clone();
+        let state = PlannerState {
+            now_ms: at.agreed_ms,
+            quorate: true,
+            stays_put: true,
+            enabled: kept.enabled,
+            frozen: kept.frozen,
+            locked: kept.locked,
+            ..agreed.state.clone()
+        };
+        let mut view =
+            PlannerInput { rm: Cow::Borrowed(&catalog.rm), state, vacant: Vec::new(), until: Mono::NEVER };
+        for member in &agreed.members {
+            let presence = match member {
+                _ if member.probed != Some(catalog.version) => NodePresence::Joining,
+                _ if member.is_leaving || member.is_halted => NodePresence::Leaving,
+                _ => NodePresence::Online,
+            };
+            view.state.nodes.insert(member.node, presence);
+        }
+        let others: BTreeSet<&NodeId> = agreed.absent.keys().chain(signs.0.keys()).collect();
+        for &node in others.into_iter().filter(|node| agreed.member(**node).is_none()) {
+            view.outsider(agreed, node, signs.0.get(&node).copied(), at.mono);
+        }
+        view.flaws(agreed, catalog);
+        view.expire(at);
+        view
+    }
+
+    fn outsider(
+        &mut self,
+        agreed: &ReplicatedState,
+        node: NodeId,
+        sign: Option<(NodeCondition, Mono)>,
+        now: Mono,
+    ) {
+        let ends = sign.map(|(_, since)| since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now);
+        self.until = self.until.min(ends.unwrap_or(Mono::NEVER));
+        let (is_awaited, runs_something) = (ends.is_some(), agreed.runs_something(node));
+        let presence = match (agreed.absent.get(&node), sign.map(|(sign, _)| sign)) {
+            (None, _) if agreed.excused.contains(&node) => return,
+            (Some(Absence::Lost), _) | (_, Some(NodeCondition::Victim)) => NodePresence::Lost,
+            (Some(Absence::Detached { is_known: false }), _) => NodePresence::Joining,
+            (Some(Absence::Detached { is_known: true }), _) => {
+                let host = self.rm.to_mut().hosts.iter_mut().find(|host| host.id == node);
+                host.into_iter().for_each(|host| host.maintenance = true);
+                NodePresence::Online
+            }
+            (_, Some(NodeCondition::Member)) if is_awaited || runs_something => NodePresence::Joining,
+            (_, Some(NodeCondition::Stale)) if is_awaited && runs_something => NodePresence::Joining,
+            (Some(Absence::Fenced), _) => {
+                self.vacant.push(node);
+                NodePresence::Lost
+            }
+            (None, _) => return,
+        };
+        self.state.nodes.insert(node, presence);
+    }
+
+    fn flaws(&mut self, agreed: &ReplicatedState, catalog: &Catalog) {
+        for (instance, run) in &mut self.state.running {
+            // A failed probe is no reason to restart a resource that runs well elsewhere.
+            let is_doubtful =
+                |run: &RunningInstance| run.flaw == Some(StopReason::LeftOver) || run.failed.is_some();
+            if is_doubtful(run) {
+                let on = |node| Instance { node: NodeId(node), ..instance.clone() };
+                let mut all = agreed.state.running.range(on(0)..=on(u32::MAX));
+                let has_other = catalog.is_single(&instance.resource)
+                    && all.any(|(other, run)| !is_doubtful(run) && agreed.member(other.node).is_some());
+                run.flaw = if has_other {
+                    Some(StopReason::LeftOver)
+                } else {
+                    run.flaw.filter(|&flaw| flaw != StopReason::LeftOver)
+                };
+            }
+            let digest = agreed.notes.get(instance).map(|note| note.digest);
+            if run.flaw.is_none() && digest.is_some() && digest != catalog.digest(&instance.resource) {
+                run.flaw = Some(StopReason::Outdated);
+            }
+        }
+    }
+
+    fn expire(&mut self, at: ClockReadings) {
+        let left_ms = |unix: u64| unix.saturating_mul(1000).saturating_sub(at.unix_ms);
+        let ends: Vec<u64> =
+            self.rm.locations.iter().filter_map(|one| one.expires_unix).map(left_ms).collect();
+        if ends.contains(&0) {
+            self.rm.to_mut().locations.retain(|one| one.expires_unix.is_none_or(|unix| left_ms(unix) > 0));
+        }
+        if let Some(ms) = ends.into_iter().filter(|&ms| ms > 0).min() {
+            self.until = self.until.min(after(at.mono, ms));
+        }
+    }
+}
+
+/// Returns the time `ms` after `now`, capped at one day so that a distant deadline is re-evaluated.
+pub(crate) fn after(now: Mono, ms: u64) -> Mono {
+    now + Duration::from_millis(ms.min(24 * 3600 * 1000))
+}
+
+/// The plan, and which constraint groups are busy.
+pub(crate) struct PlanSnapshot {
+    /// The plan for the state in which all operations in flight have succeeded.
+    pub plan: Plan,
+    /// The constraint groups that have operations in flight. Their part of the plan is speculative, and is not started. `None`
+    /// stands for all groups.
+    pub busy: BTreeSet<Option<usize>>,
+    /// The busy groups, and those that have planned steps.
+    pub restless: BTreeSet<Option<usize>>,
+    pub vacant: Vec<NodeId>,
+    pub nodes: BTreeMap<NodeId, NodePresence>,
+    /// The time at which the plan changes even without an event.
+    pub until: Mono,
+}
+
+impl PlanSnapshot {
+    pub fn of(
+        agreed: &ReplicatedState,
+        catalog: &Catalog,
+        signs: &NodeConditions,
+        at: ClockReadings,
+    ) -> PlanSnapshot {
+        let PlannerInput { rm, mut state, vacant, until } = PlannerInput::of(agreed, catalog, signs, at);
+        // All steps wait for the operations that belong to no constraint group.
+        let family = |state: &PlannerState, instance: &Instance| {
+            let is_left_over =
+                state.running.get(instance).is_some_and(|run| run.flaw == Some(StopReason::LeftOver));
+            catalog.family_of(&instance.resource).filter(|_| !is_left_over)
+        };
+        let busy: BTreeSet<_> = agreed.under_way.keys().map(|instance| family(&state, instance)).collect();
+        for (instance, operation) in &agreed.under_way {
+            state.done(&Action::Agent(*operation, instance.clone()));
+        }
+        let plan = plan(&rm, &state);
+        let steps = plan.steps.iter().filter_map(|step| match &step.action {
+            Action::Agent(_, instance) => Some(family(&state, instance)),
+            Action::Probe(_) | Action::Fence(_) => Some(None),
+            Action::Barrier => None,
+        });
+        let recheck =
+            plan.recheck_ms.map_or(Mono::NEVER, |ms| after(at.mono, ms.saturating_sub(at.agreed_ms)));
+        PlanSnapshot {
+            restless: steps.chain(busy.clone()).collect(),
+            busy,
+            plan,
+            vacant,
+            nodes: state.nodes,
+            until: until.min(recheck),
+        }
+    }
+
+    /// Whether nothing is left to do for a constraint group or, with `None`, for any.
+    pub fn is_settled(&self, family: Option<usize>) -> bool {
+        match family {
+            Some(_) => !self.restless.contains(&None) && !self.restless.contains(&family),
+            None => self.restless.is_empty(),
+        }
+    }
+
+    /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
+    pub fn can_go_on(&self, catalog: &Catalog, family: Option<usize>) -> bool {
+        let mut course = PlanProgress::new(&self.plan, |_, _| true);
+        std::iter::from_fn(|| course.next())
+            .any(|(_, one)| family.is_none() || catalog.family_of(&one.resource) == family)
+    }
+
+    pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {
+        let family = catalog.family_of(&instance.resource);
+        // Stopping a resource that is no longer configured may affect anything.
+        !self.busy.contains(&None) && family.map_or(self.busy.is_empty(), |_| !self.busy.contains(&family))
+    }
+}

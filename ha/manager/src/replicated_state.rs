@@ -1,0 +1,485 @@
+//! The replicated state that all managers share. Only group events change it. It does not depend on the configuration, because
+//! nodes receive that at different times.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_conf::rm::{INSTANCES_MAX, Operation, RESOURCES_MAX, Resource};
+use ha_node::group::GroupMembers;
+use ha_services::{Action, Instance, MoveTarget, PlannerState, RunningInstance, Severity, StopReason};
+use serde::{Deserialize, Serialize};
+
+use crate::agent::OcfCode;
+use crate::persisted::AdminSettings;
+use crate::wire::{AdminChange, AgentFailure, ManagerMessage, ProbeResult};
+
+/// The maximum size of each table. Reports beyond it are ignored.
+const ENTRIES_MAX: usize = RESOURCES_MAX * INSTANCES_MAX;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplicatedState {
+    /// [`GroupMembers::place`].
+    pub place: u64,
+    /// A generation counter that increases with every change that invalidates a plan.
+    pub turn: u64,
+    /// The number of cleanups. After each one, all nodes probe again.
+    pub cleanups: u64,
+    /// The members, oldest first.
+    pub members: Vec<Member>,
+    /// Non-members on which resources may still be running.
+    pub absent: BTreeMap<NodeId, Absence>,
+    /// Nodes that left with nothing running, so that nobody waits for their report.
+    pub excused: BTreeSet<NodeId>,
+    /// Nodes that left voluntarily. The [`ReplicatedState::harmless`] call that follows proves nothing about their services.
+    parted: BTreeSet<NodeId>,
+    pub kept: AdminSettings,
+    /// The planner's state, excluding the nodes and the settings in `kept`.
+    pub state: PlannerState,
+    /// The orders that are in flight.
+    pub under_way: BTreeMap<Instance, Operation>,
+    /// Details of the running instances.
+    pub notes: BTreeMap<Instance, InstanceInfo>,
+    /// The last failure and its time, by resource and node.
+    pub troubles: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
+    /// The last start or stop of each resource.
+    pub pasts: BTreeMap<String, LastTransition>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub node: NodeId,
+    /// Whether the member has this state.
+    pub is_informed: bool,
+    /// The `config_version` for which the member has reported its running resources.
+    pub probed: Option<u64>,
+    /// Whether the member has reported them for any version.
+    pub has_reported: bool,
+    pub is_leaving: bool,
+    /// Whether an administrator is about to make the member leave, together with all others.
+    pub is_halted: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Absence {
+    /// The node has not been fenced yet.
+    Lost,
+    /// The node's daemon is fenced. If the proof is only that a new daemon has started, its services are still running.
+    Fenced,
+    /// The node left with its services running. `is_known` is false if the list of those services has been lost.
+    Detached { is_known: bool },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InstanceInfo {
+    /// The digest of the parameters that the instance was started with.
+    pub digest: u32,
+    pub took_ms: u64,
+}
+
+/// A resource's last start or stop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastTransition {
+    pub at_ms: u64,
+    /// The time of the last start.
+    pub started_ms: u64,
+    /// The node on which the resource ran before, and how it ended there.
+    pub before: Option<(NodeId, StopCause)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StopCause {
+    Stopped,
+    Fenced,
+}
+
+impl ReplicatedState {
+    /// Creates the initial state for a group in which no member has one.
+    pub fn founded(members: &GroupMembers, now_ms: u64) -> ReplicatedState {
+        let mut agreed = ReplicatedState::default();
+        agreed.state.now_ms = now_ms;
+        agreed.regroup(members, &members.all);
+        agreed.inform();
+        agreed
+    }
+
+    pub fn coordinator(&self) -> Option<NodeId> {
+        self.members.iter().find(|member| member.is_informed).map(|member| member.node)
+    }
+
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node)
+    }
+
+    pub fn runs_something(&self, node: NodeId) -> bool {
+        self.state.running.keys().any(|instance| instance.node == node)
+    }
+
+    pub fn inform(&mut self) {
+        self.members.iter_mut().for_each(|member| member.is_informed = true);
+    }
+
+    pub fn regroup(&mut self, members: &GroupMembers, joined: &[NodeId]) {
+        self.place = members.place;
+        self.turn = self.turn.wrapping_add(1);
+        self.state.stopped.clear();
+        self.state.moves.retain(|_, wish| !wish.from.is_empty());
+        for &node in &members.left {
+            if self.member(node).is_some() {
+                // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `feared`.
+                self.dismiss(node, false);
+                self.absent.insert(node, Absence::Lost);
+            } else {
+                self.parted.insert(node);
+            }
+        }
+        for node in members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node)) {
+            self.parted.remove(&node);
+            self.absent.insert(node, Absence::Lost);
+        }
+        for &node in joined {
+            self.members.retain(|member| member.node != node);
+            self.members.push(Member {
+                node,
+                is_informed: false,
+                probed: None,
+                has_reported: false,
+                is_leaving: false,
+                is_halted: false,
+            });
+            self.absent.remove(&node);
+            self.excused.remove(&node);
+            self.parted.remove(&node);
+            self.state.harmless(node);
+            self.notes.retain(|instance, _| instance.node != node);
+            self.state.joined(node);
+        }
+        self.state.nodes.clear();
+    }
+
+    /// Removes `node` from the members. Its outstanding orders may be half done.
+    fn dismiss(&mut self, node: NodeId, runs_nothing: bool) {
+        let is_known = self.member(node).is_some_and(|member| member.has_reported);
+        self.members.retain(|member| member.node != node);
+        let (open, others) =
+            std::mem::take(&mut self.under_way).into_iter().partition(|(one, _)| one.node == node);
+        self.under_way = others;
+        for (instance, operation) in BTreeMap::into_iter(open) {
+            if matches!(operation, Operation::Start | Operation::Promote) {
+                self.state.done(&Action::Agent(operation, instance));
+            }
+        }
+        if runs_nothing {
+            self.vacate(node, StopCause::Stopped);
+        } else {
+            self.absent.insert(node, Absence::Detached { is_known });
+        }
+    }
+
+    fn vacate(&mut self, node: NodeId, end: StopCause) {
+        for instance in self.state.running.keys().filter(|instance| instance.node == node) {
+            let past = self.pasts.entry(instance.resource.clone()).or_default();
+            (past.at_ms, past.before) = (self.state.now_ms, Some((node, end)));
+        }
+        self.state.harmless(node);
+        self.notes.retain(|instance, _| instance.node != node);
+        self.absent.remove(&node);
+        self.excused.insert(node);
+        if self.kept.detached.remove(&node) {
+            self.revise();
+        }
+    }
+
+    pub fn harmless(&mut self, node: NodeId) {
+        if !self.parted.remove(&node) && self.absent.contains_key(&node) {
+            self.absent.insert(node, Absence::Fenced);
+            self.turn = self.turn.wrapping_add(1);
+        }
+    }
+
+    /// Increments the serial, to at least the current time. If two clusters continued from the same settings one after the other,
+    /// the later one wins.
+    fn revise(&mut self) {
+        self.kept.serial = self.kept.serial.saturating_add(1).max(self.state.now_ms);
+    }
+
+    /// Applies a message, and returns whether it took effect.
+    pub fn hear(&mut self, from: NodeId, at_ms: u64, message: &ManagerMessage) -> bool {
+        let may_speak =
+            |member: &Member| member.is_informed || matches!(message, ManagerMessage::Parting { .. });
+        let Some(at) = self.members.iter().position(|member| member.node == from && may_speak(member)) else {
+            return false;
+        };
+        let sizes =
+            [self.state.running.len(), self.state.promotion.len(), self.troubles.len(), self.pasts.len()];
+        let adds = matches!(
+            message,
+            ManagerMessage::Found { .. } | ManagerMessage::Failed { .. } | ManagerMessage::Score { .. }
+        );
+        if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
+            return false;
+        }
+        // A joining node does not apply these messages, so their timestamps must not count either.
+        if !matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. }) {
+            self.state.now_ms = self.state.now_ms.max(at_ms);
+        }
+        match message {
+            ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. } => return false,
+            ManagerMessage::Orders { turn, .. }
+            | ManagerMessage::Arrived { turn, .. }
+            | ManagerMessage::Vacant { turn, .. }
+            | ManagerMessage::Forget { turn, .. }
+                if *turn != self.turn || self.coordinator() != Some(from) =>
+            {
+                return false;
+            }
+            ManagerMessage::Orders { orders, .. } => return self.order(orders),
+            ManagerMessage::Done { key, operation, digest, took_ms } => {
+                if self.done(&key.on(from), *operation, InstanceInfo { digest: *digest, took_ms: *took_ms }) {
+                    return true;
+                }
+            }
+            ManagerMessage::Failed { key, digest, trouble } => self.failed(&key.on(from), *digest, trouble),
+            ManagerMessage::Declined(key) => drop(self.under_way.remove(&key.on(from))),
+            ManagerMessage::Well(key) => {
+                self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
+            }
+            ManagerMessage::Hello(kept) => self.hello(kept),
+            ManagerMessage::Doubt(nodes) => self.doubt(nodes.iter().take(base::NODES_MAX)),
+            ManagerMessage::Probing => self.members[at].probed = None,
+            ManagerMessage::Found { key, sight } => self.found(key.on(from), sight.as_ref()),
+            ManagerMessage::Probed { version, cleanups } => {
+                self.members[at].probed = (*cleanups == self.cleanups).then_some(*version);
+                self.members[at].has_reported = true;
+                self.all_are_back();
+            }
+            ManagerMessage::Score { service, score } => {
+                let place = (service.clone(), from);
+                match score {
+                    Some(score) => self.state.promotion.insert(place, *score),
+                    None => self.state.promotion.remove(&place),
+                };
+            }
+            ManagerMessage::Wish { change, .. } => self.wish(change),
+            ManagerMessage::Arrived { service, stays, .. } => self.pin(service, *stays),
+            ManagerMessage::Vacant { node, .. } if self.absent.get(node) == Some(&Absence::Fenced) => {
+                self.vacate(*node, StopCause::Fenced);
+            }
+            ManagerMessage::Vacant { .. } => return false,
+            ManagerMessage::Forget { names, .. } => self.forget(&names.iter().collect()),
+            ManagerMessage::Leaving => self.members[at].is_leaving = true,
+            ManagerMessage::Parting { runs_nothing } => self.parting(from, *runs_nothing),
+        }
+        self.turn = self.turn.wrapping_add(1);
+        true
+    }
+
+    fn order(&mut self, orders: &[(Operation, Instance)]) -> bool {
+        let is_possible = |(operation, instance): &(Operation, Instance)| {
+            *operation != Operation::Monitor
+                && self.member(instance.node).is_some()
+                && !self.under_way.contains_key(instance)
+        };
+        let is_taken = orders.iter().all(is_possible) && self.under_way.len() < ENTRIES_MAX;
+        if is_taken {
+            self.under_way.extend(orders.iter().map(|(operation, instance)| (instance.clone(), *operation)));
+        }
+        is_taken
+    }
+
+    /// Records a completed operation. Returns whether it had been ordered, in which case the plan remains valid.
+    fn done(&mut self, instance: &Instance, operation: Operation, note: InstanceInfo) -> bool {
+        let is_ordered = self.under_way.get(instance) == Some(&operation);
+        if is_ordered {
+            self.under_way.remove(instance);
+        } else if operation == Operation::Start {
+            return false;
+        }
+        self.state.done(&Action::Agent(operation, instance.clone()));
+        let at_ms = self.state.now_ms;
+        if self.state.running.contains_key(instance) {
+            self.notes.insert(instance.clone(), note);
+            if operation == Operation::Start {
+                let past = self.pasts.entry(instance.resource.clone()).or_default();
+                (past.at_ms, past.started_ms) = (at_ms, at_ms);
+            }
+        } else if self.notes.remove(instance).is_some() {
+            let past = self.pasts.entry(instance.resource.clone()).or_default();
+            (past.at_ms, past.before) = (at_ms, Some((instance.node, StopCause::Stopped)));
+        }
+        is_ordered
+    }
+
+    fn failed(&mut self, instance: &Instance, digest: u32, trouble: &AgentFailure) {
+        if self.under_way.get(instance) == Some(&trouble.operation) {
+            self.under_way.remove(instance);
+        }
+        let severity = match trouble.code {
+            OcfCode::NotConfigured => Severity::Fatal,
+            OcfCode::InvalidParameter
+            | OcfCode::Unimplemented
+            | OcfCode::NoPermission
+            | OcfCode::NotInstalled => Severity::Hard,
+            _ => Severity::Soft,
+        };
+        self.state.failed(instance, trouble.operation, severity);
+        if self.state.running.contains_key(instance) {
+            self.notes.insert(instance.clone(), InstanceInfo { digest, took_ms: trouble.took_ms });
+            self.troubles
+                .insert((instance.resource.clone(), instance.node), (trouble.clone(), self.state.now_ms));
+        }
+    }
+
+    fn found(&mut self, instance: Instance, sight: Option<&ProbeResult>) {
+        let Some(sight) = sight else {
+            self.state.running.remove(&instance);
+            self.notes.remove(&instance);
+            return;
+        };
+        let was_taken_over = |past: &LastTransition| past.before == Some((instance.node, StopCause::Fenced));
+        let is_left_over = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
+        let new = RunningInstance {
+            role: sight.role,
+            failed: None,
+            serial: sight.serial,
+            flaw: is_left_over.then_some(StopReason::LeftOver),
+        };
+        let run = self.state.running.entry(instance.clone()).or_insert(new);
+        (run.role, run.failed) = (sight.role, None);
+        self.notes.entry(instance).or_default().digest = sight.digest;
+    }
+
+    fn hello(&mut self, kept: &AdminSettings) {
+        if kept.serial <= self.kept.serial {
+            return;
+        }
+        self.kept = kept.clone();
+        self.doubt(&kept.detached);
+    }
+
+    /// Assumes that services may be running on these nodes, unless their state is already known.
+    fn doubt<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
+        for &node in nodes {
+            if self.member(node).is_none() && !self.excused.contains(&node) {
+                self.absent.entry(node).or_insert(Absence::Detached { is_known: false });
+            }
+        }
+    }
+
+    fn all_are_back(&mut self) {
+        let is_back = |node: &NodeId| self.member(*node).is_some_and(|member| member.has_reported);
+        if !self.kept.detached.is_empty() && self.kept.detached.iter().all(is_back) {
+            self.kept.detached.clear();
+            self.revise();
+        }
+    }
+
+    fn parting(&mut self, node: NodeId, runs_nothing: bool) {
+        self.dismiss(node, runs_nothing);
+        if !runs_nothing {
+            self.kept.detached.insert(node);
+            self.revise();
+        }
+    }
+
+    fn pin(&mut self, service: &str, to: Option<NodeId>) {
+        match to {
+            Some(_) => self.state.moves.insert(service.to_owned(), MoveTarget { to, from: Vec::new() }),
+            None => self.state.moves.remove(service),
+        };
+    }
+
+    fn forgive(&mut self, is_meant: impl Fn(&String, NodeId) -> bool) {
+        self.state.failures.retain(|(resource, node), _| !is_meant(resource, *node));
+        self.troubles.retain(|(resource, node), _| !is_meant(resource, *node));
+    }
+
+    fn look_again(&mut self) {
+        self.cleanups = self.cleanups.wrapping_add(1);
+        self.members.iter_mut().for_each(|member| member.probed = None);
+    }
+
+    fn wish(&mut self, change: &AdminChange) {
+        let before = self.kept.clone();
+        match change {
+            AdminChange::Enable { service, resources, to } => {
+                self.kept.enabled.insert(service.clone(), true);
+                self.state.stopped.remove(service);
+                self.forgive(|resource, _| resources.contains(resource));
+                self.pin(service, *to);
+            }
+            AdminChange::Disable { service } => {
+                self.kept.enabled.insert(service.clone(), false);
+                self.pin(service, None);
+            }
+            AdminChange::Stop { service } => drop(self.state.stopped.insert(service.clone())),
+            AdminChange::Move { service, wish } => {
+                self.state.stopped.remove(service);
+                self.state.moves.insert(service.clone(), wish.clone());
+            }
+            AdminChange::Restart { service, resource, stays } => {
+                let all =
+                    self.state.running.iter_mut().filter(|(instance, _)| instance.resource == *resource);
+                all.for_each(|(_, run)| run.flaw = run.flaw.or(Some(StopReason::Outdated)));
+                self.pin(service, *stays);
+            }
+            AdminChange::Freeze { service, is_frozen: true } => {
+                drop(self.kept.frozen.insert(service.clone()))
+            }
+            AdminChange::Freeze { service, is_frozen: false } => {
+                self.kept.frozen.remove(service);
+                self.look_again();
+            }
+            AdminChange::Cleanup { resources, node } => {
+                self.forgive(|resource, on| {
+                    resources.as_ref().is_none_or(|all| all.contains(resource))
+                        && node.is_none_or(|node| node == on)
+                });
+                self.look_again();
+            }
+            AdminChange::Lock(is_locked) => self.kept.locked = *is_locked,
+            AdminChange::Halt(is_halted) => {
+                self.members.iter_mut().for_each(|member| member.is_halted = *is_halted);
+            }
+            AdminChange::Release(node) => {
+                if matches!(self.absent.get(node), Some(Absence::Detached { .. })) {
+                    self.vacate(*node, StopCause::Fenced);
+                }
+            }
+        }
+        if self.kept != before {
+            self.revise();
+        }
+    }
+
+    /// Whether one of `resources` has failed since the last start of the first one.
+    pub fn is_recovering(&self, resources: &[Resource]) -> bool {
+        let past = resources.first().and_then(|root| self.pasts.get(&root.name));
+        let of =
+            |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
+        let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
+        troubles.any(|(_, (_, at_ms))| past.is_none_or(|past| *at_ms > past.started_ms))
+    }
+
+    /// Returns the names of all services and resources that have any recorded state.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        let (kept, state) = (&self.kept, &self.state);
+        let pairs = state.failures.keys().map(|(name, _)| name);
+        kept.enabled
+            .keys()
+            .chain(&kept.frozen)
+            .chain(&state.stopped)
+            .chain(state.moves.keys())
+            .chain(pairs)
+            .chain(self.pasts.keys())
+    }
+
+    fn forget(&mut self, names: &BTreeSet<&String>) {
+        self.kept.enabled.retain(|name, _| !names.contains(name));
+        self.kept.frozen.retain(|name| !names.contains(name));
+        self.revise();
+        self.state.stopped.retain(|name| !names.contains(name));
+        self.state.moves.retain(|name, _| !names.contains(name));
+        self.pasts.retain(|name, _| !names.contains(name));
+        self.forgive(|resource, _| names.contains(resource));
+    }
+}

@@ -1,0 +1,564 @@
+//! One node's service manager. Its inputs are group events, agent results and time, and its outputs are [`ManagerAction`]s.
+
+mod auto_repair;
+mod requests;
+mod service_log;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_node::group::{GroupEvent, GroupMembers};
+use ha_services::Action;
+
+use crate::actions::{ManagerAction, ManagerOutbox, Ticket};
+use crate::agent::AgentOutcome;
+use crate::catalog::Catalog;
+use crate::coordinator::Coordinator;
+use crate::event::{Level, ManagerEvent};
+use crate::local_stop::{LocalStop, LocalStopReason};
+use crate::persisted::{AdminSettings, Ledger};
+use crate::planner_input::{ClockReadings, NodeCondition, NodeConditions, PlanSnapshot};
+use crate::replicated_state::ReplicatedState;
+use crate::state_transfer::{StateTransfer, pieces};
+use crate::wire::{self, AdminChange, InstanceKey, ManagerMessage};
+use crate::worker::{PendingOrder, Worker, WorkerContext};
+
+/// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` applies.
+const START_GRACE: Duration = Duration::from_secs(60);
+/// The timeout after which a leaving node that sees no progress stops its services on its own.
+const LEAVE_STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A leaving node also stops its services on its own after this long without quorum.
+const LEAVE_GRACE: Duration = Duration::from_secs(1);
+
+/// The current time and lease state.
+#[derive(Clone, Copy, Debug)]
+pub struct TimeAndLease {
+    /// The monotonic time.
+    pub mono: Mono,
+    /// The wall-clock time in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Whether the node holds a valid lease (the group's `may_act`).
+    pub may_act: bool,
+}
+
+/// The initial state of a manager.
+#[derive(Debug)]
+pub struct ManagerSetup {
+    /// The local node.
+    pub me: NodeId,
+    /// The cluster's configuration.
+    pub catalog: Catalog,
+    /// The value of the last [`ManagerAction::Keep`].
+    pub kept: AdminSettings,
+    /// The value of the last [`ManagerAction::Note`] since the host booted.
+    pub ledger: Ledger,
+}
+
+enum JoinState {
+    /// Not in the group.
+    Out,
+    New(StateTransfer),
+    In(Box<ReplicatedState>),
+    Evicted,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShutdownState {
+    Stays,
+    /// The node is leaving, and the others take over its services. Holds the time of the last progress.
+    Leaves(Mono),
+    /// The node stops its services on its own.
+    Ends,
+    /// The node leaves and its services keep running.
+    Detaches,
+    /// The node leaves although its services cannot be stopped.
+    Abandons,
+    Gone,
+}
+
+/// One node's service manager. The crate documentation lists its invariants.
+pub struct Manager {
+    me: NodeId,
+    catalog: Catalog,
+    kept: AdminSettings,
+    seat: JoinState,
+    /// The nodes that were lost before this node first had the shared state. `None` once it has had the state.
+    missed: Option<BTreeSet<NodeId>>,
+    way: ShutdownState,
+    /// `None` while the node is active, or else the end of the grace period.
+    inactive: Option<Mono>,
+    /// The agreed time, and the local time at which it was observed.
+    clock: Option<(u64, Mono)>,
+    signs: NodeConditions,
+    worker: Worker,
+    coordinator: Coordinator,
+    retreat: LocalStop,
+    /// The configuration version and cleanup count for which this node has reported that probing is complete.
+    probed: Option<(u64, u64)>,
+    /// The requests that a caller waits for, each with its service and whether the group has delivered it.
+    wishes: BTreeMap<Ticket, (Option<String>, bool)>,
+    last_wish: u64,
+    telling: service_log::ServiceLog,
+    automatic: auto_repair::AutoRepair,
+    deadline: Mono,
+    out: ManagerOutbox,
+}
+
+impl Manager {
+    /// Creates a manager, which starts probing at the first [`Manager::poll`].
+    pub fn new(now: TimeAndLease, setup: ManagerSetup) -> Manager {
+        let ManagerSetup { me, catalog, kept, ledger } = setup;
+        let grace = catalog.grace;
+        let mut worker = Worker::new(me, ledger);
+        worker.configure(&catalog);
+        let mut manager = Manager {
+            me,
+            catalog,
+            kept,
+            seat: JoinState::Out,
+            missed: Some(BTreeSet::new()),
+            way: ShutdownState::Stays,
+            inactive: Some(now.mono + START_GRACE.max(grace)),
+            clock: None,
+            signs: NodeConditions::default(),
+            worker,
+            coordinator: Coordinator::default(),
+            retreat: LocalStop::default(),
+            probed: None,
+            wishes: BTreeMap::new(),
+            // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
+            last_wish: now.unix_ms << 16,
+            telling: service_log::ServiceLog::default(),
+            automatic: auto_repair::AutoRepair::default(),
+            deadline: now.mono,
+            out: ManagerOutbox::default(),
+        };
+        manager.tell_mistake();
+        manager
+    }
+
+    /// Applies a new cluster.conf.
+    pub fn configure(&mut self, catalog: Catalog) {
+        self.catalog = catalog;
+        self.worker.configure(&self.catalog);
+        self.coordinator.think_again();
+        self.begin_to_probe();
+        self.tell_mistake();
+    }
+
+    /// Updates the cluster's view of its nodes, and returns whether that has changed. After each group event, the caller must
+    /// look the view up again and pass it here before [`Manager::poll`].
+    pub fn see(&mut self, now: TimeAndLease, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
+        let is_news = self.signs.set(now.mono, signs);
+        if is_news {
+            self.coordinator.think_again();
+        }
+        is_news
+    }
+
+    /// Reports an agent's result. `is_strained` means that the host is so overloaded that anything may time out.
+    pub fn answered(&mut self, now: TimeAndLease, ticket: Ticket, outcome: &AgentOutcome, is_strained: bool) {
+        let around = WorkerContext {
+            now: now.mono,
+            may_act: now.may_act,
+            frozen: &self.kept.frozen,
+            catalog: &self.catalog,
+        };
+        self.worker.answered(ticket, outcome, is_strained, &around, &mut self.out);
+        if self.out.messages.iter().any(|message| matches!(message, ManagerMessage::Probing)) {
+            self.probed = None;
+        }
+    }
+
+    /// Begins the daemon's shutdown. [`ManagerAction::Part`] follows once its services have stopped or, with `detach`, once no agent is
+    /// changing anything.
+    pub fn leave(&mut self, now: TimeAndLease, detach: bool) {
+        if self.way == ShutdownState::Stays {
+            self.way = if detach { ShutdownState::Detaches } else { ShutdownState::Leaves(now.mono) };
+            self.out.messages.extend((!detach).then_some(ManagerMessage::Leaving));
+        }
+    }
+
+    /// Leaves immediately, even if resources are still running. The other nodes do not take those over.
+    pub fn abandon(&mut self) {
+        if self.way != ShutdownState::Gone {
+            self.way = ShutdownState::Abandons;
+        }
+    }
+
+    /// Handles a group event.
+    pub fn hear(&mut self, now: TimeAndLease, news: &GroupEvent) {
+        match news {
+            GroupEvent::Members(members) => self.regroup(members),
+            GroupEvent::Message { from, bytes } => match wire::decode(bytes) {
+                Ok((at_ms, message)) => self.message(now, *from, at_ms, message),
+                Err(why) => self.line(
+                    Level::Error,
+                    format!("A message of {} is not understood: {why}", self.catalog.node_name(*from)),
+                ),
+            },
+            GroupEvent::Harmless(life) => match &mut self.seat {
+                JoinState::In(agreed) => agreed.harmless(life.node),
+                JoinState::New(newcomer) => newcomer.harmless(life.node),
+                JoinState::Out | JoinState::Evicted => {}
+            },
+            GroupEvent::Active { .. } => {
+                self.inactive = None;
+                self.out.acts.push(ManagerAction::Announce);
+            }
+            GroupEvent::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.catalog.grace)),
+            GroupEvent::Evicted { why } => {
+                self.line(Level::Warning, format!("This node is evicted ({why}): it stops its services"));
+                (self.seat, self.inactive, self.probed) = (JoinState::Evicted, Some(now.mono), None);
+                self.coordinator = Coordinator::default();
+                self.wishes.clear();
+            }
+            GroupEvent::Ended { .. }
+                if matches!(self.way, ShutdownState::Stays | ShutdownState::Leaves(_)) =>
+            {
+                self.way = ShutdownState::Ends
+            }
+            GroupEvent::Ended { .. } => {}
+        }
+    }
+
+    fn regroup(&mut self, members: &GroupMembers) {
+        let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
+        for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
+            nodes.iter().for_each(|&id| {
+                self.out.tell(ManagerEvent::Node { id, name: self.catalog.node_name(id), is_member });
+            });
+        }
+        self.out.acts.push(ManagerAction::Announce);
+        let lost = members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node));
+        self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
+        match &mut self.seat {
+            JoinState::In(agreed) => {
+                agreed.regroup(members, &joined);
+                if agreed.coordinator() == Some(self.me)
+                    && agreed.members.iter().any(|member| !member.is_informed)
+                {
+                    self.out.messages.extend(pieces(agreed));
+                }
+            }
+            JoinState::Evicted => {}
+            JoinState::Out | JoinState::New(_) => {
+                self.seat = JoinState::New(StateTransfer::new(members));
+                self.out.say(ManagerMessage::Nothing { place: members.place });
+            }
+        }
+    }
+
+    fn message(&mut self, now: TimeAndLease, from: NodeId, at_ms: u64, message: ManagerMessage) {
+        let agreed = match &mut self.seat {
+            JoinState::In(agreed) => agreed,
+            JoinState::New(newcomer) => {
+                match newcomer.hear(from, at_ms, message) {
+                    Ok(Some(agreed)) => {
+                        let has_founded = newcomer.has_founded();
+                        self.come_in(now, agreed, has_founded);
+                    }
+                    Ok(None) => {}
+                    Err(why) => {
+                        self.seat = JoinState::Out;
+                        self.line(
+                            Level::Error,
+                            format!("The state of the services is not understood: {why}"),
+                        );
+                    }
+                }
+                return;
+            }
+            JoinState::Out | JoinState::Evicted => return,
+        };
+        let counts = agreed.hear(from, at_ms, &message);
+        if matches!(message, ManagerMessage::Piece { place, is_last: true, .. } if place == agreed.place) {
+            agreed.inform();
+        }
+        let now_ms = agreed.state.now_ms;
+        if now_ms > self.moment(now).agreed_ms {
+            self.clock = Some((now_ms, now.mono));
+        }
+        if let ShutdownState::Leaves(last) = &mut self.way
+            && matches!(message, ManagerMessage::Orders { .. } | ManagerMessage::Done { .. })
+        {
+            *last = now.mono;
+        }
+        self.follow(from, &message, counts);
+    }
+
+    fn follow(&mut self, from: NodeId, message: &ManagerMessage, counts: bool) {
+        use ManagerMessage::{Arrived, Forget, Orders, Vacant};
+        if from == self.me
+            && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. })
+        {
+            self.coordinator.heard_itself(counts);
+        }
+        match message {
+            Orders { version, orders, .. } if counts => {
+                for (operation, instance) in orders.iter().filter(|(_, instance)| instance.node == self.me) {
+                    let order = PendingOrder { operation: *operation, version: Some(*version) };
+                    // Actions that the node has started on its own may invalidate the plan's assumptions.
+                    match self.probed {
+                        Some(_) => self.worker.order(InstanceKey::of(instance), order, &mut self.out),
+                        None => self.out.say(ManagerMessage::Declined(InstanceKey::of(instance))),
+                    }
+                }
+            }
+            ManagerMessage::Done { key, .. } if counts => self.coordinator.done(&key.on(from)),
+            ManagerMessage::Found { key, sight: Some(_) } if counts => self.tell_if_twice(key),
+            ManagerMessage::Wish { ticket, change } if counts => {
+                if from == self.me {
+                    self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+                }
+                self.look_again(change);
+            }
+            ManagerMessage::Leaving if counts => {
+                self.line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
+            }
+            _ => {}
+        }
+    }
+
+    /// Probes again, but only the resources that an administrator may have touched, because all services wait for a probe.
+    fn look_again(&mut self, change: &AdminChange) {
+        let catalog = &self.catalog;
+        match change {
+            AdminChange::Cleanup { resources, node } => self.worker.forget(|resource| {
+                node.is_none_or(|node| node == self.me)
+                    && resources.as_ref().is_none_or(|all| all.contains(resource))
+            }),
+            AdminChange::Freeze { service, is_frozen: false } => self.worker.forget(|resource| {
+                catalog.resource(resource).is_some_and(|at| catalog.rm.service_of(at).name == *service)
+            }),
+            _ => return,
+        }
+        self.probed = None;
+    }
+
+    fn come_in(&mut self, now: TimeAndLease, agreed: ReplicatedState, has_founded: bool) {
+        self.clock = Some((agreed.state.now_ms, now.mono));
+        (self.seat, self.probed) = (JoinState::In(Box::new(agreed)), None);
+        // Messages that were queued before the node had the state are obsolete.
+        self.out.messages.retain(|message| matches!(message, ManagerMessage::Nothing { .. }));
+        self.out.say(ManagerMessage::Hello(self.kept.clone()));
+        // A node that left cleanly is never fenced, and only the lost nodes knew whether its services are still running.
+        if let Some(lost) = self.missed.take().filter(|lost| has_founded && !lost.is_empty()) {
+            let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
+            self.out.say(ManagerMessage::Doubt(others.collect()));
+        }
+        self.worker.report(&mut self.out);
+        self.out
+            .messages
+            .extend(matches!(self.way, ShutdownState::Leaves(_)).then_some(ManagerMessage::Leaving));
+    }
+
+    fn moment(&self, now: TimeAndLease) -> ClockReadings {
+        let since = |(ms, mono): (u64, Mono)| ms.saturating_add(now.mono.since(mono).as_millis() as u64);
+        ClockReadings {
+            mono: now.mono,
+            unix_ms: now.unix_ms,
+            agreed_ms: self.clock.map_or(now.unix_ms, since),
+        }
+    }
+
+    fn begin_to_probe(&mut self) {
+        if self.probed.take().is_some() {
+            self.out.say(ManagerMessage::Probing);
+        }
+    }
+
+    /// Returns the time at which [`Manager::poll`] is due if nothing else happens.
+    pub fn deadline(&self) -> Mono {
+        self.deadline
+    }
+
+    /// Returns the actions that result from all inputs so far.
+    pub fn poll(&mut self, now: TimeAndLease) -> Vec<ManagerAction> {
+        if self.way == ShutdownState::Gone {
+            self.out = ManagerOutbox::default();
+            return Vec::new();
+        }
+        self.deadline = Mono::NEVER;
+        if let JoinState::In(agreed) = &self.seat
+            && agreed.kept.serial > self.kept.serial
+        {
+            self.kept = agreed.kept.clone();
+            self.out.acts.push(ManagerAction::Keep(self.kept.clone()));
+        }
+        self.take_ends(now);
+        let reason = self.reason_to_retreat(now);
+        let has_retreated = self.go_back(now, reason);
+        if self.way == ShutdownState::Detaches {
+            self.worker.decline(&mut self.out);
+        }
+        let frozen: &BTreeSet<String> = &self.kept.frozen;
+        let around = WorkerContext { now: now.mono, may_act: now.may_act, frozen, catalog: &self.catalog };
+        self.worker.turn(&around, &mut self.out);
+        self.deadline = self.deadline.min(self.worker.deadline);
+        self.tell_doings();
+        if reason.is_none() {
+            self.take_part(now);
+        }
+        let end = self.end(now, has_retreated);
+        let at_ms = self.moment(now).agreed_ms;
+        let is_in = matches!(self.seat, JoinState::In(_));
+        let is_heard = |message: &ManagerMessage| {
+            is_in || matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Parting { .. })
+        };
+        let said = self
+            .out
+            .messages
+            .drain(..)
+            .filter(is_heard)
+            .map(|message| ManagerAction::Say(wire::encode(at_ms, &message)));
+        self.out.acts.drain(..).chain(said).chain(end).collect()
+    }
+
+    fn take_ends(&mut self, now: TimeAndLease) {
+        for (key, order, is_success) in std::mem::take(&mut self.worker.ended) {
+            if order.version.is_none() {
+                self.retreat.ended(&key, self.me, is_success, now.mono);
+            }
+            if is_success {
+                self.tell_end(&key, order.operation);
+                self.retry_dependents(&key, order.operation);
+            }
+        }
+    }
+
+    fn reason_to_retreat(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
+        let is_alone = self.inactive.is_some_and(|until| until <= now.mono);
+        self.deadline = self.deadline.min(self.inactive.filter(|_| !is_alone).unwrap_or(Mono::NEVER));
+        if let ShutdownState::Leaves(last) = self.way {
+            let is_waiting = matches!(&self.seat, JoinState::In(agreed) if !agreed.under_way.is_empty());
+            let is_over = last + LEAVE_STALL_TIMEOUT <= now.mono;
+            let is_given_up =
+                self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
+            if self.inactive.is_some() {
+                self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
+            }
+            if is_given_up || matches!(self.seat, JoinState::Out) || is_over && !is_waiting {
+                self.way = ShutdownState::Ends;
+            } else if !is_over {
+                self.deadline = self.deadline.min(last + LEAVE_STALL_TIMEOUT);
+            }
+        }
+        match self.way {
+            _ if matches!(self.seat, JoinState::Evicted) => Some(LocalStopReason::Evicted),
+            ShutdownState::Ends => Some(LocalStopReason::Ends),
+            ShutdownState::Detaches | ShutdownState::Abandons => None,
+            _ => is_alone.then_some(LocalStopReason::NoQuorum),
+        }
+    }
+
+    /// Stops this node's services on its own if there is a reason to. Returns true once that has finished.
+    fn go_back(&mut self, now: TimeAndLease, reason: Option<LocalStopReason>) -> bool {
+        let Some(reason) = reason else {
+            self.retreat.end();
+            self.telling.is_retreating = false;
+            return false;
+        };
+        self.begin_to_probe();
+        let sides = (&self.catalog, &self.kept.frozen);
+        let is_over = self.retreat.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
+        if reason == LocalStopReason::NoQuorum
+            && !is_over
+            && !std::mem::replace(&mut self.telling.is_retreating, true)
+        {
+            self.line(Level::Warning, "#1: Quorum Dissolved: this node gives its services up".into());
+        }
+        if self.retreat.rests_until > now.mono {
+            self.deadline = self.deadline.min(self.retreat.rests_until);
+        }
+        is_over && self.worker.knows_all()
+    }
+
+    fn take_part(&mut self, now: TimeAndLease) {
+        if !self.worker.knows_all() {
+            self.begin_to_probe();
+        }
+        self.release_powered_off();
+        let at = self.moment(now);
+        let JoinState::In(agreed) = &self.seat else { return };
+        if self.probed.is_none() && self.worker.knows_all() && !self.worker.is_on_its_own() {
+            self.worker.attribute(&mut self.out);
+            let (version, cleanups) = *self.probed.insert((self.catalog.version, agreed.cleanups));
+            self.out.say(ManagerMessage::Probed { version, cleanups });
+        }
+        if self.inactive.is_none() && agreed.coordinator() == Some(self.me) {
+            self.coordinator.turn(agreed, &self.catalog, &self.signs, at, &mut self.out);
+            self.deadline = self.deadline.min(self.coordinator.deadline());
+        }
+    }
+
+    /// Returns the final actions of this group membership, if they are due.
+    fn end(&mut self, now: TimeAndLease, has_retreated: bool) -> Vec<ManagerAction> {
+        let mut acts = Vec::new();
+        if matches!(self.seat, JoinState::Evicted) && has_retreated {
+            self.seat = JoinState::Out;
+            self.out.messages.clear();
+            acts.push(ManagerAction::Release);
+        }
+        let runs_nothing = self.worker.entries().next().is_none();
+        let is_calm = self.worker.is_idle() && self.worker.knows_all();
+        let is_ready = match self.way {
+            ShutdownState::Stays | ShutdownState::Gone => false,
+            ShutdownState::Ends => has_retreated,
+            ShutdownState::Abandons => true,
+            ShutdownState::Detaches => is_calm && !matches!(self.seat, JoinState::Evicted),
+            ShutdownState::Leaves(_) => is_calm && (runs_nothing || self.is_held(now)),
+        };
+        if !is_ready {
+            return acts;
+        }
+        let detaches = !runs_nothing || self.way == ShutdownState::Detaches;
+        if let JoinState::In(agreed) = &self.seat
+            && (detaches || !agreed.kept.detached.is_empty())
+        {
+            // Wait for a node that has just joined, because it may become the only one that knows about detached nodes.
+            if let Some(until) = self
+                .signs
+                .awaited(agreed, now.mono)
+                .filter(|_| !matches!(self.way, ShutdownState::Ends | ShutdownState::Abandons))
+            {
+                self.deadline = self.deadline.min(until);
+                return acts;
+            }
+        }
+        if let JoinState::In(agreed) = &self.seat
+            && detaches
+        {
+            // This node will not learn which others detach after it, and it may be the first to return.
+            let nodes = agreed.members.iter().map(|member| member.node);
+            self.kept.detached.extend(nodes.filter(|&node| agreed.runs_something(node)));
+            self.kept.serial = self.kept.serial.saturating_add(1);
+            self.out.acts.push(ManagerAction::Keep(self.kept.clone()));
+        }
+        if !runs_nothing {
+            self.tell_what_stays();
+        }
+        self.out.say(ManagerMessage::Parting { runs_nothing });
+        (self.way, self.deadline) = (ShutdownState::Gone, Mono::NEVER);
+        acts.push(ManagerAction::Part);
+        acts
+    }
+
+    /// Whether the group knows that this node is leaving, and has nothing more for it to stop.
+    fn is_held(&self, now: TimeAndLease) -> bool {
+        let JoinState::In(agreed) = &self.seat else { return false };
+        if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.under_way.is_empty() {
+            return false;
+        }
+        let outlook = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.moment(now));
+        let is_known =
+            self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
+        is_known
+            && outlook.plan.steps.iter().all(|step| match &step.action {
+                Action::Agent(_, instance) => instance.node != self.me,
+                Action::Fence(node) | Action::Probe(node) => *node != self.me,
+                Action::Barrier => true,
+            })
+    }
+}

@@ -1,0 +1,98 @@
+//! Repairs that need no operator. Each sends the same message as the command that an operator would type, which all releases
+//! understand.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_conf::rm::{Operation, OrderKind, Rm};
+use ha_services::{Failure, Severity};
+
+use super::{JoinState, Manager};
+use crate::event::Level;
+use crate::replicated_state::Absence;
+use crate::wire::{AdminChange, InstanceKey, ManagerMessage};
+
+/// The maximum number of automatic cleanups of one resource between successful starts on this node.
+const RETRIES_MAX: u8 = 3;
+/// No command waits for this ticket.
+const NO_TICKET: u64 = 0;
+
+#[derive(Default)]
+pub(super) struct AutoRepair {
+    /// The number of automatic cleanups of each resource.
+    retries: BTreeMap<String, u8>,
+    /// Detached nodes whose release has been sent.
+    released: BTreeSet<NodeId>,
+}
+
+/// Returns the services that a chain of mandatory orders puts after `service`.
+fn dependents(rm: &Rm, service: usize) -> BTreeSet<usize> {
+    let (mut found, mut pending) = (BTreeSet::new(), vec![service]);
+    while let Some(first) = pending.pop() {
+        let orders = rm.orders.iter().filter(|order| {
+            order.kind == OrderKind::Mandatory && rm.resources[order.first.start].service == first
+        });
+        pending.extend(
+            orders.map(|order| rm.resources[order.then.start].service).filter(|&then| found.insert(then)),
+        );
+    }
+    found
+}
+
+impl Manager {
+    /// Retries the failed starts that depend on a newly promoted resource. A start often fails because the replica below it has
+    /// lost its data. Once that replica is promoted on this node again, the failure says nothing about the next start.
+    pub(super) fn retry_dependents(&mut self, key: &InstanceKey, succeeded: Operation) {
+        if succeeded == Operation::Start {
+            self.automatic.retries.remove(&key.resource);
+        }
+        let (Operation::Promote, JoinState::In(agreed), Some(promoted)) =
+            (succeeded, &self.seat, self.catalog.resource(&key.resource))
+        else {
+            return;
+        };
+        let (rm, retries) = (&self.catalog.rm, &mut self.automatic.retries);
+        retries.retain(|name, _| self.catalog.resource(name).is_some());
+        let is_retryable = |failure: &Failure| {
+            failure.operation == Operation::Start && !failure.forgiven && failure.severity != Severity::Fatal
+        };
+        let mut resources = Vec::new();
+        for service in dependents(rm, rm.resources[promoted].service) {
+            for name in rm.resources[rm.services[service].resources.clone()].iter().map(|one| &one.name) {
+                let mut failures = agreed.state.failures.get(&(name.clone(), self.me)).into_iter().flatten();
+                if failures.any(is_retryable) && retries.get(name).is_none_or(|count| *count < RETRIES_MAX) {
+                    *retries.entry(name.clone()).or_default() += 1;
+                    resources.push(name.clone());
+                }
+            }
+        }
+        if !resources.is_empty() {
+            let line = format!(
+                "Retrying the failed start of {}: {} was promoted again",
+                resources.join(", "),
+                key.resource
+            );
+            self.line(Level::Info, line);
+            let change = AdminChange::Cleanup { resources: Some(resources), node: Some(self.me) };
+            self.out.say(ManagerMessage::Wish { ticket: NO_TICKET, change });
+        }
+    }
+
+    /// Releases the detached nodes that fencing has powered off. They run nothing, so their services can be taken over.
+    pub(super) fn release_powered_off(&mut self) {
+        let JoinState::In(agreed) = &self.seat else { return };
+        let detached =
+            agreed.absent.iter().filter(|(_, absence)| matches!(absence, Absence::Detached { .. }));
+        let off: BTreeSet<NodeId> =
+            detached.map(|(node, _)| *node).filter(|node| self.signs.is_powered_off(*node)).collect();
+        let sent = std::mem::replace(&mut self.automatic.released, off.clone());
+        for &node in off.difference(&sent) {
+            let name = self.catalog.node_name(node);
+            self.line(
+                Level::Info,
+                format!("Releasing the services of detached node {name}: fencing has switched it off"),
+            );
+            self.out.say(ManagerMessage::Wish { ticket: NO_TICKET, change: AdminChange::Release(node) });
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Requests to the manager from administrators and agents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_conf::rm::Score;
+use ha_node::group::GroupMembers;
+use ha_services::{Action, NodePresence, Plan, explain, plan};
+
+use super::{JoinState, Manager, ManagerSetup, ShutdownState, TimeAndLease};
+use crate::actions::{RefusedRequest, Ticket};
+use crate::admin_requests::{RequestValidator, with};
+use crate::api::{
+    AdminRefusal, AdminRequest, ExplainReply, ExplainRequest, FailoverPhases, ManagerStatus, NodeState,
+};
+use crate::catalog::Catalog;
+use crate::coordinator::travellers;
+use crate::planner_input::{NodeCondition, PlanSnapshot, PlannerInput};
+use crate::replicated_state::ReplicatedState;
+use crate::status::StatusBuilder;
+use crate::wire::ManagerMessage;
+
+/// The maximum number of requests that callers can wait for concurrently.
+const PENDING_REQUESTS_MAX: usize = 256;
+
+impl Manager {
+    /// Creates a manager that only answers queries, for a node without services. It treats all cluster members as group members
+    /// that run nothing.
+    pub fn idle(
+        now: TimeAndLease,
+        setup: ManagerSetup,
+        signs: &BTreeMap<NodeId, NodeCondition>,
+        is_quorate: bool,
+    ) -> Manager {
+        let mut manager = Manager::new(now, setup);
+        let all =
+            signs.iter().filter(|(_, sign)| **sign == NodeCondition::Member).map(|(node, _)| *node).collect();
+        let mut agreed =
+            ReplicatedState::founded(&GroupMembers { all, ..GroupMembers::default() }, now.unix_ms);
+        let version = manager.catalog.version;
+        agreed
+            .members
+            .iter_mut()
+            .for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
+        manager.see(now, signs);
+        (manager.seat, manager.probed) = (JoinState::In(Box::new(agreed)), Some((version, 0)));
+        manager.inactive = (!is_quorate).then_some(now.mono);
+        manager
+    }
+
+    /// Returns the `config_version` in use.
+    pub fn config_version(&self) -> u64 {
+        self.catalog.version
+    }
+
+    /// Returns the services that have any resource running on this node.
+    pub fn own_services(&self) -> Vec<String> {
+        let all: BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
+        all.into_iter().cloned().collect()
+    }
+
+    fn agreed(&self) -> Result<&ReplicatedState, RefusedRequest> {
+        let no = |refusal, words: &str| Err(RefusedRequest { refusal, words: words.to_owned() });
+        match &self.seat {
+            _ if matches!(self.way, ShutdownState::Ends | ShutdownState::Gone) => {
+                no(AdminRefusal::Pending, "this node is leaving the cluster")
+            }
+            JoinState::Evicted => no(
+                AdminRefusal::NoQuorum,
+                "this node was evicted, and stops its services before it comes back",
+            ),
+            _ if self.inactive.is_some() => no(
+                AdminRefusal::NoQuorum,
+                "this node has no quorum, or waits for a fence (`plinth cluster explain`)",
+            ),
+            JoinState::In(agreed) => Ok(agreed),
+            JoinState::Out | JoinState::New(_) => {
+                no(AdminRefusal::Pending, "this node has not heard yet what runs in the cluster")
+            }
+        }
+    }
+
+    /// Whether this node or another member has just joined, so that queries will have better answers shortly.
+    pub fn is_arriving(&self) -> bool {
+        match &self.seat {
+            JoinState::Out | JoinState::New(_) => self.way == ShutdownState::Stays,
+            JoinState::In(agreed) => {
+                self.inactive.is_some() || agreed.members.iter().any(|member| !member.has_reported)
+            }
+            JoinState::Evicted => false,
+        }
+    }
+
+    fn is_settled_by(&self, agreed: &ReplicatedState, outlook: &PlanSnapshot, family: Option<usize>) -> bool {
+        let is_meant = |service| family.is_none_or(|family| self.catalog.family(service) == family);
+        self.probed.is_some()
+            && outlook.is_settled(family)
+            && !travellers(agreed, &self.catalog).any(is_meant)
+    }
+
+    /// Returns the status, with every field set except `configured_unix`.
+    pub fn status(&self, now: TimeAndLease) -> ManagerStatus {
+        let (at, catalog) = (self.moment(now), &self.catalog);
+        let known = self.agreed();
+        let alone;
+        let agreed = match known {
+            Ok(agreed) => agreed,
+            Err(_) => {
+                alone = self.alone();
+                &alone
+            }
+        };
+        let mut outlook = PlanSnapshot::of(agreed, catalog, &self.signs, at);
+        if known.is_err() {
+            outlook.plan.steps.clear();
+        }
+        let mut status = StatusBuilder { agreed, catalog, outlook: &outlook, at }.status();
+        status.quorate = self.inactive.is_none();
+        status.settled = known.is_ok() && self.is_settled_by(agreed, &outlook, None);
+        if let Err(why) = known {
+            status.coordinator = None;
+            status.problems.clear();
+            status.notices = vec![format!("{}: only what runs here is shown", why.words)];
+            for node in &mut status.nodes {
+                node.state = match node.state {
+                    _ if node.id == self.me => NodeState::Online,
+                    NodeState::Offline if !status.quorate => NodeState::Unclean,
+                    other => other,
+                };
+            }
+        }
+        status.notices.splice(0..0, self.mistake());
+        status
+    }
+
+    /// Returns the state that this node knows without the group.
+    fn alone(&self) -> ReplicatedState {
+        let mut agreed = ReplicatedState::default();
+        agreed.kept = self.kept.clone();
+        agreed.state.running = self
+            .worker
+            .runs()
+            .map(|(key, run)| (key.on(self.me), ha_services::RunningInstance { failed: None, ..run }))
+            .collect();
+        agreed
+    }
+
+    /// Submits an administrative request to the group. The caller must call [`Manager::forget`] when it stops waiting for the
+    /// result.
+    pub fn wish(&mut self, now: TimeAndLease, wish: &AdminRequest) -> Result<Ticket, RefusedRequest> {
+        let agreed = self.agreed()?;
+        let pending =
+            |words: &str| Err(RefusedRequest { refusal: AdminRefusal::Pending, words: words.to_owned() });
+        if self.wishes.len() >= PENDING_REQUESTS_MAX {
+            return pending("too many commands wait for their end");
+        }
+        if agreed.members.iter().any(|member| !member.has_reported) {
+            // That node may have the latest version of the persisted administrative settings.
+            return pending("a node has not said yet what runs on it");
+        }
+        let (change, service) =
+            RequestValidator { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }
+                .change(wish)?;
+        self.last_wish = self.last_wish.wrapping_add(1);
+        let service = service.map(|service| self.catalog.rm.services[service].name.clone());
+        self.wishes.insert(Ticket(self.last_wish), (service, false));
+        self.out.say(ManagerMessage::Wish { ticket: self.last_wish, change });
+        Ok(Ticket(self.last_wish))
+    }
+
+    /// Whether all actions that result from a request have finished, or are waiting for a fence, which may never happen.
+    pub fn is_granted(&self, now: TimeAndLease, ticket: Ticket) -> Result<bool, RefusedRequest> {
+        if self.inactive.is_some_and(|until| now.mono < until) {
+            return Ok(false);
+        }
+        let agreed = self.agreed()?;
+        let Some((service, is_heard)) = self.wishes.get(&ticket) else {
+            return Err(RefusedRequest {
+                refusal: AdminRefusal::NoQuorum,
+                words: "this node was evicted meanwhile".into(),
+            });
+        };
+        let family = service
+            .as_ref()
+            .and_then(|name| self.catalog.service(name))
+            .map(|service| self.catalog.family(service));
+        let is_busy = |instance: &ha_services::Instance| {
+            family.is_none() || self.catalog.family_of(&instance.resource) == family
+        };
+        if !is_heard || agreed.under_way.keys().any(is_busy) {
+            return Ok(false);
+        }
+        let outlook = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.moment(now));
+        let steps = || outlook.plan.steps.iter().map(|step| &step.action);
+        let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
+            && !outlook.can_go_on(&self.catalog, family);
+        Ok(is_stuck || self.is_settled_by(agreed, &outlook, family))
+    }
+
+    /// Stops tracking a request that no caller waits for any more.
+    pub fn forget(&mut self, ticket: Ticket) {
+        self.wishes.remove(&ticket);
+    }
+
+    /// Explains a service's placement.
+    pub fn explain(&self, now: TimeAndLease, about: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
+        let service = self.catalog.service_named(&about.service)?;
+        let agreed = self.agreed()?;
+        let PlannerInput { rm, mut state, .. } =
+            PlannerInput::of(agreed, &self.catalog, &self.signs, self.moment(now));
+        for name in &about.without {
+            state
+                .nodes
+                .entry(self.catalog.node_named(name)?)
+                .and_modify(|presence| *presence = NodePresence::Lost);
+        }
+        let explanation = explain(&rm, &state, service);
+        state.carry_out(&plan(&rm, &state));
+        let is_planned =
+            |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|spot| spot.node == host.name);
+        let mut start_ms = None;
+        let death = |host: &ha_conf::rm::Host| {
+            let mut after = state.clone();
+            after.lost(host.id);
+            start_ms = start_ms.max(self.took_ms(agreed, &plan(&rm, &after), service));
+            (host.name.clone(), explain(&rm, &after, service))
+        };
+        let deaths = rm.hosts.iter().filter(is_planned).map(death).collect();
+        let budget = start_ms.map(|start_ms| FailoverPhases { start_ms, ..FailoverPhases::default() });
+        Ok(ExplainReply { explanation, deaths, budget })
+    }
+
+    /// Estimates the duration of the steps for a service's constraint group from the slowest instance's last run. Returns `None`
+    /// if there are no steps.
+    fn took_ms(&self, agreed: &ReplicatedState, plan: &Plan, service: usize) -> Option<u64> {
+        let of = |step: usize| match &plan.steps[step].action {
+            Action::Agent(_, one)
+                if self.catalog.family_of(&one.resource) == Some(self.catalog.family(service)) =>
+            {
+                let notes = agreed.notes.iter().filter(|(other, _)| other.resource == one.resource);
+                Some(notes.map(|(_, note)| note.took_ms).max().unwrap_or_default())
+            }
+            _ => None,
+        };
+        plan.waves()
+            .into_iter()
+            .filter_map(|wave| wave.into_iter().filter_map(of).max())
+            .reduce(u64::saturating_add)
+    }
+
+    /// Returns the steps that another configuration and a request would cause, in waves of concurrent steps.
+    pub fn preview(
+        &self,
+        now: TimeAndLease,
+        catalog: Option<&Catalog>,
+        wish: Option<&AdminRequest>,
+    ) -> Result<Vec<Vec<String>>, RefusedRequest> {
+        let (mut agreed, catalog, at) =
+            (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
+        // Assume that probes find nothing new.
+        agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
+        if let Some(wish) = wish {
+            agreed = with(
+                &agreed,
+                &RequestValidator { agreed: &agreed, catalog, signs: &self.signs, at }.change(wish)?.0,
+            );
+        }
+        let plan = PlanSnapshot::of(&agreed, catalog, &self.signs, at).plan;
+        let texts = |wave: Vec<usize>| {
+            wave.into_iter().map(|step| plan.steps[step].action.text(&catalog.rm)).collect()
+        };
+        Ok(plan.waves().into_iter().map(texts).collect())
+    }
+
+    /// Sets the promotion score of this node's instance, if `score` is given, and returns the current score.
+    pub fn score(&mut self, resource: &str, score: Option<Score>) -> Result<Option<Score>, RefusedRequest> {
+        let own = self
+            .worker
+            .entries()
+            .find(|(key, _)| key.resource == resource)
+            .map(|(_, entry)| entry.job.service.clone());
+        let service = match own {
+            Some(service) => service,
+            None => self.catalog.rm.services[self.catalog.service_named(resource)?].name.clone(),
+        };
+        if let Some(score) = score {
+            self.worker.set_score(&service, score, &mut self.out);
+        }
+        Ok(self.worker.score(&service))
+    }
+}

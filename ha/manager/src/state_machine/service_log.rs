@@ -1,0 +1,114 @@
+//! Log messages about whole services.
+
+use std::collections::BTreeSet;
+
+use base::NodeId;
+use ha_conf::rm::{Operation, Service};
+use ha_services::StopReason;
+
+use super::{JoinState, Manager, ShutdownState};
+use crate::event::{Level, ManagerEvent};
+use crate::replicated_state::StopCause;
+use crate::wire::InstanceKey;
+
+#[derive(Default)]
+pub(super) struct ServiceLog {
+    /// The services that have been logged as stopping.
+    stopping: BTreeSet<String>,
+    pub is_retreating: bool,
+}
+
+impl Manager {
+    pub(super) fn line(&mut self, level: Level, line: String) {
+        self.out.tell(ManagerEvent::Line(level, line));
+    }
+
+    pub(super) fn mistake(&self) -> Option<String> {
+        let mistake = self.catalog.mistake.as_ref()?;
+        Some(format!(
+            "no service is started, stopped or watched, as cluster.conf has a mistake (`rg_test test`): {mistake}"
+        ))
+    }
+
+    pub(super) fn tell_mistake(&mut self) {
+        self.mistake().into_iter().for_each(|line| self.line(Level::Error, line));
+    }
+
+    /// Returns the rgmanager service that `key` belongs to, and whether `key` is its root.
+    fn tree(&self, key: &InstanceKey) -> Option<(&Service, bool)> {
+        let resource = self.catalog.resource(&key.resource)?;
+        let service = self.catalog.rm.service_of(resource);
+        service.tree.map(|_| (service, resource == service.resources.start))
+    }
+
+    pub(super) fn tell_doings(&mut self) {
+        for (key, operation) in std::mem::take(&mut self.worker.begun) {
+            let Some((service, is_root)) = self.tree(&key) else { continue };
+            let name = service.name.clone();
+            let line = match (operation, &self.seat) {
+                (Operation::Start, JoinState::In(agreed)) if is_root => {
+                    let resources = &self.catalog.rm.resources[service.resources.clone()];
+                    match agreed.pasts.get(&key.resource).and_then(|past| past.before) {
+                        Some((node, StopCause::Fenced)) => {
+                            format!(
+                                "Taking over service {name} from down member {}",
+                                self.catalog.node_name(node)
+                            )
+                        }
+                        _ if agreed.is_recovering(resources) => format!("Recovering failed service {name}"),
+                        _ => format!("Starting stopped service {name}"),
+                    }
+                }
+                (Operation::Stop, _) if self.telling.stopping.insert(name.clone()) => {
+                    format!("Stopping service {name}")
+                }
+                _ => continue,
+            };
+            self.line(Level::Info, line);
+        }
+    }
+
+    pub(super) fn tell_end(&mut self, key: &InstanceKey, operation: Operation) {
+        let Some((service, is_root)) = self.tree(key) else { return };
+        let (name, all) = (service.name.clone(), &self.catalog.rm.resources[service.resources.clone()]);
+        let is_up = || {
+            all.iter().all(|one| self.worker.is_up(&InstanceKey { resource: one.name.clone(), number: 0 }))
+        };
+        let line = match operation {
+            Operation::Start if is_up() => format!("Service {name} started"),
+            Operation::Stop if is_root => format!("Service {name} is stopped"),
+            _ => return,
+        };
+        self.telling.stopping.remove(&name);
+        self.line(Level::Info, line);
+    }
+
+    pub(super) fn tell_if_twice(&mut self, key: &InstanceKey) {
+        let JoinState::In(agreed) = &self.seat else { return };
+        let has = |node: &NodeId| {
+            agreed.state.running.get(&key.on(*node)).is_some_and(|run| run.flaw != Some(StopReason::LeftOver))
+        };
+        let nodes = agreed.members.iter().map(|member| member.node).filter(has);
+        let nodes: Vec<String> = nodes.map(|node| self.catalog.node_name(node)).collect();
+        if nodes.len() > 1 && self.catalog.is_single(&key.resource) {
+            let (resource, count, nodes) = (&key.resource, nodes.len(), nodes.join(", "));
+            let cause = "does something start it beside the cluster, at boot for instance?";
+            self.line(Level::Error, format!("{resource} is active on {count} nodes ({nodes}): {cause}"));
+        }
+    }
+
+    pub(super) fn tell_what_stays(&mut self) {
+        let services: BTreeSet<&str> =
+            self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
+        let services = services.into_iter().collect::<Vec<_>>().join(", ");
+        let node = self.catalog.node_name(self.me);
+        if self.way == ShutdownState::Detaches {
+            return self.line(Level::Info, format!("This node detaches; these go on running: {services}"));
+        }
+        let line = format!(
+            "These go on running, as something of them is unmanaged, frozen or does not stop: {services}. Start the daemon again and \
+             have them managed, or stop them by hand and say `plinth service release {node}` on another node"
+        );
+        self.line(Level::Warning, line);
+    }
+}

@@ -1,0 +1,109 @@
+//! State transfer to a node that joins the group. The coordinator sends the state as of the last membership change, and the
+//! joining node replays all events since then. If no member has a state, all start with the same empty one.
+
+use std::collections::BTreeSet;
+
+use base::NodeId;
+use ha_node::group::GroupMembers;
+
+use crate::replicated_state::ReplicatedState;
+use crate::wire::{BATCH_BYTES_MAX, ManagerMessage};
+
+/// The maximum size of the encoded state.
+const STATE_BYTES_MAX: usize = 64 << 20;
+/// The maximum number of events that are buffered until the state arrives.
+const BACKLOG_MAX: usize = 64 * 1024;
+
+enum BufferedEvent {
+    Said(NodeId, u64, ManagerMessage),
+    Harmless(NodeId),
+}
+
+pub(crate) struct StateTransfer {
+    members: GroupMembers,
+    /// The members that have reported having no state, and the latest timestamp among their reports.
+    empty_handed: (BTreeSet<NodeId>, u64),
+    pieces: Vec<u8>,
+    missed: Vec<BufferedEvent>,
+}
+
+/// Encodes the state as a series of messages.
+pub(crate) fn pieces(agreed: &ReplicatedState) -> Vec<ManagerMessage> {
+    // postcard can serialize every field.
+    let bytes = postcard::to_stdvec(agreed).unwrap_or_default();
+    let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
+    let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::Piece {
+        place: agreed.place,
+        bytes: bytes.to_vec(),
+        is_last: at + 1 == count,
+    };
+    bytes.chunks(BATCH_BYTES_MAX).enumerate().map(piece).collect()
+}
+
+impl StateTransfer {
+    /// Starts a transfer. Each membership change restarts it.
+    pub fn new(members: &GroupMembers) -> StateTransfer {
+        StateTransfer {
+            members: members.clone(),
+            empty_handed: Default::default(),
+            pieces: Vec::new(),
+            missed: Vec::new(),
+        }
+    }
+
+    /// Whether the state was newly created because no member had one.
+    pub fn has_founded(&self) -> bool {
+        self.members.all.iter().all(|node| self.empty_handed.0.contains(node))
+    }
+
+    pub fn harmless(&mut self, node: NodeId) {
+        self.missed.push(BufferedEvent::Harmless(node));
+    }
+
+    /// Handles a message, and returns the state once it is complete. After an error, the node has no state until the membership
+    /// changes.
+    pub fn hear(
+        &mut self,
+        from: NodeId,
+        at_ms: u64,
+        message: ManagerMessage,
+    ) -> Result<Option<ReplicatedState>, String> {
+        let mut agreed = match message {
+            ManagerMessage::Nothing { place } if place == self.members.place => {
+                let (who, latest_ms) = &mut self.empty_handed;
+                who.insert(from);
+                *latest_ms = at_ms.max(*latest_ms);
+                if !self.members.all.iter().all(|node| who.contains(node)) {
+                    return Ok(None);
+                }
+                ReplicatedState::founded(&self.members, *latest_ms)
+            }
+            ManagerMessage::Piece { place, bytes, is_last } if place == self.members.place => {
+                self.pieces.extend(bytes);
+                if self.pieces.len() > STATE_BYTES_MAX {
+                    return Err(format!("it has more than {STATE_BYTES_MAX} bytes"));
+                }
+                if !is_last {
+                    return Ok(None);
+                }
+                postcard::from_bytes(&self.pieces).map_err(|e| e.to_string())?
+            }
+            ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. } => return Ok(None),
+            _ if self.missed.len() >= BACKLOG_MAX => {
+                return Err("too much has happened while it was on its way".into());
+            }
+            other => {
+                self.missed.push(BufferedEvent::Said(from, at_ms, other));
+                return Ok(None);
+            }
+        };
+        for missed in std::mem::take(&mut self.missed) {
+            match missed {
+                BufferedEvent::Said(from, at_ms, message) => drop(agreed.hear(from, at_ms, &message)),
+                BufferedEvent::Harmless(node) => agreed.harmless(node),
+            }
+        }
+        agreed.inform();
+        Ok(Some(agreed))
+    }
+}

@@ -1,0 +1,269 @@
+//! Interprets the results of agents.
+
+use std::time::Duration;
+
+use base::Mono;
+use ha_conf::rm::{Operation, Role};
+
+use super::{InstanceSlot, RunningAgent, Worker, WorkerContext, found};
+use crate::actions::{ManagerOutbox, Ticket};
+use crate::agent::{AgentOutcome, OcfCode};
+use crate::event::{Level, ManagerEvent};
+use crate::persisted::LedgerEntry;
+use crate::planner_input::after;
+use crate::wire::{AgentFailure, InstanceKey, ManagerMessage};
+
+/// The number of consecutive monitor timeouts that is needed for a failure.
+const MONITOR_TIMEOUTS_MAX: u32 = 3;
+/// How long those timeouts must also have lasted.
+const MONITOR_GRACE: Duration = Duration::from_secs(60);
+/// Replaces `MONITOR_GRACE` on a host under CPU, memory or I/O pressure.
+const LOADED_MONITOR_GRACE: Duration = Duration::from_secs(300);
+
+/// Whether the agent failed before it could inspect or change the resource.
+fn is_refusal(code: OcfCode) -> bool {
+    matches!(
+        code,
+        OcfCode::InvalidParameter
+            | OcfCode::Unimplemented
+            | OcfCode::NoPermission
+            | OcfCode::NotInstalled
+            | OcfCode::NotConfigured
+    )
+}
+
+/// Returns the role in which a monitor found the instance healthy.
+fn role_of(code: OcfCode) -> Option<Role> {
+    match code {
+        OcfCode::Ok | OcfCode::Degraded => Some(Role::Started),
+        OcfCode::Promoted | OcfCode::PromotedDegraded => Some(Role::Promoted),
+        _ => None,
+    }
+}
+
+fn trouble(run: &RunningAgent, outcome: &AgentOutcome, now: Mono) -> AgentFailure {
+    AgentFailure {
+        operation: run.order.map_or(Operation::Monitor, |order| order.operation),
+        code: outcome.code,
+        reason: AgentOutcome::because(outcome.code, &outcome.reason).reason,
+        interval_ms: run.interval_ms,
+        took_ms: now.since(run.since).as_millis().try_into().unwrap_or(u64::MAX),
+    }
+}
+
+impl Worker {
+    /// Handles an agent's result.
+    pub fn answered(
+        &mut self,
+        ticket: Ticket,
+        outcome: &AgentOutcome,
+        is_strained: bool,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) {
+        let Some(key) = self.tickets.remove(&ticket) else { return };
+        let Some(run) = self.slots.get_mut(&key).and_then(|slot| slot.run.take()) else { return };
+        if let Some(score) = outcome.promotion {
+            self.set_score(&run.job.service, score, out);
+        }
+        match run.order {
+            Some(_) => self.changed(&key, &run, outcome, around, out),
+            None if run.is_void => {}
+            None if self.is_patient(&key, &run, outcome, is_strained, around, out) => {}
+            None if run.interval_ms == 0 => self.probed(&key, &run, outcome, around, out),
+            None => self.monitored(&key, &run, outcome, around, out),
+        }
+    }
+
+    fn tell(
+        &self,
+        key: &InstanceKey,
+        what: &AgentFailure,
+        expected: OcfCode,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) {
+        let AgentFailure { operation, code, reason, interval_ms, took_ms } = what.clone();
+        let (resource, node) = (key.resource.clone(), around.catalog.node_name(self.me));
+        out.tell(ManagerEvent::Result {
+            resource,
+            node,
+            operation,
+            interval_ms,
+            code,
+            expected,
+            reason,
+            took_ms,
+        });
+    }
+
+    pub(super) fn changed(
+        &mut self,
+        key: &InstanceKey,
+        run: &RunningAgent,
+        outcome: &AgentOutcome,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) {
+        let (what, digest) = (trouble(run, outcome, around.now), run.job.digest);
+        let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
+        // A mistake in a parameter is no reason to fence one node after another.
+        let never_ran =
+            slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+        let is_success = match (order.operation, outcome.code) {
+            (_, OcfCode::Ok) => true,
+            (Operation::Stop, code) => code == OcfCode::NotRunning || never_ran && is_refusal(code),
+            _ => false,
+        };
+        (slot.due, slot.late) = (Mono::ZERO, None);
+        self.is_changed = true;
+        self.ended.push((key.clone(), order, is_success));
+        if !is_success {
+            slot.trouble = Some(what.clone());
+            self.tell(key, &what, OcfCode::Ok, around, out);
+            return out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: what });
+        }
+        match (order.operation, &mut slot.entry) {
+            (Operation::Stop, _) => {
+                (slot.entry, slot.trouble) = (None, None);
+                if around.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
+                    // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
+                    slot.known = None;
+                    out.say(ManagerMessage::Probing);
+                }
+            }
+            (Operation::Demote, Some(entry)) => (entry.role, entry.is_torn) = (Role::Started, false),
+            (_, Some(entry)) => (entry.is_torn, slot.trouble) = (false, None),
+            (_, None) => {}
+        }
+        self.tell(key, &what, outcome.code, around, out);
+        out.say(ManagerMessage::Done {
+            key: key.clone(),
+            operation: order.operation,
+            digest,
+            took_ms: what.took_ms,
+        });
+    }
+
+    /// Whether a probe or monitor that timed out is retried instead of counting as a failure.
+    fn is_patient(
+        &mut self,
+        key: &InstanceKey,
+        run: &RunningAgent,
+        outcome: &AgentOutcome,
+        is_strained: bool,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) -> bool {
+        let Some(slot) = self.slots.get_mut(key) else { return false };
+        let (since, count) = slot.late.take().unwrap_or((run.since, 0));
+        if outcome.code != OcfCode::Late || slot.trouble.is_some() {
+            return false;
+        }
+        let silence = if is_strained { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
+        // Retry a probe only once, because all services wait for it.
+        let is_over = if run.interval_ms == 0 {
+            count > 0
+        } else {
+            count + 1 >= MONITOR_TIMEOUTS_MAX && around.now.since(since) >= silence
+        };
+        if count == 0 {
+            let line =
+                format!("The monitor of {} is late; that is no failure yet, it is asked again", key.resource);
+            out.tell(ManagerEvent::Line(Level::Warning, line));
+        }
+        slot.late = (!is_over).then_some((since, count.saturating_add(1)));
+        !is_over
+    }
+
+    fn probed(
+        &mut self,
+        key: &InstanceKey,
+        run: &RunningAgent,
+        outcome: &AgentOutcome,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) {
+        let serial =
+            self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
+        let Some(slot) = self.slots.get_mut(key) else { return };
+        let (what, catalog) = (trouble(run, outcome, around.now), around.catalog);
+        let never_ran =
+            slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+        let is_absent = outcome.code == OcfCode::NotRunning
+            || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
+        let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
+        slot.known = (!(is_absent && is_outdated))
+            .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
+        (slot.trouble, slot.due) = (None, Mono::ZERO);
+        if is_absent {
+            if slot.entry.take().is_some() {
+                self.is_changed = true;
+                out.say(found(key, None));
+                self.tell(key, &what, outcome.code, around, out);
+            }
+            return;
+        }
+        let well = role_of(outcome.code);
+        let new =
+            LedgerEntry { job: run.job.clone(), role: Role::Started, is_ours: false, is_torn: false, serial };
+        let is_new = slot.entry.is_none();
+        let entry = slot.entry.get_or_insert(new);
+        entry.role =
+            well.unwrap_or(if outcome.code == OcfCode::PromotedFailed { Role::Promoted } else { entry.role });
+        entry.is_torn = false;
+        slot.due = after(around.now, entry.job.interval_ms(entry.role).unwrap_or_default());
+        self.is_changed = true;
+        out.say(found(key, Some(entry)));
+        if well.is_none() {
+            fail(slot, key, &what, out);
+        }
+        if is_new || well.is_none() || !what.reason.is_empty() {
+            self.tell(
+                key,
+                &what,
+                if well.is_some() { outcome.code } else { OcfCode::NotRunning },
+                around,
+                out,
+            );
+        }
+    }
+
+    fn monitored(
+        &mut self,
+        key: &InstanceKey,
+        run: &RunningAgent,
+        outcome: &AgentOutcome,
+        around: &WorkerContext,
+        out: &mut ManagerOutbox,
+    ) {
+        let Some(slot) = self.slots.get_mut(key) else { return };
+        let Some(entry) = &mut slot.entry else { return };
+        let (what, role) = (trouble(run, outcome, around.now), role_of(outcome.code));
+        let expected = if entry.role == Role::Promoted { OcfCode::Promoted } else { OcfCode::Ok };
+        slot.due = after(around.now, run.interval_ms);
+        match (role == Some(entry.role), slot.trouble.is_some()) {
+            (true, true) => {
+                slot.trouble = None;
+                out.say(ManagerMessage::Well(key.clone()));
+                self.tell(key, &what, outcome.code, around, out);
+            }
+            (false, false) => {
+                if entry.role == Role::Started && (role.is_some() || outcome.code == OcfCode::PromotedFailed)
+                {
+                    (entry.role, self.is_changed) = (Role::Promoted, true);
+                    out.say(found(key, Some(entry)));
+                }
+                fail(slot, key, &what, out);
+                self.tell(key, &what, expected, around, out);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn fail(slot: &mut InstanceSlot, key: &InstanceKey, what: &AgentFailure, out: &mut ManagerOutbox) {
+    slot.trouble = Some(what.clone());
+    let digest = slot.entry.as_ref().map_or(0, |entry| entry.job.digest);
+    out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: what.clone() });
+}

@@ -1,0 +1,196 @@
+//! The scenario for one seed: a clean start, a period of random faults, recovery, and one crash with a failover deadline.
+
+use std::time::Duration;
+
+use base::Entropy;
+use ha_kit::services::random;
+use plinth_ha_manager::RefusedRequest;
+use plinth_ha_manager::api::{AdminRefusal, AdminRequest};
+
+use crate::agents::AGENT_MS;
+use crate::group::{DECLARED_DEAD_MS, FENCE_MS, MemberState};
+use crate::world::{SimEvent, World, ms};
+
+const FAULTS_PER_SEED: usize = 16;
+/// The timeout for settling. rgmanager agents can hang for five minutes, and several may hang in succession.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1800);
+
+impl World {
+    pub fn story(&mut self) {
+        self.come_to_rest(SETTLE_TIMEOUT);
+        self.all_are_right();
+        let changes = self.below(3) == 0;
+        self.is_storm = true;
+        for _ in 0..FAULTS_PER_SEED {
+            self.accident(changes);
+            let bound = [20, 300, 2000, 20_000][self.below(4) as usize];
+            let pause = self.below(bound);
+            self.pass(ms(pause));
+        }
+        self.calm();
+        self.all_are_right();
+        self.nothing_is_missing();
+        let victim = self.below(self.mix.nodes as u64) as usize;
+        self.crash(victim);
+        // In the worst case, each resource is demoted, stopped, started and promoted in sequence, on each node in turn.
+        let is_ordered =
+            self.rm().services.iter().any(|service| service.clone.is_some_and(|clone| clone.ordered));
+        let steps = 4 * self.rm().resources.len() * if is_ordered { self.mix.nodes } else { 1 };
+        self.come_to_rest(ms(DECLARED_DEAD_MS + FENCE_MS + 100 + steps as u64 * 2 * AGENT_MS));
+        self.all_are_right();
+        self.nothing_is_missing();
+    }
+
+    /// Ends the faults, boots all hosts, and cleans up as an administrator would.
+    fn calm(&mut self) {
+        self.is_storm = false;
+        self.note(0, "the storm is over");
+        for _ in 0..20 {
+            self.pass(Duration::from_secs(20));
+            (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), SimEvent::Boots));
+        }
+        self.come_to_rest(SETTLE_TIMEOUT);
+        let names: Vec<String> = self.rm().services.iter().map(|service| service.name.clone()).collect();
+        let mut wishes = vec![AdminRequest::Unlock, AdminRequest::Resume];
+        wishes.extend(names.iter().map(|name| AdminRequest::Unfreeze { service: name.clone() }));
+        wishes.push(AdminRequest::Cleanup { resource: None, node: None });
+        wishes.extend(names.into_iter().map(|service| AdminRequest::Enable { service, node: None }));
+        // The cleanup detects failures that went unnoticed, which may get a node fenced.
+        for wish in wishes.iter().chain([&AdminRequest::Cleanup { resource: None, node: None }]) {
+            let told = self.grant(0, wish);
+            assert!(
+                told.as_ref().err().is_none_or(|no| no.refusal == AdminRefusal::Running),
+                "I14: {wish:?}: {told:?}"
+            );
+            self.all_come_back();
+            self.come_to_rest(SETTLE_TIMEOUT);
+            // A power switch may act after the request has been answered.
+            while self.all_come_back() {
+                self.come_to_rest(SETTLE_TIMEOUT);
+            }
+        }
+    }
+
+    /// Boots all hosts and waits until they have joined. Returns whether any was absent.
+    fn all_come_back(&mut self) -> bool {
+        let began = self.time.now();
+        while self.machines.iter().any(|machine| machine.standing != MemberState::In) {
+            self.pass(Duration::from_secs(2));
+            (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), SimEvent::Boots));
+            assert!(
+                self.time.now() < base::Mono::ZERO + 10 * SETTLE_TIMEOUT,
+                "I14: a node does not come back"
+            );
+        }
+        self.time.now() > began
+    }
+
+    pub fn wish(
+        &mut self,
+        node: usize,
+        wish: &AdminRequest,
+    ) -> Option<Result<plinth_ha_manager::Ticket, RefusedRequest>> {
+        let now = self.now(node);
+        let told = self.manager(node)?.wish(now, wish);
+        self.note(node, format_args!("{wish:?}: {told:?}"));
+        self.turn(node);
+        Some(told)
+    }
+
+    /// Submits a request, and waits until it completes or the node's manager stops.
+    pub fn grant(&mut self, node: usize, wish: &AdminRequest) -> Result<(), RefusedRequest> {
+        let (ticket, until) = (self.wish(node, wish).unwrap()?, self.time.now() + SETTLE_TIMEOUT);
+        loop {
+            self.pass(ms(100));
+            let now = self.now(node);
+            if self.manager(node).is_none_or(|manager| manager.is_granted(now, ticket) != Ok(false)) {
+                return Ok(());
+            }
+            assert!(now.mono < until, "I14: {wish:?} has no end");
+        }
+    }
+
+    pub fn crash(&mut self, node: usize) {
+        self.note(node, "crashes");
+        self.power_off(node);
+        self.silence(node);
+    }
+
+    pub fn kill(&mut self, node: usize) {
+        self.note(node, "kill -9");
+        self.end_daemon(node);
+        self.silence(node);
+    }
+
+    pub fn leave(&mut self, node: usize, detach: bool) {
+        self.note(node, if detach { "detaches" } else { "is to end" });
+        let now = self.now(node);
+        self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_ending = true);
+        self.manager(node).into_iter().for_each(|manager| manager.leave(now, detach));
+        self.turn(node);
+    }
+
+    fn accident(&mut self, changes: bool) {
+        let (node, sort) = (self.below(self.mix.nodes as u64) as usize, self.below(16));
+        if self.machines[node].daemon.is_none() || self.machines[node].cut.is_some() {
+            return;
+        }
+        match sort {
+            0 => self.crash(node),
+            1 | 2 => {
+                self.kill(node);
+                self.soon(node, (1, 1500), SimEvent::Boots);
+            }
+            3..=5 => {
+                self.note(node, if sort == 3 { "is paused" } else { "is cut off" });
+                self.silence(node);
+                self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_paused = sort == 3);
+                let bound = [600, 2000, 20_000][self.below(3) as usize];
+                self.soon(node, (1, bound), SimEvent::Heals);
+            }
+            6 | 7 => self.leave(node, sort == 7),
+            8 if changes => {
+                self.note(node, "another configuration");
+                let text = random(self.random.next_u64(), self.mix);
+                self.configure(&text);
+            }
+            8..=10 => {
+                let which = self.below(self.machines[node].real.len().max(1) as u64) as usize;
+                if let Some((name, real)) = self.machines[node].real.iter_mut().nth(which) {
+                    real.is_broken = true;
+                    let line = format!("{name:?} breaks");
+                    self.note(node, line);
+                }
+            }
+            _ => {
+                let wish = self.any_wish();
+                self.wish(node, &wish);
+            }
+        }
+    }
+
+    fn any_wish(&mut self) -> AdminRequest {
+        let which = self.below(self.rm().services.len() as u64) as usize;
+        let service = self.rm().services[which].name.clone();
+        let node = (self.below(2) == 0).then(|| format!("n{}", 1 + self.below(self.mix.nodes as u64)));
+        match self.below(12) {
+            0 => AdminRequest::Disable { service },
+            1 => AdminRequest::Stop { service },
+            2 | 3 => AdminRequest::Enable { service, node },
+            4 => AdminRequest::Restart { resource: service },
+            5 => AdminRequest::Freeze { service },
+            6 => AdminRequest::Unfreeze { service },
+            7 => AdminRequest::Cleanup { resource: Some(service), node },
+            8 if node.is_some() => AdminRequest::Lock,
+            8 => AdminRequest::Unlock,
+            9 if self.below(4) == 0 => {
+                if node.is_some() {
+                    AdminRequest::Resume
+                } else {
+                    AdminRequest::Halt
+                }
+            }
+            _ => AdminRequest::Move { service, node },
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Splits the nodes into fully connected partitions. All nodes that have the same connectivity data compute the same result.
+
+/// A set of nodes as a bitmask.
+pub type NodeMask = u16;
+
+/// Splits the nodes `0..reach.len()` (at most 16) into partitions. `reach[n]` is the set that node n reaches, and only
+/// bidirectional links count. The first partition is the best by weight, then by the number of its nodes in `before`, then by
+/// having the lowest nodes. Each further one is the best among the remaining nodes.
+pub fn split(reach: &[NodeMask], weight: &[u32], before: NodeMask) -> Vec<NodeMask> {
+    let n = reach.len().min(16);
+    let both = |a: usize, b: usize| a != b && reach[a] & 1 << b != 0 && reach[b] & 1 << a != 0;
+    let peers = |a| (0..n).filter(|&b| both(a, b)).fold(0, |set: NodeMask, b| set | 1 << b);
+    let mutual: Vec<NodeMask> = (0..n).map(peers).collect();
+    let mut rest: NodeMask = (0..n).fold(0, |set, b| set | 1 << b);
+    let mut parts = Vec::new();
+    while rest != 0 {
+        let part = best(&mutual, weight, before, rest);
+        parts.push(part);
+        rest &= !part;
+    }
+    parts
+}
+
+/// Finds the best fully connected set within `rest`. Disconnected components are handled separately, and a node that reaches all
+/// others is always included, so the exhaustive search is needed only for tangled link failures.
+fn best(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+    if rest == 0 {
+        return 0;
+    }
+    let connected = connected(mutual, rest);
+    if connected != rest {
+        let one = best(mutual, weight, before, connected);
+        let other = best(mutual, weight, before, rest & !connected);
+        return if is_better(weight, before, other, one) { other } else { one };
+    }
+    let reaches_all = |n: &usize| rest & 1 << n != 0 && rest & !(1 << n) & !mutual[*n] == 0;
+    let sure = (0..mutual.len()).filter(reaches_all).fold(0, |set: NodeMask, n| set | 1 << n);
+    if sure != 0 {
+        return sure | best(mutual, weight, before, rest & !sure);
+    }
+    best_of_all(mutual, weight, before, rest)
+}
+
+/// Returns the connected component of the lowest node in `rest`.
+fn connected(mutual: &[NodeMask], rest: NodeMask) -> NodeMask {
+    let mut found: NodeMask = rest & rest.wrapping_neg();
+    loop {
+        let near =
+            (0..mutual.len()).filter(|n| found & 1 << n != 0).fold(found, |set, n| set | mutual[n]) & rest;
+        if near == found {
+            return found;
+        }
+        found = near;
+    }
+}
+
+/// Compares sets by votes, then by size, then by the number of nodes that were together before. A tie goes to the set with the
+/// lowest nodes, which is the one that has the lowest bit in which they differ.
+fn is_better(weight: &[u32], before: NodeMask, a: NodeMask, b: NodeMask) -> bool {
+    let score = |set: NodeMask| {
+        let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| own(weight, n)).sum::<u64>();
+        (votes, (set & before).count_ones())
+    };
+    let differs = a ^ b;
+    let lower = differs != 0 && a & 1 << differs.trailing_zeros() != 0;
+    score(a) > score(b) || score(a) == score(b) && lower
+}
+
+fn own(weight: &[u32], n: usize) -> u64 {
+    u64::from(weight.get(n).copied().unwrap_or(0)) * 64 + 1
+}
+
+/// Tries all maximal cliques.
+fn best_of_all(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+    let mut found = 0;
+    grow(mutual, (0, rest, 0), &mut |set| {
+        if is_better(weight, before, set, found) {
+            found = set;
+        }
+    });
+    found
+}
+
+/// Enumerates maximal cliques (Bron and Kerbosch, CACM 16, 1973) by extending `set` with nodes from `open`, each of which reaches
+/// all of `set`. Sets that contain nodes of `done` have already been tried.
+fn grow(
+    mutual: &[NodeMask],
+    (set, mut open, mut done): (NodeMask, NodeMask, NodeMask),
+    whole: &mut impl FnMut(NodeMask),
+) {
+    if open | done == 0 {
+        whole(set);
+        return;
+    }
+    // Every maximal clique contains the pivot node or a node that the pivot does not reach.
+    let near = |n: &usize| (mutual[*n] & open).count_ones();
+    let middle = (0..mutual.len()).filter(|n| (open | done) & 1 << n != 0).max_by_key(near);
+    let skipped = middle.map_or(0, |n| mutual[n]);
+    for n in (0..mutual.len()).filter(|n| open & !skipped & 1 << n != 0).collect::<Vec<_>>() {
+        grow(mutual, (set | 1 << n, open & mutual[n], done & mutual[n]), whole);
+        open &= !(1 << n);
+        done |= 1 << n;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mesh(n: usize, cut: &[(usize, usize)]) -> Vec<NodeMask> {
+        let all = (0..n).fold(0, |s, b| s | 1 << b);
+        let mut reach: Vec<NodeMask> = (0..n).map(|a| all & !(1 << a)).collect();
+        for &(from, to) in cut {
+            reach[from] &= !(1 << to);
+        }
+        reach
+    }
+
+    #[test]
+    fn whole_halves_and_loners() {
+        let one = |reach: &[NodeMask]| split(reach, &vec![1; reach.len()], 0);
+        assert_eq!(one(&mesh(5, &[])), [0b11111]);
+        assert_eq!(one(&mesh(3, &[(0, 1), (0, 2)])), [0b110, 0b001], "deaf in one direction is not there");
+        assert_eq!(one(&mesh(3, &[(0, 2)])), [0b011, 0b100], "the middle one stays with the lower");
+        let halves: Vec<_> = [0, 1].iter().flat_map(|&a| [2, 3, 4].map(|b| (a, b))).collect();
+        assert_eq!(one(&mesh(5, &halves)), [0b11100, 0b00011]);
+        assert_eq!(one(&mesh(16, &[])), [0xffff]);
+        assert_eq!(one(&[]), Vec::<NodeMask>::new());
+    }
+
+    #[test]
+    fn votes_and_the_present_view_decide() {
+        assert_eq!(split(&mesh(3, &[(0, 2)]), &[1, 1, 3], 0), [0b110, 0b001]);
+        assert_eq!(split(&mesh(3, &[(0, 2)]), &[1, 1, 1], 0b110), [0b110, 0b001]);
+    }
+
+    /// Tries all sets. Whether a set is fully connected follows from the set without its lowest node, which is visited earlier.
+    fn all_tried(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+        // Indexed by set: 0 if it is not fully connected, or else its weight plus one.
+        let mut heavy = vec![0u64; usize::from(rest) + 1];
+        heavy[0] = 1;
+        let mut found = (0, (0, 0));
+        for set in 1..=rest {
+            let lowest = set.trailing_zeros() as usize;
+            let others = set & (set - 1);
+            let rest_of_it = heavy[usize::from(others)];
+            if set & !rest != 0 || rest_of_it == 0 || others & !mutual[lowest] != 0 {
+                continue;
+            }
+            heavy[usize::from(set)] = rest_of_it + own(weight, lowest);
+            let score = (heavy[usize::from(set)], (set & before).count_ones());
+            let differs: NodeMask = set ^ found.0;
+            let lower = differs != 0 && set & 1 << differs.trailing_zeros() != 0;
+            if score > found.1 || score == found.1 && lower {
+                found = (set, score);
+            }
+        }
+        found.0
+    }
+
+    #[test]
+    fn the_short_way_finds_what_all_sets_tried_would() {
+        let mut random = base::random::SeededRandom::new(3);
+        let mut next = |below: u64| base::Entropy::below(&mut random, below);
+        for _ in 0..2000 {
+            let n = 1 + next(8) as usize;
+            let cuts = next(n as u64 * 2);
+            let mut mutual = mesh(n, &[]);
+            for _ in 0..cuts {
+                let (a, b) = (next(n as u64) as usize, next(n as u64) as usize);
+                mutual[a] &= !(1 << b);
+                mutual[b] &= !(1 << a);
+            }
+            let weight: Vec<u32> = (0..n).map(|_| next(3) as u32).collect();
+            let (before, all) = (next(256) as NodeMask, ((1u32 << n) - 1) as NodeMask);
+            let (short, long) =
+                (best(&mutual, &weight, before, all), all_tried(&mutual, &weight, before, all));
+            assert_eq!(short, long, "{mutual:?} {weight:?} {before:b}");
+        }
+    }
+}

@@ -1,0 +1,547 @@
+//! The membership state machine: its inputs, the log within a view, and groups. View changes are in [`crate::view_change`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use base::{Incarnation, Mono, NodeId, ViewId};
+use bytes::Bytes;
+
+use crate::log::PrimaryView;
+use crate::view_change::{ATTEMPTS_MAX, ViewChangePhase};
+use crate::wire::{
+    AcceptedView, EntryBody, Groups, LogEntry, MemberIncarnation, MembershipMessage, StatusRow, decode_views,
+    encode_views,
+};
+use crate::{
+    BROADCAST_BYTES_MAX, BroadcastError, Cx, GROUP_BYTES_MAX, Member, MembershipConfig, MembershipOutput,
+    PENDING_MAX, PersistedMembership, View,
+};
+
+/// One node's membership state machine. The crate documentation lists its invariants.
+pub struct Membership {
+    pub(crate) config: MembershipConfig,
+    pub(crate) started: Mono,
+    pub(crate) links: BTreeMap<NodeId, Incarnation>,
+    pub(crate) rows: BTreeMap<NodeId, StatusRow>,
+    /// This node's partition, cached until a row changes.
+    pub(crate) part: Option<Vec<MemberIncarnation>>,
+    /// The peers that failed to take part in a round, each with the time until which it counts as unreachable.
+    pub(crate) deaf: BTreeMap<NodeId, Mono>,
+    /// Since when this node has been in contact with a quorate view that it is not part of.
+    pub(crate) meets: Option<Mono>,
+    pub(crate) view: Option<View>,
+    /// Each member's `wish` counter at the time when the view was judged.
+    pub(crate) wishes: BTreeMap<NodeId, u64>,
+    /// Whether the view must be replaced even if its members are unchanged, because one of its links broke or a round froze it.
+    pub(crate) broken: bool,
+    /// Whether a link within the view was lost and has been re-established.
+    pub(crate) regained: bool,
+    pub(crate) interrupted: bool,
+    pub(crate) phase: ViewChangePhase,
+    pub(crate) promised: ViewId,
+    pub(crate) failures: u32,
+    pub(crate) primary: Option<PrimaryView>,
+    pub(crate) attempts: Vec<AcceptedView>,
+    /// The quorate views that this node has seen but holds no state of.
+    pub(crate) past: Vec<AcceptedView>,
+    /// The writes to stable storage in flight, with their start times.
+    pub(crate) persists: VecDeque<(u64, ViewId, Mono)>,
+    /// Whether those writes have taken too long. This node takes part in nothing until they finish.
+    pub(crate) stuck: bool,
+    pub(crate) persist_number: u64,
+    /// Whether this node continued alone after the others were fenced, and has not met any of them since.
+    pub(crate) unsure: bool,
+    /// Whether this node must first form a view later than the others' before it merges with them.
+    pub(crate) renews: bool,
+    /// This node's undelivered entries, oldest first.
+    pub(crate) pending: VecDeque<(u64, EntryBody)>,
+    next_local: u64,
+    joined: BTreeSet<String>,
+    pub(crate) groups: Groups,
+    /// Whether `groups` matches the other members' groups. A new member that has not received them yet has delivered nothing.
+    pub(crate) informed: bool,
+    pub(crate) outputs: VecDeque<MembershipOutput>,
+}
+
+impl Membership {
+    /// Creates the state machine for a node that has just started and has no view.
+    pub fn new(cx: &mut Cx<'_>, config: MembershipConfig) -> Self {
+        let row = StatusRow {
+            node: config.me,
+            incarnation: config.incarnation,
+            version: 1,
+            reaches: Vec::new(),
+            holds: None,
+            settled: false,
+            leaves: false,
+            waits: false,
+            wish: 0,
+            forfeits: None,
+            weight: config.weight,
+        };
+        let promised = ViewId { epoch: config.stored.epoch, proposer: u32::MAX };
+        let mut this = Membership {
+            started: cx.now,
+            links: BTreeMap::new(),
+            rows: BTreeMap::from([(config.me, row)]),
+            part: None,
+            deaf: BTreeMap::new(),
+            meets: None,
+            view: None,
+            wishes: BTreeMap::new(),
+            broken: false,
+            regained: false,
+            interrupted: true,
+            phase: ViewChangePhase::Operational,
+            promised,
+            failures: 0,
+            primary: None,
+            attempts: Vec::new(),
+            past: decode_views(&config.stored.views),
+            persists: VecDeque::new(),
+            stuck: false,
+            persist_number: 0,
+            unsure: false,
+            renews: false,
+            pending: VecDeque::new(),
+            next_local: 1,
+            joined: BTreeSet::new(),
+            groups: Groups::new(),
+            informed: false,
+            outputs: VecDeque::new(),
+            config,
+        };
+        this.consider(cx);
+        this
+    }
+
+    /// Reports a link to this incarnation of `peer`.
+    pub fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId, incarnation: Incarnation) {
+        self.links.insert(peer, incarnation);
+        let member = self.view.as_ref().and_then(|v| v.member(peer));
+        self.regained |= member.is_some_and(|m| m.incarnation == incarnation);
+        // A missing reply may have been lost with the previous link, and the peer responds now.
+        self.deaf.remove(&peer);
+        let rows = self.rows.values().cloned().collect();
+        self.send(peer, &MembershipMessage::Rows(rows));
+        self.say_row();
+        self.consider(cx);
+    }
+
+    /// Reports that the link to `peer` has ended.
+    pub fn peer_down(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+        if self.links.remove(&peer).is_none() {
+            return;
+        }
+        if self.view.as_ref().is_some_and(|v| v.member(peer).is_some()) {
+            // Messages in flight may be lost, so a new link to the same node does not repair the view. Also tell the nodes that
+            // have lost no link, because the lowest node proposes the next view.
+            self.broken = true;
+            self.interrupt();
+            self.change_row(|row| row.wish += 1);
+        }
+        if self.needs(peer) {
+            // The round could only time out.
+            self.give_up(cx);
+        }
+        self.say_row();
+        self.consider(cx);
+    }
+
+    /// Handles a message from `peer`'s link. Its content may be arbitrary.
+    pub fn handle_message(&mut self, cx: &mut Cx<'_>, peer: NodeId, bytes: &[u8]) {
+        let (true, Some(wire)) = (self.links.contains_key(&peer), MembershipMessage::decode(bytes)) else {
+            return;
+        };
+        match wire {
+            MembershipMessage::Rows(rows) => {
+                self.take_rows(peer, rows);
+                if self.is_stranded() {
+                    self.give_up(cx);
+                }
+            }
+            MembershipMessage::Propose { ballot, members } => self.proposed(cx, peer, ballot, &members),
+            MembershipMessage::Refuse { ballot, promised } => self.refused(cx, peer, ballot, promised),
+            MembershipMessage::Promise { ballot, promise } => self.promised_by(cx, peer, ballot, promise),
+            MembershipMessage::Install(install) => self.offered(cx, peer, install),
+            MembershipMessage::Accepted { ballot } => self.accepted_by(cx, peer, ballot),
+            MembershipMessage::Commit { ballot } => self.committed(cx, ballot),
+            MembershipMessage::Data { view, entry } => self.in_view(cx, view, |m| m.number(peer, entry)),
+            MembershipMessage::Ordered { view, index, entry, stable } => {
+                self.in_view(cx, view, |m| m.ordered(peer, index, entry, stable));
+            }
+            MembershipMessage::Have { view, have } => self.in_view(cx, view, |m| {
+                if let Some(primary) = m.primary.as_mut().filter(|p| p.sequencer == m.config.me) {
+                    primary.acknowledge(peer, have);
+                }
+            }),
+            MembershipMessage::Stable { view, stable } => self.in_view(cx, view, |m| {
+                if let Some(primary) = m.primary.as_mut().filter(|p| p.sequencer == peer) {
+                    primary.stable = stable.min(primary.have()).max(primary.stable);
+                }
+            }),
+        }
+        self.deliver();
+        self.consider(cx);
+    }
+
+    /// Runs `then` if `view` is current and not frozen. A message from a view that this node has accepted proves that some node
+    /// has installed it, and so that all members have accepted it.
+    fn in_view(&mut self, cx: &mut Cx<'_>, view: ViewId, then: impl FnOnce(&mut Self)) {
+        self.committed(cx, view);
+        if self.flows() && self.primary.as_ref().is_some_and(|p| p.view == view) {
+            then(self);
+        }
+    }
+
+    /// Whether messages flow: the view is quorate, this node takes part in it, and no view change is in progress.
+    fn flows(&self) -> bool {
+        let present = self.view.as_ref().filter(|v| v.quorate).map(|v| v.id);
+        let active = present.is_some() && self.primary.as_ref().map(|p| p.view) == present;
+        active
+            && !self.broken
+            && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
+    }
+
+    /// On the sequencer: assigns an entry its position in the log.
+    fn number(&mut self, from: NodeId, entry: LogEntry) {
+        let me = self.config.me;
+        let Some(primary) = self.primary.as_mut().filter(|p| p.sequencer == me) else { return };
+        if entry.from != from || !primary.members.iter().any(|m| m.0 == from) {
+            return;
+        }
+        let early = match &mut primary.early {
+            Some(early) if !matches!(entry.body, EntryBody::Groups(_)) => {
+                early.push(entry);
+                return;
+            }
+            early => early.take(),
+        };
+        let index = primary.have() + 1;
+        primary.push(index, entry.clone());
+        let (view, stable) = (primary.view, primary.stable);
+        let others: Vec<NodeId> = primary.members.iter().map(|m| m.0).filter(|&m| m != me).collect();
+        let bytes = Bytes::from(MembershipMessage::Ordered { view, index, entry, stable }.encode());
+        for to in others {
+            self.outputs.push_back(MembershipOutput::Send { to, bytes: bytes.clone() });
+        }
+        if let Some(primary) = &mut self.primary {
+            primary.acknowledge(me, index);
+        }
+        early.into_iter().flatten().for_each(|entry| self.number(entry.from, entry));
+    }
+
+    fn ordered(&mut self, from: NodeId, index: u64, entry: LogEntry, stable: u64) {
+        let Some(primary) = self.primary.as_mut().filter(|p| p.sequencer == from) else { return };
+        if primary.push(index, entry) {
+            primary.stable = stable.min(index).max(primary.stable);
+            primary.owes = true;
+        }
+    }
+
+    /// Delivers the entries that all members have.
+    pub(crate) fn deliver(&mut self) {
+        while let Some(entry) = self.primary.as_mut().and_then(PrimaryView::deliver) {
+            if entry.from == self.config.me && self.pending.front().is_some_and(|p| p.0 == entry.local) {
+                self.pending.pop_front();
+            }
+            self.apply(entry);
+        }
+    }
+
+    pub(crate) fn apply(&mut self, entry: LogEntry) {
+        match entry.body {
+            EntryBody::Message { group, bytes } => {
+                if self.groups.get(&group).is_some_and(|g| g.contains(&self.config.me)) {
+                    let place = self.place();
+                    self.outputs.push_back(MembershipOutput::Deliver {
+                        group,
+                        from: entry.from,
+                        bytes,
+                        place,
+                    });
+                }
+            }
+            EntryBody::Join(group) => {
+                let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
+                if was && entry.from != self.config.me {
+                    // That was the node's previous incarnation, which ended in a view that no current member installed.
+                    self.tell_group(&group, Vec::new(), vec![entry.from]);
+                }
+                self.groups.entry(group.clone()).or_default().insert(entry.from);
+                self.tell_group(&group, vec![entry.from], Vec::new());
+            }
+            EntryBody::Leave(group) => {
+                let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
+                if was {
+                    self.tell_group(&group, Vec::new(), vec![entry.from]);
+                }
+            }
+            EntryBody::Groups(groups) => {
+                if !std::mem::replace(&mut self.informed, true) {
+                    self.groups = groups;
+                }
+            }
+        }
+    }
+
+    /// Returns the position of the last delivered entry.
+    pub(crate) fn place(&self) -> u64 {
+        self.primary.as_ref().map_or(0, |p| p.delivered)
+    }
+
+    /// Removes nodes from all groups.
+    pub(crate) fn drop_from_groups(&mut self, gone: &BTreeSet<NodeId>) {
+        let names: Vec<String> = self.groups.keys().cloned().collect();
+        for name in names {
+            let Some(group) = self.groups.get_mut(&name) else { continue };
+            let left: Vec<NodeId> = group.intersection(gone).copied().collect();
+            group.retain(|n| !gone.contains(n));
+            if !left.is_empty() {
+                self.tell_group(&name, Vec::new(), left);
+            }
+        }
+    }
+
+    fn tell_group(&mut self, group: &str, joined: Vec<NodeId>, left: Vec<NodeId>) {
+        let members: Vec<NodeId> = self.groups.get(group).into_iter().flatten().copied().collect();
+        if members.is_empty() {
+            self.groups.remove(group);
+        }
+        let me = self.config.me;
+        if members.contains(&me) || left.contains(&me) {
+            let (group, place) = (group.to_owned(), self.place());
+            self.outputs.push_back(MembershipOutput::Group { group, members, joined, left, place });
+        }
+    }
+
+    /// Joins a named group. [`MembershipOutput::Group`] follows. Group membership survives view changes but not restarts.
+    pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) {
+        if group.len() <= GROUP_BYTES_MAX && self.joined.insert(group.to_owned()) {
+            self.offer(EntryBody::Join(group.to_owned()));
+            self.consider(cx);
+        }
+    }
+
+    /// Leaves a group.
+    pub fn leave(&mut self, cx: &mut Cx<'_>, group: &str) {
+        if self.joined.remove(group) {
+            self.offer(EntryBody::Leave(group.to_owned()));
+            self.consider(cx);
+        }
+    }
+
+    /// Returns the groups that this node has joined.
+    pub fn joined(&self) -> impl Iterator<Item = &str> {
+        self.joined.iter().map(String::as_str)
+    }
+
+    /// Sends a message to all members of the group, including this node, in total order. The message waits for a quorate view,
+    /// survives view changes, and is delivered once.
+    pub fn broadcast(&mut self, cx: &mut Cx<'_>, group: &str, bytes: Vec<u8>) -> Result<(), BroadcastError> {
+        if !self.joined.contains(group) {
+            return Err(BroadcastError::NotJoined);
+        }
+        if bytes.len() > BROADCAST_BYTES_MAX {
+            return Err(BroadcastError::TooLong(bytes.len()));
+        }
+        if self.pending.len() >= PENDING_MAX {
+            return Err(BroadcastError::Full);
+        }
+        self.offer(EntryBody::Message { group: group.to_owned(), bytes });
+        self.consider(cx);
+        Ok(())
+    }
+
+    fn offer(&mut self, body: EntryBody) {
+        let local = self.next_local;
+        self.next_local += 1;
+        self.pending.push_back((local, body.clone()));
+        if self.flows() {
+            self.submit(local, body);
+            self.deliver();
+        }
+    }
+
+    /// Submits one of this node's entries to the sequencer.
+    pub(crate) fn submit(&mut self, local: u64, body: EntryBody) {
+        let me = self.config.me;
+        let Some((view, to)) = self.primary.as_ref().map(|p| (p.view, p.sequencer)) else { return };
+        let entry = LogEntry { from: me, local, body };
+        if to == me {
+            self.number(me, entry);
+        } else {
+            self.send(to, &MembershipMessage::Data { view, entry });
+        }
+    }
+
+    /// Requests that quorum be judged again, because the votes of a node or device have changed.
+    pub fn reconsider(&mut self, cx: &mut Cx<'_>) {
+        self.change_row(|row| row.wish += 1);
+        self.consider(cx);
+    }
+
+    /// Reports that this node has lost the basis for the quorum of the current view, or of the view being agreed on. The view
+    /// stops immediately on this node and on each node that learns of this, and quorum is judged again.
+    pub fn forfeit(&mut self, cx: &mut Cx<'_>) {
+        if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
+            self.give_up(cx);
+        }
+        self.broken = true;
+        self.interrupt();
+        let last = self.promised;
+        self.change_row(|row| (row.forfeits, row.wish) = (Some(last), row.wish + 1));
+        self.consider(cx);
+    }
+
+    /// Ends the current view if one of its members has forfeited it ([`Membership::forfeit`]).
+    pub(crate) fn heed(&mut self) {
+        let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return };
+        let row = |m: &Member| self.rows.get(&m.id).filter(|r| r.incarnation == m.incarnation);
+        if view.members.iter().filter_map(row).any(|r| r.forfeits >= Some(view.id)) {
+            self.broken = true;
+            self.interrupt();
+        }
+    }
+
+    /// Adopts the state that a quorum device, which is a voter but not a node, has stored. From now on, this node speaks for the
+    /// device.
+    pub fn recall(&mut self, stored: &PersistedMembership) {
+        if stored.epoch > self.promised.epoch && stored.is_whole() {
+            self.promised = ViewId { epoch: stored.epoch, proposer: u32::MAX };
+        }
+        let (own, seen) = ((self.config.me, self.config.incarnation), self.seen());
+        // A view that lists this incarnation, but that it never accepted, was never installed.
+        let news = |a: &AcceptedView| !a.members.contains(&own) && !seen.iter().any(|s| s.view == a.view);
+        self.past.extend(decode_views(&stored.views).into_iter().filter(news));
+        self.past.drain(..self.past.len().saturating_sub(ATTEMPTS_MAX));
+    }
+
+    /// Reports that this node has discarded all state from quorate views: its services are stopped, its locks are gone and its
+    /// storage is closed. It rejoins as [`crate::MemberStanding::Fresh`].
+    pub fn reset(&mut self, cx: &mut Cx<'_>) {
+        if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
+            // The promise in this round describes state that no longer exists.
+            self.give_up(cx);
+        }
+        self.past = self.seen();
+        self.primary = None;
+        self.attempts.clear();
+        self.groups.clear();
+        self.pending.clear();
+        for group in std::mem::take(&mut self.joined) {
+            self.join(cx, &group);
+        }
+        self.change_row(|row| row.holds = None);
+        self.consider(cx);
+    }
+
+    /// Leaves the cluster cleanly, so that the others immediately install a view without this node. This incarnation cannot
+    /// rejoin.
+    pub fn shut_down(&mut self, cx: &mut Cx<'_>) {
+        self.interrupt();
+        self.change_row(|row| row.leaves = true);
+        self.consider(cx);
+    }
+
+    /// Returns the next action for the node to perform.
+    pub fn poll_output(&mut self) -> Option<MembershipOutput> {
+        if self.outputs.is_empty() {
+            self.pay();
+        }
+        self.outputs.pop_front()
+    }
+
+    /// Sends one acknowledgement for each batch of entries: the end of the log to the sequencer or, from the sequencer, the
+    /// stable position to the members.
+    fn pay(&mut self) {
+        let (me, flows) = (self.config.me, self.flows());
+        let Some(primary) = self.primary.as_mut().filter(|p| p.owes && flows) else { return };
+        primary.owes = false;
+        let view = primary.view;
+        if primary.sequencer == me {
+            let stable = primary.stable;
+            let others: Vec<NodeId> = primary.members.iter().map(|m| m.0).filter(|&m| m != me).collect();
+            for to in others {
+                self.send(to, &MembershipMessage::Stable { view, stable });
+            }
+        } else {
+            let (to, have) = (primary.sequencer, primary.have());
+            self.send(to, &MembershipMessage::Have { view, have });
+        }
+    }
+
+    /// Returns the current view.
+    pub fn view(&self) -> Option<&View> {
+        self.view.as_ref()
+    }
+
+    /// Returns the number of this node's undelivered entries.
+    pub fn waiting(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Whether messages are currently flowing.
+    pub fn is_operational(&self) -> bool {
+        !self.interrupted && self.flows()
+    }
+
+    /// Whether other nodes report a later quorate view than this node's.
+    pub fn is_behind(&self) -> bool {
+        self.rows.values().filter_map(|r| r.holds).max() > self.view.as_ref().map(|v| v.id)
+    }
+
+    /// Whether stable storage hangs. This node takes part in nothing until it responds.
+    pub fn is_stuck(&self) -> bool {
+        self.stuck
+    }
+
+    /// Returns the members of a group that this node is in.
+    pub fn group(&self, name: &str) -> Vec<NodeId> {
+        self.groups.get(name).into_iter().flatten().copied().collect()
+    }
+
+    pub(crate) fn send(&mut self, to: NodeId, wire: &MembershipMessage) {
+        self.outputs.push_back(MembershipOutput::Send { to, bytes: wire.encode().into() });
+    }
+
+    pub(crate) fn send_all(&mut self, to: &[MemberIncarnation], wire: &MembershipMessage) {
+        let bytes = Bytes::from(wire.encode());
+        for &(to, _) in to.iter().filter(|m| m.0 != self.config.me) {
+            self.outputs.push_back(MembershipOutput::Send { to, bytes: bytes.clone() });
+        }
+    }
+
+    pub(crate) fn interrupt(&mut self) {
+        if !self.interrupted {
+            self.interrupted = true;
+            self.outputs.push_back(MembershipOutput::Interrupted);
+        }
+    }
+
+    /// Returns the quorate views that this node knows of.
+    fn seen(&self) -> Vec<AcceptedView> {
+        let held = self.primary.as_ref().map(PrimaryView::seen);
+        let all = self.past.iter().cloned().chain(held).chain(self.attempts.iter().cloned());
+        let mut all: Vec<AcceptedView> = all.collect();
+        all.drain(..all.len().saturating_sub(ATTEMPTS_MAX));
+        all
+    }
+
+    /// Persists the judge's current state, independently of any view change. Returns the number of the [`MembershipOutput::Persist`].
+    pub fn keep(&mut self, cx: &mut Cx<'_>) -> u64 {
+        // No view has this ID, so no round continues after the write.
+        self.persist(cx, ViewId::default());
+        self.persist_number
+    }
+
+    /// Persists the promised epoch and the judge's state. The round of `ballot` continues afterwards.
+    pub(crate) fn persist(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
+        self.persist_number += 1;
+        let number = self.persist_number;
+        self.persists.push_back((number, ballot, cx.now));
+        let views = encode_views(&self.seen());
+        let stored =
+            PersistedMembership { epoch: self.promised.epoch, knowledge: cx.judge.knowledge(), views };
+        self.outputs.push_back(MembershipOutput::Persist { number, stored });
+    }
+}

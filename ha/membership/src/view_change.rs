@@ -1,0 +1,791 @@
+//! View changes: choosing the next members, the round that agrees on them, and the installation of the new view.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Epoch, Mono, NODES_MAX, NodeId, ViewId};
+
+use crate::decide::{ViewDecision, decide};
+use crate::log::PrimaryView;
+use crate::partitions::{NodeMask, split};
+use crate::wire::{
+    AcceptedView, EntryBody, Install, MemberIncarnation, MembershipMessage, Promise, StatusRow,
+};
+use crate::{Cx, Member, MemberStanding, Membership, MembershipOutput, QuorumInput, View};
+
+/// The maximum number of accepted views that no node is known to have installed. The oldest is dropped first.
+pub(crate) const ATTEMPTS_MAX: usize = 64;
+
+/// No node ever promises an epoch this high, so a stored one indicates corruption.
+pub(crate) const EPOCH_MAX: u64 = 1 << 62;
+/// No node misses this many views. A peer that names a later epoch is corrupt, and would exhaust the epochs.
+const MISSED_VIEWS_MAX: u64 = 1 << 32;
+
+/// The phase of a view change.
+#[derive(Debug)]
+pub(crate) enum ViewChangePhase {
+    /// No view change is in progress.
+    Operational,
+    /// A node has joined or was lost, and this node waits for connectivity to settle.
+    Gather { since: Mono, members: Vec<MemberIncarnation> },
+    /// This node is the proposer.
+    Proposing(Box<ProposalRound>),
+    /// Another node is the proposer, and this node has promised.
+    Promised { ballot: ViewId, until: Mono },
+    /// This node has accepted the view, which is installed once all members have stored it.
+    Accepted { install: Box<Install>, until: Mono },
+}
+
+/// The proposer's state for one round.
+#[derive(Debug)]
+pub(crate) struct ProposalRound {
+    ballot: ViewId,
+    members: Vec<MemberIncarnation>,
+    promises: BTreeMap<NodeId, Promise>,
+    install: Option<Install>,
+    accepted: BTreeSet<NodeId>,
+    /// When to check which members have not replied.
+    until: Mono,
+    /// The deadline for members that are still connected.
+    limit: Mono,
+    /// Whether the wait for slow members has been logged.
+    told: bool,
+}
+
+impl ProposalRound {
+    fn silent(&self) -> Vec<NodeId> {
+        let answered = |id: &NodeId| match self.install {
+            None => self.promises.contains_key(id),
+            Some(_) => self.accepted.contains(id),
+        };
+        self.members.iter().map(|m| m.0).filter(|id| !answered(id)).collect()
+    }
+}
+
+impl Membership {
+    /// Returns the latest time at which [`Membership::tick`] must be called.
+    pub fn next_deadline(&self) -> Mono {
+        let deaf = self.deaf.values().copied().min().unwrap_or(Mono::NEVER);
+        let own = self.rows.get(&self.config.me);
+        let waits = own.is_some_and(|r| r.waits);
+        // During a round, this timer is checked afterwards. A node that is leaving no longer checks it.
+        let stays = !own.is_some_and(|r| r.leaves) && !self.stuck;
+        let looks = waits
+            && stays
+            && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
+        let met = self.meets.filter(|_| looks).map_or(Mono::NEVER, |since| since + self.config.join);
+        deaf.min(met).min(self.stored_by()).min(match &self.phase {
+            ViewChangePhase::Operational => Mono::NEVER,
+            // A leaving node no longer proposes, and a waiting node does not propose yet.
+            ViewChangePhase::Gather { .. } if waits || !stays => Mono::NEVER,
+            ViewChangePhase::Gather { since, members } => *since + self.patience(members),
+            ViewChangePhase::Proposing(round) => round.until,
+            ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. } => *until,
+        })
+    }
+
+    /// Handles expired timers.
+    pub fn tick(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now;
+        let deaf = self.deaf.len();
+        self.deaf.retain(|_, until| *until > now);
+        if self.deaf.len() != deaf {
+            self.say_row();
+        }
+        if self.stored_by() <= now {
+            self.get_stuck(cx);
+        }
+        let late = match &self.phase {
+            ViewChangePhase::Proposing(round) if round.until <= now => self.wait_for_disks(now),
+            ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. }
+                if *until <= now =>
+            {
+                Some(Vec::new())
+            }
+            _ => None,
+        };
+        if let Some(silent) = late {
+            let pause = now + self.config.consensus * 4;
+            self.deaf.extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, pause)));
+            self.say_row();
+            self.give_up(cx);
+        }
+        self.consider(cx);
+    }
+
+    /// Returns the deadline for this node's write to stable storage in the current round.
+    fn stored_by(&self) -> Mono {
+        let now = match &self.phase {
+            ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => return Mono::NEVER,
+            ViewChangePhase::Proposing(round) => round.ballot,
+            ViewChangePhase::Promised { ballot, .. } => *ballot,
+            ViewChangePhase::Accepted { install, .. } => install.view.id,
+        };
+        let write = self.persists.iter().find(|(_, ballot, _)| *ballot == now);
+        write.map_or(Mono::NEVER, |&(_, _, since)| since + self.config.storing)
+    }
+
+    /// Tells the other nodes to continue without this one, because its stable storage hangs and it cannot agree to anything.
+    fn get_stuck(&mut self, cx: &Cx<'_>) {
+        let ms = self.config.storing.as_millis();
+        self.log(&format!(
+            "[TOTEM] the stable storage of this node has not answered for {ms} ms: it stays out until it does"
+        ));
+        self.stuck = true;
+        self.say_row();
+        self.give_up(cx);
+    }
+
+    /// Extends the round for a while, because a connected member that has not replied has a slow disk. Once the time is up,
+    /// returns the nodes to exclude from the next round.
+    fn wait_for_disks(&mut self, now: Mono) -> Option<Vec<NodeId>> {
+        let ViewChangePhase::Proposing(round) = &mut self.phase else { return None };
+        let silent = round.silent();
+        // A proposer that was paused does not know what the others have done in the meantime.
+        let slept = now >= round.until + self.config.consensus / 2;
+        if slept || now >= round.limit {
+            return Some(silent);
+        }
+        round.until = (now + self.config.consensus).min(round.limit);
+        if !std::mem::replace(&mut round.told, true) {
+            let names: Vec<String> = silent.iter().map(ToString::to_string).collect();
+            self.log(&format!("[TOTEM] waits for the stable storage of node {}", names.join(", ")));
+        }
+        None
+    }
+
+    /// Whether the round is waiting for a node that no longer reaches this one.
+    pub(crate) fn is_stranded(&self) -> bool {
+        let own = (self.config.me, self.config.incarnation);
+        let lost =
+            |id: NodeId| id != own.0 && self.rows.get(&id).is_some_and(|row| !row.reaches.contains(&own));
+        match &self.phase {
+            ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => false,
+            ViewChangePhase::Proposing(round) => round.silent().into_iter().any(lost),
+            ViewChangePhase::Promised { ballot, .. } => lost(NodeId(ballot.proposer)),
+            ViewChangePhase::Accepted { install, .. } => lost(NodeId(install.view.id.proposer)),
+        }
+    }
+
+    /// Whether the current round cannot finish without `peer`, as far as this node knows.
+    pub(crate) fn needs(&self, peer: NodeId) -> bool {
+        match &self.phase {
+            ViewChangePhase::Proposing(round) => round.members.iter().any(|m| m.0 == peer),
+            ViewChangePhase::Promised { ballot, .. } => ballot.proposer == peer.0,
+            ViewChangePhase::Accepted { install, .. } => install.view.id.proposer == peer.0,
+            ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => false,
+        }
+    }
+
+    /// Notifies the proposer that this node has left the current round. If this node is the proposer, notifies the members that
+    /// the round is cancelled.
+    fn leave_round(&mut self) {
+        let (ballot, others) = match &self.phase {
+            ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => return,
+            ViewChangePhase::Proposing(round) => (round.ballot, round.members.iter().map(|m| m.0).collect()),
+            ViewChangePhase::Promised { ballot, .. } => (*ballot, vec![NodeId(ballot.proposer)]),
+            ViewChangePhase::Accepted { install, .. } => {
+                (install.view.id, vec![NodeId(install.view.id.proposer)])
+            }
+        };
+        let refuse = MembershipMessage::Refuse { ballot, promised: self.promised.epoch };
+        let linked = |id: &NodeId| self.links.contains_key(id);
+        others
+            .into_iter()
+            .filter(linked)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|to| self.send(to, &refuse));
+    }
+
+    /// Whether this node must refuse a proposal from `to`. The view that it has accepted may be installed at any moment, and a
+    /// round that began before then would not be ordered after it.
+    fn is_bound(&self, to: NodeId) -> bool {
+        match &self.phase {
+            ViewChangePhase::Proposing(round) => round.install.is_some(),
+            ViewChangePhase::Accepted { install, .. } => install.view.id.proposer != to.0,
+            _ => false,
+        }
+    }
+
+    /// Abandons the current round. Whatever the round froze stays frozen until another round succeeds.
+    pub(crate) fn give_up(&mut self, cx: &Cx<'_>) {
+        self.leave_round();
+        self.failures = self.failures.saturating_add(1);
+        self.broken = true;
+        self.phase = ViewChangePhase::Gather { since: cx.now, members: Vec::new() };
+    }
+
+    /// Reports that an [`MembershipOutput::Persist`] has completed.
+    pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
+        while let Some(&(first, ballot, _)) = self.persists.front() {
+            if first > number {
+                break;
+            }
+            self.persists.pop_front();
+            self.go_on(cx, ballot);
+        }
+        if self.stuck && self.persists.is_empty() {
+            self.log("[TOTEM] the stable storage of this node answers again");
+            self.stuck = false;
+            self.say_row();
+        }
+        self.consider(cx);
+    }
+
+    /// Sends the promise or acceptance for `ballot`, now that it is on stable storage.
+    fn go_on(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
+        let me = self.config.me;
+        match &mut self.phase {
+            ViewChangePhase::Promised { ballot: now, .. } if *now == ballot => {
+                let promise = self.own_promise(cx);
+                self.send(NodeId(ballot.proposer), &MembershipMessage::Promise { ballot, promise });
+            }
+            ViewChangePhase::Accepted { install, .. } if install.view.id == ballot => {
+                self.send(NodeId(ballot.proposer), &MembershipMessage::Accepted { ballot });
+            }
+            ViewChangePhase::Proposing(round) if round.ballot == ballot => {
+                if round.install.is_some() {
+                    self.accepted_by(cx, me, ballot);
+                } else {
+                    let promise = self.own_promise(cx);
+                    self.promised_by(cx, me, ballot, promise);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn own_promise(&self, cx: &Cx<'_>) -> Promise {
+        Promise {
+            held: self.primary.as_ref().map(PrimaryView::held),
+            attempts: self.attempts.clone(),
+            past: self.past.clone(),
+            knowledge: cx.judge.knowledge(),
+            wish: self.rows.get(&self.config.me).map_or(0, |r| r.wish),
+            informed: self.informed,
+        }
+    }
+
+    /// Changes this node's row and sends it to all peers.
+    pub(crate) fn change_row(&mut self, change: impl FnOnce(&mut StatusRow)) {
+        let Some(row) = self.rows.get_mut(&self.config.me) else { return };
+        let before = row.clone();
+        change(row);
+        if *row != before {
+            self.part = None;
+            row.version += 1;
+            let wire = MembershipMessage::Rows(vec![row.clone()]);
+            let all: Vec<MemberIncarnation> = self.links.iter().map(|(&n, &i)| (n, i)).collect();
+            self.send_all(&all, &wire);
+        }
+    }
+
+    /// Publishes the set of peers that this node reaches.
+    pub(crate) fn say_row(&mut self) {
+        let reached = |(node, _): &MemberIncarnation| !self.stuck && !self.deaf.contains_key(node);
+        let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
+        let holds = self.primary.as_ref().map(|p| p.view);
+        let settled = self.view.is_some();
+        self.change_row(|row| (row.reaches, row.holds, row.settled) = (reaches, holds, settled));
+    }
+
+    /// Merges newer rows, and forwards them to the peers that do not get them from the row's node. A node sends its row to every
+    /// peer that the row lists. If that fails, its next row omits the peer.
+    pub(crate) fn take_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
+        let mut news = Vec::new();
+        for row in rows.into_iter().take(NODES_MAX) {
+            let stands = |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
+            let known = self.rows.get(&row.node);
+            let room = known.is_some() || self.rows.len() < NODES_MAX;
+            if row.node != self.config.me && room && !known.is_some_and(stands) {
+                news.push(row.clone());
+                self.rows.insert(row.node, row);
+            }
+        }
+        if news.is_empty() {
+            return;
+        }
+        self.part = None;
+        for peer in self
+            .links
+            .iter()
+            .map(|(&n, &i)| (n, i))
+            .filter(|l| l.0 != from)
+            .collect::<Vec<MemberIncarnation>>()
+        {
+            let lacks = |row: &&StatusRow| row.node != peer.0 && !row.reaches.contains(&peer);
+            let rows: Vec<StatusRow> = news.iter().filter(lacks).cloned().collect();
+            if !rows.is_empty() {
+                self.send(peer.0, &MembershipMessage::Rows(rows));
+            }
+        }
+    }
+
+    /// Makes a joining node wait until it reaches all members of the existing view, because links come up one at a time. The node
+    /// is not counted until then. Otherwise a node with many votes could displace a member that it merely does not reach yet.
+    /// Returns true while the node waits.
+    fn look_around(&mut self, now: Mono) -> bool {
+        let me = self.config.me;
+        let linked = |r: &&StatusRow| self.links.get(&r.node) == Some(&r.incarnation);
+        let latest = self.rows.values().filter(linked).filter_map(|r| r.holds).max();
+        if self.rows.get(&me).is_some_and(|r| r.holds >= latest) {
+            self.meets = None;
+        } else {
+            self.meets.get_or_insert(now);
+        }
+        let away = |r: &&StatusRow| r.node != me && r.holds == latest && !linked(r);
+        let is_there = |r: &StatusRow| {
+            self.rows.values().filter(linked).any(|by| by.reaches.contains(&(r.node, r.incarnation)))
+        };
+        let patient = self.meets.is_some_and(|since| now < since + self.config.join);
+        let waits = patient && self.rows.values().filter(away).any(is_there);
+        self.change_row(|row| row.waits = waits);
+        waits
+    }
+
+    /// Computes this node's partition from the connectivity that all nodes report.
+    fn find_part(&self) -> Vec<MemberIncarnation> {
+        let me = self.config.me;
+        let rows: Vec<&StatusRow> =
+            self.rows.values().filter(|r| !(r.leaves || r.waits) || r.node == me).collect();
+        let bit = |life: &MemberIncarnation| rows.iter().position(|r| (r.node, r.incarnation) == *life);
+        let reach: Vec<NodeMask> =
+            rows.iter().map(|r| r.reaches.iter().filter_map(bit).fold(0, |set, n| set | 1 << n)).collect();
+        let weight: Vec<u32> = rows.iter().map(|r| r.weight).collect();
+        let latest = rows.iter().filter_map(|r| r.holds).max();
+        let before =
+            (0..rows.len()).filter(|&n| rows[n].holds == latest).fold(0, |set: NodeMask, n| set | 1 << n);
+        let own = rows.iter().position(|r| r.node == me).unwrap_or(0);
+        let part = split(&reach, &weight, before).into_iter().find(|p| p & 1 << own != 0).unwrap_or(0);
+        (0..rows.len()).filter(|n| part & 1 << n != 0).map(|n| (rows[n].node, rows[n].incarnation)).collect()
+    }
+
+    /// Whether the current view needs to be replaced.
+    fn is_outdated(&self, part: &[MemberIncarnation]) -> bool {
+        let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return true };
+        let members = view.members.iter().map(|m| (m.id, m.incarnation));
+        let wished = |m: &Member| {
+            let row = self.rows.get(&m.id);
+            let judged = self.wishes.get(&m.id).copied().unwrap_or(0);
+            // A stale member has discarded its state.
+            let clean = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.holds.is_none());
+            clean || row.is_some_and(|r| r.wish > judged)
+        };
+        !members.eq(part.iter().copied()) || view.members.iter().any(wished)
+    }
+
+    /// Schedules a view of this node alone with an epoch above `seen`, before it merges with other nodes. A node that continued
+    /// alone after the others were fenced may meet one whose earlier incarnations saw later views. Those views would make this
+    /// node's state look stale.
+    fn renew(&mut self, cx: &Cx<'_>, seen: Epoch) {
+        if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
+            self.give_up(cx);
+        }
+        if seen > self.promised.epoch {
+            self.promised = ViewId { epoch: seen, proposer: u32::MAX };
+        }
+        self.renews = true;
+    }
+
+    /// Whether this node continued alone after the others were fenced, and a participant has seen a view at least as late as this
+    /// node's.
+    fn is_surpassed(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
+        let Some(own) = self.primary.as_ref().map(|p| p.view).filter(|_| self.unsure) else { return false };
+        let others = promises.iter().filter(|(id, _)| **id != self.config.me);
+        let mut seen = others.flat_map(|(_, p)| p.past.iter().chain(&p.attempts));
+        seen.any(|attempt| attempt.view >= own)
+    }
+
+    /// Immediately proposes a view of the reachable nodes, because this node's judge knows something that the others' judges do
+    /// not.
+    pub fn insist(&mut self, cx: &mut Cx<'_>) {
+        let free = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
+        if free && !self.stuck && !self.renews {
+            let part = self.find_part();
+            self.propose(cx, part);
+        }
+    }
+
+    /// Returns how long this node waits before it proposes a view of `members`. The lowest node goes first, and the others
+    /// propose only if it does not.
+    fn patience(&self, members: &[MemberIncarnation]) -> Duration {
+        let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
+        let again = self.config.settle * self.failures.min(16);
+        // A connected member that is left out may simply not have noticed yet which node is lost. A node that lost all its links
+        // regains them one at a time.
+        let view = self.view.as_ref();
+        let out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
+        let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.leaves);
+        // If this node has lost a member that the others still reach, this node may be the faulty one.
+        let others_have = |m: &Member| {
+            let others = members.iter().filter(|by| by.0 != self.config.me);
+            let mut rows = others.filter_map(|by| self.rows.get(&by.0));
+            rows.any(|r| r.reaches.contains(&(m.id, m.incarnation)))
+        };
+        let linked = |m: &Member| self.links.get(&m.id) == Some(&m.incarnation);
+        let near = |m: &Member| self.regained || linked(m) || others_have(m);
+        let torn = view.is_some_and(|v| v.members.iter().filter(out).any(|m| stays(m) && near(m)));
+        let spread = match (torn, self.is_most(members)) {
+            // A faulty node loses all its links within one `spread`. If it recovers before that, it regains them within a second
+            // one. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
+            // the wait ends once all have noticed.
+            (true, true) => self.config.spread * 2,
+            // A minority can hardly continue on its own. The faulty node may tell one peer that it cannot hear it and then fall
+            // silent, so the others find out only by a timeout.
+            (true, false) => self.config.spread + self.config.silence,
+            _ => Duration::ZERO,
+        };
+        self.config.settle + again + spread + self.config.consensus * rank
+    }
+
+    /// Whether `members` holds more than half of the current view's votes.
+    fn is_most(&self, members: &[MemberIncarnation]) -> bool {
+        let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.weight)) * 64 + 1;
+        let all = || self.view.iter().flat_map(|v| &v.members);
+        let here = all().filter(|m| members.contains(&(m.id, m.incarnation)));
+        here.map(weight).sum::<u64>() * 2 > all().map(weight).sum::<u64>()
+    }
+
+    /// Starts, continues or ends the search for a new view, depending on the current state.
+    pub(crate) fn consider(&mut self, cx: &mut Cx<'_>) {
+        let leaves = self.rows.get(&self.config.me).is_some_and(|r| r.leaves);
+        if leaves
+            || self.stuck
+            || !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
+        {
+            return;
+        }
+        if self.renews {
+            self.propose(cx, vec![(self.config.me, self.config.incarnation)]);
+            return;
+        }
+        self.heed();
+        if self.look_around(cx.now) {
+            return;
+        }
+        let part = self.part.take().unwrap_or_else(|| self.find_part());
+        self.part = Some(part.clone());
+        if !self.is_outdated(&part) {
+            self.phase = ViewChangePhase::Operational;
+            return;
+        }
+        if matches!(self.phase, ViewChangePhase::Operational) {
+            self.log("[TOTEM] entering GATHER state");
+        }
+        let since = match &self.phase {
+            ViewChangePhase::Gather { since, members } if *members == part => *since,
+            _ => cx.now,
+        };
+        // If no node has had a view yet, all of them have just started.
+        let settled = part.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.settled));
+        let complete = part.len() >= self.config.nodes;
+        let begin = if settled || complete { Mono::ZERO } else { self.started + self.config.join };
+        let since = since.max(begin);
+        if cx.now >= since + self.patience(&part) {
+            self.propose(cx, part);
+        } else {
+            self.phase = ViewChangePhase::Gather { since, members: part };
+        }
+    }
+
+    fn propose(&mut self, cx: &mut Cx<'_>, members: Vec<MemberIncarnation>) {
+        let epoch = Epoch(self.promised.epoch.0 + 1);
+        let ballot = ViewId { epoch, proposer: self.config.me.0 };
+        self.interrupt();
+        self.promised = ballot;
+        self.send_all(&members, &MembershipMessage::Propose { ballot, members: members.clone() });
+        self.phase = ViewChangePhase::Proposing(Box::new(ProposalRound {
+            ballot,
+            members,
+            promises: BTreeMap::new(),
+            install: None,
+            accepted: BTreeSet::new(),
+            until: cx.now + self.config.consensus,
+            limit: cx.now + self.patience_with_members(),
+            told: false,
+        }));
+        self.persist(cx, ballot);
+    }
+
+    pub(crate) fn proposed(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        ballot: ViewId,
+        members: &[MemberIncarnation],
+    ) {
+        let own = (self.config.me, self.config.incarnation);
+        let reached = |m: &MemberIncarnation| *m == own || self.links.get(&m.0) == Some(&m.1);
+        let leaves = self.rows.get(&own.0).is_some_and(|r| r.leaves);
+        let fits = members.len() <= NODES_MAX && members.contains(&own) && members.iter().all(reached);
+        let follows = ballot.epoch > self.promised.epoch && self.is_near(ballot.epoch);
+        if from.0 != ballot.proposer || leaves || self.stuck || self.is_bound(from) || !fits || !follows {
+            self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
+            return;
+        }
+        if self.unsure || self.renews {
+            self.renew(cx, ballot.epoch);
+            self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
+            return;
+        }
+        self.leave_round();
+        self.interrupt();
+        self.broken = true;
+        self.promised = ballot;
+        self.phase = ViewChangePhase::Promised { ballot, until: cx.now + self.patience_with_proposer() };
+        self.persist(cx, ballot);
+    }
+
+    /// Returns how long a proposer waits for members. A member whose storage is stuck reports that sooner.
+    fn patience_with_members(&self) -> Duration {
+        self.config.storing + self.config.consensus
+    }
+
+    /// Returns how long a member waits for the proposer, which may be waiting for another member's disk.
+    fn patience_with_proposer(&self) -> Duration {
+        self.patience_with_members() + self.config.consensus
+    }
+
+    fn is_near(&self, epoch: Epoch) -> bool {
+        epoch.0 <= self.promised.epoch.0.saturating_add(MISSED_VIEWS_MAX)
+    }
+
+    /// Handles a refusal: a node does not take part in the round of `ballot`, or its proposer has cancelled it.
+    pub(crate) fn refused(&mut self, cx: &Cx<'_>, from: NodeId, ballot: ViewId, promised: Epoch) {
+        let present = match &self.phase {
+            ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => None,
+            ViewChangePhase::Proposing(round) => Some(round.ballot),
+            ViewChangePhase::Promised { ballot, .. } => Some(*ballot).filter(|b| b.proposer == from.0),
+            ViewChangePhase::Accepted { install, .. } => {
+                Some(install.view.id).filter(|b| b.proposer == from.0)
+            }
+        };
+        if promised > self.promised.epoch && self.is_near(promised) {
+            self.promised = ViewId { epoch: promised, proposer: u32::MAX };
+        }
+        if present == Some(ballot) {
+            self.give_up(cx);
+            // The epoch that the refusing node promised may be that of a view that it was in.
+            self.renews |= self.unsure;
+        }
+    }
+
+    pub(crate) fn promised_by(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId, promise: Promise) {
+        let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
+        let asked = round.members.iter().any(|m| m.0 == from);
+        if round.ballot != ballot || round.install.is_some() || !asked {
+            return;
+        }
+        round.promises.insert(from, promise);
+        if round.promises.len() < round.members.len() {
+            return;
+        }
+        let (members, promises) = (round.members.clone(), round.promises.clone());
+        if self.is_surpassed(&promises) {
+            self.renew(cx, ballot.epoch);
+            return;
+        }
+        let told = self.rows.values().filter_map(|r| r.holds).max();
+        let decision = decide(&members, &promises, told);
+        let install = self.compose(cx, ballot, &members, &promises, &decision);
+        self.log("[TOTEM] entering COMMIT state");
+        self.send_all(&members, &MembershipMessage::Install(install.clone()));
+        let limit = cx.now + self.patience_with_members();
+        if let ViewChangePhase::Proposing(round) = &mut self.phase {
+            round.install = Some(install.clone());
+            (round.until, round.limit) = (cx.now + self.config.consensus, limit);
+        }
+        self.accept(cx, &install);
+    }
+
+    /// Builds the view that results from all promises.
+    fn compose(
+        &self,
+        cx: &mut Cx<'_>,
+        id: ViewId,
+        participants: &[MemberIncarnation],
+        promises: &BTreeMap<NodeId, Promise>,
+        decision: &ViewDecision,
+    ) -> Install {
+        let standing = |id| decision.standing.get(&id).copied().unwrap_or(MemberStanding::Stale);
+        let members: Vec<Member> = participants
+            .iter()
+            .map(|&(id, incarnation)| Member { id, incarnation, standing: standing(id) })
+            .collect();
+        let left: Vec<MemberIncarnation> =
+            decision.before.iter().copied().filter(|life| !participants.contains(life)).collect();
+        let leaves =
+            |l: &MemberIncarnation| self.rows.get(&l.0).is_some_and(|r| r.leaves && r.incarnation == l.1);
+        let left_cleanly: Vec<NodeId> = left.iter().filter(|l| leaves(l)).map(|l| l.0).collect();
+        let known: Vec<(NodeId, Vec<u8>)> =
+            promises.iter().map(|(&id, p)| (id, p.knowledge.clone())).collect();
+        let mut view = View { id, quorate: false, members, left, left_cleanly };
+        let active: Vec<NodeId> = view.active().collect();
+        let continues = view.members.iter().any(|m| m.standing == MemberStanding::Continuing);
+        let left_cleanly = &view.left_cleanly;
+        let verdict =
+            cx.judge.judge(&QuorumInput { members: &active, left_cleanly, known: &known, continues });
+        view.quorate = verdict.quorate;
+        let wishes = promises.iter().map(|(&id, p)| (id, p.wish)).collect();
+        let knows = |m: &&Member| {
+            m.standing == MemberStanding::Continuing && promises.get(&m.id).is_some_and(|p| p.informed)
+        };
+        let mut active = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
+        // A continuing member that does not know the groups yet may learn them as the old view ends, like all continuing members.
+        let continuing = active.clone().find(|m| m.standing == MemberStanding::Continuing);
+        let teacher = active.clone().find(knows).or(continuing).map(|m| m.id);
+        let teacher = teacher.filter(|_| !active.all(|m| knows(&m)));
+        Install { view, cut: decision.cut, knowledge: verdict.knowledge, wishes, teacher }
+    }
+
+    pub(crate) fn offered(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
+        let ballot = install.view.id;
+        let promised = matches!(self.phase, ViewChangePhase::Promised { ballot: now, .. } if now == ballot);
+        if !promised || from.0 != ballot.proposer || install.view.member(self.config.me).is_none() {
+            self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
+            return;
+        }
+        let until = cx.now + self.patience_with_proposer();
+        self.accept(cx, &install);
+        self.phase = ViewChangePhase::Accepted { install: Box::new(install), until };
+    }
+
+    fn accept(&mut self, cx: &mut Cx<'_>, install: &Install) {
+        if install.view.quorate {
+            let active: BTreeSet<NodeId> = install.view.active().collect();
+            let lives = install.view.members.iter().map(|m| (m.id, m.incarnation));
+            let members = lives.filter(|m| active.contains(&m.0)).collect();
+            let takes_part = active.contains(&self.config.me);
+            let seen = if takes_part { &mut self.attempts } else { &mut self.past };
+            if seen.len() >= ATTEMPTS_MAX {
+                seen.remove(0);
+            }
+            let lost = install.view.left.clone();
+            seen.push(AcceptedView { view: install.view.id, members, lost, cut: install.cut });
+        }
+        cx.judge.learn(&install.knowledge);
+        self.persist(cx, install.view.id);
+    }
+
+    pub(crate) fn accepted_by(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
+        let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
+        if round.ballot != ballot || !round.members.iter().any(|m| m.0 == from) {
+            return;
+        }
+        round.accepted.insert(from);
+        if round.accepted.len() < round.members.len() {
+            return;
+        }
+        if round.until <= cx.now {
+            // This node was paused, and the others may have continued without it. The view would then begin after a later one.
+            self.give_up(cx);
+            return;
+        }
+        let members = std::mem::take(&mut round.members);
+        if let Some(install) = round.install.take() {
+            self.send_all(&members, &MembershipMessage::Commit { ballot });
+            self.install(cx, install);
+        }
+    }
+
+    /// Installs the view of `ballot`, which all members have accepted.
+    pub(crate) fn committed(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
+        if matches!(&self.phase, ViewChangePhase::Accepted { install, .. } if install.view.id == ballot)
+            && let ViewChangePhase::Accepted { install, .. } =
+                std::mem::replace(&mut self.phase, ViewChangePhase::Operational)
+        {
+            self.install(cx, *install);
+        }
+    }
+
+    fn install(&mut self, cx: &mut Cx<'_>, install: Install) {
+        self.log("[TOTEM] entering RECOVERY state");
+        let Install { view, cut, wishes, teacher, .. } = install;
+        let own = view.member(self.config.me).map(|m| m.standing);
+        if view.quorate && own != Some(MemberStanding::Stale) {
+            self.step(&view, cut, own == Some(MemberStanding::Continuing));
+        }
+        let gone: BTreeSet<NodeId> = self.absent(&view);
+        self.log("[TOTEM] entering OPERATIONAL state");
+        self.phase = ViewChangePhase::Operational;
+        (self.broken, self.regained, self.failures) = (false, false, 0);
+        self.wishes = wishes.into_iter().collect();
+        cx.judge.installed(&view);
+        if view.quorate {
+            let alone = view.members.len() == 1;
+            let renewed = std::mem::take(&mut self.renews);
+            self.unsure = alone && !renewed && (self.unsure || cx.judge.outlives());
+        }
+        self.outputs.push_back(MembershipOutput::View { view: view.clone(), place: self.place() });
+        let flows = view.quorate && own != Some(MemberStanding::Stale);
+        // A node that accepted the view is reachable after all.
+        self.deaf.retain(|&node, _| view.member(node).is_none());
+        self.view = Some(view);
+        if flows {
+            self.interrupted = false;
+            self.drop_from_groups(&gone);
+            self.resume(teacher);
+        }
+        self.say_row();
+        let own = (self.config.me, self.config.incarnation);
+        let lives = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
+        if lives.filter(|life| *life != own).any(|(id, life)| self.links.get(&id) != Some(&life)) {
+            // A member was lost while the view was being agreed on.
+            self.broken = true;
+            self.interrupt();
+        }
+        self.heed();
+    }
+
+    /// Ends the old quorate view's log and starts the new view's.
+    fn step(&mut self, view: &View, cut: u64, continues: bool) {
+        if continues && let Some(primary) = &mut self.primary {
+            // The cut is never beyond the log of a member that continues.
+            let reached = primary.cut(cut);
+            debug_assert!(reached, "cut at {cut}, log from {} to {}", primary.delivered, primary.have());
+            self.deliver();
+        } else {
+            self.groups.clear();
+            self.informed = false;
+        }
+        let lives = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
+        let members: Vec<MemberIncarnation> = lives.map(|m| (m.id, m.incarnation)).collect();
+        let continuing = view.members.iter().find(|m| m.standing == MemberStanding::Continuing).map(|m| m.id);
+        let sequencer = continuing.or(members.first().map(|m| m.0)).unwrap_or(self.config.me);
+        self.primary = Some(PrimaryView::new(view.id, members, sequencer, cut));
+        self.attempts.clear();
+        self.past.clear();
+    }
+
+    /// Returns the group members that are no longer in the view, or that have rejoined without state.
+    fn absent(&self, view: &View) -> BTreeSet<NodeId> {
+        let continues =
+            |id: &NodeId| view.member(*id).is_some_and(|m| m.standing == MemberStanding::Continuing);
+        self.groups.values().flatten().copied().filter(|id| !continues(id)).collect()
+    }
+
+    /// Sends the entries that were waiting for a quorate view. If any member does not know the groups, those are sent first.
+    fn resume(&mut self, teacher: Option<NodeId>) {
+        let me = self.config.me;
+        if let Some(primary) = self.primary.as_mut().filter(|p| teacher.is_some() && p.sequencer == me) {
+            primary.early = Some(Vec::new());
+        }
+        if teacher == Some(me) {
+            self.submit(0, EntryBody::Groups(self.groups.clone()));
+        }
+        // Without a teacher, there are no groups to learn.
+        self.informed |= teacher.is_none();
+        for (local, body) in self.pending.clone() {
+            self.submit(local, body);
+        }
+        self.deliver();
+    }
+
+    pub(crate) fn log(&mut self, text: &str) {
+        self.outputs.push_back(MembershipOutput::Log(text.to_owned()));
+    }
+}
+
+#[cfg(test)]
+mod tests;

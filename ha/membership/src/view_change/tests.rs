@@ -1,0 +1,245 @@
+use std::time::Duration;
+
+use base::{Incarnation, Mono, NodeId, ViewId};
+
+use super::*;
+use crate::wire::LogEntry;
+use crate::{MembershipConfig, PersistedMembership, QuorumJudge, QuorumVerdict};
+
+struct NullJudge;
+
+impl QuorumJudge for NullJudge {
+    fn knowledge(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn judge(&mut self, _case: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict::default()
+    }
+
+    fn learn(&mut self, _knowledge: &[u8]) {}
+
+    fn installed(&mut self, _view: &View) {}
+}
+
+fn life(id: u32) -> MemberIncarnation {
+    (NodeId(id), Incarnation(1))
+}
+
+/// Creates node `me` in a view of three nodes, with links to the other two.
+fn member(me: u32) -> Membership {
+    let config = MembershipConfig {
+        nodes: 3,
+        me: NodeId(me),
+        incarnation: Incarnation(1),
+        weight: 1,
+        stored: PersistedMembership::default(),
+        consensus: Duration::from_millis(1000),
+        storing: Duration::from_millis(5000),
+        settle: Duration::from_millis(1),
+        spread: Duration::from_millis(10),
+        silence: Duration::from_millis(100),
+        join: Duration::from_millis(200),
+    };
+    let mut judge = NullJudge;
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    let mut machine = Membership::new(&mut cx, config);
+    let standing = MemberStanding::Continuing;
+    let members = (1..=3).map(life).map(|(id, incarnation)| Member { id, incarnation, standing }).collect();
+    let (left, left_cleanly) = (Vec::new(), Vec::new());
+    machine.view = Some(View { id: ViewId::default(), quorate: true, members, left, left_cleanly });
+    for (id, incarnation) in (1..=3).map(life).filter(|l| l.0.0 != me) {
+        machine.peer_up(&mut cx, id, incarnation);
+        let row = StatusRow { node: id, ..machine.rows[&NodeId(me)].clone() };
+        machine.rows.insert(id, row);
+    }
+    machine.regained = false;
+    machine
+}
+
+#[test]
+fn who_is_left_over_waits_for_the_others_to_notice() {
+    let ms = |machine: &Membership, members: &[u32]| {
+        machine.patience(&members.iter().map(|&id| life(id)).collect::<Vec<_>>()).as_millis()
+    };
+    let mut three = member(3);
+    assert_eq!(ms(&three, &[3]), 111, "two that are here seem to be without this one");
+    three.links.clear();
+    assert_eq!(ms(&three, &[3]), 1, "nobody is here");
+
+    let mut one = member(1);
+    assert_eq!(ms(&one, &[1, 2]), 21, "the second one may not have lost the third one yet");
+    one.links.remove(&NodeId(3));
+    let has_third = |machine: &mut Membership, has: bool| {
+        let row = machine.rows.get_mut(&NodeId(2)).expect("a row");
+        row.reaches = if has { vec![life(1), life(3)] } else { vec![life(1)] };
+    };
+    has_third(&mut one, true);
+    assert_eq!(ms(&one, &[1, 2]), 21, "the second one still has whom this one lost");
+    has_third(&mut one, false);
+    assert_eq!(ms(&one, &[1, 2]), 1, "nobody has the third one");
+    let mut judge = NullJudge;
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    one.peer_down(&mut cx, NodeId(2));
+    one.peer_up(&mut cx, NodeId(2), Incarnation(1));
+    assert_eq!(ms(&one, &[1, 2]), 21, "the third one may be found again, too");
+    one.give_up(&cx);
+    assert_eq!(ms(&one, &[1, 2]), 22, "also after a round that failed");
+}
+
+#[test]
+fn who_slept_past_the_end_of_its_round_does_not_install_it() {
+    for late in [false, true] {
+        let mut machine = member(1);
+        let mut judge = NullJudge;
+        let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+        machine.propose(&mut cx, (1..=3).map(life).collect());
+        let ballot = machine.promised;
+        let promise = machine.own_promise(&cx);
+        for id in 1..=3 {
+            machine.promised_by(&mut cx, NodeId(id), ballot, promise.clone());
+        }
+        cx.now = cx.now + Duration::from_millis(if late { 1000 } else { 999 });
+        for id in 1..=3 {
+            machine.accepted_by(&mut cx, NodeId(id), ballot);
+        }
+        assert_eq!(machine.view().map(|v| v.id) == Some(ballot), !late);
+    }
+}
+
+#[test]
+fn a_view_ends_where_a_member_forfeits_it() {
+    let mut machine = member(1);
+    let mut judge = NullJudge;
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    machine.consider(&mut cx);
+    assert!(!machine.broken);
+    let present = machine.view.as_ref().map(|v| v.id);
+    let row = machine.rows[&NodeId(2)].clone();
+    machine.take_rows(NodeId(2), vec![StatusRow { version: row.version + 1, forfeits: present, ..row }]);
+    machine.consider(&mut cx);
+    assert!(machine.broken);
+}
+
+#[test]
+fn who_continues_tells_the_groups_though_it_did_not_know_them_yet() {
+    let machine = member(1);
+    let mut judge = NullJudge;
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+    let promises = all.iter().map(|m| (m.0, machine.own_promise(&cx))).collect();
+    let standing = |first| {
+        BTreeMap::from([1, 2, 3].map(|id| (NodeId(id), if id == 2 { first } else { MemberStanding::Fresh })))
+    };
+    let mut teacher = |first| {
+        let decision = ViewDecision { standing: standing(first), ..ViewDecision::default() };
+        machine.compose(&mut cx, ViewId::default(), &all, &promises, &decision).teacher
+    };
+    assert_eq!(teacher(MemberStanding::Continuing), Some(NodeId(2)));
+    assert_eq!(teacher(MemberStanding::Fresh), None, "there are none");
+}
+
+#[test]
+fn who_waits_for_links_is_not_called_for_that_within_a_round_or_as_it_leaves() {
+    let mut machine = member(1);
+    let mut judge = NullJudge;
+    let mut cx = Cx { now: Mono::ZERO + Duration::from_millis(500), judge: &mut judge };
+    machine.change_row(|row| row.waits = true);
+    machine.meets = Some(Mono::ZERO);
+    assert!(machine.next_deadline() <= cx.now);
+    let ballot = ViewId { epoch: Epoch(5), proposer: 2 };
+    machine.proposed(&mut cx, NodeId(2), ballot, &(1..=3).map(life).collect::<Vec<_>>());
+    assert!(matches!(machine.phase, ViewChangePhase::Promised { .. }) && machine.next_deadline() > cx.now);
+    machine.give_up(&cx);
+    assert!(machine.next_deadline() <= cx.now);
+    machine.shut_down(&mut cx);
+    assert!(machine.next_deadline() > cx.now);
+}
+
+#[test]
+fn who_joins_a_group_in_a_new_life_left_it_first() {
+    let mut machine = member(1);
+    machine.groups.insert("cpg".into(), [NodeId(1), NodeId(2)].into());
+    machine.outputs.clear();
+    machine.apply(LogEntry { from: NodeId(2), local: 0, body: EntryBody::Join("cpg".into()) });
+    let told = machine.outputs.drain(..).filter_map(|output| match output {
+        MembershipOutput::Group { members, joined, left, .. } => Some((members.len(), joined, left)),
+        _ => None,
+    });
+    assert_eq!(told.collect::<Vec<_>>(), [(1, vec![], vec![NodeId(2)]), (2, vec![NodeId(2)], vec![])]);
+}
+
+#[test]
+fn a_member_with_a_slow_disk_is_waited_for_while_it_is_there() {
+    let asks = |judge: &mut NullJudge| {
+        let mut machine = member(1);
+        let mut cx = Cx { now: Mono::ZERO, judge };
+        machine.propose(&mut cx, (1..=3).map(life).collect());
+        let (ballot, promise) = (machine.promised, machine.own_promise(&cx));
+        machine.persisted(&mut cx, 1);
+        machine.promised_by(&mut cx, NodeId(2), ballot, promise);
+        machine
+    };
+    let proposes = |machine: &Membership| matches!(machine.phase, ViewChangePhase::Proposing(_));
+    let mut judge = NullJudge;
+    let mut machine = asks(&mut judge);
+    while machine.next_deadline() < Mono::ZERO + Duration::from_millis(6000) {
+        assert!(proposes(&machine) && machine.deaf.is_empty());
+        let now = machine.next_deadline();
+        machine.tick(&mut Cx { now, judge: &mut judge });
+    }
+    let now = machine.next_deadline();
+    machine.tick(&mut Cx { now, judge: &mut judge });
+    assert!(!proposes(&machine) && machine.deaf.keys().eq([&NodeId(3)]), "not for ever");
+
+    let mut machine = asks(&mut judge);
+    let row = StatusRow { version: 9, reaches: Vec::new(), ..machine.rows[&NodeId(3)].clone() };
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    machine.handle_message(&mut cx, NodeId(3), &MembershipMessage::Rows(vec![row]).encode());
+    assert!(!proposes(&machine), "it says that it stays out");
+}
+
+#[test]
+fn who_cannot_store_stays_out_until_it_can() {
+    let mut judge = NullJudge;
+    let mut machine = member(2);
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    machine.say_row();
+    let others = vec![life(1), life(3)];
+    let reaches = |machine: &Membership| machine.rows[&NodeId(2)].reaches.clone();
+    assert_eq!(reaches(&machine), others);
+    let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+    let ballot = |epoch| ViewId { epoch: Epoch(epoch), proposer: 1 };
+    machine.proposed(&mut cx, NodeId(1), ballot(5), &all);
+    cx.now = machine.next_deadline();
+    assert_eq!(cx.now, Mono::ZERO + Duration::from_millis(5000));
+    machine.tick(&mut cx);
+    assert_eq!((reaches(&machine), machine.next_deadline()), (Vec::new(), Mono::NEVER));
+    machine.proposed(&mut cx, NodeId(1), ballot(6), &all);
+    assert_eq!(machine.persists.len(), 1, "nothing more waits for the disk");
+    machine.persisted(&mut cx, 1);
+    assert_eq!(reaches(&machine), others);
+}
+
+#[test]
+fn who_accepted_a_view_is_bound_until_its_round_is_over() {
+    let mut machine = member(3);
+    let mut judge = NullJudge;
+    let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
+    let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+    let ballot = |epoch, proposer| ViewId { epoch: Epoch(epoch), proposer };
+    machine.proposed(&mut cx, NodeId(2), ballot(5, 2), &all);
+    let promises = all.iter().map(|m| (m.0, machine.own_promise(&cx))).collect();
+    let install = machine.compose(&mut cx, ballot(5, 2), &all, &promises, &ViewDecision::default());
+    machine.offered(&mut cx, NodeId(2), install);
+    machine.proposed(&mut cx, NodeId(1), ballot(6, 1), &all);
+    assert!(
+        matches!(machine.phase, ViewChangePhase::Accepted { .. }),
+        "the second node may install it at any moment"
+    );
+    machine.refused(&cx, NodeId(1), ballot(5, 2), Epoch(6));
+    assert!(matches!(machine.phase, ViewChangePhase::Accepted { .. }), "that is for the second node to say");
+    machine.refused(&cx, NodeId(2), ballot(5, 2), Epoch(6));
+    machine.proposed(&mut cx, NodeId(1), ballot(7, 1), &all);
+    assert!(matches!(machine.phase, ViewChangePhase::Promised { ballot: now, .. } if now == ballot(7, 1)));
+}

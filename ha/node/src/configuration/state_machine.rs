@@ -1,0 +1,783 @@
+//! The state machine for configuration changes: views, offers, votes and local requests.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use base::{Epoch, Mono, NodeId};
+use ha_conf::{ClusterConf, UpdateError};
+
+use super::decide::decide;
+use super::fetch::Fetch;
+use super::wire::{ConfBroadcast, TextAssembler, TextChunk, VersionReport};
+use super::{
+    Addresses, Ballot, ConfChange, ConfJobKind, ConfRecord, ConfRejection, ConfVersion, ConfigurationJob,
+    HighestVersion, PreparedConf, StoredConf,
+};
+
+/// How long a request waits for quorum and for all members' votes.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The retry delay after a disk or resolver error.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// A quorate view that this node takes part in.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct QuorateView {
+    pub epoch: Epoch,
+    /// The active members.
+    pub members: Vec<NodeId>,
+    /// The members that were also in the previous quorate view.
+    pub continuing: Vec<NodeId>,
+}
+
+/// An action for the node to perform. Actions must be performed in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ConfOutput {
+    /// Broadcast to the group, in total order.
+    Broadcast(Vec<u8>),
+    /// Send over a link. The message may be lost.
+    Send { to: NodeId, bytes: Vec<u8> },
+    /// Check the offered configuration for objections. [`Configuration::considered`] follows immediately.
+    Consider(Box<ClusterConf>),
+    /// Pass the job to the driver.
+    Job(ConfigurationJob),
+    /// Use this configuration from now on.
+    Apply { conf: Box<ClusterConf>, addresses: Addresses },
+    /// Reply to the request with this ticket.
+    Answer { ticket: u64, result: Result<ConfChange, ConfRejection> },
+    /// A log line.
+    Log(String),
+}
+
+/// A parsed cluster.conf with its text and version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct VersionedConf {
+    pub version: ConfVersion,
+    pub text: String,
+    pub conf: Box<ClusterConf>,
+}
+
+impl VersionedConf {
+    pub fn read(text: String) -> Result<VersionedConf, UpdateError> {
+        let conf = Box::new(ha_conf::parse(&text).map_err(UpdateError::Problems)?);
+        Ok(VersionedConf { version: ConfVersion::of(conf.version, &text), text, conf })
+    }
+}
+
+/// The purpose of a job.
+#[derive(Clone, Debug)]
+pub(super) enum JobPurpose {
+    /// Prepare this node's vote on an offer.
+    Vote(Ballot),
+    /// Catch up with a configuration that the cluster already uses.
+    Follow(VersionedConf),
+    Install(VersionedConf, Addresses),
+    Keep,
+}
+
+/// A vote of all members on one text.
+#[derive(Debug)]
+struct VoteRound {
+    ballot: Ballot,
+    by: NodeId,
+    /// Whether the text is being offered again after all nodes have just started. It may have been committed before, so no member
+    /// refuses it.
+    again: bool,
+    new: VersionedConf,
+    members: Vec<NodeId>,
+    yes: BTreeSet<NodeId>,
+    /// The addresses from this node's preparation, if it needed one.
+    addresses: Option<Addresses>,
+}
+
+/// The progress of this node's own request.
+#[derive(Debug, PartialEq, Eq)]
+enum RequestStage {
+    Waits,
+    /// The text has been offered to these members.
+    Offered(Vec<NodeId>),
+    /// The request has timed out, and this node's own rejection is in flight.
+    Withdrawn,
+    /// All members have agreed, and are writing the file.
+    Valid(ConfChange),
+}
+
+#[derive(Debug)]
+struct LocalRequest {
+    /// `None` if the node made the request itself, because its file is newer than the cluster's.
+    ticket: Option<u64>,
+    new: VersionedConf,
+    until: Mono,
+    stage: RequestStage,
+}
+
+/// One node's state machine for keeping cluster.conf the same on all nodes.
+pub(crate) struct Configuration {
+    pub(super) me: NodeId,
+    pub(super) conf: ClusterConf,
+    pub(super) text: String,
+    /// The version of this node's cluster.conf, which it also uses.
+    pub(super) file: ConfVersion,
+    pub(super) record: ConfRecord,
+    seen: Option<QuorateView>,
+    group: BTreeSet<NodeId>,
+    said: bool,
+    heard: BTreeMap<NodeId, VersionReport>,
+    /// The version that the cluster uses. `None` until this node knows it, and after it has lost the other members.
+    pub(super) current: Option<ConfVersion>,
+    /// The highest version that had been issued when the current view began.
+    pub taken: HighestVersion,
+    /// Whether all members of the current view know the cluster's version.
+    pub(super) settled: bool,
+    /// The version that must be agreed on first, after all nodes have just started.
+    doubt: Option<ConfVersion>,
+    /// The version of each member's file.
+    has: BTreeMap<NodeId, ConfVersion>,
+    offers: BTreeMap<NodeId, TextAssembler>,
+    round: Option<VoteRound>,
+    rounds: u64,
+    wish: Option<LocalRequest>,
+    last_ticket: u64,
+    pub(super) fetch: Fetch,
+    jobs: BTreeMap<u64, JobPurpose>,
+    last_job: u64,
+    again: Vec<(Mono, JobPurpose)>,
+    pub(super) outputs: VecDeque<ConfOutput>,
+}
+
+impl Configuration {
+    /// Creates the state machine for a node that has just started. `conf` is the parsed content of `file`.
+    pub fn new(me: NodeId, conf: &ClusterConf, file: StoredConf) -> Self {
+        let StoredConf { text, record } = file;
+        Configuration {
+            me,
+            file: ConfVersion::of(conf.version, &text),
+            conf: conf.clone(),
+            text,
+            record,
+            seen: None,
+            group: BTreeSet::new(),
+            said: false,
+            heard: BTreeMap::new(),
+            current: None,
+            taken: HighestVersion::default(),
+            settled: false,
+            doubt: None,
+            has: BTreeMap::new(),
+            offers: BTreeMap::new(),
+            round: None,
+            rounds: 0,
+            wish: None,
+            last_ticket: 0,
+            fetch: Fetch::default(),
+            jobs: BTreeMap::new(),
+            last_job: 0,
+            again: Vec::new(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Returns the text that this node uses.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Whether the member's cluster.conf contradicts the cluster's. Such a member is not used until that is resolved.
+    pub fn is_odd(&self, node: NodeId) -> bool {
+        let contradicts = |&(has, now): &(ConfVersion, ConfVersion)| has != now && has.number >= now.number;
+        self.has.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
+    }
+
+    /// Whether this node's fence methods are known to be the cluster's, even if it has not been able to write the latest file.
+    pub fn has_agreed_fencing(&self) -> bool {
+        self.current == Some(self.file) || self.incoming().is_some_and(|next| self.conf.fences_like(next))
+    }
+
+    /// Returns the cluster's configuration while this node is still writing it.
+    pub fn incoming(&self) -> Option<&ClusterConf> {
+        self.being_written(self.current?)
+    }
+
+    /// Returns the higher of this node's version and the cluster's.
+    pub fn valid(&self) -> HighestVersion {
+        self.current.into_iter().fold(self.file.into(), |taken: HighestVersion, v| taken.and(v.into()))
+    }
+
+    /// Returns the highest version that may be committed, or may already have been, as far as this node knows.
+    pub fn open(&self) -> HighestVersion {
+        let prepared = self.record.prepared.as_ref().map(|p| p.version);
+        let all = self.round.iter().map(|r| r.new.version).chain(prepared);
+        all.fold(HighestVersion::default(), |taken, v| taken.and(v.into()))
+    }
+
+    /// Whether `from` may offer `version`. A new text needs a number that has not been issued, but a node may offer the file that
+    /// it already has.
+    fn is_free(&self, from: NodeId, version: ConfVersion) -> bool {
+        self.taken.allows(version) || self.has.get(&from) == Some(&version)
+    }
+
+    fn not_newer(&self, version: ConfVersion) -> UpdateError {
+        UpdateError::NotNewer { current: self.taken.number(), proposed: version.number }
+    }
+
+    /// Requests that all members switch to a new cluster.conf. An [`ConfOutput::Answer`] with the returned ticket follows.
+    pub fn ask(&mut self, now: Mono, text: String) -> u64 {
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+        let checked = ha_conf::update(&self.conf, &text).map_err(ConfRejection::Text);
+        let busy = self.round.as_ref().map(|r| r.by).or(self.wish.as_ref().map(|_| self.me));
+        let new = checked.and_then(|_| match busy {
+            Some(by) => Err(self.busy(by)),
+            None => Ok(VersionedConf::read(text)?),
+        });
+        let new = new.and_then(|new| match self.is_free(self.me, new.version) {
+            true => Ok(new),
+            false => Err(self.not_newer(new.version).into()),
+        });
+        match new {
+            Ok(new) => {
+                self.wish = Some(LocalRequest {
+                    ticket: Some(ticket),
+                    new,
+                    until: now + VOTE_TIMEOUT,
+                    stage: RequestStage::Waits,
+                });
+                self.offer_wish();
+            }
+            Err(why) => self.outputs.push_back(ConfOutput::Answer { ticket, result: Err(why) }),
+        }
+        ticket
+    }
+
+    fn busy(&self, by: NodeId) -> ConfRejection {
+        ConfRejection::Busy(format!("the members are agreeing to a cluster.conf of {}", self.name(by)))
+    }
+
+    fn answer(&mut self, result: Result<ConfChange, ConfRejection>) {
+        let Some(wish) = self.wish.take() else { return };
+        match (wish.ticket, result) {
+            (Some(ticket), result) => self.outputs.push_back(ConfOutput::Answer { ticket, result }),
+            (None, Ok(_)) => {}
+            (None, Err(why)) => self.log(format!(
+                "this node's cluster.conf has version {}, and the cluster goes by {}: it was offered to all, and refused; \
+                 this node is not used until `ccs_tool update` has given all a still greater version: {why}",
+                wish.new.version.number,
+                self.current.unwrap_or_default().number
+            )),
+        }
+    }
+
+    fn refuse(&mut self, why: String) {
+        self.answer(Err(ConfRejection::Refused(why)));
+    }
+
+    /// Reports a new view. `seen` is `None` if the view is inquorate or this node is not active in it.
+    pub fn view(&mut self, now: Mono, seen: Option<QuorateView>) {
+        (self.settled, self.said, self.doubt) = (false, false, None);
+        self.heard.clear();
+        self.offers.clear();
+        match &seen {
+            Some(seen) if seen.continuing.contains(&self.me) => self.go_over(seen),
+            Some(_) => self.forget(),
+            // Messages from the previous quorate view may still be delivered.
+            None => {}
+        }
+        if let Some(seen) = &seen {
+            self.group.retain(|id| seen.continuing.contains(id));
+            self.has.retain(|id, _| seen.members.contains(id));
+            self.rounds = 0;
+        }
+        self.seen = seen;
+        self.announce();
+        self.greet();
+        self.seek(now);
+    }
+
+    /// Continues from one quorate view to the next. All continuing members have received all messages of the old view.
+    fn go_over(&mut self, seen: &QuorateView) {
+        if self.round.take().is_some_and(|round| !round.again) {
+            self.drop_prepared();
+        }
+        let Some(wish) = &mut self.wish else { return };
+        let lost: Vec<NodeId> = match &wish.stage {
+            RequestStage::Offered(members) => {
+                members.iter().copied().filter(|m| !seen.members.contains(m)).collect()
+            }
+            RequestStage::Withdrawn => {
+                return self.refuse("not all agreed in time: nothing has changed".into());
+            }
+            RequestStage::Waits | RequestStage::Valid(_) => return,
+        };
+        if lost.is_empty() {
+            wish.stage = RequestStage::Waits;
+        } else {
+            let names = self.names(lost);
+            self.refuse(format!("{names} went before all had agreed: nothing has changed"));
+        }
+    }
+
+    /// Forgets the cluster's state, because the others continued without this node or it discarded its state. A text that it
+    /// prepared may or may not have been committed.
+    pub fn forget(&mut self) {
+        (self.current, self.round, self.settled) = (None, None, false);
+        self.has.clear();
+        match self.wish.as_ref().map(|w| &w.stage) {
+            Some(RequestStage::Valid(_)) => {
+                self.close("this node lost the others before all had written it".into())
+            }
+            Some(RequestStage::Offered(_) | RequestStage::Withdrawn) => {
+                let why = "this node lost the others before it heard whether all agreed; `cman_tool version` shows it once \
+                           it is back";
+                self.answer(Err(ConfRejection::Unclear(why.into())));
+            }
+            Some(RequestStage::Waits) | None => {}
+        }
+    }
+
+    fn drop_prepared(&mut self) {
+        if self.record.prepared.take().is_some() {
+            self.run(JobPurpose::Keep);
+        }
+    }
+
+    /// Reports a change in the group's members.
+    pub fn group(&mut self, members: &[NodeId]) {
+        self.group = members.iter().copied().collect();
+        self.greet();
+    }
+
+    /// Broadcasts this node's versions once all members can receive them.
+    fn greet(&mut self) {
+        let Some(seen) = self.seen.as_ref().filter(|_| !self.said) else { return };
+        if seen.members.iter().all(|m| self.group.contains(m)) {
+            let have = VersionReport {
+                file: self.file,
+                prepared: self.record.prepared.as_ref().map(|p| (p.ballot, p.version)),
+                settled: self.record.settled,
+                current: self.current,
+            };
+            let word = ConfBroadcast::Have { epoch: seen.epoch, have };
+            self.said = true;
+            self.say(&word);
+        }
+    }
+
+    fn say(&mut self, word: &ConfBroadcast) {
+        self.outputs.push_back(ConfOutput::Broadcast(word.encode()));
+    }
+
+    /// Delivers a broadcast of the group, in total order.
+    pub fn delivered(&mut self, now: Mono, from: NodeId, bytes: &[u8]) {
+        let Some(word) = ConfBroadcast::decode(bytes) else {
+            self.log(format!("a message of {} is not understood: another version?", self.name(from)));
+            return;
+        };
+        let present = self.seen.as_ref().map(|s| s.epoch);
+        match word {
+            ConfBroadcast::Have { epoch, have } if Some(epoch) == present && !self.settled => {
+                self.has.insert(from, have.file);
+                self.heard.insert(from, have);
+                self.conclude(now);
+            }
+            ConfBroadcast::Offer { epoch, version, piece } if Some(epoch) == present => {
+                if let Some(text) = self.offers.entry(from).or_default().take(&piece) {
+                    self.offered(from, version, text);
+                }
+            }
+            ConfBroadcast::Yes(ballot) => {
+                let Some(round) = self.round.as_mut().filter(|r| r.ballot == ballot) else { return };
+                round.yes.insert(from);
+                if round.members.iter().all(|m| round.yes.contains(m)) {
+                    self.agreed(now);
+                }
+            }
+            ConfBroadcast::No(ballot, why) if self.round.as_ref().is_some_and(|r| r.ballot == ballot) => {
+                self.rejected(from, &why);
+            }
+            ConfBroadcast::Has(version) => {
+                self.has.insert(from, version);
+                self.finish();
+            }
+            ConfBroadcast::Have { .. } | ConfBroadcast::Offer { .. } | ConfBroadcast::No(..) => {}
+        }
+    }
+
+    /// Determines the cluster's version once all members have reported. Every member reaches the same result.
+    fn conclude(&mut self, now: Mono) {
+        let all = self.seen.iter().flat_map(|s| &s.members).all(|m| self.heard.contains_key(m));
+        if !all {
+            return;
+        }
+        if let Some(current) = self.heard.values().filter_map(|h| h.current).max() {
+            self.settle(now, current);
+            return;
+        }
+        let Some((version, holder)) = decide(&self.heard) else { return };
+        if self.heard.values().all(|h| h.file == version) {
+            self.settle(now, version);
+            return;
+        }
+        self.log(format!(
+            "not all nodes have the same cluster.conf: version {} of {} is offered to all",
+            version.number,
+            self.name(holder)
+        ));
+        self.doubt = Some(version);
+        let prepared = self.record.prepared.as_ref().filter(|p| p.version == version);
+        if holder == self.me {
+            let text = prepared.filter(|_| self.file != version).map_or(&self.text, |p| &p.text).clone();
+            self.offer(version, &text);
+        }
+    }
+
+    /// Records that all members know the cluster's version.
+    fn settle(&mut self, now: Mono, current: ConfVersion) {
+        let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
+        let came = self.current.replace(current).is_none();
+        (self.settled, self.doubt) = (true, None);
+        let record = self.record.clone();
+        if self.file == current {
+            self.record = ConfRecord { settled: epoch, prepared: None };
+        } else if record.prepared.as_ref().is_some_and(|p| p.version != current) {
+            self.record.prepared = None;
+        }
+        if self.record != record {
+            self.run(JobPurpose::Keep);
+        }
+        self.complain(current);
+        if let Some(said) = self.given_out().filter(|_| came) {
+            self.log(said);
+        }
+        if came && self.file.number > current.number && self.wish.is_none() {
+            let new = VersionedConf {
+                version: self.file,
+                text: self.text.clone(),
+                conf: Box::new(self.conf.clone()),
+            };
+            self.wish = Some(LocalRequest {
+                ticket: None,
+                new,
+                until: now + VOTE_TIMEOUT,
+                stage: RequestStage::Waits,
+            });
+        }
+        self.announce();
+        self.seek(now);
+        self.finish();
+        self.offer_wish();
+    }
+
+    /// Returns a warning if absent nodes may have a later cluster.conf than the cluster.
+    pub fn given_out(&self) -> Option<String> {
+        let (current, taken) = (self.current?.number, self.taken.number());
+        (taken > current).then(|| {
+            format!(
+                "the cluster goes by cluster.conf version {current}; up to {taken} may have been given out on nodes that are away: \
+                 the next one has to be greater"
+            )
+        })
+    }
+
+    /// Logs an error if members have different texts with the same version number, which is an administrator's mistake.
+    fn complain(&mut self, current: ConfVersion) {
+        let other = |v: &ConfVersion| v.number == current.number && *v != current;
+        let odd: Vec<NodeId> = self.has.iter().filter(|(_, v)| other(v)).map(|(&id, _)| id).collect();
+        if !odd.is_empty() {
+            self.log(format!(
+                "ERROR: the cluster.conf of {} has version {} like the cluster's, and another text: the cluster's holds there \
+                 too, the other one stays as cluster.conf.old; a change needs a greater config_version",
+                self.names(odd),
+                current.number
+            ));
+        }
+    }
+
+    fn offer(&mut self, version: ConfVersion, text: &str) {
+        let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
+        for piece in TextChunk::all(text) {
+            self.say(&ConfBroadcast::Offer { epoch, version, piece });
+        }
+    }
+
+    /// Offers the requested text once the cluster's version is known.
+    fn offer_wish(&mut self) {
+        let Some(seen) = self.seen.as_ref().filter(|_| self.settled) else { return };
+        let Some(wish) = self.wish.as_mut().filter(|w| w.stage == RequestStage::Waits) else { return };
+        wish.stage = RequestStage::Offered(seen.members.clone());
+        let (version, text) = (wish.new.version, wish.new.text.clone());
+        self.offer(version, &text);
+    }
+
+    /// Handles an offer. The first one starts a round, and concurrent offers are refused.
+    fn offered(&mut self, from: NodeId, version: ConfVersion, text: String) {
+        let Some(seen) = &self.seen else { return };
+        let again = !self.settled;
+        let objection = match (&self.round, self.current) {
+            (Some(round), _) => Some(self.busy(round.by)),
+            (None, Some(current)) if !again && version.number <= current.number => {
+                let (current, proposed) = (current.number, version.number);
+                Some(UpdateError::NotNewer { current, proposed }.into())
+            }
+            _ => None,
+        };
+        if again && self.doubt != Some(version) {
+            return;
+        }
+        if let Some(why) = objection {
+            if from == self.me && !again {
+                self.answer(Err(why));
+            }
+            return;
+        }
+        self.rounds += 1;
+        let ballot = Ballot { epoch: seen.epoch, number: self.rounds };
+        let members = seen.members.clone();
+        let unread = VersionedConf { version, text: text.clone(), conf: Box::default() };
+        let (new, problem) = match VersionedConf::read(text) {
+            Ok(new) if new.version == version => {
+                let free = again || self.is_free(from, version);
+                (new, (!free).then(|| self.not_newer(version).to_string()))
+            }
+            Ok(_) => (unread, Some("the text does not arrive as it was sent".to_owned())),
+            Err(why) => (unread, Some(why.to_string())),
+        };
+        let conf = new.conf.clone();
+        let yes = BTreeSet::new();
+        self.round = Some(VoteRound { ballot, by: from, again, new, members, yes, addresses: None });
+        if let Some(why) = problem {
+            self.reject(ballot, why);
+        } else if again && self.file == version {
+            self.say(&ConfBroadcast::Yes(ballot));
+        } else if again {
+            self.run(JobPurpose::Vote(ballot));
+        } else {
+            self.outputs.push_back(ConfOutput::Consider(conf));
+        }
+    }
+
+    /// Reports this node's objection to the offered text, if it has one.
+    pub fn considered(&mut self, objection: Option<String>) {
+        let Some(ballot) = self.round.as_ref().map(|r| r.ballot) else { return };
+        match objection {
+            None => self.run(JobPurpose::Vote(ballot)),
+            Some(why) => self.reject(ballot, why),
+        }
+    }
+
+    fn reject(&mut self, ballot: Ballot, why: String) {
+        self.say(&ConfBroadcast::No(ballot, why));
+    }
+
+    /// Commits the text, which all members have voted for.
+    fn agreed(&mut self, now: Mono) {
+        let Some(round) = self.round.take() else { return };
+        let VoteRound { new, addresses, by, again, .. } = round;
+        let version = new.version;
+        let from = self.current.unwrap_or(self.file).number;
+        if let Some(wish) = self.wish.as_mut().filter(|_| by == self.me && !again) {
+            let later = super::later(&self.conf, &new.conf);
+            wish.stage = RequestStage::Valid(ConfChange { from, to: version.number, later });
+        }
+        self.log(format!("all members agreed to cluster.conf version {} (before: {from})", version.number));
+        self.current = Some(version);
+        if let Some(addresses) = addresses {
+            self.run(JobPurpose::Install(new, addresses));
+        }
+        if again {
+            self.settle(now, version);
+        }
+        self.finish();
+    }
+
+    fn rejected(&mut self, from: NodeId, why: &str) {
+        let Some(round) = self.round.take() else { return };
+        let why = format!("{}: {why}", self.name(from));
+        self.log(format!("cluster.conf version {} is refused: {why}", round.new.version.number));
+        if round.again {
+            return;
+        }
+        self.drop_prepared();
+        if round.by == self.me {
+            self.refuse(why);
+        }
+        self.offer_wish();
+    }
+
+    /// Replies to the request once all members have written the file.
+    fn finish(&mut self) {
+        let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.wish else { return };
+        let has = |m: &NodeId| self.has.get(m).is_some_and(|v| v.number >= change.to);
+        if self.settled && self.seen.iter().flat_map(|s| &s.members).all(has) {
+            let change = change.clone();
+            self.answer(Ok(change));
+            self.offer_wish();
+        }
+    }
+
+    /// Starts the job for `purpose`, unless that is obsolete.
+    pub(super) fn run(&mut self, purpose: JobPurpose) {
+        let work = match &purpose {
+            JobPurpose::Vote(ballot) => {
+                let Some(round) = self.round.as_ref().filter(|r| r.ballot == *ballot) else { return };
+                let VersionedConf { version, text, conf } = round.new.clone();
+                let is_new = !round.again;
+                self.record.prepared = Some(PreparedConf { ballot: *ballot, version, text });
+                ConfJobKind::Prepare { conf, record: Some(self.record.clone()), is_new }
+            }
+            JobPurpose::Follow(new) | JobPurpose::Install(new, _)
+                if new.version.number < self.file.number =>
+            {
+                return;
+            }
+            JobPurpose::Follow(new) => {
+                ConfJobKind::Prepare { conf: new.conf.clone(), record: None, is_new: false }
+            }
+            JobPurpose::Install(new, _) => {
+                let newer = |p: &PreparedConf| p.version.number > new.version.number;
+                self.record.prepared = self.record.prepared.take().filter(newer);
+                if let Some(seen) = self.seen.as_ref().filter(|_| self.current == Some(new.version)) {
+                    self.record.settled = seen.epoch;
+                }
+                ConfJobKind::Install { text: new.text.clone(), record: self.record.clone() }
+            }
+            JobPurpose::Keep => ConfJobKind::Keep(self.record.clone()),
+        };
+        self.last_job += 1;
+        self.jobs.insert(self.last_job, purpose);
+        self.outputs.push_back(ConfOutput::Job(ConfigurationJob { number: self.last_job, work }));
+    }
+
+    /// Returns the configuration with this version, if it is being written.
+    pub(super) fn being_written(&self, version: ConfVersion) -> Option<&ClusterConf> {
+        let delayed = self.again.iter().map(|(_, purpose)| purpose);
+        self.jobs.values().chain(delayed).find_map(|purpose| match purpose {
+            JobPurpose::Follow(new) | JobPurpose::Install(new, _) if new.version == version => {
+                Some(&*new.conf)
+            }
+            _ => None,
+        })
+    }
+
+    /// Reports the result of a job. Only a preparation returns addresses.
+    pub fn done(&mut self, now: Mono, number: u64, result: Result<Addresses, String>) {
+        let Some(purpose) = self.jobs.remove(&number) else { return };
+        match (purpose, result) {
+            (JobPurpose::Vote(ballot), result) => self.vote(now, ballot, result),
+            (JobPurpose::Follow(new), Ok(addresses)) => self.run(JobPurpose::Install(new, addresses)),
+            (JobPurpose::Install(new, addresses), Ok(_)) => self.installed(now, new, addresses),
+            (JobPurpose::Keep, Ok(_)) => {}
+            (purpose, Err(why)) => self.put_off(now, purpose, &why),
+        }
+    }
+
+    fn put_off(&mut self, now: Mono, purpose: JobPurpose, why: &str) {
+        self.log(format!("ERROR: cluster.conf cannot be kept: {why}; tries again"));
+        self.again.push((now + RETRY_DELAY, purpose));
+    }
+
+    fn vote(&mut self, now: Mono, ballot: Ballot, result: Result<Addresses, String>) {
+        let Some(round) = self.round.as_mut().filter(|r| r.ballot == ballot) else { return };
+        match result {
+            Ok(addresses) => {
+                round.addresses = Some(addresses);
+                self.say(&ConfBroadcast::Yes(ballot));
+            }
+            Err(why) if round.again => self.put_off(now, JobPurpose::Vote(ballot), &why),
+            Err(why) => self.reject(ballot, why),
+        }
+    }
+
+    fn installed(&mut self, now: Mono, new: VersionedConf, addresses: Addresses) {
+        let VersionedConf { version, text, conf } = new;
+        self.log(format!("cluster.conf version {} -> {}", self.file.number, version.number));
+        (self.file, self.text, self.conf) = (version, text, (*conf).clone());
+        self.outputs.push_back(ConfOutput::Apply { conf, addresses });
+        if self.seen.is_some() {
+            self.say(&ConfBroadcast::Has(version));
+        }
+        self.announce();
+        self.seek(now);
+    }
+
+    /// Returns the latest time at which [`Configuration::tick`] must be called.
+    pub fn next_deadline(&self) -> Mono {
+        let again = self.again.iter().map(|(at, _)| *at);
+        let wish = self.wish.as_ref().map(|w| w.until);
+        again.chain(wish).chain(self.fetch.until()).min().unwrap_or(Mono::NEVER)
+    }
+
+    /// Handles expired timers.
+    pub fn tick(&mut self, now: Mono) {
+        let (due, rest) = std::mem::take(&mut self.again).into_iter().partition(|(at, _)| *at <= now);
+        self.again = rest;
+        let due: Vec<(Mono, JobPurpose)> = due;
+        due.into_iter().for_each(|(_, purpose)| self.run(purpose));
+        self.lose_patience(now);
+        self.seek(now);
+    }
+
+    fn lose_patience(&mut self, now: Mono) {
+        let Some(wish) = self.wish.as_mut().filter(|w| w.until <= now) else { return };
+        match &wish.stage {
+            RequestStage::Waits => {
+                let missing = match (&self.seen, &self.doubt) {
+                    (None, _) => "there is no quorum",
+                    (_, Some(_)) => {
+                        "the members are still agreeing on the cluster.conf that they started with"
+                    }
+                    _ => "the members do not answer",
+                };
+                self.refuse(format!("{missing}: nothing has changed"));
+            }
+            RequestStage::Offered(_) => {
+                wish.stage = RequestStage::Withdrawn;
+                wish.until = now + VOTE_TIMEOUT;
+                let own = self.round.as_ref().filter(|r| r.by == self.me);
+                let silent = own.map(|r| {
+                    let all = r.members.iter().copied().filter(|m| !r.yes.contains(m));
+                    (r.ballot, all.collect())
+                });
+                if let Some((ballot, silent)) = silent {
+                    let why =
+                        format!("{} did not answer in {} s", self.names(silent), VOTE_TIMEOUT.as_secs());
+                    self.reject(ballot, why);
+                }
+            }
+            RequestStage::Withdrawn => {
+                let why = "the members do not answer; `cman_tool version` shows what holds";
+                self.answer(Err(ConfRejection::Unclear(why.into())));
+            }
+            RequestStage::Valid(change) => {
+                let version = change.to;
+                let slow = |m: &NodeId| self.has.get(m).is_none_or(|v| v.number < version);
+                let slow = self.seen.iter().flat_map(|s| s.members.iter().copied()).filter(slow).collect();
+                self.close(format!("{} could not write it yet, and tries again", self.names(slow)));
+            }
+        }
+    }
+
+    /// Replies with a caveat, because all members have agreed but not all have written the file.
+    fn close(&mut self, but: String) {
+        if let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.wish {
+            let mut change = change.clone();
+            change.later.push(but);
+            self.answer(Ok(change));
+        }
+    }
+
+    /// Returns the next action for the node to perform.
+    pub fn poll_output(&mut self) -> Option<ConfOutput> {
+        self.outputs.pop_front()
+    }
+
+    pub(super) fn log(&mut self, text: String) {
+        self.outputs.push_back(ConfOutput::Log(text));
+    }
+
+    pub(super) fn name(&self, node: NodeId) -> String {
+        self.conf.node(node).map_or_else(|| format!("node {node}"), |n| n.name.clone())
+    }
+
+    fn names(&self, nodes: Vec<NodeId>) -> String {
+        nodes.into_iter().map(|n| self.name(n)).collect::<Vec<_>>().join(", ")
+    }
+}

@@ -1,0 +1,114 @@
+//! A node's counters for operators.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+
+use crate::{DeviceAction, FenceRun, View};
+
+/// Counters since the node started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeCounters {
+    /// The number of installed views.
+    pub views: u64,
+    /// For the most recently lost node, the time from its last heartbeat to the quorate view without it.
+    pub failover: Option<Duration>,
+    /// The number of group messages that this node has delivered, including fencing messages.
+    pub messages: u64,
+    /// The number of device requests that this node has made to fence a node.
+    pub fence_attempts: u64,
+    /// The number of those requests that failed.
+    pub fence_failures: u64,
+}
+
+/// Maintains the counters from the node's events.
+#[derive(Debug, Default)]
+pub(crate) struct CounterTracker {
+    pub counts: NodeCounters,
+    /// When each silent or lost node was last heard.
+    heard: BTreeMap<NodeId, Mono>,
+    /// The device requests that are outstanding.
+    asked: BTreeSet<u64>,
+}
+
+impl CounterTracker {
+    /// Records that a node has been silent for the given time.
+    pub fn late(&mut self, now: Mono, node: NodeId, silent: Duration) {
+        let silent = u64::try_from(silent.as_nanos()).unwrap_or(u64::MAX);
+        self.heard.insert(node, Mono::from_nanos(now.as_nanos().saturating_sub(silent)));
+    }
+
+    /// Records that the link to a node has ended. If the node fell silent, this happens `dead` after its last heartbeat.
+    pub fn down(&mut self, now: Mono, node: NodeId, dead: Duration) {
+        let heard = self.heard.entry(node).or_insert(now);
+        // The node was late earlier, and has been heard since.
+        if now.since(*heard) > dead * 2 {
+            *heard = now;
+        }
+    }
+
+    /// Records that the link to a node is up again.
+    pub fn up(&mut self, node: NodeId) {
+        self.heard.remove(&node);
+    }
+
+    /// Records a new view.
+    pub fn viewed(&mut self, now: Mono, view: &View) {
+        self.counts.views += 1;
+        if !view.quorate {
+            return;
+        }
+        let lost = view.left.iter().map(|l| l.0).filter(|id| !view.left_cleanly.contains(id));
+        let heard = lost.filter_map(|id| self.heard.remove(&id)).min();
+        self.counts.failover = heard.map(|at| now.since(at)).or(self.counts.failover);
+    }
+
+    /// Records a device request.
+    pub fn asked(&mut self, run: &FenceRun) {
+        if matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
+            self.counts.fence_attempts += 1;
+            self.asked.insert(run.id);
+        }
+    }
+
+    /// Records a device's result.
+    pub fn answered(&mut self, id: u64, success: bool) {
+        if self.asked.remove(&id) && !success {
+            self.counts.fence_failures += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::{Epoch, Incarnation, ViewId};
+
+    use super::*;
+
+    #[test]
+    fn a_failover_lasts_from_the_last_sign_of_life() {
+        let at = |ms: u64| Mono::from_nanos(ms * 1_000_000);
+        let ms = Duration::from_millis;
+        let view = |left: &[u32], clean: &[u32]| View {
+            id: ViewId { epoch: Epoch(1), proposer: 1 },
+            quorate: true,
+            members: Vec::new(),
+            left: left.iter().map(|&id| (NodeId(id), Incarnation(1))).collect(),
+            left_cleanly: clean.iter().map(|&id| NodeId(id)).collect(),
+        };
+        let mut tally = CounterTracker::default();
+        tally.late(at(100), NodeId(2), ms(50));
+        tally.late(at(1250), NodeId(2), ms(250));
+        tally.down(at(1500), NodeId(2), ms(500));
+        tally.viewed(at(1520), &view(&[2], &[]));
+        assert_eq!((tally.counts.views, tally.counts.failover), (1, Some(ms(520))));
+        tally.down(at(2000), NodeId(3), ms(500));
+        tally.viewed(at(2010), &view(&[3], &[3]));
+        assert_eq!(tally.counts.failover, Some(ms(520)), "a clean leave is none");
+        tally.late(at(3000), NodeId(4), ms(250));
+        tally.down(at(9000), NodeId(4), ms(500));
+        tally.viewed(at(9005), &view(&[4], &[]));
+        assert_eq!(tally.counts.failover, Some(ms(5)), "it was heard again in between");
+    }
+}

@@ -1,0 +1,115 @@
+//! This node's hold on the quorum device.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::Mono;
+use ha_quorum::disk::RECORD_PAYLOAD_MAX;
+
+use crate::{PersistedMembership, arbiter};
+
+/// The lease on the quorum device, and the writes that wait for the device.
+#[derive(Debug, Default)]
+pub(crate) struct QuorumDeviceLease {
+    /// The lease's expiry, or `None` if this node does not hold the device.
+    pub until: Option<Mono>,
+    /// The writes to stable storage that the device must also persist, oldest first, each with a deadline. A device that misses
+    /// one counts as lost.
+    waiting: VecDeque<(u64, Mono)>,
+    /// The last write that is on stable storage, and in `told` the last one that was reported as complete.
+    stored: u64,
+    told: u64,
+    /// The last write that the device has persisted.
+    remembered: u64,
+}
+
+impl QuorumDeviceLease {
+    /// Returns the time at which the hold ends: the lease's expiry or the oldest write's deadline.
+    pub fn end(&self) -> Mono {
+        let limit = self.waiting.front().map_or(Mono::NEVER, |first| first.1);
+        limit.min(self.until.unwrap_or(Mono::NEVER))
+    }
+
+    /// Records that the device must persist this write within `patience`.
+    pub fn wait(&mut self, now: Mono, patience: Duration, number: u64) {
+        self.waiting.push_back((number, now + patience));
+    }
+
+    /// Whether a write has been persisted everywhere that it must be.
+    pub fn has(&self, number: u64) -> bool {
+        self.stored >= number && (self.until.is_none() || self.remembered >= number)
+    }
+
+    /// Records that a write is on stable storage. Returns the latest write that may now be reported as complete, together with
+    /// all earlier ones.
+    pub fn stored(&mut self, number: u64) -> Option<u64> {
+        self.stored = self.stored.max(number);
+        let last = self.waiting.front().map_or(u64::MAX, |first| first.0 - 1).min(self.stored);
+        let news = last > self.told;
+        self.told = self.told.max(last);
+        news.then_some(last)
+    }
+
+    /// Records that the device has persisted a write and all earlier ones.
+    pub fn remembered(&mut self, number: u64) -> Option<u64> {
+        self.remembered = self.remembered.max(number);
+        self.told_of(number)
+    }
+
+    fn told_of(&mut self, number: u64) -> Option<u64> {
+        while self.waiting.front().is_some_and(|first| first.0 <= number) {
+            self.waiting.pop_front();
+        }
+        self.stored(0)
+    }
+
+    /// Releases the device, so that no write waits for it any more.
+    pub fn let_go(&mut self) -> Option<u64> {
+        self.until = None;
+        self.told_of(u64::MAX)
+    }
+}
+
+/// Encodes the record for the quorum device. Its space is small, so the oldest views are dropped if many were attempted.
+pub(crate) fn memory(mut stored: PersistedMembership) -> Vec<u8> {
+    loop {
+        // Serializing owned data into a vector cannot fail.
+        let bytes = postcard::to_stdvec(&stored).unwrap_or_default();
+        let knowledge = (bytes.len() > RECORD_PAYLOAD_MAX).then(|| arbiter::shorter(&stored.knowledge));
+        let Some(knowledge) = knowledge else { return bytes };
+        let fewer = stored.forget_views();
+        match knowledge {
+            Some(knowledge) => stored.knowledge = knowledge,
+            None if !fewer => return bytes,
+            None => {}
+        }
+    }
+}
+
+/// Decodes the device's record. Returns `None` if there is no valid one.
+pub(crate) fn recalled(memory: &[u8]) -> Option<PersistedMembership> {
+    match postcard::take_from_bytes::<PersistedMembership>(memory) {
+        Ok((stored, [])) if stored.is_whole() => Some(stored),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_is_told_of_once_it_is_in_both_places() {
+        let mut hold = QuorumDeviceLease { until: Some(Mono::NEVER), ..QuorumDeviceLease::default() };
+        assert_eq!(hold.stored(1), Some(1));
+        hold.wait(Mono::ZERO, Duration::from_secs(1), 2);
+        hold.wait(Mono::ZERO, Duration::from_secs(9), 3);
+        assert_eq!((hold.stored(3), hold.end()), (None, Mono::ZERO + Duration::from_secs(1)));
+        assert_eq!(hold.remembered(2), Some(2));
+        assert_eq!(hold.stored(3), None);
+        assert!(hold.has(2) && !hold.has(3));
+        assert_eq!((hold.let_go(), hold.end()), (Some(3), Mono::NEVER));
+        assert!(hold.has(3) && !hold.has(4), "only where it is held");
+        assert_eq!(hold.stored(4), Some(4));
+    }
+}

@@ -1,0 +1,106 @@
+//! Log lines in the wording that operators know from openais, cman and Heartbeat.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::{Incarnation, NodeId};
+use ha_membership::{MemberStanding, View};
+
+type Addresses = BTreeMap<NodeId, Vec<SocketAddr>>;
+
+/// Formats a node's addresses like `r(0) ip(192.168.12.240)`, with one ring per address.
+fn rings(addresses: &Addresses, node: NodeId) -> String {
+    let all = addresses.get(&node).into_iter().flatten().enumerate();
+    let rings: Vec<String> = all.map(|(n, a)| format!("r({n}) ip({})", a.ip())).collect();
+    rings.join(" ")
+}
+
+/// Describes the changes from the previous view to this one.
+pub(crate) fn configuration(
+    addresses: &Addresses,
+    before: &[(NodeId, Incarnation)],
+    view: &View,
+) -> Vec<String> {
+    let now: Vec<(NodeId, Incarnation)> = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
+    let without = |all: &[(NodeId, Incarnation)], others: &[(NodeId, Incarnation)]| {
+        all.iter().filter(|m| !others.contains(m)).map(|m| m.0).collect::<Vec<_>>()
+    };
+    let ids: Vec<String> = now.iter().map(|m| m.0.to_string()).collect();
+    let quorate = if view.quorate { "quorate" } else { "not quorate" };
+    let mut lines = vec![format!("[TOTEM] view {}: nodes {}, {quorate}", view.id, ids.join(" "))];
+    let mut section = |title: &str, nodes: Vec<NodeId>| {
+        lines.push(format!("[CLM] {title}:"));
+        lines.extend(nodes.into_iter().map(|n| format!("[CLM] \t{}", rings(addresses, n))));
+    };
+    section("New Configuration", now.iter().map(|m| m.0).collect());
+    section("Members Left", without(before, &now));
+    section("Members Joined", without(&now, before));
+    lines
+}
+
+/// Returns the line that says whether this partition provides service.
+pub(crate) fn component(quorate: bool) -> &'static str {
+    if quorate {
+        "[SYNC] This node is within the primary component and will provide service."
+    } else {
+        "[SYNC] This node is within the non-primary component and will NOT provide any services."
+    }
+}
+
+/// Formats the line for gaining or losing quorum.
+pub(crate) fn quorum(quorate: bool, why: &str) -> String {
+    if quorate {
+        format!("[CMAN] quorum regained, resuming activity: {why}")
+    } else {
+        format!("[CMAN] quorum lost, blocking activity: {why}")
+    }
+}
+
+/// The reason why a node whose stable storage hangs has no quorum.
+pub(crate) const STORAGE_HUNG_REASON: &str =
+    "the stable storage of this node does not answer, so that it takes part in nothing";
+
+/// Formats the warning about a late heartbeat.
+pub(crate) fn late(name: &str, silent: Duration) -> String {
+    format!("heartbeat: WARN: Late heartbeat: Node {name}: interval {} ms", silent.as_millis())
+}
+
+/// Formats the line about a peer that was started with an earlier cluster.conf. New totem timers apply only from its next start.
+pub(crate) fn slower(name: &str, deadtime: Duration) -> String {
+    format!(
+        "[TOTEM] {name} was started with a longer token: until it is started again, its silence counts as death after {} ms",
+        deadtime.as_millis()
+    )
+}
+
+/// Returns the reason why this node discards its state.
+pub(crate) fn stale(standing: MemberStanding) -> &'static str {
+    match standing {
+        MemberStanding::Stale => {
+            "others went on without this node: it gives up its state, and joins again without it"
+        }
+        MemberStanding::Continuing | MemberStanding::Fresh => {
+            "the other one of two nodes goes on: this node gives up its state, and joins again without it"
+        }
+    }
+}
+
+/// Formats the line about a peer whose incarnation is not later than one already seen.
+pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation) -> String {
+    format!(
+        "[TOTEM] {name} is refused: it calls as start {}, and start {} was seen already. Its /var/lib/plinth/cluster/state is an \
+         old copy, or another machine says that it is {name}. In the first case, remove that file there and start it again",
+        incarnation.0, latest.0
+    )
+}
+
+/// Formats the problem that `peer` has seen a later incarnation of this node.
+pub(crate) fn outdated(peer: &str, is_new: bool) -> String {
+    let (cause, repair) = if is_new {
+        ("this node was reinstalled while its clock was behind", "")
+    } else {
+        ("its state is an old copy", "`rm /var/lib/plinth/cluster/state` and ")
+    };
+    format!("{peer} refuses this node because {cause}: run {repair}`systemctl restart plinthd` here")
+}

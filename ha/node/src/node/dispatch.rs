@@ -1,0 +1,299 @@
+//! Routes the outputs of the node's components.
+
+use std::collections::BTreeSet;
+
+use base::cluster::{Member, MemberStanding, View};
+use base::{Incarnation, NodeId};
+use ha_fence::{DeviceAction, LoneStartPolicy};
+use ha_link::{LinkEvent, LinkSendError};
+use ha_membership::MembershipOutput;
+
+use super::{CONFIGURATION_GROUP, FENCE_GROUP, LeaveStage, Node, fence_cx, link_cx, peers};
+use crate::configuration::{self, QuorateView};
+use crate::{Cx, FenceRun, LastPeerState, NodeEvent, NodeOutput, device_lease, log_lines};
+
+impl Node {
+    pub(super) fn linked(&mut self, cx: &mut Cx<'_>, event: LinkEvent) {
+        match event {
+            LinkEvent::Up { peer, incarnation } => {
+                self.tally.up(peer);
+                self.refused_by.remove(&peer);
+                let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
+                if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
+                    self.log(log_lines::slower(&self.name(peer), longer));
+                }
+                self.member(cx, |m, cx| m.peer_up(cx, peer, incarnation));
+                self.configuration.linked(peer);
+            }
+            LinkEvent::Down { peer, why } => {
+                self.log(format!("[TOTEM] the link to {} is lost: {why}", self.name(peer)));
+                self.tally.down(cx.now, peer, self.timing.timers.deadtime);
+                self.member(cx, |m, cx| m.peer_down(cx, peer));
+                self.configuration.unlinked(cx.now, peer);
+            }
+            LinkEvent::Message { peer, bytes } if configuration::is_ours(&bytes) => {
+                self.configuration.heard(cx.now, peer, &bytes);
+            }
+            LinkEvent::Message { peer, bytes } => {
+                self.member(cx, |m, cx| m.handle_message(cx, peer, &bytes));
+            }
+            LinkEvent::Refused { peer, incarnation, latest } => {
+                self.log(log_lines::refused(&self.name(peer), incarnation, latest));
+            }
+            LinkEvent::Outdated { peer, latest } => {
+                if self.is_new {
+                    self.outputs.extend(self.start.outdated(latest).map(NodeOutput::Mark));
+                }
+                if self.refused_by.insert(peer) {
+                    self.log(format!("[TOTEM] {}", log_lines::outdated(&self.name(peer), self.is_new)));
+                }
+            }
+            LinkEvent::Late { peer, silent } => {
+                self.tally.late(cx.now, peer, silent);
+                self.log(log_lines::late(&self.name(peer), silent));
+            }
+            LinkEvent::Path { peer, path, works } => {
+                let state = if works { "up" } else { "down" };
+                self.log(format!("[TOTEM] ring {path} to {} is {state}", self.name(peer)));
+            }
+        }
+    }
+
+    /// Sends a membership message. Either all such messages arrive or the association ends, so a message that the link rejects
+    /// resets the link.
+    pub(super) fn send_to(&mut self, cx: &mut Cx<'_>, to: NodeId, bytes: &[u8]) {
+        match self.links.send(&mut link_cx(cx), to, bytes) {
+            // The membership layer learns of a lost link anyway.
+            Ok(()) | Err(LinkSendError::Down(_)) => {}
+            Err(why @ (LinkSendError::Full(_) | LinkSendError::TooLong(_))) => {
+                self.log(format!("[TOTEM] {why}: the link begins anew"));
+                let all = peers(self.me, &self.conf, &self.addresses);
+                let others = all.iter().filter(|p| p.id != to).cloned().collect();
+                self.links.set_peers(&mut link_cx(cx), others);
+                self.links.set_peers(&mut link_cx(cx), all);
+            }
+        }
+    }
+
+    pub(super) fn agreed(&mut self, cx: &mut Cx<'_>, output: MembershipOutput) {
+        self.tally.counts.messages += u64::from(matches!(output, MembershipOutput::Deliver { .. }));
+        match output {
+            MembershipOutput::Send { to, bytes } => self.send_to(cx, to, &bytes),
+            MembershipOutput::Persist { number, stored } => {
+                if self.hold.until.is_some() {
+                    if self.arbiter.is_counted_on() {
+                        // The other members wait `storing` for this write. Release the device while they are still waiting.
+                        self.hold.wait(cx.now, self.timing.storing / 2, number);
+                    }
+                    let memory = device_lease::memory(stored.clone());
+                    self.outputs.push_back(NodeOutput::Remember { number, memory });
+                }
+                self.outputs.push_back(NodeOutput::Persist { number, stored });
+            }
+            MembershipOutput::Interrupted => {
+                self.fence.interrupted(fence_cx(cx));
+                self.tell(NodeEvent::Interrupted);
+            }
+            MembershipOutput::View { view, place } => self.viewed(cx, view, place),
+            MembershipOutput::Deliver { group, from, bytes, place } if group == FENCE_GROUP => {
+                if !self.evicted {
+                    self.fence.delivered(fence_cx(cx), from, &bytes);
+                    // Do this here, so that all members of a group learn of it at the same position in the total order.
+                    self.groups.fenced(&self.fence, place);
+                    self.pass_news();
+                }
+            }
+            MembershipOutput::Deliver { group, from, bytes, .. } if group == CONFIGURATION_GROUP => {
+                if !self.evicted {
+                    self.configuration.delivered(cx.now, from, &bytes);
+                }
+            }
+            MembershipOutput::Group { group, members, .. } if group == CONFIGURATION_GROUP => {
+                self.configuration.group(&members);
+            }
+            MembershipOutput::Group { group, members, joined, .. } if group == FENCE_GROUP => {
+                for node in joined {
+                    self.log(format!("[CPG] got joinlist message from node {node}"));
+                }
+                self.fence.group(fence_cx(cx), &members);
+            }
+            MembershipOutput::Deliver { group, from, bytes, .. } => {
+                if !self.evicted {
+                    self.heard_in_group(&group, from, bytes);
+                    self.pass_news();
+                }
+            }
+            MembershipOutput::Group { group, members, joined, left, place } => {
+                if !self.evicted {
+                    self.groups.changed(&self.fence, place, &group, &members, (&joined, &left));
+                    self.pass_news();
+                }
+            }
+            MembershipOutput::Log(text) => self.log(text),
+        }
+    }
+
+    pub(super) fn viewed(&mut self, cx: &mut Cx<'_>, view: View, place: u64) {
+        self.tally.viewed(cx.now, &view);
+        let lines = log_lines::configuration(&self.addresses, &self.before, &view);
+        lines.into_iter().for_each(|line| self.log(line));
+        self.before = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
+        let own = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
+        let gives_up = own == MemberStanding::Stale || self.arbiter.loser() == Some(self.me);
+        let quorate = view.quorate && !gives_up;
+        self.log(log_lines::component(quorate).into());
+        for &(id, incarnation) in &view.left {
+            // A node that does not reply, or whose partition has too few votes, is left out even though it is heard.
+            if let Some(until) = self.links.dead_at(id, incarnation) {
+                self.fence.acts(id, until);
+            }
+        }
+        let seen = self.as_fencing_sees(&view);
+        if self.arbiter.is_in_race() {
+            let alone = self.arbiter.begins().then(|| self.alone());
+            self.fence.race(fence_cx(cx), seen, alone);
+        } else {
+            self.fence.view(fence_cx(cx), seen);
+        }
+        if quorate {
+            self.groups.fenced(&self.fence, place);
+            self.pass_news();
+        }
+        self.keep_mark(&view, quorate);
+        (self.configuration.taken, self.keeping) = (self.arbiter.taken, None);
+        self.configuration.view(cx.now, quorate.then(|| self.who_takes_part(&view)));
+        self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
+        self.tell(NodeEvent::View(view));
+        let why = if gives_up { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
+        self.tell_quorum(quorate, why);
+        if gives_up {
+            self.evict(log_lines::stale(own));
+        }
+        match self.way {
+            LeaveStage::Asked(_) if !quorate => self.depart(cx),
+            LeaveStage::Resigns(_) => self.go_on_resigning(cx, quorate),
+            _ => {}
+        }
+    }
+
+    /// Returns the policy for fencing the peer in a two-node cluster if this node has not met it since starting.
+    fn alone(&self) -> LoneStartPolicy {
+        let waits = self.conf.cman.wait_for_all == Some(true);
+        let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);
+        LoneStartPolicy { patience: self.start.patience(is_lower).filter(|_| !waits) }
+    }
+
+    /// Updates the mark that is persisted for the next start.
+    fn keep_mark(&mut self, view: &View, quorate: bool) {
+        self.outputs.extend(self.start.met(view).map(NodeOutput::Mark));
+        let alone = view.active().all(|id| id == self.me);
+        let last = match (quorate, alone) {
+            (true, false) => Some(LastPeerState::Both),
+            (true, true) => Some(LastPeerState::Alone),
+            (false, _) => {
+                (self.arbiter.is_in_race() && !self.arbiter.begins()).then_some(LastPeerState::Race)
+            }
+        };
+        let mark = self.start.viewed(last.filter(|_| self.conf.cman.two_node));
+        self.outputs.extend(mark.map(NodeOutput::Mark));
+    }
+
+    /// Converts a view for the fencing layer, which runs in quorate views and in a fence race.
+    pub(super) fn as_fencing_sees(&self, view: &View) -> View {
+        let mut seen = view.clone();
+        seen.quorate |= self.arbiter.is_in_race();
+        let loser = seen.members.iter_mut().find(|m| Some(m.id) == self.arbiter.loser());
+        if let Some(loser) = loser {
+            loser.standing = MemberStanding::Stale;
+        }
+        seen
+    }
+
+    /// Stops expecting the votes of the nodes in `away`. All members do this, and the first one requests a new view.
+    pub(super) fn give_up(&mut self, cx: &Cx<'_>, away: &BTreeSet<NodeId>) {
+        let first = self.view().and_then(|v| v.active().next());
+        if self.arbiter.quorum.give_up(away) && first == Some(self.me) {
+            let names: Vec<String> = away.iter().map(|&id| self.name(id)).collect();
+            self.log(format!("[CMAN] last_man_standing: not expected any more: {}", names.join(", ")));
+            self.member(cx, |m, cx| m.reconsider(cx));
+        }
+    }
+
+    pub(super) fn who_takes_part(&self, view: &View) -> QuorateView {
+        let loser = self.arbiter.loser();
+        let members = view.active().filter(|&id| Some(id) != loser);
+        let continues = |m: &&Member| m.standing == MemberStanding::Continuing && Some(m.id) != loser;
+        QuorateView {
+            epoch: view.id.epoch,
+            members: members.collect(),
+            continuing: view.members.iter().filter(continues).map(|m| m.id).collect(),
+        }
+    }
+
+    pub(super) fn evict(&mut self, why: &str) {
+        if !self.evicted {
+            (self.evicted, self.holds) = (true, true);
+            self.configuration.forget();
+            self.log(format!("[CMAN] {why}"));
+            self.groups.evict(why);
+            self.pass_news();
+            self.tell(NodeEvent::Evicted { why: why.into() });
+        }
+    }
+
+    pub(super) fn fenced(&mut self, cx: &mut Cx<'_>, output: ha_fence::FenceOutput) {
+        match output {
+            ha_fence::FenceOutput::Run {
+                id,
+                device,
+                parameters,
+                verb,
+                node,
+                epoch,
+                incarnation,
+                power,
+                limit,
+            } => {
+                if matches!(verb, DeviceAction::Off | DeviceAction::Reboot) {
+                    self.arbiter.asked(node);
+                }
+                let (by, other_keys) = (self.life(), self.conf.other_reservation_keys(node));
+                let run = FenceRun {
+                    id,
+                    device,
+                    parameters,
+                    verb,
+                    node,
+                    epoch,
+                    incarnation,
+                    power,
+                    by,
+                    limit,
+                    other_keys,
+                };
+                self.tally.asked(&run);
+                self.outputs.push_back(NodeOutput::Run(run));
+            }
+            ha_fence::FenceOutput::Broadcast(bytes) => self.said.push_back((FENCE_GROUP, bytes)),
+            ha_fence::FenceOutput::Fenced { node, incarnation, epoch } => {
+                // One member requests the new view on behalf of all.
+                let first = self.view().and_then(|v| v.active().next());
+                // Fencing an earlier incarnation proves nothing about the one that was lost.
+                let later = |l: &(NodeId, Incarnation)| l.0 == node && incarnation.is_some_and(|i| l.1 > i);
+                let survives = self.view().is_some_and(|v| v.left.iter().any(later));
+                if !survives && self.arbiter.fenced(node) && first == Some(self.me) {
+                    self.member(cx, |m, cx| m.reconsider(cx));
+                }
+                self.outputs.extend(self.start.fenced(node).map(NodeOutput::Mark));
+                self.tell(NodeEvent::Fenced { node, incarnation, epoch });
+            }
+            ha_fence::FenceOutput::Unfenced { node, incarnation, epoch } => {
+                self.tell(NodeEvent::Unfenced { node, incarnation, epoch });
+            }
+            ha_fence::FenceOutput::Evicted => self.evict("this node was fenced: it gives up its state"),
+            ha_fence::FenceOutput::Released => self.depart(cx),
+            ha_fence::FenceOutput::Drilled(checks) => self.tell(NodeEvent::Drilled(checks)),
+            ha_fence::FenceOutput::Log(text) => self.log(format!("fenced: {text}")),
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The node's interface for the users of groups ([`crate::group`]).
+
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_membership::BroadcastError;
+
+use super::{Node, is_own};
+use crate::group::{GroupJoinError, GroupSendError, Groups, PendingGroupOp, VERSION};
+use crate::{Cx, NodeEvent};
+
+/// The period for which group members may act.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GroupLease {
+    until: Mono,
+    /// When the node must be called to renew the lease.
+    pub renew: Mono,
+}
+
+/// Returns the part of a deadtime that a lease may use, leaving a margin for clock drift.
+fn usable(deadtime: Duration) -> Duration {
+    deadtime - deadtime / 50
+}
+
+impl Node {
+    /// Joins a group as soon as this node is admitted. The group's events arrive as [`NodeEvent::News`].
+    pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) -> Result<(), GroupJoinError> {
+        self.look(cx);
+        if is_own(group) {
+            return Err(GroupJoinError::Name(group.to_owned()));
+        }
+        if self.is_leaving() {
+            return Err(GroupJoinError::Leaving);
+        }
+        self.groups.join(group)?;
+        self.go_on(cx);
+        Ok(())
+    }
+
+    /// Sends a message to all members of the group, including this node, in the cluster's total order. The message waits for a
+    /// quorate view and is delivered once. It is lost if this node is evicted first.
+    pub fn send(&mut self, cx: &mut Cx<'_>, group: &str, message: &[u8]) -> Result<(), GroupSendError> {
+        self.look(cx);
+        self.groups.send(group, message)?;
+        self.go_on(cx);
+        Ok(())
+    }
+
+    /// Leaves a group. Its user must have stopped all activity, including I/O in flight to storage.
+    pub fn part(&mut self, cx: &mut Cx<'_>, group: &str) {
+        self.look(cx);
+        self.groups.part(group);
+        self.rejoin(cx);
+        self.go_on(cx);
+    }
+
+    /// Confirms that the group's user has released everything that it held before [`crate::group::GroupEvent::Evicted`].
+    pub fn released(&mut self, cx: &mut Cx<'_>, group: &str) {
+        self.look(cx);
+        self.groups.release(group);
+        self.rejoin(cx);
+        self.go_on(cx);
+    }
+
+    /// Returns the groups that are in use on this node.
+    pub fn groups(&self) -> impl Iterator<Item = &str> {
+        self.groups.used()
+    }
+
+    /// Returns the expiry of the lease on this node's clock, or `None` if group members may not act. No other member of the view
+    /// declares this node dead before that time. Further heartbeats extend it.
+    pub fn acts_until(&self) -> Option<Mono> {
+        self.lease.map(|lease| lease.until)
+    }
+
+    /// Checks whether this node was paused beyond its lease while it was alone. No peer would tell it if other nodes have started
+    /// without it in the meantime, so it acts again only in a later view.
+    pub(super) fn look_at_lease(&mut self, cx: &Cx<'_>) {
+        let over = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
+        if over && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
+            self.log("[CPG] this node was paused: its groups wait for the next view".into());
+            self.lapsed = self.view().map(|v| v.id);
+            self.member(cx, |m, cx| m.reconsider(cx));
+        }
+    }
+
+    /// Rejoins without state once the driver and all group users have released theirs.
+    pub(super) fn rejoin(&mut self, cx: &mut Cx<'_>) {
+        if self.evicted && !self.holds && !self.groups.hold() {
+            self.evicted = false;
+            self.said.clear();
+            // Include the groups whose user has left since the eviction, because nothing else would remove this node from them.
+            let groups = self.membership.joined().filter(|group| !is_own(group));
+            let groups: Vec<String> = groups.map(str::to_owned).collect();
+            self.groups.reset();
+            self.member(cx, |m, cx| {
+                // The groups that are still in use are rejoined once this node is admitted.
+                groups.iter().for_each(|group| m.leave(cx, group));
+                m.reset(cx);
+                m.reconsider(cx);
+            });
+        }
+    }
+
+    /// Passes the next pending group operation to the membership layer. Returns whether it passed one.
+    pub(super) fn go_on_with_groups(&mut self, cx: &Cx<'_>) -> bool {
+        if self.evicted {
+            return false;
+        }
+        let admitted = self.is_active() && self.fence.is_usable(self.me) && self.fence.is_begun();
+        let Some((group, wish)) = self.groups.wish(admitted) else { return false };
+        match &wish {
+            PendingGroupOp::Join => self.member(cx, |m, cx| m.join(cx, &group)),
+            PendingGroupOp::Leave => self.member(cx, |m, cx| m.leave(cx, &group)),
+            PendingGroupOp::Send(bytes) => {
+                let sent = self.member(cx, |m, cx| m.broadcast(cx, &group, bytes.clone()));
+                if sent == Err(BroadcastError::Full) {
+                    self.groups.wait((group, wish));
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    pub(super) fn heard_in_group(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) {
+        let version = bytes.first().copied().unwrap_or_default();
+        if !self.groups.delivered(group, from, bytes) {
+            let name = self.name(from);
+            self.log(format!(
+                "[CPG] {group}: a message of {name} in version {version} is left out: {VERSION} is known here"
+            ));
+        }
+    }
+
+    /// Renews the lease and emits the resulting group events.
+    pub(super) fn tell_groups(&mut self, now: Mono) {
+        if self.groups.is_empty() {
+            self.lease = None;
+            return;
+        }
+        self.lease = self.lease(now);
+        let since = self.fence.since(self.me).unwrap_or_default();
+        let view = self.view().map(|v| v.id.epoch).filter(|_| self.lease.is_some());
+        let mut groups = std::mem::replace(&mut self.groups, Groups::new(self.me));
+        groups.act(view.map(|epoch| (since, epoch)), || self.life());
+        self.groups = groups;
+        self.pass_news();
+    }
+
+    fn lease(&self, now: Mono) -> Option<GroupLease> {
+        let view = self.view().filter(|v| self.lapsed != Some(v.id))?;
+        let is_member = self.takes_part() && self.membership.is_operational() && self.is_usable(self.me);
+        if !is_member || self.membership.is_behind() {
+            return None;
+        }
+        let timers = self.timing.timers;
+        let mut until = now + usable(timers.deadtime);
+        for id in view.active().filter(|&id| id != self.me) {
+            let (heard, deadtime) = self.links.heard_by(id)?;
+            until = until.min(heard + usable(deadtime));
+        }
+        let renew = until.min(now + timers.keepalive);
+        (now < until).then_some(GroupLease { until, renew })
+    }
+
+    pub(super) fn pass_news(&mut self) {
+        for (group, news) in self.groups.take_news() {
+            self.tell(NodeEvent::News { group, news });
+        }
+    }
+}

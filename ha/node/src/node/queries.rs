@@ -1,0 +1,157 @@
+//! Read-only queries about the node.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use base::{Incarnation, NodeId, NodeIncarnation};
+use ha_conf::ClusterConf;
+use ha_fence::{FenceRecord, VictimStatus};
+use ha_link::PeerStatus;
+use ha_membership::View;
+use ha_quorum::QuorumStatus;
+
+use super::{LeaveStage, Node, fence_cx};
+use crate::api::DrillProgress;
+use crate::counters::NodeCounters;
+use crate::{Cx, Timing, log_lines};
+
+impl Node {
+    /// Returns the current view.
+    pub fn view(&self) -> Option<&View> {
+        self.membership.view()
+    }
+
+    /// Whether this node is active in a quorate view that is not being changed. Work that needs quorum may start only while this
+    /// is true.
+    pub fn is_active(&self) -> bool {
+        self.membership.is_operational() && !self.evicted && self.way == LeaveStage::In
+    }
+
+    /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
+    pub(super) fn takes_part(&self) -> bool {
+        matches!(self.way, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting) && !self.evicted
+    }
+
+    /// Returns the local node's ID.
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Returns the incarnation that this node presents to storage. Its epoch is 0 until the node has joined.
+    pub fn life(&self) -> NodeIncarnation {
+        let epoch = self.fence.since(self.me).unwrap_or_default();
+        NodeIncarnation {
+            cluster: self.conf.name.clone(),
+            node: self.me,
+            incarnation: self.incarnation,
+            epoch,
+        }
+    }
+
+    /// Whether this start of a node and all earlier ones no longer take part in anything. A node that discarded its state is
+    /// fenced for its past membership, but keeps running under the same incarnation number.
+    pub fn is_over(&self, node: NodeId, incarnation: Option<Incarnation>) -> bool {
+        let member = self.view().and_then(|v| v.member(node));
+        member.is_none_or(|m| incarnation.is_some_and(|last| last < m.incarnation))
+    }
+
+    /// Whether the node is leaving the cluster.
+    pub fn is_leaving(&self) -> bool {
+        self.way != LeaveStage::In
+    }
+
+    /// Whether `node` has been unfenced, is not being fenced, and has no cluster.conf that contradicts the cluster's.
+    pub fn is_usable(&self, node: NodeId) -> bool {
+        self.fence.is_usable(node) && !self.configuration.is_odd(node)
+    }
+
+    /// Returns the votes, and whether this node may continue. It may not if the other nodes continue without it.
+    pub fn quorum(&self) -> QuorumStatus {
+        let status = self.arbiter.quorum.status();
+        match &self.quorate {
+            Some((false, why)) if status.quorate => {
+                QuorumStatus { quorate: false, why: why.clone(), ..status }
+            }
+            _ => status,
+        }
+    }
+
+    /// Returns the members whose votes no longer count, if that keeps this partition from quorum.
+    pub(crate) fn excluded_voters(&self) -> Vec<NodeId> {
+        self.arbiter.quorum.excluded()
+    }
+
+    /// Returns the problems on this node that need an operator, one sentence each.
+    pub fn problems(&self) -> Vec<String> {
+        let refusals = self.refused_by.iter().map(|&peer| log_lines::outdated(&self.name(peer), self.is_new));
+        let unfence = self.fence.unfence_error().map(|why| {
+            format!("unfencing this node failed and is being retried: {why}; check the device with `plinth fence --drill`")
+        });
+        refusals.chain(unfence).collect()
+    }
+
+    /// Returns the node's counters since it started.
+    pub fn counts(&self) -> NodeCounters {
+        self.tally.counts
+    }
+
+    /// Returns the number of this node's undelivered messages.
+    pub fn waiting(&self) -> usize {
+        self.membership.waiting() + self.said.len()
+    }
+
+    /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
+    pub fn foreign(&self) -> u64 {
+        self.links.foreign()
+    }
+
+    /// Counts the handshakes computed. Only a sender that has the key can cause one.
+    pub fn handshakes(&self) -> u64 {
+        self.links.handshakes()
+    }
+
+    /// Returns the status of the links to the other nodes.
+    pub fn links(&self) -> Vec<PeerStatus> {
+        self.links.status()
+    }
+
+    /// Returns the nodes that still have to be fenced.
+    pub fn victims(&self, cx: &Cx<'_>) -> Vec<VictimStatus> {
+        self.fence.victims(fence_cx(cx))
+    }
+
+    /// Returns the fence history, oldest first.
+    pub fn fence_history(&self) -> Vec<FenceRecord> {
+        self.fence.history()
+    }
+
+    /// Whether `node` has been a member since the cluster started.
+    pub fn has_seen(&self, node: NodeId) -> bool {
+        self.fence.has_seen(node)
+    }
+
+    /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.
+    pub fn explain_fencing(&self, cx: &Cx<'_>, node: NodeId) -> Vec<String> {
+        self.fence.explain(fence_cx(cx), node)
+    }
+
+    /// Returns the configuration in use.
+    pub fn conf(&self) -> &ClusterConf {
+        &self.conf
+    }
+
+    /// Returns the node's timers.
+    pub fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// Returns the addresses of all nodes.
+    pub fn addresses(&self) -> &BTreeMap<NodeId, Vec<SocketAddr>> {
+        &self.addresses
+    }
+
+    /// Returns the progress of the fence drill, if one is running.
+    pub fn drilling(&self) -> Option<DrillProgress> {
+        self.fence.drilling().map(|(done, total)| DrillProgress { done, total })
+    }
+}

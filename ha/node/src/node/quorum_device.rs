@@ -1,0 +1,153 @@
+//! The node's interface to the quorum device.
+
+use base::{Mono, NodeId};
+use ha_quorum::disk::LocalPartition;
+
+use super::{Node, fence_cx};
+use crate::{Cx, device_lease};
+
+impl Node {
+    /// Reports that this node holds the quorum device until `until` on its own clock or, with `None`, no longer holds it. At most
+    /// one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. Once this returns,
+    /// nothing on this node relies on device votes that it does not have.
+    pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
+        self.look(cx);
+        match (self.hold.until, until.filter(|until| *until > cx.now)) {
+            (None, Some(until)) => {
+                self.hold.until = Some(until);
+                self.arbiter.holds = true;
+                self.member(cx, |m, cx| m.reconsider(cx));
+            }
+            (Some(_), None) => self.let_go(cx),
+            (_, until) => self.hold.until = until,
+        }
+        self.go_on(cx);
+    }
+
+    /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
+    pub fn recall(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
+        self.look(cx);
+        if let Some(stored) = device_lease::recalled(memory) {
+            self.membership.recall(&stored);
+            self.arbiter.recall(&stored.knowledge);
+        }
+        self.go_on(cx);
+    }
+
+    /// Reports that the quorum device has persisted an [`crate::NodeOutput::Remember`] and all earlier ones.
+    pub fn remembered(&mut self, cx: &mut Cx<'_>, number: u64) {
+        self.look(cx);
+        let number = self.hold.remembered(number);
+        self.stored(cx, number);
+        self.go_on(cx);
+    }
+
+    /// Expires the quorum device's lease and the groups' lease. This must run before anything else, because the node may have
+    /// been paused.
+    pub(crate) fn look(&mut self, cx: &mut Cx<'_>) {
+        let late = cx.now.since(self.next_deadline());
+        if late >= ha_fence::STALL_THRESHOLD {
+            self.log(format!("this node stood still for {} ms", late.as_millis()));
+            self.fence.stood_still(fence_cx(cx));
+        }
+        self.look_at_lease(cx);
+        if self.hold.end() <= cx.now {
+            self.log("[CMAN] lost contact with quorum device".into());
+            self.let_go(cx);
+            self.go_on(cx);
+        }
+    }
+
+    pub(super) fn let_go(&mut self, cx: &mut Cx<'_>) {
+        let number = self.hold.let_go();
+        self.arbiter.holds = false;
+        let stands = self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_go_on(false);
+        if stands || !self.membership.is_operational() {
+            self.member(cx, |m, cx| m.forfeit(cx));
+        } else {
+            self.member(cx, |m, cx| m.reconsider(cx));
+        }
+        self.stored(cx, number);
+    }
+
+    /// Returns the partition that would get the quorum device's votes if this node held it, and whether those votes would
+    /// suffice.
+    pub fn side(&self) -> LocalPartition {
+        let members = self.view().into_iter().flat_map(|v| v.members.iter().map(|m| (m.id, m.incarnation)));
+        let enough = self.takes_part() && self.arbiter.quorum.would_go_on(true);
+        // If peers were started with longer timers, those apply, and their heartbeats are less frequent too.
+        let slowest = self.links().iter().filter_map(|l| l.deadtime).max().unwrap_or_default();
+        let handover = self.timing.handover() + slowest.saturating_sub(self.timing.timers.deadtime) * 2;
+        LocalPartition { members: members.collect(), enough, handover }
+    }
+
+    /// Returns the holder of the quorum device that the current view relies on.
+    pub fn device_holder(&self) -> Option<NodeId> {
+        self.arbiter.holder()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::time::Duration;
+
+    use base::Incarnation;
+    use base::random::SeededRandom;
+
+    use super::*;
+    use crate::{ClusterKey, NodeConfig, NodeOutput, PersistedMembership, StartupRecord, StoredConf};
+
+    /// Starts one of two nodes alone, holding a quorum device whose writes take `latency`. Returns whether it still holds the
+    /// device, and has quorum through it, ten seconds later.
+    fn is_quorate_with_device_latency(latency: Duration) -> bool {
+        let conf = ha_conf::parse(
+            "<cluster name='c' config_version='1'><quorumd witness='10.0.0.3'/><clusternodes>\
+             <clusternode name='n1' nodeid='1'/><clusternode name='n2' nodeid='2'/></clusternodes></cluster>",
+        )
+        .unwrap();
+        let config = NodeConfig {
+            me: NodeId(1),
+            incarnation: Incarnation(1),
+            key: ClusterKey([1; 32]),
+            addresses: [1, 2].map(|id| (NodeId(id.into()), vec![([10, 0, 0, id], 5405).into()])).into(),
+            stored: PersistedMembership::default(),
+            mark: StartupRecord::default(),
+            file: StoredConf::of(&conf),
+            conf,
+        };
+        let cx = &mut Cx { now: Mono::ZERO, unix: 0, entropy: &mut SeededRandom::new(1) };
+        let mut node = Node::new(cx, config);
+        node.set_device(cx, Some(cx.now + Duration::from_secs(60)));
+        let mut device_writes = VecDeque::new();
+        for _ in 0..10_000 {
+            cx.now = cx.now + Duration::from_millis(1);
+            node.tick(cx);
+            while let Some(output) = node.poll_output() {
+                match output {
+                    NodeOutput::Persist { number, .. } => node.persisted(cx, number),
+                    NodeOutput::Remember { number, .. } => {
+                        device_writes.push_back((cx.now + latency, number))
+                    }
+                    _ => {}
+                }
+            }
+            if let Some(&(_, number)) = device_writes.front().filter(|(done, _)| *done <= cx.now) {
+                device_writes.pop_front();
+                node.remembered(cx, number);
+            }
+        }
+        node.device_holder() == Some(NodeId(1)) && node.view().is_some_and(|view| view.quorate)
+    }
+
+    #[test]
+    fn slow_quorum_device_keeps_its_vote() {
+        assert!(is_quorate_with_device_latency(Duration::from_millis(1)));
+        assert!(is_quorate_with_device_latency(Duration::from_millis(500)));
+    }
+
+    #[test]
+    fn hung_quorum_device_loses_its_vote() {
+        assert!(!is_quorate_with_device_latency(Duration::from_secs(5)));
+    }
+}

@@ -1,0 +1,203 @@
+//! Decides how a starting node treats the nodes that it does not find.
+//!
+//! Nodes that were shut down gracefully, or that were still running when this node was, are probably just slow to start, so this
+//! node waits longer for them. That does not prove that they are down, because they may have run without this node in the
+//! meantime.
+//!
+//! If one node of a `two_node` cluster starts alone, its peer may be off, or may be cut off and quorate. The node therefore
+//! fences its peer first, as RHCS does. It uses only power fencing, because storage fencing would leave the peer quorate. Two
+//! nodes that start without hearing each other must not fence each other simultaneously, and a node that returns after being
+//! fenced must not fence the survivor. Each node's last known state decides:
+//!
+//! | the node's last incarnation ended | the node then |
+//! |---|---|
+//! | alone and quorate | fences its peer, which had been fenced or had left |
+//! | together with its peer | fences its peer after a delay, the higher node later than the lower one |
+//! | after it had lost its peer, without having fenced it | waits, because the peer has probably continued |
+//! | before it ever had quorum | waits, because the peer may still be being set up |
+//!
+//! A waiting node continues when its peer joins, or when an operator confirms that the peer is off (`fence_ack_manual`). If the
+//! nodes keep fencing each other anyway because the network stays partitioned, each waits longer after every unclean shutdown.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::cluster::View;
+use base::{Incarnation, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// The head start of a node that was alone over one that was not, and of the lower node over the higher one. It exceeds the
+/// difference in boot time between hosts that are powered on together.
+const HEAD_START: Duration = Duration::from_secs(20);
+/// The delay after a second unclean shutdown in a row, and its maximum. It doubles each time.
+const RESTART_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+
+/// The last state that a node of a two-node cluster saw.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LastPeerState {
+    /// The node was never quorate.
+    #[default]
+    Nothing,
+    /// Both nodes were in a quorate view.
+    Both,
+    /// The node was alone and quorate.
+    Alone,
+    /// The peer was lost and had not been fenced yet.
+    #[serde(rename = "feud")]
+    Race,
+}
+
+/// The information that is persisted for the node's next start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartupRecord {
+    /// The last state that the node saw.
+    pub last: LastPeerState,
+    /// The number of consecutive incarnations that ended uncleanly while alone, counting this one as if it ended now.
+    pub falls: u32,
+    /// The nodes that were separated from this one by a clean leave on either side, and that it has not met since.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub parted: BTreeSet<NodeId>,
+    /// A peer has seen this incarnation of the node before it was reinstalled: the next start must use a later one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_incarnation: Option<u64>,
+}
+
+impl StartupRecord {
+    /// Returns how long a starting node waits, in addition to the usual delay, before it fences its peer. With `None`, it waits
+    /// until the peer joins or an operator confirms that it is off.
+    pub(crate) fn patience(&self, is_lower: bool) -> Option<Duration> {
+        let rest = RESTART_BACKOFF_RANGE.0 * 2u32.pow(self.falls.saturating_sub(2).min(10));
+        let rest = if self.falls < 2 { Duration::ZERO } else { rest.min(RESTART_BACKOFF_RANGE.1) };
+        match self.last {
+            LastPeerState::Nothing | LastPeerState::Race => None,
+            LastPeerState::Alone => Some(rest),
+            LastPeerState::Both if is_lower => Some(HEAD_START),
+            LastPeerState::Both => Some(HEAD_START * 2),
+        }
+    }
+}
+
+/// The marks of the previous incarnation and of this one.
+#[derive(Clone, Debug)]
+pub(crate) struct StartupState {
+    before: StartupRecord,
+    now: StartupRecord,
+    /// The number of consecutive unclean shutdowns before this incarnation.
+    falls: u32,
+    /// Whether the node has not been in a quorate view since it started.
+    begins: bool,
+}
+
+impl StartupState {
+    pub fn new(before: StartupRecord) -> StartupState {
+        let falls = if before.last == LastPeerState::Alone { before.falls } else { 0 };
+        StartupState { now: before.clone(), before, falls, begins: true }
+    }
+
+    /// See [`StartupRecord::patience`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
+    pub fn patience(&self, is_lower: bool) -> Option<Duration> {
+        self.before.patience(is_lower).filter(|_| self.begins)
+    }
+
+    /// Records a new view. Returns the mark to persist, if it has changed.
+    pub fn viewed(&mut self, last: Option<LastPeerState>) -> Option<StartupRecord> {
+        let last = last?;
+        self.begins = false;
+        if last == LastPeerState::Both {
+            self.falls = 0;
+        }
+        let falls = if last == LastPeerState::Alone { self.falls.saturating_add(1) } else { 0 };
+        self.keep(StartupRecord { last, falls, ..self.now.clone() })
+    }
+
+    /// Records that nodes have joined or left.
+    pub fn met(&mut self, view: &View) -> Option<StartupRecord> {
+        let mut mark = self.now.clone();
+        mark.parted.extend(&view.left_cleanly);
+        mark.parted.retain(|id| view.member(*id).is_none());
+        self.keep(mark)
+    }
+
+    /// Records that a missing node was fenced, so it was not just slow.
+    pub fn fenced(&mut self, node: NodeId) -> Option<StartupRecord> {
+        let mut mark = self.now.clone();
+        mark.parted.remove(&node);
+        self.keep(mark)
+    }
+
+    /// See [`StartupRecord::used_incarnation`].
+    pub fn outdated(&mut self, latest: Incarnation) -> Option<StartupRecord> {
+        let used_incarnation = self.now.used_incarnation.max(Some(latest.0));
+        self.keep(StartupRecord { used_incarnation, ..self.now.clone() })
+    }
+
+    /// Records that this node is leaving `others` cleanly.
+    pub fn left(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<StartupRecord> {
+        let mut mark = StartupRecord { falls: 0, ..self.now.clone() };
+        mark.parted.extend(others);
+        self.keep(mark)
+    }
+
+    fn keep(&mut self, mark: StartupRecord) -> Option<StartupRecord> {
+        (std::mem::replace(&mut self.now, mark.clone()) != mark).then_some(mark)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const S: Duration = Duration::from_secs(1);
+
+    fn next(before: &StartupRecord, seen: &[LastPeerState], leaves: bool) -> StartupRecord {
+        let mut start = StartupState::new(before.clone());
+        for last in seen {
+            start.viewed(Some(*last));
+        }
+        if leaves {
+            start.left([]);
+        }
+        start.now
+    }
+
+    #[test]
+    fn who_was_alone_begins_and_who_lost_a_race_waits() {
+        let never = StartupRecord::default();
+        assert_eq!(never.patience(true), None);
+        let both = next(&never, &[LastPeerState::Both], false);
+        assert_eq!([true, false].map(|lower| both.patience(lower)), [Some(20 * S), Some(40 * S)]);
+        assert_eq!(next(&both, &[LastPeerState::Race], false).patience(true), None);
+        assert_eq!(next(&both, &[LastPeerState::Race], true).patience(true), None);
+        let alone = next(&both, &[LastPeerState::Both, LastPeerState::Race, LastPeerState::Alone], false);
+        assert_eq!(alone.patience(false), Some(Duration::ZERO));
+        // The node restarts repeatedly, and is alone each time.
+        let mut mark = alone;
+        let rests = [60, 120, 240, 480, 960, 1920, 3600, 3600];
+        for seconds in rests {
+            mark = next(&mark, &[LastPeerState::Alone], false);
+            assert_eq!(mark.patience(true), Some(seconds * S));
+        }
+        assert_eq!(
+            next(&mark, &[LastPeerState::Alone], true).patience(true),
+            Some(Duration::ZERO),
+            "it was stopped"
+        );
+        assert_eq!(next(&mark, &[LastPeerState::Both, LastPeerState::Alone], false).falls, 1);
+    }
+
+    #[test]
+    fn who_gave_its_state_up_shoots_no_more_in_this_life() {
+        let mut start =
+            StartupState::new(StartupRecord { last: LastPeerState::Alone, ..StartupRecord::default() });
+        assert!(start.patience(true).is_some());
+        assert_eq!(start.viewed(None), None);
+        assert!(start.patience(true).is_some());
+        assert_eq!(
+            start.viewed(Some(LastPeerState::Both)),
+            Some(StartupRecord { last: LastPeerState::Both, ..StartupRecord::default() })
+        );
+        assert_eq!(start.viewed(Some(LastPeerState::Both)), None);
+        assert_eq!(start.patience(true), None);
+    }
+}

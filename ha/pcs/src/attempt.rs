@@ -1,0 +1,214 @@
+//! One attempt to run a command on one text of cluster.conf. It has no side effects, so it can be retried.
+
+use ha_conf::draft::{Draft, Element, within};
+use ha_conf::{Diagnostic, PROBLEMS_MAX};
+use serde_json::{Map, Value};
+
+use crate::error::{Error, Result, refuse};
+use crate::host_info::HostInfo;
+
+/// The output of a command.
+#[derive(Clone, Debug, Default)]
+pub struct CommandReport {
+    /// The text for standard output.
+    pub out: String,
+    /// `out` is meant to be read back, so its control characters are sanitised only for a terminal.
+    pub is_exact: bool,
+    /// The messages for standard error.
+    pub remarks: Vec<MessageLevel>,
+    /// The JSON output, which replaces `out` if JSON is requested.
+    pub json: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MessageLevel {
+    Plain(String),
+    Warning(String),
+}
+
+impl CommandReport {
+    pub fn line(&mut self, line: impl AsRef<str>) {
+        self.out.extend([line.as_ref(), "\n"]);
+    }
+
+    pub fn say(&mut self, what: impl Into<String>) {
+        self.remarks.push(MessageLevel::Plain(what.into()));
+    }
+
+    pub fn warn(&mut self, what: impl Into<String>) {
+        self.remarks.push(MessageLevel::Warning(what.into()));
+    }
+
+    pub fn tell(&mut self, name: &str, value: Value) {
+        self.json.insert(name.into(), value);
+    }
+
+    pub fn append(&mut self, other: CommandReport) {
+        self.out += &other.out;
+        self.is_exact |= other.is_exact;
+        self.remarks.extend(other.remarks);
+        self.json.extend(other.json);
+    }
+}
+
+/// The state that `--wait` expects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ExpectedState {
+    Running,
+    Stopped,
+    On(String),
+    NotOn(String),
+    Promoted(String),
+    /// Any state. The resource's location is only reported.
+    Anything,
+}
+
+pub struct CommandAttempt<'a> {
+    pub conf: Draft,
+    pub around: &'a dyn HostInfo,
+    /// Override the objections that come from agents.
+    pub force: bool,
+    pub report: CommandReport,
+    pub expected: Vec<(String, ExpectedState)>,
+}
+
+/// The result of one attempt.
+pub struct AttemptResult {
+    pub report: CommandReport,
+    pub expected: Vec<(String, ExpectedState)>,
+    /// The new configuration and its version, or `None` if nothing changes.
+    pub next: Result<Option<(String, u64)>>,
+}
+
+impl CommandAttempt<'_> {
+    /// Runs `command` on `text`. A change gets a version above both the text's version and `taken`.
+    pub fn attempt(
+        text: &str,
+        taken: u64,
+        around: &dyn HostInfo,
+        force: bool,
+        command: &dyn Fn(&mut CommandAttempt) -> Result,
+    ) -> AttemptResult {
+        let conf = match Draft::open(text) {
+            Ok(conf) => conf,
+            Err(problem) => {
+                let next = refuse(format!("cluster.conf: {problem}"));
+                return AttemptResult { report: CommandReport::default(), expected: Vec::new(), next };
+            }
+        };
+        let mut work =
+            CommandAttempt { conf, around, force, report: CommandReport::default(), expected: Vec::new() };
+        let next = command(&mut work).and_then(|()| work.conclude(text, taken));
+        if next.is_err() {
+            // The command failed, so its messages about completed steps are no longer true.
+            work.report.remarks.retain(|remark| matches!(remark, MessageLevel::Warning(_)));
+            work.report.json.clear();
+        }
+        AttemptResult { report: work.report, expected: work.expected, next }
+    }
+
+    fn conclude(&mut self, before: &str, taken: u64) -> Result<Option<(String, u64)>> {
+        if self.conf.text()? == before {
+            return Ok(None);
+        }
+        let version = self.conf.version().max(taken).saturating_add(1);
+        self.conf.set_version(version);
+        let text = self.conf.text()?;
+        let (mut known, found) = (findings(before).unwrap_or_default(), findings(&text));
+        let found = found.map_err(|problems| {
+            self.report.remarks.clear();
+            let old = findings(before).err().unwrap_or_default();
+            let said = |problem: Diagnostic| match old.iter().find(|old| old.message == problem.message) {
+                Some(old) => format!("cluster.conf has this mistake already: {old}"),
+                None => problem.message,
+            };
+            Error::Said(problems.into_iter().map(said).collect())
+        })?;
+        if found.len() >= PROBLEMS_MAX {
+            self.report.warn(
+                "so many settings have no effect that not all are told: `rg_test test` lists the first",
+            );
+        }
+        for message in found {
+            match known.iter().position(|old| *old == message) {
+                Some(at) => drop(known.swap_remove(at)),
+                None => self.report.warn(message),
+            }
+        }
+        Ok(Some((text, version)))
+    }
+
+    /// Reports all errors and warnings for the current configuration.
+    pub fn verify(&mut self) -> Result {
+        let found = findings(&self.conf.text()?)
+            .map_err(|all| Error::Said(all.iter().map(ToString::to_string).collect()))?;
+        found.into_iter().for_each(|message| self.report.warn(message));
+        Ok(())
+    }
+
+    /// Notes that a resource listing omits rgmanager-style services, if there are any.
+    pub fn mention_trees(&mut self) {
+        if self.conf.rm().children().any(|child| matches!(child.tag(), "service" | "vm")) {
+            self.report.say("Services in rgmanager's words are not shown: `rg_test test` lists them.");
+        }
+    }
+
+    /// Returns whether `id` is a fence device, which runs on no particular node. If so, warns that `what` is ignored.
+    pub fn passes_over(&mut self, id: &str, what: &str) -> bool {
+        let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
+        if is_device {
+            self.report.warn(format!(
+                "{what} of '{id}' has no effect, and is left out: any node may use a fence device"
+            ));
+        }
+        is_device
+    }
+
+    /// Reports a problem that `--force` overrides: as a warning with `--force`, and otherwise by adding it to `errors`.
+    pub fn doubt(&mut self, what: String, errors: &mut Vec<String>) {
+        if self.force {
+            self.report.warn(what);
+        } else {
+            errors.push(format!("{what}, use --force to override"));
+        }
+    }
+
+    /// Finds a resource, or fails with the message `missing`.
+    pub fn resource(&self, id: &str, missing: impl Into<String>) -> Result<&Element> {
+        match self.conf.resource(id) {
+            Some(resource) => Ok(resource),
+            None if self.conf.has_tree(id) => refuse(format!(
+                "'{id}' is a service in rgmanager's words: clusvcadm enables and disables it, and it is changed in cluster.conf"
+            )),
+            None => refuse(missing),
+        }
+    }
+
+    /// Returns a node's name as the file spells it.
+    pub fn node(&self, name: &str) -> Result<String> {
+        let missing = || format!("Node '{name}' does not appear to exist in configuration").into();
+        self.conf.node(name).ok_or_else(missing)
+    }
+
+    pub fn expect(&mut self, id: &str, expected: ExpectedState) {
+        self.expected.push((id.into(), expected));
+    }
+
+    /// Reports the constraints that were removed together with a resource.
+    pub fn removed(&mut self, constraints: Vec<String>) {
+        constraints.into_iter().for_each(|id| self.report.say(format!("Removing Constraint - {id}")));
+    }
+
+    /// The IDs of a resource and of all resources inside it.
+    pub fn family(&self, id: &str) -> Vec<String> {
+        let inner = self.conf.resource(id).map(within).unwrap_or_default();
+        std::iter::once(id).chain(inner.iter().map(|inner| inner.id())).map(Into::into).collect()
+    }
+}
+
+/// The notes and warnings from parsing the file and its services.
+fn findings(text: &str) -> std::result::Result<Vec<String>, Vec<Diagnostic>> {
+    let (file, services) = (ha_conf::read(text)?, ha_conf::rm::read(text)?);
+    let all = [file.notes, file.warnings, services.notes, services.warnings];
+    Ok(all.into_iter().flatten().map(|problem| problem.message).collect())
+}

@@ -1,0 +1,165 @@
+//! The host information that a configuration change may query.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base::Root;
+use ha_agents::OcfMetadata;
+use ha_conf::AgentProbe;
+use ha_manager::api::{ManagerStatus, op};
+use ha_node::api::ClusterStatus;
+use serde_json::json;
+
+pub trait HostInfo {
+    /// Returns a resource agent's metadata.
+    fn agent(&self, name: &str) -> Result<OcfMetadata, String>;
+    /// Lists all resource agents by their full names.
+    fn agents(&self) -> Vec<String>;
+    /// Returns a fence agent's metadata.
+    fn fence_agent(&self, name: &str) -> AgentProbe;
+    /// Returns the status of the services, or `None` if no running cluster uses the configuration being changed.
+    fn status(&self) -> Option<ManagerStatus>;
+    /// The name of this node in that cluster.
+    fn own_node(&self) -> Option<String>;
+    /// Reads a file that the command line names.
+    fn read(&self, path: &str) -> Result<String, String>;
+    /// The current time, in seconds since 1970.
+    fn now(&self) -> u64;
+}
+
+/// The local host.
+pub struct LocalHost {
+    root: Root,
+    is_live: bool,
+    /// Results are cached, because a change may have to be retried.
+    agents: RefCell<BTreeMap<String, Result<OcfMetadata, String>>>,
+    files: RefCell<BTreeMap<String, Result<String, String>>>,
+}
+
+impl LocalHost {
+    pub fn new(root: &Root, is_live: bool) -> LocalHost {
+        LocalHost { root: root.clone(), is_live, agents: RefCell::default(), files: RefCell::default() }
+    }
+}
+
+impl HostInfo for LocalHost {
+    fn agent(&self, name: &str) -> Result<OcfMetadata, String> {
+        let mut known = self.agents.borrow_mut();
+        known.entry(name.into()).or_insert_with(|| ha_agents::describe(&self.root, name)).clone()
+    }
+
+    fn agents(&self) -> Vec<String> {
+        let of = |standard: &str, provider: Option<&str>| {
+            let before = provider.map_or_else(|| standard.to_owned(), |own| format!("{standard}:{own}"));
+            ha_agents::list(&self.root, standard, provider)
+                .into_iter()
+                .map(move |name| format!("{before}:{name}"))
+        };
+        let mut all: Vec<String> =
+            ha_agents::providers(&self.root).iter().flat_map(|p| of("ocf", Some(p))).collect();
+        all.extend(ha_agents::standards().iter().filter(|s| **s != "ocf").flat_map(|s| of(s, None)));
+        all
+    }
+
+    fn fence_agent(&self, name: &str) -> AgentProbe {
+        // Without this check, the query would run an arbitrary program.
+        match name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_")) {
+            true => ha_engine::describe_agent(name),
+            false => AgentProbe::Missing("the names of fence agents begin with fence_".into()),
+        }
+    }
+
+    fn status(&self) -> Option<ManagerStatus> {
+        self.is_live
+            .then(|| tool::ask(&self.root, op::STATUS, &json!({}), tool::SHORT_REQUEST_TIMEOUT).ok())
+            .flatten()
+    }
+
+    fn own_node(&self) -> Option<String> {
+        let cluster: ClusterStatus = self.is_live.then(|| {
+            tool::ask(&self.root, "cluster.status", &json!({}), tool::SHORT_REQUEST_TIMEOUT).ok()
+        })??;
+        cluster.nodes.into_iter().find(|node| node.id == cluster.me).map(|node| node.name)
+    }
+
+    fn read(&self, path: &str) -> Result<String, String> {
+        let mut known = self.files.borrow_mut();
+        let file = if path == "-" { "/dev/stdin" } else { path };
+        known.entry(path.into()).or_insert_with(|| ha_ctl::conf_file::read(Path::new(file))).clone()
+    }
+
+    fn now(&self) -> u64 {
+        tool::time::now()
+    }
+}
+
+/// A mock host: every agent exists and accepts any parameters, nothing runs, and all files have the same contents.
+#[cfg(feature = "fuzzing")]
+pub struct MockHost<'a> {
+    pub file: &'a str,
+}
+
+#[cfg(feature = "fuzzing")]
+impl HostInfo for MockHost<'_> {
+    fn agent(&self, name: &str) -> Result<OcfMetadata, String> {
+        Ok(OcfMetadata { name: name.into(), ..OcfMetadata::default() })
+    }
+
+    fn agents(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn fence_agent(&self, _: &str) -> AgentProbe {
+        AgentProbe::Silent
+    }
+
+    fn status(&self) -> Option<ManagerStatus> {
+        None
+    }
+
+    fn own_node(&self) -> Option<String> {
+        None
+    }
+
+    fn read(&self, _: &str) -> Result<String, String> {
+        Ok(self.file.into())
+    }
+
+    fn now(&self) -> u64 {
+        0
+    }
+}
+
+/// A host that provides only the metadata of fence agents. Nothing is known about resource agents.
+pub struct FenceAgentsOnly<'a>(pub &'a dyn Fn(&str) -> AgentProbe);
+
+impl HostInfo for FenceAgentsOnly<'_> {
+    fn agent(&self, _: &str) -> Result<OcfMetadata, String> {
+        Err("it is not asked".into())
+    }
+
+    fn agents(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn fence_agent(&self, name: &str) -> AgentProbe {
+        self.0(name)
+    }
+
+    fn status(&self) -> Option<ManagerStatus> {
+        None
+    }
+
+    fn own_node(&self) -> Option<String> {
+        None
+    }
+
+    fn read(&self, path: &str) -> Result<String, String> {
+        Err(format!("{path} is not read"))
+    }
+
+    fn now(&self) -> u64 {
+        0
+    }
+}

@@ -1,0 +1,325 @@
+//! Operations on a running cluster: sending requests, waiting, and locating resources.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::time::{Duration, Instant};
+
+use control::CallError;
+use ha_conf::rm::{Operation, Rm, Role};
+use ha_ctl::mon::ServiceSnapshot;
+use ha_manager::api::{
+    AdminRefusal, AdminRequest, ExplainReply, ExplainRequest, InstanceStatus, ManagerStatus, NodeState,
+    NodeStatus, PreviewRequest, WaitRequest, op,
+};
+use serde_json::json;
+use tool::{POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
+
+use crate::attempt::ExpectedState;
+use crate::error::{Error, NOT_RUNNING, Result, plural, quoted, refuse, refuse_all};
+use crate::session::Session;
+
+/// The timeout of `--wait` without a value.
+pub const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The instances of a resource, or of the resources inside it, in any state.
+pub fn instances<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<&'a InstanceStatus> {
+    let own = &rm.resources[rm.named(id).unwrap_or_default()];
+    status.instances.iter().filter(|instance| own.iter().any(|r| r.name == instance.resource)).collect()
+}
+
+/// The nodes on which all enabled parts of the resource run, each with its role.
+fn places<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Role)> {
+    let own = &rm.resources[rm.named(id).unwrap_or_default()];
+    let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
+    let whole = status
+        .instances
+        .iter()
+        .filter(|i| last.is_some_and(|last| last.name == i.resource) && i.failed.is_none());
+    whole.filter_map(|instance| Some((instance.node.as_str(), instance.role?))).collect()
+}
+
+/// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
+fn whereabouts(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
+    let places = places(rm, status, id);
+    let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
+    let plain =
+        if clone.is_some_and(|clone| clone.promoted_max.is_some()) { "unpromoted" } else { "running" };
+    let on = |(role, word): (Role, &str)| {
+        let nodes: BTreeSet<&str> =
+            places.iter().filter(|place| place.1 == role).map(|place| place.0).collect();
+        (!nodes.is_empty()).then(|| format!("{word} on node{} {}", plural(nodes.len()), quoted(nodes)))
+    };
+    let all: Vec<String> =
+        [(Role::Promoted, "promoted"), (Role::Started, plain)].into_iter().filter_map(on).collect();
+    let some: BTreeSet<&str> =
+        instances(rm, status, id).iter().map(|instance| instance.node.as_str()).collect();
+    match (all.is_empty(), some.is_empty()) {
+        (true, true) => format!("resource '{id}' is not running on any node"),
+        (true, false) => format!("resource '{id}' is neither running nor stopped on {}", quoted(some)),
+        _ => format!("resource '{id}' is {}", all.join("; ")),
+    }
+}
+
+fn mistakes(all: Vec<ha_conf::Diagnostic>) -> Error {
+    Error::Said(all.into_iter().map(|problem| problem.to_string()).collect())
+}
+
+impl Session<'_, '_> {
+    /// The current services and their configuration.
+    pub fn seen(&self) -> Result<ServiceSnapshot> {
+        if self.mode.file.is_some() {
+            return refuse("Specified option '-f' is not supported in this command");
+        }
+        // Members of the group `plinth` can reach only the read-only socket, which does not serve the configuration.
+        let is_running = match control::ControlClient::connect(&self.t.root) {
+            Err(CallError::NoDaemon { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
+                self.cluster()?.is_some()
+            }
+            _ => self.live_text()?.is_some(),
+        };
+        if !is_running {
+            return refuse(NOT_RUNNING);
+        }
+        ServiceSnapshot::ask(&self.t.root).map_err(|stop| match stop.code {
+            ha_ctl::mon::EXIT_NOT_CONNECTED => format!("{NOT_RUNNING}: {}", stop.message).into(),
+            _ => stop.message.into(),
+        })
+    }
+
+    /// Like `seen`, but returns `None` if no cluster is running or the command works on a file.
+    pub fn seen_if_live(&self) -> Result<Option<ServiceSnapshot>> {
+        if self.mode.file.is_some() || self.cluster()?.is_none() { Ok(None) } else { self.seen().map(Some) }
+    }
+
+    /// Like `seen`, with the cluster's name. For a file, reports the status as if nothing were running.
+    pub fn seen_or_idle(&self) -> Result<(String, ServiceSnapshot)> {
+        if self.mode.file.is_none() {
+            return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.seen()?));
+        }
+        let text = self.text()?;
+        let conf = ha_conf::parse(&text).map_err(mistakes)?;
+        ha_conf::rm::read(&text).map_err(mistakes)?;
+        let offline = |node: ha_conf::ClusterNode| NodeStatus {
+            id: node.id,
+            name: node.name,
+            state: NodeState::Offline,
+        };
+        let status = ManagerStatus {
+            config_version: conf.version,
+            nodes: conf.nodes.into_iter().map(offline).collect(),
+            ..ManagerStatus::default()
+        };
+        Ok((conf.name, ServiceSnapshot::of(&text, status)))
+    }
+
+    /// Prints the resource lines as `crm_mon` does: all of them, or those of the service that contains `id`.
+    pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
+        let (_, mut seen) = self.seen_or_idle()?;
+        let own = id
+            .map(|id| seen.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
+            .transpose()?;
+        let only = own.as_ref().map(|own| seen.rm.resources[own.start].service);
+        self.report.line(match ha_ctl::mon::resources(&seen, inactive, own).trim_end() {
+            "" if seen.rm.services.is_empty() => "NO resources configured",
+            "" => "No active resources",
+            lines => lines,
+        });
+        if let Some(service) = only.map(|only| &seen.rm.services[only]) {
+            let is_own =
+                |name: &String| seen.rm.resources[service.resources.clone()].iter().any(|r| r.name == *name);
+            seen.status.services.retain(|own| own.name == service.name);
+            seen.status.instances.retain(|instance| is_own(&instance.resource));
+            seen.status.failures.retain(|failure| is_own(&failure.resource));
+        }
+        self.report.tell("status", ha_ctl::mon::json(&seen));
+        Ok(())
+    }
+
+    /// Prints where a resource runs, in the format of `crm_resource --locate`.
+    pub fn locate(&mut self, id: &str) -> Result {
+        let (ServiceSnapshot { rm, status, .. }, _) = self.seen_with(Some(id), None)?;
+        let places = places(&rm, &status, id);
+        for (node, role) in &places {
+            let role = if *role == Role::Promoted { " Promoted" } else { "" };
+            self.report.line(format!("resource {id} is running on: {node}{role}"));
+        }
+        if places.is_empty() {
+            self.report.line(format!("resource {id} is NOT running"));
+        }
+        self.report
+            .tell("nodes", places.iter().map(|(node, role)| json!({ "node": node, "role": role })).collect());
+        Ok(())
+    }
+
+    /// Waits until the cluster has finished all actions that follow from `config_version`.
+    pub fn settle(&mut self, config_version: u64, limit: Duration) -> Result<ManagerStatus> {
+        self.flush();
+        let begin = Instant::now();
+        loop {
+            let left = limit.saturating_sub(begin.elapsed());
+            let wait =
+                WaitRequest { config_version, limit_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX) };
+            let status: ManagerStatus = self.t.ask(op::WAIT, &wait, left + SHORT_REQUEST_TIMEOUT)?;
+            if status.settled && status.config_version >= config_version {
+                return Ok(status);
+            }
+            if begin.elapsed() + POLL_INTERVAL >= limit {
+                let busy = status.instances.iter().filter_map(|instance| {
+                    Some(format!(
+                        "{} of {} on {} is under way",
+                        instance.under_way?.word(),
+                        instance.resource,
+                        instance.node
+                    ))
+                });
+                let all =
+                    std::iter::once("waiting timeout".to_owned()).chain(busy).chain(status.notices.clone());
+                return Err(Error::Said(all.collect()));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Implements `--wait` after `text` has been submitted to the cluster.
+    pub fn await_expected(&mut self, text: &str, expected: &[(String, ExpectedState)]) -> Result {
+        let Some(limit) = self.mode.wait.filter(|_| !self.mode.dry_run) else { return Ok(()) };
+        let (version, rm) =
+            (ha_conf::parse(text).map_err(mistakes)?.version, ha_conf::rm::read(text).map_err(mistakes)?.rm);
+        self.report.say("Waiting for the cluster to apply configuration changes...");
+        let status = self.settle(version, limit)?;
+        self.judge(&rm, &status, expected)
+    }
+
+    /// Reports where resources run, and fails if that is not what was expected.
+    pub fn judge(&mut self, rm: &Rm, status: &ManagerStatus, expected: &[(String, ExpectedState)]) -> Result {
+        let mut errors = Vec::new();
+        for (id, expected) in expected {
+            let places = places(rm, status, id);
+            let is_on = |node: &str| places.iter().any(|(own, _)| base::text::same_name(own, node));
+            let is_so = match expected {
+                ExpectedState::Running => !places.is_empty(),
+                ExpectedState::Stopped => instances(rm, status, id).is_empty(),
+                ExpectedState::On(node) => is_on(node),
+                ExpectedState::NotOn(node) => !is_on(node),
+                ExpectedState::Promoted(node) => places.contains(&(node, Role::Promoted)),
+                ExpectedState::Anything => true,
+            };
+            if is_so {
+                self.report.say(whereabouts(rm, status, id));
+            } else {
+                errors.push(whereabouts(rm, status, id) + &self.reasons(rm, status, id));
+            }
+        }
+        self.report.tell("status", json!(status));
+        refuse_all(errors)
+    }
+
+    /// Lists a resource's failures and the reasons for the cluster's decisions, one per line.
+    fn reasons(&self, rm: &Rm, status: &ManagerStatus, id: &str) -> String {
+        let own = &rm.resources[rm.named(id).unwrap_or_default()];
+        let mut lines = Vec::new();
+        for failure in status.failures.iter().filter(|failure| own.iter().any(|r| r.name == failure.resource))
+        {
+            let why = if failure.reason.is_empty() { failure.code.words() } else { &failure.reason };
+            let (what, resource, node) = (failure.operation.word(), &failure.resource, &failure.node);
+            lines.push(format!("{what} of {resource} has failed on {node}: {}", base::text::shown(why)));
+        }
+        lines.extend(status.notices.iter().cloned());
+        match self.t.ask::<ExplainReply>(
+            op::EXPLAIN,
+            &ExplainRequest { service: id.into(), without: Vec::new() },
+            SHORT_REQUEST_TIMEOUT,
+        ) {
+            Ok(explained) => lines.extend(explained.explanation.to_string().lines().map(Into::into)),
+            Err(e) => lines.push(format!("the cluster does not say why: {e}")),
+        }
+        lines.iter().filter(|line| !line.is_empty()).map(|line| format!("\n  {line}")).collect()
+    }
+
+    /// Sends a request, and returns the status once the cluster has finished all resulting actions. Returns `None` for a dry run.
+    fn wish(&mut self, wish: AdminRequest) -> Result<Option<ManagerStatus>> {
+        if self.mode.dry_run {
+            return self.show_steps(&PreviewRequest { text: None, wish: Some(wish) }).map(|()| None);
+        }
+        self.flush();
+        match self.t.ask(op::WISH, &wish, self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT)) {
+            Ok(status) => Ok(Some(status)),
+            Err(CallError::TimedOut { .. }) => refuse("waiting timeout; the cluster goes on with it"),
+            Err(CallError::Refused(failure)) if failure.kind == AdminRefusal::NotRunning.kind() => {
+                refuse(format!("the resource is not currently running: {}", failure.message))
+            }
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    /// Returns the cluster's state if it has this resource and this node, along with the node's name as configured.
+    fn seen_with(&self, id: Option<&str>, node: Option<&str>) -> Result<(ServiceSnapshot, Option<String>)> {
+        let seen = self.seen()?;
+        if let Some(id) = id.filter(|id| seen.rm.named(id).is_none()) {
+            return refuse(format!("resource '{id}' does not exist"));
+        }
+        let host = |name| seen.rm.host(name).ok_or_else(|| format!("node '{name}' does not exist"));
+        let node = node.map(host).transpose()?.map(|host| seen.rm.hosts[host].name.clone());
+        Ok((seen, node))
+    }
+
+    /// Moves a resource, or the promoted role of a clone, without leaving a constraint.
+    pub fn relocate(&mut self, id: &str, node: Option<&str>, promoted: bool) -> Result {
+        let (ServiceSnapshot { rm, status: before, .. }, node) = self.seen_with(Some(id), node)?;
+        let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
+        let promotes = clone.is_some_and(|clone| clone.promoted_max.is_some());
+        if promoted != promotes {
+            return refuse("--promoted is for a promotable clone, and such a one is moved with it");
+        }
+        let Some(status) = self.wish(AdminRequest::Move { service: id.into(), node: node.clone() })? else {
+            return Ok(());
+        };
+        let stayed = node.is_none() && places(&rm, &before, id) == places(&rm, &status, id);
+        let expected = match node {
+            Some(node) if promotes => ExpectedState::Promoted(node),
+            Some(node) => ExpectedState::On(node),
+            None => ExpectedState::Running,
+        };
+        let why = "it has not moved, or has gone back by its scores; move-with-constraint outweighs these";
+        self.judge(&rm, &status, &[(id.into(), expected)]).map_err(|error| error.and(why))?;
+        if stayed { refuse(why) } else { Ok(()) }
+    }
+
+    pub fn restart(&mut self, id: &str) -> Result {
+        let (ServiceSnapshot { rm, .. }, _) = self.seen_with(Some(id), None)?;
+        let Some(status) = self.wish(AdminRequest::Restart { resource: id.into() })? else { return Ok(()) };
+        self.judge(&rm, &status, &[(id.into(), ExpectedState::Running)])?;
+        self.report.say(format!("{id} successfully restarted"));
+        Ok(())
+    }
+
+    /// Clears failures, and reports the outcome.
+    pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
+        let (ServiceSnapshot { rm, status: before, .. }, node) = self.seen_with(id, node)?;
+        let wish = AdminRequest::Cleanup { resource: id.map(Into::into), node: node.clone() };
+        let Some(status) = self.wish(wish)? else { return Ok(()) };
+        self.report.line(format!(
+            "Cleaned up {} on {}",
+            id.unwrap_or("all resources"),
+            node.as_deref().unwrap_or("all nodes")
+        ));
+        let has_failed = |name: &str| {
+            let own = &rm.resources[rm.named(name).unwrap_or_default()];
+            before.failures.iter().any(|failure| own.iter().any(|r| r.name == failure.resource))
+        };
+        let failed = rm.services.iter().map(|service| service.name.as_str()).filter(|name| has_failed(name));
+        for id in id.map_or_else(|| failed.collect(), |id| vec![id]) {
+            let stuck = instances(&rm, &status, id).iter().any(|i| i.failed == Some(Operation::Stop));
+            let why = if stuck || places(&rm, &status, id).is_empty() {
+                self.reasons(&rm, &status, id)
+            } else {
+                String::new()
+            };
+            let said = whereabouts(&rm, &status, id) + &why;
+            self.report.line(&said);
+            self.report.json.entry("resources").or_insert(json!({}))[id] = json!(said);
+        }
+        self.report.tell("status", json!(status));
+        Ok(())
+    }
+}

@@ -1,0 +1,164 @@
+//! Lists and describes the agents on this host.
+
+use std::collections::BTreeSet;
+
+use ha_conf::{AGENT_DIRS, AgentProbe, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT};
+use serde_json::json;
+
+use super::command_line::PcsCommandLine;
+use super::create::{agent_name, not_installed};
+use super::resource_config::{options, show_pairs};
+use crate::agents::advised_ops;
+use crate::attempt::CommandReport;
+use crate::error::{Error, Result, refuse};
+use crate::host_info::{HostInfo, LocalHost};
+use crate::session::Session;
+
+pub fn tell(report: &mut CommandReport, name: &str, all: &[impl AsRef<str>]) {
+    all.iter().for_each(|one| report.line(one));
+    report.tell(name, all.iter().map(AsRef::as_ref).collect());
+}
+
+fn optional(words: &[String]) -> Result<&str> {
+    super::none(words.get(1..).unwrap_or_default()).map(|()| words.first().map_or("", String::as_str))
+}
+
+pub fn standards(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
+    super::none(words).map(|()| tell(&mut session.report, "standards", ha_agents::standards()))
+}
+
+pub fn providers(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
+    super::none(words)
+        .map(|()| tell(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
+}
+
+pub fn agents(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
+    let kind = optional(words)?;
+    let (all, before) =
+        (LocalHost::new(&session.t.root, false).agents(), format!("{}:", kind.trim_end_matches(':')));
+    let meant = all.iter().filter(|agent| kind.is_empty() || agent.starts_with(&before));
+    let mut names =
+        Vec::from_iter(meant.filter_map(|agent| agent.rsplit(':').next()).collect::<BTreeSet<_>>());
+    if names.is_empty() {
+        return refuse(format!("No agents found for {kind}"));
+    }
+    names.sort_by_key(|name| name.to_lowercase());
+    tell(&mut session.report, "agents", &names);
+    Ok(())
+}
+
+fn title(name: &str, short: &str) -> String {
+    if short.is_empty() { name.into() } else { format!("{name} - {}", one_line(short)) }
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Lists the agents in `all` that match the command line's filter, each with its description from `short`.
+fn listed(
+    report: &mut CommandReport,
+    line: &PcsCommandLine,
+    words: &[String],
+    mut all: Vec<String>,
+    short: impl Fn(&str) -> String,
+) -> Result<usize> {
+    let filter = optional(words)?.to_lowercase();
+    all.retain(|name| name.to_lowercase().contains(&filter));
+    all.sort_by_key(|name| name.to_lowercase());
+    let is_bare = line.has("--nodesc");
+    let all: Vec<_> =
+        all.iter().map(|name| (name, if is_bare { String::new() } else { short(name) })).collect();
+    all.iter().for_each(|(name, short)| report.line(title(name, short)));
+    report.tell("agents", all.iter().map(|(name, short)| json!({ "name": name, "short": short })).collect());
+    Ok(all.len())
+}
+
+pub fn list(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+    let machine = LocalHost::new(&session.t.root, false);
+    let short = |name: &str| machine.agent(name).map(|told| told.short).unwrap_or_default();
+    match listed(&mut session.report, line, words, machine.agents(), short)? {
+        0 => refuse("No resource agents matching the filter."),
+        _ => Ok(()),
+    }
+}
+
+pub fn describe(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+    let [name] = words else { return Err(Error::Usage) };
+    let name = agent_name(&LocalHost::new(&session.t.root, false), name, &mut session.report)?;
+    tell_of(session, &name, line.has("--full"))
+}
+
+/// Prints an agent's metadata. With `full`, includes its deprecated parameters.
+pub fn tell_of(session: &mut Session, name: &str, full: bool) -> Result {
+    let report = &mut session.report;
+    let told = ha_agents::describe(&session.t.root, name).map_err(|why| not_installed(name, &why))?;
+    report.line(format!("{}\n\n{}", title(name, &told.short), told.long.trim()));
+    if !told.parameters.is_empty() {
+        report.line("\nResource options:");
+    }
+    for p in told.parameters.iter().filter(|p| !p.deprecated || full) {
+        let marks = [(p.required, " (required)"), (p.unique, " (unique)"), (p.deprecated, " (deprecated)")];
+        let marks: String = marks.iter().filter(|(is_so, _)| *is_so).map(|(_, mark)| *mark).collect();
+        report.line(format!(
+            "  {}{marks}: {}",
+            p.name,
+            one_line(if p.long.is_empty() { &p.short } else { &p.long })
+        ));
+    }
+    report.line("\nDefault operations:");
+    advised_ops(&told)
+        .iter()
+        .for_each(|op| show_pairs(report, "  ", &format!("{}:", op.text("name")), &options(op)));
+    report.tell("agent", json!(told));
+    Ok(())
+}
+
+pub fn all_fence_agents() -> Vec<String> {
+    // These `fence_` programs are commands rather than agents, and running them would fence a node.
+    let commands = ["fence_ack_manual", "fence_legacy", "fence_node", "fence_tool"];
+    let files = AGENT_DIRS.iter().flat_map(std::fs::read_dir).flatten().flatten();
+    let names = files.filter_map(|file| file.file_name().into_string().ok());
+    let agents = names.filter(|name| name.starts_with("fence_") && !commands.contains(&name.as_str()));
+    let all: BTreeSet<String> =
+        agents.chain([MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT].map(Into::into)).collect();
+    Vec::from_iter(all)
+}
+
+pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+    let short = |name: &str| {
+        if let AgentProbe::Told(told) = ha_engine::describe_agent(name) { told.short } else { String::new() }
+    };
+    match listed(&mut session.report, line, words, all_fence_agents(), short)? {
+        0 => refuse("No stonith agents matching the filter."),
+        _ => Ok(()),
+    }
+}
+
+pub fn describe_fence_agent(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+    let [name] = words else { return Err(Error::Usage) };
+    tell_of_fence_agent(session, name, line.has("--full"))
+}
+
+pub fn tell_of_fence_agent(session: &mut Session, name: &str, full: bool) -> Result {
+    let told = match LocalHost::new(&session.t.root, false).fence_agent(name) {
+        AgentProbe::Told(told) => told,
+        AgentProbe::Silent => return refuse(not_installed(name, "it does not describe itself")),
+        AgentProbe::Missing(why) => return refuse(not_installed(name, &why)),
+    };
+    let report = &mut session.report;
+    report.line(format!("{}\n\n{}\n\nStonith options:", title(name, &told.short), told.long.trim()));
+    let mut all = Vec::new();
+    for p in told.parameters.iter().filter(|p| !p.deprecated || full) {
+        report.line(format!(
+            "  {}{}: {}",
+            p.name,
+            if p.required { " (required)" } else { "" },
+            one_line(&p.short)
+        ));
+        all.push(json!({ "name": p.name, "required": p.required, "default": p.default, "short": p.short }));
+    }
+    report.line("  pcmk_host_list: The nodes that it fences: n1,n2\n  pcmk_host_map: The same, each with its port: n1:1;n2:2");
+    report.tell("agent", json!({ "name": name, "short": told.short, "long": told.long, "parameters": all }));
+    Ok(())
+}

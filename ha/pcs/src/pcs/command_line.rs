@@ -1,0 +1,98 @@
+//! Parses the options of `pcs`. Options may appear anywhere, and a negative score is not an option.
+
+use std::time::Duration;
+
+use ha_conf::rm::Score;
+
+use crate::error::{Result, refuse};
+use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
+use crate::session::CommonOptions;
+
+const OPTIONS_WITH_VALUE: [&str; 6] = ["-f", "--group", "--before", "--after", "--node", "--output-format"];
+
+#[derive(Clone, Debug, Default)]
+pub struct PcsCommandLine {
+    pub words: Vec<String>,
+    /// The options, by their current names.
+    pub options: Vec<(String, Option<String>)>,
+}
+
+impl PcsCommandLine {
+    pub fn read(args: &[String]) -> Result<PcsCommandLine> {
+        let (mut line, mut rest) = (PcsCommandLine::default(), args.iter());
+        while let Some(arg) = rest.next() {
+            let creates = line.words.starts_with(&["resource".into(), "create".into()]);
+            let (name, value) = match arg.split_once('=') {
+                _ if arg == "--" => {
+                    line.words.extend(rest.by_ref().cloned());
+                    break;
+                }
+                _ if !arg.starts_with('-') || arg == "-" || Score::parse(arg).is_some() => {
+                    line.words.push(arg.clone());
+                    continue;
+                }
+                // pcs 0.9 syntax: the clone's attributes follow.
+                _ if creates && ["--clone", "--master"].contains(&arg.as_str()) => {
+                    line.words.push(if arg == "--clone" { "clone" } else { "promotable" }.into());
+                    continue;
+                }
+                _ if arg.len() > 2 && arg.starts_with("-f") => ("-f", arg.get(2..)),
+                Some((name, value)) => (name, Some(value)),
+                None => (arg.as_str(), None),
+            };
+            let value = match value {
+                None if OPTIONS_WITH_VALUE.contains(&name) => {
+                    Some(rest.next().ok_or_else(|| format!("option {name} requires argument"))?.as_str())
+                }
+                Some(_) if !OPTIONS_WITH_VALUE.contains(&name) && name != "--wait" => {
+                    return refuse(format!("option {name} must not have an argument"));
+                }
+                value => value,
+            };
+            let (name, value) = match (name, value) {
+                ("-h", _) => ("--help", None),
+                ("--master", _) => ("--promoted", None),
+                ("--simulate", _) => ("--dry-run", None),
+                ("--output-format", Some("json")) => ("--json", None),
+                ("--output-format", Some("text")) => continue,
+                ("--output-format", _) => return refuse("the output formats are 'json' and 'text'"),
+                other => other,
+            };
+            let earlier = line.options.iter().find(|(own, _)| own == name);
+            if earlier.is_some_and(|(_, earlier)| earlier.as_deref() != value) {
+                return refuse(format!("{name} can only be used once"));
+            }
+            line.options.push((name.into(), value.map(Into::into)));
+        }
+        Ok(line)
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        #[cfg(test)]
+        crate::tests::options::record_lookup(name);
+        self.options.iter().any(|(own, _)| own == name)
+    }
+
+    pub fn value(&self, name: &str) -> Option<&str> {
+        #[cfg(test)]
+        crate::tests::options::record_lookup(name);
+        self.options.iter().rfind(|(own, _)| own == name)?.1.as_deref()
+    }
+
+    pub fn mode(&self) -> Result<CommonOptions> {
+        let wait = match self.value("--wait").map(|time| (time, ha_conf::rm::duration_ms(time))) {
+            None | Some((_, Some(0))) => self.has("--wait").then_some(DEFAULT_WAIT_TIMEOUT),
+            Some((_, Some(ms))) => Some(Duration::from_millis(ms.min(u32::MAX.into()))),
+            Some((time, None)) => {
+                return refuse(format!("'{time}' is not a valid number of seconds to wait"));
+            }
+        };
+        Ok(CommonOptions {
+            file: self.value("-f").map(Into::into),
+            json: self.has("--json"),
+            dry_run: self.has("--dry-run"),
+            force: self.has("--force"),
+            wait,
+        })
+    }
+}

@@ -1,0 +1,162 @@
+//! Constraints as `pcs constraint` shows them.
+
+use std::collections::BTreeMap;
+
+use ha_conf::draft::{Element, named_by};
+use ha_conf::rm::Score;
+use serde_json::{Map, Value, json};
+
+use super::command_line::PcsCommandLine;
+use crate::arguments::{attributes, role, strs};
+use crate::attempt::CommandAttempt;
+use crate::error::{Error, Result};
+use crate::moves::expiry;
+
+pub fn line(constraint: &Element, id: Option<&str>) -> String {
+    let get = |name| constraint.text(name);
+    let action = |name| constraint.get(name).unwrap_or("start");
+    let mut line = match constraint.tag() {
+        "location" => format!("Node: {} (score:{})", get("node"), get("score")),
+        "colocation" => format!("{} with {} (score:{})", get("rsc"), get("with-rsc"), get("score")),
+        _ => {
+            let kind = constraint.get("kind").unwrap_or("Mandatory");
+            format!(
+                "{} {} then {} {} (kind:{kind})",
+                action("first-action"),
+                get("first"),
+                action("then-action"),
+                get("then")
+            )
+        }
+    };
+    for name in ["role", "rsc-role", "with-rsc-role", "resource-discovery"] {
+        line.extend(constraint.get(name).map(|value| format!(" ({name}:{})", role(value).unwrap_or(value))));
+    }
+    if constraint.get("symmetrical").is_some() && !constraint.is_on("symmetrical") {
+        line += " (non-symmetrical)";
+    }
+    line.extend(expiry(constraint).map(|end| format!(" (expires:{})", tool::time::iso(end))));
+    line.extend(id.map(|id| format!(" (id:{id})")));
+    line
+}
+
+/// Formats a constraint with the keys of `--output-format=json`.
+fn as_pcs_has_it(id: &str, own: &Element) -> Value {
+    let (get, role) = (|name| own.get(name), |name| role(own.text(name)));
+    match own.tag() {
+        "location" => json!({
+            "resource_id": get("rsc"), "resource_pattern": null, "role": role("role"),
+            "attributes": {
+                "constraint_id": id, "node": get("node"), "score": get("score"), "rules": [], "lifetime": [],
+                "resource_discovery": get("resource-discovery"),
+            },
+        }),
+        "colocation" => json!({
+            "resource_id": get("rsc"), "with_resource_id": get("with-rsc"), "node_attribute": null,
+            "resource_role": role("rsc-role"), "with_resource_role": role("with-rsc-role"),
+            "attributes": { "constraint_id": id, "score": get("score"), "influence": null, "lifetime": [] },
+        }),
+        _ => json!({
+            "first_resource_id": get("first"), "then_resource_id": get("then"),
+            "first_action": get("first-action").unwrap_or("start"), "then_action": get("then-action").unwrap_or("start"),
+            "attributes": {
+                "constraint_id": id, "kind": get("kind"), "score": null, "require_all": null,
+                "symmetrical": get("symmetrical").map(|_| own.is_on("symmetrical")),
+            },
+        }),
+    }
+}
+
+/// Returns the constraints of one kind that should be shown, each with its text line, and adds them to the JSON output.
+fn of_kind(
+    work: &mut CommandAttempt,
+    options: &PcsCommandLine,
+    tag: &str,
+    only: &[&str],
+) -> Vec<(String, Element)> {
+    let counts = |constraint: &Element| {
+        options.has("--all") || expiry(constraint).is_none_or(|end| end > work.around.now())
+    };
+    let mut all = work.conf.constraints();
+    all.retain(|(_, own)| {
+        own.tag() == tag && counts(own) && (only.is_empty() || only.contains(&own.text("rsc")))
+    });
+    let object = |(id, constraint): &(String, &Element)| -> Value {
+        let mut object = as_pcs_has_it(id, constraint);
+        let own = attributes(constraint, &["id"]).into_iter().chain([("id".to_owned(), id.clone())]);
+        own.for_each(|(name, value)| object[name] = value.into());
+        object
+    };
+    work.report.tell(&format!("{tag}_set"), json!([]));
+    work.report.tell(tag, all.iter().map(object).collect());
+    let shown = |(id, constraint): (String, &Element)| {
+        (line(constraint, options.has("--full").then_some(&id)), constraint.clone())
+    };
+    all.into_iter().map(shown).collect()
+}
+
+pub fn locations(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
+    let words = strs(words);
+    let ([] | ["resources", ..]) = words[..] else { return Err(Error::Usage) };
+    let mut by_resource = BTreeMap::<String, BTreeMap<bool, Vec<String>>>::new();
+    for (line, location) in of_kind(work, options, "location", words.get(1..).unwrap_or_default()) {
+        let avoids = Score::parse(location.text("score")).is_some_and(|score| score < Score::ZERO);
+        by_resource.entry(location.text("rsc").into()).or_default().entry(avoids).or_default().push(line);
+    }
+    work.report.line("Location Constraints:");
+    for (resource, sides) in by_resource {
+        work.report.line(format!("  Resource: {resource}"));
+        for (avoids, lines) in sides {
+            work.report.line(if avoids { "    Disabled on:" } else { "    Enabled on:" });
+            lines.iter().for_each(|line| work.report.line(format!("      {line}")));
+        }
+    }
+    Ok(())
+}
+
+fn plain(
+    work: &mut CommandAttempt,
+    options: &PcsCommandLine,
+    words: &[String],
+    tag: &str,
+    heading: &str,
+) -> Result {
+    super::none(words)?;
+    work.report.line(heading);
+    of_kind(work, options, tag, &[]).iter().for_each(|(line, _)| work.report.line(format!("  {line}")));
+    Ok(())
+}
+
+pub fn orders(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
+    plain(work, options, words, "order", "Ordering Constraints:")
+}
+
+pub fn colocations(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
+    plain(work, options, words, "colocation", "Colocation Constraints:")
+}
+
+pub fn all(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
+    super::none(words)?;
+    [locations, orders, colocations].iter().try_for_each(|show| show(work, options, words))?;
+    work.report.line("Ticket Constraints:");
+    ["ticket", "ticket_set"].iter().for_each(|name| work.report.tell(name, json!([])));
+    Ok(())
+}
+
+pub fn references(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
+    let mut all = Map::new();
+    for id in super::some(words)? {
+        let meant = [id.as_str(), work.conf.clone_of(id).map_or(id, Element::id)];
+        let mut found = work.conf.constraints();
+        found.retain(|(_, constraint)| named_by(constraint).any(|own| meant.contains(&own)));
+        found.sort_by_key(|(_, constraint)| constraint.tag());
+        work.report.line(format!("Resource: {id}"));
+        found.iter().for_each(|(id, _)| work.report.line(format!("  {id}")));
+        if found.is_empty() {
+            work.report.line("  No Matches.");
+        }
+        all.insert(id.clone(), json!(found.iter().map(|(id, _)| id).collect::<Vec<_>>()));
+    }
+    work.report.tell("references", all.into());
+    Ok(())
+}

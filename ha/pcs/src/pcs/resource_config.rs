@@ -1,0 +1,221 @@
+//! Formats resources and fence devices as `pcs resource config` does, as text and as JSON.
+
+use base::text::shown;
+use ha_conf::draft::{Element, is_clone, is_resource, within};
+use serde_json::{Value, json};
+
+use super::command_line::PcsCommandLine;
+use super::{constraint_listing, ops, settings, stonith};
+use crate::arguments::{NameValuePairs, assign_parameters, attributes, meta, parameters, role};
+use crate::attempt::{CommandAttempt, CommandReport};
+use crate::error::{Result, refuse};
+
+/// Splits a primitive's agent into `standard`, `provider` and `type`.
+fn agent(primitive: &Element) -> (&str, Option<&str>, &str) {
+    let (standard, rest) = primitive.text("agent").split_once(':').unwrap_or_default();
+    rest.split_once(':').map_or((standard, None, rest), |(provider, name)| (standard, Some(provider), name))
+}
+
+/// The options of an op, in display order.
+pub fn options(op: &Element) -> NameValuePairs {
+    let order = [
+        "description",
+        "start-delay",
+        "interval-origin",
+        "timeout",
+        "enabled",
+        "record-pending",
+        "role",
+        "on-fail",
+    ];
+    let mut all = attributes(op, &["id", "name", "interval"]);
+    all.sort_by_key(|(name, _)| order.iter().position(|own| own == name).unwrap_or(order.len()));
+    all.insert(0, ("interval".into(), ops::interval(op).into()));
+    all
+}
+
+pub fn show_pairs(report: &mut CommandReport, indent: &str, heading: &str, pairs: &NameValuePairs) {
+    if !pairs.is_empty() {
+        report.line(format!("{indent}{heading}"));
+    }
+    for (name, value) in pairs {
+        let quote = if value.contains([' ', '=']) { "\"" } else { "" };
+        report.line(format!("{indent}  {name}={quote}{}{quote}", shown(value)));
+    }
+}
+
+fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
+    let (id, inner) = (resource.id(), format!("{indent}  "));
+    let mut own = meta(resource);
+    report.line(match (resource.tag(), agent(resource)) {
+        ("primitive", (standard, Some(provider), name)) => {
+            format!("{indent}Resource: {id} (class={standard} provider={provider} type={name})")
+        }
+        ("primitive", (standard, None, name)) => {
+            format!("{indent}Resource: {id} (class={standard} type={name})")
+        }
+        ("group", _) => format!("{indent}Group: {id}"),
+        _ => format!("{indent}Clone: {id}"),
+    });
+    own.extend(implied(resource));
+    if let Some(description) = resource.get("description") {
+        report.line(format!("{inner}Description: {}", shown(description)));
+    }
+    show_pairs(report, &inner, &format!("Attributes: {id}-instance_attributes"), &parameters(resource));
+    show_pairs(report, &inner, &format!("Meta Attributes: {id}-meta_attributes"), &own);
+    if resource.named("op").next().is_some() {
+        report.line(format!("{inner}Operations:"));
+    }
+    for op in resource.named("op") {
+        show_pairs(
+            report,
+            &format!("{inner}  "),
+            &format!("{}: {}", op.text("name"), ops::id(resource, op)),
+            &options(op),
+        );
+    }
+    resource.children().filter(|child| is_resource(child)).for_each(|child| show(report, &inner, child));
+}
+
+/// The `promotable=true` that a `master` implies.
+fn implied(resource: &Element) -> Option<(String, String)> {
+    (resource.tag() == "master" && resource.get("promotable").is_none())
+        .then(|| ("promotable".into(), "true".into()))
+}
+
+pub fn set(id: &str, kind: &str, pairs: &NameValuePairs) -> Value {
+    sets(&format!("{id}-{kind}_attributes"), pairs)
+}
+
+/// Formats names and values as pcs does in JSON.
+pub fn sets(id: &str, pairs: &NameValuePairs) -> Value {
+    let pair = |(name, value): &(String, String)| json!({ "id": format!("{id}-{name}"), "name": name, "value": value });
+    let all: Vec<Value> = pairs.iter().map(pair).collect();
+    if all.is_empty() {
+        json!([])
+    } else {
+        json!([{ "id": id, "options": {}, "rule": null, "nvpairs": all }])
+    }
+}
+
+fn object(resource: &Element) -> Value {
+    let id = resource.id();
+    let mut object = json!({
+        "id": id,
+        "description": resource.get("description"),
+        "meta_attributes": set(id, "meta", &meta(resource).into_iter().chain(implied(resource)).collect()),
+        "instance_attributes": set(id, "instance", &parameters(resource)),
+    });
+    let switch = |op: &Element, name| op.get(name).map(|_| op.is_on(name));
+    let operation = |op: &Element| {
+        json!({
+            "id": ops::id(resource, op), "name": op.text("name"), "interval": ops::interval(op),
+            "description": op.get("description"), "start_delay": op.get("start-delay"),
+            "interval_origin": op.get("interval-origin"), "timeout": op.get("timeout"),
+            "enabled": switch(op, "enabled"), "record_pending": switch(op, "record-pending"),
+            "role": role(op.text("role")), "on_fail": op.get("on-fail"),
+            "meta_attributes": [], "instance_attributes": [],
+        })
+    };
+    match (resource.tag(), agent(resource)) {
+        ("primitive", (standard, provider, name)) => {
+            object["agent_name"] = json!({ "standard": standard, "provider": provider, "type": name });
+            object["operations"] = resource.named("op").map(operation).collect();
+            object["utilization"] = json!([]);
+        }
+        ("group", _) => object["member_ids"] = resource.children().map(Element::id).collect(),
+        _ => object["member_id"] = json!(resource.children().next().map(Element::id)),
+    }
+    object
+}
+
+/// The sort order: primitives, then groups, then clones.
+fn rank(resource: &Element) -> usize {
+    usize::from(resource.tag() == "group") + 2 * usize::from(is_clone(resource))
+}
+
+/// Reports the resources in `all` that are `named`, or the `outermost` resources if none is named.
+fn report(
+    report: &mut CommandReport,
+    all: &[&Element],
+    mut outermost: Vec<Element>,
+    named: &[String],
+) -> Result {
+    if !named.is_empty() {
+        let missing = named.iter().filter(|id| all.iter().all(|own| own.id() != *id));
+        missing.for_each(|id| report.warn(format!("Unable to find resource '{id}'")));
+        outermost = all
+            .iter()
+            .filter(|own| named.iter().any(|id| id == own.id()))
+            .map(|own| (*own).clone())
+            .collect();
+        outermost.sort_by_key(|own| named.iter().position(|id| id == own.id()));
+        if outermost.is_empty() {
+            return refuse("No resource found");
+        }
+        let inner: Vec<String> = outermost.iter().flat_map(within).map(|own| own.id().to_owned()).collect();
+        outermost.retain(|own| inner.iter().all(|id| id != own.id()));
+    }
+    outermost.sort_by_key(rank);
+    outermost.iter().for_each(|resource| show(report, "", resource));
+    for (wanted, name) in ["primitives", "groups", "clones", "bundles"].into_iter().enumerate() {
+        let each = outermost.iter().flat_map(|own| std::iter::once(own).chain(within(own)));
+        if let Value::Array(list) = report.json.entry(name).or_insert(json!([])) {
+            list.extend(each.filter(|own| rank(own) == wanted).map(object));
+        }
+    }
+    Ok(())
+}
+
+pub fn resources(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
+    if words.is_empty() {
+        work.mention_trees();
+    }
+    let outermost = work.conf.rm().children().filter(|child| is_resource(child)).cloned().collect();
+    report(&mut work.report, &within(work.conf.rm()), outermost, words)
+}
+
+pub fn devices(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
+    let mut all = Vec::new();
+    for device in work.conf.devices() {
+        let name = device.text("name");
+        let mut own = Element::new("primitive")
+            .with("id", name)
+            .with("agent", &format!("stonith:{}", device.text("agent")));
+        own.assign("provides", if work.conf.unfences(name) { "unfencing" } else { "" });
+        assign_parameters(&mut own, &crate::fencing::parameters(&work.conf, name))?;
+        all.push(own);
+    }
+    report(&mut work.report, &all.iter().collect::<Vec<_>>(), all.clone(), words)
+}
+
+pub fn all(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
+    super::none(words)?;
+    let nodes: Vec<&str> = work.conf.nodes().map(|node| node.text("name")).collect();
+    work.report.line(format!(
+        "Cluster Name: {}\nPacemaker Nodes:\n {}",
+        work.conf.cluster().text("name"),
+        nodes.join(" ")
+    ));
+    work.report.tell("nodes", json!(nodes));
+    let full = PcsCommandLine { options: vec![("--full".into(), None)], ..PcsCommandLine::default() };
+    let parts: [(&str, super::commands::ConfigHandlerFn); 8] = [
+        ("\nResources:\n", resources),
+        ("\nStonith Devices:\n", devices),
+        ("Fencing Levels:\n", stonith::levels),
+        ("\n", constraint_listing::all),
+        ("\nResources Defaults:\n", settings::defaults),
+        ("Operations Defaults:\n", settings::op_defaults),
+        ("\n", settings::properties),
+        ("\n", settings::attributes),
+    ];
+    for (heading, show) in parts {
+        let before = std::mem::take(&mut work.report.out) + heading;
+        show(work, &full, &[])?;
+        let indent = if heading == "\n" { "" } else { "  " };
+        work.report.out = work.report.out.lines().fold(before, |all, line| all + indent + line + "\n");
+    }
+    // Drop the attribute keys that both kinds of defaults write.
+    work.report.json.retain(|name, _| !name.ends_with("_attributes") || name == "node_attributes");
+    Ok(())
+}

@@ -1,0 +1,574 @@
+//! The quorum disk state machine: one write and one read per interval, and the immediate consequences of their results.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::qdisk::{ElectionMessage, SLOTS, SlotState, StatusBlock};
+use ha_conf::qdisk_record::{BLOCK_BYTES, QdiskRecord};
+
+use super::peer::{INQUORATE_WITH_DISK, PeerChange, PeerSlot, was_master};
+use super::{Cx, DiskConfig, DiskStatus, LocalPartition, QdiskOutput};
+
+/// This node's role in the election.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ElectionRole {
+    None,
+    /// The node is bidding to become master.
+    Bidding {
+        since: Mono,
+    },
+    Master {
+        since: Mono,
+    },
+    /// The node is releasing the disk. The others are not told until it has stopped using the votes.
+    Leaving,
+}
+
+/// The I/O that is in flight.
+#[derive(Clone, Copy, Debug)]
+enum InFlightIo {
+    Read,
+    /// A write of this node's slot.
+    Write {
+        /// The number of the claim in the slot, if any.
+        claim: Option<u16>,
+        /// The number of the unsaved record in the slot, if any.
+        memory: Option<u64>,
+        /// Whether the slot announces that this node has stopped.
+        last: bool,
+    },
+    /// An eviction notice written to another node's slot.
+    Notice,
+}
+
+/// One node's quorum disk state machine. See [`super`] for the protocol.
+#[derive(Debug)]
+pub struct Qdisk {
+    pub(super) config: DiskConfig,
+    pub(super) interval: Duration,
+    /// How long a write sustains this node's claim, measured from the start of the write.
+    pub(super) lease: Duration,
+    /// How long another node must be silent before its claim has expired.
+    pub(super) patience: Duration,
+    pub(super) score: u32,
+    pub(super) side: LocalPartition,
+    /// When `side.enough` last changed.
+    pub(super) side_since: Mono,
+    /// The other nodes' slots. Empty before the first read.
+    pub(super) peers: Vec<PeerSlot>,
+    pub(super) role: ElectionRole,
+    /// The expiry of this node's claim, or `None` until the claim is on the disk.
+    pub(super) claim_until: Option<Mono>,
+    /// The number of this node's latest bid.
+    pub(super) bid: u16,
+    /// This node's vote on another's bid: the bidder, the bid's number, and the vote.
+    pub(super) vote: Option<(NodeId, u16, ElectionMessage)>,
+    /// The earliest time at which this node may bid.
+    pub(super) wait_until: Mono,
+    /// How long the last master's partition continues without it.
+    pub(super) handover: Duration,
+    /// The time since which no other node can have been the master.
+    pub(super) free_since: Option<Mono>,
+    /// When this node stopped being the master.
+    pub(super) left: Option<Mono>,
+    /// The time since which reads and writes have worked.
+    pub(super) steady: Option<Mono>,
+    /// The nodes whose slots need an eviction notice.
+    pub(super) notices: Vec<NodeId>,
+    /// Whether the next cycle starts immediately.
+    pub(super) urgent: bool,
+    /// The current I/O error, if any.
+    trouble: Option<String>,
+    memories: [QdiskRecord; 2],
+    /// The index of the record that is certainly on the disk. A new record replaces the other one.
+    safe: usize,
+    /// The index of the newest record.
+    newest: usize,
+    /// The number of the newest record, if it is not on the disk yet.
+    unsaved: Option<u64>,
+    writes: u64,
+    io: Option<(InFlightIo, Mono)>,
+    /// When the current cycle began. `due` is the start of the next one.
+    began: Mono,
+    due: Mono,
+    cycle_last: Duration,
+    cycle_average: Duration,
+    ending: bool,
+    ended: bool,
+    outputs: VecDeque<QdiskOutput>,
+}
+
+impl Qdisk {
+    /// Creates the state machine for a disk that has just been found.
+    pub fn new(cx: Cx, config: DiskConfig) -> Qdisk {
+        let set = &config.settings;
+        let interval = Duration::from_secs(set.interval.max(1).into());
+        let lease = interval * set.tko.max(1) + interval / 2;
+        let mut disk = Qdisk {
+            interval,
+            lease,
+            // One clock may be 1% too fast and another 1% too slow.
+            patience: lease + lease / 32,
+            score: 0,
+            side: LocalPartition::default(),
+            side_since: cx.now,
+            peers: Vec::new(),
+            role: ElectionRole::None,
+            claim_until: None,
+            bid: 0,
+            vote: None,
+            wait_until: Mono::ZERO,
+            handover: config.handover,
+            free_since: None,
+            left: None,
+            steady: None,
+            notices: Vec::new(),
+            urgent: false,
+            trouble: None,
+            memories: [QdiskRecord::default(), QdiskRecord::default()],
+            safe: 0,
+            newest: 0,
+            unsaved: None,
+            writes: 0,
+            io: None,
+            began: cx.now,
+            due: cx.now,
+            cycle_last: Duration::ZERO,
+            cycle_average: Duration::ZERO,
+            ending: false,
+            ended: false,
+            outputs: VecDeque::new(),
+            config,
+        };
+        disk.log("Quorum Daemon Initializing".into());
+        disk.go_on(cx);
+        disk
+    }
+
+    /// Handles expired timers.
+    pub fn tick(&mut self, cx: Cx) {
+        self.expire(cx);
+        self.go_on(cx);
+    }
+
+    /// Returns the latest time at which [`Qdisk::tick`] must be called.
+    pub fn next_deadline(&self) -> Mono {
+        let next = match (&self.io, self.ended) {
+            (None, false) => self.due,
+            _ => Mono::NEVER,
+        };
+        next.min(self.claim_until.unwrap_or(Mono::NEVER))
+    }
+
+    /// Returns the next action to perform. After any other call, call this until it returns `None`.
+    pub fn poll_output(&mut self) -> Option<QdiskOutput> {
+        self.outputs.pop_front()
+    }
+
+    /// Reports the result of an [`QdiskOutput::Read`].
+    pub fn read_done(&mut self, cx: Cx, result: Result<Vec<u8>, String>) {
+        self.expire(cx);
+        let Some((InFlightIo::Read, began)) = self.io else { return };
+        self.io = None;
+        self.cycle_last = cx.now.since(self.began);
+        self.cycle_average = (self.cycle_average * 7 + self.cycle_last) / 8;
+        if self.cycle_last > self.interval {
+            let (limit, took) = (self.interval.as_secs(), self.cycle_last);
+            let s = if limit == 1 { "" } else { "s" };
+            self.log(format!(
+                "qdisk cycle took more than {limit} second{s} to complete ({}.{:06})",
+                took.as_secs(),
+                took.subsec_micros()
+            ));
+        }
+        match result {
+            Ok(bytes) if bytes.len() == self.slots_bytes() => {
+                if self.cycle_last > self.patience {
+                    self.steady = None;
+                }
+                self.steady.get_or_insert(cx.now);
+                if self.trouble.take().is_some() {
+                    self.log("the quorum disk works again".into());
+                }
+                self.take(cx, began, &bytes);
+            }
+            Ok(bytes) => {
+                let why = format!("{} bytes came, not {}", bytes.len(), self.slots_bytes());
+                self.fail("reading from", &why);
+            }
+            Err(why) => self.fail("reading from", &why),
+        }
+        let bids = matches!(self.role, ElectionRole::Bidding { .. });
+        let pause = if bids { self.interval / 4 } else { self.interval };
+        self.due = if std::mem::take(&mut self.urgent) { cx.now } else { (self.began + pause).max(cx.now) };
+        self.go_on(cx);
+    }
+
+    /// Reports the result of an [`QdiskOutput::Write`].
+    pub fn write_done(&mut self, cx: Cx, result: Result<(), String>) {
+        self.expire(cx);
+        let Some((doing @ (InFlightIo::Write { .. } | InFlightIo::Notice), began)) = self.io else { return };
+        self.io = None;
+        let last = matches!(doing, InFlightIo::Write { last: true, .. });
+        match (result, doing) {
+            (Ok(()), InFlightIo::Write { claim, memory, .. }) => self.wrote(cx, began, claim, memory),
+            (Ok(()), _) => {}
+            (Err(why), _) => self.fail("writing to", &why),
+        }
+        if last {
+            self.ended = true;
+            self.put(QdiskOutput::Ended);
+        } else if matches!(doing, InFlightIo::Write { .. }) {
+            self.begin_read(cx);
+        }
+        self.go_on(cx);
+    }
+
+    /// Handles a successful write of this node's slot, which has its content as of `began`.
+    fn wrote(&mut self, cx: Cx, began: Mono, claim: Option<u16>, memory: Option<u64>) {
+        self.safe = if memory == self.unsaved { self.newest } else { self.safe };
+        // The previous claim had not expired, because `expire` would have dropped it at the start of this call.
+        if claim != Some(self.bid) || matches!(self.role, ElectionRole::None | ElectionRole::Leaving) {
+            return;
+        }
+        let until = began + self.lease;
+        self.claim_until = Some(until);
+        self.expire(cx);
+        if let ElectionRole::Master { .. } = self.role {
+            // The first of these writes contains the start of this node's term.
+            let memory_bytes = self.memories[self.newest].bytes.clone();
+            self.put(QdiskOutput::Holds { until, memory: memory_bytes });
+            if let Some(number) = memory.filter(|n| self.unsaved == Some(*n)) {
+                self.unsaved = None;
+                self.put(QdiskOutput::Remembered(number));
+            }
+        }
+    }
+
+    /// Moves the disk's record into this node's term. Unfinished writes of earlier masters may still arrive, but they have a
+    /// lower order.
+    pub(super) fn begin_term(&mut self) {
+        let last = &self.memories[self.newest];
+        let term =
+            QdiskRecord { order: ((last.order >> 32) + 1) << 32, made_s: self.config.made_s, ..last.clone() };
+        self.newest = 1 - self.safe;
+        self.memories[self.newest] = term;
+        self.unsaved = None;
+    }
+
+    fn fail(&mut self, doing: &str, why: &str) {
+        self.steady = None;
+        let text = format!("Error {doing} quorum disk: {why}");
+        // Log only once until the disk recovers, because reads and writes may fail with different messages.
+        if self.trouble.is_none() {
+            self.log(text.clone());
+        }
+        self.trouble = Some(text);
+    }
+
+    /// Drops a claim that was not renewed in time.
+    fn expire(&mut self, cx: Cx) {
+        if self.claim_until.is_none_or(|until| until > cx.now) {
+            return;
+        }
+        if let ElectionRole::Master { .. } = self.role {
+            let why = self.trouble.clone().unwrap_or_else(|| "it does not answer".into());
+            let why = format!("no write to the quorum disk succeeded for {:?}: {why}", self.lease);
+            self.log(format!("{why}; this node is not the master any more"));
+            self.put(QdiskOutput::LetGo { why });
+        }
+        self.step_down(cx);
+    }
+
+    /// Withdraws this node's claim. The next write tells the other nodes.
+    pub(super) fn step_down(&mut self, cx: Cx) {
+        if !matches!(self.role, ElectionRole::None | ElectionRole::Bidding { .. }) {
+            (self.left, self.handover) = (Some(cx.now), self.own_handover());
+        }
+        (self.role, self.claim_until, self.free_since) = (ElectionRole::None, None, None);
+        self.wait_until = cx.now + self.interval * self.config.settings.upgrade_wait;
+        self.hurry(cx);
+    }
+
+    /// Confirms, in response to [`QdiskOutput::LetGo`], that nothing on this node relies on the disk's votes.
+    pub fn let_go(&mut self, cx: Cx) {
+        self.expire(cx);
+        if self.role == ElectionRole::Leaving {
+            self.step_down(cx);
+        }
+        self.go_on(cx);
+    }
+
+    /// Starts the next cycle as soon as possible.
+    pub(super) fn hurry(&mut self, cx: Cx) {
+        self.urgent = true;
+        self.due = cx.now;
+    }
+
+    /// Replaces the disk's record with `memory`. [`QdiskOutput::Remembered`] follows if this node is still the master by then. A later
+    /// record supersedes earlier ones.
+    pub fn remember(&mut self, cx: Cx, number: u64, memory: Vec<u8>) {
+        self.expire(cx);
+        if matches!(self.role, ElectionRole::Master { .. }) {
+            let order = self.memories[self.newest].order + 1;
+            self.newest = 1 - self.safe;
+            self.memories[self.newest] = QdiskRecord { made_s: self.config.made_s, order, bytes: memory };
+            self.unsaved = Some(number);
+            self.hurry(cx);
+        }
+        self.go_on(cx);
+    }
+
+    /// Reports a change in this node's partition.
+    pub fn side(&mut self, cx: Cx, side: LocalPartition) {
+        self.expire(cx);
+        if side.enough != self.side.enough {
+            self.side_since = cx.now;
+            self.hurry(cx);
+        }
+        self.side = side;
+        self.go_on(cx);
+    }
+
+    /// Reports that an incarnation of `node` and all earlier ones are fenced. `None` means the incarnation that wrote last.
+    pub fn fenced(&mut self, cx: Cx, node: NodeId, life: Option<base::Incarnation>) {
+        self.expire(cx);
+        for peer in self.peers.iter_mut().filter(|p| p.node == node) {
+            peer.prove_harmless(life.map(|l| l.0));
+        }
+        self.hurry(cx);
+        self.go_on(cx);
+    }
+
+    /// Announces on the disk that this node has stopped. [`QdiskOutput::Ended`] follows.
+    pub fn shut_down(&mut self, cx: Cx) {
+        self.expire(cx);
+        self.ending = true;
+        if let ElectionRole::Master { .. } = self.role {
+            self.release("this node ends".into());
+        } else if self.role != ElectionRole::Leaving {
+            self.step_down(cx);
+        }
+        self.hurry(cx);
+        self.go_on(cx);
+    }
+
+    /// Gives up the master role: first the node stops using the votes, then the disk is updated.
+    pub(super) fn release(&mut self, why: String) {
+        self.role = ElectionRole::Leaving;
+        self.put(QdiskOutput::LetGo { why });
+    }
+
+    /// Starts the next I/O, if one is due.
+    fn go_on(&mut self, cx: Cx) {
+        if self.io.is_some() || self.ended || cx.now < self.due && self.notices.is_empty() {
+            return;
+        }
+        if self.peers.is_empty() {
+            if self.ending {
+                self.ended = true;
+                self.put(QdiskOutput::Ended);
+                return;
+            }
+            self.began = cx.now;
+            self.begin_read(cx);
+        } else if let Some(node) = self.notices.pop() {
+            self.begin_notice(cx, node);
+        } else {
+            self.urgent = false;
+            self.began = cx.now;
+            self.begin_write(cx);
+        }
+    }
+
+    fn slots_bytes(&self) -> usize {
+        usize::try_from(self.config.layout.block()).unwrap_or(BLOCK_BYTES) * SLOTS
+    }
+
+    fn begin_read(&mut self, cx: Cx) {
+        let offset = self.config.layout.slot(NodeId(1)).unwrap_or_default();
+        self.io = Some((InFlightIo::Read, cx.now));
+        self.put(QdiskOutput::Read { offset, bytes: self.slots_bytes() });
+    }
+
+    fn begin_notice(&mut self, cx: Cx, node: NodeId) {
+        let last = self.peers.iter().find(|p| p.node == node).and_then(|p| p.last.clone());
+        let (Some(last), Some(offset)) = (last, self.config.layout.slot(node)) else { return };
+        let status = StatusBlock {
+            updated_by: self.config.me,
+            written_s: cx.unix,
+            state: SlotState::Evicted,
+            message: ElectionMessage::None,
+            ..last
+        };
+        self.log(format!("Writing eviction notice for node {node}"));
+        self.io = Some((InFlightIo::Notice, cx.now));
+        self.put(QdiskOutput::Write { offset, data: status.encode(self.config.layout) });
+    }
+
+    fn begin_write(&mut self, cx: Cx) {
+        let Some(offset) = self.config.layout.slot(self.config.me) else { return };
+        self.writes += 1;
+        let status = self.status_block(cx);
+        let mut data = status.encode(self.config.layout);
+        data.resize(usize::try_from(self.config.layout.block()).unwrap_or(BLOCK_BYTES), 0);
+        for (place, memory) in self.memories.iter().enumerate().filter(|(_, m)| m.order > 0) {
+            memory.put(&mut data, place == 1);
+        }
+        let claim = (self.role != ElectionRole::None).then_some(self.bid);
+        let last = self.ending && self.role == ElectionRole::None;
+        self.io = Some((InFlightIo::Write { claim, memory: self.unsaved, last }, cx.now));
+        self.put(QdiskOutput::Write { offset, data });
+    }
+
+    fn state(&self) -> SlotState {
+        match self.role {
+            ElectionRole::Master { .. } | ElectionRole::Leaving => SlotState::Master,
+            _ if self.ending => SlotState::None,
+            _ if self.is_fit() => SlotState::Running,
+            _ => SlotState::Initializing,
+        }
+    }
+
+    fn status_block(&self, cx: Cx) -> StatusBlock {
+        let me = self.config.me;
+        let (message, sequence, argument) = match (self.role, self.vote) {
+            (ElectionRole::Bidding { .. }, _) => (ElectionMessage::Bid, self.bid, 0),
+            (ElectionRole::None, Some((node, bid, word))) => (word, bid, node.0),
+            (ElectionRole::Master { .. } | ElectionRole::Leaving, _) => {
+                (ElectionMessage::None, self.bid, self.handover_ms())
+            }
+            _ => (ElectionMessage::None, self.bid, 0),
+        };
+        let kind = match message {
+            ElectionMessage::None | ElectionMessage::Mask => 0,
+            ElectionMessage::Bid => 3,
+            ElectionMessage::Ack | ElectionMessage::Nack => 5,
+        };
+        let lately = self.left.is_some_and(|left| cx.now < left + self.interval * 3);
+        let mark = |set: bool, flag: u16| if set { flag } else { 0 };
+        let short = |score: u32| u16::try_from(score).unwrap_or(u16::MAX);
+        let master = matches!(self.role, ElectionRole::Master { .. });
+        let members = self.side.members.keys().copied().filter(|_| master).collect();
+        StatusBlock {
+            updated_by: me,
+            writes: self.writes,
+            state: self.state(),
+            flags: kind
+                | mark(!self.side.enough, INQUORATE_WITH_DISK)
+                | mark(lately, was_master(self.own_handover())),
+            score: short(self.score),
+            score_max: short(self.score_max()),
+            cycle_average: self.cycle_average,
+            cycle_last: self.cycle_last,
+            incarnation: self.config.incarnation.0,
+            message,
+            sequence,
+            argument,
+            online: self.peers.iter().filter(|p| p.up).map(|p| p.node).chain([me]).collect(),
+            members,
+            ..StatusBlock::unused(me, cx.unix)
+        }
+    }
+
+    /// Returns how long this node's partition continues without it.
+    pub(super) fn own_handover(&self) -> Duration {
+        self.side.handover.max(self.config.handover)
+    }
+
+    /// Returns the handover time for the slot's message argument, which qdiskd does not use while there is no message.
+    fn handover_ms(&self) -> u32 {
+        u32::try_from(self.own_handover().as_millis()).unwrap_or(u32::MAX)
+    }
+
+    /// Processes all slots from a read that started at `began`.
+    fn take(&mut self, cx: Cx, began: Mono, bytes: &[u8]) {
+        let (me, first) = (self.config.me, self.peers.is_empty());
+        if first {
+            // Give the other nodes as much time to be seen as this node needs.
+            let set = &self.config.settings;
+            self.wait_until =
+                cx.now + self.interval * set.tko_up.saturating_add(set.upgrade_wait).saturating_add(1);
+            let others = (1..=SLOTS as u32).map(NodeId).filter(|&n| n != me);
+            self.peers = others.map(|n| PeerSlot::new(n, cx.now)).collect();
+            self.log("Initialization complete".into());
+        }
+        let patience = (self.patience, self.interval * 3 / 2);
+        let blocks = bytes.chunks(bytes.len() / SLOTS).zip((1..).map(NodeId));
+        let mut changes = Vec::new();
+        for (block, node) in blocks {
+            let slot = StatusBlock::decode(node, block);
+            if let Some((memory, second)) = QdiskRecord::find(block, self.config.made_s) {
+                self.recall(memory, (node == me && first).then_some(usize::from(second)));
+            }
+            if node == me {
+                self.own_slot(first, slot.ok());
+            } else if let Some(peer) = self.peers.iter_mut().find(|p| p.node == node) {
+                let tko_up = self.config.settings.tko_up;
+                let change = peer.read((began, cx.now), &slot, patience, tko_up);
+                changes.extend(change.map(|c| (node, c)));
+            }
+        }
+        for (node, change) in changes {
+            self.log(match change {
+                PeerChange::Up => format!("Node {node} is UP"),
+                PeerChange::Lost => format!("Node {node} DOWN"),
+                PeerChange::Shutdown => format!("Node {node} shutdown"),
+                PeerChange::Evicted => format!("Node {node} evicted"),
+                PeerChange::Master => format!("Node {node} is the master"),
+            });
+        }
+        self.decide(cx);
+    }
+
+    /// Adopts a record from any slot if it is newer. `place` is its position if it is in this node's own slot.
+    fn recall(&mut self, memory: QdiskRecord, place: Option<usize>) {
+        if memory.order <= self.memories[self.newest].order {
+            return;
+        }
+        self.newest = place.unwrap_or(1 - self.safe);
+        self.safe = place.unwrap_or(self.safe);
+        self.memories[self.newest] = memory;
+        self.unsaved = None;
+    }
+
+    fn own_slot(&mut self, first: bool, slot: Option<StatusBlock>) {
+        let Some(slot) = slot else { return };
+        if first {
+            (self.bid, self.writes) = (slot.sequence, slot.writes);
+        } else if slot.state == SlotState::Evicted && slot.updated_by != self.config.me {
+            self.log(format!("this node was evicted by node {}", slot.updated_by));
+        }
+    }
+
+    /// Returns the status for display.
+    pub fn status(&self, cx: Cx) -> DiskStatus {
+        let hangs = self.io.as_ref().is_some_and(|(_, began)| cx.now.since(*began) > self.interval * 2);
+        let mut online: Vec<NodeId> = self.peers.iter().filter(|p| p.up).map(|p| p.node).collect();
+        online.push(self.config.me);
+        online.sort_unstable();
+        DiskStatus {
+            online: self.trouble.is_none() && !hangs && !self.peers.is_empty(),
+            state: self.state().to_string(),
+            master: self.master(),
+            score: self.score,
+            score_max: self.score_max(),
+            score_needed: self.score_needed(),
+            nodes: online,
+            why: match &self.trouble {
+                Some(trouble) => trouble.clone(),
+                None if hangs => "the disk does not answer".into(),
+                None => self.why(cx),
+            },
+        }
+    }
+
+    pub(super) fn put(&mut self, output: QdiskOutput) {
+        self.outputs.push_back(output);
+    }
+
+    pub(super) fn log(&mut self, text: String) {
+        self.put(QdiskOutput::Log(text));
+    }
+}

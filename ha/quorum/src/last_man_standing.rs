@@ -1,0 +1,75 @@
+//! Implements `last_man_standing` (votequorum(5)). Nodes that have been absent for the whole window are no longer expected, so a
+//! large cluster can lose one node after another. This needs no fencing. The surviving partition was a majority of the previously
+//! expected votes, and its members persist the new set of voters, so the absent nodes can never form a majority without one of
+//! them. Going from two nodes to one needs `auto_tie_breaker`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+
+/// The timer for absent nodes. It runs only while there is quorum, and restarts when a further node is lost.
+#[derive(Clone, Debug, Default)]
+pub struct LastManStanding {
+    window: Option<Duration>,
+    away: BTreeSet<NodeId>,
+    due: Option<Mono>,
+}
+
+impl LastManStanding {
+    /// Creates the timer with `last_man_standing_window`, or with `None` if the option is off.
+    pub fn new(window: Option<Duration>) -> LastManStanding {
+        LastManStanding { window, ..LastManStanding::default() }
+    }
+
+    /// Reports a new view. `away` holds the expected nodes that are not in it.
+    pub fn viewed(&mut self, now: Mono, quorate: bool, away: BTreeSet<NodeId>) {
+        let Some(window) = self.window.filter(|_| quorate && !away.is_empty()) else {
+            (self.away, self.due) = (BTreeSet::new(), None);
+            return;
+        };
+        if !away.is_subset(&self.away) {
+            self.due = Some(now + window);
+        }
+        self.away = away;
+    }
+
+    /// Returns the time at which [`LastManStanding::given_up`] must be called.
+    pub fn next_deadline(&self) -> Mono {
+        self.due.unwrap_or(Mono::NEVER)
+    }
+
+    /// Returns the nodes that are no longer expected, once, when the window has passed.
+    pub fn given_up(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
+        self.due.take_if(|due| *due <= now).map(|_| self.away.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_is_that_of_the_last_loss_and_needs_quorum() {
+        let ids = |all: &[u32]| all.iter().map(|&n| NodeId(n)).collect::<BTreeSet<_>>();
+        let at = |s| Mono::default() + Duration::from_secs(s);
+        let mut last = LastManStanding::new(Some(Duration::from_secs(10)));
+        last.viewed(at(0), true, ids(&[]));
+        assert_eq!(last.next_deadline(), Mono::NEVER);
+        last.viewed(at(1), true, ids(&[4]));
+        last.viewed(at(5), true, ids(&[3, 4]));
+        last.viewed(at(7), true, ids(&[3]));
+        assert_eq!((last.next_deadline(), last.given_up(at(14))), (at(15), None));
+        assert_eq!(last.given_up(at(15)), Some(ids(&[3])));
+        assert_eq!((last.next_deadline(), last.given_up(at(99))), (Mono::NEVER, None));
+
+        last.viewed(at(100), true, ids(&[2]));
+        last.viewed(at(101), false, ids(&[1, 2]));
+        assert_eq!(last.next_deadline(), Mono::NEVER);
+        last.viewed(at(102), true, ids(&[2]));
+        assert_eq!(last.next_deadline(), at(112));
+        let mut off = LastManStanding::new(None);
+        off.viewed(at(0), true, ids(&[1]));
+        assert_eq!(off.next_deadline(), Mono::NEVER);
+    }
+}

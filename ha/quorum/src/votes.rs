@@ -1,0 +1,381 @@
+//! Vote counting.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+
+use crate::{ExpectedOverride, QuorumDecision, QuorumInput, QuorumRules, QuorumStatus, VoterHistory, Voters};
+
+/// The maximum number of accepted voter sets that are not known to have taken effect. In practice, no more are accepted in a row.
+/// Beyond the limit, the oldest is dropped.
+const ATTEMPTS_MAX: usize = 64;
+
+/// One node's quorum state. The crate documentation explains the rules.
+#[derive(Clone, Debug)]
+pub struct Quorum {
+    rules: QuorumRules,
+    known: VoterHistory,
+    /// Whether the current view has the device's votes.
+    device: bool,
+    /// The nodes that have been proven fenced since they were last members.
+    fenced: BTreeSet<NodeId>,
+    /// The nodes that have been absent for so long that they are no longer expected ([`crate::LastManStanding`]).
+    given_up: BTreeSet<NodeId>,
+    /// This node, if it is leaving permanently.
+    resigned: Option<NodeId>,
+    present: Vec<NodeId>,
+    quorate: bool,
+}
+
+/// One partition's votes under one set of voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct VoteCount {
+    expected: u32,
+    total: u32,
+    /// Whether the partition contains the lowest voter.
+    lowest: bool,
+}
+
+impl VoteCount {
+    fn of(voters: &Voters, members: &[NodeId], device: bool) -> VoteCount {
+        let all = voters.votes.values().fold(voters.device, |sum, &v| sum.saturating_add(v));
+        let present = members.iter().filter_map(|m| voters.votes.get(m));
+        let start = if device { voters.device } else { 0 };
+        let total = present.fold(start, |sum, &v| sum.saturating_add(v));
+        let lowest = voters.votes.iter().find(|v| *v.1 > 0).is_some_and(|(id, _)| members.contains(id));
+        VoteCount { expected: voters.expected.unwrap_or(all).max(1), total, lowest }
+    }
+
+    /// Returns the votes needed, which is more than half of those expected.
+    fn quorum(self) -> u32 {
+        self.expected / 2 + 1
+    }
+
+    fn is_enough(self, tie_breaker: bool) -> bool {
+        let tie = tie_breaker && self.expected.is_multiple_of(2) && self.total == self.expected / 2;
+        self.total >= self.quorum() || tie && self.lowest
+    }
+}
+
+impl Quorum {
+    /// Creates the state from stable storage. `stored` is empty on a node that has never been in a cluster.
+    pub fn new(rules: QuorumRules, stored: &[u8]) -> Self {
+        let known = decode(stored).unwrap_or_default();
+        let (fenced, present) = (BTreeSet::new(), Vec::new());
+        let given_up = BTreeSet::new();
+        Quorum { rules, known, device: false, fenced, given_up, resigned: None, present, quorate: false }
+    }
+
+    /// Returns this node's encoded state, for a view's proposer and for stable storage.
+    pub fn knowledge(&self) -> Vec<u8> {
+        encode(&self.known)
+    }
+
+    /// Decides whether a view is quorate. `device` says whether one of its members holds the quorum device.
+    pub fn judge(&self, case: &QuorumInput<'_>, device: bool) -> QuorumDecision {
+        let mut known = self.merge(case.known.iter().filter_map(|(_, bytes)| decode(bytes)));
+        let somebody = known.settled.generation > 0 || !known.attempts.is_empty();
+        // Use only each node's report about itself, because another node may have missed the view that readmitted it.
+        let forgot = |(id, bytes): &(NodeId, Vec<u8>)| {
+            let own = decode(bytes).unwrap_or_default();
+            (own == VoterHistory::default() || own.forgot.contains(id)).then_some(*id)
+        };
+        known.forgot = case.known.iter().filter_map(forgot).filter(|_| somebody).collect();
+        let voters = self.voters(&known);
+        let missing = |id: &&NodeId| !case.members.contains(id);
+        let complete = !self.rules.votes.keys().any(|id| missing(&id));
+        // If all members have just started, a missing node may have been the last to write.
+        let begins = !case.continues && !complete;
+        let alone = self.rules.two_node && case.members.len() == 1;
+        let harmless = |id| self.fenced.contains(id) || case.left_cleanly.contains(id);
+        let survives = alone && self.rules.votes.keys().filter(missing).all(harmless);
+        // Each of two nodes may know of a view in which it was quorate alone. Only an operator's override outweighs that.
+        let counts =
+            !(begins && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
+        let enough = survives || counts && self.is_enough(&known, case.members, device);
+        // A device's votes alone do not form a quorate view.
+        let quorate = !case.members.is_empty() && enough;
+        let outlives = quorate && begins && survives;
+        if !quorate {
+            return QuorumDecision { quorate, may_fence: alone, outlives, knowledge: encode(&known) };
+        }
+        let next = self.next(&known, &voters, case, device);
+        known.attempts.push(next);
+        let surplus = known.attempts.len().saturating_sub(ATTEMPTS_MAX);
+        known.attempts.drain(..surplus);
+        QuorumDecision { quorate, may_fence: true, outlives, knowledge: encode(&known) }
+    }
+
+    /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
+    /// others must be numerous enough that no agreement could have been reached without one of them.
+    fn is_enough(&self, known: &VoterHistory, members: &[NodeId], device: bool) -> bool {
+        let silent = |id: &NodeId| !members.contains(id) || known.forgot.contains(id);
+        let by_hand = decision(known);
+        let asks = !known.forgot.is_empty() && by_hand.is_none();
+        let enough = |v: &Voters| {
+            let counted = Voters { expected: by_hand.or(v.expected), ..v.clone() };
+            let silent: Vec<NodeId> = v.votes.keys().copied().filter(silent).collect();
+            let tie = self.rules.auto_tie_breaker;
+            let count = VoteCount::of(&counted, members, device);
+            (count.is_enough(tie) || self.lost_only_the_device(&counted, count, members))
+                && !(asks && VoteCount::of(v, &silent, !device).is_enough(tie))
+        };
+        enough(&self.voters(known)) && known.attempts.iter().all(enough)
+    }
+
+    /// Whether the quorum device has been removed from the configuration, all other voters are present, and the device's votes
+    /// alone could not give a partition quorum.
+    fn lost_only_the_device(&self, voters: &Voters, count: VoteCount, members: &[NodeId]) -> bool {
+        let complete = !voters.votes.is_empty() && voters.votes.keys().all(|id| members.contains(id));
+        self.rules.device == 0 && complete && voters.device < count.quorum()
+    }
+
+    /// Whether the current view's members would be quorate with, or without, the device's votes.
+    pub fn would_go_on(&self, device: bool) -> bool {
+        self.is_enough(&self.known, &self.present, device)
+    }
+
+    /// Adopts the device's stored state. From now on, this node speaks for the device too.
+    pub fn recall(&mut self, knowledge: &[u8]) {
+        self.known = self.merge(decode(knowledge).into_iter());
+    }
+
+    /// Merges this node's state with `others`.
+    fn merge(&self, others: impl Iterator<Item = VoterHistory>) -> VoterHistory {
+        let all: Vec<VoterHistory> = others.chain([self.known.clone()]).collect();
+        let settled =
+            all.iter().map(|k| &k.settled).max_by_key(|v| v.generation).cloned().unwrap_or_default();
+        let by_hand = self.known.by_hand.or(all.iter().find_map(|k| k.by_hand));
+        let forgot = self.known.forgot.clone();
+        let mut attempts: Vec<Voters> = all.into_iter().flat_map(|k| k.attempts).collect();
+        attempts.retain(|v| v.generation > settled.generation);
+        attempts.sort_by(|a, b| (a.generation, &a.votes).cmp(&(b.generation, &b.votes)));
+        attempts.dedup();
+        VoterHistory { settled, attempts, by_hand, forgot }
+    }
+
+    /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. Nodes that were fenced since
+    /// then count until a quorate view has agreed to remove them, because another partition may not know about the fence.
+    fn voters(&self, known: &VoterHistory) -> Voters {
+        let mut voters = known.settled.clone();
+        if voters.generation == 0 {
+            (voters.votes, voters.device) = (self.rules.votes.clone(), self.rules.device);
+            voters.expected = self.rules.expected;
+        }
+        voters.expected = decision(known).or(voters.expected);
+        voters
+    }
+
+    /// Returns the voters that apply once this view is installed. The expected votes are never fewer than those that can exist,
+    /// so at most one of two partitions has more than half.
+    fn next(&self, known: &VoterHistory, voters: &Voters, case: &QuorumInput<'_>, holds: bool) -> Voters {
+        let generations = known.attempts.iter().map(|v| v.generation);
+        let latest = generations.fold(known.settled.generation, u64::max);
+        let by_hand = known.by_hand.map(|h| h.expected);
+        let lowered = by_hand.is_some_and(|expected| expected < self.all_votes());
+        let mut out = known.settled.out.clone();
+        if self.rules.lower || self.rules.two_node {
+            out.extend(self.fenced.iter().chain(case.left_cleanly));
+        }
+        if lowered {
+            out.extend(self.rules.votes.keys());
+        }
+        out.extend(&self.given_up);
+        out.retain(|id| !case.members.contains(id));
+        out.extend(self.resigned);
+        let mut votes: BTreeMap<_, _> =
+            self.rules.votes.iter().filter(|(id, _)| !out.contains(id)).map(|(&id, &v)| (id, v)).collect();
+        votes.extend(self.spare(&votes, voters, &out).filter(|_| !lowered));
+        // A manual override lasts until a voter joins or leaves, and the device counts as a voter.
+        let gone = lowered || voters.device == 0 && voters.expected.is_some();
+        let device = if gone && !holds { 0 } else { self.rules.device };
+        let same = votes == voters.votes && device == voters.device;
+        let all = votes.values().fold(device, |sum, &v| sum.saturating_add(v));
+        let expected = by_hand.or(voters.expected.filter(|_| same)).map(|expected| expected.max(all));
+        Voters { generation: latest + 1, votes, device, expected, out }
+    }
+
+    /// Keeps the vote of one departed node if that does not raise the quorum. Any two of three nodes can then restart the cluster
+    /// after all were down, not only the last two.
+    fn spare(
+        &self,
+        votes: &BTreeMap<NodeId, u32>,
+        before: &Voters,
+        out: &BTreeSet<NodeId>,
+    ) -> Option<(NodeId, u32)> {
+        let rules = &self.rules;
+        if rules.device > 0 || rules.two_node || rules.auto_tie_breaker || before.expected.is_some() {
+            return None;
+        }
+        let is_even = votes.len() > 1 && votes.values().fold(0, |sum: u32, &v| sum.wrapping_add(v)) % 2 == 0;
+        let stays =
+            |id: &NodeId| out.contains(id) && !self.given_up.contains(id) && self.resigned != Some(*id);
+        let light = |id: &NodeId| rules.votes.get(id) == Some(&1);
+        before.votes.keys().copied().find(|id| is_even && stays(id) && light(id)).map(|id| (id, 1))
+    }
+
+    /// Adopts `knowledge`, the state of a view that may be installed.
+    pub fn learn(&mut self, knowledge: &[u8]) {
+        if let Some(known) = decode(knowledge) {
+            self.known = known;
+        }
+    }
+
+    /// Reports that the view has been installed, with or without the device's votes.
+    pub fn installed(&mut self, members: &[NodeId], quorate: bool, device: bool) {
+        self.fenced.retain(|id| !members.contains(id));
+        self.given_up.retain(|id| quorate && !members.contains(id));
+        (self.present, self.quorate, self.device) = (members.to_vec(), quorate, device);
+        if quorate && let Some(latest) = self.known.attempts.pop() {
+            self.known = VoterHistory { settled: latest, ..VoterHistory::default() };
+        }
+    }
+
+    /// Records that `node` is proven fenced, and returns true if quorum must be judged again. For a current member, the fence hit
+    /// an earlier incarnation and proves nothing about this one.
+    pub fn fenced(&mut self, node: NodeId) -> bool {
+        !self.present.contains(&node) && self.fenced.insert(node)
+    }
+
+    /// Returns the expected nodes that are not in the current view.
+    pub fn away(&self) -> BTreeSet<NodeId> {
+        let voters = self.voters(&self.known).votes.into_iter();
+        voters.filter(|(id, votes)| *votes > 0 && !self.present.contains(id)).map(|v| v.0).collect()
+    }
+
+    /// Returns the members whose votes were removed when they left or were fenced, if this partition lacks quorum even with the
+    /// device's votes.
+    pub fn excluded(&self) -> Vec<NodeId> {
+        let Some(voters) = self.excluding_voters() else { return Vec::new() };
+        self.present.iter().copied().filter(|id| voters.excludes(*id)).collect()
+    }
+
+    /// Returns the latest voter set that excludes a member. A quorum device stores the last set only as an attempt.
+    fn excluding_voters(&self) -> Option<&Voters> {
+        if self.quorate || self.would_go_on(true) {
+            return None;
+        }
+        let mut all = self.known.attempts.iter().rev().chain([&self.known.settled]);
+        all.find(|voters| self.present.iter().any(|id| voters.excludes(*id)))
+    }
+
+    /// Stops expecting the nodes in `away` once a quorate view agrees. Returns true if quorum must be judged again.
+    pub fn give_up(&mut self, away: &BTreeSet<NodeId>) -> bool {
+        self.given_up = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
+        self.quorate && !self.given_up.is_empty()
+    }
+
+    /// Marks this node as leaving permanently, so that the views that it proposes omit its votes. Returns false if no other
+    /// member has votes.
+    pub fn resign(&mut self, me: NodeId) -> bool {
+        let votes = self.voters(&self.known).votes;
+        let others = self.present.iter().any(|id| *id != me && votes.get(id).is_some_and(|&v| v > 0));
+        if self.quorate && others {
+            self.resigned = Some(me);
+        }
+        self.resigned.is_some()
+    }
+
+    /// Whether a node's votes count in the current view.
+    pub fn counts(&self, node: NodeId) -> bool {
+        self.voters(&self.known).votes.contains_key(&node)
+    }
+
+    fn all_votes(&self) -> u32 {
+        self.rules.votes.values().fold(self.rules.device, |sum, &v| sum.saturating_add(v))
+    }
+
+    /// Implements `cman_tool expected -e`: overrides the expected votes until a node joins or leaves. The votes present are
+    /// always expected, whatever the value. Quorum must then be judged again.
+    pub fn set_expected(&mut self, expected: u32) -> Result<(), String> {
+        let all = self.all_votes();
+        if expected == 0 || expected > all {
+            return Err(format!("expected votes must be 1 to {all}, the sum of all that there are"));
+        }
+        let here = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
+        self.known.by_hand = Some(ExpectedOverride { expected: expected.max(here), decides: !self.quorate });
+        Ok(())
+    }
+
+    /// Applies a new configuration. Quorum must then be judged again.
+    pub fn set_rules(&mut self, rules: QuorumRules) {
+        self.rules = rules;
+    }
+
+    /// Returns the status as cman_tool shows it.
+    pub fn status(&self) -> QuorumStatus {
+        // Without quorum, report the voter set that prevents it.
+        let lacks = |v: &&Voters| {
+            !VoteCount::of(v, &self.present, self.device).is_enough(self.rules.auto_tie_breaker)
+        };
+        let settled = self.voters(&self.known);
+        let tried = self.known.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);
+        let voters = self.excluding_voters().or(tried).cloned().unwrap_or(settled);
+        let count = VoteCount::of(&voters, &self.present, self.device);
+        let device = (voters.device > 0).then_some(if self.device { voters.device } else { 0 });
+        let (expected, total, quorum) = (count.expected, count.total, count.quorum());
+        let missing: Vec<String> = voters
+            .votes
+            .keys()
+            .filter(|id| !self.present.contains(id))
+            .map(|id| format!("node {id}"))
+            .collect();
+        let why = if self.quorate {
+            format!("{total} of {expected} votes are here, {quorum} are needed")
+        } else {
+            let mut why = format!("{total} of {expected} votes are here, {quorum} are needed; missing: ");
+            why.push_str(&if missing.is_empty() { "nobody".into() } else { missing.join(", ") });
+            let excluded = self.excluded();
+            if device == Some(0) && excluded.is_empty() {
+                why.push_str(", the quorum device");
+            }
+            for id in excluded {
+                why.push_str(&format!(
+                    "; node {id} has no vote because the cluster went on without it, so its data may be outdated"
+                ));
+            }
+            for id in &self.known.forgot {
+                why.push_str(&format!("; node {id} is new, and too few others know what was agreed on"));
+            }
+            if self.rules.two_node && self.present.len() == 1 {
+                why.push_str("; this node goes on once the other one is here, or fenced");
+            }
+            why
+        };
+        QuorumStatus { quorate: self.quorate, expected, device, total, quorum, why }
+    }
+}
+
+/// Returns the expected votes that an operator has set, knowing that the other nodes are off.
+fn decision(known: &VoterHistory) -> Option<u32> {
+    known.by_hand.filter(|h| h.decides).map(|h| h.expected)
+}
+
+/// Whether the stored state can be decoded. A node that starts without its state could make two partitions quorate.
+#[must_use]
+pub fn is_whole(stored: &[u8]) -> bool {
+    decode(stored).is_some()
+}
+
+/// Drops the older half of the attempts, for storage that is too small for all of them. Returns `None` if there is at most one.
+pub fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
+    let mut known = decode(knowledge)?;
+    let half = known.attempts.len() / 2;
+    known.attempts.drain(..half);
+    (half > 0).then(|| encode(&known))
+}
+
+pub(crate) fn encode(known: &VoterHistory) -> Vec<u8> {
+    // Serializing owned data into a vector cannot fail.
+    postcard::to_stdvec(known).unwrap_or_default()
+}
+
+pub(crate) fn decode(bytes: &[u8]) -> Option<VoterHistory> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((known, [])) => Some(known),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

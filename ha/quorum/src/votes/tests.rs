@@ -1,0 +1,340 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::random::SeededRandom;
+use base::{Entropy, NodeId};
+
+use super::Quorum;
+use crate::{QuorumInput, QuorumRules};
+
+fn rules(nodes: u32, device: u32) -> QuorumRules {
+    let votes = (1..=nodes).map(|n| (NodeId(n), 1)).collect();
+    QuorumRules { votes, device, lower: true, ..QuorumRules::default() }
+}
+
+fn ids(members: &[u32]) -> Vec<NodeId> {
+    members.iter().map(|&n| NodeId(n)).collect()
+}
+
+/// Nodes that go through a sequence of views, and the holder of the quorum device.
+struct Cluster(BTreeMap<NodeId, Quorum>, Option<NodeId>);
+
+impl Cluster {
+    fn new(rules: &QuorumRules) -> Self {
+        Cluster(rules.votes.keys().map(|&id| (id, Quorum::new(rules.clone(), &[]))).collect(), None)
+    }
+
+    /// Proposes a view of `members`, and returns whether it is quorate. The first `accepted` members store it, and it is
+    /// installed only if all do.
+    fn view(&mut self, members: &[NodeId], continues: bool, accepted: usize) -> bool {
+        let known: Vec<_> = members.iter().map(|id| (*id, self.0[id].knowledge())).collect();
+        let device = self.1.is_some_and(|holder| members.contains(&holder));
+        let case = QuorumInput { members, left_cleanly: &[], known: &known, continues };
+        let ruling = self.0[&members[0]].judge(&case, device);
+        for id in members.iter().take(accepted) {
+            self.0.get_mut(id).unwrap().learn(&ruling.knowledge);
+        }
+        if accepted >= members.len() {
+            members
+                .iter()
+                .for_each(|id| self.0.get_mut(id).unwrap().installed(members, ruling.quorate, device));
+        }
+        ruling.quorate
+    }
+
+    fn all(&mut self, members: &[u32]) -> bool {
+        self.view(&ids(members), true, usize::MAX)
+    }
+
+    /// Makes the members stop expecting the votes of absent nodes.
+    fn give_up(&mut self, members: &[NodeId]) {
+        for id in members {
+            let node = self.0.get_mut(id).unwrap();
+            let away = node.away();
+            node.give_up(&away);
+        }
+    }
+
+    fn fence(&mut self, by: &[u32], node: u32) {
+        for id in ids(by) {
+            assert!(self.0.get_mut(&id).unwrap().fenced(NodeId(node)));
+        }
+    }
+}
+
+#[test]
+fn the_last_of_four_with_a_quorum_disk_is_quorate() {
+    let mut c = Cluster::new(&rules(4, 2));
+    c.1 = Some(NodeId(1));
+    assert!(c.all(&[1, 2, 3, 4]));
+    let status = c.0[&NodeId(1)].status();
+    assert_eq!((status.expected, status.device, status.total, status.quorum), (6, Some(2), 6, 4));
+    for (left, dead) in [(&[2, 3, 4][..], 1), (&[3, 4], 2), (&[4], 3)] {
+        assert!(!c.all(left), "the holder was lost: {:?}", c.0[&NodeId(4)].status());
+        assert!(c.0[&NodeId(4)].would_go_on(true));
+        c.1 = Some(NodeId(dead + 1));
+        assert!(c.all(left), "{:?}", c.0[&NodeId(4)].status());
+        c.fence(left, dead);
+        assert!(c.all(left));
+    }
+    assert_eq!(c.0[&NodeId(4)].status().quorum, 2);
+}
+
+#[test]
+fn without_the_disk_the_same_sequence_loses_quorum_and_says_why() {
+    let mut c = Cluster::new(&rules(4, 0));
+    assert!(c.all(&[1, 2, 3, 4]) && c.all(&[2, 3, 4]));
+    c.fence(&[2, 3, 4], 1);
+    assert!(c.all(&[2, 3, 4]) && c.all(&[3, 4]));
+    c.fence(&[3, 4], 2);
+    assert!(c.all(&[3, 4]) && !c.all(&[4]));
+    let why = c.0[&NodeId(4)].status().why;
+    assert_eq!(why, "1 of 3 votes are here, 2 are needed; missing: node 2, node 3");
+    c.0.get_mut(&NodeId(4)).unwrap().set_expected(1).unwrap();
+    assert!(c.all(&[4]), "cman_tool expected -e 1");
+}
+
+#[test]
+fn expected_votes_by_hand_never_make_two_sides() {
+    let set = |c: &mut Cluster, node, expected| {
+        c.0.get_mut(&NodeId(node)).unwrap().set_expected(expected).unwrap();
+    };
+    let counted = |c: &Cluster, node| {
+        let status = c.0[&NodeId(node)].status();
+        (status.expected, status.total, status.quorum)
+    };
+    let mut c = Cluster::new(&rules(4, 0));
+    assert!(c.all(&[1, 2, 3, 4]) && c.all(&[1, 2, 3]));
+    set(&mut c, 1, 1);
+    assert!(!c.all(&[1]), "the others were lost before they heard of it");
+    assert!(c.all(&[1, 2, 3]));
+    assert_eq!(counted(&c, 3), (3, 3, 2), "who is here is expected");
+    assert!(!c.all(&[3, 4]), "node 4 does not vote");
+    assert!(c.all(&[1, 2]) && !c.all(&[3]));
+    assert!(c.all(&[1, 2, 3, 4]));
+    assert_eq!(counted(&c, 1), (4, 4, 3), "it came back, and is expected again");
+
+    // The quorum device is lost, and an operator lowers the expected votes.
+    let mut c = Cluster::new(&rules(4, 3));
+    c.1 = Some(NodeId(4));
+    assert!(c.all(&[1, 2, 3, 4]) && !c.all(&[1, 2, 3]));
+    set(&mut c, 2, 1);
+    assert!(c.all(&[1, 2, 3]));
+    assert_eq!(counted(&c, 2), (3, 3, 2));
+    c.1 = Some(NodeId(3));
+    assert!(!c.all(&[3]), "it votes once all have heard of it");
+    assert!(c.all(&[1, 2]) && c.all(&[1, 2, 3]));
+    assert_eq!(counted(&c, 2), (6, 6, 4));
+}
+
+/// The last nodes relied on the quorum disk until they were stopped, and cluster.conf no longer has the disk when they restart.
+#[test]
+fn a_cluster_starts_without_the_disk_that_it_had() {
+    let mut c = Cluster::new(&rules(3, 2));
+    c.1 = Some(NodeId(3));
+    assert!(c.all(&[1, 2, 3]) && c.all(&[2, 3]));
+    c.fence(&[2, 3], 1);
+    assert!(c.all(&[2, 3]));
+    c.1 = None;
+    assert!(!c.all(&[1, 2, 3]), "it may come yet");
+    c.0.values_mut().for_each(|node| node.set_rules(rules(3, 0)));
+    assert!(!c.all(&[1, 2]), "node 3 may have gone on with it");
+    assert!(c.all(&[1, 2, 3]));
+    let status = c.0[&NodeId(1)].status();
+    assert_eq!((status.expected, status.total, status.quorum), (3, 3, 2));
+}
+
+#[test]
+fn a_fenced_node_does_not_vote_elsewhere() {
+    let mut c = Cluster::new(&rules(5, 0));
+    assert!(c.all(&[1, 2, 3, 4, 5]) && c.all(&[1, 2, 3]));
+    c.fence(&[1, 2, 3], 4);
+    c.fence(&[1, 2, 3], 5);
+    // The fenced nodes' votes count until the cluster has agreed to remove them.
+    assert!(!c.all(&[1, 2]) && c.all(&[1, 2, 3]) && c.all(&[1, 2]));
+    assert!(!c.all(&[3, 4, 5]), "two of them were voted out, and one is not enough");
+}
+
+#[test]
+fn of_two_nodes_the_survivor_goes_on_after_it_fenced_the_other() {
+    let mut c = Cluster::new(&QuorumRules { two_node: true, ..rules(2, 0) });
+    let start = ids(&[1]);
+    assert!(!c.view(&start, false, usize::MAX), "nobody knows what the other one does");
+    assert!(c.all(&[1, 2]) && !c.all(&[1]));
+    let known = [(NodeId(1), c.0[&NodeId(1)].knowledge())];
+    let case = QuorumInput { members: &start, left_cleanly: &[], known: &known, continues: true };
+    assert!(c.0[&NodeId(1)].judge(&case, false).may_fence);
+    c.fence(&[1], 2);
+    assert!(c.all(&[1]));
+    assert!(!c.view(&ids(&[2]), false, usize::MAX), "back from the dead, it waits for the other one");
+    assert!(c.all(&[1, 2]));
+}
+
+#[test]
+fn one_after_the_other_is_lost_and_the_last_man_stands() {
+    for tie in [false, true] {
+        let mut c = Cluster::new(&QuorumRules { auto_tie_breaker: tie, lower: false, ..rules(8, 0) });
+        assert!(c.all(&[1, 2, 3, 4, 5, 6, 7, 8]));
+        for members in [&[1, 2, 3, 4, 5][..], &[1, 2, 3], &[1, 2]] {
+            assert!(c.all(members));
+            c.give_up(&ids(members));
+            assert!(c.all(members));
+            let status = c.0[&NodeId(1)].status();
+            assert_eq!((status.expected, status.total), (members.len() as u32, members.len() as u32));
+        }
+        assert!(!c.all(&[3, 4, 5, 6, 7, 8]), "they are six of eight, and know that others went on");
+        assert_eq!((c.all(&[2]), c.all(&[1])), (false, tie));
+        // A node that returns is expected again.
+        assert!(c.all(&[1, 2, 3, 4]));
+        assert_eq!(c.0[&NodeId(3)].status().expected, 4);
+    }
+}
+
+#[test]
+fn after_all_were_off_any_two_of_three_start() {
+    for first in 1..=3 {
+        for (gone, stays) in [(first, 0), (first, 1), (first, 2)] {
+            let mut c = Cluster::new(&rules(3, 0));
+            assert!(c.all(&[1, 2, 3]));
+            let left: Vec<u32> = (1..=3).filter(|n| *n != gone).collect();
+            assert!(c.all(&left));
+            c.fence(&left, gone);
+            // The second node leaves either before or after all members have stored the next view.
+            c.view(&ids(&left), true, stays);
+            c.all(&left[1..]);
+            for absent in 1..=3 {
+                let mut c = Cluster(c.0.clone(), None);
+                c.0.values_mut().for_each(|node| *node = Quorum::new(rules(3, 0), &node.knowledge()));
+                let here: Vec<u32> = (1..=3).filter(|n| *n != absent).collect();
+                let why = || c.0[&NodeId(here[0])].status();
+                let quorate = {
+                    let mut c = Cluster(c.0.clone(), None);
+                    c.view(&ids(&here), false, usize::MAX)
+                };
+                assert!(quorate, "{here:?} after {gone} and {stays}: {:?}", why());
+            }
+        }
+    }
+}
+
+#[test]
+fn ties_and_waiting_for_all() {
+    let mut c = Cluster::new(&QuorumRules { auto_tie_breaker: true, ..rules(4, 0) });
+    assert!(c.all(&[1, 2, 3, 4]) && !c.all(&[3, 4]) && c.all(&[1, 2]));
+    let mut c = Cluster::new(&QuorumRules { wait_for_all: true, ..rules(3, 0) });
+    assert!(!c.view(&ids(&[1, 2]), false, usize::MAX) && c.view(&ids(&[1, 2, 3]), false, usize::MAX));
+    assert!(c.all(&[2, 3]));
+}
+
+/// Two fully installed views are never both quorate, wherever view changes are interrupted and whichever node holds the device.
+/// The device preserves its holder's state for the next holder.
+#[test]
+fn never_two_quorate_sides() {
+    let mut by_device = 0;
+    for seed in 0..6000 {
+        let mut random = SeededRandom::new(seed);
+        let n = 3 + random.below(4) as u32;
+        let device = if seed % 2 == 0 { 0 } else { 1 + random.below(u64::from(n)) as u32 };
+        let mut c = Cluster::new(&rules(n, device));
+        let (mut memory, mut term) = (Vec::new(), 0);
+        // For each node: its view, whether the view is quorate, and the holder's term if quorum depends on the device.
+        let mut place: BTreeMap<NodeId, (u32, bool, Option<u32>)> = BTreeMap::new();
+        for step in 0..60 {
+            let all = ids(&(1..=n).collect::<Vec<_>>());
+            if device > 0 && random.below(4) == 0 {
+                let holder = NodeId(1 + random.below(u64::from(n)) as u32);
+                (c.1, term) = (Some(holder), term + 1);
+                c.0.get_mut(&holder).unwrap().recall(&memory);
+            }
+            let mut members: Vec<NodeId> = all.iter().copied().filter(|_| random.below(5) > 1).collect();
+            if members.is_empty() {
+                continue;
+            }
+            let proposer = random.below(members.len() as u64) as usize;
+            members.swap(0, proposer);
+            let accepted = if random.below(2) == 0 { usize::MAX } else { random.below(8) as usize };
+            let known: Vec<_> = members.iter().map(|id| (*id, c.0[id].knowledge())).collect();
+            let without =
+                QuorumInput { members: &members, left_cleanly: &[], known: &known, continues: true };
+            // If the device's votes are decisive, the device must store the view.
+            let needed = !c.0[&members[0]].judge(&without, false).quorate;
+            let quorate = c.view(&members, true, accepted);
+            let whole = accepted >= members.len();
+            if let Some(holder) = c.1.filter(|h| members.iter().take(accepted).any(|m| m == h))
+                && (needed || random.below(2) == 0)
+            {
+                memory = c.0[&holder].knowledge();
+            }
+            for id in &members {
+                let stands = (quorate && whole && !c.0[id].would_go_on(false)).then_some(term);
+                by_device += u32::from(stands.is_some());
+                // A node that has promised to join another view has left its previous one.
+                place.insert(*id, (step, quorate && whole, stands));
+            }
+            let there = |p: &(u32, bool, Option<u32>)| p.1 && p.2.is_none_or(|t| t == term);
+            let sides: BTreeSet<u32> = place.values().filter(|p| there(p)).map(|p| p.0).collect();
+            let whole_sides = sides.iter().filter(|&&side| {
+                let there: Vec<_> = place.iter().filter(|p| p.1.0 == side).map(|p| *p.0).collect();
+                c.0[&there[0]].present.len() == there.len()
+            });
+            assert!(whole_sides.count() <= 1, "seed {seed}, step {step}: {place:?}");
+            if quorate && whole {
+                for dead in all.iter().filter(|id| !members.contains(id) && random.below(2) == 0) {
+                    for id in &members {
+                        c.0.get_mut(id).unwrap().fenced(*dead);
+                    }
+                }
+                if random.below(4) == 0 {
+                    c.give_up(&members);
+                }
+                if random.below(4) == 0 {
+                    let expected = 1 + random.below(u64::from(n + device)) as u32;
+                    c.0.get_mut(&members[0]).unwrap().set_expected(expected).unwrap();
+                }
+            }
+        }
+    }
+    assert!(by_device > 10_000, "{by_device}");
+}
+
+#[test]
+fn an_earlier_life_of_a_member_proves_nothing_about_the_present_one() {
+    let mut c = Cluster::new(&QuorumRules { two_node: true, ..rules(2, 0) });
+    assert!(c.all(&[1, 2]));
+    assert!(!c.0.get_mut(&NodeId(1)).unwrap().fenced(NodeId(2)));
+    assert!(!c.all(&[1]), "the other one is lost, and was not fenced since");
+    c.fence(&[1], 2);
+    assert!(c.all(&[1]));
+}
+
+#[test]
+fn who_knows_nothing_does_not_count_where_others_know_something() {
+    let mut c = Cluster::new(&rules(3, 0));
+    assert!(c.all(&[1, 2]) && c.all(&[1, 2, 3]) && c.all(&[1, 3]));
+    c.0.insert(NodeId(3), Quorum::new(rules(3, 0), &[]));
+    assert!(!c.all(&[2, 3]), "neither knows of the view before");
+    assert!(!c.all(&[2, 3]), "and that is not forgotten");
+    let why = c.0[&NodeId(2)].status().why;
+    assert!(why.contains("node 3 is new"), "{why}");
+    assert!(c.all(&[1, 2, 3]) && c.all(&[2, 3]));
+}
+
+#[test]
+fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
+    let mut c = Cluster::new(&rules(2, 1));
+    c.1 = Some(NodeId(2));
+    assert!(c.all(&[1, 2]) && c.all(&[2]));
+    c.fence(&[2], 1);
+    // The device is written when a view is accepted, not when it is installed.
+    let case = QuorumInput { members: &ids(&[2]), left_cleanly: &[], known: &[], continues: true };
+    let memory = c.0[&NodeId(2)].judge(&case, true).knowledge;
+    c.0.get_mut(&NodeId(1)).unwrap().recall(&memory);
+    assert!(!c.view(&ids(&[1]), false, 1));
+    let first = c.0.get_mut(&NodeId(1)).unwrap();
+    let why = first.status().why;
+    assert!(why.contains("node 1 has no vote") && !why.contains("quorum device"), "{why}");
+    // Apply the repair that `plinth cluster explain` suggests.
+    first.set_expected(1).unwrap();
+    assert!(first.would_go_on(true));
+    c.1 = Some(NodeId(1));
+    assert!(c.view(&ids(&[1]), false, 1));
+}

@@ -1,0 +1,84 @@
+//! The information about the cluster and the host that the manager needs in addition to its group's events.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::NodeId;
+use ha_conf::ClusterConf;
+use ha_engine::Engine;
+use ha_fence::{FenceProof, FenceRecord};
+use ha_manager::NodeCondition;
+use ha_node::api::NodeStanding;
+
+/// The timeout for a query to the cluster thread.
+pub(crate) const CLUSTER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pressure threshold: the percentage of the last minute in which some task waited for CPU, memory or I/O.
+const PRESSURE_MAX: f64 = 40.0;
+
+pub(crate) struct ClusterSnapshot {
+    pub me: NodeId,
+    /// `config_version`.
+    pub version: u64,
+    /// The text of cluster.conf, if its version differs from the known one.
+    pub text: Option<String>,
+    pub is_quorate: bool,
+    pub signs: BTreeMap<NodeId, NodeCondition>,
+    /// Nodes that were fenced without having joined. Each is off if all of its listed agents are power switches.
+    pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
+}
+
+impl ClusterSnapshot {
+    /// Queries the cluster thread. Returns `None` if it does not respond.
+    pub fn of(engine: &Engine, known: u64) -> Option<ClusterSnapshot> {
+        let look = move |node: &mut ha_node::Node,
+                         report: &ha_node::StatusReporter,
+                         cx: &mut ha_node::Cx<'_>| {
+            let sign = |one: &ha_node::api::NodeStatus| match one.standing {
+                NodeStanding::Member => Some((one.id, NodeCondition::Member)),
+                NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
+                NodeStanding::Away => None,
+            };
+            let cluster = report.cluster(node);
+            let mut signs: BTreeMap<NodeId, NodeCondition> = cluster.nodes.iter().filter_map(sign).collect();
+            signs.extend(
+                report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
+            );
+            let unseen = node.fence_history().into_iter().filter(|record| !node.has_seen(record.node));
+            let fenced_at_startup =
+                unseen.filter_map(|record| Some((record.node, switches(node.conf(), &record)?))).collect();
+            let version = node.conf().version;
+            ClusterSnapshot {
+                me: node.me(),
+                version,
+                text: (version != known).then(|| node.text().to_owned()),
+                is_quorate: cluster.quorum.quorate,
+                signs,
+                fenced_at_startup,
+            }
+        };
+        engine.ask(CLUSTER_QUERY_TIMEOUT, look).ok()
+    }
+}
+
+/// Returns the agents that determine whether a fence has powered off its victim, or `None` if the victim may still be running.
+fn switches(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
+    match record.proof {
+        FenceProof::Acknowledged if record.success => Some(Vec::new()),
+        FenceProof::Devices if record.success => conf.assumed_switches(conf.node(record.node)?),
+        FenceProof::Acknowledged | FenceProof::Devices | FenceProof::Returned => None,
+    }
+}
+
+/// Whether the host is so overloaded that anything may time out.
+pub(crate) fn is_strained() -> bool {
+    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+    let pressure = |of: &str| {
+        let text = read(&format!("/proc/pressure/{of}"));
+        text.split_whitespace().find_map(|word| word.strip_prefix("avg60=")?.parse::<f64>().ok())
+    };
+    // Not every kernel reports pressure.
+    let load = read("/proc/loadavg").split_whitespace().next().and_then(|word| word.parse::<f64>().ok());
+    let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+    ["cpu", "memory", "io"].into_iter().filter_map(pressure).any(|share| share > PRESSURE_MAX)
+        || load.is_some_and(|load| load > 2.0 * processors)
+}

@@ -1,0 +1,105 @@
+//! Brings together the services that one service must be colocated with.
+//!
+//! Each service chooses its nodes before its dependents do. Two primaries of the same dependent can therefore choose different nodes,
+//! which leaves the dependent stranded. This pass repeats the placement with each stranded service pinned to one candidate node, so that
+//! its primaries follow it there. A pin is kept only if it starts its service and stops no other.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use ha_conf::rm::{Role, Score, Service};
+
+use crate::facts::PlacementFacts;
+use crate::ordering::NodeExclusions;
+use crate::placement::{PlacedInstance, Placement, has, nodes};
+use crate::placement_pass::PlacementTrace;
+use crate::scores::{Scores, to_run};
+
+/// Makes a service accept only one node, as far as its primaries are concerned.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ColocationPin {
+    pub service: usize,
+    pub node: usize,
+}
+
+/// Returns the result of `place` with the pins that start stranded services. Calls `place` at most twice per node, plus once.
+pub(crate) fn gathered(
+    facts: &PlacementFacts,
+    now: &Placement,
+    place: impl Fn(&[ColocationPin]) -> (Placement, PlacementTrace),
+) -> (Placement, PlacementTrace) {
+    let (services, mut best, mut pins) = (&facts.rm.services, place(&[]), Vec::new());
+    let mut stranded: Vec<(usize, Vec<usize>)> = (0..services.len())
+        .filter(|&service| is_stranded(facts, &best.0, &services[service]))
+        .map(|service| (service, candidates(facts, now, &services[service])))
+        .collect();
+    for attempt in 0..facts.rm.hosts.len() {
+        stranded.retain(|(service, nodes)| {
+            attempt < nodes.len() && is_stranded(facts, &best.0, &services[*service])
+        });
+        if stranded.is_empty() {
+            break;
+        }
+        let mut added: Vec<ColocationPin> = stranded
+            .iter()
+            .map(|(service, nodes)| ColocationPin { service: *service, node: nodes[attempt] })
+            .collect();
+        let mut trial = place(&[&pins[..], &added].concat());
+        added.retain(|pin| is_placed(facts, &trial.0, &services[pin.service]));
+        if added.is_empty() {
+            continue;
+        }
+        if added.len() < stranded.len() {
+            trial = place(&[&pins[..], &added].concat());
+        }
+        if is_improvement(&best.0, &trial.0) {
+            best = trial;
+            pins.extend(added);
+        }
+    }
+    best
+}
+
+/// Returns the mandatory colocations of a service with others.
+fn colocations<'a>(
+    facts: &'a PlacementFacts,
+    service: &Service,
+) -> impl Iterator<Item = &'a ha_conf::rm::Colocation> {
+    let all = service.resources.clone().flat_map(|resource| &facts.links.colocations[resource]);
+    all.map(|&index| &facts.rm.colocations[index]).filter(|colocation| colocation.score == Score::ALWAYS)
+}
+
+fn is_placed(facts: &PlacementFacts, next: &Placement, service: &Service) -> bool {
+    colocations(facts, service).all(|colocation| !next[colocation.resource].is_empty())
+}
+
+/// Whether the service has no node, although it has several primaries and all of them have one.
+fn is_stranded(facts: &PlacementFacts, next: &Placement, service: &Service) -> bool {
+    let primaries = || colocations(facts, service).map(|c| facts.rm.resources[c.with].service);
+    !is_placed(facts, next, service)
+        && primaries().collect::<BTreeSet<_>>().len() > 1
+        && colocations(facts, service).all(|c| nodes(&next[c.with], c.with_role, |_| true) != 0)
+}
+
+/// Returns the nodes that the service and its primaries all accept: its current one first, then by their combined scores.
+fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec<usize> {
+    let (hosts, bars, mut parts) = (facts.rm.hosts.len(), NodeExclusions::none(facts.rm), Vec::new());
+    let involved = colocations(facts, service).flat_map(|c| [c.resource, c.with]);
+    for resource in involved.chain([service.resources.start]).collect::<BTreeSet<_>>() {
+        to_run(facts, now, &bars, resource, &mut parts);
+    }
+    let scores = Scores::zero(hosts).with(&parts);
+    let home = nodes(&now[service.resources.start], Role::Started, PlacedInstance::is_at_home);
+    let mut all: Vec<usize> = (0..hosts).filter(|&node| scores.0[node] != Score::NEVER).collect();
+    all.sort_by_key(|&node| (!has(home, node), Reverse(scores.0[node])));
+    all
+}
+
+/// Whether `after` runs more than `before`, and every resource keeps its number of instances in each role.
+fn is_improvement(before: &Placement, after: &Placement) -> bool {
+    let count = |seats: &[PlacedInstance], role| seats.iter().filter(|seat| seat.role >= role).count();
+    let loses_nothing = before.iter().zip(after).all(|(before, after)| {
+        [Role::Started, Role::Promoted].into_iter().all(|role| count(after, role) >= count(before, role))
+    });
+    loses_nothing && before.iter().zip(after).any(|(before, after)| after.len() > before.len())
+}

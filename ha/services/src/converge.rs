@@ -1,0 +1,69 @@
+//! Finds a stable placement.
+//!
+//! The current placement influences the next one, so a placement might be abandoned as soon as it is reached. This module
+//! therefore assumes that a placement has been reached and decides again, until a placement repeats. The plan aims for that one,
+//! because deciding from it leads back to it.
+
+use crate::colocate::{ColocationPin, gathered};
+use crate::facts::PlacementFacts;
+use crate::ordering::{NodeExclusions, settle};
+use crate::placement::{Placement, are_alike};
+use crate::placement_pass::{PlacementTrace, place};
+use crate::untouchable::marked;
+
+/// The maximum number of placements that are tried, after which the last one is used. Two or three are usual.
+const ROUNDS_MAX: usize = 32;
+
+pub(crate) struct PlacementDecision {
+    /// The current placement.
+    pub now: Placement,
+    /// The desired placement.
+    pub next: Placement,
+    pub trace: PlacementTrace,
+    /// Whether the trace comes from a round that assumed an earlier placement to be reached.
+    pub is_second_thought: bool,
+}
+
+/// Decides the placement. `watch` selects the service to trace.
+pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementDecision {
+    let now = marked(facts, facts.now.clone());
+    let mut rounds = vec![round(facts, &now, watch)];
+    let lasting = loop {
+        let (last, earlier) = (&rounds[rounds.len() - 1].0, &rounds[..rounds.len() - 1]);
+        if let Some(first) = earlier.iter().position(|(other, _)| are_alike(other, last)) {
+            break first;
+        }
+        if are_alike(&now, last) || rounds.len() == ROUNDS_MAX {
+            break rounds.len() - 1;
+        }
+        rounds.push(round(facts, &marked(facts, last.clone()), watch));
+    };
+    // The stable placement may be unreachable, because it can rely on a resource that an intermediate round started after a
+    // dependency that has since stopped.
+    let is_reachable =
+        lasting == 0 || settle(facts, &now, &mut rounds[lasting].0, &mut NodeExclusions::none(facts.rm));
+    let chosen = if is_reachable { lasting } else { 0 };
+    let (next, trace) = rounds.swap_remove(chosen);
+    PlacementDecision { now, next, trace, is_second_thought: chosen > 0 }
+}
+
+fn round(facts: &PlacementFacts, now: &Placement, watch: Option<usize>) -> (Placement, PlacementTrace) {
+    gathered(facts, now, |pins| settled(facts, now, pins, watch))
+}
+
+/// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either bars a resource
+/// from a node or lifts an order's bar, which happens only once per order.
+fn settled(
+    facts: &PlacementFacts,
+    now: &Placement,
+    pins: &[ColocationPin],
+    watch: Option<usize>,
+) -> (Placement, PlacementTrace) {
+    let mut bars = NodeExclusions::none(facts.rm);
+    loop {
+        let (mut next, trace) = place(facts, now, &bars, pins, watch);
+        if settle(facts, now, &mut next, &mut bars) && !bars.lift(facts.rm, &next) {
+            return (next, trace);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Placements, which say on which nodes each resource's instances are. A node is identified by its index among the configured
+//! hosts.
+
+use base::NODES_MAX;
+use ha_conf::rm::Role;
+
+use crate::reasons::PlacementReason;
+
+/// A set of nodes as a bitmask.
+pub(crate) type NodeMask = u32;
+pub(crate) const ALL_NODES: NodeMask = (1 << NODES_MAX) - 1;
+
+pub(crate) fn only(node: usize) -> NodeMask {
+    1 << node
+}
+
+pub(crate) fn has(nodes: NodeMask, node: usize) -> bool {
+    nodes & only(node) != 0
+}
+
+/// The instances of each resource, sorted by node and number.
+pub(crate) type Placement = Vec<Vec<PlacedInstance>>;
+
+/// An instance on a node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlacedInstance {
+    pub node: usize,
+    pub number: usize,
+    pub role: Role,
+    pub fault: Option<InstanceFault>,
+    /// For an existing instance: why it must not be touched.
+    pub held: Option<PlacementReason>,
+    /// For a desired instance: the highest role that it already has and keeps throughout the plan.
+    pub kept: Option<Role>,
+    /// For a desired instance that already exists: why it is not kept as it is.
+    pub redone: Option<PlacementReason>,
+}
+
+/// What is wrong with an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InstanceFault {
+    /// The instance must be demoted.
+    Role,
+    /// The instance must be stopped.
+    Failed,
+    /// The instance must be stopped, and an attempt to demote it has failed.
+    Stuck,
+    /// The instance has not failed, but must be restarted.
+    Outdated,
+    /// The instance is also running on another node.
+    Twice,
+    /// The instance has failed and is left alone.
+    Blocked,
+    /// The instance ends when its node is fenced.
+    Lost,
+}
+
+impl PlacedInstance {
+    pub fn new(node: usize, number: usize) -> PlacedInstance {
+        PlacedInstance {
+            node,
+            number,
+            role: Role::Started,
+            fault: None,
+            held: None,
+            kept: None,
+            redone: None,
+        }
+    }
+
+    pub fn place(&self) -> (usize, usize) {
+        (self.node, self.number)
+    }
+
+    pub fn is_kept(&self, role: Role) -> bool {
+        self.kept >= Some(role)
+    }
+
+    /// Whether the instance is a reason to stay on its node.
+    pub fn is_at_home(&self) -> bool {
+        !matches!(self.fault, Some(InstanceFault::Lost | InstanceFault::Twice))
+    }
+}
+
+/// Returns the entry in `seats` that has the same node and number as `seat`.
+pub(crate) fn beside<'a>(seats: &'a [PlacedInstance], seat: &PlacedInstance) -> Option<&'a PlacedInstance> {
+    seats.iter().find(|other| other.place() == seat.place())
+}
+
+/// Returns the nodes of the `seats` that have `role` and satisfy `counts`.
+pub(crate) fn nodes(
+    seats: &[PlacedInstance],
+    role: Role,
+    counts: impl Fn(&PlacedInstance) -> bool,
+) -> NodeMask {
+    seats.iter().filter(|seat| seat.role >= role && counts(seat)).fold(0, |all, seat| all | only(seat.node))
+}
+
+/// Whether both placements have the same instances with the same nodes, roles and faults.
+pub(crate) fn are_alike(a: &Placement, b: &Placement) -> bool {
+    let told = |seat: &PlacedInstance| (seat.place(), seat.role, seat.fault);
+    a.iter().zip(b).all(|(a, b)| a.iter().map(told).eq(b.iter().map(told)))
+}

@@ -1,0 +1,205 @@
+//! The reasons for placement decisions. They are cheap to record, and are formatted only on request.
+
+use ha_conf::rm::{NoQuorum, Operation, Rm, Role, Score};
+
+/// A reason for a decision. Unnamed numbers are indexes into the configuration's lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PlacementReason {
+    Away,
+    Lost,
+    Leaving,
+    Standby,
+    /// A failure of this resource put the node in standby.
+    StandbyAfter(usize),
+    /// The node is fenced because this operation failed there.
+    FencedAfter(Operation),
+    NodeMaintenance,
+    Maintenance,
+    NoQuorum,
+    Unmanaged,
+    Frozen,
+    Blocked,
+    /// The given resource must not be touched, and depends on this one.
+    HeldBy(usize),
+    Stopped,
+    Unpromoted,
+    Disabled,
+    NoAutostart,
+    StoppedForNow,
+    Locked,
+    MovedTo,
+    MovedFrom,
+    Outdated,
+    Unfit,
+    NotConfigured,
+    StartFailed,
+    Threshold {
+        failures: usize,
+    },
+    SwitchedOff,
+    GivenUp,
+    Failed,
+    Twice,
+    OptIn,
+    Location(usize),
+    Member {
+        domain: usize,
+        priority: Option<u32>,
+    },
+    Restricted(usize),
+    NoFailback(usize),
+    Stickiness,
+    Colocation(usize),
+    /// The preference of this colocation's dependent.
+    Dependent(usize),
+    /// This colocation's dependent must not be touched, and must not share a node with this resource.
+    Avoided(usize),
+    /// The `first` side of this order does not run.
+    Order(usize),
+    /// The `first` side of this order starts or stops.
+    RestartsAfter(usize),
+    /// The given resource, which this one depends on, starts.
+    RestartsWith(usize),
+    /// The given resource, which this one depends on, has failed and is not being recovered.
+    NeedsFailed(usize),
+    Occupied,
+    Exclusive,
+    Fitness,
+    NoFitness,
+    Partial,
+    RoleHeld,
+}
+
+impl PlacementReason {
+    pub fn text(self, rm: &Rm) -> String {
+        let name = |resource: usize| &rm.resources[resource].name;
+        let domain = |domain: usize| &rm.domains[domain].name;
+        match self {
+            PlacementReason::Away => "the node is not in the cluster".into(),
+            PlacementReason::Lost => "the node is lost".into(),
+            PlacementReason::Leaving => "the node is leaving, or halted".into(),
+            PlacementReason::Standby => "the node is in standby".into(),
+            PlacementReason::StandbyAfter(resource) => {
+                format!("the node is in standby since {} failed there (on-fail)", name(resource))
+            }
+            PlacementReason::FencedAfter(operation) => {
+                format!("the node is fenced, as a {} failed there", operation.word())
+            }
+            PlacementReason::NodeMaintenance => "the node is in maintenance".into(),
+            PlacementReason::Maintenance => "the cluster is in maintenance".into(),
+            PlacementReason::NoQuorum => {
+                format!("there is no quorum, and no-quorum-policy is {}", policy(rm.policy.no_quorum))
+            }
+            PlacementReason::Unmanaged => "it is not managed".into(),
+            PlacementReason::Frozen => "it is frozen".into(),
+            PlacementReason::Blocked => "it has failed, and on-fail is block".into(),
+            PlacementReason::HeldBy(resource) => {
+                format!("{} needs it, and must not be touched", name(resource))
+            }
+            PlacementReason::Stopped => "target-role is Stopped".into(),
+            PlacementReason::Unpromoted => "target-role is Unpromoted".into(),
+            PlacementReason::Disabled => "it is disabled".into(),
+            PlacementReason::NoAutostart => "autostart is 0, and nobody has enabled it".into(),
+            PlacementReason::StoppedForNow => "it is stopped until a node comes or goes".into(),
+            PlacementReason::Locked => "services are locked".into(),
+            PlacementReason::MovedTo => "an admin has sent it there".into(),
+            PlacementReason::MovedFrom => "an admin sends it away from there".into(),
+            PlacementReason::Outdated => "its parameters have changed, or an admin has asked for that".into(),
+            PlacementReason::Unfit => "its agent says that it cannot run there".into(),
+            PlacementReason::NotConfigured => "its agent says that it is not configured right".into(),
+            PlacementReason::StartFailed => "its start has failed there".into(),
+            PlacementReason::Threshold { failures } => {
+                format!("it has failed there {failures} times (migration-threshold)")
+            }
+            PlacementReason::SwitchedOff => {
+                "it has failed, and is not to be recovered (on-fail, recovery)".into()
+            }
+            PlacementReason::GivenUp => {
+                "it is not critical, and has failed there more often than it may".into()
+            }
+            PlacementReason::Failed => "it has failed".into(),
+            PlacementReason::Twice => "it was found running on more than one node".into(),
+            PlacementReason::OptIn => "symmetric-cluster is 0, and no location names the node".into(),
+            PlacementReason::Location(location) => format!("location (line {})", rm.locations[location].line),
+            PlacementReason::Member { domain: d, priority: Some(p) } => {
+                format!("priority {p} in failover domain {}", domain(d))
+            }
+            PlacementReason::Member { domain: d, priority: None } => {
+                format!("member of failover domain {}", domain(d))
+            }
+            PlacementReason::Restricted(d) => {
+                format!("no member of the restricted failover domain {}", domain(d))
+            }
+            PlacementReason::NoFailback(d) => {
+                format!("it runs there, and failover domain {} has nofailback", domain(d))
+            }
+            PlacementReason::Stickiness => "it runs there (stickiness)".into(),
+            PlacementReason::Colocation(index)
+            | PlacementReason::Dependent(index)
+            | PlacementReason::Avoided(index) => self.of_colocation(rm, index),
+            PlacementReason::Order(index) | PlacementReason::RestartsAfter(index) => self.of_order(rm, index),
+            PlacementReason::RestartsWith(resource) => {
+                format!("it needs {}, which starts anew", name(resource))
+            }
+            PlacementReason::NeedsFailed(resource) => {
+                format!("it needs {}, which has failed", name(resource))
+            }
+            PlacementReason::Occupied => "it is exclusive, and another service has the node".into(),
+            PlacementReason::Exclusive => "an exclusive service has the node".into(),
+            PlacementReason::Partial => "not all of its members run there".into(),
+            PlacementReason::RoleHeld => "it must not be touched there, and keeps its role".into(),
+            PlacementReason::Fitness => "what its agent says".into(),
+            PlacementReason::NoFitness => "its agent has given no promotion score".into(),
+        }
+    }
+
+    fn of_colocation(self, rm: &Rm, index: usize) -> String {
+        let c = &rm.colocations[index];
+        let (dependent, primary) = (&rm.service_of(c.resource).name, &rm.service_of(c.with).name);
+        let state = if c.with_role == Role::Promoted { "is promoted" } else { "runs" };
+        let text = match self {
+            PlacementReason::Dependent(_) if c.score < Score::ZERO => {
+                format!("what {dependent} wants, which avoids {primary}")
+            }
+            PlacementReason::Dependent(_) => format!("what {dependent} wants, which follows {primary}"),
+            PlacementReason::Avoided(_) => format!("{dependent} is there and must not be touched"),
+            _ if c.score == Score::ALWAYS => format!("it has to be where {primary} {state}"),
+            _ => format!("{primary} {state} there"),
+        };
+        format!("{text} (colocation, line {})", c.line)
+    }
+
+    fn of_order(self, rm: &Rm, index: usize) -> String {
+        let order = &rm.orders[index];
+        let service = rm.service_of(order.needed);
+        let first =
+            if order.first == service.resources { &service.name } else { &rm.resources[order.needed].name };
+        let (state, line) =
+            (if order.first_role == Role::Promoted { "promoted" } else { "running" }, order.line);
+        let is_between_clones = service.clone.is_some() && rm.service_of(order.then.start).clone.is_some();
+        match (self, rm.is_interleaved(order)) {
+            (PlacementReason::Order(_), true) => {
+                format!("it comes after {first}, which would not be {state} there (line {line})")
+            }
+            (PlacementReason::Order(_), false) => {
+                format!("it comes after {first}, which would not be {state} (line {line})")
+            }
+            (_, false) if is_between_clones => {
+                format!(
+                    "it comes after {first}, of which an instance comes or goes, and lacks interleave=\"1\" (line {line})"
+                )
+            }
+            _ => format!("it comes after {first}, which is {state} anew (line {line})"),
+        }
+    }
+}
+
+fn policy(policy: NoQuorum) -> &'static str {
+    match policy {
+        NoQuorum::Stop => "stop",
+        NoQuorum::Freeze => "freeze",
+        NoQuorum::Ignore => "ignore",
+        NoQuorum::Demote => "demote",
+        NoQuorum::Suicide => "suicide",
+    }
+}

@@ -1,0 +1,179 @@
+//! Tests of parsing the `rm` section and of the resulting diagnostics.
+
+use ha_conf::Diagnostic;
+use ha_conf::draft::Draft;
+use ha_conf::rm::{self, DEPTH_MAX, ParsedRm, RESOURCES_MAX, SERVICE_RESOURCES_MAX, Score};
+use ha_kit::services::{ServiceMix, cluster, random};
+
+fn read(inner: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
+    rm::read(&cluster(2, &format!("<rm>{inner}</rm>")))
+}
+
+fn told(problems: &[Diagnostic]) -> Vec<String> {
+    problems.iter().map(|problem| format!("{}: {}", problem.line, problem.message)).collect()
+}
+
+#[test]
+fn children_of_a_service_go_by_type_and_others_by_the_file() {
+    let ParsedRm { rm, .. } = read(
+        r#"<service name="s"><apache name="u"/><script name="a" file="/a"><ip address="2"/><lvm name="w" vg_name="w"/></script>
+           <smb name="m"/><ip address="1"/><fs name="f" mountpoint="/f" device="/d"><nfsexport name="e"/></fs>
+           <lvm name="v" vg_name="v"/></service>"#,
+    )
+    .unwrap();
+    let names = |all: Vec<usize>| {
+        let own = all.into_iter().map(|index| rm.resources[index].name.rsplit(':').next().unwrap());
+        own.collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(names(rm.services[0].start.flat()), "s v f e 1 m a 2 w u");
+    assert_eq!(names(rm.services[0].stop.flat()), "u w 2 a 1 m e f v s");
+    let export = rm.resources.iter().find(|resource| resource.name == "service:s/fs:f/nfsexport:e").unwrap();
+    let inherited: Vec<String> =
+        export.parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(inherited, ["name=e", "device=/d", "path=/f"]);
+}
+
+#[test]
+fn each_mistake_is_told_with_what_would_be_right() {
+    const A: &str = r#"<primitive id="a" agent="lsb:a"/><primitive id="b" agent="lsb:b"/>"#;
+    let cases = [
+        (
+            r#"<service name="s" recovery="move"/>"#,
+            r#"recovery is "move"; restart, restart-disable, relocate or disable is right"#,
+        ),
+        (
+            r#"<resources><ip address="10.1"/></resources><service name="s"><ip ref="10.2"/></service>"#,
+            r#"there is no ip "10.2" in resources; is it 10.1?"#,
+        ),
+        (
+            r#"<resources><ip address="1"/></resources><service name="s"><ip ref="1"/></service><service name="t"><ip ref="1"/></service>"#,
+            r#"the ip "1" is used already, and must not run twice"#,
+        ),
+        (r#"<service name="s"><fs name="f" device="/d"/></service>"#, r#"fs needs mountpoint="...""#),
+        (
+            r#"<service name="s" depend="service:zzzzzzzz"/>"#,
+            r#"there is no service or resource "service:zzzzzzzz""#,
+        ),
+        (
+            r#"<primitive id="c" agent="ocf:../x:y"/>"#,
+            r#"agent is "ocf:../x:y"; ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME is right"#,
+        ),
+        (r#"<primitive id="a" agent="lsb:c"/>"#, r#"a second "a": each name is used once"#),
+        (
+            r#"<primitive id="c" agent="lsb:c" target-roll="Stopped"/>"#,
+            r#"primitive has no "target-roll"; is it target-role?"#,
+        ),
+        (
+            r#"<primitive id="c" agent="lsb:c"><op name="stop" on-fail="ignore"/></primitive>"#,
+            r#"on-fail is "ignore"; what did not stop may still run: fence or block is right"#,
+        ),
+        (r#"<group id="g"/>"#, "group needs a primitive"),
+        (r#"<location rsc="a" node="n3" score="1"/>"#, r#"there is no clusternode "n3"; is it n1?"#),
+        (
+            r#"<location rsc="a" node="n1" score="much"/>"#,
+            r#"score is "much"; a whole number, INFINITY or -INFINITY is right"#,
+        ),
+        (
+            r#"<order first="a" first-action="promote" then="b"/>"#,
+            r#""a" is never promoted: it is no clone with promotable="1""#,
+        ),
+        (
+            r#"<clone id="c"><primitive id="p" agent="lsb:p"/></clone><order first="p" then="a"/>"#,
+            r#""p" is in a clone; the clone's id, c, is right"#,
+        ),
+    ];
+    for (wrong, said) in cases {
+        assert_eq!(told(&read(&format!("{A}\n{wrong}")).unwrap_err()), [format!("3: {said}")]);
+        assert!(
+            ha_conf::parse(&cluster(2, &format!("<rm>{A}{wrong}</rm>"))).is_ok(),
+            "the cluster does not mind"
+        );
+    }
+    let circle = format!("{A}\n<order first=\"a\" then=\"b\"/>\n<order first=\"b\" then=\"a\"/>");
+    let said = "4: a circle of orders (line 3, 4): nothing of it can start first; take one of them out";
+    assert_eq!(told(&read(&circle).unwrap_err()), [said]);
+    let circle = format!(
+        "{A}<colocation rsc='a' with-rsc='b' score='1'/><colocation rsc='b' with-rsc='a' score='1'/>"
+    );
+    assert!(told(&read(&circle).unwrap_err())[0].starts_with("2: a circle of colocations (line 2)"));
+}
+
+#[test]
+fn what_rgmanager_passes_over_is_accepted_and_said() {
+    let ParsedRm { notes, warnings, .. } = read(
+        r#"<failoverdomains><failoverdomain name="d1" ordered="1"><failoverdomainnode name="n1" priority="1"/>
+           <failoverdomainnode name="n2"/><failoverdomainnode name="gone"/></failoverdomain></failoverdomains>
+           <service name="s" domain="d2" __max_failures="3"><ip address="1" monitorlink="on"/></service>"#,
+    )
+    .unwrap();
+    assert_eq!(
+        told(&notes),
+        [
+            r#"3: "n2" has no priority from 1 (the best) to 100: it comes after all that have one"#,
+            "4: __max_failures has no effect: each failed check counts",
+        ]
+    );
+    assert_eq!(
+        told(&warnings),
+        [
+            r#"3: "gone" is left out: it is no clusternode"#,
+            r#"4: there is no failoverdomain "d2", so the service may run on any node; is it d1?"#,
+            r#"4: "monitorlink" has no effect: ip has no such attribute; is it monitor_link?"#,
+        ]
+    );
+}
+
+#[test]
+fn everything_has_a_limit() {
+    let first = |inner: String| read(&inner).unwrap_err().remove(0).message;
+    let nested: String = (0..5000).map(|n| format!("<smb name='{n}'>")).collect();
+    let deep = format!("<service name='s'>{nested}{}</service>", "</smb>".repeat(5000));
+    assert_eq!(first(deep), format!("more than {DEPTH_MAX} resources in each other"));
+    let primitives =
+        |count| (0..=count).map(|n| format!("<primitive id='p{n}' agent='lsb:p'/>")).collect::<String>();
+    assert_eq!(first(primitives(RESOURCES_MAX)), format!("more than {RESOURCES_MAX} resources"));
+    let long = format!("<vm name='v' path='{}'/>", "x".repeat(9000));
+    assert_eq!(first(long), "attributes of 9009 bytes; 8192 is the most");
+    let wide = format!("<group id='g'>{}</group>", primitives(SERVICE_RESOURCES_MAX));
+    assert_eq!(first(wide), format!("more than {SERVICE_RESOURCES_MAX} resources in one service"));
+}
+
+#[test]
+fn never_outweighs_always() {
+    assert_eq!(Score::ALWAYS + Score::NEVER, Score::NEVER);
+    assert_eq!(Score::ALWAYS + Score::new(-999_999), Score::ALWAYS);
+    assert_eq!(Score::parse("2000000"), Some(Score::ALWAYS));
+    assert_eq!(Score::new(100).weighted(Score::new(-50)), Score::new(-1));
+    assert_eq!(Score::ZERO.weighted(Score::ALWAYS), Score::ZERO);
+}
+
+#[test]
+fn a_threshold_that_is_never_reached_is_none() {
+    let of = |value: &str| read(&format!("<primitive id='p' agent='lsb:p' migration-threshold='{value}'/>"));
+    let ParsedRm { rm, notes, .. } = of("5000").unwrap();
+    assert!(rm == of("INFINITY").unwrap().rm && told(&notes)[0].contains("counts as INFINITY"), "{notes:?}");
+    assert!(of("-1").is_err() && of("often").is_err());
+}
+
+#[test]
+fn an_outline_has_the_same_services_and_no_parameter_that_names_nothing() {
+    let outline = |text: &str| Draft::open(text).unwrap().outline().unwrap();
+    let secrets = r#"<rm><!-- secret --><resources><own name="o" word="secret"/></resources><vm name="v" key="secret" autostart="0"/>
+        <service name="s"><own ref="o"/><netfs name="n" mountpoint="/n" host="h" export="/e" options="password=secret"/></service>
+        <clone id="c"><primitive id="p" agent="ocf:x:y"><params word="secret"/></primitive></clone></rm>
+        <fencedevices><fencedevice name="f" agent="fence_ipmilan" passwd="secret"/></fencedevices>"#;
+    let mix = ServiceMix { nodes: 4, services: 8, trees: true, holds: true };
+    for text in (0..50).map(|seed| random(seed, mix)).chain([cluster(2, secrets)]) {
+        let shown = outline(&text);
+        assert!(!shown.contains("secret") && ha_conf::parse(&shown).is_ok(), "{shown}");
+        let [whole, shown] = [&text, &shown].map(|text| {
+            let rm = rm::read(text).unwrap().rm;
+            let resources: Vec<_> =
+                rm.resources.iter().map(|one| (one.name.clone(), one.agent.clone(), one.meta)).collect();
+            let services: Vec<_> =
+                rm.services.iter().map(|one| (one.name.clone(), one.clone, one.tree)).collect();
+            format!("{resources:?} {services:?} {:?} {:?} {}", rm.hosts, rm.policy, rm.locations.len())
+        });
+        assert_eq!(whole, shown);
+    }
+}

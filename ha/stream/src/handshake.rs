@@ -1,0 +1,352 @@
+//! The handshake. Each message starts with an 8-byte header that is the same in all versions: `PLNS`, the version, the kind and
+//! the body length. DRBD's first packet is at least as long, so after 8 bytes each end knows which protocol the other speaks.
+
+use base::{Entropy, NodeId, NodeIncarnation};
+use ha_link::ClusterKey;
+use snow::HandshakeState;
+
+use crate::error::SecureStreamError;
+use crate::identity::{HandshakePayload, NodeIdentity, REASON_BYTES_MAX, readable};
+use crate::keys::{AUTH_TAG_BYTES, Cipher, DirectionKeys};
+use crate::records::{self, Opener, REFUSAL, Sealer, record_bytes};
+
+const MAGIC: [u8; 4] = *b"PLNS";
+/// The protocol version of this implementation.
+pub(crate) const VERSION: u8 = 1;
+const HEADER_BYTES: usize = 8;
+/// The maximum size of a message body.
+const BODY_BYTES_MAX: usize = 2048;
+/// The magic numbers that start DRBD packets in its different versions.
+const DRBD_MAGICS: [&[u8]; 3] = [&[0x83, 0x74, 0x02, 0x67], &[0x83, 0x5a], &[0x86, 0x20, 0xec, 0x20]];
+
+const KIND_INITIATION: u8 = 1;
+const KIND_RESPONSE: u8 = 2;
+/// An unauthenticated message with a code that says why there will be no answer.
+const KIND_REFUSED: u8 = 3;
+const REFUSED_WRONG_KEY: u8 = 1;
+const REFUSED_VERSION: u8 = 2;
+const REFUSED_PLAINTEXT: u8 = 3;
+
+/// Whether a connection that starts with these bytes is encrypted. A node that does not encrypt uses this to report the mismatch.
+pub fn is_sealed(first: &[u8]) -> bool {
+    first.starts_with(&MAGIC)
+}
+
+/// This end's handshake parameters, and the peer that it expects.
+#[derive(Clone, Debug)]
+pub struct HandshakeParams {
+    /// The cluster's key.
+    pub key: ClusterKey,
+    /// This node's identity.
+    pub own: NodeIdentity,
+    /// The expected peer's ID and name.
+    pub peer: (NodeId, String),
+    /// The peer's last incarnation that this node knows to have ended. It and all earlier ones are refused.
+    pub ended: Option<NodeIncarnation>,
+    /// The acceptable ciphers, in order of preference.
+    pub ciphers: Vec<Cipher>,
+}
+
+impl HandshakeParams {
+    fn name(&self) -> String {
+        self.peer.1.clone()
+    }
+
+    fn say(&self, ciphers: Vec<Cipher>, refusal: Option<&SecureStreamError>) -> Vec<u8> {
+        HandshakePayload { card: self.own.clone(), ciphers, refusal: refusal.map(ToString::to_string) }
+            .encode()
+    }
+
+    /// Checks that the peer is the expected node, in an incarnation that may still act.
+    fn check(&self, theirs: &HandshakePayload) -> Result<(), SecureStreamError> {
+        if let Some(why) = &theirs.refusal {
+            return Err(SecureStreamError::Refused(self.name(), why.clone()));
+        }
+        let life = &theirs.card.life;
+        if (&life.cluster, life.node) != (&self.own.life.cluster, self.peer.0) {
+            let wanted = format!("{} ({}/{})", self.peer.1, self.own.life.cluster, self.peer.0);
+            return Err(SecureStreamError::OtherNode { found: theirs.card.to_string(), wanted });
+        }
+        match &self.ended {
+            // A node that is in no cluster has no incarnation that could have ended.
+            Some(ended) if life.incarnation.0 > 0 && life.is_within(ended) => Err(SecureStreamError::Over {
+                name: self.name(),
+                life: life.clone().into(),
+                ended: ended.clone().into(),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The result of feeding bytes to a handshake.
+#[derive(Debug)]
+pub enum HandshakeStep {
+    /// More input is needed.
+    More,
+    /// Send these bytes, then supply more input.
+    Send(Vec<u8>),
+    /// The stream is established.
+    Met(Box<EstablishedStream>),
+    /// The handshake has failed. Send these bytes before closing the connection.
+    Failed(SecureStreamError, Vec<u8>),
+}
+
+/// An established stream, and the peer's identity.
+#[derive(Debug)]
+pub struct EstablishedStream {
+    /// The identity that the peer presented.
+    pub peer: NodeIdentity,
+    /// The negotiated cipher.
+    pub cipher: Cipher,
+    /// Encrypts outgoing data.
+    pub sealer: Sealer,
+    /// Decrypts incoming data. It may already hold some.
+    pub opener: Opener,
+}
+
+enum HandshakeStage {
+    /// Waiting for the peer's answer.
+    Called(Box<HandshakeState>),
+    /// Waiting for the peer's call.
+    Listening,
+    /// The peer has called, and must prove that the call was not a replay.
+    Unproven(Box<EstablishedStream>),
+    Over,
+}
+
+/// The state machine for one end of the handshake.
+pub struct StreamHandshake {
+    stage: HandshakeStage,
+    bytes: Vec<u8>,
+    wanted: usize,
+}
+
+impl std::fmt::Debug for StreamHandshake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Meeting({} of {} bytes)", self.bytes.len(), self.wanted)
+    }
+}
+
+fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+    // No body exceeds its limit.
+    let len = u16::try_from(body.len()).unwrap_or(u16::MAX);
+    [&MAGIC[..], &[VERSION, kind], &len.to_be_bytes(), body].concat()
+}
+
+fn noise(terms: &HandshakeParams, entropy: &mut dyn Entropy, begins: bool) -> Option<HandshakeState> {
+    ha_link::handshake(&terms.key, entropy, &[&MAGIC[..], &[VERSION]].concat(), begins)
+}
+
+fn write(noise: &mut HandshakeState, words: &[u8]) -> Option<Vec<u8>> {
+    let mut out = vec![0; BODY_BYTES_MAX];
+    let len = noise.write_message(words, &mut out).ok()?;
+    out.truncate(len);
+    Some(out)
+}
+
+fn read(noise: &mut HandshakeState, body: &[u8]) -> Option<Vec<u8>> {
+    let mut out = vec![0; BODY_BYTES_MAX];
+    let len = noise.read_message(body, &mut out).ok()?;
+    out.truncate(len);
+    Some(out)
+}
+
+/// Builds both directions of a stream from a completed handshake.
+fn met(mut noise: HandshakeState, peer: NodeIdentity, cipher: Cipher, called: bool) -> EstablishedStream {
+    let (caller, answerer) = noise.dangerously_get_raw_split();
+    let (own, theirs) = if called { (caller, answerer) } else { (answerer, caller) };
+    let (sealer, opener) =
+        (Sealer::new(DirectionKeys::new(cipher, &own)), Opener::new(DirectionKeys::new(cipher, &theirs)));
+    EstablishedStream { peer, cipher, sealer, opener }
+}
+
+impl StreamHandshake {
+    /// Starts a handshake as the initiator, and returns the first message to send. Returns `None` only if `entropy` has nothing
+    /// to give.
+    pub fn call(terms: &HandshakeParams, entropy: &mut dyn Entropy) -> Option<(StreamHandshake, Vec<u8>)> {
+        let mut noise = noise(terms, entropy, true)?;
+        let body = write(&mut noise, &terms.say(terms.ciphers.clone(), None))?;
+        let stage = HandshakeStage::Called(Box::new(noise));
+        Some((
+            StreamHandshake { stage, bytes: Vec::new(), wanted: HEADER_BYTES },
+            message(KIND_INITIATION, &body),
+        ))
+    }
+
+    /// Starts a handshake as the responder.
+    pub fn listen() -> StreamHandshake {
+        StreamHandshake { stage: HandshakeStage::Listening, bytes: Vec::new(), wanted: HEADER_BYTES }
+    }
+
+    /// Returns the number of bytes to supply next. Any further bytes may not belong to the handshake.
+    pub fn room(&self) -> usize {
+        self.wanted.saturating_sub(self.bytes.len())
+    }
+
+    /// Supplies received bytes, at most [`StreamHandshake::room`].
+    pub fn received(
+        &mut self,
+        terms: &HandshakeParams,
+        entropy: &mut dyn Entropy,
+        bytes: &[u8],
+    ) -> HandshakeStep {
+        self.bytes.extend_from_slice(bytes);
+        if self.bytes.len() < self.wanted {
+            return HandshakeStep::More;
+        }
+        let step = self.next(terms, entropy);
+        if let Ok(HandshakeStep::Send(_)) = &step {
+            self.bytes.clear();
+        } else if !matches!(step, Ok(HandshakeStep::More)) {
+            self.stage = HandshakeStage::Over;
+            self.wanted = 0;
+        }
+        step.unwrap_or_else(|fault| HandshakeStep::Failed(fault, Vec::new()))
+    }
+
+    fn next(
+        &mut self,
+        terms: &HandshakeParams,
+        entropy: &mut dyn Entropy,
+    ) -> Result<HandshakeStep, SecureStreamError> {
+        if matches!(self.stage, HandshakeStage::Unproven(_)) {
+            return self.proof(terms);
+        }
+        let malformed = || SecureStreamError::Malformed(terms.name());
+        let (head, body) = self.bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(malformed)?;
+        let &[m0, m1, m2, m3, version, kind, l0, l1] = head;
+        if !is_sealed(head) {
+            let refused = message(KIND_REFUSED, &[REFUSED_PLAINTEXT]);
+            let plain = DRBD_MAGICS.iter().any(|magic| head.starts_with(magic));
+            return Ok(if plain {
+                HandshakeStep::Failed(SecureStreamError::Plain(terms.name()), refused)
+            } else {
+                HandshakeStep::Failed(SecureStreamError::Foreign([m0, m1, m2, m3]), Vec::new())
+            });
+        }
+        let len = usize::from(u16::from_be_bytes([l0, l1]));
+        if len > BODY_BYTES_MAX {
+            return Err(malformed());
+        }
+        if body.len() < len {
+            self.wanted = HEADER_BYTES + len;
+            return Ok(HandshakeStep::More);
+        }
+        match (std::mem::replace(&mut self.stage, HandshakeStage::Over), kind) {
+            (_, KIND_REFUSED) => Err(match body.first() {
+                Some(&REFUSED_WRONG_KEY) => SecureStreamError::OtherKey(terms.name()),
+                Some(&REFUSED_VERSION) => SecureStreamError::Version(terms.name(), version),
+                _ => malformed(),
+            }),
+            _ if version != VERSION => {
+                let fault = SecureStreamError::Version(terms.name(), version);
+                Ok(HandshakeStep::Failed(fault, message(KIND_REFUSED, &[REFUSED_VERSION])))
+            }
+            (HandshakeStage::Called(noise), KIND_RESPONSE) => answered(terms, *noise, body),
+            (HandshakeStage::Listening, KIND_INITIATION) => {
+                let (met, answer) = match called(terms, entropy, body)? {
+                    Ok(met) => met,
+                    Err(step) => return Ok(step),
+                };
+                self.stage = HandshakeStage::Unproven(Box::new(met));
+                self.wanted = records::HEADER_BYTES;
+                Ok(HandshakeStep::Send(answer))
+            }
+            _ => Err(malformed()),
+        }
+    }
+
+    /// Verifies the initiator's first record.
+    fn proof(&mut self, terms: &HandshakeParams) -> Result<HandshakeStep, SecureStreamError> {
+        let head = self.bytes.first_chunk().ok_or(SecureStreamError::Changed)?;
+        let whole = records::HEADER_BYTES + record_bytes(*head)? + AUTH_TAG_BYTES;
+        if self.bytes.len() < whole {
+            self.wanted = whole;
+            return Ok(HandshakeStep::More);
+        }
+        let HandshakeStage::Unproven(mut met) = std::mem::replace(&mut self.stage, HandshakeStage::Over)
+        else {
+            return Err(SecureStreamError::Changed);
+        };
+        met.opener.put(&self.bytes);
+        match met.opener.prove()? {
+            Some(why) => Err(SecureStreamError::Refused(terms.name(), readable(&why, REASON_BYTES_MAX))),
+            None => Ok(HandshakeStep::Met(met)),
+        }
+    }
+}
+
+/// Processes the answer to this end's call.
+fn answered(
+    terms: &HandshakeParams,
+    mut noise: HandshakeState,
+    body: &[u8],
+) -> Result<HandshakeStep, SecureStreamError> {
+    let malformed = || SecureStreamError::Malformed(terms.name());
+    let words = read(&mut noise, body).ok_or_else(|| SecureStreamError::OtherKey(terms.name()))?;
+    let words = HandshakePayload::decode(&words).ok_or_else(malformed)?;
+    if words.refusal.is_some() {
+        return terms.check(&words).map(|()| HandshakeStep::More);
+    }
+    let chosen = words.ciphers.first().copied().filter(|cipher| terms.ciphers.contains(cipher));
+    let mut met = met(noise, words.card.clone(), chosen.ok_or_else(malformed)?, true);
+    match terms.check(&words) {
+        Ok(()) => Ok(HandshakeStep::Met(Box::new(met))),
+        Err(fault) => {
+            let last = met.sealer.record(REFUSAL, fault.to_string().as_bytes()).unwrap_or_default();
+            Ok(HandshakeStep::Failed(fault, last))
+        }
+    }
+}
+
+type AcceptResult = Result<(EstablishedStream, Vec<u8>), HandshakeStep>;
+
+/// Processes a peer's call, and returns this end's stream and the answer.
+fn called(
+    terms: &HandshakeParams,
+    entropy: &mut dyn Entropy,
+    body: &[u8],
+) -> Result<AcceptResult, SecureStreamError> {
+    let malformed = || SecureStreamError::Malformed(terms.name());
+    let mut noise = noise(terms, entropy, false).ok_or_else(malformed)?;
+    // This verifies the key before any work with ephemeral keys.
+    let Some(words) = read(&mut noise, body) else {
+        let refused = message(KIND_REFUSED, &[REFUSED_WRONG_KEY]);
+        return Ok(Err(HandshakeStep::Failed(SecureStreamError::OtherKey(terms.name()), refused)));
+    };
+    let words = HandshakePayload::decode(&words).ok_or_else(malformed)?;
+    let cipher = words.ciphers.iter().copied().find(|cipher| terms.ciphers.contains(cipher));
+    let cipher =
+        terms.check(&words).and_then(|()| cipher.ok_or_else(|| SecureStreamError::Cipher(terms.name())));
+    let said = terms.say(cipher.iter().copied().collect(), cipher.as_ref().err());
+    let answer = message(KIND_RESPONSE, &write(&mut noise, &said).ok_or_else(malformed)?);
+    Ok(match cipher {
+        Ok(cipher) => Ok((met(noise, words.card, cipher, false), answer)),
+        Err(fault) => Err(HandshakeStep::Failed(fault, answer)),
+    })
+}
+
+/// Simulates an initiator that has the key and sends an arbitrary payload.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fuzz_words(
+    called: &HandshakeParams,
+    caller: &HandshakeParams,
+    entropy: &mut dyn Entropy,
+    words: &[u8],
+) {
+    let words = &words[..words.len().min(BODY_BYTES_MAX / 2)];
+    let Some(body) = noise(caller, entropy, true).and_then(|mut noise| write(&mut noise, words)) else {
+        return;
+    };
+    let (mut meeting, call) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));
+    let (head, body) = call.split_at(HEADER_BYTES);
+    assert!(matches!(meeting.received(called, entropy, head), HandshakeStep::More));
+    match meeting.received(called, entropy, body) {
+        HandshakeStep::Send(_) => {
+            assert!(HandshakePayload::decode(words).is_some_and(|words| called.check(&words).is_ok()))
+        }
+        HandshakeStep::Failed(fault, _) => assert!(!fault.to_string().is_empty()),
+        step => panic!("{step:?}"),
+    }
+}

@@ -1,0 +1,142 @@
+//! Operations on existing sessions: logout, rescan and statistics.
+
+use initiator_engine::api::SessionView;
+use initiator_records::NodeRecord;
+use initiator_records::value::Startup;
+use serde_json::{Value, json};
+
+use super::login::startup;
+use super::node::RecordFilter;
+use super::options::usage;
+use super::{AdmResult, EarlyExit, Iscsiadm};
+use crate::daemon_client::{ask, at_once, patience, patience_of_logout};
+use crate::exit_code::AdmExitCode;
+
+type SessionFilter<'a> = &'a dyn Fn(&SessionView) -> bool;
+
+/// Describes a session for messages: `[sid: ..., target: ..., portal: ...]`.
+fn words(session: &SessionView) -> String {
+    format!(
+        "[sid: {}, target: {}, portal: {},{}]",
+        session.sid,
+        session.connect.target.as_deref().unwrap_or_default(),
+        session.connect.host,
+        session.connect.port
+    )
+}
+
+impl Iscsiadm<'_, '_> {
+    /// `--logoutall`. Sessions with `onboot` startup are kept, because the system may be running from their disks.
+    pub(super) fn logout_all(&mut self, when: &str) -> AdmResult {
+        let Some(asked) = startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
+            self.error(&format!("Invalid logoutall option {when}."));
+            return Err(EarlyExit::Said(usage(self.t)));
+        };
+        let nodes = self.nodes(None)?;
+        let goes = |n: &NodeRecord| n.startup != Startup::OnBoot && asked.is_none_or(|s| n.starts(s));
+        let meant: Vec<RecordFilter> =
+            nodes.good.iter().map(|s| &s.node).filter(|n| goes(n)).map(RecordFilter::of).collect();
+        self.logout_matching(&|s| meant.iter().any(|p| p.fits_session(s)))
+    }
+
+    /// `--logout`. Sessions are logged out sequentially, because several may share the same disks.
+    pub(super) fn logout_matching(&mut self, meant: SessionFilter<'_>) -> AdmResult {
+        let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| meant(s)).collect();
+        if sessions.is_empty() {
+            return self.stop(AdmExitCode::NothingFound, "No matching sessions found");
+        }
+        // If the configuration explicitly disables safe logout, force the logout as open-iscsi does.
+        let force = self.options.force || self.db.config()?.safe_logout == Some(false);
+        for session in &sessions {
+            self.info(&format!("Logging out of session {}", words(session)));
+        }
+        let mut first = Ok(());
+        for session in &sessions {
+            let body = json!({ "sid": session.sid, "force": force });
+            let limit = patience_of_logout(&session.connect);
+            match ask::<Value>(&self.t.root, "iscsi.logout", &body, limit) {
+                Ok(_) => self.info(&format!("Logout of {} successful.", words(session))),
+                Err(fault) => {
+                    self.error(&format!("Could not logout of {}.", words(session)));
+                    self.report(&fault);
+                    first = first.and(Err(fault.code));
+                }
+            }
+        }
+        match first {
+            Ok(()) => Ok(()),
+            Err(code) => self.stop(code, "Could not logout of all requested sessions"),
+        }
+    }
+
+    /// `--rescan`. Sessions are rescanned concurrently, so that an unresponsive target does not delay finding the LUNs of other
+    /// targets.
+    pub(super) fn rescan(&mut self, meant: SessionFilter<'_>) -> AdmResult {
+        let mut sessions = self.meant(meant)?;
+        for session in &sessions {
+            self.info(&format!("Rescanning session {}", words(session)));
+        }
+        // Put logged-in sessions first, in case there are more sessions than concurrent requests.
+        sessions.sort_by_key(|s| !s.is_logged_in());
+        let root = &self.t.root.clone();
+        let ask_one = |s: &SessionView| {
+            ask::<Value>(root, "iscsi.rescan", &json!({ "sid": s.sid }), patience(&s.connect))
+        };
+        let mut first = None;
+        at_once(&sessions, &ask_one, |session, done| {
+            if let Err(fault) = done {
+                self.error(&format!("Could not rescan session sid {}.", session.sid));
+                self.error(&fault.message);
+                first.get_or_insert(fault.code);
+            }
+        });
+        match first {
+            None => Ok(()),
+            Some(code) => {
+                self.stop(code, &format!("Could not execute operation on all sessions: {}", code.text()))
+            }
+        }
+    }
+
+    /// `--stats`.
+    pub(super) fn stats(&mut self, meant: SessionFilter<'_>) -> AdmResult {
+        let sessions = self.meant(meant)?;
+        if self.options.json {
+            let all = sessions.iter().map(|s| {
+                let counters = s.stats.iter().map(|(name, count)| (name.clone(), Value::from(*count)));
+                json!({ "sid": s.sid, "stats": Value::Object(counters.collect()) })
+            });
+            return self.json(&all.collect::<Vec<_>>());
+        }
+        for session in &sessions {
+            let text = counters(session);
+            self.t.print(&text);
+        }
+        Ok(())
+    }
+
+    fn meant(&mut self, meant: SessionFilter<'_>) -> Result<Vec<SessionView>, EarlyExit> {
+        let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| meant(s)).collect();
+        if sessions.is_empty() {
+            return self.stop(AdmExitCode::NothingFound, "No session found.");
+        }
+        Ok(sessions)
+    }
+}
+
+/// The last standard counter. Any counters after it are extensions.
+const LAST_STANDARD_COUNTER: &str = "timeout_err";
+
+fn counters(session: &SessionView) -> String {
+    let mut text = format!("Stats for session {}\niSCSI SNMP:\n", words(session));
+    let mut extended = false;
+    for (name, count) in &session.stats {
+        if extended {
+            text.push_str("iSCSI Extended:\n");
+            extended = false;
+        }
+        text.push_str(&format!("\t{name}: {count}\n"));
+        extended |= name == LAST_STANDARD_COUNTER;
+    }
+    text
+}

@@ -1,0 +1,393 @@
+//! Handles command completions: retries, errors and flush ordering.
+
+use std::time::Duration;
+
+use base::Mono;
+use block::{Bufs, IoError, IoErrorKind, Op};
+use initiator_scsi::CompletedCommand;
+
+use super::disposition::{Disposition, judge};
+use super::job::{CommandKind, JobOrigin};
+use super::path::{DiskPath, PathState, ProbeNeeded};
+use super::path_events::{LOST_COMMAND_DELAY, PROBE_TOKEN_BIT};
+use super::replay::RecoveryPhase;
+use super::stale_writes::StaleWrite;
+use super::{Disk, NOT_READY_TIMEOUT};
+use crate::safety_rules::{SafetyRule, holds};
+use crate::{DiskAction, DiskContext, PathId};
+
+/// A request's retry budget, and the cost of each kind of failure. The budget allows 60 lost paths or resets, 30 unit attentions,
+/// 5 aborted or timed-out commands, or 3 hardware errors.
+const RETRY_BUDGET: u32 = 60;
+const LOST_RETRY_COST: u32 = 1;
+const ATTENTION_RETRY_COST: u32 = 2;
+const ABORTED_RETRY_COST: u32 = 12;
+const HARDWARE_RETRY_COST: u32 = 20;
+/// How long a path is paused after a reservation conflict.
+const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long a path is paused after the LUN reports that it has no medium there.
+const NO_MEDIUM_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Disk {
+    /// Handles a command's completion.
+    pub fn completed(&mut self, cx: &mut DiskContext<'_>, token: u64, completed: CompletedCommand) {
+        if token & PROBE_TOKEN_BIT != 0 {
+            return self.probe_completed(cx, token, &completed);
+        }
+        let (key, serial) = ((token & u64::from(u32::MAX)) as usize, (token >> 32) as u32);
+        let block = self.info.geometry.logical_block_bytes;
+        let Some(job) = self.jobs.get_mut(key).filter(|j| j.serial == serial) else { return };
+        job.serial = 0;
+        let mut verdict = judge(&completed.outcome, job.means, job.piece_span().start, job.piece, block);
+        if !std::mem::take(&mut job.aborted) {
+            self.out -= 1;
+        } else if verdict == Disposition::Done {
+            // Anything that the command did happened before the replay, so it must be repeated.
+            verdict = Disposition::Attention(0);
+        }
+        if let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) {
+            path.ended(cx.now, job.piece);
+            if verdict == Disposition::Done {
+                path.went_well(cx.now.since(job.sent), job.queued, self.config.queue_depth);
+            } else {
+                path.failed += 1;
+            }
+        }
+        if verdict == Disposition::Done && job.means == CommandKind::Status {
+            job.map(&completed.received(), u64::from(block));
+        }
+        let reserved = std::mem::take(&mut job.reserved);
+        let failed_flush =
+            (job.means == CommandKind::Sync && verdict != Disposition::Done).then_some(job.turn);
+        self.kept.release(reserved);
+        if verdict == Disposition::Done {
+            self.keep(cx, key, &completed.bufs);
+        }
+        self.jobs[key].give_back(completed.bufs);
+        self.settle(cx, key, verdict);
+        if let Some(turn) = failed_flush {
+            self.repeat_passed(turn);
+        }
+        self.pump(cx);
+    }
+
+    /// Retains a written piece if the target could lose it with its cache.
+    fn keep(&mut self, cx: &DiskContext<'_>, key: usize, bufs: &Bufs) {
+        let job = &self.jobs[key];
+        // A durable write must also be retained if older writes are, because replaying those would overwrite it.
+        let volatile = self.info.features.volatile_cache && job.means != CommandKind::Write { fua: true };
+        let written = match job.request.op {
+            Op::Write { .. } | Op::WriteZeroes { .. } => true,
+            // Only a shared LUN needs this, because its retained writes are compared instead of replayed.
+            Op::Discard => self.config.shared,
+            _ => false,
+        };
+        if !written
+            || job.role != JobOrigin::User
+            || job.means == CommandKind::Sync
+            || !holds(SafetyRule::KeepWrites)
+        {
+            return;
+        }
+        if volatile || (!self.kept.is_empty() && holds(SafetyRule::KeepDurable)) {
+            if self.kept.is_empty() {
+                self.kept_since = cx.now;
+            }
+            self.kept.push(cx.pool, job.number, job.piece_span(), job.request.op, bufs);
+            if self.kept.is_half_full(cx.pool) {
+                self.flush_itself();
+            }
+        }
+    }
+
+    /// Requeues a job at the front of its queue.
+    fn again(&mut self, key: usize) {
+        let job = &self.jobs[key];
+        match job.role {
+            JobOrigin::Replay(_) if self.mode == RecoveryPhase::Replaying && job.epoch == self.epoch => {
+                self.replays.push_front(key);
+            }
+            // The replay will restart, or already has.
+            JobOrigin::Replay(_) => self.drop_replay(key),
+            _ => self.ready.push_front(key),
+        }
+    }
+
+    /// Retries a job, or fails it with `error` if its retry budget is used up.
+    fn retry(&mut self, key: usize, weight: u32, error: IoError) {
+        let job = &mut self.jobs[key];
+        job.tries += weight;
+        if job.tries >= RETRY_BUDGET { self.fail(key, error) } else { self.again(key) }
+    }
+
+    /// Retries a job, unless the LUN has been busy or not ready for too long.
+    fn put_off(&mut self, cx: &DiskContext<'_>, key: usize) {
+        let since = *self.jobs[key].put_off.get_or_insert(cx.now);
+        if cx.now.since(since) >= NOT_READY_TIMEOUT {
+            self.fail(key, IoErrorKind::TimedOut.into());
+        } else {
+            self.again(key);
+        }
+    }
+
+    fn fail(&mut self, key: usize, error: IoError) {
+        let drops = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
+        if self.jobs[key].means == CommandKind::Sync && drops {
+            // The LUN may have dropped the data that it could not write, and report success next time.
+            if self.config.shared {
+                self.forget_kept();
+                // Only a user's flush reports the loss. A FUA write's error covers that write alone, and an internal flush has no
+                // user.
+                if self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User {
+                    self.doom_flushes();
+                }
+            } else if holds(SafetyRule::LossByFlushError) {
+                self.cache_lost();
+            }
+        }
+        self.finish(key, Err(error));
+    }
+
+    fn settle(&mut self, cx: &mut DiskContext<'_>, key: usize, verdict: Disposition) {
+        let job = &self.jobs[key];
+        let (path, means, turn) = (job.path, job.means, job.turn);
+        match verdict {
+            Disposition::Done => self.piece_done(cx.now, key),
+            Disposition::Lost { sent } => {
+                self.lost_on(cx, key, sent);
+                self.jobs[key].put_off = None;
+                self.retry(key, if sent { LOST_RETRY_COST } else { 0 }, IoErrorKind::TimedOut.into());
+            }
+            Disposition::Ended => self.retry(key, LOST_RETRY_COST, IoErrorKind::TimedOut.into()),
+            Disposition::TimedOut => {
+                self.rest(cx, path);
+                self.retry(key, ABORTED_RETRY_COST, IoErrorKind::TimedOut.into());
+            }
+            Disposition::PutOff => {
+                self.rest(cx, path);
+                self.put_off(cx, key);
+            }
+            Disposition::Full => {
+                if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
+                    p.is_full(cx.now);
+                }
+                self.put_off(cx, key);
+            }
+            Disposition::Attention(asc) => {
+                self.attention(cx, path, turn, asc);
+                self.retry(key, ATTENTION_RETRY_COST, IoErrorKind::Other.into());
+            }
+            Disposition::Access(access) => {
+                self.refused_access(cx, path, access);
+                self.put_off(cx, key);
+            }
+            Disposition::Reserved(e) | Disposition::Absent(e) => {
+                let rest = if matches!(verdict, Disposition::Absent(_)) {
+                    NO_MEDIUM_RETRY_DELAY
+                } else {
+                    CONFLICT_RETRY_DELAY
+                };
+                // Other paths count even if they are paused because the node that takes over is busy, or if they are about to
+                // return.
+                let is_absent = matches!(verdict, Disposition::Absent(_));
+                let comes_back =
+                    |p: &DiskPath| is_absent && matches!(p.link, PathState::Asking | PathState::Down);
+                let leads = |p: &DiskPath| (p.is_usable() || comes_back(p)) && p.shut <= cx.now;
+                let others = self.paths.iter().any(|p| p.id != path && leads(p));
+                match self.paths.iter_mut().find(|p| p.id == path).filter(|_| others) {
+                    // Each path is a separate registrant, so an unregistered path leaves the I/O to the registered ones.
+                    Some(p) => {
+                        p.pause = p.pause.max(cx.now + rest);
+                        p.shut = cx.now + rest;
+                        self.retry(key, ATTENTION_RETRY_COST, e);
+                    }
+                    None => self.fail(key, e),
+                }
+            }
+            Disposition::NoUnit => {
+                self.no_unit(cx, path);
+                self.again(key);
+            }
+            Disposition::Deferred => {
+                if self.config.shared {
+                    self.doubt = true;
+                } else {
+                    self.cache_lost();
+                }
+                self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Medium.into());
+            }
+            Disposition::Cleared => self.retry(key, LOST_RETRY_COST, IoErrorKind::Other.into()),
+            Disposition::Aborted => self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Other.into()),
+            Disposition::Unknown(asc) => self.unknown(cx.now, key, asc),
+            Disposition::Broken(e) if means == CommandKind::Sync && self.config.shared => self.fail(key, e),
+            Disposition::Broken(e) => {
+                if means == CommandKind::Sync && holds(SafetyRule::LossByFlushError) {
+                    self.cache_lost();
+                }
+                self.retry(key, HARDWARE_RETRY_COST, e);
+            }
+            Disposition::Refused(e) => self.fail(key, e),
+        }
+        self.ask_units(cx);
+    }
+
+    /// Handles a successful piece: sends the next piece or a flush, or finishes the request.
+    fn piece_done(&mut self, now: Mono, key: usize) {
+        let job = &mut self.jobs[key];
+        (job.tries, job.put_off) = (0, None);
+        let stale = job.epoch != self.epoch;
+        if job.means == CommandKind::Sync {
+            if holds(SafetyRule::FlushInOrder) && self.has_passed(key) {
+                return self.passed.push(key);
+            }
+            return self.synced(now, key, stale);
+        }
+        if job.means == CommandKind::Read
+            && stale
+            && !self.kept.is_empty()
+            && holds(SafetyRule::DropStaleRead)
+        {
+            // The read may have returned data from before the writes that are being replayed.
+            return self.again(key);
+        }
+        job.done += job.piece;
+        if job.done < job.request.len {
+            return self.again(key);
+        }
+        let durable = !self.info.features.volatile_cache || job.means == CommandKind::Write { fua: true };
+        if job.request.op == (Op::Write { fua: true }) && !durable && holds(SafetyRule::SyncForFua) {
+            job.syncing = true;
+            return self.again(key);
+        }
+        if job.role == JobOrigin::User && !stale {
+            self.losses = 0;
+        }
+        self.finish(key, Ok(()));
+    }
+
+    /// Whether a flush that was sent before this one is still in flight.
+    fn has_passed(&self, key: usize) -> bool {
+        let turn = self.jobs[key].turn;
+        self.jobs
+            .iter()
+            .any(|(_, j)| j.means == CommandKind::Sync && j.serial != 0 && !j.aborted && j.turn < turn)
+    }
+
+    /// Repeats the flushes that overtook the failed flush with sequence number `turn`. They may have succeeded only because a LUN
+    /// reports a failure once, and then has nothing left to write.
+    fn repeat_passed(&mut self, turn: u64) {
+        for key in std::mem::take(&mut self.passed) {
+            if self.jobs[key].turn > turn { self.again(key) } else { self.passed.push(key) }
+        }
+    }
+
+    /// Finishes the successful flushes for which no earlier flush is still in flight.
+    pub(super) fn end_passed(&mut self, now: Mono) {
+        for key in std::mem::take(&mut self.passed) {
+            if self.has_passed(key) {
+                self.passed.push(key);
+            } else {
+                self.synced(now, key, self.jobs[key].epoch != self.epoch);
+            }
+        }
+    }
+
+    /// Handles a successful SYNCHRONIZE CACHE.
+    fn synced(&mut self, now: Mono, key: usize, stale: bool) {
+        let job = &mut self.jobs[key];
+        if self.config.shared && job.syncing && job.began != self.epoch {
+            // The written data may be lost, and nothing else would replay it.
+            (job.done, job.syncing) = (0, false);
+            return self.again(key);
+        }
+        if stale && holds(SafetyRule::DropStaleFlush) {
+            return self.again(key);
+        }
+        let covers = if holds(SafetyRule::CoverAnswered) { job.covers } else { self.kept.newest() };
+        let (doomed, flush) = (job.doomed, job.role == JobOrigin::User && !job.syncing);
+        self.kept.flushed(covers);
+        self.kept_since = now;
+        self.settled = self.settled.max(covers);
+        let lost = flush && (doomed || self.doubt) && holds(SafetyRule::FailInDoubt);
+        if flush && self.doubt {
+            self.doom_flushes();
+        }
+        self.finish(key, if lost { Err(IoErrorKind::Medium.into()) } else { Ok(()) });
+        self.release_held();
+    }
+
+    /// Handles a command that the LUN does not support, by falling back to another method if there is one.
+    fn unknown(&mut self, now: Mono, key: usize, asc: u16) {
+        let job = &self.jobs[key];
+        let discards = job.request.op == Op::Discard;
+        let error = IoError::at(IoErrorKind::Unsupported, job.request.offset);
+        if !self.lacks.note(job.means, discards, asc) {
+            return self.retry(key, HARDWARE_RETRY_COST, error);
+        }
+        let features = self.info.features;
+        self.lacks.apply(&mut self.info);
+        if features != self.info.features {
+            self.actions.push_back(DiskAction::Changed);
+        }
+        let job = &mut self.jobs[key];
+        match job.means {
+            CommandKind::Status => {
+                let (start, end) = (job.request.offset + job.done, job.request.offset + job.request.len);
+                job.extent(start, end, block::ExtentState::Mapped);
+                self.finish(key, Ok(()));
+            }
+            // A LUN without SYNCHRONIZE CACHE has no volatile cache.
+            CommandKind::Sync => self.synced(now, key, false),
+            _ if discards => self.finish(key, Ok(())),
+            _ => self.again(key),
+        }
+    }
+
+    fn rest(&mut self, cx: &DiskContext<'_>, path: PathId) {
+        if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
+            p.rest(cx.now);
+        }
+    }
+
+    /// Handles a command that was lost on its path.
+    fn lost_on(&mut self, cx: &DiskContext<'_>, key: usize, sent: bool) {
+        let job = &self.jobs[key];
+        let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) else { return };
+        if path.link == PathState::Up {
+            // Either the session's loss is reported next, or the LUN was reset.
+            path.pause = path.pause.max(cx.now + LOST_COMMAND_DELAY);
+        }
+        if sent && job.number != 0 && job.means != CommandKind::Sync {
+            let (number, span) = (job.number, job.piece_span());
+            let stale = StaleWrite { number, span, path: path.id, session: job.session, since: cx.now };
+            self.add_stale_write(stale);
+        }
+    }
+
+    /// Handles a unit attention: the LUN's state has changed, and the command was not executed.
+    fn attention(&mut self, cx: &DiskContext<'_>, path: PathId, turn: u64, asc: u16) {
+        match asc {
+            0x2900..=0x29ff => {
+                self.reset_seen();
+                self.aborted_by_reset(path, turn);
+            }
+            // The ALUA access states changed, or a transition failed.
+            0x2a06 | 0x2a07 => self.paths.iter_mut().for_each(|p| p.wants(cx.now, ProbeNeeded::Access)),
+            // The mode parameters, capacity, medium, INQUIRY data or identity changed.
+            0x2a01 | 0x2a09 | 0x2800..=0x28ff | 0x3f03 | 0x3f05 => {
+                if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
+                    p.wants(cx.now, ProbeNeeded::All);
+                }
+            }
+            0x3f0e => self.actions.push_back(DiskAction::Rescan(path)),
+            _ => {}
+        }
+    }
+
+    /// Handles the LUN's report of a power-on or reset (SPC-4 annex F, 29h).
+    pub(super) fn reset_seen(&mut self) {
+        if holds(SafetyRule::LossByReset) {
+            self.cache_lost();
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Classifies a command's outcome, to decide what happens to its request.
+
+use block::{IoError, IoErrorKind};
+use initiator_scsi::{CommandOutcome, Sense, SenseKey, Status};
+
+use super::job::CommandKind;
+use crate::PathAccessState;
+
+/// What a command's outcome means for its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Disposition {
+    /// The command succeeded.
+    Done,
+    /// The session was lost. If the command was sent, it may have been executed, or may still be.
+    Lost { sent: bool },
+    /// A reset, or an abort of all tasks, terminated the command.
+    Ended,
+    /// Another host has reset the LUN or aborted its commands. No part of this command is still running.
+    Cleared,
+    /// The command timed out and has been terminated.
+    TimedOut,
+    /// The LUN is busy or not ready yet. Retry after a delay.
+    PutOff,
+    /// The LUN's queue is full.
+    Full,
+    /// A unit attention prevented the command. Retry immediately.
+    Attention(u16),
+    /// The path's access state currently allows no media access.
+    Access(PathAccessState),
+    /// A reservation excludes this path, but may admit another one.
+    Reserved(IoError),
+    /// On this path, the LUN has no medium, or is offline or write-protected. For example, the target node may have just started
+    /// and not have its replicated device yet. Another path may work.
+    Absent(IoError),
+    /// The LUN no longer exists on this path.
+    NoUnit,
+    /// An earlier, acknowledged write has failed (a deferred error). This command was not executed.
+    Deferred,
+    /// The command was aborted for a reason that may be transient.
+    Aborted,
+    /// The LUN does not support the command or its parameters. The value is the additional sense code.
+    Unknown(u16),
+    /// The medium or the hardware failed.
+    Broken(IoError),
+    /// A permanent error, so a retry is pointless.
+    Refused(IoError),
+}
+
+/// Classifies the outcome of a command for `piece` bytes at `offset`.
+pub(super) fn judge(
+    outcome: &CommandOutcome,
+    means: CommandKind,
+    offset: u64,
+    piece: u64,
+    block: u32,
+) -> Disposition {
+    match outcome {
+        CommandOutcome::Lost { sent } => Disposition::Lost { sent: *sent },
+        CommandOutcome::Aborted => Disposition::Ended,
+        CommandOutcome::TimedOut => Disposition::TimedOut,
+        CommandOutcome::Answered { status, sense, received } => match status {
+            Status::Good | Status::ConditionMet => whole(means, piece, *received),
+            Status::CheckCondition => {
+                let sense = Sense::parse(sense);
+                match sense.key {
+                    SenseKey::RecoveredError | SenseKey::NoSense | SenseKey::Completed if !sense.deferred => {
+                        whole(means, piece, *received)
+                    }
+                    _ => explain(&sense, means, offset, piece, block),
+                }
+            }
+            Status::Busy | Status::AcaActive => Disposition::PutOff,
+            Status::TaskSetFull => Disposition::Full,
+            Status::ReservationConflict => {
+                Disposition::Reserved(IoError::at(IoErrorKind::ReservationConflict, offset))
+            }
+            Status::TaskAborted => Disposition::Cleared,
+            Status::Other(_) => Disposition::Aborted,
+        },
+    }
+}
+
+/// Treats a short read as aborted.
+fn whole(means: CommandKind, piece: u64, received: u32) -> Disposition {
+    if means == CommandKind::Read && u64::from(received) < piece {
+        Disposition::Aborted
+    } else {
+        Disposition::Done
+    }
+}
+
+fn explain(sense: &Sense, means: CommandKind, offset: u64, piece: u64, block: u32) -> Disposition {
+    // INFORMATION is the first block that failed. A value outside the command's range is ignored.
+    let failed = sense.information.and_then(|lba| lba.checked_mul(u64::from(block)));
+    let place =
+        failed.filter(|at| (offset..offset.saturating_add(piece.max(1))).contains(at)).unwrap_or(offset);
+    let at = |kind| if means == CommandKind::Sync { IoError::new(kind) } else { IoError::at(kind, place) };
+    if sense.deferred && !matches!(sense.key, SenseKey::NoSense | SenseKey::RecoveredError) {
+        return Disposition::Deferred;
+    }
+    match (sense.key, sense.asc) {
+        (SenseKey::UnitAttention, asc) => Disposition::Attention(asc),
+        (SenseKey::NotReady, 0x040a) => Disposition::Access(PathAccessState::Transitioning),
+        (SenseKey::NotReady, 0x040b) => Disposition::Access(PathAccessState::Standby),
+        (SenseKey::NotReady, 0x040c) => Disposition::Access(PathAccessState::Unavailable),
+        // The LUN is becoming ready, or a format, rebuild, self-test or sanitize operation is in progress (SPC-4 annex F).
+        (
+            SenseKey::NotReady,
+            0x0400 | 0x0401 | 0x0404..=0x0409 | 0x040d..=0x0411 | 0x0414 | 0x041a | 0x041b,
+        ) => Disposition::PutOff,
+        (SenseKey::NotReady, _) => Disposition::Absent(at(IoErrorKind::Other)),
+        // The LUN has already retried internally.
+        (SenseKey::MediumError | SenseKey::BlankCheck, _) if means != CommandKind::Sync => {
+            Disposition::Refused(at(IoErrorKind::Medium))
+        }
+        (SenseKey::MediumError | SenseKey::BlankCheck | SenseKey::HardwareError, _) => {
+            Disposition::Broken(at(IoErrorKind::Medium))
+        }
+        (SenseKey::IllegalRequest, 0x2100) => Disposition::Refused(at(IoErrorKind::OutOfRange)),
+        (SenseKey::IllegalRequest, 0x2500) => Disposition::NoUnit,
+        (SenseKey::IllegalRequest, asc) => Disposition::Unknown(asc),
+        (SenseKey::DataProtect, 0x2707) | (SenseKey::VolumeOverflow, _) => {
+            Disposition::Refused(at(IoErrorKind::NoSpace))
+        }
+        (SenseKey::DataProtect, _) => Disposition::Absent(at(IoErrorKind::ReadOnly)),
+        _ => Disposition::Aborted,
+    }
+}

@@ -1,0 +1,309 @@
+//! Handles paths that appear and disappear, and probes the LUN on them.
+
+use std::time::Duration;
+
+use base::Mono;
+use block::Geometry;
+use initiator_scsi::CompletedCommand;
+
+use super::path::{DiskPath, PathState, ProbeNeeded};
+use super::{Disk, NOT_READY_TIMEOUT};
+use crate::probe::{LunProbe, ProbeFailure};
+use crate::safety_rules::{SafetyRule, holds};
+use crate::{DiskAction, DiskContext, PathAccessState, PathId, UnitInfo};
+
+/// Marks the tokens of probes.
+pub(super) const PROBE_TOKEN_BIT: u64 = 1 << 63;
+/// The largest serial number of a command or probe. In a token, it lies between the probe bit and the key.
+pub(super) const SERIAL_MAX: u32 = (1 << 30) - 1;
+/// How long a path is paused after a command was lost on a session that appears to be up.
+pub(super) const LOST_COMMAND_DELAY: Duration = Duration::from_millis(50);
+
+/// The intervals for polling a path's access state while it is not optimized, and while it is transitioning.
+const ACCESS_POLL: Duration = Duration::from_secs(5);
+const TRANSITION_POLL: Duration = Duration::from_millis(500);
+/// The retry delay after a failed probe, and the polling interval for an absent LUN.
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const ABSENT_POLL: Duration = Duration::from_secs(5);
+impl DiskPath {
+    /// Schedules a probe of the LUN on this path.
+    pub(super) fn wants(&mut self, at: Mono, ask: ProbeNeeded) {
+        self.ask_at = if self.ask == ProbeNeeded::Nothing { at } else { self.ask_at.min(at) };
+        self.ask = self.ask.max(ask);
+    }
+
+    fn start(&mut self, probe: LunProbe, turn: u64) {
+        self.probe_turn = turn;
+        self.probe = Some(Box::new(probe));
+        self.probe_serial = self.probe_serial % SERIAL_MAX + 1;
+    }
+
+    fn is_asked(&self) -> bool {
+        matches!(self.link, PathState::Up | PathState::Asking | PathState::Absent)
+    }
+
+    /// Schedules the next poll of the access state, unless the path is optimized.
+    fn follow(&mut self, now: Mono) {
+        match self.access {
+            PathAccessState::Optimized => {}
+            PathAccessState::Transitioning => self.wants(now + TRANSITION_POLL, ProbeNeeded::Access),
+            _ => self.wants(now + ACCESS_POLL, ProbeNeeded::Access),
+        }
+    }
+}
+
+/// Whether the block size is unchanged. A different size means that the LUN was formatted, and counts as a different disk. A
+/// standby path reports no size.
+fn same_blocks(info: &UnitInfo, known: &Geometry) -> bool {
+    let unknown = info.geometry.size_bytes == 0 || known.size_bytes == 0;
+    unknown || info.geometry.logical_block_bytes == known.logical_block_bytes
+}
+
+impl Disk {
+    /// Adds a path that is usable immediately. `info` is what the LUN reported on that path.
+    pub fn add_path(&mut self, cx: &mut DiskContext<'_>, path: PathId, info: UnitInfo) {
+        self.paths.retain(|p| p.id != path);
+        let mut new = DiskPath::new(path, info.lun, info.access, self.config.queue_depth);
+        new.is_protected = info.features.read_only;
+        new.follow(cx.now);
+        if !same_blocks(&info, &self.info.geometry) {
+            new.link = PathState::Absent;
+            new.wants(cx.now + ABSENT_POLL, ProbeNeeded::All);
+            return self.paths.push(new);
+        }
+        self.paths.push(new);
+        self.adopt(info);
+        // The scan has consumed any unit attention of the new session, so assume that the cache was lost.
+        if holds(SafetyRule::LossByPath) {
+            self.cache_lost();
+        }
+        self.ask_units(cx);
+        self.pump(cx);
+    }
+
+    /// Handles the recovery of a path's session.
+    pub fn path_up(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
+        let Some(p) = self.path_mut(path) else { return };
+        p.session += 1;
+        p.link = PathState::Asking;
+        (p.pause, p.shut) = (Mono::ZERO, Mono::ZERO);
+        p.probe = None;
+        p.wants(cx.now, ProbeNeeded::All);
+        self.reached = cx.now;
+        if !holds(SafetyRule::OutliveLogins) {
+            self.order.stale.retain(|g| g.path != path);
+            self.release_held();
+        }
+        self.ask_units(cx);
+        self.pump(cx);
+    }
+
+    /// Handles the loss of a path's session, which may still recover. Its commands are completed through `completed`.
+    pub fn path_down(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
+        self.leave(cx, path, PathState::Down);
+    }
+
+    /// Handles a session that has been down for the replacement timeout. Requests no longer wait for it.
+    pub fn path_failed(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
+        self.leave(cx, path, PathState::Failed);
+    }
+
+    fn leave(&mut self, cx: &mut DiskContext<'_>, path: PathId, link: PathState) {
+        let Some(p) = self.path_mut(path) else { return };
+        p.link = link;
+        p.probe = None;
+        self.give_up_where_unreachable();
+        self.pump(cx);
+    }
+
+    /// Removes a path permanently, after its last command has completed.
+    pub fn remove_path(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
+        self.paths.retain(|p| p.id != path);
+        self.give_up_where_unreachable();
+        self.pump(cx);
+    }
+
+    /// If no path is left to wait for, fails the waiting requests. Also discards the retained writes, even if no request is
+    /// waiting.
+    fn give_up_where_unreachable(&mut self) {
+        if let Some(kind) = self.unreachable() {
+            self.give_up(kind);
+        }
+    }
+
+    /// Handles a power-on or reset that the LUN reported to another user of one of this disk's sessions. See
+    /// [`crate::ScanResult::reset`].
+    pub fn unit_reset(&mut self, cx: &mut DiskContext<'_>) {
+        self.reset_seen();
+        self.ask_units(cx);
+        self.pump(cx);
+    }
+
+    /// Rereads the LUN's size and features. [`DiskAction::Changed`] follows if they have changed.
+    pub fn refresh(&mut self, cx: &mut DiskContext<'_>) {
+        let best = self.paths.iter_mut().filter(|p| p.is_asked()).min_by_key(|p| !p.is_usable());
+        if let Some(p) = best {
+            p.wants(cx.now, ProbeNeeded::All);
+        }
+        self.ask_units(cx);
+    }
+
+    /// Returns the LUN field that addresses the disk on a path.
+    pub fn lun(&self, path: PathId) -> Option<u64> {
+        self.paths.iter().find(|p| p.id == path).map(|p| p.lun)
+    }
+
+    pub(super) fn path_mut(&mut self, path: PathId) -> Option<&mut DiskPath> {
+        self.paths.iter_mut().find(|p| p.id == path)
+    }
+
+    /// Adopts the size and features that the LUN reports.
+    fn adopt(&mut self, mut info: UnitInfo) {
+        // A standby path does not report the size.
+        if info.geometry.size_bytes == 0 && self.info.geometry.size_bytes != 0 {
+            return;
+        }
+        self.lacks.apply(&mut info);
+        // A target node that has just started may export the device read-only while another node exports it writable.
+        info.features.read_only &= self.paths.iter().filter(|p| p.is_usable()).all(|p| p.is_protected);
+        let changed = info.geometry != self.info.geometry || info.features != self.info.features;
+        self.info = info;
+        if changed {
+            self.actions.push_back(DiskAction::Changed);
+        }
+    }
+
+    /// Starts probes that are due, and sends their next commands.
+    pub(super) fn ask_units(&mut self, cx: &mut DiskContext<'_>) {
+        for p in &mut self.paths {
+            if !p.is_asked() {
+                continue;
+            }
+            if p.probe.is_none() && p.ask != ProbeNeeded::Nothing && p.ask_at <= cx.now {
+                let probe = match (std::mem::take(&mut p.ask), p.group) {
+                    (ProbeNeeded::Access, Some(group)) => LunProbe::access(p.lun, group),
+                    _ => LunProbe::new(p.lun),
+                };
+                p.start(probe, self.sent + 1);
+            }
+            if let Some(command) = p.probe.as_mut().and_then(|probe| probe.poll(cx)) {
+                let token = PROBE_TOKEN_BIT | u64::from(p.probe_serial) << 32 | u64::from(p.id.0);
+                self.actions.push_back(DiskAction::Issue { path: p.id, token, command });
+            }
+        }
+    }
+
+    pub(super) fn probe_completed(
+        &mut self,
+        cx: &mut DiskContext<'_>,
+        token: u64,
+        completed: &CompletedCommand,
+    ) {
+        let (id, serial) = (PathId(token as u32), (token >> 32) as u32 & SERIAL_MAX);
+        let Some(p) = self.path_mut(id).filter(|p| p.probe_serial == serial) else { return };
+        let Some(mut probe) = p.probe.take() else { return };
+        probe.completed(cx, completed);
+        if probe.is_over() {
+            self.learn(cx, id, &probe);
+        } else {
+            p.probe = Some(probe);
+        }
+        self.ask_units(cx);
+        self.pump(cx);
+    }
+
+    /// Applies the results of a probe on a path.
+    fn learn(&mut self, cx: &mut DiskContext<'_>, id: PathId, probe: &LunProbe) {
+        let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
+        let same = |info: &UnitInfo| info.designator == designator && same_blocks(info, &geometry);
+        let Some(p) = self.path_mut(id) else { return };
+        let (came_back, turn) = (p.link == PathState::Asking, p.probe_turn);
+        let mut rescan = probe.seen().luns;
+        let mut found = None;
+        if probe.is_whole() {
+            match probe.result() {
+                Ok(info) if same(&info) => {
+                    (p.access, p.group) =
+                        info.access.map_or((PathAccessState::Optimized, None), |(a, group)| (a, Some(group)));
+                    p.link = PathState::Up;
+                    p.is_protected = info.features.read_only;
+                    found = Some(info);
+                }
+                Ok(_) | Err(ProbeFailure::Absent) => {
+                    rescan |= p.link != PathState::Absent;
+                    p.link = PathState::Absent;
+                    p.wants(cx.now + ABSENT_POLL, ProbeNeeded::All);
+                }
+                Err(_) => p.wants(cx.now + PROBE_RETRY_DELAY, ProbeNeeded::All),
+            }
+        } else {
+            p.access = probe.found_access().unwrap_or(p.access);
+        }
+        p.follow(cx.now);
+        let up = p.link == PathState::Up;
+        if rescan {
+            self.actions.push_back(DiskAction::Rescan(id));
+        }
+        if let Some(info) = found {
+            self.adopt(info);
+        }
+        if probe.seen().reset {
+            self.reset_seen();
+            self.aborted_by_reset(id, turn);
+        }
+        if came_back && up && holds(SafetyRule::LossByLogin) {
+            self.cache_lost();
+        }
+        self.give_up_where_unreachable();
+    }
+
+    /// Handles a path on which the LUN rejects media access because of its access state.
+    pub(super) fn refused_access(&mut self, cx: &DiskContext<'_>, path: PathId, access: PathAccessState) {
+        if let Some(p) = self.path_mut(path) {
+            p.access = access;
+            p.wants(cx.now + TRANSITION_POLL, ProbeNeeded::Access);
+        }
+    }
+
+    /// Handles a path on which the LUN no longer exists.
+    pub(super) fn no_unit(&mut self, cx: &DiskContext<'_>, path: PathId) {
+        if let Some(p) = self.path_mut(path).filter(|p| p.link == PathState::Up) {
+            p.link = PathState::Asking;
+            p.wants(cx.now, ProbeNeeded::All);
+        }
+    }
+
+    /// Returns the latest time at which [`Disk::tick`] must be called.
+    pub fn next_deadline(&self) -> Mono {
+        let mut at = self.flush_due();
+        for p in &self.paths {
+            if p.pause != Mono::ZERO {
+                at = at.min(p.pause);
+            }
+            match &p.probe {
+                Some(probe) => at = at.min(probe.deadline()),
+                None if p.ask != ProbeNeeded::Nothing && p.is_asked() => at = at.min(p.ask_at),
+                None => {}
+            }
+        }
+        // A session that may still recover has its own timeout, which the engine manages.
+        if let Some(since) = self.starved.filter(|_| self.paths.iter().all(|p| p.link != PathState::Down)) {
+            at = at.min(since.max(self.reached) + NOT_READY_TIMEOUT);
+        }
+        at.min(self.stale_writes_due())
+    }
+
+    /// Runs the timers that are due.
+    pub fn tick(&mut self, cx: &mut DiskContext<'_>) {
+        for p in &mut self.paths {
+            if p.pause <= cx.now {
+                p.pause = Mono::ZERO;
+            }
+        }
+        if self.flush_due() <= cx.now {
+            self.flush_itself();
+        }
+        self.ask_units(cx);
+        self.pump(cx);
+    }
+}

@@ -1,0 +1,347 @@
+//! Retained writes: those that were acknowledged but are not yet covered by a flush, so that the target could lose them with its
+//! cache.
+//!
+//! Their data is copied on acknowledgment. Memory is bounded, and is reserved before a write is sent. When it is half full, the
+//! disk flushes automatically. When it is full, writes wait for that flush.
+//!
+//! After a loss, only the newest version of each block is replayed ([`RetainedWriteLog::newest_parts`]). Replaying an older version would
+//! briefly overwrite a newer, durable one, and a second loss at that moment would destroy an acknowledged FUA write. Discards
+//! need not be retained for a replay: a discarded range may contain zeroes or its previous data, and the replay restores the
+//! previous data.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use base::limits::REACTOR_BUFFER_BYTES_MAX;
+use block::{Buf, Op, Pool};
+
+use super::write_order::ByteSpan;
+use crate::safety_rules::{SafetyRule, holds};
+
+/// The maximum memory for one disk's retained writes.
+const RETAINED_BYTES_MAX: usize = 64 << 20;
+/// The limit while the thread uses more than half of its buffer budget, which many disks share. It still fits one write of the
+/// maximum size.
+const RETAINED_BYTES_LOW_MEMORY: usize = 8 << 20;
+/// The overhead charged for each entry, so that the number of entries is bounded too.
+const ENTRY_BYTES: usize = 256;
+/// The size of the recycled chunks in which data is stored contiguously. It is a multiple of every block size.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The content that a write left in its range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteContent {
+    /// Data at this offset of the chunk.
+    Data {
+        at: usize,
+    },
+    Zeroes {
+        unmap: bool,
+    },
+    /// The range was discarded, so its content does not matter.
+    Discarded,
+}
+
+/// An acknowledged write, or a part of one.
+#[derive(Debug)]
+pub(super) struct RetainedWrite {
+    /// The write's sequence number from [`super::write_order`].
+    pub(super) number: u64,
+    pub(super) span: ByteSpan,
+    pub(super) content: WriteContent,
+    /// The index, from 0, of the chunk that was being filled when the entry was added.
+    chunk: u64,
+}
+
+impl RetainedWrite {
+    fn bytes(&self) -> usize {
+        let data = if matches!(self.content, WriteContent::Data { .. }) {
+            self.span.end - self.span.start
+        } else {
+            0
+        };
+        ENTRY_BYTES + data as usize
+    }
+}
+
+/// A part of an entry that no newer write has overwritten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RetainedExtent {
+    /// The entry's index.
+    pub(super) entry: u64,
+    pub(super) span: ByteSpan,
+}
+
+/// The log of retained writes. Entries are indexed from 1, in the order of their acknowledgment.
+#[derive(Debug, Default)]
+pub(super) struct RetainedWriteLog {
+    entries: VecDeque<RetainedWrite>,
+    /// The number of entries ever added.
+    newest: u64,
+    bytes: usize,
+    reserved: usize,
+    chunks: VecDeque<Buf>,
+    /// The index of the first chunk.
+    first_chunk: u64,
+    /// The number of bytes used in the last chunk.
+    taken: usize,
+    spare: Vec<Buf>,
+    /// The recent peak number of chunks in use.
+    wanted: usize,
+}
+
+/// Returns the memory needed to retain a write of `len` bytes.
+pub(super) fn cost(op: Op, len: u64) -> usize {
+    let data = if matches!(op, Op::Write { .. }) { len as usize } else { 0 };
+    // The write may be split across two or more chunks.
+    ENTRY_BYTES * (2 + data / CHUNK_BYTES) + data
+}
+
+fn limit(pool: &Pool) -> usize {
+    if pool.used_bytes() > REACTOR_BUFFER_BYTES_MAX / 2 {
+        RETAINED_BYTES_LOW_MEMORY
+    } else {
+        RETAINED_BYTES_MAX
+    }
+}
+
+impl RetainedWriteLog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Returns the index of the newest entry.
+    pub(super) fn newest(&self) -> u64 {
+        self.newest
+    }
+
+    /// Returns the index of the oldest remaining entry.
+    fn oldest(&self) -> u64 {
+        self.newest + 1 - self.entries.len() as u64
+    }
+
+    /// Reserves memory for a write that is about to be sent. Returns false if there is not enough.
+    pub(super) fn reserve(&mut self, pool: &Pool, bytes: usize) -> bool {
+        if self.bytes + self.reserved + bytes > limit(pool) {
+            return false;
+        }
+        self.reserved += bytes;
+        true
+    }
+
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.reserved -= bytes;
+    }
+
+    pub(super) fn is_half_full(&self, pool: &Pool) -> bool {
+        self.bytes >= limit(pool) / 2
+    }
+
+    /// Retains an acknowledged write of `data`, or an acknowledged operation without data.
+    pub(super) fn push(&mut self, pool: &Pool, number: u64, span: ByteSpan, op: Op, data: &[Buf]) {
+        let content = match op {
+            Op::WriteZeroes { unmap } => WriteContent::Zeroes { unmap },
+            Op::Discard => WriteContent::Discarded,
+            _ => return self.push_data(pool, number, span, data),
+        };
+        self.add(number, span, content);
+    }
+
+    fn push_data(&mut self, pool: &Pool, number: u64, span: ByteSpan, data: &[Buf]) {
+        let mut start = span.start;
+        let (mut rest, mut data) = (&[][..], data.iter());
+        while start < span.end {
+            if self.chunks.is_empty() || self.taken == CHUNK_BYTES {
+                self.chunks.push_back(self.spare.pop().unwrap_or_else(|| pool.get(CHUNK_BYTES)));
+                self.wanted = self.wanted.max(self.chunks.len());
+                self.taken = 0;
+            }
+            let Some(chunk) = self.chunks.back_mut() else { return };
+            let at = self.taken;
+            let len = (CHUNK_BYTES - at).min((span.end - start) as usize);
+            let mut to = &mut chunk[at..at + len];
+            while !to.is_empty() {
+                if rest.is_empty() {
+                    let Some(next) = data.next() else { return };
+                    rest = next;
+                }
+                let n = to.len().min(rest.len());
+                to[..n].copy_from_slice(&rest[..n]);
+                (to, rest) = (&mut to[n..], &rest[n..]);
+            }
+            self.taken += len;
+            self.add(number, ByteSpan { start, end: start + len as u64 }, WriteContent::Data { at });
+            start += len as u64;
+        }
+    }
+
+    fn add(&mut self, number: u64, span: ByteSpan, content: WriteContent) {
+        let chunk = self.first_chunk + self.chunks.len().saturating_sub(1) as u64;
+        let entry = RetainedWrite { number, span, content, chunk };
+        self.bytes += entry.bytes();
+        self.newest += 1;
+        self.entries.push_back(entry);
+    }
+
+    pub(super) fn get(&self, count: u64) -> Option<&RetainedWrite> {
+        let i = count.checked_sub(self.oldest())?;
+        self.entries.get(usize::try_from(i).ok()?)
+    }
+
+    /// Returns the data for a part of an entry, or `None` if the entry has no data.
+    pub(super) fn data(&self, entry: &RetainedWrite, span: &ByteSpan) -> Option<&[u8]> {
+        let WriteContent::Data { at } = entry.content else { return None };
+        let chunk = self.chunks.get((entry.chunk - self.first_chunk) as usize)?;
+        let from = at + (span.start - entry.span.start) as usize;
+        chunk.get(from..from + (span.end - span.start) as usize)
+    }
+
+    /// Discards the entries up to index `count`, which a flush has covered.
+    pub(super) fn flushed(&mut self, count: u64) {
+        while self.oldest() <= count {
+            let Some(e) = self.entries.pop_front() else { break };
+            self.bytes -= e.bytes();
+        }
+        let first = self.entries.front().map_or(u64::MAX, |e| e.chunk);
+        // Keep the last chunk, because it is still being filled.
+        while self.first_chunk < first && self.chunks.len() > 1 {
+            self.spare.extend(self.chunks.pop_front());
+            self.first_chunk += 1;
+        }
+        if self.entries.is_empty() {
+            self.taken = 0;
+        }
+        // Keep spare chunks only while they are needed repeatedly.
+        self.spare.truncate(self.wanted.saturating_sub(self.chunks.len()));
+        self.wanted = self.chunks.len().max(self.wanted - self.wanted.div_ceil(16));
+    }
+
+    /// Discards all entries.
+    pub(super) fn clear(&mut self) {
+        self.flushed(self.newest);
+    }
+
+    /// Returns the newest write of every range, without overlaps and sorted by offset.
+    pub(super) fn newest_parts(&self) -> Vec<RetainedExtent> {
+        let mut parts = Vec::new();
+        if !holds(SafetyRule::NewestOnly) {
+            let all = self.entries.iter().enumerate().rev();
+            return all
+                .map(|(i, e)| RetainedExtent { entry: self.oldest() + i as u64, span: e.span })
+                .collect();
+        }
+        // The ranges of newer entries, from start to end, merged if they touch.
+        let mut newer: BTreeMap<u64, u64> = BTreeMap::new();
+        for (i, e) in self.entries.iter().enumerate().rev() {
+            let entry = self.oldest() + i as u64;
+            let ByteSpan { mut start, mut end } = e.span;
+            let mut at = start;
+            // Find the ranges that overlap or touch the span, starting before or within it.
+            let first = newer.range(..=start).next_back().filter(|r| *r.1 >= start).map_or(start, |r| *r.0);
+            let met: Vec<(u64, u64)> = newer.range(first..=end).map(|r| (*r.0, *r.1)).collect();
+            for (from, to) in met {
+                if from > at {
+                    parts.push(RetainedExtent {
+                        entry,
+                        span: ByteSpan { start: at, end: from.min(e.span.end) },
+                    });
+                }
+                at = at.max(to);
+                (start, end) = (start.min(from), end.max(to));
+                newer.remove(&from);
+            }
+            if at < e.span.end {
+                parts.push(RetainedExtent { entry, span: ByteSpan { start: at, end: e.span.end } });
+            }
+            newer.insert(start, end);
+        }
+        parts.sort_unstable_by_key(|p| p.span.start);
+        parts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::Entropy;
+    use base::random::SeededRandom;
+
+    use super::*;
+
+    #[test]
+    fn parts_are_what_was_written_last() {
+        for seed in 0..500 {
+            let mut random = SeededRandom::new(seed);
+            let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
+            let mut last = [0u64; 40];
+            for _ in 0..1 + random.below(12) {
+                let start = random.below(39);
+                let end = (start + 1 + random.below(10)).min(40);
+                kept.push(&pool, 0, ByteSpan { start, end }, Op::WriteZeroes { unmap: false }, &[]);
+                last[start as usize..end as usize].fill(kept.newest());
+            }
+            let mut found = [0u64; 40];
+            for p in kept.newest_parts() {
+                for b in &mut found[p.span.start as usize..p.span.end as usize] {
+                    assert_eq!(std::mem::replace(b, p.entry), 0, "parts overlap");
+                }
+            }
+            assert_eq!(found, last, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn data_stay_until_they_are_flushed() {
+        let mut random = SeededRandom::new(1);
+        let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
+        let mut all = VecDeque::new();
+        let (mut at, mut chunks) = (0, 0);
+        for n in 0..600u64 {
+            let lens = [512 * (1 + random.below(500) as usize), 512 * random.below(3) as usize];
+            let bufs = lens.map(|len| {
+                let mut b = Buf::zeroed(len);
+                b.iter_mut().enumerate().for_each(|(i, b)| *b = (i as u64 / 512 * 7 + n) as u8);
+                b
+            });
+            let len = bufs.iter().map(|b| b.len() as u64).sum::<u64>();
+            kept.push(&pool, n, ByteSpan { start: at, end: at + len }, Op::Write { fua: false }, &bufs);
+            all.push_back((kept.newest(), bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat()));
+            at += len;
+            if random.below(20) == 0 {
+                let (until, _) = all[random.below(all.len() as u64) as usize];
+                kept.flushed(until);
+                all.retain(|a| a.0 > until);
+            }
+            chunks = chunks.max(kept.chunks.len() + kept.spare.len());
+        }
+        let mut found = Vec::new();
+        for count in kept.oldest()..=kept.newest() {
+            let e = kept.get(count).unwrap();
+            found.extend_from_slice(kept.data(e, &e.span).unwrap());
+        }
+        let want: Vec<u8> = all.iter().flat_map(|a| a.1.iter().copied()).collect();
+        assert!(found == want && !want.is_empty());
+        assert_eq!(kept.bytes, found.len() + kept.entries.len() * ENTRY_BYTES);
+        assert!(chunks > 4);
+        kept.clear();
+        (0..200).for_each(|_| kept.clear());
+        assert!(kept.bytes == 0 && kept.chunks.len() + kept.spare.len() <= 1);
+    }
+
+    #[test]
+    fn room_has_an_end() {
+        let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
+        let (op, buf) = (Op::Write { fua: false }, [Buf::zeroed(5120)]);
+        while kept.reserve(&pool, cost(op, 5120)) {
+            kept.release(cost(op, 5120));
+            kept.push(&pool, 1, ByteSpan { start: 0, end: 5120 }, op, &buf);
+        }
+        assert!(kept.bytes <= RETAINED_BYTES_MAX && kept.bytes > RETAINED_BYTES_MAX - 20_000);
+        assert!(kept.is_half_full(&pool));
+        kept.flushed(kept.newest() - 1);
+        assert!(!kept.is_half_full(&pool));
+        // Even if others are using the memory, one write of the maximum size still fits.
+        let others = pool.get(REACTOR_BUFFER_BYTES_MAX / 2 + 1);
+        kept.clear();
+        assert!(kept.reserve(&pool, cost(op, 4 << 20)) && !kept.reserve(&pool, cost(op, 4 << 20)));
+        drop(others);
+    }
+}

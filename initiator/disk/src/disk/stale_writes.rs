@@ -1,0 +1,223 @@
+//! Stale writes from lost paths, and how they are terminated.
+//!
+//! A *stale write* is one whose path was lost after it was sent. The target may have received it and may execute it at any time,
+//! even after the same data was acknowledged on another path. Executing it twice is harmless. Executing it after a newer write to
+//! the same blocks, from this disk or from the LUN's next user, restores old data. Therefore neither a retry of the write nor a
+//! newer write to the same blocks is sent until the stale write has been terminated.
+//!
+//! A LOGICAL UNIT RESET on a working path terminates it, because the response arrives only after all earlier tasks have stopped
+//! (SAM-5 7.8). Session reinstatement should do the same (RFC 7143 6.3.5), but stock tgt lets the old tasks continue. ABORT TASK
+//! SET affects only the new session in tgt, and the kernel's target rejects it.
+//!
+//! ```text
+//!   a write goes stale ─▶ a path works, and the lost path's data has arrived ─▶ suspend and drain the other paths
+//!                             ▲                                                             │
+//!                             └── no response, rejected ◀── LOGICAL UNIT RESET ◀────────────┘
+//!                                                                   └── done: waiting requests resume
+//! ```
+//!
+//! If the target rejects the reset, a stale write expires after [`STALE_WRITE_EXPIRY`], by which time no component is assumed to hold the
+//! command.
+
+use std::time::Duration;
+
+use base::Mono;
+
+use super::Disk;
+use super::path::DiskPath;
+use super::write_order::ByteSpan;
+use crate::{DiskAction, DiskContext, PathId, ResetOutcome};
+
+/// The time after which a stale write expires if a reset is not possible. It is twice the usual command timeout of initiators.
+const STALE_WRITE_EXPIRY: Duration = Duration::from_secs(60);
+/// How long a target may take to read data that it has received on a connection that is still open. A connection that was
+/// replaced is already closed.
+const ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long the commands on other paths may take to finish before a reset aborts them too.
+const RESET_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The retry delays after a rejected reset, and after an unanswered one.
+const RESET_REJECTED_DELAY: Duration = Duration::from_secs(10);
+const RESET_LOST_DELAY: Duration = Duration::from_millis(100);
+/// The maximum number of individually tracked stale writes. Beyond it, they are merged into one that spans them all.
+const STALE_WRITES_MAX: usize = 256;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StaleWrite {
+    pub(super) number: u64,
+    pub(super) span: ByteSpan,
+    pub(super) path: PathId,
+    /// The path's session count when the write was sent.
+    pub(super) session: u32,
+    pub(super) since: Mono,
+}
+
+impl StaleWrite {
+    /// Returns the time by which the target has received all that it will ever receive of this write.
+    fn arrived(&self, paths: &[DiskPath]) -> Mono {
+        let replaced = paths.iter().any(|p| p.id == self.path && p.session > self.session);
+        if replaced { self.since } else { self.since + ARRIVAL_GRACE_PERIOD }
+    }
+}
+
+/// The state of the LUN resets that terminate stale writes.
+#[derive(Debug, Default)]
+pub(super) struct ResetState {
+    serial: u64,
+    /// The path for the next reset, and the time since which the other paths are suspended.
+    chosen: Option<(PathId, Mono)>,
+    /// The time at which the reset in flight was requested.
+    out: Option<Mono>,
+    not_before: Mono,
+    /// Whether the target rejected the last reset.
+    refused: bool,
+}
+
+impl Disk {
+    /// Records a write that the target may still execute.
+    pub(super) fn add_stale_write(&mut self, stale: StaleWrite) {
+        let all = &mut self.order.stale;
+        if all.len() >= STALE_WRITES_MAX {
+            let start = all.iter().map(|g| g.span.start).min().unwrap_or(0);
+            let end = all.iter().map(|g| g.span.end).max().unwrap_or(0);
+            let number = all.iter().map(|g| g.number).min().unwrap_or(0);
+            all.clear();
+            all.push(StaleWrite { number, span: ByteSpan { start, end }, ..stale });
+        }
+        all.push(stale);
+    }
+
+    /// Records that an earlier disk for this LUN left writes that the target may still execute, on a session that this path
+    /// replaces.
+    pub fn expect_stale_writes(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
+        let span = ByteSpan { start: 0, end: u64::MAX };
+        self.add_stale_write(StaleWrite { number: 0, span, path, session: 0, since: cx.now });
+    }
+
+    /// Whether the target may still execute stale writes of this disk.
+    pub fn has_stale_writes(&self) -> bool {
+        !self.order.stale.is_empty()
+    }
+
+    /// Drops expired stale writes, and resets the LUN if a request is waiting for a stale write. It is called after every step
+    /// while any exist. Returns true if more commands can now be sent.
+    pub(super) fn end_stale_writes(&mut self, now: Mono) -> bool {
+        let before = self.order.stale.len();
+        if self.resets.refused {
+            self.order.stale.retain(|g| now < g.since + STALE_WRITE_EXPIRY);
+        }
+        let over = self.order.stale.len() < before;
+        if over {
+            self.release_held();
+        }
+        if self.resets.out.is_some() {
+            return over;
+        }
+        match self.reset_due().filter(|at| *at <= now).and(self.reset_path()) {
+            Some(path) => {
+                self.approach_reset(now, path);
+                over
+            }
+            None => self.choose_for_reset(None) || over,
+        }
+    }
+
+    /// Suspends the other paths, and resets the LUN once their commands have finished or taken too long.
+    fn approach_reset(&mut self, now: Mono, path: PathId) {
+        let since = match self.resets.chosen {
+            Some((chosen, since)) if chosen == path => since,
+            _ => now,
+        };
+        self.choose_for_reset(Some((path, since)));
+        if self.others_are_busy(path) && now < since + RESET_DRAIN_TIMEOUT {
+            return;
+        }
+        let Some(lun) = self.lun(path) else { return };
+        self.resets.out = Some(now);
+        self.resets.serial += 1;
+        self.actions.push_back(DiskAction::Reset { path, lun, token: self.resets.serial });
+    }
+
+    /// Sets the path for the reset, and suspends the others. Returns true if this resumes suspended paths.
+    fn choose_for_reset(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
+        let before = std::mem::replace(&mut self.resets.chosen, chosen);
+        self.paths.iter_mut().for_each(|p| p.rests = chosen.is_some_and(|c| c.0 != p.id));
+        before.is_some() && chosen.is_none()
+    }
+
+    /// Returns the path for a reset. The choice does not change as long as that path works.
+    fn reset_path(&self) -> Option<PathId> {
+        let works = |p: &&DiskPath| p.is_usable();
+        let chosen = self.resets.chosen.map(|c| c.0);
+        let same = self.paths.iter().filter(works).find(|p| Some(p.id) == chosen);
+        same.or_else(|| self.paths.iter().filter(works).min_by_key(|p| p.access)).map(|p| p.id)
+    }
+
+    fn others_are_busy(&self, path: PathId) -> bool {
+        self.paths.iter().any(|p| p.id != path && p.is_usable() && p.commands > 0)
+    }
+
+    /// Whether a reset is in flight or imminent, so that a command sent now would be aborted.
+    pub(super) fn is_resetting(&self) -> bool {
+        self.resets.out.is_some() || self.resets.chosen.is_some()
+    }
+
+    /// Returns when the LUN should be reset, if a request is waiting for a stale write.
+    fn reset_due(&self) -> Option<Mono> {
+        if self.resets.out.is_some() || self.order.stale.is_empty() {
+            return None;
+        }
+        let waits = |key: &usize| {
+            let job = &self.jobs[*key];
+            job.number != 0 && self.order.meets_stale_write(job.number, &job.span())
+        };
+        if !self.held.iter().chain(&self.ready).chain(self.replays.front()).any(waits) {
+            return None;
+        }
+        let arrived = self.order.stale.iter().map(|g| g.arrived(&self.paths)).max()?;
+        Some(arrived.max(self.resets.not_before))
+    }
+
+    /// Returns the latest time at which [`Disk::end_stale_writes`] must run.
+    pub(super) fn stale_writes_due(&self) -> Mono {
+        if self.order.stale.is_empty() {
+            return Mono::NEVER;
+        }
+        let mut at = match (self.reset_due(), self.resets.chosen) {
+            // The reset waits for a working path.
+            (Some(_), _) if self.reset_path().is_none() => Mono::NEVER,
+            (Some(due), Some((_, since))) => due.max(since + RESET_DRAIN_TIMEOUT),
+            (Some(due), None) => due,
+            (None, _) => Mono::NEVER,
+        };
+        if self.resets.refused {
+            at = self.order.stale.iter().map(|g| g.since + STALE_WRITE_EXPIRY).fold(at, Mono::min);
+        }
+        at
+    }
+
+    /// Handles the result of [`DiskAction::Reset`].
+    pub fn reset_done(&mut self, cx: &mut DiskContext<'_>, token: u64, end: ResetOutcome) {
+        if token != self.resets.serial {
+            return;
+        }
+        let Some(asked) = self.resets.out.take() else { return };
+        let chosen = self.resets.chosen.map(|c| c.0);
+        self.choose_for_reset(None);
+        self.resets.refused = end == ResetOutcome::Refused;
+        self.resets.not_before = match end {
+            ResetOutcome::Done => cx.now,
+            ResetOutcome::Refused => cx.now + RESET_REJECTED_DELAY,
+            ResetOutcome::Lost => cx.now + RESET_LOST_DELAY,
+        };
+        if end == ResetOutcome::Done {
+            let paths = &self.paths;
+            self.order.stale.retain(|g| g.arrived(paths) > asked);
+            // The reset also aborted the commands on other paths, which will get no response.
+            for p in self.paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
+                self.actions.push_back(DiskAction::Abort { path: p.id, lun: p.lun });
+            }
+            self.release_held();
+        }
+        self.pump(cx);
+    }
+}

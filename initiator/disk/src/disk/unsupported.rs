@@ -1,0 +1,52 @@
+//! Tracks the features that a LUN turned out not to support, regardless of what it advertises.
+
+use super::job::CommandKind;
+use crate::UnitInfo;
+
+/// The features whose commands the LUN has rejected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct UnsupportedFeatures {
+    /// UNMAP, or WRITE SAME with UNMAP if the LUN discards that way.
+    discard: bool,
+    /// WRITE SAME(16) with UNMAP as a way to write zeroes.
+    unmapping_zeroes: bool,
+    /// WRITE SAME(16).
+    pub(super) write_same: bool,
+    /// GET LBA STATUS.
+    status: bool,
+    /// FUA.
+    fua: bool,
+    /// SYNCHRONIZE CACHE. A LUN with a volatile cache must support it (SBC-3 4.15), so this LUN has none.
+    cache: bool,
+}
+
+impl UnsupportedFeatures {
+    /// Records that the LUN rejected a command of kind `means`. `discards` says whether it was for a discard. Returns false if
+    /// there is no fallback. Otherwise the next plan uses the fallback.
+    pub(super) fn note(&mut self, means: CommandKind, discards: bool, asc: u16) -> bool {
+        let lack = match means {
+            CommandKind::Unmap => &mut self.discard,
+            CommandKind::WriteSame { unmap: true } if discards => &mut self.discard,
+            CommandKind::WriteSame { unmap: true } => &mut self.unmapping_zeroes,
+            CommandKind::WriteSame { unmap: false } => &mut self.write_same,
+            CommandKind::Status => &mut self.status,
+            CommandKind::Write { fua: true } => &mut self.fua,
+            CommandKind::Sync if asc == 0x2000 => &mut self.cache,
+            _ => return false,
+        };
+        *lack = true;
+        true
+    }
+
+    /// Removes the missing features from what the LUN advertises.
+    pub(super) fn apply(&self, info: &mut UnitInfo) {
+        if self.discard {
+            info.features.discard = false;
+            info.unmap_bytes_max = 0;
+        }
+        info.write_same_unmaps &= !self.unmapping_zeroes;
+        info.features.maps &= !self.status;
+        info.fua &= !self.fua;
+        info.features.volatile_cache &= !self.cache;
+    }
+}

@@ -1,0 +1,88 @@
+//! The ordering of overlapping writes.
+//!
+//! Every write, discard and zeroing gets a sequence number on submission, and waits for overlapping writes with lower numbers.
+//! The LUN therefore executes overlapping writes in submission order, regardless of paths and retries, and the retained writes
+//! are in that order too.
+//!
+//! A write also never overtakes a *stale write*: a write from a lost path that the target may still execute ([`super::stale_writes`]).
+//!
+//! A write that is replayed after a loss ([`super::replay`]) keeps its original number. Newer writes that were queued before the
+//! replay started check for it when they are sent, because a reset may not have aborted it, and it could still be executed.
+
+use super::stale_writes::StaleWrite;
+use crate::safety_rules::{SafetyRule, holds};
+
+/// A byte range of the device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ByteSpan {
+    pub(super) start: u64,
+    pub(super) end: u64,
+}
+
+impl ByteSpan {
+    pub(super) fn overlaps(&self, other: &ByteSpan) -> bool {
+        self.start < other.end && other.start < self.end
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct UnfinishedWrite {
+    number: u64,
+    key: usize,
+    span: ByteSpan,
+    replay: bool,
+}
+
+/// Tracks the unfinished and stale writes, and decides which writes must wait.
+#[derive(Debug, Default)]
+pub(super) struct WriteOrder {
+    last: u64,
+    begun: Vec<UnfinishedWrite>,
+    /// The number of replays in `begun`.
+    replays: usize,
+    pub(super) stale: Vec<StaleWrite>,
+}
+
+impl WriteOrder {
+    /// Returns the sequence number for a new write.
+    pub(super) fn number(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
+    /// Records that job `key` is an unfinished write.
+    pub(super) fn begin(&mut self, number: u64, key: usize, span: ByteSpan) {
+        self.begun.push(UnfinishedWrite { number, key, span, replay: false });
+    }
+
+    /// Records that job `key` replays write `number`.
+    pub(super) fn begin_again(&mut self, number: u64, key: usize, span: ByteSpan) {
+        self.begun.push(UnfinishedWrite { number, key, span, replay: true });
+        self.replays += 1;
+    }
+
+    pub(super) fn end(&mut self, key: usize) {
+        if let Some(i) = self.begun.iter().position(|b| b.key == key) {
+            self.replays -= usize::from(self.begun.swap_remove(i).replay);
+        }
+    }
+
+    /// Whether this write must wait for an earlier one.
+    pub(super) fn excluded(&self, number: u64, span: &ByteSpan) -> bool {
+        let earlier = |b: &UnfinishedWrite| b.number < number && b.span.overlaps(span);
+        (holds(SafetyRule::OrderWrites) && self.begun.iter().any(earlier))
+            || self.meets_stale_write(number, span)
+    }
+
+    /// Whether this write must wait for a replay or stale write that appeared after it began.
+    pub(super) fn overtaken(&self, number: u64, span: &ByteSpan) -> bool {
+        (self.replays > 0 && holds(SafetyRule::WaitForReplays) && self.excluded(number, span))
+            || (!self.stale.is_empty() && self.meets_stale_write(number, span))
+    }
+
+    /// Whether this write must wait for a stale write: either its own earlier attempt, or that of an earlier write.
+    pub(super) fn meets_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
+        holds(SafetyRule::WaitForStaleWrites)
+            && self.stale.iter().any(|g| g.number <= number && g.span.overlaps(span))
+    }
+}

@@ -1,0 +1,86 @@
+//! Names for the data safety rules of [`crate::Disk`]. Tests disable one at a time, to check that the simulation detects it.
+//! Outside tests, every rule holds at no cost.
+
+/// A data safety rule that a mutation test can disable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(test), allow(dead_code))]
+pub(crate) enum SafetyRule {
+    /// Overlapping writes wait for each other.
+    OrderWrites,
+    /// Newer writes wait for stale writes from lost paths.
+    WaitForStaleWrites,
+    /// A recovered session does not terminate stale writes.
+    OutliveLogins,
+    /// Newer writes wait for older writes that are being replayed.
+    WaitForReplays,
+    /// Acknowledged writes are retained until a flush covers them.
+    KeepWrites,
+    /// Durable writes are also retained if older writes are.
+    KeepDurable,
+    /// A flush covers only the writes that were acknowledged before it was sent.
+    CoverAnswered,
+    /// A LUN reset counts as a cache loss.
+    LossByReset,
+    /// A recovered session counts as a cache loss.
+    LossByLogin,
+    /// A new path counts as a cache loss.
+    LossByPath,
+    /// A failed flush counts as a cache loss.
+    LossByFlushError,
+    /// A replay waits for the commands that were in flight when the loss was detected.
+    Drain,
+    /// Only the newest version of each block is replayed.
+    NewestOnly,
+    /// The result of a flush that was sent before a loss is discarded.
+    DropStaleFlush,
+    /// The result of a read that was sent before a loss is discarded.
+    DropStaleRead,
+    /// A flush counts only after all flushes sent before it have completed.
+    FlushInOrder,
+    /// On a LUN without FUA support, a FUA write is a write followed by a flush.
+    SyncForFua,
+    /// If possibly lost writes are not replayed, the next flush fails.
+    FailInDoubt,
+}
+
+#[cfg(test)]
+impl SafetyRule {
+    pub(crate) const ALL: [SafetyRule; 18] = [
+        SafetyRule::OrderWrites,
+        SafetyRule::WaitForStaleWrites,
+        SafetyRule::OutliveLogins,
+        SafetyRule::WaitForReplays,
+        SafetyRule::KeepWrites,
+        SafetyRule::KeepDurable,
+        SafetyRule::CoverAnswered,
+        SafetyRule::LossByReset,
+        SafetyRule::LossByLogin,
+        SafetyRule::LossByFlushError,
+        SafetyRule::Drain,
+        SafetyRule::NewestOnly,
+        SafetyRule::DropStaleFlush,
+        SafetyRule::DropStaleRead,
+        SafetyRule::FlushInOrder,
+        SafetyRule::SyncForFua,
+        SafetyRule::FailInDoubt,
+        SafetyRule::LossByPath,
+    ];
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static LEFT_OUT: std::cell::Cell<Option<SafetyRule>> = const { std::cell::Cell::new(None) };
+}
+
+/// Whether the rule holds.
+#[cfg(test)]
+pub(crate) fn holds(rule: SafetyRule) -> bool {
+    LEFT_OUT.get() != Some(rule)
+}
+
+/// Whether the rule holds.
+#[cfg(not(test))]
+#[inline(always)]
+pub(crate) fn holds(_: SafetyRule) -> bool {
+    true
+}

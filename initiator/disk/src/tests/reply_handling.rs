@@ -1,0 +1,467 @@
+//! Tests how each possible reply from a LUN affects the request.
+
+use std::time::Duration;
+
+use block::{Buf, Bufs, IoError, IoErrorKind, Op, Request};
+use initiator_scsi::{CommandOutcome, Status};
+use scsi::alua::AccessState;
+use scsi::{LuChange, LuConfig};
+
+use super::basics::{Rig, check, config, says};
+use crate::*;
+
+fn rig(paths: u32) -> Rig {
+    Rig::new(config(), DiskConfig::default(), paths)
+}
+
+fn read(offset: u64) -> Request {
+    Request::read(offset, Bufs::from_iter([Buf::zeroed(512)]))
+}
+
+fn write(offset: u64, fill: u8) -> Request {
+    Request::write(offset, Bufs::from_iter([Buf::copy_of(&[fill; 512])]), false)
+}
+
+/// Returns the result of the only submitted request.
+#[track_caller]
+fn end(rig: &mut Rig) -> Result<(), IoErrorKind> {
+    assert_eq!(rig.finished.len(), 1, "{:?}", rig.disk);
+    rig.finished.pop().unwrap().1.map_err(|e| e.kind)
+}
+
+#[test]
+fn errors_of_the_unit() {
+    let cases = [
+        (check(0x3, 0x1100), Err(IoErrorKind::Medium)),
+        (check(0x7, 0x2707), Err(IoErrorKind::NoSpace)),
+        (check(0x7, 0x2700), Err(IoErrorKind::ReadOnly)),
+        (check(0x5, 0x2100), Err(IoErrorKind::OutOfRange)),
+        (says(Status::ReservationConflict), Err(IoErrorKind::ReservationConflict)),
+        (check(0x1, 0x1700), Ok(())),
+    ];
+    for (answer, want) in cases {
+        let mut rig = rig(1);
+        rig.script.push_back(answer.clone());
+        rig.submit(write(0, 1));
+        assert_eq!(end(&mut rig), want, "{answer:?}");
+    }
+}
+
+#[test]
+fn another_path_has_the_medium() {
+    let other = IoErrorKind::Other;
+    let answers = [
+        (0x2, 0x3a00, other),
+        (0x2, 0x0412, other),
+        (0x2, 0x0403, other),
+        (0x7, 0x2700, IoErrorKind::ReadOnly),
+    ];
+    for (key, asc, kind) in answers {
+        for (paths, says, want) in [(1, 1, Err(kind)), (2, 1, Ok(())), (2, 2, Err(kind))] {
+            let mut rig = rig(paths);
+            (0..says).for_each(|_| rig.script.push_back(check(key, asc)));
+            rig.submit(write(0, 1));
+            assert_eq!(end(&mut rig), want, "{asc:x} by {says} of {paths} paths");
+        }
+    }
+}
+
+/// Models two nodes, one of which has restarted, so that its replicated device is briefly read-only.
+#[test]
+fn a_unit_that_is_protected_on_one_path_takes_writes() {
+    let mut rig = rig(2);
+    rig.down(0);
+    let protect = |yes| LuChange { read_only: Some(yes), ..LuChange::default() };
+    rig.target.unit.update(&protect(true)).unwrap();
+    rig.up(0);
+    rig.target.unit.update(&protect(false)).unwrap();
+    assert_eq!(rig.write(0, 512, 1), Ok(()));
+    // If the LUN is write-protected on all paths, the write fails.
+    rig.target.unit.update(&protect(true)).unwrap();
+    (0..2).for_each(|path| {
+        rig.down(path);
+        rig.up(path);
+    });
+    assert_eq!(rig.write(0, 512, 1).unwrap_err().kind, IoErrorKind::ReadOnly);
+}
+
+#[test]
+fn a_path_that_pauses_is_another_path() {
+    let mut rig = rig(2);
+    rig.script.extend([says(Status::Busy), check(0x2, 0x3a00)]);
+    rig.submit(write(0, 1));
+    rig.wait(Duration::from_secs(5));
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
+fn a_request_outlasts_a_reset_by_each_node_of_a_cluster() {
+    let mut rig = rig(1);
+    rig.script.extend((0..base::NODES_MAX).flat_map(|_| [says(Status::TaskAborted), check(0x6, 0x2903)]));
+    rig.submit(write(0, 1));
+    rig.wait(Duration::from_secs(20));
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
+fn what_passes_is_tried_again() {
+    for answer in [
+        says(Status::Busy),
+        says(Status::TaskSetFull),
+        says(Status::TaskAborted),
+        check(0x2, 0x0401),
+        check(0xb, 0x4700),
+        check(0x6, 0x2900),
+        check(0x6, 0x2f00),
+        check(0x4, 0x4400),
+        Some(CommandOutcome::TimedOut),
+        Some(CommandOutcome::Aborted),
+        Some(CommandOutcome::Lost { sent: true }),
+    ] {
+        let mut rig = rig(1);
+        rig.script.push_back(answer.clone());
+        rig.submit(write(0, 1));
+        rig.wait(Duration::from_millis(1100));
+        assert_eq!(end(&mut rig), Ok(()), "{answer:?}");
+        assert_eq!(rig.read(0, 512), [1; 512]);
+    }
+}
+
+#[test]
+fn not_for_ever() {
+    // Retries are limited by count or by time. Each case names the error that the caller then gets.
+    for (answer, kind) in [
+        (says(Status::Busy), IoErrorKind::TimedOut),
+        (check(0x2, 0x0401), IoErrorKind::TimedOut),
+        (check(0xb, 0x4700), IoErrorKind::Other),
+        (check(0x6, 0x2f00), IoErrorKind::Other),
+        (check(0x4, 0x4400), IoErrorKind::Medium),
+        (Some(CommandOutcome::TimedOut), IoErrorKind::TimedOut),
+    ] {
+        let mut rig = rig(1);
+        rig.script.extend(std::iter::repeat_n(answer.clone(), 100_000));
+        rig.submit(read(0));
+        rig.wait(Duration::from_secs(61));
+        assert_eq!(end(&mut rig), Err(kind), "{answer:?}");
+        rig.script.clear();
+        assert_eq!(rig.read(0, 512), [0; 512]);
+    }
+}
+
+#[test]
+fn a_path_that_is_lost_costs_a_retry_on_another() {
+    let mut rig = rig(2);
+    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.submit(read(0));
+    rig.wait(Duration::from_millis(1));
+    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(rig.taken.len(), 2);
+    assert_ne!(rig.taken[0], rig.taken[1]);
+    rig.write(0, 512, 1).unwrap();
+    let failed = rig.taken[0];
+    rig.down(failed);
+    rig.taken.clear();
+    (0..10).for_each(|_| assert_eq!(rig.read(0, 512), [1; 512]));
+    assert!(rig.taken.iter().all(|&p| p != failed));
+    rig.up(failed);
+    rig.taken.clear();
+    (0..10).for_each(|_| assert_eq!(rig.read(0, 512), [1; 512]));
+    assert!(rig.taken.contains(&0) && rig.taken.contains(&1), "both are used again: {:?}", rig.taken);
+}
+
+/// The target may still execute commands that it received on the lost session.
+#[test]
+fn a_lost_write_is_repeated_once_the_unit_was_reset() {
+    let mut rig = rig(1);
+    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.submit(write(0, 1));
+    rig.submit(write(512, 2));
+    rig.wait(Duration::from_millis(100));
+    assert_eq!(end(&mut rig), Ok(()), "other blocks do not wait");
+    rig.submit(write(0, 3));
+    assert!(rig.finished.is_empty() && rig.events.is_empty());
+    rig.down(0);
+    rig.up(0);
+    assert_eq!(rig.events, ["reset 0"], "its connection is closed: nothing more comes there");
+    assert_eq!(rig.finished.drain(..).map(|f| f.1).collect::<Vec<_>>(), [Ok(()), Ok(())]);
+    assert_eq!(rig.read(0, 512), [3; 512]);
+    assert!(!rig.disk.has_stale_writes());
+}
+
+#[test]
+fn over_another_path_once_everything_has_arrived() {
+    let mut rig = rig(2);
+    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.submit(write(0, 1));
+    let (lost, other) = (rig.taken[0], 1 - rig.taken[0]);
+    rig.down(lost);
+    rig.wait(Duration::from_millis(990));
+    assert!(rig.finished.is_empty() && rig.events.is_empty());
+    rig.wait(Duration::from_millis(20));
+    assert_eq!(rig.events, [format!("reset {other}")]);
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
+fn a_target_that_refuses_resets_has_a_minute() {
+    let mut rig = rig(1);
+    rig.resets = ResetOutcome::Refused;
+    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.submit(write(0, 1));
+    rig.wait(Duration::from_secs(59));
+    assert!(rig.finished.is_empty() && rig.events.len() == 6, "{:?}", rig.events);
+    rig.wait(Duration::from_secs(2));
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
+fn what_an_earlier_disk_left_ends_before_the_first_write() {
+    let mut rig = rig(1);
+    rig.expect_stale_writes(0);
+    rig.read(0, 512);
+    assert!(rig.events.is_empty());
+    rig.write(0, 512, 1).unwrap();
+    rig.write(512, 512, 1).unwrap();
+    assert_eq!(rig.events, ["reset 0"]);
+}
+
+#[test]
+fn a_reset_ends_what_others_wait_for() {
+    let mut rig = rig(3);
+    rig.hold = true;
+    (0..3).for_each(|i| rig.submit(read(i * 512)));
+    let mut taken = std::mem::take(&mut rig.taken);
+    taken.sort_unstable();
+    assert_eq!(taken, [0, 1, 2]);
+    rig.expect_stale_writes(0);
+    rig.hold = false;
+    rig.submit(write(0, 1));
+    assert!(rig.events.is_empty(), "they may end by themselves");
+    rig.wait(Duration::from_millis(600));
+    assert_eq!(rig.events, ["reset 0", "abort 1", "abort 2"]);
+    rig.let_go();
+    rig.run();
+    assert_eq!(rig.finished.drain(..).filter(|f| f.1.is_ok()).count(), 4);
+}
+
+#[test]
+fn access_states_are_followed() {
+    let mut rig = rig(2);
+    rig.target.unit.set_access_state(1, AccessState::ActiveNonOptimized, false);
+    // The first command receives the unit attention for the change.
+    rig.read(0, 512);
+    rig.taken.clear();
+    (0..10).for_each(|_| drop(rig.read(0, 512)));
+    assert_eq!(rig.taken, [1; 10]);
+    rig.target.unit.set_access_state(2, AccessState::Standby, false);
+    (0..10).for_each(|_| drop(rig.read(0, 512)));
+    assert_eq!(rig.taken.last(), Some(&0));
+    rig.target.unit.set_access_state(1, AccessState::Unavailable, false);
+    rig.submit(read(0));
+    assert!(rig.finished.is_empty(), "it waits for a path");
+    rig.target.unit.set_access_state(2, AccessState::ActiveOptimized, false);
+    rig.wait(Duration::from_secs(10));
+    assert_eq!(end(&mut rig), Ok(()));
+    rig.target.unit.set_access_state(2, AccessState::Unavailable, false);
+    rig.submit(read(0));
+    rig.wait(Duration::from_secs(59));
+    assert!(rig.finished.is_empty() && !rig.disk.waiting(rig.now).is_zero());
+    rig.wait(Duration::from_secs(3));
+    assert_eq!(end(&mut rig), Err(IoErrorKind::TimedOut));
+}
+
+#[test]
+fn a_new_size_is_heard_of() {
+    let mut rig = rig(1);
+    rig.target.device.resize(16 << 20);
+    rig.target.unit.resized(block::BlockDevice::geometry(&rig.target.device));
+    rig.read(0, 512);
+    assert_eq!(rig.events, ["changed"]);
+    assert_eq!(rig.disk.info().geometry.size_bytes, 16 << 20);
+    rig.write((16 << 20) - 512, 512, 1).unwrap();
+    rig.target.unit.luns_changed();
+    rig.read(0, 512);
+    assert_eq!(rig.events, ["changed", "rescan 0"]);
+}
+
+#[test]
+fn another_unit_in_its_place_is_left_alone() {
+    let mut rig = rig(1);
+    rig.write(0, 512, 1).unwrap();
+    rig.down(0);
+    rig.submit(write(0, 2));
+    let before = rig.target.unit.config().naa;
+    let mut naa = before;
+    naa[15] += 1;
+    rig.target.unit.update(&LuChange { naa: Some(naa), ..LuChange::default() }).unwrap();
+    rig.opcodes();
+    rig.up(0);
+    assert_eq!(end(&mut rig), Err(IoErrorKind::Gone));
+    assert_eq!(rig.events, ["rescan 0"]);
+    assert!(!rig.opcodes().contains(&0x2a));
+    rig.target.unit.update(&LuChange { naa: Some(before), ..LuChange::default() }).unwrap();
+    rig.wait(Duration::from_secs(6));
+    rig.submit(write(0, 2));
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
+fn the_time_of_a_lost_session_is_not_the_units() {
+    let mut rig = rig(1);
+    rig.down(0);
+    rig.submit(write(0, 1));
+    rig.wait(Duration::from_secs(100));
+    assert!(rig.finished.is_empty());
+    rig.up(0);
+    rig.wait(Duration::from_secs(1));
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
+fn after_the_replacement_time_nothing_old_is_written() {
+    let mut rig = rig(1);
+    rig.write(0, 512, 1).unwrap();
+    rig.down(0);
+    rig.submit(write(512, 2));
+    rig.fail(0);
+    assert_eq!(end(&mut rig), Err(IoErrorKind::TimedOut));
+    rig.opcodes();
+    rig.up(0);
+    assert!(!rig.opcodes().contains(&0x2a), "somebody else may have taken over");
+    assert_eq!(rig.one(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::Medium));
+    rig.one(Request::flush()).1.unwrap();
+}
+
+#[test]
+fn what_a_flush_had_no_space_for_is_written_again() {
+    let mut rig = rig(1);
+    rig.write(0, 512, 1).unwrap();
+    rig.opcodes();
+    // The LUN may have dropped the data, and report success for the next flush.
+    rig.script.push_back(check(0x7, 0x2707));
+    assert_eq!(rig.one(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::NoSpace));
+    rig.one(Request::flush()).1.unwrap();
+    let opcodes = rig.opcodes();
+    let last = |code| opcodes.iter().rposition(|&c| c == code);
+    assert!(last(0x2a).is_some() && last(0x2a) < last(0x35), "{opcodes:x?}");
+}
+
+#[test]
+fn what_is_kept_is_bounded() {
+    let mut rig = rig(1);
+    let buf = Buf::zeroed(1 << 20);
+    let mut request = Request::write(0, Bufs::from_iter([buf]), false);
+    for _ in 0..100 {
+        request = rig.one(request).0;
+    }
+    let flushes = rig.opcodes().iter().filter(|&&c| c == 0x35).count();
+    assert_eq!(flushes, 3, "one for each 32 MiB");
+    rig.wait(Duration::from_secs(31));
+    assert_eq!(rig.opcodes(), [0x35], "an idle disk keeps nothing");
+    rig.wait(Duration::from_secs(100));
+    assert!(rig.opcodes().is_empty());
+}
+
+#[test]
+fn a_unit_that_says_more_than_it_can() {
+    // The LUN rejects UNMAP, and then WRITE SAME.
+    let mut rig = rig(1);
+    rig.script.extend([check(0x5, 0x2000), None]);
+    assert_eq!(rig.one(Request::new(Op::Discard, 0, 4096)).1, Ok(()));
+    assert!(!rig.disk.info().features.discard);
+    assert_eq!(rig.events, ["changed"]);
+    rig.write(0, 4096, 5).unwrap();
+    rig.opcodes();
+    rig.script.extend([check(0x5, 0x2400), check(0x5, 0x2000), None]);
+    assert_eq!(rig.one(Request::new(Op::WriteZeroes { unmap: true }, 0, 4096)).1, Ok(()));
+    assert_eq!(rig.read(0, 4096), [0; 4096]);
+    assert_eq!(rig.opcodes(), [0x2a, 0x28]);
+}
+
+#[test]
+fn without_a_volatile_cache_nothing_is_flushed() {
+    let lu = LuConfig { write_cache: false, ..config() };
+    let mut rig = Rig::new(lu, DiskConfig::default(), 1);
+    rig.write(0, 4096, 5).unwrap();
+    rig.one(Request::flush()).1.unwrap();
+    assert_eq!(rig.opcodes(), [0x2a]);
+    rig.down(0);
+    rig.up(0);
+    assert!(!rig.opcodes().contains(&0x2a));
+}
+
+#[test]
+fn the_last_path_takes_its_requests_with_it() {
+    let mut rig = rig(1);
+    rig.down(0);
+    rig.submit(read(0));
+    rig.remove(0);
+    assert_eq!(end(&mut rig), Err(IoErrorKind::Gone));
+    assert_eq!(rig.one(read(0)).1, Err(IoError::new(IoErrorKind::Gone)));
+}
+
+#[test]
+fn a_reset_does_not_wait_for_what_it_ended() {
+    let mut rig = rig(2);
+    rig.write(0, 512, 1).unwrap();
+    // Two commands that get no reply, one on each path.
+    rig.script.extend([Some(CommandOutcome::TimedOut), Some(CommandOutcome::TimedOut)]);
+    rig.hold = true;
+    rig.submit(read(0));
+    rig.submit(read(512));
+    rig.target.unit.reset(scsi::ResetKind::TargetCold);
+    rig.hold = false;
+    rig.submit(read(1024));
+    rig.wait(Duration::from_millis(10));
+    assert_eq!(end(&mut rig), Ok(()), "it went on before the others");
+    assert_eq!(rig.opcodes().iter().filter(|&&c| c == 0x2a).count(), 2, "what was kept is written again");
+    rig.let_go();
+    rig.wait(Duration::from_millis(10));
+    assert_eq!(rig.finished.len(), 2);
+    rig.finished.clear();
+}
+
+#[test]
+fn what_is_written_again_comes_before_what_is_newer() {
+    let mut rig = rig(1);
+    rig.write(0, 512, 1).unwrap();
+    rig.write(512, 512, 1).unwrap();
+    rig.hold = true;
+    rig.script.push_back(check(0x6, 0x2900));
+    rig.submit(read(0));
+    // Both writes are resent. The LUN reports the reset in reply to the second, while the first is still in flight.
+    rig.script.extend([None, check(0x6, 0x2902)]);
+    rig.let_go_last();
+    rig.hold = false;
+    rig.let_go_last();
+    assert_eq!(end(&mut rig), Ok(()), "nothing waits for the first one");
+    let newer = Request::write(0, Bufs::from_iter([Buf::copy_of(&[2; 1024])]), false);
+    rig.submit(newer);
+    assert!(rig.finished.is_empty(), "it could be written over by the first one");
+    rig.let_go();
+    rig.run();
+    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(rig.read(0, 1024), [2; 1024]);
+}
+
+/// A LUN whose disk hangs is reset repeatedly, and every path reports each reset.
+#[test]
+fn losses_before_anything_was_written_again_give_nothing_up() {
+    let mut rig = rig(2);
+    rig.write(0, 512, 1).unwrap();
+    rig.taken.clear();
+    rig.hold = true;
+    rig.submit(read(0));
+    rig.hold = false;
+    let other = 1 - rig.taken[0];
+    for _ in 0..50 {
+        rig.down(other);
+        rig.up(other);
+    }
+    assert!(rig.finished.is_empty());
+    rig.let_go();
+    rig.run();
+    assert_eq!(end(&mut rig), Ok(()));
+    rig.opcodes();
+    assert_eq!(rig.one(Request::flush()).1, Ok(()));
+}

@@ -1,0 +1,649 @@
+//! A seeded simulation of users, a disk, its paths and a target, which fail in every permitted way. An oracle knows what each
+//! block may hold.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use block::{Buf, Bufs, CompletionHandler, IoError, IoErrorKind, Op, Pool, Request};
+use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
+use scsi::alua::AccessState;
+use scsi::{LuConfig, ResetKind};
+use world::disk::{
+    CrashPolicy, Fault, FaultConfig, FaultEffect, FaultScope, FlushToken, InFlightPolicy, Latency, Oracle,
+    ReadToken, TearGranularity, Timing, WriteToken,
+};
+use world::trace::{Trace, TraceMode};
+use world::{RandomExt, Timeline, seeds};
+
+use super::basics::{config, scan};
+use super::mock_target::{LUN, MockTarget, TargetReply, fill};
+use crate::safety_rules::{LEFT_OUT, SafetyRule};
+use crate::*;
+
+const BLOCK: u64 = 512;
+/// SYNCHRONIZE CACHE (10), as the initiator sends it.
+const SYNCHRONIZE_CACHE: u8 = 0x35;
+/// The disk is small, so that requests overlap.
+const BLOCKS: u64 = 48;
+/// Commands on a connection that the initiator has lost reach the target within this time, if at all.
+const ARRIVAL_DELAY_MAX: Duration = Duration::from_millis(900);
+/// All requests must complete within this time after the last fault.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(400);
+
+/// The parameters of one simulation run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SimulationParams {
+    pub(crate) seed: u64,
+    pub(crate) requests: u32,
+    /// Other initiators also write to the LUN, so no write may be resent.
+    pub(crate) shared: bool,
+}
+
+struct InFlightCommand {
+    command: Command,
+    /// The command has reached the LUN.
+    arrived: bool,
+    /// A reset has aborted the command, so no reply will come.
+    ended: bool,
+}
+
+#[derive(Default)]
+struct SimulatedPath {
+    /// The current session, until the initiator loses it.
+    session: Option<u64>,
+    /// Earlier sessions that still exist on the target.
+    old: Vec<u64>,
+    flights: BTreeMap<u64, InFlightCommand>,
+    arrival: Mono,
+    answer: Mono,
+    /// Incremented whenever the path goes up or down, to invalidate events that were scheduled earlier.
+    turn: u32,
+    failed: bool,
+}
+
+enum SimulationEvent {
+    /// A command reaches the target.
+    Arrive { session: u64, token: u64, command: Command },
+    /// A reply reaches the initiator.
+    Answer { path: usize, session: u64, token: u64, outcome: CommandOutcome, data: Vec<u8> },
+    /// A user submits a request.
+    Ask,
+    /// A fault is injected.
+    Trouble,
+    /// The initiator logs in again.
+    Up { path: usize, turn: u32 },
+    /// The replacement timeout expires.
+    Fail { path: usize, turn: u32 },
+    /// The path's ALUA state returns to active/optimized.
+    Access { path: usize },
+    /// The reply to a LUN reset, which is sent once all aborted tasks have ended.
+    Reset { path: usize, session: Option<u64>, token: u64 },
+}
+
+enum RequestKind {
+    Read(ReadToken),
+    Write(WriteToken),
+    Discard(WriteToken),
+    /// Also records the state at submission: the lost blocks, the number of losses reported, and the number of losses that had
+    /// occurred.
+    Flush(FlushToken, BTreeSet<u64>, u32, u32),
+    Map,
+}
+
+/// A violation that a simulation run found.
+pub(crate) struct Violation {
+    plan: SimulationParams,
+    what: String,
+    trace: Trace,
+}
+
+impl fmt::Debug for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\n{:?}: {}", self.trace.last(150).join("\n"), self.plan, self.what)
+    }
+}
+
+struct Simulation {
+    plan: SimulationParams,
+    random: SeededRandom,
+    time: Timeline<SimulationEvent>,
+    pool: Pool,
+    target: MockTarget,
+    disk: Disk,
+    links: Vec<SimulatedPath>,
+    /// The number of the last request.
+    number: u64,
+    oracle: Oracle,
+    asked: BTreeMap<u64, RequestKind>,
+    left: u32,
+    troubles: u32,
+    /// Users may see errors, because at some point all paths failed permanently or the medium failed.
+    may_fail: bool,
+    /// The number of data losses. `told` counts those that a failed flush has reported.
+    losses: u32,
+    told: u32,
+    /// The scan result for the LUN on each path.
+    infos: Vec<UnitInfo>,
+    /// The target raises no unit attention for a new session, like some real targets.
+    quiet: bool,
+    /// The LUN does not support FUA.
+    no_fua: bool,
+    /// A login does not abort the tasks of the previous session, as with stock tgt.
+    lax: bool,
+    /// The target rejects resets.
+    refuses: bool,
+    /// Blocks whose last write was lost with the cache. A flush must report their loss.
+    owed: BTreeSet<u64>,
+    discarded: BTreeSet<u64>,
+    /// For each block, the latest request number at the time that its last write completed.
+    answered: BTreeMap<u64, u64>,
+    users: Rc<CompletionSlot>,
+    ending: bool,
+    trace: Trace,
+}
+
+/// Receives completed requests.
+#[derive(Default)]
+struct CompletionSlot(Cell<Option<(u64, Request)>>);
+
+impl CompletionHandler for CompletionSlot {
+    fn complete(&self, token: u64, request: Request) {
+        self.0.set(Some((token, request)));
+    }
+}
+
+macro_rules! cx {
+    ($self:ident) => {
+        &mut DiskContext { now: $self.time.now(), pool: &$self.pool.clone() }
+    };
+}
+
+macro_rules! trace {
+    ($self:ident, $($what:tt)*) => {
+        $self.trace.say($self.time.now(), format_args!($($what)*));
+    };
+}
+
+mod faults;
+
+fn is_attention(outcome: &CommandOutcome) -> bool {
+    matches!(outcome, CommandOutcome::Answered { sense, .. } if Sense::parse(sense).key == SenseKey::UnitAttention)
+}
+
+fn us(n: u64) -> Duration {
+    Duration::from_micros(n)
+}
+
+/// Runs one simulation to completion.
+pub(crate) fn run(plan: SimulationParams) -> Result<(), Box<Violation>> {
+    Simulation::new(plan, TraceMode::None).live().map_err(|_| {
+        // Repeat the same deterministic run with tracing enabled.
+        let mut world = Simulation::new(plan, TraceMode::Keep);
+        let what = world.live().expect_err("the same seed gives the same world");
+        Box::new(Violation { plan, what, trace: std::mem::take(&mut world.trace) })
+    })
+}
+
+impl Simulation {
+    fn new(plan: SimulationParams, words: TraceMode) -> Simulation {
+        let mut random = SeededRandom::new(plan.seed);
+        let latency = Latency { min: us(10), max: us(300), slow_one_in: 20, slow_extra: us(5000) };
+        let device = FaultConfig {
+            timing: Timing::Timed(latency),
+            crash: CrashPolicy::Any(TearGranularity::Logical),
+            ..FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, plan.seed)
+        };
+        let lu = LuConfig { write_cache: random.below(8) != 0, ..config() };
+        let mut target = MockTarget::new(lu, device);
+        let count = 1 + random.below(3) as usize;
+        let choices = DiskConfig {
+            selector: if random.below(2) == 0 { PathSelector::RoundRobin } else { PathSelector::ServiceTime },
+            command: Duration::from_secs(1),
+            queue_depth: 1 + random.below(8) as u32,
+            shared: plan.shared,
+        };
+        let pool = Pool::default();
+        let (mut disk, mut links, mut infos) = (None, Vec::new(), Vec::new());
+        for i in 0..count {
+            let session = target.login(1 + i as u16);
+            let mut info = scan(&mut target, session).unwrap().units.remove(0);
+            info.fua &= plan.seed % 5 != 2;
+            let d = disk.get_or_insert_with(|| Disk::new(info.clone(), choices));
+            d.add_path(&mut DiskContext { now: Mono::ZERO, pool: &pool }, PathId(i as u32), info.clone());
+            infos.push(info);
+            links.push(SimulatedPath { session: Some(session), ..SimulatedPath::default() });
+        }
+        let mut world = Simulation {
+            plan,
+            random,
+            time: Timeline::starting(Mono::from_nanos(1)),
+            pool,
+            target,
+            disk: disk.unwrap(),
+            links,
+            number: 0,
+            oracle: Oracle::new(BLOCK as usize),
+            asked: BTreeMap::new(),
+            left: plan.requests,
+            troubles: 0,
+            may_fail: false,
+            losses: 0,
+            told: 0,
+            infos,
+            quiet: plan.seed % 3 == 1,
+            no_fua: plan.seed % 5 == 2,
+            lax: plan.seed % 2 == 1,
+            refuses: plan.seed % 11 == 4,
+            owed: BTreeSet::new(),
+            discarded: BTreeSet::new(),
+            answered: BTreeMap::new(),
+            users: Rc::default(),
+            ending: false,
+            trace: Trace::new(words),
+        };
+        world.troubles = world.random.below(12) as u32;
+        for _ in 0..1 + world.random.below(8) {
+            world.soon(0, 100, SimulationEvent::Ask);
+        }
+        if world.troubles > 0 {
+            world.soon(0, 5000, SimulationEvent::Trouble);
+        }
+        world
+    }
+
+    /// Schedules `event` between `min` and `max` microseconds from now.
+    fn soon(&mut self, min: u64, max: u64, event: SimulationEvent) {
+        self.time.after(self.random.time(us(min), us(max)), event);
+    }
+
+    fn live(&mut self) -> Result<(), String> {
+        let mut quiet_since = self.time.now();
+        loop {
+            if self.is_over() {
+                if self.ending {
+                    return self.judge();
+                }
+                self.end();
+                self.act()?;
+            }
+            let due = self.target.device.next_due().unwrap_or(Mono::NEVER);
+            let at = self.time.next_due().min(due).min(self.disk.next_deadline());
+            if at == Mono::NEVER {
+                return Err(format!(
+                    "nothing happens any more, and {} requests wait: {:#?}",
+                    self.asked.len(),
+                    self.disk
+                ));
+            }
+            self.time.go(at);
+            if self.time.turns() > 20_000 {
+                return Err("time stands still".into());
+            }
+            if self.troubles > 0 || self.left > 0 {
+                quiet_since = self.time.now();
+            } else if self.time.now().since(quiet_since) > COMPLETION_TIMEOUT {
+                return Err(format!("{} requests wait for ever: {:#?}", self.asked.len(), self.disk));
+            }
+            self.turn()?;
+        }
+    }
+
+    /// Clears all faults, then reads every block and flushes.
+    fn end(&mut self) {
+        self.ending = true;
+        self.target.device.clear_all();
+        for path in 0..self.links.len() {
+            self.target.unit.set_access_state(1 + path as u16, AccessState::ActiveOptimized, false);
+            if self.links[path].session.is_none() {
+                let turn = self.links[path].turn;
+                self.up(path, turn);
+            }
+        }
+        let bufs = Bufs::from_iter([Buf::zeroed((BLOCKS * BLOCK) as usize)]);
+        let read = RequestKind::Read(self.oracle.read(0..BLOCKS));
+        self.submit(read, Request::read(0, bufs));
+        let flush = RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.told, self.losses);
+        self.submit(flush, Request::flush());
+    }
+
+    /// Checks that everything that the last flush covered survives a crash.
+    fn judge(&mut self) -> Result<(), String> {
+        self.target.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Fail);
+        for block in 0..BLOCKS {
+            let mut bytes = [0; BLOCK as usize];
+            self.target.device.medium(block * BLOCK, &mut bytes);
+            self.oracle.check_after_crash(block, &bytes).map_err(|v| format!("at the end, {v}"))?;
+        }
+        Ok(())
+    }
+
+    fn is_over(&self) -> bool {
+        self.left == 0 && self.troubles == 0 && self.asked.is_empty()
+    }
+
+    fn turn(&mut self) -> Result<(), String> {
+        self.target.advance(self.time.now());
+        self.take_answers();
+        while let Some(event) = self.time.take_due() {
+            self.event(event)?;
+            self.take_answers();
+            self.act()?;
+        }
+        if self.disk.next_deadline() <= self.time.now() {
+            self.disk.tick(cx!(self));
+        }
+        self.act()
+    }
+
+    fn take_answers(&mut self) {
+        for a in std::mem::take(&mut self.target.answers) {
+            let delay = us(5 + self.random.below(50));
+            let Some(path) = self.links.iter().position(|l| l.session == Some(a.session)) else { continue };
+            let link = &mut self.links[path];
+            link.answer = link.answer.max(self.time.now() + delay);
+            let mut at = link.answer;
+            // With several connections, one of them may delay a reply.
+            let flush = link.flights.get(&a.token).is_some_and(|f| f.command.cdb[0] == SYNCHRONIZE_CACHE);
+            if flush && self.plan.seed.is_multiple_of(4) && !is_attention(&a.outcome) {
+                at = at + us(self.random.below(2000));
+            }
+            let TargetReply { session, token, outcome, data } = a;
+            self.time.at(at, SimulationEvent::Answer { path, session, token, outcome, data });
+        }
+    }
+
+    fn event(&mut self, event: SimulationEvent) -> Result<(), String> {
+        match event {
+            SimulationEvent::Arrive { session, token, command } => {
+                for link in &mut self.links {
+                    if link.session == Some(session)
+                        && let Some(f) = link.flights.get_mut(&token)
+                    {
+                        f.arrived = true;
+                    }
+                }
+                trace!(self, "   target: session {session} {:02x?}", &command.cdb[..10]);
+                self.target.command(session, token, &command);
+            }
+            SimulationEvent::Answer { path, session, token, outcome, data } => {
+                if self.links[path].session == Some(session) {
+                    self.answer(path, token, outcome, &data);
+                }
+            }
+            SimulationEvent::Ask => self.ask(),
+            SimulationEvent::Trouble => self.trouble()?,
+            SimulationEvent::Up { path, turn } => self.up(path, turn),
+            SimulationEvent::Fail { path, turn } => {
+                if self.links[path].turn == turn {
+                    trace!(self, "path {path} failed");
+                    self.links[path].failed = true;
+                    if self.links.iter().all(|l| l.failed) {
+                        // Unflushed writes are discarded, and the next flush reports the loss.
+                        self.may_fail = true;
+                        self.losses += 1;
+                        self.oracle.doubt();
+                    }
+                    self.disk.path_failed(cx!(self), PathId(path as u32));
+                }
+            }
+            SimulationEvent::Access { path } => {
+                trace!(self, "path {path} leads to the medium again");
+                self.target.unit.set_access_state(1 + path as u16, AccessState::ActiveOptimized, false);
+            }
+            SimulationEvent::Reset { path, session, token } => self.reset_answered(path, session, token),
+        }
+        Ok(())
+    }
+
+    /// Replies to a reset once the tasks that it aborted have ended.
+    fn reset_answered(&mut self, path: usize, session: Option<u64>, token: u64) {
+        if self.links[path].session != session || session.is_none() {
+            return self.disk.reset_done(cx!(self), token, ResetOutcome::Lost);
+        }
+        if self.refuses {
+            return self.disk.reset_done(cx!(self), token, ResetOutcome::Refused);
+        }
+        if self.target.is_settling() {
+            return self.soon(50, 100, SimulationEvent::Reset { path, session, token });
+        }
+        trace!(self, "the reset is done");
+        self.end_silent(path);
+        self.disk.reset_done(cx!(self), token, ResetOutcome::Done);
+    }
+
+    /// Completes the commands that the target aborted without a reply, as the session would.
+    fn end_silent(&mut self, path: usize) {
+        let ended: Vec<u64> = self.links[path].flights.iter().filter(|f| f.1.ended).map(|f| *f.0).collect();
+        ended.into_iter().for_each(|token| self.answer(path, token, CommandOutcome::Aborted, &[]));
+    }
+
+    fn answer(&mut self, path: usize, token: u64, outcome: CommandOutcome, data: &[u8]) {
+        let Some(flight) = self.links[path].flights.remove(&token) else { return };
+        trace!(self, "  path {path} {:02x?} -> {outcome:02x?}", &flight.command.cdb[..2]);
+        let mut bufs = flight.command.data.into_bufs();
+        fill(&mut bufs, data);
+        if self.no_fua && flight.command.cdb[0] == 0x1a && !data.is_empty() {
+            // Clear the DPOFUA bit.
+            bufs[0][2] &= !0x10;
+        }
+        self.disk.completed(cx!(self), token, CompletedCommand { outcome, bufs });
+    }
+
+    fn act(&mut self) -> Result<(), String> {
+        while let Some(action) = self.disk.poll_action() {
+            match action {
+                DiskAction::Issue { path, token, command } => self.issue(path.0 as usize, token, command),
+                DiskAction::Finish { request, result } => self.finished(request, result)?,
+                DiskAction::Reset { path, token, .. } => {
+                    trace!(self, "reset on path {}", path.0);
+                    let path = path.0 as usize;
+                    if !self.refuses {
+                        self.reset(ResetKind::LogicalUnit);
+                    }
+                    let session = self.links[path].session;
+                    self.soon(50, 100, SimulationEvent::Reset { path, session, token });
+                }
+                DiskAction::Abort { path, .. } => self.end_silent(path.0 as usize),
+                DiskAction::Changed | DiskAction::Rescan(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Resets the LUN, which aborts its tasks without replying. The initiator notices through timeouts.
+    fn reset(&mut self, kind: ResetKind) {
+        self.target.abort_all();
+        self.target.unit.reset(kind);
+        for path in 0..self.links.len() {
+            let link = &mut self.links[path];
+            let Some(session) = link.session else { continue };
+            // Replies that are already in transit still arrive, before the timeouts.
+            let at = link.answer.max(self.time.now()) + Duration::from_secs(1);
+            let lost = link.flights.iter_mut().filter(|f| f.1.arrived);
+            let lost: Vec<u64> = lost.map(|(token, flight)| (*token, flight.ended = true).0).collect();
+            for token in lost {
+                let outcome = CommandOutcome::TimedOut;
+                self.time.at(at, SimulationEvent::Answer { path, session, token, outcome, data: Vec::new() });
+            }
+        }
+    }
+
+    fn issue(&mut self, path: usize, token: u64, command: Command) {
+        let link = &mut self.links[path];
+        let Some(session) = link.session else {
+            let bufs = command.data.into_bufs();
+            return self.disk.completed(
+                cx!(self),
+                token,
+                CompletedCommand { outcome: CommandOutcome::Lost { sent: false }, bufs },
+            );
+        };
+        let data = match &command.data {
+            CommandData::None => CommandData::None,
+            CommandData::In(b) => CommandData::In(b.iter().map(|b| Buf::zeroed(b.len())).collect()),
+            CommandData::Out(b) => CommandData::Out(b.iter().map(|b| Buf::copy_of(b)).collect()),
+        };
+        let copy = Command { data, ..command };
+        link.flights.insert(token, InFlightCommand { command, arrived: false, ended: false });
+        // Commands of one session arrive in order (RFC 7143 4.2.2.1).
+        link.arrival = link.arrival.max(self.time.now() + us(5 + self.random.below(50)));
+        let mut at = link.arrival;
+        // A write starts once its data has arrived, and later commands do not wait for it.
+        if matches!(copy.data, CommandData::Out(_)) && !self.plan.shared && self.random.one_in(4) {
+            at = at + us(self.random.below(20_000));
+        }
+        if self.random.one_in(200) {
+            let status = self.random.pick(&[Status::Busy, Status::TaskSetFull, Status::TaskAborted]);
+            let outcome = CommandOutcome::Answered { status, sense: Default::default(), received: 0 };
+            self.time.at(at, SimulationEvent::Answer { path, session, token, outcome, data: Vec::new() });
+            return;
+        }
+        self.time.at(at, SimulationEvent::Arrive { session, token, command: copy });
+    }
+
+    fn span(&mut self) -> std::ops::Range<u64> {
+        let start = self.random.below(BLOCKS);
+        start..(start + 1 + self.random.below(8)).min(BLOCKS)
+    }
+
+    fn ask(&mut self) {
+        if self.left == 0 {
+            return;
+        }
+        self.left -= 1;
+        let blocks = self.span();
+        let (offset, len) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+        let (asked, request) = match self.random.below(20) {
+            0..=6 => {
+                let bufs = Bufs::from_iter([Buf::zeroed(len as usize)]);
+                (RequestKind::Read(self.oracle.read(blocks.clone())), Request::read(offset, bufs))
+            }
+            7..=14 => {
+                let fua = self.random.one_in(8);
+                let (token, data) = self.oracle.write(blocks.clone(), fua);
+                (
+                    RequestKind::Write(token),
+                    Request::write(offset, Bufs::from_iter([Buf::copy_of(&data)]), fua),
+                )
+            }
+            15..=17 => (
+                RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.told, self.losses),
+                Request::flush(),
+            ),
+            18 if self.random.one_in(2) => (RequestKind::Map, Request::new(Op::Map, offset, len)),
+            18 => (
+                RequestKind::Discard(self.oracle.zero(blocks.clone())),
+                Request::new(Op::Discard, offset, len),
+            ),
+            _ => {
+                let unmap = self.random.one_in(2);
+                (
+                    RequestKind::Write(self.oracle.zero(blocks.clone())),
+                    Request::new(Op::WriteZeroes { unmap }, offset, len),
+                )
+            }
+        };
+        self.submit(asked, request);
+    }
+
+    fn submit(&mut self, asked: RequestKind, mut request: Request) {
+        self.number += 1;
+        trace!(self, "user asks {}: {request:?}", self.number);
+        self.asked.insert(self.number, asked);
+        request.push_frame(Rc::clone(&self.users) as Rc<dyn CompletionHandler>, self.number);
+        self.disk.submit(cx!(self), request);
+    }
+
+    fn finished(&mut self, request: Request, result: Result<(), IoError>) -> Result<(), String> {
+        request.complete(result);
+        let Some((id, request)) = self.users.0.take() else {
+            return Err("a request came back without its frame".into());
+        };
+        let Some(asked) = self.asked.remove(&id) else { return Err(format!("request {id} finished twice")) };
+        trace!(self, "user has {id}: {request:?}");
+        // A failed flush reports a loss. Only flushes that were submitted before that report may report the same loss again.
+        let excused = matches!(asked, RequestKind::Flush(_, _, told, _) if self.losses > told);
+        if let Err(e) = result
+            && !self.may_fail
+            && !(self.plan.shared && e.kind == IoErrorKind::Medium && excused)
+        {
+            return Err(format!("{request:?} failed without a reason"));
+        }
+        match asked {
+            RequestKind::Read(token) if result.is_err() => self.oracle.read_failed(token),
+            RequestKind::Read(token) => {
+                let data: Vec<u8> = request.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();
+                self.oracle.read_done(token, &data).map_err(|v| format!("read {id}: {v}"))?;
+            }
+            RequestKind::Write(token) => {
+                self.oracle.write_done(token, result.is_ok());
+                if result.is_ok() {
+                    let end = (request.offset + request.len) / BLOCK;
+                    for block in request.offset / BLOCK..end {
+                        self.owed.remove(&block);
+                        self.discarded.remove(&block);
+                        self.answered.insert(block, self.number);
+                    }
+                }
+            }
+            RequestKind::Discard(token) => {
+                self.oracle.discard_done(token);
+                // Discarded blocks are no longer needed, so no flush has to report their loss.
+                let blocks = request.offset / BLOCK..(request.offset + request.len) / BLOCK;
+                self.owed.retain(|b| !blocks.contains(b));
+                self.discarded.extend(blocks);
+            }
+            RequestKind::Flush(token, owed, _, losses) => {
+                if result.is_err() {
+                    // A loss that occurred after this flush was submitted may still be reported by another flush.
+                    self.told = self.told.max(losses);
+                }
+                if result.is_err() {
+                    self.owed.clear();
+                } else if let Some(block) = owed.intersection(&self.owed).next() {
+                    return Err(format!("flush {id} succeeded, and block {block}, which it covers, is lost"));
+                }
+                self.oracle.flush_done(token, result.is_ok());
+            }
+            RequestKind::Map => {}
+        }
+        if !self.ending {
+            self.soon(0, 300, SimulationEvent::Ask);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the violation of the first seed that fails, if any.
+fn first(seeds: std::ops::Range<u64>, shared: bool) -> Option<Box<Violation>> {
+    seeds.into_iter().find_map(|seed| run(SimulationParams { seed, requests: 150, shared }).err())
+}
+
+#[test]
+fn nothing_is_lost() {
+    if let Some(found) = first(seeds(400), false) {
+        panic!("{found:?}");
+    }
+}
+
+#[test]
+fn a_shared_unit_is_told_of_losses() {
+    if let Some(found) = first(seeds(400), true) {
+        panic!("{found:?}");
+    }
+}
+
+/// Disabling any one rule must cause a violation in either the shared or the exclusive simulation.
+#[test]
+fn every_rule_is_needed() {
+    for rule in SafetyRule::ALL {
+        let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
+        LEFT_OUT.set(Some(rule));
+        assert!(first(0..20_000, shared).is_some(), "{rule:?} is not missed");
+    }
+}

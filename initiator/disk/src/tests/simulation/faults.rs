@@ -1,0 +1,189 @@
+//! Fault injection for the simulation.
+
+use super::*;
+
+impl Simulation {
+    pub(super) fn trouble(&mut self) -> Result<(), String> {
+        self.troubles = self.troubles.saturating_sub(1);
+        if self.troubles > 0 {
+            let max = if self.random.one_in(3) { 50_000 } else { 4000 };
+            self.soon(0, max, SimulationEvent::Trouble);
+        }
+        let path = self.random.below(self.links.len() as u64) as usize;
+        match self.random.below(16) {
+            0..=6 => self.cut(path),
+            7..=8 => return self.power_loss(),
+            9..=10 => {
+                trace!(self, "the unit forgets its cache and goes on");
+                self.target.abort_all();
+                self.crash()?;
+                self.reset(ResetKind::TargetCold);
+            }
+            11 => {
+                trace!(self, "somebody resets the unit");
+                self.reset(ResetKind::LogicalUnit);
+            }
+            12..=13 => {
+                use AccessState::*;
+                let to = [
+                    ActiveOptimized,
+                    ActiveOptimized,
+                    ActiveNonOptimized,
+                    Standby,
+                    Unavailable,
+                    Transitioning,
+                ];
+                let to = self.random.pick(&to);
+                trace!(self, "path {path} becomes {to:?}");
+                self.target.unit.set_access_state(1 + path as u16, to, false);
+                self.soon(0, 3_000_000, SimulationEvent::Access { path });
+            }
+            14 if self.plan.seed.is_multiple_of(4) => {
+                self.may_fail = true;
+                let on = if self.random.one_in(2) { FaultScope::Flushes } else { FaultScope::Reads };
+                trace!(self, "{on:?} fail once");
+                self.target
+                    .device
+                    .inject(Fault::everywhere(on, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+            }
+            _ => {
+                trace!(self, "the disk is slow");
+                let slow = Fault::everywhere(FaultScope::All, FaultEffect::Delay(us(20_000))).times(3);
+                self.target.device.inject(slow);
+            }
+        }
+        Ok(())
+    }
+
+    /// The initiator loses a session. The target may keep executing the commands that it has received for a while.
+    fn cut(&mut self, path: usize) {
+        let Some(session) = self.links[path].session.take() else { return };
+        trace!(self, "path {path} is cut");
+        let arrivals = self
+            .time
+            .cancel_all(|e| matches!(e, SimulationEvent::Arrive { session: s, .. } if *s == session));
+        // A prefix of the commands in transit still arrives, late and in order.
+        let received = self.random.below(arrivals.len() as u64 + 1) as usize;
+        let mut late = self.time.now();
+        for event in arrivals.into_iter().take(received) {
+            late = late + us(self.random.pick(&[100, 10_000, 400_000]));
+            late = late.min(self.time.now() + ARRIVAL_DELAY_MAX);
+            self.time.at(late, event);
+        }
+        match self.random.one_in(3) {
+            true if self.lax => self.target.close(session),
+            true => self.target.logout(session),
+            false => self.links[path].old.push(session),
+        }
+        self.lose(path);
+    }
+
+    /// Notifies the disk that a path's session is lost, and schedules the path's return.
+    fn lose(&mut self, path: usize) {
+        let id = PathId(path as u32);
+        let first = self.random.one_in(2);
+        if first {
+            self.disk.path_down(cx!(self), id);
+        }
+        for (token, flight) in std::mem::take(&mut self.links[path].flights) {
+            let bufs = flight.command.data.into_bufs();
+            let outcome = CommandOutcome::Lost { sent: true };
+            self.disk.completed(cx!(self), token, CompletedCommand { outcome, bufs });
+        }
+        if !first {
+            self.disk.path_down(cx!(self), id);
+        }
+        let link = &mut self.links[path];
+        link.turn += 1;
+        let turn = link.turn;
+        let away = self.random.pick(&[500, 20_000, 3_000_000]);
+        self.soon(0, away, SimulationEvent::Up { path, turn });
+        if self.random.one_in(4) {
+            self.soon(0, away, SimulationEvent::Fail { path, turn });
+        }
+    }
+
+    pub(super) fn up(&mut self, path: usize, turn: u32) {
+        if self.links[path].turn != turn {
+            return;
+        }
+        // The login replaces the target's old sessions. Unless the target is lax, it waits for their last operations.
+        for session in std::mem::take(&mut self.links[path].old) {
+            if self.lax { self.target.close(session) } else { self.target.logout(session) }
+        }
+        if !self.lax && self.target.is_settling() {
+            return self.soon(50, 200, SimulationEvent::Up { path, turn });
+        }
+        // Sometimes a new session replaces the old one, and its scan consumes the unit attention.
+        let others = self.links.iter().any(|l| l.session.is_some());
+        let anew = others && self.random.one_in(4);
+        trace!(self, "path {path} is back{}", if anew { " as a new one" } else { "" });
+        let session = self.target.login(1 + path as u16);
+        if self.quiet || anew {
+            let cdb = [0; 16];
+            self.target.command(
+                session,
+                0,
+                &Command { lun: LUN, cdb, data: CommandData::None, timeout: us(1) },
+            );
+            self.target.answers.pop();
+        }
+        let link = &mut self.links[path];
+        link.turn += 1;
+        link.session = Some(session);
+        link.failed = false;
+        let id = PathId(path as u32);
+        if anew {
+            self.disk.remove_path(cx!(self), id);
+            self.disk.add_path(cx!(self), id, self.infos[path].clone());
+        } else {
+            self.disk.path_up(cx!(self), id);
+        }
+    }
+
+    /// The target loses power, and with it its sessions, tasks and cache.
+    fn power_loss(&mut self) -> Result<(), String> {
+        trace!(self, "the target loses its power");
+        for path in 0..self.links.len() {
+            let link = &mut self.links[path];
+            for session in std::mem::take(&mut link.old).into_iter().chain(link.session) {
+                self.target.logout(session);
+            }
+        }
+        self.crash()?;
+        for (id, asked) in &mut self.asked {
+            if let RequestKind::Flush(_, owed, ..) = asked {
+                let covered = |b: &&u64| self.answered.get(*b).is_some_and(|at| at < id);
+                owed.extend(self.owed.iter().filter(covered));
+            }
+        }
+        for path in 0..self.links.len() {
+            if self.links[path].session.take().is_some() {
+                self.lose(path);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the disk's cache, and checks that all flushed data has survived.
+    fn crash(&mut self) -> Result<(), String> {
+        self.target.lose_power();
+        self.target.device.crash(InFlightPolicy::Fail);
+        self.target.advance(self.time.now());
+        self.losses += 1;
+        for block in 0..BLOCKS {
+            let mut bytes = [0; BLOCK as usize];
+            self.target.device.medium(block * BLOCK, &mut bytes);
+            self.oracle.check_after_crash(block, &bytes).map_err(|v| format!("after a power loss, {v}"))?;
+            let read = self.oracle.read(block..block + 1);
+            let lost = self.oracle.read_done(read, &bytes).is_err();
+            if lost && self.plan.shared && !self.discarded.contains(&block) {
+                self.owed.insert(block);
+            }
+        }
+        if self.plan.shared {
+            self.oracle.doubt();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! Delivers disk changes in order to a watcher that may block.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use crate::DiskChange;
+
+/// The queue between the engine and the watcher's thread. It holds at most two changes per disk, because a disk that appears and
+/// disappears before the watcher sees it is not reported.
+#[derive(Debug, Default)]
+pub(crate) struct ChangeFeed {
+    queue: Mutex<ChangeQueue>,
+    more: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct ChangeQueue {
+    changes: VecDeque<DiskChange>,
+    closed: bool,
+}
+
+impl ChangeFeed {
+    /// Starts the thread that calls `watch`.
+    pub fn start(watch: impl Fn(DiskChange) + Send + Sync + 'static) -> io::Result<Arc<ChangeFeed>> {
+        let feed = Arc::new(ChangeFeed::default());
+        let mine = Arc::clone(&feed);
+        std::thread::Builder::new().name("disk-watcher".into()).spawn(move || {
+            while let Some(change) = mine.next() {
+                watch(change);
+            }
+        })?;
+        Ok(feed)
+    }
+
+    /// Adds a change.
+    pub fn push(&self, change: DiskChange) {
+        let mut queue = self.lock();
+        if let DiskChange::Went { device: gone, .. } = &change {
+            let came = |c: &DiskChange| matches!(c, DiskChange::Came { device, .. } if device == gone);
+            if let Some(at) = queue.changes.iter().position(came) {
+                queue.changes.remove(at);
+                return;
+            }
+        }
+        queue.changes.push_back(change);
+        self.more.notify_one();
+    }
+
+    /// Ends the thread after the last change.
+    pub fn close(&self) {
+        self.lock().closed = true;
+        self.more.notify_one();
+    }
+
+    fn next(&self) -> Option<DiskChange> {
+        let mut queue = self.lock();
+        loop {
+            if let Some(change) = queue.changes.pop_front() {
+                return Some(change);
+            }
+            if queue.closed {
+                return None;
+            }
+            queue = self.more.wait(queue).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ChangeQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_told_in_order_and_cancel_out() {
+        let feed = ChangeFeed::default();
+        let came = |d: &str| DiskChange::Came { device: d.into(), sid: 1 };
+        let went = |d: &str| DiskChange::Went { device: d.into(), fenced: false };
+        for change in [went("a"), came("a"), came("b"), went("a"), came("a"), went("b")] {
+            feed.push(change);
+        }
+        feed.close();
+        let told: Vec<DiskChange> = std::iter::from_fn(|| feed.next()).collect();
+        assert_eq!(told, [went("a"), came("a")]);
+    }
+}

@@ -1,0 +1,269 @@
+//! The engine's state on the reactor thread (sessions, sockets, paths and disks), and the loop that drives it.
+//!
+//! ```text
+//!  sockets ─▶ Session ─ Completed ─▶ Disk ─ Finish ─▶ the thread's completion queue ─▶ submitter
+//!     ▲          ▲                    │  ▲
+//!     │          └────── Issue ───────┘  └── Inbox ◀── Port::submit
+//!     └── one send per connection and loop iteration
+//! ```
+//!
+//! The state machines do not refer to each other. Each command in flight has an [`CommandOwner`] in one table, and its key there is the
+//! command's token. A state machine is marked when it is called, and its actions are run before the loop iteration ends.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+
+use base::{Mono, NodeIncarnation};
+use block::Registry;
+use initiator_scsi::{Command, CommandOutcome, CompletedCommand};
+use reactor::{DeviceInbox, Event, Handler, HandlerRef, ReactorContext, Ring, SystemEntropy};
+use slab::Slab;
+
+use crate::api::{InitiatorError, Sid};
+use crate::change_feed::ChangeFeed;
+use crate::disks::{DiskEntry, DiskIdentity, PathEntry, StaleUnit};
+use crate::raw_commands::RawResponse;
+use crate::sessions::SessionEntry;
+use crate::sockets::SessionSocket;
+
+/// The originator of a command in flight.
+pub(crate) enum CommandOwner {
+    /// A disk, on one of its paths. `token` is the disk's own token.
+    Disk { disk: u32, path: u32, token: u64 },
+    /// A scan, identified by its number.
+    Scan(u64),
+    /// A caller that is waiting for the result of a raw command.
+    Raw { lun: u64, answer: SyncSender<Result<RawResponse, InitiatorError>> },
+}
+
+/// The initiator's handler on its reactor, which owns all sessions and disks.
+pub(crate) struct InitiatorEngine {
+    pub lane: u8,
+    /// A reference to this engine, for the threads that it starts.
+    pub me: HandlerRef<InitiatorEngine>,
+    pub ring: Rc<Ring>,
+    pub entropy: SystemEntropy,
+    pub now: Mono,
+    pub registry: Arc<Registry>,
+    pub feed: Arc<ChangeFeed>,
+
+    pub sessions: Slab<SessionEntry>,
+    pub last_sid: Sid,
+    /// This node's latest incarnation that has ended.
+    pub ended: Option<NodeIncarnation>,
+    pub sockets: Slab<SessionSocket>,
+    /// Distinguishes successive uses of a slot in `sockets`.
+    pub socket_serial: u32,
+    pub commands: Slab<CommandOwner>,
+    pub paths: Slab<PathEntry>,
+    pub disks: Slab<DiskEntry>,
+    pub identities: HashMap<DiskIdentity, u32>,
+    /// The LUN resets in flight, each with the requesting disk and its token.
+    pub resets: Slab<(u32, u64)>,
+    /// The targets that may still execute an earlier process's writes. Each stays listed until its LUNs have disks.
+    pub inherited: BTreeSet<String>,
+    /// The LUNs that may still execute the writes of removed disks.
+    pub stale_units: VecDeque<StaleUnit>,
+    pub inbox: Rc<DeviceInbox>,
+    pub scans: u64,
+
+    /// The events since the last loop iteration.
+    events: Vec<Event>,
+    /// The state machines that were called, and may have pending actions.
+    pub called_sessions: Vec<u32>,
+    pub called_disks: Vec<u32>,
+    /// Sockets that have something to send, or may receive again.
+    pub transmit: Vec<u32>,
+    pub rearm: Vec<u32>,
+    /// The earliest deadline of any state machine.
+    pub due: Mono,
+}
+
+/// Calls a method on the state machine of session `$key`, and marks it as called.
+macro_rules! with_session {
+    ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
+        let key = $key;
+        $self.sessions.get_mut(key as usize).map(|entry| {
+            if !std::mem::replace(&mut entry.called, true) {
+                $self.called_sessions.push(key);
+            }
+            let mut cx = initiator_session::SessionContext {
+                now: $self.now,
+                pool: $self.ring.pool(),
+                entropy: &mut $self.entropy,
+            };
+            entry.machine.$method(&mut cx $(, $arg)*)
+        })
+    }};
+}
+pub(crate) use with_session;
+
+/// Calls a method on the state machine of disk `$key`, and marks it as called.
+macro_rules! with_disk {
+    ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
+        let key = $key;
+        if let Some(entry) = $self.disks.get_mut(key as usize) {
+            if !std::mem::replace(&mut entry.called, true) {
+                $self.called_disks.push(key);
+            }
+            let mut cx = initiator_disk::DiskContext { now: $self.now, pool: $self.ring.pool() };
+            entry.machine.$method(&mut cx $(, $arg)*);
+        }
+    }};
+}
+pub(crate) use with_disk;
+
+impl InitiatorEngine {
+    pub fn new(
+        context: &ReactorContext,
+        lane: u8,
+        registry: Arc<Registry>,
+        feed: Arc<ChangeFeed>,
+    ) -> InitiatorEngine {
+        InitiatorEngine {
+            lane,
+            me: context.resident_ref(lane),
+            ring: Rc::clone(context.ring()),
+            entropy: SystemEntropy,
+            now: reactor::clock::now(),
+            registry,
+            feed,
+            sessions: Slab::new(),
+            last_sid: 0,
+            ended: None,
+            sockets: Slab::new(),
+            socket_serial: 0,
+            commands: Slab::new(),
+            paths: Slab::new(),
+            disks: Slab::new(),
+            identities: HashMap::new(),
+            resets: Slab::new(),
+            inherited: BTreeSet::new(),
+            stale_units: VecDeque::new(),
+            inbox: Rc::default(),
+            scans: 0,
+            events: Vec::new(),
+            called_sessions: Vec::new(),
+            called_disks: Vec::new(),
+            transmit: Vec::new(),
+            rearm: Vec::new(),
+            due: Mono::NEVER,
+        }
+    }
+
+    /// Sends a command over a session.
+    pub fn issue(&mut self, session: u32, owner: CommandOwner, command: Command) {
+        let token = self.commands.insert(owner) as u64;
+        with_session!(self, session, submit, token, command);
+    }
+
+    /// Passes a completed command to its owner.
+    pub fn completed(&mut self, session: u32, token: u64, completed: CompletedCommand) {
+        if completed.outcome == CommandOutcome::TimedOut
+            && let Some(entry) = self.sessions.get_mut(session as usize)
+        {
+            entry.timed_out += 1;
+        }
+        match self.commands.try_remove(token as usize) {
+            Some(CommandOwner::Disk { disk, path, token }) => {
+                with_disk!(self, disk, completed, token, completed);
+                self.path_idle(path);
+            }
+            Some(CommandOwner::Scan(number)) => self.scan_answered(session, number, completed),
+            Some(CommandOwner::Raw { lun, answer }) => self.raw_done(session, lun, &answer, &completed),
+            None => debug_assert!(false, "a command that is not out was completed"),
+        }
+    }
+
+    fn take_requests(&mut self) -> bool {
+        let mut any = false;
+        loop {
+            // The queue must not stay borrowed while a state machine runs.
+            let Some((disk, request)) = self.inbox.requests.borrow_mut().pop_front() else { break };
+            any = true;
+            with_disk!(self, disk, submit, request);
+        }
+        if !self.inbox.refresh.borrow().is_empty() {
+            for disk in std::mem::take(&mut *self.inbox.refresh.borrow_mut()) {
+                with_disk!(self, disk, refresh);
+            }
+        }
+        any
+    }
+
+    /// Runs the actions of every state machine that was called. Returns false if there were none.
+    fn settle(&mut self) -> bool {
+        let mut any = false;
+        loop {
+            if let Some(key) = self.called_sessions.pop() {
+                any |= self.settle_session(key);
+            } else if let Some(key) = self.called_disks.pop() {
+                any |= self.settle_disk(key);
+            } else {
+                return any;
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        self.due = Mono::NEVER;
+        let keys: Vec<u32> = self.sessions.iter().map(|(key, _)| key as u32).collect();
+        for key in keys {
+            with_session!(self, key, tick);
+        }
+        let keys: Vec<u32> = self.disks.iter().map(|(key, _)| key as u32).collect();
+        for key in keys {
+            with_disk!(self, key, tick);
+        }
+        self.dials_due();
+        self.logins_due();
+    }
+
+    /// Refreshes `now` for a call between loop iterations, which would otherwise see the last iteration's time.
+    pub fn look_at_the_clock(&mut self) {
+        self.now = reactor::clock::now();
+    }
+}
+
+impl Handler for InitiatorEngine {
+    fn event(&mut self, _: Mono, event: Event) {
+        self.events.push(event);
+    }
+
+    fn turn(&mut self, now: Mono) -> bool {
+        self.now = now;
+        let mut any = !self.events.is_empty();
+        let mut events = std::mem::take(&mut self.events);
+        for event in events.drain(..) {
+            self.socket_event(event);
+        }
+        self.events = events;
+        any |= self.take_requests();
+        if self.due <= now {
+            self.tick();
+        }
+        any |= self.settle();
+        while self.arm_and_send() {
+            any |= self.settle();
+        }
+        any
+    }
+
+    fn deadline(&self) -> Mono {
+        self.due
+    }
+}
+
+impl Drop for InitiatorEngine {
+    /// Completes all pending disk requests, and stops every socket from sending.
+    fn drop(&mut self) {
+        let keys: Vec<u32> = self.disks.iter().map(|(key, _)| key as u32).collect();
+        keys.into_iter().for_each(|key| self.retire(key));
+        for (_, socket) in &self.sockets {
+            socket.cut(&self.ring);
+        }
+        self.feed.close();
+    }
+}

@@ -1,0 +1,330 @@
+//! The initiator's public handle, usable from any thread.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
+
+use base::{NodeIncarnation, Root};
+use block::Registry;
+use initiator_session::SessionConfig;
+use iscsi::isid::Isid;
+use reactor::{HandlerRef, ReactorCallError, ReactorThread, SystemEntropy};
+
+use crate::api::{
+    ConnectParams, DiscoveredTarget, DiskView, InitiatorError, InitiatorErrorKind, SessionView, Sid,
+};
+use crate::change_feed::ChangeFeed;
+use crate::config;
+use crate::event_loop::InitiatorEngine;
+use crate::login_markers::LoginMarkers;
+use crate::raw_commands::{COMMAND_TIMEOUT_MAX, RawCommand, RawResponse};
+use crate::resolve::{LookupError, look_up_within};
+use crate::sessions::SCAN_TIMEOUT;
+
+/// The timeout for a request to the engine's thread.
+const ENGINE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long disks may take to adopt the sizes that a scan found.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long all sessions of an incarnation may take to end. It is longer than an unanswered logout.
+const INCARNATION_END_TIMEOUT: Duration = Duration::from_secs(60);
+/// The approximate maximum delay between two login attempts.
+const LOGIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// A change that the initiator reports to its watcher.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskChange {
+    /// A disk was added to the registry.
+    Came {
+        /// The disk's name in the registry.
+        device: String,
+        /// The session through which the disk was found.
+        sid: Sid,
+    },
+    /// A disk was removed from the registry, because its last path was logged out.
+    Went {
+        /// The disk's former name.
+        device: String,
+        /// Whether the node's incarnation that the disk belonged to has ended. Its remaining users get errors permanently.
+        fenced: bool,
+    },
+    /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
+    Fenced {
+        /// The latest incarnation that any of those sessions used.
+        life: NodeIncarnation,
+    },
+}
+
+/// A handle to the iSCSI initiator engine. Its methods block until the engine replies.
+#[derive(Clone, Debug)]
+pub struct Initiator {
+    engine: HandlerRef<InitiatorEngine>,
+    marks: LoginMarkers,
+}
+
+fn failed(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
+    InitiatorError { kind, message: message.into() }
+}
+
+fn unanswered(e: ReactorCallError) -> InitiatorError {
+    failed(InitiatorErrorKind::Other, format!("the initiator does not answer: {e}"))
+}
+
+fn seconds(n: u32) -> Duration {
+    Duration::from_secs(n.max(1).into())
+}
+
+/// Returns the maximum total time of the attempts of an initial login.
+fn attempts_max(connect: &ConnectParams) -> Duration {
+    let limits = &connect.limits;
+    (seconds(limits.login_timeout) + LOGIN_RETRY_DELAY_MAX) * limits.initial_login_retry_max.max(1)
+}
+
+impl Initiator {
+    /// Starts the engine on the reactor `home`. Disks are added to `registry`. `watch` is notified of changes on a thread that
+    /// may block.
+    pub fn start(
+        home: &ReactorThread,
+        registry: Arc<Registry>,
+        watch: impl Fn(DiskChange) + Send + Sync + 'static,
+    ) -> io::Result<Initiator> {
+        let feed = ChangeFeed::start(watch)?;
+        let given = Arc::clone(&feed);
+        let engine = home.install(ENGINE_REPLY_TIMEOUT, move |context, lane| {
+            Ok(InitiatorEngine::new(context, lane, registry, given))
+        });
+        if engine.is_err() {
+            feed.close();
+        }
+        Ok(Initiator { engine: engine?, marks: LoginMarkers::default() })
+    }
+
+    /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
+    /// writes, so their LUNs are reset before anything newer is written. Call this before the first login.
+    pub fn remember(&mut self, root: &Root) -> Result<(), InitiatorError> {
+        let (marks, left) = LoginMarkers::open(root);
+        self.marks = marks;
+        self.ask(move |engine| engine.inherited = left)
+    }
+
+    fn ask<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&mut InitiatorEngine) -> T + Send + 'static,
+    ) -> Result<T, InitiatorError> {
+        let asked = self.engine.ask(ENGINE_REPLY_TIMEOUT, move |engine| {
+            engine.look_at_the_clock();
+            job(engine)
+        });
+        asked.map_err(unanswered)
+    }
+
+    /// Fails immediately if the host name cannot be resolved, because a session would keep retrying.
+    fn check_host(connect: &ConnectParams) -> Result<(), InitiatorError> {
+        if connect.host.parse::<IpAddr>().is_ok() {
+            return Ok(());
+        }
+        match look_up_within(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
+            // `Busy` says nothing about the name, and the session retries the lookup.
+            Ok(_) | Err(LookupError::Busy) => Ok(()),
+            Err(why) => Err(failed(InitiatorErrorKind::HostNotFound, why.to_string())),
+        }
+    }
+
+    /// Discovers the targets of a portal. Waits at most slightly longer than the login attempts that `connect` allows.
+    pub fn discover(&self, connect: &ConnectParams) -> Result<Vec<DiscoveredTarget>, InitiatorError> {
+        let connect = ConnectParams { target: None, ..connect.clone() };
+        let config = config::session_config(&connect, Isid::random(&mut SystemEntropy, 0))?;
+        Self::check_host(&connect)?;
+        let limit = attempts_max(&connect) + seconds(connect.limits.logout_timeout);
+        let portal = format!("{},{}", connect.host, connect.port);
+        let (answer, answered) = sync_channel(1);
+        self.ask(move |engine| engine.discover(connect, config, answer))?;
+        wait(&answered, limit).unwrap_or_else(|| {
+            Err(failed(
+                InitiatorErrorKind::PduTimeout,
+                format!("{portal}: the discovery took more than {limit:?}"),
+            ))
+        })
+    }
+
+    /// Logs in, scans the LUNs and adds the disks to the registry. For a node that is not in a cluster.
+    pub fn login(&self, connect: &ConnectParams) -> Result<Sid, InitiatorError> {
+        self.login_as(connect, None)
+    }
+
+    /// Like `login`, but as the cluster node incarnation `life`. Once that incarnation is fenced, the target rejects the session
+    /// permanently.
+    pub fn login_as(
+        &self,
+        connect: &ConnectParams,
+        life: Option<NodeIncarnation>,
+    ) -> Result<Sid, InitiatorError> {
+        if connect.target.is_none() {
+            return Err(failed(InitiatorErrorKind::Invalid, "a login needs the name of a target"));
+        }
+        let config = SessionConfig { life, ..config::session_config(connect, config::isid(connect))? };
+        Self::check_host(connect)?;
+        let limit = attempts_max(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
+        let (answer, answered) = sync_channel(1);
+        let given = connect.clone();
+        let mut marks = self.marks.hold();
+        marks.put(connect.target.as_deref().unwrap_or_default());
+        let sid = self.ask(move |engine| engine.login(given, config, answer))??;
+        drop(marks);
+        if let Some(result) = wait(&answered, limit) {
+            if result.is_err() {
+                // No session was established, so nothing was written. A leftover marker would cause a needless reset.
+                drop(self.forget(connect.target.clone()));
+            }
+            return result;
+        }
+        if self.ask(move |engine| engine.stop_waiting(sid))? {
+            tracing::warn!(
+                "session{sid}: logged in, but its units have not all answered within {SCAN_TIMEOUT:?}"
+            );
+            return Ok(sid);
+        }
+        let (host, port) = (&connect.host, connect.port);
+        Err(failed(
+            InitiatorErrorKind::TransportTimeout,
+            format!("{host},{port}: not logged in within {limit:?}"),
+        ))
+    }
+
+    /// Logs out, whatever the session's state is. Its disks' requests fail if they have no other path.
+    pub fn logout(&self, sid: Sid) -> Result<(), InitiatorError> {
+        let (answer, answered) = sync_channel(1);
+        let (limit, target) = self.ask(move |engine| {
+            let key = engine.session_of(sid)?;
+            let connect = &engine.sessions[key as usize].connect;
+            let (limit, target) = (seconds(connect.limits.logout_timeout), connect.target.clone());
+            engine.logout(sid, answer).map(|()| (limit, target))
+        })??;
+        wait(&answered, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
+            Err(failed(
+                InitiatorErrorKind::Logout,
+                format!("session {sid} did not end within {:?}", limit + ENGINE_REPLY_TIMEOUT),
+            ))
+        })?;
+        self.forget(target)
+    }
+
+    /// Removes a target's marker, if the target has no sessions and no stale writes left.
+    fn forget(&self, target: Option<String>) -> Result<(), InitiatorError> {
+        let Some(target) = target else { return Ok(()) };
+        let mut marks = self.marks.hold();
+        let name = target.clone();
+        if self.ask(move |engine| engine.has_left(&name))? {
+            marks.take(&target);
+        }
+        Ok(())
+    }
+
+    /// Ends every session of an incarnation up to `last`. Their disks' requests fail from now on, and those incarnations cannot
+    /// log in again. Waits until the targets have confirmed the logouts, or the logouts have timed out. Returns false if a
+    /// session has still not ended, so that its target may still execute its commands.
+    pub fn end_lives(&self, last: &NodeIncarnation) -> Result<bool, InitiatorError> {
+        let last = last.clone();
+        let ending = self.ask(move |engine| engine.end_lives(&last))?;
+        let end = Instant::now() + INCARNATION_END_TIMEOUT;
+        let mut all = true;
+        for answered in ending {
+            all &= wait(&answered, end.saturating_duration_since(Instant::now())).is_some();
+        }
+        Ok(all)
+    }
+
+    /// Sends a SCSI command to a session's LUN, alongside its disk's requests, and waits for the response.
+    pub fn command(&self, sid: Sid, lun: u32, raw: RawCommand) -> Result<RawResponse, InitiatorError> {
+        let limit = raw.limit.min(COMMAND_TIMEOUT_MAX);
+        let (answer, answered) = sync_channel(1);
+        self.ask(move |engine| engine.raw(sid, lun, &raw, answer))??;
+        // Allow extra time, because a command that times out is aborted first.
+        wait(&answered, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
+            Err(failed(
+                InitiatorErrorKind::PduTimeout,
+                format!("session {sid} LUN {lun}: no answer within {limit:?}"),
+            ))
+        })
+    }
+
+    /// Rescans a session for new and removed LUNs, and for changed sizes.
+    pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
+        let (answer, answered) = sync_channel(1);
+        self.ask(move |engine| {
+            let key = engine.session_of(sid)?;
+            engine.scan(key, Some(answer));
+            Ok(())
+        })??;
+        wait(&answered, SCAN_TIMEOUT).unwrap_or_else(|| {
+            let message = format!("session {sid}: the units have not all answered within {SCAN_TIMEOUT:?}");
+            Err(failed(InitiatorErrorKind::PduTimeout, message))
+        })?;
+        // Each disk rereads its own size between its requests. Wait for that, so that the caller sees the new sizes.
+        let end = Instant::now() + RESIZE_TIMEOUT;
+        let known = move |engine: &mut InitiatorEngine| {
+            engine.session_of(sid).map_or(true, |key| engine.sizes_are_known(key))
+        };
+        while !self.ask(known)? && Instant::now() < end {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        Ok(())
+    }
+
+    /// Returns a session's parameters, including its secrets, or `None` if there is no such session.
+    pub fn connect_of(&self, sid: Sid) -> Result<Option<ConnectParams>, InitiatorError> {
+        self.ask(move |engine| {
+            let key = engine.session_of(sid).ok()?;
+            engine.sessions.get(key as usize).map(|s| s.connect.clone())
+        })
+    }
+
+    /// Returns the status of every session.
+    pub fn sessions(&self) -> Result<Vec<SessionView>, InitiatorError> {
+        self.ask(|engine| engine.session_views())
+    }
+
+    /// Returns the status of every disk and its paths.
+    pub fn disks(&self) -> Result<Vec<DiskView>, InitiatorError> {
+        self.ask(|engine| engine.disk_views())
+    }
+
+    /// Logs out of all sessions, waiting at most `limit`, and stops the engine.
+    pub fn stop(&self, limit: Duration) {
+        let end = Instant::now() + limit;
+        let asked = self.ask(|engine| {
+            let mut waiting = Vec::new();
+            for (sid, target) in engine.sids() {
+                let (answer, answered) = sync_channel(1);
+                if engine.logout(sid, answer).is_ok() {
+                    waiting.push((sid, target, answered));
+                }
+            }
+            waiting
+        });
+        for (sid, target, answered) in asked.unwrap_or_default() {
+            match wait(&answered, end.saturating_duration_since(Instant::now())) {
+                // A leftover marker would cause a needless reset of the target's LUNs.
+                Some(_) => drop(self.forget(target)),
+                None => {
+                    tracing::warn!("session{sid}: not logged out in time; the target will notice by itself");
+                }
+            }
+        }
+        // If the engine is gone, it has already stopped.
+        let _ = self.engine.remove(ENGINE_REPLY_TIMEOUT);
+    }
+}
+
+/// Waits for the result from `answered`. Returns `None` on timeout.
+fn wait<T>(
+    answered: &Receiver<Result<T, InitiatorError>>,
+    limit: Duration,
+) -> Option<Result<T, InitiatorError>> {
+    match answered.recv_timeout(limit) {
+        Ok(result) => Some(result),
+        Err(RecvTimeoutError::Timeout) => None,
+        Err(RecvTimeoutError::Disconnected) => Some(Err(unanswered(ReactorCallError::Gone))),
+    }
+}

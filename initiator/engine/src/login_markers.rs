@@ -1,0 +1,123 @@
+//! Markers for the targets that this host is logged in to. Each is a small file, so it survives the process.
+//!
+//! A target may still execute writes that a killed daemon had sent. The next daemon finds the markers, and its disks reset their
+//! LUNs before they write (`initiator_disk::Disk::expect_stale_writes`). A logout that leaves no session or stale write removes
+//! the marker.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use base::Root;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use state::Stored;
+
+const MARKER_DIR: &str = "/var/lib/plinth/initiator/sessions";
+
+#[derive(Serialize, Deserialize)]
+struct LoginMarker {
+    target: String,
+}
+
+impl Stored for LoginMarker {
+    const VERSION: u32 = 1;
+}
+
+/// The persisted set of target markers. The default value persists nothing.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoginMarkers(Option<Arc<MarkerDirectory>>);
+
+#[derive(Debug)]
+struct MarkerDirectory {
+    dir: PathBuf,
+    /// The targets that have a marker.
+    there: Mutex<BTreeSet<String>>,
+}
+
+/// A lock on the markers. While it is held, no login or logout can change them.
+pub(crate) struct MarkersGuard<'a>(Option<(&'a Path, MutexGuard<'a, BTreeSet<String>>)>);
+
+impl LoginMarkers {
+    /// Opens the markers below `root`. Also returns the targets that an earlier process left marked.
+    pub fn open(root: &Root) -> (LoginMarkers, BTreeSet<String>) {
+        let dir = root.join(MARKER_DIR);
+        let files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+        let read = |path: &Path| match state::read::<LoginMarker>(path) {
+            Ok(mark) => mark.map(|m| m.target),
+            Err(e) => {
+                tracing::warn!("{e}: the next session to its target is taken for the first");
+                None
+            }
+        };
+        let left: BTreeSet<String> = files.filter_map(|file| read(&file.path())).collect();
+        (LoginMarkers(Some(Arc::new(MarkerDirectory { dir, there: Mutex::new(left.clone()) }))), left)
+    }
+
+    pub fn hold(&self) -> MarkersGuard<'_> {
+        let place = self.0.as_deref();
+        MarkersGuard(place.map(|p| (&*p.dir, p.there.lock().unwrap_or_else(PoisonError::into_inner))))
+    }
+}
+
+impl MarkersGuard<'_> {
+    /// Creates the marker for `target`, before a session to it starts.
+    pub fn put(&mut self, target: &str) {
+        let Some((dir, there)) = &mut self.0 else { return };
+        if there.contains(target) {
+            return;
+        }
+        let mark = LoginMarker { target: target.to_owned() };
+        match state::write(&dir.join(file_name(target)), &mark, 0o600) {
+            Ok(()) => drop(there.insert(mark.target)),
+            Err(e) => {
+                tracing::error!(
+                    "{e}: should this daemon be killed, the next one does not know of its writes"
+                );
+            }
+        }
+    }
+
+    /// Removes the marker for `target`, which must have no sessions or stale writes left.
+    pub fn take(&mut self, target: &str) {
+        let Some((dir, there)) = &mut self.0 else { return };
+        if !there.contains(target) {
+            return;
+        }
+        match std::fs::remove_file(dir.join(file_name(target))) {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => tracing::warn!("{}: {e}", dir.display()),
+            _ => drop(there.remove(target)),
+        }
+    }
+}
+
+/// Hashes a target name, because it can be too long for a file name or contain invalid characters.
+fn file_name(target: &str) -> String {
+    Sha256::digest(target.as_bytes()).iter().take(16).fold(String::new(), |mut name, byte| {
+        let _ = write!(name, "{byte:02x}");
+        name
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_outlive_the_process_until_they_are_taken() {
+        let root = tempfile::tempdir().unwrap();
+        let open = || LoginMarkers::open(&Root::new(root.path()));
+        let (marks, left) = open();
+        assert!(left.is_empty());
+        for target in ["iqn.2001-04.com.example:a", "iqn.2001-04.com.example:b/../c"] {
+            marks.hold().put(target);
+        }
+        marks.hold().take("iqn.2001-04.com.example:a");
+        marks.hold().take("iqn.2001-04.com.example:never");
+        let (marks, left) = open();
+        assert_eq!(left.into_iter().collect::<Vec<_>>(), ["iqn.2001-04.com.example:b/../c"]);
+        marks.hold().take("iqn.2001-04.com.example:b/../c");
+        assert!(open().1.is_empty());
+    }
+}

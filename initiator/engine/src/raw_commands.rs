@@ -1,0 +1,129 @@
+//! Raw SCSI commands for managing LUNs. They bypass the disk, and are limited in number and size.
+
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
+
+use crate::api::{InitiatorError, InitiatorErrorKind, Sid};
+use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk};
+
+/// The maximum amount of data that a command sends or receives.
+pub(crate) const BYTES_MAX: usize = 64 * 1024;
+/// The maximum timeout of a command.
+pub(crate) const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent raw commands.
+const COMMANDS_MAX: usize = 64;
+/// The ADDITIONAL SENSE CODE for a power-on or reset (SPC-4 annex F).
+const ASC_RESET: u8 = 0x29;
+
+/// A raw SCSI command for a session's LUN.
+#[derive(Clone, Debug)]
+pub struct RawCommand {
+    /// The CDB, padded with zeroes.
+    pub cdb: [u8; 16],
+    /// The data to send. If it is empty, the command may receive data.
+    pub out: Vec<u8>,
+    /// The size of the receive buffer in bytes.
+    pub room: usize,
+    /// The timeout, which is capped at one minute.
+    pub limit: Duration,
+}
+
+/// A LUN's response to a raw command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RawResponse {
+    /// The SCSI status.
+    pub status: Status,
+    /// The parsed sense data, if any.
+    pub sense: Sense,
+    /// The received data.
+    pub data: Vec<u8>,
+}
+
+fn failed(kind: InitiatorErrorKind, message: String) -> InitiatorError {
+    InitiatorError { kind, message }
+}
+
+impl InitiatorEngine {
+    /// Sends a raw command. `answer` receives its result.
+    pub fn raw(
+        &mut self,
+        sid: Sid,
+        lun: u32,
+        raw: &RawCommand,
+        answer: SyncSender<Result<RawResponse, InitiatorError>>,
+    ) -> Result<(), InitiatorError> {
+        let session = self.session_of(sid)?;
+        if !self.sessions[session as usize].up {
+            return Err(failed(
+                InitiatorErrorKind::Transport,
+                format!("session {sid} is not logged in at the moment"),
+            ));
+        }
+        if raw.out.len().max(raw.room) > BYTES_MAX {
+            let message = format!("a command with more than {BYTES_MAX} bytes of data");
+            return Err(failed(InitiatorErrorKind::Invalid, message));
+        }
+        if self.commands.iter().filter(|(_, o)| matches!(o, CommandOwner::Raw { .. })).count() >= COMMANDS_MAX
+        {
+            let message = format!("there are {COMMANDS_MAX} such commands already");
+            return Err(failed(InitiatorErrorKind::Other, message));
+        }
+        let units = &self.sessions[session as usize].units;
+        let unit = units.iter().find(|u| iscsi::lun::decode(u.info.lun) == Ok(lun));
+        let Some(lun) = unit.map(|u| u.info.lun) else {
+            return Err(failed(InitiatorErrorKind::Invalid, format!("session {sid} has no LUN {lun}")));
+        };
+        let pool = self.ring.pool();
+        let data = match (raw.out.is_empty(), raw.room) {
+            (true, 0) => CommandData::None,
+            (true, room) => CommandData::In(std::iter::once(pool.get(room)).collect()),
+            (false, _) => CommandData::Out(std::iter::once(block::Buf::copy_of(&raw.out)).collect()),
+        };
+        let command = Command { lun, cdb: raw.cdb, data, timeout: raw.limit.min(COMMAND_TIMEOUT_MAX) };
+        self.issue(session, CommandOwner::Raw { lun, answer }, command);
+        Ok(())
+    }
+
+    /// Handles the completion of a raw command.
+    pub fn raw_done(
+        &mut self,
+        session: u32,
+        lun: u64,
+        answer: &SyncSender<Result<RawResponse, InitiatorError>>,
+        completed: &CompletedCommand,
+    ) {
+        let result = match &completed.outcome {
+            CommandOutcome::Answered { status, sense, .. } => {
+                let sense = Sense::parse(sense);
+                if *status == Status::CheckCondition && sense.key == SenseKey::UnitAttention {
+                    self.attention(session, lun, &sense);
+                }
+                Ok(RawResponse { status: *status, sense, data: completed.received() })
+            }
+            CommandOutcome::Lost { .. } => {
+                Err(failed(InitiatorErrorKind::Transport, "the session was lost".into()))
+            }
+            CommandOutcome::Aborted => {
+                Err(failed(InitiatorErrorKind::Other, "a reset of the unit ended the command".into()))
+            }
+            CommandOutcome::TimedOut => {
+                Err(failed(InitiatorErrorKind::PduTimeout, "the unit did not answer in time".into()))
+            }
+        };
+        // The caller may have timed out.
+        let _ = answer.send(result);
+    }
+
+    /// Forwards a unit attention to the LUN's disk, because a LUN reports it only once.
+    fn attention(&mut self, session: u32, lun: u64, sense: &Sense) {
+        let path = self.paths.iter().find(|(_, p)| p.session == session && p.lun == lun);
+        let Some(disk) = path.map(|(_, p)| p.disk) else { return };
+        if sense.code() == ASC_RESET {
+            with_disk!(self, disk, unit_reset);
+        } else {
+            with_disk!(self, disk, refresh);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `iscsid.conf`, which has the defaults for new records.
+
+use crate::discovery::DiscoveryRecord;
+use crate::key_value::{LineError, lines};
+use crate::node::NodeRecord;
+use crate::record::{PLINTH_KEY_PREFIX, Record, wrong};
+use crate::value::{Method, RecordValue, Switch};
+
+/// The parsed `iscsid.conf`.
+#[derive(Clone, Debug, Default)]
+pub struct IscsidConf {
+    /// The defaults for new node records.
+    pub node: NodeRecord,
+    /// The defaults for new SendTargets discovery records.
+    pub discovery: DiscoveryRecord,
+    /// `iscsid.safe_logout`, if set: whether a logout is refused while the session's disks are mounted.
+    pub safe_logout: Option<bool>,
+    /// The lines that have no effect, because their key is unknown.
+    pub unknown: Vec<LineError>,
+}
+
+/// open-iscsi settings that have no meaning here, or that only its later versions have.
+const IGNORED_KEYS: &[&str] = &[
+    "iscsid.startup",
+    "iscsid.safe_logout",
+    "isns.address",
+    "isns.port",
+    "discovery.isns.address",
+    "discovery.isns.port",
+    "node.boot_lun",
+    "node.transport_name",
+    "node.session.sess_reopen_log_freq",
+    "node.conn[0].tcp.congestion_control",
+];
+
+/// The maximum edit distance at which a key counts as a misspelling.
+const EDIT_DISTANCE_MAX: usize = 3;
+
+impl IscsidConf {
+    /// Parses the file's text. Unknown keys are skipped and reported, because they may belong to another version. Invalid values
+    /// are errors, because a misspelled `CHAP` must not result in a login without authentication.
+    pub fn parse(text: &str) -> Result<IscsidConf, LineError> {
+        let mut config = IscsidConf::default();
+        for line in lines(text, PLINTH_KEY_PREFIX) {
+            let line = line?;
+            let bad = |e| line.error(wrong(line.key, line.value, &e));
+            if line.key == "iscsid.safe_logout" {
+                let mut safe = Switch::No;
+                safe.set(line.value).map_err(bad)?;
+                config.safe_logout = Some(safe.on());
+            }
+            // One key, the list of CHAP algorithms, belongs to both kinds of record.
+            let mut known = IGNORED_KEYS.contains(&line.key);
+            if let Some((_, value)) = config.node.value_mut(line.key) {
+                value.set(line.value).map_err(bad)?;
+                known = true;
+            }
+            if let Some((_, value)) = config.discovery.value_mut(line.key) {
+                value.set(line.value).map_err(bad)?;
+                known = true;
+            }
+            if !known {
+                config.unknown.push(line.error(unknown(line.key)));
+            }
+        }
+        Ok(config)
+    }
+
+    /// Returns a new iSNS discovery record. `iscsid.conf` has no defaults for it.
+    pub fn isns() -> DiscoveryRecord {
+        DiscoveryRecord { method: Method::Isns, discoveryd_poll_inval: -1, ..DiscoveryRecord::default() }
+    }
+}
+
+/// Returns the message for an unknown key, with a suggestion if a known key is similar.
+fn unknown(key: &str) -> String {
+    let (node, discovery) = (NodeRecord::default(), DiscoveryRecord::default());
+    let own = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
+    let close = own.chain(IGNORED_KEYS.iter().copied()).map(|k| (slips(key, k), k)).min();
+    match close.filter(|(slips, _)| *slips <= EDIT_DISTANCE_MAX) {
+        Some((_, meant)) => format!("there is no setting {key}; is {meant} meant?"),
+        None => format!("there is no setting {key}: the line has no effect"),
+    }
+}
+
+/// Returns the edit distance between two words.
+fn slips(a: &str, b: &str) -> usize {
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, x) in a.bytes().enumerate() {
+        let mut before = std::mem::replace(&mut row[0], i + 1);
+        for (j, y) in b.bytes().enumerate() {
+            let changed = before + usize::from(x != y);
+            before = row[j + 1];
+            row[j + 1] = changed.min(before + 1).min(row[j] + 1);
+        }
+    }
+    row[b.len()]
+}

@@ -1,0 +1,103 @@
+//! Lines of `key = value`.
+
+/// The maximum line length that open-iscsi reads.
+pub const LINE_BYTES_MAX: usize = 2046;
+/// The maximum key length that open-iscsi stores.
+pub const KEY_BYTES_MAX: usize = 127;
+/// The maximum value length that open-iscsi stores.
+pub const VALUE_BYTES_MAX: usize = 255;
+
+/// An error in a line. The caller prefixes it with the file's name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {what}")]
+pub struct LineError {
+    /// The line number, starting at 1.
+    pub line: usize,
+    /// What is wrong, and how to correct it.
+    pub what: String,
+}
+
+/// A line with a key and a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyValueLine<'a> {
+    /// The line number, starting at 1.
+    pub number: usize,
+    /// The key.
+    pub key: &'a str,
+    /// The trimmed value, which is never empty.
+    pub value: &'a str,
+}
+
+impl KeyValueLine<'_> {
+    /// Creates an error for this line.
+    pub fn error(&self, what: impl Into<String>) -> LineError {
+        LineError { line: self.number, what: what.into() }
+    }
+}
+
+/// Returns the lines of `text` that set a value, skipping empty lines and comments. A comment that starts with `own` is parsed
+/// like a normal line. A leading byte-order mark, as written by Windows editors, is ignored.
+pub fn lines<'a>(text: &'a str, own: &'a str) -> impl Iterator<Item = Result<KeyValueLine<'a>, LineError>> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    text.lines().enumerate().filter_map(move |(index, line)| {
+        let number = index + 1;
+        let line = line.trim();
+        let said = match line.strip_prefix('#') {
+            Some(comment) if own.is_empty() || !comment.trim_start().starts_with(own) => return None,
+            Some(comment) => comment.trim_start(),
+            None if line.is_empty() => return None,
+            None => line,
+        };
+        match split(said) {
+            // Templates write an empty value for a setting that they lack, so the default applies.
+            Ok((_, "")) => None,
+            Ok((key, value)) => Some(Ok(KeyValueLine { number, key, value })),
+            Err(what) => {
+                // The rest of such a line is a secret.
+                let public = said.split_inclusive("password").next().unwrap_or(said);
+                let begins: String = public.chars().take(40).collect();
+                Some(Err(LineError {
+                    line: number,
+                    what: format!("{begins:?} {what}; `key = value` is right"),
+                }))
+            }
+        }
+    })
+}
+
+fn split(line: &str) -> Result<(&str, &str), &'static str> {
+    if line.len() > LINE_BYTES_MAX {
+        return Err("is too long");
+    }
+    let (key, value) = line.split_once('=').ok_or("has no `=`")?;
+    let (key, value) = (key.trim_end(), value.trim_start());
+    if key.is_empty() || key.contains(char::is_whitespace) {
+        return Err("has no key of one word");
+    }
+    if key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
+        return Err("has a key of more than 127 or a value of more than 255 bytes");
+    }
+    Ok((key, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_and_what_is_wrong_with_them() {
+        let text = "# a comment\n\n a.b = c d = e \nx=1\n# own.key = 2\nbad\n= 3\nk =\nk k = 4\n";
+        let read: Vec<_> = lines(text, "own.").collect();
+        let good: Vec<_> = read.iter().flatten().map(|l| (l.number, l.key, l.value)).collect();
+        assert_eq!(good, [(3, "a.b", "c d = e"), (4, "x", "1"), (5, "own.key", "2")]);
+        let bad: Vec<_> = read.iter().filter_map(|l| l.as_ref().err()).map(|e| e.line).collect();
+        assert_eq!(bad, [6, 7, 9], "a key without a value says nothing");
+        let marked: Vec<_> =
+            lines("\u{feff}k = v\r\nl=w\r\n", "").flatten().map(|l| (l.key, l.value)).collect();
+        assert_eq!(marked, [("k", "v"), ("l", "w")]);
+        assert_eq!(
+            lines("bad", "").next().unwrap().unwrap_err().to_string(),
+            "line 1: \"bad\" has no `=`; `key = value` is right"
+        );
+    }
+}

@@ -1,0 +1,383 @@
+//! Session establishment, loss, recovery and logout at error recovery level 0 (RFC 7143 6.3.5, 7.1.5, 7.13, 11.14, 11.15).
+//!
+//! The failure of one connection fails the session: all of its connections are closed, and its commands complete as lost. A new
+//! login with the same ISID and TSIH 0 then makes the target discard the old session (reinstatement). Not every target also
+//! terminates the old session's tasks, so their submitter must take care of them.
+
+use std::time::Duration;
+
+use base::Mono;
+use initiator_scsi::{CommandOutcome, CompletedCommand};
+use iscsi::address::TargetAddress;
+use iscsi::chap::Algorithm;
+use iscsi::pdu::{
+    LoginStatus, LogoutReason, LogoutRequest, LogoutResponse, LogoutResponsePdu, RequestPdu,
+    TargetSequenceNumbers,
+};
+use iscsi::serial::Serial;
+
+use crate::conn::ConnectionPhase;
+use crate::full_feature::TIME2WAIT_MAX;
+use crate::login::LoginResult;
+use crate::rx::DropReason;
+use crate::session::SessionPhase;
+use crate::tasks::TagUse;
+use crate::tx::PduFormat;
+use crate::{ConnId, LoginFailure, Session, SessionAction, SessionContext, SessionEndReason};
+
+/// The maximum number of consecutive redirections. More count as a loop.
+const REDIRECTS_MAX: u32 = 8;
+/// A session that was up for this long counts as healthy.
+const HEALTHY_UPTIME: Duration = Duration::from_millis(500);
+/// For this long after a healthy session is lost, the retry delay does not grow, because a cluster fails a target over within
+/// that time.
+const FAST_RECONNECT_PERIOD: Duration = Duration::from_secs(2);
+
+impl Session {
+    /// Reports that a connection attempt failed, with the system's error message `why`.
+    pub fn connect_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, why: &str) {
+        let portal = self.current.to_string();
+        self.login_failed(cx, conn, LoginFailure::Connect { portal, why: why.to_owned() });
+    }
+
+    /// Reports that the socket failed. [`SessionAction::Close`] follows.
+    pub fn conn_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, why: &str) {
+        self.conn_lost(cx, conn, why, LoginFailure::Lost);
+    }
+
+    /// Closes a connection.
+    fn close(&mut self, conn: ConnId) {
+        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
+            return;
+        };
+        c.phase = ConnectionPhase::Dead;
+        c.login = None;
+        self.actions.push_back(SessionAction::Close(conn));
+        if let Some(batch) = c.tx.abandon() {
+            self.bring_home(conn, batch);
+        }
+    }
+
+    fn close_all(&mut self) {
+        let ids: Vec<ConnId> = self.conns.iter().map(|c| c.id).collect();
+        ids.into_iter().for_each(|id| self.close(id));
+        self.reap();
+    }
+
+    /// Handles a connection that has reached the full feature phase.
+    pub(crate) fn logged_in(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        conn: ConnId,
+        agreed: LoginResult,
+        sn: TargetSequenceNumbers,
+    ) {
+        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
+        c.phase = ConnectionPhase::Full;
+        c.login = None;
+        c.format = PduFormat::of(&agreed.connection, &agreed.session);
+        c.params = agreed.connection;
+        if !c.leading {
+            self.join(cx);
+            return;
+        }
+        self.params = agreed.session;
+        self.tsih = agreed.tsih;
+        self.target_alias = agreed.target_alias;
+        self.portal_group = agreed.portal_group;
+        self.max_cmd_sn = sn.max_cmd_sn;
+        self.stage = SessionPhase::Up;
+        self.redirects = 0;
+        self.replacement_at = Mono::NEVER;
+        self.dismissed = false;
+        self.why = None;
+        self.up_since = cx.now;
+        if self.is_discovery() {
+            self.discover(cx, conn);
+            return;
+        }
+        self.stats.recoveries += u64::from(self.was_up);
+        self.was_up = true;
+        self.joins_max = self.config.connections.clamp(1, self.params.max_connections);
+        self.actions.push_back(SessionAction::Up);
+        self.join(cx);
+    }
+
+    /// Opens the session's next connection, if another one is allowed.
+    pub(crate) fn join(&mut self, cx: &mut SessionContext<'_>) {
+        self.join_at = Mono::NEVER;
+        let there = self.conns.iter().filter(|c| c.phase != ConnectionPhase::Dead).count();
+        if self.stage == SessionPhase::Up && there < usize::from(self.joins_max) && self.leave_by.is_none() {
+            self.open(cx, false);
+        }
+    }
+
+    /// Repeats the login at another address (RFC 7143 11.13.5 class 1).
+    pub(crate) fn redirected(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        conn: ConnId,
+        to: TargetAddress,
+        permanent: bool,
+    ) {
+        if !self.conns.iter().any(|c| c.id == conn && c.leading) {
+            let why = format!("another connection of the session was sent to {to}");
+            self.login_failed(cx, conn, LoginFailure::Protocol(why));
+            return;
+        }
+        self.redirects += 1;
+        if self.redirects > REDIRECTS_MAX {
+            let why = format!("more than {REDIRECTS_MAX} redirections in a row, the last one to {to}");
+            self.login_failed(cx, conn, LoginFailure::Protocol(why));
+            return;
+        }
+        self.close(conn);
+        self.reap();
+        if permanent {
+            self.config.portal = to.clone();
+        }
+        self.current = to;
+        self.open(cx, true);
+    }
+
+    /// Handles a connection that failed before the full feature phase.
+    pub(crate) fn login_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, failure: LoginFailure) {
+        let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
+            return;
+        };
+        let leading = c.leading;
+        let sha256 = c.login.as_ref().is_some_and(|login| login.sha256);
+        self.close(conn);
+        self.reap();
+        if matches!(failure, LoginFailure::Fenced(_)) {
+            // Whichever connection received this, no login of this incarnation will ever be admitted again.
+            self.why = Some(failure.to_string());
+            self.finish_all(SessionEndReason::Failed(failure));
+            return;
+        }
+        if leading
+            && sha256
+            && failure == LoginFailure::Refused(LoginStatus::InitiatorError)
+            && self.forgo_sha256()
+        {
+            self.open(cx, true);
+            return;
+        }
+        let again = match &failure {
+            LoginFailure::Connect { .. } | LoginFailure::Lost | LoginFailure::TimedOut => true,
+            LoginFailure::Refused(status) => status.class() == 3,
+            LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => false,
+        };
+        if !leading {
+            // The session continues with its existing connections.
+            if again {
+                self.join_at = cx.now + self.config.timeouts.retry.1;
+            } else {
+                self.joins_max =
+                    self.conns.iter().filter(|c| c.phase == ConnectionPhase::Full).count() as u16;
+            }
+            return;
+        }
+        self.attempts += 1;
+        let gone = failure == LoginFailure::Refused(LoginStatus::TargetRemoved);
+        self.why = Some(failure.to_string());
+        if self.was_up && gone {
+            let end =
+                if self.dismissed { SessionEndReason::Dropped } else { SessionEndReason::Failed(failure) };
+            self.finish_all(end);
+        } else if !self.was_up && (!again || self.attempts >= self.config.initial_attempts) {
+            self.finish_all(SessionEndReason::Failed(failure));
+        } else {
+            self.pause(cx);
+        }
+    }
+
+    /// Works around tgt, which treats CHAP algorithm 7 as SHA1 (it is SHA-256), and rejects the correct response as an initiator
+    /// error. If other algorithms are allowed, only those are offered from now on. This enables no new downgrade, because a peer
+    /// that can provoke it could have chosen them from the list anyway.
+    fn forgo_sha256(&mut self) -> bool {
+        let algorithms = &mut self.config.credentials.algorithms;
+        if algorithms.is_empty() {
+            *algorithms = Algorithm::ALL.to_vec();
+        }
+        let others: Vec<_> = algorithms.iter().copied().filter(|&a| a != Algorithm::Sha256).collect();
+        if others.is_empty() || others.len() == algorithms.len() {
+            return false;
+        }
+        *algorithms = others;
+        true
+    }
+
+    /// Returns how long the session has been down, while its target may still be failing over to another host.
+    pub(crate) fn eager(&self, now: Mono) -> Option<Duration> {
+        self.lost_at.map(|at| now.since(at)).filter(|since| *since < FAST_RECONNECT_PERIOD)
+    }
+
+    /// Schedules the next attempt with exponential backoff. Jitter avoids retrying in step with other initiators that lost the
+    /// same target.
+    fn pause(&mut self, cx: &mut SessionContext<'_>) {
+        let (first, longest) = self.config.timeouts.retry;
+        let ns = u64::try_from(self.pause.as_nanos()).unwrap_or(u64::MAX);
+        let pause = Duration::from_nanos(ns / 2 + cx.entropy.below((ns / 2).max(1)));
+        if self.eager(cx.now).is_none() {
+            self.pause = self.pause.saturating_mul(2).clamp(first, longest.max(first));
+        }
+        self.stage = SessionPhase::Pausing;
+        self.retry_at = (cx.now + pause).max(self.wait_until);
+        self.current = self.config.portal.clone();
+        self.redirects = 0;
+    }
+
+    /// Handles a failed connection, or a protocol violation on it. `in_login` is the failure to report before the full feature
+    /// phase.
+    pub(crate) fn conn_lost(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        conn: ConnId,
+        why: &str,
+        in_login: LoginFailure,
+    ) {
+        let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
+            return;
+        };
+        if c.phase != ConnectionPhase::Full {
+            self.login_failed(cx, conn, in_login);
+            return;
+        }
+        match self.stage {
+            SessionPhase::LoggingOut if self.for_good => self.finish_all(SessionEndReason::LogoutTimedOut),
+            _ => self.session_lost(cx, why.to_owned()),
+        }
+    }
+
+    /// Handles the loss of the session, and starts its recovery.
+    pub(crate) fn session_lost(&mut self, cx: &mut SessionContext<'_>, why: String) {
+        if self.is_discovery() {
+            self.discovery_lost(cx, LoginFailure::Lost);
+            return;
+        }
+        if cx.now.since(self.up_since) > HEALTHY_UPTIME.min(self.config.timeouts.retry.1) {
+            // The session was healthy, so this is a new failure and not a failed recovery.
+            self.pause = self.config.timeouts.retry.0 / 2;
+            self.lost_at = Some(cx.now);
+        }
+        self.close_all();
+        self.actions.push_back(SessionAction::Down { why: why.clone() });
+        self.why = Some(why);
+        self.drop_commands();
+        self.replacement_at = cx.now + self.config.timeouts.replacement;
+        self.pause(cx);
+    }
+
+    /// Retries an interrupted discovery like an initial login.
+    pub(crate) fn discovery_lost(&mut self, cx: &mut SessionContext<'_>, failure: LoginFailure) {
+        self.close_all();
+        self.drop_commands();
+        self.attempts += 1;
+        if self.attempts >= self.config.initial_attempts {
+            self.finish_all(SessionEndReason::Failed(failure));
+        } else {
+            self.pause(cx);
+        }
+    }
+
+    /// Completes every command and task management function as lost, and resets the old session's state.
+    fn drop_commands(&mut self) {
+        let tags: Vec<_> = self.tasks.iter().map(|(tag, task)| (tag, task.sent)).collect();
+        for (tag, sent) in tags {
+            self.settle(tag, CommandOutcome::Lost { sent });
+        }
+        for w in std::mem::take(&mut self.waiting) {
+            let completed = CompletedCommand {
+                outcome: CommandOutcome::Lost { sent: false },
+                bufs: w.command.data.into_bufs(),
+            };
+            self.actions.push_back(SessionAction::Completed { token: w.token, completed });
+        }
+        self.drop_tmfs();
+        self.exchange = None;
+        self.leave_by = None;
+        self.check_at = Mono::NEVER;
+        self.join_at = Mono::NEVER;
+        self.logout_by = Mono::NEVER;
+        self.tsih = 0;
+        (self.cmd_sn, self.max_cmd_sn) = (Serial(1), Serial(0));
+    }
+
+    /// Ends the session.
+    pub(crate) fn finish_all(&mut self, end: SessionEndReason) {
+        if self.stage == SessionPhase::Over {
+            return;
+        }
+        self.stage = SessionPhase::Over;
+        self.retry_at = Mono::NEVER;
+        self.replacement_at = Mono::NEVER;
+        self.close_all();
+        self.drop_commands();
+        self.end = Some(end);
+        self.idle();
+    }
+
+    /// Runs the steps that wait until no command is in flight or has buffers with the engine.
+    pub(crate) fn idle(&mut self) {
+        if !self.tasks.is_empty() {
+            return;
+        }
+        if let Some(end) = self.end.take() {
+            self.actions.push_back(SessionAction::Ended(end));
+        }
+        if let Some(by) = &mut self.leave_by {
+            // Make the next tick log out immediately.
+            *by = Mono::ZERO;
+        }
+    }
+
+    /// Logs out. [`SessionAction::Ended`] follows within the logout timeout, whatever the target does.
+    pub fn logout(&mut self, cx: &mut SessionContext<'_>) {
+        if self.for_good || self.stage == SessionPhase::Over {
+            return;
+        }
+        self.for_good = true;
+        match self.stage {
+            SessionPhase::Up => self.leave(cx),
+            SessionPhase::LoggingOut => {}
+            _ => self.finish_all(SessionEndReason::LoggedOut),
+        }
+    }
+
+    /// Sends the Logout Request that closes the whole session.
+    pub(crate) fn leave(&mut self, cx: &mut SessionContext<'_>) {
+        let Some(conn) = self.first_up() else { return };
+        self.leave_by = None;
+        self.join_at = Mono::NEVER;
+        self.stage = SessionPhase::LoggingOut;
+        self.logout_by = cx.now + self.config.timeouts.logout;
+        self.stats.logout_cmd_pdus += 1;
+        let itt = TagUse::Logout.tag(self.next_job());
+        let (reason, cmd_sn) = (LogoutReason::CloseSession, self.cmd_sn);
+        let pdu = LogoutRequest { immediate: true, reason, itt, cid: 0, cmd_sn, exp_stat_sn: Serial(0) };
+        self.send(conn, &RequestPdu::Logout(pdu), Vec::new());
+    }
+
+    /// Handles the Logout Response.
+    pub(crate) fn logged_out(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        p: &LogoutResponsePdu,
+    ) -> Result<(), DropReason> {
+        self.stats.logout_rsp_pdus += 1;
+        if self.stage != SessionPhase::LoggingOut || TagUse::of(p.itt) != Some(TagUse::Logout) {
+            return Err("a Logout Response that answers nothing".into());
+        }
+        if p.response != LogoutResponse::Success {
+            return Err(format!("the target did not log out: {:?}", p.response).into());
+        }
+        if self.for_good {
+            self.finish_all(SessionEndReason::LoggedOut);
+        } else {
+            self.wait_until = cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX);
+            self.session_lost(cx, "logged out, as the target asked".into());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,246 @@
+//! Task management (RFC 7143 11.5, 11.6), one function at a time: the functions that the caller requests, and the escalation that
+//! terminates a timed-out command.
+//!
+//! ```text
+//!   command timeout ─▶ ABORT TASK ──no response, rejected──▶ LOGICAL UNIT RESET ──▶ TARGET WARM RESET ──▶ the session is lost
+//!                           │                                    │                      │
+//!                           └─ done: ends this command           └─ the LUN's commands  └─ all commands
+//! ```
+//!
+//! A function affects only the commands whose CmdSN precedes its own. Later commands continue.
+
+use base::Mono;
+use initiator_scsi::CommandOutcome;
+use iscsi::pdu::{RequestPdu, Tag, TmfFunction, TmfRequest, TmfResponse};
+use iscsi::serial::Serial;
+
+use crate::conn::ConnectionPhase;
+use crate::rx::DropReason;
+use crate::session::SessionPhase;
+use crate::tasks::TagUse;
+use crate::{Session, SessionAction, SessionContext};
+
+/// The reason for a task management function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TmfOrigin {
+    /// The caller requested it, with this token.
+    Caller(u64),
+    /// This command has timed out.
+    Late(Tag),
+}
+
+/// A task management function to execute.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueuedTmf {
+    function: TmfFunction,
+    lun: u64,
+    origin: TmfOrigin,
+}
+
+/// A task management function in flight.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SentTmf {
+    what: QueuedTmf,
+    itt: Tag,
+    cmd_sn: Serial,
+    sent: Mono,
+    pub by: Mono,
+}
+
+impl Session {
+    /// Runs a task management function on a LUN or on the target. Functions that refer to a single task are not available to the
+    /// caller, and complete as not supported.
+    pub fn manage(&mut self, cx: &mut SessionContext<'_>, token: u64, function: TmfFunction, lun: u64) {
+        let answer = |response| SessionAction::Managed { token, response };
+        if self.stage != SessionPhase::Up {
+            self.actions.push_back(answer(None));
+            return;
+        }
+        if matches!(function, TmfFunction::AbortTask | TmfFunction::TaskReassign | TmfFunction::QueryTask) {
+            self.actions.push_back(answer(Some(TmfResponse::NotSupported)));
+            return;
+        }
+        self.tmfs.push_back(QueuedTmf { function, lun, origin: TmfOrigin::Caller(token) });
+        self.next_tmf(cx);
+    }
+
+    fn next_tmf(&mut self, cx: &mut SessionContext<'_>) {
+        if self.tmf.is_some() || self.stage != SessionPhase::Up {
+            return;
+        }
+        match self.tmfs.pop_front() {
+            Some(next) => self.run(cx, next),
+            // Timeouts were not checked while a function was in flight.
+            None => self.check_late(cx),
+        }
+    }
+
+    fn run(&mut self, cx: &mut SessionContext<'_>, what: QueuedTmf) {
+        let times = &self.config.timeouts;
+        let time = match what.function {
+            TmfFunction::LogicalUnitReset => times.unit_reset,
+            TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset => times.target_reset,
+            _ => times.abort,
+        };
+        // ABORT TASK must use the task's connection (RFC 7143 11.5.1).
+        let late = match what.origin {
+            TmfOrigin::Late(itt) if what.function == TmfFunction::AbortTask => {
+                self.tasks.live(itt).map(|t| (itt, t.conn, t.cmd_sn))
+            }
+            _ => None,
+        };
+        let Some(conn) = late.map(|(_, conn, _)| conn).or_else(|| self.first_up()) else { return };
+        let itt = TagUse::Manage.tag(self.next_job());
+        let (ref_itt, ref_cmd_sn) = late.map_or((Tag::RESERVED, Serial(0)), |(itt, _, cmd_sn)| (itt, cmd_sn));
+        let whole_target =
+            matches!(what.function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
+        let pdu = TmfRequest {
+            immediate: true,
+            function: what.function,
+            lun: if whole_target { 0 } else { what.lun },
+            itt,
+            ref_itt,
+            cmd_sn: self.cmd_sn,
+            exp_stat_sn: Serial(0),
+            ref_cmd_sn,
+            exp_data_sn: Serial(0),
+        };
+        self.stats.tmf_cmd_pdus += 1;
+        self.tmf = Some(SentTmf { what, itt, cmd_sn: self.cmd_sn, sent: cx.now, by: cx.now + time });
+        self.send(conn, &RequestPdu::Tmf(pdu), Vec::new());
+    }
+
+    /// Checks for timed-out commands, and aborts the earliest one.
+    pub(crate) fn check_late(&mut self, cx: &mut SessionContext<'_>) {
+        // Commands that time out now are checked after the current function, or end with the session.
+        if self.tmf.is_some() || self.stage != SessionPhase::Up {
+            self.check_at = Mono::NEVER;
+            return;
+        }
+        // A command that was never sent needs no abort.
+        while let Some(at) = self.waiting.iter().position(|w| w.deadline <= cx.now) {
+            let Some(w) = self.waiting.remove(at) else { break };
+            let bufs = w.command.data.into_bufs();
+            let completed = initiator_scsi::CompletedCommand { outcome: CommandOutcome::TimedOut, bufs };
+            self.actions.push_back(SessionAction::Completed { token: w.token, completed });
+        }
+        let live = self.tasks.iter().filter(|(_, t)| t.outcome.is_none());
+        let first = live.min_by_key(|(_, t)| t.deadline).map(|(itt, t)| (itt, t.lun, t.deadline));
+        let waiting = self.waiting.iter().map(|w| w.deadline).min().unwrap_or(Mono::NEVER);
+        self.check_at = first.map_or(Mono::NEVER, |(_, _, deadline)| deadline).min(waiting);
+        if let Some((itt, lun, _)) = first.filter(|(_, _, deadline)| *deadline <= cx.now) {
+            self.check_at = Mono::NEVER;
+            self.run(cx, QueuedTmf { function: TmfFunction::AbortTask, lun, origin: TmfOrigin::Late(itt) });
+        }
+    }
+
+    /// Handles a Task Management Function Response.
+    pub(crate) fn managed(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        itt: Tag,
+        response: TmfResponse,
+    ) -> Result<(), DropReason> {
+        if TagUse::of(itt) != Some(TagUse::Manage) {
+            return Err("a Task Management Response that answers nothing".into());
+        }
+        // Ignore a late response to a function that has timed out.
+        let Some(tmf) = self.tmf.take_if(|e| e.itt == itt) else { return Ok(()) };
+        match tmf.what.origin {
+            TmfOrigin::Caller(token) => {
+                if response == TmfResponse::Complete {
+                    self.ended_by(cx, &tmf);
+                }
+                self.actions.push_back(SessionAction::Managed { token, response: Some(response) });
+            }
+            TmfOrigin::Late(late) => {
+                let gone = match tmf.what.function {
+                    TmfFunction::AbortTask => {
+                        matches!(response, TmfResponse::Complete | TmfResponse::NoTask)
+                    }
+                    TmfFunction::LogicalUnitReset => {
+                        matches!(response, TmfResponse::Complete | TmfResponse::NoLun)
+                    }
+                    _ => response == TmfResponse::Complete,
+                };
+                if gone && tmf.what.function == TmfFunction::AbortTask {
+                    self.settle(late, CommandOutcome::TimedOut);
+                } else if gone {
+                    self.ended_by(cx, &tmf);
+                } else {
+                    return self.escalate(cx, tmf.what);
+                }
+            }
+        }
+        self.next_tmf(cx);
+        Ok(())
+    }
+
+    /// Handles the timeout of a task management function.
+    pub(crate) fn tmf_late(&mut self, cx: &mut SessionContext<'_>) -> Result<(), DropReason> {
+        let Some(tmf) = self.tmf.take() else { return Ok(()) };
+        match tmf.what.origin {
+            TmfOrigin::Caller(token) => {
+                self.actions.push_back(SessionAction::Managed { token, response: None });
+                // Keep the session if other PDUs have arrived, because the target may only be waiting for its own disk.
+                if self.conns.iter().any(|c| c.phase == ConnectionPhase::Full && c.last_rx > tmf.sent) {
+                    self.next_tmf(cx);
+                    return Ok(());
+                }
+                Err(format!("{:?} was not answered in time", tmf.what.function).into())
+            }
+            TmfOrigin::Late(_) => self.escalate(cx, tmf.what),
+        }
+    }
+
+    /// Escalates to the next stronger function for a timed-out command.
+    fn escalate(&mut self, cx: &mut SessionContext<'_>, what: QueuedTmf) -> Result<(), DropReason> {
+        if let TmfOrigin::Late(itt) = what.origin
+            && self.tasks.live(itt).is_none()
+        {
+            // The command has completed in the meantime.
+            self.next_tmf(cx);
+            return Ok(());
+        }
+        let function = match what.function {
+            TmfFunction::AbortTask => TmfFunction::LogicalUnitReset,
+            TmfFunction::LogicalUnitReset => TmfFunction::TargetWarmReset,
+            _ => return Err("a command took too long, and neither an abort nor a reset ended it".into()),
+        };
+        self.run(cx, QueuedTmf { function, ..what });
+        Ok(())
+    }
+
+    /// Completes the commands that a function terminated.
+    fn ended_by(&mut self, cx: &SessionContext<'_>, tmf: &SentTmf) {
+        let lun = match tmf.what.function {
+            TmfFunction::AbortTaskSet | TmfFunction::ClearTaskSet | TmfFunction::LogicalUnitReset => {
+                Some(tmf.what.lun)
+            }
+            TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset | TmfFunction::ItNexusReset => None,
+            _ => return,
+        };
+        self.end_tasks(cx, lun, tmf.cmd_sn);
+    }
+
+    /// Completes the commands before `cmd_sn`, on one LUN or on all, which were terminated without a response.
+    pub(crate) fn end_tasks(&mut self, cx: &SessionContext<'_>, lun: Option<u64>, cmd_sn: Serial) {
+        let concerned = self.tasks.iter().filter(|(_, t)| {
+            t.outcome.is_none() && lun.is_none_or(|lun| lun == t.lun) && t.cmd_sn.precedes(cmd_sn)
+        });
+        let over: Vec<_> = concerned.map(|(itt, t)| (itt, t.deadline <= cx.now)).collect();
+        for (itt, late) in over {
+            self.settle(itt, if late { CommandOutcome::TimedOut } else { CommandOutcome::Aborted });
+        }
+    }
+
+    /// Fails all pending functions, because the session was lost.
+    pub(crate) fn drop_tmfs(&mut self) {
+        let current = self.tmf.take().map(|e| e.what);
+        for what in current.into_iter().chain(std::mem::take(&mut self.tmfs)) {
+            if let TmfOrigin::Caller(token) = what.origin {
+                self.actions.push_back(SessionAction::Managed { token, response: None });
+            }
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! Tests targets that violate the protocol. Each violation drops the session with a message that names it, and has no other
+//! effect.
+
+use crate::common::{ScriptedTarget, config, content, data_in, room, wire};
+use initiator_scsi::{CommandData, CommandOutcome};
+use initiator_session::{LoginFailure, SessionAction, SessionEndReason};
+use iscsi::pdu::*;
+use iscsi::serial::Serial;
+use proptest::prelude::*;
+
+/// Feeds the invalid bytes from `say` while an 8192-byte read and a 300 KiB write are in flight. Returns why the session was
+/// lost.
+fn breach(say: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> Vec<u8>) -> String {
+    let mut c = config();
+    c.settings.session.initial_r2t = true;
+    let mut p = ScriptedTarget::up(c);
+    let read = p.command(1, room(8192));
+    let write = p.command(2, content(300 * 1024));
+    let bytes = say(&mut p, read, write);
+    p.feed(&bytes);
+    let why = p.why();
+    assert!(p.closed);
+    let mut done: Vec<_> = p.done.iter().map(|(token, c)| (*token, c.outcome.clone())).collect();
+    done.sort_by_key(|d| d.0);
+    assert_eq!(
+        done,
+        [(1, CommandOutcome::Lost { sent: true }), (2, CommandOutcome::Lost { sent: true })],
+        "{why}"
+    );
+    // The session reconnects.
+    p.wait(std::time::Duration::from_secs(1));
+    assert!(matches!(p.actions.pop(), Some(SessionAction::Connect { .. })));
+    why
+}
+
+#[track_caller]
+fn says(words: &str, say: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> Vec<u8>) {
+    let why = breach(say);
+    assert!(why.contains(words), "{why:?} does not say {words:?}");
+}
+
+fn r2t(p: &ScriptedTarget, itt: Tag, n: u32, offset: u32, desired_len: u32) -> R2t {
+    R2t { lun: 0, itt, ttt: Tag(5), sn: p.numbers(p.stat_sn), r2t_sn: Serial(n), offset, desired_len }
+}
+
+fn scsi(sn: TargetSequenceNumbers, itt: Tag) -> ScsiResponse {
+    ScsiResponse {
+        response: ScsiResponseCode::Completed,
+        status: 0,
+        itt,
+        snack_tag: 0,
+        sn,
+        exp_data_sn: Serial(0),
+        bidi_residual: Residual::None,
+        residual: Residual::None,
+        data_len: 0,
+    }
+}
+
+#[test]
+fn data_in_that_does_not_fit() {
+    let one = |data_sn, offset, len: usize| {
+        move |p: &mut ScriptedTarget, read: Tag, _: Tag| {
+            let pdu = data_in(read, p.numbers(0), data_sn, offset, None);
+            wire(&ResponsePdu::DataIn(pdu), &vec![1; len])
+        }
+    };
+    says("Data-In 1 where 0 was due", one(1, 0, 512));
+    says("512 bytes at 7936 in a transfer of 8192", one(0, 7936, 512));
+    says("at 4294967295 in a transfer", one(0, u32::MAX, 512));
+    says("Data-In at 512 where 0 was due", one(0, 512, 512));
+    says("reads nothing", |p, _, write| {
+        wire(&ResponsePdu::DataIn(data_in(write, p.numbers(0), 0, 0, None)), &[1; 512])
+    });
+    says("not in flight on this connection", |p, read, _| {
+        wire(&ResponsePdu::DataIn(data_in(Tag(read.0 ^ 0x10000), p.numbers(0), 0, 0, None)), &[1; 512])
+    });
+    says("MaxRecvDataSegmentLength is 262144", |p, read, _| {
+        wire(&ResponsePdu::DataIn(data_in(read, p.numbers(0), 0, 0, None)), &vec![1; 262_145])
+    });
+}
+
+#[test]
+fn r2ts_that_do_not_fit() {
+    let one = |n, offset, len| {
+        move |p: &mut ScriptedTarget, _: Tag, write: Tag| {
+            wire(&ResponsePdu::R2t(r2t(p, write, n, offset, len)), &[])
+        }
+    };
+    says("R2T 3 where 0 was due", one(3, 262_144, 512));
+    says("at 306688 in a transfer of 307200", one(0, 306_688, 513));
+    says("offset 0 after one up to 8192", one(0, 0, 512));
+    says("Desired Data Transfer Length must not be 0", one(0, 262_144, 0));
+    says("writes nothing", |p, read, _| wire(&ResponsePdu::R2t(r2t(p, read, 0, 0, 512)), &[]));
+    says("outstanding R2Ts that were agreed", |p, _, write| {
+        (0..100).flat_map(|n| wire(&ResponsePdu::R2t(r2t(p, write, n, 262_144 + n * 4, 4)), &[])).collect()
+    });
+}
+
+#[test]
+fn numbers_that_are_wrong() {
+    says("StatSN 9 where", |p, read, _| wire(&ResponsePdu::Scsi(scsi(p.numbers(9), read)), &[]));
+    says("ExpCmdSN 1000 where the next command is 3", |p, read, _| {
+        let sn = TargetSequenceNumbers { exp_cmd_sn: Serial(1000), max_cmd_sn: Serial(1100), ..p.sn() };
+        let mut bytes = wire(&ResponsePdu::DataIn(data_in(read, sn, 0, 0, None)), &[1; 512]);
+        bytes.truncate(48 + 512);
+        bytes
+    });
+}
+
+#[test]
+fn responses_that_answer_nothing_or_say_nonsense() {
+    says("a SCSI Response for task 0x00400000", |p, _, _| {
+        wire(&ResponsePdu::Scsi(scsi(p.sn(), Tag(0x40_0000))), &[])
+    });
+    says("a SCSI Response with one byte of data", |p, read, _| {
+        wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &[0])
+    });
+    says("300 bytes of sense data in a data segment of 20", |p, read, _| {
+        let mut data = [0; 20];
+        data[..2].copy_from_slice(&300u16.to_be_bytes());
+        wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &data)
+    });
+    says("a Task Management Response that answers nothing", |p, read, _| {
+        wire(
+            &ResponsePdu::Tmf(TmfResponsePdu { response: TmfResponse::Complete, itt: read, sn: p.sn() }),
+            &[],
+        )
+    });
+    says("a NOP-In that answers nothing", |p, read, _| {
+        let (sn, ttt) = (p.sn(), Tag::RESERVED);
+        wire(&ResponsePdu::NopIn(NopIn { lun: 0, itt: read, ttt, sn, data_len: 0 }), &[])
+    });
+    says("a Logout Response that answers nothing", |p, read, _| {
+        let (sn, response) = (p.sn(), LogoutResponse::Success);
+        wire(
+            &ResponsePdu::Logout(LogoutResponsePdu { response, itt: read, sn, time2wait: 0, time2retain: 0 }),
+            &[],
+        )
+    });
+    says("a Text Response that answers nothing", |p, read, _| {
+        let (sn, ttt) = (p.sn(), Tag::RESERVED);
+        let pdu = TextResponse { final_: true, continues: false, lun: 0, itt: read, ttt, sn, data_len: 0 };
+        wire(&ResponsePdu::Text(pdu), &[])
+    });
+    says("a Login Response after the end of the login", |p, _, _| {
+        let mut bytes = vec![0; 48];
+        (bytes[0], bytes[1]) = (0x23, 0x87);
+        bytes[24..28].copy_from_slice(&p.stat_sn.to_be_bytes());
+        bytes
+    });
+}
+
+#[test]
+fn headers_that_are_none() {
+    says("opcode 0x1f", |_, _, _| vec![0x1f; 48]);
+    says("wrong end of the connection", |_, _, _| vec![1; 48]);
+    says("TotalAHSLength must be 0", |p, read, _| {
+        let mut bytes = wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &[]);
+        bytes[4] = 1;
+        bytes.extend([0; 4]);
+        bytes
+    });
+    says("bit 7 of byte 1", |p, read, _| {
+        let mut bytes = wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &[]);
+        bytes[1] = 0;
+        bytes
+    });
+}
+
+#[test]
+fn what_is_rejected_or_made_up() {
+    says("rejected ScsiCommand: reason 0x09 (InvalidPduField)", |p, read, _| {
+        let mut bhs = [0; 48];
+        bhs[0] = 1;
+        bhs[16..20].copy_from_slice(&read.0.to_be_bytes());
+        let (reason, sn) = (RejectReason::InvalidPduField, p.sn());
+        wire(&ResponsePdu::Reject(Reject { reason, sn, data_sn: Serial(0), data_len: 0 }), &bhs)
+    });
+    says("without the header that is rejected", |p, _, _| {
+        let (reason, sn) = (RejectReason::InvalidPduField, p.sn());
+        wire(&ResponsePdu::Reject(Reject { reason, sn, data_sn: Serial(0), data_len: 0 }), &[])
+    });
+    let message = |event| {
+        move |p: &mut ScriptedTarget, _: Tag, _: Tag| {
+            let (lun, sn) = (0, p.sn());
+            let pdu = AsyncMessage {
+                event,
+                vendor_code: 0,
+                lun,
+                sn,
+                parameter1: 0,
+                parameter2: 0,
+                parameter3: 0,
+                data_len: 0,
+            };
+            wire(&ResponsePdu::Async(pdu), &[])
+        }
+    };
+    says("a SCSI event without sense data", message(AsyncEvent::Scsi));
+    says("FastAbort, which was not agreed", message(AsyncEvent::TasksTerminated));
+    says("drops the connection", message(AsyncEvent::ConnectionDrop));
+    says("pings without end", |p, _, _| {
+        let ping = NopIn { lun: 0, itt: Tag::RESERVED, ttt: Tag(1), sn: p.numbers(p.stat_sn), data_len: 0 };
+        (0..1000).flat_map(|_| wire(&ResponsePdu::NopIn(ping), &[])).collect()
+    });
+}
+
+#[test]
+fn digests_that_are_wrong() {
+    use iscsi::params::DigestKind;
+    for (header, data) in [(true, false), (false, true)] {
+        let mut c = config();
+        let kind = |yes| vec![if yes { DigestKind::Crc32c } else { DigestKind::None }];
+        (c.settings.header_digest, c.settings.data_digest) = (kind(header), kind(data));
+        let mut p = ScriptedTarget::up(c);
+        p.submit(1, room(4096));
+        let sent = p.sent();
+        let itt = Tag(u32::from_be_bytes(*sent[16..].first_chunk().unwrap()));
+        let sn = p.numbers(0);
+        let mut bytes = wire(&ResponsePdu::DataIn(data_in(itt, sn, 0, 0, None)), &[1; 4096]);
+        bytes.extend([0; 4]);
+        p.feed(&bytes);
+        assert_eq!(p.why(), if header { "header digest error" } else { "data digest error" });
+        assert_eq!(p.s.info().stats.digest_errors, 1);
+        assert_eq!(p.done.len(), 1);
+    }
+}
+
+#[test]
+fn logins_that_break_the_protocol_say_how() {
+    let base = |p: &mut ScriptedTarget| {
+        let [(RequestPdu::Login(asked), _)] = &p.requests()[..] else { panic!() };
+        LoginResponse {
+            continues: false,
+            stage: asked.stage,
+            transit: asked.transit,
+            version_max: 0,
+            version_active: 0,
+            isid: asked.isid,
+            tsih: 1,
+            itt: asked.itt,
+            sn: TargetSequenceNumbers::default(),
+            status: LoginStatus::Success,
+            data_len: 0,
+        }
+    };
+    let check = |words: &str, change: &dyn Fn(&mut LoginResponse), text: &[u8]| {
+        let mut p = ScriptedTarget::connected(config());
+        let mut response = base(&mut p);
+        change(&mut response);
+        p.say(&ResponsePdu::Login(response), text);
+        let Some(SessionAction::Ended(SessionEndReason::Failed(LoginFailure::Protocol(why)))) =
+            p.actions.pop()
+        else {
+            panic!("{words}: {:?}", p.actions)
+        };
+        assert!(why.contains(words), "{why:?} does not say {words:?}");
+        assert!(p.closed);
+    };
+    let ok = b"AuthMethod=None\0";
+    check("a Login Response for task", &|r| r.itt = Tag(1), ok);
+    check("from stage Operational", &|r| (r.stage, r.transit) = (LoginStage::Operational, None), ok);
+    check("to Some(FullFeature)", &|r| r.transit = Some(LoginStage::FullFeature), ok);
+    check("version 3", &|r| r.version_active = 3, ok);
+    check("does not end with a zero byte", &|_| {}, b"AuthMethod=None");
+    check("HeaderDigest does not belong", &|_| {}, b"AuthMethod=None\0HeaderDigest=None\0");
+    check("without a TargetAddress", &|r| r.status = LoginStatus::MovedTemporarily, b"");
+    check("TargetAddress=a b", &|r| r.status = LoginStatus::MovedTemporarily, b"TargetAddress=a b\0");
+    check("a data segment of 9000 bytes", &|_| {}, &[0; 9000]);
+    let mut p = ScriptedTarget::connected(config());
+    p.feed(&[0x25; 48]);
+    assert!(matches!(
+        p.actions.pop(),
+        Some(SessionAction::Ended(SessionEndReason::Failed(LoginFailure::Protocol(_))))
+    ));
+}
+
+#[test]
+fn a_login_without_end_ends() {
+    let mut p = ScriptedTarget::connected(config());
+    for _ in 0..100 {
+        if p.closed {
+            break;
+        }
+        let requests = p.requests();
+        let [(RequestPdu::Login(asked), _)] = &requests[..] else { panic!() };
+        let response = LoginResponse {
+            continues: true,
+            stage: asked.stage,
+            transit: None,
+            version_max: 0,
+            version_active: 0,
+            isid: asked.isid,
+            tsih: 0,
+            itt: asked.itt,
+            sn: TargetSequenceNumbers::default(),
+            status: LoginStatus::Success,
+            data_len: 0,
+        };
+        p.say(&ResponsePdu::Login(response), b"X-a=b");
+    }
+    assert!(matches!(
+        p.actions.pop(),
+        Some(SessionAction::Ended(SessionEndReason::Failed(LoginFailure::Protocol(_))))
+    ));
+}
+
+/// Generates nearly valid PDUs, in which each field is randomly either plausible or arbitrary.
+fn nearly() -> impl Strategy<Value = Vec<u8>> {
+    let opcode =
+        prop::sample::select(vec![0x20u8, 0x21, 0x22, 0x24, 0x25, 0x25, 0x25, 0x26, 0x31, 0x31, 0x32, 0x3f]);
+    let number = || prop_oneof![4 => 0u32..6, 1 => any::<u32>()];
+    let tag = prop_oneof![4 => 0u32..4, 1 => Just(u32::MAX), 1 => 0x8000u32..0x8005, 1 => any::<u32>()];
+    let flags = prop_oneof![3 => Just(0x80u8), 1 => Just(0), 1 => Just(0x81), 1 => any::<u8>()];
+    (
+        opcode,
+        flags,
+        tag,
+        number(),
+        number(),
+        number(),
+        prop_oneof![0usize..20, Just(512), Just(4096)],
+        any::<bool>(),
+    )
+        .prop_map(|(opcode, flags, itt, stat_sn, at36, at40, len, reserved)| {
+            let mut bytes = vec![0; 48 + len.next_multiple_of(4)];
+            (bytes[0], bytes[1]) = (opcode, flags);
+            bytes[5..8].copy_from_slice(&(len as u32).to_be_bytes()[1..]);
+            bytes[16..20].copy_from_slice(&itt.to_be_bytes());
+            bytes[20..24].copy_from_slice(&if reserved { u32::MAX } else { 9 }.to_be_bytes());
+            bytes[24..28].copy_from_slice(&(102 + stat_sn).to_be_bytes());
+            bytes[28..32].copy_from_slice(&1u32.to_be_bytes());
+            bytes[32..36].copy_from_slice(&64u32.to_be_bytes());
+            bytes[36..40].copy_from_slice(&at36.to_be_bytes());
+            bytes[40..44].copy_from_slice(&at40.to_be_bytes());
+            bytes[44..48].copy_from_slice(&at36.to_be_bytes());
+            bytes
+        })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(3000))]
+
+    /// Whatever the target sends, every command completes exactly once with its buffers, and the session ends on logout.
+    #[test]
+    fn nothing_is_lost_to_nonsense(pdus in prop::collection::vec(nearly(), 1..30), piece in 1usize..5000, in_login: bool) {
+        let mut p = if in_login { ScriptedTarget::connected(config()) } else { ScriptedTarget::up(config()) };
+        p.piece = piece;
+        let mut submitted = 0;
+        for pdu in pdus {
+            for data in [room(8192), content(8192), CommandData::None] {
+                p.submit(submitted, data);
+                submitted += 1;
+            }
+            p.sent();
+            p.feed(&pdu);
+            if p.closed {
+                break;
+            }
+        }
+        near!(p, logout);
+        p.wait(std::time::Duration::from_secs(60));
+        prop_assert!(matches!(p.actions.last(), Some(SessionAction::Ended(_))), "{:?}", p.actions);
+        let mut tokens: Vec<u64> = p.done.iter().map(|d| d.0).collect();
+        tokens.sort_unstable();
+        prop_assert_eq!(tokens, (0..submitted).collect::<Vec<_>>());
+        for (token, completed) in &p.done {
+            let len: usize = completed.bufs.iter().map(|b| b.len()).sum();
+            prop_assert_eq!(len, if token % 3 == 2 { 0 } else { 8192 });
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Tests timeouts: pings, commands that never complete, and unanswered task management functions.
+
+use std::time::Duration;
+
+use crate::common::{ScriptedTarget, config, content, data_in, room, wire};
+use initiator_scsi::{CommandOutcome, Status};
+use initiator_session::{InitiatorSessionState, SessionAction, SessionEndReason};
+use iscsi::pdu::*;
+use iscsi::serial::Serial;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn silence_is_noticed_in_its_time_whatever_is_sent_meanwhile() {
+    let mut p = ScriptedTarget::up(config());
+    for second in 1..=10 {
+        assert!(!p.closed, "{second}");
+        p.submit(second, content(512));
+        p.sent();
+        p.wait(SECOND);
+    }
+    assert_eq!(p.why(), "no answer to a ping for 5s");
+}
+
+#[test]
+fn an_answer_keeps_the_connection_and_a_zero_interval_asks_for_none() {
+    let mut p = ScriptedTarget::up(config());
+    for _ in 0..20 {
+        p.wait(5 * SECOND);
+        let requests = p.requests();
+        let [(RequestPdu::NopOut(ping), _)] = &requests[..] else { panic!("{requests:?}") };
+        assert!(ping.immediate && !ping.itt.is_reserved() && ping.ttt.is_reserved());
+        assert_eq!(ping.exp_stat_sn.0, p.stat_sn);
+        let (sn, itt) = (p.sn(), ping.itt);
+        p.say(&ResponsePdu::NopIn(NopIn { lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 }), &[]);
+    }
+    assert!(!p.closed);
+    let mut c = config();
+    c.timeouts.ping_interval = Duration::ZERO;
+    let mut p = ScriptedTarget::up(c);
+    p.wait(3600 * SECOND);
+    assert!(p.sent().is_empty() && !p.closed);
+}
+
+/// Returns the one task management request that is sent now. Any other PDUs are pings.
+fn function(p: &mut ScriptedTarget) -> TmfRequest {
+    let requests = p.requests();
+    let mut functions = requests.iter().filter_map(|(r, _)| match r {
+        RequestPdu::Tmf(f) => Some(*f),
+        _ => None,
+    });
+    let one = functions.next().unwrap_or_else(|| panic!("{requests:?}"));
+    assert!(functions.next().is_none() && one.immediate);
+    one
+}
+
+fn answer(p: &mut ScriptedTarget, itt: Tag, response: TmfResponse) {
+    let sn = p.sn();
+    p.say(&ResponsePdu::Tmf(TmfResponsePdu { response, itt, sn }), &[]);
+}
+
+fn quiet() -> initiator_session::SessionConfig {
+    let mut c = config();
+    c.timeouts.ping_interval = Duration::ZERO;
+    c
+}
+
+#[test]
+fn each_function_that_fails_is_followed_by_a_stronger_one() {
+    for refuse in [false, true] {
+        let mut p = ScriptedTarget::up(quiet());
+        let late = p.command(1, room(512));
+        p.wait(30 * SECOND);
+        let times = [15 * SECOND, 30 * SECOND, 30 * SECOND];
+        let functions = [TmfFunction::AbortTask, TmfFunction::LogicalUnitReset, TmfFunction::TargetWarmReset];
+        for (asked, time) in functions.into_iter().zip(times) {
+            assert!(p.done.is_empty());
+            let f = function(&mut p);
+            assert_eq!(f.function, asked);
+            if asked == TmfFunction::AbortTask {
+                assert_eq!((f.ref_itt, f.ref_cmd_sn), (late, Serial(1)));
+            }
+            if refuse {
+                answer(&mut p, f.itt, TmfResponse::NotSupported);
+            } else {
+                p.wait(time - SECOND);
+                assert!(p.sent().is_empty());
+                p.wait(SECOND);
+            }
+        }
+        assert!(p.why().contains("neither an abort nor a reset ended it"));
+        assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
+    }
+}
+
+#[test]
+fn a_reset_ends_the_commands_before_it_on_its_unit() {
+    let mut p = ScriptedTarget::up(quiet());
+    p.command(1, room(512));
+    p.wait(20 * SECOND);
+    p.command(2, room(512));
+    p.wait(10 * SECOND);
+    let abort = function(&mut p);
+    answer(&mut p, abort.itt, TmfResponse::NotSupported);
+    let reset = function(&mut p);
+    let after = p.command(3, room(512));
+    answer(&mut p, reset.itt, TmfResponse::Complete);
+    let ended: Vec<_> = p.done.iter().map(|(token, c)| (*token, c.outcome.clone())).collect();
+    assert_eq!(ended, [(1, CommandOutcome::TimedOut), (2, CommandOutcome::Aborted)]);
+    // A late response to a finished task management function is ignored.
+    answer(&mut p, abort.itt, TmfResponse::Complete);
+    let sn = p.sn();
+    p.say(&ResponsePdu::DataIn(data_in(after, sn, 0, 0, Some(0))), &[9; 512]);
+    let CommandOutcome::Answered { status: Status::Good, received: 512, .. } = p.done[2].1.outcome else {
+        panic!()
+    };
+}
+
+#[test]
+fn a_command_that_ends_while_it_is_aborted_has_its_answer() {
+    let mut p = ScriptedTarget::up(quiet());
+    let late = p.command(1, room(512));
+    p.wait(30 * SECOND);
+    let abort = function(&mut p);
+    let sn = p.sn();
+    p.say(&ResponsePdu::DataIn(data_in(late, sn, 0, 0, Some(0))), &[9; 512]);
+    answer(&mut p, abort.itt, TmfResponse::NoTask);
+    assert!(matches!(p.done[..], [(1, ref c)] if matches!(c.outcome, CommandOutcome::Answered { .. })));
+    assert!(!p.closed);
+}
+
+#[test]
+fn a_command_that_never_had_room_times_out_unsent() {
+    let mut p = ScriptedTarget::connected(quiet());
+    p.window = 1;
+    p.login();
+    p.command(1, room(512));
+    p.submit(2, content(512));
+    assert!(p.sent().is_empty());
+    p.wait(30 * SECOND);
+    assert!(matches!(p.done[..], [(2, ref c)] if c.outcome == CommandOutcome::TimedOut));
+    assert_eq!(function(&mut p).function, TmfFunction::AbortTask);
+}
+
+#[test]
+fn a_command_that_is_late_during_a_logout_changes_nothing() {
+    let mut c = quiet();
+    c.timeouts.logout = 60 * SECOND;
+    let mut p = ScriptedTarget::up(c);
+    p.command(1, room(512));
+    p.wait(20 * SECOND);
+    near!(p, logout);
+    p.sent();
+    p.wait(59 * SECOND);
+    assert!(p.sent().is_empty() && p.done.is_empty());
+    p.wait(SECOND);
+    assert!(matches!(p.actions.last(), Some(SessionAction::Ended(SessionEndReason::LogoutTimedOut))));
+    assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
+}
+
+#[test]
+fn a_buffer_that_the_kernel_has_is_waited_for() {
+    let mut p = ScriptedTarget::up(quiet());
+    p.submit(1, content(4096));
+    let batch = near!(p, take_tx, p.conn, 64, 1 << 20).unwrap();
+    near!(p, conn_failed, p.conn, "reset");
+    p.poll();
+    assert!(p.closed && p.done.is_empty());
+    near!(p, logout);
+    p.poll();
+    assert_eq!(p.s.info().state, InitiatorSessionState::Ended);
+    assert!(!p.actions.iter().any(|a| matches!(a, SessionAction::Ended(_))), "a command is left");
+    near!(p, tx_done, p.conn, batch, 0);
+    p.poll();
+    assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
+    assert_eq!(p.done[0].1.bufs[0][..], [7; 4096]);
+    assert!(matches!(p.actions.last(), Some(SessionAction::Ended(_))));
+}
+
+#[test]
+fn a_large_read_goes_straight_into_its_buffer_also_when_it_is_cut() {
+    let mut p = ScriptedTarget::up(quiet());
+    let read = p.command(1, room(65536));
+    let sn = p.sn();
+    let bytes = wire(&ResponsePdu::DataIn(data_in(read, sn, 0, 0, Some(0))), &vec![3; 65536]);
+    p.feed(&bytes[..1000]);
+    let batch = near!(p, take_rx, p.conn).unwrap();
+    assert_eq!(batch.direct.as_ref().map(|b| b.len()), Some(65536 - 952));
+    near!(p, conn_failed, p.conn, "reset");
+    p.poll();
+    assert!(p.done.is_empty());
+    near!(p, rx_done, p.conn, batch, 0);
+    p.poll();
+    assert_eq!(
+        (p.done[0].1.outcome.clone(), p.done[0].1.bufs[0].len()),
+        (CommandOutcome::Lost { sent: true }, 65536)
+    );
+}

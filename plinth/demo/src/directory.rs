@@ -1,0 +1,164 @@
+//! The demo cluster's files. They are all under `DIR/cluster`, which exists while the demo runs.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use service::lock::{self, LockError};
+use tool::output::for_shell;
+
+/// The lock file that the demo process holds. It also marks the directory as a demo's, and thus safe to empty.
+const LOCK: &str = "demo.lock";
+const CONSOLE: &str = "console";
+/// How long the machines of a killed demo may take to power off.
+const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The paths of one demo cluster's files.
+#[derive(Clone, Debug)]
+pub struct DemoDir {
+    dir: PathBuf,
+    own: PathBuf,
+}
+
+/// This process's exclusive hold on the directory.
+#[derive(Debug)]
+pub struct LockedDemoDir {
+    folder: DemoDir,
+    _lock: File,
+}
+
+impl DemoDir {
+    pub fn of(dir: &Path) -> DemoDir {
+        DemoDir { dir: dir.to_owned(), own: dir.join("cluster") }
+    }
+
+    /// The command line with which the user addresses the demo in this directory.
+    pub fn command(&self) -> String {
+        let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
+        let dir = match self.dir == Path::new(quickstart::DIR) {
+            true => String::new(),
+            false => format!(" --dir {}", for_shell(&self.dir.to_string_lossy())),
+        };
+        format!("{} demo{dir}", for_shell(&program))
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// A machine's root directory.
+    pub fn root(&self, machine: &str) -> PathBuf {
+        self.own.join(machine)
+    }
+
+    /// The file that receives the output of a machine's init. It stays locked while any process of the machine runs.
+    pub fn console(&self, machine: &str) -> PathBuf {
+        self.own.join(format!("{machine}.{CONSOLE}"))
+    }
+
+    /// The path of the control socket, valid while the returned file is open. It goes through /proc because the real path may be
+    /// too long for a socket.
+    pub fn socket(&self) -> io::Result<(File, PathBuf)> {
+        let folder = File::open(&self.own)?;
+        let path = format!("/proc/self/fd/{}/control", folder.as_raw_fd());
+        Ok((folder, path.into()))
+    }
+
+    /// Whether a demo was started here and has not cleaned up.
+    pub fn is_used(&self) -> bool {
+        self.own.join(LOCK).exists()
+    }
+
+    /// Whether that demo's process is still running.
+    pub fn is_held(&self) -> bool {
+        File::open(self.own.join(LOCK)).is_ok_and(|file| file.try_lock_shared().is_err())
+    }
+
+    /// Creates and locks the directory, and removes anything that a killed demo left in it.
+    pub fn take(&self) -> Result<LockedDemoDir> {
+        let shown = self.own.display();
+        fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
+        match fs::DirBuilder::new().mode(0o700).create(&self.own) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                // Anyone who can write to the directory controls what the machines run.
+                let known = self.own.symlink_metadata().with_context(|| shown.to_string())?;
+                let is_ours = known.is_dir() && known.uid() == rustix::process::geteuid().as_raw();
+                ensure!(is_ours, "{shown} is a link, a file or another user's: choose another --dir");
+                let is_empty = fs::read_dir(&self.own).with_context(|| shown.to_string())?.next().is_none();
+                ensure!(
+                    is_empty || self.is_used(),
+                    "{shown} is there, and is no demo's: choose another --dir"
+                );
+                fs::set_permissions(&self.own, PermissionsExt::from_mode(0o700))?;
+            }
+            made => made.with_context(|| shown.to_string())?,
+        }
+        let lock = match lock::take(&self.own.join(LOCK)) {
+            Err(LockError::Taken { .. }) => bail!(
+                "a demo runs in {} already: `{} stop` ends it, and another --dir starts a second one",
+                self.dir.display(),
+                self.command()
+            ),
+            taken => taken?,
+        };
+        self.empty()?;
+        Ok(LockedDemoDir { folder: self.clone(), _lock: lock })
+    }
+
+    /// Removes the directories unless they contain other files.
+    pub fn remove_if_empty(&self) {
+        let _ = (fs::remove_dir(&self.own), fs::remove_dir(&self.dir));
+    }
+
+    fn empty(&self) -> Result<()> {
+        let entries = fs::read_dir(&self.own)?.map(|entry| Ok(entry?.path()));
+        let entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
+        let until = Instant::now() + POWER_OFF_TIMEOUT;
+        for console in entries.iter().filter(|path| path.extension().is_some_and(|end| end == CONSOLE)) {
+            while let Err(e) = lock::take(console) {
+                let waits = matches!(e, LockError::Taken { .. }) && Instant::now() < until;
+                ensure!(waits, "a machine of the demo does not go off: {e}");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        }
+        for path in entries.iter().filter(|path| !path.ends_with(LOCK)) {
+            let is_folder = path.symlink_metadata()?.is_dir();
+            let removed = if is_folder { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+            removed.with_context(|| format!("cannot remove {}", path.display()))?;
+        }
+        Ok(())
+    }
+}
+
+impl LockedDemoDir {
+    /// Removes all of the demo's files.
+    pub fn remove(self) -> Result<()> {
+        self.folder.empty()?;
+        fs::remove_file(self.folder.own.join(LOCK))?;
+        self.folder.remove_if_empty();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_that_is_there_is_closed_to_others_and_a_link_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (folder, other) = (DemoDir::of(dir.path()), dir.path().join("other"));
+        fs::create_dir(&other).unwrap();
+        std::os::unix::fs::symlink(&other, &folder.own).unwrap();
+        assert!(folder.take().unwrap_err().to_string().contains("is a link"));
+        fs::remove_file(&folder.own).unwrap();
+        fs::rename(&other, &folder.own).unwrap();
+        fs::set_permissions(&folder.own, PermissionsExt::from_mode(0o777)).unwrap();
+        let _taken = folder.take().unwrap();
+        assert_eq!(folder.own.metadata().unwrap().mode() & 0o777, 0o700);
+    }
+}

@@ -1,0 +1,65 @@
+//! The protocol between the demo process and the demo commands.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::machine::MachineHandle;
+
+/// Requests the [`Overview`].
+pub const OVERVIEW: &str = "overview";
+/// Takes a [`MachineAction`] and a machine's name, and returns the updated [`MachineInfo`].
+pub const SWITCH: &str = "switch";
+/// Stops the demo.
+pub const STOP: &str = "stop";
+
+/// An action on a machine's power or network cable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MachineAction {
+    Kill,
+    Start,
+    Cut,
+    Heal,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Overview {
+    /// Whether all setup steps have finished.
+    pub ready: bool,
+    /// Whether the demo was started with `--bare`, and so has no setup steps.
+    pub bare: bool,
+    /// The host's interface to the machines.
+    pub interface: String,
+    /// The web site's virtual address.
+    pub address: Ipv4Addr,
+    /// The user name for the web UI.
+    pub user: String,
+    pub password: String,
+    pub machines: Vec<MachineInfo>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MachineInfo {
+    pub name: String,
+    pub address: Ipv4Addr,
+    /// The PID of the machine's init on the host, or `None` while it is off.
+    pub pid: Option<u32>,
+    /// Whether its network cable is unplugged.
+    pub cut: bool,
+    pub page: String,
+    pub metrics: SocketAddr,
+}
+
+impl MachineInfo {
+    pub fn door(&self) -> Option<MachineHandle> {
+        self.pid.map(MachineHandle)
+    }
+}
+
+/// The index of `name` in `machines`.
+pub fn find<'a>(machines: impl Iterator<Item = &'a MachineInfo>, name: &str) -> anyhow::Result<usize> {
+    let names: Vec<&str> = machines.map(|machine| machine.name.as_str()).collect();
+    let place = names.iter().position(|known| *known == name);
+    place.ok_or_else(|| anyhow::anyhow!("there is no machine {name:?}; the demo has {}", names.join(", ")))
+}

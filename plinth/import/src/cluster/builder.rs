@@ -1,0 +1,152 @@
+//! Builds a cluster.conf incrementally. The daemon's parsers validate each addition, so an invalid item is dropped without
+//! affecting the others.
+
+use ha_conf::draft::{Draft, Element, is_resource};
+
+use crate::HostInfo;
+use crate::plan::ImportPlan;
+
+/// The maximum number of resources, constraints or commands in one import. Each one causes the whole file to be parsed again.
+pub const ITEMS_MAX: usize = 2000;
+
+#[derive(Clone, Default)]
+pub struct Member {
+    pub name: String,
+    pub id: Option<String>,
+    pub votes: Option<String>,
+    pub other_names: Vec<String>,
+}
+
+/// A cluster's name, nodes and settings, without fencing or services.
+#[derive(Clone, Default)]
+pub struct ClusterBasics {
+    pub name: Option<String>,
+    pub nodes: Vec<Member>,
+    /// Each setting's section, attribute and value.
+    pub settings: Vec<(&'static str, &'static str, String)>,
+}
+
+impl ClusterBasics {
+    pub fn set(&mut self, section: &'static str, name: &'static str, value: impl Into<String>) {
+        self.settings.retain(|(own, attribute, _)| (*own, *attribute) != (section, name));
+        self.settings.push((section, name, value.into()));
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.settings.iter().any(|(_, own, _)| *own == name)
+    }
+
+    /// Enables two-node mode, in which one node continues alone after it has fenced the other.
+    pub fn set_two_node(&mut self) {
+        self.set("cman", "two_node", "1");
+        self.set("cman", "expected_votes", "1");
+    }
+
+    fn text(&self, settings: &[&(&str, &str, String)]) -> Result<String, String> {
+        let is_id = |id: &str| id.parse::<i32>().is_ok_and(|id| id > 0);
+        let has_ids = self.nodes.iter().all(|node| node.id.as_deref().is_some_and(is_id));
+        let mut nodes = Element::new("clusternodes");
+        for (number, node) in (1..).zip(&self.nodes) {
+            let id = node.id.clone().filter(|_| has_ids).unwrap_or(number.to_string());
+            let mut element = Element::new("clusternode").with("name", &node.name).with("nodeid", &id);
+            element.assign("votes", node.votes.as_deref().filter(|votes| *votes != "1").unwrap_or_default());
+            node.other_names.iter().for_each(|name| element.push(Element::new("altname").with("name", name)));
+            nodes.push(element);
+        }
+        let mut draft =
+            Draft::open("<?xml version=\"1.0\"?>\n<cluster/>\n").map_err(|problem| problem.message)?;
+        let cluster = draft.cluster_mut();
+        *cluster = Element::new("cluster")
+            .with("name", self.name.as_deref().unwrap_or("cluster"))
+            .with("config_version", "1");
+        settings.iter().for_each(|(section, name, value)| cluster.section(section).set(name, value));
+        cluster.push(nodes);
+        draft.text()
+    }
+}
+
+fn judge(text: &str) -> Result<(), String> {
+    let problems = ha_conf::rm::read(text).err().unwrap_or_default();
+    problems.into_iter().next().map_or(Ok(()), |problem| Err(problem.message))
+}
+
+pub struct ClusterConfBuilder<'a> {
+    pub draft: Draft,
+    pub plan: &'a mut ImportPlan,
+    pub machine: &'a HostInfo,
+    /// A draft without services, for validating items that refer to no other item.
+    empty: Draft,
+}
+
+impl<'a> ClusterConfBuilder<'a> {
+    pub fn new(
+        members: &ClusterBasics,
+        machine: &'a HostInfo,
+        plan: &'a mut ImportPlan,
+    ) -> Result<Self, String> {
+        if members.nodes.is_empty() {
+            return Err("no file names the cluster's nodes: give the CIB as well".into());
+        }
+        judge(&members.text(&[])?)?;
+        let mut settings: Vec<_> = members.settings.iter().collect();
+        if judge(&members.text(&settings)?).is_err() {
+            settings.clear();
+            for setting @ (_, name, _) in &members.settings {
+                settings.push(setting);
+                if let Err(why) = judge(&members.text(&settings)?) {
+                    plan.lost(format!("{name}: {why}"));
+                    settings.pop();
+                }
+            }
+        }
+        let draft = Draft::open(&members.text(&settings)?).map_err(|problem| problem.message)?;
+        Ok(ClusterConfBuilder { empty: draft.clone(), draft, plan, machine })
+    }
+
+    pub fn nodes(&self) -> Vec<String> {
+        self.draft.nodes().map(|node| node.text("name").to_owned()).collect()
+    }
+
+    /// Applies `edit` if the result is valid.
+    pub fn change(&mut self, edit: impl FnOnce(&mut Draft)) -> Result<(), String> {
+        let mut next = self.draft.clone();
+        edit(&mut next);
+        judge(&next.text()?)?;
+        self.draft = next;
+        Ok(())
+    }
+
+    /// Checks whether a resource is valid on its own.
+    pub fn allows(&self, resource: Element) -> Result<(), String> {
+        let mut alone = self.empty.clone();
+        alone.add(resource);
+        judge(&alone.text()?)
+    }
+
+    /// Applies a pcs command to the draft, and returns its warnings.
+    pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>, String> {
+        let (text, warnings) =
+            ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))?;
+        self.draft = Draft::open(&text).map_err(|problem| problem.message)?;
+        Ok(warnings)
+    }
+
+    /// Marks a resource as stopped, because something that it depends on could not be imported.
+    pub fn hold(&mut self, id: &str) {
+        let Some(top) = self.draft.way_to(id).first().map(|top| top.id().to_owned()) else { return };
+        if let Some(resource) = self.draft.resource_mut(&top).ok().filter(|resource| is_resource(resource)) {
+            resource.set("target-role", "Stopped");
+            self.plan.lost(format!(
+                "{top} is STOPPED for that; once it can do without, `pcs resource enable {top}`"
+            ));
+        }
+    }
+}
+
+/// Builds a primitive, omitting parameters with an empty value.
+pub fn primitive<T: AsRef<str>>(id: &str, agent: &str, parameters: &[(T, String)]) -> Element {
+    let mut all = Element::new("params");
+    parameters.iter().for_each(|(name, value)| all.assign(name.as_ref(), value));
+    let primitive = Element::new("primitive").with("id", id).with("agent", agent);
+    if all.attributes().next().is_some() { primitive.around(all) } else { primitive }
+}

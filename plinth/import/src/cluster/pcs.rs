@@ -1,0 +1,91 @@
+//! Converts pcs commands, as printed by `pcs config --output-format=cmd` and similar. They only edit the new file; nothing is
+//! executed.
+
+use super::builder::{ClusterConfBuilder, ITEMS_MAX};
+use super::{agents, stonith};
+use crate::input::InputFile;
+use crate::plan::ImportPlan;
+
+/// Strips `-f` with its CIB copy, the shell's command terminator, and options that have no effect.
+fn plain(mut words: Vec<String>) -> Vec<String> {
+    if let Some(last) = words.last_mut().filter(|last| last.ends_with(';')) {
+        last.pop();
+    }
+    if let Some(at) = words.iter().position(|word| word == "-f") {
+        words.drain(at..words.len().min(at + 2));
+    }
+    let has_ops = words.iter().any(|word| word == "op");
+    let is_idle = |word: &str| {
+        ["", "--", "--no-default-ops", "--force"].contains(&word) || has_ops && word.starts_with("id=")
+    };
+    let keeps_ops = words.iter().any(|word| word == "--no-default-ops");
+    words.retain(|word| !is_idle(word));
+    words.extend(keeps_ops.then(|| "--no-default-ops".into()));
+    words
+}
+
+fn with_own_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Vec<String> {
+    let [_, noun, verb, id, agent, rest @ ..] = &words[..] else { return words };
+    if noun != "resource" || verb != "create" {
+        return words;
+    }
+    let parameters = rest.iter().take_while(|word| word.contains('=')).count();
+    let fstype = rest.iter().find_map(|word| word.strip_prefix("fstype="));
+    if let Some((new, keeps)) = agents::replaced(id, agent, fstype, plan) {
+        words[4] = new.into();
+        words.drain(5..5 + if keeps { 0 } else { parameters });
+    }
+    words
+}
+
+pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Result<(), String> {
+    let commands = ha_pcs::commands(&input.text).map_err(|why| format!("{}: {why}", input.name))?;
+    if commands.len() > ITEMS_MAX {
+        return Err(format!("{} has more than {ITEMS_MAX} commands", input.name));
+    }
+    let mut is_whole = true;
+    for (line, words) in commands {
+        let (at, words) = (format!("{}:{line}", input.name), with_own_agent(plain(words), builder.plan));
+        match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            ["pcs", "cluster", "cib" | "cib-push", ..] | ["cp", ..] => {}
+            ["pcs", "stonith", "create", id, agent, ref rest @ ..] => {
+                let own = rest
+                    .iter()
+                    .take_while(|word| !["op", "meta"].contains(word))
+                    .filter_map(|word| word.split_once('='));
+                let parameters = own.map(|(name, value)| (name.into(), value.into())).collect();
+                match rest.contains(&"target-role=Stopped") || rest.contains(&"--disabled") {
+                    true => builder.plan.changed(format!("fence device {id} is disabled, and is left out")),
+                    false => {
+                        stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"));
+                    }
+                }
+            }
+            ["pcs", "stonith", "level", "add", index, node, ref devices @ ..] => {
+                let devices: Vec<&str> =
+                    devices.iter().copied().filter(|word| !word.starts_with("id=")).collect();
+                stonith::add_level(builder, node, index, &devices.join(","));
+            }
+            ["pcs", ..] => match builder.pcs(&words) {
+                Ok(warnings) => {
+                    let own = warnings.iter().filter(|warning| warning.contains("is left out"));
+                    own.for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
+                }
+                Err(why) => {
+                    builder.plan.lost(format!("{at}: {why}"));
+                    is_whole = false;
+                }
+            },
+            _ => {
+                return Err(format!(
+                    "{at}: this is no command of pcs; import the CIB (`pcs cluster cib`) in the place of a script"
+                ));
+            }
+        }
+    }
+    if !is_whole {
+        builder.change(|draft| draft.rm_mut().set("stop-all-resources", "true"))?;
+        builder.plan.lost("ALL resources are STOPPED for that, until `pcs property set stop-all-resources=false`. The CIB (`pcs cluster cib`) can be imported more exactly");
+    }
+    Ok(())
+}

@@ -1,0 +1,93 @@
+//! `plinth attach` and `plinth detach`.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use attach::{Attachment, Backend};
+use clap::{Parser, ValueEnum};
+use serde_json::json;
+use tool::LONG_REQUEST_TIMEOUT;
+
+use super::common::{CommonArgs, command, print_json};
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum BackendArg {
+    /// /dev/nbdN
+    Nbd,
+    /// FUSE and a loop device
+    Fuse,
+}
+
+impl From<BackendArg> for Backend {
+    fn from(way: BackendArg) -> Backend {
+        match way {
+            BackendArg::Nbd => Backend::Nbd,
+            BackendArg::Fuse => Backend::Fuse,
+        }
+    }
+}
+
+/// Makes a block device of this machine out of a device of the node, and prints its path.
+#[derive(Debug, Parser)]
+#[command(name = "plinth attach", version)]
+struct AttachArgs {
+    /// a device that `plinth devices` lists, the path of a file, or a remote disk: nbd://HOST/EXPORT, rbd:POOL/IMAGE
+    name: String,
+    /// how the kernel gets it; without it, by the first that the kernel has
+    #[arg(long, value_enum)]
+    backend: Option<BackendArg>,
+    /// refuse writes
+    #[arg(long)]
+    read_only: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Takes a block device that `plinth attach` made away again.
+#[derive(Debug, Parser)]
+#[command(name = "plinth detach", version)]
+struct DetachArgs {
+    /// the device's name, or the path of the block device
+    name: String,
+    /// also where it is mounted or open: what was not written yet is lost
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Makes a relative path absolute, because the daemon has a different working directory.
+fn seen_from_anywhere(name: String) -> String {
+    let relative = !name.starts_with('/') && Path::new(&name).exists();
+    let absolute = relative.then(|| std::path::absolute(&name).ok()).flatten();
+    absolute.and_then(|p| p.into_os_string().into_string().ok()).unwrap_or(name)
+}
+
+/// Runs `plinth attach` and returns its exit code.
+pub fn attach(arguments: &[OsString]) -> i32 {
+    command("attach", arguments, |a: AttachArgs| {
+        let body = json!({
+            "name": seen_from_anywhere(a.name),
+            "backend": a.backend.map(Backend::from),
+            "read_only": a.read_only,
+        });
+        let made: Attachment = a.common.ask("attach", &body, LONG_REQUEST_TIMEOUT)?;
+        if made.read_only && !a.read_only {
+            eprintln!("plinth attach: {} can only be read", made.name);
+        }
+        if a.common.json {
+            return print_json(&made);
+        }
+        println!("{}", made.path.display());
+        Ok(())
+    })
+}
+
+/// Runs `plinth detach` and returns its exit code.
+pub fn detach(arguments: &[OsString]) -> i32 {
+    command("detach", arguments, |d: DetachArgs| {
+        let body = json!({ "name": seen_from_anywhere(d.name), "force": d.force });
+        let gone: Attachment = d.common.ask("detach", &body, LONG_REQUEST_TIMEOUT)?;
+        if d.common.json { print_json(&gone) } else { Ok(()) }
+    })
+}

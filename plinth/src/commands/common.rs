@@ -1,0 +1,78 @@
+//! Options and helpers shared by the commands that send requests to the node daemon.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use base::Root;
+use clap::{Args, Parser};
+use control::CallError;
+use ha_node::api::{ClusterStatus, NOT_JOINED};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tool::ExitError;
+
+use crate::arguments::parse;
+
+/// What each of these commands takes.
+#[derive(Clone, Debug, Args)]
+pub struct CommonArgs {
+    /// the daemon's root (also PLINTH_ROOT)
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+    /// print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl CommonArgs {
+    /// Sends a request and waits at most `limit` for the reply.
+    pub fn ask<T: DeserializeOwned>(
+        &self,
+        op: &str,
+        body: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, CallError> {
+        tool::ask(&self.root(), op, body, limit)
+    }
+
+    /// Sends a read-only request, which is also open to users with read-only access.
+    pub fn view<T: DeserializeOwned>(&self, op: &str) -> Result<T, CallError> {
+        tool::view(&self.root(), op)
+    }
+
+    /// The node's view of its cluster, or `None` if it is not in one.
+    pub fn cluster(&self) -> Result<Option<ClusterStatus>, CallError> {
+        match self.view("cluster.status") {
+            Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => Ok(None),
+            asked => asked.map(Some),
+        }
+    }
+
+    /// The root directory that replaces `/`.
+    pub fn root(&self) -> Root {
+        self.root.clone().map_or_else(tool::root, Root::new)
+    }
+}
+
+/// Parses `arguments`, runs `body`, and prints any error prefixed with `name`. The exit code is 2 for a usage error, 20 if no
+/// daemon responds, 28 if a device is in use (both as in `iscsiadm`), and 1 for any other error.
+pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(T) -> Result<()>) -> i32 {
+    let parsed = match parse::<T>(arguments) {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
+    let Err(e) = body(parsed) else { return 0 };
+    let asked = e.downcast_ref::<CallError>();
+    // A `CallError`'s message already includes its source.
+    let text = asked.map_or_else(|| format!("{e:#}"), ToString::to_string);
+    eprintln!("plinth {name}: {text}");
+    asked.map_or(1, ExitError::code_of)
+}
+
+/// Prints `value` as indented JSON to standard output.
+pub fn print_json(value: &impl Serialize) -> Result<()> {
+    println!("{}", serde_json::to_string_pretty(value)?);
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! `plinth explain`: shows what backs a device, and why its requests are waiting.
+
+use std::ffi::OsString;
+
+use anyhow::{Result, bail};
+use clap::Parser;
+use initiator_engine::api::{DiskView, SessionView};
+use replicator_engine::api::ResourceStatus;
+use tool::size;
+
+use super::common::{CommonArgs, command, print_json};
+use super::status::evicted_text;
+use crate::node::status::DaemonStatus;
+
+/// Says what stands behind a device, and why its requests wait, where they do.
+#[derive(Debug, Parser)]
+#[command(name = "plinth explain", version)]
+struct Arguments {
+    /// a device that `plinth devices` lists, or the path of a block device
+    device: String,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    command("explain", arguments, |a: Arguments| {
+        let status: DaemonStatus = a.common.view("status")?;
+        let sessions: Vec<SessionView> = match status.sessions.is_empty() {
+            true => Vec::new(),
+            false => a.common.view("iscsi.sessions")?,
+        };
+        let path = std::fs::canonicalize(&a.device).unwrap_or_else(|_| a.device.clone().into());
+        let replicas: Vec<ResourceStatus> = match status.more.contains_key("Replicas") {
+            true => a.common.view(replicator_engine::api::VIEW)?,
+            false => Vec::new(),
+        };
+        let lines = explain(&status, (&sessions, &replicas), &a.device, &path)?;
+        if a.common.json {
+            return print_json(&lines);
+        }
+        lines.iter().for_each(|line| println!("{line}"));
+        Ok(())
+    })
+}
+
+fn explain(
+    status: &DaemonStatus,
+    (sessions, replicas): (&[SessionView], &[ResourceStatus]),
+    device: &str,
+    path: &std::path::Path,
+) -> Result<Vec<String>> {
+    let attachment = status.attachments.iter().find(|a| a.name == device || a.path == path);
+    let name = attachment.map_or(device, |a| a.name.as_str());
+    let disk = status.disks.iter().find(|d| d.is_called(name));
+    let volumes = volumes(status, name);
+    let mut lines = Vec::new();
+    if let Some(a) = attachment {
+        lines.push(format!("{} is {}", a.path.display(), a.name));
+        if a.waiting {
+            lines.push("Its device is not there: its requests wait until it is. `plinth detach --force` gives it up.".into());
+        }
+    }
+    for resource in replicas {
+        if let Some(volume) = resource.volumes.iter().find(|volume| volume.device == name) {
+            lines.push(format!(
+                "{name} is volume {} of the replicated resource {}",
+                volume.number, resource.name
+            ));
+            lines.extend(replicator_ctl::explain_resource(resource));
+            return Ok(lines);
+        }
+    }
+    if let Some(disk) = status.remotes.iter().find(|r| r.names.iter().any(|own| remote::is_same(own, name))) {
+        lines.push(format!("{name} has {}, and is {}", size::text(disk.size_bytes), disk.about));
+        lines.push(
+            disk.trouble.as_ref().map_or("It works.".into(), |why| format!("It does not work: {why}.")),
+        );
+        return Ok(lines);
+    }
+    let is_awaited = remote::is_name(name) && status.degraded.iter().any(|d| d.contains(name));
+    match disk {
+        None if is_awaited => {}
+        Some(disk) => lines.extend(explain_disk(disk, sessions)),
+        // Not an iSCSI disk. It may be a logical volume, or a device that the node had before an eviction.
+        None if !volumes.is_empty() => lines.extend(volumes),
+        None if attachment.is_none() && status.evicted.is_some() => {
+            lines.push(format!("{device}: this node has no such device now."));
+            lines.extend(status.evicted.as_ref().map(evicted_text));
+        }
+        None if attachment.is_none() => {
+            bail!("{device}: no device of this node; `plinth devices` lists them")
+        }
+        None => {}
+    }
+    // Add other problems that mention the device, such as a start that is still being retried or a failed attach.
+    lines.extend(status.degraded.iter().filter(|d| d.contains(name) && disk.is_none()).cloned());
+    Ok(lines)
+}
+
+/// The status lines about a logical volume and the pool that contains it.
+fn volumes(status: &DaemonStatus, name: &str) -> Vec<String> {
+    let Some((group, volume)) = name.rsplit_once('/') else { return Vec::new() };
+    let user = format!("used by logical volume {volume}");
+    let is_about = |line: &&String| {
+        let mut parts = line.split(", ");
+        let of = parts.next().unwrap_or_default();
+        of == name || of.rsplit_once('/').is_some_and(|(of, _)| of == group) && parts.any(|part| part == user)
+    };
+    status.more.get("Volumes").into_iter().flatten().filter(is_about).cloned().collect()
+}
+
+fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
+    let mut lines = vec![format!(
+        "{} is a disk of {} ({} {})",
+        disk.device,
+        size::text(disk.size_bytes),
+        disk.vendor,
+        disk.product
+    )];
+    let mut longest: Option<i32> = Some(0);
+    for p in &disk.paths {
+        let session = sessions.iter().find(|s| s.sid == p.sid);
+        let why = session.and_then(|s| s.why.as_deref()).map(|why| format!(": {why}")).unwrap_or_default();
+        lines.push(format!("  by {} (session {}, LUN {}): {}{why}", p.portal, p.sid, p.lun, p.state));
+        let limit = session.map_or(0, |s| s.connect.limits.replacement_timeout);
+        longest = longest.filter(|_| limit >= 0).map(|l| l.max(limit));
+    }
+    let working = disk.paths.iter().filter(|p| p.is_usable()).count();
+    let in_flight: u32 = disk.paths.iter().map(|p| p.commands).sum();
+    lines.push(match (working, longest) {
+        (0, Some(seconds)) => format!(
+            "No path works. Requests wait, until {seconds} s after the loss (replacement_timeout); then they fail until a path is back."
+        ),
+        (0, None) => "No path works. Requests wait until one does (replacement_timeout is -1).".into(),
+        _ => format!("It works; {in_flight} commands are in flight."),
+    });
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use initiator_engine::api::PathView;
+
+    use crate::node::status::EvictionRecord;
+
+    use super::*;
+
+    fn disk(state: &str) -> DiskView {
+        let path = PathView {
+            sid: 1,
+            lun: 1,
+            portal: "10.0.0.1:3260".into(),
+            state: state.into(),
+            access: "active/optimized".into(),
+            commands: 3,
+            done: 0,
+            failed: 0,
+        };
+        DiskView {
+            device: "/dev/disk/by-id/scsi-3600".into(),
+            aliases: Vec::new(),
+            wwid: "3600".into(),
+            vendor: "IET".into(),
+            product: "VIRTUAL-DISK".into(),
+            size_bytes: 1 << 30,
+            paths: vec![path],
+        }
+    }
+
+    #[test]
+    fn why_it_waits() {
+        let status = |disk| DaemonStatus {
+            disks: vec![disk],
+            attachments: vec![attach::Attachment {
+                name: "/dev/disk/by-id/scsi-3600".into(),
+                path: "/dev/loop7".into(),
+                backend: attach::Backend::Fuse,
+                read_only: false,
+                waiting: false,
+            }],
+            ..DaemonStatus::default()
+        };
+        let ask =
+            |s: &DaemonStatus, device: &str| explain(s, (&[], &[]), device, std::path::Path::new(device));
+        let lines = ask(&status(disk("active")), "/dev/loop7").unwrap();
+        assert_eq!(lines[0], "/dev/loop7 is /dev/disk/by-id/scsi-3600");
+        assert_eq!(lines.last().unwrap(), "It works; 3 commands are in flight.");
+        let lines = ask(&status(disk("failed")), "3600").unwrap();
+        assert!(lines.last().unwrap().starts_with("No path works. Requests wait"), "{lines:?}");
+        assert!(ask(&status(disk("failed")), "/dev/sda").unwrap_err().to_string().contains("plinth devices"));
+        let why = "the storage refuses this node".to_owned();
+        let evicted = Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why, back: true });
+        let lines = ask(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
+        assert!(lines[1].contains("was evicted") && lines[1].contains("It is back"), "{lines:?}");
+    }
+}

@@ -1,0 +1,91 @@
+//! `plinth multipath`: lists disks and their paths, similar to `multipath -ll`.
+
+use std::ffi::OsString;
+
+use clap::Parser;
+use initiator_engine::api::DiskView;
+use tool::size;
+
+use super::common::{CommonArgs, command, print_json};
+
+/// Shows the initiator's disks and the paths that lead to them.
+#[derive(Debug, Parser)]
+#[command(name = "plinth multipath", version)]
+struct Arguments {
+    /// only the disk of this name, alias or wwid
+    disk: Option<String>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    command("multipath", arguments, |a: Arguments| {
+        let mut disks: Vec<DiskView> = a.common.view("iscsi.disks")?;
+        if let Some(name) = &a.disk {
+            disks.retain(|d| d.is_called(name));
+            anyhow::ensure!(!disks.is_empty(), "no disk is called {name}; without a name all are shown");
+        }
+        if a.common.json {
+            return print_json(&disks);
+        }
+        disks.iter().for_each(|d| print!("{}", show(d)));
+        Ok(())
+    })
+}
+
+fn show(disk: &DiskView) -> String {
+    let usable = disk.paths.iter().filter(|p| p.is_usable()).count();
+    let mut text = format!(
+        "{} {} {},{}\nsize={} paths={usable}/{}\n",
+        disk.wwid,
+        disk.device,
+        disk.vendor,
+        disk.product,
+        size::text(disk.size_bytes),
+        disk.paths.len()
+    );
+    for (i, p) in disk.paths.iter().enumerate() {
+        let branch = if i + 1 == disk.paths.len() { '`' } else { '|' };
+        text.push_str(&format!(
+            "{branch}- session {} lun {} {} {} {}: {} in flight, {} done, {} tried again\n",
+            p.sid, p.lun, p.portal, p.state, p.access, p.commands, p.done, p.failed
+        ));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use initiator_engine::api::PathView;
+
+    use super::*;
+
+    #[test]
+    fn a_disk_with_a_failed_path() {
+        let path = |sid, state: &str| PathView {
+            sid,
+            lun: 1,
+            portal: format!("10.0.0.{sid}:3260"),
+            state: state.into(),
+            access: "active/optimized".into(),
+            commands: 2,
+            done: 7,
+            failed: 0,
+        };
+        let disk = DiskView {
+            device: "/dev/disk/by-id/scsi-3600".into(),
+            aliases: Vec::new(),
+            wwid: "3600".into(),
+            vendor: "IET".into(),
+            product: "VIRTUAL-DISK".into(),
+            size_bytes: 1 << 30,
+            paths: vec![path(1, "active"), path(2, "failed")],
+        };
+        let lines = "3600 /dev/disk/by-id/scsi-3600 IET,VIRTUAL-DISK\n\
+                     size=1.0 GiB paths=1/2\n\
+                     |- session 1 lun 1 10.0.0.1:3260 active active/optimized: 2 in flight, 7 done, 0 tried again\n\
+                     `- session 2 lun 1 10.0.0.2:3260 failed active/optimized: 2 in flight, 7 done, 0 tried again\n";
+        assert_eq!(show(&disk), lines);
+    }
+}

@@ -1,0 +1,148 @@
+//! `plinth provide`: waits for a device during boot, before it is mounted. The daemon is ready long before its devices, which
+//! depend on sessions, peers and quorum.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use attach::Attachment;
+use clap::Parser;
+use serde_json::json;
+use service::program::Program;
+use tool::LONG_REQUEST_TIMEOUT;
+
+use super::common::{CommonArgs, command, print_json};
+use crate::node::status::DeviceView;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until a device can be mounted, and prints its name. A logical volume is activated as soon as its disks are there.
+#[derive(Debug, Parser)]
+#[command(name = "plinth provide", version)]
+struct Arguments {
+    /// a name that `plinth devices` is to list, or the path of a file or a block device
+    name: String,
+    /// for a file system of the kernel: a volume is activated on this node alone, the device is attached, and its block device is
+    /// printed. Without it, for a GFS2: a node of a cluster also waits for quorum
+    #[arg(long)]
+    attach: bool,
+    /// one that can only be read will do, such as a replica in the secondary role
+    #[arg(long)]
+    read_only: bool,
+    /// how long that may take
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    timeout: u32,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command and returns its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    command("provide", arguments, |a: Arguments| {
+        let (began, mut told) = (Instant::now(), String::new());
+        while let Some(why) = a.lack()? {
+            if began.elapsed().as_secs() >= a.timeout.into() {
+                bail!("{} is not ready after {} s: {why}", a.name, a.timeout);
+            }
+            if why != told {
+                eprintln!("plinth provide: waiting for {}: {why}", a.name);
+                told = why;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let mut path = a.name.clone();
+        if a.attach {
+            let body = json!({ "name": a.name, "read_only": a.read_only });
+            path =
+                a.common.ask::<Attachment>("attach", &body, LONG_REQUEST_TIMEOUT)?.path.display().to_string();
+        }
+        if a.common.json {
+            return print_json(&json!({ "name": a.name, "path": path }));
+        }
+        println!("{path}");
+        Ok(())
+    })
+}
+
+impl Arguments {
+    /// The reason why the device cannot be mounted yet, or `None` if it is ready.
+    fn lack(&self) -> Result<Option<String>> {
+        let mut found = self.device()?;
+        if !self.attach && crate::node::cluster::is_configured(&self.common.root()) {
+            match self.common.cluster()? {
+                None => return Ok(Some("this node is not in its cluster".into())),
+                Some(cluster) if !cluster.quorum.quorate => return Ok(Some(cluster.quorum.why)),
+                Some(_) => {}
+            }
+        }
+        if found.is_none() && Path::new(&self.name).exists() {
+            return Ok(None);
+        }
+        if found.is_none() && volume_of(&self.name).is_some() {
+            let said = self.activate()?;
+            found = self.device()?;
+            if found.is_none() && !said.is_empty() {
+                return Ok(Some(said));
+            }
+        }
+        Ok(match found {
+            None => Some("`plinth devices` does not list it".into()),
+            Some(device) if device.read_only && !self.read_only => {
+                Some("it can only be read, as a replica in the secondary role".into())
+            }
+            Some(_) => None,
+        })
+    }
+
+    fn device(&self) -> Result<Option<DeviceView>> {
+        let all: Vec<DeviceView> = self.common.view("devices")?;
+        let is_it = |name: &String| {
+            *name == self.name || volume_of(name).is_some_and(|own| Some(own) == volume_of(&self.name))
+        };
+        Ok(all.into_iter().find(|device| is_it(&device.name) || device.aliases.iter().any(is_it)))
+    }
+
+    /// Runs lvchange to activate the volume, and returns its output as one line.
+    fn activate(&self) -> Result<String> {
+        let (volume, root) = (volume_of(&self.name).unwrap_or_default(), self.common.root());
+        let lvchange = Program {
+            path: Path::new("/proc/self/exe"),
+            arguments: &["lvchange", if self.attach { "-aey" } else { "-asy" }, "--", &volume],
+            variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
+            input: "",
+            limit: LONG_REQUEST_TIMEOUT,
+            output_bytes_max: 1 << 20,
+        };
+        Ok(lvchange.run()?.last(500).split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+}
+
+/// Converts `/dev/VG/LV` or `/dev/mapper/VG-LV` to `VG/LV`.
+fn volume_of(name: &str) -> Option<String> {
+    let (folder, last) = name.strip_prefix("/dev/")?.split_once('/')?;
+    if last.contains('/') {
+        return None;
+    }
+    if folder != "mapper" {
+        return Some(format!("{folder}/{last}"));
+    }
+    // A double dash is an escaped dash within a name.
+    let pieces: Vec<String> = last.split("--").map(|piece| piece.replace('-', "/")).collect();
+    Some(pieces.join("-")).filter(|volume| volume.matches('/').count() == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_known_by_both_names() {
+        for name in ["/dev/my-data/home", "/dev/mapper/my--data-home"] {
+            assert_eq!(volume_of(name).as_deref(), Some("my-data/home"));
+        }
+        for name in ["/dev/drbd0", "/dev/disk/by-id/scsi-1", "/dev/mapper/mpatha", "/srv/a/b"] {
+            assert_eq!(volume_of(name), None);
+        }
+    }
+}

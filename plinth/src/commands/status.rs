@@ -1,0 +1,169 @@
+//! `plinth status`: shows the node's activity and problems.
+
+use std::ffi::OsString;
+use std::io::{IsTerminal, Write};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base::text::shown;
+use clap::Parser;
+use tool::output::{self, CheckedStdout};
+use tool::size;
+
+use super::common::{CommonArgs, command, print_json};
+use crate::node::status::{DaemonStatus, EvictionRecord};
+
+/// Shows what the node daemon does. Exit code 3: it runs, and something is not as it should be.
+#[derive(Debug, Parser)]
+#[command(name = "plinth status", version)]
+struct Arguments {
+    /// show it again every second, until Ctrl-C
+    #[arg(long)]
+    watch: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// The exit code if something is degraded.
+const EXIT_DEGRADED: i32 = 3;
+
+/// Runs the command and returns its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    let mut degraded = false;
+    let code = command("status", arguments, |a: Arguments| {
+        loop {
+            let status: DaemonStatus = a.common.view("status")?;
+            degraded = !status.degraded.is_empty();
+            if a.watch && !a.common.json && std::io::stdout().is_terminal() {
+                // Move the cursor to the top left and clear the screen.
+                print!("\x1b[H\x1b[J");
+            }
+            if a.common.json {
+                print_json(&status)?;
+            } else {
+                print!("{}", show(&status));
+            }
+            let _ = CheckedStdout.flush();
+            if !a.watch || output::is_unread() {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    });
+    if code == 0 && degraded { EXIT_DEGRADED } else { code }
+}
+
+fn duration_text(seconds: u64) -> String {
+    let (days, hours, minutes) = (seconds / 86400, seconds / 3600 % 24, seconds / 60 % 60);
+    match (days, hours, minutes) {
+        (0, 0, 0) => format!("{seconds} s"),
+        (0, 0, m) => format!("{m} min"),
+        (0, h, m) => format!("{h} h {m} min"),
+        (d, h, _) => format!("{d} d {h} h"),
+    }
+}
+
+/// Describes the eviction that ended the node's previous incarnation.
+pub(super) fn evicted_text(evicted: &EvictionRecord) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
+    let ago = duration_text(now.saturating_sub(evicted.unix));
+    let now = if evicted.back { "It is back" } else { "It is not back yet" };
+    format!(
+        "This node was evicted from its cluster {ago} ago: {}. The sessions and disks that it had then are gone. {now}.",
+        evicted.why
+    )
+}
+
+fn show(s: &DaemonStatus) -> String {
+    let up = duration_text(s.uptime_s);
+    let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, shown(&s.root));
+    if super::restart::is_outdated(s.pid) {
+        text.push_str("Its program was replaced since it started: `plinth restart` runs the new one.\n");
+    }
+    for e in &s.engines {
+        let state = match &e.why {
+            None => "running".to_owned(),
+            Some(why) => format!("not running ({})", shown(why)),
+        };
+        text.push_str(&format!("  {:<10} {state}\n", e.engine));
+    }
+    if let Some(evicted) = &s.evicted {
+        text.push_str(&format!("\n{}\n", shown(&evicted_text(evicted))));
+    }
+    if let Some(target) = &s.target {
+        text.push_str(&format!("\nTarget at {}\n", target.portals.join(", ")));
+        for t in &target.targets {
+            text.push_str(&format!("  {} (sessions: {})\n", shown(&t.name), t.sessions));
+            for u in &t.units {
+                let path = shown(u.path.as_deref().unwrap_or("no medium"));
+                text.push_str(&format!("    LUN {} {} {path}\n", u.lun, size::text(u.size_bytes)));
+            }
+        }
+    }
+    if let Some(w) = &s.witness {
+        section(&mut text, &format!("Witness at {}", w.address), &w.clusters, |c| match c.vote {
+            Some(node) => format!("{}: node {node} has the vote", c.name),
+            None => format!("{}: no node has the vote", c.name),
+        });
+    }
+    section(&mut text, "Sessions", &s.sessions, |x| {
+        format!("[{}] {} at {}: {}, disks: {}", x.sid, x.target, x.portal, x.state, x.disks)
+    });
+    section(&mut text, "Disks", &s.disks, |d| {
+        let usable = d.paths.iter().filter(|p| p.is_usable()).count();
+        format!("{} {}, {usable} of {} paths", d.device, size::text(d.size_bytes), d.paths.len())
+    });
+    section(&mut text, "Remote disks", &s.remotes, |r| {
+        format!("{} {}", r.names.join(" = "), size::text(r.size_bytes))
+    });
+    section(&mut text, "Attached", &s.attachments, |a| {
+        let how = serde_json::to_value(a.backend).ok();
+        let how = how.as_ref().and_then(|h| h.as_str()).unwrap_or_default();
+        let notes = [(a.read_only, ", read-only"), (a.waiting, ", WAITS for its device")];
+        let notes: String = notes.iter().filter(|(on, _)| *on).map(|(_, note)| *note).collect();
+        format!("{} is {} ({how}{notes})", a.path.display(), a.name)
+    });
+    for (name, lines) in &s.more {
+        section(&mut text, name, lines, Clone::clone);
+    }
+    section(&mut text, "Not as it should be", &s.degraded, Clone::clone);
+    text
+}
+
+fn section<T>(text: &mut String, title: &str, rows: &[T], line: impl Fn(&T) -> String) {
+    if !rows.is_empty() {
+        text.push_str(&format!("\n{title}\n"));
+        rows.iter().for_each(|r| text.push_str(&format!("  {}\n", shown(&line(r)))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_cannot_forge_lines() {
+        use target_control::summary::{TargetSummary, TargetView, UnitView};
+        let forged = || "x\x1b[2J\nforged".to_owned();
+        let units = vec![UnitView { lun: 1, path: Some(forged()), size_bytes: 0, missing: false }];
+        let targets = vec![TargetView { tid: 1, name: forged(), sessions: 0, units }];
+        let status = DaemonStatus {
+            root: forged(),
+            target: Some(TargetSummary { targets, ..TargetSummary::default() }),
+            degraded: vec![forged()],
+            more: [("replicas".to_owned(), vec![forged()])].into(),
+            ..DaemonStatus::default()
+        };
+        let text = show(&status);
+        assert!(!text.contains('\x1b') && !text.contains("\nforged"), "{text}");
+        assert_eq!(text.matches("forged").count(), 5);
+    }
+
+    #[test]
+    fn a_part_tells_its_lines_below_its_name() {
+        let lines = vec!["r0: connected, up to date".to_owned()];
+        let status =
+            DaemonStatus { more: [("replicas".to_owned(), lines)].into(), ..DaemonStatus::default() };
+        assert!(show(&status).ends_with("\nreplicas\n  r0: connected, up to date\n"), "{}", show(&status));
+        assert!(!serde_json::to_string(&DaemonStatus::default()).unwrap().contains("more"));
+    }
+}

@@ -1,0 +1,274 @@
+//! Opens sources and destinations: a LUN by its URL, or a file.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base::Root;
+use block::{BlockDevice, Registry};
+use clap::Args;
+use initiator_engine::Initiator;
+use initiator_engine::api::{Account, ConnectParams, SessionLimits};
+use reactor::{FileDevice, FileOptions, ReactorThread};
+
+use super::identity::Identity;
+use super::pipeline::blocks_fit;
+use super::url::{Url, is_url};
+
+/// The initiator name to use if this host has none.
+const DEFAULT_INITIATOR_NAME: &str = "iqn.2026-11.org.plinth:tool";
+/// The timeout for the final logout.
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of login attempts. It is small so that the command fails quickly.
+const LOGIN_ATTEMPTS: u32 = 3;
+
+/// How units are reached.
+#[derive(Clone, Debug, Default, Args)]
+pub struct LoginOptions {
+    /// a file with the CHAP password, on its first line (also the variable LIBISCSI_CHAP_PASSWORD)
+    #[arg(long, value_name = "FILE", global = true)]
+    password_file: Option<PathBuf>,
+    /// the initiator's name; without it that of /etc/iscsi/initiatorname.iscsi
+    #[arg(long, value_name = "IQN", global = true)]
+    initiator: Option<String>,
+    /// protect headers and data by CRC32C
+    #[arg(long, global = true)]
+    digests: bool,
+    /// seconds that a lost connection is waited for
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, global = true)]
+    patience: u32,
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|v| !v.is_empty())
+}
+
+impl LoginOptions {
+    /// The initiator's and target's CHAP accounts for `url`. The environment variables are those of libiscsi.
+    fn accounts(&self, url: &Url) -> Result<(Option<Account>, Option<Account>)> {
+        let Some(user) = url.user.clone().or_else(|| variable("LIBISCSI_CHAP_USERNAME")) else {
+            return Ok((None, None));
+        };
+        let in_file = self.password_file.as_ref().map(|path| {
+            let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+            anyhow::Ok(text.lines().next().unwrap_or_default().to_owned())
+        });
+        let secret =
+            url.password.clone().or(in_file.transpose()?).or_else(|| variable("LIBISCSI_CHAP_PASSWORD"));
+        let secret = secret.with_context(|| {
+            format!(
+                "the password of {user} is missing: --password-file or LIBISCSI_CHAP_PASSWORD would have it"
+            )
+        })?;
+        let target = variable("LIBISCSI_CHAP_TARGET_USERNAME").zip(variable("LIBISCSI_CHAP_TARGET_PASSWORD"));
+        let target = target.map(|(user, secret)| Account { user, secret });
+        Ok((Some(Account { user, secret }), target))
+    }
+
+    fn connect(&self, url: &Url, root: &Root) -> Result<ConnectParams> {
+        let named = match &self.initiator {
+            Some(name) => Some(name.clone()),
+            None => {
+                let names = initiator_adm::db::Database::new(root).initiator()?;
+                names.and_then(|n| n.name.given().map(str::to_owned))
+            }
+        };
+        let (account, target_account) = self.accounts(url)?;
+        let digest = if self.digests { "CRC32C" } else { "None" };
+        let keys = [
+            ("HeaderDigest", digest),
+            ("DataDigest", digest),
+            ("InitialR2T", "No"),
+            ("ImmediateData", "Yes"),
+            ("MaxRecvDataSegmentLength", "262144"),
+            ("FirstBurstLength", "262144"),
+            ("MaxBurstLength", "16776192"),
+        ];
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(ConnectParams {
+            target: Some(url.target.clone()),
+            // Use a unique ISID, because a login with another session's ISID would terminate that session.
+            iface: format!("tool {} {}", std::process::id(), now.as_nanos()),
+            account,
+            target_account,
+            keys: keys.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
+            limits: SessionLimits {
+                replacement_timeout: i32::try_from(self.patience).unwrap_or(i32::MAX),
+                initial_login_retry_max: LOGIN_ATTEMPTS,
+                ..SessionLimits::default()
+            },
+            ..ConnectParams::new(
+                &url.host,
+                url.port,
+                named.unwrap_or_else(|| DEFAULT_INITIATOR_NAME.to_owned()),
+            )
+        })
+    }
+}
+
+/// This process's iSCSI sessions, which are logged out on drop.
+pub struct LunSessions {
+    access: LoginOptions,
+    registry: Arc<Registry>,
+    engine: Option<(ReactorThread, Initiator)>,
+    /// Session IDs by portal and target. LUNs of the same target share a session.
+    sessions: BTreeMap<(String, u16, String), u32>,
+}
+
+/// An open source or destination.
+pub struct OpenEndpoint {
+    /// The block device through which it is accessed.
+    pub device: Arc<dyn BlockDevice>,
+    /// Its display name, without any password.
+    pub name: String,
+    /// The file or disk to which the name referred.
+    pub identity: Identity,
+    /// Whether it is known to contain only zeroes.
+    pub empty: bool,
+    /// Set if the destination is a regular file, which is resized to match the source.
+    file: Option<File>,
+}
+
+impl OpenEndpoint {
+    /// Fails if `from` cannot be copied to this destination.
+    pub fn check(&self, from: &OpenEndpoint) -> Result<()> {
+        let same = from.name == self.name || from.identity.is_same(&self.identity);
+        ensure!(!same, "{}: that is both the source and the destination", from.name);
+        let mut own = self.device.geometry();
+        if self.file.is_some() {
+            own.size_bytes = from.device.geometry().size_bytes;
+        }
+        let fits = blocks_fit(&from.device.geometry(), &own);
+        fits.map_err(|why| anyhow::anyhow!("{} does not fit into {}: {why}", from.name, self.name))
+    }
+
+    /// Resets a regular file to `size_bytes` of zeroes.
+    pub fn start_anew(&mut self, size_bytes: u64) -> Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        // Try the new size first, so that the content survives if the file system rejects that size.
+        let sized =
+            file.set_len(size_bytes).and_then(|()| file.set_len(0)).and_then(|()| file.set_len(size_bytes));
+        sized.with_context(|| self.name.clone())?;
+        self.device.refresh().with_context(|| self.name.clone())?;
+        self.empty = true;
+        Ok(())
+    }
+}
+
+/// Opens a regular file for writing without truncating it, and creates it if necessary. Fails if another process uses it as a
+/// device. The flag is true if the file was created.
+pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
+    let shown = || path.display().to_string();
+    let made = !path.exists();
+    let file = File::options().write(true).create(true).truncate(false).open(path).with_context(shown)?;
+    let device = FileDevice::open(path, FileOptions::default())?;
+    Ok((file, device, made))
+}
+
+impl LunSessions {
+    /// Creates an empty set of sessions.
+    pub fn new(access: LoginOptions) -> LunSessions {
+        LunSessions { access, registry: Arc::default(), engine: None, sessions: BTreeMap::new() }
+    }
+
+    /// The reactor thread that handles the sessions' requests.
+    pub fn home(&self) -> Option<&ReactorThread> {
+        self.engine.as_ref().map(|(home, _)| home)
+    }
+
+    fn initiator(&mut self) -> Result<Initiator> {
+        if let Some((_, initiator)) = &self.engine {
+            return Ok(initiator.clone());
+        }
+        let home = ReactorThread::start("iscsi")
+            .map_err(crate::uring_diagnosis::explain)
+            .context("no thread for the session")?;
+        let initiator = Initiator::start(&home, Arc::clone(&self.registry), |_| ())?;
+        self.engine = Some((home, initiator.clone()));
+        Ok(initiator)
+    }
+
+    /// Logs in and opens the LUN.
+    pub fn open_unit(&mut self, url: &Url) -> Result<OpenEndpoint> {
+        let initiator = self.initiator()?;
+        let key = (url.host.clone(), url.port, url.target.clone());
+        let sid = match self.sessions.get(&key) {
+            Some(sid) => *sid,
+            None => {
+                let connect = self.access.connect(url, &tool::root())?;
+                let sid = initiator.login(&connect).with_context(|| url.to_string())?;
+                self.sessions.insert(key, sid);
+                sid
+            }
+        };
+        let session = initiator.sessions()?.into_iter().find(|s| s.sid == sid);
+        let units = session.map(|s| s.units).unwrap_or_default();
+        let unit = units.iter().find(|u| u.lun == url.lun);
+        let device = unit.and_then(|u| u.device.as_ref());
+        let device = device.and_then(|name| Some((name, self.registry.get(name)?)));
+        let Some((device_name, device)) = device else {
+            let disks = units.iter().filter(|u| u.device.is_some()).map(|u| u.lun.to_string());
+            let disks = disks.collect::<Vec<_>>().join(", ");
+            bail!(
+                "{url}: there is no disk; LUNs of disks there: {}",
+                if disks.is_empty() { "none" } else { &disks }
+            );
+        };
+        let disks = initiator.disks()?;
+        let wwid = disks.into_iter().find(|d| d.device == *device_name).map(|d| d.wwid);
+        Ok(OpenEndpoint {
+            device,
+            name: url.to_string(),
+            identity: Identity::of_unit(wwid),
+            empty: false,
+            file: None,
+        })
+    }
+
+    /// Opens a LUN or file for reading.
+    pub fn source(&mut self, text: &str) -> Result<OpenEndpoint> {
+        if is_url(text) {
+            return self.open_unit(&text.parse()?);
+        }
+        let path = Path::new(text);
+        let length = std::fs::metadata(path).with_context(|| text.to_owned())?;
+        if length.is_file() && !length.len().is_multiple_of(512) {
+            bail!("{text}: its length is no multiple of 512; `truncate -s %512 FILE` fills it up");
+        }
+        let options = FileOptions { read_only: true, exclusive: false, ..FileOptions::default() };
+        let device = FileDevice::open(path, options)?;
+        let identity = Identity::of_source(path).with_context(|| text.to_owned())?;
+        Ok(opened(path, device, identity, None))
+    }
+
+    /// Opens a LUN or file for writing, without changing its content. The flag is true if a missing file was created.
+    pub fn destination(&mut self, text: &str) -> Result<(OpenEndpoint, bool)> {
+        if is_url(text) {
+            return Ok((self.open_unit(&text.parse()?)?, false));
+        }
+        let path = Path::new(text);
+        let (file, device, made) = match std::fs::metadata(path) {
+            Ok(meta) if !meta.is_file() => (None, FileDevice::open(path, FileOptions::default())?, false),
+            _ => claim(path).map(|(file, device, made)| (Some(file), device, made))?,
+        };
+        let identity = Identity::of_destination(path).with_context(|| text.to_owned())?;
+        Ok((opened(path, device, identity, file), made))
+    }
+}
+
+fn opened(path: &Path, device: FileDevice, identity: Identity, file: Option<File>) -> OpenEndpoint {
+    let name = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+    OpenEndpoint { device: Arc::new(device), name, identity, empty: false, file }
+}
+
+impl Drop for LunSessions {
+    fn drop(&mut self) {
+        if let Some((home, initiator)) = self.engine.take() {
+            initiator.stop(LOGOUT_TIMEOUT);
+            home.stop();
+        }
+    }
+}

@@ -1,0 +1,352 @@
+//! Sequential device I/O on one thread, with several requests in flight.
+//!
+//! ```text
+//!   Reader::next ◀─ in order ─ window of reads ◀── Lane (the thread's ring) ──▶ writes in flight ◀─ Writer::put
+//! ```
+//!
+//! The reader and the writer each drive the shared ring while they wait, so reads continue while a write is pending.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::{
+    BlockDevice, Buf, Channel, CompletionHandler, Extent, ExtentState, Geometry, IoError, IoErrorKind, Op,
+    Request,
+};
+pub use clvm_engine::backup_restore::is_zero;
+use reactor::{Ring, clock};
+
+/// The size of one request, in bytes.
+pub const CHUNK_BYTES: u64 = 1 << 20;
+/// The range covered by one mapping request, on devices that report holes.
+const MAP_RANGE_BYTES: u64 = 1 << 30;
+
+/// The calling thread's io_uring.
+pub struct IoPipeline(Rc<Ring>);
+
+impl IoPipeline {
+    /// Creates a ring for the calling thread.
+    pub fn new() -> std::io::Result<Rc<IoPipeline>> {
+        Ring::new().map(|ring| Rc::new(IoPipeline(ring)))
+    }
+
+    fn open(&self, device: &Arc<dyn BlockDevice>) -> Result<Rc<dyn Channel>, IoError> {
+        device.open(&self.0.channel_context())
+    }
+
+    /// Waits for completions and dispatches them.
+    fn turn(&self) -> Result<(), IoError> {
+        if self.0.completions().run() > 0 {
+            return Ok(());
+        }
+        let turned = self.0.turn(clock::now() + Duration::from_secs(1));
+        turned.map_err(|e| IoError { errno: e.raw_os_error(), ..IoErrorKind::Other.into() })?;
+        while self.0.next_event().is_some() {}
+        self.0.completions().run();
+        Ok(())
+    }
+}
+
+/// A queue of completed requests and their tokens.
+#[derive(Default)]
+struct CompletedRequests(RefCell<VecDeque<(u64, Request)>>);
+
+impl CompletionHandler for CompletedRequests {
+    fn complete(&self, token: u64, request: Request) {
+        self.0.borrow_mut().push_back((token, request));
+    }
+}
+
+/// A piece of a device's content.
+pub enum ContentChunk {
+    /// Data that was read.
+    Data(Buf),
+    /// A hole of this many bytes, which reads as zeroes.
+    Hole(u64),
+}
+
+impl ContentChunk {
+    /// The length in bytes.
+    pub fn len(&self) -> u64 {
+        match self {
+            ContentChunk::Data(buf) => buf.len() as u64,
+            ContentChunk::Hole(len) => *len,
+        }
+    }
+}
+
+enum ReadSlot {
+    Waits,
+    Here(Result<ContentChunk, IoError>),
+}
+
+/// Reads a range of a device in order.
+pub struct PipelinedReader {
+    lane: Rc<IoPipeline>,
+    channel: Rc<dyn Channel>,
+    back: Rc<CompletedRequests>,
+    depth: usize,
+    /// Whether the device reports holes.
+    maps: bool,
+    mapped: VecDeque<Extent>,
+    next: u64,
+    end: u64,
+    /// The token of the first slot in `window`.
+    first: u64,
+    window: VecDeque<ReadSlot>,
+}
+
+impl PipelinedReader {
+    /// Reads `device` from `start` to `end` with `depth` requests in flight.
+    pub fn new(
+        lane: &Rc<IoPipeline>,
+        device: &Arc<dyn BlockDevice>,
+        (start, end): (u64, u64),
+        depth: usize,
+    ) -> Result<PipelinedReader, IoError> {
+        Ok(PipelinedReader {
+            lane: Rc::clone(lane),
+            channel: lane.open(device)?,
+            back: Rc::default(),
+            depth,
+            maps: device.features().maps,
+            mapped: VecDeque::new(),
+            next: start,
+            end,
+            first: 0,
+            window: VecDeque::new(),
+        })
+    }
+
+    /// Returns the next piece, or `None` at the end.
+    pub fn next(&mut self) -> Result<Option<ContentChunk>, IoError> {
+        loop {
+            self.fill()?;
+            self.sort();
+            match self.window.pop_front() {
+                Some(ReadSlot::Here(piece)) => {
+                    self.first += 1;
+                    return piece.map(Some);
+                }
+                Some(ReadSlot::Waits) => {
+                    self.window.push_front(ReadSlot::Waits);
+                    self.lane.turn()?;
+                }
+                None => return Ok(None),
+            }
+        }
+    }
+
+    fn submit(&mut self, mut request: Request) {
+        let token = self.first + self.window.len() as u64;
+        request.push_frame(Rc::clone(&self.back) as Rc<dyn CompletionHandler>, token);
+        self.window.push_back(ReadSlot::Waits);
+        self.channel.submit(request);
+    }
+
+    fn fill(&mut self) -> Result<(), IoError> {
+        while self.next < self.end && self.window.len() < self.depth {
+            if self.maps && self.mapped.is_empty() && !self.ask()? {
+                continue;
+            }
+            let run = self.mapped.front().copied().filter(|_| self.maps);
+            let left = run.map_or(self.end, |e| e.offset + e.len).min(self.end) - self.next;
+            let hole = run.is_some_and(|e| e.state == ExtentState::Hole);
+            let len = left.min(if hole { MAP_RANGE_BYTES } else { CHUNK_BYTES });
+            if hole {
+                self.window.push_back(ReadSlot::Here(Ok(ContentChunk::Hole(len))));
+            } else {
+                let buf = self.lane.0.pool().get(len as usize);
+                self.submit(Request::read(self.next, std::iter::once(buf).collect()));
+            }
+            self.next += len;
+            if len == left {
+                self.mapped.pop_front();
+            }
+        }
+        Ok(())
+    }
+
+    /// Requests the extents from `next` on. Returns false if the device turns out not to report them.
+    fn ask(&mut self) -> Result<bool, IoError> {
+        // Wait only for this request. Earlier reads stay in flight in the meantime.
+        let token = u64::MAX;
+        let mut request = Request::new(Op::Map, self.next, MAP_RANGE_BYTES.min(self.end - self.next));
+        request.push_frame(Rc::clone(&self.back) as Rc<dyn CompletionHandler>, token);
+        self.channel.submit(request);
+        let done = loop {
+            let at = self.back.0.borrow().iter().position(|(t, _)| *t == token);
+            match at.and_then(|at| self.back.0.borrow_mut().remove(at)) {
+                Some((_, done)) => break done,
+                None => self.lane.turn()?,
+            }
+        };
+        // Accept the reply only if its extents start at `next` and are contiguous.
+        let mut at = self.next;
+        let whole = done.extents.iter().all(|e| {
+            let fits = e.offset == at && e.len > 0 && e.len <= MAP_RANGE_BYTES;
+            at = e.offset.saturating_add(e.len);
+            fits
+        });
+        self.maps = done.result.is_ok() && whole && !done.extents.is_empty();
+        self.mapped = if self.maps { done.extents.into() } else { VecDeque::new() };
+        Ok(self.maps)
+    }
+
+    fn sort(&mut self) {
+        while let Some((token, mut request)) = self.back.0.borrow_mut().pop_front() {
+            let slot = token.checked_sub(self.first).and_then(|at| self.window.get_mut(at as usize));
+            let piece = match (request.result, request.bufs.pop()) {
+                (Ok(()), Some(buf)) => Ok(ContentChunk::Data(buf)),
+                (Ok(()), None) => Err(IoErrorKind::Other.into()),
+                (Err(e), _) => Err(e),
+            };
+            if let Some(slot) = slot {
+                *slot = ReadSlot::Here(piece);
+            }
+        }
+    }
+}
+
+impl Drop for PipelinedReader {
+    /// Waits for the reads in flight and discards them, because the ring must outlive them.
+    fn drop(&mut self) {
+        while self.window.iter().any(|slot| matches!(slot, ReadSlot::Waits)) {
+            self.sort();
+            if self.lane.turn().is_err() {
+                return;
+            }
+            self.sort();
+        }
+    }
+}
+
+/// Writes to a device with several requests in flight.
+pub struct PipelinedWriter {
+    lane: Rc<IoPipeline>,
+    channel: Rc<dyn Channel>,
+    back: Rc<CompletedRequests>,
+    depth: usize,
+    out: usize,
+    /// Whether the device supports write-zeroes requests.
+    zeroes: bool,
+    failed: Option<IoError>,
+}
+
+impl PipelinedWriter {
+    /// Writes `device` with `depth` requests in flight.
+    pub fn new(
+        lane: &Rc<IoPipeline>,
+        device: &Arc<dyn BlockDevice>,
+        depth: usize,
+    ) -> Result<PipelinedWriter, IoError> {
+        let channel = lane.open(device)?;
+        Ok(PipelinedWriter {
+            lane: Rc::clone(lane),
+            channel,
+            back: Rc::default(),
+            depth,
+            out: 0,
+            zeroes: true,
+            failed: None,
+        })
+    }
+
+    /// Submits a write of `piece` at `offset`. An error may belong to an earlier piece.
+    pub fn put(&mut self, offset: u64, piece: ContentChunk) -> Result<(), IoError> {
+        match piece {
+            ContentChunk::Data(buf) => {
+                self.submit(Request::write(offset, std::iter::once(buf).collect(), false))
+            }
+            ContentChunk::Hole(len) => self.put_zeroes(offset, len),
+        }
+    }
+
+    fn put_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
+        if self.zeroes {
+            return self.submit(Request::new(Op::WriteZeroes { unmap: true }, offset, len));
+        }
+        let mut done = 0;
+        while done < len {
+            let part = (len - done).min(CHUNK_BYTES);
+            let zeroes = Buf::zeroed(part as usize);
+            self.submit(Request::write(offset + done, std::iter::once(zeroes).collect(), false))?;
+            done += part;
+        }
+        Ok(())
+    }
+
+    fn submit(&mut self, mut request: Request) -> Result<(), IoError> {
+        self.wait_for(self.depth - 1)?;
+        request.push_frame(Rc::clone(&self.back) as Rc<dyn CompletionHandler>, 0);
+        self.out += 1;
+        self.channel.submit(request);
+        Ok(())
+    }
+
+    /// Waits until at most `out` requests are in flight.
+    fn wait_for(&mut self, out: usize) -> Result<(), IoError> {
+        loop {
+            let mut unsupported = Vec::new();
+            while let Some((_, request)) = self.back.0.borrow_mut().pop_front() {
+                self.out -= 1;
+                match request.result {
+                    Err(e)
+                        if e.kind == IoErrorKind::Unsupported
+                            && matches!(request.op, Op::WriteZeroes { .. }) =>
+                    {
+                        unsupported.push((request.offset, request.len));
+                    }
+                    Err(e) => self.failed = self.failed.or(Some(e)),
+                    Ok(()) => {}
+                }
+            }
+            if let Some(e) = self.failed {
+                return Err(e);
+            }
+            for (offset, len) in unsupported {
+                self.zeroes = false;
+                self.put_zeroes(offset, len)?;
+            }
+            if self.out <= out {
+                return Ok(());
+            }
+            self.lane.turn()?;
+        }
+    }
+
+    /// Waits until all submitted data is on stable storage.
+    pub fn flush(&mut self) -> Result<(), IoError> {
+        self.wait_for(0)?;
+        self.submit(Request::flush())?;
+        self.wait_for(0)
+    }
+}
+
+impl Drop for PipelinedWriter {
+    fn drop(&mut self) {
+        while self.out > 0 {
+            while self.back.0.borrow_mut().pop_front().is_some() {
+                self.out -= 1;
+            }
+            if self.out > 0 && self.lane.turn().is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Checks that the source fits on the destination, and is a whole number of the destination's blocks.
+pub fn blocks_fit(from: &Geometry, to: &Geometry) -> Result<(), String> {
+    let block = u64::from(to.logical_block_bytes);
+    if from.size_bytes > to.size_bytes {
+        return Err(format!("{} bytes do not fit into {}", from.size_bytes, to.size_bytes));
+    }
+    if !from.size_bytes.is_multiple_of(block) {
+        return Err(format!("{} bytes are no whole number of blocks of {block}", from.size_bytes));
+    }
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! Per-device locks. Operations on one device are serialized, and never wait for operations on another.
+
+use std::collections::BTreeSet;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use base::lock;
+
+/// The set of locked device names.
+#[derive(Debug, Default)]
+pub(super) struct DeviceLocks {
+    names: Mutex<BTreeSet<String>>,
+    over: Condvar,
+}
+
+/// A device's lock, which is released on drop.
+#[derive(Debug)]
+pub(super) struct DeviceLockGuard<'t>(&'t DeviceLocks, String);
+
+impl DeviceLocks {
+    /// Locks the device `name`, waiting if necessary.
+    pub fn take(&self, name: &str) -> DeviceLockGuard<'_> {
+        let is_taken = |names: &mut BTreeSet<String>| names.contains(name);
+        let names = self.over.wait_while(lock(&self.names), is_taken);
+        names.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
+        DeviceLockGuard(self, name.to_owned())
+    }
+}
+
+impl Drop for DeviceLockGuard<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.names).remove(&self.1);
+        self.0.over.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn nobody_waits_for_another_device() {
+        let turns = DeviceLocks::default();
+        let slow = turns.take("/dev/vg/slow");
+        drop(turns.take("/dev/vg/other"));
+        std::thread::scope(|scope| {
+            let (tell, told) = channel();
+            let next = scope.spawn({
+                let turns = &turns;
+                move || {
+                    let turn = turns.take("/dev/vg/slow");
+                    tell.send(()).unwrap();
+                    drop(turn);
+                }
+            });
+            assert!(told.try_recv().is_err());
+            drop(slow);
+            told.recv().unwrap();
+            next.join().unwrap();
+        });
+    }
+}

@@ -1,0 +1,73 @@
+//! The fence agents that are built into the daemon, selected by a `fencedevice`'s `agent="..."`. Any other name refers to an
+//! external program.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Root;
+use ha_engine::witness::fence_plinth;
+use ha_engine::{BuiltInFencer, FenceAgentError, read_key};
+use ha_node::{DeviceAction, FenceRun};
+
+use super::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
+use super::{MembershipStatus, seat};
+use crate::node::attachments;
+use crate::node::context::{NodeContext, names_of};
+use crate::node::initiator;
+use crate::node::membership::Membership;
+
+/// When `fence_scsi` is added to a running cluster, the time for all members to register before the first one reserves a disk.
+const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
+
+/// Returns the dispatcher for the built-in agents. Each call runs on its own thread, and may take as long as the request's
+/// timeout.
+pub fn built_in(context: &Arc<NodeContext>) -> BuiltInFencer {
+    let context = Arc::downgrade(context);
+    let registered = RegisteredKey::default();
+    Arc::new(move |run, _victim| {
+        let context = context.upgrade()?;
+        if run.verb == DeviceAction::On && run.node == run.by.node {
+            // The node is being unfenced before it becomes usable, so its sessions with the fence devices belong to the new
+            // incarnation.
+            context.state::<Membership>().begin(&run.by);
+        }
+        match run.parameters.get("agent").map(String::as_str) {
+            Some("fence_plinth") => Some(storage(&context.root, run)),
+            Some("fence_scsi") => reservations(&context, run, &registered),
+            _ => None,
+        }
+    })
+}
+
+/// Runs `fence_scsi` on this node's disks. Returns `None` if the devices are kernel disks, which the external agent handles.
+fn reservations(
+    context: &NodeContext,
+    run: &FenceRun,
+    registered: &RegisteredKey,
+) -> Option<Result<(), FenceAgentError>> {
+    let attached = attachments::attached(context);
+    let name_of = |name: &str| {
+        let attached = attached.iter().flat_map(|a| a.list()).find(|a| a.path == Path::new(name));
+        let name = attached.map_or_else(|| name.to_owned(), |a| a.name);
+        names_of(&context.registry, &name).into_iter().next().unwrap_or(name)
+    };
+    if fence_scsi::is_for_the_kernel(run, |name| context.registry.get(&name_of(name)).is_some()) {
+        return None;
+    }
+    let running = context.state::<initiator::RunningInitiator>();
+    let initiator = match running.engine() {
+        Ok(initiator) => initiator,
+        Err(why) => return Some(Err(why.into())),
+    };
+    let coming = || running.is_coming_up();
+    let is_in_use = run.verb == DeviceAction::On && seat(context) == MembershipStatus::In;
+    let reserve_delay = if is_in_use { REGISTRATION_WINDOW } else { Duration::ZERO };
+    Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, coming: &coming, reserve_delay }.run(run))
+}
+
+fn storage(root: &Root, run: &FenceRun) -> Result<(), FenceAgentError> {
+    // Read the key each time, so that a replaced key takes effect immediately.
+    let key = read_key(root).map_err(|e| e.to_string())?;
+    fence_plinth(run, &key)
+}

@@ -1,0 +1,33 @@
+//! Finds the users of a registry device within this daemon.
+
+use std::sync::OnceLock;
+
+use super::context::{NodeContext, names_of};
+use super::target;
+
+type UserFinder = fn(&NodeContext, &str) -> Vec<String>;
+
+/// Finds the users of a remote disk, which may not be in the registry. The remote disk subsystem sets it.
+#[derive(Default)]
+pub struct RemoteUserFinder(pub OnceLock<UserFinder>);
+
+/// Describes the LUNs and file systems on the device `name`.
+pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
+    if let Some(users) = context.state::<RemoteUserFinder>().0.get().filter(|_| remote::is_name(name)) {
+        return users(context, name);
+    }
+    let names = names_of(&context.registry, name);
+    [
+        context.state::<target::RunningTarget>().users(&names),
+        context.state::<gfs2_fs::MountManager>().users(&names),
+    ]
+    .concat()
+}
+
+/// `name`, and all other names by which the same remote disk was opened.
+pub fn spellings(name: String) -> Vec<String> {
+    let mut all = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
+    all.retain(|other| *other != name);
+    all.push(name);
+    all
+}

@@ -1,0 +1,146 @@
+//! The daemon's own health reporting: a probe for its main reactor thread, a status request that cannot hang, and the health
+//! metrics.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base::lock;
+use health::{FailureScope, Probe, ProbeSubject};
+use prometheus_client::encoding::DescriptorEncoder;
+use reactor::ReactorCallError;
+
+use super::context::NodeContext;
+use super::metrics::gauge;
+
+/// How often the reactor thread is asked to respond.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// A reactor never blocks on a disk, so this is far more than even a busy host needs.
+const REACTOR_STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum number of status requests that may be waiting for a stuck subsystem.
+const COLLECTORS_MAX: usize = 16;
+
+/// Starts the thread that pings the main reactor and updates its probe.
+pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
+    let probe = Probe::new(ProbeSubject {
+        name: "the daemon's main I/O thread".into(),
+        scope: FailureScope::Node,
+        stall_timeout: REACTOR_STALL_TIMEOUT,
+        remedy: "restart the daemon with `systemctl restart plinthd`".into(),
+    });
+    let context = Arc::downgrade(context);
+    let body = move || {
+        while let Some(home) = context.upgrade().map(|context| context.home.clone()) {
+            let ping = probe.begin();
+            // Any other error means that the thread has ended with the daemon.
+            while let Err(ReactorCallError::TimedOut) = home.ask(REACTOR_STALL_TIMEOUT, |_| ()) {}
+            drop((ping, home));
+            std::thread::sleep(PING_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name("reactor-ping".into()).spawn(body).map(drop)
+}
+
+/// Runs status requests with a timeout, because any subsystem may be stuck.
+#[derive(Default)]
+pub struct StatusCollectors {
+    /// Cloned by each running request.
+    running: Arc<()>,
+    /// The step that the last request timed out in.
+    stuck_in: Mutex<&'static str>,
+}
+
+impl StatusCollectors {
+    /// Whether the last request timed out.
+    pub fn is_stuck(&self) -> bool {
+        !lock(&self.stuck_in).is_empty()
+    }
+
+    /// Returns the result of `collect`, or the name of the step that timed out. `collect` announces each step.
+    pub fn run<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        collect: impl FnOnce(&dyn Fn(&'static str)) -> T + Send + 'static,
+    ) -> Result<T, &'static str> {
+        if Arc::strong_count(&self.running) > COLLECTORS_MAX && self.is_stuck() {
+            return Err(*lock(&self.stuck_in));
+        }
+        let (running, step) = (Arc::clone(&self.running), Arc::new(Mutex::new("status")));
+        let ((send, receive), announced) = (sync_channel(1), Arc::clone(&step));
+        let body = move || {
+            let result = collect(&|name| *lock(&announced) = name);
+            drop(running);
+            // The requester may have timed out.
+            drop(send.send(result));
+        };
+        if let Err(error) = std::thread::Builder::new().name("status".into()).spawn(body) {
+            tracing::error!("cannot start a thread for the status: {error}");
+        }
+        let result = receive.recv_timeout(timeout).map_err(|_| *lock(&step));
+        *lock(&self.stuck_in) = result.as_ref().err().copied().unwrap_or_default();
+        result
+    }
+}
+
+/// Writes the health verdict as metrics.
+pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    // Several threads may each have a probe for one subject.
+    let mut subjects = BTreeMap::<String, (bool, Duration)>::new();
+    for reading in health::verdict().readings {
+        let (is_healthy, oldest) = (reading.is_healthy(), reading.oldest_request.unwrap_or_default());
+        let known = subjects.entry(reading.subject.name).or_insert((true, Duration::ZERO));
+        *known = (known.0 && is_healthy, known.1.max(oldest));
+    }
+    let rows = || subjects.iter().map(|(name, state)| (vec![("subject", name.clone())], state));
+    let healthy = rows().map(|(labels, state)| (labels, i64::from(state.0)));
+    gauge(encoder, "healthy", "0 if a thread, device or connection has failed or stalled", healthy)?;
+    let ages = rows().map(|(labels, state)| (labels, state.1.as_secs_f64()));
+    gauge(encoder, "oldest_request_seconds", "How long its oldest unanswered request has waited", ages)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subject_label_is_escaped_once() {
+        let (name, scope) = ("a\"b\\c\nd".into(), health::FailureScope::Report);
+        let _probe = health::Probe::new(health::ProbeSubject {
+            name,
+            scope,
+            stall_timeout: Duration::MAX,
+            remedy: String::new(),
+        });
+        let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+        registry.register_collector(crate::node::metrics::written(|mut encoder| metrics(&mut encoder)));
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        assert!(text.contains(r#"healthy{subject="a\"b\\c\nd"} 1"#), "{text}");
+    }
+
+    #[test]
+    fn stuck_subsystem_is_named_and_takes_a_bounded_number_of_threads() {
+        let (collectors, gate) = (StatusCollectors::default(), Arc::new(Mutex::new(())));
+        let collect = |timeout| {
+            let gate = Arc::clone(&gate);
+            collectors.run(timeout, move |step| {
+                step("target");
+                drop(lock(&gate));
+            })
+        };
+        let closed = lock(&gate);
+        while collect(Duration::from_millis(200)).unwrap_err() != "target" {
+            assert!(Arc::strong_count(&collectors.running) <= COLLECTORS_MAX);
+        }
+        for _ in 0..2 * COLLECTORS_MAX {
+            assert!(collect(Duration::ZERO).is_err());
+        }
+        assert_eq!(Arc::strong_count(&collectors.running), 1 + COLLECTORS_MAX);
+        drop(closed);
+        while Arc::strong_count(&collectors.running) > 1 {
+            std::thread::yield_now();
+        }
+        assert_eq!(collect(Duration::from_secs(600)), Ok(()));
+    }
+}

@@ -1,0 +1,82 @@
+//! The director's interface to the node and its cluster.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Once, Weak};
+use std::time::Duration;
+
+use base::Root;
+use ha_agents::AddressLocality;
+use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
+use sha2::{Digest, Sha256};
+
+use crate::node::context::NodeContext;
+use crate::node::ha_target;
+
+/// The timeout for resolving a node's name.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct DirectorEnvironment {
+    root: Root,
+    context: Weak<NodeContext>,
+    warned: Once,
+}
+
+impl DirectorEnvironment {
+    pub fn of(context: &Arc<NodeContext>) -> DirectorEnvironment {
+        DirectorEnvironment {
+            root: context.root.clone(),
+            context: Arc::downgrade(context),
+            warned: Once::new(),
+        }
+    }
+}
+
+impl lvs_engine::DirectorHost for DirectorEnvironment {
+    /// Derives a key from the cluster key, which is not used directly because it has other purposes.
+    fn key(&self) -> Result<Option<Vec<u8>>, String> {
+        if self
+            .root
+            .join(ha_engine::KEY_PATH)
+            .symlink_metadata()
+            .is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
+        {
+            return Ok(None);
+        }
+        self.warned.call_once(|| ha_engine::warn_of_readers(&self.root.join(ha_engine::KEY_PATH)));
+        let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
+        Ok(Some(Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.0).finalize().to_vec()))
+    }
+
+    fn peers(&self) -> Result<Option<SyncSettings>, String> {
+        if !ha_engine::is_configured(&self.root) {
+            return Ok(None);
+        }
+        let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
+        let (mut own, mut others, mut unknown) = (None, Vec::new(), None);
+        for node in &conf.nodes {
+            let found = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT);
+            match found.map(|all| all.first().copied()) {
+                Ok(Some(at))
+                    if own.is_none()
+                        && AddressLocality::of(at.ip()).is_ok_and(|w| w == AddressLocality::Own) =>
+                {
+                    own = Some(at);
+                }
+                Ok(at) => others.extend(at),
+                Err(why) => unknown = Some(why),
+            }
+        }
+        match (own, unknown) {
+            (Some(own), _) if !others.is_empty() => {
+                Ok(Some(SyncSettings { id: 0, reach: SyncTransport::Peers { own, others }, bytes_max: 0 }))
+            }
+            (_, Some(why)) => Err(why),
+            (Some(_), None) => Ok(None),
+            (None, None) => Err("no node of cluster.conf has an address of this machine".into()),
+        }
+    }
+
+    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), String> {
+        ha_target::ask_away(&*self.context.upgrade().ok_or("the daemon is ending")?, connections)
+    }
+}

@@ -1,0 +1,96 @@
+//! Read-only access. Members of a group can query the node's state, and nothing else, through a separate socket.
+
+use std::sync::Arc;
+
+use base::Root;
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials, VIEW_SOCKET};
+use serde_json::Value;
+
+use super::control::ControlDispatcher;
+use super::subsystems::is_view;
+
+/// The default group with read-only access, if it exists.
+const DEFAULT_VIEW_GROUP: &str = "plinth";
+/// The host's group database, regardless of the node's root.
+const GROUP_FILE: &str = "/etc/group";
+
+struct ReadOnlyHandler(ControlDispatcher);
+
+impl ControlHandler for ReadOnlyHandler {
+    fn handle(
+        &self,
+        peer: PeerCredentials,
+        op: &str,
+        body: Value,
+        progress: &mut dyn FnMut(Value),
+    ) -> Result<Value, Failure> {
+        if !is_view(op) {
+            let text = format!("user {} may look at this node's state, and not ask for `{op}`", peer.uid);
+            return Err(Failure::new(Failure::ACCESS, text));
+        }
+        self.0.answer((peer, true), op, body, progress)
+    }
+}
+
+/// Opens the socket for `group`, given by name or number. `None` selects the default group, and opens no socket if that does not
+/// exist.
+pub fn serve(
+    root: &Root,
+    group: Option<&str>,
+    control: ControlDispatcher,
+) -> anyhow::Result<Option<ControlServer>> {
+    let groups = std::fs::read_to_string(GROUP_FILE).unwrap_or_default();
+    let number = number_of(&groups, group.unwrap_or(DEFAULT_VIEW_GROUP));
+    let number = match (number, group) {
+        (Some(number), _) => number,
+        (None, None) => return Ok(None),
+        (None, Some(name)) => anyhow::bail!("--view-group {name}: there is no such group in {GROUP_FILE}"),
+    };
+    Ok(Some(ControlServer::bind_for_group(
+        &root.join(VIEW_SOCKET),
+        number,
+        Arc::new(ReadOnlyHandler(control)),
+    )?))
+}
+
+/// Looks up a group's number. Lines have the group(5) format `name:password:number:members`.
+fn number_of(groups: &str, name: &str) -> Option<u32> {
+    let of = |line: &str| {
+        let mut fields = line.split(':');
+        (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok())?
+    };
+    groups.lines().find_map(of).or_else(|| name.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Weak;
+
+    use super::*;
+
+    #[test]
+    fn groups_are_found_by_name_and_number() {
+        let groups = "root:x:0:\nplinth-x:x:7:\nplinth:x:990:ann,bob\nodd\n";
+        let number = |name| number_of(groups, name);
+        assert_eq!(
+            [number("plinth"), number("12"), number("odd"), number("x")],
+            [Some(990), Some(12), None, None]
+        );
+    }
+
+    #[test]
+    fn nothing_can_be_changed_by_looking() {
+        let view = ReadOnlyHandler(ControlDispatcher(Weak::new()));
+        let ask = |op: &str| {
+            view.handle(PeerCredentials { pid: 1, uid: 7 }, op, Value::Null, &mut |_| ()).unwrap_err().kind
+        };
+        for op in
+            ["attach", "detach", "log.level", "iscsi.login", "iscsi.logout", "cluster.join", "fence.node"]
+        {
+            assert_eq!(ask(op), "access", "{op}");
+        }
+        for op in ["status", "devices", "attachments", "iscsi.sessions", "iscsi.disks", "volumes.read"] {
+            assert_eq!(ask(op), "stopping", "{op}");
+        }
+    }
+}

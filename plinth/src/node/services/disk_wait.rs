@@ -1,0 +1,43 @@
+//! Delays service starts until their disks appear. A node that has just joined its cluster receives services while its sessions
+//! are still logging in, its replicas are being promoted, and its clustered volumes are being activated. A start that failed for
+//! that reason would ban the service from the node until a cleanup.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::lock;
+use ha_agents::AgentCall;
+
+use crate::node::context::NodeContext;
+use crate::node::membership::Membership;
+use crate::node::{attachments, initiator};
+
+/// How long after joining a disk is still expected to appear.
+const DISK_ARRIVAL_WINDOW: Duration = Duration::from_secs(30);
+
+/// Returns a check for whether a start must wait for a disk.
+pub fn are_coming(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + Send + Sync + use<> {
+    let came = Arc::new(Mutex::new(Instant::now()));
+    let (told, node) = (Arc::clone(&came), Arc::downgrade(context));
+    context.state::<Membership>().follow(move || *lock(&told) = Instant::now());
+    move |call| {
+        let is_young = lock(&came).elapsed() < DISK_ARRIVAL_WINDOW;
+        is_young && node.upgrade().is_some_and(|context| lacks(&context, call))
+    }
+}
+
+fn lacks(context: &NodeContext, call: &AgentCall) -> bool {
+    let logs_in = context.state::<initiator::RunningInitiator>().is_coming_up();
+    // If the node has no devices and no pending logins, no further device can appear.
+    let may_come = logs_in || !context.registry.names().is_empty();
+    let is_missing = |path: &String| {
+        let name = attachments::registered(context, path.clone());
+        path.starts_with("/dev/") && context.registry.get(&name).is_none() && !Path::new(path).exists()
+    };
+    call.parameters.iter().any(|(name, value)| match name.as_str() {
+        "device" | "path" => may_come && is_missing(value),
+        "vgname" | "vg_name" | "volgrpname" => logs_in,
+        _ => false,
+    })
+}

@@ -1,0 +1,350 @@
+//! Converts one node's view of the cluster, its nodes, services and locks for the web UI.
+
+use base::NodeId;
+use ha_conf::rm::Score;
+use ha_manager::api::{ExplainReply, FailureStatus, ManagerStatus, NodeState, ServiceState, ServiceStatus};
+use ha_node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
+
+use crate::api::{
+    Arbiter, Budget, Cluster, HealthLevel, LockWait, Machine, Party, Place, Problem, Service, TopicKind,
+};
+use crate::facts::{ClusterFacts, NodeFacts};
+use crate::report::topic;
+
+/// A lock wait that lasts longer than this is reported as a problem.
+const LONG_WAIT_S: f64 = 5.0;
+/// The state of a service that may be running on a node from which this node has no information.
+pub const UNKNOWN: &str = "unknown";
+
+fn member_votes(view: &ClusterFacts) -> Vec<u32> {
+    view.cluster
+        .nodes
+        .iter()
+        .filter(|node| node.standing == NodeStanding::Member)
+        .map(|node| node.votes)
+        .collect()
+}
+
+/// How many members can fail without losing quorum, assuming that those with the most votes fail first and the quorum device
+/// votes for the survivors.
+fn may_lose(mut votes: Vec<u32>, spare: u32) -> u32 {
+    votes.sort_unstable_by(|one, other| other.cmp(one));
+    votes.pop();
+    let left = votes.iter().scan(spare, |spare, lost| {
+        *spare = spare.checked_sub(*lost)?;
+        Some(())
+    });
+    left.count() as u32
+}
+
+fn spare_votes(view: &ClusterFacts) -> Option<u32> {
+    let quorum = &view.cluster.quorum;
+    quorum.quorate.then(|| quorum.total.saturating_sub(quorum.quorum))
+}
+
+/// Describes the effect of losing a member with `votes`. `others` are the other members' votes, excluding the quorum device's.
+fn if_lost(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) -> &'static str {
+    if votes > spare || others == 0 {
+        "quorum is lost"
+    } else if is_master && others < needed {
+        "all waits until the tie-breaker has a new master"
+    } else {
+        "the cluster goes on"
+    }
+}
+
+pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
+    let (cluster, quorum) = (&view.cluster, &view.cluster.quorum);
+    let arbiter = cluster.disk.as_ref().map(|disk| Arbiter {
+        device: disk.device.clone(),
+        level: if disk.online { HealthLevel::Ok } else { HealthLevel::Warn },
+        state: disk.state.clone(),
+    });
+    let is_whole = cluster.nodes.iter().all(|node| node.standing == NodeStanding::Member);
+    let level = match quorum.quorate && view.fencing.victims.is_empty() {
+        false => HealthLevel::Bad,
+        true if is_whole => arbiter.as_ref().map_or(HealthLevel::Ok, |arbiter| arbiter.level),
+        true => HealthLevel::Warn,
+    };
+    let fenced =
+        view.fencing.history.iter().rfind(|record| record.success && record.proof == FenceProof::Devices);
+    Cluster {
+        name: cluster.name.clone(),
+        level,
+        quorate: quorum.quorate,
+        votes: quorum.total,
+        expected_votes: quorum.expected,
+        quorum_votes: quorum.quorum,
+        may_lose: spare_votes(view).map(|spare| may_lose(member_votes(view), spare)),
+        generation: cluster.generation,
+        config_version: cluster.config_version,
+        arbiter,
+        budget: Budget {
+            detect_ms: cluster.budget.detection_ms,
+            agree_ms: cluster.budget.agreement_ms,
+            delay_ms: cluster.budget.post_fail_delay_ms,
+            fence_ms: fenced.map(|record| record.took_ms),
+        },
+        explain: topic(TopicKind::Cluster, me, ""),
+    }
+}
+
+/// A node's state name, its level, and the problem to report, if any.
+fn standing(
+    facts: &NodeFacts,
+    view: &ClusterFacts,
+    node: &NodeStatus,
+) -> (&'static str, HealthLevel, Option<(HealthLevel, String)>) {
+    let name = &node.name;
+    if let Some(victim) = view.fencing.victims.iter().find(|victim| victim.node == node.id) {
+        let text = format!("{name} is lost and not fenced yet: {}", victim.state);
+        return ("unclean", HealthLevel::Bad, Some((HealthLevel::Bad, text)));
+    }
+    let last = view.fencing.history.iter().rfind(|record| record.node == node.id);
+    let is_fenced = last.is_some_and(|record| {
+        record.success
+            && record.proof != FenceProof::Returned
+            && facts.came.get(&node.id).is_none_or(|came| *came <= record.unix)
+    });
+    let (word, level, text) = match node.standing {
+        _ if node.id == view.cluster.me && view.cluster.way == MembershipState::Joining => {
+            ("joining", HealthLevel::Warn, "looks for the other nodes")
+        }
+        NodeStanding::Member => return ("member", HealthLevel::Ok, None),
+        NodeStanding::Stale => {
+            ("stale", HealthLevel::Warn, "is back with old state, and takes part once it has given that up")
+        }
+        NodeStanding::Away if is_fenced => ("fenced", HealthLevel::Bad, "was fenced, and is not back"),
+        NodeStanding::Away => ("away", HealthLevel::Bad, "is not in the cluster"),
+    };
+    (word, level, Some((HealthLevel::Warn, format!("{name} {text}"))))
+}
+
+/// The cluster's nodes and problems.
+pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>, Vec<Problem>) {
+    let problem = |level, text, kind, name: &str| Problem {
+        level,
+        machines: Vec::new(),
+        text,
+        explain: Some(topic(kind, me, name)),
+    };
+    let (mut nodes, mut problems) = (Vec::new(), Vec::new());
+    if !view.cluster.quorum.quorate {
+        problems.push(problem(
+            HealthLevel::Bad,
+            format!("there is no quorum: {}", view.cluster.quorum.why),
+            TopicKind::Cluster,
+            "",
+        ));
+    }
+    for node in &view.cluster.nodes {
+        let (state, level, said) = standing(facts, view, node);
+        problems.extend(said.map(|(level, text)| problem(level, text, TopicKind::Node, &node.name)));
+        let others = member_votes(view).iter().sum::<u32>().saturating_sub(node.votes);
+        let is_master = view.cluster.disk.as_ref().is_some_and(|disk| disk.master == Some(node.id));
+        let spare = spare_votes(view).filter(|_| node.standing == NodeStanding::Member);
+        nodes.push(Machine {
+            name: node.name.clone(),
+            role: "node".into(),
+            level,
+            state: state.into(),
+            drained: facts.drained.1.contains(&node.name),
+            if_lost: spare.map(|spare| {
+                if_lost(node.votes, spare, others, view.cluster.quorum.quorum, is_master).into()
+            }),
+            id: Some(node.id.0),
+            votes: Some(node.votes),
+            addresses: node.paths.iter().map(|path| path.address.to_string()).collect(),
+            round_trip_us: node
+                .paths
+                .iter()
+                .filter(|path| path.works)
+                .filter_map(|path| path.round_trip_us)
+                .min(),
+            fence_methods: node.methods.clone(),
+            explain: topic(TopicKind::Node, me, &node.name),
+            ..Machine::default()
+        });
+    }
+    if let Some(disk) = view.cluster.disk.as_ref().filter(|disk| !disk.online) {
+        problems.push(problem(
+            HealthLevel::Warn,
+            format!("{} does not vote: {}", disk.device, disk.state),
+            TopicKind::Cluster,
+            "",
+        ));
+    }
+    (nodes, problems)
+}
+
+fn level(state: ServiceState) -> HealthLevel {
+    match state {
+        ServiceState::Started | ServiceState::Disabled => HealthLevel::Ok,
+        ServiceState::Starting | ServiceState::Stopping | ServiceState::Recovering => HealthLevel::Warn,
+        ServiceState::Stopped | ServiceState::Recoverable | ServiceState::Failed => HealthLevel::Bad,
+    }
+}
+
+/// A service's state name and level. Without a coordinator, a node knows only about the services that it runs itself.
+pub fn state(status: &ManagerStatus, service: &ServiceStatus) -> (&'static str, HealthLevel) {
+    match service.state {
+        ServiceState::Stopped if status.coordinator.is_none() => (UNKNOWN, HealthLevel::Warn),
+        state => (state.word(), level(state)),
+    }
+}
+
+pub fn sentence(name: &str, word: &str) -> String {
+    match word {
+        UNKNOWN => format!("it is not known here whether {name} runs on another node"),
+        word => format!("{name} is {word}"),
+    }
+}
+
+pub fn failure(failure: &FailureStatus) -> String {
+    let FailureStatus { resource, node, operation, reason, .. } = failure;
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    format!("{} of {resource} has failed on {node}{reason}", format!("{operation:?}").to_lowercase())
+}
+
+fn places(status: &ManagerStatus, ExplainReply { explanation, deaths, .. }: &ExplainReply) -> Vec<Place> {
+    let is_online =
+        |name: &str| status.nodes.iter().any(|node| node.name == name && node.state == NodeState::Online);
+    let mut places = Vec::new();
+    for candidate in &explanation.nodes {
+        let name = &candidate.node;
+        let takes_over = deaths.iter().any(|(_, after)| after.planned.iter().any(|spot| spot.node == *name));
+        // A service that is colocated with a promoted replica has a negative score on the secondary, but can move there with the
+        // role.
+        let follows = takes_over && !candidate.chosen && candidate.score < Score::ZERO;
+        let allowed = is_online(name) && (candidate.score >= Score::ZERO || follows);
+        let terms =
+            candidate.terms.iter().filter(|term| term.counted && (allowed || term.score < Score::ZERO));
+        let reasons = terms.map(|term| term.why.as_str()).collect::<Vec<_>>().join("; ");
+        let why = if allowed && follows {
+            "it can move there together with the resources that it depends on".to_owned()
+        } else if reasons.is_empty() {
+            candidate.verdict.clone()
+        } else {
+            format!("{}: {reasons}", candidate.verdict)
+        };
+        places.push(Place {
+            node: name.clone(),
+            allowed,
+            next: allowed && takes_over && !candidate.chosen,
+            why,
+        });
+    }
+    places
+}
+
+pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
+    let Some(status) = &facts.services else { return Vec::new() };
+    let one = |service: &ServiceStatus| {
+        let (word, level) = state(status, service);
+        let explained = facts.places.get(&service.name);
+        let is_own = |failed: &&FailureStatus| facts.owners.get(&failed.resource) == Some(&service.name);
+        let budget = explained.and_then(|explained| explained.budget);
+        Service {
+            name: service.name.clone(),
+            level,
+            state: word.into(),
+            owners: service.owners.clone(),
+            frozen: service.frozen,
+            changed_ms: (service.changed_unix > 0).then(|| service.changed_unix.saturating_mul(1000)),
+            places: explained.map(|explained| places(status, explained)).unwrap_or_default(),
+            failover_ms: budget
+                .map(|b| b.detect_ms + b.agree_ms + b.delay_ms + b.fence_ms.unwrap_or(0) + b.start_ms),
+            failures: status.failures.iter().filter(is_own).map(failure).collect(),
+            explain: topic(TopicKind::Service, me, &service.name),
+        }
+    };
+    status.services.iter().map(one).collect()
+}
+
+pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockWait> {
+    let party = |party: &ha_locks::api::LockParty, mode: Option<String>| Party {
+        machine: view.name_of(NodeId(party.node)),
+        pid: party.pid,
+        command: party.command.clone(),
+        mode: mode.unwrap_or_default(),
+        seconds: party.seconds,
+        lost: party.is_lost,
+    };
+    let all =
+        facts.locks.iter().flat_map(|space| space.contended.iter().map(move |one| (&space.lockspace, one)));
+    let one =
+        |(lockspace, (resource, why)): (&String, &(String, ha_locks::api::ResourceContention))| LockWait {
+            lockspace: lockspace.clone(),
+            resource: resource.clone(),
+            level: match why.waiters.iter().any(|waiter| waiter.seconds > LONG_WAIT_S) {
+                _ if why.holders.iter().any(|holder| holder.is_lost) => HealthLevel::Bad,
+                true => HealthLevel::Warn,
+                false => HealthLevel::Ok,
+            },
+            holders: why
+                .holders
+                .iter()
+                .map(|one| party(one, one.mode.map(|mode| format!("{mode:?}").to_uppercase())))
+                .collect(),
+            waiters: why
+                .waiters
+                .iter()
+                .map(|one| party(one, one.wanted.map(|mode| format!("{mode:?}").to_uppercase())))
+                .collect(),
+            explain: topic(TopicKind::Locks, me, lockspace),
+        };
+    all.map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_worst_losses_count_and_one_node_has_to_be_left() {
+        assert_eq!(may_lose(vec![1; 4], 1), 1, "three of four");
+        assert_eq!(may_lose(vec![1; 4], 3), 3, "with a disk of three votes");
+        assert_eq!(may_lose(vec![1, 3, 1], 2), 0, "one node is the majority");
+        assert_eq!(may_lose(vec![1], 5), 0);
+    }
+
+    #[test]
+    fn who_needs_the_disk_waits_when_its_master_dies() {
+        assert_eq!(if_lost(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
+        assert_eq!(if_lost(1, 1, 2, 3, false), "the cluster goes on");
+        assert_eq!(if_lost(1, 2, 3, 3, true), "the cluster goes on", "four nodes do without the disk");
+        assert_eq!(if_lost(1, 0, 1, 2, false), "quorum is lost");
+    }
+
+    #[test]
+    fn a_node_that_hears_no_other_calls_no_service_stopped() {
+        let service = ServiceStatus {
+            name: "db".into(),
+            state: ServiceState::Stopped,
+            owners: Vec::new(),
+            last_owner: None,
+            frozen: false,
+            restarts: 0,
+            changed_unix: 0,
+        };
+        let status = |coordinator: Option<&str>| ManagerStatus {
+            config_version: 1,
+            configured_unix: 0,
+            quorate: coordinator.is_some(),
+            coordinator: coordinator.map(str::to_owned),
+            settled: false,
+            locked: false,
+            nodes: Vec::new(),
+            services: vec![service.clone()],
+            instances: Vec::new(),
+            failures: Vec::new(),
+            notices: Vec::new(),
+            problems: Vec::new(),
+        };
+        let (alone, together) = (status(None), status(Some("web1")));
+        assert_eq!(state(&alone, &service), (UNKNOWN, HealthLevel::Warn));
+        assert_eq!(state(&together, &service), ("stopped", HealthLevel::Bad));
+        assert_eq!(crate::events::services(&alone, &together)[0].text, "db is stopped");
+        assert!(crate::events::services(&together, &alone)[0].text.starts_with("it is not known here"));
+    }
+}

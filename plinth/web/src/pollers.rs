@@ -1,0 +1,360 @@
+//! One poller thread per subsystem, which queries it through the control socket.
+//!
+//! A poller waits for a reply indefinitely. If it timed out and retried, each attempt would block another of the socket's few
+//! threads, until no command could get through.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::{CallError, ControlClient, Failure};
+use ha_conf::draft::Draft;
+use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus, op};
+use ha_node::api::{NOT_JOINED, NodeStanding};
+use lvs_engine::api::ServiceReport;
+use replicator_engine::api::{EventBatch, EventsRequest, ResourceStatus};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::facts::{ClusterFacts, ServedTarget};
+use crate::history::{BALANCER, FILE_SYSTEM, REPLICA, TARGET};
+use crate::status_cache::{StatusCache, ViewerPresence};
+use crate::storage_view::file_system_name;
+use crate::{TARGETS, events, lock, now_ms, volume_groups};
+
+const SECOND: Duration = Duration::from_secs(1);
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+/// The maximum age of service placements and volume groups while nothing indicates a change.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+/// The maximum number of services whose placement is computed per poll, because each costs the service manager a plan.
+const PLACEMENTS_MAX: usize = 16;
+/// The maximum backoff; see [`volumes`].
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+
+pub const STATUS: &str = "the node's status";
+pub const CLUSTER: &str = "the cluster";
+pub const SERVICES: &str = "services";
+pub const LOCKS: &str = "locks";
+pub const REPLICAS: &str = "replicas";
+pub const VOLUMES: &str = "volume groups";
+pub const MOUNTS: &str = "file systems";
+pub const UNITS: &str = "targets";
+pub const BALANCERS: &str = "the load balancer";
+
+/// Why a poll failed.
+enum PollError {
+    /// The control socket is not open yet, or has been closed.
+    Closed,
+    Failed(String),
+}
+
+type PollResult = Result<(), PollError>;
+
+/// A poller's state between polls.
+#[derive(Default)]
+struct PollerState {
+    /// The position in the replicator's event log.
+    next: Option<u64>,
+    /// The state on which the cached replies are based, and when each expires.
+    basis: String,
+    due: BTreeMap<String, Instant>,
+    failures: u32,
+    problem: Option<String>,
+}
+
+struct Poller {
+    part: &'static str,
+    /// The minimum level of interest at which it polls.
+    from: ViewerPresence,
+    /// The poll interval in seconds while there are no viewers.
+    idle_s: u32,
+    look: fn(&StatusCache, &mut PollerState) -> PollResult,
+}
+
+const fn always(
+    part: &'static str,
+    idle_s: u32,
+    look: fn(&StatusCache, &mut PollerState) -> PollResult,
+) -> Poller {
+    Poller { part, from: ViewerPresence::Nobody, idle_s, look }
+}
+
+const fn when(
+    from: ViewerPresence,
+    part: &'static str,
+    look: fn(&StatusCache, &mut PollerState) -> PollResult,
+) -> Poller {
+    Poller { part, from, idle_s: 3600, look }
+}
+
+static POLLERS: [Poller; 11] = [
+    always(CLUSTER, 2, cluster),
+    always(SERVICES, 2, services),
+    always(REPLICAS, 6, replicas),
+    always(MOUNTS, 6, mounts),
+    always(UNITS, 6, targets),
+    always("imported disks", 6, disks),
+    always(BALANCERS, 6, balancers),
+    when(ViewerPresence::Elsewhere, STATUS, status),
+    when(ViewerPresence::Elsewhere, VOLUMES, volumes),
+    // These replies are the same on every node, so only the node with the viewer polls them.
+    when(ViewerPresence::Here, "where services may go", places),
+    when(ViewerPresence::Here, LOCKS, locks),
+];
+
+pub fn start(station: &Arc<StatusCache>) -> io::Result<()> {
+    POLLERS.iter().try_for_each(|lookout| {
+        let station = Arc::clone(station);
+        std::thread::Builder::new().name("web-lookout".into()).spawn(move || lookout.keep(&station)).map(drop)
+    })
+}
+
+impl Poller {
+    fn keep(&self, station: &StatusCache) {
+        let mut memory = PollerState::default();
+        loop {
+            let mut period = SECOND * self.idle_s;
+            let awakening = station.look(self.part, |interest| {
+                if interest < self.from {
+                    return Ok(());
+                }
+                let looked = (self.look)(station, &mut memory);
+                if interest > ViewerPresence::Nobody || matches!(looked, Err(PollError::Closed)) {
+                    period = SECOND;
+                }
+                looked.map_err(|missed| match missed {
+                    PollError::Closed => "the node daemon is starting or ending".to_owned(),
+                    PollError::Failed(why) => why,
+                })
+            });
+            if !station.rest(awakening, period) {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns `None` if the node has no such subsystem, or is not in a cluster.
+fn heard<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
+    let absent = [NOT_JOINED, Failure::UNKNOWN_OP, AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
+    match answer {
+        Ok(answer) => Ok(Some(answer)),
+        Err(CallError::Refused(failure)) if absent.contains(&failure.kind.as_str()) => Ok(None),
+        Err(CallError::NoDaemon { .. }) => Err(PollError::Closed),
+        Err(e) => Err(PollError::Failed(e.to_string())),
+    }
+}
+
+fn ask_for<T: DeserializeOwned>(
+    station: &StatusCache,
+    op: &str,
+    body: &impl Serialize,
+) -> Result<Option<T>, PollError> {
+    heard(tool::ask(&station.options.root, op, body, NO_TIMEOUT))
+}
+
+fn ask<T: DeserializeOwned>(station: &StatusCache, op: &str) -> Result<Option<T>, PollError> {
+    ask_for(station, op, &json!({}))
+}
+
+fn sample(station: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
+    lock(&station.history).add(kind, name, (now_ms(), counters));
+}
+
+fn status(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let status = ask(station, "status")?;
+    lock(&station.facts).status = status;
+    Ok(())
+}
+
+fn cluster(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let view = match ask(station, "cluster.status")? {
+        Some(cluster) => ask(station, "fence.status")?.map(|fencing| ClusterFacts { cluster, fencing }),
+        None => None,
+    };
+    let mut facts = lock(&station.facts);
+    station.timeline.add(events::cluster(facts.view.as_ref(), view.as_ref()));
+    if let Some(view) = &view {
+        facts.name = Some(view.name_of(view.cluster.me));
+        let members = view.cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
+        facts.came.extend(members.filter_map(|node| Some((node.id, node.joined_unix?))));
+    }
+    facts.view = view;
+    Ok(())
+}
+
+fn services(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let now: Option<ha_manager::api::ManagerStatus> = ask(station, op::STATUS)?;
+    let known = lock(&station.facts).drained.0;
+    if let Some(now) = now.as_ref().filter(|now| now.config_version != known)
+        && let Some(outline) = ask::<String>(station, op::OUTLINE)?
+    {
+        let draft = Draft::open(&outline).map_err(|problem| PollError::Failed(problem.to_string()))?;
+        let drained =
+            now.nodes.iter().map(|node| node.name.clone()).filter(|name| draft.is_node_in(name, "standby"));
+        let rm = ha_conf::rm::read(&outline).map(|reading| reading.rm).unwrap_or_default();
+        let owner = |(at, resource): (usize, &ha_conf::rm::Resource)| {
+            (resource.name.clone(), rm.service_of(at).name.clone())
+        };
+        let mut facts = lock(&station.facts);
+        facts.drained = (draft.version(), drained.collect());
+        facts.owners = rm.resources.iter().enumerate().map(owner).collect();
+    }
+    let mut facts = lock(&station.facts);
+    if let (Some(before), Some(now)) = (&facts.services, &now) {
+        station.timeline.add(events::services(before, now));
+    }
+    facts.services = now;
+    Ok(())
+}
+
+fn places(station: &StatusCache, memory: &mut PollerState) -> PollResult {
+    let Some(status) = lock(&station.facts).services.clone() else { return Ok(()) };
+    let owners: Vec<_> = status.services.iter().map(|service| &service.owners).collect();
+    let basis = format!("{:?}", (status.config_version, &status.nodes, owners, status.failures.len()));
+    if memory.basis != basis {
+        memory.basis = basis;
+        memory.due.clear();
+        // Do not load the service manager during a failover.
+        if !status.settled {
+            return Ok(());
+        }
+    }
+    lock(&station.facts).places.retain(|name, _| status.services.iter().any(|service| service.name == *name));
+    let mut due: Vec<&ServiceStatus> = status.services.iter().collect();
+    due.retain(|service| memory.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
+    due.sort_by_key(|service| memory.due.get(&service.name).copied());
+    for ServiceStatus { name, .. } in due.into_iter().take(PLACEMENTS_MAX) {
+        // This fails without quorum, which the cluster's state already shows.
+        let explained =
+            ask_for(station, op::EXPLAIN, &ExplainRequest { service: name.clone(), without: Vec::new() });
+        let mut facts = lock(&station.facts);
+        match explained {
+            Ok(Some(explained)) => {
+                facts.places.insert(name.clone(), explained);
+                memory.due.insert(name.clone(), Instant::now() + REFRESH_INTERVAL);
+            }
+            _ => drop(facts.places.remove(name)),
+        }
+    }
+    Ok(())
+}
+
+fn locks(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let locks = ask(station, ha_locks::api::EXPLAIN)?;
+    lock(&station.facts).locks = locks.unwrap_or_default();
+    Ok(())
+}
+
+fn replicas(station: &StatusCache, memory: &mut PollerState) -> PollResult {
+    // If the replicator is not running, the node has no replicas, and its status says why.
+    let all: Vec<ResourceStatus> =
+        match tool::ask(&station.options.root, replicator_engine::api::VIEW, &(), NO_TIMEOUT) {
+            Err(CallError::Refused(_)) => Vec::new(),
+            answer => heard(answer)?.unwrap_or_default(),
+        };
+    for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
+        let done = volume.done;
+        let counters = vec![done.read_bytes, done.written_bytes, done.sent_bytes, done.received_bytes];
+        sample(station, REPLICA, &format!("{}/{}", resource.name, volume.number), counters);
+    }
+    let has_any = !all.is_empty();
+    lock(&station.facts).replicas = all;
+    if has_any {
+        let since = EventsRequest { next: memory.next, wait_ms: 0 };
+        let told: EventBatch = ask_for(station, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
+        memory.next = Some(told.next);
+        station.timeline.add(told.events.iter().filter_map(events::replica));
+    }
+    Ok(())
+}
+
+/// Polls the volumes. The delay doubles after each failure, because the commands time out on a hung disk while the daemon stays
+/// blocked.
+fn volumes(station: &StatusCache, memory: &mut PollerState) -> PollResult {
+    let active: Vec<clvm_engine::api::ActiveVolume> =
+        ask(station, clvm_engine::api::LIST)?.unwrap_or_default();
+    let basis: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
+    let waits = {
+        let mut facts = lock(&station.facts);
+        facts.active = active;
+        facts.why_disks_wait()
+    };
+    let is_due = memory.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
+    if waits.is_none() && (is_due || (memory.basis != basis && memory.failures == 0)) {
+        memory.problem =
+            volume_groups::read(station).map(|groups| lock(&station.facts).groups = groups).err();
+        memory.failures = if memory.problem.is_some() { (memory.failures + 1).min(16) } else { 0 };
+        memory.basis = basis;
+        memory.due.insert(
+            VOLUMES.into(),
+            Instant::now() + (REFRESH_INTERVAL * (1 << memory.failures)).min(BACKOFF_MAX),
+        );
+    }
+    memory.problem.clone().map_or(Ok(()), |why| Err(PollError::Failed(why)))
+}
+
+fn mounts(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let now: Vec<gfs2_fs::api::MountStatus> = ask(station, gfs2_fs::api::LIST)?.unwrap_or_default();
+    for mount in &now {
+        sample(
+            station,
+            FILE_SYSTEM,
+            &file_system_name(mount),
+            vec![mount.counts.requests, mount.counts.lock_waits],
+        );
+    }
+    let mut facts = lock(&station.facts);
+    station.timeline.add(events::mounts(facts.mounts.as_deref().unwrap_or_default(), &now));
+    facts.mounts = Some(now);
+    Ok(())
+}
+
+fn targets(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let now: Vec<ServedTarget> = ask(station, TARGETS)?.unwrap_or_default();
+    for one in &now {
+        sample(station, TARGET, &one.target.name, [one.bytes, one.commands, one.nanoseconds].concat());
+    }
+    let mut facts = lock(&station.facts);
+    station.timeline.add(events::targets(facts.targets.as_deref().unwrap_or_default(), &now));
+    facts.targets = Some(now);
+    Ok(())
+}
+
+fn disks(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    // If the initiator is not running, the node has no disks, and its status says why.
+    let now: Vec<_> = match tool::ask(&station.options.root, "iscsi.disks", &(), NO_TIMEOUT) {
+        Err(CallError::Refused(_)) => Vec::new(),
+        answer => heard(answer)?.unwrap_or_default(),
+    };
+    let mut facts = lock(&station.facts);
+    station.timeline.add(events::disks(facts.disks.as_deref().unwrap_or_default(), &now));
+    facts.disks = Some(now);
+    Ok(())
+}
+
+fn balancers(station: &StatusCache, _: &mut PollerState) -> PollResult {
+    let mut pieces = Vec::new();
+    let call = |mut client: ControlClient| {
+        client.call_with::<serde_json::Value>(lvs_engine::api::op::STATUS, &(), NO_TIMEOUT, |piece| {
+            pieces.push(piece);
+        })
+    };
+    heard(ControlClient::connect(&station.options.root).and_then(call))?;
+    let pieces: Result<Vec<Vec<ServiceReport>>, _> = pieces.into_iter().map(serde_json::from_value).collect();
+    let now = pieces.map_err(|e| PollError::Failed(e.to_string()))?.concat();
+    for ServiceReport { service, counters, .. } in &now {
+        sample(
+            station,
+            BALANCER,
+            &service.key.to_string(),
+            vec![counters.connections, counters.in_bytes, counters.out_bytes],
+        );
+    }
+    let mut facts = lock(&station.facts);
+    station.timeline.add(events::balancers(facts.balancers.as_deref().unwrap_or_default(), &now));
+    facts.balancers = Some(now);
+    Ok(())
+}

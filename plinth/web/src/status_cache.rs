@@ -1,0 +1,224 @@
+//! The status cache. Pollers store their replies here, and learn whether there are viewers.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::root::ROOT_VARIABLE;
+use service::program::Program;
+use tokio::sync::Semaphore;
+
+use crate::api::HealthLevel;
+use crate::facts::NodeFacts;
+use crate::history::History;
+use crate::timeline::{EventKind, Timeline, event};
+use crate::{STATE_DIR, WebOptions, is_encrypted, lock, now_ms, token};
+
+/// How long a viewer counts as present after a request.
+const VIEWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the first request after an idle period waits for fresh data.
+const FRESH_DATA_TIMEOUT: Duration = Duration::from_millis(700);
+/// The poll interval while waiting for fresh data.
+pub const FRESH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A subsystem that takes longer than this is reported as unresponsive.
+const STALL_THRESHOLD: Duration = Duration::from_secs(5);
+/// The maximum number of concurrent explain commands.
+const EXPLAIN_COMMANDS_MAX: usize = 4;
+const OUTPUT_BYTES_MAX: usize = 4 << 20;
+
+/// Whether there is a viewer, and on which host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ViewerPresence {
+    Nobody,
+    /// A browser is viewing another host's web UI.
+    Elsewhere,
+    Here,
+}
+
+#[derive(Default)]
+struct PollRecord {
+    /// When the poller's outstanding request began.
+    began: Option<Instant>,
+    /// The value of `awakenings` at the start of its last completed poll.
+    answered: Option<u64>,
+    problem: Option<String>,
+}
+
+#[derive(Default)]
+struct PollingState {
+    until: BTreeMap<ViewerPresence, Instant>,
+    /// How often the level of interest has risen, and when it last did.
+    awakenings: u64,
+    woken: Option<Instant>,
+    looks: BTreeMap<&'static str, PollRecord>,
+    is_over: bool,
+}
+
+impl PollingState {
+    fn interest(&self) -> ViewerPresence {
+        let now = Instant::now();
+        self.until
+            .iter()
+            .rfind(|(_, until)| now < **until)
+            .map_or(ViewerPresence::Nobody, |(interest, _)| *interest)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.looks.values().any(|look| look.answered != Some(self.awakenings))
+    }
+}
+
+pub struct StatusCache {
+    pub options: WebOptions,
+    pub host: String,
+    /// A random ID, by which a host detects that it has queried itself.
+    pub instance: String,
+    pub facts: Mutex<NodeFacts>,
+    pub history: Mutex<History>,
+    pub timeline: Arc<Timeline>,
+    pub own_problems: Mutex<BTreeMap<&'static str, String>>,
+    pub explainers: Arc<Semaphore>,
+    watch: Mutex<PollingState>,
+    changed: Condvar,
+}
+
+pub fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    name.map_or_else(|_| "localhost".into(), |name| name.trim().to_owned())
+}
+
+impl StatusCache {
+    pub fn new(options: WebOptions) -> io::Result<StatusCache> {
+        let instance = token()?;
+        let timeline = Timeline::open(options.root.join(STATE_DIR).join("timeline"))?;
+        let started = format!("plinthd {} has started", env!("CARGO_PKG_VERSION"));
+        timeline.add([event(EventKind::Daemon, HealthLevel::Ok, started)]);
+        Ok(StatusCache {
+            options,
+            host: host_name(),
+            instance,
+            facts: Mutex::default(),
+            history: Mutex::default(),
+            timeline,
+            own_problems: Mutex::default(),
+            explainers: Arc::new(Semaphore::new(EXPLAIN_COMMANDS_MAX)),
+            watch: Mutex::default(),
+            changed: Condvar::new(),
+        })
+    }
+
+    /// This host's node name, or else its host name.
+    pub fn name(&self) -> String {
+        lock(&self.facts).name.clone().unwrap_or_else(|| self.host.clone())
+    }
+
+    /// The web UI's URL for a client that reaches this host as `host`.
+    pub fn url(&self, host: &str) -> String {
+        let address = self.options.address;
+        let scheme = if is_encrypted(address) { "https" } else { "http" };
+        match address.ip().is_unspecified() {
+            true if host.contains(':') => format!("{scheme}://[{host}]:{}/", address.port()),
+            true => format!("{scheme}://{host}:{}/", address.port()),
+            false => format!("{scheme}://{address}/"),
+        }
+    }
+
+    /// Runs a Plinth command on this node. Returns whether it succeeded, and its output.
+    pub fn run(&self, command: &[&str], limit: Duration) -> Result<(bool, String), String> {
+        let root: [(&str, &OsStr); 1] = [(ROOT_VARIABLE, self.options.root.dir().as_os_str())];
+        let program = Program {
+            path: &self.options.program,
+            arguments: command.strip_prefix(&["plinth"]).unwrap_or(command),
+            variables: &root,
+            input: "",
+            limit,
+            output_bytes_max: OUTPUT_BYTES_MAX as u64,
+        };
+        let ended = program.run().map_err(|e| format!("`{}`: {e}", command.join(" ")))?;
+        Ok((ended.status.success(), ended.first(OUTPUT_BYTES_MAX)))
+    }
+
+    /// Sets or clears a problem with the server itself. A new problem is logged once.
+    pub fn set_problem(&self, about: &'static str, problem: Option<String>) {
+        let mut all = lock(&self.own_problems);
+        let Some(problem) = problem else { return drop(all.remove(about)) };
+        if all.insert(about, problem.clone()).as_ref() != Some(&problem) {
+            tracing::error!("web: {problem}");
+        }
+    }
+
+    pub fn interest(&self) -> ViewerPresence {
+        lock(&self.watch).interest()
+    }
+
+    /// Records that there is a viewer, and wakes the pollers if the level of interest rises.
+    pub fn wake(&self, interest: ViewerPresence) {
+        let mut watch = lock(&self.watch);
+        if watch.interest() < interest {
+            watch.awakenings += 1;
+            watch.woken = Some(Instant::now());
+            self.changed.notify_all();
+        }
+        watch.until.insert(interest, Instant::now() + VIEWER_TIMEOUT);
+    }
+
+    /// Whether any data is still older than the last [`StatusCache::wake`].
+    pub fn is_behind(&self) -> bool {
+        lock(&self.watch).is_behind()
+    }
+
+    /// Waits briefly for data that is newer than the last [`StatusCache::wake`].
+    pub async fn freshen(&self) {
+        let is_due = || {
+            let watch = lock(&self.watch);
+            watch.woken.is_some_and(|woken| woken.elapsed() < FRESH_DATA_TIMEOUT) && watch.is_behind()
+        };
+        while is_due() {
+            tokio::time::sleep(FRESH_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs one poll of `part`, and returns the value to pass to [`StatusCache::rest`].
+    pub fn look(&self, part: &'static str, look: impl FnOnce(ViewerPresence) -> Result<(), String>) -> u64 {
+        let (interest, awakening) = {
+            let mut watch = lock(&self.watch);
+            watch.looks.entry(part).or_default().began = Some(Instant::now());
+            (watch.interest(), watch.awakenings)
+        };
+        let problem = look(interest).err();
+        lock(&self.watch).looks.insert(part, PollRecord { began: None, answered: Some(awakening), problem });
+        awakening
+    }
+
+    /// Sleeps until a viewer arrives or the clock reaches a multiple of `period`, so that all pollers wake together. Returns
+    /// false if the server has stopped.
+    pub fn rest(&self, awakening: u64, period: Duration) -> bool {
+        let period = (period.as_millis() as u64).max(1);
+        let pause = Duration::from_millis(period - now_ms() % period);
+        let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.awakenings == awakening;
+        let waited = self.changed.wait_timeout_while(lock(&self.watch), pause, is_quiet);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
+    }
+
+    /// The subsystems that do not respond, each with a message.
+    pub fn silent_parts(&self) -> BTreeMap<&'static str, String> {
+        let watch = lock(&self.watch);
+        let why = |(&part, look): (&&'static str, &PollRecord)| {
+            let stuck = look.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
+            let why = stuck
+                .map(|waited| format!("no answer for {} s", waited.as_secs()))
+                .or(look.problem.clone())?;
+            Some((part, format!("what is shown of {part} may be old: {why}")))
+        };
+        watch.looks.iter().filter_map(why).collect()
+    }
+
+    pub fn end(&self) {
+        lock(&self.watch).is_over = true;
+        self.changed.notify_all();
+        self.timeline.add([event(EventKind::Daemon, HealthLevel::Warn, "plinthd has ended".into())]);
+        self.timeline.close();
+    }
+}

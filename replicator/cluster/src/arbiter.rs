@@ -1,0 +1,165 @@
+//! Adds timers to the [`ArbitrationRules`]: repeats messages that had no effect, and demotes a node that lacks a valid lease for too long.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_node::group::GroupEvent;
+
+use crate::rules::{ArbiterAction, ArbitrationRules};
+
+/// Delay before a message that had no effect is repeated.
+const RESEND_DELAY: Duration = Duration::from_secs(1);
+/// How long requests wait while there is no quorum. They then fail, so that initiators switch to another path.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Turns group events and timeouts into verdicts for this node's resources.
+#[derive(Debug, Default)]
+pub struct ReplicaArbiter {
+    rules: ArbitrationRules,
+    /// Resources that are waiting for a verdict.
+    apart: BTreeSet<String>,
+    /// When this node lost its lease. `gave_up` records whether it has demoted since.
+    suspended: Option<Mono>,
+    gave_up: bool,
+    /// The cluster has two nodes and no third vote. See [`ReplicaArbiter::set_two_node`].
+    two_node: bool,
+    /// Time of the last check.
+    looked: Mono,
+}
+
+impl ReplicaArbiter {
+    /// Whether any resource is registered.
+    pub fn has_resources(&self) -> bool {
+        self.rules.has_resources()
+    }
+
+    /// Disables demotion for lack of quorum, for a two-node cluster without a third vote. There, the survivor also lacks quorum
+    /// until it has fenced its peer, however long that takes. Neither node demotes, because mounts and volumes have no other path
+    /// and the loser is about to be fenced.
+    pub fn set_two_node(&mut self, two_node: bool) {
+        self.two_node = two_node;
+    }
+
+    /// When this node lost its lease, if it still has to demote for that reason.
+    fn retreats(&self) -> Option<Mono> {
+        self.suspended.filter(|_| !self.gave_up && !self.two_node)
+    }
+
+    /// Registers a resource whose peer is the node `peer`.
+    pub fn know(&mut self, now: Mono, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
+        let acts = self.rules.know(resource, peer);
+        self.count(now);
+        acts
+    }
+
+    /// Handles a group event and returns the resulting actions.
+    pub fn hear(&mut self, now: Mono, news: &GroupEvent) -> Vec<ArbiterAction> {
+        let acts = self.rules.hear(news);
+        self.count(now);
+        acts
+    }
+
+    /// Reports that a resource is waiting for a verdict.
+    pub fn is_apart(&mut self, now: Mono, resource: &str) -> Vec<ArbiterAction> {
+        if self.apart.is_empty() {
+            self.looked = now;
+        }
+        self.apart.insert(resource.to_owned());
+        self.rules.is_apart(resource)
+    }
+
+    /// Demotes all resources because this node is stopping. Other nodes may continue without it.
+    pub fn give_up(&self, why: &str) -> Vec<ArbiterAction> {
+        self.rules.give_up(why)
+    }
+
+    fn count(&mut self, now: Mono) {
+        if self.rules.acts() {
+            (self.suspended, self.gave_up) = (None, false);
+        } else if self.suspended.is_none() && self.has_resources() {
+            (self.suspended, self.looked) = (Some(now), now);
+        }
+    }
+
+    /// When to call [`ReplicaArbiter::tick`].
+    pub fn due(&self) -> Mono {
+        let waits = !self.apart.is_empty() || self.retreats().is_some();
+        if waits { self.looked + RESEND_DELAY } else { Mono::NEVER }
+    }
+
+    /// Repeats the messages for resources that are still waiting. Demotes if quorum has been missing for too long.
+    pub fn tick(&mut self, now: Mono, waits: impl Fn(&str) -> bool) -> Vec<ArbiterAction> {
+        self.looked = now;
+        self.apart.retain(|resource| waits(resource));
+        if self.retreats().is_some_and(|since| now.since(since) > NO_QUORUM_TIMEOUT) {
+            self.gave_up = true;
+            return self.rules.withdraw("this node may not act: its side of the cluster has no quorum");
+        }
+        self.apart.iter().flat_map(|resource| self.rules.is_apart(resource)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::{Epoch, Incarnation, NodeIncarnation};
+
+    use super::*;
+    use crate::ClusterVerdict;
+
+    fn at(seconds: u64) -> Mono {
+        Mono::ZERO + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn who_may_not_act_for_long_gives_up_once() {
+        let mut referee = ReplicaArbiter::default();
+        assert_eq!((referee.due(), referee.know(at(0), "r0", NodeId(2))), (Mono::NEVER, Vec::new()));
+        assert_eq!((referee.due(), referee.tick(at(3), |_| true)), (at(1), Vec::new()));
+        let acts = referee.tick(at(4), |_| true);
+        assert!(matches!(&acts[..], [ArbiterAction::Tell(_, ClusterVerdict::Withdraw(_))]), "{acts:?}");
+        assert_eq!(referee.due(), Mono::NEVER);
+        let life = NodeIncarnation {
+            cluster: "c".into(),
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            epoch: Epoch(1),
+        };
+        referee.hear(at(5), &GroupEvent::Active { life, epoch: Epoch(1) });
+        referee.hear(at(6), &GroupEvent::Suspended);
+        assert_eq!(referee.due(), at(7));
+    }
+
+    #[test]
+    fn one_of_two_nodes_keeps_its_devices_while_it_fences_the_other() {
+        let mut referee = ReplicaArbiter::default();
+        referee.know(at(0), "r0", NodeId(2));
+        referee.set_two_node(true);
+        referee.hear(at(1), &GroupEvent::Suspended);
+        assert_eq!((referee.due(), referee.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
+        let acts = referee.hear(at(101), &GroupEvent::Evicted { why: "fenced".into() });
+        assert!(
+            matches!(&acts[..], [ArbiterAction::Tell(_, ClusterVerdict::GiveUp(_)), ArbiterAction::Release]),
+            "{acts:?}"
+        );
+    }
+
+    #[test]
+    fn a_resource_that_waits_is_looked_at_until_it_does_not() {
+        let mut referee = ReplicaArbiter::default();
+        referee.know(at(0), "r0", NodeId(2));
+        let life = NodeIncarnation {
+            cluster: "c".into(),
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            epoch: Epoch(1),
+        };
+        referee.hear(at(0), &GroupEvent::Active { life, epoch: Epoch(1) });
+        assert_eq!(
+            referee.is_apart(at(1), "r0"),
+            [ArbiterAction::Tell("r0".into(), ClusterVerdict::Harmless)]
+        );
+        assert_eq!((referee.due(), referee.tick(at(2), |_| true).len()), (at(2), 1));
+        assert_eq!((referee.tick(at(3), |_| false), referee.due()), (Vec::new(), Mono::NEVER));
+    }
+}

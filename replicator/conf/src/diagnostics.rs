@@ -1,0 +1,89 @@
+//! Collects the problems found while parsing, so that all are reported together, each with its file and line.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// Maximum number of problems reported.
+pub const PROBLEMS_MAX: usize = 100;
+/// Maximum number of characters of an invalid value that are shown.
+const SHOWN_CHARS_MAX: usize = 40;
+
+/// A line of a file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SourceLocation {
+    /// The file, as it was named when it was read.
+    pub file: Arc<str>,
+    /// The line number, starting at 1.
+    pub line: u32,
+}
+
+impl fmt::Display for SourceLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", base::text::shown(&self.file), self.line)
+    }
+}
+
+/// An error, or a warning about something that has no effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {message}")]
+pub struct ConfigDiagnostic {
+    /// The location.
+    pub place: SourceLocation,
+    /// What is wrong, and what was expected.
+    pub message: String,
+}
+
+/// Collects errors and warnings.
+#[derive(Debug, Default)]
+pub(crate) struct DiagnosticSink {
+    pub(crate) problems: Vec<ConfigDiagnostic>,
+    pub(crate) warnings: Vec<ConfigDiagnostic>,
+}
+
+impl DiagnosticSink {
+    /// Records an error at `place`.
+    pub fn problem(&mut self, place: &SourceLocation, message: impl Into<String>) {
+        match self.problems.len() {
+            0..PROBLEMS_MAX => push(&mut self.problems, place, message.into()),
+            PROBLEMS_MAX => {
+                push(&mut self.problems, place, "there are more problems, which are not told".into());
+            }
+            _ => {}
+        }
+    }
+
+    /// Warns that the statement at `place` is accepted but does not have its intended effect.
+    pub fn warn(&mut self, place: &SourceLocation, message: impl Into<String>) {
+        if self.warnings.len() < PROBLEMS_MAX {
+            push(&mut self.warnings, place, message.into());
+        }
+    }
+
+    /// Returns a hint such as `; is it votes?` if a known keyword is similar. Skips the search once the problem limit is reached.
+    pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
+        let near = if self.problems.len() < PROBLEMS_MAX { base::nearest(name, known) } else { None };
+        near.map_or(String::new(), |near| format!("; is it {near}?"))
+    }
+
+    /// Whether the problem limit is exceeded, so that parsing can stop.
+    pub fn is_full(&self) -> bool {
+        self.problems.len() > PROBLEMS_MAX
+    }
+}
+
+fn push(list: &mut Vec<ConfigDiagnostic>, place: &SourceLocation, message: String) {
+    let problem = ConfigDiagnostic { place: place.clone(), message };
+    if !list.contains(&problem) {
+        list.push(problem);
+    }
+}
+
+/// A value in quotes, shortened, on one line.
+pub(crate) fn shown(value: &str) -> String {
+    let mut letters = value.chars();
+    let mut head: String = letters.by_ref().take(SHOWN_CHARS_MAX).collect();
+    if letters.next().is_some() {
+        head.push_str("...");
+    }
+    format!("'{}'", base::text::shown(&head))
+}

@@ -1,0 +1,168 @@
+//! Option value types and their parsing.
+
+use std::fmt;
+
+/// The unit of a number that has no suffix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OptionUnit {
+    /// A plain count, with the unit's name if it has one.
+    One(&'static str),
+    /// KiB per second.
+    KibPerSecond,
+    /// Sectors of 512 bytes.
+    Sectors,
+}
+
+impl OptionUnit {
+    /// Bytes (or items) per unit.
+    fn size(self) -> u64 {
+        match self {
+            OptionUnit::One(_) => 1,
+            OptionUnit::KibPerSecond => 1024,
+            OptionUnit::Sectors => 512,
+        }
+    }
+
+    /// The name to display.
+    pub fn name(self) -> &'static str {
+        match self {
+            OptionUnit::One(name) => name,
+            OptionUnit::KibPerSecond => "KiB/s",
+            OptionUnit::Sectors => "sectors",
+        }
+    }
+}
+
+/// The type of an option's value.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum OptionKind {
+    /// A boolean: `yes`, `no`, or no value, which means `yes`.
+    Switch {
+        /// The value if the option is not set.
+        default: bool,
+    },
+    /// An integer, optionally with the suffix k, M, G or s (sectors).
+    Number {
+        /// The minimum.
+        min: u64,
+        /// The maximum.
+        max: u64,
+        /// The value if the option is not set.
+        default: u64,
+        /// The unit.
+        unit: OptionUnit,
+    },
+    /// One of these words; the first is the default.
+    Choice(&'static [&'static str]),
+    /// A string of at most this many bytes.
+    Text(usize),
+    /// Another volume, `RESOURCE` or `RESOURCE/VOLUME`.
+    Volume,
+}
+
+/// A parsed value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OptionValue<'t> {
+    Switch(bool),
+    Number(u64),
+    Text(&'t str),
+}
+
+/// An invalid value. The message gives the value and what was expected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidOptionValue(pub(crate) String);
+
+impl OptionKind {
+    /// Parses `text`.
+    pub(crate) fn read(self, text: &str) -> Result<OptionValue<'_>, InvalidOptionValue> {
+        let wrong = || InvalidOptionValue(format!("{}; {self} is right", crate::diagnostics::shown(text)));
+        match self {
+            OptionKind::Switch { .. } => match text {
+                "yes" => Ok(OptionValue::Switch(true)),
+                "no" => Ok(OptionValue::Switch(false)),
+                _ => Err(wrong()),
+            },
+            OptionKind::Number { min, max, unit, .. } => {
+                let number = number(text, unit).filter(|n| (min..=max).contains(n));
+                number.map(OptionValue::Number).ok_or_else(wrong)
+            }
+            OptionKind::Choice(words) => {
+                let word = words.iter().find(|w| w.eq_ignore_ascii_case(text));
+                word.map(|word| OptionValue::Text(word)).ok_or_else(|| {
+                    let near = base::nearest(text, words.iter().copied());
+                    let hint = near.map_or(String::new(), |near| format!("; is it {near}?"));
+                    InvalidOptionValue(format!("{}{hint}", wrong().0))
+                })
+            }
+            OptionKind::Text(max) if text.len() > max => {
+                Err(InvalidOptionValue(format!("{} bytes long; at most {max} are right", text.len())))
+            }
+            OptionKind::Text(_) | OptionKind::Volume => Ok(OptionValue::Text(text)),
+        }
+    }
+
+    /// Checks that `text` is a valid value of this type.
+    ///
+    /// # Errors
+    /// The error gives the value and what was expected.
+    pub fn check(self, text: &str) -> Result<(), InvalidOptionValue> {
+        self.read(text).map(drop)
+    }
+
+    /// The value if the option is not set.
+    pub(crate) fn default(self) -> OptionValue<'static> {
+        match self {
+            OptionKind::Switch { default } => OptionValue::Switch(default),
+            OptionKind::Number { default, .. } => OptionValue::Number(default),
+            OptionKind::Choice(words) => OptionValue::Text(words.first().copied().unwrap_or_default()),
+            OptionKind::Text(_) | OptionKind::Volume => OptionValue::Text(""),
+        }
+    }
+}
+
+/// Describes the valid values.
+impl fmt::Display for OptionKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            OptionKind::Switch { .. } => f.write_str("yes or no"),
+            OptionKind::Number { min, max, unit, .. } => {
+                write!(f, "a number from {min} to {max}")?;
+                let name = unit.name();
+                if name.is_empty() { Ok(()) } else { write!(f, " ({name})") }
+            }
+            OptionKind::Choice(words) => {
+                for (at, word) in words.iter().enumerate() {
+                    f.write_str(match at {
+                        0 => "",
+                        _ if at + 1 == words.len() => " or ",
+                        _ => ", ",
+                    })?;
+                    f.write_str(word)?;
+                }
+                Ok(())
+            }
+            OptionKind::Text(max) => write!(f, "a text of at most {max} bytes"),
+            OptionKind::Volume => f.write_str("RESOURCE or RESOURCE/VOLUME"),
+        }
+    }
+}
+
+/// Parses digits with the suffix k, M, G or s and converts them to `unit`. A number without a suffix is already in `unit`.
+pub fn number(text: &str, unit: OptionUnit) -> Option<u64> {
+    let (digits, factor) = match text.char_indices().last()? {
+        (at, 's') => (text.get(..at)?, 512),
+        (at, 'k' | 'K') => (text.get(..at)?, 1 << 10),
+        (at, 'm' | 'M') => (text.get(..at)?, 1 << 20),
+        (at, 'g' | 'G') => (text.get(..at)?, 1 << 30),
+        _ => (text, 0),
+    };
+    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
+    match factor {
+        0 => Some(number),
+        factor => Some(number.checked_mul(factor)? / unit.size()),
+    }
+}

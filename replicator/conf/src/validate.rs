@@ -1,0 +1,256 @@
+//! Consistency checks: duplicate use of exclusive items, and incompatible options.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::diagnostics::{DiagnosticSink, SourceLocation};
+use crate::model::{Configuration, HostIdentity, HostSection, MetaDisk, ResourceSection, Setting};
+use crate::options::{OptionSection, Protocol};
+
+/// A host's name in messages.
+pub(crate) fn host_name(host: &HostSection) -> String {
+    match &host.identity {
+        HostIdentity::Names(names) => names.join(" "),
+        HostIdentity::Address => host.address.ip.clone(),
+        HostIdentity::Stacked { lower, .. } => format!("the nodes of {lower}"),
+    }
+}
+
+pub(crate) fn check(configuration: &Configuration, findings: &mut DiagnosticSink) {
+    let mut taken = ExclusiveItems::default();
+    let mut names = BTreeMap::new();
+    for resource in &configuration.resources {
+        if let Some(first) = names.insert(&resource.name, &resource.place) {
+            findings.problem(
+                &resource.place,
+                format!("resource {} is there twice, first at {first}", resource.name),
+            );
+        }
+        taken.resource(resource, findings);
+        startup(configuration, resource, findings);
+        net(configuration, resource, findings);
+        proxy(resource, findings);
+    }
+    resync_after(configuration, findings);
+}
+
+/// Exclusive items and their owners.
+#[derive(Default)]
+struct ExclusiveItems<'c>(BTreeMap<(String, String), ItemOwner<'c>>);
+
+#[derive(Clone, Copy)]
+struct ItemOwner<'c> {
+    resource: &'c str,
+    place: &'c SourceLocation,
+    /// Other owners may use other parts of the item.
+    shares: bool,
+}
+
+impl<'c> ExclusiveItems<'c> {
+    fn take(&mut self, host: &str, what: String, by: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+        let key = (host.to_owned(), what);
+        let Some(first) = self.0.get(&key) else {
+            self.0.insert(key, by);
+            return;
+        };
+        if first.shares && by.shares {
+            return;
+        }
+        let (what, place, other) = (&key.1, first.place, first.resource);
+        let on = if host.is_empty() { String::new() } else { format!(" on {host}") };
+        let message = match by.resource {
+            resource if resource == other => format!("resource {resource} uses {what}{on} for two things"),
+            resource => format!(
+                "{what}{on} belongs to resource {other} already, at {place}; {resource} cannot have it"
+            ),
+        };
+        findings.problem(by.place, message);
+    }
+
+    fn resource(&mut self, resource: &'c ResourceSection, findings: &mut DiagnosticSink) {
+        let mut hosts: BTreeMap<&str, &SourceLocation> = BTreeMap::new();
+        for host in &resource.hosts {
+            let by = ItemOwner { resource: &resource.name, place: &host.place, shares: false };
+            let names: Vec<&str> = match &host.identity {
+                HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
+                    names.iter().map(String::as_str).collect()
+                }
+                HostIdentity::Address => vec![&host.address.ip],
+            };
+            for name in names {
+                if let Some(first) = hosts.insert(name, &host.place) {
+                    let message =
+                        format!("{name} is a host of resource {} twice, first at {first}", resource.name);
+                    findings.problem(&host.place, message);
+                    continue;
+                }
+                self.volumes(name, host, by, findings);
+            }
+            let address = &host.address;
+            // With a proxy, every resource uses the loopback address.
+            if !address.ip.starts_with("127.") && address.ip != "::1" {
+                self.take("", format!("the address {address}"), by, findings);
+            }
+        }
+    }
+
+    fn volumes(&mut self, name: &str, host: &HostSection, by: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+        for volume in &host.volumes {
+            self.take(name, format!("minor {}", volume.device.minor), by, findings);
+            self.take(name, format!("the disk {}", volume.disk), by, findings);
+            match &volume.meta_disk {
+                MetaDisk::Internal => {}
+                MetaDisk::Whole(disk) => self.take(name, format!("the disk {disk}"), by, findings),
+                MetaDisk::Indexed(disk, index) => {
+                    self.take(name, format!("the disk {disk}"), ItemOwner { shares: true, ..by }, findings);
+                    self.take(name, format!("part {index} of {disk}"), by, findings);
+                }
+            }
+        }
+    }
+}
+
+fn startup(configuration: &Configuration, resource: &ResourceSection, findings: &mut DiagnosticSink) {
+    let own = &resource.sections.become_primary_on;
+    let common = configuration.common.as_ref().map(|common| &common.become_primary_on);
+    let names = if own.is_empty() { common.unwrap_or(own) } else { own };
+    if names.iter().any(|name| name == "both") {
+        let two = last(configuration, resource, "allow-two-primaries")
+            .is_some_and(|setting| setting.value == "yes");
+        if !two {
+            let message = format!(
+                "both nodes of {} become primary, and allow-two-primaries does not stand in net",
+                resource.name
+            );
+            findings.problem(&resource.place, message);
+        }
+        return;
+    }
+    for name in own.iter().filter(|name| !resource.hosts.iter().any(|host| host.is_called(name))) {
+        let hint = findings.hint(name, names_of(resource).into_iter());
+        findings.problem(
+            &resource.place,
+            format!("become-primary-on {name}: resource {} has no such host{hint}", resource.name),
+        );
+    }
+}
+
+fn names_of(resource: &ResourceSection) -> Vec<&str> {
+    let names = resource.hosts.iter().flat_map(|host| match &host.identity {
+        HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => names.as_slice(),
+        HostIdentity::Address => std::slice::from_ref(&host.address.ip),
+    });
+    names.map(String::as_str).collect()
+}
+
+/// The effective value of a `net` option.
+fn last(configuration: &Configuration, resource: &ResourceSection, name: &str) -> Option<Setting> {
+    configuration
+        .settings(resource, OptionSection::Net)
+        .into_iter()
+        .rfind(|setting| setting.option.name == name)
+}
+
+fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut DiagnosticSink) {
+    let last = |name| last(configuration, resource, name);
+    let protocol =
+        last("protocol").filter(|protocol| !protocol.value.eq_ignore_ascii_case(Protocol::C.word()));
+    if let (Some(two), Some(protocol)) =
+        (last("allow-two-primaries").filter(|two| two.value == "yes"), protocol)
+    {
+        let message = format!(
+            "resource {} allows two primaries, which takes protocol C; {} says {}",
+            resource.name, protocol.place, protocol.value
+        );
+        findings.problem(&two.place, message);
+    }
+    if let Some(secret) = last("shared-secret")
+        && last("cram-hmac-alg").is_none()
+    {
+        findings.warn(&secret.place, "shared-secret has no effect without cram-hmac-alg");
+    }
+    if let Some(after) = last("after-sb-0pri")
+        && let Some(name) = after.value.strip_prefix("discard-node-")
+        && !resource.hosts.iter().any(|host| host.is_called(name))
+    {
+        let hint = findings.hint(name, names_of(resource).into_iter());
+        findings.problem(
+            &after.place,
+            format!("{}: resource {} has no host {name}{hint}", after.value, resource.name),
+        );
+    }
+}
+
+/// Checks that `resync-after` names existing volumes and forms no cycle.
+fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
+    let resources = configuration.resources.iter().map(|resource| (resource.name.as_str(), resource));
+    let resources: BTreeMap<&str, &ResourceSection> = resources.collect();
+    let mut waits: BTreeMap<&str, (&str, &Setting)> = BTreeMap::new();
+    for resource in &configuration.resources {
+        let volumes =
+            resource.hosts.iter().flat_map(|host| &host.volumes).flat_map(|volume| &volume.disk_options);
+        for setting in volumes.chain(&resource.sections.disk).filter(|s| s.option.name == "resync-after") {
+            let after = setting.value.as_str();
+            let (name, number) = match after.rsplit_once('/') {
+                Some((name, number)) if !resources.contains_key(after) => (name, Some(number)),
+                _ => (after, None),
+            };
+            let volumes =
+                resources.get(name).and_then(|other| other.hosts.first()).map(|host| host.volumes.as_slice());
+            let volumes = volumes.unwrap_or_default();
+            match number {
+                None if volumes.len() > 1 => {
+                    let first = volumes.first().map_or(0, |volume| volume.number);
+                    let message = format!(
+                        "resync-after {after}: {after} has several volumes; {after}/{first} is one of them"
+                    );
+                    findings.problem(&setting.place, message);
+                }
+                _ if !volumes
+                    .iter()
+                    .any(|volume| number.is_none_or(|number| number == volume.number.to_string())) =>
+                {
+                    let message =
+                        format!("resync-after {after}: there is no such volume, and nothing is waited for");
+                    findings.warn(&setting.place, message);
+                }
+                // A volume may wait for another volume of the same resource.
+                Some(_) if name == resource.name => {}
+                _ => {
+                    waits.insert(&resource.name, (name, setting));
+                }
+            }
+        }
+    }
+    // Resources whose dependency chains have been checked.
+    let mut done: BTreeSet<&str> = BTreeSet::new();
+    for start in waits.keys() {
+        let mut way: BTreeSet<&str> = BTreeSet::new();
+        let mut at = *start;
+        while let Some((next, setting)) = waits.get(at).filter(|_| !done.contains(at)) {
+            if !way.insert(at) {
+                findings.problem(
+                    &setting.place,
+                    format!("resync-after {}: {at} would wait for itself", setting.value),
+                );
+                break;
+            }
+            at = next;
+        }
+        done.append(&mut way);
+    }
+}
+
+fn proxy(resource: &ResourceSection, findings: &mut DiagnosticSink) {
+    let with = resource.hosts.iter().filter(|host| host.proxy.is_some()).count();
+    if with == 0 {
+        return;
+    }
+    if with < resource.hosts.len() {
+        let message =
+            format!("resource {} has a proxy on one side; on both, or on none is right", resource.name);
+        findings.problem(&resource.place, message);
+    }
+    let message =
+        format!("resource {} uses DRBD Proxy, which is a product of its own and has to run", resource.name);
+    findings.warn(&resource.place, message);
+}

@@ -1,0 +1,52 @@
+//! Calls to Pacemaker's command-line tools.
+
+use std::process::Command;
+
+use tool::Terminal;
+
+use super::score::PromotionScore;
+
+/// The tools' directory, unless HA_SBIN_DIR is set.
+const DEFAULT_SBIN_DIR: &str = "/usr/sbin";
+
+fn program(t: &Terminal<'_>, name: &str) -> Command {
+    let dir = t.variable("HA_SBIN_DIR").unwrap_or(DEFAULT_SBIN_DIR);
+    let mut command = Command::new(format!("{dir}/{name}"));
+    command.envs(&t.variables);
+    command
+}
+
+/// Sets this node's promotion score.
+pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
+    let value;
+    let arguments: &[&str] = match score {
+        PromotionScore::AsBefore => return,
+        PromotionScore::None => &["-l", "reboot", "-D"],
+        PromotionScore::Is(number) => {
+            value = number.to_string();
+            &["-Q", "-l", "reboot", "-v", &value]
+        }
+    };
+    match program(t, "crm_master").args(arguments).output() {
+        Ok(done) if done.status.success() => {}
+        Ok(done) => {
+            let said = String::from_utf8_lossy(&done.stderr).into_owned();
+            t.complain(&format!("crm_master {}: {}: {}\n", arguments.join(" "), done.status, said.trim()));
+        }
+        Err(e) => {
+            t.complain(&format!("crm_master: {e}: Pacemaker does not know how good this node's data are\n"));
+        }
+    }
+}
+
+/// Whether Pacemaker knows of another node on which the resource is promoted.
+pub(super) fn knows_another_primary(t: &Terminal<'_>, me: &str) -> bool {
+    let Some(instance) = t.variable("OCF_RESOURCE_INSTANCE") else { return false };
+    let said = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();
+    let said = said.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default();
+    said.lines().filter_map(|line| line.split_once("is running on: ")).any(|(_, node)| {
+        let mut words = node.split_whitespace();
+        let name = words.next().unwrap_or_default();
+        !name.eq_ignore_ascii_case(me) && matches!(words.next(), Some("Master" | "Promoted"))
+    })
+}

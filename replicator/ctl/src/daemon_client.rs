@@ -1,0 +1,133 @@
+//! Requests to the node's replicator, with the exit codes of drbdsetup.
+
+use std::time::Duration;
+
+use control::{CallError, Failure};
+use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
+use replicator_engine::{PersistedConfig, api};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
+
+/// The exit code for errors that have no specific code.
+pub const EXIT_OTHER_ERROR: i32 = 20;
+
+/// Why a request failed.
+#[derive(Debug)]
+pub struct RequestFailure {
+    /// The exit code and the message.
+    pub stop: ExitError,
+    /// The message comes from the node, and is printed without a prefix as drbdsetup does.
+    pub by_node: bool,
+    /// The node has not attached the disk, so tools may access it directly.
+    pub disk_is_free: bool,
+}
+
+impl From<ExitError> for RequestFailure {
+    fn from(stop: ExitError) -> RequestFailure {
+        RequestFailure { stop, by_node: false, disk_is_free: false }
+    }
+}
+
+impl From<CallError> for RequestFailure {
+    fn from(e: CallError) -> RequestFailure {
+        match &e {
+            CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
+                let message =
+                    "the node daemon has no replicator: only the file and metadata can be worked on";
+                RequestFailure { disk_is_free: true, ..ExitError::new(EXIT_OTHER_ERROR, message).into() }
+            }
+            CallError::NoDaemon { .. } => RequestFailure {
+                disk_is_free: true,
+                ..ExitError::new(EXIT_OTHER_ERROR, e.to_string()).into()
+            },
+            _ => ExitError::new(EXIT_OTHER_ERROR, e.to_string()).into(),
+        }
+    }
+}
+
+/// Whether the request succeeds if its object does not exist.
+fn may_be_missing(request: &ReplicatorRequest) -> bool {
+    matches!(
+        request,
+        ReplicatorRequest::Down { .. }
+            | ReplicatorRequest::Detach { .. }
+            | ReplicatorRequest::DelMinor { .. }
+            | ReplicatorRequest::DelResource { .. }
+            | ReplicatorRequest::Device { action: DeviceAction::Secondary, .. }
+    )
+}
+
+/// Sends `request` and prints the node's output.
+pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    let answer: ReplicatorReply = t.ask(OPERATION, request, LONG_REQUEST_TIMEOUT)?;
+    t.print(&answer.said);
+    match answer.code {
+        0 => Ok(()),
+        _ if answer.absent && may_be_missing(request) => Ok(()),
+        code => Err(RequestFailure {
+            stop: ExitError::new(code.into(), answer.complaint.trim_end()),
+            by_node: true,
+            disk_is_free: answer.absent,
+        }),
+    }
+}
+
+fn about<T: DeserializeOwned>(
+    t: &Terminal<'_>,
+    op: &str,
+    body: &impl Serialize,
+    limit: Duration,
+) -> Result<T, CallError> {
+    // Users with read-only access may make these queries too.
+    control::ControlClient::connect_to_view(&t.root)?.call(op, body, limit)
+}
+
+/// All resources.
+pub fn view(t: &Terminal<'_>) -> Result<Vec<api::ResourceStatus>, CallError> {
+    about(t, api::VIEW, &(), SHORT_REQUEST_TIMEOUT)
+}
+
+/// The full current state, as events.
+pub fn news(t: &Terminal<'_>) -> Result<api::EventBatch, CallError> {
+    about(t, api::EVENTS, &api::EventsRequest::default(), SHORT_REQUEST_TIMEOUT)
+}
+
+/// Returns the events from `next` on. Waits for one for at most `limit`, and never longer than [`api::EVENTS_POLL_TIMEOUT`].
+pub fn news_since(
+    t: &Terminal<'_>,
+    next: u64,
+    limit: Option<Duration>,
+) -> Result<api::EventBatch, CallError> {
+    let wait = limit.map_or(api::EVENTS_POLL_TIMEOUT, |limit| limit.min(api::EVENTS_POLL_TIMEOUT));
+    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or_default();
+    about(t, api::EVENTS, &api::EventsRequest { next: Some(next), wait_ms }, wait + SHORT_REQUEST_TIMEOUT)
+}
+
+/// The volume with that minor, and its resource.
+pub fn find(
+    all: &[api::ResourceStatus],
+    minor: u32,
+) -> Result<(&api::ResourceStatus, &api::VolumeStatus), RequestFailure> {
+    let mut volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
+    volumes.find(|(_, v)| v.minor == minor).ok_or_else(|| {
+        let words = format!("{minor}: Failure: (127) Device minor not allocated");
+        RequestFailure { by_node: true, disk_is_free: true, stop: ExitError::new(10, words) }
+    })
+}
+
+/// Records the size of a device's disk, so that its metadata can be found after the disk grows.
+pub fn note_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+    let all = view(t)?;
+    match &find(&all, minor)?.1.disk {
+        // The remote server may not accept a second client, and the daemon records the size anyway.
+        Some(disk) if remote::is_name(disk) => Ok(()),
+        Some(disk) => Ok(crate::drbdmeta::remember_size(minor, disk, t)?),
+        None => Ok(()),
+    }
+}
+
+/// The node's persisted configuration.
+pub fn kept(t: &Terminal<'_>) -> Result<PersistedConfig, CallError> {
+    t.ask(api::CONFIGURATION, &(), SHORT_REQUEST_TIMEOUT)
+}

@@ -1,0 +1,64 @@
+//! Options after `--` or `-W`. DRBD's drbdadm leaves them to drbdsetup. Here drbdadm checks them itself, so that a command either
+//! uses an option or rejects it.
+
+use replicator_conf::options::{OptionKind, OptionSection};
+
+use super::command::DrbdadmCommand;
+
+/// Commands whose options go to drbdmeta, which checks them.
+const DRBDMETA_COMMANDS: [&str; 5] = ["create-md", "dump-md", "wipe-md", "apply-al", "set-gi"];
+
+/// The options that `command` reads, and whether each needs a value.
+pub(super) fn options(command: &DrbdadmCommand) -> Vec<(&'static str, bool)> {
+    let (sections, more): (&[OptionSection], &[(&str, bool)]) = match command.name {
+        "up" | "adjust" | "adjust-with-progress" => (
+            &[OptionSection::Options, OptionSection::Disk, OptionSection::Net],
+            &[("discard-my-data", false)],
+        ),
+        "new-resource" => (&[OptionSection::Options], &[]),
+        "wait-connect" | "wait-con-int" => (&[OptionSection::Startup], &[]),
+        _ => (command.section.as_slice(), &[]),
+    };
+    let specs = sections.iter().flat_map(|section| section.options());
+    let specs = specs.filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
+    let of_file = specs.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Switch { .. })));
+    command.flags.iter().chain(more).copied().chain(of_file).collect()
+}
+
+/// Normalizes `words` to `--name` or `--name=value`, with full names. An error names the option that `command` does not accept.
+pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> Result<Vec<String>, String> {
+    if DRBDMETA_COMMANDS.contains(&command.name) {
+        return Ok(words.to_vec());
+    }
+    let mut known = options(command);
+    // Scripts add `--force` to any command. If the command has no use for it, it only confirms drbdmeta's prompts.
+    known.push(("force", false));
+    known.sort_unstable();
+    known.dedup();
+    let (mut words, mut checked) = (words.iter(), Vec::new());
+    while let Some(word) = words.next() {
+        let long = match word.as_str() {
+            "-f" => "force",
+            "-o" if command.name == "primary" => "force",
+            word => word.strip_prefix("--").unwrap_or_default(),
+        };
+        let (typed, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
+        let begun: Vec<_> =
+            known.iter().filter(|(name, _)| !typed.is_empty() && name.starts_with(typed)).collect();
+        let only = begun.first().filter(|_| begun.len() == 1);
+        let Some(&&(name, needs_value)) = begun.iter().find(|(name, _)| *name == typed).or(only) else {
+            return Err(format!("{0} has no option {word}; drbdadm help {0} has its options", command.name));
+        };
+        checked.push(match (value, needs_value) {
+            (None, false) => format!("--{name}"),
+            (Some(value @ ("yes" | "no")), false) | (Some(value), true) => format!("--{name}={value}"),
+            (Some(value), false) => {
+                return Err(format!("invalid value \"{value}\" for --{name}: expected yes or no"));
+            }
+            (None, true) => {
+                format!("--{name}={}", words.next().ok_or_else(|| format!("--{name} needs a value"))?)
+            }
+        });
+    }
+    Ok(checked)
+}

@@ -1,0 +1,180 @@
+//! Finds the configuration files and this host's name and addresses.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use base::Root;
+use replicator_conf::include_glob::{is_pattern, matches};
+use replicator_conf::{ConfigDiagnostic, FILE_BYTES_MAX, FILES_MAX, ParsedConfig, SourceFile, read_all};
+use tool::ExitError;
+
+use super::EXIT_UNREADABLE;
+
+/// Configuration paths, in DRBD's search order.
+pub(super) const CONFIG_PATHS: [&str; 5] =
+    ["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
+const HOST_NAME_PATH: &str = "/proc/sys/kernel/hostname";
+const IPV4_ADDRESSES_PATH: &str = "/proc/net/fib_trie";
+const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
+/// Maximum number of bytes read from one of these files.
+const SYSTEM_BYTES_MAX: u64 = 8 << 20;
+
+/// Reads the named file, or else the first default file that exists, and then the files in `tested`.
+pub(super) fn read(
+    root: &Root,
+    named: Option<&str>,
+    tested: &[String],
+) -> Result<Result<ParsedConfig, Vec<ConfigDiagnostic>>, ExitError> {
+    let main = match named {
+        Some("-") => {
+            let text = text(std::io::stdin().lock())
+                .map_err(|e| ExitError::new(EXIT_UNREADABLE, format!("standard input: {e}")))?;
+            SourceFile { name: "STDIN".into(), text }
+        }
+        Some(path) => source(Path::new(path))?,
+        None => {
+            let found = CONFIG_PATHS.iter().map(|place| root.join(place)).find(|path| path.exists());
+            let nowhere = || format!("there is no {}", root.join("/etc/drbd.conf").display());
+            source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, nowhere()))?)?
+        }
+    };
+    let mut sources = vec![main];
+    for path in tested {
+        sources.push(source(Path::new(path))?);
+    }
+    Ok(read_all(sources, &mut |pattern, from| include(root, pattern, from)))
+}
+
+fn link(root: &Root, minor: u32) -> PathBuf {
+    root.join(format!("/var/lib/drbd/drbd-minor-{minor}.conf"))
+}
+
+/// If `names` is a single `minor-N`, returns the non-default configuration file from which that device was created.
+pub(super) fn of_device(root: &Root, names: &[String]) -> Option<String> {
+    let [name] = names else { return None };
+    let minor = name.strip_prefix("minor-")?.parse().ok()?;
+    Some(std::fs::read_link(link(root, minor)).ok()?.to_string_lossy().into_owned())
+}
+
+/// Whether this host has a drbd.conf.
+pub(super) fn is_there(root: &Root) -> bool {
+    CONFIG_PATHS.iter().any(|place| root.join(place).exists())
+}
+
+/// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
+pub(super) fn note_device(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
+    let link = link(root, minor);
+    match std::fs::remove_file(&link) {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
+        _ => {}
+    }
+    let Some(named) = named.filter(|path| *path != "-") else { return Ok(()) };
+    std::fs::create_dir_all(link.parent().unwrap_or(root.dir()))?;
+    std::os::unix::fs::symlink(Path::new(named).canonicalize()?, link)
+}
+
+fn source(path: &Path) -> Result<SourceFile, ExitError> {
+    let read = || {
+        // Resolve symbolic links in the directory, but not in the file name.
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let name = parent.canonicalize()?.join(path.file_name().unwrap_or_default());
+        let text = text(std::fs::File::open(path)?)?;
+        Ok(SourceFile { name: name.to_string_lossy().into_owned(), text })
+    };
+    read().map_err(|e: std::io::Error| ExitError::new(EXIT_UNREADABLE, format!("{}: {e}", path.display())))
+}
+
+/// Reads at most one byte more than the limit, which is enough to detect an oversized file.
+fn text(file: impl Read) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Resolves an `include` in the file `from`.
+fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, String> {
+    let whole = match pattern.starts_with('/') {
+        true => root.join(pattern),
+        false => Path::new(from).parent().unwrap_or(Path::new(".")).join(pattern),
+    };
+    let mut found = vec![PathBuf::new()];
+    for part in whole.components() {
+        let part = part.as_os_str().to_string_lossy();
+        found = if is_pattern(&part) {
+            found.iter().flat_map(|folder| fitting(folder, &part)).take(FILES_MAX).collect()
+        } else {
+            found.into_iter().map(|folder| folder.join(&*part)).collect()
+        };
+    }
+    if is_pattern(pattern) {
+        found.retain(|path| path.exists());
+    }
+    found.iter().map(|path| source(path).map_err(|stop| stop.message)).collect()
+}
+
+fn fitting(folder: &Path, pattern: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut names: Vec<_> =
+        entries.map(|entry| entry.file_name()).filter(|n| matches(pattern, &n.to_string_lossy())).collect();
+    names.sort();
+    names.into_iter().map(|name| folder.join(name)).collect()
+}
+
+/// `uname -n`
+pub(super) fn host_name() -> Result<String, ExitError> {
+    let name = std::fs::read_to_string(HOST_NAME_PATH).map_err(|e| format!("{HOST_NAME_PATH}: {e}"))?;
+    Ok(name.trim().to_owned())
+}
+
+/// All addresses of this host.
+pub(super) fn addresses() -> BTreeSet<String> {
+    let read = |path: &str| {
+        let mut text = String::new();
+        let file = std::fs::File::open(path);
+        let _ = file.map(|file| file.take(SYSTEM_BYTES_MAX).read_to_string(&mut text));
+        text
+    };
+    inet(&read(IPV4_ADDRESSES_PATH)).chain(inet6(&read(IPV6_ADDRESSES_PATH))).collect()
+}
+
+/// Normalizes an address to the form used in the address lists.
+pub(super) fn plain(address: &str) -> String {
+    let address = address.split('%').next().unwrap_or(address);
+    address.parse::<std::net::IpAddr>().map_or_else(|_| address.to_owned(), |ip| ip.to_string())
+}
+
+/// Parses fib_trie, in which an address is followed by a line that marks it as local.
+fn inet(table: &str) -> impl Iterator<Item = String> {
+    let mut last = "";
+    table.lines().filter_map(move |line| {
+        if let Some((_, address)) = line.split_once("-- ") {
+            last = address.trim();
+            return None;
+        }
+        line.contains("host LOCAL").then(|| last.to_owned())
+    })
+}
+
+/// Parses if_inet6, in which each line starts with 32 hexadecimal digits.
+fn inet6(table: &str) -> impl Iterator<Item = String> {
+    table.lines().filter_map(|line| {
+        let bits = u128::from_str_radix(line.split_whitespace().next()?, 16).ok()?;
+        Some(std::net::Ipv6Addr::from_bits(bits).to_string())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_of_the_kernel() {
+        let trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.7\n        \
+                    /32 host LOCAL\n     |-- 10.0.0.255\n        /32 link BROADCAST\n";
+        assert_eq!(inet(trie).collect::<Vec<_>>(), ["10.0.0.7"]);
+        let table = "00000000000000000000000000000001 01 80 10 80       lo\nx\n";
+        assert_eq!(inet6(table).collect::<Vec<_>>(), ["::1"]);
+        assert!(addresses().contains("127.0.0.1"));
+    }
+}

@@ -1,0 +1,138 @@
+//! Translates a command line into a request to the node.
+
+use replicator_conf::MetaDisk;
+use replicator_conf::options::{DiskOptions, InvalidOptionValue, NetOptions, ResourceOptions};
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use tool::Terminal;
+
+use super::arguments::{DrbdsetupArguments, address};
+
+pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<ReplicatorRequest, String> {
+    let name = given.command.name;
+    let resource = || given.argument(0).to_owned();
+    Ok(match name {
+        "new-resource" => {
+            let mut options = ResourceOptions::default();
+            set(given, |name, value| options.set(name, value))?;
+            ReplicatorRequest::NewResource { resource: resource(), options }
+        }
+        "resource-options" => {
+            ReplicatorRequest::ResourceOptions { resource: resource(), changes: changes(given) }
+        }
+        "del-resource" => ReplicatorRequest::DelResource { resource: resource() },
+        "down" => ReplicatorRequest::Down { resource: resource() },
+        "new-minor" => {
+            let volume = given.argument(2);
+            let volume =
+                volume.parse().map_err(|_| format!("{volume}: a volume from 0 to 65535 is right"))?;
+            ReplicatorRequest::NewMinor { resource: resource(), minor: given.minor(1)?, volume }
+        }
+        "del-minor" => ReplicatorRequest::DelMinor { minor: given.minor(0)? },
+        "attach" => attach(given)?,
+        "disk-options" => ReplicatorRequest::DiskOptions { minor: given.minor(0)?, changes: changes(given) },
+        "detach" => ReplicatorRequest::Detach { minor: given.minor(0)?, force: given.has("force") },
+        "connect" => connect(given)?,
+        "net-options" => {
+            let (local, peer) = (address(given.argument(0))?, address(given.argument(1))?);
+            ReplicatorRequest::NetOptions { local, peer, changes: changes(given) }
+        }
+        "disconnect" => {
+            let (local, peer) = (address(given.argument(0))?, address(given.argument(1))?);
+            ReplicatorRequest::Disconnect { local, peer, force: given.has("force") }
+        }
+        _ => ReplicatorRequest::Device { minor: given.minor(0)?, action: action(given, t)? },
+    })
+}
+
+fn attach(given: &DrbdsetupArguments) -> Result<ReplicatorRequest, String> {
+    let mut options = DiskOptions::default();
+    set(given, |name, value| options.set(name, value))?;
+    let (disk, meta, index) = (given.argument(1), given.argument(2), given.argument(3));
+    let meta_disk = match index {
+        "internal" | "flex-internal" if meta == disk => MetaDisk::Internal,
+        "internal" | "flex-internal" => {
+            return Err(format!("{meta}: internal metadata are on the disk itself: {disk} is right"));
+        }
+        "flexible" | "flex-external" => MetaDisk::Whole(meta.to_owned()),
+        index => {
+            let index = index.parse();
+            let index = index.map_err(|_| "meta_data_index is internal, flexible, or a number".to_owned())?;
+            MetaDisk::Indexed(meta.to_owned(), index)
+        }
+    };
+    Ok(ReplicatorRequest::Attach { minor: given.minor(0)?, disk: disk.to_owned(), meta_disk, options })
+}
+
+fn connect(given: &DrbdsetupArguments) -> Result<ReplicatorRequest, String> {
+    let mut options = NetOptions::default();
+    set(given, |name, value| options.set(name, value))?;
+    if given.option("alternate-address").or(given.option("alternate-peer-address")).is_some() {
+        return Err("a connection has one pair of addresses: --alternate-address is not there".into());
+    }
+    Ok(ReplicatorRequest::Connect {
+        resource: given.argument(0).to_owned(),
+        local: address(given.argument(1))?,
+        peer: address(given.argument(2))?,
+        options,
+        discard_my_data: given.has("discard-my-data"),
+        tentative: given.has("tentative"),
+    })
+}
+
+fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<DeviceAction, String> {
+    Ok(match given.command.name {
+        "primary" => DeviceAction::Primary { force: given.has("force") },
+        "secondary" => DeviceAction::Secondary,
+        "invalidate" => DeviceAction::Invalidate,
+        "invalidate-remote" => DeviceAction::InvalidateRemote,
+        "outdate" => DeviceAction::Outdate,
+        "verify" => {
+            DeviceAction::Verify { start_sector: given.sectors("start"), stop_sector: given.sectors("stop") }
+        }
+        "pause-sync" => DeviceAction::PauseSync,
+        "resume-sync" => DeviceAction::ResumeSync,
+        "suspend-io" => DeviceAction::SuspendIo,
+        "resume-io" => DeviceAction::ResumeIo,
+        "resize" => {
+            if given.option("al-stripes").or(given.option("al-stripe-size-kB")).is_some() {
+                return Err("the activity log gets another layout while nobody uses the disk: drbdmeta \
+                            restore-md takes --al-stripes and --al-stripe-size-kB"
+                    .into());
+            }
+            DeviceAction::Resize {
+                size_sectors: given.sectors("size"),
+                assume_peer_has_space: given.has("assume-peer-has-space"),
+                assume_clean: given.has("assume-clean"),
+            }
+        }
+        "new-current-uuid" => DeviceAction::NewCurrentUuid { clear_bitmap: given.has("clear-bitmap") },
+        "state" => {
+            t.complain("'drbdsetup ... state' is deprecated, use 'drbdsetup ... role' instead.\n");
+            DeviceAction::Role
+        }
+        "role" => DeviceAction::Role,
+        "cstate" => DeviceAction::ConnectionState,
+        "dstate" => DeviceAction::DiskState,
+        "show-gi" => DeviceAction::ShowGi,
+        "get-gi" => DeviceAction::GetGi,
+        other => return Err(format!("{other}: this command cannot be carried out")),
+    })
+}
+
+/// Sets the drbd.conf options. The command's own options are ignored.
+fn set(
+    given: &DrbdsetupArguments,
+    mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,
+) -> Result<(), String> {
+    given
+        .options
+        .iter()
+        .try_for_each(|(name, value)| set(name, value).map_err(|why| format!("--{name} is {why}")))
+}
+
+fn changes(given: &DrbdsetupArguments) -> OptionChanges {
+    let is_own = |name: &str| given.command.own.iter().any(|(own, _)| *own == name);
+    let settings = given.options.iter().filter(|(name, _)| !is_own(name));
+    let settings = settings.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+    OptionChanges { set_defaults: given.has("set-defaults"), settings }
+}

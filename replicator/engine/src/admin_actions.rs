@@ -1,0 +1,265 @@
+//! Administrative actions on a device, and the callers that wait for their results.
+
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use base::Mono;
+use replicator_conf::request::{DeviceAction, ReplicatorReply};
+use replicator_peer::AdminAction;
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{ConnectionState, DiskState, Role, Uuid};
+
+use crate::connection::{FIRST_CONNECT_TIMEOUT, PeerConnection};
+use crate::engine::ReplicationEngine;
+use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal, ok, state_refused};
+use crate::resource::EngineResource;
+use crate::status::state_of;
+
+/// What a caller is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AwaitedResult {
+    /// The result of an administrative action on a volume.
+    Wish(u16),
+    /// The detach of a disk.
+    Detached(u16),
+    /// The flush of a disk.
+    Flushed(u16),
+    /// A connection to the peer.
+    Connected,
+    /// The end of the connection.
+    Parted,
+}
+
+/// Whether a node that is returning as primary must consult its peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PeerConsultation {
+    /// No: this node was already running without the peer.
+    WasGone,
+    /// Yes: a connection exists or is being attempted.
+    IsToCome,
+    /// Yes: an attempt starts as soon as this node has declared that it wants to be primary.
+    IsToBeCalled,
+}
+
+impl ReplicationEngine {
+    pub fn later(
+        &mut self,
+        key: u32,
+        awaited: AwaitedResult,
+    ) -> (SyncSender<DeferredReply>, Receiver<DeferredReply>) {
+        let (tell, told) = sync_channel(1);
+        if let Some(resource) = self.resources.get_mut(key as usize) {
+            resource.waiters.push((awaited, tell.clone()));
+        }
+        (tell, told)
+    }
+
+    pub fn is_awaited(&self, key: u32, what: AwaitedResult) -> bool {
+        self.resources
+            .get(key as usize)
+            .is_some_and(|r| r.waiters.iter().any(|(awaited, _)| *awaited == what))
+    }
+
+    /// Replies to all callers that are waiting for `what`.
+    pub fn answer(&mut self, key: u32, what: AwaitedResult, reply: &DeferredReply) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        resource.waiters.retain(|(awaited, waiter)| {
+            if *awaited == what {
+                // A caller that has timed out needs no reply.
+                let _ = waiter.try_send(reply.clone());
+            }
+            *awaited != what
+        });
+    }
+
+    /// Promotes a device again, once it is known that the peer did not take over.
+    pub fn return_as_primary(&mut self, minor: u32, peer: PeerConsultation) -> Result<(), RequestRefusal> {
+        self.look_at_the_clock();
+        let (key, number) = self.find_minor(minor)?;
+        if self.resources.get(key as usize).is_some_and(EngineResource::is_guarded) {
+            self.return_later(key, number, true);
+            return Ok(());
+        }
+        if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
+            (volume.may_fence, volume.forces) = (true, false);
+        }
+        let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
+        let due = match peer {
+            PeerConsultation::WasGone => Mono::ZERO,
+            PeerConsultation::IsToCome => {
+                connection.and_then(PeerConnection::awaits_peer_until).unwrap_or_default()
+            }
+            PeerConsultation::IsToBeCalled => self.now + FIRST_CONNECT_TIMEOUT,
+        };
+        self.machine(key, |m, cx| m.wish(cx, number, AdminAction::Return(due)));
+        Ok(())
+    }
+
+    /// Handles the result of a promotion or another action. If the only obstacle is the peer's unknown state, runs `fence-peer`
+    /// and then retries.
+    pub fn answer_or_fence(
+        &mut self,
+        key: u32,
+        (number, minor): (u16, u32),
+        answer: Result<(), StateChangeReply>,
+    ) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let state = resource.machine.state(number);
+        let alone = state.is_some_and(|s| s.connection < ConnectionState::Connected);
+        let consistent = state.is_some_and(|s| s.disk == DiskState::Consistent);
+        let unknown = match answer {
+            Err(StateChangeReply::PRIMARY_NOP) => alone,
+            Err(StateChangeReply::NO_UP_TO_DATE_DISK) => alone && consistent,
+            _ => false,
+        };
+        let guarded = resource.is_guarded();
+        let Some(volume) = resource.volumes.get_mut(&number) else { return };
+        let (may_fence, forces) = (std::mem::take(&mut volume.may_fence), volume.forces && !guarded);
+        if answer.is_err() && !self.is_awaited(key, AwaitedResult::Wish(number)) {
+            // A detach was refused, because the data needs this disk.
+            return self.answer_wish(key, AwaitedResult::Detached(number), minor, answer);
+        }
+        if !unknown || !may_fence {
+            return self.answer_wish(key, AwaitedResult::Wish(number), minor, answer);
+        }
+        self.outdate_peer(key, minor, move |engine, is_harmless| {
+            if is_harmless {
+                return engine.machine(key, |m, cx| m.promote(cx, number, forces));
+            }
+            if forces {
+                tracing::warn!("block drbd{minor}: Forced into split brain situation!");
+                engine.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
+                return engine.machine(key, |m, cx| m.promote(cx, number, true));
+            }
+            let state = engine.resources.get(key as usize).and_then(|r| r.machine.state(number));
+            if state.is_some_and(|state| state.disk == DiskState::Outdated) {
+                // The refusal follows once the metadata records that the disk is outdated.
+                return engine.machine(key, |m, cx| m.promote(cx, number, false));
+            }
+            engine.answer_wish(key, AwaitedResult::Wish(number), minor, answer);
+        });
+    }
+
+    /// Passes the state machine's result to the waiting callers.
+    pub fn answer_wish(
+        &mut self,
+        key: u32,
+        what: AwaitedResult,
+        minor: u32,
+        answer: Result<(), StateChangeReply>,
+    ) {
+        let reply = match answer {
+            Ok(()) => DeferredReply::Over(ok(String::new())),
+            Err(StateChangeReply::IN_TRANSIENT_STATE | StateChangeReply::CONCURRENT_CHANGE) => {
+                DeferredReply::Again
+            }
+            Err(why) => DeferredReply::Over(state_refused(minor, why).answer()),
+        };
+        self.answer(key, what, &reply);
+    }
+
+    /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. A node that has just started could
+    /// miss newer data, or take the device from a primary that left only briefly. After that time the promotion proceeds, as DRBD
+    /// users expect, and the log warns of the risk.
+    fn is_early(&self, key: u32, volume: u16) -> bool {
+        let Some(resource) = self.resources.get(key as usize).filter(|r| !r.is_guarded()) else {
+            return false;
+        };
+        let state = state_of(resource, volume);
+        let due = resource.connection.as_ref().and_then(PeerConnection::awaits_peer_until);
+        let Some(due) = due.filter(|_| state.peer_disk > DiskState::Outdated) else { return false };
+        if due <= self.now && state.disk == DiskState::UpToDate {
+            tracing::warn!(
+                "drbd {}: primary without the peer, which did not come: if that one has newer data, there will be two versions",
+                resource.name
+            );
+        }
+        due > self.now
+    }
+
+    pub fn device(&mut self, minor: u32, action: &DeviceAction) -> Result<RequestOutcome, RequestRefusal> {
+        let (key, number) = self.find_minor(minor)?;
+        if matches!(action, DeviceAction::Primary { .. }) && !self.hears_peer(key) {
+            return Ok(RequestOutcome::Again);
+        }
+        let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let state = state_of(resource, number);
+        let nothing = Ok(RequestOutcome::Done(ok(String::new())));
+        let wish = match *action {
+            DeviceAction::WaitConnect { .. } => {
+                let (tell, told) = self.later(key, AwaitedResult::Connected);
+                if state.connection >= ConnectionState::Connected {
+                    // Already connected.
+                    let _ = tell.try_send(DeferredReply::Over(ok(String::new())));
+                }
+                return Ok(RequestOutcome::Later(told));
+            }
+            DeviceAction::Primary { .. } if state.role == Role::Primary => return nothing,
+            DeviceAction::Primary { .. } if state.peer == Role::Primary && resource.is_loan_over() => {
+                return Err(state_refused(minor, StateChangeReply::TWO_PRIMARIES));
+            }
+            DeviceAction::Secondary if state.role == Role::Secondary => {
+                self.return_later(key, number, false);
+                return nothing;
+            }
+            DeviceAction::Primary { force: false } if self.is_early(key, number) => {
+                return Ok(RequestOutcome::Again);
+            }
+            DeviceAction::Primary { .. } | DeviceAction::Secondary => None,
+            DeviceAction::PauseSync if state.paused_by_user => {
+                return Err(RequestRefusal::new(134, "Sync-pause flag is already set".into()).at(minor));
+            }
+            DeviceAction::ResumeSync if !state.paused_by_user => {
+                return Err(RequestRefusal::new(135, "Sync-pause flag is already cleared".into()).at(minor));
+            }
+            DeviceAction::PauseSync => Some(AdminAction::PauseSync(true)),
+            DeviceAction::ResumeSync => Some(AdminAction::PauseSync(false)),
+            DeviceAction::SuspendIo => Some(AdminAction::SuspendIo(true)),
+            DeviceAction::ResumeIo => Some(AdminAction::SuspendIo(false)),
+            DeviceAction::Invalidate => Some(AdminAction::Invalidate),
+            DeviceAction::InvalidateRemote => Some(AdminAction::InvalidatePeer),
+            DeviceAction::Outdate => Some(AdminAction::Outdate),
+            DeviceAction::Verify { start_sector, stop_sector } => {
+                Some(AdminAction::Verify(start_sector..stop_sector))
+            }
+            DeviceAction::NewCurrentUuid { clear_bitmap } => {
+                let uuids = resource.machine.uuids(number);
+                let is_new = uuids.is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
+                match state.connection {
+                    ConnectionState::Connected if clear_bitmap && is_new => Some(AdminAction::DisksAreEqual),
+                    ConnectionState::StandAlone => Some(AdminAction::NewGeneration { clear_bitmap }),
+                    // Data that has been replicated before is known to be equal only after a resync.
+                    _ => return Err(RequestRefusal::new(151, "Need to be StandAlone".into()).at(minor)),
+                }
+            }
+            DeviceAction::CheckResize => return nothing,
+            // Read-only requests are handled elsewhere.
+            _ => return Err(RequestRefusal::new(162, "Invalid configuration request".into()).at(minor)),
+        };
+        if self.is_awaited(key, AwaitedResult::Wish(number)) {
+            return Ok(RequestOutcome::Again);
+        }
+        let (_, told) = self.later(key, AwaitedResult::Wish(number));
+        let force = matches!(action, DeviceAction::Primary { force: true });
+        let promotes = matches!(action, DeviceAction::Primary { .. });
+        if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
+            (volume.may_fence, volume.forces) = (promotes, force);
+        }
+        if matches!(action, DeviceAction::Secondary) {
+            self.return_later(key, number, false);
+        }
+        if force {
+            self.force(key);
+        }
+        self.machine(key, |m, cx| match wish {
+            Some(wish) => m.wish(cx, number, wish),
+            None if promotes => m.promote(cx, number, force),
+            None => m.demote(cx, number),
+        });
+        Ok(RequestOutcome::Later(told))
+    }
+}
+
+/// Wraps a final reply for a waiting caller.
+pub(crate) fn over(answer: ReplicatorReply) -> DeferredReply {
+    DeferredReply::Over(answer)
+}

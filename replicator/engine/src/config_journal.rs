@@ -1,0 +1,237 @@
+//! Saves [`PersistedConfig`] at a cost that is proportional to each change, not to the number of resources.
+//!
+//! A small configuration is rewritten whole. Changes to a large one are appended to a journal, which is merged into the main file when
+//! it outgrows that file and when the daemon stops. Each entry names the main file that it extends, so a stale journal is ignored.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use base::Root;
+use replicator_conf::request::ReplicatorRequest;
+use serde::{Deserialize, Serialize};
+use state::{StateError, Stored};
+
+use crate::dual_primary_grant::DualPrimaryGrant;
+use crate::persisted_config::PersistedConfig;
+use crate::suspensions::Suspensions;
+
+const JOURNAL_PATH: &str = "/run/plinth/replicas.journal";
+/// A main file below this size has no journal.
+const JOURNAL_FROM_BYTES: usize = 16 << 10;
+/// A change that alters more requests in place than this is stored as removals and additions.
+const REPLACED_MAX: usize = 4;
+
+/// The difference between two states of [`PersistedConfig`].
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ConfigDelta {
+    /// The checksum of the main file.
+    extends: String,
+    replaced: Vec<(usize, ReplicatorRequest)>,
+    /// Indexes of requests, in ascending order.
+    removed: Vec<usize>,
+    appended: Vec<ReplicatorRequest>,
+    disk_bytes: Vec<(u32, u64)>,
+    suspensions: Option<Vec<(u32, Suspensions)>>,
+    loans: Option<BTreeMap<String, DualPrimaryGrant>>,
+}
+
+impl Stored for ConfigDelta {
+    const VERSION: u32 = 1;
+}
+
+impl ConfigDelta {
+    fn between(old: &PersistedConfig, new: &PersistedConfig) -> ConfigDelta {
+        let mut change = ConfigDelta {
+            suspensions: (old.suspensions != new.suspensions)
+                .then(|| new.suspensions.clone().into_iter().collect()),
+            loans: (old.loans != new.loans).then(|| new.loans.clone()),
+            ..ConfigDelta::default()
+        };
+        if old.disk_bytes != new.disk_bytes {
+            let changed =
+                new.disk_bytes.iter().filter(|(minor, bytes)| old.disk_bytes.get(minor) != Some(bytes));
+            change.disk_bytes = changed.map(|(minor, bytes)| (*minor, *bytes)).collect();
+        }
+        let (old, new) = (&old.requests, &new.requests);
+        if old.len() == new.len() {
+            let differing: Vec<usize> = (0..new.len()).filter(|&at| old[at] != new[at]).collect();
+            if differing.len() <= REPLACED_MAX {
+                change.replaced = differing.into_iter().map(|at| (at, new[at].clone())).collect();
+                return change;
+            }
+        }
+        let mut rest = new.iter().peekable();
+        change.removed = (0..old.len()).filter(|&at| rest.next_if_eq(&&old[at]).is_none()).collect();
+        change.appended = rest.cloned().collect();
+        change
+    }
+
+    fn apply(&self, kept: &mut PersistedConfig) {
+        for (at, request) in &self.replaced {
+            kept.requests.get_mut(*at).into_iter().for_each(|old| old.clone_from(request));
+        }
+        if !self.removed.is_empty() {
+            let mut indexes = 0..;
+            kept.requests
+                .retain(|_| indexes.next().is_some_and(|at| self.removed.binary_search(&at).is_err()));
+        }
+        kept.requests.extend_from_slice(&self.appended);
+        kept.disk_bytes.extend(self.disk_bytes.iter().copied());
+        if let Some(suspensions) = &self.suspensions {
+            kept.suspensions = suspensions.iter().cloned().collect();
+        }
+        if let Some(loans) = &self.loans {
+            kept.loans.clone_from(loans);
+        }
+    }
+}
+
+/// Applies the journal to `kept`, which was read from the main file. An entry that a crash truncated is ignored, because it was
+/// never acknowledged.
+pub(crate) fn replay(root: &Root, kept: &mut PersistedConfig) -> Result<(), StateError> {
+    let journal = match std::fs::read(root.join(JOURNAL_PATH)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(failed(&root.join(JOURNAL_PATH), "read"))?,
+    };
+    let (main, _) = fingerprint(root)?;
+    // An entry is a line of JSON and a line with its checksum.
+    let lines: Vec<&[u8]> = journal.split_inclusive(|byte| *byte == b'\n').collect();
+    let changes =
+        lines.chunks_exact(2).map_while(|entry| state::from_bytes::<ConfigDelta>(&entry.concat()).ok());
+    changes.take_while(|change| change.extends == main).for_each(|change| change.apply(kept));
+    Ok(())
+}
+
+/// The checksum and the size of the main file.
+fn fingerprint(root: &Root) -> Result<(String, usize), StateError> {
+    let path = root.join(PersistedConfig::FILE);
+    let bytes = std::fs::read(&path).map_err(failed(&path, "read"))?;
+    Ok((state::checksum(&bytes), bytes.len()))
+}
+
+fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> StateError + use<> {
+    let path = path.to_owned();
+    move |source| StateError::Io { path, what, source }
+}
+
+/// The writer of both files.
+#[derive(Debug, Default)]
+pub struct ConfigJournal {
+    saved: PersistedConfig,
+    /// The checksum and the size of the main file; `None` if the files do not match `saved`.
+    main: Option<(String, usize)>,
+    journal_bytes: usize,
+}
+
+impl ConfigJournal {
+    /// What `current` has changed since the last [`ConfigJournal::save`]. Does no I/O.
+    pub fn change_to(&self, current: &PersistedConfig) -> ConfigDelta {
+        ConfigDelta::between(&self.saved, current)
+    }
+
+    /// The minor, path and size of each disk that `change`, which was saved, attached or resized.
+    pub fn disks_of(&self, change: &ConfigDelta) -> Vec<(u32, &str, u64)> {
+        let requests = change.appended.iter().chain(change.replaced.iter().map(|(_, request)| request));
+        let attached = requests.filter_map(|request| match request {
+            ReplicatorRequest::Attach { minor, .. } => Some(*minor),
+            _ => None,
+        });
+        let minors = attached.chain(change.disk_bytes.iter().map(|(minor, _)| *minor));
+        minors
+            .filter_map(|minor| Some((minor, self.saved.disk(minor)?.0, *self.saved.disk_bytes.get(&minor)?)))
+            .collect()
+    }
+
+    /// Saves the result of the last [`ConfigJournal::change_to`].
+    ///
+    /// # Errors
+    /// A file cannot be written. The next call then writes everything.
+    pub fn save(&mut self, root: &Root, change: &mut ConfigDelta) -> Result<(), StateError> {
+        if self.main.is_some() && *change == ConfigDelta::default() {
+            return Ok(());
+        }
+        change.apply(&mut self.saved);
+        let has_room =
+            |(_, bytes): &(String, usize)| *bytes >= JOURNAL_FROM_BYTES && self.journal_bytes < *bytes;
+        let Some(main) = self.main.take().filter(has_room) else { return self.merge(root) };
+        change.extends.clone_from(&main.0);
+        let path = root.join(JOURNAL_PATH);
+        let entry = state::to_bytes(change).map_err(io::Error::from).map_err(failed(&path, "write"))?;
+        // The entry may contain a shared secret. It needs no flush, because the file does not outlive a reboot.
+        let file = std::fs::File::options().append(true).create(true).mode(0o600).open(&path);
+        file.and_then(|mut file| file.write_all(&entry)).map_err(failed(&path, "write"))?;
+        self.journal_bytes += entry.len();
+        self.main = Some(main);
+        Ok(())
+    }
+
+    /// Leaves everything in the main file, which is all that an older release reads.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn close(&mut self, root: &Root) -> Result<(), StateError> {
+        if self.journal_bytes > 0 { self.merge(root) } else { Ok(()) }
+    }
+
+    fn merge(&mut self, root: &Root) -> Result<(), StateError> {
+        self.main = None;
+        self.saved.clone().save(root)?;
+        let path = root.join(JOURNAL_PATH);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(failed(&path, "remove")(error));
+            }
+            _ => self.journal_bytes = 0,
+        }
+        self.main = Some(fingerprint(root)?);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use replicator_conf::MetaDisk;
+    use replicator_conf::options::{DiskOptions, ResourceOptions};
+    use replicator_conf::request::OptionChanges;
+
+    use super::*;
+
+    #[test]
+    fn every_change_survives_a_crash_and_the_main_file_is_rarely_rewritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let name = |minor: u32| format!("r{minor}");
+        let up = (0..80).flat_map(|minor| {
+            let (disk, options) = (format!("/dev/disk{minor}"), DiskOptions::default());
+            [
+                ReplicatorRequest::NewResource { resource: name(minor), options: ResourceOptions::default() },
+                ReplicatorRequest::NewMinor { resource: name(minor), minor, volume: 0 },
+                ReplicatorRequest::Attach { minor, disk, meta_disk: MetaDisk::Internal, options },
+            ]
+        });
+        let changes =
+            OptionChanges { set_defaults: false, settings: vec![("al-extents".into(), "99".into())] };
+        let later = [
+            ReplicatorRequest::DiskOptions { minor: 7, changes },
+            ReplicatorRequest::Down { resource: name(3) },
+        ];
+        let (mut kept, mut journal, mut rewrites) = (PersistedConfig::default(), ConfigJournal::default(), 0);
+        for (step, request) in up.chain(later).enumerate() {
+            kept.note(&request);
+            kept.disk_bytes.insert(step as u32 / 3, step as u64);
+            journal.save(&root, &mut journal.change_to(&kept)).unwrap();
+            rewrites += usize::from(step >= 120 && journal.journal_bytes == 0);
+            if step % 20 == 0 || step >= 240 {
+                assert_eq!(PersistedConfig::load(&root).unwrap().as_ref(), Some(&kept), "step {step}");
+            }
+        }
+        assert!(rewrites <= 2, "{rewrites} rewrites");
+        let stale = std::fs::read(root.join(JOURNAL_PATH)).unwrap();
+        journal.close(&root).unwrap();
+        assert!(!root.join(JOURNAL_PATH).exists());
+        std::fs::write(root.join(JOURNAL_PATH), stale).unwrap();
+        assert_eq!(PersistedConfig::load(&root).unwrap(), Some(kept));
+    }
+}

@@ -1,0 +1,412 @@
+//! Manages the snapshot stores, which are files in one directory, and their devices in the registry.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use base::lock;
+use block::{BlockDevice, IoError, IoErrorKind, PAGE_BYTES, Registry};
+use reactor::{BlockingDevice, FileDevice, FileOptions};
+use replicator_ondisk::Superblock;
+use replicator_snapshot::{
+    ChunkMap, HEADER_BYTES, MAP_PAGE_BYTES, Snapshot, SnapshotDevice, SnapshotOrigin, StoreHeader,
+    StoreLayout,
+};
+
+use crate::api::DivergenceSnapshot;
+
+/// Maximum number of snapshots per node. Each is an open file.
+const SNAPSHOTS_MAX: usize = 64;
+/// The size of each read of a map.
+const MAP_READ_BYTES: u64 = 1 << 20;
+/// Copies leave a tenth of the file system free, up to a limit that covers the immediate needs of other users.
+const FREE_SPACE_DIVISOR: u64 = 10;
+const FREE_BYTES_MAX: u64 = 1 << 30;
+/// The file name suffix of a store that is being created.
+const NEW_STORE_SUFFIX: &str = ".new";
+
+/// All divergence snapshots of a node.
+pub(crate) struct SnapshotCatalog {
+    pub folder: PathBuf,
+    registry: Arc<Registry>,
+    /// Oldest first.
+    all: Mutex<Vec<CatalogEntry>>,
+    /// The last number assigned. Locked while a store is created.
+    last: Mutex<u32>,
+    /// IDs whose snapshots were all deleted, but which a disk's metadata may still contain.
+    deleted: Mutex<BTreeSet<u64>>,
+    /// Why snapshots could not be taken or cannot be read.
+    problems: Mutex<Vec<String>>,
+}
+
+#[derive(Clone)]
+struct CatalogEntry {
+    snapshot: Arc<Snapshot>,
+    disk: Arc<Mutex<OriginDisk>>,
+}
+
+/// The location of a snapshot's disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum OriginDisk {
+    /// This process has not attached the disk. The recorded path is not trusted, because paths change.
+    Unseen,
+    At(String),
+    /// The snapshot's device now uses this other disk.
+    Replaced(String),
+}
+
+impl OriginDisk {
+    fn path(&self) -> Option<String> {
+        if let OriginDisk::At(path) = self { Some(path.clone()) } else { None }
+    }
+}
+
+impl CatalogEntry {
+    fn about(&self) -> &SnapshotOrigin {
+        &self.snapshot.header.about
+    }
+}
+
+/// The name in the registry.
+fn device_name(about: &SnapshotOrigin) -> String {
+    format!("/dev/drbd{}-kept-{}", about.minor, about.id)
+}
+
+/// The free space that copies may use on the file system of `folder`.
+fn room(folder: &Path) -> u64 {
+    let Ok(found) = rustix::fs::statvfs(folder) else { return 0 };
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    bytes(found.f_bavail).saturating_sub((bytes(found.f_blocks) / FREE_SPACE_DIVISOR).min(FREE_BYTES_MAX))
+}
+
+impl SnapshotCatalog {
+    /// Opens the directory `folder` and loads the snapshots that an earlier process left there.
+    pub fn open(folder: PathBuf, registry: &Arc<Registry>) -> SnapshotCatalog {
+        let mut ids: Vec<u32> = Vec::new();
+        let mut last = 0;
+        let entries = fs::read_dir(&folder);
+        let unread = entries.as_ref().err().filter(|e| e.kind() != io::ErrorKind::NotFound);
+        let unread = unread.map(|e| format!("{}: {e}: what is kept there cannot be read", folder.display()));
+        for entry in entries.into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            last = last.max(name.split('.').next().and_then(|number| number.parse().ok()).unwrap_or(0));
+            match name.parse() {
+                Ok(id) => ids.push(id),
+                // Safe to delete: nothing is overwritten before a store has its final name.
+                Err(_) if name.ends_with(NEW_STORE_SUFFIX) => drop(fs::remove_file(entry.path())),
+                Err(_) => {}
+            }
+        }
+        ids.sort_unstable();
+        let shelf = SnapshotCatalog {
+            folder,
+            registry: Arc::clone(registry),
+            all: Mutex::default(),
+            last: Mutex::new(last),
+            deleted: Mutex::default(),
+            problems: Mutex::default(),
+        };
+        unread.into_iter().for_each(|why| shelf.complain(why));
+        let leaning: Vec<(u32, u32)> =
+            ids.into_iter().filter_map(|id| Some((id, shelf.load_or_say(id)?))).collect();
+        for (id, newer) in leaning {
+            let Some(entry) = shelf.find(id).filter(|_| newer != 0 && shelf.find(newer).is_none()) else {
+                continue;
+            };
+            shelf.end(&entry.snapshot, &format!("version {newer}, which had what changed after it, is gone"));
+        }
+        shelf
+    }
+
+    fn find(&self, id: u32) -> Option<CatalogEntry> {
+        lock(&self.all).iter().find(|entry| entry.about().id == id).cloned()
+    }
+
+    /// Loads a snapshot or reports the failure. Returns the number of the newer snapshot that it depends on, or 0.
+    fn load_or_say(&self, id: u32) -> Option<u32> {
+        let why = match self.load(id) {
+            Ok(newer) => return Some(newer),
+            Err(why) => why,
+        };
+        let path = self.path(id);
+        // Set the file aside, because its disk will now be written to without it.
+        let aside = path.with_extension("damaged");
+        let moved = fs::rename(&path, &aside);
+        let moved = moved.map_or_else(
+            |e| format!("it cannot be renamed: {e}"),
+            |()| format!("it is {} now", aside.display()),
+        );
+        self.complain(format!("{}: {why}: this version is lost; {moved}", path.display()));
+        // Older snapshots may depend on this one, and its disk is unknown.
+        let older = lock(&self.all).clone();
+        older.iter().for_each(|entry| self.end(&entry.snapshot, "a later one is damaged"));
+        None
+    }
+
+    /// Ends a snapshot. Only the data that has been copied remains readable.
+    fn end(&self, snapshot: &Snapshot, why: &str) {
+        if snapshot.figures().is_cut_off {
+            return;
+        }
+        let id = snapshot.header.about.id;
+        snapshot.cut_off();
+        let said = mark(snapshot, snapshot.layout.end_mark, &[1; PAGE_BYTES]);
+        let said = said.map_or_else(|e| format!(" (and its file cannot say so: {e})"), |()| String::new());
+        self.complain(format!("of the kept version {id} only what was copied is left: {why}{said}"));
+    }
+
+    /// Logs a problem and retains it for later queries.
+    pub fn complain(&self, why: String) {
+        tracing::error!("replicator: {why}");
+        let mut problems = lock(&self.problems);
+        problems.truncate(SNAPSHOTS_MAX);
+        problems.insert(0, why);
+    }
+
+    fn path(&self, id: u32) -> PathBuf {
+        self.folder.join(id.to_string())
+    }
+
+    fn load(&self, id: u32) -> Result<u32, String> {
+        let store = FileDevice::take_over(&self.path(id), &FileOptions::default(), Instant::now());
+        let store: Arc<dyn BlockDevice> = Arc::new(store.map_err(|e| e.to_string())?);
+        let blocking = BlockingDevice::open(Arc::clone(&store)).map_err(|e| e.to_string())?;
+        let read = |at, len: u64| blocking.read(at, len as usize).map_err(|e| e.to_string());
+        let header = StoreHeader::decode(&read(0, HEADER_BYTES)?).map_err(|e| e.to_string())?;
+        let layout = header.layout();
+        let found = store.geometry().size_bytes;
+        if header.about.id != id || found < layout.bytes {
+            return Err(format!(
+                "it is not what its header says: number {}, {} bytes",
+                header.about.id, layout.bytes
+            ));
+        }
+        let is_cut_off = read(layout.end_mark, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
+        let newer = read(layout.newer, PAGE_BYTES as u64)?;
+        let newer = newer.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+        let (mut map, end) = (ChunkMap::default(), layout.map + u64::from(layout.map_pages) * MAP_PAGE_BYTES);
+        let mut pages = 0..;
+        for at in (layout.map..end).step_by(MAP_READ_BYTES as usize) {
+            let bytes = read(at, MAP_READ_BYTES.min(end - at))?;
+            bytes
+                .chunks(MAP_PAGE_BYTES as usize)
+                .zip(&mut pages)
+                .for_each(|(bytes, page)| map.load(page, bytes));
+        }
+        let before = self.newest(header.about.snapshot_uuid);
+        let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::Unseen);
+        if let Some(before) = before {
+            before.lean_on(&snapshot);
+        }
+        Ok(newer)
+    }
+
+    /// The newest snapshot with the ID `uuid`.
+    fn newest(&self, uuid: u64) -> Option<Arc<Snapshot>> {
+        let all = lock(&self.all);
+        let newest = all.iter().rev().find(|entry| uuid != 0 && entry.about().snapshot_uuid == uuid)?;
+        Some(Arc::clone(&newest.snapshot))
+    }
+
+    /// Adds a store to the list, and its device to the registry.
+    fn add(
+        &self,
+        header: StoreHeader,
+        state: (ChunkMap, bool),
+        store: Arc<dyn BlockDevice>,
+        disk: OriginDisk,
+    ) -> Arc<Snapshot> {
+        let folder = self.folder.clone();
+        let snapshot = Snapshot::new(header, state, store, move || room(&folder));
+        let disk = Arc::new(Mutex::new(disk));
+        let (registry, path) = (Arc::downgrade(&self.registry), Arc::clone(&disk));
+        let open = move || {
+            let path = lock(&path).path().ok_or(IoErrorKind::Gone)?;
+            let known = registry.upgrade().and_then(|registry| registry.get(&path));
+            let known = known.or_else(|| Some(remote::find(&path)? as Arc<dyn BlockDevice>));
+            known.map_or_else(|| open_to_read(&path), Ok)
+        };
+        let name = device_name(&snapshot.header.about);
+        if self.registry.insert(&name, Arc::new(SnapshotDevice::new(Arc::clone(&snapshot), open))).is_err() {
+            self.complain(format!("{name}: another device of this node has that name"));
+        }
+        lock(&self.all).push(CatalogEntry { snapshot: Arc::clone(&snapshot), disk });
+        snapshot
+    }
+
+    /// Creates a store for a disk's current contents, and assigns its number. The disk must not be written to meanwhile.
+    pub fn make(
+        &self,
+        about: SnapshotOrigin,
+        size_bytes: u64,
+        block_bytes: u32,
+    ) -> Result<Arc<Snapshot>, String> {
+        let mut last = lock(&self.last);
+        if lock(&self.all).len() >= SNAPSHOTS_MAX {
+            return Err(format!("there are {SNAPSHOTS_MAX} already: `plinth replica kept drop` makes room"));
+        }
+        *last += 1;
+        let (path, disk) = (self.path(*last), about.disk.clone());
+        let header = StoreHeader::new(SnapshotOrigin { id: *last, ..about }, size_bytes, block_bytes);
+        let wrong = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
+        self.write_new(&path, &header).map_err(|e| wrong(&e))?;
+        let store = FileDevice::open(&path, FileOptions::default()).map_err(|e| wrong(&e))?;
+        if let Some(before) = self.newest(header.about.snapshot_uuid)
+            && let Err(e) = mark(&before, before.layout.newer, &last.to_be_bytes())
+        {
+            let id = before.header.about.id;
+            tracing::error!(
+                "replicator: the kept version {id} does not know that it needs version {last}: {e}"
+            );
+        }
+        Ok(self.add(header, (ChunkMap::default(), false), Arc::new(store), OriginDisk::At(disk)))
+    }
+
+    /// Creates the file with its map fully allocated, so that map updates never run out of space.
+    fn write_new(&self, path: &Path, header: &StoreHeader) -> io::Result<()> {
+        state::make_dir(&self.folder)?;
+        let new = path.with_extension(&NEW_STORE_SUFFIX[1..]);
+        let write = || {
+            let mut file =
+                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+            file.write_all(&header.encode().map_err(io::Error::other)?)?;
+            let StoreLayout { end_mark, map, map_pages, bytes, .. } = header.layout();
+            let pages = (map - end_mark) / MAP_PAGE_BYTES + u64::from(map_pages);
+            (0..pages).try_for_each(|_| file.write_all(&[0; MAP_PAGE_BYTES as usize]))?;
+            file.set_len(bytes)?;
+            file.sync_all()?;
+            fs::rename(&new, path)?;
+            File::open(&self.folder)?.sync_all()
+        };
+        write().inspect_err(|_| drop(fs::remove_file(&new)))
+    }
+
+    /// The snapshot that matches the disk's current contents, if any. One exists if a connection was lost before its resync
+    /// started.
+    pub fn untouched(&self, uuid: u64) -> Option<Arc<Snapshot>> {
+        self.newest(uuid).filter(|newest| newest.is_untouched())
+    }
+
+    /// Checks the snapshots of the disk at `path` before it is attached. Ends those that were absent during an earlier attach. If
+    /// its snapshots are absent now, clears their ID, so that they end when they reappear.
+    pub fn meet(&self, path: &str, superblock: &mut Superblock) {
+        let uuid = superblock.snapshot_uuid;
+        if uuid != 0 && self.newest(uuid).is_none() {
+            superblock.snapshot_uuid = 0;
+            if !lock(&self.deleted).remove(&uuid) {
+                self.complain(format!(
+                    "{path}: this disk has kept versions by its metadata, and none is in {}. Is a file system not mounted there? The disk is written to \
+                     without them from now on: if they come back, only what was copied before can be read",
+                    self.folder.display()
+                ));
+            }
+        }
+        let (disk, uuid) = (superblock.device_uuid, superblock.snapshot_uuid);
+        let was_away = |e: &&CatalogEntry| e.about().device_uuid == disk && e.about().snapshot_uuid != uuid;
+        let all = lock(&self.all).clone();
+        all.iter().filter(was_away).for_each(|e| self.end(&e.snapshot, "its disk was written to without it"));
+    }
+
+    /// Records that the disk at `path`, with the snapshot ID `uuid`, is attached to the device `minor`. Returns the snapshot that
+    /// must receive the copies of overwritten data.
+    pub fn attached(&self, minor: u32, path: &str, uuid: u64) -> Option<Arc<Snapshot>> {
+        for entry in lock(&self.all).iter() {
+            let mut disk = lock(&entry.disk);
+            if entry.about().snapshot_uuid == uuid {
+                *disk = OriginDisk::At(path.to_owned());
+            } else if entry.about().minor == minor || disk.path().is_some_and(|known| known == path) {
+                *disk = OriginDisk::Replaced(path.to_owned());
+            }
+        }
+        self.newest(uuid).filter(|newest| !newest.figures().is_cut_off)
+    }
+
+    pub fn list(&self) -> (Vec<DivergenceSnapshot>, Vec<String>) {
+        let version = |entry: &CatalogEntry| {
+            let (about, figures, disk) = (entry.about(), entry.snapshot.figures(), lock(&entry.disk).clone());
+            DivergenceSnapshot {
+                id: about.id,
+                resource: about.resource.clone(),
+                volume: about.volume,
+                device: device_name(about),
+                generation: format!("{:016X}", about.generation),
+                taken_at: about.taken_at,
+                own_bytes: about.own_bytes,
+                size_bytes: entry.snapshot.header.size_bytes,
+                copied_bytes: figures.stored_bytes,
+                missing_bytes: figures.lost_bytes,
+                is_cut_off: figures.is_cut_off,
+                is_whole: figures.is_whole() && !matches!(disk, OriginDisk::Replaced(_)),
+                disk: disk.path(),
+                other_disk: if let OriginDisk::Replaced(path) = disk { Some(path) } else { None },
+                file: self.path(about.id).display().to_string(),
+            }
+        };
+        (lock(&self.all).iter().map(version).collect(), lock(&self.problems).clone())
+    }
+
+    /// Removes a snapshot from the list. Older snapshots of the same disk must be removed first.
+    pub fn take(&self, id: u32) -> Result<Arc<Snapshot>, String> {
+        let mut all = lock(&self.all);
+        let Some(at) = all.iter().position(|entry| entry.about().id == id) else {
+            return Err(format!("there is no kept version {id}; `plinth replica kept` lists them"));
+        };
+        let uuid = all[at].about().snapshot_uuid;
+        let leans = |e: &&CatalogEntry| e.about().snapshot_uuid == uuid && !e.snapshot.figures().is_cut_off;
+        if let Some(older) = all[..at].iter().find(leans) {
+            let older = older.about().id;
+            return Err(format!(
+                "version {older} is older, and needs what version {id} has: `plinth replica kept drop {older}` comes first"
+            ));
+        }
+        Ok(all.remove(at).snapshot)
+    }
+
+    /// Whether no snapshot with the ID `uuid` remains.
+    pub fn has_none(&self, uuid: u64) -> bool {
+        let has_none = self.newest(uuid).is_none();
+        if has_none {
+            lock(&self.deleted).insert(uuid);
+        }
+        has_none
+    }
+
+    /// Deletes the device and the file of a snapshot that has been removed from the list.
+    pub fn delete(&self, snapshot: &Snapshot) -> Result<(), String> {
+        self.registry.remove(&device_name(&snapshot.header.about));
+        let path = self.path(snapshot.header.about.id);
+        fs::remove_file(&path).map_err(|e| format!("{}: {e}", path.display()))
+    }
+}
+
+impl Drop for SnapshotCatalog {
+    fn drop(&mut self) {
+        for entry in lock(&self.all).iter() {
+            self.registry.remove(&device_name(entry.about()));
+        }
+    }
+}
+
+/// Durably writes a marker page to a snapshot's store.
+fn mark(snapshot: &Snapshot, at: u64, bytes: &[u8]) -> Result<(), IoError> {
+    let mut block = bytes.to_vec();
+    block.resize(PAGE_BYTES, 0);
+    let store = BlockingDevice::open(Arc::clone(&snapshot.store)).map_err(|_| IoErrorKind::Other)?;
+    store.write(at, &block, true)
+}
+
+/// Opens a snapshot's disk for reading, even if the replicator has it open too.
+fn open_to_read(path: &str) -> Result<Arc<dyn BlockDevice>, IoError> {
+    let options = FileOptions { read_only: true, exclusive: false, ..FileOptions::default() };
+    match FileDevice::open(Path::new(path), options) {
+        Ok(device) => Ok(Arc::new(device)),
+        Err(e) => {
+            tracing::error!("{e}: what was not copied of its kept state cannot be read");
+            Err(IoErrorKind::Gone.into())
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Divergence snapshots. When a node discards its data after a split brain, the contents of its disk are preserved before
+//! anything is overwritten.
+//!
+//! ```text
+//!   Event::Met: this node discards its data ─▶ disk writes wait ─▶ a store is created ─▶ writes resume with copy-on-write
+//!   Event::BeforeResync ─▶ waits for the store ─▶ before-resync-target ─▶ the resync
+//! ```
+
+mod catalog;
+mod queries;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use block::{IoError, IoErrorKind};
+use reactor::HandlerRef;
+use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
+use replicator_snapshot::{Snapshot, SnapshotEvent, SnapshotOrigin};
+
+use crate::engine::ReplicationEngine;
+use crate::event_log::unix_us;
+use crate::replicator::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT};
+use crate::requests::RequestRefusal;
+use crate::resource::DiskChannels;
+pub(crate) use catalog::SnapshotCatalog;
+
+/// The amount of data that one bitmap bit covers.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Whether a snapshot store is being created for a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum StoreCreation {
+    #[default]
+    No,
+    Yes,
+    /// The store is being created, and a resync is waiting for it.
+    Awaited,
+}
+
+/// Describes what decided whose data survives.
+const fn by(solved: Option<SplitBrainResolution>) -> &'static str {
+    match solved {
+        Some(SplitBrainResolution::Automatically) => "a policy (after-sb-0pri, -1pri or -2pri) says so",
+        Some(SplitBrainResolution::Manually) => "an admin said so (--discard-my-data)",
+        None => "only one of both disks was whole",
+    }
+}
+
+impl ReplicationEngine {
+    /// Handles a handshake decision, which may show that both nodes have data that the other lacks.
+    pub fn went_apart(&mut self, key: u32, number: u16, decision: &SyncDecision) {
+        if decision.discards_own() {
+            return self.give_up_data(key, number, decision.solved);
+        }
+        let Some(resource) = self.resources.get(key as usize) else { return };
+        let (name, minor) = (&resource.name, resource.volumes.get(&number).map_or(0, |v| v.minor));
+        if decision.verdict == Err(ConnectRefusal::SplitBrain) {
+            tracing::error!(
+                "block drbd{minor}: both nodes have data that the other one lacks: `plinth replica diff {name}` lists what was written here. \
+                 `drbdadm secondary {name}` and `drbdadm connect --discard-my-data {name}` on the node whose data are to go, and \
+                 `drbdadm connect {name}` on the other one, end it"
+            );
+        } else if decision.verdict.is_ok() && decision.solved.is_some() {
+            let by = by(decision.solved);
+            tracing::warn!(
+                "block drbd{minor}: split brain: this node's data replace those of the peer: {by}"
+            );
+        }
+    }
+
+    /// Takes a snapshot, because the peer's data is about to replace data that only this node has.
+    fn give_up_data(&mut self, key: u32, number: u16, solved: Option<SplitBrainResolution>) {
+        let mut uuids = None;
+        self.machine(key, |m, cx| uuids = m.name_snapshots(cx, number));
+        let Some([device_uuid, snapshot_uuid]) = uuids else { return };
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let generation = resource.machine.uuids(number).map_or(0, |uuids| uuids.current.0);
+        let own_bytes = resource.machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
+        let Some(volume) = resource.volumes.get_mut(&number) else { return };
+        let (minor, Some(disk)) = (volume.minor, &volume.disk) else { return };
+        tracing::warn!(
+            "block drbd{minor}: split brain: the peer's data replace those of this node, of which the peer never had {} KiB: {}",
+            own_bytes / 1024,
+            by(solved)
+        );
+        let Some(shelf) = self.shelf.clone() else {
+            return tracing::error!(
+                "block drbd{minor}: this node's data are NOT kept: there is no place for them"
+            );
+        };
+        if volume.making != StoreCreation::No {
+            return;
+        }
+        if let Some(same) = shelf.untouched(snapshot_uuid) {
+            return tracing::warn!(
+                "block drbd{minor}: these are kept already, as version {}",
+                same.header.about.id
+            );
+        }
+        disk.keeper.hold();
+        volume.making = StoreCreation::Yes;
+        let about = SnapshotOrigin {
+            id: 0,
+            resource: resource.name.clone(),
+            volume: number,
+            minor,
+            disk: disk.path.clone(),
+            device_uuid,
+            snapshot_uuid,
+            generation,
+            taken_at: unix_us() / 1_000_000,
+            own_bytes,
+        };
+        let (me, size, block) = (self.me.clone(), disk.data_sectors * 512, disk.block_bytes);
+        let body = move || {
+            let made = wait_for_names(&me, key, number).and_then(|()| shelf.make(about, size, block));
+            let forgets = made.is_err() && shelf.has_none(snapshot_uuid);
+            // If the engine is gone, nothing writes to the disk any more.
+            let _ = me.tell(move |engine: &mut ReplicationEngine| {
+                engine.look_at_the_clock();
+                engine.store_made(key, number, made);
+                if forgets {
+                    engine.forget_snapshots(snapshot_uuid);
+                }
+            });
+        };
+        if let Err(e) = std::thread::Builder::new().name("replica-keep".into()).spawn(body) {
+            self.store_made(key, number, Err(e.to_string()));
+        }
+    }
+
+    /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
+    fn store_made(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, String>) {
+        let (Some(shelf), me) = (self.shelf.clone(), self.me.clone()) else { return };
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let name = format!("{}/{number}", resource.name);
+        let Some(volume) = resource.volumes.get_mut(&number) else { return };
+        let (minor, making) = (volume.minor, std::mem::take(&mut volume.making));
+        let mut unkept = None;
+        if let Some(disk) = &volume.disk {
+            let kept = made.and_then(|snapshot| {
+                if snapshot.header.about.disk != disk.path {
+                    return Err("the device has another disk now".to_owned());
+                }
+                let kept = disk.keep(minor, &snapshot, &shelf, me);
+                kept.map(|()| snapshot.header.about.id).map_err(|e| {
+                    snapshot.cut_off();
+                    unkept = Some(snapshot.header.about.snapshot_uuid);
+                    e.to_string()
+                })
+            });
+            match kept {
+                Ok(id) => tracing::warn!(
+                    "block drbd{minor}: this node's data are kept as they are now: `plinth replica kept` lists them as version {id}"
+                ),
+                Err(why) => {
+                    disk.keeper.go_on();
+                    shelf.complain(format!(
+                        "{name}: this node's data are replaced by the peer's, and are NOT kept: {why}"
+                    ));
+                }
+            }
+        }
+        unkept.into_iter().for_each(|uuid| self.forget_snapshots(uuid));
+        if making == StoreCreation::Awaited {
+            self.before_resync(key, number, minor);
+        }
+    }
+}
+
+/// Waits until the snapshot ID is in the disk's metadata. A snapshot that its disk does not refer to is assumed to have missed
+/// writes.
+fn wait_for_names(engine: &HandlerRef<ReplicationEngine>, key: u32, number: u16) -> Result<(), String> {
+    let end = Instant::now() + ENGINE_CALL_TIMEOUT;
+    while Instant::now() < end {
+        let is_saved = move |engine: &mut ReplicationEngine| {
+            engine.resources.get(key as usize).is_some_and(|resource| resource.machine.is_saved(number))
+        };
+        if engine.ask(ENGINE_CALL_TIMEOUT, is_saved).map_err(|e| e.to_string())? {
+            return Ok(());
+        }
+        std::thread::sleep(CONFLICT_RETRY_DELAY);
+    }
+    Err("the disk's metadata are not written in time".to_owned())
+}
+
+impl DiskChannels {
+    /// Resumes copy-on-write after an attach, for the existing snapshots with the ID `uuid`.
+    pub fn go_on_keeping(
+        &self,
+        minor: u32,
+        uuid: u64,
+        shelf: &SnapshotCatalog,
+        engine: HandlerRef<ReplicationEngine>,
+    ) -> Result<(), RequestRefusal> {
+        let Some(snapshot) = shelf.attached(minor, &self.path, uuid) else { return Ok(()) };
+        self.keep(minor, &snapshot, shelf, engine).map_err(|e| {
+            let id = snapshot.header.about.id;
+            let out = format!("`plinth replica kept drop {id}` gives it up");
+            RequestRefusal::new(
+                104,
+                format!("{}: its kept version {id} cannot be opened: {e}; {out}", self.path),
+            )
+        })
+    }
+
+    /// Starts copying data to `snapshot` before it is overwritten.
+    fn keep(
+        &self,
+        minor: u32,
+        snapshot: &Arc<Snapshot>,
+        shelf: &SnapshotCatalog,
+        engine: HandlerRef<ReplicationEngine>,
+    ) -> Result<(), IoError> {
+        let (id, uuid) = (snapshot.header.about.id, snapshot.header.about.snapshot_uuid);
+        let folder = shelf.folder.clone();
+        self.keeper.keep(snapshot, move |happened| match happened {
+            SnapshotEvent::Loses(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
+                "block drbd{minor}: kept version {id} is incomplete from now on: there is no room for it in {}. What is missing reads as an error",
+                folder.display()
+            ),
+            SnapshotEvent::Loses(why) => tracing::error!(
+                "block drbd{minor}: kept version {id} is incomplete from now on: {why}. What is missing reads as an error"
+            ),
+            SnapshotEvent::CutOff { why, is_noted } => {
+                tracing::error!(
+                    "block drbd{minor}: kept version {id} ends: {why}. Only what was copied before is left of it"
+                );
+                // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
+                if !is_noted && !engine.tell(move |engine: &mut ReplicationEngine| engine.forget_snapshots(uuid)) {
+                    tracing::error!("block drbd{minor}: after a restart, kept version {id} has newer data in it");
+                }
+            }
+        })
+    }
+}

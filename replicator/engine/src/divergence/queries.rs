@@ -1,0 +1,185 @@
+//! Queries about diverged data: what this node wrote, and which snapshots exist.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use replicator_ondisk::Superblock;
+use replicator_peer::OutOfSyncBatch;
+
+use crate::api::{DeviceRange, DiffRequest, DivergedWrites, DivergenceSnapshots};
+use crate::divergence::SnapshotCatalog;
+use crate::engine::ReplicationEngine;
+use crate::replicator::{ENGINE_CALL_TIMEOUT, Replicator};
+use crate::resource::EngineResource;
+
+/// Maximum number of ranges per volume in a reply. Beyond that, a tool that compares both disks is more useful.
+const RANGES_MAX: usize = 10_000;
+/// Timeout for reading the bitmap for a reply.
+const BITMAP_READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay before polling again for a bitmap page that is being read.
+const BITMAP_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+const TIMEOUT_MESSAGE: &str = "the replicator does not answer in time";
+
+impl Replicator {
+    /// Stores divergence snapshots in the directory `folder`. Call this before creating resources.
+    pub fn keep_in(&self, folder: PathBuf) {
+        let shelf = Arc::new(SnapshotCatalog::open(folder, &self.registry));
+        if self
+            .engine
+            .ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| engine.shelf = Some(shelf))
+            .is_err()
+        {
+            tracing::error!("replicator: {TIMEOUT_MESSAGE}: data that are given up are not kept");
+        }
+    }
+
+    fn shelf(&self) -> Result<Arc<SnapshotCatalog>, String> {
+        let shelf =
+            self.engine.ask(ENGINE_CALL_TIMEOUT, |engine: &mut ReplicationEngine| engine.shelf.clone());
+        shelf.map_err(|_| TIMEOUT_MESSAGE.to_owned())?.ok_or_else(|| "this node keeps no versions".to_owned())
+    }
+
+    /// Checks, before a disk is attached, whether it was written to without its snapshots.
+    pub(crate) fn meet_versions(&self, disk: &str, superblock: &mut Superblock) {
+        match self.shelf() {
+            Ok(shelf) => shelf.meet(disk, superblock),
+            // No copy-on-write will take place.
+            Err(_) => superblock.snapshot_uuid = 0,
+        }
+    }
+
+    /// Lists the divergence snapshots.
+    ///
+    /// # Errors
+    /// The engine does not reply in time.
+    pub fn kept_versions(&self) -> Result<DivergenceSnapshots, String> {
+        let (versions, problems) = self.shelf()?.list();
+        Ok(DivergenceSnapshots { versions, problems })
+    }
+
+    /// Deletes a divergence snapshot, which must not be in use.
+    ///
+    /// # Errors
+    /// The reason why it cannot be deleted.
+    pub fn drop_version(&self, id: u32) -> Result<(), String> {
+        let shelf = self.shelf()?;
+        let snapshot = shelf.take(id)?;
+        let forgotten = Arc::clone(&snapshot);
+        let none_left = Some(snapshot.header.about.snapshot_uuid).filter(|uuid| shelf.has_none(*uuid));
+        let forget = move |engine: &mut ReplicationEngine| {
+            let volumes = engine.resources.iter().flat_map(|(_, resource)| resource.volumes.values());
+            volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.keeper.forget(&forgotten));
+            none_left.into_iter().for_each(|uuid| engine.forget_snapshots(uuid));
+        };
+        // If this fails, copying continues into the unlinked file until the disk is detached.
+        let told = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| TIMEOUT_MESSAGE.to_owned());
+        shelf.delete(&snapshot).and(told)
+    }
+
+    /// What this node has written since its data diverged from the peer's.
+    ///
+    /// # Errors
+    /// The resource, the volume or its bitmap is not available.
+    pub fn written(&self, wanted: &DiffRequest) -> Result<Vec<DivergedWrites>, String> {
+        let all = self.view().ok_or(TIMEOUT_MESSAGE)?;
+        let name = &wanted.resource;
+        let found = all.iter().find(|resource| resource.name == *name);
+        let found =
+            found.ok_or_else(|| format!("this node has no resource {name}; `drbdadm up {name}` makes it"))?;
+        let is_wanted = |number: u16| wanted.volume.is_none_or(|volume| volume == number);
+        let volumes: Vec<_> = found.volumes.iter().filter(|v| is_wanted(v.number)).collect();
+        if volumes.is_empty() {
+            let there: Vec<String> = found.volumes.iter().map(|v| v.number.to_string()).collect();
+            return Err(format!("{name} has no such volume; it has {}", there.join(", ")));
+        }
+        volumes.into_iter().map(|v| self.written_to(name, v)).collect()
+    }
+
+    fn written_to(&self, name: &str, volume: &crate::api::VolumeStatus) -> Result<DivergedWrites, String> {
+        let (end, number) = (Instant::now() + BITMAP_READ_TIMEOUT, volume.number);
+        let mut written = DivergedWrites {
+            resource: name.to_owned(),
+            volume: number,
+            device: volume.device.clone(),
+            generation: String::new(),
+            parted_from: String::new(),
+            bytes: 0,
+            ranges: Vec::new(),
+            listed_to: volume.size_bytes,
+            size_bytes: volume.size_bytes,
+        };
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let name = name.to_owned();
+            let most = RANGES_MAX.saturating_sub(written.ranges.len());
+            let part =
+                self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.written(&name, number, from, most));
+            let (part, [generation, parted_from], blocks) = part.map_err(|_| TIMEOUT_MESSAGE)?.ok_or_else(|| {
+                format!(
+                    "{name}/{number} has no disk here whose bitmap could be read: `drbdadm attach {name}`",
+                    name = written.resource
+                )
+            })?;
+            (written.generation, written.parted_from) =
+                (format!("{generation:016X}"), format!("{parted_from:016X}"));
+            written.bytes = blocks * 4096;
+            for run in part.runs {
+                let (start, bytes) = (run.start * 4096, (run.end - run.start) * 4096);
+                match written.ranges.last_mut().filter(|last| last.offset + last.bytes == start) {
+                    Some(last) => last.bytes += bytes,
+                    None => written.ranges.push(DeviceRange { offset: start, bytes }),
+                }
+            }
+            next = part.next;
+            if let Some(at) = next.filter(|_| written.ranges.len() >= RANGES_MAX) {
+                written.listed_to = at * 4096;
+                break;
+            }
+            if next == Some(from) {
+                if Instant::now() >= end {
+                    return Err(format!("{}: its bitmap cannot be read in time", written.device));
+                }
+                std::thread::sleep(BITMAP_POLL_INTERVAL);
+            }
+        }
+        Ok(written)
+    }
+}
+
+impl ReplicationEngine {
+    /// Clears the snapshot ID `uuid` from the metadata of the disk that has it.
+    pub fn forget_snapshots(&mut self, uuid: u64) {
+        self.look_at_the_clock();
+        let volumes = |(key, resource): (usize, &EngineResource)| {
+            resource.volumes.keys().map(|number| (key as u32, *number)).collect::<Vec<_>>()
+        };
+        let all: Vec<(u32, u16)> = self.resources.iter().flat_map(volumes).collect();
+        for (key, number) in all {
+            self.machine(key, |m, cx| m.forget_snapshots(cx, number, uuid));
+        }
+    }
+
+    /// One batch of ranges for [`Replicator::written`], the current and the last common generation, and the total number of
+    /// blocks.
+    fn written(
+        &mut self,
+        name: &str,
+        number: u16,
+        from: u64,
+        most: usize,
+    ) -> Option<(OutOfSyncBatch, [u64; 2], u64)> {
+        self.look_at_the_clock();
+        let key = self.find(name).ok()?;
+        let mut found = None;
+        self.machine(key, |m, cx| found = m.differing(cx, number, from, most));
+        let machine = &mut self.resources.get_mut(key as usize)?.machine;
+        let uuids = machine.uuids(number)?;
+        Some((
+            found?,
+            [uuids.current.0 & !1, uuids.bitmap.0 & !1],
+            machine.out_of_sync(number).unwrap_or_default(),
+        ))
+    }
+}

@@ -1,0 +1,240 @@
+//! Temporary allowances for two primaries, granted at run time for a live migration.
+//!
+//! A setting from drbd.conf or `connect` is permanent. One from `net-options --allow-two-primaries=yes` alone ends when both
+//! nodes have been primary and one no longer is, or after [`UNUSED_GRANT_TIMEOUT`] if they never both were. Both nodes observe this and reach
+//! the same result. A peer that lacks this feature is notified. The allowance ends only while the nodes are connected, because
+//! they would otherwise reject each other at the next handshake.
+
+use std::time::Duration;
+
+use base::Mono;
+use replicator_conf::request::OptionChanges;
+use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
+use replicator_wire::{ConnectionState, DataPacket, ReplicaState, Role};
+use serde::{Deserialize, Serialize};
+
+use crate::api;
+use crate::connection::PeerConnection;
+use crate::engine::ReplicationEngine;
+use crate::event_log::unix_us;
+use crate::resource::EngineResource;
+
+/// How long the allowance lasts if the nodes never both become primary.
+pub const UNUSED_GRANT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Grace period, because a primary whose daemon restarts is briefly secondary. During it, only commands are refused.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+const TWO_PRIMARIES_OPTION: &str = "allow-two-primaries";
+
+/// A temporary allowance for two primaries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DualPrimaryGrant {
+    /// When it started, in Unix time.
+    at: u64,
+    /// When it expires if unused, in nanoseconds of the host's monotonic clock.
+    until: u64,
+    /// Both nodes have been primary at the same time.
+    is_used: bool,
+    /// When one of them stopped being primary.
+    #[serde(skip)]
+    over: Option<Mono>,
+}
+
+/// The roles of both nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PairRoles {
+    /// The nodes are not connected, or one of them is about to regain its former role.
+    Unknown,
+    BothPrimary,
+    Other,
+}
+
+impl DualPrimaryGrant {
+    fn new(now: Mono) -> DualPrimaryGrant {
+        let until = (now + UNUSED_GRANT_TIMEOUT).as_nanos();
+        DualPrimaryGrant { at: unix_us() / 1_000_000, until, is_used: false, over: None }
+    }
+
+    /// Updates the allowance, and returns the reason if it ends now.
+    fn look(&mut self, now: Mono, roles: PairRoles) -> Option<&'static str> {
+        match roles {
+            // An absent node may be a primary whose daemon is restarting, however long that takes.
+            PairRoles::Unknown => self.over = None,
+            PairRoles::BothPrimary => (self.is_used, self.over) = (true, None),
+            PairRoles::Other if self.is_used => {
+                let since = *self.over.get_or_insert(now);
+                return (now >= since + RESTART_GRACE_PERIOD)
+                    .then_some("both nodes were primary, and one of them is not any more");
+            }
+            PairRoles::Other => return (now.as_nanos() >= self.until).then_some("nobody used it in time"),
+        }
+        None
+    }
+
+    fn due(&self) -> Mono {
+        match self.over {
+            Some(since) => since + RESTART_GRACE_PERIOD,
+            None if self.is_used => Mono::NEVER,
+            None => Mono::from_nanos(self.until),
+        }
+    }
+
+    /// The allowance as shown in the status.
+    pub(crate) fn view(&self) -> api::DualPrimaryStatus {
+        let until = (!self.is_used).then(|| self.at + UNUSED_GRANT_TIMEOUT.as_secs());
+        api::DualPrimaryStatus { since: self.at, until, is_over: self.over.is_some() }
+    }
+}
+
+/// Whether an option change allows two primaries only temporarily. `stands` is whether drbd.conf or `connect` already allows
+/// them.
+pub(crate) fn lends(changes: &OptionChanges, stands: bool, allowed: bool) -> bool {
+    let is_named = changes.settings.iter().any(|(name, _)| name == TWO_PRIMARIES_OPTION);
+    // With --set-defaults, the change is the file's complete configuration.
+    allowed && !stands && is_named && !changes.set_defaults
+}
+
+impl PeerConnection {
+    /// Updates the allowance after a local administrator changed the options.
+    pub fn lend(&mut self, now: Mono, changes: &OptionChanges) {
+        let allowed = self.options.allow_two_primaries;
+        if lends(changes, self.allows_two_primaries, allowed) {
+            self.loan = Some(DualPrimaryGrant::new(now));
+        } else if !allowed || changes.set_defaults {
+            (self.allows_two_primaries, self.loan) = (allowed, None);
+        }
+    }
+
+    /// Updates the allowance after the peer's administrator changed the options.
+    pub fn lend_as_peer(&mut self, now: Mono, settings: &ProtocolSettings) {
+        let knows = self.line().is_some_and(|line| line.lends);
+        let is_lent = settings.flags.has(ConnectFlags::LENT);
+        if !settings.two_primaries || knows && !is_lent {
+            self.loan = None;
+        } else if is_lent && !self.allows_two_primaries {
+            self.loan = Some(DualPrimaryGrant::new(now));
+        }
+    }
+}
+
+impl EngineResource {
+    fn roles(&self) -> PairRoles {
+        let states: Vec<_> = self.volumes.keys().filter_map(|&number| self.machine.state(number)).collect();
+        let is_both = |state: &ReplicaState| (state.role, state.peer) == (Role::Primary, Role::Primary);
+        let is_connected = |state: &ReplicaState| state.connection >= ConnectionState::Connected;
+        if self.machine.is_returning() || !states.iter().all(is_connected) {
+            return PairRoles::Unknown;
+        }
+        if states.iter().any(is_both) { PairRoles::BothPrimary } else { PairRoles::Other }
+    }
+
+    /// Whether the allowance is in its grace period: a second promotion is refused, but a restarting node may still return as
+    /// primary.
+    pub fn is_loan_over(&self) -> bool {
+        let loan = self.connection.as_ref().and_then(|connection| connection.loan.as_ref());
+        loan.is_some_and(|loan| loan.over.is_some())
+    }
+}
+
+impl ReplicationEngine {
+    /// Ends the allowance if it is due, and returns the next deadline.
+    pub fn tend_loan(&mut self, key: u32) -> Mono {
+        let now = self.now;
+        let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
+        let roles = resource.roles();
+        let Some(loan) = resource.connection.as_mut().and_then(|c| c.loan.as_mut()) else {
+            return Mono::NEVER;
+        };
+        let before = loan.clone();
+        let why = loan.look(now, roles);
+        let (due, is_changed) = (loan.due(), *loan != before);
+        if let Some(why) = why {
+            self.end_loan(key, why);
+            return Mono::NEVER;
+        }
+        if is_changed {
+            self.keep_loan(key);
+        }
+        // An overdue allowance that cannot end yet is rechecked on each state change.
+        if due > now { due } else { Mono::NEVER }
+    }
+
+    /// Ends the allowance, so that at most one node may be primary.
+    pub fn end_loan(&mut self, key: u32, why: &str) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(connection) = &mut resource.connection else { return };
+        (connection.loan, connection.options.allow_two_primaries) = (None, false);
+        let tells = connection.line().is_some_and(|line| !line.lends);
+        let settings = connection.settings().ok().filter(|_| tells);
+        resource.configure();
+        tracing::info!(
+            "drbd {}: two primaries, which were allowed by net-options, are refused again: {why}",
+            resource.name
+        );
+        self.agree_anew(key);
+        self.set_doors(key);
+        if let Some(settings) = settings {
+            self.say(key, 0, &DataPacket::ProtocolUpdate(Box::new(settings)), block::Bufs::new());
+        }
+        self.keep_loan(key);
+    }
+
+    /// Persists the allowance for the next process.
+    pub fn keep_loan(&self, key: u32) {
+        let Some(resource) = self.resources.get(key as usize) else { return };
+        let loan = resource.connection.as_ref().and_then(|connection| connection.loan.clone());
+        let all = &mut self.kept().loans;
+        match loan {
+            Some(loan) => drop(all.insert(resource.name.clone(), loan)),
+            None => drop(all.remove(&resource.name)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Mono {
+        Mono::ZERO + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn it_ends_when_one_of_two_primaries_is_none_any_more() {
+        let mut loan = DualPrimaryGrant::new(at(0));
+        assert_eq!((loan.look(at(1), PairRoles::Other), loan.due()), (None, at(600)));
+        assert_eq!(loan.look(at(2), PairRoles::BothPrimary), None);
+        // The allowance lasts however long the migration takes, even if a node is lost meanwhile.
+        assert_eq!((loan.look(at(9000), PairRoles::Unknown), loan.due()), (None, Mono::NEVER));
+        assert_eq!((loan.look(at(9001), PairRoles::Other), loan.due()), (None, at(9006)));
+        assert!(loan.view().is_over);
+        // The node's daemon had only restarted.
+        assert_eq!(loan.look(at(9002), PairRoles::BothPrimary), None);
+        assert!(!loan.view().is_over);
+        assert_eq!(loan.look(at(9010), PairRoles::Other), None);
+        assert_eq!(loan.look(at(9011), PairRoles::Unknown), None);
+        assert_eq!(loan.look(at(9099), PairRoles::Other), None);
+        assert!(loan.look(at(9104), PairRoles::Other).is_some());
+    }
+
+    #[test]
+    fn it_ends_where_nobody_uses_it_and_not_while_the_peer_cannot_know() {
+        let mut loan = DualPrimaryGrant::new(at(0));
+        assert_eq!(loan.look(at(599), PairRoles::Other), None);
+        assert_eq!(loan.look(at(700), PairRoles::Unknown), None);
+        assert!(loan.look(at(701), PairRoles::Other).is_some());
+    }
+
+    #[test]
+    fn only_what_stands_beside_the_file_is_lent() {
+        let changes = |set_defaults, name: &str| OptionChanges {
+            set_defaults,
+            settings: vec![(name.into(), "yes".into())],
+        };
+        assert!(lends(&changes(false, TWO_PRIMARIES_OPTION), false, true));
+        assert!(!lends(&changes(false, TWO_PRIMARIES_OPTION), true, true), "the file says so, too");
+        assert!(!lends(&changes(true, TWO_PRIMARIES_OPTION), false, true), "adjust");
+        assert!(!lends(&changes(false, TWO_PRIMARIES_OPTION), false, false), "it was said to be no");
+        assert!(!lends(&changes(false, "always-asbp"), false, true));
+    }
+}

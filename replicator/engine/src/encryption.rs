@@ -1,0 +1,385 @@
+//! Connections to a node of the same cluster, which are encrypted before their first packet ([`ha_stream`]).
+//!
+//! Before each attempt, the cluster is asked who the peer is. Its answer applies to all connections of that attempt, whatever
+//! arrives from the network. If it requires encryption, nothing is read or sent in the clear, and a host without the key cannot
+//! abort the attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use ha_stream::{
+    Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, Opener, Sealer,
+    SecureStreamError, StreamHandshake, is_sealed,
+};
+use reactor::SystemEntropy;
+use replicator_peer::handshake::{AfterFailure, SocketId};
+
+use crate::cluster::EncryptionMode;
+use crate::connection::ConnectionStage;
+use crate::engine::ReplicationEngine;
+use crate::sockets::{INCOMING_SOCKETS_MAX, PeerSocket, SocketPurpose};
+
+/// Delay before the first encrypted attempt with a peer that could not encrypt before.
+const ENCRYPTION_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of distinct failure reasons that are logged until the next connection.
+const LOGGED_REASONS_MAX: usize = 8;
+/// The message on a node that does not encrypt while its peer does.
+const PEER_ENCRYPTS_MESSAGE: &str = "the peer encrypts its connections, as it takes both nodes for one cluster's: \
+                              this node needs the cluster's key (/etc/cluster/key) and a cluster.conf that names the peer";
+
+/// A connection in its authentication handshake.
+pub(crate) struct AuthHandshake {
+    meeting: StreamHandshake,
+    /// This node initiated the connection.
+    calls: bool,
+    until: Mono,
+}
+
+impl AuthHandshake {
+    /// The number of bytes expected next.
+    pub fn room(&self) -> usize {
+        self.meeting.room()
+    }
+
+    /// Whether this node initiated the connection.
+    pub fn calls(&self) -> bool {
+        self.calls
+    }
+}
+
+/// The encryption state of an authenticated connection.
+pub(crate) struct SocketCipher {
+    pub sealer: Sealer,
+    pub opener: Opener,
+    pub cipher: Cipher,
+    pub peer: NodeIdentity,
+}
+
+impl ReplicationEngine {
+    /// Asks the cluster who the peer is. This runs on another thread, because it may read files and resolve names.
+    pub fn ask_for_manner(&mut self, key: u32) {
+        let now = self.now;
+        self.serial = self.serial.wrapping_add(1);
+        let (number, cluster, me) = (self.serial, Arc::clone(&self.cluster), self.me.clone());
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(connection) = &mut resource.connection else { return };
+        let (name, ends) = (resource.name.clone(), connection.addresses.clone());
+        connection.asked = number;
+        let body = move || {
+            let found = cluster.manner(&name, &ends.0, &ends.1);
+            // If the engine is gone, nothing is waiting for the result.
+            let _ = me.tell(move |engine: &mut ReplicationEngine| {
+                engine.look_at_the_clock();
+                engine.know_manner(key, number, found);
+            });
+        };
+        let asked = std::thread::Builder::new().name("replica-peer".into()).spawn(body);
+        if asked.is_err() && matches!(connection.stage, ConnectionStage::Asking) {
+            connection.stage = ConnectionStage::Waiting(now + connection.pause());
+        }
+    }
+
+    fn know_manner(&mut self, key: u32, number: u32, found: Result<EncryptionMode, String>) {
+        let now = self.now;
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(connection) = resource.connection.as_mut().filter(|c| c.asked == number) else { return };
+        match (&connection.stage, found) {
+            (ConnectionStage::Greeting(_), found) => self.know_again(key, found),
+            (ConnectionStage::Asking, Err(why)) => {
+                connection.stage = ConnectionStage::Waiting(now + connection.pause());
+                self.complain(key, why);
+            }
+            (ConnectionStage::Asking, Ok(manner)) if manner.is_of_cluster() != resource.guard.has_peer => {
+                // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
+                connection.stage = ConnectionStage::Waiting(now);
+                resource.guard.has_peer = manner.is_of_cluster();
+                resource.configure();
+                self.guard(key);
+                self.due = now;
+            }
+            (ConnectionStage::Asking, Ok(manner)) => {
+                // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
+                let encrypts = std::mem::take(&mut connection.peer_encrypts);
+                connection.is_allowed_plain = matches!(manner, EncryptionMode::PlainUntil(_)) && !encrypts;
+                connection.terms = match manner {
+                    EncryptionMode::Plain => None,
+                    EncryptionMode::PlainUntil(_) if !encrypts => None,
+                    EncryptionMode::PlainUntil(terms) | EncryptionMode::Encrypted(terms) => Some(terms),
+                };
+                self.begin_greeting(key);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the cluster's answer after a failed connect. The cluster is asked again each time, because an attempt may last for
+    /// days and its files may change.
+    fn know_again(&mut self, key: u32, found: Result<EncryptionMode, String>) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(connection) = &mut resource.connection else { return };
+        let pause = connection.pause();
+        let (why, pause) = match (found, &mut connection.terms) {
+            (Ok(EncryptionMode::Plain), None) if !resource.guard.has_peer => return,
+            (Ok(EncryptionMode::PlainUntil(_)), None) if connection.is_allowed_plain => return,
+            (Ok(EncryptionMode::Encrypted(new)), Some(terms)) => return *terms = new,
+            (Ok(EncryptionMode::PlainUntil(new)), Some(terms)) if connection.unanswered < 2 => {
+                return *terms = new;
+            }
+            (Ok(EncryptionMode::PlainUntil(_)), Some(_)) => ("the peer does not encrypt".to_owned(), pause),
+            (Ok(_), _) => ("the files of the cluster have changed".to_owned(), Duration::ZERO),
+            (Err(why), _) => (why, pause),
+        };
+        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        self.no_line(key, why, AfterFailure::TryAgain(pause));
+    }
+
+    /// The current encryption parameters for the peer; `None` for plain DRBD.
+    fn terms(&self, key: u32) -> Option<HandshakeParams> {
+        let mut terms = self.resources.get(key as usize)?.connection.as_ref()?.terms.clone()?;
+        terms.ended = self.cluster.ended(terms.peer.0);
+        Some(terms)
+    }
+
+    /// Handles an incoming connection from the peer.
+    pub fn welcome(&mut self, key: u32, conn: SocketId) {
+        let Some(terms) = self.terms(key) else {
+            self.greeting(key, |handshake, now, _| handshake.handle_accepted(now, conn));
+            return self.arm(conn);
+        };
+        let calls = self.introductions(key).filter(|(_, introduction)| introduction.calls).count();
+        let callers = self.introductions(key).count() - calls;
+        // If both nodes connect at the same time, the connection from the lower node ID wins.
+        if callers >= INCOMING_SOCKETS_MAX || calls > 0 && terms.own.life.node < terms.peer.0 {
+            return self.close(conn);
+        }
+        self.introduce(key, conn, StreamHandshake::listen(), false);
+        self.arm(conn);
+    }
+
+    /// Handles an established outgoing connection.
+    pub fn reached(&mut self, key: u32, conn: SocketId) {
+        match self.terms(key) {
+            None => {
+                self.greeting(key, |handshake, now, entropy| handshake.handle_connected(now, entropy, conn));
+            }
+            Some(terms) => {
+                let Some((meeting, first)) = StreamHandshake::call(&terms, &mut SystemEntropy) else {
+                    return self.not_called(key, conn);
+                };
+                self.introduce(key, conn, meeting, true);
+                self.put(conn, &first);
+            }
+        }
+        self.arm(conn);
+    }
+
+    /// Handles an outgoing connection that failed or was of no use.
+    pub fn not_called(&mut self, key: u32, conn: SocketId) {
+        self.close(conn);
+        self.call_failed(key);
+    }
+
+    fn call_failed(&mut self, key: u32) {
+        self.greeting(key, |handshake, now, entropy| handshake.handle_connect_failed(now, entropy));
+        if self.is_greeting(key) {
+            self.ask_for_manner(key);
+        }
+    }
+
+    fn introduce(&mut self, key: u32, conn: SocketId, meeting: StreamHandshake, calls: bool) {
+        let patience = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
+        let until = self.now + patience.map_or_else(Default::default, |c| c.ping_timeout() * 4);
+        self.due = self.due.min(until);
+        if let Some(socket) = self.socket(conn) {
+            socket.usage = SocketPurpose::Meeting(Box::new(AuthHandshake { meeting, calls, until }));
+        }
+    }
+
+    fn put(&mut self, conn: SocketId, bytes: &[u8]) {
+        if let Some(socket) = self.socket(conn) {
+            socket.writer.put_bytes(bytes);
+        }
+        self.transmit(conn);
+    }
+
+    fn introductions(&self, key: u32) -> impl Iterator<Item = (SocketId, &AuthHandshake)> {
+        self.sockets.iter().filter_map(move |(place, socket)| match &socket.usage {
+            SocketPurpose::Meeting(introduction) if socket.resource == key => {
+                Some((socket.conn(place), &**introduction))
+            }
+            _ => None,
+        })
+    }
+
+    /// Closes authentication handshakes that have timed out, and returns the next deadline.
+    pub fn tend_introductions(&mut self, key: u32) -> Mono {
+        let now = self.now;
+        let late = self.introductions(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
+        for conn in late.collect::<Vec<_>>() {
+            self.gone(key, conn);
+        }
+        self.introductions(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
+    }
+
+    /// Closes all authentication handshakes at the end of an attempt.
+    pub fn end_introductions(&mut self, key: u32) {
+        let all: Vec<SocketId> = self.introductions(key).map(|(conn, _)| conn).collect();
+        all.into_iter().for_each(|conn| self.close(conn));
+    }
+
+    /// Processes bytes received during an authentication handshake.
+    pub fn meet(&mut self, key: u32, conn: SocketId, bytes: &[u8]) {
+        let Some(terms) = self.terms(key) else { return self.close(conn) };
+        let Some(PeerSocket { usage: SocketPurpose::Meeting(introduction), .. }) = self.socket(conn) else {
+            return;
+        };
+        let calls = introduction.calls;
+        match introduction.meeting.received(&terms, &mut SystemEntropy, bytes) {
+            HandshakeStep::More => {}
+            HandshakeStep::Send(answer) => self.put(conn, &answer),
+            HandshakeStep::Met(met) => self.met(key, conn, *met, calls),
+            HandshakeStep::Failed(fault, last) => {
+                self.complain(key, fault.to_string());
+                if let Some(socket) = self.socket(conn) {
+                    // The socket no longer counts as a pending authentication.
+                    socket.usage = SocketPurpose::Greeting;
+                }
+                self.put(conn, &last);
+                self.finish(conn);
+                if calls {
+                    let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
+                    connection.into_iter().for_each(|c| c.unanswered += 1);
+                    self.call_failed(key);
+                }
+            }
+        }
+    }
+
+    fn met(&mut self, key: u32, conn: SocketId, met: EstablishedStream, calls: bool) {
+        if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
+            connection.unanswered = 0;
+        }
+        let EstablishedStream { peer, cipher, sealer, opener } = met;
+        if let Some(socket) = self.socket(conn) {
+            socket.usage = SocketPurpose::Greeting;
+            socket.seal = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
+        }
+        if !self.is_greeting(key) {
+            return self.close(conn);
+        }
+        self.greeting(key, |handshake, now, entropy| {
+            if calls {
+                handshake.handle_connected(now, entropy, conn);
+            } else {
+                handshake.handle_accepted(now, conn);
+            }
+        });
+        self.unseal(key, conn);
+    }
+
+    /// Handles a peer that closed the connection or stayed silent instead of authenticating. The first failure is not reported,
+    /// because it may be transient.
+    pub fn not_introduced(&mut self, key: u32, conn: SocketId, calls: bool) {
+        if !calls {
+            return self.close(conn);
+        }
+        let terms = self.terms(key);
+        let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
+        if let (Some(connection), Some(terms)) = (connection, terms) {
+            connection.unanswered += 1;
+            let words = SecureStreamError::Unanswered(terms.peer.1.clone()).to_string();
+            // Any other recorded reason is more informative.
+            if connection.unanswered > 1 && connection.said.iter().all(|said| *said == words) {
+                self.complain(key, words);
+            }
+        }
+        self.not_called(key, conn);
+    }
+
+    /// Decrypts received data and passes on as much as its consumer wants now.
+    pub fn unseal(&mut self, key: u32, conn: SocketId) {
+        loop {
+            let wanted = self.greeting_room(key, conn);
+            let pool = self.ring.pool().clone();
+            let Some(PeerSocket { usage, seal: Some(seal), .. }) = self.socket(conn) else { return };
+            let mut words = vec![0; wanted];
+            let read = if let SocketPurpose::Talking(reader) = usage {
+                let mut room = reader.room(&pool);
+                // Payloads go directly into their final buffer.
+                let read = match &mut room.direct {
+                    Some(direct) => seal.opener.read(direct),
+                    None => seal.opener.read(&mut room.staging),
+                };
+                reader.filled(room, read.as_ref().map_or(0, |count| *count));
+                read
+            } else {
+                seal.opener.read(&mut words)
+            };
+            match read {
+                Ok(0) => return,
+                Ok(_) if wanted == 0 => self.read(key, conn),
+                Ok(count) => {
+                    let words = &words[..count];
+                    self.greeting(key, |h, now, entropy| h.handle_received(now, entropy, conn, words));
+                }
+                Err(fault)
+                    if matches!(
+                        self.socket(conn),
+                        Some(PeerSocket { usage: SocketPurpose::Talking(_), .. })
+                    ) =>
+                {
+                    return self.line_lost(key, &fault.to_string());
+                }
+                Err(fault) => {
+                    self.complain(key, fault.to_string());
+                    return self.gone(key, conn);
+                }
+            }
+        }
+    }
+
+    /// Delivers buffered data of encrypted connections that the handshake did not want until now.
+    pub fn unseal_greetings(&mut self, key: u32) {
+        let greets = |s: &PeerSocket| {
+            s.resource == key && s.seal.is_some() && matches!(s.usage, SocketPurpose::Greeting)
+        };
+        let all = self.sockets.iter().filter(|(_, s)| greets(s)).map(|(place, s)| s.conn(place));
+        for conn in all.collect::<Vec<_>>() {
+            if self.greeting_room(key, conn) > 0 {
+                self.unseal(key, conn);
+                self.arm(conn);
+            }
+        }
+    }
+
+    /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and both nodes know why. If plain
+    /// connections were allowed only until the peer can encrypt, the next attempt is encrypted.
+    pub fn wants_no_plain(&mut self, key: u32, first: &[u8]) -> bool {
+        if !is_sealed(first) || self.terms(key).is_some() || !self.is_greeting(key) {
+            return false;
+        }
+        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
+        let Some(connection) = connection else { return true };
+        connection.peer_encrypts = connection.is_allowed_plain;
+        let (why, pause) = if connection.is_allowed_plain {
+            ("the peer encrypts now, and so does this node", ENCRYPTION_RETRY_DELAY)
+        } else {
+            (PEER_ENCRYPTS_MESSAGE, connection.pause())
+        };
+        self.no_line(key, why.to_owned(), AfterFailure::TryAgain(pause));
+        true
+    }
+
+    /// Records why there is no connection. Each reason is logged once until the next connection.
+    pub fn complain(&mut self, key: u32, why: String) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(connection) = &mut resource.connection else { return };
+        if !connection.said.contains(&why) && connection.said.len() < LOGGED_REASONS_MAX {
+            tracing::warn!("drbd {}: {why}", resource.name);
+            connection.said.push(why.clone());
+        }
+        connection.complaint = Some(why);
+    }
+}

@@ -1,0 +1,225 @@
+//! Dispatches state machine events to the log, handlers, listeners and waiting callers. Log messages use DRBD's wording, because
+//! people grep for it.
+
+use block::BlockDevice as _;
+use replicator_peer::VolumeEvent;
+use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
+use replicator_wire::{ConnectionState, DiskState, ReplicaState};
+
+use crate::admin_actions::{AwaitedResult, over};
+use crate::cluster::ReplicaEvent;
+use crate::engine::ReplicationEngine;
+use crate::requests::ok;
+use crate::resource::DiskChannels;
+use crate::sync_progress::SyncSpeedMeter;
+
+impl ReplicationEngine {
+    /// Handles an event of a volume.
+    pub fn happened(&mut self, key: u32, number: u16, event: VolumeEvent) {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let Some(volume) = resource.volumes.get_mut(&number) else { return };
+        let minor = volume.minor;
+        match event {
+            VolumeEvent::State { old, new } => {
+                volume.told = new;
+                if old.connection < ConnectionState::Connected && new.connection >= ConnectionState::Connected
+                {
+                    resource.since = self.now;
+                }
+                self.is_order_due = true;
+                tracing::info!("block drbd{minor}:{}", changes(&old, &new));
+                self.update_device(key, number);
+                let Some(volume) = self.volume(key, number) else { return };
+                if new.connection < ConnectionState::Connected {
+                    volume.pace = None;
+                }
+                self.note(key);
+                self.alarm_of_state(minor, &old, &new);
+                if new.role != old.role {
+                    self.set_doors(key);
+                }
+                if new.connection == ConnectionState::SyncSource {
+                    self.expect_unfencing(key);
+                }
+                self.unfence_peer(key, minor);
+                let disk = self.volume(key, number).and_then(|volume| volume.disk.as_ref());
+                let begins_to_detach = new.disk == DiskState::Failed && old.disk != new.disk;
+                if begins_to_detach && disk.is_some_and(|disk| disk.progress.has_timed_out()) {
+                    self.let_go_of_disk(minor);
+                }
+                if new.connection >= ConnectionState::Connected {
+                    self.answer(key, AwaitedResult::Connected, &over(ok(String::new())));
+                }
+                let due = self.tend_loan(key);
+                self.due = self.due.min(due);
+            }
+            VolumeEvent::Met(decision) => {
+                tracing::info!(
+                    "block drbd{minor}: uuid_compare() by rule {}: {:?}",
+                    decision.comparison.rule,
+                    decision.comparison.relation
+                );
+                self.went_apart(key, number, &decision);
+                self.alarm_of_meeting(key, minor, &decision);
+            }
+            VolumeEvent::WouldMeet(decision) => {
+                tracing::info!("block drbd{minor}: dry-run connect: {}", would_be(&decision));
+            }
+            VolumeEvent::Answered(answer) => self.answer_or_fence(key, (number, minor), answer),
+            VolumeEvent::Returned { as_primary: true } => tracing::info!("block drbd{minor}: primary again"),
+            VolumeEvent::Returned { as_primary: false } => {
+                tracing::error!("block drbd{minor}: the peer was promoted meanwhile: this node is secondary");
+            }
+            // The connection closes next, and the caller gets its reply then.
+            VolumeEvent::Parted(Ok(())) => {}
+            VolumeEvent::PeerReturns => {
+                if let Some(connection) = &mut resource.connection {
+                    connection.awaited_since = Some(self.now);
+                }
+            }
+            VolumeEvent::Parted(refused) => self.answer_wish(key, AwaitedResult::Parted, minor, refused),
+            VolumeEvent::Grew { sectors } => {
+                tracing::info!("block drbd{minor}: size = {} KB ({sectors} sectors)", sectors / 2);
+                self.update_device(key, number);
+                self.note(key);
+            }
+            VolumeEvent::PeerGrew => self.grown.tell(minor),
+            VolumeEvent::Limited { sectors } => {
+                tracing::info!("block drbd{minor}: Peer sets u_size to {sectors} sectors");
+                volume.options.size_sectors = sectors;
+            }
+            VolumeEvent::BeforeResync => self.before_resync(key, number, minor),
+            VolumeEvent::FencePeer => self.fence_peer(key, minor),
+            VolumeEvent::TakenAsEqual => tracing::warn!(
+                "block drbd{minor}: both disks count as equal, since somebody said so (new-current-uuid --clear-bitmap): nothing was copied \
+                 or compared. `drbdadm verify {}` compares them",
+                resource.name
+            ),
+            other => self.became_of_data(key, number, minor, &other),
+        }
+    }
+
+    /// Publishes the device's current geometry and features to its users.
+    fn update_device(&mut self, key: u32, number: u16) {
+        let Some(resource) = self.resources.get(key as usize) else { return };
+        let (Some(volume), Some(geometry), Some(features)) = (
+            resource.volumes.get(&number),
+            resource.machine.geometry(number),
+            resource.machine.features(number),
+        ) else {
+            return;
+        };
+        let came = volume.device.geometry().size_bytes == 0 && geometry.size_bytes > 0;
+        let is_other = volume.device.features() != features;
+        volume.device.update(geometry, features);
+        if came {
+            self.cluster.hear(ReplicaEvent::Came { minor: volume.minor });
+        }
+        if is_other {
+            self.cluster.hear(ReplicaEvent::Changed { device: volume.device.name().to_owned() });
+        }
+    }
+
+    /// Handles resync, verify and disk events.
+    fn became_of_data(&mut self, key: u32, number: u16, minor: u32, event: &VolumeEvent) {
+        let now = self.now;
+        let volume = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number));
+        let Some(volume) = volume else { return };
+        match event {
+            VolumeEvent::ResyncBegins { blocks } => {
+                volume.pace = Some(SyncSpeedMeter::new(now, *blocks));
+                tracing::info!(
+                    "block drbd{minor}: Began resync (will sync {} KB [{blocks} bits set]).",
+                    blocks * 4
+                );
+                if blocks * 4096 >= volume.device.geometry().size_bytes {
+                    self.machine(key, |m, cx| m.copies_all(cx, number));
+                }
+            }
+            VolumeEvent::ResyncEnds { as_target } => {
+                volume.pace = None;
+                tracing::info!("block drbd{minor}: Resync done");
+                if *as_target {
+                    self.run_helper("after-resync-target", minor);
+                }
+            }
+            VolumeEvent::ResyncFails { blocks, again: None } => {
+                volume.pace = None;
+                tracing::error!("block drbd{minor}: Resync ended: {blocks} failed blocks");
+            }
+            VolumeEvent::ResyncFails { blocks, again: Some(pause) } => tracing::error!(
+                "block drbd{minor}: Resync: {blocks} failed blocks: the peer cannot read them; tried again in {} s",
+                pause.as_secs()
+            ),
+            VolumeEvent::Differs { sectors } => {
+                let (start, size) = (sectors.start, sectors.end - sectors.start);
+                tracing::warn!("block drbd{minor}: Out of sync: start={start}, size={size} (sectors)");
+            }
+            VolumeEvent::VerifyEnds { differing } => {
+                volume.pace = None;
+                tracing::info!("block drbd{minor}: Online verify done");
+                if *differing > 0 {
+                    tracing::error!(
+                        "block drbd{minor}: Online verify found {differing} 4k block{} out of sync!",
+                        if *differing == 1 { "" } else { "s" }
+                    );
+                    self.run_helper("out-of-sync", minor);
+                }
+            }
+            VolumeEvent::VerifyStops { unverified } => {
+                volume.pace = None;
+                tracing::warn!(
+                    "block drbd{minor}: Online verify aborted: {unverified} 4k blocks were not compared"
+                );
+            }
+            VolumeEvent::DiskErrs => {
+                tracing::error!(
+                    "block drbd{minor}: Local IO failed: the disk stays, since nobody else has the data"
+                );
+                self.report_io_error(key, number);
+            }
+            VolumeEvent::DiskFailed => {
+                tracing::error!("block drbd{minor}: Local IO failed: the disk is not used any more");
+                self.cluster.hear(ReplicaEvent::DiskFailed { minor });
+                self.report_io_error(key, number);
+            }
+            VolumeEvent::Detached => {
+                volume.shortcut.set_disk(None);
+                self.watch.detached(volume.disk.take().map(DiskChannels::close).unwrap_or_default());
+                self.answer(key, AwaitedResult::Detached(number), &over(ok(String::new())));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Formats a state change as DRBD does.
+fn changes(old: &ReplicaState, new: &ReplicaState) -> String {
+    let mut line = String::new();
+    let mut put = |name: &str, old: &str, new: &str| {
+        if old != new {
+            line += &format!(" {name}( {old} -> {new} )");
+        }
+    };
+    put("role", old.role.word(), new.role.word());
+    put("peer", old.peer.word(), new.peer.word());
+    put("conn", old.connection.word(), new.connection.word());
+    put("disk", old.disk.word(), new.disk.word());
+    put("pdsk", old.peer_disk.word(), new.peer_disk.word());
+    let suspended = |state: &ReplicaState| u8::from(crate::show::is_suspended(state)).to_string();
+    put("susp", &suspended(old), &suspended(new));
+    line
+}
+
+/// Describes the result of a dry-run connect as DRBD does.
+fn would_be(decision: &SyncDecision) -> String {
+    match decision.verdict {
+        Err(refusal) => refusal.to_string(),
+        Ok(SyncVerdict::Equal) => "No resync, would become Connected immediately.".to_owned(),
+        Ok(SyncVerdict::Resync { direction, full }) => {
+            let role = if direction == ResyncDirection::Source { "SyncSource" } else { "SyncTarget" };
+            let how = if full { "full" } else { "bit-map based" };
+            format!("Would become {role}, doing a {how} resync.")
+        }
+    }
+}

@@ -1,0 +1,371 @@
+//! Packet framing. Reassembles packets from received pieces of any size, and batches outgoing packets into as few calls as
+//! possible.
+
+use std::collections::VecDeque;
+
+use block::{Buf, Bufs, Pool, RxBatch, TxBatch};
+use replicator_wire::packet::PacketHead;
+use replicator_wire::{DataPacket, Frame, MetaPacket, SocketKind, WireError, WireFormat};
+
+/// The buffer size for headers and small payloads.
+const STAGING_BYTES: usize = 64 << 10;
+/// Maximum number of pieces and bytes in one send.
+const SEND_MAX: (usize, usize) = (512, 1 << 20);
+
+/// Why a stream cannot be read any further.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    /// The stream is malformed.
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    /// Data was corrupted in transit.
+    #[error("Digest integrity check FAILED: {0} bytes at sector {1}")]
+    Integrity(u32, u64),
+}
+
+/// A packet with its payload.
+#[derive(Debug)]
+pub enum Packet {
+    /// From the data socket.
+    Data(DataPacket, Bufs),
+    /// From the meta socket.
+    Meta(MetaPacket),
+}
+
+/// A packet whose payload is incomplete.
+#[derive(Debug)]
+struct PartialPacket {
+    frame: Frame,
+    packet: DataPacket,
+    digest: Vec<u8>,
+    payload: Buf,
+    got: usize,
+}
+
+/// The result of parsing a packet's header.
+enum HeaderProgress {
+    /// The header is incomplete.
+    No,
+    /// A meta packet, which has no payload.
+    Whole(u16, MetaPacket),
+    Data(PartialPacket),
+}
+
+/// Reassembles packets from a byte stream.
+#[derive(Debug)]
+pub struct PacketReader {
+    socket: SocketKind,
+    dialect: WireFormat,
+    /// Bytes `start..end` have been received but not consumed.
+    staging: Option<Buf>,
+    start: usize,
+    end: usize,
+    open: Option<PartialPacket>,
+}
+
+impl PacketReader {
+    /// Creates a reader for one socket of a connection.
+    pub fn new(socket: SocketKind, dialect: WireFormat) -> PacketReader {
+        PacketReader { socket, dialect, staging: None, start: 0, end: 0, open: None }
+    }
+
+    /// Which of the two sockets this is.
+    pub fn socket(&self) -> SocketKind {
+        self.socket
+    }
+
+    /// Returns the buffers for the next receive.
+    pub fn room(&mut self, pool: &Pool) -> RxBatch {
+        let mut staging = self.staging.take().unwrap_or_else(|| pool.get(STAGING_BYTES));
+        if self.start > 0 {
+            staging.copy_within(self.start..self.end, 0);
+            (self.start, self.end) = (0, self.end - self.start);
+        }
+        staging.narrow(self.end..STAGING_BYTES);
+        let direct = self.open.as_mut().filter(|open| open.got < open.payload.len()).map(|open| {
+            let mut payload = std::mem::replace(&mut open.payload, Buf::zeroed(0));
+            payload.advance(open.got);
+            payload
+        });
+        RxBatch { direct, staging }
+    }
+
+    /// Takes the buffers back, after `bytes` were received into them.
+    pub fn filled(&mut self, batch: RxBatch, bytes: usize) {
+        let RxBatch { direct, mut staging } = batch;
+        let mut rest = bytes;
+        if let (Some(mut payload), Some(open)) = (direct, &mut self.open) {
+            let taken = rest.min(payload.len());
+            let len = open.got + payload.len();
+            payload.widen();
+            payload.truncate(len);
+            open.payload = payload;
+            open.got += taken;
+            rest -= taken;
+        }
+        staging.widen();
+        staging.truncate(STAGING_BYTES);
+        self.staging = Some(staging);
+        self.end += rest;
+    }
+
+    /// The next complete packet, with its volume number.
+    pub fn next(&mut self, pool: &Pool) -> Result<Option<(u16, Packet)>, StreamError> {
+        if self.open.is_none() {
+            match self.begin(pool)? {
+                HeaderProgress::No => return Ok(None),
+                HeaderProgress::Whole(volume, answer) => return Ok(Some((volume, Packet::Meta(answer)))),
+                HeaderProgress::Data(open) => self.open = Some(open),
+            }
+        }
+        if let (Some(open), Some(staging)) = (&mut self.open, &self.staging) {
+            let take = (self.end - self.start).min(open.payload.len() - open.got);
+            let staged = &staging[self.start..self.start + take];
+            open.payload[open.got..open.got + take].copy_from_slice(staged);
+            open.got += take;
+            self.start += take;
+        }
+        let Some(open) = self.open.take_if(|open| open.got == open.payload.len()) else { return Ok(None) };
+        if !open.digest.is_empty() && !self.is_right(&open) {
+            let at = if let DataPacket::Data(head) = open.packet { head.extent.sector().get() } else { 0 };
+            return Err(StreamError::Integrity(open.frame.payload, at));
+        }
+        if matches!(open.packet, DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_)) {
+            let digest = Bufs::from_iter([Buf::copy_of(&open.digest)]);
+            return Ok(Some((open.frame.volume, Packet::Data(open.packet, digest))));
+        }
+        let payload = if open.payload.is_empty() { Bufs::new() } else { Bufs::from_iter([open.payload]) };
+        Ok(Some((open.frame.volume, Packet::Data(open.packet, payload))))
+    }
+
+    fn begin(&mut self, pool: &Pool) -> Result<HeaderProgress, StreamError> {
+        let Some(staging) = &self.staging else { return Ok(HeaderProgress::No) };
+        let bytes = &staging[self.start..self.end];
+        let Some((header, rest)) = bytes.split_at_checked(self.dialect.header_len()) else {
+            return Ok(HeaderProgress::No);
+        };
+        let frame = Frame::decode(&self.dialect, self.socket, header)?;
+        let Some((head, _)) = rest.split_at_checked(frame.head_len()) else { return Ok(HeaderProgress::No) };
+        let len = header.len() + head.len();
+        let begun = if self.socket == SocketKind::Meta {
+            HeaderProgress::Whole(frame.volume, MetaPacket::decode(&frame, head)?)
+        } else {
+            let packet = DataPacket::decode(&self.dialect, &frame, head)?;
+            let digest = head[frame.fixed as usize..].to_vec();
+            HeaderProgress::Data(PartialPacket {
+                frame,
+                packet,
+                digest,
+                payload: pool.get(frame.payload as usize),
+                got: 0,
+            })
+        };
+        self.start += len;
+        Ok(begun)
+    }
+
+    fn is_right(&self, open: &PartialPacket) -> bool {
+        match self.dialect.integrity {
+            Some(algorithm) if carries_data(&open.packet) => {
+                algorithm.digest(&open.payload)[..] == open.digest[..]
+            }
+            _ => true,
+        }
+    }
+
+    /// Whether a large payload is being received directly into its buffer.
+    #[cfg(test)]
+    fn is_direct(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.payload.len() - open.got >= 16 << 10)
+    }
+}
+
+/// The queue of outgoing data.
+#[derive(Default)]
+pub struct PacketWriter {
+    /// The last batch still accepts packets.
+    waiting: VecDeque<TxBatch>,
+    /// An empty batch for reuse.
+    spare: Vec<TxBatch>,
+    head: PacketHead,
+}
+
+impl PacketWriter {
+    fn open(&mut self) -> &mut TxBatch {
+        if self.waiting.back().is_none_or(|batch| batch.is_full(SEND_MAX)) {
+            let batch = self.spare.pop().unwrap_or_default();
+            self.waiting.push_back(batch);
+        }
+        let last = self.waiting.len() - 1;
+        &mut self.waiting[last]
+    }
+
+    /// Queues raw bytes.
+    pub fn put_bytes(&mut self, bytes: &[u8]) {
+        self.open().put(bytes);
+    }
+
+    /// Queues a packet for the data socket.
+    pub fn put(
+        &mut self,
+        dialect: &WireFormat,
+        volume: u16,
+        packet: &DataPacket,
+        payload: Bufs,
+    ) -> Result<(), WireError> {
+        // The payload of these packets is a digest, which takes the place of the integrity digest.
+        let (own, payload) = match packet {
+            DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_) => (payload, Bufs::new()),
+            _ => (Bufs::new(), payload),
+        };
+        let digest = dialect.integrity.filter(|_| carries_data(packet)).map(|algorithm| {
+            let mut hasher = algorithm.hasher();
+            payload.iter().for_each(|buf| hasher.update(buf));
+            hasher.finish()
+        });
+        let mut head = std::mem::take(&mut self.head);
+        let own = own.first().map(|digest| &digest[..]);
+        let bytes =
+            packet.encode(dialect, volume, own.or(digest.as_deref()).unwrap_or_default(), &mut head)?;
+        let batch = self.open();
+        batch.put(bytes);
+        for buf in payload {
+            let (index, len) = (batch.bufs.len() as u32, buf.len());
+            batch.bufs.push(buf);
+            batch.put_piece(index, 0, len);
+        }
+        self.head = head;
+        Ok(())
+    }
+
+    /// Queues a packet for the meta socket.
+    pub fn put_answer(
+        &mut self,
+        dialect: &WireFormat,
+        volume: u16,
+        packet: &MetaPacket,
+    ) -> Result<(), WireError> {
+        let mut head = std::mem::take(&mut self.head);
+        let bytes = packet.encode(dialect, volume, &mut head)?;
+        self.open().put(bytes);
+        self.head = head;
+        Ok(())
+    }
+
+    /// The number of queued bytes.
+    #[cfg(test)]
+    fn waiting_bytes(&self) -> usize {
+        self.waiting.iter().map(|batch| batch.total).sum()
+    }
+
+    /// The next batch to send; `None` if the queue is empty.
+    pub fn next_batch(&mut self) -> Option<TxBatch> {
+        self.waiting.pop_front()
+    }
+
+    /// Recycles a batch that has been sent.
+    pub fn sent(&mut self, mut batch: TxBatch) {
+        if self.spare.is_empty() {
+            batch.reset();
+            self.spare.push(batch);
+        }
+    }
+}
+
+/// Whether an integrity digest may precede the packet's payload.
+fn carries_data(packet: &DataPacket) -> bool {
+    matches!(packet, DataPacket::Data(_) | DataPacket::DataReply(_) | DataPacket::RsDataReply(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use replicator_wire::packet::DataHead;
+    use replicator_wire::{Algorithm, BlockId, DpFlags, Extent, Features, ProtocolVersion, Seq};
+
+    use super::*;
+
+    fn dialect() -> WireFormat {
+        WireFormat::new(ProtocolVersion::MAX, Features::ALL).with_integrity(Algorithm::from_name("crc32c"))
+    }
+
+    fn write(sector: u64, bytes: u32) -> DataPacket {
+        let extent = Extent::new(sector, bytes).unwrap();
+        DataPacket::Data(DataHead {
+            extent,
+            id: BlockId::from_u64(sector),
+            seq: Seq(1),
+            flags: DpFlags::SYNC,
+        })
+    }
+
+    fn wire(writer: &mut PacketWriter) -> Vec<u8> {
+        let mut all = Vec::new();
+        while let Some(batch) = writer.next_batch() {
+            all.extend(batch.segments.iter().flat_map(|&s| batch.bytes(s).to_vec()));
+        }
+        assert_eq!(writer.waiting_bytes(), 0);
+        all
+    }
+
+    #[test]
+    fn packets_come_through_in_pieces_of_any_size() {
+        let pool = Pool::default();
+        let mut writer = PacketWriter::default();
+        let sizes = [512_u32, 4096, 200_000 / 512 * 512, 0, 1 << 20, 512];
+        for (sector, bytes) in (1..).zip(sizes) {
+            let payload = if bytes == 0 {
+                Bufs::new()
+            } else {
+                Bufs::from_iter([Buf::copy_of(&vec![sector as u8; bytes as usize])])
+            };
+            let packet = if bytes == 0 { DataPacket::UnplugRemote } else { write(sector, bytes) };
+            writer.put(&dialect(), 3, &packet, payload).unwrap();
+        }
+        let stream = wire(&mut writer);
+        for piece in [1_usize, 7, 4096, 65_536, 3 << 20] {
+            let mut reader = PacketReader::new(SocketKind::Data, dialect());
+            let (mut at, mut found, mut direct) = (0, Vec::new(), false);
+            // Feeding the whole stream one byte at a time would take too long.
+            let end = if piece < 100 { 6000 } else { stream.len() };
+            while at < end {
+                let mut room = reader.room(&pool);
+                let mut rest = &stream[at..end.min(at + piece)];
+                let mut put = |buf: &mut [u8]| {
+                    let n = buf.len().min(rest.len());
+                    buf[..n].copy_from_slice(&rest[..n]);
+                    rest = &rest[n..];
+                    n
+                };
+                let n = room.direct.as_mut().map_or(0, |buf| put(buf)) + put(&mut room.staging);
+                reader.filled(room, n);
+                at += n;
+                while let Some((volume, packet)) = reader.next(&pool).unwrap() {
+                    assert_eq!(volume, 3);
+                    let Packet::Data(packet, payload) = packet else { panic!() };
+                    let bytes = payload.first().map_or(0, |buf| buf.len() as u32);
+                    assert!(payload.iter().all(|buf| buf.iter().all(|b| *b == found.len() as u8 + 1)));
+                    assert_eq!(packet.payload(), bytes);
+                    found.push(bytes);
+                }
+                direct |= reader.is_direct();
+            }
+            let expected = if piece < 100 { &sizes[..2] } else { &sizes[..] };
+            assert_eq!((found.as_slice(), direct), (expected, piece > 4095 || direct), "pieces of {piece}");
+        }
+    }
+
+    #[test]
+    fn data_that_changed_on_their_way_are_found() {
+        let pool = Pool::default();
+        let mut writer = PacketWriter::default();
+        writer.put(&dialect(), 0, &write(8, 512), Bufs::from_iter([Buf::copy_of(&[7; 512])])).unwrap();
+        let mut stream = wire(&mut writer);
+        *stream.last_mut().unwrap() ^= 1;
+        let mut reader = PacketReader::new(SocketKind::Data, dialect());
+        let mut room = reader.room(&pool);
+        room.staging[..stream.len()].copy_from_slice(&stream);
+        reader.filled(room, stream.len());
+        let error = reader.next(&pool).unwrap_err().to_string();
+        assert_eq!(error, "Digest integrity check FAILED: 512 bytes at sector 8");
+    }
+}

@@ -1,0 +1,97 @@
+//! The device through which a node's users open a volume: its I/O gate and its cluster-wide identity.
+
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use block::{
+    BlockDevice, Channel, ChannelContext, Features, FencedReads, Gate, GateState, GatedDevice, Geometry,
+    IoError, ResizeWatcher, SharedDiskInfo,
+};
+
+/// A volume behind its I/O gate.
+#[derive(Debug)]
+pub(crate) struct GatedVolume {
+    gate: Arc<Gate>,
+    gated: GatedDevice,
+    /// Counts the openings and closings, because the gate requires a higher epoch for each.
+    turns: Mutex<u64>,
+    /// Requests that passed before the gate closed may still be in transit from another thread.
+    has_stragglers: Arc<AtomicBool>,
+    is_guarded: AtomicBool,
+    common: Mutex<Option<SharedDiskInfo>>,
+}
+
+impl GatedVolume {
+    /// Creates an open gate in front of `device`.
+    pub fn new(device: Arc<dyn BlockDevice>) -> Arc<GatedVolume> {
+        let gate = Arc::new(Gate::new(FencedReads::Refused));
+        Arc::new(GatedVolume {
+            gated: GatedDevice::new(device, Arc::clone(&gate)),
+            gate,
+            turns: Mutex::default(),
+            has_stragglers: Arc::default(),
+            is_guarded: AtomicBool::new(false),
+            common: Mutex::default(),
+        })
+    }
+
+    /// Sets the volume's cluster-wide identity. If `guarded` is set, the gate closes while this node may not use the volume,
+    /// instead of the volume becoming read-only. Returns whether anything changed.
+    pub fn set_kind(&self, common: Option<SharedDiskInfo>, guarded: bool) -> bool {
+        let mut known = self.common.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = *known != common;
+        *known = common;
+        self.is_guarded.swap(guarded, Ordering::AcqRel) != guarded || is_new
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.gate.is_open()
+    }
+
+    /// Opens or closes the gate, and returns whether its state changed. The gate stays closed until all earlier requests have
+    /// failed, because one of them could overwrite newer data. Handles from before a close stay invalid.
+    pub fn set_open(&self, open: bool) -> bool {
+        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.gate.is_open() == open || open && self.has_stragglers.load(Ordering::Acquire) {
+            return false;
+        }
+        *turns += 1;
+        let epoch = *turns;
+        let is_moved =
+            self.gate.set(if open { GateState::Open { epoch } } else { GateState::Fenced { epoch } });
+        if !open {
+            self.has_stragglers.store(true, Ordering::Release);
+            let has_stragglers = Arc::clone(&self.has_stragglers);
+            self.gate.when_settled(move || has_stragglers.store(false, Ordering::Release));
+        }
+        is_moved
+    }
+}
+
+impl BlockDevice for GatedVolume {
+    fn geometry(&self) -> Geometry {
+        self.gated.geometry()
+    }
+
+    fn features(&self) -> Features {
+        let features = self.gated.features();
+        Features { read_only: features.read_only && !self.is_guarded.load(Ordering::Acquire), ..features }
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        self.gated.open(context)
+    }
+
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        self.gated.refresh()
+    }
+
+    fn common(&self) -> Option<SharedDiskInfo> {
+        self.common.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.gated.watch(watcher);
+    }
+}

@@ -1,0 +1,89 @@
+//! Handlers that notify an administrator. Nothing waits for them.
+
+use replicator_conf::options::{AfterSb1Pri, AfterSb2Pri, NetOptions, RrConflict};
+use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
+use replicator_wire::{DiskState, ReplicaState, Role};
+
+use crate::engine::ReplicationEngine;
+
+impl ReplicationEngine {
+    /// Runs the handlers for the decision that a handshake reached.
+    pub fn alarm_of_meeting(&self, key: u32, minor: u32, decision: &SyncDecision) {
+        let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
+        if let Some(connection) = connection {
+            self.one_by_one(minor, of_meeting(decision, &connection.options));
+        }
+    }
+
+    /// Runs the handlers for a device's state change.
+    pub fn alarm_of_state(&self, minor: u32, old: &ReplicaState, new: &ReplicaState) {
+        let poor = |state: &ReplicaState| {
+            state.role == Role::Primary
+                && state.disk < DiskState::UpToDate
+                && state.peer_disk < DiskState::UpToDate
+        };
+        if poor(new) && !poor(old) {
+            self.run_helper("pri-on-incon-degr", minor);
+        }
+    }
+
+    fn one_by_one(&self, minor: u32, mut names: Vec<&'static str>) {
+        if names.is_empty() {
+            return;
+        }
+        let rest = names.split_off(1);
+        self.help(names[0], minor, move |engine, _| engine.one_by_one(minor, rest));
+    }
+}
+
+fn of_meeting(decision: &SyncDecision, net: &NetOptions) -> Vec<&'static str> {
+    let mut names = Vec::new();
+    let split = decision.solved.is_some() || decision.verdict == Err(ConnectRefusal::SplitBrain);
+    if split {
+        names.push("initial-split-brain");
+    }
+    match decision.verdict {
+        Err(ConnectRefusal::SplitBrain) => names.push("split-brain"),
+        Err(ConnectRefusal::PrimaryWouldLose) => {
+            let calls = net.after_sb_1pri == AfterSb1Pri::CallPriLostAfterSb
+                || net.after_sb_2pri == AfterSb2Pri::CallPriLostAfterSb;
+            if decision.solved == Some(SplitBrainResolution::Automatically) && calls {
+                // The split brain remains until that handler has made this node secondary.
+                names.extend(["pri-lost-after-sb", "split-brain"]);
+            } else if net.rr_conflict == RrConflict::CallPriLost {
+                names.push("pri-lost");
+            }
+        }
+        _ => {}
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use replicator_peer::generation::{GenerationComparison, GenerationRelation};
+    use replicator_peer::sync_decision::SyncVerdict;
+
+    use super::*;
+
+    #[test]
+    fn who_is_told_of_a_split_brain() {
+        let comparison = GenerationComparison { relation: GenerationRelation::Split, rule: 100, own: None };
+        let names = |verdict, solved, net: &NetOptions| {
+            of_meeting(&SyncDecision { comparison, verdict, solved }, net)
+        };
+        let (plain, solved) = (NetOptions::default(), Some(SplitBrainResolution::Automatically));
+        assert_eq!(names(Ok(SyncVerdict::Equal), None, &plain), Vec::<&str>::new());
+        assert_eq!(names(Ok(SyncVerdict::Equal), solved, &plain), ["initial-split-brain"]);
+        let unsolved = Err(ConnectRefusal::SplitBrain);
+        assert_eq!(names(unsolved, None, &plain), ["initial-split-brain", "split-brain"]);
+        let calls = NetOptions {
+            after_sb_1pri: AfterSb1Pri::CallPriLostAfterSb,
+            rr_conflict: RrConflict::CallPriLost,
+            ..NetOptions::default()
+        };
+        let loses = Err(ConnectRefusal::PrimaryWouldLose);
+        assert_eq!(names(loses, solved, &calls), ["initial-split-brain", "pri-lost-after-sb", "split-brain"]);
+        assert_eq!((names(loses, None, &calls), names(loses, None, &plain)), (vec!["pri-lost"], vec![]));
+    }
+}

@@ -1,0 +1,273 @@
+//! The persisted configuration: the requests that created the resources, updated by those that changed them.
+
+use base::Root;
+use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_conf::{HostAddress, MetaDisk};
+use serde::{Deserialize, Serialize};
+use state::{StateError, Stored};
+use std::collections::BTreeMap;
+use std::iter;
+
+use crate::dual_primary_grant::{DualPrimaryGrant, lends};
+use crate::suspensions::Suspensions;
+
+/// The persisted configuration. The next process restores the resources from it, `drbdsetup show` prints it, and `drbdadm adjust`
+/// compares it with drbd.conf.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PersistedConfig {
+    /// The requests, in order.
+    pub requests: Vec<ReplicatorRequest>,
+    /// The last known size of each device's disk, used to find its metadata after the disk grows.
+    #[serde(default)]
+    pub disk_bytes: BTreeMap<u32, u64>,
+    /// The I/O suspensions of each device.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub suspensions: BTreeMap<u32, Suspensions>,
+    /// Resources that temporarily allow two primaries, regardless of their connection options.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub loans: BTreeMap<String, DualPrimaryGrant>,
+}
+
+/// The contents of the state file.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StateFileContents {
+    kept: PersistedConfig,
+}
+
+impl Stored for StateFileContents {
+    const VERSION: u32 = 1;
+}
+
+/// A configured device.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct PersistedVolume<'k> {
+    /// Its number in the resource.
+    pub number: u16,
+    /// Its minor number on the node.
+    pub minor: u32,
+    /// Its disk, metadata location and disk options.
+    pub disk: Option<(&'k str, &'k MetaDisk, &'k DiskOptions)>,
+}
+
+/// A configured connection, whether or not it is established.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct PersistedConnection<'k> {
+    /// The local address.
+    pub local: &'k HostAddress,
+    /// The peer's address.
+    pub peer: &'k HostAddress,
+    /// Its options.
+    pub options: &'k NetOptions,
+}
+
+impl PersistedConfig {
+    /// The file in which a daemon saves its configuration for the next one. It does not survive a reboot.
+    pub const FILE: &str = "/run/plinth/replicas.json";
+
+    /// Loads the previous daemon's configuration.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    pub fn load(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
+        let Some(StateFileContents { mut kept }) = state::read(&root.join(PersistedConfig::FILE))? else {
+            return Ok(None);
+        };
+        crate::config_journal::replay(root, &mut kept)?;
+        Ok(Some(kept))
+    }
+
+    /// Saves the configuration for the next daemon.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save(self, root: &Root) -> Result<(), StateError> {
+        // The file may contain a shared secret.
+        state::write(&root.join(PersistedConfig::FILE), &StateFileContents { kept: self }, 0o600)
+    }
+
+    /// The files or devices below a replicated device: its disk and its external metadata.
+    pub fn below(&self, of: u32) -> Vec<String> {
+        let Some((disk, meta_disk, _)) = self.disk(of) else { return Vec::new() };
+        let apart = match meta_disk {
+            MetaDisk::Internal => None,
+            MetaDisk::Whole(path) | MetaDisk::Indexed(path, _) => Some(path.clone()),
+        };
+        iter::once(disk.to_owned()).chain(apart).collect()
+    }
+
+    /// A device's disk, metadata location and disk options.
+    pub fn disk(&self, of: u32) -> Option<(&str, &MetaDisk, &DiskOptions)> {
+        self.requests.iter().find_map(|request| match request {
+            ReplicatorRequest::Attach { minor, disk, meta_disk, options } if *minor == of => {
+                Some((disk.as_str(), meta_disk, options))
+            }
+            _ => None,
+        })
+    }
+
+    /// The minor numbers of all devices.
+    pub fn minors(&self) -> impl Iterator<Item = u32> {
+        self.requests.iter().filter_map(|request| match request {
+            ReplicatorRequest::NewMinor { minor, .. } => Some(*minor),
+            _ => None,
+        })
+    }
+
+    /// The names and options of all resources, in creation order.
+    pub fn resources(&self) -> impl Iterator<Item = (&str, &ResourceOptions)> {
+        self.requests.iter().filter_map(|request| match request {
+            ReplicatorRequest::NewResource { resource, options } => Some((resource.as_str(), options)),
+            _ => None,
+        })
+    }
+
+    /// The volumes of a resource.
+    pub fn volumes(&self, name: &str) -> Vec<PersistedVolume<'_>> {
+        let of_it = |request: &ReplicatorRequest| match request {
+            ReplicatorRequest::NewMinor { resource, minor, volume } if resource == name => {
+                Some((*volume, *minor))
+            }
+            _ => None,
+        };
+        let found = self.requests.iter().filter_map(of_it);
+        found.map(|(number, minor)| PersistedVolume { number, minor, disk: self.disk(minor) }).collect()
+    }
+
+    /// Whether a device is configured as primary.
+    pub fn is_primary(&self, of: u32) -> bool {
+        let is_it = |request: &ReplicatorRequest| matches!(request, ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } if *minor == of);
+        self.requests.iter().any(is_it)
+    }
+
+    /// Whether `suspend-io` is in force for a device.
+    pub fn is_suspended(&self, minor: u32) -> bool {
+        self.suspensions.get(&minor).is_some_and(Suspensions::hold)
+    }
+
+    /// The connection of a resource.
+    pub fn connection(&self, name: &str) -> Option<PersistedConnection<'_>> {
+        self.requests.iter().find_map(|request| match request {
+            ReplicatorRequest::Connect { resource, local, peer, options, .. } if resource == name => {
+                Some(PersistedConnection { local, peer, options })
+            }
+            _ => None,
+        })
+    }
+
+    /// Records a request that has succeeded.
+    pub(crate) fn note(&mut self, request: &ReplicatorRequest) {
+        let all = &mut self.requests;
+        match request {
+            ReplicatorRequest::NewResource { resource, .. } => {
+                let is_it =
+                    |r: &ReplicatorRequest| matches!(r, ReplicatorRequest::NewResource { resource: other, .. } if other == resource);
+                if !all.iter().any(is_it) {
+                    all.push(request.clone());
+                }
+            }
+            ReplicatorRequest::NewMinor { .. } => {
+                if !all.contains(request) {
+                    all.push(request.clone());
+                }
+            }
+            ReplicatorRequest::Attach { minor, .. } => {
+                match all.iter_mut().find(|r| matches!(r, ReplicatorRequest::Attach { minor: other, .. } if other == minor)) {
+                    Some(earlier) => earlier.clone_from(request),
+                    None => all.push(request.clone()),
+                }
+            }
+            // A dry run is not persisted.
+            ReplicatorRequest::Connect { tentative: true, .. } => {}
+            ReplicatorRequest::Connect { resource, .. } => {
+                all.retain(|r| !matches!(r, ReplicatorRequest::Connect { resource: other, .. } if other == resource));
+                let mut again = request.clone();
+                if let ReplicatorRequest::Connect { discard_my_data, .. } = &mut again {
+                    // This flag applies to one connection only.
+                    *discard_my_data = false;
+                }
+                all.push(again);
+            }
+            ReplicatorRequest::Disconnect { local, .. } => {
+                all.retain(|r| !matches!(r, ReplicatorRequest::Connect { local: other, .. } if other == local));
+            }
+            ReplicatorRequest::Detach { minor, .. } => {
+                all.retain(|r| !matches!(r, ReplicatorRequest::Attach { minor: other, .. } if other == minor));
+            }
+            ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
+                let again = ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Primary { force: false } };
+                if !all.contains(&again) {
+                    all.push(again);
+                }
+            }
+            ReplicatorRequest::Device { minor, action: DeviceAction::Secondary } => {
+                all.retain(|r| !matches!(r, ReplicatorRequest::Device { minor: other, .. } if other == minor));
+            }
+            ReplicatorRequest::ResourceOptions { .. } | ReplicatorRequest::DiskOptions { .. } | ReplicatorRequest::NetOptions { .. } => {
+                all.iter_mut().for_each(|made| change(made, request));
+            }
+            ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => self.forget(resource),
+            ReplicatorRequest::DelMinor { minor: gone } => all.retain(|r| {
+                !matches!(r, ReplicatorRequest::NewMinor { minor, .. } | ReplicatorRequest::Attach { minor, .. } | ReplicatorRequest::Device { minor, .. }
+                    if minor == gone)
+            }),
+            ReplicatorRequest::Device { minor, action: DeviceAction::Resize { size_sectors, .. } } => {
+                for made in all {
+                    if let ReplicatorRequest::Attach { minor: of, options, .. } = made
+                        && of == minor
+                    {
+                        options.size_sectors = *size_sectors;
+                    }
+                }
+            }
+            ReplicatorRequest::Status { .. } | ReplicatorRequest::Device { .. } => {}
+        }
+    }
+
+    /// Removes a resource and all requests for its devices.
+    fn forget(&mut self, name: &str) {
+        let minors: Vec<u32> = self.volumes(name).iter().map(|volume| volume.minor).collect();
+        self.requests.retain(|request| match request {
+            ReplicatorRequest::NewResource { resource, .. } | ReplicatorRequest::Connect { resource, .. } => {
+                resource != name
+            }
+            ReplicatorRequest::NewMinor { minor, .. }
+            | ReplicatorRequest::Attach { minor, .. }
+            | ReplicatorRequest::Device { minor, .. } => !minors.contains(minor),
+            _ => true,
+        });
+    }
+}
+
+/// Applies the option changes in `by` to `made`. The values are valid, because the engine has accepted them.
+fn change(made: &mut ReplicatorRequest, by: &ReplicatorRequest) {
+    let _ = match (made, by) {
+        (
+            ReplicatorRequest::NewResource { resource, options },
+            ReplicatorRequest::ResourceOptions { resource: of, changes },
+        ) if resource == of => options.apply(changes),
+        (
+            ReplicatorRequest::Attach { minor, options, .. },
+            ReplicatorRequest::DiskOptions { minor: of, changes },
+        ) if minor == of => {
+            // These options apply only when the disk is attached.
+            let (size, parts) = (options.size_sectors, options.max_bio_bvecs);
+            let done = options.apply(changes);
+            (options.size_sectors, options.max_bio_bvecs) = (size, parts);
+            done
+        }
+        (
+            ReplicatorRequest::Connect { local, peer, options, .. },
+            ReplicatorRequest::NetOptions { local: near, peer: far, changes },
+        ) if (&*local, &*peer) == (near, far) => {
+            let stands = options.allow_two_primaries;
+            let done = options.apply(changes);
+            // A temporary allowance is not part of the configuration, because it expires automatically.
+            options.allow_two_primaries &= !lends(changes, stands, options.allow_two_primaries);
+            done
+        }
+        _ => Ok(()),
+    };
+}

@@ -1,0 +1,80 @@
+//! Read-only requests.
+
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_wire::{ConnectionState, DiskState, Role};
+
+use crate::engine::ReplicationEngine;
+use crate::requests::{RequestRefusal, ok};
+use crate::show::{self, StatusStyle};
+use crate::status::state_of;
+
+impl ReplicationEngine {
+    /// Answers a read-only request. Returns `None` for any other request.
+    pub fn question(&mut self, request: &ReplicatorRequest) -> Option<ReplicatorReply> {
+        let said = match request {
+            ReplicatorRequest::Status { resource: None } => Ok(self.status_of_all()),
+            ReplicatorRequest::Status { resource: Some(name) } => self.status(name),
+            ReplicatorRequest::Device { minor, action: DeviceAction::ShStatus } => {
+                Ok(self.for_shells(*minor))
+            }
+            ReplicatorRequest::Device { minor, action } => self.about(*minor, action).transpose()?,
+            _ => return None,
+        };
+        Some(said.map_or_else(|refused| refused.answer(), ok))
+    }
+
+    fn status_of_all(&mut self) -> String {
+        self.view().iter().map(|resource| show::status(resource, StatusStyle::default())).collect()
+    }
+
+    fn status(&mut self, name: &str) -> Result<String, RequestRefusal> {
+        let key = self.find(name).map_err(|_| RequestRefusal::unknown_to_status(name))?;
+        let resource = self.view_of(key).ok_or_else(RequestRefusal::minor)?;
+        Ok(show::status(&resource, StatusStyle::default()))
+    }
+
+    fn for_shells(&mut self, minor: u32) -> String {
+        let found = self.find_minor(minor).ok().and_then(|(key, number)| {
+            let resource = self.view_of(key)?;
+            let volume = resource.volumes.iter().find(|v| v.number == number)?;
+            Some(show::shell(&resource.name, volume))
+        });
+        found.unwrap_or_else(|| show::shell_unconfigured(minor))
+    }
+
+    fn about(&self, minor: u32, action: &DeviceAction) -> Result<Option<String>, RequestRefusal> {
+        if !matches!(
+            action,
+            DeviceAction::Role
+                | DeviceAction::ConnectionState
+                | DeviceAction::DiskState
+                | DeviceAction::GetGi
+                | DeviceAction::ShowGi
+        ) {
+            return Ok(None);
+        }
+        let (key, number) = self.find_minor(minor)?;
+        let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
+        let state = state_of(resource, number);
+        let generations = || {
+            let uuids = resource.machine.uuids(number);
+            uuids.ok_or_else(|| {
+                RequestRefusal::new(138, "Device does not have a disk-config".into()).at(minor)
+            })
+        };
+        // DRBD calls a device in this state Unconfigured.
+        let is_bare = state.disk == DiskState::Diskless
+            && state.connection == ConnectionState::StandAlone
+            && state.role == Role::Secondary;
+        Ok(Some(match action {
+            DeviceAction::Role | DeviceAction::ConnectionState | DeviceAction::DiskState if is_bare => {
+                "Unconfigured\n".to_owned()
+            }
+            DeviceAction::Role => format!("{}/{}\n", state.role, state.peer),
+            DeviceAction::ConnectionState => format!("{}\n", state.connection),
+            DeviceAction::DiskState => format!("{}/{}\n", state.disk, state.peer_disk),
+            DeviceAction::ShowGi => show::generations_explained(&generations()?, &state),
+            _ => show::generations(&generations()?, &state),
+        }))
+    }
+}

@@ -1,0 +1,301 @@
+//! The read fast path. Reads go directly from the caller's thread to the disk, bypassing the state machine and its thread.
+//!
+//! ```text
+//!   read ─▶ disk readable, no overlapping write? ─▶ disk ─▶ still true, and no write started meanwhile? ─▶ completed
+//!                             └─ no ─▶ the replicator ◀─────────────────┴─ no, or an error
+//! ```
+//!
+//! The state machine would also submit such a read immediately. It still handles every other case: waiting for an incomplete
+//! write, disk errors, reading from the peer, and giving applications priority during a resync.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use block::{
+    AbortableChannel, BlockDevice, Channel, ChannelContext, ChannelNotifier, CompletionHandler, Features,
+    Geometry, IoError, Notifiable, Op, Request, ResizeWatcher,
+};
+use reactor::ServedDevice;
+use slab::Slab;
+
+use crate::cluster::ClusterInterface;
+
+/// Writes are counted per piece of the device. Many pieces share a slot.
+const PIECE_BYTES: u64 = 64 << 10;
+const SLOTS: u64 = 1024;
+/// A slot's upper half counts all writes ever started, and its lower half counts those in flight.
+const WRITE_STARTED_INCREMENT: u64 = 1 << 32;
+
+/// The state that the replicator's thread shares with the reader threads.
+struct FastPathShared {
+    /// How much of the disk may be read. `changes` counts its changes.
+    readable_bytes: AtomicU64,
+    changes: AtomicU64,
+    slots: Box<[AtomicU64]>,
+    /// Replies must wait while the node has no valid lease.
+    is_guarded: AtomicBool,
+    cluster: Arc<dyn ClusterInterface>,
+    /// Incremented on each attach and detach.
+    disk_number: AtomicU64,
+    disk: Mutex<DiskReaders>,
+    read_bytes: AtomicU64,
+    /// Reads in flight, in two groups. New ones join the group `current_group`.
+    under_way: [AtomicU64; 2],
+    current_group: AtomicUsize,
+}
+
+/// A disk, and the threads that have opened it.
+#[derive(Default)]
+struct DiskReaders {
+    disk: Option<Arc<dyn BlockDevice>>,
+    threads: Slab<ChannelNotifier>,
+}
+
+impl FastPathShared {
+    fn readers(&self) -> MutexGuard<'_, DiskReaders> {
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn slots(&self, request: &Request) -> impl Iterator<Item = &AtomicU64> {
+        let first = request.offset / PIECE_BYTES;
+        let end = request.offset.saturating_add(request.len).div_ceil(PIECE_BYTES);
+        (first..end.min(first + SLOTS)).map(|piece| &self.slots[(piece % SLOTS) as usize])
+    }
+
+    /// A version number that changes whenever the range of `read` is affected. `None` if the disk may not have the current data.
+    fn version(&self, read: &Request) -> Option<u64> {
+        let changes = self.changes.load(SeqCst);
+        if read.len == 0 || read.end()? > self.readable_bytes.load(SeqCst) {
+            return None;
+        }
+        let mut slots = self.slots(read).map(|slot| slot.load(SeqCst));
+        slots.try_fold(changes, |sum, slot| {
+            slot.is_multiple_of(WRITE_STARTED_INCREMENT).then(|| sum.wrapping_add(slot))
+        })
+    }
+}
+
+/// A device that serves reads on the fast path, and passes all other requests to the replicator.
+pub(crate) struct FastPathDevice {
+    served: Arc<ServedDevice>,
+    shared: Arc<FastPathShared>,
+}
+
+impl std::fmt::Debug for FastPathDevice {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Shortcut({:?})", self.served)
+    }
+}
+
+impl FastPathDevice {
+    /// Creates a fast path in front of `served`. It is disabled at first.
+    pub fn new(served: Arc<ServedDevice>, cluster: Arc<dyn ClusterInterface>) -> Arc<FastPathDevice> {
+        let shared = Arc::new(FastPathShared {
+            readable_bytes: AtomicU64::new(0),
+            changes: AtomicU64::new(0),
+            slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
+            is_guarded: AtomicBool::new(false),
+            cluster,
+            disk_number: AtomicU64::new(0),
+            disk: Mutex::default(),
+            read_bytes: AtomicU64::new(0),
+            under_way: Default::default(),
+            current_group: AtomicUsize::new(0),
+        });
+        Arc::new(FastPathDevice { served, shared })
+    }
+
+    /// Replaces or removes the disk. All threads release the previous one, even if it hangs.
+    pub fn set_disk(&self, disk: Option<Arc<dyn BlockDevice>>) {
+        self.allow(0);
+        let mut readers = self.shared.readers();
+        readers.disk = disk;
+        self.shared.disk_number.fetch_add(1, SeqCst);
+        readers.threads.iter().for_each(|(_, thread)| thread.call());
+    }
+
+    /// Allows fast-path reads of the first `bytes` bytes of the disk.
+    pub fn allow(&self, bytes: u64) {
+        if self.shared.readable_bytes.load(Relaxed) != bytes {
+            self.shared.readable_bytes.store(bytes, SeqCst);
+            self.shared.changes.fetch_add(1, SeqCst);
+        }
+    }
+
+    pub fn set_guarded(&self, guarded: bool) {
+        self.shared.is_guarded.store(guarded, SeqCst);
+    }
+
+    /// Marks the start of a request: an application's, which lasts until it is completed, or one to the disk.
+    pub fn begins(&self, request: &Request) {
+        if changes_data(request) {
+            self.shared
+                .slots(request)
+                .for_each(|slot| _ = slot.fetch_add(WRITE_STARTED_INCREMENT + 1, SeqCst));
+        }
+    }
+
+    pub fn ends(&self, request: &Request) {
+        if changes_data(request) {
+            self.shared.slots(request).for_each(|slot| _ = slot.fetch_sub(1, SeqCst));
+        }
+    }
+
+    /// The number of fast-path reads in flight.
+    pub fn under_way(&self) -> u64 {
+        self.shared.under_way.iter().map(|group| group.load(Relaxed)).sum()
+    }
+
+    /// Whether a read is in flight that began before the last call that returned false.
+    pub fn has_old_reads(&self) -> bool {
+        let old = self.shared.current_group.load(Relaxed) ^ 1;
+        let has_old = self.shared.under_way[old].load(Relaxed) > 0;
+        if !has_old {
+            self.shared.current_group.store(old, Relaxed);
+        }
+        has_old
+    }
+
+    /// The number of bytes read on the fast path.
+    pub fn read_bytes(&self) -> u64 {
+        self.shared.read_bytes.load(Relaxed)
+    }
+}
+
+fn changes_data(request: &Request) -> bool {
+    !matches!(request.op, Op::Read | Op::Flush | Op::Map)
+}
+
+impl BlockDevice for FastPathDevice {
+    fn geometry(&self) -> Geometry {
+        self.served.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.served.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        let replicator = self.served.open(context)?;
+        let reader = Rc::new(FastPathReader {
+            key: self.shared.readers().threads.insert(context.calls.caller()),
+            shared: Arc::clone(&self.shared),
+            context: context.clone(),
+            replicator,
+            disk: RefCell::default(),
+            disk_number: Cell::new(0),
+            is_deaf: Cell::new(false),
+            reads: RefCell::default(),
+        });
+        let called = Rc::downgrade(&reader);
+        context.calls.add(called);
+        Ok(Rc::new(FastPathChannel(reader)))
+    }
+
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        self.served.refresh()
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.served.watch(watcher);
+    }
+}
+
+/// One thread's end of the fast path. Reads in flight keep it alive.
+struct FastPathReader {
+    key: usize,
+    shared: Arc<FastPathShared>,
+    context: ChannelContext,
+    replicator: Rc<dyn Channel>,
+    disk: RefCell<Option<Rc<AbortableChannel>>>,
+    disk_number: Cell<u64>,
+    /// The thread does not always respond to notifications, so it must not open the disk, which it could keep after a detach.
+    is_deaf: Cell<bool>,
+    /// Reads in flight, each with the version that it saw and its group.
+    reads: RefCell<Slab<(Request, u64, usize)>>,
+}
+
+impl FastPathReader {
+    fn let_go(&self) {
+        if let Some(disk) = self.disk.take() {
+            disk.cut();
+        }
+    }
+
+    /// The current disk. If this thread cannot open it, reads take the slow path.
+    fn disk(&self) -> Option<Rc<AbortableChannel>> {
+        if self.disk_number.get() != self.shared.disk_number.load(SeqCst) && !self.is_deaf.get() {
+            self.let_go();
+            let readers = self.shared.readers();
+            self.disk_number.set(self.shared.disk_number.load(SeqCst));
+            let disk = readers.disk.clone();
+            drop(readers);
+            let channel = disk.and_then(|disk| disk.open(&self.context).ok());
+            self.disk.replace(
+                channel.map(|channel| AbortableChannel::new(channel, self.context.completions.clone())),
+            );
+        }
+        self.disk.borrow().clone()
+    }
+}
+
+struct FastPathChannel(Rc<FastPathReader>);
+
+impl Channel for FastPathChannel {
+    fn submit(&self, mut request: Request) {
+        let reader = &self.0;
+        let version = if request.op == Op::Read { reader.shared.version(&request) } else { None };
+        let Some((version, disk)) = version.and_then(|version| Some((version, reader.disk()?))) else {
+            return reader.replicator.submit(request);
+        };
+        // Use a separate request, because a third frame on the caller's would need an allocation.
+        let mut read = Request::new(Op::Read, request.offset, request.len);
+        read.bufs = std::mem::take(&mut request.bufs);
+        let group = reader.shared.current_group.load(Relaxed);
+        let key = reader.reads.borrow_mut().insert((request, version, group));
+        read.push_frame(Rc::<FastPathReader>::clone(reader), key as u64);
+        reader.shared.under_way[group].fetch_add(1, Relaxed);
+        disk.submit(read);
+    }
+}
+
+impl CompletionHandler for FastPathReader {
+    fn complete(&self, key: u64, read: Request) {
+        let Some((mut request, version, group)) = self.reads.borrow_mut().try_remove(key as usize) else {
+            return;
+        };
+        request.bufs = read.bufs;
+        let shared = &self.shared;
+        shared.under_way[group].fetch_sub(1, Relaxed);
+        let holds = read.result.is_ok() && shared.version(&request) == Some(version);
+        if holds && (!shared.is_guarded.load(SeqCst) || shared.cluster.may_act()) {
+            shared.read_bytes.fetch_add(request.len, Relaxed);
+            return request.complete(Ok(()));
+        }
+        self.replicator.submit(request);
+    }
+}
+
+impl Notifiable for FastPathReader {
+    fn called(self: Rc<Self>) {
+        if self.disk_number.get() != self.shared.disk_number.load(SeqCst) {
+            self.let_go();
+        }
+    }
+
+    fn rests(&self) {
+        self.is_deaf.set(true);
+        self.let_go();
+    }
+}
+
+impl Drop for FastPathReader {
+    fn drop(&mut self) {
+        self.shared.readers().threads.try_remove(self.key);
+        // Reads are left only if the thread is stopping.
+        self.reads.get_mut().drain().for_each(|(request, ..)| request.abandon());
+    }
+}

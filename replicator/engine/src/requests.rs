@@ -1,0 +1,302 @@
+//! The drbdsetup requests, with drbdsetup's messages and exit codes.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+
+use reactor::{LocalChannel, ServedDevice};
+use replicator_cluster::ResourceGuard;
+use replicator_conf::HostAddress;
+use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
+use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
+use replicator_wire::state::StateChangeReply;
+
+use crate::connection::{ConnectionStage, PeerConnection};
+use crate::engine::ReplicationEngine;
+use crate::options::{check_algorithms, check_protocol, volume_config};
+use crate::read_fast_path::FastPathDevice;
+use crate::resource::{EngineResource, EngineVolume};
+
+/// Why a request was refused: DRBD's error number, exit code and message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RequestRefusal {
+    /// The affected object, or `??` in the cases in which DRBD prints that.
+    what: String,
+    number: i32,
+    exit: u8,
+    words: String,
+}
+
+impl RequestRefusal {
+    pub fn new(number: i32, words: String) -> RequestRefusal {
+        RequestRefusal { what: "??".into(), number, exit: 10, words }
+    }
+
+    pub fn minor() -> RequestRefusal {
+        RequestRefusal::new(127, "Device minor not allocated".into())
+    }
+
+    pub fn attached_already() -> RequestRefusal {
+        RequestRefusal::new(124, "Device is attached to a disk (use detach first)".into())
+    }
+
+    pub fn of(self, what: impl fmt::Display) -> RequestRefusal {
+        RequestRefusal { what: what.to_string(), ..self }
+    }
+
+    /// The error that `status` reports for an unknown resource.
+    pub fn unknown_to_status(name: &str) -> RequestRefusal {
+        RequestRefusal { what: name.to_owned(), number: 0, exit: 10, words: "No such resource".into() }
+    }
+
+    pub fn at(self, minor: u32) -> RequestRefusal {
+        self.of(minor)
+    }
+
+    pub fn answer(&self) -> ReplicatorReply {
+        // The device or its resource does not exist.
+        let absent = matches!(self.number, 127 | 158);
+        ReplicatorReply { code: self.exit, said: String::new(), complaint: format!("{self}\n"), absent }
+    }
+}
+
+impl fmt::Display for RequestRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.number {
+            0 => return write!(f, "{}: {}", self.what, self.words),
+            1.. => "Failure",
+            _ => "State change failed",
+        };
+        write!(f, "{}: {kind}: ({}) {}", self.what, self.number, self.words)
+    }
+}
+
+/// The error for a refused state change.
+pub(crate) fn state_refused(minor: u32, answer: StateChangeReply) -> RequestRefusal {
+    let (exit, words) = match answer {
+        StateChangeReply::TWO_PRIMARIES => (11, "Multiple primaries not allowed by config"),
+        StateChangeReply::NO_UP_TO_DATE_DISK => (17, "Need access to UpToDate data"),
+        StateChangeReply::NO_LOCAL_DISK => (16, "Can not resync without local disk"),
+        StateChangeReply::NO_REMOTE_DISK => (11, "Can not resync without remote disk"),
+        StateChangeReply::CONNECTED_OUTDATES => (11, "Refusing to be Outdated while Connected"),
+        StateChangeReply::PRIMARY_NOP => (11, "Refusing to be Primary while peer is not outdated"),
+        StateChangeReply::DEVICE_IN_USE => (11, "Device is held open by someone"),
+        StateChangeReply::NEED_CONNECTION => (11, "Need a connection to start verify or resync"),
+        StateChangeReply::RESYNC_RUNNING => (11, "Can not start OV/resync since it is already active"),
+        StateChangeReply::NO_VERIFY_ALG => (11, "Need a verify algorithm to start online verify"),
+        StateChangeReply::IS_DISKLESS => (11, "Device is diskless, the requested operation requires a disk"),
+        StateChangeReply::LOWER_THAN_OUTDATED => (5, "Disk state is lower than outdated"),
+        StateChangeReply::IN_TRANSIENT_STATE => (11, "In transient state, retry after next state change"),
+        StateChangeReply::CONCURRENT_CHANGE => (11, "Concurrent state changes detected and aborted"),
+        _ => (11, "State change was refused by peer node"),
+    };
+    RequestRefusal { what: minor.to_string(), number: answer.0, exit, words: words.into() }
+}
+
+pub(crate) fn ok(said: String) -> ReplicatorReply {
+    ReplicatorReply { code: 0, said, complaint: String::new(), absent: false }
+}
+
+/// The outcome of a request: a reply, or a channel on which to wait for one.
+pub(crate) enum RequestOutcome {
+    Done(ReplicatorReply),
+    Later(Receiver<DeferredReply>),
+    /// Another change is in progress, so the caller must retry.
+    Again,
+}
+
+/// The reply to a waiting caller.
+#[derive(Clone, Debug)]
+pub(crate) enum DeferredReply {
+    Over(ReplicatorReply),
+    /// A concurrent change interfered, so the caller must retry.
+    Again,
+}
+
+impl From<Result<RequestOutcome, RequestRefusal>> for RequestOutcome {
+    fn from(result: Result<RequestOutcome, RequestRefusal>) -> RequestOutcome {
+        result.unwrap_or_else(|refused| RequestOutcome::Done(refused.answer()))
+    }
+}
+
+impl From<Result<String, RequestRefusal>> for RequestOutcome {
+    fn from(result: Result<String, RequestRefusal>) -> RequestOutcome {
+        RequestOutcome::Done(result.map_or_else(|refused| refused.answer(), ok))
+    }
+}
+
+/// Converts a configured address to a socket address.
+pub(crate) fn socket_address(address: &HostAddress) -> Result<SocketAddr, RequestRefusal> {
+    let ip = address.ip.parse();
+    let ip = ip.map_err(|_| {
+        RequestRefusal::new(102, format!("{address}: not an address of this kind of connection"))
+    })?;
+    Ok(SocketAddr::new(ip, address.port))
+}
+
+impl ReplicationEngine {
+    pub fn find(&self, name: &str) -> Result<u32, RequestRefusal> {
+        let found = self.resources.iter().find(|(_, r)| r.name == name).map(|(key, _)| key as u32);
+        found.ok_or_else(|| RequestRefusal::new(158, "Unknown resource".into()).of(name))
+    }
+
+    pub fn find_minor(&self, minor: u32) -> Result<(u32, u16), RequestRefusal> {
+        let volumes = self.resources.iter().flat_map(|(key, r)| r.volumes.values().map(move |v| (key, v)));
+        let found =
+            volumes.into_iter().find(|(_, v)| v.minor == minor).map(|(key, v)| (key as u32, v.number));
+        found.ok_or_else(|| RequestRefusal::minor().of(minor))
+    }
+
+    /// Executes a request that does not need to open a disk.
+    pub fn call(&mut self, request: &ReplicatorRequest) -> RequestOutcome {
+        self.look_at_the_clock();
+        if let Some(answer) = self.question(request) {
+            return RequestOutcome::Done(answer);
+        }
+        match request {
+            ReplicatorRequest::NewResource { resource, options } => {
+                self.new_resource(resource, options).into()
+            }
+            ReplicatorRequest::NewMinor { resource, minor, volume } => {
+                self.new_minor(resource, *minor, *volume).into()
+            }
+            ReplicatorRequest::Connect { resource, local, peer, options, discard_my_data, tentative } => {
+                self.connect(resource, (local, peer), options, (*discard_my_data, *tentative)).into()
+            }
+            ReplicatorRequest::Disconnect { local, peer, force } => {
+                self.disconnect(local, peer, *force).into()
+            }
+            ReplicatorRequest::Device { minor, action } => self.device(*minor, action).into(),
+            ReplicatorRequest::Detach { minor, force } => self.detach(*minor, *force).into(),
+            ReplicatorRequest::ResourceOptions { resource, changes } => {
+                self.change_resource(resource, changes).map(|()| String::new()).into()
+            }
+            ReplicatorRequest::DiskOptions { minor, changes } => {
+                self.change_disk(*minor, changes).map(|()| String::new()).into()
+            }
+            ReplicatorRequest::NetOptions { local, peer, changes } => {
+                self.change_net(local, peer, changes).map(|()| String::new()).into()
+            }
+            ReplicatorRequest::DelMinor { minor } => self.delete_minor(*minor).into(),
+            ReplicatorRequest::DelResource { resource } => self.delete_resource(resource).into(),
+            ReplicatorRequest::Attach { .. }
+            | ReplicatorRequest::Down { .. }
+            | ReplicatorRequest::Status { .. } => RequestOutcome::Done(
+                RequestRefusal::new(162, "Invalid configuration request".into()).answer(),
+            ),
+        }
+    }
+
+    fn new_resource(&mut self, name: &str, options: &ResourceOptions) -> Result<String, RequestRefusal> {
+        if self.find(name).is_ok() {
+            return Ok(String::new());
+        }
+        self.resources.insert(EngineResource {
+            name: name.to_owned(),
+            machine: replicator_peer::ReplicatedResource::new(),
+            volumes: std::collections::BTreeMap::new(),
+            connection: None,
+            waiters: Vec::new(),
+            options: options.clone(),
+            has_fenced: false,
+            may_have_fenced: false,
+            fencing_since: None,
+            since: self.now,
+            guard: ResourceGuard::default(),
+        });
+        Ok(String::new())
+    }
+
+    fn new_minor(&mut self, name: &str, minor: u32, number: u16) -> Result<String, RequestRefusal> {
+        let key = self.find(name)?;
+        if let Ok(found) = self.find_minor(minor) {
+            let same = found == (key, number);
+            let words = "Minor or volume exists already (delete it first)";
+            return if same {
+                Ok(String::new())
+            } else {
+                Err(RequestRefusal::new(161, words.into()).of(minor))
+            };
+        }
+        let Some(resource) = self.resources.get_mut(key as usize) else {
+            return Err(RequestRefusal::minor());
+        };
+        resource.machine.add(volume_config(number, &DiskOptions::default(), &resource.options, None));
+        let machine = &resource.machine;
+        let (Some(geometry), Some(features)) = (machine.geometry(number), machine.features(number)) else {
+            return Err(RequestRefusal::minor());
+        };
+        let path = format!("/dev/drbd{minor}");
+        let device = ServedDevice::new(&path, self.me.home(), geometry, features);
+        let place = self.devices.insert((key, number)) as u32;
+        let port = LocalChannel::open(&device, place, &self.inbox, &self.ring);
+        let shortcut = FastPathDevice::new(Arc::clone(&device), Arc::clone(&self.cluster));
+        let volume = EngineVolume::new((number, minor, place), device, port, shortcut);
+        if self.registry.insert(&path, volume.door.clone()).is_err() {
+            self.devices.remove(place as usize);
+            volume.port.close();
+            return Err(RequestRefusal::new(
+                161,
+                format!("{path}: another device of this node has that name"),
+            )
+            .of(minor));
+        }
+        if let Some(resource) = self.resources.get_mut(key as usize) {
+            resource.volumes.insert(number, volume);
+        }
+        self.suspend_again(key, number);
+        Ok(String::new())
+    }
+
+    fn connect(
+        &mut self,
+        name: &str,
+        (local, peer): (&HostAddress, &HostAddress),
+        options: &NetOptions,
+        (discard, tentative): (bool, bool),
+    ) -> Result<String, RequestRefusal> {
+        let key = self.find(name)?;
+        let addresses = (local.clone(), peer.clone());
+        let (local, peer) = (socket_address(local)?, socket_address(peer)?);
+        let now = self.now;
+        check_protocol(options)?;
+        check_algorithms(options, &NetOptions::default())?;
+        self.tell_idle(&format!("drbd {name}"), options.beside(&NetOptions::default()));
+        // An allowance for two primaries that the previous process had. A disconnect removes it.
+        let loan = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
+        let Some(resource) = self.resources.get_mut(key as usize) else {
+            return Err(RequestRefusal::minor());
+        };
+        if resource.connection.as_ref().is_some_and(|c| !matches!(c.stage, ConnectionStage::StandAlone)) {
+            return Err(RequestRefusal::new(125, "Device has a net-config (use disconnect first)".into()));
+        }
+        if discard && resource.is_primary() {
+            return Err(RequestRefusal::new(123, "--discard-my-data not allowed when primary.".into()));
+        }
+        let old = resource.connection.take().and_then(|c| c.listener);
+        let mut connection = PeerConnection::new(addresses, (local, peer), options.clone(), discard);
+        connection.loan = loan;
+        connection.options.allow_two_primaries |= connection.loan.is_some();
+        resource.connection = Some(PeerConnection { tentative, ..connection });
+        resource.configure();
+        if let Some(listener) = old {
+            self.close(listener);
+        }
+        let listener = self.listen(key, local);
+        let listener = listener.map_err(|e| {
+            let why = format!("Local address {local}: {e}");
+            if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut())
+            {
+                connection.complaint = Some(why.clone());
+            }
+            RequestRefusal::new(102, why)
+        })?;
+        if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
+            connection.listener = Some(listener);
+            connection.begin(now);
+        }
+        self.guard(key);
+        Ok(String::new())
+    }
+}

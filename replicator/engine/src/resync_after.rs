@@ -1,0 +1,94 @@
+//! resync-after: devices that share a disk or a link are resynced one after the other.
+
+use std::collections::BTreeMap;
+
+use replicator_wire::{ConnectionState as Conn, ReplicaState};
+
+use crate::disk_watch::DiskPolicy;
+use crate::engine::ReplicationEngine;
+
+/// A device's position in the resync order, and its state.
+#[derive(Clone, Copy, Debug)]
+struct ResyncOrderEntry {
+    resource: u32,
+    volume: u16,
+    /// The minor of the device that comes first.
+    after: Option<u32>,
+    state: ReplicaState,
+}
+
+impl ResyncOrderEntry {
+    /// Whether the devices after this one must wait for it.
+    fn holds_up(&self) -> bool {
+        let resyncs = (Conn::SyncSource..=Conn::PausedSyncT).contains(&self.state.connection);
+        resyncs || self.state.paused_after || self.state.paused_by_peer || self.state.paused_by_user
+    }
+}
+
+/// Whether any direct or indirect predecessor holds up this device.
+fn waits(places: &BTreeMap<u32, ResyncOrderEntry>, minor: u32) -> bool {
+    let before = |minor: u32| places.get(&minor).and_then(|place| place.after);
+    let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(places.len()).collect();
+    // In a cycle every device would wait forever, so none waits.
+    !chain.contains(&minor)
+        && chain.iter().filter_map(|minor| places.get(minor)).any(ResyncOrderEntry::holds_up)
+}
+
+impl ReplicationEngine {
+    /// Pauses or resumes each resync according to the order.
+    pub fn order_resyncs(&mut self) {
+        if !self.has_resync_order {
+            return;
+        }
+        let mut places = BTreeMap::new();
+        for (resource, r) in &self.resources {
+            for (&volume, v) in &r.volumes {
+                let Some(state) = r.machine.state(volume) else { continue };
+                let after = DiskPolicy::of(&v.options).resync_after;
+                places.insert(v.minor, ResyncOrderEntry { resource: resource as u32, volume, after, state });
+            }
+        }
+        for (&minor, place) in &places {
+            let waits = place.after.is_some() && waits(&places, minor);
+            if waits != place.state.paused_after {
+                self.machine(place.resource, |m, cx| m.pause_after(cx, place.volume, waits));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use replicator_peer::state_rules::UNCONFIGURED_STATE;
+
+    use super::*;
+
+    fn places(all: &[(u32, Option<u32>, Conn)]) -> BTreeMap<u32, ResyncOrderEntry> {
+        let place = |&(minor, after, connection)| {
+            (
+                minor,
+                ResyncOrderEntry {
+                    resource: 0,
+                    volume: 0,
+                    after,
+                    state: ReplicaState { connection, ..UNCONFIGURED_STATE },
+                },
+            )
+        };
+        all.iter().map(place).collect()
+    }
+
+    #[test]
+    fn who_comes_later_waits_for_all_before_it() {
+        let line = |first| {
+            places(&[(0, None, first), (1, Some(0), Conn::Connected), (2, Some(1), Conn::SyncTarget)])
+        };
+        let who = |places: &BTreeMap<u32, ResyncOrderEntry>| [0, 1, 2].map(|minor| waits(places, minor));
+        assert_eq!(who(&line(Conn::SyncSource)), [false, true, true]);
+        assert_eq!(who(&line(Conn::Connected)), [false; 3]);
+        // A dependency on a missing device, and a cycle.
+        assert!(!waits(&places(&[(1, Some(7), Conn::SyncTarget)]), 1));
+        let round = places(&[(0, Some(1), Conn::SyncSource), (1, Some(0), Conn::SyncSource)]);
+        assert!(!waits(&round, 0) && !waits(&round, 1));
+    }
+}

@@ -1,0 +1,162 @@
+//! Builds the status of the engine's resources, and reports changes to listeners.
+
+use replicator_ondisk::{Superblock, SuperblockFlags};
+use replicator_peer::state_rules::UNCONFIGURED_STATE;
+use replicator_wire::{ConnectionState, ReplicaState};
+
+use crate::api::{self, LastPeerState};
+use crate::connection::PeerConnection;
+use crate::dual_primary_grant::DualPrimaryGrant;
+use crate::engine::ReplicationEngine;
+use crate::event_log::unix_us;
+use crate::resource::{EngineResource, EngineVolume};
+use crate::show;
+use crate::sync_progress::SyncSpeedMeter;
+
+/// A volume's state. While it is not connected, the connection state comes from the resource's connection.
+pub(crate) fn state_of(resource: &EngineResource, volume: u16) -> ReplicaState {
+    with_connection(resource, resource.machine.state(volume).unwrap_or(UNCONFIGURED_STATE))
+}
+
+fn with_connection(resource: &EngineResource, mut state: ReplicaState) -> ReplicaState {
+    if state.connection < ConnectionState::WFReportParams {
+        let own = resource.connection.as_ref().map(PeerConnection::state);
+        state.connection = own.unwrap_or(ConnectionState::StandAlone);
+    }
+    state
+}
+
+/// The peer's last state according to a disk's superblock.
+pub(crate) fn peer_was(superblock: &Superblock) -> LastPeerState {
+    let flags = superblock.flags;
+    match (flags.has(SuperblockFlags::PEER_OUTDATED), flags.has(SuperblockFlags::CONNECTED)) {
+        (true, _) => LastPeerState::Outdated,
+        (false, false) => LastPeerState::Away,
+        (false, true) => LastPeerState::There,
+    }
+}
+
+impl ReplicationEngine {
+    /// The status of all resources.
+    pub fn view(&mut self) -> Vec<api::ResourceStatus> {
+        let keys: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
+        let mut all: Vec<api::ResourceStatus> =
+            keys.into_iter().filter_map(|key| self.view_of(key)).collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all
+    }
+
+    pub fn view_of(&mut self, key: u32) -> Option<api::ResourceStatus> {
+        let now = self.now;
+        let lower = |number: u16| {
+            self.ios.iter().filter(|(_, io)| (io.resource, io.volume) == (key, number)).count() as u64
+        };
+        let numbers: Vec<u16> = self.resources.get(key as usize)?.volumes.keys().copied().collect();
+        let lower: Vec<u64> = numbers.iter().map(|&number| lower(number)).collect();
+        let resource = self.resources.get_mut(key as usize)?;
+        let mut volumes = Vec::with_capacity(numbers.len());
+        for (number, lower) in numbers.into_iter().zip(lower) {
+            let state = state_of(resource, number);
+            let left = resource.machine.out_of_sync(number);
+            let size_bytes = resource.machine.geometry(number).map_or(0, |g| g.size_bytes);
+            let pending = resource.machine.pending(number);
+            let unverified = resource.machine.unverified(number);
+            let is_uncompared = resource.machine.is_uncompared(number);
+            let Some(v) = resource.volumes.get_mut(&number) else { continue };
+            if let (Some(blocks), None) = (unverified, &v.pace) {
+                v.pace = Some(SyncSpeedMeter::new(now, blocks));
+            }
+            volumes.push(api::VolumeStatus {
+                state,
+                size_bytes,
+                is_uncompared,
+                out_of_sync_bytes: left.map(|blocks| blocks * 4096),
+                asks_to_return: resource.machine.asks_to_return(number),
+                pending: api::PendingCounts {
+                    upper: pending.users + v.shortcut.under_way(),
+                    lower: lower + v.shortcut.under_way(),
+                    peer: pending.peer,
+                    unacknowledged: pending.for_peer,
+                },
+                progress: v.pace.as_mut().zip(unverified.or(left)).map(|(pace, left)| pace.at(now, left)),
+                ..v.facts()
+            });
+        }
+        let connection = resource.connection.as_ref().map(|c| api::ConnectionStatus {
+            local: c.local.to_string(),
+            peer: c.peer.to_string(),
+            protocol: c.options.protocol.word().to_owned(),
+            state: c.state(),
+            complaint: c.complaint.clone(),
+            encryption: c.line().and_then(|line| line.cipher).map(|cipher| cipher.to_string()),
+            congested: resource.machine.is_congested(),
+            epochs: resource.machine.epochs(),
+            two_primaries_lent: c.loan.as_ref().map(DualPrimaryGrant::view),
+        });
+        let (name, has_fenced) = (resource.name.clone(), resource.has_fenced);
+        Some(api::ResourceStatus { name, volumes, connection, has_fenced })
+    }
+
+    /// Reports a resource's changes since the last call. Uses the states that the state machine has reported, in order, although
+    /// it may already be further ahead.
+    pub fn note(&mut self, key: u32) {
+        let Some(mut new) = self.view_of(key) else { return };
+        if let Some(resource) = self.resources.get(key as usize) {
+            for v in &mut new.volumes {
+                let told = resource.volumes.get(&v.number).map_or(UNCONFIGURED_STATE, |volume| volume.told);
+                v.state = with_connection(resource, told);
+            }
+        }
+        let old = self.told.get(&new.name);
+        self.news.tell(show::changes(old, Some(&new), unix_us()));
+        self.told.insert(new.name.clone(), new);
+    }
+
+    /// Reports that a resource was deleted.
+    pub fn note_gone(&mut self, name: &str) {
+        if let Some(old) = self.told.remove(name) {
+            self.news.tell(show::changes(Some(&old), None, unix_us()));
+        }
+    }
+
+    /// Reports new resources and changed connection states.
+    pub fn note_all(&mut self) {
+        let is_other = |resource: &EngineResource| {
+            let state = resource.connection.as_ref().map(|c| c.state());
+            self.told.get(&resource.name).is_none_or(|told| {
+                told.connection.as_ref().map(|c| c.state) != state
+                    || told.volumes.len() != resource.volumes.len()
+            })
+        };
+        let changed: Vec<u32> =
+            self.resources.iter().filter(|(_, r)| is_other(r)).map(|(key, _)| key as u32).collect();
+        changed.into_iter().for_each(|key| self.note(key));
+    }
+}
+
+impl EngineVolume {
+    /// The parts of the status that do not come from the state machine.
+    fn facts(&self) -> api::VolumeStatus {
+        api::VolumeStatus {
+            number: self.number,
+            minor: self.minor,
+            device: self.device.name().to_owned(),
+            disk: self.disk.as_ref().map(|disk| disk.path.clone()),
+            size_bytes: 0,
+            state: UNCONFIGURED_STATE,
+            write_ordering: self.write_ordering.to_owned(),
+            peer_was: self.peer_was,
+            out_of_sync_bytes: None,
+            done: api::VolumeCounters {
+                read_bytes: self.done.read_bytes + self.shortcut.read_bytes(),
+                ..self.done
+            },
+            pending: api::PendingCounts::default(),
+            progress: None,
+            asks_to_return: false,
+            suspensions: self.suspensions.view(),
+            is_uncompared: false,
+            disk_stalled_seconds: self.disk.as_ref().and_then(|disk| disk.progress.stalled_seconds()),
+        }
+    }
+}

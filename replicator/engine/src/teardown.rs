@@ -1,0 +1,167 @@
+//! Teardown: disconnecting, detaching, and deleting devices and resources.
+
+use std::net::SocketAddr;
+
+use replicator_conf::HostAddress;
+use replicator_wire::{ConnectionState, DiskState, Role};
+
+use crate::admin_actions::{AwaitedResult, over};
+use crate::engine::ReplicationEngine;
+use crate::requests::{RequestOutcome, RequestRefusal, ok, socket_address};
+use crate::resource::{EngineResource, EngineVolume};
+
+impl ReplicationEngine {
+    /// Finds the resource whose connection has these addresses.
+    pub fn find_connection(&self, ends: (SocketAddr, SocketAddr)) -> Result<u32, RequestRefusal> {
+        let is_it = |r: &EngineResource| r.connection.as_ref().is_some_and(|c| (c.local, c.peer) == ends);
+        let key = self.resources.iter().find(|(_, r)| is_it(r)).map(|(key, _)| key as u32);
+        key.ok_or_else(|| RequestRefusal::new(162, "Invalid configuration request".into()))
+    }
+
+    /// Disconnects, with the peer's consent if it is connected. `force` skips the consent.
+    pub fn disconnect(
+        &mut self,
+        local: &HostAddress,
+        peer: &HostAddress,
+        force: bool,
+    ) -> Result<RequestOutcome, RequestRefusal> {
+        let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
+        Ok(self.leave_peer(key, force))
+    }
+
+    /// Disconnects a resource that is being taken down.
+    pub fn leave(&mut self, name: &str) -> RequestOutcome {
+        self.look_at_the_clock();
+        self.find(name).map(|key| self.leave_peer(key, false)).into()
+    }
+
+    /// Disconnects a resource because the daemon is stopping. The next daemon restores it.
+    pub fn stand_down(&mut self, name: &str) -> RequestOutcome {
+        self.look_at_the_clock();
+        let found = self.find(name);
+        if let Ok(key) = found {
+            self.machine(key, replicator_peer::ReplicatedResource::stand_down);
+            if self.resources.get_mut(key as usize).is_some_and(|r| !r.machine.is_settled()) {
+                return RequestOutcome::Again;
+            }
+        }
+        found.map(|key| self.leave_peer(key, false)).into()
+    }
+
+    pub fn leave_peer(&mut self, key: u32, force: bool) -> RequestOutcome {
+        let talks = self.resources.get(key as usize).is_some_and(|r| r.machine.is_connected());
+        if force || !talks {
+            self.part(key);
+            return RequestOutcome::Done(ok(String::new()));
+        }
+        if self.is_awaited(key, AwaitedResult::Parted) {
+            return RequestOutcome::Again;
+        }
+        let (_, told) = self.later(key, AwaitedResult::Parted);
+        self.machine(key, replicator_peer::ReplicatedResource::part);
+        RequestOutcome::Later(told)
+    }
+
+    /// Closes a resource's connection and aborts all connection attempts.
+    pub fn part(&mut self, key: u32) {
+        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        self.end_introductions(key);
+        self.end_line(key, "asked for", true);
+        self.machine(key, |m, cx| m.disconnected(cx, ConnectionState::StandAlone));
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        if let Some(connection) = &resource.connection {
+            resource.guard.two_primaries = connection.options.allow_two_primaries;
+        }
+        let sockets = resource.connection.take().map(|c| c.listener.into_iter().chain(c.callers));
+        sockets.into_iter().flatten().for_each(|conn| self.close(conn));
+        self.keep_loan(key);
+        self.answer(key, AwaitedResult::Parted, &over(ok(String::new())));
+    }
+
+    /// Detaches a device's disk. `force` does so even if the device cannot continue without the disk, or the disk has requests in
+    /// flight.
+    pub fn detach(&mut self, minor: u32, force: bool) -> Result<RequestOutcome, RequestRefusal> {
+        let (key, number) = self.find_minor(minor)?;
+        let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
+        if state.is_none_or(|s| s.disk == DiskState::Diskless) {
+            return Ok(RequestOutcome::Done(ok(String::new())));
+        }
+        if self.is_awaited(key, AwaitedResult::Detached(number)) {
+            return Ok(RequestOutcome::Again);
+        }
+        if force {
+            self.machine(key, |m, cx| m.detach(cx, number, true));
+            return Ok(RequestOutcome::Done(ok(String::new())));
+        }
+        let (_, told) = self.later(key, AwaitedResult::Detached(number));
+        // If a detach is already in progress, only wait for it.
+        if state.is_some_and(|s| s.disk != DiskState::Failed) {
+            self.machine(key, |m, cx| m.detach(cx, number, false));
+        }
+        Ok(RequestOutcome::Later(told))
+    }
+
+    /// Abandons a disk that hangs. Its requests fail, and late completions are ignored.
+    pub fn let_go_of_disk(&mut self, minor: u32) {
+        let volume = self.find_minor(minor).ok().and_then(|(key, number)| self.volume(key, number));
+        if let Some(disk) = volume.and_then(|volume| volume.disk.as_ref()) {
+            tracing::error!(
+                "block drbd{minor}: {} does not answer: it is let go of with what it has",
+                disk.path
+            );
+            disk.let_go();
+        }
+    }
+
+    pub fn delete_minor(&mut self, minor: u32) -> Result<String, RequestRefusal> {
+        let (key, number) = self.find_minor(minor)?;
+        let Some(resource) = self.resources.get_mut(key as usize) else {
+            return Err(RequestRefusal::minor());
+        };
+        let state = resource.machine.state(number);
+        let is_used = resource.machine.pending(number) != replicator_peer::InFlightCounts::default();
+        if is_used || state.is_some_and(|s| s.disk > DiskState::Diskless || s.role == Role::Primary) {
+            return Err(RequestRefusal::new(160, "Minor still configured (down it first)".into()).of(minor));
+        }
+        resource.machine.remove(number);
+        if let Some(volume) = resource.volumes.remove(&number) {
+            self.forget_device(&volume);
+        }
+        Ok(String::new())
+    }
+
+    fn forget_device(&mut self, volume: &EngineVolume) {
+        volume.port.close();
+        self.devices.try_remove(volume.place as usize);
+        self.registry.remove(volume.device.name());
+        self.kept().suspensions.remove(&volume.minor);
+    }
+
+    pub fn delete_resource(&mut self, name: &str) -> Result<String, RequestRefusal> {
+        let key = self.find(name)?;
+        if self.resources.get(key as usize).is_some_and(|r| !r.volumes.is_empty()) {
+            let words = "Resource still in use (delete all minors first)";
+            return Err(RequestRefusal::new(159, words.into()).of(name));
+        }
+        self.forget(name).map(|()| String::new())
+    }
+
+    /// Deletes a resource. Its disks must already be detached.
+    pub fn forget(&mut self, name: &str) -> Result<(), RequestRefusal> {
+        let key = self.find(name)?;
+        self.part(key);
+        self.refuse_held(key, block::IoErrorKind::Gone);
+        let Some(resource) = self.resources.try_remove(key as usize) else { return Ok(()) };
+        resource.volumes.values().for_each(|volume| self.forget_device(volume));
+        self.note_gone(name);
+        Ok(())
+    }
+
+    /// A resource's minor numbers, and whether any of its devices is primary.
+    pub fn devices_of(&self, name: &str) -> Result<(Vec<u32>, bool), RequestRefusal> {
+        let resource = self.resources.get(self.find(name)? as usize).ok_or_else(RequestRefusal::minor)?;
+        let primary =
+            |v: &EngineVolume| resource.machine.state(v.number).is_some_and(|s| s.role == Role::Primary);
+        Ok((resource.volumes.values().map(|v| v.minor).collect(), resource.volumes.values().any(primary)))
+    }
+}

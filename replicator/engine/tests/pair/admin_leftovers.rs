@@ -1,0 +1,337 @@
+//! Tests state that an administrator may leave behind: suspended I/O, dual primary allowed for a migration, and disks declared
+//! equal without a sync.
+
+use std::sync::mpsc::{Receiver, channel};
+
+use plinth_replicator_engine::{CallingProcess, PersistedConfig, api};
+use replicator_conf::request::OptionChanges;
+use testkit::wait::wait_for;
+
+use super::*;
+
+/// Returns the identities of two unrelated processes.
+fn callers() -> (CallingProcess, CallingProcess) {
+    let one = || {
+        let mut program = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let caller = CallingProcess::of(program.id().cast_signed());
+        program.kill().unwrap();
+        program.wait().unwrap();
+        caller
+    };
+    (one(), one())
+}
+
+fn ask_by(node: &TestNode, action: DeviceAction, by: &CallingProcess) -> ReplicatorReply {
+    node.replicator.call_by(&ReplicatorRequest::Device { minor: node.minor, action }, by)
+}
+
+/// Writes on a separate thread, which reports the result on the returned channel.
+fn write(node: &TestNode, value: u8) -> Receiver<bool> {
+    let (tell, told) = channel();
+    let device = node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap();
+    let write = move || BlockingDevice::open(device).unwrap().write(0, &[value; 4096], false).is_ok();
+    std::thread::spawn(move || tell.send(write()));
+    told
+}
+
+fn waits(written: &Receiver<bool>) -> bool {
+    written.recv_timeout(Duration::from_millis(300)).is_err()
+}
+
+fn is_done(written: &Receiver<bool>) -> bool {
+    written.recv_timeout(Duration::from_secs(20)) == Ok(true)
+}
+
+/// Returns the persisted state as the next daemon would find it `seconds` later.
+fn later(kept: &PersistedConfig, what: &str, seconds: u64) -> PersistedConfig {
+    let mut json = serde_json::to_value(kept).unwrap();
+    let all = json[what].as_object_mut().unwrap().values_mut();
+    for one in all {
+        let until = if one.is_array() { &mut one[0]["until"] } else { &mut one["until"] };
+        *until = (until.as_u64().unwrap() - seconds * 1_000_000_000).into();
+    }
+    serde_json::from_value(json).unwrap()
+}
+
+/// Returns the node's resource. Retries, because the engine may reply late on a busy host.
+fn resource(node: &TestNode) -> api::ResourceStatus {
+    let mut views = std::iter::repeat_with(|| node.replicator.view()).take(6);
+    views.find_map(|view| view.map(|mut all| all.remove(0))).unwrap()
+}
+
+fn volume(node: &TestNode) -> api::VolumeStatus {
+    resource(node).volumes.remove(0)
+}
+
+#[test]
+fn requests_wait_for_the_last_of_two_callers_and_over_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    let (one, other) = callers();
+    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &one).code, 0);
+    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &other).code, 0);
+    let status = a.ask(&ReplicatorRequest::Status { resource: None });
+    assert!(
+        status.contains("suspended:user\n") && status.matches("    suspended-by:").count() == 2,
+        "{status}"
+    );
+    let written = write(&a, 5);
+    assert!(waits(&written));
+    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &one).code, 0);
+    assert!(waits(&written), "the other one's snapshot is not done");
+    assert_eq!(volume(&a).suspensions.len(), 1);
+    // The daemon is killed.
+    let kept = a.replicator.kept();
+    a.stop();
+    let a = TestNode::without_resources(folder.path(), 0);
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let written = write(&a, 6);
+    a.wait_for("the peer", |s| s.contains("replication:Established"));
+    assert!(waits(&written) && volume(&a).state.suspended);
+    assert_eq!(b.bytes(0, 4096), [0; 4096]);
+    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &other).code, 0);
+    assert!(is_done(&written));
+    assert!(volume(&a).suspensions.is_empty() && a.replicator.kept().suspensions.is_empty());
+    // As in DRBD, resuming succeeds when nothing is suspended.
+    a.device(DeviceAction::ResumeIo);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_suspension_that_nobody_ends_ends_by_itself_and_its_caller_is_told() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    let (one, other) = callers();
+    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &one).code, 0);
+    let kept = later(&a.replicator.kept(), "suspensions", 60);
+    a.stop();
+    let a = TestNode::without_resources(folder.path(), 0);
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    assert!(is_done(&write(&a, 7)));
+    // Another caller's suspension still works, so its snapshot is consistent.
+    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &other).code, 0);
+    assert!(waits(&write(&a, 8)));
+    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &other).code, 0);
+    let late = ask_by(&a, DeviceAction::ResumeIo, &one);
+    assert!(
+        late.code == 10 && late.complaint.starts_with("0: Failure: (162) the suspension by `"),
+        "{late:?}"
+    );
+    assert!(late.complaint.contains("is not of one moment"), "{late:?}");
+    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &one).code, 0);
+    a.stop();
+    b.stop();
+}
+
+/// `drbdadm net-options --allow-two-primaries=...`
+fn allow(node: &TestNode, [near, far]: [u16; 2], word: &str) {
+    let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+    let settings = vec![("allow-two-primaries".to_owned(), word.to_owned())];
+    let changes = OptionChanges { set_defaults: false, settings };
+    node.ask(&ReplicatorRequest::NetOptions { local: address(near), peer: address(far), changes });
+}
+
+fn is_lent(node: &TestNode) -> bool {
+    resource(node).connection.unwrap().two_primaries_lent.is_some()
+}
+
+fn promotes(node: &TestNode) -> u8 {
+    node.call(&ReplicatorRequest::Device {
+        minor: node.minor,
+        action: DeviceAction::Primary { force: false },
+    })
+    .code
+}
+
+#[test]
+fn two_primaries_that_a_migration_needed_are_refused_after_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(folder.path());
+    assert_eq!(promotes(&b), 11);
+    // Either node may be configured first, and one is enough.
+    allow(&b, [two, one], "yes");
+    wait_for("the peer hears of it", || is_lent(&a));
+    allow(&a, [one, two], "yes");
+    assert_eq!(promotes(&b), 0);
+    // One node's daemon restarts during the migration.
+    let kept = b.replicator.kept();
+    b.replicator.stand_down(Duration::from_secs(10));
+    b.stop();
+    let b = TestNode::without_resources(folder.path(), 1);
+    assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
+    wait_for("both are primary again", || b.device(DeviceAction::Role) == "Primary/Primary\n");
+    std::thread::sleep(Duration::from_secs(6));
+    assert!(is_lent(&a) && is_lent(&b));
+    // The permission ends when the migration's source becomes secondary.
+    a.device(DeviceAction::Secondary);
+    assert_eq!(promotes(&a), 11);
+    wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
+    assert_eq!(promotes(&a), 11);
+    assert!(a.replicator.kept().loans.is_empty() && b.replicator.kept().loans.is_empty());
+    // In the next migration, the tool revokes the permission itself.
+    allow(&a, [one, two], "yes");
+    allow(&b, [two, one], "yes");
+    assert_eq!(promotes(&a), 0);
+    b.device(DeviceAction::Secondary);
+    allow(&b, [two, one], "no");
+    allow(&a, [one, two], "no");
+    assert!(!is_lent(&a) && !is_lent(&b));
+    assert_eq!(promotes(&b), 11);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(folder.path());
+    allow(&a, [one, two], "yes");
+    wait_for("the peer hears of it", || is_lent(&b));
+    // One node's permission has expired when its daemon restarts. The nodes still connect.
+    let kept = later(&b.replicator.kept(), "loans", 700);
+    b.stop();
+    let b = TestNode::without_resources(folder.path(), 1);
+    assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
+    b.wait_for("the peer", synced);
+    wait_for("the timeout expires", || !is_lent(&b));
+    assert_eq!((promotes(&b), is_lent(&a)), (11, true));
+    // That node's host then reboots, with only its drbd.conf.
+    b.stop();
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([two, one], false);
+    b.wait_for("the peer", synced);
+    wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
+    assert_eq!(promotes(&b), 11);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn what_connect_allows_stays() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let [one, two] = ports();
+    a.connect([one, two], true);
+    b.connect([two, one], true);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("both count as equal", synced);
+    allow(&a, [one, two], "yes");
+    assert!(!is_lent(&a) && !is_lent(&b));
+    assert_eq!((promotes(&a), promotes(&b)), (0, 0));
+    a.device(DeviceAction::Secondary);
+    std::thread::sleep(Duration::from_secs(6));
+    assert_eq!(promotes(&a), 0);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn disks_that_nobody_compared_are_known_until_somebody_does() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let [one, two] = ports();
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("both count as equal", synced);
+    let known = |a: &TestNode, b: &TestNode| (volume(a).is_uncompared, volume(b).is_uncompared);
+    assert_eq!(known(&a, &b), (true, true));
+    // The flag is persisted on the disk.
+    b.replicator.stand_down(Duration::from_secs(10));
+    b.stop();
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([two, one], false);
+    b.wait_for("the peer is back", synced);
+    a.wait_for("the peer is back", synced);
+    assert_eq!(known(&a, &b), (true, true));
+    let verify = |start_sector, stop_sector| {
+        a.device(DeviceAction::Verify { start_sector, stop_sector });
+        a.wait_for("the verify", |s| s.contains("replication:Established"));
+        b.wait_for("the verify", |s| s.contains("replication:Established"));
+    };
+    verify(8192, 0);
+    assert_eq!(known(&a, &b), (true, true), "a part of them");
+    verify(0, 0);
+    assert_eq!(known(&a, &b), (false, false));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_full_copy_makes_a_comparison_needless() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let [one, two] = ports();
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("both count as equal", synced);
+    b.device(DeviceAction::Invalidate);
+    wait_for("the copy has begun", || !volume(&a).is_uncompared && !volume(&b).is_uncompared);
+    b.wait_for("the copy", synced);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn who_waited_for_a_killed_daemon_gets_no_error() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    let mut kept = a.replicator.kept();
+    // Another device's disk never appears. Waiting for it takes a while, and the connection is made only afterwards.
+    let connect = kept
+        .requests
+        .iter()
+        .position(|request| matches!(request, ReplicatorRequest::Connect { .. }))
+        .unwrap();
+    let (disk, meta_disk) = ("/nosuch".to_owned(), MetaDisk::Internal);
+    kept.requests.insert(
+        connect,
+        ReplicatorRequest::Attach { minor: 7, disk, meta_disk, options: DiskOptions::default() },
+    );
+    a.stop();
+    let a = TestNode::without_resources(folder.path(), 0);
+    let registry = Arc::clone(&a.registry);
+    // The kernel resends its earlier requests as soon as the device has a size.
+    let waits = std::thread::spawn(move || {
+        loop {
+            match registry.get("/dev/drbd0") {
+                Some(device) if device.geometry().size_bytes > 0 => {
+                    return BlockingDevice::open(device).unwrap().write(0, &[9; 4096], false);
+                }
+                _ => std::thread::yield_now(),
+            }
+        }
+    });
+    assert_eq!(a.replicator.restore(&kept).len(), 1);
+    waits.join().unwrap().unwrap();
+    assert_eq!(b.bytes(0, 4096), [9; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_volume_that_comes_long_after_the_daemon_is_attached_then() {
+    const VOLUME: &str = "/dev/plinth-test-far/one";
+    let folder = tempfile::tempdir().unwrap();
+    let a = TestNode::start(folder.path(), 0);
+    let (mut kept, path) = (a.replicator.kept(), a.disk.clone());
+    a.stop();
+    for request in &mut kept.requests {
+        if let ReplicatorRequest::Attach { disk, .. } = request {
+            VOLUME.clone_into(disk);
+        }
+    }
+    let a = TestNode::without_resources(folder.path(), 0);
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    a.wait_for("no disk", |s| s.contains("disk:Diskless"));
+    let options = reactor::FileOptions::default();
+    let volume = reactor::FileDevice::take_over(&path, &options, std::time::Instant::now()).unwrap();
+    assert!(a.registry.insert(VOLUME, Arc::new(volume)).is_ok());
+    a.wait_for("its disk", |s| s.contains("disk:Inconsistent"));
+    a.stop();
+}

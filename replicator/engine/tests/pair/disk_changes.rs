@@ -1,0 +1,393 @@
+//! Tests disks that are replaced, that grow, or that are reattached by a new daemon.
+
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use block::{FencedReads, Gate, GateState, GatedDevice};
+use plinth_replicator_engine::cluster::ReplicaEvent;
+use reactor::{FileDevice, FileOptions};
+use replicator_conf::MetaDisk;
+use replicator_conf::options::DiskOptions;
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation};
+use testkit::wait::{wait_for, wait_for_value};
+
+use super::{SIZE, TestNode, courts, create_at, create_with, handler, ports, synced};
+
+#[test]
+fn a_disk_that_is_replaced_gets_all_data_whatever_its_size() {
+    let folder = tempfile::tempdir().unwrap();
+    let [one, two] = ports();
+    let a = TestNode::start(folder.path(), 0);
+    a.device(DeviceAction::Primary { force: true });
+    a.connect([one, two], false);
+    a.open().write(1 << 20, &[7; 4096], false).unwrap();
+    for more in [0, 1 << 20, 128 << 20] {
+        create_with(&folder.path().join("disk1"), SIZE + more);
+        let b = TestNode::start(folder.path(), 1);
+        b.connect([two, one], false);
+        a.wait_for("both have the same", synced);
+        assert_eq!(b.bytes(1 << 20, 4096), [7; 4096]);
+        b.stop();
+        a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    }
+    a.stop();
+}
+
+#[test]
+fn a_sparse_volume_is_no_fatter_on_the_target() {
+    let folder = tempfile::tempdir().unwrap();
+    let (one, two) = (folder.path().join("disk0"), folder.path().join("disk1"));
+    let [first, second] = ports();
+    let a = TestNode::start(folder.path(), 0);
+    a.device(DeviceAction::Primary { force: true });
+    let device = a.open();
+    for block in (1u64..200).step_by(3) {
+        device.write(block * 4096, &[block as u8; 4096], false).unwrap();
+    }
+    device.flush().unwrap();
+    a.connect([first, second], false);
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([second, first], false);
+    a.wait_for("both have the same", synced);
+    assert_eq!(b.bytes(4096, 4096), [1; 4096]);
+    let data = |path: &std::path::Path| {
+        let file = std::fs::File::open(path).unwrap();
+        let is_data = |block: &u64| {
+            let mut bytes = [0; 4096];
+            file.read_exact_at(&mut bytes, block * 4096).unwrap();
+            bytes != [0; 4096]
+                || rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(block * 4096)).ok()
+                    == Some(block * 4096)
+        };
+        (0..200).filter(is_data).collect::<Vec<u64>>()
+    };
+    assert_eq!(data(&two), data(&one));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn nobody_takes_the_device_while_a_disk_grows() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    let device = a.open();
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let takes = scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                let action = DeviceAction::Primary { force: false };
+                let answer = b.call(&ReplicatorRequest::Device { minor: b.minor, action });
+                assert_eq!(answer.code, 11, "{answer:?}");
+            }
+        });
+        for more in 1..3 {
+            let disk = std::fs::File::options().write(true).open(&a.disk).unwrap();
+            disk.set_len(SIZE + (more << 20)).unwrap();
+            a.device(DeviceAction::Resize {
+                size_sectors: 0,
+                assume_peer_has_space: false,
+                assume_clean: false,
+            });
+            device.write(1 << 20, &[7; 4096], true).unwrap();
+        }
+        is_over.store(true, Ordering::Relaxed);
+        takes.join().unwrap();
+    });
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn after_a_resync_a_restart_copies_nothing_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let layout = MetadataLayout::new(MetadataLocation::Internal, SIZE, LogStripes::default()).unwrap();
+    for node in [&a, &b] {
+        let bitmap = || node.bytes(layout.bitmap, layout.bitmap_bytes as usize);
+        wait_for("a clean bitmap on disk", || bitmap().iter().all(|byte| *byte == 0));
+    }
+    let disk = b.disk.clone();
+    b.stop();
+    a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    // This marker would be overwritten if the block were copied.
+    let file = FileDevice::take_over(&disk, &FileOptions::default(), Instant::now()).unwrap();
+    drop(file);
+    std::fs::File::options().write(true).open(&disk).unwrap().write_all_at(&[9; 4096], 10 << 20).unwrap();
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([two, one], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have met", synced));
+    assert_eq!(b.bytes(10 << 20, 4096), [9; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_primary_whose_daemon_crashed_does_not_need_its_peer() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(folder.path());
+    a.open().write(10 << 20, &[1; 4096], true).unwrap();
+    let settings =
+        vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "400k".to_owned())];
+    a.ask(&ReplicatorRequest::DiskOptions {
+        minor: 0,
+        changes: OptionChanges { set_defaults: false, settings },
+    });
+    let kept = a.replicator.kept();
+    a.stop();
+    b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    let a = TestNode::without_resources(folder.path(), 0);
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    a.wait_for("the resync", |s| s.contains("SyncTarget") && s.contains("role:Primary"));
+    b.stop();
+    a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    let device = a.open();
+    assert_eq!(device.read(10 << 20, 4096).unwrap()[..], [1; 4096]);
+    device.write(20 << 20, &[2; 4096], true).unwrap();
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([two, one], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    assert_eq!(b.bytes(20 << 20, 4096), [2; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn an_admin_may_grow_a_device_whose_peer_is_away() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(folder.path());
+    b.disconnect([two, one]);
+    let grow = |node: &TestNode, assume_peer_has_space| {
+        node.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space, assume_clean: false });
+    };
+    let size = || a.registry.get("/dev/drbd0").unwrap().geometry().size_bytes;
+    for node in [&a, &b] {
+        let disk = std::fs::File::options().write(true).open(&node.disk).unwrap();
+        disk.set_len(SIZE + (32 << 20)).unwrap();
+        grow(node, false);
+    }
+    assert!(size() < SIZE);
+    grow(&a, true);
+    a.wait_for("it grows", |_| size() > SIZE + (31 << 20));
+    a.open().write(SIZE + (16 << 20), &[7; 4096], true).unwrap();
+    b.connect([two, one], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    assert_eq!(b.bytes(SIZE + (16 << 20), 4096), [7; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_disk_that_failed_is_old_wherever_it_is_found() {
+    let folder = tempfile::tempdir().unwrap();
+    let gate = Arc::new(Gate::new(FencedReads::Refused));
+    assert!(gate.set(GateState::Open { epoch: 1 }));
+    let metadata = folder.path().join("metadata");
+    create_at(&metadata, 1 << 20, MetadataLocation::Flexible, SIZE / 512);
+    let start = || {
+        let [court, _] = courts();
+        court.key.store(0, Ordering::Release);
+        let a = TestNode::of_cluster(folder.path(), 0, court.clone(), Arc::new(handler));
+        let file = FileDevice::take_over(&a.disk, &FileOptions::default(), Instant::now()).unwrap();
+        a.registry.insert("/dev/bad", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
+        (a.attached_on("/dev/bad".into(), MetaDisk::Whole(metadata.display().to_string())), court)
+    };
+    // The peer's disk is larger, because it holds its metadata internally.
+    create_with(&folder.path().join("disk1"), SIZE + (1 << 20));
+    let ((a, court), b, [one, two]) = (start(), TestNode::start(folder.path(), 1), ports());
+    a.device(DeviceAction::Primary { force: true });
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    let device = a.open();
+    device.write(0, &[1; 4096], true).unwrap();
+    assert!(gate.set(GateState::Fenced { epoch: 2 }));
+    device.write(0, &[2; 4096], true).unwrap();
+    assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096]);
+    court.waits_for(&ReplicaEvent::DiskFailed { minor: 0 });
+    a.replicator.forget_disk(0);
+    let kept = a.replicator.kept();
+    a.stop();
+    b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    // The next daemon uses the peer's disk, and announces the device once that disk is available.
+    let [court, _] = courts();
+    court.key.store(0, Ordering::Release);
+    let a = TestNode::of_cluster(folder.path(), 0, court.clone(), Arc::new(handler));
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    court.waits_for(&ReplicaEvent::Came { minor: 0 });
+    let size = |node: &TestNode| node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry();
+    assert_eq!(size(&a).size_bytes, size(&b).size_bytes);
+    assert_eq!(a.open().read(0, 4096).unwrap()[..], [2; 4096]);
+    a.stop();
+    // After a reboot, the configuration attaches the failed disk again.
+    assert!(gate.set(GateState::Open { epoch: 3 }));
+    let (a, _) = start();
+    assert_eq!(a.device(DeviceAction::DiskState), "Outdated/DUnknown\n");
+    assert_eq!(
+        a.call(&ReplicatorRequest::Device { minor: 0, action: DeviceAction::Primary { force: false } }).code,
+        17
+    );
+    a.connect([one, two], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    assert_eq!(a.bytes(0, 4096), [2; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_primary_lets_go_of_a_disk_that_hangs() {
+    let folder = tempfile::tempdir().unwrap();
+    let gate = Arc::new(Gate::new(FencedReads::Refused));
+    assert!(gate.set(GateState::Open { epoch: 1 }));
+    let a = TestNode::without_resources(folder.path(), 0);
+    let file = FileDevice::open(&a.disk, FileOptions::default()).unwrap();
+    a.registry.insert("/dev/slow", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
+    let a = a.attached_to("/dev/slow".into(), DiskOptions::default());
+    let (b, [one, two]) = (TestNode::start(folder.path(), 1), ports());
+    a.device(DeviceAction::Primary { force: true });
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    // Put the extent in the activity log, so that later writes reach the peer even though the local disk hangs.
+    a.open().write(0, &[3; 4096], false).unwrap();
+    assert!(gate.set(GateState::Frozen { epoch: 2 }));
+    std::thread::scope(|scope| {
+        let (writer, reader) = (&a, &a);
+        scope.spawn(move || {
+            let device = writer.open();
+            device.write(0, &[1; 4096], false).unwrap();
+            device.flush().unwrap();
+        });
+        let reads = scope.spawn(move || reader.open().read(8192, 4096).unwrap()[..] == [0; 4096]);
+        b.wait_for("the write", |_| b.bytes(0, 4096) == [1; 4096]);
+        a.ask(&ReplicatorRequest::Detach { minor: 0, force: true });
+        assert!(reads.join().unwrap());
+    });
+    let device = a.open();
+    device.write(4096, &[2; 4096], true).unwrap();
+    assert_eq!(device.read(0, 8192).unwrap()[..], [[1; 4096], [2; 4096]].concat());
+    a.wait_for("it works with the peer's disk", |s| s.contains("disk:Diskless"));
+    // The disk's stalled requests complete, and it is resynced with the writes that it missed.
+    assert!(gate.set(GateState::Open { epoch: 3 }));
+    let disk = "/dev/slow".to_owned();
+    let (meta_disk, options) = (MetaDisk::Internal, DiskOptions::default());
+    a.ask(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk, options });
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    assert_eq!(a.bytes(0, 8192), b.bytes(0, 8192));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_primary_without_a_disk_waits_for_a_peer_that_restarts() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(folder.path());
+    a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
+    b.stop();
+    a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    std::thread::scope(|scope| {
+        let node = &a;
+        let write = scope.spawn(move || node.open().write(0, &[1; 4096], true));
+        let b = TestNode::start(folder.path(), 1);
+        b.connect([two, one], false);
+        write.join().unwrap().unwrap();
+        assert_eq!(b.bytes(0, 4096), [1; 4096]);
+        b.stop();
+    });
+    // If the peer stays away, requests eventually fail.
+    assert!(a.open().read(0, 4096).is_err());
+    a.stop();
+}
+
+#[test]
+fn a_disk_that_grew_after_the_other_one_is_seen_by_the_next_resize() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    let size = || a.registry.get("/dev/drbd0").unwrap().geometry().size_bytes;
+    let resize = || {
+        a.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false })
+    };
+    for node in [&a, &b] {
+        let disk = std::fs::File::options().write(true).open(&node.disk).unwrap();
+        disk.set_len(SIZE + (32 << 20)).unwrap();
+        resize();
+        [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+        assert!(node.minor == 1 || size() < SIZE);
+    }
+    a.wait_for("it grows", |_| size() > SIZE + (31 << 20));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_connection_whose_address_comes_late_is_made_then() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, [one, _]) = TestNode::two(folder.path());
+    let kept = a.replicator.kept();
+    a.stop();
+    // The kernel may still hold the listener.
+    let taken = wait_for_value("the port is free", || std::net::TcpListener::bind(("127.0.0.1", one)).ok());
+    let a = TestNode::without_resources(folder.path(), 0);
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    drop(taken);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have met", synced));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_new_disk_that_is_too_small_leaves_the_device_to_the_peers() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    let device = a.open();
+    device.write(SIZE - (2 << 20), &[7; 4096], true).unwrap();
+    a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
+    let attach = |bytes: u64| {
+        let disk = folder.path().join(format!("disk of {bytes}"));
+        create_with(&disk, bytes);
+        let disk = disk.display().to_string();
+        let options = DiskOptions::default();
+        a.call(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk: MetaDisk::Internal, options })
+    };
+    let answer = attach(SIZE / 2);
+    assert!(answer.complaint.contains("(111)"), "{answer:?}");
+    assert_eq!(device.read(SIZE - (2 << 20), 4096).unwrap()[..], [7; 4096]);
+    assert_eq!(attach(SIZE).code, 0);
+    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    assert_eq!(a.bytes(SIZE - (2 << 20), 4096), [7; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn the_only_good_disk_stays_though_a_copy_finds_a_bad_block() {
+    let folder = tempfile::tempdir().unwrap();
+    let metadata = folder.path().join("metadata");
+    create_at(&metadata, 1 << 20, MetadataLocation::Flexible, SIZE / 512);
+    let a = TestNode::without_resources(folder.path(), 0);
+    let disk = a.disk.display().to_string();
+    let a = a.attached_on(disk, MetaDisk::Whole(metadata.display().to_string()));
+    a.device(DeviceAction::Primary { force: true });
+    let device = a.open();
+    device.write(1 << 20, &[7; 4096], true).unwrap();
+    // Make the end of the disk unreadable.
+    std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(SIZE - (4 << 20)).unwrap();
+    create_with(&folder.path().join("disk1"), SIZE + (1 << 20));
+    let (b, [one, two]) = (TestNode::start(folder.path(), 1), ports());
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    b.wait_for("all else is copied", |s| s.contains("done:93.75") && s.contains("disk:Inconsistent"));
+    a.wait_for("the disk is there", |s| s.contains("disk:UpToDate") && s.contains("peer-disk:Inconsistent"));
+    for _ in 0..2 {
+        assert_eq!(device.read(1 << 20, 4096).unwrap()[..], [7; 4096]);
+        device.write(2 << 20, &[8; 4096], true).unwrap();
+    }
+    assert_eq!(b.bytes(1 << 20, 4096), [7; 4096]);
+    // The disk recovers.
+    std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(SIZE).unwrap();
+    a.wait_for("the rest comes by itself", synced);
+    a.stop();
+    b.stop();
+}

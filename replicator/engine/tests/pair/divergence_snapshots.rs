@@ -1,0 +1,253 @@
+//! Tests divergence snapshots: both nodes write while disconnected, and one of them discards its data.
+
+use std::path::Path;
+
+use plinth_replicator_engine::api::{DeviceRange, DiffRequest, DivergedWrites, DivergenceSnapshot};
+use reactor::BlockingDevice;
+use replicator_conf::options::{AfterSb0Pri, NetOptions};
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_conf::{HostAddress, TransportFamily};
+
+use super::{TestNode, ports, synced};
+
+const MIB: u64 = 1 << 20;
+
+impl TestNode {
+    fn connect_so(&self, ports: [u16; 2], discard_my_data: bool, after_sb_0pri: AfterSb0Pri) {
+        let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+        self.ask(&ReplicatorRequest::Connect {
+            resource: "r0".into(),
+            local: address(ports[0]),
+            peer: address(ports[1]),
+            options: NetOptions { after_sb_0pri, ..NetOptions::default() },
+            discard_my_data,
+            tentative: false,
+        });
+    }
+
+    pub fn disconnect(&self, ports: [u16; 2]) {
+        let [local, peer] =
+            ports.map(|port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port });
+        self.ask(&ReplicatorRequest::Disconnect { local, peer, force: false });
+    }
+
+    /// Promotes the node, writes `byte` to `parts`, and demotes the node again.
+    fn writes(&self, parts: &[(u64, u64)], byte: u8) {
+        self.device(DeviceAction::Primary { force: false });
+        let device = self.open();
+        for &(offset, len) in parts {
+            device.write(offset, &vec![byte; len as usize], false).unwrap();
+        }
+        device.flush().unwrap();
+        drop(device);
+        self.device(DeviceAction::Secondary);
+    }
+
+    fn written(&self) -> DivergedWrites {
+        let wanted = DiffRequest { resource: "r0".into(), volume: Some(0) };
+        self.replicator.written(&wanted).unwrap().remove(0)
+    }
+
+    fn versions(&self) -> Vec<DivergenceSnapshot> {
+        self.replicator.kept_versions().unwrap().versions
+    }
+
+    fn kept(&self, version: &DivergenceSnapshot) -> Vec<u8> {
+        let device = BlockingDevice::open(self.registry.get(&version.device).unwrap()).unwrap();
+        let mut all = Vec::new();
+        for at in (0..version.size_bytes).step_by(MIB as usize) {
+            all.extend_from_slice(&device.read(at, MIB.min(version.size_bytes - at) as usize).unwrap());
+        }
+        all
+    }
+}
+
+/// Returns two nodes with identical data, both in StandAlone.
+fn pair(folder: &Path) -> ([TestNode; 2], [u16; 2]) {
+    let (a, b) = (TestNode::start(folder, 0), TestNode::start(folder, 1));
+    let [one, two] = ports();
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("both count as equal", synced);
+    a.writes(&[(0, 40 * MIB)], 9);
+    a.disconnect([one, two]);
+    b.disconnect([two, one]);
+    ([a, b], [one, two])
+}
+
+#[test]
+fn what_either_node_wrote_is_listed_while_both_stand_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    let ([a, b], _) = pair(folder.path());
+    assert_eq!((a.written().bytes, a.written().ranges), (0, vec![]));
+    a.writes(&[(0, 8192), (MIB, 4096)], 1);
+    b.writes(&[(4096, 4096), (30 * MIB, 3 * MIB)], 2);
+    let (on_a, on_b) = (a.written(), b.written());
+    let ranges =
+        |written: &DivergedWrites| written.ranges.iter().map(|r| (r.offset, r.bytes)).collect::<Vec<_>>();
+    assert_eq!(ranges(&on_a), [(0, 8192), (MIB, 4096)]);
+    assert_eq!(
+        on_b.ranges,
+        [(4096, 4096), (30 * MIB, 3 * MIB)].map(|(offset, bytes)| DeviceRange { offset, bytes })
+    );
+    assert_eq!((on_a.bytes, on_b.bytes), (12_288, 4096 + 3 * MIB));
+    assert!(on_a.parted_from == on_b.parted_from && on_a.generation != on_b.generation, "{on_a:?} {on_b:?}");
+    let wrong = |resource: &str, volume| {
+        let wanted = DiffRequest { resource: resource.into(), volume };
+        a.replicator.written(&wanted).unwrap_err()
+    };
+    assert!(wrong("r1", None).contains("no resource r1") && wrong("r0", Some(7)).contains("it has 0"));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_restart_in_the_middle_of_the_resync_loses_nothing_that_was_given_up() {
+    let folder = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = pair(folder.path());
+    a.writes(&[(2 * MIB, 30 * MIB)], 1);
+    b.writes(&[(20 * MIB, 5 * MIB), (50 * MIB, 4096)], 2);
+    let settings =
+        vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "4M".to_owned())];
+    b.ask(&ReplicatorRequest::DiskOptions {
+        minor: 1,
+        changes: OptionChanges { set_defaults: false, settings },
+    });
+    a.connect_so([one, two], false, AfterSb0Pri::Disconnect);
+    b.connect_so([two, one], true, AfterSb0Pri::Disconnect);
+    b.wait_for("a part of the resync", |_| b.versions().iter().any(|version| version.copied_bytes > MIB));
+    let version = b.versions().remove(0);
+    assert!(version.is_whole && version.own_bytes >= 5 * MIB + 4096, "{version:?}");
+    let before = b.kept(&version);
+    b.stop();
+
+    let b = TestNode::start(folder.path(), 1);
+    assert!(b.kept(&b.versions()[0]) == before, "a part was lost");
+    b.connect([two, one], false);
+    b.wait_for("the rest of the resync", synced);
+    let all = b.versions();
+    assert!(all.len() == 1 && all[0].is_whole && all[0].copied_bytes >= 30 * MIB, "{all:?}");
+    assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "both say that they are the same");
+    // Later writes do not change the snapshot either.
+    a.writes(&[(0, 60 * MIB)], 3);
+    let mut expected = vec![0; version.size_bytes as usize];
+    for (from, to, byte) in [(0, 40 * MIB, 9), (20 * MIB, 25 * MIB, 2), (50 * MIB, 50 * MIB + 4096, 2)] {
+        expected[from as usize..to as usize].fill(byte);
+    }
+    assert!(before == expected && b.kept(&all[0]) == expected);
+
+    b.replicator.drop_version(1).unwrap();
+    assert!(
+        b.versions().is_empty()
+            && b.registry.get(&version.device).is_none()
+            && !Path::new(&version.file).exists()
+    );
+    assert!(b.replicator.drop_version(1).unwrap_err().contains("no kept version 1"));
+    a.writes(&[(0, MIB)], 4);
+    assert_eq!(b.bytes(0, 4096), [4; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_version_that_was_away_while_its_disk_was_written_to_has_nothing_newer() {
+    let folder = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = pair(folder.path());
+    let least = AfterSb0Pri::DiscardLeastChanges;
+    a.writes(&[(0, 2 * MIB)], 1);
+    b.writes(&[(0, MIB)], 2);
+    a.connect_so([one, two], false, least);
+    b.connect_so([two, one], false, least);
+    b.wait_for("the resync", synced);
+    assert!(b.versions()[0].is_whole);
+    b.stop();
+
+    let (kept, away) = (folder.path().join("kept1"), folder.path().join("away"));
+    std::fs::rename(&kept, &away).unwrap();
+    let b = TestNode::start(folder.path(), 1);
+    let problems = b.replicator.kept_versions().unwrap().problems;
+    assert!(problems.len() == 1 && problems[0].contains("this disk has kept versions"), "{problems:?}");
+    b.connect_so([two, one], false, least);
+    b.wait_for("the connection", synced);
+    a.writes(&[(10 * MIB, MIB)], 3);
+    b.stop();
+
+    let _ = std::fs::remove_dir_all(&kept);
+    std::fs::rename(&away, &kept).unwrap();
+    for _ in 0..2 {
+        let b = TestNode::start(folder.path(), 1);
+        let version = b.versions().remove(0);
+        assert!(version.is_cut_off && !version.is_whole, "{version:?}");
+        let device = BlockingDevice::open(b.registry.get(&version.device).unwrap()).unwrap();
+        assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096], "that was copied");
+        assert!(device.read(10 * MIB, 4096).is_err() && device.read(30 * MIB, 4096).is_err());
+        b.stop();
+    }
+    a.stop();
+}
+
+#[test]
+fn a_version_ends_where_a_later_one_is_gone_that_it_needs() {
+    let folder = tempfile::tempdir().unwrap();
+    let ([a, mut b], [one, two]) = pair(folder.path());
+    let least = AfterSb0Pri::DiscardLeastChanges;
+    for round in 1..=2 {
+        a.writes(&[(0, 2 * MIB)], 10 + round);
+        b.writes(&[(u64::from(round) * 10 * MIB, MIB)], round);
+        a.connect_so([one, two], false, least);
+        b.connect_so([two, one], false, least);
+        b.wait_for("the resync", synced);
+        a.disconnect([one, two]);
+        b.disconnect([two, one]);
+    }
+    assert!(b.replicator.drop_version(2).unwrap_err().contains("drop 1` comes first"));
+    let before = b.kept(&b.versions()[0]);
+    for is_there in [true, false] {
+        b.stop();
+        if !is_there {
+            std::fs::remove_file(folder.path().join("kept1/2")).unwrap();
+        }
+        b = TestNode::start(folder.path(), 1);
+        let first = b.versions().remove(0);
+        assert_eq!((first.id, first.is_whole), (1, is_there));
+        if is_there {
+            assert!(b.kept(&first) == before);
+        }
+    }
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_policy_gives_data_up_too_and_where_nothing_can_be_kept_the_resync_goes_on() {
+    let folder = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = pair(folder.path());
+    a.writes(&[(0, 2 * MIB)], 1);
+    b.writes(&[(0, 4096)], 2);
+    let least = AfterSb0Pri::DiscardLeastChanges;
+    a.connect_so([one, two], false, least);
+    b.connect_so([two, one], false, least);
+    b.wait_for("the resync", synced);
+    let all = b.versions();
+    assert!(all.len() == 1 && a.versions().is_empty(), "{all:?}");
+    assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
+
+    // Repeat the split brain, with a file in place of the snapshot directory.
+    a.disconnect([one, two]);
+    b.disconnect([two, one]);
+    a.writes(&[(0, 4096)], 3);
+    b.writes(&[(0, 2 * MIB)], 4);
+    assert!(!folder.path().join("kept0").exists());
+    std::fs::write(folder.path().join("kept0"), "").unwrap();
+    a.connect_so([one, two], false, least);
+    b.connect_so([two, one], false, least);
+    a.wait_for("the resync", synced);
+    assert_eq!(a.bytes(0, 4096), [4; 4096]);
+    let kept = a.replicator.kept_versions().unwrap();
+    assert!(kept.versions.is_empty() && kept.problems[0].contains("are NOT kept"), "{kept:?}");
+    assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
+    a.stop();
+    b.stop();
+}

@@ -1,0 +1,207 @@
+//! Tests two primaries in one cluster: which node continues, and what happens to the other node's users.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
+use block::IoErrorKind;
+use ha_link::ClusterKey;
+use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
+use plinth_replicator_engine::cluster::{ClusterInterface, ClusterVerdict, EncryptionMode, ReplicaEvent};
+use reactor::Ring;
+use replicator_conf::HostAddress;
+use replicator_conf::request::DeviceAction;
+use testkit::wait::{wait_for, wait_for_state};
+
+use super::{TestNode, ports, synced};
+
+/// A mock cluster that the test controls.
+pub struct MockCluster {
+    me: u32,
+    pub name: Mutex<&'static str>,
+    pub acts: AtomicBool,
+    /// The value of every byte of the cluster key, or 0 for no key.
+    pub key: AtomicU8,
+    /// Whether the peer may connect without encryption.
+    pub plain: AtomicBool,
+    /// The peer's most recent incarnation that has ended.
+    pub ended: Mutex<Option<NodeIncarnation>>,
+    pub heard: Mutex<Vec<ReplicaEvent>>,
+}
+
+/// Returns the mocks for two nodes of one cluster.
+pub fn courts() -> [Arc<MockCluster>; 2] {
+    [1, 2].map(|me| {
+        let (name, ended, heard) = (Mutex::new("c"), Mutex::default(), Mutex::default());
+        let [acts, plain] = [true, false].map(AtomicBool::new);
+        Arc::new(MockCluster { me, name, acts, key: AtomicU8::new(1), plain, ended, heard })
+    })
+}
+
+impl ClusterInterface for MockCluster {
+    fn has_peer(&self, resource: &str, _: &HostAddress) -> bool {
+        resource == "r0" && self.key.load(Ordering::Acquire) > 0
+    }
+
+    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {
+        let key = self.key.load(Ordering::Acquire);
+        if key == 0 {
+            return Ok(EncryptionMode::Plain);
+        }
+        let cluster = (*self.name.lock().unwrap()).to_owned();
+        let life =
+            NodeIncarnation { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
+        let terms = HandshakeParams {
+            key: ClusterKey([key; 32]),
+            own: NodeIdentity { life, name: format!("node{}", self.me) },
+            peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
+            ended: None,
+            ciphers: Cipher::of_this_machine().to_vec(),
+        };
+        let plain = self.plain.load(Ordering::Acquire);
+        Ok(if plain { EncryptionMode::PlainUntil(terms) } else { EncryptionMode::Encrypted(terms) })
+    }
+
+    fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
+        self.ended.lock().unwrap().clone().filter(|life| life.node == node)
+    }
+
+    fn may_act(&self) -> bool {
+        self.acts.load(Ordering::Acquire)
+    }
+
+    fn hear(&self, happened: ReplicaEvent) {
+        self.heard.lock().unwrap().push(happened);
+    }
+}
+
+impl MockCluster {
+    pub fn waits_for(&self, what: &ReplicaEvent) {
+        wait_for_state(&format!("{what:?}"), || &self.heard, |heard| heard.lock().unwrap().contains(what));
+    }
+}
+
+pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode; 2] {
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder, n, courts[n as usize].clone()));
+    let [one, two] = ports();
+    a.connect([one, two], true);
+    // The cluster's verdict may arrive before the connect request.
+    b.replicator.heed("r0", &ClusterVerdict::Together);
+    b.connect([two, one], true);
+    std::thread::sleep(Duration::from_millis(300));
+    assert_eq!(
+        a.device(DeviceAction::ConnectionState),
+        "WFConnection\n",
+        "nobody said that the peer is a member"
+    );
+    a.replicator.heed("r0", &ClusterVerdict::Together);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("both count as equal", synced);
+    for node in [&a, &b] {
+        node.device(DeviceAction::Primary { force: false });
+    }
+    [a, b]
+}
+
+#[test]
+fn the_cluster_says_which_of_two_primaries_goes_on() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    let on_b = b.open();
+    on_b.write(0, &[1; 4096], false).unwrap();
+
+    // The nodes lose contact. No request completes before the cluster's verdict.
+    for node in [&a, &b] {
+        node.replicator.heed("r0", &ClusterVerdict::Apart);
+    }
+    courts.iter().for_each(|court| court.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
+    assert!(a.replicator.waits_for_word("r0"));
+    let apart = AtomicBool::new(true);
+    std::thread::scope(|scope| {
+        let goes_on = scope.spawn(|| {
+            a.open().write(0, &[2; 4096], false).unwrap();
+            assert!(!apart.load(Ordering::Acquire), "a write was answered while the peer could go on");
+        });
+        let is_over = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
+        std::thread::sleep(Duration::from_millis(100));
+        b.replicator.heed("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+        assert_eq!(is_over.join().unwrap(), IoErrorKind::Fenced);
+        apart.store(false, Ordering::Release);
+        a.replicator.heed("r0", &ClusterVerdict::Harmless);
+        goes_on.join().unwrap();
+    });
+    courts[1].waits_for(&ReplicaEvent::Closed { device: "/dev/drbd1".into() });
+
+    // The demoted node returns with its peer's data, and its old handles stay invalid.
+    for node in [&a, &b] {
+        node.replicator.heed("r0", &ClusterVerdict::Together);
+    }
+    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
+    assert_eq!(on_b.read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
+    assert_eq!(b.open().read(0, 4096).unwrap()[..], [2; 4096]);
+    assert!(a.bytes(0, 1 << 20) == b.bytes(0, 1 << 20));
+
+    // A node without a valid lease completes no request, even though both disks have the write.
+    courts[0].acts.store(false, Ordering::Release);
+    std::thread::scope(|scope| {
+        let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
+        wait_for("the write reaches the peer", || b.bytes(8192, 4096) == [4; 4096]);
+        std::thread::sleep(Duration::from_millis(200));
+        assert!(!held.is_finished());
+        courts[0].acts.store(true, Ordering::Release);
+        held.join().unwrap().unwrap();
+    });
+    drop(on_b);
+    a.stop();
+    b.stop();
+}
+
+/// A paused node resumes. Its target submits old commands while its replicator receives the verdict to demote.
+#[test]
+fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    let (go_on, held) = std::sync::mpsc::channel::<()>();
+    assert!(b.home.run(move |_| held.recv().unwrap()));
+    std::thread::scope(|scope| {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let replicator = &b.replicator;
+        scope.spawn(move || {
+            sender.send(std::fs::canonicalize("/proc/thread-self/stat").unwrap()).unwrap();
+            replicator.heed("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+        });
+        // The thread sleeps once it has queued its message and waits for the reply.
+        let stat = receiver.recv().unwrap();
+        wait_for("the verdict is queued", || std::fs::read_to_string(&stat).unwrap().contains(") S "));
+        let write = scope.spawn(|| b.open().write(0, &[3; 4096], false).unwrap_err().kind);
+        let read = scope.spawn(|| b.open().read(0, 4096).unwrap_err().kind);
+        std::thread::sleep(Duration::from_millis(100));
+        go_on.send(()).unwrap();
+        assert_eq!([write, read].map(|user| user.join().unwrap()), [IoErrorKind::Fenced; 2]);
+    });
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_door_stays_closed_until_the_threads_of_its_users_know() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    // This channel's thread never checks the gate, so the gate must assume that it has a request in flight.
+    let ring = Ring::new().unwrap();
+    let slow = b.registry.get("/dev/drbd1").unwrap().open(&ring.channel_context()).unwrap();
+    b.replicator.heed("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+    courts[1].heard.lock().unwrap().clear();
+    a.replicator.heed("r0", &ClusterVerdict::Harmless);
+    [&a, &b].into_iter().for_each(|node| node.replicator.heed("r0", &ClusterVerdict::Together));
+    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
+    assert_eq!(b.open().read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
+    drop(slow);
+    courts[1].waits_for(&ReplicaEvent::Opened { device: "/dev/drbd1".into() });
+    b.open().read(0, 4096).unwrap();
+    a.stop();
+    b.stop();
+}

@@ -1,0 +1,200 @@
+//! Tests that two nodes of one cluster connect with encryption or not at all.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
+
+use base::NodeId;
+use ha_stream::Cipher;
+use plinth_replicator_engine::cluster::ReplicaEvent;
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_conf::{HostAddress, TransportFamily};
+use testkit::wait::wait_for_state;
+
+use super::{TestNode, courts, ports, synced};
+
+impl TestNode {
+    /// Waits until `found` accepts the connection's cipher and its error message.
+    fn connection(&self, what: &str, found: impl Fn(Option<&str>, &str) -> bool) {
+        let connection = || self.replicator.view().unwrap()[0].connection.clone().unwrap();
+        wait_for_state(what, connection, |c| {
+            found(c.encryption.as_deref(), c.complaint.as_deref().unwrap_or_default())
+        });
+    }
+
+    fn complains(&self, words: &str) {
+        self.connection(words, |_, complaint| complaint.contains(words));
+    }
+}
+
+fn address(port: u16) -> HostAddress {
+    HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port }
+}
+
+fn both_encrypted(nodes: [&TestNode; 2]) {
+    let cipher = Cipher::of_this_machine()[0].to_string();
+    for node in nodes {
+        node.connection("it is encrypted", |with, _| with == Some(&*cipher));
+    }
+}
+
+#[test]
+fn nodes_of_a_cluster_meet_encrypted_or_say_why_not() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
+    let [one, two] = ports();
+    courts[1].key.store(2, Ordering::Release);
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    for node in [&a, &b] {
+        node.complains("has another cluster key");
+    }
+    // The nodes retry automatically, so neither needs a new connect request.
+    *courts[1].name.lock().unwrap() = "other";
+    courts[1].key.store(1, Ordering::Release);
+    a.complains("calls itself node2 (other/2/1/1), where drbd.conf means node2 (c/2)");
+    b.complains("calls itself node1 (c/1/1/1), where drbd.conf means node1 (other/1)");
+    // The second node has been fenced, and does not know it.
+    *courts[0].ended.lock().unwrap() = Some("c/2/1/4".parse().unwrap());
+    *courts[1].name.lock().unwrap() = "c";
+    a.complains("node2 is there as c/2/1/1, and that life of it is over since c/2/1/4");
+    b.complains("node1 refuses this node: node2 is there as c/2/1/1");
+    *courts[0].ended.lock().unwrap() = None;
+    both_encrypted([&a, &b]);
+    a.wait_for("both know of each other", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::Primary { force: true });
+    for n in 0..4 {
+        a.open().write(n << 20, &vec![n as u8 + 1; 1 << 20], false).unwrap();
+    }
+    b.wait_for("all is copied", synced);
+    assert!(a.bytes(0, 4 << 20) == b.bytes(0, 4 << 20));
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_plain_peer_is_refused_until_an_admin_allows_it_and_then_until_it_encrypts() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
+    let [one, two] = ports();
+    courts[1].key.store(0, Ordering::Release);
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.complains("speaks plain DRBD");
+    b.complains("the peer encrypts its connections");
+    courts[0].plain.store(true, Ordering::Release);
+    a.wait_for("both know of each other", |s| s.contains("peer-disk:Inconsistent"));
+    for node in [&a, &b] {
+        node.connection("it is plain", |with, complaint| (with, complaint) == (None, ""));
+    }
+    a.device(DeviceAction::Primary { force: true });
+    b.wait_for("all is copied", synced);
+    // The peer is upgraded, without any change on this node.
+    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    courts[1].key.store(1, Ordering::Release);
+    b.connect([two, one], false);
+    both_encrypted([&a, &b]);
+    courts[0].waits_for(&ReplicaEvent::Encrypted { peer: NodeId(2) });
+    a.wait_for("both have the same", synced);
+    a.stop();
+    b.stop();
+}
+
+/// A proxy between two nodes that can corrupt their traffic.
+struct CorruptingProxy {
+    port: u16,
+    /// The proxy corrupts the first node's next chunk of at least this length. 0 disables corruption.
+    changes_from: Arc<AtomicUsize>,
+    ends: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+/// Forwards data from one socket to the other until either closes.
+fn carry(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicUsize>, Arc<AtomicBool>)>) {
+    let mut bytes = vec![0; 256 << 10];
+    while let Ok(count @ 1..) = from.read(&mut bytes) {
+        if let Some((changes_from, refuses)) = changes {
+            let least = changes_from.load(Ordering::Acquire);
+            if least > 0 && count >= least {
+                bytes[count / 2] ^= 1;
+                refuses.store(true, Ordering::Release);
+                changes_from.store(0, Ordering::Release);
+            }
+        }
+        if to.write_all(&bytes[..count]).is_err() {
+            break;
+        }
+    }
+    for end in [from, to] {
+        // The socket may already be closed.
+        let _ = end.shutdown(Shutdown::Both);
+    }
+}
+
+impl CorruptingProxy {
+    /// Proxies connections to the port `to`. It corrupts the caller's bytes if `changes_calls` is set, and otherwise the
+    /// callee's. After that, it forwards no new connections while `refuses` is set.
+    fn new(to: u16, changes_calls: bool, refuses: &Arc<AtomicBool>) -> CorruptingProxy {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (changes_from, ends) = <(Arc<AtomicUsize>, Arc<AtomicBool>)>::default();
+        let flags = (Arc::clone(&changes_from), Arc::clone(refuses), Arc::clone(&ends));
+        let thread = std::thread::spawn(move || {
+            let (mut threads, mut silent) = (Vec::new(), Vec::new());
+            for caller in listener.incoming() {
+                if flags.2.load(Ordering::Acquire) {
+                    break;
+                }
+                let Ok(caller) = caller else { continue };
+                if flags.1.load(Ordering::Acquire) {
+                    silent.push(caller);
+                    continue;
+                }
+                let Ok(called) = TcpStream::connect((Ipv4Addr::LOCALHOST, to)) else { continue };
+                let back = (called.try_clone().unwrap(), caller.try_clone().unwrap());
+                let changes = Some((Arc::clone(&flags.0), Arc::clone(&flags.1)));
+                let (there, here) = if changes_calls { (changes, None) } else { (None, changes) };
+                threads.push(std::thread::spawn(move || carry(caller, called, there.as_ref())));
+                threads.push(std::thread::spawn(move || carry(back.0, back.1, here.as_ref())));
+            }
+            threads.into_iter().for_each(|thread| thread.join().unwrap());
+        });
+        CorruptingProxy { port, changes_from, ends, thread }
+    }
+
+    /// Stops the proxy. Both nodes must have stopped already.
+    fn stop(self) {
+        self.ends.store(true, Ordering::Release);
+        TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).unwrap();
+        self.thread.join().unwrap();
+    }
+}
+
+#[test]
+fn what_was_changed_on_its_way_reaches_no_disk() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
+    let [one, two] = ports();
+    // Corrupt the first node's traffic, whichever node made the connection.
+    let refuses = Arc::new(AtomicBool::new(false));
+    let between = [CorruptingProxy::new(two, true, &refuses), CorruptingProxy::new(one, false, &refuses)];
+    a.connect([one, between[0].port], false);
+    b.connect([two, between[1].port], false);
+    both_encrypted([&a, &b]);
+    a.wait_for("both know of each other", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::Primary { force: true });
+    b.wait_for("all is copied", synced);
+    between.iter().for_each(|between| between.changes_from.store(20_000, Ordering::Release));
+    a.open().write(0, &vec![7; 4 << 20], false).unwrap();
+    b.complains("was changed on its way");
+    between.iter().for_each(|between| between.changes_from.store(0, Ordering::Release));
+    refuses.store(false, Ordering::Release);
+    a.wait_for("both have the same", synced);
+    b.wait_for("both have the same", synced);
+    assert!(b.bytes(0, 4 << 20) == vec![7; 4 << 20]);
+    a.stop();
+    b.stop();
+    between.into_iter().for_each(CorruptingProxy::stop);
+}

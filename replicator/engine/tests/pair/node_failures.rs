@@ -1,0 +1,220 @@
+//! Tests nodes that lose power, their peer, or both, and the resulting disk states and handler calls.
+
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use base::{NodeId, NodeIncarnation};
+use plinth_replicator_engine::cluster::{ClusterInterface, EncryptionMode, ReplicaEvent};
+use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_conf::{HostAddress, TransportFamily};
+
+use super::{TestNode, ports, synced};
+
+/// The minor whose fence-peer handlers block until the test releases them. `FENCES` counts the released runs.
+pub const SLOW_FENCE_MINOR: u32 = 70;
+/// The minor whose handlers fail.
+pub const FAILING_FENCE_MINOR: u32 = 71;
+static FENCES: AtomicUsize = AtomicUsize::new(0);
+static FENCES_BEGUN: AtomicUsize = AtomicUsize::new(0);
+
+/// The fence-peer handler for `SLOW_FENCE_MINOR`.
+pub fn fence_when_told() {
+    let number = FENCES_BEGUN.fetch_add(1, Ordering::SeqCst);
+    while FENCES.load(Ordering::SeqCst) <= number {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn what_one_node_wrote_alone_is_not_forgotten_by_a_crash_nor_overtaken_by_a_promotion() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let [one, two] = ports();
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.device(DeviceAction::Primary { force: false });
+    b.stop();
+    a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    a.open().write(1 << 20, &[7; 4096], false).unwrap();
+    a.device(DeviceAction::Secondary);
+    // Stop without updating the metadata, as in a crash.
+    a.stop();
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([two, one], false);
+    let a = std::thread::scope(|scope| {
+        scope.spawn(|| b.device(DeviceAction::Primary { force: false }));
+        let a = TestNode::start(folder.path(), 0);
+        a.connect([one, two], false);
+        a
+    });
+    assert_eq!(b.open().read(1 << 20, 4096).unwrap()[..], [7; 4096]);
+    b.wait_for("the resync", synced);
+    assert_eq!(b.bytes(1 << 20, 4096), [7; 4096]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_first_sync_goes_on_after_both_nodes_lost_their_power() {
+    let folder = tempfile::tempdir().unwrap();
+    let [one, two] = ports();
+    let begin = || {
+        let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+        a.connect([one, two], false);
+        b.connect([two, one], false);
+        (a, b)
+    };
+    let (a, b) = begin();
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    let file = std::fs::File::options().write(true).open(&a.disk).unwrap();
+    file.write_all_at(&[3; 5000], 9 << 20).unwrap();
+    a.device(DeviceAction::PauseSync);
+    a.device(DeviceAction::Primary { force: true });
+    a.wait_for("the resync", |s| s.contains("replication:PausedSyncS"));
+    a.stop();
+    b.stop();
+    let (a, b) = begin();
+    a.wait_for("the resync", synced);
+    assert_eq!(b.bytes(9 << 20, 5000), [3; 5000]);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_fence_handler_that_ends_late_says_nothing_of_the_next_loss() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(folder.path(), SLOW_FENCE_MINOR), TestNode::start(folder.path(), 1));
+    let [one, two] = ports();
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
+    let changes = OptionChanges { set_defaults: false, settings };
+    a.ask(&ReplicatorRequest::DiskOptions { minor: SLOW_FENCE_MINOR, changes });
+    a.device(DeviceAction::Primary { force: false });
+    b.stop();
+    a.wait_for("the first loss", |s| s.contains("suspended:fencing"));
+    let b = TestNode::start(folder.path(), 1);
+    b.connect([two, one], false);
+    a.wait_for("the peer is back", synced);
+    b.stop();
+    a.wait_for("the second loss", |s| s.contains("suspended:fencing"));
+    let is_fenced = || a.replicator.view().unwrap()[0].has_fenced;
+    assert!(!is_fenced());
+    // The first handler outdated the peer, but the peer has been resynced since then.
+    FENCES.store(1, Ordering::SeqCst);
+    a.wait_for("the first handler has ended", |_| is_fenced());
+    assert!(a.replicator.view().unwrap()[0].volumes[0].state.suspended_fencing);
+    FENCES.store(2, Ordering::SeqCst);
+    a.wait_for("the second handler has ended", |s| !s.contains("suspended"));
+    a.stop();
+}
+
+/// A mock cluster that does not manage this resource, and blocks the node while the flag is set.
+#[derive(Default)]
+struct FreezingCluster(AtomicBool);
+
+impl ClusterInterface for FreezingCluster {
+    fn has_peer(&self, _: &str, _: &HostAddress) -> bool {
+        false
+    }
+
+    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {
+        Ok(EncryptionMode::Plain)
+    }
+
+    fn ended(&self, _: NodeId) -> Option<NodeIncarnation> {
+        None
+    }
+
+    fn may_act(&self) -> bool {
+        while self.0.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        true
+    }
+
+    fn hear(&self, _: ReplicaEvent) {}
+}
+
+#[test]
+fn a_node_takes_over_at_once_from_one_that_is_gone() {
+    for was_primary in [true, false] {
+        let folder = tempfile::tempdir().unwrap();
+        let freezer = Arc::new(FreezingCluster::default());
+        let a = TestNode::start_in(folder.path(), 0, freezer.clone());
+        let b = TestNode::start(folder.path(), 1);
+        let [one, two] = ports();
+        a.device(DeviceAction::Primary { force: true });
+        a.connect([one, two], false);
+        b.connect([two, one], false);
+        b.wait_for("both have the same", synced);
+        // The target counts as outdated until the source has acknowledged the end of the resync. A negotiated promotion happens
+        // only after that.
+        a.wait_for("the source knows", synced);
+        a.device(DeviceAction::Secondary);
+        a.device(DeviceAction::Primary { force: false });
+        b.wait_for("the peer is primary", |status| status.contains("role:Primary"));
+        if !was_primary {
+            a.device(DeviceAction::Secondary);
+        }
+        freezer.0.store(true, Ordering::SeqCst);
+        std::thread::scope(|scope| {
+            scope.spawn(|| a.ask(&ReplicatorRequest::Status { resource: None }));
+            std::thread::sleep(Duration::from_millis(100));
+            // The peer has been silent for much less than the 10 s after which it would count as lost.
+            b.device(DeviceAction::Primary { force: false });
+            freezer.0.store(false, Ordering::SeqCst);
+        });
+        a.stop();
+        b.stop();
+    }
+}
+
+#[test]
+fn an_admins_force_counts_where_the_handler_cannot_fence() {
+    let folder = tempfile::tempdir().unwrap();
+    let options = || DiskOptions { fencing: Fencing::ResourceOnly, ..DiskOptions::default() };
+    let a = TestNode::without_resources(folder.path(), FAILING_FENCE_MINOR).attached(options());
+    let b = TestNode::start(folder.path(), 1);
+    let [one, two] = ports();
+    a.device(DeviceAction::Primary { force: true });
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have the same", synced);
+    a.device(DeviceAction::Secondary);
+    b.stop();
+    a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
+    let primary =
+        |force| ReplicatorRequest::Device { minor: a.minor, action: DeviceAction::Primary { force } };
+    assert_eq!(a.call(&primary(false)).code, 11);
+    a.ask(&primary(true));
+    a.open().write(0, &[7; 4096], true).unwrap();
+    a.stop();
+}
+
+#[test]
+fn a_primary_does_not_give_its_data_up() {
+    let folder = tempfile::tempdir().unwrap();
+    let a = TestNode::start(folder.path(), 0);
+    a.device(DeviceAction::Primary { force: true });
+    let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
+    let [one, two] = ports().map(address);
+    let answer = a.call(&ReplicatorRequest::Connect {
+        resource: "r0".into(),
+        local: one,
+        peer: two,
+        options: NetOptions::default(),
+        discard_my_data: true,
+        tentative: false,
+    });
+    assert_eq!(answer.code, 10, "{answer:?}");
+    assert!(answer.complaint.contains("(123) --discard-my-data not allowed when primary."), "{answer:?}");
+    a.stop();
+}

@@ -1,0 +1,189 @@
+//! Tests reads from a thread that runs its own ring, as a target's threads do. Such reads go directly to the disk, and must still
+//! follow all rules.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use block::{Buf, Bufs, Channel, CompletionHandler, Gate, GateState, GatedDevice};
+use reactor::{FileDevice, FileOptions, Ring};
+use replicator_conf::options::DiskOptions;
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use testkit::wait::wait_for;
+
+use super::dual_primary::two_primaries;
+use super::{TestNode, courts, ports, synced};
+
+#[derive(Default)]
+struct ReadResult(RefCell<Option<u8>>);
+
+impl CompletionHandler for ReadResult {
+    fn complete(&self, _: u64, request: block::Request) {
+        assert_eq!(request.result, Ok(()));
+        self.0.replace(Some(request.bufs[0][0]));
+    }
+}
+
+struct RingReader {
+    channel: Rc<dyn Channel>,
+    ring: Rc<Ring>,
+    answer: Rc<ReadResult>,
+}
+
+impl RingReader {
+    fn of(node: &TestNode) -> RingReader {
+        let (ring, device) = (Ring::new().unwrap(), node.registry.get(&format!("/dev/drbd{}", node.minor)));
+        RingReader {
+            channel: device.unwrap().open(&ring.channel_context()).unwrap(),
+            ring,
+            answer: Rc::default(),
+        }
+    }
+
+    fn asks(&self, offset: u64) -> &RingReader {
+        let mut read = block::Request::read(offset, Bufs::from_iter([Buf::zeroed(4096)]));
+        read.push_frame(self.answer.clone(), 0);
+        self.channel.submit(read);
+        self
+    }
+
+    /// Returns the first byte of the read, if it completes within `time`.
+    fn within(&self, time: Duration) -> Option<u8> {
+        let began = Instant::now();
+        loop {
+            self.ring.complete();
+            let answer = self.answer.0.take();
+            if answer.is_some() || began.elapsed() > time {
+                return answer;
+            }
+            self.ring.turn(reactor::clock::now() + Duration::from_millis(5)).unwrap();
+            while self.ring.next_event().is_some() {}
+        }
+    }
+
+    fn gets(&self) -> u8 {
+        self.within(Duration::from_secs(30)).unwrap()
+    }
+
+    fn waits(&self) -> bool {
+        self.within(Duration::from_millis(200)).is_none()
+    }
+
+    /// Reads while the replicator's thread is blocked.
+    fn reads_past(&self, node: &TestNode, offset: u64) -> u8 {
+        let (go_on, held) = std::sync::mpsc::channel::<()>();
+        assert!(node.home.run(move |_| _ = held.recv()));
+        let first = self.asks(offset).gets();
+        drop(go_on);
+        first
+    }
+}
+
+/// Returns a primary and its peer, each with an I/O gate in front of its disk.
+fn behind_gates(folder: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
+    let nodes = [0, 1].map(|minor| {
+        let (node, gate) = (TestNode::without_resources(folder, minor), Arc::new(Gate::default()));
+        let file = FileDevice::open(&node.disk, FileOptions::default()).unwrap();
+        node.registry
+            .insert("/dev/slow", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate))))
+            .unwrap();
+        (node.attached_to("/dev/slow".into(), DiskOptions::default()), gate)
+    });
+    let ([(a, _), (b, _)], [one, two]) = (&nodes, ports());
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    a.wait_for("equal disks", synced);
+    a.device(DeviceAction::Primary { force: false });
+    nodes
+}
+
+#[test]
+fn a_read_waits_for_a_write_that_the_peer_does_not_have_and_for_no_other() {
+    let folder = tempfile::tempdir().unwrap();
+    let [(a, _), (b, far)] = behind_gates(folder.path());
+    a.open().write(1 << 20, &[1; 4096], false).unwrap();
+    let user = RingReader::of(&a);
+    assert!(far.set(GateState::Frozen { epoch: 1 }));
+    std::thread::scope(|scope| {
+        scope.spawn(|| a.open().write(0, &[2; 4096], false).unwrap());
+        wait_for("the local write", || a.bytes(0, 1) == [2]);
+        assert_eq!(user.reads_past(&a, 1 << 20), 1);
+        let waits = user.asks(0).waits();
+        assert!(far.set(GateState::Open { epoch: 2 }));
+        assert!(waits, "what a failover would lose was read");
+        assert_eq!(user.gets(), 2);
+    });
+    assert_eq!(user.reads_past(&a, 0), 2);
+    assert_eq!(a.replicator.view().unwrap()[0].volumes[0].done.read_bytes, 3 * 4096);
+    drop(user);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_read_that_the_disk_had_meanwhile_waits_with_all_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let [(a, near), (b, _)] = behind_gates(folder.path());
+    let user = RingReader::of(&a);
+    assert!(near.set(GateState::Frozen { epoch: 1 }) && user.asks(0).waits());
+    assert_eq!(a.replicator.view().unwrap()[0].volumes[0].pending.upper, 1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| a.device(DeviceAction::SuspendIo));
+        a.wait_for("requests wait", |s| s.contains("suspended:user"));
+        assert!(near.set(GateState::Open { epoch: 2 }));
+    });
+    assert!(user.waits());
+    a.device(DeviceAction::ResumeIo);
+    assert_eq!(user.gets(), 0);
+    drop(user);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_disk_that_is_detached_is_free_and_the_next_one_is_read() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(folder.path());
+    a.open().write(0, &[1; 4096], false).unwrap();
+    let user = RingReader::of(&a);
+    assert_eq!(user.reads_past(&a, 0), 1);
+    a.ask(&ReplicatorRequest::Detach { minor: a.minor, force: false });
+    a.open().write(0, &[2; 4096], false).unwrap();
+    assert_eq!(user.asks(0).gets(), 2);
+    let began = Instant::now();
+    while FileDevice::open(&a.disk, FileOptions::default()).is_err() {
+        assert!(user.waits() && began.elapsed() < Duration::from_secs(30), "a user's thread keeps the disk");
+    }
+    let (disk, options) = (a.disk.display().to_string(), DiskOptions::default());
+    let meta_disk = replicator_conf::MetaDisk::Internal;
+    a.ask(&ReplicatorRequest::Attach { minor: a.minor, disk, meta_disk, options });
+    assert_eq!(user.asks(0).gets(), 2);
+    a.wait_for("the disk is whole", synced);
+    // The source may not have acknowledged the end of the resync yet.
+    a.open().write(0, &[3; 4096], false).unwrap();
+    a.open().flush().unwrap();
+    assert_eq!(user.reads_past(&a, 0), 3);
+    drop(user);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_node_that_may_not_act_answers_no_read() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    let user = RingReader::of(&a);
+    b.open().write(0, &[1; 4096], false).unwrap();
+    assert_eq!(user.reads_past(&a, 0), 1);
+    courts[0].acts.store(false, Ordering::Release);
+    assert!(user.asks(0).waits());
+    courts[0].acts.store(true, Ordering::Release);
+    assert_eq!(user.gets(), 1);
+    drop(user);
+    a.stop();
+    b.stop();
+}

@@ -1,0 +1,398 @@
+//! The activity log of an attached device: which extents it contains, and which writes are waiting for a transaction.
+//!
+//! ```text
+//!   begin ─▶ already in the log: proceed
+//!        └─▶ wait ─▶ Step::Prepare (bitmap of the evicted extents) ─▶ Step::Write ─▶ granted
+//! ```
+//!
+//! Only one transaction is in flight, and writes that arrive meanwhile share the next one. A write gets all its extents or none,
+//! in order of arrival, because writes that held some extents while waiting for others could deadlock. If the first waiting write
+//! finds no idle slot, all others wait behind it so that slots become free.
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
+
+use thiserror::Error;
+
+use super::lru::Lru;
+use super::transaction::{CONTEXT_SLOTS, LogTransaction, NO_EXTENT, UPDATES_MAX};
+use super::{EXTENT_BLOCKS, SLOTS_MAX, SLOTS_MIN};
+use crate::LogStripes;
+use crate::superblock::MetadataBlock;
+
+/// A range of consecutive extents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExtentRange {
+    first: u32,
+    last: u32,
+}
+
+impl ExtentRange {
+    /// The extents that contain these 4 KiB blocks. An empty range maps to the extent of its start.
+    pub fn of(blocks: &Range<u64>) -> ExtentRange {
+        let extent = |block: u64| u32::try_from(block / EXTENT_BLOCKS).unwrap_or(NO_EXTENT - 1);
+        ExtentRange {
+            first: extent(blocks.start),
+            last: extent(blocks.end.saturating_sub(1).max(blocks.start)),
+        }
+    }
+
+    fn count(self) -> usize {
+        (self.last - self.first) as usize + 1
+    }
+
+    fn iter(self) -> impl Iterator<Item = u32> {
+        self.first..=self.last
+    }
+}
+
+/// Why a write cannot start, or a log cannot be created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum LogError {
+    /// Metadata could not be written, so no further writes are allowed.
+    #[error("the metadata could not be written: the disk has failed")]
+    Failed,
+    /// The write has to be split.
+    #[error("a write over {count} extents of 4 MiB; at a time the activity log takes {most}")]
+    TooLarge {
+        /// The number of extents that the write touches.
+        count: usize,
+        /// The maximum.
+        most: usize,
+    },
+    /// The number of slots is out of range, or does not fit into the log's blocks.
+    #[error("al-extents {asked}: {SLOTS_MIN} to {most} fit into this activity log")]
+    Slots {
+        /// The requested number.
+        asked: u16,
+        /// The maximum.
+        most: u16,
+    },
+}
+
+/// The result of [`ActivityLog::begin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum BeginResult {
+    /// The write proceeds.
+    Go,
+    /// The write waits until it is [`WriteGrant`].
+    Wait,
+}
+
+/// The result for a write that was waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteGrant {
+    /// The write's ID.
+    pub id: u64,
+    /// Whether it may proceed.
+    pub result: Result<(), LogError>,
+}
+
+/// The next step for the caller to perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransactionStep {
+    /// Write the bitmap of the `leaving` extents to stable storage, then call [`ActivityLog::prepared`].
+    Prepare {
+        /// Extents that are evicted from the log.
+        leaving: Vec<u32>,
+        /// Extents that are added to the log.
+        joining: Vec<u32>,
+    },
+    /// Write this transaction's block to stable storage, then call [`ActivityLog::written`].
+    Write {
+        /// The transaction's number, which determines the block's offset.
+        number: u32,
+        /// Its block.
+        block: Box<MetadataBlock>,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LogSlot {
+    /// The extent that is assigned to the slot.
+    extent: u32,
+    /// The extent that the on-disk log has in the slot.
+    logged: u32,
+    /// The number of writes in flight.
+    users: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TransactionStage {
+    Begun,
+    Preparing,
+    Prepared,
+    Writing,
+}
+
+/// The transaction in flight.
+#[derive(Debug)]
+struct PendingTransaction {
+    stage: TransactionStage,
+    updates: Vec<(u16, u32)>,
+    leaving: Vec<u32>,
+    writes: Vec<u64>,
+}
+
+/// Whether a write gets its extents.
+enum Admission {
+    /// The extents are already in the log.
+    Logged,
+    /// The current transaction will add the extents.
+    Joins,
+    /// The transaction is full.
+    NextTime,
+    /// There are not enough idle slots.
+    NoSlots,
+}
+
+/// The state machine that admits writes through the activity log.
+#[derive(Debug)]
+pub struct ActivityLog {
+    slots: Vec<LogSlot>,
+    by_extent: HashMap<u32, u16>,
+    /// Slots without users.
+    idle: Lru,
+    waiting: VecDeque<(u64, ExtentRange)>,
+    granted: VecDeque<WriteGrant>,
+    pending: Option<PendingTransaction>,
+    /// The first waiting write found no idle slot.
+    is_starving: bool,
+    has_failed: bool,
+    /// The number of the next transaction.
+    number: u32,
+    /// The value at which numbers wrap. It is a multiple of the ring size, so that the order of blocks is unbroken.
+    numbers: u64,
+    context: usize,
+}
+
+impl ActivityLog {
+    /// Creates a log of `slots` extents. Its on-disk blocks must be blank.
+    pub fn new(slots: u16, stripes: LogStripes) -> Result<ActivityLog, LogError> {
+        let ring = stripes.log_blocks();
+        // One block may be torn, so the others must cover all slots.
+        let named = (ring as usize - 1) * CONTEXT_SLOTS;
+        let most = u16::try_from(named).unwrap_or(u16::MAX).min(SLOTS_MAX);
+        if !(SLOTS_MIN..=most).contains(&slots) {
+            return Err(LogError::Slots { asked: slots, most });
+        }
+        Ok(ActivityLog {
+            slots: vec![LogSlot { extent: NO_EXTENT, logged: NO_EXTENT, users: 0 }; slots.into()],
+            by_extent: HashMap::with_capacity(slots.into()),
+            idle: Lru::full(slots),
+            waiting: VecDeque::new(),
+            granted: VecDeque::new(),
+            pending: None,
+            is_starving: false,
+            has_failed: false,
+            number: 0,
+            numbers: (1 << 32) / u64::from(ring) * u64::from(ring),
+            context: 0,
+        })
+    }
+
+    /// How many extents a write may touch.
+    pub fn extents_max(&self) -> usize {
+        self.slots.len().min(UPDATES_MAX)
+    }
+
+    /// The number of extents that have writes in flight, or writes that are not yet durable on both nodes.
+    pub fn in_use(&self) -> usize {
+        self.slots.len() - self.idle.len()
+    }
+
+    /// Requests the extents for the write `id`. If the write proceeds, call [`ActivityLog::end`] once it is durable locally and
+    /// is either on the peer or marked in the bitmap.
+    pub fn begin(&mut self, id: u64, extents: ExtentRange) -> Result<BeginResult, LogError> {
+        if self.has_failed {
+            return Err(LogError::Failed);
+        }
+        let (count, most) = (extents.count(), self.extents_max());
+        if count > most {
+            return Err(LogError::TooLarge { count, most });
+        }
+        if !self.is_starving && self.are_logged(extents) {
+            extents.iter().for_each(|e| self.use_present(e));
+            return Ok(BeginResult::Go);
+        }
+        self.waiting.push_back((id, extents));
+        Ok(BeginResult::Wait)
+    }
+
+    /// Releases the extents of a finished write.
+    pub fn end(&mut self, extents: ExtentRange) {
+        for extent in extents.iter() {
+            let Some(&slot) = self.by_extent.get(&extent) else { continue };
+            let users = &mut self.slots[usize::from(slot)].users;
+            *users = users.saturating_sub(1);
+            if *users == 0 {
+                self.idle.push(slot);
+            }
+        }
+    }
+
+    /// The next step to perform. Call this after every other call.
+    pub fn next_step(&mut self) -> Option<TransactionStep> {
+        if self.pending.is_none() && !self.waiting.is_empty() {
+            self.pending = self.gather();
+        }
+        let pending = self.pending.as_mut()?;
+        match pending.stage {
+            TransactionStage::Begun => {
+                pending.stage = TransactionStage::Preparing;
+                let joining = pending.updates.iter().map(|u| u.1).collect();
+                Some(TransactionStep::Prepare { leaving: std::mem::take(&mut pending.leaving), joining })
+            }
+            TransactionStage::Prepared => {
+                pending.stage = TransactionStage::Writing;
+                let updates = pending.updates.clone();
+                Some(self.transaction(updates))
+            }
+            TransactionStage::Preparing | TransactionStage::Writing => None,
+        }
+    }
+
+    /// Completes the bitmap write for the evicted extents.
+    pub fn prepared(&mut self, result: Result<(), LogError>) {
+        match &mut self.pending {
+            Some(pending) if pending.stage == TransactionStage::Preparing && result.is_ok() => {
+                pending.stage = TransactionStage::Prepared;
+            }
+            _ => self.fail(),
+        }
+    }
+
+    /// Completes the write of a transaction's block.
+    pub fn written(&mut self, result: Result<(), LogError>) {
+        match self.pending.take() {
+            Some(pending) if pending.stage == TransactionStage::Writing && result.is_ok() => {
+                for (slot, extent) in pending.updates {
+                    self.slots[usize::from(slot)].logged = extent;
+                }
+                self.granted.extend(pending.writes.into_iter().map(|id| WriteGrant { id, result: Ok(()) }));
+            }
+            pending => {
+                self.pending = pending;
+                self.fail();
+            }
+        }
+    }
+
+    /// The next write whose wait has ended.
+    pub fn next_granted(&mut self) -> Option<WriteGrant> {
+        self.granted.pop_front()
+    }
+
+    /// Handles a metadata write failure: fails all waiting writes and refuses new ones.
+    pub fn fail(&mut self) {
+        self.has_failed = true;
+        let pending = self.pending.take().map(|p| p.writes).unwrap_or_default();
+        let waiting = self.waiting.drain(..).map(|w| w.0);
+        let ended =
+            pending.into_iter().chain(waiting).map(|id| WriteGrant { id, result: Err(LogError::Failed) });
+        self.granted.extend(ended);
+    }
+
+    /// Whether a write to this extent is in flight.
+    pub fn is_used(&self, extent: u32) -> bool {
+        self.by_extent.get(&extent).is_some_and(|&slot| self.slots[usize::from(slot)].users > 0)
+    }
+
+    /// Whether no write is in flight or waiting.
+    pub fn is_quiet(&self) -> bool {
+        self.idle.len() == self.slots.len() && self.waiting.is_empty() && self.pending.is_none()
+    }
+
+    fn are_logged(&self, extents: ExtentRange) -> bool {
+        let is_logged = |slot: &u16| {
+            let LogSlot { extent, logged, .. } = self.slots[usize::from(*slot)];
+            extent == logged
+        };
+        extents.iter().all(|e| self.by_extent.get(&e).is_some_and(is_logged))
+    }
+
+    fn use_present(&mut self, extent: u32) {
+        if let Some(&slot) = self.by_extent.get(&extent) {
+            self.idle.remove(slot);
+            self.slots[usize::from(slot)].users += 1;
+        }
+    }
+
+    /// Admits waiting writes in order, as many as fit into one transaction.
+    fn gather(&mut self) -> Option<PendingTransaction> {
+        let mut pending = PendingTransaction {
+            stage: TransactionStage::Begun,
+            updates: Vec::new(),
+            leaving: Vec::new(),
+            writes: Vec::new(),
+        };
+        self.is_starving = false;
+        while let Some(&(id, extents)) = self.waiting.front() {
+            match self.admit(extents, &mut pending) {
+                Admission::Logged => self.granted.push_back(WriteGrant { id, result: Ok(()) }),
+                Admission::Joins => pending.writes.push(id),
+                Admission::NextTime => break,
+                Admission::NoSlots => {
+                    self.is_starving = true;
+                    break;
+                }
+            }
+            self.waiting.pop_front();
+        }
+        (!pending.updates.is_empty()).then_some(pending)
+    }
+
+    fn admit(&mut self, extents: ExtentRange, pending: &mut PendingTransaction) -> Admission {
+        if self.are_logged(extents) {
+            extents.iter().for_each(|e| self.use_present(e));
+            return Admission::Logged;
+        }
+        let present = extents.iter().filter_map(|e| self.by_extent.get(&e));
+        let (present, idle) = present
+            .fold((0, 0), |(all, idle), &slot| (all + 1, idle + usize::from(self.idle.contains(slot))));
+        let missing = extents.count() - present;
+        if pending.updates.len() + missing > UPDATES_MAX {
+            return Admission::NextTime;
+        }
+        if missing > self.idle.len() - idle {
+            return Admission::NoSlots;
+        }
+        // Pin the extents that are present first, so that they are not evicted.
+        extents.iter().for_each(|e| self.use_present(e));
+        for extent in extents.iter() {
+            if self.by_extent.contains_key(&extent) {
+                continue;
+            }
+            let Some(number) = self.idle.pop() else { break };
+            let slot = &mut self.slots[usize::from(number)];
+            if slot.extent != NO_EXTENT {
+                self.by_extent.remove(&slot.extent);
+                pending.leaving.push(slot.extent);
+            }
+            (slot.extent, slot.users) = (extent, 1);
+            self.by_extent.insert(extent, number);
+            pending.updates.push((number, extent));
+        }
+        Admission::Joins
+    }
+
+    fn transaction(&mut self, updates: Vec<(u16, u32)>) -> TransactionStep {
+        let number = self.number;
+        let next = u64::from(number) + 1;
+        self.number = if next < self.numbers { next as u32 } else { 0 };
+        let context = self.slots[self.context..].iter().take(CONTEXT_SLOTS).map(|s| s.logged).collect();
+        let transaction = LogTransaction {
+            number,
+            updates,
+            slots: self.slots.len() as u16,
+            context_start: self.context as u16,
+            context,
+        };
+        self.context += CONTEXT_SLOTS;
+        if self.context >= self.slots.len() {
+            self.context = 0;
+        }
+        TransactionStep::Write { number, block: Box::new(transaction.encode()) }
+    }
+}

@@ -1,0 +1,463 @@
+//! The bitmap of an attached device, with some of its pages cached in memory.
+//!
+//! A caller that changes bits must hold (pin) their pages, which keeps them in memory. Changed pages are written on request
+//! ([`Bitmap::write_back`], [`Bitmap::write_all`]) or to free cache space. Memory use is 4 KiB for each of `pages_max` pages,
+//! plus 2 bytes per 128 MiB of the device (1.6 MB for 100 TiB).
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
+
+use thiserror::Error;
+
+use super::page::{PAGE_BITS, PageBits};
+use crate::superblock::MetadataBlock;
+use crate::{BLOCK_BYTES, DEVICE_BYTES_MAX};
+
+/// Pages per read while the whole bitmap is counted.
+const SCAN_PAGES: u32 = 256;
+/// How many unpinned pages are written together when the cache is full.
+const EVICTION_BATCH_PAGES: usize = 16;
+/// The bit count of a page that has not been read yet.
+const UNKNOWN_BIT_COUNT: u16 = u16::MAX;
+
+/// Why a page cannot be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum BitmapError {
+    /// All cached pages are pinned or being written. A slot becomes free when a write completes.
+    #[error("no room for another page of the bitmap until one has been written")]
+    NoRoom,
+    /// The page is not held, or is still being read.
+    #[error("page {0} of the bitmap is not in memory")]
+    Absent(u32),
+    /// The block is beyond the end of the device.
+    #[error("block {0} is beyond the end of the device")]
+    Beyond(u64),
+    /// The bitmap could not be read or written.
+    #[error("the bitmap could not be read or written: the disk has failed")]
+    Failed,
+}
+
+/// The result of [`Bitmap::hold`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PinResult {
+    /// The page can be used.
+    Ready,
+    /// The page is being read. Poll [`Bitmap::is_ready`].
+    Loading,
+}
+
+/// A version of the bitmap. It increases whenever bits are set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BitmapVersion(u64);
+
+/// A read or write to perform. Pages are 4 KiB and numbered from the start of the bitmap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PageIo {
+    /// Read the page, then call [`Bitmap::loaded`].
+    Load(u32),
+    /// Write the page to stable storage, then call [`Bitmap::saved`].
+    Save(u32, Box<MetadataBlock>),
+    /// Read the pages, then call [`Bitmap::surveyed`].
+    Survey(Range<u32>),
+}
+
+#[derive(Debug)]
+struct CachedPage {
+    /// `None` while the page is being read.
+    bits: Option<PageBits>,
+    holders: u32,
+    /// When the page was last used, if it is not held.
+    idle_since: u64,
+    version: BitmapVersion,
+    /// The version on stable storage.
+    saved: BitmapVersion,
+    /// The version being written.
+    saving: Option<BitmapVersion>,
+    /// The page differs from the copy that is on stable storage or being written.
+    is_changed: bool,
+    /// The page is queued for writing.
+    is_queued: bool,
+}
+
+impl CachedPage {
+    fn can_go(&self) -> bool {
+        self.bits.is_some() && !self.is_changed && self.saving.is_none()
+    }
+}
+
+/// The page cache and bit counts of an on-disk bitmap.
+#[derive(Debug)]
+pub struct Bitmap {
+    blocks: u64,
+    pages_max: usize,
+    pages: HashMap<u32, CachedPage>,
+    /// Unpinned pages, by time of last use.
+    idle: BTreeMap<u64, u32>,
+    clock: u64,
+    /// The number of set bits in each page.
+    counts: Vec<u16>,
+    total: u64,
+    unknown: u32,
+    loads: VecDeque<u32>,
+    saves: VecDeque<u32>,
+    /// The page up to which counting has progressed; `None` if no count was requested.
+    survey: Option<u32>,
+    is_surveying: bool,
+    /// The pages being read for the count may be outdated.
+    is_survey_stale: bool,
+    /// Counts the calls that set new bits.
+    version: BitmapVersion,
+    has_failed: bool,
+}
+
+impl Bitmap {
+    /// Opens the on-disk bitmap of a device with `blocks` blocks.
+    pub fn new(blocks: u64, pages_max: usize) -> Bitmap {
+        let blocks = blocks.min(DEVICE_BYTES_MAX / BLOCK_BYTES);
+        let pages = blocks.div_ceil(PAGE_BITS) as u32;
+        Bitmap {
+            blocks,
+            pages_max: pages_max.max(1),
+            pages: HashMap::new(),
+            idle: BTreeMap::new(),
+            clock: 0,
+            counts: vec![UNKNOWN_BIT_COUNT; pages as usize],
+            total: 0,
+            unknown: pages,
+            loads: VecDeque::new(),
+            saves: VecDeque::new(),
+            survey: None,
+            is_surveying: false,
+            is_survey_stale: false,
+            version: BitmapVersion::default(),
+            has_failed: false,
+        }
+    }
+
+    /// The number of blocks in the device.
+    pub fn blocks(&self) -> u64 {
+        self.blocks
+    }
+
+    /// The page that contains a block's bit.
+    pub fn page_of(block: u64) -> u32 {
+        u32::try_from(block / PAGE_BITS).unwrap_or(u32::MAX)
+    }
+
+    /// The number of out-of-sync blocks in the pages counted so far, and the number of uncounted pages.
+    pub fn total(&self) -> (u64, u32) {
+        (self.total, self.unknown)
+    }
+
+    /// Starts counting all pages.
+    pub fn count_all(&mut self) {
+        self.survey.get_or_insert(0);
+    }
+
+    /// Whether a page is known to have no bit set.
+    pub fn is_empty(&self, page: u32) -> bool {
+        self.counts.get(page as usize) == Some(&0)
+    }
+
+    /// Pins a page in memory until it is released.
+    pub fn hold(&mut self, number: u32) -> Result<PinResult, BitmapError> {
+        if self.has_failed {
+            return Err(BitmapError::Failed);
+        }
+        if number as usize >= self.counts.len() {
+            return Err(BitmapError::Beyond(u64::from(number) * PAGE_BITS));
+        }
+        if let Some(page) = self.pages.get_mut(&number) {
+            if page.holders == 0 {
+                self.idle.remove(&page.idle_since);
+            }
+            page.holders += 1;
+            return Ok(if page.bits.is_some() { PinResult::Ready } else { PinResult::Loading });
+        }
+        self.make_room()?;
+        let page = CachedPage {
+            bits: None,
+            holders: 1,
+            idle_since: 0,
+            version: self.version,
+            saved: self.version,
+            saving: None,
+            is_changed: false,
+            is_queued: false,
+        };
+        self.pages.insert(number, page);
+        self.loads.push_back(number);
+        Ok(PinResult::Loading)
+    }
+
+    /// Releases one hold on a page.
+    pub fn release(&mut self, number: u32) {
+        let Some(page) = self.pages.get_mut(&number).filter(|p| p.holders > 0) else { return };
+        page.holders -= 1;
+        if page.holders == 0 {
+            self.clock += 1;
+            page.idle_since = self.clock;
+            self.idle.insert(self.clock, number);
+        }
+    }
+
+    /// Whether the page is in memory.
+    pub fn is_ready(&self, number: u32) -> bool {
+        self.pages.get(&number).is_some_and(|p| p.bits.is_some())
+    }
+
+    fn make_room(&mut self) -> Result<(), BitmapError> {
+        if self.pages.len() < self.pages_max {
+            return Ok(());
+        }
+        let free =
+            self.idle.iter().find(|(_, number)| self.pages.get(number).is_some_and(CachedPage::can_go));
+        if let Some((&since, &number)) = free {
+            self.idle.remove(&since);
+            self.pages.remove(&number);
+            return Ok(());
+        }
+        let oldest: Vec<u32> = self.idle.values().take(EVICTION_BATCH_PAGES).copied().collect();
+        oldest.into_iter().for_each(|number| self.save_soon(number));
+        Err(BitmapError::NoRoom)
+    }
+
+    /// Marks blocks as out of sync, and returns how many were newly marked. Their pages must be held.
+    pub fn set(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
+        self.change(blocks, true)
+    }
+
+    /// Marks blocks as identical on both nodes' stable storage, and returns how many bits were cleared. Their pages must be held.
+    pub fn clear(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
+        self.change(blocks, false)
+    }
+
+    fn change(&mut self, blocks: Range<u64>, set: bool) -> Result<u64, BitmapError> {
+        self.check(&blocks)?;
+        let mut changed = 0;
+        for (number, range) in parts(blocks) {
+            let page = self.pages.get_mut(&number).ok_or(BitmapError::Absent(number))?;
+            let bits = page.bits.as_mut().ok_or(BitmapError::Absent(number))?;
+            let count = if set { bits.set(range) } else { bits.clear(range) };
+            if count == 0 {
+                continue;
+            }
+            page.is_changed = true;
+            if set {
+                self.version.0 += 1;
+                page.version = self.version;
+            }
+            changed += count;
+            let bits = u64::from(self.counts[number as usize]);
+            self.counted(number, if set { bits + count } else { bits - count });
+        }
+        Ok(changed)
+    }
+
+    /// How many of these blocks are out of sync. Their pages must be held.
+    pub fn count(&self, blocks: Range<u64>) -> Result<u64, BitmapError> {
+        self.check(&blocks)?;
+        parts(blocks).map(|(number, range)| self.bits(number).map(|bits| bits.count(range))).sum()
+    }
+
+    /// Checks that all pages of a range are in memory, so that a change is never partial.
+    fn check(&self, blocks: &Range<u64>) -> Result<(), BitmapError> {
+        if blocks.end > self.blocks {
+            return Err(BitmapError::Beyond(blocks.end));
+        }
+        parts(blocks.clone()).try_for_each(|(number, _)| self.bits(number).map(drop))
+    }
+
+    pub(super) fn bits(&self, number: u32) -> Result<&PageBits, BitmapError> {
+        self.pages.get(&number).and_then(|p| p.bits.as_ref()).ok_or(BitmapError::Absent(number))
+    }
+
+    fn counted(&mut self, number: u32, bits: u64) {
+        let Some(count) = self.counts.get_mut(number as usize) else { return };
+        match std::mem::replace(count, bits as u16) {
+            UNKNOWN_BIT_COUNT => self.unknown -= 1,
+            before => self.total -= u64::from(before),
+        }
+        self.total += bits;
+    }
+
+    /// Starts writing the bits that are now set in a page. They are on stable storage once [`Bitmap::is_saved`] holds for the
+    /// returned version.
+    pub fn write_back(&mut self, number: u32) -> BitmapVersion {
+        let Some(page) = self.pages.get(&number) else { return BitmapVersion::default() };
+        let version = page.version;
+        if page.saved < version && page.saving.is_none_or(|saving| saving < version) {
+            self.save_soon(number);
+        }
+        version
+    }
+
+    /// Whether stable storage has all bits of this version of a page. That is always true for an evicted page.
+    pub fn is_saved(&self, number: u32, version: BitmapVersion) -> bool {
+        self.pages.get(&number).is_none_or(|page| page.saved >= version)
+    }
+
+    /// Starts writing every page that has unsaved set bits, and returns the pages with their versions.
+    pub fn write_sets(&mut self) -> Vec<(u32, BitmapVersion)> {
+        let is_behind = |page: &CachedPage| page.bits.is_some() && page.saved < page.version;
+        let behind: Vec<u32> = self.pages.iter().filter(|(_, p)| is_behind(p)).map(|(&n, _)| n).collect();
+        behind.into_iter().map(|number| (number, self.write_back(number))).collect()
+    }
+
+    /// Starts writing all changes. [`Bitmap::is_clean`] reports completion.
+    pub fn write_all(&mut self) {
+        let mut changed: Vec<u32> =
+            self.pages.iter().filter(|(_, p)| p.is_changed).map(|(&n, _)| n).collect();
+        changed.sort_unstable();
+        changed.into_iter().for_each(|number| self.save_soon(number));
+    }
+
+    /// Whether all changes are on stable storage.
+    pub fn is_clean(&self) -> bool {
+        self.pages.values().all(|p| !p.is_changed && p.saving.is_none())
+    }
+
+    fn save_soon(&mut self, number: u32) {
+        if let Some(page) = self.pages.get_mut(&number)
+            && page.is_changed
+            && !page.is_queued
+        {
+            page.is_queued = true;
+            self.saves.push_back(number);
+        }
+    }
+
+    /// The next read or write to perform. Call this after every other call.
+    pub fn next_io(&mut self) -> Option<PageIo> {
+        if self.has_failed {
+            return None;
+        }
+        if let Some(number) = self.loads.pop_front() {
+            return Some(PageIo::Load(number));
+        }
+        // Never write a page twice concurrently, because the older version could reach the disk last.
+        let free = self.saves.iter().position(|n| self.pages.get(n).is_none_or(|p| p.saving.is_none()));
+        if let Some(number) = free.and_then(|i| self.saves.remove(i))
+            && let Some(page) = self.pages.get_mut(&number)
+            && let Some(bits) = &page.bits
+        {
+            (page.is_queued, page.is_changed, page.saving) = (false, false, Some(page.version));
+            return Some(PageIo::Save(number, bits.encode()));
+        }
+        self.next_survey()
+    }
+
+    fn next_survey(&mut self) -> Option<PageIo> {
+        let from = self.survey.filter(|_| !self.is_surveying)?;
+        let all = self.counts.len() as u32;
+        let unknown = |page: &u32| self.counts.get(*page as usize) == Some(&UNKNOWN_BIT_COUNT);
+        let first = (from..all).find(unknown);
+        self.survey = Some(first.unwrap_or(all));
+        let first = first?;
+        self.is_surveying = true;
+        Some(PageIo::Survey(first..all.min(first + SCAN_PAGES)))
+    }
+
+    /// Completes the read of a page.
+    pub fn loaded(&mut self, number: u32, result: Result<&MetadataBlock, BitmapError>) {
+        let Ok(block) = result else { return self.fail() };
+        let Some(page) = self.pages.get_mut(&number).filter(|p| p.bits.is_none()) else { return };
+        let bits = page.bits.insert(valid(block, number, self.blocks));
+        let count = bits.count(0..PAGE_BITS);
+        self.counted(number, count);
+    }
+
+    /// Completes the write of a page.
+    pub fn saved(&mut self, number: u32, result: Result<(), BitmapError>) {
+        if result.is_err() {
+            return self.fail();
+        }
+        if let Some(page) = self.pages.get_mut(&number)
+            && let Some(version) = page.saving.take()
+        {
+            page.saved = version;
+        }
+    }
+
+    /// Completes the read of the pages from `first` on. Counts that are already known take precedence.
+    pub fn surveyed(&mut self, first: u32, result: Result<&[u8], BitmapError>) {
+        let Ok(bytes) = result else { return self.fail() };
+        self.is_surveying = false;
+        if std::mem::take(&mut self.is_survey_stale) {
+            return;
+        }
+        for (number, block) in (first..).zip(bytes.as_chunks().0) {
+            if self.counts.get(number as usize) == Some(&UNKNOWN_BIT_COUNT) {
+                let count = valid(block, number, self.blocks).count(0..PAGE_BITS);
+                self.counted(number, count);
+            }
+        }
+    }
+
+    /// Marks the bitmap as failed, so that it is no longer read or written.
+    pub fn fail(&mut self) {
+        self.has_failed = true;
+    }
+
+    /// Resizes the bitmap. The bits of added blocks are taken from the disk.
+    pub fn resize(&mut self, blocks: u64) {
+        let blocks = blocks.min(DEVICE_BYTES_MAX / BLOCK_BYTES);
+        let pages = blocks.div_ceil(PAGE_BITS) as u32;
+        let before = std::mem::replace(&mut self.blocks, blocks);
+        (self.is_survey_stale, self.survey) = (self.is_surveying, self.survey.map(|_| 0));
+        for number in pages..self.counts.len() as u32 {
+            self.forget(number);
+            if let Some(page) = self.pages.remove(&number) {
+                self.idle.remove(&page.idle_since);
+            }
+        }
+        self.loads.retain(|&n| n < pages);
+        self.saves.retain(|&n| n < pages);
+        self.unknown += pages.saturating_sub(self.counts.len() as u32);
+        self.unknown -= (self.counts.len() as u32).saturating_sub(pages);
+        self.counts.resize(pages as usize, UNKNOWN_BIT_COUNT);
+        // The last page of the smaller size has bits that are no longer, or were not yet, part of the device.
+        let (number, end) = (Bitmap::page_of(blocks.min(before)), blocks.min(before) % PAGE_BITS);
+        if end == 0 || number >= pages {
+            return;
+        }
+        self.forget(number);
+        if let Some(page) = self.pages.get_mut(&number)
+            && let Some(bits) = &mut page.bits
+        {
+            page.is_changed |= bits.clear(end..PAGE_BITS) > 0;
+            let count = bits.count(0..PAGE_BITS);
+            self.counted(number, count);
+        }
+    }
+
+    fn forget(&mut self, number: u32) {
+        if let Some(count) = self.counts.get_mut(number as usize)
+            && *count != UNKNOWN_BIT_COUNT
+        {
+            self.total -= u64::from(std::mem::replace(count, UNKNOWN_BIT_COUNT));
+            self.unknown += 1;
+        }
+    }
+}
+
+/// Decodes a page, and clears the bits beyond the end of the device.
+fn valid(block: &MetadataBlock, number: u32, blocks: u64) -> PageBits {
+    let mut bits = PageBits::decode(block);
+    let end = blocks.saturating_sub(u64::from(number) * PAGE_BITS);
+    if end < PAGE_BITS {
+        bits.clear(end..PAGE_BITS);
+    }
+    bits
+}
+
+/// Splits a range by page. Each part is relative to the start of its page.
+fn parts(blocks: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
+    let mut at = blocks.start;
+    std::iter::from_fn(move || {
+        let begin = at;
+        let page = begin / PAGE_BITS * PAGE_BITS;
+        at = blocks.end.min(page + PAGE_BITS);
+        (begin < blocks.end).then(|| (Bitmap::page_of(begin), begin - page..at - page))
+    })
+}

@@ -1,0 +1,293 @@
+//! Simulates a device across crashes: it takes writes, some of which the peer misses, then crashes and recovers.
+//!
+//! At all times, a block that may differ from the peer's copy must have a bit set on stable storage, or lie in an extent of the
+//! on-disk activity log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use base::Entropy;
+use base::random::SeededRandom;
+use world::{RandomExt, each_seed};
+
+use super::disk::VolatileDisk;
+use crate::activity_log::{BeginResult, EXTENT_BLOCKS, replay};
+use crate::bitmap::{BitmapCursor, CursorResult, PAGE_BITS};
+use crate::change::{create, recover};
+use crate::{
+    AttachedMetadata, LogStripes, MetadataIo, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock,
+    SuperblockFlags,
+};
+
+/// Large enough that the bitmap has more pages than are cached in memory.
+const DEVICE_BYTES: u64 = 40 << 30;
+/// The smallest permitted activity log.
+const SLOTS: u16 = 7;
+const DEPTH: usize = 64;
+
+struct CrashSimulation {
+    random: SeededRandom,
+    disk: VolatileDisk,
+    layout: MetadataLayout,
+    blocks: u64,
+    metadata: AttachedMetadata,
+    ios: Vec<MetadataIo>,
+    /// Writes that wait for the activity log. `writing` has those in flight.
+    waiting: BTreeMap<u64, Range<u64>>,
+    writing: Vec<Range<u64>>,
+    /// Blocks that differ on the peer, excluding those being written. Long writes are represented by a sample of their blocks.
+    stale: BTreeSet<u64>,
+    next_id: u64,
+    granted: u64,
+    /// Metadata writes in this range are acknowledged but dropped.
+    loses: Range<u64>,
+}
+
+impl CrashSimulation {
+    fn new(seed: u64) -> CrashSimulation {
+        let layout =
+            MetadataLayout::new(MetadataLocation::Internal, DEVICE_BYTES, LogStripes::default()).unwrap();
+        let sectors = layout.data_sectors_max();
+        let flags = SuperblockFlags::PRIMARY.with(SuperblockFlags::CONSISTENT, true);
+        let superblock =
+            Superblock { size_sectors: sectors, flags, is_attached: true, ..Superblock::default() };
+        let mut disk = VolatileDisk::default();
+        create(&superblock, &layout, sectors).iter().for_each(|step| disk.apply(step));
+        let blocks = sectors / 8;
+        CrashSimulation {
+            random: SeededRandom::new(seed),
+            disk,
+            layout,
+            blocks,
+            metadata: AttachedMetadata::new(layout, blocks, SLOTS, 0).unwrap(),
+            ios: Vec::new(),
+            waiting: BTreeMap::new(),
+            writing: Vec::new(),
+            stale: BTreeSet::new(),
+            next_id: 0,
+            granted: 0,
+            loses: 0..0,
+        }
+    }
+
+    fn step(&mut self) {
+        self.ios.extend(std::iter::from_fn(|| self.metadata.next_io()));
+        match self.random.below(8) {
+            0..=2 if self.waiting.len() + self.writing.len() < DEPTH => self.begin(),
+            3..=4 if !self.writing.is_empty() => self.end(),
+            5 => self.resync(),
+            _ => self.end_io(),
+        }
+        while let Some(granted) = self.metadata.next_granted() {
+            granted.result.unwrap();
+            let blocks = self.waiting.remove(&granted.id).expect("it waited, and is granted once");
+            self.writing.push(blocks);
+            self.granted += 1;
+        }
+    }
+
+    fn begin(&mut self) {
+        let len = self.random.pick(&[1, 1, 2, 300, 2000]);
+        // Some extents are written repeatedly.
+        let place = if self.random.one_in(3) { 5 * EXTENT_BLOCKS } else { self.blocks };
+        let first = self.random.below(place - len);
+        let (id, blocks) = (self.next_id, first..first + len);
+        self.next_id += 1;
+        match self.metadata.begin(id, &blocks).unwrap() {
+            BeginResult::Go => self.writing.push(blocks),
+            BeginResult::Wait => drop(self.waiting.insert(id, blocks)),
+        }
+    }
+
+    fn end(&mut self) {
+        let at = self.random.below(self.writing.len() as u64) as usize;
+        let blocks = self.writing.swap_remove(at);
+        if self.random.one_in(2) {
+            self.stale.extend(some_of(&blocks));
+            self.metadata.set(blocks.clone()).unwrap();
+        }
+        self.metadata.end(&blocks);
+    }
+
+    /// Resyncs the next out-of-sync blocks that are not being written.
+    fn resync(&mut self) {
+        let mut cursor = BitmapCursor::at(self.random.below(self.blocks));
+        if let CursorResult::Blocks(found) = self.metadata.bitmap().next_blocks(&mut cursor).unwrap() {
+            let is_free = |block: &u64| !self.writing.iter().any(|w| w.contains(block));
+            let free: Vec<u64> = found.filter(is_free).take(50).collect();
+            for block in free {
+                self.stale.remove(&block);
+                assert_eq!(self.metadata.clear(block..block + 1), Ok(1));
+            }
+        }
+        self.metadata.bitmap().close(&mut cursor);
+    }
+
+    fn end_io(&mut self) {
+        if self.ios.is_empty() {
+            return;
+        }
+        let io = self.ios.swap_remove(self.random.below(self.ios.len() as u64) as usize);
+        match io.kind {
+            MetadataIoKind::Read(len) => self.metadata.done(io.id, Some(&self.disk.read_all(io.offset, len))),
+            MetadataIoKind::Write(block) => {
+                if !self.loses.contains(&io.offset) {
+                    self.disk.write(io.offset, &block);
+                    self.disk.flush();
+                }
+                self.metadata.done(io.id, Some(&[]));
+            }
+        }
+    }
+
+    /// Cuts the power, then recovers from stable storage. The recovery may be interrupted too.
+    fn crash(&mut self) {
+        for io in self.ios.drain(..) {
+            if let MetadataIoKind::Write(block) = io.kind {
+                self.disk.write(io.offset, &block);
+            }
+        }
+        self.disk.crash(&mut self.random);
+        self.stale.extend(self.writing.drain(..).flat_map(|w| some_of(&w)));
+        self.waiting.clear();
+        self.check();
+        loop {
+            let block = self.disk.read(self.layout.superblock);
+            let (superblock, layout) =
+                Superblock::decode(&block, MetadataLocation::Internal, DEVICE_BYTES).unwrap();
+            let log = self.disk.read_all(layout.log, layout.log_bytes());
+            let found = replay(log.chunks(4096));
+            assert!(
+                found.damaged <= 1 || !superblock.needs_recovery(),
+                "one transaction is written at a time"
+            );
+            let steps = recover(&superblock, &layout, &found).unwrap().steps;
+            let cut = self.random.below(2 * steps.len() as u64 + 1) as usize;
+            let is_done = self.disk.change(&steps, cut, &mut self.random);
+            self.check();
+            if is_done {
+                break;
+            }
+        }
+        let attached = Superblock {
+            size_sectors: self.blocks * 8,
+            flags: SuperblockFlags::PRIMARY,
+            is_attached: true,
+            ..Superblock::default()
+        };
+        self.disk.write(self.layout.superblock, &attached.encode(&self.layout));
+        self.disk.flush();
+        self.metadata = AttachedMetadata::new(self.layout, self.blocks, SLOTS, 0).unwrap();
+    }
+
+    fn check(&self) {
+        let log = self.disk.read_all(self.layout.log, self.layout.log_bytes());
+        let active = replay(log.chunks(4096)).extents;
+        let mut page = (u64::MAX, [0; 4096]);
+        for &block in &self.stale {
+            if active.contains(&((block / EXTENT_BLOCKS) as u32)) {
+                continue;
+            }
+            if page.0 != block / PAGE_BITS {
+                page = (block / PAGE_BITS, self.disk.read(self.layout.bitmap + block / PAGE_BITS * 4096));
+            }
+            let bit = block % PAGE_BITS;
+            let is_set = page.1[bit as usize / 8] & (1 << (bit % 8)) != 0;
+            assert!(is_set, "block {block} may differ, and nothing on the medium says so");
+        }
+    }
+}
+
+fn some_of(blocks: &Range<u64>) -> [u64; 3] {
+    [blocks.start, (blocks.start + blocks.end) / 2, blocks.end - 1]
+}
+
+#[test]
+fn no_block_is_forgotten() {
+    let mut granted = 0;
+    each_seed(60, |seed| {
+        let mut world = CrashSimulation::new(seed);
+        for _ in 0..4 {
+            (0..world.random.below(1500)).for_each(|_| world.step());
+            world.crash();
+        }
+        granted += world.granted;
+    });
+    assert!(granted > 20, "the log was used: {granted}");
+}
+
+#[test]
+fn a_log_or_a_bitmap_that_is_not_written_is_missed() {
+    for is_log in [true, false] {
+        let said = (0..60).find_map(|seed| {
+            let mut world = CrashSimulation::new(seed);
+            let layout = world.layout;
+            let (log, bitmap) = (layout.log..layout.log + layout.log_bytes(), layout.bitmap..layout.log);
+            world.loses = if is_log { log } else { bitmap };
+            let life = || {
+                (0..1500).for_each(|_| world.step());
+                world.crash();
+            };
+            world::seeds::caught(life).err()
+        });
+        assert!(
+            said.is_some_and(|said| said.ends_with("nothing on the medium says so")),
+            "the log: {is_log}"
+        );
+    }
+}
+
+#[test]
+fn every_write_gets_its_turn() {
+    each_seed(20, |seed| {
+        let mut world = CrashSimulation::new(seed);
+        (0..3000).for_each(|_| world.step());
+        // The extents that are in the log keep receiving writes, which must not starve the waiting ones.
+        let mut oldest: Vec<u64> = world.waiting.keys().copied().collect();
+        let mut steps = 0;
+        while !oldest.is_empty() {
+            world.step();
+            oldest.retain(|id| world.waiting.contains_key(id));
+            steps += 1;
+            assert!(steps < 20_000, "writes {oldest:?} wait for ever");
+        }
+        while !world.metadata.is_settled() {
+            world.ios.extend(std::iter::from_fn(|| world.metadata.next_io()));
+            if !world.writing.is_empty() {
+                world.end();
+            }
+            world.end_io();
+            while let Some(granted) = world.metadata.next_granted() {
+                world.writing.extend(world.waiting.remove(&granted.id));
+            }
+            world.metadata.settle();
+        }
+        assert!(world.waiting.is_empty() && world.writing.is_empty());
+    });
+}
+
+#[test]
+fn a_failed_write_of_metadata_ends_all_that_wait() {
+    each_seed(40, |seed| {
+        let mut world = CrashSimulation::new(seed);
+        let io = loop {
+            world.step();
+            let is_write = |io: &MetadataIo| matches!(io.kind, MetadataIoKind::Write(_));
+            if world.granted > seed
+                && !world.waiting.is_empty()
+                && let Some(at) = world.ios.iter().position(is_write)
+            {
+                break world.ios.swap_remove(at);
+            }
+        };
+        world.metadata.done(io.id, None);
+        while let Some(granted) = world.metadata.next_granted() {
+            assert!(granted.result.is_err());
+            world.waiting.remove(&granted.id).unwrap();
+        }
+        assert!(world.waiting.is_empty() && world.metadata.has_failed());
+        assert!(world.metadata.next_io().is_none() && world.metadata.begin(0, &(0..1)).is_err());
+        world.ios.drain(..).for_each(|io| world.metadata.done(io.id, Some(&[0; 4096])));
+        assert!(world.metadata.next_granted().is_none() && !world.metadata.is_settled());
+    });
+}

@@ -1,0 +1,167 @@
+//! Graceful disconnect. The peer is notified first, and a node that will be left behind learns that its data is outdated from
+//! then on. Shutting down a node therefore causes neither suspended I/O nor fencing.
+
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket, Role, StateChange};
+
+use crate::api::{CallContext, DisconnectReason, EngineAction, VolumeEvent};
+use crate::resource::ReplicatedResource;
+
+/// The agreed terms of a disconnect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DisconnectTerms {
+    /// This node's data is outdated afterwards. `outdates_peer` is the same for the peer's data.
+    pub outdates_own: bool,
+    pub outdates_peer: bool,
+}
+
+impl DisconnectTerms {
+    fn of(change: StateChange) -> DisconnectTerms {
+        DisconnectTerms {
+            outdates_own: change.disk == Some(DiskState::Outdated),
+            outdates_peer: change.peer_disk == Some(DiskState::Outdated),
+        }
+    }
+
+    fn change(self) -> StateChange {
+        StateChange {
+            connection: Some(Conn::Disconnecting),
+            disk: self.outdates_own.then_some(DiskState::Outdated),
+            peer_disk: self.outdates_peer.then_some(DiskState::Outdated),
+            ..StateChange::default()
+        }
+    }
+}
+
+impl ReplicatedResource {
+    /// Disconnects with the peer's consent. [`VolumeEvent::Parted`] follows, and [`DisconnectReason::Asked`] if the peer agreed.
+    pub fn part(&mut self, _: &mut CallContext<'_>) {
+        if !self.is_connected() {
+            return self.tell_parted(Ok(()));
+        }
+        if self.is_changing() {
+            return self.tell_parted(Err(StateChangeReply::IN_TRANSIENT_STATE));
+        }
+        let plain = DisconnectTerms::default();
+        let parting = match self.may_part(plain) {
+            Ok(()) => plain,
+            // A primary with a fencing policy must be sure that the peer will not continue with stale data.
+            Err(StateChangeReply::PRIMARY_NOP) => DisconnectTerms { outdates_peer: true, ..plain },
+            Err(answer) => return self.tell_parted(Err(answer)),
+        };
+        self.ask_to_part(parting);
+    }
+
+    fn ask_to_part(&mut self, parting: DisconnectTerms) {
+        if let Err(answer) = self.may_part(parting) {
+            return self.tell_parted(Err(answer));
+        }
+        self.asked_to_part = Some(parting);
+        // If no reply arrives, the peer may have agreed or may never have received the request. In that case, only this node's
+        // data can be marked as outdated.
+        self.agree_to_part(DisconnectTerms { outdates_peer: false, ..parting });
+        // Omit the role for a DRBD peer, which would take it as a promotion request.
+        let role = (self.is_returning() && !self.is_with_drbd()).then_some(Role::Primary);
+        self.ask_for_connection(StateChange { role, ..parting.change() });
+    }
+
+    /// Old peers use the packets for a volume's state change, in both directions.
+    fn ask_for_connection(&mut self, change: StateChange) {
+        let packet = if self.names_connection() { DataPacket::ConnStChgReq } else { DataPacket::StateChgReq };
+        self.put(EngineAction::Data { volume: 0, packet: packet(change), payload: block::Bufs::new() });
+    }
+
+    fn answer_for_connection(&mut self, answer: StateChangeReply) {
+        let packet =
+            if self.names_connection() { MetaPacket::ConnStChgReply } else { MetaPacket::StateChgReply };
+        self.put(EngineAction::Meta { volume: 0, packet: packet(answer) });
+    }
+
+    /// Whether a volume state change request from an old peer is really about disconnecting.
+    pub(crate) fn is_about_connection(&self, change: &StateChange) -> bool {
+        let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
+        ends && !self.names_connection()
+    }
+
+    /// Whether a volume state change reply from an old peer is really about disconnecting.
+    pub(crate) fn awaits_parting_answer(&self) -> bool {
+        (self.asked_to_part.is_some() || self.is_calling_off) && !self.names_connection()
+    }
+
+    /// Cancels a disconnect that the peer has granted but that is no longer possible.
+    fn call_off(&mut self) {
+        self.stay();
+        self.is_calling_off = true;
+        let change = StateChange { connection: Some(Conn::Connected), ..StateChange::default() };
+        self.ask_for_connection(change);
+    }
+
+    fn tell_parted(&mut self, answer: Result<(), StateChangeReply>) {
+        self.put(EngineAction::Event { volume: 0, event: VolumeEvent::Parted(answer) });
+    }
+
+    /// Handles the peer's reply to a disconnect request.
+    pub(crate) fn take_parting_answer(&mut self, answer: StateChangeReply) {
+        if std::mem::take(&mut self.is_calling_off) {
+            return;
+        }
+        let Some(parting) = self.asked_to_part.take() else {
+            let why = "an answer to no change of the connection".to_owned();
+            return self.put(EngineAction::HangUp(DisconnectReason::Broken(why)));
+        };
+        if answer.is_granted() {
+            // Check again, because the state may have changed in the meantime.
+            return match self.may_part(parting) {
+                Ok(()) => {
+                    self.agree_to_part(parting);
+                    self.tell_parted(Ok(()));
+                    self.put(EngineAction::HangUp(DisconnectReason::Asked));
+                }
+                Err(StateChangeReply::PRIMARY_NOP) if !parting.outdates_peer => {
+                    self.ask_to_part(DisconnectTerms { outdates_peer: true, ..parting });
+                }
+                Err(answer) => {
+                    self.call_off();
+                    self.tell_parted(Err(answer));
+                }
+            };
+        }
+        self.stay();
+        let fences = matches!(answer, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
+        if fences && parting == DisconnectTerms::default() {
+            // The peer is a primary that must be sure that this node will not continue with stale data.
+            return self.ask_to_part(DisconnectTerms { outdates_own: true, ..parting });
+        }
+        let cannot_outdate =
+            fences || matches!(answer, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
+        if cannot_outdate && self.lacks_a_disk() {
+            // As in DRBD, a diskless node leaves without consent, and the primary fences it like any lost peer.
+            self.tell_parted(Ok(()));
+            return self.put(EngineAction::HangUp(DisconnectReason::Asked));
+        }
+        self.tell_parted(Err(answer));
+    }
+
+    /// Handles the peer's disconnect request.
+    pub(crate) fn take_parting(&mut self, change: StateChange) {
+        let change = change.mirrored();
+        if change.connection == Some(Conn::Connected) {
+            self.stay();
+            return self.answer_for_connection(StateChangeReply::GRANTED);
+        }
+        let parting = DisconnectTerms::of(change);
+        let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting));
+        let answer = match ends {
+            true if self.volumes_are_changing() => Err(StateChangeReply::IN_TRANSIENT_STATE),
+            true => self.may_part(parting),
+            false => Err(StateChangeReply::NOT_SUPPORTED),
+        };
+        if answer.is_ok() {
+            self.agree_to_part(parting);
+            if change.peer == Some(Role::Primary) {
+                self.put(EngineAction::Event { volume: 0, event: VolumeEvent::PeerReturns });
+            }
+        }
+        self.answer_for_connection(answer.err().unwrap_or(StateChangeReply::GRANTED));
+    }
+}

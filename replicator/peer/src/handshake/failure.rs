@@ -1,0 +1,95 @@
+//! Why a handshake failed, and what to do next.
+
+use std::time::Duration;
+
+use replicator_wire::auth::AuthError;
+use replicator_wire::hello::HelloError;
+use replicator_wire::{Command, ProtocolVersion, WireError};
+
+use super::SettingMismatch;
+
+/// What to do after a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterFailure {
+    /// Retry after this delay.
+    TryAgain(Duration),
+    /// Stop, because every attempt would fail until a configuration changes.
+    StandAlone,
+}
+
+/// Why a handshake failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HandshakeFailure {
+    /// A connection ended.
+    #[error("the connection ended while the peer's {0} was awaited")]
+    Closed(&'static str),
+    /// The peer did not respond in time.
+    #[error("the peer did not send its {0} in time")]
+    Silent(&'static str),
+    /// The nodes have no protocol version in common.
+    #[error("this side speaks versions {}-{}, the peer {}-{}", ours.0, ours.1, theirs.0, theirs.1)]
+    Versions {
+        /// This node's lowest and highest version.
+        ours: (u32, u32),
+        /// The peer's lowest and highest version.
+        theirs: (u32, u32),
+    },
+    /// The peer's first packet is malformed.
+    #[error(transparent)]
+    Hello(#[from] HelloError),
+    /// A packet is malformed.
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    /// The peer sent a packet out of order.
+    #[error("the peer sent {found} in place of {awaited}")]
+    Unexpected {
+        /// The packet that it sent.
+        found: Command,
+        /// The expected packet.
+        awaited: &'static str,
+    },
+    /// This node requires a secret, but the peer has none.
+    #[error("the peer has no shared-secret, and this side asks for one")]
+    PeerWithoutSecret,
+    /// The peer requires a secret, but this node has none.
+    #[error("the peer asks for a shared-secret, and this side has none")]
+    SecretWanted,
+    /// The secret is wrong.
+    #[error(transparent)]
+    Auth(#[from] AuthError),
+    /// A setting differs between the nodes.
+    #[error(transparent)]
+    Settings(#[from] SettingMismatch),
+    /// The configuration names an unsupported algorithm.
+    #[error(
+        "data-integrity-alg {0}: one of crc32c, md5, sha1, sha224, sha256, sha384 and sha512 would be right"
+    )]
+    Integrity(String),
+    /// The peer is too old to support a dry run.
+    #[error("a dry run needs version 92, and version {0} was agreed on")]
+    DryRun(ProtocolVersion),
+}
+
+impl HandshakeFailure {
+    /// Whether the failure persists until a configuration changes. As in DRBD, the node that finds something unacceptable stops.
+    /// The refused node retries, so that a change on the other side is enough.
+    pub fn is_final(&self) -> bool {
+        match self {
+            HandshakeFailure::Closed(_)
+            | HandshakeFailure::Silent(_)
+            | HandshakeFailure::SecretWanted
+            | HandshakeFailure::Unexpected { .. } => false,
+            HandshakeFailure::Hello(error) => !matches!(error, HelloError::Magic(_)),
+            // An unknown value means that a setting differs.
+            HandshakeFailure::Wire(error) => {
+                matches!(error, WireError::Field { command: Command::Protocol, .. })
+            }
+            HandshakeFailure::Auth(_)
+            | HandshakeFailure::Versions { .. }
+            | HandshakeFailure::PeerWithoutSecret
+            | HandshakeFailure::Settings(_)
+            | HandshakeFailure::Integrity(_)
+            | HandshakeFailure::DryRun(_) => true,
+        }
+    }
+}

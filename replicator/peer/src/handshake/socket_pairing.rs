@@ -1,0 +1,220 @@
+//! Selects the data and meta sockets from the connections that both nodes open.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::{Entropy, Mono};
+use replicator_wire::Hello;
+use replicator_wire::hello::HELLO_HEADER;
+
+use super::{HandshakeAction, HandshakeConfig, SocketId, about};
+
+/// Maximum number of connections that have not identified themselves. Further ones are refused.
+const UNIDENTIFIED_SOCKETS_MAX: usize = 8;
+
+/// The selected connections.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SocketPair {
+    pub data: SocketId,
+    pub meta: SocketId,
+    /// The peer opened the meta connection.
+    pub meta_accepted: bool,
+}
+
+/// An incoming connection whose first packet has not arrived.
+#[derive(Debug)]
+struct UnidentifiedSocket {
+    conn: SocketId,
+    bytes: Vec<u8>,
+    until: Mono,
+}
+
+#[derive(Debug)]
+pub(super) struct SocketPairing {
+    connect_int: Duration,
+    ping_timeout: Duration,
+    settle: Duration,
+    data: Option<SocketId>,
+    /// The meta connection, and whether the peer opened it.
+    meta: Option<(SocketId, bool)>,
+    newcomers: Vec<UnidentifiedSocket>,
+    /// An outgoing connect is in flight.
+    connecting: bool,
+    /// When this node connects next.
+    connect_at: Mono,
+    /// When both connections will have been stable for long enough.
+    settled_at: Mono,
+}
+
+impl SocketPairing {
+    pub(super) fn new(
+        now: Mono,
+        config: &HandshakeConfig,
+        actions: &mut VecDeque<HandshakeAction>,
+    ) -> SocketPairing {
+        let check = config.socket_check_timeout;
+        let mut meeting = SocketPairing {
+            connect_int: config.connect_int,
+            ping_timeout: config.ping_timeout,
+            settle: if check.is_zero() { config.ping_timeout } else { check },
+            data: None,
+            meta: None,
+            newcomers: Vec::new(),
+            connecting: false,
+            connect_at: now,
+            settled_at: Mono::NEVER,
+        };
+        meeting.connect_if_due(now, actions);
+        meeting
+    }
+
+    fn is_complete(&self) -> bool {
+        self.data.is_some() && self.meta.is_some()
+    }
+
+    pub(super) fn next_deadline(&self) -> Mono {
+        let connect = if self.connecting || self.is_complete() { Mono::NEVER } else { self.connect_at };
+        let silent = self.newcomers.iter().map(|newcomer| newcomer.until).min().unwrap_or(Mono::NEVER);
+        connect.min(silent).min(self.settled_at)
+    }
+
+    pub(super) fn room(&self, conn: SocketId) -> usize {
+        let newcomer = self.newcomers.iter().find(|newcomer| newcomer.conn == conn);
+        newcomer.map_or(0, |newcomer| HELLO_HEADER.saturating_sub(newcomer.bytes.len()))
+    }
+
+    pub(super) fn connections(self) -> Vec<SocketId> {
+        let newcomers = self.newcomers.into_iter().map(|newcomer| newcomer.conn);
+        self.data.into_iter().chain(self.meta.map(|(conn, _)| conn)).chain(newcomers).collect()
+    }
+
+    fn connect_if_due(&mut self, now: Mono, actions: &mut VecDeque<HandshakeAction>) {
+        if !self.connecting && !self.is_complete() && self.connect_at <= now {
+            self.connecting = true;
+            actions.push_back(HandshakeAction::Connect);
+        }
+    }
+
+    /// Starts the settling timer if both connections exist, and cancels it otherwise.
+    fn changed(&mut self, now: Mono) {
+        self.settled_at = if self.is_complete() { now + self.settle } else { Mono::NEVER };
+    }
+
+    /// Waits about connect-int for the peer's connection.
+    fn wait(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+        self.connect_at = now + about(self.connect_int, entropy);
+    }
+
+    /// Backs off randomly after both nodes did the same thing simultaneously, so that one goes first.
+    fn back_off(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+        let most = self.ping_timeout.as_nanos() as u64 * 2;
+        self.connect_at = now + Duration::from_nanos(entropy.below(most.max(1)));
+    }
+
+    pub(super) fn connected(
+        &mut self,
+        now: Mono,
+        entropy: &mut dyn Entropy,
+        conn: SocketId,
+        actions: &mut VecDeque<HandshakeAction>,
+    ) {
+        self.connecting = false;
+        let first = if self.data.is_none() {
+            self.data = Some(conn);
+            Hello::InitialData
+        } else if self.meta.is_none() {
+            self.meta = Some((conn, false));
+            Hello::InitialMeta
+        } else {
+            actions.push_back(HandshakeAction::Close(conn));
+            return;
+        };
+        actions.push_back(HandshakeAction::Send(conn, first.encode()));
+        self.wait(now, entropy);
+        self.changed(now);
+    }
+
+    pub(super) fn connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+        self.connecting = false;
+        self.wait(now, entropy);
+    }
+
+    pub(super) fn accepted(&mut self, now: Mono, conn: SocketId, actions: &mut VecDeque<HandshakeAction>) {
+        if self.newcomers.len() == UNIDENTIFIED_SOCKETS_MAX {
+            actions.push_back(HandshakeAction::Close(conn));
+            return;
+        }
+        self.newcomers.push(UnidentifiedSocket {
+            conn,
+            bytes: Vec::new(),
+            until: now + self.ping_timeout * 4,
+        });
+    }
+
+    pub(super) fn received(
+        &mut self,
+        now: Mono,
+        entropy: &mut dyn Entropy,
+        conn: SocketId,
+        bytes: &[u8],
+        actions: &mut VecDeque<HandshakeAction>,
+    ) {
+        let Some(at) = self.newcomers.iter().position(|newcomer| newcomer.conn == conn) else { return };
+        self.newcomers[at].bytes.extend_from_slice(bytes);
+        let hello = match Hello::decode(&self.newcomers[at].bytes) {
+            Ok(None) if self.newcomers[at].bytes.len() < HELLO_HEADER => return,
+            Ok(Some((hello, _))) => Some(hello),
+            Ok(None) | Err(_) => None,
+        };
+        self.newcomers.remove(at);
+        let given_up = match hello {
+            Some(Hello::InitialData) => self.data.replace(conn),
+            Some(Hello::InitialMeta) => self.meta.replace((conn, true)).map(|(old, _)| old),
+            // This is not the expected peer.
+            Some(Hello::Features(_)) | None => {
+                actions.push_back(HandshakeAction::Close(conn));
+                return;
+            }
+        };
+        self.changed(now);
+        match given_up {
+            Some(old) => {
+                actions.push_back(HandshakeAction::Close(old));
+                self.back_off(now, entropy);
+            }
+            // The peer is reachable, so open the other connection immediately.
+            None => self.connect_at = now,
+        }
+        self.connect_if_due(now, actions);
+    }
+
+    pub(super) fn closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
+        self.newcomers.retain(|newcomer| newcomer.conn != conn);
+        let lost_data = self.data.take_if(|data| *data == conn).is_some();
+        let lost_meta = self.meta.take_if(|(meta, _)| *meta == conn).is_some();
+        if lost_data || lost_meta {
+            self.back_off(now, entropy);
+            self.changed(now);
+        }
+    }
+
+    /// Runs the due timers. Returns the connections once they have been stable for long enough.
+    pub(super) fn deadline(
+        &mut self,
+        now: Mono,
+        actions: &mut VecDeque<HandshakeAction>,
+    ) -> Option<SocketPair> {
+        let (silent, newcomers) =
+            std::mem::take(&mut self.newcomers).into_iter().partition(|newcomer| newcomer.until <= now);
+        self.newcomers = newcomers;
+        let close = |newcomer: UnidentifiedSocket| HandshakeAction::Close(newcomer.conn);
+        actions.extend(Vec::into_iter(silent).map(close));
+        self.connect_if_due(now, actions);
+        if self.settled_at > now {
+            return None;
+        }
+        let (data, (meta, meta_accepted)) = self.data.zip(self.meta)?;
+        actions.extend(self.newcomers.drain(..).map(close));
+        Some(SocketPair { data, meta, meta_accepted })
+    }
+}

@@ -1,0 +1,308 @@
+//! Replays recorded handshakes between two stock nodes, with Plinth in the place of one. Plinth receives what the other node
+//! sent, and must send what the replaced node sent.
+
+use std::collections::BTreeMap;
+
+use base::{Entropy, Mono};
+use replicator_wire::ProtocolVersion;
+
+use super::super::{
+    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
+};
+use super::{config, with_secret};
+
+const DATA: &str = "83740267 fff2 0000";
+const META: &str = "83740267 fff1 0000";
+const FEATURES: &str = "83740267 fffe 0048 00000056 0000000f 00000065";
+const PROTOCOL_C: &str = "8620ec20 0000 000b 00000019 00000000 \
+    00000003 00000000 00000000 00000000 00000000 00000000 00";
+const PROTOCOL_A: &str = "8620ec20 0000 000b 00000019 00000000 \
+    00000001 00000000 00000000 00000000 00000000 00000000 00";
+const CHALLENGE: &str = "8620ec20 0000 0010 00000040 00000000";
+const RESPONSE: &str = "8620ec20 0000 0011 00000014 00000000";
+
+fn bytes(hex: &str) -> Vec<u8> {
+    let digits: Vec<u32> = hex.chars().filter_map(|c| c.to_digit(16)).collect();
+    digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect()
+}
+
+fn features() -> Vec<u8> {
+    let mut features = bytes(FEATURES);
+    features.resize(80, 0);
+    features
+}
+
+/// An entropy source that yields the challenge that the replaced node sent.
+struct RecordedEntropy(Vec<u8>);
+
+impl Entropy for RecordedEntropy {
+    fn fill(&mut self, out: &mut [u8]) {
+        out.fill(0);
+        if out.len() == self.0.len() {
+            out.copy_from_slice(&self.0);
+        }
+    }
+}
+
+struct ReplayNode {
+    machine: Handshake,
+    now: Mono,
+    entropy: RecordedEntropy,
+    connects: u32,
+    sent: BTreeMap<SocketId, Vec<u8>>,
+    closed: Vec<SocketId>,
+    outcome: Option<HandshakeOutcome>,
+}
+
+impl ReplayNode {
+    fn new(config: HandshakeConfig, challenge: &str) -> ReplayNode {
+        let mut node = ReplayNode {
+            machine: Handshake::new(Mono::ZERO, config),
+            now: Mono::ZERO,
+            entropy: RecordedEntropy(bytes(challenge)),
+            connects: 0,
+            sent: BTreeMap::new(),
+            closed: vec![],
+            outcome: None,
+        };
+        node.act();
+        node
+    }
+
+    fn act(&mut self) {
+        while let Some(action) = self.machine.poll_action() {
+            assert_eq!(self.outcome, None, "nothing follows the end");
+            match action {
+                HandshakeAction::Connect => self.connects += 1,
+                HandshakeAction::Send(conn, bytes) => self.sent.entry(conn).or_default().extend(bytes),
+                HandshakeAction::Close(conn) => self.closed.push(conn),
+                HandshakeAction::Done(outcome) => self.outcome = Some(outcome),
+            }
+        }
+    }
+
+    fn connected(&mut self, conn: u64) {
+        assert!(self.connects > 0, "it wanted no connection");
+        self.connects -= 1;
+        self.machine.handle_connected(self.now, &mut self.entropy, SocketId(conn));
+        self.act();
+    }
+
+    fn accepted(&mut self, conn: u64, first: &str) {
+        self.machine.handle_accepted(self.now, SocketId(conn));
+        self.act();
+        assert_eq!(self.receive(conn, &bytes(first)), 0);
+    }
+
+    fn closed(&mut self, conn: u64) {
+        self.machine.handle_closed(self.now, &mut self.entropy, SocketId(conn));
+        self.act();
+    }
+
+    /// Feeds as many bytes as the handshake accepts, and returns how many remain in the socket.
+    fn receive(&mut self, conn: u64, mut bytes: &[u8]) -> usize {
+        while let n @ 1.. = self.machine.room(SocketId(conn)).min(bytes.len()) {
+            self.machine.handle_received(self.now, &mut self.entropy, SocketId(conn), &bytes[..n]);
+            self.act();
+            bytes = &bytes[n..];
+        }
+        bytes.len()
+    }
+
+    fn wait(&mut self) {
+        self.now = self.machine.next_deadline();
+        self.machine.handle_deadline(self.now, &mut self.entropy);
+        self.act();
+    }
+
+    /// Returns what was sent on a connection since the last call.
+    fn sent(&mut self, conn: u64) -> Vec<u8> {
+        self.sent.remove(&SocketId(conn)).unwrap_or_default()
+    }
+
+    /// Asserts that the FEATURES packet matches a stock node's, except for Plinth's own information in the last 16 bytes.
+    fn sent_features(&mut self, conn: u64) {
+        let sent = self.sent(conn);
+        assert_eq!((sent.len(), &sent[..64]), (80, &features()[..64]));
+    }
+
+    fn is_connected(&self) -> &NegotiatedSockets {
+        match &self.outcome {
+            Some(HandshakeOutcome::Connected(connected)) => connected,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn is_alone(&self, why: &str) {
+        let Some(HandshakeOutcome::Failed { reason, next }) = &self.outcome else {
+            panic!("{:?}", self.outcome)
+        };
+        assert_eq!((reason.to_string().as_str(), *next), (why, AfterFailure::StandAlone));
+    }
+}
+
+/// Plays alice. Bob makes the data connection, and alice makes the meta connection.
+fn alice_meets_bob(config: HandshakeConfig, challenge: &str) -> ReplayNode {
+    let mut alice = ReplayNode::new(config, challenge);
+    alice.machine.handle_connect_failed(alice.now, &mut alice.entropy);
+    alice.connects -= 1;
+    alice.accepted(1, DATA);
+    alice.connected(2);
+    assert_eq!(alice.sent(2), bytes(META));
+    let met = alice.now;
+    alice.wait();
+    assert_eq!((alice.now - met).as_millis(), 500, "both connections stay for a ping-timeout");
+    alice.sent_features(1);
+    alice
+}
+
+#[test]
+fn handshake() {
+    let mut alice = alice_meets_bob(config(), "");
+    assert_eq!(alice.receive(1, &features()), 0);
+    assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
+    // SYNC_PARAM89 follows immediately, and must stay in the socket.
+    let follows = bytes(&format!("{PROTOCOL_C} 8620ec20 0000 0023 00000094 00000000 0000a000"));
+    assert_eq!(alice.receive(1, &follows), 20);
+    let connected = alice.is_connected();
+    assert_eq!((connected.data, connected.meta), (SocketId(1), SocketId(2)));
+    assert_eq!((connected.agreed.version, connected.agreed.plinth), (ProtocolVersion::MAX, None));
+    assert!(!connected.resolves_conflicts && alice.closed.is_empty());
+}
+
+#[test]
+fn handshake_crossed() {
+    let mut alice = ReplayNode::new(config(), "");
+    alice.connected(1);
+    assert_eq!(alice.sent(1), bytes(DATA));
+    // The first packets cross. Each node closes its own connection, so both connections are lost.
+    alice.accepted(2, DATA);
+    assert_eq!(alice.closed, [SocketId(1)]);
+    alice.closed(2);
+    alice.accepted(3, META);
+    alice.connected(4);
+    assert_eq!(alice.sent(4), bytes(DATA));
+    alice.wait();
+    alice.sent_features(4);
+    alice.receive(4, &features());
+    alice.receive(4, &bytes(PROTOCOL_C));
+    let connected = alice.is_connected();
+    assert_eq!(
+        (connected.data, connected.meta, connected.resolves_conflicts),
+        (SocketId(4), SocketId(3), true)
+    );
+}
+
+#[test]
+fn handshake_secret() {
+    let own = "a36aebafbfb171c147e79f18751583fe3fd5050ea8ab25ce56052d1d6840a115 \
+        afdcbd6b6a8fadffa58d62f5054e09f9a4907c43d17f6b43109b93933cde574a";
+    let mut alice = alice_meets_bob(with_secret("plinth-test-1"), own);
+    alice.receive(1, &features());
+    assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {own}")));
+    let bobs = "8dde71d00893882cc23b0b2eb8b1918fd3cbe5e58ea1eb2d6b5a22688084d03c \
+        47cb0f2364fc008733b215a43e05a1fd053431967ecea2af7b665ff43ca8ca76";
+    alice.receive(1, &bytes(&format!("{CHALLENGE} {bobs}")));
+    assert_eq!(alice.sent(1), bytes(&format!("{RESPONSE} e76c90ffefc30bc8dab872fb5783299837802abe")));
+    alice.receive(1, &bytes(&format!("{RESPONSE} b4cb6f329359fa337c6dd96b6bb311c3b2b9fa73")));
+    assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
+    alice.receive(1, &bytes(PROTOCOL_C));
+    alice.is_connected();
+}
+
+#[test]
+fn refused_secret() {
+    let own = "7a46b183f783ed5bf5693f6f98e257dd74b1d1c59480b3687347c7030864b012 \
+        e1cd944d9d2e19ae694b85d728e574ff5c8d2d6eb91ab7e1c867f247a66e8c37";
+    // This time, alice makes the data connection.
+    let mut alice = ReplayNode::new(with_secret("plinth-test-1"), own);
+    alice.connected(1);
+    assert_eq!(alice.sent(1), bytes(DATA));
+    alice.accepted(2, META);
+    alice.wait();
+    alice.sent_features(1);
+    alice.receive(1, &features());
+    assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {own}")));
+    let bobs = "ce0c526002038dc5b0107cafaeab4536fde324940c47c601c85d4d50e9b06a50 \
+        4efc168b81caa1edcf548c2a770fb55a184823b9fc074720aa3743ba8230e5ba";
+    alice.receive(1, &bytes(&format!("{CHALLENGE} {bobs}")));
+    assert_eq!(alice.sent(1), bytes(&format!("{RESPONSE} ad98b29d297b3fc7e39ac9687d4bab4f8f892798")));
+    alice.receive(1, &bytes(&format!("{RESPONSE} 90b0e30d8a4a756e1537d76a253497b1ddf4f7bd")));
+    alice.is_alone("the peer's shared-secret is another one");
+    assert_eq!(alice.closed, [SocketId(1), SocketId(2)]);
+}
+
+#[test]
+fn refused_protocol() {
+    let mut alice = alice_meets_bob(config(), "");
+    alice.receive(1, &features());
+    alice.receive(1, &bytes(PROTOCOL_A));
+    alice.is_alone("protocol is C here and A on the peer");
+    assert_eq!(alice.closed, [SocketId(1), SocketId(2)]);
+}
+
+#[test]
+fn one_secret_is_not_enough() {
+    let mut wants = alice_meets_bob(with_secret("x"), "");
+    wants.receive(1, &features());
+    wants.receive(1, &bytes(PROTOCOL_C));
+    wants.is_alone("the peer has no shared-secret, and this side asks for one");
+    let mut has_none = alice_meets_bob(config(), "");
+    has_none.receive(1, &features());
+    has_none.receive(1, &bytes(CHALLENGE));
+    let Some(HandshakeOutcome::Failed { reason, next }) = &has_none.outcome else {
+        panic!("{:?}", has_none.outcome)
+    };
+    assert_eq!(reason.to_string(), "the peer asks for a shared-secret, and this side has none");
+    assert!(matches!(next, AfterFailure::TryAgain(_)), "the other side may change its mind");
+}
+
+#[test]
+fn versions_that_do_not_meet() {
+    let mut alice = alice_meets_bob(config(), "");
+    let mut newer = features();
+    (newer[11], newer[19]) = (110, 121);
+    alice.receive(1, &newer);
+    alice.is_alone("this side speaks versions 86-101, the peer 110-121");
+}
+
+#[test]
+fn a_peer_of_version_86_has_its_own_headers() {
+    let mut alice = alice_meets_bob(config(), "");
+    let mut old = features();
+    old[19] = 86;
+    alice.receive(1, &old);
+    let protocol = "83740267 000b 0018 00000003 00000000 00000000 00000000 00000000 00000000";
+    assert_eq!(alice.sent(1), bytes(protocol));
+    alice.receive(1, &bytes(protocol));
+    assert_eq!(alice.is_connected().agreed.version, ProtocolVersion::MIN);
+}
+
+#[test]
+fn a_silent_peer_is_left_after_four_ping_timeouts() {
+    let mut alice = alice_meets_bob(config(), "");
+    let asked = alice.now;
+    alice.wait();
+    assert_eq!((alice.now - asked).as_secs(), 2);
+    let Some(HandshakeOutcome::Failed { reason, next: AfterFailure::TryAgain(pause) }) = &alice.outcome
+    else {
+        panic!()
+    };
+    assert_eq!(reason.to_string(), "the peer did not send its FEATURES in time");
+    assert!((8..12).contains(&pause.as_secs()), "connect-int, more or less: {pause:?}");
+}
+
+#[test]
+fn strangers_are_sent_away() {
+    let mut alice = ReplayNode::new(config(), "");
+    alice.accepted(7, "474554202f204854");
+    assert_eq!(alice.closed, [SocketId(7)]);
+    // Silent connections are closed after a timeout, and their number is limited.
+    for conn in 10..30 {
+        alice.machine.handle_accepted(alice.now, SocketId(conn));
+    }
+    alice.act();
+    assert_eq!(alice.closed.len(), 13);
+    alice.wait();
+    assert_eq!(alice.closed.len(), 21);
+}

@@ -1,0 +1,462 @@
+//! Simulates two nodes on a network that is slow, drops connections and is temporarily unreachable. In the end, both must have
+//! the same two connections, or both must be in StandAlone.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use replicator_wire::packet::ConnectFlags;
+use replicator_wire::{AfterSb0pri, AlgorithmName};
+use world::streams::{Arrival, LinkId, LinkSide, StreamConfig};
+use world::{RandomExt, StreamNetwork, Timeline, TimelineStep, each_seed};
+
+use super::super::{
+    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
+};
+use super::stock_model::StockNodeModel;
+use super::{config, with_secret};
+
+#[derive(Clone, Copy)]
+enum SimEvent {
+    /// A node starts a new handshake.
+    Start(usize),
+    /// A connection from `from` reaches the other node, if that node is listening.
+    Arrives { from: usize, try_of: u64 },
+    /// `from` learns the result of its connection attempt.
+    Answered { from: usize, try_of: u64, link: Option<LinkId> },
+    /// All links break.
+    Cut,
+    /// From now on, connection attempts succeed or fail.
+    Reachable(bool),
+    /// Connected nodes ping each other, and restart the handshake if there is no reply.
+    Ping,
+}
+
+/// Plinth's state machine, or the model of a stock node.
+#[derive(Debug)]
+enum HandshakeImpl {
+    Ours(Box<Handshake>),
+    Stock(Box<StockNodeModel>),
+}
+
+macro_rules! both {
+    ($(fn $name:ident($($argument:ident: $kind:ty),*) $(-> $result:ty)?;)*) => {
+        impl HandshakeImpl {
+            $(fn $name(&mut self $(, $argument: $kind)*) $(-> $result)? {
+                match self {
+                    HandshakeImpl::Ours(machine) => machine.$name($($argument),*),
+                    HandshakeImpl::Stock(machine) => machine.$name($($argument),*),
+                }
+            })*
+        }
+    };
+}
+
+both! {
+    fn poll_action() -> Option<HandshakeAction>;
+    fn room(conn: SocketId) -> usize;
+    fn handle_connected(now: Mono, entropy: &mut dyn Entropy, conn: SocketId);
+    fn handle_connect_failed(now: Mono, entropy: &mut dyn Entropy);
+    fn handle_accepted(now: Mono, conn: SocketId);
+    fn handle_received(now: Mono, entropy: &mut dyn Entropy, conn: SocketId, bytes: &[u8]);
+    fn handle_closed(now: Mono, entropy: &mut dyn Entropy, conn: SocketId);
+    fn handle_deadline(now: Mono, entropy: &mut dyn Entropy);
+}
+
+impl HandshakeImpl {
+    fn next_deadline(&self) -> Mono {
+        match self {
+            HandshakeImpl::Ours(machine) => machine.next_deadline(),
+            HandshakeImpl::Stock(machine) => machine.next_deadline(),
+        }
+    }
+}
+
+enum SimNodeState {
+    Waiting,
+    Trying(HandshakeImpl),
+    Connected(Box<NegotiatedSockets>),
+    Alone(String),
+}
+
+struct SimNode {
+    config: HandshakeConfig,
+    state: SimNodeState,
+    /// Counts the node's attempts, so that results of an earlier attempt are ignored.
+    tries: u64,
+    links: BTreeMap<LinkId, (LinkSide, VecDeque<u8>, bool)>,
+    /// Links that broke before the node learned that they were established.
+    stillborn: BTreeSet<LinkId>,
+}
+
+struct HandshakeSimulation {
+    time: Timeline<SimEvent>,
+    net: StreamNetwork,
+    random: SeededRandom,
+    nodes: [SimNode; 2],
+    /// The node that initiated each link.
+    callers: BTreeMap<LinkId, usize>,
+    reachable: bool,
+    latency: Duration,
+}
+
+fn conn(link: LinkId) -> SocketId {
+    SocketId(link.0)
+}
+
+impl HandshakeSimulation {
+    fn new(seed: u64, configs: [HandshakeConfig; 2]) -> HandshakeSimulation {
+        let mut random = SeededRandom::new(seed);
+        let latency = Duration::from_micros(50 + random.below(1 << (6 + random.clone().below(12))));
+        let stream = StreamConfig {
+            min: latency,
+            max: latency * 2,
+            slow_one_in: [0, 20][random.below(2) as usize],
+            piece_max: 1 + random.below(100),
+            ..StreamConfig::default()
+        };
+        let node = |config| SimNode {
+            config,
+            state: SimNodeState::Waiting,
+            tries: 0,
+            links: BTreeMap::new(),
+            stillborn: BTreeSet::new(),
+        };
+        let nodes = configs.map(node);
+        let net = StreamNetwork::new(stream, seed);
+        let mut world = HandshakeSimulation {
+            time: Timeline::default(),
+            net,
+            random,
+            nodes,
+            callers: BTreeMap::new(),
+            reachable: true,
+            latency,
+        };
+        let apart = [Duration::ZERO, latency, Duration::from_secs(3)][world.random.below(3) as usize];
+        let second = world.random.time(Duration::ZERO, apart);
+        world.time.at(Mono::ZERO, SimEvent::Start(0));
+        world.time.after(second, SimEvent::Start(1));
+        world.time.after(Duration::from_secs(10), SimEvent::Ping);
+        world
+    }
+
+    /// Schedules link cuts and network outages during the first 30 s.
+    fn accidents(&mut self) {
+        for _ in 0..self.random.below(4) {
+            let at = self.random.time(Duration::ZERO, Duration::from_secs(30));
+            if self.random.one_in(2) {
+                self.time.after(at, SimEvent::Cut);
+            } else {
+                let until = self.random.time(at, Duration::from_secs(30));
+                self.time.after(at, SimEvent::Reachable(false));
+                self.time.after(until, SimEvent::Reachable(true));
+            }
+        }
+        self.time.after(Duration::from_secs(30), SimEvent::Reachable(true));
+    }
+
+    fn run(&mut self, until: Duration) {
+        loop {
+            let deadlines = self.nodes.iter().map(|node| match &node.state {
+                SimNodeState::Trying(machine) => machine.next_deadline(),
+                _ => Mono::NEVER,
+            });
+            let deadline = deadlines.min().unwrap_or(Mono::NEVER).min(self.net.next_due());
+            match self.time.next(deadline, Mono::ZERO + until) {
+                TimelineStep::Event(event) => self.happens(event),
+                TimelineStep::Deadline => self.deadline(),
+                TimelineStep::Over => return,
+            }
+            (0..2).for_each(|node| self.act(node));
+        }
+    }
+
+    fn happens(&mut self, event: SimEvent) {
+        let now = self.time.now();
+        match event {
+            SimEvent::Start(node) => {
+                self.nodes[node].tries += 1;
+                let config = self.nodes[node].config.clone();
+                // A stock node's offer has no Plinth extension.
+                let machine = match config.offer.plinth {
+                    Some(_) => HandshakeImpl::Ours(Box::new(Handshake::new(now, config))),
+                    None => HandshakeImpl::Stock(Box::new(StockNodeModel::new(config))),
+                };
+                self.nodes[node].state = SimNodeState::Trying(machine);
+            }
+            SimEvent::Arrives { from, try_of } => {
+                let peer = &mut self.nodes[1 - from];
+                let link = match &mut peer.state {
+                    SimNodeState::Trying(machine) if self.reachable => {
+                        let link = self.net.connect();
+                        self.callers.insert(link, from);
+                        peer.links.insert(link, (LinkSide::Callee, VecDeque::new(), false));
+                        machine.handle_accepted(now, conn(link));
+                        Some(link)
+                    }
+                    _ => None,
+                };
+                self.time.after(self.latency, SimEvent::Answered { from, try_of, link });
+            }
+            SimEvent::Answered { from, try_of, link } => {
+                let node = &mut self.nodes[from];
+                match (&mut node.state, link) {
+                    (SimNodeState::Trying(machine), Some(link)) if node.tries == try_of => {
+                        let ended = node.stillborn.remove(&link);
+                        node.links.insert(link, (LinkSide::Caller, VecDeque::new(), ended));
+                        machine.handle_connected(now, &mut self.random, conn(link));
+                    }
+                    (SimNodeState::Trying(machine), None) if node.tries == try_of => {
+                        machine.handle_connect_failed(now, &mut self.random);
+                    }
+                    (_, Some(link)) => self.net.close(now, link, LinkSide::Caller),
+                    _ => {}
+                }
+            }
+            SimEvent::Cut => {
+                let links: Vec<LinkId> = self.net.links().collect();
+                for link in links {
+                    let heard =
+                        [0, 1].map(|_| now + self.random.time(Duration::ZERO, Duration::from_secs(1)));
+                    self.net.cut(link, heard[0], heard[1]);
+                }
+            }
+            SimEvent::Reachable(reachable) => self.reachable = reachable,
+            SimEvent::Ping => {
+                self.time.after(Duration::from_secs(10), SimEvent::Ping);
+                for node in 0..2 {
+                    let [own, peer] = [node, 1 - node].map(|n| &self.nodes[n].links);
+                    if !own.keys().all(|link| peer.contains_key(link)) {
+                        self.lost(node);
+                    }
+                }
+            }
+        }
+    }
+
+    /// A connected node notices that its connection is lost, and restarts the handshake as its replication state machine would.
+    fn lost(&mut self, node: usize) {
+        if let SimNodeState::Connected(connected) = &self.nodes[node].state {
+            let open = [connected.data, connected.meta].map(|conn| LinkId(conn.0));
+            open.into_iter().for_each(|link| self.close(node, link));
+            self.nodes[node].state = SimNodeState::Waiting;
+            self.time.after(Duration::from_secs(1), SimEvent::Start(node));
+        }
+    }
+
+    fn deadline(&mut self) {
+        let now = self.time.now();
+        for (link, side, arrival) in self.net.arrivals(now) {
+            let owner = self.owner(link, side);
+            let node = &mut self.nodes[owner];
+            let Some((_, bytes, ended)) = node.links.get_mut(&link) else {
+                node.stillborn.insert(link);
+                continue;
+            };
+            match arrival {
+                Arrival::Bytes(more) => bytes.extend(more),
+                Arrival::End => *ended = true,
+            }
+        }
+        for node in &mut self.nodes {
+            if let SimNodeState::Trying(machine) = &mut node.state
+                && machine.next_deadline() <= now
+            {
+                machine.handle_deadline(now, &mut self.random);
+            }
+        }
+    }
+
+    /// Returns the node at the given end of a link.
+    fn owner(&self, link: LinkId, side: LinkSide) -> usize {
+        let caller = self.callers[&link];
+        if side == LinkSide::Caller { caller } else { 1 - caller }
+    }
+
+    /// Feeds a node's state machine the input that it accepts, and runs its actions.
+    fn act(&mut self, node: usize) {
+        let now = self.time.now();
+        loop {
+            self.feed(node);
+            let SimNodeState::Trying(machine) = &mut self.nodes[node].state else { return };
+            let Some(action) = machine.poll_action() else { return };
+            match action {
+                HandshakeAction::Connect => {
+                    let try_of = self.nodes[node].tries;
+                    self.time.after(self.latency, SimEvent::Arrives { from: node, try_of });
+                }
+                HandshakeAction::Send(to, bytes) => {
+                    let link = LinkId(to.0);
+                    let Some((side, ..)) = self.nodes[node].links.get(&link) else { continue };
+                    self.net.send(now, link, *side, &bytes);
+                }
+                HandshakeAction::Close(conn) => self.close(node, LinkId(conn.0)),
+                HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => {
+                    let open = [connected.data, connected.meta].map(|conn| LinkId(conn.0));
+                    let links = &self.nodes[node].links;
+                    assert!(links.keys().all(|link| open.contains(link)), "no connection is forgotten");
+                    self.nodes[node].state = SimNodeState::Connected(connected);
+                }
+                HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
+                    assert!(self.nodes[node].links.is_empty(), "all connections are closed: {reason}");
+                    self.nodes[node].state = SimNodeState::Waiting;
+                    match next {
+                        AfterFailure::TryAgain(pause) => drop(self.time.after(pause, SimEvent::Start(node))),
+                        AfterFailure::StandAlone => {
+                            self.nodes[node].state = SimNodeState::Alone(reason.to_string())
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn close(&mut self, node: usize, link: LinkId) {
+        if let Some((side, ..)) = self.nodes[node].links.remove(&link) {
+            self.net.close(self.time.now(), link, side);
+        }
+    }
+
+    /// Delivers as many bytes as the state machine accepts. A close follows those bytes, or is delivered immediately if none are
+    /// accepted.
+    fn feed(&mut self, node: usize) {
+        let now = self.time.now();
+        let links: Vec<LinkId> = self.nodes[node].links.keys().copied().collect();
+        for link in links {
+            let SimNode { state, links, .. } = &mut self.nodes[node];
+            let Some((_, bytes, ended)) = links.get_mut(&link) else { continue };
+            match state {
+                SimNodeState::Trying(machine) => {
+                    while let n @ 1.. = machine.room(conn(link)).min(bytes.len()) {
+                        let piece: Vec<u8> = bytes.drain(..n).collect();
+                        machine.handle_received(now, &mut self.random, conn(link), &piece);
+                    }
+                    // A stock node sees a close only after it has read all earlier bytes, whether it wants them or not.
+                    if *ended && (bytes.is_empty() || matches!(machine, HandshakeImpl::Ours(_))) {
+                        links.remove(&link);
+                        machine.handle_closed(now, &mut self.random, conn(link));
+                    }
+                }
+                SimNodeState::Connected(_) if *ended => return self.lost(node),
+                _ => {}
+            }
+        }
+    }
+
+    /// Asserts that both nodes have the same two connections in the same roles.
+    fn check_connected(&self) {
+        let [SimNodeState::Connected(one), SimNodeState::Connected(two)] =
+            self.nodes.each_ref().map(|node| &node.state)
+        else {
+            let states = self.nodes.each_ref().map(|node| match &node.state {
+                SimNodeState::Waiting => "waiting".to_owned(),
+                SimNodeState::Trying(machine) => format!("{machine:?}"),
+                SimNodeState::Connected(_) => "connected".to_owned(),
+                SimNodeState::Alone(why) => format!("alone: {why}"),
+            });
+            panic!("after {:?}: {states:#?}", self.time.now());
+        };
+        assert_eq!((one.data, one.meta), (two.data, two.meta));
+        assert_ne!(one.resolves_conflicts, two.resolves_conflicts, "one of them resolves conflicts");
+        assert_eq!((one.agreed, one.sends), (two.agreed, two.receives));
+        let plinths = self.nodes.iter().all(|node| node.config.offer.plinth.is_some());
+        assert_eq!(one.agreed.plinth.is_some(), plinths);
+    }
+}
+
+#[test]
+fn two_nodes_always_find_each_other() {
+    each_seed(300, |seed| {
+        let config = if seed % 2 == 0 { config() } else { with_secret("one secret") };
+        let mut world = HandshakeSimulation::new(seed, [config.clone(), config]);
+        world.accidents();
+        world.run(Duration::from_secs(150));
+        world.check_connected();
+    });
+}
+
+#[test]
+fn a_stock_node_is_found_too() {
+    each_seed(300, |seed| {
+        let mut stock = config();
+        stock.offer.plinth = None;
+        let ours = if seed % 10 == 0 { stock.clone() } else { config() };
+        let mut world =
+            HandshakeSimulation::new(seed, if seed % 2 == 0 { [ours, stock] } else { [stock, ours] });
+        world.accidents();
+        world.run(Duration::from_secs(200));
+        world.check_connected();
+    });
+}
+
+#[test]
+fn a_quiet_network_needs_no_second_try() {
+    let mut tenths = Vec::new();
+    each_seed(200, |seed| {
+        let mut world = HandshakeSimulation::new(seed, [config(), config()]);
+        world.net.config.slow_one_in = 0;
+        let both = |world: &HandshakeSimulation| {
+            world.nodes.iter().all(|node| matches!(node.state, SimNodeState::Connected(_)))
+        };
+        let soon = (1..150).find(|tenths| {
+            world.run(Duration::from_millis(tenths * 100));
+            both(&world)
+        });
+        tenths.push(soon.expect("connected within 15 s"));
+        world.check_connected();
+        assert!(world.nodes.iter().all(|node| node.tries == 1));
+    });
+    tenths.sort_unstable();
+    let median = tenths[tenths.len() / 2];
+    assert!(median <= 20 || tenths.len() < 100, "commonly after {median} tenths of a second");
+}
+
+#[test]
+fn what_was_allowed_for_a_migration_keeps_nobody_away() {
+    each_seed(40, |seed| {
+        let mut lender = config();
+        lender.settings.two_primaries = true;
+        lender.settings.flags = ConnectFlags::LENT;
+        let both = if seed % 2 == 0 { [lender, config()] } else { [config(), lender] };
+        let mut world = HandshakeSimulation::new(seed, both);
+        world.run(Duration::from_secs(120));
+        world.check_connected();
+    });
+}
+
+#[test]
+fn what_differs_ends_alone_on_both_sides() {
+    let name = |name| AlgorithmName::new(name).unwrap();
+    let mut changed = [(); 5].map(|()| config());
+    changed[0].settings.two_primaries = true;
+    changed[1].settings.integrity = name("sha1");
+    changed[2].settings.after_sb_0pri = AfterSb0pri::DiscardLocal;
+    changed[3] = with_secret("another");
+    changed[4].offer.max = 95;
+    each_seed(60, |seed| {
+        let mut ours = config();
+        let other = changed[seed as usize % 5].clone();
+        match seed % 5 {
+            3 => ours = with_secret("one"),
+            4 => ours.offer.min = 96,
+            _ => {}
+        }
+        let mut world = HandshakeSimulation::new(seed, [ours, other]);
+        world.run(Duration::from_secs(120));
+        for node in &world.nodes {
+            assert!(matches!(&node.state, SimNodeState::Alone(why) if !why.is_empty()), "seed {seed}");
+        }
+    });
+}
+
+#[test]
+fn opposite_wishes_after_a_split_brain_are_alike() {
+    let (mut one, mut two) = (config(), config());
+    one.settings.after_sb_0pri = AfterSb0pri::DiscardLocal;
+    two.settings.after_sb_0pri = AfterSb0pri::DiscardRemote;
+    let mut world = HandshakeSimulation::new(1, [one, two]);
+    world.run(Duration::from_secs(60));
+    world.check_connected();
+}

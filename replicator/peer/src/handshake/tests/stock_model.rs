@@ -1,0 +1,221 @@
+//! A model of how a stock DRBD node establishes its two connections, one blocking step at a time. It waits for its outgoing
+//! connection, then for an incoming one, then for that connection's first packet. It notices closed connections only between
+//! these steps.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use base::{Entropy, Mono};
+use replicator_wire::Hello;
+use replicator_wire::hello::HELLO_HEADER;
+
+use super::super::negotiation::Negotiation;
+use super::super::socket_pairing::SocketPair;
+use super::super::{
+    AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, HandshakeStage, SocketId,
+    about,
+};
+
+#[derive(Debug)]
+enum StockPhase {
+    Connecting,
+    /// Both connections exist. The flag says whether the node connects again or accepts first if they do not last.
+    Checking(Mono, bool),
+    Accepting(Mono),
+    FirstPacket(SocketId, Mono, Vec<u8>),
+    Talking(Box<Handshake>),
+}
+
+/// The modeled stock node.
+#[derive(Debug)]
+pub(super) struct StockNodeModel {
+    config: HandshakeConfig,
+    data: Option<SocketId>,
+    meta: Option<(SocketId, bool)>,
+    backlog: VecDeque<SocketId>,
+    ended: BTreeSet<SocketId>,
+    phase: StockPhase,
+    actions: VecDeque<HandshakeAction>,
+}
+
+impl StockNodeModel {
+    pub(super) fn new(config: HandshakeConfig) -> StockNodeModel {
+        StockNodeModel {
+            config,
+            data: None,
+            meta: None,
+            backlog: VecDeque::new(),
+            ended: BTreeSet::new(),
+            phase: StockPhase::Connecting,
+            actions: VecDeque::from([HandshakeAction::Connect]),
+        }
+    }
+
+    pub(super) fn poll_action(&mut self) -> Option<HandshakeAction> {
+        let action = self.actions.pop_front();
+        let StockPhase::Talking(talk) = &mut self.phase else { return action };
+        match action.or_else(|| talk.poll_action()) {
+            Some(HandshakeAction::Done(HandshakeOutcome::Failed {
+                reason,
+                next: AfterFailure::TryAgain(_),
+            })) => {
+                let next = AfterFailure::TryAgain(Duration::from_secs(1));
+                Some(HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }))
+            }
+            other => other,
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Mono {
+        match &self.phase {
+            StockPhase::Connecting => Mono::NEVER,
+            StockPhase::Checking(at, _) | StockPhase::Accepting(at) | StockPhase::FirstPacket(_, at, _) => {
+                *at
+            }
+            StockPhase::Talking(talk) => talk.next_deadline(),
+        }
+    }
+
+    pub(super) fn room(&self, conn: SocketId) -> usize {
+        match &self.phase {
+            StockPhase::FirstPacket(first, _, bytes) if *first == conn => HELLO_HEADER - bytes.len(),
+            StockPhase::Talking(talk) => talk.room(conn),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn handle_connected(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
+        if !matches!(self.phase, StockPhase::Connecting) {
+            return self.actions.push_back(HandshakeAction::Close(conn));
+        }
+        let first = if self.data.is_none() {
+            self.data = Some(conn);
+            Hello::InitialData
+        } else {
+            assert_eq!(self.meta, None, "it connects only for what is missing");
+            self.meta = Some((conn, false));
+            Hello::InitialMeta
+        };
+        self.actions.push_back(HandshakeAction::Send(conn, first.encode()));
+        self.check(now, entropy, false);
+    }
+
+    pub(super) fn handle_connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+        if matches!(self.phase, StockPhase::Connecting) {
+            self.check(now, entropy, false);
+        }
+    }
+
+    pub(super) fn handle_accepted(&mut self, now: Mono, conn: SocketId) {
+        match &self.phase {
+            StockPhase::Talking(_) => self.actions.push_back(HandshakeAction::Close(conn)),
+            StockPhase::Accepting(_) => self.phase = self.first_packet(now, conn),
+            _ => self.backlog.push_back(conn),
+        }
+    }
+
+    pub(super) fn handle_received(
+        &mut self,
+        now: Mono,
+        entropy: &mut dyn Entropy,
+        conn: SocketId,
+        more: &[u8],
+    ) {
+        match &mut self.phase {
+            StockPhase::Talking(talk) => talk.handle_received(now, entropy, conn, more),
+            StockPhase::FirstPacket(_, _, bytes) => {
+                bytes.extend_from_slice(more);
+                if bytes.len() == HELLO_HEADER {
+                    let hello = Hello::decode(bytes).ok().flatten().map(|(hello, _)| hello);
+                    self.introduced(now, entropy, conn, hello);
+                }
+            }
+            _ => unreachable!("there was no room"),
+        }
+    }
+
+    pub(super) fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
+        match &mut self.phase {
+            StockPhase::Talking(talk) => talk.handle_closed(now, entropy, conn),
+            StockPhase::FirstPacket(first, ..) if *first == conn => self.introduced(now, entropy, conn, None),
+            _ => drop(self.ended.insert(conn)),
+        }
+    }
+
+    pub(super) fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+        match &mut self.phase {
+            StockPhase::Connecting => {}
+            StockPhase::Talking(talk) => talk.handle_deadline(now, entropy),
+            StockPhase::Accepting(_) => self.check(now, entropy, true),
+            &mut StockPhase::FirstPacket(conn, ..) => self.introduced(now, entropy, conn, None),
+            &mut StockPhase::Checking(_, connect) => {
+                self.drop_ended();
+                match self.data.zip(self.meta) {
+                    Some((data, (meta, meta_accepted))) => {
+                        self.talk(now, SocketPair { data, meta, meta_accepted })
+                    }
+                    None if connect => self.connect(),
+                    None => self.accept(now, entropy),
+                }
+            }
+        }
+    }
+
+    fn drop_ended(&mut self) {
+        self.data.take_if(|data| self.ended.contains(data));
+        self.meta.take_if(|(meta, _)| self.ended.contains(meta));
+    }
+
+    fn connect(&mut self) {
+        self.phase = StockPhase::Connecting;
+        self.actions.push_back(HandshakeAction::Connect);
+    }
+
+    fn accept(&mut self, now: Mono, entropy: &mut dyn Entropy) {
+        self.phase = match self.backlog.pop_front() {
+            Some(conn) => self.first_packet(now, conn),
+            None => StockPhase::Accepting(now + about(self.config.connect_int, entropy)),
+        };
+    }
+
+    fn first_packet(&self, now: Mono, conn: SocketId) -> StockPhase {
+        StockPhase::FirstPacket(conn, now + self.config.ping_timeout * 4, Vec::new())
+    }
+
+    /// Both connections must last for one ping-timeout. If one is missing, the node continues immediately.
+    fn check(&mut self, now: Mono, entropy: &mut dyn Entropy, connect: bool) {
+        if self.data.is_some() && self.meta.is_some() {
+            self.phase = StockPhase::Checking(now + self.config.ping_timeout, connect);
+        } else if connect {
+            self.connect();
+        } else {
+            self.accept(now, entropy);
+        }
+    }
+
+    fn introduced(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId, hello: Option<Hello>) {
+        self.drop_ended();
+        let given_up = match hello {
+            Some(Hello::InitialData) => self.data.replace(conn),
+            Some(Hello::InitialMeta) => self.meta.replace((conn, true)).map(|(meta, _)| meta),
+            _ => Some(conn),
+        };
+        if let Some(old) = given_up {
+            self.actions.push_back(HandshakeAction::Close(old));
+            if entropy.below(2) == 1 {
+                return self.accept(now, entropy);
+            }
+        }
+        self.check(now, entropy, true);
+    }
+
+    fn talk(&mut self, now: Mono, pair: SocketPair) {
+        self.actions.extend(self.backlog.drain(..).map(HandshakeAction::Close));
+        self.actions.push_back(HandshakeAction::Send(pair.data, Hello::Features(self.config.offer).encode()));
+        let until = now + self.config.ping_timeout * 4;
+        let stage = HandshakeStage::Talking { pair, talk: Negotiation::new(), until, broken: false };
+        let config = self.config.clone();
+        let talk = Handshake { config, integrity: None, stage, actions: VecDeque::new() };
+        self.phase = StockPhase::Talking(Box::new(talk));
+    }
+}

@@ -1,0 +1,27 @@
+//! The connection state that all volumes of a resource share.
+
+use base::Mono;
+
+use crate::api::ConnectionParameters;
+use crate::epochs::{ReceivedEpochs, SentEpochs};
+
+/// The negotiated parameters and write epochs of an established connection.
+#[derive(Debug)]
+pub(crate) struct LinkState {
+    pub agreed: ConnectionParameters,
+    pub sent: SentEpochs,
+    pub received: ReceivedEpochs,
+    /// The number of disks that are flushing one of the peer's epochs.
+    pub flushes: u32,
+    /// When the peer last acknowledged a request, or was sent its first request after an idle period.
+    pub heard: Option<Mono>,
+    /// A disconnect has been agreed or requested.
+    pub is_ending: bool,
+}
+
+impl LinkState {
+    pub fn new(agreed: ConnectionParameters) -> LinkState {
+        let (sent, received) = (SentEpochs::default(), ReceivedEpochs::default());
+        LinkState { agreed, sent, received, flushes: 0, heard: None, is_ending: false }
+    }
+}

@@ -1,0 +1,224 @@
+//! Range locks for the requests in flight on a device.
+//!
+//! If two conflicting requests overlap, the earlier one goes first. Requests that do not overlap are not delayed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+/// The kind of request that locks a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RangeLockKind {
+    /// A local application read. It must not see a write that the peer's applications cannot see yet.
+    Read,
+    /// A local read that the peer serves. On the peer, it is already ordered after the peer's writes.
+    ReadThere,
+    /// A local application write.
+    Write,
+    /// A local write that lost a conflict with a peer write to the same blocks. It yields to that write and to nothing else.
+    Yielding,
+    /// A write from the peer.
+    PeerWrite,
+    /// Newer data has been requested from the peer.
+    Asked,
+    /// Resync data is being written, or read for the peer.
+    Resync,
+}
+
+impl RangeLockKind {
+    /// Whether a `new` use has to wait for this one.
+    const fn excludes(self, new: RangeLockKind) -> bool {
+        match (self, new) {
+            (RangeLockKind::Read | RangeLockKind::ReadThere, RangeLockKind::Read) => false,
+            // The peer replies to the read only after that write has completed.
+            (RangeLockKind::ReadThere, RangeLockKind::PeerWrite) => false,
+            (RangeLockKind::Yielding, RangeLockKind::PeerWrite) => false,
+            // These are writes that the peer sent before it read the requested blocks.
+            (RangeLockKind::Asked, RangeLockKind::PeerWrite | RangeLockKind::Resync) => false,
+            (RangeLockKind::Asked, RangeLockKind::Read) => false,
+            _ => true,
+        }
+    }
+
+    /// Whether a `new` use must queue behind this one, which is still waiting. Peer writes do not queue behind local requests,
+    /// because the peer does not know of those yet.
+    const fn precedes(self, new: RangeLockKind) -> bool {
+        match (self, new) {
+            (RangeLockKind::Write | RangeLockKind::Read, RangeLockKind::PeerWrite) => false,
+            _ => self.excludes(new),
+        }
+    }
+}
+
+/// Identifies a range lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RangeLockToken(pub u64);
+
+#[derive(Clone, Debug)]
+struct HeldRange {
+    end: u64,
+    usage: RangeLockKind,
+}
+
+#[derive(Clone, Debug)]
+struct WaitingRange {
+    token: RangeLockToken,
+    range: Range<u64>,
+    usage: RangeLockKind,
+}
+
+/// A device's held and waiting range locks.
+#[derive(Debug, Default)]
+pub struct RangeLocks {
+    held: BTreeMap<(u64, RangeLockToken), HeldRange>,
+    waiting: VecDeque<WaitingRange>,
+    /// An upper bound on the length of the held ranges. It is reset only when none is held.
+    longest: u64,
+}
+
+fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
+    a.start < b.end && b.start < a.end
+}
+
+impl RangeLocks {
+    /// Locks a range, or queues for it and returns false. In that case, [`RangeLocks::next_ready`] returns the token later.
+    pub fn take(&mut self, token: RangeLockToken, range: Range<u64>, usage: RangeLockKind) -> bool {
+        let behind = |w: &WaitingRange| overlap(&w.range, &range) && w.usage.precedes(usage);
+        if self.is_free(&range, usage) && !self.waiting.iter().any(behind) {
+            self.hold(token, &range, usage);
+            return true;
+        }
+        self.waiting.push_back(WaitingRange { token, range, usage });
+        false
+    }
+
+    /// Releases a range, or cancels the wait for it.
+    pub fn release(&mut self, token: RangeLockToken, start: u64) {
+        if self.held.remove(&(start, token)).is_none() {
+            self.waiting.retain(|w| w.token != token);
+        }
+        if self.held.is_empty() {
+            self.longest = 0;
+        }
+    }
+
+    /// Changes the use of a held range.
+    pub fn change(&mut self, token: RangeLockToken, start: u64, usage: RangeLockKind) {
+        if let Some(held) = self.held.get_mut(&(start, token)) {
+            held.usage = usage;
+        }
+    }
+
+    /// Grants the next waiting lock that has become free. Call this after ranges were released or changed.
+    pub fn next_ready(&mut self) -> Option<RangeLockToken> {
+        let index = (0..self.waiting.len()).find(|&i| {
+            let one = &self.waiting[i];
+            let behind = |w: &WaitingRange| overlap(&w.range, &one.range) && w.usage.precedes(one.usage);
+            // The peer has already sent its write. If the local write went first, each would wait for the other.
+            let yields = |w: &WaitingRange| {
+                (w.usage, one.usage) == (RangeLockKind::PeerWrite, RangeLockKind::Write)
+                    && overlap(&w.range, &one.range)
+            };
+            self.is_free(&one.range, one.usage)
+                && !self.waiting.iter().take(i).any(behind)
+                && !self.waiting.iter().skip(i).any(yields)
+        })?;
+        let WaitingRange { token, range, usage } = self.waiting.remove(index)?;
+        self.hold(token, &range, usage);
+        Some(token)
+    }
+
+    /// The locks that overlap `range`.
+    pub fn holders(
+        &self,
+        range: &Range<u64>,
+    ) -> impl Iterator<Item = (RangeLockToken, Range<u64>, RangeLockKind)> {
+        let (from, to) = (range.start.saturating_sub(self.longest), range.end);
+        let start = range.start;
+        self.held
+            .range((from, RangeLockToken(0))..(to, RangeLockToken(0)))
+            .filter(move |(_, held)| held.end > start)
+            .map(|(&(at, token), held)| (token, at..held.end, held.usage))
+    }
+
+    /// Whether a waiting lock of the kind `usage` overlaps `range`.
+    pub fn awaits(&self, range: &Range<u64>, usage: RangeLockKind) -> bool {
+        self.waiting.iter().any(|w| w.usage == usage && overlap(&w.range, range))
+    }
+
+    fn is_free(&self, range: &Range<u64>, usage: RangeLockKind) -> bool {
+        !self.holders(range).any(|(_, _, held)| held.excludes(usage))
+    }
+
+    fn hold(&mut self, token: RangeLockToken, range: &Range<u64>, usage: RangeLockKind) {
+        self.longest = self.longest.max(range.end - range.start);
+        self.held.insert((range.start, token), HeldRange { end: range.end, usage });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn who_came_first_goes_first_and_others_are_not_held_up() {
+        let mut ranges = RangeLocks::default();
+        assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
+        assert!(!ranges.take(RangeLockToken(2), 4..12, RangeLockKind::Write));
+        assert!(!ranges.take(RangeLockToken(3), 10..20, RangeLockKind::Write), "behind the second");
+        assert!(ranges.take(RangeLockToken(4), 20..24, RangeLockKind::Write));
+        assert_eq!(ranges.next_ready(), None);
+        ranges.release(RangeLockToken(1), 0);
+        assert_eq!((ranges.next_ready(), ranges.next_ready()), (Some(RangeLockToken(2)), None));
+        ranges.release(RangeLockToken(2), 4);
+        assert_eq!((ranges.next_ready(), ranges.waiting.is_empty()), (Some(RangeLockToken(3)), true));
+    }
+
+    #[test]
+    fn a_write_that_yields_lets_the_peers_write_pass_and_nothing_else() {
+        let mut ranges = RangeLocks::default();
+        assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
+        assert!(!ranges.take(RangeLockToken(2), 0..8, RangeLockKind::PeerWrite));
+        assert!(!ranges.take(RangeLockToken(3), 0..8, RangeLockKind::Write));
+        ranges.change(RangeLockToken(1), 0, RangeLockKind::Yielding);
+        assert_eq!((ranges.next_ready(), ranges.next_ready()), (Some(RangeLockToken(2)), None));
+        ranges.release(RangeLockToken(2), 0);
+        assert_eq!(ranges.next_ready(), None);
+        ranges.release(RangeLockToken(1), 0);
+        assert_eq!(ranges.next_ready(), Some(RangeLockToken(3)));
+    }
+
+    proptest! {
+        #[test]
+        fn nothing_that_excludes_each_other_overlaps_and_nobody_is_forgotten(
+            steps in prop::collection::vec((0u64..40, 1u64..12, any::<bool>()), 1..60),
+        ) {
+            let mut ranges = RangeLocks::default();
+            let mut all = Vec::new();
+            for (number, (start, len, release)) in (0u64..).zip(steps) {
+                ranges.take(RangeLockToken(number), start..start + len, RangeLockKind::Write);
+                all.push((RangeLockToken(number), start));
+                if release {
+                    let held: Vec<_> = ranges.holders(&(0..100)).collect();
+                    let (token, range, _) = held[number as usize % held.len()].clone();
+                    ranges.release(token, range.start);
+                    all.retain(|(t, _)| *t != token);
+                }
+                while ranges.next_ready().is_some() {}
+                let held: Vec<_> = ranges.holders(&(0..100)).collect();
+                for (i, (_, a, _)) in held.iter().enumerate() {
+                    prop_assert!(held[..i].iter().all(|(_, b, _)| !overlap(a, b)));
+                }
+            }
+            loop {
+                let first = ranges.holders(&(0..100)).next();
+                let Some((token, range, _)) = first else { break };
+                ranges.release(token, range.start);
+                all.retain(|(t, _)| *t != token);
+                while ranges.next_ready().is_some() {}
+            }
+            prop_assert!(all.is_empty() && ranges.waiting.is_empty());
+        }
+    }
+}

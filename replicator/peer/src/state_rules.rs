@@ -1,0 +1,332 @@
+//! What a state implies, and which states are allowed.
+//!
+//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`settle`]. A change that an
+//! administrator or the peer requests is validated by [`check`] first. A spontaneous change, such as a link or disk failure, is
+//! not.
+
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{ConnectionState as Conn, DiskState as Disk, ReplicaState, Role};
+
+/// What to do if the peer's disk state is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum FencingPolicy {
+    /// Nothing.
+    #[default]
+    DontCare,
+    /// A handler marks the peer's data as outdated.
+    ResourceOnly,
+    /// A handler marks the peer's data as outdated, and I/O is suspended until then.
+    ResourceAndStonith,
+}
+
+/// The configuration and circumstances that constrain a state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StateRules {
+    /// The fencing policy.
+    pub fencing: FencingPolicy,
+    /// Suspend I/O instead of failing it while no up-to-date data is accessible.
+    pub suspend_without_data: bool,
+    /// Both nodes may be primary.
+    pub two_primaries: bool,
+    /// A verify algorithm is configured.
+    pub verifies: bool,
+    /// The device is open.
+    pub is_open: bool,
+}
+
+/// The state of a volume that is not configured.
+pub const UNCONFIGURED_STATE: ReplicaState = ReplicaState {
+    role: Role::Secondary,
+    peer: Role::Unknown,
+    connection: Conn::StandAlone,
+    disk: Disk::Diskless,
+    peer_disk: Disk::DUnknown,
+    suspended: false,
+    paused_after: false,
+    paused_by_peer: false,
+    paused_by_user: false,
+    suspended_no_data: false,
+    suspended_fencing: false,
+};
+
+/// Whether I/O is suspended.
+pub const fn is_suspended(state: &ReplicaState) -> bool {
+    state.suspended || state.suspended_no_data || state.suspended_fencing
+}
+
+/// The minimum and maximum states of the local and the peer's disk that a connection state allows.
+const fn bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
+    use Disk::{Consistent, Diskless, Inconsistent, Outdated, UpToDate};
+    const WHOLE: (Disk, Disk) = (UpToDate, UpToDate);
+    match connection {
+        Conn::WFBitMapT | Conn::PausedSyncT | Conn::StartingSyncT | Conn::WFSyncUUID | Conn::Behind => {
+            Some([(Inconsistent, Outdated), WHOLE])
+        }
+        Conn::VerifyS | Conn::VerifyT => Some([WHOLE, WHOLE]),
+        Conn::Connected => Some([(Diskless, UpToDate), (Diskless, UpToDate)]),
+        Conn::WFBitMapS | Conn::PausedSyncS | Conn::StartingSyncS | Conn::Ahead => {
+            Some([WHOLE, (Inconsistent, Consistent)])
+        }
+        Conn::SyncTarget => Some([(Inconsistent, Inconsistent), WHOLE]),
+        Conn::SyncSource => Some([WHOLE, (Inconsistent, Inconsistent)]),
+        _ => None,
+    }
+}
+
+fn within(state: Disk, (least, most): (Disk, Disk)) -> Disk {
+    state.max(least).min(most)
+}
+
+/// Applies everything that a state implies.
+#[must_use]
+pub fn settle(mut state: ReplicaState, rules: &StateRules) -> ReplicaState {
+    if state.connection < Conn::Connected {
+        state.paused_by_peer = false;
+        state.peer = Role::Unknown;
+        if state.peer_disk > Disk::DUnknown || state.peer_disk < Disk::Inconsistent {
+            state.peer_disk = Disk::DUnknown;
+        }
+    }
+    if state.connection == Conn::StandAlone && state.disk == Disk::Diskless && state.role == Role::Secondary {
+        state.paused_after = false;
+    }
+    if state.connection > Conn::Connected && (state.disk <= Disk::Failed || state.peer_disk <= Disk::Failed) {
+        // The resync target has not received the newer data. DRBD would treat such a disk as UpToDate.
+        match state.connection {
+            Conn::WFBitMapT
+            | Conn::StartingSyncT
+            | Conn::WFSyncUUID
+            | Conn::SyncTarget
+            | Conn::PausedSyncT
+            | Conn::Behind => state.disk = state.disk.min(Disk::Inconsistent),
+            Conn::WFBitMapS | Conn::StartingSyncS | Conn::SyncSource | Conn::PausedSyncS | Conn::Ahead => {
+                state.peer_disk = state.peer_disk.min(Disk::Inconsistent);
+            }
+            _ => {}
+        }
+        state.connection = Conn::Connected;
+    }
+    let paused = state.paused_after || state.paused_by_peer || state.paused_by_user;
+    state.connection = match (state.connection, paused) {
+        (Conn::SyncSource, true) => Conn::PausedSyncS,
+        (Conn::SyncTarget, true) => Conn::PausedSyncT,
+        (Conn::PausedSyncS, false) => Conn::SyncSource,
+        (Conn::PausedSyncT, false) => Conn::SyncTarget,
+        (other, _) => other,
+    };
+    if (Conn::Connected..Conn::Ahead).contains(&state.connection) {
+        // Outdated data stays Outdated next to a diskless node. DRBD would treat it as UpToDate.
+        let has_two = state.disk >= Disk::Inconsistent && state.peer_disk >= Disk::Inconsistent;
+        for disk in [&mut state.disk, &mut state.peer_disk] {
+            if *disk == Disk::Consistent || *disk == Disk::Outdated && has_two {
+                *disk = Disk::UpToDate;
+            }
+        }
+    }
+    if let Some([own, peer]) = bounds(state.connection) {
+        state.disk = within(state.disk, own);
+        state.peer_disk = within(state.peer_disk, peer);
+    }
+    let primary = state.role == Role::Primary;
+    let peer_unseen = state.connection < Conn::Connected && state.peer_disk > Disk::Outdated;
+    // A node without consistent data cannot continue anyway, and its peer may be the only one that can.
+    let peer_unseen = peer_unseen && state.disk >= Disk::Consistent;
+    if rules.fencing == FencingPolicy::ResourceAndStonith && primary && peer_unseen {
+        state.suspended_fencing = true;
+    }
+    let no_data = state.disk < Disk::UpToDate && state.peer_disk < Disk::UpToDate;
+    state.suspended_no_data = rules.suspend_without_data && primary && no_data;
+    state
+}
+
+/// Checks whether a settled state may be requested.
+///
+/// # Errors
+/// DRBD's code for the reason.
+pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChangeReply> {
+    let (own, peer, conn) = (state.disk, state.peer_disk, state.connection);
+    let primary = state.role == Role::Primary;
+    let refused = |answer| Err(answer);
+    let verifying = matches!(conn, Conn::VerifyS | Conn::VerifyT);
+    if conn >= Conn::Connected && !rules.two_primaries && primary && state.peer == Role::Primary {
+        return refused(StateChangeReply::TWO_PRIMARIES);
+    }
+    if state.role == Role::Secondary && rules.is_open {
+        return refused(StateChangeReply::DEVICE_IN_USE);
+    }
+    if primary && conn < Conn::Connected && own < Disk::UpToDate {
+        return refused(StateChangeReply::NO_UP_TO_DATE_DISK);
+    }
+    if rules.fencing >= FencingPolicy::ResourceOnly
+        && primary
+        && conn < Conn::Connected
+        && peer >= Disk::DUnknown
+    {
+        return refused(StateChangeReply::PRIMARY_NOP);
+    }
+    if conn > Conn::Connected && own < Disk::Inconsistent {
+        return refused(StateChangeReply::NO_LOCAL_DISK);
+    }
+    if conn > Conn::Connected && peer < Disk::Inconsistent {
+        return refused(StateChangeReply::NO_REMOTE_DISK);
+    }
+    if (primary || conn > Conn::Connected) && own < Disk::UpToDate && peer < Disk::UpToDate {
+        return refused(StateChangeReply::NO_UP_TO_DATE_DISK);
+    }
+    let serves = matches!(conn, Conn::Connected | Conn::WFBitMapS | Conn::SyncSource | Conn::PausedSyncS);
+    if serves && own == Disk::Outdated {
+        return refused(StateChangeReply::CONNECTED_OUTDATES);
+    }
+    if verifying && !rules.verifies {
+        return refused(StateChangeReply::NO_VERIFY_ALG);
+    }
+    if matches!(conn, Conn::StartingSyncS | Conn::StartingSyncT) && peer == Disk::DUnknown {
+        return refused(StateChangeReply::NEED_CONNECTION);
+    }
+    if conn >= Conn::Connected && peer == Disk::DUnknown {
+        return refused(StateChangeReply::CONNECTED_OUTDATES);
+    }
+    Ok(())
+}
+
+/// Checks whether a transition between two states may be requested.
+///
+/// # Errors
+/// DRBD's code for the reason.
+pub fn check_step(old: &ReplicaState, wanted: &ReplicaState) -> Result<(), StateChangeReply> {
+    let begins = wanted.connection != old.connection;
+    let resync = matches!(wanted.connection, Conn::StartingSyncS | Conn::StartingSyncT) && begins;
+    let verify = matches!(wanted.connection, Conn::VerifyS | Conn::VerifyT) && begins;
+    if (resync || verify) && old.connection < Conn::Connected {
+        return Err(StateChangeReply::NEED_CONNECTION);
+    }
+    if (resync || verify) && old.connection > Conn::Connected {
+        return Err(StateChangeReply::RESYNC_RUNNING);
+    }
+    // Check this here, because settling removes the resync or verify from such a state, which would then pass.
+    if (resync || verify) && old.disk < Disk::Inconsistent {
+        return Err(StateChangeReply::NO_LOCAL_DISK);
+    }
+    if (resync || verify) && old.peer_disk < Disk::Inconsistent {
+        return Err(StateChangeReply::NO_REMOTE_DISK);
+    }
+    if wanted.disk > Disk::Attaching && old.disk == Disk::Diskless {
+        return Err(StateChangeReply::IS_DISKLESS);
+    }
+    if wanted.disk == Disk::Outdated && old.disk < Disk::Outdated {
+        return Err(StateChangeReply::LOWER_THAN_OUTDATED);
+    }
+    if wanted.disk == Disk::Outdated && old.disk != Disk::Outdated && old.connection >= Conn::Connected {
+        return Err(StateChangeReply::CONNECTED_OUTDATES);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const RULES: StateRules = StateRules {
+        fencing: FencingPolicy::DontCare,
+        suspend_without_data: false,
+        two_primaries: false,
+        verifies: true,
+        is_open: false,
+    };
+
+    fn connected(role: Role, connection: Conn, disk: Disk, peer_disk: Disk) -> ReplicaState {
+        ReplicaState { role, peer: Role::Secondary, connection, disk, peer_disk, ..UNCONFIGURED_STATE }
+    }
+
+    #[test]
+    fn what_a_stock_node_made_of_its_states() {
+        let settled = |connection, disk, peer| {
+            let state = settle(connected(Role::Secondary, connection, disk, peer), &RULES);
+            (state.connection, state.disk, state.peer_disk)
+        };
+        let (whole, part) = (Disk::UpToDate, Disk::Inconsistent);
+        // From recordings of a DRBD pair: before a resync, during it, and connected.
+        assert_eq!(settled(Conn::WFBitMapT, whole, whole), (Conn::WFBitMapT, Disk::Outdated, whole));
+        assert_eq!(settled(Conn::WFBitMapS, whole, whole), (Conn::WFBitMapS, whole, Disk::Consistent));
+        assert_eq!(settled(Conn::SyncTarget, Disk::Outdated, whole), (Conn::SyncTarget, part, whole));
+        assert_eq!(settled(Conn::Connected, Disk::Consistent, whole), (Conn::Connected, whole, whole));
+        // A disk failure ends a resync and leaves the target with the data that it had.
+        assert_eq!(
+            settled(Conn::WFBitMapT, Disk::Outdated, Disk::Failed),
+            (Conn::Connected, part, Disk::Failed)
+        );
+        assert_eq!(settled(Conn::PausedSyncS, Disk::Failed, whole), (Conn::Connected, Disk::Failed, part));
+        assert_eq!(settled(Conn::SyncSource, Disk::Failed, part), (Conn::Connected, Disk::Failed, part));
+    }
+
+    #[test]
+    fn old_data_get_no_newer_by_a_peer_that_has_none() {
+        for (disk, peer) in [(Disk::Outdated, Disk::Diskless), (Disk::Failed, Disk::Outdated)] {
+            let state = settle(connected(Role::Primary, Conn::Connected, disk, peer), &RULES);
+            assert_eq!((state.disk, state.peer_disk), (disk, peer));
+        }
+    }
+
+    #[test]
+    fn a_lost_peer_freezes_a_primary_that_fences() {
+        let rules = StateRules { fencing: FencingPolicy::ResourceAndStonith, ..RULES };
+        let lost = ReplicaState { role: Role::Primary, disk: Disk::UpToDate, ..UNCONFIGURED_STATE };
+        assert!(is_suspended(&settle(lost, &rules)) && !is_suspended(&settle(lost, &RULES)));
+        let outdated = ReplicaState { peer_disk: Disk::Outdated, ..lost };
+        assert!(!is_suspended(&settle(outdated, &rules)));
+        let poor = ReplicaState { disk: Disk::Inconsistent, ..lost };
+        assert!(!is_suspended(&settle(poor, &rules)), "it fences a peer that has all data");
+        assert_eq!(check(&lost, &rules), Err(StateChangeReply::PRIMARY_NOP));
+        assert_eq!(check(&outdated, &rules), Ok(()));
+    }
+
+    #[test]
+    fn a_resync_pauses_and_goes_on() {
+        let sync = connected(Role::Primary, Conn::SyncSource, Disk::UpToDate, Disk::Inconsistent);
+        let paused = settle(ReplicaState { paused_by_user: true, ..sync }, &RULES);
+        assert_eq!(paused.connection, Conn::PausedSyncS);
+        assert_eq!(settle(ReplicaState { paused_by_user: false, ..paused }, &RULES), sync);
+    }
+
+    #[test]
+    fn what_is_refused_says_why() {
+        let (whole, part) = (Disk::UpToDate, Disk::Inconsistent);
+        let primary = connected(Role::Primary, Conn::Connected, whole, whole);
+        let both = ReplicaState { peer: Role::Primary, ..primary };
+        assert_eq!(check(&both, &RULES), Err(StateChangeReply::TWO_PRIMARIES));
+        assert_eq!(check(&both, &StateRules { two_primaries: true, ..RULES }), Ok(()));
+        let bad = connected(Role::Primary, Conn::Connected, part, part);
+        assert_eq!(check(&bad, &RULES), Err(StateChangeReply::NO_UP_TO_DATE_DISK));
+        let open = ReplicaState { role: Role::Secondary, ..primary };
+        assert_eq!(
+            check(&open, &StateRules { is_open: true, ..RULES }),
+            Err(StateChangeReply::DEVICE_IN_USE)
+        );
+        let verify = connected(Role::Primary, Conn::VerifyS, whole, whole);
+        assert_eq!(
+            check(&verify, &StateRules { verifies: false, ..RULES }),
+            Err(StateChangeReply::NO_VERIFY_ALG)
+        );
+        let diskless = ReplicaState { disk: Disk::Diskless, ..primary };
+        let wanted = ReplicaState { connection: Conn::VerifyS, ..diskless };
+        assert_eq!(check_step(&diskless, &wanted), Err(StateChangeReply::NO_LOCAL_DISK));
+    }
+
+    proptest! {
+        #[test]
+        fn a_settled_state_stays_as_it_is(word in any::<u32>(), fencing in 0u8..3, suspend in any::<bool>()) {
+            let fencing = match fencing {
+                0 => FencingPolicy::DontCare,
+                1 => FencingPolicy::ResourceOnly,
+                _ => FencingPolicy::ResourceAndStonith,
+            };
+            let rules = StateRules { fencing, suspend_without_data: suspend, ..RULES };
+            if let Ok(state) = ReplicaState::unpack(word) {
+                let once = settle(state, &rules);
+                prop_assert_eq!(settle(once, &rules), once);
+            }
+        }
+    }
+}

@@ -1,0 +1,473 @@
+//! Decides what two nodes do about their data when they connect: nothing, a resync in one direction, or refusing the connection
+//! until someone chooses whose data survives.
+//!
+//! Each node decides independently from what it knows about both. A property test checks that they reach the same result.
+
+use replicator_wire::{AfterSb0pri, AfterSb1pri, AfterSb2pri, DiskState};
+
+use crate::generation::{
+    ComparisonRules, GenerationComparison, GenerationRelation, NodeGenerations, compare,
+};
+
+/// What one node reports about a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeReport {
+    /// Its generations and related flags.
+    pub side: NodeGenerations,
+    /// Its disk state, independent of the peer.
+    pub disk: DiskState,
+    /// An administrator allowed its data to be discarded.
+    pub discard: bool,
+    /// The disk has just been attached, so the node's applications have been using the peer's data.
+    pub joins: bool,
+}
+
+/// The agreed split-brain policies, from this node's point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SplitBrainPolicies {
+    /// With no primary.
+    pub no_primary: AfterSb0pri,
+    /// With one primary.
+    pub one_primary: AfterSb1pri,
+    /// With two primaries.
+    pub two_primaries: AfterSb2pri,
+    /// The policies also apply to data that diverged long ago.
+    pub always: bool,
+    /// A primary may lose the data that it is using.
+    pub violently: bool,
+    /// How generations are compared.
+    pub rules: ComparisonRules,
+}
+
+impl Default for SplitBrainPolicies {
+    fn default() -> Self {
+        SplitBrainPolicies {
+            no_primary: AfterSb0pri::Disconnect,
+            one_primary: AfterSb1pri::Disconnect,
+            two_primaries: AfterSb2pri::Disconnect,
+            always: false,
+            violently: false,
+            rules: ComparisonRules::Drbd,
+        }
+    }
+}
+
+/// The direction of a resync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ResyncDirection {
+    /// From this node to the peer.
+    Source,
+    /// From the peer to this node.
+    Target,
+}
+
+impl ResyncDirection {
+    /// The direction from the peer's point of view.
+    #[must_use]
+    pub const fn mirrored(self) -> ResyncDirection {
+        match self {
+            ResyncDirection::Source => ResyncDirection::Target,
+            ResyncDirection::Target => ResyncDirection::Source,
+        }
+    }
+}
+
+/// Why a connection is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ConnectRefusal {
+    /// The nodes never had the same data: [`GenerationRelation::Unrelated`].
+    #[error("Unrelated data, aborting!")]
+    Unrelated,
+    /// Both nodes continued alone, and no policy chooses whose data survives.
+    #[error("Split-Brain detected but unresolved, dropping connection!")]
+    SplitBrain,
+    /// This node is primary but has the older data.
+    #[error("I shall become SyncTarget, but I am primary!")]
+    PrimaryWouldLose,
+    /// The peer is primary but has the older data.
+    #[error("the peer would become SyncTarget, but it is primary")]
+    PeerWouldLose,
+    /// The newer generation's data is inconsistent, and so is the older one's.
+    #[error("I shall become SyncSource, but I am inconsistent!")]
+    NoSource,
+}
+
+/// What both sides do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncVerdict {
+    /// Nothing.
+    Equal,
+    /// A resync.
+    Resync {
+        /// Its direction.
+        direction: ResyncDirection,
+        /// Copy everything, instead of only the blocks marked in the bitmaps.
+        full: bool,
+    },
+}
+
+/// A verdict and its reasons.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyncDecision {
+    /// The result of comparing only the generations.
+    pub comparison: GenerationComparison,
+    /// The resulting action.
+    pub verdict: Result<SyncVerdict, ConnectRefusal>,
+    /// What resolved the split brain, if there was one.
+    pub solved: Option<SplitBrainResolution>,
+}
+
+/// What resolved a split brain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SplitBrainResolution {
+    /// The configured policy.
+    Automatically,
+    /// An administrator's choice.
+    Manually,
+}
+
+impl SyncDecision {
+    /// Whether data that only this node has is discarded, because the nodes diverged and the peer's data wins.
+    pub fn discards_own(&self) -> bool {
+        matches!(self.comparison.relation, GenerationRelation::Split | GenerationRelation::SplitLongAgo)
+            && matches!(self.verdict, Ok(SyncVerdict::Resync { direction: ResyncDirection::Target, .. }))
+    }
+}
+
+/// Decides for one volume.
+pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPolicies) -> SyncDecision {
+    let comparison = compare(&own.side, &peer.side, policies.rules);
+    let done = |verdict, solved| SyncDecision { comparison, verdict, solved };
+    let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
+    let mut solved = None;
+    let by_disks = by_disks(own.disk, peer.disk).or_else(|| by_age(own, peer, &comparison, policies));
+    let (direction, full) = match by_disks {
+        _ if comparison.relation == GenerationRelation::Unrelated => {
+            return done(Err(ConnectRefusal::Unrelated), None);
+        }
+        Some(direction) => (direction, is_full(comparison.relation)),
+        None => match comparison.relation {
+            GenerationRelation::Equal => return done(Ok(SyncVerdict::Equal), None),
+            GenerationRelation::Newer { full } => (ResyncDirection::Source, full),
+            GenerationRelation::Older { full } => (ResyncDirection::Target, full),
+            GenerationRelation::Unrelated => return done(Err(ConnectRefusal::Unrelated), None),
+            split => {
+                let long_ago = split == GenerationRelation::SplitLongAgo;
+                let by_policy = (!long_ago || policies.always).then(|| arbitrate(own, peer, policies));
+                let by_policy = by_policy.flatten().map(|d| (d, SplitBrainResolution::Automatically));
+                let by_hand = match (own.discard, peer.discard) {
+                    (true, false) => Some((ResyncDirection::Target, SplitBrainResolution::Manually)),
+                    (false, true) => Some((ResyncDirection::Source, SplitBrainResolution::Manually)),
+                    _ => None,
+                };
+                let Some((direction, by)) = by_policy.or(by_hand) else {
+                    return done(Err(ConnectRefusal::SplitBrain), None);
+                };
+                solved = Some(by);
+                (direction, long_ago)
+            }
+        },
+    };
+    let (loser, source) = match direction {
+        ResyncDirection::Source => (peer, own),
+        ResyncDirection::Target => (own, peer),
+    };
+    if source.disk <= DiskState::Inconsistent {
+        return done(Err(ConnectRefusal::NoSource), solved);
+    }
+    if loser.side.primary && loser.disk >= DiskState::Consistent && !loser.joins && !policies.violently {
+        let idle = &source.side;
+        let wrote_nothing = idle.uuids.bits_set == 0 && !idle.primary && !idle.crashed;
+        if policies.rules != ComparisonRules::Drbd && matches!(comparison.rule, 50 | 70) && wrote_nothing {
+            // The secondary started a new generation but wrote nothing, so it can follow the primary's data.
+            return done(resync(direction.mirrored(), false), solved);
+        }
+        let refusal = match direction {
+            ResyncDirection::Source => ConnectRefusal::PeerWouldLose,
+            ResyncDirection::Target => ConnectRefusal::PrimaryWouldLose,
+        };
+        return done(Err(refusal), solved);
+    }
+    done(resync(direction, full), solved)
+}
+
+/// If only one disk is consistent, it is the source regardless of the generations.
+fn by_disks(own: DiskState, peer: DiskState) -> Option<ResyncDirection> {
+    match (own > DiskState::Inconsistent, peer > DiskState::Inconsistent) {
+        (true, false) if peer == DiskState::Inconsistent => Some(ResyncDirection::Source),
+        (false, true) if own == DiskState::Inconsistent => Some(ResyncDirection::Target),
+        _ => None,
+    }
+}
+
+/// Handles equal generations if one disk failed or was detached while the other was written to. A disk that is outdated without a
+/// crash does not count, because it may only have missed the end of its resync.
+fn by_age(
+    own: &VolumeReport,
+    peer: &VolumeReport,
+    comparison: &GenerationComparison,
+    policies: &SplitBrainPolicies,
+) -> Option<ResyncDirection> {
+    let knows_why = matches!(policies.rules, ComparisonRules::Plinth { knows_why: true, .. });
+    if !knows_why || !matches!(comparison.rule, 40 | 41) || comparison.relation == GenerationRelation::Equal {
+        return None;
+    }
+    let failed = |one: &VolumeReport| one.disk == DiskState::Outdated && one.side.crashed;
+    let is_whole = |one: &VolumeReport| one.disk == DiskState::UpToDate && !one.side.crashed;
+    if failed(own) && is_whole(peer) {
+        Some(ResyncDirection::Target)
+    } else if failed(peer) && is_whole(own) {
+        Some(ResyncDirection::Source)
+    } else {
+        None
+    }
+}
+
+const fn is_full(relation: GenerationRelation) -> bool {
+    match relation {
+        GenerationRelation::Newer { full } | GenerationRelation::Older { full } => full,
+        GenerationRelation::SplitLongAgo => true,
+        _ => false,
+    }
+}
+
+/// Applies the split-brain policies. Returns `None` if they choose no winner.
+fn arbitrate(
+    own: &VolumeReport,
+    peer: &VolumeReport,
+    policies: &SplitBrainPolicies,
+) -> Option<ResyncDirection> {
+    let by_zero = || without_primary(own, peer, policies.no_primary);
+    match (own.side.primary, peer.side.primary) {
+        (false, false) => by_zero(),
+        (true, true) => match policies.two_primaries {
+            AfterSb2pri::Disconnect => None,
+            // A primary must demote for this, or the connection is refused later.
+            AfterSb2pri::CallPriLostAfterSb | AfterSb2pri::ViolentlyAs0p => by_zero(),
+        },
+        (primary, _) => {
+            let primary_wins = if primary { ResyncDirection::Source } else { ResyncDirection::Target };
+            match policies.one_primary {
+                AfterSb1pri::Disconnect => None,
+                AfterSb1pri::Consensus => by_zero().filter(|winner| *winner == primary_wins),
+                AfterSb1pri::DiscardSecondary => Some(primary_wins),
+                AfterSb1pri::CallPriLostAfterSb | AfterSb1pri::ViolentlyAs0p => by_zero(),
+            }
+        }
+    }
+}
+
+fn without_primary(own: &VolumeReport, peer: &VolumeReport, policy: AfterSb0pri) -> Option<ResyncDirection> {
+    use ResyncDirection::{Source, Target};
+    let (a, b) = (&own.side.uuids, &peer.side.uuids);
+    // On a tie, the deciding node discards its data, as in DRBD.
+    let toss = || if own.side.decides { Target } else { Source };
+    let fewer = || match a.bits_set.cmp(&b.bits_set) {
+        std::cmp::Ordering::Less => Target,
+        std::cmp::Ordering::Greater => Source,
+        std::cmp::Ordering::Equal => toss(),
+    };
+    // The node that was already primary when the connection was lost has the role bit set in its bitmap UUID.
+    let was_primary = (a.bitmap.is_primarys(), b.bitmap.is_primarys());
+    let nothing = || match (a.bits_set, b.bits_set) {
+        (0, 0) => Some(toss()),
+        (_, 0) => Some(Source),
+        (0, _) => Some(Target),
+        _ => None,
+    };
+    match (policy, was_primary) {
+        (AfterSb0pri::Disconnect, _) => None,
+        (AfterSb0pri::DiscardYoungerPrimary, (false, true)) => Some(Target),
+        (AfterSb0pri::DiscardYoungerPrimary, (true, false)) => Some(Source),
+        (AfterSb0pri::DiscardOlderPrimary, (false, true)) => Some(Source),
+        (AfterSb0pri::DiscardOlderPrimary, (true, false)) => Some(Target),
+        (AfterSb0pri::DiscardYoungerPrimary | AfterSb0pri::DiscardOlderPrimary, _) => {
+            Some(nothing().unwrap_or_else(fewer))
+        }
+        (AfterSb0pri::DiscardZeroChanges, _) => nothing(),
+        (AfterSb0pri::DiscardLeastChanges, _) => Some(fewer()),
+        (AfterSb0pri::DiscardLocal, _) => Some(Target),
+        (AfterSb0pri::DiscardRemote, _) => Some(Source),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use replicator_wire::{Uuid, Uuids};
+
+    use super::*;
+
+    fn party(current: u64, bitmap: u64, bits_set: u64) -> VolumeReport {
+        let uuids = Uuids {
+            current: Uuid(current),
+            bitmap: Uuid(bitmap),
+            history: [Uuid(0x9000), Uuid::NONE],
+            bits_set,
+            ..Uuids::default()
+        };
+        let side = NodeGenerations { uuids, crashed: false, primary: false, decides: false };
+        VolumeReport { side, disk: DiskState::UpToDate, discard: false, joins: false }
+    }
+
+    fn mirrored(policies: &SplitBrainPolicies) -> SplitBrainPolicies {
+        SplitBrainPolicies { no_primary: policies.no_primary.mirrored(), ..*policies }
+    }
+
+    /// Decides on both sides and checks that they agree.
+    fn both(
+        a: VolumeReport,
+        b: VolumeReport,
+        policies: &SplitBrainPolicies,
+    ) -> Result<SyncVerdict, ConnectRefusal> {
+        let a = VolumeReport { side: NodeGenerations { decides: true, ..a.side }, ..a };
+        let here = decide(&a, &b, policies).verdict;
+        let there = decide(&b, &a, &mirrored(policies)).verdict;
+        let expected = match here {
+            Ok(SyncVerdict::Resync { direction, full }) => {
+                Ok(SyncVerdict::Resync { direction: direction.mirrored(), full })
+            }
+            Err(ConnectRefusal::PrimaryWouldLose) => Err(ConnectRefusal::PeerWouldLose),
+            Err(ConnectRefusal::PeerWouldLose) => Err(ConnectRefusal::PrimaryWouldLose),
+            other => other,
+        };
+        assert_eq!(there, expected);
+        here
+    }
+
+    fn resync(direction: ResyncDirection) -> Result<SyncVerdict, ConnectRefusal> {
+        Ok(SyncVerdict::Resync { direction, full: false })
+    }
+
+    const PLINTH: ComparisonRules = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+    const SOURCE: ResyncDirection = ResyncDirection::Source;
+    const TARGET: ResyncDirection = ResyncDirection::Target;
+
+    #[test]
+    fn a_split_brain_is_solved_by_a_policy_or_a_person_or_not_at_all() {
+        let (a, b) = (party(0x1000, 0x8001, 5), party(0x2000, 0x8000, 3));
+        let none = SplitBrainPolicies::default();
+        assert_eq!(both(a, b, &none), Err(ConnectRefusal::SplitBrain));
+        assert_eq!(both(a, VolumeReport { discard: true, ..b }, &none), resync(SOURCE));
+        assert!(
+            both(VolumeReport { discard: true, ..a }, VolumeReport { discard: true, ..b }, &none).is_err()
+        );
+        let loser = VolumeReport { discard: true, ..b };
+        assert!(decide(&loser, &a, &none).discards_own() && !decide(&a, &loser, &none).discards_own());
+        // A manually invalidated disk, and a node that merely missed some writes.
+        let invalid = VolumeReport { disk: DiskState::Inconsistent, ..b };
+        assert!(decide(&invalid, &a, &none).discards_own());
+        assert!(!decide(&party(0x1000, 0, 0), &party(0x3000, 0x1000, 3), &none).discards_own());
+        let with = |no_primary| SplitBrainPolicies { no_primary, ..none };
+        for (policy, direction) in [
+            (AfterSb0pri::DiscardYoungerPrimary, Some(SOURCE)),
+            (AfterSb0pri::DiscardOlderPrimary, Some(TARGET)),
+            (AfterSb0pri::DiscardLeastChanges, Some(SOURCE)),
+            (AfterSb0pri::DiscardZeroChanges, None),
+            (AfterSb0pri::DiscardLocal, Some(TARGET)),
+            (AfterSb0pri::DiscardRemote, Some(SOURCE)),
+        ] {
+            let expected = direction.map_or(Err(ConnectRefusal::SplitBrain), resync);
+            assert_eq!(both(a, b, &with(policy)), expected, "{policy}");
+        }
+        let idle = party(0x2000, 0x8000, 0);
+        assert_eq!(both(a, idle, &with(AfterSb0pri::DiscardZeroChanges)), resync(SOURCE));
+    }
+
+    #[test]
+    fn a_disk_that_failed_under_a_primary_gets_what_its_peer_has() {
+        let plinth = SplitBrainPolicies { rules: PLINTH, ..SplitBrainPolicies::default() };
+        let (a, b) = (party(0x1001, 0, 700), party(0x1000, 0, 0));
+        let old = |disk| VolumeReport {
+            side: NodeGenerations { crashed: true, primary: true, ..a.side },
+            disk,
+            ..a
+        };
+        assert_eq!(both(old(DiskState::Outdated), b, &plinth), resync(TARGET));
+        assert_eq!(both(old(DiskState::UpToDate), b, &plinth), resync(SOURCE));
+        // The survivor of the crash has every completed write.
+        let alive = VolumeReport { disk: DiskState::Outdated, ..b };
+        let crashed = VolumeReport { side: NodeGenerations { crashed: true, ..a.side }, ..a };
+        assert_eq!(both(crashed, alive, &plinth), resync(TARGET));
+        // The previous release lacks this rule.
+        let rules = ComparisonRules::Plinth { survivor_has_all: true, knows_why: false };
+        assert_eq!(
+            both(old(DiskState::Outdated), b, &SplitBrainPolicies { rules, ..plinth }),
+            resync(SOURCE)
+        );
+    }
+
+    #[test]
+    fn a_primary_does_not_lose_its_data_without_a_word() {
+        let (a, b) = (party(0x1000, 0x8001, 1), party(0x2000, 0x8000, 9));
+        let a = VolumeReport { side: NodeGenerations { primary: true, ..a.side }, ..a };
+        let one = |one_primary| SplitBrainPolicies {
+            one_primary,
+            no_primary: AfterSb0pri::DiscardLeastChanges,
+            ..SplitBrainPolicies::default()
+        };
+        assert_eq!(both(a, b, &one(AfterSb1pri::DiscardSecondary)), resync(SOURCE));
+        assert_eq!(both(a, b, &one(AfterSb1pri::Consensus)), Err(ConnectRefusal::SplitBrain));
+        let violently = one(AfterSb1pri::ViolentlyAs0p);
+        assert_eq!(both(a, b, &violently), Err(ConnectRefusal::PrimaryWouldLose));
+        assert_eq!(both(a, b, &SplitBrainPolicies { violently: true, ..violently }), resync(TARGET));
+        // A primary with older data, without a split brain.
+        let newer = party(0x2000, 0x1000, 9);
+        assert_eq!(both(a, newer, &SplitBrainPolicies::default()), Err(ConnectRefusal::PrimaryWouldLose));
+        // The primary's applications are not using that data, because the disk was detached.
+        assert_eq!(
+            both(VolumeReport { joins: true, ..a }, newer, &SplitBrainPolicies::default()),
+            resync(TARGET)
+        );
+    }
+
+    #[test]
+    fn a_whole_disk_counts_more_than_a_new_generation() {
+        let newer = VolumeReport { disk: DiskState::Inconsistent, ..party(0x2000, 0x1000, 9) };
+        assert_eq!(both(party(0x1000, 0, 0), newer, &SplitBrainPolicies::default()), resync(SOURCE));
+        let older = VolumeReport { disk: DiskState::Inconsistent, ..party(0x1000, 0, 0) };
+        assert_eq!(both(older, newer, &SplitBrainPolicies::default()), Err(ConnectRefusal::NoSource));
+    }
+
+    fn any_party() -> impl Strategy<Value = VolumeReport> {
+        let uuid = || prop_oneof![Just(0x1000u64), Just(0x1001), Just(0x2000), Just(0x3001), Just(0)];
+        let disk = prop_oneof![
+            Just(DiskState::Inconsistent),
+            Just(DiskState::Outdated),
+            Just(DiskState::Consistent),
+            Just(DiskState::UpToDate)
+        ];
+        let marks = (any::<bool>(), any::<bool>(), any::<bool>());
+        (uuid(), uuid(), 0u64..3, disk, marks).prop_map(|(current, bitmap, bits, disk, marks)| {
+            let party = party(current, bitmap, bits);
+            let side = NodeGenerations { crashed: marks.0, primary: marks.1, ..party.side };
+            VolumeReport { side, disk, discard: marks.2, joins: false }
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4000))]
+
+        #[test]
+        fn both_sides_decide_alike(
+            a in any_party(),
+            b in any_party(),
+            policies in (0usize..7, 0usize..5, 0usize..3, any::<bool>(), any::<bool>(), any::<bool>()),
+        ) {
+            let policies = SplitBrainPolicies {
+                no_primary: AfterSb0pri::ALL[policies.0],
+                one_primary: AfterSb1pri::ALL[policies.1],
+                two_primaries: AfterSb2pri::ALL[policies.2],
+                always: policies.3,
+                violently: policies.4,
+                rules: if policies.5 { PLINTH } else { ComparisonRules::Drbd },
+            };
+            let verdict = both(a, b, &policies);
+            // The source is never inconsistent, and a split brain needs an explicit decision.
+            if let Ok(SyncVerdict::Resync { direction, .. }) = verdict {
+                let source = if direction == ResyncDirection::Source { a } else { b };
+                prop_assert!(source.disk > DiskState::Inconsistent);
+            }
+        }
+    }
+}

@@ -1,0 +1,421 @@
+//! The per-volume handshake: what two nodes report about a volume, and what they conclude.
+
+use replicator_wire::{
+    ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, Uuid, UuidFlags, Uuids,
+};
+
+use super::dirty_metadata::FullSyncMark;
+use super::{ReplicatedVolume, VolumeContext, sizes};
+use crate::api::{DisconnectReason, EngineAction, VolumeEvent};
+use crate::generation::{ComparisonRules, NodeGenerations, compare};
+use crate::state_rules::FencingPolicy;
+use crate::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict, VolumeReport, decide};
+
+/// Blocks per word of DRBD's bitmap.
+const WORD_BLOCKS: u64 = 64;
+
+/// What the peer has reported, and the resulting size.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeHandshake {
+    /// The peer's current generations.
+    pub(super) uuids: Option<Uuids>,
+    pub(super) sizes: sizes::KnownSizes,
+    /// This node has sent its sizes, generations and state.
+    has_greeted: bool,
+    /// The number of out-of-sync blocks that this node last reported.
+    pub(super) bits_set: Option<u64>,
+    /// The result of a dry-run connection is known.
+    pub(super) has_tried: bool,
+    /// This node has declared both disks identical. An earlier Inconsistent state from the peer may still arrive.
+    pub(super) says_equal: bool,
+    /// One of the nodes crashed as primary.
+    pub(super) after_crash: bool,
+}
+
+impl VolumeHandshake {
+    pub(super) fn size_sectors(&self) -> u64 {
+        self.sizes.device()
+    }
+
+    pub(super) fn lost(&mut self) {
+        (self.uuids, self.has_greeted, self.has_tried) = (None, false, false);
+        self.says_equal = false;
+        self.sizes.lost();
+    }
+}
+
+impl ReplicatedVolume {
+    /// Whether the result of a dry-run connection is known.
+    pub fn has_tried(&self) -> bool {
+        self.met.has_tried
+    }
+
+    /// Whether the volume is ready for a handshake, which needs all bits counted. A node that lost the only disk with the newest
+    /// data waits for that disk, because applications would otherwise continue with the peer's stale data.
+    pub fn can_meet(&mut self) -> bool {
+        !self.gives_up
+            && !self.lost_newest
+            && !self.is_saving()
+            && self.bitmaps.is_idle()
+            && (self.disk.is_none() || self.out_of_sync().is_some())
+    }
+
+    /// Sends this node's sizes, generations and state.
+    pub fn greet(&mut self, env: &mut VolumeContext<'_, '_>) {
+        (self.met.has_greeted, self.may_have_ended) = (true, false);
+        self.change(
+            env,
+            ReplicaState { connection: Conn::WFReportParams, disk: self.own_disk(), ..self.state },
+        );
+        if self.is_generation_due && self.disk.is_some() {
+            // The peer may lack some writes, so the generations must not look equal.
+            self.new_generation(env);
+        }
+        self.say_sizes(env);
+        self.say_uuids(env);
+        self.say_state(env);
+    }
+
+    pub(super) fn say_uuids(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let discard = env.line.as_ref().is_some_and(|l| l.agreed.discard_my_data);
+        if let Some(uuids) = self.own_uuids(discard) {
+            self.send(env, DataPacket::Uuids(uuids));
+        }
+    }
+
+    pub(super) fn say_state(&self, env: &mut VolumeContext<'_, '_>) {
+        // Report the state as the peer sees it: the peer is not connected until it has received this packet.
+        let connection = match self.state.connection {
+            Conn::WFReportParams => Conn::WFConnection,
+            other => other,
+        };
+        // A disk whose bits are still being counted is reported as absent.
+        let disk = match self.state.disk {
+            DiskState::Attaching => DiskState::Diskless,
+            other => other,
+        };
+        self.send(env, DataPacket::State(ReplicaState { connection, disk, ..self.state }));
+    }
+
+    pub fn take_uuids(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
+        self.met.uuids = Some(*uuids);
+        let fresh = self.uuids().is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
+        if self.state.connection == Conn::Connected && fresh && uuids.flags.has(UuidFlags::SKIP_INITIAL_SYNC)
+        {
+            self.take_as_equal(env, uuids);
+            self.advance(env);
+        }
+    }
+
+    /// Handles the peer administrator's declaration that both disks are identical.
+    fn take_as_equal(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
+        self.take_uncompared(env);
+        self.sector_size.follow_peer();
+        self.save(env, |own| {
+            *own = Uuids { current: uuids.current, ..Uuids::default() };
+        });
+        self.clear_all();
+        let (disk, peer_disk) = (DiskState::UpToDate, DiskState::UpToDate);
+        self.change(env, ReplicaState { disk, peer_disk, ..self.state });
+        self.say_state(env);
+    }
+
+    pub fn take_state(&mut self, env: &mut VolumeContext<'_, '_>, peer: &ReplicaState) {
+        let old = self.state;
+        if old.connection < Conn::WFReportParams {
+            return;
+        }
+        if self.peer_ended_verify(peer) {
+            return self.advance(env);
+        }
+        self.is_end_known = peer.peer_disk == DiskState::UpToDate;
+        // A diskless source cannot continue alone.
+        self.is_end_unheard &= !self.is_end_known && peer.disk >= DiskState::Inconsistent;
+        let inconsistent = self.met.uuids.is_some_and(|u| u.flags.has(UuidFlags::INCONSISTENT));
+        let mut peer_disk = match peer.disk {
+            DiskState::Negotiating if inconsistent => DiskState::Inconsistent,
+            DiskState::Negotiating => DiskState::Consistent,
+            disk => disk,
+        };
+        // The peer has received all data but has yet to end the resync, which may have been paused in between.
+        let ends_later = (old.connection, old.disk, old.peer_disk)
+            == (Conn::Connected, DiskState::UpToDate, DiskState::UpToDate)
+            && matches!(peer.connection, Conn::SyncTarget | Conn::PausedSyncT);
+        if ends_later && peer_disk == DiskState::Inconsistent {
+            peer_disk = DiskState::UpToDate;
+        }
+        self.met.says_equal &= peer_disk == DiskState::Inconsistent && peer.connection <= Conn::Connected;
+        if self.met.says_equal {
+            peer_disk = DiskState::UpToDate;
+        }
+        let whole = peer_disk == DiskState::UpToDate && old.disk == DiskState::UpToDate;
+        if whole && old.peer_disk < DiskState::UpToDate && old.connection > Conn::Connected {
+            if (Conn::StartingSyncS..Conn::SyncSource).contains(&peer.connection) {
+                peer_disk = DiskState::Inconsistent;
+            } else if (Conn::SyncSource..Conn::Ahead).contains(&old.connection)
+                && peer.connection == Conn::Connected
+            {
+                return self.peer_ended_resync(env);
+            }
+        }
+        let mut new = ReplicaState { peer: peer.role, peer_disk, ..old };
+        if old.disk == DiskState::Negotiating && self.met.uuids.is_some() {
+            new.disk = self.own_disk();
+        }
+        if peer.connection == Conn::Ahead && old.connection >= Conn::Connected {
+            if old.connection != Conn::Behind {
+                // The next resync is a new one, so its handler must run again.
+                self.bitmaps.restart();
+            }
+            new.connection = Conn::Behind;
+        }
+        new.paused_by_peer = peer.paused_after || peer.paused_by_user;
+        if old.connection == Conn::WFReportParams {
+            new.connection = Conn::Connected;
+        }
+        if env.line.as_ref().is_some_and(|line| line.agreed.tentative) {
+            self.met.has_tried = true;
+            if self.considers_resync(&old, peer, peer_disk)
+                && let Some(decision) = self.weigh(env, peer, peer_disk)
+            {
+                self.tell(env, VolumeEvent::WouldMeet(Box::new(decision)));
+            }
+            return;
+        }
+        if self.considers_resync(&old, peer, peer_disk) {
+            let Some(connection) = self.meet(env, peer, peer_disk) else { return };
+            new.connection = connection;
+        }
+        let both = new.role == Role::Primary && new.peer == Role::Primary;
+        if both && !self.config.rules.two_primaries && old.peer != Role::Primary {
+            // Both nodes were promoted while they were disconnected.
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TwoPrimaries));
+        }
+        if old.connection == Conn::WFReportParams {
+            // Requests that were waiting for the peer can continue.
+            new.suspended_fencing = false;
+        }
+        self.change(env, new);
+        self.look_at_yielding(env);
+        self.thaw(env);
+        if old.connection == Conn::WFReportParams {
+            // Flushes that stalled when the last connection was lost can continue now.
+            self.look_at_flushes(env);
+        }
+        self.advance(env);
+    }
+
+    fn considers_resync(&self, old: &ReplicaState, peer: &ReplicaState, peer_disk: DiskState) -> bool {
+        if self.met.uuids.is_none()
+            || peer.disk < DiskState::Negotiating
+            || old.disk == DiskState::Attaching
+            || self.own_disk() < DiskState::Inconsistent
+        {
+            return false;
+        }
+        let connected = old.connection == Conn::Connected;
+        let asks = (Conn::StartingSyncS..=Conn::WFBitMapT).contains(&peer.connection);
+        // The peer was as inconsistent as this node, and has been forced to UpToDate.
+        let forced = old.disk == DiskState::Inconsistent
+            && old.peer_disk != DiskState::UpToDate
+            && peer_disk == DiskState::UpToDate;
+        old.connection < Conn::Connected
+            || connected && (asks || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
+    }
+
+    /// Compares what both nodes know about their data, and returns the decision.
+    fn weigh(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        peer: &ReplicaState,
+        peer_disk: DiskState,
+    ) -> Option<SyncDecision> {
+        let (agreed, uuids) = (env.line.as_ref()?.agreed, self.met.uuids?);
+        // Both nodes must decide from the same reported values, even if more blocks were marked since.
+        let said = self.met.bits_set;
+        let mut own_uuids = self.own_uuids(agreed.discard_my_data)?;
+        own_uuids.bits_set = said.unwrap_or(own_uuids.bits_set);
+        self.met.bits_set = Some(own_uuids.bits_set);
+        let side = |uuids: Uuids, primary, decides| NodeGenerations {
+            uuids,
+            crashed: uuids.flags.has(UuidFlags::CRASHED_PRIMARY),
+            primary,
+            decides,
+        };
+        let party = |side: NodeGenerations, disk, said| VolumeReport {
+            side,
+            disk,
+            discard: side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
+            joins: said == DiskState::Negotiating,
+        };
+        self.met.after_crash = [&own_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
+        let own = party(
+            side(own_uuids, self.state.role == Role::Primary, agreed.decides),
+            self.own_disk(),
+            self.state.disk,
+        );
+        let other = party(side(uuids, peer.role == Role::Primary, !agreed.decides), peer_disk, peer.disk);
+        // The peer corrects its own generations in the same way, without reporting that.
+        if let Some(corrected) = compare(&other.side, &own.side, agreed.policies.rules).own {
+            let Uuids { bits_set, flags, .. } = uuids;
+            self.met.uuids = Some(Uuids { bits_set, flags, ..corrected });
+        }
+        Some(decide(&own, &other, &agreed.policies))
+    }
+
+    /// Decides what to do about the data. `None` means that the connection is closed.
+    fn meet(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        peer: &ReplicaState,
+        peer_disk: DiskState,
+    ) -> Option<Conn> {
+        let mut decision = self.weigh(env, peer, peer_disk)?;
+        if let Some(direction) = self.met.sizes.who_grew(self.state.role, peer.role)
+            && decision.verdict == Ok(SyncVerdict::Equal)
+        {
+            decision.verdict = Ok(SyncVerdict::Resync { direction, full: false });
+        }
+        let agreed = env.line.as_ref()?.agreed;
+        self.tell(env, VolumeEvent::Met(Box::new(decision)));
+        if let Some(corrected) = decision.comparison.own {
+            self.save(env, |own| *own = Uuids { bits_set: 0, ..corrected });
+        }
+        match decision.verdict {
+            Err(refusal) => {
+                env.out.push_back(EngineAction::HangUp(DisconnectReason::Refused(refusal)));
+                None
+            }
+            Ok(SyncVerdict::Equal) => Some(Conn::Connected),
+            Ok(SyncVerdict::Resync { direction, full }) => {
+                self.look_at_spare(&agreed, &decision);
+                if full {
+                    self.mark_all();
+                    self.count_from_peers(env, direction);
+                }
+                if agreed.policies.rules == ComparisonRules::Drbd {
+                    self.mark_what_drbd_forgets();
+                }
+                self.bitmaps.restart();
+                Some(if direction == ResyncDirection::Source { Conn::WFBitMapS } else { Conn::WFBitMapT })
+            }
+        }
+    }
+
+    /// For a full resync, makes the bitmap relative to the target's generation. Otherwise, a resync start that the target misses
+    /// would push that generation out of the history, and the nodes would consider their data unrelated.
+    fn count_from_peers(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
+        let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
+        let is_plinth =
+            env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != ComparisonRules::Drbd);
+        if direction == ResyncDirection::Source
+            && is_plinth
+            && let Some(theirs) = self.met.uuids.map(|uuids| uuids.current).filter(known)
+        {
+            self.count_from(env, theirs);
+        }
+    }
+
+    /// Marks the last bitmap word. On each attach, DRBD's module drops that word if the bitmap ends exactly at a word boundary.
+    fn mark_what_drbd_forgets(&mut self) {
+        let blocks = self.met.size_sectors().div_ceil(super::BLOCK_SECTORS);
+        if blocks.is_multiple_of(WORD_BLOCKS) {
+            self.mark(blocks.saturating_sub(WORD_BLOCKS)..blocks);
+        }
+    }
+
+    /// Handles the target's report that the resync is complete.
+    fn peer_ended_resync(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.out_of_sync() == Some(0) {
+            self.end_resync(env);
+            return self.advance(env);
+        }
+        // Either the target does not know of all blocks, or its last acknowledgements are still in flight.
+        self.is_end_due = true;
+        self.advance(env);
+    }
+
+    /// Applies the consequences of a state change.
+    pub(super) fn changed(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        old: &ReplicaState,
+        new: &ReplicaState,
+    ) {
+        let met = old.connection < Conn::Connected && new.connection >= Conn::Connected;
+        let whole = |state: &ReplicaState| {
+            state.disk == DiskState::UpToDate && state.peer_disk == DiskState::UpToDate
+        };
+        if whole(new)
+            && let Some(disk) = &mut self.disk
+        {
+            (disk.crashed_primary, disk.all_differ, disk.marked) = (false, false, FullSyncMark::Yes);
+            self.has_missed = false;
+        }
+        if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
+            self.may_return();
+        }
+        let knows = new.connection >= Conn::Connected || new.role == Role::Primary;
+        if let Some(disk) = self.disk.as_mut().filter(|_| knows) {
+            disk.was_connected = false;
+        }
+        self.save(env, |_| ());
+        if new.connection < Conn::Connected {
+            let is_lost = old.connection >= Conn::Connected && new.peer_disk > DiskState::Outdated;
+            // With this policy, I/O continues while the handler runs.
+            let outdates =
+                self.config.rules.fencing == FencingPolicy::ResourceOnly && new.role == Role::Primary;
+            if new.suspended_fencing && !old.suspended_fencing || is_lost && outdates {
+                self.tell(env, VolumeEvent::FencePeer);
+            }
+            return;
+        }
+        let copy = |disk: DiskState| disk >= DiskState::Inconsistent && disk != DiskState::DUnknown;
+        self.loss.is_told |= copy(old.disk) && !copy(new.disk);
+        if copy(old.peer_disk)
+            && !copy(new.peer_disk)
+            && let Some(line) = env.line.as_ref()
+        {
+            self.doubt_peers_disk(line);
+        }
+        let primary = new.role == Role::Primary || new.peer == Role::Primary;
+        let counts = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
+        if !copy(new.peer_disk)
+            && (copy(old.peer_disk) || old.peer != new.peer)
+            && primary
+            && !counts
+            && new.disk == DiskState::UpToDate
+        {
+            // From now on, only this disk has all writes.
+            self.new_generation(env);
+            self.say_uuids(env);
+        }
+        if old.connection >= Conn::Connected && old.peer_disk < DiskState::Inconsistent && copy(new.peer_disk)
+        {
+            // The peer compares its new disk with this node's current generations.
+            self.say_uuids(env);
+            return self.say_state(env);
+        }
+        if [(old.disk, new.disk), (old.peer_disk, new.peer_disk)]
+            .iter()
+            .any(|(old, new)| copy(*old) && !copy(*new))
+        {
+            self.has_lost_disk = true;
+            self.stop_resync();
+            self.stop_serving();
+            self.stop_verify(env);
+            self.stop_exchange();
+        }
+        let disk_lost = new.disk != old.disk && new.disk <= DiskState::Failed;
+        let synced = old.disk < DiskState::UpToDate
+            && old.connection >= Conn::SyncSource
+            && new.connection == Conn::Connected;
+        let paused = (old.paused_by_user, old.paused_after) != (new.paused_by_user, new.paused_after);
+        // A full resync is not announced here, because both nodes start it together by agreement.
+        let starts = new.connection != old.connection
+            && matches!(new.connection, Conn::WFBitMapS | Conn::WFBitMapT | Conn::Ahead);
+        if met || disk_lost || synced || paused || starts || old.role != new.role {
+            self.say_state(env);
+        }
+    }
+}

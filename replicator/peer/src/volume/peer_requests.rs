@@ -1,0 +1,428 @@
+//! Requests from the peer: its writes, in the order that it requires, and reads for a diskless peer.
+//!
+//! If both nodes are primary, writes to the same blocks may cross in transit. One node resolves the conflict for both. Its own
+//! write proceeds, and it rejects the peer's: as superseded if its own write covers it, and for a retry otherwise. The other node
+//! delays the deciding node's write until it has learned the outcome of its own.
+
+use std::ops::Range;
+
+use block::{Bufs, IoError, Op, Request};
+use replicator_ondisk::bitmap::BitmapVersion;
+use replicator_wire::packet::{BlockAck, BlockRequest, DataHead};
+use replicator_wire::{BlockId, DataPacket, DiskState, DpFlags, Extent, MetaPacket, Role, Seq};
+
+use super::{
+    DISK_LOSS_PROBE_ID, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, blocks, sectors,
+};
+use crate::epochs::WriteEpoch;
+use crate::range_locks::RangeLockKind;
+
+/// Maximum amount of peer data waiting for the local disk. Beyond it, the peer's packets are not read.
+const PEER_WRITE_BYTES_MAX: u64 = 64 << 20;
+
+/// A write from the peer.
+#[derive(Debug)]
+pub(super) struct PeerWrite {
+    /// `None` while the request is at the disk.
+    request: Option<Request>,
+    extent: Extent,
+    id: BlockId,
+    seq: Seq,
+    flags: DpFlags,
+    /// `None` once the connection on which it arrived is gone.
+    epoch: Option<WriteEpoch>,
+    data_bytes: u64,
+    /// The peer was diskless when it sent the write, and the on-disk bitmap does not mark the blocks yet.
+    is_unmarked: bool,
+}
+
+/// Writes that start once their bits are on stable storage.
+#[derive(Debug, Default)]
+pub(super) struct BitmapWaiters {
+    queued: Vec<usize>,
+    saving: Vec<usize>,
+    /// The pages that the writes in `saving` are waiting for.
+    pages: Vec<(u32, BitmapVersion)>,
+}
+
+impl PeerWrite {
+    pub(super) fn overlaps(&self, other: &Range<u64>) -> bool {
+        let own = sectors(self.extent);
+        own.start < other.end && other.start < own.end
+    }
+
+    /// Whether the write arrived on a connection that is gone.
+    pub(super) fn is_old(&self) -> bool {
+        self.epoch.is_none()
+    }
+}
+
+/// A read from the peer.
+#[derive(Debug)]
+pub(super) struct PeerRead {
+    extent: Extent,
+    id: BlockId,
+    /// The read has been submitted to the disk.
+    is_out: bool,
+    is_wanted: bool,
+}
+
+/// How a peer write overlaps a local write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteOverlap {
+    /// This local write covers it completely.
+    Covered(usize),
+    InPart,
+}
+
+/// The operation of a peer write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PeerWriteOp {
+    Write,
+    Discard,
+    Zeroes,
+}
+
+impl ReplicatedVolume {
+    /// Handles a write from the peer, with its data if it has any.
+    pub fn take_write(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        head: DataHead,
+        change: PeerWriteOp,
+        data: Bufs,
+    ) {
+        let DataHead { extent, id, seq, flags } = head;
+        if sectors(extent).end > self.met.size_sectors() {
+            return self.break_off(env, format!("a write beyond the end of the device: {extent:?}"));
+        }
+        self.user_came(env.cx.now);
+        let Some(line) = env.line.as_mut() else { return };
+        let epoch = line.received.write();
+        if let Err(error) = self.seen.take(seq) {
+            return self.break_off(env, error.to_string());
+        }
+        let (offset, len) = (extent.sector().byte(), u64::from(extent.bytes()));
+        let request = match change {
+            PeerWriteOp::Write => Request::write(offset, data, flags.has(DpFlags::FUA)),
+            PeerWriteOp::Discard => Request::new(Op::WriteZeroes { unmap: true }, offset, len),
+            PeerWriteOp::Zeroes => {
+                Request::new(Op::WriteZeroes { unmap: flags.has(DpFlags::DISCARD) }, offset, len)
+            }
+        };
+        let data_bytes = if change == PeerWriteOp::Write { len } else { 0 };
+        self.peer_write_bytes += data_bytes;
+        let (request, epoch) = (Some(request), Some(epoch));
+        let is_unmarked = self.state.peer_disk < DiskState::Inconsistent;
+        let write = PeerWrite { request, extent, id, seq, flags, epoch, data_bytes, is_unmarked };
+        if is_unmarked {
+            // Mark the blocks immediately, so that the next bitmap sent includes them.
+            self.mark(blocks(&sectors(extent)));
+        }
+        let key = self.works.insert(VolumeOperation::PeerWrite(write));
+        self.early.push_back(key);
+        self.take_early(env);
+        self.look_at_yielding(env);
+        self.advance(env);
+    }
+
+    /// Starts the writes whose order is known. The deciding node must first have received all acknowledgements that the peer sent
+    /// before the write.
+    fn take_early(&mut self, env: &mut VolumeContext<'_, '_>) {
+        while let Some(&key) = self.early.front() {
+            let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else {
+                self.early.pop_front();
+                continue;
+            };
+            let both = self.state.role == Role::Primary && self.state.peer == Role::Primary;
+            let decides = both && env.line.as_ref().is_some_and(|l| l.agreed.decides);
+            if decides && !self.seen.has_all_before(write.seq) {
+                return;
+            }
+            self.early.pop_front();
+            let range = sectors(write.extent);
+            match self.met_own_write(&range).filter(|_| decides) {
+                Some(WriteOverlap::Covered(own)) => self.replace(key, own),
+                Some(WriteOverlap::InPart) => self.give_write_back(env, key, MetaPacket::RetryWrite),
+                None => self.accept(env, key, range),
+            }
+        }
+    }
+
+    /// Whether a peer write overlaps a local write that the peer has not acknowledged yet.
+    fn met_own_write(&self, range: &Range<u64>) -> Option<WriteOverlap> {
+        let mut met = None;
+        for (token, own, usage) in self.ranges.holders(range) {
+            let key = token.0 as usize;
+            if usage == RangeLockKind::Write && self.is_unanswered(key) {
+                if own.start <= range.start && range.end <= own.end {
+                    return Some(WriteOverlap::Covered(key));
+                }
+                met = Some(WriteOverlap::InPart);
+            }
+        }
+        met
+    }
+
+    /// Whether the peer writes faster than this node's disk.
+    pub(super) fn has_many_peer_writes(&self) -> bool {
+        self.peer_write_bytes > PEER_WRITE_BYTES_MAX
+    }
+
+    fn forget_peer_write(&mut self, key: usize) -> Option<PeerWrite> {
+        let Some(VolumeOperation::PeerWrite(write)) = self.works.try_remove(key) else { return None };
+        self.peer_write_bytes -= write.data_bytes;
+        Some(write)
+    }
+
+    /// Rejects a peer write without performing it.
+    pub(super) fn give_write_back(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        how: fn(BlockAck) -> MetaPacket,
+    ) {
+        let Some(write) = self.forget_peer_write(key) else { return };
+        if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut()) {
+            line.received.written(epoch, false);
+        }
+        let ack = BlockAck { extent: write.extent, id: write.id, seq: self.next_seq() };
+        self.answer(env, how(ack));
+    }
+
+    fn accept(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, range: Range<u64>) {
+        let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else { return };
+        if write.flags.has(DpFlags::SEND_RECEIVE_ACK) {
+            let (extent, id) = (write.extent, write.id);
+            let seq = self.next_seq();
+            self.answer(env, MetaPacket::RecvAck(BlockAck { extent, id, seq }));
+        }
+        if self.take_range(key, range, RangeLockKind::PeerWrite) {
+            self.go_on_peer_write(env, key);
+        }
+    }
+
+    /// Whether the epochs before a write have finished.
+    fn may_begin(&self, env: &VolumeContext<'_, '_>, write: &PeerWrite) -> bool {
+        let (Some(epoch), Some(line)) = (write.epoch, env.line.as_ref()) else { return true };
+        line.received.may_begin(epoch, self.config.ordering)
+    }
+
+    fn drop_peer_write(&mut self, key: usize) {
+        let Some(write) = self.forget_peer_write(key) else { return };
+        self.give_back(key, &sectors(write.extent));
+    }
+
+    /// Advances a peer write that holds its range as far as possible.
+    pub(super) fn go_on_peer_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        if self.is_saving() {
+            return self.unsaved.push_back(key);
+        }
+        let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else { return };
+        if !self.may_begin(env, write) {
+            return self.later.push(key);
+        }
+        if !self.has_disk() {
+            self.has_missed = true;
+            return self.peer_write_done(env, key, Err(block::IoErrorKind::Gone.into()));
+        }
+        let Some(VolumeOperation::PeerWrite(write)) = self.works.get_mut(key) else { return };
+        if write.is_unmarked {
+            let range = blocks(&sectors(write.extent));
+            self.mark(range);
+            return self.marking.queued.push(key);
+        }
+        if let Some(request) = write.request.take() {
+            self.ask_disk(env, key, request);
+        }
+    }
+
+    /// Starts the writes of a diskless peer once stable storage records that only this node has them. Returns whether there was
+    /// progress.
+    ///
+    /// These writes bypass the activity log. All its slots may be held by writes that wait for the peer, which may in turn be
+    /// waiting for these.
+    pub(super) fn advance_marking(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        let (is_set, has_disk) = (self.bitmaps.has_all_marks(), self.has_disk());
+        let BitmapWaiters { queued, saving, pages } = &mut self.marking;
+        if let Some(disk) = &mut self.disk {
+            let bitmap = disk.metadata.bitmap();
+            pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
+            if saving.is_empty() && !queued.is_empty() && is_set {
+                (*saving, *pages) = (std::mem::take(queued), bitmap.write_sets());
+            }
+        }
+        if saving.is_empty() || !pages.is_empty() && has_disk {
+            return false;
+        }
+        pages.clear();
+        for key in std::mem::take(saving) {
+            if let Some(VolumeOperation::PeerWrite(write)) = self.works.get_mut(key) {
+                write.is_unmarked = false;
+            }
+            self.go_on_peer_write(env, key);
+        }
+        true
+    }
+
+    /// Starts the writes that were waiting for the end of an epoch.
+    pub(super) fn start_peer_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
+        for key in std::mem::take(&mut self.later) {
+            self.go_on_peer_write(env, key);
+        }
+    }
+
+    pub(super) fn peer_write_done(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        result: Result<(), IoError>,
+    ) {
+        let Some(write) = self.forget_peer_write(key) else { return };
+        self.give_back(key, &sectors(write.extent));
+        // A write that was never submitted, because the disk is being detached, is not a disk error.
+        if result.is_err() && write.request.is_none() {
+            self.data_failed(env);
+        }
+        if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut()) {
+            line.received.written(epoch, true);
+            let (extent, id) = (write.extent, write.id);
+            // A write to a disk that is being detached may be lost with it.
+            if result.is_err() || !self.has_disk() {
+                let seq = self.next_seq();
+                self.answer(env, MetaPacket::NegAck(BlockAck { extent, id, seq }));
+            } else if write.flags.has(DpFlags::SEND_WRITE_ACK) {
+                let seq = self.next_seq();
+                self.answer(env, MetaPacket::WriteAck(BlockAck { extent, id, seq }));
+            }
+        }
+        self.look_at_yielding(env);
+    }
+
+    /// Records the sequence number of an acknowledgement from the meta socket.
+    pub fn take_seq(&mut self, env: &mut VolumeContext<'_, '_>, seq: Seq) {
+        if let Err(error) = self.seen.take(seq) {
+            return self.break_off(env, error.to_string());
+        }
+        self.take_early(env);
+    }
+
+    /// Flushes this disk for an epoch that the peer has closed.
+    pub fn flush_for_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let holds = self.hold_epoch(env);
+        if let Some(line) = env.line.as_mut().filter(|_| holds) {
+            line.flushes += 1;
+        }
+        let volatile = self.disk.as_ref().is_some_and(|d| d.attachment.volatile_cache);
+        if volatile
+            && self.has_disk()
+            && let Some(line) = env.line.as_mut()
+        {
+            line.flushes += 1;
+            let key = self.works.insert(VolumeOperation::EpochFlush);
+            self.ask_disk(env, key, Request::flush());
+        }
+    }
+
+    pub(super) fn epoch_flushed(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        result: Result<(), IoError>,
+    ) {
+        self.works.remove(key);
+        if result.is_err() {
+            self.fail_disk(env);
+            if self.hold_epoch(env) {
+                return;
+            }
+        }
+        if let Some(line) = env.line.as_mut() {
+            line.flushes = line.flushes.saturating_sub(1);
+        }
+    }
+
+    // Reads.
+
+    pub fn take_read(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest) {
+        let range = sectors(asked.extent);
+        if range.end > self.met.size_sectors() {
+            return self.break_off(env, format!("a read beyond the end of the device: {:?}", asked.extent));
+        }
+        if asked.id == DISK_LOSS_PROBE_ID {
+            let (extent, id, seq) = (asked.extent, asked.id, self.next_seq());
+            return self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
+        }
+        self.user_came(env.cx.now);
+        let read = PeerRead { extent: asked.extent, id: asked.id, is_out: false, is_wanted: true };
+        let key = self.works.insert(VolumeOperation::PeerRead(read));
+        if self.take_range(key, range, RangeLockKind::Read) {
+            self.start_peer_read(env, key);
+        }
+        self.advance(env);
+    }
+
+    pub(super) fn start_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let Some(VolumeOperation::PeerRead(read)) = self.works.get_mut(key) else { return };
+        read.is_out = true;
+        let range = sectors(read.extent);
+        let len = (range.end - range.start) * SECTOR_BYTES;
+        let request =
+            Request::read(range.start * SECTOR_BYTES, Bufs::from_iter([env.cx.pool.get(len as usize)]));
+        if self.has_data() {
+            return self.ask_disk(env, key, request);
+        }
+        self.peer_read_done(env, key, request, Err(block::IoErrorKind::Medium.into()));
+    }
+
+    pub(super) fn peer_read_done(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        request: Request,
+        result: Result<(), IoError>,
+    ) {
+        let Some(VolumeOperation::PeerRead(read)) = self.works.try_remove(key) else { return };
+        self.give_back(key, &sectors(read.extent));
+        if !read.is_wanted {
+            return;
+        }
+        let (extent, id) = (read.extent, read.id);
+        if result.is_ok() {
+            let head = DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE };
+            return self.send_with(env, DataPacket::DataReply(head), request.bufs);
+        }
+        let seq = self.next_seq();
+        self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
+    }
+
+    /// Drops the peer's unsubmitted requests after a disconnect. Submitted ones finish without an acknowledgement.
+    pub(super) fn drop_peer_requests(&mut self) {
+        self.early.clear();
+        self.later.clear();
+        self.marking = BitmapWaiters::default();
+        self.forget_replaced();
+        let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
+        for key in keys {
+            match self.works.get_mut(key) {
+                Some(VolumeOperation::PeerWrite(write)) => {
+                    write.epoch = None;
+                    if write.request.is_some() {
+                        self.drop_peer_write(key);
+                    }
+                }
+                Some(VolumeOperation::PeerRead(read)) => {
+                    read.is_wanted = false;
+                    if !read.is_out {
+                        let range = sectors(read.extent);
+                        self.works.remove(key);
+                        self.give_back(key, &range);
+                    }
+                }
+                _ => {}
+            }
+        }
+        let works = &self.works;
+        self.unsaved.retain(|key| works.contains(*key));
+    }
+}

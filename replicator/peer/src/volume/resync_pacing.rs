@@ -1,0 +1,285 @@
+//! Flow control for a resync or verify. While the device is idle, it keeps as much in flight as the link and the disks can take.
+//! Otherwise, it keeps so little that applications hardly wait.
+//!
+//! ```text
+//!   idle:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   the window is always full
+//!   busy:  ▮▮····▮▮····▮▮····▮▮··   one window until its last reply, then a pause that is longer than the window took
+//! ```
+//!
+//! Queueing anywhere on the path shows up as reply latency. The first request of a window, sent while nothing is in flight,
+//! measures the base latency of the link and the disks. The window grows while replies arrive close enough to the base latency,
+//! and shrinks while they do not. Each reply adjusts it in proportion, so that it is right once the whole window has been
+//! answered.
+
+use std::time::Duration;
+
+use base::Mono;
+
+use super::{BLOCK_BYTES, ReplicatedVolume};
+
+/// The device counts as in use for this long after an application request.
+const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
+/// The allowed queueing delay while the device is idle, which the first application request then suffers. During application I/O,
+/// the limit is the base latency divided by `QUEUE_DELAY_DIVISOR`.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
+const QUEUE_DELAY_DIVISOR: u32 = 4;
+const QUEUE_DELAY_MIN: Duration = Duration::from_micros(25);
+/// A larger window must bring a benefit, because queued data falls out of the CPU cache. Above this size, the queueing delay is
+/// limited to `QUEUE_DELAY_FACTOR` the time of a reply plus a flush.
+const WINDOW_CACHED: u64 = 2 << 20;
+const QUEUE_DELAY_FACTOR: u32 = 8;
+/// How often the window drains to remeasure the base latency while the device is idle.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pause after a window during application I/O, as a multiple of the window's duration.
+const BUSY_PAUSE_FACTOR: u32 = 3;
+
+const WINDOW_MIN: u64 = 4 * BLOCK_BYTES;
+const WINDOW_INITIAL: u64 = 64 * BLOCK_BYTES;
+const REQUEST_MAX: u64 = 1 << 20;
+/// The maximum request size during application I/O, because a thread does not interrupt a request for applications.
+const BUSY_REQUEST_MAX: u64 = 128 << 10;
+/// The number of requests per window.
+const REQUESTS_PER_WINDOW: u64 = 4;
+
+/// The adaptive window of a resync or verify.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResyncWindow {
+    bytes: u64,
+    /// The base latency. `probed` is when it was measured.
+    alone: Option<Duration>,
+    probed: Mono,
+    /// The duration of the disk's last flush. The data that a flush covers stays in flight until it completes.
+    flush: Duration,
+    /// The next reply measures the base latency.
+    is_probing: bool,
+    /// The current window during application I/O: its start time and the bytes not yet requested.
+    turn: Option<(Mono, u64)>,
+    /// The end of the pause in which only applications do I/O.
+    rests: Option<Mono>,
+    /// When to poll again if no reply arrives first.
+    due: Option<Mono>,
+}
+
+/// The competing I/O.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CompetingIo {
+    Nobody,
+    /// Applications on either node. The resync or verify still maintains this rate.
+    Users {
+        bytes_per_second: u64,
+    },
+}
+
+impl Default for ResyncWindow {
+    fn default() -> Self {
+        let (alone, turn, rests, due) = (None, None, None, None);
+        ResyncWindow {
+            bytes: WINDOW_INITIAL,
+            alone,
+            flush: Duration::ZERO,
+            probed: Mono::ZERO,
+            is_probing: false,
+            turn,
+            rests,
+            due,
+        }
+    }
+}
+
+impl ResyncWindow {
+    /// When [`ResyncWindow::next`] may return something new without a reply.
+    pub fn due(&self) -> Option<Mono> {
+        self.due
+    }
+
+    /// Clears the expired deadline. A caller that wants to continue polls again.
+    pub fn is_up(&mut self) {
+        self.due = None;
+    }
+
+    /// The maximum size of the next request, or `None` if the `open` bytes in flight are enough.
+    pub fn next(&mut self, now: Mono, others: CompetingIo, open: u64) -> Option<u64> {
+        let most = if others == CompetingIo::Nobody { REQUEST_MAX } else { BUSY_REQUEST_MAX };
+        let part = 1 << (self.bytes / REQUESTS_PER_WINDOW).clamp(WINDOW_MIN, most).ilog2();
+        match others {
+            CompetingIo::Nobody => {
+                (self.turn, self.rests, self.due) = (None, None, None);
+                let is_due = self.alone.is_none() || now.since(self.probed) >= IDLE_PROBE_INTERVAL;
+                if open == 0 {
+                    self.is_probing = is_due;
+                    return Some(if is_due { WINDOW_MIN } else { part });
+                }
+                (!self.is_probing && !is_due && open + part <= self.bytes).then_some(part)
+            }
+            CompetingIo::Users { bytes_per_second } => self.next_beside(now, bytes_per_second, open, part),
+        }
+    }
+
+    fn next_beside(&mut self, now: Mono, least: u64, open: u64, part: u64) -> Option<u64> {
+        if let Some((_, left)) = self.turn.as_mut().filter(|(_, left)| *left >= part) {
+            *left -= part;
+            return Some(part);
+        }
+        if open > 0 {
+            return None;
+        }
+        if let Some((began, _)) = self.turn.take() {
+            let took = now.since(began);
+            let most = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / least.max(1));
+            self.rests = Some(now + (took * BUSY_PAUSE_FACTOR).min(most.saturating_sub(took)));
+        }
+        self.due = self.rests.filter(|until| now < *until);
+        if self.due.is_some() {
+            return None;
+        }
+        self.rests = None;
+        self.is_probing = true;
+        self.turn = Some((now, self.bytes.saturating_sub(WINDOW_MIN)));
+        Some(WINDOW_MIN)
+    }
+
+    /// Records the duration of a flush.
+    pub fn flushed(&mut self, took: Duration) {
+        self.flush = took;
+    }
+
+    /// Adjusts the window after the reply to a request of `bytes`, whose latency was `took`.
+    pub fn answered(&mut self, now: Mono, others: CompetingIo, bytes: u64, took: Duration, bytes_max: u64) {
+        if std::mem::take(&mut self.is_probing) {
+            (self.alone, self.probed) = (Some(took), now);
+        }
+        let alone = self.alone.unwrap_or(took);
+        let (queue, least) = match others {
+            CompetingIo::Nobody if took < QUEUE_DELAY_MAX && self.bytes >= WINDOW_CACHED => {
+                (((alone + self.flush) * QUEUE_DELAY_FACTOR).min(QUEUE_DELAY_MAX), WINDOW_CACHED)
+            }
+            CompetingIo::Nobody => (QUEUE_DELAY_MAX, 0),
+            CompetingIo::Users { bytes_per_second } => {
+                let least = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
+                (
+                    (alone / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX),
+                    u64::try_from(least).unwrap_or(u64::MAX),
+                )
+            }
+        };
+        let took = (took.as_nanos() as u64).max(1);
+        let wanted = ((alone + queue).as_nanos() as u64).clamp(took / 2, took.saturating_mul(2));
+        let change = u128::from(bytes) * u128::from(wanted) / u128::from(took);
+        let grown = (self.bytes + u64::try_from(change).unwrap_or(u64::MAX)).saturating_sub(bytes);
+        self.bytes = grown.max(least).max(WINDOW_MIN).min(bytes_max.max(WINDOW_MIN));
+    }
+}
+
+impl ReplicatedVolume {
+    /// Records an application request on either node.
+    pub(super) fn user_came(&mut self, now: Mono) {
+        self.last_user = Some(now);
+    }
+
+    /// The I/O to which a resync or verify must yield.
+    pub(super) fn others(&self, now: Mono) -> CompetingIo {
+        match self.config.resync_least_bytes_per_second {
+            Some(bytes_per_second) if self.last_user.is_some_and(|last| now.since(last) < IDLE_THRESHOLD) => {
+                CompetingIo::Users { bytes_per_second }
+            }
+            _ => CompetingIo::Nobody,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const MAX: u64 = 16 << 20;
+
+    /// A path with a bandwidth and a fixed latency.
+    struct Way {
+        bytes_per_second: u64,
+        delay: Duration,
+    }
+
+    /// Keeps the window full for `time`. Returns the rate and the final queueing delay.
+    fn run(
+        window: &mut ResyncWindow,
+        way: &Way,
+        others: CompetingIo,
+        from: Mono,
+        time: Duration,
+    ) -> (u64, Duration) {
+        let (mut now, mut free, mut open, mut done) = (from, from, 0, 0);
+        let mut under_way: VecDeque<(Mono, Mono, u64)> = VecDeque::new();
+        let mut queue = Duration::ZERO;
+        while now < from + time {
+            while let Some(bytes) = window.next(now, others, open) {
+                queue = free.since(now);
+                free = free.max(now) + Duration::from_nanos(bytes * 1_000_000_000 / way.bytes_per_second);
+                under_way.push_back((free + way.delay, now, bytes));
+                open += bytes;
+            }
+            let Some((at, asked, bytes)) = under_way.pop_front() else {
+                now = window.due().unwrap();
+                continue;
+            };
+            now = at;
+            open -= bytes;
+            done += bytes;
+            window.answered(now, others, bytes, now.since(asked), MAX);
+        }
+        (done * 1_000_000 / time.as_micros() as u64, queue)
+    }
+
+    #[test]
+    fn a_way_is_filled_and_its_users_hardly_wait() {
+        let users = CompetingIo::Users { bytes_per_second: 250 << 10 };
+        let ways = [
+            // Memory, a disk, a slow link, and a link around the world.
+            (2_000 << 20, Duration::from_micros(100)),
+            (150 << 20, Duration::from_millis(4)),
+            (10 << 20, Duration::from_millis(1)),
+            (10 << 20, Duration::from_millis(150)),
+        ];
+        for (bytes_per_second, delay) in ways {
+            let (way, mut window) = (Way { bytes_per_second, delay }, ResyncWindow::default());
+            let start = Mono::from_nanos(1_000_000_000);
+            let time = Duration::from_secs(30);
+            let (speed, queue) = run(&mut window, &way, CompetingIo::Nobody, start, time);
+            let most = bytes_per_second.min(MAX * 1_000 / delay.as_millis().max(1) as u64);
+            assert!(speed > most * 8 / 10, "{speed} of {most}");
+            assert!(queue <= QUEUE_DELAY_MAX * 2, "{queue:?}");
+            // An application starts I/O.
+            let (speed, queue) = run(&mut window, &way, users, start + time, time);
+            let piece = Duration::from_nanos(WINDOW_MIN * 1_000_000_000 / bytes_per_second);
+            assert!(queue <= (delay + piece).min(QUEUE_DELAY_MAX) * 4, "{queue:?} beside {delay:?}");
+            assert!(speed > most / 20, "{speed} of {most} beside users");
+        }
+    }
+
+    #[test]
+    fn a_quick_way_has_a_small_window_unless_its_disk_flushes_slowly() {
+        let way = Way { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
+        for (flush, wanted) in [(Duration::ZERO, WINDOW_CACHED), (Duration::from_millis(5), MAX)] {
+            let mut window = ResyncWindow::default();
+            window.flushed(flush);
+            run(&mut window, &way, CompetingIo::Nobody, Mono::from_nanos(1), Duration::from_secs(1));
+            assert!((wanted..wanted * 3 / 2).contains(&window.bytes), "{} with {flush:?}", window.bytes);
+        }
+    }
+
+    #[test]
+    fn a_full_way_leaves_the_least_speed() {
+        let (mut window, least) = (ResyncWindow::default(), 250 << 10);
+        let (users, mut now) = (CompetingIo::Users { bytes_per_second: least }, Mono::from_nanos(1));
+        assert!(window.next(now, users, 0).is_some());
+        window.answered(now, users, WINDOW_MIN, Duration::from_millis(1), MAX);
+        for _ in 0..1000 {
+            // Every request queues behind application data.
+            now = now + Duration::from_secs(1);
+            window.answered(now, users, WINDOW_MIN, Duration::from_secs(1), MAX);
+        }
+        assert_eq!(window.bytes, least);
+    }
+}

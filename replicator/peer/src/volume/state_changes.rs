@@ -1,0 +1,208 @@
+//! Requested state changes. A change that affects both nodes needs the peer's consent first.
+
+use std::ops::Range;
+
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{
+    ConnectionState as Conn, DataPacket, DiskState, MetaPacket, ReplicaState, Role, StateChange,
+};
+
+use super::{ReplicatedVolume, VolumeContext};
+use crate::state_rules::{check, check_step, settle};
+
+/// A state change that was requested from the peer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PendingStateChange {
+    change: StateChange,
+    /// Promote regardless of the state of this node's data.
+    forced: bool,
+    /// The blocks to verify.
+    range: Range<u64>,
+}
+
+impl PendingStateChange {
+    pub(super) fn is_for(&self, connection: Conn) -> bool {
+        self.change.connection == Some(connection)
+    }
+
+    pub(super) fn needs_peer(&self) -> bool {
+        self.change.connection.is_some()
+    }
+}
+
+pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
+    ReplicaState {
+        role: change.role.unwrap_or(state.role),
+        peer: change.peer.unwrap_or(state.peer),
+        connection: change.connection.unwrap_or(state.connection),
+        disk: change.disk.unwrap_or(state.disk),
+        peer_disk: change.peer_disk.unwrap_or(state.peer_disk),
+        ..*state
+    }
+}
+
+impl ReplicatedVolume {
+    /// Promotes this node. `forced` does so regardless of the state of its data. [`Event::Answered`] follows.
+    pub fn promote(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
+        let whole = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
+        let disk = whole.then_some(DiskState::UpToDate);
+        let change = StateChange { role: Some(Role::Primary), disk, ..StateChange::default() };
+        self.ask_for(env, PendingStateChange { change, forced: whole, range: 0..0 });
+    }
+
+    /// Demotes this node. Applications must have finished using the device.
+    pub fn demote(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.want(env, StateChange { role: Some(Role::Secondary), ..StateChange::default() });
+    }
+
+    /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`Event::Detached`] follows.
+    pub fn detach(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
+        if forced {
+            self.let_disk_go(env);
+            return self.advance(env);
+        }
+        self.want(env, StateChange { disk: Some(DiskState::Failed), ..StateChange::default() });
+    }
+
+    /// Requests a full resync to or from this node.
+    pub(super) fn ask_for_resync(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
+        self.want(env, StateChange { connection: Some(connection), ..StateChange::default() });
+    }
+
+    /// Compares both disks.
+    pub fn verify(&mut self, env: &mut VolumeContext<'_, '_>, range: Range<u64>) {
+        let change = StateChange { connection: Some(Conn::VerifyS), ..StateChange::default() };
+        self.ask_for(env, PendingStateChange { change, forced: false, range });
+    }
+
+    /// Whether a state change is being negotiated with the peer.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.asked.is_some()
+            || self.gives_up
+            || self.state.connection == Conn::WFReportParams
+            || matches!(self.state.disk, DiskState::Attaching | DiskState::Negotiating)
+    }
+
+    pub(super) fn want(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
+        self.ask_for(env, PendingStateChange { change, ..PendingStateChange::default() });
+    }
+
+    fn ask_for(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
+        if self.is_changing() || env.line.as_ref().is_some_and(|line| line.is_ending) {
+            return self.answer_admin(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
+        }
+        if asked.change.connection == Some(self.state.connection) {
+            return self.answer_admin(env, Err(StateChangeReply::RESYNC_RUNNING));
+        }
+        let wanted = with(&self.state, asked.change);
+        let new = settle(wanted, &self.config.rules);
+        let checked = check_step(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
+        if let Err(answer) = checked {
+            self.answer_return(env, Err(answer));
+            return self.answer_admin(env, Err(answer));
+        }
+        // A demotion or a change of the local disk's state needs no consent. The peer is only notified.
+        let leaves = asked.change.disk == Some(DiskState::Failed);
+        let concerns_peer =
+            asked.change.role == Some(Role::Primary) || asked.change.connection.is_some() || leaves;
+        if self.state.connection >= Conn::Connected && concerns_peer {
+            self.send(env, DataPacket::StateChgReq(asked.change));
+            self.asked = Some(asked);
+            return;
+        }
+        self.carry_out(env, asked);
+    }
+
+    fn carry_out(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
+        if asked.change.disk == Some(DiskState::Failed) {
+            self.let_disk_go(env);
+            return self.advance(env);
+        }
+        let new = with(&self.state, asked.change);
+        if new.role == Role::Secondary {
+            self.clear_trail();
+        }
+        if asked.forced {
+            // The peer must receive the new generation before the new state.
+            self.state.role = new.role;
+            self.new_generation(env);
+            self.say_uuids(env);
+            self.state.role = Role::Secondary;
+        }
+        self.begin_what_was_agreed(asked.change.connection, asked.range);
+        self.change(env, new);
+        if asked.change.role.is_some() {
+            self.answer_return(env, Ok(()));
+        }
+        self.answer_admin(env, Ok(()));
+        self.advance(env);
+    }
+
+    /// Starts the full resync or the verify that both nodes have agreed on.
+    fn begin_what_was_agreed(&mut self, connection: Option<Conn>, range: Range<u64>) {
+        match connection {
+            Some(Conn::StartingSyncS | Conn::StartingSyncT) => {
+                self.bitmaps.restart();
+                self.mark_all();
+            }
+            Some(Conn::VerifyS) => self.begin_verify(range, false),
+            Some(Conn::VerifyT) => self.begin_verify(range, true),
+            _ => {}
+        }
+    }
+
+    /// Handles the peer's reply to a state change request.
+    pub fn take_answer(&mut self, env: &mut VolumeContext<'_, '_>, answer: StateChangeReply) {
+        let Some(asked) = self.asked.take() else {
+            return self.break_off(env, "an answer to no change of the state".to_owned());
+        };
+        let has_lost_disk = asked.change.connection.is_some() && !self.has_disk();
+        let answer = if has_lost_disk && answer.is_granted() {
+            // The disk is gone, or another one is being attached that would count as up to date before it had been compared.
+            self.say_state(env);
+            StateChangeReply::NO_LOCAL_DISK
+        } else {
+            answer
+        };
+        if answer.is_granted() {
+            return self.carry_out(env, asked);
+        }
+        self.answer_return(env, Err(answer));
+        self.answer_admin(env, Err(answer));
+    }
+
+    /// Handles the peer's state change request.
+    pub fn take_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
+        let answer = self.grant(env, change.mirrored());
+        self.answer(env, MetaPacket::StateChgReply(answer));
+        self.advance(env);
+    }
+
+    fn grant(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) -> StateChangeReply {
+        if env.line.as_ref().is_some_and(|line| line.is_ending) {
+            return StateChangeReply::IN_TRANSIENT_STATE;
+        }
+        let decides = env.line.as_ref().is_some_and(|l| l.agreed.decides);
+        if self.asked.is_some() && decides {
+            return StateChangeReply::CONCURRENT_CHANGE;
+        }
+        let two = env.line.as_ref().is_some_and(|line| line.agreed.two_primaries);
+        if change.peer == Some(Role::Primary) && self.keeps_role() && !two {
+            return StateChangeReply::TWO_PRIMARIES;
+        }
+        let wanted = with(&self.state, change);
+        let new = settle(wanted, &self.config.rules);
+        if new == self.state {
+            return StateChangeReply::NOTHING_TO_DO;
+        }
+        let checked = check_step(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
+        if let Err(answer) = checked {
+            return answer;
+        }
+        self.has_lost_disk |= change.peer_disk == Some(DiskState::Failed);
+        self.begin_what_was_agreed(change.connection, 0..0);
+        // The peer reports its new disk state itself, after its generations.
+        self.change(env, ReplicaState { peer_disk: self.state.peer_disk, ..new });
+        StateChangeReply::GRANTED
+    }
+}

@@ -1,0 +1,44 @@
+//! The simulation's named invariants. A failure reports which one was violated.
+
+/// An invariant from the table in the parent module.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invariant {
+    /// The users of both nodes see one disk.
+    OneDisk,
+    /// A completed write is on both disks, if both are up to date.
+    OnBoth,
+    /// If a disconnected node completes writes, its peer does not.
+    Alone,
+    /// In the end, both disks are identical and report that they are in sync.
+    Same,
+    /// A replica's contents are a state that the primary had at some time.
+    InOrder,
+    /// Every differing block is marked on at least one disk, even after both nodes lose power.
+    Marked,
+    /// Flushed data survives when both nodes lose power.
+    Durable,
+    /// Both nodes reach the same decision in the handshake, and that decision is a resync if blocks differ.
+    Met,
+    /// No node is promoted with inconsistent data.
+    Whole,
+    /// Diverged data is not merged until an administrator says how.
+    Split,
+    /// A verify finds exactly the blocks that differ.
+    Verified,
+    /// Every request completes, and both nodes end up connected and idle.
+    AtRest,
+    /// Neither node sends a packet that its peer cannot understand.
+    Words,
+    /// No user gets an error while up-to-date data is available.
+    NoError,
+    /// Nothing is written outside the data area, and memory use stays within its limits.
+    Bounds,
+}
+
+impl Invariant {
+    /// Panics with this invariant's name unless `holds` is true.
+    #[track_caller]
+    pub fn demand(self, holds: bool, why: impl FnOnce() -> String) {
+        assert!(holds, "{self:?}: {}", why());
+    }
+}

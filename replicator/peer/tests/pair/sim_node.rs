@@ -1,0 +1,46 @@
+//! A simulated node: the test kit's node, with a disk that misbehaves as a [`Mutation`] specifies.
+
+use block::{Op, Request};
+use plinth_replicator_peer::ReplicatedResource;
+use replicator_kit::InjectedFaults;
+use replicator_ondisk::{MetadataLayout, Superblock, SuperblockFlags};
+use replicator_wire::ConnectionState;
+
+pub use replicator_kit::{CompletionCollector, create};
+
+use crate::mutation::Mutation;
+
+pub type SimNode = replicator_kit::SimReplica<Mutation>;
+
+impl InjectedFaults for Mutation {
+    fn skips(
+        &self,
+        resource: &ReplicatedResource,
+        layout: &MetadataLayout,
+        request: &Request,
+        is_data: bool,
+    ) -> bool {
+        let is_target = || resource.state(0).is_some_and(|s| s.connection == ConnectionState::SyncTarget);
+        let is_write = !is_data && matches!(request.op, Op::Write { .. });
+        let is_within = |from: u64, bytes: u64| (from..from + bytes).contains(&request.offset);
+        match self {
+            Mutation::SkipFlush => is_data && request.op == Op::Flush,
+            Mutation::ClearEarly => is_data && request.op == Op::Flush && is_target(),
+            Mutation::SkipDiscard => is_data && matches!(request.op, Op::WriteZeroes { .. }),
+            Mutation::DropLog => is_write && is_within(layout.log, layout.log_bytes()),
+            Mutation::DropBitmap => is_write && is_within(layout.bitmap, layout.bitmap_bytes),
+            _ => false,
+        }
+    }
+
+    fn distort(&self, superblock: &mut Superblock) {
+        if *self == Mutation::HideInconsistent {
+            let flags = superblock.flags.with(SuperblockFlags::CONSISTENT, true);
+            superblock.flags = flags.with(SuperblockFlags::WAS_UP_TO_DATE, true);
+        }
+    }
+
+    fn hides_errors(&self) -> bool {
+        *self == Mutation::HideErrors
+    }
+}

@@ -1,0 +1,123 @@
+//! Administrator actions on both nodes while the device is in use.
+
+use base::Entropy;
+use plinth_replicator_peer::AdminAction;
+use replicator_wire::ConnectionState as Conn;
+use world::RandomExt;
+
+use super::{BLOCK, PairSimulation, SimEvent, SimPlan, blocks, place, say, us};
+use crate::invariants::Invariant;
+
+/// Declares both disks equal as soon as one node has connected.
+pub fn equal_at_once(plan: SimPlan) {
+    let mut world = PairSimulation::new(plan);
+    world.run_until("they have met", |world| world.state(0).connection == Conn::Connected);
+    world.wish(0, AdminAction::DisksAreEqual);
+    world.settle("both are connected");
+    let states = [0, 1].map(|node| world.state(node));
+    Invariant::Same.demand(world.is_whole(), || format!("{plan:?}: {states:?}"));
+}
+
+impl PairSimulation {
+    pub fn wish(&mut self, node: usize, wish: AdminAction) {
+        say!(self, "{node}'s admin wants {wish:?}");
+        let now = self.time.now();
+        self.nodes[node].call(now, |r, cx| r.wish(cx, 0, wish));
+    }
+
+    /// Corrupts blocks on one disk. A verify must find exactly those blocks, and the other node's data must repair them.
+    pub(super) fn plant(&mut self) {
+        let mut found: Vec<u64> = (0..5).map(|_| self.random.below(blocks().end)).collect();
+        found.sort_unstable();
+        found.dedup();
+        for &block in &found {
+            self.nodes[1].overwrite(place(block), &[0xee; BLOCK as usize]);
+        }
+        self.planted = found.len() as u64;
+        let before = self.found.len();
+        let by = self.random.below(2) as usize;
+        self.wish(by, AdminAction::Verify(0..0));
+        self.settle("a verify");
+        let bits = self.nodes.each_mut().map(|node| node.resource.out_of_sync(0));
+        let is_found = self.found[before..] == [self.planted; 2] && bits == [Some(self.planted); 2];
+        Invariant::Verified
+            .demand(is_found, || format!("{:?}: {found:?}: {:?}, {bits:?}", self.plan, self.found));
+        if self.plan.drbd {
+            // The next connection resyncs the blocks from the primary.
+            self.hang_up();
+            self.settle("another connection");
+            return self.check();
+        }
+        let (by, wish) =
+            if by == 0 { (0, AdminAction::InvalidatePeer) } else { (1, AdminAction::Invalidate) };
+        self.wish(by, wish);
+        self.settle("a full resync");
+        self.check();
+    }
+
+    /// Performs a random administrator action while the device is in use.
+    pub(super) fn wish_something(&mut self) {
+        let node = self.random.below(2) as usize;
+        if self.is_off[node] {
+            return;
+        }
+        if self.random.one_in(5) {
+            say!(self, "{node}'s admin disconnects");
+            let now = self.time.now();
+            return self.nodes[node].call(now, |r, cx| r.part(cx));
+        }
+        if self.random.one_in(4) && !(self.plan.cuts > 0 && self.is_primary[node]) {
+            say!(self, "{node}'s admin takes the disk away");
+            let now = self.time.now();
+            return self.nodes[node].call(now, |r, cx| r.detach(cx, 0, false));
+        }
+        let wish = match self.random.below(6) {
+            0 | 1 => AdminAction::Verify(0..0),
+            2 => AdminAction::Invalidate,
+            3 => AdminAction::InvalidatePeer,
+            4 => AdminAction::PauseSync(true),
+            _ => AdminAction::SuspendIo(true),
+        };
+        let loser = match wish {
+            AdminAction::Invalidate => Some(node),
+            AdminAction::InvalidatePeer => Some(1 - node),
+            _ => None,
+        };
+        // A primary that is the target of a full resync has no usable data if it loses its peer.
+        if self.plan.cuts > 0 && loser.is_some_and(|loser| self.is_primary[loser]) {
+            return;
+        }
+        self.wish(node, wish.clone());
+        let after = self.random.time(us(100), us(10_000));
+        let goes_on = match wish {
+            AdminAction::PauseSync(_) => AdminAction::PauseSync(false),
+            AdminAction::SuspendIo(_) => AdminAction::SuspendIo(false),
+            _ => return,
+        };
+        self.time.after(after, SimEvent::GoOn(node, goes_on));
+    }
+
+    /// Resumes a paused resync or suspended I/O.
+    pub(super) fn go_on(&mut self, node: usize, wish: AdminAction) {
+        if self.is_off[node] {
+            return;
+        }
+        let fencing = self.nodes[node].resource.state(0).is_some_and(|s| s.suspended_fencing);
+        if fencing && wish == AdminAction::SuspendIo(false) {
+            // Resuming now would declare the peer fenced, which is not known yet.
+            self.time.after(us(5000), SimEvent::GoOn(node, wish));
+        } else {
+            self.wish(node, wish);
+        }
+    }
+
+    /// Starts a verify as soon as both disks are in sync.
+    pub(super) fn verify_sometime(&mut self) {
+        if !self.is_whole() || self.is_dark {
+            self.time.after(us(1000), SimEvent::Verify);
+            return;
+        }
+        let node = self.random.below(2) as usize;
+        self.wish(node, AdminAction::Verify(0..0));
+    }
+}

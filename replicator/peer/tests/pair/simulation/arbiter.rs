@@ -1,0 +1,70 @@
+//! Decides which node continues when the nodes lose contact. It models either a cluster, or a fence handler that powers off the
+//! peer.
+//!
+//! If nodes can demote themselves, all nodes see the same messages in the same order. The first node to report its peer as lost
+//! gets the claim. The peer demotes itself and confirms that, and only then does the first node continue.
+
+use plinth_replicator_peer::ReplicatedResource;
+use replicator_wire::ConnectionState as Conn;
+use world::RandomExt;
+
+use super::{PairSimulation, SimEvent, say, us};
+
+impl PairSimulation {
+    /// Handles a node's request to continue after it has lost its peer.
+    pub(super) fn fence(&mut self, node: usize, life: u32) {
+        if self.is_off[node] || self.lives[node] != life {
+            self.fences -= 1;
+            return;
+        }
+        let is_off = self.is_off[1 - node];
+        if !self.plan.gives_up || is_off {
+            if !is_off {
+                self.crash(1 - node);
+            }
+            let now = self.time.now();
+            self.nodes[node].call(now, ReplicatedResource::peer_is_harmless);
+            self.fences -= 1;
+            return;
+        }
+        if self.claim.is_some() {
+            // The peer has the claim. This node will either be told to demote itself, or ask again.
+            self.time.after(us(2000), SimEvent::Fence(node, life));
+            return;
+        }
+        say!(self, "{node} says first that it lost the other one");
+        self.claim = Some(node);
+        let after = self.random.time(us(50), us(5000));
+        self.time.after(after, SimEvent::GiveUp(1 - node, self.lives[1 - node]));
+        // The node gets its verdict after the peer has demoted itself or restarted.
+        self.time.after(after + us(1000), SimEvent::Harmless(node, life));
+    }
+
+    /// Demotes a node, because its peer continues.
+    pub(super) fn give_up(&mut self, node: usize, life: u32) {
+        if self.is_off[node] || self.lives[node] != life || self.claim != Some(1 - node) {
+            return;
+        }
+        say!(self, "{node} gives up");
+        let now = self.time.now();
+        self.nodes[node].call(now, |r, cx| {
+            r.disconnected(cx, Conn::WFConnection);
+            r.give_up(cx);
+        });
+        self.is_up[node] = false;
+        // A new incarnation cancels this node's pending request to fence its peer.
+        self.lives[node] += 1;
+        self.time.after(us(3000), SimEvent::Promote(node));
+    }
+
+    /// Notifies the node with the claim that its peer has demoted itself.
+    pub(super) fn hear_harmless(&mut self, node: usize, life: u32) {
+        self.fences -= 1;
+        if self.is_off[node] || self.lives[node] != life || self.claim != Some(node) {
+            return;
+        }
+        self.claim = None;
+        let now = self.time.now();
+        self.nodes[node].call(now, ReplicatedResource::peer_is_harmless);
+    }
+}

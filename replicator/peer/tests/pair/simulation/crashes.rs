@@ -1,0 +1,103 @@
+//! Power failures and restarts of one node, or of both at once.
+
+use base::Entropy;
+use replicator_wire::{ConnectionState as Conn, DiskState, Role};
+use world::RandomExt;
+
+use super::{PairSimulation, SimEvent, say, us};
+use crate::invariants::Invariant;
+use crate::sim_node::SimNode;
+
+impl PairSimulation {
+    /// Cuts the power of one node, once both nodes are in sync.
+    pub(super) fn accident(&mut self) {
+        if !self.is_whole() {
+            self.time.after(us(2000), SimEvent::Crash);
+            return;
+        }
+        let node = self.random.below(2) as usize;
+        self.crash(node);
+        if self.is_primary[node] && self.plan.primaries == 1 && self.random.one_in(2) {
+            // The users fail over to the other node.
+            self.is_primary = [node == 1, node == 0];
+            self.time.after(us(5000), SimEvent::Promote(1 - node));
+        }
+    }
+
+    pub(super) fn crash(&mut self, node: usize) {
+        say!(self, "{node} is off");
+        let state = self.state(node);
+        self.is_off[node] = true;
+        self.hang_up();
+        self.is_up[node] = false;
+        self.nodes[node].crash();
+        self.nodes[node].disk.clear_all();
+        self.asked.retain(|_, (of, _)| *of != node);
+        // A crashed node loses its claim to continue alone.
+        self.claim.take_if(|claim| *claim == node);
+        // A crashed primary's last writes reach its disk in any order, and a copy of that disk inherits this.
+        let is_ordered = self.plan.primaries == 1 && self.plan.blackouts == 0;
+        if is_ordered && (state.role, state.disk) == (Role::Secondary, DiskState::UpToDate) {
+            self.check_order(node);
+        }
+        let after = self.random.time(us(1000), us(50_000));
+        self.time.after(after, SimEvent::Start(node));
+    }
+
+    /// Cuts the power of both nodes at once.
+    pub(super) fn black_out(&mut self) {
+        let is_target = [0, 1].map(|node| self.state(node).connection == Conn::SyncTarget);
+        if self.patience > 0 && is_target == [false; 2] {
+            self.patience -= 1;
+            self.time.after(us(500), SimEvent::Blackout);
+            return;
+        }
+        say!(self, "both are off");
+        (self.is_dark, self.was_target) = (true, is_target);
+        for node in 0..2 {
+            if !self.is_off[node] {
+                self.crash(node);
+            }
+            self.nodes[node].recover();
+        }
+        self.check_marked();
+    }
+
+    pub(super) fn start(&mut self, node: usize) {
+        say!(self, "{node} starts");
+        self.is_off[node] = false;
+        self.lives[node] += 1;
+        let now = self.time.now();
+        let (disk, seed) = (self.nodes[node].disk.clone(), self.random.next_u64());
+        self.nodes[node] = SimNode::start(disk, self.config, seed, now);
+        self.nodes[node].lies = self.lies;
+        if self.is_dark && self.was_target[node] && self.is_off[1 - node] {
+            // Try to promote the interrupted resync target, as a careless administrator might.
+            self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
+            let state = self.state(node);
+            Invariant::Whole.demand(state.role == Role::Secondary, || format!("{:?}: {state:?}", self.plan));
+        }
+        if self.is_primary[node] {
+            self.time.after(us(3000), SimEvent::Promote(node));
+        }
+    }
+
+    pub(super) fn promote(&mut self, node: usize) {
+        if self.is_off[node] || !self.is_primary[node] {
+            return;
+        }
+        let now = self.time.now();
+        let state = self.state(node);
+        if state.role == Role::Primary {
+            return;
+        }
+        // A disconnected node is promoted only if its peer is known to be off. A resync target can use its peer's data.
+        let other_off = self.is_off[1 - node] && !self.is_up[node];
+        let meets = state.connection == Conn::Connected
+            || state.connection == Conn::SyncTarget && state.peer_disk == DiskState::UpToDate;
+        if meets || other_off && self.plan.primaries == 1 {
+            self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
+        }
+        self.time.after(us(3000), SimEvent::Promote(node));
+    }
+}

@@ -1,0 +1,83 @@
+//! Checks that inspect the disks directly, for state that users cannot see.
+
+use replicator_wire::DiskState;
+use world::BlockRegister;
+
+use super::{BLOCK, EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimPlan, blocks, place, say};
+use crate::invariants::Invariant;
+
+impl PairSimulation {
+    /// Returns the contents of each block on both disks.
+    fn contents(&self) -> impl Iterator<Item = (u64, [u64; 2])> {
+        blocks().map(|block| (block, self.nodes.each_ref().map(|node| node.shows(place(block)))))
+    }
+
+    /// Checks that both nodes report being in sync, that their disks are identical, and that the data matches the users' history.
+    pub(super) fn check(&mut self) {
+        let plan = self.plan;
+        for node in &mut self.nodes {
+            let state = node.resource.state(0).unwrap();
+            let whole = (state.disk, state.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate);
+            let bits = node.resource.out_of_sync(0);
+            Invariant::Same.demand(whole && bits == Some(0), || format!("{plan:?}: {state:?}, {bits:?}"));
+        }
+        let rest = EXTENTS * EXTENT..self.nodes[0].data_bytes().min(self.nodes[1].data_bytes());
+        for at in blocks().map(place).chain(rest.step_by(BLOCK as usize)) {
+            let [a, b] = self.nodes.each_ref().map(|node| node.read(at, BLOCK));
+            Invariant::Same
+                .demand(a == b, || format!("{plan:?}: byte {at}: {:?} and {:?}", &a[..8], &b[..8]));
+        }
+        let contents: Vec<_> = self.contents().collect();
+        self.clock += 1;
+        for (block, [content, _]) in contents {
+            self.has_read(block, content, self.clock, self.clock);
+        }
+        if plan.grows {
+            let grown = EXTENTS * EXTENT + METADATA_BYTES;
+            assert!(self.nodes[0].resource.geometry(0).is_some_and(|g| g.size_bytes > grown), "{plan:?}");
+        }
+    }
+
+    /// Checks that a crashed replica's disk holds a state that the primary's disk could have had at some time.
+    pub(super) fn check_order(&self, node: usize) {
+        let mut newest = (0, 0);
+        let mut oldest = (u64::MAX, 0);
+        for block in blocks() {
+            let Some(register) = self.registers.get(&block) else { continue };
+            let (began, replaced) = register.span(self.nodes[node].shows(place(block)));
+            newest = newest.max((began, block));
+            oldest = oldest.min((replaced, block));
+        }
+        Invariant::InOrder.demand(newest.0 <= oldest.0, || {
+            let SimPlan { seed, .. } = self.plan;
+            format!(
+                "{seed}: {node} has what was written at {newest:?}, and not what was answered at {oldest:?}"
+            )
+        });
+    }
+
+    /// After both nodes lose power, checks that each differing block is marked on at least one disk.
+    pub(super) fn check_marked(&mut self) {
+        let marks = self.nodes.each_ref().map(|node| replicator_kit::marks(&node.disk));
+        for (block, [a, b]) in self.contents() {
+            let is_marked = marks.iter().any(|marks| marks(place(block) / BLOCK));
+            Invariant::Marked.demand(a == b || is_marked, || {
+                format!("{:?}: block {block} is {a} and {b}, and nothing says so", self.plan)
+            });
+        }
+    }
+
+    /// Once both nodes are back in sync, checks that flushed data survived, and adopts the disk contents as the new baseline.
+    pub(super) fn see_light(&mut self) {
+        say!(self, "both are back with the same data");
+        self.is_dark = false;
+        let contents: Vec<_> = self.contents().collect();
+        for (block, [a, b]) in contents {
+            Invariant::Same.demand(a == b, || format!("{:?}: block {block} is {a} and {b}", self.plan));
+            let register = self.registers.entry(block).or_default();
+            let survives = register.survives(a);
+            Invariant::Durable.demand(survives.is_ok(), || format!("{:?}: {block}: {survives:?}", self.plan));
+            *register = BlockRegister::holding(a);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Disks that fail, are detached, and return, possibly larger.
+
+use base::Entropy;
+use std::time::Duration;
+
+use block::IoErrorKind;
+use world::RandomExt;
+use world::disk::{Fault, FaultEffect, FaultScope, InFlightPolicy};
+
+use super::{EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimEvent, say, us};
+
+/// The number of bytes by which a disk grows.
+const GROWTH_BYTES: u64 = 2 << 20;
+
+impl PairSimulation {
+    /// Injects errors into one disk, once both disks are in sync.
+    pub(super) fn err(&mut self) {
+        if !self.is_whole() || self.is_dark {
+            self.time.after(us(1000), SimEvent::Err);
+            return;
+        }
+        // Never fail both disks, because data that is durable on neither would be lost with the second one.
+        let any = self.random.below(2) as usize;
+        let node = *self.errs.get_or_insert(any);
+        let on =
+            self.random.pick(&[FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
+        // Fail the data, the metadata, or both.
+        let data = EXTENTS * EXTENT;
+        let range = [0..data, data..u64::MAX, 0..u64::MAX][self.random.below(3) as usize].clone();
+        say!(self, "{node}'s disk errs: {on:?} of {range:?}");
+        let fault = Fault::everywhere(on, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
+        self.nodes[node].disk.inject(fault);
+    }
+
+    /// Handles a detached disk, and schedules its reattachment.
+    pub(super) fn take_disk(&mut self, node: usize) {
+        let disk = &self.nodes[node].disk;
+        disk.clear_all();
+        self.errs.take_if(|errs| *errs == node);
+        if std::mem::take(&mut self.has_failed[node]) {
+            // A failed disk is not reused as it is: it loses its cached writes.
+            disk.crash(InFlightPolicy::Die);
+        }
+        if std::mem::take(&mut self.grows[node]) {
+            say!(self, "{node}'s disk grows");
+            self.nodes[node].grow(EXTENTS * EXTENT + METADATA_BYTES + GROWTH_BYTES);
+        }
+        let after = self.random.time(us(100), us(10_000));
+        self.time.after(after, SimEvent::Attach(node, self.lives[node]));
+    }
+
+    /// Detaches a node's disk so that it can grow. The other node's disk follows.
+    pub(super) fn grow(&mut self, node: usize) {
+        let now = self.time.now();
+        if self.nodes[node].disk_bytes() > EXTENTS * EXTENT + METADATA_BYTES {
+            if node == 0 {
+                self.time.after(Duration::ZERO, SimEvent::Grow(1));
+            }
+            return;
+        }
+        if self.is_whole() && !self.is_dark {
+            self.grows[node] = true;
+            self.nodes[node].call(now, |r, cx| r.detach(cx, 0, false));
+        }
+        self.time.after(us(3000), SimEvent::Grow(node));
+    }
+}

@@ -1,0 +1,491 @@
+//! The simulation's clock and event loop. Users, administrators, the network and faults have their own modules.
+
+mod admin;
+mod arbiter;
+mod crashes;
+mod disk_checks;
+mod disk_faults;
+mod network;
+mod output;
+mod split_brain;
+mod workload;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use plinth_replicator_peer::epochs::WriteOrdering;
+use plinth_replicator_peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
+use plinth_replicator_peer::sync_decision::{ConnectRefusal, SyncVerdict};
+use plinth_replicator_peer::{AdminAction, CongestionPolicy, DisconnectReason, VolumeConfig};
+use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket, ReplicaState, Role};
+use world::trace::Trace;
+use world::{BlockRegister, FaultConfig, FaultDevice, RandomExt, Timeline, TimelineStep};
+
+use crate::invariants::Invariant;
+use crate::mutation::Mutation;
+use crate::sim_node::{CompletionCollector, SimNode, create};
+
+pub const BLOCK: u64 = 4096;
+/// More extents than the activity log has slots.
+const EXTENTS: u64 = 12;
+const EXTENT: u64 = 4 << 20;
+/// Few blocks per extent, so that requests overlap.
+const BLOCKS_PER_EXTENT: u64 = 4;
+/// The space for metadata, in addition to the extents.
+const METADATA_BYTES: u64 = 256 << 10;
+
+/// The parameters of one simulation run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimPlan {
+    pub seed: u64,
+    pub primaries: usize,
+    pub requests: u32,
+    /// The number of link cuts.
+    pub cuts: u32,
+    /// The number of consecutive connections that break after a random number of packets.
+    pub flaps: u32,
+    /// How often one direction becomes slow, on both connections or on only one.
+    pub lags: u32,
+    /// How often a ping times out although the link is healthy.
+    pub timeouts: u32,
+    /// How often one node loses power.
+    pub crashes: u32,
+    /// How often both nodes lose power at once, preferably during a resync.
+    pub blackouts: u32,
+    /// How often a disk fails.
+    pub disk_errors: u32,
+    /// The number of administrator actions.
+    pub wishes: u32,
+    /// The number of verify runs.
+    pub verifies: u32,
+    /// Both disks grow.
+    pub grows: bool,
+    /// Users also issue discards.
+    pub discards: bool,
+    /// State packets are sometimes duplicated.
+    pub repeats: bool,
+    /// The node that loses the race after a cut is not powered off. It demotes itself, and returns when the link does.
+    pub gives_up: bool,
+    /// Each node treats its peer as the DRBD kernel module.
+    pub drbd: bool,
+    /// Uses protocol A over a link that congests quickly, so the writer either enters Ahead mode or waits.
+    pub ahead: bool,
+    /// Both nodes continue alone for a while.
+    pub splits: bool,
+    pub mutation: Option<Mutation>,
+}
+
+impl SimPlan {
+    pub fn new(seed: u64) -> SimPlan {
+        SimPlan { seed, primaries: 1, requests: 250, ..SimPlan::default() }
+    }
+
+    /// Whether the plan includes events that may cause an administrator's request to be rejected.
+    fn has_accidents(&self) -> bool {
+        self.cuts + self.crashes + self.wishes + self.blackouts + self.disk_errors + self.verifies > 0
+            || self.flaps + self.timeouts > 0
+            || self.grows
+    }
+}
+
+#[derive(Debug)]
+pub enum SimSocket {
+    Data(DataPacket, Vec<u8>),
+    Meta(MetaPacket),
+}
+
+#[derive(Debug)]
+pub enum SimEvent {
+    /// The nodes connect.
+    Connect,
+    /// A node notices that the connection is lost.
+    Notice(usize, u32),
+    /// The next packet on the given socket arrives.
+    Arrive {
+        to: usize,
+        data: bool,
+        line: u32,
+    },
+    /// Old data is written to a disk again.
+    Land {
+        to: usize,
+        at: u64,
+        bytes: Vec<u8>,
+    },
+    User(usize),
+    Cut,
+    Heal,
+    /// Packets of one kind to one node become slow. `Quick` restores the normal speed.
+    Lag,
+    Quick,
+    /// A node's ping times out.
+    Timeout,
+    /// A node reaches the end of a connection that its peer has closed.
+    Lost(usize, u32),
+    Crash,
+    Blackout,
+    Start(usize),
+    /// A node that lost its peer asks to continue alone.
+    Fence(usize, u32),
+    /// A node is told to demote itself, because its peer continues.
+    GiveUp(usize, u32),
+    /// A node learns that its peer has demoted itself.
+    Harmless(usize, u32),
+    /// A node that has returned becomes primary again.
+    Promote(usize),
+    Wish,
+    Verify,
+    /// A disk starts to fail.
+    Err,
+    /// A disk is reattached.
+    Attach(usize, u32),
+    /// A disk grows.
+    Grow(usize),
+    /// A paused resync or suspended I/O resumes.
+    GoOn(usize, AdminAction),
+}
+
+pub struct PairSimulation {
+    pub plan: SimPlan,
+    pub time: Timeline<SimEvent>,
+    pub random: SeededRandom,
+    pub nodes: [SimNode; 2],
+    /// The active mutation, which is set once both nodes are ready.
+    pub lies: Option<Mutation>,
+    /// Resync data, by byte offset.
+    pub resynced: BTreeMap<u64, Vec<u8>>,
+    /// The packets in transit to each node, on the meta socket and on the data socket. `arrivals` has the arrival time of each
+    /// queue's last packet, and `lags` has its extra delay.
+    sockets: [[VecDeque<SimSocket>; 2]; 2],
+    arrivals: [[Mono; 2]; 2],
+    lags: [[Duration; 2]; 2],
+    /// The number of the current connection. `is_up` says whether each node considers it up.
+    line: u32,
+    is_up: [bool; 2],
+    /// The number of packets until the connection breaks. `flaps` counts the further connections that will break this way.
+    breaks_in: Option<u64>,
+    flaps: u32,
+    /// Nodes without power.
+    is_off: [bool; 2],
+    /// Each node's incarnation number.
+    lives: [u32; 2],
+    /// The nodes that should be primary.
+    is_primary: [bool; 2],
+    fences: u32,
+    /// The node that has claimed the right to continue alone, until its peer has demoted itself.
+    claim: Option<usize>,
+    /// The connection is lost, although the nodes may not have noticed yet.
+    is_broken: bool,
+    is_cut: bool,
+    is_connecting: bool,
+    /// Both nodes lost power, and are not back in sync yet. Users wait meanwhile.
+    is_dark: bool,
+    /// How many more times a blackout is postponed to wait for a resync.
+    patience: u32,
+    /// Whether each node was a resync target at the time of the blackout.
+    was_target: [bool; 2],
+    /// The disks that will be larger when they are reattached. `has_failed` marks the disks that failed.
+    grows: [bool; 2],
+    has_failed: [bool; 2],
+    /// For each node, the value of `clock` when it last lost a primary peer while its own disk was not up to date.
+    past: [u64; 2],
+    /// The node whose disk is failing.
+    errs: Option<usize>,
+    registers: BTreeMap<u64, BlockRegister>,
+    asked: BTreeMap<u64, (usize, workload::UserRequest)>,
+    /// A logical clock for the users' history, which counts all their actions.
+    clock: u64,
+    left: u32,
+    refused: Vec<DisconnectReason>,
+    /// The number of blocks that were corrupted on one disk. `found` has the result of each verify.
+    planted: u64,
+    found: Vec<u64>,
+    /// The connection ended with a graceful disconnect.
+    has_parted: bool,
+    /// Each node's handshake decision, with the number of the connection.
+    met: [Option<(u32, Result<SyncVerdict, ConnectRefusal>)>; 2],
+    /// The node that connects with discard-my-data.
+    discards: Option<usize>,
+    users: Rc<CompletionCollector>,
+    config: VolumeConfig,
+    trace: Trace,
+}
+
+pub fn us(n: u64) -> Duration {
+    Duration::from_micros(n)
+}
+
+pub fn config() -> VolumeConfig {
+    VolumeConfig { log_extents: 7, cached_pages: 1, resync_window_bytes: 1 << 20, ..VolumeConfig::default() }
+}
+
+pub fn disk(seed: u64) -> FaultDevice {
+    let disk = FaultDevice::new(FaultConfig::harsh(EXTENTS * EXTENT + METADATA_BYTES, 512, seed));
+    create(&disk);
+    disk
+}
+
+/// Returns the byte offset of a block.
+pub fn place(number: u64) -> u64 {
+    number / BLOCKS_PER_EXTENT * EXTENT + number % BLOCKS_PER_EXTENT * BLOCK
+}
+
+/// All blocks that users access.
+fn blocks() -> std::ops::Range<u64> {
+    0..EXTENTS * BLOCKS_PER_EXTENT
+}
+
+macro_rules! say {
+    ($self:ident, $($what:tt)*) => { $self.trace.say($self.time.now(), format_args!($($what)*)) };
+}
+use say;
+
+pub use admin::equal_at_once;
+pub use network::agreement;
+pub use split_brain::split;
+
+pub fn run(plan: SimPlan) {
+    let mut world = PairSimulation::new(plan);
+    world.live();
+}
+
+impl PairSimulation {
+    pub fn new(plan: SimPlan) -> PairSimulation {
+        let mut random = SeededRandom::new(plan.seed);
+        let mut config = config();
+        config.rules.two_primaries = plan.primaries == 2;
+        config.rules.verifies = true;
+        if plan.primaries == 2 || plan.wishes > 0 && plan.seed.is_multiple_of(3) {
+            config.rules.fencing = FencingPolicy::ResourceAndStonith;
+        }
+        if plan.ahead && plan.seed % 4 == 3 {
+            config.sent_bytes_max = 32 << 10;
+        } else if plan.ahead {
+            config.congestion = Some(CongestionPolicy { bytes: 32 << 10, extents: 6, disconnects: false });
+        }
+        if plan.mutation == Some(Mutation::MixEpochs) {
+            config.ordering = WriteOrdering::None;
+        }
+        let mut node =
+            |n: u64| SimNode::start(disk(random.next_u64()), config, plan.seed * 2 + n, Mono::ZERO);
+        let nodes = [node(0), node(1)];
+        PairSimulation {
+            plan,
+            time: Timeline::default(),
+            random,
+            nodes,
+            lies: None,
+            resynced: BTreeMap::new(),
+            sockets: Default::default(),
+            arrivals: Default::default(),
+            lags: Default::default(),
+            line: 0,
+            is_up: [false; 2],
+            breaks_in: None,
+            flaps: 0,
+            is_off: [false; 2],
+            lives: [0; 2],
+            is_primary: [false; 2],
+            fences: 0,
+            claim: None,
+            is_broken: false,
+            is_cut: false,
+            is_connecting: false,
+            is_dark: false,
+            patience: 0,
+            was_target: [false; 2],
+            grows: [false; 2],
+            has_failed: [false; 2],
+            past: [0; 2],
+            errs: None,
+            registers: BTreeMap::new(),
+            asked: BTreeMap::new(),
+            clock: 0,
+            left: plan.requests,
+            refused: Vec::new(),
+            planted: 0,
+            found: Vec::new(),
+            has_parted: false,
+            met: [None; 2],
+            discards: None,
+            users: Rc::default(),
+            config,
+            trace: Trace::as_asked(),
+        }
+    }
+
+    fn live(&mut self) {
+        self.begin();
+        for node in 0..self.plan.primaries {
+            self.time.after(us(10), SimEvent::User(node));
+        }
+        self.plan_accidents();
+        self.settle("all requests are over");
+        Invariant::Words.demand(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
+        self.check();
+        if self.plan.wishes > 0 || self.plan.drbd {
+            self.plant();
+        }
+    }
+
+    /// Connects both nodes, and promotes those that the plan makes primary.
+    pub fn begin(&mut self) {
+        self.settle("both disks are there");
+        // Skip the initial sync as an administrator would, because both disks are new and identical.
+        self.wish(0, AdminAction::DisksAreEqual);
+        self.settle("both are connected");
+        for node in 0..self.plan.primaries {
+            let now = self.time.now();
+            self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
+            self.settle("a node is promoted");
+            assert_eq!(self.nodes[node].resource.state(0).unwrap().role, Role::Primary);
+            self.is_primary[node] = true;
+        }
+    }
+
+    fn plan_accidents(&mut self) {
+        let plan = self.plan;
+        let all: [(u32, fn() -> SimEvent); 9] = [
+            (plan.cuts, || SimEvent::Cut),
+            (plan.crashes, || SimEvent::Crash),
+            (plan.wishes, || SimEvent::Wish),
+            (plan.lags, || SimEvent::Lag),
+            (plan.timeouts, || SimEvent::Timeout),
+            (plan.blackouts, || SimEvent::Blackout),
+            (plan.disk_errors, || SimEvent::Err),
+            (plan.verifies, || SimEvent::Verify),
+            (plan.grows.into(), || SimEvent::Grow(0)),
+        ];
+        for (count, event) in all {
+            for _ in 0..count {
+                let at = self.random.time(us(1000), us(60_000));
+                self.time.after(at, event());
+            }
+        }
+        self.flaps = plan.flaps;
+        if plan.flaps > 0 {
+            self.breaks_in = Some(self.random.below(300));
+        }
+        self.patience = if self.random.one_in(3) { 0 } else { 100 };
+        self.lies = plan.mutation;
+        self.nodes.iter_mut().for_each(|node| node.lies = plan.mutation);
+    }
+
+    /// Reconnects the nodes, and runs until they are idle.
+    pub fn start_anew(&mut self) {
+        self.hang_up();
+        self.settle("another connection");
+    }
+
+    /// Runs until the simulation is idle.
+    pub fn settle(&mut self, what: &str) {
+        self.run_until(what, PairSimulation::is_quiet);
+    }
+
+    fn run_until(&mut self, what: &str, mut is_over: impl FnMut(&mut PairSimulation) -> bool) {
+        let end = self.time.now() + Duration::from_secs(100);
+        loop {
+            self.work();
+            if is_over(self) {
+                return;
+            }
+            let on = self.nodes.iter().zip(self.is_off).filter(|(_, off)| !off);
+            let due = on.filter_map(|(n, _)| n.next_due()).min().unwrap_or(Mono::NEVER);
+            match self.time.next(due, end) {
+                TimelineStep::Event(event) => self.happen(event),
+                TimelineStep::Deadline => {}
+                TimelineStep::Over => break,
+            }
+        }
+        let states = self.nodes.each_mut().map(|n| (n.resource.state(0), n.resource.out_of_sync(0)));
+        Invariant::AtRest.demand(is_over(self), || {
+            let SimPlan { seed, .. } = self.plan;
+            format!("{seed}: {what}: not over after 100 s: {states:?}, {:?}, {:?}", self.refused, self.asked)
+        });
+    }
+
+    fn is_quiet(&mut self) -> bool {
+        self.time.planned().next().is_none() && !self.is_dark && self.asked.is_empty() && self.are_idle()
+    }
+
+    /// Returns a node's state, or `UNCONFIGURED_STATE` while it is off.
+    fn state(&self, node: usize) -> ReplicaState {
+        self.nodes[node].resource.state(0).unwrap_or(UNCONFIGURED_STATE)
+    }
+
+    /// Whether both nodes are connected and idle.
+    fn are_idle(&self) -> bool {
+        let connected = |n: &SimNode| n.resource.state(0).is_some_and(|s| s.connection == Conn::Connected);
+        self.nodes.iter().all(|n| connected(n) && n.resource.is_quiet() && n.disk.next_due().is_none())
+    }
+
+    /// Whether both nodes are connected and up to date.
+    fn is_whole(&self) -> bool {
+        let whole = |n: &SimNode| {
+            n.resource.state(0).is_some_and(|s| {
+                (s.disk, s.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
+                    && s.connection == Conn::Connected
+            })
+        };
+        !self.is_broken && self.is_up == [true; 2] && self.nodes.iter().all(whole)
+    }
+
+    /// Runs both nodes until neither can make progress at the current time.
+    fn work(&mut self) {
+        loop {
+            let now = self.time.now();
+            let mut moved = false;
+            for node in (0..2).filter(|&node| !self.is_off[node]).collect::<Vec<_>>() {
+                moved |= self.nodes[node].take_answers(now);
+                for output in self.nodes[node].drain() {
+                    moved = true;
+                    self.put(node, output);
+                }
+            }
+            if !moved {
+                break;
+            }
+        }
+        if self.is_dark && self.is_whole() && self.are_idle() {
+            self.see_light();
+        }
+        self.connect_soon();
+    }
+
+    fn happen(&mut self, event: SimEvent) {
+        let now = self.time.now();
+        match event {
+            SimEvent::Connect => self.connect(),
+            SimEvent::Notice(node, line) => self.notice(node, line),
+            SimEvent::Arrive { to, data, line } => self.arrive(to, data, line),
+            SimEvent::Land { to, at, bytes } => self.nodes[to].overwrite(at, &bytes),
+            SimEvent::User(node) => self.ask(node),
+            SimEvent::Cut => self.cut(),
+            SimEvent::Heal => self.is_cut = false,
+            SimEvent::Lag => self.lag(),
+            SimEvent::Quick => self.lags = Default::default(),
+            SimEvent::Timeout => self.time_out(),
+            SimEvent::Lost(node, line) => self.lose_last(node, line),
+            SimEvent::Crash => self.accident(),
+            SimEvent::Blackout => self.black_out(),
+            SimEvent::Start(node) => self.start(node),
+            SimEvent::Fence(node, life) => self.fence(node, life),
+            SimEvent::GiveUp(node, life) => self.give_up(node, life),
+            SimEvent::Harmless(node, life) => self.hear_harmless(node, life),
+            SimEvent::Promote(node) => self.promote(node),
+            SimEvent::Err => self.err(),
+            SimEvent::Attach(node, life) if self.lives[node] == life && !self.is_off[node] => {
+                say!(self, "{node} has its disk again");
+                self.nodes[node].attach(now);
+            }
+            SimEvent::Attach(..) => {}
+            SimEvent::Grow(node) => self.grow(node),
+            SimEvent::Wish => self.wish_something(),
+            SimEvent::Verify => self.verify_sometime(),
+            SimEvent::GoOn(node, wish) => self.go_on(node, wish),
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The two connections between the nodes. Each delays packets, keeps them in order, and can break at any moment.
+
+use base::Entropy;
+use std::time::Duration;
+
+use block::Bufs;
+use plinth_replicator_peer::ConnectionParameters;
+use plinth_replicator_peer::generation::ComparisonRules;
+use plinth_replicator_peer::sync_decision::SplitBrainPolicies;
+use replicator_wire::{
+    Algorithm, ConnectionState as Conn, DataPacket, DiskState, Features, MetaPacket, Protocol,
+    ProtocolVersion, Role, WireFormat,
+};
+use world::RandomExt;
+
+use super::{PairSimulation, SimEvent, SimPlan, SimSocket, say, us};
+use crate::mutation::Mutation;
+
+impl PairSimulation {
+    /// Schedules a connection once both nodes are ready for one.
+    pub(super) fn connect_soon(&mut self) {
+        let is_down = (self.is_up, self.is_off) == ([false; 2], [false; 2]);
+        let ready = !self.is_cut && !self.is_connecting && self.fences == 0 && is_down;
+        if ready && self.refused.is_empty() && self.nodes.iter_mut().all(|n| n.resource.can_connect()) {
+            self.is_connecting = true;
+            let after = self.random.time(us(100), us(5000));
+            self.time.after(after, SimEvent::Connect);
+        }
+    }
+
+    pub(super) fn connect(&mut self) {
+        self.is_connecting = false;
+        if self.is_cut
+            || self.fences > 0
+            || self.is_off != [false; 2]
+            || !self.nodes.iter_mut().all(|n| n.resource.can_connect())
+        {
+            return;
+        }
+        say!(self, "connected");
+        self.has_parted = false;
+        self.sockets = Default::default();
+        self.line += 1;
+        (self.is_up, self.is_broken) = ([true; 2], false);
+        if self.flaps > 0 {
+            // Break during the initial exchange, during a resync, or long after it.
+            self.flaps -= 1;
+            let most = self.random.pick(&[20, 80, 1000]);
+            self.breaks_in = Some(self.random.below(most));
+        }
+        let now = self.time.now();
+        // Each connection determines again which node resolves conflicts.
+        let decides = self.line as usize / 2 % 2;
+        for node in 0..2 {
+            let mut agreed = agreement(node == decides, self.plan);
+            agreed.discard_my_data = self.discards == Some(node);
+            self.nodes[node].call(now, |r, cx| r.connected(cx, agreed));
+        }
+    }
+
+    pub(super) fn send(&mut self, to: usize, wire: SimSocket) {
+        // Packets sent on a broken connection are lost.
+        if !self.is_up[1 - to] || self.is_broken {
+            return;
+        }
+        if self.breaks_in.take_if(|left| *left == 0).is_some() {
+            say!(self, "the link breaks before {wire:?}");
+            return self.hang_up();
+        }
+        self.breaks_in = self.breaks_in.map(|left| left - 1);
+        let Some(wire) = self.distort(to, wire) else { return };
+        say!(self, "{} sends {wire:?}", 1 - to);
+        if let SimSocket::Data(DataPacket::State(state), _) = &wire
+            && self.plan.repeats
+            && self.random.one_in(3)
+        {
+            let again = SimSocket::Data(DataPacket::State(*state), Vec::new());
+            self.carry(to, again);
+        }
+        self.carry(to, wire);
+    }
+
+    /// Queues a packet for delivery. Each socket keeps its own order and has its own delay.
+    fn carry(&mut self, to: usize, wire: SimSocket) {
+        let data = matches!(wire, SimSocket::Data(..));
+        let socket = usize::from(data);
+        let delay = self.random.time(us(20), us(400)) + self.lags[to][socket];
+        let at = (self.time.now() + delay).max(self.arrivals[to][socket]);
+        self.arrivals[to][socket] = at;
+        self.sockets[to][socket].push_back(wire);
+        self.time.at(at, SimEvent::Arrive { to, data, line: self.line });
+    }
+
+    pub(super) fn arrive(&mut self, to: usize, data: bool, line: u32) {
+        if line != self.line || !self.is_up[to] {
+            return;
+        }
+        let now = self.time.now();
+        if data && self.nodes[to].resource.is_busy() {
+            // The busy node does not read its data socket.
+            self.time.after(us(200), SimEvent::Arrive { to, data, line });
+            return;
+        }
+        let Some(wire) = self.sockets[to][usize::from(data)].pop_front() else { return };
+        match wire {
+            SimSocket::Data(packet, mut bytes) => {
+                self.distort_arrival(to, &packet, &mut bytes);
+                let node = &mut self.nodes[to];
+                let mut payload = Bufs::new();
+                if !bytes.is_empty() {
+                    payload.push(node.buffer(&bytes));
+                }
+                node.call(now, |r, cx| r.received(cx, 0, &packet, payload));
+            }
+            SimSocket::Meta(MetaPacket::Ping) => self.send(1 - to, SimSocket::Meta(MetaPacket::PingAck)),
+            SimSocket::Meta(packet) => self.nodes[to].call(now, |r, cx| r.answered(cx, 0, &packet)),
+        }
+    }
+
+    pub(super) fn hang_up(&mut self) {
+        for node in 0..2 {
+            if self.is_up[node] {
+                let after = self.random.time(us(10), us(3000));
+                self.time.after(after, SimEvent::Notice(node, self.line));
+            }
+        }
+        self.sockets = Default::default();
+        self.line += 1;
+        self.is_broken = true;
+    }
+
+    /// A node notices that its connection is lost.
+    pub(super) fn notice(&mut self, node: usize, line: u32) {
+        let forgets = self.does(Mutation::ForgetNotice) && node == 0;
+        if line + 1 == self.line && self.is_up[node] && !forgets {
+            say!(self, "{node} notices that the connection is gone");
+            self.lose(node);
+        }
+    }
+
+    fn lose(&mut self, node: usize) {
+        let now = self.time.now();
+        self.is_up[node] = false;
+        let state = self.state(node);
+        if state.peer == Role::Primary && state.disk < DiskState::UpToDate {
+            self.past[node] = self.clock;
+        }
+        self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
+    }
+
+    pub(super) fn cut(&mut self) {
+        say!(self, "the link is cut");
+        self.is_cut = true;
+        self.hang_up();
+        let after = self.random.time(us(100), us(40_000));
+        self.time.after(after, SimEvent::Heal);
+    }
+
+    /// Slows down one direction, on both connections or on only one.
+    pub(super) fn lag(&mut self) {
+        let (to, socket) = (self.random.below(2) as usize, self.random.below(3) as usize);
+        let late = self.random.time(us(1000), us(20_000));
+        say!(self, "what goes to {to} on socket {socket} takes {late:?} longer");
+        match self.lags[to].get_mut(socket) {
+            Some(one) => *one = late,
+            None => self.lags[to] = [late; 2],
+        }
+        let after = self.random.time(us(1000), us(30_000));
+        self.time.after(after, SimEvent::Quick);
+    }
+
+    /// A node's ping times out, so it closes the connection. The packets that it has already sent still reach its peer.
+    pub(super) fn time_out(&mut self) {
+        let node = self.random.below(2) as usize;
+        if self.is_broken || self.is_up != [true; 2] {
+            return;
+        }
+        say!(self, "{node} waited too long for a sign of life");
+        self.lose(node);
+        let last = self.arrivals[1 - node].into_iter().max().unwrap_or_default().max(self.time.now());
+        let after = last.since(self.time.now()) + self.random.time(Duration::ZERO, us(30_000));
+        self.time.after(after, SimEvent::Lost(1 - node, self.line));
+    }
+
+    /// A node has read everything from a connection that its peer has closed.
+    pub(super) fn lose_last(&mut self, node: usize, line: u32) {
+        if line == self.line && self.is_up[node] && !self.is_up[1 - node] {
+            say!(self, "{node} has read everything of a connection that is closed");
+            self.line += 1;
+            self.is_broken = true;
+            self.lose(node);
+        }
+    }
+}
+
+/// Returns the protocol version and features that both nodes use. Some seeds model an older node with fewer features.
+pub(super) fn dialect(plan: SimPlan) -> WireFormat {
+    let (version, features) = match plan.seed % 7 {
+        3 => (ProtocolVersion::new(95), Features::NONE),
+        5 => (ProtocolVersion::new(100), Features::TRIM),
+        _ => (Some(ProtocolVersion::MAX), Features::ALL),
+    };
+    WireFormat::new(version.unwrap_or(ProtocolVersion::MAX), features)
+}
+
+pub fn agreement(decides: bool, plan: SimPlan) -> ConnectionParameters {
+    let rules = if plan.drbd {
+        ComparisonRules::Drbd
+    } else {
+        ComparisonRules::Plinth { survivor_has_all: true, knows_why: true }
+    };
+    ConnectionParameters {
+        dialect: dialect(plan),
+        decides,
+        protocol: if plan.ahead { Protocol::A } else { Protocol::C },
+        two_primaries: plan.primaries == 2,
+        policies: SplitBrainPolicies { rules, ..SplitBrainPolicies::default() },
+        discard_my_data: false,
+        tentative: false,
+        csums: (plan.seed % 2 == 1).then_some(Algorithm::Crc32c),
+        verify: Some(Algorithm::Crc32c),
+    }
+}

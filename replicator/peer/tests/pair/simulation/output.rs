@@ -1,0 +1,129 @@
+//! Handles the outputs of the state machines.
+
+use plinth_replicator_peer::sync_decision::{SyncDecision, SyncVerdict};
+use plinth_replicator_peer::{DisconnectReason, EngineAction, VolumeEvent as Told};
+use replicator_wire::{BlockId, DataPacket, Frame, MetaPacket, PacketHead, SocketKind, WireFormat};
+use world::RandomExt;
+
+use super::{PairSimulation, SimEvent, SimSocket, say, us};
+use crate::invariants::Invariant;
+use crate::mutation::Mutation;
+
+impl PairSimulation {
+    pub(super) fn put(&mut self, node: usize, output: EngineAction) {
+        match output {
+            EngineAction::Data { packet, payload, .. } => {
+                let bytes: Vec<u8> = payload.iter().flat_map(|buf| buf.to_vec()).collect();
+                self.check_packet(&packet, &bytes);
+                self.send(1 - node, SimSocket::Data(packet, bytes));
+            }
+            EngineAction::Meta { packet, .. } => {
+                if let MetaPacket::RsWriteAck(ack) = &packet
+                    && self.plan.drbd
+                {
+                    assert_eq!(ack.id, BlockId::SYNCER, "DRBD ends the connection at any other name");
+                }
+                self.send(1 - node, SimSocket::Meta(packet));
+            }
+            EngineAction::Finish { request, result, .. } => self.finish(node, request, result),
+            EngineAction::HangUp(why) => {
+                say!(self, "{node} hangs up: {why:?}");
+                self.has_parted = why == DisconnectReason::Asked;
+                if !self.has_parted {
+                    self.refused.push(why);
+                }
+                self.hang_up();
+            }
+            EngineAction::Event { event, .. } => {
+                say!(self, "{node} tells {event:?}");
+                self.heed(node, event);
+            }
+            other => unreachable!("{other:?}"),
+        }
+    }
+
+    fn heed(&mut self, node: usize, event: Told) {
+        match event {
+            Told::Answered(Err(why)) if self.plan.has_accidents() => {
+                say!(self, "{node} cannot do that: {why:?}");
+            }
+            Told::Answered(answer) => assert_eq!(answer, Ok(()), "{:?}", self.plan),
+            Told::PeerReturns => say!(self, "{node}'s peer leaves for a moment"),
+            Told::Parted(answer) => say!(self, "{node} may go: {answer:?}"),
+            Told::DiskFailed => {
+                self.has_failed[node] = true;
+                // The peer's disk is now the only one, so it must not fail.
+                self.nodes[1 - node].disk.clear_all();
+            }
+            Told::Detached => self.take_disk(node),
+            Told::Met(decision) => self.check_met(node, &decision),
+            Told::VerifyEnds { differing } => {
+                Invariant::Verified.demand(differing == self.planted, || {
+                    format!("{:?}: {differing} blocks, and {} differ", self.plan, self.planted)
+                });
+                self.found.push(differing);
+            }
+            Told::FencePeer => {
+                assert!(!self.has_parted, "{:?}: who leaves in order is not fenced", self.plan);
+                if self.does(Mutation::FenceEarly) {
+                    let now = self.time.now();
+                    return self.nodes[node].call(now, |r, cx| r.peer_is_harmless(cx));
+                }
+                self.fences += 1;
+                let after = self.random.time(us(100), us(20_000));
+                self.time.after(after, SimEvent::Fence(node, self.lives[node]));
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks that a packet can be encoded and decoded in the agreed protocol version.
+    fn check_packet(&self, packet: &DataPacket, bytes: &[u8]) {
+        assert!(!self.plan.drbd || is_named_as_drbd_wants(packet), "{packet:?}");
+        let dialect: WireFormat = super::network::dialect(self.plan);
+        let is_digest = matches!(packet, DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_));
+        let digest = if is_digest { bytes } else { &[] };
+        let mut head = PacketHead::default();
+        let written = packet.encode(&dialect, 0, digest, &mut head);
+        let read =
+            written.and_then(|bytes| Frame::split(&dialect, SocketKind::Data, bytes)).and_then(|parts| {
+                let (frame, head, _) = parts.expect("all of its head");
+                DataPacket::decode(&dialect, &frame, head)
+            });
+        Invariant::Words.demand(read.is_ok(), || format!("{:?}: {packet:?}: {read:?}", self.plan));
+    }
+
+    /// Checks that both nodes reach the same decision, and skip the resync only if no blocks differ.
+    fn check_met(&mut self, node: usize, decision: &SyncDecision) {
+        let (plan, verdict) = (self.plan, decision.verdict);
+        if verdict == Ok(SyncVerdict::Equal) && !plan.drbd && !plan.splits {
+            let bits = self.nodes[node].resource.out_of_sync(0);
+            Invariant::Met.demand(bits == Some(0), || {
+                format!("{plan:?}: {node} does nothing, and {bits:?} blocks may differ")
+            });
+        }
+        if self.met[node].is_none_or(|(line, _)| line != self.line) {
+            self.met[node] = Some((self.line, verdict));
+        }
+        let [Some((a_line, a)), Some((b_line, b))] = self.met else { return };
+        let is_one = match (a, b) {
+            (
+                Ok(SyncVerdict::Resync { direction: a, full }),
+                Ok(SyncVerdict::Resync { direction: b, full: too }),
+            ) => (a, full) == (b.mirrored(), too),
+            (a, b) => a == b || a.is_err() && b.is_err(),
+        };
+        Invariant::Met.demand(a_line != b_line || is_one, || format!("{plan:?}: {a:?} and {b:?}"));
+    }
+}
+
+/// DRBD replies to all resync and verify requests with the same block ID, whatever ID the request had.
+fn is_named_as_drbd_wants(packet: &DataPacket) -> bool {
+    match packet {
+        DataPacket::RsDataRequest(asked)
+        | DataPacket::RsThinReq(asked)
+        | DataPacket::CsumRsRequest(asked)
+        | DataPacket::OvRequest(asked) => asked.id == BlockId::SYNCER,
+        _ => true,
+    }
+}

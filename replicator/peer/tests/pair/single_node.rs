@@ -1,0 +1,90 @@
+//! Tests one state machine alone, checking its disk and peer outputs step by step.
+
+use ::world::{FaultConfig, FaultDevice};
+use base::Mono;
+use block::{Buf, Bufs, Request};
+use plinth_replicator_peer::{AdminAction, EngineAction};
+use replicator_wire::{ConnectionState as Conn, DataPacket};
+
+use crate::sim_node::{SimNode, create};
+use crate::simulation::{self as pair, PairSimulation, SimPlan};
+
+fn machine() -> SimNode {
+    SimNode::start(pair::disk(1), pair::config(), 1, Mono::ZERO)
+}
+
+fn outputs(node: &mut SimNode) -> Vec<EngineAction> {
+    std::iter::from_fn(|| node.resource.poll_output()).collect()
+}
+
+#[test]
+fn a_superblock_waits_for_the_one_before_it() {
+    let mut node = machine();
+    let mut last = 0;
+    for _ in 0..3 {
+        for _ in 0..2 {
+            node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, AdminAction::NewGeneration { clear_bitmap: false }));
+        }
+        let newest = node.resource.uuids(0).unwrap().current;
+        let numbers = |node: &mut SimNode| -> Vec<_> {
+            let all = outputs(node).into_iter().filter_map(|output| match output {
+                EngineAction::Superblock { number, superblock, .. } => Some((number, superblock.current)),
+                _ => None,
+            });
+            all.collect()
+        };
+        let first = numbers(&mut node);
+        assert_eq!(first.len(), usize::from(last == 0), "{first:?}");
+        last = first.first().map_or(last, |(number, _)| *number);
+        node.call(Mono::ZERO, |r, cx| r.superblock_saved(cx, 0, last, true));
+        let next = numbers(&mut node);
+        assert_eq!((next.len(), next[0].1), (1, newest.0));
+        last = next[0].0;
+    }
+}
+
+#[test]
+fn an_old_peer_is_asked_to_part_with_the_words_that_it_knows() {
+    for (seed, knows) in [(3, false), (5, true)] {
+        let mut world = PairSimulation::new(SimPlan::new(seed));
+        world.begin();
+        let now = world.time.now();
+        let node = &mut world.nodes[1];
+        node.call(now, |r, cx| r.part(cx));
+        let packet = outputs(node).into_iter().find_map(|output| match output {
+            EngineAction::Data { packet, .. } => Some(packet),
+            _ => None,
+        });
+        let (DataPacket::ConnStChgReq(asked) | DataPacket::StateChgReq(asked)) = packet.clone().unwrap()
+        else {
+            panic!("{packet:?}")
+        };
+        assert_eq!(asked.connection, Some(Conn::Disconnecting));
+        assert_eq!(matches!(packet, Some(DataPacket::ConnStChgReq(_))), knows, "{packet:?}");
+    }
+}
+
+#[test]
+fn write_during_clear_bitmap_keeps_its_bit() {
+    let disk = FaultDevice::new(FaultConfig::harsh(32 << 30, 512, 1));
+    create(&disk);
+    let (mut node, mut now) = (SimNode::start(disk, pair::config(), 1, Mono::ZERO), Mono::ZERO);
+    let mut settle = |node: &mut SimNode| {
+        loop {
+            node.drain();
+            if !node.take_answers(now) {
+                let Some(due) = node.next_due() else { return };
+                now = now.max(due);
+            }
+        }
+    };
+    node.call(Mono::ZERO, |r, cx| r.promote(cx, 0, true));
+    node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, AdminAction::InvalidatePeer));
+    settle(&mut node);
+    // Clearing takes a read and a write for each of 256 pages, and reaches the last page last.
+    node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, AdminAction::NewGeneration { clear_bitmap: true }));
+    let write = Request::write(node.data_bytes() - 4096, Bufs::from_iter([Buf::zeroed(4096)]), false);
+    node.call(Mono::ZERO, |r, cx| r.submit(cx, 0, write));
+    settle(&mut node);
+    assert_eq!(node.resource.out_of_sync(0), Some(1));
+}

@@ -1,0 +1,95 @@
+//! The map of where each chunk is. It has two bits per chunk, so a 4 KiB page covers 16384 chunks.
+//!
+//! Pages deliberately have no checksum. An entry changes only once, from "on the disk" to something else, and before the disk is
+//! written to. Every mixture of an old and a new page is therefore correct.
+
+use std::collections::BTreeMap;
+
+/// The size of a page.
+pub const MAP_PAGE_BYTES: u64 = 4096;
+/// Chunks per page.
+pub(crate) const PAGE_CHUNKS: u64 = MAP_PAGE_BYTES * 4;
+
+/// Where the content of a chunk is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChunkLocation {
+    /// On the disk, or in a newer snapshot.
+    Disk,
+    /// In the store.
+    Store,
+    /// Lost.
+    Lost,
+    /// The chunk was all zeroes.
+    Zeroes,
+}
+
+impl ChunkLocation {
+    const ALL: [ChunkLocation; 4] =
+        [ChunkLocation::Disk, ChunkLocation::Store, ChunkLocation::Lost, ChunkLocation::Zeroes];
+}
+
+/// A snapshot's chunk map. Only non-empty pages are in memory.
+#[derive(Debug, Default)]
+pub struct ChunkMap {
+    pages: BTreeMap<u32, Box<[u8]>>,
+    /// The number of chunks in the store. `lost` counts the lost ones.
+    stored: u64,
+    lost: u64,
+}
+
+impl ChunkMap {
+    /// Loads a page that was read from the store.
+    pub fn load(&mut self, page: u32, bytes: &[u8]) {
+        if bytes.iter().all(|byte| *byte == 0) || bytes.len() as u64 != MAP_PAGE_BYTES {
+            return;
+        }
+        let pairs = || bytes.iter().flat_map(|byte| [0, 2, 4, 6].map(|shift| byte >> shift & 3));
+        self.stored += pairs().filter(|pair| *pair == ChunkLocation::Store as u8).count() as u64;
+        self.lost += pairs().filter(|pair| *pair == ChunkLocation::Lost as u8).count() as u64;
+        self.pages.insert(page, bytes.into());
+    }
+
+    pub(crate) fn page_of(chunk: u64) -> u32 {
+        u32::try_from(chunk / PAGE_CHUNKS).unwrap_or(u32::MAX)
+    }
+
+    fn at(chunk: u64) -> (usize, u32) {
+        let within = chunk % PAGE_CHUNKS;
+        ((within / 4) as usize, (within % 4) as u32 * 2)
+    }
+
+    pub(crate) fn place(&self, chunk: u64) -> ChunkLocation {
+        let (byte, shift) = ChunkMap::at(chunk);
+        let page = self.pages.get(&ChunkMap::page_of(chunk));
+        page.map_or(ChunkLocation::Disk, |page| ChunkLocation::ALL[usize::from(page[byte] >> shift & 3)])
+    }
+
+    /// Records a chunk's new location. Only the first call for a chunk has an effect.
+    pub(crate) fn put(&mut self, chunk: u64, place: ChunkLocation) {
+        if self.place(chunk) != ChunkLocation::Disk {
+            return;
+        }
+        let (byte, shift) = ChunkMap::at(chunk);
+        let blank = || vec![0; MAP_PAGE_BYTES as usize].into_boxed_slice();
+        self.pages.entry(ChunkMap::page_of(chunk)).or_insert_with(blank)[byte] |= (place as u8) << shift;
+        self.stored += u64::from(place == ChunkLocation::Store);
+        self.lost += u64::from(place == ChunkLocation::Lost);
+    }
+
+    pub(crate) fn page(&self, page: u32) -> &[u8] {
+        self.pages.get(&page).map_or(&[0; MAP_PAGE_BYTES as usize], |bytes| bytes)
+    }
+
+    /// Whether all chunks are still on the disk.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pages.is_empty()
+    }
+
+    pub(crate) fn stored(&self) -> u64 {
+        self.stored
+    }
+
+    pub(crate) fn lost(&self) -> u64 {
+        self.lost
+    }
+}

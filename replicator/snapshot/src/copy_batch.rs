@@ -1,0 +1,171 @@
+//! A batch of chunks that are copied together, and the order of its requests.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use block::{Buf, Bufs, IoError, IoErrorKind, Op, PAGE_BYTES, Pool, Request};
+
+use crate::chunk_map::ChunkLocation;
+use crate::snapshot::Snapshot;
+
+/// Maximum size of a batch, unless a single chunk is larger.
+const BATCH_BYTES: u64 = 4 << 20;
+
+/// Where a request goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IoTarget {
+    Disk,
+    Store,
+}
+
+/// Requests to submit, each with the index that identifies its completion.
+pub(crate) type BatchRequests = Vec<(usize, IoTarget, Request)>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CopyStep {
+    Copy,
+    FlushData,
+    WriteMap,
+    FlushMap,
+    /// Records in the store that copying has stopped.
+    Mark,
+    Over,
+}
+
+/// The state machine that copies one batch.
+pub(crate) struct CopyBatch {
+    step: CopyStep,
+    /// The number of requests in flight.
+    open: usize,
+    chunks: Vec<(u64, ChunkLocation)>,
+    /// The bytes that the batch adds to the store. `room` is the limit.
+    stored: u64,
+    room: u64,
+    /// Why a chunk could not be copied.
+    pub loses: Option<IoError>,
+    /// Why copying has stopped.
+    pub cut_off: Option<IoError>,
+    /// The store has recorded that copying has stopped.
+    pub is_noted: bool,
+}
+
+impl CopyBatch {
+    /// The maximum number of chunks in a batch.
+    pub fn chunks_max(snapshot: &Snapshot) -> usize {
+        (BATCH_BYTES / snapshot.header.chunk_bytes).max(1) as usize
+    }
+
+    /// Starts a batch by reading its chunks from the disk.
+    pub fn begin(chunks: BTreeSet<u64>, snapshot: &Snapshot, pool: &Pool) -> (CopyBatch, BatchRequests) {
+        let size = snapshot.header.chunk_bytes;
+        let read = |(index, chunk): (usize, &u64)| {
+            let start = chunk * size;
+            let len = size.min(snapshot.header.size_bytes - start);
+            (index, IoTarget::Disk, Request::read(start, Bufs::from_iter([pool.get(len as usize)])))
+        };
+        let sends: BatchRequests = chunks.iter().enumerate().map(read).collect();
+        let batch = CopyBatch {
+            step: CopyStep::Copy,
+            open: sends.len(),
+            chunks: chunks.into_iter().map(|chunk| (chunk, ChunkLocation::Lost)).collect(),
+            stored: 0,
+            room: snapshot.room(),
+            loses: None,
+            cut_off: None,
+            is_noted: false,
+        };
+        (batch, sends)
+    }
+
+    /// Whether the batch contains any of these chunks.
+    pub fn has(&self, range: Range<u64>) -> bool {
+        let at = self.chunks.partition_point(|(chunk, _)| *chunk < range.start);
+        self.chunks.get(at).is_some_and(|(chunk, _)| *chunk < range.end)
+    }
+
+    /// Whether all its chunks may be overwritten.
+    pub fn is_over(&self) -> bool {
+        self.step == CopyStep::Over
+    }
+
+    /// Completes the request `index`, and returns the requests that follow.
+    pub fn answered(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> BatchRequests {
+        self.open -= 1;
+        let failed = request.result.err();
+        if self.step == CopyStep::Copy {
+            if let Some(write) = self.copied(index, request, snapshot) {
+                self.open += 1;
+                return vec![(index, IoTarget::Store, write)];
+            }
+        } else if self.step == CopyStep::Mark {
+            self.is_noted = failed.is_none();
+        } else if self.cut_off.is_none() {
+            self.cut_off = failed;
+        }
+        if self.open > 0 {
+            return BatchRequests::new();
+        }
+        let sends = self.next(snapshot);
+        self.open = sends.len();
+        sends
+    }
+
+    /// Handles a chunk that was read from the disk or written to the store.
+    fn copied(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> Option<Request> {
+        let (chunk, place) = self.chunks.get_mut(index)?;
+        let size = snapshot.header.chunk_bytes;
+        if let Err(error) = request.result {
+            self.stored -= if *place == ChunkLocation::Store { size } else { 0 };
+            *place = ChunkLocation::Lost;
+            self.loses.get_or_insert(error);
+            return None;
+        }
+        if request.op != Op::Read {
+            return None;
+        }
+        if request.bufs.iter().all(is_zero) {
+            *place = ChunkLocation::Zeroes;
+            return None;
+        }
+        if self.stored + size > self.room {
+            self.loses.get_or_insert(IoErrorKind::NoSpace.into());
+            return None;
+        }
+        self.stored += size;
+        *place = ChunkLocation::Store;
+        Some(Request::write(snapshot.layout.data + *chunk * size, request.bufs, false))
+    }
+
+    fn next(&mut self, snapshot: &Snapshot) -> BatchRequests {
+        let write =
+            |at: u64, bytes: &[u8], fua| Request::write(at, Bufs::from_iter([Buf::copy_of(bytes)]), fua);
+        if self.cut_off.is_some() && self.step != CopyStep::Mark {
+            snapshot.cut_off();
+            self.step = CopyStep::Mark;
+            return vec![(0, IoTarget::Store, write(snapshot.layout.end_mark, &[1; PAGE_BYTES], true))];
+        }
+        match self.step {
+            CopyStep::Copy if self.stored > 0 => {
+                self.step = CopyStep::FlushData;
+                vec![(0, IoTarget::Store, Request::flush())]
+            }
+            CopyStep::Copy | CopyStep::FlushData => {
+                self.step = CopyStep::WriteMap;
+                let pages = snapshot.note(&self.chunks).into_iter().enumerate();
+                pages.map(|(index, (at, bytes))| (index, IoTarget::Store, write(at, &bytes, false))).collect()
+            }
+            CopyStep::WriteMap => {
+                self.step = CopyStep::FlushMap;
+                vec![(0, IoTarget::Store, Request::flush())]
+            }
+            CopyStep::FlushMap | CopyStep::Mark | CopyStep::Over => {
+                self.step = CopyStep::Over;
+                BatchRequests::new()
+            }
+        }
+    }
+}
+
+fn is_zero(buf: &Buf) -> bool {
+    buf.chunks(PAGE_BYTES).all(|page| page == &[0; PAGE_BYTES][..page.len()])
+}

@@ -1,0 +1,348 @@
+//! The copy-on-write layer in front of the disk. It copies old data before a write overwrites it.
+//!
+//! ```text
+//!   write ─▶ are its chunks settled? ── yes ─────────────────────────────────────────────────▶ disk
+//!                  └── no ─▶ wait ─▶ batch: read, store, flush, map, flush ─▶ settled ─────┘
+//! ```
+//!
+//! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync pays two flushes for several
+//! megabytes. A snapshot starts once no earlier write is in flight, and [`CowChannel::hold`] makes all later writes wait for that.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Deref;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use block::{Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Op, Request};
+
+use crate::copy_batch::{BatchRequests, CopyBatch, IoTarget};
+use crate::snapshot::Snapshot;
+use crate::weak_context::WeakContext;
+
+/// The token of writes passed to the disk. Batch requests have smaller tokens.
+const PASSTHROUGH_TOKEN: u64 = u64::MAX;
+
+/// An event to report to the administrator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotEvent {
+    /// The first failure to copy a chunk, because free space ran out or the disk or the store failed.
+    Loses(IoError),
+    /// Copying has stopped, because the store cannot even record what is missing.
+    CutOff {
+        /// What went wrong.
+        why: IoError,
+        /// The store has recorded that copying stopped. If not, the caller must record it elsewhere, or the snapshot would later
+        /// look complete.
+        is_noted: bool,
+    },
+}
+
+/// The copy-on-write channel. Clones share the same state.
+#[derive(Clone)]
+pub struct CowChannel(Rc<CowHandle>);
+
+/// Dropping the last clone shuts the layer down. Requests in flight keep `CowInner` alive.
+struct CowHandle(Rc<CowInner>);
+
+impl Deref for CowHandle {
+    type Target = CowInner;
+
+    fn deref(&self) -> &CowInner {
+        &self.0
+    }
+}
+
+type EventCallback = Box<dyn Fn(SnapshotEvent)>;
+
+struct CowInner {
+    me: Weak<CowInner>,
+    below: Rc<dyn Channel>,
+    thread: WeakContext,
+    /// The number of writes at the disk.
+    under_way: Cell<usize>,
+    now: RefCell<CowState>,
+}
+
+#[derive(Default)]
+struct CowState {
+    active: Option<ActiveSnapshot>,
+    waiting: VecDeque<WaitingWrite>,
+    /// Writes that arrived while a snapshot is about to start.
+    held: Option<VecDeque<Request>>,
+    /// The snapshot, if any, to activate once earlier writes have drained. `None` until that is decided.
+    next: Option<Option<ActiveSnapshot>>,
+    batch: Option<CopyBatch>,
+    /// The batch's serial number, which identifies completions of an abandoned earlier batch.
+    serial: u32,
+}
+
+struct ActiveSnapshot {
+    snapshot: Arc<Snapshot>,
+    store: Rc<dyn Channel>,
+    tell: EventCallback,
+    has_lost: bool,
+}
+
+/// A waiting write. Its chunks before `next` need no more copying.
+struct WaitingWrite {
+    request: Request,
+    next: u64,
+    end: u64,
+}
+
+impl CowChannel {
+    /// Creates a layer in front of `below`, which initially passes everything through.
+    pub fn new(below: Rc<dyn Channel>, context: &ChannelContext) -> CowChannel {
+        let inner = Rc::new_cyclic(|me| CowInner {
+            me: Weak::clone(me),
+            below,
+            thread: WeakContext::new(context),
+            under_way: Cell::default(),
+            now: RefCell::default(),
+        });
+        CowChannel(Rc::new(CowHandle(inner)))
+    }
+
+    /// Holds all writes while a snapshot is created, until [`CowChannel::keep`] or [`CowChannel::go_on`].
+    pub fn hold(&self) {
+        self.0.now.borrow_mut().held.get_or_insert_default();
+    }
+
+    /// Preserves in `snapshot` the disk's contents from when [`CowChannel::hold`] was called, or else from now. The previously active
+    /// snapshot then depends on this one.
+    ///
+    /// # Errors
+    /// The store cannot be opened. Writes resume in that case.
+    pub fn keep(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        tell: impl Fn(SnapshotEvent) + 'static,
+    ) -> Result<(), IoError> {
+        let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.go_on())?;
+        self.hold();
+        let (snapshot, tell) = (Arc::clone(snapshot), Box::new(tell));
+        self.0.now.borrow_mut().next = Some(Some(ActiveSnapshot { snapshot, store, tell, has_lost: false }));
+        self.0.advance();
+        Ok(())
+    }
+
+    /// Resumes writes after [`CowChannel::hold`] without a new snapshot.
+    pub fn go_on(&self) {
+        let held = self.0.now.borrow_mut().held.take();
+        held.into_iter().flatten().for_each(|request| self.0.take(request));
+    }
+
+    /// Stops copying for a deleted `snapshot`.
+    pub fn forget(&self, snapshot: &Arc<Snapshot>) {
+        // Readers that still have it open must get errors, never newer data.
+        snapshot.cut_off();
+        let mut now = self.0.now.borrow_mut();
+        let is_it = |active: &ActiveSnapshot| Arc::ptr_eq(&active.snapshot, snapshot);
+        if now.next.as_ref().is_some_and(|next| next.as_ref().is_some_and(is_it)) {
+            now.next = Some(None);
+        }
+        if now.active.as_ref().is_some_and(is_it) {
+            // Abandon the batch in flight.
+            (now.active, now.batch) = (None, None);
+        }
+        drop(now);
+        self.0.advance();
+    }
+}
+
+impl Channel for CowChannel {
+    fn submit(&self, request: Request) {
+        if matches!(request.op, Op::Read | Op::Flush | Op::Map) {
+            return self.0.below.submit(request);
+        }
+        self.0.take(request);
+    }
+}
+
+impl WaitingWrite {
+    fn new(request: Request, snapshot: &Snapshot) -> WaitingWrite {
+        let (size, all) = (snapshot.header.chunk_bytes, snapshot.header.chunks());
+        let end = request.end().map_or(all, |end| end.div_ceil(size).min(all));
+        WaitingWrite { next: request.offset / size, end, request }
+    }
+
+    fn is_settled(&mut self, snapshot: &Snapshot) -> bool {
+        while self.next < self.end && snapshot.is_settled(self.next) {
+            self.next += 1;
+        }
+        self.next >= self.end
+    }
+}
+
+impl CowState {
+    /// Removes and returns the writes that no longer need to wait.
+    fn take_settled(&mut self) -> Vec<Request> {
+        let mut settled = Vec::new();
+        for mut waiting in std::mem::take(&mut self.waiting) {
+            if self.active.as_ref().is_none_or(|active| waiting.is_settled(&active.snapshot)) {
+                settled.push(waiting.request);
+            } else {
+                self.waiting.push_back(waiting);
+            }
+        }
+        settled
+    }
+
+    /// Starts a batch for the writes that have waited longest.
+    fn begin_batch(&mut self, context: &ChannelContext) -> BatchRequests {
+        let Some(active) = &self.active else { return BatchRequests::new() };
+        let most = CopyBatch::chunks_max(&active.snapshot);
+        let mut chunks = BTreeSet::new();
+        for waiting in &self.waiting {
+            let missing = (waiting.next..waiting.end).filter(|chunk| !active.snapshot.is_settled(*chunk));
+            for chunk in missing {
+                if chunks.len() >= most {
+                    break;
+                }
+                chunks.insert(chunk);
+            }
+        }
+        self.serial = self.serial.wrapping_add(1);
+        let (batch, sends) = CopyBatch::begin(chunks, &active.snapshot, &context.pool);
+        self.batch = Some(batch);
+        sends
+    }
+}
+
+impl CowInner {
+    /// Passes a write on, or queues it.
+    fn take(&self, request: Request) {
+        let mut now = self.now.borrow_mut();
+        if let Some(held) = &mut now.held {
+            return held.push_back(request);
+        }
+        let Some(active) = &now.active else {
+            drop(now);
+            return self.pass(request);
+        };
+        let mut waiting = WaitingWrite::new(request, &active.snapshot);
+        // For chunks of the current batch, the in-memory map may be ahead of stable storage.
+        let is_at_work = now.batch.as_ref().is_some_and(|batch| batch.has(waiting.next..waiting.end));
+        if !is_at_work && waiting.is_settled(&active.snapshot) {
+            drop(now);
+            return self.pass(waiting.request);
+        }
+        now.waiting.push_back(waiting);
+        drop(now);
+        self.advance();
+    }
+
+    fn pass(&self, mut request: Request) {
+        self.under_way.set(self.under_way.get() + 1);
+        self.frame(&mut request, PASSTHROUGH_TOKEN);
+        self.below.submit(request);
+    }
+
+    fn frame(&self, request: &mut Request, token: u64) {
+        // The upgrade succeeds, because the caller holds a reference to the layer.
+        if let Some(me) = self.me.upgrade() {
+            request.push_frame(me, token);
+        }
+    }
+
+    fn send(&self, sends: BatchRequests) {
+        let (serial, store) = {
+            let now = self.now.borrow();
+            (now.serial, now.active.as_ref().map(|active| Rc::clone(&active.store)))
+        };
+        let Some(store) = store else { return };
+        for (index, to, mut request) in sends {
+            self.frame(&mut request, u64::from(serial) << 32 | index as u64);
+            match to {
+                IoTarget::Disk => self.below.submit(request),
+                IoTarget::Store => store.submit(request),
+            }
+        }
+    }
+
+    /// Makes all progress that has become possible.
+    fn advance(&self) {
+        loop {
+            let mut now = self.now.borrow_mut();
+            if now.batch.is_some() {
+                return;
+            }
+            let settled = now.take_settled();
+            if !settled.is_empty() {
+                drop(now);
+                settled.into_iter().for_each(|request| self.pass(request));
+                continue;
+            }
+            if !now.waiting.is_empty() {
+                let sends = now.begin_batch(&self.thread.context);
+                drop(now);
+                return self.send(sends);
+            }
+            if self.under_way.get() > 0 {
+                return;
+            }
+            let Some(next) = now.next.take() else { return };
+            if let Some(next) = next {
+                if let Some(before) = &now.active {
+                    before.snapshot.lean_on(&next.snapshot);
+                }
+                now.active = Some(next);
+            }
+            let held = now.held.take();
+            drop(now);
+            held.into_iter().flatten().for_each(|request| self.take(request));
+        }
+    }
+
+    /// Completes a request of the batch.
+    fn answered(&self, token: u64, request: Request) {
+        let mut now = self.now.borrow_mut();
+        let CowState { batch, active, serial, .. } = &mut *now;
+        let (Some(at_work), Some(keeps)) = (&mut *batch, &mut *active) else { return };
+        if u64::from(*serial) != token >> 32 {
+            return;
+        }
+        let sends = at_work.answered((token & u64::from(u32::MAX)) as usize, request, &keeps.snapshot);
+        if !at_work.is_over() {
+            drop(now);
+            return self.send(sends);
+        }
+        let (loses, cut_off, is_noted) = (at_work.loses, at_work.cut_off, at_work.is_noted);
+        *batch = None;
+        if let Some(error) = loses.filter(|_| !std::mem::replace(&mut keeps.has_lost, loses.is_some())) {
+            (keeps.tell)(SnapshotEvent::Loses(error));
+        }
+        if let Some(why) = cut_off {
+            (keeps.tell)(SnapshotEvent::CutOff { why, is_noted });
+            *active = None;
+        }
+        drop(now);
+        self.advance();
+    }
+}
+
+impl CompletionHandler for CowInner {
+    fn complete(&self, token: u64, request: Request) {
+        if token != PASSTHROUGH_TOKEN {
+            return self.answered(token, request);
+        }
+        self.under_way.set(self.under_way.get() - 1);
+        let result = request.result;
+        request.complete(result);
+        if self.under_way.get() == 0 {
+            self.advance();
+        }
+    }
+}
+
+impl Drop for CowHandle {
+    /// Stops copying and fails all waiting writes.
+    fn drop(&mut self) {
+        let CowState { waiting, held, .. } = self.now.take();
+        let waiting = waiting.into_iter().map(|waiting| waiting.request);
+        for request in waiting.chain(held.into_iter().flatten()) {
+            self.thread.context.completions.push(request, Err(IoErrorKind::Gone.into()));
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! The fields of packets that concern blocks.
+
+use crate::block::{BlockId, DpFlags, Extent, Seq};
+use crate::fields::{FieldReader, PacketHead};
+use crate::wire_format::DISCARD_BYTES_MAX;
+use crate::{WireError, WireFormat};
+
+/// A write, or a reply with data. The data follows, and has the extent's length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DataHead {
+    /// The data's location on the device.
+    pub extent: Extent,
+    /// The requester's ID for the request.
+    pub id: BlockId,
+    /// The sequence number; 0 in replies.
+    pub seq: Seq,
+    /// The write's flags; none in replies.
+    pub flags: DpFlags,
+}
+
+/// A discard, a zeroing or a WRITE SAME: a write whose length is not that of its payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RangeWrite {
+    /// The affected range.
+    pub extent: Extent,
+    /// The sender's ID for the request.
+    pub id: BlockId,
+    /// The sequence number.
+    pub seq: Seq,
+    /// The write's flags.
+    pub flags: DpFlags,
+}
+
+/// A request for data or for its digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockRequest {
+    /// The requested range.
+    pub extent: Extent,
+    /// The sender's ID for the request.
+    pub id: BlockId,
+}
+
+/// A reply without data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockAck {
+    /// The extent of the request.
+    pub extent: Extent,
+    /// The id of the request.
+    pub id: BlockId,
+    /// The sequence number.
+    pub seq: Seq,
+}
+
+/// The result of an online verify comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OvResult {
+    /// The compared range.
+    pub extent: Extent,
+    /// Whether both nodes have the same data in it.
+    pub equal: bool,
+    /// The sequence number.
+    pub seq: Seq,
+}
+
+/// The ID of a barrier, which ends an epoch. Writes before it complete before writes after it. The acknowledgement returns the ID
+/// unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct BarrierId(pub [u8; 4]);
+
+/// The acknowledgement of a barrier, sent once the epoch is on stable storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BarrierAck {
+    /// The barrier.
+    pub barrier: BarrierId,
+    /// The number of writes in the epoch, across all volumes.
+    pub writes: u32,
+}
+
+/// A latency probe. One on each socket measures how long data waits in buffers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DelayProbe {
+    /// The probe's number, which is the same on both sockets.
+    pub number: u32,
+    /// The offset in microseconds.
+    pub offset: u32,
+}
+
+const OV_EQUAL: u64 = 0x1267;
+const OV_DIFFERENT: u64 = 0x1268;
+
+fn extent(read: &FieldReader<'_>, sector: u64, bytes: u32, max: u32) -> Result<Extent, WireError> {
+    if bytes > max {
+        return Err(read.bad("size", bytes, "a size up to what was agreed on"));
+    }
+    Extent::new(sector, bytes).ok_or_else(|| {
+        if bytes.is_multiple_of(512) {
+            read.bad("sector", sector, "an extent that ends within 1 PiB")
+        } else {
+            read.bad("size", bytes, "whole sectors of 512 bytes")
+        }
+    })
+}
+
+impl DataHead {
+    #[inline]
+    pub(super) fn decode(read: &mut FieldReader<'_>, payload: u32) -> Result<Self, WireError> {
+        let sector = read.u64()?;
+        Ok(DataHead {
+            extent: extent(read, sector, payload, payload)?,
+            id: BlockId(read.array()?),
+            seq: Seq(read.u32()?),
+            flags: DpFlags::from_bits(read.u32()?),
+        })
+    }
+
+    #[inline]
+    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
+        out.u64(self.extent.sector().get());
+        out.put(&self.id.0);
+        out.u32(self.seq.0);
+        out.u32(self.flags.known_by(dialect.version).bits());
+    }
+}
+
+impl RangeWrite {
+    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
+        let (sector, id) = (read.u64()?, BlockId(read.array()?));
+        let (seq, flags) = (Seq(read.u32()?), DpFlags::from_bits(read.u32()?));
+        let bytes = read.u32()?;
+        if bytes == 0 {
+            return Err(read.bad("size", bytes, "at least one sector"));
+        }
+        let extent = extent(read, sector, bytes, dialect.discard_bytes_max())?;
+        Ok(RangeWrite { extent, id, seq, flags })
+    }
+
+    pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
+        let RangeWrite { extent, id, seq, flags } = *self;
+        DataHead { extent, id, seq, flags }.encode(dialect, out);
+        out.u32(extent.bytes());
+    }
+}
+
+impl BlockRequest {
+    pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
+        let (sector, id, bytes) = (read.u64()?, BlockId(read.array()?), read.u32()?);
+        if bytes == 0 {
+            return Err(read.bad("size", bytes, "at least one sector"));
+        }
+        Ok(BlockRequest { extent: extent(read, sector, bytes, dialect.request_bytes_max())?, id })
+    }
+
+    pub(super) fn encode(&self, out: &mut PacketHead) {
+        out.u64(self.extent.sector().get());
+        out.put(&self.id.0);
+        out.u32(self.extent.bytes());
+        out.u32(0);
+    }
+}
+
+impl BlockAck {
+    #[inline]
+    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        let (sector, id, bytes) = (read.u64()?, BlockId(read.array()?), read.u32()?);
+        Ok(BlockAck { extent: extent(read, sector, bytes, DISCARD_BYTES_MAX)?, id, seq: Seq(read.u32()?) })
+    }
+
+    #[inline]
+    pub(super) fn encode(&self, out: &mut PacketHead) {
+        out.u64(self.extent.sector().get());
+        out.put(&self.id.0);
+        out.u32(self.extent.bytes());
+        out.u32(self.seq.0);
+    }
+}
+
+impl OvResult {
+    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        let BlockAck { extent, id, seq } = BlockAck::decode(read)?;
+        let equal = match id.to_u64() {
+            OV_EQUAL => true,
+            OV_DIFFERENT => false,
+            other => return Err(read.bad("result", other, "0x1267 (equal) or 0x1268 (different)")),
+        };
+        Ok(OvResult { extent, equal, seq })
+    }
+
+    pub(super) fn encode(&self, out: &mut PacketHead) {
+        let id = BlockId::from_u64(if self.equal { OV_EQUAL } else { OV_DIFFERENT });
+        BlockAck { extent: self.extent, id, seq: self.seq }.encode(out);
+    }
+}
+
+impl DelayProbe {
+    pub(super) fn decode(read: &mut FieldReader<'_>) -> Result<Self, WireError> {
+        Ok(DelayProbe { number: read.u32()?, offset: read.u32()? })
+    }
+
+    pub(super) fn encode(&self, out: &mut PacketHead) {
+        out.u32(self.number);
+        out.u32(self.offset);
+    }
+}
+
+/// Decodes a bare extent: sector, size and padding.
+pub(super) fn decode_extent(read: &mut FieldReader<'_>) -> Result<Extent, WireError> {
+    let (sector, bytes) = (read.u64()?, read.u32()?);
+    if bytes == 0 {
+        return Err(read.bad("size", bytes, "at least one sector"));
+    }
+    extent(read, sector, bytes, DISCARD_BYTES_MAX)
+}
+
+pub(super) fn encode_extent(extent: Extent, out: &mut PacketHead) {
+    out.u64(extent.sector().get());
+    out.u32(extent.bytes());
+    out.u32(0);
+}

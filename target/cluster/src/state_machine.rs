@@ -1,0 +1,409 @@
+//! One node's state machine: obtains the ledger, persists it and transfers it to new members. [`crate::local_luns`] handles the
+//! node's own LUNs.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use base::NodeId;
+use ha_node::group::{GroupEvent, GroupMembers};
+use scsi::AbortScope;
+use scsi::cluster::ClusterRequest;
+use target_control::admission::FencedNode;
+
+use crate::fences::{FenceChange, FenceReplicator, FenceTable, is_fence_message};
+use crate::ledger::{Ledger, LedgerError};
+use crate::local_luns::{LocalLunId, LocalLuns, OpenLunRequest};
+use crate::resume::StateFileComparison;
+use crate::wire::{
+    JoiningMembers, LedgerFile, LedgerFileStatus, LedgerMessage, LedgerVersion, PersistedLedger,
+    UnitOperation,
+};
+
+/// Maximum bytes of the ledger in one message.
+const PART_BYTES: usize = 96 * 1024;
+/// Maximum bytes of a ledger transfer, including the events that arrive during it.
+const TRANSFER_BYTES_MAX: usize = 64 << 20;
+/// The minimum size that an event counts as toward that limit.
+const EVENT_BYTES_MIN: usize = 256;
+
+/// Callback that receives the result of an administrator's request.
+pub type ResultCallback = Box<dyn FnOnce(Result<(), LedgerError>) + Send>;
+
+/// Queues an event for [`LedgerMachine::handle`]. Can be called from any thread, and never blocks.
+pub type EventSender = Arc<dyn Fn(LedgerEvent) + Send + Sync>;
+
+/// An input to the state machine.
+pub enum LedgerEvent {
+    /// An event from the cluster group.
+    News(GroupEvent),
+    /// The state from [`LedgerAction::Store`] is durable.
+    Stored,
+    /// Start serving a LUN as soon as that is allowed.
+    Open(OpenLunRequest),
+    /// This node has stopped serving the LUN, and none of its tasks is running. The callback runs once the other nodes know.
+    Close(LocalLunId, ResultCallback),
+    /// A request from a LUN.
+    Wish(LocalLunId, ClusterRequest),
+    /// This node has finished its part of the given round.
+    Done(LocalLunId, u64),
+    /// [`LedgerAction::Cut`] has finished.
+    Cut,
+    /// Delete the persisted state of the named LUN.
+    Forget(String, ResultCallback),
+    /// Use the latest state file among the current members, without waiting for absent nodes.
+    Accept,
+    /// This node's target has fenced or unfenced a node. The callback runs once every member has enforced the change.
+    Fence(FenceChange, Option<ResultCallback>),
+    /// This node's target has started, and has these fences in its own file.
+    TargetStarted(Vec<FencedNode>),
+    /// [`LedgerAction::Enforce`] has finished.
+    Enforced,
+}
+
+/// An action that the driver must perform. Actions are performed in order.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LedgerAction {
+    /// Send a message to the group.
+    Send(Vec<u8>),
+    /// Replace the state file, however long that takes, and then report [`LedgerEvent::Stored`].
+    Store(PersistedLedger),
+    /// Persist the table, make the target refuse the listed nodes and drain their commands, and then report [`LedgerEvent::Enforced`].
+    Enforce(FenceTable),
+    /// Abort tasks of a LUN, and report [`LedgerEvent::Done`] with the given round once they have ended.
+    Abort(LocalLunId, AbortScope, u64),
+    /// Drop the sessions that use a LUN without sending any response, and report [`LedgerEvent::Cut`] once none of its tasks is
+    /// running.
+    Cut(LocalLunId),
+    /// Everything has been released after [`GroupEvent::Evicted`]: report that to the group.
+    Released,
+    /// Leave the group; everything has been released. The state machine can be reused for a later membership.
+    Part,
+}
+
+/// An incoming ledger transfer.
+struct LedgerTransfer {
+    from: NodeId,
+    bytes: Vec<u8>,
+    /// The events received since the offer.
+    since: Vec<GroupEvent>,
+    weight: usize,
+}
+
+/// The state of one period of group membership.
+#[derive(Default)]
+pub(crate) struct MembershipState {
+    pub members: Option<GroupMembers>,
+    epoch: u64,
+    /// Failed nodes that are not fenced yet and may still write.
+    pub feared: BTreeSet<NodeId>,
+    pub ledger: Option<Ledger>,
+    /// What the members without a ledger have reported about their state files since the last membership change.
+    files: BTreeMap<NodeId, LedgerFileStatus>,
+    has_greeted: bool,
+    is_accepted: bool,
+    transfer: Option<LedgerTransfer>,
+    is_offering: bool,
+    /// The version that was last submitted for persisting.
+    written: Option<LedgerVersion>,
+}
+
+impl MembershipState {
+    /// Compares the members' state files. `None` unless all members have reported that they have no ledger.
+    pub fn finding(&self) -> Option<StateFileComparison> {
+        let are_all = self.members.as_ref()?.all.iter().all(|id| self.files.contains_key(id));
+        StateFileComparison::of(&self.files).filter(|_| are_all && self.ledger.is_none())
+    }
+}
+
+/// One node's state machine for cluster-wide LUN state. The crate documentation describes the protocol.
+pub struct LedgerMachine {
+    pub(crate) me: NodeId,
+    configured: BTreeSet<NodeId>,
+    file: LedgerFile,
+    is_storing: bool,
+    pub(crate) stay: MembershipState,
+    /// Set when the membership has ended: the output to emit once all sessions have been dropped.
+    ending: Option<LedgerAction>,
+    pub(crate) servers: LocalLuns,
+    pub(crate) fences: FenceReplicator,
+}
+
+impl LedgerMachine {
+    /// Creates a node that is not in the group yet, from the state that it found on disk.
+    pub fn new(file: LedgerFile, fences: FenceTable, post: EventSender) -> LedgerMachine {
+        let (configured, stay) = Default::default();
+        let me = NodeId(0);
+        let (servers, fences) = (LocalLuns::new(post), FenceReplicator::new(fences));
+        LedgerMachine { me, configured, file, is_storing: false, stay, ending: None, servers, fences }
+    }
+
+    /// Sets this node's ID and the nodes in its cluster.conf. Call this before a membership's first event, and whenever they
+    /// change.
+    pub fn configure(&mut self, me: NodeId, nodes: BTreeSet<NodeId>) {
+        (self.me, self.servers.me, self.configured) = (me, me, nodes);
+    }
+
+    /// Whether this node has the cluster's LUN state.
+    pub fn has_ledger(&self) -> bool {
+        self.stay.ledger.is_some()
+    }
+
+    /// Returns the next action for the driver.
+    pub fn poll(&mut self) -> Option<LedgerAction> {
+        self.servers.outputs.pop_front()
+    }
+
+    fn outputs(&mut self) -> &mut VecDeque<LedgerAction> {
+        &mut self.servers.outputs
+    }
+
+    fn send(&mut self, message: &LedgerMessage) {
+        self.outputs().push_back(LedgerAction::Send(message.encode()));
+    }
+
+    /// Processes an event.
+    pub fn handle(&mut self, event: LedgerEvent) {
+        self.servers.awaits_fences = !self.fences.is_enforced();
+        let ledger = self.stay.ledger.as_ref();
+        match event {
+            LedgerEvent::Fence(change, told) => self.fences.change(&change, told, &mut self.servers.outputs),
+            LedgerEvent::TargetStarted(own) => self.fences.target_started(own, &mut self.servers.outputs),
+            LedgerEvent::Enforced => {
+                self.fences.enforced();
+                self.servers.awaits_fences = !self.fences.is_enforced();
+                self.stay.ledger.iter_mut().for_each(|ledger| self.servers.follow_all(ledger));
+            }
+            LedgerEvent::News(news) => self.hear(news),
+            LedgerEvent::Stored => {
+                self.is_storing = false;
+                if let Some(stamp) = self.stay.written {
+                    self.send(&LedgerMessage::Stored(stamp));
+                }
+            }
+            LedgerEvent::Open(opening) => self.servers.open(opening, ledger),
+            LedgerEvent::Close(seat, told) => self.servers.close(seat, told),
+            LedgerEvent::Wish(seat, wish) => self.servers.wish(seat, wish, ledger),
+            LedgerEvent::Done(seat, round) => self.servers.done(seat, round),
+            LedgerEvent::Cut => self.servers.cuts = self.servers.cuts.saturating_sub(1),
+            LedgerEvent::Forget(name, told) if ledger.is_some() => self.servers.forget(&name, told),
+            LedgerEvent::Forget(_, told) => told(Err(LedgerError::Again)),
+            LedgerEvent::Accept => {
+                if let (Some(members), Some(_)) = (&self.stay.members, self.stay.finding()) {
+                    self.send(&LedgerMessage::Accept { place: members.place });
+                }
+            }
+        }
+        self.tend();
+    }
+
+    /// Leaves the group, because the driver cannot continue or the ledger cannot be obtained in this membership.
+    pub fn leave(&mut self) {
+        self.give_up(LedgerAction::Part);
+        self.tend();
+    }
+
+    fn give_up(&mut self, then: LedgerAction) {
+        self.stay = MembershipState::default();
+        self.fences.left();
+        self.outputs().retain(|output| !matches!(output, LedgerAction::Send(_)));
+        self.servers.cut_all();
+        if self.ending != Some(LedgerAction::Part) {
+            self.ending = Some(then);
+        }
+    }
+
+    fn hear(&mut self, news: GroupEvent) {
+        if self.ending.is_none() {
+            self.fences.hear(self.me, &news, &mut self.servers.outputs);
+        }
+        match &news {
+            GroupEvent::Evicted { .. } => return self.give_up(LedgerAction::Released),
+            GroupEvent::Ended { .. } => return self.give_up(LedgerAction::Part),
+            _ if self.ending.is_some() => return,
+            GroupEvent::Active { epoch, .. } => return self.stay.epoch = epoch.0,
+            GroupEvent::Suspended => return,
+            GroupEvent::Members(members) => {
+                let stay = &mut self.stay;
+                stay.feared = members.feared.iter().map(|life| life.node).collect();
+                (stay.files, stay.has_greeted, stay.is_accepted) = Default::default();
+                stay.transfer.take_if(|transfer| members.left.contains(&transfer.from));
+                stay.members = Some(members.clone());
+            }
+            GroupEvent::Harmless(life) => drop(self.stay.feared.remove(&life.node)),
+            GroupEvent::Message { bytes, .. } if is_fence_message(bytes) => return,
+            GroupEvent::Message { .. } => {}
+        }
+        if self.stay.ledger.is_some() { self.enter(&news) } else { self.hear_without_ledger(news) }
+    }
+
+    fn hear_without_ledger(&mut self, news: GroupEvent) {
+        let (me, stay) = (self.me, &mut self.stay);
+        let now = stay.members.as_ref().map(|members| members.place);
+        let mut weight = EVENT_BYTES_MIN;
+        if let GroupEvent::Message { from, bytes } = &news {
+            weight += bytes.len();
+            match decode(*from, bytes) {
+                Some(LedgerMessage::Hello { place, have }) if now == Some(place) => {
+                    drop(stay.files.insert(*from, have));
+                }
+                Some(LedgerMessage::Accept { place }) if now == Some(place) => stay.is_accepted = true,
+                Some(LedgerMessage::Offer(to)) => {
+                    let transfer =
+                        LedgerTransfer { from: *from, bytes: Vec::new(), since: Vec::new(), weight: 0 };
+                    return stay.transfer = to.iter().any(|&(id, _)| id == me).then_some(transfer);
+                }
+                Some(LedgerMessage::Part { bytes, last }) => return self.take_part(*from, &bytes, last),
+                _ => {}
+            }
+        }
+        if let Some(transfer) = &mut stay.transfer {
+            transfer.since.push(news);
+            transfer.weight += weight;
+        }
+    }
+
+    fn take_part(&mut self, from: NodeId, bytes: &[u8], last: Option<JoiningMembers>) {
+        let Some(transfer) = self.stay.transfer.as_mut().filter(|transfer| transfer.from == from) else {
+            return;
+        };
+        transfer.bytes.extend_from_slice(bytes);
+        transfer.weight += bytes.len();
+        let Some(newcomers) = last else { return };
+        let Some(transfer) = self.stay.transfer.take() else { return };
+        let Some(ledger) = Ledger::decode(&transfer.bytes) else {
+            tracing::error!("what node {from} remembers of the cluster's units makes no sense");
+            return self.give_up(LedgerAction::Part);
+        };
+        self.stay.ledger = Some(ledger);
+        self.servers.is_catching_up = true;
+        transfer.since.iter().for_each(|news| self.enter(news));
+        self.servers.is_catching_up = false;
+        let Some(ledger) = &mut self.stay.ledger else { return };
+        ledger.informed(&newcomers);
+        if ledger.keepers.contains_key(&self.me) {
+            self.servers.follow_all(ledger);
+        } else {
+            // The transfer was meant for an earlier membership of this node.
+            self.stay.ledger = None;
+        }
+    }
+
+    /// Applies a group event to the ledger.
+    fn enter(&mut self, news: &GroupEvent) {
+        let Some(ledger) = &mut self.stay.ledger else { return };
+        match news {
+            GroupEvent::Members(members) => ledger.regroup(members),
+            GroupEvent::Harmless(life) => ledger.harmless(life.node),
+            GroupEvent::Message { from, bytes } => match decode(*from, bytes) {
+                Some(LedgerMessage::Unit { name, id, op }) => return self.enter_op(*from, &name, id, &op),
+                Some(LedgerMessage::Stored(stamp)) => ledger.stored(*from, stamp),
+                Some(LedgerMessage::Offer(to)) if *from == self.me && self.stay.is_offering => {
+                    return self.hand_on(to);
+                }
+                Some(LedgerMessage::Part { last: Some(to), .. }) => {
+                    self.stay.is_offering &= *from != self.me;
+                    ledger.informed(&to);
+                }
+                _ => return,
+            },
+            _ => return,
+        }
+        self.servers.follow_all(ledger);
+    }
+
+    fn enter_op(&mut self, from: NodeId, name: &str, id: u64, op: &UnitOperation) {
+        let Some(ledger) = &mut self.stay.ledger else { return };
+        let applied = ledger.apply(from, name, op);
+        self.servers.applied(ledger, (from, id), (name, op), applied);
+        self.servers.follow(ledger, name);
+    }
+
+    fn hand_on(&mut self, to: JoiningMembers) {
+        // Cannot fail: postcard accepts numbers, strings and lists of known length.
+        let all =
+            self.stay.ledger.as_ref().and_then(|ledger| postcard::to_stdvec(ledger).ok()).unwrap_or_default();
+        let mut parts: Vec<&[u8]> = all.chunks(PART_BYTES).collect();
+        let last = parts.pop().unwrap_or_default();
+        parts
+            .into_iter()
+            .for_each(|part| self.send(&LedgerMessage::Part { bytes: part.to_vec(), last: None }));
+        self.send(&LedgerMessage::Part { bytes: last.to_vec(), last: Some(to) });
+    }
+
+    /// Starts whatever work the last event has made possible.
+    fn tend(&mut self) {
+        if self.stay.transfer.as_ref().is_some_and(|transfer| transfer.weight > TRANSFER_BYTES_MAX) {
+            tracing::error!("too much happens to the cluster's units while this node is told of them");
+            self.give_up(LedgerAction::Part);
+        }
+        if self.servers.cuts == 0
+            && let Some(ending) = self.ending.take()
+        {
+            self.servers.give_up();
+            self.outputs().push_back(ending);
+        }
+        if self.stay.ledger.is_none() {
+            self.greet();
+            self.resume();
+        }
+        self.fences.tend(self.stay.ledger.as_ref(), &mut self.servers.outputs);
+        let Some(ledger) = &self.stay.ledger else { return };
+        let offers = !self.stay.is_offering && ledger.keepers.keys().next() == Some(&self.me);
+        let newcomers = if offers { ledger.newcomers() } else { Vec::new() };
+        let may_store = self.stay.written.is_some() || self.fences.is_enforced();
+        if may_store && !self.is_storing && self.stay.written != Some(ledger.stamp) {
+            let kept = ledger.kept();
+            (self.is_storing, self.stay.written, self.file) =
+                (true, Some(kept.stamp), LedgerFile::Whole(kept.clone()));
+            self.outputs().push_back(LedgerAction::Store(kept));
+        }
+        if !newcomers.is_empty() {
+            self.stay.is_offering = true;
+            self.send(&LedgerMessage::Offer(newcomers));
+        }
+    }
+
+    /// Announces the version of this node's state file, once the file is durable.
+    fn greet(&mut self) {
+        let Some(members) = self.stay.members.as_ref().filter(|_| !self.stay.has_greeted && !self.is_storing)
+        else {
+            return;
+        };
+        let have = match &self.file {
+            LedgerFile::Missing => LedgerFileStatus::Missing(self.configured.clone()),
+            LedgerFile::Damaged => LedgerFileStatus::Damaged,
+            LedgerFile::Whole(kept) => LedgerFileStatus::Whole(kept.stamp, kept.keepers.clone()),
+        };
+        self.send(&LedgerMessage::Hello { place: members.place, have });
+        self.stay.has_greeted = true;
+    }
+
+    fn resume(&mut self) {
+        let stay = &mut self.stay;
+        let (Some(finding), Some(members)) = (stay.finding(), &stay.members) else { return };
+        // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
+        if finding.latest != self.me || !stay.feared.is_empty() || !(finding.is_certain() || stay.is_accepted)
+        {
+            return;
+        }
+        if !finding.is_certain() {
+            tracing::warn!(
+                "reservations of the cluster's units are as this node stored them last, by an administrator's word"
+            );
+        }
+        let kept =
+            if let LedgerFile::Whole(kept) = &self.file { kept.clone() } else { PersistedLedger::default() };
+        // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
+        let ledger = stay.ledger.insert(Ledger::resume(kept, stay.epoch, self.me, members));
+        stay.transfer = None;
+        self.servers.follow_all(ledger);
+    }
+}
+
+fn decode(from: NodeId, bytes: &[u8]) -> Option<LedgerMessage> {
+    let message = LedgerMessage::decode(bytes);
+    if message.is_none() {
+        tracing::warn!("node {from} says something of the cluster's units that this release does not know");
+    }
+    message
+}

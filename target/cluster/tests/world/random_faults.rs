@@ -1,0 +1,295 @@
+//! Simulates initiators that reserve, fence each other and count with COMPARE AND WRITE, while nodes crash, are partitioned and
+//! lose power.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use base::Entropy;
+use scsi::Status;
+use scsi::cluster::ClusterVerdict;
+use target_cluster::LedgerEvent;
+use world::RandomExt;
+
+use crate::cdb::{self, Cmd};
+use crate::simulation::{Mutation, Observation, Simulation, number};
+
+const STEPS: usize = 12_000;
+/// The initiator that is fenced repeatedly. `VICTIM_KEY` is its key.
+const VICTIM: u8 = 2;
+const VICTIM_KEY: u64 = 0xdead;
+
+/// A node and an initiator.
+type NodeInitiator = (usize, u8);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum CommandKind {
+    Register(u64),
+    Reserve,
+    /// Holds the number of the victim's registrations when the command started, unless a registration was in flight.
+    Preempt(Option<u64>),
+    Keys,
+    Read,
+    Write,
+    Swap(u64),
+    /// RESERVE(6). Holds the number of resets when the command started, unless a reset was in flight.
+    Take(Option<u64>),
+    Give,
+}
+
+struct PendingCommand {
+    who: NodeInitiator,
+    kind: CommandKind,
+    /// The generation and keys that were known when the command started.
+    generation: u32,
+    keys: BTreeMap<u64, u64>,
+}
+
+/// The initiators' knowledge of the LUN's state.
+#[derive(Default)]
+pub struct InitiatorModel {
+    is_shared: bool,
+    /// The initiators use RESERVE(6) instead of persistent reservations.
+    is_legacy: bool,
+    commands: BTreeMap<u64, PendingCommand>,
+    serial: u64,
+    /// A lower bound on the generation. `keys` has the last key that each port registered successfully.
+    generation: u32,
+    keys: BTreeMap<u64, u64>,
+    answered: u32,
+    reports: BTreeMap<u32, Vec<u8>>,
+    is_reserved: bool,
+    registrations: u64,
+    is_fenced: bool,
+    block: u64,
+    holder: Option<NodeInitiator>,
+    resets: Vec<Arc<Mutex<Option<ClusterVerdict>>>>,
+    /// The number of commands that returned GOOD, by kind.
+    pub good: BTreeMap<&'static str, u64>,
+}
+
+impl InitiatorModel {
+    fn port(&self, (node, initiator): NodeInitiator) -> u64 {
+        (if self.is_shared { node as u64 + 1 } else { 1 }) << 8 | u64::from(initiator)
+    }
+
+    fn choose(&mut self, world: &mut Simulation, who: NodeInitiator) -> (CommandKind, Cmd) {
+        self.serial += 1;
+        let own = self.keys.get(&self.port(who)).copied().unwrap_or(1);
+        let registers = self.commands.values().any(|c| c.kind == CommandKind::Register(VICTIM_KEY));
+        let resets = self.resets.iter().any(|reset| Arc::strong_count(reset) > 1);
+        match (world.random.below(12), who.1) {
+            (0..4, _) if self.is_legacy => {
+                (CommandKind::Take((!resets).then_some(self.resets.len() as u64)), cdb::six(0x16))
+            }
+            (4..7, _) if self.is_legacy => {
+                self.holder.take_if(|holder| *holder == who);
+                (CommandKind::Give, cdb::six(0x17))
+            }
+            (0..2, VICTIM) => {
+                (self.registrations, self.is_fenced) = (self.registrations + 1, false);
+                (CommandKind::Register(VICTIM_KEY), cdb::out(cdb::REGISTER, 0, VICTIM_KEY))
+            }
+            (_, VICTIM) if self.is_reserved => (CommandKind::Write, cdb::write(1, self.serial)),
+            (0, _) => {
+                let key = self.port(who) << 32 | self.serial;
+                (CommandKind::Register(key), cdb::out(cdb::REGISTER, 0, key))
+            }
+            (1..4, 0 | 1) if !self.is_reserved => (CommandKind::Reserve, cdb::out(cdb::RESERVE, own, 0)),
+            (1..4, 0 | 1) => {
+                let kind = CommandKind::Preempt((!registers).then_some(self.registrations));
+                (kind, cdb::out(cdb::PREEMPT_AND_ABORT, own, VICTIM_KEY))
+            }
+            (0..7, _) | (_, VICTIM) if !self.is_legacy => (CommandKind::Keys, cdb::report(0)),
+            (7, _) => (CommandKind::Read, cdb::read()),
+            (8, _) => (CommandKind::Write, cdb::write(0, self.serial)),
+            _ => (CommandKind::Swap(self.block), cdb::compare_and_write(self.block, self.serial)),
+        }
+    }
+
+    fn begin(&mut self, world: &mut Simulation, who: NodeInitiator, (kind, (cdb, out)): (CommandKind, Cmd)) {
+        let command = PendingCommand {
+            who,
+            kind,
+            generation: self.generation.max(self.answered),
+            keys: self.keys.clone(),
+        };
+        self.commands.extend(world.command(who, &cdb, &out).map(|id| (id, command)));
+    }
+
+    fn act(&mut self, world: &mut Simulation) {
+        let who = (world.random.below(world.nodes.len() as u64) as usize, world.random.below(3) as u8);
+        if world.lun(who.0).is_some() && self.commands.values().all(|command| command.who != who) {
+            let chosen = self.choose(world, who);
+            self.begin(world, who, chosen);
+        }
+    }
+
+    fn judge(&mut self, world: &mut Simulation) {
+        // An initiator loses its reservation if its node leaves the group or closes its session.
+        self.holder.take_if(|holder| !world.has_session(*holder) || !world.members.contains(&holder.0));
+        while let Some(seen) = world.seen.pop_front() {
+            match seen {
+                Observation::Gone(id) => drop(self.commands.remove(&id)),
+                Observation::Write { id, over } => {
+                    let PendingCommand { who, kind, .. } = self.commands[&id];
+                    assert!(!(who.1 == VICTIM && self.is_fenced), "a preempted initiator writes");
+                    assert!(
+                        !matches!(kind, CommandKind::Swap(old) if old != over),
+                        "COMPARE AND WRITE is not atomic"
+                    );
+                }
+                Observation::Answer { id, node, status, sense, data } => {
+                    assert!(world.serves(node), "a node answers that may not act");
+                    let others = (0..world.nodes.len()).filter(|&other| other != node && world.serves(other));
+                    assert!(self.is_shared || others.count() == 0, "two nodes serve one unit");
+                    let is_harmless = status != Status::CheckCondition || [6, 0xe].contains(&sense[2]);
+                    assert!(
+                        is_harmless || (self.is_shared && sense[12..14] == [4, 0xc]),
+                        "an error: {sense:x?}"
+                    );
+                    let command = self.commands.remove(&id).unwrap();
+                    if status == Status::Good {
+                        self.take_good(&command, &data, world.members.contains(&node));
+                        let is_change =
+                            matches!(command.kind, CommandKind::Register(_) | CommandKind::Preempt(_));
+                        match world.random.below(60) {
+                            0 if is_change => world.power_cut(),
+                            1 if is_change => world.crash(node),
+                            _ => {}
+                        }
+                    } else if matches!(command.kind, CommandKind::Swap(_)) {
+                        self.block = world.first_block();
+                    }
+                }
+            }
+        }
+    }
+
+    fn take_good(&mut self, command: &PendingCommand, data: &[u8], is_member: bool) {
+        let name = match command.kind {
+            CommandKind::Register(key) => {
+                self.keys.extend((key != VICTIM_KEY).then_some((key >> 32, key)));
+                self.answered += 1;
+                "register"
+            }
+            CommandKind::Reserve => {
+                self.is_reserved = true;
+                "reserve"
+            }
+            CommandKind::Preempt(registrations) => {
+                self.is_fenced |= registrations == Some(self.registrations);
+                self.answered += 1;
+                "preempt"
+            }
+            CommandKind::Keys => {
+                let generation = u32::from_be_bytes(data[..4].try_into().unwrap());
+                let keys: Vec<u64> = data[8..].chunks(8).map(number).collect();
+                let has = |(port, key): (&u64, &u64)| keys.iter().any(|k| k >> 32 == *port && k >= key);
+                let first = self.reports.entry(generation).or_insert_with(|| data.to_vec());
+                let is_later =
+                    generation >= command.generation && command.keys.iter().all(has) && first == data;
+                assert!(
+                    is_later,
+                    "an older state is back: {generation}, not {}: {keys:x?}",
+                    command.generation
+                );
+                self.generation = self.generation.max(generation);
+                "keys"
+            }
+            CommandKind::Read => {
+                self.block = number(data);
+                "read"
+            }
+            CommandKind::Take(resets) => {
+                let is_sure = resets == Some(self.resets.len() as u64) && is_member;
+                let is_free = self.holder.is_none_or(|holder| holder == command.who);
+                assert!(is_free || !is_sure, "two initiators have the unit by RESERVE(6)");
+                self.holder = self.holder.or(is_sure.then_some(command.who));
+                "take"
+            }
+            CommandKind::Swap(_) => "swap",
+            CommandKind::Write | CommandKind::Give => "other",
+        };
+        *self.good.entry(name).or_default() += 1;
+    }
+
+    fn accident(&mut self, world: &mut Simulation) {
+        let node = world.random.below(world.nodes.len() as u64) as usize;
+        match world.random.below(4000) {
+            0 => world.crash(node),
+            1 => world.lose(node),
+            2 if world.random.one_in(2) => world.power_cut(),
+            3 => world.leave(node),
+            4 => world.close(node),
+            5 | 6 => world.suspend(node),
+            7 => world.lun(node).into_iter().for_each(|lun| lun.end_session(self.serial as u8 % 3)),
+            8 if world.serves(node) => {
+                self.holder = None;
+                self.resets.extend(world.lun(node).map(|lun| lun.reset()));
+            }
+            10..50 => world.fence(node),
+            50..150 => world.start(node),
+            150..300 => world.open(node, "u", self.is_shared),
+            300..400
+                if world.mutation == Some(Mutation::AcceptedWithoutAWord)
+                    && world.members.contains(&node) =>
+            {
+                world.post(node, LedgerEvent::Accept);
+            }
+            400..1400 => self.act(world),
+            _ => {}
+        }
+    }
+
+    fn settle(&mut self, world: &mut Simulation) {
+        let mut is_quiet = |_| {
+            self.judge(world);
+            !world.advance()
+        };
+        assert!((0..1_000_000).any(&mut is_quiet), "it never comes to rest");
+    }
+}
+
+/// Runs one seeded simulation.
+pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
+    let nodes = 2 + (seed % 3) as usize;
+    let mut world = Simulation::new(seed, nodes, mutation);
+    let mut users =
+        InitiatorModel { is_shared: seed % 2 == 1, is_legacy: seed % 10 >= 8, ..InitiatorModel::default() };
+    (0..nodes).for_each(|node| world.start(node));
+    for _ in 0..STEPS {
+        users.accident(&mut world);
+        users.judge(&mut world);
+        for _ in 0..nodes {
+            world.stir();
+            users.judge(&mut world);
+        }
+    }
+    // With all nodes back, each must be able to serve the LUN, with every change that was ever acknowledged.
+    for node in 0..nodes {
+        world.fence(node);
+        world.start(node);
+        world.close(node);
+    }
+    users.settle(&mut world);
+    for node in 0..nodes {
+        world.open(node, "u", users.is_shared);
+        users.settle(&mut world);
+        let before = users.good.get("keys").copied();
+        // The first command receives a unit attention.
+        for _ in 0..2 {
+            users.begin(&mut world, (node, 0), (CommandKind::Keys, cdb::report(0)));
+            users.settle(&mut world);
+        }
+        assert!(
+            users.good.get("keys").copied() > before,
+            "no answer: {:?}",
+            world.daemon(node).machine.report()
+        );
+        if !users.is_shared {
+            world.close(node);
+            users.settle(&mut world);
+        }
+    }
+    users
+}

@@ -1,0 +1,338 @@
+//! Tests individual scenarios.
+
+use scsi::Status;
+use scsi::cluster::ClusterVerdict;
+use target_cluster::{LedgerError, LedgerEvent};
+
+use crate::cdb::{self, Cmd};
+use crate::simulation::{Observation, Simulation};
+
+const A: usize = 0;
+const B: usize = 1;
+const ATTENTION: u8 = 6;
+
+/// A command's result: GOOD with data, RESERVATION CONFLICT, a sense key and code, or no reply.
+#[derive(Debug, PartialEq, Eq)]
+enum CommandResult {
+    Good(Vec<u8>),
+    Conflict,
+    Sense(u8, u16),
+    Nothing,
+}
+
+const GOOD: CommandResult = CommandResult::Good(Vec::new());
+
+impl Simulation {
+    fn of(nodes: usize) -> Simulation {
+        let mut world = Simulation::new(1, nodes, None);
+        (0..nodes).for_each(|node| world.start(node));
+        world.settle();
+        world
+    }
+
+    fn serve(&mut self, node: usize, name: &str, is_shared: bool) -> Option<Result<(), LedgerError>> {
+        self.open(node, name, is_shared);
+        self.settle();
+        *self.lun(node).unwrap().told.lock().unwrap()
+    }
+
+    fn said(&mut self, command: u64) -> CommandResult {
+        self.settle();
+        let said = self.seen.drain(..).find_map(|seen| match seen {
+            Observation::Answer { id, status, sense, data, .. } if id == command => Some(match status {
+                Status::Good => CommandResult::Good(data),
+                Status::ReservationConflict => CommandResult::Conflict,
+                _ => CommandResult::Sense(sense[2], u16::from_be_bytes([sense[12], sense[13]])),
+            }),
+            _ => None,
+        });
+        said.unwrap_or(CommandResult::Nothing)
+    }
+
+    /// Runs a command, after clearing the unit attention if the session is new.
+    fn ask(&mut self, who: (usize, u8), (cdb, out): Cmd) -> CommandResult {
+        if !self.has_session(who) {
+            self.command(who, &[0; 6], &[]);
+            self.settle();
+        }
+        let id = self.command(who, &cdb, &out).unwrap();
+        self.said(id)
+    }
+
+    #[track_caller]
+    fn data(&mut self, who: (usize, u8), command: Cmd) -> Vec<u8> {
+        match self.ask(who, command) {
+            CommandResult::Good(data) => data,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn unknown(&mut self, node: usize) -> String {
+        self.settle();
+        self.daemon(node).machine.report().unknown.unwrap_or_default()
+    }
+}
+
+fn write_cache(world: &mut Simulation, node: usize) -> bool {
+    world.data((node, 0), cdb::plain(&[0x1a, 8, 8, 0, 255, 0]))[6] & 4 != 0
+}
+
+#[test]
+fn the_next_node_has_all_that_initiators_have_made_of_a_unit() {
+    let mut world = Simulation::of(2);
+    assert_eq!(world.serve(A, "u", false), Some(Ok(())));
+    let mut page = world.data((A, 0), cdb::plain(&[0x1a, 8, 8, 0, 255, 0]));
+    (page[0], page[2], page[6]) = (0, 0, page[6] & !4);
+    assert_eq!(world.ask((A, 0), (vec![0x15, 0x10, 0, 0, page.len() as u8, 0], page)), GOOD);
+    for initiator in [0, 1] {
+        assert_eq!(world.ask((A, initiator), cdb::out(cdb::REGISTER, 0, 7 + u64::from(initiator))), GOOD);
+    }
+    assert_eq!(world.ask((A, 0), cdb::out(cdb::RESERVE, 7, 0)), GOOD);
+    let status = world.data((A, 1), cdb::report(3));
+    world.crash(A);
+    assert_eq!(world.serve(B, "u", false), Some(Ok(())));
+    assert_eq!(world.ask((B, 1), cdb::report(3)), CommandResult::Nothing, "the other node may still write");
+    world.fence(A);
+    world.settle();
+    assert_eq!(world.data((B, 1), cdb::report(3)), status);
+    assert_eq!(
+        [0, 2].map(|initiator| world.ask((B, initiator), cdb::write(0, 1))),
+        [GOOD, CommandResult::Conflict]
+    );
+    assert!(!write_cache(&mut world, B));
+    world.lun(B).unwrap().reset();
+    world.settle();
+    world.close(B);
+    world.settle();
+    world.serve(B, "u", false);
+    assert!(write_cache(&mut world, B), "a reset ends what was selected");
+    assert_eq!(world.data((B, 1), cdb::report(3)), status);
+}
+
+#[test]
+fn a_node_whose_file_a_change_waits_for_is_named() {
+    let mut world = Simulation::of(2);
+    world.serve(A, "u", false);
+    assert_eq!(world.ask((A, 0), cdb::six(0)), GOOD);
+    world.nodes[B].is_stuck = true;
+    let (cdb, out) = cdb::out(cdb::REGISTER, 0, 7);
+    let command = world.command((A, 0), &cdb, &out).unwrap();
+    assert_eq!(world.said(command), CommandResult::Nothing);
+    assert_eq!(world.daemon(A).machine.report().units[0].unstored, [2]);
+    world.nodes[B].is_stuck = false;
+    assert_eq!(world.said(command), GOOD);
+    assert!(world.daemon(A).machine.report().units[0].unstored.is_empty());
+}
+
+#[test]
+fn a_second_node_is_refused_unless_both_share() {
+    for (first, second) in [(false, false), (false, true), (true, false)] {
+        let mut world = Simulation::of(2);
+        world.serve(A, "u", first);
+        assert_eq!(world.serve(B, "u", second), Some(Err(LedgerError::Taken(base::NodeId(1)))));
+        assert_eq!(world.ask((B, 0), cdb::read()), CommandResult::Nothing);
+        assert!(
+            world.daemon(B).machine.report().units[0].waits.as_ref().unwrap().starts_with("node 1 serves it")
+        );
+    }
+}
+
+#[test]
+fn after_a_power_cut_the_node_that_was_away_waits() {
+    let mut world = Simulation::of(2);
+    world.crash(A);
+    world.fence(A);
+    world.serve(B, "u", false);
+    assert_eq!(world.ask((B, 0), cdb::out(cdb::REGISTER, 0, 7)), GOOD);
+    let keys = world.data((B, 0), cdb::report(0));
+    world.power_cut();
+    world.start(A);
+    world.serve(A, "u", false);
+    assert_eq!(world.ask((A, 0), cdb::report(0)), CommandResult::Nothing);
+    assert!(world.unknown(A).starts_with("node 2 may have later reservations"));
+    world.start(B);
+    world.settle();
+    assert_eq!(world.data((A, 0), cdb::report(0)), keys);
+}
+
+#[test]
+fn what_an_administrator_has_accepted_counts_from_then_on() {
+    let mut world = Simulation::of(2);
+    world.crash(A);
+    world.fence(A);
+    world.serve(B, "u", false);
+    (1..20).for_each(|key| assert_eq!(world.ask((B, 0), cdb::out(cdb::REGISTER, 0, key)), GOOD));
+    world.power_cut();
+    world.start(A);
+    assert!(!world.unknown(A).is_empty() && world.daemon(A).machine.report().can_accept);
+    world.post(A, LedgerEvent::Accept);
+    assert_eq!(world.unknown(A), "");
+    world.power_cut();
+    // Both nodes join the group before either has announced its state.
+    world.start(A);
+    world.start(B);
+    world.join(A);
+    world.join(B);
+    world.serve(B, "u", false);
+    assert_eq!(world.data((B, 0), cdb::report(0)), [0; 8]);
+}
+
+#[test]
+fn a_damaged_file_is_replaced_by_who_runs_and_guessed_by_nobody() {
+    let mut world = Simulation::of(2);
+    for all in [false, true] {
+        if all {
+            world.power_cut();
+        }
+        world.crash(A);
+        world.fence(A);
+        world.nodes[A].file.as_mut().unwrap()[20] ^= 1;
+        world.start(A);
+        world.start(B);
+        assert_eq!(world.unknown(A).starts_with("the file of node 1 is damaged"), all);
+    }
+}
+
+#[test]
+fn many_full_units_reach_a_node_that_comes_and_one_is_forgotten() {
+    let mut world = Simulation::of(2);
+    world.crash(B);
+    world.fence(B);
+    for name in ["u", "v"] {
+        world.serve(A, name, false);
+        // SPEC_I_PT with the longest names.
+        let id = |n: usize| {
+            let mut id =
+                [&[0x45, 0, 0, 244][..], format!("iqn.{n:0219},i,0x000000000001").as_bytes()].concat();
+            id.resize(248, 0);
+            id
+        };
+        let ids: Vec<u8> = (1..scsi::cluster::REGISTRATIONS_MAX).flat_map(id).collect();
+        let (mut cdb, mut data) = cdb::out(0, 0, u64::MAX);
+        data[20] = 0x08;
+        data.extend((ids.len() as u32).to_be_bytes().iter().chain(&ids));
+        cdb[5..9].copy_from_slice(&(data.len() as u32).to_be_bytes());
+        assert_eq!(world.ask((A, 0), (cdb, data)), GOOD);
+        assert_eq!(world.ask((A, 1), cdb::out(cdb::REGISTER, 0, 1)), CommandResult::Sense(5, 0x5504));
+        world.post(
+            A,
+            LedgerEvent::Forget(
+                name.into(),
+                Box::new(|said| assert!(matches!(said, Err(LedgerError::InUse(_))))),
+            ),
+        );
+        world.settle();
+        world.close(A);
+        world.settle();
+    }
+    world.start(B);
+    world.settle();
+    world.post(B, LedgerEvent::Forget("u".into(), Box::new(|said| said.unwrap())));
+    world.settle();
+    for node in [A, B] {
+        let units = world.daemon(node).machine.report().units;
+        assert_eq!(units.iter().map(|u| (&*u.name, u.keys.len())).collect::<Vec<_>>(), [("v", 512)]);
+    }
+}
+
+fn shared() -> Simulation {
+    let mut world = Simulation::of(2);
+    assert_eq!([A, B].map(|node| world.serve(node, "u", true)), [Some(Ok(())); 2]);
+    world
+}
+
+#[test]
+fn initiators_of_the_other_node_are_told() {
+    let (mut world, one, other) = (shared(), (A, 0), (B, 1));
+    let tur = || cdb::six(0);
+    for (action, key, told) in
+        [(cdb::RELEASE, 0, 0x2a04), (cdb::PREEMPT_AND_ABORT, 8, 0x2a05), (cdb::CLEAR, 0, 0x2a03)]
+    {
+        assert_eq!(world.ask(one, cdb::out(cdb::REGISTER, 0, 7)), GOOD);
+        assert_eq!(world.ask(other, cdb::out(cdb::REGISTER, 0, 8)), GOOD);
+        assert_eq!(world.ask(one, cdb::out(cdb::RESERVE, 7, 0)), GOOD);
+        assert_eq!(
+            world.ask((B, 0), cdb::write(0, 1)),
+            CommandResult::Conflict,
+            "another target port is another nexus"
+        );
+        assert_eq!(world.ask(one, cdb::out(action, 7, key)), GOOD);
+        assert_eq!(
+            [world.ask(other, tur()), world.ask(other, tur())],
+            [CommandResult::Sense(ATTENTION, told), GOOD]
+        );
+        assert_eq!(world.ask(one, tur()), GOOD);
+    }
+    let (cdb, mut data) = cdb::out(cdb::REGISTER, 0, 7);
+    data[20] = 0x04;
+    assert_eq!(world.ask(one, (cdb, data)), GOOD);
+    assert_eq!(world.ask((B, 0), cdb::out(cdb::RESERVE, 7, 0)), GOOD, "ALL_TG_PT has the other node's port");
+}
+
+#[test]
+fn a_reservation_by_reserve_6_ends_with_a_reset_a_session_or_a_node() {
+    let (mut world, one, other) = (shared(), (A, 0), (B, 1));
+    for end in 0..3 {
+        assert_eq!(world.ask(one, cdb::six(0x16)), GOOD);
+        assert_eq!(
+            [world.ask(other, cdb::six(0x16)), world.ask(other, cdb::read())],
+            [CommandResult::Conflict, CommandResult::Conflict]
+        );
+        match end {
+            0 => {
+                let verdict = world.lun(B).unwrap().reset();
+                world.settle();
+                assert_eq!(*verdict.lock().unwrap(), Some(ClusterVerdict::Agreed));
+                [one, other].into_iter().for_each(|who| {
+                    assert_eq!(world.ask(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903))
+                });
+            }
+            1 => world.lun(A).unwrap().end_session(0),
+            _ => {
+                world.crash(A);
+                world.settle();
+                assert_eq!(world.ask(other, cdb::write(0, 1)), CommandResult::Conflict, "until it is fenced");
+                world.fence(A);
+                world.settle();
+                assert_eq!(world.ask(other, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
+            }
+        }
+        world.settle();
+        assert_eq!(world.ask(other, cdb::write(0, 1)), GOOD);
+    }
+}
+
+#[test]
+fn both_nodes_tell_of_both_ports_and_their_health() {
+    let mut world = shared();
+    let groups = |world: &mut Simulation, node| {
+        let data = world.data((node, 0), cdb::plain(&[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]));
+        data[4..].chunks(12).map(|d| (u16::from_be_bytes([d[2], d[3]]), d[0])).collect::<Vec<_>>()
+    };
+    for (node, port) in [(A, [0, 1]), (B, [0x80, 1])] {
+        assert_eq!(groups(&mut world, node), [(1, 0), (0x8001, 0)]);
+        assert_eq!(
+            world.data((node, 0), cdb::plain(&[0x12, 0, 0, 0, 36, 0]))[5] & 0x30,
+            0x10,
+            "implicit alone"
+        );
+        let page = world.data((node, 0), cdb::plain(&[0x12, 1, 0x83, 1, 0, 0]));
+        for kind in [0x94, 0x95] {
+            assert!(page.windows(7).any(|w| w == [kind, 0, 4, 0, 0, port[0], port[1]]), "{page:x?}");
+        }
+    }
+    let changed = |world: &mut Simulation| {
+        world.settle();
+        assert_eq!(world.ask((B, 0), cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
+        groups(world, B)
+    };
+    world.crash(A);
+    assert_eq!(changed(&mut world), [(1, 3), (0x8001, 0)]);
+    world.fence(A);
+    world.start(A);
+    world.serve(A, "u", true);
+    assert_eq!(changed(&mut world), [(1, 0), (0x8001, 0)]);
+    let offline = scsi::LuChange { online: Some(false), ..Default::default() };
+    world.lun(A).unwrap().unit.update(&offline).unwrap();
+    assert_eq!(changed(&mut world), [(1, 3), (0x8001, 0)]);
+}

@@ -1,0 +1,652 @@
+//! Simulates nodes with real state machines, logical units and tasks on one disk. The group is modeled as per-node message
+//! queues. Any set of nodes counts as quorate, so nothing here relies on majorities.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use base::random::SeededRandom;
+use base::{Entropy, Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
+use block::{Buf, Bufs, Features, Geometry, Pool};
+use ha_node::group::{GroupEvent, GroupMembers, MESSAGE_BYTES_MAX};
+use scsi::cluster::{ClusterRequest, ClusterVerdict};
+use scsi::*;
+use target_cluster::{
+    FenceTable, LedgerAction, LedgerError, LedgerEvent, LedgerFile, LedgerMachine, LocalLunId,
+    OpenLunRequest, PersistedLedger,
+};
+use world::RandomExt;
+
+pub const BLOCK: usize = 512;
+
+/// A bug that is injected into the state machine's environment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    StoredBeforeDurable,
+    FileNamesNobodyElse,
+    AcceptedWithoutAWord,
+    HarmlessBeforeFenced,
+    ActsWithoutLease,
+    AbortedWithoutWaiting,
+    LockedOnOneNode,
+    FencesLostAtRestart,
+    FencesStayOnOneNode,
+}
+
+type EventQueue = Arc<Mutex<VecDeque<LedgerEvent>>>;
+
+struct SimulatedLink {
+    seat: LocalLunId,
+    events: EventQueue,
+    is_served: Arc<AtomicBool>,
+    may_act: Arc<AtomicBool>,
+    mutation: Option<Mutation>,
+}
+
+impl std::fmt::Debug for SimulatedLink {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.seat.fmt(f)
+    }
+}
+
+impl cluster::LunCluster for SimulatedLink {
+    fn serves(&self) -> bool {
+        self.is_served.load(Ordering::Relaxed)
+            && (self.may_act.load(Ordering::Relaxed) || self.mutation == Some(Mutation::ActsWithoutLease))
+    }
+
+    fn ask(&self, wish: ClusterRequest) {
+        match wish {
+            ClusterRequest::Lock(_, _, answer) if self.mutation == Some(Mutation::LockedOnOneNode) => {
+                answer(ClusterVerdict::Agreed);
+            }
+            wish => self.events.lock().unwrap().push_back(LedgerEvent::Wish(self.seat, wish)),
+        }
+    }
+}
+
+struct EmptyInventory;
+
+impl LunInventory for EmptyInventory {
+    fn luns(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn unit_by_designator(&self, _: &dyn Fn(&LogicalUnit) -> bool) -> Option<Arc<LogicalUnit>> {
+        None
+    }
+}
+
+struct RunningTask {
+    id: u64,
+    nexus: NexusId,
+    task: Task,
+    is_woken: Arc<AtomicBool>,
+    io: Option<IoOp>,
+    next: Option<TaskInput>,
+    is_aborted: bool,
+}
+
+pub struct SimulatedLun {
+    seat: LocalLunId,
+    pub unit: Arc<LogicalUnit>,
+    is_served: Arc<AtomicBool>,
+    pub told: Arc<Mutex<Option<Result<(), LedgerError>>>>,
+    /// The sessions, by initiator.
+    sessions: BTreeMap<u8, ItNexusLun>,
+    tasks: Vec<RunningTask>,
+    /// Actions that run once no aborted task remains.
+    after: Vec<DeferredAction>,
+}
+
+enum DeferredAction {
+    Event(LedgerEvent),
+    Detach(NexusId),
+    Close,
+}
+
+pub struct SimulatedDaemon {
+    pub machine: LedgerMachine,
+    events: EventQueue,
+    may_act: Arc<AtomicBool>,
+    inbox: VecDeque<GroupEvent>,
+    outbox: VecDeque<Vec<u8>>,
+    storing: Option<PersistedLedger>,
+    enforcing: Option<FenceTable>,
+    /// The daemon is in the group, or believes that it is.
+    has_joined: bool,
+    /// The daemon was evicted, and has not been notified yet.
+    is_outside: bool,
+    pub lun: Option<SimulatedLun>,
+}
+
+#[derive(Default)]
+pub struct SimulatedNode {
+    pub daemon: Option<SimulatedDaemon>,
+    pub file: Option<Vec<u8>>,
+    /// The target's persisted fence table.
+    pub fences: Option<FenceTable>,
+    /// The node's file writes never complete.
+    pub is_stuck: bool,
+}
+
+/// An event that an initiator or the disk observes.
+pub enum Observation {
+    Answer {
+        id: u64,
+        node: usize,
+        status: Status,
+        sense: Vec<u8>,
+        data: Vec<u8>,
+    },
+    /// The command ended without a reply.
+    Gone(u64),
+    /// The command's write replaces a block that began with the number `over`.
+    Write {
+        id: u64,
+        over: u64,
+    },
+}
+
+pub struct Simulation {
+    pub random: SeededRandom,
+    pub nodes: Vec<SimulatedNode>,
+    pub mutation: Option<Mutation>,
+    pub members: BTreeSet<usize>,
+    pub feared: BTreeSet<usize>,
+    pub seen: VecDeque<Observation>,
+    disk: Vec<u8>,
+    /// How much slower file writes are than messages.
+    slowness: u64,
+    /// A counter for message positions, seats, nexus IDs and command IDs.
+    count: u64,
+    pool: Pool,
+}
+
+fn id(node: usize) -> NodeId {
+    NodeId(node as u32 + 1)
+}
+
+fn life(node: usize) -> NodeIncarnation {
+    NodeIncarnation { cluster: "c".into(), node: id(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+pub fn number(block: &[u8]) -> u64 {
+    u64::from_be_bytes(block[..8].try_into().unwrap())
+}
+
+impl Simulation {
+    pub fn new(seed: u64, nodes: usize, mutation: Option<Mutation>) -> Simulation {
+        let (members, feared, seen, pool) = Default::default();
+        let (random, nodes) =
+            (SeededRandom::new(seed), (0..nodes).map(|_| SimulatedNode::default()).collect());
+        Simulation {
+            random,
+            nodes,
+            mutation,
+            members,
+            feared,
+            seen,
+            disk: vec![0; 8 * BLOCK],
+            slowness: [2, 4, 8, 30][seed as usize / 2 % 4],
+            count: 0,
+            pool,
+        }
+    }
+
+    fn next(&mut self) -> u64 {
+        self.count += 1;
+        self.count
+    }
+
+    pub fn daemon(&mut self, node: usize) -> &mut SimulatedDaemon {
+        self.nodes[node].daemon.as_mut().unwrap()
+    }
+
+    pub fn lun(&mut self, node: usize) -> Option<&mut SimulatedLun> {
+        self.nodes[node].daemon.as_mut()?.lun.as_mut()
+    }
+
+    pub fn post(&mut self, node: usize, event: LedgerEvent) {
+        self.daemon(node).events.lock().unwrap().push_back(event);
+    }
+
+    /// Whether the node really serves the LUN and holds a valid lease, regardless of what it believes.
+    pub fn serves(&self, node: usize) -> bool {
+        let Some(SimulatedDaemon { lun: Some(lun), may_act, .. }) = &self.nodes[node].daemon else {
+            return false;
+        };
+        lun.is_served.load(Ordering::Relaxed) && may_act.load(Ordering::Relaxed)
+    }
+
+    pub fn has_session(&mut self, (node, initiator): (usize, u8)) -> bool {
+        self.lun(node).is_some_and(|lun| lun.sessions.contains_key(&initiator))
+    }
+
+    pub fn first_block(&self) -> u64 {
+        number(&self.disk)
+    }
+
+    fn publish(&mut self, news: &GroupEvent) {
+        for node in self.members.clone() {
+            self.daemon(node).inbox.push_back(news.clone());
+        }
+    }
+
+    fn regroup(&mut self, joined: Option<usize>, left: Option<usize>) {
+        let members = GroupMembers {
+            place: self.next(),
+            all: self.members.iter().copied().map(id).collect(),
+            joined: joined.map(life).into_iter().collect(),
+            left: left.map(id).into_iter().collect(),
+            feared: self.feared.iter().copied().map(life).collect(),
+        };
+        self.publish(&GroupEvent::Members(members));
+    }
+
+    pub fn start(&mut self, node: usize) {
+        if self.nodes[node].daemon.is_some() {
+            return;
+        }
+        let file = match self.nodes[node].file.as_deref().map(base::stored::from_bytes::<PersistedLedger>) {
+            None => LedgerFile::Missing,
+            Some(Err(_)) => LedgerFile::Damaged,
+            Some(Ok(mut kept)) => {
+                kept.check().unwrap();
+                if self.mutation == Some(Mutation::FileNamesNobodyElse) {
+                    kept.keepers = [id(node)].into();
+                }
+                LedgerFile::Whole(kept)
+            }
+        };
+        let (events, may_act, inbox, outbox) = <(EventQueue, _, _, _)>::default();
+        let to = Arc::clone(&events);
+        if self.mutation == Some(Mutation::FencesLostAtRestart) {
+            self.nodes[node].fences = None;
+        }
+        let fences = self.nodes[node].fences.clone().unwrap_or_else(|| FenceTable::new(self.next()));
+        let mut machine =
+            LedgerMachine::new(file, fences, Arc::new(move |event| to.lock().unwrap().push_back(event)));
+        machine.configure(id(node), (0..self.nodes.len()).map(id).collect());
+        let (storing, enforcing, has_joined, is_outside, lun) = Default::default();
+        self.nodes[node].daemon = Some(SimulatedDaemon {
+            machine,
+            events,
+            may_act,
+            inbox,
+            outbox,
+            storing,
+            enforcing,
+            has_joined,
+            is_outside,
+            lun,
+        });
+    }
+
+    /// Removes a node from the group. The node keeps running until its lease expires.
+    pub fn lose(&mut self, node: usize) {
+        if self.members.remove(&node) {
+            self.daemon(node).is_outside = true;
+            self.feared.insert(node);
+            self.regroup(None, Some(node));
+            if self.mutation == Some(Mutation::HarmlessBeforeFenced) {
+                self.publish(&GroupEvent::Harmless(life(node)));
+            }
+        }
+    }
+
+    /// Expires a node's lease. A member later renews its lease.
+    pub fn suspend(&mut self, node: usize) {
+        self.nodes[node].daemon.iter().for_each(|daemon| daemon.may_act.store(false, Ordering::Relaxed));
+    }
+
+    pub fn fence(&mut self, node: usize) {
+        if self.feared.remove(&node) {
+            self.suspend(node);
+            let tasks = self.lun(node).into_iter().flat_map(|lun| &mut lun.tasks);
+            for task in tasks.filter(|task| task.io.is_some()) {
+                let result = Err(block::IoErrorKind::Fenced.into());
+                (task.io, task.next) =
+                    (None, Some(TaskInput::Io { result, bufs: Bufs::new(), extents: Vec::new() }));
+            }
+            self.publish(&GroupEvent::Harmless(life(node)));
+        }
+    }
+
+    pub fn crash(&mut self, node: usize) {
+        self.lose(node);
+        let Some(daemon) = self.nodes[node].daemon.take() else { return };
+        if let Some(kept) = daemon.storing.filter(|_| self.random.one_in(2)) {
+            self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
+        }
+        self.seen.extend(daemon.lun.iter().flat_map(|lun| &lun.tasks).map(|task| Observation::Gone(task.id)));
+    }
+
+    /// Crashes all nodes at once, so that none learns of another's failure.
+    pub fn power_cut(&mut self) {
+        self.members.clear();
+        (0..self.nodes.len()).for_each(|node| self.crash(node));
+    }
+
+    /// Makes a node leave the group voluntarily.
+    pub fn leave(&mut self, node: usize) {
+        if self.members.contains(&node) {
+            self.daemon(node).inbox.push_back(GroupEvent::Ended { why: String::new() });
+        }
+    }
+
+    pub fn open(&mut self, node: usize, name: &str, is_shared: bool) {
+        let (seat, mutation) = (LocalLunId(self.next()), self.mutation);
+        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.lun.is_none()) else {
+            return;
+        };
+        let geometry = Geometry {
+            size_bytes: self.disk.len() as u64,
+            logical_block_bytes: BLOCK as u32,
+            physical_block_bytes: BLOCK as u32,
+            optimal_io_bytes: 0,
+            discard_granularity_bytes: 0,
+        };
+        let unit = LogicalUnit::new(LuConfig::default(), geometry, Features::default());
+        let (is_served, told, sessions, tasks, after) =
+            <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
+        let (events, may_act) = (Arc::clone(&daemon.events), Arc::clone(&daemon.may_act));
+        unit.tie(
+            Box::new(SimulatedLink { seat, events, is_served: Arc::clone(&is_served), may_act, mutation }),
+            is_shared,
+        );
+        unit.set_port_groups(&[1]);
+        let lun = daemon.lun.insert(SimulatedLun { seat, unit, is_served, told, sessions, tasks, after });
+        let (unit, is_served, to) =
+            (Arc::clone(&lun.unit), Arc::clone(&lun.is_served), Arc::clone(&lun.told));
+        let told = Box::new(move |result| *to.lock().unwrap() = Some(result));
+        self.post(
+            node,
+            LedgerEvent::Open(OpenLunRequest { seat, name: name.into(), is_shared, unit, is_served, told }),
+        );
+    }
+
+    pub fn close(&mut self, node: usize) {
+        if let Some(lun) = self.lun(node) {
+            lun.cut();
+            lun.after.push(DeferredAction::Close);
+        }
+    }
+
+    /// Starts a command, and returns its ID. The initiator logs in first if it has no session.
+    pub fn command(&mut self, (node, initiator): (usize, u8), cdb: &[u8], out: &[u8]) -> Option<u64> {
+        let id = self.next();
+        let lun = self
+            .lun(node)
+            .filter(|lun| !lun.after.iter().any(|after| matches!(after, DeferredAction::Close)))?;
+        let session = lun.sessions.entry(initiator).or_insert_with(|| {
+            lun.unit.attach(&Nexus {
+                id: NexusId(id),
+                initiator: Arc::new(InitiatorPort {
+                    name: format!("iqn.2026-01.test:{initiator}"),
+                    isid: [1; 6],
+                }),
+                target: Arc::new(TargetPort { name: format!("iqn.2026-01.test:t{node}"), portal_group: 1 }),
+            })
+        });
+        let data_out = (!out.is_empty()).then(|| Buf::copy_of(out)).into_iter().collect();
+        let (expected_in, expected_out) = (if out.is_empty() { 0xffff } else { 0 }, out.len() as u32);
+        let command = Command { cdb: cdb.into(), expected_in, expected_out, data_out, ..Command::default() };
+        let (nexus, task) = (session.nexus().id, Task::new(session, command, &EmptyInventory));
+        let (is_woken, next) = (Arc::default(), Some(TaskInput::Start));
+        lun.tasks.push(RunningTask { id, nexus, task, is_woken, io: None, next, is_aborted: false });
+        Some(id)
+    }
+
+    /// Runs one event of the given kind on a node. Returns false if there was none.
+    fn turn(&mut self, node: usize, kind: u64) -> bool {
+        let (is_member, is_stuck) = (self.members.contains(&node), self.nodes[node].is_stuck);
+        let Some(daemon) = &mut self.nodes[node].daemon else { return false };
+        let event = match kind {
+            0 => daemon.events.lock().unwrap().pop_front(),
+            1 => daemon.inbox.pop_front().map(LedgerEvent::News),
+            2 if is_member => {
+                let Some(bytes) = daemon.outbox.pop_front() else { return false };
+                self.publish(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
+                return true;
+            }
+            3 if !is_stuck
+                && daemon.enforcing.is_some()
+                && (daemon.storing.is_none() || self.random.one_in(2)) =>
+            {
+                self.nodes[node].fences = daemon.enforcing.take();
+                Some(LedgerEvent::Enforced)
+            }
+            3 if !is_stuck => {
+                let Some(kept) = daemon.storing.take() else { return false };
+                self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
+                if self.mutation == Some(Mutation::StoredBeforeDurable) {
+                    return true;
+                }
+                Some(LedgerEvent::Stored)
+            }
+            4 if !self.feared.contains(&node) => return self.join(node),
+            5 => return self.step(node),
+            6 => return self.reap(node),
+            _ => None,
+        };
+        let event = match event {
+            None => return false,
+            Some(LedgerEvent::Fence(change, Some(told)))
+                if self.mutation == Some(Mutation::FencesStayOnOneNode) =>
+            {
+                told(Ok(()));
+                LedgerEvent::Fence(change, None)
+            }
+            Some(event) => event,
+        };
+        self.daemon(node).machine.handle(event);
+        while let Some(output) = self.daemon(node).machine.poll() {
+            self.carry_out(node, output);
+        }
+        true
+    }
+
+    /// Lets a node join, learn that it was evicted, or renew its lease.
+    pub fn join(&mut self, node: usize) -> bool {
+        let (is_member, epoch) = (self.members.contains(&node), Epoch(self.count));
+        let daemon = self.daemon(node);
+        if std::mem::take(&mut daemon.is_outside) {
+            daemon.inbox.push_back(GroupEvent::Evicted { why: String::new() });
+        } else if !std::mem::replace(&mut daemon.has_joined, true) {
+            self.members.insert(node);
+            self.regroup(Some(node), None);
+            self.daemon(node).inbox.push_back(GroupEvent::Active { life: life(node), epoch });
+        } else {
+            return is_member && !daemon.may_act.swap(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    fn carry_out(&mut self, node: usize, output: LedgerAction) {
+        let mutation = self.mutation;
+        let daemon = self.daemon(node);
+        let (seat, then) = match output {
+            LedgerAction::Send(bytes) => {
+                assert!(bytes.len() <= MESSAGE_BYTES_MAX);
+                return daemon.outbox.push_back(bytes);
+            }
+            LedgerAction::Store(kept) => {
+                daemon.storing = Some(kept);
+                if mutation == Some(Mutation::StoredBeforeDurable) {
+                    self.post(node, LedgerEvent::Stored);
+                }
+                return;
+            }
+            LedgerAction::Enforce(table) => return daemon.enforcing = Some(table),
+            LedgerAction::Released | LedgerAction::Part => {
+                (daemon.has_joined, daemon.is_outside, daemon.inbox, daemon.outbox) = Default::default();
+                self.suspend(node);
+                if self.members.remove(&node) {
+                    self.regroup(None, Some(node));
+                    self.publish(&GroupEvent::Harmless(life(node)));
+                }
+                return;
+            }
+            LedgerAction::Abort(seat, _, round) if mutation == Some(Mutation::AbortedWithoutWaiting) => {
+                return self.post(node, LedgerEvent::Done(seat, round));
+            }
+            LedgerAction::Abort(seat, victims, round) => {
+                daemon.lun.iter_mut().filter(|lun| lun.seat == seat).for_each(|lun| lun.abort(&victims));
+                (seat, LedgerEvent::Done(seat, round))
+            }
+            LedgerAction::Cut(seat) => {
+                daemon.lun.iter_mut().filter(|lun| lun.seat == seat).for_each(SimulatedLun::cut);
+                (seat, LedgerEvent::Cut)
+            }
+        };
+        match self.lun(node).filter(|lun| lun.seat == seat) {
+            Some(lun) => lun.after.push(DeferredAction::Event(then)),
+            None => self.post(node, then),
+        }
+    }
+
+    /// Removes the aborted tasks that have no disk operation in flight.
+    fn reap(&mut self, node: usize) -> bool {
+        let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
+            return false;
+        };
+        let gone = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
+        let gone: Vec<Observation> = gone.map(|task| Observation::Gone(task.id)).collect();
+        let is_clear = !lun.tasks.iter().any(|task| task.is_aborted);
+        let after = if is_clear { std::mem::take(&mut lun.after) } else { Vec::new() };
+        let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.seat, Arc::clone(&lun.unit));
+        self.seen.extend(gone);
+        for after in after {
+            match after {
+                DeferredAction::Event(event) => self.post(node, event),
+                DeferredAction::Detach(nexus) => unit.detach(nexus),
+                DeferredAction::Close => {
+                    self.daemon(node).lun = None;
+                    self.post(node, LedgerEvent::Close(seat, Box::new(drop)));
+                }
+            }
+        }
+        any
+    }
+
+    /// Advances one task, or executes its disk operation.
+    fn step(&mut self, node: usize) -> bool {
+        let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
+            return false;
+        };
+        let wants = |task: &RunningTask| {
+            !task.is_aborted && (task.next.is_some() || task.is_woken.load(Ordering::Relaxed))
+        };
+        let ready: Vec<usize> =
+            (0..lun.tasks.len()).filter(|&i| lun.tasks[i].io.is_some() || wants(&lun.tasks[i])).collect();
+        if ready.is_empty() {
+            return false;
+        }
+        let at = self.random.pick(&ready);
+        let running = &mut lun.tasks[at];
+        // The disk is slower than the cluster, and sometimes much slower.
+        if let Some(op) = running.io.take_if(|_| self.random.one_in(if running.id % 4 == 0 { 40 } else { 3 }))
+        {
+            let mut read = Bufs::new();
+            match op {
+                IoOp::Read { offset, len } => {
+                    read.push(Buf::copy_of(&self.disk[offset as usize..][..len as usize]));
+                }
+                IoOp::Write { offset, bufs, .. } => {
+                    let (to, bytes) = (&mut self.disk[offset as usize..], bufs.iter().flat_map(|b| b.iter()));
+                    self.seen.push_back(Observation::Write { id: running.id, over: number(to) });
+                    to.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+                }
+                _ => {}
+            }
+            running.next = Some(TaskInput::Io { result: Ok(()), bufs: read, extents: Vec::new() });
+            return true;
+        }
+        if running.io.is_some() {
+            return true;
+        }
+        let is_woken = &running.is_woken;
+        let input = running.next.take().unwrap_or_else(|| {
+            is_woken.store(false, Ordering::Relaxed);
+            TaskInput::Woken
+        });
+        let waker = || -> Waker {
+            let is_woken = Arc::clone(is_woken);
+            Box::new(move || is_woken.store(true, Ordering::Relaxed))
+        };
+        match running.task.step(&StepContext { now: Mono::ZERO, pool: &self.pool, waker: &waker }, input) {
+            TaskStep::Io { op, .. } => running.io = Some(op),
+            TaskStep::Wait => {}
+            TaskStep::Pause(_) => {
+                running.next = Some(TaskInput::Woken);
+                return lun.unit.is_served();
+            }
+            TaskStep::Done(ScsiReply { status, sense, data_in, .. }) => {
+                let data = match data_in {
+                    DataIn::None => Vec::new(),
+                    DataIn::Bytes(bytes) => bytes,
+                    DataIn::Bufs(bufs) => bufs.iter().flat_map(|b| b.iter().copied()).collect(),
+                };
+                let id = lun.tasks.remove(at).id;
+                self.seen.push_back(Observation::Answer {
+                    id,
+                    node,
+                    status,
+                    sense: sense.unwrap_or_default(),
+                    data,
+                });
+            }
+            other => panic!("a unit of a cluster asks its engine for {other:?}"),
+        }
+        true
+    }
+
+    /// Attempts one random event, which may do nothing.
+    pub fn stir(&mut self) {
+        let (node, kind) = (self.random.below(self.nodes.len() as u64) as usize, self.random.below(7));
+        if kind != 3 || self.random.one_in(self.slowness) {
+            self.turn(node, kind);
+        }
+    }
+
+    /// Runs one pending event, and returns false if there is none.
+    pub fn advance(&mut self) -> bool {
+        let (nodes, first) = (self.nodes.len() as u64, self.random.below(1 << 20));
+        // Try everything twice, because a parked task may have been picked instead of a runnable one.
+        (first..first + 14 * nodes).any(|n| self.turn((n % nodes) as usize, n / nodes % 7))
+    }
+
+    pub fn settle(&mut self) {
+        assert!((0..1_000_000).any(|_| !self.advance()), "it never comes to rest");
+    }
+}
+
+impl SimulatedLun {
+    fn abort(&mut self, victims: &AbortScope) {
+        let is_meant = |task: &&mut RunningTask| !matches!(victims, AbortScope::Nexuses(ids) if !ids.contains(&task.nexus));
+        self.tasks.iter_mut().filter(is_meant).for_each(|task| task.is_aborted = true);
+    }
+
+    pub fn end_session(&mut self, initiator: u8) {
+        let Some(session) = self.sessions.remove(&initiator) else { return };
+        self.abort(&AbortScope::Nexuses(vec![session.nexus().id]));
+        self.after.push(DeferredAction::Detach(session.nexus().id));
+    }
+
+    fn cut(&mut self) {
+        while let Some(&initiator) = self.sessions.keys().next() {
+            self.end_session(initiator);
+        }
+    }
+
+    /// LOGICAL UNIT RESET; gives what is set at its end.
+    pub fn reset(&mut self) -> Arc<Mutex<Option<ClusterVerdict>>> {
+        let verdict = Arc::new(Mutex::new(None));
+        let to = Arc::clone(&verdict);
+        self.unit.reset(ResetKind::LogicalUnit);
+        self.abort(&AbortScope::All);
+        self.unit.ask(ClusterRequest::Reset(Box::new(move |said| *to.lock().unwrap() = Some(said))));
+        verdict
+    }
+}

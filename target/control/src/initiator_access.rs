@@ -1,0 +1,157 @@
+//! Per-initiator settings of a target: the portals that initiators use, the accounts they log in with, and the LUNs they see.
+//!
+//! Each setting is a single space-separated value, so that it is set, saved and dumped like any other parameter.
+
+use std::net::SocketAddr;
+
+use base::limits::LUNS_PER_TARGET_MAX;
+use base::text::same_name;
+
+use super::backend::Portal;
+use super::service_targets::covers;
+
+/// The target parameter that lists its portals.
+pub const PORTALS_PARAMETER: &str = "Portals";
+/// The target parameter that assigns accounts to initiators.
+pub const ACCOUNTS_PARAMETER: &str = "InitiatorAccounts";
+/// The value of either parameter that imposes no restriction.
+pub const UNRESTRICTED: &str = "ALL";
+/// Maximum length of a value, so that it fits into a request.
+pub const VALUE_BYTES_MAX: usize = 7000;
+/// In a LUN's initiator list, stands for all initiators that are not named.
+pub const OTHER_INITIATORS: &str = "*";
+/// The initiator list of a LUN that nobody sees.
+pub const NO_INITIATORS: &str = "none";
+
+/// `ADDRESS:PORT[/GROUP] ...`
+pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
+    let portal = |word: &str| {
+        let (address, tag) = word.split_once('/').unwrap_or((word, "1"));
+        let tag = tag.parse().ok().filter(|tag| (1..=super::portals::TAG_MAX).contains(tag))?;
+        Some(Portal { address: address.parse().ok()?, tag })
+    };
+    list(text, portal)
+}
+
+/// The tag of the portal in `portals` that accepts connections to `local`.
+pub fn group_at(portals: &[Portal], local: SocketAddr) -> Option<u16> {
+    portals.iter().find(|portal| covers(portal.address, local)).map(|portal| portal.tag)
+}
+
+/// An initiator with its own account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitiatorAccount {
+    /// The initiator's name.
+    pub initiator: String,
+    /// The only user that the initiator may log in as.
+    pub incoming: String,
+    /// The user that the target authenticates as to this initiator.
+    pub outgoing: Option<String>,
+}
+
+/// `INITIATOR/USER[/OUTGOING] ...`
+pub(super) fn accounts(text: &str) -> Option<Vec<InitiatorAccount>> {
+    list(text, |word| {
+        let mut parts = word.split('/').map(|part| (!part.is_empty()).then(|| part.to_owned()));
+        let (initiator, incoming) = (parts.next()??, parts.next()??);
+        let outgoing = match parts.next() {
+            Some(user) => Some(user?),
+            None => None,
+        };
+        parts.next().is_none().then_some(InitiatorAccount { initiator, incoming, outgoing })
+    })
+}
+
+fn list<T>(text: &str, read: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
+    match text.trim() {
+        UNRESTRICTED => Some(Vec::new()),
+        "" => None,
+        words if words.len() > VALUE_BYTES_MAX => None,
+        words => words.split_whitespace().map(read).collect(),
+    }
+}
+
+/// How an initiator sees a LUN.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MappedLun {
+    /// The number under which the initiator sees the LUN.
+    pub lun: u64,
+    /// Whether the initiator is denied writes.
+    pub read_only: bool,
+}
+
+/// A LUN mapping: the initiators that see a LUN, and how they see it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LunMapping(Vec<(String, Option<MappedLun>)>);
+
+impl LunMapping {
+    /// Parses a list of `INITIATOR[/LUN][/ro]` or `INITIATOR/none` entries for the LUN `number`.
+    pub fn parse(text: &str, number: u64) -> Result<LunMapping, String> {
+        let mut all: Vec<(String, Option<MappedLun>)> = Vec::new();
+        for word in text.split_whitespace().filter(|_| text.trim() != NO_INITIATORS) {
+            let without = |end| word.strip_suffix(end).map(|rest| (rest, end));
+            let (rest, end) = without("/ro").or(without("/none")).unwrap_or((word, ""));
+            let (name, lun) = rest.split_once('/').map_or((rest, Some(number)), |(n, l)| (n, l.parse().ok()));
+            let lun = lun.filter(|lun| *lun < LUNS_PER_TARGET_MAX as u64 && !name.is_empty());
+            let lun = lun.ok_or_else(|| {
+                format!("{word}: NAME, NAME/LUN, NAME/ro, NAME/LUN/ro or NAME/none is right")
+            })?;
+            if all.iter().any(|(other, _)| same_name(other, name)) {
+                return Err(format!("{name} is among the initiators twice"));
+            }
+            all.push((
+                name.to_owned(),
+                (end != "/none").then_some(MappedLun { lun, read_only: end == "/ro" }),
+            ));
+        }
+        Ok(LunMapping(all))
+    }
+
+    /// How `initiator` sees the LUN. `None` if it is hidden.
+    pub fn sight(&self, initiator: &str) -> Option<MappedLun> {
+        let of = |wanted: &str| self.0.iter().find(|(name, _)| same_name(name, wanted));
+        of(initiator).or_else(|| of(OTHER_INITIATORS)).and_then(|(_, sight)| *sight)
+    }
+
+    /// The initiators that the mapping names.
+    pub fn initiators(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+}
+
+/// Parses an NAA designator of 16 or 32 hexadecimal digits (SPC-4 7.8.6.6). A short one is padded with trailing zeroes.
+pub fn naa(text: &str) -> Option<[u8; 16]> {
+    let shift = match (text.len(), text.bytes().next()?) {
+        (32, b'6') => 0,
+        (16, b'2' | b'3' | b'5') => 64,
+        _ => return None,
+    };
+    u128::from_str_radix(text, 16).ok().map(|number| (number << shift).to_be_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_counts_before_the_others() {
+        let mapping = LunMapping::parse("*/ro iqn.a:1/0 iqn.a:2 iqn.a:3/none", 5).unwrap();
+        assert_eq!(mapping.sight("iqn.a:3"), None);
+        assert_eq!(mapping.sight("IQN.a:1"), Some(MappedLun { lun: 0, read_only: false }));
+        assert_eq!(mapping.sight("iqn.a:2"), Some(MappedLun { lun: 5, read_only: false }));
+        assert_eq!(mapping.sight("iqn.b"), Some(MappedLun { lun: 5, read_only: true }));
+        assert_eq!(LunMapping::parse("iqn.a:1", 5).unwrap().sight("iqn.b"), None);
+        assert_eq!(LunMapping::parse(NO_INITIATORS, 5).unwrap().sight(NO_INITIATORS), None);
+    }
+
+    #[test]
+    fn what_is_not_understood_is_refused() {
+        for text in ["a/rw", "a/1/2", "/1", "a/99999", "a A"] {
+            assert!(LunMapping::parse(text, 1).is_err(), "{text}");
+        }
+        assert!(["a", "a/", "a/b/", "a/b/c/d", ""].iter().all(|text| accounts(text).is_none()));
+        assert!(["10.0.0.1", "10.0.0.1:3260/0"].iter().all(|text| portals(text).is_none()));
+        assert_eq!(naa("5000000000000001").map(|bytes| (bytes[0], bytes[7])), Some((0x50, 1)));
+        assert_eq!(naa("6000000000000001"), None);
+    }
+}

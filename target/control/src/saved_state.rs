@@ -1,0 +1,400 @@
+//! The serialized configuration, which `--persist` writes, `tgt-admin` reads, and a restart restores.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base::stored::{self, DecodeError, Stored};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::backend::{Account, Backend, DeviceType, LunSpec, Portal, Redirect};
+use super::error::{MgmtError, TgtError};
+use super::transaction::ConfigTransaction;
+use super::{
+    AccountBindings, ControlConfig, ControlState, Lun, SystemParams, Target, Tid, identity, luns, targets,
+};
+
+/// The format version that [`SavedState::to_json`] writes, because the tools of the first release know no other.
+const FIRST_VERSION: u32 = 1;
+
+/// The whole configuration, including secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedState {
+    /// The daemon's own parameters.
+    pub system: SavedSystem,
+    /// Accounts, newest first.
+    pub accounts: Vec<Account>,
+    /// Discovery accounts.
+    pub discovery: SavedBindings,
+    /// Portals, newest first.
+    pub portals: Vec<Portal>,
+    /// Targets, oldest first.
+    pub targets: Vec<SavedTarget>,
+}
+
+/// Parameters of the daemon.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedSystem {
+    /// Whether the system state is `ready`.
+    pub online: bool,
+    /// iSNSServerIP
+    pub isns_server: String,
+    /// iSNSServerPort
+    pub isns_port: i32,
+    /// iSNSAccessControl
+    pub isns_access_control: bool,
+}
+
+/// Account bindings, by user name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedBindings {
+    /// Incoming accounts.
+    pub incoming: Vec<String>,
+    /// The outgoing account.
+    pub outgoing: Option<String>,
+    /// The last incoming account was deleted, so all logins are refused.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub required: bool,
+}
+
+/// Access rules as they were given.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedAcl {
+    /// Address rules.
+    pub addresses: Vec<String>,
+    /// Name rules.
+    pub names: Vec<String>,
+}
+
+/// A saved LUN.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct SavedLun(pub LunSpec);
+
+/// A saved target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedTarget {
+    /// The target ID.
+    pub tid: Tid,
+    /// The target's name.
+    pub name: String,
+    /// Whether the target is or was in targets.conf.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub from_file: bool,
+    /// Whether the target's state is `ready`.
+    pub ready: bool,
+    /// The iSCSI keys that were set.
+    pub params: BTreeMap<String, String>,
+    /// Seconds between NOP-Ins.
+    pub nop_interval: i32,
+    /// Unanswered NOP-Ins that end a connection.
+    pub nop_count: i32,
+    /// Accounts.
+    pub bindings: SavedBindings,
+    /// The access rules.
+    pub acl: SavedAcl,
+    /// The login redirect. An empty address means none.
+    pub redirect: Redirect,
+    /// The LUNs, including LUN 0.
+    pub luns: Vec<SavedLun>,
+}
+
+fn is_false(flag: &bool) -> bool {
+    !flag
+}
+
+/// Why a saved state could not be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The state is inconsistent.
+    #[error("{0}")]
+    Content(String),
+    /// The engine refused an operation that needs no device.
+    #[error("{what}: {refusal}")]
+    Engine {
+        /// The object that was being restored.
+        what: String,
+        /// The engine's error.
+        refusal: MgmtError,
+    },
+}
+
+/// Version 1 is from the first release. Version 2 adds who created each target, and which targets require authentication although
+/// no account is left.
+impl Stored for SavedState {
+    const VERSION: u32 = 2;
+
+    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+        if version == FIRST_VERSION {
+            Ok(fields)
+        } else {
+            Err(format!("version {version} was never written"))
+        }
+    }
+}
+
+impl SavedState {
+    /// The state of an unconfigured daemon.
+    pub fn empty() -> Self {
+        SavedState {
+            system: SavedSystem {
+                online: true,
+                isns_server: String::new(),
+                isns_port: 3205,
+                isns_access_control: false,
+            },
+            accounts: Vec::new(),
+            discovery: SavedBindings::default(),
+            portals: Vec::new(),
+            targets: Vec::new(),
+        }
+    }
+
+    /// Looks up a target by name.
+    pub fn target(&self, name: &str) -> Option<&SavedTarget> {
+        self.targets.iter().find(|t| t.name == name)
+    }
+
+    /// Serializes in the first release's format, omitting the fields that were added later.
+    pub fn to_json(&self) -> serde_json::Result<String> {
+        let mut state = self.clone();
+        state.discovery.required = false;
+        for target in &mut state.targets {
+            target.from_file = false;
+            target.bindings.required = false;
+        }
+        let mut value = serde_json::to_value(state)?;
+        if let Some(fields) = value.as_object_mut() {
+            fields.insert("version".to_owned(), FIRST_VERSION.into());
+        }
+        serde_json::to_string_pretty(&value)
+    }
+
+    /// Parses the format of this or an earlier release.
+    pub fn from_json(text: &str) -> Result<Self, DecodeError> {
+        stored::from_bytes(text.as_bytes())
+    }
+}
+
+impl ControlState {
+    /// The current configuration.
+    pub fn saved(&self) -> SavedState {
+        self.conf.saved(ReadySelector::Now)
+    }
+
+    /// The configuration that the next start must restore.
+    pub fn saved_for_next_start(&self) -> SavedState {
+        self.conf.saved(ReadySelector::NextStart)
+    }
+
+    /// Restores `saved` into a state that has no targets yet, and returns warnings. A LUN whose device cannot be opened stays
+    /// configured but offline, and a portal whose address does not exist stays configured. Any other problem is an error, after
+    /// which the state must not be used.
+    pub fn restore(
+        &mut self,
+        saved: &SavedState,
+        backend: &mut dyn Backend,
+    ) -> Result<Vec<String>, RestoreError> {
+        let mut warnings = Vec::new();
+        self.conf.system.online = saved.system.online;
+        self.conf.system.isns_server.clone_from(&saved.system.isns_server);
+        self.conf.system.isns_port = saved.system.isns_port;
+        self.conf.system.isns_access_control = saved.system.isns_access_control;
+        let mut users = BTreeSet::new();
+        for account in &saved.accounts {
+            if !users.insert(account.user.as_str()) {
+                return Err(RestoreError::Content(format!("account {} is there twice", account.user)));
+            }
+            self.conf.accounts.push(Arc::new(account.clone()));
+        }
+        self.conf.discovery = self.load_bindings("discovery", &saved.discovery)?;
+        for portal in saved.portals.iter().rev() {
+            if self.conf.portals.iter().any(|p| p.address == portal.address) {
+                continue;
+            }
+            let host = portal.address.ip().to_string();
+            match backend.open_portal(Some(&host), portal.address.port(), portal.tag) {
+                Ok(_) => self.conf.portals.insert(0, *portal),
+                Err(refusal) => {
+                    warnings.push(format!("portal {}: {refusal}", portal.address));
+                    self.conf.absent_portals.push(*portal);
+                }
+            }
+        }
+        let mut names = BTreeSet::new();
+        for target in &saved.targets {
+            if !names.insert(target.name.as_str()) {
+                return Err(RestoreError::Content(format!("target {} is there twice", target.name)));
+            }
+            self.restore_target(target, backend, &mut warnings)?;
+        }
+        self.work = ConfigTransaction::default();
+        self.publish(backend);
+        Ok(warnings)
+    }
+
+    fn restore_target(
+        &mut self,
+        saved: &SavedTarget,
+        backend: &mut dyn Backend,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), RestoreError> {
+        let wrong =
+            |why: &str| RestoreError::Content(format!("target {} ({}): {why}", saved.tid, saved.name));
+        targets::check_target_name(&saved.name).map_err(|e| wrong(&e.detail))?;
+        if saved.tid <= 0 || self.conf.targets.contains_key(&saved.tid) {
+            return Err(wrong("its tid is there twice, or not above 0"));
+        }
+        let mut target = self.empty_target(saved.tid, &saved.name);
+        (target.ready, target.ready_next) = (saved.ready, saved.ready);
+        target.from_file = saved.from_file;
+        target.params.nop_interval = saved.nop_interval;
+        target.params.nop_count = saved.nop_count;
+        for (key, value) in &saved.params {
+            if !target.params.set(key, value) {
+                return Err(wrong(&format!("{key}={value} is no parameter")));
+            }
+        }
+        target.bindings = self.load_bindings(&saved.name, &saved.bindings)?;
+        let rules = saved.acl.addresses.iter().try_for_each(|a| target.acl.add_address(a));
+        let rules = rules.and_then(|()| saved.acl.names.iter().try_for_each(|n| target.acl.add_name(n)));
+        rules.map_err(|_| wrong("an access rule is there twice"))?;
+        target.redirect = saved.redirect.clone();
+        for SavedLun(spec) in &saved.luns {
+            let controller = spec.device_type == DeviceType::Controller;
+            if controller != (spec.lun == 0) || target.luns.contains_key(&spec.lun) {
+                return Err(wrong(&format!("LUN {} is there twice, or of the wrong type", spec.lun)));
+            }
+            luns::check_spec(spec).map_err(|e| wrong(&format!("LUN {}: {}", spec.lun, e.detail)))?;
+            let lun = self.restore_lun(&target.name, target.tid, spec, backend, warnings)?;
+            target.luns.insert(spec.lun, Arc::new(lun));
+        }
+        if !target.luns.contains_key(&0) {
+            let made = self.add_controller(&mut target, backend);
+            made.map_err(|refusal| RestoreError::Engine { what: format!("{} LUN 0", saved.name), refusal })?;
+        }
+        self.conf.targets.insert(saved.tid, Arc::new(target));
+        Ok(())
+    }
+
+    pub(super) fn restore_lun(
+        &self,
+        target: &str,
+        tid: Tid,
+        saved: &LunSpec,
+        backend: &mut dyn Backend,
+        warnings: &mut Vec<String>,
+    ) -> Result<Lun, RestoreError> {
+        let mut spec = saved.clone();
+        identity::complete(&mut spec, &self.instance, target);
+        let refusal = match backend.open_lun(tid, target, &spec) {
+            Ok(handle) => return Ok(Lun { spec, handle, missing: false }),
+            Err(refusal) => refusal,
+        };
+        let path = spec.path.as_deref().unwrap_or("no path");
+        warnings.push(format!("{target} LUN {} ({path}): {refusal}; it stays offline", spec.lun));
+        let without = LunSpec { path: None, online: false, ..spec.clone() };
+        let handle = backend.open_lun(tid, target, &without).map_err(|refusal| RestoreError::Engine {
+            what: format!("{target} LUN {}", spec.lun),
+            refusal,
+        })?;
+        Ok(Lun { spec, handle, missing: true })
+    }
+
+    fn load_bindings(&self, what: &str, saved: &SavedBindings) -> Result<AccountBindings, RestoreError> {
+        let users = saved.incoming.iter().chain(&saved.outgoing);
+        for user in users {
+            if !self.conf.accounts.iter().any(|a| a.user == *user) {
+                let why = TgtError::NoUser;
+                return Err(RestoreError::Content(format!("{what}: {why} {user}")));
+            }
+        }
+        let required = saved.required && saved.incoming.is_empty();
+        Ok(AccountBindings { incoming: saved.incoming.clone(), outgoing: saved.outgoing.clone(), required })
+    }
+}
+
+/// Selects which value of `ready` a saved target has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReadySelector {
+    /// The current value.
+    Now,
+    /// The value after a restart.
+    NextStart,
+}
+
+impl ControlConfig {
+    pub(super) fn saved(&self, moment: ReadySelector) -> SavedState {
+        self.saved_with_units(moment, |_| true)
+    }
+
+    /// The saved state, with LUNs only for the targets that `of` selects.
+    pub(super) fn saved_with_units(&self, moment: ReadySelector, of: impl Fn(&Target) -> bool) -> SavedState {
+        let mut targets: Vec<_> = self.targets.values().filter(|t| t.served.is_none()).collect();
+        targets.sort_by_key(|t| t.created);
+        let all = |t: &&Arc<Target>| t.saved(moment, t.luns.values().filter(|_| of(t)));
+        SavedState {
+            system: self.system.saved(),
+            accounts: self.accounts.iter().map(|a| Account::clone(a)).collect(),
+            discovery: self.discovery.saved(),
+            portals: self.saved_portals(),
+            targets: targets.iter().map(all).collect(),
+        }
+    }
+
+    pub(super) fn saved_portals(&self) -> Vec<Portal> {
+        self.portals.iter().chain(&self.stopped_portals).chain(&self.absent_portals).copied().collect()
+    }
+}
+
+impl SystemParams {
+    pub(super) fn saved(&self) -> SavedSystem {
+        SavedSystem {
+            online: self.online,
+            isns_server: self.isns_server.clone(),
+            isns_port: self.isns_port,
+            isns_access_control: self.isns_access_control,
+        }
+    }
+}
+
+impl Target {
+    /// The saved target, with only the given LUNs.
+    pub(super) fn saved<'a>(
+        &self,
+        moment: ReadySelector,
+        luns: impl Iterator<Item = &'a Arc<Lun>>,
+    ) -> SavedTarget {
+        SavedTarget {
+            tid: self.tid,
+            name: self.name.clone(),
+            from_file: self.from_file,
+            ready: if moment == ReadySelector::Now { self.ready } else { self.ready_next },
+            params: self.params.given().map(|(k, v)| (k.to_owned(), v)).collect(),
+            nop_interval: self.params.nop_interval,
+            nop_count: self.params.nop_count,
+            bindings: self.bindings.saved(),
+            acl: SavedAcl {
+                addresses: self.acl.addresses().map(str::to_owned).collect(),
+                names: self.acl.names().map(str::to_owned).collect(),
+            },
+            redirect: self.redirect.clone(),
+            luns: luns.map(|l| SavedLun(l.spec.clone())).collect(),
+        }
+    }
+}
+
+impl AccountBindings {
+    pub(super) fn saved(&self) -> SavedBindings {
+        SavedBindings {
+            incoming: self.incoming.clone(),
+            outgoing: self.outgoing.clone(),
+            required: self.required,
+        }
+    }
+}

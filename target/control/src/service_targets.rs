@@ -1,0 +1,370 @@
+//! Targets that are cluster services: cluster.conf defines them, and the cluster decides where they run.
+//!
+//! They are not in the saved state, so a restart cannot start one while another node runs it, and tgt-admin does not see them.
+//! tgtadm shows them but cannot change them. Their LUNs' identities do not depend on this installation.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use base::limits::{LUNS_PER_TARGET_MAX, TARGETS_MAX};
+use base::text::same_name;
+
+use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Portal, Tid};
+use super::error::{MgmtError, TgtError};
+use super::target_params::TargetParams;
+use super::{ControlState, Lun, Target, identity, initiator_access, luns, targets};
+
+/// The first automatically assigned ID. tgt-admin counts from 1, and does not see these targets.
+const FIRST_TID: Tid = 100_001;
+
+/// A cluster service's target, without its LUNs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceTarget {
+    /// The target's iSCSI name.
+    pub name: String,
+    /// The target ID. `None` assigns one automatically.
+    pub tid: Option<Tid>,
+    /// Address rules.
+    pub addresses: Vec<String>,
+    /// Name rules.
+    pub initiators: Vec<String>,
+    /// The target's accounts, which no other target shares.
+    pub auth: AuthSnapshot,
+    /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
+    pub portals: Vec<Portal>,
+    /// The portals on which other nodes serve the target at the same time. Discovery lists these too.
+    pub portals_elsewhere: Vec<Portal>,
+    /// Parameters in the form that `tgtadm --mode target --op update` takes.
+    pub parameters: Vec<(String, String)>,
+}
+
+impl ServiceTarget {
+    /// Validates the target, as far as that is possible without a daemon.
+    pub fn check(&self) -> Result<(), MgmtError> {
+        targets::check_target_name(&self.name)?;
+        if let Some(tid) = self.tid.filter(|tid| *tid <= 0) {
+            return Err(MgmtError::invalid(format!("tid {tid}; a target id is greater than 0")));
+        }
+        self.shape(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
+    }
+
+    /// Whether a connection to the address `local` may log in.
+    pub fn is_reached_at(&self, local: SocketAddr) -> bool {
+        self.portals.is_empty() || self.portal_group(local).is_some()
+    }
+
+    /// The tag of the target's own portal that accepts connections to `local`.
+    pub fn portal_group(&self, local: SocketAddr) -> Option<u16> {
+        initiator_access::group_at(&self.portals, local)
+    }
+
+    fn shape(&self, target: &mut Target) -> Result<(), MgmtError> {
+        let twice = |rule: &str| MgmtError::invalid(format!("the access rule {rule} is there twice"));
+        self.addresses.iter().try_for_each(|rule| target.acl.add_address(rule).map_err(|_| twice(rule)))?;
+        self.initiators.iter().try_for_each(|rule| target.acl.add_name(rule).map_err(|_| twice(rule)))?;
+        for (name, value) in &self.parameters {
+            if matches!(
+                name.as_str(),
+                "state"
+                    | "AuthMethod"
+                    | initiator_access::PORTALS_PARAMETER
+                    | initiator_access::ACCOUNTS_PARAMETER
+            ) {
+                return Err(MgmtError::invalid(format!(
+                    "{name} follows from the service, and cannot be set"
+                )));
+            }
+            targets::set_parameter(target, name, value)?;
+        }
+        target.bindings.incoming = self.auth.incoming.iter().map(|account| account.user.clone()).collect();
+        target.bindings.outgoing = self.auth.outgoing.as_ref().map(|account| account.user.clone());
+        (target.ready, target.ready_next) = (false, false);
+        target.served = Some(Arc::new(self.clone()));
+        Ok(())
+    }
+}
+
+/// Whether a listener on `portal` receives connections to `address`.
+pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
+    let (own, asked) = (portal.ip(), address.ip().to_canonical());
+    portal.port() == address.port()
+        && (own == asked || own.is_unspecified() && own.is_ipv4() == asked.is_ipv4())
+}
+
+/// Builds a LUN of the target `target` from tgtadm's creation options (`path=...,bstype=...`) and parameters (`key=value`).
+pub fn served_unit(
+    target: &str,
+    lun: u64,
+    options: &str,
+    parameters: &[String],
+) -> Result<LunSpec, MgmtError> {
+    if lun == 0 || lun >= LUNS_PER_TARGET_MAX as u64 {
+        let why = format!("lun {lun}; 0 is the controller, and a disk has 1 to {}", LUNS_PER_TARGET_MAX - 1);
+        return Err(MgmtError::invalid(why));
+    }
+    let mut spec = luns::parse_new(lun, options)?;
+    for word in parameters {
+        let change = luns::parse_change(word, &spec)?;
+        luns::check_change(&change, &spec)?;
+        change.apply(&mut spec);
+    }
+    Ok(of_service(spec, target))
+}
+
+fn of_service(mut spec: LunSpec, target: &str) -> LunSpec {
+    spec.served = true;
+    if !spec.scsi_sn_given {
+        spec.scsi_sn = identity::of_service(target, spec.lun);
+    }
+    identity::complete(&mut spec, &[0; 16], target);
+    spec
+}
+
+/// An operation on a cluster service's target. All operations are idempotent.
+#[derive(Clone, Debug)]
+pub enum ServiceTargetOp {
+    /// Ensures that the target exists as specified. A new target is closed and has no LUNs.
+    Target(Box<ServiceTarget>),
+    /// Ensures that the target does not exist and its backing stores are released.
+    NoTarget,
+    /// Ensures that the target has this LUN, built by [`served_unit`].
+    Unit(Box<LunSpec>),
+    /// Ensures that the target has no LUN of this number, and that its backing store is released.
+    NoUnit(u64),
+    /// Allows initiators to log in.
+    Open,
+    /// Drops all sessions, and tells initiators that log in to retry later.
+    Closed,
+}
+
+/// The current state of a cluster service's target.
+#[derive(Clone, Debug)]
+pub struct ServiceTargetView {
+    /// The definition that the target was created from.
+    pub target: Arc<ServiceTarget>,
+    /// Whether initiators may log in.
+    pub is_open: bool,
+    /// The LUNs, excluding the controller.
+    pub units: BTreeMap<u64, LunSpec>,
+}
+
+/// Refuses a management request for a target that is a cluster service.
+pub(super) fn check_own(target: &Target) -> Result<(), MgmtError> {
+    if target.served.is_none() {
+        return Ok(());
+    }
+    Err(MgmtError::invalid(format!(
+        "{} is a service of the cluster: it is changed in cluster.conf",
+        target.name
+    )))
+}
+
+impl ControlState {
+    /// This daemon's targets that are cluster services.
+    pub fn served(&self) -> Vec<ServiceTargetView> {
+        let view = |target: &Arc<Target>| {
+            let units = target.luns.range(1..).map(|(number, lun)| (*number, lun.spec.clone()));
+            Some(ServiceTargetView {
+                target: target.served.clone()?,
+                is_open: target.ready,
+                units: units.collect(),
+            })
+        };
+        self.conf.targets.values().filter_map(view).collect()
+    }
+
+    /// Applies an operation to the cluster service's target called `name`.
+    pub fn serve(
+        &mut self,
+        name: &str,
+        what: &ServiceTargetOp,
+        backend: &mut dyn Backend,
+    ) -> Result<(), MgmtError> {
+        let is_it = |t: &&Arc<Target>| t.served.is_some() && same_name(&t.name, name);
+        let there = self.conf.targets.values().find(is_it).cloned();
+        self.change(backend, &mut |_| Ok(()), |control, backend| match (what, there.as_deref()) {
+            (ServiceTargetOp::Target(wanted), Some(target))
+                if target.served.as_deref() == Some(&**wanted) =>
+            {
+                Ok(())
+            }
+            (ServiceTargetOp::Target(wanted), before) => {
+                before.into_iter().for_each(|target| control.end_served(target));
+                control.make_served(wanted, backend)
+            }
+            (ServiceTargetOp::NoTarget | ServiceTargetOp::NoUnit(_) | ServiceTargetOp::Closed, None) => {
+                Ok(())
+            }
+            (ServiceTargetOp::Unit(_) | ServiceTargetOp::Open, None) => Err(MgmtError::new(
+                TgtError::NoTarget,
+                format!("the target {name} does not run on this node"),
+            )),
+            (ServiceTargetOp::NoTarget, Some(target)) => {
+                control.end_served(target);
+                Ok(())
+            }
+            (ServiceTargetOp::Unit(spec), Some(target)) => control.add_served(target, spec, backend),
+            (ServiceTargetOp::NoUnit(number), Some(target)) => {
+                if let Some(lun) = target.luns.get(number).filter(|_| *number != 0) {
+                    control.close_unit_later(lun.handle);
+                    control.change_served(target.tid, |target| drop(target.luns.remove(number)));
+                }
+                Ok(())
+            }
+            (ServiceTargetOp::Open | ServiceTargetOp::Closed, Some(target)) => {
+                let ready = matches!(what, ServiceTargetOp::Open);
+                if target.ready != ready {
+                    control.change_served(target.tid, |t| (t.ready, t.ready_next) = (ready, ready));
+                }
+                Ok(())
+            }
+        })?;
+        if let (ServiceTargetOp::Closed, Some(target)) = (what, there) {
+            backend.drop_sessions(target.tid, None);
+        }
+        Ok(())
+    }
+
+    fn change_served(&mut self, tid: Tid, change: impl FnOnce(&mut Target)) {
+        self.conf.targets.get_mut(&tid).map(Arc::make_mut).map(change);
+    }
+
+    fn end_served(&mut self, target: &Target) {
+        self.conf.targets.remove(&target.tid);
+        self.end_target_later(target);
+    }
+
+    fn make_served(&mut self, wanted: &ServiceTarget, backend: &mut dyn Backend) -> Result<(), MgmtError> {
+        wanted.check()?;
+        let (name, all) = (&wanted.name, &self.conf.targets);
+        let in_the_way = |t: &&Arc<Target>| same_name(&t.name, name) || wanted.tid == Some(t.tid);
+        if let Some(other) = all.values().find(in_the_way) {
+            let why =
+                format!("{name}: target {} of this node, {}, has that name or id", other.tid, other.name);
+            return Err(MgmtError::new(TgtError::TargetExists, why));
+        }
+        let tid = wanted.tid.or_else(|| (FIRST_TID..).find(|tid| !all.contains_key(tid)));
+        let Some(tid) = tid.filter(|_| all.len() < TARGETS_MAX) else {
+            return Err(MgmtError::new(
+                TgtError::NoMemory,
+                format!("there are {TARGETS_MAX} targets already"),
+            ));
+        };
+        let mut target = self.empty_target(tid, name);
+        wanted.shape(&mut target)?;
+        let spec = of_service(LunSpec::new(0, DeviceType::Controller), name);
+        let handle = self.open_unit(tid, name, &spec, backend)?;
+        target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
+        self.conf.targets.insert(tid, Arc::new(target));
+        Ok(())
+    }
+
+    fn add_served(
+        &mut self,
+        target: &Target,
+        spec: &LunSpec,
+        backend: &mut dyn Backend,
+    ) -> Result<(), MgmtError> {
+        match target.luns.get(&spec.lun) {
+            Some(lun) if lun.spec == *spec => return Ok(()),
+            Some(lun) => {
+                let path = lun.spec.path.as_deref().unwrap_or("nothing");
+                let why = format!("{} has another LUN {} already, on {path}", target.name, spec.lun);
+                return Err(MgmtError::new(TgtError::LunExists, why));
+            }
+            None => {}
+        }
+        let handle = self.open_unit(target.tid, &target.name, spec, backend)?;
+        let lun = Arc::new(Lun { spec: spec.clone(), handle, missing: false });
+        self.change_served(target.tid, |target| drop(target.luns.insert(spec.lun, lun)));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::{Account, Secret};
+    use crate::fake_backend::FakeBackend;
+    use crate::mgmt::{MgmtRequest, Mode, Op};
+
+    const NAME: &str = "iqn.2026-01.com.example:san";
+
+    fn target() -> ServiceTargetOp {
+        let account = Account { user: "joe".into(), password: Secret("a secret of the service".into()) };
+        let auth = AuthSnapshot { incoming: vec![account], ..AuthSnapshot::default() };
+        let target = ServiceTarget { name: NAME.into(), auth, ..ServiceTarget::default() };
+        ServiceTargetOp::Target(Box::new(ServiceTarget { addresses: vec!["ALL".into()], ..target }))
+    }
+
+    fn unit(lun: u64, path: &str) -> ServiceTargetOp {
+        ServiceTargetOp::Unit(Box::new(served_unit(NAME, lun, &format!("path={path}"), &[]).unwrap()))
+    }
+
+    fn node(instance: u8, steps: &[ServiceTargetOp]) -> (ControlState, FakeBackend) {
+        let (mut control, mut backend) = (ControlState::new([instance; 16]), FakeBackend::default());
+        steps.iter().for_each(|step| control.serve(NAME, step, &mut backend).unwrap());
+        (control, backend)
+    }
+
+    #[test]
+    fn units_are_the_same_on_each_node_in_any_order() {
+        let ids = |(_, backend): (ControlState, FakeBackend)| {
+            let of = |s: &LunSpec| (s.lun, (s.scsi_sn.clone(), s.scsi_id.clone(), s.identity));
+            backend.units.values().map(of).collect::<BTreeMap<_, _>>()
+        };
+        let one = ids(node(1, &[target(), unit(1, "/a"), unit(2, "/b"), unit(3, "/c")]));
+        let other = ids(node(2, &[target(), unit(3, "/z"), unit(1, "/x"), unit(2, "/y")]));
+        assert_eq!(one, other);
+        let serials: std::collections::BTreeSet<_> = one.values().map(|(serial, ..)| serial).collect();
+        assert_eq!(serials.len(), 4, "the controller and three disks");
+    }
+
+    #[test]
+    fn each_step_may_be_taken_again() {
+        let up = [target(), unit(1, "/a"), ServiceTargetOp::Open];
+        let (mut control, mut backend) = node(1, &up);
+        let published = backend.published;
+        up.iter().for_each(|step| control.serve(NAME, step, &mut backend).unwrap());
+        assert_eq!((backend.published, backend.units.len()), (published, 2));
+        for wrong in [unit(1, "/b"), unit(2, "/missing")] {
+            assert!(control.serve(NAME, &wrong, &mut backend).is_err());
+        }
+        assert!(control.served()[0].is_open && control.served()[0].units.len() == 1);
+        for step in [ServiceTargetOp::Closed, ServiceTargetOp::NoUnit(1), ServiceTargetOp::NoTarget]
+            .iter()
+            .cycle()
+            .take(6)
+        {
+            control.serve(NAME, step, &mut backend).unwrap();
+        }
+        assert!(backend.units.is_empty() && control.served().is_empty());
+        assert_eq!(control.serve(NAME, &unit(1, "/a"), &mut backend).unwrap_err().error, TgtError::NoTarget);
+    }
+
+    #[test]
+    fn it_is_not_saved_and_not_tgtadms() {
+        let (mut control, mut backend) = node(1, &[target(), unit(1, "/a")]);
+        assert_eq!(control.saved_for_next_start(), ControlState::new([1; 16]).saved());
+        let mut ask = |mode, op, payload: &str| {
+            let request =
+                MgmtRequest { tid: FIRST_TID, lun: 1, payload: payload.into(), ..MgmtRequest::new(mode, op) };
+            control.apply(&request, &mut backend).response
+        };
+        for (mode, op, payload) in [
+            (Mode::Target, Op::Delete, ""),
+            (Mode::Target, Op::Update, "state=ready"),
+            (Mode::Device, Op::Delete, ""),
+            (Mode::Device, Op::Update, "readonly=1"),
+        ] {
+            assert!(ask(mode, op, payload).unwrap_err().detail.contains("cluster.conf"), "{mode:?} {op:?}");
+        }
+        // The node's account with the same name is a separate account.
+        ask(Mode::Account, Op::New, "user=joe,password=that of the node").unwrap();
+        ask(Mode::Account, Op::Delete, "user=joe").unwrap();
+        let snapshot = backend.snapshot.unwrap();
+        assert_eq!(snapshot.targets[0].auth.incoming[0].password.0, "a secret of the service");
+        assert!(!snapshot.targets[0].ready);
+    }
+}

@@ -1,0 +1,355 @@
+//! Atomic configuration changes.
+//!
+//! ```text
+//!   copy the state ─▶ requests: change the state, open LUNs and portals ─▶ persist ─▶ apply it to the engine's logins,
+//!          ▲                           │ refused                              │       then close LUNs and end sessions
+//!          └───── roll back ◀──────────┴──────────────────────────────────────┘ no space
+//! ```
+//!
+//! Irreversible steps (closing LUNs, ending sessions) are deferred until the change is persisted. If another LUN needs a backing
+//! store before then, the old LUN is closed early, and is reopened if the change fails.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::backend::{Backend, LunChange, LunHandle, LunSpec, Portal, Tid};
+use super::delta::StateDelta;
+use super::error::{MgmtError, TgtError};
+use super::{ControlConfig, ControlState, SavedState, Target};
+
+/// Persists a change for the daemon's next start. If it fails, the change is rolled back.
+pub type PersistFn<'a> = &'a mut dyn FnMut(&PendingChange<'_>) -> Result<(), MgmtError>;
+
+/// A change that is about to be persisted.
+pub struct PendingChange<'a> {
+    control: &'a ControlState,
+    before: &'a ControlConfig,
+}
+
+impl PendingChange<'_> {
+    /// The complete state that the next start needs.
+    pub fn state(&self) -> SavedState {
+        self.control.saved_for_next_start()
+    }
+
+    /// The difference from the previous state.
+    pub fn delta(&self) -> StateDelta {
+        StateDelta::between(self.before, &self.control.conf)
+    }
+}
+
+/// A step that has been performed, with the data needed to undo it.
+#[derive(Debug)]
+enum UndoStep {
+    OpenedUnit(LunHandle),
+    /// Holds the changes that restore the LUN, in order.
+    UpdatedUnit(LunHandle, Vec<LunChange>, Box<LunSpec>),
+    /// Closed early because its backing store was needed.
+    ClosedUnit(LunHandle),
+    OpenedPortal(SocketAddr),
+    ClosedPortal(Portal),
+}
+
+/// A step that is deferred until the change is persisted.
+#[derive(Debug)]
+enum DeferredStep {
+    CloseUnit(LunHandle),
+    ClosePortal(Portal),
+    /// The LUN was brought back online.
+    AcceptLoss(LunHandle),
+    /// The target was deleted: end its sessions, and then close its LUNs.
+    EndTarget(Tid, Vec<LunHandle>),
+}
+
+/// The progress of the current change.
+#[derive(Debug, Default)]
+pub(super) struct ConfigTransaction {
+    done: Vec<UndoStep>,
+    later: Vec<Option<DeferredStep>>,
+    /// The revision that the requests were planned against, if they name one.
+    pub seen: Option<u64>,
+}
+
+/// A savepoint for rollback.
+struct Savepoint {
+    conf: ControlConfig,
+    done: usize,
+    later: usize,
+}
+
+impl ConfigTransaction {
+    /// Refuses a request that was planned against an earlier state of the target.
+    pub fn check_seen(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
+        match self.seen {
+            Some(seen) if target.changed > seen && target.changed <= revision => {
+                Err(MgmtError::invalid(format!("somebody changed target {} meanwhile", target.tid)))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl ControlConfig {
+    /// Whether both are the same state by identity, and not merely equal.
+    fn is(&self, other: &ControlConfig) -> bool {
+        let same_targets = self.targets.len() == other.targets.len()
+            && self.targets.values().zip(other.targets.values()).all(|(a, b)| Arc::ptr_eq(a, b));
+        let same_accounts = self.accounts.len() == other.accounts.len()
+            && self.accounts.iter().zip(&other.accounts).all(|(a, b)| Arc::ptr_eq(a, b));
+        same_targets
+            && same_accounts
+            && self.discovery == other.discovery
+            && self.portals == other.portals
+            && self.stopped_portals == other.stopped_portals
+            && self.absent_portals == other.absent_portals
+            && self.system == other.system
+            && self.hosts == other.hosts
+    }
+}
+
+impl ControlState {
+    /// Runs `work` and persists the result, or rolls everything back.
+    pub(super) fn change<T>(
+        &mut self,
+        backend: &mut dyn Backend,
+        keep: PersistFn<'_>,
+        work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
+    ) -> Result<T, MgmtError> {
+        let mark = self.mark();
+        let done = work(self, backend).and_then(|done| {
+            let changed = !self.conf.is(&mark.conf);
+            if changed {
+                keep(&PendingChange { control: self, before: &mark.conf })?;
+            }
+            Ok((done, changed))
+        });
+        match done {
+            Ok((done, changed)) => {
+                self.settle(changed, backend);
+                Ok(done)
+            }
+            Err(refusal) => {
+                let reopened = self.back_to(mark, backend);
+                // This was the outermost rollback, so nothing is left to undo.
+                self.work.done.clear();
+                self.work.later.clear();
+                if reopened {
+                    self.publish(backend);
+                }
+                Err(refusal)
+            }
+        }
+    }
+
+    /// Runs a part of a change that can fail without failing the rest.
+    pub(super) fn part<T>(
+        &mut self,
+        backend: &mut dyn Backend,
+        work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
+    ) -> Result<T, MgmtError> {
+        let mark = self.mark();
+        let done = work(self, backend);
+        if done.is_err() {
+            self.back_to(mark, backend);
+        }
+        done
+    }
+
+    fn mark(&self) -> Savepoint {
+        Savepoint { conf: self.conf.clone(), done: self.work.done.len(), later: self.work.later.len() }
+    }
+
+    /// Commits a persisted change: publishes it for logins, and runs the deferred removals.
+    fn settle(&mut self, changed: bool, backend: &mut dyn Backend) {
+        self.work.done.clear();
+        let mut ended = Vec::new();
+        for later in std::mem::take(&mut self.work.later).into_iter().flatten() {
+            match later {
+                DeferredStep::CloseUnit(unit) => close_unit(unit, backend),
+                DeferredStep::ClosePortal(portal) => close_portal(portal.address, backend),
+                DeferredStep::AcceptLoss(unit) => backend.accept_loss(unit),
+                DeferredStep::EndTarget(tid, units) => ended.push((tid, units)),
+            }
+        }
+        if !changed {
+            return;
+        }
+        self.revision += 1;
+        // A target that replaces a deleted one must not inherit its sessions.
+        let tids: Vec<Tid> = ended.iter().map(|(tid, _)| *tid).collect();
+        self.publish_without(&tids, backend);
+        for (tid, units) in ended {
+            backend.drop_sessions(tid, None);
+            units.into_iter().for_each(|unit| close_unit(unit, backend));
+        }
+        if tids.iter().any(|tid| self.conf.targets.contains_key(tid)) {
+            self.publish(backend);
+        }
+    }
+
+    /// Rolls back to `mark`. Returns true if LUNs were reopened, which requires a new snapshot.
+    fn back_to(&mut self, mark: Savepoint, backend: &mut dyn Backend) -> bool {
+        let undo = self.work.done.split_off(mark.done);
+        self.work.later.truncate(mark.later);
+        self.conf = mark.conf;
+        let mut reopened = false;
+        for done in undo.into_iter().rev() {
+            match done {
+                UndoStep::OpenedUnit(unit) => close_unit(unit, backend),
+                UndoStep::OpenedPortal(address) => close_portal(address, backend),
+                UndoStep::UpdatedUnit(unit, changes, spec) => {
+                    for change in changes {
+                        if let Err(refusal) = backend.update_lun(unit, &change, &spec) {
+                            tracing::error!(
+                                "lun {}: {change:?} could not be taken back: {refusal}",
+                                spec.lun
+                            );
+                        }
+                    }
+                }
+                UndoStep::ClosedUnit(unit) => match self.owner(unit) {
+                    Some((tid, lun)) => {
+                        let again = self.reopen_unit(tid, lun, backend);
+                        // A rollback to an earlier mark must also see that the LUN was closed.
+                        self.work.done.push(UndoStep::ClosedUnit(unit));
+                        self.work.done.extend(again.map(UndoStep::OpenedUnit));
+                        reopened = true;
+                    }
+                    // An earlier, successful part of the change deleted the LUN.
+                    None => self.work.done.push(UndoStep::ClosedUnit(unit)),
+                },
+                UndoStep::ClosedPortal(portal) if self.conf.portals.contains(&portal) => {
+                    let host = portal.address.ip().to_string();
+                    if let Err(refusal) = backend.open_portal(Some(&host), portal.address.port(), portal.tag)
+                    {
+                        tracing::error!("portal {} could not be opened again: {refusal}", portal.address);
+                    }
+                }
+                UndoStep::ClosedPortal(portal) => self.work.done.push(UndoStep::ClosedPortal(portal)),
+            }
+        }
+        reopened
+    }
+
+    fn owner(&self, unit: LunHandle) -> Option<(Tid, u64)> {
+        let of = |t: &Target| t.luns.values().find(|l| l.handle == unit).map(|l| (t.tid, l.spec.lun));
+        self.conf.targets.values().find_map(|t| of(t))
+    }
+
+    fn reopen_unit(&mut self, tid: Tid, lun: u64, backend: &mut dyn Backend) -> Option<LunHandle> {
+        let target = self.conf.targets.get(&tid).cloned()?;
+        let unit = target.luns.get(&lun)?;
+        let mut warnings = Vec::new();
+        let again = self.restore_lun(&target.name, tid, &unit.spec, backend, &mut warnings);
+        warnings.into_iter().for_each(|text| tracing::error!("{text}"));
+        let again = again.inspect_err(|e| tracing::error!("{e}")).ok()?;
+        let handle = again.handle;
+        Arc::make_mut(self.conf.targets.get_mut(&tid)?).luns.insert(lun, Arc::new(again));
+        Some(handle)
+    }
+
+    /// Opens a LUN. On failure, closes the backing stores that this change releases, and retries.
+    pub(super) fn open_unit(
+        &mut self,
+        tid: Tid,
+        target: &str,
+        spec: &LunSpec,
+        backend: &mut dyn Backend,
+    ) -> Result<LunHandle, MgmtError> {
+        let opened = backend.open_lun(tid, target, spec).or_else(|refusal| {
+            let room = self.let_go(backend);
+            if room { backend.open_lun(tid, target, spec) } else { Err(refusal) }
+        });
+        let opened = opened.inspect_err(|why| tracing::error!("lun {}: {}", spec.lun, why.detail))?;
+        self.work.done.push(UndoStep::OpenedUnit(opened));
+        Ok(opened)
+    }
+
+    /// Opens a portal. If necessary, first closes the portals that this change removes.
+    pub(super) fn listen(
+        &mut self,
+        host: Option<&str>,
+        port: u16,
+        tag: u16,
+        backend: &mut dyn Backend,
+    ) -> Result<Vec<SocketAddr>, MgmtError> {
+        let opened = backend.open_portal(host, port, tag).or_else(|refusal| {
+            let room = self.let_go(backend);
+            if room { backend.open_portal(host, port, tag) } else { Err(refusal) }
+        })?;
+        self.work.done.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
+        Ok(opened)
+    }
+
+    /// Changes a LUN, and records how to undo the change.
+    pub(super) fn update_unit(
+        &mut self,
+        unit: LunHandle,
+        change: &LunChange,
+        (before, after): (&LunSpec, &LunSpec),
+        backend: &mut dyn Backend,
+    ) -> Result<(), MgmtError> {
+        backend.update_lun(unit, change, after)?;
+        let back = change.inverse(before);
+        self.work.done.push(UndoStep::UpdatedUnit(unit, back, Box::new(before.clone())));
+        Ok(())
+    }
+
+    pub(super) fn close_unit_later(&mut self, unit: LunHandle) {
+        self.work.later.push(Some(DeferredStep::CloseUnit(unit)));
+    }
+
+    pub(super) fn accept_loss_later(&mut self, unit: LunHandle) {
+        self.work.later.push(Some(DeferredStep::AcceptLoss(unit)));
+    }
+
+    pub(super) fn close_portal_later(&mut self, portal: Portal) {
+        self.work.later.push(Some(DeferredStep::ClosePortal(portal)));
+    }
+
+    /// Schedules the teardown of a target. The controller is closed last.
+    pub(super) fn end_target_later(&mut self, target: &Target) {
+        let units = target.luns.values().rev().map(|l| l.handle).collect();
+        self.work.later.push(Some(DeferredStep::EndTarget(target.tid, units)));
+    }
+
+    /// Performs the deferred steps now, as far as they can be undone. Returns false if there were none.
+    fn let_go(&mut self, backend: &mut dyn Backend) -> bool {
+        let before = self.work.done.len();
+        for slot in &mut self.work.later {
+            match slot {
+                Some(DeferredStep::CloseUnit(unit)) => {
+                    close_unit(*unit, backend);
+                    self.work.done.push(UndoStep::ClosedUnit(*unit));
+                    *slot = None;
+                }
+                Some(DeferredStep::ClosePortal(portal)) => {
+                    close_portal(portal.address, backend);
+                    self.work.done.push(UndoStep::ClosedPortal(*portal));
+                    *slot = None;
+                }
+                Some(DeferredStep::EndTarget(_, units)) => {
+                    for unit in std::mem::take(units) {
+                        close_unit(unit, backend);
+                        self.work.done.push(UndoStep::ClosedUnit(unit));
+                    }
+                }
+                Some(DeferredStep::AcceptLoss(_)) | None => {}
+            }
+        }
+        self.work.done.len() > before
+    }
+}
+
+fn close_unit(unit: LunHandle, backend: &mut dyn Backend) {
+    match backend.close_lun(unit) {
+        Ok(()) | Err(MgmtError { error: TgtError::NoLun, .. }) => {}
+        Err(refusal) => tracing::error!("a unit could not be closed: {refusal}"),
+    }
+}
+
+fn close_portal(address: SocketAddr, backend: &mut dyn Backend) {
+    if let Err(refusal) = backend.close_portal(address) {
+        tracing::error!("portal {address} could not be closed: {refusal}");
+    }
+}

@@ -1,0 +1,88 @@
+//! Checks whether files and devices can back the LUNs that a plan creates.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use target_control::SavedTarget;
+use target_control::config::StoreConf;
+use users::OpenFiles;
+
+use super::create_target::ForcedPaths;
+use super::daemon_state::{ApplyMode, DaemonState};
+use super::devices;
+
+/// What is known about backing stores during planning.
+pub(super) struct BackingStoreChecker<'a> {
+    current: &'a DaemonState,
+    force: bool,
+    /// Paths that the daemon uses now but will release.
+    spared: BTreeSet<String>,
+    /// For each path, the location of the LUN that uses it.
+    taken: BTreeMap<String, String>,
+    /// The files that processes have open. Scanned when the first LUN is to be created.
+    users: Option<OpenFiles>,
+    /// Paths that are in use but are opened anyway.
+    pub forced: ForcedPaths,
+}
+
+impl<'a> BackingStoreChecker<'a> {
+    pub fn new(current: &'a DaemonState, force: bool, forced: &ForcedPaths) -> Self {
+        let forced = forced.clone();
+        BackingStoreChecker {
+            current,
+            force,
+            spared: BTreeSet::new(),
+            taken: BTreeMap::new(),
+            users: None,
+            forced,
+        }
+    }
+
+    /// Records that the daemon will release this target's backing stores.
+    pub fn spare(&mut self, target: &SavedTarget) {
+        self.spared.extend(target.luns.iter().filter_map(|l| l.0.path.clone()));
+    }
+
+    /// Why the LUN cannot be created, if there is a reason.
+    pub fn problem(&mut self, store: &StoreConf) -> Option<String> {
+        if !store.is_file() {
+            let is_null = store.bs_type.as_ref().is_some_and(|v| v.text == "null");
+            let is_made = store.create.is_some() && !is_null && !store.path.is_empty();
+            return is_made
+                .then(|| format!("{}: `create` makes files, and {} is none", store.at, store.path));
+        }
+        let will_be_made = store.create.is_some() && !std::path::Path::new(&store.path).exists();
+        if let Some(why) = devices::obstacle(&store.path).filter(|_| !will_be_made) {
+            return Some(format!("{}: {why}", store.at));
+        }
+        if store.allow_in_use || self.forced.contains(&store.path) {
+            return None;
+        }
+        let other = self.taken.insert(store.path.clone(), format!("the unit at {}", store.at));
+        let user = other.or_else(|| self.stranger(&store.path))?;
+        if self.force {
+            self.forced.insert(store.path.clone());
+            return None;
+        }
+        Some(format!(
+            "{}: {} is used by {user}. 'allow-in-use yes' or --force takes it all the same, which can damage its data.",
+            store.at, store.path
+        ))
+    }
+
+    /// Who uses the backing store. Plinth's own daemon is excluded, because it knows best whether one of its LUNs has the path.
+    fn stranger(&mut self, path: &str) -> Option<String> {
+        let asks_itself = self.current.way == ApplyMode::Batch;
+        if self.spared.contains(path) {
+            return None;
+        }
+        if !asks_itself && devices::is_held(path) {
+            return Some("the system (mounted, used by swap?)".to_owned());
+        }
+        let daemon = self.current.pid;
+        let users = self.users.get_or_insert_with(|| {
+            let except: Vec<u32> = daemon.into_iter().chain([std::process::id()]).collect();
+            OpenFiles::look(&except)
+        });
+        users.of(path)
+    }
+}

@@ -1,0 +1,314 @@
+//! Executes a plan: as one atomic change if the daemon supports that, and otherwise step by step.
+
+use target_control::ControlState;
+use target_control::batch::{Batch, BatchResult, ExcludedSession, FailedGroup};
+use target_control::dry_run::DryRunBackend;
+use target_control::error::TgtError;
+use target_control::mgmt::{ClientReply, MgmtRequest, Mode};
+use users::OpenFiles;
+
+use super::create_target::ForcedPaths;
+use super::daemon_state::{ApplyMode, DaemonState};
+use super::devices;
+use super::plan::{Plan, StepGroup};
+use super::step::PlanStep;
+use super::{EarlyExit, Invocation, error_text};
+use crate::tgtadm::EINVAL;
+
+/// Approximate maximum size of one batch. A larger plan is split.
+const BATCH_BYTES: usize = base::limits::MANAGEMENT_BATCH_MAX / 2;
+
+/// The backing files that were created for a group of steps.
+type CreatedFiles = Vec<String>;
+
+impl Invocation<'_, '_> {
+    /// Returns the exit code, or `None` if someone else changed the daemon in the meantime and the plan must be rebuilt.
+    pub(super) fn carry_out(
+        &mut self,
+        plan: &Plan,
+        current: &DaemonState,
+        forced: &mut ForcedPaths,
+    ) -> Result<Option<i32>, EarlyExit> {
+        let by_step = current.way != ApplyMode::Batch;
+        let prints = self.options.pretend || self.options.verbose;
+        if prints && (self.options.pretend || !by_step) {
+            let steps = plan.groups.iter().flat_map(|g| &g.steps).filter(|s| !s.again);
+            steps.for_each(|step| self.terminal.print(&format!("{}\n", step.line)));
+        }
+        let failed = if self.options.pretend {
+            self.rehearse(plan, current)
+        } else if by_step {
+            self.step_by_step(&plan.groups)
+        } else {
+            match self.at_once(plan, current, forced)? {
+                Some(failed) => failed,
+                None => return Ok(None),
+            }
+        };
+        for problem in &plan.problems {
+            self.terminal.complain(&format!("{problem}\n"));
+        }
+        Ok(Some(if failed { EINVAL } else { i32::from(!plan.problems.is_empty()) }))
+    }
+
+    /// Tries the plan on a copy of the daemon's state, if the daemon reports it. Returns true if something failed.
+    fn rehearse(&mut self, plan: &Plan, current: &DaemonState) -> bool {
+        if current.way == ApplyMode::Stock {
+            return false;
+        }
+        let (mut control, mut backend) = (ControlState::new([0; 16]), DryRunBackend::default());
+        if let Err(e) = control.restore(&current.saved, &mut backend) {
+            self.terminal.complain(&format!("the daemon's state: {e}\n"));
+            return true;
+        }
+        let groups: Vec<&StepGroup> = plan.groups.iter().collect();
+        let batch = Batch { seen: u64::MAX, groups: requests(&groups), ..Batch::default() };
+        let failed = control.batch(&batch, &mut backend, &mut |_| Ok(())).map(|done| done.failed);
+        let failed = failed.unwrap_or_default();
+        for (group, failed) in groups.iter().zip(&failed) {
+            let Some(failed) = failed else { continue };
+            let (place, line) = match asked(group, failed.request) {
+                Some(step) => (place(step, ": "), step.line.as_str()),
+                None => (String::new(), ""),
+            };
+            let text = error_text(failed.code);
+            self.terminal.complain(&format!("{place}{text}: {}\n\t{line}\n", failed.detail));
+        }
+        failed.iter().any(Option::is_some)
+    }
+
+    /// Sends the plan as one batch, or as several if it is large. Returns whether something failed, or `None` if the plan is
+    /// stale.
+    fn at_once(
+        &mut self,
+        plan: &Plan,
+        current: &DaemonState,
+        forced: &mut ForcedPaths,
+    ) -> Result<Option<bool>, EarlyExit> {
+        let mut seen = current.revision;
+        let (mut out_of_date, mut failures, mut excluded) = (false, Vec::new(), Vec::new());
+        let asks = |g: &&StepGroup| g.steps.iter().any(|s| s.request.is_some());
+        let groups: Vec<&StepGroup> = plan.groups.iter().filter(asks).collect();
+        for part in parts(&groups) {
+            let mut ready: Vec<(&StepGroup, CreatedFiles)> = Vec::new();
+            for group in part {
+                match make_files(group) {
+                    Ok(made) => ready.push((group, made)),
+                    Err(stop) => failures.push((*group, stop)),
+                }
+            }
+            let part: Vec<&StepGroup> = ready.iter().map(|(group, _)| *group).collect();
+            // If no reply arrives, keep the files, because the daemon may still open them.
+            let done = self.send(&part, plan, seen)?;
+            out_of_date |= done.met != seen && done.failed.iter().any(Option::is_some);
+            seen = done.revision;
+            excluded.extend(done.excluded);
+            done.remarks.iter().for_each(|text| self.terminal.complain(&format!("tgt-admin: {text}")));
+            for ((group, made), failed) in ready.iter().zip(done.failed) {
+                let Some(failed) = failed else { continue };
+                remove_files(made);
+                // With --force, plan again and tell the daemon to open the path even though it is in use.
+                let path = self.options.force.then(|| opened(group, failed.request)).flatten();
+                out_of_date |= path.is_some_and(|path| forced.insert(path.to_owned()));
+                failures.push((*group, self.refused(group, &failed)));
+            }
+        }
+        excluded.iter().for_each(|session| self.tell_of(session));
+        if out_of_date {
+            return Ok(None);
+        }
+        let failed = !failures.is_empty();
+        for (group, stop) in failures {
+            stop.print(self.terminal);
+            if !group.what.is_empty() {
+                self.terminal.complain(&format!("tgt-admin: {}: nothing was changed\n", group.what));
+            }
+        }
+        Ok(Some(failed))
+    }
+
+    fn send(&self, groups: &[&StepGroup], plan: &Plan, seen: u64) -> Result<BatchResult, EarlyExit> {
+        let (listed, force) = (plan.listed.clone(), plan.ends_excluded);
+        let batch = Batch { seen, listed, force, groups: requests(groups) };
+        let wrong = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
+        match self.link.ask(&batch.request().map_err(wrong)?)? {
+            ClientReply::Text(text) => serde_json::from_str(&text).map_err(wrong),
+            ClientReply::Refused { code, detail } if detail.is_empty() => {
+                Err(EarlyExit::err(error_text(code), EINVAL))
+            }
+            ClientReply::Refused { detail, .. } => Err(EarlyExit::err(format!("tgtadm: {detail}"), EINVAL)),
+        }
+    }
+
+    fn refused(&self, group: &StepGroup, failed: &FailedGroup) -> EarlyExit {
+        let why = why(failed.code, &failed.detail);
+        match asked(group, failed.request) {
+            Some(step) => self.failed(&step.line, &format!("{why}{}", asks_for_this(step)), EINVAL),
+            None => EarlyExit::err(why, EINVAL),
+        }
+    }
+
+    fn tell_of(&mut self, session: &ExcludedSession) {
+        let ExcludedSession { target, initiator, address } = session;
+        let from = address.map_or(String::new(), |a| format!(" at {a}"));
+        let text = match self.options.force {
+            true => "its session was ended",
+            false => "its session goes on, and --force would have ended it",
+        };
+        let text = format!("tgt-admin: {initiator}{from} may not log in to {target} as it did: {text}\n");
+        self.terminal.complain(&text);
+    }
+
+    /// Runs each group up to its first error. Returns true if there was an error.
+    fn step_by_step(&mut self, groups: &[StepGroup]) -> bool {
+        let mut failed = false;
+        for group in groups {
+            let mut made = None;
+            for step in &group.steps {
+                let Err(stop) = self.run_step(step) else {
+                    made = step.makes_target().or(made);
+                    continue;
+                };
+                stop.print(self.terminal);
+                failed = true;
+                // Continuing without an account or a rule could leave the target open to everyone.
+                let guards = step.request.as_ref().is_none_or(|r| r.mode != Mode::Device.to_wire());
+                if self.ignore_errors && !guards {
+                    continue;
+                }
+                // Delete only a target that this call created, because the ID may belong to someone else.
+                if let Some(tid) = made {
+                    self.take_back_target(tid, &group.what);
+                }
+                break;
+            }
+        }
+        failed
+    }
+
+    fn run_step(&mut self, step: &PlanStep) -> Result<(), EarlyExit> {
+        if self.options.verbose && !step.again {
+            self.terminal.print(&format!("{}\n", step.line));
+        }
+        let Some(request) = &step.request else { return Ok(()) };
+        if let Some((path, bytes)) = &step.create {
+            devices::create(path, *bytes)
+                .map_err(|why| EarlyExit::err(format!("{}{why}", place(step, ": ")), 1))?;
+        }
+        let (why, code) = match self.link.ask(request) {
+            Ok(ClientReply::Text(text)) => {
+                self.terminal.print(&text);
+                return Ok(());
+            }
+            Ok(ClientReply::Refused { code, .. }) if step.again && code == TgtError::UserExists.code() => {
+                return Ok(());
+            }
+            Ok(ClientReply::Refused { code, detail }) => (why(code, &detail), EINVAL),
+            Err(failure) => (failure.text, failure.code),
+        };
+        Err(self.failed(&step.line, &format!("{why}{}", asks_for_this(step)), code))
+    }
+
+    fn take_back_target(&mut self, tid: i32, name: &str) {
+        let step = self.words.delete_target(tid, true);
+        let taken_back = match step.request.as_ref().map(|r| self.link.ask(r)) {
+            Some(Ok(ClientReply::Text(_))) => format!("{name} was taken back"),
+            _ => format!("{name} could not be taken back; it may be there in part"),
+        };
+        self.terminal.complain(&format!("tgt-admin: {taken_back}\n"));
+    }
+}
+
+fn requests(groups: &[&StepGroup]) -> Vec<Vec<MgmtRequest>> {
+    groups.iter().map(|g| g.steps.iter().filter_map(|s| s.request.clone()).collect()).collect()
+}
+
+/// The step that contains the group's request with this index.
+fn asked(group: &StepGroup, request: usize) -> Option<&PlanStep> {
+    group.steps.iter().filter(|s| s.request.is_some()).nth(request)
+}
+
+/// The backing store that the request tried to open.
+fn opened(group: &StepGroup, request: usize) -> Option<&str> {
+    asked(group, request)?.request.as_ref()?.payload.strip_prefix("path=")?.split(',').next()
+}
+
+/// Splits the groups into chunks that each fit into one request.
+fn parts<'a>(groups: &'a [&'a StepGroup]) -> Vec<&'a [&'a StepGroup]> {
+    // An upper bound on the size of a request's fields, excluding the payload.
+    const FIELDS: usize = 160;
+    let bytes = |group: &StepGroup| {
+        let payloads = group.steps.iter().filter_map(|s| s.request.as_ref());
+        payloads.map(|r| 2 * r.payload.len() + FIELDS).sum::<usize>()
+    };
+    let (mut parts, mut begin, mut sum) = (Vec::new(), 0, 0);
+    for (at, group) in groups.iter().enumerate() {
+        let bytes = bytes(group);
+        if sum + bytes > BATCH_BYTES && at > begin {
+            parts.extend(groups.get(begin..at));
+            (begin, sum) = (at, 0);
+        }
+        sum += bytes;
+    }
+    parts.extend(groups.get(begin..));
+    parts
+}
+
+fn make_files(group: &StepGroup) -> Result<CreatedFiles, EarlyExit> {
+    let mut made = CreatedFiles::new();
+    for step in &group.steps {
+        let Some((path, bytes)) = &step.create else { continue };
+        match devices::create(path, *bytes) {
+            Ok(true) => made.push(path.clone()),
+            Ok(false) => {}
+            Err(why) => {
+                remove_files(&made);
+                return Err(EarlyExit::err(format!("{}{why}", place(step, ": ")), 1));
+            }
+        }
+    }
+    Ok(made)
+}
+
+/// Removes the files that were created for a failed group, unless another target or daemon now uses them.
+fn remove_files(made: &CreatedFiles) {
+    if made.is_empty() {
+        return;
+    }
+    let users = OpenFiles::look(&[]);
+    for path in made.iter().filter(|path| users.of(path).is_none()) {
+        // If removal fails, only an empty file is left.
+        let _ = std::fs::remove_file(path);
+    }
+}
+
+fn why(code: u32, detail: &str) -> String {
+    let detail = if detail.is_empty() { String::new() } else { format!("\ntgtadm: {detail}") };
+    format!("{}{detail}", error_text(code))
+}
+
+fn place(step: &PlanStep, after: &str) -> String {
+    step.at.as_ref().map_or(String::new(), |at| format!("{at}{after}"))
+}
+
+fn asks_for_this(step: &PlanStep) -> String {
+    step.at.as_ref().map_or(String::new(), |at| format!("\n{at} asks for this"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_somebody_has_by_now_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let made: CreatedFiles = ["used", "unused"].map(|n| dir.path().join(n).display().to_string()).into();
+        made.iter().for_each(|path| std::fs::write(path, "").unwrap());
+        let open = std::fs::File::open(&made[0]).unwrap();
+        let mut user = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
+        remove_files(&made);
+        user.kill().unwrap();
+        user.wait().unwrap();
+        assert_eq!([0, 1].map(|n| std::fs::exists(&made[n]).unwrap()), [true, false]);
+    }
+}

@@ -1,0 +1,326 @@
+//! The daemon's table of fenced nodes, which logins are checked against, and the file that persists it.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::{NodeIncarnation, Root};
+use block::IoError;
+use rustix::fs::FlockOperation;
+use target_cluster::FenceEntry;
+use target_control::admission::{AdmissionTable, FenceParams, FencedNode, FencedReason};
+use target_session::{FenceScope, LoginInitiator};
+
+use crate::engine::StateWriter;
+
+const DIR: &str = "/var/lib/plinth";
+/// Larger than the largest possible table.
+const BYTES_MAX: u64 = 64 << 20;
+/// The delay between attempts to take the previous daemon's lock.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// How long an unfence waits for the table to be written.
+const TABLE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The table of fenced nodes and its state file.
+pub(crate) struct AdmissionStore {
+    table: Arc<Mutex<AdmissionTable>>,
+    name: String,
+    writer: StateWriter,
+    refused: AtomicU64,
+    /// A lock file that is held as long as any I/O of this daemon may be running. Each thread's ring keeps it open until the
+    /// kernel has finished the ring's last operation, even if the process was killed.
+    alive: Arc<OwnedFd>,
+    /// Whether the lock has been acquired.
+    alone: AtomicBool,
+    /// Set once the state file belongs to the next daemon. Changes only under the table's lock.
+    ended: AtomicBool,
+}
+
+/// A write of the table that is in flight.
+pub(crate) struct PendingTableWrite {
+    path: PathBuf,
+    done: Receiver<Result<(), IoError>>,
+}
+
+impl PendingTableWrite {
+    /// Waits until the table is on stable storage.
+    pub fn wait(self, until: Instant) -> Result<(), String> {
+        // Even if the deadline has passed, the write may already have finished.
+        let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+        match self.done.recv_timeout(left) {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(e)) => Err(format!("{}: what is fenced could not be kept: {e}", self.path.display())),
+            Err(_) => Err(format!("{}: what is fenced is not on the disk yet", self.path.display())),
+        }
+    }
+}
+
+impl AdmissionStore {
+    /// Loads the table of the daemon with this management port. The file need not exist, but a corrupt one is an error.
+    pub fn open(root: &Root, port: i16) -> io::Result<Self> {
+        let dir = root.join(DIR);
+        fs::create_dir_all(&dir)?;
+        let name = format!("gate.{port}.json");
+        let table = load(&dir.join(&name))?;
+        let path = dir.join(format!("gate.{port}.lock"));
+        let lock = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
+        let lock = lock.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
+        let book = AdmissionStore {
+            table: Arc::new(Mutex::new(table)),
+            name,
+            writer: StateWriter::start_reserved(dir)?,
+            refused: AtomicU64::new(0),
+            alive: Arc::new(lock.into()),
+            alone: AtomicBool::new(false),
+            ended: AtomicBool::new(false),
+        };
+        book.is_alone();
+        Ok(book)
+    }
+
+    fn table(&self) -> MutexGuard<'_, AdmissionTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a fence, which takes effect for logins immediately, and starts persisting it.
+    pub fn close(&self, closing: &mut FenceParams) -> Result<PendingTableWrite, String> {
+        self.change(|table| table.close(closing))
+    }
+
+    /// Unfences a node as in [`AdmissionTable::open`]. The change is durable when this returns.
+    pub fn open_for(&self, back: &NodeIncarnation) -> Result<(), String> {
+        let kept = self.change(|table| {
+            table.open(back);
+            Ok(())
+        });
+        kept?.wait(Instant::now() + TABLE_WRITE_TIMEOUT)
+    }
+
+    /// Adopts the fences of the cluster's other targets. Returns `None` if the daemon has shut down.
+    pub fn add(&self, entries: &[FenceEntry]) -> Option<PendingTableWrite> {
+        let add = |table: &mut AdmissionTable| {
+            for FenceEntry { closed, rejoined, .. } in entries {
+                adopt(table, closed, *rejoined);
+            }
+            Ok(())
+        };
+        self.change(add).ok()
+    }
+
+    fn change(
+        &self,
+        how: impl FnOnce(&mut AdmissionTable) -> Result<(), String>,
+    ) -> Result<PendingTableWrite, String> {
+        let mut table = self.table();
+        if self.ended.load(Ordering::Relaxed) {
+            return Err(super::SHUTDOWN_MESSAGE.into());
+        }
+        how(&mut table)?;
+        // Queue the write under the lock, so that no write of this daemon can follow its final one.
+        Ok(self.keep())
+    }
+
+    fn keep(&self) -> PendingTableWrite {
+        let (tell, done) = sync_channel(1);
+        let table = Arc::clone(&self.table);
+        // Serialize when the write starts, so that the last write has the latest state.
+        let state = move || table.lock().unwrap_or_else(PoisonError::into_inner).to_bytes();
+        let told = move |result| {
+            // The requester may have timed out.
+            let _ = tell.send(result);
+        };
+        self.writer.write(&self.name, Box::new(state), Box::new(told));
+        PendingTableWrite { path: self.writer.path(&self.name), done }
+    }
+
+    /// Checks whether a login is admitted.
+    pub fn admits(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
+        let mut table = self.table();
+        let answer = table.admits(who.life.as_ref(), &who.initiator);
+        if answer.is_err() {
+            self.refused.fetch_add(1, Ordering::Relaxed);
+        } else if who.life.as_ref().is_some_and(|life| table.saw(life)) && !self.ended.load(Ordering::Relaxed)
+        {
+            // The login does not wait for the disk. This costs one write each time a node restarts.
+            self.keep();
+        }
+        answer.map_err(|by| match by {
+            FencedReason::Life => FenceScope::Life,
+            FencedReason::Initiator => FenceScope::Initiator,
+        })
+    }
+
+    /// If `life` is fenced, returns the latest incarnation that the matching fence covers.
+    pub fn refuses(&self, life: &NodeIncarnation) -> Option<NodeIncarnation> {
+        self.table().refuses(life)
+    }
+
+    /// The number of refused logins.
+    pub fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
+    }
+
+    /// All entries of the table.
+    pub fn closed(&self) -> Vec<FencedNode> {
+        self.table().closed()
+    }
+
+    /// The lock file that each ring must keep open.
+    pub fn alive(&self) -> Arc<OwnedFd> {
+        Arc::clone(&self.alive)
+    }
+
+    /// Hands the file over to the next daemon, once nothing of this daemon is running.
+    pub fn let_go(&self) {
+        let last = {
+            let _table = self.table();
+            self.ended.store(true, Ordering::Relaxed);
+            self.keep()
+        };
+        if let Err(e) = last.wait(Instant::now() + TABLE_WRITE_TIMEOUT) {
+            tracing::error!("{e}");
+        }
+        // If this fails, the lock is released when the file's last handle is closed.
+        let _ = rustix::fs::flock(&*self.alive, FlockOperation::Unlock);
+    }
+
+    /// Whether all I/O of the previous daemon has ended.
+    fn is_alone(&self) -> bool {
+        let had = self.alone.load(Ordering::Acquire)
+            || match rustix::fs::flock(&*self.alive, FlockOperation::NonBlockingLockExclusive) {
+                Err(e) if e == rustix::io::Errno::WOULDBLOCK || e == rustix::io::Errno::INTR => false,
+                // Some network file systems have no locks at all.
+                _ => true,
+            };
+        self.alone.store(had, Ordering::Release);
+        had
+    }
+
+    /// Waits until the kernel has finished all I/O that a killed previous daemon submitted.
+    pub fn wait_for_predecessor(&self, until: Instant) -> Result<(), String> {
+        while !self.is_alone() {
+            if Instant::now() >= until {
+                return Err(format!(
+                    "the kernel still works on what the target had under way that was killed before this one started: {} \
+                     is locked",
+                    self.writer.path(&self.name).with_extension("lock").display()
+                ));
+            }
+            std::thread::sleep(LOCK_RETRY_DELAY);
+        }
+        Ok(())
+    }
+}
+
+fn adopt(table: &mut AdmissionTable, closed: &FencedNode, rejoined: Option<(u64, u64)>) {
+    // If the incarnation that rejoined is refused, this target has a later fence than the entry.
+    if let Some(back) = rejoined.map(|back| closed.life(back)).filter(|back| table.refuses(back).is_none()) {
+        table.open(&back);
+    }
+    table.add(closed);
+}
+
+fn load(path: &Path) -> io::Result<AdmissionTable> {
+    let bad = |why: String| {
+        let text = format!(
+            "{}: {why}. It says which fenced nodes of clusters this target refuses. Make sure that none of them runs or \
+             reaches the target, then move the file away and start again",
+            path.display()
+        );
+        io::Error::new(io::ErrorKind::InvalidData, text)
+    };
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(AdmissionTable::default()),
+        Err(e) => return Err(bad(e.to_string())),
+    };
+    let mut bytes = Vec::new();
+    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| bad(e.to_string()))?;
+    AdmissionTable::from_bytes(&bytes).map_err(bad)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn closing(last: &str) -> FenceParams {
+        FenceParams::new(&last.parse().unwrap(), &[]).unwrap()
+    }
+
+    fn soon() -> Instant {
+        Instant::now() + Duration::from_secs(60)
+    }
+
+    #[test]
+    fn it_is_durable_and_a_damaged_file_opens_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = Root::new(dir.path());
+        let book = AdmissionStore::open(&root, 0).unwrap();
+        book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap();
+        book.open_for(&"c/4/13/18".parse().unwrap()).unwrap();
+        drop(book);
+        assert!(AdmissionStore::open(&root, 0).unwrap().refuses(&"c/4/12/1".parse().unwrap()).is_some());
+        assert!(AdmissionStore::open(&root, 1).unwrap().closed().is_empty(), "another daemon's");
+        let path = dir.path().join("var/lib/plinth/gate.0.json");
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, text.replace("17", "16")).unwrap();
+        let e = AdmissionStore::open(&root, 0).err().unwrap().to_string();
+        assert!(
+            e.contains("gate.0.json") && e.contains("checksum") && e.contains("move the file away"),
+            "{e}"
+        );
+        fs::write(&path, "").unwrap();
+        assert!(AdmissionStore::open(&root, 0).is_err());
+    }
+
+    #[test]
+    fn a_replayed_rejoin_does_not_lift_a_later_fence() {
+        const INITIATOR: &str = "iqn.2001-04.com.example:web4";
+        let fence = |last: &str| FenceParams::new(&last.parse().unwrap(), &[INITIATOR.into()]).unwrap();
+        let (mut table, back) = (AdmissionTable::default(), "c/4/13/18".parse().unwrap());
+        let rejoined = fence("c/4/12/17").entry().opened(&back);
+        for (last, is_admitted) in [("c/4/12/17", true), ("c/4/13/18", false)] {
+            table.close(&mut fence(last)).unwrap();
+            adopt(&mut table, &rejoined, Some((13, 18)));
+            assert_eq!(
+                table.admits(None, &iscsi::name::IscsiName::parse(INITIATOR).unwrap()).is_ok(),
+                is_admitted,
+                "after the fence of {last}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_kept_is_not_confirmed() {
+        let dir = tempfile::tempdir().unwrap();
+        let book = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
+        // A file cannot replace a directory, so the write fails.
+        fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
+        let e = book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err();
+        assert!(e.contains("could not be kept"), "{e}");
+        assert!(book.refuses(&"c/4/12/17".parse().unwrap()).is_some(), "it is refused all the same");
+    }
+
+    #[test]
+    fn it_waits_for_what_a_killed_daemon_left_in_the_kernel() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = Root::new(dir.path());
+        let killed = AdmissionStore::open(&root, 0).unwrap();
+        let ring = killed.alive();
+        drop(killed);
+        let book = AdmissionStore::open(&root, 0).unwrap();
+        let e = book.wait_for_predecessor(Instant::now()).unwrap_err();
+        assert!(e.contains("gate.0.lock"), "{e}");
+        drop(ring);
+        book.wait_for_predecessor(soon()).unwrap();
+        book.let_go();
+        AdmissionStore::open(&root, 0).unwrap().wait_for_predecessor(Instant::now()).unwrap();
+    }
+}

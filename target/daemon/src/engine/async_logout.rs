@@ -1,0 +1,50 @@
+//! Asks sessions that a load balancer wants to move to log out (RFC 7143 11.9.1). Their initiators then log in again.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use target_session::{CloseMode, SessionId};
+
+use super::backend::EngineBackend;
+use super::message::WorkerMessage;
+use super::worker::{Worker, with_machine};
+
+/// Seconds to wait for the logout before the session is dropped.
+const LOGOUT_TIMEOUT_SECONDS: u16 = 30;
+
+/// The address as it appears in packets, even if it comes from a dual-stack socket.
+fn plain(end: SocketAddr) -> SocketAddr {
+    SocketAddr::new(end.ip().to_canonical(), end.port())
+}
+
+impl EngineBackend {
+    /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
+    pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
+        let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
+        self.ask(|answer| WorkerMessage::AskAway { connections: Arc::clone(&connections), answer })
+            .into_iter()
+            .sum()
+    }
+}
+
+impl Worker {
+    pub(super) fn ask_away(&mut self, connections: &BTreeSet<(SocketAddr, SocketAddr)>) -> usize {
+        let sessions = self.machine.sessions().filter(|session| {
+            session
+                .connections
+                .iter()
+                .any(|c| connections.contains(&(plain(c.peer.local), plain(c.peer.peer))))
+        });
+        let ids: Vec<SessionId> = sessions.map(|session| session.id).collect();
+        for &id in &ids {
+            with_machine!(
+                self,
+                close_session,
+                id,
+                CloseMode::AsyncLogout { seconds: LOGOUT_TIMEOUT_SECONDS }
+            );
+        }
+        ids.len()
+    }
+}

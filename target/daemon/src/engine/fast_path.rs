@@ -1,0 +1,140 @@
+//! The fast path for reads and writes ([`target_session::FastPathUnits`]). It goes from receive to send within one event, while the data
+//! is still in the CPU cache.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::Mono;
+use block::{Channel, FastRead};
+use reactor::{Ring, clock};
+use target_session::{ConnId, FastPathUnits, IdMap, SessionId};
+
+use super::counters::IoDirection;
+use super::shared::SubmittingLun;
+use super::tasks::{SessionLun, WorkerSession};
+use super::worker::Worker;
+use target_control::backend::LunHandle;
+
+/// Bytes of replies to gather for one send. The initiator processes them while the next ones are read.
+const BURST_BYTES: usize = 60 * 1024;
+/// The burst size if the thread has other work, which makes fewer sends more valuable.
+const BUSY_BURST_BYTES: usize = 250 * 1024;
+/// Maximum bytes of replies waiting for a full socket. Further commands become tasks.
+const BACKLOG_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of sends per receive, before other connections are served.
+const BURSTS_MAX: u32 = 16;
+/// The clock is read once per this many commands, which are all counted with the first one's latency.
+const COMMANDS_PER_CLOCK_READ: u32 = 8;
+
+/// A worker's view of the LUNs, lent to its state machine for the fast path.
+struct FastPathContext<'a> {
+    now: Mono,
+    ring: &'a Ring,
+    sessions: &'a IdMap<SessionId, WorkerSession>,
+    channels: &'a IdMap<LunHandle, Rc<dyn Channel>>,
+    submits: &'a SubmittingLun,
+    /// The previous command's LUN, cached by session and LUN field.
+    last: Option<((SessionId, u64), LunChannel<'a>)>,
+    /// The number of commands so far. The next field is the time from the start of the loop iteration to the end of a recent one.
+    done: u32,
+    took: Duration,
+}
+
+type LunChannel<'a> = (&'a SessionLun, &'a dyn Channel);
+
+impl<'a> FastPathContext<'a> {
+    /// Looks up a LUN, provided that a task has already opened it and it has no rate limits.
+    #[inline]
+    fn reach(&mut self, session: SessionId, lun: u64) -> Option<LunChannel<'a>> {
+        if let Some((_, reached)) = self.last.filter(|(last, _)| *last == (session, lun)) {
+            return Some(reached);
+        }
+        let place = self.sessions.get(&session)?.place(iscsi::lun::decode(lun).ok()?.into())?;
+        let channel = self.channels.get(&place.unit.handle).filter(|_| !place.unit.throttle.is_on())?;
+        self.submits.set(Some(place.unit.handle));
+        self.last = Some(((session, lun), (place, &**channel)));
+        Some((place, &**channel))
+    }
+
+    #[inline]
+    fn count(&mut self, place: &SessionLun, way: IoDirection, bytes: u64) {
+        if self.done.is_multiple_of(COMMANDS_PER_CLOCK_READ) {
+            self.took = clock::now().since(self.now);
+        }
+        self.done += 1;
+        let mut counters = place.counters.borrow_mut();
+        let counters = counters.get_or_insert_default();
+        counters.began(way, bytes);
+        counters.ended(self.now, way, bytes, self.took);
+    }
+}
+
+impl FastPathUnits for FastPathContext<'_> {
+    fn read(
+        &mut self,
+        session: SessionId,
+        lun: u64,
+        cdb: &[u8; 16],
+        len: u32,
+        lend: bool,
+    ) -> Option<FastRead> {
+        let (place, channel) = self.reach(session, lun)?;
+        let found = place.itl.borrow().read_at_once(self.now, channel, cdb, len, lend)?;
+        self.count(place, IoDirection::Read, len.into());
+        let zeroes = || self.ring.lend_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::Lent);
+        Some(if lend && matches!(found, FastRead::Zeroes) { zeroes() } else { found })
+    }
+
+    fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
+        let reached = self.reach(session, lun);
+        let done = reached.filter(|(place, channel)| place.itl.borrow().write_at_once(*channel, cdb, data));
+        done.map(|(place, _)| self.count(place, IoDirection::Write, data.len() as u64)).is_some()
+    }
+}
+
+impl Worker {
+    /// Runs a connection's received data through the fast path. Returns false if some is left for
+    /// [`target_session::SessionMachine::pump`].
+    pub fn answer_at_once(&mut self, id: ConnId) -> bool {
+        if self.lacks_memory() {
+            return false;
+        }
+        let is_alone = std::mem::replace(&mut self.last_received, id) == id && !self.ring.has_events();
+        for _ in 0..BURSTS_MAX {
+            let (is_full, any) = self.pump_at_once(id, if is_alone { BURST_BYTES } else { BUSY_BURST_BYTES });
+            // Send only fast path replies now. Other replies must wait for the actions that came with them.
+            let is_sent = any && self.send_now(id);
+            if !is_full {
+                return true;
+            }
+            if !is_sent {
+                break;
+            }
+        }
+        !self.pump_at_once(id, BACKLOG_BYTES_MAX).0
+    }
+
+    /// Returns whether the fast path stopped at `bytes_max`, and whether it replied to anything.
+    fn pump_at_once(&mut self, id: ConnId, bytes_max: usize) -> (bool, bool) {
+        let submits = &self.shared.submits[self.index as usize];
+        let mut near = FastPathContext {
+            now: self.now,
+            ring: &self.ring,
+            sessions: &self.sessions,
+            channels: &self.channels,
+            submits,
+            last: None,
+            done: 0,
+            took: Duration::ZERO,
+        };
+        let mut cx = target_session::MachineContext {
+            now: self.now,
+            pool: self.ring.pool(),
+            entropy: &mut self.entropy,
+            directory: &mut self.directory,
+        };
+        let is_full = self.machine.pump_at_once(&mut cx, id, &mut near, bytes_max);
+        submits.set(None);
+        (is_full, near.done > 0)
+    }
+}

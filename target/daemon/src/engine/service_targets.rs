@@ -1,0 +1,183 @@
+//! The workers' handling of targets that are cluster services ([`target_control::service_targets`]).
+//!
+//! A problem with such a target on this node may be resolved by another node in a moment, so it is never reported to an
+//! initiator. A login is told to retry, and a session is ended by a TCP reset without any PDU. A PDU would make the initiator
+//! wait (`Time2Wait`) or abandon its disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use block::{IoError, IoErrorKind};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use scsi::NexusId;
+use target_control::backend::TargetSnapshot;
+use target_control::error::MgmtError;
+use target_control::service_targets::covers;
+use target_session::{CloseMode, SessionId};
+
+use super::backend::EngineBackend;
+use super::message::WorkerMessage;
+use super::shared::EngineShared;
+use super::worker::{Worker, with_machine};
+
+/// The listen backlog.
+const BACKLOG: i32 = 1024;
+/// How long logins are deferred after a device has refused a request because another node owns it. Only another request can
+/// detect that the device is back, and usually the service is stopped here before then.
+const LOGIN_DEFER_PERIOD: Duration = Duration::from_secs(3);
+/// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
+const PORTAL_GROUP: u16 = 1;
+
+/// The interface to the node's cluster. No method blocks.
+pub trait ServiceCluster: Send + Sync {
+    /// Whether this node currently holds a valid lease.
+    fn may_act(&self) -> bool;
+    /// Reports that the named target's sessions have changed.
+    fn sessions_changed(&self, target: &str);
+}
+
+/// The state shared between a daemon and its node's cluster.
+#[derive(Default)]
+pub struct ServiceTargets {
+    /// The names of the cluster's targets, in lower case.
+    names: RwLock<BTreeSet<String>>,
+    cluster: RwLock<Option<Arc<dyn ServiceCluster>>>,
+    /// Each session's target, and the local and peer addresses of its first connection.
+    sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
+}
+
+impl fmt::Debug for ServiceTargets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Services")
+    }
+}
+
+impl ServiceTargets {
+    /// Sets the names of the cluster's targets, wherever they run. Logins to them never get "not found".
+    pub fn set_names<'a>(&self, names: impl Iterator<Item = &'a str>) {
+        let names = names.map(str::to_lowercase).collect();
+        *self.names.write().unwrap_or_else(PoisonError::into_inner) = names;
+    }
+
+    /// Sets the cluster to query and notify from now on.
+    pub fn set_cluster(&self, cluster: Arc<dyn ServiceCluster>) {
+        *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = Some(cluster);
+    }
+
+    /// The local and peer addresses of one connection for each session of a target.
+    pub fn connections(&self, target: &str) -> Vec<(SocketAddr, SocketAddr)> {
+        let sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        sessions.values().filter(|(of, ..)| of == target).map(|&(_, local, peer)| (local, peer)).collect()
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.names.read().unwrap_or_else(PoisonError::into_inner).contains(&name.to_lowercase())
+    }
+
+    pub(super) fn may_act(&self) -> bool {
+        self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.may_act())
+    }
+
+    /// Records a new session with these addresses, or the end of a session if `ends` is `None`.
+    pub(super) fn note(&self, nexus: NexusId, target: &str, ends: Option<(SocketAddr, SocketAddr)>) {
+        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        match ends {
+            Some((local, peer)) => sessions.insert(nexus.0, (target.to_owned(), local, peer)),
+            None => sessions.remove(&nexus.0),
+        };
+        drop(sessions);
+        let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner);
+        cluster.iter().for_each(|cluster| cluster.sessions_changed(target));
+    }
+}
+
+impl EngineShared {
+    /// Whether a session with this service would end at its first request. After each such end, the initiator resets the LUN
+    /// through its other path, which aborts the tasks of all hosts.
+    pub fn has_given_up(&self, target: &TargetSnapshot) -> bool {
+        let now = reactor::clock::now().as_nanos();
+        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
+        target.served.is_some() && units.any(|unit| now < unit.given_up_until.load(Ordering::Acquire))
+    }
+}
+
+impl Worker {
+    /// Ends a session as `how` says. A service's session is reset instead, without any PDU.
+    pub fn end_session(&mut self, id: SessionId, served: bool, how: CloseMode) {
+        if !served {
+            return with_machine!(self, close_session, id, how);
+        }
+        let connections = self.machine.session(id).into_iter().flat_map(|s| &s.connections);
+        for conn in connections.filter_map(|c| self.conn(c.id)) {
+            // A reset leaves no state in the kernel, even if the address is gone. A socket that cannot be reset is shut down
+            // below.
+            let _ = rustix::net::connect_unspec(&*conn.handle);
+        }
+        with_machine!(self, close_session, id, CloseMode::Cut);
+    }
+
+    /// Ends a task and its session instead of reporting the error, if the error concerns this node rather than the disk. Returns
+    /// whether it did.
+    pub fn withholds(&mut self, key: usize, error: IoError) -> bool {
+        let Some(running) = self.tasks.get(key).filter(|running| running.place.unit.served) else {
+            return false;
+        };
+        let is_ours = matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
+        if !is_ours && self.shared.config.services.may_act() {
+            return false;
+        }
+        if error.kind == IoErrorKind::Fenced {
+            running
+                .place
+                .unit
+                .given_up_until
+                .store((self.now + LOGIN_DEFER_PERIOD).as_nanos(), Ordering::Release);
+        }
+        self.end_session(running.session, true, CloseMode::Cut);
+        self.end_tasks(&[key]);
+        true
+    }
+}
+
+impl EngineBackend {
+    /// Listens on the services' portals in `wanted` that no other listener covers, and closes the services' other listeners.
+    pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {
+        for address in self.for_services.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>() {
+            self.ask(|answer| WorkerMessage::Unlisten { address, answer });
+        }
+        for &address in wanted {
+            if self.listening.iter().chain(&self.for_services).any(|own| covers(*own, address)) {
+                continue;
+            }
+            let socket = listen_ahead(address).map_err(|e| {
+                let advice = "name the service's addresses as its portals, or another port";
+                MgmtError::invalid(format!("portal {address}: {e}; {advice}"))
+            })?;
+            self.listen_on_first(socket, address, PORTAL_GROUP);
+            self.for_services.push(address);
+        }
+        Ok(())
+    }
+}
+
+/// Listens on an address that may not be assigned yet.
+fn listen_ahead(address: SocketAddr) -> io::Result<OwnedFd> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    if address.is_ipv4() {
+        sockopt::set_ip_freebind(&socket, true)?;
+    } else {
+        sockopt::set_ipv6_v6only(&socket, true)?;
+        sockopt::set_ipv6_freebind(&socket, true)?;
+    }
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket)
+}

@@ -1,0 +1,167 @@
+//! Moves a session to another worker.
+//!
+//! ```text
+//!   chosen ── a receive ends, no data is expected ──▶ receives paused ── its commands and sends have finished ──▶ Mail::Session
+//!      └────────────── timeout: the session stays ◀───────────┘
+//! ```
+//!
+//! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted
+//! under the lock [`Shared::to_all`](super::shared::EngineShared::to_all), and a session leaves only while that lock is free and its
+//! worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker receives
+//! it after the session.
+
+use std::cell::RefCell;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use reactor::Handle;
+use scsi::{ItNexusLun, Nexus};
+use target_session::{ConnId, MigrationReadiness, PeerInfo, SessionHandover, SessionId};
+
+use super::counters::IoCounters;
+use super::message::WorkerMessage;
+use super::shared::BackedUnit;
+use super::tasks::{SessionLun, SessionOwner, WorkerSession};
+use super::worker::{Worker, with_machine};
+
+/// Maximum time for which a session's receives are paused for a move.
+const MIGRATION_PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// A pending move of a session.
+pub(super) struct PendingMigration {
+    session: SessionId,
+    conn: ConnId,
+    to: u32,
+    /// The deadline after which the session stays.
+    pub until: Mono,
+    is_paused: bool,
+}
+
+/// All of a worker's state for a session, in transit.
+pub(crate) struct MigratingSession {
+    moved: SessionHandover,
+    socket: Arc<OwnedFd>,
+    peer: PeerInfo,
+    nexus: Nexus,
+    served: bool,
+    worked: u64,
+    places: Vec<MigratingLun>,
+}
+
+/// A [`SessionLun`] in a form that can be sent to another thread.
+struct MigratingLun {
+    lun: u64,
+    unit: Arc<BackedUnit>,
+    itl: RefCell<ItNexusLun>,
+    counters: RefCell<Option<Box<IoCounters>>>,
+}
+
+impl Worker {
+    /// Whether a session can move. It must not leave the thread that owns its devices, because each request would have to come
+    /// back.
+    pub fn may_leave(&self, id: SessionId) -> bool {
+        let config = &self.shared.config;
+        let names =
+            if self.index == 0 && config.home.is_some() { config.registry.names() } else { Vec::new() };
+        let is_here = |place: &Rc<SessionLun>| {
+            place.counters.borrow().is_some() && names.iter().any(|name| self.shared.is_on(&place.unit, name))
+        };
+        self.machine.movable(id).is_some()
+            && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(is_here))
+    }
+
+    /// Moves a session to worker `to`, if an opportunity arises before `until`.
+    pub fn send_away(&mut self, session: SessionId, to: u32, until: Mono) {
+        self.leaving = self.machine.movable(session).map(|conn| PendingMigration {
+            session,
+            conn,
+            to,
+            until,
+            is_paused: false,
+        });
+    }
+
+    /// Whether receives on a connection are paused for a move.
+    #[inline]
+    pub fn pauses(&mut self, conn: ConnId) -> bool {
+        let Some(departure) = self.leaving.as_mut().filter(|departure| departure.conn == conn) else {
+            return false;
+        };
+        if !departure.is_paused && self.machine.leaving(departure.session) != MigrationReadiness::No {
+            (departure.is_paused, departure.until) = (true, self.now + MIGRATION_PAUSE_MAX);
+        }
+        departure.is_paused
+    }
+
+    /// Advances a pending move, after all actions have been handled. Returns true when the move has completed or been abandoned.
+    pub fn depart(&mut self) -> bool {
+        let Some(PendingMigration { session, conn, to, until, is_paused }) = self.leaving else {
+            return false;
+        };
+        let is_over = match is_paused.then(|| self.machine.leaving(session)) {
+            _ if until <= self.now => true,
+            Some(MigrationReadiness::Now) => self.move_out(session, conn, to).is_some(),
+            Some(MigrationReadiness::No) => true,
+            Some(MigrationReadiness::Soon) | None => false,
+        };
+        if is_over {
+            self.leaving = None;
+            self.rearm.push(conn);
+        }
+        is_over
+    }
+
+    fn move_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
+        let shared = Arc::clone(&self.shared);
+        let post = shared.posts().get(to as usize)?;
+        let _alone = shared.nobody_posts_to_all().filter(|_| self.mailbox.is_empty())?;
+        // A background task holds a reference to its LUN state, and prevents the move.
+        self.sessions
+            .get(&id)
+            .filter(|state| state.places.iter().all(|place| Rc::strong_count(place) == 1))?;
+        self.conn(conn)?;
+        let moved = self.machine.move_out(id)?;
+        let (state, conn) = (self.sessions.remove(&id)?, self.remove_conn(conn)?);
+        let places = state.places.into_iter().filter_map(Rc::into_inner);
+        let places = places
+            .map(|SessionLun { lun, unit, itl, counters, .. }| MigratingLun { lun, unit, itl, counters })
+            .collect();
+        let key = Arc::clone(&moved.info().key);
+        let socket = conn.handle.share();
+        let WorkerSession { nexus, served, worked, .. } = state;
+        let traveller = MigratingSession { moved, socket, peer: conn.peer, nexus, served, worked, places };
+        // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
+        let mut table = shared.sessions();
+        match post.send(WorkerMessage::Session(Box::new(traveller))) {
+            Ok(()) => table.moved(&key, to),
+            Err(full) => {
+                drop(table);
+                self.mail(full.0);
+            }
+        }
+        Some(())
+    }
+
+    /// A session comes.
+    pub fn move_in(&mut self, traveller: MigratingSession) {
+        let MigratingSession { moved, socket, peer, nexus, served, worked, places } = traveller;
+        let (tid, tsih, life) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
+        tracing::debug!(
+            "{}: session {tsih} of {} has moved to reactor {}",
+            nexus.target.name,
+            nexus.initiator.name,
+            self.index
+        );
+        let party = Rc::new(SessionOwner { initiator: Arc::clone(&nexus.initiator), life });
+        let place = |MigratingLun { lun, unit, itl, counters }| {
+            Rc::new(SessionLun { lun, unit, party: Rc::clone(&party), itl, counters })
+        };
+        let places = places.into_iter().map(place).collect();
+        let (session, conn) = with_machine!(self, move_in, moved);
+        self.sessions.insert(session, WorkerSession { tid, nexus, tsih, served, party, places, worked });
+        self.add_conn(conn, Handle::new(&self.ring, socket), peer);
+    }
+}

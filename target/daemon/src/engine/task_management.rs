@@ -1,0 +1,454 @@
+//! Operations that involve more than one task: session setup and teardown, task management across workers, closing LUNs, and
+//! control plane requests.
+//!
+//! A task management function, a reset, or a reservation command that aborts tasks is a *job* of the worker that started it. That
+//! worker sends an [`AbortRequest`] to every worker. Each one aborts its own matching tasks, and replies when none of them is
+//! running. The job ends with the last reply.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use scsi::cluster::{ClusterRequest, ClusterVerdict};
+use scsi::{AbortScope, InitiatorPort, Nexus, NexusId, ResetKind, TargetPort};
+use target_session::{CloseMode, SessionId, SessionInfo, TmfFunction, TmfId, TmfResponse};
+
+use super::convert;
+use super::message::{AbortRequest, ReplySender, WorkerMessage};
+use super::shared::BackedUnit;
+use super::tasks::{SessionLun, SessionOwner, WorkerSession};
+use super::worker::{Worker, with_machine};
+use crate::ledger_driver::CompletionGuard;
+use target_control::backend::{LunHandle, NexusStats, SessionView, TargetSnapshot, Tid};
+
+/// What happens at the end of a job.
+enum JobCompletion {
+    /// Reply to a task management function.
+    Tmf { tmf: TmfId, response: TmfResponse },
+    /// Resume a task of this worker.
+    Task { key: usize, serial: u64 },
+    /// Notify the cluster by dropping this guard.
+    Cluster(Arc<CompletionGuard>),
+}
+
+/// A job that this worker started.
+struct AbortJob {
+    /// The number of outstanding replies, from workers and from clustered LUNs.
+    open: usize,
+    after: JobCompletion,
+}
+
+/// This worker's part of a job.
+struct AbortJobPart {
+    from: u32,
+    job: u64,
+    /// The number of sessions whose tasks have not ended yet.
+    open: usize,
+}
+
+/// Unfinished jobs, parts of jobs, and close operations.
+#[derive(Default)]
+pub(super) struct PendingJobs {
+    last: u64,
+    own: HashMap<u64, AbortJob>,
+    parts: HashMap<u64, AbortJobPart>,
+    closing_units: Vec<(LunHandle, ReplySender<()>)>,
+    /// LUNs whose sessions were dropped, but whose tasks have not ended yet.
+    pub cuts: Vec<(LunHandle, Arc<CompletionGuard>)>,
+    closing_targets: Vec<(Tid, Option<u64>, ReplySender<()>)>,
+}
+
+impl PendingJobs {
+    /// Whether the LUN is being closed.
+    pub fn is_closing(&self, unit: LunHandle) -> bool {
+        self.closing_units.iter().any(|(closing, _)| *closing == unit)
+    }
+
+    fn number(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+}
+
+impl Worker {
+    pub fn session_up(&mut self, id: SessionId) {
+        let Some(info) = self.machine.session(id) else { return };
+        let key = Arc::clone(&info.key);
+        let nexus = Nexus {
+            id: self.shared.new_nexus(),
+            initiator: Arc::new(InitiatorPort { name: key.initiator.to_string(), isid: key.isid }),
+            target: Arc::new(TargetPort { name: key.target.clone(), portal_group: key.portal_group }),
+        };
+        let party =
+            Rc::new(SessionOwner { initiator: Arc::clone(&nexus.initiator), life: info.life.clone() });
+        let (snapshot, services) = (self.shared.snapshot(), &self.shared.config.services);
+        let served = snapshot
+            .target_by_name(&key.target)
+            .map_or_else(|| services.has(&key.target), |t| t.served.is_some());
+        if let Some(first) = info.connections.first().filter(|_| served) {
+            services.note(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
+        }
+        let mut state = WorkerSession {
+            tid: info.tid,
+            nexus,
+            tsih: info.tsih,
+            served,
+            party,
+            places: Vec::new(),
+            worked: 0,
+        };
+        match state.target(&snapshot) {
+            Some(target) => self.update_places(&mut state, target),
+            // The target was deleted during the login, and another one may now have its ID.
+            None => self.end_session(id, served, CloseMode::DropNow),
+        }
+        self.sessions.insert(id, state);
+    }
+
+    pub fn session_down(&mut self, id: SessionId, logged_out: bool) {
+        let Some(state) = self.sessions.remove(&id) else { return };
+        if state.served {
+            self.shared.config.services.note(state.nexus.id, &state.nexus.target.name, None);
+        }
+        for place in &state.places {
+            if logged_out {
+                place.unit.lu.logged_out(state.nexus.id);
+            }
+            place.end(state.nexus.id);
+        }
+        self.check_target_closings();
+    }
+
+    pub(super) fn update_places(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) {
+        let units = target.units_of(&state.nexus.initiator.name);
+        let (kept, gone): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
+            .into_iter()
+            .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
+        for place in gone {
+            // If the LUN itself is deleted, closing it aborts its tasks. Otherwise, fail this session's I/O here.
+            if target.luns.iter().any(|&(_, handle)| handle == place.unit.handle) {
+                self.tasks
+                    .iter_mut()
+                    .filter(|(_, t)| t.moves_data_of(&place))
+                    .for_each(|(_, t)| t.medium_is_gone());
+            }
+            place.end(state.nexus.id);
+        }
+        state.places = kept;
+        for (&lun, &(handle, _)) in &units {
+            if state.places.iter().any(|p| p.unit.handle == handle) {
+                continue;
+            }
+            let Some(unit) = self.shared.unit(handle) else { continue };
+            let itl = RefCell::new(unit.lu.attach(&state.nexus));
+            let party = Rc::clone(&state.party);
+            state.places.push(Rc::new(SessionLun { lun, unit, party, itl, counters: RefCell::default() }));
+        }
+        state.places.sort_by_key(|p| p.lun);
+        for place in &state.places {
+            let read_only = units.get(&place.lun).is_some_and(|(_, sight)| sight.read_only);
+            place.unit.lu.protect_from(state.nexus.id, read_only);
+        }
+    }
+
+    /// Carries out a task management function (RFC 7143 11.5.1).
+    pub fn manage(&mut self, tmf: TmfId, session: SessionId, lun: u64, function: TmfFunction) {
+        let Some(state) = self.sessions.get(&session) else {
+            return with_machine!(self, tmf_done, tmf, TmfResponse::Rejected);
+        };
+        let by = state.nexus.id;
+        let whole_target = matches!(function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
+        let places: Vec<Rc<SessionLun>> = if whole_target {
+            state.places.clone()
+        } else {
+            let at = iscsi::lun::decode(lun).ok().and_then(|n| state.place(u64::from(n)));
+            at.into_iter().map(Rc::clone).collect()
+        };
+        if places.is_empty() {
+            return with_machine!(self, tmf_done, tmf, TmfResponse::LunDoesNotExist);
+        }
+        if function == TmfFunction::AbortTaskSet {
+            return with_machine!(self, tmf_done, tmf, TmfResponse::Complete);
+        }
+        tracing::info!("{}: {function:?} by {}", state.nexus.target.name, state.nexus.initiator.name);
+        let close = (function == TmfFunction::TargetColdReset).then_some(state.tid);
+        // The reset applies to the disk, whichever target its tasks came through.
+        let units: Arc<[LunHandle]> =
+            places.iter().flat_map(|p| self.shared.paths_to(p.unit.handle).to_vec()).collect();
+        for unit in units.iter().filter_map(|&handle| self.shared.unit(handle)) {
+            match function {
+                TmfFunction::ClearTaskSet => unit.lu.tasks_cleared(by, &AbortScope::All),
+                TmfFunction::LogicalUnitReset => unit.lu.reset(ResetKind::LogicalUnit),
+                TmfFunction::TargetColdReset => unit.lu.reset(ResetKind::TargetCold),
+                TmfFunction::TargetWarmReset | TmfFunction::AbortTaskSet => {
+                    unit.lu.reset(ResetKind::TargetWarm);
+                }
+            }
+        }
+        let job = self.jobs.number();
+        let wish =
+            if function == TmfFunction::ClearTaskSet { ClusterRequest::Clear } else { ClusterRequest::Reset };
+        let asks_cluster = |unit: &Arc<BackedUnit>| {
+            let post = self.post.clone();
+            unit.lu.ask(wish(Box::new(move |verdict| {
+                if post
+                    .send(WorkerMessage::Elsewhere { job, is_done: verdict == ClusterVerdict::Agreed })
+                    .is_err()
+                {
+                    tracing::error!("the end of a reset got lost: the reactor's mailbox is full");
+                }
+            })))
+        };
+        let asked = units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(asks_cluster).count();
+        let after = JobCompletion::Tmf { tmf, response: TmfResponse::Complete };
+        self.start_job((job, AbortJob { open: asked, after }), units, None, Some(by), close);
+    }
+
+    /// Records whether the other nodes have also reset a LUN.
+    pub fn done_elsewhere(&mut self, job: u64, is_done: bool) {
+        if let Some(AbortJob { after: JobCompletion::Tmf { response, .. }, .. }) = self.jobs.own.get_mut(&job)
+            && !is_done
+        {
+            *response = TmfResponse::Rejected;
+        }
+        self.job_part_done(job);
+    }
+
+    /// Aborts the tasks that a command or a reset on any node requires.
+    pub fn abort_for_cluster(
+        &mut self,
+        unit: LunHandle,
+        victims: AbortScope,
+        underway: Arc<CompletionGuard>,
+    ) {
+        let nexuses = if let AbortScope::Nexuses(list) = victims { Some(list.into()) } else { None };
+        let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Cluster(underway) });
+        self.start_job(job, [unit].into(), nexuses, None, None);
+    }
+
+    /// Aborts the tasks that a reservation command requires, except those of the command's own nexus.
+    pub fn abort_everywhere_for_task(
+        &mut self,
+        key: usize,
+        serial: u64,
+        session: SessionId,
+        unit: LunHandle,
+        nexuses: Option<Arc<[NexusId]>>,
+    ) {
+        let spare = self.sessions.get(&session).map(|s| s.nexus.id);
+        // The tasks to abort may have come through another target.
+        let units = self.shared.paths_to(unit);
+        let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Task { key, serial } });
+        self.start_job(job, units, nexuses, spare, None);
+    }
+
+    fn start_job(
+        &mut self,
+        (job, mut own): (u64, AbortJob),
+        units: Arc<[LunHandle]>,
+        nexuses: Option<Arc<[NexusId]>>,
+        spare: Option<NexusId>,
+        close: Option<Tid>,
+    ) {
+        let workers = self.shared.posts().len();
+        own.open += workers;
+        self.jobs.own.insert(job, own);
+        let order = AbortRequest { from: self.index, job, units, nexuses, spare, close };
+        // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
+        // session.
+        let is_mailed = |to: &u32| *to != self.index || close.is_some();
+        let to_all = self.shared.to_all();
+        (0..workers as u32)
+            .filter(is_mailed)
+            .for_each(|to| self.send(to, WorkerMessage::Abort(order.clone())));
+        drop(to_all);
+        if close.is_none() {
+            self.abort_part(&order);
+        }
+    }
+
+    /// Aborts this worker's tasks for a job.
+    pub fn abort_part(&mut self, order: &AbortRequest) {
+        let part = self.jobs.number();
+        let mut wanted: Vec<(SessionId, Option<u64>)> = Vec::new();
+        let mut close: Vec<SessionId> = Vec::new();
+        for (&id, state) in &self.sessions {
+            let nexus = state.nexus.id;
+            if order.spare == Some(nexus) || order.nexuses.as_ref().is_some_and(|n| !n.contains(&nexus)) {
+                continue;
+            }
+            let hit: Vec<u64> =
+                state.places.iter().filter(|p| order.units.contains(&p.unit.handle)).map(|p| p.lun).collect();
+            let fields = hit.iter().filter_map(|&lun| iscsi::lun::encode(u32::try_from(lun).ok()?));
+            wanted.extend(fields.map(|field| (id, Some(field))));
+            if order.close == Some(state.tid) && !hit.is_empty() {
+                close.push(id);
+            }
+        }
+        self.jobs
+            .parts
+            .insert(part, AbortJobPart { from: order.from, job: order.job, open: wanted.len() + 1 });
+        for (id, lun) in wanted {
+            with_machine!(self, abort_tasks, id, lun, None, part);
+        }
+        for id in close {
+            with_machine!(self, close_session, id, CloseMode::DropNow);
+        }
+        self.local_part_done(part);
+    }
+
+    /// Records that one session's aborted tasks have ended.
+    pub fn local_part_done(&mut self, number: u64) {
+        let Some(part) = self.jobs.parts.get_mut(&number) else { return };
+        part.open -= 1;
+        if part.open > 0 {
+            return;
+        }
+        let (from, job) = (part.from, part.job);
+        self.jobs.parts.remove(&number);
+        if from == self.index {
+            self.job_part_done(job);
+        } else {
+            self.send(from, WorkerMessage::AbortDone { job });
+        }
+    }
+
+    /// Records that one part of this worker's job has finished.
+    pub fn job_part_done(&mut self, number: u64) {
+        let Some(job) = self.jobs.own.get_mut(&number) else { return };
+        job.open -= 1;
+        if job.open > 0 {
+            return;
+        }
+        let Some(job) = self.jobs.own.remove(&number) else { return };
+        match job.after {
+            JobCompletion::Tmf { tmf, response } => with_machine!(self, tmf_done, tmf, response),
+            JobCompletion::Cluster(underway) => drop(underway),
+            JobCompletion::Task { key, serial } => self.aborted_for(key, serial),
+        }
+    }
+
+    /// Closes a LUN on this worker.
+    pub fn close_unit(&mut self, unit: LunHandle, answer: ReplySender<()>) {
+        let mut aborts = Vec::new();
+        for (&id, state) in &mut self.sessions {
+            let Some(at) = state.places.iter().position(|p| p.unit.handle == unit) else { continue };
+            let place = state.places.remove(at);
+            place.end(state.nexus.id);
+            aborts
+                .extend(u32::try_from(place.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)));
+        }
+        for (id, field) in aborts {
+            // Nothing waits for this job number: the close waits for the tasks themselves to end.
+            let number = self.jobs.number();
+            with_machine!(self, abort_tasks, id, Some(field), None, number);
+        }
+        self.end_background(unit);
+        self.end_copies(unit);
+        self.jobs.closing_units.push((unit, answer));
+        self.check_unit_closings();
+    }
+
+    /// Completes the close of each LUN that no task on this worker uses any more.
+    pub fn check_unit_closings(&mut self) {
+        let tasks = &self.tasks;
+        self.jobs.cuts.retain(|(unit, _)| tasks.iter().any(|(_, t)| t.is_on(*unit)));
+        if self.jobs.closing_units.is_empty() {
+            return;
+        }
+        let mut waiting = std::mem::take(&mut self.jobs.closing_units);
+        waiting.retain(|(unit, answer)| {
+            if self.tasks.iter().any(|(_, t)| t.is_on(*unit)) {
+                return true;
+            }
+            self.channels.remove(unit);
+            let _ = answer.send(());
+            false
+        });
+        self.jobs.closing_units.append(&mut waiting);
+    }
+
+    /// Handles a change of the LUN's backing store. Existing tasks were meant for the previous one.
+    pub fn reopen_unit(&mut self, unit: LunHandle) {
+        self.channels.remove(&unit);
+        self.tasks.iter_mut().filter(|(_, t)| t.is_on(unit)).for_each(|(_, t)| t.medium_is_gone());
+        self.end_copies(unit);
+    }
+
+    /// Fails the further I/O of copies that were sent to other LUNs but name this one.
+    fn end_copies(&mut self, unit: LunHandle) {
+        let Some(unit) = self.shared.unit(unit) else { return };
+        self.tasks.iter_mut().filter(|(_, t)| t.names(&unit)).for_each(|(_, t)| t.medium_is_gone());
+    }
+
+    /// Counts the LUN's own tasks, and the copies that name it.
+    pub fn tasks_for(&self, unit: LunHandle) -> usize {
+        let Some(unit) = self.shared.unit(unit) else { return 0 };
+        self.tasks.iter().filter(|(_, t)| t.is_on(unit.handle) || t.names(&unit)).count()
+    }
+
+    pub fn unit_stats(&self, unit: LunHandle) -> Vec<NexusStats> {
+        let on = |state: &WorkerSession| state.places.iter().find(|p| p.unit.handle == unit).map(Rc::clone);
+        self.sessions.values().filter_map(|state| Some(self.stats_of(state, &*on(state)?))).collect()
+    }
+
+    /// The statistics of each session on each LUN that it has used.
+    pub fn all_stats(&self) -> Vec<(LunHandle, NexusStats)> {
+        let mut all = Vec::new();
+        for state in self.sessions.values() {
+            let busy = state.places.iter().filter(|p| p.counters.borrow().is_some());
+            all.extend(busy.map(|p| (p.unit.handle, self.stats_of(state, p))));
+        }
+        all
+    }
+
+    fn stats_of(&self, state: &WorkerSession, place: &SessionLun) -> NexusStats {
+        let mut counters = place.counters.borrow_mut();
+        let errors = counters.as_ref().map_or(0, |c| c.errors);
+        let (read, write) = counters.as_mut().map(|c| c.view(self.now)).unwrap_or_default();
+        let initiator = state.nexus.initiator.name.clone();
+        NexusStats { sid: u64::from(state.tsih), initiator, read, write, errors }
+    }
+
+    pub fn session_views(&self, tid: Tid) -> Vec<SessionView> {
+        self.machine.sessions().filter(|s| s.tid == tid).map(convert::session_view).collect()
+    }
+
+    /// Drops a connection. Returns whether the session, and the connection, were on this worker.
+    pub fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> (bool, bool) {
+        let found = self.machine.sessions().find(|s| s.tid == tid && u64::from(s.tsih) == sid);
+        let Some(session) = found else { return (false, false) };
+        let conn = session.connections.iter().find(|c| u32::from(c.cid) == cid).map(|c| c.id);
+        let Some(conn) = conn else { return (true, false) };
+        with_machine!(self, drop_connection, conn);
+        (true, true)
+    }
+
+    pub fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>, answer: ReplySender<()>) {
+        let meant = |s: &&SessionInfo| s.tid == tid && sid.is_none_or(|sid| sid == u64::from(s.tsih));
+        let ids: Vec<SessionId> = self.machine.sessions().filter(meant).map(|s| s.id).collect();
+        for id in ids {
+            // A single session is dropped only when its host has lost access. End it even if the host has stopped reading.
+            let how = if sid.is_some() { CloseMode::Cut } else { CloseMode::DropNow };
+            self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), how);
+        }
+        self.jobs.closing_targets.push((tid, sid, answer));
+        self.check_target_closings();
+    }
+
+    fn check_target_closings(&mut self) {
+        let mut waiting = std::mem::take(&mut self.jobs.closing_targets);
+        waiting.retain(|(tid, sid, answer)| {
+            let meant = |of: Tid, tsih: u16| of == *tid && sid.is_none_or(|sid| sid == u64::from(tsih));
+            if self.machine.sessions().any(|s| meant(s.tid, s.tsih))
+                || self.sessions.values().any(|s| meant(s.tid, s.tsih))
+            {
+                return true;
+            }
+            let _ = answer.send(());
+            false
+        });
+        self.jobs.closing_targets = waiting;
+    }
+}

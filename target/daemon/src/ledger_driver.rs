@@ -1,0 +1,618 @@
+//! The threads and the state file that drive [`target_cluster::LedgerMachine`]. They outlive the target, because a node persists the
+//! state of the cluster's LUNs whether or not it serves any.
+//!
+//! ```text
+//!   workers, control plane ── Input ──▶ "units" ──▶ "units-send" ──▶ the group
+//!                                        ▲   └────▶ "units-store" ─▶ the file
+//!                      "units-hear" ─────┘
+//! ```
+//!
+//! The "units" thread blocks only on its input. Its queue is bounded by the number of tasks that wait for its replies, and by
+//! [`QUEUED_EVENTS_MAX`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use base::{Mono, NodeId, Root, lock};
+use ha_node::group::{GroupEvent, GroupSendError};
+use scsi::cluster::ClusterRequest;
+use scsi::{AbortScope, LogicalUnit};
+use target_cluster::{
+    FenceChange, FenceTable, LedgerAction, LedgerError, LedgerEvent, LedgerFile, LedgerMachine, LedgerReport,
+    LocalLunId, OpenLunRequest, PersistedLedger, ResultCallback,
+};
+
+use crate::Admission;
+use crate::fences::FenceStore;
+
+/// The state file, relative to the root.
+const LEDGER_FILE: &str = "/var/lib/plinth/cluster/units.json";
+/// The delay before retrying a failed group join or a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the control plane waits for the other nodes.
+const CLUSTER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node without a valid lease for longer than this has lost quorum, and its initiators should use another path.
+const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
+/// If a message cannot be queued for this long, the node leaves the group.
+const GROUP_SEND_TIMEOUT: Duration = Duration::from_secs(600);
+/// The interval between checks whether the node has left the group.
+const GROUP_POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Maximum number of group events queued for the "units" thread. Further events stay in the group, which has its own limit.
+const QUEUED_EVENTS_MAX: usize = 1024;
+/// Maximum number of messages waiting to be sent to the group. Beyond that, the node leaves the group.
+const QUEUED_MESSAGES_MAX: usize = 16 * 1024;
+
+/// The interface to the node's cluster.
+pub trait LedgerCluster: Send + Sync {
+    /// Whether the node is configured to be in a cluster.
+    fn is_configured(&self) -> bool;
+    /// The name in cluster.conf.
+    fn name(&self) -> Option<String>;
+    /// Whether cluster.conf has a target that moves between nodes.
+    fn has_moving_target(&self) -> bool;
+    /// This node's ID, and the IDs of all nodes in cluster.conf.
+    fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String>;
+    /// Joins a group. The membership ends when the result is dropped.
+    fn join(&self, group: &str) -> Result<Arc<dyn LedgerGroupMember>, String>;
+}
+
+/// A membership in a group. See [`ha_node::group`].
+pub trait LedgerGroupMember: Send + Sync {
+    /// The next group event, or `None` on timeout.
+    fn next(&self, patience: Duration) -> Option<GroupEvent>;
+    /// Sends a message to all members, waiting for queue space if necessary.
+    fn send(&self, message: &[u8], limit: Duration) -> Result<(), GroupSendError>;
+    /// Reports that everything has been released after an eviction.
+    fn released(&self);
+    /// When this node's lease expires.
+    fn acts_until(&self) -> Mono;
+}
+
+/// Receives the result of [`LedgerStore::share_fence`].
+pub(crate) type FenceConfirmation = Receiver<Result<(), LedgerError>>;
+
+/// An operation that the engine must perform on a LUN.
+#[derive(Clone, Debug)]
+pub(crate) enum LunOperation {
+    /// Abort these tasks.
+    Abort(AbortScope),
+    /// Drop the LUN's sessions without sending any PDU, and end all of its tasks.
+    Cut,
+}
+
+/// A guard that reports an order as finished when its last holder drops it.
+pub(crate) struct CompletionGuard(Sender<DriverInput>, Mutex<Option<LedgerEvent>>);
+
+impl Drop for CompletionGuard {
+    fn drop(&mut self) {
+        if let Some(event) = lock(&self.1).take() {
+            put(&self.0, DriverInput::Event(event));
+        }
+    }
+}
+
+/// Passes orders for one LUN to the engine.
+pub(crate) type OperationSink = Box<dyn Fn(LunOperation, Arc<CompletionGuard>) + Send>;
+
+enum DriverInput {
+    Event(LedgerEvent),
+    Open(OpenLunRequest, OperationSink),
+    /// An event from the membership with this number. `None` means that one of its messages could not be sent.
+    Heard(u64, Option<GroupEvent>),
+    /// Why the state file cannot be written. `None` clears the error.
+    Trouble(Option<String>),
+    /// Why the fences cannot be persisted or enforced. `None` clears the error.
+    FenceTrouble(Option<String>),
+    TargetStarted,
+    Report(SyncSender<LedgerReport>),
+    /// The node has joined its cluster, or is joining it.
+    Came,
+}
+
+fn put(inbox: &Sender<DriverInput>, input: DriverInput) {
+    // If the thread has exited, nobody is left to notify.
+    let _ = inbox.send(input);
+}
+
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    let thread = std::thread::Builder::new().name(name.into()).spawn(body);
+    thread.map(drop).map_err(|e| format!("no thread for the cluster's units: {e}"))
+}
+
+/// A node's store for the state of the cluster's LUNs and fences.
+pub struct LedgerStore {
+    cluster: Box<dyn LedgerCluster>,
+    path: PathBuf,
+    inbox: Sender<DriverInput>,
+    /// The receiving end of the queue, until the thread takes it.
+    inputs: Mutex<Option<Receiver<DriverInput>>>,
+    member: RwLock<Option<Arc<dyn LedgerGroupMember>>>,
+    /// The node's lease is valid at least until this time, in nanoseconds. Commands check this first.
+    until: AtomicU64,
+    /// Set when the node has been suspended for longer than [`LEASE_LOSS_TIMEOUT`].
+    is_shut: AtomicBool,
+    /// Maps the cluster-wide names of this node's LUNs to their local names.
+    names: Mutex<BTreeMap<String, String>>,
+    seats: AtomicU64,
+    fences: FenceStore,
+}
+
+impl fmt::Debug for LedgerStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Keeper({})", self.path.display())
+    }
+}
+
+impl LedgerStore {
+    /// Creates the store. No thread runs before [`LedgerStore::came`].
+    pub fn new(root: &Root, cluster: Box<dyn LedgerCluster>) -> Arc<LedgerStore> {
+        let (inbox, inputs) = channel();
+        let (member, until, is_shut, names, seats) = Default::default();
+        let (path, inputs) = (root.join(LEDGER_FILE), Mutex::new(Some(inputs)));
+        let fences = FenceStore::new(root);
+        Arc::new(LedgerStore { cluster, path, inbox, inputs, member, until, is_shut, names, seats, fences })
+    }
+
+    /// Reports that the node's target has started. It serves no clustered LUN until it refuses all fenced nodes.
+    pub(crate) fn target_started(&self, admission: Admission) {
+        self.fences.set_target(admission);
+        put(&self.inbox, DriverInput::TargetStarted);
+    }
+
+    /// Sends a change of the target's fences to the other members. If another member can take over a LUN of this target, returns
+    /// a receiver for their confirmation.
+    pub(crate) fn share_fence(
+        self: &Arc<Self>,
+        change: FenceChange,
+    ) -> Result<Option<FenceConfirmation>, String> {
+        if !self.cluster.is_configured() {
+            return Ok(None);
+        }
+        self.came()?;
+        let (tell, confirmation) = sync_channel(1);
+        let must_wait = if self.cluster.name().as_deref() == Some(change.cluster()) {
+            // The group forms only after the cluster's startup fencing, which therefore cannot wait for it.
+            self.is_used() && self.may_act()
+        } else {
+            self.is_used() || self.cluster.has_moving_target()
+        };
+        // The requester may have timed out.
+        let told: ResultCallback = Box::new(move |result| tell.send(result).unwrap_or_default());
+        put(&self.inbox, DriverInput::Event(LedgerEvent::Fence(change, must_wait.then_some(told))));
+        Ok(must_wait.then_some(confirmation))
+    }
+
+    /// Waits until every member has enforced a change of the fences.
+    pub(crate) fn await_fence(&self, confirmation: &FenceConfirmation, until: Instant) -> Result<(), String> {
+        let why = match confirmation.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(refusal)) => refusal.to_string(),
+            Err(_) => match self.report() {
+                Some(LedgerReport { unknown: Some(why), .. }) => why,
+                Some(report) if !report.fence_unconfirmed.is_empty() => format!(
+                    "nodes {:?} have not confirmed it; run `plinth status` there, and upgrade them if they run an older release",
+                    report.fence_unconfirmed
+                ),
+                _ => "they have no quorum, or one of them is lost and not fenced yet; run `plinth status`"
+                    .into(),
+            },
+        };
+        Err(format!("the other nodes of this target's cluster do not refuse the node yet: {why}"))
+    }
+
+    /// Reports that the node has joined its cluster or is joining it, and starts the thread if necessary.
+    pub fn came(self: &Arc<Self>) -> Result<(), String> {
+        if let Some(inputs) = lock(&self.inputs).take() {
+            let keeper = Arc::clone(self);
+            spawn("units", move || LedgerDriver::new(keeper).run(&inputs))?;
+        }
+        put(&self.inbox, DriverInput::Came);
+        Ok(())
+    }
+
+    /// This node's view of the cluster's LUNs. `None` if it has never been in a cluster.
+    pub fn report(&self) -> Option<LedgerReport> {
+        if lock(&self.inputs).is_some() {
+            return None;
+        }
+        let (tell, told) = sync_channel(1);
+        put(&self.inbox, DriverInput::Report(tell));
+        told.recv_timeout(CLUSTER_REPLY_TIMEOUT).ok()
+    }
+
+    /// Makes the cluster use the latest state file among the present nodes, and waits until that takes effect.
+    pub fn accept(&self) -> Result<(), String> {
+        let report = || self.report().ok_or("this node is in no cluster");
+        let first = report()?;
+        if !first.can_accept {
+            let why = first.unknown.unwrap_or_else(|| "this node knows what the cluster remembers".into());
+            return Err(format!("there is nothing to accept: {why}"));
+        }
+        put(&self.inbox, DriverInput::Event(LedgerEvent::Accept));
+        let began = Instant::now();
+        while let Some(why) = report()?.unknown {
+            if began.elapsed() > CLUSTER_REPLY_TIMEOUT {
+                return Err(format!("it has not taken effect yet: {why}"));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// Deletes the cluster's state for a LUN that no node serves.
+    pub fn forget(&self, name: &str) -> Result<(), String> {
+        if let Some(why) = self.report().map_or(Some("this node is in no cluster".into()), |r| r.unknown) {
+            return Err(why);
+        }
+        match self.ask(|told| DriverInput::Event(LedgerEvent::Forget(name.to_owned(), told))) {
+            Some(result) => result.map_err(|refusal| format!("{name}: {refusal}")),
+            None => Err(format!("{name}: the other nodes have not agreed yet; they may still")),
+        }
+    }
+
+    /// Sends a request and waits for its result, or returns `None` if there is none yet. Does not wait without quorum.
+    fn ask(&self, input: impl FnOnce(ResultCallback) -> DriverInput) -> Option<Result<(), LedgerError>> {
+        let (tell, told) = sync_channel(1);
+        // The requester may have timed out.
+        put(&self.inbox, input(Box::new(move |result| tell.send(result).unwrap_or_default())));
+        let is_in = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
+        told.recv_timeout(CLUSTER_REPLY_TIMEOUT * u32::from(is_in && !self.is_shut.load(Ordering::Acquire)))
+            .ok()
+    }
+
+    fn may_act(&self) -> bool {
+        let now = reactor::clock::now().as_nanos();
+        if now < self.until.load(Ordering::Acquire) {
+            return true;
+        }
+        let member = self.member.read().unwrap_or_else(PoisonError::into_inner);
+        let until = member.as_ref().map_or(0, |member| member.acts_until().as_nanos());
+        self.until.store(until, Ordering::Release);
+        now < until
+    }
+
+    /// Whether this node has any clustered LUN.
+    pub(crate) fn is_used(&self) -> bool {
+        !lock(&self.names).is_empty()
+    }
+
+    /// Registers a new LUN, locally named `own`, as the clustered LUN `name`. If the cluster can decide immediately, the LUN is
+    /// served or refused on return. Otherwise its commands wait.
+    pub(crate) fn tie(
+        self: &Arc<Self>,
+        (name, is_shared): (&str, bool),
+        (unit, own): (&Arc<LogicalUnit>, String),
+        engine: OperationSink,
+    ) -> Result<LunRegistration, String> {
+        if !self.cluster.is_configured() {
+            return Err("this node is in no cluster".into());
+        }
+        self.came()?;
+        match lock(&self.names).entry(name.to_owned()) {
+            std::collections::btree_map::Entry::Occupied(other) => {
+                return Err(format!("that is {}", other.get()));
+            }
+            std::collections::btree_map::Entry::Vacant(place) => place.insert(own),
+        };
+        let (seat, is_served) =
+            (LocalLunId(self.seats.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
+        let link = || LedgerLink { keeper: Arc::clone(self), seat, is_served: Arc::clone(&is_served) };
+        unit.tie(Box::new(link()), is_shared);
+        let tied = LunRegistration { link: link(), name: name.to_owned() };
+        let (name, unit) = (name.to_owned(), Arc::clone(unit));
+        match self.ask(|told| {
+            DriverInput::Open(OpenLunRequest { seat, name, is_shared, unit, is_served, told }, engine)
+        }) {
+            Some(Err(refusal)) => Err(refusal.to_string()),
+            Some(Ok(())) | None => Ok(tied),
+        }
+    }
+}
+
+/// A LUN's link to the store.
+#[derive(Debug)]
+struct LedgerLink {
+    keeper: Arc<LedgerStore>,
+    seat: LocalLunId,
+    is_served: Arc<AtomicBool>,
+}
+
+impl scsi::cluster::LunCluster for LedgerLink {
+    fn serves(&self) -> bool {
+        self.is_served.load(Ordering::Acquire) && self.keeper.may_act()
+    }
+
+    fn ask(&self, wish: ClusterRequest) {
+        put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::Wish(self.seat, wish)));
+    }
+}
+
+/// A LUN's registration with the cluster. Drop it once none of the LUN's tasks is running; another node may then serve the LUN.
+pub(crate) struct LunRegistration {
+    link: LedgerLink,
+    name: String,
+}
+
+impl LunRegistration {
+    /// Whether a session's commands would be answered, now or in a moment.
+    pub fn takes_logins(&self) -> bool {
+        self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_shut.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for LunRegistration {
+    fn drop(&mut self) {
+        let LedgerLink { keeper, seat, .. } = &self.link;
+        // If no reply comes, the other nodes either get the message later or see this node fail.
+        keeper.ask(|told| DriverInput::Event(LedgerEvent::Close(*seat, told)));
+        lock(&keeper.names).remove(&self.name);
+    }
+}
+
+/// An item to send to the group, in order.
+enum OutgoingMessage {
+    Message(Vec<u8>),
+    Released,
+}
+
+/// One period of group membership.
+struct MembershipPeriod {
+    number: u64,
+    words: SyncSender<OutgoingMessage>,
+    /// Holds one token for each of this membership's events in the inbox.
+    heard: Receiver<()>,
+    is_over: Arc<AtomicBool>,
+}
+
+/// The state of the "units" thread.
+struct LedgerDriver {
+    keeper: Arc<LedgerStore>,
+    machine: LedgerMachine,
+    engines: BTreeMap<LocalLunId, OperationSink>,
+    stay: Option<MembershipPeriod>,
+    stays: u64,
+    /// When to retry joining the group, or to end the sessions of a suspended node.
+    due: Option<Instant>,
+    trouble: Option<String>,
+    fence_trouble: Option<String>,
+}
+
+impl LedgerDriver {
+    fn new(keeper: Arc<LedgerStore>) -> LedgerDriver {
+        let read = state::read::<PersistedLedger>(&keeper.path).map_err(|e| e.to_string());
+        let check = |kept: PersistedLedger| {
+            kept.check().map(|()| kept).map_err(|why| format!("{}: {why}", keeper.path.display()))
+        };
+        let file = match read.and_then(|kept| kept.map(check).transpose()) {
+            Ok(kept) => kept.map_or(LedgerFile::Missing, LedgerFile::Whole),
+            Err(why) => {
+                tracing::error!("{why}; what the cluster's units remember is taken from other nodes");
+                LedgerFile::Damaged
+            }
+        };
+        let inbox = keeper.inbox.clone();
+        // Without its fences, this node's ledger must not count as the latest.
+        let (file, fences) =
+            keeper.fences.read().map_or((LedgerFile::Damaged, FenceStore::empty()), |table| (file, table));
+        let machine =
+            LedgerMachine::new(file, fences, Arc::new(move |event| put(&inbox, DriverInput::Event(event))));
+        let (engines, stay, due, trouble, fence_trouble) = Default::default();
+        LedgerDriver { keeper, machine, engines, stay, stays: 0, due, trouble, fence_trouble }
+    }
+
+    fn run(mut self, inputs: &Receiver<DriverInput>) {
+        loop {
+            let patience =
+                self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
+            match inputs.recv_timeout(patience) {
+                Ok(input) => self.take(input),
+                Err(RecvTimeoutError::Timeout) if self.stay.is_none() => self.join(),
+                Err(RecvTimeoutError::Timeout) => self.shut(),
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            while let Some(output) = self.machine.poll() {
+                self.carry_out(output);
+            }
+        }
+    }
+
+    fn take(&mut self, input: DriverInput) {
+        match input {
+            DriverInput::Event(event) => {
+                if let LedgerEvent::Close(seat, _) = &event {
+                    self.engines.remove(seat);
+                }
+                self.machine.handle(event);
+            }
+            DriverInput::Open(opening, engine) => {
+                self.engines.insert(opening.seat, engine);
+                self.machine.handle(LedgerEvent::Open(opening));
+            }
+            DriverInput::Heard(number, _) if self.stay.as_ref().is_none_or(|stay| stay.number != number) => {}
+            DriverInput::Heard(_, Some(news)) => {
+                self.stay.iter().for_each(|stay| _ = stay.heard.try_recv());
+                self.hear(news);
+            }
+            DriverInput::Heard(_, None) => self.machine.leave(),
+            DriverInput::Trouble(trouble) => self.trouble = trouble,
+            DriverInput::FenceTrouble(trouble) => self.fence_trouble = trouble,
+            DriverInput::TargetStarted => {
+                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.of_target()))
+            }
+            // The requester may have timed out.
+            DriverInput::Report(tell) => {
+                let trouble = self.trouble.clone().or_else(|| self.fence_trouble.clone());
+                drop(tell.send(LedgerReport { trouble, ..self.machine.report() }));
+            }
+            DriverInput::Came if self.stay.is_none() => self.join(),
+            DriverInput::Came => {}
+        }
+    }
+
+    fn hear(&mut self, news: GroupEvent) {
+        match &news {
+            GroupEvent::Active { .. } => {
+                self.due = None;
+                self.keeper.is_shut.store(false, Ordering::Release);
+            }
+            GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
+                self.keeper.until.store(0, Ordering::Release);
+                self.due = Some(Instant::now() + LEASE_LOSS_TIMEOUT);
+            }
+            // Nodes may have been added to cluster.conf.
+            GroupEvent::Members(_) if !self.machine.has_ledger() => {
+                self.keeper.cluster.nodes().into_iter().for_each(|(me, all)| self.machine.configure(me, all));
+            }
+            _ => {}
+        }
+        self.machine.handle(LedgerEvent::News(news));
+    }
+
+    fn shut(&mut self) {
+        self.due = None;
+        self.keeper.is_shut.store(true, Ordering::Release);
+        if !self.engines.is_empty() {
+            tracing::warn!("this node may not act: sessions with the cluster's units end");
+        }
+        self.engines
+            .keys()
+            .for_each(|&seat| self.machine.handle(LedgerEvent::Wish(seat, ClusterRequest::Cut)));
+    }
+
+    fn join(&mut self) {
+        self.due = self.enter().err().map(|why| {
+            tracing::debug!("the cluster's units are not kept yet: {why}");
+            Instant::now() + RETRY_DELAY
+        });
+    }
+
+    fn enter(&mut self) -> Result<(), String> {
+        let (me, all) = self.keeper.cluster.nodes()?;
+        let member = self.keeper.cluster.join(target_cluster::GROUP)?;
+        self.machine.configure(me, all);
+        self.stays += 1;
+        let (number, is_over) = (self.stays, Arc::<AtomicBool>::default());
+        let ((words, to_say), (room, heard)) =
+            (sync_channel(QUEUED_MESSAGES_MAX), sync_channel(QUEUED_EVENTS_MAX));
+        let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&is_over));
+        let (speaker, hearer) = (share(), share());
+        spawn("units-send", move || speak(number, &to_say, &speaker))?;
+        spawn("units-hear", move || listen(number, &room, &hearer))?;
+        *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
+        self.stay = Some(MembershipPeriod { number, words, heard, is_over });
+        Ok(())
+    }
+
+    fn say(&mut self, word: OutgoingMessage) {
+        if let Some(Err(TrySendError::Full(_))) = self.stay.as_ref().map(|stay| stay.words.try_send(word)) {
+            tracing::error!(
+                "the cluster's units are given up on this node: {QUEUED_MESSAGES_MAX} messages wait for the group"
+            );
+            self.machine.leave();
+        }
+    }
+
+    fn carry_out(&mut self, output: LedgerAction) {
+        let order = |seat, order, then| {
+            let underway = Arc::new(CompletionGuard(self.keeper.inbox.clone(), Mutex::new(Some(then))));
+            self.engines.get(&seat).map(|engine| engine(order, underway))
+        };
+        match output {
+            LedgerAction::Send(bytes) => self.say(OutgoingMessage::Message(bytes)),
+            LedgerAction::Released => self.say(OutgoingMessage::Released),
+            LedgerAction::Abort(seat, victims, round) => {
+                order(seat, LunOperation::Abort(victims), LedgerEvent::Done(seat, round));
+            }
+            LedgerAction::Cut(seat) => {
+                order(seat, LunOperation::Cut, LedgerEvent::Cut);
+            }
+            LedgerAction::Store(kept) => {
+                let (keeper, kept) = (Arc::clone(&self.keeper), Arc::new(kept));
+                let copy = Arc::clone(&kept);
+                if spawn("units-store", move || store(&keeper, &copy)).is_err() {
+                    store(&self.keeper, &kept);
+                }
+            }
+            LedgerAction::Enforce(table) => {
+                let (keeper, copy) = (Arc::clone(&self.keeper), table.clone());
+                if spawn("units-fence", move || enforce(&keeper, &copy)).is_err() {
+                    enforce(&self.keeper, &table);
+                }
+            }
+            LedgerAction::Part => {
+                self.stay.take().into_iter().for_each(|stay| stay.is_over.store(true, Ordering::Release));
+                *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = None;
+                self.due = Some(Instant::now() + RETRY_DELAY);
+            }
+        }
+    }
+}
+
+/// What the threads of a membership share: the group, the driver's queue, and whether the membership has ended.
+type MembershipHandles = (Arc<dyn LedgerGroupMember>, Sender<DriverInput>, Arc<AtomicBool>);
+
+fn speak(stay: u64, words: &Receiver<OutgoingMessage>, (member, inbox, is_over): &MembershipHandles) {
+    for word in words.iter().take_while(|_| !is_over.load(Ordering::Acquire)) {
+        match word {
+            OutgoingMessage::Released => member.released(),
+            OutgoingMessage::Message(bytes) => match member.send(&bytes, GROUP_SEND_TIMEOUT) {
+                // If the node is no longer a member, a group event gives the reason.
+                Ok(()) | Err(GroupSendError::NoMember) => {}
+                Err(e) => {
+                    tracing::error!("the cluster's units are given up on this node: {e}");
+                    return put(inbox, DriverInput::Heard(stay, None));
+                }
+            },
+        }
+    }
+}
+
+fn listen(stay: u64, room: &SyncSender<()>, (member, inbox, is_over): &MembershipHandles) {
+    while !is_over.load(Ordering::Acquire) {
+        let Some(news) = member.next(GROUP_POLL_INTERVAL) else { continue };
+        let is_last = matches!(news, GroupEvent::Ended { .. });
+        if room.send(()).is_err() {
+            return;
+        }
+        put(inbox, DriverInput::Heard(stay, Some(news)));
+        if is_last {
+            return;
+        }
+    }
+}
+
+/// Retries until it succeeds. Until then, no fence is confirmed and no LUN is opened.
+fn enforce(keeper: &LedgerStore, table: &FenceTable) {
+    let mut has_failed = false;
+    while let Err(error) = keeper.fences.enforce(table) {
+        if !std::mem::replace(&mut has_failed, true) {
+            let trouble = format!("{error}; fences at the cluster's targets wait for that");
+            tracing::error!("{trouble}");
+            put(&keeper.inbox, DriverInput::FenceTrouble(Some(trouble)));
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+    put(&keeper.inbox, DriverInput::FenceTrouble(None));
+    put(&keeper.inbox, DriverInput::Event(LedgerEvent::Enforced));
+}
+
+/// Retries until the file is written, and never reports failure instead. Until then, reservation changes wait on all nodes.
+fn store(keeper: &LedgerStore, kept: &PersistedLedger) {
+    let mut has_failed = false;
+    while let Err(e) = state::write_reserved(&keeper.path, kept, 0o600) {
+        if !std::mem::replace(&mut has_failed, true) {
+            let trouble = format!("{e}; changes of reservations in the cluster wait for that");
+            tracing::error!("{trouble}");
+            put(&keeper.inbox, DriverInput::Trouble(Some(trouble)));
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+    put(&keeper.inbox, DriverInput::Trouble(None));
+    put(&keeper.inbox, DriverInput::Event(LedgerEvent::Stored));
+}

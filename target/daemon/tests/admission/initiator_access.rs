@@ -1,0 +1,150 @@
+//! Tests per-initiator access rights, including changes to them while commands are in flight.
+
+use block::MemoryDevice;
+use iscsi::pdu::LoginStage::{FullFeature, Operational};
+use target_control::batch::{Batch, BatchResult};
+use testkit::wait::wait_for;
+
+use super::lun_changes::{log_in_to, start};
+use super::*;
+
+const READER: &str = "iqn.2004-10.com.example:reader";
+/// DATA PROTECT, WRITE PROTECTED.
+const PROTECTED: Option<(u8, u8)> = Some((7, 0x27));
+const WRITE: [u8; 9] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1];
+const DATA: [u8; 512] = [7; 512];
+
+fn map(rig: &Rig, lun: u64, initiators: &str) {
+    rig.ask(1, (Mode::Device, Op::Update), lun, &format!("initiators={initiators}"));
+}
+
+fn is_blank(disk: &MemoryDevice) -> bool {
+    BlockingDevice::open(Arc::new(disk.clone())).unwrap().read(0, 65536).unwrap().iter().all(|&b| b == 0)
+}
+
+#[test]
+fn who_only_reads_changes_neither_the_data_nor_what_others_may_do() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
+    let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
+    rig.configure("disk");
+    rig.ask(1, (Mode::Device, Op::Update), 1, "removable=1");
+    map(&rig, 1, &format!("{WEB1} */ro"));
+    let (mut writer, mut reader) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, TARGET, READER));
+    // The Control mode page with SWP set.
+    let protect = [0, 0, 0, 0, 0x0a, 0x0a, 0, 0x10, 0x08, 0x40, 0, 0, 0xff, 0xff, 0, 0];
+    let compared = [[0; 512], DATA].concat();
+    let commands: [(&[u8], &[u8]); 16] = [
+        (&[0x0a, 0, 0, 0, 1], &DATA),
+        (&WRITE, &DATA),
+        (&[0xaa, 0, 0, 0, 0, 0, 0, 0, 0, 1], &DATA),
+        (&[0x8a, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1], &DATA),
+        (&[0x2e, 0, 0, 0, 0, 0, 0, 0, 1], &DATA),
+        (&[0x41, 0, 0, 0, 0, 0, 0, 0, 1], &DATA),
+        (&[0x93, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1], &DATA),
+        (&[0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1], &compared),
+        (&[0x8b, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1], &DATA),
+        (&[0x04], &[]),
+        (&[0x48, 0x81, 0, 0, 0, 0, 0, 0, 5], &[1, 0, 0, 1, 9]),
+        (&[0x15, 0x10, 0, 0, 16], &protect),
+        (&[0x55, 0x10], &[]),
+        (&[0x5f, 0, 0, 0, 0, 0, 0, 0, 24], &[0; 24]),
+        (&[0xa4, 0x0a], &[]),
+        (&[0x1b, 0, 0, 0, 2], &[]),
+    ];
+    for (cdb, data) in commands {
+        assert_eq!(reader.refusal(cdb, data).unwrap(), PROTECTED, "{cdb:02x?}");
+    }
+    assert_eq!(reader.refusal(&[0x1b, 0, 0, 0, 1], &[]).unwrap(), None, "it may start the unit");
+    assert!(reader.read(0).unwrap() == 0 && is_blank(&disk));
+    assert_eq!(writer.refusal(&WRITE, &DATA).unwrap(), None);
+    map(&rig, 1, &format!("{READER} */ro"));
+    assert_eq!(writer.refusal(&WRITE, &DATA).unwrap(), PROTECTED);
+    assert_eq!(reader.refusal(&WRITE, &DATA).unwrap(), None);
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_copy_writes_no_unit_that_is_protected_hidden_or_taken_away_meanwhile() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
+    let source = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let devices: Vec<(&str, Arc<dyn BlockDevice>)> =
+        vec![("source", Arc::new(InlineProgressDevice(source.clone()))), ("disk", Arc::new(disk.clone()))];
+    let rig = start(dir.path(), devices);
+    BlockingDevice::open(Arc::new(InlineProgressDevice(source.clone())))
+        .unwrap()
+        .write(0, &[7; 4096], true)
+        .unwrap();
+    rig.configure("source");
+    rig.ask(1, (Mode::Device, Op::New), 2, "path=disk");
+    rig.ask(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
+    let mut client = log_in_to(&rig, TARGET, WEB1);
+    let copy = |client: &mut Client, initiators: &str| {
+        map(&rig, 2, initiators);
+        assert_eq!(client.refusal(&[0], &[]).unwrap(), None);
+        client.copy("second", 8).unwrap();
+    };
+    for initiators in ["*/ro", READER] {
+        copy(&mut client, initiators);
+        assert!(client.ended().unwrap() != 0 && is_blank(&disk), "{initiators}");
+    }
+    let stall = source.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Stall));
+    copy(&mut client, "*");
+    wait_for("a stalled request", || !source.held().is_empty());
+    map(&rig, 2, READER);
+    source.clear(stall);
+    // The disk completes a stalled request when it receives the next one. The first of these commands receives a unit attention.
+    client.ask_ready().unwrap();
+    client.write(64, 512, &DATA).unwrap();
+    let ends = [(); 3].map(|()| client.ended().unwrap());
+    assert!(ends.iter().filter(|status| **status == 0).count() == 1 && is_blank(&disk), "{ends:?}");
+    copy(&mut client, "*");
+    assert!(client.ended().unwrap() == 0 && !is_blank(&disk));
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_readers_writes_that_wait_do_not_pass_once_it_has_lost_the_unit() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
+    let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
+    rig.configure("disk");
+    rig.ask(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
+    map(&rig, 1, "*/ro");
+    let mut reader = log_in_to(&rig, TARGET, READER);
+    (0..5).for_each(|n| reader.write(n, 512, &DATA).unwrap());
+    // The rate limit does not delay this command, so its reply shows that the writes have arrived.
+    reader.ask_ready().unwrap();
+    let before = (0..).take_while(|_| reader.ended().unwrap() != 0).count();
+    map(&rig, 1, "none");
+    let ends: Vec<u8> = (before..5).map(|_| reader.ended().unwrap()).collect();
+    assert!(!ends.contains(&0) && is_blank(&disk), "{ends:?}");
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_portal_that_is_taken_away_has_no_logins_and_by_force_no_sessions() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = start(dir.path(), vec![("disk", Arc::new(MemoryDevice::new(MIB, BLOCK)))]);
+    rig.configure("disk");
+    let mut client = log_in_to(&rig, TARGET, WEB1);
+    let excluded = |payload: String| {
+        let change = Ask { tid: 1, payload, ..Ask::new(Mode::Target, Op::Update) };
+        let batch = Batch { seen: u64::MAX, force: true, groups: vec![vec![change]], listed: vec![] };
+        let answer = mgmt_socket::call(rig.daemon.socket_path(), &batch.request().unwrap()).unwrap();
+        let ClientReply::Text(text) = answer else { panic!("{answer:?}") };
+        let done: BatchResult = serde_json::from_str(&text).unwrap();
+        assert_eq!(done.failed, [None]);
+        done.excluded.len()
+    };
+    let logs_in = |name: &str| {
+        let text = format!("InitiatorName={name}\0TargetName={TARGET}\0");
+        Client::connect(rig.at).unwrap().log_in((Operational, FullFeature), &text).unwrap().is_ok()
+    };
+    assert_eq!(excluded(format!("Portals={}", rig.at)), 0);
+    assert_eq!(excluded(format!("InitiatorAccounts={READER}/nobody")), 0);
+    assert!(!logs_in(READER) && !logs_in(&READER.replace("reader", "READER")));
+    assert_eq!(client.read(0).unwrap(), 0);
+    assert_eq!(excluded(format!("Portals=127.0.0.2:{}", rig.at.port())), 1);
+    assert!(!logs_in(WEB1));
+    while client.read(0).is_ok() {}
+    rig.daemon.stop();
+}

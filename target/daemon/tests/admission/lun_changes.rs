@@ -1,0 +1,159 @@
+//! Tests LUNs that change, or are reached through two targets, while commands are in flight.
+
+use std::time::Instant;
+
+use block::MemoryDevice;
+use iscsi::pdu::LoginStage::{FullFeature, Operational};
+use testkit::wait::wait_for;
+
+use super::*;
+
+const OTHER: &str = "iqn.2001-04.com.example:other";
+
+pub fn start(dir: &Path, devices: Vec<(&str, Arc<dyn BlockDevice>)>) -> Rig {
+    let registry = Arc::new(Registry::default());
+    for (name, device) in devices {
+        registry.insert(name, device).unwrap();
+    }
+    Rig::start(dir, &registry)
+}
+
+pub fn log_in_to(rig: &Rig, target: &str, initiator: &str) -> Client {
+    let mut client = Client::connect(rig.at).unwrap();
+    let text = format!("InitiatorName={initiator}\0TargetName={target}\0InitialR2T=Yes\0");
+    client.log_in((Operational, FullFeature), &text).unwrap().unwrap();
+    client
+}
+
+#[test]
+fn a_reset_waits_for_writes_that_came_by_another_target() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let rig = start(dir.path(), vec![("sticky", Arc::new(InlineProgressDevice(disk.clone())))]);
+    for (tid, name) in [(1, TARGET), (2, OTHER)] {
+        rig.target(tid, name, "sticky");
+        rig.ask(tid, (Mode::Device, Op::Update), 1, "scsi_id=one,scsi_sn=one");
+    }
+    let (mut first, mut second) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, OTHER, WEB1));
+    let stall = disk.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
+    first.write(0, 4096, &[7; 4096]).unwrap();
+    wait_for("a stalled request", || !disk.held().is_empty());
+    assert!(!second.reset_unit(Duration::from_millis(200)).unwrap(), "the write is still under way");
+    disk.clear(stall);
+    // The disk completes a request on the thread that submitted it.
+    let until = Instant::now() + TEST_TIMEOUT;
+    while !second.is_reset(Duration::from_millis(20)).unwrap() {
+        assert!(Instant::now() < until, "the reset is never answered");
+        // Ignore the result, because this read gets a unit attention or finds its session closed.
+        let _ = log_in_to(&rig, TARGET, &format!("{WEB1}.poke")).read(0);
+    }
+    rig.daemon.stop();
+}
+
+#[test]
+fn what_waits_for_one_medium_does_not_go_to_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let (old, new) = (MemoryDevice::new(MIB, BLOCK), MemoryDevice::new(MIB, BLOCK));
+    let rig = start(dir.path(), vec![("old", Arc::new(old)), ("new", Arc::new(new.clone()))]);
+    rig.configure("old");
+    rig.ask(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
+    let mut client = log_in_to(&rig, TARGET, WEB1);
+    (0..3).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
+    // The rate limit delays neither this command nor the first write.
+    client.ask_ready().unwrap();
+    assert_eq!([client.ended().unwrap(), client.ended().unwrap()], [0, 0]);
+    rig.ask(1, (Mode::Device, Op::Update), 1, "online=0");
+    (3..6).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
+    client.ask_ready().unwrap();
+    assert_ne!(client.ended().unwrap(), 0, "it is offline");
+    rig.ask(1, (Mode::Device, Op::Update), 1, "path=new");
+    let ends: Vec<u8> = (0..5).map(|_| client.ended().unwrap()).collect();
+    let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 24576).unwrap();
+    assert!(found.iter().all(|&b| b == 0), "{ends:?}");
+    assert_ne!(ends[4], 0, "it was done nowhere");
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_copy_does_not_go_on_with_another_medium_of_the_unit_that_it_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let (old, new) = (MemoryDevice::new(MIB, BLOCK), MemoryDevice::new(MIB, BLOCK));
+    let devices: Vec<(&str, Arc<dyn BlockDevice>)> = vec![
+        ("source", Arc::new(InlineProgressDevice(source.clone()))),
+        ("old", Arc::new(old)),
+        ("new", Arc::new(new.clone())),
+    ];
+    let rig = start(dir.path(), devices);
+    BlockingDevice::open(Arc::new(InlineProgressDevice(source.clone())))
+        .unwrap()
+        .write(0, &[7; 4096], true)
+        .unwrap();
+    rig.configure("source");
+    rig.ask(1, (Mode::Device, Op::New), 2, "path=old");
+    rig.ask(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
+    let mut client = log_in_to(&rig, TARGET, WEB1);
+    client.copy("second", 8).unwrap();
+    assert_eq!(client.ended().unwrap(), 0, "it can copy");
+    let stall = source.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Stall));
+    client.copy("second", 8).unwrap();
+    wait_for("a stalled request", || !source.held().is_empty());
+    let delete = Ask { tid: 1, lun: 2, ..Ask::new(Mode::Device, Op::Delete) };
+    let answer = mgmt_socket::call(rig.daemon.socket_path(), &delete).unwrap();
+    assert!(!matches!(answer, ClientReply::Text(_)), "the unit is in use: {answer:?}");
+    rig.ask(1, (Mode::Device, Op::Update), 2, "online=0,path=new");
+    rig.ask(1, (Mode::Device, Op::Update), 2, "online=1");
+    source.clear(stall);
+    // The disk completes the copy's read when that thread submits another request.
+    client.read(0).unwrap();
+    client.ended().unwrap();
+    let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 4096).unwrap();
+    assert!(found.iter().all(|&b| b == 0), "what was read for the old medium lies on the new one");
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_disk_that_is_sanitized_gets_no_other_name() {
+    let dir = tempfile::tempdir().unwrap();
+    // Sanitizing a disk of this size takes minutes.
+    let rig = start(dir.path(), vec![("large", Arc::new(MemoryDevice::new(16 << 30, BLOCK)))]);
+    rig.configure("large");
+    let mut client = log_in_to(&rig, TARGET, WEB1);
+    rig.ask(1, (Mode::Device, Op::Update), 1, "scsi_sn=one");
+    assert_ne!(client.read(0).unwrap(), 0, "a unit attention: its serial number is another one");
+    assert_eq!(client.sanitize().unwrap(), 0);
+    for payload in ["scsi_id=other", "scsi_sn=other"] {
+        let ask = Ask { tid: 1, lun: 1, payload: payload.into(), ..Ask::new(Mode::Device, Op::Update) };
+        let answer = mgmt_socket::call(rig.daemon.socket_path(), &ask).unwrap();
+        assert!(!matches!(answer, ClientReply::Text(_)), "{payload}: {answer:?}");
+    }
+    rig.ask(1, (Mode::Device, Op::Update), 1, "scsi_sn=one,vendor_id=OTHER");
+    assert_ne!(client.read(0).unwrap(), 0);
+    assert_ne!(client.read(0).unwrap(), 0, "it is still being sanitized");
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_disk_is_flushed_before_its_unit_lets_go_of_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = FaultDevice::new(FaultConfig { volatile_cache: true, ..FaultConfig::calm(MIB, BLOCK) });
+    let other = MemoryDevice::new(MIB, BLOCK);
+    let devices: Vec<(&str, Arc<dyn BlockDevice>)> =
+        vec![("sticky", Arc::new(InlineProgressDevice(disk.clone()))), ("other", Arc::new(other))];
+    let rig = start(dir.path(), devices);
+    rig.configure("sticky");
+    let write = || {
+        let mut client = log_in_to(&rig, TARGET, WEB1);
+        client.write(0, 4096, &[7; 4096]).unwrap();
+        assert_eq!(client.ended().unwrap(), 0);
+        assert!(disk.unflushed_blocks() > 0);
+    };
+    write();
+    rig.ask(1, (Mode::Device, Op::Update), 1, "online=0,path=other");
+    assert_eq!(disk.unflushed_blocks(), 0, "another medium");
+    rig.ask(1, (Mode::Device, Op::Update), 1, "online=0,path=sticky");
+    write();
+    rig.ask(1, (Mode::Device, Op::Delete), 1, "");
+    assert_eq!(disk.unflushed_blocks(), 0, "deleted");
+    rig.daemon.stop();
+}

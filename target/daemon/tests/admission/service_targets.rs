@@ -1,0 +1,127 @@
+//! Tests that a target run as a cluster service never sends a reply that would make an initiator stop retrying.
+
+use std::sync::atomic::AtomicBool;
+
+use block::{FencedReads, Gate, GateState, GatedDevice, IoErrorKind, NullDevice};
+use target_control::backend::Portal;
+use target_control::service_targets::{ServiceTarget, ServiceTargetOp, served_unit};
+use target_daemon::ServiceCluster;
+use testkit::ports::reserve_port;
+
+use super::*;
+
+struct Lease(AtomicBool);
+
+impl ServiceCluster for Lease {
+    fn may_act(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
+
+    fn sessions_changed(&self, _: &str) {}
+}
+
+fn again() -> Option<LoginRejected> {
+    Some(LoginRejected(LoginStatus::ServiceUnavailable, String::new()))
+}
+
+fn target(portals: Vec<SocketAddr>) -> ServiceTargetOp {
+    let portals = portals.into_iter().map(|address| Portal { address, tag: 2 }).collect();
+    let target = ServiceTarget { name: TARGET.into(), portals, ..ServiceTarget::default() };
+    ServiceTargetOp::Target(Box::new(ServiceTarget { addresses: vec!["ALL".into()], ..target }))
+}
+
+fn unit() -> ServiceTargetOp {
+    ServiceTargetOp::Unit(Box::new(served_unit(TARGET, 1, "path=disk", &[]).unwrap()))
+}
+
+fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc<Lease>) {
+    let (registry, services) = (Arc::new(Registry::default()), Arc::new(ServiceTargets::default()));
+    registry.insert("disk", disk).unwrap();
+    let lease = Arc::new(Lease(AtomicBool::new(true)));
+    services.set_names([TARGET].into_iter());
+    services.set_cluster(Arc::clone(&lease) as _);
+    (Rig::in_cluster(dir, &registry, Arc::clone(&services)).unwrap(), services, lease)
+}
+
+#[test]
+fn logins_are_put_off_until_it_is_open_and_once_it_is_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (rig, services, lease) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
+    rig.ask(1, (Mode::Target, Op::New), 0, "targetname=iqn.2001-04.com.example:other");
+    let serve = |what: ServiceTargetOp| rig.daemon.handle().serve(TARGET, &what).unwrap();
+    for step in [target(Vec::new()), unit(), ServiceTargetOp::Open] {
+        assert_eq!(rig.login("4/1/1").err(), again(), "before {step:?}");
+        serve(step);
+    }
+    let mut client = rig.login("4/1/1").unwrap();
+    assert_eq!(client.read(0).unwrap(), 0);
+    assert_eq!(services.connections(TARGET).iter().map(|ends| ends.0).collect::<Vec<_>>(), [rig.at]);
+    lease.0.store(false, Ordering::Release);
+    assert_eq!(rig.login("4/1/1").err(), again(), "the node may not act");
+    lease.0.store(true, Ordering::Release);
+    for step in [ServiceTargetOp::Closed, ServiceTargetOp::NoUnit(1), ServiceTargetOp::NoTarget] {
+        serve(step);
+        assert!(client.read(0).is_err() && services.connections(TARGET).is_empty());
+        assert_eq!(rig.login("4/1/1").err(), again());
+    }
+    rig.daemon.stop();
+}
+
+#[test]
+fn it_is_reached_at_its_own_portals_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (rig, ..) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
+    let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, reserve_port())).unwrap();
+    let (own, daemon) = (taken.local_addr().unwrap(), rig.daemon.handle());
+    assert!(daemon.serve(TARGET, &target(vec![own])).unwrap_err().detail.contains(&own.to_string()));
+    assert!(daemon.served().is_empty());
+    drop(taken);
+    [target(vec![own]), unit(), ServiceTargetOp::Open]
+        .iter()
+        .for_each(|step| daemon.serve(TARGET, step).unwrap());
+    assert_eq!(rig.login("4/1/1").err(), again());
+    assert_eq!(Client::login(own, WEB1, None).unwrap().unwrap().read(0).unwrap(), 0);
+    daemon.serve(TARGET, &ServiceTargetOp::NoTarget).unwrap();
+    assert!(Client::login(own, WEB1, None).is_err());
+    rig.daemon.stop();
+}
+
+#[test]
+fn a_device_that_was_given_up_ends_the_session_without_an_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    let gate = Arc::new(Gate::new(FencedReads::Refused));
+    let (rig, ..) =
+        rig(dir.path(), Arc::new(GatedDevice::new(Arc::new(NullDevice::new(MIB, BLOCK)), Arc::clone(&gate))));
+    let daemon = rig.daemon.handle();
+    [target(Vec::new()), unit(), ServiceTargetOp::Open]
+        .iter()
+        .for_each(|step| daemon.serve(TARGET, step).unwrap());
+    let mut client = rig.login("4/1/1").unwrap();
+    assert_eq!(client.read(0).unwrap(), 0);
+    assert!(gate.set(GateState::Fenced { epoch: 1 }));
+    assert_eq!(client.read(0).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    // After a while, one login is admitted to probe whether the device has returned.
+    let mut refusals =
+        (0..5).filter_map(|_| rig.login("4/1/1").map(|mut late| late.read(0).unwrap_err()).err());
+    assert_eq!(refusals.next(), again());
+    daemon.serve(TARGET, &ServiceTargetOp::NoTarget).unwrap();
+    rig.daemon.stop();
+}
+
+#[test]
+fn an_error_of_the_disk_is_told_by_a_node_that_may_act_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let (rig, _, lease) = rig(dir.path(), Arc::new(InlineProgressDevice(disk.clone())));
+    let daemon = rig.daemon.handle();
+    [target(Vec::new()), unit(), ServiceTargetOp::Open]
+        .iter()
+        .for_each(|step| daemon.serve(TARGET, step).unwrap());
+    let mut client = rig.login("4/1/1").unwrap();
+    assert_eq!(client.read(0).unwrap(), 0);
+    disk.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)));
+    assert_eq!(client.read(0).unwrap(), 2, "CHECK CONDITION");
+    lease.0.store(false, Ordering::Release);
+    assert!(client.read(0).is_err());
+    rig.daemon.stop();
+}

@@ -1,0 +1,138 @@
+//! Tests sessions that move between reactors, and fast-path reads, which need no task.
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::thread::ThreadId;
+use std::time::Instant;
+
+use block::MemoryDevice;
+
+use super::*;
+
+/// A device that blocks each submitting thread briefly, and records that thread's ID.
+#[derive(Debug)]
+struct BlockingDevice(MemoryDevice, Arc<Mutex<HashSet<ThreadId>>>);
+
+struct BlockingChannel(Rc<dyn Channel>, Arc<Mutex<HashSet<ThreadId>>>);
+
+impl BlockDevice for BlockingDevice {
+    fn geometry(&self) -> Geometry {
+        self.0.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.0.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        Ok(Rc::new(BlockingChannel(self.0.open(context)?, Arc::clone(&self.1))))
+    }
+
+    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+}
+
+impl Channel for BlockingChannel {
+    fn submit(&self, request: Request) {
+        self.1.lock().unwrap().insert(std::thread::current().id());
+        std::thread::sleep(Duration::from_millis(5));
+        self.0.submit(request);
+    }
+}
+
+fn login(rig: &Rig, name: &str) -> Client {
+    Client::login(rig.at, &format!("{WEB1}.{name}"), Some(&node("4/12/17"))).unwrap().unwrap()
+}
+
+#[test]
+fn one_of_two_busy_sessions_moves_and_is_found_there_by_a_login_and_by_a_fence() {
+    let (dir, registry, threads) = (tempfile::tempdir().unwrap(), Arc::<Registry>::default(), Arc::default());
+    registry
+        .insert("heavy", Arc::new(BlockingDevice(MemoryDevice::new(MIB, BLOCK), Arc::clone(&threads))))
+        .unwrap();
+    let rig = Rig::start(dir.path(), &registry);
+    rig.configure("heavy");
+    // Connections are assigned to the reactors round-robin.
+    let [mut one, _idle, mut two] = ["one", "idle", "two"].map(|name| login(&rig, name));
+    let seen = || threads.lock().unwrap().len();
+    assert_eq!((one.read(0).unwrap(), two.read(0).unwrap(), seen()), (0, 0, 1));
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for (block, client) in (0..).zip([&mut one, &mut two]) {
+            let is_over = &is_over;
+            scope.spawn(move || {
+                for round in (0..=255).cycle().take_while(|_| !is_over.load(Ordering::Acquire)) {
+                    client.write(block, BLOCK, &[round; BLOCK as usize]).unwrap();
+                    assert_eq!(client.ended().unwrap(), 0);
+                    client.ask_for(block, 1).unwrap();
+                    assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
+                }
+            });
+        }
+        let begun = Instant::now();
+        while seen() < 2 && begun.elapsed() < TEST_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        is_over.store(true, Ordering::Release);
+    });
+    assert_eq!(seen(), 2);
+    let mut again = ["one", "two"].map(|name| login(&rig, name));
+    assert!(one.read(0).is_err() && two.read(0).is_err(), "their sessions are replaced");
+    assert!(again.iter_mut().all(|client| client.read(0).unwrap() == 0));
+    rig.daemon.admission().close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
+    assert!(again.iter_mut().all(|client| client.read(0).is_err()));
+}
+
+/// Exports a file from `dir`. Returns the daemon, a client that accepts long PDUs and has already read once, and the file's
+/// contents.
+fn lending(dir: &Path, options: &str) -> (Rig, Client, Vec<u8>) {
+    let data: Vec<u8> = (0..32u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 25) as u8).collect();
+    std::fs::write(dir.join("disk"), &data).unwrap();
+    let rig = Rig::start(dir, &Arc::default());
+    rig.configure(&format!("{}{options}", dir.join("disk").display()));
+    let mut client = Client::connect(rig.at).unwrap();
+    let text = format!("InitiatorName={WEB1}\0TargetName={TARGET}\0MaxRecvDataSegmentLength=262144\0");
+    client
+        .log_in((iscsi::pdu::LoginStage::Operational, iscsi::pdu::LoginStage::FullFeature), &text)
+        .unwrap()
+        .unwrap();
+    assert_eq!(client.read(0).unwrap(), 0);
+    (rig, client, data)
+}
+
+#[test]
+fn a_whole_window_of_large_reads_reaches_a_late_reader() {
+    for dir in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
+        let (_rig, mut client, data) = lending(dir.path(), ",bsopts=zero-copy");
+        let mut expected: HashSet<&[u8]> = (0..128).map(|n| &data[n * 499 * 512..][..501 * 512]).collect();
+        (0..128).for_each(|n| client.ask_for(n * 499, 501).unwrap());
+        (0..128).for_each(|_| assert!(expected.remove(&client.data().unwrap()[..])));
+    }
+}
+
+#[test]
+fn only_with_zero_copy_does_a_later_write_reach_a_reader() {
+    for (options, is_lent) in [("", false), (",bsopts=zero-copy", true)] {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (_rig, mut client, data) = lending(dir.path(), options);
+        client.ask_for(0, 512).unwrap();
+        client.wait_for_input().unwrap();
+        let file = std::fs::File::options().write(true).open(dir.path().join("disk")).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, &[0xff; 512], 511 * 512).unwrap();
+        assert_eq!(client.data().unwrap() != data[..512 * 512], is_lent);
+    }
+}
+
+#[test]
+fn no_read_overtakes_an_ordered_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_rig, mut client, _) = lending(dir.path(), "");
+    for round in 0..40 {
+        client.attribute = iscsi::pdu::TaskAttribute::Ordered;
+        client.write(0, BLOCK, &[round; BLOCK as usize]).unwrap();
+        client.attribute = iscsi::pdu::TaskAttribute::Simple;
+        client.ask_for(0, 1).unwrap();
+        assert_eq!(client.ended().unwrap(), 0);
+        assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
+    }
+}

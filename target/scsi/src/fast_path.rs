@@ -1,0 +1,85 @@
+//! The fast path: a READ or WRITE that runs without a task, because its status is simply GOOD and its device completes it
+//! synchronously.
+//!
+//! Anything unusual is left to a task, which diagnoses it. The fast path refuses nothing, and consumes no unit attention.
+
+use std::sync::LazyLock;
+
+use base::Mono;
+use block::{Channel, FastRead};
+
+use crate::nexus::ItNexusLun;
+use crate::range_lock::ByteRange;
+use crate::read_write::{LbaRange, asks_fua, no_protection};
+use crate::task::check_cdb;
+
+/// Maximum transfer size on the fast path. Longer transfers would delay the thread's other sessions.
+pub const FAST_PATH_BYTES_MAX: u32 = 1 << 20;
+
+/// Operation codes of reads and of writes, each with the bits of its CDB that a task would refuse.
+static FAST_PATH_OPCODES: LazyLock<[[(u8, u128); 3]; 2]> = LazyLock::new(|| {
+    let refused = |opcode: u8| {
+        let is_refused = |bit: &u128| {
+            let cdb = (bit | u128::from(opcode)).to_le_bytes();
+            crate::opcodes::find(&cdb)
+                .is_none_or(|entry| check_cdb(entry, &cdb).and(no_protection(&cdb)).is_err())
+        };
+        (opcode, (8..128).map(|at| 1 << at).filter(is_refused).sum())
+    };
+    [[0x28, 0x88, 0xa8].map(refused), [0x2a, 0x8a, 0xaa].map(refused)]
+});
+
+/// The blocks that the CDB of a READ or WRITE names.
+pub fn blocks_of(cdb: &[u8; 16]) -> std::ops::Range<u64> {
+    let span = LbaRange::of(cdb);
+    span.lba..span.lba.saturating_add(span.blocks)
+}
+
+impl ItNexusLun {
+    /// The byte range of a command, if it passes all checks and transfers exactly `len` bytes.
+    #[inline]
+    fn plain(&self, write: bool, cdb: &[u8; 16], len: u32) -> Option<ByteRange> {
+        let (at, unit) = (&*self.attached, &*self.attached.unit);
+        let &(_, refused) =
+            FAST_PATH_OPCODES[usize::from(write)].iter().find(|(opcode, _)| *opcode == cdb[0])?;
+        // A clustered LUN must check with the cluster before each step, so it never takes the fast path.
+        if u128::from_le_bytes(*cdb) & refused != 0
+            || !at.is_clear(write, unit.epoch())
+            || unit.tie.get().is_some()
+        {
+            return None;
+        }
+        let span = LbaRange::of(cdb);
+        span.check(unit).ok()?;
+        let is_all = span.blocks << unit.shift == u64::from(len);
+        (is_all && (1..=FAST_PATH_BYTES_MAX).contains(&len)).then(|| span.bytes(unit))
+    }
+
+    /// Tries a READ of `len` bytes from the LUN's `device` on the fast path. `lend` allows a zero-copy loan of pages.
+    pub fn read_at_once(
+        &self,
+        now: Mono,
+        device: &dyn Channel,
+        cdb: &[u8; 16],
+        len: u32,
+        lend: bool,
+    ) -> Option<FastRead> {
+        let range = self.plain(false, cdb, len)?;
+        let (unit, host) = (&*self.attached.unit, self.attached.host);
+        let seen = unit.atomic_ended();
+        let found = device.read_now(range.start, len, lend && unit.lending().is_open_to(host))?;
+        let may_go = !matches!(found, FastRead::Lent(_)) || unit.lending().lend(host, now);
+        (may_go && unit.atomic_begun() == seen).then_some(found)
+    }
+
+    /// Tries a WRITE of `data` on the fast path. Returns whether it completed.
+    pub fn write_at_once(&self, device: &dyn Channel, cdb: &[u8; 16], data: &[u8]) -> bool {
+        let unit = &*self.attached.unit;
+        let range = u32::try_from(data.len()).ok().and_then(|len| self.plain(true, cdb, len));
+        let Some(range) = range.filter(|_| !asks_fua(cdb)) else { return false };
+        let Some(ticket) = unit.ranges.share_now(range) else { return false };
+        let is_written = !unit.write_through() && device.write_now(range.start, data);
+        unit.ranges.release(ticket);
+        is_written
+    }
+}

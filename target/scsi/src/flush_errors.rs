@@ -1,0 +1,163 @@
+//! Tracks failures to write data to stable storage, and which initiators have been told about them.
+//!
+//! A device that fails to write back its cache may discard the data, so that the next flush has nothing to write and succeeds
+//! (Linux reports a writeback error only once). The lost data could belong to any nexus. So for every nexus, each flush that
+//! began before the nexus was told of the failure fails, and nobody gets GOOD for lost data. All such flushes fail because
+//! concurrent ones may come from different programs.
+//!
+//! A nexus that has disconnected is told when its initiator port returns. It is also told the last failure again, unless it is
+//! certain to have received that reply.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use base::limits::{COMMANDS_PER_SESSION_MAX, IMMEDIATE_COMMANDS_PER_SESSION_MAX, REGISTRATIONS_MAX};
+use block::{IoError, IoErrorKind};
+
+use crate::nexus::AttachedNexus;
+use crate::{InitiatorPort, IoOp, TaskInput, TaskStep};
+
+/// The number of flushes that an initiator can send before it receives a reply: a session's command window (RFC 7143 4.2.2.1).
+const PIPELINED_FLUSHES_MAX: u32 = COMMANDS_PER_SESSION_MAX + IMMEDIATE_COMMANDS_PER_SESSION_MAX;
+
+/// The number of failures on a LUN so far.
+#[derive(Debug, Default)]
+pub(crate) struct FlushErrorCount(AtomicU64);
+
+impl FlushErrorCount {
+    pub(crate) fn count(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    /// Counts a failure, and returns the new total.
+    pub(crate) fn add(&self) -> u64 {
+        self.0.fetch_add(1, Ordering::AcqRel) + 1
+    }
+}
+
+/// How many failures have been reported to a nexus.
+#[derive(Debug)]
+pub(crate) struct ReportedFlushErrors {
+    told: AtomicU64,
+    /// How many of them were reported in replies that are known to have arrived.
+    heard: AtomicU64,
+    /// The number of flushes that began since the last report.
+    flushes: AtomicU32,
+}
+
+impl ReportedFlushErrors {
+    /// Creates the state for an initiator port that already knows of `heard` failures.
+    pub(crate) fn new(heard: u64) -> Self {
+        ReportedFlushErrors {
+            told: AtomicU64::new(heard),
+            heard: AtomicU64::new(heard),
+            flushes: AtomicU32::new(0),
+        }
+    }
+
+    /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
+    fn flush(&self) -> u64 {
+        let told = self.told.load(Ordering::Acquire);
+        if self.heard.load(Ordering::Relaxed) != told
+            && self.flushes.fetch_add(1, Ordering::Relaxed) >= PIPELINED_FLUSHES_MAX
+        {
+            self.arrived();
+        }
+        told
+    }
+
+    fn tell(&self, count: u64) {
+        if self.told.fetch_max(count, Ordering::AcqRel) < count {
+            self.flushes.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Reports only the newest of `count` failures. It is a write's failure, which covers only that write's blocks, so unreported
+    /// earlier failures stay unreported.
+    fn tell_of_one(&self, count: u64) {
+        if self.told.load(Ordering::Acquire) == count - 1 {
+            self.tell(count);
+        }
+    }
+
+    /// Records that all replies so far have arrived.
+    pub(crate) fn arrived(&self) {
+        self.heard.store(self.told.load(Ordering::Acquire), Ordering::Relaxed);
+    }
+
+    pub(crate) fn heard(&self) -> u64 {
+        self.heard.load(Ordering::Relaxed)
+    }
+}
+
+/// How many failures each disconnected initiator port knows of. It holds as many ports as a LUN has registrations.
+#[derive(Debug, Default)]
+pub(crate) struct FlushErrorsByPort(HashMap<InitiatorPort, u64>);
+
+impl FlushErrorsByPort {
+    /// Records that a nexus of `port`, which knows of `heard` failures, has disconnected.
+    pub(crate) fn leave(&mut self, port: &InitiatorPort, heard: u64) {
+        if self.0.len() >= REGISTRATIONS_MAX && !self.0.contains_key(port) {
+            // Evict the port that knows of the most failures, because it has the fewest left to be told.
+            let Some(most) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
+            self.0.remove(&most);
+        }
+        self.0.insert(port.clone(), heard);
+    }
+
+    /// Returns how many of the LUN's failures a new nexus of `port` already knows of.
+    pub(crate) fn enter(&mut self, port: &InitiatorPort, count: u64) -> u64 {
+        self.0.remove(port).unwrap_or(count)
+    }
+}
+
+/// What a task's operation forces to stable storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DurableOperation {
+    /// The operation's own data (FUA).
+    Write,
+    /// All data. `told` is the number of failures reported to the nexus when the flush began.
+    Flush { told: u64 },
+}
+
+impl DurableOperation {
+    /// What a step of a task of `at` forces to stable storage on the task's own LUN, if anything.
+    pub(crate) fn of(at: &AttachedNexus, step: &TaskStep) -> Option<DurableOperation> {
+        match step {
+            TaskStep::Io { on: None, op: IoOp::Flush } => {
+                Some(DurableOperation::Flush { told: at.told.flush() })
+            }
+            TaskStep::Io { on: None, op: IoOp::Write { fua: true, .. } } => Some(DurableOperation::Write),
+            _ => None,
+        }
+    }
+
+    /// Counts a failure that is not reported even to the operation's own nexus.
+    pub(crate) fn failed_unheard(self, at: &AttachedNexus) {
+        at.unit.failures.add();
+    }
+
+    /// Accounts for the operation's result, and turns a successful flush into an error if the nexus has missed a failure.
+    pub(crate) fn judge(self, at: &AttachedNexus, input: TaskInput) -> TaskInput {
+        let TaskInput::Io { result, bufs, extents } = input else { return input };
+        let failures = &at.unit.failures;
+        let result = match (self, result) {
+            (_, Err(e)) if e.kind == IoErrorKind::Unsupported => Err(e),
+            (DurableOperation::Flush { .. }, Err(e)) => {
+                at.told.tell(failures.add());
+                Err(e)
+            }
+            (DurableOperation::Write, Err(e)) => {
+                at.told.tell_of_one(failures.add());
+                Err(e)
+            }
+            (DurableOperation::Flush { told }, Ok(())) => {
+                let count = failures.count();
+                at.told.tell(count);
+                if told == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
+            }
+            (DurableOperation::Write, Ok(())) => Ok(()),
+        };
+        TaskInput::Io { result, bufs, extents }
+    }
+}

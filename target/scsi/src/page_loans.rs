@@ -1,0 +1,67 @@
+//! Decides whether a read may be answered with the disk's own pages instead of a copy ([`block::PageLoan`]).
+//!
+//! Anything written to such pages before the reader receives them reaches the reader, even half of a block. A device therefore
+//! lends pages only if an administrator asks for it. This module is a safeguard for a disk that is not used as the administrator
+//! assumed: lending stops once another host has written to the disk, or anyone has written atomically. The first atomic write
+//! waits for outstanding loans, long enough for readers that do not stall.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use base::Mono;
+
+/// How long lent pages are assumed to be in flight.
+const LOAN_TIME: Duration = Duration::from_secs(1);
+
+const NO_WRITER: u64 = 0;
+const MULTIPLE_WRITERS: u64 = 1;
+
+/// Identifies an initiator across all of its sessions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InitiatorHostId(u64);
+
+impl InitiatorHostId {
+    pub(crate) fn of(name: &str) -> InitiatorHostId {
+        let mut hasher = DefaultHasher::new();
+        name.hash(&mut hasher);
+        InitiatorHostId(hasher.finish().max(MULTIPLE_WRITERS + 1))
+    }
+}
+
+/// The lending state of a disk. A loan is recorded before it checks `writer`, and an atomic write sets `writer` before it checks
+/// for loans.
+#[derive(Debug, Default)]
+pub(crate) struct LoanState {
+    writer: AtomicU64,
+    /// When the last loan expires, in nanoseconds.
+    until: AtomicU64,
+}
+
+impl LoanState {
+    /// Records that `host` is about to write to the disk.
+    pub(crate) fn written_by(&self, host: InitiatorHostId) {
+        if self.writer.compare_exchange(NO_WRITER, host.0, SeqCst, SeqCst).is_err_and(|other| other != host.0)
+        {
+            self.writer.store(MULTIPLE_WRITERS, SeqCst);
+        }
+    }
+
+    /// Whether `host` may be lent pages.
+    #[inline]
+    pub(crate) fn is_open_to(&self, host: InitiatorHostId) -> bool {
+        [NO_WRITER, host.0].contains(&self.writer.load(SeqCst))
+    }
+
+    /// Records a loan. Returns false if the pages must not be sent after all.
+    pub(crate) fn lend(&self, host: InitiatorHostId, now: Mono) -> bool {
+        self.until.fetch_max((now + LOAN_TIME).as_nanos(), SeqCst);
+        self.is_open_to(host)
+    }
+
+    /// Stops lending. Returns the time until which a loan may be in flight, unless that has passed.
+    pub(crate) fn end(&self, now: Mono) -> Option<Mono> {
+        self.writer.store(MULTIPLE_WRITERS, SeqCst);
+        Some(Mono::from_nanos(self.until.load(SeqCst))).filter(|&until| until > now)
+    }
+}

@@ -1,0 +1,285 @@
+//! READ and WRITE of all sizes (SBC-3 5.9 to 5.13, 5.34 to 5.39). This is the hot path, and does not allocate. A write locks its
+//! range shared. A read checks whether an atomic write ran concurrently, and if so reads again with the range locked.
+
+use base::limits::TRANSFER_BYTES_MAX;
+use block::Bufs;
+
+use crate::cdb::{be16, be24, be32, be64, flag, u8_at};
+use crate::opcodes::{CommandEntry, MediumAccess, READS, WRITES};
+use crate::range_lock::ByteRange;
+use crate::sense::{Asc, CommandError, Sense};
+use crate::task::{CommandContext, HandlerOutcome};
+use crate::{DataIn, IoOp, LogicalUnit, ScsiReply, Status, TaskInput, TaskStep};
+
+const fn entry(
+    opcode: u8,
+    name: &'static str,
+    usage: &'static [u8],
+    write: bool,
+    handler: crate::task::CommandHandler,
+) -> CommandEntry {
+    CommandEntry {
+        opcode,
+        service_action: None,
+        name,
+        usage,
+        access: if write { MediumAccess::Write } else { MediumAccess::Read },
+        needs: if write { WRITES } else { READS },
+        seconds: 30,
+        handler,
+    }
+}
+
+/// Bits of byte 1: RDPROTECT or WRPROTECT, DPO, FUA, and the obsolete FUA_NV, which is accepted and ignored.
+const FLAGS: u8 = 0xfa;
+
+/// This module's commands.
+pub(crate) const COMMANDS: &[CommandEntry] = &[
+    entry(0x08, "READ(6)", &[0x08, 0x1f, 0xff, 0xff, 0xff, 0x04], false, read),
+    entry(0x0a, "WRITE(6)", &[0x0a, 0x1f, 0xff, 0xff, 0xff, 0x04], true, write),
+    entry(0x28, "READ(10)", &[0x28, FLAGS, 255, 255, 255, 255, 0x1f, 255, 255, 0x04], false, read),
+    entry(0x2a, "WRITE(10)", &[0x2a, FLAGS, 255, 255, 255, 255, 0x1f, 255, 255, 0x04], true, write),
+    entry(
+        0x88,
+        "READ(16)",
+        &[0x88, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
+        false,
+        read,
+    ),
+    entry(
+        0x8a,
+        "WRITE(16)",
+        &[0x8a, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
+        true,
+        write,
+    ),
+    entry(0xa8, "READ(12)", &[0xa8, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], false, read),
+    entry(0xaa, "WRITE(12)", &[0xaa, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], true, write),
+];
+
+/// The LOGICAL BLOCK ADDRESS and block count of a CDB with the usual layout for its size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LbaRange {
+    pub(crate) lba: u64,
+    pub(crate) blocks: u64,
+}
+
+impl LbaRange {
+    pub(crate) fn of(cdb: &[u8]) -> LbaRange {
+        match u8_at(cdb, 0) >> 5 {
+            0 => {
+                let n = u64::from(u8_at(cdb, 4));
+                let lba = u64::from(be24(cdb, 1) & 0x1f_ffff);
+                LbaRange { lba, blocks: if n == 0 { 256 } else { n } }
+            }
+            4 => LbaRange { lba: be64(cdb, 2), blocks: u64::from(be32(cdb, 10)) },
+            5 => LbaRange { lba: u64::from(be32(cdb, 2)), blocks: u64::from(be32(cdb, 6)) },
+            _ => LbaRange { lba: u64::from(be32(cdb, 2)), blocks: u64::from(be16(cdb, 7)) },
+        }
+    }
+
+    /// The offset of the block count in the CDB.
+    pub(crate) fn count_at(cdb: &[u8]) -> usize {
+        match u8_at(cdb, 0) >> 5 {
+            0 => 4,
+            4 => 10,
+            5 => 6,
+            _ => 7,
+        }
+    }
+
+    /// Checks that the span lies within the LUN. Even an empty span must begin within it (SBC-3 4.4.2).
+    pub(crate) fn check(self, unit: &LogicalUnit) -> Result<(), Sense> {
+        let size = unit.blocks();
+        if self.lba >= size {
+            return Err(Sense::out_of_range(self.lba));
+        }
+        if self.blocks > size - self.lba {
+            return Err(Sense::out_of_range(size));
+        }
+        Ok(())
+    }
+
+    /// The span as a byte range. The span must have been checked.
+    pub(crate) fn bytes(self, unit: &LogicalUnit) -> ByteRange {
+        ByteRange { start: self.lba << unit.shift, end: (self.lba + self.blocks) << unit.shift }
+    }
+}
+
+/// The span of a command that transfers its blocks, checked against the LUN and MAXIMUM TRANSFER LENGTH.
+pub(crate) fn transfer_span(call: &CommandContext<'_>) -> Result<LbaRange, Sense> {
+    let span = LbaRange::of(call.cdb());
+    span.check(call.unit())?;
+    if span.blocks > u64::from(TRANSFER_BYTES_MAX) >> call.unit().shift {
+        return Err(Sense::field(LbaRange::count_at(call.cdb())));
+    }
+    Ok(span)
+}
+
+/// RDPROTECT, WRPROTECT, VRPROTECT and ORPROTECT: without protection information they must be zero (SBC-3 4.22).
+pub(crate) fn no_protection(cdb: &[u8]) -> Result<(), Sense> {
+    if u8_at(cdb, 1) & 0xe0 == 0 { Ok(()) } else { Err(Sense::field_bit(1, 7)) }
+}
+
+/// Whether the CDB sets FUA. A writer must also check [`LogicalUnit::write_through`] after locking its range, so that no cached
+/// write completes after the cache was turned off.
+pub(crate) fn asks_fua(cdb: &[u8]) -> bool {
+    !is_six(cdb) && flag(cdb, 1, 3)
+}
+
+/// The six-byte commands have neither FUA nor protection bits, because their byte 1 is part of the address.
+fn is_six(cdb: &[u8]) -> bool {
+    u8_at(cdb, 0) < 0x20
+}
+
+fn sent(call: &CommandContext<'_>) -> u64 {
+    call.command.data_out.iter().map(|b| b.len() as u64).sum()
+}
+
+/// Takes at most `len` bytes of write data. If the initiator sent less, the whole blocks are taken and the residual reports the
+/// rest (FCP-4 9.4.2 case a, RFC 7143 11.4.5.1). A partial block is refused (case b).
+pub(crate) fn take_blocks(call: &mut CommandContext<'_>, len: u64) -> Result<Bufs, CommandError> {
+    call.transfer_len = Some(len);
+    if sent(call) < len && !sent(call).is_multiple_of(1 << call.unit().shift) {
+        return Err(Sense::illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT).into());
+    }
+    let mut bufs = std::mem::take(&mut call.command.data_out);
+    cut(&mut bufs, len);
+    Ok(bufs)
+}
+
+/// Takes exactly `len` bytes of write data, for a command that cannot be executed in part. Any other amount is refused.
+pub(crate) fn take_exactly(call: &mut CommandContext<'_>, len: u64) -> Result<Bufs, CommandError> {
+    call.transfer_len = Some(len);
+    if sent(call) != len {
+        return Err(Sense::illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT).into());
+    }
+    Ok(std::mem::take(&mut call.command.data_out))
+}
+
+/// The total size of the buffers.
+pub(crate) fn total(bufs: &Bufs) -> u64 {
+    bufs.iter().map(|b| b.len() as u64).sum()
+}
+
+/// Keeps the first `len` bytes.
+pub(crate) fn cut(bufs: &mut Bufs, len: u64) {
+    let mut left = len;
+    bufs.retain(|b| {
+        let keep = left.min(b.len() as u64);
+        b.truncate(keep as usize);
+        left -= keep;
+        keep > 0
+    });
+}
+
+/// A READ or WRITE in progress.
+pub(crate) struct ReadWriteTransfer {
+    range: ByteRange,
+    kind: TransferKind,
+}
+
+enum TransferKind {
+    Read {
+        /// Bytes that the CDB asks for.
+        total: u64,
+        /// The number of atomic writes that had ended when the read began.
+        seen: u64,
+        locked: bool,
+    },
+    Write {
+        bufs: Bufs,
+        fua: bool,
+    },
+}
+
+fn read(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+    let span = begin(call)?;
+    let whole = span.bytes(call.unit());
+    let total = whole.end - whole.start;
+    call.transfer_len = Some(total);
+    // Do not read blocks beyond what the initiator accepts.
+    let block = 1u64 << call.unit().shift;
+    let wanted = total.min(u64::from(call.command.expected_in).next_multiple_of(block));
+    let range = ByteRange { start: whole.start, end: whole.start + wanted };
+    if wanted == 0 {
+        return Ok(HandlerOutcome::Done(data(Bufs::new(), total)));
+    }
+    Ok(HandlerOutcome::Transfer(ReadWriteTransfer {
+        range,
+        kind: TransferKind::Read { total, seen: 0, locked: false },
+    }))
+}
+
+fn write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+    let span = begin(call)?;
+    let mut range = span.bytes(call.unit());
+    let fua = asks_fua(call.cdb());
+    let bufs = take_blocks(call, range.end - range.start)?;
+    if bufs.is_empty() {
+        return Ok(HandlerOutcome::Done(call.good()));
+    }
+    range.end = range.start + total(&bufs);
+    Ok(HandlerOutcome::Transfer(ReadWriteTransfer { range, kind: TransferKind::Write { bufs, fua } }))
+}
+
+fn begin(call: &CommandContext<'_>) -> Result<LbaRange, Sense> {
+    if !is_six(call.cdb()) {
+        no_protection(call.cdb())?;
+    }
+    transfer_span(call)
+}
+
+fn data(bufs: Bufs, total: u64) -> ScsiReply {
+    ScsiReply { status: Status::Good, sense: None, data_in: DataIn::Bufs(bufs), transfer_len: total }
+}
+
+impl ReadWriteTransfer {
+    /// Advances the transfer. The first input is [`TaskInput::Start`].
+    pub(crate) fn step(
+        &mut self,
+        call: &mut CommandContext<'_>,
+        input: TaskInput,
+    ) -> Result<TaskStep, CommandError> {
+        match &mut self.kind {
+            TransferKind::Read { total, seen, locked } => match input {
+                TaskInput::Io { result, bufs, .. } => {
+                    result.map_err(|e| Sense::from_io(&e, false, call.unit().shift))?;
+                    if !*locked && call.unit().atomic_begun() != *seen {
+                        *locked = true;
+                        if !call.hold(self.range, false) {
+                            return Ok(TaskStep::Wait);
+                        }
+                        return Ok(read_step(self.range));
+                    }
+                    let mut bufs = bufs;
+                    cut(&mut bufs, u64::from(call.command.expected_in).min(*total));
+                    Ok(TaskStep::Done(data(bufs, *total)))
+                }
+                TaskInput::Woken if *locked && !call.holds() => Ok(TaskStep::Wait),
+                _ => {
+                    *seen = call.unit().atomic_ended();
+                    Ok(read_step(self.range))
+                }
+            },
+            TransferKind::Write { bufs, fua } => match input {
+                TaskInput::Start if !call.hold(self.range, false) => Ok(TaskStep::Wait),
+                TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
+                TaskInput::Io { result, .. } => {
+                    result.map_err(|e| Sense::from_io(&e, true, call.unit().shift))?;
+                    Ok(TaskStep::Done(call.good()))
+                }
+                _ => {
+                    let bufs = std::mem::take(bufs);
+                    let fua = *fua || call.unit().write_through();
+                    Ok(TaskStep::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs, fua } })
+                }
+            },
+        }
+    }
+}
+
+fn read_step(range: ByteRange) -> TaskStep {
+    // Fits: no transfer is above TRANSFER_BYTES_MAX.
+    TaskStep::Io { on: None, op: IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 } }
+}

@@ -1,0 +1,160 @@
+//! The state that survives a power loss when APTPL is set (SPC-4 5.12.4): the registrations and the reservation, but not the
+//! generation (6.15.2).
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{PersistentReservation, Registrant, ReservationType, Reservations, TargetPortId};
+use crate::InitiatorPort;
+
+const VERSION: u32 = 1;
+/// Longest iSCSI name, bytes (RFC 7143 4.2.7.1).
+const NAME_BYTES_MAX: usize = 223;
+
+/// The persisted form of the reservations.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AptplImage {
+    version: u32,
+    registrations: Vec<RegistrationImage>,
+    reservation: Option<ReservationImage>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RegistrationImage {
+    initiator: String,
+    /// Six bytes, as 12 hexadecimal digits.
+    isid: String,
+    portal_group: u16,
+    /// The target's name, if several targets export the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    target: Option<String>,
+    /// Hexadecimal.
+    key: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReservationImage {
+    #[serde(rename = "type")]
+    kind: u8,
+    /// The index of the holder's registration. For the all registrants types, that of the nexus that reserved.
+    holder: usize,
+}
+
+/// Why an image cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageError {
+    /// Written by another version.
+    #[error("persistent reservations: version {0} is not known (this one writes {VERSION})")]
+    Version(u32),
+    /// More registrations than fit.
+    #[error("persistent reservations: {0} registrations, at most {1} are possible")]
+    TooMany(usize, usize),
+    /// A registration has an invalid field.
+    #[error("persistent reservations: registration {0}: {1}")]
+    Registration(usize, &'static str),
+    /// The reservation is invalid.
+    #[error("persistent reservations: reservation: {0}")]
+    Reservation(&'static str),
+    /// The LUN already has reservations.
+    #[error("persistent reservations: the unit is in use, an image can only be restored before that")]
+    InUse,
+}
+
+impl Reservations {
+    /// The state to persist. `None` while APTPL is not set, because nothing is to survive then.
+    pub fn image(&self) -> Option<AptplImage> {
+        if !self.aptpl {
+            return None;
+        }
+        let registrations = self
+            .registrants
+            .iter()
+            .map(|r| RegistrationImage {
+                initiator: r.initiator.name.clone(),
+                isid: r.initiator.isid.iter().map(|b| format!("{b:02x}")).collect(),
+                portal_group: r.via.group,
+                target: self.targets.get(r.via.target).filter(|_| self.targets.len() > 1).cloned(),
+                key: format!("{:016x}", r.key),
+            })
+            .collect();
+        let reservation = self.held.as_ref().map(|h| ReservationImage {
+            kind: h.kind as u8,
+            // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
+            holder: self.position(&h.initiator, h.via).unwrap_or(0),
+        });
+        Some(AptplImage { version: VERSION, registrations, reservation })
+    }
+
+    /// Restores a persisted image, before the first command.
+    pub fn restore(&mut self, image: &AptplImage) -> Result<(), ImageError> {
+        if !self.registrants.is_empty() || self.legacy.is_some() {
+            return Err(ImageError::InUse);
+        }
+        if image.version != VERSION {
+            return Err(ImageError::Version(image.version));
+        }
+        if image.registrations.len() > self.capacity {
+            return Err(ImageError::TooMany(image.registrations.len(), self.capacity));
+        }
+        let mut registrants: Vec<Registrant> = Vec::with_capacity(image.registrations.len());
+        let mut targets = self.targets.clone();
+        if targets.is_empty() {
+            targets.push(String::new());
+        }
+        for (i, r) in image.registrations.iter().enumerate() {
+            let target = r.target.as_ref().map_or(0, |name| super::learn(&mut targets, name));
+            let r = r.check(target).map_err(|what| ImageError::Registration(i, what))?;
+            if registrants.iter().any(|other| other.is(&r.initiator, r.via)) {
+                return Err(ImageError::Registration(i, "the same nexus is registered before"));
+            }
+            registrants.push(r);
+        }
+        let held = match &image.reservation {
+            None => None,
+            Some(h) => {
+                let kind =
+                    ReservationType::from_code(h.kind).ok_or(ImageError::Reservation("unknown type"))?;
+                let r = registrants
+                    .get(h.holder)
+                    .ok_or(ImageError::Reservation("its holder is not registered"))?;
+                Some(PersistentReservation { kind, initiator: Arc::clone(&r.initiator), via: r.via })
+            }
+        };
+        self.targets = targets;
+        self.registrants = registrants;
+        self.held = held;
+        self.aptpl = true;
+        self.medium_holds = true;
+        self.epoch += 1;
+        Ok(())
+    }
+}
+
+pub(super) fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control)
+}
+
+impl RegistrationImage {
+    fn check(&self, target: usize) -> Result<Registrant, &'static str> {
+        let name = &self.initiator;
+        if !is_name(name) {
+            return Err("the initiator's name is not an iSCSI name");
+        }
+        let hex = |s: &str, digits: usize| {
+            (s.len() == digits && s.bytes().all(|b| b.is_ascii_hexdigit()))
+                .then(|| u64::from_str_radix(s, 16).ok())
+                .flatten()
+        };
+        let [_, _, isid @ ..] = hex(&self.isid, 12).ok_or("isid is not 12 hexadecimal digits")?.to_be_bytes();
+        let key = hex(&self.key, 16).ok_or("key is not 16 hexadecimal digits")?;
+        if key == 0 {
+            return Err("the key is 0");
+        }
+        let initiator = Arc::new(InitiatorPort { name: name.clone(), isid });
+        Ok(Registrant { initiator, via: TargetPortId { target, group: self.portal_group }, key })
+    }
+}

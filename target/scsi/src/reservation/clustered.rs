@@ -1,0 +1,315 @@
+//! Reservations of a clustered LUN ([`crate::cluster`]).
+//!
+//! A command computes the new reservations, and proposes them with the number of the state that it started from. If several
+//! proposals have the same number, the first wins and the others start again. Each node that serves the LUN installs the result,
+//! notifies its own nexuses, and aborts their tasks.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    PersistentReservation, Registrant, ReservationAttention, ReservationError as Refused, ReservationType,
+    Reservations, TargetPortId,
+};
+use crate::cluster::{ClusterRequest, ClusterVerdict, PendingVerdict, again};
+use crate::sense::CommandError;
+use crate::task::{CommandContext, CommandJob, HandlerOutcome};
+use crate::{InitiatorPort, LogicalUnit, NexusId, TaskInput, TaskStep};
+
+/// Maximum number of registrations of a clustered LUN. Even with the longest names, they fit into one cluster message.
+pub const REGISTRATIONS_MAX: usize = 512;
+
+/// A placeholder for a nexus on another node.
+const REMOTE_NEXUS: NexusId = NexusId(u64::MAX);
+
+/// Persistent reservations with their generation, whether APTPL is set or not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReservationRegistry {
+    generation: u32,
+    aptpl: bool,
+    registrations: Vec<Registration>,
+    /// The reservation's type, and the index of the registration that holds it.
+    reservation: Option<(u8, u16)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Registration {
+    initiator: String,
+    isid: [u8; 6],
+    /// Relative target port identifier.
+    port: u16,
+    key: u64,
+}
+
+impl ReservationRegistry {
+    /// PRGENERATION.
+    pub fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// The keys that are registered.
+    pub fn keys(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.registrations.iter().map(|r| r.key)
+    }
+
+    /// The type of the reservation, if there is one.
+    pub fn reservation(&self) -> Option<u8> {
+        self.reservation.map(|(kind, _)| kind)
+    }
+
+    /// Checks that commands could have produced this state. The error says what is wrong.
+    pub fn check(&self) -> Result<(), &'static str> {
+        if self.registrations.len() > REGISTRATIONS_MAX {
+            return Err("more registrations than a unit has");
+        }
+        if !self.registrations.iter().all(|r| super::aptpl::is_name(&r.initiator)) {
+            return Err("an initiator's name is not an iSCSI name");
+        }
+        let mut trial = Reservations::default();
+        trial.take(self);
+        if trial.held.is_some() != self.reservation.is_some() {
+            return Err("a reservation of an unknown type, or whose holder is not registered");
+        }
+        trial.check()
+    }
+}
+
+/// The holder of a RESERVE(6) or RESERVE(10) reservation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LegacyHolder {
+    /// A nexus of this node.
+    Here(NexusId),
+    /// A nexus of another node.
+    Elsewhere,
+}
+
+/// The command that caused a change, as far as it affects other nexuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangeCause {
+    /// None of the following.
+    Other,
+    /// CLEAR.
+    Clear,
+    /// PREEMPT.
+    Preempt,
+    /// PREEMPT AND ABORT.
+    PreemptAndAbort,
+}
+
+/// The reservations that would result from a command.
+#[derive(Clone, Debug)]
+pub struct ReservationProposal {
+    /// The number of the state that the command started from.
+    pub base: u64,
+    /// The nexus that sent the command.
+    pub by: NexusId,
+    /// The kind of command.
+    pub cause: ChangeCause,
+    /// The resulting persistent reservations.
+    pub registry: ReservationRegistry,
+    /// Whether `by` holds a RESERVE(6) or RESERVE(10) reservation afterwards. If not, nobody does.
+    pub reserves: bool,
+}
+
+/// The cluster-related state of a LUN's reservations.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ClusteredState {
+    /// The number of the last installed state.
+    number: u64,
+    /// A change is not yet durable, or not yet known to all nodes. Until it is, nothing is reported or proposed.
+    pub(super) is_unsettled: bool,
+    pub(super) place: u16,
+    /// The target ports of all nodes, if several serve the LUN.
+    pub(super) ports: Vec<u16>,
+}
+
+impl Reservations {
+    pub(crate) fn tie(&mut self) {
+        (self.tied, self.capacity) = (Some(ClusteredState::default()), REGISTRATIONS_MAX);
+    }
+
+    pub(crate) fn set_place(&mut self, place: u16) {
+        self.tied.iter_mut().for_each(|tied| tied.place = place);
+    }
+
+    pub(crate) fn set_all_ports(&mut self, ports: Vec<u16>) {
+        if let Some(tied) = &mut self.tied {
+            tied.ports = ports;
+        }
+    }
+
+    fn registry(&self) -> ReservationRegistry {
+        let registration = |r: &Registrant| Registration {
+            initiator: r.initiator.name.clone(),
+            isid: r.initiator.isid,
+            port: r.via.group,
+            key: r.key,
+        };
+        // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
+        let holder = |h: &PersistentReservation| self.position(&h.initiator, h.via).unwrap_or(0) as u16;
+        ReservationRegistry {
+            generation: self.generation,
+            aptpl: self.aptpl,
+            registrations: self.registrants.iter().map(registration).collect(),
+            reservation: self.held.as_ref().map(|h| (h.kind as u8, holder(h))),
+        }
+    }
+
+    fn take(&mut self, registry: &ReservationRegistry) {
+        let registrant = |r: &Registration| Registrant {
+            initiator: Arc::new(InitiatorPort { name: r.initiator.clone(), isid: r.isid }),
+            via: TargetPortId { target: 0, group: r.port },
+            key: r.key,
+        };
+        self.registrants = registry.registrations.iter().map(registrant).collect();
+        self.held = registry.reservation.and_then(|(kind, holder)| {
+            let r = self.registrants.get(usize::from(holder))?;
+            Some(PersistentReservation {
+                kind: ReservationType::from_code(kind)?,
+                initiator: Arc::clone(&r.initiator),
+                via: r.via,
+            })
+        });
+        (self.generation, self.aptpl) = (registry.generation, registry.aptpl);
+        self.epoch += 1;
+    }
+
+    /// A copy to try a command on.
+    fn trial(&self) -> Reservations {
+        Reservations {
+            registrants: self.registrants.clone(),
+            held: self.held.clone(),
+            present: self.present.clone(),
+            targets: self.targets.clone(),
+            groups: self.groups.clone(),
+            tied: self.tied.clone(),
+            pending: super::pending::PendingReservation::default(),
+            ..*self
+        }
+    }
+
+    /// Switches to `registry`, and returns the unit attentions that the change causes (SPC-4 5.12.11).
+    fn step_to(
+        &mut self,
+        registry: &ReservationRegistry,
+        cause: ChangeCause,
+    ) -> Vec<(NexusId, ReservationAttention)> {
+        let (before, held) = (std::mem::take(&mut self.registrants), self.held.as_ref().map(|h| h.kind));
+        self.take(registry);
+        let preempts = matches!(cause, ChangeCause::Preempt | ChangeCause::PreemptAndAbort);
+        let is_released = match (held, self.held.as_ref().map(|h| h.kind)) {
+            (Some(old), None) => cause == ChangeCause::Other && old.registrants_pass(),
+            (Some(old), Some(new)) => preempts && old != new,
+            (None, _) => false,
+        };
+        let mut attentions = Vec::new();
+        for r in &before {
+            let what = match self.position(&r.initiator, r.via) {
+                None if cause == ChangeCause::Clear => ReservationAttention::ReservationsPreempted,
+                None if preempts => ReservationAttention::RegistrationsPreempted,
+                Some(_) if is_released => ReservationAttention::ReservationsReleased,
+                _ => continue,
+            };
+            attentions.extend(self.session_of(r).map(|id| (id, what)));
+        }
+        attentions
+    }
+}
+
+impl LogicalUnit {
+    /// Installs the state that the cluster agreed on as `number`. `change` is the command that caused it, with its nexus if that
+    /// is on this node. Returns the nexuses whose tasks must be aborted.
+    pub fn install(
+        &self,
+        number: u64,
+        (registry, reserver): (&ReservationRegistry, Option<LegacyHolder>),
+        change: Option<(ChangeCause, Option<NexusId>)>,
+    ) -> Vec<NexusId> {
+        let shared = Arc::clone(&self.lock().reservations);
+        let mut r = shared.lock();
+        let (cause, by) = change.unwrap_or((ChangeCause::Other, None));
+        let mut attentions = r.step_to(registry, cause);
+        attentions.retain(|&(id, _)| change.is_some() && Some(id) != by);
+        r.legacy = match reserver {
+            Some(LegacyHolder::Here(id)) => r.present.iter().any(|n| n.id == id).then_some(id),
+            Some(LegacyHolder::Elsewhere) => Some(REMOTE_NEXUS),
+            None => None,
+        };
+        r.tied.iter_mut().for_each(|tied| (tied.number, tied.is_unsettled) = (number, true));
+        drop(r);
+        shared.moved();
+        shared.tell(&attentions);
+        attentions.retain(|&(_, what)| {
+            cause == ChangeCause::PreemptAndAbort && what == ReservationAttention::RegistrationsPreempted
+        });
+        attentions.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// Records that everything installed so far is durable and known to all nodes.
+    pub fn settled(&self) {
+        let shared = Arc::clone(&self.lock().reservations);
+        shared.lock().tied.iter_mut().for_each(|tied| tied.is_unsettled = false);
+        shared.give_up();
+    }
+}
+
+/// Executes a reservation command from its CDB and parameter list.
+pub(super) type ReservationHandler = fn(&mut Reservations, &CommandContext<'_>, &[u8]) -> Result<(), Refused>;
+
+/// Proposes a command's result until the cluster agrees or the command is refused.
+pub(super) struct ProposalJob {
+    command: ReservationHandler,
+    data: Vec<u8>,
+    asked: Option<PendingVerdict>,
+}
+
+impl ProposalJob {
+    pub(super) fn job(command: ReservationHandler, data: Vec<u8>) -> HandlerOutcome {
+        HandlerOutcome::Job(Box::new(ProposalJob { command, data, asked: None }))
+    }
+
+    fn propose(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, CommandError> {
+        let shared = Arc::clone(&call.unit().lock().reservations);
+        let mut now = shared.lock();
+        if now.busy(call.cx.waker) {
+            return Ok(TaskStep::Wait);
+        }
+        let mut next = now.trial();
+        (self.command)(&mut next, call, &self.data)?;
+        let registry = next.registry();
+        let changes = next.legacy != now.legacy || registry != now.registry();
+        let (true, Some(tie), Some(tied)) = (changes, call.unit().tie.get(), &mut now.tied) else {
+            return Ok(TaskStep::Done(call.good()));
+        };
+        tied.is_unsettled = true;
+        let cause = match call.cdb() {
+            [0x5f, action, ..] if action & 0x1f == 0x03 => ChangeCause::Clear,
+            [0x5f, action, ..] if action & 0x1f == 0x04 => ChangeCause::Preempt,
+            [0x5f, action, ..] if action & 0x1f == 0x05 => ChangeCause::PreemptAndAbort,
+            _ => ChangeCause::Other,
+        };
+        let (base, by, reserves) = (tied.number, call.at.nexus.id, next.legacy.is_some());
+        drop(now);
+        let proposal = ReservationProposal { base, by, cause, registry, reserves };
+        self.asked = Some(tie.ask(call.cx, |answer| ClusterRequest::Reserve(proposal, answer)));
+        Ok(TaskStep::Wait)
+    }
+}
+
+impl CommandJob for ProposalJob {
+    fn step(&mut self, call: &mut CommandContext<'_>, _: TaskInput) -> Result<TaskStep, CommandError> {
+        let Some(asked) = &self.asked else { return self.propose(call) };
+        match asked.verdict() {
+            None => Ok(TaskStep::Wait),
+            Some(ClusterVerdict::Agreed) => Ok(TaskStep::Done(call.good())),
+            Some(ClusterVerdict::Full) => Err(Refused::NoRegistrationResources.into()),
+            Some(ClusterVerdict::Again) => {
+                self.asked = None;
+                Ok(again(call.cx))
+            }
+        }
+    }
+}

@@ -1,0 +1,434 @@
+//! PERSISTENT RESERVE OUT (SPC-4 6.16, 5.12.7 to 5.12.11).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::{
+    PersistentReservation, Registrant, ReservationAttention, ReservationEffect, ReservationError,
+    ReservationType, Reservations, TargetPortId, TransportId,
+};
+use crate::{InitiatorPort, Nexus};
+
+/// Length of the parameter list without TransportIDs.
+const BASIC_LIST_BYTES: usize = 24;
+const SPEC_I_PT: u8 = 0x08;
+const ALL_TG_PT: u8 = 0x04;
+const APTPL: u8 = 0x01;
+const UNREG: u8 = 0x02;
+
+/// A nexus as a registration identifies it.
+type NexusPorts = (Arc<InitiatorPort>, TargetPortId);
+
+/// The basic parameter list (SPC-4 table 207).
+struct PrOutParameters<'a> {
+    key: u64,
+    action_key: u64,
+    flags: u8,
+    transport_ids: &'a [u8],
+}
+
+fn be64(bytes: &[u8], at: usize) -> u64 {
+    bytes.get(at..).and_then(|b| b.first_chunk()).map_or(0, |b| u64::from_be_bytes(*b))
+}
+
+fn be32(bytes: &[u8], at: usize) -> u32 {
+    bytes.get(at..).and_then(|b| b.first_chunk()).map_or(0, |b| u32::from_be_bytes(*b))
+}
+
+fn be16(bytes: &[u8], at: usize) -> u16 {
+    bytes.get(at..).and_then(|b| b.first_chunk()).map_or(0, |b| u16::from_be_bytes(*b))
+}
+
+impl<'a> PrOutParameters<'a> {
+    fn parse(data: &'a [u8], action: u8) -> Result<Self, ReservationError> {
+        let flags = *data.get(20).ok_or(ReservationError::ParameterListLength)?;
+        let mut transport_ids: &[u8] = &[];
+        if flags & SPEC_I_PT != 0 {
+            if action != 0x00 {
+                return Err(ReservationError::InvalidFieldInParameters(20, Some(3)));
+            }
+            if data.len() < BASIC_LIST_BYTES + 4
+                || data.len() - BASIC_LIST_BYTES - 4 != be32(data, BASIC_LIST_BYTES) as usize
+            {
+                return Err(ReservationError::ParameterListLength);
+            }
+            transport_ids = &data[BASIC_LIST_BYTES + 4..];
+        } else if data.len() != BASIC_LIST_BYTES {
+            return Err(ReservationError::ParameterListLength);
+        }
+        Ok(PrOutParameters { key: be64(data, 0), action_key: be64(data, 8), flags, transport_ids })
+    }
+
+    fn has(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+}
+
+impl Reservations {
+    /// PERSISTENT RESERVE OUT with its parameter list. A refused command changes nothing.
+    pub fn persistent_out(
+        &mut self,
+        who: &Nexus,
+        cdb: &[u8],
+        data: &[u8],
+    ) -> Result<ReservationEffect, ReservationError> {
+        let Some(cdb) = cdb.first_chunk::<10>() else {
+            return Err(ReservationError::InvalidFieldInCdb(0, None));
+        };
+        let action = cdb[1] & 0x1f;
+        if action > 0x07 {
+            return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
+        }
+        let data = data.get(..be32(cdb, 5) as usize).ok_or(ReservationError::ParameterListLength)?;
+        if self.legacy.is_some() {
+            return Err(ReservationError::Conflict);
+        }
+        if action == 0x07 {
+            return self.register_and_move(who, data);
+        }
+        let p = PrOutParameters::parse(data, action)?;
+        let (scope, kind) = (cdb[2] >> 4, cdb[2] & 0x0f);
+        let kind = if scope == 0 { ReservationType::from_code(kind) } else { None };
+        match action {
+            0x00 => self.register(who, &p, false),
+            0x06 => self.register(who, &p, true),
+            0x01 => self.persistent_reserve(who, &p, kind.ok_or(bad_type(scope))?),
+            0x02 => self.persistent_release(who, &p, kind),
+            0x03 => self.clear(who, &p),
+            _ => self.preempt(who, &p, kind.ok_or(bad_type(scope)), action == 0x05),
+        }
+    }
+
+    /// REGISTER and REGISTER AND IGNORE EXISTING KEY (5.12.7, tables 61 and 62).
+    fn register(
+        &mut self,
+        who: &Nexus,
+        p: &PrOutParameters<'_>,
+        ignore: bool,
+    ) -> Result<ReservationEffect, ReservationError> {
+        let own = self.find(who).map(|r| r.key);
+        if !ignore {
+            if p.key != own.unwrap_or(0) {
+                return Err(ReservationError::Conflict);
+            }
+            if own.is_some() && p.has(SPEC_I_PT) {
+                return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
+            }
+        }
+        let vias = if p.has(ALL_TG_PT) { self.known_vias() } else { vec![self.via(who)] };
+        let own_ports = vias.iter().map(|&via| (Arc::clone(&who.initiator), via));
+        if p.action_key == 0 {
+            let gone: Vec<usize> = own_ports.filter_map(|(i, via)| self.position(&i, via)).collect();
+            self.same_key(&gone, p, ignore)?;
+            if gone.is_empty() {
+                return Ok(ReservationEffect::default());
+            }
+            return Ok(self.unregister(who, &gone, p.has(APTPL)));
+        }
+        let mut ports: Vec<NexusPorts> = own_ports.collect();
+        let existing: Vec<usize> = ports.iter().filter_map(|(i, via)| self.position(i, *via)).collect();
+        self.same_key(&existing, p, ignore)?;
+        for initiator in self.named_ports(p.transport_ids, BASIC_LIST_BYTES + 4)? {
+            for &via in &vias {
+                // An already registered nexus keeps its registration (table 61: "each unregistered I_T nexus").
+                let known = ports.iter().any(|(i, h)| *h == via && super::same_port(i, &initiator));
+                if !known && self.position(&initiator, via).is_none() {
+                    ports.push((Arc::clone(&initiator), via));
+                }
+            }
+            if ports.len() > self.capacity.saturating_add(vias.len()) {
+                return Err(ReservationError::NoRegistrationResources);
+            }
+        }
+        if self.registrants.len() + ports.len() - existing.len() > self.capacity {
+            return Err(ReservationError::NoRegistrationResources);
+        }
+        for (initiator, via) in ports {
+            self.set_key(initiator, via, p.action_key);
+        }
+        self.aptpl = p.has(APTPL);
+        Ok(self.changed(ReservationEffect::default(), true))
+    }
+
+    /// With ALL_TG_PT, REGISTER's reservation key must match every nexus that is already registered.
+    fn same_key(&self, at: &[usize], p: &PrOutParameters<'_>, ignore: bool) -> Result<(), ReservationError> {
+        let same = ignore || at.iter().all(|&i| self.registrants[i].key == p.key);
+        if same { Ok(()) } else { Err(ReservationError::Conflict) }
+    }
+
+    fn set_key(&mut self, initiator: Arc<InitiatorPort>, via: TargetPortId, key: u64) {
+        match self.position(&initiator, via) {
+            Some(i) => self.registrants[i].key = key,
+            None => self.registrants.push(Registrant { initiator, via, key }),
+        }
+    }
+
+    /// The initiator ports of a TransportID list that starts at byte `base` of the parameter list.
+    fn named_ports(&self, list: &[u8], base: usize) -> Result<Vec<Arc<InitiatorPort>>, ReservationError> {
+        let bad = |at: usize| {
+            ReservationError::InvalidFieldInParameters(u16::try_from(base + at).unwrap_or(u16::MAX), None)
+        };
+        let (mut ports, mut devices) = (Vec::new(), HashSet::new());
+        let mut at = 0;
+        while at < list.len() {
+            let (id, length) = TransportId::parse(&list[at..]).map_err(|e| bad(at + e.0))?;
+            match id {
+                TransportId::Port(port) => ports.push(Arc::new(port)),
+                TransportId::Device(name) => {
+                    // "All initiator ports known to the device server" (7.6.4.6). If none is known, the entry would do nothing,
+                    // so it is an error. A repeated name adds no port, and is not looked up again.
+                    if devices.contains(&name) {
+                        at += length;
+                        continue;
+                    }
+                    let known = self.known_ports(&name);
+                    if known.is_empty() {
+                        return Err(bad(at + 4));
+                    }
+                    ports.extend(known);
+                    devices.insert(name);
+                }
+            }
+            if ports.len() > self.capacity {
+                return Err(ReservationError::NoRegistrationResources);
+            }
+            at += length;
+        }
+        Ok(ports)
+    }
+
+    /// Removes registrations on behalf of their owner (5.12.11.3).
+    fn unregister(&mut self, who: &Nexus, gone: &[usize], aptpl: bool) -> ReservationEffect {
+        let mut effect = ReservationEffect::default();
+        let ends = self.removal_ends(gone);
+        self.remove(gone);
+        if ends
+            && let Some(held) = self.held.take()
+            && held.kind.registrants_pass()
+        {
+            self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+        }
+        self.aptpl = aptpl;
+        self.changed(effect, true)
+    }
+
+    /// Whether removing these registrations ends the reservation.
+    fn removal_ends(&self, gone: &[usize]) -> bool {
+        self.held.as_ref().is_some_and(|h| match h.kind.all_registrants() {
+            true => gone.len() == self.registrants.len(),
+            false => gone.iter().any(|&i| self.is_holder(&self.registrants[i])),
+        })
+    }
+
+    /// Removes registrations by index.
+    fn remove(&mut self, gone: &[usize]) -> Vec<Registrant> {
+        let mut out = Vec::with_capacity(gone.len());
+        let mut i = 0;
+        self.registrants.retain(|r| {
+            let goes = gone.contains(&i);
+            if goes {
+                out.push(r.clone());
+            }
+            i += 1;
+            !goes
+        });
+        out
+    }
+
+    /// Checks that the nexus is registered with this key. Otherwise the command ends with RESERVATION CONFLICT (5.12.5).
+    fn authorize(&self, who: &Nexus, key: u64) -> Result<(), ReservationError> {
+        match self.find(who) {
+            Some(r) if r.key == key => Ok(()),
+            _ => Err(ReservationError::Conflict),
+        }
+    }
+
+    /// RESERVE (5.12.9).
+    fn persistent_reserve(
+        &mut self,
+        who: &Nexus,
+        p: &PrOutParameters<'_>,
+        kind: ReservationType,
+    ) -> Result<ReservationEffect, ReservationError> {
+        self.authorize(who, p.key)?;
+        match &self.held {
+            // The holder may repeat its reservation. This also writes any state that an earlier failure left unwritten.
+            Some(held) if self.holds(who) && held.kind == kind => Ok(self.unchanged()),
+            Some(_) => Err(ReservationError::Conflict),
+            None => {
+                self.held = Some(self.held_by(who, kind));
+                Ok(self.changed(ReservationEffect::default(), false))
+            }
+        }
+    }
+
+    /// RELEASE (5.12.11.2). `kind` is `None` if the scope or type is invalid.
+    fn persistent_release(
+        &mut self,
+        who: &Nexus,
+        p: &PrOutParameters<'_>,
+        kind: Option<ReservationType>,
+    ) -> Result<ReservationEffect, ReservationError> {
+        self.authorize(who, p.key)?;
+        let Some(held) = self.held.as_ref().filter(|_| self.holds(who)) else { return Ok(self.unchanged()) };
+        let held = held.kind;
+        if kind != Some(held) {
+            return Err(ReservationError::InvalidRelease);
+        }
+        self.held = None;
+        let mut effect = ReservationEffect::default();
+        if held.registrants_pass() {
+            self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+        }
+        Ok(self.changed(effect, false))
+    }
+
+    /// CLEAR (5.12.11.6).
+    fn clear(&mut self, who: &Nexus, p: &PrOutParameters<'_>) -> Result<ReservationEffect, ReservationError> {
+        self.authorize(who, p.key)?;
+        let mut effect = ReservationEffect::default();
+        self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsPreempted);
+        self.held = None;
+        self.registrants.clear();
+        Ok(self.changed(effect, true))
+    }
+
+    /// PREEMPT and PREEMPT AND ABORT (5.12.11.4, 5.12.11.5). `kind` matters only if the reservation is taken over.
+    fn preempt(
+        &mut self,
+        who: &Nexus,
+        p: &PrOutParameters<'_>,
+        kind: Result<ReservationType, ReservationError>,
+        abort: bool,
+    ) -> Result<ReservationEffect, ReservationError> {
+        self.authorize(who, p.key)?;
+        let own = self.via(who);
+        let is_own = |r: &Registrant| r.is(&who.initiator, own);
+        let all = self.held.as_ref().is_some_and(|h| h.kind.all_registrants());
+        let takes = match &self.held {
+            None => false,
+            Some(_) if all => p.action_key == 0,
+            Some(_) => self.registrants.iter().any(|r| r.key == p.action_key && self.is_holder(r)),
+        };
+        if !takes && p.action_key == 0 {
+            return Err(ReservationError::InvalidFieldInParameters(8, None));
+        }
+        let takes = if takes { Some(kind?) } else { None };
+        let lost: Vec<usize> = (0..self.registrants.len())
+            .filter(|&i| {
+                let r = &self.registrants[i];
+                match takes {
+                    Some(_) => (all || r.key == p.action_key) && !is_own(r),
+                    None => r.key == p.action_key,
+                }
+            })
+            .collect();
+        if takes.is_none() && lost.is_empty() {
+            return Err(ReservationError::Conflict);
+        }
+        // Without a takeover, either the holder does not have this key, or all registrants hold and the reservation ends with the
+        // last of them.
+        let ends = takes.is_none() && self.removal_ends(&lost);
+        let mut effect = ReservationEffect::default();
+        for r in self.remove(&lost) {
+            for id in self.session_of(&r).filter(|&id| id != who.id) {
+                effect.attentions.push((id, ReservationAttention::RegistrationsPreempted));
+                if abort {
+                    effect.abort.push(id);
+                }
+            }
+        }
+        if ends {
+            self.held = None;
+        }
+        if let Some(kind) = takes {
+            let held = self.held_by(who, kind);
+            let before = self.held.replace(held);
+            if before.is_some_and(|b| b.kind != kind) {
+                self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+            }
+        }
+        Ok(self.changed(effect, true))
+    }
+
+    /// REGISTER AND MOVE (5.12.8, table 63; parameter list: table 208).
+    fn register_and_move(&mut self, who: &Nexus, data: &[u8]) -> Result<ReservationEffect, ReservationError> {
+        if data.len() < BASIC_LIST_BYTES || data.len() - BASIC_LIST_BYTES != be32(data, 20) as usize {
+            return Err(ReservationError::ParameterListLength);
+        }
+        let (key, action_key, flags) = (be64(data, 0), be64(data, 8), data[17]);
+        let Some(own) = self.find(who) else { return Err(ReservationError::Conflict) };
+        let Some(held) = self.held.clone().filter(|_| self.holds(who)) else {
+            return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
+        };
+        // An all registrants reservation cannot be moved.
+        if own.key != key || held.kind.all_registrants() {
+            return Err(ReservationError::Conflict);
+        }
+        if action_key == 0 {
+            return Err(ReservationError::InvalidFieldInParameters(8, None));
+        }
+        let (group, own) = (be16(data, 18), self.via(who));
+        // RELATIVE TARGET PORT IDENTIFIER is the portal group. Prefer the group of the same target.
+        let named = self.known_vias().into_iter().filter(|via| via.group == group);
+        let Some(via) = named.min_by_key(|via| via.target != own.target) else {
+            return Err(ReservationError::InvalidFieldInParameters(18, None));
+        };
+        let ports = self.named_ports(&data[BASIC_LIST_BYTES..], BASIC_LIST_BYTES)?;
+        let [port] = ports.as_slice() else {
+            return Err(ReservationError::InvalidFieldInParameters(24, None));
+        };
+        if via == own && super::same_port(port, &who.initiator) {
+            return Err(ReservationError::InvalidFieldInParameters(24, None));
+        }
+        let is_new = self.position(port, via).is_none();
+        let leaves = flags & UNREG != 0;
+        if is_new && !leaves && self.registrants.len() >= self.capacity {
+            return Err(ReservationError::NoRegistrationResources);
+        }
+        if leaves && let Some(i) = self.position(&who.initiator, own) {
+            self.registrants.remove(i);
+        }
+        self.set_key(Arc::clone(port), via, action_key);
+        self.held = Some(PersistentReservation { kind: held.kind, initiator: Arc::clone(port), via });
+        self.aptpl = flags & APTPL != 0;
+        Ok(self.changed(ReservationEffect::default(), true))
+    }
+
+    /// A unit attention for every present registrant but `who`.
+    fn tell_registrants(&self, effect: &mut ReservationEffect, who: &Nexus, what: ReservationAttention) {
+        for r in &self.registrants {
+            effect.attentions.extend(self.session_of(r).filter(|&id| id != who.id).map(|id| (id, what)));
+        }
+    }
+
+    fn held_by(&self, who: &Nexus, kind: ReservationType) -> PersistentReservation {
+        PersistentReservation { kind, initiator: Arc::clone(&who.initiator), via: self.via(who) }
+    }
+
+    /// Finishes a command that changed something. RESERVE and RELEASE do not increment the generation (6.15.2).
+    fn changed(&mut self, mut effect: ReservationEffect, counts: bool) -> ReservationEffect {
+        if counts {
+            self.generation = self.generation.wrapping_add(1);
+        }
+        self.epoch += 1;
+        self.change += 1;
+        effect.persist = self.unwritten();
+        effect
+    }
+
+    /// Finishes a command that changed nothing. Any state that an earlier write failed to persist is written now.
+    fn unchanged(&self) -> ReservationEffect {
+        ReservationEffect { persist: self.unwritten(), ..ReservationEffect::default() }
+    }
+
+    /// The number of the latest change, if it must be persisted and is not durable yet.
+    pub(super) fn unwritten(&self) -> Option<u64> {
+        (self.durable != self.change && (self.aptpl || self.medium_holds)).then_some(self.change)
+    }
+}
+
+/// The error for a scope other than LU_SCOPE, or for an invalid type.
+fn bad_type(scope: u8) -> ReservationError {
+    ReservationError::InvalidFieldInCdb(2, Some(if scope == 0 { 3 } else { 7 }))
+}

@@ -1,0 +1,142 @@
+//! The state shared by LUNs that several targets export under one identity. To initiators, these LUNs are paths to one disk. A
+//! reservation made through one applies to all, and while one sanitizes the disk, none serves it.
+//!
+//! Lock order: a LUN's state first, and then these locks.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::{ReservationAttention, Reservations};
+use crate::sanitize::SanitizeState;
+use crate::sense::Asc;
+use crate::{LogicalUnit, Nexus, NexusId};
+
+/// The reservations and whole-disk activity of one disk, and the LUNs that export it.
+#[derive(Debug, Default)]
+pub(crate) struct SharedDiskState {
+    reservations: Mutex<Reservations>,
+    activity: Mutex<SanitizeState>,
+    units: Mutex<Vec<Weak<LogicalUnit>>>,
+}
+
+impl SharedDiskState {
+    /// The reservations.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Reservations> {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The current whole-disk operation.
+    pub(crate) fn activity(&self) -> SanitizeState {
+        *self.activity_lock()
+    }
+
+    /// Locks the activity. Commands see a change once their LUNs' epochs advance ([`SharedDiskState::moved`]).
+    pub(crate) fn activity_lock(&self) -> MutexGuard<'_, SanitizeState> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The LUNs that export the disk.
+    pub(crate) fn units(&self) -> Vec<Arc<LogicalUnit>> {
+        let units = self.units.lock().unwrap_or_else(PoisonError::into_inner);
+        units.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Advances the LUNs' epochs, so that every command checks the reservations again.
+    pub(crate) fn moved(&self) {
+        self.units().iter().for_each(|unit| unit.moved());
+    }
+
+    /// Makes the pending change effective, now that it is durable. Returns the sessions that lost their registration.
+    pub(super) fn commit(&self, ticket: u64) -> Vec<NexusId> {
+        let (lost, waiting) = self.lock().commit(ticket);
+        self.moved();
+        waiting.into_iter().for_each(|wake| wake());
+        lost
+    }
+
+    /// Discards the pending change.
+    pub(super) fn give_up(&self) {
+        let waiting = self.lock().give_up();
+        waiting.into_iter().for_each(|wake| wake());
+    }
+
+    /// Raises unit attentions for nexuses, on whichever LUN they use.
+    pub(crate) fn tell(&self, attentions: &[(NexusId, ReservationAttention)]) {
+        if attentions.is_empty() {
+            return;
+        }
+        for unit in self.units() {
+            let mut state = unit.lock();
+            for &(nexus, what) in attentions {
+                let (asc, ascq) = what.code();
+                state.raise_for(nexus, Asc(u16::from_be_bytes([asc, ascq])));
+            }
+            drop(state);
+            unit.moved();
+        }
+    }
+
+    pub(crate) fn enter(&self, unit: &Arc<LogicalUnit>) {
+        let mut units = self.units.lock().unwrap_or_else(PoisonError::into_inner);
+        units.retain(|u| u.strong_count() > 0);
+        units.push(Arc::downgrade(unit));
+    }
+
+    fn leave(&self, unit: &LogicalUnit) {
+        let mut units = self.units.lock().unwrap_or_else(PoisonError::into_inner);
+        units.retain(|u| !std::ptr::eq(u.as_ptr(), unit));
+    }
+}
+
+impl Reservations {
+    /// Detaches nexuses that move to another set of reservations. Their SCSI-2 reservation ends.
+    fn part(&mut self, with: &[NexusId]) -> Vec<Nexus> {
+        let gone: Vec<Nexus> = self.present.iter().filter(|n| with.contains(&n.id)).cloned().collect();
+        with.iter().for_each(|id| self.detach(*id));
+        gone
+    }
+}
+
+impl LogicalUnit {
+    /// Makes this LUN and `other` one disk. This LUN takes the reservations of `other`.
+    pub fn share_reservations(self: &Arc<Self>, other: &LogicalUnit) {
+        let theirs = Arc::clone(&other.lock().reservations);
+        self.take_reservations(&theirs);
+    }
+
+    /// Makes this LUN a separate disk without any reservation.
+    pub fn part_reservations(self: &Arc<Self>) {
+        self.take_reservations(&Arc::default());
+    }
+
+    /// Whether both LUNs are the same disk.
+    pub fn shares_reservations(&self, other: &LogicalUnit) -> bool {
+        let theirs = Arc::clone(&other.lock().reservations);
+        Arc::ptr_eq(&self.lock().reservations, &theirs)
+    }
+
+    fn take_reservations(self: &Arc<Self>, new: &Arc<SharedDiskState>) {
+        let mut state = self.lock();
+        if Arc::ptr_eq(&state.reservations, new) {
+            return;
+        }
+        let old = std::mem::replace(&mut state.reservations, Arc::clone(new));
+        let nexuses: Vec<NexusId> = state.nexuses.keys().copied().collect();
+        let mut before = old.lock();
+        let (present, groups) = (before.part(&nexuses), before.groups.clone());
+        drop(before);
+        let mut now = new.lock();
+        now.set_ports(groups);
+        present.iter().for_each(|nexus| now.attach(nexus));
+        drop(now);
+        // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself.
+        let activity = old.activity();
+        if matches!(activity, SanitizeState::Failed { .. }) {
+            *new.activity_lock() = activity;
+        }
+        drop(state);
+        old.leave(self);
+        new.enter(self);
+        old.moved();
+        new.moved();
+    }
+}

@@ -1,0 +1,168 @@
+//! Tests that the fast path handles only commands for which a task would have returned GOOD.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use base::Entropy;
+use base::random::SeededRandom;
+use block::{FastRead, PageLoan};
+
+use super::*;
+
+/// A channel that completes everything immediately, and lends pages if allowed. `meanwhile` simulates another thread during a
+/// read.
+struct ImmediateChannel<'a> {
+    at: Cell<Option<u64>>,
+    meanwhile: &'a dyn Fn(),
+}
+
+fn quick() -> ImmediateChannel<'static> {
+    ImmediateChannel { at: Cell::new(None), meanwhile: &|| {} }
+}
+
+impl Channel for ImmediateChannel<'_> {
+    fn submit(&self, request: Request) {
+        panic!("{request:?}");
+    }
+
+    fn read_now(&self, offset: u64, _: u32, lend: bool) -> Option<FastRead> {
+        self.at.set(Some(offset));
+        (self.meanwhile)();
+        Some(if lend { FastRead::Lent(PageLoan::new(())) } else { FastRead::Zeroes })
+    }
+
+    fn write_now(&self, offset: u64, _: &[u8]) -> bool {
+        self.at.set(Some(offset));
+        true
+    }
+}
+
+fn wide(mut cdb: Vec<u8>) -> [u8; 16] {
+    cdb.resize(16, 0);
+    cdb.try_into().unwrap()
+}
+
+fn read(at: &ItNexusLun, device: &ImmediateChannel<'_>, lend: bool) -> Option<FastRead> {
+    at.read_at_once(Mono::from_nanos(1), device, &wide(cdb10(0x28, 0, 8, 1)), 512, lend)
+}
+
+fn writes(at: &ItNexusLun) -> bool {
+    at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512])
+}
+
+fn task_reads(rig: &Rig, at: &mut ItNexusLun) -> TestReply {
+    rig.run(at, &cdb10(0x28, 0, 8, 1), b"", 512)
+}
+
+fn task_writes(rig: &Rig, at: &mut ItNexusLun) {
+    rig.run(at, &cdb10(0x2a, 0, 8, 1), &[1; 512], 0).good();
+}
+
+fn compare_and_write(rig: &Rig, at: &mut ItNexusLun) -> Task {
+    rig.task(at, &cdb16(0x89, 0, 8, 1), &[1; 1024], 0)
+}
+
+#[test]
+fn any_cdb_is_done_at_once_exactly_where_a_task_does_the_same_plain_thing() {
+    let rig = Rig::plain();
+    let (mut at, mut random, mut done) = (rig.attach(1), SeededRandom::new(1), 0);
+    task_reads(&rig, &mut at).good();
+    task_writes(&rig, &mut at);
+    for _ in 0..20_000 {
+        let write = random.below(2) == 1;
+        let (opcode, lba) = (if write { 0x2a } else { 0x28 }, 16_370 + random.below(20) as u32);
+        let mut cdb = match random.below(3) {
+            0 => cdb10(opcode, 0, lba, 2),
+            1 => [&[opcode + 0x80, 0][..], &lba.to_be_bytes(), &[0, 0, 0, 2, 0, 0]].concat(),
+            _ => cdb16(opcode + 0x60, 0, lba.into(), 2),
+        };
+        for _ in 0..random.below(3) {
+            let byte = 1 + random.below(cdb.len() as u64 - 1) as usize;
+            cdb[byte] ^= 1 << random.below(8);
+        }
+        let (device, data) = (quick(), [5; 1024]);
+        let is_done = match write {
+            true => at.write_at_once(&device, &wide(cdb.clone()), &data),
+            false => at.read_at_once(Mono::ZERO, &device, &wide(cdb.clone()), 1024, false).is_some(),
+        };
+        rig.take_log();
+        let answer = rig.run(&mut at, &cdb, if write { &data } else { b"" }, if write { 0 } else { 1024 });
+        let log = rig.take_log();
+        let is_plain =
+            answer.status == Status::Good && answer.transfer_len == 1024 && !log[0].contains("fua=true");
+        assert_eq!(is_done, is_plain, "{cdb:02x?}: {answer:?}");
+        assert!(device.at.get().is_none_or(|offset| log[0].contains(&format!(" {offset}"))), "{log:?}");
+        done += usize::from(is_done);
+    }
+    assert!(done > 5000, "{done}");
+}
+
+#[test]
+fn whatever_changes_a_unit_sends_the_next_command_the_long_way() {
+    let changes: [fn(&Rig, &mut ItNexusLun); 4] = [
+        |rig, _| rig.unit.reset(ResetKind::LogicalUnit),
+        |rig, other| drop(rig.run(other, &[0x16, 0, 0, 0, 0, 0], b"", 0).good()),
+        |rig, _| rig.unit.update(&LuChange { online: Some(false), ..LuChange::default() }).unwrap(),
+        |rig, _| rig.unit.protect_from(NexusId(1), true),
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let rig = Rig::plain();
+        let (mut at, mut other) = (rig.attach(1), rig.attach(2));
+        assert!(read(&at, &quick(), false).is_none() && !writes(&at), "before any task has passed");
+        task_reads(&rig, &mut at).good();
+        assert!(!writes(&at), "a read says nothing of writes");
+        task_writes(&rig, &mut at);
+        assert!(read(&at, &quick(), false).is_some() && writes(&at));
+        change(&rig, &mut other);
+        assert!(read(&at, &quick(), false).is_none() && !writes(&at), "{number}");
+    }
+    let rig = Rig::new(LuConfig { write_cache: false, ..LuConfig::default() });
+    let mut at = rig.attach(1);
+    task_writes(&rig, &mut at);
+    assert!(!writes(&at) && rig.unit.ranges.is_free(), "it has to be forced");
+}
+
+#[test]
+fn an_atomic_write_is_neither_seen_in_part_nor_overtaken() {
+    let rig = Rig::plain();
+    let (mut at, other) = (rig.attach(1), RefCell::new(rig.attach(2)));
+    task_reads(&rig, &mut at).good();
+    task_writes(&rig, &mut at);
+    let meanwhile = || drop(rig.finish(&mut compare_and_write(&rig, &mut other.borrow_mut())).good());
+    assert!(read(&at, &ImmediateChannel { meanwhile: &meanwhile, ..quick() }, false).is_none());
+    let mut comparing = compare_and_write(&rig, &mut other.borrow_mut());
+    assert!(matches!(rig.step(&mut comparing, TaskInput::Start), TaskStep::Io { .. }) && !writes(&at));
+    drop(comparing);
+    assert!(writes(&at) && read(&at, &quick(), false).is_some());
+}
+
+#[test]
+fn pages_are_lent_only_to_the_one_host_that_writes() {
+    let rig = Rig::plain();
+    let (mut one, mut two) = (rig.attach(1), rig.attach(2));
+    let mut path = rig.unit.attach(&Nexus { id: NexusId(3), ..nexus(1) });
+    task_reads(&rig, &mut path).sense_is(6, 0x2900);
+    let lent = |at: &mut ItNexusLun| {
+        task_reads(&rig, at).good();
+        matches!(read(at, &quick(), true).unwrap(), FastRead::Lent(_))
+    };
+    assert!(lent(&mut one) && lent(&mut two));
+    task_writes(&rig, &mut one);
+    assert!(lent(&mut one) && lent(&mut path) && !lent(&mut two));
+    task_writes(&rig, &mut two);
+    assert!(!lent(&mut one) && !lent(&mut two));
+}
+
+#[test]
+fn the_first_atomic_write_waits_for_loans_and_ends_them() {
+    let rig = Rig::plain();
+    let mut at = rig.attach(1);
+    task_reads(&rig, &mut at).good();
+    assert!(matches!(read(&at, &quick(), true), Some(FastRead::Lent(_))));
+    let mut atomic = compare_and_write(&rig, &mut at);
+    let TaskStep::Pause(now) = rig.step(&mut atomic, TaskInput::Start) else { panic!("it does not wait") };
+    assert_eq!(now.since(Mono::from_nanos(1)), Duration::from_secs(1));
+    assert!(matches!(read(&at, &quick(), true), Some(FastRead::Zeroes)));
+    let cx = StepContext { now, pool: &Pool::default(), waker: &|| Box::new(|| {}) };
+    assert!(matches!(atomic.step(&cx, TaskInput::Woken), TaskStep::Io { .. }));
+}

@@ -1,0 +1,120 @@
+use super::*;
+use block::IoErrorKind;
+
+const SYNC: [u8; 10] = [0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+#[test]
+fn every_nexus_hears_once_of_a_failed_flush() {
+    let rig = Rig::plain();
+    let (mut a, mut b) = (rig.attach(1), rig.attach(2));
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).good();
+    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).good();
+    // A nexus that attaches after the failure has lost nothing.
+    rig.run(&mut rig.attach(3), &SYNC, b"", 0).good();
+}
+
+#[test]
+fn a_flush_that_runs_while_another_fails_is_no_success() {
+    let rig = Rig::plain();
+    let (mut a, mut b) = (rig.attach(1), rig.attach(2));
+    let mut slow = rig.task(&mut b, &SYNC, b"", 0);
+    let TaskStep::Io { op, .. } = rig.step(&mut slow, TaskInput::Start) else { panic!("no flush") };
+    *rig.fail.borrow_mut() = Some(IoErrorKind::NoSpace.into());
+    assert_eq!(rig.run(&mut a, &SYNC, b"", 0).status, Status::CheckCondition);
+    let input = rig.io(op);
+    assert!(matches!(rig.step(&mut slow, input), TaskStep::Done(r) if r.status == Status::CheckCondition));
+}
+
+#[test]
+fn of_the_flushes_of_a_nexus_that_run_while_one_fails_none_is_a_success() {
+    let rig = Rig::plain();
+    let mut a = rig.attach(1);
+    let mut slow: Vec<_> = (0..2).map(|_| rig.task(&mut a, &SYNC, b"", 0)).collect();
+    for task in &mut slow {
+        assert!(matches!(rig.step(task, TaskInput::Start), TaskStep::Io { .. }));
+    }
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    for task in &mut slow {
+        let input = rig.io(IoOp::Flush);
+        assert!(matches!(rig.step(task, input), TaskStep::Done(r) if r.status == Status::CheckCondition));
+    }
+    rig.run(&mut a, &SYNC, b"", 0).good();
+}
+
+#[test]
+fn a_failed_flush_whose_command_was_aborted_is_told_of_too() {
+    let rig = Rig::plain();
+    let (mut a, mut b) = (rig.attach(1), rig.attach(2));
+    let mut aborted = rig.task(&mut a, &SYNC, b"", 0);
+    assert!(matches!(rig.step(&mut aborted, TaskInput::Start), TaskStep::Io { .. }));
+    aborted.ended_aborted(Err(IoErrorKind::Medium.into()));
+    drop(aborted);
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).good();
+}
+
+#[test]
+fn a_failed_fua_write_and_a_port_that_was_away() {
+    let rig = Rig::plain();
+    let (mut a, mut b) = (rig.attach(1), rig.attach(2));
+    rig.run(&mut b, &SYNC, b"", 0).good();
+    rig.unit.detach(NexusId(2));
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    let write = [0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0];
+    rig.run(&mut a, &write, &[1; 512], 0).sense_is(3, 0x0c00);
+    let mut b = rig.attach(2);
+    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).good();
+    // A failed write without FUA does not affect other nexuses.
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    rig.run(&mut a, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).good();
+}
+
+#[test]
+fn a_failure_whose_answer_may_be_lost_is_told_of_again() {
+    let rig = Rig::plain();
+    let mut a = rig.attach(1);
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.unit.detach(NexusId(1));
+    let mut a = rig.attach(1);
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut a, &SYNC, b"", 0).good();
+    rig.unit.detach(NexusId(1));
+    // The second reply may not have arrived either.
+    let mut a = rig.attach(1);
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.unit.logged_out(NexusId(1));
+    rig.unit.detach(NexusId(1));
+    rig.run(&mut rig.attach(1), &SYNC, b"", 0).good();
+}
+
+#[test]
+fn who_goes_on_for_a_while_has_heard() {
+    let rig = Rig::plain();
+    let mut a = rig.attach(1);
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    // More commands than fit into a session's window.
+    (0..150).for_each(|_| drop(rig.run(&mut a, &SYNC, b"", 0).good()));
+    rig.unit.detach(NexusId(1));
+    rig.run(&mut rig.attach(1), &SYNC, b"", 0).good();
+}
+
+#[test]
+fn a_failed_fua_write_does_not_tell_of_a_flush_that_failed_before() {
+    let rig = Rig::plain();
+    let (mut a, mut b) = (rig.attach(1), rig.attach(2));
+    *rig.fail.borrow_mut() = Some(IoErrorKind::NoSpace.into());
+    assert_eq!(rig.run(&mut a, &SYNC, b"", 0).status, Status::CheckCondition);
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
+    rig.run(&mut b, &[0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
+    rig.run(&mut b, &SYNC, b"", 0).good();
+}

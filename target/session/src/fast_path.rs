@@ -1,0 +1,257 @@
+//! The fast path: a READ or WRITE that its LUN completes synchronously creates no task. It goes straight from the received bytes
+//! to the send queue.
+//!
+//! Among the commands of the same receive, it overtakes only reads and writes with the SIMPLE attribute, and never a write to its
+//! own blocks. After any other PDU, the rest of the receive takes the slow path. Commands from earlier receives have already
+//! begun.
+
+use std::ops::Range;
+
+use block::{FastRead, Pool};
+use iscsi::pdu::{
+    BHS_LEN, DIGEST_LEN, RequestPdu, Residual, ResponsePdu, ScsiCommand, ScsiResponse, ScsiResponseCode,
+    TaskAttribute,
+};
+use iscsi::serial::Serial;
+use scsi::Status;
+
+use crate::api::{ConnId, MachineContext, SessionId};
+use crate::conn::{Conn, ConnectionPhase};
+use crate::rx::DIRECT_MIN;
+use crate::session::{CmdSnVerdict, Session, SessionKind, TargetSessionState};
+use crate::state_machine::SessionMachine;
+use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind};
+
+/// Minimum Data-In size for a loan. Each lent segment costs two system calls, so smaller ones are cheaper to copy.
+const LENT_SEGMENT_MIN: u32 = 64 * 1024;
+/// Large copied reads are sent in groups of this many, up to the byte limit below. One send per read costs a quarter more.
+const GATHERED_READS: u32 = 4;
+const GATHERED_BYTES_MAX: u32 = 1 << 20;
+/// After this many consecutive commands have fallen back to the slow path, the rest of the receive skips the fast path.
+const DECLINED_MAX: u32 = 4;
+
+/// The sessions' LUNs, for the fast path. A command either completes with GOOD and all bytes transferred, or is declined.
+pub trait FastPathUnits {
+    /// Tries a READ of `len` bytes. `lend` allows a zero-copy loan of pages.
+    fn read(
+        &mut self,
+        session: SessionId,
+        lun: u64,
+        cdb: &[u8; 16],
+        len: u32,
+        lend: bool,
+    ) -> Option<FastRead>;
+    /// Tries a WRITE. Returns whether it completed.
+    fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool;
+}
+
+/// The outcome for the next PDU.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FastPathOutcome {
+    Answered,
+    /// The PDU has not fully arrived yet.
+    Missing,
+    /// Enough data is queued for sending.
+    Full,
+    /// The PDU takes the slow path, and later commands may overtake it.
+    Declined,
+    /// The PDU takes the slow path, and must not be overtaken.
+    Other,
+}
+
+impl SessionMachine {
+    /// Processes the received bytes, letting `units` complete what they can. Returns true if it stopped because `bytes_max`
+    /// bytes, or a few large reads, are queued for sending. The caller must then call this method or [`SessionMachine::pump`] again.
+    pub fn pump_at_once(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        units: &mut dyn FastPathUnits,
+        bytes_max: usize,
+    ) -> bool {
+        let mut declined = 0;
+        while declined < DECLINED_MAX {
+            let Some(conn) = self.conns.get_mut(id) else { return false };
+            let session = conn.session.and_then(|session| self.sessions.get_mut(session));
+            let Some(session) = session.filter(|session| is_calm(conn, session)) else { break };
+            let (next, any) = run(conn, session, cx.pool, units, bytes_max);
+            if any {
+                declined = 0;
+                self.announce(id);
+            }
+            match next {
+                FastPathOutcome::Full => return true,
+                FastPathOutcome::Missing => return false,
+                FastPathOutcome::Declined => declined += 1,
+                FastPathOutcome::Other | FastPathOutcome::Answered => break,
+            }
+            loop {
+                if !self.step(cx, id) {
+                    return false;
+                }
+                if self.conns.get(id).is_none_or(|conn| conn.rx.is_between_pdus()) {
+                    break;
+                }
+            }
+        }
+        self.pump(cx, id);
+        false
+    }
+}
+
+/// Whether a command would have nothing to wait for, and its reply need not be retained for recovery.
+fn is_calm(conn: &Conn, session: &Session) -> bool {
+    (conn.phase, session.kind, session.state)
+        == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)
+        && !conn.rx.hold
+        && !conn.keeps
+        && session.conns.len() == 1
+        && session.held.is_empty()
+        && session.order.is_free()
+        && session.barriers.is_empty()
+        && session.jobs.is_empty()
+}
+
+/// Answers consecutive commands. Returns why it stopped, and whether it answered any.
+fn run(
+    conn: &mut Conn,
+    session: &mut Session,
+    pool: &Pool,
+    units: &mut dyn FastPathUnits,
+    bytes_max: usize,
+) -> (FastPathOutcome, bool) {
+    if !conn.rx.is_between_pdus() {
+        return match conn.rx.request {
+            Some(RequestPdu::ScsiCommand(pdu)) if is_plain(&pdu) => (left_write(conn, &pdu), false),
+            _ => (FastPathOutcome::Other, false),
+        };
+    }
+    let mut any = false;
+    loop {
+        match answer(conn, session, pool, units, bytes_max) {
+            FastPathOutcome::Answered => any = true,
+            next => return (next, any),
+        }
+    }
+}
+
+fn is_plain(pdu: &ScsiCommand) -> bool {
+    let opcodes = if pdu.write { [0x2a, 0x8a, 0xaa] } else { [0x28, 0x88, 0xa8] };
+    opcodes.contains(&pdu.cdb[0])
+        && pdu.read != pdu.write
+        && matches!(pdu.attribute, TaskAttribute::Simple | TaskAttribute::Untagged)
+        && !pdu.immediate
+        && pdu.ahs_len == 0
+}
+
+#[inline]
+fn answer(
+    conn: &mut Conn,
+    session: &mut Session,
+    pool: &Pool,
+    units: &mut dyn FastPathUnits,
+    bytes_max: usize,
+) -> FastPathOutcome {
+    let (bytes, format) = (conn.rx.staging.bytes(), conn.format);
+    let head = BHS_LEN + if format.header_digest { DIGEST_LEN } else { 0 };
+    let Some(bhs) = bytes.first_chunk::<BHS_LEN>().filter(|_| bytes.len() >= head) else {
+        return FastPathOutcome::Missing;
+    };
+    let Ok(RequestPdu::ScsiCommand(pdu)) = RequestPdu::parse(bhs) else { return FastPathOutcome::Other };
+    if !is_plain(&pdu)
+        || (format.header_digest && iscsi::digest::header(bhs, &[]) != bytes[BHS_LEN..head])
+        || session.admit(pdu.cmd_sn, false) != CmdSnVerdict::Due
+        || (!session.tasks.is_empty() && session.tasks.contains_key(&pdu.itt.0))
+    {
+        return FastPathOutcome::Other;
+    }
+    let len = pdu.expected_len;
+    let gathered = if pdu.read && !conn.tx.ends_with_loan() {
+        len.saturating_mul(GATHERED_READS).min(GATHERED_BYTES_MAX)
+    } else {
+        0
+    };
+    if conn.tx.queued_bytes() >= bytes_max.max(gathered as usize) {
+        return FastPathOutcome::Full;
+    }
+    let out = if pdu.write {
+        let params = &session.info.params;
+        let most = params.first_burst_len.min(conn.max_recv_segment).min(DIRECT_MIN);
+        let is_whole =
+            pdu.final_ && pdu.data_len == len && len <= most && len % 4 == 0 && params.immediate_data;
+        // A write must not overtake earlier tasks.
+        if !is_whole || format.data_digest || !session.tasks.is_empty() {
+            return left_write(conn, &pdu);
+        }
+        let Some(data) = bytes.get(head..head + len as usize) else { return FastPathOutcome::Missing };
+        if !units.write(session.id, pdu.lun, &pdu.cdb, data) {
+            return left_write(conn, &pdu);
+        }
+        TxItem::whole(good(&pdu), Payload::None, conn.next_stat_sn())
+    } else {
+        let overlaps = |(lun, written): &(u64, Range<u64>)| {
+            let read = scsi::blocks_of(&pdu.cdb);
+            read.start < written.end && written.start < read.end && iscsi::lun::same(*lun, pdu.lun)
+        };
+        if conn.rx.unbegun.iter().any(overlaps) {
+            return FastPathOutcome::Declined;
+        }
+        let lend = !format.data_digest && format.max_segment.min(format.max_burst) >= LENT_SEGMENT_MIN;
+        let copy = |buf| Payload::Bufs(block::Bufs::from_buf([buf]));
+        let payload = match units.read(session.id, pdu.lun, &pdu.cdb, len, lend) {
+            None => return FastPathOutcome::Declined,
+            Some(FastRead::Bytes(buf)) => copy(buf),
+            Some(FastRead::Zeroes) if format.data_digest => copy(pool.get_zeroed(len as usize)),
+            Some(FastRead::Zeroes) => Payload::Zeroes(len),
+            Some(FastRead::Lent(loan)) => Payload::Lent(Some(loan), len),
+        };
+        let (status, max_burst) = (Some((Status::Good as u8, Residual::None)), format.max_burst);
+        let plan = DataInPlan { itt: pdu.itt, total: len, max_burst, at: 0, end: len, data_sn: 0, status };
+        TxItem {
+            shape: TxItemKind::Data(plan),
+            payload,
+            stat_sn: conn.next_stat_sn(),
+            keep: false,
+            plain: false,
+        }
+    };
+    conn.tx.push(out);
+    conn.rx.staging.consume(head + pdu.data_len as usize);
+    conn.pdus_in += 1;
+    if pdu.exp_stat_sn.within(conn.acked, conn.stat_sn.minus(1)) {
+        conn.acked = pdu.exp_stat_sn;
+    }
+    session.exp_cmd_sn = session.exp_cmd_sn.next();
+    let stats = &mut session.info.stats;
+    stats.pdus_in += 1;
+    stats.commands += 1;
+    stats.responses += 1;
+    stats.bytes_in += u64::from(pdu.data_len);
+    FastPathOutcome::Answered
+}
+
+/// Leaves a write to the slow path, and records its blocks so that no read overtakes it.
+fn left_write(conn: &mut Conn, pdu: &ScsiCommand) -> FastPathOutcome {
+    if conn.rx.unbegun.len() >= base::limits::COMMANDS_PER_SESSION_MAX as usize {
+        return FastPathOutcome::Other;
+    }
+    conn.rx.unbegun.push((pdu.lun, scsi::blocks_of(&pdu.cdb)));
+    FastPathOutcome::Declined
+}
+
+fn good(command: &ScsiCommand) -> iscsi::pdu::Bhs {
+    let pdu = ScsiResponse {
+        response: ScsiResponseCode::Completed,
+        status: Status::Good as u8,
+        itt: command.itt,
+        snack_tag: 0,
+        sn: Conn::no_numbers(),
+        exp_data_sn: Serial(0),
+        bidi_residual: Residual::None,
+        residual: Residual::None,
+        data_len: 0,
+    };
+    let mut bhs = [0; BHS_LEN];
+    ResponsePdu::Scsi(pdu).encode(&mut bhs);
+    bhs
+}

@@ -1,0 +1,122 @@
+//! Unauthenticated connections: those that have not finished their login, or belong to a discovery session.
+//!
+//! They share a budget, accounted by source address. When it is exhausted, a new connection evicts one from the address that has
+//! the most. One host therefore cannot lock out others, however many connections it opens.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use base::Mono;
+
+use crate::ConnId;
+
+/// After this time, an unauthenticated connection can also be evicted for an origin that has just as many. A login takes
+/// milliseconds.
+const EVICTION_AGE: Duration = Duration::from_secs(2);
+
+/// A peer's origin: its IPv4 address, or the network of its IPv6 address, because a host can have any number of those.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct PeerOrigin(u128);
+
+impl PeerOrigin {
+    pub fn of(ip: IpAddr) -> PeerOrigin {
+        match ip.to_canonical() {
+            IpAddr::V4(ip) => PeerOrigin(u128::from(ip.to_bits())),
+            IpAddr::V6(ip) => PeerOrigin(ip.to_bits() >> 64 | 1 << 127),
+        }
+    }
+}
+
+/// Identifies an unauthenticated connection by its origin and arrival number.
+pub(crate) type UnauthenticatedKey = (PeerOrigin, u64);
+
+/// The unauthenticated connections, by origin.
+#[derive(Default)]
+pub(crate) struct UnauthenticatedConns {
+    by_origin: BTreeMap<PeerOrigin, BTreeMap<u64, (ConnId, Mono)>>,
+    count: usize,
+    arrivals: u64,
+}
+
+impl UnauthenticatedConns {
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    pub fn add(&mut self, origin: PeerOrigin, id: ConnId, now: Mono) -> UnauthenticatedKey {
+        self.arrivals += 1;
+        self.by_origin.entry(origin).or_default().insert(self.arrivals, (id, now));
+        self.count += 1;
+        (origin, self.arrivals)
+    }
+
+    pub fn remove(&mut self, (origin, number): UnauthenticatedKey) {
+        let Some(there) = self.by_origin.get_mut(&origin) else { return };
+        self.count -= usize::from(there.remove(&number).is_some());
+        if there.is_empty() {
+            self.by_origin.remove(&origin);
+        }
+    }
+
+    /// The connection to evict for a new one from `origin`, if any.
+    pub fn gives_way(&self, origin: PeerOrigin, now: Mono) -> Option<ConnId> {
+        let own = self.by_origin.get(&origin).map_or(0, BTreeMap::len);
+        // Among origins with equally many, pick the one with the oldest connection.
+        let most = self
+            .by_origin
+            .values()
+            .max_by_key(|there| (there.len(), std::cmp::Reverse(there.keys().next())))?;
+        if most.len() > own + 1 {
+            return most.values().next().map(|(id, _)| *id);
+        }
+        let oldest =
+            self.by_origin.values().filter_map(BTreeMap::first_key_value).min_by_key(|(number, _)| **number);
+        oldest.filter(|(_, (_, since))| now.since(*since) >= EVICTION_AGE).map(|(_, (id, _))| *id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from(ip: &str) -> PeerOrigin {
+        PeerOrigin::of(ip.parse().unwrap())
+    }
+
+    fn at(ms: u64) -> Mono {
+        Mono::from_nanos(ms * 1_000_000)
+    }
+
+    #[test]
+    fn the_origin_with_the_most_gives_way_and_its_oldest_first() {
+        let mut s = UnauthenticatedConns::default();
+        let places: Vec<UnauthenticatedKey> =
+            (0..5).map(|n| s.add(from("10.0.0.1"), ConnId(n), at(n))).collect();
+        s.add(from("10.0.0.2"), ConnId(7), at(0));
+        assert_eq!(s.gives_way(from("10.0.0.3"), at(5)), Some(ConnId(0)));
+        assert_eq!(s.gives_way(from("10.0.0.2"), at(5)), Some(ConnId(0)));
+        assert_eq!(s.gives_way(from("10.0.0.1"), at(5)), None, "it has the most itself");
+        s.remove(places[0]);
+        s.remove(places[0]);
+        assert_eq!((s.len(), s.gives_way(from("::ffff:10.0.0.3"), at(5))), (5, Some(ConnId(1))));
+    }
+
+    #[test]
+    fn among_equals_only_the_stale_give_way() {
+        let mut s = UnauthenticatedConns::default();
+        for n in 0..3 {
+            s.add(from(&format!("10.0.0.{n}")), ConnId(n), at(n));
+        }
+        assert_eq!(s.gives_way(from("10.0.0.9"), at(1000)), None);
+        assert_eq!(s.gives_way(from("10.0.0.9"), at(2000)), Some(ConnId(0)));
+        assert_eq!(UnauthenticatedConns::default().gives_way(from("10.0.0.9"), at(0)), None);
+    }
+
+    #[test]
+    fn a_network_is_one_origin() {
+        assert_eq!(from("2001:db8::1"), from("2001:db8::ffff:2"));
+        assert_ne!(from("2001:db8::1"), from("2001:db8:0:1::1"));
+        assert_ne!(from("::1"), from("0.0.0.1"));
+    }
+}

@@ -1,0 +1,201 @@
+//! Buffer space for write data.
+//!
+//! A command's R2Ts are sent only when there is space for all of its data. With partial grants, commands would each hold some
+//! space and wait for more. Each session has its own limit, and the thread has one for all sessions. If sessions wait for the
+//! thread's space, the one that holds the least is served first.
+//!
+//! ```text
+//!   space available, no waiters ──▶ reserved ──data, R2Ts──▶ executing ──end──▶ released ──▶ granted to waiters
+//!   otherwise ──▶ waiting              └── no progress for a while, and others are waiting: the session is closed
+//! ```
+
+use std::time::Duration;
+
+use base::Mono;
+
+use crate::api::*;
+use crate::session::{Session, TargetSessionState};
+use crate::state_machine::{SessionMachine, TimerKind};
+use crate::task::TaskState;
+
+/// A session that holds buffers which others wait for is closed after this long without progress.
+const BUFFER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval between checks for such sessions.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The thread's write buffer space, shared by all of its sessions.
+pub(crate) struct WriteBufferBudget {
+    /// Bytes reserved for commands.
+    taken: usize,
+    /// Sessions with commands that wait.
+    waiting: Vec<SessionId>,
+    serving: bool,
+    pub look_at: Mono,
+}
+
+impl Default for WriteBufferBudget {
+    fn default() -> Self {
+        WriteBufferBudget { taken: 0, waiting: Vec::new(), serving: false, look_at: Mono::NEVER }
+    }
+}
+
+impl WriteBufferBudget {
+    /// Whether a command of `len` bytes that is within its session's limit can get the thread's space immediately.
+    #[inline]
+    pub fn is_free(&self, len: usize, config: &MachineConfig) -> bool {
+        self.waiting.is_empty() && self.fits(len, config)
+    }
+
+    /// Whether any session is waiting.
+    #[inline]
+    pub fn is_wanted(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    fn fits(&self, len: usize, config: &MachineConfig) -> bool {
+        self.taken == 0 || self.taken + len <= config.write_bytes_max
+    }
+
+    /// Reserves `len` bytes for a command of `session`.
+    #[inline]
+    pub fn promise(&mut self, session: &mut Session, len: usize) {
+        session.room += len;
+        self.taken += len;
+    }
+
+    /// Releases `len` reserved bytes.
+    #[inline]
+    pub fn give_back(&mut self, session: &mut Session, len: usize) {
+        session.room -= len;
+        self.taken -= len;
+    }
+}
+
+/// The result of trying to reserve space for a session's next command.
+enum ReserveOutcome {
+    Promised(TaskId),
+    /// Other sessions must release space first.
+    Waits,
+    /// No command is waiting, or the session itself must release space first.
+    None,
+}
+
+impl SessionMachine {
+    /// Queues a session whose commands wait for buffer space, and grants what is available.
+    pub(crate) fn want_room(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
+        if !self.room.waiting.contains(&session) {
+            self.room.waiting.push(session);
+        }
+        self.give_room(cx);
+    }
+
+    fn give_room(&mut self, cx: &mut MachineContext<'_>) {
+        if std::mem::replace(&mut self.room.serving, true) {
+            return;
+        }
+        loop {
+            let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.room);
+            let Some(least) = self.room.waiting.iter().copied().min_by_key(held) else { break };
+            match self.promise_next(cx.now, least) {
+                ReserveOutcome::Promised(task) => self.progress(cx, task),
+                ReserveOutcome::None => self.room.waiting.retain(|id| *id != least),
+                ReserveOutcome::Waits => {
+                    self.look_later(cx.now);
+                    break;
+                }
+            }
+        }
+        self.room.serving = false;
+    }
+
+    fn promise_next(&mut self, now: Mono, session: SessionId) -> ReserveOutcome {
+        let Some(s) = self.sessions.get_mut(session).filter(|s| s.state == TargetSessionState::LoggedIn)
+        else {
+            return ReserveOutcome::None;
+        };
+        let Some(&id) = s.waiting.front() else { return ReserveOutcome::None };
+        let Some(task) = self.tasks.get_mut(id) else {
+            s.waiting.pop_front();
+            return self.promise_next(now, session);
+        };
+        let len = task.write.len();
+        let more = (len as usize).saturating_sub(task.budget);
+        if s.write_bytes + more > self.config.session_write_bytes_max {
+            return ReserveOutcome::None;
+        }
+        if !self.room.fits(len as usize, &self.config) {
+            return ReserveOutcome::Waits;
+        }
+        s.waiting.pop_front();
+        s.write_bytes += more;
+        self.room.promise(s, len as usize);
+        task.budget += more;
+        task.room = len as usize;
+        task.since = now;
+        task.waits_for_room = false;
+        task.write.granted = len;
+        ReserveOutcome::Promised(id)
+    }
+
+    fn look_later(&mut self, now: Mono) {
+        if self.room.look_at == Mono::NEVER {
+            self.room.look_at = now + STALL_CHECK_INTERVAL;
+            self.add_timer(self.room.look_at, TimerKind::Room);
+        }
+    }
+
+    /// Closes stalled sessions that hold buffer space while others wait.
+    pub(crate) fn room_due(&mut self, cx: &mut MachineContext<'_>) {
+        self.room.look_at = Mono::NEVER;
+        self.give_room(cx);
+        while !self.room.waiting.is_empty() {
+            let Some((session, _)) = self.stalest(cx.now) else { return self.look_later(cx.now) };
+            self.cut_session(cx, session, "it holds room that others need, and nothing moves");
+        }
+    }
+
+    /// Frees `bytes` of the thread's buffers by closing sessions that hold buffers without making progress, longest stalled
+    /// first.
+    pub fn relieve(&mut self, cx: &mut MachineContext<'_>, bytes: usize) {
+        let mut freed = 0;
+        while freed < bytes
+            && let Some((session, held)) = self.stalest(cx.now)
+        {
+            freed += held;
+            self.cut_session(cx, session, "it holds buffers that others need, and nothing moves");
+        }
+    }
+
+    /// The session that has been stuck the longest, and the bytes that it holds.
+    fn stalest(&self, now: Mono) -> Option<(SessionId, usize)> {
+        let stuck = self
+            .sessions
+            .iter()
+            .filter(|s| s.state != TargetSessionState::Ending)
+            .filter_map(|s| self.stuck(s));
+        let stuck = stuck
+            .filter(|(since, ..)| now.since(*since) >= BUFFER_STALL_TIMEOUT)
+            .min_by_key(|(since, ..)| *since);
+        stuck.map(|(_, id, held)| (id, held))
+    }
+
+    /// If a session is not sending requested data or not reading its replies, returns since when, and the bytes that it holds.
+    fn stuck(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
+        let tasks = s.tasks.values().filter_map(|t| self.tasks.get(*t));
+        let silent = tasks.filter(|t| t.state == TaskState::Gathering && t.write.waits_for_data());
+        let (mut since, mut held) = (None, 0);
+        for task in silent {
+            held += task.room;
+            since = Some(since.map_or(task.since, |since: Mono| since.min(task.since)));
+        }
+        // Data for any command counts as progress, because the other commands wait their turn.
+        let mut since = since.map(|since| since.max(s.data_at));
+        for conn in s.conns.iter().filter_map(|c| self.conns.get(*c)) {
+            if let Some(unread) = conn.tx.since {
+                held += conn.tx.queued_bytes();
+                since = Some(since.map_or(unread, |since| since.min(unread)));
+            }
+        }
+        since.map(|since| (since, s.id, held))
+    }
+}

@@ -1,0 +1,168 @@
+//! The cluster that Plinth is compared with: Corosync, Pacemaker and tgt on two hosts, with the stock agents. It has two
+//! advantages over Plinth: both tgtd instances share one file, so there is no replica to promote, and its power fencing takes no
+//! time.
+
+mod conf;
+mod host;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::ha_pair::{ADDRESSES, EVENT_TIMEOUT, INITIATOR, IQN};
+use interop::log::{LogLine, now};
+use interop::node::Node;
+use interop::star_network::{Host, StarNetwork};
+use interop::target::{Programs, sparse_file};
+
+use super::{ClusterUnderTest, DISK_BYTES, FailoverTrigger};
+use conf::{GROUP, LAST_RESOURCE};
+use host::PacemakerHost;
+use testkit::wait::until;
+
+pub use host::unpacked;
+
+/// The interval between status queries, which cost the cluster CPU time.
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The whole cluster. Its daemons are stopped on drop.
+pub struct PacemakerCluster<'a> {
+    /// Dropped first, while its target is still running.
+    initiator: Node,
+    machines: [PacemakerHost; 2],
+    star: &'a StarNetwork,
+    shared: PathBuf,
+}
+
+impl<'a> PacemakerCluster<'a> {
+    /// Starts both hosts. If `token` is `None`, Corosync uses its default.
+    pub fn start(star: &'a StarNetwork, programs: &Programs, dir: &Path, token: Option<u32>) -> Result<Self> {
+        let (packages, shared) = (unpacked()?, dir.join("shared"));
+        std::fs::create_dir_all(&shared)?;
+        sparse_file(&shared.join("disk"), DISK_BYTES)?;
+        let make = |id| PacemakerHost::make(star, id, &packages, dir, token);
+        let mut machines = [make(1)?, make(2)?];
+        machines.iter_mut().try_for_each(PacemakerHost::boot)?;
+        let initiator = Node::start(programs, &dir.join("initiator"), Some(&star.namespace(INITIATOR)))?;
+        Ok(PacemakerCluster { initiator, machines, star, shared })
+    }
+
+    fn machine(&self, id: u8) -> &PacemakerHost {
+        &self.machines[usize::from(id) - 1]
+    }
+
+    fn says(&self, id: u8, words: &[&str]) -> Result<String> {
+        Ok(self.machine(id).command(words)?.output()?.text())
+    }
+
+    /// Returns the state of a node's Pacemaker controller.
+    fn state(&self, id: u8) -> Result<String> {
+        self.says(id, &["crmadmin", "--timeout=1s", &format!("--status=node{id}")])
+    }
+
+    /// Returns the node that runs the group, if both nodes are online and the cluster is idle.
+    fn owner(&self) -> Result<Option<u8>> {
+        let status = self.says(1, &["crm_mon", "--one-shot"])?;
+        ensure!(!status.contains("Failed Resource Actions"), "an agent has failed:\n{status}");
+        let has = |id: &u8| {
+            let started = format!("Started node{id}");
+            status.lines().any(|line| line.contains(LAST_RESOURCE) && line.ends_with(&started))
+        };
+        let Some(owner) = (1..=2).find(has).filter(|_| status.contains("Online: [ node1 node2 ]")) else {
+            return Ok(None);
+        };
+        let states = self.state(1)? + &self.state(2)?;
+        Ok((states.contains("S_IDLE") && states.contains("S_NOT_DC")).then_some(owner))
+    }
+
+    /// Returns whether portblock has recorded the current connection.
+    fn can_tickle(&self, owner: u8) -> Result<bool> {
+        let address = ADDRESSES[0].to_string();
+        let open = self.says(owner, &["ss", "-Htn", "state", "established", "src", &address])?;
+        let noted = std::fs::read_to_string(self.shared.join(address)).unwrap_or_default();
+        Ok(open.lines().filter_map(|line| line.split_whitespace().last()).all(|from| noted.contains(from)))
+    }
+}
+
+impl ClusterUnderTest for PacemakerCluster<'_> {
+    fn versions(&self) -> Result<String> {
+        let version = |program: &str, option: &str| {
+            let said = self.says(1, &[program, option])?;
+            let mut words = said.split(|c: char| c.is_whitespace() || c == '\'');
+            let version = words.find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
+            version.map(str::to_owned).with_context(|| format!("no version in {said:?}"))
+        };
+        let (corosync, pacemaker) = (version("corosync", "-v")?, version("pacemakerd", "--version")?);
+        Ok(format!("corosync {corosync}, pacemaker {pacemaker}, tgt {}", version("tgtd", "--version")?))
+    }
+
+    fn log_in(&self) -> Result<PathBuf> {
+        let portal = ADDRESSES[0].to_string();
+        self.initiator.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &portal])?;
+        let disk = self.initiator.login(IQN, &portal)?.into_iter().next();
+        Ok(disk.context("the target has no disk")?.device)
+    }
+
+    fn well(&self) -> Result<u8> {
+        until(EVENT_TIMEOUT, "both nodes of the peer are well", || {
+            if let Some(owner) = self.owner()?
+                && self.can_tickle(owner)?
+            {
+                return Ok(Some(owner));
+            }
+            std::thread::sleep(STATUS_POLL_INTERVAL);
+            Ok(None)
+        })
+    }
+
+    /// Never chooses the DC, because losing it would also require an election.
+    fn victim(&self) -> Result<u8> {
+        let owner = self.well()?;
+        if self.state(owner)?.contains("S_NOT_DC") {
+            return Ok(owner);
+        }
+        self.move_to(3 - owner)?;
+        self.well()
+    }
+
+    fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
+        if accident == FailoverTrigger::PowerOff {
+            self.star.cable(Host(id), false)?;
+        }
+        self.machines[usize::from(id) - 1].kill()
+    }
+
+    fn move_to(&self, id: u8) -> Result<()> {
+        let (machine, began) = (self.machine(id), now());
+        machine.command(&["crm_resource", "-r", GROUP, "--move", &format!("--node=node{id}")])?.success()?;
+        self.takes_over(id, began)?;
+        // Otherwise the group would move back to this node after each of the node's crashes.
+        machine.command(&["crm_resource", "-r", GROUP, "--clear"])?.success().map(drop)
+    }
+
+    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<LogLine>> {
+        until(EVENT_TIMEOUT, "the other node has the group", || {
+            std::thread::sleep(STATUS_POLL_INTERVAL);
+            let lines = self.machine(id).lines(since)?;
+            Ok(lines.iter().any(|line| line.text.contains(conf::STARTED_LOG_TEXT)).then_some(lines))
+        })
+    }
+
+    fn ends_of_steps(&self) -> [&'static str; 4] {
+        [
+            "A processor failed, forming new configuration",
+            "Completed service synchronization",
+            "was terminated (reboot) by",
+            conf::STARTED_LOG_TEXT,
+        ]
+    }
+
+    fn revive(&mut self, id: u8, _: FailoverTrigger) -> Result<()> {
+        self.star.cable(Host(id), true)?;
+        self.machines[usize::from(id) - 1].boot()
+    }
+
+    fn logs(&self) -> String {
+        self.machines.each_ref().map(PacemakerHost::last_words).join("\n")
+    }
+}

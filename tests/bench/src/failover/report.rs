@@ -1,0 +1,170 @@
+//! Formats the results as Markdown and compares Plinth's with its failover budget.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use ha_node::api::FailoverBudget;
+
+use super::{FailoverStack, FailoverTrigger};
+
+/// The steps from a crash to the first write.
+pub const STEPS: [&str; 5] = ["detect", "agree", "fence", "start", "first IO"];
+/// Plinth's time limits, in ms.
+const CRASH_MEDIAN_LIMIT_MS: u64 = 1000;
+const CRASH_WORST_LIMIT_MS: u64 = 2000;
+const MOVE_WORST_LIMIT_MS: u64 = 300;
+
+/// The timing of one crash or move.
+#[derive(Debug)]
+pub struct FailoverTiming {
+    pub whose: FailoverStack,
+    pub accident: FailoverTrigger,
+    pub whole: Duration,
+    /// For a crash, the duration of each of [`STEPS`].
+    pub steps: Vec<Duration>,
+}
+
+/// Times in ms, sorted.
+struct SortedTimes(Vec<u64>);
+
+impl SortedTimes {
+    fn of(runs: &[&FailoverTiming], time: impl Fn(&FailoverTiming) -> Option<Duration>) -> SortedTimes {
+        let mut all: Vec<u64> =
+            runs.iter().filter_map(|took| time(took)).map(|t| t.as_millis() as u64).collect();
+        all.sort_unstable();
+        SortedTimes(all)
+    }
+
+    fn median(&self) -> Option<u64> {
+        self.0.get(self.0.len() / 2).copied()
+    }
+
+    fn worst(&self) -> Option<u64> {
+        self.0.last().copied()
+    }
+}
+
+fn cell(ms: Option<u64>) -> String {
+    ms.map(|ms| ms.to_string()).unwrap_or_default()
+}
+
+/// Returns the table of all clusters, grouped by type of event.
+pub fn comparison(all: &[FailoverTiming]) -> String {
+    let mut table = format!(
+        "| accident | cluster | runs | median ms | worst ms | {} |\n|---|---|{}\n",
+        STEPS.join(" | "),
+        "---:|".repeat(3 + STEPS.len())
+    );
+    let mut sorted: Vec<&FailoverTiming> = all.iter().collect();
+    sorted.sort_by_key(|took| (took.accident, took.whose));
+    for runs in sorted.chunk_by(|a, b| (a.accident, a.whose) == (b.accident, b.whose)) {
+        let wholes = SortedTimes::of(runs, |took| Some(took.whole));
+        let step = |n: usize| cell(SortedTimes::of(runs, |took| took.steps.get(n).copied()).median());
+        let _ = writeln!(
+            table,
+            "| {} | {} | {} | {} | {} | {} |",
+            runs[0].accident.name(),
+            runs[0].whose.name(),
+            runs.len(),
+            cell(wholes.median()),
+            cell(wholes.worst()),
+            (0..STEPS.len()).map(step).collect::<Vec<_>>().join(" | ")
+        );
+    }
+    table
+}
+
+/// Returns the budget table. Timers bound the first two steps. The other steps wait for no timer except `post_fail_delay`, and
+/// share the rest of the time allowed for a crash.
+pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
+    let ours = all.iter().filter(|took| took.whose == FailoverStack::Plinth);
+    let (moves, crashes): (Vec<&FailoverTiming>, Vec<&FailoverTiming>) =
+        ours.partition(|took| took.accident == FailoverTrigger::Move);
+    let steps = |from: usize, to: usize| {
+        SortedTimes::of(&crashes, |took| Some(took.steps.get(from..to)?.iter().sum()))
+    };
+    let left = CRASH_WORST_LIMIT_MS.saturating_sub(budget.detection_ms + budget.agreement_ms);
+    let whole = |runs| SortedTimes::of(runs, |took| Some(took.whole));
+    let rows = [
+        (STEPS[0], Some(budget.detection_ms), steps(0, 1)),
+        (STEPS[1], Some(budget.agreement_ms), steps(1, 2)),
+        (STEPS[2], None, steps(2, 3)),
+        (STEPS[3], None, steps(3, 4)),
+        (STEPS[4], None, steps(4, 5)),
+        ("these three together", Some(left), steps(2, 5)),
+        ("a crash", Some(CRASH_WORST_LIMIT_MS), whole(&crashes)),
+        ("a clean move", Some(MOVE_WORST_LIMIT_MS), whole(&moves)),
+    ];
+    let mut table =
+        String::from("| Plinth | budget ms | median ms | worst ms | kept |\n|---|---:|---:|---:|---|\n");
+    for (name, limit, times) in rows.iter().filter(|(.., times)| !times.0.is_empty()) {
+        let kept = limit.map(|limit| {
+            let (within, runs) = (times.0.iter().filter(|ms| **ms <= limit).count(), times.0.len());
+            if within == runs { format!("in all {runs}") } else { format!("**in {within} of {runs}**") }
+        });
+        let (median, worst) = (cell(times.median()), cell(times.worst()));
+        let _ = writeln!(
+            table,
+            "| {name} | {} | {median} | {worst} | {} |",
+            cell(*limit),
+            kept.unwrap_or_default()
+        );
+    }
+    if let Some(median) = whole(&crashes).median() {
+        let kept = if median < CRASH_MEDIAN_LIMIT_MS { "yes" } else { "**no**" };
+        let _ = writeln!(table, "| the median crash | {CRASH_MEDIAN_LIMIT_MS} | {median} |  | {kept} |");
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn runs() -> Vec<FailoverTiming> {
+        let crash = |whose, steps: [u64; 5]| {
+            let steps = steps.map(Duration::from_millis).to_vec();
+            FailoverTiming { whose, accident: FailoverTrigger::Kill, whole: steps.iter().sum(), steps }
+        };
+        let whole = Duration::from_millis(120);
+        vec![
+            crash(FailoverStack::Plinth, [500, 50, 10, 30, 40]),
+            crash(FailoverStack::Plinth, [480, 400, 10, 900, 400]),
+            crash(FailoverStack::Plinth, [490, 60, 20, 20, 50]),
+            FailoverTiming {
+                whose: FailoverStack::Plinth,
+                accident: FailoverTrigger::Move,
+                whole,
+                steps: Vec::new(),
+            },
+            crash(FailoverStack::Pacemaker, [3000, 3600, 100, 300, 200]),
+        ]
+    }
+
+    #[test]
+    fn the_subjects_of_an_accident_stand_together() {
+        let table = comparison(&runs());
+        let rows = [
+            "| kill -9 | Plinth | 3 | 640 | 2190 | 490 | 60 | 10 | 30 | 50 |",
+            "| kill -9 | pacemaker | 1 | 7200 | 7200 | 3000 | 3600 | 100 | 300 | 200 |",
+            "| clean move | Plinth | 1 | 120 | 120 |  |  |  |  |  |",
+        ];
+        assert_eq!(table.lines().skip(2).collect::<Vec<_>>(), rows);
+    }
+
+    #[test]
+    fn a_run_of_ours_beyond_the_budget_shows() {
+        let table =
+            budget(&runs(), FailoverBudget { detection_ms: 550, agreement_ms: 210, post_fail_delay_ms: 0 });
+        for row in [
+            "| detect | 550 | 490 | 500 | in all 3 |",
+            "| agree | 210 | 60 | 400 | **in 2 of 3** |",
+            "| these three together | 1240 | 90 | 1310 | **in 2 of 3** |",
+            "| a crash | 2000 | 640 | 2190 | **in 2 of 3** |",
+            "| a clean move | 300 | 120 | 120 | in all 1 |",
+            "| the median crash | 1000 | 640 |  | yes |",
+        ] {
+            assert!(table.lines().any(|line| line == row), "no {row} in\n{table}");
+        }
+    }
+}

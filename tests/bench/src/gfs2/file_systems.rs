@@ -1,0 +1,226 @@
+//! The file systems that are compared. Each is freshly created and mounted.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use interop::node::Node;
+use interop::star_network::{Host, StarNetwork};
+use interop::target::{self, Programs, sparse_file};
+use reactor::ReactorThread;
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
+use testkit::command::TestCommand;
+use testkit::wait::until;
+
+use super::passthrough;
+
+const IMAGE_BYTES: u64 = 8 << 30;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileSystemKind {
+    Ext4,
+    Through,
+    Fuse2fs,
+    Nolock,
+    /// GFS2 mounted on this number of nodes.
+    Cluster(usize),
+}
+
+/// A two-node cluster and a standalone node.
+pub struct BenchNodes {
+    programs: Programs,
+    nodes: Vec<Node>,
+    alone: Node,
+    dir: PathBuf,
+    _star: StarNetwork,
+}
+
+pub struct MountedFileSystem<'a> {
+    bench: &'a BenchNodes,
+    pub kind: FileSystemKind,
+    image: PathBuf,
+    places: Vec<PathBuf>,
+    home: Option<ReactorThread>,
+}
+
+impl BenchNodes {
+    pub fn start(dir: &Path) -> Result<BenchNodes> {
+        let (programs, star) = (Programs::locate(target::Implementation::Ours, dir)?, StarNetwork::make(2)?);
+        let (addresses, first) = ([1, 2].map(|id| Host(id).address().to_string()), dir.join("1/root"));
+        let init =
+            TestCommand::new(target::our_binary()?).args(["cluster", "init", "bench"]).args(&addresses);
+        init.env("PLINTH_ROOT", &first).success()?;
+        let mut nodes = Vec::new();
+        for (id, address) in (1..).zip(&addresses) {
+            let etc = dir.join(format!("{id}/root/etc/cluster"));
+            std::fs::create_dir_all(&etc)?;
+            for file in ["cluster.conf", "key"].into_iter().filter(|_| id > 1) {
+                std::fs::copy(first.join("etc/cluster").join(file), etc.join(file))?;
+            }
+            std::fs::write(etc.join("nodename"), address)?;
+            nodes.push(Node::start(&programs, &dir.join(id.to_string()), Some(&star.namespace(Host(id))))?);
+        }
+        for node in &nodes {
+            until(WAIT_TIMEOUT, "the cluster is quorate", || {
+                Ok(node.plinth(&["cluster", "status"])?.output()?.ok().then_some(()))
+            })?;
+        }
+        let alone = Node::start(&programs, &dir.join("alone"), None)?;
+        Ok(BenchNodes { programs, nodes, alone, dir: dir.to_owned(), _star: star })
+    }
+
+    /// Builds a Plinth command whose mounts are visible to this program.
+    fn ours(&self, node: &Node, name: &str) -> TestCommand {
+        TestCommand::new(self.programs.dir.join(name)).env("PLINTH_ROOT", node.root())
+    }
+
+    pub fn subject(&self, kind: FileSystemKind) -> Result<MountedFileSystem<'_>> {
+        let (image, count) =
+            (self.dir.join("image"), if let FileSystemKind::Cluster(count) = kind { count } else { 1 });
+        sparse_file(&image, IMAGE_BYTES)?;
+        let mkfs = self.ours(&self.alone, "mkfs.gfs2").args(["-O", "-q", "-J128"]);
+        match kind {
+            FileSystemKind::Through => None,
+            FileSystemKind::Ext4 | FileSystemKind::Fuse2fs => Some(TestCommand::new("mkfs.ext4").args([
+                "-q",
+                "-E",
+                "lazy_itable_init=0,lazy_journal_init=0",
+            ])),
+            FileSystemKind::Nolock => Some(mkfs.args(["-p", "lock_nolock"])),
+            FileSystemKind::Cluster(_) => Some(mkfs.args(["-j2", "-t", "bench:fs"])),
+        }
+        .map(|mkfs| mkfs.arg(&image).success())
+        .transpose()?;
+        let places: Vec<PathBuf> = (0..count).map(|node| self.dir.join(format!("mount{node}"))).collect();
+        places.iter().try_for_each(std::fs::create_dir_all)?;
+        let mut subject = MountedFileSystem { bench: self, kind, image, places, home: None };
+        subject.mount()?;
+        Ok(subject)
+    }
+
+    /// Runs `load`, kills the daemon that serves the mount, and mounts again. Returns the log messages about the journal replay
+    /// and the time of the mount.
+    pub fn crash(&mut self, load: impl FnOnce(&Path) -> Result<()>) -> Result<(String, Duration)> {
+        let mut subject = self.subject(FileSystemKind::Nolock)?;
+        load(subject.at(0))?;
+        std::fs::File::open(subject.at(0))?.sync_all()?;
+        let (at, image) = (std::mem::take(&mut subject.places).remove(0), std::mem::take(&mut subject.image));
+        drop(subject);
+        self.alone.kill()?;
+        TestCommand::new("umount").args(["-i", "-l"]).arg(&at).success()?;
+        self.alone.launch()?;
+        let mut subject = MountedFileSystem {
+            bench: self,
+            kind: FileSystemKind::Nolock,
+            image,
+            places: vec![at],
+            home: None,
+        };
+        let began = Instant::now();
+        subject.mount()?;
+        let (time, log) = (began.elapsed(), std::fs::read_to_string(self.alone.log())?);
+        let lines =
+            log.lines().filter(|line| line.contains("eplayed")).filter_map(|line| line.rsplit(": ").next());
+        Ok((lines.collect::<Vec<_>>().join(", "), time))
+    }
+}
+
+impl MountedFileSystem<'_> {
+    pub fn at(&self, node: usize) -> &Path {
+        &self.places[node]
+    }
+
+    fn node(&self, number: usize) -> &Node {
+        if self.kind == FileSystemKind::Nolock { &self.bench.alone } else { &self.bench.nodes[number] }
+    }
+
+    fn mount(&mut self) -> Result<()> {
+        for (number, at) in self.places.iter().enumerate() {
+            let run = match self.kind {
+                FileSystemKind::Through => {
+                    self.home = Some(passthrough::mount(&self.image, at)?);
+                    continue;
+                }
+                FileSystemKind::Ext4 => TestCommand::new("mount").args(["-o", "loop"]),
+                FileSystemKind::Fuse2fs => TestCommand::new("fuse2fs"),
+                _ => self.bench.ours(self.node(number), "mount.gfs2"),
+            };
+            run.arg(&self.image).arg(at).success()?;
+        }
+        Ok(())
+    }
+
+    fn unmount(&mut self) -> Result<()> {
+        for (number, at) in self.places.iter().enumerate() {
+            let is_ours = matches!(self.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_));
+            if is_ours {
+                self.bench.ours(self.node(number), "umount.fuse.gfs2")
+            } else {
+                TestCommand::new("umount")
+            }
+            .arg(at)
+            .success()?;
+        }
+        self.home.take().iter().for_each(ReactorThread::stop);
+        if self.kind == FileSystemKind::Fuse2fs {
+            // fuse2fs keeps writing after the unmount.
+            let is_over =
+                || Ok((!TestCommand::new("fuser").arg("-s").arg(&self.image).output()?.ok()).then_some(()));
+            until(WAIT_TIMEOUT, "fuse2fs has ended", is_over)?;
+        }
+        Ok(())
+    }
+
+    /// Unmounts and mounts again, so that only the image file remains cached.
+    pub fn mount_again(&mut self) -> Result<()> {
+        self.unmount()?;
+        self.mount()
+    }
+
+    /// Runs `work` with this thread and a node's daemon pinned to one CPU, as if that CPU were the node's host.
+    pub fn pinned<T>(&self, number: usize, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let (all, mut own) = (sched_getaffinity(None)?, CpuSet::new());
+        own.set(
+            (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).nth(number).context("too few processors")?,
+        );
+        let pin = |to: &CpuSet| {
+            for thread in std::fs::read_dir(format!("/proc/{}/task", self.node(number).pid()?))? {
+                // The thread may have exited.
+                let _ = sched_setaffinity(Pid::from_raw(thread?.file_name().to_string_lossy().parse()?), to);
+            }
+            anyhow::Ok(sched_setaffinity(None, to)?)
+        };
+        pin(&own)?;
+        let done = work();
+        pin(&all).and(done)
+    }
+
+    /// Returns the peak resident memory of the first node's daemon, in MiB.
+    pub fn memory(&self) -> Result<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.node(0).pid()?))?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        Ok(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0)
+    }
+
+    /// Returns the total number of glocks that the nodes have released.
+    pub fn moves(&self) -> Result<u64> {
+        let of = |number| {
+            let text = self.node(number).plinth(&["gfs2", "status", "--json"])?.success()?.stdout;
+            serde_json::from_str::<serde_json::Value>(&text)?[0]["counts"]["lock_moves"]
+                .as_u64()
+                .context("no lock_moves")
+        };
+        (0..self.places.len()).map(of).sum()
+    }
+}
+
+impl Drop for MountedFileSystem<'_> {
+    fn drop(&mut self) {
+        if let Err(e) = self.unmount() {
+            eprintln!("{e:#}");
+        }
+        // The directory is removed anyway.
+        let _ = std::fs::remove_file(&self.image);
+    }
+}

@@ -1,0 +1,101 @@
+//! The FUSE baseline: a file system with a single file, which maps each read and write to one system call on a backing file.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use block::Bufs;
+use fuse::wire::{Attributes, Entry, OpenOut, Operation, ROOT, Range, Request, TRANSFER_BYTES_MAX, feature};
+use fuse::{FileSystem, FuseServer, Reply};
+use reactor::ReactorThread;
+use rustix::fs::CWD;
+use rustix::mount::MoveMountFlags;
+
+/// The name of the only file.
+pub const FILE_NAME: &str = "large";
+const CACHE_TTL: Duration = Duration::from_secs(3600);
+
+struct PassthroughFs {
+    below: File,
+    room: RefCell<Vec<u8>>,
+}
+
+fn end<T>(reply: Reply, result: io::Result<T>, answer: impl FnOnce(Reply, T)) {
+    match result {
+        Ok(value) => answer(reply, value),
+        Err(e) => reply.error(e.raw_os_error().unwrap_or(libc::EIO)),
+    }
+}
+
+impl PassthroughFs {
+    fn attributes(&self, node: u64) -> io::Result<Attributes> {
+        let mode = if node == ROOT { libc::S_IFDIR | 0o755 } else { libc::S_IFREG | 0o644 };
+        Ok(Attributes {
+            ino: node,
+            mode,
+            nlink: 1,
+            size: self.below.metadata()?.len(),
+            ..Attributes::default()
+        })
+    }
+}
+
+impl FileSystem for PassthroughFs {
+    fn features(&self) -> u64 {
+        feature::HANDLE_KILLPRIV_V2
+    }
+
+    fn call(&self, request: &Request<'_>, reply: Reply) {
+        match request.operation {
+            Operation::Lookup { name } if name == FILE_NAME.as_bytes() => {
+                end(reply, self.attributes(2), |reply, attributes| {
+                    reply.entry(&Entry { node: 2, attributes, valid: CACHE_TTL, ..Entry::default() });
+                });
+            }
+            Operation::Getattr => {
+                end(reply, self.attributes(request.node), |reply, found| reply.attributes(&found, CACHE_TTL));
+            }
+            Operation::Open { .. } => {
+                reply.opened(&OpenOut { flags: OpenOut::KEEP_CACHE, ..OpenOut::default() });
+            }
+            Operation::Read(range) => {
+                let room = &mut self.room.borrow_mut()[..range.len as usize];
+                end(reply, self.below.read_at(room, range.offset), |reply, len| reply.bytes(&room[..len]));
+            }
+            Operation::Fsync { .. } => end(reply, self.below.sync_data(), |reply, ()| reply.done()),
+            _ => reply.error(libc::ENOSYS),
+        }
+    }
+
+    fn write(&self, _: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
+        let parts: Vec<IoSlice<'_>> = data.iter().map(|buf| IoSlice::new(buf)).collect();
+        let written = rustix::io::pwritev(&self.below, &parts, range.offset);
+        end(reply, written.map_err(Into::into), |reply, len| reply.written(len as u32));
+    }
+}
+
+/// Mounts the file system and returns the reactor that serves it.
+pub fn mount(below: &Path, at: &Path) -> Result<ReactorThread> {
+    let below = File::options().read(true).write(true).create(true).truncate(true).open(below)?;
+    let (home, mounted) =
+        (ReactorThread::start("through")?, fuse::mount("through", libc::S_IFDIR | 0o755, &[])?);
+    let (server, fuse) = (
+        home.install(CACHE_TTL, |context, lane| Ok(FuseServer::new(context, lane)))?,
+        Arc::clone(&mounted.fuse),
+    );
+    let through = PassthroughFs { below, room: RefCell::new(vec![0; TRANSFER_BYTES_MAX]) };
+    server
+        .ask(CACHE_TTL, move |server| server.add::<io::Error>(fuse, false, |_, _| Ok(Rc::new(through))))??;
+    rustix::fs::fstat(&mounted.root)?;
+    let (major, minor) = mounted.device()?;
+    // Set the same readahead as mount.gfs2.
+    std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), "1024")?;
+    rustix::mount::move_mount(&mounted.root, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    Ok(home)
+}

@@ -1,0 +1,154 @@
+//! Single-threaded file system workloads. Each returns its rate per second.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use base::Entropy;
+use base::random::SeededRandom;
+use rustix::fs::{Advice, FlockOperation, fadvise, fcntl_lock};
+
+/// Files per directory.
+const FILES_PER_DIRECTORY: usize = 1000;
+const MIB: usize = 1 << 20;
+const PAGE: usize = 4096;
+
+fn name(tree: &Path, number: usize) -> PathBuf {
+    tree.join(format!("{}/file{number}", number / FILES_PER_DIRECTORY))
+}
+
+fn counted(count: usize, mut one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+    let began = Instant::now();
+    (0..count).try_for_each(&mut one)?;
+    Ok(count as f64 / began.elapsed().as_secs_f64())
+}
+
+fn until(is_over: impl Fn() -> bool, mut one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+    let (began, mut count) = (Instant::now(), 0);
+    while !is_over() {
+        one(count)?;
+        count += 1;
+    }
+    Ok(count as f64 / began.elapsed().as_secs_f64())
+}
+
+fn timed(time: Duration, one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+    let began = Instant::now();
+    until(|| began.elapsed() >= time, one)
+}
+
+fn make(tree: &Path, number: usize) -> Result<File> {
+    if number.is_multiple_of(FILES_PER_DIRECTORY) {
+        fs::create_dir_all(tree.join((number / FILES_PER_DIRECTORY).to_string()))?;
+    }
+    Ok(File::create_new(name(tree, number))?)
+}
+
+pub fn create(tree: &Path, files: usize) -> Result<f64> {
+    counted(files, |number| make(tree, number).map(drop))
+}
+
+pub fn stat(tree: &Path, files: usize) -> Result<f64> {
+    counted(files, |number| Ok(fs::metadata(name(tree, number)).map(drop)?))
+}
+
+pub fn unlink(tree: &Path, files: usize) -> Result<f64> {
+    counted(files, |number| Ok(fs::remove_file(name(tree, number))?))
+}
+
+pub fn walk(tree: &Path) -> Result<f64> {
+    let (began, mut count, mut folders) = (Instant::now(), 0, vec![tree.to_owned()]);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            folders.extend(entry.metadata()?.is_dir().then(|| entry.path()));
+            count += 1;
+        }
+    }
+    Ok(f64::from(count) / began.elapsed().as_secs_f64())
+}
+
+/// Alternately appends to a random file of the tree and creates a new file in the same directory as a random file.
+pub fn stir(tree: &Path, files: usize, is_over: &AtomicBool) -> Result<f64> {
+    let mut random = SeededRandom::new(1);
+    let one = |count: usize| {
+        let path = name(tree, random.below(files as u64) as usize);
+        let path = if count.is_multiple_of(2) { path } else { path.with_extension(count.to_string()) };
+        Ok(File::options().append(true).create(true).open(path)?.write_all(b"one more line\n")?)
+    };
+    until(|| is_over.load(Ordering::Relaxed), one)
+}
+
+pub fn write(path: &Path, mib: u64) -> Result<f64> {
+    let (mut file, bytes) =
+        (File::options().write(true).create(true).truncate(false).open(path)?, vec![7; MIB]);
+    let one = |number: usize| {
+        file.write_all(&bytes)?;
+        if number as u64 + 1 == mib {
+            file.sync_all()?;
+        }
+        Ok(())
+    };
+    Ok(counted(mib as usize, one)? * MIB as f64 / 1e6)
+}
+
+/// Reads a file sequentially after dropping its cached pages. The image file under the file system stays in memory.
+pub fn read(path: &Path) -> Result<f64> {
+    let (mut file, mut bytes) = (File::open(path)?, vec![0; MIB]);
+    let mib = file.metadata()?.len() as usize / MIB;
+    // In a virtual machine, touching a page that has not been used recently is slow. Give all file systems pages that were just
+    // freed.
+    std::io::copy(&mut File::open(path)?, &mut std::io::sink())?;
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    Ok(counted(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)
+}
+
+pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
+    let file = File::options().read(!writes).write(writes).open(path)?;
+    file.sync_all()?;
+    fadvise(&file, 0, None, Advice::Random)?;
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    let (pages, mut bytes) = (file.metadata()?.len() as usize / PAGE, [9; PAGE]);
+    let (began, count) = (Instant::now(), std::cell::Cell::new(0));
+    // Visit each page once, in scattered order.
+    let one = |number: usize| {
+        let at = (number * 40_503 % pages * PAGE) as u64;
+        count.set(number + 1);
+        Ok(if writes { file.write_all_at(&bytes, at) } else { file.read_exact_at(&mut bytes, at) }?)
+    };
+    until(|| began.elapsed() >= time || count.get() == pages, one)
+}
+
+pub fn append(path: &Path, syncs: bool, time: Duration) -> Result<f64> {
+    let mut file = File::options().append(true).create(true).open(path)?;
+    timed(time, |_| {
+        file.write_all(&[b'x'; 200])?;
+        if syncs {
+            file.sync_all()?;
+        }
+        Ok(())
+    })
+}
+
+pub fn small(tree: &Path, syncs: bool, time: Duration) -> Result<f64> {
+    timed(time, |number| {
+        let mut file = make(tree, number)?;
+        file.write_all(&[1; PAGE])?;
+        if syncs {
+            file.sync_all()?;
+        }
+        Ok(())
+    })
+}
+
+pub fn lock(path: &Path, time: Duration) -> Result<f64> {
+    let file = File::options().write(true).open(path)?;
+    timed(time, |_| {
+        fcntl_lock(&file, FlockOperation::LockExclusive)?;
+        Ok(fcntl_lock(&file, FlockOperation::Unlock)?)
+    })
+}

@@ -1,0 +1,251 @@
+//! The directors that are compared, and how each is set up.
+
+use std::fmt::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::apt::{libraries, unpacked};
+use interop::target::{Programs, tail};
+use testkit::command::{ChildGuard, TestCommand};
+use testkit::wait::until;
+
+use super::net::{BenchNetwork, Host, SERVERS, SERVICE, VethEnd, servers};
+use super::plinth_director::PlinthDirector;
+use super::xdp_programs;
+use crate::server::SERVER_CORE;
+
+/// `plinth lvs path`
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum DataPath {
+    Xdp,
+    Tc,
+    Packet,
+}
+
+impl DataPath {
+    pub fn name(self) -> &'static str {
+        match self {
+            DataPath::Xdp => "xdp",
+            DataPath::Tc => "tc",
+            DataPath::Packet => "packet",
+        }
+    }
+}
+
+/// How packets get to the servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum ForwardingMethod {
+    Nat,
+    Dr,
+    Tun,
+    FullNat,
+}
+
+impl ForwardingMethod {
+    /// Returns whether replies bypass the director.
+    pub fn bypasses(self) -> bool {
+        matches!(self, ForwardingMethod::Dr | ForwardingMethod::Tun)
+    }
+
+    /// Returns the closest nftables equivalent.
+    pub fn in_nftables(self) -> OtherBalancer {
+        match self {
+            ForwardingMethod::Nat => OtherBalancer::Dnat,
+            ForwardingMethod::Dr | ForwardingMethod::Tun => OtherBalancer::Fwd,
+            ForwardingMethod::FullNat => OtherBalancer::Masquerade,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            ForwardingMethod::Nat => "NAT",
+            ForwardingMethod::Dr => "DR",
+            ForwardingMethod::Tun => "TUN",
+            ForwardingMethod::FullNat => "full NAT",
+        }
+    }
+}
+
+/// The others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum OtherBalancer {
+    Bare,
+    Dnat,
+    Masquerade,
+    Fwd,
+    Haproxy,
+}
+
+/// A configuration of Plinth's director.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DirectorVariant {
+    pub path: DataPath,
+    /// Whether connections are synced to a backup director.
+    pub sync: bool,
+    pub way: ForwardingMethod,
+}
+
+/// A row of the tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DirectorKind {
+    Rival(OtherBalancer),
+    Ours(DirectorVariant),
+}
+
+impl DirectorKind {
+    pub fn way(self) -> ForwardingMethod {
+        match self {
+            DirectorKind::Ours(variant) => variant.way,
+            DirectorKind::Rival(OtherBalancer::Dnat) => ForwardingMethod::Nat,
+            DirectorKind::Rival(OtherBalancer::Bare | OtherBalancer::Fwd) => ForwardingMethod::Dr,
+            DirectorKind::Rival(OtherBalancer::Masquerade | OtherBalancer::Haproxy) => {
+                ForwardingMethod::FullNat
+            }
+        }
+    }
+}
+
+impl fmt::Display for DirectorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DirectorKind::Ours(DirectorVariant { path, sync, way }) => {
+                write!(f, "Plinth {}, {}{}", path.name(), way.name(), if *sync { ", sync" } else { "" })
+            }
+            DirectorKind::Rival(OtherBalancer::Bare) => f.write_str("bare XDP"),
+            DirectorKind::Rival(OtherBalancer::Dnat) => f.write_str("nftables dnat"),
+            DirectorKind::Rival(OtherBalancer::Masquerade) => f.write_str("nftables dnat, masquerade"),
+            DirectorKind::Rival(OtherBalancer::Fwd) => f.write_str("nftables fwd"),
+            DirectorKind::Rival(OtherBalancer::Haproxy) => f.write_str("haproxy"),
+        }
+    }
+}
+
+/// The programs and settings needed to start a director.
+pub struct DirectorSetup<'a> {
+    pub programs: &'a Programs,
+    /// The directory of the unpacked haproxy, if haproxy is measured.
+    pub haproxy: Option<&'a Path>,
+    pub scheduler: &'a str,
+    /// The value of `plinth lvs path --schedule`.
+    pub schedule: &'a str,
+}
+
+/// A running director.
+pub enum RunningDirector {
+    Ours(Box<PlinthDirector>),
+    Haproxy(ChildGuard),
+    /// nftables rules or an XDP program, which are removed with the network.
+    Kernel,
+}
+
+impl RunningDirector {
+    /// Starts a director. `room` sets the connection table's capacity if the default is too small.
+    pub fn start(
+        subject: DirectorKind,
+        net: &BenchNetwork,
+        kit: &DirectorSetup<'_>,
+        dir: &Path,
+        room: Option<u32>,
+    ) -> Result<Self> {
+        let rules = match subject {
+            DirectorKind::Ours(variant) => {
+                return Ok(RunningDirector::Ours(Box::new(PlinthDirector::start(
+                    variant, net, kit, dir, room,
+                )?)));
+            }
+            DirectorKind::Rival(OtherBalancer::Bare) => {
+                return xdp_programs::bare(net).map(|()| RunningDirector::Kernel);
+            }
+            DirectorKind::Rival(OtherBalancer::Haproxy) => {
+                return start_haproxy(net, kit.haproxy.context("no haproxy")?, dir)
+                    .map(RunningDirector::Haproxy);
+            }
+            DirectorKind::Rival(OtherBalancer::Fwd) => fwd_rules(net),
+            DirectorKind::Rival(OtherBalancer::Dnat) => nat_rules(""),
+            DirectorKind::Rival(OtherBalancer::Masquerade) => nat_rules("ct status dnat masquerade"),
+        };
+        net.command(Host::Director, "nft").args(["-f", "-"]).input(&rules).success()?;
+        if !subject.way().bypasses() {
+            // A NIC would have verified the checksums.
+            net.set(Host::Director, "netfilter/nf_conntrack_checksum", "0")?;
+        }
+        Ok(RunningDirector::Kernel)
+    }
+
+    /// Returns the director's process ID, if it has a process.
+    pub fn pid(&self) -> Result<Option<u32>> {
+        match self {
+            RunningDirector::Ours(ours) => ours.pid().map(Some),
+            RunningDirector::Haproxy(guard) => Ok(Some(guard.pid())),
+            RunningDirector::Kernel => Ok(None),
+        }
+    }
+
+    pub fn ours(&self) -> Option<&PlinthDirector> {
+        if let RunningDirector::Ours(ours) = self { Some(ours) } else { None }
+    }
+}
+
+fn service_match() -> String {
+    format!("ip daddr {} meta l4proto {{ tcp, udp }} th dport {}", SERVICE.ip(), SERVICE.port())
+}
+
+fn numbered(values: impl Iterator<Item = String>) -> String {
+    values.enumerate().map(|(n, value)| format!("{n} : {value}")).collect::<Vec<_>>().join(", ")
+}
+
+fn nat_rules(leaving: &str) -> String {
+    let (service, map) = (service_match(), numbered(servers().map(|server| server.to_string())));
+    format!(
+        "table ip balance {{\n\
+         chain coming {{ type nat hook prerouting priority dstnat\n\
+         {service} dnat to numgen inc mod {SERVERS} map {{ {map} }}\n}}\n\
+         chain leaving {{ type nat hook postrouting priority srcnat\n{leaving}\n}}\n}}\n"
+    )
+}
+
+fn fwd_rules(net: &BenchNetwork) -> String {
+    let (service, map) = (service_match(), numbered(servers().map(|_| VethEnd::In.mac_text())));
+    let (front, back, own) = (net.name(VethEnd::Front), net.name(VethEnd::Back), VethEnd::Back.mac_text());
+    format!(
+        "table netdev balance {{\n\
+         chain coming {{ type filter hook ingress device {front} priority 0\n\
+         {service} ether saddr set {own} ether daddr set jhash ip saddr . th sport mod {SERVERS} map {{ {map} }} \
+         fwd to {back}\n}}\n}}\n"
+    )
+}
+
+/// Unpacks Debian's haproxy and returns the directory.
+pub fn unpack_haproxy() -> Result<PathBuf> {
+    unpacked(&["haproxy"], |root| Ok(haproxy_version(root).is_ok()))
+}
+
+pub fn haproxy_version(root: &Path) -> Result<String> {
+    let run = TestCommand::new(root.join("usr/sbin/haproxy")).env("LD_LIBRARY_PATH", libraries(root)?);
+    let said = run.arg("-v").success()?.stdout;
+    Ok(format!("haproxy {}", said.split(' ').nth(2).with_context(|| format!("no version in {said:?}"))?))
+}
+
+fn start_haproxy(net: &BenchNetwork, root: &Path, dir: &Path) -> Result<ChildGuard> {
+    let mut conf = format!(
+        "global\n  nbthread 1\n  maxconn 1000\nlisten balance\n  mode tcp\n  bind {SERVICE}\n  balance roundrobin\n  \
+         timeout connect 10s\n  timeout client 60s\n  timeout server 60s\n"
+    );
+    for server in servers() {
+        let _ = writeln!(conf, "  server {server} {server}:{}", SERVICE.port());
+    }
+    let (file, log) = (dir.join("haproxy.cfg"), dir.join("haproxy.log"));
+    std::fs::write(&file, conf)?;
+    let run = net.command(Host::Director, "taskset").args(["-c", &SERVER_CORE.to_string(), "env"]);
+    let mut variable = std::ffi::OsString::from("LD_LIBRARY_PATH=");
+    variable.push(libraries(root)?);
+    let run = run.arg(variable).arg(root.join("usr/sbin/haproxy")).args(["-db", "-f"]).arg(file);
+    let mut guard = run.background(&log)?;
+    until(Duration::from_secs(20), "haproxy listens", || {
+        ensure!(guard.runs(), "haproxy has ended:\n{}", tail(&log, 10));
+        let listening = net.command(Host::Director, "ss").arg("-Hltn").success()?.stdout;
+        Ok(listening.contains(&SERVICE.to_string()).then_some(()))
+    })?;
+    Ok(guard)
+}

@@ -1,0 +1,168 @@
+//! Plinth's director: a `plinthd` that is configured with the commands that an administrator would use.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::node::{DaemonEnv, Node};
+use interop::target::tail;
+use lvs_model::{PathView, sync};
+use serde::de::DeserializeOwned;
+use testkit::wait::until;
+
+use super::directors::{DataPath, DirectorSetup, DirectorVariant, ForwardingMethod};
+use super::net::{BenchNetwork, Host, SERVICE, VethEnd, servers};
+use crate::cpu;
+use crate::server::{CLIENT_CORE, SERVER_CORE};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than a director delays connection sync messages.
+const SYNC_SETTLE_TIME: Duration = Duration::from_millis(50);
+/// The maximum number of warm-up runs. Packets that still reach the daemon afterwards are reported in the tables.
+const WARM_UPS_MAX: usize = 8;
+
+/// The director, and optionally a backup director that receives its connection sync.
+pub struct PlinthDirector {
+    path: DataPath,
+    node: Node,
+    peer: Option<Node>,
+}
+
+impl PlinthDirector {
+    pub fn start(
+        variant: DirectorVariant,
+        net: &BenchNetwork,
+        kit: &DirectorSetup<'_>,
+        dir: &Path,
+        room: Option<u32>,
+    ) -> Result<PlinthDirector> {
+        let start = |host: Host, core: usize| {
+            let around = ["taskset", "-c", &core.to_string()].map(str::to_owned).to_vec();
+            let place = DaemonEnv { namespace: Some(net.namespace(host)), around };
+            let node = Node::start_in(kit.programs, &dir.join(format!("{host:?}")), place)?;
+            let path = node.plinth(&["balancer", "path", &format!("--{}", variant.path.name())])?;
+            path.args(["--schedule", kit.schedule])
+                .args(room.iter().flat_map(|room| ["--connections".to_owned(), room.to_string()]))
+                .success()?;
+            node.command("ipvsadm").arg("-R").input(&rules(variant.way, kit.scheduler)).success()?;
+            anyhow::Ok(node)
+        };
+        let node = start(Host::Director, SERVER_CORE)?;
+        let peer = variant.sync.then(|| start(Host::Peer, CLIENT_CORE)).transpose()?;
+        if let Some(peer) = &peer {
+            for (node, role, port) in
+                [(&node, "master", VethEnd::SyncDirector), (peer, "backup", VethEnd::SyncPeer)]
+            {
+                let words = ["--start-daemon", role, "--mcast-interface", &net.name(port)];
+                node.command("ipvsadm").args(words).success()?;
+            }
+            until(WAIT_TIMEOUT, "the directors hear each other", || {
+                Ok(status::<sync::SyncView>(&node, "/sync")?
+                    .peers
+                    .iter()
+                    .any(|peer| peer.hears_us)
+                    .then_some(()))
+            })?;
+        }
+        Ok(PlinthDirector { path: variant.path, node, peer })
+    }
+
+    pub fn pid(&self) -> Result<u32> {
+        self.node.pid()
+    }
+
+    pub fn log(&self) -> String {
+        tail(self.node.log(), 20)
+    }
+
+    /// Waits until the backup director has at least `connections` connections and sync traffic has stopped. Syncing is part of a
+    /// connection's cost.
+    pub fn settle(&self, connections: u64) -> Result<()> {
+        let Some(peer) = &self.peer else { return Ok(()) };
+        let mut before = None;
+        until(
+            WAIT_TIMEOUT,
+            &format!("the other director has {connections} connections, and hears no more"),
+            || {
+                std::thread::sleep(SYNC_SETTLE_TIME);
+                let received = Some(status::<sync::SyncView>(peer, "/sync")?.received);
+                let is_quiet = std::mem::replace(&mut before, received) == received;
+                Ok((is_quiet && status::<PathView>(peer, "/path")?.entries >= connections).then_some(()))
+            },
+        )
+    }
+
+    /// Returns the number of packets that reached the daemon.
+    pub fn trapped(&self) -> Result<u64> {
+        status(&self.node, "/path/daemon/received")
+    }
+
+    /// Repeats `work` until the BPF program handles it without the daemon, which needs a moment to pass new neighbours to the
+    /// program.
+    pub fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
+        for _ in (0..WARM_UPS_MAX).filter(|_| self.path != DataPath::Packet) {
+            let before = self.trapped()?;
+            work()?;
+            if self.trapped()? == before {
+                break;
+            }
+            std::thread::sleep(2 * SYNC_SETTLE_TIME);
+        }
+        Ok(())
+    }
+
+    /// Checks that the table has at least `connections` entries and that the requested data path is in use.
+    pub fn check(&self, net: &BenchNetwork, connections: u64) -> Result<()> {
+        let path: PathView = status(&self.node, "/path")?;
+        ensure!(path.dropped_full == 0, "the table was full");
+        ensure!(path.entries >= connections, "the table has {} connections of {connections}", path.entries);
+        let front = net.name(VethEnd::Front);
+        let taken =
+            path.interfaces.iter().find(|(name, ..)| *name == front).map_or("packet", |(_, hook, _)| hook);
+        ensure!(taken == self.path.name(), "packets take the path {taken}: {path:?}");
+        Ok(())
+    }
+
+    /// Returns the daemon's resident memory plus the size of its BPF maps as accounted by the kernel, in bytes.
+    pub fn memory(&self) -> Result<u64> {
+        let maps = self.descriptors("map_id:", "memlock:")?;
+        Ok(cpu::resident(self.pid()?)? + maps.values().sum::<u64>())
+    }
+
+    /// Maps the fdinfo field `key` to the field `value`, for each of the daemon's descriptors that has both.
+    fn descriptors(&self, key: &str, value: &str) -> Result<BTreeMap<u64, u64>> {
+        let pair = |text: String| {
+            let number = |name| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+            number(key).zip(number(value))
+        };
+        let files = std::fs::read_dir(format!("/proc/{}/fdinfo", self.pid()?))?;
+        Ok(files.filter_map(|file| pair(std::fs::read_to_string(file.ok()?.path()).ok()?)).collect())
+    }
+}
+
+fn rules(way: ForwardingMethod, scheduler: &str) -> String {
+    let way = match way {
+        ForwardingMethod::Nat => "-m",
+        ForwardingMethod::Dr => "-g",
+        ForwardingMethod::Tun => "-i",
+        ForwardingMethod::FullNat => "--fullnat",
+    };
+    let mut rules = String::new();
+    for protocol in ["-t", "-u"] {
+        let _ = writeln!(rules, "-A {protocol} {SERVICE} -s {scheduler}");
+        for server in servers() {
+            let _ = writeln!(rules, "-a {protocol} {SERVICE} -r {server}:{} {way} -w 1", SERVICE.port());
+        }
+    }
+    rules
+}
+
+/// Returns the part of `plinth lvs status` at the JSON pointer `part`.
+fn status<T: DeserializeOwned>(node: &Node, part: &str) -> Result<T> {
+    // Ignore the exit code, which is non-zero while there are warnings.
+    let said = node.plinth(&["balancer", "status", "--json"])?.output()?;
+    let status: serde_json::Value = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
+    Ok(T::deserialize(status.pointer(part).with_context(|| format!("no {part} in {status}"))?)?)
+}

@@ -1,0 +1,176 @@
+//! Formats the results as Markdown and compares Plinth's with its performance goals.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+
+use super::directors::{DirectorKind, ForwardingMethod, OtherBalancer};
+use super::{LoadKind, TrafficCounts};
+
+/// The goal for the cost per packet with a million connections, as a maximum multiple of the cost with a thousand.
+const MILLION_FLOWS_GOAL: f64 = 2.0;
+/// The goal for the cost per packet, as a maximum multiple of the bare forwarder's.
+const BARE_RATIO_GOAL: f64 = 1.3;
+
+/// One measurement.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// CPU time per delivered packet or connection.
+    pub ns: f64,
+    /// The part of `ns` that the director's process used.
+    pub process_ns: f64,
+    /// The number of packets that reached Plinth's daemon.
+    pub trapped: Option<u64>,
+    pub moved: TrafficCounts,
+    /// Plinth's memory use, in bytes.
+    pub memory: Option<u64>,
+}
+
+/// All samples, by load, director and round.
+#[derive(Default)]
+pub struct Samples(BTreeMap<(LoadKind, DirectorKind), BTreeMap<u32, Sample>>);
+
+/// The sorted values of all rounds. Never empty.
+struct SortedValues(Vec<f64>);
+
+impl SortedValues {
+    fn of(values: impl Iterator<Item = f64>) -> Option<SortedValues> {
+        let mut values: Vec<f64> = values.collect();
+        values.sort_by(f64::total_cmp);
+        (!values.is_empty()).then_some(SortedValues(values))
+    }
+
+    fn median(&self) -> f64 {
+        f64::midpoint(self.0[(self.0.len() - 1) / 2], self.0[self.0.len() / 2])
+    }
+
+    fn text(&self, digits: usize) -> String {
+        format!("{:.digits$} ({:.digits$}-{:.digits$})", self.median(), self.0[0], self.0[self.0.len() - 1])
+    }
+}
+
+/// Returns the goal for Plinth's cost, as a maximum fraction of the cost of nftables.
+fn nftables_aim(load: LoadKind, way: ForwardingMethod) -> Option<f64> {
+    match (load, way) {
+        (
+            LoadKind::Steady | LoadKind::Apart | LoadKind::New,
+            ForwardingMethod::Nat | ForwardingMethod::FullNat,
+        ) => Some(0.25),
+        (LoadKind::Tcp, ForwardingMethod::Nat | ForwardingMethod::FullNat) => Some(0.5),
+        (LoadKind::Steady | LoadKind::Apart, ForwardingMethod::Dr) => Some(1.0 / 3.0),
+        _ => None,
+    }
+}
+
+/// Formats two cells: a ratio, and whether it meets its goal.
+fn judged(ratio: Option<SortedValues>, aim: Option<f64>) -> String {
+    let Some(ratio) = ratio else { return " | ".to_owned() };
+    let verdict =
+        |aim: f64| format!("{aim:.2}: {}", if ratio.median() <= aim { "met" } else { "**not met**" });
+    format!("{} | {}", ratio.text(2), aim.map(verdict).unwrap_or_default())
+}
+
+impl Samples {
+    pub fn add(&mut self, load: LoadKind, subject: DirectorKind, round: u32, sample: Sample) {
+        self.0.entry((load, subject)).or_default().insert(round, sample);
+    }
+
+    fn spread(
+        &self,
+        row: (LoadKind, DirectorKind),
+        value: impl Fn(&Sample) -> Option<f64>,
+    ) -> Option<SortedValues> {
+        SortedValues::of(self.0.get(&row)?.values().filter_map(value))
+    }
+
+    /// Returns the cost ratios of `row` to `other`, comparing samples from the same round.
+    fn ratio(&self, row: (LoadKind, DirectorKind), other: (LoadKind, DirectorKind)) -> Option<SortedValues> {
+        let (own, other) = (self.0.get(&row)?, self.0.get(&other)?);
+        SortedValues::of(own.iter().filter_map(|(round, sample)| Some(sample.ns / other.get(round)?.ns)))
+    }
+
+    /// A table for each load.
+    pub fn tables(&self, million: u32) -> String {
+        let mut text = String::new();
+        for load in self.0.keys().map(|(load, _)| *load).collect::<BTreeSet<_>>() {
+            let (what, unit) = match load {
+                LoadKind::Program | LoadKind::ProgramNew => continue,
+                LoadKind::Steady => ("UDP, 1,000 flows".to_owned(), "ns a packet"),
+                LoadKind::Apart => ("UDP, 1,000 flows, servers apart".to_owned(), "ns a packet"),
+                LoadKind::New => ("UDP, new flows".to_owned(), "ns a flow"),
+                LoadKind::Tcp => ("short TCP connections".to_owned(), "µs a connection"),
+                LoadKind::Million => (format!("UDP, {million} flows"), "ns a packet"),
+            };
+            let more = match load {
+                LoadKind::Million => "against 1,000 flows | aim | MiB | MiB with 1,000 flows",
+                LoadKind::Tcp => "against nftables | aim | against bare | against haproxy",
+                LoadKind::New => "against nftables | aim | against bare",
+                _ => "against nftables | aim | against bare | aim",
+            };
+            let head =
+                format!("| {what} | {unit} | in a process | packets to the daemon | delivered | {more} |");
+            let _ = writeln!(text, "{head}\n|---|{}", "---:|".repeat(head.matches('|').count() - 2));
+            for row in self.0.keys().filter(|(own, _)| *own == load) {
+                let _ = writeln!(text, "| {} | {} | {} |", row.1, self.figures(*row), self.comparisons(*row));
+            }
+            text.push('\n');
+        }
+        text + &self.programs()
+    }
+
+    fn programs(&self) -> String {
+        const LOADS: [LoadKind; 2] = [LoadKind::Program, LoadKind::ProgramNew];
+        let rows = self.0.keys().filter(|(load, _)| LOADS.contains(load));
+        let subjects: BTreeSet<DirectorKind> = rows.map(|(_, subject)| *subject).collect();
+        if subjects.is_empty() {
+            return String::new();
+        }
+        let mut text = String::from("| the program alone | ns a packet | ns a new flow |\n|---|---:|---:|\n");
+        for subject in subjects {
+            let cell = |load| self.spread((load, subject), |s| Some(s.ns)).map(|all| all.text(0));
+            let _ = writeln!(
+                text,
+                "| {subject} | {} |",
+                LOADS.map(cell).map(Option::unwrap_or_default).join(" | ")
+            );
+        }
+        text + "\n"
+    }
+
+    fn figures(&self, row: (LoadKind, DirectorKind)) -> String {
+        let (divisor, digits) = if row.0 == LoadKind::Tcp { (1000.0, 1) } else { (1.0, 0) };
+        let cost = self.spread(row, |sample| Some(sample.ns / divisor)).map(|all| all.text(digits));
+        let process = self.spread(row, |sample| Some(100.0 * sample.process_ns / sample.ns));
+        let process = process.map(|all| format!("{:.0}%", all.median()));
+        let delivered = self.spread(row, |s| Some(s.moved.delivered as f64 / s.moved.offered as f64));
+        let worst = delivered.map(|all| format!("{:.3}", all.0[0]));
+        let trapped = self.spread(row, |s| Some(s.trapped? as f64 / s.moved.delivered as f64));
+        [cost, process, trapped.map(|all| format!("{:.2}", all.median())), worst]
+            .map(Option::unwrap_or_default)
+            .join(" | ")
+    }
+
+    fn comparisons(&self, row: (LoadKind, DirectorKind)) -> String {
+        let (load, subject) = row;
+        let is_ours = matches!(subject, DirectorKind::Ours(_));
+        let against = |rival| self.ratio(row, (load, DirectorKind::Rival(rival))).filter(|_| is_ours);
+        let plain = |rival| against(rival).map(|ratio| ratio.text(2)).unwrap_or_default();
+        let nftables = judged(against(subject.way().in_nftables()), nftables_aim(load, subject.way()));
+        match load {
+            LoadKind::Million => {
+                let mib = |load| {
+                    let all = self.spread((load, subject), |s| Some(s.memory? as f64 / f64::from(1 << 20)));
+                    all.map(|all| format!("{:.0}", all.median())).unwrap_or_default()
+                };
+                let ratio = judged(self.ratio(row, (LoadKind::Steady, subject)), Some(MILLION_FLOWS_GOAL));
+                format!("{ratio} | {} | {}", mib(LoadKind::Million), mib(LoadKind::Steady))
+            }
+            LoadKind::Tcp => {
+                format!("{nftables} | {} | {}", plain(OtherBalancer::Bare), plain(OtherBalancer::Haproxy))
+            }
+            LoadKind::New => format!("{nftables} | {}", plain(OtherBalancer::Bare)),
+            _ => {
+                format!("{nftables} | {}", judged(against(OtherBalancer::Bare), Some(BARE_RATIO_GOAL)))
+            }
+        }
+    }
+}

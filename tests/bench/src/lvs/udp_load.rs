@@ -1,0 +1,159 @@
+//! A UDP load of 64-byte frames. The kernel generates the frames, and the benchmark only sets the pace.
+
+use std::net::UdpSocket;
+use std::os::fd::AsRawFd;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use lvs_bpf::sys::{Map, MapDefinition, MappedMemory};
+
+use super::directors::ForwardingMethod;
+use super::net::{BenchNetwork, CLIENT, Host, SERVICE, VethEnd};
+use super::xdp_programs::{self, FRAME_BYTES, PAYLOAD_BYTES, SharedMapField, XDP_REDIRECT};
+use super::{TrafficCounts, sys};
+
+/// The number of frames generated from one trigger datagram. The director's thread wakes once for all of them.
+const FRAMES_PER_TRIGGER: u32 = 112;
+/// The number of frames that always fit in a veth ring. With more in flight, a slow director would drop some and be charged for
+/// their cost too.
+const IN_FLIGHT_MAX: u64 = 224;
+/// Frames in flight count as lost if none has arrived for this long.
+const LOSS_TIMEOUT: Duration = Duration::from_millis(200);
+/// The limit on consecutive timeouts, and on attempts to open flows.
+const TRIES_MAX: u32 = 10;
+/// A prime stride, so that consecutive flows are not adjacent in a connection table's memory.
+const FLOW_STRIDE: u64 = 2_654_435_761;
+const SHARED_MAP_BYTES: usize = 4096;
+const MAP_TYPE_PROG_ARRAY: u32 = 3;
+const MAP_TYPE_DEVMAP: u32 = 14;
+
+/// A range of flow numbers.
+#[derive(Clone, Copy, Debug)]
+pub struct FlowRange {
+    pub first: u32,
+    pub count: u32,
+}
+
+/// The client and server ends of the UDP load.
+pub struct UdpLoad {
+    trigger: UdpSocket,
+    words: Map,
+    memory: MappedMemory,
+}
+
+fn array(kind: u32, value_bytes: u32, entries: u32, flags: u32) -> Result<Map> {
+    Ok(Map::create(MapDefinition {
+        name: "bench".to_owned(),
+        kind,
+        key_bytes: 4,
+        value_bytes,
+        entries,
+        flags,
+    })?)
+}
+
+impl UdpLoad {
+    /// Loads the XDP programs. Only packets forwarded by the method `way` count as delivered.
+    pub fn start(net: &BenchNetwork, way: ForwardingMethod) -> Result<UdpLoad> {
+        let words = array(MapDefinition::ARRAY, SHARED_MAP_BYTES as u32, 1, MapDefinition::MMAPABLE)?;
+        xdp_programs::sink(net, &words, way)?;
+        let numberer =
+            sys::load_for_devices(&xdp_programs::numberer(&words)?.insns).context("the load's program")?;
+        let trigger = net.inside(Host::Client, || {
+            let devices = array(MAP_TYPE_DEVMAP, 8, FRAMES_PER_TRIGGER, 0)?;
+            for copy in 0..FRAMES_PER_TRIGGER {
+                sys::put(&devices, copy, &[VethEnd::Out.index(), numberer.as_raw_fd() as u32])?;
+            }
+            xdp_programs::relays(net, &devices)?;
+            Ok(UdpSocket::bind((CLIENT, 0))?)
+        })?;
+        trigger.connect(SERVICE)?;
+        Ok(UdpLoad { trigger, memory: words.share(0, SHARED_MAP_BYTES, true)?, words })
+    }
+
+    fn get(&self, word: SharedMapField) -> u64 {
+        self.memory.words()[word as usize].load(Ordering::Relaxed)
+    }
+
+    fn aim(&self, flows: FlowRange, stride: u64) {
+        let place = [
+            (SharedMapField::First, flows.first.into()),
+            (SharedMapField::Count, flows.count.into()),
+            (SharedMapField::Stride, stride),
+        ];
+        for (word, value) in
+            [(SharedMapField::Made, 0), (SharedMapField::Delivered, 0)].into_iter().chain(place)
+        {
+            self.memory.words()[word as usize].store(value, Ordering::Relaxed);
+        }
+    }
+
+    /// Sends packets until the director knows all `flows`. The first packets may be lost while it resolves its neighbours.
+    pub fn open(&self, flows: FlowRange) -> Result<()> {
+        let mut moved = self.once(flows)?;
+        for _ in 0..TRIES_MAX {
+            if moved.delivered >= moved.offered {
+                return Ok(());
+            }
+            moved = self.once(flows)?;
+        }
+        anyhow::bail!("packets are lost again and again: {moved:?}")
+    }
+
+    /// Sends one packet of each flow. The number of flows is rounded up to a multiple of [`FRAMES_PER_TRIGGER`].
+    pub fn once(&self, flows: FlowRange) -> Result<TrafficCounts> {
+        self.aim(FlowRange { count: flows.count.next_multiple_of(FRAMES_PER_TRIGGER), ..flows }, 1);
+        self.send(|made| made < flows.count.into())
+    }
+
+    /// Cycles through all `flows` for `time`.
+    pub fn repeat(&self, flows: FlowRange, time: Duration) -> Result<TrafficCounts> {
+        self.aim(flows, FLOW_STRIDE);
+        let began = Instant::now();
+        self.send(|made| made == 0 || began.elapsed() < time)
+    }
+
+    /// Sends while `goes_on` returns true, then waits for the packets in flight.
+    fn send(&self, goes_on: impl Fn(u64) -> bool) -> Result<TrafficCounts> {
+        let (mut sent, mut lost, mut silences) = (0, 0, 0);
+        let mut heard = (0, Instant::now());
+        loop {
+            let delivered = self.get(SharedMapField::Delivered);
+            if delivered != heard.0 {
+                (heard, silences) = ((delivered, Instant::now()), 0);
+            }
+            let under_way = u64::saturating_sub(sent, delivered + lost);
+            let has_more = goes_on(sent);
+            if has_more && under_way + u64::from(FRAMES_PER_TRIGGER) <= IN_FLIGHT_MAX {
+                self.trigger.send(&[0; PAYLOAD_BYTES])?;
+                sent += u64::from(FRAMES_PER_TRIGGER);
+            } else if !has_more && under_way == 0 {
+                return Ok(TrafficCounts { offered: sent, delivered });
+            } else if heard.1.elapsed() > LOSS_TIMEOUT {
+                (lost, silences, heard.1) = (lost + under_way, silences + 1, Instant::now());
+                ensure!(
+                    silences < TRIES_MAX,
+                    "nothing comes to the servers any more, after {delivered} packets"
+                );
+                ensure!(!testkit::interrupt::asked(), "asked to end");
+            } else {
+                std::thread::sleep(Duration::from_micros(1));
+            }
+        }
+    }
+
+    /// Test-runs the director's XDP program alone on `packets` packets, which are not transmitted. Returns the time per packet in
+    /// ns, including the time to generate it.
+    pub fn test_runs(&self, net: &BenchNetwork, flows: FlowRange, packets: u32) -> Result<u32> {
+        let program = array(MAP_TYPE_PROG_ARRAY, 4, 1, 0)?;
+        let feeder = xdp_programs::feeder(&self.words, &program)?;
+        let director = xdp_programs::attached(net, VethEnd::Front)?;
+        sys::put(&program, 0, &[director.fd() as u32])?;
+        self.aim(flows, FLOW_STRIDE);
+        let run = || Ok(sys::run_at(&feeder, VethEnd::Front.index(), &[0; FRAME_BYTES], packets)?);
+        let [verdict, ns] = net.inside(Host::Director, run)?;
+        ensure!(verdict == XDP_REDIRECT, "the program does not forward: its verdict is {verdict}");
+        Ok(ns)
+    }
+}

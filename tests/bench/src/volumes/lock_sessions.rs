@@ -1,0 +1,170 @@
+//! Measures locks as clients see them. The lock managers run as in the daemon, with their threads and encrypted connections over
+//! loopback. All nodes share this host's CPUs, and times are wall-clock times.
+
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use ha_dlm::{Flags, LockId, LockStatus, Mode, ResourceName};
+use ha_kit::Nodes;
+use ha_locks::session::{LockSessionEvent, LockSessionRequest, Session};
+
+/// Timeout for a lock manager's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of locks requested per batch.
+const BATCH: u32 = 1000;
+/// The duration of each rate measurement.
+const MEASURE_TIME: Duration = Duration::from_millis(500);
+const LOCKSPACE: &str = "rates";
+
+/// A lock session and its completions. Each completion is the lock's ID on success, or `None`.
+struct LockClient(Session, Receiver<Vec<Option<LockId>>>);
+
+impl LockClient {
+    fn new(nodes: &Nodes, node: u32) -> Result<LockClient> {
+        let (tell, told) = channel();
+        let end = |heard: &LockSessionEvent| match heard {
+            LockSessionEvent::Done(done) => {
+                Some(matches!(done.status, LockStatus::Granted | LockStatus::Unlocked).then_some(done.lock))
+            }
+            LockSessionEvent::Refused { .. } | LockSessionEvent::Lost => Some(None),
+            LockSessionEvent::Waits { .. }
+            | LockSessionEvent::Blocks { .. }
+            | LockSessionEvent::Feared(_)
+            | LockSessionEvent::Harmless(_)
+            | LockSessionEvent::Said(..) => None,
+        };
+        let hear = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
+            let ends: Vec<_> = all.iter().filter_map(end).collect();
+            if !ends.is_empty() {
+                drop(tell.send(ends));
+            }
+        };
+        Ok(LockClient(nodes.node(node).open(LOCKSPACE, 0, hear)?, told))
+    }
+
+    /// Submits all requests and waits for them to complete.
+    fn does(&self, asks: Vec<LockSessionRequest>) -> Result<Vec<LockId>> {
+        let count = asks.len();
+        self.0.submit(asks)?;
+        self.hears(count)
+    }
+
+    fn hears(&self, count: usize) -> Result<Vec<LockId>> {
+        let mut locks = Vec::with_capacity(count);
+        while locks.len() < count {
+            for end in self.1.recv_timeout(REPLY_TIMEOUT)? {
+                locks.push(end.context("a lock was not granted")?);
+            }
+        }
+        Ok(locks)
+    }
+}
+
+fn lock(number: u32, mode: Mode) -> LockSessionRequest {
+    let name = ResourceName::new(&super::dlm::name(number)).expect("it is short enough");
+    LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 0 }
+}
+
+/// Returns the numbers of `count` resource names that `master` masters, according to node 1.
+fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
+    let mut all = Vec::new();
+    for number in 0..count * 20 + 100 {
+        let why = nodes.node(1).why(LOCKSPACE, &String::from_utf8_lossy(&super::dlm::name(number)))?;
+        all.extend((why.master == master && why.waits_for.is_empty()).then_some(number));
+        if all.len() == count as usize {
+            return Ok(all);
+        }
+    }
+    Err(anyhow!("node {master} is master of too little"))
+}
+
+/// Starts `count` nodes with one client each, and waits until each node masters its share of the resources.
+fn cluster(count: u32) -> Result<(Nodes, Vec<LockClient>)> {
+    let nodes = Nodes::start(count).map_err(|why| anyhow!(why))?;
+    let users = (1..=count).map(|node| LockClient::new(&nodes, node)).collect::<Result<_>>()?;
+    // Masters rebalance resources once per second.
+    std::thread::sleep(Duration::from_millis(1500));
+    Ok((nodes, users))
+}
+
+/// Returns the locks, conversions and unlocks per second on resources mastered by `master`, in batches of `batch`.
+fn rate((nodes, users): &(Nodes, Vec<LockClient>), master: u32, batch: u32) -> Result<f64> {
+    let (user, names) = (&users[0], mastered(nodes, master, batch)?);
+    let (began, mut count) = (Instant::now(), 0);
+    while began.elapsed() < MEASURE_TIME {
+        let locks = user.does(names.iter().map(|number| lock(*number, Mode::Pr)).collect())?;
+        let (flags, token, value) = (Flags::NONE, 0, None);
+        user.does(
+            locks
+                .iter()
+                .map(|&lock| LockSessionRequest::Convert { lock, mode: Mode::Ex, flags, token, value })
+                .collect(),
+        )?;
+        user.does(
+            locks.iter().map(|&lock| LockSessionRequest::Unlock { lock, flags, token, value }).collect(),
+        )?;
+        count += 3 * batch;
+    }
+    let rate = f64::from(count) / began.elapsed().as_secs_f64();
+    ensure!(mastered(nodes, master, batch)? == names, "names got another master while they were measured");
+    Ok(rate)
+}
+
+/// Prints the table of rates.
+pub fn rates(rounds: u32) -> Result<()> {
+    println!("| at a time | its own master, a second | another node is, a second |\n|---:|---:|---:|");
+    let cluster = cluster(3)?;
+    // Masters normally migrate resources to the node that uses them most. While a node awaits fencing they do not, but they still
+    // grant locks.
+    cluster.0.lose(3);
+    std::thread::sleep(MEASURE_TIME);
+    for batch in [1, 100, BATCH] {
+        let best = |master| {
+            (0..rounds.max(1))
+                .try_fold(0.0, |best, _| Ok::<_, anyhow::Error>(rate(&cluster, master, batch)?.max(best)))
+        };
+        println!("| {batch} | {:.0} | {:.0} |", best(1)?, best(2)?);
+    }
+    println!();
+    Ok(())
+}
+
+/// Spreads `locks` locks over three nodes, then fails and immediately fences one node. Returns the seconds until both survivors
+/// have been granted resources that it held.
+pub fn recovery(locks: u32) -> Result<f64> {
+    let (nodes, users) = cluster(3)?;
+    for first in (0..locks).step_by(3 * BATCH as usize) {
+        for (at, user) in (0..).zip(&users) {
+            let numbers = (first + at..locks.min(first + 3 * BATCH)).step_by(3);
+            user.does(numbers.map(|number| lock(number, Mode::Pr)).collect())?;
+        }
+    }
+    let began = Instant::now();
+    nodes.lose(3);
+    nodes.fence(3);
+    // These resources cover all masters: the failed node, and the survivors that had to remove its locks.
+    let asks = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
+    (0..).zip(&users[..2]).try_for_each(|(at, user)| user.0.submit(asks(at)))?;
+    users[..2].iter().try_for_each(|user| user.hears(BATCH as usize).map(drop))?;
+    let took = began.elapsed().as_secs_f64();
+    let mut own = 0;
+    for node in [1, 2] {
+        let space = nodes.node(node).lockspaces()?.remove(0);
+        ensure!(space.changes.0 == space.changes.1 && space.fencing.is_empty(), "it is not over: {space:?}");
+        own += space.own_locks;
+    }
+    ensure!(own == (locks - locks / 3 + 2 * BATCH) as usize, "{own} locks are left");
+    let theirs = ResourceName::new(&super::dlm::name(0)).context("a name")?;
+    ensure!(
+        users[1].0.try_lock(theirs, Mode::Ex, Flags::NONE, 1)?.is_none(),
+        "a lock of node 1 was forgotten"
+    );
+    // Make all nodes free their locks now, not during a later measurement.
+    for node in 1..=3 {
+        nodes.lose(node);
+        nodes.evict(node);
+    }
+    users.iter().try_for_each(|user| user.1.recv_timeout(REPLY_TIMEOUT).map(drop))?;
+    Ok(took)
+}

@@ -1,0 +1,34 @@
+//! Checks that a file has at most [`LINES_MAX`] lines, excluding its tests, to keep it to one purpose. Clippy checks the length
+//! of functions.
+
+use super::sources::SourceFile;
+
+/// The maximum number of lines in a file, excluding its test module.
+pub const LINES_MAX: usize = 800;
+/// The maximum number of lines in a file that contains only tests.
+pub const TEST_LINES_MAX: usize = 1000;
+
+/// Returns a message if the file is too long.
+pub fn check(source: &SourceFile) -> Option<String> {
+    let max = if source.is_test() { TEST_LINES_MAX } else { LINES_MAX };
+    let lines = source.product().lines().count();
+    (lines > max).then(|| {
+        format!("{}: {lines} lines, and {max} are allowed; a part of it is a job of its own", source.shown())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tests_in_the_file_do_not_count() {
+        let lines = |n| "// x\n".repeat(n);
+        let check = |path: &str, text: String| check(&SourceFile::new("ha/link", path, text));
+        assert_eq!(check("src/a.rs", lines(LINES_MAX)), None);
+        assert_eq!(check("src/a.rs", lines(700) + "#[cfg(test)]\nmod tests {\n" + &lines(700) + "}\n"), None);
+        assert_eq!(check("tests/a.rs", lines(900)), None);
+        let wrong = check("src/a.rs", lines(801)).unwrap();
+        assert!(wrong.starts_with("ha/link/src/a.rs: 801 lines"), "{wrong}");
+    }
+}

@@ -1,0 +1,272 @@
+//! Tests of backing stores that hang, fill up or fail.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use interop::target::{Lun, Target, TargetOptions, sparse_file};
+use rustix::fs::{Advice, fadvise};
+use testkit::command::TestCommand;
+
+use crate::CaseRegistry;
+use crate::net::{TARGET, portal};
+use crate::raw_initiator::{CommandResult, RawInitiator, rw};
+use crate::target_fixture::{IQN, TargetEnv, Tmpfs};
+
+const MIB: usize = 1 << 20;
+/// Force unit access, in the second byte of a WRITE.
+const FUA: u8 = 0x08;
+
+/// Registers the cases.
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::full_disk_keeps_acknowledged_writes", full_for_many);
+    registry.add_on_two_hosts("e2e::target::flush_fails_until_lost_writes_are_repeated", full);
+    registry.add_on_two_hosts("e2e::target::hung_disk_blocks_only_its_luns", hangs);
+    registry.add_on_two_hosts("e2e::target::write_same_works_without_zero_range", zeroes);
+    registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", on_itself);
+}
+
+/// A loop device and its original request size limit. Dropping it restores the limit, because other tests reuse the device.
+struct LoopDevice(PathBuf, String);
+
+impl LoopDevice {
+    fn on(file: &Path) -> Result<Self> {
+        let made = TestCommand::new("losetup").args(["-f", "--show"]).arg(file).success()?;
+        let mut device = LoopDevice(PathBuf::from(made.stdout.trim()), String::new());
+        device.1 = std::fs::read_to_string(device.limit_file())?;
+        Ok(device)
+    }
+
+    fn limit_file(&self) -> PathBuf {
+        Path::new("/sys/block").join(self.0.file_name().unwrap_or_default()).join("queue/max_sectors_kb")
+    }
+}
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        let restored = std::fs::write(self.limit_file(), &self.1);
+        if let Err(error) =
+            TestCommand::new("losetup").arg("-d").arg(&self.0).success().and_then(|_| Ok(restored?))
+        {
+            eprintln!("cannot take {} away: {error:#}", self.0.display());
+        }
+    }
+}
+
+/// A file system that can be frozen to block all writes, like a hung disk. It is thawed and unmounted on drop.
+struct FreezableFs {
+    at: PathBuf,
+    frozen: bool,
+}
+
+impl FreezableFs {
+    fn mount(device: &Path, at: &Path) -> Result<Self> {
+        std::fs::create_dir_all(at)?;
+        TestCommand::new("mkfs.ext4").args(["-q", "-F"]).arg(device).success()?;
+        TestCommand::new("mount").args(["-t", "ext4"]).arg(device).arg(at).success()?;
+        Ok(FreezableFs { at: at.to_owned(), frozen: false })
+    }
+
+    fn freeze(&mut self) -> Result<()> {
+        TestCommand::new("fsfreeze").arg("-f").arg(&self.at).success()?;
+        self.frozen = true;
+        Ok(())
+    }
+
+    fn thaw(&mut self) -> Result<()> {
+        TestCommand::new("fsfreeze").arg("-u").arg(&self.at).success()?;
+        self.frozen = false;
+        Ok(())
+    }
+}
+
+impl Drop for FreezableFs {
+    fn drop(&mut self) {
+        let thawed = if self.frozen { self.thaw() } else { Ok(()) };
+        let gone = TestCommand::new("umount").arg("-l").arg(&self.at).success().map(drop);
+        if let Err(error) = thawed.and(gone) {
+            eprintln!("cannot unmount {}: {error:#}", self.at.display());
+        }
+    }
+}
+
+/// Creates a 64 MiB disk with only `room_mib` of space behind it. Returns the device, its backing file and that file's file
+/// system.
+fn cramped(world: &TargetEnv, name: &str, room_mib: u32) -> Result<(LoopDevice, PathBuf, Tmpfs)> {
+    let small = Tmpfs::mount(&world.scratch.join(name).join("small"), room_mib)?;
+    let file = small.at().join("disk");
+    sparse_file(&file, 64 * MIB as u64)?;
+    let device = LoopDevice::on(&file)?;
+    // A loop device reports success for a write that only partly fits. Limit requests to one page, which cannot fit partly.
+    std::fs::write(device.limit_file(), "4")?;
+    Ok((device, file, small))
+}
+
+fn login(world: &TargetEnv, number: u32, luns: u8) -> Result<RawInitiator> {
+    let mut client = world.net.inside(|| RawInitiator::login(portal(TARGET), number, IQN))?;
+    (1..=luns).try_for_each(|lun| client.settle(lun))?;
+    Ok(client)
+}
+
+fn full_for_many(world: &TargetEnv) -> Result<()> {
+    let (device, file, _small) = cramped(world, "full-for-many", 12)?;
+    let _target = world.target_on("full-for-many", &[portal(TARGET)], &device.0, "")?;
+    let mut clients = (0..8).map(|n| login(world, 400 + n, 1)).collect::<Result<Vec<_>>>()?;
+    let medium = File::open(&file)?;
+    let (block, mut told) = (vec![0x5a; 128 << 10], [0; 2]);
+    for round in 0..20 {
+        let place = |n: usize| (round * 8 + n) * block.len();
+        let write = |n: usize, client: &mut RawInitiator| -> Result<CommandResult> {
+            let cdb = rw(0x2a, u32::try_from(place(n) / 512)?, u16::try_from(block.len() / 512)?, FUA);
+            client.command(1, &cdb, &block, 0)
+        };
+        let answers = std::thread::scope(|scope| {
+            let writers: Vec<_> = (clients.iter_mut().enumerate())
+                .map(|(n, client)| scope.spawn(move || write(n, client)))
+                .collect();
+            writers.into_iter().map(|w| w.join().expect("a writer panicked")).collect::<Result<Vec<_>>>()
+        })?;
+        for (n, answer) in answers.into_iter().enumerate() {
+            let mut found = vec![0; block.len()];
+            medium.read_exact_at(&mut found, place(n) as u64)?;
+            ensure!(answer.status != 0 || found == block, "round {round}, writer {n}: GOOD, and no data");
+            told[usize::from(answer.status == 0)] += 1;
+        }
+    }
+    ensure!(told[0] > 0 && told[1] > 0, "{told:?}: the disk was never full, or always");
+    Ok(())
+}
+
+fn full(world: &TargetEnv) -> Result<()> {
+    let (device, file, small) = cramped(world, "full-below", 8)?;
+    let mut target = world.target_on("full-below", &[portal(TARGET)], &device.0, "")?;
+    let mut client = login(world, 410, 1)?;
+    let data = vec![0x5a; MIB];
+    let write_all = |client: &mut RawInitiator| -> Result<()> {
+        (0..16).try_for_each(|n| client.write(1, n * 2048, &data)?.good().map(drop))
+    };
+    let fails = |client: &mut RawInitiator, when: &str| -> Result<()> {
+        ensure!(client.sync(1)?.status != 0, "a flush {when} says that all is well");
+        Ok(())
+    };
+    write_all(&mut client)?;
+    (0..3).try_for_each(|_| fails(&mut client, "of data that are lost"))?;
+    // Taking the LUN offline and back online acknowledges the loss.
+    let update = ["--mode", "logicalunit", "--op", "update", "--tid", "1", "--lun", "1", "--params"];
+    for state in ["online=0", "online=1"] {
+        target.admin(&[&update[..], &[state]].concat())?;
+    }
+    client.settle(1)?;
+    client.sync(1)?.good().context("a unit that came back")?;
+
+    write_all(&mut client)?;
+    fails(&mut client, "of data that are lost again")?;
+    TestCommand::new("mount").args(["-o", "remount,size=64m"]).arg(small.at()).success()?;
+    fails(&mut client, "with room, but without the data")?;
+    write_all(&mut client)?;
+    client.sync(1)?.good().context("everything was written again")?;
+    let mut found = vec![0; 16 * MIB];
+    File::open(&file)?.read_exact_at(&mut found, 0)?;
+    ensure!(found.iter().all(|b| *b == 0x5a), "a flush succeeded, and data are missing");
+    Ok(())
+}
+
+/// One reactor thread serves a file on a frozen file system, a loop device on that file system, and a healthy file.
+fn hangs(world: &TargetEnv) -> Result<()> {
+    let dir = world.scratch.join("hangs");
+    let memory = Tmpfs::mount(&dir.join("memory"), 128)?;
+    let (image, well) = (memory.at().join("image"), memory.at().join("well"));
+    sparse_file(&image, 96 * MIB as u64)?;
+    sparse_file(&well, 16 * MIB as u64)?;
+    let below = LoopDevice::on(&image)?;
+    let mut freezer = FreezableFs::mount(&below.0, &dir.join("freezer"))?;
+    let (plain, backing) = (freezer.at.join("plain"), freezer.at.join("backing"));
+    sparse_file(&plain, 16 * MIB as u64)?;
+    sparse_file(&backing, 16 * MIB as u64)?;
+    let device = LoopDevice::on(&backing)?;
+    let options = TargetOptions {
+        portals: vec![portal(TARGET)],
+        persist: false,
+        namespace: Some(world.net.target.name().to_owned()),
+        extra: ["-t", "1"].map(str::to_owned).into(),
+    };
+    let mut target = Target::start(&world.programs, &dir, options)?;
+    target.add_target(1, IQN)?;
+    for (number, path) in [(1, plain), (2, device.0.clone()), (3, well)] {
+        target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
+    }
+    let (mut stuck, mut client) = (login(world, 420, 2)?, login(world, 421, 3)?);
+
+    freezer.freeze()?;
+    let block = [7; 4096];
+    let mut tags = Vec::new();
+    for n in 0..24 {
+        let (lun, flags) = (1 + (n % 2) as u8, if n % 4 < 2 { FUA } else { 0 });
+        tags.push(stuck.start(lun, &rw(0x2a, n * 8, 8, flags), &block, 0)?);
+    }
+    for n in 0..20 {
+        client.write(3, n * 8, &block).context("a write beside a disk that hangs")?.good()?;
+        ensure!(client.read(3, n * 8, 8)? == block, "other data");
+        client.sync(3).context("a flush beside a disk that hangs")?.good()?;
+    }
+    freezer.thaw()?;
+    for _ in 0..tags.len() {
+        let answer = stuck.receive().context("a write, once the disk answers again")?;
+        ensure!(answer.head[3] == 0 && tags.contains(&answer.get(16)), "{answer:02x?}");
+        tags.retain(|tag| *tag != answer.get(16));
+    }
+    (0..24).try_for_each(|n| {
+        let found = client.read(1 + (n % 2) as u8, n * 8, 8)?;
+        ensure!(found == block, "write {n} was answered GOOD and is not there");
+        Ok(())
+    })
+}
+
+fn zeroes(world: &TargetEnv) -> Result<()> {
+    let memory = Tmpfs::mount(&world.scratch.join("zeroes"), 32)?;
+    let file = memory.at().join("disk");
+    std::fs::write(&file, vec![0x5a; 4 * MIB])?;
+    let _target = world.target_on("zeroes-target", &[portal(TARGET)], &file, "")?;
+    let mut client = login(world, 430, 1)?;
+    // WRITE SAME(10) of 3 MiB at offset 1 MiB.
+    client.command(1, &rw(0x41, 2048, 6144, 0), &[0; 512], 0)?.good()?;
+    let found = std::fs::read(&file)?;
+    let (head, rest) = found.split_at(MIB);
+    ensure!(head.iter().all(|b| *b == 0x5a) && rest.iter().all(|b| *b == 0), "other bytes than asked for");
+    Ok(())
+}
+
+/// The daemon must not deadlock on a device that it serves itself.
+fn on_itself(world: &TargetEnv) -> Result<()> {
+    let node = world.node("on-itself")?;
+    let attach = |path: &Path| -> Result<PathBuf> {
+        let path = path.to_str().context("a path in UTF-8")?;
+        let said = node.plinth(&["attach", path])?.success()?.stdout;
+        Ok(PathBuf::from(said.lines().last().context("attach names no device")?.trim()))
+    };
+    let dir = world.scratch.join("on-itself");
+    sparse_file(&dir.join("outer"), 128 * MIB as u64)?;
+    let outer = attach(&dir.join("outer"))?;
+    let mounted = FreezableFs::mount(&outer, &dir.join("mounted"))?;
+    std::fs::write(mounted.at.join("inner"), vec![1; 32 * MIB])?;
+    TestCommand::new("sync").arg("-f").arg(&mounted.at).success()?;
+    let inner = attach(&mounted.at.join("inner"))?;
+    // Drop the cached pages, so that writing part of a page makes the daemon read from its own device.
+    fadvise(File::open(mounted.at.join("inner"))?, 0, None, Advice::DontNeed)?;
+    for seek in ["4001", "40001", "60001"] {
+        let write = ["if=/dev/zero", "bs=512", "count=1", "oflag=direct"];
+        let run = TestCommand::new("dd")
+            .args(write)
+            .arg(format!("seek={seek}"))
+            .arg(format!("of={}", inner.display()));
+        run.success()?;
+    }
+    TestCommand::new("dd")
+        .args(["of=/dev/null", "bs=1M"])
+        .arg(format!("if={}", inner.display()))
+        .success()?;
+    let inner = inner.to_str().context("a path in UTF-8")?;
+    node.plinth(&["detach", inner])?.success()?;
+    Ok(())
+}

@@ -1,0 +1,383 @@
+//! Tests of LUNs with cluster-wide reservations, served by one node at a time or by two concurrently.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::node::Node;
+use interop::star_network::{Host, STORAGE};
+use interop::target::{sparse_file, tail};
+use testkit::wait::until;
+
+use super::ClusterEnv;
+use super::dual_primary::{self, INITIATOR, NODES, NOP_OUT_SETTINGS, Writers, both_say, drbdadm};
+use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
+use super::storage_server::StorageServer;
+use crate::initiator::fixture::only;
+use crate::raw_initiator::{CommandResult, Pdu, RawInitiator, rw};
+use crate::target_fixture::PauseGuard;
+
+const IQN: &str = "iqn.2026-11.org.plinth.e2e:units";
+const LUN: u8 = 1;
+const RESERVATION_CONFLICT: u8 = 0x18;
+const RESERVE: u8 = 1;
+const CLEAR: u8 = 3;
+const PREEMPT_AND_ABORT: u8 = 5;
+const REGISTER: u8 = 6;
+/// A block that [`Writers`] do not use.
+const LBA: u32 = 64;
+/// The number of successful COMPARE AND WRITE commands through each node.
+const SWAPS: u64 = 100;
+
+fn portal(id: u8) -> SocketAddr {
+    (Host(id).address(), 3260).into()
+}
+
+fn connect(cluster: &TestCluster<'_>, id: u8, initiator: u32) -> Result<RawInitiator> {
+    cluster.star.inside(INITIATOR, || RawInitiator::login(portal(id), initiator, IQN))
+}
+
+/// Retries until the node accepts a login, and returns the session.
+fn login(cluster: &TestCluster<'_>, id: u8, initiator: u32) -> Result<RawInitiator> {
+    let client =
+        until(WAIT_TIMEOUT, &format!("web{id} takes a login"), || Ok(connect(cluster, id, initiator).ok()));
+    let mut client = client.with_context(|| tail(cluster.member(id).node.log(), 30))?;
+    client.settle(LUN)?;
+    Ok(client)
+}
+
+fn tgtadm(member: &Member, line: &str) -> Result<()> {
+    member.ok(&format!("tgtadm --lld iscsi {line}")).map(drop)
+}
+
+fn new_lun(backing: &str) -> String {
+    format!("--mode logicalunit --op new --tid 1 --lun {LUN} -b {backing}")
+}
+
+fn new_target(member: &Member) -> Result<()> {
+    tgtadm(member, &format!("--mode target --op new --tid 1 -T {IQN}"))?;
+    tgtadm(member, "--mode target --op bind --tid 1 -I ALL")
+}
+
+fn delete_lun(member: &Member) -> Result<()> {
+    tgtadm(member, &format!("--mode logicalunit --op delete --tid 1 --lun {LUN}"))
+}
+
+/// Sends PERSISTENT RESERVE OUT without APTPL, with the type Write Exclusive - Registrants Only.
+fn reserve_out(client: &mut RawInitiator, action: u8, key: u64, action_key: u64) -> Result<()> {
+    let data = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0; 8]].concat();
+    client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.good().map(drop)
+}
+
+fn full_status(client: &mut RawInitiator) -> Result<Vec<u8>> {
+    client.command(LUN, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], &[], 1024)?.good()
+}
+
+fn page(client: &mut RawInitiator, code: u8) -> Result<Vec<u8>> {
+    client.command(LUN, &[0x12, 1, code, 4, 0, 0], &[], 1024)?.good()
+}
+
+fn six(client: &mut RawInitiator, opcode: u8) -> Result<CommandResult> {
+    client.command(LUN, &[opcode, 0, 0, 0, 0, 0], &[], 0)
+}
+
+fn is_told(client: &mut RawInitiator, code: (u8, u8)) -> Result<()> {
+    let answer = six(client, 0)?;
+    ensure!(answer.sense == Some((6, code.0, code.1)), "no unit attention {code:02x?}: {answer:02x?}");
+    Ok(())
+}
+
+fn writes(client: &mut RawInitiator) -> Result<u8> {
+    Ok(client.write(LUN, LBA, &[0; 512])?.status)
+}
+
+fn says(member: &Member, words: &str) -> Result<()> {
+    let mut last = String::new();
+    let said = until(WAIT_TIMEOUT, &format!("`plinth unit` on {} says {words:?}", member.name()), || {
+        last = member.run("plinth unit")?.text();
+        Ok(last.contains(words).then_some(()))
+    });
+    said.with_context(|| format!("it says {last}\nits log:\n{}", tail(member.node.log(), 30)))
+}
+
+/// Waits for the witness's vote, which returns in a separate view after `cman_tool expected`.
+fn counts_the_witness(member: &Member) -> Result<()> {
+    until(WAIT_TIMEOUT, "the witness counts again", || {
+        Ok(member.status()?.and_then(|status| status.cluster.quorum.device).map(drop))
+    })
+}
+
+/// Checks a crash right after GOOD, a paused node, and a power cut after which the outdated node starts first.
+pub fn travel(world: &ClusterEnv) -> Result<()> {
+    let dir = world.scratch.at().join("units");
+    for id in NODES {
+        let etc = dir.join(format!("{id}/root/etc/tgt"));
+        std::fs::create_dir_all(&etc)?;
+        std::fs::write(etc.join("targets.conf"), "")?;
+    }
+    let disk = dir.join("disk");
+    sparse_file(&disk, 1 << 20)?;
+    let _storage = world.storage("san")?;
+    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let mut cluster = world.cluster("units", &ClusterSpec { more, join: 1, ..ClusterSpec::nodes(2) })?;
+    cluster.settles(&NODES)?;
+    let lun = new_lun(&format!("{} --bsopts allow-in-use:cluster=disk1", disk.display()));
+    let serial = format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params scsi_sn=disk1");
+    let export = |member: &Member| tgtadm(member, &lun).and_then(|()| tgtadm(member, &serial));
+    for member in &cluster.members {
+        says(member, "UNIT")?;
+        new_target(member)?;
+    }
+    export(cluster.member(1))?;
+    let second = cluster.member(2).run(&format!("tgtadm --lld iscsi -d {lun}"))?;
+    ensure!(!second.ok() && second.text().contains("node 1 serves it"), "a second node: {}", second.text());
+
+    let (mut one, mut two) = (login(&cluster, 1, 1)?, login(&cluster, 1, 2)?);
+    let identity = [page(&mut one, 0x80)?, page(&mut one, 0x83)?];
+    reserve_out(&mut one, REGISTER, 0, 0xa1)?;
+    reserve_out(&mut one, RESERVE, 0xa1, 0)?;
+    reserve_out(&mut two, REGISTER, 0, 0xb1)?;
+    let mut status = full_status(&mut one)?;
+    reserve_out(&mut two, REGISTER, 0, 0xb2)?;
+    cluster.kill(1)?;
+    // Update the expected generation and second key.
+    status[3] += 1;
+    *status.iter_mut().find(|byte| **byte == 0xb1).context("the key is not in the status")? = 0xb2;
+    cluster.settles(&[2])?;
+    export(cluster.member(2))?;
+    let mut one = login(&cluster, 2, 1)?;
+    ensure!(full_status(&mut one)? == status, "other reservations after the crash");
+    ensure!([page(&mut one, 0x80)?, page(&mut one, 0x83)?] == identity, "another disk after the crash");
+    ensure!(
+        (writes(&mut one)?, writes(&mut login(&cluster, 2, 3)?)?) == (0, RESERVATION_CONFLICT),
+        "the reservation does not hold"
+    );
+
+    reserve_out(&mut one, PREEMPT_AND_ABORT, 0xa1, 0xb2)?;
+    let status = full_status(&mut one)?;
+    delete_lun(cluster.member(2))?;
+    cluster.kill(2)?;
+    cluster.launch(1)?;
+    // Override quorum, because the cluster would not let web1 continue alone.
+    until(WAIT_TIMEOUT, "web1 takes one vote for enough", || {
+        Ok(cluster.member(1).run("cman_tool expected -e 1")?.ok().then_some(()))
+    })?;
+    until(WAIT_TIMEOUT, "web2 is not waited for", || {
+        let ack = cluster.member(1).node.command("fence_ack_manual").arg("web2").input("absolutely\n");
+        Ok(ack.output()?.ok().then_some(()))
+    })?;
+    cluster.settles(&[1])?;
+    says(cluster.member(1), "node 2 may have later reservations")?;
+    ensure!(connect(&cluster, 1, 1).is_err(), "web1 serves reservations of before its crash");
+    cluster.launch(2)?;
+    let mut one = login(&cluster, 1, 1)?;
+    ensure!(full_status(&mut one)? == status, "other reservations after the power cut");
+
+    cluster.settles(&NODES)?;
+    says(cluster.member(2), "1 (alone)")?;
+    counts_the_witness(cluster.member(2))?;
+    let stopped = PauseGuard::new(cluster.member(1).node.pid()?)?;
+    cluster.story.mark("SIGSTOP of web1");
+    one.start(LUN, &rw(0x2a, LBA, 1, 0), &[7; 512], 0)?;
+    cluster.settles(&[2])?;
+    export(cluster.member(2))?;
+    let mut again = login(&cluster, 2, 1)?;
+    drop(stopped);
+    cluster.story.mark("SIGCONT of web1");
+    let heard = one.receive().map(|pdu| pdu.opcode());
+    let is_cut = |e: &anyhow::Error| {
+        e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() != std::io::ErrorKind::WouldBlock)
+    };
+    ensure!(
+        heard.as_ref().is_err_and(is_cut),
+        "a node that lost the unit does not end its session: {heard:?}"
+    );
+    ensure!(again.read(LUN, LBA, 1)? == [0; 512], "it has written");
+    says(cluster.member(1), "disk1 is not served here: node 2 serves it")?;
+    ensure!(full_status(&mut again)? == status, "other reservations after the pause");
+
+    delete_lun(cluster.member(1))?;
+    ensure!(!cluster.member(1).run("plinth unit forget disk1")?.ok(), "a unit that is served is forgotten");
+    delete_lun(cluster.member(2))?;
+    cluster.member(1).ok("plinth unit forget disk1")?;
+    cluster.member(2).ok("plinth unit --json").and_then(|text| {
+        ensure!(!text.contains("0xa1"), "it is not forgotten: {text}");
+        Ok(())
+    })
+}
+
+/// Returns the target port groups and their ALUA states.
+fn groups(client: &mut RawInitiator) -> Result<Vec<(u16, u8)>> {
+    client.settle(LUN)?;
+    let data = client.command(LUN, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0], &[], 28)?.good()?;
+    Ok(data[4..].chunks(12).map(|group| (u16::from_be_bytes([group[2], group[3]]), group[0])).collect())
+}
+
+/// Increments a counter with COMPARE AND WRITE. Returns how often the other node won the race.
+fn count(client: &mut RawInitiator) -> Result<u64> {
+    let (mut done, mut missed) = (0, 0);
+    let [a, b, c, d] = LBA.to_be_bytes();
+    while done < SWAPS {
+        let old = client.read(LUN, LBA, 1)?;
+        let new = (u64::from_be_bytes(old[..8].try_into()?) + 1).to_be_bytes().repeat(64);
+        let cdb = [0x89, 0, 0, 0, 0, 0, a, b, c, d, 0, 0, 0, 1, 0, 0];
+        match client.command(LUN, &cdb, &[old, new].concat(), 0)? {
+            CommandResult { sense: Some((0xe, ..)), .. } => missed += 1,
+            answer => done += answer.good().map(|_| 1)?,
+        }
+    }
+    Ok(missed)
+}
+
+fn reset(client: &mut RawInitiator) -> Result<()> {
+    // LOGICAL UNIT RESET, immediate.
+    let mut pdu = Pdu::new(0x42, 0x85).set(16, 0xabcd).set(20, u32::MAX).set(24, client.cmd_sn());
+    pdu.head[9] = LUN;
+    client.send(&pdu)?;
+    let answer = client.receive()?;
+    ensure!((answer.opcode(), answer.head[2]) == (0x22, 0), "a reset is answered {:02x?}", &answer.head[..4]);
+    Ok(())
+}
+
+/// Checks that what one initiator does through one node applies to another initiator on the other node.
+fn across(one: &mut RawInitiator, two: &mut RawInitiator) -> Result<()> {
+    ensure!(
+        page(one, 0x80)? == page(two, 0x80)? && page(one, 0x83)? != page(two, 0x83)?,
+        "one disk, two ports"
+    );
+    for client in [&mut *one, &mut *two] {
+        let groups = groups(client)?;
+        ensure!(groups == [(1, 0), (0x8002, 0)], "target port groups: {groups:x?}");
+    }
+    let began = Instant::now();
+    let missed = std::thread::scope(|scope| {
+        let other = scope.spawn(|| count(two));
+        anyhow::Ok(count(one)? + other.join().map_err(|_| anyhow!("a thread panicked"))??)
+    })?;
+    let each = began.elapsed().as_micros() * 2 / u128::from(2 * SWAPS + missed);
+    println!(
+        "    {} COMPARE AND WRITE through two nodes, {missed} more miscompared; {each} us with a read",
+        2 * SWAPS
+    );
+    let sum = one.read(LUN, LBA, 1)?;
+    ensure!(sum[..8] == (2 * SWAPS).to_be_bytes(), "COMPARE AND WRITE is not atomic: {:?}", &sum[..8]);
+    six(one, 0x16)?.good()?;
+    ensure!(writes(two)? == RESERVATION_CONFLICT, "RESERVE(6) does not hold on the other node");
+    reset(two)?;
+    is_told(one, (0x29, 3))?;
+    two.settle(LUN)?;
+    ensure!(writes(two)? == 0, "a reset does not end RESERVE(6) of the other node");
+    reserve_out(one, REGISTER, 0, 0xa1)?;
+    reserve_out(two, REGISTER, 0, 0xb1)?;
+    reserve_out(one, RESERVE, 0xa1, 0)?;
+    reserve_out(two, PREEMPT_AND_ABORT, 0xb1, 0xa1)?;
+    is_told(one, (0x2a, 5))?;
+    ensure!(
+        (writes(one)?, writes(two)?) == (RESERVATION_CONFLICT, 0),
+        "a preempted initiator writes through the other node"
+    );
+    ensure!(full_status(one)? == full_status(two)?, "both nodes tell other reservations");
+    reserve_out(two, CLEAR, 0xb1, 0)
+}
+
+/// Runs `work`, and restarts it after a LUN reset. Plinth's initiator resets the LUN when it loses a path, and aborted commands
+/// get no response.
+fn in_spite_of_resets(
+    cluster: &TestCluster<'_>,
+    id: u8,
+    client: &mut RawInitiator,
+    work: impl Fn(&mut RawInitiator) -> Result<()>,
+) -> Result<()> {
+    let resets = || {
+        anyhow::Ok(
+            cluster.member(id).log()?.iter().filter(|line| line.text.contains("LogicalUnitReset")).count(),
+        )
+    };
+    let mut seen = 0;
+    loop {
+        let Err(error) = work(client) else { return Ok(()) };
+        let before = std::mem::replace(&mut seen, resets()?);
+        if seen == before {
+            return Err(error);
+        }
+        *client = login(cluster, id, 2)?;
+    }
+}
+
+/// Kills each node in turn while Plinth's initiator writes over both paths.
+fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
+    let initiator =
+        Node::start(&world.programs, &dir.join("initiator"), Some(&world.star.namespace(INITIATOR)))?;
+    let mut disks = Vec::new();
+    for portal in NODES.map(|id| portal(id).to_string()) {
+        initiator.record(IQN, &portal, &NOP_OUT_SETTINGS)?;
+        disks.extend(initiator.login(IQN, &portal)?);
+    }
+    let writers = Writers::start(&only(disks)?.device, dir.join("load"));
+    for (run, victim) in (1..).zip(NODES.into_iter().cycle().take(2 * world.options.runs as usize)) {
+        dual_primary::both_paths(&initiator)?;
+        let (mut doomed, mut other) = (login(cluster, victim, 1)?, login(cluster, 3 - victim, 2)?);
+        reserve_out(&mut doomed, REGISTER, 0, run)?;
+        let status = full_status(&mut doomed)?;
+        cluster.kill(victim)?;
+        cluster.settles(&[3 - victim])?;
+        in_spite_of_resets(cluster, 3 - victim, &mut other, |other| {
+            let states: Vec<u8> = groups(other)?.into_iter().map(|(_, state)| state).collect();
+            ensure!(
+                states == NODES.map(|id| if id == victim { 3 } else { 0 }),
+                "without web{victim}: {states:?}"
+            );
+            ensure!(full_status(other)? == status, "other reservations without web{victim}");
+            count(other).map(drop).context("COMPARE AND WRITE on the node that is left")
+        })?;
+        cluster.launch(victim)?;
+        dual_primary::whole(cluster)?;
+        until(WAIT_TIMEOUT, "both ports are active", || {
+            Ok(groups(&mut other)?.iter().all(|g| g.1 == 0).then_some(()))
+        })?;
+        ensure!(full_status(&mut login(cluster, victim, 1)?)? == status, "other reservations on web{victim}");
+    }
+    dual_primary::both_paths(&initiator)?;
+    let written =
+        writers.end().with_context(|| format!("the initiator's log:\n{}", tail(initiator.log(), 60)))?;
+    for id in NODES {
+        initiator.logout(IQN, &portal(id).to_string())?;
+    }
+    for member in &cluster.members {
+        tgtadm(member, "--mode target --op delete --force --tid 1")?;
+        drbdadm(member, "down r0")?;
+    }
+    dual_primary::same(dir, &written)
+}
+
+/// Both primaries of a replicated device serve one LUN.
+pub fn shared(world: &ClusterEnv) -> Result<()> {
+    let dir = world.scratch.at().join("shared");
+    NODES.iter().try_for_each(|id| std::fs::create_dir_all(dir.join(format!("disk{id}"))))?;
+    dual_primary::prepare(&dir)?;
+    let _storage = world.storage("san")?;
+    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let mut cluster = world
+        .cluster("shared", &ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) })?;
+    cluster.settles(&NODES)?;
+    for member in &cluster.members {
+        drbdadm(member, "-- --force create-md r0")?;
+        drbdadm(member, "up r0")?;
+    }
+    both_say(&cluster, "cstate", "Connected")?;
+    drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
+    both_say(&cluster, "dstate", "UpToDate/UpToDate")?;
+    for member in &cluster.members {
+        drbdadm(member, "primary r0")?;
+        says(member, "UNIT")?;
+        for any in ["0.0.0.0", "[::]"] {
+            tgtadm(member, &format!("--mode portal --op delete --param portal={any}:3260"))?;
+        }
+        tgtadm(member, &format!("--mode portal --op new --param portal=0.0.0.0:3260,{}", member.id))?;
+        new_target(member)?;
+        tgtadm(member, &new_lun("/dev/drbd0 --bsopts shared=r0"))?;
+    }
+    across(&mut login(&cluster, 1, 1)?, &mut login(&cluster, 2, 2)?)?;
+    kills(world, &mut cluster, &dir)
+}

@@ -1,0 +1,387 @@
+//! Dual-primary tests: both nodes serve one replicated disk to an initiator, which keeps writing while the nodes lose contact.
+
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::node::{Node, readable};
+use interop::star_network::{Host, STORAGE, between};
+use interop::target::{sparse_file, tail};
+use testkit::wait::until;
+
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
+use super::storage_server::StorageServer;
+use crate::initiator::fio_load::FioLoad;
+use crate::initiator::fixture::{only, paths};
+use crate::target_fixture::{PauseGuard, Tmpfs};
+
+pub const NODES: [u8; 2] = [1, 2];
+pub const INITIATOR: Host = Host(4);
+pub const DISK_MIB: u64 = 48;
+pub const BLOCK: usize = 4096;
+/// The number of blocks that the writers use, spread across the disk.
+const BLOCKS: u64 = 64;
+const STRIDE_BYTES: u64 = 640 << 10;
+const WRITERS: u64 = 4;
+/// The part of the disk that fio uses, and the length of one fio run.
+const FIO_MIB: Range<u64> = 46..47;
+const FIO_SECONDS: u64 = 3;
+/// How long a network outage lasts.
+const OUTAGE_DURATION: Duration = Duration::from_secs(2);
+/// The TCP port of the replication link.
+const REPLICATION_PORT: u16 = 7789;
+pub const NOP_OUT_SETTINGS: [(&str, &str); 2] =
+    [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "1")];
+
+/// The workload on the initiator. Until stopped, each writer writes its own blocks and reads earlier ones back, bypassing the
+/// page cache. fio writes and verifies concurrently.
+pub struct Writers {
+    ends: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<Result<WriteHistory>>>,
+    fio: JoinHandle<Result<()>>,
+}
+
+/// The last value written to each block, and the completion time of each request.
+pub struct WriteHistory {
+    last: BTreeMap<u64, u64>,
+    answers: Vec<Instant>,
+}
+
+impl Writers {
+    pub fn start(device: &Path, log_dir: PathBuf) -> Self {
+        let ends = Arc::new(AtomicBool::new(false));
+        let start = |first: u64| {
+            let (device, ends) = (device.to_owned(), Arc::clone(&ends));
+            std::thread::spawn(move || write(&device, first, &ends))
+        };
+        let threads = (0..WRITERS).map(start).collect();
+        let (device, is_over) = (device.to_owned(), Arc::clone(&ends));
+        let fio = std::thread::spawn(move || {
+            while !is_over.load(Ordering::Acquire) {
+                FioLoad::on_part(&device, FIO_MIB, &log_dir, FIO_SECONDS)?.finish(FIO_SECONDS)?;
+            }
+            Ok(())
+        });
+        Self { ends, threads, fio }
+    }
+
+    pub fn end(self) -> Result<Vec<WriteHistory>> {
+        self.ends.store(true, Ordering::Release);
+        let ended = self.threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a writer panicked"))?);
+        let written: Result<Vec<WriteHistory>> = ended.collect();
+        self.fio.join().map_err(|_| anyhow!("fio's thread panicked"))?.and(written)
+    }
+}
+
+/// Returns a block-aligned slice of the buffer, as direct I/O requires.
+pub fn aligned(room: &mut [u8]) -> &mut [u8] {
+    let start = room.as_ptr().align_offset(BLOCK);
+    &mut room[start..start + BLOCK]
+}
+
+fn write(device: &Path, first: u64, ends: &AtomicBool) -> Result<WriteHistory> {
+    let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
+    let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(device)?;
+    let mut room = vec![0; 2 * BLOCK];
+    let block_bytes = aligned(&mut room);
+    let mut written = WriteHistory { last: BTreeMap::new(), answers: Vec::new() };
+    for number in 1_u64.. {
+        let block = number * 7 % (BLOCKS / WRITERS) * WRITERS + first;
+        block_bytes.copy_from_slice(&number.to_le_bytes().repeat(BLOCK / 8));
+        file.write_all_at(block_bytes, block * STRIDE_BYTES).with_context(|| format!("write {number}"))?;
+        written.last.insert(block, number);
+        written.answers.push(Instant::now());
+        // Read back an earlier block. Whichever path serves the read must return the last value written.
+        let Some((&block, &last)) = written.last.range(number % BLOCKS..).next() else { continue };
+        file.read_exact_at(block_bytes, block * STRIDE_BYTES)
+            .with_context(|| format!("read after {number}"))?;
+        written.answers.push(Instant::now());
+        is_whole(block, block_bytes, last)?;
+        if ends.load(Ordering::Acquire) {
+            break;
+        }
+    }
+    Ok(written)
+}
+
+fn is_whole(block: u64, found: &[u8], last: u64) -> Result<()> {
+    ensure!(found == last.to_le_bytes().repeat(BLOCK / 8), "block {block} is {:?}, not {last}", &found[..8]);
+    Ok(())
+}
+
+/// Returns the longest time that any writer waited for a completion between `from` and `to`.
+pub fn stall(all: &[WriteHistory], from: Instant, to: Instant) -> Duration {
+    let gaps = all.iter().flat_map(|written| written.answers.windows(2));
+    let gaps = gaps.filter(|pair| pair[1] >= from && pair[0] <= to);
+    gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+}
+
+/// Returns the path of a node's backing disk, which has its own file system so that a test can fill it.
+pub fn disk(dir: &Path, id: u8) -> PathBuf {
+    dir.join(format!("disk{id}/image"))
+}
+
+/// Fills the file system of a node's disk, then writes to unallocated blocks. Returns the filler file for later removal.
+fn fill(disk: &Path, device: &Path, run: u32) -> Result<PathBuf> {
+    let full = disk.with_file_name("full");
+    // Write until no free space is left.
+    let _ =
+        std::fs::File::create(&full).and_then(|mut file| std::io::copy(&mut std::io::repeat(1), &mut file));
+    let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
+    let file = OpenOptions::new().write(true).custom_flags(flags).open(device)?;
+    let mut room = vec![7; 2 * BLOCK];
+    for block in 0..64 {
+        let at = BLOCKS * STRIDE_BYTES + (u64::from(run) * 64 + block) * BLOCK as u64;
+        file.write_all_at(aligned(&mut room), at)
+            .context("a write that one of both disks has no room for")?;
+    }
+    Ok(full)
+}
+
+/// Creates the nodes' initial files: a typical drbd.conf and a target without LUNs.
+pub fn prepare(dir: &Path) -> Result<()> {
+    let on = NODES.map(|id| {
+        let (disk, address) = (disk(dir, id), Host(id).address());
+        format!("    on web{id} {{ disk {}; address {address}:{REPLICATION_PORT}; }}\n", disk.display())
+    });
+    let text = format!(
+        "resource r0 {{\n    device minor 0; meta-disk internal;\n    \
+         net {{ allow-two-primaries yes; connect-int 1; ping-int 1; }}\n{}}}\n",
+        on.concat()
+    );
+    for id in NODES {
+        let etc = dir.join(id.to_string()).join("root/etc");
+        std::fs::create_dir_all(etc.join("tgt"))?;
+        std::fs::write(etc.join("drbd.conf"), &text)?;
+        std::fs::write(etc.join("tgt/targets.conf"), "")?;
+        sparse_file(&disk(dir, id), DISK_MIB << 20)?;
+    }
+    Ok(())
+}
+
+pub fn drbdadm(member: &Member, line: &str) -> Result<String> {
+    let name = member.name();
+    let said = member.node.command("drbdadm").env("__DRBD_NODE__", &name).args(line.split(' ')).output()?;
+    ensure!(
+        said.ok(),
+        "{name}: drbdadm {line}: exit code {:?}: {}\nits log:\n{}",
+        said.code,
+        said.text(),
+        tail(member.node.log(), 40)
+    );
+    Ok(said.stdout)
+}
+
+/// Waits until the drbdadm `command` prints `words` on both nodes.
+pub fn both_say(cluster: &TestCluster<'_>, command: &str, words: &str) -> Result<()> {
+    for id in NODES {
+        let (member, mut last) = (cluster.member(id), String::new());
+        let said = until(WAIT_TIMEOUT, &format!("web{id}: drbdadm {command} says {words}"), || {
+            last = drbdadm(member, &format!("{command} r0"))?;
+            Ok((last.trim() == words).then_some(()))
+        });
+        said.with_context(|| format!("it says {last:?}; its log:\n{}", tail(member.node.log(), 40)))?;
+    }
+    Ok(())
+}
+
+/// Asserts that both nodes report an encrypted connection.
+fn is_encrypted(cluster: &TestCluster<'_>) -> Result<()> {
+    for member in &cluster.members {
+        let status: serde_json::Value =
+            serde_json::from_str(&member.run("plinth replica status --json")?.stdout)?;
+        let cipher = &status[0]["connection"]["encryption"];
+        ensure!(cipher.is_string(), "{}: its connection is plain: {status}", member.name());
+    }
+    Ok(())
+}
+
+pub fn whole(cluster: &TestCluster<'_>) -> Result<()> {
+    both_say(cluster, "role", "Primary/Primary")?;
+    both_say(cluster, "dstate", "UpToDate/UpToDate")
+}
+
+fn export(member: &Member) -> Result<()> {
+    let iqn = iqn(member.id);
+    for line in [
+        format!("--mode target --op new --tid 1 -T {iqn}"),
+        "--mode logicalunit --op new --tid 1 --lun 1 -b /dev/drbd0".to_owned(),
+        "--mode target --op bind --tid 1 -I ALL".to_owned(),
+    ] {
+        member.ok(&format!("tgtadm --lld iscsi {line}"))?;
+    }
+    Ok(())
+}
+
+fn iqn(id: u8) -> String {
+    format!("iqn.2026-11.org.plinth.e2e:web{id}")
+}
+
+pub fn both_paths(initiator: &Node) -> Result<()> {
+    until(WAIT_TIMEOUT, "both paths are there", || {
+        let paths = paths(initiator)?;
+        Ok((paths.len() == 2 && paths.iter().all(|path| path.1 == "active")).then_some(()))
+    })
+}
+
+/// Waits until the attachment of a force-detached device is back and readable.
+fn attached_again(member: &Member) -> Result<()> {
+    until(WAIT_TIMEOUT, "the device is attached again", || {
+        let status: serde_json::Value = serde_json::from_str(&member.run("plinth status --json")?.stdout)?;
+        let path = status["attachments"][0]["path"].as_str();
+        Ok(path.map(|path| readable(Path::new(path), WAIT_TIMEOUT)).transpose()?.filter(|works| *works))
+    })?;
+    member.says(Duration::ZERO, &["was detached by force"])?;
+    member.ok("plinth detach /dev/drbd0").map(drop)
+}
+
+/// Injects a fault and waits until the fault has ended.
+fn strike(
+    cluster: &mut TestCluster<'_>,
+    accident: &str,
+    (run, victim): (u32, u8),
+    (dir, device): (&Path, &Path),
+) -> Result<()> {
+    match accident {
+        "kill -9" => {
+            cluster.kill(victim)?;
+            cluster.settles(&[3 - victim])?;
+            cluster.launch(victim)?;
+        }
+        "SIGSTOP" => {
+            // Local users of the device take the same I/O path.
+            cluster.member(victim).ok("plinth attach /dev/drbd0")?;
+            cluster.story.mark(format!("SIGSTOP of web{victim}"));
+            let stopped = PauseGuard::new(cluster.member(victim).node.pid()?)?;
+            cluster.settles(&[3 - victim])?;
+            drop(stopped);
+            cluster.story.mark(format!("SIGCONT of web{victim}"));
+        }
+        "a disk runs full" => {
+            let member = cluster.member(victim);
+            cluster.story.mark(format!("the disk of web{victim} runs full"));
+            let full = fill(&disk(dir, victim), device, run)?;
+            let state = drbdadm(member, "dstate r0")?;
+            ensure!(state.trim() == "Diskless/UpToDate", "{state}\n{}", tail(member.node.log(), 20));
+            std::fs::remove_file(full)?;
+            cluster.story.mark(format!("the disk of web{victim} has room again"));
+            drbdadm(member, "attach r0")?;
+        }
+        "the replicators are cut off" => {
+            cluster.story.mark("port 7789 is closed: both are in the cluster, without a connection");
+            cluster.star.close(&[REPLICATION_PORT])?;
+            std::thread::sleep(OUTAGE_DURATION);
+            cluster.star.close(&[])?;
+            cluster.story.mark("port 7789 is open");
+        }
+        _ => {
+            cluster.lose("web1 and web2 lose each other", &between(&[Host(1)], &[Host(2)]))?;
+            std::thread::sleep(OUTAGE_DURATION);
+            cluster.heal()?;
+        }
+    }
+    Ok(())
+}
+
+/// Cuts the link, cuts only the replication connection, kills a daemon, pauses a daemon and fills a disk. Each of the `runs`
+/// repeats these faults with different timing.
+pub fn lost(world: &ClusterEnv) -> Result<()> {
+    let dir = world.scratch.at().join("dual");
+    let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
+    let _disks = [mount(1)?, mount(2)?];
+    prepare(&dir)?;
+    let _storage = world.storage("san")?;
+    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let plan = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
+    let mut cluster = world.cluster("dual", &plan)?;
+    cluster.settles(&NODES)?;
+    // Simulate a web2 that has not been upgraded yet.
+    let permission = dir.join("1/root/etc/cluster/web2.plain");
+    std::fs::write(&permission, "")?;
+    for member in &cluster.members {
+        drbdadm(member, "-- --force create-md r0")?;
+        drbdadm(member, "up r0")?;
+    }
+    both_say(&cluster, "cstate", "Connected")?;
+    is_encrypted(&cluster)?;
+    until(WAIT_TIMEOUT, "web2 may not be plain again", || Ok((!permission.exists()).then_some(())))?;
+    drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
+    both_say(&cluster, "dstate", "UpToDate/UpToDate")?;
+    for member in &cluster.members {
+        drbdadm(member, "primary r0")?;
+        export(member)?;
+    }
+    let initiator =
+        Node::start(&world.programs, &dir.join("initiator"), Some(&world.star.namespace(INITIATOR)))?;
+    let mut disks = Vec::new();
+    for id in NODES {
+        let portal = format!("{}:3260", Host(id).address());
+        initiator.record(&iqn(id), &portal, &NOP_OUT_SETTINGS)?;
+        disks.extend(initiator.login(&iqn(id), &portal)?);
+    }
+    // The initiator merges both paths into one disk, because both nodes report the same identity.
+    let device = only(disks)?.device;
+    both_paths(&initiator)?;
+
+    let writers = Writers::start(&device, dir.join("load"));
+    let mut marks = Vec::new();
+    for run in 0..world.options.runs {
+        let moment = Duration::from_millis(u64::from(run) * 137 % 1000);
+        let victim = NODES[run as usize % 2];
+        for accident in
+            ["the link is cut", "the replicators are cut off", "kill -9", "SIGSTOP", "a disk runs full"]
+        {
+            std::thread::sleep(moment);
+            let began = Instant::now();
+            strike(&mut cluster, accident, (run, victim), (&dir, &device))?;
+            whole(&cluster).with_context(|| format!("after: {accident}"))?;
+            is_encrypted(&cluster).with_context(|| format!("after: {accident}"))?;
+            both_paths(&initiator).with_context(|| format!("after: {accident}"))?;
+            if accident == "SIGSTOP" {
+                attached_again(cluster.member(victim))?;
+            }
+            marks.push((accident, began, Instant::now()));
+        }
+    }
+    let written = writers.end().with_context(|| {
+        format!("an initiator with two paths has an error; its log:\n{}", tail(initiator.log(), 200))
+    })?;
+    for (accident, from, to) in marks {
+        println!("    {accident}: requests stood still for {} ms", stall(&written, from, to).as_millis());
+    }
+    for id in NODES {
+        initiator.logout(&iqn(id), &format!("{}:3260", Host(id).address()))?;
+    }
+    for member in &cluster.members {
+        let held = member.node.command("drbdadm").env("__DRBD_NODE__", member.name()).args(["down", "r0"]);
+        ensure!(held.output()?.code == Some(11), "{}: a device was taken from its unit", member.name());
+        member.ok("tgtadm --lld iscsi --mode target --op delete --force --tid 1")?;
+        drbdadm(member, "down r0")?;
+    }
+    same(&dir, &written)
+}
+
+/// Asserts that both disks are identical and contain every acknowledged write.
+pub fn same(dir: &Path, written: &[WriteHistory]) -> Result<()> {
+    let data = |id: u8| -> Result<Vec<u8>> {
+        let mut all = std::fs::read(disk(dir, id))?;
+        // The rest of the disk is metadata.
+        all.truncate(((DISK_MIB - 1) << 20) as usize);
+        Ok(all)
+    };
+    let [one, other] = [data(1)?, data(2)?];
+    ensure!(one == other, "the disks of both nodes differ");
+    for (&block, &last) in written.iter().flat_map(|written| &written.last) {
+        let at = (block * STRIDE_BYTES) as usize;
+        is_whole(block, &one[at..at + BLOCK], last)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! Endurance tests of the HA target: repeated crashes and moves while an initiator holds a reservation and works on ext4.
+//!
+//! ```text
+//!   Plinth or stock kernel initiator ── registered; fio and files on ext4 ─────────▶ ┌ node 1 ┐
+//!   unregistered initiator ── after each fault: sees the same disk, cannot write ──▶ └ node 2 ┘
+//! ```
+
+mod kernel_initiator;
+mod plinth_initiator;
+mod target_service;
+mod unregistered_initiator;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::target::tail;
+
+use super::dual_primary::{disk, same};
+use super::gfs2::own_mounts;
+use super::{Case, ClusterEnv, ha_target_failover};
+use crate::initiator::fixture::check_file_system;
+use target_service::{NodeFault, SecondNodeRole, TargetService};
+use unregistered_initiator::UnregisteredInitiator;
+
+/// The shell functions that both initiators use.
+const LOAD_SCRIPT: &str = include_str!("load.sh");
+/// The key of the initiator's registrations. One registration holds a Write Exclusive - Registrants Only reservation.
+const RESERVATION_KEY: u64 = 0x0c0f_fee0_0c0f_fee0;
+
+pub const CASES: &[Case] = &[
+    ("e2e::ha_target::active_active_endurance", 4, |w| {
+        apart(w, "ours", SecondNodeRole::Active, plinth_initiator::start, usual)
+    }),
+    ("e2e::ha_target::active_passive_endurance", 4, |w| {
+        apart(w, "ours", SecondNodeRole::Passive, plinth_initiator::start, usual)
+    }),
+    ("e2e::ha_target::active_active_survives_rare_faults", 4, |w| {
+        apart(w, "more", SecondNodeRole::Active, plinth_initiator::start, |_| NodeFault::RARE.into())
+    }),
+];
+
+/// The cases that `--kernel` adds.
+pub const KERNEL_CASES: &[Case] = &[
+    ("e2e::ha_target::qemu_active_active_endurance", 4, |w| {
+        apart(w, "kernel", SecondNodeRole::Active, kernel_initiator::start, usual)
+    }),
+    ("e2e::ha_target::qemu_active_passive_endurance", 4, |w| {
+        apart(w, "kernel", SecondNodeRole::Passive, kernel_initiator::start, usual)
+    }),
+];
+
+/// An initiator that is logged in to all portals and holds the reservation, with fio running on a new file system.
+trait InitiatorUnderTest {
+    /// Runs a function of [`LOAD_SCRIPT`] and returns its output.
+    fn run(&mut self, line: &str) -> Result<String>;
+    /// Waits until the initiator uses a path to each portal.
+    fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()>;
+    /// Waits until fio, which has been told to stop, exits successfully.
+    fn load_ends(&mut self) -> Result<()>;
+    /// Remounts the file system to discard its caches.
+    fn remount(&mut self) -> Result<()>;
+    /// Unmounts the file system and logs out. Asserts that the kernel logged no errors for the disk.
+    fn leave(self: Box<Self>, service: &TargetService<'_>) -> Result<()>;
+}
+
+/// Starts an initiator that keeps its files in the given directory.
+type StartInitiator = fn(&ClusterEnv, &TargetService<'_>, &Path) -> Result<Box<dyn InitiatorUnderTest>>;
+
+/// Returns the faults of one run: a crash and a move.
+fn usual(run: u32) -> Vec<NodeFault> {
+    vec![if run.is_multiple_of(2) { NodeFault::PowerOff } else { NodeFault::Kill }, NodeFault::Move]
+}
+
+/// Runs an endurance test in a private mount namespace.
+fn apart(
+    world: &ClusterEnv,
+    who: &str,
+    mode: SecondNodeRole,
+    start: StartInitiator,
+    of_run: fn(u32) -> Vec<NodeFault>,
+) -> Result<()> {
+    let accidents: Vec<NodeFault> = (0..world.options.runs).flat_map(of_run).collect();
+    let work = || {
+        own_mounts()?;
+        let (pair, dir) = ha_target_failover::start(world, &format!("endures-{who}-{}", mode.word()))?;
+        let mut service = TargetService::make(world, pair, mode)?;
+        let initiator = start(world, &service, &dir).context("the initiator's start")?;
+        endure(world, &mut service, initiator, &accidents)?;
+        same(&dir, &[])?;
+        check_file_system(&disk(&dir, 1))
+    };
+    std::thread::scope(|scope| scope.spawn(work).join().map_err(|_| anyhow!("it panicked"))?)
+}
+
+fn endure(
+    world: &ClusterEnv,
+    service: &mut TargetService<'_>,
+    mut initiator: Box<dyn InitiatorUnderTest>,
+    accidents: &[NodeFault],
+) -> Result<()> {
+    let stranger = UnregisteredInitiator::meet(world, service)?;
+    let began = Instant::now();
+    for (number, &accident) in accidents.iter().enumerate() {
+        // This order applies each kind of fault to both nodes.
+        let victim = service.victim([1, 2, 2, 1, 2, 1, 1, 2, 1, 1, 2, 2][number % 12])?;
+        let mut survives = || {
+            initiator.run("begins")?;
+            let survivors = service.strike(accident, victim)?;
+            initiator.run(&format!("writes {number}"))?;
+            stranger.finds_all_as_it_was(service, &survivors)?;
+            service.mend(accident, victim)?;
+            initiator.has_all_paths(service)?;
+            stranger.finds_all_as_it_was(service, &[1, 2])
+        };
+        let done = survives();
+        done.with_context(|| format!("the initiator's log:\n{}", tail(service.pair.initiator.log(), 20)))
+            .with_context(|| format!("accident {number}, {} of node {victim}", service.name(accident)))?;
+    }
+    let took = began.elapsed();
+    initiator.run("ends")?;
+    initiator.load_ends()?;
+    print!("{}", initiator.run("verified")?);
+    let stalls: Vec<u32> = initiator.run("stalls")?.lines().map(str::parse).collect::<Result<_, _>>()?;
+    ensure!(stalls.len() == accidents.len(), "{} accidents have the stalls {stalls:?}", accidents.len());
+    initiator.remount()?;
+    initiator.run(&format!("has_files {}", accidents.len()))?;
+    initiator.leave(service)?;
+    stranger.finds_all_as_it_was(service, &[1, 2])?;
+    println!(
+        "    {} accidents in {} s, with a token of {} ms",
+        accidents.len(),
+        took.as_secs(),
+        world.options.token
+    );
+    println!("    | accident | times | longest request, median ms | worst ms |\n    |---|---:|---:|---:|");
+    for kind in accidents.iter().copied().collect::<BTreeSet<_>>() {
+        let mut own: Vec<u32> = accidents
+            .iter()
+            .zip(&stalls)
+            .filter_map(|(accident, &ms)| (*accident == kind).then_some(ms))
+            .collect();
+        own.sort_unstable();
+        let (times, name) = (own.len(), service.name(kind));
+        println!("    | {name} | {times} | {} | {} |", own[times / 2], own[times - 1]);
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! Plinth's initiator, with a file system of the host's kernel on its disk.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use interop::ha_pair::{EVENT_TIMEOUT, INITIATOR, IQN};
+use interop::target::tail;
+use sha2::{Digest, Sha256};
+use testkit::command::{ChildGuard, TestCommand};
+use testkit::wait::until;
+
+use super::target_service::{FILE_SYSTEM_SIZE, LUN, TargetService};
+use super::{ClusterEnv, InitiatorUnderTest, LOAD_SCRIPT, RESERVATION_KEY};
+use crate::cluster::dual_primary::NOP_OUT_SETTINGS;
+use crate::initiator::fio_load::KernelLog;
+use crate::initiator::fixture::{MountGuard, only, paths};
+use crate::raw_initiator::RawInitiator;
+
+/// The initiator name, as in its initiatorname.iscsi.
+const INITIATOR_NAME: &str = "iqn.2026-11.org.plinth.interop:node";
+const REGISTER: u8 = 0;
+const RESERVE: u8 = 1;
+
+struct PlinthInitiator {
+    /// Declared first, so that fio exits before the file system is unmounted.
+    fio: ChildGuard,
+    mounted: Option<MountGuard>,
+    device: PathBuf,
+    notes: PathBuf,
+    log: KernelLog,
+}
+
+/// Returns the ISID of the initiator's session at a portal. The ISID must never change, because targets store it in reservations.
+fn isid(portal: SocketAddr) -> [u8; 6] {
+    let hash = Sha256::digest(
+        [INITIATOR_NAME, "default", IQN, &portal.ip().to_string(), "3260", "0", ""].join("\0"),
+    );
+    [0x80, hash[0], hash[1], hash[2], hash[3], hash[4]]
+}
+
+/// Registers and reserves through raw sessions with the initiator's ISIDs before it logs in, because its disks do not support
+/// SG_IO.
+fn reserve(world: &ClusterEnv, portals: &[SocketAddr]) -> Result<()> {
+    let registrations = portals.iter().map(|portal| (portal, REGISTER, [0, RESERVATION_KEY, 0]));
+    for (&portal, action, list) in registrations.chain([(&portals[0], RESERVE, [RESERVATION_KEY, 0, 0])]) {
+        let mut client = world
+            .star
+            .inside(INITIATOR, || RawInitiator::login_as(portal, INITIATOR_NAME, isid(portal), IQN))?;
+        client.settle(LUN)?;
+        let list = list.map(u64::to_be_bytes).concat();
+        client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good()?;
+    }
+    Ok(())
+}
+
+fn shell(notes: &Path, line: &str) -> TestCommand {
+    let run = TestCommand::new("bash").arg(notes.join("load.sh")).arg(line).limit(EVENT_TIMEOUT);
+    run.env("notes", notes).env("mnt", notes.join("mnt")).env("rate", "50").env("LC_ALL", "C")
+}
+
+/// Starts Plinth's initiator, as a [`super::StartInitiator`] function.
+pub fn start(
+    world: &ClusterEnv,
+    service: &TargetService<'_>,
+    dir: &Path,
+) -> Result<Box<dyn InitiatorUnderTest>> {
+    let (node, portals, notes) = (&service.pair.initiator, service.portals(&[1, 2]), dir.join("load"));
+    reserve(world, &portals)?;
+    let found = node.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &portals[0].to_string()])?;
+    for (tag, portal) in (1..).zip(&portals) {
+        ensure!(found.contains(&format!("{portal},{tag} {IQN}")), "no {portal} in group {tag}:\n{found}");
+        node.record(IQN, &portal.to_string(), &NOP_OUT_SETTINGS)?;
+    }
+    node.iscsiadm_ok(&["-m", "node", "-T", IQN, "--login"])?;
+    let (device, log) = (only(node.attached()?)?.device, KernelLog::new()?);
+    let make =
+        TestCommand::new("mkfs.ext4").args(["-q", "-F", "-b", "4096"]).arg(&device).arg(FILE_SYSTEM_SIZE);
+    make.limit(EVENT_TIMEOUT).success()?;
+    let mounted = Some(MountGuard::new(&device, &notes.join("mnt"))?);
+    std::fs::write(notes.join("load.sh"), format!("{LOAD_SCRIPT}\neval \"$1\"\n"))?;
+    let fio = shell(&notes, "load").background(&notes.join("fio.err"))?;
+    until(EVENT_TIMEOUT, "fio has its files", || {
+        Ok(shell(&notes, "is_loaded").output()?.ok().then_some(()))
+    })?;
+    Ok(Box::new(PlinthInitiator { fio, mounted, device, notes, log }))
+}
+
+impl PlinthInitiator {
+    fn unmount(&mut self) -> Result<()> {
+        self.mounted.take().context("nothing is mounted")?.unmount()
+    }
+}
+
+impl InitiatorUnderTest for PlinthInitiator {
+    fn run(&mut self, line: &str) -> Result<String> {
+        Ok(shell(&self.notes, line).success()?.stdout)
+    }
+
+    fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()> {
+        until(EVENT_TIMEOUT, "all paths are there", || {
+            let active = paths(&service.pair.initiator)?.into_iter().filter(|path| path.1 == "active");
+            Ok((active.count() == service.portals(&[1, 2]).len()).then_some(()))
+        })
+    }
+
+    fn load_ends(&mut self) -> Result<()> {
+        let (status, _) = self.fio.wait(EVENT_TIMEOUT)?;
+        ensure!(status.success(), "fio ended with {status}:\n{}", tail(&self.notes.join("fio.err"), 30));
+        Ok(())
+    }
+
+    fn remount(&mut self) -> Result<()> {
+        self.unmount()?;
+        TestCommand::new("blockdev").arg("--flushbufs").arg(&self.device).success()?;
+        self.mounted = Some(MountGuard::new(&self.device, &self.notes.join("mnt"))?);
+        Ok(())
+    }
+
+    fn leave(mut self: Box<Self>, service: &TargetService<'_>) -> Result<()> {
+        self.unmount()?;
+        let errors = self.log.errors(&self.device)?;
+        ensure!(errors.is_empty(), "the kernel says {errors:#?}");
+        service.pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"]).map(drop)
+    }
+}

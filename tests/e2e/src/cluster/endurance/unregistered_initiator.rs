@@ -1,0 +1,108 @@
+//! An unregistered initiator port, which can read the disk's identity and reservations but must not be able to write.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
+use interop::ha_pair::{EVENT_TIMEOUT, INITIATOR, IQN};
+use testkit::wait::until;
+
+use super::target_service::{LUN, SecondNodeRole, TargetService};
+use super::{ClusterEnv, RESERVATION_KEY};
+use crate::raw_initiator::{CommandResult, RawInitiator, rw};
+
+const RESERVATION_CONFLICT: u8 = 0x18;
+const OPTIMIZED: u8 = 0;
+const UNAVAILABLE: u8 = 3;
+/// READ KEYS, READ RESERVATION and READ FULL STATUS (each includes the generation), and INQUIRY for the serial number and
+/// identifiers.
+const QUERY_CDBS: [&[u8]; 5] = [
+    &[0x5e, 0, 0, 0, 0, 0, 0, 4, 0, 0],
+    &[0x5e, 1, 0, 0, 0, 0, 0, 4, 0, 0],
+    &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0],
+    &[0x12, 1, 0x80, 4, 0, 0],
+    &[0x12, 1, 0x83, 4, 0, 0],
+];
+
+/// The unregistered initiator, with the initial responses of each portal.
+pub struct UnregisteredInitiator<'w> {
+    world: &'w ClusterEnv,
+    first: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
+}
+
+fn answers(client: &mut RawInitiator) -> Result<Vec<Vec<u8>>> {
+    QUERY_CDBS.iter().map(|cdb| settled(client, cdb, &[], 1024)?.good()).collect()
+}
+
+/// Repeats a command while it reports unit attentions, which occur because paths change and the other initiator resets the LUN.
+fn settled(client: &mut RawInitiator, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<CommandResult> {
+    until(EVENT_TIMEOUT, "an answer that is no unit attention", || {
+        Ok(Some(client.command(LUN, cdb, out, read_bytes)?).filter(|a| !matches!(a.sense, Some((6, ..)))))
+    })
+}
+
+/// The states of all target port groups, in the order of their portal groups.
+fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
+    let data = settled(client, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0], &[], 256)?.good()?;
+    let mut groups: Vec<(u8, u8)> = data[4..][..data[3].into()].chunks(12).map(|g| (g[3], g[0])).collect();
+    groups.sort_unstable();
+    Ok(groups.into_iter().map(|(_, state)| state).collect())
+}
+
+impl<'w> UnregisteredInitiator<'w> {
+    /// Records the initial responses. Asserts that the main initiator is registered at each portal and holds the reservation.
+    pub fn meet(world: &'w ClusterEnv, service: &TargetService<'_>) -> Result<Self> {
+        let (mut stranger, portals) =
+            (UnregisteredInitiator { world, first: BTreeMap::new() }, service.portals(&[1, 2]));
+        for (group, &portal) in (1..).zip(&portals) {
+            let first = answers(&mut stranger.login(portal)?)?;
+            let (keys, held, key) = (&first[0], &first[1], RESERVATION_KEY.to_be_bytes());
+            ensure!(keys[8..][..keys[7].into()] == key.repeat(portals.len()), "keys: {:02x?}", &keys[..40]);
+            ensure!(held[8..16] == key && held[21] == 5, "the reservation: {:02x?}", &held[..24]);
+            ensure!(stranger.first.values().all(|other| other[..4] == first[..4]), "the portals differ");
+            let port = format!("{IQN},t,0x{group:04x}");
+            ensure!(String::from_utf8_lossy(&first[4]).contains(&port), "{portal} is not the port {port}");
+            stranger.first.insert(portal, first);
+        }
+        stranger.finds_all_as_it_was(service, &[1, 2]).map(|()| stranger)
+    }
+
+    fn login(&self, portal: SocketAddr) -> Result<RawInitiator> {
+        until(EVENT_TIMEOUT, &format!("{portal} takes a login"), || {
+            Ok(self.world.star.inside(INITIATOR, || RawInitiator::login(portal, 7, IQN)).ok())
+        })
+    }
+
+    /// Asserts that `nodes`, which are all the serving nodes, give the same responses as at first.
+    pub fn finds_all_as_it_was(&self, service: &TargetService<'_>, nodes: &[u8]) -> Result<()> {
+        for portal in service.portals(nodes) {
+            // The other initiator resets the LUN when it loses a path, and commands aborted by the reset get no response.
+            let answered =
+                until(EVENT_TIMEOUT, "all is answered", || match self.asks(service, portal, nodes) {
+                    Err(e) if e.root_cause().is::<std::io::Error>() => Ok(None),
+                    asked => asked.map(Some),
+                });
+            answered.with_context(|| format!("at {portal}\n{}", service.pair.logs()))?;
+        }
+        Ok(())
+    }
+
+    fn asks(&self, service: &TargetService<'_>, portal: SocketAddr, nodes: &[u8]) -> Result<()> {
+        let mut client = self.login(portal)?;
+        for ((cdb, first), now) in QUERY_CDBS.iter().zip(&self.first[&portal]).zip(answers(&mut client)?) {
+            ensure!(*first == now, "{cdb:02x?} was {:02x?}, and is {:02x?}", &first[..200], &now[..200]);
+        }
+        let write = settled(&mut client, &rw(0x2a, 0, 1, 0), &[0xee; 512], 0)?;
+        ensure!(write.status == RESERVATION_CONFLICT, "a stranger's write is answered {write:02x?}");
+        if service.mode == SecondNodeRole::Active {
+            let (due, mut last) =
+                ([1, 2].map(|id| if nodes.contains(&id) { OPTIMIZED } else { UNAVAILABLE }), vec![]);
+            let follow = until(EVENT_TIMEOUT, "the states of the ports follow their nodes", || {
+                last = states(&mut client)?;
+                Ok((last == due).then_some(()))
+            });
+            follow.with_context(|| format!("they are {last:?}"))?;
+        }
+        Ok(())
+    }
+}

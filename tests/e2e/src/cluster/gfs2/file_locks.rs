@@ -1,0 +1,187 @@
+//! Tests of application file locks across nodes.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::mpsc::channel;
+use std::thread::JoinHandle;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use libc::{EAGAIN, F_GETLK, F_OFD_SETLK, F_RDLCK, F_SETLK, F_SETLKW, F_UNLCK, F_WRLCK};
+use rustix::fs::{FlockOperation as Flock, flock};
+
+use super::fixture::{Gfs2Cluster, at_once, comes, fails, open};
+use super::sys::{self, FcntlLock, fcntl};
+use crate::cluster::ClusterEnv;
+
+const WHOLE_FILE_LOCK: FcntlLock = (F_WRLCK, 0, 0);
+/// The number of increments per node and run.
+const INCREMENTS: u32 = 40;
+
+/// A blocking call that runs on its own thread.
+pub struct BlockingCall<T>(i32, JoinHandle<io::Result<T>>);
+
+impl<T: Send + 'static> BlockingCall<T> {
+    /// Starts `call` and returns once it blocks. Fails if the call finishes instead.
+    pub fn begin(call: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Self> {
+        let (tell, told) = channel();
+        let thread = std::thread::spawn(move || {
+            tell.send(rustix::thread::gettid().as_raw_nonzero().get()).map_err(io::Error::other)?;
+            call()
+        });
+        let waiter = BlockingCall(told.recv()?, thread);
+        comes("the call waits", || {
+            waiter.waits()?;
+            let state = std::fs::read_to_string(format!("/proc/self/task/{}/stat", waiter.0))?;
+            Ok(state.contains(") S ") || state.contains(") D "))
+        })?;
+        Ok(waiter)
+    }
+
+    pub fn waits(&self) -> Result<()> {
+        ensure!(!self.1.is_finished(), "a call that has to wait has ended");
+        Ok(())
+    }
+
+    /// Asserts that the call keeps waiting after a signal that its process handles.
+    pub fn outlasts_a_signal(&self) -> Result<()> {
+        super::sys::interrupt(self.0)?;
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        self.waits()
+    }
+
+    pub fn end(self) -> Result<io::Result<T>> {
+        comes("the call ends", || Ok(self.1.is_finished()))?;
+        self.1.join().map_err(|_| anyhow!("the call panicked"))
+    }
+}
+
+fn files(shared: &Gfs2Cluster<'_>, name: &str) -> Result<[File; 3]> {
+    let on = |id| open(&shared.at(id).join(name));
+    Ok([on(1)?, on(2)?, on(3)?])
+}
+
+fn sees(file: &File, asked: FcntlLock, right: Option<FcntlLock>) -> Result<()> {
+    let found = Some(fcntl(file, F_GETLK, asked)?).filter(|found| found.0 != F_UNLCK);
+    ensure!(found == right, "F_GETLK of {asked:?} gives {found:?}, not {right:?}");
+    Ok(())
+}
+
+fn ranges(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let [a, b, c] = files(shared, "ranges")?;
+    fcntl(&a, F_SETLK, (F_WRLCK, 10, 10))?;
+    fails("its last byte", fcntl(&b, F_SETLK, (F_RDLCK, 19, 5)), EAGAIN)?;
+    fcntl(&b, F_SETLK, (F_RDLCK, 20, 5))?;
+    fcntl(&c, F_SETLK, (F_RDLCK, 22, 0))?;
+    sees(&c, (F_RDLCK, 0, 0), Some((F_WRLCK, 10, 10)))?;
+    sees(&a, (F_WRLCK, 1 << 40, 1), Some((F_RDLCK, 22, 0)))?;
+    sees(&a, (F_RDLCK, 0, 0), None)?;
+    fails("more of a shared one", fcntl(&b, F_SETLK, (F_WRLCK, 20, 5)), EAGAIN)?;
+    fcntl(&a, F_SETLK, (F_UNLCK, 13, 2))?;
+    sees(&b, (F_WRLCK, 13, 2), None)?;
+    sees(&b, (F_WRLCK, 14, 2), Some((F_WRLCK, 15, 5)))?;
+    fcntl(&a, F_SETLK, (F_RDLCK, 10, 10))?;
+    fcntl(&b, F_SETLK, (F_RDLCK, 12, 1))?;
+    let other = open(&shared.at(1).join("ranges"))?;
+    fails("another owner on the same node", fcntl(&other, F_OFD_SETLK, (F_WRLCK, 10, 1)), EAGAIN)?;
+    // Closing any descriptor of the file releases the process's locks.
+    drop(other);
+    sees(&b, (F_WRLCK, 0, 20), None)?;
+    drop((b, c));
+    fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
+    Ok(())
+}
+
+fn waits(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let [a, b, c] = files(shared, "waits")?;
+    fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
+    let patient = BlockingCall::begin(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
+    let own = c.try_clone()?;
+    let other = BlockingCall::begin(move || Ok((fcntl(&own, F_SETLKW, (F_WRLCK, 7, 1)), own)))?;
+    // The thread may have exited by now.
+    comes("a signal ends the wait", || Ok(sys::interrupt(other.0).is_err() || other.waits().is_err()))?;
+    let (interrupted, _open) = other.end()??;
+    fails("a wait with a signal", interrupted, libc::EINTR)?;
+    fcntl(&a, F_SETLK, (F_UNLCK, 6, 0))?;
+    sees(&a, (F_WRLCK, 6, 0), None)?;
+    patient.waits()?;
+    drop(a);
+    let _held = patient.end()??;
+    sees(&c, WHOLE_FILE_LOCK, Some((F_WRLCK, 5, 1)))
+}
+
+fn whole_files(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let [a, b, c] = files(shared, "whole")?;
+    flock(&a, Flock::NonBlockingLockShared)?;
+    flock(&b, Flock::NonBlockingLockShared)?;
+    fails("beside shared ones", flock(&c, Flock::NonBlockingLockExclusive), EAGAIN)?;
+    fcntl(&c, F_SETLK, WHOLE_FILE_LOCK).context("the two sorts know nothing of each other")?;
+    let waiter = BlockingCall::begin(move || Ok(flock(&c, Flock::LockExclusive).map(|()| c)?))?;
+    flock(&a, Flock::Unlock)?;
+    waiter.waits()?;
+    drop(b);
+    let c = waiter.end()??;
+    fails("beside an exclusive one", flock(&a, Flock::NonBlockingLockShared), EAGAIN)?;
+    flock(&c, Flock::Unlock)?;
+    Ok(flock(&a, Flock::NonBlockingLockExclusive)?)
+}
+
+fn holder_dies(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let [_, b, c] = files(shared, "held")?;
+    let holder = sys::holder(&shared.at(1).join("held"))?;
+    sees(&b, WHOLE_FILE_LOCK, Some(WHOLE_FILE_LOCK))?;
+    // A node that mounts later must learn about existing locks.
+    drop(c);
+    shared.unmount(&[3])?;
+    shared.mount(&[3], "rw")?;
+    let c = open(&shared.at(3).join("held"))?;
+    fails("on a new mount", flock(&c, Flock::NonBlockingLockShared), EAGAIN)?;
+    let range = BlockingCall::begin(move || fcntl(&b, F_SETLKW, WHOLE_FILE_LOCK))?;
+    let whole = BlockingCall::begin(move || Ok(flock(&c, Flock::LockExclusive)?))?;
+    drop(holder);
+    range.end()??;
+    Ok(whole.end()??)
+}
+
+/// All nodes increment one counter under the lock.
+fn counter(shared: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
+    let files = files(shared, "counter")?;
+    files[0].write_all_at(&[0; 4], 0)?;
+    let read = |file: &File| {
+        let mut bytes = [0; 4];
+        file.read_exact_at(&mut bytes, 0).map(|()| u32::from_le_bytes(bytes))
+    };
+    at_once(&files, |file| {
+        for _ in 0..increments {
+            fcntl(file, F_SETLKW, (F_WRLCK, 0, 4))?;
+            file.write_all_at(&(read(file)? + 1).to_le_bytes(), 0)?;
+            fcntl(file, F_SETLK, (F_UNLCK, 0, 4))?;
+        }
+        Ok(())
+    })?;
+    let count = read(&files[1])?;
+    ensure!(count == 3 * increments, "three times {increments} are {count}");
+    Ok(())
+}
+
+fn local(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    shared.unmount(&[3])?;
+    let said = shared.run(3, &format!("mount.gfs2 -o localflocks {}", shared.device))?;
+    ensure!(said.ok() && said.stderr.contains("other nodes do not see the locks"), "{}", said.text());
+    let [a, _, c] = files(shared, "local")?;
+    fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
+    fcntl(&c, F_SETLK, WHOLE_FILE_LOCK)?;
+    fails("on its own node", fcntl(&c, F_OFD_SETLK, WHOLE_FILE_LOCK), EAGAIN)
+}
+
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let shared = Gfs2Cluster::of_three(world)?;
+    shared.mount(&[1, 2, 3], "rw")?;
+    ranges(&shared).context("ranges")?;
+    waits(&shared).context("waits")?;
+    whole_files(&shared).context("flock")?;
+    holder_dies(&shared).context("a holder dies")?;
+    counter(&shared, INCREMENTS * world.options.runs).context("a counter")?;
+    local(&shared).context("localflocks")?;
+    shared.end(&[1, 2, 3])
+}

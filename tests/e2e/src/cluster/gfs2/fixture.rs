@@ -1,0 +1,265 @@
+//! A cluster fixture with one GFS2 file system, which each node mounts on its own directory.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::target::sparse_file;
+use testkit::command::{Output, TestCommand};
+use testkit::wait::until;
+
+use super::sys;
+use crate::cluster::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
+use crate::cluster::storage_server::{DATA_IQN, QUORUM_IQN, StorageServer};
+use crate::cluster::{ClusterEnv, NODES_MAX};
+
+/// The name of the cluster's directory.
+const NAME: &str = "gfs2";
+pub const MIB: u64 = 1 << 20;
+/// The offset of a volume group's only volume.
+const VOLUME_OFFSET: u64 = MIB;
+/// Token timeouts in milliseconds: `LONG_TOKEN_MS` for tests in which no node dies, and `SHORT_TOKEN_MS` for tests that wait for a failure.
+pub const LONG_TOKEN_MS: u64 = 10_000;
+pub const SHORT_TOKEN_MS: u64 = 2500;
+
+fn mount_point(dir: &Path, id: u8) -> PathBuf {
+    dir.join(format!("{id}/mnt"))
+}
+
+/// Runs a case in a private mount namespace. Its mounts are detached when it finishes or is interrupted.
+pub fn apart(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<()> {
+    let dir = world.scratch.at().join(NAME);
+    // Ignore errors, because most of these directories are not mounted.
+    let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::tear_off(&mount_point(&dir, id)));
+    let watched = || {
+        sys::own_mounts()?;
+        let (runs, ended) = channel::<()>();
+        let (done, hung) = std::thread::scope(|scope| {
+            let thread = scope.spawn(move || (case(world), drop(runs)).0);
+            let mut hung = false;
+            while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+                if testkit::interrupt::asked() {
+                    hung = true;
+                    tear_off();
+                }
+            }
+            (thread.join().unwrap_or_else(|_| Err(anyhow!("the case panicked"))), hung)
+        });
+        tear_off();
+        ensure!(!hung, "the test was interrupted, and its mounts were detached: {done:?}");
+        done
+    };
+    at_once([()], |()| watched()).map(drop)
+}
+
+/// Runs `work` for all items concurrently, each on its own thread.
+pub fn at_once<T: Send, R: Send>(
+    all: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
+    let work = &work;
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = all.into_iter().map(|one| scope.spawn(move || work(one))).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
+    })
+}
+
+/// Waits until the condition is true.
+pub fn comes(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+    until(WAIT_TIMEOUT, what, || Ok(is_so()?.then_some(())))
+}
+
+/// Asserts that a call failed with `errno`.
+pub fn fails<T, E: Into<io::Error>>(what: &str, done: Result<T, E>, errno: i32) -> Result<()> {
+    let error = done.err().map(Into::into);
+    let right = io::Error::from_raw_os_error(errno);
+    ensure!(
+        error.as_ref().and_then(io::Error::raw_os_error) == Some(errno),
+        "{what}: {error:?}, not {right}"
+    );
+    Ok(())
+}
+
+/// Asserts that a command failed with output containing `words`.
+pub fn refuses(said: &Output, words: &str) -> Result<()> {
+    ensure!(!said.ok() && said.text().contains(words), "no refusal with {words:?}: {}", said.text());
+    Ok(())
+}
+
+/// Opens a file for reading and writing, and creates it if it does not exist.
+pub fn open(path: &Path) -> Result<File> {
+    let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
+    file.with_context(|| path.display().to_string())
+}
+
+/// Returns non-zero bytes that depend on the seed.
+pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
+    let turn: Vec<u8> =
+        (0..251).map(|place| ((seed + place * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
+    let mut bytes = turn.repeat(len.div_ceil(turn.len()));
+    bytes.truncate(len);
+    bytes
+}
+
+/// A cluster and the GFS2 file system that its nodes share.
+pub struct Gfs2Cluster<'a> {
+    pub cluster: TestCluster<'a>,
+    pub dir: PathBuf,
+    /// The device that the nodes mount.
+    pub device: String,
+    /// The file that holds the file system, and the offset within that file.
+    pub image: (PathBuf, u64),
+    _storage: Option<StorageServer>,
+}
+
+impl<'a> Gfs2Cluster<'a> {
+    /// Creates an unmounted file system in a file that all nodes open, with one journal per node.
+    pub fn on_file(world: &'a ClusterEnv, nodes: u8, dead_ms: u64) -> Result<Self> {
+        let cluster = world.cluster(NAME, &ClusterSpec { dead_ms, ..ClusterSpec::nodes(nodes) })?;
+        let dir = world.scratch.at().join(NAME);
+        let image = dir.join("image");
+        sparse_file(&image, 96 * MIB)?;
+        cluster.settles(&cluster.ids())?;
+        Gfs2Cluster { cluster, dir, device: image.display().to_string(), image: (image, 0), _storage: None }
+            .make(nodes)
+    }
+
+    /// Creates the file system on a clustered volume with 24 MiB per journal, on a 96 MiB LUN whose target is the fence device.
+    pub fn on_volume(world: &'a ClusterEnv, plan: ClusterSpec, journals: u8) -> Result<Self> {
+        let (dir, storage) = (world.scratch.at().join(NAME), world.storage_of("san-gfs2", 97 * MIB)?);
+        for id in 1..=plan.nodes {
+            let etc = dir.join(format!("{id}/root/etc/lvm"));
+            std::fs::create_dir_all(&etc)?;
+            std::fs::write(
+                etc.join("lvm.conf"),
+                format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()),
+            )?;
+        }
+        let has_quorum_disk = plan.more.contains("quorumd");
+        let cluster = world.cluster(NAME, &ClusterSpec { device: StorageServer::fences(), ..plan })?;
+        cluster.settles(&cluster.ids())?;
+        let luns = at_once(&cluster.members, |member| {
+            member.ok("lvmconf --enable-cluster")?;
+            has_quorum_disk.then(|| StorageServer::import(member, QUORUM_IQN, false)).transpose()?;
+            let before = member.ok("plinth devices")?;
+            StorageServer::import(member, DATA_IQN, false)?;
+            let devices = member.ok("plinth devices")?;
+            let is_it = |word: &&str| word.starts_with("/dev/disk/by-id/") && !before.contains(word);
+            Ok(devices.split_whitespace().find(is_it).context("no LUN")?.to_owned())
+        })?;
+        let (one, lun) = (cluster.member(1), &luns[0]);
+        one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
+        one.ok(&format!("lvcreate -y -L {}M -n data vg", 24 * journals))?;
+        let image = (storage.data.clone(), VOLUME_OFFSET);
+        // Attach first, because mkfs.gfs2 is slow through the daemon's control socket.
+        one.ok("plinth attach /dev/vg/data")?;
+        let shared =
+            Gfs2Cluster { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }
+                .make(journals)?;
+        shared.on(1).ok("plinth detach /dev/vg/data")?;
+        Ok(shared)
+    }
+
+    /// Creates a file system for three nodes that do not fail, on a file or a volume as the options select.
+    pub fn of_three(world: &'a ClusterEnv) -> Result<Self> {
+        match world.options.on_volume {
+            true => Gfs2Cluster::on_volume(
+                world,
+                ClusterSpec { dead_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) },
+                4,
+            ),
+            false => Gfs2Cluster::on_file(world, 3, LONG_TOKEN_MS),
+        }
+    }
+
+    fn make(self, journals: u8) -> Result<Self> {
+        self.on(1)
+            .ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j {journals} -J 8 -r 32 {}", self.device))?;
+        self.cluster.ids().into_iter().try_for_each(|id| std::fs::create_dir(self.at(id)))?;
+        Ok(self)
+    }
+
+    pub fn on(&self, id: u8) -> &Member {
+        self.cluster.member(id)
+    }
+
+    /// Returns a node's mount point.
+    pub fn at(&self, id: u8) -> PathBuf {
+        mount_point(&self.dir, id)
+    }
+
+    /// Returns the mount points of all nodes.
+    pub fn places(&self) -> Vec<PathBuf> {
+        self.cluster.ids().into_iter().map(|id| self.at(id)).collect()
+    }
+
+    /// Runs a command on a node, with the node's mount point as the last argument.
+    pub fn run(&self, id: u8, command: &str) -> Result<Output> {
+        self.on(id).run(&format!("{command} {}", self.at(id).display()))
+    }
+
+    /// Like `run`, but the command must succeed.
+    pub fn ok(&self, id: u8, command: &str) -> Result<String> {
+        self.on(id).ok(&format!("{command} {}", self.at(id).display()))
+    }
+
+    pub fn mount(&self, ids: &[u8], options: &str) -> Result<()> {
+        ids.iter()
+            .try_for_each(|id| self.ok(*id, &format!("mount.gfs2 -o {options} {}", self.device)).map(drop))
+    }
+
+    pub fn unmount(&self, ids: &[u8]) -> Result<()> {
+        for &id in ids {
+            self.ok(id, "umount.fuse.gfs2")?;
+            comes("it is closed", || Ok(self.on(id).ok("gfs2_tool list")?.is_empty()))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the stale mounts of dead daemons, restarts the daemons, and waits until they have the device.
+    pub fn revive(&mut self, ids: &[u8]) -> Result<()> {
+        for &id in ids {
+            self.ok(id, "umount.fuse.gfs2")?;
+            self.cluster.launch(id)?;
+        }
+        self.cluster.settles(&self.cluster.ids())?;
+        for &id in ids.iter().filter(|_| self.image.1 == VOLUME_OFFSET) {
+            comes("the volume is back", || Ok(self.on(id).ok("plinth devices")?.contains(&self.device)))?;
+        }
+        Ok(())
+    }
+
+    /// Asserts that Plinth's checker finds no errors and no journal to replay in a copy of the device. Returns the unlinked
+    /// inodes that are yet to be freed.
+    pub fn is_replayed(&self) -> Result<Vec<u64>> {
+        let (copy, mut device) = (self.dir.join("copy"), File::open(&self.image.0)?);
+        device.seek(SeekFrom::Start(self.image.1))?;
+        io::copy(&mut device, &mut File::create(&copy)?)?;
+        let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
+        ensure!(report.is_clean(), "{report:?}");
+        Ok(report.unlinked)
+    }
+
+    /// Unmounts the file system on the nodes, and asserts that neither checker finds errors.
+    pub fn end(&self, ids: &[u8]) -> Result<()> {
+        self.unmount(ids)?;
+        // Inodes that a node had not yet freed are left to the next mount, and fsck.gfs2 reports them as errors.
+        comes("all inodes without a name are freed", || {
+            if self.is_replayed()?.is_empty() {
+                return Ok(true);
+            }
+            self.cluster.story.mark("inodes without a name are left to the next mount");
+            self.mount(&ids[..1], "rw")?;
+            self.unmount(&ids[..1]).map(|()| false)
+        })?;
+        TestCommand::new("fsck.gfs2")
+            .arg("-n")
+            .arg(self.dir.join("copy"))
+            .limit(WAIT_TIMEOUT)
+            .success()
+            .map(drop)
+    }
+}

@@ -1,0 +1,305 @@
+//! Runs system calls described as text and returns their results as text, so that two file systems can be compared.
+//!
+//! A step is a list of calls separated by `;`. It runs on its own thread, as root or as the user named by a leading `@a`, `@b` or
+//! `@c`. The calls after an `open` operate on the opened file.
+
+use std::collections::BTreeMap;
+use std::fs::{File, Metadata};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use rustix::fs::{self, AtFlags, CWD, FileType, Gid, Mode, OFlags, Timespec, Uid, XattrFlags};
+
+use super::fixture::{at_once, pattern};
+use super::sys::{self, SharedMapping};
+
+/// The users: name, UID (also the primary GID) and supplementary GID.
+const USERS: [(&str, u32, u32); 3] = [("@a", 1001, 2000), ("@b", 1002, 1002), ("@c", 1003, 1001)];
+/// All timestamps that scripts set explicitly are earlier than this.
+const EXPLICIT_TIME_MAX: i64 = 1_500_000_000;
+
+/// Runs `work` in a directory as `user`.
+pub fn within<T: Send>(folder: &Path, user: &str, work: impl Fn() -> Result<T> + Sync) -> Result<T> {
+    let done = at_once([()], |()| {
+        sys::own_folder()?;
+        rustix::process::chdir(folder)?;
+        rustix::process::umask(Mode::empty());
+        if let Some(&(_, id, more)) = USERS.iter().find(|(name, ..)| *name == user) {
+            let (uid, gid) = (Uid::from_raw(id), Gid::from_raw(id));
+            rustix::thread::set_thread_groups(&[Gid::from_raw(more)])?;
+            rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+            rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+        }
+        work()
+    });
+    done?.pop().context("no result")
+}
+
+/// Runs a step in a directory.
+pub fn step(folder: &Path, step: &str) -> Result<String> {
+    let (user, calls) = step.split_once(' ').filter(|_| step.starts_with('@')).unwrap_or(("", step));
+    within(folder, user, || {
+        let (mut file, mut said) = (None, Vec::new());
+        for call in calls.split(';') {
+            let words: Vec<&str> = call.split_whitespace().collect();
+            said.push(match of_names(&words, &mut file) {
+                Ok(text) => format!("ok {text}"),
+                Err(e) if e.raw_os_error().is_some() => e.to_string(),
+                Err(e) => return Err(e).context(call.to_owned()),
+            });
+        }
+        Ok(said.join("; "))
+    })
+}
+
+/// Parses a number. A leading zero means octal.
+fn number(word: &str) -> io::Result<i64> {
+    i64::from_str_radix(word, if word.starts_with('0') { 8 } else { 10 }).map_err(io::Error::other)
+}
+
+fn mode(word: &str) -> io::Result<Mode> {
+    Ok(Mode::from_raw_mode(number(word)? as u32))
+}
+
+fn flags(word: &str, known: &[(&str, i32)]) -> io::Result<u32> {
+    let flag = |name| known.iter().find(|known| known.0 == name).ok_or_else(|| io::Error::other(word));
+    word.split(',').try_fold(0, |all, name| Ok(all | flag(name)?.1 as u32))
+}
+
+fn time(word: &str) -> io::Result<Timespec> {
+    Ok(match word {
+        "now" => Timespec { tv_sec: 0, tv_nsec: fs::UTIME_NOW },
+        "omit" => Timespec { tv_sec: 0, tv_nsec: fs::UTIME_OMIT },
+        _ => Timespec { tv_sec: number(word)?, tv_nsec: 123_456_789 },
+    })
+}
+
+fn digest(bytes: &[u8]) -> String {
+    let mut hasher = DefaultHasher::new();
+    bytes.hash(&mut hasher);
+    format!("{} bytes {:x}", bytes.len(), hasher.finish())
+}
+
+fn describe(of: &Metadata) -> String {
+    let size = if of.is_dir() { 0 } else { of.size() };
+    format!(
+        "{:o} {}:{} links {} size {size} device {:x}",
+        of.mode(),
+        of.uid(),
+        of.gid(),
+        of.nlink(),
+        of.rdev()
+    )
+}
+
+fn make(kind: &str, path: &str, mode: Mode) -> io::Result<()> {
+    let (kind, device) = match kind {
+        "dir" => return Ok(fs::mkdir(path, mode)?),
+        "symlink" => return Ok(fs::symlink("nowhere", path)?),
+        "file" => return Ok(fs::open(path, OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC, mode).map(drop)?),
+        "plain" => (FileType::RegularFile, 0),
+        "fifo" => (FileType::Fifo, 0),
+        "socket" => (FileType::Socket, 0),
+        "block" => (FileType::BlockDevice, fs::makedev(4000, 70_000)),
+        "char" => (FileType::CharacterDevice, fs::makedev(4001, 2)),
+        _ => return Err(io::Error::other("no such kind")),
+    };
+    Ok(fs::mknodat(CWD, path, kind, mode, device)?)
+}
+
+const OPEN_FLAGS: [(&str, i32); 12] = [
+    ("r", libc::O_RDONLY),
+    ("w", libc::O_WRONLY),
+    ("rw", libc::O_RDWR),
+    ("creat", libc::O_CREAT),
+    ("excl", libc::O_EXCL),
+    ("trunc", libc::O_TRUNC),
+    ("append", libc::O_APPEND),
+    ("sync", libc::O_SYNC),
+    ("dsync", libc::O_DSYNC),
+    ("nofollow", libc::O_NOFOLLOW),
+    ("nonblock", libc::O_NONBLOCK),
+    ("directory", libc::O_DIRECTORY),
+];
+
+fn of_names(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
+    let id = |word| number(word).map(|id| u32::try_from(id).ok());
+    match *words {
+        ["make", kind, path, rights] => make(kind, path, mode(rights)?)?,
+        ["umask", mask] => _ = rustix::process::umask(mode(mask)?),
+        ["symlink", target, path] => fs::symlink(target, path)?,
+        ["readlink", path] => return Ok(digest(fs::readlink(path, [])?.as_bytes())),
+        ["link", old, new] => fs::link(old, new)?,
+        ["unlink", path] => fs::unlink(path)?,
+        ["rmdir", path] => fs::rmdir(path)?,
+        ["rename", old, new] => fs::rename(old, new)?,
+        ["rename", old, new, how] => {
+            let how = fs::RenameFlags::from_bits_retain(flags(how, &[("noreplace", 1), ("exchange", 2)])?);
+            fs::renameat_with(CWD, old, CWD, new, how)?;
+        }
+        ["chmod", path, rights] => fs::chmod(path, mode(rights)?)?,
+        ["chown", path, uid, gid] => std::os::unix::fs::chown(path, id(uid)?, id(gid)?)?,
+        ["lchown", path, uid, gid] => std::os::unix::fs::lchown(path, id(uid)?, id(gid)?)?,
+        ["truncate", path, size] => sys::truncate(Path::new(path), number(size)?)?,
+        ["utimes", path, atime, mtime] => {
+            let times = fs::Timestamps { last_access: time(atime)?, last_modification: time(mtime)? };
+            fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        ["times", path] => {
+            let of = std::fs::symlink_metadata(path)?;
+            let times = [(of.atime(), of.atime_nsec()), (of.mtime(), of.mtime_nsec())];
+            return Ok(format!(
+                "{:?}",
+                times.map(|time| Some(time).filter(|time| time.0 < EXPLICIT_TIME_MAX))
+            ));
+        }
+        ["stat", path] => return Ok(describe(&std::fs::metadata(path)?)),
+        ["cat", path] => return Ok(digest(&std::fs::read(path)?)),
+        ["ls", path] => return Ok(format!("{:?}", names(Path::new(path))?)),
+        ["open", path, how, ref rights @ ..] => {
+            let how = OFlags::from_bits_retain(flags(how, &OPEN_FLAGS)?) | OFlags::CLOEXEC;
+            *file = None;
+            *file = Some(fs::open(path, how, mode(rights.first().unwrap_or(&"0644"))?)?.into());
+        }
+        _ => return of_attributes(words, file.as_ref()),
+    }
+    Ok(String::new())
+}
+
+/// Encodes an ACL from one permission digit each for the owner, user `@b`, the group, the mask and others.
+fn acl(digits: &str) -> Vec<u8> {
+    let entries = [(1u16, u32::MAX), (2, USERS[1].1), (4, u32::MAX), (0x10, u32::MAX), (0x20, u32::MAX)];
+    let given = entries.into_iter().zip(digits.bytes()).filter(|(_, digit)| digit.is_ascii_digit());
+    let entry = |((tag, id), digit): ((u16, u32), u8)| {
+        [&tag.to_le_bytes()[..], &[digit - b'0', 0], &id.to_le_bytes()].concat()
+    };
+    2u32.to_le_bytes().into_iter().chain(given.flat_map(entry)).collect()
+}
+
+fn of_attributes(words: &[&str], file: Option<&File>) -> io::Result<String> {
+    let mut room = vec![0; 8192];
+    match *words {
+        ["setx", path, name, len, how] => {
+            let how = XattrFlags::from_bits_retain(flags(how, &[("any", 0), ("create", 1), ("replace", 2)])?);
+            fs::lsetxattr(path, name, &pattern(number(len)? as u64, number(len)? as usize), how)?;
+        }
+        ["getx", path, name, len] => {
+            let len = fs::lgetxattr(path, name, &mut room[..number(len)? as usize])?;
+            return Ok(digest(&room[..len]));
+        }
+        ["listx", path] => {
+            let len = fs::llistxattr(path, &mut room[..])?;
+            let mut names: Vec<_> =
+                room[..len].split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
+            names.sort();
+            return Ok(names.join(" "));
+        }
+        ["removex", path, name] => fs::lremovexattr(path, name)?,
+        ["acl", path, kind, digits] => {
+            fs::setxattr(path, format!("system.posix_acl_{kind}"), &acl(digits), XattrFlags::empty())?;
+        }
+        _ => return of_file(words, file.ok_or(rustix::io::Errno::BADF)?),
+    }
+    Ok(String::new())
+}
+
+fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
+    const FLAGS: [(&str, i32); 5] =
+        [("none", 0), ("sync", 8), ("immutable", 0x10), ("append", 0x20), ("noatime", 0x80)];
+    let ours = fs::IFlags::from_bits_retain(FLAGS.iter().fold(0, |all, flag| all | flag.1 as u32));
+    let bytes = |len| number(len).map(|len| pattern(len as u64, len as usize));
+    match *words {
+        ["write", len] => return Ok(file.write(&bytes(len)?)?.to_string()),
+        ["pwrite", at, len] => return Ok(file.write_at(&bytes(len)?, number(at)? as u64)?.to_string()),
+        ["pread", at, len] => {
+            let mut room = bytes(len)?;
+            let len = file.read_at(&mut room, number(at)? as u64)?;
+            return Ok(digest(&room[..len]));
+        }
+        ["mwrite", at, len] => {
+            let (at, bytes) = (number(at)? as usize, bytes(len)?);
+            let mut mapping = SharedMapping::new(file, at + bytes.len(), true)?;
+            mapping.write(at, &bytes)?;
+            mapping.sync()?;
+        }
+        ["mread", len] => {
+            let len = number(len)? as usize;
+            return Ok(digest(&SharedMapping::new(file, len, false)?.read(0, len)?));
+        }
+        ["ftruncate", size] => fs::ftruncate(file, number(size)? as u64)?,
+        ["fchmod", rights] => fs::fchmod(file, mode(rights)?)?,
+        ["fsync"] => file.sync_all()?,
+        ["fstat"] => return Ok(describe(&file.metadata()?)),
+        ["fallocate", how, at, len] => {
+            let how = flags(how, &[("grow", 0), ("keep", 1), ("punch", 2), ("zero", 0x10)])?;
+            fs::fallocate(
+                file,
+                fs::FallocateFlags::from_bits_retain(how),
+                number(at)? as u64,
+                number(len)? as u64,
+            )?;
+        }
+        ["data", at] => return Ok(fs::seek(file, fs::SeekFrom::Data(number(at)? as u64))?.to_string()),
+        ["hole", at] => return Ok(fs::seek(file, fs::SeekFrom::Hole(number(at)? as u64))?.to_string()),
+        ["lsattr"] => return Ok(format!("{:?}", fs::ioctl_getflags(file)? & ours)),
+        ["chattr", how] => {
+            let given = fs::IFlags::from_bits_retain(flags(how, &FLAGS)?);
+            fs::ioctl_setflags(file, fs::ioctl_getflags(file)?.difference(ours) | given)?;
+        }
+        _ => return Err(io::Error::other("no such call")),
+    }
+    Ok(String::new())
+}
+
+fn names(folder: &Path) -> io::Result<Vec<std::ffi::OsString>> {
+    let mut names =
+        std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    names.sort();
+    Ok(names)
+}
+
+/// Lists a directory and everything below it.
+fn tree(folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+    let (mut all, mut next) = (Vec::new(), vec![PathBuf::from(".")]);
+    while let Some(path) = next.pop() {
+        let of = std::fs::symlink_metadata(folder.join(&path)).with_context(|| path.display().to_string())?;
+        if of.is_dir() {
+            next.extend(names(&folder.join(&path))?.iter().map(|name| path.join(name)));
+        }
+        all.push((path, of));
+    }
+    Ok(all)
+}
+
+/// Returns one line for each file below a directory, with a digest of its contents.
+pub fn contents(folder: &Path) -> Result<Vec<String>> {
+    let line = |(path, of): (PathBuf, Metadata)| {
+        let bytes =
+            if of.is_file() && of.len() < 1 << 24 { std::fs::read(folder.join(&path))? } else { Vec::new() };
+        Ok(format!("{} {} {}", path.display(), describe(&of), digest(&bytes)))
+    };
+    tree(folder)?.into_iter().map(line).collect()
+}
+
+/// The timestamps of the inodes below a directory at the previous check.
+#[derive(Default)]
+pub struct TimestampTracker(BTreeMap<u64, [(i64, i64); 2]>);
+
+impl TimestampTracker {
+    /// Returns one line for each file, which says which of its timestamps have changed.
+    pub fn look(&mut self, folder: &Path) -> Result<Vec<String>> {
+        let before = std::mem::take(&mut self.0);
+        let line = |(path, of): (PathBuf, Metadata)| {
+            let times = [(of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec())];
+            self.0.insert(of.ino(), times);
+            let changed = |place: usize, word| {
+                before.get(&of.ino()).filter(|old| old[place] != times[place]).map_or("", |_| word)
+            };
+            format!("{} {}{}{}", path.display(), describe(&of), changed(0, " mtime"), changed(1, " ctime"))
+        };
+        Ok(tree(folder)?.into_iter().map(line).collect())
+    }
+}

@@ -1,0 +1,262 @@
+//! Tests of situations that users of shared file systems commonly run into.
+
+use std::fs::{self, File, Permissions};
+use std::io::{IoSliceMut, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, Result, ensure};
+use testkit::command::TestCommand;
+
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, at_once, comes, fails, open, pattern};
+use super::script_runner::within;
+use super::sys::{FileHandle, SharedMapping};
+use crate::cluster::ClusterEnv;
+
+const BOTH_NODES: [u8; 2] = [1, 2];
+const MOUNT_OPTIONS: &str = "quota=on";
+/// The number of lines per node and run.
+const LINES: u32 = 400;
+
+fn numbers(shared: &Gfs2Cluster<'_>, id: u8) -> Result<Vec<u64>> {
+    (0..100).map(|n| Ok(fs::metadata(shared.at(id).join(format!("many/{n}")))?.ino())).collect()
+}
+
+/// Inode numbers and file handles are the same on all nodes, and after a daemon restart.
+fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
+    let folder = shared.at(1).join("many");
+    fs::create_dir(&folder)?;
+    (0..100).try_for_each(|n| fs::write(folder.join(n.to_string()), n.to_string()))?;
+    let (first, handle, gone) =
+        (numbers(shared, 1)?, FileHandle::of(&folder.join("7"))?, FileHandle::of(&folder.join("8"))?);
+    let of_folder = FileHandle::of(&folder)?;
+    let opens = |shared: &Gfs2Cluster<'_>, id| {
+        let mut text = String::new();
+        ensure!(of_folder.open(&shared.at(id))?.metadata()?.is_dir(), "the folder is none on web{id}");
+        handle.open(&shared.at(id))?.read_to_string(&mut text)?;
+        ensure!(text == "7" && numbers(shared, id)? == first, "other files on web{id}");
+        Ok(())
+    };
+    opens(shared, 2)?;
+    ensure!(FileHandle::of(&shared.at(2).join("many/7"))? == handle, "the other node has another handle");
+    shared.cluster.member_mut(1).node.stop()?;
+    shared.revive(&[1])?;
+    shared.mount(&[1], MOUNT_OPTIONS)?;
+    opens(shared, 1).context("after a restart")?;
+    fs::remove_file(shared.at(2).join("many/8"))?;
+    (0..20).try_for_each(|n| fs::write(shared.at(2).join(format!("many/new{n}")), "new"))?;
+    fails("the handle of a file that is gone", gone.open(&shared.at(1)), libc::ESTALE)
+}
+
+fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
+    let line = |id: u8, n: u32| format!("{id} {n} {}\n", "x".repeat(n as usize % 90));
+    at_once(BOTH_NODES, |id| {
+        let mut file =
+            File::options().read(id == 2).append(true).create(true).open(shared.at(id).join("log"))?;
+        Ok((0..lines).try_for_each(|n| file.write_all(line(id, n).as_bytes()))?)
+    })?;
+    for (id, other) in [(1, 2), (2, 1)] {
+        let text = fs::read_to_string(shared.at(other).join("log"))?;
+        let own = text.split_inclusive('\n').filter(|line| !line.starts_with(&format!("{other} ")));
+        ensure!(
+            own.eq((0..lines).map(|n| line(id, n))),
+            "the lines of web{id} are not whole, once and in order"
+        );
+    }
+    Ok(())
+}
+
+/// Exactly one of the concurrent exclusive creates of a name succeeds, and a name that is being replaced by rename always exists.
+fn races(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let made = at_once(BOTH_NODES, |id| {
+        let make = |n| match File::create_new(shared.at(id).join(format!("many/once{n}"))) {
+            Ok(_) => Ok(1),
+            refused => fails("O_EXCL", refused, libc::EEXIST).map(|()| 0),
+        };
+        (0..50).map(make).sum::<Result<u32>>()
+    })?;
+    ensure!(made.iter().sum::<u32>() == 50, "50 names were made {made:?} times");
+    fs::write(shared.at(1).join("current"), "whole")?;
+    at_once(BOTH_NODES, |id| {
+        let (new, current) = (shared.at(id).join(format!("new{id}")), shared.at(id).join("current"));
+        for _ in 0..40 {
+            fs::write(&new, "whole")?;
+            fs::rename(&new, &current).context("rename")?;
+            ensure!(fs::read(&current).context("a name that is replaced")? == b"whole", "half a file");
+        }
+        Ok(())
+    })
+    .map(drop)
+}
+
+/// Writes to a long-lived mapping are visible in the other node's mapping without msync(2).
+fn mappings(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    fs::write(shared.at(1).join("mapped"), [0; 9000])?;
+    let map = |id| anyhow::Ok(SharedMapping::new(&open(&shared.at(id).join("mapped"))?, 9000, true)?);
+    let mut both = [map(1)?, map(2)?];
+    for turn in 0..20 {
+        let bytes = pattern(turn as u64, 5000);
+        both[turn % 2].write(turn * 100, &bytes)?;
+        ensure!(both[1 - turn % 2].read(turn * 100, 5000)? == bytes, "turn {turn} is not seen");
+    }
+    Ok(())
+}
+
+/// A file is read into its own mapping while the other node writes to it.
+fn into_itself(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    const HALF: usize = 1 << 16;
+    let (path, first) = (shared.at(1).join("itself"), pattern(1, HALF));
+    fs::write(&path, [&first[..], &vec![0; 2 * HALF]].concat())?;
+    at_once(BOTH_NODES, |id| {
+        let file = open(&shared.at(id).join("itself"))?;
+        if id == 2 {
+            return Ok((0..40).try_for_each(|n| file.write_all_at(&pattern(n, 100), 2 * HALF as u64))?);
+        }
+        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(&path)?;
+        let mut mapping = SharedMapping::new(&file, 2 * HALF, true)?;
+        for from in [&file, &direct].repeat(10) {
+            from.read_exact_at(&mut mapping.bytes()[HALF..], 0)?;
+        }
+        Ok(mapping.sync()?)
+    })?;
+    ensure!(fs::read(shared.at(2).join("itself"))?[..2 * HALF] == first.repeat(2), "it has other bytes");
+    Ok(())
+}
+
+/// Every kind of synchronous read fills a shared mapping, while the other node keeps taking the mapped file's glock.
+fn into_contended_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    const SIZE: usize = 1 << 18;
+    const ROUNDS: u64 = 240;
+    let content = pattern(2, SIZE + ROUNDS as usize);
+    fs::write(shared.at(1).join("source"), &content)?;
+    fs::write(shared.at(1).join("mapped"), vec![0; 2 * SIZE])?;
+    let is_finished = AtomicBool::new(false);
+    let read_all = |file: &File| {
+        let source = |flags| File::options().read(true).custom_flags(flags).open(shared.at(1).join("source"));
+        let (sources, mut mapping) =
+            ([source(0)?, source(libc::O_DIRECT)?], SharedMapping::new(file, SIZE, true)?);
+        for offset in 0..ROUNDS {
+            let source = &sources[offset as usize / 2 % 2];
+            if offset % 2 == 0 {
+                source.read_exact_at(mapping.bytes(), offset)?;
+            } else {
+                let (head, tail) = mapping.bytes().split_at_mut(5000);
+                let read =
+                    rustix::io::preadv(source, &mut [IoSliceMut::new(head), IoSliceMut::new(tail)], offset)?;
+                ensure!(read == SIZE, "a short read of {read} bytes");
+            }
+            ensure!(mapping.bytes() == &content[offset as usize..][..SIZE], "read {offset} was lost");
+        }
+        Ok(())
+    };
+    at_once(BOTH_NODES, |id| {
+        let file = open(&shared.at(id).join("mapped"))?;
+        if id == 1 {
+            let result = read_all(&file);
+            is_finished.store(true, Ordering::Relaxed);
+            return result;
+        }
+        while !is_finished.load(Ordering::Relaxed) {
+            file.write_all_at(b"x", SIZE as u64)?;
+            // The source file's glock moves too, so that reads wait with their buffers pinned.
+            open(&shared.at(id).join("source"))?.write_all_at(&content[..1], 0)?;
+        }
+        Ok(())
+    })
+    .map(drop)
+}
+
+/// One user writes on both nodes. Neither node allows more than the limit, whatever it knows about the other's usage.
+fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    fs::set_permissions(shared.at(1), fs::Permissions::from_mode(0o777))?;
+    shared.ok(1, "gfs2_quota limit -u 1001 -l 4 -f")?;
+    let fill = |id: u8| {
+        within(&shared.at(id), "@a", || {
+            let mut file = File::options().append(true).open(format!("quota{id}"))?;
+            fails(
+                "beyond the limit",
+                (0..200).try_for_each(|_| file.write_all(&vec![1; 1 << 16])),
+                libc::EDQUOT,
+            )?;
+            Ok(file.metadata()?.len())
+        })
+    };
+    for id in BOTH_NODES {
+        within(&shared.at(id), "@a", || Ok(File::create(format!("quota{id}"))?))?;
+    }
+    let sizes = at_once(BOTH_NODES, fill)?;
+    let sum: u64 = sizes.iter().sum();
+    ensure!(sum > 3 * MIB && sizes.iter().all(|size| *size <= 4 * MIB), "a limit of 4 MiB gave {sizes:?}");
+    BOTH_NODES.into_iter().try_for_each(|id| shared.ok(id, "gfs2_quota sync -f").map(drop))?;
+    shared.ok(2, "gfs2_quota check -f").map(drop)
+}
+
+/// Node 1's kernel still caches the old owner, and on its own would let that user make the file setuid root.
+fn owners(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let file = open(&shared.at(1).join("given"))?;
+    fchown(&file, Some(1001), Some(1001))?;
+    chown(shared.at(2).join("given"), Some(0), Some(0))?;
+    within(&shared.at(1), "@a", || {
+        fails("fchmod by the old owner", file.set_permissions(Permissions::from_mode(0o4755)), libc::EPERM)?;
+        fails("fchown by the old owner", fchown(&file, Some(1001), None), libc::EPERM)
+    })
+}
+
+/// Freed space is returned to the image: through `fstrim` on one node, and immediately with `discard` on another.
+fn discards(shared: &Gfs2Cluster<'_>) -> Result<()> {
+    let taken = || anyhow::Ok(fs::metadata(&shared.image.0)?.blocks() * 512);
+    shared.mount(&[3], "quota=on,discard,dirsync")?;
+    for id in [1, 3] {
+        let path = shared.at(id).join("large");
+        fs::write(&path, pattern(1, 8 * MIB as usize))?;
+        shared.ok(id, "gfs2_tool sync")?;
+        let before = taken()?;
+        fs::remove_file(path)?;
+        comes("the image is smaller", || {
+            shared.ok(id, "gfs2_tool sync")?;
+            (id == 1).then(|| TestCommand::new("fstrim").arg(shared.at(id)).success()).transpose()?;
+            Ok(taken()? < before - 7 * MIB)
+        })?;
+    }
+    shared.unmount(&[3])
+}
+
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let mut shared = Gfs2Cluster::on_file(world, 3, LONG_TOKEN_MS)?;
+    shared.mount(&BOTH_NODES, MOUNT_OPTIONS)?;
+    quotas(&shared).context("quotas")?;
+    owners(&shared).context("owners")?;
+    discards(&shared).context("discards")?;
+    identities(&mut shared).context("numbers and handles")?;
+    appends(&shared, LINES * world.options.runs).context("appends")?;
+    races(&shared).context("races")?;
+    mappings(&shared).context("mappings")?;
+    into_itself(&shared).context("a read into the file's own mapping")?;
+    into_contended_mapping(&shared).context("reads into a contended mapping")?;
+    shared.end(&BOTH_NODES)
+}
+
+/// Corrupts an inode so that its block count is too low. Removing the file detects the corruption.
+pub fn damaged(world: &ClusterEnv) -> Result<()> {
+    const BLOCKS_AT: u64 = 64;
+    let shared = Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?;
+    shared.mount(&[1], "rw")?;
+    fs::write(shared.at(1).join("bad"), pattern(1, 40_000))?;
+    let block = fs::metadata(shared.at(1).join("bad"))?.ino();
+    shared.unmount(&[1])?;
+    let (image, at, mut right) = (open(&shared.image.0)?, block * 4096 + BLOCKS_AT, [0; 8]);
+    image.read_exact_at(&mut right, at)?;
+    image.write_all_at(&3u64.to_be_bytes(), at)?;
+    shared.mount(&BOTH_NODES, "rw")?;
+    let since = world.story.mark("web1 removes the file");
+    fs::remove_file(shared.at(1).join("bad"))?;
+    shared.on(1).says(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
+    comes("it withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
+    fails("on the withdrawn mount", fs::write(shared.at(1).join("late"), "late"), libc::EIO)?;
+    fs::write(shared.at(2).join("good"), "good")?;
+    shared.unmount(&BOTH_NODES)?;
+    image.write_all_at(&right, at)?;
+    shared.mount(&[1], "rw")?;
+    ensure!(fs::read(shared.at(1).join("good"))? == b"good", "what the other node wrote is not there");
+    shared.end(&[1])
+}

@@ -1,0 +1,165 @@
+//! Tests of the HA target with full state disks, with access rules and CHAP accounts, and during reconfiguration.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use interop::ha_pair::{ADDRESSES, EVENT_TIMEOUT, HaPair, INITIATOR, IQN, WITNESS_HOST};
+use interop::star_network::Host;
+use interop::target::sparse_file;
+use testkit::command::TestCommand;
+use testkit::wait::until;
+
+use super::ClusterEnv;
+use crate::raw_initiator::RawInitiator;
+use crate::target_fixture::Tmpfs;
+
+/// The initiator name prefix. Initiators 1 and 2 of [`RawInitiator::login`] may log in, and 3 may not.
+const INITIATOR_PREFIX: &str = "iqn.2026-11.org.plinth.e2e";
+const LUN: u8 = 1;
+const ACCOUNTS: [&str; 4] = [
+    "incoming_username=host",
+    "incoming_password=secret-of-the-host",
+    "outgoing_username=san",
+    "outgoing_password=secret-of-the-san",
+];
+
+fn connect(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
+    world
+        .star
+        .inside(INITIATOR, || RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), initiator, IQN))
+}
+
+fn session(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
+    let mut client = until(EVENT_TIMEOUT, "the target takes a login", || Ok(connect(world, initiator).ok()))?;
+    client.settle(LUN)?;
+    Ok(client)
+}
+
+fn register(client: &mut RawInitiator, key: u8) -> Result<()> {
+    let list = [[0; 8], [key; 8], [0; 8]].concat();
+    client.command(LUN, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
+}
+
+fn fill(disk: &Tmpfs) -> Result<()> {
+    let end = std::fs::write(disk.at().join("filler"), vec![0; 1 << 20]).err();
+    ensure!(end.as_ref().is_some_and(|e| e.kind() == ErrorKind::StorageFull), "it is not full: {end:?}");
+    Ok(())
+}
+
+/// Checks registration, fencing of the owner and failover while no host has free space for a file.
+fn without_room(world: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> Result<()> {
+    let owner = pair.well()?;
+    for initiator in [1, 2] {
+        disks.iter().try_for_each(fill)?;
+        register(&mut session(world, initiator)?, initiator as u8)?;
+    }
+    disks.iter().try_for_each(fill)?;
+    pair.node_mut(owner).kill()?;
+    pair.takes_over(3 - owner)?;
+    let keys = session(world, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.good()?;
+    ensure!(keys == [[0, 0, 0, 2, 0, 0, 0, 16], [1; 8], [2; 8]].concat(), "other keys: {keys:02x?}");
+    ensure!(connect(world, 3).is_err(), "an initiator that has no rule logs in to the next node");
+    pair.node_mut(owner).launch()?;
+    pair.well().context("a node starts on a full disk")?;
+    disks.iter().try_for_each(|disk| Ok(std::fs::remove_file(disk.at().join("filler"))?))
+}
+
+/// Whether libiscsi can log in as `initiator` with the given CHAP secrets of the host and the target.
+fn gets_in(world: &ClusterEnv, initiator: u32, [own, theirs]: [&str; 2]) -> Result<bool> {
+    let url = format!("iscsi://{}/{IQN}/{LUN}", ADDRESSES[0]);
+    let asked = TestCommand::new("ip")
+        .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", "-i"])
+        .args([format!("{INITIATOR_PREFIX}:{initiator}"), url])
+        .env("LIBISCSI_CHAP_USERNAME", "host")
+        .env("LIBISCSI_CHAP_PASSWORD", format!("secret-of-{own}"))
+        .env("LIBISCSI_CHAP_TARGET_USERNAME", "san")
+        .env("LIBISCSI_CHAP_TARGET_PASSWORD", format!("secret-of-{theirs}"));
+    Ok(asked.output()?.ok())
+}
+
+fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
+    const RIGHT: [&str; 2] = ["the-host", "the-san"];
+    let pcs = |words: &[&str]| pair.node(1).plinth(&[&["pcs", "resource"], words].concat())?.success();
+    pcs(&[&["update", "san-target"], &ACCOUNTS[..]].concat())?;
+    for moves in [false, true] {
+        if moves {
+            let other = Host(3 - pair.well()?).address().to_string();
+            pcs(&["move", "san-disk-clone", &other, "--promoted"])?;
+        }
+        until(EVENT_TIMEOUT, "both secrets are asked for", || {
+            Ok((connect(world, 1).is_err() && gets_in(world, 1, RIGHT)?).then_some(()))
+        })?;
+        pair.well()?;
+        ensure!(connect(world, 1).is_err(), "a login without CHAP");
+        for (initiator, secrets) in [(3, RIGHT), (1, ["another", RIGHT[1]]), (1, [RIGHT[0], "another"])] {
+            ensure!(!gets_in(world, initiator, secrets)?, "initiator {initiator} gets in with {secrets:?}");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a change that cannot start is refused, DRBD's by-res device name is accepted, and a resize is not a failure.
+fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<()> {
+    let owner = pair.node(pair.well()?);
+    let update =
+        |words| owner.plinth(&["pcs", "resource", "update", "san-lun1", words, "--wait=60"])?.output();
+    let wrong = update("lun=0")?;
+    ensure!(!wrong.ok() && wrong.text().contains("san-lun1 could not start"), "{}", wrong.text());
+    let named = update("path=/dev/drbd/by-res/san/0")?;
+    ensure!(named.ok(), "{}", named.text());
+    let owner = pair.node(pair.well()?);
+    let last_block = || -> Result<u32> {
+        let data = session(world, 1)?.command(LUN, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.good()?;
+        Ok(u32::from_be_bytes(data[..4].try_into()?))
+    };
+    for mib in (0..world.options.runs).map(|run| 6 + u64::from(run)) {
+        let before = last_block()?;
+        disks.iter().try_for_each(|disk| File::options().write(true).open(disk)?.set_len(mib << 20))?;
+        owner.plinth(&["drbdadm", "resize", "san"])?.success()?;
+        until(EVENT_TIMEOUT, "the unit has grown", || Ok(last_block().ok().filter(|now| *now > before)))?;
+        pair.well()?;
+    }
+    let status = owner.plinth(&["crm_mon", "-1"])?.success()?.stdout;
+    ensure!(!status.contains("Failed"), "{status}");
+    Ok(())
+}
+
+/// Repeating the setup command adopts a replacement disk on which the replica has failed to start.
+fn replaced(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
+    let owner = pair.well()?;
+    let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);
+    let pcs = |what| pair.node(owner).plinth(&["pcs", "node", what, &other, "--wait=60"])?.output();
+    ensure!(pcs("standby")?.ok(), "no standby");
+    let bytes = disk.metadata()?.len();
+    File::create(disk)?.set_len(bytes)?;
+    pcs("unstandby")?;
+    let status = pair.node(owner).plinth(&["crm_mon", "-1"])?.success()?.stdout;
+    ensure!(status.contains("Failed"), "{status}");
+    pair.made(owner, options)?;
+    pair.well().map(drop)
+}
+
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let dir = world.scratch.at().join("guarded");
+    let states =
+        (1..=WITNESS_HOST.0).map(|id| Tmpfs::mount(&dir.join(format!("{id}/root/var/lib/plinth")), 1));
+    let states = states.collect::<Result<Vec<_>>>()?;
+    let disks = [1, 2].map(|id| dir.join(format!("{id}/disk")));
+    disks.iter().try_for_each(|disk| sparse_file(disk, 4 << 20))?;
+    let mut pair = HaPair::start(&world.star, &world.programs, &dir, disks.clone())?;
+    let options =
+        format!("--witness {} --token 1000 --initiator {INITIATOR_PREFIX}:1", WITNESS_HOST.address());
+    let far = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
+    ensure!(far.stdout.is_empty() && far.stderr.contains("in the subnet of 10.80.0.50"), "{}", far.text());
+    pair.made(1, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))?;
+    let fewer = pair.init(1, &options)?;
+    ensure!(!fewer.ok() && fewer.stderr.contains("other access rules"), "{}", fewer.text());
+    without_room(world, &mut pair, &states).with_context(|| pair.logs())?;
+    changed(world, &pair, &disks).with_context(|| pair.logs())?;
+    replaced(&pair, &disks, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))
+        .with_context(|| pair.logs())?;
+    with_accounts(world, &pair).with_context(|| pair.logs())
+}

@@ -1,0 +1,268 @@
+//! Failover tests of an HA target created by `plinth ha init`, under a verifying load and with a registered reservation key.
+
+use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use interop::ha_pair::{ADDRESSES, HaPair, INITIATOR, IQN, WITNESS_HOST};
+use interop::star_network::{Host, between};
+use interop::target::{sparse_file, tail};
+use testkit::command::TestCommand;
+
+use super::ClusterEnv;
+use super::dual_primary::{DISK_MIB, Writers, disk, same, stall};
+use super::storage_server::{QUORUM_IQN, StorageServer};
+use crate::raw_initiator::{RawInitiator, rw};
+use crate::target_fixture::PauseGuard;
+
+/// The token is long because tests run on busy hosts.
+const TOKEN_OPTION: &str = "--token 1000";
+/// Pre-existing data on the first node's disk, and its offset. The load does not write there.
+const EXISTING_DATA: (&[u8], u64) = (b"what the disk had before", 45 << 20);
+/// The key of the reservation.
+const RESERVATION_KEY: [u8; 8] = *b"reserved";
+const CHECK_CONDITION: u8 = 2;
+/// The delay before each fault, which separates its stall from the previous one.
+const FAULT_DELAY: Duration = Duration::from_millis(800);
+/// Each fault hits the node that runs the service at that time.
+pub const FAULTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];
+/// The faults of a second case.
+pub const MORE_FAULTS: [&str; 4] = ["kill -9", "the link is cut", "SIGTERM", "kill -9 of the other node"];
+
+/// Starts four daemons, and returns them with the directory that holds their files and both disks.
+pub fn start<'w>(world: &'w ClusterEnv, name: &str) -> Result<(HaPair<'w>, std::path::PathBuf)> {
+    let dir = world.scratch.at().join(name);
+    for id in [1, 2] {
+        std::fs::create_dir_all(dir.join(format!("disk{id}")))?;
+        sparse_file(&disk(&dir, id), DISK_MIB << 20)?;
+    }
+    Ok((HaPair::start(&world.star, &world.programs, &dir, [disk(&dir, 1), disk(&dir, 2)])?, dir))
+}
+
+/// Opens a raw session to the service address and clears its unit attentions.
+fn session(world: &ClusterEnv) -> Result<RawInitiator> {
+    let mut client = world
+        .star
+        .inside(INITIATOR, || RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), 7, IQN))?;
+    client.settle(1)?;
+    Ok(client)
+}
+
+/// Returns what must not change: the identities of both LUNs, and the full reservation status with its generation.
+fn identity(world: &ClusterEnv) -> Result<Vec<Vec<u8>>> {
+    let mut client = session(world)?;
+    let mut all = Vec::new();
+    for (lun, page) in [(0, 0x80), (0, 0x83), (1, 0x80), (1, 0x83)] {
+        all.push(client.command_despite_resets(lun, &[0x12, 1, page, 4, 0, 0], 1024)?.good()?);
+    }
+    all.push(client.command_despite_resets(1, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], 1024)?.good()?);
+    Ok(all)
+}
+
+/// Registers a key without APTPL. It does not reserve, because a reservation would block the load.
+fn register(world: &ClusterEnv) -> Result<()> {
+    let list = [&[0; 8][..], &RESERVATION_KEY, &[0; 8]].concat();
+    session(world)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
+}
+
+/// Checks that `plinth ha init` refuses to destroy data, and that a dry run changes nothing.
+fn is_careful(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
+    for id in [1, 2] {
+        std::fs::OpenOptions::new().write(true).open(disk(dir, id))?.write_all_at(EXISTING_DATA.0, 4096)?;
+    }
+    std::fs::OpenOptions::new()
+        .write(true)
+        .open(disk(dir, 1))?
+        .write_all_at(EXISTING_DATA.0, EXISTING_DATA.1)?;
+    let before = [1, 2].map(|id| std::fs::read(disk(dir, id)).ok());
+    for (more, words) in [
+        ("", "--keep-data serves them"),
+        ("--keep-data", "10.79.0.2: "),
+        ("--keep-data --overwrite --dry-run", "create-md"),
+    ] {
+        let said = pair.init(1, &format!("{options} {more}"))?;
+        ensure!(
+            said.ok() == more.contains("dry") && said.text().contains(words),
+            "init {more}: {}",
+            said.text()
+        );
+    }
+    ensure!(before == [1, 2].map(|id| std::fs::read(disk(dir, id)).ok()), "a disk was changed");
+    let roots = [pair.node(1), pair.node(2), &pair.third].map(|node| node.root().join("etc/cluster"));
+    ensure!(!roots.iter().any(|folder| folder.exists()), "files were written");
+    Ok(())
+}
+
+/// A node that was paused during a takeover must not answer its pending commands with an error or with data.
+fn stands_still(world: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> {
+    let mut client = session(world)?;
+    let stopped = PauseGuard::new(pair.node(owner).pid()?)?;
+    for _ in 0..4 {
+        client.start(1, &rw(0x28, 0, 1, 0), &[], 512)?;
+    }
+    pair.takes_over(3 - owner)?;
+    drop(stopped);
+    loop {
+        match client.receive() {
+            Ok(pdu) => ensure!(
+                pdu.head[3] != CHECK_CONDITION && pdu.opcode() != 0x25,
+                "an answer of before: {:02x?}",
+                pdu.head
+            ),
+            Err(e) if is_timeout(&e) => bail!("the old connection was not ended"),
+            Err(_) => return Ok(()),
+        }
+    }
+}
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    let kind = error.root_cause().downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    matches!(kind, Some(std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut))
+}
+
+fn strike(world: &ClusterEnv, pair: &mut HaPair<'_>, accident: &str, owner: u8) -> Result<()> {
+    let other = 3 - owner;
+    match accident {
+        "a move" | "a move back" => pair.move_to(other),
+        "kill -9" | "SIGTERM" | "kill -9 of the other node" => {
+            let victim = if accident.contains("other") { other } else { owner };
+            if accident == "SIGTERM" {
+                pair.node_mut(victim).stop()?;
+            } else {
+                pair.node_mut(victim).kill()?;
+            }
+            pair.takes_over(3 - victim)?;
+            pair.node_mut(victim).launch()
+        }
+        "power off" => {
+            // This session sends nothing and awaits nothing, so only the new owner can reset it.
+            let mut idle = session(world)?;
+            std::thread::sleep(Duration::from_millis(300));
+            pair.power_off(owner)?;
+            pair.takes_over(other)?;
+            let end = idle.receive().err().context("an idle session got something")?;
+            ensure!(!is_timeout(&end), "an idle connection was not reset");
+            pair.power_on(owner)
+        }
+        "SIGSTOP" => stands_still(world, pair, owner),
+        _ => {
+            world.star.lose(&between(&[Host(owner)], &[Host(other), WITNESS_HOST]))?;
+            pair.takes_over(other)?;
+            world.star.lose(&[])
+        }
+    }
+}
+
+/// Injects the faults under load, and prints a table of the stalls.
+fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, accidents: &[&str]) -> Result<()> {
+    let (_, device) = pair.log_in()?;
+    register(world)?;
+    let before = identity(world)?;
+    ensure!(
+        before.last().is_some_and(|status| status.windows(8).any(|key| key == RESERVATION_KEY)),
+        "no registration"
+    );
+    let writers = Writers::start(&device, dir.join("load"));
+    let mut marks = Vec::new();
+    for run in 0..world.options.runs {
+        for &accident in accidents {
+            let owner = pair.well()?;
+            std::thread::sleep(FAULT_DELAY + Duration::from_millis(u64::from(run) * 137 % 500));
+            world.story.mark(format!("{accident}, with the service on node {owner}"));
+            let began = Instant::now();
+            strike(world, pair, accident, owner)
+                .and_then(|()| pair.well())
+                .with_context(|| accident.to_owned())?;
+            ensure!(
+                identity(world)? == before,
+                "after {accident} the disk is another one, or its registration"
+            );
+            marks.push((accident, began, Instant::now()));
+        }
+    }
+    let written =
+        writers.end().with_context(|| format!("the initiator's log:\n{}", tail(pair.initiator.log(), 60)))?;
+    println!("    | accident | times | longest stall, median ms | worst ms |\n    |---|---:|---:|---:|");
+    for accident in accidents {
+        let own = marks.iter().filter(|mark| mark.0 == *accident);
+        let mut stalls: Vec<u128> =
+            own.map(|(_, from, to)| stall(&written, *from, *to).as_millis()).collect();
+        stalls.sort_unstable();
+        println!(
+            "    | {accident} | {} | {} | {} |",
+            stalls.len(),
+            stalls[stalls.len() / 2],
+            stalls[stalls.len() - 1]
+        );
+    }
+    pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
+    pair.well()?;
+    same(dir, &written)
+}
+
+/// Tests the HA target with a witness and two addresses.
+pub fn with_witness(world: &ClusterEnv, accidents: &[&str]) -> Result<()> {
+    let (mut pair, dir) = start(world, "survives")?;
+    let options =
+        format!("--address {}/24 --witness {} {TOKEN_OPTION}", ADDRESSES[1], WITNESS_HOST.address());
+    is_careful(&pair, &dir, &options)?;
+    let said = pair.made(1, &format!("{options} --keep-data --overwrite"))?;
+    ensure!(
+        said.contains("10.79.0.2# drbdadm -- --force create-md san"),
+        "it does not say what it did:\n{said}"
+    );
+    let owner = pair.well()?;
+    let again = pair.made(2, &format!("{options} --overwrite"))?;
+    ensure!(
+        again.contains("All of it was there") && pair.well()? == owner,
+        "a second init did something:\n{again}"
+    );
+    let at = format!("iscsi://{}", Host(3 - owner).address());
+    let asked = TestCommand::new("ip")
+        .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", &format!("{at}/{IQN}/1")])
+        .output()?;
+    ensure!(asked.text().contains("Service unavailable"), "the node that waits says: {}", asked.text());
+    pair.node(owner).command("tgt-admin").args(["--delete", "ALL", "--force"]).success()?;
+    ensure!(pair.log_in()?.0 == 2, "a discovery does not name both addresses");
+    pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
+    endure(world, &mut pair, &dir, accidents)?;
+    let mut kept = vec![0; EXISTING_DATA.0.len()];
+    std::fs::File::open(disk(&dir, 2))?.read_exact_at(&mut kept, EXISTING_DATA.1)?;
+    ensure!(kept == EXISTING_DATA.0, "the data of before are lost");
+    Ok(())
+}
+
+/// After such an update, a fence could remove the new key while its victim still writes with the old one.
+fn key_change_is_refused(pair: &HaPair<'_>, dir: &Path) -> Result<()> {
+    let text = std::fs::read_to_string(pair.node(1).root().join("etc/cluster/cluster.conf"))?;
+    // The first two matches are in the first node's method and in its `<unfence>`.
+    let text = text.replacen("<device name=\"third\"", "<device key=\"a1\" name=\"third\"", 2);
+    let draft = dir.join("new.conf");
+    std::fs::write(&draft, text.replace("config_version=\"", "config_version=\"10"))?;
+    let update = pair.node(2).command("ccs_tool").arg("update").arg(&draft).output()?;
+    ensure!(!update.ok() && update.text().contains("changes the fence_scsi key"), "{}", update.text());
+    Ok(())
+}
+
+/// Tests the HA target with a quorum disk, and fencing by SCSI reservations on that disk.
+pub fn with_quorum_disk(world: &ClusterEnv) -> Result<()> {
+    let _storage: StorageServer = world.storage("san")?;
+    let (mut pair, dir) = start(world, "survives-disk")?;
+    let portal = format!("{}:3260", interop::star_network::STORAGE.address());
+    let mut name = String::new();
+    for id in [1, 2] {
+        let own = format!("InitiatorName=iqn.2026-11.org.plinth.e2e:web{id}\n");
+        std::fs::write(pair.node(id).root().join("etc/iscsi/initiatorname.iscsi"), own)?;
+        pair.node(id).record(QUORUM_IQN, &portal, &[("node.startup", "automatic")])?;
+        pair.node(id).login(QUORUM_IQN, &portal)?;
+        let devices = pair.node(id).plinth(&["devices"])?.success()?.stdout;
+        let by_id = devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/"));
+        by_id.context("the disk has no name")?.clone_into(&mut name);
+    }
+    pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN_OPTION}"))?;
+    pair.well()?;
+    key_change_is_refused(&pair, &dir)?;
+    endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"])
+}

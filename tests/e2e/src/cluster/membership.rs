@@ -1,0 +1,144 @@
+//! Tests of members joining, leaving and dying, as operators see it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, TestCluster};
+use super::log::LogLine;
+
+/// Asserts that `text` contains these lines, ignoring trailing whitespace.
+pub fn has_lines(text: &str, lines: &[&str]) -> Result<()> {
+    for wanted in lines {
+        ensure!(text.lines().any(|l| l.trim_end() == *wanted), "no line {wanted:?} in:\n{text}");
+    }
+    Ok(())
+}
+
+/// Returns the status letters of all nodes in the output of `cman_tool nodes` on node `at`.
+fn letters(cluster: &TestCluster<'_>, at: u8) -> Result<String> {
+    let text = cluster.member(at).ok("cman_tool nodes")?;
+    let letter = |l: &str| l.split_whitespace().nth(1).map(str::to_owned);
+    Ok(text.lines().skip(1).filter_map(letter).collect())
+}
+
+pub fn together(world: &ClusterEnv) -> Result<()> {
+    let cluster = world.cluster("together", &ClusterSpec::nodes(5))?;
+    for member in &cluster.members {
+        member.ok("cman_tool wait -q -t 60")?;
+    }
+    cluster.settles(&[1, 2, 3, 4, 5])?;
+    shown(&cluster)?;
+    let (leaver, others) = (cluster.member(3), [1, 2, 4, 5]);
+    cluster.show(3, "cman_tool leave")?;
+    cluster.settles(&others)?;
+    ensure!(letters(&cluster, 1)? == "MMXMM", "{}", cluster.member(1).ok("cman_tool nodes")?);
+    let gone = leaver.run("cman_tool status")?;
+    ensure!(gone.code == Some(1) && gone.stderr.contains("is it running ?"), "{gone:?}");
+    cluster.show(3, "cman_tool join -w -q -t 60")?;
+    cluster.settles(&cluster.ids())?;
+    ensure!(letters(&cluster, 5)? == "MMMMM", "{}", cluster.member(5).ok("cman_tool nodes")?);
+    for id in [5, 4, 3, 2] {
+        cluster.show(id, "cman_tool leave remove")?;
+        cluster.settles(&(1..id).collect::<Vec<_>>()).context("the others left for good")?;
+    }
+    has_lines(&cluster.show(1, "cman_tool status")?, &["Expected votes: 1", "Total votes: 1", "Quorum: 1"])?;
+    ensure!(cluster.asked()?.is_empty(), "somebody who left was fenced: {:?}", cluster.asked()?);
+    Ok(())
+}
+
+/// Checks that the tools' output has the format that cman users know.
+fn shown(cluster: &TestCluster<'_>) -> Result<()> {
+    let one = cluster.member(1);
+    let status = cluster.show(1, "cman_tool status")?;
+    has_lines(
+        &status,
+        &[
+            "Config Version: 1",
+            "Cluster Name: mycluster",
+            "Cluster Id: 56756",
+            "Cluster Member: Yes",
+            "Membership state: Cluster-Member",
+            "Nodes: 5",
+            "Expected votes: 5",
+            "Total votes: 5",
+            "Node votes: 1",
+            "Quorum: 3",
+            "Node name: web1",
+            "Node ID: 1",
+            "Multicast addresses: 239.192.221.146",
+            "Node addresses: 10.79.0.1",
+        ],
+    )?;
+    let nodes = cluster.show(1, "cman_tool nodes -a")?;
+    has_lines(&nodes, &["Node  Sts   Inc   Joined               Name", "       Addresses: 10.79.0.5"])?;
+    ensure!(letters(cluster, 1)? == "MMMMM", "{nodes}");
+    has_lines(
+        &one.ok("cman_tool services")?,
+        &["fence domain", "member count  5", "members       1 2 3 4 5"],
+    )?;
+    let list = one.ok("clustat")?;
+    ensure!(list.starts_with("Cluster Status for mycluster @ "), "{list}");
+    let row = |name, id, state| format!(" {name:40} {id:>4} {state}");
+    let (local, other) = (row("web1", 1, "Online, Local"), row("web5", 5, "Online"));
+    has_lines(&list, &["Member Status: Quorate", &local, &other])?;
+    one.ok("clustat -Q").map(drop)
+}
+
+/// The lines that the lowest-numbered survivor logs, in order, when web5 dies.
+const EXPECTED_LOG_LINES: [&str; 10] = [
+    "[TOTEM] entering GATHER state",
+    "[TOTEM] entering COMMIT state",
+    "[TOTEM] entering RECOVERY state",
+    "[TOTEM] entering OPERATIONAL state",
+    "[CLM] New Configuration:",
+    "[CLM] Members Left:",
+    "[SYNC] This node is within the primary component and will provide service.",
+    "fenced: web5 not a cluster member after 0 sec post_fail_delay",
+    "fenced: fencing node \"web5\"",
+    "fenced: fence \"web5\" success",
+];
+
+pub fn killed(world: &ClusterEnv) -> Result<()> {
+    let mut cluster = world.cluster("killed", &ClusterSpec::nodes(5))?;
+    let (all, survivors) = (cluster.ids(), [1, 2, 3, 4]);
+    cluster.settles(&all)?;
+    let watch = cluster.watch();
+    let mut times = Vec::new();
+    for _ in 0..world.options.runs.max(1) {
+        let since = cluster.kill(5)?;
+        times.push(cluster.go_on(&survivors, &since)?);
+        let since = since.at;
+        cluster.member(1).says(since, &[EXPECTED_LOG_LINES[EXPECTED_LOG_LINES.len() - 1]])?;
+        steps(&cluster.member(1).log()?, since, &EXPECTED_LOG_LINES)?;
+        cluster.member(1).says(since, &["[TOTEM] the link to web5 is lost"])?;
+        cluster.settles(&survivors)?;
+        cluster.launch(5)?;
+        cluster.settles(&all)?;
+    }
+    cluster.one_side(watch)?;
+    let asked = cluster.asked()?;
+    ensure!(asked.iter().all(|a| a.ends_with("web5")), "others were fenced: {asked:?}");
+    times.sort();
+    cluster.story.mark(format!(
+        "a view without it after {} ms (median of {}; at most {}), the budget is {}",
+        times[times.len() / 2].as_millis(),
+        times.len(),
+        times[times.len() - 1].as_millis(),
+        cluster.budget()?.as_millis()
+    ));
+    Ok(())
+}
+
+/// Returns the first lines after `since` that start with `words`, in that order. Does not wait.
+pub fn steps(lines: &[LogLine], since: Duration, words: &[&str]) -> Result<Vec<LogLine>> {
+    let mut rest = lines.iter().filter(|l| l.at >= since);
+    let step = |word: &&str| {
+        rest.find(|l| l.text.starts_with(*word)).cloned().with_context(|| {
+            let all: Vec<&str> = lines.iter().filter(|l| l.at >= since).map(|l| l.text.as_str()).collect();
+            format!("no {word:?} where it belongs in:\n{}", all.join("\n"))
+        })
+    };
+    words.iter().map(step).collect()
+}

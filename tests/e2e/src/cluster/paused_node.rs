@@ -1,0 +1,98 @@
+//! Tests of a node that is paused, with writes in flight, for long enough to be declared dead.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use interop::node::AttachedDisk;
+use interop::star_network::{Host, between};
+use interop::target::tail;
+use testkit::command::{ChildGuard, TestCommand};
+use testkit::wait::until;
+
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
+use super::log::now;
+use super::storage_server::{DATA_IQN, StorageServer};
+use crate::target_fixture::PauseGuard;
+
+/// Starts writing to a device with direct I/O until a write fails.
+fn writer(device: &Path, log: &Path) -> Result<ChildGuard> {
+    TestCommand::new("fio")
+        .arg(format!("--filename={}", device.display()))
+        .args([
+            "--name=writer",
+            "--rw=randwrite",
+            "--bs=4k",
+            "--ioengine=libaio",
+            "--iodepth=8",
+            "--direct=1",
+        ])
+        .args(["--size=16m", "--rate_iops=2000", "--time_based", "--runtime=600", "--eta=never"])
+        .background(log)
+}
+
+pub fn stopped(world: &ClusterEnv) -> Result<()> {
+    let storage = world.storage("san")?;
+    let cluster = world
+        .cluster("stopped", &ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(3) })?;
+    cluster.settles(&[1, 2, 3])?;
+    let three = cluster.member(3);
+    StorageServer::import(three, DATA_IQN, true)?.context("the disk is not attached")?;
+    stands_still(&cluster, &storage, false).context("the others can tell it")?;
+    stands_still(&cluster, &storage, true).context("only the storage can tell it")
+}
+
+/// Pauses web3 for twice the detection time while a program on it writes. After resuming, web3 can reach the storage, and also
+/// the other nodes unless `alone` is set.
+fn stands_still(cluster: &TestCluster<'_>, storage: &StorageServer, alone: bool) -> Result<()> {
+    let three = cluster.member(3);
+    let log = three.node.log().with_file_name("writer.log");
+    let mut writer = writer(&attached(three)?.device, &log)?;
+    let content = || std::fs::read(&storage.data).context("the file behind the disk");
+    let empty = content()?;
+    until(WAIT_TIMEOUT, "something is written", || Ok((content()? != empty).then_some(())))?;
+
+    let since = cluster.mark("SIGSTOP of web3, with writes on their way");
+    let stopped = PauseGuard::new(three.node.pid()?)?;
+    cluster.go_on(&[1, 2], &since)?;
+    cluster.settles(&[1, 2])?;
+    cluster.member(1).says(since.at, &["fence \"web3\" success"])?;
+    // From here on, other nodes may use the blocks that web3 was writing.
+    let fenced = content()?;
+    std::thread::sleep((since.at + cluster.detection()? * 2).saturating_sub(now()));
+    ensure!(writer.runs(), "the writer ended while its node stood still:\n{}", tail(&log, 20));
+    if alone {
+        cluster.lose("web3 loses the other nodes", &between(&[Host(3)], &[Host(1), Host(2)]))?;
+    }
+    let goes_on = cluster.mark("SIGCONT of web3").at;
+    drop(stopped);
+
+    let (status, killed) = writer.wait(WAIT_TIMEOUT)?;
+    ensure!(!killed && !status.success(), "writes of a fenced node succeed: {status}, {killed}");
+    let said = std::fs::read_to_string(&log)?;
+    let error = said.lines().rfind(|l| l.contains("error")).unwrap_or_default();
+    cluster.story.mark(format!("the program that wrote ended with {status}: {error}"));
+    if alone {
+        three.says(goes_on, &["the storage refuses this node"])?;
+    }
+    three.says(goes_on, &["this node was evicted from its cluster: its iSCSI sessions end"])?;
+    ensure!(content()? == fenced, "a write of a fenced node reached the storage");
+    cluster.story.mark("the disk holds what it held when web3 was fenced");
+    cluster.heal()?;
+    cluster.settles(&[1, 2, 3]).context("it comes back")?;
+    let shown: serde_json::Value = serde_json::from_str(&three.run("plinth status --json")?.stdout)?;
+    let evicted = &shown["evicted"];
+    ensure!(evicted["back"] == true, "plinth status does not tell that it was evicted: {evicted}");
+    cluster.story.mark(format!("plinth status --json on web3: \"evicted\": {evicted}"));
+    // The node's new incarnation may use the disk.
+    let again = attached(three)?.device;
+    ensure!(interop::node::readable(&again, WAIT_TIMEOUT)?, "{} cannot be read", again.display());
+    Ok(())
+}
+
+/// Waits until the data disk is attached, and returns it.
+pub fn attached(member: &Member) -> Result<AttachedDisk> {
+    until(WAIT_TIMEOUT, "the disk is attached", || {
+        Ok(member.node.attached()?.into_iter().find(|d| d.iqn == DATA_IQN && d.state == "running"))
+    })
+}

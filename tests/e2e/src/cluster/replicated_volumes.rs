@@ -1,0 +1,345 @@
+//! The two-node tutorial scenario: a volume group on a replicated device, modified from either node.
+
+use std::collections::BTreeSet;
+use std::fs::{File, OpenOptions};
+use std::io::{Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use interop::star_network::STORAGE;
+use interop::target::tail;
+use testkit::wait::until;
+
+use super::ClusterEnv;
+use super::dual_primary::{BLOCK, DISK_MIB, aligned, both_say, drbdadm, prepare, whole};
+use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
+use super::log::LogLine;
+use super::storage_server::StorageServer;
+use crate::target_fixture::Tmpfs;
+
+const NODES: [u8; 2] = [1, 2];
+/// The number of volumes that each of the two nodes creates concurrently.
+const CONCURRENT_CREATES: u32 = 6;
+/// An offset within the extents that are added to the volume.
+const EXTENDED_OFFSET: u64 = 11 << 20;
+
+/// Returns the names of all LVs that a node sees, with a trailing `a` for those that are active on it.
+fn volumes(member: &Member) -> Result<Vec<String>> {
+    let said = member.ok("lvs --noheadings --separator : -o lv_name,lv_active vg0")?;
+    let mut all: Vec<String> = said.lines().map(|line| line.trim().replace("active", "a")).collect();
+    all.sort();
+    Ok(all)
+}
+
+fn both_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
+    for member in &cluster.members {
+        let seen = volumes(member)?;
+        ensure!(seen == expected, "{} sees {seen:?}, not {expected:?}", member.name());
+    }
+    Ok(())
+}
+
+/// Attaches the shared volume.
+fn attach(member: &Member) -> Result<File> {
+    let path = member.ok("plinth attach /dev/vg0/shared")?;
+    let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
+    OpenOptions::new().read(true).write(true).custom_flags(flags).open(path.trim()).context(path)
+}
+
+fn detach(member: &Member) -> Result<()> {
+    member.ok("plinth detach /dev/vg0/shared").map(drop)
+}
+
+fn write(device: &File, at: u64, byte: u8) -> Result<()> {
+    let mut room = vec![byte; 2 * BLOCK];
+    device.write_all_at(aligned(&mut room), at).with_context(|| format!("a write at {at}"))
+}
+
+fn has(device: &File, at: u64, byte: u8) -> Result<()> {
+    let mut room = vec![0; 2 * BLOCK];
+    let block = aligned(&mut room);
+    device.read_exact_at(block, at).with_context(|| format!("a read at {at}"))?;
+    ensure!(*block == [byte; BLOCK], "at {at} is {:?}, not {byte}", &block[..8]);
+    Ok(())
+}
+
+/// One node reads what the other writes, including in extents that are added while both have the volume open.
+fn extended(cluster: &TestCluster<'_>) -> Result<()> {
+    let (one, two) = (attach(cluster.member(1))?, attach(cluster.member(2))?);
+    write(&one, 0, 1)?;
+    has(&two, 0, 1)?;
+    cluster.member(1).ok("lvextend -L 12M vg0/shared")?;
+    let devices: serde_json::Value = serde_json::from_str(&cluster.member(2).ok("plinth devices --json")?)?;
+    let is_it =
+        |device: &serde_json::Value| device["name"] == "/dev/vg0/shared" && device["size_bytes"] == 12 << 20;
+    ensure!(
+        devices.as_array().is_some_and(|all| all.iter().any(is_it)),
+        "the other node has another size: {devices}"
+    );
+    // The kernel learns the new size slightly later.
+    for mut device in [&one, &two] {
+        until(WAIT_TIMEOUT, "the block device has grown", || {
+            Ok((device.seek(SeekFrom::End(0))? == 12 << 20).then_some(()))
+        })?;
+    }
+    write(&two, EXTENDED_OFFSET, 2)?;
+    has(&one, EXTENDED_OFFSET, 2)?;
+    drop((one, two));
+    cluster.members.iter().try_for_each(detach)
+}
+
+/// Asserts that the command fails with a message containing `words`.
+pub fn is_refused(member: &Member, command: &str, words: &str) -> Result<()> {
+    let refused = member.run(command)?;
+    let text = refused.text();
+    ensure!(refused.code == Some(5) && text.contains(words), "{command} on {}: {text}", member.name());
+    Ok(())
+}
+
+/// Once a shared volume is active exclusively on one node, the other node cannot activate or remove it.
+fn rights(cluster: &TestCluster<'_>) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
+    both_see(cluster, &["shared:a"])?;
+    let device = one.ok("plinth attach /dev/vg0/shared")?;
+    testkit::command::TestCommand::new("mkfs.ext4").args(["-q", "-F", device.trim(), "8M"]).success()?;
+    one.ok("plinth detach /dev/vg0/shared")?;
+    for command in ["lvreduce -r -L 8M vg0/shared", "lvextend -r -L 16M vg0/shared"] {
+        is_refused(one, command, "Cannot resize the file system")?;
+    }
+    two.ok("lvchange -aln vg0/shared")?;
+    one.ok("lvreduce -r -L 8M vg0/shared")?;
+    one.ok("lvextend -r -L 12M vg0/shared")?;
+    // The volume is shared again afterwards.
+    two.ok("lvchange -aly vg0/shared")?;
+    two.ok("lvchange -aln vg0/shared")?;
+    one.ok("lvchange -aey vg0/shared")?;
+    one.ok("lvchange --refresh vg0/shared")?;
+    for command in [
+        "lvchange -aly vg0/shared",
+        "lvremove -f vg0/shared",
+        "lvreduce -f --fs ignore -L 8M vg0/shared",
+        "vgchange -cn vg0",
+        "vgrename vg0 other",
+        "vgexport vg0",
+    ] {
+        is_refused(two, command, "in use on node 1")?;
+    }
+    is_refused(two, "vgremove -f vg0", "in use on node 1")?;
+    one.ok("lvchange -ay vg0/shared").map(drop)
+}
+
+/// Renaming a volume that a node has attached preserves its block device.
+fn renamed(cluster: &TestCluster<'_>) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    let before = one.ok("plinth attach /dev/vg0/shared")?;
+    two.ok("lvrename vg0 shared other")?;
+    let after = one.ok("plinth attach /dev/vg0/other")?;
+    ensure!(before == after, "it was {before}, and is {after}");
+    std::fs::read(Path::new(after.trim())).context("its block device cannot be read")?;
+    one.ok("plinth detach /dev/vg0/other")?;
+    two.ok("lvrename vg0 other shared").map(drop)
+}
+
+/// Brings the replica up with identical disks and both nodes secondary.
+fn pair(cluster: &TestCluster<'_>) -> Result<()> {
+    for member in &cluster.members {
+        drbdadm(member, "-- --force create-md r0")?;
+        drbdadm(member, "up r0")?;
+    }
+    both_say(cluster, "cstate", "Connected")?;
+    drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
+    both_say(cluster, "dstate", "UpToDate/UpToDate")
+}
+
+/// Configures no filter. Each node scans only the directory of its own disk, and none of the test host's devices.
+fn settings(dir: &Path) -> Result<()> {
+    for id in NODES {
+        let etc = dir.join(id.to_string()).join("root/etc/lvm");
+        std::fs::create_dir_all(&etc)?;
+        let disks = dir.join(format!("disk{id}"));
+        std::fs::write(etc.join("lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
+    }
+    Ok(())
+}
+
+/// The backing disks also contain the PV's sectors. A primary must list the PV once, and a secondary must list nothing and not
+/// warn.
+fn only_primaries_have_it(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    for (member, expected) in [(one, "/dev/drbd0"), (two, "")] {
+        let said = member.run("pvs -a --noheadings -o pv_name")?;
+        ensure!(said.ok() && said.text().trim() == expected, "pvs on {}: {}", member.name(), said.text());
+    }
+    let below = dir.join("disk2/image");
+    is_refused(two, &format!("pvremove -ff -y {}", below.display()), "/dev/drbd0 lies on it")?;
+    is_refused(two, "pvcreate -ff -y /dev/drbd0", "secondary")?;
+    is_refused(two, "lvcreate -an -l1 vg0", "not found")
+}
+
+/// Commands that claim free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
+fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    let release = dir.join("release-global-lock");
+    let script = format!("until [ -e '{}' ]; do sleep 0.1; done", release.display());
+    let program = ["lock", "--lockspace", "lvm_global", "GLLK", "--", "sh", "-c", &script];
+    let holder = one.node.plinth(&program)?.background(&dir.join("global.log"))?;
+    until(WAIT_TIMEOUT, "node 1 holds the global lock", || {
+        let why = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
+        Ok(why.stdout.contains("(sh) on node 1").then_some(()))
+    })?;
+    for command in [
+        "pvcreate /dev/drbd0",
+        "vgcreate --nolocking new /dev/drbd0",
+        "vgextend vg0 /dev/drbd0",
+        "vgrename vg0 new",
+    ] {
+        is_refused(
+            two,
+            &format!("{command} --config global/wait_for_locks=0"),
+            "global lock: in use on node 1",
+        )?;
+    }
+    std::fs::write(release, "")?;
+    two.ok("vgcreate --shared scratch /dev/drbd0")?;
+    drop(holder);
+    two.ok("lvcreate -y -l1 -n used scratch")?;
+    is_refused(one, "pvremove -ff -y /dev/drbd0", "may be active on another node")?;
+    two.ok("vgremove -f scratch")?;
+    let lockspaces = two.ok("dlm_tool ls")?;
+    ensure!(!lockspaces.contains("lvm_scratch"), "the lockspace outlived its group: {lockspaces}");
+    Ok(())
+}
+
+/// Creates volumes on both nodes concurrently, and checks that none is lost or duplicated. Returns their names.
+fn storms(cluster: &TestCluster<'_>) -> Result<Vec<String>> {
+    let names = |id: u8| (0..CONCURRENT_CREATES).map(move |n| format!("v{id}{n}"));
+    std::thread::scope(|scope| {
+        let storm = |member: &Member| {
+            names(member.id)
+                .try_for_each(|name| member.ok(&format!("lvcreate -an -l1 -n {name} vg0")).map(drop))
+        };
+        let all: Vec<_> = cluster.members.iter().map(|member| scope.spawn(move || storm(member))).collect();
+        all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow::anyhow!("a storm panicked"))?)
+    })?;
+    let names: Vec<String> = NODES.into_iter().flat_map(names).collect();
+    let inactive: Vec<String> = names.iter().map(|name| format!("{name}:")).collect();
+    both_see(
+        cluster,
+        &std::iter::once("shared:a").chain(inactive.iter().map(String::as_str)).collect::<Vec<_>>(),
+    )?;
+    let places = cluster.member(2).ok("lvs --noheadings -o seg_pe_ranges vg0")?;
+    let apart: BTreeSet<&str> = places.lines().collect();
+    ensure!(apart.len() == places.lines().count(), "extents are given twice:\n{places}");
+    Ok(names)
+}
+
+/// Node 1 dies holding the volume group's lock while a command on node 2 waits for it.
+fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
+    let program = ["lock", "--lockspace", "clvmd", "V_vg0", "--", "sleep", "600"];
+    let holder = cluster.member(1).node.plinth(&program)?.background(&dir.join("holder.log"))?;
+    let names = |words: &str| {
+        until(WAIT_TIMEOUT, &format!("the lock's holders and waiters have {words}"), || {
+            let why = cluster.member(2).run("plinth dlm why --lockspace clvmd V_vg0")?;
+            Ok(why.stdout.contains(words).then_some(()))
+        })
+    };
+    names("(sleep) on node 1")?;
+    let at_once = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
+    is_refused(cluster.member(2), at_once, "VG vg0: in use on node 1 (sleep")?;
+    let (line, log) = ("-an -l1 --setautoactivation n -n after vg0".split(' '), dir.join("waiter.log"));
+    let mut waiter = cluster.member(2).node.command("lvcreate").args(line).background(&log)?;
+    names("(lvcreate) on node 2")?;
+    let since = cluster.kill(1)?;
+    let (status, _) = waiter.wait(WAIT_TIMEOUT)?;
+    ensure!(status.success(), "the command that waited: {status}: {}", tail(&log, 10));
+    let is_fenced = |line: &LogLine| line.at >= since.at && line.text.contains("fence \"web1\" success");
+    ensure!(cluster.member(2).log()?.iter().any(is_fenced), "it had the lock before web1 was fenced");
+    drop(holder);
+    cluster.launch(1)?;
+    cluster.settles(&NODES)?;
+    whole(cluster)
+}
+
+fn both_come_to_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
+    until(WAIT_TIMEOUT, "both have all volumes", || Ok(both_see(cluster, expected).ok()))
+        .with_context(|| format!("{:?}", cluster.members.iter().map(volumes).collect::<Vec<_>>()))
+}
+
+/// One node works while the other is stopped. Then both hosts reboot, and the volumes return without any LVM command.
+fn stopped_and_rebooted(cluster: &mut TestCluster<'_>) -> Result<()> {
+    cluster.story.mark("web2 is stopped");
+    cluster.member_mut(2).node.stop()?;
+    let one = cluster.member(1);
+    one.ok("lvcreate -y -l1 -n alone vg0")?;
+    write(&attach(one)?, 0, 3)?;
+    detach(one)?;
+    cluster.story.mark("web1 is stopped, and both machines start anew");
+    cluster.member_mut(1).node.stop()?;
+    for id in NODES {
+        std::fs::remove_dir_all(cluster.member(id).node.root().join("run"))?;
+        cluster.launch(id)?;
+    }
+    cluster.settles(&NODES)?;
+    cluster.members.iter().try_for_each(|member| drbdadm(member, "up r0").map(drop))?;
+    both_say(cluster, "dstate", "UpToDate/UpToDate")?;
+    cluster.members.iter().try_for_each(|member| drbdadm(member, "primary r0").map(drop))?;
+    both_come_to_see(cluster, &["after:", "alone:a", "shared:a"])?;
+    let device = attach(cluster.member(2))?;
+    has(&device, 0, 3)?;
+    has(&device, EXTENDED_OFFSET, 2)?;
+    drop(device);
+    detach(cluster.member(2))
+}
+
+/// Tests a shared volume group: creation, extension, concurrent changes, and changes after the peer died holding its lock or was
+/// stopped.
+pub fn shared(world: &ClusterEnv) -> Result<()> {
+    let dir = world.scratch.at().join("volumes");
+    let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
+    let _disks = [mount(1)?, mount(2)?];
+    prepare(&dir)?;
+    settings(&dir)?;
+    let _storage = world.storage("san")?;
+    let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
+    let plan = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
+    let mut cluster = world.cluster("volumes", &plan)?;
+    cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;
+    cluster.settles(&NODES)?;
+    pair(&cluster)?;
+
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    drbdadm(one, "primary r0")?;
+    one.ok("pvcreate /dev/drbd0")?;
+    one.ok("vgcreate -Ay -cy -s 1M vg0 /dev/drbd0")?;
+    one.ok("lvcreate -y -L 8M -n shared vg0")?;
+    only_primaries_have_it(&cluster, &dir)?;
+    drbdadm(two, "primary r0")?;
+    whole(&cluster)?;
+    both_come_to_see(&cluster, &["shared:a"])?;
+    extended(&cluster)?;
+
+    // Activate exclusively on one node. The other node's error names the holder.
+    one.ok("lvchange -an vg0/shared")?;
+    one.ok("lvchange -aey vg0/shared")?;
+    is_refused(two, "lvchange -aey vg0/shared", "in use on node 1")?;
+    one.ok("lvchange -an vg0/shared")?;
+    two.ok("lvchange -ay vg0/shared")?;
+    both_see(&cluster, &["shared:a"])?;
+    rights(&cluster)?;
+    both_see(&cluster, &["shared:a"])?;
+    renamed(&cluster)?;
+
+    let names: Vec<String> = storms(&cluster)?.iter().map(|name| format!("vg0/{name}")).collect();
+    one.ok(&format!("lvremove {}", names.join(" ")))?;
+    dies_with_the_lock(&mut cluster, &dir)?;
+    both_come_to_see(&cluster, &["after:", "shared:a"])?;
+    stopped_and_rebooted(&mut cluster)?;
+
+    cluster.member(2).ok("lvremove -f vg0")?;
+    cluster.member(1).ok("vgremove vg0")?;
+    global_lock(&cluster, &dir)?;
+    cluster.member(2).ok("pvremove /dev/drbd0")?;
+    cluster.members.iter().try_for_each(|member| drbdadm(member, "down r0").map(drop))
+}

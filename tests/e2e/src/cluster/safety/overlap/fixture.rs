@@ -1,0 +1,204 @@
+//! A fixture of two nodes with a replica, their witness and a client, with fault injection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+
+use anyhow::{Context, Result};
+use base::lock;
+use base::random::SeededRandom;
+use interop::star_network::{Host, STORAGE, between};
+
+use super::disks::{DataDisk, DiskCondition, RootDisk};
+use crate::cluster::ClusterEnv;
+use crate::cluster::gfs2::at_once;
+use crate::cluster::tutorials::hosts::{SimulatedHosts, name};
+
+pub const NODES: [Host; 2] = [Host(1), Host(2)];
+pub const WITNESS: Host = STORAGE;
+const SERVERS: [Host; 3] = [NODES[0], NODES[1], WITNESS];
+pub const REPLICA_PORT: u16 = 7789;
+const CLUSTER_KEY: &str = "0123456789abcdef0123456789abcdef";
+
+/// A temporary fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    PowerLoss(Host),
+    PowerLossOfAll,
+    Unplugged(Host),
+    Partition(Host, Host),
+    ClosedPort(u16),
+    Disk(Host, DiskCondition),
+    DaemonKilled(Host),
+    DaemonPaused(Host),
+}
+
+/// The hosts of the test, with their disks and power state.
+pub struct OverlapFixture<'a> {
+    /// Dropped first, because the hosts' processes have the disks open.
+    pub machines: SimulatedHosts<'a>,
+    pub data: BTreeMap<Host, DataDisk>,
+    roots: BTreeMap<Host, RootDisk>,
+    off: Mutex<BTreeSet<Host>>,
+}
+
+impl<'a> OverlapFixture<'a> {
+    /// Starts a cluster without services, and the replica r0, which is in sync and primary on the first node.
+    pub fn start(world: &'a ClusterEnv, primaries: u8) -> Result<OverlapFixture<'a>> {
+        let (mut data, mut roots) = (BTreeMap::new(), BTreeMap::new());
+        for host in SERVERS {
+            let home = world.scratch.at().join("overlap").join(host.0.to_string());
+            std::fs::create_dir_all(&home)?;
+            roots.insert(host, RootDisk::create(&home.join("rootdisk"))?);
+            if NODES.contains(&host) {
+                data.insert(host, DataDisk::mount(&home.join("sdb1"))?);
+            }
+        }
+        let site = OverlapFixture {
+            machines: SimulatedHosts::start(world, "overlap", 2)?,
+            data,
+            roots,
+            off: Mutex::default(),
+        };
+        let key = |path: &str| format!("printf {CLUSTER_KEY} | install -D -m 600 /dev/stdin {path}");
+        let witness = format!(
+            "{}; touch /etc/tgt/targets.conf; systemctl enable plinthd",
+            key("/etc/cluster/keys/pair")
+        );
+        site.machines.ok(WITNESS, &witness)?;
+        let node = format!(
+            "set -e; {}\n{}\ndrbdadm create-md r0; lvmconf --enable-cluster; systemctl enable plinthd
+             cman_tool join -w -q -t 60; drbdadm up r0",
+            key("/etc/cluster/key"),
+            configuration(world.options.token, primaries)
+        );
+        at_once(NODES.to_vec(), |host| site.machines.ok(host, &node))?;
+        let start =
+            "drbdadm wait-connect r0 && drbdadm new-current-uuid --clear-bitmap r0 && drbdadm primary r0";
+        site.machines.ok(NODES[0], start)?;
+        Ok(site)
+    }
+
+    /// Makes the configuration survive a power loss.
+    pub fn sync(&self) -> Result<()> {
+        SERVERS.iter().try_for_each(|&host| self.machines.ok(host, "sync -f /").map(drop))
+    }
+
+    fn is_on(&self, host: Host) -> bool {
+        !lock(&self.off).contains(&host)
+    }
+
+    /// Starts `fault`. `active` lists all current faults, including this one.
+    pub fn begin(&self, fault: Fault, active: &[Fault], random: &mut SeededRandom) -> Result<()> {
+        match fault {
+            Fault::PowerLoss(host) => self.lose_power(&[host], random),
+            Fault::PowerLossOfAll => self.lose_power(&SERVERS, random),
+            Fault::DaemonKilled(host) => self.signal(host, "KILL"),
+            Fault::DaemonPaused(host) => self.signal(host, "STOP"),
+            _ => self.apply(active),
+        }
+    }
+
+    /// Ends `fault`. `active` lists the remaining faults.
+    pub fn end(&self, fault: Fault, active: &[Fault]) -> Result<()> {
+        let stays_off = |host: &Host| {
+            active.iter().any(|&other| other == Fault::PowerLossOfAll || other == Fault::PowerLoss(*host))
+        };
+        let booting: Vec<Host> = lock(&self.off).iter().copied().filter(|host| !stays_off(host)).collect();
+        for host in booting {
+            self.roots[&host].recover()?;
+            self.machines.boot(host)?;
+            lock(&self.off).remove(&host);
+            self.start_units(host, "default")?;
+        }
+        self.apply(active)?;
+        match fault {
+            Fault::DaemonKilled(host) if self.is_on(host) => self.start_units(host, "start plinthd"),
+            Fault::DaemonPaused(host) => self.signal(host, "CONT"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs systemctl in the background, after a killed daemon has ended.
+    fn start_units(&self, host: Host, arguments: &str) -> Result<()> {
+        let start =
+            "while [ -e /run/plinthd.killed ] && kill -0 $(cat /run/plinthd.killed); do sleep 0.1; done
+                     rm -f /run/plinthd.killed; systemctl $0";
+        self.machines
+            .ok(host, &format!("setsid sh -c '{start}' '{arguments}' </dev/null >/dev/null 2>&1 &"))
+            .map(drop)
+    }
+
+    fn signal(&self, host: Host, signal: &str) -> Result<()> {
+        if !self.is_on(host) {
+            return Ok(());
+        }
+        // The daemon may not be running.
+        let note = if signal == "KILL" { "cp /run/plinthd.unit /run/plinthd.killed;" } else { "" };
+        self.machines.ok(host, &format!("{note} kill -s {signal} $(cat /run/plinthd.unit); true")).map(drop)
+    }
+
+    /// Applies the network and disk faults in `active`.
+    fn apply(&self, active: &[Fault]) -> Result<()> {
+        let (star, mut lost, mut ports) = (&self.machines.world.star, Vec::new(), Vec::new());
+        let mut conditions = BTreeMap::from(NODES.map(|host| (host, DiskCondition::Working)));
+        for &fault in active {
+            match fault {
+                Fault::Partition(one, other) => lost.extend(between(&[one], &[other])),
+                Fault::ClosedPort(port) => ports.push(port),
+                Fault::Disk(host, condition) => drop(conditions.insert(host, condition)),
+                _ => {}
+            }
+        }
+        conditions.into_iter().for_each(|(host, condition)| self.data[&host].set(condition));
+        for host in SERVERS {
+            star.cable(host, self.is_on(host) && !active.contains(&Fault::Unplugged(host)))?;
+        }
+        star.lose(&lost).and_then(|()| star.close(&ports))
+    }
+
+    fn lose_power(&self, hosts: &[Host], random: &mut SeededRandom) -> Result<()> {
+        let hosts: Vec<Host> = hosts.iter().copied().filter(|&host| lock(&self.off).insert(host)).collect();
+        hosts.iter().try_for_each(|&host| self.machines.world.star.cable(host, false))?;
+        for &host in &hosts {
+            self.machines.kill(host)?;
+            self.roots[&host].lose_power()?;
+            self.data.get(&host).into_iter().for_each(|disk| disk.lose_power(random));
+        }
+        hosts.iter().try_for_each(|&host| self.machines.switch_off(host).with_context(|| name(host)))
+    }
+}
+
+impl Drop for OverlapFixture<'_> {
+    /// Unblocks the disks, because a process that waits for a hung disk cannot be killed.
+    fn drop(&mut self) {
+        self.data.values().for_each(|disk| disk.set(DiskCondition::Working));
+    }
+}
+
+/// Shell commands that write cluster.conf and drbd.conf.
+fn configuration(token: u32, primaries: u8) -> String {
+    let (witness, two_primaries) = (name(WITNESS), if primaries > 1 { "yes" } else { "no" });
+    let fence = r#"<fence><method name="1"><device name="witness"/></method></fence>"#;
+    let members = NODES.map(|host| {
+        format!(r#"<clusternode name="{}" nodeid="{}">{fence}</clusternode>"#, name(host), host.0)
+    });
+    let peers =
+        NODES.map(|host| format!("on {} {{ address {}:{REPLICA_PORT}; }}", name(host), host.address()));
+    let (members, peers) = (members.concat(), peers.join("\n"));
+    format!(
+        r#"cat > /etc/cluster/cluster.conf <<EOF
+<cluster name="pair" config_version="1"><totem token="{token}"/><quorumd witness="{witness}"/>
+<clusternodes>{members}</clusternodes>
+<fencedevices><fencedevice name="witness" agent="fence_plinth" ipaddr="{witness}"/></fencedevices>
+<rm no-quorum-policy="freeze" resource-stickiness="100" failure-timeout="10s"/></cluster>
+EOF
+cat > /etc/drbd.conf <<EOF
+resource r0 {{
+device minor 0; disk /dev/sdb1; meta-disk internal;
+net {{ allow-two-primaries {two_primaries}; connect-int 1; ping-int 1; }}
+disk {{ c-plan-ahead 0; c-min-rate 0; resync-rate 50M; }}
+{peers}
+}}
+EOF"#
+    )
+}

@@ -1,0 +1,155 @@
+//! One node's load on GFS2: a verifying fio, and a ledger of synced files.
+//!
+//! fio uses a file of the node's own and a range of a file that all nodes write to, and the ledger's files share one directory.
+//! Every node therefore needs glocks that a failed node held.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::star_network::Host;
+use serde_json::Value;
+use testkit::command::ChildGuard;
+
+use super::hosts::{SimulatedHosts, name};
+use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::cluster::gfs2::comes;
+
+const LOAD_DIR: &str = "/var/www/load";
+const FIO: &str = "fio --thread --eta=never --bs=4k --size=256k --fallocate=none --rw=randwrite --verify=crc32c --verify_fatal=1 \
+                   --verify_state_save=0";
+const FIO_STEADY_OPTIONS: &str =
+    "--time_based --runtime=1h --rate_iops=20 --verify_backlog=8 --fsync=4 --output-format=json";
+/// The ledger script. Each line of its log names a file that is durable, and the time of its sync.
+const LEDGER_SCRIPT: &str = r#"n=0; until [ -e /run/enough ]; do
+    n=$((n + 1)); file=$(hostname)-$n
+    echo $file > $file && sync $file . || exit 1
+    read -r now _ < /proc/uptime; echo $file $now >> /var/log/ledger
+    sleep 0.2
+done"#;
+
+/// The errors and stalls that a node's programs have seen.
+#[derive(Debug, Default)]
+pub struct IoStats {
+    pub errors: Vec<String>,
+    /// The longest read, write or sync of fio, or the longest interval between two ledger files.
+    pub stall: Duration,
+}
+
+pub struct Gfs2Load {
+    pub host: Host,
+    home: PathBuf,
+    fio: ChildGuard,
+    ledger: ChildGuard,
+}
+
+fn jobs(host: Host) -> String {
+    let (own, offset) = (name(host), 256 * (u32::from(host.0) - 1));
+    format!(
+        "--name=own --filename={own}.fio --direct=1 --name=shared --filename=shared.fio --offset={offset}k"
+    )
+}
+
+/// Writes each block of fio's files once.
+pub fn prepare(machines: &SimulatedHosts<'_>) -> Result<()> {
+    machines.ok(machines.nodes[0], &format!("mkdir {LOAD_DIR} && truncate -s 1M {LOAD_DIR}/shared.fio"))?;
+    let write =
+        |&host: &Host| machines.ok(host, &format!("cd {LOAD_DIR} && {FIO} --end_fsync=1 {}", jobs(host)));
+    machines.nodes.iter().try_for_each(|host| write(host).map(drop))
+}
+
+/// Verifies on one node the data of all `writers`, including those that failed while writing.
+pub fn verify(machines: &SimulatedHosts<'_>, reader: Host, writers: &[Host]) -> Result<()> {
+    let (mut synced, mut all) = (String::new(), String::new());
+    for &host in writers {
+        synced.extend(ledger(&machines.home(host))?.into_iter().map(|(file, _)| file + "\n"));
+        all += &format!(" {}", jobs(host));
+    }
+    let found = machines.ok(reader, &format!("cd {LOAD_DIR} && cat {}", synced.replace('\n', " ")))?;
+    ensure!(found == synced, "files that were synced have other bytes:\n{found}");
+    machines.ok(reader, &format!("cd {LOAD_DIR} && {FIO} --rw=read {all} && rm web?-*")).map(drop)
+}
+
+fn ledger(home: &std::path::Path) -> Result<Vec<(String, f64)>> {
+    let entry =
+        |line: &str| line.split_once(' ').and_then(|(file, at)| Some((file.to_owned(), at.parse().ok()?)));
+    Ok(std::fs::read_to_string(home.join("ledger"))?.lines().filter_map(entry).collect())
+}
+
+impl Gfs2Load {
+    pub fn start(machines: &SimulatedHosts<'_>, host: Host) -> Result<Gfs2Load> {
+        let home = machines.home(host);
+        ["ledger", "ledger.log", "fio.log", "fio.json"]
+            .iter()
+            .try_for_each(|file| std::fs::write(home.join(file), ""))?;
+        let begin = |line: &str, log: &str| {
+            machines.shell(host, &format!("cd {LOAD_DIR} || exit 1\n{line}"))?.background(&home.join(log))
+        };
+        let fio = format!(
+            "echo $$ > /run/fio.pid; exec {FIO} {FIO_STEADY_OPTIONS} --output=/var/log/fio.json {}",
+            jobs(host)
+        );
+        let (fio, ledger) =
+            (begin(&fio, "fio.log")?, begin(&format!("rm -f /run/enough; {LEDGER_SCRIPT}"), "ledger.log")?);
+        let mut load = Gfs2Load { host, home, fio, ledger };
+        let opened = "ls -l /proc/$(cat /run/fio.pid)/fd | grep -c '[.]fio$'";
+        comes("fio has its files", || {
+            ensure!(load.fio.runs(), "fio on {}: {}", name(host), load.said("fio.log"));
+            Ok(machines.shell(host, opened)?.output()?.stdout.trim() == "2")
+        })?;
+        load.goes_on()?;
+        Ok(load)
+    }
+
+    fn said(&self, log: &str) -> String {
+        interop::target::tail(&self.home.join(log), 5)
+    }
+
+    /// Waits until the load has created and synced a new file, or has failed.
+    pub fn goes_on(&mut self) -> Result<()> {
+        let enough = ledger(&self.home)?.len() + 2;
+        let what = format!("{} syncs files", name(self.host));
+        comes(&what, || Ok(!self.ledger.runs() || ledger(&self.home)?.len() >= enough))
+    }
+
+    /// Stops the load on a surviving node and returns its results.
+    pub fn end(mut self, machines: &SimulatedHosts<'_>) -> Result<IoStats> {
+        let (mut seen, who) = (IoStats::default(), name(self.host));
+        if !self.fio.runs() {
+            seen.errors.push(format!("fio on {who}: {}", self.said("fio.log")));
+        }
+        self.stop(machines)?;
+        if !self.ledger.wait(WAIT_TIMEOUT)?.0.success() {
+            seen.errors.push(format!("the ledger of {who}: {}", self.said("ledger.log")));
+        }
+        let text = std::fs::read_to_string(self.home.join("fio.json"))?;
+        let report: Value =
+            serde_json::from_str(&text[text.find('{').unwrap_or(0)..]).with_context(|| text.clone())?;
+        for job in report["jobs"].as_array().context("fio reports no jobs")? {
+            if job["error"] != 0 || job["write"]["total_ios"] == 0 {
+                seen.errors.push(format!("fio's job {} on {who}: error {}", job["jobname"], job["error"]));
+            }
+            for kind in ["read", "write", "sync"] {
+                let longest = job[kind]["lat_ns"]["max"].as_u64().context("fio reports no latency")?;
+                seen.stall = seen.stall.max(Duration::from_nanos(longest));
+            }
+        }
+        let gaps = ledger(&self.home)?.windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
+        seen.stall = seen.stall.max(Duration::from_secs_f64(gaps));
+        Ok(seen)
+    }
+
+    /// Stops what is left of the load, ignoring its errors.
+    pub fn stop(&mut self, machines: &SimulatedHosts<'_>) -> Result<()> {
+        if self.fio.runs() {
+            // fio may be exiting at this moment, so the kill may fail.
+            machines.shell(self.host, "kill -INT $(cat /run/fio.pid)")?.output()?;
+        }
+        if self.ledger.runs() {
+            std::fs::write(machines.file(self.host, "/run/enough")?, "")?;
+        }
+        let killed = self.fio.wait(WAIT_TIMEOUT)?.1 || self.ledger.wait(WAIT_TIMEOUT)?.1;
+        ensure!(!killed, "the load of {} has no end{}", name(self.host), machines.log(self.host));
+        Ok(())
+    }
+}

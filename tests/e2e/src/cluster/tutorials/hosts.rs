@@ -1,0 +1,198 @@
+//! Simulated hosts that run commands like real ones. Each has its own processes, mounts, host name and network, and the package's
+//! files installed. The directory `machine` has the other files that a tutorial needs on a host.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, Result, ensure};
+use interop::apt;
+use interop::star_network::{Host, NON_MEMBER, STORAGE};
+use interop::target::{our_binary, tail};
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::{ChildGuard, TestCommand};
+use testkit::wait::until;
+
+use crate::cluster::ClusterEnv;
+use crate::cluster::fixture::WAIT_TIMEOUT;
+use crate::cluster::gfs2::at_once;
+
+/// Returns the path of a file in the repository.
+pub fn source(path: &str) -> PathBuf {
+    testkit::suite::repository().join(path)
+}
+
+/// Returns the host's name in the tutorials.
+pub fn name(host: Host) -> String {
+    match host {
+        STORAGE => "san1".into(),
+        NON_MEMBER => "client".into(),
+        Host(id) => format!("web{id}"),
+    }
+}
+
+struct RunningHost {
+    /// Exits after the host's last process.
+    outside: ChildGuard,
+    init: i32,
+}
+
+/// The nodes, the storage server and a client. Dropping this powers them off.
+pub struct SimulatedHosts<'a> {
+    pub world: &'a ClusterEnv,
+    pub nodes: Vec<Host>,
+    dir: PathBuf,
+    running: Mutex<BTreeMap<Host, RunningHost>>,
+}
+
+impl<'a> SimulatedHosts<'a> {
+    /// Boots all hosts, unconfigured.
+    pub fn start(world: &'a ClusterEnv, folder: &str, nodes: u8) -> Result<Self> {
+        apt::require(&[("busybox", "busybox"), ("curl", "curl")])?;
+        let (dir, nodes) = (world.scratch.at().join(folder), (1..=nodes).map(Host).collect());
+        let machines = Self { world, nodes, dir, running: Mutex::default() };
+        let (power, mut hosts) = (machines.dir.join("power"), String::from("127.0.0.1 localhost\n"));
+        std::fs::create_dir_all(&power)?;
+        for host in machines.all() {
+            hosts += &format!("{} {}\n", host.address(), name(host));
+            mknodat(CWD, power.join(name(host) + ".button"), FileType::Fifo, Mode::RWXU, 0)?;
+        }
+        std::fs::write(power.join("hosts"), hosts)?;
+        // The log collector looks for the storage server's log here.
+        std::os::unix::fs::symlink(
+            machines.home(STORAGE).join("plinthd.log"),
+            machines.dir.join("plinthd.log"),
+        )?;
+        world.star.lose(&[])?;
+        at_once(machines.all(), |host| machines.switch_on(host))?;
+        Ok(machines)
+    }
+
+    fn all(&self) -> Vec<Host> {
+        [&self.nodes[..], &[STORAGE, NON_MEMBER]].concat()
+    }
+
+    fn running(&self) -> MutexGuard<'_, BTreeMap<Host, RunningHost>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the host with the given name.
+    pub fn called(&self, word: &str) -> Result<Host> {
+        self.all()
+            .into_iter()
+            .find(|host| name(*host) == word)
+            .with_context(|| format!("no machine is called {word:?}"))
+    }
+
+    /// Returns the host's /var/log, which also exists while the host is off.
+    pub fn home(&self, host: Host) -> PathBuf {
+        self.dir.join(host.0.to_string())
+    }
+
+    fn init(&self, host: Host) -> Result<i32> {
+        Ok(self.running().get(&host).with_context(|| format!("{} is off", name(host)))?.init)
+    }
+
+    /// Returns the path of a file on a running host.
+    pub fn file(&self, host: Host, path: &str) -> Result<PathBuf> {
+        Ok(format!("/proc/{}/root{path}", self.init(host)?).into())
+    }
+
+    /// Boots a host and starts its enabled units.
+    pub fn switch_on(&self, host: Host) -> Result<()> {
+        self.boot(host)?;
+        self.ok(host, "systemctl default").map(drop)
+    }
+
+    /// Boots a host without starting any units.
+    pub fn boot(&self, host: Host) -> Result<()> {
+        ensure!(!self.running().contains_key(&host), "{} is on", name(host));
+        let (home, star) = (self.home(host), &self.world.star);
+        let (log, told) = (home.join("boot.log"), home.join("init"));
+        std::fs::create_dir_all(&home)?;
+        std::fs::write(&told, "")?;
+        star.renew(host)?;
+        let mut outside = TestCommand::new("flock")
+            .arg("-o")
+            .arg(self.dir.join("power").join(name(host) + ".lock"))
+            .args(["nsenter", &format!("--net=/run/netns/{}", star.namespace(host))])
+            .args(["unshare", "--mount", "--uts", "--ipc", "--pid", "--kill-child", "sh"])
+            .args([source("tests/e2e/src/cluster/tutorials/machine/boot"), home, name(host).into()])
+            .args([our_binary()?.canonicalize()?, source("packaging/systemd")])
+            .env("PATH", PATH)
+            .background(&log)?;
+        let init = until(WAIT_TIMEOUT, "a machine boots", || {
+            ensure!(outside.runs(), "{} does not boot: {}", name(host), tail(&log, 10));
+            Ok(std::fs::read_to_string(&told)?.trim().parse().ok())
+        })?;
+        self.running().insert(host, RunningHost { outside, init });
+        Ok(())
+    }
+
+    /// Kills all of a host's processes without waiting for them.
+    pub fn kill(&self, host: Host) -> Result<()> {
+        Ok(kill_process(Pid::from_raw(self.init(host)?).context("no process")?, Signal::KILL)?)
+    }
+
+    /// Powers a host off, so that it falls silent instantly.
+    pub fn switch_off(&self, host: Host) -> Result<()> {
+        self.world.star.cable(host, false)?;
+        let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
+        // A fence agent may have powered it off already.
+        if running.outside.runs() {
+            match kill_process(Pid::from_raw(running.init).context("no process")?, Signal::KILL) {
+                Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        ensure!(!running.outside.wait(WAIT_TIMEOUT)?.1, "a process of {} cannot be ended", name(host));
+        Ok(())
+    }
+
+    /// Stops a host's daemon and then powers the host off.
+    pub fn shut_down(&self, host: Host) -> Result<()> {
+        self.ok(host, "systemctl stop plinthd")?;
+        self.switch_off(host)
+    }
+
+    /// Builds a command that runs `line` in a root shell on the host.
+    pub fn shell(&self, host: Host, line: &str) -> Result<TestCommand> {
+        let enter =
+            ["--target", &self.init(host)?.to_string(), "--mount", "--uts", "--ipc", "--net", "--pid"];
+        let run =
+            TestCommand::new("nsenter").args(enter).args(["env", "-i", &format!("PATH={PATH}"), "sh", "-c"]);
+        Ok(run.arg(format!("exec 2>&1\n{line}")).limit(WAIT_TIMEOUT))
+    }
+
+    /// Runs a shell line that must succeed on the host, and returns its output.
+    pub fn ok(&self, host: Host, line: &str) -> Result<String> {
+        let said = self.shell(host, line)?.output()?;
+        ensure!(
+            said.ok(),
+            "{}# {line}\nexit code {:?}: {}{}",
+            name(host),
+            said.code,
+            said.text(),
+            self.log(host)
+        );
+        Ok(said.stdout)
+    }
+
+    /// Returns the tail of the host's daemon log, for error messages.
+    pub fn log(&self, host: Host) -> String {
+        format!("\nthe log of {}:\n{}", name(host), tail(&self.home(host).join("plinthd.log"), 20))
+    }
+}
+
+const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+
+impl Drop for SimulatedHosts<'_> {
+    fn drop(&mut self) {
+        let star = &self.world.star;
+        let ended = at_once(self.all(), |host| self.switch_off(host).and(star.renew(host)));
+        if let Err(error) = ended.and(star.lose(&[])) {
+            eprintln!("cannot end the machines: {error:#}");
+        }
+    }
+}

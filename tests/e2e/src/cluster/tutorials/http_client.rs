@@ -1,0 +1,105 @@
+//! An HTTP client that requests the page from the virtual address at a fixed rate, on a new connection each time and regardless
+//! of earlier requests. It never retries.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use interop::star_network::{NON_MEMBER, StarNetwork};
+
+use crate::cluster::gfs2::comes;
+use crate::worker::Worker;
+
+/// The address and page, as in docs/start/cluster-tutorials.md.
+const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 79, 0, 80), 80);
+const EXPECTED_BODY: &str = "\r\n\r\nHello from GFS2\n";
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
+/// The timeouts for connecting and for the response.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// This many consecutive successes must have covered all real servers.
+const CONSECUTIVE_SUCCESSES: u32 = 12;
+
+/// The time at which the page arrived, or the error.
+type RequestOutcome = Result<Instant, String>;
+
+/// The client's statistics.
+#[derive(Debug, Default)]
+pub struct HttpStats {
+    pub requests: usize,
+    pub errors: Vec<String>,
+    /// The longest time without a successful response.
+    pub stall: Duration,
+}
+
+pub struct HttpClient {
+    began: Instant,
+    in_a_row: Arc<AtomicU32>,
+    worker: Worker<Vec<JoinHandle<RequestOutcome>>>,
+}
+
+fn ask() -> RequestOutcome {
+    let words = |error: std::io::Error| match error.kind() {
+        ErrorKind::WouldBlock => "no answer".to_owned(),
+        ErrorKind::TimedOut => "no connection".to_owned(),
+        kind => kind.to_string(),
+    };
+    let mut server =
+        TcpStream::connect_timeout(&SocketAddr::from(ADDRESS), CONNECT_TIMEOUT).map_err(words)?;
+    server.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(words)?;
+    server.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").map_err(words)?;
+    let mut answer = String::new();
+    server.read_to_string(&mut answer).map_err(words)?;
+    match answer.split(' ').nth(1) {
+        Some("200") if answer.ends_with(EXPECTED_BODY) => Ok(Instant::now()),
+        Some("200") | None => Err("a part of the answer".into()),
+        Some(status) => Err(format!("status {status}")),
+    }
+}
+
+impl HttpClient {
+    pub fn start(star: &StarNetwork) -> Result<HttpClient> {
+        let in_a_row = Arc::new(AtomicU32::new(0));
+        let count = in_a_row.clone();
+        let step = move |all: &mut Vec<JoinHandle<RequestOutcome>>| {
+            let count = count.clone();
+            all.push(std::thread::spawn(move || {
+                ask()
+                    .inspect(|_| _ = count.fetch_add(1, Ordering::Relaxed))
+                    .inspect_err(|_| count.store(0, Ordering::Relaxed))
+            }));
+            std::thread::sleep(REQUEST_INTERVAL);
+            Ok(())
+        };
+        let worker = star.inside(NON_MEMBER, || Ok(Worker::start(Vec::new(), step)))?;
+        Ok(HttpClient { began: Instant::now(), in_a_row, worker })
+    }
+
+    /// Waits for a new series of consecutive successful responses.
+    pub fn goes_on(&self) -> Result<()> {
+        self.in_a_row.store(0, Ordering::Relaxed);
+        comes("the client gets its pages", || {
+            Ok(self.in_a_row.load(Ordering::Relaxed) >= CONSECUTIVE_SUCCESSES)
+        })
+    }
+
+    /// Stops sending requests and waits for those in flight.
+    pub fn end(mut self) -> Result<HttpStats> {
+        let (all, ended) = (self.worker.finish()?, Instant::now());
+        let (mut seen, mut times) =
+            (HttpStats { requests: all.len(), ..HttpStats::default() }, vec![self.began, ended]);
+        for request in all {
+            match request.join().map_err(|_| anyhow!("a request panicked"))? {
+                Ok(at) => times.push(at.min(ended)),
+                Err(error) => seen.errors.push(error),
+            }
+        }
+        times.sort();
+        seen.stall = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Ok(seen)
+    }
+}

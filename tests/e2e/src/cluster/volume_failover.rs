@@ -1,0 +1,245 @@
+//! Tests of volume groups on a LUN that two of three nodes have imported: failover, shared groups and loss of quorum.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use interop::star_network::{Host, between};
+use interop::target::sparse_file;
+use testkit::wait::until;
+
+use super::ClusterEnv;
+use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
+use super::replicated_volumes::is_refused;
+use super::storage_server::{DATA_IQN, StorageServer};
+
+const NODES: [u8; 3] = [1, 2, 3];
+/// The number of changes that each of two nodes makes concurrently.
+const CONCURRENT_CHANGES: u32 = 10;
+
+/// Gives each node a system ID and a private disk.
+fn settings(dir: &Path) -> Result<()> {
+    for id in NODES {
+        let (etc, disks) = (dir.join(format!("{id}/root/etc/lvm")), dir.join(format!("{id}/disks")));
+        [&etc, &disks].into_iter().try_for_each(std::fs::create_dir_all)?;
+        sparse_file(&disks.join("own"), 16 << 20)?;
+        let conf = format!(
+            "devices {{ scan = [ \"{}\" ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n",
+            disks.display()
+        );
+        std::fs::write(etc.join("lvm.conf"), conf)?;
+    }
+    Ok(())
+}
+
+/// Whether a node has a device for `volume`.
+fn has(member: &Member, volume: &str) -> Result<bool> {
+    Ok(member.ok("plinth devices")?.contains(&format!("/dev/{volume}")))
+}
+
+fn is_on(cluster: &TestCluster<'_>, volume: &str, expected: &[u8]) -> Result<()> {
+    let mut found = Vec::new();
+    for member in &cluster.members {
+        found.extend(has(member, volume)?.then_some(member.id));
+    }
+    ensure!(found == expected, "{volume} is active on {found:?}, not on {expected:?}");
+    Ok(())
+}
+
+/// In a volume group without locks or an owner, a volume that is in use on one node is refused on the other.
+fn unshared(cluster: &TestCluster<'_>, lun: &str) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.ok(&format!("vgcreate --systemid= -s 1M ha {lun}"))?;
+    one.ok("lvcreate -y -l2 -n data ha")?;
+    one.ok("lvcreate -y -T -l4 -V 8M -n thin ha/pool")?;
+    one.ok("lvcreate -an -V 8M -n other --thinpool ha/pool")?;
+    for command in ["lvchange -ay ha/data", "lvchange -ay ha/other", "lvremove -f ha/data", "vgchange -cy ha"]
+    {
+        is_refused(two, command, "in use on node 1")?;
+    }
+    one.ok("lvchange -an ha/data")?;
+    two.ok("lvchange -ay ha/data")?;
+    is_refused(one, "vgchange -ay ha", "ha/data is in use on node 2")?;
+    two.ok("vgchange -an ha")?;
+    one.ok("lvremove -f ha/pool").map(drop)
+}
+
+/// Both nodes change that volume group concurrently. The loser of a race gets an error, and the winner's change is preserved.
+fn at_once(cluster: &TestCluster<'_>) -> Result<()> {
+    let storm = |member: &Member| {
+        let mut made = Vec::new();
+        for tag in (0..CONCURRENT_CHANGES).map(|n| format!("t{}{n}", member.id)) {
+            let said = member.run(&format!("vgchange --addtag {tag} ha"))?;
+            ensure!(said.ok() || said.stderr.contains("read it again"), "{tag}: {}", said.text());
+            made.extend(said.ok().then_some(tag));
+        }
+        Ok(made)
+    };
+    let made = std::thread::scope(|scope| {
+        let other = scope.spawn(|| storm(cluster.member(2)));
+        let own = storm(cluster.member(1));
+        anyhow::Ok([own?, other.join().ok().context("a storm panicked")??].concat())
+    })?;
+    let tags = cluster.member(1).ok("vgs --noheadings -o vg_tags ha")?;
+    let mut tags: Vec<&str> = tags.trim().split(',').collect();
+    tags.sort_unstable();
+    ensure!(tags == made, "{made:?} were added, and the group has {tags:?}");
+    Ok(())
+}
+
+/// The owner dies and the other node takes over the volume group. The former owner must not reactivate it after rejoining.
+fn taken_over(cluster: &mut TestCluster<'_>) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.ok("vgchange --systemid web1 ha")?;
+    one.ok("vgchange -ay ha")?;
+    is_refused(one, "vgchange -y --systemid web2 ha", "must be deactivated")?;
+    is_refused(two, "vgchange -ay ha", "system ID web1")?;
+    two.ok("pvscan --cache -aay")?;
+    is_on(cluster, "ha/data", &[1])?;
+    cluster.kill(1)?;
+    cluster.settles(&[2, 3])?;
+    let two = cluster.member(2);
+    two.ok("vgchange -y --config local/extra_system_ids=[\"web1\"] --systemid web2 ha")?;
+    two.ok("vgchange -ay ha")?;
+    let since = cluster.story.mark("web2 has taken the group over");
+    cluster.launch(1)?;
+    cluster.settles(&NODES)?;
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.says(since, &["/dev/ha/data is waited for", "its system ID is web2"])?;
+    is_refused(one, "vgchange -ay ha", "system ID web2")?;
+    is_on(cluster, "ha/data", &[2])?;
+    one.ok("vgchange -an ha")?;
+    two.ok("vgremove -f ha").map(drop)
+}
+
+/// The third node cannot see the volume group, and has a local group and volume with the same names.
+fn not_seen_by_all(cluster: &TestCluster<'_>, dir: &Path, lun: &str) -> Result<()> {
+    let (one, two, three) = (cluster.member(1), cluster.member(2), cluster.member(3));
+    let own = |id: u8| dir.join(format!("{id}/disks/own")).display().to_string();
+    three.ok(&format!("vgcreate -s 1M vg {}", own(3)))?;
+    three.ok("lvcreate -an -l1 -n data vg")?;
+    one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
+    one.ok("lvcreate -y -l2 -n data vg")?;
+    is_on(cluster, "vg/data", &[1, 2])?;
+    three.ok("lvchange -ay vg/data")?;
+    two.ok("lvextend -l +1 vg/data")?;
+    two.ok("lvchange -an vg/data")?;
+    is_on(cluster, "vg/data", &[3])?;
+    three.ok("vgremove -f vg")?;
+    // Add a PV that only one node can see.
+    one.ok("lvchange -ay vg/data")?;
+    one.ok(&format!("vgextend vg {}", own(1)))?;
+    let said = one.run(&format!("lvextend -l +1 vg/data {}", own(1)))?;
+    ensure!(said.ok() && said.stderr.contains("node 2: vg/data lies on PV"), "{}", said.text());
+    one.ok("lvchange -an vg/data")?;
+    one.ok("lvreduce -f -l -1 vg/data")?;
+    one.ok(&format!("vgreduce vg {}", own(1))).map(drop)
+}
+
+/// A node outside the cluster reports that as the error, and is usable as soon as it has quorum.
+fn just_joined(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+    let three = cluster.member(3);
+    let create = format!("vgcreate -cy -s 1M own {}", dir.join("3/disks/own").display());
+    three.ok("cman_tool leave")?;
+    is_refused(three, &create, "in no cluster")?;
+    three.ok("cman_tool join -w -q")?;
+    three.ok(&create)?;
+    three.ok("lvcreate -y -l1 -n data own")?;
+    three.ok("vgremove -f own")?;
+    cluster.settles(&NODES)
+}
+
+/// Starts the processes that Pacemaker's LVM-activate looks for, as their agents do. They run while the node is a cluster member.
+fn looked_for(cluster: &TestCluster<'_>) -> Result<()> {
+    let three = cluster.member(3);
+    let run = three.node.root().join("run");
+    let lvmlockd = format!(
+        "lvmlockd -p {}/lvmlockd.pid -s /run/lvm/lvmlockd.socket -S warning -A 1 -g dlm",
+        run.display()
+    );
+    let files = ["clvmd", "lvmlockd"].map(|name| (name, run.join(format!("{name}.pid"))));
+    for (command, (name, file)) in ["clvmd -T90 -d0", &lvmlockd].into_iter().zip(&files) {
+        three.ok(command)?;
+        let called =
+            std::fs::read_to_string(format!("/proc/{}/comm", std::fs::read_to_string(file)?.trim()))?;
+        ensure!(called.trim() == *name, "pgrep would find {name} as {called}");
+    }
+    three.ok("cman_tool leave")?;
+    until(WAIT_TIMEOUT, "both have ended", || {
+        Ok(files.iter().all(|(_, file)| !file.exists()).then_some(()))
+    })?;
+    let refused = three.run("clvmd")?;
+    ensure!(refused.code == Some(1) && refused.stderr.contains("in no cluster"), "{}", refused.text());
+    three.ok("cman_tool join -w -q")?;
+    cluster.settles(&NODES)
+}
+
+/// Asserts the kind of volume group that LVM-activate would detect.
+fn has_kind(member: &Member, kind: &str) -> Result<()> {
+    let said = member.ok(
+        "vgs --foreign --nolocking --noheadings --nameprefixes --rows --config report/compact_output=0 -o \
+         name,clustered,lock_type,systemid,tags vg",
+    )?;
+    ensure!(said.contains(kind), "{kind} is not in\n{said}");
+    Ok(())
+}
+
+/// As with lvmlockd, each node decides for itself which volumes are active on it.
+fn node_by_node(cluster: &TestCluster<'_>) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    has_kind(one, "LVM2_VG_CLUSTERED='clustered'")?;
+    one.ok("vgchange -cn --locktype dlm vg")?;
+    has_kind(one, "LVM2_VG_LOCK_TYPE='dlm'")?;
+    [one, two].iter().try_for_each(|member| member.ok("vgchange --lockstart vg").map(drop))?;
+    one.ok("lvchange -ay vg/data")?;
+    is_refused(two, "lvchange -asy vg/data", "in use on node 1")?;
+    [one, two].iter().try_for_each(|member| member.ok("lvchange -asy vg/data").map(drop))?;
+    is_refused(two, "vgchange --lockstop vg", "must be deactivated")?;
+    two.ok("lvchange -an vg/data")?;
+    two.ok("vgchange --lockstop vg")?;
+    is_on(cluster, "vg/data", &[1])
+}
+
+/// Node 1 is cut off and cannot be fenced. It must refuse changes with a reason, but can still report and deactivate.
+fn without_quorum(cluster: &TestCluster<'_>) -> Result<()> {
+    let one = cluster.member(1);
+    cluster.answer(false)?;
+    cluster.lose("web1 is cut off", &between(&[Host(1)], &[Host(2), Host(3)]))?;
+    until(WAIT_TIMEOUT, "web1 has no quorum", || {
+        Ok(one.status()?.filter(|status| !status.cluster.quorum.quorate))
+    })?;
+    for command in
+        ["lvcreate -an -l1 vg", "lvextend -l +1 vg/data", "lvchange -aey vg/data", "vgremove -f vg"]
+    {
+        is_refused(one, command, "no quorum")?;
+    }
+    ensure!(one.ok("lvs --noheadings -o lv_name vg")?.trim() == "data", "something was changed");
+    one.ok("lvchange -an vg/data")?;
+    is_on(cluster, "vg/data", &[])?;
+    cluster.answer(true)?;
+    cluster.heal()?;
+    cluster.settles(&NODES)?;
+    cluster.member(2).ok("lvchange -aey vg/data").map(drop)
+}
+
+/// Runs all checks of volume group failover.
+pub fn all(world: &ClusterEnv) -> Result<()> {
+    let dir = world.scratch.at().join("failover");
+    settings(&dir)?;
+    let _storage = world.storage("san")?;
+    let mut cluster = world.cluster("failover", &ClusterSpec::nodes(3))?;
+    cluster.settles(&NODES)?;
+    for id in [1, 2] {
+        StorageServer::import(cluster.member(id), DATA_IQN, false)?;
+    }
+    let devices = cluster.member(1).ok("plinth devices")?;
+    let lun =
+        devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
+    unshared(&cluster, lun).context("a group without locks")?;
+    at_once(&cluster).context("two changes at once")?;
+    taken_over(&mut cluster).context("a takeover")?;
+    not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
+    just_joined(&cluster, &dir).context("a node that has just joined")?;
+    looked_for(&cluster).context("clvmd and lvmlockd")?;
+    node_by_node(&cluster).context("a shared group")?;
+    without_quorum(&cluster).context("without quorum")
+}

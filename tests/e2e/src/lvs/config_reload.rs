@@ -1,0 +1,152 @@
+//! Tests of changing keepalived.conf and ldirectord.cf at run time.
+
+use anyhow::{Result, ensure};
+
+use super::client::Protocol::{Tcp, Udp};
+use super::client::{Flow, knock, spread};
+use super::failover::instance;
+use super::fixture::LvsFixture;
+use super::load::ConnectionLoad;
+use super::net::{Address, Family, Host, SERVERS, VIP};
+use super::service_config::{ForwardingMethod, virtual_server};
+use super::{becomes, has, same, step};
+use crate::worker::Worker;
+
+const CONFIG_FILE: &str = "keepalived.conf";
+
+pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
+    rig.start()?;
+    let (director, web, names) = (rig.director(1), VIP.at(Family::V4, 80), VIP.at(Family::V4, 53));
+    let one_more = |n: u8| {
+        let own = format!("interface eth0;virtual_router_id {};advert_int 0.1;version 3", n + 100);
+        format!("vrrp_instance MORE{n} {{;{own};virtual_ipaddress {{;10.1.0.{}/24;}};}};", n + 100)
+            .replace(';', "\n")
+    };
+    let fixed = instance(100, 0.2)
+        + &(1..20).map(one_more).collect::<String>()
+        + &virtual_server(names, ForwardingMethod::Nat, "protocol UDP", &SERVERS, "");
+    let file =
+        |servers: &[u8]| fixed.clone() + &virtual_server(web, ForwardingMethod::Nat, "", servers, "weight 1");
+    director.take(CONFIG_FILE, &file(&SERVERS))?;
+    becomes("the director has the address", &true, || rig.net.has_vip(1))?;
+    let more = || Ok(rig.net.run(Host::Director(1), "ip -4 address show eth0")?.matches("inet ").count());
+    becomes("its addresses", &21, more)?;
+    becomes("lines that say so", &20, || director.said(&["vrrp: ", ": MASTER"]))?;
+    step("a service is added", || {
+        let (load, said) = (ConnectionLoad::start(&[web], 40)?, director.said(&["vrrp: "])?);
+        let mut datagrams = Worker::start(Flow::open(Udp, 1, names)?, |flow| {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            flow.who().map(drop)
+        });
+        let secure = VIP.at(Family::V4, 443);
+        director.reload(
+            CONFIG_FILE,
+            &(file(&SERVERS) + &virtual_server(secure, ForwardingMethod::Route, "", &[1, 2], "weight 0")),
+        )?;
+        same("who answers with weight 0", &knock(Tcp, 1, secure)?, &None)?;
+        load.is_whole()?;
+        step("no datagram is lost", || datagrams.finish())?;
+        same("lines of VRRP in the log", &director.said(&["vrrp: "])?, &said)
+    })?;
+    step("a server leaves the file under 200 downloads", || {
+        // More than a client buffers before it reads.
+        const BYTES: usize = 300_000;
+        let begin = |client| {
+            let flow = Flow::open(Tcp, client, web)?;
+            flow.send(format!("get {BYTES}\n").as_bytes())?;
+            flow.take(0, 1000).map(|()| flow)
+        };
+        let downloads = (1..=200).map(begin).collect::<Result<Vec<_>>>()?;
+        director.reload(CONFIG_FILE, &file(&[2, 3, 4]))?;
+        same("new connections", &spread(Tcp, 30, web)?, &[0, 10, 10, 10])?;
+        has(&director.status()?, &["leaving"])?;
+        downloads.into_iter().try_for_each(|flow| flow.take(1000, BYTES - 1000))
+    })?;
+    let (good, table) = (file(&SERVERS), director.ok("ipvsadm -S -n")?);
+    let bad = [
+        good.clone() + "}\n",
+        good.replace("priority", "prioriti"),
+        good.replace("lb_algo rr", "lb_algo rrr"),
+        good.replace("virtual_router_id 102", "virtual_router_id 101"),
+        good.clone() + "real_server 10.2.0.21 80 {\n}\n",
+    ];
+    for (text, n) in bad.iter().zip(1..) {
+        director.write(CONFIG_FILE, text)?;
+        let said = director.run("plinth lvs reload", "")?;
+        let line = said.text().split(&format!("{CONFIG_FILE}:")).nth(1).and_then(|rest| rest.chars().next());
+        ensure!(!said.ok() && line.is_some_and(|c| c.is_ascii_digit()), "bad file {n}: {said:?}");
+        same(
+            "the table and the addresses after a bad file",
+            &(&director.ok("ipvsadm -S -n")?, more()?),
+            &(&table, 21),
+        )?;
+    }
+    Ok(())
+}
+
+pub fn hands(rig: &mut LvsFixture) -> Result<()> {
+    rig.alone()?;
+    let (director, web) = (rig.director(1), VIP.at(Family::V4, 80));
+    let file = |last: u8| {
+        let (first, last) = (Address::server(1).ip(Family::V4), Address::server(last).ip(Family::V4));
+        format!(
+            "checktimeout=20\ncheckinterval=1\nautoreload=yes\nquiescent=yes\nvirtual={web}\n\treal={first}->{last}:80 gate\n\
+             \tservice=http\n\trequest=\"ok.html\"\n\treceive=\"fine\"\n\tscheduler=rr\n\tchecktype=negotiate\n"
+        )
+    };
+    director.take("ldirectord.cf", &file(3))?;
+    director.weighs(web, [Some(1), Some(1), Some(1), None])?;
+    step("a server is deleted by hand", || {
+        director.ok(&format!("ipvsadm -d -t {web} -r {}", ForwardingMethod::Route.server(1, web)))?;
+        let enough = rig.state(2).checks + 3;
+        becomes("three rounds", &true, || Ok(rig.state(2).checks >= enough))?;
+        same("new connections", &spread(Tcp, 8, web)?, &[0, 4, 4, 0])?;
+        has(&director.status()?, &["deleted"])
+    })?;
+    step("the file changes, and is read by itself", || {
+        director.write("ldirectord.cf", &file(4))?;
+        director.weighs(web, [Some(1); 4])
+    })?;
+    for command in [format!("ipvsadm -D -t {web}"), "ipvsadm -C".into()] {
+        step(&command, || {
+            director.ok(&command)?;
+            has(&director.status()?, &["by hand"])?;
+            director.ok("plinth lvs reload")?;
+            director.weighs(web, [Some(1); 4])?;
+            same("new connections", &spread(Tcp, 8, web)?, &[2; 4])
+        })?;
+    }
+    rig.state(1).fails_each = 1;
+    step("quiescent=yes", || director.weighs(web, [0, 1, 1, 1].map(Some)))
+}
+
+/// Checks a file that is unreadable at startup, an edit without a reload, and keepalived's signals.
+pub fn unloaded(rig: &mut LvsFixture) -> Result<()> {
+    rig.alone()?;
+    let [web, mail] = [80, 25].map(|port| VIP.at(Family::V4, port));
+    let file = |service, servers: &[u8]| virtual_server(service, ForwardingMethod::Nat, "", servers, "");
+    rig.director(1).take(CONFIG_FILE, &file(web, &[1]))?;
+    rig.director(1).take("late.conf", &file(mail, &[1]))?;
+    rig.daemon(1).stop()?;
+    rig.director(1).ok("plinth lvs withdraw")?;
+    rig.director(1).write("late.conf", "include missing.conf\n")?;
+    rig.daemon(1).launch()?;
+    let (director, first) = (rig.director(1), [Some(1), None, None, None]);
+    director.weighs(web, first)?;
+    has(&director.status()?, &["missing.conf"])?;
+    director.write("missing.conf", &file(mail, &[1]))?;
+    director.weighs(mail, first)?;
+
+    director.write(CONFIG_FILE, &file(web, &[2]))?;
+    let is_reported = || Ok(director.status()?.contains("has changed since it was read"));
+    becomes("the edit is reported", &true, is_reported)?;
+    director.ok("plinth lvs reload")?;
+    same("the edit is reported after a reload", &is_reported()?, &false)?;
+
+    for (signal, count) in ["USR1", "USR2", "RTMIN+2"].into_iter().zip(1..) {
+        let kill = format!("kill -{signal} {}", director.node.pid()?);
+        testkit::command::TestCommand::new("bash").args(["-c", &kill]).success()?;
+        becomes("ignored signals", &count, || director.said(&["ignoring signal"]))?;
+    }
+    director.weighs(mail, first)
+}

@@ -1,0 +1,196 @@
+//! Tests of the director's output for programs, and of scripts that control it.
+
+use std::net::SocketAddr;
+
+use anyhow::{Result, ensure};
+use testkit::command::TestCommand;
+
+use super::client::Protocol::{Tcp, Udp};
+use super::client::{Flow, knock, spread};
+use super::fixture::LvsFixture;
+use super::net::{Address, FAMILIES, Family, Host, VIP};
+use super::scheduler_model::SCHEDULERS;
+use super::service_config::{FORWARDING_METHODS, ForwardingMethod, service};
+use super::{becomes, has, same, step};
+
+pub fn counters(rig: &mut LvsFixture) -> Result<()> {
+    rig.alone()?;
+    let director = rig.director(1);
+    let stats = |to| {
+        let listing = director.list("--stats --exact")?;
+        Ok([0, 1, 2, 3, 4].map(|column| listing.column(Udp, to, column)[0]))
+    };
+    let mut packets = 0;
+    for (family, way) in FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|way| (family, way))) {
+        let (to, headers) =
+            (Address::pool(way as u8 + 1).at(family, 53), if family == Family::V4 { 28 } else { 48 });
+        director.restore(&service(Udp, to, "-s rr", way, &[1]))?;
+        let mut out_bytes = 0;
+        for client in 1..=3 {
+            let flow = Flow::open(Udp, client, to)?;
+            for _ in 0..5 {
+                let said = flow.echo(100)?;
+                out_bytes += format!("1 {} {} -\n", said.peer, said.own).len() as u64 + 100 + headers;
+            }
+        }
+        let back = u64::from(way.translates());
+        let right = [3, 15, 15 * back, 15 * (100 + headers), out_bytes * back].map(Some);
+        becomes(&format!("--stats of {way:?} to {to}"), &right, || stats(to))?;
+        packets += 15;
+    }
+    for (name, right) in
+        [("connections", 24), ("incoming_packets", packets), ("outgoing_packets", packets / 2)]
+    {
+        becomes(name, &f64::from(right), || director.metric(&format!("node_ipvs_{name}_total"), &[]))?;
+    }
+    let first = Address::pool(1).at(Family::V4, 53);
+    becomes("--rate has packets", &true, || {
+        let flow = Flow::open(Udp, 1, first)?;
+        (0..20).try_for_each(|_| flow.who().map(drop))?;
+        Ok(director.list("--rate")?.column(Udp, first, 1)[0] > Some(0))
+    })?;
+    director.ok("ipvsadm -Z")?;
+    same("--stats after -Z", &stats(first)?, &[Some(0); 5])?;
+    step("a connection of TCP", || connection(rig))
+}
+
+fn connection(rig: &LvsFixture) -> Result<()> {
+    let director = rig.director(1);
+    for (way, port, closed) in
+        [(ForwardingMethod::Nat, 80, "TIME_WAIT"), (ForwardingMethod::Route, 443, "FIN_WAIT")]
+    {
+        let to = VIP.at(Family::V4, port);
+        director.restore(&service(Tcp, to, "-s rr", way, &[3]))?;
+        let (flow, server) = (Flow::served(Tcp, 1, to)?.0, way.server(1, to));
+        let from = flow.from.to_string();
+        let row = || {
+            let text = director.list("-c")?.0;
+            let words = text
+                .lines()
+                .map(|line| line.split_whitespace().collect::<Vec<_>>())
+                .find(|w| w.get(3) == Some(&&*from));
+            Ok(words.map(|words| format!("{} {}", words[0], words[2..].join(" "))))
+        };
+        same("-c", &row()?, &Some(format!("TCP ESTABLISHED {from} {to} {server}")))?;
+        has(&director.ok(&format!("plinth lvs explain {to} {from}"))?, &[&server.to_string()])?;
+        let labels = [
+            format!("local_address=\"{}\"", to.ip()),
+            format!("local_port=\"{port}\""),
+            format!("remote_address=\"{}\"", server.ip()),
+            format!("remote_port=\"{}\"", server.port()),
+        ];
+        let labels: Vec<&str> =
+            labels.iter().map(String::as_str).chain(["proto=\"TCP\"", "local_mark=\"\""]).collect();
+        for (name, right) in [("connections_active", 1.0), ("connections_inactive", 0.0), ("weight", 3.0)] {
+            becomes(name, &right, || director.metric(&format!("node_ipvs_backend_{name}"), &labels))?;
+        }
+        drop(flow);
+        becomes("-c", &Some(format!("TCP {closed} {from} {to} {server}")), row)?;
+    }
+    has(&director.metrics()?, &["\nplinth_lvs_"])?;
+    let status: serde_json::Value = serde_json::from_str(&director.ok("plinth lvs status --json")?)?;
+    has(&status.to_string(), &["10.1.0.100:443"])
+}
+
+pub fn saved(rig: &mut LvsFixture) -> Result<()> {
+    rig.alone()?;
+    let tunnels = ["gre", "gre --tun-csum", "gue --tun-port 6080", "gue --tun-port 6080 --tun-remcsum"];
+    let ways = FORWARDING_METHODS
+        .map(|way| way.flag().to_owned())
+        .into_iter()
+        .chain(tunnels.map(|t| format!("-i --tun-type {t}")));
+    let (ways, mut rules): (Vec<String>, _) = (ways.collect(), String::new());
+    for (scheduler, n) in SCHEDULERS.into_iter().zip(1..) {
+        for (family, mask, six) in [(Family::V4, "255.255.0.0", ""), (Family::V6, "48", " -6")] {
+            let at = |port| Address::pool(n).at(family, port);
+            let services = [
+                (format!("-t {}", at(80)), "-b flag-1,flag-2,flag-3".into()),
+                (format!("-u {}", at(80)), "--ops".into()),
+                (format!("-t {}", at(0)), "-p".into()),
+                (format!("-f {n}{six}"), format!("-p 77 -M {mask}")),
+            ];
+            for (name, options) in services {
+                rules += &format!("-A {name} -s {scheduler} {options}\n");
+                for (way, id) in ways.iter().zip(1..) {
+                    rules += &format!(
+                        "-a {name} -r {} {way} -w {id} -x {} -y {id}\n",
+                        Address::server(id).at(family, 80),
+                        id * 9
+                    );
+                }
+            }
+        }
+    }
+    let director = rig.director(1);
+    director.restore(&rules)?;
+    let look = || Ok::<_, anyhow::Error>([director.ok("ipvsadm -S -n")?, director.list("--thresholds")?.0]);
+    let before = look()?;
+    same("the lines that are saved", &before[0].lines().count(), &rules.lines().count())?;
+    director.ok("ipvsadm -C")?;
+    same("what is left", &director.ok("ipvsadm -S -n")?, &String::new())?;
+    director.restore(&before[0])?;
+    let (before, after) = (before.concat(), look()?.concat());
+    let changed = before.lines().zip(after.lines()).find(|(before, after)| before != after);
+    ensure!(before == after, "a restored table is another one: {changed:?}");
+    Ok(())
+}
+
+pub fn scripts(rig: &mut LvsFixture) -> Result<()> {
+    interop::apt::require(&[("curl", "curl"), ("netbase", "/etc/services")])?;
+    rig.start()?;
+    let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", rig.world.programs.dir.display());
+    let script = |rig: &LvsFixture, action: &str| {
+        let run =
+            rig.director(1).node.command("sh").args(["-c", include_str!("director.sh"), "director", action]);
+        run.env("PATH", &path).success().map(|output| output.text())
+    };
+    for id in 1..=3 {
+        rig.net.inside(Host::Server(id), || {
+            TestCommand::new("sh").args(["-c", include_str!("real-server.sh")]).success()
+        })?;
+    }
+    let web = SocketAddr::from(([10, 1, 0, 77], 80));
+    same("what the start says", &script(rig, "start")?, &String::new())?;
+    same("new connections", &spread(Tcp, 12, web)?, &[2, 4, 6, 0])?;
+    rig.kill(2);
+    script(rig, "check")?;
+    same("after a check", &spread(Tcp, 12, web)?, &[3, 0, 9, 0])?;
+    rig.revive(2)?;
+    ["check", "save", "load"].into_iter().try_for_each(|action| script(rig, action).map(drop))?;
+    same("after a restart", &spread(Tcp, 12, web)?, &[2, 4, 6, 0])?;
+    let rows = "10.1.0.77:80\n10.2.0.21:80 1 0\n10.2.0.22:80 2 0\n10.2.0.23:80 3 0\n";
+    becomes("the status", &rows.to_owned(), || script(rig, "status"))?;
+    script(rig, "stop")?;
+    same("the status", &script(rig, "status")?, &String::new())
+}
+
+/// Runs without a Plinth director, so a failure here is a fault of the fixture or of the host's kernel.
+pub fn rig_alone(rig: &mut LvsFixture) -> Result<()> {
+    rig.net.settle(1)?;
+    for (family, word) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
+        let (nat, routed, server) =
+            (VIP.at(family, 80), VIP.at(family, 443), Address::server(2).at(family, 8080));
+        let ours = |to: SocketAddr| {
+            format!("{word} daddr {} meta l4proto {{ tcp, udp }} th dport {}", to.ip(), to.port())
+        };
+        let rules = format!(
+            "table {word} nat {{\nchain in {{ type nat hook prerouting priority dstnat; {} dnat to {server}; }}\n}}\n\
+             table netdev routed {{\nchain {word}_in {{ type filter hook ingress device eth0 priority 0; {} \
+             ether saddr set 02:00:00:00:02:11 ether daddr set 02:00:00:00:02:23 fwd to eth1; }}\n}}",
+            ours(nat),
+            ours(routed)
+        );
+        rig.net.nft(Host::Director(1), &rules)?;
+        for (way, to, server) in [(ForwardingMethod::Nat, nat, 2), (ForwardingMethod::Route, routed, 3)] {
+            let (stream, datagrams) = (Flow::open(Tcp, 1, to)?, Flow::open(Udp, 300, to)?);
+            for (flow, said) in [(&stream, stream.who()?), (&datagrams, datagrams.echo(1000)?)] {
+                same("the server", &said.server, &server)?;
+                way.judge(flow, said)?;
+            }
+            stream.download(1 << 20)?;
+            Flow::open(Tcp, 1, to)?.upload(1 << 20)?;
+        }
+        same("a closed port", &knock(Udp, 1, VIP.at(family, 81))?, &None)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! Tests of the initiator's files, names and LUNs in typical use.
+
+use anyhow::{Context, Result, ensure};
+use interop::node::Node;
+use interop::pattern::Pattern;
+
+use crate::CaseRegistry;
+use crate::net::{TARGET, portal};
+use crate::target_fixture::{IQN, TargetEnv};
+
+const MIB: u64 = 1 << 20;
+const PORTAL: &str = "10.77.0.1:3260";
+
+/// Registers the cases.
+pub fn register(registry: &mut CaseRegistry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::initiator::resets_lun_after_daemon_crash", killed);
+}
+
+/// Returns the number of task management functions that the only session has sent.
+fn functions(node: &Node) -> Result<u32> {
+    let stats = node.iscsiadm_ok(&["-m", "session", "--stats"])?;
+    let line = stats.lines().find_map(|l| l.trim().strip_prefix("tmfcmd_pdus: "));
+    line.context("no tmfcmd_pdus")?.parse().context("tmfcmd_pdus")
+}
+
+fn killed(world: &TargetEnv) -> Result<()> {
+    let _target = world.target("resets", &[portal(TARGET)], 64 * MIB, "")?;
+    let mut node = world.node("resets")?;
+    let mut pattern = Pattern::new(3);
+    let disk = world.login(&node, PORTAL, &[])?;
+    pattern.write(&disk.device, 1)?;
+    ensure!(functions(&node)? == 0, "a first session resets a unit");
+    node.kill()?;
+    node.launch()?;
+    node.session_again(IQN)?;
+    pattern.write(&disk.device, 1)?;
+    ensure!(functions(&node)? == 1, "the unit was not reset once before the first write");
+    pattern.compare(&disk.device, 1)?;
+    node.logout(IQN, PORTAL)?;
+    let disk = world.login(&node, PORTAL, &[])?;
+    pattern.write(&disk.device, 1)?;
+    ensure!(functions(&node)? == 0, "a logout that left nothing is followed by a reset");
+    node.logout(IQN, PORTAL)
+}

@@ -1,0 +1,27 @@
+//! Parses the blocks of docs/start/tour.md into commands, which follow `$ `, and their expected output.
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct TourCommand<'a> {
+    pub command: &'a str,
+    pub prints: Vec<String>,
+}
+
+pub fn typed(page: &str) -> Vec<TourCommand<'_>> {
+    let (mut all, mut is_in) = (Vec::<TourCommand<'_>>::new(), false);
+    for line in page.lines() {
+        match (line.strip_prefix("$ "), all.last_mut()) {
+            _ if line.starts_with("```") => is_in = line == "```console",
+            (Some(command), _) if is_in => all.push(TourCommand { command, prints: Vec::new() }),
+            (None, Some(last)) if is_in => last.prints.push(line.into()),
+            _ => {}
+        }
+    }
+    all
+}
+
+#[test]
+fn only_blocks_of_a_console_are_typed() {
+    let all = typed("$ no\n```console\n$ ls\na\n$ true\n```\n```sh\n$ no\n```\n");
+    let seen: Vec<_> = all.iter().map(|typed| (typed.command, typed.prints.len())).collect();
+    assert_eq!(seen, [("ls", 1), ("true", 0)]);
+}

@@ -1,0 +1,108 @@
+//! A fixture of a demo and a browser.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use super::browser::{Browser, DESKTOP, ENTER};
+use crate::tour::{Demo, DemoStatus};
+
+pub const NODES: u8 = 3;
+/// The selector for the rows of the host table.
+pub const HOST_ROWS: &str = "#machines tbody tr";
+pub const PROBLEMS: &str = "#verdict .problems li";
+pub const EVENTS: &str = "#timeline li";
+
+pub struct WebUiFixture {
+    pub browser: Browser,
+    pub demo: Demo,
+    pub status: DemoStatus,
+}
+
+/// Returns the selector of the button that shows the state of `subject`.
+pub fn state_of(subject: &str) -> String {
+    format!(".state[aria-label^='{subject}: ']")
+}
+
+impl WebUiFixture {
+    pub fn start(scratch: &Path, pictures: &Path) -> Result<WebUiFixture> {
+        interop::apt::require(&[("chromium", "chromium"), ("chromium-driver", "chromedriver")])?;
+        let demo = Demo::start(scratch, NODES)?;
+        let browser = Browser::start(demo.desk.namespace.name(), scratch, pictures)?;
+        Ok(WebUiFixture { browser, status: demo.status()?, demo })
+    }
+
+    /// Runs a command on a host and returns its stdout.
+    pub fn says(&self, machine: &str, command: &str) -> Result<String> {
+        Ok(self.demo.on(machine, command).success()?.stdout)
+    }
+
+    pub fn director(&self) -> Result<String> {
+        self.demo.status()?.directors.pop().context("no node has the address")
+    }
+
+    /// Loads a host's web UI, and returns whether it asks for a login.
+    pub fn open(&self, machine: &str) -> Result<bool> {
+        let known = self.status.machines.iter().find(|one| one.name == machine).context("no such machine")?;
+        self.browser.window(DESKTOP)?;
+        self.browser.prefer("light")?;
+        self.browser.open(&known.page)?;
+        self.asks_for_login()
+    }
+
+    pub fn asks_for_login(&self) -> Result<bool> {
+        self.browser.counts("#login, #headline", 1)?;
+        Ok(!self.browser.texts("#login")?.is_empty())
+    }
+
+    /// Fills in and submits the login form, which must be empty.
+    pub fn log_in(&self, user: &str, password: &str) -> Result<()> {
+        self.browser.tab_to("#user")?;
+        self.browser.keys(user.chars())?;
+        self.browser.tab_to("#password")?;
+        self.browser.keys(password.chars().chain([ENTER]))
+    }
+
+    /// Opens a host's web UI as the demo's user, and waits until it reports a healthy cluster.
+    pub fn enter(&self, machine: &str) -> Result<()> {
+        if self.open(machine)? {
+            self.log_in(&self.status.user, &self.status.password)?;
+        }
+        self.is_well()
+    }
+
+    pub fn is_well(&self) -> Result<()> {
+        self.browser.sees("#verdict", &["All is well"]).map(drop)
+    }
+
+    /// Takes a screenshot and audits the page.
+    pub fn show(&self, name: &str) -> Result<()> {
+        let whole = self.browser.texts("dialog")?.is_empty();
+        self.browser.picture(name, whole)?;
+        self.browser.audit().with_context(|| format!("as in {name}.png"))
+    }
+
+    /// Asserts that the console shows only refused or unanswered API requests, and that all requests went to the hosts' web UIs.
+    pub fn was_quiet(&self) -> Result<()> {
+        let is_api = |line: &str| {
+            line.contains("/api/v1/") && (line.contains("status of 401") || line.contains("net::ERR_"))
+        };
+        let mut complaints = self.browser.complaints()?;
+        complaints.retain(|line| !is_api(line));
+        ensure!(complaints.is_empty(), "the console has {complaints:#?}");
+        let mut requests = self.browser.requests()?;
+        ensure!(!requests.is_empty(), "no request was noted");
+        requests.retain(|url| !self.status.machines.iter().any(|machine| url.starts_with(&machine.page)));
+        ensure!(requests.is_empty(), "the page has asked for {requests:#?}");
+        Ok(())
+    }
+
+    pub fn picture_of_failure(&self, case: &str) -> String {
+        let name = format!("failed-{}", case.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
+        let console = self.browser.complaints().unwrap_or_default();
+        match self.browser.picture(&name, true) {
+            Ok(()) => format!("see {name}.png; the console has {console:#?}"),
+            Err(error) => format!("there is no picture ({error:#})"),
+        }
+    }
+}

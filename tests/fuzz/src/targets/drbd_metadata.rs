@@ -1,0 +1,131 @@
+//! Fuzzes the replicator's on-disk metadata and its dumps. Any input must be decoded or rejected, and decoded data must
+//! round-trip. The resulting I/O must stay within the metadata area.
+
+use replicator_ondisk::activity_log::{ActivityLogBlock, LogTransaction, replay};
+use replicator_ondisk::change::{MetadataStep, recover, relocate};
+use replicator_ondisk::dump::{BitmapPrinter, DumpReader, head};
+use replicator_ondisk::{MetadataLayout, MetadataLocation, Superblock};
+
+use crate::FuzzTarget;
+
+/// The maximum number of bitmap words of a dump that are written back.
+const WORDS_MAX: usize = 4096;
+
+/// The first input byte selects what follows: a superblock, activity log blocks, or a dump.
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "replica",
+    about: "metadata of a replicated device, and dumps of them",
+    input_bytes_max: 8192,
+    run,
+};
+
+fn run(input: &[u8]) {
+    match input.split_first() {
+        Some((b's', rest)) => superblock(rest),
+        Some((b'l', rest)) => log(rest),
+        Some((b'd', rest)) => dump(rest),
+        _ => {}
+    }
+}
+
+/// The input is the device size (eight bytes), the superblock, and then the only available blocks of the activity log.
+fn superblock(input: &[u8]) {
+    let Some((size, block)) = input.split_first_chunk() else { return };
+    let device_bytes = u64::from_be_bytes(*size);
+    for place in [MetadataLocation::Internal, MetadataLocation::Flexible, MetadataLocation::Indexed(3)] {
+        let Ok((found, layout)) = Superblock::decode(block, place, device_bytes) else { continue };
+        let again = Superblock::decode(&found.encode(&layout), place, device_bytes);
+        assert_eq!(again, Ok((found, layout)), "written and read again");
+        let text = found.generation().to_string();
+        assert_eq!(
+            Superblock::default().with_generation(&text).map(|g| g.generation().to_string()),
+            Ok(text)
+        );
+        let log = replay(block.get(96..).unwrap_or_default().chunks(4096));
+        let end = match place {
+            MetadataLocation::Internal => layout.superblock + 4096,
+            _ => layout.bitmap + layout.bitmap_bytes,
+        };
+        if let Ok(recovery) = recover(&found, &layout, &log) {
+            within(&recovery.steps, layout.bitmap.min(layout.superblock)..end, &layout);
+        }
+        // Larger bitmaps produce too many steps to check.
+        if place == MetadataLocation::Internal && layout.bitmap_bytes < 1 << 24 {
+            let grown = device_bytes.saturating_add(u64::from(found.log_extents) * 512);
+            if let Ok((new, steps)) = relocate(&found, &layout, grown) {
+                assert!(new.bitmap / 512 >= found.size_sectors, "the data keep their end");
+                within(&steps, layout.bitmap.min(new.bitmap)..new.superblock + 4096, &new);
+            }
+        }
+    }
+}
+
+fn within(steps: &[MetadataStep], area: std::ops::Range<u64>, layout: &MetadataLayout) {
+    for step in steps {
+        let (offset, len) = match step {
+            MetadataStep::Write { offset, .. } => (*offset, 4096),
+            MetadataStep::Zero { offset, len }
+            | MetadataStep::Fill { offset, len }
+            | MetadataStep::Copy { to: offset, len, .. } => (*offset, *len),
+            MetadataStep::Flush => continue,
+        };
+        assert!(
+            offset >= area.start && offset + len <= area.end,
+            "{step:?} is outside of {area:?} of {layout:?}"
+        );
+    }
+}
+
+/// Builds activity log blocks by encoding transactions from the input, so that their checksums are valid.
+fn log(input: &[u8]) {
+    let field = |at: usize| input.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or([0; 2]);
+    let number = |at| u16::from_be_bytes(field(at));
+    let mut blocks = Vec::new();
+    for at in (0..input.len()).step_by(32).take(64) {
+        let transaction = LogTransaction {
+            number: u32::from(number(at)) << 16 | u32::from(number(at + 2)),
+            updates: (0..number(at + 4) % 65)
+                .map(|i| (number(at + 6).wrapping_add(i), number(at + 8).into()))
+                .collect(),
+            slots: number(at + 10),
+            context_start: number(at + 12),
+            context: vec![number(at + 14).into(); 919],
+        };
+        let block = transaction.encode();
+        let Ok(ActivityLogBlock::Transaction(read)) = LogTransaction::decode(&block) else {
+            panic!("{transaction:?} is no transaction")
+        };
+        assert_eq!((read.number, &read.updates), (transaction.number, &transaction.updates));
+        blocks.push(block);
+    }
+    let found = replay(blocks.iter().map(|block| &block[..]));
+    assert_eq!((found.transactions, found.damaged), (blocks.len(), 0));
+    let raw = replay(input.chunks(4096));
+    assert!(raw.transactions + raw.blank + raw.damaged == input.len().div_ceil(4096));
+}
+
+fn dump(input: &[u8]) {
+    let Ok(mut read) = DumpReader::new(input.iter().copied()) else { return };
+    let (superblock, stripes) = (read.superblock, read.stripes);
+    let mut words: Vec<u64> = Vec::new();
+    while let Ok(Some((count, word))) = read.next_words() {
+        let room = WORDS_MAX - words.len();
+        words.extend(std::iter::repeat_n(word, usize::try_from(count).unwrap_or(room).min(room)));
+    }
+    words.resize(words.len().div_ceil(512) * 512, 0);
+    let Ok(layout) = MetadataLayout::new(MetadataLocation::Internal, 1 << 30, stripes) else { return };
+    if superblock.needs_recovery() {
+        return;
+    }
+    let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+    let mut bitmap = BitmapPrinter::default();
+    let text = head(&superblock, &layout, "") + &bitmap.block(&bytes) + &bitmap.finish();
+    let mut again = DumpReader::new(text.bytes()).unwrap_or_else(|e| panic!("{e}\n{text}"));
+    assert_eq!((again.superblock, again.stripes), (superblock, stripes));
+    let mut at = 0;
+    while let Some((count, word)) = again.next_words().unwrap_or_else(|e| panic!("{e}\n{text}")) {
+        assert!(words[at..at + count as usize].iter().all(|&w| w == word), "other words in\n{text}");
+        at += count as usize;
+    }
+    assert_eq!(at, words.len());
+}

@@ -1,0 +1,95 @@
+//! Fuzzes the load balancer's configuration files, and servers' replies to its health checks.
+#![allow(clippy::disallowed_types, reason = "the checks speak to sockets")]
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener};
+use std::sync::LazyLock;
+
+use lvs_checks::schedule::CheckOutcome;
+use lvs_conf::InMemoryHost;
+use lvs_model::check::{BodyMatch, Check, Dialogue, Dns, Http, Login, Probe, Secret, SqlQuery};
+use lvs_model::{SERVERS_MAX, SERVICES_MAX};
+
+use crate::FuzzTarget;
+
+/// Any text must either be rejected with one printable line, or yield services within the limits.
+pub const KEEPALIVED: FuzzTarget = FuzzTarget {
+    name: "keepalived-conf",
+    about: "keepalived.conf",
+    input_bytes_max: 4096,
+    run: |input| file("/a.conf", input),
+};
+/// Applies the keepalived.conf target's checks to ldirectord.cf.
+pub const LDIRECTORD: FuzzTarget = FuzzTarget {
+    name: "ldirectord-cf",
+    about: "ldirectord.cf",
+    input_bytes_max: 4096,
+    run: |input| file("/a.cf", input),
+};
+/// The first input byte selects the probe. A server on the loopback interface sends the rest.
+pub const CHECK_REPLIES: FuzzTarget =
+    FuzzTarget { name: "lvs-answers", about: "answers to health checks", input_bytes_max: 4096, run: answer };
+
+fn is_harmless(text: &str) -> bool {
+    !text.is_empty() && !text.contains(base::text::is_unseen)
+}
+
+fn file(path: &str, input: &[u8]) {
+    let files = [(path.into(), input.into()), ("/d/pool".into(), "real_server 10.0.0.1".into())].into();
+    match lvs_conf::read(path, &mut InMemoryHost { files, hostname: "lb1".into(), ..InMemoryHost::default() })
+    {
+        Ok(wanted) => {
+            assert!(wanted.services.len() <= SERVICES_MAX && wanted.vrrp.check().is_ok());
+            assert!(wanted.notices.iter().all(|notice| is_harmless(notice)));
+            for one in wanted.services {
+                assert!(one.servers.len() <= SERVERS_MAX && one.hysteresis < one.quorum);
+                let mut checks = one.servers.iter().flat_map(|server| &server.checks);
+                assert!(
+                    checks.all(|check| check.fall > 0 && check.timeout_ms > 0 && is_harmless(&check.words()))
+                );
+            }
+        }
+        Err(error) => assert!(error.place.starts_with('/') && is_harmless(&error.to_string()), "{error:?}"),
+    }
+}
+
+fn probe(choice: u8) -> Probe {
+    let login = Login { user: "u".into(), password: Secret { text: "p".into() } };
+    let (expect, text) =
+        (String::from("ok"), Some(BodyMatch { pattern: "ok".into(), from: 1, ..BodyMatch::default() }));
+    let dialogue = match choice % 10 {
+        // Do not follow redirects or fetch FTP files, because the fuzzed reply would then choose a port on this host.
+        0 => return Probe::Http(Box::new(Http { path: "/".into(), text, ..Http::default() })),
+        1 => return Probe::Dns(Dns { name: "a".into(), kind: 1, expect: Some(expect), over_tcp: true }),
+        2 => Dialogue::Ftp { login, path: None, expect },
+        3 => Dialogue::Smtp("a".into()),
+        4 => Dialogue::Pop(login),
+        5 => Dialogue::Imap(login),
+        6 => Dialogue::Ldap { login, base: "o=ok".into(), expect },
+        7 => Dialogue::Mysql(SqlQuery { login, ..SqlQuery::default() }),
+        8 => Dialogue::Pgsql(SqlQuery { login, ..SqlQuery::default() }),
+        _ => Dialogue::Iscsi { initiator: "iqn.2026-01.a:b".into(), target: None },
+    };
+    Probe::Dialogue(dialogue, None)
+}
+
+fn answer(input: &[u8]) {
+    static LISTENER: LazyLock<TcpListener> =
+        LazyLock::new(|| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let Some((choice, answer)) = input.split_first() else { return };
+    let check = Check::new(LISTENER.local_addr().expect("an address"), probe(*choice));
+    let outcome = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let (mut stream, _) = LISTENER.accept().expect("the check connects");
+            let _ = (
+                stream.write_all(answer),
+                stream.shutdown(Shutdown::Write),
+                stream.read_to_end(&mut Vec::new()),
+            );
+        });
+        lvs_checks::once(&check)
+    });
+    if let CheckOutcome::Failed(why) = outcome {
+        assert!(is_harmless(&why) && why.len() < 1024, "{why:?}");
+    }
+}

@@ -1,0 +1,44 @@
+//! Fuzzes the services in cluster.conf. Any text must be parsed, or rejected at a valid position. Parsed services must be
+//! plannable and explainable, and plannable again after a resource failure and a node failure.
+
+use ha_conf::rm::{Operation, Rm};
+use ha_services::{Action, PlannerState, Severity, explain, plan};
+
+use super::cluster_conf::placed;
+use crate::FuzzTarget;
+
+/// The input is one file.
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "services",
+    about: "the services of cluster.conf, and plans for them",
+    input_bytes_max: 8192,
+    run,
+};
+
+fn run(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let rm = match ha_conf::rm::read(&text) {
+        Ok(read) => {
+            read.notes.iter().chain(&read.warnings).for_each(|note| placed(&text, note));
+            read.rm
+        }
+        Err(problems) => return problems.iter().for_each(|problem| placed(&text, problem)),
+    };
+    let mut state = PlannerState::empty(&rm);
+    carry_out(&rm, &mut state);
+    if let Some(instance) = state.running.keys().next_back().cloned() {
+        state.failed(&instance, Operation::Monitor, Severity::Soft);
+    }
+    state.lost(rm.hosts[0].id);
+    if let Some(last) = rm.services.len().checked_sub(1) {
+        assert!(explain(&rm, &state, last).to_string().starts_with(&rm.services[last].name));
+    }
+    carry_out(&rm, &mut state);
+}
+
+fn carry_out(rm: &Rm, state: &mut PlannerState) {
+    let plan = plan(rm, state);
+    let actions = plan.steps.iter().filter(|step| step.action != Action::Barrier).count();
+    assert_eq!(plan.waves().concat().len(), actions, "steps wait for each other");
+    state.carry_out(&plan);
+}

@@ -1,0 +1,129 @@
+//! Fuzzes two service managers by corrupting their messages and state transfers in transit. Neither may panic, and both must
+//! still answer queries.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation, stored};
+use ha_conf::rm::{Operation, Score};
+use ha_manager::agent::{AgentOutcome, OcfCode};
+use ha_manager::api::{AdminRequest, ExplainRequest};
+use ha_manager::{Catalog, Manager, ManagerAction, ManagerSetup, TimeAndLease};
+use ha_node::group::{GroupEvent, GroupMembers};
+
+use crate::FuzzTarget;
+
+/// Each corruption uses four input bytes: the message, the offset, the method and the value. The input is also tried as the
+/// node's state files.
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "managers",
+    about: "what the managers of services say to each other, and their files",
+    input_bytes_max: 1024,
+    run,
+};
+
+/// Limits the exchange, because a corrupt message may keep the managers talking forever.
+const MESSAGES_MAX: u8 = 200;
+const CONF: &str = r#"<cluster name="c" config_version="1"><clusternodes>
+<clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/></clusternodes><rm>
+<service name="s" max_restarts="1" restart_expire_time="9"><ip address="10.0.0.1"/></service>
+<clone id="c" promotable="1"><primitive id="p" agent="ocf:a:b" failure-timeout="5s"/></clone>
+<order first="c" first-action="promote" then="service:s"/></rm></cluster>"#;
+
+thread_local! {
+    static CATALOG: Catalog = Catalog::read(CONF).expect("it is in order");
+}
+
+struct ManagerPair<'a> {
+    input: &'a [u8],
+    managers: Vec<Manager>,
+    news: VecDeque<GroupEvent>,
+    said: u8,
+    now: TimeAndLease,
+}
+
+fn life(node: u32) -> NodeIncarnation {
+    NodeIncarnation { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+fn run(input: &[u8]) {
+    let now = TimeAndLease { mono: Mono::ZERO, unix_ms: 1 << 40, may_act: true };
+    let mut pair = ManagerPair { input, managers: Vec::new(), news: VecDeque::new(), said: 0, now };
+    for node in 1..=2 {
+        let (kept, ledger) =
+            (stored::from_bytes(input).unwrap_or_default(), stored::from_bytes(input).unwrap_or_default());
+        pair.managers.push(Manager::new(
+            now,
+            ManagerSetup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), kept, ledger },
+        ));
+        let members = GroupMembers {
+            place: node.into(),
+            all: (1..=node).map(NodeId).collect(),
+            joined: vec![life(node)],
+            ..GroupMembers::default()
+        };
+        pair.news
+            .extend([GroupEvent::Members(members), GroupEvent::Active { life: life(node), epoch: Epoch(1) }]);
+        pair.talk();
+    }
+    let service = || "s".to_owned();
+    for wish in [
+        AdminRequest::Move { service: "c".into(), node: None },
+        AdminRequest::Restart { resource: service() },
+        AdminRequest::Cleanup { resource: None, node: None },
+    ] {
+        let _ = pair.managers[1].wish(pair.now, &wish);
+        pair.talk();
+    }
+    pair.managers[0].leave(pair.now, false);
+    pair.talk();
+    for manager in &pair.managers {
+        assert_eq!(manager.status(pair.now).services.len(), 2);
+        let _ = manager.explain(pair.now, &ExplainRequest { service: service(), without: Vec::new() });
+    }
+}
+
+impl ManagerPair<'_> {
+    fn talk(&mut self) {
+        for _ in 0..MESSAGES_MAX {
+            self.now.mono = self.now.mono + Duration::from_millis(100);
+            let news = self.news.pop_front();
+            let mut is_quiet = news.is_none();
+            for node in 0..self.managers.len() {
+                news.iter().for_each(|news| self.managers[node].hear(self.now, news));
+                for act in self.managers[node].poll(self.now) {
+                    is_quiet = false;
+                    self.carry_out(node, act);
+                }
+            }
+            if is_quiet {
+                return;
+            }
+        }
+    }
+
+    fn carry_out(&mut self, node: usize, act: ManagerAction) {
+        match act {
+            ManagerAction::Say(mut bytes) if self.said < MESSAGES_MAX => {
+                for change in self.input.chunks_exact(4).filter(|change| change[0] == self.said) {
+                    let at = usize::from(change[1]) % (bytes.len() + 1);
+                    match change[2] % 4 {
+                        0 => bytes.truncate(at),
+                        1 => bytes.insert(at, change[3]),
+                        _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte = change[3]),
+                    }
+                }
+                self.said += 1;
+                self.news
+                    .push_back(GroupEvent::Message { from: NodeId(node as u32 + 1), bytes: bytes.into() });
+            }
+            ManagerAction::Run(ticket, call) => {
+                let code =
+                    if call.operation == Operation::Monitor { OcfCode::NotRunning } else { OcfCode::Ok };
+                let outcome = AgentOutcome { promotion: Some(Score::new(1)), ..AgentOutcome::of(code) };
+                self.managers[node].answered(self.now, ticket, &outcome, false);
+            }
+            _ => {}
+        }
+    }
+}

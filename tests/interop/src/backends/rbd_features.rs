@@ -1,0 +1,133 @@
+//! Tests Ceph-specific features under a plain tgtd: `bstype rbd`, snapshots, resizing and the blocklist.
+
+use anyhow::{Context, Result, ensure};
+use testkit::command::{Output, TestCommand};
+use testkit::wait::until;
+
+use super::ceph::{Ceph, POOL};
+use super::store::{DISK_MIB, RemoteStore, WAIT_TIMEOUT};
+use crate::case_group::step;
+use crate::target::{Programs, Target, TargetOptions};
+
+const IQN: &str = "iqn.2026-11.org.plinth.backends:images";
+
+struct RbdFixture<'a> {
+    ceph: &'a Ceph,
+    programs: &'a Programs,
+    target: Target,
+}
+
+pub fn run(ceph: &Ceph, programs: &Programs) -> Result<()> {
+    let network = ceph.network();
+    let options = TargetOptions {
+        namespace: Some(network.namespace.name().to_owned()),
+        persist: true,
+        ..TargetOptions::loopback(1)?
+    };
+    let mut rig =
+        RbdFixture { ceph, programs, target: Target::start(programs, &network.dir.join("tgtd"), options)? };
+    rig.target.add_target(1, IQN)?;
+    ceph.create("one")?;
+    step("tgtd has bstype rbd and its bsopts, in a dump and after a kill", || rig.plain())?;
+    step("a snapshot is read-only, and what is discarded is given back", || rig.snapshot())?;
+    step("another size is noticed", || rig.resized())?;
+    step("what is wrong is said", || rig.refusals())?;
+    step("a client on the blocklist is refused until its LUN is opened anew", || rig.blocklisted())?;
+    Ok(())
+}
+
+impl RbdFixture<'_> {
+    fn rbd(&self, words: &str) -> Result<String> {
+        Ok(self.ceph.tool("rbd")?.args(["-p", POOL]).args(words.split(' ')).success()?.stdout)
+    }
+
+    fn unit(&self, lun: &str, words: &[&str]) -> Result<Output> {
+        self.target.admin_output(&[&["-m", "logicalunit", "-t", "1", "-l", lun], words].concat())
+    }
+
+    fn new_lun(&self, lun: &str, image: &str, more: &str) -> Result<Output> {
+        let options = format!("conf={};id=san;cluster=far{more}", self.ceph.conf);
+        self.unit(lun, &["-o", "new", "--bstype", "rbd", "-b", image, "--bsopts", &options])
+    }
+
+    fn io(&self, lun: u64, options: &[&str]) -> TestCommand {
+        self.ceph.network().run("qemu-io").args(["-f", "raw"]).args(options).arg(self.target.url(0, IQN, lun))
+    }
+
+    fn plain(&mut self) -> Result<()> {
+        good(&self.new_lun("1", "disks/one", "")?)?;
+        good(&self.unit("1", &["-o", "update", "--params", "thin_provisioning=1"])?)?;
+        let dump = self.target.environment(TestCommand::new(self.programs.dir.join("tgt-admin")));
+        let dump = dump.args(["-C", &self.target.control().to_string(), "--dump"]).success()?.stdout;
+        let lines = ["<backing-store \"disks/one\">", "bs-type rbd", ";id=san;cluster=far"];
+        ensure!(lines.iter().all(|line| dump.contains(line)), "{dump}");
+        self.target.restart()?;
+        self.shows("Online: Yes", 2)?;
+        self.io(1, &["-c", "write -P 7 0 8M", "-c", "write -z 1M 1M"]).success()?;
+        let read =
+            ["-r", "-f", "raw", "-c", "read -P 7 0 1M", "-c", "read -P 0 1M 1M", "-c", "read -P 7 2M 6M"];
+        self.ceph.network().run("qemu-io").args(read).arg(self.ceph.name("one")).success().map(drop)
+    }
+
+    fn shows(&self, words: &str, times: usize) -> Result<()> {
+        until(WAIT_TIMEOUT, words, || {
+            let shown = self.target.admin_output(&["-m", "target", "-o", "show"])?.stdout;
+            Ok((shown.matches(words).count() >= times).then_some(()))
+        })
+    }
+
+    fn snapshot(&self) -> Result<()> {
+        self.rbd("snap create one@then")?;
+        good(&self.new_lun("2", "disks/one@then", "")?)?;
+        self.io(1, &["-d", "unmap", "-c", "write -P 8 0 1M", "-c", "discard 4M 4M", "-c", "read -P 0 4M 4M"])
+            .success()?;
+        self.io(2, &["-r", "-c", "read -P 7 0 1M", "-c", "read -P 7 4M 4M"]).success()?;
+        let said = self.io(2, &["-c", "write 0 4k"]).output()?;
+        ensure!(!said.ok() && said.text().contains("write protected"), "{}", said.text());
+        good(&self.unit("2", &["-o", "delete"])?)
+    }
+
+    fn resized(&self) -> Result<()> {
+        self.rbd(&format!("resize one --size {}", 2 * DISK_MIB))?;
+        self.shows("Size: 134 MB", 1)?;
+        self.io(1, &["-c", "write -P 9 127M 1M", "-c", "read -P 9 127M 1M"]).success().map(drop)
+    }
+
+    fn refusals(&self) -> Result<()> {
+        self.ceph.create("cached")?;
+        self.rbd("config image set cached rbd_cache true")?;
+        let wrong = [
+            ("disks/none", "", "image none: No such file"),
+            ("none/one", "", "pool none: No such file"),
+            ("disks/one", ";id=nobody", "client.nobody"),
+            ("disks/one", ";conf=/nowhere", "/nowhere: No such file"),
+            ("disks/one", ";colour=red", "`colour` is no option"),
+            ("disks/cached", "", "has rbd_cache set"),
+        ];
+        for (image, more, words) in wrong {
+            let said = self.new_lun("3", image, more)?;
+            ensure!(!said.ok() && said.text().contains(words), "{image}{more}: {}", said.text());
+        }
+        Ok(())
+    }
+
+    fn blocklisted(&self) -> Result<()> {
+        let locks: serde_json::Value = serde_json::from_str(&self.rbd("lock ls one --format json")?)?;
+        let address =
+            locks[0]["address"].as_str().with_context(|| format!("nobody has the lock: {locks}"))?;
+        self.ceph.tool("ceph")?.args(["osd", "blocklist", "add", address]).success()?;
+        let write = || self.io(1, &["-c", "write -P 5 0 4k"]).output();
+        until(WAIT_TIMEOUT, "writes are refused", || {
+            Ok(Some(write()?).filter(|said| !said.ok() && !said.timed_out))
+        })?;
+        ensure!(!write()?.ok(), "it came back by itself");
+        good(&self.unit("1", &["-o", "update", "--params", "online=0"])?)?;
+        good(&self.unit("1", &["-o", "update", "--params", "online=1"])?)?;
+        good(&write()?)
+    }
+}
+
+fn good(said: &Output) -> Result<()> {
+    ensure!(said.ok(), "exit code {:?}: {}", said.code, said.text());
+    Ok(())
+}

@@ -1,0 +1,392 @@
+//! Tests with a volume group that contains LVs of every type.
+
+use anyhow::{Context, Result, ensure};
+use base::random::SeededRandom;
+use clvm_metadata::assemble::AssembledGroups;
+use clvm_metadata::label::{Label, PvLayout};
+use clvm_metadata::text::{LocalTime, TextFormat};
+use clvm_metadata::vg::{Discards, Flags};
+use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_volume::attributes::{self, LvAttributes, LvRuntimeState};
+use clvm_volume::create::{CreateLv, LvLayout, create};
+use clvm_volume::group::{
+    CreateGroup, NewPv, create_group, remove_missing, set_clustered, set_lock, set_system_id,
+};
+use clvm_volume::pv_selection::PvSelection;
+use clvm_volume::pvmove::{PvMoveRequest, abort, begin, finish};
+use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, told};
+use clvm_volume::{ChangeContext, SizeSpec, convert};
+
+use super::fixture::LvmFixture;
+use crate::case_group::CaseGroup;
+
+/// Registers the cases.
+pub fn register(round: &mut CaseGroup<'_, '_>) {
+    round.add("pv_layout_matches_lvm2", pvcreate);
+    round.add("lvm2_reads_and_changes_our_volumes", ours);
+    round.add("lvm2_reads_operations_in_progress", under_way);
+    round.add("interrupted_commit", cut_off);
+    round.add("missing_pv", away);
+    round.add("groups_with_restricted_access", guarded);
+    round.add("full_metadata_area", full_area);
+    round.add("group_with_2000_volumes", many);
+}
+
+/// Creates PVs with Plinth on all of a rig's devices.
+pub fn new_pvs(rig: &LvmFixture, random: &mut SeededRandom, plan: &PvLayout) -> Result<Vec<NewPv>> {
+    let new = |(number, device): (usize, &super::fixture::Device)| {
+        Ok(NewPv::of(&rig.make_pv(number, Uuid::random(random), plan)?, &device.path))
+    };
+    rig.devices.iter().enumerate().map(new).collect()
+}
+
+/// Checks that both tools lay out a PV in the same way.
+fn pvcreate() -> Result<()> {
+    let rig = LvmFixture::new(&[301])?;
+    let device = &rig.devices[0];
+    let usual = PvLayout::default();
+    let small = PvLayout { metadata_bytes: 250 << 10, alignment: 64 << 10, ..usual };
+    for (options, plan) in [
+        ("", usual),
+        ("--metadatacopies 2", PvLayout { copies: 2, ..usual }),
+        ("--metadatacopies 0", PvLayout { copies: 0, ..usual }),
+        ("--metadatasize 3m --metadatacopies 2", PvLayout { metadata_bytes: 3 << 20, copies: 2, ..usual }),
+        ("--metadatasize 250k --dataalignment 64k", small),
+        ("--metadatasize 250k --dataalignment 64k --metadatacopies 2", PvLayout { copies: 2, ..small }),
+        ("--dataalignment 1m --dataalignmentoffset 7s", PvLayout { alignment_offset: 7 * 512, ..usual }),
+        ("--bootloaderareasize 1m", PvLayout { bootloader_bytes: 1 << 20, ..usual }),
+    ] {
+        rig.quiet(&format!("pvcreate -ff -y {options} {}", device.path))?;
+        let found = rig.scan()?.remove(0).context("a PV")?;
+        let ours = Label::plan(found.label.uuid, device.bytes, &plan)?;
+        ensure!(ours == found.label, "{options}: lvm2 has {:#?}, ours is {ours:#?}", found.label);
+        if plan.copies == 0 {
+            continue;
+        }
+        let extents = |listed: &str| listed.trim().parse::<u32>();
+        rig.quiet(&format!("vgcreate -s 64k vgx {}", device.path))?;
+        let theirs = rig.quiet("vgs --noheadings -o vg_extent_count vgx")?;
+        let pv = NewPv::of(&ours, &device.path);
+        let mut random = SeededRandom::new(1);
+        let mut occasion = ChangeContext::new(&mut random, 1, "node1");
+        let wish = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
+        let count = create_group(&wish, &[pv], &mut occasion)?.pvs[0].pe_count;
+        ensure!(extents(&theirs)? == count, "{options}: lvm2 has {theirs} extents, ours would be {count}");
+        rig.quiet("vgremove -y vgx")?;
+    }
+    Ok(())
+}
+
+fn every_kind(group: &VolumeGroup, occasion: &mut ChangeContext<'_>) -> Result<VolumeGroup> {
+    let choice = PvSelection::all(group);
+    let named =
+        |name, layout| CreateLv { name: Some(name), layout, ..CreateLv::linear(group, SizeSpec::Extents(6)) };
+    let mut next = create(group, &named("lin", LvLayout::LINEAR), occasion)?;
+    next = create(&next, &named("str", LvLayout::Striped { stripes: 2, stripe_size: 128 }), occasion)?;
+    next = create(
+        &next,
+        &named("r1", LvLayout::Raid1 { images: 2, region_size: None, is_synced: false }),
+        occasion,
+    )?;
+    let snapshot = CreateSnapshot {
+        name: Some("snap"),
+        origin: "lin",
+        size: SizeSpec::Extents(2),
+        chunk_size: 8,
+        choice: choice.clone(),
+        is_read_only: false,
+    };
+    next = create_snapshot(&next, &snapshot, occasion)?;
+    let pool = CreatePool {
+        name: Some("pool"),
+        size: SizeSpec::Extents(10),
+        metadata_size: None,
+        chunk_size: 128,
+        discards: Discards::Passdown,
+        zero_new_blocks: true,
+        choice,
+    };
+    next = create_pool(&next, &pool, occasion)?;
+    let thin =
+        CreateThin { name: Some("thin1"), pool: "pool", content: ThinSource::New(SizeSpec::Extents(4)) };
+    next = create_thin(&next, &thin, occasion)?;
+    next = told(&next, "pool")?;
+    let again = CreateThin { name: Some("thin2"), pool: "pool", content: ThinSource::Snapshot("thin1") };
+    Ok(create_thin(&next, &again, occasion)?)
+}
+
+/// Builds a group with LVs of every type, in memory.
+pub fn every_group(name: &str, pvs: &[NewPv]) -> Result<VolumeGroup> {
+    let mut random = SeededRandom::new(1);
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let empty = create_group(&CreateGroup::new(name), pvs, &mut occasion)?;
+    every_kind(&empty, &mut occasion)
+}
+
+fn ours() -> Result<()> {
+    let rig = LvmFixture::new(&[64, 64, 64])?;
+    let mut random = SeededRandom::new(1);
+    let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let wish = CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") };
+    let empty = create_group(&wish, &pvs, &mut occasion)?;
+    rig.commit(&empty)?;
+    rig.check("vgx")?;
+    let full = every_kind(&empty, &mut occasion)?;
+    rig.commit(&full)?;
+    rig.check("vgx")?;
+    same_letters(&rig, &full)?;
+    same_backup(&rig, &full)?;
+    let listed =
+        rig.quiet("lvs --noheadings -a -o lv_name,seg_type,lv_size --units s --nosuffix --separator : vgx")?;
+    let mut listed: Vec<String> = listed.lines().map(|line| line.trim().replace(['[', ']'], "")).collect();
+    listed.sort();
+    let line = |lv: &clvm_metadata::LogicalVolume| {
+        let kind = match lv.segments[0].type_name() {
+            "striped" if lv.segments[0].parts().len() == 1 => "linear",
+            other => other,
+        };
+        format!("{}:{kind}:{}", lv.name, u64::from(lv.extents()) * 2048)
+    };
+    // The internal LV that represents a snapshot is never listed.
+    let mut expected: Vec<String> = full.lvs.iter().filter(|lv| lv.name != "snapshot0").map(line).collect();
+    expected.sort();
+    ensure!(listed == expected, "lvs has {listed:#?}, expected {expected:#?}");
+    // lvm2 changes the group, and Plinth continues from there.
+    rig.quiet("lvcreate -an -Zn -Wn -y -n theirs -L 3m vgx")?;
+    rig.quiet("lvextend -L +2m vgx/lin")?;
+    let theirs = rig.group()?.group;
+    ensure!(theirs.seqno == full.seqno + 2 && theirs.lv("theirs").is_some_and(|lv| lv.extents() == 3));
+    let last = clvm_volume::remove::remove(&theirs, "pool")?;
+    rig.commit(&last)?;
+    rig.check("vgx")?;
+    ensure!(rig.group()?.group == last);
+    Ok(())
+}
+
+/// Checks that `lvs`, `vgs` and `pvs` show the same attribute letters as Plinth.
+fn same_letters(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
+    let letters = LvAttributes::of(group);
+    let listed = rig.quiet(&format!("lvs --noheadings -a -o lv_name,lv_attr {}", group.name))?;
+    for line in listed.lines() {
+        let (name, said) = line.trim().split_once(' ').context("a name and letters")?;
+        let lv =
+            group.lv(name.trim_matches(['[', ']'])).with_context(|| format!("{name} is not in our group"))?;
+        let ours = letters.lv(lv, LvRuntimeState::UNKNOWN);
+        ensure!(ours == said.trim(), "{name} has {said}, ours are {ours}");
+    }
+    let of_group = rig.quiet(&format!("vgs --noheadings -o vg_attr {}", group.name))?;
+    ensure!(of_group.trim() == attributes::group(group), "the group has {of_group}");
+    let of_pvs = rig.quiet("pvs --noheadings -o pv_attr")?;
+    ensure!(of_pvs.lines().map(str::trim).eq(group.pvs.iter().map(attributes::pv)), "PVs have {of_pvs}");
+    Ok(())
+}
+
+/// Checks that Plinth parses the file that `vgcfgbackup` writes, and prints it identically.
+fn same_backup(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
+    let path = rig.path("backup");
+    rig.quiet(&format!("vgcfgbackup -f {} {}", path.display(), group.name))?;
+    let text = std::fs::read_to_string(path)?;
+    let (read, made) = VolumeGroup::parse(&text)?;
+    ensure!(read == *group, "the backup has another group");
+    let again = read.print(&made, TextFormat::Backup(LocalTime::default()));
+    let differs = |(one, other): &(&str, &str)| one != other;
+    ensure!(
+        again == text,
+        "the backup comes out otherwise: {:?}",
+        text.lines().zip(again.lines()).find(differs)
+    );
+    Ok(())
+}
+
+/// Tests the intermediate states that a crash may leave.
+fn under_way() -> Result<()> {
+    let rig = LvmFixture::new(&[64, 64, 64])?;
+    let mut random = SeededRandom::new(2);
+    let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let wish = CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") };
+    let full = every_kind(&create_group(&wish, &pvs, &mut occasion)?, &mut occasion)?;
+    let whole = |pv: usize| (pv, std::iter::once(0..full.pvs[pv].pe_count).collect());
+    let choice = PvSelection::all(&full);
+    let moving = PvMoveRequest { from: whole(0), lv: None, choice: choice.clone(), allocation: None };
+    let moving = begin(&full, &moving, &mut occasion)?;
+    let merging = convert::merge_snapshot(&full, "snap")?;
+    let filling = convert::add_image(&full, "r1", &choice, &mut occasion)?;
+    let states = [moving.clone(), finish(&moving, "pvmove0")?, abort(&moving, "pvmove0")?, merging, filling];
+    for (seqno, state) in (1..).zip(states) {
+        let state = VolumeGroup { seqno, ..state };
+        rig.commit(&state)?;
+        rig.check("vgx").with_context(|| format!("state {seqno}"))?;
+        ensure!(rig.group()?.group == state);
+        same_letters(&rig, &state).with_context(|| format!("state {seqno}"))?;
+        same_backup(&rig, &state)?;
+    }
+    Ok(())
+}
+
+/// Tests both tools with 2000 LVs, whose metadata wraps around its ring buffer.
+fn many() -> Result<()> {
+    let rig = LvmFixture::new(&[256, 256])?;
+    let mut random = SeededRandom::new(3);
+    let pvs =
+        new_pvs(&rig, &mut random, &PvLayout { metadata_bytes: (2 << 20) - 4096, ..PvLayout::default() })?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let wish = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
+    let mut group = create_group(&wish, &pvs, &mut occasion)?;
+    for number in 1..=2000 {
+        group = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1 + number % 3)), &mut occasion)?;
+        if number % 400 == 0 {
+            rig.commit(&group)?;
+        }
+    }
+    rig.check("vgx")?;
+    for line in ["lvremove -f vgx/lvol7", "lvcreate -an -Zn -Wn -y -l 5 -n one vgx", "lvrename vgx lvol8 two"]
+    {
+        rig.quiet(line)?;
+    }
+    let theirs = rig.group()?.group;
+    ensure!(theirs.lvs.len() == 2000 && theirs.lv("two").is_some());
+    rig.commit(&clvm_volume::remove::remove(&theirs, "two")?)?;
+    rig.check("vgx")
+}
+
+/// Interrupts a commit after every subset of the writes of each step. lvm2 must choose the same metadata version as Plinth, and a
+/// commit by either tool must repair the other copies.
+fn cut_off() -> Result<()> {
+    let rig = LvmFixture::new(&[20, 20])?;
+    let mut random = SeededRandom::new(4);
+    let pvs = new_pvs(&rig, &mut random, &PvLayout { copies: 2, ..PvLayout::default() })?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut group =
+        create_group(&CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+    rig.commit(&group)?;
+    let (mut old, mut new) = (0, 0);
+    for steps in 0..3 {
+        for subset in 0u32..16 {
+            let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut occasion)?;
+            let mut commit = rig.begin(&next)?;
+            for _ in 0..steps {
+                commit.next_step().iter().try_for_each(|write| rig.write(write))?;
+            }
+            let cut = commit.next_step();
+            let there = cut.iter().enumerate().filter(|(i, _)| subset & (1 << i) != 0);
+            there.map(|(_, write)| write).try_for_each(|write| rig.write(write))?;
+            let survey = AssembledGroups::of(&rig.scan()?);
+            let found = survey.groups.first().context("no group")?;
+            *(if found.group == next { &mut new } else { &mut old }) += 1;
+            ensure!(found.group == next || found.group == group, "neither old nor new");
+            // lvm2 may warn that the copies differ.
+            let said = rig.lvm("vgs --noheadings -o vg_seqno vgx")?;
+            let seqno = found.group.seqno.to_string();
+            ensure!(
+                said.ok() && said.stdout.trim() == seqno,
+                "{steps} {subset:04b}: {seqno} and {}",
+                said.text()
+            );
+            group = found.group.clone();
+            if subset % 2 == 0 {
+                rig.lvm("vgck --updatemetadata vgx")?;
+            } else if let Some(mut repair) = found.repair(&rig.scan()?)? {
+                (0..3).flat_map(|_| repair.next_step()).try_for_each(|write| rig.write(&write))?;
+            }
+            rig.check("vgx").with_context(|| format!("{steps} {subset:04b}"))?;
+            group = VolumeGroup { seqno: rig.group()?.group.seqno, ..group };
+        }
+    }
+    ensure!((old, new) == (33, 15), "{old} were old and {new} new");
+    Ok(())
+}
+
+/// `vgreduce --removemissing` keeps the LVs on a missing PV. With `--force`, it removes the same LVs as Plinth.
+fn away() -> Result<()> {
+    let mut rig = LvmFixture::new(&[20, 20, 20, 20])?;
+    let mut random = SeededRandom::new(5);
+    let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut group =
+        create_group(&CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+    for (name, on, stripes) in [("here", 0..1, 1), ("there", 1..2, 1), ("both", 0..2, 2), ("last", 2..3, 1)] {
+        let on: Vec<&str> = pvs[on].iter().map(|pv| pv.device.as_str()).collect();
+        let (choice, layout) =
+            (PvSelection::parse(&group, &on)?, LvLayout::Striped { stripes, stripe_size: 128 });
+        let wish =
+            CreateLv { name: Some(name), choice, layout, ..CreateLv::linear(&group, SizeSpec::Extents(4)) };
+        group = create(&group, &wish, &mut occasion)?;
+    }
+    rig.commit(&group)?;
+    // Dropping the device also detaches its loop device.
+    rig.devices.remove(1);
+    group.pvs[1].flags.set(&Flags::MISSING, true);
+    let said = rig.lvm("vgreduce --removemissing vgx")?;
+    let refusal = remove_missing(&group, false).err().context("we take something away")?.to_string();
+    let same = refusal.lines().take(2).all(|line| said.stderr.contains(line));
+    ensure!(!said.ok() && same, "lvm2 says {}, we say {refusal}", said.text());
+    ensure!(rig.group()?.group.lvs == group.lvs, "lvm2 took something away");
+    let ours = remove_missing(&group, true)?;
+    let said = rig.lvm("vgreduce --removemissing --force vgx")?;
+    let theirs = rig.group()?.group;
+    ensure!(said.ok() && VolumeGroup { seqno: theirs.seqno, ..ours } == theirs, "{}{theirs:#?}", said.text());
+    rig.check("vgx")
+}
+
+/// Creates LVs until the metadata area is full. lvm2 must still read the group, and removing an LV must still work.
+fn full_area() -> Result<()> {
+    let rig = LvmFixture::new(&[20])?;
+    let mut random = SeededRandom::new(6);
+    let plan = PvLayout { metadata_bytes: 32 << 10, alignment: 4096, ..PvLayout::default() };
+    let pvs = new_pvs(&rig, &mut random, &plan)?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut group =
+        create_group(&CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+    rig.commit(&group)?;
+    loop {
+        let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut occasion)?;
+        match rig.begin(&next) {
+            Ok(_) => rig.commit(&next)?,
+            Err(error) => {
+                ensure!(error.to_string().contains("has room for"), "{error}");
+                break;
+            }
+        }
+        group = next;
+    }
+    ensure!(group.lvs.len() > 30, "{} LVs", group.lvs.len());
+    rig.check("vgx")?;
+    let theirs = rig.lvm("lvcreate -an -Zn -Wn -y -l 1 vgx")?;
+    ensure!(!theirs.ok() && theirs.stderr.contains("exceeds maximum metadata size"), "{}", theirs.text());
+    rig.commit(&clvm_volume::remove::remove(&group, "lvol3")?)?;
+    rig.check("vgx")
+}
+
+/// Tests shared, clustered and single-host groups. lvm2 must show their owner, and show them as writable.
+fn guarded() -> Result<()> {
+    let rig = LvmFixture::new(&[20])?;
+    let mut random = SeededRandom::new(7);
+    let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
+    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let empty =
+        create_group(&CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+    let plain = create(&empty, &CreateLv::linear(&empty, SizeSpec::Extents(2)), &mut occasion)?;
+    rig.commit(&plain)?;
+    let locked = set_lock(&plain, Some(("dlm", "1.0.0:alpha")))?;
+    rig.commit(&locked)?;
+    let said = rig.lvm("vgs --shared --noheadings -o vg_attr,lock_type,lock_args vgx")?;
+    ensure!(said.stdout.split_whitespace().eq(["wz--ns", "dlm", "1.0.0:alpha"]), "{}", said.text());
+    ensure!(attributes::group(&locked) == "wz--ns" && rig.group()?.group == locked);
+    let one = set_system_id(&set_lock(&locked, None)?, Some("other"))?;
+    rig.commit(&one)?;
+    let said = rig.lvm("lvs --foreign --noheadings -o lv_attr,vg_systemid vgx")?;
+    let letters = LvAttributes::of(&one).lv(&one.lvs[0], LvRuntimeState::UNKNOWN);
+    ensure!(said.stdout.split_whitespace().eq([letters.as_str(), "other"]), "{}", said.text());
+    ensure!(rig.group()?.text.contains("flags = [\"WRITE_LOCKED\"]"), "{}", rig.group()?.text);
+    rig.commit(&set_system_id(&one, None)?)?;
+    rig.check("vgx")?;
+    let clustered = set_clustered(&rig.group()?.group, true)?;
+    rig.commit(&clustered)?;
+    ensure!(rig.group()?.group == clustered && attributes::group(&clustered) == "wz--nc");
+    let said = rig.lvm("vgs vgx")?;
+    ensure!(!said.ok() && said.stderr.contains("clustered"), "{}", said.text());
+    Ok(())
+}

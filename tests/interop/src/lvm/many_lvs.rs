@@ -1,0 +1,40 @@
+//! Tests a group with many LVs, each created by a separate command.
+
+use anyhow::{Result, ensure};
+
+use super::Args;
+use super::twins::Twin;
+use crate::case_group::CaseGroup;
+
+/// Registers the cases.
+pub fn register<'a>(round: &mut CaseGroup<'_, 'a>, args: &'a Args) {
+    round.add("we_change_many_volumes_of_lvm2", || many(args.volumes, false));
+    round.add("lvm2_changes_many_volumes_of_ours", || many(args.volumes, true));
+}
+
+fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<()> {
+    let said = if is_ours { twin.ours(line) } else { twin.lvm2(line)? };
+    ensure!(said.ok(), "{line}: {}", said.trouble.join("\n"));
+    Ok(())
+}
+
+fn many(count: u32, is_ours: bool) -> Result<()> {
+    let mut twin = Twin::new(&[512])?;
+    let twin = &mut twin;
+    does(twin, is_ours, "pvcreate --metadatasize 8m P0")?;
+    does(twin, is_ours, "vgcreate -s 64k vgx P0")?;
+    for number in 0..count {
+        let line = format!("lvcreate -y -an -Zn -Wn -l {} -n v{number} vgx", 1 + number % 3);
+        does(twin, is_ours, &line)?;
+    }
+    for number in (0..count).step_by(20) {
+        does(twin, !is_ours, &format!("lvremove -f vgx/v{number}"))?;
+        does(twin, !is_ours, &format!("lvextend -l +2 vgx/v{}", number + 1))?;
+        does(twin, !is_ours, &format!("lvrename vgx/v{} w{number}", number + 2))?;
+        does(twin, !is_ours, &format!("lvchange --addtag t vgx/v{}", number + 3))?;
+    }
+    twin.check()?;
+    let left = twin.rig.group()?.group.lvs.len();
+    ensure!(left == (count - count.div_ceil(20)) as usize, "{left} LVs are left");
+    Ok(())
+}

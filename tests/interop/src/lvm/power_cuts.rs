@@ -1,0 +1,141 @@
+//! Simulates a power cut at every write of every command that writes. lvm2 must find the same groups as Plinth, and be able to
+//! continue with them.
+
+use anyhow::{Context, Result, ensure};
+use base::random::SeededRandom;
+use clvm_kit::{
+    COMMAND_CASES, COMMON_SETUP, CommandCase, DiskImage, SECTOR, SimHost, SurvivingWrites, groups, power_cuts,
+};
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::assemble::{AreaFault, AssembledGroup, AssembledGroups};
+use clvm_metadata::vg::Flags;
+use std::os::unix::fs::FileExt;
+use testkit::interrupt;
+
+use super::twins::Twin;
+use crate::case_group::CaseGroup;
+
+const DISKS: usize = 5;
+const DISK_MIB: u64 = 24;
+
+/// Registers the cases.
+pub fn register(round: &mut CaseGroup<'_, '_>) {
+    round.add("lvm2_recovers_from_a_power_cut_at_any_write", all);
+}
+
+/// The devices that receive the state after a power cut.
+struct CrashedDevices {
+    twin: Twin,
+    /// The devices' current contents.
+    images: Vec<DiskImage>,
+}
+
+impl CrashedDevices {
+    /// Updates the devices to contain `images`.
+    fn put(&mut self, images: &[DiskImage]) -> Result<()> {
+        const NOTHING: [u8; SECTOR as usize] = [0; SECTOR as usize];
+        for ((device, old), new) in self.twin.rig.devices.iter().zip(&self.images).zip(images) {
+            for (number, bytes) in old.written().filter(|(number, _)| !new.has(*number)) {
+                ensure!(bytes.len() == NOTHING.len(), "sector {number}");
+                device.image().write_all_at(&NOTHING, number * SECTOR)?;
+            }
+            for (number, bytes) in new.written() {
+                device.image().write_all_at(bytes, number * SECTOR)?;
+            }
+        }
+        self.images = images.to_vec();
+        Ok(())
+    }
+
+    /// Checks that lvm2 finds the same groups and can change them.
+    fn go_on(&mut self, old: &[VolumeGroup], survey: &AssembledGroups) -> Result<()> {
+        // While only some PVs have a group's new name, lvm2 sees two groups with the same UUID. Its own vgrename can leave the
+        // same state.
+        let has_two_names = |found: &&AssembledGroup| {
+            old.iter().any(|old| old.uuid == found.group.uuid && old.name != found.group.name)
+                && found.findings.iter().any(|finding| matches!(finding.what, AreaFault::Stale { .. }))
+        };
+        for found in survey.groups.iter().filter(has_two_names) {
+            let said = self.twin.ours(&format!("vgck --updatemetadata {}", found.group.name));
+            ensure!(said.ok(), "we cannot put it right: {}", said.trouble.join("\n"));
+        }
+        let mut found: Vec<&VolumeGroup> = survey.groups.iter().map(|found| &found.group).collect();
+        found.sort_by_key(|group| &group.name);
+        let listed = self
+            .twin
+            .lvm2("vgs --noheadings --separator ; -o vg_name,vg_seqno,pv_count,vg_missing_pv_count")?;
+        let mut listed: Vec<String> = listed.rows.iter().map(|row| row.trim().to_owned()).collect();
+        listed.sort();
+        let row = |group: &VolumeGroup| format!("{};{};{};0", group.name, group.seqno, group.pvs.len());
+        let found_rows: Vec<String> = found.iter().copied().map(row).collect();
+        ensure!(listed == found_rows, "lvm2 finds {listed:?}, and we {found_rows:?}");
+        for group in &found {
+            let name = &group.name;
+            if group.flags.has(&Flags::EXPORTED) {
+                self.does(&format!("vgimport {name}"))?;
+            }
+            // lvm2 cannot finish a pvmove without device-mapper.
+            if group.lvs.iter().any(|lv| lv.name == "pvmove0") {
+                return Ok(());
+            }
+            self.does(&format!("vgck --updatemetadata {name}"))?;
+            self.does(&format!("vgchange --addtag next {name}"))?;
+        }
+        for line in ["vgck", "vgs", "lvs -a", "pvs --segments"] {
+            let said = self.twin.lvm2(line)?;
+            ensure!(said.ok() && said.trouble.is_empty(), "then {line} says {}", said.trouble.join("\n"));
+        }
+        // Clear the devices, because `images` does not include lvm2's writes.
+        self.twin.clear()?;
+        self.images = vec![DiskImage::default(); DISKS];
+        Ok(())
+    }
+
+    fn does(&mut self, line: &str) -> Result<()> {
+        let said = self.twin.lvm2(line)?;
+        ensure!(said.ok(), "{line}: {}", said.trouble.join("\n"));
+        Ok(())
+    }
+}
+
+fn all() -> Result<()> {
+    let machine = SimHost::new(DISKS, DISK_MIB << 20);
+    let first = machine.after(machine.blank(), COMMON_SETUP);
+    let mut found = CrashedDevices { twin: Twin::new(&[DISK_MIB; DISKS])?, images: machine.blank() };
+    let mut random = SeededRandom::new(1);
+    let (mut cuts, mut faults) = (0, Vec::new());
+    for case in COMMAND_CASES {
+        ensure!(!interrupt::asked(), "it was to end, after {cuts} cuts: {}", faults.join("\n"));
+        let disks = case.disks(&machine, &first);
+        let ran = machine.run(&disks, case.line);
+        if ran.code != 0 {
+            faults.push(format!("{}: {}", case.line, ran.said));
+            continue;
+        }
+        let old = groups(&machine.look(&disks));
+        let mut fault = None;
+        power_cuts(&disks, &ran.events, &mut random, |number, left, images| {
+            // Alternate between the two kinds of cut, because the lvm2 checks are slow.
+            let is_chosen = match left {
+                SurvivingWrites::Everything => number % 2 == 0,
+                SurvivingWrites::Last => number % 2 == 1,
+                _ => false,
+            };
+            if fault.is_some() || !is_chosen {
+                return;
+            }
+            let now = machine.look(images).survey;
+            let went = found.put(images).and_then(|()| found.go_on(&old, &now));
+            fault = went.with_context(|| format!("write {number}, {left:?}")).err();
+            cuts += 1;
+        });
+        faults.extend(fault.map(|fault| shown(case, &fault)));
+    }
+    println!("       {cuts} cuts");
+    ensure!(faults.is_empty(), "{}", faults.join("\n"));
+    Ok(())
+}
+
+fn shown(case: &CommandCase, fault: &anyhow::Error) -> String {
+    format!("{} after {:?}: {fault:#}", case.line, case.before)
+}

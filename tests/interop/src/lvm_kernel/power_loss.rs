@@ -1,0 +1,217 @@
+//! One host loses power while it writes to volumes of all types, and the other host takes them over.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use testkit::command::TestCommand;
+use testkit::wait::until;
+
+use super::fixture::ActiveHost::{self, Kernel, Ours};
+use super::fixture::LvmKernelFixture;
+use super::lv_types::{SPECS, check_pool, same_images};
+use crate::case_group::step;
+
+/// The volumes that are written.
+const VOLUMES: [&str; 5] = ["plain/striped", "raid/r1", "cow/origin", "cow/before", "thin/one"];
+/// The size of each write.
+const BLOCK: usize = 64 << 10;
+/// The minimum number of blocks written to each volume before the power cut.
+const BLOCKS_MIN: usize = 8;
+
+/// Runs all power loss scenarios.
+pub fn run(rig: &LvmKernelFixture) -> Result<()> {
+    step("deaths: the kernel loses its power while it writes, moves and merges", || kernel(rig))?;
+    step("deaths: we lose our power, and the kernel goes on", || ours(rig))?;
+    step("deaths: the kernel loses its power between the two commits that end a move", || ending(rig))
+}
+
+/// Creates new groups, active on Plinth.
+fn prepare(rig: &LvmKernelFixture) -> Result<()> {
+    rig.renew()?;
+    for line in [
+        "lvcreate -y -i 3 -L 6M -n striped plain",
+        "lvcreate -y -L 30M -n linear plain",
+        "lvcreate -y -m 1 -R 64k -L 8M -n r1 raid",
+        "lvcreate -y -L 8M -n origin cow",
+        "lvcreate -y -s -L 10M -n before cow/origin",
+        "lvcreate -y -L 8M -n merged cow",
+        "lvcreate -y -s -L 10M -n back cow/merged",
+        "lvcreate -y -T -L 40M --poolmetadatasize 2M thin/pool",
+        "lvcreate -y -V 8M --thinpool thin/pool -n one",
+    ] {
+        rig.lvm(Ours, line)?;
+    }
+    for (seed, volume) in (1..).zip(["plain/linear", "raid/r1", "cow/merged", "thin/one"]) {
+        rig.scatter(Ours, volume, seed)?;
+    }
+    rig.lvm(Ours, "lvcreate -y -kn -s -n shares thin/one")?;
+    SPECS.iter().try_for_each(|spec| rig.settled(Ours, spec.name).map(drop))
+}
+
+/// Checksums of volumes that are not written.
+type ExpectedChecksums = [(&'static str, String); 3];
+
+/// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
+fn promised(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
+    let sum = |volume: &str| rig.sum(side, volume, None);
+    Ok([
+        ("plain/linear", sum("plain/linear")?),
+        ("cow/merged", sum("cow/back")?),
+        ("thin/shares", sum("thin/shares")?),
+    ])
+}
+
+/// Starts a snapshot merge and a pvmove. The power is cut before they finish.
+fn begin(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
+    let disk = match side {
+        Ours => rig.disk("plain", 0).display().to_string(),
+        Kernel => rig.disk_there("plain", 0)?,
+    };
+    rig.lvm(side, "lvconvert -b --merge cow/back")?;
+    rig.lvm(side, &format!("pvmove -b -n linear {disk}")).map(drop)
+}
+
+/// Waits until the pvmove has finished.
+fn moved(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
+    if side == Kernel {
+        // lvm2 resumes a move only on request.
+        rig.lvm(Kernel, "pvmove -i 1")?;
+    }
+    let mut all = String::new();
+    let over = until(Duration::from_secs(60), "the move is over", || {
+        all = rig.lvm(side, "lvs -a --noheadings -o lv_name,lv_attr,segtype,copy_percent,devices plain")?;
+        Ok((!all.contains("pvmove")).then_some(()))
+    });
+    over.context(all)
+}
+
+/// Returns the contents of block `number`.
+fn block(number: usize) -> String {
+    let digits = number.to_string();
+    "0".repeat(BLOCK - digits.len()) + &digits
+}
+
+/// Activates all groups on the surviving side and checks that it has all persisted data.
+fn check(
+    rig: &LvmKernelFixture,
+    side: ActiveHost,
+    promised: &ExpectedChecksums,
+    safe: &BTreeMap<String, usize>,
+) -> Result<()> {
+    for spec in SPECS {
+        rig.lvm(side, &format!("vgchange -ay {}", spec.name))?;
+        if side == Ours {
+            // The power may have failed between writing two copies of the metadata.
+            rig.lvm(Ours, &format!("vgck --updatemetadata {}", spec.name))?;
+            rig.lvm(Ours, &format!("vgck {}", spec.name))?;
+        }
+    }
+    for spec in SPECS {
+        rig.settled(side, spec.name)?;
+    }
+    for (volume, blocks) in safe {
+        let all: String = (0..*blocks).map(block).collect();
+        let expected = TestCommand::new("md5sum").input(&all).success()?.stdout;
+        let found = rig.sum(side, volume, Some(*blocks))?;
+        ensure!(expected.starts_with(&found), "{volume} has not all of the {blocks} blocks that were safe");
+    }
+    moved(rig, side)?;
+    for (volume, sum) in promised {
+        ensure!(rig.sum(side, volume, None)? == *sum, "{volume} has other data");
+    }
+    for spec in SPECS {
+        rig.lvm(side, &format!("vgchange -an {}", spec.name))?;
+    }
+    same_images(rig, "r1")?;
+    check_pool(rig)
+}
+
+fn kernel(rig: &LvmKernelFixture) -> Result<()> {
+    prepare(rig)?;
+    for spec in SPECS {
+        rig.lvm(Ours, &format!("vgchange -an {}", spec.name))?;
+        rig.take(spec.name, Kernel)?;
+    }
+    let promised = promised(rig, Kernel)?;
+    for (number, volume) in VOLUMES.iter().enumerate() {
+        rig.peer(&format!("count_up /dev/{volume} {number} & true"))?;
+    }
+    let counts = || -> Result<Option<Vec<usize>>> {
+        let said = rig.peer("cat /tmp/safe-* || true")?;
+        let counts: Vec<usize> = said.lines().filter_map(|line| line.parse().ok()).collect();
+        let is_enough = counts.len() == VOLUMES.len() && counts.iter().all(|count| *count >= BLOCKS_MIN);
+        Ok(is_enough.then_some(counts))
+    };
+    until(Duration::from_secs(60), "all volumes have some blocks", counts)?;
+    begin(rig, Kernel)?;
+    let safe = until(Duration::from_secs(10), "all volumes have them still", counts)?;
+    let safe = VOLUMES.iter().map(ToString::to_string).zip(safe).collect();
+    rig.cut_kernel();
+    check(rig, Ours, &promised, &safe)
+}
+
+/// Cuts the power between the two commits that end a pvmove. lvm2 stops at that point if the move's LV is open.
+fn ending(rig: &LvmKernelFixture) -> Result<()> {
+    rig.renew()?;
+    rig.lvm(Ours, "lvcreate -y -L 4M -n linear plain")?;
+    rig.scatter(Ours, "plain/linear", 1)?;
+    let promised = rig.sum(Ours, "plain/linear", None)?;
+    rig.lvm(Ours, "vgchange -an plain")?;
+    rig.take("plain", Kernel)?;
+    let (disk, hold) = (rig.disk_there("plain", 0)?, "/dev/mapper/plain-pvmove0");
+    rig.peer(&format!(
+        "(until [ -e {hold} ]; do sleep 0.1; done; sleep 600 <{hold}) >/dev/null 2>&1 & true"
+    ))?;
+    let said =
+        rig.peer(&format!("lvm pvmove --config activation/retry_deactivation=0 -i +3 {disk} 2>&1 || true"))?;
+    rig.cut_kernel();
+    let left = rig.lvm(Ours, "lvs -a --noheadings -o lv_name,segtype plain")?;
+    ensure!(
+        left.contains("pvmove0") && left.contains("error"),
+        "lvm2 has left something else:\n{said}\n{left}"
+    );
+    rig.lvm(Ours, "vgchange -ay plain")?;
+    moved(rig, Ours)?;
+    ensure!(rig.sum(Ours, "plain/linear", None)? == promised, "plain/linear has other data");
+    Ok(())
+}
+
+/// Writes blocks until the device fails or is full, and counts those that have been synced.
+fn count_up(device: &Path, safe: &AtomicUsize) -> Result<()> {
+    let file = File::options().write(true).open(device)?;
+    for number in 0.. {
+        let written = file.write_all_at(block(number).as_bytes(), (number * BLOCK) as u64);
+        if written.and_then(|()| file.sync_data()).is_err() {
+            break;
+        }
+        safe.store(number + 1, Ordering::SeqCst);
+    }
+    Ok(())
+}
+
+fn ours(rig: &LvmKernelFixture) -> Result<()> {
+    prepare(rig)?;
+    let promised = promised(rig, Ours)?;
+    let devices = VOLUMES.iter().map(|volume| rig.attach(volume)).collect::<Result<Vec<_>>>()?;
+    let counts: Vec<AtomicUsize> = devices.iter().map(|_| AtomicUsize::new(0)).collect();
+    std::thread::scope(|scope| -> Result<()> {
+        let writers =
+            std::iter::zip(&devices, &counts).map(|(device, safe)| scope.spawn(|| count_up(device, safe)));
+        let writers: Vec<_> = writers.collect();
+        let enough = until(Duration::from_secs(60), "all volumes have some blocks", || {
+            Ok(counts.iter().all(|count| count.load(Ordering::SeqCst) >= BLOCKS_MIN).then_some(()))
+        });
+        let enough = enough.and_then(|()| begin(rig, Ours));
+        rig.cut_ours()?;
+        writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer panicked")?)?;
+        enough
+    })?;
+    rig.start_ours()?;
+    let safe = std::iter::zip(VOLUMES, counts).map(|(volume, count)| (volume.to_owned(), count.into_inner()));
+    check(rig, Kernel, &promised, &safe.collect())
+}

@@ -1,0 +1,300 @@
+//! Scenarios that apply the same connections and configuration changes to any director, and record the results.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use testkit::wait::until;
+
+use super::director::{Director, Transcript};
+use super::net::{COMMAND_TIMEOUT, GUE_PORT, address};
+use super::traffic::{ConnectionEnds, PORT, Servers};
+
+/// The number of connections in each scenario of [`FORWARDING_METHODS`], and the bytes that each sends, which exceed a tunnel's MTU.
+const FORWARDING_LOAD: (u16, usize) = (12, 6000);
+
+/// A service: the options of `-A`, starting with a bare `-t`, `-u` or `-f` and optionally `-6`, and the forwarding methods that
+/// are assigned to its servers in rotation.
+type Scenario = (&'static str, &'static [&'static str]);
+
+const NAT: &[&str] = &["-m"];
+const ROUTE: &[&str] = &["-g"];
+
+/// Connections are listed only for this many scenarios, because each listing also contains those of all earlier ones.
+const LISTED_SCENARIOS: usize = 4;
+
+/// Scenarios that cover every scheduler.
+pub const SCHEDULERS: &[Scenario] = &[
+    ("-t -s wlc", NAT),
+    ("-t -s lc", ROUTE),
+    ("-t -s rr -p 600 -M 255.255.255.252", NAT),
+    ("-f -6 -s wlc -p 600", ROUTE),
+    ("-t -s rr", ROUTE),
+    ("-t -s wrr", NAT),
+    ("-t -s sed", ROUTE),
+    ("-t -6 -s nq", NAT),
+    ("-t -s fo", ROUTE),
+    ("-t -s ovf", ROUTE),
+    ("-f -s lblc", ROUTE),
+    ("-f -s lblcr", ROUTE),
+    ("-f -s dh", ROUTE),
+    ("-t -s sh", ROUTE),
+    ("-t -6 -s sh -b sh-fallback,sh-port", ROUTE),
+    ("-t -6 -s mh", ROUTE),
+    ("-t -s mh -b mh-fallback,mh-port", ROUTE),
+    ("-u -s wlc", NAT),
+];
+
+const TUNNELS: &[&str] = &["-i", "-i --tun-type gre --tun-csum", "-i --tun-type gre", "-i --tun-type gue"];
+const CHECKSUMS: &[&str] = &["-i --tun-type gue --tun-csum", "-i --tun-type gue --tun-remcsum"];
+/// `other` selects a server of the other address family.
+const MIXED: &[&str] =
+    &["-i other", "-i other --tun-type gre --tun-csum", "-i other --tun-type gue --tun-csum"];
+
+/// Scenarios that cover every forwarding method.
+pub const FORWARDING_METHODS: &[Scenario] = &[
+    ("-t -s wrr", NAT),
+    ("-t -s wlc -p", ROUTE),
+    ("-f -s rr", NAT),
+    ("-t -6 -s rr", &["-m"]),
+    ("-t -6 -s lc", ROUTE),
+    ("-t -s rr", TUNNELS),
+    ("-t -s rr", CHECKSUMS),
+    (
+        "-t -6 -s rr",
+        &["-i", "-i --tun-type gre --tun-csum", "-i --tun-type gre", "-i --tun-type gue --tun-csum"],
+    ),
+    ("-t -s rr", MIXED),
+    ("-t -6 -s rr", MIXED),
+    ("-u -s rr", NAT),
+];
+
+/// A running scenario.
+struct ScenarioRun<'a> {
+    director: &'a Director,
+    servers: &'a Servers,
+    play: Scenario,
+    /// The scenario's number, from 1. It is used as the firewall mark and as part of the addresses.
+    number: u8,
+    random: u64,
+    held: Vec<ConnectionEnds>,
+    opened: u16,
+    /// The server of each connection, with 50 connections per line.
+    seen: String,
+}
+
+impl ScenarioRun<'_> {
+    fn has(&self, option: &str) -> bool {
+        self.play.0.split(' ').any(|word| word == option)
+    }
+
+    fn below(&mut self, limit: usize) -> usize {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.random >> 33) as usize % limit
+    }
+
+    fn service(&self, host: u8) -> SocketAddr {
+        let maps = self.play.1 == NAT && !self.has("-f");
+        SocketAddr::new(address([10, 6, self.number, host], self.has("-6")), if maps { 8000 } else { PORT })
+    }
+
+    fn key(&self) -> String {
+        match (self.has("-f"), self.has("-6")) {
+            (true, true) => format!("-f {} -6", self.number),
+            (true, false) => format!("-f {}", self.number),
+            _ => format!("{} {}", if self.has("-u") { "-u" } else { "-t" }, self.service(1)),
+        }
+    }
+
+    /// Returns an `-a`, `-e` or `-d` line for each change, with its additional options.
+    fn lines(&self, changes: &[(&str, u8, &str)]) -> String {
+        let line = |(command, n, options): &(&str, u8, &str)| {
+            let way = self.play.1[usize::from(n - 1) % self.play.1.len()];
+            let server =
+                SocketAddr::new(address([10, 9, *n, 2], self.has("-6") != way.contains("other")), PORT);
+            let way = way.replace(" other", "").replace("gue", &format!("gue --tun-port {GUE_PORT}"));
+            format!(
+                "{command} {} -r {server} {} {options}\n",
+                self.key(),
+                if *command == "-d" { "" } else { &way }
+            )
+        };
+        changes.iter().map(line).collect()
+    }
+
+    fn change(&self, changes: &[(&str, u8, &str)]) -> Result<()> {
+        self.director.ask("-R", &self.lines(changes)).map(drop)
+    }
+
+    /// Returns the lines that create the service. If `has_changes` is true, the fourth server is added later.
+    fn beginning(&self, has_changes: bool) -> String {
+        let options: Vec<&str> = self.play.0.split(' ').skip(1).filter(|word| *word != "-6").collect();
+        let servers = if has_changes {
+            self.lines(&[("-a", 1, "-w 4"), ("-a", 2, "-w 6"), ("-a", 3, "-w 2")])
+        } else {
+            self.lines(&[("-a", 1, "-w 2"), ("-a", 2, ""), ("-a", 3, ""), ("-a", 4, "")])
+        };
+        format!("-A {} {}\n{servers}", self.key(), options.join(" "))
+    }
+
+    /// Opens `count` connections. About a third of the TCP connections stay open.
+    fn connections(&mut self, count: u16, bytes: usize) -> Result<()> {
+        for _ in 0..count {
+            let net = if self.play.1 == NAT { 8 } else { 7 };
+            let client = address([10, net, self.number, 1 + self.below(200) as u8], self.has("-6"));
+            let host = if self.has("-f") { 1 + self.below(16) as u8 } else { 1 };
+            let (from, to) = (SocketAddr::new(client, 10_000 + self.opened), self.service(host));
+            let server = self
+                .connection(from, to, bytes)
+                .with_context(|| format!("from {from} to {to}, after {}", self.seen))?;
+            self.opened += 1;
+            self.seen.push(server.map_or('-', |n| char::from(b'0' + n)));
+            self.seen.extend(self.opened.is_multiple_of(50).then_some('\n'));
+            if self.below(3) > 0 && !self.held.is_empty() {
+                let (which, server_first) = (self.below(self.held.len()), self.below(2) == 0);
+                self.held.swap_remove(which).close(server_first)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn connection(&mut self, from: SocketAddr, to: SocketAddr, bytes: usize) -> Result<Option<u8>> {
+        if self.has("-u") {
+            return self.servers.ask(from, to);
+        }
+        let Some(mut pair) = self.servers.connect(from, to)? else { return Ok(None) };
+        if bytes > 0 {
+            pair.exchange(bytes)?;
+        }
+        let server = pair.server;
+        self.held.push(pair);
+        Ok(Some(server))
+    }
+
+    fn with_changes(&mut self, count: u16) -> Result<()> {
+        let part = count / 5;
+        self.connections(part, 0)?;
+        self.change(&[("-e", 1, "-w 9"), ("-a", 4, "-w 3")])?;
+        self.connections(part, 0)?;
+        let (high, low) = (format!("-w 9 -x {}", part + part / 8), format!("-w 6 -x {} -y 3", part / 2));
+        self.change(&[("-e", 1, &high), ("-e", 2, &low)])?;
+        self.connections(part, 0)?;
+        // Plinth expires a persistence template sooner than ip_vs if its server has weight 0.
+        self.change(&[
+            ("-e", 1, "-w 40"),
+            ("-e", 2, "-w 25"),
+            ("-e", 3, if self.has("-p") { "-w 1" } else { "-w 0" }),
+        ])?;
+        self.connections(part, 0)?;
+        for pair in self.held.extract_if(.., |pair| pair.server == 4) {
+            pair.close(false)?;
+        }
+        self.change(&[("-d", 4, ""), ("-e", 3, "-w 30")])?;
+        self.connections(count - 4 * part, 0)
+    }
+
+    /// Summarises the `-c` listing as row counts by state and server, and a digest of all rows. Plinth's templates are never
+    /// ASSURED.
+    fn listed(&self) -> Result<String> {
+        let listing = self.director.ask("-Lnc", "")?.replace("ASSURED", "NONE");
+        let is_own = |client: &str| match client.parse().map(|client: SocketAddr| client.ip()) {
+            Ok(IpAddr::V4(ip)) => ip.octets()[2] == self.number,
+            Ok(IpAddr::V6(ip)) => ip.octets()[14] == self.number,
+            Err(_) => false,
+        };
+        let rows = listing.lines().skip(2).map(|row| row.split_whitespace().collect::<Vec<_>>());
+        let mut rows: Vec<_> = rows
+            .filter(|row| row.len() == 6 && is_own(row[3]))
+            .map(|r| [r[0], r[2], r[5], r[3], r[4]])
+            .collect();
+        // ip_vs keeps the removed server's template alongside its replacement.
+        let removed = address([10, 9, 4, 2], self.has("-6")).to_string();
+        rows.retain(|row| row[1] != "NONE" || !row[2].contains(&removed));
+        ensure!(!rows.is_empty(), "no connection is listed");
+        rows.sort_unstable();
+        let (mut counts, mut digest) = (BTreeMap::<String, u32>::new(), DefaultHasher::new());
+        rows.iter().for_each(|row| *counts.entry(row[..3].join(" ")).or_default() += 1);
+        rows.hash(&mut digest);
+        let counts: String = counts.iter().map(|(what, count)| format!("{what}: {count}\n")).collect();
+        Ok(format!("{counts}first {:?}\nall {:x}", rows[0], digest.finish()))
+    }
+
+    /// Waits for the counters and returns them. ip_vs sums them only every two seconds.
+    fn counted(&self) -> Result<String> {
+        let answered = self.seen.chars().filter(char::is_ascii_digit).count().to_string();
+        let line = format!("-Ln {} --stats --exact", self.key());
+        let mut said = String::new();
+        let summed = until(COMMAND_TIMEOUT / 4, "all answers are counted", || {
+            said = self.director.ask(&line, "")?;
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            let packets = said.lines().nth(2).and_then(|row| row.split_whitespace().nth(4));
+            Ok((packets == Some(&answered)).then_some(()))
+        });
+        summed.context(said)?;
+        // Query again, because the servers' sums may be updated after the service's.
+        self.director.ask(&line, "")
+    }
+
+    fn run(&mut self, count: Option<u16>) -> Result<Vec<(&'static str, String)>> {
+        match count {
+            Some(count) => self.with_changes(count)?,
+            None => self.connections(FORWARDING_LOAD.0, FORWARDING_LOAD.1)?,
+        }
+        let table = self.director.ask(&format!("-Ln {} --persistent-conn --nosort", self.key()), "")?;
+        let mut seen = vec![("servers", self.seen.clone()), ("table", table)];
+        if usize::from(self.number) <= LISTED_SCENARIOS {
+            seen.push(("connections", self.listed()?));
+        }
+        if self.has("-u") {
+            seen.push(("counters", self.counted()?));
+        }
+        Ok(seen)
+    }
+}
+
+/// Runs the scenarios with `count` connections and interleaved changes, or with a few connections that carry data if `count` is
+/// `None`.
+pub fn play(director: &Director, plays: &[Scenario], count: Option<u16>) -> Result<Transcript> {
+    let most = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
+    let marked = (1..).zip(plays).filter(|(_, play)| play.0.starts_with("-f"));
+    let rule = |n: u8| {
+        format!(
+            "ip daddr 10.6.{n}.0/24 meta mark set {n}; ip6 daddr {}/120 meta mark set {n}; ",
+            address([10, 6, n, 0], true)
+        )
+    };
+    let rules: String = marked.map(|(n, _)| rule(n)).collect();
+    let table = format!(
+        "table inet marks {{ chain marks {{ type filter hook prerouting priority mangle; {rules}}}; }}\n"
+    );
+    let said = director.run("nft", "-f -", &table)?;
+    ensure!(said.ok(), "nft: {}", said.text());
+    director.net.send_no_resets()?;
+    let servers = Servers::start(&director.net)?;
+    let stage = |(number, play): (u8, &Scenario)| {
+        let (held, seen) = (Vec::new(), String::new());
+        ScenarioRun {
+            director,
+            servers: &servers,
+            play: *play,
+            number,
+            random: number.into(),
+            held,
+            opened: 0,
+            seen,
+        }
+    };
+    let stages: Vec<ScenarioRun<'_>> = (1..).zip(plays).map(stage).collect();
+    director.ask("-R", &stages.iter().map(|stage| stage.beginning(count.is_some())).collect::<String>())?;
+    let mut transcript = Transcript::new();
+    for mut stage in stages {
+        let name = format!("play {} ({} {})", stage.number, stage.play.0, stage.play.1.join(", "));
+        let seen = director.net.client.inside(|| stage.run(count)).context(name.clone())?;
+        transcript.extend(seen.into_iter().map(|(what, said)| (format!("{name}: {what}"), said)));
+    }
+    director.check_path()?;
+    Ok(transcript)
+}

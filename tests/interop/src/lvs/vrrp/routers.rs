@@ -1,0 +1,114 @@
+//! Plinth's daemon and Debian's keepalived, each with its own keepalived.conf.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use lvs_model::vrrp::VrrpInstanceView;
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::{ChildGuard, TestCommand};
+use testkit::netns::inside;
+use testkit::wait::until;
+
+use super::lan::{Lan, RouterKind, WAIT_TIMEOUT};
+use crate::apt::{libraries, unpacked};
+use crate::node::Node;
+use crate::target::{Implementation, Programs, tail};
+
+/// Returns the directory in which Debian's keepalived is unpacked.
+pub fn keepalived() -> Result<PathBuf> {
+    unpacked(&["keepalived"], |root| Ok(stock(root)?.arg("--version").output().is_ok_and(|said| said.ok())))
+}
+
+fn stock(root: &Path) -> Result<TestCommand> {
+    Ok(TestCommand::new(root.join("usr/sbin/keepalived")).env("LD_LIBRARY_PATH", libraries(root)?))
+}
+
+pub fn signal(pid: u32, signal: Signal) -> Result<()> {
+    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("a process id")?, signal)?)
+}
+
+/// A running keepalived. It is stopped with SIGTERM, so that it also stops its child process.
+struct Keepalived(ChildGuard);
+
+impl Drop for Keepalived {
+    fn drop(&mut self) {
+        if let Err(error) = signal(self.0.pid(), Signal::TERM).and_then(|()| self.0.wait(WAIT_TIMEOUT)) {
+            eprintln!("keepalived does not end: {error:#}");
+        }
+    }
+}
+
+pub struct RouterPair {
+    stock: Option<Keepalived>,
+    pub node: Node,
+    pub lan: Lan,
+    unpacked: PathBuf,
+    folder: tempfile::TempDir,
+}
+
+impl RouterPair {
+    /// Creates the network and starts Plinth's daemon. Neither router is configured yet.
+    pub fn make(unpacked: &Path) -> Result<RouterPair> {
+        let (folder, lan) = (tempfile::Builder::new().prefix("plinth-vrrp-").tempdir()?, Lan::make()?);
+        let programs = Programs::locate(Implementation::Ours, folder.path())?;
+        let node = Node::start(&programs, folder.path(), Some(lan.namespace(RouterKind::Ours)))?;
+        Ok(RouterPair { stock: None, node, lan, unpacked: unpacked.to_owned(), folder })
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Replaces Plinth's configuration with `text`.
+    pub fn ours(&self, text: &str) -> Result<()> {
+        let path = self.path("keepalived.conf");
+        let is_new = !path.exists();
+        std::fs::write(&path, text)?;
+        let command = self.node.plinth(&["balancer"])?;
+        if is_new { command.arg("use").arg(&path) } else { command.arg("reload") }.success().map(drop)
+    }
+
+    /// Starts or restarts keepalived with the configuration `text`.
+    pub fn stock(&mut self, text: &str) -> Result<()> {
+        self.stop_stock();
+        std::fs::write(self.path("stock.conf"), text)?;
+        let files = [("-f", "stock.conf"), ("-p", "stock.pid"), ("-r", "stock-vrrp.pid")];
+        let run = stock(&self.unpacked)?.args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"]);
+        let run = files.iter().fold(run, |run, (option, name)| run.arg(option).arg(self.path(name)));
+        let (run, log) = (run.env("TMPDIR", self.folder.path()), self.path("stock.log"));
+        self.stock =
+            Some(Keepalived(inside(self.lan.namespace(RouterKind::Stock), || run.background(&log))?));
+        Ok(())
+    }
+
+    pub fn stop_stock(&mut self) {
+        self.stock = None;
+    }
+
+    pub fn views(&self) -> Result<Vec<VrrpInstanceView>> {
+        let said = self.node.plinth(&["balancer", "status", "--json"])?.success()?.stdout;
+        Ok(serde_json::from_value(serde_json::from_str::<serde_json::Value>(&said)?["routers"].take())?)
+    }
+
+    /// Waits until Plinth's first VRRP instance satisfies `holds`, and returns its state.
+    pub fn until(&self, what: &str, holds: impl Fn(&VrrpInstanceView) -> bool) -> Result<VrrpInstanceView> {
+        until(WAIT_TIMEOUT, what, || {
+            std::thread::sleep(Duration::from_millis(200));
+            Ok(self.views()?.into_iter().next().filter(&holds))
+        })
+    }
+
+    /// Counts the lines in Plinth's log that contain `words`.
+    pub fn logged(&self, words: &str) -> Result<usize> {
+        Ok(std::fs::read_to_string(self.node.log())?.lines().filter(|line| line.contains(words)).count())
+    }
+
+    pub fn logs(&self) -> String {
+        format!(
+            "our log:\n{}\nkeepalived's:\n{}\n",
+            tail(self.node.log(), 25),
+            tail(&self.path("stock.log"), 25)
+        )
+    }
+}

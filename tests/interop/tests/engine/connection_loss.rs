@@ -1,0 +1,206 @@
+//! Tests the loss of connections and targets under load.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use block::BlockDevice;
+use initiator_engine::api::{ConnectParams, SessionLimits};
+use reactor::BlockingDevice;
+use testkit::wait::{wait_for, wait_for_state};
+
+use crate::rig::{EngineFixture, MIB};
+
+/// Writer threads that remember what they wrote and continuously verify it.
+struct Load {
+    stop: Arc<AtomicBool>,
+    rounds: Arc<AtomicU64>,
+    threads: Vec<std::thread::JoinHandle<()>>,
+}
+
+impl Load {
+    fn start(device: &Arc<dyn BlockDevice>) -> Load {
+        let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let threads = (0..4u64).map(|thread| {
+            let (stop, rounds, device) = (Arc::clone(&stop), Arc::clone(&rounds), Arc::clone(device));
+            std::thread::spawn(move || {
+                let disk = BlockingDevice::open(device).unwrap();
+                let mut held = [0u8; 64];
+                let mut round = 0u64;
+                while !stop.load(Ordering::Relaxed) {
+                    round += 1;
+                    let block = (round * 29 % 64) as usize;
+                    let at = thread * 8 * MIB + block as u64 * 16384;
+                    let before = disk.read(at, 16384).unwrap();
+                    assert!(before.iter().all(|&b| b == held[block]), "thread {thread}, block {block}");
+                    held[block] = (round % 251) as u8 + 1;
+                    disk.write(at, &[held[block]; 16384], false).unwrap();
+                    if round.is_multiple_of(16) {
+                        disk.flush().unwrap();
+                    }
+                    rounds.fetch_add(1, Ordering::Relaxed);
+                }
+            })
+        });
+        Load { threads: threads.collect(), stop, rounds }
+    }
+
+    /// Waits until `more` further iterations have completed.
+    fn proceed(&self, more: u64) {
+        let want = self.rounds.load(Ordering::Relaxed) + more;
+        wait_for("the load makes progress", || self.rounds.load(Ordering::Relaxed) >= want);
+    }
+
+    fn end(self) {
+        self.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads {
+            thread.join().unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_target_that_is_killed_and_comes_back_costs_no_error() {
+    let mut rig = EngineFixture::new(1);
+    let sid = rig.initiator.login(&rig.connect(0)).unwrap();
+    let load = Load::start(&rig.only_device());
+    for _ in 0..3 {
+        load.proceed(100);
+        rig.target.kill().unwrap();
+        wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
+        rig.target.restart().unwrap();
+    }
+    load.proceed(100);
+    load.end();
+    let session = &rig.initiator.sessions().unwrap()[0];
+    assert_eq!((session.sid, &session.session_state[..]), (sid, "LOGGED_IN"));
+}
+
+/// A TCP relay to a portal that can be cut and restored.
+struct TcpRelay {
+    address: SocketAddr,
+    cut: Arc<AtomicBool>,
+    streams: Arc<Mutex<Vec<TcpStream>>>,
+}
+
+impl TcpRelay {
+    fn to(target: SocketAddr) -> TcpRelay {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let (cut, streams) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+        let wire = TcpRelay { address, cut: Arc::clone(&cut), streams: Arc::clone(&streams) };
+        std::thread::spawn(move || {
+            for near in listener.incoming().map_while(Result::ok) {
+                if cut.load(Ordering::Acquire) {
+                    continue;
+                }
+                let Ok(far) = TcpStream::connect(target) else { continue };
+                for (from, to) in [(&near, &far), (&far, &near)] {
+                    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                    std::thread::spawn(move || {
+                        let mut buffer = vec![0; 1 << 16];
+                        while let Ok(n @ 1..) = from.read(&mut buffer) {
+                            if to.write_all(&buffer[..n]).is_err() {
+                                break;
+                            }
+                        }
+                        let _ = to.shutdown(Shutdown::Both);
+                    });
+                }
+                streams.lock().unwrap().extend([near, far]);
+            }
+        });
+        wire
+    }
+
+    fn cut(&self) {
+        self.cut.store(true, Ordering::Release);
+        for stream in self.streams.lock().unwrap().drain(..) {
+            let _ = stream.shutdown(Shutdown::Both);
+        }
+    }
+
+    fn mend(&self) {
+        self.cut.store(false, Ordering::Release);
+    }
+}
+
+#[test]
+fn of_two_paths_one_may_be_cut() {
+    let rig = EngineFixture::new(2);
+    let wires = [0, 1].map(|i| TcpRelay::to(rig.target.portals()[i]));
+    for wire in &wires {
+        let connect = ConnectParams { port: wire.address.port(), ..rig.connect(0) };
+        rig.initiator.login(&connect).unwrap();
+    }
+    let states = || {
+        let disks = rig.initiator.disks().unwrap();
+        assert_eq!(disks.len(), 1, "one disk by two paths: {disks:?}");
+        disks[0].paths.iter().map(|p| p.state.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(states(), ["active", "active"]);
+    let load = Load::start(&rig.only_device());
+    for round in 0..4 {
+        load.proceed(50);
+        let wire = &wires[round % 2];
+        wire.cut();
+        load.proceed(50);
+        wait_for_state("a failed path", states, |states| states.contains(&"failed".to_owned()));
+        wire.mend();
+        wait_for_state("both paths are active", states, |states| *states == ["active", "active"]);
+    }
+    load.end();
+    let disk = &rig.initiator.disks().unwrap()[0];
+    assert!(disk.paths.iter().all(|p| p.done > 0), "{disk:?}");
+}
+
+#[test]
+fn a_session_that_does_not_come_back_fails_its_requests_and_can_be_logged_out() {
+    let mut rig = EngineFixture::new(1);
+    let limits = SessionLimits { replacement_timeout: 1, ..SessionLimits::default() };
+    let sid = rig.initiator.login(&ConnectParams { limits, ..rig.connect(0) }).unwrap();
+    let disk = BlockingDevice::open(rig.only_device()).unwrap();
+    disk.write(0, &[7; 4096], true).unwrap();
+    rig.target.kill().unwrap();
+    assert!(disk.read(0, 4096).is_err());
+    assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "offline");
+    rig.target.restart().unwrap();
+    // The session keeps retrying, and recovers.
+    wait_for("the session recovers", || disk.read(0, 4096).is_ok());
+    assert!(disk.read(0, 4096).unwrap().iter().all(|&b| b == 7));
+    rig.target.kill().unwrap();
+    rig.initiator.logout(sid).unwrap();
+    assert!(rig.registry.names().is_empty());
+}
+
+/// Stops or continues the target's process.
+fn signal(rig: &EngineFixture, signal: rustix::process::Signal) {
+    let pid = i32::try_from(rig.target.pid().unwrap()).unwrap();
+    rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), signal).unwrap();
+}
+
+#[test]
+fn a_target_that_hangs_is_noticed_and_can_be_left() {
+    use rustix::process::Signal;
+    let rig = EngineFixture::new(1);
+    let limits = SessionLimits {
+        noop_out_interval: 1,
+        noop_out_timeout: 1,
+        logout_timeout: 1,
+        ..SessionLimits::default()
+    };
+    let sid = rig.initiator.login(&ConnectParams { limits, ..rig.connect(0) }).unwrap();
+    let device = rig.only_device();
+    signal(&rig, Signal::STOP);
+    let reader = std::thread::spawn(move || BlockingDevice::open(device).unwrap().read(0, 4096).map(drop));
+    wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
+    assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "blocked");
+    signal(&rig, Signal::CONT);
+    reader.join().unwrap().unwrap();
+
+    signal(&rig, Signal::STOP);
+    rig.initiator.logout(sid).unwrap();
+    assert!(rig.initiator.sessions().unwrap().is_empty() && rig.registry.names().is_empty());
+    signal(&rig, Signal::CONT);
+}

@@ -1,0 +1,82 @@
+//! Tests sessions that belong to an incarnation of a cluster node, and the SCSI commands that fence it from disks.
+
+use std::time::Duration;
+
+use base::NodeIncarnation;
+use block::IoErrorKind;
+use initiator_engine::api::{ConnectParams, InitiatorErrorKind};
+use initiator_engine::{DiskChange, RawCommand};
+use initiator_scsi::{Status, cdb};
+use reactor::BlockingDevice;
+
+use crate::rig::EngineFixture;
+
+fn life(text: &str) -> Option<NodeIncarnation> {
+    Some(text.parse().unwrap())
+}
+
+#[test]
+fn a_life_ends_with_its_sessions_and_the_next_has_disks_of_its_own() {
+    let rig = EngineFixture::new(1);
+    let old = life("c/1/3/7");
+    let sid = rig.initiator.login_as(&rig.connect(0), old.clone()).unwrap();
+    assert_eq!(rig.initiator.sessions().unwrap()[0].life.as_deref(), Some("c/1/3/7"));
+    let disk = BlockingDevice::open(rig.only_device()).unwrap();
+    disk.write(0, &[1; 4096], false).unwrap();
+    // A session without an incarnation must not be a path to the same disk, because it would bypass fencing.
+    let other = rig.initiator.login(&ConnectParams { qualifier: 1, ..rig.connect(0) }).unwrap();
+    let disks = rig.initiator.disks().unwrap();
+    assert_eq!(disks.iter().map(|d| d.paths.len()).collect::<Vec<_>>(), [1, 1], "{disks:?}");
+
+    assert!(rig.initiator.end_lives(&old.clone().unwrap()).unwrap());
+    assert_eq!(disk.write(0, &[2; 4096], false).unwrap_err().kind, IoErrorKind::Gone);
+    let told = rig.told.first(3);
+    assert!(matches!(&told[2], DiskChange::Went { fenced: true, .. }), "{told:?}");
+    let left: Vec<_> = rig.initiator.sessions().unwrap().iter().map(|s| s.sid).collect();
+    assert!(left == [other] && sid != other);
+    for over in ["c/1/3/7", "c/1/3/0", "c/1/2/5"] {
+        let error = rig.initiator.login_as(&rig.connect(0), life(over)).unwrap_err();
+        assert!(error.kind == InitiatorErrorKind::FatalLogin && error.message.contains(over), "{error}");
+    }
+    rig.initiator.login_as(&rig.connect(0), life("c/1/3/9")).unwrap();
+    assert_eq!(disk.write(0, &[2; 4096], false).unwrap_err().kind, IoErrorKind::Gone);
+}
+
+#[test]
+fn a_command_beside_the_requests_of_a_disk_has_its_limits() {
+    let rig = EngineFixture::new(1);
+    let sid = rig.initiator.login(&rig.connect(0)).unwrap();
+    let limit = Duration::from_secs(20);
+    let ask =
+        |lun, cdb, room| rig.initiator.command(sid, lun, RawCommand { cdb, out: Vec::new(), room, limit });
+    let answer = ask(1, cdb::inquiry(None, 96), 96).unwrap();
+    assert!(answer.status == Status::Good && answer.data.len() >= 36, "{answer:?}");
+    let refused = ask(1, [0xff; 16], 0).unwrap();
+    assert_eq!((refused.status, refused.sense.asc), (Status::CheckCondition, 0x2000));
+    assert!(ask(9, cdb::test_unit_ready(), 0).unwrap_err().message.contains("no LUN 9"));
+    assert_eq!(ask(1, cdb::inquiry(None, 96), 1 << 20).unwrap_err().kind, InitiatorErrorKind::Invalid);
+}
+
+#[test]
+fn a_path_that_is_no_registrant_leaves_writes_to_one_that_is() {
+    let rig = EngineFixture::new(1);
+    let one = rig.initiator.login(&rig.connect(0)).unwrap();
+    rig.initiator.login(&ConnectParams { qualifier: 1, ..rig.connect(0) }).unwrap();
+    assert_eq!(rig.initiator.disks().unwrap()[0].paths.len(), 2);
+    let disk = BlockingDevice::open(rig.only_device()).unwrap();
+    let reserve = |sid, action, own, about| {
+        let out = cdb::reserve_list(own, about, false).to_vec();
+        let raw = RawCommand {
+            cdb: cdb::persistent_reserve_out(action),
+            out,
+            room: 0,
+            limit: Duration::from_secs(20),
+        };
+        assert_eq!(rig.initiator.command(sid, 1, raw).unwrap().status, Status::Good);
+    };
+    reserve(one, cdb::ReserveAction::RegisterAndIgnore, 0, 7);
+    reserve(one, cdb::ReserveAction::Reserve, 7, 0);
+    for at in 0..20 {
+        disk.write(at * 4096, &[1; 4096], false).unwrap();
+    }
+}

@@ -1,0 +1,506 @@
+//! Records the initiators' commands and checks their results.
+//!
+//! Data is checked by one [`Oracle`] per LUN. Reservations are checked against a model of LUN 0's persistent reservations that
+//! follows the commands. Only one command changes them at a time, and if its outcome is unknown, they are read back before the
+//! next. While the model is certain, the target must refuse every write that the reservation forbids and accept every write that
+//! it allows.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use base::Entropy;
+use base::random::SeededRandom;
+use initiator_scsi::cdb;
+use world::disk::{FlushToken, Oracle, ReadToken, WriteToken};
+
+use crate::initiator::{CommandEnd, CommandRequest};
+use crate::target::sense_key;
+use crate::{Failure, fail};
+
+/// The logical block size in bytes.
+pub const BLOCK: u64 = 512;
+/// The LUN that has reservations.
+const RESERVED_LUN: u32 = 0;
+
+/// A change of reservations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReservationChange {
+    Register,
+    Unregister,
+    Reserve(u8),
+    Release(u8),
+    Clear,
+    Preempt { victim: usize, kind: u8, abort: bool },
+}
+
+enum CommandKind {
+    Read(ReadToken),
+    Write { token: WriteToken, view: Option<(u64, bool)> },
+    Flush(FlushToken),
+    Ready,
+    Change(ReservationChange),
+    ReadKeys,
+    ReadReservation,
+}
+
+struct TrackedCommand {
+    initiator: usize,
+    unit: u32,
+    work: CommandKind,
+}
+
+/// The expected persistent reservations.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Reservations {
+    registered: Vec<bool>,
+    holder: Option<(usize, u8)>,
+}
+
+impl Reservations {
+    fn may_write(&self, who: usize) -> bool {
+        match self.holder {
+            None => true,
+            // Write Exclusive, or Write Exclusive - Registrants Only (SPC-4 5.13.1).
+            Some((holder, kind)) => holder == who || (kind == 5 && self.registered[who]),
+        }
+    }
+
+    fn apply(&mut self, who: usize, change: ReservationChange) {
+        match change {
+            ReservationChange::Register => self.registered[who] = true,
+            ReservationChange::Unregister => {
+                self.registered[who] = false;
+                if self.holder.is_some_and(|h| h.0 == who) {
+                    self.holder = None;
+                }
+            }
+            ReservationChange::Reserve(kind) => self.holder = Some((who, kind)),
+            ReservationChange::Release(_) => self.holder = None,
+            ReservationChange::Clear => {
+                self.holder = None;
+                self.registered.fill(false);
+            }
+            ReservationChange::Preempt { victim, kind, .. } => {
+                self.registered[victim] = false;
+                if self.holder.is_some_and(|h| h.0 == victim) {
+                    self.holder = Some((who, kind));
+                }
+            }
+        }
+    }
+}
+
+/// What the simulation needs to know about a command's result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Nothing that concerns the simulation.
+    Fine,
+    /// A TEST UNIT READY completed with GOOD.
+    Ready,
+    /// The outcome of a TEST UNIT READY is unknown.
+    Unknown,
+    /// A TEST UNIT READY reported a unit attention with this additional sense code.
+    Attention(u8),
+}
+
+/// The model of the LUNs' data and reservations, and the outstanding commands.
+pub struct CommandChecker {
+    oracles: Vec<Oracle>,
+    items: BTreeMap<u64, TrackedCommand>,
+    next: u64,
+    reservations: Reservations,
+    /// The model is known to match the LUN.
+    sure: bool,
+    /// Incremented whenever the reservations may change.
+    version: u64,
+    /// A reservation command is in flight.
+    busy: bool,
+    /// The initiator that read the keys, and the keys.
+    keys_read: Option<(usize, Vec<u64>)>,
+    /// The reservation is being read.
+    reading: bool,
+    /// The disks may fail.
+    pub errors_expected: bool,
+    /// The number of commands with each outcome: GOOD, refused, failed and resolved.
+    pub ends: [u64; 4],
+}
+
+impl CommandChecker {
+    /// Creates a model for the given numbers of LUNs and initiators.
+    pub fn new(units: usize, initiators: usize) -> Self {
+        CommandChecker {
+            oracles: (0..units).map(|_| Oracle::new(BLOCK as usize).strict()).collect(),
+            items: BTreeMap::new(),
+            next: 0,
+            reservations: Reservations { registered: vec![false; initiators], holder: None },
+            sure: true,
+            version: 0,
+            busy: false,
+            keys_read: None,
+            reading: false,
+            errors_expected: false,
+            ends: [0; 4],
+        }
+    }
+
+    fn item(&mut self, initiator: usize, unit: u32, work: CommandKind) -> u64 {
+        self.next += 1;
+        self.items.insert(self.next, TrackedCommand { initiator, unit, work });
+        self.next
+    }
+
+    fn ask(
+        &mut self,
+        initiator: usize,
+        unit: u32,
+        work: CommandKind,
+        cdb: [u8; 16],
+        read: u32,
+        data: Vec<u8>,
+    ) -> CommandRequest {
+        CommandRequest { token: self.item(initiator, unit, work), unit, cdb, read, data }
+    }
+
+    /// READ(16).
+    pub fn read(&mut self, initiator: usize, unit: u32, blocks: Range<u64>) -> CommandRequest {
+        let token = self.oracles[unit as usize].read(blocks.clone());
+        let read = ((blocks.end - blocks.start) * BLOCK) as u32;
+        self.ask(initiator, unit, CommandKind::Read(token), transfer(0x88, 0, &blocks), read, Vec::new())
+    }
+
+    /// WRITE(16), with or without FUA.
+    pub fn write(&mut self, initiator: usize, unit: u32, blocks: Range<u64>, fua: bool) -> CommandRequest {
+        let (token, data) = self.oracles[unit as usize].write(blocks.clone(), fua);
+        let work = CommandKind::Write { token, view: self.view(initiator, unit) };
+        self.ask(initiator, unit, work, transfer(0x8a, if fua { 0x08 } else { 0 }, &blocks), 0, data)
+    }
+
+    /// WRITE SAME(16) of a block of zeroes.
+    pub fn zero(&mut self, initiator: usize, unit: u32, blocks: Range<u64>) -> CommandRequest {
+        let token = self.oracles[unit as usize].zero(blocks.clone());
+        let work = CommandKind::Write { token, view: self.view(initiator, unit) };
+        let cdb = cdb::write_same(blocks.start, (blocks.end - blocks.start) as u32, false);
+        self.ask(initiator, unit, work, cdb, 0, vec![0; BLOCK as usize])
+    }
+
+    /// SYNCHRONIZE CACHE(10) of the whole LUN.
+    pub fn flush(&mut self, initiator: usize, unit: u32) -> CommandRequest {
+        let token = self.oracles[unit as usize].flush();
+        self.ask(initiator, unit, CommandKind::Flush(token), cdb::synchronize_cache(), 0, Vec::new())
+    }
+
+    /// TEST UNIT READY.
+    pub fn ready(&mut self, initiator: usize, unit: u32) -> CommandRequest {
+        self.ask(initiator, unit, CommandKind::Ready, cdb::test_unit_ready(), 0, Vec::new())
+    }
+
+    fn view(&self, initiator: usize, unit: u32) -> Option<(u64, bool)> {
+        (unit == RESERVED_LUN && self.sure && !self.busy)
+            .then(|| (self.version, self.reservations.may_write(initiator)))
+    }
+
+    /// Returns the next reservation command for `initiator`, unless one is in flight.
+    pub fn reservation(&mut self, initiator: usize, random: &mut SeededRandom) -> Option<CommandRequest> {
+        if self.busy {
+            return None;
+        }
+        self.busy = true;
+        if !self.sure || random.below(3) == 0 {
+            return Some(self.read_keys(initiator));
+        }
+        let kind = if random.below(2) == 0 { 1 } else { 5 };
+        let change = match (self.reservations.registered[initiator], self.reservations.holder) {
+            (false, _) => ReservationChange::Register,
+            (true, None) if random.below(4) == 0 => ReservationChange::Unregister,
+            (true, None) => ReservationChange::Reserve(kind),
+            (true, Some((holder, _))) if holder != initiator => {
+                ReservationChange::Preempt { victim: holder, kind, abort: random.below(2) == 0 }
+            }
+            (true, Some((_, kind))) => match random.below(8) {
+                0 => ReservationChange::Clear,
+                1 => ReservationChange::Unregister,
+                2 | 3 => ReservationChange::Release(kind),
+                _ => {
+                    return Some(self.read_keys(initiator));
+                }
+            },
+        };
+        self.version += 1;
+        let (action, kind, own, other) = match change {
+            ReservationChange::Register => (6, 0, 0, key(initiator)),
+            ReservationChange::Unregister => (6, 0, key(initiator), 0),
+            ReservationChange::Reserve(kind) => (1, kind, key(initiator), 0),
+            ReservationChange::Release(kind) => (2, kind, key(initiator), 0),
+            ReservationChange::Clear => (3, 0, key(initiator), 0),
+            ReservationChange::Preempt { victim, kind, abort } => {
+                (4 + u8::from(abort), kind, key(initiator), key(victim))
+            }
+        };
+        let mut cdb = [0; 16];
+        (cdb[0], cdb[1], cdb[2], cdb[8]) = (0x5f, action, kind, 24);
+        // APTPL: registrations survive a power loss (SPC-4 5.13.5).
+        let data = cdb::reserve_list(own, other, action == 6).to_vec();
+        Some(self.ask(initiator, RESERVED_LUN, CommandKind::Change(change), cdb, 0, data))
+    }
+
+    fn read_keys(&mut self, initiator: usize) -> CommandRequest {
+        self.ask(initiator, RESERVED_LUN, CommandKind::ReadKeys, cdb::read_keys(512), 512, Vec::new())
+    }
+
+    /// Returns the READ RESERVATION that follows READ KEYS when the reservations are read back.
+    pub fn read_reservation(&mut self, initiator: usize) -> Option<CommandRequest> {
+        if std::mem::replace(&mut self.reading, true) {
+            return None;
+        }
+        Some(self.ask(
+            initiator,
+            RESERVED_LUN,
+            CommandKind::ReadReservation,
+            cdb::read_reservation(64),
+            64,
+            Vec::new(),
+        ))
+    }
+
+    /// Returns the initiator that has read the keys and must read the reservation next.
+    pub fn reader(&self) -> Option<usize> {
+        self.keys_read.as_ref().map(|k| k.0).filter(|_| !self.reading)
+    }
+
+    /// Checks the result of a command.
+    pub fn end(&mut self, token: u64, end: &CommandEnd) -> Result<Verdict, Failure> {
+        let Some(item) = self.items.remove(&token) else { fail!("command {token} ended twice") };
+        let TrackedCommand { initiator, unit, work } = item;
+        let key = match end {
+            CommandEnd::Status { status: 0x02, sense, .. } => sense_key(sense),
+            _ => None,
+        };
+        let outcome = match end {
+            CommandEnd::Resolved => Outcome::Resolved,
+            CommandEnd::Status { status: 0, .. } => Outcome::Good,
+            // After RESERVATION CONFLICT, BUSY, TASK SET FULL or a unit attention, the command had no effect.
+            CommandEnd::Status { status: 0x18 | 0x08 | 0x28, .. } => Outcome::Refused,
+            CommandEnd::Status { status: 0x40, .. } => Outcome::Resolved,
+            CommandEnd::Status { status: 0x02, .. } if key == Some(6) => Outcome::Refused,
+            CommandEnd::Status { status: 0x02, .. } if self.errors_expected && key != Some(5) => {
+                Outcome::Failed
+            }
+            CommandEnd::Status { status, sense, .. } => {
+                fail!(
+                    "initiator {initiator}, unit {unit}: status {status:#04x}, sense {sense:02x?} for {}",
+                    work.name()
+                )
+            }
+        };
+        self.ends[outcome as usize] += 1;
+        let conflict = matches!(end, CommandEnd::Status { status: 0x18, .. });
+        match work {
+            CommandKind::Read(t) => self.end_read(initiator, unit, t, outcome, end)?,
+            CommandKind::Write { token, view } => {
+                self.end_write((initiator, unit), token, view, outcome, conflict)?;
+            }
+            CommandKind::Flush(t) => {
+                let oracle = &mut self.oracles[unit as usize];
+                match outcome {
+                    Outcome::Good => oracle.flush_done(t, true),
+                    Outcome::Failed => oracle.flush_done(t, false),
+                    Outcome::Refused | Outcome::Resolved => oracle.flush_lost(t),
+                }
+            }
+            CommandKind::Ready => {
+                return Ok(match (end, outcome) {
+                    (_, Outcome::Good) => Verdict::Ready,
+                    (CommandEnd::Status { sense, .. }, Outcome::Refused) if key == Some(6) => {
+                        Verdict::Attention(additional(sense))
+                    }
+                    _ => Verdict::Unknown,
+                });
+            }
+            CommandKind::Change(change) => self.end_change(initiator, change, outcome, conflict)?,
+            CommandKind::ReadKeys => match (outcome, end) {
+                (Outcome::Good, CommandEnd::Status { data, .. }) => {
+                    self.keys_read = Some((initiator, keys(data)?))
+                }
+                _ => self.busy = false,
+            },
+            CommandKind::ReadReservation => {
+                let (_, keys) = self.keys_read.take().unwrap_or_default();
+                self.reading = false;
+                self.busy = false;
+                if let (Outcome::Good, CommandEnd::Status { data, .. }) = (outcome, end) {
+                    self.read_back(&keys, data)?;
+                }
+            }
+        }
+        Ok(Verdict::Fine)
+    }
+
+    fn end_write(
+        &mut self,
+        (initiator, unit): (usize, u32),
+        token: WriteToken,
+        view: Option<(u64, bool)>,
+        outcome: Outcome,
+        conflict: bool,
+    ) -> Result<(), Failure> {
+        if let Some((_, may)) = view.filter(|v| v.0 == self.version && !self.busy) {
+            if may && conflict {
+                fail!("initiator {initiator} may write and was refused; {:?}", self.reservations);
+            }
+            if !may && outcome == Outcome::Good {
+                fail!("initiator {initiator} wrote in spite of {:?}", self.reservations);
+            }
+        }
+        let oracle = &mut self.oracles[unit as usize];
+        match outcome {
+            Outcome::Refused => oracle.write_refused(token),
+            o => oracle.write_done(token, o == Outcome::Good),
+        }
+        Ok(())
+    }
+
+    fn end_read(
+        &mut self,
+        initiator: usize,
+        unit: u32,
+        token: ReadToken,
+        outcome: Outcome,
+        end: &CommandEnd,
+    ) -> Result<(), Failure> {
+        let oracle = &mut self.oracles[unit as usize];
+        match (outcome, end) {
+            (Outcome::Good, CommandEnd::Status { data, .. }) => oracle
+                .read_done(token, data)
+                .map_err(|v| Failure(format!("initiator {initiator}, unit {unit}: {v}"))),
+            _ => {
+                oracle.read_failed(token);
+                Ok(())
+            }
+        }
+    }
+
+    fn end_change(
+        &mut self,
+        initiator: usize,
+        change: ReservationChange,
+        outcome: Outcome,
+        conflict: bool,
+    ) -> Result<(), Failure> {
+        self.busy = false;
+        self.version += 1;
+        match outcome {
+            Outcome::Good => self.reservations.apply(initiator, change),
+            Outcome::Refused if conflict => {
+                fail!("initiator {initiator}: {change:?} was refused at {:?}", self.reservations);
+            }
+            Outcome::Refused => {}
+            Outcome::Failed | Outcome::Resolved => self.sure = false,
+        }
+        Ok(())
+    }
+
+    fn read_back(&mut self, keys: &[u64], data: &[u8]) -> Result<(), Failure> {
+        let mut found =
+            Reservations { registered: vec![false; self.reservations.registered.len()], holder: None };
+        for &k in keys {
+            let Some(who) = (0..found.registered.len()).find(|&i| key(i) == k) else {
+                fail!("a key that nobody registered: {k:#x}");
+            };
+            found.registered[who] = true;
+        }
+        if data.len() >= 24 && u32::from_be_bytes([data[4], data[5], data[6], data[7]]) == 16 {
+            let k = data[8..16].iter().fold(0, |k, &b| k << 8 | u64::from(b));
+            let Some(who) = (0..found.registered.len()).find(|&i| key(i) == k) else {
+                fail!("the reservation's key is nobody's: {k:#x}");
+            };
+            found.holder = Some((who, data[21] & 0x0f));
+        }
+        if self.sure && found != self.reservations {
+            fail!("reservations are {found:?}, not {:?}", self.reservations);
+        }
+        self.reservations = found;
+        self.sure = true;
+        self.version += 1;
+        Ok(())
+    }
+
+    /// Checks a LUN's disk after a power loss. `medium` reads a block from stable storage.
+    pub fn crashed(
+        &mut self,
+        unit: usize,
+        blocks: u64,
+        medium: impl Fn(u64, &mut [u8]),
+    ) -> Result<(), Failure> {
+        let mut bytes = vec![0; BLOCK as usize];
+        for b in 0..blocks {
+            medium(b, &mut bytes);
+            if let Err(v) = self.oracles[unit].check_after_crash(b, &bytes) {
+                fail!("unit {unit} after the crash: {v}");
+            }
+        }
+        self.oracles[unit].crashed();
+        Ok(())
+    }
+
+    /// Records that the target was killed and forgot its failed flushes. Instead, the power-on unit attention tells every
+    /// initiator that volatile caches may have lost their contents (SPC-4 5.8).
+    pub fn killed(&mut self) {
+        if self.errors_expected {
+            self.oracles.iter_mut().for_each(Oracle::doubt);
+        }
+    }
+
+    /// Returns the number of outstanding commands.
+    pub fn open(&self) -> usize {
+        self.items.len()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Good,
+    Refused,
+    Failed,
+    Resolved,
+}
+
+impl CommandKind {
+    fn name(&self) -> &'static str {
+        match self {
+            CommandKind::Read(_) => "a read",
+            CommandKind::Write { .. } => "a write",
+            CommandKind::Flush(_) => "a flush",
+            CommandKind::Ready => "TEST UNIT READY",
+            CommandKind::Change(_) => "PERSISTENT RESERVE OUT",
+            CommandKind::ReadKeys | CommandKind::ReadReservation => "PERSISTENT RESERVE IN",
+        }
+    }
+}
+
+fn key(initiator: usize) -> u64 {
+    0x504c_494e_0000_0001 + initiator as u64
+}
+
+fn keys(data: &[u8]) -> Result<Vec<u64>, Failure> {
+    let Some(len) = data.get(4..8).map(|l| l.iter().fold(0, |n, &b| n << 8 | usize::from(b))) else {
+        fail!("READ KEYS with {} bytes", data.len());
+    };
+    let Some(list) = data.get(8..8 + len) else {
+        fail!("READ KEYS with {len} bytes of keys in {}", data.len())
+    };
+    Ok(list.chunks_exact(8).map(|k| k.iter().fold(0, |n, &b| n << 8 | u64::from(b))).collect())
+}
+
+/// The additional sense code, of either format.
+fn additional(sense: &[u8]) -> u8 {
+    let at = if sense.first().is_some_and(|b| b & 0x7f >= 0x72) { 2 } else { 12 };
+    sense.get(at).copied().unwrap_or(0)
+}
+
+fn transfer(opcode: u8, flags: u8, blocks: &Range<u64>) -> [u8; 16] {
+    let mut cdb = [0; 16];
+    (cdb[0], cdb[1]) = (opcode, flags);
+    cdb[2..10].copy_from_slice(&blocks.start.to_be_bytes());
+    cdb[10..14].copy_from_slice(&((blocks.end - blocks.start) as u32).to_be_bytes());
+    cdb
+}

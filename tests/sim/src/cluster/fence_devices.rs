@@ -1,0 +1,287 @@
+//! Simulated fence devices: the storage, which refuses fenced incarnations, and power switches. Both can fail, hang or reply
+//! late.
+
+use std::collections::BTreeMap;
+
+use base::random::SeededRandom;
+use base::{Entropy, Epoch, Incarnation, NodeId, NodeIncarnation};
+use ha_conf::{ClusterConf, Method, MethodDevice, Parameters};
+use ha_node::{DeviceAction, FenceRun, Node};
+
+use super::{ClusterEvent, ClusterSim, MS, Mutation, S, Scenario};
+use crate::Failure;
+
+const CLUSTER: &str = "mycluster";
+const STORAGE: &str = "san";
+const POWER: &str = "ipmi";
+/// The maximum time for an accepted write to reach stable storage.
+pub(super) const WRITE_LATENCY_MAX: u64 = 20 * MS;
+/// The time after which a node that has stopped writing has no writes in flight.
+pub(super) const WRITE_DRAIN_TIME: u64 = WRITE_LATENCY_MAX + 2 * MS;
+/// The delay between a node's power loss and the switch's reply.
+const POWER_REPLY_DELAY: u64 = 50 * MS;
+
+/// The condition of a fence device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum DeviceCondition {
+    #[default]
+    Works,
+    Fails,
+    Hangs,
+    /// The device acts, but replies only after the request has timed out.
+    Late,
+}
+
+/// The state of the storage and of the power switches.
+#[derive(Debug, Default)]
+pub(super) struct FenceDevices {
+    storage: DeviceCondition,
+    power: DeviceCondition,
+    /// The latest incarnations that the storage refuses.
+    closed: Vec<NodeIncarnation>,
+    /// For each node, the time until which its accepted writes are in flight to stable storage.
+    busy: BTreeMap<NodeId, u64>,
+    /// The latest incarnations that any node considers fenced.
+    harmless: Vec<NodeIncarnation>,
+}
+
+/// Adds `last` to the list, and removes the earlier incarnations that it covers.
+pub(super) fn keep(all: &mut Vec<NodeIncarnation>, last: NodeIncarnation) {
+    all.retain(|l| !l.is_within(&last));
+    all.push(last);
+}
+
+impl FenceDevices {
+    pub fn refuses(&self, life: &NodeIncarnation) -> bool {
+        self.closed.iter().any(|last| life.is_within(last))
+    }
+
+    /// Whether some node counts `life` as fenced.
+    pub fn is_fenced(&self, life: &NodeIncarnation) -> bool {
+        self.harmless.iter().any(|last| life.is_within(last))
+    }
+
+    /// Records that the storage accepted a write from `node` that is persisted at `until`.
+    pub fn is_busy(&mut self, node: NodeId, until: u64) {
+        let busy = self.busy.entry(node).or_default();
+        *busy = until.max(*busy);
+    }
+
+    pub fn mend(&mut self) {
+        (self.storage, self.power) = (DeviceCondition::Works, DeviceCondition::Works);
+    }
+
+    /// Sets the condition of the storage, or of the power switches.
+    pub fn set(&mut self, storage: bool, mood: u32) {
+        let mood = match mood {
+            1 => DeviceCondition::Fails,
+            2 => DeviceCondition::Hangs,
+            3 => DeviceCondition::Late,
+            _ => DeviceCondition::Works,
+        };
+        *(if storage { &mut self.storage } else { &mut self.power }) = mood;
+    }
+}
+
+/// Returns the configuration of a cluster that is fenced by storage, by power, or by storage and then power.
+pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> ClusterConf {
+    let agent = |name: &str| Parameters::from([("agent".to_owned(), name.to_owned())]);
+    let devices = [(STORAGE.to_owned(), agent("fence_plinth")), (POWER.to_owned(), agent("fence_ipmilan"))];
+    let node = |id: u32| {
+        let method = |name: &str| {
+            let mut parameters = Parameters::from([("port".to_owned(), id.to_string())]);
+            if mutation == Some(Mutation::ShootAtOnce) {
+                parameters.insert("delay".into(), "0".into());
+            }
+            Method { name: name.into(), devices: vec![MethodDevice { name: name.into(), parameters }] }
+        };
+        let names: &[&str] = match kind {
+            0 => &[STORAGE],
+            1 => &[POWER],
+            _ => &[STORAGE, POWER],
+        };
+        ha_conf::ClusterNode {
+            methods: names.iter().map(|name| method(name)).collect(),
+            ..ha_conf::ClusterNode::new(id, &format!("web{id}"))
+        }
+    };
+    ClusterConf {
+        name: CLUSTER.into(),
+        version: 1,
+        nodes: (1..=n).map(node).collect(),
+        devices: devices.into(),
+        ..ClusterConf::default()
+    }
+}
+
+/// Randomizes the settings that an administrator may choose: votes, tie-breaking and delays.
+pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut SeededRandom) {
+    let n = conf.nodes.len();
+    // A single node that is faulty, is reinstalled or is left alone must not have as many votes as all others.
+    let equal = scenario.one || scenario.last || scenario.renewals || scenario.story.is_some();
+    if n > 2 && !equal && random.below(4) == 0 {
+        conf.nodes.iter_mut().for_each(|node| node.votes = random.below(4) as u32);
+        conf.nodes[n - 1].votes += 1;
+    }
+    let cman = &mut conf.cman;
+    cman.auto_tie_breaker = n > 2 && random.below(4) == 0;
+    // The combination must be a valid cluster.conf.
+    let waits = random.below(4) == 0 || cman.auto_tie_breaker && n % 2 == 1;
+    cman.wait_for_all = waits.then_some(true);
+    cman.lower_after_fence = (random.below(3) == 0).then_some(false);
+    let same = conf.nodes.windows(2).all(|pair| pair[0].votes == pair[1].votes);
+    let stands = random.below(3) == 0 && n > 2 && same;
+    cman.last_man_standing = stands && !(cman.auto_tie_breaker && n % 2 == 1);
+    cman.last_man_standing_window = cman.last_man_standing.then_some(2000);
+    conf.fence_daemon.post_fail_delay = (random.below(12) as u32).saturating_sub(8);
+}
+
+impl ClusterSim {
+    /// Returns the bound that covers a node up to this incarnation and epoch.
+    fn until(&self, node: NodeId, incarnation: Incarnation, epoch: Epoch) -> NodeIncarnation {
+        NodeIncarnation { cluster: CLUSTER.into(), node, incarnation, epoch }
+    }
+
+    /// Returns the node's incarnation that is currently using the storage.
+    pub(super) fn life(&self, id: NodeId) -> Option<NodeIncarnation> {
+        let machine = &self.machines[&id];
+        machine.uses.map(|epoch| self.until(id, Incarnation(machine.incarnation), epoch))
+    }
+
+    pub(super) fn ask_device(&mut self, by: NodeId, run: &FenceRun) {
+        self.note("device", &[u64::from(by.0), u64::from(run.node.0), run.id]);
+        let storage = run.device == STORAGE;
+        let mood = if storage { self.devices.storage } else { self.devices.power };
+        let quick = if storage { 20 * MS } else { S };
+        let after = self.random.below(quick);
+        let limit = u64::try_from(run.limit.as_nanos()).unwrap_or(u64::MAX);
+        let lies = self.mutation == Some(Mutation::TimeoutIsSuccess);
+        let (incarnation, id) = (self.machines[&by].incarnation, run.id);
+        let answer = |result| ClusterEvent::Answer { node: by, incarnation, id, result };
+        match mood {
+            DeviceCondition::Hangs if lies => self.push(after, answer(Ok(()))),
+            DeviceCondition::Works => {
+                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: after });
+            }
+            DeviceCondition::Late => {
+                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: limit })
+            }
+            DeviceCondition::Fails => self.push(after, answer(Err("no route to host".to_owned()))),
+            DeviceCondition::Hangs => {}
+        }
+    }
+
+    /// A device performs the requested action, and replies later.
+    pub(super) fn affect(&mut self, by: NodeId, incarnation: u64, run: &FenceRun, answer: u64) {
+        let (id, node) = (run.id, run.node);
+        let storage = run.device == STORAGE;
+        if storage && self.devices.refuses(&run.by) {
+            let result = Err("this node is refused itself".to_owned());
+            self.push(answer, ClusterEvent::Answer { node: by, incarnation, id, result });
+            // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
+            // reply.
+            self.push(answer + 1, ClusterEvent::Refused { node: by, incarnation, what: run.by.clone() });
+            return;
+        }
+        if !storage && self.mutation == Some(Mutation::FalseSwitch) {
+            self.push(answer, ClusterEvent::Answer { node: by, incarnation, id, result: Ok(()) });
+            return;
+        }
+        let on = matches!(run.verb, DeviceAction::On);
+        // The storage replies when none of the node's writes is in flight. A switch waits until the power is off.
+        let drains = storage && !on && self.mutation != Some(Mutation::SkipDrain);
+        let busy =
+            self.devices.busy.get(&node).filter(|_| drains).map_or(0, |&b| b.saturating_sub(self.now()));
+        let rest = if storage { 0 } else { POWER_REPLY_DELAY };
+        self.push(
+            answer.max(busy).max(rest),
+            ClusterEvent::Answer { node: by, incarnation, id, result: Ok(()) },
+        );
+        if run.verb == DeviceAction::Status {
+            return;
+        }
+        self.note("effect", &[u64::from(node.0), u64::from(on), run.epoch.0]);
+        if storage {
+            if !on {
+                let incarnation = run.incarnation.unwrap_or(Incarnation(u64::MAX));
+                let last = self.until(node, incarnation, run.epoch);
+                keep(&mut self.devices.closed, last);
+            }
+        } else if on {
+            self.machine(node).powered = true;
+            let after = 500 * MS + self.random.below(2 * S);
+            self.push(after, ClusterEvent::Boot(node));
+        } else {
+            // Fail if the victim rejoined and was admitted while the requester knew of its own pending request.
+            let asker = &self.machines[&by];
+            let awake = asker.incarnation == incarnation && asker.paused <= self.now();
+            let active = awake && asker.node.as_ref().is_some_and(Node::is_active);
+            let knows = |since| active && asker.uses.is_some_and(|own| own < since);
+            if self.machines[&node].uses.is_some_and(|since| since > run.epoch && knows(since)) {
+                let text = format!("node {by} turns node {node} off, which is back and was let in");
+                self.check(Err(Failure(text)));
+            }
+            self.crash(node);
+            self.machine(node).powered = false;
+            // I8.
+            if self.machines.values().all(|m| !m.powered) {
+                self.check(Err(Failure("the nodes have turned each other off".into())));
+            }
+        }
+    }
+
+    /// Issues a write if the node may use the storage. A paused node only has writes that it issued earlier.
+    pub(super) fn write(&mut self, id: NodeId) {
+        let machine = &self.machines[&id];
+        let stops = machine.stops && self.mutation != Some(Mutation::KeepState);
+        if let Some(life) = self.life(id).filter(|_| machine.paused <= self.now() && !stops) {
+            let after = self.random.below(MS);
+            self.push(after, ClusterEvent::Write(life));
+        }
+    }
+
+    /// A write arrives at the storage. If it is refused, the node learns that it was fenced.
+    pub(super) fn written(&mut self, life: NodeIncarnation) {
+        let id = life.node;
+        if !self.devices.refuses(&life) {
+            let takes = self.random.below(WRITE_LATENCY_MAX);
+            self.devices.is_busy(id, self.time.now().as_nanos() + takes);
+            self.push(takes, ClusterEvent::Reached(life));
+        } else if self.life(id).as_ref() == Some(&life) {
+            self.push(
+                MS,
+                ClusterEvent::Refused { node: id, incarnation: self.machines[&id].incarnation, what: life },
+            );
+        }
+    }
+
+    /// I5: checks a write that has reached stable storage.
+    pub(super) fn reached(&mut self, life: &NodeIncarnation) {
+        if let Some(last) = self.devices.harmless.iter().find(|last| life.is_within(last)) {
+            let text =
+                format!("a write of life {life} reaches the medium, though all up to {last} were fenced");
+            self.check(Err(Failure(text)));
+        }
+    }
+
+    /// I3, I6: checks an incarnation that a node considers fenced.
+    pub(super) fn is_fenced(
+        &mut self,
+        at: NodeId,
+        node: NodeId,
+        incarnation: Option<Incarnation>,
+        epoch: Epoch,
+    ) {
+        self.note("fenced", &[u64::from(at.0), u64::from(node.0), epoch.0]);
+        // If the victim was never seen, use its current incarnation.
+        let last =
+            incarnation.map(|incarnation| self.until(node, incarnation, epoch)).or_else(|| self.life(node));
+        let Some(last) = last else { return };
+        let uses = self.life(node).filter(|life| life.is_within(&last));
+        if let Some(uses) = uses.filter(|life| !self.devices.refuses(life)) {
+            let text = format!("node {at} takes node {node} for fenced, whose life {uses} still writes");
+            self.check(Err(Failure(text)));
+        }
+        keep(&mut self.devices.harmless, last);
+    }
+}

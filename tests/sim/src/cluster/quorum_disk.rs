@@ -1,0 +1,334 @@
+//! The simulated quorum disk, shared by all nodes. Writes can be torn, delayed, reordered or lost, nodes can be cut off from the
+//! disk, and its I/O can hang.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::{Entropy, Incarnation, NodeId};
+use ha_conf::qdisk::{Layout, StatusBlock};
+use ha_node::Node;
+use ha_quorum::disk::{Cx, DiskConfig, Qdisk, QdiskOutput};
+
+use super::{ClusterEvent, ClusterSim, MS, Mutation, S};
+use crate::Failure;
+
+/// The atomic unit of a write. Writes may tear between these units.
+const ATOMIC_WRITE_BYTES: usize = 512;
+/// The retry interval of a node that is cut off.
+const RETRY_INTERVAL: u64 = 500 * MS;
+/// The timeout of an I/O request.
+const IO_TIMEOUT: u64 = 8 * S;
+
+/// An event at the quorum disk.
+#[derive(Debug)]
+pub(super) enum QuorumDiskEvent {
+    /// A node's read arrives at the disk.
+    Read { node: NodeId, incarnation: u64, offset: u64, bytes: usize, since: u64 },
+    /// Part of a write is persisted, unless the node has issued other I/O since, because its new session ended the old one.
+    Landed { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
+    /// The node receives the completion of a read.
+    HasRead { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },
+    /// The node receives the completion of a write.
+    HasWritten { node: NodeId, incarnation: u64, result: Result<(), String> },
+}
+
+impl QuorumDiskEvent {
+    /// Returns the node that must be running to process the event.
+    pub fn needs(&self) -> Option<NodeId> {
+        match self {
+            QuorumDiskEvent::HasRead { node, .. } | QuorumDiskEvent::HasWritten { node, .. } => Some(*node),
+            QuorumDiskEvent::Read { .. } | QuorumDiskEvent::Landed { .. } => None,
+        }
+    }
+}
+
+/// The contents and fault state of the quorum disk.
+#[derive(Debug)]
+pub(super) struct SimQuorumDisk {
+    layout: Layout,
+    medium: Vec<u8>,
+    /// The nodes that cannot reach the disk.
+    pub cut: BTreeSet<NodeId>,
+    /// The number of I/O requests per thousand that fail.
+    pub trouble: u64,
+    /// The time since which all nodes reach the disk, no I/O fails, and no earlier failure is still pending.
+    pub calm: u64,
+    /// The number of reads and writes that each node has issued.
+    begun: BTreeMap<NodeId, u64>,
+    /// The nodes that hold the device, and when their leases expire.
+    holders: BTreeMap<NodeId, u64>,
+}
+
+impl SimQuorumDisk {
+    /// Creates a disk as mkqdisk leaves it.
+    pub fn new(sector: u32) -> Option<SimQuorumDisk> {
+        let layout = Layout::new(sector)?;
+        let mut medium = vec![0; usize::try_from(layout.bytes()).ok()?];
+        for id in (1..=ha_conf::qdisk::SLOTS as u32).map(NodeId) {
+            let slot = layout.slot(id)? as usize;
+            let block = StatusBlock::unused(id, 0).encode(layout);
+            medium.get_mut(slot..slot + block.len())?.copy_from_slice(&block);
+        }
+        Some(SimQuorumDisk {
+            layout,
+            medium,
+            cut: BTreeSet::new(),
+            trouble: 0,
+            calm: 0,
+            begun: BTreeMap::new(),
+            holders: BTreeMap::new(),
+        })
+    }
+
+    /// Drops the lease of a node that is no longer running.
+    pub fn forget(&mut self, node: NodeId) {
+        self.holders.remove(&node);
+    }
+
+    pub fn heal(&mut self, now: u64) {
+        if self.trouble > 0 || !self.cut.is_empty() {
+            self.calm = self.calm.max(now);
+        }
+        self.cut.clear();
+        self.trouble = 0;
+    }
+
+    fn range(&self, offset: u64, bytes: usize) -> Option<std::ops::Range<usize>> {
+        let from = usize::try_from(offset).ok()?;
+        let whole =
+            offset.is_multiple_of(ATOMIC_WRITE_BYTES as u64) && bytes.is_multiple_of(self.layout.sector());
+        Some(from..from.checked_add(bytes)?).filter(|r| whole && r.end <= self.medium.len())
+    }
+}
+
+impl ClusterSim {
+    /// Starts a node's quorum disk state machine.
+    pub(super) fn open_disk(&mut self, id: NodeId) {
+        let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
+        let machine = &self.machines[&id];
+        let Some(node) = &machine.node else { return };
+        let config = DiskConfig {
+            me: id,
+            incarnation: Incarnation(machine.incarnation),
+            layout: disk.layout,
+            made_s: 0,
+            settings: settings.clone(),
+            handover: node.timing().handover(),
+        };
+        let now = self.now();
+        self.machine(id).open_disk(now, config);
+        self.with_disk(id, |disk, cx| disk.scored(cx, 1));
+        self.tell_disk(id);
+    }
+
+    /// Tells a node's quorum disk state machine which partition it would hold the device for.
+    pub(super) fn tell_disk(&mut self, id: NodeId) {
+        let side = self.machines[&id].node.as_ref().map(Node::side);
+        if let Some(side) = side.filter(|_| self.disk.is_some()) {
+            self.with_disk(id, |disk, cx| disk.side(cx, side));
+        }
+    }
+
+    /// Calls a node's quorum disk state machine and executes its outputs.
+    pub(super) fn with_disk(&mut self, id: NodeId, f: impl FnOnce(&mut Qdisk, Cx)) {
+        let now = self.now();
+        let outputs = self.machine(id).call_disk(now, f);
+        outputs.into_iter().for_each(|output| self.obey_disk(id, output));
+    }
+
+    fn obey_disk(&mut self, id: NodeId, output: QdiskOutput) {
+        let incarnation = self.machines[&id].incarnation;
+        if let (QdiskOutput::Read { .. } | QdiskOutput::Write { .. }, Some(disk)) = (&output, &mut self.disk)
+        {
+            *disk.begun.entry(id).or_default() += 1;
+        }
+        match output {
+            QdiskOutput::Read { offset, bytes } => {
+                let after = self.random.below(3 * MS);
+                let since = self.now();
+                self.push(
+                    after,
+                    ClusterEvent::Disk(QuorumDiskEvent::Read { node: id, incarnation, offset, bytes, since }),
+                );
+            }
+            QdiskOutput::Write { offset, data } => self.write_disk(id, incarnation, offset, data),
+            QdiskOutput::Holds { until, memory } => {
+                let global = self.machines[&id].when(until);
+                self.held(id, global);
+                let late = if self.mutation == Some(Mutation::LongLease) { 20 } else { 0 };
+                let until = until + std::time::Duration::from_secs(late);
+                self.with(id, |node, cx| {
+                    node.recall(cx, &memory);
+                    node.set_device(cx, Some(until));
+                });
+            }
+            QdiskOutput::LetGo { why } => {
+                self.trace.say(self.time.now(), format_args!("{id}: {why}"));
+                if self.mutation != Some(Mutation::LongLease) {
+                    self.with(id, |node, cx| node.set_device(cx, None));
+                    self.holders().remove(&id);
+                }
+                self.with_disk(id, Qdisk::let_go);
+            }
+            QdiskOutput::Remembered(number) => {
+                self.with(id, |node, cx| node.remembered(cx, number));
+            }
+            QdiskOutput::Kill(node) => {
+                self.with(id, |n, cx| n.fence(cx, node).is_ok());
+            }
+            QdiskOutput::Log(text) => self.trace.say(self.time.now(), format_args!("{id}: {text}")),
+            QdiskOutput::Ended => {}
+        }
+    }
+
+    fn holders(&mut self) -> &mut BTreeMap<NodeId, u64> {
+        &mut self.disk.as_mut().expect("somebody uses it").holders
+    }
+
+    /// Checks that at most one node holds the device at any time, even if nodes are paused.
+    fn held(&mut self, id: NodeId, until: u64) {
+        let (now, mutated) = (self.now(), self.mutation == Some(Mutation::LongLease));
+        let until = if mutated { until + 20 * S } else { until };
+        self.note("holds", &[u64::from(id.0), until]);
+        let holders = self.holders();
+        holders.retain(|_, until| *until > now);
+        holders.insert(id, until);
+        if let Some(other) = holders.keys().find(|&&other| other != id) {
+            let text = format!("nodes {other} and {id} hold the quorum device at the same time");
+            self.check(Err(Failure(text)));
+        }
+    }
+
+    fn write_disk(&mut self, node: NodeId, incarnation: u64, offset: u64, data: Vec<u8>) {
+        let Some(disk) = &self.disk else { return };
+        if disk.range(offset, data.len()).is_none() {
+            self.check(Err(Failure(format!(
+                "node {node} writes {} bytes at {offset} of the disk",
+                data.len()
+            ))));
+            return;
+        }
+        let number = disk.begun.get(&node).copied().unwrap_or(0);
+        let (cut, bad) = (disk.cut.contains(&node), self.random.below(1000) < disk.trouble);
+        let after = self.random.below(5 * MS);
+        let done = |result| ClusterEvent::Disk(QuorumDiskEvent::HasWritten { node, incarnation, result });
+        if !cut && !bad {
+            self.push(after, ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data }));
+            self.push(after, done(Ok(())));
+            return;
+        }
+        // The write is lost, or lands after its failure was reported, in one piece or in two.
+        let failed = self.random.below(IO_TIMEOUT);
+        self.push(failed, done(Err("the path is lost".to_owned())));
+        let over = self.now() + failed;
+        self.disk.iter_mut().for_each(|disk| disk.calm = disk.calm.max(over));
+        if cut && self.random.below(2) == 0 {
+            return;
+        }
+        let after = self.random.below(2 * failed + 1);
+        let atoms = data.len() / ATOMIC_WRITE_BYTES;
+        let torn = self.random.below(atoms as u64) as usize * ATOMIC_WRITE_BYTES * usize::from(bad);
+        let rest = self.random.below(S);
+        if torn == 0 {
+            self.push(after, ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data }));
+            return;
+        }
+        let (first, last) = data.split_at(torn);
+        self.push(
+            after,
+            ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data: first.to_vec() }),
+        );
+        if self.random.below(2) == 0 {
+            let offset = offset + torn as u64;
+            self.push(
+                after + rest,
+                ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data: last.to_vec() }),
+            );
+        }
+    }
+
+    /// I16: checks that a node that has stopped writing is not considered alive.
+    pub(super) fn check_disk(&mut self) {
+        let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
+        let patience = u64::from(settings.interval * (settings.tko + 4)) * S;
+        let since = disk.calm.max(self.now().saturating_sub(patience));
+        if disk.trouble > 0 || !disk.cut.is_empty() || disk.calm + patience > self.now() {
+            return;
+        }
+        let dead: Vec<NodeId> =
+            self.machines.values().filter(|m| m.died.is_some_and(|at| at <= since)).map(|m| m.id).collect();
+        let awake = self
+            .machines
+            .values()
+            .filter(|m| m.paused + patience <= self.now() && m.born + patience <= self.now());
+        let seen = awake.filter_map(|m| Some((m.id, m.disk_status(self.now())?.nodes)));
+        let wrong =
+            seen.into_iter().find_map(|(id, nodes)| Some((id, *nodes.iter().find(|n| dead.contains(n))?)));
+        if let Some((id, node)) = wrong {
+            let text =
+                format!("node {id} counts node {node} as alive on the quorum disk, which has long been dead");
+            self.check(Err(Failure(text)));
+        }
+    }
+
+    /// Makes an old slot look freshly written ([`Mutation::OldSlots`]).
+    fn revive(&mut self, node: NodeId) {
+        let Some(disk) = &mut self.disk else { return };
+        let Some(range) = disk.layout.slot(node).and_then(|slot| disk.range(slot, disk.layout.sector()))
+        else {
+            return;
+        };
+        if let Ok(mut status) = StatusBlock::decode(node, &disk.medium[range.clone()]) {
+            (status.writes, status.written_s) = (status.writes + 1, status.written_s + 1);
+            disk.medium[range].copy_from_slice(&status.encode(disk.layout));
+        }
+    }
+
+    /// Handles an event at the quorum disk.
+    pub(super) fn at_disk(&mut self, event: QuorumDiskEvent) {
+        match event {
+            QuorumDiskEvent::Read { node, incarnation, offset, bytes, since } => {
+                let Some(disk) = &self.disk else { return };
+                let cut = disk.cut.contains(&node);
+                if self.mutation == Some(Mutation::OldSlots) {
+                    let dead: Vec<NodeId> =
+                        self.machines.values().filter(|m| m.node.is_none()).map(|m| m.id).collect();
+                    dead.into_iter().for_each(|id| self.revive(id));
+                }
+                let Some(disk) = &self.disk else { return };
+                if cut && self.now() < since + IO_TIMEOUT {
+                    self.push(
+                        RETRY_INTERVAL,
+                        ClusterEvent::Disk(QuorumDiskEvent::Read { node, incarnation, offset, bytes, since }),
+                    );
+                    return;
+                }
+                let found = disk.range(offset, bytes).and_then(|r| disk.medium.get(r)).map(<[u8]>::to_vec);
+                let bad = cut || self.random.below(1000) < disk.trouble;
+                let result = found.filter(|_| !bad).ok_or_else(|| "the path is lost".to_owned());
+                let after = self.random.below(3 * MS);
+                self.push(after, ClusterEvent::Disk(QuorumDiskEvent::HasRead { node, incarnation, result }));
+            }
+            QuorumDiskEvent::Landed { node, number, offset, data } => {
+                let Some(disk) = &mut self.disk else { return };
+                if disk.begun.get(&node) != Some(&number) {
+                    return;
+                }
+                let from = offset as usize;
+                if let Some(to) = disk.medium.get_mut(from..from + data.len()) {
+                    to.copy_from_slice(&data);
+                }
+            }
+            QuorumDiskEvent::HasRead { node, incarnation, result }
+                if self.machines[&node].incarnation == incarnation =>
+            {
+                self.with_disk(node, |disk, cx| disk.read_done(cx, result));
+            }
+            QuorumDiskEvent::HasWritten { node, incarnation, result }
+                if self.machines[&node].incarnation == incarnation =>
+            {
+                self.with_disk(node, |disk, cx| disk.write_done(cx, result));
+            }
+            QuorumDiskEvent::HasRead { .. } | QuorumDiskEvent::HasWritten { .. } => {}
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The clients of both nodes, and the check that their results are consistent with a single disk.
+//!
+//! Acknowledged writes are durable, because they use FUA if the disks have caches. No acknowledged write may therefore be lost,
+//! however many nodes lose power.
+//!
+//! There is one exception. While the nodes are connected, a client may read an unacknowledged write of the other node, and that
+//! write is lost if only that node's disk counts in the end. DRBD's protocol has no message that says that both disks have a
+//! write.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use base::Entropy;
+use block::{Buf, Bufs, IoError, Request};
+use replicator_kit::CompletionCollector;
+use replicator_wire::{ConnectionState, Role};
+use world::{BlockRegister, RandomExt};
+
+use super::node::{EXTENT, EXTENTS};
+use super::{ClusterSim, ReplicaEvent, ReplicaSim, us};
+use crate::Failure;
+
+const BLOCK: u64 = 4096;
+/// The number of blocks used per extent. It is small so that requests collide.
+const BLOCKS_PER_EXTENT: u64 = 2;
+/// The maximum number of outstanding requests per node.
+const IN_FLIGHT_MAX: usize = 12;
+
+#[derive(Debug)]
+enum ClientRequest {
+    Write(Vec<u64>),
+    /// The blocks and the start time of a read.
+    Read(Vec<u64>, u64),
+}
+
+/// The clients' outstanding requests and the history of each block.
+pub(super) struct ReplicaClients {
+    registers: BTreeMap<u64, BlockRegister>,
+    /// The outstanding requests, with the node of each.
+    asked: BTreeMap<u64, (usize, ClientRequest)>,
+    /// The writes that were never acknowledged since the last handshake, with the node of each.
+    lost: BTreeMap<u64, usize>,
+    /// The logical clock of the history, which counts the clients' actions.
+    clock: u64,
+    is_durable: bool,
+    answers: Rc<CompletionCollector>,
+    /// `only_write` stops the clients' reads, and `rest` then stops all their requests.
+    pub only_write: bool,
+    pub rest: bool,
+    /// The number of successful completions on each node since the last reset.
+    pub answered: [u32; 2],
+}
+
+/// Returns all blocks that the clients use.
+pub(super) fn blocks() -> std::ops::Range<u64> {
+    0..EXTENTS * BLOCKS_PER_EXTENT
+}
+
+/// Returns the byte offset of a block.
+pub(super) fn place(number: u64) -> u64 {
+    number / BLOCKS_PER_EXTENT * EXTENT + number % BLOCKS_PER_EXTENT * BLOCK
+}
+
+impl ReplicaClients {
+    pub fn new(is_durable: bool) -> ReplicaClients {
+        ReplicaClients {
+            registers: BTreeMap::new(),
+            asked: BTreeMap::new(),
+            lost: BTreeMap::new(),
+            clock: 0,
+            is_durable,
+            answers: Rc::default(),
+            only_write: false,
+            rest: false,
+            answered: [0; 2],
+        }
+    }
+
+    /// Whether no request is outstanding.
+    pub fn are_served(&self) -> bool {
+        self.asked.is_empty()
+    }
+
+    /// Marks the outstanding requests of a node that lost power as lost.
+    pub fn forget(&mut self, node: usize) {
+        let lost = &mut self.lost;
+        self.asked.retain(|name, (of, _)| *of != node || lost.insert(*name, node).is_some());
+    }
+
+    /// Called at a handshake. From now on, a disk's data either stays or is overwritten by resync before any client reads it.
+    pub fn meet(&mut self) {
+        self.lost.clear();
+    }
+
+    /// Whether `value` is an unacknowledged write of the other node.
+    fn is_open(&self, value: u64, reader: usize) -> bool {
+        let writer = self.asked.get(&value).map(|(writer, _)| writer).or_else(|| self.lost.get(&value));
+        writer.is_some_and(|&writer| writer != reader)
+    }
+
+    /// Records and checks a read of a block.
+    pub fn has_read(&mut self, block: u64, value: u64, begin: u64) -> Result<(), Failure> {
+        let register = self.registers.entry(block).or_default();
+        let legal = register.read(value, begin, self.clock);
+        legal.map_err(|why| Failure(format!("users do not see one disk: block {block}: {why}")))
+    }
+
+    /// Checks a block's final on-disk value against the history.
+    pub fn has_now(&mut self, block: u64, value: u64) -> Result<(), Failure> {
+        self.clock += 1;
+        self.has_read(block, value, self.clock)
+    }
+
+    /// Checks that the history of each block is linearizable.
+    pub fn check(&self) -> Result<(), Failure> {
+        self.registers.iter().try_for_each(|(block, register)| {
+            let legal = register.check();
+            legal.map_err(|why| Failure(format!("users do not see one disk: block {block}: {why}")))
+        })
+    }
+
+    fn answered(&mut self, name: u64, request: &Request, is_connected: bool) -> Result<(), Failure> {
+        self.clock += 1;
+        let Some((node, asked)) = self.asked.remove(&name) else {
+            return Err(Failure(format!("a second answer to {request:?}")));
+        };
+        if request.result.is_err() {
+            // It is unknown whether the failed write took effect.
+            self.lost.insert(name, node);
+            return Ok(());
+        }
+        self.answered[node] += 1;
+        match asked {
+            ClientRequest::Write(blocks) => {
+                for block in blocks {
+                    self.registers.entry(block).or_default().write_ends(name, self.clock, true);
+                }
+                Ok(())
+            }
+            ClientRequest::Read(blocks, begin) => {
+                let bytes = request.bufs.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat();
+                blocks.iter().zip(bytes.chunks(BLOCK as usize)).try_for_each(|(&block, bytes)| {
+                    if bytes[8..] != bytes[..bytes.len() - 8] {
+                        return Err(Failure(format!("block {block} has parts of two writes")));
+                    }
+                    let value = first(bytes);
+                    let is_seen = !(is_connected && self.is_open(value, node));
+                    if is_seen { self.has_read(block, value, begin) } else { Ok(()) }
+                })
+            }
+        }
+    }
+}
+
+/// Returns the first eight bytes of a block as a number.
+pub(super) fn first(bytes: &[u8]) -> u64 {
+    bytes.first_chunk().map_or(0, |word| u64::from_le_bytes(*word))
+}
+
+impl ReplicaSim {
+    /// Issues a client request on a node.
+    pub fn ask(&mut self, cluster: &mut ClusterSim, node: usize) {
+        if self.nodes[node].live.is_none() {
+            return;
+        }
+        // Mix occasional idle periods with bursts of requests.
+        let most = if self.random.one_in(20) { 400_000 } else { 12_000 };
+        let after = self.random.time(us(0), us(most));
+        cluster.plan(after, ReplicaEvent::User(node));
+        let open = self.users.asked.values().filter(|(of, _)| *of == node).count();
+        // The I/O gate is closed unless the node is primary.
+        let is_open = self.nodes[node].state().role == Role::Primary && !self.is_new;
+        if self.users.rest || !is_open || open >= IN_FLIGHT_MAX {
+            return;
+        }
+        let users = &mut self.users;
+        users.clock += 1;
+        let name = users.clock;
+        let first = self.random.below(blocks().end);
+        let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
+        let all: Vec<u64> = (first..first + count).collect();
+        let len = (count * BLOCK) as usize;
+        let (mut request, asked) = if !users.only_write && self.random.one_in(2) {
+            (Request::read(place(first), Bufs::from_iter([Buf::zeroed(len)])), ClientRequest::Read(all, name))
+        } else {
+            for block in &all {
+                users.registers.entry(*block).or_default().write_begins(name, name, false);
+            }
+            let bytes = Buf::copy_of(&name.to_le_bytes().repeat(len / 8));
+            let request = Request::write(place(first), Bufs::from_iter([bytes]), users.is_durable);
+            (request, ClientRequest::Write(all))
+        };
+        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: user {name} asks: {asked:?}"));
+        request.push_frame(users.answers.clone(), name);
+        users.asked.insert(name, (node, asked));
+        self.nodes[node].call(cluster.time.now(), |r, cx| r.submit(cx, 0, request));
+    }
+
+    /// Completes a client request and checks its result.
+    pub fn finish(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: usize,
+        request: Request,
+        result: Result<(), IoError>,
+    ) {
+        request.complete(result);
+        for (name, request) in self.users.answers.take() {
+            let what = request.bufs.first().map_or(0, |bytes| first(bytes));
+            let said = format_args!("replica {node}: user {name} has {:?}, {what}", request.result);
+            cluster.trace.say(cluster.time.now(), said);
+            let is_connected = self.nodes[node].state().connection >= ConnectionState::Connected;
+            let legal = self.users.answered(name, &request, is_connected);
+            cluster.check(legal);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The simulated replication connection. It delivers in order with delays, and one end may notice a disconnect before the other.
+//!
+//! Data sent before an end closes still arrives. Data that a partitioned network drops is retransmitted until one end times out.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::Mono;
+use block::Bufs;
+use replicator_peer::ConnectionParameters;
+use replicator_peer::generation::ComparisonRules;
+use replicator_peer::sync_decision::SplitBrainPolicies;
+use replicator_wire::{
+    Algorithm, ConnectionState as Conn, DataPacket, Features, MetaPacket, Protocol, ProtocolVersion,
+    WireFormat,
+};
+use world::RandomExt;
+
+use super::node::RunningReplica;
+use super::{ClusterSim, NODES, ReplicaEvent, ReplicaSim, us};
+
+/// The ping interval, and the time without a reply after which the connection is closed.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+const PING_TIMEOUT: Duration = Duration::from_millis(1800);
+/// The retransmission interval.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(40);
+
+#[derive(Debug)]
+pub(super) enum SocketKind {
+    Data(DataPacket, Bufs),
+    Meta(MetaPacket),
+}
+
+/// One connection.
+#[derive(Default)]
+pub(super) struct ReplicaConnection {
+    /// Which nodes still have their end open.
+    has: [bool; 2],
+    /// The packets in flight to each node on the meta and data sockets, and the arrival time of the last of them.
+    sockets: [[VecDeque<SocketKind>; 2]; 2],
+    arrivals: [[Mono; 2]; 2],
+}
+
+impl RunningReplica {
+    /// Returns the time of the next ping.
+    pub fn listens_at(&self) -> Mono {
+        if self.line.or(self.greets).is_some() { self.listened + PING_INTERVAL } else { Mono::NEVER }
+    }
+}
+
+fn agreement(decides: bool) -> ConnectionParameters {
+    ConnectionParameters {
+        dialect: WireFormat::new(ProtocolVersion::MAX, Features::ALL),
+        decides,
+        protocol: Protocol::C,
+        two_primaries: true,
+        policies: SplitBrainPolicies {
+            rules: ComparisonRules::Plinth { survivor_has_all: true, knows_why: true },
+            ..SplitBrainPolicies::default()
+        },
+        discard_my_data: false,
+        tentative: false,
+        csums: Some(Algorithm::Crc32c),
+        verify: None,
+    }
+}
+
+impl ReplicaSim {
+    /// Whether the network currently delivers from one node to the other.
+    fn carries(&mut self, cluster: &ClusterSim, from: usize) -> bool {
+        let now = cluster.time.now();
+        now >= self.cut_until
+            && !cluster.net.carry(now, NODES[from], NODES[1 - from], 0, &mut self.random).is_empty()
+    }
+
+    fn may_meet(&mut self, cluster: &ClusterSim, node: usize) -> bool {
+        let state = self.nodes[node].state();
+        self.is_awake(cluster, node)
+            && self.nodes[node].live.as_mut().is_some_and(|live| {
+                live.line.or(live.greets).is_none()
+                    && live.guard.may_connect(&[(0, state)])
+                    && live.machine.resource.can_connect()
+            })
+    }
+
+    pub fn meet_soon(&mut self, cluster: &mut ClusterSim) {
+        if !self.is_meeting && self.may_meet(cluster, 0) && self.may_meet(cluster, 1) {
+            self.is_meeting = true;
+            let after = self.random.time(us(1000), us(60_000));
+            cluster.plan(after, ReplicaEvent::Meet);
+        }
+    }
+
+    pub fn meet(&mut self, cluster: &mut ClusterSim) {
+        self.is_meeting = false;
+        let ready = self.may_meet(cluster, 0) && self.may_meet(cluster, 1);
+        if !(ready && self.carries(cluster, 0) && self.carries(cluster, 1)) {
+            return;
+        }
+        self.users.meet();
+        self.count += 1;
+        let line = self.count;
+        self.lines.insert(line, ReplicaConnection { has: [true; 2], ..ReplicaConnection::default() });
+        for node in 0..2 {
+            if let Some(live) = &mut self.nodes[node].live {
+                (live.greets, live.heard, live.listened) =
+                    (Some(line), cluster.time.now(), cluster.time.now());
+            }
+            let after = self.random.time(us(100), us(5000));
+            cluster.plan(after, ReplicaEvent::Join { node, line });
+        }
+    }
+
+    pub fn join(&mut self, cluster: &mut ClusterSim, node: usize, line: u32) {
+        let Some(live) = self.nodes[node].live.as_mut().filter(|live| live.greets == Some(line)) else {
+            return;
+        };
+        (live.greets, live.line) = (None, Some(line));
+        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: connected by {line}"));
+        self.nodes[node].call(cluster.time.now(), |r, cx| r.connected(cx, agreement(node == 0)));
+    }
+
+    pub(super) fn send(&mut self, cluster: &mut ClusterSim, from: usize, wire: SocketKind) {
+        let to = 1 - from;
+        let Some(number) = self.nodes[from].live.as_ref().and_then(|live| live.line) else { return };
+        let Some(line) = self.lines.get_mut(&number) else { return };
+        let data = matches!(wire, SocketKind::Data(..));
+        cluster.trace.say(cluster.time.now(), format_args!("replica {from}: says {wire:?}"));
+        let late = self.random.time(us(20), us(400));
+        let last = &mut line.arrivals[to][usize::from(data)];
+        *last = (cluster.time.now() + late).max(*last);
+        line.sockets[to][usize::from(data)].push_back(wire);
+        cluster.time.at(*last, super::ClusterEvent::Replica(ReplicaEvent::Arrive { to, line: number, data }));
+    }
+
+    pub fn arrive(&mut self, cluster: &mut ClusterSim, to: usize, line: u32, data: bool) {
+        let Some(live) = self.nodes[to].live.as_ref() else { return };
+        if live.line != Some(line) {
+            if live.greets == Some(line) {
+                // The packet is read after the handshake has finished.
+                cluster.plan(us(200), ReplicaEvent::Arrive { to, line, data });
+            }
+            return;
+        }
+        // A state machine that must first read more metadata does not read its data socket.
+        if data && live.machine.resource.is_busy() {
+            return cluster.plan(us(200), ReplicaEvent::Arrive { to, line, data });
+        }
+        if !self.carries(cluster, 1 - to) {
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Arrive { to, line, data });
+        }
+        let socket = self.lines.get_mut(&line).map(|line| &mut line.sockets[to][usize::from(data)]);
+        let now = cluster.time.now();
+        match socket.and_then(VecDeque::pop_front) {
+            Some(SocketKind::Data(packet, payload)) => {
+                self.nodes[to].call(now, |r, cx| r.received(cx, 0, &packet, payload));
+            }
+            Some(SocketKind::Meta(MetaPacket::Ping)) => {
+                self.send(cluster, to, SocketKind::Meta(MetaPacket::PingAck))
+            }
+            Some(SocketKind::Meta(packet)) => self.nodes[to].call(now, |r, cx| r.answered(cx, 0, &packet)),
+            None => {}
+        }
+    }
+
+    /// A node closes its connection or aborts its handshake. The peer reads the earlier packets and then sees the close.
+    pub fn end_line(&mut self, cluster: &mut ClusterSim, node: usize) {
+        let now = cluster.time.now();
+        let Some(live) = &mut self.nodes[node].live else { return };
+        let was_connected = live.line.is_some();
+        let Some(line) = live.line.take().or(live.greets.take()) else { return };
+        let last = self.lines.get(&line).map(|line| line.arrivals[1 - node]);
+        let last = last.into_iter().flatten().max().unwrap_or(now).max(now);
+        cluster
+            .time
+            .at(last + us(50), super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, line }));
+        self.leave_line(Some(line), node);
+        if was_connected {
+            cluster.trace.say(now, format_args!("replica {node}: ends {line}"));
+            self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
+        }
+    }
+
+    /// Drops a node's end of the connection without notifying the peer.
+    pub fn leave_line(&mut self, number: Option<u32>, node: usize) {
+        let Some(number) = number else { return };
+        if let Some(line) = self.lines.get_mut(&number) {
+            line.has[node] = false;
+            if line.has == [false; 2] {
+                self.lines.remove(&number);
+            }
+        }
+    }
+
+    pub fn closed(&mut self, cluster: &mut ClusterSim, node: usize, line: u32) {
+        let has = self.nodes[node].live.as_ref().is_some_and(|live| live.line.or(live.greets) == Some(line));
+        if !has {
+            return;
+        }
+        let unread =
+            self.lines.get(&line).is_some_and(|line| line.sockets[node].iter().any(|s| !s.is_empty()));
+        if unread || !self.carries(cluster, 1 - node) {
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Closed { node, line });
+        }
+        self.end_line(cluster, node);
+    }
+
+    /// Pings the peer, and closes the connection if the peer has not replied for too long.
+    pub fn listen(&mut self, cluster: &mut ClusterSim, node: usize) {
+        let now = cluster.time.now();
+        let Some(live) = &mut self.nodes[node].live else { return };
+        if now < live.listens_at() {
+            return;
+        }
+        live.listened = now;
+        let (line, heard) = (live.line.or(live.greets), live.heard);
+        let other = self.nodes[1 - node].live.as_ref().and_then(|other| other.line.or(other.greets));
+        let answers = other == line && self.is_awake(cluster, 1 - node);
+        if answers && self.carries(cluster, node) && self.carries(cluster, 1 - node) {
+            if let Some(live) = &mut self.nodes[node].live {
+                live.heard = now;
+            }
+        } else if now.since(heard) > PING_TIMEOUT {
+            self.end_line(cluster, node);
+        }
+    }
+}

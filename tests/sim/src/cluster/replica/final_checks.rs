@@ -1,0 +1,83 @@
+//! The checks that run after the faults have ended.
+
+use replicator_wire::{ConnectionState as Conn, DiskState, Role};
+
+use super::clients::{blocks, first, place};
+use super::{ClusterSim, ReplicaSim};
+use crate::cluster::{MS, S};
+use crate::{Failure, fail};
+
+/// The time allowed for both nodes to be primary and in sync again.
+const RECOVERY_TIMEOUT: u64 = 60 * S;
+
+impl ReplicaSim {
+    /// Whether both nodes are primary, connected and up to date.
+    fn is_whole(&self) -> bool {
+        self.nodes.iter().all(|node| {
+            let state = node.state();
+            (state.disk, state.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
+                && (state.role, state.connection) == (Role::Primary, Conn::Connected)
+        })
+    }
+
+    /// Checks that both disks hold the same data, and that the data matches the clients' history.
+    fn compare(&mut self) -> Result<(), Failure> {
+        for block in blocks() {
+            let [a, b] = self.nodes.each_ref().map(|node| {
+                let mut bytes = [0; 8];
+                node.disk.visible(place(block), &mut bytes);
+                first(&bytes)
+            });
+            if a != b {
+                fail!("the disks differ: block {block} is {a} and {b}");
+            }
+            self.users.has_now(block, a)?;
+        }
+        self.users.check()
+    }
+}
+
+impl ClusterSim {
+    fn until_replicas(&mut self, what: &str, is_so: impl Fn(&ReplicaSim) -> bool) -> Result<(), Failure> {
+        let end = self.now() + RECOVERY_TIMEOUT;
+        while !self.pair.as_ref().is_none_or(|pair| is_so(pair)) {
+            if self.now() >= end {
+                let states = self.pair.as_ref().map(|pair| pair.nodes.each_ref().map(|node| node.state()));
+                fail!("{} s after the last accident {what}: {states:?}", RECOVERY_TIMEOUT / S);
+            }
+            self.talk_for(100 * MS)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until both nodes are in sync and serve their clients.
+    pub(in crate::cluster) fn replicas_go_on(&mut self) -> Result<(), Failure> {
+        self.until_replicas("not both nodes are primary", ReplicaSim::is_whole)?;
+        if let Some(pair) = &mut self.pair {
+            pair.users.answered = [0; 2];
+        }
+        self.until_replicas("not all users are served", |pair| {
+            pair.users.answered.iter().all(|&answers| answers >= 5)
+        })?;
+        self.pair.as_ref().map_or(Ok(()), |pair| pair.users.check())
+    }
+
+    /// Stops the clients and compares both disks.
+    pub(in crate::cluster) fn compare_replicas(&mut self) -> Result<(), Failure> {
+        if self.pair.is_none() {
+            return Ok(());
+        }
+        self.replicas_go_on()?;
+        // Only write from now on, so that lost writes show up only in the disks' contents.
+        if let Some(pair) = &mut self.pair {
+            pair.users.only_write = true;
+        }
+        self.talk_for(200 * MS)?;
+        if let Some(pair) = &mut self.pair {
+            pair.users.rest = true;
+        }
+        self.until_replicas("requests have no answer", |pair| pair.users.are_served())?;
+        self.talk_for(200 * MS)?;
+        self.pair.as_mut().map_or(Ok(()), |pair| pair.compare())
+    }
+}

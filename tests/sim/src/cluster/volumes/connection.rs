@@ -1,0 +1,231 @@
+//! Simulated connections between lock managers. Frames arrive once, in order and with a delay, or the connection breaks and each
+//! end notices independently.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_dlm::Mode;
+use ha_dlm::wire::{self, Message};
+use world::RandomExt;
+
+use super::{ClusterSim, LOCKSPACE, Mutation, VolumeEvent, VolumeSim, us};
+use crate::Failure;
+
+/// The delay before reconnecting to an unreachable node.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// The retransmission interval, and the time after which the connection breaks.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(40);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One connection.
+struct DlmConnection {
+    ends: [NodeId; 2],
+    /// The frames in flight to each end, and the arrival time of the last of them.
+    flight: [VecDeque<Vec<u8>>; 2],
+    last: [Mono; 2],
+    /// Since when the network has failed to deliver.
+    stuck: Option<Mono>,
+}
+
+impl DlmConnection {
+    fn end(&self, node: NodeId) -> usize {
+        usize::from(self.ends[1] == node)
+    }
+}
+
+/// All connections between lock managers.
+#[derive(Default)]
+pub(super) struct DlmConnections {
+    all: BTreeMap<u64, DlmConnection>,
+    /// No connection can be made before this time.
+    cut_until: Mono,
+    /// If the sender is ahead of the receiver, close the connection instead of reading the frame later.
+    is_impatient: bool,
+}
+
+impl DlmConnections {
+    /// Creates an empty set of connections.
+    pub fn new(is_impatient: bool) -> DlmConnections {
+        DlmConnections { is_impatient, ..DlmConnections::default() }
+    }
+}
+
+impl VolumeSim {
+    fn carries(&mut self, cluster: &ClusterSim, from: NodeId, to: NodeId) -> bool {
+        let now = cluster.time.now();
+        now >= self.lines.cut_until && !cluster.net.carry(now, from, to, 0, &mut self.random).is_empty()
+    }
+
+    /// Connects to the other members. The node with the lower ID initiates each connection.
+    pub fn call_members(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+        let Some(live) = self.nodes.get_mut(&node) else { return };
+        let members: Vec<NodeId> =
+            live.dlm.list().into_iter().flat_map(|(.., change)| change.members).collect();
+        for peer in members.into_iter().filter(|peer| *peer > node) {
+            if !live.links.contains_key(&peer) && live.calls.insert(peer) {
+                let after = self.random.time(us(100), us(3000));
+                cluster.soon(after, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
+            }
+        }
+    }
+
+    pub fn call(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
+        let there = self.nodes.get(&peer).map(|live| live.incarnation);
+        let is_awake = cluster.machines[&peer].paused <= cluster.now();
+        let reaches = self.carries(cluster, node, peer) && self.carries(cluster, peer, node);
+        let line = self.number();
+        let Some(live) = self.nodes.get_mut(&node) else { return };
+        let Some(incarnation) = there.filter(|_| is_awake && reaches) else {
+            live.calls.remove(&peer);
+            let is_member = live.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
+            if is_member {
+                live.calls.insert(peer);
+                cluster
+                    .soon(RECONNECT_DELAY, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
+            }
+            return;
+        };
+        live.calls.remove(&peer);
+        let (flight, last) = Default::default();
+        self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stuck: None });
+        let after = self.random.time(us(50), us(5000));
+        cluster.soon(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, line });
+        self.meet(cluster, node, peer, line);
+    }
+
+    /// The called node accepts the connection.
+    pub fn accept(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
+        if self.lines.all.contains_key(&line) {
+            self.meet(cluster, node, peer, line);
+        }
+    }
+
+    fn meet(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
+        if let Some(old) = self.nodes.get(&node).and_then(|live| live.links.get(&peer)).copied() {
+            self.end(cluster, node, peer);
+            self.break_line(cluster, old);
+        }
+        cluster.trace.say(cluster.time.now(), format_args!("{node}: connected to {peer} by {line}"));
+        let Some(live) = self.nodes.get_mut(&node) else { return };
+        live.links.insert(peer, line);
+        let unsent = live.unsent.remove(&peer).unwrap_or_default();
+        unsent.into_iter().for_each(|frame| self.send(cluster, node, peer, frame));
+    }
+
+    pub fn send(&mut self, cluster: &mut ClusterSim, from: NodeId, to: NodeId, frame: Vec<u8>) {
+        let Some(live) = self.nodes.get_mut(&from) else { return };
+        let Some(&number) = live.links.get(&to) else {
+            live.unsent.entry(to).or_default().push(frame);
+            return;
+        };
+        let frame = self.distort(cluster.mutation, frame);
+        // The connection may already have broken.
+        let Some(line) = self.lines.all.get_mut(&number) else { return };
+        let usual = self.random.time(us(30), us(600));
+        let after = if self.random.one_in(50) { usual * 40 } else { usual };
+        let end = line.end(to);
+        let at = line.last[end].max(cluster.time.now() + after);
+        line.last[end] = at;
+        line.flight[end].push_back(frame);
+        cluster.time.at(at, super::ClusterEvent::Volumes(VolumeEvent::Arrive { to, from, line: number }));
+    }
+
+    pub fn arrive(&mut self, cluster: &mut ClusterSim, to: NodeId, from: NodeId, number: u64) {
+        let Some(live) = self.nodes.get(&to) else { return };
+        let link = live.links.get(&from).copied();
+        if !self.lines.all.contains_key(&number) || link.is_some_and(|link| link > number) {
+            return;
+        }
+        let reads = link == Some(number) && (self.lines.is_impatient || live.dlm.takes_frames(from));
+        if !reads {
+            // The receiver has not accepted the connection yet, or must first receive the events that the sender has seen.
+            return cluster.soon(us(1000), VolumeEvent::Arrive { to, from, line: number });
+        }
+        let (now, carries) = (cluster.time.now(), self.carries(cluster, from, to));
+        let Some(line) = self.lines.all.get_mut(&number) else { return };
+        if !carries {
+            if now.since(*line.stuck.get_or_insert(now)) > STALL_TIMEOUT {
+                return self.break_line(cluster, number);
+            }
+            return cluster.soon(RETRANSMIT_INTERVAL, VolumeEvent::Arrive { to, from, line: number });
+        }
+        line.stuck = None;
+        let end = line.end(to);
+        let Some(frame) = line.flight[end].pop_front() else { return };
+        cluster.note("frame", &[u64::from(from.0), u64::from(to.0), frame.len() as u64]);
+        if let Some(Err(why)) = self.call_locks(cluster, to, |dlm, now| dlm.handle_frame(now, from, &frame)) {
+            cluster.check(Err(Failure(format!("node {to} cannot read what node {from} sent: {why}"))));
+        }
+        if self.nodes.get(&to).is_some_and(|live| !live.dlm.takes_frames(from)) {
+            self.end(cluster, to, from);
+            self.break_line(cluster, number);
+        }
+    }
+
+    /// Breaks a connection. Frames in flight are lost, and each end notices later.
+    fn break_line(&mut self, cluster: &mut ClusterSim, number: u64) {
+        let Some(line) = self.lines.all.remove(&number) else { return };
+        for (node, peer) in [(line.ends[0], line.ends[1]), (line.ends[1], line.ends[0])] {
+            let most = if self.random.one_in(8) { 2_000_000 } else { 60_000 };
+            let after = self.random.time(us(10), us(most));
+            cluster.soon(after, VolumeEvent::Notice { node, peer, line: number });
+        }
+    }
+
+    /// Breaks all connections of a node.
+    pub fn leave_lines(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+        let its = self.lines.all.iter().filter(|(_, line)| line.ends.contains(&node));
+        let its: Vec<u64> = its.map(|(number, _)| *number).collect();
+        its.into_iter().for_each(|number| self.break_line(cluster, number));
+    }
+
+    pub fn notice(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
+        if self.nodes.get(&node).is_some_and(|live| live.links.get(&peer) == Some(&line)) {
+            self.end(cluster, node, peer);
+        }
+    }
+
+    fn end(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
+        cluster.trace.say(cluster.time.now(), format_args!("{node}: the connection to {peer} ended"));
+        if let Some(live) = self.nodes.get_mut(&node) {
+            live.links.remove(&peer);
+            live.unsent.remove(&peer);
+            if peer > node && live.calls.insert(peer) {
+                cluster
+                    .soon(RECONNECT_DELAY, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
+            }
+        }
+        self.call_locks(cluster, node, |dlm, now| dlm.handle_end(now, peer));
+    }
+
+    /// Corrupts a frame if a mutation calls for it.
+    fn distort(&mut self, mutation: Option<Mutation>, frame: Vec<u8>) -> Vec<u8> {
+        let Some(wrong) = mutation else { return frame };
+        if !matches!(wrong, Mutation::HideLock | Mutation::LoseValue | Mutation::LoseUnlock) {
+            return frame;
+        }
+        let mut other = wire::head(ha_dlm::lockspace_id(LOCKSPACE), wire::epoch(&frame).unwrap_or_default());
+        for message in wire::messages(&frame) {
+            let Ok(mut message) = message else { return frame.clone() };
+            match (wrong, &mut message) {
+                (Mutation::HideLock, Message::Lock { mode: Some(mode), .. }) => *mode = Mode::Nl,
+                (Mutation::LoseValue, Message::Unlock { value, .. }) => *value = None,
+                (Mutation::LoseUnlock, Message::Unlock { .. }) if self.random.one_in(30) => continue,
+                _ => {}
+            }
+            wire::append(&mut other, &message);
+        }
+        other
+    }
+}
+
+impl ClusterSim {
+    /// Breaks the connections of a node's lock manager, and blocks all new connections for `time`.
+    pub(in crate::cluster) fn cut_lock_lines(&mut self, node: NodeId, time: Duration) {
+        self.clustered(|volumes, cluster| {
+            volumes.lines.cut_until = cluster.time.now() + time;
+            volumes.leave_lines(cluster, node);
+        });
+    }
+}

@@ -1,0 +1,80 @@
+//! The checks that run after the faults have ended.
+
+use base::NodeId;
+use ha_dlm::Lockspace;
+
+use super::{ClusterSim, LOCKSPACE, VolumeSim};
+use crate::cluster::{MS, S};
+use crate::{Failure, fail};
+
+/// The time allowed for clients to be served, and to finish their work.
+const PROGRESS_TIMEOUT: u64 = 60 * S;
+/// The number of changes and activations that demonstrates progress.
+const PROGRESS_MIN: u32 = 10;
+
+impl VolumeSim {
+    /// Describes any work that has not finished yet.
+    fn rest(&mut self) -> Option<String> {
+        if let Some((token, own)) = self.locks.all.first_key_value() {
+            return Some(format!("lock {token} is there: {own:?}"));
+        }
+        for (node, live) in &mut self.nodes {
+            let counts = live.dlm.lockspace(LOCKSPACE).map(|space| Lockspace::counts(space));
+            let (locks, own, _) = counts.unwrap_or_default();
+            if locks + own > 0 {
+                return Some(format!("node {node} knows of {locks} locks"));
+            }
+            let (.., change) = live.dlm.list().into_iter().next()?;
+            if change.sequence.0 != change.sequence.1 || !change.fencing.is_empty() {
+                return Some(format!("node {node} has not ended its recovery: {change:?}"));
+            }
+            if !live.engine.rests() || !live.flying.is_empty() {
+                return Some(format!("requests of node {node} wait: {:?}", live.engine.tasks));
+            }
+            let is_busy = live.command.is_some() || live.activations.iter().any(Option::is_some);
+            if is_busy || live.others.iter().any(Option::is_some) {
+                return Some(format!("a user of node {node} is not done"));
+            }
+        }
+        None
+    }
+
+    /// Collects each node's explanation of why a lock is not granted.
+    fn explain(&mut self, cluster: &ClusterSim) -> String {
+        let Some(name) = self.locks.all.first_key_value().map(|(_, own)| own.name.clone()) else {
+            return String::new();
+        };
+        let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
+        let why = |node: NodeId| self.ask_locks(cluster, node, |space, now| space.why(now, name.as_bytes()));
+        nodes.into_iter().map(why).map(|why| format!("; {why:?}")).collect()
+    }
+}
+
+impl ClusterSim {
+    /// Checks that all clients are served again, finish their work and leave nothing behind.
+    pub(in crate::cluster) fn volumes_come_to_rest(&mut self) -> Result<(), Failure> {
+        let Some(volumes) = &mut self.volumes else { return Ok(()) };
+        (volumes.changes, volumes.activations) = (0, 0);
+        let end = self.now() + PROGRESS_TIMEOUT;
+        while self.volumes.as_ref().is_some_and(|v| v.changes.min(v.activations) < PROGRESS_MIN) {
+            if self.now() >= end {
+                let why = self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
+                fail!("{} s after the last accident users of volumes still wait{why}", PROGRESS_TIMEOUT / S);
+            }
+            self.talk_for(100 * MS)?;
+        }
+        self.volumes.iter_mut().for_each(|volumes| volumes.rests = true);
+        let end = self.now() + PROGRESS_TIMEOUT;
+        while let Some(what) = self.volumes.as_mut().and_then(|volumes| volumes.rest()) {
+            if self.now() >= end {
+                let why = self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
+                fail!(
+                    "{} s after the last users of volumes began something they still wait: {what}{why}",
+                    PROGRESS_TIMEOUT / S
+                );
+            }
+            self.talk_for(100 * MS)?;
+        }
+        Ok(())
+    }
+}

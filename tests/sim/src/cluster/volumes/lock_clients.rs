@@ -1,0 +1,55 @@
+//! Lock clients that are unrelated to volumes. They take shared and exclusive locks, with or without queuing, and use value
+//! blocks.
+
+use base::{Entropy, NodeId};
+use ha_dlm::{Flags, Mode};
+use world::RandomExt;
+
+use super::lock_model::ClientEvent;
+use super::{ClientId, ClusterSim, VolumeSim};
+
+/// The number of such clients per node.
+pub(super) const CLIENTS_PER_NODE: usize = 2;
+/// The number of lock names. It is small so that clients contend.
+const LOCK_NAMES: u64 = 3;
+
+/// The lock that a client holds or has requested.
+#[derive(Debug)]
+pub(super) struct LockClient {
+    lock: u64,
+}
+
+impl VolumeSim {
+    pub fn go_on_with_other(&mut self, cluster: &mut ClusterSim, node: NodeId, at: usize, told: ClientEvent) {
+        let who = ClientId::Other(at);
+        let lock = self.nodes.get(&node).and_then(|live| live.others[at].as_ref()).map(|other| other.lock);
+        match (lock, told) {
+            (None, ClientEvent::Turn) => {
+                self.turn(cluster, node, who, 60_000);
+                if self.rests {
+                    return;
+                }
+                let name = format!("other{}", self.random.below(LOCK_NAMES));
+                let mode = self.random.pick(&[Mode::Cr, Mode::Pr, Mode::Pr, Mode::Pw, Mode::Ex, Mode::Ex]);
+                let flags = if self.random.one_in(3) { Flags::NOQUEUE } else { Flags::NONE };
+                let lock = self.lock(cluster, (node, who), &name, (mode, flags));
+                if let Some(live) = self.nodes.get_mut(&node) {
+                    live.others[at] = lock.map(|lock| LockClient { lock });
+                }
+            }
+            // Hold the lock for a while.
+            (Some(_), ClientEvent::Granted(..)) => self.turn(cluster, node, who, 30_000),
+            (Some(lock), ClientEvent::Turn) => {
+                let value = self.number();
+                self.unlock(cluster, node, lock, Some(value));
+            }
+            (Some(_), ClientEvent::Refused | ClientEvent::Unlocked(_)) => {
+                if let Some(live) = self.nodes.get_mut(&node) {
+                    live.others[at] = None;
+                }
+                self.turn(cluster, node, who, 60_000);
+            }
+            _ => {}
+        }
+    }
+}

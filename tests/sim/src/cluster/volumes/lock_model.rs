@@ -1,0 +1,357 @@
+//! A global model of all lock clients, which knows more than any node. It checks each grant and the contents of each value block.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::{Mono, NodeId, NodeIncarnation};
+use ha_dlm::{Completion, Flags, LockId, LockReply, LockRequest, LockStatus, Mode, VALUE_BYTES};
+use world::RandomExt;
+
+use super::super::fence_devices::WRITE_DRAIN_TIME;
+use super::{ClientId, ClusterSim, Mutation, VolumeSim};
+use crate::{Failure, fail};
+
+/// Roughly how long a resource without locks is retained.
+const RESOURCE_RETENTION: Duration = Duration::from_secs(9);
+
+/// An event delivered to a client.
+#[derive(Clone, Debug)]
+pub(in crate::cluster) enum ClientEvent {
+    /// The client's timer has expired.
+    Turn,
+    /// The client has read the disks.
+    Read,
+    /// The last requested lock was granted, with the contents of its value block.
+    Granted(Option<u64>),
+    /// The lock was refused.
+    Refused,
+    /// The lock was released.
+    Unlocked(u64),
+    /// All nodes have replied to this request. The flag says whether all succeeded.
+    Answered(u64, bool),
+    /// A write has completed. The flag says whether it was persisted.
+    Written(u64, bool),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClientLockState {
+    Asked {
+        is_patient: bool,
+    },
+    Held,
+    /// The client has stopped using the lock and requested its release.
+    GivenUp,
+    /// The node has lost the lock, but has not yet stopped the work that relied on it.
+    Lost,
+}
+
+/// A lock as its client sees it.
+#[derive(Clone, Debug)]
+pub(super) struct ClientLock {
+    pub node: NodeId,
+    incarnation: u64,
+    life: NodeIncarnation,
+    who: ClientId,
+    pub name: String,
+    pub mode: Mode,
+    id: Option<LockId>,
+    state: ClientLockState,
+}
+
+/// A node, its boot number, and the incarnation as which it writes.
+type WriterId = (NodeId, u64, NodeIncarnation);
+
+/// The history of a value block.
+#[derive(Debug, Default)]
+struct ValueBlockHistory {
+    /// The written values in order. Values that are not yet confirmed carry their writer.
+    all: Vec<(u64, Option<WriterId>)>,
+    /// When a lock was last granted or released.
+    used: Mono,
+    /// The number of values that may have been forgotten, because the resource was unused for a long time.
+    forgotten: usize,
+    /// The last lock granted in a mode that relies on the value, and the value that its holder wrote after it was fenced.
+    granted: u64,
+    late: Option<u64>,
+}
+
+/// The model of all locks and value blocks.
+#[derive(Debug, Default)]
+pub(super) struct LockModel {
+    /// The locks, by the token used in all their requests.
+    pub all: BTreeMap<u64, ClientLock>,
+    values: BTreeMap<String, ValueBlockHistory>,
+}
+
+impl LockModel {
+    /// Removes a node's locks once the work that relied on them has stopped.
+    pub fn forget(&mut self, node: NodeId, only_lost: bool) {
+        self.all.retain(|_, own| own.node != node || only_lost && own.state != ClientLockState::Lost);
+    }
+
+    /// Records a grant or release. The value of a resource that was unused for a long time may have been forgotten.
+    fn uses(&mut self, now: Mono, name: &str) {
+        let values = self.values.entry(name.to_owned()).or_default();
+        if now.since(values.used) >= RESOURCE_RETENTION {
+            values.forgotten = values.all.len();
+        }
+        values.used = now;
+    }
+
+    /// Marks all values as forgotten, because no node is left that could know them.
+    pub fn forget_values(&mut self) {
+        self.values.values_mut().for_each(|values| values.forgotten = values.all.len());
+    }
+
+    /// Marks all of a node's locks as lost. Its pending requests must have completed before.
+    pub fn lose(&mut self, node: NodeId) -> Result<(), Failure> {
+        for (token, own) in self.all.iter_mut().filter(|(_, own)| own.node == node) {
+            if matches!(own.state, ClientLockState::Asked { .. } | ClientLockState::GivenUp) {
+                fail!("node {node} lost its locks, and request {token} for {} has no end", own.name);
+            }
+            own.state = ClientLockState::Lost;
+        }
+        Ok(())
+    }
+}
+
+fn bytes(number: u64) -> [u8; VALUE_BYTES] {
+    let mut bytes = [7; VALUE_BYTES];
+    bytes[..8].copy_from_slice(&number.to_le_bytes());
+    bytes
+}
+
+impl ClientId {
+    fn pid(self) -> u32 {
+        match self {
+            ClientId::Command => 1,
+            ClientId::Activation(at) => 10 + at as u32,
+            ClientId::Other(at) => 20 + at as u32,
+        }
+    }
+}
+
+impl VolumeSim {
+    /// Requests a lock for a client. Returns `None` if the node cannot request locks now.
+    pub fn lock(
+        &mut self,
+        cluster: &mut ClusterSim,
+        (node, who): (NodeId, ClientId),
+        name: &str,
+        (mode, flags): (Mode, Flags),
+    ) -> Option<u64> {
+        let token = self.number();
+        let live = self.nodes.get(&node)?;
+        let (incarnation, life, now) = (live.incarnation, live.life.clone()?, cluster.time.now());
+        let state = ClientLockState::Asked { is_patient: !flags.has(Flags::NOQUEUE) };
+        let own = ClientLock { node, incarnation, life, who, name: name.to_owned(), mode, id: None, state };
+        self.locks.all.insert(token, own);
+        let flags = flags | Flags::VALBLK;
+        let request = LockRequest { name: name.as_bytes(), mode, flags, pid: who.pid(), token };
+        cluster.trace.say(now, format_args!("{node}: {who:?} wants {mode:?} of {name}: {token}"));
+        match self.ask_locks(cluster, node, |space, now| space.lock(now, &request)) {
+            Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
+            Some(Ok(LockReply::Waits(id))) => {
+                self.locks.all.entry(token).and_modify(|own| own.id = Some(id));
+            }
+            _ => {
+                self.locks.all.remove(&token);
+                return None;
+            }
+        }
+        Some(token)
+    }
+
+    /// Releases a client's lock, and optionally writes the value block.
+    pub fn unlock(&mut self, cluster: &mut ClusterSim, node: NodeId, token: u64, value: Option<u64>) {
+        let held = |own: &&ClientLock| own.state == ClientLockState::Held;
+        let Some((own, id)) = self.locks.all.get(&token).filter(held).and_then(|own| Some((own, own.id?)))
+        else {
+            return;
+        };
+        // A value from a node that does not know it was fenced is ignored, unless it reaches a master that does not know either.
+        let is_over = self.is_over(cluster, (node, own.incarnation, &own.life));
+        let Some(own) = self.locks.all.get_mut(&token) else { return };
+        own.state = ClientLockState::GivenUp;
+        let value = value.filter(|_| own.mode.writes());
+        let by = (node, own.incarnation, own.life.clone());
+        let now = cluster.time.now();
+        cluster.trace.say(now, format_args!("{node}: {token} is given up, {value:?}"));
+        let values = self.locks.values.entry(own.name.clone()).or_default();
+        values.all.extend(value.filter(|_| !is_over).map(|value| (value, Some(by))));
+        if is_over && values.granted == token {
+            values.late = value;
+        }
+        let value = value.map(bytes);
+        let asked = self.ask_locks(cluster, node, |space, now| {
+            space.unlock(now, id, Flags::VALBLK, token, value.as_ref())
+        });
+        match asked {
+            Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
+            Some(Ok(LockReply::Waits(_))) | None => {}
+            Some(Err(why)) => {
+                cluster.check(Err(Failure(format!("node {node} cannot give lock {token} up: {why}"))));
+            }
+        }
+    }
+
+    /// Handles the completion of a lock request.
+    pub fn done(&mut self, cluster: &mut ClusterSim, node: NodeId, done: &Completion) {
+        let twice = cluster.mutation == Some(Mutation::AnswerTwice) && self.random.one_in(20);
+        for _ in 0..=u32::from(twice) {
+            let legal = self.take_end(cluster, node, done);
+            cluster.check(legal);
+        }
+    }
+
+    fn take_end(&mut self, cluster: &mut ClusterSim, node: NodeId, done: &Completion) -> Result<(), Failure> {
+        let (token, now) = (done.token, cluster.time.now());
+        cluster.trace.say(now, format_args!("{node}: {token} is {:?}", done.status));
+        let Some(own) = self.locks.all.get_mut(&token).filter(|own| own.node == node) else {
+            fail!("node {node} hears of request {token}, which has ended: {:?}", done.status);
+        };
+        let (who, name) = (own.who, own.name.clone());
+        let told = match (own.state, done.status) {
+            (ClientLockState::Asked { .. }, LockStatus::Granted) if done.mode == Some(own.mode) => {
+                (own.state, own.id) = (ClientLockState::Held, Some(done.lock));
+                let own = own.clone();
+                if self.is_over(cluster, (node, own.incarnation, &own.life)) {
+                    // The lock was granted before the node was fenced, and the node does not know about the fencing.
+                    ClientEvent::Granted(None)
+                } else {
+                    self.locks.uses(now, &name);
+                    self.excludes(cluster, &own)?;
+                    if let Some(values) = self.locks.values.get_mut(&name).filter(|_| own.mode > Mode::Cr) {
+                        let came = values.late.take().filter(|late| done.value == Some(bytes(*late)));
+                        values.all.extend(came.map(|late| (late, None)));
+                        values.granted = token;
+                    }
+                    ClientEvent::Granted(self.value(cluster, &own, done)?)
+                }
+            }
+            (ClientLockState::Asked { is_patient: false }, LockStatus::Again) => {
+                self.locks.all.remove(&token);
+                ClientEvent::Refused
+            }
+            (ClientLockState::GivenUp, LockStatus::Unlocked) => {
+                self.locks.all.remove(&token);
+                self.locks.uses(now, &name);
+                let values = self.locks.values.entry(name).or_default();
+                let is_its = |by: &mut Option<WriterId>| by.as_ref().is_some_and(|by| by.0 == node);
+                values
+                    .all
+                    .iter_mut()
+                    .filter_map(|(_, by)| is_its(by).then_some(by))
+                    .for_each(|by| *by = None);
+                ClientEvent::Unlocked(token)
+            }
+            (ClientLockState::Asked { .. } | ClientLockState::GivenUp, LockStatus::Lost) => {
+                self.locks.all.remove(&token);
+                return Ok(());
+            }
+            (state, status) => {
+                fail!("request {token} of node {node} for {name} was {state:?}, and is {status:?}")
+            }
+        };
+        cluster.note("lock", &[u64::from(node.0), token, done.status as u64]);
+        self.told.push_back((node, who, told));
+        Ok(())
+    }
+
+    /// Whether an incarnation of a node can no longer have any effect.
+    pub fn is_over(
+        &self,
+        cluster: &ClusterSim,
+        (node, incarnation, life): (NodeId, u64, &NodeIncarnation),
+    ) -> bool {
+        let machine = &cluster.machines[&node];
+        if cluster.devices.refuses(life) && !cluster.may_use_locks(node) {
+            return true;
+        }
+        if machine.node.is_none() || machine.incarnation != incarnation {
+            // Wait until its writes in flight have reached the storage.
+            return machine.died.is_none_or(|at| cluster.now() >= at + WRITE_DRAIN_TIME);
+        }
+        self.nodes.get(&node).is_some_and(|live| live.life.as_ref().is_some_and(|now| now != life))
+    }
+
+    /// Checks that no other client holds an incompatible lock.
+    fn excludes(&self, cluster: &ClusterSim, own: &ClientLock) -> Result<(), Failure> {
+        for other in self.locks.all.values().filter(|other| other.name == own.name) {
+            let is_held = matches!(other.state, ClientLockState::Held | ClientLockState::Lost);
+            let key = |own: &ClientLock| (own.node, own.who);
+            if !is_held || key(other) == key(own) || other.mode.is_compatible(own.mode) {
+                continue;
+            }
+            let (node, mode, name) = (other.node, other.mode, &own.name);
+            if other.state == ClientLockState::Held && cluster.may_use_locks(node) {
+                fail!(
+                    "node {} gets {:?} of {name}, and node {node}, which may act, has {mode:?}",
+                    own.node,
+                    own.mode
+                );
+            }
+            if !self.is_over(cluster, (node, other.incarnation, &other.life)) {
+                fail!(
+                    "node {} gets {:?} of {name}, and node {node}, which is not harmless, has {mode:?}",
+                    own.node,
+                    own.mode
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks and returns the value block, if the client may rely on it. It must be the last value written, except that values
+    /// from failed writers may be missing.
+    fn value(
+        &self,
+        cluster: &ClusterSim,
+        own: &ClientLock,
+        done: &Completion,
+    ) -> Result<Option<u64>, Failure> {
+        let Some(value) = done.value.filter(|_| !done.is_value_lost && own.mode > Mode::Cr) else {
+            return Ok(None);
+        };
+        let read = value.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
+        let values = &self.locks.values[&own.name];
+        let mut least = values.all.len();
+        while let Some((number, by)) = least.checked_sub(1).map(|last| &values.all[last]) {
+            if *number == read {
+                return Ok(Some(read));
+            }
+            let is_lost =
+                |(node, incarnation, life): &WriterId| self.is_over(cluster, (*node, *incarnation, life));
+            if !by.as_ref().is_some_and(is_lost) {
+                break;
+            }
+            least -= 1;
+        }
+        if read == 0 && least <= values.forgotten {
+            return Ok(None);
+        }
+        let last = values.all.last().map_or(0, |last| last.0);
+        fail!(
+            "node {} reads {read} in the value block of {}, and {last} was written last",
+            own.node,
+            own.name
+        )
+    }
+
+    /// Checks that a writer of metadata holds the volume group's lock, or held it when its node failed.
+    pub fn may_write_texts(&self, cluster: &ClusterSim, life: &NodeIncarnation) -> Result<(), Failure> {
+        let has = |own: &ClientLock| {
+            own.life == *life
+                && own.name == super::commands::VG_LOCK
+                && own.mode == Mode::Ex
+                && own.state != ClientLockState::GivenUp
+        };
+        if self.locks.all.values().any(|own| has(own) && !matches!(own.state, ClientLockState::Asked { .. }))
+        {
+            return Ok(());
+        }
+        let runs = cluster.machines[&life.node].node.is_some();
+        let now = if runs { "runs" } else { "is off" };
+        fail!("node {}, which {now}, writes a text of the group without its lock", life.node)
+    }
+}

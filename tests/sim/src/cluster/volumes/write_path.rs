@@ -1,0 +1,103 @@
+//! The path of a write from a node to the disks. A write may land after its node has died, but not after the node has been
+//! fenced.
+
+use std::time::Duration;
+
+use base::{Entropy, NodeId, NodeIncarnation};
+use clvm_metadata::Uuid;
+use world::RandomExt;
+
+use super::super::fence_devices::WRITE_LATENCY_MAX;
+use super::disks::Extent;
+use super::lock_model::ClientEvent;
+use super::{ClientId, ClusterSim, VolumeEvent, VolumeSim, us};
+use crate::Failure;
+
+/// The contents of a write.
+#[derive(Clone, Debug)]
+pub(in crate::cluster) enum WritePayload {
+    /// Part of a metadata text, or a header.
+    Text { device: usize, offset: u64, bytes: Vec<u8> },
+    /// Data of a volume.
+    Data { volume: Uuid, extent: Extent },
+}
+
+/// A write in flight.
+#[derive(Debug)]
+pub(in crate::cluster) struct InFlightWrite {
+    node: NodeId,
+    incarnation: u64,
+    /// The incarnation as which the node writes.
+    life: NodeIncarnation,
+    number: u64,
+    bytes: WritePayload,
+}
+
+impl VolumeSim {
+    /// Issues a write. Returns `None` if the node has no active incarnation yet.
+    pub fn write(&mut self, cluster: &mut ClusterSim, node: NodeId, bytes: WritePayload) -> Option<u64> {
+        let number = self.number();
+        let live = self.nodes.get_mut(&node)?;
+        let life = live.life.clone()?;
+        let volume = if let WritePayload::Data { volume, .. } = &bytes { Some(*volume) } else { None };
+        live.flying.insert(number, volume);
+        let write = InFlightWrite { node, incarnation: live.incarnation, life, number, bytes };
+        let after = self.random.time(us(10), us(900));
+        cluster.soon(after, VolumeEvent::Write(write));
+        Some(number)
+    }
+
+    pub fn comes_to_storage(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
+        let &InFlightWrite { node, incarnation, number, .. } = &write;
+        if cluster.devices.refuses(&write.life) {
+            let after = self.random.time(us(10), us(200));
+            cluster.soon(after, VolumeEvent::Written { node, incarnation, number, is_good: false });
+            let what = write.life;
+            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, what });
+            return;
+        }
+        let longest = if self.random.one_in(40) { WRITE_LATENCY_MAX } else { super::super::MS };
+        let takes = self.random.below(longest);
+        cluster.devices.is_busy(node, cluster.time.now().as_nanos() + takes);
+        cluster.soon(Duration::from_nanos(takes), VolumeEvent::Land(write));
+    }
+
+    pub fn land(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
+        cluster.reached(&write.life);
+        let InFlightWrite { node, incarnation, life, number, bytes } = write;
+        let legal = match bytes {
+            WritePayload::Text { device, offset, bytes } => {
+                let has_lock = self.may_write_texts(cluster, &life);
+                has_lock.and_then(|()| self.disks.write(device, offset, &bytes))
+            }
+            WritePayload::Data { volume, extent } => self.may_write_there(node, volume, extent),
+        };
+        cluster.check(legal);
+        let after = self.random.time(us(10), us(200));
+        cluster.soon(after, VolumeEvent::Written { node, incarnation, number, is_good: true });
+    }
+
+    fn may_write_there(&self, node: NodeId, volume: Uuid, (pv, extent): Extent) -> Result<(), Failure> {
+        let disks = self.disks.read();
+        let owner = disks.owner((pv, extent));
+        if owner == Some(volume) {
+            return Ok(());
+        }
+        let name = |uuid| disks.group.lvs.iter().find(|lv| lv.uuid == uuid).map(|lv| lv.name.clone());
+        let whose = owner.and_then(name).unwrap_or_else(|| "nobody".into());
+        let what = name(volume).unwrap_or_else(|| "a volume that is gone".into());
+        Err(Failure(format!(
+            "node {node} writes data of {what} to extent {extent} of disk {pv}: {whose} has it"
+        )))
+    }
+
+    /// Delivers the result of a write to its node.
+    pub fn written(&mut self, cluster: &mut ClusterSim, node: NodeId, number: u64, is_good: bool) {
+        let Some(live) = self.nodes.get_mut(&node) else { return };
+        if live.flying.remove(&number) == Some(None) {
+            self.told.push_back((node, ClientId::Command, ClientEvent::Written(number, is_good)));
+        }
+        self.work(cluster, node);
+        self.release(cluster, node);
+    }
+}

@@ -1,0 +1,416 @@
+//! The faults of the host simulation, their repair, and the errors that they justify.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::{Entropy, Mono};
+use block::IoErrorKind;
+use iscsi::pdu::TmfFunction;
+use world::disk::{Fault, FaultEffect, FaultId, FaultScope};
+
+use super::path_history::PathHistory;
+use super::requests::is_absence;
+use super::{BLOCKS, ERROR_DELAY_MAX, FaultKind, SanSim};
+use crate::host::{ConnectAttempt, Host};
+use crate::{Failure, fail};
+use world::streams::{LinkId, LinkSide};
+
+/// How a portal treats connection attempts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PortalMode {
+    /// The portal accepts connections.
+    Open,
+    /// The portal refuses connections.
+    Refuses,
+    /// The portal does not respond.
+    Silent,
+}
+
+/// A path to a target.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Portal {
+    pub address: SocketAddr,
+    pub node: usize,
+    pub door: PortalMode,
+    pub health: PathHistory,
+}
+
+/// An event that ends a fault.
+pub(super) enum FaultEnd {
+    Go(LinkId),
+    Open(usize),
+    Clear { node: usize, disk: usize, fault: FaultId },
+}
+
+impl SanSim {
+    /// Returns how long a session may take to recover once its faults have ended.
+    fn recovery(&self) -> Duration {
+        let t = &self.config.timeouts;
+        t.login + 2 * t.retry.1 + Duration::from_secs(5)
+    }
+
+    /// Injects a random fault.
+    pub(super) fn accident(&mut self) -> Result<(), Failure> {
+        self.next_accident = match self.random.below(6) {
+            0 | 1 => self.soon(100, 30_000),
+            2 => self.soon(30_000, 10_000_000),
+            _ => Mono::NEVER,
+        };
+        let list = self.scenario.accidents;
+        let accident = list[self.random.below(list.len() as u64) as usize];
+        self.trace.note(self.time.now(), "accident", &[accident as u64]);
+        let replacement = self.config.timeouts.replacement;
+        match accident {
+            FaultKind::Cut => self.cut(),
+            FaultKind::Freeze => self.freeze(),
+            FaultKind::Portal => {
+                let portal = self.random.below(self.portals.len() as u64) as usize;
+                let node = self.portals[portal].node;
+                let others = |(i, p): (usize, &super::Portal)| {
+                    i != portal && p.node == node && p.door == PortalMode::Open
+                };
+                if self.portals.iter().enumerate().any(others) {
+                    let time = self.length(2 * replacement);
+                    self.shut(portal, time);
+                }
+            }
+            FaultKind::Blackout => {
+                let time = self.length(replacement * 2 / 3);
+                self.shut_node(time);
+            }
+            FaultKind::LongBlackout => {
+                let time = replacement + Duration::from_secs(10) + self.length(replacement);
+                self.shut_node(time);
+            }
+            FaultKind::Kill => self.crash(false)?,
+            FaultKind::Power => self.crash(true)?,
+            FaultKind::Stall => self.fault(FaultEffect::Stall),
+            FaultKind::Fail => {
+                let kinds = [IoErrorKind::Medium, IoErrorKind::NoSpace, IoErrorKind::Other];
+                let kind = kinds[self.random.below(3) as usize];
+                self.fault(FaultEffect::Fail(kind));
+            }
+            FaultKind::Reset => self.reset(),
+            FaultKind::HostDeath => self.kill_host()?,
+        }
+        Ok(())
+    }
+
+    /// Returns a random duration: short, medium, or up to `most`.
+    fn length(&mut self, most: Duration) -> Duration {
+        let most = match self.random.below(3) {
+            0 => Duration::from_millis(50),
+            1 => Duration::from_secs(3),
+            _ => most,
+        };
+        Duration::from_micros(1 + self.random.below(most.as_micros() as u64))
+    }
+
+    /// One of the host's links, and its portal.
+    fn some_link(&mut self) -> Option<(LinkId, usize)> {
+        let net = &self.net;
+        self.routes.retain(|&link, _| net.exists(link));
+        let n = self.random.below(self.routes.len().max(1) as u64) as usize;
+        self.routes.iter().nth(n).map(|(&l, &p)| (l, p))
+    }
+
+    fn cut(&mut self) {
+        let Some((link, portal)) = self.some_link() else { return };
+        self.summary.cuts += 1;
+        self.trace.note(self.time.now(), "cut", &[link.0]);
+        let caller = self.soon(1, 500);
+        // Sometimes only the host notices for a long time, so that its new login finds the old session still alive at the target.
+        let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
+        let callee = self.soon(1, most);
+        self.net.cut(link, caller, callee);
+        self.hurt(portal);
+        self.portals[portal].health.mend(self.time.now());
+    }
+
+    fn freeze(&mut self) {
+        let Some((link, portal)) = self.some_link() else { return };
+        let way = self.random.below(3);
+        self.trace.note(self.time.now(), "freeze", &[link.0, way]);
+        if way != 0 {
+            self.net.stop(link, LinkSide::Caller);
+        }
+        if way != 1 {
+            self.net.stop(link, LinkSide::Callee);
+        }
+        let time = self.length(Duration::from_secs(90));
+        self.time.after(time, FaultEnd::Go(link));
+        self.hurt(portal);
+        self.portals[portal].health.mend(self.time.now());
+    }
+
+    fn hurt(&mut self, portal: usize) {
+        let recovery = self.recovery();
+        self.portals[portal].health.hurt(self.time.now(), recovery);
+    }
+
+    fn hurt_node(&mut self, node: usize) {
+        for p in 0..self.portals.len() {
+            if self.portals[p].node == node {
+                self.hurt(p);
+            }
+        }
+    }
+
+    fn mend_node(&mut self, node: usize) {
+        let now = self.time.now();
+        self.portals.iter_mut().filter(|p| p.node == node).for_each(|p| p.health.mend(now));
+    }
+
+    /// Takes a portal down for `time`.
+    fn shut(&mut self, portal: usize, time: Duration) {
+        if self.portals[portal].door != PortalMode::Open {
+            return;
+        }
+        let silent = self.random.below(2) == 0;
+        self.trace.note(
+            self.time.now(),
+            "shut",
+            &[portal as u64, u64::from(silent), time.as_micros() as u64],
+        );
+        self.portals[portal].door = if silent { PortalMode::Silent } else { PortalMode::Refuses };
+        let links: Vec<LinkId> = self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
+        for link in links {
+            if silent {
+                self.net.stop(link, LinkSide::Caller);
+                self.net.stop(link, LinkSide::Callee);
+            } else {
+                let (caller, callee) = (self.soon(1, 500), self.soon(1, 500));
+                self.net.cut(link, caller, callee);
+            }
+        }
+        self.hurt(portal);
+        self.time.after(time, FaultEnd::Open(portal));
+    }
+
+    /// Takes all portals of a target down for about `time`.
+    fn shut_node(&mut self, time: Duration) {
+        let node = self.random.below(self.nodes.len() as u64) as usize;
+        for portal in 0..self.portals.len() {
+            if self.portals[portal].node == node {
+                let more = Duration::from_micros(self.random.below(1_000_000));
+                self.shut(portal, time + more);
+            }
+        }
+    }
+
+    fn crash(&mut self, power: bool) -> Result<(), Failure> {
+        let node = self.random.below(self.nodes.len() as u64) as usize;
+        if !self.nodes[node].runs() {
+            return Ok(());
+        }
+        self.summary.crashes += 1;
+        let mut links: Vec<LinkId> =
+            self.routes.iter().filter(|r| self.portals[*r.1].node == node).map(|r| *r.0).collect();
+        if node == 0 {
+            links.extend(self.other.as_ref().and_then(crate::initiator::Initiator::link));
+        }
+        for link in links {
+            let heard = self.soon(1, 2_000);
+            self.net.cut(link, heard, self.time.now());
+        }
+        let rest = self.length(Duration::from_secs(20));
+        self.nodes[node].crash(self.time.now(), power, rest, &mut self.trace);
+        self.time.cancel_all(|e| matches!(e, FaultEnd::Clear { node: n, .. } if *n == node && !power));
+        self.hurt_node(node);
+        if power {
+            for (i, disk) in self.nodes[node].disks.iter().enumerate() {
+                self.requests.power_lost(node * self.scenario.units + i, BLOCKS, disk)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn fault(&mut self, effect: FaultEffect) {
+        let node = self.random.below(self.nodes.len() as u64) as usize;
+        let disk = self.random.below(self.scenario.units as u64) as usize;
+        let on = [FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes, FaultScope::All]
+            [self.random.below(4) as usize];
+        let times = 1 + self.random.below(8) as u32;
+        let fault = self.nodes[node].disks[disk].inject(Fault::everywhere(on, effect).times(times));
+        self.trace.note(self.time.now(), "fault", &[node as u64, disk as u64]);
+        self.failing[node * self.scenario.units + disk] |= effect != FaultEffect::Stall;
+        let time = self.length(Duration::from_secs(40));
+        self.hurt_node(node);
+        self.time.after(time, FaultEnd::Clear { node, disk, fault });
+    }
+
+    /// Makes another initiator send a reset.
+    fn reset(&mut self) {
+        let functions =
+            [TmfFunction::LogicalUnitReset, TmfFunction::ClearTaskSet, TmfFunction::TargetWarmReset];
+        let function = functions[self.random.below(3) as usize];
+        let unit = self.random.below(self.scenario.units as u64) as u32;
+        let Some(other) = &mut self.other else { return };
+        if other.is_up() && !other.is_managing() {
+            self.trace.note(self.time.now(), "reset", &[u64::from(function.code()), u64::from(unit)]);
+            other.manage(self.time.now(), &mut self.net, function, unit);
+        }
+    }
+
+    fn kill_host(&mut self) -> Result<(), Failure> {
+        let Some(host) = self.host.take() else { return Ok(()) };
+        self.summary.crashes += 1;
+        self.trace.note(self.time.now(), "host dies", &[self.requests.open() as u64]);
+        for link in self.routes.keys().copied().collect::<Vec<_>>() {
+            let heard = self.soon(1, 2_000);
+            self.net.cut(link, self.time.now(), heard);
+        }
+        host.die(self.time.now(), self.requests.open())?;
+        self.requests.host_died();
+        self.host_rests = self.soon(5_000, 2_000_000);
+        Ok(())
+    }
+
+    /// Ends a fault whose time is up.
+    pub(super) fn end(&mut self, ending: &FaultEnd) {
+        match *ending {
+            FaultEnd::Go(link) => {
+                // A link to a silent portal stays frozen until the portal reopens.
+                let portal = self.routes.get(&link).map(|&p| &self.portals[p]);
+                if portal.is_none_or(|p| p.door != PortalMode::Silent) {
+                    self.net.go(link);
+                }
+            }
+            FaultEnd::Open(portal) => {
+                self.trace.note(self.time.now(), "open", &[portal as u64]);
+                self.portals[portal].door = PortalMode::Open;
+                self.portals[portal].health.mend(self.time.now());
+                let links: Vec<LinkId> =
+                    self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
+                links.into_iter().for_each(|l| self.net.go(l));
+            }
+            FaultEnd::Clear { node, disk, fault } => {
+                self.nodes[node].disks[disk].clear(fault);
+                self.mend_node(node);
+            }
+        }
+    }
+
+    /// Ends all faults and injects no more.
+    pub(super) fn make_peace(&mut self) -> Result<(), Failure> {
+        self.peace = true;
+        self.trace.note(self.time.now(), "peace", &[]);
+        self.net.config.slow_one_in = 0;
+        self.time.cancel_all(|_| true).iter().for_each(|ending| self.end(ending));
+        self.restart()
+    }
+
+    /// Restarts the targets and the host if that is due.
+    pub(super) fn restart(&mut self) -> Result<(), Failure> {
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].restart(self.time.now(), self.peace, &mut self.trace)? {
+                self.mend_node(node);
+            }
+        }
+        if self.host.is_some() || self.host_rests > self.time.now() {
+            return Ok(());
+        }
+        // Delay the restart until the previous host's tasks have finished, because the target could not tell the two hosts apart.
+        let busy = self.nodes.iter_mut().filter_map(|n| n.target()).any(|t| t.tasks() > 0);
+        if busy {
+            self.host_rests = self.time.now() + Duration::from_millis(20);
+            return Ok(());
+        }
+        self.host_rests = Mono::NEVER;
+        self.host_starts += 1;
+        self.trace.note(self.time.now(), "host starts", &[self.host_starts]);
+        let seed = self.seed ^ self.host_starts << 48;
+        self.host = Some(Host::start(self.time.now(), self.config.clone(), seed));
+        self.loads.iter_mut().for_each(|l| l.next = self.time.now());
+        Ok(())
+    }
+
+    /// Accepts, refuses or ignores the host's connection attempts.
+    pub(super) fn answer_calls(&mut self) {
+        let calls: Vec<ConnectAttempt> =
+            self.host.as_mut().map(|h| h.due_calls(self.time.now())).unwrap_or_default();
+        for call in calls {
+            let Some(at) = self.portals.iter().position(|p| p.address == call.to) else { continue };
+            let portal = self.portals[at];
+            let Some(host) = &mut self.host else { return };
+            let target = self.nodes[portal.node].target();
+            match (portal.door, target) {
+                (PortalMode::Silent, _) => host.put_off(call, self.time.now() + Duration::from_secs(1)),
+                (PortalMode::Open, Some(target)) => {
+                    let link = self.net.connect();
+                    self.trace.note(self.time.now(), "connect", &[at as u64, link.0]);
+                    self.routes.insert(link, at);
+                    target.accept(self.time.now(), link, &mut self.net);
+                    host.answered(self.time.now(), call, Some(link));
+                }
+                _ => host.answered(self.time.now(), call, None),
+            }
+        }
+    }
+
+    /// Returns how long all paths to a target have been down, or `None` if one may be working.
+    fn lost_for(&self, node: usize) -> Option<Duration> {
+        let recovery = self.recovery();
+        let ways = self.portals.iter().filter(|p| p.node == node);
+        let lost = ways.map(|p| {
+            p.health.lost_since(self.time.now(), recovery).map(|since| self.time.now().since(since))
+        });
+        lost.min().flatten()
+    }
+
+    /// When the host abandons a target's disks, it forgets the writes that it would have replayed. It may do so only after the
+    /// replacement timeout.
+    pub(super) fn forget(&mut self) {
+        if !self.host.as_mut().is_some_and(Host::has_lost_paths) {
+            return;
+        }
+        for unit in 0..self.loads.len() {
+            let lost = self.lost_for(unit / self.scenario.units);
+            if lost.is_some_and(|l| l >= self.config.timeouts.replacement) {
+                self.requests.may_be_lost(unit);
+            }
+        }
+    }
+
+    /// Checks an error, which is valid only if all paths to the LUN have been down for the replacement timeout.
+    pub(super) fn judge_error(&self, unit: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
+        // A failing disk causes errors, and a failed flush may cause one later.
+        if self.failing[unit] {
+            return Ok(());
+        }
+        if !is_absence(kind) {
+            fail!("unit {unit}: request {token} failed with {kind:?}, and the disk is well");
+        }
+        let lost = self.lost_for(unit / self.scenario.units);
+        if lost.is_none_or(|l| l < self.config.timeouts.replacement) {
+            fail!("unit {unit}: request {token} failed with {kind:?}; all ways have been lost for {lost:?}");
+        }
+        Ok(())
+    }
+
+    /// Checks that requests complete promptly once all paths have been down for the replacement timeout.
+    pub(super) fn check_promptness(&mut self) -> Result<(), Failure> {
+        let t = &self.config.timeouts;
+        let patience = t.replacement + t.ping_interval + t.ping + ERROR_DELAY_MAX;
+        for node in 0..self.nodes.len() {
+            let runs = self.nodes[node].runs();
+            let dark = self.portals.iter().all(|p| p.node != node || p.door != PortalMode::Open || !runs);
+            let since = *self.dark[node].get_or_insert(self.time.now());
+            if !dark {
+                self.dark[node] = None;
+            } else if self.time.now().since(since) > patience {
+                for unit in node * self.scenario.units..(node + 1) * self.scenario.units {
+                    if let Some((token, waited)) = self.requests.oldest(unit, self.time.now())
+                        && waited > ERROR_DELAY_MAX
+                    {
+                        fail!(
+                            "unit {unit}: request {token} has waited for {waited:?}; no portal for {:?}",
+                            self.time.now().since(since)
+                        );
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! Tracks how long a path has been down, which determines whether an error is justified.
+//!
+//! After a fault, a path needs some fault-free time before its session is certain to be back. If another fault occurs before
+//! then, the path counts as down since the first one.
+
+use std::time::Duration;
+
+use base::Mono;
+
+/// The fault history of one path.
+#[derive(Clone, Copy, Debug)]
+pub struct PathHistory {
+    /// The time of the first fault since the path last recovered.
+    lost: Option<Mono>,
+    /// Since when the path has had no fault, or `NEVER` while it has one.
+    whole: Mono,
+    /// The number of active faults.
+    wrongs: u32,
+}
+
+impl PathHistory {
+    /// Creates the history of a path that is just coming up.
+    pub fn new(now: Mono) -> Self {
+        PathHistory { lost: Some(now), whole: now, wrongs: 0 }
+    }
+
+    /// Records a fault, which lasts until [`PathHistory::mend`].
+    pub fn hurt(&mut self, now: Mono, recovery: Duration) {
+        if self.lost_since(now, recovery).is_none() {
+            self.lost = Some(now);
+        }
+        self.wrongs += 1;
+        self.whole = Mono::NEVER;
+    }
+
+    /// Records the end of one fault.
+    pub fn mend(&mut self, now: Mono) {
+        self.wrongs = self.wrongs.saturating_sub(1);
+        if self.wrongs == 0 {
+            self.whole = now;
+        }
+    }
+
+    /// Returns since when the path has been down, if it may still be. A path without faults for `recovery` counts as up.
+    pub fn lost_since(&self, now: Mono, recovery: Duration) -> Option<Mono> {
+        self.lost.filter(|_| self.whole == Mono::NEVER || now.since(self.whole) < recovery)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_way_is_back_only_after_a_time_in_peace() {
+        let at = |s| Mono::ZERO + Duration::from_secs(s);
+        let recovery = Duration::from_secs(10);
+        let mut h = PathHistory::new(at(0));
+        assert_eq!(h.lost_since(at(9), recovery), Some(at(0)));
+        assert_eq!(h.lost_since(at(10), recovery), None);
+        h.hurt(at(20), recovery);
+        h.mend(at(21));
+        h.hurt(at(25), recovery);
+        assert_eq!(h.lost_since(at(90), recovery), Some(at(20)));
+        h.mend(at(90));
+        assert_eq!(h.lost_since(at(99), recovery), Some(at(20)));
+        assert_eq!(h.lost_since(at(100), recovery), None);
+    }
+}

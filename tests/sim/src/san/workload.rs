@@ -1,0 +1,138 @@
+//! The host's workload: bursts of requests on each LUN, separated by pauses.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use block::Op;
+
+use super::{BLOCK, BLOCKS, SanSim, designator};
+
+/// The largest transfer, in blocks.
+const TRANSFER_MAX: u64 = 40;
+
+/// The workload of one LUN.
+pub(super) struct LunWorkload {
+    /// The time of the next request. `NEVER` means after the next completion.
+    pub next: Mono,
+    /// The number of requests until the next pause.
+    left: u64,
+    /// The queue depth.
+    depth: usize,
+    /// Whether writes may overlap writes in flight, which file systems avoid.
+    overlaps: bool,
+}
+
+impl LunWorkload {
+    pub(super) fn new(random: &mut SeededRandom) -> Self {
+        LunWorkload {
+            next: Mono::ZERO,
+            left: 20,
+            depth: 1 + random.below(16) as usize,
+            overlaps: random.below(2) == 0,
+        }
+    }
+}
+
+impl SanSim {
+    /// Issues all requests that are due.
+    pub(super) fn load(&mut self) {
+        for unit in 0..self.loads.len() {
+            if self.loads[unit].next <= self.time.now() {
+                self.loads[unit].next = self.ask(unit);
+            }
+        }
+    }
+
+    /// Schedules the next request after a completion. After an error, the workload backs off.
+    pub(super) fn wake(&mut self, unit: usize, failed: bool) {
+        let next = if failed { self.soon(10_000, 1_000_000) } else { self.soon(1, 200) };
+        let load = &mut self.loads[unit];
+        if load.next == Mono::NEVER || failed {
+            load.next = next;
+        }
+    }
+
+    /// Issues one request on a LUN, and returns the time of the next.
+    fn ask(&mut self, unit: usize) -> Mono {
+        let name = designator(unit);
+        if !self.host.as_ref().is_some_and(|h| h.disks().any(|d| d == name)) {
+            return self.time.now() + Duration::from_millis(20);
+        }
+        if self.requests.open_of(unit) >= self.loads[unit].depth {
+            return Mono::NEVER;
+        }
+        if self.loads[unit].left == 0 {
+            return self.pause(unit);
+        }
+        self.loads[unit].left -= 1;
+        self.request(unit, &name);
+        self.soon(5, 400)
+    }
+
+    /// Ends a burst. The next burst has a high chance of a fault.
+    fn pause(&mut self, unit: usize) -> Mono {
+        self.loads[unit].left = 10 + self.random.below(50);
+        let most = [5_000, 300_000, 8_000_000][self.random.below(3) as usize];
+        let next = self.soon(1_000, most);
+        if !self.scenario.accidents.is_empty() && self.random.below(3) > 0 {
+            let accident = next + Duration::from_micros(self.random.below(6_000));
+            self.next_accident = self.next_accident.min(accident);
+        }
+        next
+    }
+
+    fn blocks(&mut self) -> Range<u64> {
+        let from = self.random.below(BLOCKS);
+        from..(from + 1 + self.random.below(TRANSFER_MAX)).min(BLOCKS)
+    }
+
+    fn request(&mut self, unit: usize, disk: &str) {
+        let (blocks, pieces) = (self.blocks(), 1 + self.random.below(3));
+        let what = self.random.below(100);
+        let changes = (40..87).contains(&what);
+        if changes && !self.loads[unit].overlaps && self.requests.is_written(unit, &blocks) {
+            return;
+        }
+        let Some(host) = &mut self.host else { return };
+        let (now, requests) = (self.time.now(), &mut self.requests);
+        let (token, request) = match what {
+            0..40 => requests.read(now, unit, blocks, pieces, host.pool()),
+            40..78 => {
+                let fua = self.random.below(4) == 0;
+                requests.write(now, unit, blocks, pieces, fua, host.pool())
+            }
+            78..81 => requests.zero(now, unit, blocks, Op::Discard),
+            81..87 => {
+                let unmap = self.random.below(2) == 0;
+                requests.zero(now, unit, blocks, Op::WriteZeroes { unmap })
+            }
+            _ => requests.flush(now, unit),
+        };
+        self.asked += 1;
+        self.trace.note(now, "ask", &[unit as u64, token, what, request.offset / BLOCK, request.len / BLOCK]);
+        host.submit(now, disk, token, request);
+    }
+
+    /// Reads all blocks of all units.
+    pub(super) fn read_everything(&mut self) {
+        for unit in 0..self.loads.len() {
+            for from in (0..BLOCKS).step_by(32) {
+                let Some(host) = &mut self.host else { return };
+                let blocks = from..(from + 32).min(BLOCKS);
+                let (token, request) = self.requests.read(self.time.now(), unit, blocks, 1, host.pool());
+                host.submit(self.time.now(), &designator(unit), token, request);
+            }
+        }
+    }
+
+    /// Flushes all units.
+    pub(super) fn flush_everything(&mut self) {
+        for unit in 0..self.loads.len() {
+            let Some(host) = &mut self.host else { return };
+            let (token, request) = self.requests.flush(self.time.now(), unit);
+            host.submit(self.time.now(), &designator(unit), token, request);
+        }
+    }
+}

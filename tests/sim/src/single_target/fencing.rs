@@ -1,0 +1,67 @@
+//! Fences initiators that are cluster nodes while they have commands in flight. The target refuses their incarnation, and their
+//! commands must have finished when it confirms the fence.
+
+use base::{Entropy, Mono};
+
+use super::TargetSim;
+use crate::Failure;
+
+/// The progress of fencing an initiator.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum FenceProgress {
+    /// The initiator is not fenced.
+    #[default]
+    None,
+    /// The target was asked and has not confirmed it.
+    Asked,
+    /// The initiator is fenced, and keeps retrying as the same incarnation until `reborn`.
+    Over { reborn: Mono },
+}
+
+impl TargetSim {
+    /// Returns when the next fenced initiator comes back as a new incarnation.
+    pub(super) fn next_birth(&self) -> Mono {
+        let births = self.fences.iter().filter_map(|f| match f {
+            FenceProgress::Over { reborn } => Some(*reborn),
+            _ => None,
+        });
+        births.min().unwrap_or(Mono::NEVER)
+    }
+
+    /// Fences a random initiator that is a cluster node.
+    pub(super) fn fence_some(&mut self) {
+        let i = 1 + self.random.below(self.initiators.len() as u64 - 1) as usize;
+        if self.fences[i] == FenceProgress::None {
+            self.trace.note(self.time.now(), "fence", &[i as u64]);
+            self.fences[i] = FenceProgress::Asked;
+            self.initiators[i].fence();
+        }
+    }
+
+    /// Repeats unconfirmed fence requests, disconnects fenced initiators, and restarts them when that is due.
+    pub(super) fn go_on_fencing(&mut self) -> Result<(), Failure> {
+        for i in 0..self.fences.len() {
+            match self.fences[i] {
+                FenceProgress::None => {}
+                FenceProgress::Asked => {
+                    let Some(life) = self.initiators[i].life() else { continue };
+                    if self.node.target().is_some_and(|t| t.fence(&life)) {
+                        self.trace.note(self.time.now(), "fenced", &[i as u64]);
+                        self.fences[i] = FenceProgress::Over { reborn: self.soon(100, 40_000) };
+                        // From here on, none of the initiator's commands may take effect.
+                        self.initiators[i].give_up(self.time.now(), &mut self.net);
+                        self.hear(i)?;
+                    }
+                }
+                FenceProgress::Over { reborn } if reborn <= self.time.now() => {
+                    self.trace.note(self.time.now(), "reborn", &[i as u64]);
+                    self.fences[i] = FenceProgress::None;
+                    self.initiators[i].reborn(self.time.now(), &mut self.net);
+                    self.hear(i)?;
+                }
+                FenceProgress::Over { .. } => {}
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,484 @@
+//! The simulation of one target and its initiators: clock, nodes, load and faults. One step handles one point in time.
+//!
+//! After the load phase, all faults are cleared and every outstanding command must complete. Then all blocks are read, all
+//! initiators log out, and the target must hold no resources.
+
+mod fencing;
+mod scenario;
+
+pub use scenario::{ALL, Scenario};
+
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use block::IoErrorKind;
+use iscsi::params::NegotiationSettings;
+use iscsi::pdu::TmfFunction;
+use world::disk::{Fault, FaultConfig, FaultDevice, FaultEffect, FaultId, FaultScope, Latency, Timing};
+
+use crate::checker::{BLOCK, CommandChecker, Verdict};
+use crate::initiator::{Initiator, InitiatorEvent};
+use crate::run::RunSummary;
+use crate::target::{Mutation, TargetConfig};
+use crate::target_node::TargetNode;
+use crate::{Failure, fail};
+use world::streams::{Arrival, LinkSide, StreamConfig, StreamNetwork};
+use world::{Timeline, Trace};
+
+/// The number of blocks used per LUN. It is small so that commands collide.
+const BLOCKS: u64 = 96;
+/// The largest transfer, in blocks.
+const TRANSFER_MAX: u64 = 40;
+/// The virtual time allowed for recovery after the faults have ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// An initiator's progress in clearing a LUN's unit attentions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UnitAttentionPhase {
+    /// The initiator is not logged in, or has sent nothing yet.
+    No,
+    /// The first TEST UNIT READY is in flight, and must report a unit attention.
+    First,
+    /// A later TEST UNIT READY is in flight.
+    Again,
+    /// The LUN is ready for use.
+    Done,
+}
+
+/// A simulation of one target and its initiators.
+pub struct TargetSim {
+    scenario: Scenario,
+    /// The clock, and the scheduled ends of disk faults.
+    time: Timeline<(usize, FaultId)>,
+    random: SeededRandom,
+    trace: Trace,
+    net: StreamNetwork,
+    node: TargetNode,
+    initiators: Vec<Initiator>,
+    /// Indexed by initiator and LUN.
+    greetings: Vec<Vec<UnitAttentionPhase>>,
+    next_load: Vec<Mono>,
+    next_accident: Mono,
+    /// Indexed by initiator.
+    fences: Vec<fencing::FenceProgress>,
+    judge: CommandChecker,
+    peace: bool,
+    summary: RunSummary,
+}
+
+impl TargetSim {
+    /// Creates the simulation for a seed.
+    pub fn new(
+        scenario: &Scenario,
+        seed: u64,
+        mutation: Option<Mutation>,
+        verbose: bool,
+    ) -> Result<Self, Failure> {
+        let mut random = SeededRandom::new(seed ^ 0x776f_726c);
+        let disk = |i: usize| {
+            let mut config = FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, seed ^ (i as u64) << 32);
+            config.timing = Timing::Timed(Latency { slow_one_in: 200, ..Latency::default() });
+            // An evicted page would expose a failed write before the initiators learn of it, which the oracle could not tell from
+            // data loss.
+            config.evict_after_flush_error = false;
+            FaultDevice::new(config)
+        };
+        let disks: Vec<FaultDevice> = (0..scenario.units).map(disk).collect();
+        let mut params =
+            NegotiationSettings { max_recv_len: 512 << random.below(8), ..NegotiationSettings::default() };
+        params.session.max_outstanding_r2t = 1 + random.below(4) as u16;
+        let nop_interval = random.below(6) as u32;
+        let config =
+            TargetConfig { params, nop_interval, block_bytes: BLOCK as u32, first_unit: 0, mutation };
+        let node = TargetNode::start(Mono::ZERO, config, disks, seed)?;
+        let mut world = TargetSim {
+            scenario: *scenario,
+            time: Timeline::default(),
+            trace: Trace::new(verbose.into()),
+            net: StreamNetwork::new(StreamConfig::default(), seed),
+            node,
+            initiators: (0..scenario.initiators)
+                .map(|i| Initiator::new(i, (scenario.fences && i > 0).then_some(1), seed))
+                .collect(),
+            greetings: vec![vec![UnitAttentionPhase::No; scenario.units]; scenario.initiators],
+            next_load: vec![Mono::ZERO; scenario.initiators],
+            next_accident: Mono::ZERO,
+            fences: vec![fencing::FenceProgress::None; scenario.initiators],
+            judge: CommandChecker::new(scenario.units, scenario.initiators),
+            random,
+            peace: false,
+            summary: RunSummary::default(),
+        };
+        world.next_accident = world.soon(5_000, 40_000);
+        world.judge.errors_expected = scenario.errors || scenario.flips;
+        Ok(world)
+    }
+
+    /// Runs to the end.
+    pub fn run(&mut self) -> Result<RunSummary, (Failure, RunSummary)> {
+        let outcome = self.live();
+        self.summary.hash = self.trace.hash();
+        self.summary.events = self.trace.events();
+        self.summary.ends = self.judge.ends;
+        outcome.map(|()| self.summary).map_err(|e| (e, self.summary))
+    }
+
+    fn live(&mut self) -> Result<(), Failure> {
+        let end = Mono::ZERO + self.scenario.time;
+        while self.time.now() < end {
+            self.step(true)?;
+        }
+        self.make_peace()?;
+        let limit = self.time.now() + RECOVERY_TIMEOUT;
+        self.until(limit, "commands do not end", |w| {
+            w.judge.open() == 0 && w.initiators.iter().all(|i| i.in_flight() == 0) && w.all_ready()
+        })?;
+        self.read_everything()?;
+        self.until(limit, "the last reads do not end", |w| w.judge.open() == 0)?;
+        self.initiators.iter_mut().for_each(Initiator::leave);
+        self.until(limit, "logouts do not end", |w| w.initiators.iter().all(Initiator::is_gone))?;
+        let over = self.time.now() + Duration::from_secs(40);
+        self.until(over, "sessions and connections do not end", |w| w.node.is_idle())?;
+        self.node.check_over()
+    }
+
+    fn until(&mut self, limit: Mono, what: &str, done: impl Fn(&TargetSim) -> bool) -> Result<(), Failure> {
+        while !done(self) {
+            if self.time.now() >= limit {
+                let flight: Vec<usize> = self.initiators.iter().map(Initiator::in_flight).collect();
+                let tasks = self.node.target().map_or(0, |t| t.tasks());
+                fail!(
+                    "{what} in {RECOVERY_TIMEOUT:?} of peace: {flight:?} in flight, {tasks} tasks, {:?}",
+                    self.greetings
+                );
+            }
+            self.step(false)?;
+        }
+        Ok(())
+    }
+
+    fn all_ready(&self) -> bool {
+        self.fences.iter().all(|&f| f == fencing::FenceProgress::None)
+            && self.initiators.iter().all(Initiator::is_up)
+            && self.greetings.iter().flatten().all(|&g| g == UnitAttentionPhase::Done)
+    }
+
+    fn make_peace(&mut self) -> Result<(), Failure> {
+        self.peace = true;
+        self.trace.note(self.time.now(), "peace", &[]);
+        self.node.disks.iter().for_each(FaultDevice::clear_all);
+        self.time.cancel_all(|_| true);
+        self.net.config.slow_one_in = 0;
+        self.net.flip_none();
+        self.restart_if_due(true)
+    }
+
+    fn read_everything(&mut self) -> Result<(), Failure> {
+        let reader = self.random.below(self.initiators.len() as u64) as usize;
+        for unit in 0..self.scenario.units as u32 {
+            for from in (0..BLOCKS).step_by(32) {
+                let ask = self.judge.read(reader, unit, from..(from + 32).min(BLOCKS));
+                self.initiators[reader].send(self.time.now(), &mut self.net, ask);
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances to the next point in time at which something happens, and processes it.
+    fn step(&mut self, load: bool) -> Result<(), Failure> {
+        let mut next = self.net.next_due();
+        let mut or = |t: Mono| next = next.min(t);
+        or(self.node.next_due());
+        or(self.next_birth());
+        self.initiators.iter().map(Initiator::next_due).for_each(&mut or);
+        if load {
+            self.next_load.iter().copied().for_each(&mut or);
+            or(self.time.next_due());
+            or(self.next_accident);
+        }
+        // Always advance the time, so that a timer that is immediately due again cannot stall it.
+        let now = self.time.now();
+        self.time.go(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
+        self.pump()?;
+        for (link, side, arrival) in self.net.arrivals(self.time.now()) {
+            match (side, arrival) {
+                (LinkSide::Callee, Arrival::Bytes(b)) => {
+                    self.node.target().into_iter().for_each(|t| t.receive(link, &b));
+                }
+                (LinkSide::Callee, Arrival::End) => {
+                    let failed = self.random.below(2) == 0;
+                    self.node.target().into_iter().for_each(|t| t.ended(link, failed));
+                }
+                (LinkSide::Caller, arrival) => self.deliver(link, &arrival)?,
+            }
+        }
+        self.pump()?;
+        for i in 0..self.initiators.len() {
+            if self.initiators[i].next_due() <= self.time.now() || self.initiators[i].is_up() {
+                self.tick(i);
+            }
+            self.hear(i)?;
+            self.greet(i);
+            if load && self.next_load[i] <= self.time.now() {
+                self.load(i);
+            }
+            self.finish_reading_back(i);
+        }
+        while let Some((disk, fault)) = self.time.take_due() {
+            self.node.disks[disk].clear(fault);
+        }
+        self.restart_if_due(false)?;
+        self.go_on_fencing()?;
+        if load && self.next_accident <= self.time.now() {
+            self.accident()?;
+        }
+        Ok(())
+    }
+
+    fn pump(&mut self) -> Result<(), Failure> {
+        self.node.pump(self.time.now(), &mut self.net, &mut self.trace)
+    }
+
+    fn deliver(&mut self, link: world::streams::LinkId, arrival: &Arrival) -> Result<(), Failure> {
+        let Some(i) = self.initiators.iter().position(|i| i.link() == Some(link)) else { return Ok(()) };
+        match arrival {
+            Arrival::Bytes(b) => {
+                self.trace.note(self.time.now(), "answer", &[i as u64, b.len() as u64]);
+                self.initiators[i].receive(self.time.now(), &mut self.net, b)?;
+            }
+            Arrival::End => {
+                self.trace.note(self.time.now(), "end", &[i as u64]);
+                self.initiators[i].link_over(self.time.now());
+            }
+        }
+        self.hear(i)
+    }
+
+    fn tick(&mut self, i: usize) {
+        let opened = self.initiators[i].tick(self.time.now(), &mut self.net);
+        if let Some(link) = opened {
+            self.trace.note(self.time.now(), "connect", &[i as u64, link.0]);
+            match self.node.target() {
+                Some(target) => target.accept(self.time.now(), link, &mut self.net),
+                // The target is down.
+                None => self.net.cut(link, self.time.now() + Duration::from_micros(50), self.time.now()),
+            }
+        }
+    }
+
+    /// Checks an initiator's events.
+    fn hear(&mut self, i: usize) -> Result<(), Failure> {
+        for told in self.initiators[i].told() {
+            match told {
+                InitiatorEvent::Up => {
+                    self.trace.note(self.time.now(), "logged in", &[i as u64]);
+                    self.greetings[i].fill(UnitAttentionPhase::No);
+                    let flip = self.scenario.flips && !self.peace && self.initiators[i].has_digests();
+                    if let Some(link) = self.initiators[i].link().filter(|_| flip) {
+                        self.net.flip(link, 3000);
+                    }
+                }
+                InitiatorEvent::Down => self.greetings[i].fill(UnitAttentionPhase::No),
+                InitiatorEvent::Managed { function, unit } => {
+                    self.trace.note(
+                        self.time.now(),
+                        "managed",
+                        &[i as u64, u64::from(function.code()), u64::from(unit)],
+                    );
+                }
+                InitiatorEvent::Ended { token, unit, end } => {
+                    let kind = match &end {
+                        crate::initiator::CommandEnd::Status { status, .. } => u64::from(*status),
+                        crate::initiator::CommandEnd::Resolved => 0x100,
+                    };
+                    self.trace.note(self.time.now(), "ended", &[i as u64, token, kind]);
+                    let verdict = self.judge.end(token, &end)?;
+                    self.greeted(i, unit as usize, verdict)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn greeted(&mut self, i: usize, unit: usize, verdict: Verdict) -> Result<(), Failure> {
+        let greeting = &mut self.greetings[i][unit];
+        match (*greeting, verdict) {
+            // The first command of a nexus reports a reset or power-on (SAM-5 5.14, 29h).
+            (UnitAttentionPhase::First, Verdict::Attention(0x29)) => *greeting = UnitAttentionPhase::No,
+            (UnitAttentionPhase::First, v @ (Verdict::Ready | Verdict::Attention(_))) => {
+                fail!(
+                    "initiator {i}, unit {unit}: the first command of a new nexus gave {v:?}, no unit attention 29h"
+                )
+            }
+            (UnitAttentionPhase::Again, Verdict::Ready) => *greeting = UnitAttentionPhase::Done,
+            (UnitAttentionPhase::First, Verdict::Unknown)
+            | (UnitAttentionPhase::Again, Verdict::Attention(_) | Verdict::Unknown) => {
+                *greeting = UnitAttentionPhase::No
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Clears each LUN's unit attentions before the LUN is used.
+    fn greet(&mut self, i: usize) {
+        for unit in 0..self.scenario.units {
+            if self.greetings[i][unit] == UnitAttentionPhase::No && self.initiators[i].may_send() {
+                let first = self.initiators[i].greets(unit as u32);
+                self.greetings[i][unit] =
+                    if first { UnitAttentionPhase::First } else { UnitAttentionPhase::Again };
+                let ask = self.judge.ready(i, unit as u32);
+                self.initiators[i].send(self.time.now(), &mut self.net, ask);
+            }
+        }
+    }
+
+    fn soon(&mut self, least_us: u64, most_us: u64) -> Mono {
+        self.time.now() + Duration::from_micros(least_us + self.random.below(most_us - least_us))
+    }
+
+    /// Sends an initiator's next command or task management function.
+    fn load(&mut self, i: usize) {
+        self.next_load[i] = self.soon(5, 800);
+        let unit = self.random.below(self.scenario.units as u64) as u32;
+        let who = &mut self.initiators[i];
+        if !who.may_send() || who.in_flight() >= 12 || who.is_managing() {
+            return;
+        }
+        if self.greetings[i][unit as usize] != UnitAttentionPhase::Done {
+            return;
+        }
+        if self.scenario.management && self.random.below(60) == 0 {
+            let function = match self.random.below(12) {
+                0 => TmfFunction::LogicalUnitReset,
+                1 => TmfFunction::ClearTaskSet,
+                2 => TmfFunction::AbortTaskSet,
+                3 => TmfFunction::TargetWarmReset,
+                _ => TmfFunction::AbortTask,
+            };
+            self.trace.note(
+                self.time.now(),
+                "manage",
+                &[i as u64, u64::from(function.code()), u64::from(unit)],
+            );
+            return who.manage(self.time.now(), &mut self.net, function, unit);
+        }
+        let from = self.random.below(BLOCKS);
+        let blocks = from..(from + 1 + self.random.below(TRANSFER_MAX)).min(BLOCKS);
+        let ask = match self.random.below(100) {
+            0..40 => self.judge.read(i, unit, blocks),
+            40..75 => {
+                let fua = self.random.below(4) == 0;
+                self.judge.write(i, unit, blocks, fua)
+            }
+            75..80 => self.judge.zero(i, unit, blocks),
+            80..92 if self.scenario.reservations && self.greetings[i][0] == UnitAttentionPhase::Done => {
+                match self.judge.reservation(i, &mut self.random) {
+                    Some(ask) => ask,
+                    None => return,
+                }
+            }
+            _ => self.judge.flush(i, unit),
+        };
+        self.trace.note(self.time.now(), "ask", &[i as u64, ask.token, u64::from(ask.cdb[0])]);
+        self.initiators[i].send(self.time.now(), &mut self.net, ask);
+    }
+
+    fn finish_reading_back(&mut self, i: usize) {
+        if self.judge.reader() == Some(i)
+            && self.initiators[i].may_send()
+            && let Some(ask) = self.judge.read_reservation(i)
+        {
+            self.initiators[i].send(self.time.now(), &mut self.net, ask);
+        }
+    }
+
+    /// Injects a random fault.
+    fn accident(&mut self) -> Result<(), Failure> {
+        self.next_accident = self.soon(2_000, 25_000);
+        let s = self.scenario;
+        match self.random.below(12) {
+            0..4 if s.cuts => self.cut_some(),
+            4 if s.power => self.crash(true)?,
+            5 if s.kills => self.crash(false)?,
+            6 | 7 if s.stalls => self.fault(FaultEffect::Stall),
+            8 | 9 if s.errors => {
+                let kinds = [IoErrorKind::Medium, IoErrorKind::NoSpace, IoErrorKind::Other];
+                let kind = kinds[self.random.below(3) as usize];
+                self.fault(FaultEffect::Fail(kind));
+            }
+            10 => {
+                // Pause long enough for pings, timeouts and other pending work.
+                let pause = self.soon(10_000, 200_000);
+                self.next_load.fill(pause);
+            }
+            _ if s.fences => self.fence_some(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn cut_some(&mut self) {
+        let links: Vec<_> = self.net.links().collect();
+        if links.is_empty() {
+            return;
+        }
+        let link = links[self.random.below(links.len() as u64) as usize];
+        self.summary.cuts += 1;
+        self.trace.note(self.time.now(), "cut", &[link.0]);
+        let caller = self.soon(1, 500);
+        // Sometimes only the initiator notices for a long time, so that its new login finds the old session still alive at the
+        // target.
+        let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
+        let callee = self.soon(1, most);
+        self.net.cut(link, caller, callee);
+    }
+
+    fn fault(&mut self, effect: FaultEffect) {
+        let disk = self.random.below(self.node.disks.len() as u64) as usize;
+        let on = [
+            FaultScope::Reads,
+            FaultScope::Writes,
+            FaultScope::Flushes,
+            FaultScope::WriteBack,
+            FaultScope::All,
+        ][self.random.below(5) as usize];
+        let from = self.random.below(BLOCKS);
+        let to = (from + 1 + self.random.below(BLOCKS)).min(BLOCKS);
+        let times = 1 + self.random.below(5) as u32;
+        let fault = Fault::everywhere(on, effect).within(from * BLOCK..to * BLOCK).times(times);
+        let id = self.node.disks[disk].inject(fault);
+        self.trace.note(self.time.now(), "fault", &[disk as u64, from, to]);
+        let until = self.soon(1_000, 60_000);
+        self.time.at(until, (disk, id));
+    }
+
+    /// Crashes the node. With `power` its disks lose power too, and otherwise only the target's process dies.
+    fn crash(&mut self, power: bool) -> Result<(), Failure> {
+        if !self.node.runs() {
+            return Ok(());
+        }
+        self.summary.crashes += 1;
+        let links: Vec<_> = self.net.links().collect();
+        for link in links {
+            let heard = self.soon(1, 2_000);
+            self.net.cut(link, heard, self.time.now());
+        }
+        let rest = self.soon(500, 20_000) - self.time.now();
+        self.node.crash(self.time.now(), power, rest, &mut self.trace);
+        if power {
+            for (unit, disk) in self.node.disks.iter().enumerate() {
+                self.judge.crashed(unit, BLOCKS, |b, out| disk.medium(b * BLOCK, out))?;
+            }
+        } else {
+            self.time.cancel_all(|_| true);
+            self.judge.killed();
+        }
+        Ok(())
+    }
+
+    fn restart_if_due(&mut self, at_once: bool) -> Result<(), Failure> {
+        self.node.restart(self.time.now(), at_once, &mut self.trace).map(|_| ())
+    }
+}

@@ -1,0 +1,123 @@
+//! The scenarios of the target simulation: participants, load and faults.
+
+use std::time::Duration;
+
+/// The features and faults that are enabled in a target simulation.
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    /// The name used on the command line.
+    pub name: &'static str,
+    /// A one-line description.
+    pub about: &'static str,
+    /// The number of initiators.
+    pub initiators: usize,
+    /// The number of LUNs, each on its own disk.
+    pub units: usize,
+    /// The duration of the load, in virtual time.
+    pub time: Duration,
+    /// Links are cut, noticed by both ends or by only one.
+    pub cuts: bool,
+    /// Bits flip on links with digests.
+    pub flips: bool,
+    /// The target and its disks lose power.
+    pub power: bool,
+    /// The target's process is killed while the disks stay up.
+    pub kills: bool,
+    /// Disks stall.
+    pub stalls: bool,
+    /// Disks fail reads, writes and flushes.
+    pub errors: bool,
+    /// Initiators use persistent reservations on LUN 0.
+    pub reservations: bool,
+    /// All initiators except the first are cluster nodes, and get fenced.
+    pub fences: bool,
+    /// Initiators send task management functions.
+    pub management: bool,
+}
+
+const BASELINE: Scenario = Scenario {
+    name: "calm",
+    about: "nothing goes wrong: the protocol, the data, task management",
+    initiators: 3,
+    units: 2,
+    time: Duration::from_millis(150),
+    cuts: false,
+    flips: false,
+    power: false,
+    kills: false,
+    stalls: false,
+    errors: false,
+    reservations: false,
+    fences: false,
+    management: true,
+};
+
+/// All scenarios.
+pub const ALL: &[Scenario] = &[
+    BASELINE,
+    Scenario {
+        name: "network",
+        about: "links are cut, slow and flip bits",
+        cuts: true,
+        flips: true,
+        stalls: true,
+        ..BASELINE
+    },
+    Scenario {
+        name: "power",
+        about: "the node loses power, disks tear and forget",
+        power: true,
+        cuts: true,
+        ..BASELINE
+    },
+    Scenario {
+        name: "kill",
+        about: "the target is killed and started again",
+        kills: true,
+        cuts: true,
+        ..BASELINE
+    },
+    Scenario {
+        name: "disk",
+        about: "disks fail and stall",
+        errors: true,
+        stalls: true,
+        power: true,
+        ..BASELINE
+    },
+    Scenario {
+        name: "reservations",
+        about: "persistent reservations under cuts, kills and losses of power",
+        initiators: 4,
+        reservations: true,
+        cuts: true,
+        kills: true,
+        power: true,
+        ..BASELINE
+    },
+    Scenario {
+        name: "fences",
+        about: "initiators are fenced while they write, disks stall, the target dies",
+        initiators: 4,
+        fences: true,
+        reservations: true,
+        stalls: true,
+        kills: true,
+        power: true,
+        ..BASELINE
+    },
+    Scenario {
+        name: "everything",
+        about: "all of it",
+        initiators: 4,
+        cuts: true,
+        flips: true,
+        power: true,
+        kills: true,
+        stalls: true,
+        errors: true,
+        reservations: true,
+        fences: true,
+        ..BASELINE
+    },
+];

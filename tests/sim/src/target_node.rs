@@ -1,0 +1,115 @@
+//! A target node and its disks across crashes. The node is killed or loses power, stays down for a while, and restarts with what
+//! its disks have persisted.
+
+use std::time::Duration;
+
+use base::Mono;
+use world::disk::InFlightPolicy;
+
+use crate::target::{Target, TargetConfig};
+use crate::{Failure, fail};
+use world::streams::StreamNetwork;
+use world::{FaultDevice, Trace};
+
+/// The maximum number of buffer bytes that a target may have in use.
+const BUFFERS_MAX: usize = 64 << 20;
+
+/// A target node with its disks.
+pub struct TargetNode {
+    /// The backing disks, in LUN order.
+    pub disks: Vec<FaultDevice>,
+    config: TargetConfig,
+    target: Option<Target>,
+    /// When the node restarts, and the state that its own disk has persisted.
+    resting: Option<(Mono, Vec<Vec<u8>>)>,
+    seed: u64,
+    starts: u64,
+}
+
+impl TargetNode {
+    /// Starts a node.
+    pub fn start(
+        now: Mono,
+        config: TargetConfig,
+        disks: Vec<FaultDevice>,
+        seed: u64,
+    ) -> Result<TargetNode, Failure> {
+        let target = Some(Target::start(now, &config, &disks, &[], seed)?);
+        Ok(TargetNode { disks, config, target, resting: None, seed, starts: 1 })
+    }
+
+    /// Returns the target, if it is running.
+    pub fn target(&mut self) -> Option<&mut Target> {
+        self.target.as_mut()
+    }
+
+    /// Whether the target is running.
+    pub fn runs(&self) -> bool {
+        self.target.is_some()
+    }
+
+    /// Whether the target is running without any sessions or connections.
+    pub fn is_idle(&self) -> bool {
+        self.target.as_ref().is_some_and(|t| t.sessions() + t.connections() == 0)
+    }
+
+    /// Fails if the target still holds tasks or buffers after the last logout.
+    pub fn check_over(&self) -> Result<(), Failure> {
+        let Some(target) = &self.target else { fail!("the target does not live in peace") };
+        let (tasks, bytes) = (target.tasks(), target.used_bytes());
+        if tasks > 0 || bytes > 0 {
+            fail!("after the last logout: {tasks} tasks, {bytes} bytes of buffers");
+        }
+        Ok(())
+    }
+
+    /// Returns when the next timer expires.
+    pub fn next_due(&self) -> Mono {
+        let disks = self.disks.iter().filter_map(FaultDevice::next_due);
+        let target = self.target.iter().map(Target::next_due);
+        disks.chain(target).chain(self.resting.iter().map(|r| r.0)).min().unwrap_or(Mono::NEVER)
+    }
+
+    /// Advances the disks and the target to `now`.
+    pub fn pump(&mut self, now: Mono, net: &mut StreamNetwork, trace: &mut Trace) -> Result<(), Failure> {
+        self.disks.iter().for_each(|d| {
+            d.advance(now);
+        });
+        let Some(target) = &mut self.target else { return Ok(()) };
+        target.pump(now, net, trace)?;
+        if target.used_bytes() > BUFFERS_MAX {
+            fail!("the target has {} bytes of buffers out", target.used_bytes());
+        }
+        Ok(())
+    }
+
+    /// Crashes the target for the duration `rest`. With `power` its disks lose power too, and otherwise only the process dies.
+    pub fn crash(&mut self, now: Mono, power: bool, rest: Duration, trace: &mut Trace) {
+        let Some(target) = self.target.take() else { return };
+        trace.note(now, "crash", &[u64::from(power)]);
+        if power {
+            self.resting = Some((now + rest, target.kill()));
+            for (unit, disk) in self.disks.iter().enumerate() {
+                let r = disk.crash(InFlightPolicy::Die);
+                trace.note(now, "lost", &[unit as u64, r.unflushed, r.kept, r.older]);
+            }
+        } else {
+            // I/O that the process has submitted to the kernel completes before the process is gone.
+            self.disks.iter().for_each(|d| {
+                d.clear_all();
+                d.release_all();
+            });
+            self.resting = Some((now + rest, target.kill()));
+        }
+    }
+
+    /// Restarts the node if that is due, or immediately with `at_once`.
+    pub fn restart(&mut self, now: Mono, at_once: bool, trace: &mut Trace) -> Result<bool, Failure> {
+        let Some((_, kept)) = self.resting.take_if(|r| r.0 <= now || at_once) else { return Ok(false) };
+        self.starts += 1;
+        trace.note(now, "start", &[self.starts]);
+        let seed = self.seed ^ self.starts << 48;
+        self.target = Some(Target::start(now, &self.config, &self.disks, &kept, seed)?);
+        Ok(true)
+    }
+}

@@ -1,0 +1,432 @@
+//! Both ends and the wire between them, on a virtual clock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono};
+use block::{Buf, Pool};
+use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Status};
+use initiator_session::{
+    ChapCredentials, ConnId, RxBatch, Session, SessionAction, SessionConfig, SessionContext,
+    SessionEndReason, SessionPurpose, SessionTimeouts, TxBatch,
+};
+use iscsi::address::TargetAddress;
+use iscsi::isid::Isid;
+use iscsi::params::NegotiationSettings;
+
+use super::target_end::{TARGET, TargetEnd, far};
+
+/// An initiator socket, with the data and buffers that its kernel holds.
+struct Socket {
+    far: Option<target_session::ConnId>,
+    to_target: Vec<u8>,
+    to_initiator: Vec<u8>,
+    receiving: Option<RxBatch>,
+    sending: Option<TxBatch>,
+    transmit: bool,
+    /// The socket is closed, but its batches must still be returned.
+    closed: bool,
+    /// The target has closed its end. Data in flight still arrives.
+    ended: bool,
+    rearm_far: bool,
+}
+
+pub struct PairFixture {
+    pub s: Session,
+    pub far: TargetEnd,
+    pub pool: Pool,
+    pub rng: SeededRandom,
+    pub now: Mono,
+    sockets: BTreeMap<ConnId, Socket>,
+    /// The maximum size of the random pieces that a socket transfers. With 0, everything is transferred at once.
+    pub piece: u64,
+    /// The connection breaks after this many more bytes, counting both directions.
+    pub cut_after: Option<u64>,
+    /// The number of bytes transferred.
+    pub moved: u64,
+    /// Connections are refused.
+    pub refuse: bool,
+    /// Nothing arrives.
+    pub stalled: bool,
+    pub connects: Vec<TargetAddress>,
+    pub actions: Vec<SessionAction>,
+    pub done: BTreeMap<u64, CompletedCommand>,
+    pub submitted: u64,
+    pub ended: Option<SessionEndReason>,
+    open: u32,
+}
+
+macro_rules! near {
+    ($r:expr, $method:ident $(, $arg:expr)*) => {{
+        let mut cx = initiator_session::SessionContext { now: $r.now, pool: &$r.pool, entropy: &mut $r.rng };
+        $r.s.$method(&mut cx $(, $arg)*)
+    }};
+}
+pub(crate) use near;
+
+pub fn config() -> SessionConfig {
+    SessionConfig {
+        initiator: "iqn.2026-11.plinth.pair:initiator".into(),
+        alias: Some("pair".into()),
+        purpose: SessionPurpose::Normal { target: TARGET.into() },
+        life: None,
+        isid: Isid([0x80, 1, 2, 3, 0, 1]),
+        portal: TargetAddress::parse("10.0.0.1:3260").unwrap(),
+        credentials: ChapCredentials::default(),
+        settings: NegotiationSettings::default(),
+        connections: 1,
+        commands_max: 128,
+        initial_attempts: 4,
+        timeouts: SessionTimeouts::default(),
+    }
+}
+
+/// A READ(16) or WRITE(16) of blocks of 512 bytes.
+pub fn cdb(opcode: u8, lba: u64, blocks: u32) -> [u8; 16] {
+    let mut cdb = [0; 16];
+    cdb[0] = opcode;
+    cdb[2..10].copy_from_slice(&lba.to_be_bytes());
+    cdb[10..14].copy_from_slice(&blocks.to_be_bytes());
+    cdb
+}
+
+impl PairFixture {
+    pub fn new(config: SessionConfig) -> PairFixture {
+        PairFixture::with(config, TargetEnd::new(2), 1)
+    }
+
+    pub fn with(config: SessionConfig, far: TargetEnd, seed: u64) -> PairFixture {
+        let (pool, mut rng) = (Pool::default(), SeededRandom::new(seed));
+        let now = Mono::from_nanos(1_000_000_000);
+        let s = Session::new(&mut SessionContext { now, pool: &pool, entropy: &mut rng }, config);
+        PairFixture {
+            s,
+            far,
+            pool,
+            rng,
+            now,
+            sockets: BTreeMap::new(),
+            piece: 0,
+            cut_after: None,
+            moved: 0,
+            refuse: false,
+            stalled: false,
+            connects: vec![],
+            actions: vec![],
+            done: BTreeMap::new(),
+            submitted: 0,
+            ended: None,
+            open: 0,
+        }
+    }
+
+    fn act(&mut self) -> bool {
+        let mut any = false;
+        while let Some(action) = self.s.poll_action() {
+            any = true;
+            match action {
+                SessionAction::Connect { conn, to } => {
+                    self.open += 1;
+                    let far = (!self.refuse).then(|| self.far.accept(self.now, to.port));
+                    self.connects.push(to);
+                    let socket = Socket {
+                        far,
+                        to_target: Vec::new(),
+                        to_initiator: Vec::new(),
+                        receiving: None,
+                        sending: None,
+                        transmit: false,
+                        closed: false,
+                        ended: false,
+                        rearm_far: true,
+                    };
+                    assert!(self.sockets.insert(conn, socket).is_none(), "a connection's number came twice");
+                    if self.refuse {
+                        near!(self, connect_failed, conn, "connection refused");
+                    } else {
+                        near!(self, connected, conn);
+                    }
+                }
+                SessionAction::Transmit(conn) => self.sockets.get_mut(&conn).unwrap().transmit = true,
+                SessionAction::Resume(_) => {}
+                SessionAction::Close(conn) => {
+                    self.open -= 1;
+                    let socket = self.sockets.get_mut(&conn).unwrap();
+                    assert!(!socket.closed, "closed twice");
+                    socket.closed = true;
+                }
+                SessionAction::Completed { token, completed } => {
+                    assert!(self.ended.is_none(), "a command after the end");
+                    assert!(self.done.insert(token, completed).is_none(), "command {token} completed twice");
+                }
+                SessionAction::Ended(end) => {
+                    assert_eq!(self.done.len() as u64, self.submitted, "commands were left over");
+                    assert!(self.ended.replace(end).is_none(), "ended twice");
+                }
+                other => self.actions.push(other),
+            }
+        }
+        any
+    }
+
+    fn size(&mut self, n: usize) -> usize {
+        let n = if self.piece > 0 && n > 1 { n.min(1 + self.rng.below(self.piece) as usize) } else { n };
+        let left = self.cut_after.map_or(n, |left| n.min(left as usize));
+        self.cut_after = self.cut_after.map(|c| c - left as u64);
+        self.moved += left as u64;
+        left
+    }
+
+    /// Breaks a connection for both ends.
+    pub fn cut(&mut self, conn: ConnId) {
+        let Some(socket) = self.sockets.get_mut(&conn).filter(|s| !s.closed) else { return };
+        if let Some(far) = socket.far.take() {
+            far!(self.far, self.now, conn_failed, far);
+        }
+        near!(self, conn_failed, conn, "connection reset");
+    }
+
+    pub fn cut_all(&mut self) {
+        let ids: Vec<ConnId> = self.sockets.keys().copied().collect();
+        ids.into_iter().for_each(|id| self.cut(id));
+    }
+
+    fn near_io(&mut self, conn: ConnId) -> bool {
+        let mut any = false;
+        let socket = self.sockets.get_mut(&conn).unwrap();
+        if socket.closed {
+            // The kernel returns its batches late, with no bytes or some bytes transferred.
+            if let Some(batch) = socket.receiving.take() {
+                let n = self.rng.below(2) as usize * batch.staging.len().min(3);
+                near!(self, rx_done, conn, batch, n);
+            } else if let Some(batch) = socket.sending.take() {
+                let n = self.rng.below(batch.total as u64 + 1) as usize;
+                near!(self, tx_done, conn, batch, n);
+            } else {
+                let socket = self.sockets.remove(&conn).unwrap();
+                if let Some(far) = socket.far {
+                    far!(self.far, self.now, conn_failed, far);
+                }
+            }
+            return true;
+        }
+        if socket.receiving.is_none() {
+            socket.receiving = near!(self, take_rx, conn);
+        }
+        let socket = self.sockets.get_mut(&conn).unwrap();
+        let over = socket.ended && socket.to_initiator.is_empty();
+        if socket.receiving.is_some() && !self.stalled && (over || !socket.to_initiator.is_empty()) {
+            let mut batch = socket.receiving.take().unwrap();
+            let room = batch.staging.len() + batch.direct.as_ref().map_or(0, |d| d.len());
+            assert!(room > 0, "no room to receive into");
+            let n = socket.to_initiator.len().min(room);
+            let n = self.size(n);
+            let socket = self.sockets.get_mut(&conn).unwrap();
+            if n == 0 && !over {
+                socket.receiving = Some(batch);
+                return any;
+            }
+            pour(&mut socket.to_initiator, &mut batch, n);
+            near!(self, rx_done, conn, batch, n);
+            any = true;
+        }
+        let socket = self.sockets.get_mut(&conn).unwrap();
+        if socket.sending.is_none() && std::mem::take(&mut socket.transmit) {
+            socket.sending = near!(self, take_tx, conn, 64, 256 * 1024);
+            any = true;
+        } else if let Some(batch) = socket.sending.take() {
+            let bytes: Vec<u8> = batch.segments.iter().flat_map(|&s| batch.bytes(s).to_vec()).collect();
+            assert_eq!(bytes.len(), batch.total);
+            let n = if self.stalled { 0 } else { self.size(bytes.len()) };
+            let socket = self.sockets.get_mut(&conn).unwrap();
+            if n == 0 {
+                socket.sending = Some(batch);
+                return any;
+            }
+            socket.to_target.extend_from_slice(&bytes[..n]);
+            near!(self, tx_done, conn, batch, n);
+            any = true;
+        }
+        any
+    }
+
+    fn far_io(&mut self, conn: ConnId) -> bool {
+        let mut any = false;
+        let socket = self.sockets.get_mut(&conn).unwrap();
+        let Some(id) = socket.far else { return false };
+        if !self.stalled && !socket.to_target.is_empty() && std::mem::take(&mut socket.rearm_far) {
+            if let Some(mut batch) = far!(self.far, self.now, take_rx, id) {
+                let n = pour(&mut socket.to_target, &mut batch, usize::MAX);
+                socket.rearm_far = true;
+                far!(self.far, self.now, rx_done, id, batch, n);
+            }
+            any = true;
+        }
+        if let Some(at) = self.far.transmit.iter().position(|&c| c == id) {
+            self.far.transmit.swap_remove(at);
+            if let Some(batch) = far!(self.far, self.now, take_tx, id, 128, 256 * 1024) {
+                batch.segments.iter().for_each(|&s| socket.to_initiator.extend_from_slice(batch.bytes(s)));
+                let n = batch.total;
+                far!(self.far, self.now, tx_done, id, batch, n);
+            }
+            any = true;
+        }
+        if let Some(at) = self.far.resume.iter().position(|&c| c == id) {
+            self.far.resume.swap_remove(at);
+            socket.rearm_far = true;
+            any = true;
+        }
+        if self.far.closed.contains(&id) {
+            socket.far = None;
+            socket.ended = true;
+            any = true;
+        }
+        any
+    }
+
+    /// Runs until no more progress is possible without advancing the time.
+    pub fn turn(&mut self) {
+        for turns in 0.. {
+            assert!(turns < 1_000_000, "busy for ever");
+            if self.s.next_deadline() <= self.now {
+                near!(self, tick);
+            }
+            let mut any = self.act() | self.far.act(self.now);
+            let ids: Vec<ConnId> = self.sockets.keys().copied().collect();
+            for id in ids {
+                any |= self.near_io(id);
+                if self.cut_after == Some(0) {
+                    self.cut_after = None;
+                    self.cut_all();
+                    any = true;
+                }
+                if self.sockets.get(&id).is_some_and(|s| !s.closed) {
+                    any |= self.far_io(id);
+                }
+            }
+            if !any {
+                return;
+            }
+        }
+    }
+
+    /// Advances the time from one timer to the next.
+    pub fn wait(&mut self, time: Duration) {
+        let until = self.now + time;
+        self.turn();
+        for turns in 0.. {
+            assert!(turns < 100_000, "timers without end");
+            let due = self.s.next_deadline().min(self.far.m.next_deadline());
+            if due > until {
+                break;
+            }
+            self.now = self.now.max(due);
+            self.turn();
+        }
+        self.now = until;
+        self.turn();
+    }
+
+    pub fn submit(&mut self, lun: u32, cdb: [u8; 16], data: CommandData) -> u64 {
+        let token = self.submitted;
+        self.submitted += 1;
+        let lun = iscsi::lun::encode(lun).unwrap();
+        let command = Command { lun, cdb, data, timeout: Duration::from_secs(30) };
+        near!(self, submit, token, command);
+        token
+    }
+
+    pub fn read(&mut self, lba: u64, bytes: usize) -> u64 {
+        self.submit(0, cdb(0x88, lba, bytes as u32 / 512), CommandData::In(bufs(bytes, None)))
+    }
+
+    pub fn write(&mut self, lba: u64, data: &[u8]) -> u64 {
+        let bufs = bufs(data.len(), Some(data));
+        self.submit(0, cdb(0x8a, lba, data.len() as u32 / 512), CommandData::Out(bufs))
+    }
+
+    /// Returns a command's result.
+    pub fn outcome(&mut self, token: u64) -> &CompletedCommand {
+        self.turn();
+        self.done.get(&token).unwrap_or_else(|| panic!("command {token} is not over"))
+    }
+
+    /// Asserts that a command completed with GOOD, and returns its data.
+    pub fn good(&mut self, token: u64) -> Vec<u8> {
+        let completed = self.outcome(token);
+        match &completed.outcome {
+            CommandOutcome::Answered { status: Status::Good, received, .. } => {
+                let all: Vec<u8> = completed.bufs.iter().flat_map(|b| b.to_vec()).collect();
+                all[..(*received as usize).min(all.len())].to_vec()
+            }
+            other => panic!("command {token}: {other:?}"),
+        }
+    }
+
+    /// Clears the unit attention of a new nexus.
+    pub fn greet(&mut self) {
+        for lun in 0..2 {
+            let token = self.submit(lun, [0; 16], CommandData::None);
+            let outcome = &self.outcome(token).outcome;
+            assert!(
+                matches!(outcome, CommandOutcome::Answered { status: Status::CheckCondition, sense, .. } if sense[2] == 6),
+                "{outcome:?}"
+            );
+        }
+    }
+
+    pub fn ups(&self) -> usize {
+        self.actions.iter().filter(|a| matches!(a, SessionAction::Up)).count()
+    }
+
+    pub fn up(&mut self) {
+        self.turn();
+        assert_eq!(self.ups(), 1, "{:?} {:?}", self.ended, self.actions);
+        self.greet();
+    }
+
+    /// Logs out, and asserts that no connection or command is left.
+    pub fn finish(&mut self) {
+        if self.ended.is_none() {
+            near!(self, logout);
+            self.wait(Duration::from_secs(20));
+        }
+        assert!(self.ended.is_some());
+        assert_eq!((self.open, self.sockets.len()), (0, 0));
+        assert_eq!(self.s.next_deadline(), Mono::NEVER);
+        assert_eq!(self.done.len() as u64, self.submitted);
+    }
+}
+
+/// Moves at most `max` bytes from the wire into a receive batch.
+fn pour(wire: &mut Vec<u8>, batch: &mut RxBatch, max: usize) -> usize {
+    let mut done = 0;
+    for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
+        let n = to.len().min(wire.len() - done).min(max - done);
+        to[..n].copy_from_slice(&wire[done..done + n]);
+        done += n;
+    }
+    wire.drain(..done);
+    done
+}
+
+/// Returns buffers of odd sizes, some of which start at an offset within their allocation.
+pub fn bufs(len: usize, data: Option<&[u8]>) -> block::Bufs {
+    let mut out = block::Bufs::new();
+    let mut at = 0;
+    for piece in [len / 3 + 1, 0, len / 2, len].into_iter().cycle() {
+        let n = piece.min(len - at);
+        let mut buf = Buf::zeroed(n + 7);
+        buf.narrow(5..5 + n);
+        if let Some(data) = data {
+            buf.copy_from_slice(&data[at..at + n]);
+        }
+        out.push(buf);
+        at += n;
+        if at == len {
+            return out;
+        }
+    }
+    out
+}
